@@ -4,6 +4,7 @@
 //! snapshots.
 
 use crate::protocol::{Answer, Protocol};
+use crema_tests::process::resp;
 use hdrhistogram::Histogram;
 use std::io;
 use std::net::SocketAddr;
@@ -22,6 +23,8 @@ pub(crate) enum Operation {
     Get,
     /// SET of every key once.
     Fill,
+    /// These Redis commands in turn, with the same key in place of `KEY`. Each must return `OK` or a number.
+    Commands(&'static [&'static str]),
 }
 
 #[derive(Clone, Debug)]
@@ -131,12 +134,14 @@ async fn client(
     // Differs from that of earlier connections, which may still have replies under way.
     let inbox = stream.local_addr()?.port();
     let (mut requests, mut replies) = (protocol.greeting(inbox), Vec::with_capacity(64 * 1024));
+    let (mut turn, mut last_key) = (0, 0);
     loop {
         let mut sent = 0;
         while sent < plan.pipeline {
             let key = match operation {
                 Operation::Fill => fill.next(),
-                Operation::Set | Operation::Get => Some(match &own {
+                Operation::Commands(all) if turn % all.len() > 0 => Some(last_key),
+                Operation::Set | Operation::Get | Operation::Commands(_) => Some(match &own {
                     Some(keys) => keys[random.below(keys.len() as u32) as usize],
                     None => random.below(plan.keys),
                 }),
@@ -145,9 +150,16 @@ async fn client(
             match operation {
                 Operation::Fill => fill_value(key, &mut value),
                 Operation::Set => random.fill(&mut value),
-                Operation::Get => {}
+                Operation::Get | Operation::Commands(_) => {}
             }
-            protocol.encode(&mut requests, operation, inbox, key, &value);
+            match operation {
+                Operation::Commands(all) => {
+                    let line = all[turn % all.len()].replace("KEY", &key_name(key));
+                    resp::encode(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>(), &mut requests);
+                    (turn, last_key) = (turn + 1, key);
+                }
+                _ => protocol.encode(&mut requests, operation, inbox, key, &value),
+            }
             sent += 1;
         }
         if sent == 0 || operation != Operation::Fill && Instant::now() >= end {

@@ -25,6 +25,7 @@ mod protocol;
 mod reads;
 mod replies;
 mod restart;
+mod scripts;
 mod servers;
 mod shards;
 mod snapshot;
@@ -63,6 +64,8 @@ enum Bench {
     Memory(memory::Args),
     /// Messages from publishers to subscribers, through one node and through different nodes, and with Redis.
     Messages(messages::Args),
+    /// Lua scripts for locks and rate limits, next to INCR.
+    Scripts(scripts::Args),
     /// Resident memory with greedy clients, and the latency of others.
     Clients(clients::Args),
     /// Resident memory while value sizes change.
@@ -100,6 +103,7 @@ fn main() -> ExitCode {
         Bench::Failover(args) => failover::run(args),
         Bench::Memory(args) => memory::run(args),
         Bench::Messages(args) => messages::run(args),
+        Bench::Scripts(args) => scripts::run(args),
         Bench::Clients(args) => clients::run(args),
         Bench::Churn(args) => churn::run(args),
         Bench::Evict(args) => evict::run(args),

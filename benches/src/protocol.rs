@@ -93,6 +93,7 @@ impl Protocol {
     /// The first answer and its length. `None` if it is incomplete.
     pub(crate) fn parse(self, bytes: &[u8]) -> io::Result<Option<(Answer, usize)>> {
         match self {
+            Protocol::Redis if bytes.first() == Some(&b':') => Ok(line(bytes).map(|(_, len)| (Answer::Done, len))),
             Protocol::Redis => Ok(replies::parse(bytes)?.map(|(reply, len)| (of_reply(reply), len))),
             Protocol::RedisWait if bytes.first() == Some(&b':') => Ok(line(bytes).map(|(text, len)| match text {
                 b":0" => (Answer::NotReplicated, len),

@@ -12,12 +12,15 @@
 use bytes::Bytes;
 use crema_core::changes::{Change, ChangeBatch, ChangeKind, Event, EventBatch, KeyEvent, Position};
 use crema_core::codec::{EntryBody, encode_remove};
+use crema_core::command::catalog::CatalogChange;
 use crema_core::command::{
     List, bits::*, compare::*, dump, dump::*, expiry::*, hyperloglog::*, inspect::*, keys::*, keyspace::*, lock::*,
     number::*, rename::*, string::*, watch::*,
 };
+use crema_core::command::{script, watched_keys};
 use crema_core::reply::{decode_outcome, encode_outcome};
 use crema_core::snapshot::{Restore, SnapshotStep};
+use crema_core::watches::WatchId;
 use crema_core::*;
 use crema_shard::cluster::table::{Departed, MetaCommand, Moving, Recreated, Recreation};
 use crema_shard::link::{self, Link, PART_BYTES};
@@ -73,6 +76,8 @@ const SHARD: ShardId = ShardId(3);
 const POSITION: Position = Position { epoch: Epoch(4), index: LogIndex(300) };
 const TAG: SessionTag = SessionTag { session: SessionId(300), seq: Seq(7), low: Seq(5) };
 const INCARNATION: Incarnation = Incarnation(0x0123_4567_89ab_cdef_0123_4567_89ab_cdef);
+
+const WATCH: WatchId = WatchId { process: 7, number: 300 };
 
 fn key() -> KeyRef<'static> {
     KeyRef::new(3, b"key").expect("a short key")
@@ -154,6 +159,7 @@ fn outcomes() -> Vec<(String, Outcome)> {
         Reply::Scan { next: Some(300), keys: vec![bulk("a"), bulk("b")] },
         Reply::Error { 0: OpError::NotInteger },
         Reply::Array { 0: vec![Reply::Int(1), Reply::Nil] },
+        Reply::Script { 0: bulk("+OK\r\n") },
     ];
     // Every error that decodes.
     let error = |code: u8| Some(postcard::take_from_bytes::<OpError>(&[code, 5]).ok()?.0);
@@ -201,6 +207,19 @@ fn operations() -> Vec<(String, Op<'static>)> {
         Op::Throttle(Throttle { key, burst: 3, interval_us: 300, take: 2 }),
         Op::Watch(Watch { slot: Slot(300), for_ms: 300 }),
         Op::Changes(Changes { slot: Slot(300), db: 3, prefix: b"k", after: POSITION }),
+        Op::WatchKey(watched_keys::WatchKey { key, id: WATCH }),
+        Op::IfUnchanged(watched_keys::IfUnchanged { slot: Slot(300), id: WATCH, keys: 2 }),
+        Op::Unwatch(watched_keys::Unwatch { slot: Slot(300), id: WATCH }),
+        Op::RunScript(script::RunScript {
+            slot: Some(Slot(300)),
+            db: 1,
+            resp3: true,
+            version: 5,
+            command: List::Bytes(b"\x04\0\0\0ping"),
+        }),
+        Op::ScriptEffects(script::ScriptEffects { slot: Slot(300), writes: &[16, 0], reply: b"+OK\r\n" }),
+        Op::Refuse(script::Refuse { slot: Slot(300), error: OpError::ScriptKilled }),
+        Op::HasScript(script::HasScript { slot: Slot(300), sha: [7; 20] }),
         Op::Track(Track { slot: Slot(300), tracker: 7, for_ms: 300 }),
         Op::AddFloat(AddFloat { key, by: b"-1.5" }),
         Op::IncrEx(IncrEx {
@@ -247,6 +266,15 @@ fn operations() -> Vec<(String, Op<'static>)> {
     }
     for (name, wants) in each_variant![Wants::Text {}, Wants::Length {}, Wants::Ranges { least: 300, with_len: true }] {
         add(format!("Lcs {name}"), Op::Lcs(Lcs { a: key, b: key, wants }));
+    }
+    for (name, change) in each_variant![
+        CatalogChange::AddScript { sha: [7; 20], source: value, loaded: true },
+        CatalogChange::FlushScripts {},
+        CatalogChange::PutLibrary { sha: [7; 20], source: value, names: list },
+        CatalogChange::DeleteLibrary { 0: value },
+        CatalogChange::FlushLibraries {},
+    ] {
+        add(format!("ChangeCatalog {name}"), script::ChangeCatalog(change).into());
     }
     for (name, mode) in each_variant![RenameMode::Replace {}, RenameMode::IfAbsent {}, RenameMode::Move {}] {
         add(format!("Rename {name}"), Op::Rename(Rename { from: key, to: key, mode }));
@@ -460,6 +488,7 @@ fn pubsub_requests() -> impl IntoIterator<Item = (String, PubSubRequest<'static>
         PubSubRequest::List { kind, pattern: None },
         PubSubRequest::Count { kind, channels: list },
         PubSubRequest::CountPatterns,
+        PubSubRequest::KillScripts,
     ];
     lists.into_iter().chain(others.map(|request| (first_word(&request), request)))
 }
@@ -561,6 +590,7 @@ fn controls() -> impl IntoIterator<Item = (&'static str, Control)> {
         Control::Held { groups: vec![(SHARD, Need { held: 300, fixed: 7 })] },
         Control::Replace { replicas: vec![member(1).id] },
         Control::Finalize { version: 2 },
+        Control::BusyShards { shards: vec![ShardId(300)] },
     ]
 }
 
@@ -738,8 +768,17 @@ fn examples() -> Examples {
     let mut with_tracker = machine();
     let track = Op::Track(Track { slot: Slot(0), tracker: 7, for_ms: 300 });
     with_tracker.apply(index, &batch(&[(tag, &[track])])).expect("a valid entry");
-    let machines = [("chunks", machine()), ("with a fencing token", with_token), ("with a tracker", with_tracker)]
-        .map(|(name, m)| (name, Mutex::new(Some(m))));
+    let mut with_script = machine();
+    let load = script::ChangeCatalog(CatalogChange::AddScript { sha: [7; 20], source: b"return", loaded: true });
+    let watch = watched_keys::WatchKey { key: key(), id: WATCH };
+    with_script.apply(index, &batch(&[(tag, &[load.into(), watch.into()])])).expect("a valid entry");
+    let machines = [
+        ("chunks", machine()),
+        ("with a fencing token", with_token),
+        ("with a tracker", with_tracker),
+        ("with a script and a watch", with_script),
+    ]
+    .map(|(name, m)| (name, Mutex::new(Some(m))));
     let take = |m: &Mutex<Option<StateMachine>>| snapshot_of_machine(m.lock().unwrap().take().expect("encoded once"));
     all.add("snapshot", machines, take, snapshot_again);
     all.add("table", [("full", table())], MetaState::encode, |bytes| Ok(MetaState::decode(bytes)?.encode()));

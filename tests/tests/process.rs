@@ -28,6 +28,8 @@ mod recovery;
 mod redis;
 #[path = "process/replay.rs"]
 mod replay;
+#[path = "process/scripts.rs"]
+mod scripts;
 #[path = "process/voters.rs"]
 mod voters;
 

@@ -17,7 +17,8 @@
 //! | 4 set limits | limits |
 //! | 5 remove | expired only (a byte, 0 or 1), then ten bytes a victim: slot, hash (little-endian) |
 
-use crate::command::Op;
+use crate::command::watched_keys::IfUnchanged;
+use crate::command::{IF_UNCHANGED_CODE, Op, RUN_SCRIPT_CODE};
 use crate::error::CodecError;
 use crate::ids::{Incarnation, LogIndex};
 use crate::key::Victim;
@@ -150,6 +151,20 @@ impl<'a> OpsRef<'a> {
     /// Whether the request must go through the log.
     pub fn is_write(&self) -> bool {
         self.iter().any(|op| op.is_write())
+    }
+
+    /// Whether the request needs a [`crate::job`].
+    #[inline]
+    pub fn has_script(&self) -> bool {
+        // A leader asks this of each write, so a single operation is not decoded.
+        self.body.first() == Some(&RUN_SCRIPT_CODE)
+            || self.count > 1 && self.iter().any(|op| matches!(op, Op::RunScript(_)))
+    }
+
+    /// The watch that the request depends on.
+    pub(crate) fn condition(&self) -> Option<IfUnchanged> {
+        let mut rest = self.body.strip_prefix(&[IF_UNCHANGED_CODE])?;
+        take(&mut rest).ok()
     }
 }
 
@@ -413,6 +428,7 @@ pub(crate) mod tests {
         List, bits::*, compare::*, dump::*, expiry::*, hyperloglog::*, inspect::*, keys::*, keyspace::*, lock::*,
         number::*, rename::*, string::*, watch::*,
     };
+    use crate::command::{script, watched_keys};
     use crate::glob::MAX_PATTERN_BYTES;
     use crate::ids::Epoch;
     use crate::ids::{Seq, SessionId};
@@ -422,6 +438,7 @@ pub(crate) mod tests {
     use crate::reply::{decode_outcome, encode_outcome};
     use crate::slot::slot_of;
     use crate::time::WallTime;
+    use crate::watches::WatchId;
     use proptest::prelude::*;
 
     pub(crate) fn key(bytes: &[u8]) -> KeyRef<'_> {
@@ -432,6 +449,7 @@ pub(crate) mod tests {
         SessionTag { session: SessionId(session), seq: Seq(seq), low: Seq(low) }
     }
 
+    const WATCH: WatchId = WatchId { process: u64::MAX, number: 300 };
     const POSITION: Position = Position { epoch: Epoch(4), index: LogIndex(1 << 40) };
     const RANGE: BitRange = BitRange { start: -5, end: Some(i64::MAX), bits: true };
     const FIELD: Field = Field { signed: true, width: 64, at: 300 };
@@ -506,6 +524,24 @@ pub(crate) mod tests {
             }),
             Op::SetIf(SetIf { key, other: &[3; 200], equal: false, value: b"v", expire: SetExpire::Keep, get: true }),
             Op::Lcs(Lcs { a: key, b: key, wants: Wants::Ranges { least: 1 << 40, with_len: true } }),
+            Op::WatchKey(watched_keys::WatchKey { key, id: WATCH }),
+            Op::IfUnchanged(watched_keys::IfUnchanged { slot: Slot(300), id: WATCH, keys: 2 }),
+            Op::Unwatch(watched_keys::Unwatch { slot: Slot(300), id: WATCH }),
+            Op::RunScript(script::RunScript {
+                slot: Some(Slot(300)),
+                db: 1,
+                resp3: true,
+                version: 5,
+                command: List::Bytes(b"\x04\0\0\0ping"),
+            }),
+            Op::ScriptEffects(script::ScriptEffects { slot: Slot(300), writes: &[16, 0], reply: b"+OK\r\n" }),
+            Op::Refuse(script::Refuse { slot: Slot(300), error: crate::OpError::ScriptKilled }),
+            Op::HasScript(script::HasScript { slot: Slot(300), sha: [7; 20] }),
+            Op::ChangeCatalog(script::ChangeCatalog(crate::command::catalog::CatalogChange::AddScript {
+                sha: [7; 20],
+                source: b"return",
+                loaded: true,
+            })),
             Op::Events(Events { slot: Slot(300), after: POSITION, tracker: 0 }),
             Op::Rename(Rename { from: key, to: key, mode: RenameMode::Replace }),
             Op::Copy(CopyKey { from: key, to: key, replace: true }),

@@ -52,6 +52,30 @@ pub enum OpError {
     /// All replicas would be busy for too long.
     #[error("this takes too long: use shorter values, or fewer commands in a transaction")]
     TooMuchWork,
+    /// A key of WATCH has changed. Read it again, and repeat the transaction.
+    #[error("a watched key has changed")]
+    WatchedKeyChanged,
+    /// The shard was busy with other scripts for too long. Try again later.
+    #[error("the shard was busy with other scripts, so this one did not run. Try again, or use SCRIPT KILL")]
+    ScriptsBusy,
+    /// SCRIPT KILL has stopped the script.
+    #[error("Script killed by user with SCRIPT KILL. It changed nothing")]
+    ScriptKilled,
+    /// The script has reached its limit of time or instructions.
+    #[error("the script ran for too long and changed nothing: let it do less, or raise request_deadline_ms")]
+    ScriptTooSlow,
+    /// The script has reached its limit of memory.
+    #[error("the script needed too much memory and changed nothing: let it keep less data at once")]
+    ScriptOutOfMemory,
+    /// The effects of the script are too many for one entry.
+    #[error("the script wrote too much and changed nothing: divide its work into several calls")]
+    ScriptWritesTooMuch,
+    /// The shard's leader has no Lua, could not start it, or has panicked in the job.
+    #[error("the leader of the shard could not run the script, which changed nothing: see the leader's log")]
+    EngineFailed,
+    /// The libraries of functions have reached their limit.
+    #[error("the libraries would be too large together: remove one with FUNCTION DELETE")]
+    LibrariesTooLarge,
 }
 
 /// Bytes that do not decode. Refuse a client's request; close the connection of a peer.

@@ -9,7 +9,7 @@
 //! arguments, so replicas have equal states, and a seed repeats a simulation.
 //!
 //! No module imports a higher one. From the bottom up: `wire`, `limits` and `value`; `store`; [`command`]; `codec`,
-//! `session` and `snapshot`; [`state_machine`].
+//! `session` and `snapshot`; [`job`]; [`state_machine`].
 
 pub mod cell;
 pub mod changes;
@@ -20,6 +20,7 @@ pub mod eviction;
 mod float;
 pub mod glob;
 pub mod ids;
+pub mod job;
 pub mod key;
 pub mod limits;
 pub mod mutant;
@@ -35,6 +36,7 @@ mod sync;
 pub mod time;
 pub mod trackers;
 pub mod value;
+pub mod watches;
 pub mod wire;
 
 #[cfg(test)]

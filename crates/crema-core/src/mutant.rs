@@ -62,11 +62,21 @@ pub enum Mutant {
     LateEndReport,
     /// A leader answers before the caches of clients are invalidated.
     StaleCaches,
+    /// A leader answers scripts without effects at once, although it may be deposed.
+    ScriptOnDeposedLeader,
+    /// A job runs the copy of an executed script.
+    ScriptRunsTwice,
+    /// Later scripts of a job see only the first write of a script.
+    HalfAScript,
+    /// A job starts before all earlier entries are applied.
+    ScriptStartsEarly,
+    /// A watch survives a change of its key.
+    WatchMissesChange,
 }
 
 impl Mutant {
     /// All faults.
-    pub const ALL: [Mutant; 28] = [
+    pub const ALL: [Mutant; 33] = [
         Mutant::AckBeforeApply,
         Mutant::ReusedReadContext,
         Mutant::PersistAfterSend,
@@ -95,6 +105,11 @@ impl Mutant {
         Mutant::StatesFromLeaders,
         Mutant::LateEndReport,
         Mutant::StaleCaches,
+        Mutant::ScriptOnDeposedLeader,
+        Mutant::ScriptRunsTwice,
+        Mutant::HalfAScript,
+        Mutant::ScriptStartsEarly,
+        Mutant::WatchMissesChange,
     ];
 }
 

@@ -31,13 +31,15 @@ pub enum Reply {
     Error(OpError),
     /// The replies of several operations, in order.
     Array(Vec<Reply>),
+    /// The reply of a script, as its [`crate::job::Engine`] has encoded it.
+    Script(Bytes),
 }
 
 impl Reply {
     /// Accounted bytes, equal on all replicas, because sessions keep replies.
     pub fn size(&self) -> usize {
         16 + match self {
-            Reply::Bulk(b) => b.len(),
+            Reply::Bulk(b) | Reply::Script(b) => b.len(),
             Reply::Scan { keys, .. } => keys.iter().map(|k| k.len() + 16).sum(),
             Reply::Array(items) => items.iter().map(Reply::size).sum(),
             _ => 0,
@@ -101,6 +103,7 @@ const REPLY_TYPE: u8 = 4;
 const REPLY_SCAN: u8 = 5;
 const REPLY_ERROR: u8 = 6;
 const REPLY_ARRAY: u8 = 7;
+const REPLY_SCRIPT: u8 = 8;
 
 /// Appends an outcome. Arrays do not nest.
 pub fn encode_outcome(outcome: &Outcome, out: &mut Vec<u8>) {
@@ -122,6 +125,10 @@ fn put_reply(out: &mut Vec<u8>, reply: &Reply) {
         Reply::Int(n) => put(out, &(REPLY_INT, n)),
         Reply::Bulk(bytes) => {
             out.push(REPLY_BULK);
+            put_bytes(out, bytes);
+        }
+        Reply::Script(bytes) => {
+            out.push(REPLY_SCRIPT);
             put_bytes(out, bytes);
         }
         Reply::Type(t) => put(out, &(REPLY_TYPE, t)),
@@ -173,6 +180,7 @@ fn take_reply(input: &Bytes, code: u8, rest: &mut &[u8]) -> Result<Reply, CodecE
         REPLY_NIL => Reply::Nil,
         REPLY_INT => Reply::Int(take(rest)?),
         REPLY_BULK => Reply::Bulk(take_slice(input, rest, MAX_VALUE_BYTES)?),
+        REPLY_SCRIPT => Reply::Script(take_slice(input, rest, MAX_VALUE_BYTES)?),
         REPLY_TYPE => Reply::Type(take::<ValueType>(rest)?),
         REPLY_SCAN => {
             let next = take(rest)?;

@@ -125,6 +125,20 @@ impl Sessions {
         if seq == s.last.max(s.low) + 1 { Verdict::Execute } else { Verdict::Gap }
     }
 
+    /// Returns a function that takes the writes of the next entry, in order. It predicts whether [`Sessions::judge`] will
+    /// execute each.
+    pub(crate) fn forecast(&self) -> impl FnMut(SessionTag) -> bool {
+        let mut finished = BTreeMap::new();
+        move |tag| {
+            let Some(s) = self.by_id.get(&tag.session) else { return false };
+            let finished = finished.entry(tag.session).or_insert(s.last.max(s.low));
+            *finished = tag.low.0.max(*finished);
+            let executes = finished.checked_add(1) == Some(tag.seq.0);
+            *finished += u64::from(executes);
+            executes || planted(Mutant::ScriptRunsTwice) && tag.seq.0 <= *finished
+        }
+    }
+
     /// Records the execution of a write.
     pub fn executed(&mut self, tag: SessionTag, slot: Option<Slot>, reply: &Reply) {
         let Some(s) = self.by_id.get_mut(&tag.session) else { return };
@@ -223,7 +237,7 @@ fn reply_digest(reply: &Reply) -> u64 {
         Reply::Ok => 1,
         Reply::Nil => 2,
         Reply::Int(n) => *n as u64,
-        Reply::Bulk(bytes) => xxhash_rust::xxh3::xxh3_64(bytes),
+        Reply::Bulk(bytes) | Reply::Script(bytes) => xxhash_rust::xxh3::xxh3_64(bytes),
         Reply::Array(replies) => replies.iter().fold(3, |a, r| a.wrapping_mul(31).wrapping_add(reply_digest(r))),
         Reply::Type(_) | Reply::Scan { .. } | Reply::Error(_) => {
             let mut bytes = Vec::new();

@@ -16,7 +16,10 @@
 //! | 1 sessions | sessions, each `u32` length and bytes (`Sessions::encode`) |
 //! | 2 records | records, each `u32` length and bytes (`RecordBytes`), in no order |
 //! | 3 trailer | chunks (`u32`, this one included), records (`u64`), digest of the state (`u64`) |
+//! | 4 catalog | from version 4 on: scripts and libraries, each `u32` length and bytes (`Catalog::encode`) |
+//! | 5 watches | from version 4 on: watches, each `u32` length and bytes (`Watches::encode`) |
 
+use crate::command::state::Extras;
 use crate::command::type_name;
 use crate::error::CorruptSnapshot;
 use crate::ids::{Epoch, LogIndex};
@@ -31,11 +34,12 @@ use crate::wire::{put, take};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
+use std::sync::Arc;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 /// The newest version that this program reads. It writes the oldest one that has room for the state, so that earlier
 /// programs can read it.
-pub const SNAPSHOT_VERSION: u8 = 3;
+pub const SNAPSHOT_VERSION: u8 = 4;
 /// Bytes of a chunk before its body.
 pub const CHUNK_HEAD_BYTES: usize = 14;
 
@@ -45,6 +49,8 @@ const KIND_HEAD: u8 = 0;
 const KIND_SESSIONS: u8 = 1;
 const KIND_RECORDS: u8 = 2;
 const KIND_TRAILER: u8 = 3;
+const KIND_CATALOG: u8 = 4;
+const KIND_WATCHES: u8 = 5;
 
 /// One step of a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -71,12 +77,6 @@ pub(crate) struct Head {
     pub(crate) digests: Vec<(LogIndex, u64)>,
     pub(crate) checked: LogIndex,
     pub(crate) limits: MemoryLimits,
-    /// Follows the head.
-    #[serde(skip)]
-    pub(crate) last_token: u64,
-    /// Follow the token.
-    #[serde(skip)]
-    pub(crate) trackers: Trackers,
     pub(crate) sessions: u64,
     pub(crate) keys: u64,
     pub(crate) bytes: u64,
@@ -158,33 +158,38 @@ fn take_item<'a>(body: &mut &'a [u8]) -> Option<&'a [u8]> {
 #[derive(Debug)]
 pub(crate) struct Snapshot {
     chain: Chain,
-    sessions: VecDeque<Vec<u8>>,
+    /// What comes before the records, with the kind of its chunk.
+    items: VecDeque<(u8, Vec<u8>)>,
     records: u64,
     digest: u64,
 }
 
 impl Snapshot {
-    pub(crate) fn begin(head: &Head, sessions: &Sessions) -> (Self, Bytes) {
-        let version = match head {
-            _ if !head.trackers.is_empty() => 3,
-            _ if head.last_token != 0 => 2,
+    pub(crate) fn begin(head: &Head, sessions: &Sessions, extras: &Extras) -> (Self, Bytes) {
+        let version = match extras {
+            _ if !extras.catalog.is_empty() || !extras.watches.is_empty() => 4,
+            _ if !extras.trackers.is_empty() => 3,
+            _ if extras.last_token != 0 => 2,
             _ => 1,
         };
         let mut chain = Chain { version, ..Chain::default() };
         let mut chunk = Chain::open(256);
         put(&mut chunk, head);
         if version > 1 {
-            put(&mut chunk, &head.last_token);
+            put(&mut chunk, &extras.last_token);
         }
         if version > 2 {
-            head.trackers.encode(&mut chunk);
+            extras.trackers.encode(&mut chunk);
         }
         let chunk = chain.close(KIND_HEAD, chunk);
-        (Snapshot { chain, sessions: sessions.encode().collect(), records: 0, digest: head.digest }, chunk)
+        let mut items: VecDeque<_> = sessions.encode().map(|item| (KIND_SESSIONS, item)).collect();
+        items.extend(extras.catalog.encode().into_iter().map(|item| (KIND_CATALOG, item)));
+        items.extend(extras.watches.encode().map(|item| (KIND_WATCHES, item)));
+        (Snapshot { chain, items, records: 0, digest: head.digest }, chunk)
     }
 
     pub(crate) fn pending_bytes(&self) -> u64 {
-        self.sessions.iter().map(|s| s.len() as u64).sum()
+        self.items.iter().map(|(_, item)| item.len() as u64).sum()
     }
 
     pub(crate) fn step(&mut self, table: &mut TableWriter, max_bytes: usize) -> SnapshotStep {
@@ -192,15 +197,15 @@ impl Snapshot {
             chunk.len() > CHUNK_HEAD_BYTES && chunk.len() - CHUNK_HEAD_BYTES + 4 + more > max_bytes
         };
         let mut chunk = Chain::open(max_bytes.min(64 * 1024));
-        while let Some(session) = self.sessions.front()
-            && !full(&chunk, session.len())
-        {
-            put_item(&mut chunk, session.len());
-            chunk.extend_from_slice(session);
-            self.sessions.pop_front();
-        }
-        if chunk.len() > CHUNK_HEAD_BYTES {
-            return SnapshotStep::Chunk(self.chain.close(KIND_SESSIONS, chunk));
+        if let Some(&(kind, _)) = self.items.front() {
+            while let Some((_, item)) =
+                self.items.front().filter(|(next, item)| *next == kind && !full(&chunk, item.len()))
+            {
+                put_item(&mut chunk, item.len());
+                chunk.extend_from_slice(item);
+                self.items.pop_front();
+            }
+            return SnapshotStep::Chunk(self.chain.close(kind, chunk));
         }
         let more = table.walk(|record| {
             if full(&chunk, record.len()) {
@@ -231,6 +236,7 @@ pub struct Restore {
     chain: Chain,
     table: TableWriter,
     sessions: Sessions,
+    extras: Extras,
     records: u64,
     complete: bool,
 }
@@ -248,12 +254,13 @@ impl Restore {
             return Err(corrupt("it is not a head"));
         }
         let malformed = |_| corrupt("it is malformed");
-        let mut head: Head = take(&mut body).map_err(malformed)?;
+        let head: Head = take(&mut body).map_err(malformed)?;
+        let mut extras = Extras::default();
         if chain.version > 1 {
-            head.last_token = take(&mut body).map_err(malformed)?;
+            extras.last_token = take(&mut body).map_err(malformed)?;
         }
         if chain.version > 2 {
-            head.trackers = Trackers::decode(&mut body).map_err(malformed)?;
+            extras.trackers = Trackers::decode(&mut body).map_err(malformed)?;
         }
         let indexes_rise = head.digests.windows(2).all(|w| w[0].0 < w[1].0);
         if !body.is_empty()
@@ -266,7 +273,7 @@ impl Restore {
             return Err(corrupt("it is malformed"));
         }
         let table = TableWriter::new(head.range, head.secret);
-        Ok(Restore { head, chain, table, sessions: Sessions::default(), records: 0, complete: false })
+        Ok(Restore { head, chain, table, sessions: Sessions::default(), extras, records: 0, complete: false })
     }
 
     /// The index at which the snapshot was taken.
@@ -308,6 +315,18 @@ impl Restore {
                     self.sessions.restore(session).ok_or(corrupt("a session is malformed"))?;
                 }
             }
+            KIND_CATALOG => {
+                while !body.is_empty() {
+                    let item = take_item(&mut body).ok_or(corrupt("a script is cut off"))?;
+                    Arc::make_mut(&mut self.extras.catalog).restore(item).ok_or(corrupt("a script is malformed"))?;
+                }
+            }
+            KIND_WATCHES => {
+                while !body.is_empty() {
+                    let item = take_item(&mut body).ok_or(corrupt("a watch is cut off"))?;
+                    self.extras.watches.restore(item).ok_or(corrupt("a watch is malformed"))?;
+                }
+            }
             KIND_RECORDS => {
                 while !body.is_empty() {
                     let record = take_item(&mut body).ok_or(corrupt("a record is cut off"))?;
@@ -345,7 +364,7 @@ impl Restore {
     }
 
     /// Checks that all chunks have come and match the head.
-    pub(crate) fn into_parts(self) -> Result<(u32, Head, TableWriter, Sessions), CorruptSnapshot> {
+    pub(crate) fn into_parts(self) -> Result<(u32, Head, TableWriter, Sessions, Extras), CorruptSnapshot> {
         let next = self.chain.next;
         let corrupt = |reason| CorruptSnapshot { chunk: next, reason };
         if !self.complete {
@@ -358,7 +377,7 @@ impl Restore {
         if (self.sessions.len() as u64, self.sessions.digest()) != (head.sessions, head.sessions_digest) {
             return Err(corrupt("the sessions do not match the head"));
         }
-        Ok((next, self.head, self.table, self.sessions))
+        Ok((next, self.head, self.table, self.sessions, self.extras))
     }
 }
 
@@ -802,8 +821,6 @@ mod tests {
             digests: Vec::new(),
             checked: LogIndex(0),
             limits: MemoryLimits::default(),
-            last_token: 0,
-            trackers: Trackers::default(),
             sessions: 0,
             keys: u64::MAX,
             bytes: 0,

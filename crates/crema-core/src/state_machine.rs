@@ -9,15 +9,16 @@
 //! A key whose expiry is before log time is absent, even while its record exists. So a key that has expired for one
 //! reader has expired for all later ones.
 
-use crate::changes::{Changes, Event, Events, Position};
+use crate::changes::{Event, Events, Position};
 use crate::codec::{EntryBody, Ops, OpsRef, Request, decode_entry};
+use crate::command::Op;
 use crate::command::expiry::EntryTime;
-use crate::command::state::{Budget, State, Unread, View};
-use crate::command::{Op, Scope};
+use crate::command::state::{Budget, Extras, State, Unread, View};
 use crate::error::{CorruptEntry, CorruptSnapshot, OpError};
 use crate::eviction::EvictionPolicy;
 use crate::ids::{Epoch, LogIndex};
-use crate::key::{KeyRef, Victim};
+use crate::job::{Job, JobRequest, StopSignal};
+use crate::key::Victim;
 use crate::limits::{MAX_REPLY_BYTES, MemoryLimits};
 use crate::mutant::{self, Mutant, planted};
 use crate::published::Published;
@@ -25,7 +26,7 @@ use crate::reply::{Outcome, Reply};
 use crate::session::{Sessions, Verdict};
 use crate::slot::{Slot, SlotRange};
 use crate::snapshot::{DIGESTS_KEPT, Head, Restore, Snapshot, SnapshotStep};
-use crate::store::{Table, TableWriter};
+use crate::store::{Reader, Table, TableWriter, Writer};
 use crate::time::{LogTime, has_expired};
 use crate::trackers::Trackers;
 use crate::value::Entry;
@@ -102,9 +103,7 @@ pub struct StateMachine {
     limits: MemoryLimits,
     removed: Removed,
     snapshot: Option<Snapshot>,
-    last_token: u64,
-    trackers: Trackers,
-    changes: Changes,
+    extras: Extras,
 }
 
 impl StateMachine {
@@ -126,9 +125,7 @@ impl StateMachine {
             limits: MemoryLimits::default(),
             removed: Removed::default(),
             snapshot: None,
-            last_token: 0,
-            trackers: Trackers::default(),
-            changes: Changes::default(),
+            extras: Extras::default(),
         }
     }
 
@@ -147,7 +144,8 @@ impl StateMachine {
             let entry = decode_entry(payload).map_err(|e| corrupt(e.to_string()))?;
             self.log_time = self.log_time.max(entry.stamp);
             self.published.set_log_time(self.log_time);
-            self.changes.begin(index, self.log_time);
+            self.extras.changes.begin(index, self.log_time);
+            self.extras.watches.remove_old(self.log_time);
             match entry.body {
                 EntryBody::Batch(requests) => {
                     self.wall_offset = entry.wall_offset;
@@ -199,7 +197,10 @@ impl StateMachine {
                     for victim in victims.iter() {
                         for (db, key) in self.table.remove(victim, |e| !expired_only || expired(e)) {
                             *total += 1;
-                            self.changes.record(db, event, &key);
+                            self.extras.changes.record(db, event, &key);
+                            if !expired_only {
+                                self.extras.watches.changed(victim.hash);
+                            }
                         }
                     }
                 }
@@ -231,11 +232,11 @@ impl StateMachine {
         };
         let log_time = self.log_time;
         let view = View {
-            table: self.table.table(),
+            store: Reader::Table(self.table.table()),
             log_time,
             now: log_time.max(estimate),
             wall_offset: self.wall_offset,
-            changes: &self.changes,
+            extras: &self.extras,
             position: Position { epoch: self.epoch, index: self.applied },
         };
         let mut budget = Budget::new(room);
@@ -265,6 +266,33 @@ impl StateMachine {
         }
     }
 
+    /// Prepares the next entry from requests with scripts. Until the job has ended, no entry may change this state.
+    /// `stamp` and `wall_offset` are those of [`crate::EntryBuilder::new`].
+    pub fn job(&self, stamp: LogTime, wall_offset: i64, mut requests: Vec<JobRequest>) -> Job {
+        let time = EntryTime { log_time: self.log_time.max(stamp), wall_offset };
+        let mut executes = self.sessions.forecast();
+        for request in requests.iter_mut().filter(|request| !executes(request.tag)) {
+            // The session answers it, so no client gets this error.
+            request.refusal = Some(OpError::ScriptsBusy);
+        }
+        if let Some(first) = requests.first_mut()
+            && let Some(watch) = OpsRef::trusted(&first.ops).ok().and_then(|ops| ops.condition())
+            && !self.extras.watches.holds(watch.id, watch.keys, time.log_time)
+        {
+            first.refusal = Some(OpError::WatchedKeyChanged);
+        }
+        let (last_token, catalog) = (self.extras.last_token, self.extras.catalog.clone());
+        Job {
+            requests,
+            table: self.table().clone(),
+            extras: Extras { last_token, catalog, ..Extras::default() },
+            time,
+            limits: self.limits,
+            position: Position { epoch: self.epoch, index: self.applied },
+            stop: StopSignal::default(),
+        }
+    }
+
     /// As in a Redis transaction, a failed operation does not undo the others. If the shard lacks a slot of any
     /// operation, it executes none.
     fn execute(&mut self, index: LogIndex, ops: Ops<'_>, wall_offset: i64, room: &mut usize) -> Reply {
@@ -281,14 +309,12 @@ impl StateMachine {
         let time = EntryTime { log_time: self.log_time, wall_offset };
         let position = Position { epoch: self.epoch, index };
         let mut one = |m: &mut Self, op: Op<'_>| {
-            let events = if m.changes.recording() { op.events() } else { Events::default() };
+            let events = if m.extras.changes.recording() { op.events() } else { Events::default() };
             let mut state = State {
-                table: &mut m.table,
+                store: Writer::Table(&mut m.table),
                 time,
                 limits: m.limits,
-                last_token: &mut m.last_token,
-                trackers: &mut m.trackers,
-                changes: &mut m.changes,
+                extras: &mut m.extras,
                 events,
                 position,
             };
@@ -299,12 +325,15 @@ impl StateMachine {
             Ops::Several(ops) => ops,
         };
         self.together(ops.is_write(), |m| {
-            let replies = ops.iter().map(|op| {
-                let reply = one(m, op);
+            let mut replies = Vec::with_capacity(ops.len());
+            for op in ops.iter() {
+                match one(m, op) {
+                    failed @ Reply::Error(OpError::WatchedKeyChanged) if replies.is_empty() => return failed,
+                    reply => replies.push(reply),
+                }
                 mutant::between_keys();
-                reply
-            });
-            Reply::Array(replies.collect())
+            }
+            Reply::Array(replies)
         })
     }
 
@@ -321,13 +350,7 @@ impl StateMachine {
     }
 
     fn owns_all<'a>(&self, mut ops: impl Iterator<Item = Op<'a>>) -> bool {
-        ops.all(|op| match op.scope() {
-            Scope::Key(KeyRef { slot, .. }) | Scope::Slot(slot) => self.range.contains(slot),
-            Scope::Keys(keys) => keys.iter().all(|key| self.range.contains(key.slot)),
-            Scope::Database(db) => self.range.has_database(db),
-            Scope::Cursor(db, cursor) => self.table.table().holds_cursor(db, cursor),
-            Scope::Everything => true,
-        })
+        ops.all(|op| op.belongs_to(self.table.table()))
     }
 
     fn wrong_slot(&self) -> Reply {
@@ -360,8 +383,6 @@ impl StateMachine {
             digests: self.digests.iter().copied().collect(),
             checked: self.checked,
             limits: self.limits,
-            last_token: self.last_token,
-            trackers: self.trackers.clone(),
             sessions: self.sessions.len() as u64,
             keys: table.keys(),
             bytes: table.bytes(),
@@ -369,7 +390,7 @@ impl StateMachine {
             sessions_digest: self.sessions.digest(),
             digest: self.digest(),
         };
-        let (snapshot, chunk) = Snapshot::begin(&head, &self.sessions);
+        let (snapshot, chunk) = Snapshot::begin(&head, &self.sessions, &self.extras);
         self.snapshot = Some(snapshot);
         Some(chunk)
     }
@@ -427,7 +448,8 @@ impl StateMachine {
             sessions: Sessions::default(),
             digests: VecDeque::with_capacity(DIGESTS_KEPT),
             checked: LogIndex(0),
-            changes: Changes::default(),
+            // A lost write may have changed a watched key.
+            extras: Extras { changes: Default::default(), watches: Default::default(), ..self.extras },
             ..self
         }
     }
@@ -500,13 +522,14 @@ impl StateMachine {
             policy as u64,
         ];
         let mut bytes = [0u8; 64];
-        for (i, part) in parts.into_iter().chain([self.last_token]).enumerate() {
+        for (i, part) in parts.into_iter().chain([self.extras.last_token]).enumerate() {
             bytes[i * 8..i * 8 + 8].copy_from_slice(&part.to_le_bytes());
         }
-        // Programs before cluster version 3 know no tokens, and those before 4 no trackers. They must get the same digest
-        // while there are none.
-        let digest = xxhash_rust::xxh3::xxh3_64(if self.last_token == 0 { &bytes[..56] } else { &bytes });
-        if self.trackers.is_empty() { digest } else { digest ^ self.trackers.digest() }
+        // Programs before cluster version 3 know no tokens, those before 4 no trackers, and those before 5 no scripts
+        // and watches. They must get the same digest while there are none.
+        let digest = xxhash_rust::xxh3::xxh3_64(if self.extras.last_token == 0 { &bytes[..56] } else { &bytes });
+        let digest = digest ^ self.extras.catalog.digest() ^ self.extras.watches.digest();
+        if self.extras.trackers.is_empty() { digest } else { digest ^ self.extras.trackers.digest() }
     }
 
     /// Number of keys. Expired keys count until their records are removed.
@@ -519,9 +542,9 @@ impl StateMachine {
         self.table().bytes()
     }
 
-    /// Bytes that count against [`MemoryLimits::max_bytes`]: keys, values, and memory to choose victims.
+    /// Bytes that count against [`MemoryLimits::max_bytes`]: keys, values, scripts, and memory to choose victims.
     pub fn used(&self) -> u64 {
-        self.limits.used(self.keys(), self.bytes())
+        self.extras.used(Reader::Table(self.table()), self.limits)
     }
 
     /// The part of [`StateMachine::used`] that the policy cannot free.
@@ -532,7 +555,7 @@ impl StateMachine {
                 let (keys, bytes) = self.table().expiring();
                 self.limits.used(keys, bytes)
             }
-            Some(_) => self.used(),
+            Some(_) => self.limits.used(self.keys(), self.bytes()),
         };
         self.used() - freed
     }
@@ -544,22 +567,22 @@ impl StateMachine {
 
     /// The nodes that track changes for the caches of their clients.
     pub fn trackers(&self) -> &Trackers {
-        &self.trackers
+        &self.extras.trackers
     }
 
     /// No later entry has changed a key, while there are trackers.
     pub fn unchanged_since(&self) -> LogIndex {
-        self.changes.unchanged_since()
+        self.extras.changes.unchanged_since()
     }
 
     /// The last entry with a recorded change, for watchers.
     pub fn last_change(&self) -> Option<LogIndex> {
-        self.changes.last()
+        self.extras.changes.last()
     }
 
     /// Whether an entry after `after` has changed a key that begins with `prefix`. Also if that is not known any more.
     pub fn has_changed(&self, after: LogIndex, db: u8, prefix: &[u8]) -> bool {
-        self.changes.any(after, db, prefix)
+        self.extras.changes.any(after, db, prefix)
     }
 
     /// How many records entries have removed.
@@ -623,10 +646,9 @@ impl Restore {
     /// # Errors
     /// Chunks are missing, or the state does not match the head.
     pub fn finish(self) -> Result<StateMachine, CorruptSnapshot> {
-        let (next, head, table, sessions) = self.into_parts()?;
+        let (next, head, table, sessions, mut extras) = self.into_parts()?;
         let published = Arc::new(Published::new(table.table().clone(), head.log_time));
-        let mut changes = Changes::default();
-        changes.restore(&head.trackers, head.applied);
+        extras.changes.restore(&extras.trackers, head.applied);
         let machine = StateMachine {
             range: head.range,
             epoch: head.epoch,
@@ -641,9 +663,7 @@ impl Restore {
             limits: head.limits,
             removed: Removed::default(),
             snapshot: None,
-            last_token: head.last_token,
-            trackers: head.trackers,
-            changes,
+            extras,
         };
         if machine.digest() != head.digest {
             return Err(CorruptSnapshot { chunk: next, reason: "the state has another digest" });

@@ -56,6 +56,9 @@ mod net;
 mod node;
 mod peers;
 mod resp;
+/// Only for the tests of this repository.
+#[doc(hidden)]
+pub mod script;
 
 pub use crema_core::EvictionPolicy;
 pub use crema_gossip::{

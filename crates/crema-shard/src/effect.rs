@@ -1,12 +1,13 @@
 //! The effects that a [`crate::Host`] returns.
 
 use crate::client_memory::Grant;
-use crate::input::{ConnId, Token};
+use crate::input::{ConnId, JobId, Token};
 use crate::members::Member;
 use crate::message::{Answer, Channel, Chunk, ChunkAck, Envelope, Kind, Ticket};
 use crate::operator::{RecoverResult, VoterResult};
 use crate::view::RoutingView;
 use bytes::Bytes;
+use crema_core::job::Job;
 use crema_core::store::Table;
 use crema_core::{ClusterUuid, CodecError, Epoch, Incarnation, NodeId, ReplicaId, Reply, ShardId, Term};
 use raft::eraftpb::{Entry, HardState};
@@ -30,6 +31,8 @@ pub enum Refusal {
     NoLeader(ShardId),
     /// The leader was busy until the deadline.
     Busy(ShardId),
+    /// The shard is running a long script.
+    LongScript(ShardId),
     /// This node does not know the placement yet.
     NotReady,
     /// The shard has no majority at present.
@@ -271,6 +274,8 @@ pub struct Effects {
     pub persist: Vec<PersistBatch>,
     /// Parts of checkpoints to write.
     pub checkpoints: Vec<CheckpointWrite>,
+    /// Jobs to run on other threads. Report each with [`crate::Input::JobDone`].
+    pub jobs: Vec<(JobId, Job)>,
     /// Frames to send.
     pub sends: Vec<Send>,
     /// Frames that did not decode.
@@ -300,6 +305,7 @@ impl Effects {
     pub fn clear(&mut self) {
         self.persist.clear();
         self.checkpoints.clear();
+        self.jobs.clear();
         self.sends.clear();
         self.bad_frames.clear();
         self.completions.clear();
@@ -315,6 +321,7 @@ impl Effects {
     pub fn is_empty(&self) -> bool {
         self.persist.is_empty()
             && self.checkpoints.is_empty()
+            && self.jobs.is_empty()
             && self.sends.is_empty()
             && self.bad_frames.is_empty()
             && self.completions.is_empty()

@@ -3,6 +3,7 @@
 use crate::message::Channel;
 use crate::operator::{RecoverRequest, VoterRequest};
 use bytes::Bytes;
+use crema_core::job::JobResult;
 use crema_core::{MonoTime, NodeId, Process, ReplicaId, ShardId, Term};
 use serde::{Deserialize, Serialize};
 
@@ -93,6 +94,19 @@ pub enum Input {
         /// The new leader's node.
         to: NodeId,
     },
+    /// A job of [`crate::Effects::jobs`] has ended. It has no result after a panic.
+    JobDone(JobId, Option<JobResult>),
+}
+
+/// Names a job that runs scripts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JobId {
+    /// The shard.
+    pub shard: ShardId,
+    /// Its leader.
+    pub replica: ReplicaId,
+    /// Counts the jobs of this replica.
+    pub number: u64,
 }
 
 /// A client connection or an embedded caller. Ids are unique within an incarnation. Requests of one connection take

@@ -593,9 +593,15 @@ pub enum Control {
         /// The version.
         version: u32,
     },
+    /// All shards that the sender leads and that are busy with a long script.
+    BusyShards {
+        /// The shards.
+        #[serde(deserialize_with = "bounded_vec::<_, _, HELD_AT_ONCE>")]
+        shards: Vec<ShardId>,
+    },
 }
 
-/// Limit of [`Control::Held`].
+/// Limit of [`Control::Held`] and [`Control::BusyShards`].
 pub const HELD_AT_ONCE: usize = 256;
 
 /// Encodes a frame.

@@ -195,6 +195,7 @@ pub fn digest(effects: &Effects) -> u64 {
             other => hash.add(other),
         }
     }
+    effects.jobs.iter().for_each(|(id, _)| hash.add(id));
     hash.add(&effects.deliveries);
     hash.add(&(&effects.led, &effects.notes, &effects.recoveries, &effects.voters));
     hash.0.digest()

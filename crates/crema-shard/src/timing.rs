@@ -25,6 +25,8 @@ pub struct Timing {
     pub heartbeat_timeout: Duration,
     /// Period of repeated requests to the meta group's leader.
     pub ask_again: Duration,
+    /// A leader stops a script after this time. Nodes may differ in it.
+    pub script_limit: Duration,
 }
 
 impl Default for Timing {
@@ -39,6 +41,7 @@ impl Default for Timing {
             heartbeat: Duration::from_millis(100),
             heartbeat_timeout: Duration::from_millis(600),
             ask_again: Duration::from_millis(100),
+            script_limit: Duration::from_secs(4),
         }
     }
 }

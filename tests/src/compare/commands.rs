@@ -14,6 +14,8 @@
 //! | `S` | seconds, and `M` milliseconds, from now |
 //! | `U` | a time in seconds, and `W` in milliseconds |
 //! | `P` | a pattern |
+//! | `L` | a script, and `X` the SHA-1 of one |
+//! | `Y` | a library of functions |
 //! | `…+` | one to four of the placeholders before it, as in `K+` and `KV+` |
 
 use crema_shard::sim::rng::Rng;
@@ -162,6 +164,75 @@ const TEMPLATES: &[&str] = &[
     "pubsub channels",
     "pubsub numsub K K",
     "pubsub numpat",
+    "watch K+",
+    "unwatch",
+    "eval L 2 K K V N",
+    "eval L 2 K K V N",
+    "eval L 2 K K N F",
+    "eval L 1 K V",
+    "eval L I K",
+    "eval_ro L 2 K K V N",
+    "evalsha X 1 K",
+    "evalsha_ro X 0",
+    "script load L",
+    "script exists X+",
+    "script flush",
+    "script flush K",
+    "script kill",
+    "function load Y",
+    "function load replace Y",
+    "function delete one",
+    "function flush",
+    "function list libraryname one withcode",
+    "fcall add 1 K N",
+    "fcall LOOK 1 K",
+    "fcall look I K",
+    "fcall_ro add 1 K N",
+    "fcall_ro look 1 K",
+    "command getkeys eval L 2 K K V",
+];
+
+/// Runs the command in its arguments.
+pub const AS_SCRIPT: &str = "return redis.pcall(unpack(ARGV))";
+
+const SCRIPTS: &[&str] = &[
+    "return 1",
+    "return {KEYS[1], KEYS[2], ARGV[1], ARGV[2], 3.99, true, false, nil, 5}",
+    "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('del', KEYS[1]) else return 0 end",
+    "local n = redis.call('incr', KEYS[1]) if n == 1 then redis.call('expire', KEYS[1], 500) end return n > 2",
+    "redis.call('set', KEYS[1], ARGV[1]) redis.call('incr', KEYS[2]) return redis.call('mget', 'a', 'b', 'c')",
+    "redis.call('append', KEYS[1], 'z') redis.call('rename', KEYS[1], KEYS[2]) return redis.call('dbsize')",
+    "redis.call('del', KEYS[1]) redis.call('set', 'c', 1) local k = redis.call('keys', '*') table.sort(k) return k",
+    "redis.call('flushdb') redis.call('set', KEYS[1], 0.1) return redis.call('scan', 0)",
+    "redis.setresp(3) return {redis.call('get', KEYS[1]), {map = {a = 1}}, {set = {b = true}}, {double = 1.5}}",
+    "local ok, e = pcall(redis.call, 'incrby', KEYS[1], ARGV[1]) return {ok, type(e)}",
+    "return {redis.status_reply('fine'), redis.error_reply('MY error'), redis.sha1hex(ARGV[1] or '')}",
+    "return cjson.encode({cjson.decode(cjson.encode(ARGV)), {k = KEYS[1]}, 0.1, cjson.null})",
+    "local packed = cmsgpack.pack(ARGV, {1.5, -7, {a = true}}) return {packed, (cmsgpack.unpack(packed))}",
+    "local n = #(ARGV[1] or '') return {struct.pack('>Hd', n, n / 3), bit.tohex(bit.bxor(bit.rol(n, 29), 77))}",
+    "return {(ARGV[1] or ''):gsub('(a+)(b?)', '%2-%1')}",
+    "#!lua flags=no-writes\nreturn redis.call('del', KEYS[1])",
+    "#!lua\nreturn redis.call('strlen', KEYS[1])",
+    "redis.call('set', KEYS[1], 'before the error')\nerror('on purpose')",
+    "return redis.call('multi')",
+    "x = 1",
+    "return os.time()",
+    "return (",
+];
+
+/// Of the first script, also in upper case, and of none.
+const SHAS: [&str; 3] = [
+    "e0e1f9fabfc9d4800c877a703b823ac0578ff8db",
+    "E0E1F9FABFC9D4800C877A703B823AC0578FF8DB",
+    "ffffffffffffffffffffffffffffffffffffffff",
+];
+
+const LIBRARIES: &[&str] = &[
+    "#!lua name=one\nredis.register_function('add', function(k, a) return redis.call('incrby', k[1], a[1]) > 0 end)",
+    "#!lua name=one\nredis.register_function{function_name='look', flags={'no-writes'}, callback=function(k) return k end}",
+    "#!lua name=two\nredis.register_function('look', function(k) return redis.call('get', k[1]) end)",
+    "#!lua name=three\nlocal nothing",
+    "return 1",
 ];
 
 const KEYS: [&str; 5] = ["a", "b", "c", "key:1", "key:2"];
@@ -183,18 +254,23 @@ impl Commands {
 
     /// Some commands, perhaps as a transaction.
     pub fn draw(&mut self) -> Vec<Vec<Vec<u8>>> {
-        if !self.rng.permille(30) {
+        if !self.rng.permille(60) {
             return vec![self.one()];
         }
         let words = |name: &str| vec![name.as_bytes().to_vec()];
-        let mut all = vec![words("multi")];
+        let mut all = Vec::new();
+        if self.rng.permille(500) {
+            all.push(self.fill("watch K+"));
+            all.extend((0..self.rng.range(0, 3)).map(|_| self.one()));
+        }
+        all.push(words("multi"));
         for _ in 0..self.rng.range(0, 6) {
             let command = self.one();
             match command[0].as_slice() {
-                // Redis allows them here, and Crema does not.
-                b"keys" | b"randomkey" | b"pubsub" => {}
+                // Redis allows them here, and Crema does not, or not after WATCH.
+                b"pubsub" | b"script" | b"function" | b"client" | b"config" | b"select" => {}
                 // They belong to the transaction itself.
-                b"exec" | b"discard" | b"multi" => {}
+                b"exec" | b"discard" | b"multi" | b"watch" => {}
                 _ => all.push(command),
             }
         }
@@ -204,6 +280,16 @@ impl Commands {
 
     fn one(&mut self) -> Vec<Vec<u8>> {
         let template = *self.rng.pick(TEMPLATES);
+        let command = self.fill(template);
+        // Scripts cannot ask about nodes.
+        let only_plain = ["command", "pubsub"].iter().any(|name| template.starts_with(name));
+        if only_plain || !self.rng.permille(200) {
+            return command;
+        }
+        ["eval", AS_SCRIPT, "0"].map(Vec::from).into_iter().chain(command).collect()
+    }
+
+    fn fill(&mut self, template: &str) -> Vec<Vec<u8>> {
         let mut command = Vec::new();
         for word in template.split(' ') {
             let (places, times) = match word.strip_suffix('+') {
@@ -231,6 +317,9 @@ impl Commands {
         let text = match place {
             'K' => (*rng.pick(&KEYS)).to_owned(),
             'H' => (*rng.pick(&LOGLOGS)).to_owned(),
+            'L' => (*rng.pick(SCRIPTS)).to_owned(),
+            'X' => (*rng.pick(&SHAS)).to_owned(),
+            'Y' => (*rng.pick(LIBRARIES)).to_owned(),
             'P' => (*rng.pick(&PATTERNS)).to_owned(),
             'V' => match rng.below(5) {
                 0 => rng.range(0, 100).to_string(),

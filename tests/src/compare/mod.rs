@@ -89,6 +89,9 @@ impl Connection {
     }
 
     fn empty(&mut self) -> Result<()> {
+        self.call(&[b"unwatch"])?;
+        self.call(&[b"script", b"flush"])?;
+        self.call(&[b"function", b"flush"])?;
         self.call(&[b"flushdb"]).map(drop)
     }
 

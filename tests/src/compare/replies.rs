@@ -95,6 +95,7 @@ pub fn agree(commands: &[Vec<Vec<u8>>], redis: &Reply, crema: &Reply) -> bool {
     let subcommand = command.get(1).map_or(&b""[..], |word| word);
     match command[0].as_slice() {
         _ if redis == crema => true,
+        b"eval" if subcommand == super::commands::AS_SCRIPT.as_bytes() => agree(&[command[3..].to_vec()], redis, crema),
         b"keys" | b"scan" => redis.sorted() == crema.sorted(),
         b"randomkey" => !crema.is_error(),
         b"dump" => redis.is_nil() == crema.is_nil() && !crema.is_error(),

@@ -66,7 +66,12 @@ impl Client {
 
     /// Spaces separate arguments.
     pub fn call(&mut self, command: &str) -> io::Result<Value> {
-        let args: Vec<&[u8]> = command.split_ascii_whitespace().map(str::as_bytes).collect();
+        self.words(&command.split_ascii_whitespace().collect::<Vec<_>>())
+    }
+
+    /// The same for arguments that may contain spaces.
+    pub fn words(&mut self, words: &[impl AsRef<[u8]>]) -> io::Result<Value> {
+        let args: Vec<&[u8]> = words.iter().map(AsRef::as_ref).collect();
         let mut bytes = Vec::new();
         encode(&args, &mut bytes);
         self.send(&bytes)?;

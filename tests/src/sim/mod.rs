@@ -14,6 +14,7 @@ pub mod pool;
 pub mod run;
 #[cfg(test)]
 mod scenarios;
+pub mod scripts;
 pub mod workload;
 pub mod world;
 

@@ -28,7 +28,7 @@ const fn hunt(mutant: Mutant, name: &'static str, within: u64) -> Hunt {
 }
 
 /// The limits are several times the observed numbers.
-pub const HUNTS: [Hunt; 28] = [
+pub const HUNTS: [Hunt; 33] = [
     hunt(Mutant::AckBeforeApply, "ack-before-apply", 20),
     Hunt {
         reads: Some(ReadMode::ReadIndex),
@@ -70,6 +70,11 @@ pub const HUNTS: [Hunt; 28] = [
     Hunt { faults: "outage,bit-flip", always: true, ..hunt(Mutant::StatesFromLeaders, "states-from-leaders", 300) },
     Hunt { faults: "kill", always: true, ..hunt(Mutant::LateEndReport, "late-end-report", 1_000) },
     hunt(Mutant::StaleCaches, "stale-caches", 40),
+    Hunt { faults: "estrange", always: true, ..hunt(Mutant::ScriptOnDeposedLeader, "script-on-deposed-leader", 300) },
+    Hunt { faults: "duplicate,reset,full", always: true, ..hunt(Mutant::ScriptRunsTwice, "script-runs-twice", 40) },
+    hunt(Mutant::HalfAScript, "half-a-script", 300),
+    hunt(Mutant::ScriptStartsEarly, "script-starts-early", 40),
+    hunt(Mutant::WatchMissesChange, "watch-misses-change", 40),
 ];
 
 /// Its command-line name.

@@ -6,9 +6,10 @@
 use super::caches::{Caches, Turn};
 use super::judge::OWN;
 use super::model::{Command, Ended, Half, Record, Value};
+use super::scripts;
 use super::world::{Finished, MS, Pair, World};
 use crate::history::{self, Operation};
-use crema_core::{NodeId, Reply, ShardId};
+use crema_core::{NodeId, OpError, Reply, ShardId};
 use crema_shard::sim::rng::Rng;
 use crema_shard::{ClientResult, ConnId, ReadLevel, Refusal, Token};
 use std::collections::BTreeMap;
@@ -42,6 +43,14 @@ const WATCHED_PERMILLE: u64 = 300;
 /// In milliseconds. Some expire before the next write.
 const LIFETIMES: [(u64, u64); 3] = [(20, 200), (200, 1_500), (1_500, 6_000)];
 
+/// An INCR with WATCH.
+enum Optimistic {
+    /// Waits for the number, at this gateway.
+    Reads(NodeId),
+    /// Waits for the transaction that stores this number.
+    Writes(i64),
+}
+
 struct Client {
     gateway: NodeId,
     conn: ConnId,
@@ -58,6 +67,9 @@ pub struct Workload {
     rng: Rng,
     clients: Vec<Client>,
     caches: Option<Caches>,
+    /// How many commands of 1,000 are scripts or use WATCH.
+    scripts: u64,
+    optimistic: BTreeMap<ConnId, Optimistic>,
     keys: Vec<(String, Kind)>,
     used: Vec<u32>,
     held: BTreeMap<String, Value>,
@@ -121,7 +133,11 @@ impl Workload {
         for i in 0..caches.as_ref().map_or(0, |caches| caches.conns().len()) {
             world.remind(rng.below(50 * MS), CACHES + i as u64);
         }
+        let scripts = *rng.pick(&[0, 0, 0, 200, 800]);
+        world.worker = Some(scripts::run_job);
         Workload {
+            scripts,
+            optimistic: BTreeMap::new(),
             rng,
             clients,
             caches,
@@ -202,6 +218,12 @@ impl Workload {
         for _ in 0..burst {
             let (key, command) = self.next_command(conn, reads);
             let patience = Duration::from_millis(self.rng.range(1_000, 5_000));
+            let mut conn = conn;
+            if command == Command::Incr && !key.starts_with(OWN) && self.rng.permille(self.scripts / 2) {
+                // It takes two requests, so later commands of the same connection would overtake it.
+                conn = world.connect();
+                self.optimistic.insert(conn, Optimistic::Reads(gateway));
+            }
             self.send(world, gateway, conn, &key, command, patience);
         }
     }
@@ -331,7 +353,16 @@ impl Workload {
                 let level = max_age_ms.map_or(ReadLevel::Local, |ms| ReadLevel::Bounded(Duration::from_millis(ms)));
                 world.submit_read(gateway, conn, key, ops, level, patience)?
             }
-            _ => world.submit(gateway, conn, key, command.is_write(), ops, patience)?,
+            _ if self.optimistic.contains_key(&conn) => {
+                world.submit(gateway, conn, key, true, scripts::watch(conn, key), patience)?
+            }
+            _ => {
+                let is_script = self.active && self.rng.permille(self.scripts);
+                match is_script.then(|| scripts::as_script(&command, key)).flatten() {
+                    Some(script) => world.submit(gateway, conn, key, true, script, patience)?,
+                    None => world.submit(gateway, conn, key, command.is_write(), ops, patience)?,
+                }
+            }
         };
         if let Command::SetPx { px, .. } = command
             && self.rng.permille(WATCHED_PERMILLE)
@@ -368,6 +399,7 @@ impl Workload {
             let ret = self.tick();
             // The client has disconnected.
             let Some(place) = self.open.remove(&(conn, token)) else { continue };
+            let Some(result) = self.as_plain(world, conn, place, result) else { continue };
             let record = &mut self.history[place];
             if let ClientResult::Reply(reply) = &result
                 && record.key.starts_with('n')
@@ -385,6 +417,9 @@ impl Workload {
             record.ret = ret;
             record.ret_ns = world.now();
             record.ended = Some(match result {
+                ClientResult::Reply(Reply::Error(
+                    OpError::WatchedKeyChanged | OpError::ScriptsBusy | OpError::ScriptTooSlow,
+                )) => Ended::NotApplied,
                 ClientResult::Reply(reply) => Ended::Replied(reply),
                 ClientResult::NotApplied(Refusal::WrongShard) => {
                     return Err(format!("{} of {conn:?}: answered `wrong shard`, but no slot has moved", record.key));
@@ -394,6 +429,34 @@ impl Workload {
             });
         }
         Ok(())
+    }
+
+    /// The result that the plain command would have. `None` if an INCR with WATCH continues.
+    fn as_plain(
+        &mut self,
+        world: &mut World,
+        conn: ConnId,
+        place: usize,
+        result: ClientResult,
+    ) -> Option<ClientResult> {
+        let step = self.optimistic.remove(&conn);
+        let ClientResult::Reply(reply) = result else { return Some(result) };
+        let key = &self.history[place].key;
+        Some(ClientResult::Reply(match (step, reply) {
+            (Some(Optimistic::Reads(gateway)), reply) => {
+                let Some((number, ops)) = scripts::increment(conn, key, &reply) else {
+                    return Some(ClientResult::Reply(reply));
+                };
+                let Some(token) = world.submit(gateway, conn, key, true, ops, Duration::from_secs(1)) else {
+                    return Some(ClientResult::Unknown);
+                };
+                self.optimistic.insert(conn, Optimistic::Writes(number));
+                self.open.insert((conn, token), place);
+                return None;
+            }
+            (Some(Optimistic::Writes(number)), Reply::Array(_)) => Reply::Int(number),
+            (_, reply) => scripts::as_plain(reply),
+        }))
     }
 
     /// Disconnects the clients with caches.

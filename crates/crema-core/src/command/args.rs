@@ -85,6 +85,22 @@ impl<'a> List<'a> {
         })
     }
 
+    /// The items as the arguments of a command. `ranges` is a buffer.
+    pub fn as_args(self, ranges: &'a mut Vec<(u32, u32)>) -> Args<'a> {
+        let bytes = match self {
+            List::Args(args, from) => return Args { ranges: args.ranges.get(from..).unwrap_or_default(), ..args },
+            List::Bytes(bytes) => bytes,
+        };
+        let mut end = 0;
+        ranges.clear();
+        for item in self.iter() {
+            let start = end + 4;
+            end = start + item.len() as u32;
+            ranges.push((start, end));
+        }
+        Args { bytes, ranges }
+    }
+
     /// The number of items.
     pub fn len(self) -> usize {
         self.iter().count()
@@ -131,7 +147,7 @@ impl std::fmt::Debug for List<'_> {
 
 impl Serialize for List<'_> {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        let mut bytes = Vec::new();
+        let mut bytes = Vec::with_capacity(self.check().unwrap_or(0));
         for item in self.iter() {
             bytes.extend_from_slice(&(item.len() as u32).to_le_bytes());
             bytes.extend_from_slice(item);

@@ -213,6 +213,8 @@ fn change(
         new.extend_from_slice(old);
         new.resize(len, 0);
         Ok(match change(new) {
+            // As in Redis, this is no change for WATCH and notifications.
+            Some(reply) if new[..] == *old => (Reply::Int(reply), Edit::Keep),
             Some(reply) => (Reply::Int(reply), Expiry::Keep.put(Value::string(new), entry)),
             None => (Reply::Nil, Edit::Keep),
         })

@@ -171,3 +171,19 @@ macro_rules! carry_no_value {
         })*
     };
 }
+
+macro_rules! carry_only_a_slot {
+    ($($name:ident),*) => {
+        $(impl<'a> Operation<'a> for $name {
+            fn scope(&self) -> Scope<'a> {
+                Scope::Slot(self.slot)
+            }
+            fn check(&self) -> Result<usize, CodecError> {
+                Ok(0)
+            }
+            fn returns_value(&self) -> bool {
+                false
+            }
+        })*
+    };
+}

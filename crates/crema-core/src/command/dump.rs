@@ -14,6 +14,8 @@ use crate::value::{Edit, Value};
 use serde::{Deserialize, Serialize};
 
 const STRING_TYPE: u8 = 0;
+/// FUNCTION DUMP has this type and a string for each library.
+const LIBRARY_TYPE: u8 = 245;
 /// That of Redis 7.0.
 const WRITTEN_VERSION: u16 = 10;
 const NEWEST_VERSION: u16 = 12;
@@ -87,7 +89,30 @@ fn checked(payload: &[u8]) -> Option<&[u8]> {
 
 fn encode(value: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(value.len() + 16);
-    out.push(STRING_TYPE);
+    put_string(&mut out, STRING_TYPE, value);
+    finish(out)
+}
+
+/// The reply of FUNCTION DUMP.
+pub fn encode_libraries<'a>(sources: impl Iterator<Item = &'a [u8]>) -> Vec<u8> {
+    let mut out = Vec::new();
+    sources.for_each(|source| put_string(&mut out, LIBRARY_TYPE, source));
+    finish(out)
+}
+
+/// The sources in a reply of FUNCTION DUMP. `None` if it is malformed or too large.
+pub fn decode_libraries(payload: &[u8]) -> Option<Vec<Cow<'_, [u8]>>> {
+    let (mut body, mut sources, mut room) = (checked(payload)?, Vec::new(), MAX_VALUE_BYTES);
+    while !body.is_empty() {
+        let (source, rest) = take_string(body.strip_prefix(&[LIBRARY_TYPE])?)?;
+        (body, room) = (rest, room.checked_sub(source.len() + size_of_val(&source))?);
+        sources.push(source);
+    }
+    Some(sources)
+}
+
+fn put_string(out: &mut Vec<u8>, kind: u8, value: &[u8]) {
+    out.push(kind);
     match value.len() {
         len @ ..0x40 => out.push(len as u8),
         len @ ..0x4000 => out.extend_from_slice(&(0x4000 | len as u16).to_be_bytes()),
@@ -97,6 +122,9 @@ fn encode(value: &[u8]) -> Vec<u8> {
         }
     }
     out.extend_from_slice(value);
+}
+
+fn finish(mut out: Vec<u8>) -> Vec<u8> {
     out.extend_from_slice(&WRITTEN_VERSION.to_le_bytes());
     out.extend_from_slice(&crc64(&out).to_le_bytes());
     out
@@ -104,20 +132,27 @@ fn encode(value: &[u8]) -> Vec<u8> {
 
 /// The string of a payload. `None` if it is malformed, or of another type.
 fn decode(body: &[u8]) -> Option<Cow<'_, [u8]>> {
-    let [STRING_TYPE, rest @ ..] = body else { return None };
-    let number = |n: i64, rest: &[u8]| rest.is_empty().then(|| Cow::Owned(n.to_string().into_bytes()));
-    let (len, value) = match rest {
+    let (value, rest) = take_string(body.strip_prefix(&[STRING_TYPE])?)?;
+    rest.is_empty().then_some(value)
+}
+
+/// Also returns the bytes after it.
+fn take_string(bytes: &[u8]) -> Option<(Cow<'_, [u8]>, &[u8])> {
+    let number = |n: i64, rest| Some((Cow::Owned(n.to_string().into_bytes()), rest));
+    let (len, rest) = match bytes {
         [0xc0, a, rest @ ..] => return number(i64::from(*a as i8), rest),
         [0xc1, a, b, rest @ ..] => return number(i64::from(i16::from_le_bytes([*a, *b])), rest),
         [0xc2, a, b, c, d, rest @ ..] => return number(i64::from(i32::from_le_bytes([*a, *b, *c, *d])), rest),
         [0xc3, rest @ ..] => {
             let (packed, rest) = length(rest)?;
             let (len, rest) = length(rest)?;
-            return if rest.len() == packed { decompress(rest, len).map(Cow::Owned) } else { None };
+            let (packed, rest) = rest.split_at_checked(packed)?;
+            return Some((Cow::Owned(decompress(packed, len)?), rest));
         }
         rest => length(rest)?,
     };
-    (value.len() == len && len <= MAX_VALUE_BYTES).then_some(Cow::Borrowed(value))
+    let (value, rest) = rest.split_at_checked(len)?;
+    (len <= MAX_VALUE_BYTES).then_some((Cow::Borrowed(value), rest))
 }
 
 fn length(bytes: &[u8]) -> Option<(usize, &[u8])> {

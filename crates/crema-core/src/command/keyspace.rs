@@ -143,7 +143,7 @@ pub struct DbSize {
 
 impl DbSize {
     pub(super) fn list(&self, view: View<'_>, _: &mut Budget) -> Result<Reply, OpError> {
-        Ok(Reply::Int(view.table.len(self.db) as i64))
+        Ok(Reply::Int(view.store.len(self.db) as i64))
     }
 }
 
@@ -174,13 +174,18 @@ pub struct Scan<'a> {
 }
 
 impl Scan<'_> {
+    /// The cursor at which a database begins.
+    pub fn first_cursor(db: u8) -> u64 {
+        u64::from(crate::slot::slots_of(db).start) << SCAN_SLOT_SHIFT
+    }
+
     pub(super) fn list(&self, view: View<'_>, budget: &mut Budget) -> Result<Reply, OpError> {
         // A step finds fewer bytes than this, but for one key. Checked before the work.
         if budget.left() < SCAN_BYTES {
             return Err(OpError::ReplyTooLarge);
         }
         let Scan { db, cursor, count, pattern } = *self;
-        let step = view.table.scan(cursor, ScanQuery { db, count, now: view.now.0, pattern });
+        let step = view.store.scan(cursor, ScanQuery { db, count, now: view.now.0, pattern });
         budget.take_found(step.keys.iter().map(Bytes::len).sum());
         Ok(Reply::Scan { next: step.next, keys: step.keys })
     }
@@ -212,9 +217,10 @@ pub struct Flush {
 
 impl Flush {
     pub(super) fn write(&self, state: &mut State<'_>, _: &mut Budget) -> Result<Reply, OpError> {
-        state.table.flush(self.db);
+        state.store.flush(self.db);
+        state.extras.watches.flushed(self.db);
         let databases = self.db.map_or(0..DATABASES, |db| db..db + 1);
-        databases.for_each(|db| state.changes.record(db, Event::Flushed, &[]));
+        databases.for_each(|db| state.extras.changes.record(db, Event::Flushed, &[]));
         Ok(Reply::Ok)
     }
 }

@@ -14,6 +14,7 @@
 mod dispatch;
 mod args;
 pub mod bits;
+pub mod catalog;
 pub mod compare;
 pub mod dump;
 pub mod expiry;
@@ -24,10 +25,12 @@ pub mod keyspace;
 pub mod lock;
 pub mod number;
 pub mod rename;
+pub mod script;
 mod spec;
 pub(crate) mod state;
 pub mod string;
 pub mod watch;
+pub mod watched_keys;
 
 pub use args::{Args, List, OwnedArgs, parse_i64};
 pub use spec::*;
@@ -37,7 +40,7 @@ use crate::key::KeyRef;
 use crate::limits::{DATABASES, MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use crate::reply::{Reply, ReplyRef};
 use crate::slot::{SLOT_COUNT, Slot, slot_of};
-use crate::store::SCAN_SLOT_SHIFT;
+use crate::store::{SCAN_SLOT_SHIFT, Table};
 use crate::time::WallTime;
 use crate::value::{Entry, ValueType};
 use crate::wire;
@@ -109,11 +112,23 @@ operations! {
     45 write IncrEx(number::IncrEx<'a>),
     46 write SetIf(compare::SetIf<'a>),
     47 list Lcs(compare::Lcs<'a>),
+    48 write WatchKey(watched_keys::WatchKey<'a>),
+    49 write IfUnchanged(watched_keys::IfUnchanged),
+    50 write Unwatch(watched_keys::Unwatch),
+    51 write RunScript(script::RunScript<'a>),
+    52 write ScriptEffects(script::ScriptEffects<'a>),
+    53 write Refuse(script::Refuse),
+    54 write ChangeCatalog(script::ChangeCatalog<'a>),
+    55 list HasScript(script::HasScript),
 }
+
+/// Wire codes from the list above.
+pub(crate) const IF_UNCHANGED_CODE: u8 = 49;
+pub(crate) const RUN_SCRIPT_CODE: u8 = 51;
 
 /// The newest cluster version that this program knows. All nodes know the operations of the version that an operator has
 /// finalised, and clients can use only those. Raise it for new operations, and add a line to [`Op::needs_version`].
-pub const CLUSTER_VERSION: u32 = 4;
+pub const CLUSTER_VERSION: u32 = 5;
 
 /// Decides which shard can execute an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -171,7 +186,8 @@ impl<'a> Op<'a> {
             0..=17 => 1,
             18..=19 => 2,
             20..=41 => 3,
-            _ => 4,
+            42..=47 => 4,
+            _ => 5,
         }
         .max(if matches!(self, Op::Expire(op) if op.cond == ExpireCond::IfSomeAndLess) { 3 } else { 1 })
     }
@@ -212,7 +228,22 @@ impl<'a> Op<'a> {
         }
     }
 
+    /// Whether the table has all its slots.
+    pub(crate) fn belongs_to(&self, table: &Table) -> bool {
+        let range = table.range();
+        match self.scope() {
+            Scope::Key(KeyRef { slot, .. }) | Scope::Slot(slot) => range.contains(slot),
+            Scope::Keys(keys) => keys.iter().all(|key| range.contains(key.slot)),
+            Scope::Database(db) => range.has_database(db),
+            Scope::Cursor(db, cursor) => table.holds_cursor(db, cursor),
+            Scope::Everything => true,
+        }
+    }
+
     pub(crate) fn writes_many(&self) -> bool {
+        if let Op::ScriptEffects(effects) = self {
+            return !effects.writes.is_empty();
+        }
         self.is_write() && matches!(self.scope(), Scope::Keys(_) | Scope::Database(_) | Scope::Everything)
     }
 

@@ -1,6 +1,6 @@
 //! The rows of the table of commands.
 
-use super::Args;
+use super::{Args, parse_i64};
 
 /// Changes data.
 pub const WRITE: u16 = 1;
@@ -31,9 +31,11 @@ pub const DANGEROUS: u16 = 1 << 12;
 
 /// Concerns messages between clients.
 pub const PUBSUB: u16 = 1 << 13;
+/// Argument 2 is the number of keys, which follow it, as in EVAL.
+pub const COUNTED_KEYS: u16 = 1 << 14;
 
 /// The names that COMMAND shows.
-pub const FLAG_NAMES: [(u16, &str); 11] = [
+pub const FLAG_NAMES: [(u16, &str); 12] = [
     (WRITE, "write"),
     (READONLY, "readonly"),
     (DENYOOM, "denyoom"),
@@ -45,6 +47,7 @@ pub const FLAG_NAMES: [(u16, &str); 11] = [
     (FAST, "fast"),
     (NO_AUTH, "no_auth"),
     (NO_MULTI, "no_multi"),
+    (COUNTED_KEYS, "movablekeys"),
 ];
 
 /// Advice for cluster clients: how to send a command to several nodes and combine the replies.
@@ -53,6 +56,9 @@ pub mod tip {
     pub const VARYING: &str = "nondeterministic_output";
     pub const VARYING_ORDER: &str = "nondeterministic_output_order";
     pub const ALL_SHARDS: &str = "request_policy:all_shards";
+    pub const ALL_NODES: &str = "request_policy:all_nodes";
+    pub const ALL_TRUE: &str = "response_policy:agg_logical_and";
+    pub const ONE_DONE: &str = "response_policy:one_succeeded";
     pub const BY_KEY: &str = "request_policy:multi_shard";
     pub const BY_CURSOR: &str = "request_policy:special";
     pub const SUM: &str = "response_policy:agg_sum";
@@ -196,7 +202,12 @@ impl<C> Spec<C> {
             last if last < 0 => (args.len() + 1).saturating_sub(usize::from(last.unsigned_abs())),
             last => usize::from(last.unsigned_abs()) + 1,
         };
-        let end = if first == 0 { 0 } else { end.min(args.len()) };
+        let (first, end) = if self.has(COUNTED_KEYS) {
+            let count = parse_i64(args.get(2)).and_then(|count| usize::try_from(count).ok());
+            (3, count.map(|count| count.saturating_add(3)).filter(|end| *end <= args.len()).unwrap_or(0))
+        } else {
+            (first, if first == 0 { 0 } else { end.min(args.len()) })
+        };
         let step = usize::from(self.step.unsigned_abs()).max(1);
         (first..end).step_by(step).map(move |i| args.get(i))
     }

@@ -2,25 +2,50 @@
 
 use super::expiry::EntryTime;
 use crate::changes::{Changes, Event, Events, Position};
+use crate::command::catalog::Catalog;
 use crate::error::OpError;
 use crate::key::KeyRef;
 use crate::limits::{MAX_REPLY_BYTES, MemoryLimits};
+use crate::mutant::{Mutant, planted};
 use crate::reply::{Reply, ReplyRef};
-use crate::store::{Table, TableWriter, record_bytes};
+use crate::store::{Reader, Writer, record_bytes};
 use crate::time::{EntryClock, LogTime, has_expired};
 use crate::trackers::Trackers;
 use crate::value::{Edit, Entry};
+use crate::watches::Watches;
 use bytes::Bytes;
+use std::sync::Arc;
+
+/// What operations read and write beside keys and values.
+#[derive(Debug, Default)]
+pub(crate) struct Extras {
+    /// The last fencing token.
+    pub(crate) last_token: u64,
+    pub(crate) trackers: Trackers,
+    pub(crate) watches: Watches,
+    /// A job shares it.
+    pub(crate) catalog: Arc<Catalog>,
+    /// Not replicated.
+    pub(crate) changes: Changes,
+}
+
+impl Extras {
+    /// Bytes of the shard that count against `limits`.
+    pub(crate) fn used(&self, store: Reader<'_>, limits: MemoryLimits) -> u64 {
+        let (keys, bytes) = store.keys_and_bytes();
+        limits.used(keys, bytes) + self.catalog.used()
+    }
+}
 
 #[derive(Clone, Copy)]
 pub(crate) struct View<'s> {
-    pub(crate) table: &'s Table,
+    pub(crate) store: Reader<'s>,
     pub(crate) log_time: LogTime,
     /// Log time, or the leader's later estimate.
     pub(crate) now: LogTime,
     /// Wall time less log time in milliseconds, at the last write.
     pub(crate) wall_offset: i64,
-    pub(crate) changes: &'s Changes,
+    pub(crate) extras: &'s Extras,
     /// The last applied entry, or the one that is being applied.
     pub(crate) position: Position,
 }
@@ -61,7 +86,7 @@ impl View<'_> {
         key: KeyRef<'_>,
         show: impl FnOnce(Option<Entry<'_>>) -> Result<R, OpError>,
     ) -> Result<R, Unread> {
-        self.table.get(key, |entry| {
+        self.store.get(key, |entry| {
             let live = entry.filter(|e| !has_expired(e.expire_at, self.now.0));
             if live.is_none() && entry.is_some_and(|e| !has_expired(e.expire_at, self.log_time.0)) {
                 return Err(Unread::Undecided);
@@ -72,13 +97,10 @@ impl View<'_> {
 }
 
 pub(crate) struct State<'s> {
-    pub(crate) table: &'s mut TableWriter,
+    pub(crate) store: Writer<'s>,
+    pub(crate) extras: &'s mut Extras,
     pub(crate) time: EntryTime,
     pub(crate) limits: MemoryLimits,
-    /// The last fencing token.
-    pub(crate) last_token: &'s mut u64,
-    pub(crate) trackers: &'s mut Trackers,
-    pub(crate) changes: &'s mut Changes,
     /// Of the operation that is being executed.
     pub(crate) events: Events,
     pub(crate) position: Position,
@@ -87,11 +109,11 @@ pub(crate) struct State<'s> {
 impl State<'_> {
     pub(crate) fn view(&self) -> View<'_> {
         View {
-            table: self.table.table(),
+            store: self.store.reader(),
             log_time: self.time.log_time,
             now: self.time.log_time,
             wall_offset: self.time.wall_offset,
-            changes: self.changes,
+            extras: self.extras,
             position: self.position,
         }
     }
@@ -99,22 +121,21 @@ impl State<'_> {
     /// Shows a key, or `None` if it is absent or has expired.
     pub(crate) fn live<R>(&self, key: KeyRef<'_>, show: impl FnOnce(Option<Entry<'_>>) -> R) -> R {
         let now = self.time.log_time.0;
-        self.table.table().get(key, |entry| show(entry.filter(|e| !has_expired(e.expire_at, now))))
+        self.store.reader().get(key, |entry| show(entry.filter(|e| !has_expired(e.expire_at, now))))
     }
 
     /// Larger than every token that was used. Log time is a lower limit, so that tokens also grow after the shard has
     /// lost its data.
     pub(crate) fn next_token(&self) -> u64 {
-        (*self.last_token + 1).max(self.time.log_time.0)
+        (self.extras.last_token + 1).max(self.time.log_time.0)
     }
 
     pub(crate) fn use_token(&mut self, token: u64) {
-        *self.last_token = token;
+        self.extras.last_token = token;
     }
 
     fn used(&self) -> u64 {
-        let table = self.table.table();
-        self.limits.used(table.keys(), table.bytes())
+        self.extras.used(self.store.reader(), self.limits)
     }
 
     /// An expired key is shown as absent, and its record removed.
@@ -125,7 +146,7 @@ impl State<'_> {
     ) -> R {
         let now = self.time.log_time.0;
         let (mut change, mut expires, mut replaces_expired) = (None, false, false);
-        let answer = self.table.edit(key, |entry| {
+        let answer = self.store.edit(key, |entry| {
             let live = entry.filter(|e| !has_expired(e.expire_at, now));
             let (answer, edit) = decide(live);
             let stale = live.is_none() && entry.is_some();
@@ -143,12 +164,15 @@ impl State<'_> {
             (answer, edit)
         });
         if replaces_expired {
-            self.changes.record(key.db, Event::Expired, key.bytes);
+            self.extras.changes.record(key.db, Event::Expired, key.bytes);
         }
         if let Some(event) = change {
-            self.changes.record(key.db, event, key.bytes);
+            if !self.extras.watches.is_empty() && event != Event::Expired && !planted(Mutant::WatchMissesChange) {
+                self.extras.watches.changed(self.store.reader().hash(key));
+            }
+            self.extras.changes.record(key.db, event, key.bytes);
             if expires {
-                self.changes.record(key.db, Event::SetWithExpiry, key.bytes);
+                self.extras.changes.record(key.db, Event::SetWithExpiry, key.bytes);
             }
         }
         answer
@@ -219,6 +243,10 @@ impl Budget {
     pub(crate) fn take(&mut self, bytes: usize) -> Result<(), OpError> {
         self.left = self.left.checked_sub(bytes).ok_or(OpError::ReplyTooLarge)?;
         Ok(())
+    }
+
+    pub(crate) fn steps_used(&self) -> usize {
+        MAX_STEPS - self.steps
     }
 
     /// Call this before the steps.

@@ -416,6 +416,7 @@ impl GetEx<'_> {
             // As in Redis, an absent key comes before an impossible expiry.
             let Some(value) = bytes_of(old)? else { return Ok((Reply::Nil, Edit::Keep)) };
             let edit = match expiry? {
+                Expiry::Never if old.is_some_and(|old| old.expire_at == 0) => Edit::Keep,
                 Expiry::Never => Edit::Expiry(0),
                 Expiry::Keep => Edit::Keep,
                 Expiry::At(at) => Edit::Expiry(at),
@@ -475,7 +476,6 @@ impl Append<'_> {
             let edit = match old {
                 // Not an append: the record of an expired key may exist.
                 None => Edit::Put { value: Value::string(value), expire_at: 0 },
-                Some(_) if value.is_empty() => Edit::Keep,
                 Some(_) => Edit::Append(value),
             };
             Ok((Reply::Int(len as i64), edit))

@@ -4,14 +4,13 @@ use super::expiry::{EntryTime, ExpireAt, SetExpire};
 use super::keys::{Expire, ExpireCond};
 use super::string::{Set, SetCond};
 use super::*;
-use crate::changes::{Changes, Position};
+use crate::changes::Position;
 use crate::ids::{Epoch, LogIndex};
 use crate::limits::MemoryLimits;
 use crate::published::Published;
 use crate::slot::{SLOT_COUNT, SlotRange};
 use crate::store::TableWriter;
 use crate::time::LogTime;
-use crate::trackers::Trackers;
 use crate::value::{Edit, Value};
 
 const NOW: WallTime = WallTime(1_700_000_000_000);
@@ -196,15 +195,12 @@ fn commands_on_strings_refuse_other_types() {
         let published = Published::new(table.table().clone(), LogTime(1000));
         let seen = Published::answers(&op).then(|| published.observe(&op).expect("a key of the shard").answer);
         let time = EntryTime { log_time: LogTime(1000), wall_offset: 0 };
-        let (mut last_token, mut changes, mut trackers) = (0, Changes::default(), Trackers::default());
         let mut state = State {
-            trackers: &mut trackers,
+            extras: &mut Default::default(),
             events: op.events(),
-            table: &mut table,
+            store: crate::store::Writer::Table(&mut table),
             time,
             limits: MemoryLimits::default(),
-            last_token: &mut last_token,
-            changes: &mut changes,
             position: Position { epoch: Epoch(1), index: LogIndex(1) },
         };
         let reply = op.execute(&mut state, &mut Budget::new(100)).unwrap_or_else(Reply::Error);

@@ -21,7 +21,7 @@ pub struct Watch {
 
 impl Watch {
     pub(super) fn write(&self, state: &mut State<'_>, _: &mut Budget) -> Result<Reply, OpError> {
-        state.changes.watch(state.time.log_time.0.saturating_add(self.for_ms));
+        state.extras.changes.watch(state.time.log_time.0.saturating_add(self.for_ms));
         let start = ChangeBatch { next: state.position, missed: false, changes: Vec::new() };
         Ok(Reply::Bulk(start.encode().into()))
     }
@@ -56,7 +56,7 @@ pub struct Changes<'a> {
 impl Changes<'_> {
     fn batch<'s>(&self, view: View<'s>, room: usize) -> ChangeBatch<'s> {
         let choose = |change: &'s Recorded| -> Option<Change<'s>> { change.as_change(self.db, self.prefix) };
-        view.changes.batch(self.after, view.position, room, choose)
+        view.extras.changes.batch(self.after, view.position, room, choose)
     }
 
     pub(super) fn list(&self, view: View<'_>, budget: &mut Budget) -> Result<Reply, OpError> {
@@ -67,9 +67,9 @@ impl Changes<'_> {
 
     /// Whether there is nothing to report yet.
     pub(crate) fn waits(&self, view: View<'_>) -> bool {
-        view.changes.reaches(self.after, view.position)
-            && !view.changes.any(self.after.index, self.db, self.prefix)
-            && view.changes.may_wait(self.after)
+        view.extras.changes.reaches(self.after, view.position)
+            && !view.extras.changes.any(self.after.index, self.db, self.prefix)
+            && view.extras.changes.may_wait(self.after)
     }
 }
 
@@ -102,9 +102,9 @@ impl Track {
         let now = state.time.log_time;
         let until = now.0.saturating_add(self.for_ms);
         if self.for_ms == 0 {
-            state.trackers.remove(self.tracker);
-        } else if state.trackers.add(self.tracker, until, state.position.index, now) {
-            state.changes.watch(until);
+            state.extras.trackers.remove(self.tracker);
+        } else if state.extras.trackers.add(self.tracker, until, state.position.index, now) {
+            state.extras.changes.watch(until);
         } else {
             return Err(OpError::OutOfMemory);
         }
@@ -139,7 +139,7 @@ pub struct Events {
 impl Events {
     fn batch<'s>(&self, view: View<'s>, room: usize) -> EventBatch<'s> {
         let choose = |change: &'s Recorded| -> Option<KeyEvent<'s>> { Some(change.as_event()) };
-        view.changes.batch(self.after, view.position, room, choose)
+        view.extras.changes.batch(self.after, view.position, room, choose)
     }
 
     pub(super) fn list(&self, view: View<'_>, budget: &mut Budget) -> Result<Reply, OpError> {
@@ -150,8 +150,8 @@ impl Events {
 
     /// Whether there is nothing to report yet.
     pub(crate) fn waits(&self, view: View<'_>) -> bool {
-        view.changes.reaches(self.after, view.position)
-            && view.changes.last().is_none_or(|last| last <= self.after.index)
+        view.extras.changes.reaches(self.after, view.position)
+            && view.extras.changes.last().is_none_or(|last| last <= self.after.index)
     }
 }
 

@@ -86,7 +86,9 @@ const CLEAR: SetExpire = SetExpire::Clear;
 
 mod commands;
 mod events;
+mod jobs;
 mod locks;
+mod watches;
 
 #[test]
 fn set_conditions_with_and_without_get() {

@@ -16,7 +16,7 @@
 //! Digests are sums over records, so they do not depend on order or segments.
 //!
 //! `database`, `directory` and `record` are the levels above. `scan`, `walk` and `victims` pass over all records in
-//! small steps.
+//! small steps. `overlay` keeps the changes of scripts that are not committed yet.
 
 use crate::eviction::Queues;
 use crate::key::KeyRef;
@@ -33,11 +33,13 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 mod database;
 mod directory;
+mod overlay;
 mod record;
 mod scan;
 mod victims;
 mod walk;
 
+pub(crate) use overlay::{Overlay, Reader, Writer};
 pub(crate) use record::RecordBytes;
 pub use record::record_bytes;
 pub use scan::{SCAN_BYTES, SCAN_SLOT_SHIFT, ScanQuery, ScanStep};

@@ -55,6 +55,21 @@ impl Record {
         }
     }
 
+    /// A new record with the result of an edit; `None` if the key is absent afterwards.
+    pub(super) fn edited(key: &KeyRef<'_>, old: Option<Entry<'_>>, edit: Edit<'_>) -> Option<Self> {
+        let (old, tail, expire_at) = match (old, edit) {
+            (Some(old), Edit::Keep) => (old, &[][..], old.expire_at),
+            (Some(old), Edit::Append(tail)) => (old, tail, old.expire_at),
+            (Some(old), Edit::Expiry(at)) => (old, &[][..], at),
+            _ => return Record::created(0, key, edit),
+        };
+        Some(Record::new(Self::type_bits(old.value.kind), key.db, key.bytes, [old.value.bytes, tail], expire_at))
+    }
+
+    pub(super) fn without_value(key: &KeyRef<'_>) -> Self {
+        Record::new(0, key.db, key.bytes, [&[], &[]], 0)
+    }
+
     pub(super) fn db(&self) -> u8 {
         self.0[0] & Self::DATABASE
     }

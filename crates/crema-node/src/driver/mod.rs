@@ -22,13 +22,16 @@ use crate::driver::garbage::Garbage;
 use crate::driver::host::NodeHost;
 use crate::driver::led::LedFeed;
 use crate::driver::storage::Storage;
+use crate::driver::workers::Workers;
 use crate::net::log_limit::LogLimit;
 use crate::peers::{Inbox, PeerBatch, PeerEvent, PeerLink, PeersHandle, Refused, SendError, add};
 use arc_swap::ArcSwap;
+use crema_core::job::JobResult;
 use crema_core::{ClusterUuid, IdMap, Incarnation, MonoTime, NodeId, Now, ReplicaId, ShardId};
 use crema_shard::{
     Account, BadFrame, Channel, ClientMemory, ClientResult, Completion, ConnId, Delivery, Effects, Grant, HostStatus,
-    Input as HostInput, LeaderHint, Note, RecoverRequest, RecoverResult, RoutingView, Token, VoterRequest, VoterResult,
+    Input as HostInput, JobId, LeaderHint, Note, RecoverRequest, RecoverResult, RoutingView, Token, VoterRequest,
+    VoterResult,
 };
 use crossbeam::channel::{Receiver, Sender, TryRecvError, TrySendError};
 use std::collections::HashMap;
@@ -48,9 +51,11 @@ pub mod host;
 mod led;
 pub mod recording;
 pub mod storage;
+mod workers;
 
 pub use handle::DriverHandle;
 pub use led::LedReceiver;
+pub use workers::NewEngine;
 
 /// Senders wait while the driver's queue is full: the back-pressure of the whole node.
 pub const INPUT_QUEUE: usize = 16 * 1024;
@@ -87,6 +92,8 @@ pub enum Input {
         /// The chunk.
         seq: u32,
     },
+    /// From a thread that runs scripts.
+    JobDone(JobId, Option<JobResult>),
     /// From gossip.
     LeaderHints(Vec<LeaderHint>),
     /// From gossip: the node is dead or has left.
@@ -260,10 +267,10 @@ impl Driver {
         (sender, inputs): (Inputs, Receiver<Input>),
         storage: Option<Storage>,
         on_view: Option<ViewHook>,
-        memory: Arc<ClientMemory>,
+        (memory, new_engine): (Arc<ClientMemory>, NewEngine),
     ) -> io::Result<(DriverHandle, DriverOutputs)> {
         let view = host.view();
-        Self::start_with(core, host, view, Box::new(peers), (sender, inputs), storage, on_view, memory)
+        Self::start_with(core, host, view, Box::new(peers), (sender, inputs), storage, on_view, (memory, new_engine))
     }
 
     #[allow(clippy::too_many_arguments, reason = "tests replace the host and the peers")]
@@ -275,7 +282,7 @@ impl Driver {
         (sender, inputs): (Inputs, Receiver<Input>),
         storage: Option<Storage>,
         on_view: Option<ViewHook>,
-        memory: Arc<ClientMemory>,
+        (memory, new_engine): (Arc<ClientMemory>, NewEngine),
     ) -> io::Result<(DriverHandle, DriverOutputs)> {
         let (events, event_receiver) = mpsc::channel(EVENT_QUEUE);
         let feed = Arc::new(LedFeed::default());
@@ -289,6 +296,7 @@ impl Driver {
             inputs,
             storage,
             garbage: Garbage::start()?,
+            workers: Workers::new(new_engine, sender.clone()),
             view,
             on_view,
             stats: stats.clone(),
@@ -369,6 +377,7 @@ struct Loop<E> {
     /// channel.
     storage: Option<Storage>,
     garbage: Garbage,
+    workers: Workers,
     view: Arc<ArcSwap<RoutingView>>,
     on_view: Option<ViewHook>,
     stats: Arc<DriverStats>,
@@ -426,7 +435,8 @@ impl<E: HostInterface> Loop<E> {
 
     /// Waits for an input or the next tick.
     async fn wait(&mut self, wake: &Notify, mut timer: Pin<&mut Sleep>) {
-        let left = self.host.next_tick().since(clock::mono()).min(LONGEST_WAIT);
+        let longest = if self.workers.has_waiting() { workers::EXTRA_THREAD_DELAY } else { LONGEST_WAIT };
+        let left = self.host.next_tick().since(clock::mono()).min(longest);
         if left.is_zero() {
             return;
         }
@@ -513,6 +523,7 @@ impl<E: HostInterface> Loop<E> {
             Input::CheckpointWritten { shard, replica, file, seq } => {
                 self.host.handle(now, HostInput::CheckpointWritten { shard, replica, file, seq });
             }
+            Input::JobDone(id, result) => self.host.handle(now, HostInput::JobDone(id, result)),
             Input::NodeGone(node) => self.host.handle(now, HostInput::NodeGone(node)),
             Input::MemoryShare(share) => self.host.handle(now, HostInput::MemoryShare(share)),
             Input::Drain => self.host.handle(now, HostInput::Drain),
@@ -590,6 +601,7 @@ impl<E: HostInterface> Loop<E> {
             add(&self.stats.long_polls, 1);
         }
         self.flush();
+        self.workers.dispatch();
         add(&self.stats.rounds, 1);
         more
     }
@@ -636,6 +648,7 @@ impl<E: HostInterface> Loop<E> {
             }
         }
         self.garbage.take(&mut effects.garbage);
+        self.workers.enqueue(&mut effects.jobs);
         for send in effects.sends.drain(..) {
             self.send(send);
         }

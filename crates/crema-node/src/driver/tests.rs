@@ -105,7 +105,9 @@ impl HostInterface for Fake {
             HostInput::ChangeVoters(request) => self.call("change_voters", format!("{request:?}")),
             HostInput::Drain => self.call("drain", String::new()),
             HostInput::Finalize(version) => self.call("finalize", version.to_string()),
-            HostInput::TransferLeader { .. } => unreachable!("only the simulator uses this input"),
+            HostInput::JobDone(..) | HostInput::TransferLeader { .. } => {
+                unreachable!("only the simulator uses this input")
+            }
         }
     }
     fn shards_at_risk(&self) -> Vec<ShardId> {
@@ -197,7 +199,7 @@ impl Rig {
             channel,
             None,
             hook,
-            memory(),
+            (memory(), Arc::new(|| crate::script::engine(0, 1))),
         );
         let (handle, outputs) = started.unwrap();
         Rig { fake, peers, handle, outputs }
@@ -349,6 +351,7 @@ fn after_a_dropped_frame_the_rest_of_the_round_is_dropped_too() {
         peers: Box::new(FakePeers::default()),
         inputs: input_channel().1,
         storage: None,
+        workers: Workers::new(Arc::new(|| crate::script::engine(0, 1)), input_channel().0),
         garbage: Garbage::start().unwrap(),
         view: Arc::default(),
         on_view: None,
@@ -645,7 +648,16 @@ fn real_node(node: u64, members: &[u64]) -> RealNode {
         generation: 0,
     };
     let host = NodeHost::start(host, Vec::new(), None).unwrap();
-    let (handle, outputs) = Driver::start(core.clone(), host, peers.clone(), channel, None, None, memory()).unwrap();
+    let (handle, outputs) = Driver::start(
+        core.clone(),
+        host,
+        peers.clone(),
+        channel,
+        None,
+        None,
+        (memory(), Arc::new(|| crate::script::engine(0, 1))),
+    )
+    .unwrap();
     RealNode { peers, handle, outputs }
 }
 

@@ -60,6 +60,7 @@ pub(crate) fn refusal(refusal: Refusal) -> CacheError {
         Refusal::Lost(shard) => {
             format!("shard {shard} has lost a majority of its replicas for good: see `crema recover`")
         }
+        Refusal::LongScript(shard) => format!("shard {shard} is running a long script of a Redis client"),
         Refusal::Busy(shard) => format!("the leader of shard {shard} was too busy"),
         Refusal::NotReady => "this node has not created or joined the cluster yet".to_owned(),
         Refusal::WrongShard => "the slot of the key was moving".to_owned(),

@@ -42,6 +42,7 @@ use crate::node::tasks::{
 use crate::peers::end_report::EndReports;
 use crate::peers::{PeerOptions, Peers, PeersConfig, PeersHandle};
 use crate::resp::shortage::relieve;
+use crate::resp::watch::{NodeWatches, end_watches};
 use crate::resp::{FrontConfig, ListenerKind, Server, ServerHandle};
 use crema_core::command::CLUSTER_VERSION;
 use crema_core::{ClusterUuid, Incarnation, NodeId, Process};
@@ -53,7 +54,7 @@ use crema_shard::{ClientMemory, HostConfig, NodeAddrs, Timing, VoterResult};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::{OnceCell, watch};
@@ -194,7 +195,8 @@ impl Node {
             replication: config.replicas,
             addrs: addrs.clone(),
             entropy: [entropy()?, entropy()?, entropy()?],
-            timing: Timing::default(),
+            // The client of a stopped script should get its error before the deadline.
+            timing: Timing { script_limit: config.request_deadline * 4 / 5, ..Timing::default() },
             max_log_bytes: config.max_log_bytes,
             read_mode: config.reads,
             snapshot_chunk_bytes: SNAPSHOT_CHUNK_BYTES,
@@ -251,11 +253,21 @@ impl Node {
             0 => memory::for_clients_unlimited(),
             limit => memory::for_clients(limit, memory::resident().unwrap_or(limit), 0),
         });
-        let driver = Driver::start(core.clone(), host, peers.clone(), inputs, storage, Some(on_view), clients.clone());
+        let (max_memory, seeds) = (config.memory.max_memory, AtomicU64::new(entropy()?));
+        let new_engine = Arc::new(move || crate::script::engine(max_memory, seeds.fetch_add(1, Ordering::Relaxed)));
+        let driver = Driver::start(
+            core.clone(),
+            host,
+            peers.clone(),
+            inputs,
+            storage,
+            Some(on_view),
+            (clients.clone(), new_engine),
+        );
         let (driver, outputs) = driver.map_err(|e| failed("cannot start the driver", &e))?;
         update_addresses(&book, &peers, |book| book.set_configured(config.static_peers.clone()));
 
-        let front = Arc::new(front_config(&config, certificates.tls.clone(), clients.clone()));
+        let front = Arc::new(front_config(&config, certificates.tls.clone(), clients.clone(), entropy()?));
         let mut servers = Vec::new();
         // With few cores, switches between threads cost more than a second thread gains.
         let small = std::thread::available_parallelism().map_or(1, |n| n.get()) <= 2;
@@ -307,6 +319,7 @@ impl Node {
         if config.bind.redis.is_some() || config.bind.redis_cluster.is_some() {
             tasks.push(tokio::spawn(follow_data(watch.driver.clone(), front.clone())));
             tasks.push(tokio::spawn(relieve(front.clone())));
+            tasks.push(tokio::spawn(end_watches(watch.driver.client(), front.clone())));
         }
         if let Some(files) = config.secret_files.clone() {
             let (known, certificates) = (config.secret.clone(), certificates.clone());
@@ -718,9 +731,10 @@ fn view_hook(
     })
 }
 
-fn front_config(config: &NodeConfig, tls: ClientTls, clients: Arc<ClientMemory>) -> FrontConfig {
+fn front_config(config: &NodeConfig, tls: ClientTls, clients: Arc<ClientMemory>, random: u64) -> FrontConfig {
     let mut front = FrontConfig::new(config.node_id, config.cluster.clone());
     front.tls = tls;
+    front.watches = Arc::new(NodeWatches::new(random));
     front.requirepass.set(config.requirepass.clone());
     front.deadline = config.request_deadline;
     front.max_clients = config.max_clients.into();

@@ -2,13 +2,14 @@
 //!
 //! The compiler builds a hash table of the names, so a lookup needs no allocation.
 
+use crate::resp::scripts;
 use crema_core::command::inspect::Cmd as Inspect;
 use crema_core::command::{self as data, Args};
 use crema_shard::message::Kind;
 
 pub(crate) use crema_core::command::{
-    ADMIN, DANGEROUS, DELETES, FAST, FLAG_NAMES, LOADING, NO_AUTH, NO_MULTI, NOSCRIPT, PUBSUB, READONLY, STALE,
-    UNQUEUED, WRITE, tip,
+    ADMIN, COUNTED_KEYS, DANGEROUS, DELETES, FAST, FLAG_NAMES, LOADING, NO_AUTH, NO_MULTI, NOSCRIPT, PUBSUB, READONLY,
+    STALE, UNQUEUED, WRITE, tip,
 };
 
 pub(crate) type Spec = data::Spec<Cmd>;
@@ -17,13 +18,16 @@ pub(crate) type Spec = data::Spec<Cmd>;
 #[allow(missing_docs, reason = "each is the command of its name")]
 pub(crate) enum Cmd {
     Data(data::Cmd),
+    Scripts(scripts::Cmd),
+    /// A command that needs a subcommand.
+    Container,
+    /// The subcommand HELP of any container.
+    Help,
     Asking,
     Auth,
-    Client,
     ClientCaching,
     ClientGetname,
     ClientGetredir,
-    ClientHelp,
     ClientId,
     ClientInfo,
     ClientKill,
@@ -37,8 +41,6 @@ pub(crate) enum Cmd {
     ClientTracking,
     ClientTrackinginfo,
     ClientUnpause,
-    Cluster,
-    ClusterHelp,
     ClusterInfo,
     ClusterKeyslot,
     ClusterMyid,
@@ -49,12 +51,9 @@ pub(crate) enum Cmd {
     CommandCount,
     CommandDocs,
     CommandGetkeys,
-    CommandHelp,
     CommandInfo,
     CommandList,
-    Config,
     ConfigGet,
-    ConfigHelp,
     ConfigResetstat,
     ConfigSet,
     Discard,
@@ -62,15 +61,11 @@ pub(crate) enum Cmd {
     Exec,
     Hello,
     Info,
-    Memory,
     Multi,
-    Object,
     Ping,
     Publish(Kind),
-    Pubsub,
     PubsubCount(Kind),
     PubsubCountPatterns,
-    PubsubHelp,
     PubsubNames(Kind),
     Quit,
     Readonly,
@@ -78,9 +73,7 @@ pub(crate) enum Cmd {
     Reset,
     Role,
     Select,
-    Sentinel,
     SentinelAddress,
-    SentinelHelp,
     SentinelMaster,
     SentinelMasters,
     SentinelOthers,
@@ -88,7 +81,9 @@ pub(crate) enum Cmd {
     Subscribe(Kind),
     Time,
     Unsubscribe(Kind),
+    Unwatch,
     Wait,
+    Watch,
 }
 
 const fn new(cmd: Cmd, name: &'static str, arity: i16, flags: u16, since: &'static str, summary: &'static str) -> Spec {
@@ -149,7 +144,7 @@ const GREETING: u16 = NOSCRIPT | LOADING | STALE | FAST | NO_AUTH;
 const LOCAL: &[Spec] = &[
     cluster(Cmd::Asking, "asking", 1, FAST, "3.0.0", "Accepted; moves of slots need no asking here"),
     connection(Cmd::Auth, "auth", -2, GREETING, "1.0.0", "Authenticate the connection"),
-    connection(Cmd::Client, "client", -2, 0, "2.4.0", "Commands about connections").with(&[
+    connection(Cmd::Container, "client", -2, 0, "2.4.0", "Commands about connections").with(&[
         connection(
             Cmd::ClientCaching,
             "client|caching",
@@ -167,7 +162,7 @@ const LOCAL: &[Spec] = &[
             "6.0.0",
             "The connection that gets the invalidations",
         ),
-        connection(Cmd::ClientHelp, "client|help", 2, CALM, "5.0.0", "Lists the subcommands"),
+        connection(Cmd::Help, "client|help", 2, CALM, "5.0.0", "Lists the subcommands"),
         connection(Cmd::ClientId, "client|id", 2, NOSCRIPT | CALM, "5.0.0", "The connection's id"),
         connection(Cmd::ClientInfo, "client|info", 2, NOSCRIPT | CALM, "6.2.0", "What is known of the connection")
             .tips(&[tip::VARYING]),
@@ -226,8 +221,8 @@ const LOCAL: &[Spec] = &[
         ),
         connection(Cmd::ClientUnpause, "client|unpause", 2, ADMIN | NOSCRIPT | CALM, "6.2.0", "Ends CLIENT PAUSE"),
     ]),
-    cluster(Cmd::Cluster, "cluster", -2, 0, "3.0.0", "Commands about the cluster").with(&[
-        cluster(Cmd::ClusterHelp, "cluster|help", 2, CALM, "5.0.0", "Lists the subcommands"),
+    cluster(Cmd::Container, "cluster", -2, 0, "3.0.0", "Commands about the cluster").with(&[
+        cluster(Cmd::Help, "cluster|help", 2, CALM, "5.0.0", "Lists the subcommands"),
         cluster(Cmd::ClusterInfo, "cluster|info", 2, STALE, "3.0.0", "State of the cluster as this node sees it")
             .tips(&[tip::VARYING]),
         cluster(Cmd::ClusterKeyslot, "cluster|keyslot", 3, STALE, "3.0.0", "The hash slot of a key"),
@@ -243,13 +238,13 @@ const LOCAL: &[Spec] = &[
         new(Cmd::CommandDocs, "command|docs", -2, CALM, "7.0.0", "Documentation of commands")
             .tips(&[tip::VARYING_ORDER]),
         new(Cmd::CommandGetkeys, "command|getkeys", -4, CALM, "2.8.13", "The keys of a full command"),
-        new(Cmd::CommandHelp, "command|help", 2, CALM, "5.0.0", "Lists the subcommands"),
+        new(Cmd::Help, "command|help", 2, CALM, "5.0.0", "Lists the subcommands"),
         new(Cmd::CommandInfo, "command|info", -2, CALM, "2.8.13", "Details of commands").tips(&[tip::VARYING_ORDER]),
         new(Cmd::CommandList, "command|list", -2, CALM, "7.0.0", "Names of commands").tips(&[tip::VARYING_ORDER]),
     ]),
-    new(Cmd::Config, "config", -2, 0, "2.0.0", "Commands about the configuration").with(&[
+    new(Cmd::Container, "config", -2, 0, "2.0.0", "Commands about the configuration").with(&[
         new(Cmd::ConfigGet, "config|get", -3, ADMIN | NOSCRIPT | CALM, "2.0.0", "Values of settings"),
-        new(Cmd::ConfigHelp, "config|help", 2, CALM, "5.0.0", "Lists the subcommands"),
+        new(Cmd::Help, "config|help", 2, CALM, "5.0.0", "Lists the subcommands"),
         new(
             Cmd::ConfigResetstat,
             "config|resetstat",
@@ -277,7 +272,7 @@ const LOCAL: &[Spec] = &[
         tip::NOT_COMBINED,
     ]),
     transactions(Cmd::Multi, "multi", 1, NOSCRIPT | CALM | FAST | UNQUEUED, "1.2.0", "Queue what follows until EXEC"),
-    new(Cmd::Memory, "memory", -2, 0, "4.0.0", "Commands about memory").with(&[new(
+    new(Cmd::Container, "memory", -2, 0, "4.0.0", "Commands about memory").with(&[new(
         data_cmd(Inspect::MemoryUsage),
         "memory|usage",
         -3,
@@ -286,7 +281,7 @@ const LOCAL: &[Spec] = &[
         "Memory of a key in bytes",
     )
     .keyed(2, 2, 1)]),
-    new(Cmd::Object, "object", -2, 0, "2.2.3", "Commands about values").group("generic").with(&[
+    new(Cmd::Container, "object", -2, 0, "2.2.3", "Commands about values").group("generic").with(&[
         new(
             data_cmd(Inspect::ObjectEncoding),
             "object|encoding",
@@ -312,7 +307,7 @@ const LOCAL: &[Spec] = &[
         "Get the messages of channels by pattern",
     ),
     pubsub(Cmd::Publish(Kind::Channel), "publish", 3, FAST, "2.0.0", "Send a message to the subscribers of a channel"),
-    new(Cmd::Pubsub, "pubsub", -2, 0, "2.8.0", "Commands about subscriptions").group("pubsub").with(&[
+    new(Cmd::Container, "pubsub", -2, 0, "2.8.0", "Commands about subscriptions").group("pubsub").with(&[
         pubsub(
             Cmd::PubsubNames(Kind::Channel),
             "pubsub|channels",
@@ -321,7 +316,7 @@ const LOCAL: &[Spec] = &[
             "2.8.0",
             "Channels with subscribers, on all nodes",
         ),
-        pubsub(Cmd::PubsubHelp, "pubsub|help", 2, 0, "6.2.0", "Lists the subcommands"),
+        pubsub(Cmd::Help, "pubsub|help", 2, 0, "6.2.0", "Lists the subcommands"),
         pubsub(Cmd::PubsubCountPatterns, "pubsub|numpat", 2, NO_MULTI, "2.8.0", "Number of patterns, on all nodes"),
         pubsub(
             Cmd::PubsubCount(Kind::Channel),
@@ -355,7 +350,7 @@ const LOCAL: &[Spec] = &[
     connection(Cmd::Reset, "reset", 1, GREETING | UNQUEUED, "6.2.0", "Back to the state of a new connection"),
     new(Cmd::Role, "role", 1, NOSCRIPT | CALM | FAST, "2.8.12", "The node's role, which is always master"),
     connection(Cmd::Select, "select", 2, CALM | FAST, "1.0.0", "Select a database"),
-    new(Cmd::Sentinel, "sentinel", -2, 0, "2.8.4", "Names this node to clients that ask Redis Sentinel").with(&[
+    new(Cmd::Container, "sentinel", -2, 0, "2.8.4", "Names this node to clients that ask Redis Sentinel").with(&[
         new(
             Cmd::SentinelAddress,
             "sentinel|get-master-addr-by-name",
@@ -364,7 +359,7 @@ const LOCAL: &[Spec] = &[
             "2.8.4",
             "This node's address, for any name",
         ),
-        new(Cmd::SentinelHelp, "sentinel|help", 2, CALM, "6.2.0", "Lists the subcommands"),
+        new(Cmd::Help, "sentinel|help", 2, CALM, "6.2.0", "Lists the subcommands"),
         new(Cmd::SentinelMaster, "sentinel|master", 3, ADMIN | CALM, "2.8.4", "This node, for any name"),
         new(Cmd::SentinelMasters, "sentinel|masters", 2, ADMIN | CALM, "2.8.4", "This node, by the usual names"),
         new(Cmd::SentinelOthers, "sentinel|replicas", 3, ADMIN | CALM, "5.0.0", "Always empty"),
@@ -402,10 +397,13 @@ const LOCAL: &[Spec] = &[
     new(Cmd::Wait, "wait", 3, NOSCRIPT, "3.0.0", "How many further replicas have all acknowledged writes")
         .tips(&[tip::ALL_SHARDS, tip::LEAST])
         .group("generic"),
+    transactions(Cmd::Unwatch, "unwatch", 1, NOSCRIPT | CALM | FAST, "2.2.0", "Forget the watched keys"),
+    transactions(Cmd::Watch, "watch", -2, NOSCRIPT | CALM | FAST | UNQUEUED, "2.2.0", "Let EXEC fail if keys change")
+        .keyed(1, -1, 1),
 ];
 
 const COUNT: usize = {
-    let (mut count, mut file) = (LOCAL.len(), 0);
+    let (mut count, mut file) = (LOCAL.len() + scripts::COMMANDS.len(), 0);
     while file < data::COMMANDS.len() {
         count += data::COMMANDS[file].len();
         file += 1;
@@ -416,8 +414,8 @@ const COUNT: usize = {
 static SORTED: [Spec; COUNT] = {
     let mut all = [LOCAL[0]; COUNT];
     let (mut len, mut file) = (0, 0);
-    while len < LOCAL.len() {
-        all[len] = LOCAL[len];
+    while len < LOCAL.len() + scripts::COMMANDS.len() {
+        all[len] = if len < LOCAL.len() { LOCAL[len] } else { scripts::COMMANDS[len - LOCAL.len()] };
         len += 1;
     }
     while file < data::COMMANDS.len() {
@@ -510,15 +508,20 @@ pub(crate) struct Rejected(pub Vec<u8>);
 /// # Errors
 /// The command is unknown, or the number of arguments is wrong.
 pub(crate) fn resolve(args: Args<'_>) -> Result<&'static Spec, Rejected> {
+    let spec = find(args)?;
+    if spec.fits(args.len()) { Ok(spec) } else { Err(wrong_arity(spec)) }
+}
+
+/// As [`resolve`], with any number of arguments.
+pub(crate) fn find(args: Args<'_>) -> Result<&'static Spec, Rejected> {
     let Some(spec) = lookup(args.get(0)) else { return Err(unknown(args)) };
-    let spec = match spec.subs {
+    Ok(match spec.subs {
         subs if !subs.is_empty() && args.len() > 1 => {
             let sub = subs.iter().find(|s| s.short_name().as_bytes().eq_ignore_ascii_case(args.get(1)));
             sub.ok_or_else(|| unknown_sub(spec, args.get(1)))?
         }
         _ => spec,
-    };
-    if spec.fits(args.len()) { Ok(spec) } else { Err(wrong_arity(spec)) }
+    })
 }
 
 pub(crate) fn wrong_arity(spec: &Spec) -> Rejected {

@@ -1,7 +1,7 @@
 //! COMMAND and the HELP subcommands, which describe the table of commands.
 
 use crate::resp::command::{
-    self, ADMIN, COMMANDS, Cmd, DANGEROUS, DELETES, FAST, FLAG_NAMES, PUBSUB, READONLY, Spec, WRITE,
+    self, ADMIN, COMMANDS, COUNTED_KEYS, Cmd, DANGEROUS, DELETES, FAST, FLAG_NAMES, PUBSUB, READONLY, Spec, WRITE,
 };
 use crate::resp::encode::{self, Proto};
 use bytes::BytesMut;
@@ -43,6 +43,7 @@ fn categories(spec: &Spec) -> Vec<&'static str> {
         (spec.has(ADMIN) || spec.has(DANGEROUS), "dangerous"),
         (spec.group == "connection", "connection"),
         (spec.group == "transactions", "transaction"),
+        (spec.group == "scripting", "scripting"),
     ];
     all.into_iter().filter(|(fits, _)| *fits).map(|(_, name)| name).collect()
 }
@@ -62,7 +63,7 @@ pub(crate) fn details(out: &mut BytesMut, proto: Proto, spec: &Spec) {
     encode::set(out, proto, spec.tips.len());
     spec.tips.iter().for_each(|tip| encode::bulk(out, tip.as_bytes()));
     match spec.first {
-        0 => encode::set(out, proto, 0),
+        0 if !spec.has(COUNTED_KEYS) => encode::set(out, proto, 0),
         _ => {
             encode::set(out, proto, 1);
             key_spec(out, proto, spec);
@@ -76,7 +77,8 @@ fn key_spec(out: &mut BytesMut, proto: Proto, spec: &Spec) {
     let key = |out: &mut BytesMut, name: &str| encode::bulk(out, name.as_bytes());
     encode::map(out, proto, 3);
     key(out, "flags");
-    match (spec.has(WRITE), spec.has(DELETES)) {
+    let counted = spec.has(COUNTED_KEYS);
+    match (spec.has(WRITE) || counted && !spec.has(READONLY), spec.has(DELETES)) {
         (false, _) => simple_set(out, proto, &["RO", "access"]),
         (true, true) => simple_set(out, proto, &["RM", "delete"]),
         (true, false) => simple_set(out, proto, &["RW", "access", "update"]),
@@ -88,20 +90,23 @@ fn key_spec(out: &mut BytesMut, proto: Proto, spec: &Spec) {
     key(out, "spec");
     encode::map(out, proto, 1);
     key(out, "index");
-    encode::int(out, i64::from(spec.first));
+    encode::int(out, if counted { 2 } else { spec.first.into() });
     key(out, "find_keys");
     encode::map(out, proto, 2);
     key(out, "type");
-    key(out, "range");
-    key(out, "spec");
-    encode::map(out, proto, 3);
-    key(out, "lastkey");
     // Relative to the first key, or negative to count from the end.
-    encode::int(out, i64::from(if spec.last < 0 { spec.last } else { spec.last - spec.first }));
-    key(out, "keystep");
-    encode::int(out, i64::from(spec.step));
-    key(out, "limit");
-    encode::int(out, 0);
+    let last = if spec.last < 0 { spec.last } else { spec.last - spec.first };
+    let (kind, fields) = match counted {
+        true => ("keynum", [("keynumidx", 0), ("firstkey", 1), ("keystep", 1)]),
+        false => ("range", [("lastkey", last), ("keystep", spec.step), ("limit", 0)]),
+    };
+    key(out, kind);
+    key(out, "spec");
+    encode::map(out, proto, fields.len());
+    for (name, number) in fields {
+        key(out, name);
+        encode::int(out, number.into());
+    }
 }
 
 pub(crate) fn docs(out: &mut BytesMut, proto: Proto, spec: &Spec) {
@@ -150,7 +155,7 @@ pub(crate) fn getkeys(args: Args<'_>, out: &mut BytesMut) {
         let sub = spec.subs.iter().find(|s| s.short_name().as_bytes().eq_ignore_ascii_case(inner.get(1)));
         spec = sub.unwrap_or(spec);
     }
-    if spec.first == 0 {
+    if spec.first == 0 && !spec.has(COUNTED_KEYS) {
         return encode::err(out, b"The command has no key arguments");
     }
     if !spec.fits(inner.len()) {

@@ -98,6 +98,10 @@ pub(crate) fn nil(out: &mut BytesMut, proto: Proto) {
     });
 }
 
+pub(crate) fn nil_array(out: &mut BytesMut, proto: Proto) {
+    if proto == Proto::Resp2 { line(out, b'*', -1) } else { nil(out, proto) }
+}
+
 pub(crate) fn array(out: &mut BytesMut, n: usize) {
     line(out, b'*', n as i64);
 }
@@ -150,6 +154,7 @@ pub(crate) fn reply(out: &mut BytesMut, proto: Proto, reply: &Reply, format: For
             }
             return;
         }
+        Reply::Script(encoded) => return out.put_slice(encoded),
         Reply::Nil => Ok(ReplyRef::Nil),
         Reply::Int(n) => Ok(ReplyRef::Int(*n)),
         Reply::Bulk(bytes) => Ok(ReplyRef::Bulk(bytes)),
@@ -225,6 +230,7 @@ pub(crate) fn op_error(out: &mut BytesMut, e: &OpError, name: &str) {
         OpError::WrongSlot { .. } => error(out, MOVING.as_bytes()),
         OpError::OutOfMemory => error(out, format!("OOM {e}").as_bytes()),
         OpError::WrongType => error(out, format!("WRONGTYPE {e}").as_bytes()),
+        OpError::ScriptsBusy => error(out, format!("BUSY {e}").as_bytes()),
         OpError::BusyKey => error(out, format!("BUSYKEY {e}").as_bytes()),
         e => err(out, e.to_string().as_bytes()),
     }

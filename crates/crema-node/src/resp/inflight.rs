@@ -12,6 +12,8 @@
 //! part was executed.
 
 use crate::resp::encode::{self, Proto};
+use crate::resp::scripts;
+use crate::resp::watch::WatchGuard;
 use bytes::{Bytes, BytesMut};
 use crema_core::command::Format;
 use crema_core::command::keyspace::Scan;
@@ -23,6 +25,9 @@ use std::collections::VecDeque;
 
 /// Values of at least this length are sent without copying them.
 pub(crate) const LARGE_VALUE: usize = 64 * 1024;
+
+/// Most messages that the scripts of one command publish.
+pub(crate) const MAX_SCRIPT_MESSAGES: usize = 16 * 1024;
 
 const LINE_END: &[u8] = b"\r\n";
 
@@ -68,7 +73,7 @@ impl Part {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Positions {
     All,
-    /// The position in the command of each operation of the part.
+    /// The position in the command of each operation of the part. Without any, the part's result is ignored.
     Some(Vec<u32>),
 }
 
@@ -98,6 +103,16 @@ pub(crate) enum Finish {
     Combine(Format),
     Transaction(Vec<TxItem>),
     Gather(Gather),
+    /// Each shard runs the same command on scripts.
+    Same,
+    /// SCRIPT LOAD. One shard is enough: the others answer `NOSCRIPT`, and clients then load the script again.
+    Any,
+    /// SCRIPT EXISTS. Each shard reports on each script.
+    Exists {
+        known_here: Vec<bool>,
+    },
+    /// SCRIPT KILL.
+    Killed,
 }
 
 /// Collects keys by steps of SCAN on all shards.
@@ -198,12 +213,16 @@ pub(crate) struct Many {
     failure: Option<Failure>,
     wrote: bool,
     finish: Finish,
+    /// What a transaction depends on.
+    watch: Option<WatchGuard>,
 }
 
 /// Why a command has no proper reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Failure {
     Refused(Refusal),
+    /// The shard has executed nothing of a transaction.
+    Aborted(OpError),
     /// The keys of a transaction are now on several shards.
     CrossSlot,
     ReadLost,
@@ -215,7 +234,7 @@ enum Failure {
 impl Failure {
     fn rank(self) -> u8 {
         match self {
-            Failure::Refused(_) => 0,
+            Failure::Refused(_) | Failure::Aborted(_) => 0,
             Failure::CrossSlot => 1,
             Failure::ReadLost => 2,
             Failure::Garbled => 3,
@@ -274,12 +293,32 @@ impl Many {
             failure: None,
             wrote: false,
             finish,
+            watch: None,
         }
     }
 
     /// These parts are sent after the others, if those succeed.
     pub(crate) fn then(self, parts: Vec<(Part, Positions)>) -> Many {
         Many { then: parts, ..self }
+    }
+
+    pub(crate) fn watching(self, watch: Option<WatchGuard>) -> Many {
+        Many { watch, ..self }
+    }
+
+    /// Moves the messages of scripts from their replies to the parts that are sent last.
+    fn take_messages(&mut self, reply: &mut Reply) {
+        match reply {
+            Reply::Array(replies) => replies.iter_mut().for_each(|reply| self.take_messages(reply)),
+            Reply::Script(reply) => {
+                while let Some(request) = scripts::take_message(reply) {
+                    if self.then.len() < MAX_SCRIPT_MESSAGES {
+                        self.then.push((Part::new(ShardId::NODES, false, request), Positions::Some(Vec::new())));
+                    }
+                }
+            }
+            _ => {}
+        }
     }
 
     fn send_last(&mut self, resend: &mut Vec<u32>) {
@@ -297,7 +336,10 @@ impl Many {
         }
     }
 
-    fn complete(&mut self, index: usize, result: ClientResult, view: &RoutingView, resend: &mut Vec<u32>) -> bool {
+    fn complete(&mut self, index: usize, mut result: ClientResult, view: &RoutingView, resend: &mut Vec<u32>) -> bool {
+        if let ClientResult::Reply(reply) = &mut result {
+            self.take_messages(reply);
+        }
         let Some((part, positions, done)) = self.parts.get_mut(index).filter(|(.., done)| !done) else { return false };
         if result == ClientResult::NotApplied(Refusal::WrongShard) && !part.retried {
             let (part, positions) = (part.clone(), positions.clone());
@@ -307,7 +349,7 @@ impl Many {
         *done = true;
         self.open -= 1;
         let write = part.write;
-        part.ops = Bytes::new();
+        let ops = std::mem::take(&mut part.ops);
         let result = match (&mut self.finish, result) {
             (Finish::Gather(gather), ClientResult::Reply(Reply::Scan { next, keys })) => {
                 let shard = part.shard;
@@ -323,6 +365,14 @@ impl Many {
             (_, result) => result,
         };
         let failure = match result {
+            _ if *positions == Positions::Some(Vec::new()) => None,
+            ClientResult::Reply(Reply::Error(e))
+                if e == OpError::WatchedKeyChanged
+                    || matches!(self.finish, Finish::Transaction(_))
+                        && OpsRef::trusted(&ops).is_ok_and(|ops| ops.has_script()) =>
+            {
+                Some(Failure::Aborted(e))
+            }
             ClientResult::Reply(Reply::Array(list)) if positions_fit(positions, list.len(), self.replies.len()) => {
                 for (i, reply) in list.into_iter().enumerate() {
                     let at = positions.get(i);
@@ -342,7 +392,12 @@ impl Many {
         };
         match failure {
             Some(failure) => self.fail(failure),
-            None => self.wrote |= write,
+            None => {
+                self.wrote |= write;
+                if let Some(watch) = self.watch.take() {
+                    watch.skip_unwatch();
+                }
+            }
         }
         true
     }
@@ -391,11 +446,19 @@ impl Many {
 
     /// Writes the whole reply, or its beginning. The returned writer continues.
     fn write(&mut self, out: &mut BytesMut, proto: Proto, name: &'static str) -> Option<Writer> {
+        if let Finish::Any = self.finish
+            && let Some(Reply::Script(reply)) =
+                self.replies.iter().flatten().find(|reply| matches!(reply, Reply::Script(_)))
+        {
+            out.extend_from_slice(reply);
+            return None;
+        }
         if let Some(failure) = self.failure {
             match failure {
                 Failure::Refused(_) | Failure::CrossSlot | Failure::ReadLost if self.wrote => {
                     encode::error(out, PARTIAL.as_bytes())
                 }
+                Failure::Aborted(OpError::WatchedKeyChanged) => encode::nil_array(out, proto),
                 failure => write_failure(out, failure),
             }
             return None;
@@ -409,6 +472,26 @@ impl Many {
             Finish::Transaction(items) => {
                 encode::array(out, items.len());
                 (std::mem::take(items), 0)
+            }
+            Finish::Same | Finish::Any => {
+                write_same(out, proto, &replies, name);
+                return None;
+            }
+            Finish::Exists { known_here } => {
+                encode::array(out, known_here.len());
+                for (i, here) in known_here.iter().enumerate() {
+                    let everywhere =
+                        replies.iter().skip(i).step_by(known_here.len()).all(|r| *r == Some(Reply::Int(1)));
+                    encode::int(out, (*here || everywhere).into());
+                }
+                return None;
+            }
+            Finish::Killed => {
+                match replies.first() {
+                    Some(Some(Reply::Int(1..))) => encode::simple(out, "OK"),
+                    _ => encode::error(out, b"NOTBUSY No scripts in execution right now."),
+                }
+                return None;
             }
             Finish::Gather(gather) if gather.bytes > MAX_GATHERED_BYTES => {
                 encode::err(out, b"the reply would be too large: use SCAN, or another pattern");
@@ -510,10 +593,22 @@ fn write_reply(out: &mut BytesMut, proto: Proto, reply: Reply, format: Format, n
             encode::bulk_head(out, value.len());
             Some(value)
         }
+        Reply::Script(encoded) if encoded.len() >= LARGE_VALUE => Some(encoded.slice(..encoded.len() - LINE_END.len())),
         reply => {
             encode::reply(out, proto, &reply, format, name);
             None
         }
+    }
+}
+
+/// Shards differ if only some could execute the command, now or at an earlier attempt.
+fn write_same(out: &mut BytesMut, proto: Proto, replies: &[Option<Reply>], name: &str) {
+    let failed = |reply: &&Reply| !matches!(reply, Reply::Script(encoded) if !encoded.starts_with(b"-"));
+    let mut replies = replies.iter().flatten();
+    let Some(first) = replies.next() else { return write_failure(out, Failure::Garbled) };
+    match replies.all(|reply| failed(&reply) == failed(&first)) {
+        true => encode::reply(out, proto, first, Format::Plain, name),
+        false => encode::error(out, PARTIAL.as_bytes()),
     }
 }
 
@@ -525,7 +620,7 @@ fn positions_fit(positions: &Positions, answers: usize, count: usize) -> bool {
 }
 
 /// Returns how many elements must follow.
-fn begin_combined(out: &mut BytesMut, combine: Format, replies: &[Option<Reply>], name: &str) -> usize {
+pub(crate) fn begin_combined(out: &mut BytesMut, combine: Format, replies: &[Option<Reply>], name: &str) -> usize {
     if replies.iter().any(Option::is_none) {
         write_failure(out, Failure::Garbled);
         return 0;
@@ -561,6 +656,7 @@ const PARTIAL: &str = "UNKNOWN outcome partial: the command was executed on some
 fn write_failure(out: &mut BytesMut, failure: Failure) {
     let text = match failure {
         Failure::Refused(refusal) => return write_refusal(out, refusal),
+        Failure::Aborted(e) => &format!("EXECABORT Transaction discarded because of: {e}"),
         Failure::CrossSlot => CROSSSLOT,
         Failure::ReadLost => "TRYAGAIN the read was not answered in time; it changed nothing",
         Failure::Garbled => "UNKNOWN internal error: the answer does not fit the command, which may have been executed",
@@ -600,6 +696,12 @@ fn write_refusal(out: &mut BytesMut, refusal: Refusal) {
         }
         Refusal::Busy(shard) => {
             let text = format!("TRYAGAIN shard {shard} did not take the command in time; it was not executed");
+            encode::error(out, text.as_bytes());
+        }
+        Refusal::LongScript(shard) => {
+            let text = format!(
+                "BUSY shard {shard} is running a long script; the command was not executed. Wait, or use SCRIPT KILL"
+            );
             encode::error(out, text.as_bytes());
         }
         Refusal::NotReady => encode::error(out, LOADING.as_bytes()),
@@ -699,6 +801,12 @@ impl InFlight {
         resend: &mut Vec<u32>,
     ) -> bool {
         let new = normalise(result);
+        if let (ClientResult::Reply(Reply::Script(reply)), Body::One { part, .. }) = (&new, &self.body)
+            && scripts::has_message(reply)
+        {
+            // Each message becomes a further part.
+            self.body = Body::Many(Box::new(Many::new(vec![(part.clone(), Positions::All)], 1, Finish::Same)));
+        }
         match &mut self.body {
             Body::Ready(_) | Body::Writing(_) => false,
             Body::One { part, result, .. } => {
@@ -781,7 +889,7 @@ pub(crate) fn result_size(result: &ClientResult) -> usize {
 
 fn reply_size(reply: &Reply) -> usize {
     match reply {
-        Reply::Bulk(bytes) => 16 + bytes.len(),
+        Reply::Bulk(bytes) | Reply::Script(bytes) => 16 + bytes.len(),
         Reply::Scan { keys, .. } => 32 + keys.iter().map(|k| 16 + k.len()).sum::<usize>(),
         Reply::Array(list) => {
             let leaf = |r: &Reply| if matches!(r, Reply::Array(_)) { 16 } else { reply_size(r) };
@@ -792,205 +900,4 @@ fn reply_size(reply: &Reply) -> usize {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::resp::testing::{three_shards, view_of};
-    use crema_core::command::string::{Get, Set};
-    use crema_core::{Epoch, KeyRef, SetCond, SetExpire};
-
-    fn get(key: &str) -> Op<'_> {
-        Op::Get(Get { key: KeyRef::new(0, key.as_bytes()).unwrap() })
-    }
-    fn put(key: &str) -> Op<'_> {
-        let key = KeyRef::new(0, key.as_bytes()).unwrap();
-        Op::Set(Set { key, value: b"v", cond: SetCond::Always, expire: SetExpire::Clear, get: false })
-    }
-    fn text(command: &mut InFlight) -> String {
-        assert!(command.is_finished());
-        let mut out = BytesMut::new();
-        assert_eq!(command.write(&mut out, usize::MAX), Step::Done);
-        String::from_utf8(out.to_vec()).unwrap()
-    }
-    fn scattered(ops: &[Op<'_>], view: &RoutingView, finish: Finish) -> InFlight {
-        let parts = by_shard(ops, view).unwrap();
-        let parts = parts.into_iter().map(|(shard, positions)| {
-            let own: Vec<Op<'_>> = match &positions {
-                Positions::All => ops.to_vec(),
-                Positions::Some(list) => list.iter().map(|i| ops[*i as usize]).collect(),
-            };
-            (Part::new(shard, own.iter().any(Op::is_write), encode_ops(&own).unwrap()), positions)
-        });
-        let many = Many::new(parts.collect(), ops.len(), finish);
-        InFlight::many("mget", Proto::Resp2, MonoTime(9), many)
-    }
-    fn bulk(s: &'static str) -> Reply {
-        Reply::Bulk(Bytes::from_static(s.as_bytes()))
-    }
-
-    // Slots of a, foo, somekey are on shard 2; b, bar, hello on shard 0; c on shard 1.
-    #[test]
-    fn a_scattered_read_is_gathered_in_the_order_of_the_keys() {
-        let view = three_shards();
-        let mut c = scattered(&[get("a"), get("b"), get("c"), get("bar")], &view, Finish::Combine(Format::Plain));
-        let shards: Vec<_> = (0..c.part_count()).map(|i| c.part(i).unwrap().shard.0).collect();
-        assert_eq!(shards, [0, 1, 2]);
-        let mut resend = Vec::new();
-        c.complete(2, ClientResult::Reply(bulk("A")), &view, &mut resend);
-        c.complete(0, ClientResult::Reply(Reply::Array(vec![bulk("B"), Reply::Nil])), &view, &mut resend);
-        assert!(!c.is_finished());
-        c.complete(1, ClientResult::Reply(bulk("C")), &view, &mut resend);
-        c.complete(1, ClientResult::Unknown, &view, &mut resend);
-        assert_eq!(text(&mut c), "*4\r\n$1\r\nA\r\n$1\r\nB\r\n$1\r\nC\r\n$-1\r\n");
-        assert!(resend.is_empty());
-    }
-
-    #[test]
-    fn a_partly_executed_command_is_not_reported_as_failed() {
-        let view = three_shards();
-        let refused = || ClientResult::NotApplied(Refusal::NoLeader(ShardId(2)));
-        let ok = || ClientResult::Reply(Reply::Ok);
-        let end = |ops: &[Op<'_>], first: ClientResult, second: ClientResult| {
-            let mut c = scattered(ops, &view, Finish::Combine(Format::AllOk));
-            c.complete(0, first, &view, &mut Vec::new());
-            c.complete(1, second, &view, &mut Vec::new());
-            text(&mut c)
-        };
-        let writes = [put("b"), put("a")];
-        let reads = [get("b"), get("a")];
-        let no_leader = "-CLUSTERDOWN shard 2 has no leader; the command was not executed\r\n";
-        assert_eq!(end(&writes, ok(), ok()), "+OK\r\n");
-        assert_eq!(end(&writes, refused(), refused()), no_leader);
-        assert!(end(&writes, ok(), refused()).starts_with("-UNKNOWN outcome partial"));
-        assert!(end(&writes, refused(), ok()).starts_with("-UNKNOWN outcome partial"));
-        assert!(end(&writes, ClientResult::Unknown, refused()).starts_with("-UNKNOWN outcome unknown"));
-        assert!(end(&writes, refused(), ClientResult::Unknown).starts_with("-UNKNOWN outcome unknown"));
-        assert_eq!(end(&reads, ok(), refused()), no_leader, "a read changes nothing");
-        assert!(end(&reads, ok(), ClientResult::Unknown).starts_with("-TRYAGAIN the read"));
-    }
-
-    #[test]
-    fn refusals_of_single_commands() {
-        let view = three_shards();
-        let with = |write: bool, result| {
-            let op = if write { put("a") } else { get("a") };
-            let part = Part::new(ShardId(2), write, encode_ops(&[op]).unwrap());
-            let mut c = InFlight::one("get", Proto::Resp2, MonoTime(1), part, Format::Plain);
-            c.complete(0, result, &view, &mut Vec::new());
-            text(&mut c)
-        };
-        assert!(with(true, ClientResult::Unknown).starts_with("-UNKNOWN outcome unknown: the command may or may not"));
-        assert!(with(false, ClientResult::Unknown).starts_with("-TRYAGAIN "));
-        let refused = |r| with(true, ClientResult::NotApplied(r));
-        assert!(refused(Refusal::NoMajority(ShardId(7))).starts_with("-CLUSTERDOWN shard 7 has no majority"));
-        assert!(refused(Refusal::Busy(ShardId(7))).starts_with("-TRYAGAIN shard 7 "));
-        assert!(refused(Refusal::NotReady).starts_with("-LOADING Crema "));
-        assert!(refused(Refusal::ShuttingDown).starts_with("-CLUSTERDOWN "));
-    }
-
-    #[test]
-    fn a_refused_part_is_sent_to_the_new_shard_once() {
-        let (old, new) = (view_of(&[(0, 16384)]), three_shards());
-        let wrong = || ClientResult::NotApplied(Refusal::WrongShard);
-        let part = Part::new(ShardId(0), false, encode_ops(&[get("a")]).unwrap());
-        let mut c = InFlight::one("get", Proto::Resp2, MonoTime(1), part, Format::Plain);
-        let mut resend = Vec::new();
-        assert!(c.complete(0, wrong(), &new, &mut resend));
-        assert_eq!((resend.as_slice(), c.part(0).unwrap().shard), ([0].as_slice(), ShardId(2)));
-        assert!(!c.is_finished());
-        assert!(c.complete(0, wrong(), &new, &mut resend));
-        assert!(!c.complete(0, wrong(), &new, &mut resend), "it has its result");
-        assert!(text(&mut c).starts_with("-TRYAGAIN the slot is moving"));
-
-        // All keys were on one shard and are now on three.
-        let mut c = scattered(&[get("a"), get("b"), get("c"), get("bar")], &old, Finish::Combine(Format::Plain));
-        assert_eq!(c.part_count(), 1);
-        let mut resend = Vec::new();
-        let errors = vec![Reply::Error(OpError::WrongSlot { epoch: Epoch(2) }); 4];
-        c.complete(0, ClientResult::Reply(Reply::Array(errors)), &new, &mut resend);
-        assert_eq!(resend, [1, 2, 3]);
-        assert!(!c.complete(0, ClientResult::Unknown, &new, &mut resend), "that part is planned again");
-        c.complete(3, ClientResult::Reply(bulk("A")), &new, &mut resend);
-        c.complete(2, ClientResult::Reply(bulk("C")), &new, &mut resend);
-        c.complete(1, ClientResult::Reply(Reply::Array(vec![bulk("B"), bulk("D")])), &new, &mut resend);
-        assert_eq!(text(&mut c), "*4\r\n$1\r\nA\r\n$1\r\nB\r\n$1\r\nC\r\n$1\r\nD\r\n");
-
-        let mut c = scattered(&[put("a"), put("b")], &old, Finish::Transaction(Vec::new()));
-        c.complete(0, wrong(), &new, &mut Vec::new());
-        assert_eq!(text(&mut c), format!("-{CROSSSLOT}\r\n"), "a transaction is never split");
-    }
-
-    #[test]
-    fn giving_up_finishes_everything() {
-        let view = three_shards();
-        for result in [ClientResult::Unknown, ClientResult::NotApplied(Refusal::WrongShard)] {
-            let mut c = scattered(&[put("a"), put("b")], &view, Finish::Combine(Format::AllOk));
-            c.complete(0, ClientResult::Reply(Reply::Ok), &view, &mut Vec::new());
-            c.abandon(&result, &view);
-            assert!(text(&mut c).starts_with("-UNKNOWN "));
-        }
-    }
-
-    #[test]
-    fn mismatched_answers_are_an_internal_error() {
-        let view = three_shards();
-        let mut c = scattered(&[get("b"), get("bar")], &view, Finish::Combine(Format::Plain));
-        c.complete(0, ClientResult::Reply(Reply::Array(vec![Reply::Nil])), &view, &mut Vec::new());
-        assert!(text(&mut c).starts_with("-UNKNOWN internal error"));
-    }
-
-    /// The reply as the client receives it, and the largest size of the buffer.
-    fn in_steps(command: &mut InFlight, most: usize) -> (Vec<u8>, usize) {
-        let (mut sent, mut out, mut largest) = (Vec::new(), BytesMut::new(), 0);
-        loop {
-            let step = command.write(&mut out, most);
-            largest = largest.max(out.len());
-            sent.extend(out.split());
-            match step {
-                Step::Done => return (sent, largest),
-                Step::More => {}
-                Step::Value(value) => sent.extend(value),
-            }
-        }
-    }
-
-    #[test]
-    fn a_large_reply_is_written_in_steps_and_freed_meanwhile() {
-        let view = view_of(&[(0, 16384)]);
-        let ops = [get("a"); 40];
-        let small = |i: usize| vec![i as u8; 5_000];
-        let large = |i: usize| vec![i as u8; LARGE_VALUE];
-        let value = |i: usize| if i % 10 == 9 { large(i) } else { small(i) };
-        let replies: Vec<Reply> = (0..40).map(|i| Reply::Bulk(value(i).into())).collect();
-        let mut wanted = BytesMut::new();
-        encode::array(&mut wanted, 40);
-        (0..40).for_each(|i| encode::bulk(&mut wanted, &value(i)));
-        let item = |count, shape| TxItem::Ops { count, shape, name: "get", proto: Proto::Resp2 };
-        // The same values in the reply of EXEC to a GET and an MGET.
-        let mut in_exec = BytesMut::new();
-        encode::array(&mut in_exec, 3);
-        encode::bulk(&mut in_exec, &value(0));
-        encode::array(&mut in_exec, 39);
-        (1..40).for_each(|i| encode::bulk(&mut in_exec, &value(i)));
-        encode::simple(&mut in_exec, "PONG");
-        let items = vec![
-            item(1, Shape::One(Format::Plain)),
-            item(39, Shape::Many(Format::Plain)),
-            TxItem::Ready(Bytes::from_static(b"+PONG\r\n")),
-        ];
-        for (finish, wanted) in [(Finish::Combine(Format::Plain), wanted), (Finish::Transaction(items), in_exec)] {
-            let mut c = scattered(&ops, &view, finish);
-            let result = ClientResult::Reply(Reply::Array(replies.clone()));
-            c.held += result_size(&result);
-            c.complete(0, result, &view, &mut Vec::new());
-            let (sent, largest) = in_steps(&mut c, 10_000);
-            assert!(sent == wanted, "{} bytes, not {}", sent.len(), wanted.len());
-            assert!(largest < 16_000, "{largest} bytes were copied at once");
-            assert!(c.held < 5_000, "{} bytes count although they are written", c.held);
-        }
-        let part = Part::new(ShardId(0), false, encode_ops(&[get("a")]).unwrap());
-        let mut c = InFlight::one("get", Proto::Resp2, MonoTime(1), part, Format::Plain);
-        c.complete(0, ClientResult::Reply(Reply::Bulk(large(7).into())), &view, &mut Vec::new());
-        let (sent, largest) = in_steps(&mut c, 10_000);
-        assert!(largest < 16 && sent.len() == LARGE_VALUE + "$65536\r\n\r\n".len() && sent.ends_with(b"\r\n"));
-    }
-}
+mod tests;

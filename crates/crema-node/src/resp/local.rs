@@ -4,11 +4,12 @@ use crate::resp::command::{self, COMMANDS, Cmd, Spec};
 use crate::resp::encode::{self, Proto};
 use crate::resp::inflight::LOADING;
 use crate::resp::plan::{ClientState, Context, Replies};
+use crate::resp::server::ListenerKind;
 use crate::resp::{clients, describe, info, settings, topology, tracking};
 use bytes::BytesMut;
 use crema_core::command::{Args, parse_i64};
 use crema_core::limits::DATABASES;
-use crema_core::slot_of;
+use crema_core::{WallTime, slot_of};
 use std::sync::atomic::Ordering;
 
 /// The newest version of Redis whose commands and replies Crema follows. Some clients use a command only from a certain
@@ -23,11 +24,11 @@ pub(crate) fn run(ctx: &Context<'_>, state: &mut ClientState, spec: &'static Spe
     let proto = state.proto;
     let ok = |out: &mut BytesMut| encode::simple(out, "OK");
     match spec.cmd {
-        Cmd::Ping => match args.len() {
-            1 => encode::simple(out, "PONG"),
-            2 => encode::bulk(out, args.get(1)),
-            _ => encode::err(out, &command::wrong_arity(spec).0),
-        },
+        Cmd::Ping => ping(spec, args, out),
+        Cmd::Unwatch => {
+            state.watch = None;
+            ok(out);
+        }
         Cmd::Echo => encode::bulk(out, args.get(1)),
         Cmd::Hello => hello(ctx, state, args, out),
         Cmd::Auth => auth(ctx, state, args, out),
@@ -35,14 +36,9 @@ pub(crate) fn run(ctx: &Context<'_>, state: &mut ClientState, spec: &'static Spe
             reset(ctx, state);
             encode::simple(out, "RESET");
         }
-        Cmd::Select => select(state, args.get(1), out),
+        Cmd::Select => select(ctx, state, args.get(1), out),
         Cmd::Readonly | Cmd::Readwrite | Cmd::Asking => ok(out),
-        Cmd::Time => {
-            let ms = ctx.now.wall.0;
-            encode::array(out, 2);
-            encode::bulk(out, (ms / 1000).to_string().as_bytes());
-            encode::bulk(out, (ms % 1000 * 1000).to_string().as_bytes());
-        }
+        Cmd::Time => time(ctx.now.wall, out),
         Cmd::Role => {
             encode::array(out, 3);
             encode::bulk(out, b"master");
@@ -157,18 +153,12 @@ pub(crate) fn run(ctx: &Context<'_>, state: &mut ClientState, spec: &'static Spe
         }
         Cmd::CommandList => describe::list(args, out),
         Cmd::CommandGetkeys => describe::getkeys(args, out),
-        Cmd::ClientHelp => describe::help(out, "CLIENT"),
-        Cmd::ClusterHelp => describe::help(out, "CLUSTER"),
-        Cmd::CommandHelp => describe::help(out, "COMMAND"),
-        Cmd::ConfigHelp => describe::help(out, "CONFIG"),
-        Cmd::PubsubHelp => describe::help(out, "PUBSUB"),
-        Cmd::SentinelHelp => describe::help(out, "SENTINEL"),
+        Cmd::Help => describe::help(out, &String::from_utf8_lossy(args.get(0)).to_uppercase()),
         // `plan` handles these, or they need a subcommand.
         Cmd::Data(_)
         | Cmd::ClientKill
         | Cmd::ClientTracking
         | Cmd::Publish(_)
-        | Cmd::Pubsub
         | Cmd::PubsubCount(_)
         | Cmd::PubsubCountPatterns
         | Cmd::PubsubNames(_)
@@ -178,15 +168,26 @@ pub(crate) fn run(ctx: &Context<'_>, state: &mut ClientState, spec: &'static Spe
         | Cmd::Exec
         | Cmd::Discard
         | Cmd::Quit
-        | Cmd::Client
-        | Cmd::Cluster
-        | Cmd::Config
-        | Cmd::Memory
-        | Cmd::Object
-        | Cmd::Sentinel => {
+        | Cmd::Scripts(_)
+        | Cmd::Watch
+        | Cmd::Container => {
             encode::err(out, b"internal error: no such local command");
         }
     }
+}
+
+pub(crate) fn ping(spec: &Spec, args: Args<'_>, out: &mut BytesMut) {
+    match args.len() {
+        1 => encode::simple(out, "PONG"),
+        2 => encode::bulk(out, args.get(1)),
+        _ => encode::err(out, &command::wrong_arity(spec).0),
+    }
+}
+
+pub(crate) fn time(WallTime(ms): WallTime, out: &mut BytesMut) {
+    encode::array(out, 2);
+    encode::bulk(out, (ms / 1000).to_string().as_bytes());
+    encode::bulk(out, (ms % 1000 * 1000).to_string().as_bytes());
 }
 
 /// Back to the state of a new connection, except for the subscriptions.
@@ -205,8 +206,18 @@ pub(crate) fn database(arg: &[u8]) -> Result<u8, &'static str> {
     u8::try_from(number).ok().filter(|db| *db < DATABASES).ok_or("DB index is out of range")
 }
 
-fn select(state: &mut ClientState, arg: &[u8], out: &mut BytesMut) {
-    match database(arg) {
+/// The database that SELECT chooses. Cluster clients compute slots as in database 0, so they get no other.
+pub(crate) fn selected(ctx: &Context<'_>, arg: &[u8]) -> Result<u8, &'static str> {
+    match database(arg)? {
+        1.. if ctx.kind == ListenerKind::Cluster => {
+            Err("SELECT is not allowed in cluster mode: use the port of redis_addr")
+        }
+        db => Ok(db),
+    }
+}
+
+fn select(ctx: &Context<'_>, state: &mut ClientState, arg: &[u8], out: &mut BytesMut) {
+    match selected(ctx, arg) {
         Ok(db) => {
             state.db = db;
             encode::simple(out, "OK");

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! `server` accepts connections, and `connection` is the task of one client. The modules between them are pure.
-//! `crema_core::command` defines the commands on data.
+//! `watch` also has a task that ends unused watches. `crema_core::command` defines the commands on data.
 //!
 //! A [`ListenerKind::Proxy`] sends every command to the shards of its keys. A [`ListenerKind::Cluster`] redirects
 //! cluster clients to the leader with `MOVED`.
@@ -24,6 +24,7 @@ pub(crate) mod local;
 pub(crate) mod order;
 pub(crate) mod plan;
 pub(crate) mod pubsub;
+pub(crate) mod scripts;
 pub(crate) mod server;
 pub(crate) mod settings;
 pub(crate) mod shortage;
@@ -35,5 +36,7 @@ mod testing;
 mod tests;
 pub(crate) mod topology;
 pub(crate) mod tracking;
+pub(crate) mod transaction;
+pub(crate) mod watch;
 
 pub(crate) use server::{FrontConfig, ListenerKind, Server, ServerHandle};

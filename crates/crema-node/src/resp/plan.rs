@@ -15,28 +15,28 @@
 //! **Listeners.** The proxying listener sends each command to all its shards. On the cluster listener, the keys of a
 //! command must share a slot, and the client gets `MOVED` if another node leads it. Without a known leader, the command
 //! is held and then proxied.
-//!
-//! **MULTI** queues commands. EXEC makes one request of them, and so one log entry. So all keys must be on one shard,
-//! and on the cluster listener in one slot.
 
-use crate::resp::command::{self, Cmd, NO_AUTH, NO_MULTI, Rejected, Spec, UNQUEUED, WRITE};
+use crate::resp::command::{self, Cmd, NO_AUTH, Rejected, Spec, UNQUEUED, WRITE};
 use crate::resp::encode::{self, Proto};
 use crate::resp::inflight::{
-    CROSSSLOT, CROSSSLOT_ADVICE, Finish, Gather, InFlight, LARGE_VALUE, LOADING, Many, Part, Positions, Shape, TxItem,
-    Wants, by_shard, start,
+    CROSSSLOT, CROSSSLOT_ADVICE, Finish, Gather, InFlight, LARGE_VALUE, LOADING, Many, Part, Positions, Wants,
+    by_shard, start,
 };
 use crate::resp::order::Unanswered;
+use crate::resp::scripts::{self, SentScripts};
 use crate::resp::server::{ClientInfo, FrontConfig, ListenerKind};
 use crate::resp::stats::Counts;
 use crate::resp::tracking::{self, TrackingOptions};
+use crate::resp::transaction::{self, Multi, dirty, exec, queue};
+use crate::resp::watch::{self, WatchGuard};
 use crate::resp::{clients, local, pubsub, topology};
 use bytes::{Bytes, BytesMut};
 use crema_core::command::keyspace::Scan;
-use crema_core::command::{self as data, Args, Format, OwnedArgs, Parsed};
+use crema_core::command::{self as data, Args, Format, Parsed};
 use crema_core::limits::{MAX_OPS_PER_REQUEST, MAX_REQUEST_BYTES, MAX_VALUE_BYTES};
 use crema_core::reply::ReplyRef;
 use crema_core::store::SCAN_SLOT_SHIFT;
-use crema_core::{CodecError, MonoTime, Now, Op, Published, ShardId, Slot, encode_ops, slot_of, slots_of};
+use crema_core::{CodecError, MonoTime, Now, Op, Published, ShardId, Slot, WallTime, encode_ops, slots_of};
 use crema_shard::{Grant, RoutingView, ShardRoute};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -44,9 +44,6 @@ use std::sync::atomic::Ordering;
 
 /// How many further shards one SCAN can look at.
 const MAX_SHARDS_PER_SCAN: usize = 64;
-pub(crate) const MAX_QUEUED_BYTES: usize = 8 * 1024 * 1024;
-pub(crate) const MAX_QUEUED: usize = MAX_OPS_PER_REQUEST;
-const NOT_IN_MULTI: &[u8] = b"ERR Command not allowed inside a transaction";
 
 #[derive(Debug)]
 pub(crate) struct ClientState {
@@ -55,6 +52,9 @@ pub(crate) struct ClientState {
     pub proto: Proto,
     pub authenticated: bool,
     pub multi: Option<Multi>,
+    /// MULTI takes it.
+    pub watch: Option<WatchGuard>,
+    pub sent_scripts: SentScripts,
     /// Channels with patterns, and shard channels.
     pub subscribed: [i64; 2],
     pub tracking: Option<TrackingOptions>,
@@ -78,6 +78,8 @@ impl ClientState {
             proto: Proto::Resp2,
             authenticated,
             multi: None,
+            watch: None,
+            sent_scripts: SentScripts::default(),
             subscribed: [0; 2],
             tracking: None,
             will_read: Vec::new(),
@@ -93,13 +95,15 @@ impl ClientState {
         let info = &self.info;
         info.db.store(self.db, Ordering::Relaxed);
         info.resp3.store(self.proto == Proto::Resp3, Ordering::Relaxed);
-        info.queued.store(self.multi.as_ref().map_or(-1, |multi| multi.queued.len() as i64), Ordering::Relaxed);
+        info.queued.store(self.multi.as_ref().map_or(-1, |multi| multi.len() as i64), Ordering::Relaxed);
         info.redirect.store(tracking::redirect(self), Ordering::Relaxed);
         info.broadcasts.store(tracking::broadcasts(self), Ordering::Relaxed);
     }
 
     pub(crate) fn queued_bytes(&self) -> usize {
-        self.multi.as_ref().map_or(0, |m| m.bytes + m.queued.capacity() * size_of::<Queued>())
+        self.multi.as_ref().map_or(0, Multi::bytes)
+            + self.watch.as_ref().map_or(0, WatchGuard::bytes)
+            + self.sent_scripts.bytes()
     }
 }
 
@@ -110,33 +114,6 @@ pub(crate) enum Replies {
     Off,
     /// Leaves out the reply of the next command.
     SkipNext,
-}
-
-#[derive(Debug, Default)]
-pub(crate) struct Multi {
-    queued: Vec<Queued>,
-    /// The database of the next command.
-    db: u8,
-    bytes: usize,
-    /// A command was refused, so EXEC refuses the transaction.
-    dirty: bool,
-}
-
-#[derive(Debug)]
-struct Queued {
-    spec: &'static Spec,
-    args: OwnedArgs,
-    /// The database that is selected for it.
-    db: u8,
-}
-
-impl Queued {
-    fn slots(&self) -> impl Iterator<Item = Slot> {
-        // A command on a whole database is here only if one shard has the database.
-        let of_database = self.spec.first == 0 && matches!(self.spec.cmd, Cmd::Data(_));
-        let home = of_database.then(|| Slot(slots_of(self.db).start));
-        self.spec.keys(self.args.args()).map(|key| slot_of(self.db, key)).chain(home)
-    }
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -173,14 +150,14 @@ pub(crate) enum Plan {
     Drop,
 }
 
-enum Route {
+pub(crate) enum Route {
     Shard(ShardId),
     Moved(topology::Endpoint),
     Hold,
     Loading,
 }
 
-fn route(ctx: &Context<'_>, slot: Slot) -> Route {
+pub(crate) fn route(ctx: &Context<'_>, slot: Slot) -> Route {
     let Some(shard) = ctx.view.shard_of(slot) else {
         return if ctx.patient { Route::Hold } else { Route::Loading };
     };
@@ -195,7 +172,7 @@ fn route(ctx: &Context<'_>, slot: Slot) -> Route {
     }
 }
 
-fn moved(out: &mut BytesMut, slot: Slot, to: &topology::Endpoint) {
+pub(crate) fn moved(out: &mut BytesMut, slot: Slot, to: &topology::Endpoint) {
     encode::error(out, format!("MOVED {} {}:{}", slot.0, to.host, to.port).as_bytes());
 }
 
@@ -244,16 +221,9 @@ fn decide(ctx: &Context<'_>, state: &mut ClientState, args: Args<'_>, out: &mut 
     }
     state.reads_keys(spec, args, state.db);
     match spec.cmd {
-        Cmd::Multi => {
-            match state.multi {
-                Some(_) => encode::err(out, b"MULTI calls can not be nested"),
-                None => {
-                    state.multi = Some(Multi { db: state.db, ..Multi::default() });
-                    encode::simple(out, "OK");
-                }
-            }
-            Plan::Replied
-        }
+        Cmd::Multi => transaction::begin(state, out),
+        Cmd::Watch => watch::plan(ctx, state, args, out),
+        Cmd::Scripts(cmd) => scripts::plan(ctx, state, cmd, spec, args, out),
         Cmd::Discard => {
             match state.multi.take() {
                 Some(_) => encode::simple(out, "OK"),
@@ -266,7 +236,7 @@ fn decide(ctx: &Context<'_>, state: &mut ClientState, args: Args<'_>, out: &mut 
             encode::simple(out, "OK");
             Plan::Close
         }
-        Cmd::Data(cmd) => match parse(ctx, cmd, spec.name, args, state.db) {
+        Cmd::Data(cmd) => match parse(ctx.view.cluster_version, ctx.now.wall, cmd, spec.name, args, state.db) {
             Ok(Parsed::One(op)) => one(ctx, state, spec, op, out),
             Ok(Parsed::Each(ops)) => many(ctx, state, spec, &ops, out),
             Ok(Parsed::Everywhere(op)) => everywhere(ctx, spec, state, op, out),
@@ -297,20 +267,21 @@ fn decide(ctx: &Context<'_>, state: &mut ClientState, args: Args<'_>, out: &mut 
 }
 
 /// Refuses operations that a node may not know yet.
-fn parse<'a>(
-    ctx: &Context<'_>,
+pub(crate) fn parse<'a>(
+    version: u32,
+    now: WallTime,
     cmd: data::Cmd,
     name: &'static str,
     args: Args<'a>,
     db: u8,
 ) -> Result<Parsed<'a>, data::Refused> {
-    let parsed = data::parse(cmd, name, args, db, ctx.now.wall)?.for_version(ctx.view.cluster_version);
-    needs_version(ctx, name, parsed.needs_version())?;
+    let parsed = data::parse(cmd, name, args, db, now)?.for_version(version);
+    needs_version(version, name, parsed.needs_version())?;
     Ok(parsed)
 }
 
-pub(crate) fn needs_version(ctx: &Context<'_>, name: &str, needed: u32) -> Result<(), String> {
-    if needed <= ctx.view.cluster_version.max(1) {
+pub(crate) fn needs_version(version: u32, name: &str, needed: u32) -> Result<(), String> {
+    if needed <= version.max(1) {
         return Ok(());
     }
     Err(format!(
@@ -340,225 +311,7 @@ pub(crate) fn refuse_too_large(state: &mut ClientState, out: &mut BytesMut) {
     encode::err(out, format!("too large: a value can have {value} MiB, and a command {command} MiB").as_bytes());
 }
 
-fn dirty(state: &mut ClientState) {
-    if let Some(multi) = &mut state.multi {
-        multi.dirty = true;
-    }
-}
-
-fn queue(ctx: &Context<'_>, state: &mut ClientState, spec: &'static Spec, args: Args<'_>, out: &mut BytesMut) -> Plan {
-    let db = state.multi.as_ref().map_or(state.db, |multi| multi.db);
-    let refusal: Option<&[u8]> = if spec.has(NO_MULTI) && !concerns_one_shard(ctx, spec, db) {
-        Some(NOT_IN_MULTI)
-    } else if ctx.kind == ListenerKind::Cluster {
-        let mut slots = spec.keys(args).map(|key| slot_of(db, key));
-        match slots.next() {
-            Some(first) if !slots.all(|s| s == first) => Some(CROSSSLOT.as_bytes()),
-            Some(first) => match route(ctx, first) {
-                Route::Moved(to) => {
-                    dirty(state);
-                    moved(out, first, &to);
-                    return Plan::Replied;
-                }
-                Route::Hold => return Plan::Hold,
-                Route::Loading => Some(LOADING.as_bytes()),
-                Route::Shard(_) => None,
-            },
-            None => None,
-        }
-    } else {
-        None
-    };
-    let Some(multi) = &mut state.multi else { return Plan::Replied };
-    let refusal = refusal.or_else(|| {
-        let bytes: usize = args.from(0).map(|a| a.len() + size_of::<(u32, u32)>()).sum();
-        let full = multi.queued.len() >= MAX_QUEUED || multi.bytes + bytes > MAX_QUEUED_BYTES;
-        full.then_some(b"ERR the transaction is too large".as_slice())
-    });
-    match refusal {
-        Some(text) => {
-            multi.dirty = true;
-            encode::error(out, text);
-        }
-        // EXEC will refuse the transaction, so this command is not stored.
-        None if multi.dirty => encode::simple(out, "QUEUED"),
-        None => {
-            let owned = OwnedArgs::new(args.from(0));
-            multi.bytes += owned.size();
-            if let (Cmd::Select, Ok(selected)) = (spec.cmd, local::database(args.get(1))) {
-                multi.db = selected;
-            }
-            multi.queued.push(Queued { spec, args: owned, db });
-            encode::simple(out, "QUEUED");
-        }
-    }
-    Plan::Replied
-}
-
-/// Whether one shard has all keys that a command on databases concerns.
-fn concerns_one_shard(ctx: &Context<'_>, spec: &Spec, db: u8) -> bool {
-    let shards = &ctx.view.shards;
-    match spec.name {
-        "flushall" => shards.len() == 1,
-        "dbsize" | "flushdb" | "scan" => shards.iter().filter(|shard| shard.range.has_database(db)).count() == 1,
-        _ => false,
-    }
-}
-
-enum Destination {
-    Nowhere,
-    Shard(ShardId),
-    Hold,
-    Moved(Slot, topology::Endpoint),
-    Refused(&'static str),
-}
-
-fn destination(ctx: &Context<'_>, multi: &Multi) -> Destination {
-    let mut slots = multi.queued.iter().flat_map(Queued::slots);
-    let Some(first) = slots.next() else { return Destination::Nowhere };
-    if !together(ctx, first, slots) {
-        return Destination::Refused(cross_slot(ctx));
-    }
-    match route(ctx, first) {
-        Route::Shard(shard) => Destination::Shard(shard),
-        Route::Hold => Destination::Hold,
-        Route::Moved(to) => Destination::Moved(first, to),
-        Route::Loading => Destination::Refused(LOADING),
-    }
-}
-
-fn exec(ctx: &Context<'_>, state: &mut ClientState, out: &mut BytesMut) -> Plan {
-    let Some(multi) = &state.multi else {
-        encode::err(out, b"EXEC without MULTI");
-        return Plan::Replied;
-    };
-    if multi.dirty {
-        state.multi = None;
-        encode::error(out, b"EXECABORT Transaction discarded because of previous errors.");
-        return Plan::Replied;
-    }
-    // As for PUBLISH alone.
-    if ctx.writes_open && multi.queued.iter().any(|queued| matches!(queued.spec.cmd, Cmd::Publish(_))) {
-        return Plan::After;
-    }
-    // First the destination, so that the whole transaction can be held.
-    let shard = match destination(ctx, multi) {
-        Destination::Nowhere => None,
-        Destination::Shard(shard) => Some(shard),
-        Destination::Hold => return Plan::Hold,
-        Destination::Refused(text) => {
-            state.multi = None;
-            encode::error(out, text.as_bytes());
-            return Plan::Replied;
-        }
-        Destination::Moved(slot, to) => {
-            state.multi = None;
-            moved(out, slot, &to);
-            return Plan::Replied;
-        }
-    };
-    let Some(Multi { queued, .. }) = state.multi.take() else { return Plan::Replied };
-    let mut ops: Vec<Op<'_>> = Vec::new();
-    let mut items = Vec::with_capacity(queued.len());
-    let (mut reply, mut replied) = (BytesMut::new(), 0);
-    // Of the operations, and the messages that are sent after them, among all replies.
-    let (mut positions, mut messages) = (Vec::new(), Vec::new());
-    let mut next = 0u32;
-    let mut positions_of = |count: usize| {
-        next += count as u32;
-        next - count as u32..next
-    };
-    for Queued { spec, args, db } in &queued {
-        state.reads_keys(spec, args.args(), *db);
-        let (name, proto) = (spec.name, state.proto);
-        let mut item = |count: usize, shape| items.push(TxItem::Ops { count: count as u32, shape, name, proto });
-        match spec.cmd {
-            Cmd::Data(cmd) => match parse(ctx, cmd, name, args.args(), *db) {
-                Ok(Parsed::One(op)) => {
-                    positions.extend(positions_of(1));
-                    ops.push(op);
-                    item(1, Shape::One(op.format().unwrap_or(spec.format)));
-                    continue;
-                }
-                Ok(Parsed::Everywhere(op)) => {
-                    positions.extend(positions_of(1));
-                    ops.push(op);
-                    item(1, Shape::Many(spec.format));
-                    continue;
-                }
-                Ok(Parsed::Scan { step, finds: true }) => {
-                    let begin = u64::from(slots_of(*db).start) << SCAN_SLOT_SHIFT;
-                    positions.extend(positions_of(1));
-                    ops.push(Scan { cursor: if step.cursor == 0 { begin } else { step.cursor }, ..step }.into());
-                    item(1, Shape::One(Format::Scan { then: 0 }));
-                    continue;
-                }
-                Ok(Parsed::Each(list)) => {
-                    positions.extend(positions_of(list.len()));
-                    item(list.len(), Shape::Many(spec.format));
-                    ops.extend(list);
-                    continue;
-                }
-                // Refused before they are queued.
-                Ok(Parsed::Scan { .. }) => no_keys(&mut reply),
-                Ok(Parsed::Gather { .. }) => encode::error(&mut reply, NOT_IN_MULTI),
-                Err(text) => encode::err(&mut reply, text.as_bytes()),
-            },
-            Cmd::Publish(_) => match pubsub::request(ctx, spec, args.args()) {
-                Ok((request, _)) => {
-                    let part = Part::new(ShardId::NODES, false, request);
-                    messages.push((part, Positions::Some(positions_of(1).collect())));
-                    item(1, Shape::One(Format::Plain));
-                    continue;
-                }
-                Err(text) => encode::err(&mut reply, text.as_bytes()),
-            },
-            // A few bytes can request a long list.
-            _ if replied > MAX_QUEUED_BYTES => {
-                encode::err(&mut reply, b"the replies of the transaction are too large");
-            }
-            _ => local::run(ctx, state, spec, args.args(), &mut reply),
-        }
-        replied += reply.len();
-        items.push(TxItem::Ready(reply.split().freeze()));
-    }
-    let replies = next as usize;
-    let shard = shard.filter(|_| !ops.is_empty());
-    if shard.is_none() && !messages.is_empty() {
-        let many = Many::new(messages, replies, Finish::Transaction(items));
-        return Plan::Send(InFlight::many("exec", state.proto, ctx.deadline, many));
-    }
-    let Some(shard) = shard else {
-        encode::array(out, items.len());
-        for item in &items {
-            if let TxItem::Ready(reply) = item {
-                out.extend_from_slice(reply);
-            }
-        }
-        return Plan::Replied;
-    };
-    // MOVE and COPY can name a key of another database.
-    let mut slots = ops.iter().flat_map(|op| op.slot().into_iter().chain(op.other_slots()));
-    if !slots.next().is_none_or(|first| together(ctx, first, slots)) {
-        encode::error(out, cross_slot(ctx).as_bytes());
-        return Plan::Replied;
-    }
-    let write = ops.iter().any(Op::is_write);
-    match encode_ops(&ops) {
-        Ok(bytes) => {
-            let part = Part::new(shard, write, bytes).answering_values(write && ops.iter().any(Op::returns_value));
-            let positions = if messages.is_empty() { Positions::All } else { Positions::Some(positions) };
-            let many = Many::new(vec![(part, positions)], replies, Finish::Transaction(items)).then(messages);
-            Plan::Send(InFlight::many("exec", state.proto, ctx.deadline, many))
-        }
-        Err(e) => {
-            encode::error(out, &[b"EXECABORT Transaction discarded because of: ", too_large(e).as_bytes()].concat());
-            Plan::Replied
-        }
-    }
-}
-
-fn too_large(e: CodecError) -> String {
+pub(crate) fn too_large(e: CodecError) -> String {
     match e {
         CodecError::TooLarge => {
             format!("more than {MAX_OPS_PER_REQUEST} keys or {MAX_REQUEST_BYTES} bytes for one shard in one command")
@@ -640,12 +393,12 @@ fn one(ctx: &Context<'_>, state: &mut ClientState, spec: &'static Spec, op: Op<'
     }
 }
 
-fn cross_slot(ctx: &Context<'_>) -> &'static str {
+pub(crate) fn cross_slot(ctx: &Context<'_>) -> &'static str {
     if ctx.kind == ListenerKind::Cluster { CROSSSLOT } else { CROSSSLOT_ADVICE }
 }
 
 /// Whether one request can execute an operation on keys of these slots.
-fn together(ctx: &Context<'_>, first: Slot, mut others: impl Iterator<Item = Slot>) -> bool {
+pub(crate) fn together(ctx: &Context<'_>, first: Slot, mut others: impl Iterator<Item = Slot>) -> bool {
     match ctx.kind {
         ListenerKind::Cluster => others.all(|slot| slot == first),
         ListenerKind::Proxy => {
@@ -655,7 +408,7 @@ fn together(ctx: &Context<'_>, first: Slot, mut others: impl Iterator<Item = Slo
     }
 }
 
-fn elsewhere(route: Route, slot: Slot, out: &mut BytesMut) -> Plan {
+pub(crate) fn elsewhere(route: Route, slot: Slot, out: &mut BytesMut) -> Plan {
     match route {
         Route::Hold => return Plan::Hold,
         Route::Moved(to) => moved(out, slot, &to),
@@ -722,7 +475,7 @@ fn chunks(shard: ShardId, positions: Vec<u32>) -> Vec<(ShardId, Positions)> {
 
 /// Whether a command without keys covers a shard here. Cluster clients send such a command to each announced owner, so
 /// on the cluster listener each shard gets it only from its owner.
-fn covers(ctx: &Context<'_>, route: &ShardRoute, db: u8) -> bool {
+pub(crate) fn covers(ctx: &Context<'_>, route: &ShardRoute, db: u8) -> bool {
     let named = ctx.kind == ListenerKind::Proxy || topology::owner(ctx.view, route) == Some(ctx.view.this);
     named && route.range.has_database(db)
 }
@@ -750,7 +503,7 @@ fn everywhere(ctx: &Context<'_>, spec: &'static Spec, state: &ClientState, op: O
 }
 
 /// The end of a scan.
-fn no_keys(out: &mut BytesMut) {
+pub(crate) fn no_keys(out: &mut BytesMut) {
     encode::array(out, 2);
     encode::bulk(out, b"0");
     encode::array(out, 0);

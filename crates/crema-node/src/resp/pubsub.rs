@@ -33,7 +33,7 @@ pub(crate) fn plan(
     if matches!(spec.cmd, Cmd::Publish(_)) && ctx.writes_open {
         return Plan::After;
     }
-    match request(ctx, spec, args) {
+    match request(ctx.view.cluster_version, spec, args) {
         Ok((request, format)) => {
             let part = Part::new(ShardId::NODES, false, request);
             Plan::Send(InFlight::one(spec.name, state.proto, ctx.deadline, part, format))
@@ -52,8 +52,8 @@ pub(crate) fn reset(ctx: &Context<'_>, state: &ClientState) -> Plan {
 }
 
 /// The request of a command. Its text is an error without `ERR`.
-pub(crate) fn request(ctx: &Context<'_>, spec: &Spec, args: Args<'_>) -> Result<(Bytes, Format), String> {
-    needs_version(ctx, spec.name, VERSION)?;
+pub(crate) fn request(version: u32, spec: &Spec, args: Args<'_>) -> Result<(Bytes, Format), String> {
+    needs_version(version, spec.name, VERSION)?;
     let from = |first| List::Args(args, first);
     let (request, format) = match spec.cmd {
         Cmd::Publish(kind) => {

@@ -10,11 +10,13 @@ use crate::driver::client::{Client, Outbox};
 use crate::net::credentials::Password;
 use crate::net::log_limit::LogLimit;
 use crate::net::tls::ClientTls;
-use crate::resp::command::{Spec, WRITE};
+use crate::resp::command::{COUNTED_KEYS, READONLY, Spec, WRITE};
 use crate::resp::connection::{self, Link};
+use crate::resp::scripts::Evaluated;
 use crate::resp::shortage::Waiting;
 use crate::resp::stats::FrontStats;
 use crate::resp::stream::ClientStream;
+use crate::resp::watch::NodeWatches;
 use crema_core::{MonoTime, NodeId};
 use crema_shard::{Account, ClientMemory, MemoryOptions};
 use std::collections::{BTreeMap, HashMap};
@@ -67,7 +69,9 @@ impl ClientPause {
     pub(crate) fn holds(&self, now: MonoTime, spec: &Spec) -> bool {
         let until = self.until.load(Ordering::Relaxed);
         until > now.0
-            && (spec.has(WRITE) || !self.only_writes.load(Ordering::Relaxed))
+            && (spec.has(WRITE)
+                || spec.has(COUNTED_KEYS) && !spec.has(READONLY)
+                || !self.only_writes.load(Ordering::Relaxed))
             && !spec.name.starts_with("client|")
     }
 }
@@ -90,6 +94,8 @@ pub(crate) struct FrontConfig {
     pub client_memory: Arc<ClientMemory>,
     pub waiting: Waiting,
     pub pause: ClientPause,
+    pub watches: Arc<NodeWatches>,
+    pub evaluated: Evaluated,
     pub durable: bool,
     clients: Mutex<BTreeMap<u64, Arc<ClientInfo>>>,
 }
@@ -111,6 +117,8 @@ impl FrontConfig {
             client_memory: ClientMemory::new(u64::MAX),
             waiting: Waiting::default(),
             pause: ClientPause::default(),
+            watches: Arc::default(),
+            evaluated: Evaluated::default(),
             durable: false,
             clients: Mutex::default(),
         }

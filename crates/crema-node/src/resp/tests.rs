@@ -850,3 +850,24 @@ async fn noise_on_the_wire_ends_in_a_reply_or_a_close() {
     }
     until(|| rig.front.stats.connected.load(Ordering::Relaxed) == 0).await;
 }
+
+#[tokio::test]
+async fn a_watch_that_no_transaction_uses_is_removed_from_its_shard() {
+    let ended = Arc::new(std::sync::Mutex::new(Vec::new()));
+    let seen = ended.clone();
+    let script = move |request: &ClientRequest| {
+        for op in crema_core::OpsRef::parse(&request.ops).unwrap().iter() {
+            if let crema_core::Op::Unwatch(unwatch) = op {
+                seen.lock().unwrap().push(unwatch.id.number);
+            }
+        }
+        Verdict::Execute
+    };
+    let view = RoutingView { cluster_version: super::scripts::VERSION, ..three_shards() };
+    let rig = start(ListenerKind::Proxy, FakeDriver::new(view, Box::new(script)), |_| {}).await;
+    tokio::spawn(super::watch::end_watches(rig.driver.client.clone(), rig.front.clone()));
+    let ends = ["MULTI\r\nEXEC", "UNWATCH", "MULTI\r\nDISCARD", "RESET", "MULTI\r\nNOSUCH\r\nEXEC", "PING"];
+    rig.says(ends.map(|end| format!("WATCH k\r\n{end}\r\n")).concat().as_bytes()).await;
+    until(|| ended.lock().unwrap().contains(&5)).await;
+    assert_eq!(*ended.lock().unwrap(), [1, 2, 3, 4, 5]);
+}

@@ -3,7 +3,7 @@
 //! Before a client reads a key, the connection reports that to the host. The host sends an invalidation when the key
 //! changes.
 
-use crate::resp::command::{Cmd, READONLY, Spec};
+use crate::resp::command::{COUNTED_KEYS, Cmd, READONLY, Spec};
 use crate::resp::encode::{self, Proto};
 use crate::resp::inflight::{InFlight, Part};
 use crate::resp::plan::{ClientState, Context, Plan, needs_version};
@@ -87,7 +87,7 @@ fn options(ctx: &Context<'_>, state: &ClientState, args: Args<'_>) -> Result<Opt
     if !is(2, "on") {
         return Err(SYNTAX.into());
     }
-    needs_version(ctx, "client|tracking", VERSION)?;
+    needs_version(ctx.view.cluster_version, "client|tracking", VERSION)?;
     if !new.broadcasts && !new.prefixes.is_empty() {
         return Err("PREFIX option requires BCAST mode to be enabled".into());
     }
@@ -199,13 +199,15 @@ impl ClientState {
     /// Notes that the client is about to read keys, if it may cache their values.
     pub(crate) fn reads_keys(&mut self, spec: &Spec, args: Args<'_>, db: u8) {
         let Some(tracking) = &self.tracking else { return };
-        if !matches!(spec.cmd, Cmd::Data(_)) {
+        if !matches!(spec.cmd, Cmd::Data(_) | Cmd::Scripts(_)) {
             return;
         }
         let said = tracking.caches_next;
         let caches = if tracking.opt_in { said == Some(true) } else { said != Some(false) };
-        if caches && spec.has(READONLY) && spec.first > 0 {
-            let keys = OwnedArgs::new(spec.keys(args));
+        // Of a script, only the declared keys are known here.
+        let reads = spec.has(READONLY) && spec.first > 0 || spec.has(COUNTED_KEYS);
+        if caches && reads {
+            let keys = OwnedArgs::new(spec.keys(args).filter(|key| key.len() <= crema_core::limits::MAX_KEY_BYTES));
             self.will_read.push(PubSubRequest::WillRead { db, keys: List::Args(keys.args(), 0) }.encode());
         }
     }

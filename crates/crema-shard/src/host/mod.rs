@@ -21,10 +21,10 @@ use crate::link::{Incoming, Link, Message, Order, Room};
 use crate::members::Member;
 use crate::message::{
     Answer, Channel, Control, KIND_ANSWERS, KIND_CHUNK, KIND_CHUNK_ACK, KIND_CONTROL, KIND_LOG, KIND_RAFT,
-    KIND_REQUESTS, NodeAddrs, PubSubRequest, Request, RequestBody, Ticket, decode_answers, decode_chunk,
-    decode_chunk_ack, decode_control, decode_envelopes, decode_requests, encode_control,
+    KIND_REQUESTS, NodeAddrs, Request, RequestBody, Ticket, decode_answers, decode_chunk, decode_chunk_ack,
+    decode_control, decode_envelopes, decode_requests, encode_control,
 };
-use crate::pubsub::{self, PubSub};
+use crate::pubsub::PubSub;
 use crate::replica::durable::Recovered;
 use crate::replica::{MemoryOptions, ReadMode, Replica};
 use crate::timing::Timing;
@@ -42,15 +42,19 @@ use std::time::Duration;
 
 mod leading;
 mod majority;
+mod messages;
 mod placing;
 mod recovering;
 pub mod replicas;
+mod scripts;
 mod table;
 mod view;
 
+use messages::Messages;
 pub use placing::AutoVoters;
 use placing::Placing;
 use recovering::Recovering;
+use scripts::BusyShards;
 pub use view::{HostStatus, OwnReplica, ShardStatus};
 
 /// A poll handles no further messages after so many deliveries.
@@ -175,24 +179,9 @@ pub struct Host {
     replicas_failed: u64,
     recovering: Recovering,
     placing: Placing,
+    busy_shards: BusyShards,
     /// The usable part of this node's memory, of [`WHOLE_SHARE`].
     share: u8,
-}
-
-/// A request about messages.
-#[derive(Debug)]
-enum Messages {
-    OfClient(ClientRequest),
-    OfNode(Ticket, Bytes),
-}
-
-impl Messages {
-    fn bytes(&self) -> &[u8] {
-        match self {
-            Messages::OfClient(request) => &request.ops,
-            Messages::OfNode(_, request) => request,
-        }
-    }
 }
 
 impl Host {
@@ -264,6 +253,7 @@ impl Host {
             replicas_failed: 0,
             recovering: Recovering::default(),
             placing: Placing::default(),
+            busy_shards: BusyShards::default(),
             share: WHOLE_SHARE,
             config,
         }
@@ -320,6 +310,13 @@ impl Host {
                 self.next_ask = now.mono;
             }
             Input::TransferLeader { shard, to } => self.transfer_leader(shard, to),
+            Input::JobDone(id, result) => {
+                self.replicas.job_done(id, result, &mut self.out);
+                if self.busy_shards.contains(id.shard, now.mono) {
+                    // Before the script's reply, because its client may write again at once.
+                    self.report_busy_shards(now);
+                }
+            }
         }
     }
 
@@ -330,6 +327,9 @@ impl Host {
                 return self.take_messages(now, Messages::OfClient(request));
             }
             Some(_) if request.deadline <= now.mono => Some(Refusal::Busy(request.shard)),
+            Some(_) if request.write && self.busy_shards.contains(request.shard, now.mono) => {
+                Some(Refusal::LongScript(request.shard))
+            }
             Some(_) if request.write || request.level == ReadLevel::Linearizable => self.refusal(request.shard, now),
             Some(_) => None,
         };
@@ -343,44 +343,6 @@ impl Host {
                 _ if request.write => self.gateway.submit(request, &mut self.out.completions),
                 level => self.submit_relaxed(request, level, now),
             },
-        }
-    }
-
-    /// A few messages can have many receivers, so further ones wait for the next poll.
-    fn take_messages(&mut self, now: Now, request: Messages) {
-        let is_full = !self.delayed.is_empty() || self.out.deliveries.len() >= MAX_DELIVERIES_PER_POLL;
-        if is_full && matches!(PubSubRequest::decode(request.bytes()), Ok(PubSubRequest::Publish { .. })) {
-            self.delayed.push_back(request);
-        } else {
-            self.handle_messages(now, request);
-        }
-    }
-
-    fn handle_messages(&mut self, now: Now, request: Messages) {
-        match request {
-            Messages::OfClient(request) => self.submit_pubsub(now, request),
-            Messages::OfNode(ticket, request) => {
-                let reply = self.pubsub.serve(&request, &mut self.out.deliveries);
-                self.out.host.answers.push((ShardId::NODES, ticket, Answer::Outcome(Outcome::Reply(reply))));
-            }
-        }
-    }
-
-    fn submit_pubsub(&mut self, now: Now, request: ClientRequest) {
-        let nodes = self.peers.iter().filter(|(_, peer)| peer.live_since.is_some()).map(|(node, _)| *node);
-        let at = pubsub::At { now: now.mono, account: self.gateway.account(request.conn) };
-        let (deliveries, completions) = (&mut self.out.deliveries, &mut self.out.completions);
-        self.pubsub.submit(request, at, nodes, deliveries, completions);
-    }
-
-    /// Follows the changes of all shards, if clients of this node need that.
-    fn feed_clients(&mut self, now: Now) {
-        let Some(state) = &self.state else { return };
-        let ranges = state.shards.iter().map(|shard| shard.range);
-        let (deliveries, completions) = (&mut self.out.deliveries, &mut self.out.completions);
-        let tracker = self.config.process().tracker();
-        for request in self.pubsub.feed(tracker, ranges, now.mono, deliveries, completions) {
-            self.gateway.submit(request, completions);
         }
     }
 
@@ -805,6 +767,7 @@ impl Host {
             let epoch = self.announced_epoch();
             self.control_to_all(&Control::Heartbeat { epoch, share: self.share });
             self.divide_memory();
+            self.report_busy_shards(now);
         }
         if now.mono >= self.next_ask {
             self.next_ask = now.mono.after(t.ask_again);

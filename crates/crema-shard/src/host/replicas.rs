@@ -10,6 +10,7 @@
 use crate::cluster::budget::budgets;
 use crate::cluster::table::{MetaMachine, MetaState, Recreated};
 use crate::effect::{Effects, LogWrite, PersistBatch, Send};
+use crate::input::JobId;
 use crate::limits::WHOLE_SHARE;
 use crate::link::Room;
 use crate::members::{Member, Members};
@@ -21,6 +22,7 @@ use crate::replica::reads::Read;
 use crate::replica::{AnswerRooms, Machine, MayBegin, MemoryOptions, ReadCounts, ReadMode, Replica, ReplicaInit};
 use crate::timing::Timing;
 use bytes::Bytes;
+use crema_core::job::JobResult;
 use crema_core::mutant::{Mutant, planted};
 use crema_core::state_machine::Removed;
 use crema_core::{
@@ -632,6 +634,12 @@ impl Replicas {
             Some(()) => _ = self.dirty.insert(shard),
             None => self.answer_without_replica(shard, ticket, out),
         }
+    }
+
+    /// Takes the result of a job.
+    pub fn job_done(&mut self, id: JobId, result: Option<JobResult>, out: &mut Effects) {
+        self.with(id.shard, out, |r, _| r.job_done(id, result));
+        self.dirty.insert(id.shard);
     }
 
     /// Takes a read.

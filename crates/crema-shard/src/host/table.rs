@@ -91,6 +91,7 @@ impl Host {
             Control::Settled { shard, epoch, members } => self.settle(shard, epoch, members),
             Control::AskLeaders { groups } => self.report_leaderships(from, &groups),
             Control::Leads { groups } => self.take_leaders(from, incarnation, groups, now),
+            Control::BusyShards { shards } => self.busy_shards.reported(from, shards, now.mono),
             Control::Held { groups } => self.replicas.hear_needs(&groups),
             // Messages of a finished bootstrap or recovery.
             _ => {}

@@ -101,6 +101,8 @@ pub enum PubSubRequest<'a> {
         #[serde(borrow)]
         keys: List<'a>,
     },
+    /// SCRIPT KILL, which also goes to all nodes. Replies with the number of stopped scripts.
+    KillScripts,
 }
 
 impl<'a> PubSubRequest<'a> {
@@ -132,7 +134,10 @@ impl<'a> PubSubRequest<'a> {
             | PubSubRequest::Unsubscribe { names, .. } => (Some(names), MAX_CHANNEL_BYTES),
             PubSubRequest::TrackingOn { prefixes, .. } => (prefixes, MAX_KEY_BYTES),
             PubSubRequest::WillRead { keys, .. } => (Some(keys), MAX_KEY_BYTES),
-            PubSubRequest::CountPatterns | PubSubRequest::UnsubscribeAll | PubSubRequest::TrackingOff => (None, 0),
+            PubSubRequest::CountPatterns
+            | PubSubRequest::UnsubscribeAll
+            | PubSubRequest::TrackingOff
+            | PubSubRequest::KillScripts => (None, 0),
         };
         if let Some(names) = names {
             names.check()?;
@@ -153,7 +158,7 @@ impl<'a> PubSubRequest<'a> {
         | PubSubRequest::List { kind, .. }
         | PubSubRequest::Count { kind, .. }) = request
         else {
-            return if request == PubSubRequest::CountPatterns { Ok(()) } else { Err(CodecError::Malformed) };
+            return if request.is_for_all_nodes() { Ok(()) } else { Err(CodecError::Malformed) };
         };
         // The keys in caches do not concern other nodes.
         if matches!(kind, Kind::Key | Kind::KeyPrefix) { Err(CodecError::Malformed) } else { Ok(()) }
@@ -167,6 +172,7 @@ impl<'a> PubSubRequest<'a> {
                 | PubSubRequest::List { .. }
                 | PubSubRequest::Count { .. }
                 | PubSubRequest::CountPatterns
+                | PubSubRequest::KillScripts
         )
     }
 

@@ -170,7 +170,7 @@ impl PubSub {
         deliveries: &mut Vec<Delivery>,
         done: &mut Vec<Completion>,
     ) {
-        let ClientRequest { conn, token, ops, deadline, .. } = &request;
+        let ClientRequest { conn, token, ops, .. } = &request;
         let (conn, token) = (*conn, *token);
         let mut finish = |reply| {
             done.push(Completion { conn, token, result: ClientResult::Reply(reply), grant: None });
@@ -200,15 +200,30 @@ impl PubSub {
             }
             self.open_list_id = self.last_id + 1;
         }
-        let mut found = Found::new(&parsed);
-        found.add(self.execute(&parsed, deliveries));
+        let own = self.execute(&parsed, deliveries);
+        self.ask_others(&request, &parsed, own, at, nodes, done);
+    }
+
+    /// Sends a request to the other `nodes`, and combines their replies with this node's `own`.
+    pub fn ask_others(
+        &mut self,
+        request: &ClientRequest,
+        parsed: &PubSubRequest<'_>,
+        own: Reply,
+        at: At<'_>,
+        nodes: impl Iterator<Item = NodeId>,
+        done: &mut Vec<Completion>,
+    ) {
+        let ClientRequest { conn, token, ref ops, deadline, .. } = *request;
+        let mut found = Found::new(parsed);
+        found.add(own);
         self.last_id += 1;
         let id = self.last_id;
         let missing: BTreeSet<NodeId> = nodes.collect();
         for node in &missing {
             self.queues.entry(*node).or_default().push_back((id, ops.clone()));
         }
-        let (account, request, deadline) = (at.account.cloned(), ops.clone(), *deadline);
+        let (account, request) = (at.account.cloned(), ops.clone());
         self.open.insert(id, Open { conn, token, account, request, deadline, missing, found });
         self.finish(id, false, done);
     }
@@ -314,6 +329,7 @@ impl PubSub {
             | PubSubRequest::List { .. }
             | PubSubRequest::Count { .. }
             | PubSubRequest::CountPatterns
+            | PubSubRequest::KillScripts
             | PubSubRequest::WillRead { .. } => return Reply::Nil,
         }
         Reply::Array(replies)

@@ -82,18 +82,26 @@ impl Replica {
         if self.queue.is_empty() || !self.leads() || self.raw.raft.lead_transferee.is_some() {
             return;
         }
-        self.make_room(self.queue_room(), now);
-        let queue = self.take_proposable();
+        if self.scripts.any() {
+            self.propose_with_scripts(now, out);
+        }
+        if !self.scripts.any() {
+            self.make_room(self.queue_room(), now);
+            let queue = self.take_proposable();
+            self.propose_queued(queue, now, out);
+        }
+    }
+
+    /// No write may have a script.
+    pub(super) fn propose_queued(&mut self, queue: Vec<Queued>, now: Now, out: &mut Effects) {
         if queue.is_empty() {
             return;
         }
         let stamp = self.stamp(now);
-        let wall_offset = self.wall_offset(now.wall.0 as i64 - stamp.0 as i64);
-        let mut entries: Vec<Entry> = Vec::new();
-        let mut tickets: Vec<Vec<Ticket>> = Vec::new();
+        let wall_offset = self.wall_offset(stamp, now);
+        let mut entries = Vec::new();
         let mut batch = EntryBuilder::new(stamp, wall_offset);
         let mut batch_tickets = Vec::new();
-        let entry = |data: Bytes| Entry { data, ..Entry::default() };
         if planted(Mutant::AckBeforeApply) {
             Self::acknowledge_early(self.shard, &queue, out);
         }
@@ -101,28 +109,31 @@ impl Replica {
             let alone = !matches!(item, Queued::Write { .. });
             if !batch.is_empty() && (alone || batch.size() >= TARGET_ENTRY_BYTES) {
                 let full = std::mem::replace(&mut batch, EntryBuilder::new(stamp, wall_offset));
-                entries.push(entry(full.finish()));
-                tickets.push(std::mem::take(&mut batch_tickets));
+                entries.push((full.finish(), std::mem::take(&mut batch_tickets)));
             }
             match item {
-                Queued::Write { ticket, tag, ops } => {
+                Queued::Write { ticket, tag, ops, .. } => {
                     batch.push(tag, &ops);
                     batch_tickets.push(ticket);
                 }
                 Queued::Open { ticket } => {
-                    entries.push(entry(encode_open_session(stamp, ticket.process.incarnation)));
-                    tickets.push(vec![ticket]);
+                    entries.push((encode_open_session(stamp, ticket.process.incarnation), vec![ticket]));
                 }
                 Queued::Command(payload) => {
-                    entries.push(entry(payload));
-                    tickets.push(Vec::new());
+                    entries.push((payload, Vec::new()));
                 }
             }
         }
         if !batch.is_empty() {
-            entries.push(entry(batch.finish()));
-            tickets.push(batch_tickets);
+            entries.push((batch.finish(), batch_tickets));
         }
+        self.propose_entries(entries, now, out);
+    }
+
+    /// Takes each payload with the requests that it answers.
+    pub(super) fn propose_entries(&mut self, entries: Vec<(Bytes, Vec<Ticket>)>, now: Now, out: &mut Effects) {
+        let (entries, tickets): (Vec<_>, Vec<_>) =
+            entries.into_iter().map(|(data, tickets)| (Entry { data, ..Entry::default() }, tickets)).unzip();
         let term = self.raw.raft.term;
         let first = self.raw.raft.raft_log.last_index() + 1;
         let mut m = Message { msg_type: MessageType::MsgPropose, from: self.id.0, ..Message::default() };
@@ -148,7 +159,8 @@ impl Replica {
 
     /// Wall time less log time. Both are rounded down, so their difference changes by 1 ms all the time. The smaller one
     /// stays: keys expire no earlier, and EXPIRETIME returns what EXPIREAT has set.
-    fn wall_offset(&self, present: i64) -> i64 {
+    pub(super) fn wall_offset(&self, stamp: LogTime, now: Now) -> i64 {
+        let present = now.wall.0 as i64 - stamp.0 as i64;
         let Machine::Data(machine) = &self.machine else { return present };
         let last = machine.wall_offset();
         if present == last + 1 { last } else { present }
@@ -490,7 +502,7 @@ impl Replica {
     pub fn has_work(&self) -> bool {
         let unadvanced = !self.awaiting_advance.is_empty() && self.advance_proposed.is_none();
         !self.failed
-            && (!self.queue.is_empty()
+            && (!self.queue.is_empty() && !self.blocked_by_scripts()
                 || self.reads.wants_round()
                 || unadvanced
                 || self.snapshots.has_work()

@@ -146,6 +146,7 @@ impl Replica {
         }
         let refusal = self.not_leader();
         self.queue_bytes = 0;
+        self.scripts.clear();
         for item in std::mem::take(&mut self.queue) {
             if let Queued::Write { ticket, .. } | Queued::Open { ticket } = item {
                 out.host.answers.push((self.shard, ticket, refusal.clone()));

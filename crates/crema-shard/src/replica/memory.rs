@@ -24,11 +24,11 @@ const KEY_OVERHEAD: u64 = 64;
 
 /// Most bytes of memory for a write: the store's `record_bytes` rounds up by less than a half. `APPEND` to a large
 /// value may take more.
-fn room_of(item: &Queued) -> u64 {
-    let Queued::Write { ops, .. } = item else { return 0 };
+pub(super) fn room_of(item: &Queued) -> u64 {
+    let Queued::Write { ops, script, .. } = item else { return 0 };
     let keys = OpsRef::trusted(ops).map_or(1, |ops| ops.len() as u64);
     let len = ops.len() as u64;
-    len + len / 2 + keys * KEY_OVERHEAD
+    len + len / 2 + keys * KEY_OVERHEAD + script.map_or(0, |script| script.needs_bytes)
 }
 
 /// Memory options of a node.
@@ -79,6 +79,21 @@ impl Memory {
             removing: None,
             limiting: None,
         }
+    }
+
+    /// Whether an unapplied entry evicts keys or changes the limits.
+    pub(super) fn changes_room(&self) -> bool {
+        self.making_room.is_some() || self.limiting.is_some()
+    }
+
+    /// Whether a larger budget or eviction can make so much room.
+    pub(super) fn can_make_room(&self, bytes: u64) -> bool {
+        !self.full || self.budget.is_some_and(|budget| bytes <= budget / 2)
+    }
+
+    /// The next proposal has writes that need these bytes.
+    pub(super) fn will_propose(&mut self, bytes: u64) {
+        self.coming = bytes;
     }
 
     fn limits(&self) -> MemoryLimits {
@@ -275,39 +290,40 @@ impl Replica {
         Some(most.saturating_sub(machine.used() + self.memory.in_flight_bytes))
     }
 
-    /// Takes all requests except writes, and the first writes that fit.
-    pub(super) fn take_proposable(&mut self) -> Vec<Queued> {
-        let Some(allowance) = self.allowance() else {
-            self.queue_bytes = 0;
-            return std::mem::take(&mut self.queue);
-        };
+    /// How many of the first queued writes fit into memory; `usize::MAX` without a limit.
+    pub(super) fn writes_that_fit(&self) -> usize {
+        let Some(allowance) = self.allowance() else { return usize::MAX };
         let behind = self.applied_term != self.term();
         let in_progress = behind || !self.memory.in_flight.is_empty() || self.memory.making_room.is_some();
-        let fits = |q: &Queued| room_of(q) <= allowance;
         // With nothing in flight, the first write always goes, unless the budget is about to grow.
-        let one_may = !in_progress && self.memory.full;
-        // Avoids rebuilding a full queue with every message.
-        if !one_may && !self.queue.iter().any(fits) {
-            return Vec::new();
+        let least = usize::from(!in_progress && self.memory.full);
+        let mut bytes = 0;
+        let writes = self.queue.iter().filter(|item| item.is_write());
+        let fit = writes.take_while(|item| {
+            bytes += room_of(item);
+            bytes <= allowance
+        });
+        fit.count().max(least)
+    }
+
+    /// Takes all requests except writes, and the first writes that fit.
+    pub(super) fn take_proposable(&mut self) -> Vec<Queued> {
+        let mut writes = self.writes_that_fit();
+        if writes == usize::MAX {
+            self.queue_bytes = 0;
+            return std::mem::take(&mut self.queue);
         }
-        let (mut taken, mut left, mut bytes) = (Vec::with_capacity(self.queue.len()), Vec::new(), 0);
-        for item in std::mem::take(&mut self.queue) {
-            let Queued::Write { ops, .. } = &item else {
-                taken.push(item);
-                continue;
-            };
-            let size = room_of(&item);
-            let alone = bytes == 0 && one_may;
-            if left.is_empty() && (alone || bytes + size <= allowance) {
-                bytes += size;
+        let goes = |item: &mut Queued| match item {
+            Queued::Write { .. } if writes == 0 => false,
+            Queued::Write { ops, .. } => {
+                writes -= 1;
                 self.queue_bytes -= ops.len();
-                taken.push(item);
-            } else {
-                left.push(item);
+                true
             }
-        }
-        self.queue = left;
-        self.memory.coming = bytes;
+            Queued::Open { .. } | Queued::Command(_) => true,
+        };
+        let taken: Vec<Queued> = self.queue.extract_if(.., goes).collect();
+        self.memory.will_propose(taken.iter().map(room_of).sum());
         taken
     }
 

@@ -29,7 +29,7 @@ use bytes::Bytes;
 use crema_core::limits::MAX_REQUEST_BYTES;
 use crema_core::mutant::{Mutant, planted};
 use crema_core::{
-    Epoch, EvictionPolicy, LogIndex, LogTime, NodeId, Now, Process, Published, ReadResult, ReplicaId, Reply,
+    Epoch, EvictionPolicy, LogIndex, LogTime, NodeId, Now, OpsRef, Process, Published, ReadResult, ReplicaId, Reply,
     SessionTag, ShardId, Term, encode_check_digest,
 };
 use durable::GroupRecord;
@@ -56,6 +56,7 @@ mod memory;
 pub mod raft_log;
 pub mod reads;
 mod recreation;
+mod scripts;
 mod sleep;
 mod snapshots;
 mod succession;
@@ -70,6 +71,7 @@ pub use flush::AnswerRooms;
 pub use machine::{Machine, restore_machine};
 use memory::Memory;
 pub use memory::MemoryOptions;
+use scripts::{JobScheduler, QueuedScript};
 use snapshots::Snapshots;
 use succession::Succession;
 pub(crate) use tracking::TRACKER_LEASE;
@@ -116,9 +118,15 @@ pub struct MayBegin {
 }
 
 enum Queued {
-    Write { ticket: Ticket, tag: SessionTag, ops: Bytes },
+    Write { ticket: Ticket, tag: SessionTag, ops: Bytes, script: Option<QueuedScript> },
     Open { ticket: Ticket },
     Command(Bytes),
+}
+
+impl Queued {
+    fn is_write(&self) -> bool {
+        matches!(self, Queued::Write { .. })
+    }
 }
 
 struct Unpersisted {
@@ -166,6 +174,7 @@ pub struct Replica {
     clock: GroupClock,
     queue: Vec<Queued>,
     queue_bytes: usize,
+    scripts: JobScheduler,
     proposals: Proposals,
     reads: Reads,
     /// Confirmed reads that wait for room at their node.
@@ -333,6 +342,7 @@ impl Replica {
             clock: GroupClock::new(init.log_time, now),
             queue: Vec::new(),
             queue_bytes: 0,
+            scripts: JobScheduler::default(),
             proposals: Proposals::default(),
             reads: Reads::default(),
             awaiting_room: Vec::new(),
@@ -522,12 +532,18 @@ impl Replica {
     pub fn write(&mut self, ticket: Ticket, tag: SessionTag, ops: Bytes, out: &mut Effects) {
         // A tracker must get through: others may wait for it.
         let urgent = !self.has_room(ops.len()) && watching::is_track(&ops);
-        self.enqueue(ops.len(), urgent, ticket, out, |ticket| Queued::Write { ticket, tag, ops });
+        if self.admit_or_refuse(ops.len(), urgent, ticket, out) {
+            let script = OpsRef::trusted(&ops).is_ok_and(|ops| ops.has_script()).then(|| self.scripts.enqueue());
+            self.queue_bytes += ops.len();
+            self.queue.push(Queued::Write { ticket, tag, ops, script });
+        }
     }
 
     /// Opens a session for the incarnation of `ticket`.
     pub fn open_session(&mut self, ticket: Ticket, out: &mut Effects) {
-        self.enqueue(0, false, ticket, out, |ticket| Queued::Open { ticket });
+        if self.admit_or_refuse(0, false, ticket, out) {
+            self.queue.push(Queued::Open { ticket });
+        }
     }
 
     fn has_room(&self, bytes: usize) -> bool {
@@ -536,24 +552,19 @@ impl Replica {
             && !self.tracking.is_full()
     }
 
-    fn enqueue(
-        &mut self,
-        bytes: usize,
-        urgent: bool,
-        ticket: Ticket,
-        out: &mut Effects,
-        item: impl FnOnce(Ticket) -> Queued,
-    ) {
-        if self.failed || !self.leads() {
+    /// Whether the queue takes a request. If not, it is answered.
+    fn admit_or_refuse(&mut self, bytes: usize, urgent: bool, ticket: Ticket, out: &mut Effects) -> bool {
+        let refusal = if self.failed || !self.leads() {
             self.misdirected();
-            out.host.answers.push((self.shard, ticket, self.not_leader()));
+            self.not_leader()
         } else if !urgent && !self.has_room(bytes) {
-            out.host.answers.push((self.shard, ticket, Answer::Busy));
+            Answer::Busy
         } else {
             self.wake();
-            self.queue_bytes += bytes;
-            self.queue.push(item(ticket));
-        }
+            return true;
+        };
+        out.host.answers.push((self.shard, ticket, refusal));
+        false
     }
 
     /// The leader's replica may be gone while its node still runs. An awake replica finds out.
@@ -731,6 +742,7 @@ impl Replica {
         self.keep_snapshot(may.snapshot, now);
         if self.leads() {
             self.keep_lease(now);
+            self.tick_scripts();
             self.update_floor(present);
             self.change_members(now);
             self.keep_memory(now);

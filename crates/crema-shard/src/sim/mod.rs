@@ -8,11 +8,13 @@
 //!
 //! The parent of a killed process reports its end, unless the whole machine died.
 
+use crate::JobId;
 use crate::{
     Account, Channel, CheckpointWrite, ClientMemory, ClientRequest, ClientResult, ConnId, Delivery, Effects, Grant,
     Host, Input as HostInput, LeaderHint, RecoverResult, Token, VoterResult,
 };
 use bytes::Bytes;
+use crema_core::job::{Job, JobResult};
 use crema_core::{ClusterUuid, Incarnation, MonoTime, NodeId, Now, Process, ShardId, Term, WallTime};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
@@ -107,6 +109,12 @@ enum Event {
         node: NodeId,
         process: u64,
         write: CheckpointWrite,
+    },
+    Job {
+        node: NodeId,
+        process: u64,
+        id: JobId,
+        job: Box<Job>,
     },
     Dial {
         from: NodeId,
@@ -257,6 +265,8 @@ pub struct World {
     pub deliveries: Vec<(NodeId, Delivery)>,
     /// Violations found.
     pub violations: Vec<String>,
+    /// Runs the scripts of all nodes. Set it before a client sends one.
+    pub worker: Option<fn(Job) -> JobResult>,
     observer: Option<Box<dyn Observer>>,
     effects: Effects,
     steps: u64,
@@ -328,6 +338,7 @@ impl World {
             trace: Trace::default(),
             ledger: Ledger::default(),
             finished: Vec::new(),
+            worker: None,
             deliveries: Vec::new(),
             violations: Vec::new(),
             observer,
@@ -436,6 +447,7 @@ impl World {
                     }
                 }
             }
+            Event::Job { node, process, id, job } => self.run_job(node, process, id, job),
             Event::Dial { from, to, process } => self.dial(from, to, process),
             Event::Break { from, to, number } => self.break_link(from, to, number),
             Event::Watch { from, to, number } => {

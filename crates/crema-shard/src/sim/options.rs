@@ -79,6 +79,10 @@ impl Default for Options {
 /// The network and the disks. Times are in nanoseconds, shares in 1/1000.
 #[derive(Clone, Debug)]
 pub struct Conditions {
+    /// The scripts of this shard run until their leader stops them.
+    pub endless_scripts: Option<crema_core::ShardId>,
+    /// They even run after that.
+    pub scripts_ignore_stop: bool,
     /// Delay of a frame.
     pub delay: (u64, u64),
     /// Bytes per second that a node can send in total.
@@ -112,6 +116,8 @@ pub struct Conditions {
 impl Default for Conditions {
     fn default() -> Self {
         Conditions {
+            endless_scripts: None,
+            scripts_ignore_stop: false,
             delay: (100 * US, MS),
             bandwidth: None,
             spikes: 0,

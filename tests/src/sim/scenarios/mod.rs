@@ -14,6 +14,7 @@ mod memory;
 mod pubsub;
 mod recovery;
 mod requests;
+mod scripts;
 mod sleep;
 mod snapshot_transfers;
 mod succession;

@@ -15,7 +15,7 @@ fn track(r: &mut Rig, tracker: u64, for_ms: u64) -> Position {
     EventBatch::decode(&start).unwrap().next
 }
 
-fn restored(m: &mut StateMachine) -> StateMachine {
+pub(super) fn restored(m: &mut StateMachine) -> StateMachine {
     let mut copy = Restore::begin(&m.begin_snapshot().expect("the first snapshot")).unwrap();
     loop {
         match m.snapshot_step(1 << 20) {

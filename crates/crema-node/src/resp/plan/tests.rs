@@ -1,5 +1,6 @@
 use super::*;
 use crate::resp::testing::{Planner, three_shards};
+use crate::resp::transaction::{MAX_QUEUED, MAX_QUEUED_BYTES};
 use bytes::Bytes;
 use crema_core::limits::MAX_SCAN_COUNT;
 use crema_core::store::TableWriter;
@@ -78,7 +79,7 @@ fn reads_of_one_key_are_answered_under_a_lease() {
         assert_eq!(p.sent("exec"), [(2, false, 1)]);
         p.local("hello 3");
         assert_eq!(p.local("get somekey"), "_\r\n");
-        p.local("select 15");
+        p.state.db = 15;
         assert_eq!(p.local("get a"), "_\r\n", "another database of the same shard");
         assert_eq!(p.state.read.leased, 13);
     }
@@ -137,13 +138,7 @@ fn a_database_but_the_first_is_asked_on_one_shard() {
     assert_eq!(p.sent("flushdb"), [(1, true, 1)]);
     assert_eq!(p.sent("flushall"), [(0, true, 1), (1, true, 1), (2, true, 1)]);
     assert_eq!(p.local("cluster keyslot a"), ":15495\r\n", "as Redis has it");
-    // On the cluster listener, all its keys share a slot.
-    let mut p = cluster();
-    p.local("select 6");
-    assert_eq!(p.local("mget a b"), "-MOVED 6144 10.0.0.2:7380\r\n");
-    p.local("select 1");
-    assert_eq!(p.sent("mget a b"), [(0, false, 2)]);
-    assert_eq!(p.sent("dbsize"), [(0, false, 1)]);
+    assert!(cluster().local("select 6").starts_with("-ERR SELECT is not allowed in cluster mode"));
 }
 
 #[test]
@@ -315,28 +310,21 @@ fn a_transaction_stays_on_one_shard() {
 
 #[test]
 fn a_transaction_may_touch_any_keys_of_a_database_but_the_first() {
-    for kind in [ListenerKind::Proxy, ListenerKind::Cluster] {
-        let mut p = Planner::new(kind, three_shards());
-        p.local("select 1");
-        for line in ["multi", "set a 1", "set b 1", "mget c foo"] {
-            p.local(line);
-        }
-        assert_eq!(p.sent("exec"), [(0, true, 4)]);
-        // Database 1 and the key b of database 0 are both in shard 0, database 6 is not.
-        for line in ["multi", "set a 1", "select 6", "set a 1"] {
-            p.local(line);
-        }
-        let moved = "-EXECABORT Transaction discarded because of previous errors.\r\n";
-        let start = if kind == ListenerKind::Proxy { "-CROSSSLOT" } else { moved };
-        assert!(p.local("exec").starts_with(start));
-        for line in ["multi", "set a 1", "select 0", "set b 1", "select x"] {
-            p.local(line);
-        }
-        match kind {
-            ListenerKind::Proxy => assert_eq!(p.sent("exec"), [(0, true, 2)]),
-            ListenerKind::Cluster => assert!(p.local("exec").starts_with("-CROSSSLOT")),
-        }
+    let mut p = proxy();
+    p.local("select 1");
+    for line in ["multi", "set a 1", "set b 1", "mget c foo"] {
+        p.local(line);
     }
+    assert_eq!(p.sent("exec"), [(0, true, 4)]);
+    // Database 1 and the key b of database 0 are both in shard 0, database 6 is not.
+    for line in ["multi", "set a 1", "select 6", "set a 1"] {
+        p.local(line);
+    }
+    assert!(p.local("exec").starts_with("-CROSSSLOT"));
+    for line in ["multi", "set a 1", "select 0", "set b 1", "select x"] {
+        p.local(line);
+    }
+    assert_eq!(p.sent("exec"), [(0, true, 2)]);
 }
 
 #[test]

@@ -1,0 +1,254 @@
+//! The stored scripts and function libraries of a shard. See `docs/design/scripts.md`.
+//!
+//! The catalog only stores their text. The leader has compiled it before.
+
+use crate::command::List;
+use crate::error::{CodecError, OpError};
+use crate::wire::{self, put, take};
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, VecDeque};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+/// Longest script or library in bytes.
+pub const MAX_SOURCE_BYTES: usize = 1024 * 1024;
+/// Most scripts from EVAL, and their most bytes. One more replaces the oldest. Redis 7.4 keeps as many.
+const MAX_EVALUATED: (usize, usize) = (500, 2 * MAX_SOURCE_BYTES);
+/// The same for SCRIPT LOAD.
+const MAX_LOADED: (usize, usize) = (4096, 8 * MAX_SOURCE_BYTES);
+/// Most bytes of all libraries. Further ones are refused.
+const MAX_TOTAL_LIBRARY_BYTES: usize = 4 * MAX_SOURCE_BYTES;
+/// Accounted bytes of a script, library or function beside its text.
+const OVERHEAD: usize = 128;
+/// These bytes do not count against the memory limit, so that a full shard can load the script that releases a lock.
+const UNCOUNTED_BYTES: usize = 32 * 1024;
+
+/// The SHA-1 of a source, by which clients name it.
+pub type Sha = [u8; 20];
+
+/// A change of the catalog.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum CatalogChange<'a> {
+    /// Adds a script.
+    AddScript {
+        /// The SHA-1 of the source.
+        sha: Sha,
+        /// The script.
+        #[serde(borrow, serialize_with = "wire::bytes")]
+        source: &'a [u8],
+        /// Whether it comes from SCRIPT LOAD. Scripts from EVAL do not displace it.
+        loaded: bool,
+    },
+    /// Removes all scripts.
+    FlushScripts,
+    /// Adds a library, or replaces the one with its name.
+    PutLibrary {
+        /// The SHA-1 of the source.
+        sha: Sha,
+        /// The library.
+        #[serde(borrow, serialize_with = "wire::bytes")]
+        source: &'a [u8],
+        /// The library's name, then the names of its functions. No other library may have these functions.
+        #[serde(borrow)]
+        names: List<'a>,
+    },
+    /// Removes the library with this name.
+    DeleteLibrary(#[serde(borrow, serialize_with = "wire::bytes")] &'a [u8]),
+    /// Removes all libraries.
+    FlushLibraries,
+}
+
+impl CatalogChange<'_> {
+    /// Returns the bytes of the content.
+    pub(crate) fn check(&self) -> Result<usize, CodecError> {
+        let (text, names) = match self {
+            CatalogChange::AddScript { source: text, .. } | CatalogChange::DeleteLibrary(text) => (text.len(), 0),
+            CatalogChange::PutLibrary { source, names, .. } => (source.len(), names.check()?),
+            CatalogChange::FlushScripts | CatalogChange::FlushLibraries => (0, 0),
+        };
+        if text.max(names) <= MAX_SOURCE_BYTES { Ok(text + names) } else { Err(CodecError::TooLarge) }
+    }
+}
+
+/// The newest scripts, within a limit.
+#[derive(Clone, Debug, Default)]
+pub struct Scripts {
+    sources: BTreeMap<Sha, Bytes>,
+    /// The oldest first.
+    order: VecDeque<Sha>,
+    bytes: usize,
+}
+
+impl Scripts {
+    /// The source of a script.
+    pub fn get(&self, sha: &Sha) -> Option<&Bytes> {
+        self.sources.get(sha)
+    }
+
+    /// Adds a script of at most [`MAX_SOURCE_BYTES`], within the limits for EVAL.
+    pub fn add_evaluated(&mut self, sha: Sha, source: &[u8]) {
+        self.add(sha, source, MAX_EVALUATED);
+    }
+
+    fn add(&mut self, sha: Sha, source: &[u8], (max_count, max_bytes): (usize, usize)) {
+        if self.sources.contains_key(&sha) {
+            return;
+        }
+        self.sources.insert(sha, Bytes::copy_from_slice(source));
+        self.order.push_back(sha);
+        self.bytes += source.len() + OVERHEAD;
+        while (self.order.len() > max_count || self.bytes > max_bytes)
+            && let Some(oldest) = self.order.pop_front()
+        {
+            self.bytes -= self.sources.remove(&oldest).map_or(0, |source| source.len() + OVERHEAD);
+        }
+    }
+}
+
+/// A library of functions.
+#[derive(Clone, Debug)]
+pub struct Library {
+    /// Its name.
+    pub name: Bytes,
+    /// The SHA-1 of the source.
+    pub sha: Sha,
+    /// Its text.
+    pub source: Bytes,
+    functions: Vec<Bytes>,
+}
+
+impl Library {
+    fn names(&self) -> impl Iterator<Item = &[u8]> {
+        std::iter::once(&self.name).chain(&self.functions).map(|name| &name[..])
+    }
+
+    fn bytes(&self) -> usize {
+        self.source.len() + self.names().map(|name| name.len() + OVERHEAD).sum::<usize>()
+    }
+}
+
+/// The scripts and libraries of one shard.
+#[derive(Clone, Debug, Default)]
+pub struct Catalog {
+    evaluated: Scripts,
+    loaded: Scripts,
+    libraries: BTreeMap<Bytes, Library>,
+    /// The library of each function.
+    functions: BTreeMap<Bytes, Bytes>,
+    library_bytes: usize,
+}
+
+impl Catalog {
+    /// The source of a script.
+    pub fn script(&self, sha: &Sha) -> Option<&Bytes> {
+        self.loaded.get(sha).or_else(|| self.evaluated.get(sha))
+    }
+
+    /// Whether SCRIPT LOAD has added the script.
+    pub fn is_loaded(&self, sha: &Sha) -> bool {
+        self.loaded.get(sha).is_some()
+    }
+
+    /// The library with this name.
+    pub fn library(&self, name: &[u8]) -> Option<&Library> {
+        self.libraries.get(name)
+    }
+
+    /// The library that has this function.
+    pub fn library_of(&self, function: &[u8]) -> Option<&Library> {
+        self.library(self.functions.get(function)?)
+    }
+
+    /// All libraries, by name.
+    pub fn libraries(&self) -> impl ExactSizeIterator<Item = &Library> {
+        self.libraries.values()
+    }
+
+    /// Performs a change.
+    ///
+    /// # Errors
+    /// [`OpError::LibrariesTooLarge`]. Nothing has changed.
+    pub fn change(&mut self, change: CatalogChange<'_>) -> Result<(), OpError> {
+        match change {
+            CatalogChange::AddScript { sha, source, loaded: true } => self.loaded.add(sha, source, MAX_LOADED),
+            CatalogChange::AddScript { sha, source, loaded: false } => self.evaluated.add_evaluated(sha, source),
+            CatalogChange::FlushScripts => (self.evaluated, self.loaded) = Default::default(),
+            CatalogChange::PutLibrary { sha, source, names } => {
+                let mut names = names.iter().map(Bytes::copy_from_slice);
+                let (name, source) = (names.next().unwrap_or_default(), Bytes::copy_from_slice(source));
+                let library = Library { name: name.clone(), sha, source, functions: names.collect() };
+                let replaced = self.library(&name).map_or(0, Library::bytes);
+                if self.library_bytes - replaced + library.bytes() > MAX_TOTAL_LIBRARY_BYTES {
+                    return Err(OpError::LibrariesTooLarge);
+                }
+                self.delete_library(&name);
+                self.library_bytes += library.bytes();
+                self.functions.extend(library.functions.iter().map(|function| (function.clone(), name.clone())));
+                self.libraries.insert(name, library);
+            }
+            CatalogChange::DeleteLibrary(name) => self.delete_library(name),
+            CatalogChange::FlushLibraries => (self.libraries, self.functions, self.library_bytes) = Default::default(),
+        }
+        Ok(())
+    }
+
+    fn delete_library(&mut self, name: &[u8]) {
+        let Some(library) = self.libraries.remove(name) else { return };
+        self.library_bytes -= library.bytes();
+        for function in &library.functions {
+            self.functions.remove(function);
+        }
+    }
+
+    fn bytes(&self) -> usize {
+        self.evaluated.bytes + self.loaded.bytes + self.library_bytes
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.bytes() == 0
+    }
+
+    /// Bytes that count against the shard's memory limit.
+    pub(crate) fn used(&self) -> u64 {
+        self.bytes().saturating_sub(UNCOUNTED_BYTES) as u64
+    }
+
+    /// At most by how much a new script raises [`Catalog::used`].
+    pub(crate) fn growth(&self, source: &[u8]) -> u64 {
+        (self.bytes() + source.len() + OVERHEAD).saturating_sub(UNCOUNTED_BYTES) as u64 - self.used()
+    }
+
+    /// 0 if it is empty.
+    pub(crate) fn digest(&self) -> u64 {
+        let all = self.evaluated.order.iter().chain(&self.loaded.order).chain(self.libraries().map(|l| &l.sha));
+        all.fold(self.evaluated.bytes as u64, |digest, sha| xxh3_64_with_seed(sha, digest))
+    }
+
+    /// For a snapshot: the changes that turn an empty catalog into this one.
+    pub(crate) fn encode(&self) -> Vec<Vec<u8>> {
+        let mut items = Vec::new();
+        let mut add = |change: CatalogChange<'_>| {
+            let mut item = Vec::new();
+            put(&mut item, &change);
+            items.push(item);
+        };
+        for (scripts, loaded) in [(&self.evaluated, false), (&self.loaded, true)] {
+            for sha in &scripts.order {
+                add(CatalogChange::AddScript { sha: *sha, source: &scripts.sources[sha], loaded });
+            }
+        }
+        for library in self.libraries() {
+            let names = crate::command::OwnedArgs::new(library.names());
+            let names = List::Args(names.args(), 0);
+            add(CatalogChange::PutLibrary { sha: library.sha, source: &library.source, names });
+        }
+        items
+    }
+
+    /// Takes an item of [`Catalog::encode`]. `None` if it is malformed.
+    pub(crate) fn restore(&mut self, mut item: &[u8]) -> Option<()> {
+        let change: CatalogChange<'_> = take(&mut item).ok()?;
+        change.check().ok().filter(|_| item.is_empty())?;
+        self.change(change).ok()
+    }
+}

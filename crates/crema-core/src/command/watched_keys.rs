@@ -1,0 +1,66 @@
+//! The operations behind WATCH. See [`crate::watches`].
+
+use super::state::{Budget, State};
+use super::*;
+use crate::watches::WatchId;
+use serde::{Deserialize, Serialize};
+
+/// Adds a key to a watch. Replies with `Ok`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WatchKey<'a> {
+    /// The key.
+    #[serde(borrow)]
+    pub key: KeyRef<'a>,
+    /// The watch.
+    pub id: WatchId,
+}
+
+impl WatchKey<'_> {
+    pub(super) fn write(&self, state: &mut State<'_>, _: &mut Budget) -> Result<Reply, OpError> {
+        let found = state.live(self.key, |entry| entry.map(|entry| (self.key.db, entry.expire_at)));
+        let hash = state.store.reader().hash(self.key);
+        state.extras.watches.add(self.id, hash, found, state.time.log_time);
+        Ok(Reply::Ok)
+    }
+}
+
+/// The first operation of a transaction after WATCH. It ends the watch, and replies with `Ok`. If it fails, the request
+/// ends, and the error is its whole reply.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct IfUnchanged {
+    /// The slot of a watched key.
+    pub slot: Slot,
+    /// The watch.
+    pub id: WatchId,
+    /// How many [`WatchKey`] the client has sent for it.
+    pub keys: u32,
+}
+
+impl IfUnchanged {
+    pub(super) fn write(&self, state: &mut State<'_>, _: &mut Budget) -> Result<Reply, OpError> {
+        let holds = state.extras.watches.holds(self.id, self.keys, state.time.log_time);
+        state.extras.watches.remove(self.id);
+        if holds { Ok(Reply::Ok) } else { Err(OpError::WatchedKeyChanged) }
+    }
+}
+
+/// Ends a watch. Replies with `Ok`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Unwatch {
+    /// The slot of a watched key.
+    pub slot: Slot,
+    /// The watch.
+    pub id: WatchId,
+}
+
+impl Unwatch {
+    pub(super) fn write(&self, state: &mut State<'_>, _: &mut Budget) -> Result<Reply, OpError> {
+        state.extras.watches.remove(self.id);
+        Ok(Reply::Ok)
+    }
+}
+
+carry_no_value! {
+    WatchKey, returns_value: false;
+}
+carry_only_a_slot!(IfUnchanged, Unwatch);

@@ -1,0 +1,425 @@
+//! A job turns requests with scripts into one log entry. See `docs/design/scripts.md`.
+//!
+//! ```text
+//!   StateMachine::job --> Job --another thread--> Job::run --> JobResult: the entry
+//!                                                  |    ^
+//!                                        RunScript v    | reply
+//!                                                  Engine <--operations--> Draft
+//! ```
+//!
+//! A job never changes the state machine. Its entry is only correct as the next one that changes the state.
+
+use crate::changes::{Events, Position};
+use crate::codec::{EntryBuilder, OpsRef};
+use crate::command::Op;
+use crate::command::catalog::{Catalog, CatalogChange, Sha};
+use crate::command::expiry::EntryTime;
+use crate::command::script::{ChangeCatalog, Refuse, RunScript, ScriptEffects};
+use crate::command::state::{Budget, Extras, State};
+use crate::error::OpError;
+use crate::limits::{
+    MAX_KEY_BYTES, MAX_REPLY_BYTES, MAX_REQUEST_BYTES, MAX_VALUE_BYTES, MemoryLimits, TARGET_ENTRY_BYTES,
+};
+use crate::mutant::{Mutant, planted};
+use crate::reply::Reply;
+use crate::session::SessionTag;
+use crate::slot::{Slot, SlotRange};
+use crate::store::{Overlay, Reader, SCAN_BYTES, Table, Writer};
+use crate::time::WallTime;
+use crate::wire::put_varint;
+use bytes::{Bytes, BytesMut};
+use serde::{Deserialize, Serialize};
+use std::cell::{Cell, Ref, RefCell};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU8, Ordering::Relaxed};
+
+/// *Work* limits both the time that replicas need to apply writes, and the memory of the draft. A unit is about 2 ns, or
+/// one byte. Each write counts at least this.
+const WRITE_WORK: u64 = 128;
+/// Work of a flush, which creates an empty database.
+const FLUSH_WORK: u64 = 1024 * 1024;
+/// Copying and hashing so many bytes of a value is one unit of work.
+const COPIED_BYTES_PER_WORK: u64 = 16;
+/// Most work of a request with scripts. Its replicas do nothing else for about a tenth of a second.
+const MAX_WORK: u64 = 64 * 1024 * 1024;
+/// A job starts no further script after this work.
+const TARGET_WORK: u64 = 4 * 1024 * 1024;
+
+/// Runs scripts. The shell has the implementation, because it needs Lua.
+pub trait Engine {
+    /// Runs a command on `draft`, and appends its reply. A mistake in the script is a reply, too.
+    ///
+    /// # Errors
+    /// The script did not finish. Its request changes nothing.
+    fn run(&mut self, script: RunScript<'_>, draft: &Rc<Draft>, reply: &mut BytesMut) -> Result<(), OpError>;
+}
+
+/// Why a job should end early. A later variant overrides an earlier one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Stop {
+    /// The present script may finish.
+    AfterScript = 1,
+    /// The script has reached its time limit.
+    TooSlow,
+    /// By SCRIPT KILL, or because the result is not needed.
+    Killed,
+}
+
+impl Stop {
+    /// The reply of the script that this stops.
+    pub fn error(self) -> Option<OpError> {
+        match self {
+            Stop::AfterScript => None,
+            Stop::TooSlow => Some(OpError::ScriptTooSlow),
+            Stop::Killed => Some(OpError::ScriptKilled),
+        }
+    }
+}
+
+/// Stops a job from another thread.
+#[derive(Clone, Debug, Default)]
+pub struct StopSignal(Arc<AtomicU8>);
+
+impl StopSignal {
+    /// Asks the job to end.
+    pub fn send(&self, stop: Stop) {
+        self.0.fetch_max(stop as u8, Relaxed);
+    }
+
+    /// The strongest request so far.
+    pub fn get(&self) -> Option<Stop> {
+        [None, Some(Stop::AfterScript), Some(Stop::TooSlow), Some(Stop::Killed)][usize::from(self.0.load(Relaxed))]
+    }
+}
+
+/// A write of a client, with or without scripts.
+#[derive(Clone, Debug)]
+pub struct JobRequest {
+    /// Its session and number.
+    pub tag: SessionTag,
+    /// A checked ops block.
+    pub ops: Bytes,
+    /// If set, the request is not executed and gets this error.
+    pub refusal: Option<OpError>,
+    /// Whether the leader has tried to make room for it, after [`JobResult::needs_bytes`].
+    pub is_memory_retry: bool,
+}
+
+impl JobRequest {
+    fn runs_script(&self) -> bool {
+        self.refusal.is_none() && OpsRef::trusted(&self.ops).is_ok_and(|ops| ops.has_script())
+    }
+}
+
+/// Requests, and the state to execute them on.
+#[derive(Debug)]
+pub struct Job {
+    pub(crate) requests: Vec<JobRequest>,
+    pub(crate) table: Arc<Table>,
+    /// Only the fencing token and the catalog. The draft has no watches or trackers.
+    pub(crate) extras: Extras,
+    pub(crate) time: EntryTime,
+    pub(crate) limits: MemoryLimits,
+    pub(crate) position: Position,
+    pub(crate) stop: StopSignal,
+}
+
+/// What a job has done.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JobResult {
+    /// The payload of a log entry.
+    pub entry: Bytes,
+    /// How many requests the entry contains, counted from the first. The others need another job.
+    pub requests: usize,
+    /// By how many bytes the executed requests let the shard grow.
+    pub grows_bytes: u64,
+    /// If not 0, the next request needs this much memory, and the shard has less.
+    pub needs_bytes: u64,
+}
+
+/// Why a request with scripts has no effects.
+enum Unfinished {
+    Failed(OpError),
+    NeedsBytes(u64),
+}
+
+impl Job {
+    /// Stops this job.
+    pub fn stop_signal(&self) -> StopSignal {
+        self.stop.clone()
+    }
+
+    /// Whether it needs the engine. If not, it ends at once.
+    pub fn runs_scripts(&self) -> bool {
+        self.requests.iter().any(JobRequest::runs_script)
+    }
+
+    /// Executes the requests. This takes as long as their scripts do.
+    pub fn run(self, engine: &mut dyn Engine) -> JobResult {
+        let Job { requests, table, extras, time, limits, position, stop } = self;
+        let state = DraftState {
+            overlay: Overlay::new(table),
+            extras,
+            writes: Vec::new(),
+            work: 0,
+            max_work: 0,
+            random_calls: 0,
+        };
+        let draft = Rc::new(Draft { state: state.into(), time, limits, position, stop, exceeded: Cell::new(None) });
+        let mut runner = Runner { engine, draft: &draft, block: Vec::new(), reply: BytesMut::new() };
+        let mut entry = EntryBuilder::new(time.log_time, time.wall_offset);
+        let (used, mut grows_bytes, mut needs_bytes) = (draft.used(), 0, 0);
+        let last_script = requests.iter().rposition(JobRequest::runs_script).unwrap_or(0);
+        // Whether the draft is what `apply` will have at this point.
+        let mut exact = true;
+        for (i, request) in requests.iter().enumerate() {
+            let Ok(ops) = OpsRef::trusted(&request.ops) else { break };
+            if entry.size() >= TARGET_ENTRY_BYTES {
+                break;
+            }
+            let foreign = || !ops.iter().all(|op| op.belongs_to(draft.state.borrow().overlay.base()));
+            if let Some(error) = request.refusal.or_else(|| foreign().then(|| draft.wrong_slot())) {
+                entry.push(request.tag, &refusal(draft.range(), error));
+                continue;
+            }
+            // `StateMachine::job` has checked the watch of the first request.
+            exact &= i == 0 || ops.condition().is_none();
+            if !ops.has_script() {
+                exact = exact && i < last_script && draft.replay(ops);
+                entry.push(request.tag, &request.ops);
+                continue;
+            }
+            if !exact || i > 0 && (draft.stop.get().is_some() || draft.state.borrow().work > TARGET_WORK) {
+                break;
+            }
+            match runner.run(ops) {
+                Ok(()) => {
+                    entry.push(request.tag, &runner.block);
+                    grows_bytes = draft.used().saturating_sub(used);
+                }
+                Err(Unfinished::NeedsBytes(bytes)) if !request.is_memory_retry => {
+                    needs_bytes = bytes;
+                    break;
+                }
+                Err(unfinished) => {
+                    let error = if let Unfinished::Failed(error) = unfinished { error } else { OpError::OutOfMemory };
+                    entry.push(request.tag, &refusal(draft.range(), error));
+                    exact = false;
+                }
+            }
+        }
+        JobResult { requests: entry.len(), entry: entry.finish(), grows_bytes, needs_bytes }
+    }
+}
+
+/// The ops block of a request that fails.
+fn refusal(range: SlotRange, error: OpError) -> Vec<u8> {
+    let mut block = Vec::new();
+    put_varint(&mut block, 1);
+    Op::from(Refuse { slot: Slot(range.start), error }).encode(&mut block);
+    block
+}
+
+/// Executes the requests that have scripts.
+struct Runner<'j> {
+    engine: &'j mut dyn Engine,
+    draft: &'j Rc<Draft>,
+    /// The ops block for the log.
+    block: Vec<u8>,
+    reply: BytesMut,
+}
+
+impl Runner<'_> {
+    fn run(&mut self, ops: OpsRef<'_>) -> Result<(), Unfinished> {
+        let draft = self.draft;
+        self.block.clear();
+        put_varint(&mut self.block, ops.len() as u64);
+        draft.allow_work(MAX_WORK);
+        let (used_at_start, mut budget, mut scans) = (draft.used(), Budget::new(0), 0);
+        for op in ops.iter() {
+            if let Op::RunScript(script) = op {
+                let used = draft.used();
+                self.run_script(script).map_err(Unfinished::Failed)?;
+                budget.take_found(self.reply.len());
+                if draft.used() > used.max(draft.limits.most()) {
+                    return Err(Unfinished::NeedsBytes(draft.used().saturating_sub(used_at_start).max(1)));
+                }
+            } else {
+                scans += usize::from(matches!(op, Op::Scan(_)));
+                draft.perform(op, draft.limits, &mut budget);
+                op.encode(&mut self.block);
+            }
+            // SCAN can return more keys in `apply` than here. Near the limit of replies, a write could then fail only there.
+            if scans > 0 && budget.left() < MAX_VALUE_BYTES + scans * (SCAN_BYTES + MAX_KEY_BYTES) {
+                return Err(Unfinished::Failed(OpError::ReplyTooLarge));
+            }
+            if self.block.len() > MAX_REQUEST_BYTES {
+                return Err(Unfinished::Failed(OpError::ScriptWritesTooMuch));
+            }
+            draft.failure().map_or(Ok(()), |error| Err(Unfinished::Failed(error)))?;
+        }
+        Ok(())
+    }
+
+    fn run_script(&mut self, script: RunScript<'_>) -> Result<(), OpError> {
+        self.reply.clear();
+        self.draft.state.borrow_mut().writes.clear();
+        let result = self.engine.run(script, self.draft, &mut self.reply);
+        // The engine does not know why it had to stop.
+        self.draft.failure().map_or(result, Err)?;
+        if self.reply.len() > MAX_VALUE_BYTES {
+            return Err(OpError::ReplyTooLarge);
+        }
+        let writes = &self.draft.state.borrow().writes;
+        let slot = script.slot.unwrap_or(Slot(self.draft.range().start));
+        Op::from(ScriptEffects { slot, writes, reply: &self.reply }).encode(&mut self.block);
+        Ok(())
+    }
+}
+
+/// The state that the scripts of a job work on.
+pub struct Draft {
+    state: RefCell<DraftState>,
+    time: EntryTime,
+    limits: MemoryLimits,
+    position: Position,
+    stop: StopSignal,
+    /// The limit that a request has exceeded. The draft is useless from then on.
+    exceeded: Cell<Option<OpError>>,
+}
+
+struct DraftState {
+    overlay: Overlay,
+    extras: Extras,
+    /// The encoded effects of the present script.
+    writes: Vec<u8>,
+    /// See [`WRITE_WORK`].
+    work: u64,
+    max_work: u64,
+    random_calls: u64,
+}
+
+impl Draft {
+    /// Executes an operation of a script. Keys of other shards give [`OpError::WrongSlot`].
+    pub fn execute(&self, op: Op<'_>) -> Reply {
+        if let Some(error) = self.failure() {
+            return Reply::Error(error);
+        }
+        // Each replica would stop at such an operation.
+        if op.check().is_err() {
+            return Reply::Error(OpError::TooLong);
+        }
+        if !op.belongs_to(self.state.borrow().overlay.base()) {
+            return Reply::Error(self.wrong_slot());
+        }
+        let hidden = planted(Mutant::HalfAScript) && matches!(op, Op::Set(_)) && !self.state.borrow().writes.is_empty();
+        let (reply, changed) = match hidden {
+            true => (Reply::Ok, true),
+            false => self.perform(op, MemoryLimits::default(), &mut Budget::new(MAX_REPLY_BYTES)),
+        };
+        if changed {
+            let writes = &mut self.state.borrow_mut().writes;
+            op.encode(writes);
+            if writes.len() > MAX_REQUEST_BYTES {
+                self.exceed_limit();
+            }
+        }
+        reply
+    }
+
+    /// Ends the script because it writes or publishes too much.
+    pub fn exceed_limit(&self) {
+        self.exceeded.set(Some(OpError::ScriptWritesTooMuch));
+    }
+
+    /// Whether the script must end at once.
+    pub fn must_stop(&self) -> bool {
+        self.failure().is_some()
+    }
+
+    /// The loaded scripts and functions. Drop the result before the next operation.
+    pub fn catalog(&self) -> Ref<'_, Catalog> {
+        Ref::map(self.state.borrow(), |state| &*state.extras.catalog)
+    }
+
+    /// Adds the script of EVAL to the catalog, if it is new and the shard has room.
+    pub fn remember_script(&self, sha: Sha, source: &[u8]) {
+        let growth = self.catalog().growth(source);
+        if self.catalog().script(&sha).is_none() && (growth == 0 || self.used() + growth <= self.limits.most()) {
+            self.execute(ChangeCatalog(CatalogChange::AddScript { sha, source, loaded: false }).into());
+        }
+    }
+
+    /// The wall time of the job's entry.
+    pub fn wall_time(&self) -> WallTime {
+        WallTime(self.time.log_time.0.saturating_add_signed(self.time.wall_offset))
+    }
+
+    /// A number that looks random, for RANDOMKEY.
+    pub fn random(&self) -> u64 {
+        let random_calls = &mut self.state.borrow_mut().random_calls;
+        *random_calls += 1;
+        xxhash_rust::xxh3::xxh3_64_with_seed(&random_calls.to_le_bytes(), self.position.index.0)
+    }
+
+    /// The slots of the shard.
+    pub fn range(&self) -> SlotRange {
+        self.state.borrow().overlay.base().range()
+    }
+
+    fn failure(&self) -> Option<OpError> {
+        self.stop.get().and_then(Stop::error).or(self.exceeded.get())
+    }
+
+    fn wrong_slot(&self) -> OpError {
+        OpError::WrongSlot { epoch: self.position.epoch }
+    }
+
+    fn used(&self) -> u64 {
+        let state = self.state.borrow();
+        state.extras.used(Reader::Overlay(&state.overlay), self.limits)
+    }
+
+    fn allow_work(&self, work: u64) {
+        let mut state = self.state.borrow_mut();
+        state.max_work = state.work + work;
+    }
+
+    /// Executes a request without scripts, as `apply` will. Returns whether the draft is still exact.
+    fn replay(&self, ops: OpsRef<'_>) -> bool {
+        if !ops.is_write() {
+            return true;
+        }
+        self.state.borrow_mut().max_work = TARGET_WORK;
+        let mut budget = Budget::new(0);
+        ops.iter().all(|op| {
+            self.perform(op, self.limits, &mut budget);
+            !matches!(op, Op::Scan(_)) && self.exceeded.get().is_none()
+        })
+    }
+
+    /// Also returns whether the operation has changed anything.
+    fn perform(&self, op: Op<'_>, limits: MemoryLimits, budget: &mut Budget) -> (Reply, bool) {
+        let DraftState { overlay, extras, work, max_work, .. } = &mut *self.state.borrow_mut();
+        let (edits, touched, held, steps) = (overlay.edits(), overlay.touched(), overlay.held(), budget.steps_used());
+        let (time, position, events) = (self.time, self.position, Events::default());
+        let mut state = State { store: Writer::Overlay(overlay), extras, time, limits, events, position };
+        let reply = op.execute(&mut state, budget).unwrap_or_else(Reply::Error);
+        let changed = overlay.edits() != edits || matches!(op, Op::ChangeCatalog(_));
+        if changed {
+            let touched = overlay.touched() - touched;
+            let time = match op {
+                Op::Flush(_) => FLUSH_WORK,
+                // They compute with each byte.
+                Op::BitOp(_) | Op::PfMerge(_) | Op::Restore(_) => touched,
+                _ => touched / COPIED_BYTES_PER_WORK + (budget.steps_used() - steps) as u64,
+            };
+            *work += WRITE_WORK + time.max(overlay.held().saturating_sub(held));
+            if work > max_work {
+                self.exceed_limit();
+            }
+        }
+        (reply, changed)
+    }
+}

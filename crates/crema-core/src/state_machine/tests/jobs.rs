@@ -1,0 +1,246 @@
+//! Jobs, with an engine whose scripts are lists of commands.
+
+use super::watches::{if_unchanged, watch};
+use super::*;
+use crate::command::catalog::{CatalogChange, MAX_SOURCE_BYTES};
+use crate::command::script::{ChangeCatalog, HasScript, RunScript};
+use crate::command::{COMMANDS, List, OwnedArgs, Parsed, parse};
+use crate::job::{Draft, Engine, JobResult, Stop};
+use bytes::BytesMut;
+use std::rc::Rc;
+
+const DB: u8 = 1;
+
+fn with_op<R>(line: &str, take: impl FnOnce(Op<'_>) -> R) -> R {
+    let words = OwnedArgs::new(line.split(' ').map(str::as_bytes));
+    let spec = COMMANDS.iter().copied().flatten().find(|spec| spec.name.as_bytes() == words.args().get(0)).expect(line);
+    take(match parse(spec.cmd, spec.name, words.args(), DB, WallTime(0)).expect(line) {
+        Parsed::One(op) | Parsed::Everywhere(op) => op,
+        Parsed::Scan { step, .. } => Scan { cursor: Scan::first_cursor(DB), ..step }.into(),
+        other => panic!("{other:?}"),
+    })
+}
+
+/// The reply of a command as text. A scan continues to its end.
+fn answer(line: &str, mut execute: impl FnMut(Op<'_>) -> Reply) -> String {
+    with_op(line, |op| {
+        let Op::Scan(mut step) = op else { return format!("{:?};", execute(op)) };
+        let mut found = Vec::new();
+        while let Reply::Scan { next, keys } = execute(step.into()) {
+            found.extend(keys);
+            let Some(cursor) = next else { break };
+            step.cursor = cursor;
+        }
+        found.sort();
+        format!("{found:?};")
+    })
+}
+
+struct Lines;
+
+impl Engine for Lines {
+    fn run(&mut self, script: RunScript<'_>, draft: &Rc<Draft>, reply: &mut BytesMut) -> Result<(), OpError> {
+        for line in script.command.iter().map(|line| std::str::from_utf8(line).unwrap()) {
+            if line == "fail" {
+                return Err(OpError::ScriptOutOfMemory);
+            }
+            reply.extend_from_slice(answer(line, |op| draft.execute(op)).as_bytes());
+        }
+        Ok(())
+    }
+}
+
+/// A request with other operations, and then a script.
+fn script_after(before: &[Op<'_>], lines: &[impl AsRef<str>]) -> Bytes {
+    let lines = OwnedArgs::new(lines.iter().map(|line| line.as_ref().as_bytes()));
+    let script = RunScript { slot: None, db: DB, resp3: false, version: 5, command: List::Args(lines.args(), 0) };
+    encode_ops(&[before, &[script.into()]].concat()).unwrap()
+}
+
+fn script(lines: &[impl AsRef<str>]) -> Bytes {
+    script_after(&[], lines)
+}
+
+fn plain(line: &str) -> Bytes {
+    with_op(line, |op| encode_ops(&[op]).unwrap())
+}
+
+fn said(text: &str) -> Outcome {
+    Outcome::Reply(Reply::Script(text.to_owned().into()))
+}
+
+fn failed(error: OpError) -> Outcome {
+    Outcome::Reply(Reply::Error(error))
+}
+
+impl Rig {
+    /// Takes each request with its distance from the last executed one.
+    fn numbered_job(&self, ms: u64, requests: impl IntoIterator<Item = (u64, Bytes)>, is_memory_retry: bool) -> Job {
+        let request = |(n, ops)| JobRequest {
+            tag: tag(self.session, self.seq + n, self.seq),
+            ops,
+            refusal: None,
+            is_memory_retry,
+        };
+        self.m.job(LogTime(T + ms), 0, requests.into_iter().map(request).collect())
+    }
+
+    fn commit(&mut self, result: &JobResult) -> Vec<Outcome> {
+        self.seq += result.requests as u64;
+        self.next(&result.entry).outcomes
+    }
+
+    fn run(&mut self, ms: u64, requests: &[Bytes]) -> Vec<Outcome> {
+        let digest = self.m.digest();
+        let result = self.numbered_job(ms, (1..).zip(requests.to_vec()), true).run(&mut Lines);
+        assert_eq!(self.m.digest(), digest, "a job changes nothing");
+        self.commit(&result)
+    }
+}
+
+fn line() -> impl Strategy<Value = String> {
+    let templates = [
+        "set K 5",
+        "set K text px 3",
+        "set K 7 nx get",
+        "set K 8 keepttl",
+        "get K",
+        "del K",
+        "getdel K",
+        "incr K",
+        "append K 1",
+        "pexpire K 2",
+        "persist K",
+        "pttl K",
+        "rename K L",
+        "copy K L",
+        "setrange K 90 x",
+        "bitop or K L K",
+        "msetnx K 1 L 2",
+        "dbsize",
+        "scan 0 count 2",
+        "scan 0 match [a-c]",
+        "flushdb",
+    ];
+    (proptest::sample::select(templates.to_vec()), "[a-f]", "[g-h]|a")
+        .prop_map(|(template, k, l)| template.replace('K', &k).replace('L', if k == l { "g" } else { &l }))
+}
+
+proptest! {
+    #[test]
+    fn scripts_see_and_write_the_same_as_single_commands(
+        jobs in prop::collection::vec(prop::collection::vec(prop::collection::vec(line(), 1..5), 1..8), 1..6),
+    ) {
+        let (mut scripted, mut single) = (Rig::new(), Rig::new());
+        for (ms, job) in (0..).step_by(2).zip(jobs) {
+            let is_plain = |lines: &Vec<String>| lines.len() == 1 && !lines[0].starts_with("scan");
+            let requests: Vec<Bytes> = job.iter().map(|l| if is_plain(l) { plain(&l[0]) } else { script(l) }).collect();
+            let mut outcomes = Vec::new();
+            while outcomes.len() < requests.len() {
+                outcomes.extend(scripted.run(ms, &requests[outcomes.len()..]));
+            }
+            for (lines, outcome) in job.iter().zip(outcomes) {
+                let expected = match is_plain(lines) {
+                    true => Outcome::Reply(with_op(&lines[0], |op| single.at(ms, op))),
+                    false => said(&lines.iter().map(|line| answer(line, |op| single.at(ms, op))).collect::<String>()),
+                };
+                prop_assert_eq!(outcome, expected);
+            }
+            prop_assert_eq!(scripted.m.table().digest(), single.m.table().digest());
+        }
+    }
+}
+
+#[test]
+fn copies_and_writes_after_a_gap_do_not_run() {
+    let mut r = Rig::new();
+    let requests = [1, 1, 3, 2].map(|n| (n, script(&["incr k"])));
+    let result = r.numbered_job(0, requests, false).run(&mut Lines);
+    assert_eq!(r.commit(&result), [said("Int(1);"), said("Int(1);"), Outcome::Gap, said("Int(2);")]);
+}
+
+#[test]
+fn no_request_sees_the_writes_of_an_unfinished_script() {
+    let mut r = Rig::new();
+    let transaction = with_op("incr k", |incr| script_after(&[incr], &["incr k", "fail"]));
+    let outcomes = r.run(0, &[script(&["incr k"]), transaction, plain("incr k"), script(&["incr k"])]);
+    assert_eq!(outcomes, [said("Int(1);"), failed(OpError::ScriptOutOfMemory), Outcome::Reply(Reply::Int(2))]);
+}
+
+#[test]
+fn a_stopped_job_ends_with_its_present_script() {
+    for (stop, outcome, keys) in [
+        (Stop::AfterScript, said("Int(1);"), 1),
+        (Stop::TooSlow, failed(OpError::ScriptTooSlow), 0),
+        (Stop::Killed, failed(OpError::ScriptKilled), 0),
+    ] {
+        let mut r = Rig::new();
+        let job = r.numbered_job(0, [1, 2].map(|n| (n, script(&["incr k"]))), false);
+        job.stop_signal().send(stop);
+        assert_eq!((r.commit(&job.run(&mut Lines)), r.m.keys()), (vec![outcome], keys));
+    }
+}
+
+#[test]
+fn a_script_that_writes_too_much_changes_nothing() {
+    let mut r = Rig::new();
+    let large = format!("set k {}", "v".repeat(6 << 20));
+    let much_memory: Vec<String> = (0..9).map(|key| format!("setrange {key} 8000000 x")).collect();
+    for lines in [script(&much_memory), script(&["setrange k 8000000 x"; 100]), script(&["incrbyfloat k 1e-4900"; 200])]
+    {
+        assert_eq!(r.run(0, &[lines]), [failed(OpError::ScriptWritesTooMuch)]);
+    }
+    assert_eq!(r.run(0, &[script(&[&large, "get k", "get k"])]), [failed(OpError::ReplyTooLarge)]);
+    assert_eq!(r.m.keys(), 0);
+}
+
+#[test]
+fn a_script_without_room_asks_for_it_once() {
+    let mut r = Rig::new();
+    r.run(0, &[plain("setrange old 5000 x"), plain("set lock 1")]);
+    r.next(&encode_set_limits(LogTime(T), MemoryLimits { max_bytes: 1000, policy: LimitPolicy::Refuse }));
+    let grows = script(&["del lock", "setrange k 2000 x"]);
+    let result = r.numbered_job(0, [(1, grows.clone())], false).run(&mut Lines);
+    assert!(result.requests == 0 && (1900..2500).contains(&result.needs_bytes), "{result:?}");
+    assert_eq!(r.run(0, &[grows]), [failed(OpError::OutOfMemory)]);
+    assert_eq!(r.run(0, &[script(&["set new 1", "del lock"])]), [said("Ok;Int(1);")], "it needs no more than before");
+    assert_eq!(r.m.keys(), 2);
+}
+
+#[test]
+fn no_script_sees_a_transaction_whose_watch_fails() {
+    for with_script in [false, true] {
+        let mut r = Rig::new();
+        r.op(watch(b"w"));
+        let change = encode_ops(&[IncrBy { key: key(b"w"), by: 1 }.into()]).unwrap();
+        let transaction = match with_script {
+            true => script_after(&[if_unchanged(1)], &["incr k"]),
+            false => with_op("incr k", |incr| encode_ops(&[if_unchanged(1), incr]).unwrap()),
+        };
+        let requests = [change, transaction, script(&["get k"])];
+        let mut outcomes = r.run(0, &requests);
+        outcomes.extend(r.run(0, &requests[outcomes.len()..]));
+        assert_eq!(outcomes[1..], [failed(OpError::WatchedKeyChanged), said("Nil;")]);
+    }
+}
+
+#[test]
+fn the_catalog_is_bounded_and_survives_a_snapshot() {
+    let (mut r, source) = (Rig::new(), &vec![b' '; MAX_SOURCE_BYTES * 9 / 10]);
+    let add = |n, loaded| ChangeCatalog(CatalogChange::AddScript { sha: [n; 20], source, loaded }).into();
+    r.request_at(0, &[add(1, true), add(3, false), add(2, false)]);
+    for name in [b"a", b"b", b"c", b"d", b"d", b"e"] {
+        let names = OwnedArgs::new([&name[..]; 2]);
+        let put = CatalogChange::PutLibrary { sha: [name[0]; 20], source, names: List::Args(names.args(), 0) };
+        assert_eq!(r.op(ChangeCatalog(put).into()) == Reply::Error(OpError::LibrariesTooLarge), name == b"e");
+    }
+    r.m = super::events::restored(&mut r.m);
+    r.op(add(4, false));
+    assert_eq!(
+        [1, 2, 3, 4].map(|n| r.op(HasScript { slot: Slot(0), sha: [n; 20] }.into())),
+        [1, 1, 0, 1].map(Reply::Int)
+    );
+    assert!(r.m.extras.catalog.library_of(b"c").is_some() && r.m.used() > 6 * source.len() as u64);
+    r.request_at(0, &[CatalogChange::FlushScripts, CatalogChange::FlushLibraries].map(|c| ChangeCatalog(c).into()));
+    assert_eq!((r.m.used(), r.m.extras.catalog.digest()), (0, 0));
+}

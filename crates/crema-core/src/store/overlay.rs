@@ -1,0 +1,243 @@
+//! Private changes on top of a table, for the draft of a [`crate::job`]. The table must not change meanwhile.
+//!
+//! Operations use [`Reader`] and [`Writer`], so they work alike on a table and on an overlay.
+
+use super::record::Record;
+use super::scan::SCAN_COMPARISONS;
+use super::{SCAN_SLOT_SHIFT, ScanQuery, ScanStep, Table, TableWriter};
+use crate::glob::glob_match;
+use crate::key::KeyRef;
+use crate::limits::DATABASES;
+use crate::time::has_expired;
+use crate::value::{Edit, Entry};
+use bytes::Bytes;
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+/// Keys and values to read.
+#[derive(Clone, Copy)]
+pub(crate) enum Reader<'s> {
+    Table(&'s Table),
+    Overlay(&'s Overlay),
+}
+
+/// Each method is that of [`Table`].
+impl Reader<'_> {
+    #[inline]
+    pub(crate) fn get<R>(self, key: KeyRef<'_>, show: impl FnOnce(Option<Entry<'_>>) -> R) -> R {
+        match self {
+            Reader::Table(table) => table.get(key, show),
+            Reader::Overlay(overlay) => overlay.get(key, show),
+        }
+    }
+
+    pub(crate) fn len(self, db: u8) -> u64 {
+        match self {
+            Reader::Table(table) => table.len(db),
+            Reader::Overlay(overlay) => overlay.databases[usize::from(db)].keys,
+        }
+    }
+
+    pub(crate) fn keys_and_bytes(self) -> (u64, u64) {
+        match self {
+            Reader::Table(table) => (table.keys(), table.bytes()),
+            Reader::Overlay(overlay) => overlay.databases.iter().fold((0, 0), |(k, b), d| (k + d.keys, b + d.bytes)),
+        }
+    }
+
+    pub(crate) fn scan(self, cursor: u64, query: ScanQuery<'_>) -> ScanStep {
+        match self {
+            Reader::Table(table) => table.scan(cursor, query),
+            Reader::Overlay(overlay) => overlay.scan(cursor, query),
+        }
+    }
+
+    pub(crate) fn hash(self, key: KeyRef<'_>) -> u64 {
+        match self {
+            Reader::Table(table) => table.hash(key.db, key.bytes),
+            Reader::Overlay(overlay) => overlay.base.hash(key.db, key.bytes),
+        }
+    }
+}
+
+/// Keys and values to change.
+pub(crate) enum Writer<'s> {
+    Table(&'s mut TableWriter),
+    Overlay(&'s mut Overlay),
+}
+
+/// Each method is that of [`TableWriter`].
+impl Writer<'_> {
+    #[inline]
+    pub(crate) fn reader(&self) -> Reader<'_> {
+        match self {
+            Writer::Table(table) => Reader::Table(table.table()),
+            Writer::Overlay(overlay) => Reader::Overlay(overlay),
+        }
+    }
+
+    #[inline]
+    pub(crate) fn edit<'v, R>(
+        &mut self,
+        key: KeyRef<'_>,
+        decide: impl FnOnce(Option<Entry<'_>>) -> (R, Edit<'v>),
+    ) -> R {
+        match self {
+            Writer::Table(table) => table.edit(key, decide),
+            Writer::Overlay(overlay) => {
+                let (answer, edit) = overlay.get(key, decide);
+                overlay.edit(key, edit);
+                answer
+            }
+        }
+    }
+
+    pub(crate) fn flush(&mut self, db: Option<u8>) {
+        match self {
+            Writer::Table(table) => table.flush(db),
+            Writer::Overlay(overlay) => overlay.flush(db),
+        }
+    }
+}
+
+/// See the module documentation.
+pub(crate) struct Overlay {
+    base: Arc<Table>,
+    databases: [Layer; DATABASES as usize],
+    /// The number of changes so far.
+    edits: u64,
+    /// Bytes of the values that were read or written so far.
+    touched: Cell<u64>,
+    /// Bytes of its own records, with those that were flushed.
+    held: u64,
+}
+
+/// One database.
+#[derive(Default)]
+struct Layer {
+    /// By their cursor of SCAN.
+    changed: BTreeMap<u64, Vec<Changed>>,
+    /// Whether the keys of the table are deleted.
+    flushed: bool,
+    /// With those of the table.
+    keys: u64,
+    bytes: u64,
+}
+
+struct Changed {
+    record: Record,
+    /// If so, the record only holds the key.
+    deleted: bool,
+}
+
+impl Overlay {
+    pub(crate) fn new(base: Arc<Table>) -> Self {
+        let databases = std::array::from_fn(|db| {
+            let bytes = base.database(db as u8).map_or(0, |database| database.bytes.load(Relaxed));
+            Layer { keys: base.len(db as u8), bytes, ..Layer::default() }
+        });
+        Overlay { base, databases, edits: 0, touched: Cell::new(0), held: 0 }
+    }
+
+    pub(crate) fn base(&self) -> &Table {
+        &self.base
+    }
+
+    pub(crate) fn edits(&self) -> u64 {
+        self.edits
+    }
+
+    pub(crate) fn touched(&self) -> u64 {
+        self.touched.get()
+    }
+
+    pub(crate) fn held(&self) -> u64 {
+        self.held
+    }
+
+    fn cursor(&self, key: KeyRef<'_>) -> u64 {
+        u64::from(key.slot.0) << SCAN_SLOT_SHIFT | self.base.hash(key.db, key.bytes) >> (64 - SCAN_SLOT_SHIFT)
+    }
+
+    fn changed(&self, key: KeyRef<'_>) -> Option<&Changed> {
+        let same_cursor = self.databases[usize::from(key.db)].changed.get(&self.cursor(key))?;
+        same_cursor.iter().find(|changed| changed.record.is(&key))
+    }
+
+    fn look<R>(&self, key: KeyRef<'_>, show: impl FnOnce(Option<Entry<'_>>) -> R) -> R {
+        match self.changed(key) {
+            Some(changed) => show((!changed.deleted).then(|| changed.record.entry())),
+            None if self.databases[usize::from(key.db)].flushed => show(None),
+            None => self.base.get(key, show),
+        }
+    }
+
+    /// Not inlined, to keep the code for tables small.
+    #[inline(never)]
+    fn get<R>(&self, key: KeyRef<'_>, show: impl FnOnce(Option<Entry<'_>>) -> R) -> R {
+        self.look(key, |entry| {
+            self.touched.set(self.touched() + entry.map_or(0, |entry| entry.value.bytes.len() as u64));
+            show(entry)
+        })
+    }
+
+    fn edit(&mut self, key: KeyRef<'_>, edit: Edit<'_>) {
+        if edit == Edit::Keep {
+            return;
+        }
+        let (old_bytes, new) = self.look(key, |old| {
+            let bytes = old.map(|old| super::record_bytes(key.bytes.len(), old.value.bytes.len(), old.expire_at != 0));
+            (bytes, Record::edited(&key, old, edit))
+        });
+        if old_bytes.is_none() && new.is_none() {
+            return;
+        }
+        let (cursor, new_bytes) = (self.cursor(key), new.as_ref().map_or(0, Record::bytes));
+        self.edits += 1;
+        *self.touched.get_mut() += new_bytes;
+        let layer = &mut self.databases[usize::from(key.db)];
+        // After its leader has stepped down, the table may change. Then the totals are wrong, but are not used.
+        layer.keys = (layer.keys + u64::from(new.is_some())).saturating_sub(old_bytes.is_some().into());
+        layer.bytes = (layer.bytes + new_bytes).saturating_sub(old_bytes.unwrap_or(0));
+        let same_cursor = layer.changed.entry(cursor).or_default();
+        let new = Changed { deleted: new.is_none(), record: new.unwrap_or_else(|| Record::without_value(&key)) };
+        let replaced = same_cursor.extract_if(.., |changed| changed.record.is(&key)).next();
+        self.held = self.held + new.record.bytes() - replaced.map_or(0, |changed| changed.record.bytes());
+        same_cursor.push(new);
+    }
+
+    fn flush(&mut self, db: Option<u8>) {
+        self.edits += 1;
+        for db in db.map_or(0..DATABASES, |db| db..db + 1) {
+            self.databases[usize::from(db)] = Layer { flushed: true, ..Layer::default() };
+        }
+    }
+
+    /// A step may end at a different key than the same step in `apply`.
+    fn scan(&self, cursor: u64, query: ScanQuery<'_>) -> ScanStep {
+        let layer = &self.databases[usize::from(query.db)];
+        let mut step = if layer.flushed { ScanStep::default() } else { self.base.scan(cursor, query) };
+        let (mut own, mut comparisons) = (Vec::new(), 0);
+        let end = step.next.unwrap_or(u64::MAX).max(cursor);
+        for (count, (at, same_cursor)) in layer.changed.range(cursor..end).enumerate() {
+            if count >= query.count as usize || comparisons >= SCAN_COMPARISONS {
+                step.next = Some(*at);
+                break;
+            }
+            let live = same_cursor.iter().filter(|c| !c.deleted && !has_expired(c.record.expire_at(), query.now));
+            for key in live.map(|changed| changed.record.key()) {
+                comparisons += key.len() * query.pattern.map_or(1, <[u8]>::len);
+                if query.pattern.is_none_or(|pattern| glob_match(pattern, key)) {
+                    own.push(Bytes::copy_from_slice(key));
+                }
+            }
+        }
+        let end = step.next.unwrap_or(u64::MAX);
+        let stays = |key: KeyRef<'_>| self.cursor(key) < end && self.changed(key).is_none();
+        step.keys.retain(|key| KeyRef::new(query.db, key).is_some_and(stays));
+        step.keys.append(&mut own);
+        step
+    }
+}

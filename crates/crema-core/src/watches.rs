@@ -1,0 +1,145 @@
+//! The keys that Redis clients have named with WATCH. See `docs/design/scripts.md`.
+//!
+//! A change of a key removes its watches, and a transaction without its watch fails. So it is always safe to remove one.
+
+use crate::time::{LogTime, has_expired};
+use crate::wire::{put, take};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+/// Most watched keys of a shard. One more removes the oldest watch.
+pub(crate) const MAX_WATCHED_KEYS: usize = 64 * 1024;
+/// A watch ends after this many milliseconds, because its node may have died.
+pub(crate) const MAX_AGE_MS: u64 = 3_600_000;
+
+/// Names the keys that one connection watches for one transaction. It is never used again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct WatchId {
+    /// A random number of the client's node, new with each start.
+    pub process: u64,
+    /// Counts the watches of this process.
+    pub number: u64,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Watch {
+    /// Log time of the first key.
+    since: u64,
+    /// The first expiry of its keys; 0 for never.
+    expire_at: u64,
+    /// A bit for each database in which one of its keys exists.
+    databases: u16,
+    /// The hashes of its keys. A collision is safe: at worst, a transaction fails.
+    hashes: Vec<u64>,
+}
+
+/// The watches of one shard whose keys have not changed.
+#[derive(Debug, Default)]
+pub(crate) struct Watches {
+    by_id: BTreeMap<WatchId, Watch>,
+    by_hash: BTreeSet<(u64, WatchId)>,
+    by_age: BTreeSet<(u64, WatchId)>,
+    keys: usize,
+}
+
+impl Watches {
+    #[inline]
+    pub(crate) fn is_empty(&self) -> bool {
+        self.keys == 0
+    }
+
+    /// Adds a key to a watch. `found` has its database and expiry, if it exists.
+    pub(crate) fn add(&mut self, id: WatchId, hash: u64, found: Option<(u8, u64)>, now: LogTime) {
+        let new = Watch { since: now.0, expire_at: 0, databases: 0, hashes: Vec::new() };
+        let watch = self.by_id.entry(id).or_insert(new);
+        watch.hashes.push(hash);
+        if let Some((db, expire_at)) = found {
+            watch.databases |= 1 << db;
+            watch.expire_at = [watch.expire_at, expire_at].into_iter().filter(|at| *at != 0).min().unwrap_or(0);
+        }
+        self.by_age.insert((watch.since, id));
+        self.by_hash.insert((hash, id));
+        self.keys += 1;
+        self.remove_old(now);
+    }
+
+    /// Whether the watch has got all its `keys`, and none has changed or expired.
+    pub(crate) fn holds(&self, id: WatchId, keys: u32, now: LogTime) -> bool {
+        self.by_id.get(&id).is_some_and(|watch| {
+            watch.hashes.len() == keys as usize && !has_expired(watch.expire_at, now.0) && !is_old(watch.since, now)
+        })
+    }
+
+    pub(crate) fn remove(&mut self, id: WatchId) {
+        let Some(watch) = self.by_id.remove(&id) else { return };
+        self.by_age.remove(&(watch.since, id));
+        self.keys -= watch.hashes.len();
+        for hash in watch.hashes {
+            self.by_hash.remove(&(hash, id));
+        }
+    }
+
+    #[inline]
+    pub(crate) fn remove_old(&mut self, now: LogTime) {
+        while let Some(&(since, id)) = self.by_age.first()
+            && (self.keys > MAX_WATCHED_KEYS || is_old(since, now))
+        {
+            self.remove(id);
+        }
+    }
+
+    /// The key with this hash has changed. The removal of an expired record is no change.
+    pub(crate) fn changed(&mut self, hash: u64) {
+        let first = (hash, WatchId { process: 0, number: 0 });
+        while let Some(&(_, id)) = self.by_hash.range(first..).next().filter(|(next, _)| *next == hash) {
+            self.remove(id);
+        }
+    }
+
+    /// All keys of a database, or of all databases, were deleted.
+    pub(crate) fn flushed(&mut self, db: Option<u8>) {
+        let databases = db.map_or(u16::MAX, |db| 1 << db);
+        let hit = self.by_id.iter().filter(|(_, watch)| watch.databases & databases != 0);
+        for id in hit.map(|(id, _)| *id).collect::<Vec<_>>() {
+            self.remove(id);
+        }
+    }
+
+    /// 0 if there are none.
+    pub(crate) fn digest(&self) -> u64 {
+        let mut bytes = Vec::new();
+        self.by_id.iter().fold(0, |digest, watch| {
+            bytes.clear();
+            put(&mut bytes, &watch);
+            xxh3_64_with_seed(&bytes, digest)
+        })
+    }
+
+    /// For a snapshot.
+    pub(crate) fn encode(&self) -> impl Iterator<Item = Vec<u8>> {
+        self.by_id.iter().map(|watch| {
+            let mut item = Vec::new();
+            put(&mut item, &watch);
+            item
+        })
+    }
+
+    /// Takes an item of [`Watches::encode`]. `None` if it is malformed.
+    pub(crate) fn restore(&mut self, mut item: &[u8]) -> Option<()> {
+        let (id, watch): (WatchId, Watch) = take(&mut item).ok()?;
+        let fits = (1..=MAX_WATCHED_KEYS - self.keys).contains(&watch.hashes.len());
+        if !item.is_empty() || !fits || self.by_id.contains_key(&id) {
+            return None;
+        }
+        self.keys += watch.hashes.len();
+        self.by_age.insert((watch.since, id));
+        self.by_hash.extend(watch.hashes.iter().map(|hash| (*hash, id)));
+        self.by_id.insert(id, watch);
+        Some(())
+    }
+}
+
+fn is_old(since: u64, now: LogTime) -> bool {
+    now.0.saturating_sub(since) > MAX_AGE_MS
+}

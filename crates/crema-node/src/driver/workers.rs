@@ -1,0 +1,147 @@
+//! Threads that run the jobs of scripts. They start when they are first needed.
+//!
+//! Waking a thread costs more than a short script. So one thread takes all jobs, and a further one wakes only when a job
+//! has waited for [`EXTRA_THREAD_DELAY`]. That is the delay which a long script causes for other shards.
+
+use crate::clock;
+use crate::driver::{Input, Inputs};
+use crate::net::log_limit::LogLimit;
+use crema_core::MonoTime;
+use crema_core::job::{Engine, Job};
+use crema_shard::JobId;
+use std::collections::VecDeque;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard};
+use std::time::Duration;
+
+/// So many long scripts at once delay all other scripts of the node.
+const MAX_THREADS: usize = 16;
+/// Lua and its libraries recurse for nested calls and tables.
+const STACK_BYTES: usize = 16 * 1024 * 1024;
+pub(super) const EXTRA_THREAD_DELAY: Duration = Duration::from_millis(2);
+/// An idle thread ends after this time, and frees its interpreter.
+const IDLE: Duration = Duration::from_secs(30);
+
+/// Creates the engine of a thread.
+pub type NewEngine = Arc<dyn Fn() -> Box<dyn Engine> + Send + Sync>;
+
+pub(super) struct Workers {
+    shared: Arc<Shared>,
+    /// Whether a job waited at the last look.
+    has_waiting: bool,
+    /// When a thread was last woken or started.
+    woken: MonoTime,
+    log: LogLimit,
+}
+
+struct Shared {
+    state: Mutex<State>,
+    wake: Condvar,
+    new_engine: NewEngine,
+    results: Inputs,
+}
+
+#[derive(Default)]
+struct State {
+    /// At most one for each shard.
+    jobs: VecDeque<(JobId, Job, MonoTime)>,
+    threads: usize,
+    /// Threads that wait for `wake`.
+    idle: usize,
+    stopping: bool,
+}
+
+impl Workers {
+    pub(super) fn new(new_engine: NewEngine, results: Inputs) -> Workers {
+        let shared = Arc::new(Shared { state: Mutex::default(), wake: Condvar::new(), new_engine, results });
+        Workers { shared, has_waiting: false, woken: MonoTime(0), log: LogLimit::default() }
+    }
+
+    /// Queues jobs for the next [`Workers::dispatch`].
+    pub(super) fn enqueue(&mut self, jobs: &mut Vec<(JobId, Job)>) {
+        if !jobs.is_empty() {
+            let now = clock::mono();
+            let waiting = &mut self.shared.lock().jobs;
+            // A shard's leader has abandoned its earlier job.
+            waiting.retain(|(old, ..)| jobs.iter().all(|(new, _)| new.shard != old.shard));
+            waiting.extend(jobs.drain(..).map(|(id, job)| (id, job, now)));
+            self.has_waiting = true;
+        }
+    }
+
+    /// Whether [`Workers::dispatch`] must be called again within [`EXTRA_THREAD_DELAY`].
+    pub(super) fn has_waiting(&self) -> bool {
+        self.has_waiting
+    }
+
+    /// Wakes or starts a thread, if the waiting jobs need one.
+    pub(super) fn dispatch(&mut self) {
+        if !self.has_waiting {
+            return;
+        }
+        let (mut state, now) = (self.shared.lock(), clock::mono());
+        let Some(&(.., since)) = state.jobs.front() else {
+            self.has_waiting = false;
+            return;
+        };
+        let is_served = state.idle < state.threads || self.woken >= since;
+        if is_served && now.since(since.max(self.woken)) < EXTRA_THREAD_DELAY {
+            return;
+        }
+        self.woken = now;
+        if state.idle > 0 {
+            drop(state);
+            self.shared.wake.notify_one();
+        } else if state.threads < MAX_THREADS {
+            let shared = self.shared.clone();
+            let thread = std::thread::Builder::new().name("crema-script".to_owned()).stack_size(STACK_BYTES);
+            match thread.spawn(move || shared.work()) {
+                Ok(_) => state.threads += 1,
+                Err(error) => {
+                    if let Some(left_out) = self.log.allow() {
+                        tracing::error!(%error, left_out, "cannot start a thread for scripts: raise the limit of threads");
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// Does not wait for the threads. Their scripts stop when the host is dropped.
+impl Drop for Workers {
+    fn drop(&mut self) {
+        self.shared.lock().stopping = true;
+        self.shared.wake.notify_all();
+    }
+}
+
+impl Shared {
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().expect("no panic while held")
+    }
+
+    fn work(&self) {
+        let mut engine = (self.new_engine)();
+        while let Some((id, job)) = self.next_job() {
+            let result = catch_unwind(AssertUnwindSafe(|| job.run(engine.as_mut()))).ok();
+            if result.is_none() {
+                tracing::error!(shard = %id.shard, "a script caused a panic and changed nothing: please report this bug");
+                engine = (self.new_engine)();
+            }
+            // An error means that the node stops.
+            let _ = self.results.send(Input::JobDone(id, result));
+        }
+    }
+
+    /// `None` if the thread should end.
+    fn next_job(&self) -> Option<(JobId, Job)> {
+        let mut state = self.lock();
+        state.idle += 1;
+        let waited = self.wake.wait_timeout_while(state, IDLE, |state| state.jobs.is_empty() && !state.stopping);
+        let (mut state, _) = waited.expect("no panic while held");
+        state.idle -= 1;
+        let job = state.jobs.pop_front().filter(|_| !state.stopping);
+        state.threads -= usize::from(job.is_none());
+        job.map(|(id, job, _)| (id, job))
+    }
+}

@@ -1,0 +1,229 @@
+//! The engine of one worker thread: EVAL, FCALL and SCRIPT.
+
+use super::commands::Commands;
+use super::functions;
+use super::lua::{Abort, Invocation, Library, Limits, Lua, Server};
+use crate::resp::command::{self, READONLY, Spec};
+use crate::resp::encode::{self, Proto};
+use crate::resp::scripts::{Cmd, hex, parse_sha, sha1};
+use bytes::BytesMut;
+use crema_core::command::catalog::{CatalogChange, MAX_SOURCE_BYTES, Sha};
+use crema_core::command::script::{ChangeCatalog, RunScript};
+use crema_core::command::{Args, parse_i64};
+use crema_core::job::{Draft, Engine};
+use crema_core::limits::MAX_VALUE_BYTES;
+use crema_core::{OpError, Reply};
+use std::rc::Rc;
+
+/// Memory of Lua in bytes: a sixteenth of the node's limit, within this range.
+const MEMORY: std::ops::RangeInclusive<u64> = 8 * 1024 * 1024..=128 * 1024 * 1024;
+/// About a minute. The time limit is usually reached first.
+const MAX_INSTRUCTIONS: u64 = 10_000_000_000;
+const NOSCRIPT: &str = "NOSCRIPT No matching script. Please use EVAL.";
+
+/// An engine for one thread. `max_memory` is the node's limit in bytes, or 0. `seed` starts `math.random`.
+pub fn engine(max_memory: u64, seed: u64) -> Box<dyn Engine> {
+    let share = if max_memory == 0 { u64::MAX } else { max_memory / 16 };
+    let memory_bytes = share.clamp(*MEMORY.start(), *MEMORY.end()) as usize;
+    Box::new(Interpreter { lua: None, memory_bytes, seed, ranges: Vec::new() })
+}
+
+struct Interpreter {
+    lua: Option<Lua>,
+    memory_bytes: usize,
+    seed: u64,
+    /// For the arguments of a command.
+    ranges: Vec<(u32, u32)>,
+}
+
+/// Why a command has no ordinary reply.
+pub(super) enum Failure {
+    /// The text of an error reply.
+    Reply(Vec<u8>),
+    /// See [`Engine::run`].
+    Unfinished(OpError),
+}
+
+impl From<Vec<u8>> for Failure {
+    fn from(text: Vec<u8>) -> Failure {
+        Failure::Reply(text)
+    }
+}
+
+impl From<&str> for Failure {
+    fn from(text: &str) -> Failure {
+        Failure::Reply(text.into())
+    }
+}
+
+impl From<Abort> for Failure {
+    fn from(abort: Abort) -> Failure {
+        Failure::Unfinished(match abort {
+            Abort::Stopped => OpError::ScriptKilled,
+            Abort::Memory => OpError::ScriptOutOfMemory,
+            Abort::Instructions => OpError::ScriptTooSlow,
+            Abort::ReplyTooLarge => OpError::ReplyTooLarge,
+        })
+    }
+}
+
+impl Engine for Interpreter {
+    fn run(&mut self, script: RunScript<'_>, draft: &Rc<Draft>, reply: &mut BytesMut) -> Result<(), OpError> {
+        let mut lua = self.lua.take().map_or_else(|| self.new_lua(), Ok)?;
+        let args = script.command.as_args(&mut self.ranges);
+        let proto = if script.resp3 { Proto::Resp3 } else { Proto::Resp2 };
+        let result = Request { lua: &mut lua, draft, script, args, proto, out: reply }.execute();
+        self.lua = Some(lua).filter(|lua| !lua.needs_replacement());
+        match result {
+            Ok(()) => {}
+            Err(Failure::Reply(text)) => {
+                reply.clear();
+                encode::error(reply, &text);
+            }
+            Err(Failure::Unfinished(error)) => return Err(error),
+        }
+        Ok(())
+    }
+}
+
+impl Interpreter {
+    fn new_lua(&mut self) -> Result<Lua, OpError> {
+        // Each Lua must get other random numbers.
+        self.seed = xxhash_rust::xxh3::xxh3_64(&self.seed.to_le_bytes());
+        let limits =
+            Limits { memory_bytes: self.memory_bytes, instructions: MAX_INSTRUCTIONS, reply_bytes: MAX_VALUE_BYTES };
+        Lua::new(limits, self.seed).map_err(|error| {
+            tracing::error!(%error, "cannot start Lua");
+            OpError::EngineFailed
+        })
+    }
+}
+
+/// One command of a client.
+pub(super) struct Request<'r> {
+    lua: &'r mut Lua,
+    pub draft: &'r Rc<Draft>,
+    script: RunScript<'r>,
+    pub args: Args<'r>,
+    pub proto: Proto,
+    pub out: &'r mut BytesMut,
+}
+
+impl Request<'_> {
+    fn execute(mut self) -> Result<(), Failure> {
+        let spec = command::resolve(self.args).map_err(|rejected| [b"ERR ", &rejected.0[..]].concat())?;
+        let command::Cmd::Scripts(cmd) = spec.cmd else {
+            // KEYS or RANDOMKEY in a transaction.
+            Commands::new(self.draft, &self.script, true).call(self.args, self.proto, self.out);
+            return Ok(());
+        };
+        match cmd {
+            Cmd::Eval | Cmd::Evalsha | Cmd::Fcall => self.call(cmd, spec),
+            Cmd::ScriptLoad => self.load_script(),
+            Cmd::ScriptFlush => {
+                self.flush(CatalogChange::FlushScripts, "ERR SCRIPT FLUSH only support SYNC|ASYNC option")
+            }
+            Cmd::FunctionFlush => {
+                self.flush(CatalogChange::FlushLibraries, "ERR FUNCTION FLUSH only supports SYNC|ASYNC option")
+            }
+            Cmd::FunctionLoad => functions::load(self),
+            Cmd::FunctionDelete => functions::delete(self),
+            Cmd::FunctionList => functions::list(self),
+            Cmd::FunctionDump => functions::dump(self),
+            Cmd::FunctionRestore => functions::restore(self),
+            Cmd::Kill | Cmd::ScriptExists => Err("ERR internal error: this command is not for a leader".into()),
+        }
+    }
+
+    /// Redis checks the arguments in this order.
+    fn call(&mut self, cmd: Cmd, spec: &Spec) -> Result<(), Failure> {
+        let name = self.args.get(1);
+        let (sha, function, flags, keys) = match cmd {
+            Cmd::Eval => {
+                let (keys, sha) = (self.key_count(cmd)?, sha1(name));
+                let flags = self.lua.compile(&sha, checked_source(name)?)?;
+                self.draft.remember_script(sha, name);
+                (sha, None, flags, keys)
+            }
+            Cmd::Evalsha => {
+                let sha = parse_sha(name).ok_or(NOSCRIPT)?;
+                let keys = self.key_count(cmd)?;
+                let flags = self.lua.compile(&sha, self.draft.catalog().script(&sha).ok_or(NOSCRIPT)?)?;
+                (sha, None, flags, keys)
+            }
+            _ => {
+                let (sha, function, flags) = functions::find(self, name)?;
+                (sha, Some(function), Some(flags), self.key_count(cmd)?)
+            }
+        };
+        if spec.has(READONLY) && flags.is_some_and(|flags| !flags.no_writes) {
+            return Err("ERR Can not execute a script with write flag using *_ro command.".into());
+        }
+        let read_only = spec.has(READONLY) || flags.is_some_and(|flags| flags.no_writes);
+        let commands = Rc::new(Commands::new(self.draft, &self.script, read_only));
+        let words: Vec<&[u8]> = self.args.from(3).collect();
+        let (keys, args) = words.split_at(keys);
+        let call = Invocation { server: commands.clone(), keys, args, proto: self.proto };
+        match function {
+            Some(function) => self.lua.fcall(&sha, function, call, self.out)?,
+            None => self.lua.eval(&sha, call, self.out)?,
+        }
+        commands.put_messages_before(self.out);
+        Ok(())
+    }
+
+    fn key_count(&self, cmd: Cmd) -> Result<usize, &'static str> {
+        match parse_i64(self.args.get(2)) {
+            None if cmd == Cmd::Fcall => Err("ERR Bad number of keys provided"),
+            None => Err("ERR value is not an integer or out of range"),
+            Some(..0) => Err("ERR Number of keys can't be negative"),
+            Some(count) if count > self.args.len() as i64 - 3 => {
+                Err("ERR Number of keys can't be greater than number of args")
+            }
+            Some(count) => Ok(count as usize),
+        }
+    }
+
+    fn load_script(&mut self) -> Result<(), Failure> {
+        let source = checked_source(self.args.get(2))?;
+        let sha = sha1(source);
+        if !self.draft.catalog().is_loaded(&sha) {
+            self.lua.compile(&sha, source)?;
+            self.change(CatalogChange::AddScript { sha, source, loaded: true })?;
+        }
+        encode::bulk(self.out, hex(&sha).as_bytes());
+        Ok(())
+    }
+
+    fn flush(&mut self, change: CatalogChange<'_>, wrong_option: &str) -> Result<(), Failure> {
+        let is_mode = |word: &[u8]| word.eq_ignore_ascii_case(b"sync") || word.eq_ignore_ascii_case(b"async");
+        if self.args.len() > 3 || !self.args.from(2).all(is_mode) {
+            return Err(wrong_option.into());
+        }
+        self.change(change)?;
+        encode::simple(self.out, "OK");
+        Ok(())
+    }
+
+    pub(super) fn load_library(&mut self, sha: &Sha, source: &[u8]) -> Result<Rc<Library>, Failure> {
+        // A command can load many.
+        if self.draft.must_stop() {
+            return Err(Abort::Stopped.into());
+        }
+        Ok(self.lua.load_library(sha, source, Rc::new(Commands::new(self.draft, &self.script, true)))?)
+    }
+
+    pub(super) fn change(&self, change: CatalogChange<'_>) -> Result<(), Failure> {
+        match self.draft.execute(ChangeCatalog(change).into()) {
+            Reply::Error(error) => Err(Failure::Unfinished(error)),
+            _ => Ok(()),
+        }
+    }
+}
+
+pub(super) fn checked_source(source: &[u8]) -> Result<&[u8], Vec<u8>> {
+    if source.len() <= MAX_SOURCE_BYTES {
+        return Ok(source);
+    }
+    Err(format!("ERR a script or library can have {} MiB: pass data as arguments", MAX_SOURCE_BYTES >> 20).into())
+}

@@ -1,0 +1,255 @@
+//! Converts between RESP and Lua values. Never calls a metamethod, so no Lua code runs here.
+
+use super::Abort;
+use super::run::Run;
+use crate::resp::encode::{self, Proto};
+use bytes::{BufMut, BytesMut};
+use mlua::{Error, IntoLua, Lua, LuaString, Nil, Result, Table, Value};
+use std::io::Write;
+
+/// Bounds the recursion, also for a table that contains itself.
+const MAX_DEPTH: usize = 200;
+const TABLE_INSTRUCTIONS: u64 = 20;
+
+/// Reads the reply of a command. Checks the memory limit itself.
+pub(super) struct Reader<'a> {
+    pub lua: &'a Lua,
+    pub run: &'a Run,
+    pub rest: &'a [u8],
+}
+
+impl<'a> Reader<'a> {
+    pub(super) fn value(&mut self) -> Result<Value> {
+        let lua = self.lua;
+        let end = self.rest.iter().position(|byte| *byte == b'\r').ok_or_else(malformed)?;
+        let (kind, line) = self.take(end)?.split_first().ok_or_else(malformed)?;
+        match kind {
+            b'$' | b'*' if line == b"-1" => Ok(Value::Boolean(false)),
+            b'$' => self.take(parse(line)?).and_then(|bytes| self.string(bytes)),
+            b':' => Ok(Value::Number(parse::<i64>(line)? as f64)),
+            b'_' => Ok(Nil),
+            b'#' => Ok(Value::Boolean(line == b"t")),
+            b'+' => tagged(lua, "ok", self.string(line)?),
+            b'-' => tagged(lua, "err", self.string(line)?),
+            b'(' => tagged(lua, "big_number", self.string(line)?),
+            b',' => tagged(lua, "double", parse::<f64>(line)?),
+            b'=' => {
+                let (format, text) = self.take(parse(line)?)?.split_at_checked(4).ok_or_else(malformed)?;
+                let fields = [("format", self.string(&format[..3])?), ("string", self.string(text)?)];
+                tagged(lua, "verbatim_string", lua.create_table_from(fields)?)
+            }
+            b'*' => {
+                let len: usize = parse(line)?;
+                self.run.charge_value(lua, len.saturating_mul(16))?;
+                let table = lua.create_table_with_capacity(len, 0)?;
+                for i in 1..=len {
+                    table.raw_seti(i, self.value()?)?;
+                }
+                Ok(Value::Table(table))
+            }
+            b'%' | b'~' => {
+                let table = lua.create_table()?;
+                for _ in 0..parse::<usize>(line)? {
+                    table.raw_set(self.value()?, if *kind == b'%' { self.value()? } else { Value::Boolean(true) })?;
+                }
+                tagged(lua, if *kind == b'%' { "map" } else { "set" }, table)
+            }
+            _ => Err(malformed()),
+        }
+    }
+
+    /// Takes `len` bytes and skips the line end after them.
+    fn take(&mut self, len: usize) -> Result<&'a [u8]> {
+        let (bytes, rest) = self.rest.split_at_checked(len).ok_or_else(malformed)?;
+        self.rest = rest.strip_prefix(b"\r\n").ok_or_else(malformed)?;
+        Ok(bytes)
+    }
+
+    fn string(&self, bytes: &[u8]) -> Result<Value> {
+        self.run.charge_value(self.lua, bytes.len())?;
+        self.lua.create_string(bytes).map(Value::String)
+    }
+}
+
+fn parse<T: std::str::FromStr>(text: &[u8]) -> Result<T> {
+    str::from_utf8(text).ok().and_then(|text| text.parse().ok()).ok_or_else(malformed)
+}
+
+fn malformed() -> Error {
+    Error::runtime("internal error: the reply of a command is not valid RESP")
+}
+
+/// The fields that give a table a RESP type other than array. The first match counts.
+pub(super) struct Fields(Vec<(&'static str, LuaString)>);
+
+impl Fields {
+    pub(super) fn new(lua: &Lua) -> Result<Fields> {
+        let names = ["err", "ok", "double", "big_number", "verbatim_string", "map", "set"];
+        names.into_iter().map(|name| Ok((name, lua.create_string(name)?))).collect::<Result<_>>().map(Fields)
+    }
+}
+
+/// Writes the result of a script.
+pub(super) struct Writer<'a> {
+    pub run: &'a Run,
+    pub fields: &'a Fields,
+    pub proto: Proto,
+    pub out: &'a mut BytesMut,
+    pub max_len: usize,
+}
+
+impl Writer<'_> {
+    pub(super) fn value(&mut self, value: &Value, depth: usize) -> Result<()> {
+        match value {
+            Value::String(text) => encode::bulk(self.out, &text.as_bytes()),
+            Value::Integer(n) => encode::int(self.out, truncate(*n as f64)),
+            Value::Number(n) => encode::int(self.out, truncate(*n)),
+            Value::Boolean(value) => match (self.run.proto.get(), self.proto) {
+                (Proto::Resp3, Proto::Resp3) => self.line(b'#', if *value { b"t" } else { b"f" }),
+                (Proto::Resp2, _) if !value => encode::nil(self.out, self.proto),
+                _ => encode::int(self.out, i64::from(*value)),
+            },
+            Value::Table(_) if depth == MAX_DEPTH => encode::err(self.out, b"reached lua stack limit"),
+            Value::Table(table) => self.table(table, depth + 1)?,
+            _ => encode::nil(self.out, self.proto),
+        }
+        self.check_size()
+    }
+
+    pub(super) fn check_size(&self) -> Result<()> {
+        if self.out.len() > self.max_len { Err(self.run.abort(Abort::ReplyTooLarge)) } else { Ok(()) }
+    }
+
+    fn table(&mut self, table: &Table, depth: usize) -> Result<()> {
+        self.run.charge(TABLE_INSTRUCTIONS)?;
+        for (name, key) in &self.fields.0 {
+            match (*name, table.raw_get(key)?) {
+                (_, Value::Nil) => continue,
+                ("err", Value::String(text)) => encode::error(self.out, trim_line_ends(until_nul(&text.as_bytes()))),
+                ("ok", Value::String(text)) => self.line(b'+', until_nul(&text.as_bytes())),
+                ("double", Value::Integer(n)) => self.double(n as f64),
+                ("double", Value::Number(n)) => self.double(n),
+                ("big_number", Value::String(text)) => self.number(b'(', &text.as_bytes()),
+                ("verbatim_string", Value::Table(inner)) => {
+                    match (inner.raw_get("format")?, inner.raw_get("string")?) {
+                        (Value::String(format), Value::String(text)) => {
+                            self.verbatim(&format.as_bytes(), &text.as_bytes())
+                        }
+                        _ => continue,
+                    }
+                }
+                ("map" | "set", Value::Table(inner)) => self.pairs(&inner, *name == "map", depth)?,
+                _ => continue,
+            }
+            return Ok(());
+        }
+        let len = table.sequence_values::<bool>().take_while(Result::is_ok).count();
+        self.run.charge(len as u64)?;
+        encode::array(self.out, len);
+        (1..=len).try_for_each(|i| self.value(&table.raw_get(i)?, depth))
+    }
+
+    fn pairs(&mut self, table: &Table, is_map: bool, depth: usize) -> Result<()> {
+        let len = table.pairs::<bool, bool>().take_while(Result::is_ok).count();
+        self.run.charge(len as u64)?;
+        let head = if is_map { encode::map } else { encode::set };
+        head(self.out, self.proto, len);
+        let mut pairs = table.pairs();
+        for _ in 0..len {
+            // A weak table can lose entries after we have counted them.
+            let (key, value) = pairs.next().unwrap_or(Ok((Nil, Nil)))?;
+            self.value(&key, depth)?;
+            if is_map {
+                self.value(&value, depth)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn double(&mut self, n: f64) {
+        let mut text = Vec::new();
+        format_number(&mut text, n);
+        self.number(b',', &text);
+    }
+
+    fn number(&mut self, kind: u8, text: &[u8]) {
+        match self.proto {
+            Proto::Resp2 => encode::bulk_head(self.out, text.len()),
+            Proto::Resp3 => self.out.put_u8(kind),
+        }
+        self.end_line(text);
+    }
+
+    fn verbatim(&mut self, format: &[u8], text: &[u8]) {
+        if self.proto == Proto::Resp2 {
+            return encode::bulk(self.out, text);
+        }
+        self.line(b'=', (text.len() + 4).to_string().as_bytes());
+        self.out.extend(format.iter().take_while(|byte| **byte != 0).chain(b"   ").take(3));
+        [b":", text, b"\r\n"].iter().for_each(|part| self.out.put_slice(part));
+    }
+
+    fn line(&mut self, kind: u8, text: &[u8]) {
+        self.out.put_u8(kind);
+        self.end_line(text);
+    }
+
+    fn end_line(&mut self, text: &[u8]) {
+        self.out.extend(text.iter().map(|byte| if matches!(byte, b'\r' | b'\n') { b' ' } else { *byte }));
+        self.out.put_slice(b"\r\n");
+    }
+}
+
+/// A number out of range becomes the smallest integer, as in Redis on x86.
+fn truncate(n: f64) -> i64 {
+    if n < i64::MAX as f64 { n as i64 } else { i64::MIN }
+}
+
+/// Appends `n` in the C format `%.17g`.
+pub(super) fn format_number(out: &mut Vec<u8>, n: f64) {
+    if n.is_sign_negative() {
+        out.push(b'-');
+    }
+    let n = n.abs();
+    // Writing to a vector cannot fail.
+    let _ = if !n.is_finite() {
+        out.write_all(if n.is_nan() { b"nan" } else { b"inf" })
+    } else if n < 1e17 && n.fract() == 0.0 {
+        write!(out, "{}", n as u64)
+    } else {
+        let scientific = format!("{n:.16e}");
+        let (digits, exponent) = scientific.split_once('e').unwrap_or_default();
+        match exponent.parse().unwrap_or(0) {
+            exponent @ -4..16 => write!(out, "{}", trim_zeros(&format!("{n:.*}", (16 - exponent) as usize))),
+            exponent => write!(out, "{}e{exponent:+03}", trim_zeros(digits)),
+        }
+    };
+}
+
+fn trim_zeros(decimal: &str) -> &str {
+    decimal.trim_end_matches('0').trim_end_matches('.')
+}
+
+/// The table `{[tag] = value}`.
+pub(super) fn tagged(lua: &Lua, tag: &str, value: impl IntoLua) -> Result<Value> {
+    let table = lua.create_table_with_capacity(0, 1)?;
+    table.raw_set(tag, value)?;
+    Ok(Value::Table(table))
+}
+
+/// The text of a string or number.
+pub(super) fn text_of(lua: &Lua, value: Value) -> Option<Vec<u8>> {
+    Some(lua.coerce_string(value).ok()??.as_bytes().to_vec())
+}
+
+/// Redis treats errors and status replies as C strings.
+pub(super) fn until_nul(text: &[u8]) -> &[u8] {
+    text.split(|byte| *byte == 0).next().unwrap_or_default()
+}
+
+pub(super) fn trim_line_ends(mut text: &[u8]) -> &[u8] {
+    while let [rest @ .., b'\r' | b'\n'] = text {
+        text = rest;
+    }
+    text
+}

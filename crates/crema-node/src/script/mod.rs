@@ -1,0 +1,48 @@
+//! Executes the commands on scripts for a shard's leader. See `docs/design/scripts.md`.
+//!
+//! ```text
+//!   job --RunScript--> interpreter --EVAL, FCALL--> lua --redis.call--> commands --operations--> draft
+//!                           \--FUNCTION--> functions --changes of the catalog------------------->/
+//! ```
+//!
+//! Nothing here reads a clock, so the simulator runs it unchanged.
+
+#[cfg(feature = "scripts")]
+mod commands;
+#[cfg(feature = "scripts")]
+mod functions;
+#[cfg(feature = "scripts")]
+mod interpreter;
+#[cfg(feature = "scripts")]
+mod lua;
+
+#[cfg(feature = "scripts")]
+use crate::resp::scripts::{hex, sha1};
+#[cfg(feature = "scripts")]
+pub use interpreter::engine;
+#[cfg(not(feature = "scripts"))]
+pub use without_lua::engine;
+
+#[cfg(not(feature = "scripts"))]
+mod without_lua {
+    use crema_core::OpError;
+    use crema_core::command::script::RunScript;
+    use crema_core::job::{Draft, Engine};
+    use std::rc::Rc;
+
+    struct WithoutLua;
+
+    /// An engine that refuses each script.
+    pub fn engine(_max_memory: u64, _seed: u64) -> Box<dyn Engine> {
+        tracing::error!(
+            "a Redis client has sent a script: build this program with the feature `scripts` of crema-node"
+        );
+        Box::new(WithoutLua)
+    }
+
+    impl Engine for WithoutLua {
+        fn run(&mut self, _: RunScript<'_>, _: &Rc<Draft>, _: &mut bytes::BytesMut) -> Result<(), OpError> {
+            Err(OpError::EngineFailed)
+        }
+    }
+}

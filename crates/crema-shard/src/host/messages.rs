@@ -1,0 +1,76 @@
+//! Requests that go to nodes and not to a shard, such as PUBLISH. See [`crate::pubsub`].
+
+use super::{Host, MAX_DELIVERIES_PER_POLL};
+use crate::input::ClientRequest;
+use crate::message::{Answer, PubSubRequest, Ticket};
+use crate::pubsub;
+use bytes::Bytes;
+use crema_core::{Now, Outcome, ShardId};
+
+/// A request about messages.
+#[derive(Debug)]
+pub(super) enum Messages {
+    OfClient(ClientRequest),
+    OfNode(Ticket, Bytes),
+}
+
+impl Messages {
+    fn bytes(&self) -> &[u8] {
+        match self {
+            Messages::OfClient(request) => &request.ops,
+            Messages::OfNode(_, request) => request,
+        }
+    }
+}
+
+impl Host {
+    /// A few messages can have many receivers, so further ones wait for the next poll.
+    pub(super) fn take_messages(&mut self, now: Now, request: Messages) {
+        let is_full = !self.delayed.is_empty() || self.out.deliveries.len() >= MAX_DELIVERIES_PER_POLL;
+        if is_full && matches!(PubSubRequest::decode(request.bytes()), Ok(PubSubRequest::Publish { .. })) {
+            self.delayed.push_back(request);
+        } else {
+            self.handle_messages(now, request);
+        }
+    }
+
+    pub(super) fn handle_messages(&mut self, now: Now, request: Messages) {
+        match request {
+            Messages::OfClient(request) => self.submit_pubsub(now, request),
+            Messages::OfNode(ticket, request) => {
+                let reply = match kills_scripts(&request) {
+                    true => self.kill_scripts(),
+                    false => self.pubsub.serve(&request, &mut self.out.deliveries),
+                };
+                self.out.host.answers.push((ShardId::NODES, ticket, Answer::Outcome(Outcome::Reply(reply))));
+            }
+        }
+    }
+
+    pub(super) fn submit_pubsub(&mut self, now: Now, request: ClientRequest) {
+        let killed = kills_scripts(&request.ops).then(|| self.kill_scripts());
+        let nodes = self.peers.iter().filter(|(_, peer)| peer.live_since.is_some()).map(|(node, _)| *node);
+        let at = pubsub::At { now: now.mono, account: self.gateway.account(request.conn) };
+        let (deliveries, completions) = (&mut self.out.deliveries, &mut self.out.completions);
+        match killed {
+            Some(own) => self.pubsub.ask_others(&request, &PubSubRequest::KillScripts, own, at, nodes, completions),
+            None => self.pubsub.submit(request, at, nodes, deliveries, completions),
+        }
+    }
+
+    /// Follows the changes of all shards, if clients of this node need that.
+    pub(super) fn feed_clients(&mut self, now: Now) {
+        let Some(state) = &self.state else { return };
+        let ranges = state.shards.iter().map(|shard| shard.range);
+        let (deliveries, completions) = (&mut self.out.deliveries, &mut self.out.completions);
+        let tracker = self.config.process().tracker();
+        for request in self.pubsub.feed(tracker, ranges, now.mono, deliveries, completions) {
+            self.gateway.submit(request, completions);
+        }
+    }
+}
+
+/// The request has no arguments, so longer ones need not be decoded.
+fn kills_scripts(request: &[u8]) -> bool {
+    request.len() == 1 && PubSubRequest::decode(request) == Ok(PubSubRequest::KillScripts)
+}

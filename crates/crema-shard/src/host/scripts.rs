@@ -1,0 +1,45 @@
+//! Long scripts: all gateways refuse writes to their shards, and SCRIPT KILL stops them. See `docs/design/scripts.md`.
+
+use super::Host;
+use crate::message::{Control, HELD_AT_ONCE};
+use crema_core::{MonoTime, NodeId, Now, Reply, ShardId};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// A report holds for this long, in case the next one is lost.
+const REPORT_HOLDS: Duration = Duration::from_millis(300);
+
+/// The shards that are busy with a long script, by their leaders' nodes, and when each node has reported them.
+#[derive(Debug, Default)]
+pub(super) struct BusyShards(BTreeMap<NodeId, (Vec<ShardId>, MonoTime)>);
+
+impl BusyShards {
+    #[inline]
+    pub(super) fn contains(&self, shard: ShardId, now: MonoTime) -> bool {
+        self.0.values().any(|(shards, at)| now.since(*at) < REPORT_HOLDS && shards.contains(&shard))
+    }
+
+    pub(super) fn reported(&mut self, node: NodeId, shards: Vec<ShardId>, now: MonoTime) {
+        self.0.insert(node, (shards, now));
+        self.0.retain(|_, (shards, at)| !shards.is_empty() && now.since(*at) < REPORT_HOLDS);
+    }
+}
+
+impl Host {
+    /// Sends nothing while no script is long, because nodes before cluster version 5 do not know the message.
+    pub(super) fn report_busy_shards(&mut self, now: Now) {
+        let busy = self.replicas.awake().filter(|replica| replica.is_busy_with_script());
+        let shards: Vec<ShardId> = busy.map(|replica| replica.shard()).take(HELD_AT_ONCE).collect();
+        if !shards.is_empty() || self.busy_shards.0.contains_key(&self.config.node) {
+            self.busy_shards.reported(self.config.node, shards.clone(), now.mono);
+            self.control_to_all(&Control::BusyShards { shards });
+        }
+    }
+
+    /// This node's part of SCRIPT KILL. Returns how many scripts it has stopped.
+    pub(super) fn kill_scripts(&mut self) -> Reply {
+        // All other nodes stop theirs, too.
+        self.busy_shards.0.clear();
+        Reply::Int(self.replicas.awake().filter(|replica| replica.kill_script()).count() as i64)
+    }
+}

@@ -1,0 +1,241 @@
+//! The leader's part of scripts: when a job starts and stops. See `docs/design/scripts.md`.
+//!
+//! ```text
+//!   queue with a script --the whole log is applied--> job for the shell --result--> the next entry
+//! ```
+//!
+//! The writes of a job stay in the queue until its entry is proposed. They are always the first writes there.
+
+use super::{Machine, Queued, Replica};
+use crate::effect::Effects;
+use crate::input::JobId;
+use crate::message::{Answer, Ticket};
+use crema_core::codec::{EntryBody, Ops};
+use crema_core::job::{JobRequest, JobResult, Stop, StopSignal};
+use crema_core::mutant::{Mutant, planted};
+use crema_core::{Now, Op, OpError, Outcome, Reply, decode_entry};
+use std::time::Duration;
+
+/// Most writes of one job. With more, gateways and followers would be idle while it runs.
+const MAX_JOB_REQUESTS: usize = 256;
+/// The leader waits so long for a stopped job. A single instruction of Lua on a huge string can take longer.
+const STOP_TIMEOUT: Duration = Duration::from_millis(300);
+/// After this time, a job starts no further script, and SCRIPT KILL can stop it.
+const YIELD_AGE: Duration = Duration::from_millis(100);
+/// After a job has run for this long, gateways refuse writes to its shard.
+const BUSY_AGE: Duration = Duration::from_secs(1);
+
+/// What a leader knows about the scripts in its queue.
+#[derive(Debug, Default)]
+pub(super) struct JobScheduler {
+    /// Queued writes with a script.
+    queued: usize,
+    job: Option<StartedJob>,
+    last_job_number: u64,
+    /// The sum of this replica's ticks. It stands still while the process is paused.
+    clock: Duration,
+}
+
+/// Of a queued write with a script.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct QueuedScript {
+    since: Duration,
+    /// From an earlier job, see [`JobResult::needs_bytes`].
+    pub(super) needs_bytes: u64,
+    /// Set if its job was abandoned, or there can be no room for it.
+    refusal: Option<OpError>,
+}
+
+#[derive(Debug)]
+struct StartedJob {
+    id: JobId,
+    since: Duration,
+    /// When its first script reaches the time limit. Time in the queue counts.
+    deadline: Duration,
+    writes: usize,
+    stop: StopSignal,
+    /// When a tick first saw that its script was stopped.
+    stopped: Option<Duration>,
+    result: Option<JobResult>,
+}
+
+impl StartedJob {
+    fn has_run_for(&self, least: Duration, clock: Duration) -> bool {
+        self.result.is_none() && clock - self.since >= least
+    }
+}
+
+impl Drop for StartedJob {
+    fn drop(&mut self) {
+        self.stop.send(Stop::Killed);
+    }
+}
+
+impl JobScheduler {
+    pub(super) fn any(&self) -> bool {
+        self.queued > 0
+    }
+
+    pub(super) fn enqueue(&mut self) -> QueuedScript {
+        self.queued += 1;
+        QueuedScript { since: self.clock, needs_bytes: 0, refusal: None }
+    }
+
+    /// The queue was emptied.
+    pub(super) fn clear(&mut self) {
+        (self.queued, self.job) = (0, None);
+    }
+
+    fn running_for(&self, least: Duration) -> Option<&StartedJob> {
+        self.job.as_ref().filter(|job| job.has_run_for(least, self.clock))
+    }
+}
+
+impl Replica {
+    /// Takes the result of a job. Ignores that of an earlier leadership.
+    pub fn job_done(&mut self, id: JobId, result: Option<JobResult>) {
+        match self.scripts.job.as_mut().filter(|job| job.id == id) {
+            Some(job) if result.is_some() => job.result = result,
+            Some(_) => self.abandon_job(OpError::EngineFailed),
+            None => {}
+        }
+    }
+
+    /// Continues without the job's result. All its scripts fail, because it is unknown which one is at fault.
+    fn abandon_job(&mut self, error: OpError) {
+        let writes = self.scripts.job.take().map_or(0, |job| job.writes);
+        for item in self.queue.iter_mut().filter(|item| item.is_write()).take(writes) {
+            if let Queued::Write { script: Some(script), .. } = item {
+                script.refusal.get_or_insert(error);
+            }
+        }
+    }
+
+    /// Stops a long script. Returns whether there was one.
+    pub fn kill_script(&self) -> bool {
+        self.scripts.running_for(YIELD_AGE).inspect(|job| job.stop.send(Stop::Killed)).is_some()
+    }
+
+    /// Whether a script has run for so long that new writes should be refused.
+    pub fn is_busy_with_script(&self) -> bool {
+        self.scripts.running_for(BUSY_AGE).is_some_and(|job| job.stop.get() != Some(Stop::Killed))
+    }
+
+    /// Whether nothing can be proposed before a job ends, or an entry is applied.
+    pub(super) fn blocked_by_scripts(&self) -> bool {
+        match &self.scripts.job {
+            Some(job) => job.result.is_none(),
+            None => self.scripts.any() && self.applied() < self.last_index(),
+        }
+    }
+
+    pub(super) fn tick_scripts(&mut self) {
+        self.scripts.clock += self.timing.tick;
+        let clock = self.scripts.clock;
+        let Some(job) = self.scripts.job.as_mut().filter(|job| job.has_run_for(YIELD_AGE, clock)) else { return };
+        job.stop.send(if clock < job.deadline { Stop::AfterScript } else { Stop::TooSlow });
+        if let Some(error) = job.stop.get().and_then(Stop::error)
+            && clock - *job.stopped.get_or_insert(clock) >= STOP_TIMEOUT
+        {
+            self.abandon_job(error);
+        }
+    }
+
+    /// At least two ticks, because the first can come directly after the job starts.
+    fn script_limit(&self) -> Duration {
+        self.timing.script_limit.max(YIELD_AGE)
+    }
+
+    /// Proposes what may be proposed while scripts are queued, or starts a job.
+    pub(super) fn propose_with_scripts(&mut self, now: Now, out: &mut Effects) {
+        if let Some(job) = &mut self.scripts.job {
+            let Some(result) = job.result.take() else { return };
+            self.scripts.job = None;
+            self.propose_job(result, now, out);
+            // Only now, so that a stream of such entries cannot keep scripts waiting for ever.
+            self.propose_all_but_writes(now, out);
+        }
+        let all_applied = self.applied() == self.last_index() || planted(Mutant::ScriptStartsEarly);
+        if !self.scripts.any() || !all_applied {
+            return;
+        }
+        self.make_room(self.queue_room(), now);
+        match self.writes_that_fit() {
+            count if count > 0 && !self.memory.changes_room() => self.start_job(count, now, out),
+            _ => self.propose_all_but_writes(now, out),
+        }
+    }
+
+    fn propose_all_but_writes(&mut self, now: Now, out: &mut Effects) {
+        let others = self.queue.extract_if(.., |item| !item.is_write()).collect();
+        self.propose_queued(others, now, out);
+    }
+
+    fn start_job(&mut self, writes: usize, now: Now, out: &mut Effects) {
+        let Machine::Data(machine) = &self.machine else { return };
+        let (since, mut deadline) = (self.scripts.clock, Duration::MAX);
+        let request = |item: &Queued| {
+            let Queued::Write { tag, ops, script, .. } = item else { return None };
+            let mut request = JobRequest { tag: *tag, ops: ops.clone(), refusal: None, is_memory_retry: false };
+            if let Some(script) = script {
+                let ends = script.since + self.script_limit();
+                request.refusal = script.refusal.or((ends <= since).then_some(OpError::ScriptsBusy));
+                request.is_memory_retry = script.needs_bytes > 0;
+                deadline = if request.refusal.is_none() { deadline.min(ends) } else { deadline };
+            }
+            Some(request)
+        };
+        let mut requests: Vec<_> = self.queue.iter().filter_map(request).take(writes.min(MAX_JOB_REQUESTS)).collect();
+        // Errors must not wait for a further script, which may be long, too.
+        if let Some(last) = requests.iter().rposition(|request| request.refusal.is_some()) {
+            requests.truncate(last + 1);
+        }
+        let writes = requests.len();
+        let stamp = self.stamp(now);
+        let job = machine.job(stamp, self.wall_offset(stamp, now), requests);
+        self.scripts.last_job_number += 1;
+        let id = JobId { shard: self.shard, replica: self.id, number: self.scripts.last_job_number };
+        self.scripts.job =
+            Some(StartedJob { id, since, deadline, writes, stop: job.stop_signal(), stopped: None, result: None });
+        out.jobs.push((id, job));
+    }
+
+    fn propose_job(&mut self, result: JobResult, now: Now, out: &mut Effects) {
+        let (mut tickets, mut bytes) = (Vec::with_capacity(result.requests), result.grows_bytes);
+        for item in self.queue.extract_if(.., |item| item.is_write()).take(result.requests) {
+            bytes += super::memory::room_of(&item);
+            if let Queued::Write { ticket, ops, script, .. } = item {
+                self.queue_bytes -= ops.len();
+                self.scripts.queued -= usize::from(script.is_some());
+                tickets.push(ticket);
+            }
+        }
+        let next = self.queue.iter_mut().find(|item| item.is_write());
+        if let Some(Queued::Write { script: Some(script), .. }) = next {
+            match result.needs_bytes {
+                0 => {}
+                bytes if self.memory.can_make_room(bytes) => script.needs_bytes = bytes,
+                _ => script.refusal = Some(OpError::OutOfMemory),
+            }
+        }
+        if planted(Mutant::ScriptOnDeposedLeader) {
+            self.answer_without_log(&result, &tickets, out);
+        }
+        if !tickets.is_empty() {
+            self.memory.will_propose(bytes);
+            self.propose_entries(vec![(result.entry, tickets)], now, out);
+        }
+    }
+
+    /// For [`Mutant::ScriptOnDeposedLeader`].
+    fn answer_without_log(&self, result: &JobResult, tickets: &[Ticket], out: &mut Effects) {
+        let Ok(EntryBody::Batch(requests)) = decode_entry(&result.entry).map(|entry| entry.body) else { return };
+        if let (Some(Ops::One(Op::ScriptEffects(script))), Some(ticket)) =
+            (requests.first().map(|r| r.ops), tickets.first())
+            && script.writes.is_empty()
+        {
+            let reply = Reply::Script(script.reply.to_vec().into());
+            out.host.answers.push((self.shard, *ticket, Answer::Outcome(Outcome::Reply(reply))));
+        }
+    }
+}

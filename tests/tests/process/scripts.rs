@@ -1,0 +1,130 @@
+//! Scripts and WATCH through different nodes of a cluster.
+
+use super::{client, expect};
+use crema_tests::process::cluster::Cluster;
+use crema_tests::process::ports::Use;
+use crema_tests::process::resp::{Client, Value, encode};
+use crema_tests::process::{Failure, eventually, turn};
+use std::time::Duration;
+
+/// With four shards, each has one of these.
+const KEYS: [&str; 4] = ["b", "c", "d", "a"];
+const PATIENCE: Duration = Duration::from_secs(30);
+
+fn text(value: Value) -> String {
+    match value {
+        Value::Bulk(bytes) => String::from_utf8(bytes).unwrap(),
+        other => panic!("{other:?}"),
+    }
+}
+
+#[track_caller]
+fn expect_error(client: &mut Client, command: &str, parts: &[&str]) {
+    let reply = client.call(command).unwrap();
+    assert!(matches!(&reply, Value::Error(e) if parts.iter().all(|part| e.contains(part))), "{command}: {reply:?}");
+}
+
+/// Returns the reply of EXEC.
+fn transaction(client: &mut Client, commands: &[&str]) -> Value {
+    expect(client, "MULTI", Value::ok());
+    commands.iter().for_each(|command| expect(client, command, Value::Simple("QUEUED".into())));
+    client.call("EXEC").unwrap()
+}
+
+#[test]
+fn loaded_scripts_functions_and_watches_survive_a_failover() {
+    let _turn = turn().unwrap();
+    let mut cluster = Cluster::ready(3, 4).unwrap();
+    let (mut loader, mut user) = (client(&cluster, 1), client(&cluster, 2));
+    let sha = text(loader.call("SCRIPT LOAD return(redis.call('incr',KEYS[1]))").unwrap());
+    let library = "#!lua name=lib\nredis.register_function('add', function(k) return redis.call('incr', k[1]) end)";
+    assert_eq!(loader.words(&["FUNCTION", "LOAD", library]).unwrap(), Value::bulk("lib"));
+    let mut watchers = KEYS.map(|key| {
+        [0, 1].map(|_| {
+            let mut watcher = client(&cluster, 3);
+            expect(&mut watcher, &format!("WATCH {key}"), Value::ok());
+            watcher
+        })
+    });
+    cluster.kill(1).unwrap();
+
+    expect(&mut user, &format!("SCRIPT EXISTS {sha} other"), Value::Array(vec![Value::Int(1), Value::Int(0)]));
+    for (key, [first, second]) in KEYS.iter().zip(&mut watchers) {
+        let call = format!("EVALSHA {sha} 1 {key}");
+        assert_eq!(transaction(first, &[&call]), Value::Array(vec![Value::Int(1)]));
+        assert_eq!(transaction(second, &[&call]), Value::Nil);
+        expect(&mut user, &format!("FCALL add 1 {key}"), Value::Int(2));
+    }
+
+    let Value::Bulk(dump) = user.call("FUNCTION DUMP").unwrap() else { panic!("a dump") };
+    expect(&mut user, "FUNCTION FLUSH", Value::ok());
+    expect_error(&mut user, "FCALL add 1 a", &["Function not found"]);
+    assert_eq!(user.words(&[&b"FUNCTION"[..], b"RESTORE", &dump]).unwrap(), Value::ok());
+    expect(&mut user, "FCALL add 1 a", Value::Int(3));
+}
+
+#[test]
+fn scripts_and_watches_stay_in_one_shard() {
+    let _turn = turn().unwrap();
+    let cluster = Cluster::ready(3, 4).unwrap();
+    let mut c = client(&cluster, 1);
+    let ways_out = ["hash tag", "databases 1 to 15"];
+    let undeclared = "EVAL return(redis.call('mset','a',1,'b',1)) 1 a";
+    for command in [undeclared, "EVAL return 2 a b", "WATCH a b"] {
+        expect_error(&mut c, command, &ways_out);
+    }
+    assert_eq!(transaction(&mut c, &["SET a 1"]), Value::Nil, "its WATCH has failed");
+    expect_error(&mut c, "EVAL return(redis.call('dbsize')) 0", &["several shards"]);
+    expect(&mut c, "EXISTS a b", Value::Int(0));
+
+    // After one EVAL, EVALSHA works in all shards.
+    let sha = text(c.call("EVAL return(redis.sha1hex('return(7)')) 0").unwrap());
+    expect(&mut c, "EVAL return(7) 0", Value::Int(7));
+    for key in KEYS.repeat(2) {
+        expect(&mut c, &format!("EVALSHA {sha} 1 {key}"), Value::Int(7));
+    }
+
+    expect(&mut c, "SELECT 1", Value::ok());
+    expect(&mut c, undeclared, Value::ok());
+    expect(&mut c, "EVAL return(('v'):rep(100000)) 0", Value::bulk("v".repeat(100_000)));
+    let mut subscriber = client(&cluster, 2);
+    subscriber.call("SUBSCRIBE news").unwrap();
+    let aborted = transaction(&mut c, &["PUBLISH news never", "EVAL return(('v'):rep(9e6)) 0"]);
+    assert!(matches!(&aborted, Value::Error(text) if text.starts_with("EXECABORT")), "{aborted:?}");
+    let publish = "EVAL redis.call('publish','news','done');return(5) 0";
+    expect(&mut c, publish, Value::Int(5));
+    assert_eq!(transaction(&mut c, &["DEL a", publish]), Value::Array(vec![Value::Int(1), Value::Int(5)]));
+    for _ in 0..2 {
+        assert_eq!(subscriber.read().unwrap(), Value::Array(["message", "news", "done"].map(Value::bulk).to_vec()));
+    }
+
+    let mut cluster_client = Client::connect(cluster.addr(1, Use::RedisCluster), PATIENCE).unwrap();
+    expect_error(&mut cluster_client, "SELECT 1", &["not allowed in cluster mode"]);
+}
+
+#[test]
+fn an_endless_script_lets_other_shards_work_and_can_be_killed() {
+    let _turn = turn().unwrap();
+    // One node leads all shards, so their scripts share its threads.
+    let cluster = Cluster::ready(1, 4).unwrap();
+    let (mut caller, mut other) = (client(&cluster, 1), client(&cluster, 1));
+    let mut endless = Vec::new();
+    encode(&[b"EVAL", b"redis.call('set', 'a', 1) while true do end", b"1", b"a"], &mut endless);
+    caller.send(&endless).unwrap();
+    eventually("writes get BUSY", PATIENCE, || {
+        // Until then, they wait for the script.
+        let mut writer = Client::connect(cluster.addr(1, Use::Redis), Duration::from_millis(200));
+        match writer.as_mut().map(|writer| writer.call("DEL {a}x")) {
+            Ok(Ok(Value::Error(text))) if text.starts_with("BUSY") => Ok(()),
+            other => Err(Failure::new(format!("{other:?}"))),
+        }
+    })
+    .unwrap();
+    expect(&mut other, "EVAL return(redis.call('incr','b')) 1 b", Value::Int(1));
+    text(other.call("SCRIPT LOAD return").unwrap());
+    expect(&mut other, "GET a", Value::Nil);
+    expect(&mut other, "SCRIPT KILL", Value::ok());
+    assert!(matches!(caller.read().unwrap(), Value::Error(text) if text.contains("killed")));
+    expect(&mut other, "INCR a", Value::Int(1));
+    expect_error(&mut other, "SCRIPT KILL", &["NOTBUSY"]);
+}
