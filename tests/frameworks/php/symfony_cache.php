@@ -5,18 +5,12 @@ use Symfony\Component\Cache\Adapter\RedisAdapter;
 use Symfony\Component\Cache\Adapter\TagAwareAdapter;
 
 require 'Symfony/Component/Cache/autoload.php';
+require __DIR__.'/check.php';
 
-$redis = RedisAdapter::createConnection(explode(',', getenv('CREMA_URLS'))[0]);
+$redis = RedisAdapter::createConnection(URLS[0]);
 $cache = new RedisAdapter($redis, 'shop');
 // RedisTagAwareAdapter does not work: it needs sets and scripts.
 $tagged = new TagAwareAdapter(new RedisAdapter($redis, 'tags'));
-
-function equal($found, $expected)
-{
-    if ($found !== $expected) {
-        throw new Exception(json_encode($found).' instead of '.json_encode($expected));
-    }
-}
 
 $checks = [
     'get' => function () use ($cache) {
@@ -57,24 +51,4 @@ $checks = [
     },
 ];
 
-$end = microtime(true) + (float) getenv('CREMA_SECONDS');
-$slowest = array_fill_keys(array_keys($checks), 0);
-$errors = [];
-$rounds = 0;
-while (0 === $rounds || microtime(true) < $end) {
-    ++$rounds;
-    foreach ($checks as $name => $check) {
-        $start = microtime(true);
-        try {
-            $check();
-        } catch (Throwable $error) {
-            $errors[$name][] = get_class($error).': '.$error->getMessage();
-        }
-        $slowest[$name] = max($slowest[$name], microtime(true) - $start);
-    }
-}
-foreach ($checks as $name => $check) {
-    $result = isset($errors[$name]) ? 'FAILED '.count($errors[$name])." times, first: {$errors[$name][0]}" : 'ok';
-    printf("%s: %s (%d rounds, slowest %.3f s)\n", $name, $result, $rounds, $slowest[$name]);
-}
-exit($errors ? 1 : 0);
+repeat($checks);

@@ -3,12 +3,47 @@
 import os
 import sys
 import time
+import uuid
+from concurrent.futures import ThreadPoolExecutor
 
 URLS = os.environ["CREMA_URLS"].split(",")
 
 
 def equal(found, expected):
     assert found == expected, f"{found!r} instead of {expected!r}"
+
+
+def new_key():
+    """Random keys reach all shards of database 0, also those that the killed node leads."""
+    return uuid.uuid4().hex
+
+
+def concurrently(function, clients):
+    with ThreadPoolExecutor(len(clients)) as pool:
+        return list(pool.map(function, clients))
+
+
+def assert_exclusive(lock, clients):
+    """Increments a counter that only `lock(client)` protects. Two owners at the same time lose an increment."""
+    count = 0
+
+    def increment(client):
+        nonlocal count
+        with lock(client):
+            before = count
+            time.sleep(0.01)
+            count = before + 1
+
+    concurrently(increment, clients)
+    equal(count, len(clients))
+
+
+def assert_raises(error, function):
+    try:
+        function()
+    except error:
+        return
+    raise AssertionError(f"no {error.__name__}")
 
 
 def repeat(*checks):
