@@ -209,9 +209,9 @@ fn measure(
                 false => dev.addrs(Use::Redis).into_iter().map(Target::anything).collect(),
             };
             phase(targets.clone(), WARM_UP)?;
-            let before = dev.counter("crema_resp_reads_leased_total")?;
+            let before = dev.counter("crema_reads_leased_direct_total")?;
             let measured = phase(targets, seconds)?;
-            let local = dev.counter("crema_resp_reads_leased_total")? - before;
+            let local = dev.counter("crema_reads_leased_direct_total")? - before;
             if measured.wrong == 0 {
                 let all = measured.per_second * measured.seconds;
                 break Sample { measured, local: Some(local as f64 / all.max(1.0)) };

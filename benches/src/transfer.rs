@@ -28,9 +28,9 @@ const EQUAL_WITHIN: Duration = Duration::from_secs(60);
 /// Longer than the request deadline.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(15);
 const LOOK_EACH: Duration = Duration::from_millis(25);
-const PLAIN: &str = "crema_peer_snapshot_bytes_out_total";
+const PLAIN: &str = "crema_snapshot_sent_bytes_total";
 const LONGEST_ROUND: &str = "crema_driver_longest_round_seconds";
-const WIRE: &str = "crema_peer_snapshot_wire_bytes_out_total";
+const WIRE: &str = "crema_snapshot_sent_compressed_bytes_total";
 
 #[derive(clap::Args)]
 pub(crate) struct Args {

@@ -590,6 +590,7 @@ fn controls() -> impl IntoIterator<Item = (&'static str, Control)> {
         Control::Held { groups: vec![(SHARD, Need { held: 300, fixed: 7 })] },
         Control::Replace { replicas: vec![member(1).id] },
         Control::Finalize { version: 2 },
+        Control::NodeReport { report: Bytes::from_static(b"report") },
         Control::BusyShards { shards: vec![ShardId(300)] },
     ]
 }

@@ -20,6 +20,8 @@ mod leases;
 mod memory;
 #[path = "process/messages.rs"]
 mod messages;
+#[path = "process/observing.rs"]
+mod observing;
 #[path = "process/operators.rs"]
 mod operators;
 #[path = "process/recovery.rs"]

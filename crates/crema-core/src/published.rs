@@ -36,6 +36,7 @@ pub struct Published {
     log_time: AtomicU64,
     clock: AtomicI64,
     used: AtomicBool,
+    reads: AtomicU64,
     fresh: AtomicU64,
 }
 
@@ -55,6 +56,7 @@ impl Published {
             log_time: AtomicU64::new(log_time.0),
             clock: AtomicI64::new(0),
             used: AtomicBool::new(false),
+            reads: AtomicU64::new(0),
             fresh: AtomicU64::new(0),
         }
     }
@@ -147,7 +149,16 @@ impl Published {
         if counts && !self.used.load(Ordering::Relaxed) {
             self.used.store(true, Ordering::Relaxed);
         }
+        // The clock chooses one read of 16, so that threads rarely write to the same cache line.
+        if counts && clock.0.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 60 == 0 {
+            self.reads.fetch_add(16, Ordering::Relaxed);
+        }
         counts
+    }
+
+    /// About how many reads under a lease it has answered.
+    pub fn reads(&self) -> u64 {
+        self.reads.load(Ordering::Relaxed)
     }
 
     /// Keys of a database, and how many of them expire.

@@ -316,6 +316,12 @@ impl Gossip {
         *self.shared.overtaken_by.lock().expect("no panic while held")
     }
 
+    /// Why this node could recently reach another node but not join it, such as a wrong cluster key. One sentence for
+    /// the operator.
+    pub fn refusal(&self) -> Option<String> {
+        self.shared.wire.refusal()
+    }
+
     /// The current counters.
     pub fn stats(&self) -> GossipStats {
         let (shared, traffic) = (&self.shared, &self.shared.wire.traffic);

@@ -60,6 +60,8 @@ const ACCEPTOR_IDLE: Duration = Duration::from_secs(30);
 /// Keeps a permanent error from using all CPU time.
 const ERROR_PAUSE: Duration = Duration::from_millis(20);
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
+/// Longer than the time between two contacts with a seed.
+const REFUSAL_VALID: Duration = Duration::from_secs(30);
 /// Chitchat's shortest valid message, which peers never send. Marks the end of the decoder's input.
 const SENTINEL: [u8; 4] = [0x53, 0xB0, 0, 3];
 const SENTINEL_KIND: u8 = 3;
@@ -183,6 +185,8 @@ pub(crate) struct Wire {
     /// Whether a peer has got the goodbye in this node's state.
     goodbye_spread: watch::Sender<bool>,
     warned: Mutex<HashMap<&'static str, (Instant, u64)>>,
+    /// The last node that this node could reach but not use, and the reason.
+    refusal: Mutex<Option<(SocketAddr, Instant, String)>>,
     stop: watch::Sender<bool>,
     closed: AtomicBool,
     broken: AtomicBool,
@@ -246,6 +250,7 @@ impl Wire {
             goodbye: AtomicU8::new(GOODBYE_NONE),
             goodbye_spread: watch::Sender::new(false),
             warned: Mutex::default(),
+            refusal: Mutex::default(),
             stop: watch::Sender::new(false),
             closed: AtomicBool::new(false),
             broken: AtomicBool::new(false),
@@ -276,6 +281,11 @@ impl Wire {
     pub(crate) fn spread_goodbye(&self) -> watch::Receiver<bool> {
         self.goodbye.store(GOODBYE_SET, Ordering::Relaxed);
         self.goodbye_spread.subscribe()
+    }
+
+    pub(crate) fn refusal(&self) -> Option<String> {
+        let (peer, _, why) = lock(&self.refusal).clone().filter(|(_, at, _)| at.elapsed() < REFUSAL_VALID)?;
+        Some(format!("this node cannot join {peer}, because {why}"))
     }
 
     pub(crate) fn close(&self) {
@@ -372,6 +382,10 @@ impl Wire {
         mut frames: mpsc::Receiver<Outgoing>,
     ) {
         let opened = timeout(CONNECT_TIMEOUT, self.open(to)).await;
+        match &opened {
+            Ok(Err(ConnectError::Refused(why))) => *lock(&self.refusal) = Some((to, Instant::now(), why.clone())),
+            _ => drop(lock(&self.refusal).take_if(|(peer, ..)| *peer == to)),
+        }
         match opened.unwrap_or_else(|_| Err(io::Error::from(io::ErrorKind::TimedOut).into())) {
             Ok(stream) => self.run(stream, to, &mut frames, DIALER_IDLE).await,
             Err(error) => {
@@ -379,7 +393,7 @@ impl Wire {
                 match error {
                     // Usually a node that is down.
                     ConnectError::Io(error) => tracing::debug!(peer = %to, %error, "gossip: cannot connect"),
-                    ConnectError::Refused(why) => self.warn("another node cannot be used", to, &why),
+                    ConnectError::Refused(why) => self.warn("cannot connect to another node", to, &why),
                 }
             }
         }
@@ -394,7 +408,7 @@ impl Wire {
         send_opening(&mut stream, &hello).await?;
         let (versions, body) = read_opening(&mut stream).await?;
         match decode(&body)? {
-            Answer::Refused(why) => Err(ConnectError::Refused(why.to_owned())),
+            Answer::Refused(why) => Err(ConnectError::Refused(why.replace(char::is_control, " "))),
             Answer::Welcome if VERSIONS.common(versions).is_none() => Err(wrong_version(versions)),
             Answer::Welcome => Ok(stream),
         }
@@ -460,12 +474,21 @@ impl Wire {
     async fn greet(&self, tcp: TcpStream, addr: SocketAddr) -> Result<(Stream, SocketAddr), ConnectError> {
         tcp.set_nodelay(true)?;
         let mut stream = self.security.accept(tcp).await?;
-        let (versions, body) = read_opening(&mut stream).await?;
+        let opening = read_opening(&mut stream).await;
+        if matches!(opening, Err(OpeningError::Tls)) {
+            // Any answer without TLS shows the dialer what is wrong. A closed connection would look like a crash.
+            let _ = send_opening(&mut stream, &Answer::Refused("no TLS")).await;
+        }
+        let (versions, body) = opening?;
         let hello: Hello<'_> = decode(&body)?;
         let refusal = if VERSIONS.common(versions).is_none() {
             wrong_version(versions)
         } else if hello.cluster != self.cluster {
-            ConnectError::Refused(format!("this is cluster {:?}, not {:?}", self.cluster, hello.cluster))
+            ConnectError::Refused(format!(
+                "the cluster names {:?} and \"{:.128}\" differ: give all nodes the same name, or correct the seeds",
+                self.cluster,
+                hello.cluster.escape_default().to_string()
+            ))
         } else if !stream.is_from(hello.node) {
             ConnectError::Refused(format!("the certificate is not that of node {}", hello.node))
         } else if hello.addr == self.advertise {

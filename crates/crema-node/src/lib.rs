@@ -54,6 +54,7 @@ mod embed;
 mod http;
 mod net;
 mod node;
+mod observe;
 mod peers;
 mod resp;
 /// Only for the tests of this repository.

@@ -1,7 +1,6 @@
 //! The `crema` program.
 
-use clap::Parser;
-use crema_node::cli::Cli;
+use crema_node::cli;
 use std::process::ExitCode;
 
 // Values differ in size, and often another thread frees them. The system allocator is slow at this, and fragments
@@ -10,6 +9,5 @@ use std::process::ExitCode;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    // clap prints help and errors itself, and exits with 0 or 2.
-    crema_node::cli::run(Cli::parse())
+    cli::run(cli::parse())
 }

@@ -308,7 +308,8 @@ fn the_unit_and_its_configuration_agree() {
 
 fn documents_for_users() -> Vec<(String, String)> {
     let root = deploy().join("..");
-    let docs = std::fs::read_dir(root.join("docs")).expect("readable").map(|entry| entry.expect("readable").path());
+    let folders = ["docs", "docs/troubleshooting"].map(|name| std::fs::read_dir(root.join(name)).expect("readable"));
+    let docs = folders.into_iter().flatten().map(|entry| entry.expect("readable").path());
     let pages = docs.filter(|path| path.extension().is_some_and(|extension| extension == "md"));
     let pages = pages.chain([root.join("README.md"), root.join("deploy/README.md")]);
     pages.map(|path| (path.display().to_string(), std::fs::read_to_string(&path).expect("readable"))).collect()

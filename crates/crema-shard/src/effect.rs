@@ -9,7 +9,7 @@ use crate::view::RoutingView;
 use bytes::Bytes;
 use crema_core::job::Job;
 use crema_core::store::Table;
-use crema_core::{ClusterUuid, CodecError, Epoch, Incarnation, NodeId, ReplicaId, Reply, ShardId, Term};
+use crema_core::{ClusterUuid, CodecError, Epoch, Incarnation, MonoTime, NodeId, ReplicaId, Reply, ShardId, Term};
 use raft::eraftpb::{Entry, HardState};
 use std::sync::Arc;
 
@@ -195,6 +195,36 @@ pub struct LedShard {
     pub epoch: Epoch,
 }
 
+/// A part of the way of a sampled request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Span {
+    /// The same for all spans of the request, on all nodes.
+    pub trace: u128,
+    /// Which part it is.
+    pub stage: Stage,
+    /// The request's shard.
+    pub shard: ShardId,
+    /// Whether the request goes through the log.
+    pub write: bool,
+    /// Whether the request got no reply. The gateway's next attempt is another trace.
+    pub refused: bool,
+    /// When the part began.
+    pub start: MonoTime,
+    /// When it ended.
+    pub end: MonoTime,
+}
+
+/// Each stage lies within the one before.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Stage {
+    /// The gateway waits for the leader's answer.
+    Gateway,
+    /// The leader has the request.
+    Leader,
+    /// The leader waits until a majority has the entry.
+    Majority,
+}
+
 /// An event for the log or the metrics.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -256,6 +286,8 @@ pub struct HostWork {
     pub chunk_acks: Vec<(Member, ChunkAck)>,
     /// Answers for gateways, in order.
     pub answers: Vec<(ShardId, Ticket, Answer)>,
+    /// Applied entries of this node's leaders: when each was proposed, and its requests.
+    pub committed: Vec<(ShardId, MonoTime, Vec<Ticket>)>,
     /// For the next batch.
     pub writes: Vec<LogWrite>,
     /// Groups whose members at an index become durable with that batch.
@@ -290,6 +322,8 @@ pub struct Effects {
     pub led: Vec<LedShard>,
     /// For the log.
     pub notes: Vec<Note>,
+    /// For traces.
+    pub spans: Vec<Span>,
     /// Unused data. Freeing it is slow: do it on another thread.
     pub garbage: Vec<Arc<Table>>,
     /// Finished recoveries, by request id.
@@ -313,6 +347,7 @@ impl Effects {
         self.view = None;
         self.led.clear();
         self.notes.clear();
+        self.spans.clear();
         self.garbage.clear();
         self.recoveries.clear();
         self.voters.clear();
@@ -329,6 +364,7 @@ impl Effects {
             && self.view.is_none()
             && self.led.is_empty()
             && self.notes.is_empty()
+            && self.spans.is_empty()
             && self.garbage.is_empty()
             && self.recoveries.is_empty()
             && self.voters.is_empty()

@@ -96,6 +96,10 @@ pub enum Input {
     },
     /// A job of [`crate::Effects::jobs`] has ended. It has no result after a panic.
     JobDone(JobId, Option<JobResult>),
+    /// This node's report for operators. The other nodes get it in [`crate::HostStatus::reports`].
+    NodeReport(Bytes),
+    /// From now on, one of so many requests has [`crate::Effects::spans`]. Use the same number on all nodes.
+    TraceOneIn(u32),
 }
 
 /// Names a job that runs scripts.

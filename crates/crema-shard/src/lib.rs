@@ -19,6 +19,7 @@ pub mod client_memory;
 pub mod cluster;
 pub mod effect;
 pub mod gateway;
+pub mod histogram;
 pub mod host;
 pub mod input;
 pub mod limits;

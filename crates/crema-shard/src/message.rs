@@ -599,8 +599,15 @@ pub enum Control {
         #[serde(deserialize_with = "bounded_vec::<_, _, HELD_AT_ONCE>")]
         shards: Vec<ShardId>,
     },
+    /// The sender's report for operators.
+    NodeReport {
+        /// Only the shell reads it.
+        report: Bytes,
+    },
 }
 
+/// Limit of [`Control::NodeReport`]. Longer ones are ignored.
+pub const MAX_NODE_REPORT_BYTES: usize = 512 * 1024;
 /// Limit of [`Control::Held`] and [`Control::BusyShards`].
 pub const HELD_AT_ONCE: usize = 256;
 

@@ -108,6 +108,6 @@ fn a_hangup_reloads_settings_and_never_stops_the_node() {
     hang_up("max_clients = \n", "not reloaded");
     hang_up("max_clients = 0\n", "max_clients must be between");
     expect(&mut here, "CONFIG GET maxclients", most("7"));
-    hang_up("max_clients = 8\nlog = \"debug\"\n", "applied changes of log, max_clients");
+    hang_up("max_clients = 8\nlog = \"debug\"\n", "to \"debug\"), max_clients (7 to 8)");
     expect(&mut here, "SET k v", Value::ok());
 }

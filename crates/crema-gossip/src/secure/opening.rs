@@ -48,7 +48,10 @@ pub enum OpeningError {
     #[error("{0}")]
     Io(#[from] io::Error),
     /// The other side uses TLS, and this one does not.
-    #[error("the other side uses TLS: it has a cluster key or certificate, and this node has none")]
+    #[error(
+        "the other side uses TLS with a cluster key or certificate, and this node has none: give all nodes the same \
+         cluster key (cluster_key_file)"
+    )]
     Tls,
     /// Another protocol.
     #[error("the other side is not a node of Crema")]

@@ -37,10 +37,13 @@ impl From<io::Error> for ChannelError {
         };
         ChannelError::Untrusted(match tls {
             rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType) => {
-                "the other side does not use TLS: it has no cluster key or certificate, or is not a node".to_owned()
+                "the other side does not use TLS, so it has no cluster key or is not a node: give all nodes the same \
+                 cluster key (cluster_key_file), or check the address"
+                    .to_owned()
             }
             InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature) => {
-                "the other side has another cluster key or certificate authority, or belongs to another cluster"
+                "the other side has another cluster key, certificate authority or cluster name: give all nodes the \
+                 same cluster_key_file (or cluster_ca_file) and the same cluster name"
                     .to_owned()
             }
             InvalidCertificate(CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. }) => {

@@ -66,7 +66,7 @@ pub(crate) fn fetch(endpoint: &AdminEndpoint, path: &str) -> Result<String, CliE
     }
     let reason = serde_json::from_str::<serde_json::Value>(&body).ok();
     let reason = reason.as_ref().and_then(|v| v["reason"].as_str()).unwrap_or("no reason given");
-    Err(CliError::Failed(format!("{} answered {code} to {path}: {reason}", endpoint.addr)))
+    Err(CliError::Failed(format!("{} answered {code} to {path}: {reason}", endpoint.current())))
 }
 
 pub(crate) fn shards(n: u32) -> String {

@@ -3,14 +3,14 @@
 //! ```text
 //!   crema dev -------------> n Nodes in this process
 //!   crema dev --processes -> n children, see `parent`
-//!                              stderr: copied line by line, with a prefix
+//!                              stderr: copied line by line, with the name of the node
 //!                              stdout: a line that starts with `ready` means that the node is ready
 //! ```
 //!
 //! Prints a line that starts with `ready` when all nodes are ready. All nodes stop together, so none waits for another
 //! to take over.
 
-use crate::cli::config::{Config, ConfigLayer};
+use crate::cli::config::{Config, ConfigLayer, LogFormat};
 use crate::cli::parent::{self, Child, STOPS, Stop};
 use crate::cli::start::Signals;
 use crate::cli::text::{say, table_text};
@@ -20,6 +20,7 @@ use crate::node::Node;
 use comfy_table::{Table, presets};
 use confique::{Config as _, Layer as _};
 use crema_gossip::secure::Security;
+use serde_json::Value;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::process::{Command, ExitStatus};
@@ -40,19 +41,49 @@ const MAX_LINE_BYTES: u64 = 16 * 1024;
 /// Ports that overlap, are in use or do not exist are a [`CliError::Usage`]. A failed node is a [`CliError::Failed`].
 pub(super) async fn dev(args: &DevArgs) -> Result<(), CliError> {
     let configs = plan(args)?;
-    let _logs = crate::cli::logs::start(&crate::cli::logs::filter_of_environment()).map_err(CliError::Usage)?;
+    check_ports(args, is_taken)?;
+    let _logs = crate::cli::logs::start(&args.log, args.log_format).map_err(CliError::Usage)?;
     let signals = Signals::listen()?;
     if args.processes { in_processes(args, &configs, signals).await } else { in_process(args, &configs, signals).await }
 }
 
-fn plan(args: &DevArgs) -> Result<Vec<Config>, CliError> {
-    let bases = [
+fn first_ports(args: &DevArgs) -> [(&'static str, u16); 5] {
+    [
         ("--redis-port", args.redis_port),
         ("--redis-cluster-port", args.redis_cluster_port),
         ("--raft-port", args.raft_port),
         ("--http-port", args.http_port),
         ("--gossip-port", args.gossip_port),
-    ];
+    ]
+}
+
+fn is_taken(port: u16) -> bool {
+    std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_err_and(|e| e.kind() == std::io::ErrorKind::AddrInUse)
+}
+
+/// If ports are in use, the error has flags with free ones.
+fn check_ports(args: &DevArgs, is_taken: impl Fn(u16) -> bool) -> Result<(), CliError> {
+    let taken_from = |first: u16| (first..=u16::MAX).take(args.nodes.into()).find(|port| is_taken(*port));
+    let mut planned = first_ports(args).map(|(_, first)| first);
+    let (mut taken, mut flags) = (Vec::new(), Vec::new());
+    for (i, (flag, first)) in first_ports(args).into_iter().enumerate() {
+        let Some(port) = taken_from(first) else { continue };
+        let fits = |port: &u16| planned.iter().all(|p| p.abs_diff(*port) >= args.nodes) && taken_from(*port).is_none();
+        let free = (first..=u16::MAX - args.nodes).step_by(100).find(fits);
+        planned[i] = free.unwrap_or(first);
+        taken.push(port.to_string());
+        flags.push(format!("{flag} {}", free.map_or("PORT".to_owned(), |port| port.to_string())));
+    }
+    let ports = match &taken[..] {
+        [] => return Ok(()),
+        [port] => format!("port {port} is"),
+        ports => format!("ports {} are", ports.join(", ")),
+    };
+    Err(CliError::Usage(format!("{ports} in use by another process: stop it, or use {}", flags.join(" "))))
+}
+
+fn plan(args: &DevArgs) -> Result<Vec<Config>, CliError> {
+    let bases = first_ports(args);
     for (i, (flag, base)) in bases.iter().enumerate() {
         if base.checked_add(args.nodes - 1).is_none() {
             return Err(CliError::Usage(format!("{flag} {base}: {} nodes need ports above 65535", args.nodes)));
@@ -76,6 +107,10 @@ fn plan(args: &DevArgs) -> Result<Vec<Config>, CliError> {
             shards: Some(args.shards),
             replicas: Some(u32::from(args.nodes.min(3))),
             reads: Some(args.reads),
+            log: Some(args.log.clone()),
+            log_format: Some(args.log_format),
+            otlp_addr: args.otlp_addr.clone(),
+            trace_one_in: Some(args.trace_one_in),
             data_dir: args.data_dir.as_ref().map(|dir| dir.join(format!("node-{}", i + 1))),
             gossip_addr: Some(local(args.gossip_port, i)),
             raft_addr: Some(local(args.raft_port, i)),
@@ -100,6 +135,9 @@ fn flags(c: &Config) -> Vec<String> {
         ("--shards", c.shards.to_string()),
         ("--replicas", c.replicas.to_string()),
         ("--reads", c.reads.to_string()),
+        ("--log", c.log.clone()),
+        ("--log-format", c.log_format.name().to_owned()),
+        ("--trace-one-in", c.trace_one_in.to_string()),
         ("--gossip-addr", c.gossip_addr.to_string()),
         ("--raft-addr", c.raft_addr.to_string()),
         ("--redis-addr", c.redis_addr.to_string()),
@@ -107,7 +145,8 @@ fn flags(c: &Config) -> Vec<String> {
         ("--http-addr", c.http_addr.to_string()),
     ];
     let data_dir = c.data_dir.as_ref().map(|dir| ("--data-dir", dir.display().to_string()));
-    pairs.into_iter().chain(data_dir).flat_map(|(flag, value)| [flag.to_owned(), value]).collect()
+    let otlp_addr = c.otlp_addr.clone().map(|addr| ("--otlp-addr", addr));
+    pairs.into_iter().chain(data_dir).chain(otlp_addr).flat_map(|(flag, value)| [flag.to_owned(), value]).collect()
 }
 
 /// `pids` is empty if the nodes run in this process.
@@ -128,10 +167,11 @@ fn show(configs: &[Config], pids: &[u32]) -> String {
     }
     let first = &configs[0];
     format!(
-        "{}\n\nTry:  redis-cli -p {}\n      crema status --http-addr {}\n",
+        "{}\n\nLive page:  http://{http}/\n\n\
+         Try:  redis-cli -p {}\n      crema top --http-addr {http}\n      crema status --http-addr {http}\n",
         table_text(&table),
         first.redis_addr.port(),
-        first.http_addr
+        http = first.http_addr
     )
 }
 
@@ -272,7 +312,7 @@ fn spawn(config: &Config) -> Result<(Child, Arc<AtomicBool>), CliError> {
     command.arg("start").args(flags(config)).arg("--stop-with-stdin");
     // The flags of `dev` configure the nodes, not the environment.
     for (name, _) in std::env::vars_os() {
-        let ours = name.to_str().is_some_and(|n| n.starts_with("CREMA_") && n != crate::cli::logs::LOG_VARIABLE);
+        let ours = name.to_str().is_some_and(|n| n.starts_with("CREMA_"));
         if ours {
             command.env_remove(&name);
         }
@@ -282,9 +322,9 @@ fn spawn(config: &Config) -> Result<(Child, Arc<AtomicBool>), CliError> {
     let (output, to_output) = std::io::pipe().map_err(failed)?;
     command.stdout(to_output).stderr(to_log).process_group(0);
     let child = Child::spawn(command).map_err(failed)?;
-    let prefix = format!("[node {}] ", config.node_id);
+    let (process, format) = (format!("node {}", config.node_id), config.log_format);
     let reader = std::thread::Builder::new().name(format!("log {}", config.node_id));
-    let _ = reader.spawn(move || copy_log(log, &prefix, std::io::stderr()));
+    let _ = reader.spawn(move || copy_log(log, &process, format, std::io::stderr()));
     let ready = Arc::new(AtomicBool::new(false));
     let seen = ready.clone();
     let reader = std::thread::Builder::new().name(format!("out {}", config.node_id));
@@ -300,28 +340,39 @@ fn await_ready(from: impl Read, ready: &AtomicBool) {
         line.clear();
         match from.by_ref().take(MAX_LINE_BYTES).read_until(b'\n', &mut line) {
             Ok(0) | Err(_) => return,
-            Ok(_) if line.starts_with(b"ready") => ready.store(true, Ordering::Release),
+            Ok(_) if says_ready(&line) => ready.store(true, Ordering::Release),
             Ok(_) => {}
         }
     }
 }
 
-/// Splits long lines.
-fn copy_log(from: impl Read, prefix: &str, mut to: impl Write) {
+fn says_ready(line: &[u8]) -> bool {
+    json_message(line).as_ref().map_or(line, String::as_bytes).starts_with(b"ready")
+}
+
+fn json_message(line: &[u8]) -> Option<String> {
+    serde_json::from_slice::<Value>(line).ok()?["message"].as_str().map(str::to_owned)
+}
+
+/// Adds the name of the process to each line. Splits long lines.
+fn copy_log(from: impl Read, process: &str, format: LogFormat, mut to: impl Write) {
     let mut from = BufReader::new(from);
     let mut line = Vec::new();
     loop {
         line.clear();
-        line.extend_from_slice(prefix.as_bytes());
         match from.by_ref().take(MAX_LINE_BYTES).read_until(b'\n', &mut line) {
             Ok(0) | Err(_) => return,
             Ok(_) => {}
         }
-        if line.last() != Some(&b'\n') {
-            line.push(b'\n');
-        }
+        let text = String::from_utf8_lossy(line.trim_ascii_end());
+        let with_field = |object: &str| object.replacen('{', &format!("{{\"process\":\"{process}\","), 1) + "\n";
+        let named = match format {
+            LogFormat::Text => format!("[{process}] {text}\n"),
+            LogFormat::Json if json_message(&line).is_some() => with_field(&text),
+            LogFormat::Json => with_field(&format.line(tracing::Level::WARN, &text)),
+        };
         // One write per line, so that lines of several nodes do not mix. Continues after a failed write.
-        let _ = to.write_all(&line);
+        let _ = to.write_all(named.as_bytes());
     }
 }
 
@@ -437,7 +488,9 @@ mod tests {
 
     #[test]
     fn the_flags_of_a_child_contain_its_whole_configuration() {
-        for config in plan(&args("crema dev --nodes 4 --shards 32")).unwrap() {
+        for config in
+            plan(&args("crema dev --nodes 4 --shards 32 --log warn --log-format json --otlp-addr c:1")).unwrap()
+        {
             let line = ["crema".to_owned(), "start".to_owned()].into_iter().chain(flags(&config));
             let CliCommand::Start(start) = Cli::try_parse_from(line).unwrap().command else { panic!("start") };
             let parsed = Config::from_layer(start.settings.with_fallback(ConfigLayer::default_values())).unwrap();
@@ -455,6 +508,7 @@ mod tests {
             ["2", "127.0.0.1:6380", "127.0.0.1:7380", "127.0.0.1:8081", "127.0.0.1:9002", "127.0.0.1:8002", "12"]
         );
         assert!(text.contains("redis-cli -p 6379"));
+        assert!(text.contains("http://127.0.0.1:8080/") && text.contains("crema top"));
         assert!(!show(&configs, &[]).contains("pid"));
         assert!(!text.lines().any(|l| l.starts_with("ready")), "scripts wait for that word");
     }
@@ -469,11 +523,33 @@ mod tests {
     }
 
     #[test]
+    fn free_ports_are_suggested_for_those_in_use() {
+        let check = |line, taken: &[u16]| check_ports(&args(line), |p| taken.contains(&p)).map_err(|e| e.to_string());
+        assert_eq!(check("crema dev", &[6378, 6382]), Ok(()));
+        let error = check("crema dev", &[6379]).unwrap_err();
+        assert_eq!(error, "port 6379 is in use by another process: stop it, or use --redis-port 6479");
+        let error = check("crema dev --raft-port 6580", &[6381, 6480, 8080]).unwrap_err();
+        assert!(error.ends_with("use --redis-port 6679 --http-port 8180"), "{error}");
+        assert!(check("crema dev --http-port 65533", &[65535]).unwrap_err().ends_with("--http-port PORT"));
+    }
+
+    #[test]
+    fn a_json_log_stays_json() {
+        let ready = LogFormat::Json.line(tracing::Level::INFO, "ready: node 1");
+        assert!(says_ready(ready.as_bytes()));
+        let mut output = Vec::new();
+        copy_log(format!("{ready}\n{{cut").as_bytes(), "n", LogFormat::Json, &mut output);
+        let lines: Vec<Value> = output.lines().map(|line| serde_json::from_str(&line.unwrap()).unwrap()).collect();
+        assert!(lines.iter().all(|line| line["process"] == "n"));
+        assert_eq!([&lines[0]["message"], &lines[1]["message"]], ["ready: node 1", "{cut"]);
+    }
+
+    #[test]
     fn log_lines_have_a_prefix_and_a_maximum_length() {
         let long = vec![b'x'; MAX_LINE_BYTES as usize + 1];
         let input = [b"one\ntwo\n".as_slice(), &long, b"\nend"].concat();
         let mut output = Vec::new();
-        copy_log(&input[..], "[n] ", &mut output);
+        copy_log(&input[..], "n", LogFormat::Text, &mut output);
         let text = String::from_utf8(output).unwrap();
         let lines: Vec<&str> = text.lines().collect();
         assert_eq!((lines[0], lines[1], lines[3], lines[4]), ("[n] one", "[n] two", "[n] x", "[n] end"));

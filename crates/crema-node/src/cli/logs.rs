@@ -7,66 +7,159 @@
 //!
 //! Logging never blocks the node. Otherwise, a stopped terminal or an unread pipe would stop the driver.
 
+use crate::http::log_level::{LOG_LEVEL, LogLevel};
 use crossbeam::channel::{Receiver, Sender, TrySendError, bounded};
+use serde::{Deserialize, Serialize};
 use std::io::{self, IsTerminal, Write};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
-use tracing_subscriber::EnvFilter;
-use tracing_subscriber::fmt::MakeWriter;
+use tracing::{Level, Subscriber};
+use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
+use tracing_subscriber::fmt::{self, MakeWriter};
+use tracing_subscriber::layer::SubscriberExt;
+use tracing_subscriber::{EnvFilter, Layer, Registry, reload};
 
-/// For example `info` or `crema_node=debug,warn`.
-pub(super) const LOG_VARIABLE: &str = "CREMA_LOG";
 const QUEUE_LINES: usize = 4096;
 /// How long the exit waits for the last lines.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(300);
+const MAX_FILTER_BYTES: usize = 512;
+const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
+
+static FORMAT: OnceLock<LogFormat> = OnceLock::new();
+
+/// The format of the log.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
+#[serde(rename_all = "snake_case")]
+pub enum LogFormat {
+    /// For people.
+    #[default]
+    Text,
+    /// One object in each line.
+    Json,
+}
+
+impl LogFormat {
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            LogFormat::Text => "text",
+            LogFormat::Json => "json",
+        }
+    }
+
+    /// Formats a line that does not pass the filter and the queue.
+    pub(super) fn line(self, level: Level, message: &str) -> String {
+        if self == LogFormat::Text {
+            return message.to_owned();
+        }
+        let (mut now, message) = (String::new(), serde_json::Value::from(message));
+        let _ = SystemTime.format_time(&mut fmt::format::Writer::new(&mut now));
+        format!(r#"{{"timestamp":"{now}","level":"{level}","message":{message},"target":"crema"}}"#)
+    }
+}
+
+/// The format of this process. It is text until the log starts.
+pub(super) fn format() -> LogFormat {
+    FORMAT.get().copied().unwrap_or_default()
+}
 
 /// Writes the queued lines when it is dropped.
+#[derive(Debug)]
 pub(super) struct Logs {
     queue: Queue,
-    set_filter: Box<dyn Fn(EnvFilter) + Send + Sync>,
+    pub(super) level: Arc<Filter>,
 }
 
-pub(super) fn filter_of_environment() -> String {
-    std::env::var(LOG_VARIABLE).unwrap_or_default()
+#[derive(Debug)]
+pub(super) struct Filter {
+    text: Mutex<String>,
+    handle: reload::Handle<EnvFilter, Registry>,
 }
 
-fn parse(filter: &str) -> Result<EnvFilter, String> {
-    let filter = if filter.is_empty() { "info" } else { filter };
-    let example = "set a level such as debug, or levels by module such as crema_node=debug,warn";
-    EnvFilter::try_new(filter).map_err(|e| format!("log: {filter:?} is not a valid filter ({e}): {example}"))
-}
+impl LogLevel for Filter {
+    fn get(&self) -> String {
+        self.text.lock().expect("no panic while held").clone()
+    }
 
-/// An empty filter means `info`.
-pub(super) fn start(filter: &str) -> Result<Logs, String> {
-    let filter = parse(filter)?;
-    let queue = Queue::start(io::stderr());
-    let subscriber = tracing_subscriber::fmt()
-        .with_env_filter(filter)
-        .with_ansi(io::stderr().is_terminal())
-        .with_writer(queue.clone())
-        // tracing reports a failed write to the same stream, and panics if that fails.
-        .log_internal_errors(false)
-        .with_filter_reloading();
-    let handle = subscriber.reload_handle();
-    // Tests start several logs in one process. Only the first one is used.
-    let _ = tracing::subscriber::set_global_default(subscriber.finish());
-    // An error means that the log has ended.
-    Ok(Logs { queue, set_filter: Box::new(move |filter: EnvFilter| _ = handle.reload(filter)) })
-}
-
-impl Logs {
-    /// If the filter is invalid, the old one stays.
-    pub(super) fn set_filter(&self, filter: &str) -> Result<(), String> {
-        (self.set_filter)(parse(filter)?);
+    fn set(&self, level: &str, announce: &dyn Fn(&str)) -> Result<(), String> {
+        let filter = parse(level)?;
+        let mut text = self.text.lock().expect("no panic while held");
+        // The line about the change appears if the old or the new level shows it.
+        let shown_before = tracing::enabled!(Level::INFO);
+        if shown_before {
+            announce(&text);
+        }
+        // An error means that the log has ended.
+        let _ = self.handle.reload(filter);
+        if !shown_before {
+            announce(&text);
+        }
+        level.clone_into(&mut text);
         Ok(())
     }
 }
 
-impl std::fmt::Debug for Logs {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Logs").field("queue", &self.queue).finish_non_exhaustive()
+/// An empty setting means `info`.
+pub(super) fn or_default(filter: &str) -> &str {
+    if filter.is_empty() { "info" } else { filter }
+}
+
+/// `EnvFilter` alone takes a misspelled level as the name of a module, and then logs nothing.
+pub(super) fn parse(filter: &str) -> Result<EnvFilter, String> {
+    if filter.len() > MAX_FILTER_BYTES {
+        return Err(format!("the log level must have at most {MAX_FILTER_BYTES} bytes"));
     }
+    let invalid = |part: &str| {
+        format!(
+            "{part:?} is not a log level: use error, warn, info, debug or trace, or levels by module such as \
+             crema_node=debug,info"
+        )
+    };
+    let is_level = |text: &str| LEVELS.iter().any(|level| level.eq_ignore_ascii_case(text));
+    let is_module = |text: &str| text.bytes().all(|b| b.is_ascii_alphanumeric() || b"_:".contains(&b));
+    let is_valid = |part: &str| part.split_once('=').map_or(is_level(part), |(m, l)| is_module(m) && is_level(l));
+    let mut parts: Vec<&str> = filter.split(',').map(|part| part.trim_matches(' ')).collect();
+    if let Some(part) = parts.iter().find(|part| !is_valid(part)) {
+        return Err(invalid(part));
+    }
+    // A level for one module must not hide the warnings of the others.
+    if !parts.iter().any(|part| is_level(part)) {
+        parts.push("info");
+    }
+    EnvFilter::try_new(parts.join(",")).map_err(|_| invalid(filter))
+}
+
+/// Starts the log of this process.
+pub(super) fn start(filter: &str, format: LogFormat) -> Result<Logs, String> {
+    let _ = FORMAT.set(format);
+    let (logs, subscriber) = build(or_default(filter), format, io::stderr())?;
+    // Tests start several logs in one process. Only the first one is used.
+    let _ = tracing::subscriber::set_global_default(subscriber);
+    let _ = LOG_LEVEL.set(logs.level.clone());
+    if format == LogFormat::Json {
+        std::panic::set_hook(Box::new(move |panic| {
+            let message = format!("{panic}\n{}", std::backtrace::Backtrace::capture());
+            let _ = writeln!(io::stderr(), "{}", format.line(Level::ERROR, &message));
+        }));
+    }
+    Ok(logs)
+}
+
+fn build(
+    filter: &str,
+    format: LogFormat,
+    sink: impl Write + Send + 'static,
+) -> Result<(Logs, Box<dyn Subscriber + Send + Sync>), String> {
+    let (reloadable, handle) = reload::Layer::new(parse(filter)?);
+    let queue = Queue::start(sink, format);
+    // tracing reports a failed write to the same stream, and panics if that fails.
+    let lines = fmt::layer().with_writer(queue.clone()).log_internal_errors(false);
+    let lines = match format {
+        LogFormat::Text => lines.with_ansi(io::stderr().is_terminal()).boxed(),
+        LogFormat::Json => lines.json().flatten_event(true).with_span_list(false).boxed(),
+    };
+    let level = Arc::new(Filter { text: Mutex::new(filter.to_owned()), handle });
+    Ok((Logs { queue, level }, Box::new(Registry::default().with(reloadable).with(lines))))
 }
 
 impl Drop for Logs {
@@ -91,22 +184,23 @@ struct Queue {
 }
 
 impl Queue {
-    fn start(sink: impl Write + Send + 'static) -> Queue {
+    fn start(sink: impl Write + Send + 'static, format: LogFormat) -> Queue {
         let (lines, waiting) = bounded(QUEUE_LINES);
         let dropped = Arc::new(AtomicU64::new(0));
         let counter = dropped.clone();
         let writer = std::thread::Builder::new().name("log".to_owned());
         // Without the thread there is no log, but the node still runs.
-        let _ = writer.spawn(move || write_lines(waiting, &counter, sink));
+        let _ = writer.spawn(move || write_lines(waiting, &counter, sink, format));
         Queue { lines, dropped }
     }
 }
 
-fn write_lines(waiting: Receiver<Line>, dropped: &AtomicU64, mut sink: impl Write) {
+fn write_lines(waiting: Receiver<Line>, dropped: &AtomicU64, mut sink: impl Write, format: LogFormat) {
     for line in waiting {
         let lost = dropped.swap(0, Ordering::Relaxed);
         if lost > 0 {
-            let _ = writeln!(sink, "({lost} log lines were dropped, because they were not read fast enough)");
+            let note = format!("({lost} log lines were dropped, because they were not read fast enough)");
+            let _ = sink.write_all((format.line(Level::WARN, &note) + "\n").as_bytes());
         }
         match line {
             Line::Text(text) => drop(sink.write_all(&text)),
@@ -180,19 +274,49 @@ mod tests {
     fn a_blocked_writer_does_not_block_logging_and_dropped_lines_are_reported() {
         let (open, opened) = bounded(1);
         let (written, lines) = crossbeam::channel::unbounded();
-        let queue = Queue::start(BlockedWriter { open: opened, written, is_open: false });
+        let logs = build("info", LogFormat::Json, BlockedWriter { open: opened, written, is_open: false }).unwrap().0;
+        let queue = logs.queue.clone();
         let begin = Instant::now();
         for i in 0..QUEUE_LINES + 1000 {
             queue.make_writer().write_all(format!("{i}\n").as_bytes()).unwrap();
         }
         assert!(begin.elapsed() < Duration::from_secs(5));
         open.send(()).unwrap();
-        drop(Logs { queue: queue.clone(), set_filter: Box::new(|_| {}) });
+        drop(logs);
         drop(queue);
         let text: String = lines.iter().map(|line| String::from_utf8(line).unwrap()).collect();
         let (reports, kept): (Vec<&str>, Vec<&str>) =
             text.lines().partition(|line| line.contains("log lines were dropped"));
         assert!(kept.starts_with(&["0", "1", "2"]), "queued lines are written in order");
         assert!(!reports.is_empty(), "dropped lines are reported");
+        assert_eq!(serde_json::from_str::<serde_json::Value>(reports[0]).unwrap()["level"], "WARN");
+    }
+
+    #[test]
+    fn a_misspelled_level_is_an_error() {
+        for wrong in ["debgu", "warning", "", "info,", "crema_node", "crema_node=", "crema_node=debgu,info", "[a]=info"]
+        {
+            assert!(parse(wrong).unwrap_err().contains("is not a log level"), "{wrong}");
+        }
+        parse("crema_node::peers=DEBUG, warn").unwrap();
+        assert_eq!(parse("crema_nod=error").unwrap().max_level_hint(), Some(Level::INFO.into()));
+    }
+
+    #[test]
+    fn the_level_changes_at_run_time_and_each_event_is_one_json_object() {
+        let (written, lines) = crossbeam::channel::unbounded();
+        let sink = BlockedWriter { open: bounded(1).1, written, is_open: true };
+        let (logs, subscriber) = build("info", LogFormat::Json, sink).unwrap();
+        tracing::subscriber::with_default(subscriber, || {
+            for level in ["warn", "debug", "debgu"] {
+                let _ = logs.level.set(level, &|old| tracing::info!("{old} to {level}"));
+                tracing::debug!("after\n{level}");
+            }
+        });
+        assert_eq!(logs.level.get(), "debug");
+        drop(logs);
+        let message = |line: Vec<u8>| serde_json::from_slice::<serde_json::Value>(&line).unwrap()["message"].take();
+        let messages: Vec<_> = lines.iter().map(message).collect();
+        assert_eq!(messages, ["info to warn", "warn to debug", "after\ndebug", "after\ndebgu"]);
     }
 }

@@ -2,13 +2,15 @@
 
 use crate::cli::ask::{Ask, ask};
 use crate::cli::ca::CaArgs;
-use crate::cli::config::{Reads, StartArgs};
+use crate::cli::config::{LogFormat, Reads, StartArgs};
+use crate::cli::locate::WhereArgs;
+use crate::cli::log_level::LogLevelArgs;
 use crate::cli::recover::RecoverArgs;
 use crate::cli::upgrade::UpgradeCommand;
 use crate::cli::voters::VotersCommand;
 use crate::http::client::{AdminEndpoint, HttpError};
 use crate::net::credentials::{read_password, read_pem};
-use clap::{Args, Parser, Subcommand};
+use clap::{Args, FromArgMatches, Parser, Subcommand};
 use crema_gossip::secure::clients::client;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -18,25 +20,37 @@ mod ask;
 mod ca;
 pub mod config;
 mod dev;
+mod doctor;
+mod help;
+mod locate;
+mod log_level;
 mod logs;
 mod parent;
 pub(crate) mod recover;
 mod reload;
 mod start;
 pub(crate) mod text;
+mod top;
+mod units;
 pub(crate) mod upgrade;
 pub(crate) mod voters;
+
+const FIRST_STEPS: &str = "\
+Examples:
+  crema dev           # try a cluster on this machine
+  crema status        # check it, in another terminal
+  crema start --help  # the flags, defaults, variables and examples of a command";
 
 const EXIT_CODES: &str = "\
 Exit codes:
   0  Success.
   1  The command failed, or the node cannot be reached or refused it.
   2  A flag, a file, an address or another setting is wrong.
-  3  Only `crema status`: the node is not ready, or a shard has no leader.";
+  3  `crema status`: the node is not ready, or a shard has no leader. `crema doctor`: a check failed.";
 
 /// A strongly consistent, sharded, in-memory cache cluster.
 #[derive(Debug, Parser)]
-#[command(name = "crema", version, after_help = EXIT_CODES)]
+#[command(name = "crema", version, after_help = format!("{FIRST_STEPS}\n\n{EXIT_CODES}"))]
 pub struct Cli {
     /// The command to run.
     #[command(subcommand)]
@@ -48,15 +62,26 @@ pub struct Cli {
 pub enum Command {
     /// Run a whole cluster on this machine, to try Crema.
     Dev(DevArgs),
-    /// Run one node.
+    /// Run one node. Each setting is a flag (--node-id), a variable (CREMA_NODE_ID) or a key in the file of --config
+    /// (node_id). The first of these wins.
     Start(Box<StartArgs>),
     /// Show the state of one node and its cluster. Exits with 3 if the node is not ready or a shard has no leader.
     #[command(after_help = EXIT_CODES)]
     Status(AskArgs),
+    /// Watch the whole cluster live: health, nodes, plots, shards and events. Without a terminal, print one frame.
+    #[command(after_help = top::HELP)]
+    Top(AskArgs),
+    /// Check clocks, ports, limits, seeds, keys, disks and majority, and say how to repair them.
+    #[command(after_help = doctor::HELP)]
+    Doctor(Box<doctor::DoctorArgs>),
     /// Show the nodes.
     Members(AskArgs),
     /// Show the shards with their leaders and replicas, or only those whose replicas move.
     Shards(ShardsArgs),
+    /// Show the slot, the shard, the leader and the replicas of a key.
+    Where(WhereArgs),
+    /// Show or change the log level of one running node. A restart or SIGHUP sets the configured level again.
+    LogLevel(LogLevelArgs),
     /// List, add or remove the nodes that hold replicas.
     #[command(subcommand)]
     Voters(VotersCommand),
@@ -68,6 +93,11 @@ pub enum Command {
     /// Print the certificate authority of a cluster key, in PEM. Clients that use TLS need it, for example
     /// `redis-cli --tls --cacert FILE`.
     Ca(CaArgs),
+    /// Print a script that completes commands and flags in a shell.
+    Completions {
+        /// The shell.
+        shell: clap_complete::Shell,
+    },
 }
 
 /// Flags of `crema dev`. Node i adds i - 1 to each port.
@@ -88,7 +118,19 @@ pub struct DevArgs {
     /// Run each node as its own process, so that you can kill one. Prints the process ids.
     #[arg(long)]
     pub processes: bool,
-    /// First port for Redis clients.
+    /// Log level: error, warn, info, debug or trace. By module: crema_node=debug,info.
+    #[arg(long, value_name = "FILTER", env = "CREMA_LOG", default_value = "info")]
+    pub log: String,
+    /// Format of the log on standard error.
+    #[arg(long, value_name = "FORMAT", env = "CREMA_LOG_FORMAT", value_enum, default_value_t)]
+    pub log_format: LogFormat,
+    /// Send traces to this OpenTelemetry collector, see `crema start --help`.
+    #[arg(long, value_name = "HOST:PORT")]
+    pub otlp_addr: Option<String>,
+    /// Trace one of this many requests.
+    #[arg(long, value_name = "N", default_value_t = 1000, requires = "otlp_addr")]
+    pub trace_one_in: u32,
+    /// First port for Redis clients. Each further node adds 1, also to the other ports.
     #[arg(long, value_name = "PORT", default_value_t = 6379, value_parser = clap::value_parser!(u16).range(1..))]
     pub redis_port: u16,
     /// First port for Redis Cluster clients.
@@ -108,8 +150,9 @@ pub struct DevArgs {
 /// The HTTP address of a node, and its password.
 #[derive(Clone, Debug, Args)]
 pub struct HttpArgs {
-    /// HTTP address of any node. https://HOST:PORT uses TLS.
-    #[arg(long, value_name = "HOST:PORT", env = "CREMA_HTTP_ADDR", default_value = "127.0.0.1:8080")]
+    /// HTTP address of any node, or several with commas. If a node does not answer, the command tries the next one.
+    /// https://HOST:PORT uses TLS.
+    #[arg(long, value_name = "HOST:PORT,…", env = "CREMA_HTTP_ADDR", default_value = "127.0.0.1:8080")]
     pub http_addr: String,
     /// File with the certificate authorities of the nodes, in PEM, for https://. See `crema ca`.
     #[arg(long, value_name = "FILE", env = "CREMA_CA_FILE")]
@@ -123,11 +166,15 @@ impl HttpArgs {
     /// Fails with [`CliError::Usage`] if a file cannot be read.
     pub(crate) fn endpoint(&self) -> Result<AdminEndpoint, CliError> {
         let password = self.requirepass_file.as_deref().map(read_password).transpose().map_err(CliError::Usage)?;
-        let (addr, tls) = match self.http_addr.strip_prefix("https://") {
-            Some(addr) => (addr, Some(self.tls()?)),
-            None => (self.http_addr.strip_prefix("http://").unwrap_or(&self.http_addr), None),
-        };
-        Ok(AdminEndpoint { addr: addr.trim_end_matches('/').to_owned(), password, tls })
+        let given = || self.http_addr.split(',').map(str::trim);
+        let secure = given().any(|addr| addr.starts_with("https://"));
+        if secure && !given().all(|addr| addr.starts_with("https://")) {
+            return Err(CliError::Usage("--http-addr: use https:// for all addresses or for none".to_owned()));
+        }
+        let scheme = if secure { "https://" } else { "http://" };
+        let addrs: Vec<_> = given().map(|addr| addr.trim_start_matches(scheme).trim_end_matches('/')).collect();
+        let tls = secure.then(|| self.tls()).transpose()?;
+        Ok(AdminEndpoint { password, tls, ..AdminEndpoint::open(addrs.join(",")) })
     }
 
     fn tls(&self) -> Result<Arc<rustls::ClientConfig>, CliError> {
@@ -176,7 +223,7 @@ pub enum CliError {
     /// Exit code 1: the command failed while it ran.
     #[error("{0}")]
     Failed(String),
-    /// Exit code 3: the node is not ready.
+    /// Exit code 3: the node is not ready, or a check has failed.
     #[error("not ready")]
     NotReady,
     /// The exit code of the node's process, which has reported the reason.
@@ -209,12 +256,19 @@ impl CliError {
     }
 }
 
+/// Reads the arguments of this process. Prints help and errors itself, and then exits with 0 or 2.
+pub fn parse() -> Cli {
+    Cli::from_arg_matches(&help::command().get_matches()).unwrap_or_else(|error| error.exit())
+}
+
 /// Runs a command and returns the exit code.
 pub fn run(cli: Cli) -> ExitCode {
     let result = match cli.command {
         Command::Dev(args) => start::block_on(dev::dev(&args)),
         Command::Start(args) => start::start(&args),
         Command::Status(args) => ask(Ask::Status, &args),
+        Command::Top(args) => top::top(&args),
+        Command::Doctor(args) => start::block_on(doctor::doctor(&args)),
         Command::Members(args) => ask(Ask::Members, &args),
         Command::Shards(args) if args.moves || args.watch => voters::show_moves(&args.ask, args.watch),
         Command::Shards(args) => ask(Ask::Shards, &args.ask),
@@ -222,12 +276,18 @@ pub fn run(cli: Cli) -> ExitCode {
         Command::Upgrade(command) => upgrade::upgrade(&command),
         Command::Recover(args) => recover::recover(&args),
         Command::Ca(args) => ca::ca(&args),
+        Command::Where(args) => locate::where_is(&args),
+        Command::LogLevel(args) => log_level::log_level(&args),
+        Command::Completions { shell } => {
+            text::say(help::completions(shell).trim_end());
+            Ok(())
+        }
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             if !matches!(error, CliError::Interrupted | CliError::NotReady | CliError::NodeEnded(_)) {
-                eprintln!("crema: {error}");
+                eprintln!("{}", logs::format().line(tracing::Level::ERROR, &format!("crema: {error}")));
             }
             ExitCode::from(error.exit_code())
         }
@@ -246,13 +306,12 @@ mod tests {
     use crate::http::handlers::members_body;
     use crate::http::handlers::status_body;
     use crate::http::server::tests::fake;
-    use clap::CommandFactory;
     use std::io::{Read, Write};
     use std::net::TcpListener;
 
     #[test]
     fn the_command_line_is_consistent() {
-        Cli::command().debug_assert();
+        help::command().debug_assert();
     }
 
     #[test]
@@ -348,6 +407,54 @@ mod tests {
             let error = fetch(&AdminEndpoint::open(&addr), "/").unwrap_err();
             assert!(matches!(error, CliError::Failed(_)) && error.to_string().contains(&addr), "{error}");
         }
+    }
+
+    /// Returns its address and its requests, without `/livez`. If it `crashes`, it answers only `/livez`.
+    fn serve(crashes: bool) -> (String, std::sync::mpsc::Receiver<String>) {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let addr = listener.local_addr().unwrap().to_string();
+        let (seen, requests) = std::sync::mpsc::channel();
+        std::thread::spawn(move || {
+            for mut stream in listener.incoming().map(Result::unwrap) {
+                let lines = std::io::BufRead::lines(std::io::BufReader::new(&stream)).map(Result::unwrap);
+                let head: Vec<_> = lines.take_while(|line| !line.is_empty()).collect();
+                let is_probe = head[0].contains("/livez");
+                if !is_probe {
+                    seen.send(head[0].clone()).unwrap();
+                }
+                if is_probe || !crashes {
+                    stream.write_all(b"HTTP/1.1 200 OK\r\n\r\n[]").unwrap();
+                }
+            }
+        });
+        (addr, requests)
+    }
+
+    fn endpoint(http_addr: String) -> Result<AdminEndpoint, CliError> {
+        HttpArgs { http_addr, ca_file: None, requirepass_file: None }.endpoint()
+    }
+
+    #[test]
+    fn a_query_tries_the_next_address_and_stays_there() {
+        let ((bad, at_bad), (good, at_good)) = (serve(true), serve(false));
+        let all = endpoint(format!("127.0.0.1:1, {bad},http://{good}/")).unwrap();
+        for _ in 0..2 {
+            assert_eq!(fetch(&all, "/v1/shards").unwrap(), "[]");
+        }
+        assert_eq!((at_bad.try_iter().count(), at_good.try_iter().count()), (1, 2));
+        let error = fetch(&endpoint(format!("127.0.0.1:1,{bad}")).unwrap(), "/").unwrap_err().to_string();
+        assert!(error.contains("127.0.0.1:1:") && error.contains(&bad), "{error}");
+        assert_eq!(fetch(&endpoint(format!("{good},nonsense")).unwrap(), "/").unwrap_err().exit_code(), 2);
+        assert!(endpoint("https://a:1,b:1".to_owned()).unwrap_err().to_string().contains("all addresses"));
+    }
+
+    #[test]
+    fn a_change_that_may_have_arrived_is_not_repeated() {
+        use crate::http::client::{HTTP_TIMEOUT, http_request};
+        let ((bad, at_bad), (good, at_good)) = (serve(true), serve(false));
+        let all = endpoint(format!("127.0.0.1:1,{bad},{good}")).unwrap();
+        http_request(&all, "/v1/voters", Some(""), 1024, HTTP_TIMEOUT).unwrap_err();
+        assert_eq!((at_bad.try_iter().count(), at_good.try_iter().count()), (1, 0));
     }
 
     #[test]

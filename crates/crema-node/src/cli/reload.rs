@@ -7,7 +7,8 @@
 //! ```
 
 use crate::cli::config::{Config, Settings, StartArgs};
-use crate::cli::logs::Logs;
+use crate::cli::logs::{Logs, or_default};
+use crate::http::log_level::LogLevel;
 use crate::node::Node;
 use crate::node::config::{ConfigError, NodeConfig};
 use serde_json::Value;
@@ -47,19 +48,18 @@ impl Reloader {
                 Ok(Err(error)) => Err(error.to_string()),
                 Err(error) => Err(error.to_string()),
             };
-            match taken {
-                Ok(changes) => changes.log(),
-                Err(why) => {
-                    tracing::error!("SIGHUP: the configuration was not reloaded, the old settings stay: {why}")
-                }
+            if let Err(why) = taken {
+                tracing::error!("SIGHUP: the configuration was not reloaded, the old settings stay: {why}");
             }
         }
         std::future::pending().await
     }
 
-    fn take(&mut self, config: &Config, new: Settings, node: &Node, logs: &Logs) -> Result<Changes, String> {
-        logs.set_filter(&config.log)?;
-        let mut changes = self.compare(config);
+    fn take(&mut self, config: &Config, new: Settings, node: &Node, logs: &Logs) -> Result<(), String> {
+        // `crema log-level` may have changed it.
+        self.values.insert("log".to_owned(), logs.level.get().into());
+        let config = Config { log: or_default(&config.log).to_owned(), ..config.clone() };
+        let mut changes = self.compare(&config);
         let NodeConfig { max_clients, requirepass, .. } = new.node;
         if self.node.requirepass != requirepass {
             node.set_password(requirepass.clone());
@@ -70,7 +70,7 @@ impl Reloader {
         for warning in &new.warnings {
             tracing::warn!("{warning}");
         }
-        Ok(changes)
+        logs.level.set(&config.log, &|_| changes.log(node))
     }
 
     /// Remembers only applied settings, so the others are reported again at the next reload.
@@ -81,8 +81,8 @@ impl Reloader {
                 continue;
             }
             if RELOADABLE.contains(&key.as_str()) {
-                changes.applied.push(key.clone());
-                self.values.insert(key, value);
+                let old = self.values.insert(key.clone(), value.clone()).unwrap_or_default();
+                changes.applied.push(format!("{key} ({old} to {value})"));
             } else {
                 changes.need_restart.push(key);
             }
@@ -92,12 +92,16 @@ impl Reloader {
 }
 
 impl Changes {
-    fn log(&self) {
+    fn log(&self, node: &Node) {
         match self.applied.is_empty() {
             true => tracing::info!(
                 "SIGHUP: the configuration was reloaded; no setting that can change at run time was different"
             ),
-            false => tracing::info!("SIGHUP: applied changes of {}", self.applied.join(", ")),
+            false => node.operator_change(format!(
+                "SIGHUP: node {} applied changes of {}",
+                node.config().node_id,
+                self.applied.join(", ")
+            )),
         }
         if !self.need_restart.is_empty() {
             tracing::warn!("SIGHUP: restart this node to apply changes of {}", self.need_restart.join(", "));

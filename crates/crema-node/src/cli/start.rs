@@ -138,7 +138,7 @@ async fn run_in_child(config: &Config) -> Result<(), CliError> {
         () = pass_on => unreachable!("it has no end"),
     };
     if let Some(report) = report {
-        let _logs = crate::cli::logs::start(&config.log);
+        let _logs = crate::cli::logs::start(&config.log, config.log_format);
         let secret = config.secret_files().ok().flatten().and_then(|files| files.read().ok());
         let credentials = secret.and_then(|s| s.credentials(&config.cluster, NodeId(config.node_id)).ok());
         parent::report(config.node_id, status, report, Security::new(credentials)).await;
@@ -164,12 +164,12 @@ pub(super) fn block_on(main: impl Future<Output = Result<(), CliError>>) -> Resu
 /// Runs the node in this process. A wrong setting or an occupied address is a [`CliError::Usage`].
 async fn run(args: &StartArgs) -> Result<(), CliError> {
     let config = args.load().map_err(|e| CliError::Usage(e.to_string()))?;
+    let logs = crate::cli::logs::start(&config.log, config.log_format).map_err(CliError::Usage)?;
     let mut settings = config.resolve().map_err(|e| CliError::Usage(e.to_string()))?;
     settings.node.record = args.record.clone().map(|path| RecordOptions { path, limit: args.record_limit.0 });
     if settings.node.memory.max_memory > 0 {
         tune_allocator();
     }
-    let logs = crate::cli::logs::start(&config.log).map_err(CliError::Usage)?;
     let parent = args.stop_with_stdin.then(Parent::of_this_process).transpose();
     let parent = parent.map_err(|e| CliError::Usage(format!("--stop-with-stdin needs a socket: {e}")))?;
     let signals = Signals::listen()?;
@@ -189,7 +189,8 @@ async fn run(args: &StartArgs) -> Result<(), CliError> {
     }
     let announce = async {
         if node.ready().await.is_ok() {
-            say(format!("ready: node {} of cluster {}", node.config().node_id, node.config().cluster));
+            let ready = format!("ready: node {} of cluster {}", config.node_id, config.cluster);
+            say(config.log_format.line(tracing::Level::INFO, &ready));
         }
         std::future::pending::<()>().await
     };

@@ -6,12 +6,16 @@
 //! - A failure is reported once. After it, nothing is written or reported.
 
 use super::log_engine::{Batch, LogEngine, LogError};
+use crate::clock;
+use crate::observe::SharedHistogram;
+use crema_core::MonoTime;
 use crossbeam::channel::{Receiver, Sender, TrySendError, bounded};
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::thread::JoinHandle;
+use std::time::Duration;
 
 /// Maximum waiting batches.
 pub const MAX_QUEUED_BATCHES: usize = 4096;
@@ -40,6 +44,24 @@ pub struct LogStats {
     pub batches: AtomicU64,
     /// Entries in them.
     pub entries: AtomicU64,
+    /// About how many bytes they have.
+    pub bytes: AtomicU64,
+    /// Bytes that wait for the disk.
+    pub waiting: AtomicUsize,
+    /// Of each write with its sync.
+    pub(crate) sync_times: SharedHistogram,
+    longest_sync_nanos: AtomicU64,
+    /// When the present write began, in monotonic time; 0 without one.
+    writing_since: AtomicU64,
+}
+
+impl LogStats {
+    /// The longest sync since the last call. One that has not ended counts, too.
+    pub(crate) fn take_longest_sync(&self, now: MonoTime) -> Duration {
+        let since = self.writing_since.load(Ordering::Relaxed);
+        let present = if since == 0 { 0 } else { now.0.saturating_sub(since) };
+        Duration::from_nanos(self.longest_sync_nanos.swap(0, Ordering::Relaxed).max(present))
+    }
 }
 
 struct Job {
@@ -51,7 +73,6 @@ struct Job {
 #[derive(Debug)]
 pub struct LogWriter {
     queue: Option<Sender<Job>>,
-    waiting: Arc<AtomicUsize>,
     stats: Arc<LogStats>,
     thread: Option<JoinHandle<()>>,
 }
@@ -61,8 +82,8 @@ impl LogWriter {
     /// Stop the node then. `done` must not block for long.
     pub fn start(engine: LogEngine, done: impl Fn(Result<u64, String>) + Send + 'static) -> io::Result<LogWriter> {
         let (queue, jobs) = bounded(MAX_QUEUED_BATCHES);
-        let (waiting, stats) = (Arc::new(AtomicUsize::new(0)), Arc::new(LogStats::default()));
-        let mut worker = Worker { engine, jobs, waiting: waiting.clone(), stats: stats.clone() };
+        let stats = Arc::new(LogStats::default());
+        let mut worker = Worker { engine, jobs, stats: stats.clone() };
         let thread = std::thread::Builder::new().name("crema-log".into()).spawn(move || {
             let ended = catch_unwind(AssertUnwindSafe(|| worker.run(&done)));
             match ended {
@@ -72,20 +93,20 @@ impl LogWriter {
                 Err(_) => done(Err("the log thread panicked".into())),
             }
         })?;
-        Ok(LogWriter { queue: Some(queue), waiting, stats, thread: Some(thread) })
+        Ok(LogWriter { queue: Some(queue), stats, thread: Some(thread) })
     }
 
     /// Queues a batch, or returns it if the queue is full or closed.
     pub fn submit(&self, batch: Batch) -> Result<(), SubmitError> {
         let Some(queue) = &self.queue else { return Err(SubmitError::Closed(batch)) };
         let bytes: usize = 64 + batch.writes.iter().map(|w| w.approximate_bytes()).sum::<usize>();
-        let before = self.waiting.fetch_add(bytes, Ordering::Relaxed);
+        let before = self.stats.waiting.fetch_add(bytes, Ordering::Relaxed);
         if before > 0 && before + bytes > MAX_QUEUED_BYTES {
-            self.waiting.fetch_sub(bytes, Ordering::Relaxed);
+            self.stats.waiting.fetch_sub(bytes, Ordering::Relaxed);
             return Err(SubmitError::Full(batch));
         }
         queue.try_send(Job { batch, bytes }).map_err(|e| {
-            self.waiting.fetch_sub(bytes, Ordering::Relaxed);
+            self.stats.waiting.fetch_sub(bytes, Ordering::Relaxed);
             match e {
                 TrySendError::Full(job) => SubmitError::Full(job.batch),
                 TrySendError::Disconnected(job) => SubmitError::Closed(job.batch),
@@ -121,7 +142,6 @@ impl Drop for LogWriter {
 struct Worker {
     engine: LogEngine,
     jobs: Receiver<Job>,
-    waiting: Arc<AtomicUsize>,
     stats: Arc<LogStats>,
 }
 
@@ -136,22 +156,31 @@ impl Worker {
                 bytes += job.bytes;
                 batches.push(job.batch);
             }
+            let began = clock::mono();
+            self.stats.writing_since.store(began.0, Ordering::Relaxed);
             let written = self.engine.write(&batches);
-            self.waiting.fetch_sub(bytes, Ordering::Relaxed);
+            self.stats.writing_since.store(0, Ordering::Relaxed);
+            self.stats.waiting.fetch_sub(bytes, Ordering::Relaxed);
             written?;
-            self.count(&batches);
+            self.count(&batches, bytes, clock::mono().since(began).as_nanos() as u64);
             done(Ok(batches.last().map_or(0, |b| b.number)));
             self.engine.trim()?;
         }
         Ok(())
     }
 
-    fn count(&self, batches: &[Batch]) {
+    fn count(&self, batches: &[Batch], bytes: usize, nanos: u64) {
         // A batch without writes needs no sync.
         let written = batches.iter().filter(|batch| !batch.writes.is_empty());
         let entries = written.clone().flat_map(|batch| &batch.writes).map(|w| w.entries.len() as u64).sum();
         let written = written.count() as u64;
-        self.stats.syncs.fetch_add(u64::from(written > 0), Ordering::Relaxed);
+        if written == 0 {
+            return;
+        }
+        self.stats.syncs.fetch_add(1, Ordering::Relaxed);
+        self.stats.sync_times.add(nanos, 1);
+        self.stats.longest_sync_nanos.fetch_max(nanos, Ordering::Relaxed);
+        self.stats.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         self.stats.batches.fetch_add(written, Ordering::Relaxed);
         self.stats.entries.fetch_add(entries, Ordering::Relaxed);
     }

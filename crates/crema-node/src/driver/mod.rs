@@ -24,10 +24,12 @@ use crate::driver::led::LedFeed;
 use crate::driver::storage::Storage;
 use crate::driver::workers::Workers;
 use crate::net::log_limit::LogLimit;
+use crate::observe::SPIKE_THRESHOLD;
 use crate::peers::{Inbox, PeerBatch, PeerEvent, PeerLink, PeersHandle, Refused, SendError, add};
 use arc_swap::ArcSwap;
 use crema_core::job::JobResult;
 use crema_core::{ClusterUuid, IdMap, Incarnation, MonoTime, NodeId, Now, ReplicaId, ShardId};
+use crema_shard::effect::Span;
 use crema_shard::{
     Account, BadFrame, Channel, ClientMemory, ClientResult, Completion, ConnId, Delivery, Effects, Grant, HostStatus,
     Input as HostInput, JobId, LeaderHint, Note, RecoverRequest, RecoverResult, RoutingView, Token, VoterRequest,
@@ -69,6 +71,8 @@ const LONGEST_WAIT: Duration = Duration::from_secs(1);
 const MAX_CONNECTIONS: usize = 1 << 20;
 const EVENT_QUEUE: usize = 64;
 const KEPT_RESULTS: usize = 256;
+/// Further spans are dropped.
+const MAX_SPANS: usize = 8192;
 /// A connection's messages that a round collects before it hands them over.
 const MAX_DELIVERIES_PER_CONNECTION: usize = 1024;
 
@@ -94,6 +98,10 @@ pub enum Input {
     },
     /// From a thread that runs scripts.
     JobDone(JobId, Option<JobResult>),
+    /// See [`HostInput::NodeReport`].
+    NodeReport(bytes::Bytes),
+    /// See [`HostInput::TraceOneIn`].
+    TraceOneIn(u32),
     /// From gossip.
     LeaderHints(Vec<LeaderHint>),
     /// From gossip: the node is dead or has left.
@@ -236,6 +244,12 @@ pub struct DriverStats {
     pub long_polls: AtomicU64,
     /// Client connections (a gauge).
     pub connections: AtomicU64,
+    /// Inputs that waited after the last round (a gauge).
+    pub queued_inputs: AtomicU64,
+    /// The longest time between two rounds, since the observer last took it.
+    pub longest_gap_nanos: AtomicU64,
+    /// Ended spans, until they are exported.
+    pub spans: Mutex<Vec<Span>>,
 }
 
 /// Called after each change of the routing view. Must not block the core thread.
@@ -409,6 +423,7 @@ impl<E: HostInterface> Loop<E> {
         // The host may already have effects.
         let mut more = self.finish_round();
         let mut timer = std::pin::pin!(tokio::time::sleep(Duration::ZERO));
+        let mut last_round = clock::mono();
         while !self.stopping {
             if more || !self.inputs.is_empty() {
                 // The connections run on this thread, too.
@@ -417,6 +432,10 @@ impl<E: HostInterface> Loop<E> {
                 self.wait(&wake, timer.as_mut()).await;
             }
             let began = clock::mono();
+            let gap = began.since(std::mem::replace(&mut last_round, began));
+            if gap >= SPIKE_THRESHOLD {
+                self.stats.longest_gap_nanos.fetch_max(gap.as_nanos() as u64, Ordering::Relaxed);
+            }
             // First, because the inputs may contain many of their requests.
             self.drop_closed();
             self.take_inputs(began);
@@ -475,6 +494,7 @@ impl<E: HostInterface> Loop<E> {
             }
         }
         add(&self.stats.inputs, taken);
+        self.stats.queued_inputs.store(self.inputs.len() as u64, Ordering::Relaxed);
     }
 
     fn input(&mut self, now: Now, input: Input) {
@@ -524,6 +544,8 @@ impl<E: HostInterface> Loop<E> {
                 self.host.handle(now, HostInput::CheckpointWritten { shard, replica, file, seq });
             }
             Input::JobDone(id, result) => self.host.handle(now, HostInput::JobDone(id, result)),
+            Input::NodeReport(report) => self.host.handle(now, HostInput::NodeReport(report)),
+            Input::TraceOneIn(one_in) => self.host.handle(now, HostInput::TraceOneIn(one_in)),
             Input::NodeGone(node) => self.host.handle(now, HostInput::NodeGone(node)),
             Input::MemoryShare(share) => self.host.handle(now, HostInput::MemoryShare(share)),
             Input::Drain => self.host.handle(now, HostInput::Drain),
@@ -676,6 +698,11 @@ impl<E: HostInterface> Loop<E> {
             if let Some(reply) = self.voter_changes.remove(&id) {
                 let _ = reply.send(result);
             }
+        }
+        if !effects.spans.is_empty() {
+            let mut spans = self.stats.spans.lock().expect("no panic while held");
+            spans.append(&mut effects.spans);
+            spans.truncate(MAX_SPANS);
         }
         self.led.publish(&mut effects.led);
         for note in effects.notes.drain(..) {

@@ -105,7 +105,10 @@ impl HostInterface for Fake {
             HostInput::ChangeVoters(request) => self.call("change_voters", format!("{request:?}")),
             HostInput::Drain => self.call("drain", String::new()),
             HostInput::Finalize(version) => self.call("finalize", version.to_string()),
-            HostInput::JobDone(..) | HostInput::TransferLeader { .. } => {
+            HostInput::JobDone(..)
+            | HostInput::NodeReport(_)
+            | HostInput::TraceOneIn(_)
+            | HostInput::TransferLeader { .. } => {
                 unreachable!("only the simulator uses this input")
             }
         }

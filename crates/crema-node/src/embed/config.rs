@@ -178,7 +178,7 @@ impl CacheConfig {
         self.redis_cluster_addr = Some(addr);
         self
     }
-    /// Serves health, metrics and the admin API at this address too.
+    /// Serves the live page, health, metrics and the admin API at this address too.
     pub fn with_http_addr(mut self, addr: SocketAddr) -> Self {
         self.http_addr = Some(addr);
         self
@@ -307,6 +307,7 @@ impl CacheConfig {
             tls_certificate: self.tls_certificate,
             tls_files: None,
             require_tls: self.require_tls,
+            login_delay: true,
             requirepass: self.requirepass,
             request_deadline: self.request_deadline,
             reads: self.reads,
@@ -321,6 +322,7 @@ impl CacheConfig {
             checkpoint_log_bytes: 512 << 20,
             snapshot_rate: 128 << 20,
             record: None,
+            traces: None,
         };
         config.check().map_err(CacheError::Invalid)?;
         Ok(config)

@@ -6,15 +6,22 @@ use rustls::{AlertDescription, CertificateError, ClientConnection, StreamOwned};
 use std::io::{self, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(crate) const HTTP_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// With several addresses, a node must answer `/livez` in this time.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+
 #[derive(Clone, Debug)]
 pub(crate) struct AdminEndpoint {
+    /// One or more addresses, separated by commas.
     pub(crate) addr: String,
+    /// Index of the address that answered last. The next request starts there.
+    pub(crate) answered: Arc<AtomicUsize>,
     pub(crate) password: Option<Secret>,
     /// For https.
     pub(crate) tls: Option<Arc<rustls::ClientConfig>>,
@@ -22,7 +29,12 @@ pub(crate) struct AdminEndpoint {
 
 impl AdminEndpoint {
     pub(crate) fn open(addr: impl Into<String>) -> AdminEndpoint {
-        AdminEndpoint { addr: addr.into(), password: None, tls: None }
+        AdminEndpoint { addr: addr.into(), answered: Arc::default(), password: None, tls: None }
+    }
+
+    /// The address that answered last.
+    pub(crate) fn current(&self) -> &str {
+        self.addr.split(',').nth(self.answered.load(Ordering::Relaxed)).unwrap_or(&self.addr)
     }
 }
 
@@ -34,11 +46,16 @@ pub(crate) enum HttpError {
     Failed(String),
 }
 
+pub(crate) fn is_host_and_port(addr: &str) -> bool {
+    addr.rsplit_once(':').is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok())
+        && !addr.bytes().any(|b| b.is_ascii_control() || b" /,".contains(&b))
+}
+
 pub(crate) fn http_get(endpoint: &AdminEndpoint, path: &str, most_bytes: usize) -> Result<(u16, String), HttpError> {
     http_request(endpoint, path, None, most_bytes, HTTP_TIMEOUT)
 }
 
-/// Sends a GET, or a POST with a JSON `body`. HTTP/1.0 responses are not chunked and end with the connection.
+/// Sends a GET, or a POST with a JSON `body`, to the first address that answers. A POST is sent at most once.
 pub(crate) fn http_request(
     endpoint: &AdminEndpoint,
     path: &str,
@@ -46,12 +63,45 @@ pub(crate) fn http_request(
     most_bytes: usize,
     timeout: Duration,
 ) -> Result<(u16, String), HttpError> {
-    let addr = endpoint.addr.as_str();
-    let failed = |what: &str, e: &dyn std::fmt::Display| HttpError::Failed(format!("{what} {addr}: {e}"));
-    let well_formed = addr.rsplit_once(':').is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok());
-    if !well_formed || addr.bytes().any(|b| b.is_ascii_control() || b == b' ') {
+    let addrs: Vec<&str> = endpoint.addr.split(',').collect();
+    if let Some(addr) = addrs.iter().find(|addr| !is_host_and_port(addr)) {
         return Err(HttpError::Usage(format!("{addr:?} is not a valid address: use HOST:PORT")));
     }
+    if let [addr] = addrs[..] {
+        return request_to(endpoint, addr, path, body, most_bytes, timeout);
+    }
+    let mut failures = Vec::new();
+    let first = endpoint.answered.load(Ordering::Relaxed);
+    for (index, addr) in addrs.iter().enumerate().cycle().skip(first).take(addrs.len()) {
+        // A paused process accepts connections, too. Only an answer shows that the node runs.
+        let probe = request_to(endpoint, addr, "/livez", None, most_bytes, PROBE_TIMEOUT);
+        let posts = probe.is_ok() && body.is_some();
+        match probe.and_then(|_| request_to(endpoint, addr, path, body, most_bytes, timeout)) {
+            Err(HttpError::Failed(why)) if posts => {
+                return Err(HttpError::Failed(format!(
+                    "{why}. Check whether the change was made before you repeat it"
+                )));
+            }
+            Err(HttpError::Failed(why)) => failures.push(why),
+            result => {
+                endpoint.answered.store(index, Ordering::Relaxed);
+                return result;
+            }
+        }
+    }
+    Err(HttpError::Failed(format!("no node answers: {}", failures.join("; "))))
+}
+
+/// HTTP/1.0 responses are not chunked and end with the connection.
+fn request_to(
+    endpoint: &AdminEndpoint,
+    addr: &str,
+    path: &str,
+    body: Option<&str>,
+    most_bytes: usize,
+    timeout: Duration,
+) -> Result<(u16, String), HttpError> {
+    let failed = |what: &str, e: &dyn std::fmt::Display| HttpError::Failed(format!("{what} {addr}: {e}"));
     let targets: Vec<_> = addr.to_socket_addrs().map_err(|e| failed("cannot resolve", &e))?.take(8).collect();
     let mut stream = Err(std::io::Error::other("the name has no address"));
     for target in targets {
@@ -145,7 +195,8 @@ impl Write for Timed {
 fn explain(error: io::Error) -> String {
     use rustls::Error::{AlertReceived, InvalidCertificate, InvalidMessage};
     let Some(tls) = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) else {
-        return error.to_string();
+        // The timeout of a socket.
+        return if error.kind() == io::ErrorKind::WouldBlock { "timed out".to_owned() } else { error.to_string() };
     };
     match tls {
         InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature) => {

@@ -1,17 +1,20 @@
 //! Handlers of the HTTP API. Only the POST paths change something.
 
 use crate::driver::Recover;
+use crate::http::auth::{self, Auth, Caller};
 use crate::http::bodies::{
     ChangeBody, FinalizeBody, GossipMember, MemberBody, RecoverBody, RecoverRequestBody, StatusBody, away, down,
     moves_body, moving, notice, replication, shards_body, upgrade_body, voters_body,
 };
-use crate::net::credentials::Password;
-use axum::extract::{DefaultBodyLimit, Request, State};
-use axum::http::{StatusCode, header};
-use axum::middleware::{self, Next};
+use crate::http::live;
+use crate::http::metrics::Format;
+use crate::observe::cluster::Cluster;
+use axum::extract::{DefaultBodyLimit, State};
+use axum::http::{HeaderMap, StatusCode, header};
+use axum::middleware;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
-use axum::{Json, Router};
+use axum::{Extension, Json, Router};
 use crema_core::NodeId;
 use crema_shard::limits::MAX_NODES;
 use crema_shard::{HostStatus, RecoverResult, RoutingView, VoterError, VoterResult};
@@ -32,11 +35,19 @@ pub(crate) trait AdminSource: Send + Sync + 'static {
     fn draining(&self) -> bool;
     /// The message if another process uses this node's id.
     fn rivalry(&self) -> Option<String>;
+    /// The message if other nodes do not accept this one, for example because of its cluster key.
+    fn refusal(&self) -> Option<String> {
+        None
+    }
     fn view(&self) -> Arc<RoutingView>;
     fn host_status(&self) -> BoxFuture<'_, Result<HostStatus, String>>;
     /// `None` without gossip.
     fn members(&self) -> Option<Vec<GossipMember>>;
-    fn metrics(&self) -> BoxFuture<'_, String>;
+    fn metrics(&self, format: Format) -> BoxFuture<'_, String>;
+    /// Changes once a second, and with the routing view.
+    fn cluster(&self) -> tokio::sync::watch::Receiver<Cluster>;
+    /// See [`crate::observe::Telemetry::operator_change`].
+    fn operator_change(&self, text: String);
     fn facts(&self) -> &Facts;
     /// Changes all nodes or none.
     fn change_voters(&self, nodes: Vec<NodeId>, approved: bool) -> BoxFuture<'_, VoterResult>;
@@ -69,7 +80,7 @@ pub(crate) fn not_ready(source: &dyn AdminSource) -> Option<String> {
         return Some("this node is about to stop".to_owned());
     }
     // Another process with this id is the real cause, so it comes first.
-    source.rivalry().or_else(|| source.view().not_ready.clone())
+    source.rivalry().or_else(|| source.view().not_ready.clone().map(|why| source.refusal().unwrap_or(why)))
 }
 
 pub(crate) fn status_body(source: &dyn AdminSource) -> StatusBody {
@@ -187,9 +198,13 @@ pub(crate) async fn readyz(State(source): Source) -> Response {
     }
 }
 
-pub(crate) async fn metrics(State(source): Source) -> Response {
-    let content_type = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-    ([(header::CONTENT_TYPE, content_type)], source.metrics().await).into_response()
+pub(crate) async fn metrics(State(source): Source, headers: HeaderMap) -> Response {
+    let accept = headers.get(header::ACCEPT).and_then(|accept| accept.to_str().ok()).unwrap_or_default();
+    let (format, content_type) = match accept.contains("application/openmetrics-text") {
+        true => (Format::OpenMetrics, "application/openmetrics-text; version=1.0.0; charset=utf-8"),
+        false => (Format::Prometheus, "text/plain; version=0.0.4; charset=utf-8"),
+    };
+    ([(header::CONTENT_TYPE, content_type)], source.metrics(format).await).into_response()
 }
 
 pub(crate) async fn shards(State(source): Source) -> Response {
@@ -208,25 +223,9 @@ pub(crate) fn is_health(path: &str) -> bool {
     matches!(path, "/livez" | "/readyz")
 }
 
-pub(crate) async fn authenticate(State(password): State<Password>, request: Request, next: Next) -> Response {
-    let open = is_health(request.uri().path());
-    let Some(password) = password.get().filter(|_| !open) else { return next.run(request).await };
-    let given = request.headers().get(header::AUTHORIZATION).map(|value| value.as_bytes());
-    match given.and_then(|value| value.strip_prefix(b"Bearer ")) {
-        Some(token) if password.is(token) => next.run(request).await,
-        _ => {
-            let reason =
-                "this path needs the password as a bearer token: with the crema command, set --requirepass-file";
-            let body = Json(serde_json::json!({ "reason": reason }));
-            (StatusCode::UNAUTHORIZED, [(header::WWW_AUTHENTICATE, "Bearer")], body).into_response()
-        }
-    }
-}
-
-pub(crate) fn router(source: Arc<dyn AdminSource>, password: Password) -> Router {
+pub(crate) fn router(source: Arc<dyn AdminSource>, auth: Auth) -> Router {
     Router::new()
-        .route("/livez", get(livez))
-        .route("/readyz", get(readyz))
+        .merge(live::data())
         .route("/metrics", get(metrics))
         .route("/v1/status", get(|State(source): Source| async move { Json(status_body(&*source)) }))
         .route("/v1/members", get(|State(source): Source| async move { Json(members_body(&*source)) }))
@@ -242,11 +241,20 @@ pub(crate) fn router(source: Arc<dyn AdminSource>, password: Password) -> Router
                 .post(finalize)
                 .layer(DefaultBodyLimit::max(MAX_BODY_BYTES)),
         )
+        .route(
+            "/v1/log",
+            get(super::log_level::show).post(super::log_level::change).layer(DefaultBodyLimit::max(MAX_BODY_BYTES)),
+        )
         .route("/v1/moves", get(moves))
         .route("/v1/shards", get(shards))
         .route("/v1/recover", post(recover).layer(DefaultBodyLimit::max(MAX_BODY_BYTES)))
         .fallback(not_found)
-        .layer(middleware::from_fn_with_state(password, authenticate))
+        .layer(middleware::from_fn_with_state(auth.clone(), auth::authenticate))
+        // The following paths need no password.
+        .route("/livez", get(livez))
+        .route("/readyz", get(readyz))
+        .route(auth::LOGIN_PATH, post(auth::login).with_state(auth).layer(DefaultBodyLimit::max(MAX_BODY_BYTES)))
+        .merge(live::files())
         .with_state(source)
 }
 
@@ -256,6 +264,7 @@ pub(crate) fn refuse(code: StatusCode, reason: String) -> Response {
 
 pub(crate) async fn change(
     State(source): State<Arc<dyn AdminSource>>,
+    Extension(caller): Extension<Caller>,
     Json(ChangeBody { nodes, approved }): Json<ChangeBody>,
 ) -> Response {
     if !(1..=MAX_NODES).contains(&nodes.len()) {
@@ -265,7 +274,11 @@ pub(crate) async fn change(
         );
     }
     match source.change_voters(nodes.iter().copied().map(NodeId).collect(), approved).await {
-        Ok(()) => Json(ChangeBody { nodes, approved }).into_response(),
+        Ok(()) => {
+            let verb = if approved { "added" } else { "removed" };
+            source.operator_change(format!("An operator at {} {verb} the voters {nodes:?}.", caller.ip));
+            Json(ChangeBody { nodes, approved }).into_response()
+        }
         Err(e @ (VoterError::Refused(_) | VoterError::NotNow(_) | VoterError::NotJoined(_))) => {
             refuse(StatusCode::CONFLICT, e.to_string())
         }
@@ -278,7 +291,11 @@ const FINALIZE_TIMEOUT: Duration = Duration::from_secs(5);
 const FINALIZE_CHECK: Duration = Duration::from_millis(50);
 
 /// Finalises the newest version that all nodes know.
-async fn finalize(State(source): Source, Json(FinalizeBody {}): Json<FinalizeBody>) -> Response {
+async fn finalize(
+    State(source): Source,
+    Extension(caller): Extension<Caller>,
+    Json(FinalizeBody {}): Json<FinalizeBody>,
+) -> Response {
     let view = source.view();
     let wanted = view.common_version;
     if view.cluster_version == 0 {
@@ -301,7 +318,10 @@ async fn finalize(State(source): Source, Json(FinalizeBody {}): Json<FinalizeBod
         }
     };
     match tokio::time::timeout(FINALIZE_TIMEOUT, done).await {
-        Ok(()) => Json(upgrade_body(&source.view())).into_response(),
+        Ok(()) => {
+            source.operator_change(format!("An operator at {} finalised version {wanted} of the cluster.", caller.ip));
+            Json(upgrade_body(&source.view())).into_response()
+        }
         Err(_) => refuse(
             StatusCode::GATEWAY_TIMEOUT,
             format!("version {wanted} is not finalised yet: the meta group may have no leader. Try again later"),
@@ -323,12 +343,19 @@ pub(crate) const RECOVER_TIMEOUT: Duration = Duration::from_secs(40);
 
 pub(crate) async fn recover(
     State(source): State<Arc<dyn AdminSource>>,
+    Extension(caller): Extension<Caller>,
     Json(request): Json<RecoverRequestBody>,
 ) -> Response {
     let refuse =
         |code: StatusCode, reason: String| (code, Json(serde_json::json!({ "reason": reason }))).into_response();
     if request.stopped.len() > MAX_STOPPED {
         return refuse(StatusCode::BAD_REQUEST, format!("the request must contain at most {MAX_STOPPED} nodes"));
+    }
+    if request.accept_data_loss {
+        source.operator_change(format!(
+            "An operator at {} started a recovery, and accepted the loss of data.",
+            caller.ip
+        ));
     }
     let stopped = request.stopped.into_iter().map(NodeId).collect();
     match source.recover(Recover { accept_data_loss: request.accept_data_loss, stopped }).await {

@@ -5,55 +5,67 @@
 
 use crate::disk::LogStats;
 use crate::driver::DriverStats;
+use crate::observe::cluster::Cluster;
+use crate::observe::problems::KINDS;
 use crate::peers::PeerStats;
 use crate::resp::FrontConfig;
 use crema_core::NodeId;
 use crema_gossip::GossipStats;
+use crema_shard::cluster::budget::data_limit;
+use crema_shard::histogram::{BOUNDS_US, Histogram};
 use crema_shard::{HostStatus, RoutingView};
-use prometheus_client::collector::Collector;
-use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
-use prometheus_client::metrics::counter::ConstCounter;
-use prometheus_client::metrics::gauge::ConstGauge;
-use prometheus_client::metrics::info::Info;
-use prometheus_client::registry::Registry;
-use std::fmt;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
-#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Sample {
     /// Snake case, unit last. Without the prefix `crema_` and the suffix `_total`.
     pub name: &'static str,
     pub help: &'static str,
+    /// Samples with the same name differ in them. The values need no escapes.
+    pub labels: Vec<(&'static str, String)>,
     pub value: Value,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Value {
-    Counter(u64),
-    CounterF64(f64),
+    Counter(f64),
     Gauge(f64),
+    Histogram(Box<Histogram>),
+}
+
+/// The text format of `/metrics`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Format {
+    Prometheus,
+    OpenMetrics,
 }
 
 /// Adds the metrics of one part of the node.
 pub(crate) type Source = Box<dyn Fn(&mut Vec<Sample>) + Send + Sync>;
 
 pub(crate) fn counter(name: &'static str, help: &'static str, value: u64) -> Sample {
-    Sample { name, help, value: Value::Counter(value) }
+    Sample { name, help, labels: Vec::new(), value: Value::Counter(value as f64) }
 }
 
 pub(crate) fn gauge(name: &'static str, help: &'static str, value: f64) -> Sample {
-    Sample { name, help, value: Value::Gauge(value) }
+    Sample { name, help, labels: Vec::new(), value: Value::Gauge(value) }
+}
+
+fn histogram(name: &'static str, help: &'static str, value: Histogram) -> Sample {
+    Sample { name, help, labels: Vec::new(), value: Value::Histogram(Box::new(value)) }
 }
 
 /// The present value of a metric, for the registry of an embedding program.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct Metric {
-    /// The name, such as `crema_keys`. Counters end with `_total`.
+    /// The name, such as `crema_keys`. Counters end with `_total`. A histogram consists of counters that end with
+    /// `_bucket`, `_sum` and `_count`.
     pub name: String,
+    /// Names and values of its labels. Metrics with the same name differ in them.
+    pub labels: Vec<(&'static str, String)>,
     /// What it means.
     pub help: &'static str,
     /// Whether it only grows while the node runs.
@@ -62,51 +74,98 @@ pub struct Metric {
     pub value: f64,
 }
 
-impl From<Sample> for Metric {
-    fn from(Sample { name, help, value }: Sample) -> Metric {
-        let (is_counter, value) = match value {
-            Value::Counter(n) => (true, n as f64),
-            Value::CounterF64(n) => (true, n),
-            Value::Gauge(n) => (false, n),
+impl Sample {
+    fn with(mut self, label: &'static str, value: impl ToString) -> Sample {
+        self.labels.push((label, value.to_string()));
+        self
+    }
+
+    /// Its lines in both formats.
+    fn series(&self) -> Vec<Metric> {
+        let (help, is_counter) = (self.help, !matches!(self.value, Value::Gauge(_)));
+        let one = |suffix, value| Metric {
+            name: format!("crema_{}{suffix}", self.name),
+            labels: self.labels.clone(),
+            help,
+            is_counter,
+            value,
         };
-        let name = name.strip_suffix("_total").unwrap_or(name);
-        Metric { name: format!("crema_{name}{}", if is_counter { "_total" } else { "" }), help, is_counter, value }
+        let histogram = match &self.value {
+            Value::Counter(value) => return vec![one("_total", *value)],
+            Value::Gauge(value) => return vec![one("", *value)],
+            Value::Histogram(histogram) => histogram,
+        };
+        let bounds = BOUNDS_US.iter().map(|micros| format!("{:?}", *micros as f64 / 1e6)).chain(["+Inf".to_owned()]);
+        let (mut all, mut count) = (Vec::new(), 0);
+        for (bound, in_bucket) in bounds.zip(histogram.counts) {
+            count += in_bucket;
+            all.push(Metric { labels: [&self.labels[..], &[("le", bound)]].concat(), ..one("_bucket", count as f64) });
+        }
+        all.extend([one("_sum", histogram.sum_nanos as f64 / 1e9), one("_count", count as f64)]);
+        all
+    }
+
+    /// The formats only differ here, and in the last line of the page.
+    fn description(&self, format: Format) -> String {
+        let (kind, suffix) = match self.value {
+            Value::Counter(_) => ("counter", if format == Format::Prometheus { "_total" } else { "" }),
+            Value::Gauge(_) => ("gauge", ""),
+            Value::Histogram(_) => ("histogram", ""),
+        };
+        let name = format!("crema_{}{suffix}", self.name);
+        let unit = ["seconds", "bytes"].into_iter().find(|unit| format == Format::OpenMetrics && name.ends_with(unit));
+        let unit = unit.map_or(String::new(), |unit| format!("# UNIT {name} {unit}\n"));
+        format!("# HELP {name} {}.\n# TYPE {name} {kind}\n{unit}", self.help)
     }
 }
 
-#[derive(Debug)]
 pub(crate) struct Metrics {
-    registry: Registry,
-    scrape: Arc<Scrape>,
+    node: NodeId,
+    sources: Vec<Source>,
+    process: ProcessStats,
 }
 
 impl Metrics {
     pub(crate) fn new(node: NodeId, sources: Vec<Source>) -> Metrics {
-        let mut registry = Registry::with_prefix("crema");
-        let build = vec![("version", env!("CARGO_PKG_VERSION").to_owned()), ("node", node.0.to_string())];
-        registry.register("build", "Version of this node's program", Info::new(build));
-        let scrape = Arc::new(Scrape { host: Mutex::default(), sources, process: ProcessStats::new() });
-        registry.register_collector(Box::new(Collected(scrape.clone())));
-        Metrics { registry, scrape }
+        Metrics { node, sources, process: ProcessStats::new() }
     }
 
-    /// `None` means that the driver has stopped, and omits its metrics.
-    pub(crate) fn render(&self, host: Option<HostStatus>) -> String {
-        *self.scrape.host.lock().expect("no panic while held") = host;
+    /// Without `host`, the driver has stopped, and its metrics are missing.
+    pub(crate) fn render(&self, host: Option<HostStatus>, format: Format) -> String {
         let mut text = String::new();
-        // An incomplete page would be misleading.
-        match prometheus_client::encoding::text::encode(&mut text, &self.registry) {
-            Ok(()) => text,
-            Err(_) => "# EOF\n".to_owned(),
+        for family in self.samples(host).chunk_by(|a, b| a.name == b.name) {
+            text += &family[0].description(format);
+            for Metric { name, labels, value, .. } in family.iter().flat_map(Sample::series) {
+                let labels: Vec<String> = labels.iter().map(|(label, value)| format!("{label}=\"{value}\"")).collect();
+                let labels = if labels.is_empty() { String::new() } else { format!("{{{}}}", labels.join(",")) };
+                text += &format!("{name}{labels} {value}\n");
+            }
         }
+        if format == Format::OpenMetrics { text + "# EOF\n" } else { text }
+    }
+
+    /// The present values, like [`Metrics::render`].
+    pub(crate) fn values(&self, host: Option<HostStatus>) -> Vec<Metric> {
+        self.samples(host).iter().flat_map(Sample::series).collect()
+    }
+
+    fn samples(&self, host: Option<HostStatus>) -> Vec<Sample> {
+        let build = gauge("build_info", "Always 1. The labels name this node and the version of its program", 1.0);
+        let mut samples = vec![build.with("version", env!("CARGO_PKG_VERSION")).with("node", self.node)];
+        host.inspect(|status| host_samples(status, &mut samples));
+        self.sources.iter().for_each(|source| source(&mut samples));
+        self.process.sample(&mut samples);
+        samples.sort_by_key(|sample| sample.name);
+        samples
     }
 }
 
-impl Metrics {
-    /// The present values, like [`Metrics::render`].
-    pub(crate) fn values(&self, host: Option<HostStatus>) -> Vec<Metric> {
-        *self.scrape.host.lock().expect("no panic while held") = host;
-        self.scrape.samples().into_iter().map(Metric::from).collect()
+pub(crate) fn problem_samples(cluster: &Cluster, into: &mut Vec<Sample>) {
+    let found = cluster.found_here();
+    let help = "1 while this node finds a problem of this kind, else 0. Its log and the live page say what to do";
+    for kind in KINDS {
+        let is_found = found.iter().any(|problem| problem.kind == kind.name);
+        into.push(gauge("problem", help, is_found.into()).with("kind", kind.name));
     }
 }
 
@@ -138,9 +197,14 @@ pub(crate) fn driver_samples(stats: &DriverStats, into: &mut Vec<Sample>) {
     count("driver_long_polls", "Rounds that ended with work left over", &stats.long_polls);
     let busy = stats.busy_nanos.load(Relaxed) as f64 / 1e9;
     let help = "Time that the driver has spent in rounds, without sleep";
-    into.push(Sample { name: "driver_busy_seconds", help, value: Value::CounterF64(busy) });
+    into.push(Sample { name: "driver_busy_seconds", help, labels: Vec::new(), value: Value::Counter(busy) });
     let longest = stats.longest_round_nanos.load(Relaxed) as f64 / 1e9;
     into.push(gauge("driver_longest_round_seconds", "Longest round of the driver", longest));
+    into.push(gauge(
+        "driver_queued_inputs",
+        "Inputs that were left waiting by the last round of the driver",
+        stats.queued_inputs.load(Relaxed) as f64,
+    ));
     let connections = stats.connections.load(Relaxed) as f64;
     into.push(gauge("driver_connections", "Client connections known to the driver", connections));
 }
@@ -159,17 +223,13 @@ pub(crate) fn peer_samples(stats: &PeerStats, into: &mut Vec<Sample>) {
     count("peer_over_limit", "Incoming peer connections over a limit", &stats.over_limit);
     count("peer_oversize", "Peer streams closed because a frame was too long", &stats.oversize);
     count("peer_distrusted", "Peer streams closed because frames did not decode", &stats.distrusted);
-    count("peer_frames_in", "Frames received from peers", &stats.frames_in);
-    count("peer_bytes_in", "Bytes of frames received from peers", &stats.bytes_in);
-    count("peer_frames_out", "Frames written to peers", &stats.frames_out);
-    count("peer_bytes_out", "Bytes of frames written to peers", &stats.bytes_out);
+    count("peer_received_frames", "Frames received from peers", &stats.frames_in);
+    count("peer_received_bytes", "Bytes of frames received from peers", &stats.bytes_in);
+    count("peer_sent_frames", "Frames written to peers", &stats.frames_out);
+    count("peer_sent_bytes", "Bytes of frames written to peers", &stats.bytes_out);
+    count("snapshot_sent_bytes", "Bytes of snapshot transfers to peers, before compression", &stats.snapshot_bytes_out);
     count(
-        "peer_snapshot_bytes_out",
-        "Bytes of snapshot transfers to peers, before compression",
-        &stats.snapshot_bytes_out,
-    );
-    count(
-        "peer_snapshot_wire_bytes_out",
+        "snapshot_sent_compressed_bytes",
         "Bytes of snapshot transfers to peers, after compression",
         &stats.snapshot_wire_bytes_out,
     );
@@ -179,28 +239,43 @@ pub(crate) fn peer_samples(stats: &PeerStats, into: &mut Vec<Sample>) {
     count("peer_links_up", "Connections to peers that were established", &stats.links_up);
     count("peer_reconnects", "Connections to peers that were established again", &stats.reconnects);
     count("peer_driver_full", "Times a peer connection found the driver's queue full", &stats.driver_full);
-    into.push(gauge("peer_incoming", "Current incoming peer connections", stats.incoming.load(Relaxed) as f64));
+    into.push(gauge(
+        "peer_incoming_connections",
+        "Current incoming peer connections",
+        stats.incoming.load(Relaxed) as f64,
+    ));
 }
 
 /// Absent without a data directory.
 pub(crate) fn log_samples(stats: &LogStats, into: &mut Vec<Sample>) {
     let mut count = |name, help, value: &AtomicU64| into.push(counter(name, help, value.load(Relaxed)));
     count("log_syncs", "Writes to the log on disk, each synced once", &stats.syncs);
-    count("log_batches", "Batches of driver rounds that these syncs made durable", &stats.batches);
-    count("log_entries_written", "Entries of all replicas that these syncs made durable", &stats.entries);
+    count("log_batches", "Batches of driver rounds written to the log on disk", &stats.batches);
+    count("log_entries_written", "Entries of all replicas written to the log on disk", &stats.entries);
+    count("log_written_bytes", "About how many bytes were written to the log on disk", &stats.bytes);
+    into.push(gauge(
+        "log_queued_bytes",
+        "Bytes that wait to be written to the log on disk",
+        stats.waiting.load(Relaxed) as f64,
+    ));
+    into.push(histogram(
+        "disk_sync_duration_seconds",
+        "Time of a write to the log on disk, with its sync",
+        stats.sync_times.get(),
+    ));
 }
 
 pub(crate) fn front_samples(front: &FrontConfig, into: &mut Vec<Sample>) {
     let (stats, memory) = (&front.stats, &front.client_memory);
     let mut count = |name, help, value: &AtomicU64| into.push(counter(name, help, value.load(Relaxed)));
-    count("resp_accepted", "RESP connections accepted, including refused ones", &stats.accepted);
-    count("resp_rejected", "RESP connections refused because there were too many", &stats.rejected);
-    count("resp_accept_errors", "Failures to accept a RESP connection", &stats.accept_errors);
-    count("resp_bytes_in", "Bytes read from RESP clients", &stats.bytes_in);
-    count("resp_bytes_out", "Bytes written to RESP clients", &stats.bytes_out);
-    count("resp_protocol_errors", "RESP connections closed because of protocol errors", &stats.protocol_errors);
-    count("resp_auth_failures", "Failed authentications of RESP clients", &stats.auth_failures);
-    count("resp_holds", "RESP commands that waited for a placement or a leader", &stats.holds);
+    count("connections_accepted", "Redis connections accepted, including refused ones", &stats.accepted);
+    count("connections_refused", "Redis connections refused because there were too many", &stats.rejected);
+    count("connection_accept_errors", "Failures to accept a Redis connection", &stats.accept_errors);
+    count("clients_received_bytes", "Bytes read from Redis clients", &stats.bytes_in);
+    count("clients_sent_bytes", "Bytes written to Redis clients", &stats.bytes_out);
+    count("protocol_errors", "Redis connections closed because of protocol errors", &stats.protocol_errors);
+    count("slow_commands", "Redis commands that took longer than slowlog-log-slower-than", &stats.slow);
+    count("commands_held", "Redis commands that waited for a placement or a leader", &stats.holds);
     count(
         "clients_evicted",
         "Clients disconnected because there was not enough memory for all",
@@ -209,16 +284,32 @@ pub(crate) fn front_samples(front: &FrontConfig, into: &mut Vec<Sample>) {
     count("slow_subscribers", "Subscribers disconnected because they did not read messages", &stats.slow_subscribers);
     let total = stats.total();
     into.extend([
-        counter("resp_commands", "RESP commands answered", total.calls),
-        counter("resp_reads_leased", "RESP reads answered under a lease without the driver", total.leased),
-        counter("resp_hits", "Values that RESP clients have read", total.hits),
-        counter("resp_misses", "Keys without a value that RESP clients have tried to read", total.misses),
+        counter("commands", "Redis commands answered", total.calls + total.rejected),
+        counter("command_errors", "Redis commands with an error as their reply", total.failed + total.rejected),
+        counter("failed_logins", "Wrong passwords of Redis and HTTP clients", front.logins.failures()),
+        counter("reads_leased_direct", "Redis reads answered under a lease without the driver", total.leased),
+        counter("hits", "Values that Redis clients have read", total.hits),
+        counter("misses", "Keys without a value that Redis clients have tried to read", total.misses),
+    ]);
+    for (family, times) in stats.latency() {
+        let help = "Time from taking a Redis command until its reply is ready";
+        into.push(histogram("command_duration_seconds", help, times).with("family", family));
+    }
+    let max_memory = front.memory.max_memory;
+    into.extend([
+        gauge("memory_limit_bytes", "The setting max_memory; 0 without a limit", max_memory as f64),
+        gauge(
+            "data_limit_bytes",
+            "The part of max_memory that keys and values can use at most; 0 without a limit",
+            data_limit(max_memory) as f64,
+        ),
+        gauge("connections_limit", "The setting max_clients", front.max_clients.load(Relaxed) as f64),
     ]);
     let help = "Memory that clients hold: requests, replies and buffers";
     into.push(gauge("clients_memory_bytes", help, memory.used() as f64));
     into.push(gauge("clients_memory_limit_bytes", "Current memory limit for clients", memory.limit() as f64));
     let connected = stats.connected.load(Relaxed) as f64;
-    into.push(gauge("resp_connections", "Current RESP connections", connected));
+    into.push(gauge("connections", "Current Redis connections", connected));
 }
 
 pub(crate) fn gossip_samples(stats: &GossipStats, leader_conflicts: u64, into: &mut Vec<Sample>) {
@@ -231,9 +322,9 @@ pub(crate) fn gossip_samples(stats: &GossipStats, leader_conflicts: u64, into: &
             stats.refused_members,
         ),
         counter("gossip_received_messages", "Gossip messages received", stats.received_messages),
-        counter("gossip_received_bytes", "Bytes of these messages, before encryption", stats.received_bytes),
+        counter("gossip_received_bytes", "Bytes of received gossip messages, after decryption", stats.received_bytes),
         counter("gossip_sent_messages", "Gossip messages sent", stats.sent_messages),
-        counter("gossip_sent_bytes", "Bytes of these messages, before encryption", stats.sent_bytes),
+        counter("gossip_sent_bytes", "Bytes of sent gossip messages, before encryption", stats.sent_bytes),
         counter(
             "gossip_dropped_messages",
             "Gossip messages dropped because a node was too slow",
@@ -267,60 +358,37 @@ fn host_samples(status: &HostStatus, into: &mut Vec<Sample>) {
         sum(|o| o.bytes),
     ));
     into.push(gauge("log_entries", "Log entries in memory of this node's replicas", sum(|o| o.log_entries)));
-    for &(name, value) in &status.counters {
-        into.push(counter(name, "Events in consensus and gateway", value));
+    let lag = own().filter_map(|o| o.lag).map(|(_, entries)| entries).max().unwrap_or(0);
+    into.extend([
+        gauge(
+            "keys_led",
+            "Keys in the shards that this node leads. The sum over all nodes counts each key once",
+            sum(|o| if o.leads { o.keys } else { 0 }),
+        ),
+        gauge(
+            "replication_lag_entries",
+            "Most committed log entries that a voting replica lacks, in the shards that this node leads",
+            lag as f64,
+        ),
+        gauge(
+            "uncommitted_bytes",
+            "Writes that this node has taken as the leader, and that no majority has yet",
+            sum(|o| o.backlog_bytes),
+        ),
+        gauge(
+            "requests_in_flight",
+            "Requests of this node's clients that wait for a leader's answer",
+            status.in_flight as f64,
+        ),
+        histogram(
+            "commit_duration_seconds",
+            "Time from the proposal of a log entry until a majority has it and the leader has applied it",
+            status.commit_times,
+        ),
+    ]);
+    for &(name, help, value) in &status.counters {
+        into.push(counter(name, help, value));
     }
-}
-
-struct Scrape {
-    host: Mutex<Option<HostStatus>>,
-    sources: Vec<Source>,
-    process: ProcessStats,
-}
-
-impl fmt::Debug for Scrape {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Scrape({} sources)", self.sources.len())
-    }
-}
-
-impl Scrape {
-    fn samples(&self) -> Vec<Sample> {
-        let mut samples = Vec::with_capacity(64);
-        if let Some(status) = &*self.host.lock().expect("no panic while held") {
-            host_samples(status, &mut samples);
-        }
-        for source in &self.sources {
-            source(&mut samples);
-        }
-        self.process.sample(&mut samples);
-        // OpenMetrics does not allow duplicate names. The first value stays.
-        samples.sort_by_key(|s| s.name);
-        samples.dedup_by_key(|s| s.name);
-        samples
-    }
-}
-
-#[derive(Debug)]
-struct Collected(Arc<Scrape>);
-
-impl Collector for Collected {
-    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        for Sample { name, help, value } in self.0.samples() {
-            match value {
-                Value::Counter(v) => write(&mut encoder, name, help, &ConstCounter::new(v))?,
-                Value::CounterF64(v) => write(&mut encoder, name, help, &ConstCounter::new(v))?,
-                Value::Gauge(v) => write(&mut encoder, name, help, &ConstGauge::new(v))?,
-            }
-        }
-        Ok(())
-    }
-}
-
-fn write<M: EncodeMetric>(encoder: &mut DescriptorEncoder<'_>, name: &str, help: &str, metric: &M) -> fmt::Result {
-    // The text format adds `_total` itself.
-    let name = name.strip_suffix("_total").unwrap_or(name);
-    metric.encode(encoder.encode_descriptor(name, help, None, metric.metric_type())?)
 }
 
 struct ProcessStats {
@@ -347,7 +415,7 @@ impl ProcessStats {
         let cpu = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
         let seconds = cpu.tv_sec as f64 + cpu.tv_nsec as f64 / 1e9;
         let help = "Processor time of the process, user and system";
-        into.push(Sample { name: "process_cpu_seconds", help, value: Value::CounterF64(seconds) });
+        into.push(Sample { name: "process_cpu_seconds", help, labels: Vec::new(), value: Value::Counter(seconds) });
     }
 }
 
@@ -373,22 +441,31 @@ mod tests {
         let sources: Vec<Source> = vec![
             Box::new(move |into| view_samples(&view, into)),
             Box::new(|into| {
-                into.push(counter("frames_total", "Frames", 5));
-                into.push(counter("frames_total", "Frames", 6));
+                into.extend([
+                    counter("frames", "Frames", 5).with("way", "in"),
+                    counter("frames", "Frames", 6).with("way", "out"),
+                ]);
+                let mut times = Histogram::default();
+                [1_000_000, 2_000_000_000].into_iter().for_each(|nanos| times.add(nanos));
+                into.push(histogram("wait_seconds", "Waits", times));
             }),
         ];
         let metrics = Metrics::new(NodeId(1), sources);
-        let page = metrics.render(Some(fake.status));
+        let page = metrics.render(Some(fake.status), Format::OpenMetrics);
         for line in [
             "crema_proposals_total 12",
-            "crema_frames_total 5",
-            "crema_shards 2.0",
-            "crema_shards_led 1.0",
-            "crema_shards_leaderless 1.0",
-            "crema_peers_live 1.0",
-            "crema_replicas 1.0",
-            "crema_keys 5.0",
-            "crema_ready 1.0",
+            "# TYPE crema_frames counter",
+            "crema_frames_total{way=\"out\"} 6",
+            "crema_wait_seconds_bucket{le=\"0.001\"} 1",
+            "crema_wait_seconds_bucket{le=\"+Inf\"} 2",
+            "crema_wait_seconds_sum 2.001",
+            "crema_shards 2",
+            "crema_shards_led 1",
+            "crema_shards_leaderless 1",
+            "crema_peers_live 1",
+            "crema_replicas 1",
+            "crema_keys 5",
+            "crema_ready 1",
         ] {
             assert!(page.lines().any(|l| l == line), "{line} is missing in\n{page}");
         }
@@ -399,7 +476,12 @@ mod tests {
         assert!(page.ends_with("# EOF\n"));
         let types: Vec<_> = page.lines().filter(|l| l.starts_with("# TYPE")).collect();
         assert_eq!(types.len(), types.iter().collect::<BTreeSet<_>>().len(), "a name occurs twice in\n{page}");
-        assert!(!metrics.render(None).contains("crema_keys"));
+        let page = metrics.render(None, Format::Prometheus);
+        assert!(
+            !page.contains("crema_keys")
+                && !page.contains("# EOF")
+                && page.contains("# TYPE crema_frames_total counter")
+        );
     }
 
     #[cfg(target_os = "linux")]
@@ -407,9 +489,9 @@ mod tests {
     fn process_metrics_are_available() {
         let mut samples = Vec::new();
         ProcessStats::new().sample(&mut samples);
-        let value = |name| samples.iter().find(|s| s.name == name).unwrap_or_else(|| panic!("{name}")).value;
+        let value = |name| samples.iter().find(|s| s.name == name).unwrap_or_else(|| panic!("{name}")).value.clone();
         assert!(matches!(value("process_resident_memory_bytes"), Value::Gauge(b) if b > 100_000.0));
         assert!(matches!(value("process_open_fds"), Value::Gauge(n) if n >= 1.0));
-        assert!(matches!(value("process_cpu_seconds"), Value::CounterF64(s) if s > 0.0));
+        assert!(matches!(value("process_cpu_seconds"), Value::Counter(s) if s > 0.0));
     }
 }

@@ -3,6 +3,7 @@
 //! One request per connection. Health checks are always answered, because an orchestrator kills processes that do not
 //! answer.
 
+use crate::http::auth::{Caller, LOGIN_PATH};
 use crate::http::handlers::{is_health, reason_400, reason_503};
 use crate::net::tls::ClientTls;
 use crate::net::unauthenticated::{Replacement, UnauthenticatedLimit, UnauthenticatedSlot};
@@ -23,7 +24,7 @@ pub(crate) const MAX_WAITING_OF_ONE: usize = 32;
 const MAX_CLOSING: usize = 64;
 
 /// Longer than a recovery may take.
-const CONNECTION_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const CONNECTION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Dropping it stops the server soon after.
 #[derive(Debug)]
@@ -72,7 +73,8 @@ async fn accept(listener: tokio::net::TcpListener, router: Router, tls: ClientTl
             }
         };
         let (slot, replacement) = waiting.admit(addr.ip());
-        let arrival = Arrival { slot: Mutex::new(Some(slot)), permits: permits.clone(), permit: Mutex::default() };
+        let arrival =
+            Arrival { ip: addr.ip(), slot: Mutex::new(Some(slot)), permits: permits.clone(), permit: Mutex::default() };
         connections.spawn(serve_one(stream, router.clone(), tls.clone(), arrival, replacement, head));
     }
 }
@@ -80,6 +82,7 @@ async fn accept(listener: tokio::net::TcpListener, router: Router, tls: ClientTl
 /// A connection first counts as waiting, then as a request. Health checks are not counted as requests.
 #[derive(Debug)]
 struct Arrival {
+    ip: std::net::IpAddr,
     slot: Mutex<Option<UnauthenticatedSlot>>,
     permits: Arc<Semaphore>,
     /// Held until the connection closes, because an unread response uses memory too.
@@ -89,6 +92,10 @@ struct Arrival {
 impl Arrival {
     /// Returns false if there are too many requests.
     fn head(&self, path: &str) -> bool {
+        // A client without the password can send or read slowly here. So a newer connection can still replace this one.
+        if path == LOGIN_PATH || super::live::is_file(path) {
+            return true;
+        }
         self.slot.lock().expect("no panic while held").take();
         if is_health(path) {
             return true;
@@ -120,7 +127,8 @@ async fn serve_one(
             Ok(Err(error)) => return tracing::debug!(%error, "an HTTP client has no TLS connection"),
             Err(_) => return,
         };
-        let service = hyper::service::service_fn(|request: hyper::Request<hyper::body::Incoming>| {
+        let service = hyper::service::service_fn(|mut request: hyper::Request<hyper::body::Incoming>| {
+            request.extensions_mut().insert(Caller { ip: arrival.ip, uses_tls: is_secure });
             let path = request.uri().path();
             let answer = if !arrival.head(path) {
                 Err(reason_503("too many concurrent requests: retry later".to_owned()))
@@ -167,6 +175,7 @@ async fn serve_one(
 pub(crate) mod tests {
     use super::*;
     use crate::driver::Recover;
+    use crate::http::auth::Auth;
     use crate::http::bodies::GossipMember;
     use crate::http::bodies::name_shards;
     use crate::http::handlers::AdminSource;
@@ -174,7 +183,6 @@ pub(crate) mod tests {
     use crate::http::handlers::Facts;
     use crate::http::handlers::members_body;
     use crate::http::handlers::router;
-    use crate::net::credentials::Password;
     use crema_core::NodeId;
     use crema_core::ShardId;
     use crema_core::{ClusterUuid, Epoch, Incarnation, LogIndex, ReplicaId, SlotRange, Term};
@@ -217,7 +225,11 @@ pub(crate) mod tests {
         fn members(&self) -> Option<Vec<GossipMember>> {
             self.members.clone()
         }
-        fn metrics(&self) -> BoxFuture<'_, String> {
+        fn cluster(&self) -> tokio::sync::watch::Receiver<crate::observe::cluster::Cluster> {
+            tokio::sync::watch::channel(Default::default()).1
+        }
+        fn operator_change(&self, _: String) {}
+        fn metrics(&self, _: crate::http::metrics::Format) -> BoxFuture<'_, String> {
             Box::pin(std::future::ready("# EOF\n".to_owned()))
         }
         fn facts(&self) -> &Facts {
@@ -278,6 +290,7 @@ pub(crate) mod tests {
             asleep: false,
             leads: true,
             log_entries: 1,
+            ..OwnReplica::default()
         };
         let status = |shard: u32, own| ShardStatus {
             shard: ShardId(shard),
@@ -294,7 +307,8 @@ pub(crate) mod tests {
             meta_leader: Some(NodeId(2)),
             meta: vec![],
             moves_open: 0,
-            counters: vec![("proposals", 12)],
+            counters: vec![("proposals", "Proposals", 12)],
+            ..HostStatus::default()
         };
         let gossip_member = |n: u64, state| GossipMember {
             node: NodeId(n),
@@ -347,7 +361,7 @@ pub(crate) mod tests {
     async fn serve(fake: Fake) -> (AdminServer, std::net::SocketAddr) {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = listener.local_addr().unwrap();
-        (AdminServer::start(listener, router(Arc::new(fake), Password::default()), ClientTls::default()), addr)
+        (AdminServer::start(listener, router(Arc::new(fake), Auth::default()), ClientTls::default()), addr)
     }
 
     async fn raw(addr: std::net::SocketAddr, request: &[u8]) -> String {
@@ -365,16 +379,19 @@ pub(crate) mod tests {
     }
 
     #[tokio::test]
-    async fn only_health_checks_work_without_the_password() {
+    async fn only_health_checks_and_the_empty_page_work_without_the_password() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = listener.local_addr().unwrap();
         let secret = crate::net::credentials::Secret::new("s3cret");
-        let _server =
-            AdminServer::start(listener, router(Arc::new(fake()), Some(secret.clone()).into()), ClientTls::default());
-        for path in ["/livez", "/readyz"] {
+        let _server = AdminServer::start(
+            listener,
+            router(Arc::new(fake()), Auth { password: Some(secret.clone()).into(), ..Auth::default() }),
+            ClientTls::default(),
+        );
+        for path in ["/livez", "/readyz", "/", "/page.js"] {
             assert_ne!(get(addr, path).await.0, 401, "{path}");
         }
-        for path in ["/metrics", "/v1/status", "/v1/shards", "/v1/nowhere", "/"] {
+        for path in ["/metrics", "/v1/status", "/v1/shards", "/v1/nowhere", "/v1/live", "/v1/overview", "/v1/history"] {
             assert_eq!(get(addr, path).await.0, 401, "{path}");
         }
         for (given, code) in [("Bearer s3cret", 200), ("Bearer s3cre", 401), ("Bearer s3cret2", 401), ("s3cret", 401)] {
@@ -389,6 +406,16 @@ pub(crate) mod tests {
         };
         assert!(raw(addr, post("").as_bytes()).await.starts_with("HTTP/1.1 401"));
         assert!(raw(addr, post("Authorization: Bearer s3cret\r\n").as_bytes()).await.starts_with("HTTP/1.1 200"));
+        let head = "POST /v1/login HTTP/1.1\r\nHost: x\r\nContent-Type: application/json\r\nContent-Length: 21";
+        let login =
+            async |password: &str| raw(addr, format!("{head}\r\n\r\n{{\"password\":\"{password}\"}}").as_bytes()).await;
+        let (wrong, right) = (login("s3creT").await, login("s3cret").await);
+        assert!(wrong.starts_with("HTTP/1.1 401") && !wrong.contains("set-cookie"), "{wrong}");
+        let cookie = right.split_once("set-cookie: ").and_then(|(_, rest)| rest.split(';').next()).expect(&right);
+        let cookie = format!("Cookie: {cookie}\r\n");
+        let stream = raw(addr, format!("GET /v1/live HTTP/1.1\r\nHost: x\r\n{cookie}\r\n").as_bytes()).await;
+        assert!(stream.contains("data: {\"cluster\""), "{stream}");
+        assert!(raw(addr, post(&cookie).as_bytes()).await.starts_with("HTTP/1.1 401"), "the page can change nothing");
         let endpoint = |password| crate::http::client::AdminEndpoint {
             password,
             ..crate::http::client::AdminEndpoint::open(addr.to_string())
@@ -410,7 +437,7 @@ pub(crate) mod tests {
         let serve = async |tls: ClientTls| {
             let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
             let addr = listener.local_addr().unwrap();
-            (AdminServer::start(listener, router(Arc::new(fake()), Password::default()), tls), addr)
+            (AdminServer::start(listener, router(Arc::new(fake()), Auth::default()), tls), addr)
         };
         let ask = async |addr: std::net::SocketAddr, trusted: Option<u8>| {
             let endpoint =
@@ -539,7 +566,9 @@ pub(crate) mod tests {
         assert!(!raw(addr, long.as_bytes()).await.contains(" 200 "));
         assert!(!raw(addr, b"\x00\xff\r\n\r\n").await.contains(" 200 "));
         assert_eq!(get(addr, "/livez").await.0, 200, "the server still works");
-        let metrics = raw(addr, b"GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n").await;
+        assert!(raw(addr, b"GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n").await.contains("text/plain; version=0.0.4"));
+        let metrics =
+            raw(addr, b"GET /metrics HTTP/1.1\r\nHost: x\r\nAccept: application/openmetrics-text\r\n\r\n").await;
         assert!(metrics.contains("openmetrics-text") && metrics.ends_with("# EOF\n"), "{metrics}");
     }
 
@@ -552,7 +581,7 @@ pub(crate) mod tests {
         (
             AdminServer::start_with(
                 listener,
-                router(source, Password::default()),
+                router(source, Auth::default()),
                 ClientTls::default(),
                 Duration::from_secs(86_400),
             ),
@@ -608,6 +637,7 @@ pub(crate) mod tests {
                 slow.push(stream);
             }
             assert_eq!(get(addr, "/v1/status").await.0, 503);
+            assert_eq!(get(addr, "/page.js").await.0, 200, "strangers get no permit that they could keep");
             assert_eq!(get(addr, "/livez").await.0, 200);
             assert_eq!(get(addr, "/readyz").await.0, 200);
             slow.pop();

@@ -3,6 +3,7 @@
 pub(crate) mod address;
 pub(crate) mod credentials;
 pub(crate) mod log_limit;
+pub(crate) mod login;
 pub(crate) mod tls;
 pub(crate) use crema_gossip::secure::unauthenticated;
 

@@ -89,6 +89,8 @@ pub struct NodeConfig {
     pub tls_files: Option<TlsFiles>,
     /// Refuses plain connections of Redis and HTTP clients.
     pub require_tls: bool,
+    /// Wrong passwords delay further logins from their address.
+    pub login_delay: bool,
     pub requirepass: Option<Secret>,
     pub request_deadline: Duration,
     pub reads: ReadMode,
@@ -105,6 +107,16 @@ pub struct NodeConfig {
     pub snapshot_rate: u64,
     /// Records everything that the node receives.
     pub record: Option<RecordOptions>,
+    /// Sends traces of sampled requests.
+    pub traces: Option<TraceOptions>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TraceOptions {
+    /// `host:port` of a collector that takes OTLP over plain HTTP.
+    pub addr: String,
+    /// One of this many requests is traced. At least 1.
+    pub one_in: u32,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]

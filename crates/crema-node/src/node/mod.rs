@@ -20,6 +20,7 @@ use crate::driver::core_thread::CoreThread;
 use crate::driver::host::NodeHost;
 use crate::driver::storage::{Opened, Storage};
 use crate::driver::{Driver, DriverHandle, Input};
+use crate::http::auth::Auth;
 use crate::http::bodies::{MemberBody, name_shards};
 use crate::http::handlers::{Facts, members_body, not_ready, router};
 use crate::http::metrics;
@@ -36,9 +37,9 @@ use crate::node::directories::{open_state, open_storage, random};
 use crate::node::gossip::{GossipContext, Membership};
 use crate::node::status::{DRIVER_ANSWER, Watch};
 use crate::node::tasks::{
-    KEY_FILE_CHECK_INTERVAL, follow_callers, follow_data, follow_events, follow_resident, superseded_timeout,
-    watch_registration,
+    KEY_FILE_CHECK_INTERVAL, follow_callers, follow_events, follow_resident, superseded_timeout, watch_registration,
 };
+use crate::observe::cluster::Cluster;
 use crate::peers::end_report::EndReports;
 use crate::peers::{PeerOptions, Peers, PeersConfig, PeersHandle};
 use crate::resp::shortage::relieve;
@@ -67,8 +68,10 @@ pub(crate) mod config;
 pub(crate) mod directories;
 pub(crate) mod gossip;
 pub(crate) mod memory;
+mod observer;
 mod status;
 mod tasks;
+mod traces;
 
 const DRAIN_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 pub(crate) const RESP_DRAIN: Duration = Duration::from_secs(3);
@@ -283,6 +286,9 @@ impl Node {
             }
         }
 
+        let (cluster, observed) = watch::channel(Cluster::new(config.cluster.clone(), driver.view()));
+        let mut sources = metric_sources(&driver, &peers, membership.as_ref(), &front, log_stats.clone());
+        sources.push(Box::new(move |into| metrics::problem_samples(&observed.borrow(), into)));
         let watch = Arc::new(Watch {
             incarnation,
             peers: peers.clone(),
@@ -295,10 +301,9 @@ impl Node {
                 gossip_addr: gossip_addr.map(|addr| addr.to_string()),
                 metadata: config.metadata.clone(),
             },
-            metrics: Metrics::new(
-                config.node_id,
-                metric_sources(&driver, &peers, membership.as_ref(), &front, log_stats),
-            ),
+            metrics: Metrics::new(config.node_id, sources),
+            cluster,
+            telemetry: front.telemetry.clone(),
             driver,
             membership,
             draining: AtomicBool::new(false),
@@ -307,17 +312,22 @@ impl Node {
             rivalry: Mutex::new(None),
             view_changed,
         });
+        let (password, logins) = (front.requirepass.clone(), front.logins.clone());
+        let auth = Auth { password, logins, node: config.node_id, key: [entropy()?, entropy()?] };
         let admin = http.map(|bound| {
-            let router = router(watch.clone(), front.requirepass.clone());
+            let router = router(watch.clone(), auth);
             AdminServer::start(bound.listener, router, certificates.tls.clone())
         });
         let mut tasks = vec![
             tokio::spawn(watch_registration(watch.clone(), was_in_cluster, superseded_timeout(&config.gossip.tuning))),
             tokio::spawn(follow_events(watch.clone(), outputs.events, data_dir, (book.clone(), peers.clone()))),
         ];
+        tasks.push(tokio::spawn(observer::observe(watch.clone(), front.clone(), log_stats)));
+        if let Some(options) = config.traces.clone() {
+            tasks.push(tokio::spawn(traces::export(watch.driver.clone(), watch.facts.clone(), options)));
+        }
         tasks.push(tokio::spawn(follow_callers(book.clone(), peers.clone())));
         if config.bind.redis.is_some() || config.bind.redis_cluster.is_some() {
-            tasks.push(tokio::spawn(follow_data(watch.driver.clone(), front.clone())));
             tasks.push(tokio::spawn(relieve(front.clone())));
             tasks.push(tokio::spawn(end_watches(watch.driver.client(), front.clone())));
         }
@@ -519,6 +529,10 @@ impl Node {
 
     pub(crate) fn set_max_clients(&self, most: usize) {
         self.inner.front.max_clients.store(most, Ordering::Relaxed);
+    }
+
+    pub(crate) fn operator_change(&self, text: String) {
+        self.inner.front.telemetry.operator_change(text);
     }
 
     /// Also affects a shutdown in progress.
@@ -734,6 +748,7 @@ fn view_hook(
 fn front_config(config: &NodeConfig, tls: ClientTls, clients: Arc<ClientMemory>, random: u64) -> FrontConfig {
     let mut front = FrontConfig::new(config.node_id, config.cluster.clone());
     front.tls = tls;
+    front.logins = Arc::new(crate::net::login::Logins::new(config.login_delay));
     front.watches = Arc::new(NodeWatches::new(random));
     front.requirepass.set(config.requirepass.clone());
     front.deadline = config.request_deadline;

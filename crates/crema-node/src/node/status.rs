@@ -4,9 +4,11 @@ use crate::driver::Input;
 use crate::driver::{DriverHandle, Recover};
 use crate::http::bodies::GossipMember;
 use crate::http::handlers::{AdminSource, BoxFuture, Facts, RECOVER_TIMEOUT};
-use crate::http::metrics::Metrics;
+use crate::http::metrics::{Format, Metrics};
 use crate::node::Failure;
 use crate::node::gossip::Membership;
+use crate::observe::Telemetry;
+use crate::observe::cluster::Cluster;
 use crate::peers::PeersHandle;
 use crema_core::{Incarnation, NodeId};
 use crema_gossip::Member;
@@ -26,6 +28,8 @@ pub(crate) struct Watch {
     pub(super) driver: DriverHandle,
     pub(super) membership: Option<Arc<Membership>>,
     pub(super) metrics: Metrics,
+    pub(super) cluster: watch::Sender<Cluster>,
+    pub(super) telemetry: Arc<Telemetry>,
     pub(super) draining: AtomicBool,
     pub(super) drained: watch::Sender<bool>,
     pub(super) failure: watch::Sender<Option<Failure>>,
@@ -84,6 +88,11 @@ impl AdminSource for Watch {
     fn rivalry(&self) -> Option<String> {
         self.rivalry.lock().expect("no panic while held").clone()
     }
+    fn refusal(&self) -> Option<String> {
+        // If this node is connected to its cluster, the other node has the wrong settings.
+        let connected = self.view().nodes.iter().any(|(node, route)| *node != self.facts.node && route.live);
+        self.membership.as_ref().filter(|_| !connected)?.gossip().refusal()
+    }
     fn view(&self) -> Arc<RoutingView> {
         self.driver.view()
     }
@@ -94,8 +103,14 @@ impl AdminSource for Watch {
         let members = self.membership.as_ref()?.gossip().members();
         Some(members.into_iter().map(gossip_member).collect())
     }
-    fn metrics(&self) -> BoxFuture<'_, String> {
-        Box::pin(async { self.metrics.render(self.status().await.ok()) })
+    fn cluster(&self) -> watch::Receiver<Cluster> {
+        self.cluster.subscribe()
+    }
+    fn operator_change(&self, text: String) {
+        self.telemetry.operator_change(text);
+    }
+    fn metrics(&self, format: Format) -> BoxFuture<'_, String> {
+        Box::pin(async move { self.metrics.render(self.status().await.ok(), format) })
     }
     fn facts(&self) -> &Facts {
         &self.facts

@@ -8,14 +8,9 @@ use crate::node::config::GossipTuning;
 use crate::node::memory;
 use crate::node::memory::Pressure;
 use crate::peers::PeersHandle;
-use crate::resp::FrontConfig;
-use crema_core::ShardId;
-use crema_core::state_machine::Removed;
 use crema_shard::ClientMemory;
 use crema_shard::cluster::table::NO_INCARNATION;
 use crema_shard::limits::WHOLE_SHARE;
-use std::collections::HashMap;
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
@@ -197,49 +192,7 @@ pub(super) fn superseded_timeout(tuning: &GossipTuning) -> Duration {
 
 pub(crate) const KEY_FILE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Seconds between questions to the driver.
-const DATA_STATS_INTERVAL: u64 = 5;
-
 pub(crate) const CLIENT_SHRINK_CHECKS: u64 = 8;
-
-/// Updates [`DataStats`] for INFO.
-pub(crate) async fn follow_data(driver: DriverHandle, front: Arc<FrontConfig>) {
-    let (stats, data) = (&front.stats, &front.stats.data);
-    let mut look = tokio::time::interval(Duration::from_secs(1));
-    look.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let sums =
-        || [stats.total().calls, stats.bytes_in.load(Ordering::Relaxed), stats.bytes_out.load(Ordering::Relaxed)];
-    let (mut before, mut since) = (sums(), Instant::now());
-    let mut removed: HashMap<ShardId, Removed> = HashMap::new();
-    data.machine.store(memory::machine().unwrap_or(0), Ordering::Relaxed);
-    for second in 0u64.. {
-        look.tick().await;
-        let (now, elapsed) = (sums(), since.elapsed().as_secs_f64().max(0.001));
-        for (rate, (now, before)) in data.rates.iter().zip(now.iter().zip(before)) {
-            rate.store(((now - before) as f64 / elapsed) as u64, Ordering::Relaxed);
-        }
-        (before, since) = (now, Instant::now());
-        data.resident.store(memory::resident().unwrap_or(0), Ordering::Relaxed);
-        if !second.is_multiple_of(DATA_STATS_INTERVAL) {
-            continue;
-        }
-        let Ok(status) = driver.status().await else {
-            return;
-        };
-        let mut bytes = 0;
-        for (shard, own) in status.shards.iter().filter_map(|shard| Some((shard.shard, shard.own?))) {
-            bytes += own.bytes;
-            // All replicas remove the same keys, so only those of leaders count.
-            let last = removed.insert(shard, own.removed).unwrap_or_default();
-            if own.leads {
-                data.expired.fetch_add(own.removed.expired.saturating_sub(last.expired), Ordering::Relaxed);
-                data.evicted.fetch_add(own.removed.evicted.saturating_sub(last.evicted), Ordering::Relaxed);
-            }
-        }
-        data.bytes.store(bytes, Ordering::Relaxed);
-        data.most_bytes.fetch_max(bytes, Ordering::Relaxed);
-    }
-}
 
 /// Limits the memory for clients and, with a `driver`, for data: see [`Pressure`].
 pub(crate) async fn follow_resident(driver: Option<DriverHandle>, clients: Arc<ClientMemory>, limit: u64) {

@@ -94,9 +94,11 @@ fn joining() -> NodeConfig {
         checkpoint_log_bytes: 512 << 20,
         snapshot_rate: 128 << 20,
         record: None,
+        traces: None,
         tls_certificate: None,
         tls_files: None,
         require_tls: false,
+        login_delay: true,
     }
 }
 
@@ -299,4 +301,33 @@ async fn dropping_a_node_ends_its_driver() {
         }
     };
     tokio::time::timeout(Duration::from_secs(10), ended).await.expect("the thread ends");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_with_the_wrong_key_or_cluster_name_says_so() {
+    let dir = tempfile::tempdir().unwrap();
+    let key = |last: u8| {
+        let file = dir.path().join("key");
+        std::fs::write(&file, (1..32).chain([last]).map(|byte| format!("{byte:02x}")).collect::<String>()).unwrap();
+        Some(crate::net::credentials::SecretFiles::Keys(file).read().unwrap())
+    };
+    for (theirs, secret, cluster, expected) in [
+        (key(1), key(2), "test", "has another cluster key"),
+        (key(1), None, "test", "this node has none"),
+        (None, key(1), "test", "it has no cluster key"),
+        (key(1), key(1), "other", "the same cluster name"),
+        (None, None, "other", "the cluster names \"test\" and \"other\" differ"),
+    ] {
+        let seed = Node::start(NodeConfig { node_id: NodeId(1), secret: theirs, ..joining() }).await.unwrap();
+        let addr = seed.addresses().iter().find(|(key, _)| *key == "gossip_addr").unwrap().1;
+        let seeds = vec![crema_gossip::SeedAddr::Ip(addr)];
+        let node = Node::start(NodeConfig { secret, seeds, cluster: cluster.to_owned(), ..joining() }).await.unwrap();
+        let mut checks = tokio::time::interval(Duration::from_millis(20));
+        let explained = async {
+            while !node.not_ready().is_some_and(|why| why.contains(expected) && why.contains(&addr.to_string())) {
+                checks.tick().await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(30), explained).await.expect(expected);
+    }
 }

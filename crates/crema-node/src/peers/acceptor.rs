@@ -200,8 +200,11 @@ async fn greet_elsewhere(
 /// On failure, returns `None` after sending the reason to a peer.
 async fn greet(shared: &Arc<Shared>, tcp: TcpStream, addr: SocketAddr, places: &Arc<Semaphore>) -> Option<Greeted> {
     let limit = shared.options.handshake_timeout;
+    // Load balancers and `crema doctor` close the connection without a word, to see whether the port is open.
+    let mut is_probe = false;
     let accepted = within(limit, async {
         tcp.set_nodelay(true)?;
+        is_probe = tcp.peek(&mut [0]).await? == 0;
         let mut stream = shared.security.accept(tcp).await?;
         let accepted = accept_hello(shared, &mut stream, places).await?;
         Ok((stream, accepted))
@@ -234,7 +237,7 @@ async fn greet(shared: &Arc<Shared>, tcp: TcpStream, addr: SocketAddr, places: &
                 _ => &shared.stats.garbage,
             };
             add(counter, 1);
-            if let Some(left_out) = shared.accept_log.allow() {
+            if !is_probe && let Some(left_out) = shared.accept_log.allow() {
                 tracing::warn!(%addr, %error, left_out, "closed an incoming connection: the handshake failed");
             }
             None

@@ -60,6 +60,7 @@ fn line(client: &ClientInfo, now: MonoTime) -> Vec<u8> {
     let [sub, psub, ssub] = [0, 1, 2].map(|kind| client.subscriptions[kind].load(Relaxed));
     let (queued, redirect) = (client.queued.load(Relaxed), client.redirect.load(Relaxed));
     let all = [
+        (client.monitors.load(Relaxed), 'O'),
         (sub + psub + ssub > 0, 'P'),
         (queued >= 0, 'x'),
         (redirect >= 0, 't'),

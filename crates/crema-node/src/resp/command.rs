@@ -2,7 +2,7 @@
 //!
 //! The compiler builds a hash table of the names, so a lookup needs no allocation.
 
-use crate::resp::scripts;
+use crate::resp::{diagnostics, scripts};
 use crema_core::command::inspect::Cmd as Inspect;
 use crema_core::command::{self as data, Args};
 use crema_shard::message::Kind;
@@ -19,6 +19,7 @@ pub(crate) type Spec = data::Spec<Cmd>;
 pub(crate) enum Cmd {
     Data(data::Cmd),
     Scripts(scripts::Cmd),
+    Diagnostics(diagnostics::Cmd),
     /// A command that needs a subcommand.
     Container,
     /// The subcommand HELP of any container.
@@ -142,6 +143,10 @@ const LISTENS: u16 = NOSCRIPT | NO_MULTI;
 const GREETING: u16 = NOSCRIPT | LOADING | STALE | FAST | NO_AUTH;
 
 const LOCAL: &[Spec] = &[
+    diagnostics::HOTKEYS,
+    diagnostics::LATENCY,
+    diagnostics::MONITOR,
+    diagnostics::SLOWLOG,
     cluster(Cmd::Asking, "asking", 1, FAST, "3.0.0", "Accepted; moves of slots need no asking here"),
     connection(Cmd::Auth, "auth", -2, GREETING, "1.0.0", "Authenticate the connection"),
     connection(Cmd::Container, "client", -2, 0, "2.4.0", "Commands about connections").with(&[
@@ -272,15 +277,12 @@ const LOCAL: &[Spec] = &[
         tip::NOT_COMBINED,
     ]),
     transactions(Cmd::Multi, "multi", 1, NOSCRIPT | CALM | FAST | UNQUEUED, "1.2.0", "Queue what follows until EXEC"),
-    new(Cmd::Container, "memory", -2, 0, "4.0.0", "Commands about memory").with(&[new(
-        data_cmd(Inspect::MemoryUsage),
-        "memory|usage",
-        -3,
-        READONLY,
-        "4.0.0",
-        "Memory of a key in bytes",
-    )
-    .keyed(2, 2, 1)]),
+    new(Cmd::Container, "memory", -2, 0, "4.0.0", "Commands about memory").with(&[
+        diagnostics::MEMORY_DOCTOR,
+        diagnostics::help("memory|help", "4.0.0"),
+        new(data_cmd(Inspect::MemoryUsage), "memory|usage", -3, READONLY, "4.0.0", "Memory of a key in bytes")
+            .keyed(2, 2, 1),
+    ]),
     new(Cmd::Container, "object", -2, 0, "2.2.3", "Commands about values").group("generic").with(&[
         new(
             data_cmd(Inspect::ObjectEncoding),

@@ -18,22 +18,27 @@
 //! only while the shard owes it no answer. After slots have moved, new commands wait until those of the old placement
 //! are answered.
 
+mod asked;
+mod messages;
+
 use crate::clock;
 use crate::driver::client::{Client, OpenConn};
 use crate::net::off_the_task;
 use crate::resp::decode::Decoder;
+use crate::resp::diagnostics::monitor::Monitor;
+use crate::resp::diagnostics::probe::Probe;
 use crate::resp::encode;
 use crate::resp::inflight::{InFlight, LARGE_VALUE, Part, Step, result_size};
 use crate::resp::order::Unanswered;
 use crate::resp::plan::{self, ClientState, Context, Plan, Replies, plan};
-use crate::resp::pubsub;
 use crate::resp::server::{ClientInfo, FrontConfig, ListenerKind};
 use crate::resp::shortage::Permission;
 use crate::resp::stats::{Counts, Tally};
 use crate::resp::stream::{ClientStream, SESSION_BYTES, UNSENT_BYTES, Writer, is_refusal};
+use asked::Asked;
 use bytes::{Buf, Bytes, BytesMut};
 use crema_core::{Epoch, MonoTime, Now, ShardId};
-use crema_shard::{ClientRequest, ClientResult, ConnId, Content, Grant, Refusal, RoutingView, Token};
+use crema_shard::{ClientResult, Grant, Refusal, RoutingView, Token};
 use std::collections::VecDeque;
 use std::io::{self, IoSlice};
 use std::sync::Arc;
@@ -117,7 +122,7 @@ enum Pause {
     Full,
     Memory,
     Held,
-    /// By CLIENT PAUSE.
+    /// By CLIENT PAUSE, or after wrong passwords.
     Paused,
     /// The placement changed: open commands are answered first.
     Barrier,
@@ -167,6 +172,8 @@ struct Connection {
     /// Messages that the client gets before the next reply.
     urgent: BytesMut,
     tally: Tally,
+    probe: Probe,
+    monitor: Option<Arc<Monitor>>,
     /// Since when the first command in the buffer is held.
     held: Option<MonoTime>,
     waits: Option<MonoTime>,
@@ -187,67 +194,6 @@ struct Connection {
     parked: bool,
     /// `commands` at the last idle check.
     idle_at: u64,
-}
-
-/// Requests without an answer.
-struct Asked {
-    conn: ConnId,
-    /// Not sent yet.
-    batch: Vec<ClientRequest>,
-    by_shard: Unanswered,
-    writes: usize,
-    /// Requests whose replies can hold values and cannot be refused: writes, and reads that follow writes in the log.
-    values: usize,
-    room: usize,
-}
-
-impl Asked {
-    fn push(&mut self, number: u64, index: u32, room: usize, command: &mut InFlight) {
-        let deadline = command.deadline;
-        let Some(part) = command.part_mut(index) else { return };
-        part.answers_values |= !part.write && self.writes > 0 && !self.by_shard.allows(part.shard);
-        part.room = if part.write && !part.answers_values { 0 } else { room as u32 };
-        self.by_shard.sent(part.shard);
-        self.writes += usize::from(part.write);
-        self.values += usize::from(part.answers_values);
-        self.room += part.room as usize;
-        self.batch.push(ClientRequest {
-            conn: self.conn,
-            token: Token(number << PART_BITS | u64::from(index)),
-            shard: part.shard,
-            write: part.write,
-            level: crema_shard::ReadLevel::Linearizable,
-            ops: part.ops.clone(),
-            room: part.room,
-            deadline,
-        });
-    }
-
-    /// Sends a request to the host that has no result.
-    fn report(&mut self, ops: Bytes, deadline: MonoTime) {
-        self.batch.push(ClientRequest {
-            conn: self.conn,
-            token: Token(u64::MAX),
-            shard: ShardId::NODES,
-            write: false,
-            level: crema_shard::ReadLevel::Linearizable,
-            ops,
-            room: 0,
-            deadline,
-        });
-    }
-
-    fn answered(&mut self, part: &Part) {
-        self.by_shard.answered(part.shard);
-        self.writes = self.writes.saturating_sub(usize::from(part.write));
-        self.values = self.values.saturating_sub(usize::from(part.answers_values));
-        self.room = self.room.saturating_sub(part.room as usize);
-    }
-
-    fn give_up(&mut self) {
-        self.by_shard.give_up();
-        (self.writes, self.values, self.room) = (0, 0, 0);
-    }
 }
 
 pub(crate) async fn run(mut stream: ClientStream, link: Link) {
@@ -320,6 +266,8 @@ impl Connection {
             continues: false,
             urgent: BytesMut::new(),
             tally: Tally::default(),
+            probe: Probe::default(),
+            monitor: None,
             held: None,
             waits: None,
             phase: Phase::Open,
@@ -475,7 +423,8 @@ impl Connection {
         if let Some(command) = self.tally.flush(&self.link.front.stats) {
             self.link.info.command.store(command, Ordering::Relaxed);
         }
-        let queue = self.queue.capacity() * size_of::<InFlight>();
+        self.probe.flush(&self.link.front);
+        let queue = self.queue.capacity() * size_of::<InFlight>() + self.probe.bytes();
         let buffers = self.allocated.iter().sum::<usize>()
             + self.urgent.len()
             + self.value.len()
@@ -499,6 +448,7 @@ impl Connection {
             (self.buf, self.out, self.scratch) = Default::default();
             self.decoder = Decoder::default();
             (self.queue, self.results) = Default::default();
+            self.probe.shrink();
             self.allocated = [0; 2];
             self.session = self.session.min(SESSION_BYTES);
             self.parked = true;
@@ -647,35 +597,6 @@ impl Connection {
         self.take_messages();
     }
 
-    /// Messages follow the replies to all commands that are open now. Invalidations also go before them: the client must
-    /// not use an old value meanwhile, and an open read may still return one.
-    fn take_messages(&mut self) {
-        self.messages_wait = false;
-        loop {
-            if !self.has_room_for_message() {
-                self.messages_wait = true;
-                return;
-            }
-            // The answer of UNSUBSCRIBE discards messages.
-            let only_for_cache = self.barrier && self.open > 0;
-            let Some((delivery, grant)) = self.link.conn.outbox().take_message(only_for_cache) else { return };
-            if delivery.content.is_for_cache() && !self.queue.is_empty() {
-                pubsub::message(&mut self.urgent, &self.state, &delivery);
-            }
-            if let Content::RedirectClosed(_) = delivery.content {
-                self.state.redirect_closed();
-            }
-            let out = if self.queue.is_empty() { &mut self.out } else { &mut self.scratch };
-            pubsub::message(out, &self.state, &delivery);
-            self.reply();
-            self.grants.push(grant);
-        }
-    }
-
-    fn has_room_for_message(&self) -> bool {
-        !self.output_full() && self.bytes < MAX_OUTPUT_BYTES
-    }
-
     fn reply_room(&self) -> usize {
         (2 * self.large).clamp(*ROOM.start(), *ROOM.end())
     }
@@ -699,9 +620,10 @@ impl Connection {
         if self.commands > before {
             self.link.info.last_active.store(now.mono.0, Ordering::Relaxed);
             self.state.show();
+            self.update_monitor();
         }
         if self.tally.is_open() {
-            self.tally.settle(Some(clock::mono()));
+            self.tally.settle(Some(clock::mono()), &self.link.front.stats);
         }
         if self.buf.is_empty() && self.allocated[0] > KEPT_BUFFER {
             (self.buf, self.allocated[0]) = (BytesMut::new(), 0);
@@ -770,6 +692,7 @@ impl Connection {
             if replies != Replies::On && matches!(plan, Plan::Replied) && self.state.replies != Replies::On {
                 out.truncate(written);
             }
+            self.probe.planned(&context, &self.state, args, &plan, since, failed);
             if matches!(plan, Plan::Replied | Plan::Close) {
                 let mut counts = std::mem::take(&mut self.state.read);
                 if counts.rejected == 0 {
@@ -868,10 +791,9 @@ impl Connection {
                     if !name.is_empty() {
                         let began = deadline.0.saturating_sub(self.link.front.deadline.as_nanos() as u64);
                         let now = *now.get_or_insert_with(clock::mono);
-                        let counts = self.tally.of(name, &self.link.front.stats);
-                        counts.calls += 1;
-                        counts.nanos += now.since(MonoTime(began)).as_nanos() as u64;
-                        counts.failed += u64::from(!continues && self.out.get(written) == Some(&b'-'));
+                        let failed = !continues && self.out.get(written) == Some(&b'-');
+                        self.tally.answered(name, &self.link.front.stats, now.0.saturating_sub(began), failed);
+                        self.probe.answered(&self.link.front, &self.link.info, name, MonoTime(began), now);
                     }
                     self.bytes -= left;
                     self.queue.pop_front();

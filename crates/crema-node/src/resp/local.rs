@@ -1,16 +1,16 @@
 //! Commands that a connection answers by itself, such as HELLO, CLIENT, CLUSTER, COMMAND and INFO.
 
+use crate::net::login::Login;
 use crate::resp::command::{self, COMMANDS, Cmd, Spec};
 use crate::resp::encode::{self, Proto};
 use crate::resp::inflight::LOADING;
 use crate::resp::plan::{ClientState, Context, Replies};
 use crate::resp::server::ListenerKind;
-use crate::resp::{clients, describe, info, settings, topology, tracking};
+use crate::resp::{clients, describe, diagnostics, info, settings, topology, tracking};
 use bytes::BytesMut;
 use crema_core::command::{Args, parse_i64};
 use crema_core::limits::DATABASES;
 use crema_core::{WallTime, slot_of};
-use std::sync::atomic::Ordering;
 
 /// The newest version of Redis whose commands and replies Crema follows. Some clients use a command only from a certain
 /// version on, and read this as a semantic version.
@@ -20,7 +20,17 @@ const USUAL_SENTINEL_NAME: &[u8] = b"mymaster";
 
 const WRONGPASS: &[u8] = b"WRONGPASS invalid username-password pair or user is disabled.";
 
-pub(crate) fn run(ctx: &Context<'_>, state: &mut ClientState, spec: &'static Spec, args: Args<'_>, out: &mut BytesMut) {
+/// The address of the client has sent too many wrong passwords. Nothing was done, and no reply was written.
+#[derive(Debug)]
+pub(crate) struct LoginDelayed;
+
+pub(crate) fn run(
+    ctx: &Context<'_>,
+    state: &mut ClientState,
+    spec: &'static Spec,
+    args: Args<'_>,
+    out: &mut BytesMut,
+) -> Result<(), LoginDelayed> {
     let proto = state.proto;
     let ok = |out: &mut BytesMut| encode::simple(out, "OK");
     match spec.cmd {
@@ -30,8 +40,9 @@ pub(crate) fn run(ctx: &Context<'_>, state: &mut ClientState, spec: &'static Spe
             ok(out);
         }
         Cmd::Echo => encode::bulk(out, args.get(1)),
-        Cmd::Hello => hello(ctx, state, args, out),
-        Cmd::Auth => auth(ctx, state, args, out),
+        Cmd::Hello => hello(ctx, state, args, out)?,
+        Cmd::Auth => auth(ctx, state, args, out)?,
+        Cmd::Diagnostics(cmd) => diagnostics::run(ctx, state, cmd, args, out),
         Cmd::Reset => {
             reset(ctx, state);
             encode::simple(out, "RESET");
@@ -174,6 +185,7 @@ pub(crate) fn run(ctx: &Context<'_>, state: &mut ClientState, spec: &'static Spe
             encode::err(out, b"internal error: no such local command");
         }
     }
+    Ok(())
 }
 
 pub(crate) fn ping(spec: &Spec, args: Args<'_>, out: &mut BytesMut) {
@@ -192,8 +204,8 @@ pub(crate) fn time(WallTime(ms): WallTime, out: &mut BytesMut) {
 
 /// Back to the state of a new connection, except for the subscriptions.
 pub(crate) fn reset(ctx: &Context<'_>, state: &mut ClientState) {
-    let subscribed = state.subscribed;
-    *state = ClientState { subscribed, ..ClientState::new(state.info.clone(), ctx.front) };
+    let ClientState { subscribed, command, accepted, .. } = *state;
+    *state = ClientState { subscribed, command, accepted, ..ClientState::new(state.info.clone(), ctx.front) };
     state.info.set_name(&[]);
 }
 
@@ -226,43 +238,56 @@ fn select(ctx: &Context<'_>, state: &mut ClientState, arg: &[u8], out: &mut Byte
     }
 }
 
-fn admits(ctx: &Context<'_>, user: &[u8], password: &[u8]) -> bool {
-    let admitted = user == b"default" && ctx.front.requirepass.get().is_none_or(|secret| secret.is(password));
-    if !admitted {
-        ctx.front.stats.auth_failures.fetch_add(1, Ordering::Relaxed);
+fn admits(ctx: &Context<'_>, state: &ClientState, user: &[u8], password: &[u8]) -> Result<bool, LoginDelayed> {
+    let Some(secret) = ctx.front.requirepass.get() else { return Ok(user == b"default") };
+    let is_right = || user == b"default" && secret.is(password);
+    match ctx.front.logins.attempt(state.info.peer.ip(), ctx.now.mono, password, is_right) {
+        Login::Accepted => Ok(true),
+        Login::Wrong => Ok(false),
+        Login::Wait(_) => Err(LoginDelayed),
     }
-    admitted
 }
 
-fn auth(ctx: &Context<'_>, state: &mut ClientState, args: Args<'_>, out: &mut BytesMut) {
+fn auth(ctx: &Context<'_>, state: &mut ClientState, args: Args<'_>, out: &mut BytesMut) -> Result<(), LoginDelayed> {
     let (user, password) = match args.len() {
         2 if ctx.front.requirepass.get().is_none() => {
-            return encode::err(
+            encode::err(
                 out,
                 b"AUTH <password> called without any password configured for the default user. \
                   Are you sure your configuration is correct?",
             );
+            return Ok(());
         }
         2 => (b"default".as_slice(), args.get(1)),
         3 => (args.get(1), args.get(2)),
-        _ => return encode::err(out, b"syntax error"),
+        _ => {
+            encode::err(out, b"syntax error");
+            return Ok(());
+        }
     };
-    if admits(ctx, user, password) {
+    if admits(ctx, state, user, password)? {
         state.authenticated = true;
         encode::simple(out, "OK");
     } else {
         encode::error(out, WRONGPASS);
     }
+    Ok(())
 }
 
-fn hello(ctx: &Context<'_>, state: &mut ClientState, args: Args<'_>, out: &mut BytesMut) {
+fn hello(ctx: &Context<'_>, state: &mut ClientState, args: Args<'_>, out: &mut BytesMut) -> Result<(), LoginDelayed> {
     let mut proto = state.proto;
     if args.len() > 1 {
         proto = match parse_i64(args.get(1)) {
-            None => return encode::err(out, b"Protocol version is not an integer or out of range"),
+            None => {
+                encode::err(out, b"Protocol version is not an integer or out of range");
+                return Ok(());
+            }
             Some(2) => Proto::Resp2,
             Some(3) => Proto::Resp3,
-            Some(_) => return encode::error(out, b"NOPROTO unsupported protocol version"),
+            Some(_) => {
+                encode::error(out, b"NOPROTO unsupported protocol version");
+                return Ok(());
+            }
         };
     }
     let (mut login, mut name) = (None, None);
@@ -274,27 +299,31 @@ fn hello(ctx: &Context<'_>, state: &mut ClientState, args: Args<'_>, out: &mut B
             i += 3;
         } else if option.eq_ignore_ascii_case(b"setname") && left >= 1 {
             if let Err(text) = clients::check_name(args.get(i + 1), "Client names") {
-                return encode::err(out, text.as_bytes());
+                encode::err(out, text.as_bytes());
+                return Ok(());
             }
             name = Some(args.get(i + 1));
             i += 2;
         } else {
             let shown = &option[..option.len().min(128)];
-            return encode::err(out, &[b"Syntax error in HELLO option '", shown, b"'"].concat());
+            encode::err(out, &[b"Syntax error in HELLO option '", shown, b"'"].concat());
+            return Ok(());
         }
     }
     if let Some((user, password)) = login {
-        if !admits(ctx, user, password) {
-            return encode::error(out, WRONGPASS);
+        if !admits(ctx, state, user, password)? {
+            encode::error(out, WRONGPASS);
+            return Ok(());
         }
         state.authenticated = true;
     }
     if !state.authenticated {
-        return encode::error(
+        encode::error(
             out,
             b"NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO <proto> AUTH <user> \
               <pass> option can be used to authenticate the client and select the RESP protocol version at the same time",
         );
+        return Ok(());
     }
     if let Some(name) = name {
         state.info.set_name(name);
@@ -315,6 +344,7 @@ fn hello(ctx: &Context<'_>, state: &mut ClientState, args: Args<'_>, out: &mut B
     encode::int(out, state.info.id as i64);
     encode::bulk(out, b"modules");
     encode::array(out, 0);
+    Ok(())
 }
 
 #[cfg(test)]

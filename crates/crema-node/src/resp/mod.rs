@@ -8,6 +8,7 @@
 //!
 //! `server` accepts connections, and `connection` is the task of one client. The modules between them are pure.
 //! `watch` also has a task that ends unused watches. `crema_core::command` defines the commands on data.
+//! `diagnostics` shows operators what the clients do.
 //!
 //! A [`ListenerKind::Proxy`] sends every command to the shards of its keys. A [`ListenerKind::Cluster`] redirects
 //! cluster clients to the leader with `MOVED`.
@@ -17,6 +18,7 @@ pub(crate) mod command;
 pub(crate) mod connection;
 pub(crate) mod decode;
 pub(crate) mod describe;
+pub(crate) mod diagnostics;
 pub(crate) mod encode;
 pub(crate) mod inflight;
 pub(crate) mod info;
@@ -31,7 +33,7 @@ pub(crate) mod shortage;
 pub(crate) mod stats;
 pub(crate) mod stream;
 #[cfg(test)]
-mod testing;
+pub(crate) mod testing;
 #[cfg(test)]
 mod tests;
 pub(crate) mod topology;

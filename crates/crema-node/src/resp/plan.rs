@@ -63,6 +63,10 @@ pub(crate) struct ClientState {
     pub replies: Replies,
     /// Of the command that was planned last; empty if it is unknown.
     pub command: &'static str,
+    /// The same command, unless it was malformed or lacked a login.
+    pub accepted: Option<&'static Spec>,
+    /// The client has sent MONITOR.
+    pub monitors: bool,
     /// What reads under a lease have counted since the connection took it.
     pub read: Counts,
     /// Reserved for large replies of such reads, until the connection has counted the output.
@@ -85,6 +89,8 @@ impl ClientState {
             will_read: Vec::new(),
             replies: Replies::On,
             command: "",
+            accepted: None,
+            monitors: false,
             read: Counts::default(),
             grants: Vec::new(),
         }
@@ -97,6 +103,7 @@ impl ClientState {
         info.resp3.store(self.proto == Proto::Resp3, Ordering::Relaxed);
         info.queued.store(self.multi.as_ref().map_or(-1, |multi| multi.len() as i64), Ordering::Relaxed);
         info.redirect.store(tracking::redirect(self), Ordering::Relaxed);
+        info.monitors.store(self.monitors, Ordering::Relaxed);
         info.broadcasts.store(tracking::broadcasts(self), Ordering::Relaxed);
     }
 
@@ -142,7 +149,7 @@ pub(crate) enum Plan {
     Hold,
     /// Plan it again when all open commands are answered.
     After,
-    /// Plan it again when CLIENT PAUSE ends.
+    /// Plan it again when CLIENT PAUSE ends, or the delay after wrong passwords.
     Paused,
     /// The reply was written. Close the connection when all commands are answered.
     Close,
@@ -186,6 +193,7 @@ pub(crate) fn plan(ctx: &Context<'_>, state: &mut ClientState, args: Args<'_>, o
 }
 
 fn decide(ctx: &Context<'_>, state: &mut ClientState, args: Args<'_>, out: &mut BytesMut) -> Plan {
+    state.accepted = None;
     let spec = match command::resolve(args) {
         Ok(spec) => spec,
         Err(Rejected(text)) => {
@@ -199,6 +207,7 @@ fn decide(ctx: &Context<'_>, state: &mut ClientState, args: Args<'_>, out: &mut 
         encode::error(out, b"NOAUTH Authentication required.");
         return Plan::Replied;
     }
+    state.accepted = Some(spec);
     state.will_read.clear();
     if ctx.front.pause.holds(ctx.now.mono, spec) {
         return Plan::Paused;
@@ -259,10 +268,10 @@ fn decide(ctx: &Context<'_>, state: &mut ClientState, args: Args<'_>, out: &mut 
             local::reset(ctx, state);
             pubsub::reset(ctx, state)
         }
-        _ => {
-            local::run(ctx, state, spec, args, out);
-            Plan::Replied
-        }
+        _ => match local::run(ctx, state, spec, args, out) {
+            Ok(()) => Plan::Replied,
+            Err(local::LoginDelayed) => Plan::Paused,
+        },
     }
 }
 

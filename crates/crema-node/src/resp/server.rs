@@ -9,9 +9,13 @@ use crate::clock;
 use crate::driver::client::{Client, Outbox};
 use crate::net::credentials::Password;
 use crate::net::log_limit::LogLimit;
+use crate::net::login::Logins;
 use crate::net::tls::ClientTls;
+use crate::observe::Telemetry;
+use crate::observe::overview::{HotKey, SlowCommand};
 use crate::resp::command::{COUNTED_KEYS, READONLY, Spec, WRITE};
 use crate::resp::connection::{self, Link};
+use crate::resp::diagnostics::Diagnostics;
 use crate::resp::scripts::Evaluated;
 use crate::resp::shortage::Waiting;
 use crate::resp::stats::FrontStats;
@@ -94,6 +98,9 @@ pub(crate) struct FrontConfig {
     pub client_memory: Arc<ClientMemory>,
     pub waiting: Waiting,
     pub pause: ClientPause,
+    pub telemetry: Arc<Telemetry>,
+    pub diagnostics: Diagnostics,
+    pub logins: Arc<Logins>,
     pub watches: Arc<NodeWatches>,
     pub evaluated: Evaluated,
     pub durable: bool,
@@ -117,11 +124,24 @@ impl FrontConfig {
             client_memory: ClientMemory::new(u64::MAX),
             waiting: Waiting::default(),
             pause: ClientPause::default(),
+            telemetry: Arc::default(),
+            diagnostics: Diagnostics::default(),
+            logins: Arc::default(),
             watches: Arc::default(),
             evaluated: Evaluated::default(),
             durable: false,
             clients: Mutex::default(),
         }
+    }
+
+    /// The newest first.
+    pub(crate) fn slow_commands(&self) -> Vec<SlowCommand> {
+        self.diagnostics.slow_log.for_report(self.node)
+    }
+
+    /// The hottest first. Call this once a second.
+    pub(crate) fn hot_keys(&self, now: MonoTime) -> Vec<HotKey> {
+        self.diagnostics.hot_keys.for_report(now)
     }
 
     pub(crate) fn clients(&self) -> Vec<Arc<ClientInfo>> {
@@ -165,6 +185,7 @@ pub(crate) struct ClientInfo {
     /// What CLIENT GETREDIR returns: -1 without CLIENT TRACKING, 0 without another connection.
     pub redirect: AtomicI64,
     pub broadcasts: AtomicBool,
+    pub monitors: AtomicBool,
     /// Number of subscriptions, by [`crema_shard::message::Kind`].
     pub subscriptions: [AtomicI64; 3],
     pub account: Arc<Account>,
@@ -192,6 +213,7 @@ impl ClientInfo {
             queued: AtomicI64::new(-1),
             redirect: AtomicI64::new(-1),
             broadcasts: AtomicBool::new(false),
+            monitors: AtomicBool::new(false),
             subscriptions: Default::default(),
             account,
             task: OnceLock::new(),

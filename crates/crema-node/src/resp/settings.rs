@@ -1,5 +1,7 @@
 //! CONFIG GET and SET, with the names that Redis gives to settings.
 
+use crate::observe::SPIKE_THRESHOLD;
+use crate::resp::diagnostics::slow_log;
 use crate::resp::encode;
 use crate::resp::plan::{ClientState, Context};
 use bytes::BytesMut;
@@ -17,6 +19,7 @@ fn settings(ctx: &Context<'_>) -> Vec<(&'static str, String)> {
         ("cluster-enabled", "yes".into()),
         ("databases", DATABASES.to_string()),
         ("hz", "10".into()),
+        ("latency-monitor-threshold", SPIKE_THRESHOLD.as_millis().to_string()),
         ("maxclients", front.max_clients.load(Ordering::Relaxed).to_string()),
         ("maxmemory", front.memory.max_memory.to_string()),
         ("maxmemory-clients", front.client_memory.limit().to_string()),
@@ -28,6 +31,8 @@ fn settings(ctx: &Context<'_>) -> Vec<(&'static str, String)> {
         ("replica-read-only", "no".into()),
         ("save", String::new()),
         ("slave-read-only", "no".into()),
+        ("slowlog-log-slower-than", front.diagnostics.slow_log.slower_than_us.load(Ordering::Relaxed).to_string()),
+        ("slowlog-max-len", front.diagnostics.slow_log.max_len().to_string()),
         ("tcp-keepalive", crate::resp::server::KEEPALIVE.as_secs().to_string()),
         ("timeout", "0".into()),
     ]
@@ -54,7 +59,7 @@ pub(crate) fn set(ctx: &Context<'_>, args: Args<'_>, out: &mut BytesMut) {
         return encode::err(out, b"wrong number of arguments for 'config|set' command");
     }
     let settings = settings(ctx);
-    let mut max_clients = None;
+    let (mut max_clients, mut slower_than, mut slow_len) = (None, None, None);
     let pairs = || (2..args.len()).step_by(2).map(|i| (args.get(i).to_ascii_lowercase(), args.get(i + 1)));
     for (i, (name, value)) in pairs().enumerate() {
         let shown = String::from_utf8_lossy(&name[..name.len().min(128)]).into_owned();
@@ -64,24 +69,36 @@ pub(crate) fn set(ctx: &Context<'_>, args: Args<'_>, out: &mut BytesMut) {
         };
         let why = match name.as_slice() {
             _ if pairs().take(i).any(|(earlier, _)| earlier == name) => "duplicate parameter",
-            b"maxclients" => match parse_i64(value) {
-                Some(n @ 1..=4_294_967_295) => {
-                    max_clients = Some(n as usize);
-                    continue;
+            b"maxclients" | b"slowlog-log-slower-than" | b"slowlog-max-len" => {
+                let (chosen, range) = match name.as_slice() {
+                    b"maxclients" => (&mut max_clients, 1..=u32::MAX.into()),
+                    b"slowlog-max-len" => (&mut slow_len, 0..=slow_log::MAX_LEN),
+                    _ => (&mut slower_than, -1..=i64::MAX),
+                };
+                *chosen = parse_i64(value);
+                match *chosen {
+                    Some(n) if range.contains(&n) => continue,
+                    Some(_) => &format!("argument must be between {} and {} inclusive", range.start(), range.end()),
+                    None => "argument couldn't be parsed into an integer",
                 }
-                Some(_) => "argument must be between 1 and 4294967295 inclusive",
-                None => "argument couldn't be parsed into an integer",
-            },
+            }
             b"notify-keyspace-events" if value.iter().all(|class| EVENT_CLASSES.contains(class)) => continue,
             b"notify-keyspace-events" => "Invalid event class character. Use 'Ag$lshzxeKEtmdn'.",
             _ if value == present.as_bytes() => continue,
+            b"latency-monitor-threshold" => "it is fixed: use slowlog-log-slower-than to see shorter delays",
             _ => "it can only be changed in the configuration of the node, followed by a restart",
         };
         let text = format!("CONFIG SET failed (possibly related to argument '{shown}') - {why}");
         return encode::err(out, text.as_bytes());
     }
     if let Some(n) = max_clients {
-        ctx.front.max_clients.store(n, Ordering::Relaxed);
+        ctx.front.max_clients.store(n as usize, Ordering::Relaxed);
+    }
+    if let Some(micros) = slower_than {
+        ctx.front.diagnostics.slow_log.slower_than_us.store(micros, Ordering::Relaxed);
+    }
+    if let Some(n) = slow_len {
+        ctx.front.diagnostics.slow_log.set_max_len(n as usize);
     }
     encode::simple(out, "OK");
 }

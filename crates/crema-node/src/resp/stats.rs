@@ -1,8 +1,10 @@
 //! Counters of the Redis listeners, for INFO and the metrics.
 
 use crate::clock;
-use crate::resp::command::{self, COMMANDS};
+use crate::observe::SharedHistogram;
+use crate::resp::command::{self, COMMANDS, COUNTED_KEYS, READONLY, Spec, WRITE};
 use crema_core::{MonoTime, Reply};
+use crema_shard::histogram::Histogram;
 use std::ops::{Add, AddAssign, Sub};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -76,13 +78,25 @@ impl Sub for Counts {
 struct Shared([AtomicU64; FIELDS]);
 
 /// Adds up consecutive calls of the same command.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Tally {
     /// Of a command, or empty for unknown ones.
     name: &'static str,
+    /// Its index in [`FrontStats::commands`].
+    position: usize,
     counts: Counts,
     /// When the connection began to answer commands at once, if some of them are in `counts`.
     since: Option<MonoTime>,
+    /// Calls that were answered at once since then.
+    at_once: u64,
+    /// A latency in nanoseconds, and how many calls had it. The commands of a pipeline begin and end together.
+    same: (u64, u64),
+}
+
+impl Default for Tally {
+    fn default() -> Self {
+        Tally { name: "", position: COMMANDS.len(), counts: Counts::default(), since: None, at_once: 0, same: (0, 0) }
+    }
 }
 
 impl Tally {
@@ -90,8 +104,11 @@ impl Tally {
     pub(crate) fn of(&mut self, name: &'static str, stats: &FrontStats) -> &mut Counts {
         if !std::ptr::eq(self.name, name) {
             let now = self.since.is_some().then(clock::mono);
-            self.settle(now);
+            self.settle(now, stats);
             self.flush(stats);
+            // Subcommands count for their container.
+            let container = name.split_once('|').map_or(name, |(container, _)| container);
+            self.position = command::position(container.as_bytes()).unwrap_or(COMMANDS.len());
             (self.name, self.since) = (name, now);
         }
         &mut self.counts
@@ -100,13 +117,27 @@ impl Tally {
     /// A command was answered at once. The connection has answered commands since `since`.
     pub(crate) fn replied(&mut self, name: &'static str, stats: &FrontStats, since: MonoTime, counts: Counts) {
         *self.of(name, stats) += counts;
+        self.at_once += counts.calls;
         self.since.get_or_insert(since);
     }
 
-    /// Adds the time until `now` to commands that were answered at once.
-    pub(crate) fn settle(&mut self, now: Option<MonoTime>) {
+    /// A command that waited for shards has its reply.
+    pub(crate) fn answered(&mut self, name: &'static str, stats: &FrontStats, nanos: u64, failed: bool) {
+        *self.of(name, stats) += Counts { calls: 1, nanos, failed: failed.into(), ..Counts::default() };
+        if self.same.0 != nanos {
+            self.flush_latency(stats);
+        }
+        self.same = (nanos, self.same.1 + 1);
+    }
+
+    /// Divides the time until `now` evenly among the commands that were answered at once.
+    pub(crate) fn settle(&mut self, now: Option<MonoTime>, stats: &FrontStats) {
         if let (Some(since), Some(now)) = (self.since.take(), now) {
-            self.counts.nanos += now.since(since).as_nanos() as u64;
+            let (nanos, calls) = (now.0.saturating_sub(since.0), std::mem::take(&mut self.at_once));
+            self.counts.nanos += nanos;
+            if let Some(each) = nanos.checked_div(calls) {
+                stats.latencies[self.position].add(each, calls);
+            }
         }
     }
 
@@ -120,7 +151,29 @@ impl Tally {
         if self.counts == Counts::default() {
             return None;
         }
-        Some(stats.add(self.name, std::mem::take(&mut self.counts)))
+        self.flush_latency(stats);
+        stats.add(self.position, std::mem::take(&mut self.counts));
+        Some(self.position)
+    }
+
+    fn flush_latency(&mut self, stats: &FrontStats) {
+        if let (nanos, calls @ 1..) = std::mem::take(&mut self.same) {
+            stats.latencies[self.position].add(nanos, calls);
+        }
+    }
+}
+
+const FAMILIES: [&str; 6] = ["read", "write", "script", "transaction", "pubsub", "other"];
+
+fn family(spec: &Spec) -> &'static str {
+    match spec.group {
+        "scripting" if spec.has(COUNTED_KEYS) => "script",
+        // MULTI takes no time, and would hide the latency of EXEC.
+        "transactions" if spec.name == "exec" => "transaction",
+        "pubsub" => "pubsub",
+        _ if spec.has(WRITE) => "write",
+        _ if spec.has(READONLY) => "read",
+        _ => "other",
     }
 }
 
@@ -128,6 +181,10 @@ impl Tally {
 pub(crate) struct FrontStats {
     /// By the position in [`COMMANDS`]. The last one is for unknown commands.
     commands: Box<[Shared]>,
+    /// In the same order.
+    latencies: Box<[SharedHistogram]>,
+    /// Commands that took at least `slowlog-log-slower-than`.
+    pub slow: AtomicU64,
     /// A gauge: open connections.
     pub connected: AtomicU64,
     /// Includes refused connections.
@@ -138,7 +195,6 @@ pub(crate) struct FrontStats {
     pub bytes_out: AtomicU64,
     /// Connections closed because of invalid RESP or an exceeded limit.
     pub protocol_errors: AtomicU64,
-    pub auth_failures: AtomicU64,
     /// Commands that waited for a placement or a leader.
     pub holds: AtomicU64,
     /// Clients disconnected because of too little memory.
@@ -147,10 +203,10 @@ pub(crate) struct FrontStats {
     pub slow_subscribers: AtomicU64,
     pub data: DataStats,
     /// The counters of INFO at the last CONFIG RESETSTAT. Metrics never go back.
-    reset: Mutex<(Vec<Counts>, Vec<u64>)>,
+    reset: Mutex<(Vec<Counts>, Vec<u64>, Vec<Histogram>)>,
 }
 
-/// Numbers that a task updates every few seconds.
+/// Numbers that the observer updates each second.
 #[derive(Debug, Default)]
 pub(crate) struct DataStats {
     pub bytes: AtomicU64,
@@ -171,6 +227,8 @@ impl Default for FrontStats {
     fn default() -> Self {
         FrontStats {
             commands: (0..=COMMANDS.len()).map(|_| Shared::default()).collect(),
+            latencies: (0..=COMMANDS.len()).map(|_| SharedHistogram::default()).collect(),
+            slow: AtomicU64::default(),
             connected: AtomicU64::default(),
             accepted: AtomicU64::default(),
             rejected: AtomicU64::default(),
@@ -178,7 +236,6 @@ impl Default for FrontStats {
             bytes_in: AtomicU64::default(),
             bytes_out: AtomicU64::default(),
             protocol_errors: AtomicU64::default(),
-            auth_failures: AtomicU64::default(),
             holds: AtomicU64::default(),
             clients_evicted: AtomicU64::default(),
             slow_subscribers: AtomicU64::default(),
@@ -189,14 +246,27 @@ impl Default for FrontStats {
 }
 
 impl FrontStats {
-    fn add(&self, name: &str, counts: Counts) -> usize {
-        // Subcommands count for their container.
-        let container = name.split_once('|').map_or(name, |(container, _)| container);
-        let index = command::position(container.as_bytes()).unwrap_or(COMMANDS.len());
+    fn add(&self, index: usize, counts: Counts) {
         for (shared, added) in self.commands[index].0.iter().zip(counts.fields()).filter(|(_, added)| *added > 0) {
             shared.fetch_add(added, Relaxed);
         }
-        index
+    }
+
+    /// Of each family of commands since the start.
+    pub(crate) fn latency(&self) -> Vec<(&'static str, Histogram)> {
+        let of = |name| {
+            let members = COMMANDS.iter().zip(&self.latencies).filter(|(spec, _)| family(spec) == name);
+            (name, members.fold(Histogram::default(), |sum, (_, latency)| sum.plus(&latency.get())))
+        };
+        FAMILIES.map(of).to_vec()
+    }
+
+    /// Of each used command since CONFIG RESETSTAT.
+    pub(crate) fn latency_by_command(&self) -> Vec<(&'static str, Histogram)> {
+        let reset = self.reset.lock().expect("no panic while held");
+        let before = reset.2.iter().copied().chain(std::iter::repeat(Histogram::default()));
+        let since = self.latencies.iter().zip(before).map(|(now, before)| now.get().since(&before));
+        COMMANDS.iter().map(|spec| spec.name).zip(since).filter(|(_, latency)| latency.count() > 0).collect()
     }
 
     fn each(&self) -> impl Iterator<Item = Counts> {
@@ -229,7 +299,11 @@ impl FrontStats {
     }
 
     pub(crate) fn reset(&self) {
-        let now = (self.each().collect(), self.counters().into_iter().map(|(_, count)| count).collect());
+        let now = (
+            self.each().collect(),
+            self.counters().into_iter().map(|(_, count)| count).collect(),
+            self.latencies.iter().map(SharedHistogram::get).collect(),
+        );
         *self.reset.lock().expect("no panic while held") = now;
     }
 

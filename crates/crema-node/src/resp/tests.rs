@@ -14,6 +14,7 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
+mod diagnostics;
 mod pubsub;
 mod tls;
 
@@ -566,7 +567,7 @@ async fn passwords_and_their_time() {
     // RESET ends the authentication, and its time limit starts again.
     say(&mut known, b"RESET\r\n", "+RESET\r\n").await;
     say(&mut known, &lines(&["AUTH default secret"]), "+OK\r\n").await;
-    assert_eq!(rig.front.stats.auth_failures.load(Ordering::Relaxed), 1);
+    assert_eq!(rig.front.logins.failures(), 1);
     assert!(!format!("{:?}", rig.front).contains("secret"));
 }
 

@@ -2,6 +2,7 @@
 //! the cluster listener in one slot. That includes the keys of WATCH.
 
 use crate::resp::command::{ADMIN, Cmd, NO_MULTI, Spec};
+use crate::resp::diagnostics::changes;
 use crate::resp::inflight::{CROSSSLOT, Finish, InFlight, LOADING, Many, Part, Positions, Shape, TxItem};
 use crate::resp::plan::{
     ClientState, Context, Plan, Route, cross_slot, moved, needs_version, no_keys, parse, route, together, too_large,
@@ -250,6 +251,7 @@ pub(crate) fn exec(ctx: &Context<'_>, state: &mut ClientState, out: &mut BytesMu
                     continue;
                 }
                 Ok(Parsed::Everywhere(op)) => {
+                    changes::log(ctx, &state.info, spec, args.args(), *db);
                     positions.extend(positions_of(1));
                     ops.push(op);
                     item(1, Shape::Many(spec.format));
@@ -285,7 +287,13 @@ pub(crate) fn exec(ctx: &Context<'_>, state: &mut ClientState, out: &mut BytesMu
             _ if replied > MAX_QUEUED_BYTES => {
                 encode::err(&mut reply, b"the replies of the transaction are too large");
             }
-            _ => local::run(ctx, state, spec, args.args(), &mut reply),
+            _ => match local::run(ctx, state, spec, args.args(), &mut reply) {
+                Ok(()) if reply.starts_with(b"-") => {}
+                Ok(()) => changes::log(ctx, &state.info, spec, args.args(), *db),
+                Err(local::LoginDelayed) => {
+                    encode::err(&mut reply, b"too many wrong passwords from this address: log in before MULTI");
+                }
+            },
         }
         replied += reply.len();
         items.push(TxItem::Ready(reply.split().freeze()));

@@ -20,7 +20,9 @@ use std::collections::BTreeMap;
 
 /// The part of a node's memory for keys and values. A sixteenth is for logs; the rest for buffers, snapshot transfers,
 /// and memory that the allocator cannot give back.
-pub const DATA_PARTS: (u64, u64) = (3, 4);
+pub fn data_limit(max_memory: u64) -> u64 {
+    max_memory / 4 * 3
+}
 /// All shards together may grow by one sixteenth of that before others have to give memory back.
 const GROWTH_PARTS: u64 = 16;
 
@@ -41,7 +43,7 @@ pub fn budgets(state: &MetaState, share_of: impl Fn(NodeId) -> u8, need_of: impl
             continue;
         }
         let part = u64::from(share_of(node).clamp(1, WHOLE_SHARE));
-        let data = limit / DATA_PARTS.1 * DATA_PARTS.0 / u64::from(WHOLE_SHARE) * part;
+        let data = data_limit(limit) / u64::from(WHOLE_SHARE) * part;
         for (i, share) in divide(data, &shards) {
             // 0 would mean no limit.
             let share = share.max(1);

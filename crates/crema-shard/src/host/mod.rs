@@ -11,7 +11,7 @@
 use crate::client_memory::Account;
 use crate::cluster::bootstrap::{Bootstrap, BootstrapConfig};
 use crate::cluster::table::MetaState;
-use crate::effect::{BadFrame, ClientResult, Completion, Effects, Note, Refusal, Send};
+use crate::effect::{BadFrame, ClientResult, Completion, Effects, Note, Refusal, Send, Stage};
 use crate::gateway::Gateway;
 use crate::gateway::relaxed::{Due, RelaxedReads};
 use crate::gateway::router::Router;
@@ -43,14 +43,17 @@ use std::time::Duration;
 mod leading;
 mod majority;
 mod messages;
+mod observing;
 mod placing;
 mod recovering;
 pub mod replicas;
 mod scripts;
 mod table;
+mod tracer;
 mod view;
 
 use messages::Messages;
+use observing::Observing;
 pub use placing::AutoVoters;
 use placing::Placing;
 use recovering::Recovering;
@@ -112,6 +115,11 @@ pub struct HostConfig {
 }
 
 impl HostConfig {
+    /// Of a request of this node.
+    fn ticket(&self, id: u64) -> Ticket {
+        Ticket { origin: self.node, process: self.process(), id }
+    }
+
     fn process(&self) -> Process {
         Process { incarnation: self.incarnation, boot: self.boot }
     }
@@ -179,6 +187,7 @@ pub struct Host {
     replicas_failed: u64,
     recovering: Recovering,
     placing: Placing,
+    observing: Observing,
     busy_shards: BusyShards,
     /// The usable part of this node's memory, of [`WHOLE_SHARE`].
     share: u8,
@@ -253,6 +262,7 @@ impl Host {
             replicas_failed: 0,
             recovering: Recovering::default(),
             placing: Placing::default(),
+            observing: Observing::default(),
             busy_shards: BusyShards::default(),
             share: WHOLE_SHARE,
             config,
@@ -310,6 +320,8 @@ impl Host {
                 self.next_ask = now.mono;
             }
             Input::TransferLeader { shard, to } => self.transfer_leader(shard, to),
+            Input::NodeReport(report) => self.send_node_report(report),
+            Input::TraceOneIn(one_in) => self.observing.tracer.one_in = one_in,
             Input::JobDone(id, result) => {
                 self.replicas.job_done(id, result, &mut self.out);
                 if self.busy_shards.contains(id.shard, now.mono) {
@@ -441,6 +453,7 @@ impl Host {
         }
         // Parts of a message whose rest may never arrive.
         self.incoming.remove(&peer);
+        self.observing.reports.remove(&peer);
         self.bootstrap.peer_down(peer);
         self.replicas.set_connected(peer, None, &mut self.out);
         self.node_lost(now, peer);
@@ -581,6 +594,7 @@ impl Host {
         if r.shard.is_meta() {
             return;
         }
+        self.observing.tracer.begin(Stage::Leader, r.shard, ticket, &r.body, now.mono);
         match r.body {
             RequestBody::Write { tag, ops } => self.replicas.write(r.shard, ticket, tag, ops, &mut self.out),
             RequestBody::Read { ops, room } => self.replicas.read(r.shard, ticket, ops, room, &mut self.out),
@@ -602,6 +616,13 @@ impl Host {
         if shard == ShardId::NODES {
             return self.pubsub.answered(from, id, answer, &mut self.out.completions);
         }
+        self.out.spans.extend(self.observing.tracer.end(
+            Stage::Gateway,
+            shard,
+            self.config.ticket(id),
+            &answer,
+            now.mono,
+        ));
         let hint = if id & KIND_INDEX == KIND_INDEX {
             self.take_index(shard, id, answer)
         } else {
@@ -772,6 +793,7 @@ impl Host {
         if now.mono >= self.next_ask {
             self.next_ask = now.mono.after(t.ask_again);
             self.ask(now);
+            self.observing.tracer.forget_old(now.mono);
         }
         self.gateway.retry_due(now.mono);
     }
@@ -843,6 +865,13 @@ impl Host {
             self.rooms = rooms;
             let mut quiet = requests.is_empty();
             for (node, request) in requests.drain(..) {
+                self.observing.tracer.begin(
+                    Stage::Gateway,
+                    request.shard,
+                    self.config.ticket(request.id),
+                    &request.body,
+                    now.mono,
+                );
                 if node == self.config.node {
                     self.serve(now, node, self.config.process(), request);
                 } else if let Some(peer) = self.peers.get_mut(&node) {
@@ -854,6 +883,7 @@ impl Host {
             }
             self.requests = requests;
             self.replicas.poll(now, &mut self.out);
+            self.measure_commits(now);
             let mut envelopes = std::mem::take(&mut self.out.host.envelopes);
             for (Member { node, .. }, envelope) in envelopes.drain(..) {
                 let shard = envelope.shard;
@@ -886,6 +916,7 @@ impl Host {
                 self.leadership_changed(shard, now);
             }
             for (shard, ticket, answer) in answers.drain(..) {
+                self.out.spans.extend(self.observing.tracer.end(Stage::Leader, shard, ticket, &answer, now.mono));
                 if ticket.origin == self.config.node {
                     if ticket.process == self.config.process() {
                         self.take_answer(now, ticket.origin, shard, ticket.id, answer);

@@ -19,7 +19,7 @@ use crate::message::{
 };
 use crate::replica::durable::Recovered;
 use crate::replica::reads::Read;
-use crate::replica::{AnswerRooms, Machine, MayBegin, MemoryOptions, ReadCounts, ReadMode, Replica, ReplicaInit};
+use crate::replica::{AnswerRooms, Machine, MayBegin, MemoryOptions, ReadMode, Replica, ReplicaCounts, ReplicaInit};
 use crate::timing::Timing;
 use bytes::Bytes;
 use crema_core::job::JobResult;
@@ -522,12 +522,15 @@ impl Replicas {
         })
     }
 
-    /// Reads answered here.
-    pub fn read_counts(&self) -> ReadCounts {
-        self.iter().map(Replica::read_counts).fold(ReadCounts::default(), |a, b| ReadCounts {
+    /// The sums over all replicas.
+    pub fn counts(&self) -> ReplicaCounts {
+        self.iter().map(Replica::counts).fold(ReplicaCounts::default(), |a, b| ReplicaCounts {
             leased: a.leased + b.leased,
             indexed: a.indexed + b.indexed,
             rounds: a.rounds + b.rounds,
+            writes: a.writes + b.writes,
+            elections: a.elections + b.elections,
+            leases_lost: a.leases_lost + b.leases_lost,
         })
     }
 

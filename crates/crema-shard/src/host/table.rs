@@ -92,6 +92,7 @@ impl Host {
             Control::AskLeaders { groups } => self.report_leaderships(from, &groups),
             Control::Leads { groups } => self.take_leaders(from, incarnation, groups, now),
             Control::BusyShards { shards } => self.busy_shards.reported(from, shards, now.mono),
+            Control::NodeReport { report } => self.receive_node_report(from, report, now),
             Control::Held { groups } => self.replicas.hear_needs(&groups),
             // Messages of a finished bootstrap or recovery.
             _ => {}

@@ -3,12 +3,15 @@
 use super::Host;
 use super::replicas::Replicas;
 use crate::cluster::table::MetaState;
+use crate::histogram::Histogram;
 use crate::members::Member;
 use crate::replica::{Machine, Replica};
 use crate::view::{NodeRoute, RoutingView, ShardRoute, Standing};
+use bytes::Bytes;
 use crema_core::mutant::{Mutant, planted};
 use crema_core::state_machine::Removed;
-use crema_core::{ClusterUuid, Epoch, LogIndex, NodeId, ReplicaId, ShardId, Term};
+use crema_core::{ClusterUuid, Epoch, LogIndex, NodeId, Now, ReplicaId, ShardId, Term};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// A shard, for the admin API.
@@ -29,7 +32,7 @@ pub struct ShardStatus {
 }
 
 /// A replica on this node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct OwnReplica {
     /// The applied index.
     pub applied: LogIndex,
@@ -47,6 +50,18 @@ pub struct OwnReplica {
     pub leads: bool,
     /// Entries in its log.
     pub log_entries: u64,
+    /// About how many requests it has answered as the leader.
+    pub requests: u64,
+    /// See [`Replica::lag`].
+    pub lag: Option<(NodeId, u64)>,
+    /// See [`Replica::backlog`].
+    pub backlog_bytes: u64,
+    /// How much of a snapshot it has received, if one arrives.
+    pub received_percent: Option<u8>,
+    /// See [`Replica::is_busy_with_script`].
+    pub is_busy_with_script: bool,
+    /// Whether it has nearly reached its memory limit, and cannot evict enough keys.
+    pub is_full: bool,
 }
 
 /// A node, for the admin API.
@@ -64,8 +79,14 @@ pub struct HostStatus {
     pub meta: Vec<(NodeId, ReplicaId, Standing)>,
     /// Replicas that are not where they belong.
     pub moves_open: usize,
-    /// Monotonic counters for metrics.
-    pub counters: Vec<(&'static str, u64)>,
+    /// Names, help texts and values of counters.
+    pub counters: Vec<(&'static str, &'static str, u64)>,
+    /// From the proposal of an entry with requests until it is applied.
+    pub commit_times: Histogram,
+    /// See [`Host::in_flight`].
+    pub in_flight: usize,
+    /// The last [`crate::Input::NodeReport`] of each connected node, and when it arrived.
+    pub reports: BTreeMap<NodeId, (Bytes, Now)>,
 }
 
 impl Host {
@@ -216,6 +237,10 @@ impl Host {
             epoch: self.epoch(),
             meta_leader: self.router.claim(ShardId::META).leader,
             moves_open: self.moves_open(),
+            counters: self.counters(),
+            commit_times: self.observing.commit_times,
+            in_flight: self.in_flight(),
+            reports: self.observing.reports.clone(),
             ..HostStatus::default()
         };
         let state = self.state.as_ref();
@@ -228,6 +253,7 @@ impl Host {
                     Machine::Data(m) => (m.keys(), m.bytes(), m.removed()),
                     Machine::Meta(_) | Machine::Missing(_) => Default::default(),
                 };
+                let counts = r.counts();
                 OwnReplica {
                     applied: r.applied(),
                     digest: r.digest(),
@@ -237,6 +263,12 @@ impl Host {
                     asleep: r.asleep(),
                     leads: r.leadership().leads,
                     log_entries: r.log_entries() as u64,
+                    requests: counts.writes + counts.leased + counts.indexed + r.published().map_or(0, |p| p.reads()),
+                    lag: r.lag(),
+                    backlog_bytes: r.backlog() as u64,
+                    received_percent: r.transfer_status().received_percent,
+                    is_busy_with_script: r.is_busy_with_script(),
+                    is_full: r.is_full(),
                 }
             });
             let replicas = self.placed(state, shard);
@@ -251,20 +283,6 @@ impl Host {
                 sent_bytes,
             });
         }
-        let reads = self.replicas.read_counts();
-        status.counters = vec![
-            ("reads_leased", reads.leased),
-            ("reads_indexed", reads.indexed),
-            ("read_rounds", reads.rounds),
-            ("raft_messages_dropped", self.replicas.dropped()),
-            ("frames_refused", self.frames_refused),
-            ("requests_forwarded", self.requests_forwarded),
-            ("requests_retried", self.gateway.retries()),
-            ("digest_mismatches", self.digest_mismatches),
-            ("replicas_failed", self.replicas_failed),
-            ("keys_expired", self.replicas.removed().expired),
-            ("keys_evicted", self.replicas.removed().evicted),
-        ];
         status
     }
 }

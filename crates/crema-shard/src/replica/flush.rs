@@ -152,7 +152,7 @@ impl Replica {
         self.lease.proposed(self.raw.raft.raft_log.last_index(), now.mono);
         for (i, tickets) in tickets.into_iter().enumerate() {
             if !tickets.is_empty() {
-                self.proposals.push(term, first + i as u64, tickets);
+                self.proposals.push(term, first + i as u64, now.mono, tickets);
             }
         }
     }
@@ -354,11 +354,13 @@ impl Replica {
         };
         match self.proposals.settle(e.term, e.index) {
             Settled::NoRequest => {}
-            Settled::Ours(tickets) => {
+            Settled::Ours(tickets, proposed) => {
                 debug_assert_eq!(tickets.len(), outcomes.len());
-                for (ticket, outcome) in tickets.into_iter().zip(outcomes) {
-                    self.answer(ticket, Answer::Outcome(outcome), now.mono, out);
+                for (ticket, outcome) in tickets.iter().zip(outcomes) {
+                    self.answer(*ticket, Answer::Outcome(outcome), now.mono, out);
                 }
+                self.counts.writes += tickets.len() as u64;
+                out.host.committed.push((self.shard, proposed, tickets));
             }
             Settled::Lost(tickets) => {
                 for ticket in tickets {

@@ -6,7 +6,7 @@ use crate::effect::{Effects, Note};
 use crate::message::Answer;
 use crema_core::codec::EntryBody;
 use crema_core::mutant::{Mutant, planted};
-use crema_core::{LogClock, LogTime, Now, ReplicaId, decode_entry, encode_advance};
+use crema_core::{LogClock, LogTime, NodeId, Now, ReplicaId, decode_entry, encode_advance};
 use raft::GetEntriesContext;
 
 impl Replica {
@@ -75,6 +75,18 @@ impl Replica {
         self.lease_used = true;
     }
 
+    pub(super) fn count_lost_lease(&mut self, now: Now) {
+        let ran_out = self.leads() && !self.lease.suspended() && !self.holds_lease(now);
+        self.counts.leases_lost += u64::from(std::mem::take(&mut self.was_renewing) && ran_out);
+    }
+
+    /// As the leader: the voter with the shortest log, and how many committed entries it lacks.
+    pub fn lag(&self) -> Option<(NodeId, u64)> {
+        let lacks = |id: ReplicaId| Some(self.committed().0.saturating_sub(self.raw.raft.prs().get(id.0)?.matched));
+        let voters = self.members.voting().filter(|_| self.leads());
+        voters.filter_map(|voter| Some((voter.node, lacks(voter.id)?))).max_by_key(|(_, lag)| *lag)
+    }
+
     /// Renews the lease while reads use it.
     pub(super) fn keep_lease(&mut self, now: Now) {
         if !std::mem::take(&mut self.lease_used) || !self.may_lease() {
@@ -108,6 +120,7 @@ impl Replica {
             if self.clock.is_away() {
                 self.clock.lead_after_absence(self.wall_clock(now));
             }
+            self.counts.elections += 1;
             self.count_unapplied_entries();
             // The empty entry that starts a leadership counts as a proposal. None of its messages has left yet.
             self.lease = Lease::default();

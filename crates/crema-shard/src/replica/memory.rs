@@ -122,6 +122,12 @@ impl Replica {
         (!self.empty && !self.failed).then_some(need)
     }
 
+    /// Whether the keys that cannot be evicted have nearly reached the budget.
+    pub fn is_full(&self) -> bool {
+        let near = |(need, budget): (Need, u64)| budget > 0 && need.fixed > budget - budget / NEAR_PARTS;
+        self.need().zip(self.memory.budget).is_some_and(near)
+    }
+
     pub(super) fn queue_room(&self) -> u64 {
         self.queue.iter().map(room_of).sum()
     }

@@ -191,9 +191,11 @@ pub struct Replica {
     succession: Option<Succession>,
     applied_term: Term,
     lease_used: bool,
+    /// Whether a valid lease was being renewed at the last tick.
+    was_renewing: bool,
     /// Whether an entry is in flight that ends the lease's suspension.
     reviving: bool,
-    counts: ReadCounts,
+    counts: ReplicaCounts,
     digest_proposed: LogIndex,
     next_context: u64,
     context_prefix: u64,
@@ -242,15 +244,21 @@ pub struct ReplicaInit {
     pub eviction: Option<EvictionPolicy>,
 }
 
-/// Counts of reads.
+/// What a replica has done as the leader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ReadCounts {
-    /// Answered under the lease.
+pub struct ReplicaCounts {
+    /// Reads answered under the lease.
     pub leased: u64,
-    /// Answered after a round.
+    /// Reads answered after a round.
     pub indexed: u64,
     /// Rounds for reads or for the lease.
     pub rounds: u64,
+    /// Requests answered through the log.
+    pub writes: u64,
+    /// Elections won.
+    pub elections: u64,
+    /// Leases that ran out while their renewal was under way.
+    pub leases_lost: u64,
 }
 
 impl Replica {
@@ -356,8 +364,9 @@ impl Replica {
             succession: None,
             applied_term: Term(0),
             lease_used: false,
+            was_renewing: false,
             reviving: false,
-            counts: ReadCounts::default(),
+            counts: ReplicaCounts::default(),
             digest_proposed: LogIndex(0),
             next_context: 0,
             context_prefix: init.context_prefix,
@@ -448,8 +457,8 @@ impl Replica {
         let round = if self.reads.in_round() { ", a round in flight" } else { "" };
         format!("reads {} + {}{round}, lease {lease}", self.reads.len(), self.waiting_reads() - self.reads.len())
     }
-    /// Reads answered so far.
-    pub fn read_counts(&self) -> ReadCounts {
+    /// What it has done so far.
+    pub fn counts(&self) -> ReplicaCounts {
         self.counts
     }
     /// Durable index. Until a snapshot is installed, that of the old log, which is still on disk.
@@ -733,6 +742,7 @@ impl Replica {
             self.fix_election_timeout();
         }
         self.continue_succession(now);
+        self.count_lost_lease(now);
         self.reads.expire(now.mono, self.timing.promise());
         self.end_waiting(now, out);
         self.release_answers(now.mono, out);
@@ -742,6 +752,7 @@ impl Replica {
         self.keep_snapshot(may.snapshot, now);
         if self.leads() {
             self.keep_lease(now);
+            self.was_renewing = self.holds_lease(now) && self.reads.in_round();
             self.tick_scripts();
             self.update_floor(present);
             self.change_members(now);

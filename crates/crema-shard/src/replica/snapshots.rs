@@ -174,6 +174,8 @@ pub struct TransferStatus {
     pub sent_bytes: u64,
     /// Whether a snapshot arrives.
     pub receives: bool,
+    /// How much of its keys and values is here.
+    pub received_percent: Option<u8>,
     /// Memory for the transfers, in addition to the state.
     pub held_bytes: u64,
 }
@@ -195,6 +197,10 @@ impl Replica {
             to: outgoing.map(|o| o.to.id),
             sent_bytes: outgoing.map_or(0, Outgoing::bytes),
             receives: self.snapshots.restoring.is_some(),
+            received_percent: match &self.snapshots.restoring {
+                Some((_, Restoring::Data(r))) => Some((r.bytes() * 100 / r.total_bytes().max(1)).min(100) as u8),
+                _ => None,
+            },
             held_bytes: outgoing.map_or(0, Outgoing::window_bytes) + walked + restoring,
         }
     }

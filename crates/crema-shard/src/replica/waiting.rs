@@ -4,12 +4,14 @@
 //! a change of leader.
 
 use crate::message::Ticket;
+use crema_core::MonoTime;
 use std::collections::VecDeque;
 
 #[derive(Debug)]
 struct Proposal {
     term: u64,
     index: u64,
+    at: MonoTime,
     tickets: Vec<Ticket>,
 }
 
@@ -25,18 +27,18 @@ pub struct Proposals {
 pub enum Settled {
     /// No request waits here.
     NoRequest,
-    /// They proposed the entry, in its order.
-    Ours(Vec<Ticket>),
+    /// They proposed the entry, in its order, at this time.
+    Ours(Vec<Ticket>, MonoTime),
     /// Another leader's entry replaced theirs.
     Lost(Vec<Ticket>),
 }
 
 impl Proposals {
     /// Records the requests of an appended entry.
-    pub fn push(&mut self, term: u64, index: u64, tickets: Vec<Ticket>) {
+    pub fn push(&mut self, term: u64, index: u64, at: MonoTime, tickets: Vec<Ticket>) {
         debug_assert!(self.waiting.back().is_none_or(|p| p.index < index));
         self.tickets += tickets.len();
-        self.waiting.push_back(Proposal { term, index, tickets });
+        self.waiting.push_back(Proposal { term, index, at, tickets });
     }
 
     /// Takes the requests of a committed entry.
@@ -45,7 +47,7 @@ impl Proposals {
             Some(p) if p.index == index => {
                 let p = self.waiting.pop_front().expect("just seen");
                 self.tickets -= p.tickets.len();
-                if p.term == term { Settled::Ours(p.tickets) } else { Settled::Lost(p.tickets) }
+                if p.term == term { Settled::Ours(p.tickets, p.at) } else { Settled::Lost(p.tickets) }
             }
             _ => Settled::NoRequest,
         }
@@ -80,10 +82,10 @@ mod tests {
     #[test]
     fn entries_are_matched_by_term_and_index() {
         let mut p = Proposals::default();
-        p.push(2, 10, vec![ticket(1), ticket(2)]);
-        p.push(2, 11, vec![ticket(3)]);
+        p.push(2, 10, MonoTime(7), vec![ticket(1), ticket(2)]);
+        p.push(2, 11, MonoTime(7), vec![ticket(3)]);
         assert_eq!(p.settle(2, 9), Settled::NoRequest);
-        assert_eq!(p.settle(2, 10), Settled::Ours(vec![ticket(1), ticket(2)]));
+        assert_eq!(p.settle(2, 10), Settled::Ours(vec![ticket(1), ticket(2)], MonoTime(7)));
         assert_eq!(p.settle(3, 11), Settled::Lost(vec![ticket(3)]), "another leader's entry at our index");
         assert!(p.is_empty());
     }

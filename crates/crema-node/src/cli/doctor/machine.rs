@@ -1,0 +1,164 @@
+//! Checks of this machine against the settings of a node.
+
+use super::check::{Check, sync_time};
+use crate::cli::config::Config;
+use crate::cli::units::{bytes, counted};
+use crate::http::bodies::MemberBody;
+use crate::net::address::port_of;
+use crate::node::memory::BASE;
+use rustix::process::{Resource, getrlimit};
+use std::io::{self, ErrorKind, Write};
+use std::net::{SocketAddr, TcpListener};
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+/// An estimate of the open files for other nodes, HTTP clients and the log.
+const OTHER_FILES: u64 = 512;
+const SYNCS: u32 = 20;
+/// No further sync starts after this time.
+const MEASURING_TIME: Duration = Duration::from_secs(1);
+const DISK_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// `exposed` has the warnings about listeners without protection.
+pub(super) fn keys(config: &Config, exposed: &[String]) -> Vec<Check> {
+    let protect = "Set cluster_key_file and requirepass_file, and remove --insecure.";
+    let mut checks: Vec<_> = exposed.iter().map(|what| Check::warning("keys", what, protect)).collect();
+    let files =
+        [&config.cluster_key_file, &config.cluster_cert_key_file, &config.tls_key_file, &config.requirepass_file];
+    let files: Vec<_> = files.into_iter().flatten().collect();
+    for path in &files {
+        // The group may read: Kubernetes passes secrets to a container in this way.
+        let mode = std::fs::metadata(path).map_or(0, |file| file.permissions().mode() & 0o777);
+        if mode & 0o026 != 0 {
+            let what = format!("Other users can read or change {}: its mode is {mode:o}.", path.display());
+            checks.push(Check::warning("keys", what, &format!("Run `chmod 600 {}`.", path.display())));
+        }
+    }
+    match (checks.len(), files.len()) {
+        (0, 0) => vec![Check::ok("keys", "The node listens only on loopback addresses, so it needs no key.")],
+        (0, n) => vec![Check::ok("keys", format!("Other users cannot read the secrets ({}).", counted(n, "file")))],
+        _ => checks,
+    }
+}
+
+pub(super) struct Port {
+    pub key: &'static str,
+    addr: SocketAddr,
+    error: Option<io::Error>,
+}
+
+impl Port {
+    pub(super) fn is_in_use(&self) -> bool {
+        self.error.as_ref().is_some_and(|error| error.kind() == ErrorKind::AddrInUse)
+    }
+}
+
+/// Releases each port at once.
+pub(super) fn bind_all(config: &Config) -> [Port; 5] {
+    config.addrs().map(|(key, addr)| Port { key, addr, error: TcpListener::bind(addr).err() })
+}
+
+/// `own` is this node, if it runs.
+pub(super) fn ports(ports: &[Port], own: Option<&MemberBody>) -> Vec<Check> {
+    let held: Vec<u16> = own.into_iter().flat_map(super::cluster::addresses).map(|(_, addr)| port_of(addr)).collect();
+    let (own, others): (Vec<_>, Vec<_>) = ports.iter().partition(|p| p.is_in_use() && held.contains(&p.addr.port()));
+    let failures = others.into_iter().filter_map(|Port { key, addr, error }| {
+        let error = error.as_ref()?;
+        let (what, action) = match error.kind() {
+            ErrorKind::AddrInUse => (
+                "is in use".to_owned(),
+                format!("`ss -ltnp sport = :{}` shows the process. Stop it, or choose another port.", addr.port()),
+            ),
+            ErrorKind::AddrNotAvailable => {
+                ("is not an address of this machine".to_owned(), "Choose one that `ip address` shows.".to_owned())
+            }
+            ErrorKind::PermissionDenied => ("needs privileges".to_owned(), "Choose a port above 1023.".to_owned()),
+            _ => (format!("cannot be used: {error}"), "Choose another address.".to_owned()),
+        };
+        Some(Check::failed("ports", format!("{key} {addr} {what}."), &action))
+    });
+    let failures: Vec<_> = failures.collect();
+    match (failures.len(), own.len()) {
+        (0, 0) => vec![Check::ok("ports", format!("All {} ports are free.", ports.len()))],
+        (0, n) => vec![Check::ok("ports", format!("This node runs and holds {n} of its {} ports.", ports.len()))],
+        _ => failures,
+    }
+}
+
+pub(super) fn open_file_limit() -> u64 {
+    getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
+}
+
+pub(super) fn open_files(limit: u64, max_clients: u64) -> Check {
+    let needed = max_clients + OTHER_FILES;
+    let what = format!("This shell allows {limit}. With max_clients {max_clients}, the node needs about {needed}.");
+    if limit >= needed {
+        return Check::ok("open files", what);
+    }
+    let action = format!("Run `ulimit -n {needed}`, set LimitNOFILE in the systemd unit, or lower max_clients.");
+    Check::warning("open files", what, &action)
+}
+
+pub(super) fn memory(max_memory: Option<u64>, machine: Option<u64>) -> Check {
+    let Some(machine) = machine else { return Check::skipped("memory", "This system does not report its memory.") };
+    let action = format!("Set max_memory to {}mb or less.", (machine.saturating_sub(BASE) / 10 * 9) >> 20);
+    let has = format!("this machine or container has {}", bytes(machine));
+    let risk = "The system kills a node that needs more";
+    match max_memory {
+        None => Check::warning("memory", format!("max_memory is not set, and {has}. {risk}."), &action),
+        Some(limit) if limit + BASE > machine => {
+            let needs = format!("max_memory is {} and the program adds {}", bytes(limit), bytes(BASE));
+            Check::failed("memory", format!("{needs}, but {has}. {risk}."), &action)
+        }
+        Some(limit) => Check::ok("memory", format!("max_memory is {}, and {has}.", bytes(limit))),
+    }
+}
+
+pub(super) async fn disk(config: &Config) -> Vec<Check> {
+    let Some(named) = config.data_dir.as_ref().or(config.state_dir.as_ref()) else {
+        return vec![Check::skipped("disk", "Without data_dir, the node keeps its data only in memory.")];
+    };
+    let (path, shown) = (named.clone(), named.display());
+    let measured = tokio::time::timeout(DISK_TIMEOUT, tokio::task::spawn_blocking(move || measure(&path))).await;
+    let (sync, free) = match measured {
+        Ok(Ok(Ok(measured))) => measured,
+        Ok(Ok(Err(error))) => {
+            let action = "Choose a directory that the user of the node can write to, on a disk with free space.";
+            return vec![Check::failed("disk", format!("Cannot write to {shown}: {error}."), action)];
+        }
+        _ => {
+            let what = format!("A write to {shown} has not ended after {} s.", DISK_TIMEOUT.as_secs());
+            return vec![Check::failed("disk", what, "Look for errors of the disk with `dmesg`.")];
+        }
+    };
+    if config.data_dir.is_none() {
+        return vec![Check::ok("disk", format!("The node can write to {shown}."))];
+    }
+    // The log, and new checkpoints of all data.
+    let needed = config.checkpoint_log_bytes.0 + config.max_memory.map_or(0, |size| size.0);
+    let space = if free >= needed {
+        Check::ok("disk space", format!("{} are free.", bytes(free)))
+    } else {
+        let what = format!("{} are free, but log and checkpoints can need {} or more.", bytes(free), bytes(needed));
+        Check::warning("disk space", what, "Free some space, or move data_dir to a larger disk.")
+    };
+    vec![sync_time("disk", &format!("in {shown}"), sync.as_micros() as u64), space]
+}
+
+/// Returns the mean time of a sync, and the free bytes. Leaves no file and no directory behind.
+fn measure(named: &Path) -> io::Result<(Duration, u64)> {
+    // The node creates directories that are missing.
+    let directory = named.ancestors().find(|path| path.exists()).unwrap_or(Path::new("."));
+    let path = directory.join(format!(".crema-doctor-{}", std::process::id()));
+    let mut file = std::fs::File::create_new(&path)?;
+    std::fs::remove_file(&path)?;
+    let (start, mut syncs) = (Instant::now(), 0);
+    while syncs == 0 || (syncs < SYNCS && start.elapsed() < MEASURING_TIME) {
+        file.write_all(&[1; 4096])?;
+        file.sync_data()?;
+        syncs += 1;
+    }
+    let (mean, space) = (start.elapsed() / syncs, rustix::fs::fstatvfs(&file)?);
+    Ok((mean, space.f_bavail.saturating_mul(space.f_frsize)))
+}

@@ -1,0 +1,333 @@
+//! The task that measures this node once a second, and exchanges reports with the others. It also updates the numbers
+//! of INFO. See [`crate::observe`].
+
+use super::{Watch, memory};
+use crate::clock;
+use crate::disk::LogStats;
+use crate::driver::Input;
+use crate::http::handlers::{AdminSource, not_ready};
+use crate::observe::overview::{Event, EventKind, Point, Process, ShardLoad};
+use crate::observe::problems::{self, Finding, Problems, counted, is_live};
+use crate::observe::report::Report;
+use crate::resp::FrontConfig;
+use crate::resp::stats::Counts;
+use crema_core::state_machine::Removed;
+use crema_core::{MonoTime, NodeId, Now, ShardId};
+use crema_shard::cluster::budget::data_limit;
+use crema_shard::histogram::Histogram;
+use crema_shard::host::OwnReplica;
+use crema_shard::{HostStatus, RoutingView, Standing};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+/// How often a second the routing view is checked.
+const CHECKS_PER_REPORT: u32 = 4;
+/// An older report of another node is ignored.
+const MAX_REPORT_AGE: Duration = Duration::from_millis(2500);
+/// Events that each report repeats.
+const REPEATED_EVENTS: usize = 20;
+/// A pause of the node, or a sync of its disk, is a problem from this length on.
+const LONG_DELAY: Duration = Duration::from_secs(1);
+/// A replica lags if it lacks an entry that was committed so long ago.
+const LONG_LAG: Duration = Duration::from_secs(5);
+/// This many wrong passwords are a problem. The count restarts after a minute without one.
+const MANY_FAILED_LOGINS: u64 = 5;
+
+pub(super) async fn observe(watch: Arc<Watch>, front: Arc<FrontConfig>, log: Option<Arc<LogStats>>) {
+    front.stats.data.machine.store(memory::machine().unwrap_or(0), Relaxed);
+    let mut observer = Observer { watch: watch.clone(), front, log, state: State::default() };
+    observer.state.totals.at = clock::mono();
+    let text = format!("Node {} has started.", observer.front.node);
+    observer.state.events.push(Event { at_ms: clock::now().wall.0, kind: EventKind::Node, text });
+    let mut checks = tokio::time::interval(Duration::from_secs(1) / CHECKS_PER_REPORT);
+    checks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    for check in (0..CHECKS_PER_REPORT).cycle() {
+        if checks.tick().await.elapsed() >= LONG_DELAY {
+            // After a pause of this node, the others seem to be down until it has connected again.
+            tokio::time::sleep(LONG_DELAY).await;
+            checks.reset();
+        }
+        // Without an answer of the driver, the view is outdated. So the page gets no news, and says so.
+        let status = loop {
+            match if check == 0 { watch.status().await.map(Some) } else { Ok(None) } {
+                Ok(status) => break status,
+                Err(_) => checks.tick().await,
+            };
+        };
+        let (view, now, not_ready) = (watch.view(), clock::now(), not_ready(&*watch));
+        let mut reports = None;
+        if let Some(status) = &status {
+            let own = observer.report(status, &view, not_ready.as_deref(), now);
+            // If the queue is full, the other nodes get the next one.
+            let _ = watch.driver.inputs().try_send(Input::NodeReport(own.encode()));
+            let all = reports_of_others(status, &view, now).chain([(view.this, own)]);
+            reports = Some((all.collect(), status.moves_open as u64));
+        }
+        watch.cluster.send_if_modified(|cluster| {
+            let changed = cluster.set_view(view, not_ready, now);
+            reports.map(|(reports, moves_open)| cluster.set_reports(reports, moves_open, now)).is_some() || changed
+        });
+    }
+}
+
+fn reports_of_others(status: &HostStatus, view: &RoutingView, now: Now) -> impl Iterator<Item = (NodeId, Report)> {
+    status.reports.iter().filter_map(move |(node, (bytes, arrived))| {
+        let is_recent = now.mono.since(arrived.mono) < MAX_REPORT_AGE && is_live(view, *node);
+        let mut report = Report::decode(bytes).filter(|_| is_recent)?;
+        report.process.clock_ahead_millis = report.load.at_ms.wrapping_sub(arrived.wall.0) as i64;
+        Some((*node, report))
+    })
+}
+
+struct Observer {
+    watch: Arc<Watch>,
+    front: Arc<FrontConfig>,
+    log: Option<Arc<LogStats>>,
+    state: State,
+}
+
+/// Kept from one report to the next.
+#[derive(Default)]
+struct State {
+    totals: Totals,
+    shards: BTreeMap<ShardId, ShardState>,
+    problems: Problems,
+    events: Vec<Event>,
+    /// Recent wrong passwords, and the time of the last one.
+    failed_logins: (u64, MonoTime),
+}
+
+/// Counters since the node's start.
+#[derive(Clone, Copy, Default)]
+struct Totals {
+    at: MonoTime,
+    commands: Counts,
+    latency: Histogram,
+    syncs: Histogram,
+    busy_nanos: u64,
+    /// Received and sent.
+    bytes: [u64; 2],
+    failed_logins: u64,
+    rejected_clients: u64,
+    evicted_clients: u64,
+}
+
+#[derive(Default)]
+struct ShardState {
+    requests: u64,
+    removed: Removed,
+    /// An index that the slowest replica lacks, and since when it is committed.
+    lacks: Option<(u64, MonoTime)>,
+}
+
+impl ShardState {
+    /// The slowest replica, and at least how far it is behind.
+    fn lag(&mut self, own: &OwnReplica, now: MonoTime) -> Option<(Duration, NodeId)> {
+        let before = self.lacks.take();
+        let (node, entries) = own.lag.filter(|(_, entries)| *entries > 0)?;
+        let has = own.applied.0.saturating_sub(entries);
+        let (_, since) = *self.lacks.insert(before.filter(|(index, _)| *index > has).unwrap_or((own.applied.0, now)));
+        Some((now.since(since), node))
+    }
+}
+
+impl Observer {
+    fn totals(&self, at: MonoTime) -> Totals {
+        let stats = &self.front.stats;
+        Totals {
+            at,
+            commands: stats.total(),
+            bytes: [stats.bytes_in.load(Relaxed), stats.bytes_out.load(Relaxed)],
+            latency: stats.latency().iter().fold(Histogram::default(), |sum, (_, family)| sum.plus(family)),
+            syncs: self.log.as_ref().map(|log| log.sync_times.get()).unwrap_or_default(),
+            busy_nanos: self.watch.driver.stats().busy_nanos.load(Relaxed),
+            failed_logins: self.front.logins.failures(),
+            rejected_clients: stats.rejected.load(Relaxed),
+            evicted_clients: stats.clients_evicted.load(Relaxed),
+        }
+    }
+
+    fn report(&mut self, status: &HostStatus, view: &RoutingView, not_ready: Option<&str>, now: Now) -> Report {
+        let totals = self.totals(now.mono);
+        let before = std::mem::replace(&mut self.state.totals, totals);
+        let seconds = now.mono.since(before.at).as_secs_f64().max(0.001);
+        let per_second = |count: u64| (count as f64 / seconds).round() as u64;
+
+        let mut findings = self.delays(now.mono);
+        findings.extend(self.of_clients(&before));
+        findings.extend(self.of_replicas(status, view, now.mono));
+        // Groups without a leader have a problem of their own.
+        let is_explained = || self.watch.draining() || problems::in_view(view).iter().any(Finding::is_critical);
+        if let Some(reason) = not_ready.filter(|_| !is_explained()) {
+            findings.push(problems::NOT_READY.found(view.this, format!("Node {} is not ready: {reason}.", view.this)));
+        }
+        let State { events, problems, shards, .. } = &mut self.state;
+        events.extend(self.front.telemetry.take_events());
+        events.extend(problems.update(findings, now));
+        events.drain(..events.len().saturating_sub(REPEATED_EVENTS));
+
+        let info = &self.front.stats.data;
+        let (mut led, mut receiving, mut data_bytes) = (Vec::new(), Vec::new(), 0);
+        for (shard, own) in status.shards.iter().filter_map(|shard| Some((shard, shard.own?))) {
+            data_bytes += own.bytes;
+            let state = shards.entry(shard.shard).or_default();
+            let requests_before = std::mem::replace(&mut state.requests, own.requests);
+            let removed_before = std::mem::replace(&mut state.removed, own.removed);
+            if own.leads {
+                // All replicas remove the same keys, so INFO only counts those of leaders.
+                info.expired.fetch_add(own.removed.expired.saturating_sub(removed_before.expired), Relaxed);
+                info.evicted.fetch_add(own.removed.evicted.saturating_sub(removed_before.evicted), Relaxed);
+                let requests_per_s = per_second(own.requests.saturating_sub(requests_before));
+                let lag_entries = own.lag.map_or(0, |(_, entries)| entries);
+                led.push((shard.shard.0, ShardLoad { keys: own.keys, bytes: own.bytes, requests_per_s, lag_entries }));
+            }
+            let is_new = |&(node, _, standing): &_| {
+                node == view.this && matches!(standing, Standing::Learner | Standing::Incoming)
+            };
+            if own.received_percent.is_some() || shard.replicas.iter().any(is_new) {
+                receiving.push((shard.shard.0, own.received_percent));
+            }
+        }
+
+        let (commands, latency) = (totals.commands - before.commands, totals.latency.since(&before.latency));
+        let (syncs, max_memory) =
+            (totals.syncs.since(&before.syncs), Some(self.front.memory.max_memory).filter(|max| *max > 0));
+        let load = Point {
+            at_ms: now.wall.0,
+            commands_per_s: per_second(commands.calls + commands.rejected),
+            errors_per_s: per_second(commands.failed + commands.rejected),
+            hits_per_s: per_second(commands.hits),
+            misses_per_s: per_second(commands.misses),
+            data_bytes,
+            data_limit_bytes: max_memory.map(data_limit),
+            ..Point::default()
+        };
+        let process = Process {
+            version: self.front.version.clone(),
+            uptime_s: now.mono.since(self.front.started).as_secs(),
+            resident_bytes: memory::resident().unwrap_or(0),
+            max_memory_bytes: max_memory,
+            connections: self.front.stats.connected.load(Relaxed),
+            busy_percent: (per_second(totals.busy_nanos - before.busy_nanos) / 10_000_000).min(100) as u8,
+            on_disk: self.log.is_some(),
+            sync_us: [syncs, totals.syncs].iter().find_map(|syncs| (syncs.sum_nanos / 1000).checked_div(syncs.count())),
+            clock_ahead_millis: 0,
+        };
+        let counts = [commands.calls, totals.bytes[0] - before.bytes[0], totals.bytes[1] - before.bytes[1]];
+        info.rates.iter().zip(counts).for_each(|(rate, count)| rate.store(per_second(count), Relaxed));
+        info.resident.store(process.resident_bytes, Relaxed);
+        info.bytes.store(data_bytes, Relaxed);
+        info.most_bytes.fetch_max(data_bytes, Relaxed);
+        Report {
+            load: load.with_percentiles(&latency),
+            latency,
+            process,
+            ready: not_ready.is_none(),
+            problems: problems.reported().collect(),
+            led,
+            receiving,
+            slow_commands: self.front.slow_commands(),
+            hot_keys: self.front.hot_keys(now.mono),
+            events: events.clone(),
+        }
+    }
+
+    /// Pauses of this node, and slow syncs of its disk.
+    fn delays(&self, now: MonoTime) -> Vec<Finding> {
+        let (node, mut findings) = (self.front.node, Vec::new());
+        let pause = Duration::from_nanos(self.watch.driver.stats().longest_gap_nanos.swap(0, Relaxed));
+        let sync = self.log.as_ref().map_or(Duration::ZERO, |log| log.take_longest_sync(now));
+        self.front.telemetry.record_delay("pause", pause);
+        // A pause of the process also delays a sync.
+        self.front.telemetry.record_delay("disk-sync", sync.saturating_sub(pause));
+        if pause >= LONG_DELAY {
+            findings.push(
+                problems::NODE_PAUSED.found(node, format!("Node {node} did not run for {:.1} s.", pause.as_secs_f64())),
+            );
+        }
+        if sync >= pause + LONG_DELAY {
+            let what = format!("A disk sync of node {node} took {:.1} s or more.", sync.as_secs_f64());
+            findings.push(problems::SLOW_DISK.found(node, what));
+        }
+        findings
+    }
+
+    fn of_clients(&mut self, before: &Totals) -> Vec<Finding> {
+        let (node, totals, mut findings) = (self.front.node, &self.state.totals, Vec::new());
+        if totals.rejected_clients > before.rejected_clients {
+            let what = format!("Node {node} refused connections, because it had reached max_clients.");
+            findings.push(problems::CLIENTS_REFUSED.found(node, what));
+        }
+        if totals.evicted_clients > before.evicted_clients {
+            let what = format!("Node {node} disconnected clients, because they needed too much memory.");
+            findings.push(problems::CLIENTS_REFUSED.found(node, what));
+        }
+        if totals.failed_logins > before.failed_logins {
+            let (earlier, last) = self.state.failed_logins;
+            let recent = if totals.at.since(last) < Duration::from_secs(60) { earlier } else { 0 };
+            let count = recent + totals.failed_logins - before.failed_logins;
+            self.state.failed_logins = (count, totals.at);
+            if count >= MANY_FAILED_LOGINS {
+                findings.push(
+                    problems::FAILED_LOGINS.found(node, format!("Node {node} got a wrong password {count} times.")),
+                );
+            }
+        }
+        findings
+    }
+
+    fn of_replicas(&mut self, status: &HostStatus, view: &RoutingView, now: MonoTime) -> Vec<Finding> {
+        let (node, mut findings) = (view.this, Vec::new());
+        let (mut full, mut worst_lag) = (0, None);
+        for (shard, mut own) in status.shards.iter().filter_map(|shard| Some((shard.shard, shard.own?))) {
+            // A node that is down has a problem of its own. So has a slow disk of this node.
+            own.lag = own.lag.filter(|(behind, _)| *behind != node && is_live(view, *behind));
+            worst_lag = worst_lag.max(self.state.shards.entry(shard).or_default().lag(&own, now));
+            full += usize::from(own.leads && own.is_full);
+            if own.is_busy_with_script {
+                let what = format!("A script stopped the writes of shard {shard} for more than a second.");
+                findings.push(problems::LONG_SCRIPT.found(node, what));
+            }
+        }
+        if full > 0 {
+            let what = format!(
+                "Memory is full or nearly full in {} that node {node} leads, so writes can fail with OOM.",
+                counted(full, "shard")
+            );
+            findings.push(problems::MEMORY_FULL.found(node, what));
+        }
+        if let Some((lag, behind)) = worst_lag.filter(|(lag, _)| *lag >= LONG_LAG) {
+            let what = format!("Node {behind} is at least {} s behind the writes of node {node}.", lag.as_secs());
+            findings.push(problems::REPLICA_LAG.found(behind, what));
+        }
+        if status
+            .counters
+            .iter()
+            .any(|(name, _, count)| matches!(*name, "digest_mismatches" | "replicas_failed") && *count > 0)
+        {
+            let what = format!("A replica on node {node} has stopped, or differs from its leader.");
+            findings.push(problems::REPLICA_FAULT.found(node, what));
+        }
+        findings
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crema_core::LogIndex;
+
+    #[test]
+    fn a_replica_lags_by_the_age_of_what_it_lacks() {
+        let mut shard = ShardState::default();
+        // Applied index of the leader, entries that the replica lacks, and the lag in seconds.
+        let seconds = [(100, 5, Some(0)), (200, 5, Some(0)), (300, 105, Some(1)), (300, 101, Some(2)), (300, 0, None)];
+        for (second, (applied, entries, expected)) in (0..).zip(seconds) {
+            let own =
+                OwnReplica { applied: LogIndex(applied), lag: Some((NodeId(2), entries)), ..OwnReplica::default() };
+            assert_eq!(shard.lag(&own, MonoTime(second * 1_000_000_000)).map(|(lag, _)| lag.as_secs()), expected);
+        }
+    }
+}

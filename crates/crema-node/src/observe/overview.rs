@@ -1,0 +1,180 @@
+//! The whole cluster at one moment: the body of `GET /v1/overview`, which the live page and `crema top` show.
+//!
+//! Fields that end with `_ms` are Unix times. Rates and latencies are those of the last second.
+
+use serde::{Deserialize, Serialize};
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Overview {
+    pub cluster: String,
+    /// The node that has made this overview.
+    pub node_id: u64,
+    /// The worst first. Empty if the cluster is healthy.
+    pub problems: Vec<Problem>,
+    /// Of all nodes together. `GET /v1/history` has those of the last hour, one for each second.
+    pub total: Point,
+    pub nodes: Vec<NodeRow>,
+    /// By their ids. Empty until the node has joined its cluster.
+    pub shards: Vec<ShardRow>,
+    /// Groups that move or wait to move.
+    pub moves_open: u64,
+    pub moves: Vec<Move>,
+    /// The newest first.
+    pub slow_commands: Vec<SlowCommand>,
+    /// The hottest first.
+    pub hot_keys: Vec<HotKey>,
+    /// The newest first.
+    pub events: Vec<Event>,
+}
+
+/// Something that an operator should repair.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Problem {
+    /// Such as `node-down`. It names a page in `docs/troubleshooting/`, and is a label of the metric `crema_problem`.
+    pub kind: String,
+    /// Whether shards fail or data is in danger.
+    pub critical: bool,
+    pub since_ms: u64,
+    /// A sentence that says what is wrong.
+    pub what: String,
+    /// A sentence that says what to do. Commands and settings are in backticks.
+    pub action: String,
+}
+
+/// The load of a node, or of the cluster.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Point {
+    pub at_ms: u64,
+    pub commands_per_s: u64,
+    /// Commands with an error as their reply.
+    pub errors_per_s: u64,
+    pub hits_per_s: u64,
+    pub misses_per_s: u64,
+    /// Null without commands, like the next two.
+    pub p50_us: Option<u64>,
+    pub p99_us: Option<u64>,
+    pub p999_us: Option<u64>,
+    /// Keys and values in all replicas.
+    pub data_bytes: u64,
+    /// The room for them: three quarters of `max_memory`. Null without a limit.
+    pub data_limit_bytes: Option<u64>,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct NodeRow {
+    pub node_id: u64,
+    pub state: NodeState,
+    /// Whether it may hold replicas.
+    pub voter: bool,
+    pub zone: Option<String>,
+    pub redis_addr: Option<String>,
+    /// Shards that it leads, and of which it has a replica.
+    pub leaders: u32,
+    pub replicas: u32,
+    /// Null without a recent report of the node, like `process`.
+    pub load: Option<Point>,
+    pub process: Option<Process>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum NodeState {
+    Ready,
+    NotReady,
+    Stopping,
+    Down,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Process {
+    pub version: String,
+    pub uptime_s: u64,
+    /// Nodes in one process all report its whole memory.
+    pub resident_bytes: u64,
+    /// Null without `max_memory`.
+    pub max_memory_bytes: Option<u64>,
+    pub connections: u64,
+    /// How much of its time the core thread spends in the driver, from 0 to 100.
+    pub busy_percent: u8,
+    /// Whether it has a data directory.
+    pub on_disk: bool,
+    /// Mean time of its log's syncs in the last second, or else since its start. Null if there was none.
+    pub sync_us: Option<u64>,
+    /// By how many milliseconds its wall clock is ahead of that of the node that has made the overview.
+    pub clock_ahead_millis: i64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ShardRow {
+    pub shard: u32,
+    pub leader: Option<u64>,
+    /// The nodes with a replica.
+    pub replicas: Vec<u64>,
+    /// Those of them that are down, or still receive the data.
+    pub missing: Vec<u64>,
+    /// As its leader has last reported it.
+    pub load: ShardLoad,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ShardLoad {
+    pub keys: u64,
+    pub bytes: u64,
+    pub requests_per_s: u64,
+    /// Committed log entries that the slowest voting replica lacks.
+    pub lag_entries: u64,
+}
+
+/// A replica that receives its data.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Move {
+    pub shard: u32,
+    /// Nodes whose replicas will be removed. Empty if a node gets its own replica back.
+    pub from: Vec<u64>,
+    pub to: Vec<u64>,
+    /// An estimate. Null while it waits for its turn.
+    pub percent: Option<u8>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SlowCommand {
+    pub at_ms: u64,
+    pub node_id: u64,
+    pub duration_us: u64,
+    /// Its name and first key, without values.
+    pub command: String,
+    /// The address of its client.
+    pub client: String,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct HotKey {
+    pub db: u8,
+    /// Shortened, and with escapes for bytes that cannot be printed.
+    pub key: String,
+    pub slot: u16,
+    /// An estimate from samples.
+    pub commands_per_s: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Event {
+    pub at_ms: u64,
+    pub kind: EventKind,
+    pub text: String,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum EventKind {
+    /// Shards have new leaders.
+    Election,
+    /// A node has joined, left or returned.
+    Node,
+    /// An operator or a client has changed the cluster.
+    Operator,
+    /// A problem has begun.
+    Problem,
+    /// A problem has ended.
+    Solved,
+}

@@ -1,0 +1,221 @@
+//! What can be wrong, and what to do about it. The page, the log and the metric `crema_problem` all get it from here.
+//!
+//! ```text
+//!   found --lasts for its `delay`--> reported: warning, event --not found for its `stays_for`--> over
+//! ```
+
+use super::overview::{Event, EventKind, Problem};
+use crema_core::{MonoTime, NodeId, Now};
+use crema_shard::{RoutingView, ShardRoute, Standing};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// A kind of problem.
+#[derive(Debug)]
+pub(crate) struct Kind {
+    /// See [`Problem::kind`].
+    pub name: &'static str,
+    critical: bool,
+    /// How long a finding must last before it is reported.
+    delay: Duration,
+    /// It stays for this long after it was last found, so that people and scrapes see a short incident.
+    stays_for: Duration,
+    action: &'static str,
+}
+
+/// For a state that lasts.
+const fn state(name: &'static str, delay_ms: u64, action: &'static str) -> Kind {
+    Kind { name, critical: false, delay: Duration::from_millis(delay_ms), stays_for: Duration::ZERO, action }
+}
+
+/// For something that has happened.
+const fn incident(name: &'static str, action: &'static str) -> Kind {
+    Kind { stays_for: Duration::from_secs(60), ..state(name, 0, action) }
+}
+
+const fn critical(kind: Kind) -> Kind {
+    Kind { critical: true, ..kind }
+}
+
+pub(crate) const SHARDS_LOST: Kind =
+    critical(state("shards-lost", 0, "Run `crema recover` to see what is lost, and how to continue without it."));
+pub(crate) const NO_MAJORITY: Kind =
+    critical(state("no-majority", 400, "Start the nodes that are down, or repair the network between them."));
+pub(crate) const REPLICA_FAULT: Kind = critical(state(
+    "replica-fault",
+    0,
+    "Keep all logs and report a bug. Delete no data yet, because the leader may be the damaged replica.",
+));
+pub(crate) const MEMORY_FULL: Kind =
+    critical(state("memory-full", 900, "Delete keys, raise `max_memory`, or set `eviction`."));
+pub(crate) const LONG_SCRIPT: Kind =
+    incident("long-script", "Find it among the slow commands, and let it do less. `SCRIPT KILL` stops it.");
+pub(crate) const NODE_DOWN: Kind =
+    state("node-down", 400, "Start it again. If it will not return, replace it with `crema voters`.");
+pub(crate) const NOT_READY: Kind = state("not-ready", 2900, "If this lasts, run `crema doctor` on its machine.");
+pub(crate) const SLOW_DISK: Kind =
+    incident("slow-disk", "Move other programs away from the disk. If it stays slow, stop the node.");
+pub(crate) const NODE_PAUSED: Kind =
+    incident("node-paused", "Give it more processor time, turn off swap, and check whether its machine was suspended.");
+pub(crate) const REPLICA_LAG: Kind =
+    incident("replica-lag", "Check the disk and the network of the node that is behind.");
+pub(crate) const CLIENTS_REFUSED: Kind =
+    incident("clients-refused", "Raise `max_clients` or `max_memory`. Then find the cause with `CLIENT LIST`.");
+pub(crate) const FAILED_LOGINS: Kind =
+    incident("failed-logins", "The node's log has the address. Correct the password there, or block the address.");
+pub(crate) const CLOCK_SKEW: Kind = state("clock-skew", 5000, "Run a time service such as chrony on all machines.");
+
+/// The worst first.
+pub(crate) const KINDS: [&Kind; 13] = [
+    &SHARDS_LOST,
+    &NO_MAJORITY,
+    &REPLICA_FAULT,
+    &MEMORY_FULL,
+    &NODE_DOWN,
+    &NOT_READY,
+    &SLOW_DISK,
+    &NODE_PAUSED,
+    &REPLICA_LAG,
+    &LONG_SCRIPT,
+    &CLIENTS_REFUSED,
+    &FAILED_LOGINS,
+    &CLOCK_SKEW,
+];
+
+/// What is wrong at this moment.
+#[derive(Debug)]
+pub(crate) struct Finding {
+    kind: &'static Kind,
+    /// Distinguishes problems of one kind.
+    node: NodeId,
+    what: String,
+}
+
+impl Finding {
+    pub(crate) fn is_critical(&self) -> bool {
+        self.kind.critical
+    }
+}
+
+impl Kind {
+    pub(crate) fn found(&'static self, node: NodeId, what: String) -> Finding {
+        Finding { kind: self, node, what }
+    }
+
+    pub(crate) fn problem(&self, since_ms: u64, what: String) -> Problem {
+        Problem { kind: self.name.to_owned(), critical: self.critical, since_ms, what, action: self.action.to_owned() }
+    }
+}
+
+/// Follows problems from their beginning to their end.
+#[derive(Debug, Default)]
+pub(crate) struct Problems {
+    open: BTreeMap<(&'static str, NodeId), Open>,
+}
+
+#[derive(Debug)]
+struct Open {
+    kind: &'static Kind,
+    what: String,
+    since: Now,
+    last_found: MonoTime,
+    reported: bool,
+}
+
+impl Problems {
+    /// Takes all present findings. Logs and returns what has begun or ended.
+    pub(crate) fn update(&mut self, findings: Vec<Finding>, now: Now) -> Vec<Event> {
+        let mut events = Vec::new();
+        for Finding { kind, node, what } in findings {
+            let new = Open { kind, what: String::new(), since: now, last_found: now.mono, reported: false };
+            let open = self.open.entry((kind.name, node)).or_insert(new);
+            (open.what, open.last_found) = (what, now.mono);
+            if !open.reported && now.mono.since(open.since.mono) >= kind.delay {
+                open.reported = true;
+                let since = time_of_day(open.since.wall.0);
+                tracing::warn!(problem = kind.name, since, "{} {}", open.what, kind.action);
+                events.push(Event { at_ms: open.since.wall.0, kind: EventKind::Problem, text: open.what.clone() });
+            }
+        }
+        self.open.retain(|_, open| {
+            let stays = now.mono.since(open.last_found) <= open.kind.stays_for;
+            if !stays && open.reported && open.kind.stays_for.is_zero() {
+                let text = format!("Over after {} s: {}", now.mono.since(open.since.mono).as_secs(), open.what);
+                tracing::info!(problem = open.kind.name, "{text}");
+                events.push(Event { at_ms: now.wall.0, kind: EventKind::Solved, text });
+            }
+            stays
+        });
+        events
+    }
+
+    pub(crate) fn reported(&self) -> impl Iterator<Item = Problem> {
+        self.open
+            .values()
+            .filter(|open| open.reported)
+            .map(|open| open.kind.problem(open.since.wall.0, open.what.clone()))
+    }
+}
+
+fn time_of_day(unix_ms: u64) -> String {
+    let seconds = unix_ms / 1000;
+    format!("{:02}:{:02}:{:02} UTC", seconds / 3600 % 24, seconds / 60 % 60, seconds % 60)
+}
+
+/// "1 shard", "2 shards".
+pub(crate) fn counted(count: impl std::fmt::Display, noun: &str) -> String {
+    let count = count.to_string();
+    format!("{count} {noun}{}", if count == "1" { "" } else { "s" })
+}
+
+/// What every node can see in its routing view.
+pub(crate) fn in_view(view: &RoutingView) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    // A node that stops closes its connections.
+    if view.nodes.get(&view.this).is_some_and(|route| route.draining) {
+        return findings;
+    }
+    let is_lost = |shard: &&ShardRoute| shard.down.as_ref().is_some_and(|down| down.lost);
+    let lost = view.shards.iter().filter(is_lost).count();
+    let stopped = view.shards.iter().filter(|s| !is_lost(s) && (s.down.is_some() || !has_majority(view, s))).count();
+    let table_is_lost = view.meta_down.as_ref().map(|down| down.lost);
+    for (kind, shards, table, cause) in [
+        (&SHARDS_LOST, lost, table_is_lost == Some(true), "most replicas have lost their data".to_owned()),
+        (
+            &NO_MAJORITY,
+            stopped,
+            table_is_lost == Some(false),
+            format!("node {} reaches no leader with a majority", view.this),
+        ),
+    ] {
+        if shards > 0 {
+            let all = counted(view.shards.len(), "shard");
+            findings.push(kind.found(view.this, format!("Commands fail for {shards} of {all}: {cause}.")));
+        } else if table {
+            findings.push(kind.found(view.this, format!("Nodes cannot join or leave: in the meta group, {cause}.")));
+        }
+    }
+    // Restarted nodes cannot register then, so they would count as down.
+    if table_is_lost == Some(true) {
+        return findings;
+    }
+    for (node, route) in view.nodes.iter().filter(|(node, route)| **node != view.this && route.approved && !route.live)
+    {
+        let shards = view.shards.iter().filter(|s| s.replicas.iter().any(|(holder, ..)| holder == node)).count();
+        let how = if route.draining { "was stopped" } else { "does not answer" };
+        let what = format!("Node {node} {how}, so a replica is missing in {}.", counted(shards, "shard"));
+        findings.push(NODE_DOWN.found(*node, what));
+    }
+    findings
+}
+
+/// A leader on another node may reach replicas that this node does not. While a shard moves, its voters are uncertain.
+fn has_majority(view: &RoutingView, shard: &ShardRoute) -> bool {
+    let moves = shard.replicas.iter().any(|(.., standing)| matches!(standing, Standing::Incoming | Standing::Outgoing));
+    let live = shard.replicas.iter().filter(|(node, ..)| is_live(view, *node)).count();
+    shard.leader.is_some_and(|leader| leader != view.this) || moves || 2 * live > shard.replicas.len()
+}
+
+pub(crate) fn is_live(view: &RoutingView, node: NodeId) -> bool {
+    node == view.this || view.nodes.get(&node).is_some_and(|route| route.live)
+}

@@ -1,0 +1,176 @@
+//! SLOWLOG. An entry has the name and the first key of its command, and so never a value or a password.
+
+use super::{more, printable, spelled};
+use crate::clock;
+use crate::observe::overview::SlowCommand;
+use crate::resp::encode;
+use crate::resp::server::ClientInfo;
+use bytes::BytesMut;
+use crema_core::command::{Args, parse_i64};
+use crema_core::{NodeId, WallTime};
+use std::collections::VecDeque;
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
+use std::sync::{Mutex, MutexGuard};
+
+/// Limit of `slowlog-max-len`.
+pub(crate) const MAX_LEN: i64 = 10_000;
+/// Entries of SLOWLOG GET without a count, and on the live page.
+const SHOWN: usize = 10;
+const KEY_BYTES: usize = 64;
+
+/// The beginning of a key. Each command in flight has one, so it needs no allocation.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ShortKey {
+    start: [u8; KEY_BYTES],
+    len: u32,
+}
+
+impl ShortKey {
+    pub(super) fn new(key: &[u8]) -> ShortKey {
+        let (mut start, kept) = ([0; KEY_BYTES], key.len().min(KEY_BYTES));
+        start[..kept].copy_from_slice(&key[..kept]);
+        ShortKey { start, len: key.len() as u32 }
+    }
+
+    fn shown(&self) -> Vec<u8> {
+        let kept = KEY_BYTES.min(self.len as usize);
+        [&self.start[..kept], more(self.len as usize - kept, "bytes").as_bytes()].concat()
+    }
+}
+
+/// What is kept of the arguments of a command.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Summary {
+    pub key: Option<ShortKey>,
+    /// Their number, with the name.
+    pub args: u32,
+}
+
+#[derive(Clone, Debug)]
+struct Entry {
+    id: i64,
+    at: WallTime,
+    micros: u64,
+    name: &'static str,
+    summary: Summary,
+    client: SocketAddr,
+    client_name: Box<[u8]>,
+}
+
+#[derive(Debug)]
+struct Entries {
+    /// The newest first.
+    list: VecDeque<Entry>,
+    next_id: i64,
+    max_len: usize,
+}
+
+#[derive(Debug)]
+pub(crate) struct SlowLog {
+    /// Negative: no command is slow.
+    pub slower_than_us: AtomicI64,
+    entries: Mutex<Entries>,
+}
+
+impl Default for SlowLog {
+    /// With the settings of Redis.
+    fn default() -> Self {
+        let entries = Entries { list: VecDeque::new(), next_id: 0, max_len: 128 };
+        SlowLog { slower_than_us: AtomicI64::new(10_000), entries: Mutex::new(entries) }
+    }
+}
+
+impl SlowLog {
+    fn entries(&self) -> MutexGuard<'_, Entries> {
+        self.entries.lock().expect("no panic while held")
+    }
+
+    #[inline]
+    pub(super) fn is_slow(&self, nanos: u64) -> bool {
+        u64::try_from(self.slower_than_us.load(Relaxed)).is_ok_and(|limit| nanos / 1000 >= limit)
+    }
+
+    /// With a limit below a millisecond, the operator wants to see every command, and accepts the cost.
+    #[inline]
+    pub(super) fn is_exact(&self) -> bool {
+        (0..1000).contains(&self.slower_than_us.load(Relaxed))
+    }
+
+    pub(super) fn add(&self, name: &'static str, summary: Summary, nanos: u64, client: &ClientInfo) {
+        let (at, client_name) = (clock::now().wall, client.name());
+        let Entries { list, next_id, max_len } = &mut *self.entries();
+        list.push_front(Entry {
+            id: *next_id,
+            at,
+            micros: nanos / 1000,
+            name,
+            summary,
+            client: client.peer,
+            client_name,
+        });
+        list.truncate(*max_len);
+        *next_id += 1;
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.entries().list.len()
+    }
+
+    pub(super) fn clear(&self) {
+        self.entries().list.clear();
+    }
+
+    pub(crate) fn max_len(&self) -> usize {
+        self.entries().max_len
+    }
+
+    pub(crate) fn set_max_len(&self, max_len: usize) {
+        let mut entries = self.entries();
+        entries.max_len = max_len;
+        entries.list.truncate(max_len);
+    }
+
+    fn newest(&self, count: usize) -> Vec<Entry> {
+        self.entries().list.iter().take(count).cloned().collect()
+    }
+
+    pub(crate) fn for_report(&self, node: NodeId) -> Vec<SlowCommand> {
+        let row = |entry: Entry| {
+            let key = entry.summary.key.map(|key| format!(" {}", printable(&key.shown(), usize::MAX)));
+            SlowCommand {
+                at_ms: entry.at.0,
+                node_id: node.0,
+                duration_us: entry.micros,
+                command: spelled(entry.name) + &key.unwrap_or_default(),
+                client: entry.client.to_string(),
+            }
+        };
+        self.newest(SHOWN).into_iter().map(row).collect()
+    }
+
+    /// SLOWLOG GET.
+    pub(super) fn reply(&self, args: Args<'_>, out: &mut BytesMut) {
+        let entries = match (args.len(), parse_i64(args.get(2))) {
+            (2, _) => self.newest(SHOWN),
+            (3, Some(count @ -1..)) => self.newest(usize::try_from(count).unwrap_or(usize::MAX)),
+            (3, _) => return encode::err(out, b"count should be greater than or equal to -1"),
+            _ => return encode::err(out, b"wrong number of arguments for 'slowlog|get' command"),
+        };
+        encode::array(out, entries.len());
+        for entry in entries {
+            let mut words: Vec<Vec<u8>> = spelled(entry.name).split(' ').map(Vec::from).collect();
+            words.extend(entry.summary.key.map(|key| key.shown()));
+            let left_out = (entry.summary.args as usize).saturating_sub(words.len());
+            words.extend((left_out > 0).then(|| more(left_out, "arguments").into_bytes()));
+            encode::array(out, 6);
+            encode::int(out, entry.id);
+            encode::int(out, (entry.at.0 / 1000) as i64);
+            encode::int(out, entry.micros as i64);
+            encode::array(out, words.len());
+            words.iter().for_each(|word| encode::bulk(out, word));
+            encode::bulk(out, entry.client.to_string().as_bytes());
+            encode::bulk(out, &entry.client_name);
+        }
+    }
+}

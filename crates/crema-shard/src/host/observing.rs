@@ -1,0 +1,83 @@
+//! What a node measures for operators, and the reports that nodes exchange. Nothing here affects a decision.
+
+use super::Host;
+use super::tracer::Tracer;
+use crate::histogram::Histogram;
+use crate::message::{Control, MAX_NODE_REPORT_BYTES};
+use bytes::Bytes;
+use crema_core::{NodeId, Now};
+use std::collections::BTreeMap;
+
+/// The first cluster version whose nodes know [`Control::NodeReport`].
+const REPORTS_VERSION: u32 = 5;
+
+#[derive(Debug, Default)]
+pub(super) struct Observing {
+    pub(super) tracer: Tracer,
+    /// From the proposal of an entry with requests until it is applied.
+    pub(super) commit_times: Histogram,
+    /// The last report of each connected node, and when it arrived.
+    pub(super) reports: BTreeMap<NodeId, (Bytes, Now)>,
+}
+
+impl Host {
+    pub(super) fn send_node_report(&mut self, report: Bytes) {
+        let all_know_it = self.state.as_ref().is_some_and(|state| state.cluster_version >= REPORTS_VERSION);
+        if all_know_it && report.len() <= MAX_NODE_REPORT_BYTES {
+            // Reports for a node that does not answer would only fill its queue.
+            let live = self.peers.keys().copied().filter(|node| self.is_live(*node));
+            self.control_all(live.map(|node| (node, Control::NodeReport { report: report.clone() })).collect());
+        }
+    }
+
+    pub(super) fn receive_node_report(&mut self, from: NodeId, report: Bytes, now: Now) {
+        if self.peers.contains_key(&from) && report.len() <= MAX_NODE_REPORT_BYTES {
+            self.observing.reports.insert(from, (report, now));
+        }
+    }
+
+    /// Call this before the answers of the replicas are handled.
+    pub(super) fn measure_commits(&mut self, now: Now) {
+        let Observing { tracer, commit_times, .. } = &mut self.observing;
+        for (shard, proposed, tickets) in self.out.host.committed.drain(..) {
+            commit_times.add(now.mono.since(proposed).as_nanos() as u64);
+            if tracer.one_in > 0 {
+                let spans =
+                    tickets.into_iter().filter_map(|ticket| tracer.committed(shard, ticket, proposed, now.mono));
+                self.out.spans.extend(spans);
+            }
+        }
+    }
+
+    /// Names, help texts and values for [`super::HostStatus::counters`].
+    pub(super) fn counters(&self) -> Vec<(&'static str, &'static str, u64)> {
+        let (counts, removed) = (self.replicas.counts(), self.replicas.removed());
+        vec![
+            ("reads_leased", "Reads that the driver answered under a lease", counts.leased),
+            ("reads_indexed", "Reads that had to wait until a majority confirmed the leader", counts.indexed),
+            ("read_rounds", "Rounds of messages that confirm reads or renew a lease", counts.rounds),
+            ("elections_won", "Times that a replica of this node became the leader", counts.elections),
+            (
+                "leases_lost",
+                "Times that a lease ran out while reads used it, because no majority answered in time",
+                counts.leases_lost,
+            ),
+            (
+                "raft_messages_dropped",
+                "Raft messages for replicas that this node does not have",
+                self.replicas.dropped(),
+            ),
+            ("frames_refused", "Frames of other nodes that did not decode", self.frames_refused),
+            ("requests_forwarded", "Requests that this node sent to another node", self.requests_forwarded),
+            (
+                "requests_retried",
+                "Times that this node sent the open requests of a shard again",
+                self.gateway.retries(),
+            ),
+            ("digest_mismatches", "Times that a replica of this node differed from its leader", self.digest_mismatches),
+            ("replicas_failed", "Replicas of this node that stopped because of a fault", self.replicas_failed),
+            ("keys_expired", "Expired keys that this node's replicas have removed", removed.expired),
+            ("keys_evicted", "Keys that this node's replicas have removed to free memory", removed.evicted),
+        ]
+    }
+}

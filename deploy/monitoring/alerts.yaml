@@ -1,0 +1,149 @@
+# Alert rules for Prometheus. Each cluster must have its own job. `runbook` names the page with the repair.
+groups:
+  # Several nodes can report the same problem. So there is one alert for each cluster.
+  - name: crema-cluster
+    rules:
+      - alert: CremaShardsLost
+        expr: max by (job, kind) (crema_problem{kind="shards-lost"}) == 1
+        labels: { severity: critical }
+        annotations:
+          summary: Most replicas of some shards have lost their data.
+          runbook: docs/troubleshooting/shards-lost.md
+      - alert: CremaNoMajority
+        expr: max by (job, kind) (crema_problem{kind="no-majority"}) == 1
+        for: 30s
+        labels: { severity: critical }
+        annotations:
+          summary: A node reaches no majority for some shards.
+          runbook: docs/troubleshooting/no-majority.md
+      - alert: CremaMemoryFull
+        expr: max by (job, kind) (crema_problem{kind="memory-full"}) == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: Memory is full, so writes can fail with OOM.
+          runbook: docs/troubleshooting/memory-full.md
+      - alert: CremaNodeDown
+        expr: max by (job, kind) (crema_problem{kind="node-down"}) == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: A node that holds replicas is down.
+          runbook: docs/troubleshooting/node-down.md
+      - alert: CremaReplicaLag
+        expr: max by (job, kind) (max_over_time(crema_problem{kind="replica-lag"}[1m])) == 1
+        for: 3m
+        labels: { severity: warning }
+        annotations:
+          summary: A replica is 5 s or more behind its leader.
+          runbook: docs/troubleshooting/replica-lag.md
+      - alert: CremaClockSkew
+        expr: max by (job, kind) (crema_problem{kind="clock-skew"}) == 1
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: The clocks of two nodes differ by more than a second.
+          runbook: docs/troubleshooting/clock-skew.md
+
+  # A node reports these about itself. The last five stay for only one minute, so they have no `for`.
+  - name: crema-node
+    rules:
+      - alert: CremaReplicaFault
+        expr: crema_problem{kind="replica-fault"} == 1
+        labels: { severity: critical }
+        annotations:
+          summary: A replica on {{ $labels.instance }} has stopped, or differs from its leader.
+          runbook: docs/troubleshooting/replica-fault.md
+      - alert: CremaNotReady
+        expr: crema_problem{kind="not-ready"} == 1
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: The node {{ $labels.instance }} is not ready.
+          runbook: docs/troubleshooting/not-ready.md
+      - alert: CremaSlowDisk
+        expr: crema_problem{kind="slow-disk"} == 1
+        labels: { severity: warning }
+        annotations:
+          summary: A disk sync on {{ $labels.instance }} took a second or more.
+          runbook: docs/troubleshooting/slow-disk.md
+      - alert: CremaNodePaused
+        expr: crema_problem{kind="node-paused"} == 1
+        labels: { severity: warning }
+        annotations:
+          summary: The node {{ $labels.instance }} did not run for a second or more.
+          runbook: docs/troubleshooting/node-paused.md
+      - alert: CremaLongScript
+        expr: crema_problem{kind="long-script"} == 1
+        labels: { severity: warning }
+        annotations:
+          summary: A script on {{ $labels.instance }} stopped the writes of a shard.
+          runbook: docs/troubleshooting/long-script.md
+      - alert: CremaClientsRefused
+        expr: crema_problem{kind="clients-refused"} == 1
+        labels: { severity: warning }
+        annotations:
+          summary: The node {{ $labels.instance }} refused or disconnected clients.
+          runbook: docs/troubleshooting/clients-refused.md
+      - alert: CremaFailedLogins
+        expr: crema_problem{kind="failed-logins"} == 1
+        labels: { severity: warning }
+        annotations:
+          summary: The node {{ $labels.instance }} gets wrong passwords.
+          runbook: docs/troubleshooting/failed-logins.md
+
+  # A node that is down reports nothing.
+  - name: crema-scrapes
+    rules:
+      - alert: CremaClusterNotScraped
+        expr: max by (job) (up{job=~".*crema.*"}) == 0 or absent(up{job=~".*crema.*"})
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: Prometheus reaches no node of the cluster.
+          runbook: docs/troubleshooting/node-down.md
+      - alert: CremaNodeNotScraped
+        expr: up{job=~".*crema.*"} == 0 and on (job) up == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: Prometheus does not reach {{ $labels.instance }}.
+          runbook: docs/troubleshooting/node-down.md
+
+  # Change these limits to what your application needs.
+  - name: crema-limits
+    rules:
+      - alert: CremaSlowCommands
+        expr: |
+          histogram_quantile(0.99, rate(crema_command_duration_seconds_bucket{family=~"read|write"}[5m])) > 0.1
+          and rate(crema_command_duration_seconds_count[5m]) > 1
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: Over 1 % of the {{ $labels.family }} commands on {{ $labels.instance }} take more than 100 ms.
+          runbook: docs/troubleshooting/slow-commands.md
+      - alert: CremaCommandErrors
+        expr: |
+          rate(crema_command_errors_total[5m]) > 0.05 * rate(crema_commands_total[5m])
+          and rate(crema_commands_total[5m]) > 1
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: Over 5 % of the commands on {{ $labels.instance }} fail.
+          runbook: docs/troubleshooting/README.md#commands-fail
+      - alert: CremaMemoryNearlyFull
+        expr: |
+          crema_data_bytes / (crema_data_limit_bytes > 0) > 0.8
+          unless crema_keys_evicted_total > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: The data on {{ $labels.instance }} uses over 80 % of its limit, and the node has evicted no key.
+          runbook: docs/troubleshooting/memory-full.md
+      - alert: CremaManyElections
+        expr: sum by (job) (increase(crema_elections_won_total[10m])) > max by (job) (crema_shards)
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: Shards have changed their leaders again and again for 30 minutes.
+          runbook: docs/troubleshooting/README.md#leaders-change-again-and-again

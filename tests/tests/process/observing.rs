@@ -1,0 +1,132 @@
+//! The overview, metrics, warnings and traces of real nodes.
+
+use super::{client, expect};
+use crema_tests::process::cluster::{Cluster, Keeps};
+use crema_tests::process::ports::Use;
+use crema_tests::process::resp::Value;
+use crema_tests::process::{Failure, eventually, http, turn};
+use serde_json::Value as Json;
+use std::collections::BTreeSet;
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::TcpListener;
+use std::process::Command;
+use std::time::Duration;
+
+const PATIENCE: Duration = Duration::from_secs(30);
+const MONITORING: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/monitoring");
+
+/// Waits until the overview of node 1 fulfils a condition.
+fn shows(cluster: &Cluster, what: &str, mut holds: impl FnMut(&Json) -> bool) {
+    let look = || match http::get_json(cluster.addr(1, Use::Http), "/v1/overview")? {
+        overview if holds(&overview) => Ok(()),
+        overview => Err(Failure::new(overview.to_string())),
+    };
+    eventually(what, PATIENCE, look).unwrap();
+}
+
+fn metrics(cluster: &Cluster) -> String {
+    http::get(cluster.addr(1, Use::Http), "/metrics").unwrap().1
+}
+
+#[test]
+fn one_node_shows_the_load_and_the_problems_of_all() {
+    let _turn = turn().unwrap();
+    let mut cluster = Cluster::ready(3, 4).unwrap();
+    let mut elsewhere = client(&cluster, 2);
+    expect(&mut elsewhere, "FLUSHALL", Value::ok());
+    shows(&cluster, "the commands of another node", |overview| {
+        // The key belongs to shard 3.
+        (0..20).for_each(|_| expect(&mut elsewhere, "SET a 1", Value::ok()));
+        let (node, shard) = (&overview["nodes"][1]["load"], &overview["shards"][3]["load"]);
+        [&node["commands_per_s"], &node["p99_us"], &shard["requests_per_s"], &shard["keys"]]
+            .iter()
+            .all(|n| n.as_u64() > Some(0))
+            && overview["hot_keys"][0]["key"] == "a"
+            && overview["events"].to_string().contains("FLUSHALL")
+    });
+
+    let is_down = |overview: &Json| overview["problems"].to_string().contains("Node 3 does not answer");
+    cluster.kill(3).unwrap();
+    shows(&cluster, "the dead node", is_down);
+    assert!(metrics(&cluster).contains("crema_problem{kind=\"node-down\"} 1"));
+    cluster.restart(3).unwrap();
+    shows(&cluster, "its return", |overview| !is_down(overview) && overview["nodes"][2]["state"] == "ready");
+    assert!(cluster.process(1).stderr().contains("Node 3 does not answer"));
+}
+
+#[test]
+fn dashboard_alerts_and_documents_name_only_metrics_that_exist() {
+    let _turn = turn().unwrap();
+    let cluster = Cluster::ready_keeping(Keeps::Disk, 1, 1, &[]).unwrap();
+    let page = metrics(&cluster);
+    let words = |text: &str| -> BTreeSet<String> {
+        let all = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+        all.filter(|word| word.starts_with("crema_") && *word != "crema_node").map(str::to_owned).collect()
+    };
+    let (existing, mut named) = (words(&page), 0);
+    let folders =
+        ["", "/../../docs/troubleshooting"].map(|rest| std::fs::read_dir(format!("{MONITORING}{rest}")).unwrap());
+    let files = folders.into_iter().flatten().map(|entry| entry.unwrap().path());
+    for file in files.chain([format!("{MONITORING}/../../docs/observing.md").into()]) {
+        let text = std::fs::read_to_string(&file).unwrap();
+        for name in words(&text) {
+            let fits = |metric: &String| *metric == name || name.ends_with('_') && metric.starts_with(&name);
+            assert!(existing.iter().any(fits), "{name} in {}", file.display());
+            named += 1;
+        }
+        for (kind, _) in text.split("kind=\"").skip(1).filter_map(|rest| rest.split_once('"')) {
+            assert!(page.contains(&format!("kind=\"{kind}\"")), "{kind} in {}", file.display());
+        }
+    }
+    assert!(named > 50, "only {named} names were found");
+
+    let saved = cluster.scratch().path().join("metrics");
+    std::fs::write(&saved, page).unwrap();
+    for check in ["check metrics", "check rules alerts.yaml", "test rules alerts_test.yaml"] {
+        let page = std::fs::File::open(&saved).unwrap();
+        match Command::new("promtool").args(check.split(' ')).current_dir(MONITORING).stdin(page).output() {
+            Ok(output) => assert!(output.status.success(), "promtool {check}: {output:?}"),
+            // The reader must see it also if the test passes, and `eprintln` would be captured.
+            Err(_) => _ = writeln!(std::io::stderr(), "skipped: promtool {check}: it is not in the PATH"),
+        }
+    }
+}
+
+#[test]
+fn a_trace_follows_a_write_through_gateway_leader_and_majority() {
+    let _turn = turn().unwrap();
+    let collector = TcpListener::bind("127.0.0.1:0").unwrap();
+    let flags = ["--otlp-addr", &collector.local_addr().unwrap().to_string(), "--trace-one-in", "2"];
+    collector.set_nonblocking(true).unwrap();
+    let cluster = Cluster::ready_keeping(Keeps::Memory, 3, 4, &flags).unwrap();
+    // With the node that has sent each.
+    let (mut writer, mut spans) = (client(&cluster, 1), Vec::<(Json, Json)>::new());
+    eventually("a whole trace over two nodes", PATIENCE, || {
+        expect(&mut writer, "MSET a 1 b 2 c 3 d 4", Value::ok());
+        while let Ok((stream, _)) = collector.accept() {
+            stream.set_read_timeout(Some(PATIENCE)).unwrap();
+            let mut request = BufReader::new(&stream);
+            let head: Vec<String> =
+                (&mut request).lines().map(Result::unwrap).take_while(|line| !line.is_empty()).collect();
+            assert!(head[0].starts_with("POST /v1/traces "), "{head:?}");
+            let length = head.iter().find_map(|line| line.strip_prefix("Content-Length: ")?.parse().ok()).unwrap();
+            let body: Json = serde_json::from_reader(request.take(length)).unwrap();
+            let _ = (&stream).write_all(b"HTTP/1.0 200 OK\r\n\r\n");
+            let of_node = &body["resourceSpans"][0];
+            let sent = of_node["scopeSpans"][0]["spans"].as_array().unwrap();
+            spans.extend(sent.iter().map(|span| (span.clone(), of_node["resource"].clone())));
+        }
+        let parent = |child: &Json, name: &str| {
+            let is_parent =
+                |span: &Json| span["spanId"] == child["parentSpanId"] && span["traceId"] == child["traceId"];
+            spans.iter().find(|(span, _)| is_parent(span) && span["name"] == name)
+        };
+        let mut commits = spans.iter().filter(|(span, _)| span["name"] == "majority write");
+        let whole = commits.any(|(span, node)| {
+            let gateway = parent(span, "leader write").and_then(|(leader, _)| parent(leader, "gateway write"));
+            gateway.is_some_and(|(_, other)| other != node)
+        });
+        if whole { Ok(()) } else { Err(Failure::new(format!("{} spans", spans.len()))) }
+    })
+    .unwrap();
+}
