@@ -706,7 +706,8 @@ async fn a_read_does_not_overtake_its_connections_writes() {
     hear(&mut busy, "+OK\r\n$-1\r\n$-1\r\n$-1\r\n").await;
     say(&mut busy, &lines(&["GET a"]), "$-1\r\n").await;
     assert_eq!(rig.driver.seen().len(), 2);
-    assert_eq!(rig.front.stats.total().leased, 5);
+    // A connection counts a command after it has sent the reply.
+    until(|| rig.front.stats.total().leased == 5).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

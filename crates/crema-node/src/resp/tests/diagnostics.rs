@@ -80,8 +80,10 @@ async fn changes_are_logged_and_only_flushall_has_no_limit() {
         logged(&["MULTI", "SELECT 1", "FLUSHDB", "CONFIG SET requirepass pw", "CONFIG SET maxclients 9", "EXEC"]).await,
         ["FLUSHDB for database 1 to node 1.", "CONFIG SET maxclients 9 to node 1."]
     );
-    assert_eq!(logged(&["FLUSHDB"; 100]).await.len(), 9);
-    assert_eq!(logged(&["FLUSHALL"; 15]).await.len(), 15);
+    for before in 1..15 {
+        assert_eq!(logged(&["FLUSHDB"]).await.len(), usize::from(before < 10));
+        assert_eq!(logged(&["FLUSHALL"; 3]).await.len(), 1, "equal lines give one event");
+    }
 }
 
 #[test]
