@@ -637,7 +637,7 @@ pub(crate) mod tests {
                 slow.push(stream);
             }
             assert_eq!(get(addr, "/v1/status").await.0, 503);
-            assert_eq!(get(addr, "/page.js").await.0, 200, "strangers get no permit that they could keep");
+            assert_eq!(get(addr, "/page.js").await.0, 200, "the files of the page need no permit");
             assert_eq!(get(addr, "/livez").await.0, 200);
             assert_eq!(get(addr, "/readyz").await.0, 200);
             slow.pop();

@@ -294,7 +294,7 @@ fn letter_escape(text: &[u8]) -> Option<(char, usize)> {
     ESCAPES.iter().find(|escape| Some(&escape.1) == text.get(1)).map(|escape| (escape.0.into(), 2))
 }
 
-/// Reads `\uXXXX`, or two of them for a surrogate pair.
+/// Reads an escape such as `\u00e9`, or two of them for a surrogate pair.
 fn unicode_escape(text: &[u8]) -> Option<(char, usize)> {
     let units = text.chunks_exact(6).map_while(|escape| {
         let mut digits = escape.strip_prefix(b"\\u")?.iter();
