@@ -1,11 +1,15 @@
 //! A state machine that is written through log entries.
 
 use crema_core::command::string::Set;
+use crema_core::command::{Caller, OwnedArgs, Parsed, parse_any};
 use crema_core::limits::TARGET_ENTRY_BYTES;
 use crema_core::{
-    EntryBuilder, Epoch, Incarnation, KeyRef, LogIndex, LogTime, Op, SLOT_COUNT, Seq, SessionId, SessionTag, SetCond,
-    SetExpire, ShardInit, SlotRange, StateMachine, encode_open_session, encode_ops, slot_of,
+    EntryBuilder, Epoch, Incarnation, KeyRef, LogIndex, LogTime, Op, Outcome, Reply, SLOT_COUNT, Seq, SessionId,
+    SessionTag, SetCond, SetExpire, ShardInit, SlotRange, StateMachine, WallTime, encode_open_session, encode_ops,
+    slot_of,
 };
+use crema_tests::process::{Context, Failure, Result};
+use std::time::{Duration, Instant};
 
 const NOW: LogTime = LogTime(1_000_000);
 const BATCH: usize = 64;
@@ -39,6 +43,29 @@ impl Machine {
 
     pub(crate) fn set(&mut self, key: &[u8], value: &[u8], expire: SetExpire) {
         self.write(Op::Set(Set { key: reference(key), value, cond: SetCond::Always, expire, get: false }));
+    }
+
+    /// Applies a command on one key as an entry of its own, and returns the time for this. Its name is in lower case.
+    pub(crate) fn run(&mut self, line: &str) -> Result<Duration> {
+        let args = OwnedArgs::new(line.split(' ').map(str::as_bytes));
+        match parse_any(args.args(), Caller { db: 0, now: WallTime(NOW.0), resp3: false, seed: 0 }) {
+            Ok(Parsed::One(op)) => self.write(op),
+            Ok(Parsed::Each(ops)) => ops.into_iter().for_each(|op| self.write(op)),
+            other => return Err(Failure::new(format!("{line}: {other:?}"))),
+        }
+        let entry = std::mem::replace(&mut self.entry, EntryBuilder::new(NOW, 0)).finish();
+        let start = Instant::now();
+        let applied = self.m.apply(LogIndex(self.m.applied().0 + 1), &entry).context("applying an entry")?;
+        match &applied.outcomes[..] {
+            [Outcome::Reply(Reply::Int(_))] => Ok(start.elapsed()),
+            [Outcome::Reply(Reply::Encoded(reply))] if !reply.starts_with(b"-") => Ok(start.elapsed()),
+            other => Err(Failure::new(format!("{line}: {other:?}"))),
+        }
+    }
+
+    /// Like [`Machine::run`]. It also frees what the commands have removed.
+    pub(crate) fn run_all(&mut self, lines: impl Iterator<Item = String>) -> Result<Duration> {
+        lines.map(|line| self.run(&line).inspect(|_| drop(self.m.take_garbage()))).sum()
     }
 
     pub(crate) fn flush(&mut self) {

@@ -25,6 +25,12 @@ pub(crate) enum Operation {
     Fill,
     /// These Redis commands in turn, with the same key in place of `KEY`. Each must return `OK` or a number.
     Commands(&'static [&'static str]),
+    /// A Redis command with a key in place of `KEY`, and a random digit for each `#`. It must not return an error, nil
+    /// or an empty list. The keys are the same for all commands.
+    Counted {
+        command: &'static str,
+        per_client: u32,
+    },
 }
 
 #[derive(Clone, Debug)]
@@ -49,7 +55,7 @@ pub(crate) struct Plan {
     pub pipeline: u32,
     pub keys: u32,
     pub value_bytes: u32,
-    /// [`Operation::Fill`] ignores it.
+    /// [`Operation::Fill`] and [`Operation::Counted`] ignore it.
     pub duration: Duration,
 }
 
@@ -135,13 +141,16 @@ async fn client(
     let inbox = stream.local_addr()?.port();
     let (mut requests, mut replies) = (protocol.greeting(inbox), Vec::with_capacity(64 * 1024));
     let (mut turn, mut last_key) = (0, 0);
+    let is_counted = matches!(operation, Operation::Counted { .. });
+    let mut template = None;
     loop {
         let mut sent = 0;
         while sent < plan.pipeline {
             let key = match operation {
                 Operation::Fill => fill.next(),
                 Operation::Commands(all) if turn % all.len() > 0 => Some(last_key),
-                Operation::Set | Operation::Get | Operation::Commands(_) => Some(match &own {
+                Operation::Counted { per_client, .. } if turn == per_client as usize => None,
+                _ => Some(match &own {
                     Some(keys) => keys[random.below(keys.len() as u32) as usize],
                     None => random.below(plan.keys),
                 }),
@@ -150,7 +159,7 @@ async fn client(
             match operation {
                 Operation::Fill => fill_value(key, &mut value),
                 Operation::Set => random.fill(&mut value),
-                Operation::Get | Operation::Commands(_) => {}
+                Operation::Get | Operation::Commands(_) | Operation::Counted { .. } => {}
             }
             match operation {
                 Operation::Commands(all) => {
@@ -158,11 +167,15 @@ async fn client(
                     resp::encode(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>(), &mut requests);
                     (turn, last_key) = (turn + 1, key);
                 }
+                Operation::Counted { command, .. } => {
+                    template.get_or_insert_with(|| Template::new(command, number)).encode(key, &mut requests);
+                    turn += 1;
+                }
                 _ => protocol.encode(&mut requests, operation, inbox, key, &value),
             }
             sent += 1;
         }
-        if sent == 0 || operation != Operation::Fill && Instant::now() >= end {
+        if sent == 0 || operation != Operation::Fill && !is_counted && Instant::now() >= end {
             return Ok(tally);
         }
         protocol.end_batch(&mut requests, operation);
@@ -192,6 +205,7 @@ async fn client(
                 let mut right = 1;
                 let wrong = match answer {
                     Answer::Value(length) if operation == Operation::Get && length == value.len() => None,
+                    Answer::Value(_) if is_counted => None,
                     Answer::Value(length) => Some(format!("a value of {length} bytes")),
                     Answer::Done if operation != Operation::Get => None,
                     Answer::Done => Some("no value".to_owned()),
@@ -226,6 +240,31 @@ async fn client(
         }
         if got > sent {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "more replies than requests"));
+        }
+    }
+}
+
+/// The encoded command of [`Operation::Counted`]. It has `?` for each digit of the key.
+struct Template {
+    bytes: Vec<u8>,
+    digits: Random,
+}
+
+impl Template {
+    fn new(command: &str, client: u32) -> Template {
+        let (line, mut bytes) = (command.replace("KEY", &key_name(0).replace('0', "?")), Vec::new());
+        resp::encode(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>(), &mut bytes);
+        Template { bytes, digits: Random::new(!u64::from(client)) }
+    }
+
+    fn encode(&mut self, mut key: u32, into: &mut Vec<u8>) {
+        into.extend_from_slice(&self.bytes);
+        for byte in into.iter_mut().rev().take(self.bytes.len()) {
+            match byte {
+                b'?' => (*byte, key) = (b'0' + (key % 10) as u8, key / 10),
+                b'#' => *byte = b'0' + self.digits.below(10) as u8,
+                _ => {}
+            }
         }
     }
 }

@@ -32,6 +32,7 @@ mod snapshot;
 mod soak;
 mod stats;
 mod transfer;
+mod types;
 
 use clap::{Parser, Subcommand};
 use std::process::ExitCode;
@@ -66,6 +67,8 @@ enum Bench {
     Messages(messages::Args),
     /// Lua scripts for locks and rate limits, next to INCR.
     Scripts(scripts::Args),
+    /// Memory and speed of hashes, lists, sets, sorted sets and streams, next to Redis.
+    Types(types::Args),
     /// Resident memory with greedy clients, and the latency of others.
     Clients(clients::Args),
     /// Resident memory while value sizes change.
@@ -104,6 +107,7 @@ fn main() -> ExitCode {
         Bench::Memory(args) => memory::run(args),
         Bench::Messages(args) => messages::run(args),
         Bench::Scripts(args) => scripts::run(args),
+        Bench::Types(args) => types::run(args),
         Bench::Clients(args) => clients::run(args),
         Bench::Churn(args) => churn::run(args),
         Bench::Evict(args) => evict::run(args),

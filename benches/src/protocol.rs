@@ -94,6 +94,7 @@ impl Protocol {
     pub(crate) fn parse(self, bytes: &[u8]) -> io::Result<Option<(Answer, usize)>> {
         match self {
             Protocol::Redis if bytes.first() == Some(&b':') => Ok(line(bytes).map(|(_, len)| (Answer::Done, len))),
+            Protocol::Redis if bytes.first() == Some(&b'*') => parse_strings(bytes),
             Protocol::Redis => Ok(replies::parse(bytes)?.map(|(reply, len)| (of_reply(reply), len))),
             Protocol::RedisWait if bytes.first() == Some(&b':') => Ok(line(bytes).map(|(text, len)| match text {
                 b":0" => (Answer::NotReplicated, len),
@@ -127,6 +128,17 @@ fn line(bytes: &[u8]) -> Option<(&[u8], usize)> {
 
 fn invalid(what: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what.to_owned())
+}
+
+/// A list of strings in RESP2.
+fn parse_strings(bytes: &[u8]) -> io::Result<Option<(Answer, usize)>> {
+    let Some((head, mut used)) = line(bytes) else { return Ok(None) };
+    let count = String::from_utf8_lossy(&head[1..]).parse::<i64>().map_err(|_| invalid("a length is wrong"))?;
+    for _ in 0..count {
+        let Some((_, len)) = replies::parse(&bytes[used..])? else { return Ok(None) };
+        used += len;
+    }
+    Ok(Some((if count > 0 { Answer::Done } else { Answer::Wrong("an empty list".into()) }, used)))
 }
 
 fn parse_http(bytes: &[u8]) -> io::Result<Option<(Answer, usize)>> {
@@ -215,6 +227,7 @@ mod tests {
     fn answers_are_found_at_every_cut() {
         let cases = [
             (Protocol::RedisWait, &b"+OK\r\n:1\r\n:0\r\n"[..], 3),
+            (Protocol::Redis, b"*2\r\n$1\r\na\r\n$1\r\nb\r\n*0\r\n", 2),
             (Protocol::Etcd, b"HTTP/1.1 200 OK\r\nContent-Length: 24\r\n\r\n{\"kvs\":[{\"value\":\"Zg==\"}]", 1),
             (
                 Protocol::Nats,

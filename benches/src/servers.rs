@@ -40,7 +40,7 @@ impl Servers {
     }
 }
 
-fn usage(roots: Vec<u32>) -> Result<Usage> {
+pub(crate) fn usage(roots: Vec<u32>) -> Result<Usage> {
     let entries = std::fs::read_dir("/proc").context("/proc")?.flatten();
     let all: Vec<Stat> = entries.filter_map(|entry| stat(entry.file_name().to_str()?.parse().ok()?)).collect();
     let (ticks, pages) = sum(&all, roots);

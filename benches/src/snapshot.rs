@@ -21,17 +21,17 @@ pub(crate) struct Args {
 }
 
 #[derive(Default)]
-struct Times(Vec<Duration>);
+pub(crate) struct Times(Vec<Duration>);
 
 impl Times {
-    fn time<R>(&mut self, f: impl FnOnce() -> R) -> R {
+    pub(crate) fn time<R>(&mut self, f: impl FnOnce() -> R) -> R {
         let start = Instant::now();
         let result = f();
         self.0.push(start.elapsed());
         result
     }
 
-    fn row(mut self, what: &str) -> Vec<String> {
+    pub(crate) fn row(mut self, what: &str) -> Vec<String> {
         self.0.sort_unstable();
         let micros = |d: Duration| thousands(d.as_nanos() as f64 / 1e3);
         let at = |share: usize| self.0.get(self.0.len().saturating_sub(1) * share / 100).copied().unwrap_or_default();

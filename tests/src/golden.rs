@@ -11,7 +11,7 @@
 
 use bytes::Bytes;
 use crema_core::changes::{Change, ChangeBatch, ChangeKind, Event, EventBatch, KeyEvent, Position};
-use crema_core::codec::{EntryBody, encode_remove};
+use crema_core::codec::{EntryBody, encode_remove, encode_serve_waiters};
 use crema_core::command::catalog::CatalogChange;
 use crema_core::command::{
     List, bits::*, compare::*, dump, dump::*, expiry::*, hyperloglog::*, inspect::*, keys::*, keyspace::*, lock::*,
@@ -71,6 +71,8 @@ macro_rules! each_variant {
         [$((stringify!($variant), $type::$variant { $($fields)* }),)*]
     }};
 }
+
+mod collections;
 
 const SHARD: ShardId = ShardId(3);
 const POSITION: Position = Position { epoch: Epoch(4), index: LogIndex(300) };
@@ -159,7 +161,7 @@ fn outcomes() -> Vec<(String, Outcome)> {
         Reply::Scan { next: Some(300), keys: vec![bulk("a"), bulk("b")] },
         Reply::Error { 0: OpError::NotInteger },
         Reply::Array { 0: vec![Reply::Int(1), Reply::Nil] },
-        Reply::Script { 0: bulk("+OK\r\n") },
+        Reply::Encoded { 0: bulk("+OK\r\n") },
     ];
     // Every error that decodes.
     let error = |code: u8| Some(postcard::take_from_bytes::<OpError>(&[code, 5]).ok()?.0);
@@ -301,6 +303,7 @@ fn operations() -> Vec<(String, Op<'static>)> {
     ] {
         add(format!("Expire cond {name}"), Op::Expire(Expire { key, at: ExpireAt::After(1), cond }));
     }
+    all.extend(collections::operations());
     all
 }
 
@@ -320,6 +323,8 @@ fn entries() -> Vec<(&'static str, Bytes)> {
         ("Batch", batch(&[(TAG, &[set]), (TAG, &[del, set])])),
         ("OpenSession", encode_open_session(at, INCARNATION)),
         ("Advance", encode_advance(at)),
+        ("ServeWaiters ExpiredBefore", encode_serve_waiters(at, Some(waiters::EndedLeases::ExpiredBefore(at)))),
+        ("ServeWaiters OfProcess", encode_serve_waiters(at, Some(waiters::EndedLeases::OfProcess(7)))),
         ("CheckDigest", encode_check_digest(at, LogIndex(1024), u64::MAX)),
         ("SetLimits Evict", limits(LimitPolicy::Evict)),
         ("SetLimits Refuse", limits(LimitPolicy::Refuse)),
@@ -342,6 +347,7 @@ fn entry_again(bytes: &Bytes) -> Result<Vec<u8>, Box<dyn Error>> {
         }
         EntryBody::OpenSession { gateway } => encode_open_session(at, gateway),
         EntryBody::Advance => encode_advance(at),
+        EntryBody::ServeWaiters(ended) => encode_serve_waiters(at, ended),
         EntryBody::CheckDigest { index, digest } => encode_check_digest(at, index, digest),
         EntryBody::SetLimits(limits) => encode_set_limits(at, limits),
         EntryBody::Remove { victims, expired_only } => {
@@ -779,9 +785,12 @@ fn examples() -> Examples {
         ("with a tracker", with_tracker),
         ("with a script and a watch", with_script),
     ]
+    .into_iter()
+    .chain(collections::machines())
     .map(|(name, m)| (name, Mutex::new(Some(m))));
     let take = |m: &Mutex<Option<StateMachine>>| snapshot_of_machine(m.lock().unwrap().take().expect("encoded once"));
     all.add("snapshot", machines, take, snapshot_again);
+    collections::add_codes(&mut all);
     all.add("table", [("full", table())], MetaState::encode, |bytes| Ok(MetaState::decode(bytes)?.encode()));
     all
 }

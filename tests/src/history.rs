@@ -98,7 +98,7 @@ impl From<&Reply> for Answer {
             Reply::Error(e) => Answer::Error(e.to_string()),
             Reply::Array(all) => Answer::Array(all.iter().map(Answer::from).collect()),
             // No operation of a history returns this.
-            other @ (Reply::Type(_) | Reply::Script(_) | Reply::Scan { .. }) => {
+            other @ (Reply::Type(_) | Reply::Encoded(_) | Reply::Scan { .. }) => {
                 Answer::Error(format!("unexpected answer {other:?}"))
             }
         }

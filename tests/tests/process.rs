@@ -2,6 +2,8 @@
 
 #[path = "process/addresses.rs"]
 mod addresses;
+#[path = "process/blocking.rs"]
+mod blocking;
 #[path = "process/damage.rs"]
 mod damage;
 #[path = "process/documents.rs"]

@@ -65,9 +65,61 @@ pub enum Event {
     SetRange,
     /// The expiry that a value was stored with.
     SetWithExpiry,
+    Lpush,
+    Rpush,
+    Lpop,
+    Rpop,
+    Linsert,
+    Lset,
+    Lrem,
+    Ltrim,
+    Hset,
+    Hdel,
+    Hincrby,
+    Hincrbyfloat,
+    Hexpire,
+    Hexpired,
+    Hpersist,
+    Sadd,
+    Srem,
+    Spop,
+    Sinterstore,
+    Sunionstore,
+    Sdiffstore,
+    Zadd,
+    Zincr,
+    Zrem,
+    Zpopmin,
+    Zpopmax,
+    Zremrangebyrank,
+    Zremrangebyscore,
+    Zremrangebylex,
+    Zinterstore,
+    Zunionstore,
+    Zdiffstore,
+    Zrangestore,
+    Georadiusstore,
+    Geosearchstore,
+    Sortstore,
+    Xadd,
+    Xdel,
+    Xtrim,
+    Xsetid,
+    XgroupCreate,
+    XgroupSetid,
+    XgroupDestroy,
+    XgroupCreateconsumer,
+    XgroupDelconsumer,
 }
 
 impl Event {
+    /// A watch checks expiry by itself. As in Redis, it ignores the consumer groups and counters of a stream.
+    pub(crate) fn ends_watches(self) -> bool {
+        use Event::*;
+        let of_group = matches!(self, XgroupCreate | XgroupSetid | XgroupDestroy);
+        !of_group && !matches!(self, Expired | Xsetid | XgroupCreateconsumer | XgroupDelconsumer)
+    }
+
     /// The name in notifications.
     pub fn name(self) -> Option<&'static str> {
         Some(match self {
@@ -90,29 +142,64 @@ impl Event {
             Event::Restore => "restore",
             Event::Set => "set",
             Event::SetRange => "setrange",
+            Event::Lpush => "lpush",
+            Event::Rpush => "rpush",
+            Event::Lpop => "lpop",
+            Event::Rpop => "rpop",
+            Event::Linsert => "linsert",
+            Event::Lset => "lset",
+            Event::Lrem => "lrem",
+            Event::Ltrim => "ltrim",
+            Event::Hset => "hset",
+            Event::Hdel => "hdel",
+            Event::Hincrby => "hincrby",
+            Event::Hincrbyfloat => "hincrbyfloat",
+            Event::Hexpire => "hexpire",
+            Event::Hexpired => "hexpired",
+            Event::Hpersist => "hpersist",
+            Event::Sadd => "sadd",
+            Event::Srem => "srem",
+            Event::Spop => "spop",
+            Event::Sinterstore => "sinterstore",
+            Event::Sunionstore => "sunionstore",
+            Event::Sdiffstore => "sdiffstore",
+            Event::Zadd => "zadd",
+            Event::Zincr => "zincr",
+            Event::Zrem => "zrem",
+            Event::Zpopmin => "zpopmin",
+            Event::Zpopmax => "zpopmax",
+            Event::Zremrangebyrank => "zremrangebyrank",
+            Event::Zremrangebyscore => "zremrangebyscore",
+            Event::Zremrangebylex => "zremrangebylex",
+            Event::Zinterstore => "zinterstore",
+            Event::Zunionstore => "zunionstore",
+            Event::Zdiffstore => "zdiffstore",
+            Event::Zrangestore => "zrangestore",
+            Event::Georadiusstore => "georadiusstore",
+            Event::Geosearchstore => "geosearchstore",
+            Event::Sortstore => "sortstore",
+            Event::Xadd => "xadd",
+            Event::Xdel => "xdel",
+            Event::Xtrim => "xtrim",
+            Event::Xsetid => "xsetid",
+            Event::XgroupCreate => "xgroup-create",
+            Event::XgroupSetid => "xgroup-setid",
+            Event::XgroupDestroy => "xgroup-destroy",
+            Event::XgroupCreateconsumer => "xgroup-createconsumer",
+            Event::XgroupDelconsumer => "xgroup-delconsumer",
         })
     }
 
     /// What watchers of the Rust API see.
     fn kind(self) -> Option<ChangeKind> {
         Some(match self {
-            Event::Append
-            | Event::BitField
-            | Event::CopyTo
-            | Event::IncrBy
-            | Event::IncrByFloat
-            | Event::MoveTo
-            | Event::PfAdd
-            | Event::RenameTo
-            | Event::Restore
-            | Event::Set
-            | Event::SetRange => ChangeKind::Set,
             Event::Deleted | Event::MoveFrom | Event::RenameFrom => ChangeKind::Deleted,
             Event::Evicted => ChangeKind::Evicted,
             Event::Expire | Event::Persist => ChangeKind::Expiry,
             Event::Expired => ChangeKind::Expired,
             Event::Flushed => ChangeKind::Flushed,
             Event::SetWithExpiry => return None,
+            _ => ChangeKind::Set,
         })
     }
 }

@@ -16,6 +16,7 @@
 //! | 3 check digest | index, digest |
 //! | 4 set limits | limits |
 //! | 5 remove | expired only (a byte, 0 or 1), then ten bytes a victim: slot, hash (little-endian) |
+//! | 6 serve waiters | the leases that end, if any |
 
 use crate::command::watched_keys::IfUnchanged;
 use crate::command::{IF_UNCHANGED_CODE, Op, RUN_SCRIPT_CODE};
@@ -26,6 +27,7 @@ use crate::limits::{MAX_OPS_PER_REQUEST, MAX_REQUEST_BYTES, MAX_VICTIMS, MemoryL
 use crate::session::SessionTag;
 use crate::slot::{SLOT_COUNT, Slot};
 use crate::time::LogTime;
+use crate::waiters::EndedLeases;
 use crate::wire::{put, put_bytes, put_varint, take};
 use bytes::Bytes;
 
@@ -40,6 +42,7 @@ const KIND_ADVANCE: u8 = 2;
 const KIND_CHECK_DIGEST: u8 = 3;
 const KIND_SET_LIMITS: u8 = 4;
 const KIND_REMOVE: u8 = 5;
+const KIND_SERVE_WAITERS: u8 = 6;
 const VICTIM_BYTES: usize = 10;
 
 const OP_OVERHEAD: usize = 48;
@@ -252,6 +255,13 @@ pub fn encode_set_limits(stamp: LogTime, limits: MemoryLimits) -> Bytes {
     Bytes::from(out)
 }
 
+/// An entry that serves waiters. It can first end leases of nodes.
+pub fn encode_serve_waiters(stamp: LogTime, ended: Option<EndedLeases>) -> Bytes {
+    let mut out = entry_head(stamp, 0, KIND_SERVE_WAITERS);
+    put(&mut out, &ended);
+    Bytes::from(out)
+}
+
 /// An entry that removes records; with `expired_only`, only those that have expired by its log time.
 ///
 /// # Errors
@@ -316,6 +326,8 @@ pub enum EntryBody<'a> {
     },
     /// Sets the memory limits.
     SetLimits(MemoryLimits),
+    /// Serves the waiters of blocking commands, after it has ended these leases.
+    ServeWaiters(Option<EndedLeases>),
     /// Removes records.
     Remove {
         /// The records.
@@ -410,6 +422,7 @@ pub fn decode_entry(bytes: &[u8]) -> Result<EntryView<'_>, CodecError> {
             EntryBody::CheckDigest { index, digest }
         }
         KIND_SET_LIMITS => EntryBody::SetLimits(take(&mut rest)?),
+        KIND_SERVE_WAITERS => EntryBody::ServeWaiters(take(&mut rest)?),
         KIND_REMOVE => {
             let (victims, expired_only) = take_victims(rest)?;
             rest = &[];

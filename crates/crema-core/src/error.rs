@@ -76,6 +76,15 @@ pub enum OpError {
     /// The libraries of functions have reached their limit.
     #[error("the libraries would be too large together: remove one with FUNCTION DELETE")]
     LibrariesTooLarge,
+    /// A command on collections would keep all replicas busy for too long.
+    #[error("this takes too long and changed nothing: work on fewer elements at once, with ranges or a scan")]
+    TooManyElements,
+    /// The shard or the node has no room for a further blocking command.
+    #[error("too many blocking commands are open, so this one was not executed. Try again, or use fewer workers")]
+    TooManyWaiters,
+    /// The waiting of a blocking command was interrupted.
+    #[error("client unblocked via CLIENT UNBLOCK")]
+    Unblocked,
 }
 
 /// Bytes that do not decode. Refuse a client's request; close the connection of a peer.

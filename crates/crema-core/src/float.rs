@@ -5,7 +5,7 @@ use rustc_apfloat::ieee::X87DoubleExtended;
 use rustc_apfloat::{Float, Round, Status};
 
 /// Longest text of a number, as in Redis.
-const MAX_TEXT: usize = 5 * 1024;
+pub(crate) const MAX_TEXT: usize = 5 * 1024;
 const DECIMALS: usize = 17;
 const SCALE: u128 = 10u128.pow(DECIMALS as u32);
 /// Largest power of ten in a `u32`, for output.

@@ -117,7 +117,7 @@ impl JobRequest {
 pub struct Job {
     pub(crate) requests: Vec<JobRequest>,
     pub(crate) table: Arc<Table>,
-    /// Only the fencing token and the catalog. The draft has no watches or trackers.
+    /// Only the fencing token, the catalog and the keys with waiters. The draft has no watches or trackers.
     pub(crate) extras: Extras,
     pub(crate) time: EntryTime,
     pub(crate) limits: MemoryLimits,
@@ -185,6 +185,8 @@ impl Job {
             }
             // `StateMachine::job` has checked the watch of the first request.
             exact &= i == 0 || ops.condition().is_none();
+            // `apply` serves waiters after each request, but the draft does not.
+            exact &= i == 0 || !draft.state.borrow().extras.waiters.has_ready_keys();
             if !ops.has_script() {
                 exact = exact && i < last_script && draft.replay(ops);
                 entry.push(request.tag, &request.ops);
@@ -246,7 +248,7 @@ impl Runner<'_> {
                     return Err(Unfinished::NeedsBytes(draft.used().saturating_sub(used_at_start).max(1)));
                 }
             } else {
-                scans += usize::from(matches!(op, Op::Scan(_)));
+                scans += usize::from(matches!(op, Op::Scan(_) | Op::ScanType(_)));
                 draft.perform(op, draft.limits, &mut budget);
                 op.encode(&mut self.block);
             }
@@ -356,7 +358,7 @@ impl Draft {
         WallTime(self.time.log_time.0.saturating_add_signed(self.time.wall_offset))
     }
 
-    /// A number that looks random, for RANDOMKEY.
+    /// A number that looks random, for commands such as RANDOMKEY.
     pub fn random(&self) -> u64 {
         let random_calls = &mut self.state.borrow_mut().random_calls;
         *random_calls += 1;
@@ -394,8 +396,11 @@ impl Draft {
         self.state.borrow_mut().max_work = TARGET_WORK;
         let mut budget = Budget::new(0);
         ops.iter().all(|op| {
+            if op.depends_on_waiters() {
+                return false;
+            }
             self.perform(op, self.limits, &mut budget);
-            !matches!(op, Op::Scan(_)) && self.exceeded.get().is_none()
+            !matches!(op, Op::Scan(_) | Op::ScanType(_)) && self.exceeded.get().is_none()
         })
     }
 
@@ -412,7 +417,8 @@ impl Draft {
             let time = match op {
                 Op::Flush(_) => FLUSH_WORK,
                 // They compute with each byte.
-                Op::BitOp(_) | Op::PfMerge(_) | Op::Restore(_) => touched,
+                Op::BitOp(_) | Op::PfMerge(_) => touched,
+                Op::Restore(restore) if restore.is_string() => touched,
                 _ => touched / COPIED_BYTES_PER_WORK + (budget.steps_used() - steps) as u64,
             };
             *work += WRITE_WORK + time.max(overlay.held().saturating_sub(held));

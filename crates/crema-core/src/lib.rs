@@ -8,12 +8,13 @@
 //! This crate reads no clock, opens no socket, draws no random number and never waits. Time and randomness are
 //! arguments, so replicas have equal states, and a seed repeats a simulation.
 //!
-//! No module imports a higher one. From the bottom up: `wire`, `limits` and `value`; `store`; [`command`]; `codec`,
+//! No module imports a higher one. From the bottom up: `wire`, `limits`, `collection` and `value`; `store`; [`command`]; `codec`,
 //! `session` and `snapshot`; [`job`]; [`state_machine`].
 
 pub mod cell;
 pub mod changes;
 pub mod codec;
+pub mod collection;
 pub mod command;
 pub mod error;
 pub mod eviction;
@@ -36,6 +37,8 @@ mod sync;
 pub mod time;
 pub mod trackers;
 pub mod value;
+mod value_type;
+pub mod waiters;
 pub mod watches;
 pub mod wire;
 

@@ -72,11 +72,17 @@ pub enum Mutant {
     ScriptStartsEarly,
     /// A watch survives a change of its key.
     WatchMissesChange,
+    /// A node confirms a reply although its client has disconnected.
+    DisconnectLosesJob,
+    /// Popped elements do not go back when the lease of their node ends.
+    DeadNodeLosesJob,
+    /// A timeout also removes a waiter that was served.
+    TimeoutLosesJob,
 }
 
 impl Mutant {
     /// All faults.
-    pub const ALL: [Mutant; 33] = [
+    pub const ALL: [Mutant; 36] = [
         Mutant::AckBeforeApply,
         Mutant::ReusedReadContext,
         Mutant::PersistAfterSend,
@@ -110,6 +116,9 @@ impl Mutant {
         Mutant::HalfAScript,
         Mutant::ScriptStartsEarly,
         Mutant::WatchMissesChange,
+        Mutant::DisconnectLosesJob,
+        Mutant::DeadNodeLosesJob,
+        Mutant::TimeoutLosesJob,
     ];
 }
 

@@ -110,7 +110,7 @@ impl Published {
 
     /// Whether readers can answer the operation: it reads one key, without regard to time.
     pub fn answers(op: &Op<'_>) -> bool {
-        op.reads_entry()
+        op.reads_entry() || matches!(op, Op::ReadCollections(read) if read.needs_only_its_key())
     }
 
     /// Shows the reply of an operation to `f`. A key that has expired by log time is absent.
@@ -122,6 +122,17 @@ impl Published {
         }
         // Loaded before the entry, because a later log time could make a new entry look expired.
         let log_time = self.log_time.load(Ordering::Acquire);
+        if let Op::ReadCollections(read) = op {
+            let (answer, expire_at) =
+                read.needs_only_its_key().then(|| read.read_short(&table, LogTime(log_time)))??;
+            let reply = match &answer {
+                Reply::Int(n) => Ok(ReplyRef::Int(*n)),
+                Reply::Encoded(bytes) => Ok(ReplyRef::Encoded(bytes)),
+                Reply::Error(error) => Err(*error),
+                _ => return None,
+            };
+            return Some(Found { answer: f(reply), expire_at });
+        }
         table.get(key, |entry| {
             let live = entry.filter(|e| !has_expired(e.expire_at, log_time));
             Some(Found { expire_at: live.map_or(0, |e| e.expire_at), answer: f(op.read_entry(live)?) })

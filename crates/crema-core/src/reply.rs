@@ -1,7 +1,7 @@
 //! Replies of operations, outcomes of requests, and their bytes.
 
 use crate::error::{CodecError, OpError};
-use crate::limits::{MAX_KEY_BYTES, MAX_OPS_PER_REQUEST, MAX_SCAN_COUNT, MAX_VALUE_BYTES};
+use crate::limits::{MAX_KEY_BYTES, MAX_OPS_PER_REQUEST, MAX_REPLY_BYTES, MAX_SCAN_COUNT, MAX_VALUE_BYTES};
 use crate::value::ValueType;
 use crate::wire::{put, put_bytes, put_varint, take, take_count, take_slice};
 use bytes::Bytes;
@@ -31,15 +31,15 @@ pub enum Reply {
     Error(OpError),
     /// The replies of several operations, in order.
     Array(Vec<Reply>),
-    /// The reply of a script, as its [`crate::job::Engine`] has encoded it.
-    Script(Bytes),
+    /// A reply in RESP: of a script, or of a command on collections.
+    Encoded(Bytes),
 }
 
 impl Reply {
     /// Accounted bytes, equal on all replicas, because sessions keep replies.
     pub fn size(&self) -> usize {
         16 + match self {
-            Reply::Bulk(b) | Reply::Script(b) => b.len(),
+            Reply::Bulk(b) | Reply::Encoded(b) => b.len(),
             Reply::Scan { keys, .. } => keys.iter().map(|k| k.len() + 16).sum(),
             Reply::Array(items) => items.iter().map(Reply::size).sum(),
             _ => 0,
@@ -58,6 +58,8 @@ pub enum ReplyRef<'a> {
     Bulk(&'a [u8]),
     /// The type of a value.
     Type(ValueType),
+    /// As [`Reply::Encoded`].
+    Encoded(&'a Bytes),
 }
 
 impl ReplyRef<'_> {
@@ -69,6 +71,7 @@ impl ReplyRef<'_> {
             ReplyRef::Int(n) => Reply::Int(n),
             ReplyRef::Bulk(bytes) => Reply::Bulk(Bytes::copy_from_slice(bytes)),
             ReplyRef::Type(kind) => Reply::Type(kind),
+            ReplyRef::Encoded(bytes) => Reply::Encoded(bytes.clone()),
         }
     }
 }
@@ -103,7 +106,7 @@ const REPLY_TYPE: u8 = 4;
 const REPLY_SCAN: u8 = 5;
 const REPLY_ERROR: u8 = 6;
 const REPLY_ARRAY: u8 = 7;
-const REPLY_SCRIPT: u8 = 8;
+const REPLY_ENCODED: u8 = 8;
 
 /// Appends an outcome. Arrays do not nest.
 pub fn encode_outcome(outcome: &Outcome, out: &mut Vec<u8>) {
@@ -127,8 +130,8 @@ fn put_reply(out: &mut Vec<u8>, reply: &Reply) {
             out.push(REPLY_BULK);
             put_bytes(out, bytes);
         }
-        Reply::Script(bytes) => {
-            out.push(REPLY_SCRIPT);
+        Reply::Encoded(bytes) => {
+            out.push(REPLY_ENCODED);
             put_bytes(out, bytes);
         }
         Reply::Type(t) => put(out, &(REPLY_TYPE, t)),
@@ -180,7 +183,7 @@ fn take_reply(input: &Bytes, code: u8, rest: &mut &[u8]) -> Result<Reply, CodecE
         REPLY_NIL => Reply::Nil,
         REPLY_INT => Reply::Int(take(rest)?),
         REPLY_BULK => Reply::Bulk(take_slice(input, rest, MAX_VALUE_BYTES)?),
-        REPLY_SCRIPT => Reply::Script(take_slice(input, rest, MAX_VALUE_BYTES)?),
+        REPLY_ENCODED => Reply::Encoded(take_slice(input, rest, MAX_REPLY_BYTES)?),
         REPLY_TYPE => Reply::Type(take::<ValueType>(rest)?),
         REPLY_SCAN => {
             let next = take(rest)?;

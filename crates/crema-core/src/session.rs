@@ -237,7 +237,7 @@ fn reply_digest(reply: &Reply) -> u64 {
         Reply::Ok => 1,
         Reply::Nil => 2,
         Reply::Int(n) => *n as u64,
-        Reply::Bulk(bytes) | Reply::Script(bytes) => xxhash_rust::xxh3::xxh3_64(bytes),
+        Reply::Bulk(bytes) | Reply::Encoded(bytes) => xxhash_rust::xxh3::xxh3_64(bytes),
         Reply::Array(replies) => replies.iter().fold(3, |a, r| a.wrapping_mul(31).wrapping_add(reply_digest(r))),
         Reply::Type(_) | Reply::Scan { .. } | Reply::Error(_) => {
             let mut bytes = Vec::new();

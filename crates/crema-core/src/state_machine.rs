@@ -10,10 +10,13 @@
 //! reader has expired for all later ones.
 
 use crate::changes::{Event, Events, Position};
-use crate::codec::{EntryBody, Ops, OpsRef, Request, decode_entry};
-use crate::command::Op;
+use crate::codec::{EntryBody, Ops, OpsRef, Request, Victims, decode_entry};
+use crate::collection::Garbage;
+use crate::command::blocking::serving;
+use crate::command::collections::Work;
 use crate::command::expiry::EntryTime;
 use crate::command::state::{Budget, Extras, State, Unread, View};
+use crate::command::{Op, collections};
 use crate::error::{CorruptEntry, CorruptSnapshot, OpError};
 use crate::eviction::EvictionPolicy;
 use crate::ids::{Epoch, LogIndex};
@@ -30,6 +33,7 @@ use crate::store::{Reader, Table, TableWriter, Writer};
 use crate::time::{LogTime, has_expired};
 use crate::trackers::Trackers;
 use crate::value::Entry;
+use crate::waiters::Waiters;
 use bytes::Bytes;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -37,6 +41,12 @@ use std::sync::Arc;
 /// Most bytes of replies of one entry. Requests that might exceed it are not executed, and their gateways send them
 /// again.
 const ENTRY_REPLY_BYTES: usize = 4 * MAX_REPLY_BYTES;
+/// Work on collections counts as so many bytes of replies. So an entry starts no request after about 20 ms of it.
+const REPLY_BYTES_PER_WORK: usize = 40;
+/// Most expired fields of hashes that one entry removes.
+const MAX_EXPIRED_FIELDS: usize = 2048;
+/// A restored collection is often so many times larger than its payload, which is packed and has no index.
+const GROWTH_PER_PAYLOAD_BYTE: u64 = 3;
 /// A digest is recorded at each multiple of this index.
 const DIGEST_EVERY: u64 = 1024;
 
@@ -76,6 +86,27 @@ pub enum ReadResult {
     Larger(usize),
     /// A watcher waits for changes, and there are none. It gets this reply if none comes for a while.
     Unchanged(Reply),
+}
+
+/// Limits reads on collections to about half of the time, so that heartbeats and writes get their turn.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ReadWork(usize);
+
+impl ReadWork {
+    /// About 25 ms.
+    const PER_TICK: usize = collections::Work::MAX / 5;
+
+    /// Whether further reads must wait for a later tick.
+    pub fn needs_pause(self) -> bool {
+        self.0 > Self::PER_TICK
+    }
+
+    /// Returns whether this tick ends a pause.
+    pub fn tick(&mut self) -> bool {
+        let was_paused = self.needs_pause();
+        self.0 = self.0.saturating_sub(Self::PER_TICK);
+        was_paused && !self.needs_pause()
+    }
 }
 
 /// Records that this replica has removed since its start. Not replicated.
@@ -146,6 +177,7 @@ impl StateMachine {
             self.published.set_log_time(self.log_time);
             self.extras.changes.begin(index, self.log_time);
             self.extras.watches.remove_old(self.log_time);
+            let mut serving = Work::new(serving::ENTRY_WORK);
             match entry.body {
                 EntryBody::Batch(requests) => {
                     self.wall_offset = entry.wall_offset;
@@ -159,7 +191,7 @@ impl StateMachine {
                         result.outcomes.push(match self.sessions.judge(tag, index) {
                             Verdict::Execute if room < MAX_REPLY_BYTES => Outcome::Gap,
                             Verdict::Execute => {
-                                let reply = self.execute(index, ops, entry.wall_offset, &mut room);
+                                let reply = self.execute(index, ops, &mut room, &mut serving);
                                 self.sessions.executed(tag, first_slot(ops), &reply);
                                 Outcome::Reply(reply)
                             }
@@ -175,6 +207,13 @@ impl StateMachine {
                     result.outcomes.push(Outcome::Reply(Reply::Int(id.0 as i64)));
                 }
                 EntryBody::Advance => {}
+                EntryBody::ServeWaiters(ended) => self.together(true, |m| {
+                    let state = &mut m.state(index, m.time(), Events::default());
+                    if let Some(leases) = ended {
+                        serving::end_leases(leases, state, &mut serving);
+                    }
+                    serving::serve(state, &mut serving);
+                }),
                 EntryBody::CheckDigest { index: at, digest } => {
                     // Ignores an index in the future, which would stop later comparisons.
                     if at < index {
@@ -198,10 +237,14 @@ impl StateMachine {
                         for (db, key) in self.table.remove(victim, |e| !expired_only || expired(e)) {
                             *total += 1;
                             self.extras.changes.record(db, event, &key);
+                            self.extras.waiters.changed(db, &key);
                             if !expired_only {
                                 self.extras.watches.changed(victim.hash);
                             }
                         }
+                    }
+                    if expired_only && self.table().has_collections() {
+                        self.remove_expired_fields(index, victims);
                     }
                 }
             }
@@ -217,14 +260,36 @@ impl StateMachine {
         Ok(result)
     }
 
+    fn remove_expired_fields(&mut self, index: LogIndex, victims: Victims<'_>) {
+        let time = self.time();
+        let is_due = |entry: Entry<'_>| entry.first_expiry().is_some_and(|at| has_expired(at, time.log_time.0));
+        let hashes: Vec<_> = victims.iter().flat_map(|victim| self.table.keys_of(victim, is_due)).collect();
+        for (db, key) in &hashes {
+            let max = MAX_EXPIRED_FIELDS.div_ceil(hashes.len());
+            self.together(true, |m| {
+                collections::remove_expired_fields(&mut m.state(index, time, Events::default()), *db, key, max);
+            });
+        }
+    }
+
+    fn time(&self) -> EntryTime {
+        EntryTime { log_time: self.log_time, wall_offset: self.wall_offset }
+    }
+
+    #[inline]
+    fn state(&mut self, index: LogIndex, time: EntryTime, events: Events) -> State<'_> {
+        let (store, position) = (Writer::Table(&mut self.table), Position { epoch: self.epoch, index });
+        State { store, time, limits: self.limits, extras: &mut self.extras, events, position }
+    }
+
     /// Answers `ops`, an ops block without writes. Several replies become a [`Reply::Array`]. `estimate` is the
     /// leader's estimate of log time.
     pub fn read(&self, ops: &[u8], estimate: LogTime) -> ReadResult {
-        self.read_within(ops, estimate, MAX_REPLY_BYTES)
+        self.read_within(ops, estimate, MAX_REPLY_BYTES, &mut ReadWork::default())
     }
 
     /// As [`StateMachine::read`], for at most `room` bytes of values.
-    pub fn read_within(&self, ops: &[u8], estimate: LogTime, room: usize) -> ReadResult {
+    pub fn read_within(&self, ops: &[u8], estimate: LogTime, room: usize, work: &mut ReadWork) -> ReadResult {
         let ops = OpsRef::parse(ops);
         debug_assert!(ops.is_ok(), "reads are checked before they are accepted");
         let Some(ops) = ops.ok().filter(|ops| self.owns_all(ops.iter())) else {
@@ -248,12 +313,14 @@ impl StateMachine {
         let waits = match single {
             Some(Op::Changes(changes)) => changes.waits(view),
             Some(Op::Events(events)) => events.waits(view),
+            Some(Op::Served(served)) => served.waits(self.waiters()),
             _ => false,
         };
         let reply = match single {
             Some(op) => one(op),
             None => ops.iter().map(one).collect::<Result<Vec<Reply>, Unread>>().map(Reply::Array),
         };
+        work.0 += budget.work.used();
         match reply {
             Ok(_) if budget.used() > room => ReadResult::Larger(budget.used()),
             Ok(reply) if waits => ReadResult::Unchanged(reply),
@@ -285,7 +352,7 @@ impl StateMachine {
         Job {
             requests,
             table: self.table().clone(),
-            extras: Extras { last_token, catalog, ..Extras::default() },
+            extras: Extras { last_token, catalog, waiters: self.waiters().for_draft(), ..Extras::default() },
             time,
             limits: self.limits,
             position: Position { epoch: self.epoch, index: self.applied },
@@ -295,46 +362,52 @@ impl StateMachine {
 
     /// As in a Redis transaction, a failed operation does not undo the others. If the shard lacks a slot of any
     /// operation, it executes none.
-    fn execute(&mut self, index: LogIndex, ops: Ops<'_>, wall_offset: i64, room: &mut usize) -> Reply {
+    fn execute(&mut self, index: LogIndex, ops: Ops<'_>, room: &mut usize, serving: &mut Work) -> Reply {
         if !self.owns_all(ops.iter()) {
             return self.wrong_slot();
         }
         let mut budget = Budget::new(MAX_REPLY_BYTES);
-        let reply = self.execute_within(index, ops, wall_offset, &mut budget);
-        *room = room.saturating_sub(budget.used());
+        let serves = !self.waiters().is_empty() && self.may_wake_waiters(ops);
+        let in_steps = match ops {
+            Ops::One(op) => op.writes_in_steps(),
+            Ops::Several(ops) => ops.is_write(),
+        };
+        let reply = self.together(serves || in_steps, |m| {
+            let reply = m.execute_within(index, ops, &mut budget);
+            if serves {
+                serving::serve(&mut m.state(index, m.time(), Events::default()), serving);
+            }
+            reply
+        });
+        *room = room.saturating_sub(budget.used() + budget.work.used() * REPLY_BYTES_PER_WORK);
         reply
     }
 
-    fn execute_within(&mut self, index: LogIndex, ops: Ops<'_>, wall_offset: i64, budget: &mut Budget) -> Reply {
-        let time = EntryTime { log_time: self.log_time, wall_offset };
-        let position = Position { epoch: self.epoch, index };
+    /// Most writes have one key without waiters. They need not hide their change from readers.
+    fn may_wake_waiters(&self, ops: Ops<'_>) -> bool {
+        let key = if let Ops::One(op) = ops { op.key() } else { None };
+        key.is_none_or(|key| self.waiters().wait_for(key.db, key.bytes))
+    }
+
+    fn execute_within(&mut self, index: LogIndex, ops: Ops<'_>, budget: &mut Budget) -> Reply {
+        let time = self.time();
         let mut one = |m: &mut Self, op: Op<'_>| {
             let events = if m.extras.changes.recording() { op.events() } else { Events::default() };
-            let mut state = State {
-                store: Writer::Table(&mut m.table),
-                time,
-                limits: m.limits,
-                extras: &mut m.extras,
-                events,
-                position,
-            };
-            op.execute(&mut state, budget).unwrap_or_else(Reply::Error)
+            op.execute(&mut m.state(index, time, events), budget).unwrap_or_else(Reply::Error)
         };
         let ops = match ops {
-            Ops::One(op) => return self.together(op.writes_many(), |m| one(m, op)),
+            Ops::One(op) => return one(self, op),
             Ops::Several(ops) => ops,
         };
-        self.together(ops.is_write(), |m| {
-            let mut replies = Vec::with_capacity(ops.len());
-            for op in ops.iter() {
-                match one(m, op) {
-                    failed @ Reply::Error(OpError::WatchedKeyChanged) if replies.is_empty() => return failed,
-                    reply => replies.push(reply),
-                }
-                mutant::between_keys();
+        let mut replies = Vec::with_capacity(ops.len());
+        for op in ops.iter() {
+            match one(self, op) {
+                failed @ Reply::Error(OpError::WatchedKeyChanged) if replies.is_empty() => return failed,
+                reply => replies.push(reply),
             }
-            Reply::Array(replies)
-        })
+            mutant::between_keys();
+        }
+        Reply::Array(replies)
     }
 
     /// Makes a change of several keys visible to readers at once.
@@ -390,7 +463,7 @@ impl StateMachine {
             sessions_digest: self.sessions.digest(),
             digest: self.digest(),
         };
-        let (snapshot, chunk) = Snapshot::begin(&head, &self.sessions, &self.extras);
+        let (snapshot, chunk) = Snapshot::begin(&head, &self.sessions, &self.extras, table.has_collections());
         self.snapshot = Some(snapshot);
         Some(chunk)
     }
@@ -410,7 +483,7 @@ impl StateMachine {
 
     /// Abandons the snapshot.
     pub fn abandon_snapshot(&mut self) {
-        self.snapshot = None;
+        self.table.discard(self.snapshot.take().iter().flat_map(Snapshot::garbage));
         self.table.abandon_walk();
     }
 
@@ -448,14 +521,19 @@ impl StateMachine {
             sessions: Sessions::default(),
             digests: VecDeque::with_capacity(DIGESTS_KEPT),
             checked: LogIndex(0),
-            // A lost write may have changed a watched key.
-            extras: Extras { changes: Default::default(), watches: Default::default(), ..self.extras },
+            // A lost write may have changed a watched key, or removed a waiter.
+            extras: Extras {
+                changes: Default::default(),
+                watches: Default::default(),
+                waiters: Default::default(),
+                ..self.extras
+            },
             ..self
         }
     }
 
-    /// Tables that a flush has replaced. Drop them on another thread, because it takes time.
-    pub fn take_garbage(&mut self) -> Vec<Arc<Table>> {
+    /// Flushed tables and deleted trees. Drop them on another thread, because it takes time.
+    pub fn take_garbage(&mut self) -> Vec<Garbage> {
         self.table.take_garbage()
     }
 
@@ -528,7 +606,7 @@ impl StateMachine {
         // Programs before cluster version 3 know no tokens, those before 4 no trackers, and those before 5 no scripts
         // and watches. They must get the same digest while there are none.
         let digest = xxhash_rust::xxh3::xxh3_64(if self.extras.last_token == 0 { &bytes[..56] } else { &bytes });
-        let digest = digest ^ self.extras.catalog.digest() ^ self.extras.watches.digest();
+        let digest = digest ^ self.extras.catalog.digest() ^ self.extras.watches.digest() ^ self.waiters().digest();
         if self.extras.trackers.is_empty() { digest } else { digest ^ self.extras.trackers.digest() }
     }
 
@@ -560,9 +638,26 @@ impl StateMachine {
         self.used() - freed
     }
 
+    /// Estimates how much more memory a request needs than one that sets strings and has the same size. The leader makes
+    /// this room first. The results of commands such as SUNIONSTORE are not known, and do not count.
+    pub fn extra_growth(&self, ops: OpsRef<'_>) -> u64 {
+        let growth = |op: Op<'_>| match op {
+            Op::WriteCollections(write) => write.extra_growth(),
+            Op::Copy(copy) if op.belongs_to(self.table()) => copy.extra_growth(self.table()),
+            Op::Restore(restore) if !restore.is_string() => restore.payload.len() as u64 * GROWTH_PER_PAYLOAD_BYTE,
+            _ => 0,
+        };
+        ops.iter().map(growth).sum()
+    }
+
     /// The memory limits.
     pub fn limits(&self) -> MemoryLimits {
         self.limits
+    }
+
+    /// The clients of blocking commands.
+    pub fn waiters(&self) -> &Waiters {
+        &self.extras.waiters
     }
 
     /// The nodes that track changes for the caches of their clients.
@@ -590,7 +685,7 @@ impl StateMachine {
         self.removed
     }
 
-    /// Finds records that have expired by `estimate`, the leader's log time, for [`crate::encode_remove`]. Until that
+    /// Finds records that have expired, or have expired fields, by `estimate`, the leader's log time, for [`crate::encode_remove`]. Until that
     /// entry is applied, the next call may find them again.
     ///
     /// Each call continues after the last one and looks at about ten thousand records. There may be more while

@@ -1,33 +1,9 @@
 //! Values, and edits of keys.
 
+use crate::collection::{Collection, Trailer, Tree};
 use crate::error::OpError;
-use serde::{Deserialize, Serialize};
 
-/// The code of a value's type. Operations name the type that they expect ([`Value::of`]), so they refuse all others,
-/// also future ones.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ValueType(u8);
-
-impl ValueType {
-    /// The key is absent.
-    pub const NONE: ValueType = ValueType(0);
-    /// A string.
-    pub const STRING: ValueType = ValueType(1);
-
-    /// The type with this code, from 1 to 4, because a record has two bits for it.
-    pub const fn new(code: u8) -> Self {
-        assert!(0 < code && code <= 4, "no such code");
-        ValueType(code)
-    }
-
-    pub(crate) fn bits(self) -> u8 {
-        self.0.wrapping_sub(1) & 3
-    }
-
-    pub(crate) fn of_bits(bits: u8) -> Self {
-        ValueType((bits & 3) + 1)
-    }
-}
+pub use crate::value_type::{TypeTotals, ValueType};
 
 /// A value as the store keeps it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,12 +12,20 @@ pub struct Value<'a> {
     pub kind: ValueType,
     /// The bytes, whose meaning depends on the type.
     pub bytes: &'a [u8],
+    /// The items of a large collection.
+    pub tree: Option<&'a Tree>,
 }
 
 impl<'a> Value<'a> {
     /// A string.
     pub fn string(bytes: &'a [u8]) -> Self {
-        Value { kind: ValueType::STRING, bytes }
+        Value { kind: ValueType::STRING, bytes, tree: None }
+    }
+
+    /// `None` for a string.
+    #[inline]
+    pub(crate) fn trailer(self) -> Option<Trailer> {
+        if self.kind == ValueType::STRING { None } else { Some(Trailer::parse(self.bytes)?.0) }
     }
 
     /// The bytes of a value of type `kind`.
@@ -53,6 +37,19 @@ impl<'a> Value<'a> {
     }
 }
 
+impl Collection {
+    /// `None` for a string, and while another thread changes the collection.
+    pub(crate) fn open(value: Value<'_>) -> Option<Collection> {
+        if value.kind == ValueType::STRING { None } else { Collection::from_parts(value.bytes, value.tree) }
+    }
+
+    /// Passes the value to a function that stores it.
+    pub(crate) fn close<R>(self, store: impl FnOnce(Value<'_>) -> R) -> R {
+        let (kind, (bytes, tree)) = (self.kind(), self.into_parts());
+        store(Value { kind, bytes: &bytes, tree: tree.as_ref() })
+    }
+}
+
 /// Value and expiry of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Entry<'a> {
@@ -60,6 +57,14 @@ pub struct Entry<'a> {
     pub value: Value<'a>,
     /// Log time in milliseconds; 0 for never.
     pub expire_at: u64,
+}
+
+impl Entry<'_> {
+    /// When the key or one of its fields expires.
+    pub(crate) fn first_expiry(self) -> Option<u64> {
+        let of_fields = self.value.trailer().map_or(0, |trailer| trailer.next_expiry);
+        [self.expire_at, of_fields].into_iter().filter(|at| *at != 0).min()
+    }
 }
 
 /// A change of a key.

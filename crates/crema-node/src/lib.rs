@@ -27,6 +27,8 @@
 //! |---|---|
 //! | form a cluster | [`CacheConfig::with_seed_nodes`], [`CacheConfig::with_memberlist`] |
 //! | store values of my own types | [`DistributedCache::typed`] |
+//! | keep many elements under one key | [`Hash`](struct@Hash), [`List`], [`Set`], [`SortedSet`] |
+//! | pass jobs to workers, and lose none | [`Stream`], [`Consumer`] |
 //! | load a missing value once in the whole cluster | [`DistributedCache::get_or_load`] |
 //! | read and write many keys at once | [`DistributedCache::get_many`], [`DistributedCache::put_many`] |
 //! | let one task work at a time | [`DistributedCache::lock`], [`DistributedCache::semaphore`] |
@@ -67,6 +69,12 @@ pub use crema_gossip::{
 };
 pub use crema_shard::{ReadLevel, ReadMode};
 pub use embed::cache::{DistributedCache, Expiry, NodeId, ShardId};
+pub use embed::collections::hash::Hash;
+pub use embed::collections::list::List;
+pub use embed::collections::set::Set;
+pub use embed::collections::sorted_set::SortedSet;
+pub use embed::collections::stream::{Consumer, Stream, StreamEntry, StreamId};
+pub use embed::collections::{AsElement, Element};
 pub use embed::config::CacheConfig;
 pub use embed::error::CacheError;
 pub use embed::leaders::{Coordinator, MultiRaftCacheConfig, ShardLeaderTracker};

@@ -7,8 +7,8 @@ use crate::message::{Answer, Channel, Chunk, ChunkAck, Envelope, Kind, Ticket};
 use crate::operator::{RecoverResult, VoterResult};
 use crate::view::RoutingView;
 use bytes::Bytes;
+use crema_core::collection::Garbage;
 use crema_core::job::Job;
-use crema_core::store::Table;
 use crema_core::{ClusterUuid, CodecError, Epoch, Incarnation, MonoTime, NodeId, ReplicaId, Reply, ShardId, Term};
 use raft::eraftpb::{Entry, HardState};
 use std::sync::Arc;
@@ -314,6 +314,8 @@ pub struct Effects {
     pub bad_frames: Vec<BadFrame>,
     /// Finished requests.
     pub completions: Vec<Completion>,
+    /// Requests of blocking commands that have begun to wait. Their deadlines no longer apply.
+    pub blocked: Vec<(ConnId, Token)>,
     /// Messages for subscribers. A client gets them after its completions.
     pub deliveries: Vec<Delivery>,
     /// The routing view, if it changed.
@@ -325,7 +327,7 @@ pub struct Effects {
     /// For traces.
     pub spans: Vec<Span>,
     /// Unused data. Freeing it is slow: do it on another thread.
-    pub garbage: Vec<Arc<Table>>,
+    pub garbage: Vec<Garbage>,
     /// Finished recoveries, by request id.
     pub recoveries: Vec<(u64, RecoverResult)>,
     /// Finished voter changes, by request id.
@@ -343,6 +345,7 @@ impl Effects {
         self.sends.clear();
         self.bad_frames.clear();
         self.completions.clear();
+        self.blocked.clear();
         self.deliveries.clear();
         self.view = None;
         self.led.clear();
@@ -360,6 +363,7 @@ impl Effects {
             && self.sends.is_empty()
             && self.bad_frames.is_empty()
             && self.completions.is_empty()
+            && self.blocked.is_empty()
             && self.deliveries.is_empty()
             && self.view.is_none()
             && self.led.is_empty()

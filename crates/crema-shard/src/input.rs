@@ -100,6 +100,19 @@ pub enum Input {
     NodeReport(Bytes),
     /// From now on, one of so many requests has [`crate::Effects::spans`]. Use the same number on all nodes.
     TraceOneIn(u32),
+    /// Concerns the request of a blocking command.
+    Wait(ConnId, Token, WaitSignal),
+}
+
+/// What the caller of a blocking command reports or wants.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum WaitSignal {
+    /// The client has the result. Without this signal, popped elements go back when the connection closes.
+    Delivered,
+    /// End the waiting as its timeout would. Ignored before [`crate::Effects::blocked`] has named the request.
+    TimeOut,
+    /// The same, but the result is an error and not nil.
+    Interrupt,
 }
 
 /// Names a job that runs scripts.

@@ -42,7 +42,7 @@ pub use effect::{
     PersistBatch, Refusal, Send,
 };
 pub use host::{AutoVoters, Host, HostConfig, HostStatus, ShardStatus};
-pub use input::{ClientRequest, ConnId, Input, JobId, LeaderHint, ReadLevel, Token};
+pub use input::{ClientRequest, ConnId, Input, JobId, LeaderHint, ReadLevel, Token, WaitSignal};
 pub use message::{Channel, NodeAddrs, PubSubRequest};
 pub use operator::{RecoverRequest, RecoverResult, VoterError, VoterRequest, VoterResult};
 pub use replica::{MemoryOptions, ReadMode};

@@ -22,10 +22,12 @@ use serde::{Deserialize, Serialize};
 
 mod census;
 mod chunk;
+mod event_classes;
 mod pubsub;
 
 pub use census::{GroupReport, ReplicaReport, Report};
 pub use chunk::{Chunk, ChunkAck, Verdict, decode_chunk, decode_chunk_ack, encode_chunk, encode_chunk_ack};
+pub use event_classes::EventClasses;
 pub use pubsub::{Kind, MAX_CHANNEL_BYTES, PubSubRequest};
 
 /// Longest frame body: enough for a few of the largest entries.

@@ -1,6 +1,6 @@
 //! `crema-tests redis`: compares random commands with a real Redis.
 
-use super::{Redis, compare};
+use super::{Comparison, Redis, compare};
 use crate::process::cluster::Cluster;
 use crate::process::ports::Use;
 use crate::process::{Failure, Result};
@@ -8,21 +8,23 @@ use std::hash::{BuildHasher, RandomState};
 use std::io::Write;
 
 /// Help text.
-pub const USAGE: &str = "usage: crema-tests redis [--commands N] [--seed SEED]
+pub const USAGE: &str = "usage: crema-tests redis [--commands N] [--seed SEED] [--history N]
   Sends N random commands (default: 300000) to a redis-server 7.0 from the PATH and to a cluster, half of them in RESP2
   and half in RESP3. Exit code 0: all replies are equal, apart from the intended differences.
+  --history prints up to N commands before each difference.
 ";
 
 const MOST_SHOWN: usize = 40;
 
 /// Returns whether there is no difference.
 pub fn run(args: &[String], out: &mut impl Write) -> Result<bool> {
-    let (mut count, mut seed) = (300_000, RandomState::new().hash_one(0) >> 16);
+    let (mut count, mut history, mut seed) = (300_000, 0, RandomState::new().hash_one(0) >> 16);
     for pair in args.chunks(2) {
         let number = pair.get(1).and_then(|n| n.parse::<u64>().ok());
         let number = number.ok_or_else(|| Failure::new(format!("{} needs a number", pair[0])))?;
         match pair[0].as_str() {
             "--commands" => count = number as usize,
+            "--history" => history = number as usize,
             "--seed" => seed = number,
             other => return Err(Failure::new(format!("unknown option {other}"))),
         }
@@ -30,13 +32,16 @@ pub fn run(args: &[String], out: &mut impl Write) -> Result<bool> {
     let missing = || Failure::new("there is no redis-server 7.0 in the PATH");
     let redis = if Redis::has_expected_version() { Redis::start()? } else { None }.ok_or_else(missing)?;
     let cluster = Cluster::ready(3, 4)?;
-    let mut all = Vec::new();
-    for resp3 in [false, true] {
-        all.extend(compare(redis.addr, cluster.addr(1, Use::Redis), resp3, seed, count / 2)?);
-    }
+    let Comparison { differences: all, coverage } = compare(redis.addr, cluster.addr(1, Use::Redis), seed, count)?;
     let mut print = |text: String| writeln!(out, "{text}").map_err(|e| Failure::new(e.to_string()));
     for difference in all.iter().take(MOST_SHOWN) {
-        print(format!("{}\n  redis: {}\n  crema: {}", difference.command, difference.redis, difference.crema))?;
+        difference.history.iter().rev().take(history).rev().try_for_each(|line| print(format!("    {line}")))?;
+        print(difference.to_string())?;
+    }
+    for (kind, of) in coverage {
+        let [hits, large, errors] = [of.hits, of.large, of.errors].map(|part| 100 * part / of.commands);
+        let shares = format!("{hits} % on a key of this type, {large} % on one above 8 KiB, {errors} % errors");
+        print(format!("{kind}: {} commands measured, {shares}", of.commands))?;
     }
     print(format!("{} commands, {} differences, --seed {seed}", count, all.len()))?;
     Ok(all.is_empty())

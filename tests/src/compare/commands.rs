@@ -16,11 +16,21 @@
 //! | `P` | a pattern |
 //! | `L` | a script, and `X` the SHA-1 of one |
 //! | `Y` | a library of functions |
-//! | `…+` | one to four of the placeholders before it, as in `K+` and `KV+` |
+//! | `$` | a key, the same one in the whole template |
+//! | `ELEMENT`, `RANK`, … | arguments for collections, see `Commands::for_collection` |
+//! | `a,b` | both words |
+//! | `a\|b\|` | one of the choices, here also nothing |
+//! | `K+`, `K,V+` | one to four times |
+//! | `EACH*` | once for each element of a new collection |
+//! | `a; b` | two commands |
 
+use super::types::{EQUAL_SCORES, Family, GENERIC, HASHES, LISTS, PLACES, SETS, SORTED_SETS, STREAMS};
 use crema_shard::sim::rng::Rng;
 
-/// Commands that Redis 7.0 and Crema both have.
+const STRINGS: Family = Family { kind: "string", create: "set $ V|N", templates: TEMPLATES };
+const FAMILIES: [&Family; 8] = [&STRINGS, &LISTS, &HASHES, &SETS, &SORTED_SETS, &EQUAL_SCORES, &PLACES, &STREAMS];
+
+/// Commands that Redis 7.0 and Crema both have, apart from those on collections.
 const TEMPLATES: &[&str] = &[
     "append K V",
     "bitcount K",
@@ -86,8 +96,8 @@ const TEMPLATES: &[&str] = &[
     "lcs K K idx minmatchlen 2 withmatchlen",
     "lcs K K idx len",
     "mget K+",
-    "mset KV+",
-    "msetnx KV+",
+    "mset K,V+",
+    "msetnx K,V+",
     "mset K",
     "mset K V K",
     "object encoding K",
@@ -195,6 +205,9 @@ const TEMPLATES: &[&str] = &[
 /// Runs the command in its arguments.
 pub const AS_SCRIPT: &str = "return redis.pcall(unpack(ARGV))";
 
+const RESTORE: &str = "return redis.call('restore', KEYS[2], 0, redis.call('dump', KEYS[1]) or '')";
+const XADD: &str = "for i = 1, #ARGV, 2 do redis.call('xadd', KEYS[1], ARGV[i], 'field', ARGV[i + 1]) end";
+
 const SCRIPTS: &[&str] = &[
     "return 1",
     "return {KEYS[1], KEYS[2], ARGV[1], ARGV[2], 3.99, true, false, nil, 5}",
@@ -216,7 +229,7 @@ const SCRIPTS: &[&str] = &[
     "redis.call('set', KEYS[1], 'before the error')\nerror('on purpose')",
     "return redis.call('multi')",
     "x = 1",
-    "return os.time()",
+    "return io.read()",
     "return (",
 ];
 
@@ -235,87 +248,233 @@ const LIBRARIES: &[&str] = &[
     "return 1",
 ];
 
-const KEYS: [&str; 5] = ["a", "b", "c", "key:1", "key:2"];
+/// At the start of a round, these keys have the type of its family.
+const KEYS: [&str; 3] = ["a", "b", "c"];
+const KEY_OF_OTHER_TYPE: &str = "key:1";
+const MISSING_KEY: &str = "key:2";
+/// Sizes of new collections. Encodings change after 128 and 512 elements.
+const SIZES: [u64; 16] = [2, 4, 4, 8, 8, 8, 8, 20, 20, 20, 20, 60, 127, 200, 511, 700];
+const PREFIXES: [&str; 3] = ["", "e", "an element that is nearly too long for a compact encoding:"];
+const ODD_ARGUMENTS: [&str; 8] = ["x", "", "-1", "0", "1.5", "(", "2147483648", "9223372036854775808"];
+const ODD_ELEMENTS: [&str; 8] = ["", "-1", "01", "-0", "1.5", "é\0\r\n", "70000", "-9223372036854775808"];
 const LOGLOGS: [&str; 3] = ["log:1", "log:2", "log:3"];
 const PATTERNS: [&str; 8] = ["*", "key:*", "?", "[ab]", "[^a]", "k*:1", "nosuch", "\\a"];
+
+/// A command to send.
+#[derive(Clone, Debug)]
+pub struct Command {
+    /// Its name and arguments.
+    pub words: Vec<Vec<u8>>,
+    /// The key that it is meant for, and the type that it expects. `None` inside a transaction.
+    pub target: Option<(&'static str, &'static str)>,
+}
 
 /// Draws commands from a seed.
 pub struct Commands {
     rng: Rng,
     /// Seconds of wall time.
     now: u64,
+    family: &'static Family,
+    /// About how many elements the collections of this round have.
+    size: u64,
+    /// Most elements are this text and a number.
+    prefix: &'static str,
+    /// False if SORT could meet a set or a sorted set by accident. Their templates take care of order and encoding.
+    can_sort: bool,
+    /// The key of `$`.
+    key: &'static str,
+    /// Counts the repetitions of `*`.
+    repetition: u64,
+    /// Grows with each stream id of `NEXT`.
+    last_id: u64,
 }
 
 impl Commands {
     /// `now` is the wall time in seconds.
     pub fn new(seed: u64, now: u64) -> Commands {
-        Commands { rng: Rng::new(seed), now }
+        let rng = Rng::new(seed);
+        Commands {
+            rng,
+            now,
+            family: &STRINGS,
+            size: 1,
+            prefix: "",
+            can_sort: false,
+            key: KEYS[0],
+            repetition: 0,
+            last_id: 0,
+        }
     }
 
-    /// Some commands, perhaps as a transaction.
-    pub fn draw(&mut self) -> Vec<Vec<Vec<u8>>> {
-        if !self.rng.permille(60) {
-            return vec![self.one()];
+    /// Commands for an empty database. They create keys of one type, and then use them.
+    pub fn round(&mut self) -> Vec<Command> {
+        self.family = *self.rng.pick(&FAMILIES);
+        (self.size, self.prefix, self.last_id) = (*self.rng.pick(&SIZES), *self.rng.pick(&PREFIXES), 0);
+        let others: Vec<_> = FAMILIES.into_iter().filter(|other| other.kind != self.family.kind).collect();
+        let other = *self.rng.pick(&others);
+        self.can_sort = !matches!(other.kind, "set" | "zset");
+        let mut all = self.create(other, KEY_OF_OTHER_TYPE);
+        for key in KEYS {
+            all.extend(self.create(self.family, key));
         }
-        let words = |name: &str| vec![name.as_bytes().to_vec()];
+        for _ in 0..(5 * self.family.templates.len()).min(300) {
+            let key = *self.rng.pick(&KEYS);
+            all.extend(match self.rng.below(100) {
+                0..6 => self.transaction(),
+                6..10 => self.create(self.family, key),
+                _ => self.some(),
+            });
+        }
+        all
+    }
+
+    fn create(&mut self, family: &Family, key: &'static str) -> Vec<Command> {
+        // All streams begin with the same ids, so that `ID` finds entries.
+        let last_id = std::mem::take(&mut self.last_id);
+        self.key = key;
+        let commands = ["del $"].into_iter().chain(family.create.split("; ")).map(|t| self.fill(t, false)).collect();
+        self.last_id = self.last_id.max(last_id);
+        commands
+    }
+
+    fn transaction(&mut self) -> Vec<Command> {
         let mut all = Vec::new();
         if self.rng.permille(500) {
-            all.push(self.fill("watch K+"));
-            all.extend((0..self.rng.range(0, 3)).map(|_| self.one()));
+            all.push(self.fill("watch K+", false));
+            all.extend((0..self.rng.range(0, 3)).flat_map(|_| self.some()));
         }
-        all.push(words("multi"));
-        for _ in 0..self.rng.range(0, 6) {
-            let command = self.one();
-            match command[0].as_slice() {
+        all.push(self.fill("multi", false));
+        for command in (0..self.rng.range(0, 6)).flat_map(|_| self.some()) {
+            match command.words[0].as_slice() {
                 // Redis allows them here, and Crema does not, or not after WATCH.
                 b"pubsub" | b"script" | b"function" | b"client" | b"config" | b"select" => {}
                 // They belong to the transaction itself.
                 b"exec" | b"discard" | b"multi" | b"watch" => {}
-                _ => all.push(command),
+                // Crema knows a script also if its transaction does not run. `SHAS` would show this.
+                b"eval" | b"eval_ro" if command.words[1] == SCRIPTS[0].as_bytes() => {}
+                _ => all.push(Command { target: None, ..command }),
             }
         }
-        all.push(words(if self.rng.permille(900) { "exec" } else { "discard" }));
+        let end = if self.rng.permille(900) { "exec" } else { "discard" };
+        all.push(self.fill(end, false));
         all
     }
 
-    fn one(&mut self) -> Vec<Vec<u8>> {
-        let template = *self.rng.pick(TEMPLATES);
-        let command = self.fill(template);
-        // Scripts cannot ask about nodes.
-        let only_plain = ["command", "pubsub"].iter().any(|name| template.starts_with(name));
-        if only_plain || !self.rng.permille(200) {
-            return command;
+    /// The commands of one template.
+    fn some(&mut self) -> Vec<Command> {
+        let template = *match self.rng.below(100) {
+            0..4 => self.rng.pick(TEMPLATES),
+            4..12 => self.rng.pick(GENERIC),
+            _ => self.rng.pick(self.family.templates),
+        };
+        let can_block = template.contains("TIMEOUT") || template.contains("MILLIS");
+        if can_block && self.rng.permille(700) || template.contains("sort") && !self.can_sort {
+            return Vec::new();
         }
-        ["eval", AS_SCRIPT, "0"].map(Vec::from).into_iter().chain(command).collect()
+        self.key = self.any_key();
+        let has_mistakes = !can_block && !template.contains(';') && self.rng.permille(60);
+        // Scripts cannot ask about nodes. Redis allows blocking commands in them only from 7.2 on.
+        let only_plain = ["command", "pubsub", "eval RESTORE"].iter().any(|name| template.starts_with(name));
+        let as_script = !only_plain && !can_block && self.rng.permille(200);
+        let command = |text: &str| {
+            let mut words = self.fill(text, has_mistakes).words;
+            if as_script {
+                words.splice(..0, ["eval", AS_SCRIPT, "0"].map(Vec::from));
+            }
+            Command { words, target: text.contains('$').then_some((self.key, self.family.kind)) }
+        };
+        template.split("; ").map(command).collect()
     }
 
-    fn fill(&mut self, template: &str) -> Vec<Vec<u8>> {
-        let mut command = Vec::new();
-        for word in template.split(' ') {
-            let (places, times) = match word.strip_suffix('+') {
-                Some(places) => (places, self.rng.range(1, 4)),
-                None => (word, 1),
+    fn any_key(&mut self) -> &'static str {
+        match self.rng.below(20) {
+            0 => KEY_OF_OTHER_TYPE,
+            1 => MISSING_KEY,
+            _ => self.rng.pick::<&str>(&KEYS),
+        }
+    }
+
+    fn fill(&mut self, template: &str, has_mistakes: bool) -> Command {
+        let is_place = |word: &str| word.ends_with(|last: char| last.is_ascii_uppercase());
+        let mut words = Vec::new();
+        for choices in template.split(' ') {
+            let choice = *self.rng.pick(&choices.split('|').collect::<Vec<_>>());
+            let (group, times) = match choice.split_at(choice.len().saturating_sub(1)) {
+                (group, "+") if is_place(group) => (group, self.rng.range(1, 4)),
+                (group, "*") if is_place(group) => (group, self.size),
+                _ => (choice, 1),
             };
-            let is_place = places.chars().all(|place| place.is_ascii_uppercase()) && !command.is_empty();
-            if !is_place {
-                command.push(word.as_bytes().to_vec());
-                continue;
-            }
-            for _ in 0..times {
-                for place in places.chars() {
-                    let argument =
-                        if place != 'H' && self.rng.permille(10) { b"x".to_vec() } else { self.argument(place) };
-                    command.push(argument);
+            for repetition in 0..times {
+                self.repetition = repetition;
+                for word in group.split_terminator(',') {
+                    let is_wrong = has_mistakes && is_place(word) && word != "H" && self.rng.permille(250);
+                    words.push(match word.len() {
+                        1 if is_wrong => b"x".to_vec(),
+                        _ if is_wrong => Vec::from(*self.rng.pick(&ODD_ARGUMENTS)),
+                        1 => self.argument(char::from(word.as_bytes()[0])),
+                        _ => self.for_collection(word).into_bytes(),
+                    });
                 }
             }
         }
-        command
+        if has_mistakes && template.contains('$') && self.rng.permille(200) {
+            words.pop();
+        }
+        Command { words, target: None }
+    }
+
+    fn for_collection(&mut self, place: &str) -> String {
+        let (number, rng) = (self.rng.below(self.size + self.size / 4 + 2), &mut self.rng);
+        let element = |n: u64| format!("{}{n}", self.prefix);
+        let id = |n: u64| format!("{}-{}", n / 2, n % 2);
+        match (place, rng.below(40)) {
+            ("EACH", 0..8) => element(self.size + self.repetition),
+            // Not in ascending order. The factor divides no size.
+            ("EACH", _) => element(self.repetition * 11 % self.size),
+            ("ELEMENT", 0) => (*rng.pick(&ODD_ELEMENTS)).to_owned(),
+            ("ELEMENT", 1) => "l".repeat(*rng.pick(&[30, 64, 64, 65, 2100, 9000])),
+            ("ELEMENT", _) => element(number),
+            ("RANK", 0..12) => format!("-{}", number + 1),
+            ("RANK", _) | ("COUNT", 0..3) => number.to_string(),
+            ("COUNT", _) => rng.below(6).to_string(),
+            ("SCORE", 0..2) => (*rng.pick(&["inf", "-inf", "1e17", "1e-7", "1e300", "4503599627370497"])).to_owned(),
+            ("SCORE", 2..10) => format!("{}.{}", number as i64 - 3, rng.below(100)),
+            ("BOUND", 0..10) => (*rng.pick(&["-inf", "+inf", "-inf", "(inf"])).to_owned(),
+            ("BOUND", 10..20) => format!("({number}"),
+            ("SCORE" | "BOUND", _) => (number as i64 - 2).to_string(),
+            ("LEX", 0..10) => (*rng.pick(&["-", "+"])).to_owned(),
+            ("LEX", _) => format!("{}{}", rng.pick(&["[", "("]), element(number)),
+            ("DEGREES", 0..4) => format!("{}.{:06}", rng.below(169) as i64 - 84, rng.below(1_000_000)),
+            ("DEGREES", _) => format!("{}.{:06}", rng.range(43, 46), rng.below(1_000_000)),
+            ("LENGTH", n) => (rng.below(400) << (n % 3 * 4)).to_string(),
+            ("UNIT", _) => (*rng.pick(&["km", "km", "KM", "mi", "m", "ft"])).to_owned(),
+            ("NEXT", n) => {
+                self.last_id += 1;
+                if n < 4 { format!("{}-*", self.last_id / 2) } else { id(self.last_id) }
+            }
+            ("ID", 0..4) => (number / 2).to_string(),
+            ("ID", 4..12) => id(rng.below(6)),
+            ("ID", _) => id(rng.below(self.last_id + 2)),
+            ("AFTER", _) => format!("({}", id(number)),
+            ("LAST", _) => "$".to_owned(),
+            ("GROUP", n) => if n < 30 { "g1" } else { "g2" }.to_owned(),
+            ("CONSUMER", _) => (*rng.pick(&["ann", "ann", "bob", "cy"])).to_owned(),
+            ("IDLE", n) => if n < 30 { "0" } else { "5000000" }.to_owned(),
+            ("TIMEOUT" | "MILLIS", 0..2) => (*rng.pick(&["x", "-1"])).to_owned(),
+            ("TIMEOUT", _) => "0.002".to_owned(),
+            ("MILLIS", _) => "2".to_owned(),
+            ("RESTORE", _) => RESTORE.to_owned(),
+            ("AS_SCRIPT", _) => AS_SCRIPT.to_owned(),
+            ("XADD", _) => XADD.to_owned(),
+            (word, _) => word.to_owned(),
+        }
     }
 
     fn argument(&mut self, place: char) -> Vec<u8> {
         let rng = &mut self.rng;
         let text = match place {
-            'K' => (*rng.pick(&KEYS)).to_owned(),
+            '$' => self.key.to_owned(),
+            'K' => self.any_key().to_owned(),
             'H' => (*rng.pick(&LOGLOGS)).to_owned(),
             'L' => (*rng.pick(SCRIPTS)).to_owned(),
             'X' => (*rng.pick(&SHAS)).to_owned(),
@@ -351,10 +510,11 @@ impl Commands {
             },
             'B' => rng.below(2).to_string(),
             'T' => format!("{}{}", *rng.pick(&["u", "i"]), *rng.pick(&[1, 4, 8, 13, 32, 63, 64, 65])),
-            'S' => rng.range(100, 1000).to_string(),
-            'M' => rng.range(100_000, 1_000_000).to_string(),
-            'U' => (self.now + rng.range(100, 1000)).to_string(),
-            'W' => ((self.now + rng.range(100, 1000)) * 1000).to_string(),
+            // Far from now and from each other, so that the time between the two servers decides nothing.
+            'S' => rng.range(1000, 10_000_000).to_string(),
+            'M' => rng.range(1_000_000, 10_000_000_000).to_string(),
+            'U' => (self.now + rng.range(100_000, 10_000_000)).to_string(),
+            'W' => ((self.now + rng.range(100_000, 10_000_000)) * 1000).to_string(),
             other => other.to_string(),
         };
         text.into_bytes()

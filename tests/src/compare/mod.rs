@@ -5,11 +5,13 @@
 pub mod cli;
 pub mod commands;
 pub mod replies;
+mod types;
 
 use crate::process::ports::{self, Block, Use};
 use crate::process::{Context, Failure, Result, Scratch, eventually, resp::encode};
 use commands::Commands;
-use replies::Reply;
+use replies::{Exchange, Reply};
+use std::collections::BTreeMap;
 use std::io::{BufReader, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::process::{Child, Command, Stdio};
@@ -19,6 +21,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 const DATABASE: &str = "3";
 /// Commands that are sent together.
 const BATCH: usize = 64;
+/// One of so many rounds sends single commands, because a node answers reads on another path then.
+const ROUNDS_PER_UNBATCHED: usize = 16;
+const LARGE_BYTES: i64 = 8192;
 const PATIENCE: Duration = Duration::from_secs(30);
 
 /// A `redis-server` on loopback, without persistence. Dropping it ends the process.
@@ -38,12 +43,19 @@ impl Redis {
         output.is_ok_and(|output| String::from_utf8_lossy(&output.stdout).contains("v=7.0."))
     }
 
+    /// The id of its process.
+    pub fn pid(&self) -> u32 {
+        self.child.id()
+    }
+
     /// `None` if it is not installed.
     pub fn start() -> Result<Option<Redis>> {
         let (scratch, block) = (Scratch::new()?, ports::reserve()?);
         let addr = block.addr(1, Use::Redis);
         let mut command = Command::new("redis-server");
         command.args(["--port", &addr.port().to_string(), "--bind", "127.0.0.1", "--save", "", "--appendonly", "no"]);
+        // SORT compares by the locale.
+        command.env("LC_ALL", "C");
         command.current_dir(scratch.path()).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         let child = match command.spawn() {
             Ok(child) => child,
@@ -79,7 +91,6 @@ impl Connection {
         let hello: &[&[u8]] = &[b"hello", if resp3 { b"3" } else { b"2" }];
         connection.call(hello)?;
         connection.call(&[b"select", DATABASE.as_bytes()])?;
-        connection.empty()?;
         Ok(connection)
     }
 
@@ -112,6 +123,8 @@ impl Connection {
 /// A command with different replies.
 #[derive(Debug)]
 pub struct Difference {
+    /// The earlier commands, since the database was empty.
+    pub history: Vec<String>,
     /// The command.
     pub command: String,
     /// The reply of Redis.
@@ -120,34 +133,98 @@ pub struct Difference {
     pub crema: String,
 }
 
-/// Sends `count` random commands to both. Returns the differences that are not intended.
-pub fn compare(redis: SocketAddr, crema: SocketAddr, resp3: bool, seed: u64, count: usize) -> Result<Vec<Difference>> {
+impl std::fmt::Display for Difference {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}\n  redis: {}\n  crema: {}", self.command, self.redis, self.crema)
+    }
+}
+
+/// What the commands for one type have found in Redis, outside of transactions.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Coverage {
+    /// All commands.
+    pub commands: usize,
+    /// The key existed, and had this type.
+    pub hits: usize,
+    /// It also had more than 8 KiB.
+    pub large: usize,
+    /// The reply was an error.
+    pub errors: usize,
+}
+
+/// The result of [`compare`].
+#[derive(Debug, Default)]
+pub struct Comparison {
+    /// Those that are not intended.
+    pub differences: Vec<Difference>,
+    /// By type.
+    pub coverage: BTreeMap<&'static str, Coverage>,
+}
+
+/// Compares the replies to `count` random commands: half of them in RESP2, and half in RESP3.
+pub fn compare(redis: SocketAddr, crema: SocketAddr, seed: u64, count: usize) -> Result<Comparison> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).map_err(|_| Failure::new("the clock is before 1970"))?;
-    let mut random = Commands::new(seed, now.as_secs());
-    let (mut redis, mut crema) = (Connection::open(redis, resp3)?, Connection::open(crema, resp3)?);
-    let (mut differences, mut sent) = (Vec::new(), 0);
-    while sent < count {
-        let mut batch = Vec::new();
-        while batch.len() < BATCH {
-            batch.extend(random.draw());
-        }
-        redis.send(&batch)?;
-        crema.send(&batch)?;
-        let known = differences.len();
-        for (i, command) in batch.iter().enumerate() {
-            let (theirs, ours) = (redis.read()?, crema.read()?);
-            if !replies::agree(&batch[..=i], &theirs, &ours) {
-                let words: Vec<String> = command.iter().map(|word| word.escape_ascii().to_string()).collect();
-                let (redis, crema) = (theirs.to_string(), ours.to_string());
-                differences.push(Difference { command: words.join(" "), redis, crema });
-            }
-        }
-        sent += batch.len();
-        if differences.len() > known {
-            // Later differences would follow from these.
+    let (mut random, mut result) = (Commands::new(seed, now.as_secs()), Comparison::default());
+    for resp3 in [false, true] {
+        let (mut redis, mut crema) = (Connection::open(redis, resp3)?, Connection::open(crema, resp3)?);
+        // Otherwise each timeout of a blocking command takes up to 100 ms.
+        redis.call(&[b"config", b"set", b"hz", b"500"])?;
+        let (mut sent, mut rounds) = (0, 0);
+        while sent < count / 2 {
+            let (round, mut exchanges) = (random.round(), Vec::new());
+            (sent, rounds) = (sent + round.len(), rounds + 1);
             redis.empty()?;
             crema.empty()?;
+            for batch in round.chunks(if rounds % ROUNDS_PER_UNBATCHED == 0 { 1 } else { BATCH }) {
+                crema.send(&batch.iter().map(|command| command.words.clone()).collect::<Vec<_>>())?;
+                for (command, reply) in batch.iter().zip(result.ask_and_count(&mut redis, batch)?) {
+                    exchanges.push(Exchange { words: &command.words, redis: reply, crema: crema.read()? });
+                }
+            }
+            result.differences.extend(first_difference(&exchanges));
         }
     }
-    Ok(differences)
+    Ok(result)
+}
+
+impl Comparison {
+    /// The replies of Redis. Before each command, it asks for the type and the size of the key.
+    fn ask_and_count(&mut self, redis: &mut Connection, batch: &[commands::Command]) -> Result<Vec<Reply>> {
+        let mut all = Vec::new();
+        for command in batch {
+            if let Some((key, _)) = command.target {
+                all.push(["type", key].map(Vec::from).to_vec());
+                all.push(["memory", "usage", key].map(Vec::from).to_vec());
+            }
+            all.push(command.words.clone());
+        }
+        redis.send(&all)?;
+        let read = |command: &commands::Command| {
+            let Some((_, expected)) = command.target else { return redis.read() };
+            let (kind, bytes, reply) = (redis.read()?, redis.read()?, redis.read()?);
+            let (coverage, is_hit) = (self.coverage.entry(expected).or_default(), kind.to_string()[1..] == *expected);
+            coverage.commands += 1;
+            coverage.hits += usize::from(is_hit);
+            coverage.large += usize::from(is_hit && bytes.number() > Some(LARGE_BYTES));
+            coverage.errors += usize::from(reply.is_error());
+            Ok(reply)
+        };
+        batch.iter().map(read).collect()
+    }
+}
+
+/// Later differences could follow from the first one.
+fn first_difference(round: &[Exchange<'_>]) -> Option<Difference> {
+    let at = replies::first_disagreement(round)?;
+    // As input for `redis-cli`.
+    let line = |exchange: &Exchange<'_>| {
+        exchange.words.iter().map(|word| format!("\"{}\"", word.escape_ascii())).collect::<Vec<_>>().join(" ")
+    };
+    let (history, last) = (round[..at].iter().map(line).collect(), &round[at]);
+    if last.words[0] == b"exec"
+        && let Some(inner) = first_difference(&replies::transaction(&round[..at], last))
+    {
+        return Some(Difference { history, command: format!("{} in a transaction", inner.command), ..inner });
+    }
+    Some(Difference { history, command: line(last), redis: last.redis.to_string(), crema: last.crema.to_string() })
 }

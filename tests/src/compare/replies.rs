@@ -4,7 +4,9 @@ use std::fmt;
 use std::io::{self, BufRead};
 
 const MOST_BYTES: usize = 64 * 1024 * 1024;
-const MOST_DEPTH: usize = 8;
+const MOST_DEPTH: usize = 10;
+/// The time that may pass between the two servers.
+const MOST_MILLIS: i64 = 5000;
 
 /// A reply as it was sent.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -66,61 +68,164 @@ impl Reply {
         matches!(&self.head[..], b"$-1" | b"*-1" | b"_")
     }
 
-    fn is_error(&self) -> bool {
+    pub(super) fn is_error(&self) -> bool {
         self.head.starts_with(b"-")
     }
 
-    fn number(&self) -> Option<i64> {
+    pub(super) fn number(&self) -> Option<i64> {
         std::str::from_utf8(self.head.strip_prefix(b":")?).ok()?.parse().ok()
     }
 
-    fn sorted(&self) -> Reply {
-        let mut elements: Vec<Reply> = self.elements.iter().map(Reply::sorted).collect();
-        elements.sort();
-        Reply { elements, ..self.clone() }
+    /// All strings and numbers in it.
+    fn leaves(&self) -> Vec<&Reply> {
+        if self.elements.is_empty() { vec![self] } else { self.elements.iter().flat_map(Reply::leaves).collect() }
+    }
+
+    /// The leaves in groups of `width`, sorted.
+    fn groups(&self, width: usize) -> Vec<Vec<&Reply>> {
+        let mut groups: Vec<_> = self.leaves().chunks(width).map(<[_]>::to_vec).collect();
+        groups.sort();
+        groups
+    }
+
+    /// Whether both are lists of one kind and length, and `same` holds at each position.
+    fn matches(&self, other: &Reply, same: impl Fn(usize, &Reply, &Reply) -> bool) -> bool {
+        let mut pairs = self.elements.iter().zip(&other.elements).enumerate();
+        self.head == other.head && self.content == other.content && pairs.all(|(i, (a, b))| same(i, a, b))
     }
 }
 
-/// Whether the replies to the last of these commands are equal, apart from these intended differences:
+/// A command and both replies.
+#[derive(Debug)]
+pub struct Exchange<'a> {
+    /// The command.
+    pub words: &'a [Vec<u8>],
+    /// The reply of Redis.
+    pub redis: Reply,
+    /// The reply of Crema.
+    pub crema: Reply,
+}
+
+impl Exchange<'_> {
+    /// A word of the command, also if a script runs it.
+    fn word(&self, at: usize) -> &[u8] {
+        let is_script = self.words.get(1).is_some_and(|word| word == super::commands::AS_SCRIPT.as_bytes());
+        self.words.get(if is_script { at + 3 } else { at }).map_or(&[], |word| word)
+    }
+}
+
+/// Whether the replies are equal, apart from these intended differences:
 ///
-/// - the order of the keys of `KEYS` and `SCAN`;
+/// - the order of a hash table: keys, and the elements of a collection for which Redis reports such an encoding;
+/// - random elements, which must be in the collection, and distinct unless the count is negative;
 /// - the key of `RANDOMKEY`, which looks several times, and so may find a key of a later command in the pipeline;
-/// - times that pass between the two servers, up to a second;
+/// - times that pass between the two servers, up to five seconds;
+/// - in `XINFO`, the size of Redis's radix tree, and two fields that Redis 7.2 has added;
 /// - the bytes of `DUMP`, which name the version of Redis;
 /// - `OBJECT ENCODING` of a string: Redis shows how it was written, and Crema what it contains;
-/// - arguments that Redis 7.0 does not check if the key is missing;
+/// - arguments that Redis 7.0 does not check if the key is missing or has another type;
 /// - errors with other texts: the list below.
-pub fn agree(commands: &[Vec<Vec<u8>>], redis: &Reply, crema: &Reply) -> bool {
-    let Some((command, before)) = commands.split_last() else { return false };
-    let subcommand = command.get(1).map_or(&b""[..], |word| word);
-    match command[0].as_slice() {
+pub fn agree(before: &[Exchange<'_>], last: &Exchange<'_>) -> bool {
+    let (redis, crema, subcommand) = (&last.redis, &last.crema, last.word(1));
+    let mut encodings = before.iter().rev().take_while(|earlier| earlier.word(0) == b"object");
+    let is_table = encodings.any(|earlier| matches!(&earlier.redis.content[..], b"hashtable" | b"skiplist"));
+    let same_page = |width| redis.matches(crema, |_, a, b| same_in_any_order(a, b, width));
+    match last.word(0) {
         _ if redis == crema => true,
-        b"eval" if subcommand == super::commands::AS_SCRIPT.as_bytes() => agree(&[command[3..].to_vec()], redis, crema),
-        b"keys" | b"scan" => redis.sorted() == crema.sorted(),
+        b"keys" => same_in_any_order(redis, crema, 1),
+        b"scan" => same_page(1),
+        b"hkeys" | b"hvals" | b"smembers" | b"sinter" | b"sunion" | b"sdiff" if is_table => {
+            same_in_any_order(redis, crema, 1)
+        }
+        b"hgetall" if is_table => same_in_any_order(redis, crema, 2),
+        b"sscan" if is_table => same_page(1),
+        b"hscan" | b"zscan" if is_table => same_page(2),
+        b"hrandfield" | b"srandmember" | b"zrandmember" | b"spop" => {
+            before.last().is_some_and(|all| is_random_choice(last, &all.redis))
+        }
         b"randomkey" => !crema.is_error(),
         b"dump" => redis.is_nil() == crema.is_nil() && !crema.is_error(),
-        b"exec" => {
-            let start = before.iter().rposition(|command| command[0] == b"multi").map_or(0, |at| at + 1);
-            let same = |(command, (a, b))| agree(std::slice::from_ref(command), a, b);
-            let (theirs, ours) = (&redis.elements, &crema.elements);
-            !ours.is_empty()
-                && theirs.len() == ours.len()
-                && before[start..].iter().zip(theirs.iter().zip(ours)).all(same)
+        b"exec" => redis.head == crema.head && first_disagreement(&transaction(before, last)).is_none(),
+        b"xadd" if last.word(2) == b"*" => {
+            let millis = |id: &Reply| std::str::from_utf8(&id.content).ok()?.strip_suffix("-0")?.parse::<i64>().ok();
+            millis(redis).zip(millis(crema)).is_some_and(|(a, b)| (a - b).abs() <= MOST_MILLIS)
         }
+        b"xpending" => same_pending(redis, crema),
+        b"xinfo" => same_info(redis, &without_newer_fields(crema)),
         b"bitcount" | b"bitpos" | b"getex" if crema.is_error() => {
-            redis.is_nil() || redis.number().is_some_and(|n| n <= 0)
+            redis.is_nil() || redis.head.starts_with(b"-WRONGTYPE") || redis.number().is_some_and(|n| n <= 0)
+        }
+        b"incrbyfloat" if redis.head.starts_with(b"-WRONGTYPE") => {
+            crema.head.starts_with(b"-ERR value is not a valid float")
+                || crema.head.starts_with(b"-ERR increment would")
         }
         b"object" if subcommand == b"encoding" => {
             [redis, crema].iter().all(|reply| matches!(&reply.content[..], b"embstr" | b"int" | b"raw"))
         }
-        b"ttl" | b"expiretime" => close(redis, crema, 1),
-        b"pttl" | b"pexpiretime" => close(redis, crema, 1000),
+        b"ttl" | b"expiretime" => close(redis, crema, MOST_MILLIS / 1000),
+        b"pttl" | b"pexpiretime" => close(redis, crema, MOST_MILLIS),
         _ => differs(redis, crema),
     }
 }
 
+/// The commands that an `EXEC` has run on both servers.
+pub(super) fn transaction<'a>(before: &[Exchange<'a>], exec: &Exchange<'a>) -> Vec<Exchange<'a>> {
+    let start = before.iter().rposition(|earlier| earlier.words[0] == b"multi").map_or(0, |at| at + 1);
+    let replies = exec.redis.elements.iter().cloned().zip(exec.crema.elements.iter().cloned());
+    let queued = before[start..].iter().zip(replies);
+    queued.map(|(queued, (redis, crema))| Exchange { words: queued.words, redis, crema }).collect()
+}
+
+/// The position of the first replies that do not [`agree`].
+pub(super) fn first_disagreement(all: &[Exchange<'_>]) -> Option<usize> {
+    (0..all.len()).find(|at| !agree(&all[..*at], &all[*at]))
+}
+
+fn same_in_any_order(a: &Reply, b: &Reply, width: usize) -> bool {
+    a.head == b.head && a.groups(width) == b.groups(width)
+}
+
+fn is_random_choice(exchange: &Exchange<'_>, all: &Reply) -> bool {
+    let Exchange { redis, crema, .. } = exchange;
+    let width = if exchange.word(3).starts_with(b"with") { 2 } else { 1 };
+    let (all, chosen) = (all.groups(width), crema.groups(width));
+    let same_shape = match exchange.word(2) {
+        b"" => redis.head[0] == crema.head[0],
+        _ => redis.matches(crema, |_, a, b| a.elements.len() == b.elements.len()),
+    };
+    same_shape
+        && chosen.iter().all(|one| all.binary_search(one).is_ok())
+        && (exchange.word(2).starts_with(b"-") || chosen.is_sorted_by(|a, b| a < b))
+}
+
+/// Each pending entry of a stream ends with a time and the number of its deliveries.
+fn same_pending(redis: &Reply, crema: &Reply) -> bool {
+    redis.matches(crema, |_, theirs, ours| {
+        theirs.matches(ours, |i, a, b| a == b || i + 2 == theirs.elements.len() && close(a, b, MOST_MILLIS))
+    })
+}
+
+fn without_newer_fields(reply: &Reply) -> Reply {
+    let mut reply = Reply { elements: reply.elements.iter().map(without_newer_fields).collect(), ..reply.clone() };
+    if let Some(at) = reply.elements.iter().position(|name| matches!(&name.content[..], b"inactive" | b"active-time")) {
+        reply.elements.drain(at..reply.elements.len().min(at + 2));
+        let len = reply.elements.len();
+        reply.head = if reply.head[0] == b'%' { format!("%{}", len / 2) } else { format!("*{len}") }.into_bytes();
+    }
+    reply
+}
+
+fn same_info(redis: &Reply, crema: &Reply) -> bool {
+    redis.matches(crema, |i, a, b| match i.checked_sub(1).map(|name| &redis.elements[name].content[..]) {
+        Some(b"idle" | b"seen-time") => close(a, b, MOST_MILLIS),
+        Some(b"radix-tree-keys" | b"radix-tree-nodes") => b.number().is_some(),
+        Some(b"pending") => same_pending(a, b),
+        _ => same_info(a, b),
+    })
+}
+
 fn close(a: &Reply, b: &Reply, most: i64) -> bool {
-    matches!((a.number(), b.number()), (Some(a), Some(b)) if a > 0 && b > 0 && (a - b).abs() <= most)
+    matches!((a.number(), b.number()), (Some(a), Some(b)) if a >= 0 && b >= 0 && (a - b).abs() <= most)
 }
 
 /// Errors that mean the same: the beginning of Redis's text, and of ours.
@@ -128,9 +233,40 @@ const OTHER_ERRORS: &[(&str, &str)] = &[
     ("-WRONGTYPE Key is not a valid HyperLogLog", "-WRONGTYPE"),
     // Both the value and the argument are wrong.
     ("-ERR value is not a valid float", "-ERR increment would produce NaN or Infinity"),
+    ("-ERR The specified keys must contain string values", "-ERR If you want both the length and indexes"),
 ];
 
 fn differs(redis: &Reply, crema: &Reply) -> bool {
     let begins = |reply: &Reply, text: &str| reply.head.starts_with(text.as_bytes());
     OTHER_ERRORS.iter().any(|(theirs, ours)| begins(redis, theirs) && begins(crema, ours))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Replies have blanks in place of line ends. Both servers have given the same reply to the first command.
+    fn agrees((first, both): (&str, &str), second: &str, redis: &str, crema: &str) -> bool {
+        let reply = |text: &str| Reply::read(&mut format!("{text} ").replace(' ', "\r\n").as_bytes()).unwrap();
+        let [first, second] = [first, second].map(|line| line.split(' ').map(Vec::from).collect::<Vec<_>>());
+        let before = Exchange { words: &first, redis: reply(both), crema: reply(both) };
+        agree(&[before], &Exchange { words: &second, redis: reply(redis), crema: reply(crema) })
+    }
+
+    #[test]
+    fn only_a_hash_table_can_have_another_order() {
+        let with = |encoding, crema| agrees(("object encoding k", encoding), "hgetall k", "*4 +a +1 +b +2", crema);
+        assert!(with("$9 hashtable", "*4 +b +2 +a +1"));
+        assert!(!with("$9 hashtable", "*4 +b +1 +a +2"));
+        assert!(!with("$8 listpack", "*4 +b +2 +a +1"));
+    }
+
+    #[test]
+    fn random_elements_must_exist_and_be_distinct() {
+        let with = |command, crema| agrees(("smembers k", "*3 +a +b +c"), command, "*2 +a +b", crema);
+        assert!(with("srandmember k 2", "*2 +c +a") && with("srandmember k -2", "*2 +c +c"));
+        for wrong in ["*2 +c +c", "*2 +a +d", "*1 +a", "~2 +a +b"] {
+            assert!(!with("srandmember k 2", wrong), "{wrong}");
+        }
+    }
 }

@@ -179,7 +179,10 @@ impl Member for OurReplica {
 
     fn read(&mut self, mark: u64) {
         let ticket = self.ticket(Asked::Read(mark));
-        self.replica.read(Read { ticket, ops: encode(Op::Get(Get { key: key() })), room: u32::MAX }, &mut self.out);
+        self.replica.read(
+            Read { ticket, ops: encode(Op::Get(Get { key: key() })), room: u32::MAX, estimate: None },
+            &mut self.out,
+        );
     }
 
     fn transfer(&mut self, to: Id) {

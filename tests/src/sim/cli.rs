@@ -17,6 +17,7 @@ use std::time::{Duration, Instant};
 pub const USAGE: &str =
     "usage: crema-tests sim --seeds N [--seed S] [--nodes n] [--shards s] [--faults a,b|all|none] [--always]
                        [--reads lease|read_index] [--jobs j] [--history FILE] [--trace FILE] [--mutant NAME]
+                       [--collections]
        crema-tests sim --mutants [--jobs j]
   --seeds    number of seeds to run, from S on (default 1)
   --seed     first seed (default: a random one, printed)
@@ -30,6 +31,7 @@ pub const USAGE: &str =
   --trace    write all events of the last seed to FILE
   --mutant   enable a deliberate bug in the code under test
   --mutants  run all deliberate bugs in turn: each must be found within its number of seeds
+  --collections  clients use job queues, sets and sorted sets instead of strings
 ";
 
 /// Further failed seeds only print their replay command.
@@ -51,6 +53,7 @@ pub struct Arguments {
     trace: Option<PathBuf>,
     mutant: Option<Mutant>,
     mutants: bool,
+    collections: bool,
 }
 
 impl Arguments {
@@ -69,6 +72,7 @@ impl Arguments {
             trace: None,
             mutant: None,
             mutants: false,
+            collections: false,
         };
         let mut args = args.iter();
         while let Some(name) = args.next() {
@@ -95,6 +99,7 @@ impl Arguments {
                 "--history" => parsed.history = Some(value()?.into()),
                 "--trace" => parsed.trace = Some(value()?.into()),
                 "--mutant" => parsed.mutant = Some(mutants::parse(value()?)?),
+                "--collections" => parsed.collections = true,
                 "--mutants" => parsed.mutants = true,
                 other => return Err(format!("unknown argument {other:?}")),
             }
@@ -111,6 +116,7 @@ impl Arguments {
             always: self.always,
             reads: self.reads,
             mutant: self.mutant,
+            collections: self.collections,
             history: false,
         }
     }
@@ -280,6 +286,7 @@ mod tests {
             always: true,
             reads: Some(ReadMode::ReadIndex),
             mutant: Some(Mutant::NoDedup),
+            collections: false,
             history: false,
         };
         let line = plan.replay();

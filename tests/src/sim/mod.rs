@@ -6,6 +6,7 @@
 pub mod caches;
 pub mod check;
 pub mod cli;
+pub mod collections;
 pub mod faults;
 pub mod judge;
 pub mod model;

@@ -21,14 +21,16 @@ pub struct Hunt {
     pub always: bool,
     /// How nodes confirm reads, if that matters.
     pub reads: Option<ReadMode>,
+    /// See [`Plan::collections`].
+    pub collections: bool,
 }
 
 const fn hunt(mutant: Mutant, name: &'static str, within: u64) -> Hunt {
-    Hunt { mutant, name, within, faults: "all", always: false, reads: None }
+    Hunt { mutant, name, within, faults: "all", always: false, reads: None, collections: false }
 }
 
 /// The limits are several times the observed numbers.
-pub const HUNTS: [Hunt; 33] = [
+pub const HUNTS: [Hunt; 36] = [
     hunt(Mutant::AckBeforeApply, "ack-before-apply", 20),
     Hunt {
         reads: Some(ReadMode::ReadIndex),
@@ -75,6 +77,14 @@ pub const HUNTS: [Hunt; 33] = [
     hunt(Mutant::HalfAScript, "half-a-script", 300),
     hunt(Mutant::ScriptStartsEarly, "script-starts-early", 40),
     hunt(Mutant::WatchMissesChange, "watch-misses-change", 40),
+    Hunt { collections: true, ..hunt(Mutant::DisconnectLosesJob, "disconnect-loses-job", 20) },
+    Hunt {
+        collections: true,
+        faults: "kill",
+        always: true,
+        ..hunt(Mutant::DeadNodeLosesJob, "dead-node-loses-job", 20)
+    },
+    Hunt { collections: true, ..hunt(Mutant::TimeoutLosesJob, "timeout-loses-job", 40) },
 ];
 
 /// Its command-line name.
@@ -102,6 +112,7 @@ impl Hunt {
             always: self.always,
             reads: self.reads,
             mutant: Some(self.mutant),
+            collections: self.collections,
             history: false,
         }
     }

@@ -61,6 +61,7 @@ mod tests {
             always: false,
             reads: None,
             mutant: None,
+            collections: false,
             history: false,
         };
         let mut seen = Vec::new();

@@ -5,6 +5,7 @@
 //!         -> replicas catch up, equal digests -> groups sleep and wake again -> the history is checked
 //! ```
 
+use super::collections::Collections;
 use super::faults::{Fault, Faults};
 use super::judge::judge;
 use super::model::{Command, Ended};
@@ -56,6 +57,8 @@ pub struct Plan {
     pub reads: Option<ReadMode>,
     /// A deliberate bug.
     pub mutant: Option<Mutant>,
+    /// Whether the clients use queues, sets and sorted sets instead of strings.
+    pub collections: bool,
     /// Whether to keep the history and all events.
     pub history: bool,
 }
@@ -75,6 +78,9 @@ impl Plan {
         }
         if self.always {
             line += " --always";
+        }
+        if self.collections {
+            line += " --collections";
         }
         match self.reads {
             Some(ReadMode::Lease) => line += " --reads lease",
@@ -185,6 +191,8 @@ struct Run<'a> {
     faults: Faults,
     world: World,
     load: Workload,
+    /// Replaces the clients of `load`.
+    collections: Option<Collections>,
     rng: Rng,
     undo: Vec<Option<Undo>>,
     stopping: Option<NodeId>,
@@ -247,11 +255,13 @@ impl<'a> Run<'a> {
         }
         let load_rng = rng.fork();
         let load = Workload::new(&mut world, load_rng, faults.has(Fault::Clock));
+        let collections = plan.collections.then(|| Collections::new(&mut world, rng.fork()));
         Run {
             plan,
             faults,
             world,
             load,
+            collections,
             rng,
             undo: Vec::new(),
             stopping: None,
@@ -265,7 +275,7 @@ impl<'a> Run<'a> {
         // Later failures are usually consequences of the first.
         let _ = self.all_phases();
         self.failures.append(&mut self.world.violations);
-        let mut outcomes = [0; 3];
+        let mut outcomes = self.collections.as_ref().map_or([0; 3], |load| load.outcomes);
         for r in self.load.history() {
             match r.ended {
                 Some(Ended::Replied(_)) => outcomes[0] += 1,
@@ -322,6 +332,9 @@ impl<'a> Run<'a> {
         self.reach(CAUGHT_UP_WITHIN, "all replicas have caught up", |r| r.caught_up())?;
         self.world.check_logs();
         self.sleep_and_wake()?;
+        // The shards have slept, so all undelivered jobs are back.
+        self.collections.iter_mut().for_each(|load| load.read_all(&mut self.world));
+        self.reach(ANSWERED_WITHIN, "collections are read", |r| r.collections.iter().all(Collections::has_read_all))?;
         self.world.check_logs();
         self.settled()?;
         self.failures.extend(
@@ -349,7 +362,10 @@ impl<'a> Run<'a> {
                 Step::Worked => {}
                 Step::User(NEMESIS) => self.nemesis(),
                 Step::User(mark) if mark >= UNDO => self.undo((mark - UNDO) as usize),
-                Step::User(client) => self.load.turn(&mut self.world, client),
+                Step::User(client) => match &mut self.collections {
+                    Some(load) => load.turn(&mut self.world, client, self.load.active),
+                    None => self.load.turn(&mut self.world, client),
+                },
             }
             if !self.world.ended.is_empty() {
                 let ended = std::mem::take(&mut self.world.ended);
@@ -361,6 +377,7 @@ impl<'a> Run<'a> {
                     DiskError::Sync => Fault::Eio,
                 });
             }
+            self.collections.iter_mut().for_each(|load| load.take(&mut self.world));
             if !self.world.finished.is_empty()
                 && let Err(e) = self.load.take(&mut self.world)
             {
@@ -767,6 +784,7 @@ impl<'a> Run<'a> {
             self.world.start(node);
         }
         self.load.close_caches(&mut self.world);
+        self.collections.iter_mut().for_each(|load| load.close(&mut self.world));
     }
 
     // ---- after the faults --------------------------------------------------------------------------------------
@@ -869,51 +887,4 @@ impl<'a> Run<'a> {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::sim::pool;
-
-    fn plan(seed: u64) -> Plan {
-        Plan {
-            seed,
-            nodes: None,
-            shards: None,
-            faults: Faults::all(),
-            always: false,
-            reads: None,
-            mutant: None,
-            history: false,
-        }
-    }
-
-    /// About 30 s.
-    const SEEDS: std::ops::Range<u64> = 0..500;
-
-    #[test]
-    fn a_fixed_range_of_seeds_runs_without_failures() {
-        let mut answered = 0;
-        let mut local = 0;
-        let mut failed = None;
-        pool::run(SEEDS.map(plan), pool::default_jobs(), |report| {
-            answered += report.outcomes[0];
-            local += report.local_reads;
-            failed = Some(report).filter(|r| !r.failures.is_empty());
-            failed.is_none()
-        });
-        assert!(failed.is_none(), "{}", failed.map_or(String::new(), |r| r.describe()));
-        assert!(
-            answered > 100_000 && local > 10_000,
-            "the workload works: {answered} answers, {local} without a driver"
-        );
-    }
-
-    #[test]
-    fn the_same_seed_gives_the_same_run() {
-        for seed in [1, 2] {
-            let (a, b) = (run_seed(&plan(seed)), run_seed(&plan(seed)));
-            assert_eq!(a.trace, b.trace, "seed {seed}");
-            assert_eq!((a.simulated, a.ops, a.outcomes), (b.simulated, b.ops, b.outcomes));
-        }
-        assert_ne!(run_seed(&plan(1)).trace, run_seed(&plan(3)).trace);
-    }
-}
+mod tests;

@@ -63,7 +63,7 @@ pub fn for_leader(key: &str, words: &[&[u8]]) -> Bytes {
 
 /// Turns the reply of a script into that of the plain command. Other replies stay, and so do errors.
 pub fn as_plain(reply: Reply) -> Reply {
-    let Reply::Script(resp) = &reply else { return reply };
+    let Reply::Encoded(resp) = &reply else { return reply };
     let parsed = std::str::from_utf8(resp).ok().and_then(|text| parse(&mut text.lines()));
     parsed.unwrap_or(reply)
 }

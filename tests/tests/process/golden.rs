@@ -74,6 +74,11 @@ fn writes(prefix: &str) -> Vec<String> {
         format!("SET {prefix}:long {}", "long".repeat(500)),
         format!("SET {prefix}:expired value PX 1"),
         format!("SET {prefix}:expiring value EXAT {EXPIRY}"),
+        format!("RPUSH {prefix}:list first {} last", "long".repeat(600)),
+        format!("HSET {prefix}:hash a 1 b 2"),
+        format!("SADD {prefix}:set a b"),
+        format!("ZADD {prefix}:zset 1.5 a -2 b"),
+        format!("XADD {prefix}:stream 5-1 a 1"),
     ];
     texts(3, 5).chain(texts(0, 12)).chain(others).collect()
 }
@@ -81,6 +86,11 @@ fn writes(prefix: &str) -> Vec<String> {
 /// Commands that read them. They also check the expiry, and change nothing if it is right.
 fn reads(prefix: &str) -> Vec<String> {
     let read = |write: String| match write.split(' ').collect::<Vec<_>>()[..] {
+        ["RPUSH", key, ..] => format!("LINDEX {key} 2"),
+        ["HSET", key, ..] => format!("HGET {key} b"),
+        ["SADD", key, ..] => format!("SISMEMBER {key} b"),
+        ["ZADD", key, ..] => format!("ZSCORE {key} a"),
+        ["XADD", key, ..] => format!("XRANGE {key} - +"),
         [command, key, ..] if command != "SELECT" => format!("GET {key}"),
         _ => write,
     };

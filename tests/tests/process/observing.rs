@@ -42,6 +42,7 @@ fn one_node_shows_the_load_and_the_problems_of_all() {
             .iter()
             .all(|n| n.as_u64() > Some(0))
             && overview["hot_keys"][0]["key"] == "a"
+            && overview["types"][0]["keys"] == 1
             && overview["events"].to_string().contains("FLUSHALL")
     });
 

@@ -6,7 +6,7 @@ use crema_tests::process::ports::Use;
 use crema_tests::process::turn;
 use std::io::Write as _;
 
-const COMMANDS: usize = 20_000;
+const COMMANDS: usize = 30_000;
 const SEED: u64 = 7;
 
 #[test]
@@ -19,9 +19,11 @@ fn random_commands_have_the_replies_of_redis() {
         return;
     };
     let cluster = Cluster::ready(3, 4).unwrap();
-    for resp3 in [false, true] {
-        let differences = compare(redis.addr, cluster.addr(1, Use::Redis), resp3, SEED, COMMANDS).unwrap();
-        let first: Vec<_> = differences.iter().take(10).collect();
-        assert!(differences.is_empty(), "{} differences, RESP3: {resp3}: {first:#?}", differences.len());
+    let result = compare(redis.addr, cluster.addr(1, Use::Redis), SEED, COMMANDS).unwrap();
+    let first: Vec<_> = result.differences.iter().take(10).map(ToString::to_string).collect();
+    assert!(first.is_empty(), "{} differences:\n{}", result.differences.len(), first.join("\n"));
+    for kind in ["list", "hash", "set", "zset", "stream"] {
+        let of = result.coverage[kind];
+        assert!(of.hits > of.commands / 2 && of.large > 0, "too few commands find a {kind}: {of:?}");
     }
 }

@@ -2,14 +2,16 @@
 //!
 //! | bytes | |
 //! |---|---|
-//! | type | 0 for a string |
-//! | the string | its length and bytes, a number, or compressed bytes |
+//! | type | 0 for a string. `collections/payload/` has the other types. |
+//! | body | for a string: its length and bytes, a number, or compressed bytes |
 //! | version | `u16`, little-endian |
 //! | checksum | CRC-64 of all before it, little-endian |
 
+use super::collections::{Done, Failure, Line, Reading, payload};
 use super::expiry::{Expiry, SetExpire};
 use super::state::{Budget, State, Unread, View};
 use super::*;
+use crate::limits::MAX_REPLY_BYTES;
 use crate::value::{Edit, Value};
 use serde::{Deserialize, Serialize};
 
@@ -18,7 +20,13 @@ const STRING_TYPE: u8 = 0;
 const LIBRARY_TYPE: u8 = 245;
 /// That of Redis 7.0.
 const WRITTEN_VERSION: u16 = 10;
-const NEWEST_VERSION: u16 = 12;
+/// That of Redis 7.4, the first with lifetimes of fields.
+const EXPIRING_HASH_VERSION: u16 = 12;
+/// That of Redis 8.8.
+const NEWEST_VERSION: u16 = 14;
+/// Leaves room for the tail, and for the lines of RESP around the payload.
+const MAX_BODY_BYTES: usize = MAX_REPLY_BYTES - 32;
+pub(super) const MALFORMED: Refused = Cow::Borrowed("Bad data format");
 const TAIL_BYTES: usize = 10;
 const WRONG: Refused = Cow::Borrowed("DUMP payload version or checksum are wrong");
 
@@ -73,10 +81,9 @@ pub(super) fn parse<'a>(cmd: Cmd, call: &Call<'a>) -> Result<Parsed<'a>, Refused
         ttl if absolute => SetExpire::At(WallTime(ttl)),
         ttl => SetExpire::After(ttl),
     };
-    let payload = args.get(3);
-    let body = checked(payload).ok_or(WRONG)?;
-    decode(body).ok_or("Bad data format")?;
-    one(Restore { key, payload: body, expire, replace })
+    let restore = Restore { key, payload: checked(args.get(3)).ok_or(WRONG)?, expire, replace };
+    // To check a collection is to build it, so only the replicas do that.
+    if restore.is_string() && decode(restore.payload).is_none() { Err(MALFORMED) } else { one(restore) }
 }
 
 /// The payload without its end, if that is valid.
@@ -113,19 +120,24 @@ pub fn decode_libraries(payload: &[u8]) -> Option<Vec<Cow<'_, [u8]>>> {
 
 fn put_string(out: &mut Vec<u8>, kind: u8, value: &[u8]) {
     out.push(kind);
-    match value.len() {
-        len @ ..0x40 => out.push(len as u8),
-        len @ ..0x4000 => out.extend_from_slice(&(0x4000 | len as u16).to_be_bytes()),
-        len => {
-            out.push(0x80);
-            out.extend_from_slice(&(len as u32).to_be_bytes());
-        }
-    }
+    put_length(out, value.len() as u32);
     out.extend_from_slice(value);
 }
 
+pub(super) fn put_length(out: &mut Vec<u8>, len: u32) {
+    match len {
+        ..0x40 => out.push(len as u8),
+        0x40..0x4000 => out.extend_from_slice(&(0x4000 | len as u16).to_be_bytes()),
+        _ => {
+            out.push(0x80);
+            out.extend_from_slice(&len.to_be_bytes());
+        }
+    }
+}
+
 fn finish(mut out: Vec<u8>) -> Vec<u8> {
-    out.extend_from_slice(&WRITTEN_VERSION.to_le_bytes());
+    let version = if out.starts_with(&[payload::EXPIRING_HASH]) { EXPIRING_HASH_VERSION } else { WRITTEN_VERSION };
+    out.extend_from_slice(&version.to_le_bytes());
     out.extend_from_slice(&crc64(&out).to_le_bytes());
     out
 }
@@ -137,7 +149,7 @@ fn decode(body: &[u8]) -> Option<Cow<'_, [u8]>> {
 }
 
 /// Also returns the bytes after it.
-fn take_string(bytes: &[u8]) -> Option<(Cow<'_, [u8]>, &[u8])> {
+pub(super) fn take_string(bytes: &[u8]) -> Option<(Cow<'_, [u8]>, &[u8])> {
     let number = |n: i64, rest| Some((Cow::Owned(n.to_string().into_bytes()), rest));
     let (len, rest) = match bytes {
         [0xc0, a, rest @ ..] => return number(i64::from(*a as i8), rest),
@@ -155,7 +167,17 @@ fn take_string(bytes: &[u8]) -> Option<(Cow<'_, [u8]>, &[u8])> {
     (len <= MAX_VALUE_BYTES).then_some((Cow::Borrowed(value), rest))
 }
 
-fn length(bytes: &[u8]) -> Option<(usize, &[u8])> {
+/// How long the result of [`take_string`] will be, without decompression. 0 for a number.
+pub(super) fn expanded_len(bytes: &[u8]) -> Option<usize> {
+    let len = match bytes {
+        [0xc0..=0xc2, ..] => 0,
+        [0xc3, rest @ ..] => length(length(rest)?.1)?.0,
+        _ => length(bytes)?.0,
+    };
+    (len <= MAX_VALUE_BYTES).then_some(len)
+}
+
+pub(super) fn length(bytes: &[u8]) -> Option<(usize, &[u8])> {
     match bytes {
         [a @ 0..0x40, rest @ ..] => Some((usize::from(*a), rest)),
         [a @ 0x40..0x80, b, rest @ ..] => Some((usize::from(a & 0x3f) << 8 | usize::from(*b), rest)),
@@ -188,8 +210,10 @@ fn decompress(mut packed: &[u8], len: usize) -> Option<Vec<u8>> {
             packed = rest;
             let from = out.len().checked_sub((low << 8 | usize::from(*near)) + 1)?;
             // It may overlap with what it writes.
-            for i in from..from + copied {
-                out.push(out[i]);
+            while copied > 0 {
+                let step = copied.min(out.len() - from);
+                out.extend_from_within(from..from + step);
+                copied -= step;
             }
         }
         if out.len() > len {
@@ -219,7 +243,7 @@ fn crc64(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0, |crc, byte| CRC_TABLE[usize::from(crc as u8 ^ byte)] ^ crc >> 8)
 }
 
-/// Replies with the value in the format of Redis, as `Bulk`, or with `Nil`.
+/// Replies with the value in the format of Redis, as `Bulk`, or with `Nil`. A payload that is too long for `Bulk` is `Encoded`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Dump<'a> {
     /// The key.
@@ -229,12 +253,28 @@ pub struct Dump<'a> {
 
 impl Dump<'_> {
     pub(super) fn list(&self, view: View<'_>, budget: &mut Budget) -> Result<Reply, Unread> {
-        view.entry(self.key, |entry| {
-            let Some(entry) = entry else { return Ok(Reply::Nil) };
-            let payload = encode(entry.value.of(ValueType::STRING)?);
-            budget.take(payload.len())?;
-            Ok(Reply::Bulk(payload.into()))
+        self.reply(&Reading::new(view, self.key.db), budget).or_else(Failure::into_reply)
+    }
+
+    fn reply(&self, db: &Reading<'_>, budget: &mut Budget) -> Done<Reply> {
+        let Some(payload) = self.payload(db, budget)? else { return Ok(Reply::Nil) };
+        budget.take(payload.len())?;
+        Ok(match payload.len() {
+            ..=MAX_VALUE_BYTES => Reply::Bulk(payload.into()),
+            len => Reply::Encoded([Line::new(b'$', len as i64).bytes(), &payload, b"\r\n"].concat().into()),
         })
+    }
+
+    fn payload(&self, db: &Reading<'_>, budget: &mut Budget) -> Done<Option<Vec<u8>>> {
+        let key = self.key.bytes;
+        match db.entry(key, |entry| Ok(entry.map(|entry| entry.value.kind)))? {
+            None => Ok(None),
+            Some(ValueType::STRING) => db.entry(key, |entry| Ok(entry.map(|entry| encode(entry.value.bytes)))),
+            Some(kind) => {
+                let max_bytes = budget.left().min(MAX_BODY_BYTES);
+                Ok(payload::encode(&db.get(key, kind)?, db.time, max_bytes, &mut budget.work)?.map(finish))
+            }
+        }
     }
 }
 
@@ -266,13 +306,31 @@ pub struct Restore<'a> {
 }
 
 impl Restore<'_> {
-    pub(super) fn write(&self, state: &mut State<'_>, _: &mut Budget) -> Result<Reply, OpError> {
+    pub(crate) fn is_string(&self) -> bool {
+        self.payload.starts_with(&[STRING_TYPE])
+    }
+
+    pub(super) fn write(&self, state: &mut State<'_>, budget: &mut Budget) -> Result<Reply, OpError> {
         let expiry = state.time.of_value(self.expire)?;
-        let value = decode(self.payload).ok_or(OpError::WrongType)?;
+        if self.is_string() {
+            let string = decode(self.payload).ok_or(OpError::WrongType)?;
+            return self.put(state, Value::string(&string), expiry);
+        }
+        if !self.replace && state.exists(self.key) {
+            return Err(OpError::BusyKey);
+        }
+        match payload::decode(self.payload, state.time, &mut budget.work) {
+            Ok(expired) if expired.is_empty() => Ok(state.edit(self.key, |_| (Reply::Ok, Edit::Delete))),
+            Ok(collection) => collection.close(|value| self.put(state, value, expiry)),
+            Err(failure) => failure.into_reply().or_else(Unread::at_log_time),
+        }
+    }
+
+    fn put(&self, state: &mut State<'_>, value: Value<'_>, expiry: Expiry) -> Result<Reply, OpError> {
         state.try_edit(self.key, |old| match (old, expiry) {
             (Some(_), _) if !self.replace => Err(OpError::BusyKey),
             (_, Expiry::Past(_)) => Ok((Reply::Ok, Edit::Delete)),
-            _ => Ok((Reply::Ok, expiry.put(Value::string(&value), old))),
+            _ => Ok((Reply::Ok, expiry.put(value, old))),
         })
     }
 }

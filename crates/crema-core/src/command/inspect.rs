@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::reply::ReplyRef;
-use crate::store::record_bytes;
+use crate::store::entry_bytes;
 use crate::time::EntryClock;
 use serde::{Deserialize, Serialize};
 
@@ -44,7 +44,7 @@ pub(super) fn parse<'a>(cmd: Cmd, call: &Call<'a>) -> Result<Parsed<'a>, Refused
         Cmd::ObjectEncoding => one(Inspect { key: call.key(2)?, what: Property::Encoding }),
         Cmd::ObjectRefcount => one(Inspect { key: call.key(2)?, what: Property::Exists }),
         Cmd::MemoryUsage => {
-            // SAMPLES only concerns collections.
+            // The size is known, so SAMPLES changes nothing.
             let valid = match call.args.len() {
                 3 => true,
                 5 => call.args.get(3).eq_ignore_ascii_case(b"samples") && integer(call.args.get(4))? >= 0,
@@ -102,15 +102,15 @@ pub struct Inspect<'a> {
 impl Inspect<'_> {
     pub(super) fn read<'e>(&self, entry: Option<Entry<'e>>) -> Result<ReplyRef<'e>, OpError> {
         let Some(entry) = entry else { return Ok(ReplyRef::Nil) };
-        let value = entry.value.bytes;
         Ok(match self.what {
             Property::Exists => ReplyRef::Int(1),
-            Property::Bytes => {
-                ReplyRef::Int(record_bytes(self.key.bytes.len(), value.len(), entry.expire_at != 0) as i64)
-            }
-            Property::Encoding if parse_i64(value).is_some() => ReplyRef::Bulk(b"int"),
-            Property::Encoding if value.len() <= EMBEDDED_BYTES => ReplyRef::Bulk(b"embstr"),
-            Property::Encoding => ReplyRef::Bulk(b"raw"),
+            Property::Bytes => ReplyRef::Int(entry_bytes(self.key, entry) as i64),
+            Property::Encoding => ReplyRef::Bulk(match entry.value.trailer() {
+                Some(trailer) => trailer.encoding.name().as_bytes(),
+                None if parse_i64(entry.value.bytes).is_some() => b"int",
+                None if entry.value.bytes.len() <= EMBEDDED_BYTES => b"embstr",
+                None => b"raw",
+            }),
         })
     }
 }

@@ -13,11 +13,6 @@ use serde::{Deserialize, Serialize};
 const SCAN_COUNT: u32 = 10;
 /// Keys that one step of KEYS looks at. Other requests of the shard wait for it.
 const KEYS_COUNT: u32 = 2000;
-/// With one type, `SCAN … TYPE` finds all keys or none.
-const ONLY_TYPE: &str = {
-    assert!(TYPES.len() == 2, "with a second type, Scan must select keys by type");
-    TYPES[1].1
-};
 
 /// A command of this file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -99,7 +94,7 @@ fn parse_flush<'a>(call: &Call<'a>, db: Option<u8>) -> Result<Parsed<'a>, Refuse
 fn parse_scan<'a>(call: &Call<'a>) -> Result<Parsed<'a>, Refused> {
     let args = call.args;
     let cursor = parse_cursor(args.get(1)).ok_or("invalid cursor")?;
-    let (mut count, mut pattern, mut finds) = (SCAN_COUNT, None, true);
+    let (mut count, mut pattern, mut kind) = (SCAN_COUNT, None, None);
     let mut i = 2;
     while i < args.len() {
         let (option, value) = (args.get(i), args.get(i + 1));
@@ -117,17 +112,18 @@ fn parse_scan<'a>(call: &Call<'a>) -> Result<Parsed<'a>, Refused> {
             }
             pattern = (value != b"*").then_some(value);
         } else if option.eq_ignore_ascii_case(b"type") {
-            finds = value.eq_ignore_ascii_case(ONLY_TYPE.as_bytes());
+            let known = TYPES.iter().find(|(_, name)| value.eq_ignore_ascii_case(name.as_bytes()));
+            kind = Some(known.map_or(ValueType::NONE, |(kind, _)| *kind));
         } else {
             return Err(SYNTAX);
         }
         i += 2;
     }
-    Ok(Parsed::Scan { step: Scan { db: call.db, cursor, count, pattern }, finds })
+    Ok(Parsed::Scan { step: Scan { db: call.db, cursor, count, pattern }, kind })
 }
 
 /// Redis also accepts negative cursors, which no client needs.
-fn parse_cursor(text: &[u8]) -> Option<u64> {
+pub(super) fn parse_cursor(text: &[u8]) -> Option<u64> {
     if text.is_empty() || !text.iter().all(u8::is_ascii_digit) {
         return None;
     }
@@ -173,19 +169,28 @@ pub struct Scan<'a> {
     pub pattern: Option<&'a [u8]>,
 }
 
-impl Scan<'_> {
+impl<'a> Scan<'a> {
+    /// The operation that finds only keys of a type, or all.
+    pub fn of_type(self, kind: Option<ValueType>) -> Op<'a> {
+        kind.map_or(self.into(), |kind| ScanType { scan: self, kind }.into())
+    }
+
     /// The cursor at which a database begins.
     pub fn first_cursor(db: u8) -> u64 {
         u64::from(crate::slot::slots_of(db).start) << SCAN_SLOT_SHIFT
     }
 
     pub(super) fn list(&self, view: View<'_>, budget: &mut Budget) -> Result<Reply, OpError> {
+        self.step(None, view, budget)
+    }
+
+    fn step(&self, kind: Option<ValueType>, view: View<'_>, budget: &mut Budget) -> Result<Reply, OpError> {
         // A step finds fewer bytes than this, but for one key. Checked before the work.
         if budget.left() < SCAN_BYTES {
             return Err(OpError::ReplyTooLarge);
         }
         let Scan { db, cursor, count, pattern } = *self;
-        let step = view.store.scan(cursor, ScanQuery { db, count, now: view.now.0, pattern });
+        let step = view.store.scan(cursor, ScanQuery { db, count, now: view.now.0, pattern, kind });
         budget.take_found(step.keys.iter().map(Bytes::len).sum());
         Ok(Reply::Scan { next: step.next, keys: step.keys })
     }
@@ -208,6 +213,34 @@ impl<'a> Operation<'a> for Scan<'a> {
     }
 }
 
+/// A [`Scan`] for keys of one type.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ScanType<'a> {
+    /// The step.
+    #[serde(borrow)]
+    pub scan: Scan<'a>,
+    /// The type.
+    pub kind: ValueType,
+}
+
+impl ScanType<'_> {
+    pub(super) fn list(&self, view: View<'_>, budget: &mut Budget) -> Result<Reply, OpError> {
+        self.scan.step(Some(self.kind), view, budget)
+    }
+}
+
+impl<'a> Operation<'a> for ScanType<'a> {
+    fn scope(&self) -> Scope<'a> {
+        self.scan.scope()
+    }
+    fn check(&self) -> Result<usize, CodecError> {
+        self.scan.check()
+    }
+    fn returns_value(&self) -> bool {
+        false
+    }
+}
+
 /// Deletes this shard's keys in one database or in all. Replies with `Ok`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Flush {
@@ -220,6 +253,7 @@ impl Flush {
         state.store.flush(self.db);
         state.extras.watches.flushed(self.db);
         let databases = self.db.map_or(0..DATABASES, |db| db..db + 1);
+        databases.clone().for_each(|db| state.extras.waiters.flushed(db));
         databases.for_each(|db| state.extras.changes.record(db, Event::Flushed, &[]));
         Ok(Reply::Ok)
     }

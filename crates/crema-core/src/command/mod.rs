@@ -8,13 +8,14 @@
 //! **To add a command**, write its row and its parsing into the file of its type. A new operation is a struct in that
 //! file, and a line in `operations!` below with a wire code that was never used.
 //!
-//! **To add a type**, write its file and name it in the lists below.
+//! Commands on hashes, lists and the other [`collections`] need no operations of their own.
 
 #[macro_use]
 mod dispatch;
 mod args;
 pub mod bits;
 pub mod catalog;
+pub mod collections;
 pub mod compare;
 pub mod dump;
 pub mod expiry;
@@ -33,6 +34,7 @@ pub mod watch;
 pub mod watched_keys;
 
 pub use args::{Args, List, OwnedArgs, parse_i64};
+pub use collections::blocking;
 pub use spec::*;
 
 use crate::error::{CodecError, OpError};
@@ -48,7 +50,15 @@ use keys::ExpireCond;
 use state::{Budget, State, Unread, View};
 use std::borrow::Cow;
 
-const TYPES: &[(ValueType, &str)] = &[(ValueType::NONE, "none"), (ValueType::STRING, "string")];
+const TYPES: &[(ValueType, &str)] = &[
+    (ValueType::NONE, "none"),
+    (ValueType::STRING, "string"),
+    (ValueType::LIST, "list"),
+    (ValueType::HASH, "hash"),
+    (ValueType::SET, "set"),
+    (ValueType::SORTED_SET, "zset"),
+    (ValueType::STREAM, "stream"),
+];
 
 commands! {
     String(string),
@@ -61,6 +71,7 @@ commands! {
     Dump(dump),
     Number(number),
     Compare(compare),
+    Collections(collections),
 }
 
 operations! {
@@ -120,15 +131,22 @@ operations! {
     53 write Refuse(script::Refuse),
     54 write ChangeCatalog(script::ChangeCatalog<'a>),
     55 list HasScript(script::HasScript),
+    56 list ReadCollections(collections::ReadCollections<'a>),
+    57 write WriteCollections(collections::WriteCollections<'a>),
+    58 list ScanType(keyspace::ScanType<'a>),
+    60 write Block(blocking::Block<'a>),
+    61 write ChangeWaiter(blocking::ChangeWaiter),
+    62 list Served(blocking::Served),
 }
 
 /// Wire codes from the list above.
 pub(crate) const IF_UNCHANGED_CODE: u8 = 49;
 pub(crate) const RUN_SCRIPT_CODE: u8 = 51;
+pub(crate) const BLOCK_CODE: u8 = 60;
 
 /// The newest cluster version that this program knows. All nodes know the operations of the version that an operator has
 /// finalised, and clients can use only those. Raise it for new operations, and add a line to [`Op::needs_version`].
-pub const CLUSTER_VERSION: u32 = 5;
+pub const CLUSTER_VERSION: u32 = 6;
 
 /// Decides which shard can execute an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -155,18 +173,24 @@ pub(crate) enum Keys<'a> {
         list: List<'a>,
         step: usize,
     },
+    /// The items in two ranges of positions.
+    Ranges {
+        db: u8,
+        list: List<'a>,
+        ranges: [(u32, u32); 2],
+    },
 }
 
 impl<'a> Keys<'a> {
     pub(crate) fn iter(self) -> impl Iterator<Item = KeyRef<'a>> + use<'a> {
-        let (two, listed) = match self {
-            Keys::Two(a, b) => (Some([a, b]), None),
-            Keys::List { db, list, step } => {
-                let key = move |bytes| KeyRef { slot: slot_of(db, bytes), db, bytes };
-                (None, Some(list.iter().step_by(step).map(key)))
-            }
+        let (two, db, list, step, ranges) = match self {
+            Keys::Two(a, b) => (Some([a, b]), 0, List::Bytes(&[]), 1, [(0, 0); 2]),
+            Keys::List { db, list, step } => (None, db, list, step, [(0, u32::MAX), (0, 0)]),
+            Keys::Ranges { db, list, ranges } => (None, db, list, 1, ranges),
         };
-        two.into_iter().flatten().chain(listed.into_iter().flatten())
+        let items = move |(start, end)| list.iter().take(end as usize).skip(start as usize).step_by(step);
+        let key = move |bytes| KeyRef { slot: slot_of(db, bytes), db, bytes };
+        two.into_iter().flatten().chain(ranges.into_iter().flat_map(items).map(key))
     }
 }
 
@@ -183,11 +207,13 @@ impl<'a> Op<'a> {
     /// The first cluster version with this operation.
     pub fn needs_version(&self) -> u32 {
         match self.code() {
+            _ if matches!(self, Op::Restore(restore) if !restore.is_string()) => 6,
             0..=17 => 1,
             18..=19 => 2,
             20..=41 => 3,
             42..=47 => 4,
-            _ => 5,
+            48..=55 => 5,
+            _ => 6,
         }
         .max(if matches!(self, Op::Expire(op) if op.cond == ExpireCond::IfSomeAndLess) { 3 } else { 1 })
     }
@@ -240,11 +266,14 @@ impl<'a> Op<'a> {
         }
     }
 
-    pub(crate) fn writes_many(&self) -> bool {
-        if let Op::ScriptEffects(effects) = self {
-            return !effects.writes.is_empty();
+    /// Whether it changes the table in several steps, which readers must not see.
+    pub(crate) fn writes_in_steps(&self) -> bool {
+        match self {
+            Op::ScriptEffects(effects) => !effects.writes.is_empty(),
+            Op::WriteCollections(_) => true,
+            _ if self.depends_on_waiters() => true,
+            _ => self.is_write() && matches!(self.scope(), Scope::Keys(_) | Scope::Database(_) | Scope::Everything),
         }
-        self.is_write() && matches!(self.scope(), Scope::Keys(_) | Scope::Database(_) | Scope::Everything)
     }
 
     /// Whether it can take as long as thousands of others.
@@ -261,7 +290,7 @@ impl<'a> Op<'a> {
         let of_key = match self.scope() {
             Scope::Key(key) => check_key(key)?,
             // The values count the bytes of lists.
-            Scope::Keys(keys @ Keys::List { .. }) => {
+            Scope::Keys(keys @ (Keys::List { .. } | Keys::Ranges { .. })) => {
                 keys.iter().try_for_each(|key| check_key(key).map(drop)).map(|()| 0)?
             }
             Scope::Keys(Keys::Two(a, b)) => check_key(a)? + check_key(b)?,
@@ -306,8 +335,8 @@ pub enum Parsed<'a> {
     Scan {
         /// The step, with the client's cursor. Cursor 0 is the first slot.
         step: keyspace::Scan<'a>,
-        /// Whether a key can have the type that the client asks for.
-        finds: bool,
+        /// The type that the client asks for.
+        kind: Option<ValueType>,
     },
     /// As many steps of SCAN as needed, on all shards.
     Gather {
@@ -327,6 +356,11 @@ impl<'a> Parsed<'a> {
                 let older = |by: f64| Op::IncrByFloat(string::IncrByFloat { key: op.key, by: by.into() });
                 Parsed::One(by.filter(|by| by.is_finite()).map_or(Op::AddFloat(op), older))
             }
+            // Such a cluster has only strings. A scan for another type starts behind the last key.
+            Parsed::Scan { step, kind: Some(kind) } if version < 6 => {
+                let cursor = if kind == ValueType::STRING { step.cursor } else { u64::MAX };
+                Parsed::Scan { step: keyspace::Scan { cursor, ..step }, kind: None }
+            }
             other => other,
         }
     }
@@ -336,7 +370,8 @@ impl<'a> Parsed<'a> {
         match self {
             Parsed::One(op) | Parsed::Everywhere(op) => op.needs_version(),
             Parsed::Each(ops) => ops.first().map_or(1, Op::needs_version),
-            Parsed::Scan { .. } | Parsed::Gather { .. } => 1,
+            Parsed::Scan { step, kind } => step.of_type(*kind).needs_version(),
+            Parsed::Gather { .. } => 1,
         }
     }
 }
@@ -346,11 +381,40 @@ struct Call<'a> {
     args: Args<'a>,
     db: u8,
     now: WallTime,
+    resp3: bool,
+    seed: u64,
 }
 
-/// Parses a command with a valid number of arguments. `now` is only used to refuse impossible expiries.
-pub fn parse<'a>(cmd: Cmd, name: &'static str, args: Args<'a>, db: u8, now: WallTime) -> Result<Parsed<'a>, Refused> {
-    parse_call(cmd, &Call { name, args, db, now })
+/// What a command's operations depend on, beside its arguments.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Caller {
+    /// The selected database.
+    pub db: u8,
+    /// Only used to refuse impossible expiries.
+    pub now: WallTime,
+    /// Whether the client speaks RESP3.
+    pub resp3: bool,
+    /// Decides the choices of commands such as SPOP. It should differ from call to call.
+    pub seed: u64,
+}
+
+/// Parses a command with a valid number of arguments.
+pub fn parse<'a>(cmd: Cmd, name: &'static str, args: Args<'a>, caller: Caller) -> Result<Parsed<'a>, Refused> {
+    let Caller { db, now, resp3, seed } = caller;
+    parse_call(cmd, &Call { name, args, db, now, resp3, seed })
+}
+
+/// Finds the command by its name in lower case, and parses it. Connections have a faster table.
+pub fn parse_any(args: Args<'_>, caller: Caller) -> Result<Parsed<'_>, Refused> {
+    let is_named = |spec: &&Spec<Cmd>| match spec.name.as_bytes().strip_prefix(args.get(0)) {
+        Some([b'|', subcommand @ ..]) => subcommand == args.get(1),
+        rest => rest == Some(&[]),
+    };
+    let spec = COMMANDS.iter().copied().flatten().find(is_named).ok_or("unknown command")?;
+    if !spec.fits(args.len()) {
+        return Err(format!("wrong number of arguments for '{}' command", spec.name).into());
+    }
+    parse(spec.cmd, spec.name, args, caller)
 }
 
 impl<'a> Call<'a> {

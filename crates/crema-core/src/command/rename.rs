@@ -1,9 +1,15 @@
 //! Commands that move or copy a key to another name or database.
 
+use super::collections::Work;
 use super::state::{Budget, State};
 use super::*;
+use crate::collection::Tree;
+use crate::store::entry_bytes;
 use crate::value::{Edit, Value};
 use serde::{Deserialize, Serialize};
+
+/// COPY shares a tree, but the next writes of its request can copy the nodes. So it counts them as work, up to this size.
+const MAX_COUNTED_TREE_BYTES: usize = Work::MAX / 4 * Work::BYTES_PER_UNIT;
 
 /// A command of this file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -102,8 +108,12 @@ impl Rename<'_> {
             (Some(_), RenameMode::IfAbsent | RenameMode::Move) if same || state.exists(self.to) => false,
             (Some(_), _) if same => true,
             (Some(old), _) => {
-                // First, because it can fail for lack of memory.
-                old.put(state, self.to)?;
+                // First, because it can fail for lack of memory. A tree moves without a copy.
+                if old.tree.is_some() {
+                    state.edit(self.to, |_| ((), old.edit()));
+                } else {
+                    old.put(state, self.to)?;
+                }
                 state.edit(self.from, |_| ((), Edit::Delete));
                 true
             }
@@ -126,10 +136,22 @@ pub struct CopyKey<'a> {
 }
 
 impl CopyKey<'_> {
-    pub(super) fn write(&self, state: &mut State<'_>, _: &mut Budget) -> Result<Reply, OpError> {
+    /// See [`crate::StateMachine::extra_growth`].
+    pub(crate) fn extra_growth(&self, table: &Table) -> u64 {
+        match [self.from, self.to].map(|key| table.get(key, |entry| Some(entry_bytes(key, entry?)))) {
+            [Some(new), None] => new,
+            [Some(new), Some(old)] if self.replace => new.saturating_sub(old),
+            _ => 0,
+        }
+    }
+
+    pub(super) fn write(&self, state: &mut State<'_>, budget: &mut Budget) -> Result<Reply, OpError> {
         let Some(value) = state.value(self.from) else { return Ok(Reply::Int(0)) };
         if !self.replace && state.exists(self.to) {
             return Ok(Reply::Int(0));
+        }
+        if let Some(tree) = &value.tree {
+            budget.work.visit(tree.item_bytes().min(MAX_COUNTED_TREE_BYTES)).or(Err(OpError::TooManyElements))?;
         }
         value.put(state, self.to)?;
         Ok(Reply::Int(1))
@@ -140,20 +162,29 @@ impl CopyKey<'_> {
 pub(super) struct OwnedEntry {
     kind: ValueType,
     bytes: Vec<u8>,
+    tree: Option<Tree>,
     expire_at: u64,
 }
 
 impl OwnedEntry {
+    fn edit(&self) -> Edit<'_> {
+        let value = Value { kind: self.kind, bytes: &self.bytes, tree: self.tree.as_ref() };
+        Edit::Put { value, expire_at: self.expire_at }
+    }
+
     fn put(&self, state: &mut State<'_>, key: KeyRef<'_>) -> Result<Reply, OpError> {
-        let value = Value { kind: self.kind, bytes: &self.bytes };
-        state.try_edit(key, |_| Ok((Reply::Ok, Edit::Put { value, expire_at: self.expire_at })))
+        state.try_edit(key, |_| Ok((Reply::Ok, self.edit())))
     }
 }
 
 impl State<'_> {
     fn value(&self, key: KeyRef<'_>) -> Option<OwnedEntry> {
-        let copy =
-            |e: Entry<'_>| OwnedEntry { kind: e.value.kind, bytes: e.value.bytes.to_vec(), expire_at: e.expire_at };
+        let copy = |e: Entry<'_>| OwnedEntry {
+            kind: e.value.kind,
+            bytes: e.value.bytes.to_vec(),
+            tree: e.value.tree.cloned(),
+            expire_at: e.expire_at,
+        };
         self.live(key, |entry| entry.map(copy))
     }
 

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// A command for the leader's [`crate::job::Engine`], such as EVAL or FUNCTION LOAD. Replies with `Script`.
+/// A command for the leader's [`crate::job::Engine`], such as EVAL or FUNCTION LOAD. Replies with `Encoded`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunScript<'a> {
     /// The slot of its first key; `None` if any shard can run it.
@@ -45,7 +45,7 @@ impl<'a> Operation<'a> for RunScript<'a> {
     }
 }
 
-/// Repeats the writes of a script, and returns its reply as `Script`.
+/// Repeats the writes of a script, and returns its reply as `Encoded`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScriptEffects<'a> {
     /// Any slot of the shard.
@@ -72,7 +72,7 @@ impl ScriptEffects<'_> {
             crate::mutant::between_keys();
         }
         budget.take_found(self.reply.len());
-        Ok(Reply::Script(Bytes::copy_from_slice(self.reply)))
+        Ok(Reply::Encoded(Bytes::copy_from_slice(self.reply)))
     }
 }
 

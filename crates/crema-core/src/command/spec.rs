@@ -1,6 +1,7 @@
 //! The rows of the table of commands.
 
 use super::{Args, parse_i64};
+use std::ops::Range;
 
 /// Changes data.
 pub const WRITE: u16 = 1;
@@ -31,23 +32,26 @@ pub const DANGEROUS: u16 = 1 << 12;
 
 /// Concerns messages between clients.
 pub const PUBSUB: u16 = 1 << 13;
-/// Argument 2 is the number of keys, which follow it, as in EVAL.
-pub const COUNTED_KEYS: u16 = 1 << 14;
+/// Has [`MoreKeys`].
+pub const MOVABLE_KEYS: u16 = 1 << 14;
+/// Can wait for elements.
+pub const BLOCKING: u16 = 1 << 15;
 
 /// The names that COMMAND shows.
-pub const FLAG_NAMES: [(u16, &str); 12] = [
+pub const FLAG_NAMES: [(u16, &str); 13] = [
     (WRITE, "write"),
     (READONLY, "readonly"),
     (DENYOOM, "denyoom"),
     (ADMIN, "admin"),
     (PUBSUB, "pubsub"),
     (NOSCRIPT, "noscript"),
+    (BLOCKING, "blocking"),
     (LOADING, "loading"),
     (STALE, "stale"),
     (FAST, "fast"),
     (NO_AUTH, "no_auth"),
     (NO_MULTI, "no_multi"),
-    (COUNTED_KEYS, "movablekeys"),
+    (MOVABLE_KEYS, "movablekeys"),
 ];
 
 /// Advice for cluster clients: how to send a command to several nodes and combine the replies.
@@ -95,6 +99,15 @@ pub enum Format {
     },
 }
 
+/// Keys whose positions depend on the other arguments.
+#[derive(Clone, Copy, Debug)]
+pub enum MoreKeys {
+    /// The argument at this position is the number of keys, which follow it, as in EVAL.
+    Counted(u8),
+    /// The function returns their positions.
+    Found(fn(Args<'_>) -> Range<usize>),
+}
+
 /// A command or subcommand.
 #[derive(Clone, Copy, Debug)]
 pub struct Spec<C: 'static> {
@@ -112,6 +125,8 @@ pub struct Spec<C: 'static> {
     pub last: i8,
     /// Distance between keys.
     pub step: i8,
+    /// Further keys.
+    pub more_keys: Option<MoreKeys>,
     /// The form of the reply.
     pub format: Format,
     /// Group in the documentation of Redis.
@@ -145,6 +160,7 @@ impl<C: Copy> Spec<C> {
             first: 0,
             last: 0,
             step: 0,
+            more_keys: None,
             format,
             group,
             since,
@@ -161,6 +177,11 @@ impl<C: Copy> Spec<C> {
     /// Sets the positions of keys.
     pub const fn keyed(mut self, first: i8, last: i8, step: i8) -> Self {
         (self.first, self.last, self.step) = (first, last, step);
+        self
+    }
+    /// Sets the further keys.
+    pub const fn more_keys(mut self, more: MoreKeys) -> Self {
+        (self.more_keys, self.flags) = (Some(more), self.flags | MOVABLE_KEYS);
         self
     }
     /// Sets the form of the reply.
@@ -180,8 +201,8 @@ impl<C: Copy> Spec<C> {
     }
     /// The same row with another id and without subcommands.
     pub const fn identified<D: Copy>(self, cmd: D) -> Spec<D> {
-        let Spec { name, arity, flags, first, last, step, format, group, since, summary, tips, .. } = self;
-        Spec { cmd, name, arity, flags, first, last, step, format, group, since, summary, tips, subs: &[] }
+        let Spec { name, arity, flags, first, last, step, more_keys, format, group, since, summary, tips, .. } = self;
+        Spec { cmd, name, arity, flags, first, last, step, more_keys, format, group, since, summary, tips, subs: &[] }
     }
 }
 
@@ -190,6 +211,10 @@ impl<C> Spec<C> {
     pub fn has(&self, flags: u16) -> bool {
         self.flags & flags == flags
     }
+    /// Also true for scripts, unless the command forbids them to write.
+    pub fn may_write(&self) -> bool {
+        self.has(WRITE) || self.has(MOVABLE_KEYS) && !self.has(READONLY)
+    }
     /// Whether it may have `len` arguments, with the name.
     pub fn fits(&self, len: usize) -> bool {
         let wanted = usize::from(self.arity.unsigned_abs());
@@ -197,19 +222,26 @@ impl<C> Spec<C> {
     }
     /// The keys among `args`, whose number must fit.
     pub fn keys<'a>(&self, args: Args<'a>) -> impl Iterator<Item = &'a [u8]> + use<'a, C> {
+        let [fixed, more] = self.key_positions(args);
+        fixed.step_by(usize::from(self.step.unsigned_abs()).max(1)).chain(more).map(move |i| args.get(i))
+    }
+    /// The range from `first` to `last`, and that of the further keys.
+    pub(super) fn key_positions(&self, args: Args<'_>) -> [Range<usize>; 2] {
         let first = usize::try_from(self.first).unwrap_or(0);
         let end = match self.last {
             last if last < 0 => (args.len() + 1).saturating_sub(usize::from(last.unsigned_abs())),
             last => usize::from(last.unsigned_abs()) + 1,
         };
-        let (first, end) = if self.has(COUNTED_KEYS) {
-            let count = parse_i64(args.get(2)).and_then(|count| usize::try_from(count).ok());
-            (3, count.map(|count| count.saturating_add(3)).filter(|end| *end <= args.len()).unwrap_or(0))
-        } else {
-            (first, if first == 0 { 0 } else { end.min(args.len()) })
+        let more = match self.more_keys {
+            None => 0..0,
+            Some(MoreKeys::Found(find)) => find(args),
+            Some(MoreKeys::Counted(at)) => {
+                let count = parse_i64(args.get(at.into())).and_then(|count| usize::try_from(count).ok());
+                let start = usize::from(at) + 1;
+                start..start.saturating_add(count.unwrap_or(0))
+            }
         };
-        let step = usize::from(self.step.unsigned_abs()).max(1);
-        (first..end).step_by(step).map(move |i| args.get(i))
+        [first..if first == 0 { 0 } else { end.min(args.len()) }, if more.end <= args.len() { more } else { 0..0 }]
     }
     /// The name without its container.
     pub fn short_name(&self) -> &'static str {

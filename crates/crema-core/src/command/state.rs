@@ -1,5 +1,6 @@
 //! The part of a shard's state that operations read and write.
 
+use super::collections::Work;
 use super::expiry::EntryTime;
 use crate::changes::{Changes, Event, Events, Position};
 use crate::command::catalog::Catalog;
@@ -8,10 +9,11 @@ use crate::key::KeyRef;
 use crate::limits::{MAX_REPLY_BYTES, MemoryLimits};
 use crate::mutant::{Mutant, planted};
 use crate::reply::{Reply, ReplyRef};
-use crate::store::{Reader, Writer, record_bytes};
+use crate::store::{Reader, Writer, entry_bytes, record_bytes};
 use crate::time::{EntryClock, LogTime, has_expired};
 use crate::trackers::Trackers;
 use crate::value::{Edit, Entry};
+use crate::waiters::Waiters;
 use crate::watches::Watches;
 use bytes::Bytes;
 use std::sync::Arc;
@@ -23,6 +25,7 @@ pub(crate) struct Extras {
     pub(crate) last_token: u64,
     pub(crate) trackers: Trackers,
     pub(crate) watches: Watches,
+    pub(crate) waiters: Waiters,
     /// A job shares it.
     pub(crate) catalog: Arc<Catalog>,
     /// Not replicated.
@@ -134,8 +137,27 @@ impl State<'_> {
         self.extras.last_token = token;
     }
 
-    fn used(&self) -> u64 {
-        self.extras.used(self.store.reader(), self.limits)
+    /// Bytes of memory that are left; `u64::MAX` without a limit.
+    pub(crate) fn room(&self) -> u64 {
+        let most = self.limits.most();
+        if most == u64::MAX { most } else { most.saturating_sub(self.extras.used(self.store.reader(), self.limits)) }
+    }
+
+    /// Reports the change of a key to WATCH, waiters, notifications and the caches of clients.
+    #[inline]
+    pub(crate) fn report(&mut self, key: KeyRef<'_>, event: Event) {
+        if event.ends_watches() {
+            self.end_watches(key);
+        }
+        self.extras.waiters.changed(key.db, key.bytes);
+        self.extras.changes.record(key.db, event, key.bytes);
+    }
+
+    #[inline]
+    pub(crate) fn end_watches(&mut self, key: KeyRef<'_>) {
+        if !self.extras.watches.is_empty() && !planted(Mutant::WatchMissesChange) {
+            self.extras.watches.changed(self.store.reader().hash(key));
+        }
     }
 
     /// An expired key is shown as absent, and its record removed.
@@ -167,10 +189,7 @@ impl State<'_> {
             self.extras.changes.record(key.db, Event::Expired, key.bytes);
         }
         if let Some(event) = change {
-            if !self.extras.watches.is_empty() && event != Event::Expired && !planted(Mutant::WatchMissesChange) {
-                self.extras.watches.changed(self.store.reader().hash(key));
-            }
-            self.extras.changes.record(key.db, event, key.bytes);
+            self.report(key, event);
             if expires {
                 self.extras.changes.record(key.db, Event::SetWithExpiry, key.bytes);
             }
@@ -184,8 +203,7 @@ impl State<'_> {
         key: KeyRef<'_>,
         decide: impl FnOnce(Option<Entry<'_>>) -> Result<(Reply, Edit<'v>), OpError>,
     ) -> Result<Reply, OpError> {
-        let (most, each) = (self.limits.most(), self.limits.bytes_per_key());
-        let room = if most == u64::MAX { most } else { most.saturating_sub(self.used()) };
+        let (room, each) = (self.room(), self.limits.bytes_per_key());
         self.edit(key, |entry| match decide(entry) {
             Ok((_, edit)) if room < u64::MAX && growth(key, entry, edit, each) > room => {
                 (Err(OpError::OutOfMemory), Edit::Keep)
@@ -199,9 +217,9 @@ impl State<'_> {
 /// Edits without a value never fail for lack of memory.
 fn growth(key: KeyRef<'_>, old: Option<Entry<'_>>, edit: Edit<'_>, each: u64) -> u64 {
     let bytes = |len, expire_at| record_bytes(key.bytes.len(), len, expire_at != 0) + each;
-    let before = old.map_or(0, |e| bytes(e.value.bytes.len(), e.expire_at));
+    let before = old.map_or(0, |e| entry_bytes(key, e) + each);
     let after = match edit {
-        Edit::Put { value, expire_at } => bytes(value.bytes.len(), expire_at),
+        Edit::Put { value, expire_at } => entry_bytes(key, Entry { value, expire_at }) + each,
         Edit::Append(tail) => {
             old.map_or(bytes(tail.len(), 0), |e| bytes(e.value.bytes.len() + tail.len(), e.expire_at))
         }
@@ -217,6 +235,8 @@ pub(crate) struct Budget {
     room: usize,
     /// Left for operations that take long for their size.
     steps: usize,
+    /// Of commands on collections.
+    pub(crate) work: Work,
 }
 
 /// Some milliseconds, in which each replica does nothing else. Enough for LCS of two values with 1,024 bytes.
@@ -224,7 +244,12 @@ const MAX_STEPS: usize = 1025 * 1025;
 
 impl Budget {
     pub(crate) fn new(room: usize) -> Self {
-        Budget { left: MAX_REPLY_BYTES, room, steps: MAX_STEPS }
+        Budget { left: MAX_REPLY_BYTES, room, steps: MAX_STEPS, work: Work::new(Work::MAX) }
+    }
+
+    /// Operations fail beyond these lower limits.
+    pub(crate) fn limited(reply_bytes: usize, work: usize) -> Self {
+        Budget { left: reply_bytes, work: Work::new(work), ..Budget::new(MAX_REPLY_BYTES) }
     }
 
     pub(crate) fn used(&self) -> usize {
@@ -245,8 +270,9 @@ impl Budget {
         Ok(())
     }
 
+    /// The counted time so far, in steps of about 2 ns.
     pub(crate) fn steps_used(&self) -> usize {
-        MAX_STEPS - self.steps
+        MAX_STEPS - self.steps + 8 * self.work.used()
     }
 
     /// Call this before the steps.

@@ -5,13 +5,14 @@ use super::keys::{Expire, ExpireCond};
 use super::string::{Set, SetCond};
 use super::*;
 use crate::changes::Position;
+use crate::collection::{Collection, Item};
 use crate::ids::{Epoch, LogIndex};
 use crate::limits::MemoryLimits;
 use crate::published::Published;
 use crate::slot::{SLOT_COUNT, SlotRange};
 use crate::store::TableWriter;
 use crate::time::LogTime;
-use crate::value::{Edit, Value};
+use crate::value::Edit;
 
 const NOW: WallTime = WallTime(1_700_000_000_000);
 
@@ -24,7 +25,7 @@ fn parsed<'a>(args: &'a OwnedArgs, db: u8) -> Result<Parsed<'a>, Refused> {
     let args = args.args();
     let row = row(std::str::from_utf8(args.get(0)).expect("a name"));
     assert!(row.fits(args.len()), "{}", row.name);
-    parse(row.cmd, row.name, args, db, NOW)
+    parse(row.cmd, row.name, args, Caller { db, now: NOW, ..Caller::default() })
 }
 
 fn words(line: &str) -> OwnedArgs {
@@ -185,11 +186,13 @@ fn long_keys_are_refused() {
 /// No operation may read another type as a string.
 #[test]
 fn commands_on_strings_refuse_other_types() {
-    let kind = ValueType::new(2);
+    let kind = ValueType::LIST;
+    let mut list = Collection::new(kind);
+    list.push(Item::plain(b"5"));
     let key = KeyRef::new(0, b"k").expect("a short key");
     let mut table = TableWriter::new(SlotRange { start: 0, end: SLOT_COUNT }, 7);
     let mut run = |line: &str| {
-        table.edit(key, |_| ((), Edit::Put { value: Value { kind, bytes: b"5" }, expire_at: 0 }));
+        list.clone().close(|value| table.edit(key, |_| ((), Edit::Put { value, expire_at: 0 })));
         let words = words(line);
         let Ok(Parsed::One(op)) = parsed(&words, 0) else { panic!("{line}") };
         let published = Published::new(table.table().clone(), LogTime(1000));

@@ -4,6 +4,7 @@ use super::directory::{Directory, Segment};
 use super::read;
 use super::record::{Record, Sums};
 use crate::slot::{Slot, SlotRange};
+use crate::value::{TypeTotals, ValueType};
 use std::sync::RwLock;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
@@ -13,6 +14,8 @@ pub(super) struct Database {
     pub(super) keys: AtomicU64,
     pub(super) bytes: AtomicU64,
     pub(super) digest: AtomicU64,
+    /// As in [`TypeTotals`].
+    types: [(AtomicU64, AtomicU64); ValueType::ALL.len()],
     pub(super) expiring: AtomicU64,
     pub(super) expiring_bytes: AtomicU64,
     /// As [`Segment::earliest`].
@@ -30,6 +33,7 @@ impl Database {
             keys: AtomicU64::new(0),
             bytes: AtomicU64::new(0),
             digest: AtomicU64::new(0),
+            types: Default::default(),
             expiring: AtomicU64::new(0),
             expiring_bytes: AtomicU64::new(0),
             earliest: AtomicU64::new(u64::MAX),
@@ -63,10 +67,7 @@ impl Database {
         comes: Option<(&Record, u64)>,
         goes: Option<Sums>,
     ) {
-        if let Some((record, _)) = comes
-            && record.expires()
-        {
-            let at = record.expire_at();
+        if let Some(at) = comes.and_then(|(record, _)| record.first_expiry()) {
             [&segment.earliest, &self.earliest, &self.earliest_passed].into_iter().for_each(|b| lower(b, at));
         }
         let keys = u64::from(comes.is_some()).wrapping_sub(u64::from(goes.is_some()));
@@ -76,6 +77,10 @@ impl Database {
         add(&self.keys, keys);
         add(&self.bytes, new.bytes.wrapping_sub(old.bytes));
         add(&self.digest, digest);
+        if (new.kind, new.bytes) != (old.kind, old.bytes) {
+            self.add_to_type(new.kind, 1, new.bytes);
+            self.add_to_type(old.kind, 1u64.wrapping_neg(), old.bytes.wrapping_neg());
+        }
         if new.expires || old.expires {
             let expiring = |sums: Sums| if sums.expires { (1, sums.bytes) } else { (0, 0) };
             let ((new_keys, new_bytes), (old_keys, old_bytes)) = (expiring(new), expiring(old));
@@ -84,6 +89,17 @@ impl Database {
         }
         add(&directory.keys, keys);
         add(&directory.digest, digest);
+    }
+
+    fn add_to_type(&self, kind: Option<ValueType>, keys: u64, bytes: u64) {
+        if let Some((all_keys, all_bytes)) = kind.and_then(|kind| self.types.get(kind.position()?)) {
+            add(all_keys, keys);
+            add(all_bytes, bytes);
+        }
+    }
+
+    pub(super) fn types(&self) -> TypeTotals {
+        TypeTotals(self.types.each_ref().map(|(keys, bytes)| (keys.load(Relaxed), bytes.load(Relaxed))))
     }
 }
 

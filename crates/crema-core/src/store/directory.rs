@@ -105,7 +105,7 @@ impl Directory {
 pub(super) struct Segment {
     /// All records agree in this many upper hash bits.
     depth: u32,
-    /// No record expires before this time; `u64::MAX` if none expires.
+    /// No record or field expires before this time; `u64::MAX` if none expires.
     pub(super) earliest: AtomicU64,
     pub(super) records: RwLock<Records>,
 }

@@ -18,11 +18,12 @@
 //! `database`, `directory` and `record` are the levels above. `scan`, `walk` and `victims` pass over all records in
 //! small steps. `overlay` keeps the changes of scripts that are not committed yet.
 
+use crate::collection::{Garbage, Tree};
 use crate::eviction::Queues;
 use crate::key::KeyRef;
 use crate::limits::DATABASES;
 use crate::slot::{Slot, SlotRange, slots_of};
-use crate::value::{Edit, Entry};
+use crate::value::{Edit, Entry, TypeTotals};
 use database::{Database, Position};
 use directory::{Directory, Segment};
 use record::{Record, SPREAD};
@@ -40,8 +41,8 @@ mod victims;
 mod walk;
 
 pub(crate) use overlay::{Overlay, Reader, Writer};
-pub(crate) use record::RecordBytes;
 pub use record::record_bytes;
+pub(crate) use record::{RecordBytes, entry_bytes};
 pub use scan::{SCAN_BYTES, SCAN_SLOT_SHIFT, ScanQuery, ScanStep};
 
 /// The keys and values of one shard, for readers.
@@ -104,6 +105,16 @@ impl Table {
     /// Accounted bytes of all keys.
     pub fn bytes(&self) -> u64 {
         self.present().map(|d| d.bytes.load(Relaxed)).sum()
+    }
+
+    /// [`Table::keys`] and [`Table::bytes`] by type.
+    pub fn types(&self) -> TypeTotals {
+        self.present().map(|d| d.types()).sum()
+    }
+
+    pub(crate) fn has_collections(&self) -> bool {
+        let [_strings, collections @ ..] = self.types().0;
+        collections.iter().any(|(keys, _)| *keys > 0)
     }
 
     /// Keys that expire, and their bytes.
@@ -193,8 +204,8 @@ pub struct TableWriter {
     /// Records before this position are in the queues; `None` if all are.
     adopting: Option<Position>,
     victim_cursor: Option<Position>,
-    /// Replaced tables, which take long to free.
-    garbage: Vec<Arc<Table>>,
+    /// Replaced tables and trees, which take long to free.
+    garbage: Vec<Garbage>,
 }
 
 impl TableWriter {
@@ -234,6 +245,9 @@ impl TableWriter {
                 let found = records.item(index);
                 let (answer, edit) = decide(Some(found.entry()));
                 let before = found.sums(hash, edit != Edit::Keep);
+                if let (Some(tree), Edit::Delete | Edit::Put { .. }) = (found.tree(), edit) {
+                    self.garbage.extend(tree.garbage());
+                }
                 // Records of the old parity exist only during a walk.
                 let walk = self.walk.as_mut().filter(|_| found.parity() != parity);
                 match edit {
@@ -291,6 +305,19 @@ impl TableWriter {
         answer
     }
 
+    /// Shows the tree of a key, to lend it or to give it back. Does nothing if a walk still needs the tree as it is.
+    fn with_tree(&mut self, key: KeyRef<'_>, change: impl FnOnce(&mut Tree)) {
+        let Some(slot) = self.table.database(key.db).and_then(|d| d.slot(key.slot)) else { return };
+        let hash = self.table.hash(key.db, key.bytes);
+        let directory = read(slot);
+        let mut records = write(&directory.segment(hash).records);
+        if let Some(index) = records.find(hash, |r| r.is(&key) && r.parity() == self.parity)
+            && let Some(tree) = records.table.item_mut(index).tree_mut()
+        {
+            change(tree);
+        }
+    }
+
     /// Deletes all keys of one database, or of all, in constant time. Readers of the old table can finish.
     pub fn flush(&mut self, db: Option<u8>) {
         let t = &*self.table;
@@ -306,17 +333,18 @@ impl TableWriter {
             Some(if goes(i as u8) { Arc::new(Database::new(database.range)) } else { database.clone() })
         });
         let table = Arc::new(Table { databases, ..*t });
-        self.garbage.push(std::mem::replace(&mut self.table, table));
+        let old = std::mem::replace(&mut self.table, table);
+        self.garbage.push(old);
         self.end_walk();
     }
 
-    /// Replaced tables. Drop them on another thread, because it takes time.
-    pub(crate) fn take_garbage(&mut self) -> Vec<Arc<Table>> {
+    /// Replaced tables and trees. Drop them on another thread, because it takes time.
+    pub(crate) fn take_garbage(&mut self) -> Vec<Garbage> {
         std::mem::take(&mut self.garbage)
     }
 
-    pub(crate) fn discard(&mut self, tables: Vec<Arc<Table>>) {
-        self.garbage.extend(tables);
+    pub(crate) fn discard(&mut self, garbage: impl IntoIterator<Item = Garbage>) {
+        self.garbage.extend(garbage);
     }
 }
 

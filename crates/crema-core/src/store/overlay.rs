@@ -5,10 +5,11 @@
 use super::record::Record;
 use super::scan::SCAN_COMPARISONS;
 use super::{SCAN_SLOT_SHIFT, ScanQuery, ScanStep, Table, TableWriter};
+use crate::collection::{Garbage, Tree};
 use crate::glob::glob_match;
 use crate::key::KeyRef;
 use crate::limits::DATABASES;
-use crate::time::has_expired;
+use crate::slot::SlotRange;
 use crate::value::{Edit, Entry};
 use bytes::Bytes;
 use std::cell::Cell;
@@ -54,6 +55,13 @@ impl Reader<'_> {
         }
     }
 
+    pub(crate) fn range(self) -> SlotRange {
+        match self {
+            Reader::Table(table) => table.range(),
+            Reader::Overlay(overlay) => overlay.base.range(),
+        }
+    }
+
     pub(crate) fn hash(self, key: KeyRef<'_>) -> u64 {
         match self {
             Reader::Table(table) => table.hash(key.db, key.bytes),
@@ -94,6 +102,20 @@ impl Writer<'_> {
         }
     }
 
+    pub(crate) fn with_tree(&mut self, key: KeyRef<'_>, change: impl FnOnce(&mut Tree)) {
+        match self {
+            Writer::Table(table) => table.with_tree(key, change),
+            Writer::Overlay(overlay) => overlay.own_tree(key).map_or((), change),
+        }
+    }
+
+    /// An overlay frees the garbage at once, because it has its own thread.
+    pub(crate) fn discard(&mut self, garbage: Vec<Garbage>) {
+        if let Writer::Table(table) = self {
+            table.discard(garbage);
+        }
+    }
+
     pub(crate) fn flush(&mut self, db: Option<u8>) {
         match self {
             Writer::Table(table) => table.flush(db),
@@ -110,7 +132,7 @@ pub(crate) struct Overlay {
     edits: u64,
     /// Bytes of the values that were read or written so far.
     touched: Cell<u64>,
-    /// Bytes of its own records, with those that were flushed.
+    /// Bytes of its own records, with those that were flushed. Their trees share most nodes with the table.
     held: u64,
 }
 
@@ -166,6 +188,12 @@ impl Overlay {
         same_cursor.iter().find(|changed| changed.record.is(&key))
     }
 
+    fn own_tree(&mut self, key: KeyRef<'_>) -> Option<&mut Tree> {
+        let cursor = self.cursor(key);
+        let same_cursor = self.databases[usize::from(key.db)].changed.get_mut(&cursor)?;
+        same_cursor.iter_mut().find(|changed| changed.record.is(&key))?.record.tree_mut()
+    }
+
     fn look<R>(&self, key: KeyRef<'_>, show: impl FnOnce(Option<Entry<'_>>) -> R) -> R {
         match self.changed(key) {
             Some(changed) => show((!changed.deleted).then(|| changed.record.entry())),
@@ -188,7 +216,7 @@ impl Overlay {
             return;
         }
         let (old_bytes, new) = self.look(key, |old| {
-            let bytes = old.map(|old| super::record_bytes(key.bytes.len(), old.value.bytes.len(), old.expire_at != 0));
+            let bytes = old.map(|old| super::entry_bytes(key, old));
             (bytes, Record::edited(&key, old, edit))
         });
         if old_bytes.is_none() && new.is_none() {
@@ -196,7 +224,7 @@ impl Overlay {
         }
         let (cursor, new_bytes) = (self.cursor(key), new.as_ref().map_or(0, Record::bytes));
         self.edits += 1;
-        *self.touched.get_mut() += new_bytes;
+        *self.touched.get_mut() += new.as_ref().map_or(0, Record::bytes_without_tree);
         let layer = &mut self.databases[usize::from(key.db)];
         // After its leader has stepped down, the table may change. Then the totals are wrong, but are not used.
         layer.keys = (layer.keys + u64::from(new.is_some())).saturating_sub(old_bytes.is_some().into());
@@ -204,7 +232,8 @@ impl Overlay {
         let same_cursor = layer.changed.entry(cursor).or_default();
         let new = Changed { deleted: new.is_none(), record: new.unwrap_or_else(|| Record::without_value(&key)) };
         let replaced = same_cursor.extract_if(.., |changed| changed.record.is(&key)).next();
-        self.held = self.held + new.record.bytes() - replaced.map_or(0, |changed| changed.record.bytes());
+        self.held = self.held + new.record.bytes_without_tree()
+            - replaced.map_or(0, |changed| changed.record.bytes_without_tree());
         same_cursor.push(new);
     }
 
@@ -226,7 +255,7 @@ impl Overlay {
                 step.next = Some(*at);
                 break;
             }
-            let live = same_cursor.iter().filter(|c| !c.deleted && !has_expired(c.record.expire_at(), query.now));
+            let live = same_cursor.iter().filter(|c| !c.deleted && query.allows(&c.record));
             for key in live.map(|changed| changed.record.key()) {
                 comparisons += key.len() * query.pattern.map_or(1, <[u8]>::len);
                 if query.pattern.is_none_or(|pattern| glob_match(pattern, key)) {

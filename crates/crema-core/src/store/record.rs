@@ -1,8 +1,10 @@
 //! The bytes of a record, and the memory that it counts for.
 
+use crate::collection::{self, Trailer, Tree};
 use crate::key::KeyRef;
 use crate::limits::{DATABASES, MAX_VALUE_BYTES};
 use crate::value::{Edit, Entry, Value, ValueType};
+use std::ops::{Deref, DerefMut};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// Accounted bytes of a record beside its allocation. Measured with `crema-benches memory`: 34 to 43 bytes with at
@@ -18,39 +20,73 @@ const _: () = assert!(DATABASES - 1 <= Record::DATABASE);
 /// The head costs nothing, because the allocation is rounded up. Fields beside the pointer would cost about 25 bytes a
 /// key.
 #[derive(Default)]
-pub(super) struct Record(Box<[u8]>);
+pub(super) struct Record(Body);
+
+enum Body {
+    Flat(Box<[u8]>),
+    WithTree(Box<(Box<[u8]>, Tree)>),
+}
+
+impl Default for Body {
+    fn default() -> Body {
+        Body::Flat(Box::default())
+    }
+}
+
+impl Deref for Body {
+    type Target = [u8];
+    #[inline]
+    fn deref(&self) -> &[u8] {
+        match self {
+            Body::Flat(bytes) => bytes,
+            Body::WithTree(both) => &both.0,
+        }
+    }
+}
+
+impl DerefMut for Body {
+    #[inline]
+    fn deref_mut(&mut self) -> &mut [u8] {
+        match self {
+            Body::Flat(bytes) => bytes,
+            Body::WithTree(both) => &mut both.0,
+        }
+    }
+}
 
 impl Record {
     const EXPIRES: u8 = 0x80;
     /// Equal to the table's parity, except in records that a walk has not passed.
     pub(super) const PARITY: u8 = 0x40;
     const TYPE: u8 = 0x30;
+    /// The type bits of all collections. Strings have 0.
+    const COLLECTION: u8 = 0x10;
     const DATABASE: u8 = 0x0F;
 
-    /// `marks` are parity and type. Keys are limited when parsed, so their length fits 16 bits.
-    fn new(marks: u8, db: u8, key: &[u8], value: [&[u8]; 2], expire_at: u64) -> Self {
-        let flags = marks | db;
+    /// `tail` follows the value's bytes. Keys are limited when parsed, so their length fits 16 bits.
+    fn new(parity: u8, db: u8, key: &[u8], value: Value<'_>, tail: &[u8], expire_at: u64) -> Self {
+        let flags = parity | Self::type_bits(value.kind) | db;
         let head = Self::head_len(expire_at != 0);
-        let mut data = Vec::with_capacity(head + key.len() + value[0].len() + value[1].len());
+        let mut data = Vec::with_capacity(head + key.len() + value.bytes.len() + tail.len());
         data.push(if expire_at == 0 { flags } else { flags | Self::EXPIRES });
         data.extend_from_slice(&(key.len() as u16).to_le_bytes());
         if expire_at != 0 {
             data.extend_from_slice(&expire_at.to_le_bytes());
         }
         data.extend_from_slice(key);
-        data.extend_from_slice(value[0]);
-        data.extend_from_slice(value[1]);
-        Record(data.into_boxed_slice())
+        data.extend_from_slice(value.bytes);
+        data.extend_from_slice(tail);
+        Record(match value.tree {
+            None => Body::Flat(data.into_boxed_slice()),
+            Some(tree) => Body::WithTree(Box::new((data.into_boxed_slice(), tree.clone()))),
+        })
     }
 
     /// The record that an edit of an absent key creates.
     pub(super) fn created(parity: u8, key: &KeyRef<'_>, edit: Edit<'_>) -> Option<Self> {
         match edit {
-            Edit::Put { value, expire_at } => {
-                let marks = parity | Self::type_bits(value.kind);
-                Some(Record::new(marks, key.db, key.bytes, [value.bytes, &[]], expire_at))
-            }
-            Edit::Append(value) => Some(Record::new(parity, key.db, key.bytes, [value, &[]], 0)),
+            Edit::Put { value, expire_at } => Some(Record::new(parity, key.db, key.bytes, value, &[], expire_at)),
+            Edit::Append(value) => Some(Record::new(parity, key.db, key.bytes, Value::string(value), &[], 0)),
             Edit::Keep | Edit::Delete | Edit::Expiry(_) => None,
         }
     }
@@ -63,11 +99,11 @@ impl Record {
             (Some(old), Edit::Expiry(at)) => (old, &[][..], at),
             _ => return Record::created(0, key, edit),
         };
-        Some(Record::new(Self::type_bits(old.value.kind), key.db, key.bytes, [old.value.bytes, tail], expire_at))
+        Some(Record::new(0, key.db, key.bytes, old.value, tail, expire_at))
     }
 
     pub(super) fn without_value(key: &KeyRef<'_>) -> Self {
-        Record::new(0, key.db, key.bytes, [&[], &[]], 0)
+        Record::new(0, key.db, key.bytes, Value::string(&[]), &[], 0)
     }
 
     pub(super) fn db(&self) -> u8 {
@@ -76,11 +112,25 @@ impl Record {
     pub(super) fn parity(&self) -> u8 {
         self.0[0] & Self::PARITY
     }
-    fn marks(&self) -> u8 {
-        self.0[0] & (Self::PARITY | Self::TYPE)
-    }
     fn type_bits(kind: ValueType) -> u8 {
-        kind.bits() << 4
+        if kind == ValueType::STRING { 0 } else { Self::COLLECTION }
+    }
+    #[inline]
+    fn kind(flags: u8, value: &[u8]) -> Option<ValueType> {
+        match flags & Self::TYPE {
+            0 => Some(ValueType::STRING),
+            Self::COLLECTION => Some(Trailer::parse(value)?.0.kind),
+            _ => None,
+        }
+    }
+    fn is_collection(&self) -> bool {
+        self.0[0] & Self::TYPE != 0
+    }
+    pub(super) fn tree(&self) -> Option<&Tree> {
+        if let Body::WithTree(both) = &self.0 { Some(&both.1) } else { None }
+    }
+    pub(super) fn tree_mut(&mut self) -> Option<&mut Tree> {
+        if let Body::WithTree(both) = &mut self.0 { Some(&mut both.1) } else { None }
     }
     const fn head_len(expires: bool) -> usize {
         if expires { 11 } else { 3 }
@@ -107,8 +157,13 @@ impl Record {
         }
     }
     pub(super) fn entry(&self) -> Entry<'_> {
-        let kind = ValueType::of_bits(self.0[0] >> 4);
-        Entry { value: Value { kind, bytes: self.value() }, expire_at: self.expire_at() }
+        let bytes = self.value();
+        let kind = Self::kind(self.0[0], bytes).unwrap_or(ValueType::NONE);
+        Entry { value: Value { kind, bytes, tree: self.tree() }, expire_at: self.expire_at() }
+    }
+    /// As [`Entry::first_expiry`].
+    pub(super) fn first_expiry(&self) -> Option<u64> {
+        if self.is_collection() { self.entry().first_expiry() } else { self.expires().then(|| self.expire_at()) }
     }
     pub(super) fn is(&self, key: &KeyRef<'_>) -> bool {
         self.db() == key.db && self.key() == key.bytes
@@ -116,14 +171,11 @@ impl Record {
 
     /// Changes value or expiry. Returns the old record if a new one replaces it: with `keep_old` always.
     pub(super) fn change(&mut self, edit: Edit<'_>, parity: u8, keep_old: bool) -> Option<Record> {
-        let kind = self.0[0] & Self::TYPE;
-        let new = |kind, value, expire_at| Record::new(parity | kind, self.db(), self.key(), value, expire_at);
+        let new = |value, tail, expire_at| Record::new(parity, self.db(), self.key(), value, tail, expire_at);
         let new = match edit {
-            Edit::Put { value, expire_at } if keep_old => {
-                new(Self::type_bits(value.kind), [value.bytes, &[]], expire_at)
-            }
-            Edit::Expiry(at) if keep_old => new(kind, [self.value(), &[]], at),
-            Edit::Append(tail) => new(kind, [self.value(), tail], self.expire_at()),
+            Edit::Put { value, expire_at } if keep_old => new(value, &[], expire_at),
+            Edit::Expiry(at) if keep_old => new(self.entry().value, &[], at),
+            Edit::Append(tail) => new(self.entry().value, tail, self.expire_at()),
             Edit::Put { value, expire_at } => {
                 self.replace(value, expire_at);
                 return None;
@@ -140,12 +192,16 @@ impl Record {
     /// Works in place if the size stays the same.
     fn replace(&mut self, value: Value<'_>, expire_at: u64) {
         let (at, kind) = (self.value_at(), Self::type_bits(value.kind));
-        if self.expires() == (expire_at != 0) && self.0.len() - at == value.bytes.len() {
+        let same_parts = self.expires() == (expire_at != 0) && self.tree().is_some() == value.tree.is_some();
+        if same_parts && self.0.len() - at == value.bytes.len() {
+            if let Some((own, new)) = self.tree_mut().zip(value.tree) {
+                *own = new.clone();
+            }
             self.0[0] = self.0[0] & !Self::TYPE | kind;
             self.0[at..].copy_from_slice(value.bytes);
             self.write_expiry(expire_at);
         } else {
-            *self = Record::new(self.parity() | kind, self.db(), self.key(), [value.bytes, &[]], expire_at);
+            *self = Record::new(self.parity(), self.db(), self.key(), value, &[], expire_at);
         }
     }
 
@@ -153,7 +209,7 @@ impl Record {
         if self.expires() == (expire_at != 0) {
             self.write_expiry(expire_at);
         } else {
-            *self = Record::new(self.marks(), self.db(), self.key(), [self.value(), &[]], expire_at);
+            *self = Record::new(self.parity(), self.db(), self.key(), self.entry().value, &[], expire_at);
         }
     }
 
@@ -168,22 +224,31 @@ impl Record {
     }
 
     pub(super) fn as_bytes(&self) -> RecordBytes<'_> {
-        RecordBytes(&self.0)
+        RecordBytes { bytes: &self.0, tree: self.tree() }
     }
 
     pub(super) fn bytes(&self) -> u64 {
+        self.bytes_without_tree() + self.tree().map_or(0, Tree::accounted_bytes)
+    }
+
+    pub(super) fn bytes_without_tree(&self) -> u64 {
         record_bytes(0, self.0.len() - self.head(), self.expires())
     }
 
     /// `hash` covers database and key.
     pub(super) fn digest(&self, hash: u64) -> u64 {
-        let kind = u64::from(self.0[0] & Self::TYPE);
-        xxh3_64_with_seed(self.value(), hash ^ self.expire_at().wrapping_mul(SPREAD) ^ kind)
+        let (kind, tree) = (u64::from(self.0[0] & Self::TYPE), self.tree().map_or(0, Tree::digest));
+        xxh3_64_with_seed(self.value(), hash ^ self.expire_at().wrapping_mul(SPREAD) ^ kind ^ tree)
     }
 
     /// The digest reads the whole value, so it is optional.
     pub(super) fn sums(&self, hash: u64, digest: bool) -> Sums {
-        Sums { bytes: self.bytes(), digest: if digest { self.digest(hash) } else { 0 }, expires: self.expires() }
+        Sums {
+            bytes: self.bytes(),
+            digest: if digest { self.digest(hash) } else { 0 },
+            expires: self.expires(),
+            kind: if self.is_collection() { Self::kind(self.0[0], self.value()) } else { Some(ValueType::STRING) },
+        }
     }
 }
 
@@ -193,6 +258,7 @@ pub(super) struct Sums {
     pub(super) bytes: u64,
     pub(super) digest: u64,
     pub(super) expires: bool,
+    pub(super) kind: Option<ValueType>,
 }
 
 /// Accounted bytes of a key: its resident memory, within about 6 % with at least fifteen keys a slot.
@@ -212,12 +278,21 @@ pub fn record_bytes(key_len: usize, value_len: usize, expires: bool) -> u64 {
     class + waste + RECORD_OVERHEAD
 }
 
+/// [`record_bytes`], and those of a tree.
+pub(crate) fn entry_bytes(key: KeyRef<'_>, Entry { value, expire_at }: Entry<'_>) -> u64 {
+    record_bytes(key.bytes.len(), value.bytes.len(), expire_at != 0) + value.tree.map_or(0, Tree::accounted_bytes)
+}
+
 /// A record in a snapshot: flags (0x0F database, 0x30 type, 0x80 expires), key length (`u16`), expiry if flagged
 /// (`u64`), key, value. Little-endian.
 #[derive(Clone, Copy)]
-pub(crate) struct RecordBytes<'a>(&'a [u8]);
+pub(crate) struct RecordBytes<'a> {
+    bytes: &'a [u8],
+    /// Its items are not among the bytes.
+    pub(crate) tree: Option<&'a Tree>,
+}
 
-/// The type may be unknown. All else has been checked.
+/// A checked record.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RecordView<'a> {
     pub(crate) key: KeyRef<'a>,
@@ -227,17 +302,17 @@ pub(crate) struct RecordView<'a> {
 
 impl<'a> RecordBytes<'a> {
     pub(crate) fn len(self) -> usize {
-        self.0.len()
+        self.bytes.len()
     }
 
     /// Omits the parity, which is local to a table.
     pub(crate) fn append_to(self, out: &mut Vec<u8>) {
         let at = out.len();
-        out.extend_from_slice(self.0);
+        out.extend_from_slice(self.bytes);
         out[at] &= !Record::PARITY;
     }
 
-    pub(crate) fn parse(bytes: &'a [u8]) -> Option<RecordView<'a>> {
+    pub(crate) fn parse(bytes: &'a [u8], tree: Option<&'a Tree>) -> Option<RecordView<'a>> {
         let ([flags, low, high], mut rest) = bytes.split_first_chunk()?;
         if flags & Record::PARITY != 0 {
             return None;
@@ -252,8 +327,12 @@ impl<'a> RecordBytes<'a> {
         }
         let (key, bytes) = rest.split_at_checked(usize::from(u16::from_le_bytes([*low, *high])))?;
         let key = KeyRef::new(flags & Record::DATABASE, key)?;
-        let value = Value { kind: ValueType::of_bits(flags >> 4), bytes };
-        (bytes.len() <= MAX_VALUE_BYTES).then_some(RecordView { key, value, expire_at })
+        let value = Value { kind: Record::kind(*flags, bytes)?, bytes, tree };
+        let is_valid = match value.kind {
+            ValueType::STRING => bytes.len() <= MAX_VALUE_BYTES && tree.is_none(),
+            _ => collection::is_well_formed(bytes, tree),
+        };
+        is_valid.then_some(RecordView { key, value, expire_at })
     }
 }
 
@@ -265,7 +344,7 @@ mod tests {
     fn records_return_their_contents() {
         for expire_at in [0, 1, u64::MAX] {
             for key in [&b""[..], b"k", &[7; 65_535]] {
-                let mut r = Record::new(Record::PARITY, 15, key, [b"va", b"lue"], expire_at);
+                let mut r = Record::new(Record::PARITY, 15, key, Value::string(b"va"), b"lue", expire_at);
                 assert_eq!((r.db(), r.key(), r.value(), r.expire_at()), (15, key, &b"value"[..], expire_at));
                 assert_eq!(r.bytes(), record_bytes(key.len(), 5, expire_at != 0));
                 for (value, at) in
@@ -287,7 +366,7 @@ mod tests {
     #[test]
     fn a_record_costs_one_pointer_in_the_table() {
         assert_eq!(size_of::<Record>(), 16);
-        assert_eq!(Record::new(0, 0, &[0; 16], [&[0; 128], &[]], 0).0.len(), 16 + 128 + 3);
+        assert_eq!(Record::new(0, 0, &[0; 16], Value::string(&[0; 128]), &[], 0).0.len(), 16 + 128 + 3);
     }
 
     #[test]

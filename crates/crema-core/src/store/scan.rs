@@ -6,6 +6,7 @@ use super::{Position, Table, read};
 use crate::limits::MAX_SCAN_COUNT;
 use crate::slot::Slot;
 use crate::time::has_expired;
+use crate::value::ValueType;
 use bytes::Bytes;
 
 /// A SCAN cursor is the slot, then this many upper bits of the key's hash: 53 bits, so clients can keep it in a double.
@@ -38,6 +39,15 @@ pub struct ScanQuery<'a> {
     pub now: u64,
     /// Glob that the keys must match.
     pub pattern: Option<&'a [u8]>,
+    /// The type that the values must have.
+    pub kind: Option<ValueType>,
+}
+
+impl ScanQuery<'_> {
+    /// Checks all except the pattern.
+    pub(super) fn allows(&self, record: &Record) -> bool {
+        !has_expired(record.expire_at(), self.now) && self.kind.is_none_or(|kind| record.entry().value.kind == kind)
+    }
 }
 
 impl Table {
@@ -113,8 +123,7 @@ impl Table {
             }
             budget.records = budget.records.saturating_sub(group.len());
             for (_, r) in group {
-                let gone = has_expired(r.expire_at(), query.now);
-                if gone || keys.len() >= MAX_SCAN_COUNT as usize {
+                if !query.allows(r) || keys.len() >= MAX_SCAN_COUNT as usize {
                     continue;
                 }
                 if let Some(pattern) = query.pattern {

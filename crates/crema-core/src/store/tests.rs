@@ -130,7 +130,7 @@ fn flushing_touches_no_key() {
             assert_eq!(get(w.table(), key).is_none(), flushed, "{db:?}");
         }
         let garbage = w.take_garbage();
-        assert!(garbage.len() == 1 && Arc::ptr_eq(&garbage[0], &old), "dropping it frees the keys");
+        assert!(garbage.len() == 1 && std::ptr::addr_eq(&*garbage[0], &*old), "dropping it frees the keys");
         assert!(Arc::strong_count(&old) == 2, "the writer keeps nothing of it");
     }
 }
@@ -161,7 +161,7 @@ fn walk_on(w: &mut TableWriter, seen: &mut BTreeSet<(u8, Vec<u8>)>) -> bool {
         room -= 1;
         let mut bytes = Vec::new();
         record.append_to(&mut bytes);
-        let view = RecordBytes::parse(&bytes).unwrap();
+        let view = RecordBytes::parse(&bytes, None).unwrap();
         assert_eq!(view.value, Value::string(b"old"));
         assert!(seen.insert((view.key.db, view.key.bytes.to_vec())), "a record is shown twice");
         true
@@ -283,7 +283,7 @@ fn segments_split_and_memory_comes_back() {
 }
 
 fn query(count: u32) -> ScanQuery<'static> {
-    ScanQuery { db: 0, count, now: 0, pattern: None }
+    ScanQuery { db: 0, count, now: 0, pattern: None, kind: None }
 }
 
 /// Returns how often each key came.
@@ -377,7 +377,7 @@ fn a_scan_answers_by_content_alone() {
         for (count, pattern) in [(1, None), (10, None), (700, Some(&b"*7*"[..])), (10_000, None)] {
             let mut cursor = Some(u64::from(slots_of(db).start) << SCAN_SLOT_SHIFT);
             while let Some(at) = cursor {
-                let query = ScanQuery { db, count, now: 0, pattern };
+                let query = ScanQuery { db, count, now: 0, pattern, kind: None };
                 let step = a.table().scan(at, query);
                 assert_eq!(step, b.table().scan(at, query), "database {db}, {count} keys from {at:#x}");
                 cursor = step.next;
@@ -402,4 +402,25 @@ fn a_step_is_bounded_in_bytes_comparisons_and_empty_slots() {
     let step = w.table().scan(start, ScanQuery { pattern: Some(&pattern), ..query(10_000) });
     assert!(step.keys.is_empty() && step.next.is_some(), "two keys spend the comparisons");
     assert_eq!(scan_all(&mut w, query(10_000), |_, _| {}).len(), 100);
+}
+
+#[test]
+fn the_totals_of_types_follow_each_change() {
+    let mut shard = crate::command::collections::testing::Shard::new();
+    for (command, strings, lists) in [
+        ("rpush a x", 0, 1),
+        ("set b x", 1, 1),
+        (&format!("rpush a {}", "x".repeat(5000)), 1, 1),
+        ("rpush a y", 1, 1),
+        ("copy a b replace", 0, 2),
+        ("set a x", 1, 1),
+        ("lpop b 3", 1, 0),
+        ("flushdb", 0, 0),
+    ] {
+        shard.run(command);
+        let types = shard.machine.table().types().0;
+        assert_eq!(types.map(|(keys, _)| keys), [strings, lists, 0, 0, 0, 0], "{command}");
+        assert!(types.iter().all(|(keys, bytes)| (*keys == 0) == (*bytes == 0)), "{command}");
+        assert_eq!(types.iter().map(|(_, bytes)| bytes).sum::<u64>(), shard.machine.bytes(), "{command}");
+    }
 }

@@ -42,11 +42,9 @@ impl TableWriter {
                     let mut earliest = u64::MAX;
                     for r in read(&segment.records).iter() {
                         visits = visits.saturating_sub(1);
-                        if !r.expires() {
-                            continue;
-                        }
-                        earliest = earliest.min(r.expire_at());
-                        if has_expired(r.expire_at(), now) {
+                        let Some(expiry) = r.first_expiry() else { continue };
+                        earliest = earliest.min(expiry);
+                        if has_expired(expiry, now) {
                             rest |= found.len() >= max_records;
                             if !rest {
                                 found.push(Victim { slot: Slot(at.slot), hash: t.hash_of(r) });
@@ -192,17 +190,24 @@ impl TableWriter {
         (self.queues, self.adopting, self.victim_cursor) = (None, None, None);
     }
 
-    /// Deletes the records with the victim's hash that `which` selects. Returns their databases and keys.
-    pub(crate) fn remove(&mut self, victim: Victim, which: impl Fn(Entry<'_>) -> bool) -> Vec<(u8, Vec<u8>)> {
+    /// Databases and keys of the records with the victim's hash that `which` selects.
+    pub(crate) fn keys_of(&self, victim: Victim, which: impl Fn(Entry<'_>) -> bool) -> Vec<(u8, Vec<u8>)> {
         let t = &*self.table;
         let mut keys: Vec<(u8, Vec<u8>)> = Vec::new();
         for directory in t.directories(victim.slot) {
             let directory = read(directory);
             let records = read(&directory.segment(victim.hash).records);
-            // All records with this hash are removed, because their order differs between replicas.
+            // All records with this hash count, because their order differs between replicas.
             let found = records.with_hash(victim.hash).filter(|r| t.hash_of(r) == victim.hash);
             keys.extend(found.filter(|r| which(r.entry())).map(|r| (r.db(), r.key().to_vec())));
         }
+        keys.sort_unstable();
+        keys
+    }
+
+    /// Deletes and returns [`TableWriter::keys_of`].
+    pub(crate) fn remove(&mut self, victim: Victim, which: impl Fn(Entry<'_>) -> bool) -> Vec<(u8, Vec<u8>)> {
+        let keys = self.keys_of(victim, which);
         for (db, key) in &keys {
             self.edit(KeyRef { slot: victim.slot, db: *db, bytes: key }, |_| ((), Edit::Delete));
         }

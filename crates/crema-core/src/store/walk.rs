@@ -10,6 +10,7 @@
 use super::directory::Records;
 use super::record::{Record, RecordBytes};
 use super::{Position, Table, TableWriter, write};
+use crate::collection::Garbage;
 use crate::limits::DATABASES;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -47,7 +48,7 @@ impl TableWriter {
 
     pub(super) fn end_walk(&mut self) {
         if let Some(walk) = self.walk.take_if(|walk| walk.done()) {
-            self.garbage.extend(walk.rest.into_iter().filter_map(|u| u.flushed));
+            self.garbage.extend(walk.rest.iter().filter_map(Unwalked::garbage));
         }
     }
 
@@ -55,9 +56,10 @@ impl TableWriter {
     pub(crate) fn abandon_walk(&mut self) {
         let Some(walk) = &mut self.walk else { return };
         walk.abandoned = true;
+        self.garbage.extend(walk.aside.iter().filter_map(|record| record.tree()?.garbage()));
         (walk.aside, walk.aside_bytes) = (VecDeque::new(), 0);
         // The next walk does not see flushed databases.
-        self.garbage.extend(walk.rest.iter().filter_map(|u| u.flushed.clone()));
+        self.garbage.extend(walk.rest.iter().filter_map(Unwalked::garbage));
         walk.rest.retain(|u| u.flushed.is_none());
         self.end_walk();
     }
@@ -95,6 +97,10 @@ struct Unwalked {
 }
 
 impl Unwalked {
+    fn garbage(&self) -> Option<Garbage> {
+        self.flushed.clone().map(|table| table as Garbage)
+    }
+
     fn passed(&mut self, bytes: u64) {
         debug_assert!(self.left > 0 && self.left_bytes >= bytes, "more records than there were");
         self.left -= 1;
@@ -132,7 +138,7 @@ impl Walk {
     }
 
     /// Shows the records set aside, then the others. If `take` refuses a record, the next step shows it again.
-    fn step(&mut self, table: &Table, garbage: &mut Vec<Arc<Table>>, mut take: impl FnMut(&Record) -> bool) {
+    fn step(&mut self, table: &Table, garbage: &mut Vec<Garbage>, mut take: impl FnMut(&Record) -> bool) {
         while let Some(record) = self.aside.front() {
             if !take(record) {
                 return;
@@ -166,6 +172,7 @@ impl Walk {
                     }
                     // Frees the table in small steps.
                     if flushed.is_some() {
+                        garbage.extend(records.iter().filter_map(|record| record.tree()?.garbage()));
                         *records = Records::default();
                     }
                 })
@@ -177,7 +184,7 @@ impl Walk {
                 Some(next) => unwalked.at = next,
                 None => {
                     debug_assert!(unwalked.left == 0, "records behind the walk");
-                    garbage.extend(self.rest.pop_front().and_then(|done| done.flushed));
+                    garbage.extend(self.rest.pop_front().and_then(|done| done.garbage()));
                 }
             }
         }

@@ -4,7 +4,9 @@ use crate::clock::NodeClock;
 use crate::driver::{Input, Inputs};
 use arc_swap::ArcSwap;
 use crema_core::MonoTime;
-use crema_shard::{Account, ClientMemory, ClientRequest, ClientResult, ConnId, Delivery, Grant, RoutingView, Token};
+use crema_shard::{
+    Account, ClientMemory, ClientRequest, ClientResult, ConnId, Delivery, Grant, RoutingView, Token, WaitSignal,
+};
 use crossbeam::channel::TrySendError;
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -29,6 +31,8 @@ struct Done {
     messages: VecDeque<(Delivery, Grant)>,
     /// Bytes of the messages.
     message_bytes: usize,
+    /// The last request that has begun to wait for a key.
+    blocked: Option<Token>,
 }
 
 /// A subscriber with more waiting messages is disconnected. Redis has the same limit.
@@ -63,6 +67,15 @@ impl Outbox {
         into.append(&mut done.results);
         grants.append(&mut done.grants);
         !into.is_empty()
+    }
+    /// Reports that the request waits for a key, and wakes the connection.
+    pub fn report_blocked(&self, token: Token) {
+        self.done.lock().expect("no panic while held").blocked = Some(token);
+        self.notify.notify_one();
+    }
+    /// Whether this request is the last one that has begun to wait for a key.
+    pub fn has_blocked(&self, token: Token) -> bool {
+        self.done.lock().expect("no panic while held").blocked == Some(token)
     }
     /// Adds messages and wakes the connection. A subscriber that is too slow is marked instead.
     pub fn deliver_messages(&self, deliveries: impl IntoIterator<Item = Delivery>) {
@@ -133,12 +146,18 @@ pub enum ClientInput {
 pub(crate) struct ClosedConns {
     any: AtomicBool,
     conns: Mutex<Vec<ConnId>>,
+    /// They bypass the channel, too: the end of a connection must not overtake them.
+    signals: Mutex<Vec<(ConnId, Token, WaitSignal)>>,
 }
 
 impl ClosedConns {
     pub(crate) fn add(&self, conn: ConnId) {
         self.conns.lock().expect("no panic while held").push(conn);
         self.any.store(true, Ordering::Release);
+    }
+    /// Call this after [`ClosedConns::take`], and handle the signals before those connections.
+    pub(crate) fn take_signals(&self) -> Vec<(ConnId, Token, WaitSignal)> {
+        std::mem::take(&mut *self.signals.lock().expect("no panic while held"))
     }
     pub(crate) fn take(&self) -> Vec<ConnId> {
         if !self.any.load(Ordering::Relaxed) || !self.any.swap(false, Ordering::Acquire) {
@@ -164,6 +183,28 @@ impl OpenConn {
     /// Its results.
     pub fn outbox(&self) -> &Arc<Outbox> {
         &self.outbox
+    }
+    /// For signals about the request of a blocking command.
+    pub fn wait(&self, token: Token) -> WaitHandle {
+        WaitHandle { conn: self.id, token, inputs: self.client.inputs.clone(), closed: self.client.closed.clone() }
+    }
+}
+
+/// The request of a blocking command.
+#[derive(Debug)]
+pub struct WaitHandle {
+    conn: ConnId,
+    token: Token,
+    inputs: Inputs,
+    closed: Arc<ClosedConns>,
+}
+
+impl WaitHandle {
+    /// The driver gets the signal even if the connection closes at once.
+    pub fn signal(self, signal: WaitSignal) {
+        self.closed.signals.lock().expect("no panic while held").push((self.conn, self.token, signal));
+        // If the channel is full, the driver is awake and takes the signal in its next round.
+        let _ = self.inputs.try_send(Input::Client(ClientInput::Closed));
     }
 }
 

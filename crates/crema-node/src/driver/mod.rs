@@ -525,8 +525,7 @@ impl<E: HostInterface> Loop<E> {
                     }
                 }
             }
-            // Each round starts with `drop_closed`.
-            Input::Client(ClientInput::Closed) => {}
+            Input::Client(ClientInput::Closed) => self.drop_closed(),
             Input::Peers(mut batch) => {
                 for event in batch.events.drain(..) {
                     self.peer_event(now, event);
@@ -574,7 +573,11 @@ impl<E: HostInterface> Loop<E> {
     }
 
     fn drop_closed(&mut self) {
-        for conn in self.closed.take() {
+        let closed = self.closed.take();
+        for (conn, token, signal) in self.closed.take_signals() {
+            self.host.handle(clock::now(), HostInput::Wait(conn, token, signal));
+        }
+        for conn in closed {
             if self.conns.remove(&conn).is_some() {
                 self.stats.connections.store(self.conns.len() as u64, Ordering::Relaxed);
                 self.host.handle(clock::now(), HostInput::ConnectionClosed(conn));
@@ -673,6 +676,11 @@ impl<E: HostInterface> Loop<E> {
         self.workers.enqueue(&mut effects.jobs);
         for send in effects.sends.drain(..) {
             self.send(send);
+        }
+        for (conn, token) in effects.blocked.drain(..) {
+            if let Some(open) = self.conns.get(&conn) {
+                open.outbox.report_blocked(token);
+            }
         }
         for completion in effects.completions.drain(..) {
             self.complete(completion);

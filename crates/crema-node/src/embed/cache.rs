@@ -53,6 +53,17 @@ pub enum Expiry {
     After(Duration),
 }
 
+impl Expiry {
+    /// From the reply of PTTL. `None` if there is no value.
+    pub(super) fn of_pttl(ms: i64) -> Option<Expiry> {
+        match ms {
+            -2 => None,
+            -1 => Some(Expiry::Never),
+            _ => Some(Expiry::After(Duration::from_millis(ms.unsigned_abs()))),
+        }
+    }
+}
+
 /// A node of a cache cluster inside this program. Clones share the node.
 ///
 /// ```
@@ -155,17 +166,17 @@ impl DistributedCache {
 
     /// Stores `value` under `key`, without an expiry. On success, a majority of the shard's replicas has it.
     pub async fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<()> {
-        self.set(key.as_ref(), value.as_ref(), SetExpire::Clear).await
+        self.store(key.as_ref(), value.as_ref(), SetExpire::Clear).await
     }
 
     /// Like [`DistributedCache::put`], but the value expires after `ttl`, which is rounded up to milliseconds.
     ///
     /// Fails with [`CacheError::Invalid`] if `ttl` is zero or too long.
     pub async fn put_with_ttl(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>, ttl: Duration) -> Result<()> {
-        self.set(key.as_ref(), value.as_ref(), expire_after(ttl)?).await
+        self.store(key.as_ref(), value.as_ref(), expire_after(ttl)?).await
     }
 
-    async fn set(&self, key: &[u8], value: &[u8], expire: SetExpire) -> Result<()> {
+    async fn store(&self, key: &[u8], value: &[u8], expire: SetExpire) -> Result<()> {
         check_value(value)?;
         let key = key_ref(key)?;
         let op = Op::Set(Set { key, value, cond: SetCond::Always, expire, get: false });
@@ -287,9 +298,7 @@ impl DistributedCache {
     pub async fn ttl(&self, key: impl AsRef<[u8]>) -> Result<Option<Expiry>> {
         let key = key_ref(key.as_ref())?;
         match self.inner.client.read(Pttl { key }.into(), ReadLevel::Linearizable).await? {
-            Reply::Int(-2) => Ok(None),
-            Reply::Int(-1) => Ok(Some(Expiry::Never)),
-            Reply::Int(ms) => Ok(Some(Expiry::After(Duration::from_millis(ms.unsigned_abs())))),
+            Reply::Int(ms) => Ok(Expiry::of_pttl(ms)),
             other => Err(unexpected(&other)),
         }
     }
@@ -473,7 +482,7 @@ impl DistributedCache {
 }
 
 /// No value may expire too early, so this rounds up.
-fn milliseconds(ttl: Duration) -> Result<u64> {
+pub(super) fn milliseconds(ttl: Duration) -> Result<u64> {
     match u64::try_from(ttl.as_nanos().div_ceil(1_000_000)) {
         Ok(0) => Err(CacheError::Invalid("ttl must not be zero: to remove the key, use delete".to_owned())),
         Ok(ms) if i64::try_from(ms).is_ok() => Ok(ms),
@@ -514,6 +523,10 @@ pub(super) fn unexpected(reply: &Reply) -> CacheError {
         Reply::Error(OpError::InvalidExpire) => {
             CacheError::Invalid("ttl is too long: for a value that does not expire, use put".to_owned())
         }
+        Reply::Error(OpError::WrongType) => {
+            CacheError::Invalid("the key holds another type of value: use another key, or delete this one".to_owned())
+        }
+        Reply::Error(error @ OpError::TooManyWaiters) => CacheError::NotApplied { reason: error.to_string() },
         Reply::Error(error) => CacheError::Invalid(error.to_string()),
         // This would be a bug, so the outcome is unknown.
         _ => CacheError::OutcomeUnknown,

@@ -5,8 +5,9 @@ use crate::driver::client::{Client, OpenConn, Stopped};
 use crate::embed::cache::{VIEW_POLL_INTERVAL, encode};
 use crate::embed::error::{CacheError, Result, refusal};
 use bytes::Bytes;
+use crema_core::command::blocking::Block;
 use crema_core::{ClusterUuid, MonoTime, Op, OpError, Reply, ShardId, Slot};
-use crema_shard::{ClientRequest, ClientResult, ConnId, ReadLevel, Refusal, Token};
+use crema_shard::{ClientRequest, ClientResult, ConnId, ReadLevel, Refusal, Token, WaitSignal};
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, Weak};
@@ -30,6 +31,9 @@ const MAX_WATCHES: usize = 1000;
 const RELEASE_LIMIT: Duration = Duration::from_secs(2);
 /// The leader answers them after a second at the latest.
 const WAITING_DEADLINE: Duration = Duration::from_secs(3);
+
+/// How often a blocking command checks that its node still runs.
+const BLOCKED_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A request without an answer is dropped this long after its deadline. The driver must have stopped.
 pub(crate) const OVERDUE_AFTER: Duration = Duration::from_secs(2);
@@ -62,6 +66,8 @@ pub(crate) struct Shared {
     in_flight: AtomicUsize,
     /// Notified when `closed` is set and the last operation has ended.
     ended: Notify,
+    /// Wakes blocking commands when the node stops.
+    stopping: Notify,
     /// Begins the names of this cache's lock owners. Unique in the cluster.
     name: String,
     next_owner: AtomicU64,
@@ -103,6 +109,7 @@ impl Drop for Shared {
 impl Shared {
     fn close(&self) {
         self.lanes.iter().chain([&self.waiting]).for_each(|lane| lane.close());
+        self.stopping.notify_waiters();
     }
 }
 
@@ -132,6 +139,7 @@ impl CacheClient {
                 closed,
                 in_flight: AtomicUsize::new(0),
                 ended: Notify::new(),
+                stopping: Notify::new(),
                 name,
                 next_owner: AtomicU64::new(1),
                 lock_releases: watch::channel(false).0,
@@ -188,6 +196,11 @@ impl CacheClient {
         format!("{}.{}", self.shared.name, self.shared.next_owner.fetch_add(1, Ordering::Relaxed))
     }
 
+    /// For the random choices of a command. A simulation repeats it.
+    pub(super) fn new_seed(&self) -> u64 {
+        self.mono().0.wrapping_add(self.shared.next.load(Ordering::Relaxed) as u64)
+    }
+
     /// Fails if the client is closed.
     pub(super) fn begin(&self) -> Result<InFlight<'_>> {
         // Count first. `finish` sets `closed` and then reads the count, so it misses no operation.
@@ -199,6 +212,7 @@ impl CacheClient {
     /// Refuses new operations, and waits up to `within` for those in flight.
     pub(crate) async fn finish(&self, within: Duration) {
         self.shared.closed.store(true, Ordering::SeqCst);
+        self.shared.stopping.notify_waiters();
         let all = async {
             loop {
                 // Created before the check, so that no notification is lost.
@@ -243,6 +257,9 @@ impl CacheClient {
             return None;
         }
         let (view, slot) = (shared.client.view(), op.key()?.slot);
+        if op.needs_version() > view.cluster_version.max(1) {
+            return None;
+        }
         let published = view.shard(view.shard_of(slot)?)?.published.as_deref()?;
         match level {
             ReadLevel::Linearizable => published.read(op, || shared.client.mono()),
@@ -262,6 +279,42 @@ impl CacheClient {
     /// Executes operations on keys of one shard in one step. With several, the result is a [`Reply::Array`].
     pub(crate) async fn execute_all(&self, ops: &[Op<'_>]) -> Result<Reply> {
         self.submit(self.prepare(ops)?).await
+    }
+
+    /// Executes a command that can wait for elements. If the caller drops the future, popped elements go back.
+    pub(super) async fn block(&self, op: Op<'_>) -> Result<Reply> {
+        let Some(ops) = Block::request(op) else { return self.execute(op).await };
+        let ops = ops.map_err(|error| CacheError::Invalid(error.to_string()))?;
+        self.submit(OwnedRequest { write: true, ops, ..self.prepare(&[op])? }).await
+    }
+
+    /// Each blocking command has its own connection, because the end of the connection cancels the command.
+    async fn execute_blocking(&self, request: ClientRequest) -> Result<ClientResult, Stopped> {
+        let (shared, token) = (&*self.shared, request.token);
+        let conn = shared.client.open().await?;
+        shared.client.submit(vec![ClientRequest { conn: conn.id(), ..request }]).await?;
+        let mut results = Vec::new();
+        while !shared.waiting.is_closed() {
+            let stopping = shared.stopping.notified();
+            conn.outbox().take(&mut results, &mut Vec::new());
+            match results.pop() {
+                Some((_, ClientResult::Reply(Reply::Error(OpError::Unblocked)))) => return Err(Stopped),
+                Some((_, result)) => {
+                    // Nothing may await between this signal and the program, which could drop the future there.
+                    conn.wait(token).signal(WaitSignal::Delivered);
+                    return Ok(result);
+                }
+                None if self.is_closed() => conn.wait(token).signal(WaitSignal::Interrupt),
+                None => {}
+            }
+            tokio::select! {
+                biased;
+                () = conn.outbox().ready() => {}
+                () = stopping => {}
+                () = tokio::time::sleep(BLOCKED_CHECK_INTERVAL) => {}
+            }
+        }
+        Ok(ClientResult::Unknown)
     }
 
     /// All operations must belong to one shard.
@@ -311,7 +364,13 @@ impl CacheClient {
                 room: READ_ROOM,
                 deadline,
             };
-            let result = lane.execute(&shared.client, request, permit).await;
+            let result = if Block::of_request(&ops).is_some() {
+                // The host limits waiting commands. They must not use up the budget of the others.
+                drop(permit);
+                Some(Box::pin(self.execute_blocking(request)).await.map_err(|Stopped| CacheError::Stopped)?)
+            } else {
+                lane.execute(&shared.client, request, permit).await
+            };
             return match result {
                 Some(ClientResult::Reply(Reply::Error(OpError::WrongSlot { .. })))
                 | Some(ClientResult::NotApplied(Refusal::WrongShard)) => {

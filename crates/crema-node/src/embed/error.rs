@@ -25,6 +25,14 @@ pub enum CacheError {
     /// The request, the configuration or the type of the value is wrong. Nothing was changed.
     #[error("invalid: {0}")]
     Invalid(String),
+    /// An element of a collection does not fit its Rust type. The operation was executed: a popped element is only here.
+    #[error("an element does not fit its type ({reason}): use the type that has written it")]
+    Unreadable {
+        /// The element as it was stored.
+        bytes: bytes::Bytes,
+        /// The reason.
+        reason: String,
+    },
     /// The node could not start.
     #[error(transparent)]
     Start(#[from] StartError),

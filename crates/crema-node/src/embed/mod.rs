@@ -3,6 +3,7 @@
 pub(crate) mod batch;
 pub(crate) mod cache;
 pub(crate) mod client;
+pub(crate) mod collections;
 pub(crate) mod config;
 pub(crate) mod error;
 pub(crate) mod leaders;

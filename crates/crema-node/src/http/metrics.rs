@@ -7,6 +7,7 @@ use crate::disk::LogStats;
 use crate::driver::DriverStats;
 use crate::observe::cluster::Cluster;
 use crate::observe::problems::KINDS;
+use crate::observe::report::{type_rows, types_led};
 use crate::peers::PeerStats;
 use crate::resp::FrontConfig;
 use crema_core::NodeId;
@@ -310,6 +311,8 @@ pub(crate) fn front_samples(front: &FrontConfig, into: &mut Vec<Sample>) {
     into.push(gauge("clients_memory_limit_bytes", "Current memory limit for clients", memory.limit() as f64));
     let connected = stats.connected.load(Relaxed) as f64;
     into.push(gauge("connections", "Current Redis connections", connected));
+    let help = "Redis clients that wait in a command such as BLPOP";
+    into.push(gauge("clients_blocked", help, front.blocked_clients() as f64));
 }
 
 pub(crate) fn gossip_samples(stats: &GossipStats, leader_conflicts: u64, into: &mut Vec<Sample>) {
@@ -386,6 +389,12 @@ fn host_samples(status: &HostStatus, into: &mut Vec<Sample>) {
             status.commit_times,
         ),
     ]);
+    for row in type_rows(types_led(status)) {
+        let help = "Keys of this type in the shards that this node leads";
+        into.push(gauge("type_keys", help, row.keys as f64).with("type", &row.name));
+        let help = "Size of the data of this type in the shards that this node leads";
+        into.push(gauge("type_bytes", help, row.bytes as f64).with("type", &row.name));
+    }
     for &(name, help, value) in &status.counters {
         into.push(counter(name, help, value));
     }

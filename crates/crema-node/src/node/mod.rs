@@ -74,6 +74,8 @@ mod tasks;
 mod traces;
 
 const DRAIN_CHECK_INTERVAL: Duration = Duration::from_millis(20);
+/// How long a node that stops waits for shards to take its last confirmations.
+const WAITS_END: Duration = Duration::from_secs(1);
 pub(crate) const RESP_DRAIN: Duration = Duration::from_secs(3);
 const TASKS_END: Duration = Duration::from_secs(2);
 /// Encoding a chunk of this size takes a fraction of a millisecond.
@@ -575,6 +577,7 @@ impl Inner {
         }
         let closed = async { while closing.join_next().await.is_some() {} };
         tokio::join!(closed, finish);
+        let _ = tokio::time::timeout(WAITS_END, self.finish_waits()).await;
         // First, because they would report the end of the other parts as failures.
         let tasks = std::mem::take(&mut *self.tasks.lock().expect("no panic while held"));
         end_all(tasks).await;
@@ -590,6 +593,13 @@ impl Inner {
             admin.stop().await;
         }
         tracing::info!("node {} has stopped", self.config.node_id);
+    }
+
+    /// Without its confirmation, the element of a blocking pop would be delivered again.
+    async fn finish_waits(&self) {
+        while self.watch.driver.status().await.is_ok_and(|status| status.open_waits > 0) {
+            tokio::time::sleep(DRAIN_CHECK_INTERVAL).await;
+        }
     }
 
     async fn drain(&self) {

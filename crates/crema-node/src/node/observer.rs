@@ -8,7 +8,7 @@ use crate::driver::Input;
 use crate::http::handlers::{AdminSource, not_ready};
 use crate::observe::overview::{Event, EventKind, Point, Process, ShardLoad};
 use crate::observe::problems::{self, Finding, Problems, counted, is_live};
-use crate::observe::report::Report;
+use crate::observe::report::{Appendix, Report, types_led};
 use crate::resp::FrontConfig;
 use crate::resp::stats::Counts;
 use crema_core::state_machine::Removed;
@@ -231,6 +231,7 @@ impl Observer {
             slow_commands: self.front.slow_commands(),
             hot_keys: self.front.hot_keys(now.mono),
             events: events.clone(),
+            appendix: Some(Appendix { types: types_led(status), blocked_clients: self.front.blocked_clients() }),
         }
     }
 

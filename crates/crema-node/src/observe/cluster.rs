@@ -2,7 +2,7 @@
 
 use super::overview::*;
 use super::problems::{self, CLOCK_SKEW, KINDS, NOT_READY, Problems, counted, is_live};
-use super::report::Report;
+use super::report::{Report, type_rows};
 use crema_core::{MonoTime, NodeId, Now};
 use crema_shard::histogram::Histogram;
 use crema_shard::{RoutingView, Standing};
@@ -155,6 +155,7 @@ impl Cluster {
             total: self.history.back().copied().unwrap_or_default(),
             nodes: self.nodes(),
             shards,
+            types: type_rows(self.reports.values().filter_map(|report| Some(report.appendix?.types)).sum()).collect(),
             moves_open,
             moves,
             slow_commands,
@@ -207,6 +208,7 @@ impl Cluster {
                 replicas: 0,
                 load: report.map(|report| report.load),
                 process: report.map(|report| report.process.clone()),
+                blocked_clients: report.and_then(|report| Some(report.appendix?.blocked_clients)),
             };
             (node, row)
         };

@@ -26,12 +26,14 @@ use std::time::Duration;
 const MAX_NEW_EVENTS: usize = 20;
 /// Most spikes of one kind, as in Redis.
 const MAX_SPIKES: usize = 160;
-/// Shorter delays are no spikes.
+/// Shorter delays are no spikes, unless `latency-monitor-threshold` was changed. Shorter pauses never are.
 pub(crate) const SPIKE_THRESHOLD: Duration = Duration::from_millis(100);
 
 /// Takes rare events from all parts of a node.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Telemetry {
+    /// The setting `latency-monitor-threshold`. With 0, no delay is recorded.
+    pub threshold_ms: AtomicU64,
     new_events: Mutex<Vec<Event>>,
     spikes: Mutex<BTreeMap<&'static str, Spikes>>,
 }
@@ -44,7 +46,19 @@ pub(crate) struct Spikes {
     pub longest: Duration,
 }
 
+impl Default for Telemetry {
+    fn default() -> Self {
+        let threshold_ms = AtomicU64::new(SPIKE_THRESHOLD.as_millis() as u64);
+        Telemetry { threshold_ms, new_events: Mutex::default(), spikes: Mutex::default() }
+    }
+}
+
 impl Telemetry {
+    #[inline]
+    pub(crate) fn is_spike(&self, nanos: u64) -> bool {
+        (1..=nanos / 1_000_000).contains(&self.threshold_ms.load(Relaxed))
+    }
+
     /// Logs what an operator or a client has changed, and shows it on the live page of all nodes.
     pub(crate) fn operator_change(&self, text: String) {
         tracing::info!("{text}");
@@ -60,7 +74,7 @@ impl Telemetry {
 
     /// Keeps a delay if it is long. The kinds are `command`, `disk-sync` and `pause`.
     pub(crate) fn record_delay(&self, kind: &'static str, delay: Duration) {
-        if delay < SPIKE_THRESHOLD {
+        if !self.is_spike(delay.as_nanos() as u64) {
             return;
         }
         let (mut all, second) = (self.spikes(), clock::now().wall.0 / 1000);

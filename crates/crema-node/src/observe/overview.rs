@@ -16,6 +16,9 @@ pub(crate) struct Overview {
     pub nodes: Vec<NodeRow>,
     /// By their ids. Empty until the node has joined its cluster.
     pub shards: Vec<ShardRow>,
+    /// Without shards whose leader is missing, or runs an older program.
+    #[serde(default)]
+    pub types: Vec<TypeRow>,
     /// Groups that move or wait to move.
     pub moves_open: u64,
     pub moves: Vec<Move>,
@@ -74,6 +77,8 @@ pub(crate) struct NodeRow {
     /// Null without a recent report of the node, like `process`.
     pub load: Option<Point>,
     pub process: Option<Process>,
+    /// Clients that wait in a command such as `BLPOP`. Also null if the node runs an older program.
+    pub blocked_clients: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -123,6 +128,15 @@ pub(crate) struct ShardLoad {
     pub requests_per_s: u64,
     /// Committed log entries that the slowest voting replica lacks.
     pub lag_entries: u64,
+}
+
+/// The keys of one type. Each counts once, and not for each replica.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct TypeRow {
+    /// As the command `TYPE` returns it.
+    pub name: String,
+    pub keys: u64,
+    pub bytes: u64,
 }
 
 /// A replica that receives its data.

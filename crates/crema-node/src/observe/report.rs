@@ -1,7 +1,10 @@
 //! What each node sends to all others, once a second.
 
-use super::overview::{Event, HotKey, Point, Problem, Process, ShardLoad, SlowCommand};
+use super::overview::{Event, HotKey, Point, Problem, Process, ShardLoad, SlowCommand, TypeRow};
 use bytes::Bytes;
+use crema_core::command::type_name;
+use crema_core::value::{TypeTotals, ValueType};
+use crema_shard::HostStatus;
 use crema_shard::histogram::Histogram;
 use serde::{Deserialize, Serialize};
 
@@ -25,17 +28,39 @@ pub(crate) struct Report {
     pub hot_keys: Vec<HotKey>,
     /// Its last events. Each report repeats them, because a receiver may miss one.
     pub events: Vec<Event>,
+    /// Follows the other fields, where older programs ignore it. Their own reports have none.
+    #[serde(skip)]
+    pub appendix: Option<Appendix>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Appendix {
+    /// See [`types_led`].
+    pub types: TypeTotals,
+    pub blocked_clients: u64,
+}
+
+/// Of the shards that this node leads. So a sum over all nodes counts each key once.
+pub(crate) fn types_led(status: &HostStatus) -> TypeTotals {
+    status.shards.iter().filter_map(|shard| shard.own).filter(|own| own.leads).map(|own| own.types).sum()
+}
+
+pub(crate) fn type_rows(totals: TypeTotals) -> impl Iterator<Item = TypeRow> {
+    let row = |(kind, (keys, bytes))| Some(TypeRow { name: type_name(kind)?.to_owned(), keys, bytes });
+    ValueType::ALL.into_iter().zip(totals.0).filter_map(row)
 }
 
 impl Report {
     pub(crate) fn encode(&self) -> Bytes {
         let mut out = vec![VERSION];
         crema_core::wire::put(&mut out, self);
+        self.appendix.iter().for_each(|appendix| crema_core::wire::put(&mut out, appendix));
         out.into()
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Option<Report> {
-        postcard::from_bytes(bytes.strip_prefix(&[VERSION])?).ok()
+        let (report, rest) = postcard::take_from_bytes(bytes.strip_prefix(&[VERSION])?).ok()?;
+        Some(Report { appendix: postcard::from_bytes(rest).ok(), ..report })
     }
 }
 

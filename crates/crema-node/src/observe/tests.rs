@@ -1,8 +1,9 @@
 use super::cluster::Cluster;
 use super::overview::*;
 use super::problems::{KINDS, Problems, SLOW_DISK};
-use super::report::Report;
+use super::report::{Appendix, Report};
 use crate::resp::testing::three_shards;
+use crema_core::value::TypeTotals;
 use crema_core::{MonoTime, NodeId, Now, WallTime};
 use crema_shard::{Down, RoutingView};
 use std::sync::Arc;
@@ -115,4 +116,18 @@ fn each_kind_of_problem_has_a_page() {
     for page in KINDS.map(|kind| format!("{}.md", kind.name)) {
         assert!(pages.join(&page).exists() && index.contains(&page), "{page}");
     }
+}
+
+#[test]
+fn types_are_added_up_and_reports_of_older_programs_still_count() {
+    let old = Report::default();
+    let new =
+        Report { appendix: Some(Appendix { types: TypeTotals([(2, 100); 6]), blocked_clients: 7 }), ..old.clone() };
+    assert_eq!(postcard::from_bytes(&new.encode()[1..]), Ok(old.clone()), "as an older program decodes it");
+    let reports = (1..).map(NodeId).zip([&new, &new, &old].map(|report| Report::decode(&report.encode()).unwrap()));
+    let mut cluster = healthy();
+    cluster.set_reports(reports.collect(), 0, at(1000));
+    let Overview { types, nodes, .. } = cluster.overview();
+    assert_eq!(types[1], TypeRow { name: "list".into(), keys: 4, bytes: 200 });
+    assert_eq!((nodes[1].blocked_clients, nodes[2].blocked_clients, nodes[2].load.is_some()), (Some(7), None, true));
 }

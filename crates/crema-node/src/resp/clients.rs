@@ -1,12 +1,13 @@
-//! CLIENT LIST, KILL, PAUSE and SETINFO, which concern the connections of this node.
+//! CLIENT LIST, KILL, PAUSE, UNBLOCK and SETINFO, which concern the connections of this node.
 
-use crate::resp::command::{self, COMMANDS};
+use crate::resp::command::{self, ROWS};
 use crate::resp::encode;
 use crate::resp::plan::{ClientState, Context, Plan};
 use crate::resp::server::ClientInfo;
 use bytes::BytesMut;
 use crema_core::MonoTime;
 use crema_core::command::{Args, parse_i64};
+use crema_shard::WaitSignal;
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -49,7 +50,7 @@ pub(crate) fn own(ctx: &Context<'_>, state: &ClientState, out: &mut BytesMut) {
 /// Other connections see a command only after it has ended.
 fn show(state: &ClientState) {
     state.show();
-    state.info.command.store(command::position(b"client").unwrap_or(usize::MAX), Relaxed);
+    state.info.command.store(command::row(state.command).unwrap_or(usize::MAX), Relaxed);
 }
 
 /// A line of CLIENT LIST.
@@ -63,6 +64,7 @@ fn line(client: &ClientInfo, now: MonoTime) -> Vec<u8> {
         (client.monitors.load(Relaxed), 'O'),
         (sub + psub + ssub > 0, 'P'),
         (queued >= 0, 'x'),
+        (client.is_blocked(), 'b'),
         (redirect >= 0, 't'),
         (redirect >= 0 && client.broadcasts.load(Relaxed), 'B'),
     ];
@@ -80,7 +82,7 @@ fn line(client: &ClientInfo, now: MonoTime) -> Vec<u8> {
         if flags.is_empty() { "N" } else { &flags },
         client.db.load(Relaxed),
         client.account.bytes(),
-        COMMANDS.get(client.command.load(Relaxed)).map_or("NULL", |spec| spec.name),
+        ROWS.get(client.command.load(Relaxed)).map_or("NULL", |spec| spec.name),
         if client.resp3.load(Relaxed) { 3 } else { 2 },
         show(&lib_name),
         show(&lib_ver),
@@ -136,6 +138,22 @@ pub(crate) fn pause(ctx: &Context<'_>, args: Args<'_>, out: &mut BytesMut) {
     }
 }
 
+/// CLIENT UNBLOCK. If the shard has served the client in the meantime, the client gets that reply.
+pub(crate) fn unblock(ctx: &Context<'_>, args: Args<'_>, out: &mut BytesMut) {
+    let signal = match (args.len(), args.get(3).to_ascii_lowercase().as_slice()) {
+        (3, _) | (4, b"timeout") => WaitSignal::TimeOut,
+        (4, b"error") => WaitSignal::Interrupt,
+        (4, _) => return encode::err(out, b"CLIENT UNBLOCK reason should be TIMEOUT or ERROR"),
+        _ => return encode::err(out, b"syntax error"),
+    };
+    let Some(id) = parse_i64(args.get(2)) else { return encode::err(out, b"value is not an integer or out of range") };
+    let wait = ctx.front.clients_by_id(&[id as u64]).first().and_then(|client| client.set_wait(None));
+    encode::int(out, wait.is_some().into());
+    if let Some(wait) = wait {
+        wait.signal(signal);
+    }
+}
+
 /// CLIENT KILL. Closes connections of this node.
 pub(crate) fn kill(ctx: &Context<'_>, state: &ClientState, args: Args<'_>, out: &mut BytesMut) -> Plan {
     let refuse = |out: &mut BytesMut, text: &[u8]| {
@@ -166,7 +184,8 @@ pub(crate) fn kill(ctx: &Context<'_>, state: &ClientState, args: Args<'_>, out: 
                 Some(age) if age > 0 => {
                     chosen.retain(|client| ctx.now.mono.since(client.since).as_secs() >= age as u64);
                 }
-                _ => return refuse(out, b"maxage is not an integer or out of range"),
+                Some(_) => return refuse(out, b"maxage should be greater than 0"),
+                None => return refuse(out, b"maxage is not an integer or out of range"),
             },
             b"type" => match client_type(value) {
                 Some(kind) => chosen.retain(|client| client.kind() == kind),
@@ -244,8 +263,20 @@ mod tests {
         }
         assert!(matches!(p.plan("set a 1").0, Plan::Paused));
         assert_eq!(p.local("client pause 1000"), "+OK\r\n");
+        assert_eq!(p.local("client pause 1 write"), "+OK\r\n");
         assert!(matches!(p.plan("ping").0, Plan::Paused));
         assert_eq!(p.local("client unpause"), "+OK\r\n");
         assert_eq!(p.sent("set a 1"), [(2, true, 1)]);
+    }
+
+    #[test]
+    fn a_pause_holds_a_transaction_whose_writes_were_queued_before() {
+        for (line, is_held) in [("set a 1", true), ("get a", false)] {
+            let mut p = p();
+            p.local("multi");
+            p.local(line);
+            p.front.pause.begin(MonoTime(u64::MAX), true);
+            assert_eq!(matches!(p.plan("exec").0, Plan::Paused), is_held, "{line}");
+        }
     }
 }

@@ -6,9 +6,10 @@ use crate::resp::{diagnostics, scripts};
 use crema_core::command::inspect::Cmd as Inspect;
 use crema_core::command::{self as data, Args};
 use crema_shard::message::Kind;
+use std::sync::LazyLock;
 
 pub(crate) use crema_core::command::{
-    ADMIN, COUNTED_KEYS, DANGEROUS, DELETES, FAST, FLAG_NAMES, LOADING, NO_AUTH, NO_MULTI, NOSCRIPT, PUBSUB, READONLY,
+    ADMIN, DANGEROUS, DELETES, FAST, FLAG_NAMES, LOADING, MOVABLE_KEYS, NO_AUTH, NO_MULTI, NOSCRIPT, PUBSUB, READONLY,
     STALE, UNQUEUED, WRITE, tip,
 };
 
@@ -41,6 +42,7 @@ pub(crate) enum Cmd {
     ClientSetname,
     ClientTracking,
     ClientTrackinginfo,
+    ClientUnblock,
     ClientUnpause,
     ClusterInfo,
     ClusterKeyslot,
@@ -224,6 +226,7 @@ const LOCAL: &[Spec] = &[
             "6.2.0",
             "The options of CLIENT TRACKING",
         ),
+        connection(Cmd::ClientUnblock, "client|unblock", -3, ADMIN | NOSCRIPT | CALM, "5.0.0", "Ends a client's wait"),
         connection(Cmd::ClientUnpause, "client|unpause", 2, ADMIN | NOSCRIPT | CALM, "6.2.0", "Ends CLIENT PAUSE"),
     ]),
     cluster(Cmd::Container, "cluster", -2, 0, "3.0.0", "Commands about the cluster").with(&[
@@ -294,6 +297,7 @@ const LOCAL: &[Spec] = &[
         )
         .group("generic")
         .keyed(2, 2, 1),
+        new(Cmd::Help, "object|help", 2, CALM, "6.2.0", "Lists the subcommands").group("generic"),
         new(data_cmd(Inspect::ObjectRefcount), "object|refcount", 3, READONLY, "2.2.3", "1 if the key exists")
             .group("generic")
             .keyed(2, 2, 1),
@@ -402,35 +406,65 @@ const LOCAL: &[Spec] = &[
     transactions(Cmd::Unwatch, "unwatch", 1, NOSCRIPT | CALM | FAST, "2.2.0", "Forget the watched keys"),
     transactions(Cmd::Watch, "watch", -2, NOSCRIPT | CALM | FAST | UNQUEUED, "2.2.0", "Let EXEC fail if keys change")
         .keyed(1, -1, 1),
+    new(Cmd::Container, "xgroup", -2, 0, "5.0.0", "Commands about consumer groups").group("stream").with(&XGROUP),
+    new(Cmd::Container, "xinfo", -2, 0, "5.0.0", "Commands that describe a stream").group("stream").with(&XINFO),
 ];
 
-const COUNT: usize = {
-    let (mut count, mut file) = (LOCAL.len() + scripts::COMMANDS.len(), 0);
-    while file < data::COMMANDS.len() {
-        count += data::COMMANDS[file].len();
-        file += 1;
-    }
-    count
-};
-
-static SORTED: [Spec; COUNT] = {
-    let mut all = [LOCAL[0]; COUNT];
+/// The rows of `crema_core` that are subcommands of `container`, or with an empty one those that are no subcommands.
+/// Copies as many as fit into `out`, and returns their number.
+const fn data_rows(container: &str, out: &mut [Spec]) -> usize {
     let (mut len, mut file) = (0, 0);
-    while len < LOCAL.len() + scripts::COMMANDS.len() {
-        all[len] = if len < LOCAL.len() { LOCAL[len] } else { scripts::COMMANDS[len - LOCAL.len()] };
-        len += 1;
-    }
     while file < data::COMMANDS.len() {
         let mut row = 0;
         while row < data::COMMANDS[file].len() {
             let spec = data::COMMANDS[file][row];
-            all[len] = spec.identified(Cmd::Data(spec.cmd));
-            (len, row) = (len + 1, row + 1);
+            let (own, wanted) = (container_of(spec.name.as_bytes()), container.as_bytes());
+            if !before(own, wanted) && !before(wanted, own) {
+                if len < out.len() {
+                    out[len] = spec.identified(Cmd::Data(spec.cmd));
+                }
+                len += 1;
+            }
+            row += 1;
         }
         file += 1;
     }
+    len
+}
+
+const fn container_of(mut name: &[u8]) -> &[u8] {
+    while let [start @ .., last] = name {
+        name = start;
+        if *last == b'|' {
+            break;
+        }
+    }
+    name
+}
+
+const fn stream_subcommands<const N: usize>(container: &str, help: &'static str) -> [Spec; N] {
+    let mut rows = [new(Cmd::Help, help, 2, CALM, "5.0.0", "Lists the subcommands").group("stream"); N];
+    data_rows(container, &mut rows);
+    sorted(rows)
+}
+
+const XGROUP: [Spec; data_rows("xgroup", &mut []) + 1] = stream_subcommands("xgroup", "xgroup|help");
+const XINFO: [Spec; data_rows("xinfo", &mut []) + 1] = stream_subcommands("xinfo", "xinfo|help");
+const COUNT: usize = LOCAL.len() + scripts::COMMANDS.len() + data_rows("", &mut []);
+
+static SORTED: [Spec; COUNT] = {
+    let mut all = [LOCAL[0]; COUNT];
+    let (local, rest) = all.split_at_mut(LOCAL.len());
+    let (of_scripts, of_data) = rest.split_at_mut(scripts::COMMANDS.len());
+    local.copy_from_slice(LOCAL);
+    of_scripts.copy_from_slice(scripts::COMMANDS);
+    data_rows("", of_data);
+    sorted(all)
+};
+
+const fn sorted<const N: usize>(mut all: [Spec; N]) -> [Spec; N] {
     let mut i = 1;
-    while i < COUNT {
+    while i < N {
         let mut at = i;
         while at > 0 && before(all[at].name.as_bytes(), all[at - 1].name.as_bytes()) {
             (all[at - 1], all[at]) = (all[at], all[at - 1]);
@@ -439,7 +473,7 @@ static SORTED: [Spec; COUNT] = {
         i += 1;
     }
     all
-};
+}
 
 const fn before(a: &[u8], b: &[u8]) -> bool {
     let mut i = 0;
@@ -452,8 +486,17 @@ const fn before(a: &[u8], b: &[u8]) -> bool {
 /// Sorted by name.
 pub(crate) static COMMANDS: &[Spec] = &SORTED;
 
-const BUCKETS: usize = 256;
-const EMPTY: u8 = u8::MAX;
+/// [`COMMANDS`], followed by all subcommands. Statistics count each of them.
+pub(crate) static ROWS: LazyLock<Vec<&'static Spec>> =
+    LazyLock::new(|| COMMANDS.iter().chain(COMMANDS.iter().flat_map(|spec| spec.subs)).collect());
+
+/// The position of a command or subcommand in [`ROWS`].
+pub(crate) fn row(name: &str) -> Option<usize> {
+    position(name.as_bytes()).or_else(|| Some(COUNT + ROWS[COUNT..].iter().position(|sub| sub.name == name)?))
+}
+
+const BUCKETS: usize = 1024;
+const EMPTY: u16 = u16::MAX;
 
 const fn bucket(name: &[u8]) -> usize {
     let mut hash: u32 = name.len() as u32;
@@ -466,7 +509,7 @@ const fn bucket(name: &[u8]) -> usize {
 }
 
 /// Positions in [`COMMANDS`] by the hash of the name. A collision takes the next free bucket.
-static TABLE: [u8; BUCKETS] = {
+static TABLE: [u16; BUCKETS] = {
     let mut table = [EMPTY; BUCKETS];
     let mut i = 0;
     while i < COUNT {
@@ -474,13 +517,13 @@ static TABLE: [u8; BUCKETS] = {
         while table[at] != EMPTY {
             at = (at + 1) % BUCKETS;
         }
-        table[at] = i as u8;
+        table[at] = i as u16;
         i += 1;
     }
     table
 };
 
-const LONGEST_NAME: usize = 16;
+const LONGEST_NAME: usize = 20;
 
 /// Ignores upper and lower case.
 pub(crate) fn lookup(name: &[u8]) -> Option<&'static Spec> {

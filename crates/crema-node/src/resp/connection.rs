@@ -19,6 +19,7 @@
 //! are answered.
 
 mod asked;
+mod blocked;
 mod messages;
 
 use crate::clock;
@@ -36,6 +37,7 @@ use crate::resp::shortage::Permission;
 use crate::resp::stats::{Counts, Tally};
 use crate::resp::stream::{ClientStream, SESSION_BYTES, UNSENT_BYTES, Writer, is_refusal};
 use asked::Asked;
+use blocked::{Blocked, READ_AHEAD_BYTES};
 use bytes::{Buf, Bytes, BytesMut};
 use crema_core::{Epoch, MonoTime, Now, ShardId};
 use crema_shard::{ClientResult, Grant, Refusal, RoutingView, Token};
@@ -88,7 +90,7 @@ const LOST_AFTER: Duration = Duration::from_secs(5);
 const LINGER: Duration = Duration::from_secs(2);
 /// Most bytes read and discarded in that time.
 const LINGER_BYTES: usize = 16 * 1024 * 1024;
-/// A closing connection is dropped if its client reads nothing for this long.
+/// A closing or blocked connection is dropped if its client reads nothing for this long.
 const STALLED: Duration = Duration::from_secs(10);
 /// Bits of a token for the index of a part.
 const PART_BITS: u32 = 20;
@@ -126,6 +128,8 @@ enum Pause {
     Paused,
     /// The placement changed: open commands are answered first.
     Barrier,
+    /// By a blocking command.
+    Blocked,
     /// Other tasks must run.
     Turn,
     Ended,
@@ -165,6 +169,7 @@ struct Connection {
     epoch: Epoch,
     /// Plans nothing until all open commands are answered.
     barrier: bool,
+    blocked: Option<Blocked>,
     /// Messages wait in the outbox for room in the output.
     messages_wait: bool,
     /// The first command in the queue has written a part of its reply.
@@ -262,6 +267,7 @@ impl Connection {
             resend: Vec::new(),
             epoch: Epoch::default(),
             barrier: false,
+            blocked: None,
             messages_wait: false,
             continues: false,
             urgent: BytesMut::new(),
@@ -324,6 +330,7 @@ impl Connection {
             if self.phase == Phase::Dropped {
                 return Ok(());
             }
+            self.update_blocked();
             // Write until the socket is full or the first command waits for a result: both wake this task later.
             // Stopping earlier could leave finished commands without a wake-up.
             loop {
@@ -358,6 +365,9 @@ impl Connection {
                     continue;
                 }
             }
+            if pause == Pause::Blocked && self.blocked.is_none() {
+                continue;
+            }
             let may_plan = matches!(pause, Pause::Full | Pause::Barrier) && !self.is_full();
             if may_plan && self.may_plan(&client.view()) || self.messages_wait && self.has_room_for_message() {
                 // Writing made room for commands that are already in the buffer, or for messages.
@@ -375,7 +385,8 @@ impl Connection {
             {
                 timer.as_mut().reset(at);
             }
-            let read = self.phase == Phase::Open && pause == Pause::Starved && !self.output_full();
+            let wants_bytes = pause == Pause::Starved || pause == Pause::Blocked && self.buf.len() < READ_AHEAD_BYTES;
+            let read = self.phase == Phase::Open && wants_bytes && !self.output_full();
             let write = self.has_output();
             let parked = self.parked;
             if read && !parked {
@@ -495,9 +506,9 @@ impl Connection {
         [again, auth_by, guard, idle, self.stalled()].into_iter().flatten().min()
     }
 
-    /// When to drop a closing connection whose client does not read.
+    /// When to drop a closing or blocked connection whose client does not read.
     fn stalled(&self) -> Option<Instant> {
-        (self.phase == Phase::Closing && self.has_output()).then(|| self.progress + STALLED)
+        ((self.phase == Phase::Closing || self.blocked.is_some()) && self.has_output()).then(|| self.progress + STALLED)
     }
 
     fn try_write(&self, to: &Writer<'_>) -> io::Result<usize> {
@@ -509,6 +520,7 @@ impl Connection {
 
     fn written(&mut self, n: usize) {
         self.link.front.stats.bytes_out.fetch_add(n as u64, Ordering::Relaxed);
+        self.confirm_if_written(n);
         let of_value = n.saturating_sub(self.out.len());
         self.out.advance(n - of_value);
         if of_value > 0 {
@@ -603,6 +615,10 @@ impl Connection {
 
     fn plan_all(&mut self, view: &RoutingView) -> Pause {
         self.short = self.link.front.client_memory.is_short();
+        if self.blocked.is_some() {
+            self.permission.give_back();
+            return Pause::Blocked;
+        }
         if self.buf.is_empty() && self.phase == Phase::Open {
             self.permission.give_back();
             return Pause::Starved;
@@ -636,6 +652,9 @@ impl Connection {
         loop {
             if matches!(self.phase, Phase::Closing | Phase::Dropped) {
                 return Pause::Ended;
+            }
+            if self.blocked.is_some() {
+                return Pause::Blocked;
             }
             if self.is_full() {
                 return Pause::Full;
@@ -688,11 +707,12 @@ impl Connection {
             let out = if self.queue.is_empty() { &mut self.out } else { &mut self.scratch };
             let (written, replies) = (out.len(), self.state.replies);
             let plan = plan(&context, &mut self.state, args, out);
-            let failed = out.get(written) == Some(&b'-');
+            let failed = self.link.front.stats.count_if_error(&out[written..]);
             if replies != Replies::On && matches!(plan, Plan::Replied) && self.state.replies != Replies::On {
                 out.truncate(written);
             }
             self.probe.planned(&context, &self.state, args, &plan, since, failed);
+            self.state.new_settings.drain(..).for_each(|setting| self.asked.report(setting, deadline));
             if matches!(plan, Plan::Replied | Plan::Close) {
                 let mut counts = std::mem::take(&mut self.state.read);
                 if counts.rejected == 0 {
@@ -761,6 +781,7 @@ impl Connection {
     fn send(&mut self, view: &RoutingView, mut command: InFlight) {
         let number = self.first + self.queue.len() as u64;
         let room = self.reply_room();
+        self.blocked = Blocked::by(&command, number);
         for part in 0..command.part_count() {
             self.asked.push(number, part, room, &mut command);
         }
@@ -791,10 +812,12 @@ impl Connection {
                     if !name.is_empty() {
                         let began = deadline.0.saturating_sub(self.link.front.deadline.as_nanos() as u64);
                         let now = *now.get_or_insert_with(clock::mono);
-                        let failed = !continues && self.out.get(written) == Some(&b'-');
+                        let failed = !continues && self.link.front.stats.count_if_error(&self.out[written..]);
+                        let began = if self.has_waited(self.first) { now.0 } else { began };
                         self.tally.answered(name, &self.link.front.stats, now.0.saturating_sub(began), failed);
                         self.probe.answered(&self.link.front, &self.link.info, name, MonoTime(began), now);
                     }
+                    self.first_is_in_output();
                     self.bytes -= left;
                     self.queue.pop_front();
                     self.first += 1;
@@ -823,6 +846,7 @@ impl Connection {
                 false => ClientResult::Unknown,
             };
             command.abandon(&result, view);
+            self.blocked.iter_mut().for_each(|blocked| blocked.abandon(self.first + i as u64));
         }
         self.open = 0;
         self.asked.give_up();
@@ -831,7 +855,7 @@ impl Connection {
 
     fn give_up_lost(&mut self, view: &RoutingView, now: MonoTime) {
         let lost = |c: &InFlight| !c.is_finished() && c.deadline.after(LOST_AFTER) < now;
-        let overdue = self.open > 0 && self.queue.iter().any(lost);
+        let overdue = self.open > 0 && self.queue.iter().zip(self.first..).any(|(c, n)| lost(c) && !self.has_waited(n));
         // Only requests that stay overdue are lost: after a pause of the whole process, the driver gets time to answer.
         let since = overdue.then(|| self.overdue_since.unwrap_or_else(Instant::now));
         self.overdue_since = since;

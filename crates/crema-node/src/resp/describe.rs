@@ -1,11 +1,11 @@
 //! COMMAND and the HELP subcommands, which describe the table of commands.
 
 use crate::resp::command::{
-    self, ADMIN, COMMANDS, COUNTED_KEYS, Cmd, DANGEROUS, DELETES, FAST, FLAG_NAMES, PUBSUB, READONLY, Spec, WRITE,
+    self, ADMIN, Cmd, DANGEROUS, DELETES, FAST, FLAG_NAMES, MOVABLE_KEYS, PUBSUB, READONLY, Spec, WRITE,
 };
 use crate::resp::encode::{self, Proto};
 use bytes::BytesMut;
-use crema_core::command::{self as data, Args, OwnedArgs};
+use crema_core::command::{self as data, Args, BLOCKING, MoreKeys, OwnedArgs};
 use crema_core::glob::glob_match;
 
 /// Finds a command, or a subcommand `container|name`.
@@ -26,21 +26,25 @@ fn simple_set(out: &mut BytesMut, proto: Proto, items: &[&str]) {
 
 /// Without the leading `@`.
 fn categories(spec: &Spec) -> Vec<&'static str> {
-    let (of_keys, of_type) = match spec.cmd {
-        Cmd::Data(data::Cmd::Keys(_) | data::Cmd::Keyspace(_)) => (true, false),
-        Cmd::Data(_) => (false, true),
-        _ => (false, false),
-    };
+    let is_data = matches!(spec.cmd, Cmd::Data(_));
+    let is_sort = matches!(spec.name, "sort" | "sort_ro");
+    let is_type = |group| spec.group == group && spec.cmd != Cmd::Container;
+    let of_keys =
+        matches!(spec.cmd, Cmd::Data(data::Cmd::Keyspace(_))) || is_data && spec.group == "generic" && !is_sort;
     let all = [
         (of_keys, "keyspace"),
         (spec.has(READONLY), "read"),
         (spec.has(WRITE), "write"),
-        (of_type, spec.group),
+        (is_type("set") || is_sort, "set"),
+        (is_type("sorted-set") || is_sort, "sortedset"),
+        (is_type("list") || is_sort, "list"),
+        (["hash", "string", "bitmap", "hyperloglog", "geo", "stream"].into_iter().any(is_type), spec.group),
         (spec.has(PUBSUB), "pubsub"),
         (spec.has(ADMIN), "admin"),
         (spec.has(FAST), "fast"),
         (!spec.has(FAST), "slow"),
-        (spec.has(ADMIN) || spec.has(DANGEROUS), "dangerous"),
+        (spec.has(BLOCKING), "blocking"),
+        (spec.has(ADMIN) || spec.has(DANGEROUS) || is_sort, "dangerous"),
         (spec.group == "connection", "connection"),
         (spec.group == "transactions", "transaction"),
         (spec.group == "scripting", "scripting"),
@@ -62,50 +66,111 @@ pub(crate) fn details(out: &mut BytesMut, proto: Proto, spec: &Spec) {
     categories.iter().for_each(|name| encode::simple(out, &format!("@{name}")));
     encode::set(out, proto, spec.tips.len());
     spec.tips.iter().for_each(|tip| encode::bulk(out, tip.as_bytes()));
-    match spec.first {
-        0 if !spec.has(COUNTED_KEYS) => encode::set(out, proto, 0),
-        _ => {
-            encode::set(out, proto, 1);
-            key_spec(out, proto, spec);
-        }
-    }
+    let key_specs = key_specs(spec);
+    encode::set(out, proto, key_specs.len());
+    key_specs.iter().for_each(|key_spec| key_spec.write(out, proto));
     encode::array(out, spec.subs.len());
     spec.subs.iter().for_each(|sub| details(out, proto, sub));
 }
 
-fn key_spec(out: &mut BytesMut, proto: Proto, spec: &Spec) {
-    let key = |out: &mut BytesMut, name: &str| encode::bulk(out, name.as_bytes());
-    encode::map(out, proto, 3);
-    key(out, "flags");
-    let counted = spec.has(COUNTED_KEYS);
-    match (spec.has(WRITE) || counted && !spec.has(READONLY), spec.has(DELETES)) {
-        (false, _) => simple_set(out, proto, &["RO", "access"]),
-        (true, true) => simple_set(out, proto, &["RM", "delete"]),
-        (true, false) => simple_set(out, proto, &["RW", "access", "update"]),
-    }
-    key(out, "begin_search");
-    encode::map(out, proto, 2);
-    key(out, "type");
-    key(out, "index");
-    key(out, "spec");
-    encode::map(out, proto, 1);
-    key(out, "index");
-    encode::int(out, if counted { 2 } else { spec.first.into() });
-    key(out, "find_keys");
-    encode::map(out, proto, 2);
-    key(out, "type");
-    // Relative to the first key, or negative to count from the end.
-    let last = if spec.last < 0 { spec.last } else { spec.last - spec.first };
-    let (kind, fields) = match counted {
-        true => ("keynum", [("keynumidx", 0), ("firstkey", 1), ("keystep", 1)]),
-        false => ("range", [("lastkey", last), ("keystep", spec.step), ("limit", 0)]),
+/// Tells a cluster client where some keys of a command are.
+struct KeySpec {
+    flags: &'static [&'static str],
+    begin: Begin,
+    find: Find,
+}
+
+enum Begin {
+    Index(i64),
+    /// After this word, which is at this position or later.
+    Keyword(&'static str, i64),
+    /// The client must ask COMMAND GETKEYS.
+    Unknown,
+}
+
+enum Find {
+    /// `last` is relative to the first key, or negative to count from the end. With `limit` 2, only the first half are keys.
+    Range {
+        last: i64,
+        step: i64,
+        limit: i64,
+    },
+    Counted,
+    Unknown,
+}
+
+fn key_specs(spec: &Spec) -> Vec<KeySpec> {
+    const READS: &[&str] = &["RO", "access"];
+    const REPLACES: &[&str] = &["OW", "update"];
+    let flags = match (spec.may_write(), spec.has(DELETES)) {
+        (false, _) => READS,
+        (true, true) => &["RM", "delete"],
+        (true, false) => &["RW", "access", "update"],
     };
-    key(out, kind);
-    key(out, "spec");
-    encode::map(out, proto, fields.len());
-    for (name, number) in fields {
-        key(out, name);
-        encode::int(out, number.into());
+    let mut all = Vec::new();
+    let mut add = |flags, begin, find| all.push(KeySpec { flags, begin, find });
+    if spec.first > 0 {
+        let last = if spec.last < 0 { spec.last } else { spec.last - spec.first };
+        add(
+            flags,
+            Begin::Index(spec.first.into()),
+            Find::Range { last: last.into(), step: spec.step.into(), limit: 0 },
+        );
+    }
+    let least_args = i64::from(spec.arity.unsigned_abs());
+    match (spec.more_keys, spec.group) {
+        (None, _) => {}
+        // After a fixed key, which is the destination, they are the sources.
+        (Some(MoreKeys::Counted(at)), _) => {
+            add(if spec.first > 0 { READS } else { flags }, Begin::Index(at.into()), Find::Counted)
+        }
+        (Some(MoreKeys::Found(_)), "stream") => {
+            // The shortest command ends with this word, a key and an id.
+            add(flags, Begin::Keyword("STREAMS", least_args - 3), Find::Range { last: -1, step: 1, limit: 2 });
+        }
+        (Some(MoreKeys::Found(_)), "geo") => {
+            for word in ["STORE", "STOREDIST"] {
+                add(REPLACES, Begin::Keyword(word, least_args), Find::Range { last: 0, step: 1, limit: 0 });
+            }
+        }
+        (Some(MoreKeys::Found(_)), _) => add(flags, Begin::Unknown, Find::Unknown),
+    }
+    all
+}
+
+impl KeySpec {
+    fn write(&self, out: &mut BytesMut, proto: Proto) {
+        let words =
+            |out: &mut BytesMut, words: &[&str]| words.iter().for_each(|word| encode::bulk(out, word.as_bytes()));
+        let method = |out: &mut BytesMut, kind, keyword: Option<&str>, numbers: &[(&str, i64)]| {
+            encode::map(out, proto, 2);
+            words(out, &["type", kind, "spec"]);
+            encode::map(out, proto, usize::from(keyword.is_some()) + numbers.len());
+            if let Some(keyword) = keyword {
+                words(out, &["keyword", keyword]);
+            }
+            for (name, number) in numbers {
+                words(out, &[name]);
+                encode::int(out, *number);
+            }
+        };
+        encode::map(out, proto, 3);
+        words(out, &["flags"]);
+        simple_set(out, proto, self.flags);
+        words(out, &["begin_search"]);
+        match self.begin {
+            Begin::Index(at) => method(out, "index", None, &[("index", at)]),
+            Begin::Keyword(word, from) => method(out, "keyword", Some(word), &[("startfrom", from)]),
+            Begin::Unknown => method(out, "unknown", None, &[]),
+        }
+        words(out, &["find_keys"]);
+        match self.find {
+            Find::Range { last, step, limit } => {
+                method(out, "range", None, &[("lastkey", last), ("keystep", step), ("limit", limit)])
+            }
+            Find::Counted => method(out, "keynum", None, &[("keynumidx", 0), ("firstkey", 1), ("keystep", 1)]),
+            Find::Unknown => method(out, "unknown", None, &[]),
+        }
     }
 }
 
@@ -127,7 +192,7 @@ pub(crate) fn docs(out: &mut BytesMut, proto: Proto, spec: &Spec) {
 pub(crate) fn list(args: Args<'_>, out: &mut BytesMut) {
     let (filter, kind, value) = (args.get(2), args.get(3), args.get(4).to_ascii_lowercase());
     let names: Vec<&str> = match args.len() {
-        2 => COMMANDS.iter().map(|c| c.name).collect(),
+        2 => command::ROWS.iter().map(|c| c.name).collect(),
         5 if filter.eq_ignore_ascii_case(b"filterby") => {
             let fits = |c: &&Spec| match kind.to_ascii_lowercase().as_slice() {
                 b"pattern" => glob_match(&value, c.name.as_bytes()),
@@ -138,7 +203,7 @@ pub(crate) fn list(args: Args<'_>, out: &mut BytesMut) {
             if ![b"pattern".as_slice(), b"aclcat", b"module"].iter().any(|k| kind.eq_ignore_ascii_case(k)) {
                 return encode::err(out, b"syntax error");
             }
-            COMMANDS.iter().filter(fits).map(|c| c.name).collect()
+            command::ROWS.iter().copied().filter(fits).map(|c| c.name).collect()
         }
         _ => return encode::err(out, b"syntax error"),
     };
@@ -155,11 +220,14 @@ pub(crate) fn getkeys(args: Args<'_>, out: &mut BytesMut) {
         let sub = spec.subs.iter().find(|s| s.short_name().as_bytes().eq_ignore_ascii_case(inner.get(1)));
         spec = sub.unwrap_or(spec);
     }
-    if spec.first == 0 && !spec.has(COUNTED_KEYS) {
+    if spec.first == 0 && !spec.has(MOVABLE_KEYS) {
         return encode::err(out, b"The command has no key arguments");
     }
     if !spec.fits(inner.len()) {
         return encode::err(out, b"Invalid number of arguments specified for command");
+    }
+    if spec.keys(inner).next().is_none() && matches!(spec.cmd, Cmd::Data(_)) {
+        return encode::err(out, b"Invalid arguments specified for command");
     }
     encode::array(out, spec.keys(inner).count());
     spec.keys(inner).for_each(|key| encode::bulk(out, key));
@@ -177,7 +245,7 @@ pub(crate) fn help(out: &mut BytesMut, container: &str) {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use crate::resp::command::COMMANDS;
     use crate::resp::server::ListenerKind;
     use crate::resp::testing::{Planner, three_shards};
 
@@ -207,5 +275,21 @@ mod tests {
         let docs = p.local("command docs get client|id");
         assert!(docs.starts_with("*4\r\n$3\r\nget\r\n*6\r\n$7\r\nsummary\r\n") && docs.contains("client|id"), "{docs}");
         assert!(p.local("sentinel help").starts_with(&format!("*{}\r\n+SENTINEL <subcommand>", 1 + 2 * 7)));
+    }
+
+    #[test]
+    fn cluster_clients_can_find_movable_keys() {
+        // As in Redis 7.0.15.
+        for (name, wanted) in [
+            ("zunionstore", "+@write +@sortedset +@slow"),
+            ("zunionstore", "+RO +access begin_search type index spec index :2 find_keys type keynum"),
+            ("lmpop", "index :1 find_keys type keynum"),
+            ("xreadgroup", "keyword STREAMS startfrom :4 find_keys type range spec lastkey :-1 keystep :1 limit :2"),
+            ("georadius", "keyword STOREDIST startfrom :6"),
+        ] {
+            let reply = p().local(&format!("command info {name}"));
+            let words = reply.lines().filter(|line| !line.starts_with(['$', '*'])).collect::<Vec<_>>().join(" ");
+            assert!(words.contains(wanted), "{words}");
+        }
     }
 }

@@ -1,6 +1,7 @@
 //! Writes replies in RESP2 or RESP3. The protocols differ in nulls, maps, sets and verbatim strings.
 
 use bytes::{BufMut, BytesMut};
+use crema_core::command::collections::Line;
 use crema_core::command::{Format, parse_i64, type_name};
 use crema_core::reply::ReplyRef;
 use crema_core::{OpError, Reply};
@@ -13,25 +14,7 @@ pub(crate) enum Proto {
 }
 
 fn line(out: &mut BytesMut, prefix: u8, n: i64) {
-    let mut text = [0u8; 24];
-    let mut at = text.len() - 2;
-    text[at..].copy_from_slice(b"\r\n");
-    let mut rest = n.unsigned_abs();
-    loop {
-        at -= 1;
-        text[at] = b'0' + (rest % 10) as u8;
-        rest /= 10;
-        if rest == 0 {
-            break;
-        }
-    }
-    if n < 0 {
-        at -= 1;
-        text[at] = b'-';
-    }
-    at -= 1;
-    text[at] = prefix;
-    out.put_slice(&text[at..]);
+    out.put_slice(Line::new(prefix, n).bytes());
 }
 
 /// `+text`. The text must not contain line ends.
@@ -154,7 +137,7 @@ pub(crate) fn reply(out: &mut BytesMut, proto: Proto, reply: &Reply, format: For
             }
             return;
         }
-        Reply::Script(encoded) => return out.put_slice(encoded),
+        Reply::Encoded(encoded) => Ok(ReplyRef::Encoded(encoded)),
         Reply::Nil => Ok(ReplyRef::Nil),
         Reply::Int(n) => Ok(ReplyRef::Int(*n)),
         Reply::Bulk(bytes) => Ok(ReplyRef::Bulk(bytes)),
@@ -220,8 +203,15 @@ pub(crate) fn reply_ref(
         Ok(ReplyRef::Bulk(text)) if format == Format::Matches => matches(out, proto, text),
         Ok(ReplyRef::Bulk(bytes)) => bulk(out, bytes),
         Ok(ReplyRef::Type(kind)) => simple(out, type_name(kind).unwrap_or("unknown")),
+        Ok(ReplyRef::Encoded(encoded)) => out.put_slice(encoded),
+        Err(e) if becomes_nil(&e, name) => nil(out, proto),
         Err(e) => op_error(out, &e, name),
     }
+}
+
+/// MGET treats a key of another type as missing.
+pub(crate) fn becomes_nil(e: &OpError, name: &str) -> bool {
+    *e == OpError::WrongType && name == "mget"
 }
 
 pub(crate) fn op_error(out: &mut BytesMut, e: &OpError, name: &str) {
@@ -229,8 +219,11 @@ pub(crate) fn op_error(out: &mut BytesMut, e: &OpError, name: &str) {
         OpError::InvalidExpire => err(out, format!("invalid expire time in '{name}' command").as_bytes()),
         OpError::WrongSlot { .. } => error(out, MOVING.as_bytes()),
         OpError::OutOfMemory => error(out, format!("OOM {e}").as_bytes()),
+        OpError::WrongType if name == "lcs" => err(out, b"The specified keys must contain string values"),
         OpError::WrongType => error(out, format!("WRONGTYPE {e}").as_bytes()),
         OpError::ScriptsBusy => error(out, format!("BUSY {e}").as_bytes()),
+        OpError::Unblocked => error(out, format!("UNBLOCKED {e}").as_bytes()),
+        OpError::TooManyWaiters => error(out, format!("TRYAGAIN {e}").as_bytes()),
         OpError::BusyKey => error(out, format!("BUSYKEY {e}").as_bytes()),
         e => err(out, e.to_string().as_bytes()),
     }

@@ -222,7 +222,7 @@ impl Many {
     fn take_messages(&mut self, reply: &mut Reply) {
         match reply {
             Reply::Array(replies) => replies.iter_mut().for_each(|reply| self.take_messages(reply)),
-            Reply::Script(reply) => {
+            Reply::Encoded(reply) => {
                 while let Some(request) = scripts::take_message(reply) {
                     if self.then.len() < MAX_SCRIPT_MESSAGES {
                         self.then.push((Part::new(ShardId::NODES, false, request), Positions::Some(Vec::new())));
@@ -359,8 +359,8 @@ impl Many {
     /// Writes the whole reply, or its beginning. The returned writer continues.
     fn write(&mut self, out: &mut BytesMut, proto: Proto, name: &'static str) -> Option<Writer> {
         if let Finish::Any = self.finish
-            && let Some(Reply::Script(reply)) =
-                self.replies.iter().flatten().find(|reply| matches!(reply, Reply::Script(_)))
+            && let Some(Reply::Encoded(reply)) =
+                self.replies.iter().flatten().find(|reply| matches!(reply, Reply::Encoded(_)))
         {
             out.extend_from_slice(reply);
             return None;
@@ -505,7 +505,9 @@ fn write_reply(out: &mut BytesMut, proto: Proto, reply: Reply, format: Format, n
             encode::bulk_head(out, value.len());
             Some(value)
         }
-        Reply::Script(encoded) if encoded.len() >= LARGE_VALUE => Some(encoded.slice(..encoded.len() - LINE_END.len())),
+        Reply::Encoded(encoded) if encoded.len() >= LARGE_VALUE => {
+            Some(encoded.slice(..encoded.len() - LINE_END.len()))
+        }
         reply => {
             encode::reply(out, proto, &reply, format, name);
             None
@@ -515,7 +517,7 @@ fn write_reply(out: &mut BytesMut, proto: Proto, reply: Reply, format: Format, n
 
 /// Shards differ if only some could execute the command, now or at an earlier attempt.
 fn write_same(out: &mut BytesMut, proto: Proto, replies: &[Option<Reply>], name: &str) {
-    let failed = |reply: &&Reply| !matches!(reply, Reply::Script(encoded) if !encoded.starts_with(b"-"));
+    let failed = |reply: &&Reply| !matches!(reply, Reply::Encoded(encoded) if !encoded.starts_with(b"-"));
     let mut replies = replies.iter().flatten();
     let Some(first) = replies.next() else { return write_failure(out, Failure::Garbled) };
     match replies.all(|reply| failed(&reply) == failed(&first)) {
@@ -539,7 +541,7 @@ pub(crate) fn begin_combined(out: &mut BytesMut, combine: Format, replies: &[Opt
     }
     let replies = || replies.iter().flatten();
     // Combined replies have no errors as elements.
-    if let Some(Reply::Error(e)) = replies().find(|r| matches!(r, Reply::Error(_))) {
+    if let Some(Reply::Error(e)) = replies().find(|r| matches!(r, Reply::Error(e) if !encode::becomes_nil(e, name))) {
         encode::op_error(out, e, name);
         return 0;
     }
@@ -578,9 +580,6 @@ fn write_failure(out: &mut BytesMut, failure: Failure) {
 }
 
 pub(crate) const CROSSSLOT: &str = "CROSSSLOT Keys in request don't hash to the same slot";
-/// For clients that do not know hash slots.
-pub(crate) const CROSSSLOT_ADVICE: &str = "CROSSSLOT Keys in request don't hash to the same slot: give them a common hash \
-                                           tag, as in {user}:a and {user}:b, or use one of the databases 1 to 15";
 pub(crate) const LOADING: &str = "LOADING Crema is bootstrapping or joining its cluster; the command was not executed";
 const UNKNOWN: &str = "UNKNOWN outcome unknown: the command may or may not have been executed";
 
@@ -695,7 +694,9 @@ impl InFlight {
     }
 
     pub(crate) fn silent(self, is_silent: bool) -> InFlight {
-        InFlight { is_silent, ..self }
+        // The confirmations of subscriptions count as messages, not as replies.
+        let is_message = matches!(self.body, Body::One { format: Format::Subscriptions, .. });
+        InFlight { is_silent: is_silent && !is_message, ..self }
     }
 
     pub(crate) fn changes_subscriptions(&self) -> bool {
@@ -713,7 +714,7 @@ impl InFlight {
         resend: &mut Vec<u32>,
     ) -> bool {
         let new = normalise(result);
-        if let (ClientResult::Reply(Reply::Script(reply)), Body::One { part, .. }) = (&new, &self.body)
+        if let (ClientResult::Reply(Reply::Encoded(reply)), Body::One { part, .. }) = (&new, &self.body)
             && scripts::has_message(reply)
         {
             // Each message becomes a further part.
@@ -801,7 +802,7 @@ pub(crate) fn result_size(result: &ClientResult) -> usize {
 
 fn reply_size(reply: &Reply) -> usize {
     match reply {
-        Reply::Bulk(bytes) | Reply::Script(bytes) => 16 + bytes.len(),
+        Reply::Bulk(bytes) | Reply::Encoded(bytes) => 16 + bytes.len(),
         Reply::Scan { keys, .. } => 32 + keys.iter().map(|k| 16 + k.len()).sum::<usize>(),
         Reply::Array(list) => {
             let leaf = |r: &Reply| if matches!(r, Reply::Array(_)) { 16 } else { reply_size(r) };

@@ -93,7 +93,7 @@ pub(crate) fn text(ctx: &Context<'_>, args: Args<'_>) -> String {
             |which: &dyn Fn(&crate::resp::server::ClientInfo) -> bool| clients.iter().filter(|c| which(c)).count();
         page.line("connected_clients", get(&stats.connected));
         page.line("maxclients", front.max_clients.load(Relaxed));
-        page.line("blocked_clients", 0);
+        page.line("blocked_clients", count(&|client| client.is_blocked() || client.is_paused.load(Relaxed)));
         page.line("tracking_clients", count(&|client| client.redirect.load(Relaxed) >= 0));
         page.line("pubsub_clients", count(&|client| client.kind() == "pubsub"));
     }
@@ -156,6 +156,12 @@ pub(crate) fn text(ctx: &Context<'_>, args: Args<'_>) -> String {
                     counts.calls, counts.rejected, counts.failed
                 ),
             );
+        }
+    }
+
+    if page.section("Errorstats") {
+        for (code, count) in stats.errors().iter() {
+            page.line(format_args!("errorstat_{code}"), format_args!("count={count}"));
         }
     }
 
@@ -245,5 +251,28 @@ mod tests {
         {
             assert!(all.contains(&format!("\r\n{name}:")), "{name} in {all}");
         }
+    }
+
+    #[test]
+    fn errors_are_counted_by_a_limited_number_of_codes() {
+        let mut p = p();
+        let invented = (0..200).map(|i| format!("-CODE{i} x\r\n"));
+        for reply in ["-ERR a\r\n".to_owned()].into_iter().chain(invented).chain(["-ERR\r\n".into(), "+ERR\r\n".into()])
+        {
+            p.front.stats.count_if_error(reply.as_bytes());
+        }
+        let page = p.local("info errorstats");
+        assert!(page.contains("errorstat_ERR:count=2\r\n") && page.matches("errorstat_").count() == 128, "{page}");
+        p.local("config resetstat");
+        assert!(!p.local("info errorstats").contains("errorstat_"));
+    }
+
+    #[test]
+    fn a_nil_or_empty_reply_of_a_collection_is_a_miss() {
+        let mut counts = Counts::default();
+        for reply in ["$-1", "_", "*0", "%0", "$0", "*10", ":0", "-ERR"] {
+            counts.found_encoded(reply.as_bytes());
+        }
+        assert_eq!((counts.misses, counts.hits), (4, 2));
     }
 }

@@ -85,7 +85,7 @@ pub(crate) fn run(
             _ => encode::int(out, topology::quorum_others(ctx.view) as i64),
         },
         Cmd::Info => encode::verbatim(out, proto, info::text(ctx, args).as_bytes()),
-        Cmd::ConfigSet => settings::set(ctx, args, out),
+        Cmd::ConfigSet => settings::set(ctx, state, args, out),
         Cmd::ConfigResetstat => {
             ctx.front.stats.reset();
             ok(out);
@@ -110,6 +110,7 @@ pub(crate) fn run(
         Cmd::ClientGetredir => encode::int(out, tracking::redirect(state)),
         Cmd::ClientTrackinginfo => tracking::info(state, out),
         Cmd::ClientPause => clients::pause(ctx, args, out),
+        Cmd::ClientUnblock => clients::unblock(ctx, args, out),
         Cmd::ClientUnpause => {
             ctx.front.pause.end();
             ok(out);

@@ -19,8 +19,7 @@
 use crate::resp::command::{self, Cmd, NO_AUTH, Rejected, Spec, UNQUEUED, WRITE};
 use crate::resp::encode::{self, Proto};
 use crate::resp::inflight::{
-    CROSSSLOT, CROSSSLOT_ADVICE, Finish, Gather, InFlight, LARGE_VALUE, LOADING, Many, Part, Positions, Wants,
-    by_shard, start,
+    CROSSSLOT, Finish, Gather, InFlight, LARGE_VALUE, LOADING, Many, Part, Positions, Wants, by_shard, start,
 };
 use crate::resp::order::Unanswered;
 use crate::resp::scripts::{self, SentScripts};
@@ -31,12 +30,14 @@ use crate::resp::transaction::{self, Multi, dirty, exec, queue};
 use crate::resp::watch::{self, WatchGuard};
 use crate::resp::{clients, local, pubsub, topology};
 use bytes::{Bytes, BytesMut};
+use crema_core::command::blocking::Block;
 use crema_core::command::keyspace::Scan;
-use crema_core::command::{self as data, Args, Format, Parsed};
+use crema_core::command::{self as data, Args, Caller, Format, Parsed};
 use crema_core::limits::{MAX_OPS_PER_REQUEST, MAX_REQUEST_BYTES, MAX_VALUE_BYTES};
 use crema_core::reply::ReplyRef;
 use crema_core::store::SCAN_SLOT_SHIFT;
-use crema_core::{CodecError, MonoTime, Now, Op, Published, ShardId, Slot, WallTime, encode_ops, slots_of};
+use crema_core::value::ValueType;
+use crema_core::{CodecError, MonoTime, Now, Op, Published, ShardId, Slot, encode_ops, slot_of, slots_of};
 use crema_shard::{Grant, RoutingView, ShardRoute};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -44,6 +45,8 @@ use std::sync::atomic::Ordering;
 
 /// How many further shards one SCAN can look at.
 const MAX_SHARDS_PER_SCAN: usize = 64;
+/// Most bytes of a key that an error repeats.
+const SHOWN_KEY_BYTES: usize = 128;
 
 #[derive(Debug)]
 pub(crate) struct ClientState {
@@ -60,6 +63,8 @@ pub(crate) struct ClientState {
     pub tracking: Option<TrackingOptions>,
     /// Reports about keys that the next requests read, for the host.
     pub will_read: Vec<Bytes>,
+    /// What CONFIG SET has changed, for the host.
+    pub new_settings: Vec<Bytes>,
     pub replies: Replies,
     /// Of the command that was planned last; empty if it is unknown.
     pub command: &'static str,
@@ -71,6 +76,8 @@ pub(crate) struct ClientState {
     pub read: Counts,
     /// Reserved for large replies of such reads, until the connection has counted the output.
     pub grants: Vec<Grant>,
+    /// The number of commands on data so far, for their seeds.
+    pub parsed: u64,
 }
 
 impl ClientState {
@@ -87,13 +94,22 @@ impl ClientState {
             subscribed: [0; 2],
             tracking: None,
             will_read: Vec::new(),
+            new_settings: Vec::new(),
             replies: Replies::On,
             command: "",
             accepted: None,
             monitors: false,
             read: Counts::default(),
             grants: Vec::new(),
+            parsed: 0,
         }
+    }
+
+    /// For the next command on data.
+    pub(crate) fn caller(&mut self, now: Now) -> Caller {
+        self.parsed += 1;
+        let seed = now.mono.0 ^ self.parsed.rotate_left(40) ^ self.info.id.rotate_left(24);
+        Caller { db: self.db, now: now.wall, resp3: self.proto == Proto::Resp3, seed }
     }
 
     /// For CLIENT LIST.
@@ -209,7 +225,9 @@ fn decide(ctx: &Context<'_>, state: &mut ClientState, args: Args<'_>, out: &mut 
     }
     state.accepted = Some(spec);
     state.will_read.clear();
-    if ctx.front.pause.holds(ctx.now.mono, spec) {
+    let is_paused = ctx.front.pause.holds(ctx.now.mono, spec, state.multi.as_ref());
+    state.info.is_paused.store(is_paused, Ordering::Relaxed);
+    if is_paused {
         return Plan::Paused;
     }
     if state.only_listens() {
@@ -228,6 +246,9 @@ fn decide(ctx: &Context<'_>, state: &mut ClientState, args: Args<'_>, out: &mut 
     if state.multi.is_some() && !spec.has(UNQUEUED) {
         return queue(ctx, state, spec, args, out);
     }
+    if waits_for_version(ctx, spec) {
+        return elsewhere(route(ctx, Slot(0)), Slot(0), out);
+    }
     state.reads_keys(spec, args, state.db);
     match spec.cmd {
         Cmd::Multi => transaction::begin(state, out),
@@ -245,11 +266,15 @@ fn decide(ctx: &Context<'_>, state: &mut ClientState, args: Args<'_>, out: &mut 
             encode::simple(out, "OK");
             Plan::Close
         }
-        Cmd::Data(cmd) => match parse(ctx.view.cluster_version, ctx.now.wall, cmd, spec.name, args, state.db) {
+        Cmd::Data(cmd) => match parse(ctx.view.cluster_version, cmd, spec.name, args, state.caller(ctx.now)) {
+            Ok(Parsed::One(op)) if !together(ctx, op.slot().unwrap_or_default(), op.other_slots()) => {
+                encode::error(out, cross_slot(ctx, spec.keys(args).map(|key| (state.db, key))).as_bytes());
+                Plan::Replied
+            }
             Ok(Parsed::One(op)) => one(ctx, state, spec, op, out),
             Ok(Parsed::Each(ops)) => many(ctx, state, spec, &ops, out),
             Ok(Parsed::Everywhere(op)) => everywhere(ctx, spec, state, op, out),
-            Ok(Parsed::Scan { step, finds }) => scan(ctx, state, step, finds, out),
+            Ok(Parsed::Scan { step, kind }) => scan(ctx, state, step, kind, out),
             Ok(Parsed::Gather { step, all }) => gather(ctx, spec, state, step, all, out),
             Err(text) => {
                 encode::err(out, text.as_bytes());
@@ -275,16 +300,32 @@ fn decide(ctx: &Context<'_>, state: &mut ClientState, args: Args<'_>, out: &mut 
     }
 }
 
+/// Whether the command depends on the cluster's version, which a node learns only when it has joined.
+pub(crate) fn waits_for_version(ctx: &Context<'_>, spec: &Spec) -> bool {
+    ctx.view.shards.is_empty()
+        && matches!(
+            spec.cmd,
+            Cmd::Data(_)
+                | Cmd::Watch
+                | Cmd::ClientTracking
+                | Cmd::Publish(_)
+                | Cmd::Subscribe(_)
+                | Cmd::Unsubscribe(_)
+                | Cmd::PubsubNames(_)
+                | Cmd::PubsubCount(_)
+                | Cmd::PubsubCountPatterns
+        )
+}
+
 /// Refuses operations that a node may not know yet.
 pub(crate) fn parse<'a>(
     version: u32,
-    now: WallTime,
     cmd: data::Cmd,
     name: &'static str,
     args: Args<'a>,
-    db: u8,
+    caller: Caller,
 ) -> Result<Parsed<'a>, data::Refused> {
-    let parsed = data::parse(cmd, name, args, db, now)?.for_version(version);
+    let parsed = data::parse(cmd, name, args, caller)?.for_version(version);
     needs_version(version, name, parsed.needs_version())?;
     Ok(parsed)
 }
@@ -351,7 +392,7 @@ fn read_here(
     let (from, proto) = (out.len(), state.proto);
     // Copied only once, into the output, and removed if the read does not count.
     let (mut grant, mut fits) = (None, true);
-    let (mut hits, mut misses) = (0, 0);
+    let mut read = Counts { leased: 1, ..Counts::default() };
     let found = published.look(op, |reply| {
         if let Ok(ReplyRef::Bulk(value)) = reply
             && value.len() >= LARGE_VALUE
@@ -360,8 +401,9 @@ fn read_here(
             fits = grant.is_some();
         }
         match reply {
-            Ok(ReplyRef::Bulk(_)) => hits = 1,
-            Ok(ReplyRef::Nil) => misses = 1,
+            Ok(ReplyRef::Bulk(_)) => read.hits = 1,
+            Ok(ReplyRef::Nil) => read.misses = 1,
+            Ok(ReplyRef::Encoded(reply)) => read.found_encoded(reply),
             _ => {}
         }
         if fits {
@@ -370,7 +412,7 @@ fn read_here(
     });
     let counts = fits && found.is_some_and(|found| published.finish(seen, found.expire_at, (ctx.clock)()));
     if counts {
-        state.read += Counts { leased: 1, hits, misses, ..Counts::default() };
+        state.read += read;
         state.grants.extend(grant);
     } else {
         out.truncate(from);
@@ -380,18 +422,19 @@ fn read_here(
 
 fn one(ctx: &Context<'_>, state: &mut ClientState, spec: &'static Spec, op: Op<'_>, out: &mut BytesMut) -> Plan {
     let slot = op.slot().unwrap_or_default();
-    if !together(ctx, slot, op.other_slots()) {
-        encode::error(out, cross_slot(ctx).as_bytes());
-        return Plan::Replied;
-    }
+    let blocking = Block::request(op);
+    let write = op.is_write() || blocking.is_some();
     match route(ctx, slot) {
-        Route::Shard(shard) if read_here(ctx, state, spec, shard, &op, out) => Plan::Replied,
-        Route::Shard(shard) => match encode_ops(&[op]) {
+        Route::Shard(shard) if !write && read_here(ctx, state, spec, shard, &op, out) => Plan::Replied,
+        Route::Shard(shard) => match blocking.unwrap_or_else(|| encode_ops(&[op])) {
             Ok(ops) => {
-                let write = op.is_write();
                 let part = Part::new(shard, write, ops).answering_values(write && op.returns_value());
                 let format = op.format().unwrap_or(spec.format);
                 Plan::Send(InFlight::one(spec.name, state.proto, ctx.deadline, part, format))
+            }
+            Err(CodecError::TooLarge) if spec.has(data::BLOCKING) => {
+                encode::err(out, b"the command is too large to wait: wait for fewer keys");
+                Plan::Replied
             }
             Err(e) => {
                 encode::err(out, too_large(e).as_bytes());
@@ -402,8 +445,20 @@ fn one(ctx: &Context<'_>, state: &mut ClientState, spec: &'static Spec, op: Op<'
     }
 }
 
-pub(crate) fn cross_slot(ctx: &Context<'_>) -> &'static str {
-    if ctx.kind == ListenerKind::Cluster { CROSSSLOT } else { CROSSSLOT_ADVICE }
+/// The error for keys, each with its database, that are not [`together`]. Clients of the proxying listener do not know
+/// hash slots, so they get advice with two keys of different shards.
+pub(crate) fn cross_slot<'k>(ctx: &Context<'_>, mut keys: impl Iterator<Item = (u8, &'k [u8])>) -> String {
+    if ctx.kind == ListenerKind::Cluster {
+        return CROSSSLOT.to_owned();
+    }
+    let shard = |(db, key)| ctx.view.shard_of(slot_of(db, key));
+    let shown = |key: &'k [u8]| key[..key.len().min(SHOWN_KEY_BYTES)].escape_ascii();
+    let which = match keys.next().and_then(|first| Some((first, keys.find(|key| shard(*key) != shard(first))?))) {
+        Some(((0, first), (0, other))) => format!("give '{}' and '{}' a common hash tag", shown(first), shown(other)),
+        // The other key is watched, or in another database.
+        _ => "keep all keys in one database. In database 0, give them a common hash tag".to_owned(),
+    };
+    format!("{CROSSSLOT}: {which}, as in {{user}}:a and {{user}}:b, or use one of the databases 1 to 15")
 }
 
 /// Whether one request can execute an operation on keys of these slots.
@@ -520,9 +575,7 @@ pub(crate) fn no_keys(out: &mut BytesMut) {
 
 /// SCAN. The cursor is (slot, hash), so the shards follow in the order of their slots. If a shard ends before there are
 /// enough keys, the next one continues.
-///
-/// `finds`: whether any key can have the requested type.
-fn scan(ctx: &Context<'_>, state: &ClientState, step: Scan<'_>, finds: bool, out: &mut BytesMut) -> Plan {
+fn scan(ctx: &Context<'_>, state: &ClientState, step: Scan<'_>, kind: Option<ValueType>, out: &mut BytesMut) -> Plan {
     if ctx.view.shards.is_empty() {
         return elsewhere(if ctx.patient { Route::Hold } else { Route::Loading }, Slot(0), out);
     }
@@ -538,7 +591,7 @@ fn scan(ctx: &Context<'_>, state: &ClientState, step: Scan<'_>, finds: bool, out
             slot.and_then(|slot| ctx.view.shard_of(slot)).map(|shard| (shard.0 as usize, cursor))
         }
     };
-    let Some((index, cursor)) = at.filter(|_| finds) else {
+    let Some((index, cursor)) = at else {
         no_keys(out);
         return Plan::Replied;
     };
@@ -546,7 +599,7 @@ fn scan(ctx: &Context<'_>, state: &ClientState, step: Scan<'_>, finds: bool, out
     let mut later = (index + 1..shards.len()).filter(|i| covers(ctx, &shards[*i], state.db));
     let rest = later.by_ref().take(MAX_SHARDS_PER_SCAN).map(|i| (ShardId(i as u32), begin(i))).collect();
     let next = later.next().map_or(0, begin);
-    let gather = Gather::new(step, Wants::Page { rest, next });
+    let gather = Gather::new(step, kind, Wants::Page { rest, next });
     match gather.step(cursor) {
         Ok(ops) => {
             let parts = vec![(Part::new(ShardId(index as u32), false, ops), Positions::All)];
@@ -574,7 +627,7 @@ fn gather(
     }
     let random = (!all).then(|| (ctx.now.mono.0 ^ state.info.id).wrapping_mul(0x9e37_79b9_7f4a_7c15));
     let wants = random.map_or(Wants::All, |random| Wants::Any { random, restarted: Vec::new() });
-    let gather = Gather::new(step, wants);
+    let gather = Gather::new(step, None, wants);
     let mut parts = Vec::new();
     for (i, route) in ctx.view.shards.iter().enumerate().filter(|(_, route)| covers(ctx, route, state.db)) {
         let slots = slots_of(state.db).intersection(route.range).len() as u64;

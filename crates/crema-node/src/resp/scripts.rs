@@ -1,14 +1,14 @@
 //! Sends EVAL, FCALL, SCRIPT and FUNCTION to their shards. Each leader executes them in `crate::script`. See
 //! `docs/design/scripts.md`.
 
-use crate::resp::command::{self, COUNTED_KEYS, NO_MULTI, NOSCRIPT, READONLY, STALE, Spec, WRITE, tip};
+use crate::resp::command::{self, NO_MULTI, NOSCRIPT, READONLY, STALE, Spec, WRITE, tip};
 use crate::resp::encode::{self, Proto};
 use crate::resp::inflight::{Finish, InFlight, Many, Part, Positions};
 use crate::resp::plan::{self, ClientState, Context, Plan, Route};
 use bytes::{BufMut, Bytes, BytesMut};
 use crema_core::command::catalog::{MAX_SOURCE_BYTES, Scripts, Sha};
 use crema_core::command::script::{HasScript, RunScript};
-use crema_core::command::{Args, Format, List, OwnedArgs, parse_i64};
+use crema_core::command::{Args, Format, List, MoreKeys, OwnedArgs, parse_i64};
 use crema_core::{CodecError, Op, ShardId, Slot, encode_ops, slot_of, slots_of};
 use crema_shard::{PubSubRequest, ShardRoute};
 use std::collections::BTreeSet;
@@ -39,6 +39,7 @@ pub(crate) enum Cmd {
     ScriptExists,
     ScriptFlush,
     ScriptLoad,
+    ScriptShow,
 }
 
 const fn row(cmd: Cmd, name: &'static str, arity: i16, flags: u16, since: &'static str, summary: &'static str) -> Spec {
@@ -53,19 +54,20 @@ const fn help(name: &'static str, since: &'static str) -> Spec {
     Spec::new(command::Cmd::Help, name, 2, STALE, since, "Lists the subcommands").group("scripting")
 }
 
-const CALL: u16 = COUNTED_KEYS | STALE;
+const KEYS: MoreKeys = MoreKeys::Counted(2);
 const CHANGE: u16 = WRITE | NO_MULTI;
 const ON_ALL_SHARDS: &[&str] = &[tip::ALL_SHARDS, tip::ALL_DONE];
 const ON_ALL_NODES: &[&str] = &[tip::ALL_NODES, tip::ALL_DONE];
 const ONE_MUST_SUCCEED: &[&str] = &[tip::ALL_SHARDS, tip::ONE_DONE];
 
 pub(crate) const COMMANDS: &[Spec] = &[
-    row(Cmd::Eval, "eval", -3, CALL, "2.6.0", "Run a Lua script"),
-    row(Cmd::Eval, "eval_ro", -3, CALL | READONLY, "7.0.0", "Run a Lua script that may not write"),
-    row(Cmd::Evalsha, "evalsha", -3, CALL, "2.6.0", "Run a loaded script"),
-    row(Cmd::Evalsha, "evalsha_ro", -3, CALL | READONLY, "7.0.0", "Run a loaded script that may not write"),
-    row(Cmd::Fcall, "fcall", -3, CALL, "7.0.0", "Call a function"),
-    row(Cmd::Fcall, "fcall_ro", -3, CALL | READONLY, "7.0.0", "Call a function that may not write"),
+    row(Cmd::Eval, "eval", -3, STALE, "2.6.0", "Run a Lua script").more_keys(KEYS),
+    row(Cmd::Eval, "eval_ro", -3, STALE | READONLY, "7.0.0", "Run a Lua script that may not write").more_keys(KEYS),
+    row(Cmd::Evalsha, "evalsha", -3, STALE, "2.6.0", "Run a loaded script").more_keys(KEYS),
+    row(Cmd::Evalsha, "evalsha_ro", -3, STALE | READONLY, "7.0.0", "Run a loaded script that may not write")
+        .more_keys(KEYS),
+    row(Cmd::Fcall, "fcall", -3, STALE, "7.0.0", "Call a function").more_keys(KEYS),
+    row(Cmd::Fcall, "fcall_ro", -3, STALE | READONLY, "7.0.0", "Call a function that may not write").more_keys(KEYS),
     container("function", "7.0.0", "Commands about libraries of functions").with(&[
         row(Cmd::FunctionDelete, "function|delete", 3, CHANGE, "7.0.0", "Removes a library").tips(ON_ALL_SHARDS),
         row(Cmd::FunctionDump, "function|dump", 2, NO_MULTI, "7.0.0", "All libraries, for FUNCTION RESTORE"),
@@ -83,6 +85,7 @@ pub(crate) const COMMANDS: &[Spec] = &[
         help("script|help", "5.0.0"),
         row(Cmd::Kill, "script|kill", 2, NO_MULTI, "2.6.0", "Stops long scripts on all nodes").tips(ONE_MUST_SUCCEED),
         row(Cmd::ScriptLoad, "script|load", 3, NO_MULTI, "2.6.0", "Loads a script for EVALSHA").tips(ON_ALL_NODES),
+        row(Cmd::ScriptShow, "script|show", 3, NO_MULTI, "8.0.0", "The source of a loaded script"),
     ]),
 ];
 
@@ -98,7 +101,7 @@ pub(crate) fn plan(
     let slot = slots(spec, args, state.db).next().unwrap_or_default();
     let has_keys = spec.keys(args).next().is_some();
     if !plan::together(ctx, slot, slots(spec, args, state.db).skip(1)) {
-        encode::error(out, plan::cross_slot(ctx).as_bytes());
+        encode::error(out, plan::cross_slot(ctx, spec.keys(args).map(|key| (state.db, key))).as_bytes());
         return Plan::Replied;
     }
     // A cluster client sends a command without keys to any node.
@@ -109,7 +112,7 @@ pub(crate) fn plan(
     };
     let command = plan::needs_version(ctx.view.cluster_version, spec.name, VERSION).and_then(|()| {
         let command = match cmd {
-            Cmd::Eval | Cmd::Evalsha | Cmd::Fcall | Cmd::FunctionList | Cmd::FunctionDump => {
+            Cmd::Eval | Cmd::Evalsha | Cmd::Fcall | Cmd::FunctionList | Cmd::FunctionDump | Cmd::ScriptShow => {
                 to_one_shard(ctx, state, spec, args, (slot, shard))
             }
             Cmd::ScriptLoad => to_shards(ctx, state, spec, args, |_| true),

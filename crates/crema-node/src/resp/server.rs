@@ -6,20 +6,22 @@
 //! ```
 
 use crate::clock;
-use crate::driver::client::{Client, Outbox};
+use crate::driver::client::{Client, Outbox, WaitHandle};
 use crate::net::credentials::Password;
 use crate::net::log_limit::LogLimit;
 use crate::net::login::Logins;
 use crate::net::tls::ClientTls;
 use crate::observe::Telemetry;
 use crate::observe::overview::{HotKey, SlowCommand};
-use crate::resp::command::{COUNTED_KEYS, READONLY, Spec, WRITE};
+use crate::resp::command::{Cmd, Spec};
 use crate::resp::connection::{self, Link};
 use crate::resp::diagnostics::Diagnostics;
 use crate::resp::scripts::Evaluated;
+use crate::resp::settings::HostSettings;
 use crate::resp::shortage::Waiting;
 use crate::resp::stats::FrontStats;
 use crate::resp::stream::ClientStream;
+use crate::resp::transaction::Multi;
 use crate::resp::watch::NodeWatches;
 use crema_core::{MonoTime, NodeId};
 use crema_shard::{Account, ClientMemory, MemoryOptions};
@@ -53,30 +55,34 @@ pub(crate) enum ListenerKind {
 #[derive(Debug, Default)]
 pub(crate) struct ClientPause {
     /// In nanoseconds of monotonic time.
-    until: AtomicU64,
-    only_writes: AtomicBool,
+    all_until: AtomicU64,
+    /// Never before `all_until`.
+    writes_until: AtomicU64,
 }
 
 impl ClientPause {
-    /// Extends a pause that lasts longer, as Redis does.
+    /// A new pause never shortens or weakens an earlier one.
     pub(crate) fn begin(&self, until: MonoTime, only_writes: bool) {
-        self.only_writes.store(only_writes, Ordering::Relaxed);
-        self.until.fetch_max(until.0, Ordering::Relaxed);
+        self.writes_until.fetch_max(until.0, Ordering::Relaxed);
+        if !only_writes {
+            self.all_until.fetch_max(until.0, Ordering::Relaxed);
+        }
     }
 
     pub(crate) fn end(&self) {
-        self.until.store(0, Ordering::Relaxed);
+        self.all_until.store(0, Ordering::Relaxed);
+        self.writes_until.store(0, Ordering::Relaxed);
     }
 
     /// Whether a command must wait. Those that can end the pause never do.
     #[inline]
-    pub(crate) fn holds(&self, now: MonoTime, spec: &Spec) -> bool {
-        let until = self.until.load(Ordering::Relaxed);
-        until > now.0
-            && (spec.has(WRITE)
-                || spec.has(COUNTED_KEYS) && !spec.has(READONLY)
-                || !self.only_writes.load(Ordering::Relaxed))
-            && !spec.name.starts_with("client|")
+    pub(crate) fn holds(&self, now: MonoTime, spec: &Spec, multi: Option<&Multi>) -> bool {
+        if self.writes_until.load(Ordering::Relaxed) <= now.0 || spec.name.starts_with("client|") {
+            return false;
+        }
+        self.all_until.load(Ordering::Relaxed) > now.0
+            || spec.may_write()
+            || spec.cmd == Cmd::Exec && multi.is_some_and(|multi| multi.commands().any(Spec::may_write))
     }
 }
 
@@ -98,6 +104,7 @@ pub(crate) struct FrontConfig {
     pub client_memory: Arc<ClientMemory>,
     pub waiting: Waiting,
     pub pause: ClientPause,
+    pub host_settings: HostSettings,
     pub telemetry: Arc<Telemetry>,
     pub diagnostics: Diagnostics,
     pub logins: Arc<Logins>,
@@ -124,6 +131,7 @@ impl FrontConfig {
             client_memory: ClientMemory::new(u64::MAX),
             waiting: Waiting::default(),
             pause: ClientPause::default(),
+            host_settings: HostSettings::default(),
             telemetry: Arc::default(),
             diagnostics: Diagnostics::default(),
             logins: Arc::default(),
@@ -132,6 +140,11 @@ impl FrontConfig {
             durable: false,
             clients: Mutex::default(),
         }
+    }
+
+    /// Clients that wait in a command such as `BLPOP`.
+    pub(crate) fn blocked_clients(&self) -> u64 {
+        self.clients().iter().filter(|client| client.is_blocked()).count() as u64
     }
 
     /// The newest first.
@@ -178,18 +191,22 @@ pub(crate) struct ClientInfo {
     pub last_active: AtomicU64,
     pub db: AtomicU8,
     pub resp3: AtomicBool,
-    /// The position of its last command in [`crate::resp::command::COMMANDS`].
+    /// The position of its last command in [`crate::resp::command::ROWS`].
     pub command: AtomicUsize,
     /// Number of commands in its transaction; -1 without one.
     pub queued: AtomicI64,
     /// What CLIENT GETREDIR returns: -1 without CLIENT TRACKING, 0 without another connection.
     pub redirect: AtomicI64,
+    /// Its next command waits for the end of CLIENT PAUSE.
+    pub is_paused: AtomicBool,
     pub broadcasts: AtomicBool,
     pub monitors: AtomicBool,
     /// Number of subscriptions, by [`crema_shard::message::Kind`].
     pub subscriptions: [AtomicI64; 3],
     pub account: Arc<Account>,
     task: OnceLock<AbortHandle>,
+    /// Its blocking command, while that waits for a key.
+    wait: Mutex<Option<WaitHandle>>,
     names: Mutex<Names>,
 }
 
@@ -212,11 +229,13 @@ impl ClientInfo {
             command: AtomicUsize::new(usize::MAX),
             queued: AtomicI64::new(-1),
             redirect: AtomicI64::new(-1),
+            is_paused: AtomicBool::new(false),
             broadcasts: AtomicBool::new(false),
             monitors: AtomicBool::new(false),
             subscriptions: Default::default(),
             account,
             task: OnceLock::new(),
+            wait: Mutex::default(),
             names: Mutex::default(),
         }
     }
@@ -225,6 +244,15 @@ impl ClientInfo {
     pub(crate) fn kind(&self) -> &'static str {
         let listens = self.subscriptions.iter().any(|count| count.load(Ordering::Relaxed) > 0);
         if listens { "pubsub" } else { "normal" }
+    }
+
+    /// Returns the earlier one.
+    pub(crate) fn set_wait(&self, wait: Option<WaitHandle>) -> Option<WaitHandle> {
+        std::mem::replace(&mut *self.wait.lock().expect("no panic while held"), wait)
+    }
+
+    pub(crate) fn is_blocked(&self) -> bool {
+        self.wait.lock().expect("no panic while held").is_some()
     }
 
     pub(crate) fn disconnect(&self) {

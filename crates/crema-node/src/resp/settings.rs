@@ -1,6 +1,5 @@
 //! CONFIG GET and SET, with the names that Redis gives to settings.
 
-use crate::observe::SPIKE_THRESHOLD;
 use crate::resp::diagnostics::slow_log;
 use crate::resp::encode;
 use crate::resp::plan::{ClientState, Context};
@@ -9,23 +8,44 @@ use crema_core::EvictionPolicy;
 use crema_core::command::{Args, parse_i64};
 use crema_core::glob::glob_match;
 use crema_core::limits::{DATABASES, MAX_VALUE_BYTES};
+use crema_shard::PubSubRequest;
+use crema_shard::message::EventClasses;
+use std::ops::RangeInclusive;
 use std::sync::atomic::Ordering;
+use std::sync::{Mutex, MutexGuard};
+
+/// A copy of the settings that the host applies, for CONFIG GET.
+#[derive(Debug, Default)]
+pub(crate) struct HostSettings(Mutex<HostValues>);
+
+#[derive(Clone, Copy, Debug, Default)]
+struct HostValues {
+    classes: Option<EventClasses>,
+    max_cached_keys: u64,
+}
+
+impl HostSettings {
+    fn lock(&self) -> MutexGuard<'_, HostValues> {
+        self.0.lock().expect("no panic while held")
+    }
+}
 
 fn settings(ctx: &Context<'_>) -> Vec<(&'static str, String)> {
     let front = ctx.front;
+    let host = *front.host_settings.lock();
     vec![
         ("appendonly", if front.durable { "yes" } else { "no" }.into()),
         ("bind", ctx.local.ip().to_string()),
         ("cluster-enabled", "yes".into()),
         ("databases", DATABASES.to_string()),
         ("hz", "10".into()),
-        ("latency-monitor-threshold", SPIKE_THRESHOLD.as_millis().to_string()),
+        ("latency-monitor-threshold", front.telemetry.threshold_ms.load(Ordering::Relaxed).to_string()),
         ("maxclients", front.max_clients.load(Ordering::Relaxed).to_string()),
         ("maxmemory", front.memory.max_memory.to_string()),
         ("maxmemory-clients", front.client_memory.limit().to_string()),
         ("maxmemory-policy", EvictionPolicy::redis_name(front.memory.eviction).into()),
-        // Always available, without any cost while no client has subscribed.
-        ("notify-keyspace-events", "AKE".into()),
+        // On by default, without any cost while no client has subscribed.
+        ("notify-keyspace-events", host.classes.map_or("AKE".into(), |classes| classes.to_string())),
         ("port", ctx.local.port().to_string()),
         ("proto-max-bulk-len", MAX_VALUE_BYTES.to_string()),
         ("replica-read-only", "no".into()),
@@ -35,6 +55,7 @@ fn settings(ctx: &Context<'_>) -> Vec<(&'static str, String)> {
         ("slowlog-max-len", front.diagnostics.slow_log.max_len().to_string()),
         ("tcp-keepalive", crate::resp::server::KEEPALIVE.as_secs().to_string()),
         ("timeout", "0".into()),
+        ("tracking-table-max-keys", host.max_cached_keys.to_string()),
     ]
 }
 
@@ -50,57 +71,88 @@ pub(crate) fn get(ctx: &Context<'_>, state: &ClientState, args: Args<'_>, out: &
     }
 }
 
-/// The letters of `notify-keyspace-events`. Notifications are always available, so the setting changes nothing.
-const EVENT_CLASSES: &[u8] = b"Ag$lshzxeKEtmdn";
+/// CONFIG SET. Changes all settings or none.
+pub(crate) fn set(ctx: &Context<'_>, state: &mut ClientState, args: Args<'_>, out: &mut BytesMut) {
+    match changes(ctx, args) {
+        Ok(changes) => {
+            changes.into_iter().for_each(|change| change.apply(ctx, state));
+            encode::simple(out, "OK");
+        }
+        Err(text) => encode::err(out, text.as_bytes()),
+    }
+}
 
-/// CONFIG SET. Settings that cannot change are accepted with their present value, because many programs set them.
-pub(crate) fn set(ctx: &Context<'_>, args: Args<'_>, out: &mut BytesMut) {
+fn changes(ctx: &Context<'_>, args: Args<'_>) -> Result<Vec<Change>, String> {
     if !args.len().is_multiple_of(2) {
-        return encode::err(out, b"wrong number of arguments for 'config|set' command");
+        return Err("wrong number of arguments for 'config|set' command".into());
     }
-    let settings = settings(ctx);
-    let (mut max_clients, mut slower_than, mut slow_len) = (None, None, None);
-    let pairs = || (2..args.len()).step_by(2).map(|i| (args.get(i).to_ascii_lowercase(), args.get(i + 1)));
-    for (i, (name, value)) in pairs().enumerate() {
-        let shown = String::from_utf8_lossy(&name[..name.len().min(128)]).into_owned();
-        let Some((_, present)) = settings.iter().find(|(known, _)| known.as_bytes() == name) else {
-            let text = format!("Unknown option or number of arguments for CONFIG SET - '{shown}'");
-            return encode::err(out, text.as_bytes());
+    let failed = |name: &str, why: &str| format!("CONFIG SET failed (possibly related to argument '{name}') - {why}");
+    let (settings, mut wanted) = (settings(ctx), Vec::new());
+    for (name, value) in (2..args.len()).step_by(2).map(|i| (args.get(i), args.get(i + 1))) {
+        let Some((name, present)) = settings.iter().find(|(known, _)| known.as_bytes().eq_ignore_ascii_case(name))
+        else {
+            let shown = String::from_utf8_lossy(&name[..name.len().min(128)]);
+            return Err(format!("Unknown option or number of arguments for CONFIG SET - '{shown}'"));
         };
-        let why = match name.as_slice() {
-            _ if pairs().take(i).any(|(earlier, _)| earlier == name) => "duplicate parameter",
-            b"maxclients" | b"slowlog-log-slower-than" | b"slowlog-max-len" => {
-                let (chosen, range) = match name.as_slice() {
-                    b"maxclients" => (&mut max_clients, 1..=u32::MAX.into()),
-                    b"slowlog-max-len" => (&mut slow_len, 0..=slow_log::MAX_LEN),
-                    _ => (&mut slower_than, -1..=i64::MAX),
-                };
-                *chosen = parse_i64(value);
-                match *chosen {
-                    Some(n) if range.contains(&n) => continue,
-                    Some(_) => &format!("argument must be between {} and {} inclusive", range.start(), range.end()),
-                    None => "argument couldn't be parsed into an integer",
-                }
+        if wanted.iter().any(|(earlier, _, _)| earlier == name) {
+            return Err(failed(name, "duplicate parameter"));
+        }
+        wanted.push((*name, present.as_str(), value));
+    }
+    let parse = |(name, present, value)| Change::parse(name, present, value).map_err(|why| failed(name, &why));
+    wanted.into_iter().map(parse).collect()
+}
+
+enum Change {
+    Nothing,
+    LatencyThreshold(u64),
+    MaxCachedKeys(u64),
+    MaxClients(usize),
+    Notify(EventClasses),
+    SlowLogLen(usize),
+    SlowerThan(i64),
+}
+
+impl Change {
+    fn parse(name: &str, present: &str, value: &[u8]) -> Result<Change, String> {
+        let number = |range: RangeInclusive<i64>| match parse_i64(value) {
+            Some(n) if range.contains(&n) => Ok(n),
+            Some(_) => Err(format!("argument must be between {} and {} inclusive", range.start(), range.end())),
+            None => Err("argument couldn't be parsed into an integer".into()),
+        };
+        Ok(match name {
+            "latency-monitor-threshold" => Change::LatencyThreshold(number(0..=i64::MAX)? as u64),
+            "maxclients" => Change::MaxClients(number(1..=u32::MAX.into())? as usize),
+            "notify-keyspace-events" => Change::Notify(
+                EventClasses::parse(value).ok_or("Invalid event class character. Use 'Ag$lshzxeKEtmdn'.")?,
+            ),
+            "slowlog-log-slower-than" => Change::SlowerThan(number(-1..=i64::MAX)?),
+            "slowlog-max-len" => Change::SlowLogLen(number(0..=slow_log::MAX_LEN)? as usize),
+            "tracking-table-max-keys" => Change::MaxCachedKeys(number(0..=i64::MAX)? as u64),
+            // Many programs set a value without reading it first.
+            _ if value == present.as_bytes() => Change::Nothing,
+            _ => return Err("it can only be changed in the configuration of the node, followed by a restart".into()),
+        })
+    }
+
+    fn apply(self, ctx: &Context<'_>, state: &mut ClientState) {
+        let front = ctx.front;
+        match self {
+            Change::Nothing => {}
+            Change::LatencyThreshold(ms) => front.telemetry.threshold_ms.store(ms, Ordering::Relaxed),
+            Change::MaxCachedKeys(most) => {
+                front.host_settings.lock().max_cached_keys = most;
+                state.new_settings.push(PubSubRequest::LimitCachedKeys(most).encode());
             }
-            b"notify-keyspace-events" if value.iter().all(|class| EVENT_CLASSES.contains(class)) => continue,
-            b"notify-keyspace-events" => "Invalid event class character. Use 'Ag$lshzxeKEtmdn'.",
-            _ if value == present.as_bytes() => continue,
-            b"latency-monitor-threshold" => "it is fixed: use slowlog-log-slower-than to see shorter delays",
-            _ => "it can only be changed in the configuration of the node, followed by a restart",
-        };
-        let text = format!("CONFIG SET failed (possibly related to argument '{shown}') - {why}");
-        return encode::err(out, text.as_bytes());
+            Change::MaxClients(most) => front.max_clients.store(most, Ordering::Relaxed),
+            Change::Notify(classes) => {
+                front.host_settings.lock().classes = Some(classes);
+                state.new_settings.push(PubSubRequest::Notify(classes).encode());
+            }
+            Change::SlowLogLen(len) => front.diagnostics.slow_log.set_max_len(len),
+            Change::SlowerThan(micros) => front.diagnostics.slow_log.slower_than_us.store(micros, Ordering::Relaxed),
+        }
     }
-    if let Some(n) = max_clients {
-        ctx.front.max_clients.store(n as usize, Ordering::Relaxed);
-    }
-    if let Some(micros) = slower_than {
-        ctx.front.diagnostics.slow_log.slower_than_us.store(micros, Ordering::Relaxed);
-    }
-    if let Some(n) = slow_len {
-        ctx.front.diagnostics.slow_log.set_max_len(n as usize);
-    }
-    encode::simple(out, "OK");
 }
 
 #[cfg(test)]
@@ -154,5 +206,14 @@ mod tests {
             assert_eq!(p.local(line), reply, "{line}");
         }
         assert_eq!(p.local("config get maxclients"), "*2\r\n$10\r\nmaxclients\r\n$3\r\n100\r\n");
+    }
+
+    #[test]
+    fn changed_settings_take_effect() {
+        let mut p = p();
+        assert_eq!(p.local("config set notify-keyspace-events Exg latency-monitor-threshold 5"), "+OK\r\n");
+        assert!(p.local("config get notify*").ends_with("\r\ngxE\r\n"));
+        assert_eq!(p.state.new_settings, [PubSubRequest::Notify(EventClasses::parse(b"gxE").unwrap()).encode()]);
+        assert_eq!([4_999_999, 5_000_000].map(|nanos| p.front.telemetry.is_spike(nanos)), [false, true]);
     }
 }

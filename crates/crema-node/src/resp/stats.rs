@@ -2,12 +2,13 @@
 
 use crate::clock;
 use crate::observe::SharedHistogram;
-use crate::resp::command::{self, COMMANDS, COUNTED_KEYS, READONLY, Spec, WRITE};
+use crate::resp::command::{self, MOVABLE_KEYS, READONLY, ROWS, Spec, WRITE};
 use crema_core::{MonoTime, Reply};
 use crema_shard::histogram::Histogram;
+use std::collections::BTreeMap;
 use std::ops::{Add, AddAssign, Sub};
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::{Mutex, MutexGuard};
 
 /// What is counted for each command.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -33,7 +34,17 @@ impl Counts {
         match reply {
             Reply::Nil => self.misses += 1,
             Reply::Bulk(_) => self.hits += 1,
+            Reply::Encoded(reply) => self.found_encoded(reply),
             Reply::Array(replies) => replies.iter().for_each(|reply| self.found(reply)),
+            _ => {}
+        }
+    }
+
+    /// A read of a collection counts once: as a miss if its reply is nil or empty.
+    pub(crate) fn found_encoded(&mut self, reply: &[u8]) {
+        match reply {
+            [b'_', ..] | [b'$' | b'*', b'-', ..] | [b'*' | b'%' | b'~', b'0', ..] => self.misses += 1,
+            [b'$' | b'*' | b'%' | b'~' | b',', ..] => self.hits += 1,
             _ => {}
         }
     }
@@ -49,6 +60,9 @@ impl Counts {
 }
 
 const FIELDS: usize = 7;
+/// Scripts can invent error codes. Further and longer ones are not counted.
+const MAX_ERROR_CODES: usize = 128;
+const MAX_ERROR_CODE_BYTES: usize = 32;
 
 impl Add for Counts {
     type Output = Counts;
@@ -95,7 +109,7 @@ pub(crate) struct Tally {
 
 impl Default for Tally {
     fn default() -> Self {
-        Tally { name: "", position: COMMANDS.len(), counts: Counts::default(), since: None, at_once: 0, same: (0, 0) }
+        Tally { name: "", position: ROWS.len(), counts: Counts::default(), since: None, at_once: 0, same: (0, 0) }
     }
 }
 
@@ -106,9 +120,7 @@ impl Tally {
             let now = self.since.is_some().then(clock::mono);
             self.settle(now, stats);
             self.flush(stats);
-            // Subcommands count for their container.
-            let container = name.split_once('|').map_or(name, |(container, _)| container);
-            self.position = command::position(container.as_bytes()).unwrap_or(COMMANDS.len());
+            self.position = command::row(name).unwrap_or(ROWS.len());
             (self.name, self.since) = (name, now);
         }
         &mut self.counts
@@ -167,7 +179,7 @@ const FAMILIES: [&str; 6] = ["read", "write", "script", "transaction", "pubsub",
 
 fn family(spec: &Spec) -> &'static str {
     match spec.group {
-        "scripting" if spec.has(COUNTED_KEYS) => "script",
+        "scripting" if spec.has(MOVABLE_KEYS) => "script",
         // MULTI takes no time, and would hide the latency of EXEC.
         "transactions" if spec.name == "exec" => "transaction",
         "pubsub" => "pubsub",
@@ -179,7 +191,7 @@ fn family(spec: &Spec) -> &'static str {
 
 #[derive(Debug)]
 pub(crate) struct FrontStats {
-    /// By the position in [`COMMANDS`]. The last one is for unknown commands.
+    /// By the position in [`ROWS`]. The last one is for unknown commands.
     commands: Box<[Shared]>,
     /// In the same order.
     latencies: Box<[SharedHistogram]>,
@@ -202,6 +214,8 @@ pub(crate) struct FrontStats {
     /// Subscribers disconnected because they did not read their messages.
     pub slow_subscribers: AtomicU64,
     pub data: DataStats,
+    /// Error replies since CONFIG RESETSTAT, by their first word.
+    errors: Mutex<BTreeMap<String, u64>>,
     /// The counters of INFO at the last CONFIG RESETSTAT. Metrics never go back.
     reset: Mutex<(Vec<Counts>, Vec<u64>, Vec<Histogram>)>,
 }
@@ -226,8 +240,8 @@ pub(crate) struct DataStats {
 impl Default for FrontStats {
     fn default() -> Self {
         FrontStats {
-            commands: (0..=COMMANDS.len()).map(|_| Shared::default()).collect(),
-            latencies: (0..=COMMANDS.len()).map(|_| SharedHistogram::default()).collect(),
+            commands: (0..=ROWS.len()).map(|_| Shared::default()).collect(),
+            latencies: (0..=ROWS.len()).map(|_| SharedHistogram::default()).collect(),
             slow: AtomicU64::default(),
             connected: AtomicU64::default(),
             accepted: AtomicU64::default(),
@@ -240,6 +254,7 @@ impl Default for FrontStats {
             clients_evicted: AtomicU64::default(),
             slow_subscribers: AtomicU64::default(),
             data: DataStats::default(),
+            errors: Mutex::default(),
             reset: Mutex::default(),
         }
     }
@@ -255,7 +270,7 @@ impl FrontStats {
     /// Of each family of commands since the start.
     pub(crate) fn latency(&self) -> Vec<(&'static str, Histogram)> {
         let of = |name| {
-            let members = COMMANDS.iter().zip(&self.latencies).filter(|(spec, _)| family(spec) == name);
+            let members = ROWS.iter().zip(&self.latencies).filter(|(spec, _)| family(spec) == name);
             (name, members.fold(Histogram::default(), |sum, (_, latency)| sum.plus(&latency.get())))
         };
         FAMILIES.map(of).to_vec()
@@ -266,7 +281,7 @@ impl FrontStats {
         let reset = self.reset.lock().expect("no panic while held");
         let before = reset.2.iter().copied().chain(std::iter::repeat(Histogram::default()));
         let since = self.latencies.iter().zip(before).map(|(now, before)| now.get().since(&before));
-        COMMANDS.iter().map(|spec| spec.name).zip(since).filter(|(_, latency)| latency.count() > 0).collect()
+        ROWS.iter().map(|spec| spec.name).zip(since).filter(|(_, latency)| latency.count() > 0).collect()
     }
 
     fn each(&self) -> impl Iterator<Item = Counts> {
@@ -281,7 +296,7 @@ impl FrontStats {
     /// Of each used command since CONFIG RESETSTAT, with its name. Unknown commands have an empty name.
     pub(crate) fn by_command(&self) -> Vec<(&'static str, Counts)> {
         let reset = self.reset.lock().expect("no panic while held");
-        let names = COMMANDS.iter().map(|spec| spec.name).chain([""]);
+        let names = ROWS.iter().map(|spec| spec.name).chain([""]);
         let before = reset.0.iter().copied().chain(std::iter::repeat(Counts::default()));
         let since = names.zip(self.each().zip(before)).map(|(name, (now, before))| (name, now - before));
         since.filter(|(_, counts)| *counts != Counts::default()).collect()
@@ -298,7 +313,30 @@ impl FrontStats {
             .collect()
     }
 
+    /// Counts a reply if it is an error, and returns whether it is one.
+    #[inline]
+    pub(crate) fn count_if_error(&self, reply: &[u8]) -> bool {
+        reply.strip_prefix(b"-").map(|text| self.count_error(text)).is_some()
+    }
+
+    #[cold]
+    fn count_error(&self, text: &[u8]) {
+        let ends_code = |byte: &u8| !byte.is_ascii_alphanumeric() && *byte != b'_';
+        let Some(len @ 1..) = text.iter().take(MAX_ERROR_CODE_BYTES + 1).position(ends_code) else { return };
+        let (code, mut errors) = (String::from_utf8_lossy(&text[..len]), self.errors());
+        if let Some(count) = errors.get_mut(&*code) {
+            *count += 1;
+        } else if errors.len() < MAX_ERROR_CODES {
+            errors.insert(code.into_owned(), 1);
+        }
+    }
+
+    pub(crate) fn errors(&self) -> MutexGuard<'_, BTreeMap<String, u64>> {
+        self.errors.lock().expect("no panic while held")
+    }
+
     pub(crate) fn reset(&self) {
+        self.errors().clear();
         let now = (
             self.each().collect(),
             self.counters().into_iter().map(|(_, count)| count).collect(),

@@ -3,7 +3,7 @@
 //! Before a client reads a key, the connection reports that to the host. The host sends an invalidation when the key
 //! changes.
 
-use crate::resp::command::{COUNTED_KEYS, Cmd, READONLY, Spec};
+use crate::resp::command::{Cmd, MOVABLE_KEYS, READONLY, Spec, WRITE};
 use crate::resp::encode::{self, Proto};
 use crate::resp::inflight::{InFlight, Part};
 use crate::resp::plan::{ClientState, Context, Plan, needs_version};
@@ -102,7 +102,7 @@ fn options(ctx: &Context<'_>, state: &ClientState, args: Args<'_>) -> Result<Opt
         if old.broadcasts != new.broadcasts {
             return Err(format!("You can't switch BCAST mode on/off {again}"));
         }
-        if (old.opt_in, old.opt_out) != (new.opt_in, new.opt_out) {
+        if old.opt_in && new.opt_out || old.opt_out && new.opt_in {
             return Err(format!("You can't switch OPTIN/OPTOUT mode {again}"));
         }
         // Prefixes are added to those of earlier calls.
@@ -115,9 +115,13 @@ fn options(ctx: &Context<'_>, state: &ClientState, args: Args<'_>) -> Result<Opt
         if pair[1].0.starts_with(pair[0].0) {
             let [first, second] = [pair[0].1.min(pair[1].1), pair[0].1.max(pair[1].1)];
             let show = |i: usize| String::from_utf8_lossy(&new.prefixes[i]).into_owned();
-            let (prefix, other) = (show(second), show(first));
+            let is_old = state.tracking.as_ref().is_some_and(|old| first < old.prefixes.len());
+            let (prefix, which, other) = match is_old {
+                true => (show(second), "an existing", show(first)),
+                false => (show(first), "another provided", show(second)),
+            };
             return Err(format!(
-                "Prefix '{prefix}' overlaps with an existing prefix '{other}'. Prefixes for a single client must not overlap."
+                "Prefix '{prefix}' overlaps with {which} prefix '{other}'. Prefixes for a single client must not overlap."
             ));
         }
     }
@@ -128,7 +132,7 @@ fn options(ctx: &Context<'_>, state: &ClientState, args: Args<'_>) -> Result<Opt
 pub(crate) fn caching(state: &mut ClientState, args: Args<'_>, out: &mut BytesMut) {
     let yes = args.get(2).eq_ignore_ascii_case(b"yes");
     let refusal = match &mut state.tracking {
-        _ if !yes && !args.get(2).eq_ignore_ascii_case(b"no") => SYNTAX,
+        Some(_) if !yes && !args.get(2).eq_ignore_ascii_case(b"no") => SYNTAX,
         Some(tracking) if yes && tracking.opt_in || !yes && tracking.opt_out => {
             tracking.caches_next = Some(yes);
             return encode::simple(out, "OK");
@@ -175,6 +179,10 @@ pub(crate) fn info(state: &ClientState, out: &mut BytesMut) {
     encode::bulk(out, b"redirect");
     encode::int(out, redirect(state));
     encode::bulk(out, b"prefixes");
+    if tracking.broadcasts && tracking.prefixes.is_empty() {
+        encode::array(out, 1);
+        return encode::bulk(out, b"");
+    }
     encode::array(out, tracking.prefixes.len());
     tracking.prefixes.iter().for_each(|prefix| encode::bulk(out, prefix));
 }
@@ -205,7 +213,7 @@ impl ClientState {
         let said = tracking.caches_next;
         let caches = if tracking.opt_in { said == Some(true) } else { said != Some(false) };
         // Of a script, only the declared keys are known here.
-        let reads = spec.has(READONLY) && spec.first > 0 || spec.has(COUNTED_KEYS);
+        let reads = spec.has(READONLY) && spec.first > 0 || spec.has(MOVABLE_KEYS) && !spec.has(WRITE);
         if caches && reads {
             let keys = OwnedArgs::new(spec.keys(args).filter(|key| key.len() <= crema_core::limits::MAX_KEY_BYTES));
             self.will_read.push(PubSubRequest::WillRead { db, keys: List::Args(keys.args(), 0) }.encode());
@@ -254,7 +262,7 @@ mod tests {
             ("client tracking on redirect x", "value is not an integer or out of range"),
             (
                 "client tracking on bcast prefix ab prefix abc",
-                "Prefix 'abc' overlaps with an existing prefix 'ab'. Prefixes for a single client must not overlap.",
+                "Prefix 'ab' overlaps with another provided prefix 'abc'. Prefixes for a single client must not overlap.",
             ),
             (
                 "client caching yes",

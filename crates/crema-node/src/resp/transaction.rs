@@ -6,13 +6,14 @@ use crate::resp::diagnostics::changes;
 use crate::resp::inflight::{CROSSSLOT, Finish, InFlight, LOADING, Many, Part, Positions, Shape, TxItem};
 use crate::resp::plan::{
     ClientState, Context, Plan, Route, cross_slot, moved, needs_version, no_keys, parse, route, together, too_large,
+    waits_for_version,
 };
 use crate::resp::server::ListenerKind;
 use crate::resp::watch::WatchGuard;
 use crate::resp::{encode, local, pubsub, scripts, topology};
 use bytes::BytesMut;
 use crema_core::command::keyspace::Scan;
-use crema_core::command::{Args, Format, OwnedArgs, Parsed};
+use crema_core::command::{Args, Caller, Format, OwnedArgs, Parsed};
 use crema_core::limits::MAX_OPS_PER_REQUEST;
 use crema_core::{Op, ShardId, Slot, encode_ops, slot_of, slots_of};
 
@@ -37,6 +38,10 @@ impl Multi {
         self.queued.len()
     }
 
+    pub(crate) fn commands(&self) -> impl Iterator<Item = &'static Spec> {
+        self.queued.iter().map(|queued| queued.spec)
+    }
+
     pub(crate) fn bytes(&self) -> usize {
         self.bytes + self.queued.capacity() * size_of::<Queued>() + self.watch.as_ref().map_or(0, WatchGuard::bytes)
     }
@@ -51,13 +56,17 @@ struct Queued {
 }
 
 impl Queued {
+    fn keys(&self) -> impl Iterator<Item = (u8, &[u8])> {
+        self.spec.keys(self.args.args()).map(|key| (self.db, key))
+    }
+
     fn slots(&self) -> impl Iterator<Item = Slot> {
         // A command on a whole database is here only if one shard has the database.
-        let of_database = self.spec.first == 0 && matches!(self.spec.cmd, Cmd::Data(_));
+        let of_database = self.spec.keys(self.args.args()).next().is_none() && matches!(self.spec.cmd, Cmd::Data(_));
         // A script without keys can run in any shard of database 0.
         let of_script = matches!(self.spec.cmd, Cmd::Scripts(_)) && self.db != 0;
         let home = (of_database || of_script).then(|| Slot(slots_of(self.db).start));
-        self.spec.keys(self.args.args()).map(|key| slot_of(self.db, key)).chain(home)
+        self.keys().map(|(db, key)| slot_of(db, key)).chain(home)
     }
 }
 
@@ -158,22 +167,25 @@ enum Destination {
     Shard(ShardId, Slot),
     Hold,
     Moved(Slot, topology::Endpoint),
-    Refused(&'static str),
+    Refused(String),
 }
 
 fn destination(ctx: &Context<'_>, multi: &Multi) -> Destination {
     let mut slots =
         multi.queued.iter().flat_map(Queued::slots).chain(multi.watch.iter().map(|watch| watch.condition().slot));
-    let has_script = || multi.queued.iter().any(|queued| matches!(queued.spec.cmd, Cmd::Scripts(_)));
-    let Some(first) = slots.next().or_else(|| has_script().then_some(Slot(0))) else { return Destination::Nowhere };
+    let needs_route =
+        |queued: &Queued| matches!(queued.spec.cmd, Cmd::Scripts(_)) || waits_for_version(ctx, queued.spec);
+    let Some(first) = slots.next().or_else(|| multi.queued.iter().any(needs_route).then_some(Slot(0))) else {
+        return Destination::Nowhere;
+    };
     if !together(ctx, first, slots) {
-        return Destination::Refused(cross_slot(ctx));
+        return Destination::Refused(cross_slot(ctx, multi.queued.iter().flat_map(Queued::keys)));
     }
     match route(ctx, first) {
         Route::Shard(shard) => Destination::Shard(shard, first),
         Route::Hold => Destination::Hold,
         Route::Moved(to) => Destination::Moved(first, to),
-        Route::Loading => Destination::Refused(LOADING),
+        Route::Loading => Destination::Refused(LOADING.into()),
     }
 }
 
@@ -235,7 +247,8 @@ pub(crate) fn exec(ctx: &Context<'_>, state: &mut ClientState, out: &mut BytesMu
         };
         let parsed = match spec.cmd {
             Cmd::Scripts(_) => Some(on_leader()),
-            Cmd::Data(cmd) => match parse(version, ctx.now.wall, cmd, name, args.args(), *db) {
+            Cmd::Data(cmd) => match parse(version, cmd, name, args.args(), Caller { db: *db, ..state.caller(ctx.now) })
+            {
                 // KEYS and RANDOMKEY take too long for the core thread, so they run like a script.
                 Ok(Parsed::Gather { .. }) => Some(on_leader()),
                 parsed => Some(parsed),
@@ -257,10 +270,10 @@ pub(crate) fn exec(ctx: &Context<'_>, state: &mut ClientState, out: &mut BytesMu
                     item(1, Shape::Many(spec.format));
                     continue;
                 }
-                Ok(Parsed::Scan { step, finds: true }) => {
+                Ok(Parsed::Scan { step, kind }) => {
                     let begin = Scan::first_cursor(*db);
                     positions.extend(positions_of(1));
-                    ops.push(Scan { cursor: if step.cursor == 0 { begin } else { step.cursor }, ..step }.into());
+                    ops.push(Scan { cursor: if step.cursor == 0 { begin } else { step.cursor }, ..step }.of_type(kind));
                     item(1, Shape::One(Format::Scan { then: 0 }));
                     continue;
                 }
@@ -270,8 +283,8 @@ pub(crate) fn exec(ctx: &Context<'_>, state: &mut ClientState, out: &mut BytesMu
                     ops.extend(list);
                     continue;
                 }
-                // A scan for a type that no key has. `Gather` was replaced above.
-                Ok(Parsed::Scan { .. } | Parsed::Gather { .. }) => no_keys(&mut reply),
+                // This was replaced above.
+                Ok(Parsed::Gather { .. }) => no_keys(&mut reply),
                 Err(text) => encode::err(&mut reply, text.as_bytes()),
             },
             (None, Cmd::Publish(_)) => match pubsub::request(version, spec, args.args()) {
@@ -321,7 +334,7 @@ pub(crate) fn exec(ctx: &Context<'_>, state: &mut ClientState, out: &mut BytesMu
     // MOVE and COPY can name a key of another database.
     let mut slots = ops.iter().flat_map(|op| op.slot().into_iter().chain(op.other_slots()));
     if !slots.next().is_none_or(|first| together(ctx, first, slots)) {
-        encode::error(out, cross_slot(ctx).as_bytes());
+        encode::error(out, cross_slot(ctx, queued.iter().flat_map(Queued::keys)).as_bytes());
         return Plan::Replied;
     }
     let write = ops.iter().any(Op::is_write);

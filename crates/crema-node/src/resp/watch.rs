@@ -132,7 +132,7 @@ fn request(ctx: &Context<'_>, condition: &IfUnchanged, db: u8, args: Args<'_>) -
     let ops: Option<Vec<Op<'_>>> = args.from(1).map(watch).collect();
     let ops = ops.ok_or_else(|| format!("ERR key is longer than {MAX_KEY_BYTES} bytes"))?;
     if !together(ctx, condition.slot, ops.iter().filter_map(Op::slot)) {
-        return Err(cross_slot(ctx).to_owned());
+        return Err(cross_slot(ctx, args.from(1).map(|key| (db, key))));
     }
     encode_ops(&ops).map_err(|e| format!("ERR {}", too_large(e)))
 }

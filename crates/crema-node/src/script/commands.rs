@@ -8,7 +8,7 @@ use crate::resp::{local, plan, pubsub, scripts};
 use bytes::BytesMut;
 use crema_core::command::keyspace::Scan;
 use crema_core::command::script::RunScript;
-use crema_core::command::{self as data, Args, Format, Parsed};
+use crema_core::command::{self as data, Args, Caller, Format, Parsed};
 use crema_core::job::Draft;
 use crema_core::limits::{MAX_REPLY_BYTES, MAX_VALUE_BYTES};
 use crema_core::store::SCAN_SLOT_SHIFT;
@@ -108,7 +108,9 @@ impl Commands {
         out: &mut BytesMut,
     ) -> Result<(), Refused> {
         let (name, db) = (spec.name, self.db.get());
-        match plan::parse(self.version, self.draft.wall_time(), cmd, name, args, db)? {
+        let caller =
+            Caller { db, now: self.draft.wall_time(), resp3: proto == Proto::Resp3, seed: self.draft.random() };
+        match plan::parse(self.version, cmd, name, args, caller)? {
             Parsed::One(op) => {
                 self.check_keys(&op)?;
                 encode::reply(out, proto, &self.draft.execute(op), op.format().unwrap_or(spec.format), name);
@@ -121,13 +123,11 @@ impl Commands {
                 self.check_database(op.database().unwrap_or(0))?;
                 self.combine(&[op], spec, proto, out)?;
             }
-            Parsed::Scan { step, finds } => {
+            Parsed::Scan { step, kind } => {
                 self.check_database(db)?;
                 let cursor = if step.cursor == 0 { Scan::first_cursor(db) } else { step.cursor };
-                match self.draft.execute(Scan { cursor, ..step }.into()) {
-                    page @ Reply::Scan { .. } if finds => {
-                        encode::reply(out, proto, &page, Format::Scan { then: 0 }, name)
-                    }
+                match self.draft.execute(Scan { cursor, ..step }.of_type(kind)) {
+                    page @ Reply::Scan { .. } => encode::reply(out, proto, &page, Format::Scan { then: 0 }, name),
                     _ => plan::no_keys(out),
                 }
             }

@@ -43,7 +43,9 @@ fn check<'s>(
     let sha = sha1(checked_source(source)?);
     let library = request.load_library(&sha, source)?;
     if !replace && catalog.library(&library.name).is_some() {
-        return Err([b"ERR Library '", &library.name[..], b"' already exists"].concat().into());
+        // Only FUNCTION LOAD of Redis quotes the name.
+        let quote: &[u8] = if request.args.get(1).eq_ignore_ascii_case(b"load") { b"'" } else { b"" };
+        return Err([b"ERR Library ", quote, &library.name[..], quote, b" already exists"].concat().into());
     }
     let mut names = vec![library.name.clone()];
     for function in &library.functions {
@@ -65,6 +67,11 @@ pub(super) fn load(mut request: Request<'_>) -> Result<(), Failure> {
     request.change(library.change())?;
     encode::bulk(request.out, library.names.args().get(0));
     Ok(())
+}
+
+pub(super) fn too_many_arguments(request: &Request<'_>) -> Failure {
+    let name = request.args.get(1);
+    [b"ERR unknown subcommand or wrong number of arguments for '", name, b"'. Try FUNCTION HELP."].concat().into()
 }
 
 pub(super) fn delete(request: Request<'_>) -> Result<(), Failure> {
@@ -136,6 +143,7 @@ pub(super) fn restore(mut request: Request<'_>) -> Result<(), Failure> {
         (3, _) | (4, b"append") => (false, false),
         (4, b"flush") => (true, false),
         (4, b"replace") => (false, true),
+        (5.., _) => return Err(too_many_arguments(&request)),
         _ => return Err("ERR Wrong restore policy given, value should be either FLUSH, APPEND or REPLACE.".into()),
     };
     let sources =

@@ -120,9 +120,15 @@ impl Request<'_> {
         match cmd {
             Cmd::Eval | Cmd::Evalsha | Cmd::Fcall => self.call(cmd, spec),
             Cmd::ScriptLoad => self.load_script(),
+            Cmd::ScriptShow => {
+                let sha = parse_sha(self.args.get(2)).ok_or(NOSCRIPT)?;
+                encode::bulk(self.out, self.draft.catalog().script(&sha).ok_or(NOSCRIPT)?);
+                Ok(())
+            }
             Cmd::ScriptFlush => {
                 self.flush(CatalogChange::FlushScripts, "ERR SCRIPT FLUSH only support SYNC|ASYNC option")
             }
+            Cmd::FunctionFlush if self.args.len() > 3 => Err(functions::too_many_arguments(&self)),
             Cmd::FunctionFlush => {
                 self.flush(CatalogChange::FlushLibraries, "ERR FUNCTION FLUSH only supports SYNC|ASYNC option")
             }

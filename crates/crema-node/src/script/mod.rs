@@ -5,7 +5,7 @@
 //!                           \--FUNCTION--> functions --changes of the catalog------------------->/
 //! ```
 //!
-//! Nothing here reads a clock, so the simulator runs it unchanged.
+//! Only `os.clock` reads a clock, so the simulator runs all other scripts unchanged.
 
 #[cfg(feature = "scripts")]
 mod commands;

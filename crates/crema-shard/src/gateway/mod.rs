@@ -34,6 +34,7 @@ mod lane;
 pub mod relaxed;
 mod retries;
 pub mod router;
+pub mod waits;
 
 /// The known leader of a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

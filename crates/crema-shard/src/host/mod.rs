@@ -15,6 +15,7 @@ use crate::effect::{BadFrame, ClientResult, Completion, Effects, Note, Refusal, 
 use crate::gateway::Gateway;
 use crate::gateway::relaxed::{Due, RelaxedReads};
 use crate::gateway::router::Router;
+use crate::gateway::waits::Waits;
 use crate::input::{ClientRequest, ConnId, Input, LeaderHint, ReadLevel};
 use crate::limits::WHOLE_SHARE;
 use crate::link::{Incoming, Link, Message, Order, Room};
@@ -40,6 +41,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+mod blocking;
 mod leading;
 mod majority;
 mod messages;
@@ -147,6 +149,7 @@ pub struct Host {
     config: HostConfig,
     replicas: Replicas,
     gateway: Gateway,
+    waits: Waits,
     pubsub: PubSub,
     /// Messages that wait for the next poll.
     delayed: VecDeque<Messages>,
@@ -223,6 +226,7 @@ impl Host {
         Host {
             replicas,
             gateway: Gateway::default(),
+            waits: Waits::new(config.process().tracker()),
             pubsub: PubSub::default(),
             delayed: VecDeque::new(),
             followers: RelaxedReads::default(),
@@ -289,7 +293,11 @@ impl Host {
     pub fn handle(&mut self, now: Now, input: Input) {
         match input {
             Input::Request(request) => self.submit(now, request),
-            Input::ConnectionClosed(conn) => self.connection_closed(conn),
+            Input::ConnectionClosed(conn) => self.connection_closed(now, conn),
+            Input::Wait(conn, token, signal) => {
+                self.waits.signal(conn, token, signal, now.mono);
+                self.send_for_waits();
+            }
             Input::PeerUp { peer, process } => self.peer_up(now, peer, process),
             Input::PeerDown { peer } => self.peer_down(now, peer),
             Input::Finalize(version) => self.finalize(version, true),
@@ -351,8 +359,8 @@ impl Host {
                 self.out.completions.push(Completion { conn: request.conn, token: request.token, result, grant: None });
             }
             None => match request.level {
+                _ if request.write => self.submit_write(request, now),
                 ReadLevel::Linearizable => self.gateway.submit(request, &mut self.out.completions),
-                _ if request.write => self.gateway.submit(request, &mut self.out.completions),
                 level => self.submit_relaxed(request, level, now),
             },
         }
@@ -419,8 +427,10 @@ impl Host {
         self.gateway.connection_opened(conn, account);
     }
 
-    fn connection_closed(&mut self, conn: ConnId) {
+    fn connection_closed(&mut self, now: Now, conn: ConnId) {
         self.gateway.connection_closed(conn);
+        self.waits.connection_closed(conn, now.mono);
+        self.send_for_waits();
         self.pubsub.connection_closed(conn, &mut self.out.deliveries);
         self.delayed.retain(|request| !matches!(request, Messages::OfClient(request) if request.conn == conn));
         self.followers.connection_closed(conn);
@@ -767,6 +777,8 @@ impl Host {
                 peers.get(&node).is_some_and(|p| p.link.is_busy()) || incoming.get(&node).is_some_and(|i| i.bytes() > 0)
             };
             self.gateway.tick(now.mono, busy, &mut self.out.completions);
+            self.waits.tick(now.mono);
+            self.send_for_waits();
             self.pubsub.tick(now.mono, &mut self.out.completions);
             let mut due = Due::default();
             self.followers.expire(now.mono, INDEX_TIMEOUT, &mut due);
@@ -928,6 +940,8 @@ impl Host {
                 }
             }
             self.answers = answers;
+            self.waits.take_results(now.mono, &mut self.out);
+            quiet &= !self.send_for_waits();
             if quiet && !self.pubsub.has_feed_results(&self.out.completions) {
                 break;
             }

@@ -647,7 +647,7 @@ impl Replicas {
 
     /// Takes a read.
     pub fn read(&mut self, shard: ShardId, ticket: Ticket, ops: Bytes, room: u32, out: &mut Effects) {
-        match self.with(shard, out, |r, out| r.read(Read { ticket, ops, room }, out)) {
+        match self.with(shard, out, |r, out| r.read(Read { ticket, ops, room, estimate: None }, out)) {
             Some(()) => _ = self.dirty.insert(shard),
             None => self.answer_without_replica(shard, ticket, out),
         }

@@ -10,6 +10,7 @@ use crate::view::{NodeRoute, RoutingView, ShardRoute, Standing};
 use bytes::Bytes;
 use crema_core::mutant::{Mutant, planted};
 use crema_core::state_machine::Removed;
+use crema_core::value::TypeTotals;
 use crema_core::{ClusterUuid, Epoch, LogIndex, NodeId, Now, ReplicaId, ShardId, Term};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -42,6 +43,8 @@ pub struct OwnReplica {
     pub keys: u64,
     /// Accounted bytes.
     pub bytes: u64,
+    /// Keys and bytes by type.
+    pub types: TypeTotals,
     /// Keys that this replica has removed.
     pub removed: Removed,
     /// Whether it sleeps.
@@ -73,6 +76,8 @@ pub struct HostStatus {
     pub epoch: Epoch,
     /// Data shards, ascending.
     pub shards: Vec<ShardStatus>,
+    /// Blocking commands of this node that a shard may still know.
+    pub open_waits: usize,
     /// The meta group's leader.
     pub meta_leader: Option<NodeId>,
     /// The meta group's replicas.
@@ -233,6 +238,7 @@ impl Host {
     /// For the admin API.
     pub fn status(&self) -> HostStatus {
         let mut status = HostStatus {
+            open_waits: self.waits.count(),
             uuid: self.state.as_ref().map(|s| s.uuid),
             epoch: self.epoch(),
             meta_leader: self.router.claim(ShardId::META).leader,
@@ -249,8 +255,8 @@ impl Host {
             let shard = ShardId(i as u32);
             let claim = self.router.claim(shard);
             let own = self.replicas.get(shard).map(|r| {
-                let (keys, bytes, removed) = match r.machine() {
-                    Machine::Data(m) => (m.keys(), m.bytes(), m.removed()),
+                let (keys, bytes, types, removed) = match r.machine() {
+                    Machine::Data(m) => (m.keys(), m.bytes(), m.table().types(), m.removed()),
                     Machine::Meta(_) | Machine::Missing(_) => Default::default(),
                 };
                 let counts = r.counts();
@@ -259,6 +265,7 @@ impl Host {
                     digest: r.digest(),
                     keys,
                     bytes,
+                    types,
                     removed,
                     asleep: r.asleep(),
                     leads: r.leadership().leads,

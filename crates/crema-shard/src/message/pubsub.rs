@@ -1,5 +1,6 @@
 //! Requests about messages between clients. See [`crate::pubsub`].
 
+use super::EventClasses;
 use super::as_bytes;
 use bytes::Bytes;
 use crema_core::CodecError;
@@ -103,6 +104,10 @@ pub enum PubSubRequest<'a> {
     },
     /// SCRIPT KILL, which also goes to all nodes. Replies with the number of stopped scripts.
     KillScripts,
+    /// Own node only, and without a reply. Chooses the keyspace notifications for all clients of the node.
+    Notify(EventClasses),
+    /// Own node only, and without a reply. Limits the keys in the caches of the node's clients. 0 means no limit.
+    LimitCachedKeys(u64),
 }
 
 impl<'a> PubSubRequest<'a> {
@@ -137,6 +142,8 @@ impl<'a> PubSubRequest<'a> {
             PubSubRequest::CountPatterns
             | PubSubRequest::UnsubscribeAll
             | PubSubRequest::TrackingOff
+            | PubSubRequest::Notify(_)
+            | PubSubRequest::LimitCachedKeys(_)
             | PubSubRequest::KillScripts => (None, 0),
         };
         if let Some(names) = names {

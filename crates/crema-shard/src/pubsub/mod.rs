@@ -13,7 +13,7 @@ use crate::client_memory::Account;
 use crate::effect::{ClientResult, Completion, Content, Delivery};
 use crate::input::{ClientRequest, ConnId, Token};
 use crate::link::Room;
-use crate::message::{Answer, Kind, MAX_CHANNEL_BYTES, PubSubRequest, Request, RequestBody};
+use crate::message::{Answer, EventClasses, Kind, MAX_CHANNEL_BYTES, PubSubRequest, Request, RequestBody};
 use bytes::Bytes;
 use crema_core::changes::{Event, EventBatch, KeyEvent};
 use crema_core::glob::glob_match;
@@ -36,8 +36,10 @@ const MAX_LIST_BYTES: usize = 1024 * 1024;
 const SMALL_REPLY_BYTES: usize = 4096;
 /// Channels of notifications begin with this.
 const NOTIFICATIONS: &[u8] = b"__key";
-/// Patterns that can match them. `*` does not get notifications, because most of its subscribers do not expect them.
+/// Patterns that match them by default. Most subscribers of `*` do not expect notifications.
 const NOTIFICATION_PATTERNS: &[u8] = b"__";
+/// After the limit of cached keys was lowered, each read invalidates at most this many further keys.
+const MAX_EVICTED_AT_ONCE: usize = 1000;
 /// How long a SUBSCRIBE to notifications, or CLIENT TRACKING, waits until the feed follows all shards.
 const FEED_START_TIMEOUT: Duration = Duration::from_secs(1);
 /// The feed ends this long after the last client that needs it.
@@ -58,6 +60,11 @@ pub struct PubSub {
     feed: Feed,
     /// Clients that cache values.
     caching: IdMap<ConnId, Caching>,
+    /// Most different keys in their caches; 0 means no limit.
+    max_cached_keys: u64,
+    last_evicted: Bytes,
+    /// The notifications that a client has chosen for this node. Until then, all are sent.
+    classes: Option<EventClasses>,
     /// What clients needed at last, and until when the feed continues without them.
     needed: (Need, MonoTime),
     /// Replies that wait for the feed, and until when.
@@ -145,17 +152,6 @@ impl Found {
     }
 }
 
-/// What the client of this request needs from now on.
-fn need_of(request: &PubSubRequest<'_>) -> Need {
-    let (beginning, names) = match request {
-        PubSubRequest::TrackingOn { .. } => return Need::Caches,
-        PubSubRequest::Subscribe { kind: Kind::Channel, names } => (NOTIFICATIONS, names),
-        PubSubRequest::Subscribe { kind: Kind::Pattern, names } => (NOTIFICATION_PATTERNS, names),
-        _ => return Need::Nothing,
-    };
-    if names.iter().any(|name| name.starts_with(beginning)) { Need::Notifications } else { Need::Nothing }
-}
-
 fn bulk(bytes: &[u8]) -> Reply {
     Reply::Bulk(Bytes::copy_from_slice(bytes))
 }
@@ -179,13 +175,12 @@ impl PubSub {
             debug_assert!(false, "the connection checks the limits");
             return finish(Reply::Error(OpError::TooLong));
         };
-        if let PubSubRequest::WillRead { db, keys } = parsed {
-            // Has no result.
-            return keys.iter().for_each(|key| self.will_read(conn, db, key, at, deliveries));
+        if self.take_report(conn, parsed, at, deliveries) {
+            return;
         }
         if !parsed.is_for_all_nodes() {
             let reply = self.execute_here(conn, &parsed, at, deliveries);
-            let need = need_of(&parsed);
+            let need = self.need_of(&parsed);
             if !self.feed.is_complete(need, at.now) {
                 let done = Completion { conn, token, result: ClientResult::Reply(reply), grant: None };
                 self.waiting.push((need, at.now.after(FEED_START_TIMEOUT), done));
@@ -202,6 +197,29 @@ impl PubSub {
         }
         let own = self.execute(&parsed, deliveries);
         self.ask_others(&request, &parsed, own, at, nodes, done);
+    }
+
+    /// Executes a request that has no reply. Returns `false` for all others.
+    fn take_report(
+        &mut self,
+        conn: ConnId,
+        request: PubSubRequest<'_>,
+        at: At<'_>,
+        deliveries: &mut Vec<Delivery>,
+    ) -> bool {
+        match request {
+            PubSubRequest::WillRead { db, keys } => {
+                keys.iter().for_each(|key| self.will_read(conn, db, key, at, deliveries));
+                self.evict_cached_keys(keys.len() + MAX_EVICTED_AT_ONCE, deliveries);
+            }
+            PubSubRequest::LimitCachedKeys(most) => {
+                self.max_cached_keys = most;
+                self.evict_cached_keys(MAX_EVICTED_AT_ONCE, deliveries);
+            }
+            PubSubRequest::Notify(classes) => self.classes = Some(classes),
+            _ => return false,
+        }
+        true
     }
 
     /// Sends a request to the other `nodes`, and combines their replies with this node's `own`.
@@ -330,6 +348,8 @@ impl PubSub {
             | PubSubRequest::Count { .. }
             | PubSubRequest::CountPatterns
             | PubSubRequest::KillScripts
+            | PubSubRequest::Notify(_)
+            | PubSubRequest::LimitCachedKeys(_)
             | PubSubRequest::WillRead { .. } => return Reply::Nil,
         }
         Reply::Array(replies)
@@ -361,6 +381,26 @@ impl PubSub {
         deliveries.push(Delivery { conn: to, content });
     }
 
+    /// Invalidates up to `most` keys beyond the limit. It goes round in the order of the keys, so each gets its turn.
+    fn evict_cached_keys(&mut self, most: usize, deliveries: &mut Vec<Delivery>) {
+        if self.max_cached_keys == 0 {
+            return;
+        }
+        let excess = (self.subscriptions.names(Kind::Key).len() as u64).saturating_sub(self.max_cached_keys);
+        for _ in 0..excess.min(most as u64) {
+            let Some(key) = self.subscriptions.name_after(Kind::Key, &self.last_evicted) else { return };
+            let conns = self.subscriptions.take(Kind::Key, &key);
+            self.invalidate(&conns, &key, deliveries);
+            self.last_evicted = key;
+        }
+    }
+
+    fn invalidate(&self, conns: &BTreeSet<ConnId>, key: &[u8], deliveries: &mut Vec<Delivery>) {
+        let key = Bytes::copy_from_slice(if conns.is_empty() { &[] } else { key });
+        let to = conns.iter().filter_map(|conn| Some(self.caching.get(conn)?.to));
+        deliveries.extend(to.map(|conn| Delivery { conn, content: Content::Invalidate(key.clone()) }));
+    }
+
     fn invalidate_all(&mut self, deliveries: &mut Vec<Delivery>) {
         for (conn, Caching { to, .. }) in &self.caching {
             self.subscriptions.remove_kind(*conn, Kind::Key);
@@ -377,16 +417,17 @@ impl PubSub {
             if !self.caching.is_empty() {
                 let mut conns = self.subscriptions.take(Kind::Key, key);
                 conns.extend(self.subscriptions.with_prefix_of(Kind::KeyPrefix, key));
-                let key = Bytes::copy_from_slice(if conns.is_empty() { &[] } else { key });
-                let to = conns.iter().filter_map(|conn| Some(self.caching.get(conn)?.to));
-                deliveries.extend(to.map(|conn| Delivery { conn, content: Content::Invalidate(key.clone()) }));
+                self.invalidate(&conns, key, deliveries);
             }
             if let Some(name) = event.name().filter(|_| self.notifies()) {
                 let keyspace = [format!("__keyspace@{db}__:").as_bytes(), key].concat();
                 let keyevent = format!("__keyevent@{db}__:{name}");
-                let channels = [(&keyspace[..], name.as_bytes()), (keyevent.as_bytes(), key)];
-                for (channel, payload) in channels.into_iter().filter(|(name, _)| name.len() <= MAX_CHANNEL_BYTES) {
-                    self.subscriptions.publish(Kind::Channel, channel, payload, NOTIFICATION_PATTERNS, deliveries);
+                let channels = [(b'K', &keyspace[..], name.as_bytes()), (b'E', keyevent.as_bytes(), key)];
+                for (letter, channel, payload) in channels {
+                    if channel.len() <= MAX_CHANNEL_BYTES && self.classes.is_none_or(|set| set.allows(letter, name)) {
+                        let patterns = if self.classes.is_some() { b"" } else { NOTIFICATION_PATTERNS };
+                        self.subscriptions.publish(Kind::Channel, channel, payload, patterns, deliveries);
+                    }
                 }
             }
         }
@@ -394,7 +435,24 @@ impl PubSub {
 
     fn notifies(&self) -> bool {
         self.subscriptions.has_prefix(Kind::Channel, NOTIFICATIONS)
-            || self.subscriptions.has_prefix(Kind::Pattern, NOTIFICATION_PATTERNS)
+            || self.notified_patterns().iter().any(|start| self.subscriptions.has_prefix(Kind::Pattern, start))
+    }
+
+    /// The beginnings of the patterns that need the feed.
+    fn notified_patterns(&self) -> &'static [&'static [u8]] {
+        if self.classes.is_some() { &[b"_", b"*", b"?", b"[", b"\\"] } else { &[NOTIFICATION_PATTERNS] }
+    }
+
+    /// What the client of this request needs from now on.
+    fn need_of(&self, request: &PubSubRequest<'_>) -> Need {
+        let (starts, names) = match request {
+            PubSubRequest::TrackingOn { .. } => return Need::Caches,
+            PubSubRequest::Subscribe { kind: Kind::Channel, names } => (&[NOTIFICATIONS][..], names),
+            PubSubRequest::Subscribe { kind: Kind::Pattern, names } => (self.notified_patterns(), names),
+            _ => return Need::Nothing,
+        };
+        let is_notified = |name: &[u8]| starts.iter().any(|start| name.starts_with(start));
+        if names.iter().any(is_notified) { Need::Notifications } else { Need::Nothing }
     }
 
     fn need(&self) -> Need {

@@ -109,8 +109,14 @@ impl Subscriptions {
         self.subscribers[kind as usize].get(name).map_or(0, BTreeSet::len)
     }
 
-    pub(super) fn names(&self, kind: Kind) -> impl Iterator<Item = &Bytes> {
+    pub(super) fn names(&self, kind: Kind) -> impl ExactSizeIterator<Item = &Bytes> {
         self.subscribers[kind as usize].keys()
+    }
+
+    /// The first name follows the last one.
+    pub(super) fn name_after(&self, kind: Kind, name: &[u8]) -> Option<Bytes> {
+        let later = self.subscribers[kind as usize].range::<[u8], _>((Bound::Excluded(name), Bound::Unbounded));
+        later.map(|(name, _)| name).chain(self.names(kind)).next().cloned()
     }
 
     /// Returns the number of deliveries. A client gets one for each of its subscriptions that fits. Leaves out patterns

@@ -252,3 +252,32 @@ fn a_shard_is_fresh_only_after_it_knows_this_tracker() {
     feed.completed(events[0].token, at(2), MonoTime(9));
     assert!(feed.is_fresh(slot_of(0, b"k"), MonoTime(10)));
 }
+
+#[test]
+fn chosen_notifications_reach_all_patterns_and_others_are_left_out() {
+    let mut n = Node::new(&[]);
+    subscribe(&mut n, HERE, Kind::Pattern, "*");
+    let next = crema_core::changes::Position { epoch: crema_core::Epoch(0), index: crema_core::LogIndex(1) };
+    let changes = [Event::Set, Event::Deleted, Event::Expired].map(|event| KeyEvent { db: 0, event, key: b"k" });
+    let events = EventBatch { next, missed: false, changes: changes.to_vec() };
+    n.pubsub.report(&events, &mut n.deliveries);
+    assert_eq!(n.delivered(), []);
+    for (letters, channel, payload) in [("Ex", "__keyevent@0__:expired", "k"), ("Kgs", "__keyspace@0__:k", "del")] {
+        n.send(HERE, &PubSubRequest::Notify(EventClasses::parse(letters.as_bytes()).unwrap()));
+        n.pubsub.report(&events, &mut n.deliveries);
+        assert_eq!(n.delivered(), [(HERE.0, channel.to_owned(), payload.to_owned())]);
+    }
+}
+
+#[test]
+fn cached_keys_beyond_the_limit_are_invalidated() {
+    let mut n = Node::new(&[]);
+    n.send(HERE, &PubSubRequest::TrackingOn { redirect: None, prefixes: None });
+    for key in [b"a", b"b", b"c"] {
+        n.pubsub.subscriptions.add(HERE, Kind::Key, key, None).unwrap();
+    }
+    for limit in [0, 3, 2] {
+        n.send(HERE, &PubSubRequest::LimitCachedKeys(limit));
+    }
+    assert!(matches!(&n.deliveries[..], [Delivery { conn: HERE, content: Content::Invalidate(key) }] if key == "a"));
+}

@@ -26,6 +26,7 @@ impl Replica {
         if self.failed {
             return;
         }
+        self.reads_resume = false;
         self.install_requested_snapshot(now, out);
         self.note_leadership(now, out);
         self.answer_reads(now, rooms, out);
@@ -402,16 +403,16 @@ impl Replica {
             debug_assert!(OpsRef::parse(&read.ops).is_ok_and(|ops| !ops.is_write()));
             // All reads behind a waiting one wait too.
             if !self.awaiting_advance.is_empty() {
-                self.awaiting_advance.push(read);
+                self.awaiting_advance.push(read.waiting_for(estimate));
                 continue;
             }
             let room = rooms.get_mut(&read.ticket.origin);
-            if room.as_ref().is_some_and(|room| !room.has(read.room as usize)) {
+            if self.read_work.needs_pause() || room.as_ref().is_some_and(|room| !room.has(read.room as usize)) {
                 self.awaiting_room.push(read);
                 continue;
             }
             let most = if planted(Mutant::UnreservedReplies) { usize::MAX } else { read.room as usize };
-            let result = machine.read_within(&read.ops, estimate, most);
+            let result = machine.read_within(&read.ops, read.estimate.unwrap_or(estimate), most, &mut self.read_work);
             // Its request tells how far it is, so it must not wait for itself.
             let tracker = self.tracker_of(&read);
             if let Some((tracker, after)) = tracker {
@@ -425,7 +426,7 @@ impl Replica {
                     continue;
                 }
                 ReadResult::NeedsAdvance => {
-                    self.awaiting_advance.push(read);
+                    self.awaiting_advance.push(read.waiting_for(estimate));
                     continue;
                 }
             };
@@ -507,6 +508,7 @@ impl Replica {
             && (!self.queue.is_empty() && !self.blocked_by_scripts()
                 || self.reads.wants_round()
                 || unadvanced
+                || self.reads_resume
                 || self.snapshots.has_work()
                 || self.disk.as_ref().is_some_and(Disk::has_work)
                 || self.raw.has_ready())

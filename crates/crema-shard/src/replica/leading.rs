@@ -126,6 +126,7 @@ impl Replica {
             self.lease = Lease::default();
             self.lease.proposed(self.raw.raft.raft_log.last_index(), now.mono);
             self.tracking_begins(now.mono);
+            self.remove_dead_waiters(now);
         }
         self.publish(now);
     }

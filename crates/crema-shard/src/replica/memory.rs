@@ -25,10 +25,10 @@ const KEY_OVERHEAD: u64 = 64;
 /// Most bytes of memory for a write: the store's `record_bytes` rounds up by less than a half. `APPEND` to a large
 /// value may take more.
 pub(super) fn room_of(item: &Queued) -> u64 {
-    let Queued::Write { ops, script, .. } = item else { return 0 };
+    let Queued::Write { ops, script, extra_growth, .. } = item else { return 0 };
     let keys = OpsRef::trusted(ops).map_or(1, |ops| ops.len() as u64);
     let len = ops.len() as u64;
-    len + len / 2 + keys * KEY_OVERHEAD + script.map_or(0, |script| script.needs_bytes)
+    len + len / 2 + keys * KEY_OVERHEAD + extra_growth + script.map_or(0, |script| script.needs_bytes)
 }
 
 /// Memory options of a node.
@@ -126,6 +126,13 @@ impl Replica {
     pub fn is_full(&self) -> bool {
         let near = |(need, budget): (Need, u64)| budget > 0 && need.fixed > budget - budget / NEAR_PARTS;
         self.need().zip(self.memory.budget).is_some_and(near)
+    }
+
+    /// See [`StateMachine::extra_growth`]. No key is evicted for a write that cannot fit anyway.
+    pub(super) fn extra_growth(&self, ops: &[u8]) -> u64 {
+        let (Machine::Data(machine), Some(1..)) = (&self.machine, self.memory.budget) else { return 0 };
+        let bytes = OpsRef::trusted(ops).map_or(0, |ops| machine.extra_growth(ops));
+        if self.memory.can_make_room(bytes) { bytes } else { 0 }
     }
 
     pub(super) fn queue_room(&self) -> u64 {

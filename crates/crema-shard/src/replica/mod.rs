@@ -28,6 +28,7 @@ use crate::timing::Timing;
 use bytes::Bytes;
 use crema_core::limits::MAX_REQUEST_BYTES;
 use crema_core::mutant::{Mutant, planted};
+use crema_core::state_machine::ReadWork;
 use crema_core::{
     Epoch, EvictionPolicy, LogIndex, LogTime, NodeId, Now, OpsRef, Process, Published, ReadResult, ReplicaId, Reply,
     SessionTag, ShardId, Term, encode_check_digest,
@@ -118,7 +119,7 @@ pub struct MayBegin {
 }
 
 enum Queued {
-    Write { ticket: Ticket, tag: SessionTag, ops: Bytes, script: Option<QueuedScript> },
+    Write { ticket: Ticket, tag: SessionTag, ops: Bytes, script: Option<QueuedScript>, extra_growth: u64 },
     Open { ticket: Ticket },
     Command(Bytes),
 }
@@ -179,6 +180,10 @@ pub struct Replica {
     reads: Reads,
     /// Confirmed reads that wait for room at their node.
     awaiting_room: Vec<Read>,
+    /// While it needs a pause, reads wait in `awaiting_room`.
+    read_work: ReadWork,
+    /// Such a pause has ended since the last flush.
+    reads_resume: bool,
     /// Reads of keys that expire between the log time and the leader's estimate of it.
     awaiting_advance: Vec<Read>,
     watchers: Watchers,
@@ -354,6 +359,8 @@ impl Replica {
             proposals: Proposals::default(),
             reads: Reads::default(),
             awaiting_room: Vec::new(),
+            read_work: ReadWork::default(),
+            reads_resume: false,
             awaiting_advance: Vec::new(),
             watchers: Watchers::default(),
             tracking: Tracking::default(),
@@ -544,7 +551,7 @@ impl Replica {
         if self.admit_or_refuse(ops.len(), urgent, ticket, out) {
             let script = OpsRef::trusted(&ops).is_ok_and(|ops| ops.has_script()).then(|| self.scripts.enqueue());
             self.queue_bytes += ops.len();
-            self.queue.push(Queued::Write { ticket, tag, ops, script });
+            self.queue.push(Queued::Write { ticket, tag, extra_growth: self.extra_growth(&ops), ops, script });
         }
     }
 
@@ -598,7 +605,7 @@ impl Replica {
 
     /// Whether reads wait for room for their answers.
     pub fn awaits_room(&self) -> bool {
-        !self.awaiting_room.is_empty()
+        !self.awaiting_room.is_empty() && !self.read_work.needs_pause()
     }
 
     fn waiting_reads(&self) -> usize {
@@ -725,6 +732,7 @@ impl Replica {
         if self.asleep || self.failed {
             return;
         }
+        self.reads_resume |= self.read_work.tick();
         if self.retired {
             return self.keep_snapshot(may.snapshot, now);
         }
@@ -757,6 +765,7 @@ impl Replica {
             self.update_floor(present);
             self.change_members(now);
             self.keep_memory(now);
+            self.keep_waiters(now);
             self.propose_digest_check(now);
             self.maybe_invite_to_sleep(out);
         }

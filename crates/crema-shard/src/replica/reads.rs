@@ -10,7 +10,7 @@
 
 use crate::message::Ticket;
 use bytes::Bytes;
-use crema_core::MonoTime;
+use crema_core::{LogTime, MonoTime, Op, OpsRef};
 use std::collections::VecDeque;
 use std::time::Duration;
 
@@ -23,6 +23,20 @@ pub struct Read {
     pub ops: Bytes,
     /// Most bytes of values in the answer.
     pub room: u32,
+    /// The estimate of log time at which it reads, if an earlier attempt has fixed it.
+    pub estimate: Option<LogTime>,
+}
+
+impl Read {
+    /// A hash can have a field that expires in each millisecond. If each attempt had a new estimate, the log would never
+    /// reach it.
+    pub(super) fn waiting_for(mut self, estimate: LogTime) -> Read {
+        let reads_fields = |op| matches!(op, Op::ReadCollections(_) | Op::Dump(_));
+        if OpsRef::trusted(&self.ops).is_ok_and(|ops| ops.iter().any(reads_fields)) {
+            self.estimate.get_or_insert(estimate);
+        }
+        self
+    }
 }
 
 #[derive(Debug)]
@@ -150,10 +164,21 @@ mod tests {
 
     fn read(id: u64) -> Read {
         let ticket = Ticket { origin: NodeId(1), process: Process::default(), id };
-        Read { ticket, ops: Bytes::new(), room: 0 }
+        Read { ticket, ops: Bytes::new(), room: 0, estimate: None }
     }
     fn ids(reads: &[Read]) -> Vec<u64> {
         reads.iter().map(|r| r.ticket.id).collect()
+    }
+
+    #[test]
+    fn a_read_of_fields_keeps_its_first_estimate() {
+        use crema_core::command::{Caller, OwnedArgs, Parsed, parse_any};
+        for name in ["hgetall", "dump"] {
+            let args = OwnedArgs::new([name, "h"].into_iter().map(str::as_bytes));
+            let Ok(Parsed::One(op)) = parse_any(args.args(), Caller::default()) else { panic!("{name}") };
+            let read = Read { ops: crema_core::encode_ops(&[op]).unwrap(), ..read(1) };
+            assert_eq!(read.waiting_for(LogTime(1)).waiting_for(LogTime(2)).estimate, Some(LogTime(1)), "{name}");
+        }
     }
 
     #[test]

@@ -234,7 +234,7 @@ impl Replica {
             (requests.first().map(|r| r.ops), tickets.first())
             && script.writes.is_empty()
         {
-            let reply = Reply::Script(script.reply.to_vec().into());
+            let reply = Reply::Encoded(script.reply.to_vec().into());
             out.host.answers.push((self.shard, *ticket, Answer::Outcome(Outcome::Reply(reply))));
         }
     }

@@ -103,6 +103,7 @@ impl Replica {
         !self.members.learners.is_empty()
             || self.snapshots.sends()
             || self.wants_change()
+            || self.has_waiters()
             || self.wanted_limits(0).is_some()
     }
 

@@ -33,6 +33,7 @@ impl Replica {
     /// A process has ended. If it led this group, ends the promise to it. Returns whether that is the case.
     pub fn process_ended(&mut self, node: NodeId, process: Process, now: Now) -> bool {
         self.tracker_ended(process);
+        self.waiters_ended(process, now);
         if self.cannot_serve() || !self.promise.end(node, process) {
             return false;
         }

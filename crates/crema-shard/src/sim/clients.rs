@@ -3,7 +3,7 @@
 use super::{Input, World};
 use crate::{
     Account, ClientMemory, ClientRequest, ConnId, Input as HostInput, PubSubRequest, ReadLevel, RecoverRequest, Token,
-    VoterError, VoterRequest,
+    VoterError, VoterRequest, WaitSignal,
 };
 use bytes::Bytes;
 use crema_core::{KeyRef, MonoTime, NodeId, ShardId};
@@ -125,6 +125,11 @@ impl World {
     /// Sends a request that has no result.
     pub fn report(&mut self, node: NodeId, request: ClientRequest) {
         self.input(node, HostInput::Request(request));
+    }
+
+    /// Sends a signal about the request of a blocking command.
+    pub fn signal(&mut self, node: NodeId, conn: ConnId, token: Token, signal: WaitSignal) {
+        self.input(node, HostInput::Wait(conn, token, signal));
     }
 
     /// Counts the memory of the node's clients.

@@ -1,5 +1,6 @@
 //! Scenarios with scripted faults and a known result, one file per topic.
 
+mod blocking;
 mod clocks;
 mod damage;
 mod disk;
@@ -8,6 +9,7 @@ mod flow;
 mod leadership;
 mod leases;
 mod locks;
+mod long_reads;
 mod machines;
 mod majority;
 mod memory;

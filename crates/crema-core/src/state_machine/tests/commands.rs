@@ -9,7 +9,7 @@ fn run(r: &mut Rig, line: &str) -> Reply {
     let name = args.get(0);
     let row = COMMANDS.iter().copied().flatten().find(|row| row.name.as_bytes() == name).expect("a command on data");
     let cmd: Cmd = row.cmd;
-    match parse(cmd, row.name, args, 3, WallTime(T)) {
+    match parse(cmd, row.name, args, crate::command::Caller { db: 3, now: WallTime(T), ..Default::default() }) {
         Ok(Parsed::One(op)) => r.op(op),
         Ok(Parsed::Each(ops)) => match r.request_at(0, &ops) {
             Reply::Array(replies) => Reply::Array(replies),

@@ -4,7 +4,7 @@ use super::watches::{if_unchanged, watch};
 use super::*;
 use crate::command::catalog::{CatalogChange, MAX_SOURCE_BYTES};
 use crate::command::script::{ChangeCatalog, HasScript, RunScript};
-use crate::command::{COMMANDS, List, OwnedArgs, Parsed, parse};
+use crate::command::{Caller, List, OwnedArgs, Parsed, parse_any};
 use crate::job::{Draft, Engine, JobResult, Stop};
 use bytes::BytesMut;
 use std::rc::Rc;
@@ -13,8 +13,7 @@ const DB: u8 = 1;
 
 fn with_op<R>(line: &str, take: impl FnOnce(Op<'_>) -> R) -> R {
     let words = OwnedArgs::new(line.split(' ').map(str::as_bytes));
-    let spec = COMMANDS.iter().copied().flatten().find(|spec| spec.name.as_bytes() == words.args().get(0)).expect(line);
-    take(match parse(spec.cmd, spec.name, words.args(), DB, WallTime(0)).expect(line) {
+    take(match parse_any(words.args(), Caller { db: DB, ..Default::default() }).expect(line) {
         Parsed::One(op) | Parsed::Everywhere(op) => op,
         Parsed::Scan { step, .. } => Scan { cursor: Scan::first_cursor(DB), ..step }.into(),
         other => panic!("{other:?}"),
@@ -66,7 +65,7 @@ fn plain(line: &str) -> Bytes {
 }
 
 fn said(text: &str) -> Outcome {
-    Outcome::Reply(Reply::Script(text.to_owned().into()))
+    Outcome::Reply(Reply::Encoded(text.to_owned().into()))
 }
 
 fn failed(error: OpError) -> Outcome {
@@ -121,9 +120,19 @@ fn line() -> impl Strategy<Value = String> {
         "scan 0 count 2",
         "scan 0 match [a-c]",
         "flushdb",
+        "rpush K * x",
+        "lpush K y *",
+        "lmove K L left right",
+        "ltrim K 1 -1",
+        "lrem K 0 absent",
+        "lpos K x",
+        "sadd K 1 2 *",
+        "spop K",
     ];
     (proptest::sample::select(templates.to_vec()), "[a-f]", "[g-h]|a")
         .prop_map(|(template, k, l)| template.replace('K', &k).replace('L', if k == l { "g" } else { &l }))
+        // Long enough for a tree.
+        .prop_map(|line| line.replace('*', &"z".repeat(2100)))
 }
 
 proptest! {
@@ -243,4 +252,14 @@ fn the_catalog_is_bounded_and_survives_a_snapshot() {
     assert!(r.m.extras.catalog.library_of(b"c").is_some() && r.m.used() > 6 * source.len() as u64);
     r.request_at(0, &[CatalogChange::FlushScripts, CatalogChange::FlushLibraries].map(|c| ChangeCatalog(c).into()));
     assert_eq!((r.m.used(), r.m.extras.catalog.digest()), (0, 0));
+}
+
+#[test]
+fn no_script_follows_a_request_that_blocks_or_serves_a_waiter() {
+    let mut r = Rig::new();
+    let block = with_op("blpop q 0", crate::command::blocking::Block::request).unwrap().unwrap();
+    assert_eq!(r.run(0, &[block, script(&["llen q"])]).len(), 1);
+    let scripts = ["rpush other a", "rpush q a", "llen q"].map(|line| script(&[line]));
+    assert_eq!(r.run(0, &scripts).len(), 2);
+    assert_eq!(r.run(0, &scripts[2..]), [said("Int(0);")]);
 }

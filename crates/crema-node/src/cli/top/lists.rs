@@ -92,6 +92,7 @@ pub(super) fn nodes(overview: &Overview, width: u16) -> Lines {
         Right("leads", 2),
         Right("replicas", 6),
         Right("clients", 8),
+        Right("blocked", 11),
         Right("cmds/s", 0),
         Right("errors/s", 7),
         // The spaces keep the columns in place while their values change.
@@ -119,6 +120,7 @@ pub(super) fn nodes(overview: &Overview, width: u16) -> Lines {
             text(node.leaders),
             text(node.replicas),
             known(process.map(|p| count(p.connections))),
+            known(node.blocked_clients.map(count)),
             known(load.map(|l| count(l.commands_per_s))),
             known(load.map(|l| count(l.errors_per_s))),
             known(load.and_then(|l| l.p50_us).map(micros)),
@@ -141,6 +143,7 @@ pub(super) fn processes(overview: &Overview, width: u16) -> Lines {
         Right("uptime", 1),
         Left("voter", 4),
         Right("clients", 2),
+        Right("blocked", 2),
         Right("busy", 2),
         Right("  memory", 0),
         Right("limit", 1),
@@ -155,6 +158,7 @@ pub(super) fn processes(overview: &Overview, width: u16) -> Lines {
             text(seconds(process.uptime_s)),
             text(if node.voter { "yes" } else { "no" }),
             text(count(process.connections)),
+            known(node.blocked_clients.map(count)),
             text(format!("{}%", process.busy_percent)),
             text(bytes(process.resident_bytes)),
             known(process.max_memory_bytes.map(bytes)),
@@ -163,6 +167,15 @@ pub(super) fn processes(overview: &Overview, width: u16) -> Lines {
         ])
     });
     titled("Processes", table(columns, rows, width), width)
+}
+
+/// Empty without keys.
+pub(super) fn types(overview: &Overview, width: u16) -> Lines {
+    let used = overview.types.iter().filter(|row| row.keys > 0);
+    let parts: Vec<_> = used
+        .flat_map(|row| [text(&row.name).bold(), text(count(row.keys)), muted(format!("({})", bytes(row.bytes)))])
+        .collect();
+    if parts.is_empty() { Vec::new() } else { wrap(muted("Keys by type:"), &parts, width) }
 }
 
 /// Empty if no replica moves.

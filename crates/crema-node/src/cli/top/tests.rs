@@ -27,6 +27,7 @@ pub(in crate::cli) fn example(shards: u32, n: u64, word: &str) -> Overview {
         leaders: 1,
         replicas: shards,
         load: Some(total),
+        blocked_clients: Some(n),
         process: Some(Process { version: format!("9.8.7{word}"), ..Process::default() }),
     };
     let load = ShardLoad { keys: n, bytes: n, requests_per_s: n, lag_entries: n };
@@ -39,6 +40,7 @@ pub(in crate::cli) fn example(shards: u32, n: u64, word: &str) -> Overview {
         total,
         nodes: (1..=3).map(node).collect(),
         shards: (0..shards).map(shard).collect(),
+        types: vec![overview::TypeRow { name: format!("zset{word}"), keys: n, bytes: n }],
         moves_open: 1,
         moves: vec![Move { shard: 5, from: vec![1], to: vec![4], percent: Some(n as u8) }],
         slow_commands: vec![SlowCommand { at_ms: 1, node_id: 1, duration_us: n, command, client: word.to_owned() }],
@@ -83,8 +85,17 @@ fn all_parts_are_on_a_large_screen_on_the_small_pages_and_in_print() {
     state.printed = true;
     for text in [large, small, print(&mut state)] {
         assert!(text.starts_with(" HEALTHY  3 of 3 nodes ready"), "{text}");
-        for part in ["west", "9.8.7", "Hit ratio 50%", "15 ▇ node 2", "40%  shard 5", "KEYS *", "cart:7", "has joined"]
-        {
+        for part in [
+            "west",
+            "9.8.7",
+            "Hit ratio 50%",
+            "15 ▇ node 2",
+            "40%  shard 5",
+            "KEYS *",
+            "cart:7",
+            "has joined",
+            "zset 40",
+        ] {
             assert!(text.contains(part), "{part}\n{text}");
         }
     }

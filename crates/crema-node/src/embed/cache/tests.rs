@@ -21,6 +21,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use tokio::sync::{Notify, Semaphore, oneshot};
 
+mod collections;
 mod coordination;
 
 async fn open(client: Client, deadline: Duration) -> Result<CacheClient> {

@@ -323,7 +323,11 @@ impl State {
                 std::panic::resume_unwind(error.into_panic());
             }
         }
-        for conn in process.client.closed().take() {
+        let closed = process.client.closed().take();
+        for (conn, token, signal) in process.client.closed().take_signals() {
+            self.world.signal(node, conn, token, signal);
+        }
+        for conn in closed {
             if self.conns.remove(&conn).is_some() {
                 self.world.close(node, conn);
             }

@@ -395,6 +395,7 @@ function showNodes() {
   const ofLoad = (cell) => (node) => node.load && cell(node.load);
   const ofProcess = (cell) => (node) => node.process && cell(node.process);
   const replicas = (node) => small(`replicas: ${whole(node.replicas)}`, !node.voter && ", not a voter");
+  const blocked = (node) => small(`blocked: ${count(node.blocked_clients)}`);
   const columns = [
     ["Node", "", (node) => [swatch(nodeColour(node.node_id)), bold(`Node ${node.node_id}`), small(node.redis_addr)]],
     ["State", "", (node) => badge(...(NODE_STATES[node.state] ?? ["unknown", node.state]))],
@@ -404,7 +405,7 @@ function showNodes() {
     ["Leaders", "number", (node) => [whole(node.leaders), replicas(node)]],
     ["Commands/s", "number", ofLoad((load) => [whole(load.commands_per_s), small("errors: ", load.errors_per_s)])],
     ["Latency p99", "number", ofLoad((load) => [micros(load.p99_us), small(`p50: ${micros(load.p50_us)}`)])],
-    ["Clients", "number", ofProcess(({ connections }) => whole(connections))],
+    ["Clients", "number", (node) => node.process && [whole(node.process.connections), blocked(node)]],
     ["Core busy", "number", ofProcess(({ busy_percent }) => percent(busy_percent))],
     ["Process memory", "gauge", ofProcess(memoryCell)],
   ];
@@ -641,6 +642,15 @@ const EVENT_KINDS = {
   solved: ["good", "Solved"],
 };
 
+const TYPES = { string: "Strings", list: "Lists", hash: "Hashes", set: "Sets", zset: "Sorted sets", stream: "Streams" };
+
+function showTypes() {
+  const { types = [] } = state.overview;
+  const total = sum(types.map((type) => type.bytes));
+  const numbers = (type) => [bold(count(type.keys)), small(` · ${bytes(type.bytes)}`), bar(type.bytes / total)];
+  show($("types"), types.map((type) => fact(TYPES[type.name] ?? type.name, numbers(type))));
+}
+
 function showLists() {
   const { overview } = state;
   const events = table(overview.events, JSON.stringify, [
@@ -688,6 +698,7 @@ function showAll() {
   if (!state.overview || document.hidden) return;
   showPlots();
   showNodes();
+  showTypes();
   showMap();
   showLists();
 }

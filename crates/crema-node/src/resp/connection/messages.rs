@@ -24,15 +24,18 @@ impl Connection {
             // The answer of UNSUBSCRIBE discards messages.
             let only_for_cache = self.barrier && self.open > 0;
             let Some((delivery, grant)) = self.link.conn.outbox().take_message(only_for_cache) else { return };
-            if delivery.content.is_for_cache() && !self.queue.is_empty() {
+            let at_once = self.queue.is_empty() || self.only_waits();
+            if delivery.content.is_for_cache() && !at_once {
                 pubsub::message(&mut self.urgent, &self.state, &delivery);
             }
             if let Content::RedirectClosed(_) = delivery.content {
                 self.state.redirect_closed();
             }
-            let out = if self.queue.is_empty() { &mut self.out } else { &mut self.scratch };
+            let out = if at_once { &mut self.out } else { &mut self.scratch };
             pubsub::message(out, &self.state, &delivery);
-            self.reply();
+            if !at_once {
+                self.reply();
+            }
             self.grants.push(grant);
         }
     }

@@ -1,6 +1,5 @@
 //! The texts of MEMORY DOCTOR and LATENCY DOCTOR.
 
-use crate::observe::SPIKE_THRESHOLD;
 use crate::resp::info::human;
 use crate::resp::server::FrontConfig;
 use crema_core::WallTime;
@@ -84,5 +83,9 @@ pub(super) fn latency(front: &FrontConfig, now: WallTime) -> String {
         findings
             .push(format!("{kind}: the last delay was {last} ms, {ago} s ago. The longest was {longest} ms. {advice}"));
     }
-    report(format!("Node {} records delays of {} ms or more.", front.node, SPIKE_THRESHOLD.as_millis()), &findings)
+    let summary = match front.telemetry.threshold_ms.load(Relaxed) {
+        0 => format!("Node {} records no delays: set latency-monitor-threshold.", front.node),
+        ms => format!("Node {} records delays of {ms} ms or more.", front.node),
+    };
+    report(summary, &findings)
 }

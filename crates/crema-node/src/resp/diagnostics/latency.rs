@@ -45,7 +45,9 @@ pub(super) fn reset(telemetry: &Telemetry, args: Args<'_>, out: &mut BytesMut) {
 /// Each bucket includes those before it. Durations beyond the last bound count only in `calls`.
 pub(super) fn histogram(stats: &FrontStats, proto: Proto, args: Args<'_>, out: &mut BytesMut) {
     let mut commands = stats.latency_by_command();
-    commands.retain(|(name, _)| is_chosen(args, name));
+    commands.retain(|(name, _)| {
+        is_chosen(args, name) || name.split_once('|').is_some_and(|(container, _)| is_chosen(args, container))
+    });
     encode::map(out, proto, commands.len());
     for (name, histogram) in commands {
         encode::bulk(out, name.as_bytes());

@@ -3,8 +3,7 @@
 use super::changes;
 use super::hot_keys::Sampler;
 use super::slow_log::{ShortKey, Summary};
-use crate::observe::SPIKE_THRESHOLD;
-use crate::resp::command::{COUNTED_KEYS, Cmd, FAST, Spec};
+use crate::resp::command::{Cmd, FAST, MOVABLE_KEYS, Spec};
 use crate::resp::plan::{ClientState, Context, Plan};
 use crate::resp::server::{ClientInfo, FrontConfig};
 use crema_core::MonoTime;
@@ -45,7 +44,7 @@ impl Probe {
         if shared.monitors.exist() {
             shared.monitors.show(state, spec, args);
         }
-        let has_keys = spec.first != 0 || spec.has(COUNTED_KEYS);
+        let has_keys = spec.first != 0 || spec.has(MOVABLE_KEYS);
         if has_keys && !failed {
             shared.hot_keys.offer(&mut self.sampler, ctx.now.mono, state.db, || spec.keys(args));
         }
@@ -103,7 +102,7 @@ impl Probe {
     ) {
         let (log, nanos) = (&front.diagnostics.slow_log, now.0.saturating_sub(began.0));
         let is_slow = log.is_slow(nanos);
-        if !is_slow && nanos < SPIKE_THRESHOLD.as_nanos() as u64 {
+        if !is_slow && !front.telemetry.is_spike(nanos) {
             return;
         }
         self.slow += u64::from(is_slow);

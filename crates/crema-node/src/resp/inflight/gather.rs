@@ -4,6 +4,7 @@ use bytes::Bytes;
 use crema_core::command::keyspace::Scan;
 use crema_core::limits::MAX_REPLY_BYTES;
 use crema_core::store::SCAN_SLOT_SHIFT;
+use crema_core::value::ValueType;
 use crema_core::{CodecError, ShardId, encode_ops, slots_of};
 use crema_shard::{RoutingView, ShardRoute};
 use std::collections::VecDeque;
@@ -14,6 +15,7 @@ pub(crate) struct Gather {
     pub db: u8,
     pub count: u32,
     pub pattern: Option<Bytes>,
+    kind: Option<ValueType>,
     pub wants: Wants,
     pub(super) keys: Vec<Bytes>,
     pub(super) bytes: usize,
@@ -45,16 +47,16 @@ pub(super) const MAX_GATHERED_BYTES: usize = MAX_REPLY_BYTES;
 const MAX_PAGE_BYTES: usize = 1024 * 1024;
 
 impl Gather {
-    pub(crate) fn new(step: Scan<'_>, wants: Wants) -> Gather {
+    pub(crate) fn new(step: Scan<'_>, kind: Option<ValueType>, wants: Wants) -> Gather {
         let Scan { db, count, pattern, .. } = step;
         let pattern = pattern.map(Bytes::copy_from_slice);
-        Gather { db, count, pattern, wants, keys: Vec::new(), bytes: 0 }
+        Gather { db, count, pattern, kind, wants, keys: Vec::new(), bytes: 0 }
     }
 
     pub(crate) fn step(&self, cursor: u64) -> Result<Bytes, CodecError> {
         let found = if let Wants::Page { .. } = self.wants { self.keys.len() as u32 } else { 0 };
         let count = self.count.saturating_sub(found).max(1);
-        encode_ops(&[Scan { db: self.db, cursor, count, pattern: self.pattern.as_deref() }.into()])
+        encode_ops(&[Scan { db: self.db, cursor, count, pattern: self.pattern.as_deref() }.of_type(self.kind)])
     }
 
     /// Takes the keys of a step. Returns the shard and the cursor of the next one.

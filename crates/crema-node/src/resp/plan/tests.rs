@@ -184,7 +184,9 @@ fn commands_without_a_known_leader_are_held_then_proxied() {
 fn before_the_placement_is_known_commands_are_held() {
     for kind in [ListenerKind::Proxy, ListenerKind::Cluster] {
         let mut p = Planner::new(kind, RoutingView::default());
-        for line in ["get a", "mget a a", "dbsize", "scan 0", "flushall"] {
+        let of_later_versions =
+            ["lpush a b", "brpop a 1", "watch a", "subscribe a", "publish a b", "client tracking on"];
+        for line in ["get a", "mget a a", "dbsize", "scan 0", "flushall"].into_iter().chain(of_later_versions) {
             p.patient = true;
             assert!(matches!(p.plan(line).0, Plan::Hold), "{line}");
             p.patient = false;
@@ -193,6 +195,9 @@ fn before_the_placement_is_known_commands_are_held() {
         }
         p.patient = true;
         assert_eq!(p.local("ping"), "+PONG\r\n");
+        p.local("multi");
+        p.local("publish a b");
+        assert!(matches!(p.plan("exec").0, Plan::Hold));
     }
 }
 
@@ -288,7 +293,7 @@ fn a_transaction_stays_on_one_shard() {
         p.local(line);
     }
     let refused = p.local("exec");
-    assert!(refused.starts_with("-CROSSSLOT") && refused.contains("hash tag"), "{refused}");
+    assert!(refused.starts_with("-CROSSSLOT") && refused.contains("give 'a' and 'b' a common hash tag"), "{refused}");
     assert_eq!(p.local("exec"), "-ERR EXEC without MULTI\r\n");
     // Two slots of one shard are allowed, except on the cluster listener.
     for line in ["multi", "set a 1", "set foo 1"] {
@@ -499,4 +504,14 @@ fn writes_that_answer_values_are_known() {
     p.local("incr foo");
     let (Plan::Send(command), _) = p.plan("exec") else { panic!() };
     assert!(command.part(0).unwrap().answers_values, "its reads are part of the log's entry");
+}
+
+#[test]
+fn crossslot_names_two_keys_of_different_shards() {
+    let mut p = proxy();
+    p.view.cluster_version = 6;
+    for line in ["sunion a {a}x b", "zunionstore a 1 b", "xread streams a b 0 0", "blpop a b 0", "eval x 2 a b"] {
+        let refused = p.local(line);
+        assert!(refused.starts_with("-CROSSSLOT") && refused.contains("give 'a' and 'b' a"), "{line}: {refused}");
+    }
 }

@@ -21,7 +21,7 @@ const WRONG_ARGUMENTS: &str = "ERR wrong number or type of arguments";
 
 type Builtin = fn(&Lua, &Run, &[Value]) -> Result<Value>;
 
-/// Sets the global `redis`, and replaces the functions of `math` that use the generator of the C library.
+/// Sets the globals `redis` and `os`, and replaces the functions of `math` that use the generator of the C library.
 pub(super) fn install(lua: &Lua, run: &Rc<Run>) -> Result<()> {
     let redis = common_table(lua, run)?;
     redis.set("call", command_function(lua, run, true)?)?;
@@ -46,14 +46,22 @@ pub(super) fn install(lua: &Lua, run: &Rc<Run>) -> Result<()> {
     let math: Table = lua.globals().get("math")?;
     math.set("random", function(lua, run, random)?)?;
     math.set("randomseed", function(lua, run, randomseed)?)?;
+    lua.globals().set("os", lua.create_table_from([("clock", function(lua, run, clock)?)])?)?;
     lua.globals().set("redis", redis)
 }
 
-/// The table `redis` as the top level of a library sees it.
-pub(super) fn loading_table(lua: &Lua, run: &Rc<Run>) -> Result<Table> {
-    let redis = common_table(lua, run)?;
-    redis.set("register_function", function(lua, run, library::register_function)?)?;
-    Ok(redis)
+/// The tables `redis` and `server` as the top level of a library sees them.
+pub(super) fn loading_tables(lua: &Lua, run: &Rc<Run>) -> Result<Table> {
+    let tables = lua.create_table()?;
+    for name in ["redis", "server"] {
+        let (table, run, called) = (common_table(lua, run)?, run.clone(), format!("{name}.register_function"));
+        let register = move |lua: &Lua, mut args: MultiValue| {
+            library::register_function(lua, &run, &called, args.make_contiguous())
+        };
+        table.set("register_function", lua.create_function(register)?)?;
+        tables.set(name, table)?;
+    }
+    Ok(tables)
 }
 
 fn common_table(lua: &Lua, run: &Rc<Run>) -> Result<Table> {
@@ -128,6 +136,11 @@ impl Command {
         }
         if args.is_empty() { Err(NO_COMMAND) } else { Ok(()) }
     }
+}
+
+/// Seconds since an arbitrary moment. Replicas cannot differ by it, because only the leader runs a script.
+fn clock(_: &Lua, _: &Run, _: &[Value]) -> Result<Value> {
+    Ok(Value::Number(crate::clock::mono().0 as f64 / 1e9))
 }
 
 fn sha1hex(lua: &Lua, run: &Run, args: &[Value]) -> Result<Value> {

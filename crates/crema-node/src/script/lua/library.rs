@@ -8,23 +8,24 @@ use mlua::{Lua, Result, Table, Value};
 
 const MAX_FUNCTIONS: usize = 4096;
 
-pub(super) fn register_function(lua: &Lua, run: &Run, args: &[Value]) -> Result<Value> {
+/// Errors repeat the name that the library has `called`.
+pub(super) fn register_function(lua: &Lua, run: &Run, called: &str, args: &[Value]) -> Result<Value> {
     let mut registered = run.registered.borrow_mut();
     let Some(registered) = registered.as_mut() else {
-        return fail("redis.register_function can only be called on FUNCTION LOAD command");
+        return fail(&format!("{called} can only be called on FUNCTION LOAD command"));
     };
     let (function, callback) = match args {
-        [Value::Table(table)] => named_arguments(lua, run, table)?,
-        [_] => fail(
-            "calling redis.register_function with a single argument is only applicable to Lua table \
-             (representing named arguments).",
-        )?,
+        [Value::Table(table)] => named_arguments(lua, run, called, table)?,
+        [_] => fail(&format!(
+            "calling {called} with a single argument is only applicable to Lua table \
+             (representing named arguments)."
+        ))?,
         [name, callback] => match text_of(lua, name.clone()) {
-            None => fail("first argument to redis.register_function must be a string")?,
-            _ if !callback.is_function() => fail("second argument to redis.register_function must be a function")?,
+            None => fail(&format!("first argument to {called} must be a string"))?,
+            _ if !callback.is_function() => fail(&format!("second argument to {called} must be a function"))?,
             Some(name) => (Function { name, description: None, flags: Flags::default() }, callback.clone()),
         },
-        _ => fail("wrong number of arguments to redis.register_function")?,
+        _ => fail(&format!("wrong number of arguments to {called}"))?,
     };
     // The allocator's limit does not see these copies.
     run.charge((size(&function) / BYTES_PER_INSTRUCTION) as u64)?;
@@ -46,37 +47,37 @@ pub(super) fn size(function: &Function) -> usize {
     size_of::<Function>() + function.name.len() + function.description.as_ref().map_or(0, Vec::len)
 }
 
-fn named_arguments(lua: &Lua, run: &Run, table: &Table) -> Result<(Function, Value)> {
+fn named_arguments(lua: &Lua, run: &Run, called: &str, table: &Table) -> Result<(Function, Value)> {
     let (mut name, mut description, mut callback, mut flags) = (None, None, None, Flags::default());
     let text = |key: &str, value| match text_of(lua, value) {
         Some(text) => run.charge((text.len() / BYTES_PER_INSTRUCTION) as u64).map(|()| Some(text)),
-        None => fail(&format!("{key} argument given to redis.register_function must be a string")),
+        None => fail(&format!("{key} argument given to {called} must be a string")),
     };
     for pair in table.pairs::<Value, Value>() {
         let (key, value) = pair?;
         run.charge(1)?;
         let Some(key) = text_of(lua, key) else {
-            return fail("named argument key given to redis.register_function is not a string");
+            return fail(&format!("named argument key given to {called} is not a string"));
         };
         match &key.to_ascii_lowercase()[..] {
             b"function_name" => name = text("function_name", value)?,
             b"description" => description = text("description", value)?,
             b"callback" if value.is_function() => callback = Some(value),
-            b"callback" => fail("callback argument given to redis.register_function must be a function")?,
-            b"flags" => flags = parse_flags(lua, run, value)?,
-            _ => fail("unknown argument given to redis.register_function")?,
+            b"callback" => fail(&format!("callback argument given to {called} must be a function"))?,
+            b"flags" => flags = parse_flags(lua, run, called, value)?,
+            _ => fail(&format!("unknown argument given to {called}"))?,
         }
     }
     match (name, callback) {
-        (None, _) => fail("redis.register_function must get a function name argument"),
-        (_, None) => fail("redis.register_function must get a callback argument"),
+        (None, _) => fail(&format!("{called} must get a function name argument")),
+        (_, None) => fail(&format!("{called} must get a callback argument")),
         (Some(name), Some(callback)) => Ok((Function { name, description, flags }, callback)),
     }
 }
 
-fn parse_flags(lua: &Lua, run: &Run, names: Value) -> Result<Flags> {
+fn parse_flags(lua: &Lua, run: &Run, called: &str, names: Value) -> Result<Flags> {
     let Value::Table(names) = names else {
-        return fail("flags argument to redis.register_function must be a table representing function flags");
+        return fail(&format!("flags argument to {called} must be a table representing function flags"));
     };
     let mut flags = Flags::default();
     for name in names.sequence_values() {

@@ -49,7 +49,7 @@ pub(super) fn create(run: &Rc<Run>) -> Result<(Lua, Sandbox)> {
     let locate = lua.create_function(move |lua, error| errors::locate(lua, &for_locate, error))?;
     let catch = lua.create_function(move |lua, error| errors::catch(lua, &for_catch, error))?;
     let charge = lua.create_function(move |_, instructions: f64| for_charge.charge(instructions as u64))?;
-    let helpers = (&locate, catch, charge, lua.create_function(loadstring)?, api::loading_table(&lua, run)?);
+    let helpers = (&locate, catch, charge, lua.create_function(loadstring)?, api::loading_tables(&lua, run)?);
     let (environment, globals, loading_globals) = lua.load(SETUP).set_name("=library").call(helpers)?;
 
     // Coroutines inherit only the global hook.
@@ -111,13 +111,14 @@ fn loadstring(lua: &Lua, (environment, source, name): (Table, LuaString, LuaStri
 
 /// Runs with the real globals. `errors::locate` replaces a line of this code in an error by the line of the script.
 const SETUP: &str = r##"
-local locate, catch, charge, compile, loading_redis = ...
+local locate, catch, charge, compile, loading = ...
 local type, xpcall, pairs, rawget, rawset, setmetatable = type, xpcall, pairs, rawget, rawset, setmetatable
 local globals, environment = {}, nil
 
 for _, name in ipairs {
     "_VERSION", "assert", "error", "gcinfo", "getmetatable", "ipairs", "next", "rawequal", "select", "tonumber",
     "tostring", "type", "unpack", "coroutine", "math", "string", "table", "bit", "cjson", "cmsgpack", "struct", "redis",
+    "os",
 } do
     globals[name] = _G[name]
 end
@@ -247,6 +248,6 @@ end
 environment = seal(setmetatable(globals, strict))
 globals._G, globals.server = environment, globals.redis
 getmetatable("").__metatable = seal { __index = globals.string }
-loading_redis = seal(setmetatable(loading_redis, strict))
-return environment, globals, setmetatable({ redis = loading_redis, server = loading_redis }, strict)
+for name, api in pairs(loading) do loading[name] = seal(setmetatable(api, strict)) end
+return environment, globals, setmetatable(loading, strict)
 "##;

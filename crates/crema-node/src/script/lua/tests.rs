@@ -173,7 +173,7 @@ fn shared_tables_are_read_only() {
 
 #[test]
 fn dangerous_globals_do_not_exist() {
-    for name in "os io debug require package dofile loadfile print newproxy getfenv setfenv".split(' ') {
+    for name in "io debug require package dofile loadfile print newproxy getfenv setfenv".split(' ') {
         assert_replies_contain(&[(&format!("return loadstring('return {name}')()"), "nonexistent global")]);
     }
 }
@@ -330,6 +330,8 @@ fn an_invalid_library_is_refused() {
         ("#! name=a\n", "Engine '' not found"),
         ("#!lua name=a\n", "No functions registered"),
         ("#!lua name=a\nredis.call('nil')", "nonexistent global variable 'call'"),
+        ("#!lua name=a\nredis.register_function()", "arguments to redis.register_function"),
+        ("#!lua name=a\nserver.register_function()", "arguments to server.register_function"),
         ("#!lua name=a\nwhile true do end", "FUNCTION LOAD timeout"),
         ("#!lua name=a\nfor i = 1, 2 do redis.register_function('f', function() end) end", "already exists"),
     ] {
@@ -346,4 +348,10 @@ fn loading_a_library_can_be_stopped() {
         let server = Rc::new(FakeServer { stopped: stopped.into() });
         assert_eq!(lua().load_library(&[0; 20], source, server).is_err(), stopped);
     }
+}
+
+#[test]
+fn os_has_only_a_clock() {
+    let names = "local all = {} for name in pairs(os) do all[#all + 1] = name end return all";
+    assert_replies_contain(&[(names, "*1|$5|clock|"), ("return type(os.clock())", "number")]);
 }

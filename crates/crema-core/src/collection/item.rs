@@ -1,0 +1,136 @@
+//! Items, and *runs*: encoded items, one after the other.
+//!
+//! | bytes of an item | |
+//! |---|---|
+//! | varint | twice the length of the value, plus 1 if there is a key |
+//! | varint | the length of the key, if there is one |
+//! | key, value | |
+
+use std::cmp::Ordering;
+use std::ops::Range;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+
+/// One part of a collection. Its type decides what the bytes mean.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Item<'a> {
+    pub(crate) key: &'a [u8],
+    pub(crate) value: &'a [u8],
+}
+
+impl<'a> Item<'a> {
+    pub(crate) fn new(key: &'a [u8], value: &'a [u8]) -> Self {
+        Item { key, value }
+    }
+
+    /// An item without a key. It needs one byte less.
+    pub(crate) fn plain(value: &'a [u8]) -> Self {
+        Item { key: &[], value }
+    }
+
+    /// Also returns how many of the bytes are used.
+    fn lengths(self) -> ([u8; 20], usize) {
+        let (mut bytes, mut used) = ([0; 20], 0);
+        let mut put = |mut n: usize| {
+            while n >= 0x80 {
+                (bytes[used], used, n) = (n as u8 | 0x80, used + 1, n >> 7);
+            }
+            (bytes[used], used) = (n as u8, used + 1);
+        };
+        put(self.value.len() << 1 | usize::from(!self.key.is_empty()));
+        if !self.key.is_empty() {
+            put(self.key.len());
+        }
+        (bytes, used)
+    }
+
+    pub(crate) fn encoded_len(self) -> usize {
+        self.lengths().1 + self.key.len() + self.value.len()
+    }
+
+    pub(crate) fn append_to(self, run: &mut Vec<u8>) {
+        self.write_over(run, run.len()..run.len());
+    }
+
+    /// Replaces the bytes at `old`.
+    pub(super) fn write_over(self, run: &mut Vec<u8>, old: Range<usize>) {
+        let (old_len, new_end) = (run.len(), old.start + self.encoded_len());
+        let new_len = old_len - old.end + new_end;
+        run.resize(new_len.max(old_len), 0);
+        if new_end != old.end {
+            run.copy_within(old.end..old_len, new_end);
+            run.truncate(new_len);
+        }
+        let ((lengths, used), mut at) = (self.lengths(), old.start);
+        for part in [&lengths[..used], self.key, self.value] {
+            run[at..at + part.len()].copy_from_slice(part);
+            at += part.len();
+        }
+    }
+
+    pub(super) fn digest(self) -> u64 {
+        xxh3_64_with_seed(self.key, xxh3_64(self.value))
+    }
+}
+
+/// Iterates over the items of a run. It ends before malformed bytes.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Run<'a>(pub(crate) &'a [u8]);
+
+impl<'a> Iterator for Run<'a> {
+    type Item = Item<'a>;
+
+    #[inline]
+    fn next(&mut self) -> Option<Item<'a>> {
+        let (first, rest) = take_length(self.0)?;
+        let (key_len, rest) = if first & 1 == 1 { take_length(rest)? } else { (0, rest) };
+        let (key, rest) = rest.split_at_checked(key_len)?;
+        let (value, rest) = rest.split_at_checked(first >> 1)?;
+        self.0 = rest;
+        Some(Item { key, value })
+    }
+}
+
+#[inline]
+fn take_length(bytes: &[u8]) -> Option<(usize, &[u8])> {
+    if let [short @ 0..0x80, rest @ ..] = bytes {
+        return Some((usize::from(*short), rest));
+    }
+    let (digits, rest) = bytes.split_at(bytes.iter().take(5).position(|byte| *byte < 0x80)? + 1);
+    Some((digits.iter().rev().fold(0, |n, digit| n << 7 | usize::from(digit & 0x7f)), rest))
+}
+
+/// The run without its first items.
+pub(super) fn skip(run: &[u8], items: usize) -> &[u8] {
+    let mut rest = Run(run);
+    rest.by_ref().take(items).for_each(drop);
+    rest.0
+}
+
+/// The bytes of some items in a run of `len` items.
+pub(super) fn span(run: &[u8], len: usize, ranks: Range<usize>) -> Range<usize> {
+    let from_start = if ranks.start < len { skip(run, ranks.start) } else { &[] };
+    let from_end = if ranks.end < len { skip(from_start, ranks.len()) } else { &[] };
+    run.len() - from_start.len()..run.len() - from_end.len()
+}
+
+/// The number of items with smaller keys, and the value of the key itself.
+pub(super) fn search<'a>(run: &'a [u8], key: &[u8]) -> (usize, Option<&'a [u8]>) {
+    let mut rank = 0;
+    for item in Run(run) {
+        match compare(item.key, key) {
+            Ordering::Less => rank += 1,
+            Ordering::Equal => return (rank, Some(item.value)),
+            Ordering::Greater => break,
+        }
+    }
+    (rank, None)
+}
+
+/// Most keys differ in their first bytes, which saves the call of `memcmp`.
+#[inline]
+fn compare(a: &[u8], b: &[u8]) -> Ordering {
+    match (a.first_chunk(), b.first_chunk()) {
+        (Some(a), Some(b)) if a != b => u64::from_be_bytes(*a).cmp(&u64::from_be_bytes(*b)),
+        _ => a.cmp(b),
+    }
+}

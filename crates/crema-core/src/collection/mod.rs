@@ -1,0 +1,360 @@
+//! The one structure behind hashes, lists, sets, sorted sets and streams. See `docs/design/collections.md`.
+//!
+//! ```text
+//!   small:  record = key, items, trailer            "flat"
+//!   large:  record = key, trailer --> Tree of items
+//! ```
+//!
+//! A collection is a sequence of *items*. The *rank* of an item is its position, from 0. If a type keeps its items in the
+//! order of their keys, it can also find them by key. The key of an item is internal, and is not a Redis key.
+
+mod item;
+mod tree;
+
+pub(crate) use item::{Item, Run};
+pub use tree::{Garbage, Tree};
+
+use crate::value_type::ValueType;
+use std::ops::Range;
+
+/// With more bytes of items, a flat collection becomes a tree. Each change of a flat one copies it.
+const MAX_FLAT_BYTES: usize = 2048;
+/// With fewer bytes, a tree becomes flat again.
+const MIN_TREE_BYTES: usize = MAX_FLAT_BYTES / 4;
+/// Room for a change and the trailer, so that an opened collection rarely allocates twice.
+const SPARE_BYTES: usize = 192;
+
+/// How a type has arranged its items, by the names of OBJECT ENCODING. Clients see it in the order of elements. It does
+/// not say whether the collection is flat.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Encoding {
+    Listpack,
+    Intset,
+    Hashtable,
+    Skiplist,
+    Quicklist,
+    Stream,
+}
+
+impl Encoding {
+    /// Records store the position in this list.
+    const ALL: [(Encoding, &str); 6] = [
+        (Encoding::Listpack, "listpack"),
+        (Encoding::Intset, "intset"),
+        (Encoding::Hashtable, "hashtable"),
+        (Encoding::Skiplist, "skiplist"),
+        (Encoding::Quicklist, "quicklist"),
+        (Encoding::Stream, "stream"),
+    ];
+
+    pub(crate) fn name(self) -> &'static str {
+        Self::ALL[self as usize].1
+    }
+}
+
+/// The end of a collection's bytes: next expiry (`u64`) if flagged, number of flat items (`u16`), encoding, type.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Trailer {
+    pub(crate) kind: ValueType,
+    pub(crate) encoding: Encoding,
+    /// See [`Collection::next_expiry`].
+    pub(crate) next_expiry: u64,
+    flat_len: usize,
+}
+
+impl Trailer {
+    /// In the byte of the encoding.
+    const EXPIRES: u8 = 0x80;
+
+    /// Also returns the flat items.
+    pub(crate) fn parse(bytes: &[u8]) -> Option<(Trailer, &[u8])> {
+        let (mut rest, [low, high, encoding, kind]) = bytes.split_last_chunk()?;
+        let mut next_expiry = 0;
+        if encoding & Self::EXPIRES != 0 {
+            let (items, at) = rest.split_last_chunk()?;
+            (rest, next_expiry) = (items, u64::from_le_bytes(*at));
+        }
+        let encoding = Encoding::ALL.get(usize::from(encoding & !Self::EXPIRES))?.0;
+        let flat_len = u16::from_le_bytes([*low, *high]).into();
+        Some((Trailer { kind: ValueType::of_collection(*kind)?, encoding, next_expiry, flat_len }, rest))
+    }
+
+    fn append_to(self, bytes: &mut Vec<u8>) {
+        let mut encoding = self.encoding as u8;
+        if self.next_expiry != 0 {
+            bytes.extend_from_slice(&self.next_expiry.to_le_bytes());
+            encoding |= Self::EXPIRES;
+        }
+        let [low, high] = (self.flat_len as u16).to_le_bytes();
+        bytes.extend_from_slice(&[low, high, encoding, self.kind.code()]);
+    }
+}
+
+/// Checks a collection from a snapshot.
+pub(crate) fn is_well_formed(bytes: &[u8], tree: Option<&Tree>) -> bool {
+    Trailer::parse(bytes).is_some_and(|(trailer, flat)| {
+        let mut run = Run(flat);
+        let is_whole = run.by_ref().count() == trailer.flat_len && run.0.is_empty();
+        let in_one_place = tree.map_or(!flat.is_empty(), |tree| flat.is_empty() && tree.len() > 0);
+        is_whole && in_one_place && flat.len() <= MAX_FLAT_BYTES
+    })
+}
+
+/// A private copy of a key's items. It is cheap, because a large one shares its tree. An absent key is an empty collection.
+#[derive(Clone, Debug)]
+pub(crate) struct Collection {
+    trailer: Trailer,
+    /// Empty if there is a tree.
+    flat: Vec<u8>,
+    tree: Option<Tree>,
+    changed: bool,
+    garbage: Vec<Garbage>,
+}
+
+impl Collection {
+    pub(crate) fn new(kind: ValueType) -> Collection {
+        let encoding = match kind {
+            ValueType::LIST => Encoding::Quicklist,
+            ValueType::SET => Encoding::Intset,
+            ValueType::STREAM => Encoding::Stream,
+            _ => Encoding::Listpack,
+        };
+        let trailer = Trailer { kind, encoding, next_expiry: 0, flat_len: 0 };
+        Collection { trailer, flat: Vec::new(), tree: None, changed: false, garbage: Vec::new() }
+    }
+
+    /// `None` if the tree is lent.
+    pub(crate) fn from_parts(bytes: &[u8], tree: Option<&Tree>) -> Option<Collection> {
+        if tree.is_some_and(Tree::is_lent) {
+            return None;
+        }
+        let (trailer, items) = Trailer::parse(bytes)?;
+        let mut flat = Vec::with_capacity(if items.is_empty() { 0 } else { items.len() + SPARE_BYTES });
+        flat.extend_from_slice(items);
+        Some(Collection { trailer, flat, tree: tree.cloned(), changed: false, garbage: Vec::new() })
+    }
+
+    /// The bytes and the tree of its record.
+    pub(crate) fn into_parts(mut self) -> (Vec<u8>, Option<Tree>) {
+        if let Some(tree) = self.tree.take_if(|tree| tree.item_bytes() < MIN_TREE_BYTES) {
+            tree.iter_from(0).for_each(|item| item.append_to(&mut self.flat));
+            self.trailer.flat_len = tree.len();
+        }
+        self.trailer.append_to(&mut self.flat);
+        (self.flat, self.tree)
+    }
+
+    pub(crate) fn tree(&self) -> Option<&Tree> {
+        self.tree.as_ref()
+    }
+
+    pub(crate) fn is_changed(&self) -> bool {
+        self.changed
+    }
+
+    pub(crate) fn take_garbage(&mut self) -> Vec<Garbage> {
+        std::mem::take(&mut self.garbage)
+    }
+
+    pub(crate) fn kind(&self) -> ValueType {
+        self.trailer.kind
+    }
+
+    pub(crate) fn encoding(&self) -> Encoding {
+        self.trailer.encoding
+    }
+
+    /// Empties the collection for another encoding, and returns the old one.
+    pub(crate) fn restart(&mut self, encoding: Encoding) -> Collection {
+        let mut old = std::mem::replace(self, Collection::new(self.kind()));
+        (self.trailer.encoding, self.changed, self.garbage) = (encoding, true, old.take_garbage());
+        old
+    }
+
+    /// The earliest expiry of a hash's fields in log time; 0 if none expires.
+    pub(crate) fn next_expiry(&self) -> u64 {
+        self.trailer.next_expiry
+    }
+
+    pub(crate) fn set_next_expiry(&mut self, at: u64) {
+        self.changed |= at != self.trailer.next_expiry;
+        self.trailer.next_expiry = at;
+    }
+
+    // ---- by rank -----------------------------------------------------------------------------------------------
+
+    pub(crate) fn len(&self) -> usize {
+        self.tree.as_ref().map_or(self.trailer.flat_len, Tree::len)
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    pub(crate) fn at(&self, rank: usize) -> Option<Item<'_>> {
+        self.range(rank..usize::MAX).next()
+    }
+
+    pub(crate) fn iter(&self) -> Iter<'_> {
+        self.range(0..usize::MAX)
+    }
+
+    /// Like all methods, it ignores ranks beyond the end.
+    pub(crate) fn range(&self, ranks: Range<usize>) -> Iter<'_> {
+        Iter { flat: &self.flat, tree: self.tree(), ranks: self.limit(ranks), ..Iter::default() }
+    }
+
+    pub(crate) fn push(&mut self, item: Item<'_>) {
+        self.insert(self.len(), item);
+    }
+
+    pub(crate) fn insert(&mut self, rank: usize, item: Item<'_>) {
+        self.write_over(rank..rank, item);
+    }
+
+    pub(crate) fn replace(&mut self, rank: usize, item: Item<'_>) {
+        self.write_over(rank..rank + 1, item);
+    }
+
+    /// Takes logarithmic time for any number of items.
+    pub(crate) fn remove(&mut self, ranks: Range<usize>) {
+        let ranks = self.limit(ranks);
+        if ranks.is_empty() {
+            return;
+        }
+        self.changed = true;
+        match &mut self.tree {
+            Some(tree) => tree.remove(ranks, &mut self.garbage),
+            None => {
+                self.flat.drain(item::span(&self.flat, self.trailer.flat_len, ranks.clone()));
+                self.trailer.flat_len -= ranks.len();
+            }
+        }
+    }
+
+    fn limit(&self, ranks: Range<usize>) -> Range<usize> {
+        let end = ranks.end.min(self.len());
+        ranks.start.min(end)..end
+    }
+
+    fn write_over(&mut self, old: Range<usize>, item: Item<'_>) {
+        let old = self.limit(old);
+        self.changed = true;
+        if self.tree.is_none() {
+            let bytes = item::span(&self.flat, self.trailer.flat_len, old.clone());
+            if self.flat.len() - bytes.len() + item.encoded_len() <= MAX_FLAT_BYTES {
+                self.trailer.flat_len += 1 - old.len();
+                return item.write_over(&mut self.flat, bytes);
+            }
+            self.trailer.flat_len = 0;
+        }
+        self.tree.get_or_insert_with(|| Tree::leaf(std::mem::take(&mut self.flat))).put(old, item);
+    }
+
+    // ---- by key, if the items are in the order of their keys ---------------------------------------------------
+
+    /// The number of items with smaller keys, and the value of the key itself.
+    pub(crate) fn search(&self, key: &[u8]) -> (usize, Option<&[u8]>) {
+        self.tree.as_ref().map_or_else(|| item::search(&self.flat, key), |tree| tree.search(key))
+    }
+
+    pub(crate) fn get(&self, key: &[u8]) -> Option<&[u8]> {
+        self.search(key).1
+    }
+
+    /// The number of items with smaller keys.
+    pub(crate) fn rank(&self, key: &[u8]) -> usize {
+        self.search(key).0
+    }
+
+    /// The ranks of the items whose keys begin with `prefix`.
+    pub(crate) fn with_prefix(&self, prefix: &[u8]) -> Range<usize> {
+        let last = prefix.iter().rposition(|byte| *byte != u8::MAX);
+        let end = last.map_or(self.len(), |last| self.rank(&[&prefix[..last], &[prefix[last] + 1]].concat()));
+        self.rank(prefix)..end
+    }
+
+    /// Returns whether the key is new.
+    pub(crate) fn set(&mut self, key: &[u8], value: &[u8]) -> bool {
+        let (rank, old) = self.search(key);
+        let exists = old.is_some();
+        self.write_over(rank..rank + usize::from(exists), Item::new(key, value));
+        !exists
+    }
+
+    /// Returns whether the key existed.
+    pub(crate) fn delete(&mut self, key: &[u8]) -> bool {
+        let (rank, Some(_)) = self.search(key) else { return false };
+        self.remove(rank..rank + 1);
+        true
+    }
+}
+
+impl Tree {
+    pub(crate) fn iter_from(&self, rank: usize) -> Iter<'_> {
+        Iter { tree: Some(self), ranks: rank..self.len(), ..Iter::default() }
+    }
+}
+
+/// The items in a range of ranks. To skip items, choose a smaller range: that takes no time.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Iter<'a> {
+    flat: &'a [u8],
+    tree: Option<&'a Tree>,
+    /// Of the remaining items.
+    ranks: Range<usize>,
+    /// The rest of the first leaf.
+    front: Run<'a>,
+    /// The rest of the last leaf. Runs cannot be read backwards.
+    back: Vec<Item<'a>>,
+}
+
+impl<'a> Iter<'a> {
+    /// Runs backwards if `reverse` is set.
+    pub(crate) fn directed(mut self, reverse: bool) -> impl Iterator<Item = Item<'a>> {
+        std::iter::from_fn(move || if reverse { self.next_back() } else { self.next() })
+    }
+
+    fn leaf_at(&self, rank: usize) -> (&'a [u8], usize) {
+        self.tree.map_or((self.flat, rank), |tree| tree.leaf_at(rank))
+    }
+}
+
+impl<'a> Iterator for Iter<'a> {
+    type Item = Item<'a>;
+
+    #[inline]
+    fn next(&mut self) -> Option<Item<'a>> {
+        let rank = self.ranks.next()?;
+        if self.front.0.is_empty() {
+            let (leaf, before) = self.leaf_at(rank);
+            self.front = Run(item::skip(leaf, before));
+        }
+        self.front.next()
+    }
+
+    fn size_hint(&self) -> (usize, Option<usize>) {
+        self.ranks.size_hint()
+    }
+}
+
+impl<'a> DoubleEndedIterator for Iter<'a> {
+    fn next_back(&mut self) -> Option<Item<'a>> {
+        if self.ranks.len() == 1 && self.back.is_empty() {
+            return self.next();
+        }
+        let rank = self.ranks.next_back()?;
+        if self.back.is_empty() {
+            let (leaf, before) = self.leaf_at(rank);
+            let wanted_before = before.min(self.ranks.len());
+            self.back.reserve(wanted_before + 1);
+            self.back.extend(Run(item::skip(leaf, before - wanted_before)).take(wanted_before + 1));
+        }
+        self.back.pop()
+    }
+}
+
+impl ExactSizeIterator for Iter<'_> {}
+
+#[cfg(test)]
+mod tests;

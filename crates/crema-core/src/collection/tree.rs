@@ -1,0 +1,392 @@
+//! The items of a large collection: a B+tree that counts its items, and copies a shared node before it changes it.
+//!
+//! ```text
+//!   Tree { first bytes of its first key, totals, node } --> inner node: [Tree, Tree, …]
+//!                                                       \-> leaf: a run of items
+//! ```
+//!
+//! A clone takes constant time. The shape of a tree differs between replicas, so no result may depend on it.
+
+use super::item::{self, Item, Run};
+use std::any::Any;
+use std::ops::{Add, Range, RangeInclusive, Sub};
+use std::sync::Arc;
+
+const MAX_CHILDREN: usize = 32;
+/// A full leaf has a size in this range, unless it has only one item.
+const LEAF_BYTES: RangeInclusive<usize> = 1024..=8192;
+/// Items that a full leaf should have at least. Few make a search fast.
+const LEAF_ITEMS_WITH_KEYS: usize = 16;
+/// Lists are not searched by key, and many items share the cost of a leaf.
+const LEAF_ITEMS_WITHOUT_KEYS: usize = 128;
+/// Accounted bytes of a root beside its items.
+const ROOT_BYTES: usize = 128;
+
+/// Memory that takes long to free. Drop it on another thread.
+pub type Garbage = Arc<dyn Any + Send + Sync>;
+
+/// See the module documentation.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Tree {
+    prefix: Prefix,
+    totals: Totals,
+    node: Node,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Node {
+    Leaf(Arc<Vec<u8>>),
+    /// No child is empty.
+    Inner(Arc<Vec<Tree>>),
+    /// See [`Tree::lend`].
+    Lent,
+}
+
+/// The first 16 bytes of a key, filled up with zeros.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct Prefix(u64, u64);
+
+impl Prefix {
+    fn of(key: &[u8]) -> Prefix {
+        let (mut bytes, len) = ([0; 16], key.len().min(16));
+        bytes[..len].copy_from_slice(&key[..len]);
+        let number = u128::from_be_bytes(bytes);
+        Prefix((number >> 64) as u64, number as u64)
+    }
+}
+
+/// Sums over items.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Totals {
+    len: usize,
+    bytes: usize,
+    digest: u64,
+}
+
+impl Totals {
+    fn of_item(item: Item<'_>) -> Totals {
+        Totals { len: 1, bytes: item.encoded_len(), digest: item.digest() }
+    }
+
+    fn of_run(run: &[u8]) -> Totals {
+        Run(run).map(Totals::of_item).fold(Totals::default(), Totals::add)
+    }
+
+    fn of_trees(trees: &[Tree]) -> Totals {
+        trees.iter().fold(Totals::default(), |sum, tree| sum + tree.totals)
+    }
+}
+
+impl Add for Totals {
+    type Output = Totals;
+    fn add(self, other: Totals) -> Totals {
+        let digest = self.digest.wrapping_add(other.digest);
+        Totals { len: self.len + other.len, bytes: self.bytes + other.bytes, digest }
+    }
+}
+
+impl Sub for Totals {
+    type Output = Totals;
+    fn sub(self, other: Totals) -> Totals {
+        let digest = self.digest.wrapping_sub(other.digest);
+        Totals { len: self.len - other.len, bytes: self.bytes - other.bytes, digest }
+    }
+}
+
+impl Default for Tree {
+    fn default() -> Tree {
+        Tree::leaf(Vec::new())
+    }
+}
+
+impl Tree {
+    pub(super) fn leaf(run: Vec<u8>) -> Tree {
+        let prefix = Prefix::of(Run(&run).next().unwrap_or_default().key);
+        Tree { prefix, totals: Totals::of_run(&run), node: Node::Leaf(Arc::new(run)) }
+    }
+
+    fn inner(children: Vec<Tree>) -> Tree {
+        Tree { prefix: children[0].prefix, totals: Totals::of_trees(&children), node: Node::Inner(Arc::new(children)) }
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.totals.len
+    }
+
+    /// Bytes of the encoded items.
+    pub(crate) fn item_bytes(&self) -> usize {
+        self.totals.bytes
+    }
+
+    /// About its resident memory. It depends only on the items, so that all replicas agree.
+    pub(crate) fn accounted_bytes(&self) -> u64 {
+        let nodes = self.totals.bytes / if self.has_keys() { 4 } else { 16 };
+        (ROOT_BYTES + self.totals.bytes + nodes) as u64
+    }
+
+    /// Covers the items, but not their order.
+    pub(crate) fn digest(&self) -> u64 {
+        self.totals.digest
+    }
+
+    /// Releases the nodes and keeps the totals. A clone can then change the nodes without copying them.
+    pub(crate) fn lend(&mut self) {
+        self.node = Node::Lent;
+    }
+
+    pub(super) fn is_lent(&self) -> bool {
+        matches!(self.node, Node::Lent)
+    }
+
+    /// Keeps the nodes in memory, if freeing them takes long.
+    pub(crate) fn garbage(&self) -> Option<Garbage> {
+        if let Node::Inner(children) = &self.node { Some(children.clone()) } else { None }
+    }
+
+    fn has_keys(&self) -> bool {
+        self.prefix != Prefix::default()
+    }
+
+    /// The leaf with the item at `rank`, and the item's rank in it.
+    pub(super) fn leaf_at(&self, rank: usize) -> (&[u8], usize) {
+        match &self.node {
+            Node::Leaf(run) => (run, rank),
+            Node::Inner(children) => {
+                let (index, first) = child_at(children, self.len(), rank);
+                children[index].leaf_at(rank - first)
+            }
+            Node::Lent => (&[], 0),
+        }
+    }
+
+    fn first_key(&self) -> &[u8] {
+        Run(self.leaf_at(0).0).next().unwrap_or_default().key
+    }
+
+    /// As [`item::search`].
+    pub(super) fn search(&self, key: &[u8]) -> (usize, Option<&[u8]>) {
+        let prefix = Prefix::of(key);
+        let starts_before = |tree: &Tree| tree.prefix.cmp(&prefix).then_with(|| tree.first_key().cmp(key)).is_le();
+        let (mut tree, mut first) = (self, 0);
+        while let Node::Inner(children) = &tree.node {
+            let index = children[1..].partition_point(starts_before);
+            first += children[..index].iter().map(Tree::len).sum::<usize>();
+            tree = &children[index];
+        }
+        let (rank, value) = item::search(tree.leaf_at(0).0, key);
+        (first + rank, value)
+    }
+
+    pub(crate) fn push(&mut self, item: Item<'_>) {
+        self.put(self.len()..self.len(), item);
+    }
+
+    /// Replaces the items at `old`: none or one.
+    pub(super) fn put(&mut self, old: Range<usize>, item: Item<'_>) {
+        let mut siblings = self.put_below(old, item);
+        if !siblings.is_empty() {
+            siblings.insert(0, self.clone());
+            *self = Tree::inner(siblings);
+        }
+    }
+
+    /// Returns the new trees that follow this one, if it has split.
+    fn put_below(&mut self, old: Range<usize>, item: Item<'_>) -> Vec<Tree> {
+        let Node::Inner(children) = &mut self.node else { return self.put_in_leaf(old, item) };
+        let children = Arc::make_mut(children);
+        // A new item joins the item before it.
+        let (index, first) = child_at(children, self.totals.len, old.end.saturating_sub(1));
+        let before = children[index].totals;
+        let siblings = children[index].put_below(old.start - first..old.end - first, item);
+        self.totals = self.totals - before + children[index].totals + Totals::of_trees(&siblings);
+        self.prefix = children[0].prefix;
+        if siblings.is_empty() && children[index].totals.bytes >= before.bytes {
+            return siblings;
+        }
+        let changed = index..index + 1 + siblings.len();
+        children.reserve_exact(siblings.len());
+        children.splice(index + 1..index + 1, siblings);
+        merge_small(children, changed);
+        self.split()
+    }
+
+    fn put_in_leaf(&mut self, old: Range<usize>, item: Item<'_>) -> Vec<Tree> {
+        let new = Totals::of_item(item);
+        // An item at an end of a full leaf starts a new one. So leaves stay full in a list that grows.
+        if (old.end == 0 || old.start == self.len()) && self.is_too_much(self.totals + new) {
+            let mut alone = Tree::default();
+            alone.push(item);
+            return vec![if old.end == 0 { std::mem::replace(self, alone) } else { alone }];
+        }
+        let Node::Leaf(run) = &mut self.node else { return Vec::new() };
+        let run = Arc::make_mut(run);
+        if old.start == 0 {
+            self.prefix = Prefix::of(item.key);
+        }
+        let old = item::span(run, self.totals.len, old);
+        self.totals = self.totals - Totals::of_run(&run[old.clone()]) + new;
+        run.reserve_exact(allocation(self.totals.bytes).saturating_sub(run.len()));
+        item.write_over(run, old);
+        shrink(run);
+        self.split()
+    }
+
+    /// The size of a full leaf is a power of two, which allocators serve without waste.
+    fn max_leaf_bytes(&self, totals: Totals) -> usize {
+        let items = if self.has_keys() { LEAF_ITEMS_WITH_KEYS } else { LEAF_ITEMS_WITHOUT_KEYS };
+        (totals.bytes / totals.len.max(1) * items).next_power_of_two().clamp(*LEAF_BYTES.start(), *LEAF_BYTES.end())
+    }
+
+    fn is_too_much(&self, for_leaf: Totals) -> bool {
+        for_leaf.len > 1 && for_leaf.bytes > self.max_leaf_bytes(for_leaf)
+    }
+
+    /// Halves the node until no part is too large. Returns all parts except the first.
+    fn split(&mut self) -> Vec<Tree> {
+        let is_too_much = self.is_too_much(self.totals);
+        let mut second = match &mut self.node {
+            Node::Leaf(run) if is_too_much => {
+                let middle = run.len() - item::skip(run, self.totals.len / 2).len();
+                Tree::leaf(split_off(run, middle))
+            }
+            Node::Inner(children) if children.len() > MAX_CHILDREN => {
+                let middle = children.len() / 2;
+                Tree::inner(split_off(children, middle))
+            }
+            _ => return Vec::new(),
+        };
+        self.totals = self.totals - second.totals;
+        let (mut parts, last_parts) = (self.split(), second.split());
+        parts.push(second);
+        parts.extend(last_parts);
+        parts
+    }
+
+    /// Takes logarithmic time for any number of items, because whole subtrees become `garbage`.
+    pub(super) fn remove(&mut self, ranks: Range<usize>, garbage: &mut Vec<Garbage>) {
+        if ranks.len() == self.len() {
+            garbage.extend(std::mem::take(self).garbage());
+            return;
+        }
+        self.remove_below(ranks, garbage);
+        while let Node::Inner(children) = &self.node
+            && let [only] = &children[..]
+        {
+            *self = only.clone();
+        }
+    }
+
+    /// At least one item stays.
+    fn remove_below(&mut self, ranks: Range<usize>, garbage: &mut Vec<Garbage>) {
+        match &mut self.node {
+            Node::Leaf(run) => {
+                let run = Arc::make_mut(run);
+                let old = item::span(run, self.totals.len, ranks);
+                self.totals = self.totals - Totals::of_run(run.drain(old).as_slice());
+                shrink(run);
+                self.prefix = Prefix::of(self.first_key());
+            }
+            Node::Inner(children) => {
+                let children = Arc::make_mut(children);
+                let (start, mut first) = child_at(children, self.totals.len, ranks.start);
+                let mut index = start;
+                while first < ranks.end {
+                    let before = children[index].totals;
+                    let part = ranks.start.saturating_sub(first)..before.len.min(ranks.end - first);
+                    (self.totals, first) = (self.totals - before, first + before.len);
+                    if part.len() == before.len {
+                        garbage.extend(children.remove(index).garbage());
+                    } else {
+                        children[index].remove_below(part, garbage);
+                        (self.totals, index) = (self.totals + children[index].totals, index + 1);
+                    }
+                }
+                merge_small(children, start..index);
+                self.prefix = children[0].prefix;
+            }
+            Node::Lent => {}
+        }
+    }
+
+    /// Copies the content of the next node into this one, if both fill at most half a node.
+    fn absorb(&mut self, next: &Tree) -> bool {
+        let both = self.totals + next.totals;
+        let max_leaf_bytes = self.max_leaf_bytes(both);
+        match (&mut self.node, &next.node) {
+            (Node::Leaf(a), Node::Leaf(b)) if both.bytes <= max_leaf_bytes / 2 => {
+                *a = Arc::new([&a[..], &b[..]].concat());
+            }
+            (Node::Inner(a), Node::Inner(b)) if a.len() + b.len() <= MAX_CHILDREN / 2 => {
+                let mut children = [&a[..], &b[..]].concat();
+                merge_small(&mut children, a.len()..a.len());
+                *a = Arc::new(children);
+            }
+            _ => return false,
+        }
+        self.totals = both;
+        true
+    }
+}
+
+/// The index of the child with the item at `rank`, and the rank of its first item. The children have `len` items.
+fn child_at(children: &[Tree], len: usize, rank: usize) -> (usize, usize) {
+    // Queues mostly use the last child or the first.
+    let last = children.len() - 1;
+    if rank >= len - children[last].len() {
+        return (last, len - children[last].len());
+    }
+    let (mut index, mut first) = (0, 0);
+    while first + children[index].len() <= rank {
+        (index, first) = (index + 1, first + children[index].len());
+    }
+    (index, first)
+}
+
+/// Merges the changed children with their neighbours, where they are small.
+fn merge_small(children: &mut Vec<Tree>, changed: Range<usize>) {
+    for index in (changed.start.saturating_sub(1)..changed.end).rev() {
+        if let Some([child, next]) = children.get_mut(index..index + 2)
+            && child.absorb(next)
+        {
+            children.remove(index + 1);
+        }
+    }
+}
+
+/// Both parts get new allocations, because allocators rarely shrink one.
+fn split_off<T: Clone>(all: &mut Arc<Vec<T>>, at: usize) -> Vec<T> {
+    let second = all[at..].to_vec();
+    *all = Arc::new(all[..at].to_vec());
+    second
+}
+
+/// Allocators have four sizes for each power of two.
+fn allocation(bytes: usize) -> usize {
+    if bytes > *LEAF_BYTES.end() { bytes } else { bytes.next_multiple_of((bytes.next_power_of_two() / 8).max(16)) }
+}
+
+fn shrink(run: &mut Vec<u8>) {
+    if allocation(run.len()) < run.capacity() / 8 * 5 {
+        *run = run.to_vec();
+    }
+}
+
+#[cfg(test)]
+impl Tree {
+    /// Checks the totals and prefixes of all nodes. Returns the depth and the allocated bytes.
+    pub(super) fn check(&self) -> (usize, usize) {
+        assert_eq!(self.prefix, Prefix::of(self.first_key()));
+        let own = size_of::<Tree>() + 48;
+        let Node::Inner(children) = &self.node else {
+            let Node::Leaf(run) = &self.node else { panic!("the tree is lent") };
+            assert_eq!(self.totals, Totals::of_run(run));
+            assert!(self.len() == 1 || run.len() <= *LEAF_BYTES.end());
+            return (1, own + allocation(run.capacity()));
+        };
+        assert_eq!(self.totals, Totals::of_trees(children));
+        assert!(children.len() <= MAX_CHILDREN && children.iter().all(|child| child.len() > 0));
+        let below: Vec<_> = children.iter().map(Tree::check).collect();
+        assert!(below.iter().all(|(depth, _)| *depth == below[0].0));
+        (below[0].0 + 1, own + below.iter().map(|(_, bytes)| bytes).sum::<usize>())
+    }
+}

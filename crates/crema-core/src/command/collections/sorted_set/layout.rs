@@ -1,0 +1,192 @@
+//! Finds and changes members in both encodings. Ranks here count members, not items.
+
+use super::super::members::{INDEX, index_key, member_of};
+use super::score::{from_sortable, pack, sortable, unpack};
+use super::*;
+
+/// Begins the keys of the items that are in the order of scores.
+const ORDER: u8 = INDEX + 1;
+/// The value of such an item if its score is -0, which sorts like 0.
+const NEGATIVE_ZERO: &[u8] = b"-";
+/// Limits of the encoding without an index, as in Redis.
+const MAX_SMALL_LEN: usize = 128;
+const MAX_SMALL_MEMBER_BYTES: usize = 64;
+
+/// A member and its score.
+pub(crate) type Scored<'a> = (&'a [u8], f64);
+
+pub(super) fn has_index(set: &Collection) -> bool {
+    set.encoding() == Encoding::Skiplist
+}
+
+pub(crate) fn len(set: &Collection) -> usize {
+    set.len() - index_len(set)
+}
+
+fn index_len(set: &Collection) -> usize {
+    if has_index(set) { set.len() / 2 } else { 0 }
+}
+
+/// The ranks of the items that keep these members in order.
+fn item_ranks(set: &Collection, ranks: Range<usize>) -> Range<usize> {
+    ranks.start + index_len(set)..ranks.end + index_len(set)
+}
+
+fn order_key(member: &[u8], score: f64) -> Vec<u8> {
+    [&[ORDER][..], &sortable(score).to_be_bytes(), member].concat()
+}
+
+fn order_value(score: f64) -> &'static [u8] {
+    if score == 0.0 && score.is_sign_negative() { NEGATIVE_ZERO } else { &[] }
+}
+
+/// Reads any item of the set.
+pub(super) fn decode<'a>(set: &Collection, item: Item<'a>) -> Scored<'a> {
+    match item.key.split_first_chunk::<9>() {
+        _ if !has_index(set) => (item.key, unpack(item.value)),
+        Some(([ORDER, ..], member)) if item.value == NEGATIVE_ZERO => (member, -0.0),
+        Some(([ORDER, score @ ..], member)) => (member, from_sortable(u64::from_be_bytes(*score))),
+        _ => (member_of(item.key), unpack(item.value)),
+    }
+}
+
+/// The order of a sorted set.
+pub(crate) fn compare(a: Scored<'_>, b: Scored<'_>) -> Ordering {
+    (sortable(a.1), a.0).cmp(&(sortable(b.1), b.0))
+}
+
+/// All members, in order.
+pub(crate) fn members(set: &Collection) -> impl Iterator<Item = Scored<'_>> {
+    members_at(set, 0..len(set), false)
+}
+
+pub(crate) fn members_at(set: &Collection, ranks: Range<usize>, reverse: bool) -> impl Iterator<Item = Scored<'_>> {
+    set.range(item_ranks(set, ranks)).directed(reverse).map(|item| decode(set, item))
+}
+
+pub(crate) fn score_of(set: &Collection, member: &[u8]) -> Option<f64> {
+    if has_index(set) {
+        set.get(&index_key(member)).map(unpack)
+    } else {
+        set.iter().find(|item| item.key == member).map(|item| unpack(item.value))
+    }
+}
+
+/// The number of members before this one, which need not exist.
+pub(super) fn rank_of(set: &Collection, member: &[u8], score: f64) -> usize {
+    if has_index(set) {
+        set.rank(&order_key(member, score)).saturating_sub(index_len(set))
+    } else {
+        members(set).take_while(|other| compare(*other, (member, score)).is_lt()).count()
+    }
+}
+
+/// The number of members with lower scores.
+pub(crate) fn count_below(set: &Collection, score: f64) -> usize {
+    rank_of(set, &[], score)
+}
+
+/// Sets the score, which must not be NaN. Returns whether the member is new.
+pub(crate) fn insert(set: &mut Collection, member: &[u8], score: f64) -> bool {
+    let old = score_of(set, member);
+    put(set, member, old, score);
+    old.is_none()
+}
+
+/// As [`insert`], for a caller that knows the old score.
+pub(super) fn put(set: &mut Collection, member: &[u8], old: Option<f64>, score: f64) {
+    if let Some(old) = old {
+        remove_from_order(set, member, old);
+    } else if !has_index(set) && (set.len() >= MAX_SMALL_LEN || member.len() > MAX_SMALL_MEMBER_BYTES) {
+        let small = set.restart(Encoding::Skiplist);
+        fill(set, &members(&small).collect::<Vec<_>>());
+    }
+    if has_index(set) {
+        set.set(&index_key(member), &pack(score));
+        set.set(&order_key(member, score), order_value(score));
+    } else {
+        insert_small(set, rank_of(set, member, score), (member, score));
+    }
+}
+
+fn insert_small(set: &mut Collection, rank: usize, (member, score): Scored<'_>) {
+    // The sum turns -0 into 0, as a listpack of Redis does.
+    set.insert(rank, Item::new(member, &pack(score + 0.0)));
+}
+
+/// A new set of different members, which are in order.
+pub(super) fn from_sorted(sorted: &[Scored<'_>], work: &mut Work) -> Done<Collection> {
+    count_fill(sorted, work)?;
+    let mut set = Collection::new(SORTED_SET);
+    if sorted.len() > MAX_SMALL_LEN || sorted.iter().any(|(member, _)| member.len() > MAX_SMALL_MEMBER_BYTES) {
+        set.restart(Encoding::Skiplist);
+    }
+    fill(&mut set, sorted);
+    Ok(set)
+}
+
+fn count_fill(sorted: &[Scored<'_>], work: &mut Work) -> Done {
+    work.lookups(2 * sorted.len())?;
+    sorted.iter().try_for_each(|(member, _)| work.visit(2 * member.len()))
+}
+
+/// The set must be empty.
+fn fill(set: &mut Collection, sorted: &[Scored<'_>]) {
+    if !has_index(set) {
+        return sorted.iter().enumerate().for_each(|(rank, scored)| insert_small(set, rank, *scored));
+    }
+    let mut index: Vec<_> = sorted.iter().map(|&(member, score)| (index_key(member), score)).collect();
+    index.sort_unstable_by(|a, b| a.0.cmp(&b.0));
+    index.into_iter().for_each(|(key, score)| set.push(Item::new(&key, &pack(score))));
+    sorted.iter().for_each(|&(member, score)| set.push(Item::new(&order_key(member, score), order_value(score))));
+}
+
+/// Returns whether the member existed.
+pub(super) fn remove(set: &mut Collection, member: &[u8]) -> bool {
+    let Some(score) = score_of(set, member) else { return false };
+    remove_from_order(set, member, score);
+    if has_index(set) {
+        set.delete(&index_key(member));
+    }
+    true
+}
+
+fn remove_from_order(set: &mut Collection, member: &[u8], score: f64) {
+    let rank = if has_index(set) { set.rank(&order_key(member, score)) } else { rank_of(set, member, score) };
+    set.remove(rank..rank + 1);
+}
+
+/// Works on the removed members or on the remaining ones, whichever are fewer. A failure changes nothing.
+pub(super) fn remove_ranks(set: &mut Collection, ranks: Range<usize>, work: &mut Work) -> Done {
+    let mut index_keys = Vec::new();
+    if has_index(set) {
+        if ranks.len() > len(set) / 2 {
+            return refill_without(set, ranks, work);
+        }
+        work.lookups(2 * ranks.len())?;
+        for (member, _) in members_at(set, ranks.clone(), false) {
+            work.visit(2 * member.len())?;
+            index_keys.push(index_key(member));
+        }
+    }
+    set.remove(item_ranks(set, ranks));
+    for key in index_keys {
+        set.delete(&key);
+    }
+    Ok(())
+}
+
+fn refill_without(set: &mut Collection, ranks: Range<usize>, work: &mut Work) -> Done {
+    let old = set.clone();
+    let mut kept = list(&old, 0..ranks.start, work)?;
+    kept.extend(list(&old, ranks.end..len(&old), work)?);
+    count_fill(&kept, work)?;
+    set.remove(0..usize::MAX);
+    fill(set, &kept);
+    Ok(())
+}
+
+pub(super) fn list<'a>(set: &'a Collection, ranks: Range<usize>, work: &mut Work) -> Done<Vec<Scored<'a>>> {
+    work.visit(ranks.len() * 2 * size_of::<Scored<'_>>())?;
+    Ok(members_at(set, ranks, false).collect())
+}

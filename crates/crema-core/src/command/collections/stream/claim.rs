@@ -1,0 +1,173 @@
+//! The commands that acknowledge pending entries, or give them to another consumer.
+
+use super::group::LOOKUPS_PER_CHANGE;
+use super::*;
+
+const DEFAULT_COUNT: usize = 100;
+/// The limit of Redis.
+const MAX_COUNT: i64 = i64::MAX / 16;
+/// XAUTOCLAIM examines at most COUNT times this many pending entries.
+const EXAMINED_PER_COUNT: usize = 10;
+
+pub(super) fn xack(call: &mut Call<'_>, db: &mut Writing<'_, '_>) -> Done {
+    let acknowledged = db.update(call.arg(1), STREAM, None, |stream| {
+        let Some(group) = Group::find(stream, call.arg(2)) else { return Ok(0) };
+        let ids: Vec<Id> = call.args.from(3).map(Id::parse).collect::<Done<_>>()?;
+        call.work.lookups(ids.len() * LOOKUPS_PER_CHANGE)?;
+        Ok(ids.into_iter().filter(|id| group.acknowledge(stream, *id)).count())
+    })?;
+    call.out.count(acknowledged);
+    Ok(())
+}
+
+pub(super) fn xclaim(call: &mut Call<'_>, db: &mut Writing<'_, '_>) -> Done {
+    let time = db.time();
+    db.update(call.arg(1), STREAM, None, |stream| {
+        let group = group_of_command(call, stream)?;
+        let ids: Vec<Id> = call.args.from(5).map_while(|text| Id::parse(text).ok()).collect();
+        let mut rules = Rules::new(call, time)?;
+        rules.parse_xclaim_options(call, 5 + ids.len())?;
+        let (mut plan, mut claimed) = (Plan::new(group, call.arg(3), time.log_time), Vec::new());
+        plan.group.last_id = group.last_id.max(rules.last_id);
+        for id in ids {
+            claimed.extend(rules.claim(stream, id, &mut plan, &mut call.work)?);
+        }
+        rules.reply(call, claimed)?;
+        plan.check(call)?;
+        plan.commit(stream);
+        Ok(())
+    })
+}
+
+pub(super) fn xautoclaim(call: &mut Call<'_>, db: &mut Writing<'_, '_>) -> Done {
+    let mut rules = Rules::new(call, db.time())?;
+    let ids = Interval::parse(call.arg(5), b"+")?;
+    let count = rules.parse_xautoclaim_options(call)?;
+    db.update(call.arg(1), STREAM, None, |stream| {
+        let group = group_of_command(call, stream)?;
+        let (mut plan, mut claimed) = (Plan::new(group, call.arg(3), rules.time.log_time), Vec::new());
+        let mut cursor = Id::ZERO;
+        for (examined, id) in group.pending_ids(stream, None, ids).enumerate() {
+            if claimed.len() + plan.deleted.len() == count || examined / EXAMINED_PER_COUNT == count {
+                cursor = id;
+                break;
+            }
+            claimed.extend(rules.claim(stream, id, &mut plan, &mut call.work)?);
+        }
+        call.out.array(3);
+        cursor.reply(&mut call.out);
+        rules.reply(call, claimed)?;
+        reply_ids(&mut call.out, plan.deleted.iter().copied());
+        plan.check(call)?;
+        plan.commit(stream);
+        Ok(())
+    })
+}
+
+/// Which entries a command claims, and how.
+struct Rules {
+    time: EntryTime,
+    min_idle_ms: i64,
+    /// JUSTID. Such a claim does not count as a delivery.
+    only_ids: bool,
+    /// Also claims entries that are not pending.
+    force: bool,
+    delivered_at: Moment,
+    delivery_count: Option<i64>,
+    /// The group moves forward to this ID.
+    last_id: Id,
+}
+
+impl Rules {
+    fn new(call: &Call<'_>, time: EntryTime) -> Done<Rules> {
+        let (min_idle_ms, delivered_at) = (number(call, 4, "min-idle-time")?, Moment::of(time.log_time));
+        Ok(Rules {
+            time,
+            min_idle_ms,
+            only_ids: false,
+            force: false,
+            delivered_at,
+            delivery_count: None,
+            last_id: Id::ZERO,
+        })
+    }
+
+    fn parse_xclaim_options(&mut self, call: &Call<'_>, start: usize) -> Done {
+        let now_ms = wall_ms(self.time);
+        let (mut at_ms, mut positions) = (now_ms, start..call.args.len());
+        while let Some(i) = positions.next() {
+            let mut has_value = || positions.next().is_some();
+            match &call.arg(i).to_ascii_lowercase()[..] {
+                b"force" => self.force = true,
+                b"justid" => self.only_ids = true,
+                b"idle" if has_value() => at_ms = now_ms.saturating_sub(number(call, i + 1, "IDLE option")?),
+                b"time" if has_value() => at_ms = number(call, i + 1, "TIME option")?,
+                b"lastid" if has_value() => self.last_id = Id::parse(call.arg(i + 1))?,
+                b"retrycount" if has_value() => {
+                    self.delivery_count = Some(number(call, i + 1, "RETRYCOUNT option")?).filter(|count| *count >= 0);
+                }
+                _ => return Err(Failure::Coded([b"ERR Unrecognized XCLAIM option '", call.arg(i), b"'"].concat())),
+            }
+        }
+        if (0..now_ms).contains(&at_ms) {
+            self.delivered_at = Moment::from_wall_ms(at_ms, self.time);
+        }
+        Ok(())
+    }
+
+    /// Returns the COUNT.
+    fn parse_xautoclaim_options(&mut self, call: &Call<'_>) -> Done<usize> {
+        let (mut count, mut positions) = (DEFAULT_COUNT, 6..call.args.len());
+        while let Some(i) = positions.next() {
+            if call.is(i, "justid") {
+                self.only_ids = true;
+                continue;
+            }
+            let value = call.arg(positions.next().filter(|_| call.is(i, "count")).ok_or(SYNTAX)?);
+            count = parse_i64(value).filter(|n| (1..=MAX_COUNT).contains(n)).ok_or("COUNT must be > 0")? as usize;
+        }
+        Ok(count)
+    }
+
+    /// Returns the entry if the plan's consumer gets it.
+    fn claim<'s>(
+        &self,
+        stream: &'s Collection,
+        id: Id,
+        plan: &mut Plan<'_>,
+        work: &mut Work,
+    ) -> Done<Option<Entry<'s>>> {
+        work.lookups(1)?;
+        let Some(entry) = entries::find(stream, id, work)? else {
+            plan.deleted.push(id);
+            return Ok(None);
+        };
+        // XCLAIM can name an ID twice.
+        let last = plan.deliveries.get(&id).copied().or_else(|| Some(plan.group.pending(stream, id)?.delivery));
+        let so_far = match last {
+            Some(last) if last.at.idle_ms(self.time.log_time) >= self.min_idle_ms => last.count,
+            None if self.force => 1,
+            _ => return Ok(None),
+        };
+        let count = self.delivery_count.unwrap_or(so_far.saturating_add((!self.only_ids).into()));
+        plan.deliver(id, Delivery { at: self.delivered_at, count });
+        Ok(Some(entry))
+    }
+
+    fn reply(&self, call: &mut Call<'_>, claimed: Vec<Entry<'_>>) -> Done {
+        if self.only_ids {
+            reply_ids(&mut call.out, claimed.iter().map(|entry| entry.id));
+            return Ok(());
+        }
+        entries::reply(call, claimed.into_iter())
+    }
+}
+
+fn number(call: &Call<'_>, i: usize, name: &str) -> Done<i64> {
+    parse_i64(call.arg(i)).ok_or_else(|| format!("Invalid {name} argument for {}", call.name.to_uppercase()).into())
+}
+
+fn reply_ids(out: &mut Output, ids: impl ExactSizeIterator<Item = Id>) {
+    out.array(ids.len());
+    ids.for_each(|id| id.reply(out));
+}

@@ -1,0 +1,33 @@
+//! Collections with a real driver, and in an older cluster. The simulator's tests cover the methods.
+
+use super::*;
+use crema_core::command::{Caller, OwnedArgs, Parsed, parse_any};
+
+#[tokio::test]
+async fn an_older_cluster_refuses_even_local_reads_of_collections() {
+    let (view, published, _table) = with_replica();
+    published.cell().open(1, 1, u64::MAX);
+    let view = Arc::new(ArcSwap::from_pointee(RoutingView { cluster_version: 5, ..view }));
+    let (client, _driver) = fake_driver(view, |_| Some(ClientResult::Reply(Reply::Nil)));
+    let client = open(client, Duration::from_secs(30)).await.unwrap();
+    for command in ["llen l", "lpush l a", "blpop l 0"] {
+        let args = OwnedArgs::new(command.split(' ').map(str::as_bytes));
+        let Ok(Parsed::One(op)) = parse_any(args.args(), Caller::default()) else { panic!("{command}") };
+        let result =
+            if op.is_write() { client.block(op).await } else { client.read(op, ReadLevel::Linearizable).await };
+        assert!(result.unwrap_err().to_string().contains("crema upgrade finalize"), "{command}");
+    }
+}
+
+#[tokio::test]
+async fn a_waiting_worker_gets_each_element_once() {
+    let cache = DistributedCache::new(CacheConfig::new(1, "127.0.0.1:0".parse().unwrap())).await.unwrap();
+    let list = cache.list::<String>("l");
+    for len in [0, 1, 100_000, 2] {
+        let element = "x".repeat(len);
+        let (popped, _) = tokio::try_join!(list.wait_pop_front(Duration::MAX), list.push_back(&element)).unwrap();
+        assert_eq!(popped, Some(element));
+    }
+    let (popped, _) = tokio::join!(list.wait_pop_front(Duration::MAX), cache.shutdown());
+    assert_eq!(popped, Err(CacheError::Stopped));
+}

@@ -1,0 +1,408 @@
+//! The blocking commands of this node's clients. See `docs/design/blocking.md`.
+//!
+//! ```text
+//!   Registering <--> Waiting --timeout--> Cancelling
+//!        \--------------\--------------------\--a reply--> Answered --delivered--> Confirming
+//!   each of them --the connection closes--> GivingBack
+//! ```
+//!
+//! The requests go through the gateway, like those of a client. So all writes are in one session: after a write has
+//! executed, no earlier one executes.
+
+use crate::effect::{ClientResult, Completion, Effects, Refusal};
+use crate::input::{ClientRequest, ConnId, ReadLevel, Token, WaitSignal};
+use crate::link::SMALL_BYTES;
+use bytes::Bytes;
+use crema_core::changes::Position;
+use crema_core::command::blocking::{Block, ChangeWaiter, Served, WaiterChange, WaiterReport, WaiterState};
+use crema_core::mutant::{Mutant, planted};
+use crema_core::waiters::{LEASE_MS, MAX_WAITERS, WaiterId};
+use crema_core::{MonoTime, Op, OpError, Reply, ShardId, Slot, encode_ops};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// Connection ids that no client has. The feed of changes uses the two highest ids. Reads and writes need separate
+/// connections, because a write would wait for an earlier read.
+const READS: ConnId = ConnId(u64::MAX - 2);
+const WRITES: ConnId = ConnId(u64::MAX - 3);
+
+const RENEW_AFTER: Duration = Duration::from_secs(1);
+/// Shorter than the lease, by more than the rates of two clocks may differ.
+const CERTAIN_FOR: Duration = Duration::from_millis(LEASE_MS * 85 / 100);
+/// Without a renewal for so long, waits end with an error. Their clients can then try another node.
+const GIVE_UP_AFTER: Duration = Duration::from_millis(3 * LEASE_MS);
+const DEADLINE: Duration = Duration::from_secs(5);
+
+type RequestId = (ConnId, Token);
+
+/// See the module documentation.
+#[derive(Debug, Default)]
+pub struct Waits {
+    process: u64,
+    /// By number.
+    waits: BTreeMap<u64, Wait>,
+    by_caller: BTreeMap<RequestId, u64>,
+    timeouts: BTreeSet<(MonoTime, u64)>,
+    shards: BTreeMap<ShardId, ShardWaits>,
+    /// Requests without a result, and when they were sent.
+    open: BTreeMap<RequestId, (Purpose, MonoTime)>,
+    unsent: Vec<ClientRequest>,
+    last_number: u64,
+    last_token: u64,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Purpose {
+    Wait(u64),
+    Renew(ShardId),
+    Fetch(ShardId),
+}
+
+#[derive(Debug)]
+struct Wait {
+    caller: RequestId,
+    shard: ShardId,
+    /// See [`Block::command`].
+    command: Bytes,
+    phase: Phase,
+    /// Its last request. Results of earlier ones are ignored.
+    request: RequestId,
+    began: MonoTime,
+    timeout: Option<MonoTime>,
+    /// If no request succeeds until then, the caller gets an unknown outcome.
+    deadline: Option<MonoTime>,
+    /// The result if it is not served. Known from the first registration on.
+    unserved: Option<Reply>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Phase {
+    /// `is_served`: a [`Served`] read has reported this waiter before the answer to its [`Block`] arrived.
+    Registering {
+        is_served: bool,
+    },
+    Waiting,
+    Cancelling,
+    Answered,
+    Confirming,
+    GivingBack,
+}
+
+const REGISTERING: Phase = Phase::Registering { is_served: false };
+
+#[derive(Debug, Default)]
+struct ShardWaits {
+    /// Any slot of the shard.
+    slot: Slot,
+    /// In all phases.
+    count: usize,
+    /// Those in [`Phase::Waiting`]. All were registered under `lease`.
+    waiting: BTreeSet<u64>,
+    lease: Option<Position>,
+    /// When the last request was sent that has renewed the lease.
+    renewed: MonoTime,
+    is_renewing: bool,
+    fetching: Option<RequestId>,
+    /// See [`Served::after`].
+    fetched: u64,
+}
+
+impl Waits {
+    /// `process` must differ from that of all other nodes and starts.
+    pub fn new(process: u64) -> Waits {
+        Waits { process, ..Waits::default() }
+    }
+
+    /// The number of waits, in all phases.
+    pub fn count(&self) -> usize {
+        self.waits.len()
+    }
+
+    /// Takes a caller's request with a [`Block`] operation.
+    pub fn begin(&mut self, request: &ClientRequest, block: Block<'_>, now: MonoTime, out: &mut Effects) {
+        let ClientRequest { conn, token, shard, deadline, .. } = *request;
+        self.last_number += 1;
+        let (number, caller) = (self.last_number, (conn, token));
+        let op = Op::from(Block { id: WaiterId { process: self.process, number }, ..block });
+        let Some(ops) = encode_ops(&[op]).ok().filter(|_| self.waits.len() < MAX_WAITERS) else {
+            return complete(caller, ClientResult::Reply(Reply::Error(OpError::TooManyWaiters)), out);
+        };
+        let of_shard = self.shards.entry(shard).or_default();
+        of_shard.slot = op.slot().unwrap_or_default();
+        of_shard.count += 1;
+        let wait = Wait {
+            caller,
+            shard,
+            command: Bytes::copy_from_slice(block.command),
+            phase: REGISTERING,
+            request: caller,
+            began: now,
+            timeout: None,
+            deadline: Some(deadline),
+            unserved: None,
+        };
+        self.waits.insert(number, wait);
+        self.by_caller.insert(caller, number);
+        // On the caller's connection, so that it follows the earlier commands.
+        self.open.insert(caller, (Purpose::Wait(number), now));
+        self.unsent.push(ClientRequest { ops, ..*request });
+    }
+
+    /// Takes a signal of the caller.
+    pub fn signal(&mut self, conn: ConnId, token: Token, signal: WaitSignal, now: MonoTime) {
+        let Some(&number) = self.by_caller.get(&(conn, token)) else { return };
+        match signal {
+            WaitSignal::Delivered if self.waits[&number].phase == Phase::Answered => {
+                self.enter(number, Phase::Confirming, now);
+            }
+            WaitSignal::Delivered => {}
+            WaitSignal::TimeOut => self.cancel(number, None, now),
+            WaitSignal::Interrupt => self.cancel(number, Some(OpError::Unblocked), now),
+        }
+    }
+
+    /// Gives back what the connection has not delivered.
+    pub fn connection_closed(&mut self, conn: ConnId, now: MonoTime) {
+        while let Some((caller, &number)) = self.by_caller.range((conn, Token(0))..=(conn, Token(u64::MAX))).next() {
+            self.open.remove(caller);
+            let phase = if planted(Mutant::DisconnectLosesJob) { Phase::Confirming } else { Phase::GivingBack };
+            self.enter(number, phase, now);
+        }
+    }
+
+    /// Handles timeouts, and renews leases.
+    pub fn tick(&mut self, now: MonoTime) {
+        while let Some(&(_, number)) = self.timeouts.first().filter(|(at, _)| *at <= now) {
+            self.timeouts.pop_first();
+            self.cancel(number, None, now);
+        }
+        let used = self.shards.iter().filter(|(_, of_shard)| of_shard.count > 0);
+        for shard in used.map(|(shard, _)| *shard).collect::<Vec<_>>() {
+            self.renew(shard, now);
+            self.fetch(shard, now);
+        }
+    }
+
+    /// The requests for the gateway. Take them after every call of another method.
+    pub fn take_requests(&mut self) -> impl Iterator<Item = ClientRequest> {
+        self.unsent.drain(..)
+    }
+
+    /// Replaces the results of its own requests in `out` by results for callers.
+    pub fn take_results(&mut self, now: MonoTime, out: &mut Effects) {
+        if self.open.is_empty() {
+            return;
+        }
+        let own = out.completions.extract_if(.., |done| self.open.contains_key(&(done.conn, done.token)));
+        for Completion { conn, token, result, .. } in own.collect::<Vec<_>>() {
+            match self.open.remove(&(conn, token)) {
+                Some((Purpose::Wait(number), sent))
+                    if self.waits.get(&number).is_some_and(|wait| wait.request == (conn, token)) =>
+                {
+                    self.take_result(number, result, sent, now, out);
+                }
+                Some((Purpose::Renew(shard), sent)) => {
+                    self.shard(shard).is_renewing = false;
+                    if let Some(report) = report_of(&result) {
+                        self.take_lease(shard, report.lease, sent, now);
+                    } else if self.is_cut_off(shard, now) {
+                        for number in std::mem::take(&mut self.shard(shard).waiting) {
+                            self.give_up(number, now, out);
+                        }
+                    }
+                }
+                Some((Purpose::Fetch(shard), _)) if self.shard(shard).fetching == Some((conn, token)) => {
+                    self.take_served(shard, result, now, out);
+                }
+                _ => {}
+            }
+        }
+    }
+
+    fn shard(&mut self, shard: ShardId) -> &mut ShardWaits {
+        self.shards.entry(shard).or_default()
+    }
+
+    fn take_result(&mut self, number: u64, result: ClientResult, sent: MonoTime, now: MonoTime, out: &mut Effects) {
+        let Some(report) = report_of(&result) else { return self.take_failure(number, result, now, out) };
+        let Wait { shard, phase, .. } = self.waits[&number];
+        self.take_lease(shard, report.lease, sent, now);
+        match (phase, report.state) {
+            (Phase::Confirming | Phase::GivingBack, _) => self.finish(number, None, out),
+            (_, WaiterState::Held(reply)) => self.answer(number, reply, now, out),
+            (REGISTERING, WaiterState::Waiting { command, timeout_ms, unserved }) => {
+                self.registered(number, command, timeout_ms, unserved, out);
+                self.enter(number, Phase::Waiting, now);
+            }
+            (_, WaiterState::Waiting { .. }) => self.enter(number, REGISTERING, now),
+            (_, WaiterState::Gone) => {
+                let result = self.waits[&number].unserved.clone().map_or(ClientResult::Unknown, ClientResult::Reply);
+                self.finish(number, Some(result), out);
+            }
+        }
+    }
+
+    fn take_failure(&mut self, number: u64, result: ClientResult, now: MonoTime, out: &mut Effects) {
+        let Wait { caller, request, shard, phase, deadline, .. } = self.waits[&number];
+        let is_final = match result {
+            ClientResult::Reply(_) | ClientResult::NotApplied(Refusal::WrongShard) => true,
+            ClientResult::NotApplied(_) => request == caller,
+            ClientResult::Unknown => false,
+        };
+        let caller_waits = !matches!(phase, Phase::Confirming | Phase::GivingBack);
+        if is_final {
+            self.finish(number, caller_waits.then_some(result), out);
+        } else if caller_waits && deadline.map_or(self.is_cut_off(shard, now), |deadline| deadline <= now) {
+            self.give_up(number, now, out);
+        } else {
+            self.enter(number, phase, now);
+        }
+    }
+
+    fn is_cut_off(&self, shard: ShardId, now: MonoTime) -> bool {
+        self.shards.get(&shard).is_some_and(|of_shard| now.since(of_shard.renewed) >= GIVE_UP_AFTER)
+    }
+
+    /// The shard may have served the waiter, so the outcome is unknown.
+    fn give_up(&mut self, number: u64, now: MonoTime, out: &mut Effects) {
+        complete(self.waits[&number].caller, ClientResult::Unknown, out);
+        self.enter(number, Phase::GivingBack, now);
+    }
+
+    fn registered(&mut self, number: u64, command: Bytes, timeout_ms: u64, unserved: Reply, out: &mut Effects) {
+        let Some(wait) = self.waits.get_mut(&number).filter(|wait| wait.unserved.is_none()) else { return };
+        (wait.command, wait.unserved, wait.deadline) = (command, Some(unserved), None);
+        if timeout_ms > 0 {
+            let timeout = MonoTime(wait.began.0.saturating_add(timeout_ms.saturating_mul(1_000_000)));
+            wait.timeout = Some(timeout);
+            self.timeouts.insert((timeout, number));
+        }
+        out.blocked.push(wait.caller);
+    }
+
+    /// A request from the time `sent` has found this lease.
+    fn take_lease(&mut self, shard: ShardId, lease: Option<Position>, sent: MonoTime, now: MonoTime) {
+        let of_shard = self.shard(shard);
+        if of_shard.lease == lease {
+            of_shard.renewed = of_shard.renewed.max(sent);
+            return;
+        }
+        (of_shard.lease, of_shard.renewed, of_shard.fetching, of_shard.fetched) = (lease, sent, None, 0);
+        for number in std::mem::take(&mut of_shard.waiting) {
+            self.enter(number, REGISTERING, now);
+        }
+    }
+
+    fn take_served(&mut self, shard: ShardId, result: ClientResult, now: MonoTime, out: &mut Effects) {
+        self.shard(shard).fetching = None;
+        // After a failure, the next tick asks again.
+        let ClientResult::Reply(Reply::Array(served)) = result else { return };
+        for (order, number, reply) in Served::replies(&served) {
+            self.shard(shard).fetched = order;
+            match self.waits.get_mut(&number).map(|wait| &mut wait.phase) {
+                Some(Phase::Waiting) => self.answer(number, reply.clone(), now, out),
+                Some(Phase::Registering { is_served }) => *is_served = true,
+                _ => {}
+            }
+        }
+        self.fetch(shard, now);
+    }
+
+    /// Asks again if the lease may have ended, because another client may have the elements then.
+    fn answer(&mut self, number: u64, reply: Reply, now: MonoTime, out: &mut Effects) {
+        let Wait { caller, shard, phase, .. } = self.waits[&number];
+        if now.since(self.shard(shard).renewed) >= CERTAIN_FOR {
+            return self.enter(number, if phase == Phase::Waiting { REGISTERING } else { phase }, now);
+        }
+        // If nothing can go back, the shard need not hold the reply for a slow client.
+        let has_popped = Block::has_popped(&self.waits[&number].command, &reply);
+        complete(caller, ClientResult::Reply(reply), out);
+        self.enter(number, if has_popped { Phase::Answered } else { Phase::Confirming }, now);
+    }
+
+    /// Only a wait that was registered can be cancelled.
+    fn cancel(&mut self, number: u64, error: Option<OpError>, now: MonoTime) {
+        let Some(wait) = self.waits.get_mut(&number).filter(|wait| wait.unserved.is_some()) else { return };
+        if matches!(wait.phase, Phase::Registering { .. } | Phase::Waiting) {
+            wait.unserved = error.map(Reply::Error).or(wait.unserved.take());
+            wait.deadline = Some(now.after(DEADLINE));
+            self.enter(number, Phase::Cancelling, now);
+        }
+    }
+
+    /// Also sends the request of the phase.
+    fn enter(&mut self, number: u64, phase: Phase, now: MonoTime) {
+        let Some(wait) = self.waits.get_mut(&number) else { return };
+        wait.phase = phase;
+        let (shard, command) = (wait.shard, wait.command.clone());
+        if matches!(phase, Phase::Confirming | Phase::GivingBack) {
+            self.by_caller.remove(&wait.caller);
+        }
+        self.shard(shard).waiting.remove(&number);
+        let (slot, id) = (self.shard(shard).slot, WaiterId { process: self.process, number });
+        let change = |change| Op::from(ChangeWaiter { slot, id, change });
+        let op = match phase {
+            Phase::Registering { .. } => Block { id, command: &command }.into(),
+            Phase::Waiting => {
+                self.shard(shard).waiting.insert(number);
+                return self.fetch(shard, now);
+            }
+            Phase::Cancelling => change(WaiterChange::Cancel),
+            Phase::Answered => return,
+            Phase::Confirming => change(WaiterChange::Confirm),
+            Phase::GivingBack => change(WaiterChange::GiveBack),
+        };
+        let request = self.send(shard, op, Purpose::Wait(number), now);
+        self.waits.entry(number).and_modify(|wait| wait.request = request);
+    }
+
+    /// The shard has nothing of this wait any more.
+    fn finish(&mut self, number: u64, result: Option<ClientResult>, out: &mut Effects) {
+        let Some(wait) = self.waits.remove(&number) else { return };
+        self.shard(wait.shard).count -= 1;
+        if let Some(timeout) = wait.timeout {
+            self.timeouts.remove(&(timeout, number));
+        }
+        if let Some(result) = result {
+            self.by_caller.remove(&wait.caller);
+            complete(wait.caller, result, out);
+        }
+    }
+
+    fn renew(&mut self, shard: ShardId, now: MonoTime) {
+        let id = WaiterId { process: self.process, number: 0 };
+        let of_shard = self.shard(shard);
+        if of_shard.lease.is_some() && !of_shard.is_renewing && now.since(of_shard.renewed) >= RENEW_AFTER {
+            of_shard.is_renewing = true;
+            let op = ChangeWaiter { slot: of_shard.slot, id, change: WaiterChange::Renew };
+            self.send(shard, op.into(), Purpose::Renew(shard), now);
+        }
+    }
+
+    fn fetch(&mut self, shard: ShardId, now: MonoTime) {
+        let process = self.process;
+        let of_shard = self.shard(shard);
+        if let Some(lease) = of_shard.lease.filter(|_| of_shard.fetching.is_none() && !of_shard.waiting.is_empty()) {
+            let op = Served { slot: of_shard.slot, process, lease, after: of_shard.fetched };
+            self.shard(shard).fetching = Some(self.send(shard, op.into(), Purpose::Fetch(shard), now));
+        }
+    }
+
+    fn send(&mut self, shard: ShardId, op: Op<'_>, purpose: Purpose, now: MonoTime) -> RequestId {
+        self.last_token += 1;
+        let (write, ops) = (op.is_write(), encode_ops(&[op]).expect("the command was checked when it arrived"));
+        let (conn, token) = (if write { WRITES } else { READS }, Token(self.last_token));
+        let (level, room, deadline) = (ReadLevel::Linearizable, SMALL_BYTES as u32, now.after(DEADLINE));
+        self.unsent.push(ClientRequest { conn, token, shard, write, level, ops, room, deadline });
+        self.open.insert((conn, token), (purpose, now));
+        (conn, token)
+    }
+}
+
+fn report_of(result: &ClientResult) -> Option<WaiterReport> {
+    if let ClientResult::Reply(reply) = result { WaiterReport::decode(reply) } else { None }
+}
+
+fn complete((conn, token): RequestId, result: ClientResult, out: &mut Effects) {
+    out.completions.push(Completion { conn, token, result, grant: None });
+}

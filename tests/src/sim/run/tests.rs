@@ -1,0 +1,54 @@
+use super::*;
+use crate::sim::pool;
+
+fn plan(seed: u64) -> Plan {
+    Plan {
+        seed,
+        nodes: None,
+        shards: None,
+        faults: Faults::all(),
+        always: false,
+        reads: None,
+        mutant: None,
+        collections: false,
+        history: false,
+    }
+}
+
+/// About 30 s.
+const SEEDS: std::ops::Range<u64> = 0..500;
+
+#[test]
+fn a_fixed_range_of_seeds_runs_without_failures() {
+    let mut answered = 0;
+    let mut local = 0;
+    let mut failed = None;
+    pool::run(SEEDS.map(plan), pool::default_jobs(), |report| {
+        answered += report.outcomes[0];
+        local += report.local_reads;
+        failed = Some(report).filter(|r| !r.failures.is_empty());
+        failed.is_none()
+    });
+    assert!(failed.is_none(), "{}", failed.map_or(String::new(), |r| r.describe()));
+    assert!(answered > 100_000 && local > 10_000, "the workload works: {answered} answers, {local} without a driver");
+}
+
+#[test]
+fn queues_and_sets_pass_a_fixed_range_of_seeds() {
+    let mut answered = 0;
+    for report in (0..12).map(|seed| run_seed(&Plan { collections: true, ..plan(seed) })) {
+        assert!(report.failures.is_empty(), "{}", report.describe());
+        answered += report.outcomes[0];
+    }
+    assert!(answered > 5_000, "the workload works: {answered} answers");
+}
+
+#[test]
+fn the_same_seed_gives_the_same_run() {
+    for seed in [1, 2] {
+        let (a, b) = (run_seed(&plan(seed)), run_seed(&plan(seed)));
+        assert_eq!(a.trace, b.trace, "seed {seed}");
+        assert_eq!((a.simulated, a.ops, a.outcomes), (b.simulated, b.ops, b.outcomes));
+    }
+    assert_ne!(run_seed(&plan(1)).trace, run_seed(&plan(3)).trace);
+}
