@@ -2,91 +2,164 @@
 # Runs programs with real frameworks on a cluster, and kills a node meanwhile.
 # Usage: tests/frameworks/run.sh target/release/crema [PATTERN]
 # PATTERN selects frameworks by name. It is a regular expression that ignores case, such as 'lock|limit'.
+# CREMA_PACKAGES names a directory that keeps the installed packages for the next run.
+# CREMA_PORT is the first of 50 ports for the cluster.
 set -euo pipefail
 
 crema=$(realpath "$1")
 pattern=${2:-}
+port=${CREMA_PORT:-16379}
 temp=$(mktemp -d)
+packages=$(realpath -m "${CREMA_PACKAGES:-$temp/packages}")
+mkdir -p "$packages"
 cp -r "$(dirname "$0")"/{python,node,ruby,php} "$temp"
 cd "$temp"
+ln -s "$packages"/{venv,arq,node/node_modules} .
 export CREMA_SECONDS=8
-export CREMA_URLS=redis://127.0.0.1:16379,redis://127.0.0.1:16380,redis://127.0.0.1:16381
-cluster=
+# This hash tag is in the shard of database 1, which begins with this slot.
+tag='{jobs20}'
+slot=1024
 runs=0
 touch table
 
 stop() {
-  [ -z "$cluster" ] || kill "$cluster" || true
+  jobs -pr | xargs -r kill || true
   wait
-  cluster=
 }
 trap 'stop; rm -rf "$temp"' EXIT
 
-# run FRAMEWORK VERSION NODE COMMAND...
-# The first two nodes have clients. Node 3 has none.
+start_cluster() {
+  # The loop below must not find the "ready" of the previous cluster.
+  : >cluster.log
+  "$crema" dev --processes --redis-port "$port" --redis-cluster-port $((port + 10)) --gossip-port $((port + 20)) \
+    --raft-port $((port + 30)) --http-port $((port + 40)) >>cluster.log 2>&1 &
+  until grep -q '^ready' cluster.log; do
+    kill -0 $!
+    sleep 0.1
+  done
+}
+
+# Prints the node that leads the shard of database 1.
+leader() {
+  {
+    printf 'CLUSTER NODES\r\nQUIT\r\n' >&0
+    awk -v range=" $slot-" 'index($0, range) { print substr($1, 40) }'
+  } <>"/dev/tcp/127.0.0.1/$port"
+}
+
+# fail NODE FAULT LEADER: kills the node after the program has created the file "started".
+fail() {
+  local pid command
+  pid=$(awk -v node="$1" '$1 == node { print $NF }' cluster.log)
+  read -ra command < <(ps -ww -o args= -p "$pid" | sed 's/.* start //; s/--stop-with-stdin//')
+  until [ -e started ]; do sleep 0.1; done
+  sleep 3
+  [ "$(leader)" = "$3" ] || touch moved
+  kill -9 "$pid"
+  touch killed
+  if [ "$2" = node ] || [ "$2" = both ]; then
+    sleep 1
+    exec "$crema" start "${command[@]}" >>cluster.log 2>&1
+  fi
+}
+
+# run FRAMEWORK VERSION FAULT COMMAND...
+# Programs connect to the first two nodes of CREMA_URLS. FAULT says which node is killed:
+#   leader  The leader of database 1. It has no clients.
+#   first   The first node. It does not lead database 1.
+#   node    The same, and it restarts.
+#   both    The first node, which also leads database 1. It restarts.
 run() {
-  local name=$1 version=$2 node=$3 result=ok
+  local name=$1 version=$2 fault=$3 result=ok leader first victim urls=
   shift 3
   grep -qiE -e "$pattern" <<<"$name" || return 0
   runs=$((runs + 1))
   printf '\n%s %s\n' "$name" "$version"
-  # The loop below must not find the "ready" of the previous cluster.
-  : >cluster.log
-  "$crema" dev --processes --redis-port 16379 --redis-cluster-port 17379 --gossip-port 18001 --raft-port 19001 \
-    --http-port 18080 >cluster.log 2>&1 &
-  cluster=$!
-  until grep -q '^ready' cluster.log; do
-    kill -0 "$cluster"
-    sleep 0.1
-  done
-  (sleep 4 && kill -9 "$(awk -v node="$node" '$1 == node { print $NF }' cluster.log)") &
-  timeout 60 "$@" || result=FAILED
+  rm -f started killed moved
+  : >summary
+  start_cluster
+  leader=$(leader)
+  if [ "$fault" = both ]; then first=$leader; else first=$((leader % 3 + 1)); fi
+  if [ "$fault" = leader ]; then victim=$leader; else victim=$first; fi
+  for i in 0 1 2; do urls+=,redis://127.0.0.1:$((port + (first - 1 + i) % 3)); done
+  fail "$victim" "$fault" "$leader" &
+  CREMA_URLS=${urls#,} CREMA_FAULT=$fault timeout 300 "$@" && [ -e killed ] || result=FAILED
+  [ ! -e moved ] || result="FAILED: the leader changed before the kill. Run it again."
   stop
-  printf '%-34s %-10s %s\n' "$name" "$version" "$result" >>table
+  row "$name" "$version" "$result $(cat summary)" | tee -a table
+}
+
+# run_queue FRAMEWORK VERSION DATABASES COMMAND...
+run_queue() {
+  local name=$1 version=$2 databases=$3 count=(python3 python/count_jobs.py "${@:4}")
+  run "$name jobs, leader killed" "$version" leader "${count[@]}"
+  run "$name jobs, workers' node killed" "$version" node "${count[@]}"
+  run "$name jobs, both killed" "$version" both "${count[@]}"
+  [ "$databases" = 1 ] || CREMA_TAG=$tag run "$name jobs, database 0" "$version" leader "${count[@]}"
+}
+
+row() {
+  printf '%-46s %-10s %s\n' "$@"
 }
 
 skip() {
-  printf '%-34s %-10s %s\n' "$1" - "skipped: $2" >>table
+  row "$1" - "skipped: $2" >>table
+}
+
+# pip_install ENVIRONMENT PACKAGE...
+pip_install() {
+  [ -d "$1" ] || python3 -m venv "$packages/$1"
+  "$1/bin/pip" install --quiet --disable-pip-version-check "${@:2}"
 }
 
 if command -v python3 >/dev/null; then
-  python3 -m venv venv
-  venv/bin/pip install --quiet cachelib celery django flask flask-caching redis aiocache django-redis dogpile.cache \
-    flask-limiter pottery redlock-py
-  version() { venv/bin/python -c "from importlib.metadata import version; print(version('$1'))"; }
-  run Flask-Caching "$(version flask-caching)" 3 venv/bin/python python/flask_cache.py
-  run cachelib "$(version cachelib)" 3 venv/bin/python python/cachelib_cache.py
-  run Django "$(version django)" 3 venv/bin/python python/django_cache.py
-  run "Celery results" "$(version celery)" 3 venv/bin/python python/celery_results.py
-  run "redis-py client-side cache" "$(version redis)" 3 venv/bin/python python/client_cache.py
-  run "redis-py, its node killed" "$(version redis)" 1 venv/bin/python python/failover.py
-  run "redis-py Lock" "$(version redis)" 3 venv/bin/python python/redis_lock.py
-  run "redis-py WATCH" "$(version redis)" 3 venv/bin/python python/redis_watch.py
-  run redlock-py "$(version redlock-py)" 3 venv/bin/python python/redlock_lock.py
-  run pottery "$(version pottery)" 3 venv/bin/python python/pottery_lock.py
-  run Flask-Limiter "$(version flask-limiter)" 3 venv/bin/python python/flask_limit.py
-  run django-redis "$(version django-redis)" 3 venv/bin/python python/django_redis_cache.py
-  run dogpile.cache "$(version dogpile.cache)" 3 venv/bin/python python/dogpile_cache.py
-  run aiocache "$(version aiocache)" 3 venv/bin/python python/aiocache_cache.py
+  pip_install venv cachelib celery django flask flask-caching redis aiocache django-redis dogpile.cache \
+    flask-limiter pottery redlock-py rq dramatiq huey channels-redis
+  # arq needs an older redis-py.
+  pip_install arq arq
+  version() { basename "${2:-venv}"/lib/*/site-packages/"${1//[-.]/_}"-*.dist-info .dist-info | cut -d- -f2; }
+  run Flask-Caching "$(version flask-caching)" leader venv/bin/python python/flask_cache.py
+  run cachelib "$(version cachelib)" leader venv/bin/python python/cachelib_cache.py
+  run Django "$(version django)" leader venv/bin/python python/django_cache.py
+  run "Celery results" "$(version celery)" leader venv/bin/python python/celery_results.py
+  run "redis-py client-side cache" "$(version redis)" leader venv/bin/python python/client_cache.py
+  run "redis-py, its node killed" "$(version redis)" first venv/bin/python python/failover.py
+  run "redis-py Lock" "$(version redis)" leader venv/bin/python python/redis_lock.py
+  run "redis-py WATCH" "$(version redis)" leader venv/bin/python python/redis_watch.py
+  run redlock-py "$(version redlock-py)" leader venv/bin/python python/redlock_lock.py
+  run pottery "$(version pottery)" leader venv/bin/python python/pottery_lock.py
+  run Flask-Limiter "$(version flask-limiter)" leader venv/bin/python python/flask_limit.py
+  run django-redis "$(version django-redis)" leader venv/bin/python python/django_redis_cache.py
+  run dogpile.cache "$(version dogpile.cache)" leader venv/bin/python python/dogpile_cache.py
+  run aiocache "$(version aiocache)" leader venv/bin/python python/aiocache_cache.py
+  CREMA_WORKERS_DROP=1 run_queue Celery "$(version celery)" 0,1 venv/bin/python python/celery_jobs.py
+  run_queue RQ "$(version rq)" 1 venv/bin/python python/rq_jobs.py
+  run_queue Dramatiq "$(version dramatiq)" 0,1 venv/bin/python python/dramatiq_jobs.py
+  run_queue arq "$(version arq arq)" 1 arq/bin/python python/arq_jobs.py
+  CREMA_WORKERS_DROP=1 run_queue huey "$(version huey)" 0,1 venv/bin/python python/huey_jobs.py
+  run_queue channels_redis "$(version channels-redis)" 1 venv/bin/python python/channels_jobs.py
 else
   skip Python "python3 is not installed"
 fi
 
 if command -v npm >/dev/null; then
-  npm install --silent --prefix node redis connect-redis express express-session socket.io socket.io-client \
-    @socket.io/redis-adapter ioredis redlock@4 rate-limiter-flexible express-rate-limit rate-limit-redis keyv \
-    @keyv/redis cache-manager
-  version() { node -p "require('./node/node_modules/$1/package.json').version"; }
-  run "node-redis client-side cache" "$(version redis)" 3 node node/client_cache.mjs
-  run connect-redis "$(version connect-redis)" 3 node node/sessions.mjs
-  run Socket.IO "$(version socket.io)" 3 node node/socket_io.mjs
-  ADAPTER=sharded run "Socket.IO, sharded adapter" "$(version socket.io)" 3 node node/socket_io.mjs
-  run "redlock for Node.js" "$(version redlock)" 3 node node/redlock.mjs
-  CLIENT=ioredis run "rate-limiter-flexible, ioredis" "$(version rate-limiter-flexible)" 3 node node/rate_limiter.mjs
-  run "rate-limiter-flexible, node-redis" "$(version rate-limiter-flexible)" 3 node node/rate_limiter.mjs
-  run express-rate-limit "$(version express-rate-limit)" 3 node node/express_limit.mjs
-  run Keyv "$(version keyv)" 3 node node/keyv.mjs
-  run cache-manager "$(version cache-manager)" 3 node node/cache_manager.mjs
+  [ -d node_modules ] || npm install --silent --prefix "$packages/node" redis connect-redis express express-session \
+    socket.io socket.io-client @socket.io/redis-adapter @socket.io/redis-streams-adapter ioredis redlock@4 \
+    rate-limiter-flexible express-rate-limit rate-limit-redis keyv @keyv/redis cache-manager bullmq
+  version() { node -p "require('./node_modules/$1/package.json').version"; }
+  run "node-redis client-side cache" "$(version redis)" leader node node/client_cache.mjs
+  run connect-redis "$(version connect-redis)" leader node node/sessions.mjs
+  run Socket.IO "$(version socket.io)" leader node node/socket_io.mjs
+  ADAPTER=sharded run "Socket.IO, sharded adapter" "$(version socket.io)" leader node node/socket_io.mjs
+  run "redlock for Node.js" "$(version redlock)" leader node node/redlock.mjs
+  CLIENT=ioredis run "rate-limiter-flexible, ioredis" "$(version rate-limiter-flexible)" leader \
+    node node/rate_limiter.mjs
+  run "rate-limiter-flexible, node-redis" "$(version rate-limiter-flexible)" leader node node/rate_limiter.mjs
+  run express-rate-limit "$(version express-rate-limit)" leader node node/express_limit.mjs
+  run Keyv "$(version keyv)" leader node node/keyv.mjs
+  run cache-manager "$(version cache-manager)" leader node node/cache_manager.mjs
+  run_queue BullMQ "$(version bullmq)" 0,1 node node/bullmq.mjs
+  run_queue "Socket.IO streams" "$(version @socket.io/redis-streams-adapter)" 0,1 node node/socket_io_jobs.mjs
 else
   skip Node.js "npm is not installed"
 fi
@@ -98,20 +171,25 @@ ensure_packages() {
   dpkg -s "$@" >/dev/null 2>&1 || { [ "$(id -u)" = 0 ] && apt-get install -qq "$@" >/dev/null; }
 }
 
-if ensure_packages ruby ruby-activesupport ruby-redis; then
-  run "Rails cache" "$(ruby -r active_support -e 'puts ActiveSupport::VERSION::STRING')" 3 ruby ruby/rails_cache.rb
+version() { dpkg-query -W -f '${source:Upstream-Version}' "$1" | cut -d+ -f1; }
+
+if ensure_packages ruby ruby-activesupport ruby-redis ruby-sidekiq; then
+  run "Rails cache" "$(version ruby-activesupport)" leader ruby ruby/rails_cache.rb
+  run_queue Sidekiq "$(version ruby-sidekiq)" 1 ruby ruby/sidekiq_jobs.rb
 else
-  skip Ruby "ruby, ruby-activesupport and ruby-redis are not installed"
+  skip Ruby "ruby, ruby-activesupport, ruby-redis and ruby-sidekiq are not installed"
 fi
 
-if ensure_packages php php-redis php-symfony-cache; then
-  run "Symfony cache" "$(dpkg-query -W -f '${Version}' php-symfony-cache | cut -d+ -f1)" 3 php php/symfony_cache.php
-  run "PHP sessions with locking" "$(php -r 'echo phpversion("redis");')" 3 php php/sessions.php
+if ensure_packages php php-redis php-symfony-cache php-symfony-lock; then
+  run "Symfony cache" "$(version php-symfony-cache)" leader php php/symfony_cache.php
+  run "Symfony Lock" "$(version php-symfony-lock)" leader php php/symfony_lock.php
+  run "PHP sessions with locking" "$(php -r 'echo phpversion("redis");')" leader php php/sessions.php
 else
-  skip PHP "php, php-redis and php-symfony-cache are not installed"
+  skip PHP "php, php-redis, php-symfony-cache and php-symfony-lock are not installed"
 fi
 
-printf '\n%-34s %-10s %s\n' framework version result
+echo
+row framework version result
 cat table
 if [ -n "$pattern" ] && [ "$runs" = 0 ]; then
   echo "No installed framework matches '$pattern'. Use a name from $0." >&2

@@ -1,8 +1,11 @@
 // Repeats checks for CREMA_SECONDS, and prints one line for each.
 
+import { writeFileSync } from "node:fs";
+
 export const urls = process.env.CREMA_URLS.split(",");
 
 export async function repeat(...checks) {
+  writeFileSync("started", "");
   const end = Date.now() + 1000 * (process.env.CREMA_SECONDS ?? 0);
   const results = checks.map(() => ({ slowest: 0, errors: [] }));
   let rounds = 0;

@@ -12,6 +12,7 @@ function equal($found, $expected)
 
 function repeat($checks)
 {
+    touch('started');
     $end = microtime(true) + (float) getenv('CREMA_SECONDS');
     $slowest = array_fill_keys(array_keys($checks), 0);
     $errors = [];

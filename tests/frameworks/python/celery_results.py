@@ -1,6 +1,6 @@
 """Celery: results in Crema. The worker is a thread here, because messages in memory need no broker.
 
-Chords do not work: they need scripts and sorted sets.
+Chords are in celery_jobs.py.
 """
 
 from celery import Celery, group

@@ -5,6 +5,7 @@ import sys
 import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 URLS = os.environ["CREMA_URLS"].split(",")
 
@@ -47,6 +48,7 @@ def assert_raises(error, function):
 
 
 def repeat(*checks):
+    Path("started").touch()
     end = time.monotonic() + float(os.environ.get("CREMA_SECONDS", 0))
     slowest = dict.fromkeys(checks, 0)
     errors = {check: [] for check in checks}

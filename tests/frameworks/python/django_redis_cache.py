@@ -1,7 +1,4 @@
-"""django-redis: two caches, on two nodes, in database 1.
-
-Its methods for hashes, sets and sorted sets do not work.
-"""
+"""django-redis: two caches, on two nodes, in database 1."""
 
 from django.conf import settings
 from django.core.cache import caches
@@ -47,10 +44,17 @@ def delete_pattern():
     equal([one.keys("page/*"), one.get("user")], [[], "Ada"])
 
 
+def collections():
+    user, tags, ranks = new_key(), new_key(), new_key()
+    equal([one.hset(user, "name", "Ada"), two.hexists(user, "name"), two.hlen(user)], [1, True, 1])
+    equal([one.sadd(tags, "a", "b"), two.sunion(tags, "missing")], [2, {"a", "b"}])
+    equal([one.zadd(ranks, {"Ada": 2, "Bob": 1}), two.zrange(ranks, 0, -1)], [2, ["Bob", "Ada"]])
+
+
 def clear():
     one.set("user", "Ada")
     two.clear()
     equal(one.get("user"), None)
 
 
-repeat(set_get, many, incr, lock, delete_pattern, clear)
+repeat(set_get, many, incr, lock, delete_pattern, collections, clear)

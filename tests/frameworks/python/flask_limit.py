@@ -1,7 +1,4 @@
-"""Flask-Limiter: two applications, on two nodes, share their limits.
-
-The strategy moving-window does not work: it needs lists.
-"""
+"""Flask-Limiter: two applications, on two nodes, share their limits."""
 
 from flask import Flask, request
 from flask_limiter import Limiter
@@ -26,6 +23,7 @@ def start(url, strategy):
 
 fixed = [start(url, "fixed-window") for url in URLS[:2]]
 sliding = [start(url, "sliding-window-counter") for url in URLS[:2]]
+moving = [start(url, "moving-window") for url in URLS[:2]]
 # Not database 0: reset is a script that finds keys with KEYS and deletes them, so they must be in one shard.
 resettable = [start(f"{url}/1", "fixed-window") for url in URLS[:2]]
 
@@ -47,6 +45,10 @@ def sliding_window_counter():
     assert_limit(sliding, new_key())
 
 
+def moving_window():
+    assert_limit(moving, new_key())
+
+
 def reset():
     user = new_key()
     assert_limit(resettable, user)
@@ -54,4 +56,4 @@ def reset():
     assert_limit(resettable, user)
 
 
-repeat(fixed_window, sliding_window_counter, reset)
+repeat(fixed_window, sliding_window_counter, moving_window, reset)

@@ -1,10 +1,7 @@
-"""pottery: Redlock and NextID. Each client gets one address, because all nodes have the same keys.
-
-Its containers and redis_cache do not work: they need hashes, lists or sets.
-"""
+"""pottery: locks, IDs, containers and cache. Each client gets one address, because all nodes have the same keys."""
 
 import redis
-from pottery import NextID, Redlock, ReleaseUnlockedLock
+from pottery import NextID, RedisDeque, RedisDict, RedisSet, RedisSimpleQueue, Redlock, ReleaseUnlockedLock, redis_cache
 
 from check import URLS, assert_exclusive, assert_raises, concurrently, equal, new_key, repeat
 
@@ -47,4 +44,22 @@ def ids_are_unique():
     equal(sorted(concurrently(next, generators * 4)), list(range(1, 9)))
 
 
-repeat(mutual_exclusion, extend, only_owner_can_release, ids_are_unique)
+def containers():
+    for container, content in [(RedisDict, {"a": 1, "b": [2]}), (RedisSet, {1, "b"}), (RedisDeque, [3, 1, 2])]:
+        key = new_key()
+        container(content, redis=one, key=key)
+        equal(type(content)(container(redis=two, key=key)), content)
+
+
+def queue():
+    key = new_key()
+    RedisSimpleQueue(redis=one, key=key).put("job")
+    equal(RedisSimpleQueue(redis=two, key=key).get(), "job")
+
+
+def cache():
+    cached = redis_cache(redis=one, key=new_key())(lambda number: new_key())
+    equal(cached(1), cached(1))
+
+
+repeat(mutual_exclusion, extend, only_owner_can_release, ids_are_unique, containers, queue, cache)

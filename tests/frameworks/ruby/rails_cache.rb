@@ -52,6 +52,7 @@ def now
   Process.clock_gettime(Process::CLOCK_MONOTONIC)
 end
 
+File.write("started", "")
 finish = now + ENV.fetch("CREMA_SECONDS", 0).to_f
 slowest = Hash.new(0)
 errors = Hash.new { |all, name| all[name] = [] }

@@ -1,0 +1,39 @@
+"""Celery with Crema as broker and for results. Every tenth job is a chord."""
+
+from celery import Celery, chord
+
+from ledger import PROCESS, TAG, URL, main, perform
+
+app = Celery("jobs", broker=URL, backend=URL)
+app.conf.task_acks_late = True
+# Without these two, a worker drops a task if it cannot store a result or send a retry.
+app.conf.result_backend_always_retry = True
+app.conf.task_publish_retry_policy = {"max_retries": 100}
+app.conf.broker_transport_options = {"global_keyprefix": TAG, "visibility_timeout": 20, "unacked_restore_throttle": 1}
+app.conf.result_backend_transport_options = {"global_keyprefix": TAG}
+
+
+@app.task(autoretry_for=[ValueError], default_retry_delay=1)
+def job(number):
+    perform(number)
+
+
+@app.task
+def square(number):
+    return number * number
+
+
+@app.task
+def collect(squares, number):
+    assert squares == [0, 1, 4]
+    perform(number)
+
+
+def enqueue(number, delay):
+    if number % 10 == 5:
+        chord(square.s(i) for i in range(3))(collect.s(number))
+    else:
+        job.apply_async([number], countdown=delay)
+
+
+main(lambda: app.worker_main(["worker", "--concurrency=2", f"--hostname={PROCESS}"]), enqueue)
