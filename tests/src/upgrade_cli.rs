@@ -5,6 +5,7 @@ use crate::process::load::check_acknowledged;
 use crate::process::ports::Use;
 use crate::process::resp::{Client, Value};
 use crate::process::{Cluster, Context, Failure, Keeps, Load, Result, binary, eventually, turn};
+use crema_core::command::CLUSTER_VERSION;
 use std::io::Write;
 use std::path::Path;
 use std::time::Duration;
@@ -20,8 +21,8 @@ const PERIOD: Duration = Duration::from_millis(5);
 /// Before and after a restart.
 const BATCHES: u64 = 50;
 const MOST_BATCHES: u64 = 20_000;
-/// Its operation came with version 2.
-const NEW_COMMAND: &str = "SETRANGE part 2 x";
+/// It must need the newest cluster version, so that each older program lacks it.
+const NEW_COMMAND: &str = "SUNIONSTORE absent absent";
 
 /// Returns whether the upgrade succeeded without a failed request.
 pub fn run(args: &[String], out: &mut impl Write) -> std::result::Result<bool, String> {
@@ -52,16 +53,16 @@ fn upgrade(old: &Path, out: &mut impl Write) -> Result<()> {
     let at = cluster.addr(1, Use::Http).to_string();
     let finalize = ["upgrade", "finalize", "--http-addr", &at].map(String::from);
     let (status, text, error) = run_program("finalize", cluster.scratch(), &finalize)?;
-    if !status.success() || !text.contains("uses version 2") {
+    if !status.success() || !text.contains(&format!("uses version {CLUSTER_VERSION}")) {
         return Err(Failure::new(format!("crema upgrade finalize: {status} {text} {error}")));
     }
     for node in 1..=3 {
         eventually(&format!("the new command on node {node}"), WITHIN, || match call(&cluster, node)? {
-            Value::Int(3) => Ok(()),
+            Value::Int(0) => Ok(()),
             other => Err(Failure::new(format!("{other:?}"))),
         })?;
     }
-    say("version 2 is finalised, and its commands work on all nodes".into())?;
+    say(format!("version {CLUSTER_VERSION} is finalised, and its commands work on all nodes"))?;
     cluster.terminate(3, WITHIN)?;
     cluster.set_program(old);
     cluster.restart(3)?;
@@ -101,6 +102,8 @@ fn expect_new_command_refused(cluster: &Cluster) -> Result<()> {
     for node in 1..=3 {
         match call(cluster, node)? {
             Value::Error(text) if text.contains("crema upgrade finalize") => {}
+            // The node runs the old program.
+            Value::Error(text) if text.starts_with("ERR unknown command") => {}
             other => return Err(Failure::new(format!("node {node} executed {NEW_COMMAND}: {other:?}"))),
         }
     }
