@@ -6,7 +6,7 @@ use std::io::{self, BufRead};
 const MOST_BYTES: usize = 64 * 1024 * 1024;
 const MOST_DEPTH: usize = 10;
 /// The time that may pass between the two servers.
-const MOST_MILLIS: i64 = 5000;
+const MOST_MILLIS: i64 = 1000;
 
 /// A reply as it was sent.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -119,7 +119,7 @@ impl Exchange<'_> {
 /// - the order of a hash table: keys, and the elements of a collection for which Redis reports such an encoding;
 /// - random elements, which must be in the collection, and distinct unless the count is negative;
 /// - the key of `RANDOMKEY`, which looks several times, and so may find a key of a later command in the pipeline;
-/// - times that pass between the two servers, up to five seconds;
+/// - times that pass between the two servers, up to a second;
 /// - in `XINFO`, the size of Redis's radix tree, and two fields that Redis 7.2 has added;
 /// - the bytes of `DUMP`, which name the version of Redis;
 /// - `OBJECT ENCODING` of a string: Redis shows how it was written, and Crema what it contains;

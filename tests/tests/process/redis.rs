@@ -6,7 +6,7 @@ use crema_tests::process::ports::Use;
 use crema_tests::process::turn;
 use std::io::Write as _;
 
-const COMMANDS: usize = 30_000;
+const COMMANDS: usize = 40_000;
 const SEED: u64 = 7;
 
 #[test]

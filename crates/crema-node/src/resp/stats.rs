@@ -91,6 +91,12 @@ impl Sub for Counts {
 #[repr(align(64))]
 struct Shared([AtomicU64; FIELDS]);
 
+impl Shared {
+    fn get(&self) -> Counts {
+        Counts::of(std::array::from_fn(|i| self.0[i].load(Relaxed)))
+    }
+}
+
 /// Adds up consecutive calls of the same command.
 #[derive(Debug)]
 pub(crate) struct Tally {
@@ -285,7 +291,13 @@ impl FrontStats {
     }
 
     fn each(&self) -> impl Iterator<Item = Counts> {
-        self.commands.iter().map(|shared| Counts::of(std::array::from_fn(|i| shared.0[i].load(Relaxed))))
+        self.commands.iter().map(Shared::get)
+    }
+
+    /// Of one row of the table of commands. Much cheaper than [`FrontStats::total`].
+    #[cfg(test)]
+    pub(crate) fn of_row(&self, row: usize) -> Counts {
+        self.commands[row].get()
     }
 
     /// Of all commands since the start.

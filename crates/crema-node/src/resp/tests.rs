@@ -733,13 +733,14 @@ async fn a_flood_of_reads_does_not_block_other_tasks() {
     let mut replies = stream.try_clone().unwrap();
     // The client has its own threads. The server shares one thread with this test.
     let line = b"GET a\r\n";
-    let total = 100_000;
+    let total = 500_000;
     let sender = std::thread::spawn(move || {
         std::io::Write::write_all(&mut stream, &line.repeat(total)).unwrap();
         stream.shutdown(std::net::Shutdown::Write).unwrap();
     });
     let receiver = std::thread::spawn(move || std::io::copy(&mut replies, &mut std::io::sink()).unwrap());
-    let commands = || rig.front.stats.total().calls;
+    let get = super::command::row("get").unwrap();
+    let commands = || rig.front.stats.of_row(get).calls;
     let (mut last, mut most) = (0, 0);
     in_time(async {
         while commands() < total as u64 {
