@@ -1,7 +1,7 @@
 # syntax=docker/dockerfile:1
 # The image of one node. From the root of the repository:
 #
-#   docker build -f deploy/Dockerfile -t crema:0.1.0 .
+#   docker build -f deploy/Dockerfile --build-arg CREMA_COMMIT=$(git rev-parse HEAD) -t crema:0.1.0 .
 
 # The oldest supported Rust. A newer one also works.
 ARG RUST_VERSION=1.88
@@ -9,6 +9,8 @@ ARG RUST_VERSION=1.88
 FROM rust:${RUST_VERSION}-bookworm AS build
 WORKDIR /src
 COPY . .
+# For `crema --version`, because the build does not get the repository.
+ARG CREMA_COMMIT
 # The caches are not part of the layer, so the same step must copy the binary out of them.
 RUN --mount=type=cache,target=/usr/local/cargo/registry \
     --mount=type=cache,target=/src/target \

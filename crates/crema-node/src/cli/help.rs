@@ -1,4 +1,4 @@
-//! `--help` and shell completions.
+//! `--help`, `--version`, man pages and shell completions.
 //!
 //! clap must not apply the defaults and variables of `crema start`, because they would override the configuration file.
 //! So this module copies them from [`Config`] into the help.
@@ -9,6 +9,14 @@ use clap::{Arg, Command, CommandFactory};
 use clap_complete::Shell;
 use confique::Config as _;
 use confique::meta::{Expr, Field, FieldKind, LeafKind};
+use crema_core::command::CLUSTER_VERSION;
+use std::path::Path;
+use std::sync::LazyLock;
+
+/// The commit names a release. The cluster version says whether an upgrade must be finalised.
+pub(super) static VERSION: LazyLock<String> = LazyLock::new(|| {
+    format!("{} (commit {}, cluster version {CLUSTER_VERSION})", env!("CARGO_PKG_VERSION"), env!("CREMA_COMMIT"))
+});
 
 /// With clap's indentation, a line has 100 characters.
 const WIDTH: usize = 90;
@@ -70,6 +78,7 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("For bash", "crema completions bash > ~/.local/share/bash-completion/completions/crema"),
     ("For zsh, into a directory of $fpath", "crema completions zsh > ~/.zfunc/_crema"),
     ("For fish", "crema completions fish > ~/.config/fish/completions/crema.fish"),
+    ("For `man crema` and `man crema-start`", "crema man ~/.local/share/man/man1"),
 ];
 
 /// The command line with its complete help.
@@ -81,6 +90,11 @@ pub(super) fn completions(shell: Shell) -> String {
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut Cli::command(), "crema", &mut script);
     String::from_utf8_lossy(&script).into_owned()
+}
+
+pub(super) fn write_man_pages(dir: &Path) -> std::io::Result<()> {
+    std::fs::create_dir_all(dir)?;
+    clap_mangen::generate_to(command(), dir)
 }
 
 fn complete(parent: &str, mut command: Command) -> Command {
@@ -185,6 +199,23 @@ mod tests {
                 let words = line.trim().split(' ').take_while(|word| !["", ">", "|", "#"].contains(word));
                 crema.clone().try_get_matches_from(words).expect(line);
             }
+        }
+    }
+
+    #[test]
+    fn the_version_names_the_commit_and_the_cluster_version() {
+        let text = command().render_version();
+        assert!(text.starts_with(concat!("crema ", env!("CARGO_PKG_VERSION"), " (commit ")), "{text}");
+        assert!(text.ends_with(&format!(", cluster version {CLUSTER_VERSION})\n")), "{text}");
+    }
+
+    #[test]
+    fn man_pages_describe_commands_and_settings() {
+        let dir = tempfile::tempdir().unwrap();
+        write_man_pages(&dir.path().join("man1")).unwrap();
+        for (name, text) in [("crema", "Exit codes"), ("crema-start", "CREMA_SHARDS"), ("crema-voters-add", "wait")] {
+            let page = std::fs::read_to_string(dir.path().join(format!("man1/{name}.1"))).unwrap();
+            assert!(page.contains(text), "{name}: {page}");
         }
     }
 

@@ -50,7 +50,7 @@ Exit codes:
 
 /// A strongly consistent, sharded, in-memory cache cluster.
 #[derive(Debug, Parser)]
-#[command(name = "crema", version, after_help = format!("{FIRST_STEPS}\n\n{EXIT_CODES}"))]
+#[command(name = "crema", version = help::VERSION.as_str(), after_help = format!("{FIRST_STEPS}\n\n{EXIT_CODES}"))]
 pub struct Cli {
     /// The command to run.
     #[command(subcommand)]
@@ -97,6 +97,11 @@ pub enum Command {
     Completions {
         /// The shell.
         shell: clap_complete::Shell,
+    },
+    /// Write a man page for each command.
+    Man {
+        /// The directory for the pages. It is created if it is missing.
+        dir: PathBuf,
     },
 }
 
@@ -282,6 +287,8 @@ pub fn run(cli: Cli) -> ExitCode {
             text::say(help::completions(shell).trim_end());
             Ok(())
         }
+        Command::Man { dir } => help::write_man_pages(&dir)
+            .map_err(|e| CliError::Usage(format!("cannot write to {}: {e}. Name another directory", dir.display()))),
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,
