@@ -4,6 +4,7 @@
 # PATTERN selects frameworks by name. It is a regular expression that ignores case, such as 'lock|limit'.
 # CREMA_PACKAGES names a directory that keeps the installed packages for the next run.
 # CREMA_PORT is the first of 50 ports for the cluster.
+# The exit code is 0 only if something ran and nothing failed. If CI is set, a skipped language is a failure.
 set -euo pipefail
 
 crema=$(realpath "$1")
@@ -103,7 +104,7 @@ row() {
 }
 
 skip() {
-  row "$1" - "skipped: $2" >>table
+  row "$1" - "${CI:+FAILED: }skipped: $2" >>table
 }
 
 # pip_install ENVIRONMENT PACKAGE...
@@ -132,11 +133,11 @@ if command -v python3 >/dev/null; then
   run django-redis "$(version django-redis)" leader venv/bin/python python/django_redis_cache.py
   run dogpile.cache "$(version dogpile.cache)" leader venv/bin/python python/dogpile_cache.py
   run aiocache "$(version aiocache)" leader venv/bin/python python/aiocache_cache.py
-  CREMA_WORKERS_DROP=1 run_queue Celery "$(version celery)" 0,1 venv/bin/python python/celery_jobs.py
+  run_queue Celery "$(version celery)" 0,1 venv/bin/python python/celery_jobs.py
   run_queue RQ "$(version rq)" 1 venv/bin/python python/rq_jobs.py
   run_queue Dramatiq "$(version dramatiq)" 0,1 venv/bin/python python/dramatiq_jobs.py
   run_queue arq "$(version arq arq)" 1 arq/bin/python python/arq_jobs.py
-  CREMA_WORKERS_DROP=1 run_queue huey "$(version huey)" 0,1 venv/bin/python python/huey_jobs.py
+  run_queue huey "$(version huey)" 0,1 venv/bin/python python/huey_jobs.py
   run_queue channels_redis "$(version channels-redis)" 1 venv/bin/python python/channels_jobs.py
 else
   skip Python "python3 is not installed"
@@ -168,7 +169,7 @@ fi
 ensure_packages() {
   command -v "$1" >/dev/null && command -v dpkg >/dev/null || return 1
   shift
-  dpkg -s "$@" >/dev/null 2>&1 || { [ "$(id -u)" = 0 ] && apt-get install -qq "$@" >/dev/null; }
+  dpkg -s "$@" >/dev/null 2>&1 || { [ "$(id -u)" = 0 ] && { apt-get install -qq "$@" >/dev/null || exit 1; }; }
 }
 
 version() { dpkg-query -W -f '${source:Upstream-Version}' "$1" | cut -d+ -f1; }
@@ -191,7 +192,7 @@ fi
 echo
 row framework version result
 cat table
-if [ -n "$pattern" ] && [ "$runs" = 0 ]; then
+if [ "$runs" = 0 ]; then
   echo "No installed framework matches '$pattern'. Use a name from $0." >&2
   exit 1
 fi

@@ -1,8 +1,9 @@
 """Celery with Crema as broker and for results. Every tenth job is a chord."""
 
 from celery import Celery, chord
+from kombu.transport.redis import Channel, QoS
 
-from ledger import PROCESS, TAG, URL, main, perform
+from ledger import PROCESS, TAG, URL, main, perform, record
 
 app = Celery("jobs", broker=URL, backend=URL)
 app.conf.task_acks_late = True
@@ -27,6 +28,21 @@ def square(number):
 def collect(squares, number):
     assert squares == [0, 1, 4]
     perform(number)
+
+
+class RecordingQoS(QoS):
+    def append(self, message, delivery_tag):
+        """Gets each message that BRPOP has returned, and stores it among the unacknowledged ones."""
+        if "task" not in message.headers:
+            return super().append(message, delivery_tag)
+        args, _, workflow = message.decode()
+        number = (workflow["chord"]["args"] if workflow["chord"] else args)[-1]
+        record("received", number)
+        super().append(message, delivery_tag)
+        record("returned", number)
+
+
+Channel.QoS = RecordingQoS
 
 
 def enqueue(number, delay):

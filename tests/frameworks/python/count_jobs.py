@@ -5,8 +5,10 @@ append "EVENT NUMBER PROCESS" to the file `ledger`. So the count does not depend
 Of ten jobs, number 3 is delayed, and number 7 fails once.
 
 With CREMA_TAG, the queue is in database 0 and uses this hash tag. Otherwise it is in database 1.
-CREMA_WORKERS_DROP marks workers that can drop a job that they have taken when their connection fails, also with Redis.
-A few such jobs count as lost, but the run does not fail.
+
+Some workers drop a job that they hold when their connection fails. They record "received" when they have read a job
+from the reply of a pop, and "returned" when Crema has confirmed that it stores this job again. A lost job fails the run
+unless it was received more often than returned. So an earlier delivery does not excuse the loss of a retry.
 """
 
 import os
@@ -21,7 +23,6 @@ from pathlib import Path
 URLS = os.environ["CREMA_URLS"].split(",")
 DATABASE = 0 if os.environ.get("CREMA_TAG") else 1
 WORKERS_DISCONNECT = os.environ.get("CREMA_FAULT") in ("node", "both")
-MAY_LOSE = 5 if WORKERS_DISCONNECT and os.environ.get("CREMA_WORKERS_DROP") else 0
 JOBS_AFTER_FAULT = 50
 # Longer than Crema holds the elements for a dead node. Otherwise the count misses jobs that are done twice.
 SECONDS_AFTER_FAULT = 10
@@ -105,7 +106,11 @@ def report():
     restarts = sum(worker.starts - 1 for worker in workers)
     counts = f"{len(acknowledged)} acknowledged, {len(acknowledged & done)} done, {len(lost)} lost, {twice} done twice"
     Path("summary").write_text(counts + (f", {restarts} worker restarts" if restarts else ""))
-    assert len(lost) <= MAY_LOSE, f"lost jobs: {lost}"
+    dropped = jobs("received") - jobs("returned") if WORKERS_DISCONNECT else {}
+    unexplained = [number for number in lost if number not in dropped]
+    assert not unexplained, f"lost jobs, without proof that a disconnected worker held them: {unexplained}"
+    if lost:
+        print(f"Crema delivered these jobs, and a worker dropped them: {lost}")
     # Without a connection, a worker cannot report that it has done a job.
     assert WORKERS_DISCONNECT or not twice, "jobs were done twice"
 
