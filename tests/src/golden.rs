@@ -73,6 +73,7 @@ macro_rules! each_variant {
 }
 
 mod collections;
+mod logs;
 
 const SHARD: ShardId = ShardId(3);
 const POSITION: Position = Position { epoch: Epoch(4), index: LogIndex(300) };

@@ -1,0 +1,197 @@
+//! Turns lines of requests into log entries, as a gateway and a leader do, and writes down their results.
+//!
+//! A line is one request. Its commands are separated by `;`. Words that start with `!` stand for what no Redis command
+//! says: see [`Recorder::line`] and [`Recorder::inner_op`]. `$last` is the last reply that was a string.
+
+use super::{START, apply, empty_shard, hex, words};
+use crate::sim::scripts::run_job;
+use bytes::Bytes;
+use crema_core::codec::encode_serve_waiters;
+use crema_core::command::blocking::{Block, ChangeWaiter, WaiterChange};
+use crema_core::command::lock::{Acquire, Release, Throttle};
+use crema_core::command::script::RunScript;
+use crema_core::command::string::{CompareAndSet, IncrByFloat};
+use crema_core::command::watch::{Track, Watch};
+use crema_core::command::watched_keys::{IfUnchanged, Unwatch, WatchKey};
+use crema_core::command::{Args, CLUSTER_VERSION, Caller, List, OwnedArgs, Parsed, parse_any};
+use crema_core::job::JobRequest;
+use crema_core::waiters::{EndedLeases, WaiterId};
+use crema_core::watches::WatchId;
+use crema_core::*;
+use std::fmt::Write;
+
+/// Not 0, so that a confusion of wall time and log time changes a result.
+const WALL_OFFSET: i64 = 3_000;
+const PROCESS: u64 = 7;
+
+/// Returns the text of the log.
+pub(super) fn record(lines: &[&str]) -> String {
+    let mut recorder = Recorder {
+        shard: empty_shard(),
+        log: String::new(),
+        now: START,
+        caller: Caller::default(),
+        tag: SessionTag { session: SessionId(0), seq: Seq(0), low: Seq(0) },
+        last_entry: Bytes::new(),
+        last_string: Bytes::new(),
+    };
+    recorder.open_session();
+    for line in lines {
+        writeln!(recorder.log, "> {line}").unwrap();
+        recorder.line(&words::split(line).iter().map(String::as_str).collect::<Vec<_>>());
+    }
+    recorder.log
+}
+
+struct Recorder {
+    shard: StateMachine,
+    log: String,
+    now: LogTime,
+    caller: Caller,
+    /// Of the last request.
+    tag: SessionTag,
+    last_entry: Bytes,
+    last_string: Bytes,
+}
+
+fn number<N: std::str::FromStr>(word: &str) -> N {
+    word.parse().unwrap_or_else(|_| panic!("{word:?} is not a number"))
+}
+
+impl Recorder {
+    fn line(&mut self, words: &[&str]) {
+        let now = self.now;
+        match *words {
+            ["!select", db] => self.caller.db = number(db),
+            ["!resp", version] => self.caller.resp3 = version == "3",
+            ["!wait", ms] => {
+                self.now.0 += number::<u64>(ms);
+                self.append(encode_advance(self.now));
+            }
+            ["!open-session"] => self.open_session(),
+            ["!retry"] => self.append(self.last_entry.clone()),
+            ["!lose-request"] => self.tag.seq.0 += 1,
+            ["!check-digest"] => self.append(encode_check_digest(now, self.shard.applied(), self.shard.digest())),
+            ["!leave-room", bytes, policy] => {
+                let policy = if policy == "evict" { LimitPolicy::Evict } else { LimitPolicy::Refuse };
+                let max_bytes = self.shard.used().saturating_add_signed(number(bytes));
+                self.append(encode_set_limits(now, MemoryLimits { max_bytes, policy }));
+            }
+            ["!remove-expired"] => {
+                let victims = self.shard.expired(now, 100);
+                self.append(encode_remove(now, &victims, true).unwrap());
+            }
+            // A request after the count is applied between the leader's choice and its entry.
+            ["!evict", policy, count, ref request @ ..] => {
+                let policy = EvictionPolicy::by_name(policy).unwrap().unwrap();
+                let victims = self.shard.victims(policy, u64::MAX, number(count));
+                if !request.is_empty() {
+                    self.line(request);
+                }
+                self.append(encode_remove(now, &victims, false).unwrap());
+            }
+            ["!serve"] => self.append(encode_serve_waiters(now, None)),
+            ["!end-old-leases"] => self.append(encode_serve_waiters(now, Some(EndedLeases::ExpiredBefore(now)))),
+            ["!end-process"] => self.append(encode_serve_waiters(now, Some(EndedLeases::OfProcess(PROCESS)))),
+            ["!block", waiter, ref command @ ..] => {
+                let request = Block::request(self.ops(self.args(command).args())[0]).unwrap().unwrap();
+                let id = WaiterId { process: PROCESS, number: number(waiter) };
+                self.request(encode_ops(&[Block { id, ..Block::of_request(&request).unwrap() }.into()]).unwrap());
+            }
+            // One entry with the same request many times.
+            ["!batch", count, ref request @ ..] => self.batch(&self.encode(request), number(count)),
+            _ => self.request(self.encode(words)),
+        }
+    }
+
+    fn encode(&self, words: &[&str]) -> Bytes {
+        let commands: Vec<_> = words.split(|word| *word == ";").map(|command| self.args(command)).collect();
+        encode_ops(&commands.iter().flat_map(|command| self.ops(command.args())).collect::<Vec<_>>()).unwrap()
+    }
+
+    fn args(&self, words: &[&str]) -> OwnedArgs {
+        OwnedArgs::new(words.iter().map(|word| if *word == "$last" { &self.last_string } else { word.as_bytes() }))
+    }
+
+    fn ops<'a>(&self, args: Args<'a>) -> Vec<Op<'a>> {
+        let Caller { db, resp3, .. } = self.caller;
+        let now = WallTime(self.now.0.saturating_add_signed(WALL_OFFSET));
+        match args.get(0) {
+            [b'!', ..] => vec![self.inner_op(args)],
+            b"eval" | b"evalsha" | b"fcall" | b"script" | b"function" => {
+                let command = List::Args(args, 0);
+                vec![RunScript { slot: Some(Slot(0)), db, resp3, version: CLUSTER_VERSION, command }.into()]
+            }
+            _ => match parse_any(args, Caller { db, resp3, now, seed: self.tag.seq.0 }) {
+                Ok(Parsed::One(op) | Parsed::Everywhere(op)) => vec![op],
+                Ok(Parsed::Each(ops)) => ops,
+                Ok(Parsed::Scan { step, kind }) => vec![step.of_type(kind)],
+                Ok(Parsed::Gather { step, .. }) => vec![step.into()],
+                Err(error) => panic!("{:?} never reaches a log: {error}", self.log.lines().last()),
+            },
+        }
+    }
+
+    /// Operations of the Rust API, of connections, and of earlier versions.
+    fn inner_op<'a>(&self, args: Args<'a>) -> Op<'a> {
+        let words: Vec<_> = args.from(0).map(|word| str::from_utf8(word).unwrap()).collect();
+        let (key, slot) = (KeyRef::new(self.caller.db, args.get(1)).unwrap(), Slot(0));
+        let watch = |id| WatchId { process: PROCESS, number: number(id) };
+        let change = |id, change| ChangeWaiter { slot, id: WaiterId { process: PROCESS, number: number(id) }, change };
+        match words[..] {
+            ["!acquire", _, owner, most, ms] => Acquire { key, owner, most: number(most), for_ms: number(ms) }.into(),
+            ["!release", _, owner] => Release { key, owner }.into(),
+            ["!throttle", _, burst, us, take] => {
+                Throttle { key, burst: number(burst), interval_us: number(us), take: number(take) }.into()
+            }
+            ["!compare-and-set", _, expected, value] => {
+                let expected = (expected != "nil").then_some(expected.as_bytes());
+                CompareAndSet { key, expected, value: value.as_bytes(), expire: SetExpire::Keep }.into()
+            }
+            ["!incrbyfloat-v1", _, by] => IncrByFloat { key, by: number::<f64>(by).into() }.into(),
+            ["!record-changes", ms] => Watch { slot, for_ms: number(ms) }.into(),
+            ["!track", tracker, ms] => Track { slot, tracker: number(tracker), for_ms: number(ms) }.into(),
+            ["!watch", _, id] => WatchKey { key, id: watch(id) }.into(),
+            ["!if-unchanged", id, keys] => IfUnchanged { slot, id: watch(id), keys: number(keys) }.into(),
+            ["!unwatch", id] => Unwatch { slot, id: watch(id) }.into(),
+            ["!renew", id] => change(id, WaiterChange::Renew).into(),
+            ["!cancel", id] => change(id, WaiterChange::Cancel).into(),
+            ["!confirm", id] => change(id, WaiterChange::Confirm).into(),
+            ["!give-back", id] => change(id, WaiterChange::GiveBack).into(),
+            _ => panic!("unknown: {words:?}"),
+        }
+    }
+
+    fn open_session(&mut self) {
+        self.append(encode_open_session(self.now, Incarnation(1)));
+        self.tag = SessionTag { session: SessionId(self.shard.applied().0), seq: Seq(0), low: Seq(0) };
+    }
+
+    fn request(&mut self, ops: Bytes) {
+        if !OpsRef::trusted(&ops).unwrap().has_script() {
+            return self.batch(&ops, 1);
+        }
+        (self.tag.low, self.tag.seq) = (self.tag.seq, Seq(self.tag.seq.0 + 1));
+        let request = JobRequest { tag: self.tag, ops, refusal: None, is_memory_retry: true };
+        self.append(run_job(self.shard.job(self.now, WALL_OFFSET, vec![request])).entry);
+    }
+
+    fn batch(&mut self, ops: &[u8], count: usize) {
+        let mut entry = EntryBuilder::new(self.now, WALL_OFFSET);
+        self.tag.low = self.tag.seq;
+        for _ in 0..count {
+            self.tag.seq.0 += 1;
+            entry.push(self.tag, ops);
+        }
+        self.append(entry.finish());
+    }
+
+    fn append(&mut self, entry: Bytes) {
+        let (outcomes, result) = apply(&mut self.shard, &entry);
+        writeln!(self.log, "entry {}\n= {result}", hex(&entry)).unwrap();
+        if let [Outcome::Reply(Reply::Bulk(string))] = &outcomes[..] {
+            self.last_string = string.clone();
+        }
+        self.last_entry = entry;
+    }
+}
