@@ -329,6 +329,7 @@ fn entries() -> Vec<(&'static str, Bytes)> {
         ("CheckDigest", encode_check_digest(at, LogIndex(1024), u64::MAX)),
         ("SetLimits Evict", limits(LimitPolicy::Evict)),
         ("SetLimits Refuse", limits(LimitPolicy::Refuse)),
+        ("UseVersion", encode_use_version(at, LogVersion::for_cluster(7))),
         ("Remove", encode_remove(at, &[victim], false).expect("a valid victim")),
         ("Remove expired", encode_remove(at, &[victim], true).expect("a valid victim")),
     ]
@@ -351,6 +352,7 @@ fn entry_again(bytes: &Bytes) -> Result<Vec<u8>, Box<dyn Error>> {
         EntryBody::ServeWaiters(ended) => encode_serve_waiters(at, ended),
         EntryBody::CheckDigest { index, digest } => encode_check_digest(at, index, digest),
         EntryBody::SetLimits(limits) => encode_set_limits(at, limits),
+        EntryBody::UseVersion(version) => encode_use_version(at, version),
         EntryBody::Remove { victims, expired_only } => {
             encode_remove(at, &victims.iter().collect::<Vec<_>>(), expired_only)?
         }
@@ -780,7 +782,10 @@ fn examples() -> Examples {
     let load = script::ChangeCatalog(CatalogChange::AddScript { sha: [7; 20], source: b"return", loaded: true });
     let watch = watched_keys::WatchKey { key: key(), id: WATCH };
     with_script.apply(index, &batch(&[(tag, &[load.into(), watch.into()])])).expect("a valid entry");
+    let mut with_version = machine();
+    with_version.apply(index, &encode_use_version(LogTime(0), LogVersion::for_cluster(7))).expect("a valid entry");
     let machines = [
+        ("with a version", with_version),
         ("chunks", machine()),
         ("with a fencing token", with_token),
         ("with a tracker", with_tracker),

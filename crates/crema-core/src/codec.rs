@@ -17,6 +17,7 @@
 //! | 4 set limits | limits |
 //! | 5 remove | expired only (a byte, 0 or 1), then ten bytes a victim: slot, hash (little-endian) |
 //! | 6 serve waiters | the leases that end, if any |
+//! | 7 use version | the cluster version of the entries that follow |
 
 use crate::command::watched_keys::IfUnchanged;
 use crate::command::{IF_UNCHANGED_CODE, Op, RUN_SCRIPT_CODE};
@@ -27,6 +28,7 @@ use crate::limits::{MAX_OPS_PER_REQUEST, MAX_REQUEST_BYTES, MAX_VICTIMS, MemoryL
 use crate::session::SessionTag;
 use crate::slot::{SLOT_COUNT, Slot};
 use crate::time::LogTime;
+use crate::version::LogVersion;
 use crate::waiters::EndedLeases;
 use crate::wire::{put, put_bytes, put_varint, take};
 use bytes::Bytes;
@@ -43,6 +45,7 @@ const KIND_CHECK_DIGEST: u8 = 3;
 const KIND_SET_LIMITS: u8 = 4;
 const KIND_REMOVE: u8 = 5;
 const KIND_SERVE_WAITERS: u8 = 6;
+const KIND_USE_VERSION: u8 = 7;
 const VICTIM_BYTES: usize = 10;
 
 const OP_OVERHEAD: usize = 48;
@@ -255,6 +258,13 @@ pub fn encode_set_limits(stamp: LogTime, limits: MemoryLimits) -> Bytes {
     Bytes::from(out)
 }
 
+/// An entry that raises the version under which the following entries are applied.
+pub fn encode_use_version(stamp: LogTime, version: LogVersion) -> Bytes {
+    let mut out = entry_head(stamp, 0, KIND_USE_VERSION);
+    put(&mut out, &version);
+    Bytes::from(out)
+}
+
 /// An entry that serves waiters. It can first end leases of nodes.
 pub fn encode_serve_waiters(stamp: LogTime, ended: Option<EndedLeases>) -> Bytes {
     let mut out = entry_head(stamp, 0, KIND_SERVE_WAITERS);
@@ -326,6 +336,8 @@ pub enum EntryBody<'a> {
     },
     /// Sets the memory limits.
     SetLimits(MemoryLimits),
+    /// Raises the version of the following entries.
+    UseVersion(LogVersion),
     /// Serves the waiters of blocking commands, after it has ended these leases.
     ServeWaiters(Option<EndedLeases>),
     /// Removes records.
@@ -423,6 +435,7 @@ pub fn decode_entry(bytes: &[u8]) -> Result<EntryView<'_>, CodecError> {
         }
         KIND_SET_LIMITS => EntryBody::SetLimits(take(&mut rest)?),
         KIND_SERVE_WAITERS => EntryBody::ServeWaiters(take(&mut rest)?),
+        KIND_USE_VERSION => EntryBody::UseVersion(take::<u32>(&mut rest)?.try_into()?),
         KIND_REMOVE => {
             let (victims, expired_only) = take_victims(rest)?;
             rest = &[];
@@ -602,6 +615,7 @@ pub(crate) mod tests {
             encode_check_digest(LogTime(300), LogIndex(1024), u64::MAX),
             EntryBuilder::new(LogTime(0), i64::MIN).finish(),
             encode_set_limits(LogTime(300), LIMITS),
+            encode_use_version(LogTime(300), LogVersion::NEWEST),
         ]
     }
 
@@ -790,7 +804,7 @@ pub(crate) mod tests {
 
         #[test]
         fn no_mutation_of_good_bytes_makes_a_decoder_panic(
-            which in 0usize..23,
+            which in 0usize..24,
             changes in proptest::collection::vec((any::<prop::sample::Index>(), any::<u8>(), 0u8..3), 1..6),
         ) {
             let mut good = entries();

@@ -100,6 +100,9 @@ pub enum CodecError {
     /// This build does not know the version.
     #[error("unknown format version {0}")]
     UnknownVersion(u8),
+    /// This program does not know what entries of this cluster version do.
+    #[error("this program does not know cluster version {0}: run a newer one")]
+    UnknownClusterVersion(u32),
 }
 
 /// A committed entry that cannot be applied. The replica must stop, because skipping it would let replicas differ.

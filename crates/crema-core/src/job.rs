@@ -117,7 +117,7 @@ impl JobRequest {
 pub struct Job {
     pub(crate) requests: Vec<JobRequest>,
     pub(crate) table: Arc<Table>,
-    /// Only the fencing token, the catalog and the keys with waiters. The draft has no watches or trackers.
+    /// Only the version, the fencing token, the catalog and the keys with waiters. The draft has no watches or trackers.
     pub(crate) extras: Extras,
     pub(crate) time: EntryTime,
     pub(crate) limits: MemoryLimits,

@@ -38,6 +38,7 @@ pub mod time;
 pub mod trackers;
 pub mod value;
 mod value_type;
+pub mod version;
 pub mod waiters;
 pub mod watches;
 pub mod wire;
@@ -48,7 +49,7 @@ mod tests;
 pub use cell::{ReadCell, Seen};
 pub use codec::{
     EntryBuilder, EntryView, OpsRef, Victims, decode_entry, encode_advance, encode_check_digest, encode_open_session,
-    encode_ops, encode_remove, encode_set_limits,
+    encode_ops, encode_remove, encode_set_limits, encode_use_version,
 };
 pub use command::{Op, expiry::SetExpire, keys::ExpireCond, string::SetCond};
 pub use error::{CodecError, CorruptEntry, CorruptSnapshot, OpError};
@@ -66,3 +67,4 @@ pub use snapshot::{Restore, SnapshotStep};
 pub use state_machine::{Applied, ReadResult, ShardInit, StateMachine};
 pub use time::{LogClock, LogTime, MonoTime, Now, WallTime, has_expired};
 pub use trackers::Trackers;
+pub use version::LogVersion;

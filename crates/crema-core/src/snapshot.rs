@@ -12,7 +12,7 @@
 //!
 //! | kind | body |
 //! |---|---|
-//! | 0 head | `Head`, postcard; from version 2 on, the last fencing token; from version 3 on, the [`Trackers`] |
+//! | 0 head | `Head`, postcard; from version 2 on, the last fencing token; from version 3 on, the [`Trackers`]; from version 6 on, the [`crate::LogVersion`] |
 //! | 1 sessions | sessions, each `u32` length and bytes (`Sessions::encode`) |
 //! | 2 records | records, each `u32` length and bytes (`RecordBytes`), in no order |
 //! | 3 trailer | chunks (`u32`, this one included), records (`u64`), digest of the state (`u64`) |
@@ -41,7 +41,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 /// The newest version that this program reads. It writes the oldest one that has room for the state, so that earlier
 /// programs can read it.
-pub const SNAPSHOT_VERSION: u8 = 5;
+pub const SNAPSHOT_VERSION: u8 = 6;
 /// Bytes of a chunk before its body.
 pub const CHUNK_HEAD_BYTES: usize = 14;
 
@@ -184,6 +184,7 @@ struct UnwrittenTree {
 impl Snapshot {
     pub(crate) fn begin(head: &Head, sessions: &Sessions, extras: &Extras, has_collections: bool) -> (Self, Bytes) {
         let version = match extras {
+            _ if extras.version.at_least(7) => 6,
             _ if has_collections || !extras.waiters.is_empty() => 5,
             _ if !extras.catalog.is_empty() || !extras.watches.is_empty() => 4,
             _ if !extras.trackers.is_empty() => 3,
@@ -198,6 +199,9 @@ impl Snapshot {
         }
         if version > 2 {
             extras.trackers.encode(&mut chunk);
+        }
+        if version > 5 {
+            put(&mut chunk, &extras.version);
         }
         let chunk = chain.close(KIND_HEAD, chunk);
         let mut items: VecDeque<_> = sessions.encode().map(|item| (KIND_SESSIONS, item)).collect();
@@ -321,6 +325,10 @@ impl Restore {
         }
         if chain.version > 2 {
             extras.trackers = Trackers::decode(&mut body).map_err(malformed)?;
+        }
+        if chain.version > 5 {
+            let version: u32 = take(&mut body).map_err(malformed)?;
+            extras.version = version.try_into().map_err(|_| corrupt("its cluster version is unknown"))?;
         }
         let indexes_rise = head.digests.windows(2).all(|w| w[0].0 < w[1].0);
         if !body.is_empty()

@@ -33,6 +33,7 @@ use crate::store::{Reader, Table, TableWriter, Writer};
 use crate::time::{LogTime, has_expired};
 use crate::trackers::Trackers;
 use crate::value::Entry;
+use crate::version::LogVersion;
 use crate::waiters::Waiters;
 use bytes::Bytes;
 use std::collections::VecDeque;
@@ -225,6 +226,7 @@ impl StateMachine {
                     }
                 }
                 EntryBody::SetLimits(limits) => self.limits = limits,
+                EntryBody::UseVersion(version) => self.extras.version = self.extras.version.max(version),
                 EntryBody::Remove { victims, expired_only } => {
                     let now = self.log_time.0;
                     let expired = |e: Entry<'_>| has_expired(e.expire_at, now);
@@ -348,11 +350,11 @@ impl StateMachine {
         {
             first.refusal = Some(OpError::WatchedKeyChanged);
         }
-        let (last_token, catalog) = (self.extras.last_token, self.extras.catalog.clone());
+        let (version, last_token, catalog) = (self.version(), self.extras.last_token, self.extras.catalog.clone());
         Job {
             requests,
             table: self.table().clone(),
-            extras: Extras { last_token, catalog, waiters: self.waiters().for_draft(), ..Extras::default() },
+            extras: Extras { version, last_token, catalog, waiters: self.waiters().for_draft(), ..Extras::default() },
             time,
             limits: self.limits,
             position: Position { epoch: self.epoch, index: self.applied },
@@ -572,6 +574,11 @@ impl StateMachine {
         self.epoch
     }
 
+    /// The version under which the next entry is applied.
+    pub fn version(&self) -> LogVersion {
+        self.extras.version
+    }
+
     /// Index of the last applied entry.
     pub fn applied(&self) -> LogIndex {
         self.applied
@@ -607,6 +614,7 @@ impl StateMachine {
         // and watches. They must get the same digest while there are none.
         let digest = xxhash_rust::xxh3::xxh3_64(if self.extras.last_token == 0 { &bytes[..56] } else { &bytes });
         let digest = digest ^ self.extras.catalog.digest() ^ self.extras.watches.digest() ^ self.waiters().digest();
+        let digest = digest ^ self.version().digest();
         if self.extras.trackers.is_empty() { digest } else { digest ^ self.extras.trackers.digest() }
     }
 

@@ -248,6 +248,7 @@ impl<'a> Run<'a> {
             client_memory: 8 << 20,
             reply_room,
             end_when_drained: true,
+            knows_version: crema_core::version::CLUSTER_VERSION,
         };
         let mut world = checked(options);
         if plan.history {

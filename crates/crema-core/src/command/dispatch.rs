@@ -1,6 +1,6 @@
 //! Matches on operations and commands, made from the lists in `mod.rs`.
 
-/// Defines [`Op`](crate::Op) from a list of wire code, kind, name and type of each operation.
+/// Defines [`Op`](crate::Op) from a list of wire code, first cluster version, kind, name and type of each operation.
 ///
 /// | kind | what the type must have |
 /// |---|---|
@@ -9,7 +9,7 @@
 /// | `list` | `list(view, budget)`: reads many keys |
 /// | `write` | `write(state, budget)`: can change the state |
 macro_rules! operations {
-    ($($code:literal $kind:ident $name:ident($of:ty),)*) => {
+    ($($code:literal since $version:literal $kind:ident $name:ident($of:ty),)*) => {
         /// One operation on one shard. It borrows keys and values.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         #[allow(missing_docs, reason = "each is described at its type")]
@@ -26,9 +26,9 @@ macro_rules! operations {
 
         #[allow(unused_variables, reason = "not every kind uses everything")]
         impl<'a> Op<'a> {
-            fn code(&self) -> u32 {
+            fn version_of_code(&self) -> u32 {
                 match self {
-                    $(Op::$name(_) => $code,)*
+                    $(Op::$name(_) => const { crate::version::known($version) },)*
                 }
             }
 

@@ -6,7 +6,8 @@
 //! ```
 //!
 //! **To add a command**, write its row and its parsing into the file of its type. A new operation is a struct in that
-//! file, and a line in `operations!` below with a wire code that was never used.
+//! file, and a line in `operations!` below with a wire code that was never used, and a new [cluster
+//! version](crate::version).
 //!
 //! Commands on hashes, lists and the other [`collections`] need no operations of their own.
 
@@ -33,6 +34,7 @@ pub mod string;
 pub mod watch;
 pub mod watched_keys;
 
+pub use crate::version::CLUSTER_VERSION;
 pub use args::{Args, List, OwnedArgs, parse_i64};
 pub use collections::blocking;
 pub use spec::*;
@@ -75,78 +77,74 @@ commands! {
 }
 
 operations! {
-    0 read Get(string::Get<'a>),
-    1 write Set(string::Set<'a>),
-    2 write GetEx(string::GetEx<'a>),
-    3 write GetDel(string::GetDel<'a>),
-    4 write Del(keys::Del<'a>),
-    5 read Exists(keys::Exists<'a>),
-    6 write IncrBy(string::IncrBy<'a>),
-    7 write IncrByFloat(string::IncrByFloat<'a>),
-    8 write Append(string::Append<'a>),
-    9 read Strlen(string::Strlen<'a>),
-    10 write Expire(keys::Expire<'a>),
-    11 write Persist(keys::Persist<'a>),
-    12 timed Pttl(keys::Pttl<'a>),
-    13 read Type(keys::Type<'a>),
-    14 list DbSize(keyspace::DbSize),
-    15 list Scan(keyspace::Scan<'a>),
-    16 write Flush(keyspace::Flush),
-    17 write CompareAndSet(string::CompareAndSet<'a>),
-    18 write SetRange(string::SetRange<'a>),
-    19 read GetRange(string::GetRange<'a>),
-    20 write Acquire(lock::Acquire<'a>),
-    21 write Release(lock::Release<'a>),
-    22 write Throttle(lock::Throttle<'a>),
-    23 write Watch(watch::Watch),
-    24 list Changes(watch::Changes<'a>),
-    25 write Rename(rename::Rename<'a>),
-    26 write Copy(rename::CopyKey<'a>),
-    27 timed ExpireTime(inspect::ExpireTime<'a>),
-    28 read Inspect(inspect::Inspect<'a>),
-    29 read GetBit(bits::GetBit<'a>),
-    30 write SetBit(bits::SetBit<'a>),
-    31 read BitCount(bits::BitCount<'a>),
-    32 read BitPos(bits::BitPos<'a>),
-    33 write BitOp(bits::BitOp<'a>),
-    34 read GetField(bits::GetField<'a>),
-    35 write SetField(bits::SetField<'a>),
-    36 write SetAbsent(string::SetAbsent<'a>),
-    37 write PfAdd(hyperloglog::PfAdd<'a>),
-    38 list PfCount(hyperloglog::PfCount<'a>),
-    39 write PfMerge(hyperloglog::PfMerge<'a>),
-    40 list Dump(dump::Dump<'a>),
-    41 write Restore(dump::Restore<'a>),
-    42 write Track(watch::Track),
-    43 list Events(watch::Events),
-    44 write AddFloat(number::AddFloat<'a>),
-    45 write IncrEx(number::IncrEx<'a>),
-    46 write SetIf(compare::SetIf<'a>),
-    47 list Lcs(compare::Lcs<'a>),
-    48 write WatchKey(watched_keys::WatchKey<'a>),
-    49 write IfUnchanged(watched_keys::IfUnchanged),
-    50 write Unwatch(watched_keys::Unwatch),
-    51 write RunScript(script::RunScript<'a>),
-    52 write ScriptEffects(script::ScriptEffects<'a>),
-    53 write Refuse(script::Refuse),
-    54 write ChangeCatalog(script::ChangeCatalog<'a>),
-    55 list HasScript(script::HasScript),
-    56 list ReadCollections(collections::ReadCollections<'a>),
-    57 write WriteCollections(collections::WriteCollections<'a>),
-    58 list ScanType(keyspace::ScanType<'a>),
-    60 write Block(blocking::Block<'a>),
-    61 write ChangeWaiter(blocking::ChangeWaiter),
-    62 list Served(blocking::Served),
+    0 since 1 read Get(string::Get<'a>),
+    1 since 1 write Set(string::Set<'a>),
+    2 since 1 write GetEx(string::GetEx<'a>),
+    3 since 1 write GetDel(string::GetDel<'a>),
+    4 since 1 write Del(keys::Del<'a>),
+    5 since 1 read Exists(keys::Exists<'a>),
+    6 since 1 write IncrBy(string::IncrBy<'a>),
+    7 since 1 write IncrByFloat(string::IncrByFloat<'a>),
+    8 since 1 write Append(string::Append<'a>),
+    9 since 1 read Strlen(string::Strlen<'a>),
+    10 since 1 write Expire(keys::Expire<'a>),
+    11 since 1 write Persist(keys::Persist<'a>),
+    12 since 1 timed Pttl(keys::Pttl<'a>),
+    13 since 1 read Type(keys::Type<'a>),
+    14 since 1 list DbSize(keyspace::DbSize),
+    15 since 1 list Scan(keyspace::Scan<'a>),
+    16 since 1 write Flush(keyspace::Flush),
+    17 since 1 write CompareAndSet(string::CompareAndSet<'a>),
+    18 since 2 write SetRange(string::SetRange<'a>),
+    19 since 2 read GetRange(string::GetRange<'a>),
+    20 since 3 write Acquire(lock::Acquire<'a>),
+    21 since 3 write Release(lock::Release<'a>),
+    22 since 3 write Throttle(lock::Throttle<'a>),
+    23 since 3 write Watch(watch::Watch),
+    24 since 3 list Changes(watch::Changes<'a>),
+    25 since 3 write Rename(rename::Rename<'a>),
+    26 since 3 write Copy(rename::CopyKey<'a>),
+    27 since 3 timed ExpireTime(inspect::ExpireTime<'a>),
+    28 since 3 read Inspect(inspect::Inspect<'a>),
+    29 since 3 read GetBit(bits::GetBit<'a>),
+    30 since 3 write SetBit(bits::SetBit<'a>),
+    31 since 3 read BitCount(bits::BitCount<'a>),
+    32 since 3 read BitPos(bits::BitPos<'a>),
+    33 since 3 write BitOp(bits::BitOp<'a>),
+    34 since 3 read GetField(bits::GetField<'a>),
+    35 since 3 write SetField(bits::SetField<'a>),
+    36 since 3 write SetAbsent(string::SetAbsent<'a>),
+    37 since 3 write PfAdd(hyperloglog::PfAdd<'a>),
+    38 since 3 list PfCount(hyperloglog::PfCount<'a>),
+    39 since 3 write PfMerge(hyperloglog::PfMerge<'a>),
+    40 since 3 list Dump(dump::Dump<'a>),
+    41 since 3 write Restore(dump::Restore<'a>),
+    42 since 4 write Track(watch::Track),
+    43 since 4 list Events(watch::Events),
+    44 since 4 write AddFloat(number::AddFloat<'a>),
+    45 since 4 write IncrEx(number::IncrEx<'a>),
+    46 since 4 write SetIf(compare::SetIf<'a>),
+    47 since 4 list Lcs(compare::Lcs<'a>),
+    48 since 5 write WatchKey(watched_keys::WatchKey<'a>),
+    49 since 5 write IfUnchanged(watched_keys::IfUnchanged),
+    50 since 5 write Unwatch(watched_keys::Unwatch),
+    51 since 5 write RunScript(script::RunScript<'a>),
+    52 since 5 write ScriptEffects(script::ScriptEffects<'a>),
+    53 since 5 write Refuse(script::Refuse),
+    54 since 5 write ChangeCatalog(script::ChangeCatalog<'a>),
+    55 since 5 list HasScript(script::HasScript),
+    56 since 6 list ReadCollections(collections::ReadCollections<'a>),
+    57 since 6 write WriteCollections(collections::WriteCollections<'a>),
+    58 since 6 list ScanType(keyspace::ScanType<'a>),
+    60 since 6 write Block(blocking::Block<'a>),
+    61 since 6 write ChangeWaiter(blocking::ChangeWaiter),
+    62 since 6 list Served(blocking::Served),
 }
 
 /// Wire codes from the list above.
 pub(crate) const IF_UNCHANGED_CODE: u8 = 49;
 pub(crate) const RUN_SCRIPT_CODE: u8 = 51;
 pub(crate) const BLOCK_CODE: u8 = 60;
-
-/// The newest cluster version that this program knows. All nodes know the operations of the version that an operator has
-/// finalised, and clients can use only those. Raise it for new operations, and add a line to [`Op::needs_version`].
-pub const CLUSTER_VERSION: u32 = 6;
 
 /// Decides which shard can execute an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -206,16 +204,15 @@ trait Operation<'a> {
 impl<'a> Op<'a> {
     /// The first cluster version with this operation.
     pub fn needs_version(&self) -> u32 {
-        match self.code() {
-            _ if matches!(self, Op::Restore(restore) if !restore.is_string()) => 6,
-            0..=17 => 1,
-            18..=19 => 2,
-            20..=41 => 3,
-            42..=47 => 4,
-            48..=55 => 5,
-            _ => 6,
-        }
-        .max(if matches!(self, Op::Expire(op) if op.cond == ExpireCond::IfSomeAndLess) { 3 } else { 1 })
+        let of_content = match self {
+            Op::Expire(expire) if expire.cond == ExpireCond::IfSomeAndLess => 3,
+            Op::Restore(restore) if !restore.is_string() => 6,
+            Op::ReadCollections(collections::ReadCollections(command))
+            | Op::WriteCollections(collections::WriteCollections(command)) => command.needs_version(),
+            Op::Block(block) => block.needs_version(),
+            _ => 1,
+        };
+        self.version_of_code().max(of_content)
     }
 
     /// The form of the reply, if it depends on the options of the command.
@@ -369,7 +366,7 @@ impl<'a> Parsed<'a> {
     pub fn needs_version(&self) -> u32 {
         match self {
             Parsed::One(op) | Parsed::Everywhere(op) => op.needs_version(),
-            Parsed::Each(ops) => ops.first().map_or(1, Op::needs_version),
+            Parsed::Each(ops) => ops.iter().map(Op::needs_version).max().unwrap_or(1),
             Parsed::Scan { step, kind } => step.of_type(*kind).needs_version(),
             Parsed::Gather { .. } => 1,
         }

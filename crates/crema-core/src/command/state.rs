@@ -13,6 +13,7 @@ use crate::store::{Reader, Writer, entry_bytes, record_bytes};
 use crate::time::{EntryClock, LogTime, has_expired};
 use crate::trackers::Trackers;
 use crate::value::{Edit, Entry};
+use crate::version::LogVersion;
 use crate::waiters::Waiters;
 use crate::watches::Watches;
 use bytes::Bytes;
@@ -21,6 +22,8 @@ use std::sync::Arc;
 /// What operations read and write beside keys and values.
 #[derive(Debug, Default)]
 pub(crate) struct Extras {
+    /// Of the entry that is being applied.
+    pub(crate) version: LogVersion,
     /// The last fencing token.
     pub(crate) last_token: u64,
     pub(crate) trackers: Trackers,

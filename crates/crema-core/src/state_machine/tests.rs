@@ -88,6 +88,7 @@ mod commands;
 mod events;
 mod jobs;
 mod locks;
+mod versions;
 mod watches;
 
 #[test]

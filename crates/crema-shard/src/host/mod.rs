@@ -894,7 +894,7 @@ impl Host {
                 }
             }
             self.requests = requests;
-            self.replicas.poll(now, &mut self.out);
+            self.replicas.poll(now, self.state.as_ref().map_or(0, |state| state.cluster_version), &mut self.out);
             self.measure_commits(now);
             let mut envelopes = std::mem::take(&mut self.out.host.envelopes);
             for (Member { node, .. }, envelope) in envelopes.drain(..) {

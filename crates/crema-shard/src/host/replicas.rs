@@ -809,11 +809,12 @@ impl Replicas {
     }
 
     /// Flushes every dirty replica once.
-    pub fn poll(&mut self, now: Now, out: &mut Effects) {
+    pub fn poll(&mut self, now: Now, cluster_version: u32, out: &mut Effects) {
         let mut readies = Vec::new();
         let mut rooms = std::mem::take(&mut self.rooms);
         for shard in std::mem::take(&mut self.dirty) {
             let again = self.with(shard, out, |r, out| {
+                r.set_cluster_version(cluster_version);
                 r.flush(now, &mut rooms, out, |number| readies.push((shard, number)));
                 (r.has_work(), r.awaits_room())
             });

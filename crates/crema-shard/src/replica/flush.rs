@@ -83,6 +83,7 @@ impl Replica {
         if self.queue.is_empty() || !self.leads() || self.raw.raft.lead_transferee.is_some() {
             return;
         }
+        self.propose_version(now, out);
         if self.scripts.any() {
             self.propose_with_scripts(now, out);
         }

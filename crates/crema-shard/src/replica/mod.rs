@@ -63,6 +63,7 @@ mod snapshots;
 mod succession;
 mod tracking;
 pub mod transfer;
+mod version;
 pub mod waiting;
 mod watching;
 
@@ -77,6 +78,7 @@ use snapshots::Snapshots;
 use succession::Succession;
 pub(crate) use tracking::TRACKER_LEASE;
 use tracking::Tracking;
+use version::Versions;
 use watching::Watchers;
 
 /// Further requests get the answer `Busy`.
@@ -202,6 +204,7 @@ pub struct Replica {
     reviving: bool,
     counts: ReplicaCounts,
     digest_proposed: LogIndex,
+    versions: Versions,
     next_context: u64,
     context_prefix: u64,
     unpersisted: Vec<Unpersisted>,
@@ -375,6 +378,7 @@ impl Replica {
             reviving: false,
             counts: ReplicaCounts::default(),
             digest_proposed: LogIndex(0),
+            versions: Versions::default(),
             next_context: 0,
             context_prefix: init.context_prefix,
             unpersisted: Vec::new(),

@@ -76,6 +76,10 @@ impl JobScheduler {
         self.queued > 0
     }
 
+    pub(super) fn has_job(&self) -> bool {
+        self.job.is_some()
+    }
+
     pub(super) fn enqueue(&mut self) -> QueuedScript {
         self.queued += 1;
         QueuedScript { since: self.clock, needs_bytes: 0, refusal: None }
@@ -152,6 +156,7 @@ impl Replica {
             let Some(result) = job.result.take() else { return };
             self.scripts.job = None;
             self.propose_job(result, now, out);
+            self.propose_version(now, out);
             // Only now, so that a stream of such entries cannot keep scripts waiting for ever.
             self.propose_all_but_writes(now, out);
         }

@@ -161,6 +161,16 @@ impl World {
         id
     }
 
+    /// Nodes that start from now on know this cluster version.
+    pub fn install_version(&mut self, version: u32) {
+        self.options.knows_version = version;
+    }
+
+    /// An operator finalises the installed version.
+    pub fn finalize(&mut self, at: NodeId) {
+        self.input(at, HostInput::Finalize(self.options.knows_version));
+    }
+
     /// Whether all voter changes have ended. Changes of dead gateways never do.
     pub fn changes_ended(&self) -> bool {
         let known = self.voters.iter().filter(|(.., result)| *result != Err(VoterError::Unknown));

@@ -48,6 +48,8 @@ pub struct Options {
     ///
     /// [`World::drained`]: super::World::drained
     pub end_when_drained: bool,
+    /// The newest cluster version that nodes claim to know.
+    pub knows_version: u32,
 }
 
 impl Default for Options {
@@ -72,6 +74,7 @@ impl Default for Options {
             client_memory: 1 << 20,
             reply_room: 256,
             end_when_drained: true,
+            knows_version: crema_core::version::CLUSTER_VERSION,
         }
     }
 }

@@ -39,7 +39,12 @@ impl World {
             initial_members: (1..=self.options.nodes).map(NodeId).collect(),
             shards: self.options.shards,
             replication: self.options.replication,
-            addrs: NodeAddrs { raft: format!("node{id}:1"), zone: self.zone(id), ..NodeAddrs::default() },
+            addrs: NodeAddrs {
+                raft: format!("node{id}:1"),
+                zone: self.zone(id),
+                version: self.options.knows_version,
+                ..NodeAddrs::default()
+            },
             auto_voters: self.options.auto_voters,
             entropy: std::array::from_fn(|_| self.rng.next_u64()),
             timing: Timing::default(),

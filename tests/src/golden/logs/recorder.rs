@@ -35,6 +35,7 @@ pub(super) fn record(lines: &[&str]) -> String {
         last_entry: Bytes::new(),
         last_string: Bytes::new(),
     };
+    recorder.append(encode_use_version(START, LogVersion::NEWEST));
     recorder.open_session();
     for line in lines {
         writeln!(recorder.log, "> {line}").unwrap();

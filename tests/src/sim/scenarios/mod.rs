@@ -21,6 +21,7 @@ mod sleep;
 mod snapshot_transfers;
 mod succession;
 mod tracking;
+mod versions;
 mod voters;
 
 use super::model::Command;

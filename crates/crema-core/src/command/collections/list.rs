@@ -8,33 +8,34 @@ const ENDS: [&str; 2] = ["left", "right"];
 
 #[rustfmt::skip]
 pub(super) const ROWS: &[Row] = &[
-    write("lpush", -3, DENYOOM | FAST, "1.0.0", "Add elements on the left", |c, db| push(c, db, End::Left)),
-    write("rpush", -3, DENYOOM | FAST, "1.0.0", "Add elements on the right", |c, db| push(c, db, End::Right)),
-    write("lpushx", -3, DENYOOM | FAST, "2.2.0", "LPUSH, if the list exists", |c, db| pushx(c, db, End::Left)),
-    write("rpushx", -3, DENYOOM | FAST, "2.2.0", "RPUSH, if the list exists", |c, db| pushx(c, db, End::Right)),
-    write("lpop", -2, FAST, "1.0.0", "Take elements from the left", |c, db| pop(c, db, End::Left)).returns_values(),
-    write("rpop", -2, FAST, "1.0.0", "Take elements from the right", |c, db| pop(c, db, End::Right)).returns_values(),
-    write("lmpop", -4, 0, "7.0.0", "Take elements from the first list that has some", lmpop)
+    write(6, "lpush", -3, DENYOOM | FAST, "1.0.0", "Add elements on the left", |c, db| push(c, db, End::Left)),
+    write(6, "rpush", -3, DENYOOM | FAST, "1.0.0", "Add elements on the right", |c, db| push(c, db, End::Right)),
+    write(6, "lpushx", -3, DENYOOM | FAST, "2.2.0", "LPUSH, if the list exists", |c, db| pushx(c, db, End::Left)),
+    write(6, "rpushx", -3, DENYOOM | FAST, "2.2.0", "RPUSH, if the list exists", |c, db| pushx(c, db, End::Right)),
+    write(6, "lpop", -2, FAST, "1.0.0", "Take elements from the left", |c, db| pop(c, db, End::Left)).returns_values(),
+    write(6, "rpop", -2, FAST, "1.0.0", "Take elements from the right", |c, db| pop(c, db, End::Right))
+        .returns_values(),
+    write(6, "lmpop", -4, 0, "7.0.0", "Take elements from the first list that has some", lmpop)
         .keys(0, 0).more_keys(MoreKeys::Counted(1)).returns_values(),
-    write("lmove", 5, DENYOOM, "6.2.0", "Move an element to another list", lmove).keys(1, 2).returns_values(),
-    write("rpoplpush", 3, DENYOOM, "1.2.0", "LMOVE from right to left", rpoplpush).keys(1, 2).returns_values(),
-    write("linsert", 5, DENYOOM, "2.2.0", "Add an element beside another", linsert),
-    write("lset", 4, DENYOOM, "1.0.0", "Replace the element at an index", lset),
-    write("lrem", 4, 0, "1.0.0", "Remove elements with a value", lrem),
-    write("ltrim", 4, 0, "1.0.0", "Keep only a range of elements", ltrim),
-    read("llen", 2, FAST, "1.0.0", "The number of elements", llen),
-    read("lindex", 3, 0, "1.0.0", "The element at an index", lindex),
-    read("lrange", 4, 0, "1.0.0", "A range of elements", lrange),
-    read("lpos", -3, 0, "6.0.6", "The indexes of elements with a value", lpos),
-    write("blpop", -3, BLOCKING, "2.0.0", "LPOP, or wait for an element", |c, db| blocking_pop(c, db, End::Left))
+    write(6, "lmove", 5, DENYOOM, "6.2.0", "Move an element to another list", lmove).keys(1, 2).returns_values(),
+    write(6, "rpoplpush", 3, DENYOOM, "1.2.0", "LMOVE from right to left", rpoplpush).keys(1, 2).returns_values(),
+    write(6, "linsert", 5, DENYOOM, "2.2.0", "Add an element beside another", linsert),
+    write(6, "lset", 4, DENYOOM, "1.0.0", "Replace the element at an index", lset),
+    write(6, "lrem", 4, 0, "1.0.0", "Remove elements with a value", lrem),
+    write(6, "ltrim", 4, 0, "1.0.0", "Keep only a range of elements", ltrim),
+    read(6, "llen", 2, FAST, "1.0.0", "The number of elements", llen),
+    read(6, "lindex", 3, 0, "1.0.0", "The element at an index", lindex),
+    read(6, "lrange", 4, 0, "1.0.0", "A range of elements", lrange),
+    read(6, "lpos", -3, 0, "6.0.6", "The indexes of elements with a value", lpos),
+    write(6, "blpop", -3, BLOCKING, "2.0.0", "LPOP, or wait for an element", |c, db| blocking_pop(c, db, End::Left))
         .keys(1, -2).returns_values(),
-    write("brpop", -3, BLOCKING, "2.0.0", "RPOP, or wait for an element", |c, db| blocking_pop(c, db, End::Right))
+    write(6, "brpop", -3, BLOCKING, "2.0.0", "RPOP, or wait for an element", |c, db| blocking_pop(c, db, End::Right))
         .keys(1, -2).returns_values(),
-    write("blmpop", -5, BLOCKING, "7.0.0", "LMPOP, or wait for an element", blmpop)
+    write(6, "blmpop", -5, BLOCKING, "7.0.0", "LMPOP, or wait for an element", blmpop)
         .keys(0, 0).more_keys(MoreKeys::Counted(2)).returns_values(),
-    write("blmove", 6, BLOCKING | DENYOOM, "6.2.0", "LMOVE, or wait for an element", blmove)
+    write(6, "blmove", 6, BLOCKING | DENYOOM, "6.2.0", "LMOVE, or wait for an element", blmove)
         .keys(1, 2).returns_values(),
-    write("brpoplpush", 4, BLOCKING | DENYOOM, "2.2.0", "RPOPLPUSH, or wait for an element", brpoplpush)
+    write(6, "brpoplpush", 4, BLOCKING | DENYOOM, "2.2.0", "RPOPLPUSH, or wait for an element", brpoplpush)
         .keys(1, 2).returns_values(),
 ];
 

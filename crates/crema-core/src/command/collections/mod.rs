@@ -103,6 +103,10 @@ pub struct Command<'a> {
 }
 
 impl<'a> Command<'a> {
+    pub(super) fn needs_version(&self) -> u32 {
+        self.cmd.row().map_or(u32::MAX, |row| row.version)
+    }
+
     fn scope(&self) -> Scope<'a> {
         let Command { db, slot, keys, args, .. } = *self;
         match keys {
@@ -162,7 +166,7 @@ fn error_reply(head: &[u8], text: &[u8], max_bytes: usize) -> Reply {
 
 /// A [`Command`] that only reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ReadCollections<'a>(#[serde(borrow)] Command<'a>);
+pub struct ReadCollections<'a>(#[serde(borrow)] pub(super) Command<'a>);
 
 impl ReadCollections<'_> {
     pub(super) fn list(&self, view: View<'_>, budget: &mut Budget) -> Result<Reply, Unread> {
@@ -208,7 +212,7 @@ impl<'a> Operation<'a> for ReadCollections<'a> {
 
 /// A [`Command`] that can change keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct WriteCollections<'a>(#[serde(borrow)] Command<'a>);
+pub struct WriteCollections<'a>(#[serde(borrow)] pub(super) Command<'a>);
 
 impl WriteCollections<'_> {
     /// See [`crate::StateMachine::extra_growth`]. An index stores an element a second time.

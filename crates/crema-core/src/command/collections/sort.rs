@@ -13,9 +13,9 @@ const COMPARED_PER_COPIED: usize = 8;
 
 #[rustfmt::skip]
 pub(super) const ROWS: &[Row] = &[
-    write("sort", -2, DANGEROUS | DENYOOM, "1.0.0", "The elements in another order", sort)
+    write(6, "sort", -2, DANGEROUS | DENYOOM, "1.0.0", "The elements in another order", sort)
         .more_keys(MoreKeys::Found(destination)).returns_values(),
-    read("sort_ro", -2, DANGEROUS, "7.0.0", "SORT without STORE", sort_ro).needs_driver(),
+    read(6, "sort_ro", -2, DANGEROUS, "7.0.0", "SORT without STORE", sort_ro).needs_driver(),
 ];
 
 type Element<'a> = Cow<'a, [u8]>;

@@ -69,6 +69,8 @@ pub(super) enum Handler {
 pub(crate) struct Row {
     pub(super) spec: Spec<()>,
     pub(super) handler: Handler,
+    /// The first cluster version with this command.
+    pub(super) version: u32,
     pub(super) returns_values: bool,
     pub(super) is_random: bool,
     pub(super) needs_driver: bool,
@@ -76,19 +78,37 @@ pub(crate) struct Row {
 
 type Text = &'static str;
 
-/// The row of a read, with its key at position 1. The parameters are those of [`Spec::new`].
-pub(crate) const fn read(name: Text, arity: i16, flags: u16, since: Text, summary: Text, run: ReadHandler) -> Row {
-    Row::new(Spec::new((), name, arity, flags | READONLY, since, summary), Handler::Read(run)).returns_values()
+/// The row of a read, with its key at position 1. `version` is the first cluster version with the command. The other
+/// parameters are those of [`Spec::new`].
+pub(crate) const fn read(
+    version: u32,
+    name: Text,
+    arity: i16,
+    flags: u16,
+    since: Text,
+    summary: Text,
+    run: ReadHandler,
+) -> Row {
+    Row::new(version, Spec::new((), name, arity, flags | READONLY, since, summary), Handler::Read(run)).returns_values()
 }
 
 /// As [`read`], for a write.
-pub(crate) const fn write(name: Text, arity: i16, flags: u16, since: Text, summary: Text, run: WriteHandler) -> Row {
-    Row::new(Spec::new((), name, arity, flags | WRITE, since, summary), Handler::Write(run))
+pub(crate) const fn write(
+    version: u32,
+    name: Text,
+    arity: i16,
+    flags: u16,
+    since: Text,
+    summary: Text,
+    run: WriteHandler,
+) -> Row {
+    Row::new(version, Spec::new((), name, arity, flags | WRITE, since, summary), Handler::Write(run))
 }
 
 impl Row {
-    const fn new(spec: Spec<()>, handler: Handler) -> Row {
-        Row { spec: spec.keyed(1, 1, 1), handler, returns_values: false, is_random: false, needs_driver: false }
+    const fn new(version: u32, spec: Spec<()>, handler: Handler) -> Row {
+        let (spec, version) = (spec.keyed(1, 1, 1), crate::version::known(version));
+        Row { spec, handler, version, returns_values: false, is_random: false, needs_driver: false }
     }
 
     /// The positions of the first and the last key. With `(0, 0)`, no key has a fixed position.

@@ -61,6 +61,10 @@ impl<'a> Block<'a> {
         matches!(reply, Reply::Encoded(resp) if !resp.starts_with(b"-")) && Command::decode(command).is_some_and(pops)
     }
 
+    pub(crate) fn needs_version(&self) -> u32 {
+        Command::decode(self.command).map_or(u32::MAX, |command| command.needs_version())
+    }
+
     pub(crate) fn write(&self, state: &mut State<'_>, budget: &mut Budget) -> Result<Reply, OpError> {
         if state.extras.waiters.get(self.id).is_none()
             && let Some(command) = Command::decode(self.command)

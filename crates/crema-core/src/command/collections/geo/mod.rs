@@ -14,21 +14,21 @@ const NUMBER_WORK: usize = 32;
 
 #[rustfmt::skip]
 pub(super) const ROWS: &[Row] = &[
-    write("geoadd", -5, DENYOOM, "3.2.0", "Add places, or move them", geoadd),
-    read("geopos", -2, 0, "3.2.0", "The positions of places", geopos),
-    read("geohash", -2, 0, "3.2.0", "The positions of places as geohashes", geohash),
-    read("geodist", -4, 0, "3.2.0", "The distance between two places", geodist),
-    read("geosearch", -7, 0, "6.2.0", "The places in a circle or box", |c, db| search::list(c, db, Form::Search)),
-    write("geosearchstore", -8, DENYOOM, "6.2.0", "Store the result of GEOSEARCH",
+    write(6, "geoadd", -5, DENYOOM, "3.2.0", "Add places, or move them", geoadd),
+    read(6, "geopos", -2, 0, "3.2.0", "The positions of places", geopos),
+    read(6, "geohash", -2, 0, "3.2.0", "The positions of places as geohashes", geohash),
+    read(6, "geodist", -4, 0, "3.2.0", "The distance between two places", geodist),
+    read(6, "geosearch", -7, 0, "6.2.0", "The places in a circle or box", |c, db| search::list(c, db, Form::Search)),
+    write(6, "geosearchstore", -8, DENYOOM, "6.2.0", "Store the result of GEOSEARCH",
         |c, db| search::store_or_list(c, db, Form::SearchStore)).keys(1, 2),
-    write("georadius", -6, DENYOOM, "3.2.0", "List or store the places around a position",
+    write(6, "georadius", -6, DENYOOM, "3.2.0", "List or store the places around a position",
         |c, db| search::store_or_list(c, db, Form::AroundPoint))
         .more_keys(MoreKeys::Found(find_store_key)).returns_values(),
-    write("georadiusbymember", -5, DENYOOM, "3.2.0", "List or store the places around a place",
+    write(6, "georadiusbymember", -5, DENYOOM, "3.2.0", "List or store the places around a place",
         |c, db| search::store_or_list(c, db, Form::AroundMember))
         .more_keys(MoreKeys::Found(find_store_key)).returns_values(),
-    read("georadius_ro", -6, 0, "3.2.10", "GEORADIUS without STORE", |c, db| search::list(c, db, Form::AroundPoint)),
-    read("georadiusbymember_ro", -5, 0, "3.2.10", "GEORADIUSBYMEMBER without STORE",
+    read(6, "georadius_ro", -6, 0, "3.2.10", "GEORADIUS without STORE", |c, db| search::list(c, db, Form::AroundPoint)),
+    read(6, "georadiusbymember_ro", -5, 0, "3.2.10", "GEORADIUSBYMEMBER without STORE",
         |c, db| search::list(c, db, Form::AroundMember)),
 ];
 

@@ -15,24 +15,24 @@ const SET: ValueType = ValueType::SET;
 
 #[rustfmt::skip]
 pub(super) const ROWS: &[Row] = &[
-    write("sadd", -3, DENYOOM | FAST, "1.0.0", "Add members", sadd),
-    write("srem", -3, FAST, "1.0.0", "Remove members", srem),
-    write("smove", 4, FAST, "1.0.0", "Move a member to another set", smove).keys(1, 2),
-    write("spop", -2, FAST, "1.0.0", "Take random members", spop).random().returns_values(),
-    read("scard", 2, FAST, "1.0.0", "The number of members", scard),
-    read("sismember", 3, FAST, "1.0.0", "Whether a value is a member", sismember),
-    read("smismember", -3, FAST, "6.2.0", "SISMEMBER for several values", smismember),
-    read("smembers", 2, 0, "1.0.0", "All members", smembers),
-    read("srandmember", -2, 0, "1.0.0", "Random members", srandmember).random(),
-    read("sscan", -3, 0, "2.8.0", "List members in steps", sscan),
-    read("sinter", -2, 0, "1.0.0", "The members that all sets have", |c, db| Inter.reply(c, db)).keys(1, -1),
-    read("sunion", -2, 0, "1.0.0", "The members that any set has", |c, db| Union.reply(c, db)).keys(1, -1),
-    read("sdiff", -2, 0, "1.0.0", "The members that only the first set has", |c, db| Diff.reply(c, db)).keys(1, -1),
-    read("sintercard", -3, 0, "7.0.0", "Count the result of SINTER", algebra::sintercard)
+    write(6, "sadd", -3, DENYOOM | FAST, "1.0.0", "Add members", sadd),
+    write(6, "srem", -3, FAST, "1.0.0", "Remove members", srem),
+    write(6, "smove", 4, FAST, "1.0.0", "Move a member to another set", smove).keys(1, 2),
+    write(6, "spop", -2, FAST, "1.0.0", "Take random members", spop).random().returns_values(),
+    read(6, "scard", 2, FAST, "1.0.0", "The number of members", scard),
+    read(6, "sismember", 3, FAST, "1.0.0", "Whether a value is a member", sismember),
+    read(6, "smismember", -3, FAST, "6.2.0", "SISMEMBER for several values", smismember),
+    read(6, "smembers", 2, 0, "1.0.0", "All members", smembers),
+    read(6, "srandmember", -2, 0, "1.0.0", "Random members", srandmember).random(),
+    read(6, "sscan", -3, 0, "2.8.0", "List members in steps", sscan),
+    read(6, "sinter", -2, 0, "1.0.0", "The members that all sets have", |c, db| Inter.reply(c, db)).keys(1, -1),
+    read(6, "sunion", -2, 0, "1.0.0", "The members that any set has", |c, db| Union.reply(c, db)).keys(1, -1),
+    read(6, "sdiff", -2, 0, "1.0.0", "The members that only the first set has", |c, db| Diff.reply(c, db)).keys(1, -1),
+    read(6, "sintercard", -3, 0, "7.0.0", "Count the result of SINTER", algebra::sintercard)
         .keys(0, 0).more_keys(MoreKeys::Counted(1)),
-    write("sinterstore", -3, DENYOOM, "1.0.0", "Store the result of SINTER", |c, db| Inter.store(c, db)).keys(1, -1),
-    write("sunionstore", -3, DENYOOM, "1.0.0", "Store the result of SUNION", |c, db| Union.store(c, db)).keys(1, -1),
-    write("sdiffstore", -3, DENYOOM, "1.0.0", "Store the result of SDIFF", |c, db| Diff.store(c, db)).keys(1, -1),
+    write(6, "sinterstore", -3, DENYOOM, "1.0.0", "Store the result of SINTER", |c, db| Inter.store(c, db)).keys(1, -1),
+    write(6, "sunionstore", -3, DENYOOM, "1.0.0", "Store the result of SUNION", |c, db| Union.store(c, db)).keys(1, -1),
+    write(6, "sdiffstore", -3, DENYOOM, "1.0.0", "Store the result of SDIFF", |c, db| Diff.store(c, db)).keys(1, -1),
 ];
 
 fn sadd(call: &mut Call<'_>, db: &mut Writing<'_, '_>) -> Done {

@@ -34,56 +34,56 @@ pub(super) const NOT_A_FLOAT: &str = "value is not a valid float";
 
 #[rustfmt::skip]
 pub(super) const ROWS: &[Row] = &[
-    write("zadd", -4, DENYOOM | FAST, "1.2.0", "Add members, or change their scores", add::zadd),
-    write("zincrby", 4, DENYOOM | FAST, "1.2.0", "Add a number to the score of a member", add::zincrby),
-    write("zrem", -3, FAST, "1.2.0", "Remove members", zrem),
-    read("zcard", 2, FAST, "1.2.0", "The number of members", zcard),
-    read("zscore", 3, FAST, "1.2.0", "The score of a member", zscore),
-    read("zmscore", -3, FAST, "6.2.0", "The scores of members", zmscore),
-    read("zrank", -3, FAST, "2.0.0", "The rank of a member", |c, db| zrank(c, db, End::Min)),
-    read("zrevrank", -3, FAST, "2.0.0", "ZRANK from the highest score", |c, db| zrank(c, db, End::Max)),
-    read("zrandmember", -2, 0, "6.2.0", "Random members", zrandmember).random(),
-    read("zscan", -3, 0, "2.8.0", "List members in steps", zscan),
+    write(6, "zadd", -4, DENYOOM | FAST, "1.2.0", "Add members, or change their scores", add::zadd),
+    write(6, "zincrby", 4, DENYOOM | FAST, "1.2.0", "Add a number to the score of a member", add::zincrby),
+    write(6, "zrem", -3, FAST, "1.2.0", "Remove members", zrem),
+    read(6, "zcard", 2, FAST, "1.2.0", "The number of members", zcard),
+    read(6, "zscore", 3, FAST, "1.2.0", "The score of a member", zscore),
+    read(6, "zmscore", -3, FAST, "6.2.0", "The scores of members", zmscore),
+    read(6, "zrank", -3, FAST, "2.0.0", "The rank of a member", |c, db| zrank(c, db, End::Min)),
+    read(6, "zrevrank", -3, FAST, "2.0.0", "ZRANK from the highest score", |c, db| zrank(c, db, End::Max)),
+    read(6, "zrandmember", -2, 0, "6.2.0", "Random members", zrandmember).random(),
+    read(6, "zscan", -3, 0, "2.8.0", "List members in steps", zscan),
 
-    read("zrange", -4, 0, "1.2.0", "A range of members", range::zrange),
-    read("zrevrange", -4, 0, "1.2.0", "ZRANGE with REV", |c, db| By::Rank.list(c, db, End::Max)),
-    read("zrangebyscore", -4, 0, "1.0.5", "ZRANGE with BYSCORE", |c, db| By::Score.list(c, db, End::Min)),
-    read("zrevrangebyscore", -4, 0, "2.2.0", "ZRANGE with BYSCORE and REV", |c, db| By::Score.list(c, db, End::Max)),
-    read("zrangebylex", -4, 0, "2.8.9", "ZRANGE with BYLEX", |c, db| By::Lex.list(c, db, End::Min)),
-    read("zrevrangebylex", -4, 0, "2.8.9", "ZRANGE with BYLEX and REV", |c, db| By::Lex.list(c, db, End::Max)),
-    write("zrangestore", -5, DENYOOM, "6.2.0", "Store the result of ZRANGE", range::zrangestore).keys(1, 2),
-    read("zcount", 4, FAST, "2.0.0", "Count members between two scores", |c, db| By::Score.count(c, db)),
-    read("zlexcount", 4, FAST, "2.8.9", "Count members between two strings", |c, db| By::Lex.count(c, db)),
-    write("zremrangebyrank", 4, 0, "2.0.0", "Remove members between two ranks", |c, db| By::Rank.remove(c, db)),
-    write("zremrangebyscore", 4, 0, "1.2.0", "Remove members between two scores", |c, db| By::Score.remove(c, db)),
-    write("zremrangebylex", 4, 0, "2.8.9", "Remove members between two strings", |c, db| By::Lex.remove(c, db)),
+    read(6, "zrange", -4, 0, "1.2.0", "A range of members", range::zrange),
+    read(6, "zrevrange", -4, 0, "1.2.0", "ZRANGE with REV", |c, db| By::Rank.list(c, db, End::Max)),
+    read(6, "zrangebyscore", -4, 0, "1.0.5", "ZRANGE with BYSCORE", |c, db| By::Score.list(c, db, End::Min)),
+    read(6, "zrevrangebyscore", -4, 0, "2.2.0", "ZRANGE with BYSCORE and REV", |c, db| By::Score.list(c, db, End::Max)),
+    read(6, "zrangebylex", -4, 0, "2.8.9", "ZRANGE with BYLEX", |c, db| By::Lex.list(c, db, End::Min)),
+    read(6, "zrevrangebylex", -4, 0, "2.8.9", "ZRANGE with BYLEX and REV", |c, db| By::Lex.list(c, db, End::Max)),
+    write(6, "zrangestore", -5, DENYOOM, "6.2.0", "Store the result of ZRANGE", range::zrangestore).keys(1, 2),
+    read(6, "zcount", 4, FAST, "2.0.0", "Count members between two scores", |c, db| By::Score.count(c, db)),
+    read(6, "zlexcount", 4, FAST, "2.8.9", "Count members between two strings", |c, db| By::Lex.count(c, db)),
+    write(6, "zremrangebyrank", 4, 0, "2.0.0", "Remove members between two ranks", |c, db| By::Rank.remove(c, db)),
+    write(6, "zremrangebyscore", 4, 0, "1.2.0", "Remove members between two scores", |c, db| By::Score.remove(c, db)),
+    write(6, "zremrangebylex", 4, 0, "2.8.9", "Remove members between two strings", |c, db| By::Lex.remove(c, db)),
 
-    write("zpopmin", -2, FAST, "5.0.0", "Take the lowest members", |c, db| pop::zpop(c, db, End::Min))
+    write(6, "zpopmin", -2, FAST, "5.0.0", "Take the lowest members", |c, db| pop::zpop(c, db, End::Min))
         .returns_values(),
-    write("zpopmax", -2, FAST, "5.0.0", "Take the highest members", |c, db| pop::zpop(c, db, End::Max))
+    write(6, "zpopmax", -2, FAST, "5.0.0", "Take the highest members", |c, db| pop::zpop(c, db, End::Max))
         .returns_values(),
-    write("zmpop", -4, 0, "7.0.0", "Take members from the first sorted set that has some", pop::zmpop)
+    write(6, "zmpop", -4, 0, "7.0.0", "Take members from the first sorted set that has some", pop::zmpop)
         .keys(0, 0).more_keys(MoreKeys::Counted(1)).returns_values(),
-    write("bzpopmin", -3, BLOCKING | FAST, "5.0.0", "ZPOPMIN, or wait for a member",
+    write(6, "bzpopmin", -3, BLOCKING | FAST, "5.0.0", "ZPOPMIN, or wait for a member",
         |c, db| pop::bzpop(c, db, End::Min)).keys(1, -2).returns_values(),
-    write("bzpopmax", -3, BLOCKING | FAST, "5.0.0", "ZPOPMAX, or wait for a member",
+    write(6, "bzpopmax", -3, BLOCKING | FAST, "5.0.0", "ZPOPMAX, or wait for a member",
         |c, db| pop::bzpop(c, db, End::Max)).keys(1, -2).returns_values(),
-    write("bzmpop", -5, BLOCKING, "7.0.0", "ZMPOP, or wait for a member", pop::bzmpop)
+    write(6, "bzmpop", -5, BLOCKING, "7.0.0", "ZMPOP, or wait for a member", pop::bzmpop)
         .keys(0, 0).more_keys(MoreKeys::Counted(2)).returns_values(),
 
-    read("zunion", -3, 0, "6.2.0", "The members that are in any of the sets", |c, db| Union.list(c, db))
+    read(6, "zunion", -3, 0, "6.2.0", "The members that are in any of the sets", |c, db| Union.list(c, db))
         .keys(0, 0).more_keys(MoreKeys::Counted(1)),
-    read("zinter", -3, 0, "6.2.0", "The members that are in all of the sets", |c, db| Intersection.list(c, db))
+    read(6, "zinter", -3, 0, "6.2.0", "The members that are in all of the sets", |c, db| Intersection.list(c, db))
         .keys(0, 0).more_keys(MoreKeys::Counted(1)),
-    read("zdiff", -3, 0, "6.2.0", "The members that are only in the first set", |c, db| Difference.list(c, db))
+    read(6, "zdiff", -3, 0, "6.2.0", "The members that are only in the first set", |c, db| Difference.list(c, db))
         .keys(0, 0).more_keys(MoreKeys::Counted(1)),
-    read("zintercard", -3, 0, "7.0.0", "Count the result of ZINTER", algebra::zintercard)
+    read(6, "zintercard", -3, 0, "7.0.0", "Count the result of ZINTER", algebra::zintercard)
         .keys(0, 0).more_keys(MoreKeys::Counted(1)),
-    write("zunionstore", -4, DENYOOM, "2.0.0", "Store the result of ZUNION", |c, db| Union.store(c, db))
+    write(6, "zunionstore", -4, DENYOOM, "2.0.0", "Store the result of ZUNION", |c, db| Union.store(c, db))
         .more_keys(MoreKeys::Counted(2)),
-    write("zinterstore", -4, DENYOOM, "2.0.0", "Store the result of ZINTER", |c, db| Intersection.store(c, db))
+    write(6, "zinterstore", -4, DENYOOM, "2.0.0", "Store the result of ZINTER", |c, db| Intersection.store(c, db))
         .more_keys(MoreKeys::Counted(2)),
-    write("zdiffstore", -4, DENYOOM, "6.2.0", "Store the result of ZDIFF", |c, db| Difference.store(c, db))
+    write(6, "zdiffstore", -4, DENYOOM, "6.2.0", "Store the result of ZDIFF", |c, db| Difference.store(c, db))
         .more_keys(MoreKeys::Counted(2)),
 ];
 

@@ -43,30 +43,30 @@ const BLOCK: u8 = 4;
 
 #[rustfmt::skip]
 pub(super) const ROWS: &[Row] = &[
-    write("xadd", -5, DENYOOM | FAST, "5.0.0", "Add an entry", add::xadd),
-    write("xtrim", -4, 0, "5.0.0", "Remove the oldest entries", add::xtrim),
-    write("xdel", -3, FAST, "5.0.0", "Remove entries by ID", add::xdel),
-    write("xsetid", -3, DENYOOM | FAST, "5.0.0", "Set the last ID and the counters", add::xsetid),
-    read("xlen", 2, FAST, "5.0.0", "The number of entries", reads::xlen),
-    read("xrange", -4, 0, "5.0.0", "The entries between two IDs", |c, db| reads::xrange(c, db, false)),
-    read("xrevrange", -4, 0, "5.0.0", "XRANGE, newest first", |c, db| reads::xrange(c, db, true)),
-    read("xread", -4, BLOCKING, "5.0.0", "The entries after an ID, or wait for one", reads::xread)
+    write(6, "xadd", -5, DENYOOM | FAST, "5.0.0", "Add an entry", add::xadd),
+    write(6, "xtrim", -4, 0, "5.0.0", "Remove the oldest entries", add::xtrim),
+    write(6, "xdel", -3, FAST, "5.0.0", "Remove entries by ID", add::xdel),
+    write(6, "xsetid", -3, DENYOOM | FAST, "5.0.0", "Set the last ID and the counters", add::xsetid),
+    read(6, "xlen", 2, FAST, "5.0.0", "The number of entries", reads::xlen),
+    read(6, "xrange", -4, 0, "5.0.0", "The entries between two IDs", |c, db| reads::xrange(c, db, false)),
+    read(6, "xrevrange", -4, 0, "5.0.0", "XRANGE, newest first", |c, db| reads::xrange(c, db, true)),
+    read(6, "xread", -4, BLOCKING, "5.0.0", "The entries after an ID, or wait for one", reads::xread)
         .keys(0, 0).more_keys(MoreKeys::Found(reads::key_positions)),
-    write("xreadgroup", -7, BLOCKING, "5.0.0", "XREAD for a consumer in a group", reads::xreadgroup)
+    write(6, "xreadgroup", -7, BLOCKING, "5.0.0", "XREAD for a consumer in a group", reads::xreadgroup)
         .keys(0, 0).more_keys(MoreKeys::Found(reads::key_positions)).returns_values(),
-    write("xack", -4, FAST, "5.0.0", "Acknowledge pending entries", claim::xack),
-    write("xclaim", -6, FAST, "5.0.0", "Give pending entries to another consumer", claim::xclaim).returns_values(),
-    write("xautoclaim", -6, FAST, "6.2.0", "Find idle pending entries, and claim them", claim::xautoclaim)
+    write(6, "xack", -4, FAST, "5.0.0", "Acknowledge pending entries", claim::xack),
+    write(6, "xclaim", -6, FAST, "5.0.0", "Give pending entries to another consumer", claim::xclaim).returns_values(),
+    write(6, "xautoclaim", -6, FAST, "6.2.0", "Find idle pending entries, and claim them", claim::xautoclaim)
         .returns_values(),
-    read("xpending", -3, 0, "5.0.0", "The entries that wait for XACK", info::xpending).needs_driver(),
-    write("xgroup|create", -5, DENYOOM, "5.0.0", "Add a consumer group", xgroup::create).keys(2, 2),
-    write("xgroup|setid", -5, 0, "5.0.0", "Set the last delivered ID of a group", xgroup::set_id).keys(2, 2),
-    write("xgroup|destroy", 4, 0, "5.0.0", "Remove a group", xgroup::destroy).keys(2, 2),
-    write("xgroup|createconsumer", 5, DENYOOM, "6.2.0", "Add a consumer", xgroup::create_consumer).keys(2, 2),
-    write("xgroup|delconsumer", 5, 0, "5.0.0", "Remove a consumer", xgroup::delete_consumer).keys(2, 2),
-    read("xinfo|stream", -3, 0, "5.0.0", "Describe a stream", info::stream).keys(2, 2).needs_driver(),
-    read("xinfo|groups", 3, 0, "5.0.0", "Describe the groups of a stream", info::groups).keys(2, 2),
-    read("xinfo|consumers", 4, 0, "5.0.0", "Describe the consumers of a group", info::consumers)
+    read(6, "xpending", -3, 0, "5.0.0", "The entries that wait for XACK", info::xpending).needs_driver(),
+    write(6, "xgroup|create", -5, DENYOOM, "5.0.0", "Add a consumer group", xgroup::create).keys(2, 2),
+    write(6, "xgroup|setid", -5, 0, "5.0.0", "Set the last delivered ID of a group", xgroup::set_id).keys(2, 2),
+    write(6, "xgroup|destroy", 4, 0, "5.0.0", "Remove a group", xgroup::destroy).keys(2, 2),
+    write(6, "xgroup|createconsumer", 5, DENYOOM, "6.2.0", "Add a consumer", xgroup::create_consumer).keys(2, 2),
+    write(6, "xgroup|delconsumer", 5, 0, "5.0.0", "Remove a consumer", xgroup::delete_consumer).keys(2, 2),
+    read(6, "xinfo|stream", -3, 0, "5.0.0", "Describe a stream", info::stream).keys(2, 2).needs_driver(),
+    read(6, "xinfo|groups", 3, 0, "5.0.0", "Describe the groups of a stream", info::groups).keys(2, 2),
+    read(6, "xinfo|consumers", 4, 0, "5.0.0", "Describe the consumers of a group", info::consumers)
         .keys(2, 2).needs_driver(),
 ];
 

@@ -1,0 +1,72 @@
+//! Cluster versions: which operations exist, and what they do. See `docs/design/storage.md`.
+//!
+//! ```text
+//!   log:  entry  entry  UseVersion(7)  entry  entry
+//!         \- version 6 -/              \- version 7 -/
+//! ```
+//!
+//! | Version | Adds |
+//! |---|---|
+//! | 1 | strings and expiry |
+//! | 2 | ranges of strings |
+//! | 3 | locks, rate limits, streams of changes, bits, HyperLogLogs, renaming, DUMP |
+//! | 4 | messages, caches of clients, exact floats |
+//! | 5 | scripts and WATCH |
+//! | 6 | collections and blocking commands |
+//! | 7 | the version in the log of each shard |
+
+use serde::Serialize;
+
+/// The newest cluster version that this program knows. Clients can use only what an operator has finalised. Raise it for
+/// a new operation, and for each change of what an entry does.
+pub const CLUSTER_VERSION: u32 = 7;
+
+/// For the tables of operations and commands, which do not compile with another number.
+pub(crate) const fn known(version: u32) -> u32 {
+    assert!(version >= 1 && version <= CLUSTER_VERSION, "raise CLUSTER_VERSION for a new command");
+    version
+}
+
+/// The cluster version under which the entries of a shard are written. It never falls, and this program knows it.
+///
+/// Handlers find it in `extras.version`, both in `apply` and in the draft of a script. A handler that behaves
+/// differently from version 8 on asks `at_least(8)`, and keeps its old behaviour for earlier entries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+pub struct LogVersion(u32);
+
+impl LogVersion {
+    /// That of a log which names no version. Versions 1 to 6 differ only in the operations that they have.
+    pub const UNNAMED: LogVersion = LogVersion(6);
+    /// That of [`CLUSTER_VERSION`].
+    pub const NEWEST: LogVersion = LogVersion(CLUSTER_VERSION);
+
+    /// The version for new entries in a cluster that has finalised this one.
+    pub fn for_cluster(finalised: u32) -> LogVersion {
+        LogVersion(finalised).clamp(Self::UNNAMED, Self::NEWEST)
+    }
+
+    /// Whether the rules of this cluster version hold.
+    pub fn at_least(self, version: u32) -> bool {
+        self.0 >= version
+    }
+
+    /// Its part of a shard's digest. Programs of version 6 must get the same digest without it.
+    pub(crate) fn digest(self) -> u64 {
+        if self.at_least(7) { xxhash_rust::xxh3::xxh3_64(&self.0.to_le_bytes()) } else { 0 }
+    }
+}
+
+impl Default for LogVersion {
+    fn default() -> Self {
+        Self::UNNAMED
+    }
+}
+
+impl TryFrom<u32> for LogVersion {
+    type Error = crate::error::CodecError;
+
+    fn try_from(version: u32) -> Result<Self, Self::Error> {
+        let known = Some(LogVersion(version)).filter(|found| (Self::UNNAMED..=Self::NEWEST).contains(found));
+        known.ok_or(Self::Error::UnknownClusterVersion(version))
+    }
+}
