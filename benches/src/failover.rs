@@ -3,8 +3,8 @@
 //! The node with the most leaders is killed, or stopped with `--graceful`, while writers use the other two. At the end,
 //! these must return every acknowledged write.
 //!
-//! Only the node's process is killed, so its parent reports the end. With `--machine`, the node falls silent instead: its
-//! connections stay open, as after the loss of a machine.
+//! Only the node's process is killed, so its parent reports the end. `--parent` kills the process that the user has
+//! started. With `--machine`, the node falls silent: its connections stay open, as after the loss of a machine.
 
 use crate::stats::{median, table};
 use crema_tests::process::load::check_acknowledged;
@@ -35,6 +35,9 @@ pub(crate) struct Args {
     /// Stop the node with SIGSTOP, so that it falls silent as after the loss of its machine.
     #[arg(long)]
     machine: bool,
+    /// Kill the process of `crema start` instead of its child, so that no process reports the end.
+    #[arg(long, conflicts_with_all = ["graceful", "machine"])]
+    parent: bool,
 }
 
 struct Pause {
@@ -61,6 +64,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     let how = match args {
         Args { graceful: true, .. } => "SIGTERM",
         Args { machine: true, .. } => "loss of the machine",
+        Args { parent: true, .. } => "kill -9 of the parent",
         _ => "kill -9",
     };
     println!(
@@ -95,6 +99,8 @@ fn measure(args: &Args) -> Result<Pause> {
         }
     } else if args.machine {
         cluster.process(victim).signal(Signal::STOP)?;
+    } else if args.parent {
+        cluster.process(victim).kill()?;
     } else {
         cluster.kill(victim)?;
     }
