@@ -19,6 +19,7 @@ mod inspect;
 pub mod keys;
 #[cfg(test)]
 mod network_tests;
+mod refusals;
 mod resolve;
 mod rng;
 pub mod secure;
@@ -33,6 +34,7 @@ pub mod view;
 pub use config::{ConfigError, GossipConfig};
 pub use events::{EventReceiver, GossipUpdate, UpdateReceiver};
 pub use keys::{KeyError, NodeMeta};
+pub use refusals::Refusals;
 pub use resolve::{ResolveError, resolve_srv};
 pub use secure::keys::{ClusterKey, KeyFileError, KeyId, KeyRing, KeyRingError};
 pub use seed::{SeedAddr, SeedError};

@@ -106,6 +106,31 @@ async fn nodes_of_other_clusters_or_keys_are_refused() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn refusals_are_counted_by_their_reason() {
+    let secure = Gossip::start(keyed(1, &[])).await.unwrap();
+    let open = start(2, &[]).await;
+    type Count = fn(crate::Refusals) -> u64;
+    let others: [(_, _, Count); 4] = [
+        (&secure, with_key(3, 2, &[secure.addr()]), |r| r.untrusted),
+        (&secure, config(4, &[secure.addr()]), |r| r.missing_tls),
+        (&open, keyed(5, &[open.addr()]), |r| r.unexpected_tls),
+        (&open, GossipConfig { cluster: "other".into(), ..config(6, &[open.addr()]) }, |r| r.other_cluster),
+    ];
+    for (node, other, count) in others {
+        assert_eq!(count(node.stats().refusals), 0);
+        let _other = Gossip::start(other).await.unwrap();
+        eventually("the node is counted", || count(node.stats().refusals) > 0).await;
+    }
+    let openings: [(&[u8], Count); 2] = [(b"GET /", |r| r.other_protocol), (b"CRMA\x01\0\x01\0\0\0", |r| r.malformed)];
+    for (opening, count) in openings {
+        assert_eq!(count(open.stats().refusals), 0);
+        let mut stream = TcpStream::connect(open.addr()).await.unwrap();
+        stream.write_all(opening).await.unwrap();
+        eventually("the opening is counted", || count(open.stats().refusals) == 1).await;
+    }
+}
+
 /// Any bytes, with and without keys.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn gossip_continues_after_invalid_connections() {

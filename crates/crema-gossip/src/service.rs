@@ -18,6 +18,7 @@ use crate::keys::{
     KeyError, LEADER_PREFIX, LeaderClaim, METADATA_PREFIX, NODE_PREFIX, NodeMeta, ParsedNode, STATE_KEY, STATE_LEFT,
     encode_claim, encode_node, parse_claim, parse_node,
 };
+use crate::refusals::Refusals;
 use crate::rng::SplitMix;
 use crate::tracker::{ClaimOutcome, ShardLeaderTracker};
 use crate::transport::{Hooks, Identity, Started, Wire};
@@ -116,6 +117,8 @@ pub struct GossipStats {
     pub failed_connections: u64,
     /// Connections that were refused: from another cluster, without its key, or no node at all.
     pub refused_connections: u64,
+    /// Their reasons.
+    pub refusals: Refusals,
     /// Live peers that confirmed this node's goodbye.
     pub goodbyes_confirmed: u64,
     /// Live peers that did not.
@@ -338,6 +341,7 @@ impl Gossip {
             invalid_messages: get(&traffic.invalid_messages),
             failed_connections: get(&traffic.failed_connections),
             refused_connections: get(&traffic.refused_connections),
+            refusals: traffic.refusals(),
             goodbyes_confirmed: get(&shared.goodbyes_confirmed),
             goodbyes_unconfirmed: get(&shared.goodbyes_unconfirmed),
         }

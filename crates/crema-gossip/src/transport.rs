@@ -16,6 +16,7 @@
 //! Errors of connections are counted and logged. They never end gossip.
 
 use crate::inspect::{KIND_ACK, KIND_SYN, Rejected, inspect};
+use crate::refusals::Refusals;
 use crate::secure::unauthenticated::{Replacement, UnauthenticatedLimit, UnauthenticatedSlot};
 use crate::secure::{ChannelError, OpeningError, Proofs, Security, Stream, Versions, read_opening, write_opening};
 use async_trait::async_trait;
@@ -102,6 +103,13 @@ pub(crate) struct Traffic {
     pub(crate) invalid_messages: AtomicU64,
     pub(crate) failed_connections: AtomicU64,
     pub(crate) refused_connections: AtomicU64,
+    refusals: Mutex<Refusals>,
+}
+
+impl Traffic {
+    pub(crate) fn refusals(&self) -> Refusals {
+        *lock(&self.refusals)
+    }
 }
 
 fn add(counter: &AtomicU64, count: usize) {
@@ -473,23 +481,26 @@ impl Wire {
 
     async fn greet(&self, tcp: TcpStream, addr: SocketAddr) -> Result<(Stream, SocketAddr), ConnectError> {
         tcp.set_nodelay(true)?;
-        let mut stream = self.security.accept(tcp).await?;
-        let opening = read_opening(&mut stream).await;
+        let refusals = || lock(&self.traffic.refusals);
+        let mut stream = self.security.accept(tcp).await.inspect_err(|error| refusals().count_channel(error))?;
+        let opening = read_opening(&mut stream).await.inspect_err(|error| refusals().count_opening(error));
         if matches!(opening, Err(OpeningError::Tls)) {
             // Any answer without TLS shows the dialer what is wrong. A closed connection would look like a crash.
             let _ = send_opening(&mut stream, &Answer::Refused("no TLS")).await;
         }
         let (versions, body) = opening?;
-        let hello: Hello<'_> = decode(&body)?;
+        let hello: Hello<'_> = decode(&body).inspect_err(|_| refusals().malformed += 1)?;
         let refusal = if VERSIONS.common(versions).is_none() {
             wrong_version(versions)
         } else if hello.cluster != self.cluster {
+            refusals().other_cluster += 1;
             ConnectError::Refused(format!(
                 "the cluster names {:?} and \"{:.128}\" differ: give all nodes the same name, or correct the seeds",
                 self.cluster,
                 hello.cluster.escape_default().to_string()
             ))
         } else if !stream.is_from(hello.node) {
+            refusals().untrusted += 1;
             ConnectError::Refused(format!("the certificate is not that of node {}", hello.node))
         } else if hello.addr == self.advertise {
             // After a restart, other nodes still know the address of the earlier process, and tell this one.

@@ -15,6 +15,8 @@ use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 
 /// rustls reads at most 4 KiB at once, and each read would be a system call. A record has at most 16 KiB, and a head.
 const READ_BUFFER_BYTES: usize = 17 * 1024;
+const MISSING_TLS: &str = "the other side does not use TLS, so it has no cluster key or is not a node: give all nodes \
+                           the same cluster key (cluster_key_file), or check the address";
 
 /// Why there is no secure connection.
 #[derive(Debug, thiserror::Error)]
@@ -28,6 +30,12 @@ pub enum ChannelError {
     Untrusted(String),
 }
 
+impl ChannelError {
+    pub(crate) fn is_missing_tls(&self) -> bool {
+        matches!(self, ChannelError::Untrusted(why) if why == MISSING_TLS)
+    }
+}
+
 /// In TLS 1.3, only the first read shows that the other side has refused a certificate.
 impl From<io::Error> for ChannelError {
     fn from(error: io::Error) -> ChannelError {
@@ -36,11 +44,7 @@ impl From<io::Error> for ChannelError {
             return ChannelError::Io(error);
         };
         ChannelError::Untrusted(match tls {
-            rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType) => {
-                "the other side does not use TLS, so it has no cluster key or is not a node: give all nodes the same \
-                 cluster key (cluster_key_file), or check the address"
-                    .to_owned()
-            }
+            rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType) => MISSING_TLS.to_owned(),
             InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature) => {
                 "the other side has another cluster key, certificate authority or cluster name: give all nodes the \
                  same cluster_key_file (or cluster_ca_file) and the same cluster name"
