@@ -7,6 +7,11 @@ use std::path::{Path, PathBuf};
 const PLAIN: &[&str] =
     &["README.md", "ARCHITECTURE.md", "CHANGELOG.md", "docs", "deploy", "crates", "tests", "benches"];
 
+/// These retired words are names of deprecated JSON fields.
+const FIELDS: [&str; 2] = ["anew", "founder"];
+/// The files that define and document those fields, and this one.
+const FILES_WITH_FIELDS: [&str; 3] = ["crates/crema-node/src/http/bodies.rs", "docs/upgrading.md", file!()];
+
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
@@ -86,7 +91,13 @@ fn no_retired_word_returns() {
     assert!(words.len() > 5, "the list is read");
     let mut found = Vec::new();
     for path in PLAIN.iter().flat_map(|path| files(&root().join(path), &[".md", ".rs", ".toml", ".yaml"])) {
-        let text = std::fs::read_to_string(&path).unwrap();
+        let mut text = std::fs::read_to_string(&path).unwrap();
+        if FILES_WITH_FIELDS.iter().any(|file| path.ends_with(file)) {
+            // Only as a name in code or in backticks, not as a word of a sentence.
+            for name in FIELDS.iter().flat_map(|field| [':', '"', '`'].map(|end| format!("{field}{end}"))) {
+                text = text.replace(&name, "");
+            }
+        }
         for (i, line) in text.lines().enumerate() {
             let plain: String =
                 line.chars().map(|c| if c.is_alphanumeric() { c.to_ascii_lowercase() } else { ' ' }).collect();

@@ -1,5 +1,7 @@
 //! The node's clocks. Protocol code in this crate reads time only here.
 //!
+//! **Deprecated** for other crates: use [`std::time`].
+//!
 //! Leases use CLOCK_BOOTTIME, which keeps running during suspend: afterwards, a lease must have expired. The wall clock
 //! only determines log time.
 
@@ -14,12 +16,13 @@ const MONOTONIC: ClockId = ClockId::Boottime;
 const MONOTONIC: ClockId = ClockId::Monotonic;
 
 /// A wall clock before 1970 counts as 1970.
-pub(crate) fn now() -> Now {
+pub fn now() -> Now {
     let wall = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |d| d.as_millis() as u64);
     Now { mono: mono(), wall: WallTime(wall) }
 }
 
-pub(crate) fn mono() -> MonoTime {
+/// The monotonic clock.
+pub fn mono() -> MonoTime {
     let Timespec { tv_sec, tv_nsec } = clock_gettime(MONOTONIC);
     // Both values count from boot, so they are not negative.
     MonoTime((tv_sec as u64).saturating_mul(1_000_000_000).saturating_add(tv_nsec as u64))

@@ -45,7 +45,8 @@
 
 #[cfg(feature = "cli")]
 pub mod cli;
-mod clock;
+pub mod clock;
+mod deprecated;
 /// Only for the tests of this repository.
 #[doc(hidden)]
 pub mod disk;
@@ -55,19 +56,26 @@ pub mod driver;
 mod embed;
 mod http;
 mod net;
-mod node;
+pub mod node;
 mod observe;
-mod peers;
-mod resp;
+// Deprecated for other crates.
+#[doc(hidden)]
+pub mod peers;
+// Deprecated for other crates.
+#[doc(hidden)]
+pub mod resp;
 /// Only for the tests of this repository.
 #[doc(hidden)]
 pub mod script;
+#[cfg(all(test, feature = "cli"))]
+mod surface;
 
 pub use crema_core::EvictionPolicy;
 pub use crema_gossip::{
     ClusterKey, KeyFileError, KeyRing, KeyRingError, ResolveError, SeedAddr, SeedError, resolve_srv,
 };
 pub use crema_shard::{ReadLevel, ReadMode};
+pub use deprecated::*;
 pub use embed::cache::{DistributedCache, Expiry, NodeId, ShardId};
 pub use embed::collections::hash::Hash;
 pub use embed::collections::list::List;
@@ -90,6 +98,7 @@ pub use embed::sim;
 pub use embed::typed::Typed;
 pub use embed::watch::{Watch, WatchEvent, WatchPosition};
 pub use http::metrics::Metric;
+#[doc(inline)]
 pub use node::StartError;
 pub use node::config::GossipTuning;
 

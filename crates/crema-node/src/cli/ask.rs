@@ -13,7 +13,7 @@ pub(crate) const MAX_DOWN_SHOWN: usize = 10;
 pub(crate) const MAX_ANSWER_BYTES: usize = 64 * 1024 * 1024;
 
 /// Returns [`CliError::NotReady`] if `status` finds that the node is not ready.
-pub(super) fn ask(command: Ask, args: &AskArgs) -> Result<(), CliError> {
+pub fn ask(command: Ask, args: &AskArgs) -> Result<(), CliError> {
     let text = fetch(&args.at.endpoint()?, command.path())?;
     if args.json {
         say(text.trim_end());
@@ -41,10 +41,14 @@ pub(super) fn ask(command: Ask, args: &AskArgs) -> Result<(), CliError> {
     Ok(())
 }
 
+/// A command that queries a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Ask {
+pub enum Ask {
+    /// `crema status`.
     Status,
+    /// `crema members`.
     Members,
+    /// `crema shards`.
     Shards,
 }
 

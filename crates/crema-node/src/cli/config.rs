@@ -14,8 +14,7 @@ use crate::http::client::is_host_and_port;
 use crate::net::address::is_loopback;
 use crate::net::credentials::{SecretFiles, TlsFiles, read_capped, read_password};
 use crate::node::config::{
-    BindAddrs, ByteSize, ConfigError, GossipOptions, MAX_NAMED_NODES, NodeConfig, TraceOptions, bad,
-    check_cluster_name, check_metadata,
+    BindAddrs, ByteSize, ConfigError, GossipOptions, MAX_NAMED_NODES, NodeConfig, TraceOptions, bad, check_metadata,
 };
 use clap::ArgAction;
 use confique::{Config as _, Layer as _};
@@ -31,7 +30,8 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
 
-pub(crate) const MAX_CONFIG_FILE_BYTES: u64 = 1024 * 1024;
+/// A larger configuration file is refused.
+pub const MAX_CONFIG_FILE_BYTES: u64 = 1024 * 1024;
 /// Settings of one Crema node.
 ///
 /// Set them in a file (`crema start --config FILE`), in environment variables,
@@ -301,7 +301,6 @@ impl Config {
         if self.node_id == 0 {
             return bad("node_id must be 1 or more");
         }
-        check_cluster_name(&self.cluster)?;
         let initial_members = self.checked_initial_members()?;
         let seeds = SeedAddr::parse_all(&self.seeds).map_err(|e| ConfigError(format!("seeds: {e}")))?;
         range("shards", u64::from(self.shards), 1, 16_384)?;
@@ -608,11 +607,24 @@ fn metadata_of_file<'de, D: serde::Deserializer<'de>>(from: D) -> Result<BTreeMa
     }
 }
 
-/// Fails if a key has two different values.
+/// Commas separate pairs. In a flag with only one pair they are part of the value, except for the zone.
+fn metadata_of_flags(flags: &[KeyValue]) -> Result<BTreeMap<String, String>, ConfigError> {
+    let mut pairs = Vec::new();
+    for flag @ KeyValue { key, value } in flags {
+        if key == "zone" || key.contains(',') || value.split(',').skip(1).any(|rest| rest.contains('=')) {
+            pairs.extend(list::<KeyValue>(&format!("{key}={value}"))?);
+        } else {
+            pairs.push(flag.clone());
+        }
+    }
+    unique(pairs)
+}
+
+/// The last value of a key counts. Two different zones are an error, because the zone decides where replicas are.
 fn unique(pairs: Vec<KeyValue>) -> Result<BTreeMap<String, String>, ConfigError> {
     let mut map = BTreeMap::new();
     for KeyValue { key, value } in pairs {
-        if map.get(&key).is_some_and(|other| *other != value) {
+        if key == "zone" && map.get(&key).is_some_and(|other| *other != value) {
             return bad(format!("metadata: {key:?} is given twice, as {:?} and {value:?}", map[&key]));
         }
         map.insert(key, value);
@@ -649,7 +661,7 @@ pub struct StartArgs {
     #[arg(long, value_name = "FILE", env = "CREMA_CONFIG")]
     pub config: Option<PathBuf>,
     /// Description of this node, which all other nodes see, such as zone=a,rack=7. May be repeated.
-    #[arg(long = "metadata", value_name = "KEY=VALUE,…", value_delimiter = ',', action = ArgAction::Append)]
+    #[arg(long = "metadata", value_name = "KEY=VALUE,…", action = ArgAction::Append)]
     pub metadata: Vec<KeyValue>,
     /// The settings.
     #[command(flatten)]
@@ -671,7 +683,7 @@ impl StartArgs {
     pub fn load(&self) -> Result<Config, ConfigError> {
         let mut flags = self.settings.clone();
         if !self.metadata.is_empty() {
-            flags.metadata = Some(unique(self.metadata.clone())?);
+            flags.metadata = Some(metadata_of_flags(&self.metadata)?);
         }
         Config::load(flags, self.config.as_deref())
     }

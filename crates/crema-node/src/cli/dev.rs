@@ -39,7 +39,7 @@ const EXPLAIN_INTERVAL: Duration = Duration::from_secs(5);
 const MAX_LINE_BYTES: u64 = 16 * 1024;
 
 /// Ports that overlap, are in use or do not exist are a [`CliError::Usage`]. A failed node is a [`CliError::Failed`].
-pub(super) async fn dev(args: &DevArgs) -> Result<(), CliError> {
+pub async fn dev(args: &DevArgs) -> Result<(), CliError> {
     let configs = plan(args)?;
     check_ports(args, is_taken)?;
     let _logs = crate::cli::logs::start(&args.log, args.log_format).map_err(CliError::Usage)?;

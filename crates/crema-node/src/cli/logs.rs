@@ -20,11 +20,13 @@ use tracing_subscriber::fmt::{self, MakeWriter};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::{EnvFilter, Layer, Registry, reload};
 
+mod filter;
+
+pub(super) use filter::parse;
+
 const QUEUE_LINES: usize = 4096;
 /// How long the exit waits for the last lines.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(300);
-const MAX_FILTER_BYTES: usize = 512;
-const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
 
 static FORMAT: OnceLock<LogFormat> = OnceLock::new();
 
@@ -65,7 +67,7 @@ pub(super) fn format() -> LogFormat {
 
 /// Writes the queued lines when it is dropped.
 #[derive(Debug)]
-pub(super) struct Logs {
+pub struct Logs {
     queue: Queue,
     pub(super) level: Arc<Filter>,
 }
@@ -104,33 +106,8 @@ pub(super) fn or_default(filter: &str) -> &str {
     if filter.is_empty() { "info" } else { filter }
 }
 
-/// `EnvFilter` alone takes a misspelled level as the name of a module, and then logs nothing.
-pub(super) fn parse(filter: &str) -> Result<EnvFilter, String> {
-    if filter.len() > MAX_FILTER_BYTES {
-        return Err(format!("the log level must have at most {MAX_FILTER_BYTES} bytes"));
-    }
-    let invalid = |part: &str| {
-        format!(
-            "{part:?} is not a log level: use error, warn, info, debug or trace, or levels by module such as \
-             crema_node=debug,info"
-        )
-    };
-    let is_level = |text: &str| LEVELS.iter().any(|level| level.eq_ignore_ascii_case(text));
-    let is_module = |text: &str| text.bytes().all(|b| b.is_ascii_alphanumeric() || b"_:".contains(&b));
-    let is_valid = |part: &str| part.split_once('=').map_or(is_level(part), |(m, l)| is_module(m) && is_level(l));
-    let mut parts: Vec<&str> = filter.split(',').map(|part| part.trim_matches(' ')).collect();
-    if let Some(part) = parts.iter().find(|part| !is_valid(part)) {
-        return Err(invalid(part));
-    }
-    // A level for one module must not hide the warnings of the others.
-    if !parts.iter().any(|part| is_level(part)) {
-        parts.push("info");
-    }
-    EnvFilter::try_new(parts.join(",")).map_err(|_| invalid(filter))
-}
-
 /// Starts the log of this process.
-pub(super) fn start(filter: &str, format: LogFormat) -> Result<Logs, String> {
+pub(crate) fn start(filter: &str, format: LogFormat) -> Result<Logs, String> {
     let _ = FORMAT.set(format);
     let (logs, subscriber) = build(or_default(filter), format, io::stderr())?;
     // Tests start several logs in one process. Only the first one is used.
@@ -290,16 +267,6 @@ mod tests {
         assert!(kept.starts_with(&["0", "1", "2"]), "queued lines are written in order");
         assert!(!reports.is_empty(), "dropped lines are reported");
         assert_eq!(serde_json::from_str::<serde_json::Value>(reports[0]).unwrap()["level"], "WARN");
-    }
-
-    #[test]
-    fn a_misspelled_level_is_an_error() {
-        for wrong in ["debgu", "warning", "", "info,", "crema_node", "crema_node=", "crema_node=debgu,info", "[a]=info"]
-        {
-            assert!(parse(wrong).unwrap_err().contains("is not a log level"), "{wrong}");
-        }
-        parse("crema_node::peers=DEBUG, warn").unwrap();
-        assert_eq!(parse("crema_nod=error").unwrap().max_level_hint(), Some(Level::INFO.into()));
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! The command line.
 
-use crate::cli::ask::{Ask, ask};
+/// Deprecated for other crates: use [`run`].
+pub use crate::cli::ask::{Ask, ask};
 use crate::cli::ca::CaArgs;
 use crate::cli::config::{LogFormat, Reads, StartArgs};
 use crate::cli::locate::WhereArgs;
@@ -19,16 +20,16 @@ use std::sync::Arc;
 mod ask;
 mod ca;
 pub mod config;
-mod dev;
+pub(crate) mod dev;
 mod doctor;
 mod help;
 mod locate;
 mod log_level;
-mod logs;
+pub(crate) mod logs;
 mod parent;
 pub(crate) mod recover;
 mod reload;
-mod start;
+pub(crate) mod start;
 pub(crate) mod text;
 mod top;
 mod units;

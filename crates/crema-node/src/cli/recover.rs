@@ -29,7 +29,7 @@ pub struct RecoverArgs {
 }
 
 /// Fails if the node refuses, or if a lost group was not recovered.
-pub(crate) fn recover(args: &RecoverArgs) -> Result<(), CliError> {
+pub fn recover(args: &RecoverArgs) -> Result<(), CliError> {
     let request = RecoverRequestBody { accept_data_loss: args.accept_data_loss, stopped: args.stopped.clone() };
     let body = serde_json::to_string(&request).map_err(|e| CliError::Failed(e.to_string()))?;
     let (code, text) = http_request(&args.at.endpoint()?, "/v1/recover", Some(&body), 64 << 20, RECOVER_TIMEOUT)?;
@@ -104,7 +104,13 @@ mod tests {
     use crate::http::bodies::WaitingBody;
 
     fn lost(shard: Option<u32>, restart_node: Option<u64>, keeps_data: bool) -> LostBody {
-        LostBody { shard, reason: format!("{shard:?} lost its majority\x1b"), restart_node, keeps_data }
+        LostBody {
+            shard,
+            reason: format!("{shard:?} lost its majority\x1b"),
+            restart_node,
+            keeps_data,
+            ..LostBody::default()
+        }
     }
 
     #[test]
@@ -114,9 +120,7 @@ mod tests {
             lost: vec![lost(Some(3), Some(1), true), lost(Some(4), None, false)],
             waiting: vec![WaitingBody { shard: None, reason: "the meta group waits".into() }],
             missing: vec![2, 3],
-            generation: None,
-            all_data_lost: false,
-            unfinished: Vec::new(),
+            ..RecoverBody::default()
         };
         let text = describe(&answer, false);
         assert!(text.contains("would restart with the data of node 1") && !text.contains('\x1b'), "{text}");

@@ -148,7 +148,8 @@ async fn run_in_child(config: &Config) -> Result<(), CliError> {
     if status.success() { Ok(()) } else { Err(CliError::NodeEnded(code as u8)) }
 }
 
-pub(super) fn block_on(main: impl Future<Output = Result<(), CliError>>) -> Result<(), CliError> {
+/// Runs a command on a runtime of its own.
+pub fn block_on(main: impl Future<Output = Result<(), CliError>>) -> Result<(), CliError> {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let runtime = runtime.map_err(|e| CliError::Failed(format!("cannot start threads: {e}")))?;
     let result = runtime.block_on(main);
@@ -162,7 +163,7 @@ pub(super) fn block_on(main: impl Future<Output = Result<(), CliError>>) -> Resu
 }
 
 /// Runs the node in this process. A wrong setting or an occupied address is a [`CliError::Usage`].
-async fn run(args: &StartArgs) -> Result<(), CliError> {
+pub async fn run(args: &StartArgs) -> Result<(), CliError> {
     let config = args.load().map_err(|e| CliError::Usage(e.to_string()))?;
     let logs = crate::cli::logs::start(&config.log, config.log_format).map_err(CliError::Usage)?;
     let mut settings = config.resolve().map_err(|e| CliError::Usage(e.to_string()))?;

@@ -71,7 +71,8 @@ pub(crate) fn read<T: DeserializeOwned>(addr: &str, (code, text): (u16, String))
     }
 }
 
-pub(crate) fn voters(command: &VotersCommand) -> Result<(), CliError> {
+/// Runs `crema voters`.
+pub fn voters(command: &VotersCommand) -> Result<(), CliError> {
     match command {
         VotersCommand::List(args) => {
             let answer = http_get(&args.at.endpoint()?, "/v1/voters", MAX_ANSWER_BYTES)?;
@@ -99,11 +100,11 @@ fn change_all(
     approved: bool,
     shortage: Option<String>,
 ) -> Result<(), CliError> {
-    let body = serde_json::to_string(&ChangeBody { nodes: args.nodes.clone(), approved });
+    let body = serde_json::to_string(&ChangeBody { nodes: Some(args.nodes.clone()), node_id: None, approved });
     let body = body.map_err(|e| CliError::Failed(e.to_string()))?;
     let answer = http_request(endpoint, "/v1/voters", Some(&body), MAX_ANSWER_BYTES, CHANGE_TIMEOUT)?;
     let (done, _): (ChangeBody, _) = read(&endpoint.addr, answer)?;
-    for node in done.nodes {
+    for node in done.nodes.unwrap_or_default() {
         say(if approved {
             format!("node {node} can hold replicas now; they move there in the background")
         } else {
@@ -145,7 +146,8 @@ fn describe_shortage(before: usize, left: usize, wanted: usize) -> Option<String
     Some(format!("{nodes} left to hold {wanted} replicas of each shard, and then {failures} writes"))
 }
 
-pub(crate) fn show_moves(args: &AskArgs, follow: bool) -> Result<(), CliError> {
+/// Runs `crema shards --moves`. With `follow`, it waits until all replicas have moved.
+pub fn show_moves(args: &AskArgs, follow: bool) -> Result<(), CliError> {
     if follow {
         return watch(&args.at.endpoint()?);
     }

@@ -45,8 +45,9 @@ const WAITING_ROOM: u32 = 4096;
 
 pub(crate) const READ_TIMED_OUT: &str = "the read got no answer in time and changed nothing: retry";
 
+#[doc(hidden)]
 #[derive(Clone, Debug)]
-pub(crate) struct CacheClient {
+pub struct CacheClient {
     pub(super) shared: Arc<Shared>,
 }
 

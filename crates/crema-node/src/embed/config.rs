@@ -214,7 +214,7 @@ impl CacheConfig {
         self
     }
 
-    pub(super) fn resolve(mut self) -> Result<NodeConfig> {
+    pub(crate) fn resolve(mut self) -> Result<NodeConfig> {
         let invalid = |text: String| Err(CacheError::Invalid(text));
         if let Some(config) = self.memberlist.take() {
             if self.discovery.is_some() {

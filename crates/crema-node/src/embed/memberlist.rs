@@ -13,9 +13,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// The default gossip port is the Raft port minus this.
-pub(crate) const GOSSIP_PORT_BELOW_RAFT: u16 = 1000;
+pub const GOSSIP_PORT_BELOW_RAFT: u16 = 1000;
 /// The metadata entry that contains [`MemberlistConfig::node_name`].
-pub(crate) const NAME_KEY: &str = "name";
+pub const NAME_KEY: &str = "name";
 /// For all names in one list of members.
 pub(crate) const LOOKUP_LIMIT: Duration = Duration::from_secs(2);
 

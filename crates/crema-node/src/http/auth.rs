@@ -96,7 +96,7 @@ pub(super) async fn authenticate(
 
 /// `POST /v1/login`.
 #[derive(serde::Deserialize)]
-pub(super) struct LoginBody {
+pub(crate) struct LoginBody {
     password: String,
 }
 

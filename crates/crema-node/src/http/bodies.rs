@@ -6,8 +6,9 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
+#[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct GossipMember {
+pub struct GossipMember {
     pub node: NodeId,
     /// `alive`, `suspect`, `dead` or `left`.
     pub state: &'static str,
@@ -23,28 +24,38 @@ pub(crate) struct GossipMember {
 
 /// `GET /v1/status`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct StatusBody {
+pub struct StatusBody {
+    /// The name of the cluster.
     pub cluster: String,
     /// Null until the node has created or joined a cluster.
     pub uuid: Option<String>,
+    /// The queried node.
     pub node_id: u64,
+    /// Hexadecimal.
     pub incarnation: String,
+    /// Whether `/readyz` returns 200.
     pub ready: bool,
     /// Why the node is not ready.
     pub reason: Option<String>,
+    /// Whether the node is about to stop.
     pub draining: bool,
     /// 0 until the node knows the placement.
     pub shards: u32,
     /// Shards that this node leads.
     pub leaders: u32,
+    /// Shards without a known leader.
     pub leaderless: u32,
+    /// The configured number for each shard.
     pub replicas: u32,
+    /// The shards with the fewest working replicas come first.
     pub replication: Vec<ReplicationLine>,
+    /// Null if the node knows none.
     pub meta_leader: Option<u64>,
     /// Voters without a connection to this node.
     pub away: Vec<u64>,
     /// Groups whose replicas are moving or have to move.
     pub moving: u32,
+    /// Grows with each change of the placement.
     pub epoch: u64,
     /// Starts at 1. Each recovery of the meta group adds 1.
     pub generation: u32,
@@ -54,24 +65,29 @@ pub(crate) struct StatusBody {
     pub recovered_at_ms: Option<u64>,
     /// Groups without a leader for longer than an election takes.
     pub down: Vec<DownBody>,
+    /// Of the program.
     pub version: String,
 }
 
+/// A group without a leader.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct DownBody {
+pub struct DownBody {
     /// Null for the meta group.
     pub shard: Option<u32>,
     /// A majority of its replicas is lost for good. Only `crema recover` makes it writable again.
     pub lost: bool,
+    /// Why it has no leader.
     pub reason: String,
 }
 
 /// Shards with the same number of working replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct ReplicationLine {
+pub struct ReplicationLine {
+    /// Their number.
     pub shards: u32,
     /// Replicas on connected nodes, without those that an earlier incarnation has lost.
     pub standing: u32,
+    /// The configured number of replicas.
     pub wanted: u32,
 }
 
@@ -109,52 +125,72 @@ pub(crate) fn upgrade_body(view: &RoutingView) -> UpgradeBody {
 
 /// An element of `GET /v1/members`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct MemberBody {
+pub struct MemberBody {
+    /// The node.
     pub node_id: u64,
     /// `alive`, `suspect`, `dead` or `left`. Without gossip, it depends on the connection.
     pub state: String,
+    /// The address for other nodes.
     pub raft_addr: String,
+    /// Whether it may hold replicas.
     pub voter: bool,
     /// The newest incarnation that gossip knows.
     pub incarnation: String,
+    /// The incarnation in the cluster's table.
     pub registered: Option<String>,
+    /// Its setting `metadata`.
     pub metadata: BTreeMap<String, String>,
     /// Whether the queried node is connected to the registered incarnation. True for itself.
     pub connected: bool,
+    /// Whether the node is about to stop.
     pub draining: bool,
+    /// Null if gossip does not know the node.
     pub gossip_addr: Option<String>,
+    /// The address for all Redis clients.
     pub redis_addr: Option<String>,
+    /// The address for Redis Cluster clients.
     pub redis_cluster_addr: Option<String>,
+    /// The address of its HTTP API.
     pub http_addr: Option<String>,
 }
 
 /// An element of `GET /v1/shards`, as the queried node sees it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct ShardBody {
+pub struct ShardBody {
+    /// Its id, from 0.
     pub shard: u32,
+    /// Null if the node knows none.
     pub leader: Option<u64>,
+    /// The leader's Raft term.
     pub term: u64,
     /// Of the queried node's replica. Null without one, like the next four fields.
     pub applied: Option<u64>,
     /// Of the state at this index.
     pub digest: Option<String>,
+    /// Their number.
     pub keys: Option<u64>,
     /// As the memory limit counts it.
     pub bytes: Option<u64>,
     /// Idle, without heartbeats.
     pub asleep: Option<bool>,
+    /// Null if the shard has no slots.
     pub first_slot: Option<u16>,
+    /// Inclusive.
     pub last_slot: Option<u16>,
     /// Why the shard has had no leader for longer than an election takes.
     pub down: Option<String>,
     /// A majority of its replicas is lost for good.
     pub lost: bool,
+    /// As the cluster's table places them.
     pub replicas: Vec<ReplicaBody>,
 }
 
+/// A replica of a shard.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct ReplicaBody {
+pub struct ReplicaBody {
+    /// The node that holds it.
     pub node: u64,
+    /// Its id, which is used once.
     pub replica: u64,
     /// `voter`: a full member. `learner`: a snapshot transfer restores it. `incoming`: a snapshot transfer prepares it
     /// to replace another one. `outgoing`: it is being replaced, or its node has lost it.
@@ -165,12 +201,16 @@ pub(crate) struct ReplicaBody {
 
 /// An element of `GET /v1/voters`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct VoterBody {
+pub struct VoterBody {
+    /// The node.
     pub node_id: u64,
+    /// Hexadecimal.
     pub incarnation: String,
+    /// The address for other nodes.
     pub raft_addr: String,
     /// True for the queried node itself.
     pub connected: bool,
+    /// Whether the node is about to stop.
     pub draining: bool,
     /// Data shards of which it has a replica.
     pub replicas: u32,
@@ -282,25 +322,31 @@ pub(crate) fn name_shards(shards: &[ShardId]) -> String {
     text
 }
 
-/// `POST /v1/voters`.
+/// `POST /v1/voters`, and its response.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct ChangeBody {
     /// Either all change, or none.
-    pub nodes: Vec<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub nodes: Option<Vec<u64>>,
+    /// Deprecated: one node instead of `nodes`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub node_id: Option<u64>,
     pub approved: bool,
 }
 
 /// `GET /v1/moves`, as the queried node sees it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct MovesBody {
+pub struct MovesBody {
     /// Groups that are moving or waiting to move.
     pub open: usize,
+    /// The groups that are moving.
     pub moves: Vec<MoveBody>,
 }
 
+/// A group whose replicas move.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct MoveBody {
+pub struct MoveBody {
     /// Null for the meta group.
     pub shard: Option<u32>,
     /// Nodes that receive a replica.
@@ -327,7 +373,7 @@ pub(crate) fn moves_body(status: &HostStatus) -> MovesBody {
 /// `POST /v1/recover`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct RecoverRequestBody {
+pub struct RecoverRequestBody {
     /// If false, nothing changes.
     #[serde(default)]
     pub accept_data_loss: bool,
@@ -337,8 +383,9 @@ pub(crate) struct RecoverRequestBody {
 }
 
 /// The response to `POST /v1/recover`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct RecoverBody {
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RecoverBody {
+    /// Whether groups were restarted.
     pub done: bool,
     /// Groups that were or would be restarted.
     pub lost: Vec<LostBody>,
@@ -350,24 +397,36 @@ pub(crate) struct RecoverBody {
     pub generation: Option<u32>,
     /// Only the cluster's identity is left.
     pub all_data_lost: bool,
+    /// The same as `all_data_lost`. Not all releases send it.
+    #[deprecated(note = "use `all_data_lost`")]
+    #[serde(default)]
+    pub anew: bool,
     /// Restarted groups without a leader. Null stands for the meta group.
     pub unfinished: Vec<Option<u32>>,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct LostBody {
+/// A group that has lost its majority for good.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LostBody {
     /// Null for the meta group.
     pub shard: Option<u32>,
+    /// Why it has no leader.
     pub reason: String,
     /// Null if none of its nodes answers.
     pub restart_node: Option<u64>,
+    /// The same as `restart_node`. Not all releases send it.
+    #[deprecated(note = "use `restart_node`")]
+    pub founder: Option<u64>,
+    /// Whether that node has data of the group.
     pub keeps_data: bool,
 }
 
+/// A group that waits for its nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct WaitingBody {
+pub struct WaitingBody {
     /// Null for the meta group.
     pub shard: Option<u32>,
+    /// Why it has no leader.
     pub reason: String,
 }
 
@@ -376,11 +435,13 @@ pub(crate) fn number(shard: crema_core::ShardId) -> Option<u32> {
 }
 
 impl From<Recovered> for RecoverBody {
+    #[expect(deprecated, reason = "the response has both names")]
     fn from(r: Recovered) -> Self {
         let lost = |l: crema_shard::operator::LostGroup| LostBody {
             shard: number(l.shard),
             reason: l.reason,
             restart_node: l.recreated_by.map(|n| n.0),
+            founder: l.recreated_by.map(|n| n.0),
             keeps_data: l.keeps_data,
         };
         RecoverBody {
@@ -394,7 +455,42 @@ impl From<Recovered> for RecoverBody {
             missing: r.missing.into_iter().map(|n| n.0).collect(),
             generation: r.generation,
             all_data_lost: r.all_data_lost,
+            anew: r.all_data_lost,
             unfinished: r.unfinished.into_iter().map(number).collect(),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crema_shard::operator::LostGroup;
+
+    #[test]
+    fn a_recovery_is_also_reported_under_the_deprecated_names() {
+        for (all_data_lost, node) in [(true, Some(2)), (false, None)] {
+            let group = LostGroup {
+                shard: ShardId(3),
+                reason: String::new(),
+                recreated_by: node.map(NodeId),
+                keeps_data: false,
+            };
+            let recovered = Recovered { all_data_lost, lost: vec![group], ..Recovered::default() };
+            let body = serde_json::json!(RecoverBody::from(recovered));
+            for name in ["/all_data_lost", "/anew"] {
+                assert_eq!(body.pointer(name), Some(&all_data_lost.into()), "{name}");
+            }
+            for name in ["/lost/0/restart_node", "/lost/0/founder"] {
+                assert_eq!(body.pointer(name), Some(&node.into()), "{name}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_response_without_the_deprecated_names_can_be_read() {
+        let text = r#"{"done":true,"waiting":[],"missing":[],"generation":2,"all_data_lost":true,"unfinished":[],
+            "lost":[{"shard":3,"reason":"","restart_node":2,"keeps_data":false}]}"#;
+        let body: RecoverBody = serde_json::from_str(text).unwrap();
+        assert_eq!((body.all_data_lost, body.lost[0].restart_node), (true, Some(2)));
     }
 }

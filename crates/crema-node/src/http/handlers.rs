@@ -26,10 +26,12 @@ use std::time::Duration;
 
 pub(crate) const MAX_BODY_BYTES: usize = 64 * 1024;
 
-pub(crate) type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+#[doc(hidden)]
+pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// A trait, so that tests need no cluster.
-pub(crate) trait AdminSource: Send + Sync + 'static {
+#[doc(hidden)]
+pub trait AdminSource: Send + Sync + 'static {
     /// The error names the part that has stopped.
     fn alive(&self) -> Result<(), String>;
     fn draining(&self) -> bool;
@@ -58,8 +60,9 @@ pub(crate) trait AdminSource: Send + Sync + 'static {
 }
 
 /// Properties that do not change while the node runs.
+#[doc(hidden)]
 #[derive(Clone, Debug)]
-pub(crate) struct Facts {
+pub struct Facts {
     pub cluster: String,
     pub node: NodeId,
     /// Hexadecimal.
@@ -265,19 +268,23 @@ pub(crate) fn refuse(code: StatusCode, reason: String) -> Response {
 pub(crate) async fn change(
     State(source): State<Arc<dyn AdminSource>>,
     Extension(caller): Extension<Caller>,
-    Json(ChangeBody { nodes, approved }): Json<ChangeBody>,
+    Json(body): Json<ChangeBody>,
 ) -> Response {
+    let Some(nodes) = body.nodes.clone().xor(body.node_id.map(|node| vec![node])) else {
+        let reason = "the request must contain either nodes or the deprecated node_id";
+        return refuse(StatusCode::UNPROCESSABLE_ENTITY, reason.to_owned());
+    };
     if !(1..=MAX_NODES).contains(&nodes.len()) {
         return refuse(
             StatusCode::BAD_REQUEST,
             format!("the request must contain 1 to {MAX_NODES} nodes, not {}", nodes.len()),
         );
     }
-    match source.change_voters(nodes.iter().copied().map(NodeId).collect(), approved).await {
+    match source.change_voters(nodes.iter().copied().map(NodeId).collect(), body.approved).await {
         Ok(()) => {
-            let verb = if approved { "added" } else { "removed" };
+            let verb = if body.approved { "added" } else { "removed" };
             source.operator_change(format!("An operator at {} {verb} the voters {nodes:?}.", caller.ip));
-            Json(ChangeBody { nodes, approved }).into_response()
+            Json(body).into_response()
         }
         Err(e @ (VoterError::Refused(_) | VoterError::NotNow(_) | VoterError::NotJoined(_))) => {
             refuse(StatusCode::CONFLICT, e.to_string())

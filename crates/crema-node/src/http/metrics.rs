@@ -19,8 +19,11 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
+mod deprecated;
+
+#[doc(hidden)]
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Sample {
+pub struct Sample {
     /// Snake case, unit last. Without the prefix `crema_` and the suffix `_total`.
     pub name: &'static str,
     pub help: &'static str,
@@ -29,8 +32,9 @@ pub(crate) struct Sample {
     pub value: Value,
 }
 
+#[doc(hidden)]
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Value {
+pub enum Value {
     Counter(f64),
     Gauge(f64),
     Histogram(Box<Histogram>),
@@ -38,13 +42,14 @@ pub(crate) enum Value {
 
 /// The text format of `/metrics`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Format {
+pub enum Format {
     Prometheus,
     OpenMetrics,
 }
 
 /// Adds the metrics of one part of the node.
-pub(crate) type Source = Box<dyn Fn(&mut Vec<Sample>) + Send + Sync>;
+#[doc(hidden)]
+pub type Source = Box<dyn Fn(&mut Vec<Sample>) + Send + Sync>;
 
 pub(crate) fn counter(name: &'static str, help: &'static str, value: u64) -> Sample {
     Sample { name, help, labels: Vec::new(), value: Value::Counter(value as f64) }
@@ -120,7 +125,8 @@ impl Sample {
     }
 }
 
-pub(crate) struct Metrics {
+#[doc(hidden)]
+pub struct Metrics {
     node: NodeId,
     sources: Vec<Source>,
     process: ProcessStats,
@@ -156,6 +162,7 @@ impl Metrics {
         host.inspect(|status| host_samples(status, &mut samples));
         self.sources.iter().for_each(|source| source(&mut samples));
         self.process.sample(&mut samples);
+        deprecated::add_old_names(&mut samples);
         samples.sort_by_key(|sample| sample.name);
         samples
     }
@@ -313,6 +320,7 @@ pub(crate) fn front_samples(front: &FrontConfig, into: &mut Vec<Sample>) {
     into.push(gauge("connections", "Current Redis connections", connected));
     let help = "Redis clients that wait in a command such as BLPOP";
     into.push(gauge("clients_blocked", help, front.blocked_clients() as f64));
+    into.push(deprecated::auth_failures(stats));
 }
 
 pub(crate) fn gossip_samples(stats: &GossipStats, leader_conflicts: u64, into: &mut Vec<Sample>) {
@@ -342,6 +350,7 @@ pub(crate) fn gossip_samples(stats: &GossipStats, leader_conflicts: u64, into: &
         ),
         counter("leader_conflicts", "Times that two nodes claimed to lead a shard in the same term", leader_conflicts),
     ]);
+    into.extend(deprecated::refusals(stats.refusals));
 }
 
 fn host_samples(status: &HostStatus, into: &mut Vec<Sample>) {

@@ -13,13 +13,13 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// For the head of a request.
-pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Health checks do not count. Above this limit, requests get status 503.
-pub(crate) const MAX_REQUESTS: usize = 64;
+pub const MAX_REQUESTS: usize = 64;
 /// Connections that have not sent a request head. A new one replaces the oldest.
-pub(crate) const MAX_WAITING: usize = 256;
+pub const MAX_WAITING: usize = 256;
 /// The same per host.
-pub(crate) const MAX_WAITING_OF_ONE: usize = 32;
+pub const MAX_WAITING_OF_ONE: usize = 32;
 /// Connections that are about to close. At this limit, the server accepts no new ones.
 const MAX_CLOSING: usize = 64;
 
@@ -27,8 +27,9 @@ const MAX_CLOSING: usize = 64;
 pub(super) const CONNECTION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Dropping it stops the server soon after.
+#[doc(hidden)]
 #[derive(Debug)]
-pub(crate) struct AdminServer {
+pub struct AdminServer {
     accepting: tokio::task::JoinHandle<()>,
 }
 
@@ -358,7 +359,7 @@ pub(crate) mod tests {
         }
     }
 
-    async fn serve(fake: Fake) -> (AdminServer, std::net::SocketAddr) {
+    pub(crate) async fn serve(fake: Fake) -> (AdminServer, std::net::SocketAddr) {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = listener.local_addr().unwrap();
         (AdminServer::start(listener, router(Arc::new(fake), Auth::default()), ClientTls::default()), addr)
@@ -373,7 +374,13 @@ pub(crate) mod tests {
     }
 
     async fn get(addr: std::net::SocketAddr, path: &str) -> (u16, String) {
-        let answer = raw(addr, format!("GET {path} HTTP/1.1\r\nHost: x\r\n\r\n").as_bytes()).await;
+        request(addr, &format!("GET {path}"), "").await
+    }
+
+    /// `route` is a method and a path. Returns the status and the body.
+    pub(crate) async fn request(addr: std::net::SocketAddr, route: &str, json: &str) -> (u16, String) {
+        let head = format!("Host: x\r\nContent-Type: application/json\r\nContent-Length: {}", json.len());
+        let answer = raw(addr, format!("{route} HTTP/1.1\r\n{head}\r\n\r\n{json}").as_bytes()).await;
         let (head, body) = answer.split_once("\r\n\r\n").expect("head and body");
         (head[9..12].parse().unwrap(), body.to_owned())
     }
@@ -534,6 +541,20 @@ pub(crate) mod tests {
         let voters = json(get(addr, "/v1/voters").await.1);
         assert_eq!(voters.as_array().unwrap().len(), 3);
         assert_eq!((&voters[2]["connected"], &voters[2]["replicas"]), (&false.into(), &2.into()));
+    }
+
+    #[tokio::test]
+    async fn voters_change_by_a_list_or_by_the_deprecated_node_id() {
+        let (_server, addr) = serve(fake()).await;
+        let post = |body| request(addr, "POST /v1/voters", body);
+        for body in [r#"{"node_id":2,"approved":true}"#, r#"{"nodes":[2,3],"approved":false}"#] {
+            assert_eq!(post(body).await, (200, body.to_owned()));
+        }
+        let refusal = r#"{"reason":"node 1 has to stay"}"#.to_owned();
+        assert_eq!(post(r#"{"node_id":1,"approved":false}"#).await, (409, refusal));
+        for body in [r#"{"approved":true}"#, r#"{"node_id":2,"nodes":[3],"approved":true}"#] {
+            assert_eq!(post(body).await.0, 422, "{body}");
+        }
     }
 
     #[tokio::test]

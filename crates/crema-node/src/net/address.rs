@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 /// Whether only this machine can reach the address.
-pub(crate) fn is_loopback(addr: SocketAddr) -> bool {
+pub fn is_loopback(addr: SocketAddr) -> bool {
     match addr.ip() {
         std::net::IpAddr::V6(v6) => v6.to_canonical().is_loopback(),
         v4 => v4.is_loopback(),

@@ -11,7 +11,8 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-pub(crate) const MAX_PASSWORD_BYTES: u64 = 512;
+/// A longer password is refused.
+pub const MAX_PASSWORD_BYTES: u64 = 512;
 const MAX_PEM_BYTES: u64 = 1 << 20;
 
 /// Proves that a node belongs to the cluster.
@@ -114,6 +115,7 @@ pub(crate) fn check_password(password: &Secret) -> Result<(), String> {
 pub struct Secret(String);
 
 impl Secret {
+    /// Wraps a password.
     pub fn new(password: impl Into<String>) -> Self {
         Secret(password.into())
     }
@@ -128,6 +130,7 @@ impl Secret {
         }
         difference == 0
     }
+    /// The password itself.
     pub fn expose(&self) -> &str {
         &self.0
     }

@@ -19,6 +19,7 @@ use std::time::Duration;
 /// A smaller limit would leave no memory for data.
 pub(crate) const MAX_MEMORY: std::ops::RangeInclusive<u64> = 16 << 20..=1 << 50;
 
+/// The addresses on which a node listens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BindAddrs {
     /// TCP, for other nodes.
@@ -29,6 +30,7 @@ pub struct BindAddrs {
     pub redis: Option<SocketAddr>,
     /// For cluster clients: the node answers MOVED if another one leads the slot.
     pub redis_cluster: Option<SocketAddr>,
+    /// For health, metrics and the admin API.
     pub http: Option<SocketAddr>,
 }
 
@@ -65,21 +67,32 @@ pub(crate) fn overlap(a: SocketAddr, b: SocketAddr) -> bool {
     a.port() != 0 && a.port() == b.port() && (a.ip() == b.ip() || all(a, b) || all(b, a))
 }
 
+/// Everything that a node needs for its start.
 #[derive(Clone, Debug)]
 pub struct NodeConfig {
+    /// The setting `node_id`.
     pub node_id: NodeId,
+    /// The setting `cluster`.
     pub cluster: String,
     /// Ascending. Other nodes only join.
     pub initial_members: Vec<NodeId>,
     /// `host:port`. Used until gossip or the cluster's table has newer addresses.
     pub static_peers: BTreeMap<NodeId, String>,
+    /// The setting `seeds`.
     pub seeds: Vec<SeedAddr>,
+    /// Counts only with an address for gossip.
     pub gossip: GossipOptions,
+    /// The setting `shards`.
     pub shards: u32,
+    /// The setting `replicas`.
     pub replicas: u32,
+    /// Port 0 selects any free port.
     pub bind: BindAddrs,
+    /// The setting `advertise_host`.
     pub advertise_host: Option<String>,
+    /// The setting `metadata`.
     pub metadata: BTreeMap<String, String>,
+    /// Without it, connections between nodes do not use TLS.
     pub secret: Option<ClusterSecret>,
     /// Read again when they change.
     pub secret_files: Option<SecretFiles>,
@@ -91,19 +104,31 @@ pub struct NodeConfig {
     pub require_tls: bool,
     /// Wrong passwords delay further logins from their address.
     pub login_delay: bool,
+    /// For Redis and HTTP clients.
     pub requirepass: Option<Secret>,
+    /// The setting `request_deadline_ms`.
     pub request_deadline: Duration,
+    /// The setting `reads`.
     pub reads: ReadMode,
+    /// The setting `max_clients`.
     pub max_clients: usize,
+    /// The setting `stop_grace_ms`.
     pub stop_grace: Duration,
+    /// The setting `max_log_bytes`.
     pub max_log_bytes: usize,
+    /// The settings `max_memory` and `eviction`.
     pub memory: MemoryOptions,
+    /// Whether and when voters change without an operator.
     pub auto_voters: AutoVoters,
     /// Whether `max_memory` limits the whole process. False in an embedding program.
     pub bound_resident: bool,
+    /// The setting `data_dir`.
     pub data_dir: Option<PathBuf>,
+    /// The setting `state_dir`.
     pub state_dir: Option<PathBuf>,
+    /// The setting `checkpoint_log_bytes`.
     pub checkpoint_log_bytes: u64,
+    /// The setting `snapshot_rate`.
     pub snapshot_rate: u64,
     /// Records everything that the node receives.
     pub record: Option<RecordOptions>,
@@ -119,6 +144,7 @@ pub struct TraceOptions {
     pub one_in: u32,
 }
 
+/// How a node uses gossip.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct GossipOptions {
     /// Default: derived from [`NodeConfig::advertise_host`].
@@ -127,6 +153,7 @@ pub struct GossipOptions {
     pub auto_add_peers: bool,
     /// Disconnect from such a node when it has failed, until gossip reports it alive again.
     pub auto_remove_peers: bool,
+    /// Intervals and failure detection.
     pub tuning: GossipTuning,
 }
 
@@ -147,7 +174,9 @@ impl NodeConfig {
         if self.node_id.0 == 0 {
             return Err("node_id must be 1 or more".to_owned());
         }
-        crate::node::config::check_cluster_name(&self.cluster).map_err(|e| e.to_string())?;
+        if self.secret.is_some() || !is_name_without_certificate(&self.cluster) {
+            check_cluster_name(&self.cluster).map_err(|e| e.to_string())?;
+        }
         if !(1..=16_384).contains(&self.shards) {
             return Err(format!("shards must be between 1 and 16384, not {}", self.shards));
         }
@@ -200,9 +229,11 @@ impl NodeConfig {
     }
 }
 
-pub(crate) const MAX_METADATA_ENTRIES: usize = 32;
+/// Limit for the setting `metadata`.
+pub const MAX_METADATA_ENTRIES: usize = 32;
 
-pub(crate) const MAX_NAMED_NODES: usize = 64;
+/// Limit for `initial_members`, and for `seeds`.
+pub const MAX_NAMED_NODES: usize = 64;
 
 /// Certificates contain the name.
 pub(crate) fn check_cluster_name(name: &str) -> Result<(), ConfigError> {
@@ -212,6 +243,11 @@ pub(crate) fn check_cluster_name(name: &str) -> Result<(), ConfigError> {
         );
     }
     Ok(())
+}
+
+/// Without keys or certificates, the name of a cluster does not have to be valid in DNS.
+fn is_name_without_certificate(name: &str) -> bool {
+    (1..=64).contains(&name.len()) && name.bytes().all(|b| b.is_ascii_alphanumeric() || b".-_".contains(&b))
 }
 
 pub(crate) fn check_metadata(metadata: &BTreeMap<String, String>) -> Result<(), ConfigError> {
@@ -227,7 +263,8 @@ pub(crate) fn check_metadata(metadata: &BTreeMap<String, String>) -> Result<(), 
             return bad(format!("metadata: the value of {key:?} must be at most 1024 printable ASCII characters"));
         }
         // A missing separator would put several pairs into one value, and the node into a wrong zone.
-        if value.split([',', ';', ' ']).skip(1).any(|rest| rest.contains('=')) {
+        let mut further_pairs = value.split([',', ';', ' ']).skip(1).filter_map(|rest| rest.split_once('='));
+        if further_pairs.any(|(further, _)| key == "zone" || further == "zone") {
             return bad(format!(
                 "metadata: the value {value:?} of {key:?} looks like several pairs: write {key}=a,rack=7, or in the \
                  configuration file as {{ {key} = \"a\", rack = \"7\" }}"

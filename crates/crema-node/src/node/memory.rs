@@ -26,8 +26,9 @@ const CHECKS_BETWEEN_CUTS: u32 = 3;
 /// Bounds the eviction when resident memory does not shrink.
 pub(crate) const LEAST_SHARE: u8 = WHOLE_SHARE / 4;
 
+#[doc(hidden)]
 #[derive(Debug)]
-pub(crate) struct Pressure {
+pub struct Pressure {
     limit: u64,
     share: u8,
     calm: u32,

@@ -1,5 +1,7 @@
 //! One running node: starts all its parts, connects them and stops them.
 //!
+//! **Deprecated** for other crates: use [`DistributedCache`](crate::DistributedCache) and [`crate::StartError`].
+//!
 //! ```text
 //!   start:  bind every address -> gossip -> peers -> driver(Host) -> RESP listeners -> HTTP -> background tasks
 //!
@@ -32,7 +34,6 @@ use crate::net::tls::ClientTls;
 use crate::node::address_book::{AddressBook, Placed, update_addresses};
 use crate::node::bind::{Bound, advertised, advertised_ip, bind, reason};
 use crate::node::certificates::{Certificates, follow_files};
-use crate::node::config::NodeConfig;
 use crate::node::directories::{open_state, open_storage, random};
 use crate::node::gossip::{GossipContext, Membership};
 use crate::node::status::{DRIVER_ANSWER, Watch};
@@ -73,6 +74,8 @@ mod status;
 mod tasks;
 mod traces;
 
+pub use config::{BindAddrs, GossipOptions, NodeConfig};
+
 const DRAIN_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 /// How long a node that stops waits for shards to take its last confirmations.
 const WAITS_END: Duration = Duration::from_secs(1);
@@ -107,7 +110,8 @@ pub enum StartError {
 
 /// Why a running node ended without a call to [`Node::shutdown`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Failure {
+pub struct Failure {
+    /// One sentence for the operator.
     pub reason: String,
     /// If true, a restart would fail in the same way.
     pub is_configuration: bool,
@@ -121,7 +125,7 @@ impl fmt::Display for Failure {
 
 /// [`Node::shutdown`] stops the node gracefully. Dropping the last clone stops it at once.
 #[derive(Clone, Debug)]
-pub(crate) struct Node {
+pub struct Node {
     inner: Arc<Inner>,
 }
 
@@ -154,7 +158,7 @@ impl Node {
     /// Returns when the addresses are bound and the tasks run. The cluster may still be forming.
     ///
     /// Needs a tokio runtime with I/O and time enabled.
-    pub(crate) async fn start(config: NodeConfig) -> Result<Node, StartError> {
+    pub async fn start(config: NodeConfig) -> Result<Node, StartError> {
         if tokio::runtime::Handle::try_current().is_err() {
             return Err(StartError::NoRuntime);
         }
@@ -400,11 +404,13 @@ impl Node {
         })
     }
 
-    pub(crate) fn config(&self) -> &NodeConfig {
+    /// As it was at the start.
+    pub fn config(&self) -> &NodeConfig {
         &self.inner.config
     }
 
-    pub(crate) fn addresses(&self) -> &[(&'static str, SocketAddr)] {
+    /// The bound addresses, with the names of their settings.
+    pub fn addresses(&self) -> &[(&'static str, SocketAddr)] {
         &self.inner.addresses
     }
 
@@ -412,11 +418,13 @@ impl Node {
         EndReports::new(&self.inner.peers)
     }
 
-    pub(crate) fn client(&self) -> Client {
+    #[doc(hidden)]
+    pub fn client(&self) -> Client {
         self.inner.watch.driver.client()
     }
 
-    pub(crate) fn members(&self) -> Vec<MemberBody> {
+    /// As in `GET /v1/members`.
+    pub fn members(&self) -> Vec<MemberBody> {
         members_body(&*self.inner.watch)
     }
 
@@ -428,7 +436,7 @@ impl Node {
     }
 
     /// Starts with a join for each present member. Ends when the node stops.
-    pub(crate) fn member_events(&self) -> EventReceiver {
+    pub fn member_events(&self) -> EventReceiver {
         self.inner.events.subscribe()
     }
 
@@ -441,12 +449,13 @@ impl Node {
         watch.metrics.values(watch.status().await.ok())
     }
 
-    pub(crate) fn not_ready(&self) -> Option<String> {
+    /// The main reason, or `None` if the node is ready.
+    pub fn not_ready(&self) -> Option<String> {
         not_ready(&*self.inner.watch)
     }
 
     /// Fails if the node stops first. Cancel-safe.
-    pub(crate) async fn ready(&self) -> Result<(), Stopped> {
+    pub async fn ready(&self) -> Result<(), Stopped> {
         let mut changes = self.inner.watch.view_changed.clone();
         loop {
             changes.borrow_and_update();
@@ -460,17 +469,18 @@ impl Node {
         }
     }
 
-    pub(crate) fn failure(&self) -> Option<Failure> {
+    /// Why the node has ended on its own, if it has.
+    pub fn failure(&self) -> Option<Failure> {
         self.inner.watch.failure.borrow().clone()
     }
 
     /// Does not keep the node alive.
-    pub(crate) fn failure_watch(&self) -> watch::Receiver<Option<Failure>> {
+    pub fn failure_watch(&self) -> watch::Receiver<Option<Failure>> {
         self.inner.watch.failure.subscribe()
     }
 
     /// Waits until the node ends on its own. Then call [`Node::shutdown`]. Cancel-safe.
-    pub(crate) async fn failed(&self) -> Failure {
+    pub async fn failed(&self) -> Failure {
         let mut failure = self.inner.watch.failure.subscribe();
         loop {
             // The guard from `borrow` must not be held across an await.
@@ -486,7 +496,7 @@ impl Node {
     }
 
     /// Returns when the change is committed. Replicas move later.
-    pub(crate) async fn change_voters(&self, node: NodeId, approved: bool) -> VoterResult {
+    pub async fn change_voters(&self, node: NodeId, approved: bool) -> VoterResult {
         if approved {
             update_addresses(&self.inner.book, &self.inner.peers, |book| book.admit(node));
         }
@@ -509,14 +519,14 @@ impl Node {
     }
 
     /// Empty until this node knows the cluster.
-    pub(crate) fn voters(&self) -> Vec<NodeId> {
+    pub fn voters(&self) -> Vec<NodeId> {
         let view = self.inner.watch.driver.view();
         view.nodes.iter().filter(|(_, route)| route.approved).map(|(node, _)| *node).collect()
     }
 
     /// Applies to new connections. Connections that rest on a removed key end. Fails if the node was started without
     /// keys.
-    pub(crate) fn set_cluster_keys(&self, keys: KeyRing) -> Result<(), String> {
+    pub fn set_cluster_keys(&self, keys: KeyRing) -> Result<(), String> {
         let certificates = &self.inner.certificates;
         if !certificates.security.is_on() {
             return Err("this node was started without cluster keys".to_owned());
@@ -544,7 +554,7 @@ impl Node {
 
     /// Waits, at most `stop_grace`, until every shard has a quorum without this node. Then finishes client requests,
     /// leaves gossip and closes. Continues if the caller is cancelled. A second call waits for the first.
-    pub(crate) async fn shutdown(&self) {
+    pub async fn shutdown(&self) {
         self.shutdown_with(std::future::ready(())).await;
     }
 

@@ -331,3 +331,15 @@ async fn a_node_with_the_wrong_key_or_cluster_name_says_so() {
         tokio::time::timeout(Duration::from_secs(30), explained).await.expect(expected);
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_a_cluster_with_keys_needs_a_name_that_is_valid_in_dns() {
+    for cluster in ["cache-".to_owned(), "a..b".to_owned(), "a".repeat(64)] {
+        let config = NodeConfig { cluster: cluster.clone(), ..joining() };
+        let node = Node::start(config.clone()).await.unwrap();
+        assert!(get(&node, "/v1/status").await.1.contains(&cluster));
+        node.shutdown().await;
+        let secret = Some(ClusterSecret::Keys(KeyRing::parse(&"0123456789abcdef".repeat(4)).unwrap()));
+        assert!(NodeConfig { secret, ..config }.check().unwrap_err().starts_with("cluster must be"));
+    }
+}

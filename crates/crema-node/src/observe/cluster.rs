@@ -21,7 +21,7 @@ pub(crate) const MAX_SKEW_MS: u64 = 1000;
 
 /// What one node knows about the whole cluster.
 #[derive(Debug, Default)]
-pub(crate) struct Cluster {
+pub struct Cluster {
     name: String,
     view: Arc<RoutingView>,
     view_at: Option<MonoTime>,

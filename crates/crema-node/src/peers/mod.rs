@@ -44,8 +44,8 @@ mod tests;
 mod wire;
 mod writer;
 
-pub(crate) use link::{PeerLink, SendError};
-pub(crate) use stats::PeerStats;
+pub use link::{PeerLink, SendError};
+pub use stats::PeerStats;
 pub(crate) use stats::add;
 pub(crate) use wire::MAX_CLUSTER_NAME_BYTES;
 
@@ -80,7 +80,7 @@ pub(crate) const MAX_UNKNOWN_CALLERS: usize = MAX_PEERS / 8;
 const MAX_ADDRESSES: usize = 4;
 
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct PeerOptions {
+pub struct PeerOptions {
     /// Bytes queued per peer. An empty queue accepts a frame of any size.
     pub urgent_queue_bytes: usize,
     pub data_queue_bytes: usize,
@@ -136,7 +136,7 @@ impl Default for PeerOptions {
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct PeersConfig {
+pub struct PeersConfig {
     /// Nodes of other clusters are rejected.
     pub cluster: String,
     pub node: NodeId,
@@ -153,7 +153,7 @@ pub(crate) struct PeersConfig {
 
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-pub(crate) enum PeersError {
+pub enum PeersError {
     #[error("the cluster name must have 1 to {MAX_CLUSTER_NAME_BYTES} bytes, this one has {0}")]
     ClusterName(usize),
     #[error("no tokio runtime: {0}")]
@@ -278,7 +278,7 @@ impl Shared {
 }
 
 #[derive(Debug)]
-pub(crate) struct Peers;
+pub struct Peers;
 
 impl Peers {
     /// Call this within a tokio runtime. Dials no node before [`PeersHandle::set_reach`].

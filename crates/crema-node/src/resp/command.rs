@@ -13,11 +13,11 @@ pub(crate) use crema_core::command::{
     STALE, UNQUEUED, WRITE, tip,
 };
 
-pub(crate) type Spec = data::Spec<Cmd>;
+pub type Spec = data::Spec<Cmd>;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "each is the command of its name")]
-pub(crate) enum Cmd {
+pub enum Cmd {
     Data(data::Cmd),
     Scripts(scripts::Cmd),
     Diagnostics(diagnostics::Cmd),
@@ -548,7 +548,7 @@ pub(crate) fn position(name: &[u8]) -> Option<usize> {
 
 /// The error text of Redis 7.0, without its leading code.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Rejected(pub Vec<u8>);
+pub struct Rejected(pub Vec<u8>);
 
 /// # Errors
 /// The command is unknown, or the number of arguments is wrong.

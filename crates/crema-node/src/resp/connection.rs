@@ -8,7 +8,7 @@
 //!         wait for: results, bytes to read, room to write, memory, a timer
 //! ```
 //!
-//! **Bounds.** [`MAX_IN_FLIGHT`], [`MAX_IN_FLIGHT_BYTES`] and [`MAX_OUTPUT_BYTES`] limit what is in flight. Beyond
+//! **Bounds.** `MAX_IN_FLIGHT`, `MAX_IN_FLIGHT_BYTES` and `MAX_OUTPUT_BYTES` limit what is in flight. Beyond
 //! them, nothing is read. Missing results count as large as recent ones.
 //!
 //! **Memory.** Once a loop, the connection reports to its account what it holds, including the room for replies. A
@@ -96,7 +96,7 @@ const STALLED: Duration = Duration::from_secs(10);
 const PART_BITS: u32 = 20;
 
 #[derive(Debug)]
-pub(crate) struct Link {
+pub struct Link {
     pub conn: OpenConn,
     pub client: Client,
     pub front: Arc<FrontConfig>,

@@ -10,7 +10,7 @@
 //! the buffer grows with the bytes that arrive.
 
 use bytes::{Buf, BytesMut};
-use crema_core::command::{Args, parse_i64};
+pub use crema_core::command::{Args, OwnedArgs, parse_i64};
 use crema_core::limits::{MAX_REQUEST_BYTES, MAX_VALUE_BYTES};
 use std::borrow::Cow;
 
@@ -28,18 +28,18 @@ const KEPT_RANGES: usize = 1024;
 
 /// The stream cannot be decoded any further: reply and close.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ProtocolError {
+pub enum ProtocolError {
     InlineTooBig,
     /// An open quote, or text right after a closing one.
     UnbalancedQuotes,
     CountTooBig,
     BulkCountTooBig,
-    /// Not a number, or above [`MAX_ARGS`].
+    /// Not a number, or above `MAX_ARGS`.
     BadCount,
     CountBeforeAuth,
     /// This byte instead of the `$` of an argument.
     NotBulk(u8),
-    /// Not a number, negative, or above [`MAX_SKIPPED_BYTES`].
+    /// Not a number, negative, or above `MAX_SKIPPED_BYTES`.
     BadBulk,
     BulkBeforeAuth,
     /// No CRLF after an argument. Redis skips two bytes there without checking them: after a wrong length, it would
@@ -84,7 +84,7 @@ enum Stage {
 }
 
 #[derive(Debug)]
-pub(crate) struct Decoder {
+pub struct Decoder {
     stage: Stage,
     /// All bytes before this position are decoded.
     pos: usize,

@@ -7,7 +7,7 @@ use crema_core::reply::ReplyRef;
 use crema_core::{OpError, Reply};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Proto {
+pub enum Proto {
     #[default]
     Resp2,
     Resp3,

@@ -6,7 +6,7 @@
 //!                 \--> finished? write() the reply, in the order of the commands, step by step
 //! ```
 //!
-//! A reply is written in steps, so that a large one does not exist twice ([`Step`]).
+//! A reply is written in steps, so that a large one does not exist twice (`Step`).
 //!
 //! A command on several shards can have different results. The reply reports the worst one, but never a failure if a
 //! part was executed.
@@ -42,7 +42,7 @@ pub(crate) enum Step {
 
 /// The operations of a command that go to one shard as one request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Part {
+pub struct Part {
     pub shard: ShardId,
     pub write: bool,
     /// Encoded operations.
@@ -71,7 +71,7 @@ impl Part {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Positions {
+pub enum Positions {
     All,
     /// The position in the command of each operation of the part. Without any, the part's result is ignored.
     Some(Vec<u32>),
@@ -87,19 +87,19 @@ impl Positions {
 }
 
 #[derive(Clone, Debug)]
-pub(crate) enum TxItem {
+pub enum TxItem {
     Ready(Bytes),
     Ops { count: u32, shape: Shape, name: &'static str, proto: Proto },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Shape {
+pub enum Shape {
     One(Format),
     Many(Format),
 }
 
 #[derive(Clone, Debug)]
-pub(crate) enum Finish {
+pub enum Finish {
     Combine(Format),
     Transaction(Vec<TxItem>),
     Gather(Gather),
@@ -116,7 +116,7 @@ pub(crate) enum Finish {
 }
 
 #[derive(Debug)]
-pub(crate) struct Many {
+pub struct Many {
     parts: Vec<(Part, Positions, bool)>,
     replies: Vec<Option<Reply>>,
     open: usize,
@@ -156,7 +156,7 @@ impl Failure {
 }
 
 #[derive(Debug)]
-pub(crate) enum Body {
+pub enum Body {
     Ready(Bytes),
     One { part: Part, format: Format, result: Option<ClientResult> },
     Many(Box<Many>),
@@ -164,7 +164,7 @@ pub(crate) enum Body {
 }
 
 #[derive(Debug)]
-pub(crate) struct InFlight {
+pub struct InFlight {
     pub name: &'static str,
     /// The connection's protocol when the command arrived.
     pub proto: Proto,
@@ -434,7 +434,7 @@ impl Many {
 }
 
 #[derive(Debug)]
-pub(crate) struct Writer {
+pub struct Writer {
     replies: std::vec::IntoIter<Option<Reply>>,
     items: std::vec::IntoIter<TxItem>,
     /// How many of the next replies are elements of the current list.

@@ -244,7 +244,10 @@ fn admits(ctx: &Context<'_>, state: &ClientState, user: &[u8], password: &[u8]) 
     let is_right = || user == b"default" && secret.is(password);
     match ctx.front.logins.attempt(state.info.peer.ip(), ctx.now.mono, password, is_right) {
         Login::Accepted => Ok(true),
-        Login::Wrong => Ok(false),
+        Login::Wrong => {
+            ctx.front.stats.auth_failures.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+            Ok(false)
+        }
         Login::Wait(_) => Err(LoginDelayed),
     }
 }

@@ -14,20 +14,20 @@
 //! cluster clients to the leader with `MOVED`.
 
 pub(crate) mod clients;
-pub(crate) mod command;
-pub(crate) mod connection;
-pub(crate) mod decode;
+pub mod command;
+pub mod connection;
+pub mod decode;
 pub(crate) mod describe;
 pub(crate) mod diagnostics;
-pub(crate) mod encode;
-pub(crate) mod inflight;
+pub mod encode;
+pub mod inflight;
 pub(crate) mod info;
 pub(crate) mod local;
-pub(crate) mod order;
-pub(crate) mod plan;
+pub mod order;
+pub mod plan;
 pub(crate) mod pubsub;
 pub(crate) mod scripts;
-pub(crate) mod server;
+pub mod server;
 pub(crate) mod settings;
 pub(crate) mod shortage;
 pub(crate) mod stats;
@@ -36,9 +36,9 @@ pub(crate) mod stream;
 pub(crate) mod testing;
 #[cfg(test)]
 mod tests;
-pub(crate) mod topology;
+pub mod topology;
 pub(crate) mod tracking;
 pub(crate) mod transaction;
 pub(crate) mod watch;
 
-pub(crate) use server::{FrontConfig, ListenerKind, Server, ServerHandle};
+pub use server::{FrontConfig, FrontStats, ListenerKind, Server, ServerHandle};

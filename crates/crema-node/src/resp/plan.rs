@@ -26,7 +26,8 @@ use crate::resp::scripts::{self, SentScripts};
 use crate::resp::server::{ClientInfo, FrontConfig, ListenerKind};
 use crate::resp::stats::Counts;
 use crate::resp::tracking::{self, TrackingOptions};
-use crate::resp::transaction::{self, Multi, dirty, exec, queue};
+pub use crate::resp::transaction::Multi;
+use crate::resp::transaction::{self, dirty, exec, queue};
 use crate::resp::watch::{self, WatchGuard};
 use crate::resp::{clients, local, pubsub, topology};
 use bytes::{Bytes, BytesMut};
@@ -49,23 +50,23 @@ const MAX_SHARDS_PER_SCAN: usize = 64;
 const SHOWN_KEY_BYTES: usize = 128;
 
 #[derive(Debug)]
-pub(crate) struct ClientState {
+pub struct ClientState {
     pub info: Arc<ClientInfo>,
     pub db: u8,
     pub proto: Proto,
     pub authenticated: bool,
     pub multi: Option<Multi>,
     /// MULTI takes it.
-    pub watch: Option<WatchGuard>,
-    pub sent_scripts: SentScripts,
+    pub(crate) watch: Option<WatchGuard>,
+    pub(crate) sent_scripts: SentScripts,
     /// Channels with patterns, and shard channels.
     pub subscribed: [i64; 2],
-    pub tracking: Option<TrackingOptions>,
+    pub(crate) tracking: Option<TrackingOptions>,
     /// Reports about keys that the next requests read, for the host.
     pub will_read: Vec<Bytes>,
     /// What CONFIG SET has changed, for the host.
     pub new_settings: Vec<Bytes>,
-    pub replies: Replies,
+    pub(crate) replies: Replies,
     /// Of the command that was planned last; empty if it is unknown.
     pub command: &'static str,
     /// The same command, unless it was malformed or lacked a login.
@@ -73,7 +74,7 @@ pub(crate) struct ClientState {
     /// The client has sent MONITOR.
     pub monitors: bool,
     /// What reads under a lease have counted since the connection took it.
-    pub read: Counts,
+    pub(crate) read: Counts,
     /// Reserved for large replies of such reads, until the connection has counted the output.
     pub grants: Vec<Grant>,
     /// The number of commands on data so far, for their seeds.
@@ -140,7 +141,7 @@ pub(crate) enum Replies {
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Context<'c> {
+pub struct Context<'c> {
     pub view: &'c RoutingView,
     pub kind: ListenerKind,
     pub front: &'c FrontConfig,
@@ -158,7 +159,7 @@ pub(crate) struct Context<'c> {
 }
 
 #[derive(Debug)]
-pub(crate) enum Plan {
+pub enum Plan {
     Replied,
     Send(InFlight),
     /// Plan it again soon, before the commands after it.

@@ -25,7 +25,7 @@ const MESSAGE_MARK: u8 = 0;
 
 /// A command of this file. The variants `_RO` have the flag [`READONLY`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Cmd {
+pub enum Cmd {
     Eval,
     Evalsha,
     Fcall,

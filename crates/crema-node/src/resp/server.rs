@@ -19,7 +19,7 @@ use crate::resp::diagnostics::Diagnostics;
 use crate::resp::scripts::Evaluated;
 use crate::resp::settings::HostSettings;
 use crate::resp::shortage::Waiting;
-use crate::resp::stats::FrontStats;
+pub use crate::resp::stats::FrontStats;
 use crate::resp::stream::ClientStream;
 use crate::resp::transaction::Multi;
 use crate::resp::watch::NodeWatches;
@@ -44,7 +44,7 @@ const MIN_PAUSE: Duration = Duration::from_millis(10);
 const MAX_PAUSE: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ListenerKind {
+pub enum ListenerKind {
     /// Sends every command to the shards of its keys. Clients never see a redirection.
     Proxy,
     /// Answers `MOVED` for slots that other nodes lead, as cluster clients expect.
@@ -88,9 +88,9 @@ impl ClientPause {
 
 /// Fill the public fields before the first listener starts.
 #[derive(Debug)]
-pub(crate) struct FrontConfig {
-    pub requirepass: Password,
-    pub tls: ClientTls,
+pub struct FrontConfig {
+    pub(crate) requirepass: Password,
+    pub(crate) tls: ClientTls,
     pub deadline: Duration,
     /// For both listeners together.
     pub max_clients: AtomicUsize,
@@ -102,14 +102,14 @@ pub(crate) struct FrontConfig {
     pub stats: FrontStats,
     pub memory: MemoryOptions,
     pub client_memory: Arc<ClientMemory>,
-    pub waiting: Waiting,
-    pub pause: ClientPause,
-    pub host_settings: HostSettings,
-    pub telemetry: Arc<Telemetry>,
-    pub diagnostics: Diagnostics,
-    pub logins: Arc<Logins>,
-    pub watches: Arc<NodeWatches>,
-    pub evaluated: Evaluated,
+    pub(crate) waiting: Waiting,
+    pub(crate) pause: ClientPause,
+    pub(crate) host_settings: HostSettings,
+    pub(crate) telemetry: Arc<Telemetry>,
+    pub(crate) diagnostics: Diagnostics,
+    pub(crate) logins: Arc<Logins>,
+    pub(crate) watches: Arc<NodeWatches>,
+    pub(crate) evaluated: Evaluated,
     pub durable: bool,
     clients: Mutex<BTreeMap<u64, Arc<ClientInfo>>>,
 }
@@ -180,7 +180,7 @@ struct Names {
 }
 
 #[derive(Debug)]
-pub(crate) struct ClientInfo {
+pub struct ClientInfo {
     /// Never used twice while the node runs.
     pub id: u64,
     pub peer: SocketAddr,
@@ -191,7 +191,7 @@ pub(crate) struct ClientInfo {
     pub last_active: AtomicU64,
     pub db: AtomicU8,
     pub resp3: AtomicBool,
-    /// The position of its last command in [`crate::resp::command::ROWS`].
+    /// The position of its last command in `crate::resp::command::ROWS`.
     pub command: AtomicUsize,
     /// Number of commands in its transaction; -1 without one.
     pub queued: AtomicI64,
@@ -317,7 +317,7 @@ impl Drop for Place {
 const MAX_SHARED: usize = 128;
 
 #[derive(Debug)]
-pub(crate) struct Server;
+pub struct Server;
 
 impl Server {
     /// Call this within a tokio runtime.
@@ -346,7 +346,7 @@ impl Server {
 
 /// Dropping the handle closes the listener and all its connections.
 #[derive(Debug)]
-pub(crate) struct ServerHandle {
+pub struct ServerHandle {
     stop: watch::Sender<Option<Instant>>,
     task: tokio::sync::Mutex<Option<JoinHandle<()>>>,
 }

@@ -196,7 +196,7 @@ fn family(spec: &Spec) -> &'static str {
 }
 
 #[derive(Debug)]
-pub(crate) struct FrontStats {
+pub struct FrontStats {
     /// By the position in [`ROWS`]. The last one is for unknown commands.
     commands: Box<[Shared]>,
     /// In the same order.
@@ -213,13 +213,15 @@ pub(crate) struct FrontStats {
     pub bytes_out: AtomicU64,
     /// Connections closed because of invalid RESP or an exceeded limit.
     pub protocol_errors: AtomicU64,
+    /// Wrong passwords.
+    pub auth_failures: AtomicU64,
     /// Commands that waited for a placement or a leader.
     pub holds: AtomicU64,
     /// Clients disconnected because of too little memory.
     pub clients_evicted: AtomicU64,
     /// Subscribers disconnected because they did not read their messages.
     pub slow_subscribers: AtomicU64,
-    pub data: DataStats,
+    pub(crate) data: DataStats,
     /// Error replies since CONFIG RESETSTAT, by their first word.
     errors: Mutex<BTreeMap<String, u64>>,
     /// The counters of INFO at the last CONFIG RESETSTAT. Metrics never go back.
@@ -256,6 +258,7 @@ impl Default for FrontStats {
             bytes_in: AtomicU64::default(),
             bytes_out: AtomicU64::default(),
             protocol_errors: AtomicU64::default(),
+            auth_failures: AtomicU64::default(),
             holds: AtomicU64::default(),
             clients_evicted: AtomicU64::default(),
             slow_subscribers: AtomicU64::default(),
@@ -267,7 +270,7 @@ impl Default for FrontStats {
 }
 
 impl FrontStats {
-    fn add(&self, index: usize, counts: Counts) {
+    pub(crate) fn add(&self, index: usize, counts: Counts) {
         for (shared, added) in self.commands[index].0.iter().zip(counts.fields()).filter(|(_, added)| *added > 0) {
             shared.fetch_add(added, Relaxed);
         }

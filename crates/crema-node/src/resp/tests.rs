@@ -568,6 +568,7 @@ async fn passwords_and_their_time() {
     say(&mut known, b"RESET\r\n", "+RESET\r\n").await;
     say(&mut known, &lines(&["AUTH default secret"]), "+OK\r\n").await;
     assert_eq!(rig.front.logins.failures(), 1);
+    assert_eq!(rig.front.stats.auth_failures.load(Ordering::Relaxed), 1);
     assert!(!format!("{:?}", rig.front).contains("secret"));
 }
 

@@ -23,7 +23,7 @@ const NOT_IN_MULTI: &[u8] = b"ERR Command not allowed inside a transaction";
 const NOT_AFTER_WATCH: &[u8] = b"ERR Command not allowed inside a transaction after WATCH: send it before MULTI";
 
 #[derive(Debug, Default)]
-pub(crate) struct Multi {
+pub struct Multi {
     queued: Vec<Queued>,
     /// The database of the next command.
     db: u8,

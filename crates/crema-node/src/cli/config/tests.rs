@@ -260,7 +260,7 @@ fn environment_variables_can_hold_lists_and_pairs() {
 fn flags_file_and_environment_accept_the_same_metadata() {
     let flags = |flags: &[&str]| {
         let cli = Cli::try_parse_from(std::iter::once(&"crema").chain(flags)).map_err(|e| e.to_string())?;
-        unique(cli.start.metadata).map_err(|e| e.to_string())
+        metadata_of_flags(&cli.start.metadata).map_err(|e| e.to_string())
     };
     let file = |text: &str| {
         let layer: ConfigLayer = toml::from_str(text).map_err(|e| e.to_string())?;
@@ -286,12 +286,16 @@ fn flags_file_and_environment_accept_the_same_metadata() {
         (file("metadata = \"zone=a,b\""), "\"b\" is not of the form key=value"),
         (file("metadata = { zone = \"a,rack=b\" }"), "looks like several pairs"),
         (file("metadata = \"zone=a rack=b\""), "looks like several pairs"),
+        (file("metadata = \"rack=b zone=a\""), "looks like several pairs"),
         (file("metadata = { zone = 1 }"), "a table of texts"),
     ] {
         let error = given.expect_err(why);
         assert!(error.contains(why), "{error}");
     }
     assert_eq!(file("metadata = { tags = \"a,b\" }").unwrap()["tags"], "a,b", "a value may contain commas");
+    assert_eq!(flags(&["--metadata", "tags=a,b"]).unwrap()["tags"], "a,b");
+    assert_eq!(flags(&["--metadata", "rack=a", "--metadata", "rack=b"]).unwrap()["rack"], "b");
+    assert_eq!(file("metadata = { owner = \"o=a, cn=b\" }").unwrap()["owner"], "o=a, cn=b");
 }
 
 fn tempdir(name: &str) -> PathBuf {

@@ -28,7 +28,7 @@ pub(crate) struct Diagnostics {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Cmd {
+pub enum Cmd {
     Hotkeys,
     LatencyDoctor,
     LatencyHistogram,

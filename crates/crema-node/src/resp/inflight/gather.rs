@@ -11,12 +11,12 @@ use std::collections::VecDeque;
 
 /// Collects keys by steps of SCAN on all shards.
 #[derive(Clone, Debug)]
-pub(crate) struct Gather {
+pub struct Gather {
     pub db: u8,
     pub count: u32,
     pub pattern: Option<Bytes>,
     kind: Option<ValueType>,
-    pub wants: Wants,
+    pub(crate) wants: Wants,
     pub(super) keys: Vec<Bytes>,
     pub(super) bytes: usize,
 }

@@ -1,0 +1,8 @@
+//! Tests that pin flags, settings and routes. `tests/golden/surface/README.md` describes the whole guard.
+
+mod fields;
+mod flags;
+#[path = "../../../../tests/src/surface/pin.rs"]
+mod pin;
+mod routes;
+mod settings;
