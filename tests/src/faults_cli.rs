@@ -49,7 +49,7 @@ pub fn run(args: &Arguments, out: &mut (impl Write + Send)) -> io::Result<bool> 
     let (mut failed, mut faults, mut operations) = (0u64, 0u64, 0u64);
     let partitions = netns::available();
     if let Err(reason) = &partitions {
-        writeln!(out, "skipped: partitions: {reason}")?;
+        crate::skip::skip("partitions", reason);
     }
     for round in 1..=args.rounds {
         let options = Options { history: args.history.clone(), round, all: true };

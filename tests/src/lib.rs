@@ -19,6 +19,8 @@ pub mod replay_cli;
 #[cfg(test)]
 mod schedules;
 pub mod sim;
+pub mod skip;
+pub mod surface;
 #[cfg(test)]
 mod tidy;
 pub mod upgrade_cli;

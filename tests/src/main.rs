@@ -1,10 +1,10 @@
 //! Commands: `sim` runs the simulator, `faults` and `kills` test real clusters, `check` judges histories,
 //! `replay` repeats the recording of a node, `upgrade` changes the program of a running cluster, `redis` compares replies
-//! with a real Redis.
+//! with a real Redis, `api` checks the Rust API.
 
 use crema_tests::check_cli::{self, Checked};
 use crema_tests::sim::cli::{self, Arguments};
-use crema_tests::{compare, faults_cli, kills_cli, replay_cli, upgrade_cli};
+use crema_tests::{compare, faults_cli, kills_cli, replay_cli, surface, upgrade_cli};
 use std::io::Write;
 use std::process::ExitCode;
 
@@ -36,12 +36,15 @@ fn main() -> ExitCode {
         Some((first, rest)) if first == "redis" => compare::cli::run(rest, &mut out)
             .map_err(|e| e.to_string())
             .map(|same| if same { ExitCode::SUCCESS } else { ExitCode::FAILURE }),
-        _ => Err("missing or unknown command: use sim, faults, kills, check, replay, upgrade or redis".into()),
+        Some((first, [])) if first == "api" => {
+            surface::run(&mut out).map(|passed| if passed { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+        }
+        _ => Err("missing or unknown command: use sim, faults, kills, check, replay, upgrade, redis or api".into()),
     };
     outcome.unwrap_or_else(|e| {
         // Standard error may be closed too.
         let usage = [cli::USAGE, faults_cli::USAGE, kills_cli::USAGE, check_cli::USAGE, replay_cli::USAGE];
-        let usage = [&usage[..], &[upgrade_cli::USAGE, compare::cli::USAGE]].concat().concat();
+        let usage = [&usage[..], &[upgrade_cli::USAGE, compare::cli::USAGE, surface::USAGE]].concat().concat();
         let _ = write!(std::io::stderr(), "error: {e}\n{usage}");
         ExitCode::from(2)
     })

@@ -34,6 +34,8 @@ mod redis;
 mod replay;
 #[path = "process/scripts.rs"]
 mod scripts;
+#[path = "process/surface.rs"]
+mod surface;
 #[path = "process/voters.rs"]
 mod voters;
 

@@ -256,6 +256,7 @@ fn tool(name: &str, args: &[&str]) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::skip::skip;
     use std::io::{Read, Write};
     use std::net::{TcpListener, TcpStream};
     use std::time::Instant;
@@ -284,8 +285,7 @@ mod tests {
     #[test]
     fn a_cut_affects_only_its_direction_and_ports_until_it_is_removed() {
         if let Err(reason) = available() {
-            let _ = writeln!(std::io::stderr(), "skipped: {reason}");
-            return;
+            return skip("cuts of links", reason);
         }
         let net = Network::new(3).unwrap();
         for node in 1..=3 {
@@ -327,8 +327,7 @@ mod tests {
     #[test]
     fn a_link_limit_applies_to_both_directions() {
         if let Err(reason) = slow_links_available() {
-            let _ = writeln!(std::io::stderr(), "skipped: {reason}");
-            return;
+            return skip("slow links", reason);
         }
         const BYTES: usize = 1_000_000;
         let net = Network::new(1).unwrap();

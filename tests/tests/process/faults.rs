@@ -2,7 +2,7 @@
 
 use crema_tests::process::scenarios::{self, Options, Report};
 use crema_tests::process::{netns, partitions, turn};
-use std::io::Write;
+use crema_tests::skip::skip;
 
 fn print(report: &Report) {
     eprintln!("{report}");
@@ -18,9 +18,7 @@ fn histories_stay_linearizable_when_leaders_pause_or_die() {
 fn histories_stay_linearizable_when_leaders_are_cut_off() {
     let _turn = turn().unwrap();
     if let Err(reason) = netns::available() {
-        // `eprintln` is captured when a test passes, but the reader must see that this was not tested.
-        let _ = writeln!(std::io::stderr(), "skipped: partitions of real processes: {reason}");
-        return;
+        return skip("partitions of real processes", reason);
     }
     scenarios::in_namespaces(&Options::default(), &mut print).unwrap();
 }
@@ -29,8 +27,7 @@ fn histories_stay_linearizable_when_leaders_are_cut_off() {
 fn network_cuts_do_not_create_a_second_cluster_or_change_voters() {
     let _turn = turn().unwrap();
     if let Err(reason) = netns::available() {
-        let _ = writeln!(std::io::stderr(), "skipped: cuts of gossip and raft: {reason}");
-        return;
+        return skip("cuts of gossip and raft", reason);
     }
     partitions::drill(&mut |cut| eprintln!("{cut}")).unwrap();
 }

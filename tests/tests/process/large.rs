@@ -6,7 +6,7 @@ use crema_tests::process::netns::{self, Network};
 use crema_tests::process::ports::Use;
 use crema_tests::process::resp::{Client, Value, encode};
 use crema_tests::process::{Cluster, binary, turn};
-use std::io::Write;
+use crema_tests::skip::skip;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,9 +16,7 @@ const NODES: u64 = 3;
 fn a_large_set_on_a_slow_link_causes_no_election() {
     let _turn = turn().unwrap();
     if let Err(reason) = netns::slow_links_available() {
-        // `eprintln` is captured when a test passes, but the reader must see that this was not tested.
-        let _ = writeln!(std::io::stderr(), "skipped: large values on slow links: {reason}");
-        return;
+        return skip("large values on slow links", reason);
     }
     // A build may need the network of the machine.
     binary::crema().unwrap();

@@ -5,6 +5,7 @@ use crema_tests::process::cluster::{Cluster, Keeps};
 use crema_tests::process::ports::Use;
 use crema_tests::process::resp::Value;
 use crema_tests::process::{Failure, eventually, http, turn};
+use crema_tests::skip::skip;
 use serde_json::Value as Json;
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -87,8 +88,7 @@ fn dashboard_alerts_and_documents_name_only_metrics_that_exist() {
         let page = std::fs::File::open(&saved).unwrap();
         match Command::new("promtool").args(check.split(' ')).current_dir(MONITORING).stdin(page).output() {
             Ok(output) => assert!(output.status.success(), "promtool {check}: {output:?}"),
-            // The reader must see it also if the test passes, and `eprintln` would be captured.
-            Err(_) => _ = writeln!(std::io::stderr(), "skipped: promtool {check}: it is not in the PATH"),
+            Err(reason) => skip(&format!("promtool {check}"), reason),
         }
     }
 }

@@ -4,7 +4,7 @@ use crema_tests::compare::{Redis, compare};
 use crema_tests::process::cluster::Cluster;
 use crema_tests::process::ports::Use;
 use crema_tests::process::turn;
-use std::io::Write as _;
+use crema_tests::skip::skip;
 
 const COMMANDS: usize = 40_000;
 const SEED: u64 = 7;
@@ -14,9 +14,7 @@ fn random_commands_have_the_replies_of_redis() {
     let _turn = turn().unwrap();
     let redis = if Redis::has_expected_version() { Redis::start().unwrap() } else { None };
     let Some(redis) = redis else {
-        // The reader must see it also if the test passes, and `eprintln` would be captured.
-        let _ = writeln!(std::io::stderr(), "skipped: replies of Redis: there is no redis-server 7.0 in the PATH");
-        return;
+        return skip("replies of Redis", "there is no redis-server 7.0 in the PATH");
     };
     let cluster = Cluster::ready(3, 4).unwrap();
     let result = compare(redis.addr, cluster.addr(1, Use::Redis), SEED, COMMANDS).unwrap();
