@@ -125,7 +125,6 @@ fn each(mut unpacked: &[u8], mut item: impl FnMut(&mut &[u8]) -> Result<(), Reje
 
 fn stream(rest: &mut &[u8]) -> Result<Vec<u8>, Rejected> {
     let mut unpacked = Vec::new();
-    let mut block = Vec::new();
     loop {
         let [kind] = take(rest)?;
         if kind == BLOCK_END {
@@ -137,9 +136,8 @@ fn stream(rest: &mut &[u8]) -> Result<Vec<u8>, Rejected> {
         match kind {
             BLOCK_PLAIN => unpacked.extend_from_slice(bytes),
             BLOCK_PACKED => {
-                block.resize(MAX_BLOCK_BYTES, 0);
-                let length = zstd::bulk::decompress_to_buffer(bytes, &mut block[..]);
-                unpacked.extend_from_slice(&block[..length.map_err(|_| Rejected("a block cannot be unpacked"))?]);
+                let block = zstd::bulk::decompress(bytes, MAX_BLOCK_BYTES);
+                unpacked.extend(block.map_err(|_| Rejected("a block cannot be unpacked"))?);
             }
             _ => return Err(Rejected("unknown block kind")),
         }
