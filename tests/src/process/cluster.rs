@@ -92,11 +92,7 @@ impl Cluster {
 
     /// Like [`Cluster::ready`], with a place for the data and additional `flags`, in which `{node}` is the node's id.
     pub fn ready_keeping(keeps: Keeps, count: u64, shards: u32, flags: &[&str]) -> Result<Cluster> {
-        assert!((1..=u64::from(MAX_NODES)).contains(&count), "1 to {MAX_NODES} nodes");
-        let place = Place::Loopback(ports::reserve()?);
-        let mut cluster = Cluster::start_at(binary::crema()?, place, count, shards, keeps, flags, None)?;
-        cluster.wait_ready(Duration::from_secs(60))?;
-        Ok(cluster)
+        Cluster::ready_with(binary::crema()?, keeps, count, shards, flags)
     }
 
     /// Like [`Cluster::ready`], with a log filter.
@@ -125,9 +121,10 @@ impl Cluster {
     }
 
     /// Like [`Cluster::ready_keeping`], with another program.
-    pub fn ready_with(program: &Path, keeps: Keeps, count: u64, shards: u32) -> Result<Cluster> {
+    pub fn ready_with(program: &Path, keeps: Keeps, count: u64, shards: u32, flags: &[&str]) -> Result<Cluster> {
+        assert!((1..=u64::from(MAX_NODES)).contains(&count), "1 to {MAX_NODES} nodes");
         let place = Place::Loopback(ports::reserve()?);
-        let mut cluster = Cluster::start_at(program, place, count, shards, keeps, &[], None)?;
+        let mut cluster = Cluster::start_at(program, place, count, shards, keeps, flags, None)?;
         cluster.wait_ready(Duration::from_secs(60))?;
         Ok(cluster)
     }
@@ -186,12 +183,18 @@ impl Cluster {
 
     /// Log bytes and number of checkpoints.
     pub fn on_disk(&self, node: u64) -> Result<(u64, usize)> {
-        let list = |path: PathBuf| std::fs::read_dir(&path).context(format!("reading {}", path.display()));
-        let dir = self.data_dir(node);
-        let logs = list(dir.join("log"))?;
-        let bytes = logs.flatten().filter_map(|entry| entry.metadata().ok()).map(|m| m.len()).sum();
-        let states = list(dir.join("checkpoints"))?.flatten();
-        Ok((bytes, states.filter(|entry| entry.path().extension().is_some_and(|e| e == "ckpt")).count()))
+        let bytes = self.files(node, "log")?.filter_map(|path| path.metadata().ok()).map(|m| m.len()).sum();
+        Ok((bytes, self.checkpoints(node)?.len()))
+    }
+
+    /// The files of complete checkpoints.
+    pub fn checkpoints(&self, node: u64) -> Result<Vec<PathBuf>> {
+        Ok(self.files(node, "checkpoints")?.filter(|path| path.extension().is_some_and(|e| e == "ckpt")).collect())
+    }
+
+    fn files(&self, node: u64, folder: &str) -> Result<impl Iterator<Item = PathBuf>> {
+        let dir = self.data_dir(node).join(folder);
+        Ok(std::fs::read_dir(&dir).context(format!("reading {}", dir.display()))?.flatten().map(|entry| entry.path()))
     }
 
     /// Lines in the log about damaged data.

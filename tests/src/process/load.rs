@@ -14,7 +14,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 /// Longer than the request deadline.
-const REPLY_TIMEOUT: Duration = Duration::from_secs(15);
+pub(super) const REPLY_TIMEOUT: Duration = Duration::from_secs(15);
 const MAX_FAILURES_KEPT: usize = 20;
 const CHECK_BATCH: usize = 500;
 

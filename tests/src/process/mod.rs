@@ -3,6 +3,7 @@
 //! `scenarios`, `partitions`, `kills` and `greedy` test a [`Cluster`]. The other modules are their tools. Every wait
 //! has a deadline.
 
+pub mod all_types;
 pub mod ballast;
 pub mod binary;
 pub mod child;
