@@ -29,8 +29,8 @@ pub(crate) const fn known(version: u32) -> u32 {
 
 /// The cluster version under which the entries of a shard are written. It never falls, and this program knows it.
 ///
-/// Handlers find it in `extras.version`, both in `apply` and in the draft of a script. A handler that behaves
-/// differently from version 8 on asks `at_least(8)`, and keeps its old behaviour for earlier entries.
+/// It is in `extras.version`, both in `apply` and in the draft of a script. See "Change what a command does" in
+/// `CONTRIBUTING.md`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub struct LogVersion(u32);
 

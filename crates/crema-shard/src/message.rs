@@ -12,9 +12,9 @@
 use crate::limits::{MAX_ADDR_BYTES, MAX_NODES, MAX_REPLICAS, MAX_SHARDS, MAX_ZONE_BYTES, bounded_vec};
 use crate::members::Members;
 use bytes::Bytes;
-use crema_core::command::CLUSTER_VERSION;
 use crema_core::limits::MAX_REQUEST_BYTES;
 use crema_core::reply::{decode_outcome, encode_outcome};
+use crema_core::version::CLUSTER_VERSION;
 use crema_core::wire::put;
 use crema_core::{CodecError, Epoch, Incarnation, NodeId, Outcome, Process, ReplicaId, SessionTag, ShardId, Term};
 use raft::eraftpb::{Entry, EntryType, Message, MessageType, Snapshot};

@@ -18,6 +18,9 @@ macro_rules! operations {
             $($name($of),)*
         }
 
+        #[cfg(test)]
+        const VERSIONS_OF_CODES: &[u32] = &[$($version),*];
+
         $(impl<'a> From<$of> for Op<'a> {
             fn from(op: $of) -> Self {
                 Op::$name(op)

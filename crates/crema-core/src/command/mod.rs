@@ -34,7 +34,6 @@ pub mod string;
 pub mod watch;
 pub mod watched_keys;
 
-pub use crate::version::CLUSTER_VERSION;
 pub use args::{Args, List, OwnedArgs, parse_i64};
 pub use collections::blocking;
 pub use spec::*;

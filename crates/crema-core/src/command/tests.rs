@@ -226,3 +226,13 @@ fn commands_on_strings_refuse_other_types() {
     assert_eq!(run("set k 1"), (Reply::Ok, Some(ValueType::STRING)));
     assert_eq!(run("del k"), (Reply::Int(1), None));
 }
+
+/// Released programs would stop at a command that claims their version. Change only the count of an unreleased one.
+#[test]
+fn a_released_version_gets_no_further_command() {
+    let mut counts = [0; crate::version::CLUSTER_VERSION as usize];
+    for version in VERSIONS_OF_CODES.iter().copied().chain(collections::versions_of_rows()) {
+        counts[version as usize - 1] += 1;
+    }
+    assert_eq!(counts, [18, 2, 22, 6, 8, 141, 0], "a new command needs a version that no release has");
+}

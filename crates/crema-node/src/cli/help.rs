@@ -9,7 +9,7 @@ use clap::{Arg, Command, CommandFactory};
 use clap_complete::Shell;
 use confique::Config as _;
 use confique::meta::{Expr, Field, FieldKind, LeafKind};
-use crema_core::command::CLUSTER_VERSION;
+use crema_core::version::CLUSTER_VERSION;
 use std::path::Path;
 use std::sync::LazyLock;
 

@@ -46,7 +46,7 @@ use crate::peers::{PeerOptions, Peers, PeersConfig, PeersHandle};
 use crate::resp::shortage::relieve;
 use crate::resp::watch::{NodeWatches, end_watches};
 use crate::resp::{FrontConfig, ListenerKind, Server, ServerHandle};
-use crema_core::command::CLUSTER_VERSION;
+use crema_core::version::CLUSTER_VERSION;
 use crema_core::{ClusterUuid, Incarnation, NodeId, Process};
 use crema_gossip::events::EventHub;
 use crema_gossip::secure::Security;

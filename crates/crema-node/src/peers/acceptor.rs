@@ -16,7 +16,7 @@ use super::wire::{
 use super::writer::StreamEnd;
 use super::{MAX_ADDRESS_BYTES, MAX_PEERS, PeerEvent, Shared, fenced, is_fenced, stopping};
 use crate::net::unauthenticated::{Replacement, UnauthenticatedLimit, UnauthenticatedSlot};
-use crema_core::command::CLUSTER_VERSION;
+use crema_core::version::CLUSTER_VERSION;
 use crema_core::{NodeId, Process};
 use crema_gossip::secure::Stream;
 use crema_shard::Channel;

@@ -15,7 +15,7 @@ use super::wire::{
 use super::writer::run_writer;
 use super::{PeerEvent, PeerTasks, Reach, Shared, fenced, is_fenced, stopping};
 use crate::clock;
-use crema_core::command::CLUSTER_VERSION;
+use crema_core::version::CLUSTER_VERSION;
 use crema_core::{NodeId, Process};
 use crema_gossip::secure::{Security, Stream};
 use crema_shard::Channel;

@@ -9,7 +9,7 @@ use super::claims::ConnNumber;
 use super::dialer::{connect, handshake};
 use super::wire::{END_REPORT, HandshakeError, Hello, Periods};
 use super::{MAX_PEERS, PeersHandle};
-use crema_core::command::CLUSTER_VERSION;
+use crema_core::version::CLUSTER_VERSION;
 use crema_core::{NodeId, Process};
 use crema_gossip::secure::Security;
 use serde::{Deserialize, Serialize};

@@ -13,7 +13,7 @@ use crate::limits::{MAX_NODES, MAX_REPLICAS, MAX_SHARDS, bounded_map, bounded_ve
 use crate::members::Member;
 use crate::message::NodeAddrs;
 use crate::operator::Recovery;
-use crema_core::command::CLUSTER_VERSION;
+use crema_core::version::CLUSTER_VERSION;
 use crema_core::{
     ClusterUuid, CodecError, CorruptEntry, Epoch, Incarnation, LogIndex, NodeId, ReplicaId, SLOT_COUNT, ShardId,
     SlotRange, Term, WallTime,

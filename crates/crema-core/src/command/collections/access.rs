@@ -10,6 +10,7 @@ use crate::key::KeyRef;
 use crate::store::Reader;
 use crate::time::{LogTime, has_expired};
 use crate::value::{Edit, Entry, ValueType};
+use crate::version::LogVersion;
 use std::cell::Cell;
 use std::ops::{Deref, DerefMut};
 
@@ -21,6 +22,9 @@ pub(crate) struct Reading<'s> {
     pub(crate) time: EntryTime,
     /// Log time, or the leader's later estimate: for times in replies.
     pub(crate) now: LogTime,
+    /// A connection that reads without the driver follows the newest rules, because no replica repeats its read.
+    #[expect(dead_code, reason = "no read differs between the versions so far")]
+    pub(crate) version: LogVersion,
     /// The first expiry of a key or field that was read; `u64::MAX` if there is none.
     pub(super) valid_until: Cell<u64>,
 }
@@ -28,13 +32,20 @@ pub(crate) struct Reading<'s> {
 impl<'s> Reading<'s> {
     pub(crate) fn new(view: View<'s>, db: u8) -> Self {
         let time = EntryTime { log_time: view.log_time, wall_offset: view.wall_offset };
-        Reading { store: view.store, db, time, now: view.now, valid_until: Cell::new(u64::MAX) }
+        Reading {
+            store: view.store,
+            db,
+            time,
+            now: view.now,
+            version: view.extras.version,
+            valid_until: Cell::new(u64::MAX),
+        }
     }
 
     /// For commands whose replies contain no times.
     pub(super) fn without_clock(store: Reader<'s>, db: u8, log_time: LogTime) -> Self {
         let time = EntryTime { log_time, wall_offset: 0 };
-        Reading { store, db, time, now: log_time, valid_until: Cell::new(u64::MAX) }
+        Reading { store, db, time, now: log_time, version: LogVersion::NEWEST, valid_until: Cell::new(u64::MAX) }
     }
 
     /// The collection of a key; empty if the key is absent.

@@ -28,6 +28,8 @@ pub(crate) mod testing;
 
 pub(crate) use call::Work;
 pub use output::Line;
+#[cfg(test)]
+pub(crate) use table::versions_of_rows;
 pub use table::{COMMANDS, Cmd};
 
 use super::state::{Budget, State, Unread, View};

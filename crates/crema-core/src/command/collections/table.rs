@@ -29,6 +29,11 @@ impl Cmd {
     }
 }
 
+#[cfg(test)]
+pub(crate) fn versions_of_rows() -> impl Iterator<Item = u32> {
+    FAMILIES.iter().flat_map(|(_, rows)| *rows).map(|row| row.version)
+}
+
 const COUNT: usize = {
     let (mut count, mut family) = (0, 0);
     while family < FAMILIES.len() {

@@ -1,5 +1,5 @@
-use crate::command::CLUSTER_VERSION;
 use crate::command::collections::testing::Shard;
+use crate::version::CLUSTER_VERSION;
 use crate::*;
 
 fn use_version(version: LogVersion) -> Vec<u8> {

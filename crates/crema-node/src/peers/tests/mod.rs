@@ -18,7 +18,7 @@ use super::*;
 use crate::clock;
 use crate::driver::{Input, Inputs};
 use crema_core::MonoTime;
-use crema_core::command::CLUSTER_VERSION;
+use crema_core::version::CLUSTER_VERSION;
 use crema_gossip::secure::{Credentials, MAX_OPENING_BYTES, Versions, encode_opening};
 use crema_gossip::{ClusterKey, KeyRing};
 use crema_shard::message::MAX_FRAME_BYTES;
