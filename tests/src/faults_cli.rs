@@ -1,7 +1,7 @@
 //! `crema-tests faults`: runs the fault scenarios with real clusters.
 
 use crate::process::scenarios::{self, Options, Report};
-use crate::process::{netns, turn};
+use crate::process::{netns, turn_alone};
 use std::io::{self, Write};
 use std::path::PathBuf;
 use std::time::Instant;
@@ -60,7 +60,7 @@ pub fn run(args: &Arguments, out: &mut (impl Write + Send)) -> io::Result<bool> 
             let _ = writeln!(out, "round {round}: {report}").and_then(|()| out.flush());
         };
         // Held only during a round, so that waiting tests can run.
-        let turn = turn().map_err(io::Error::other)?;
+        let turn = turn_alone().map_err(io::Error::other)?;
         let mut results = vec![scenarios::on_loopback(&options, &mut report)];
         if partitions.is_ok() {
             results.push(scenarios::in_namespaces(&options, &mut report));

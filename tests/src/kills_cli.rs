@@ -1,7 +1,7 @@
 //! `crema-tests kills`: kills nodes of one cluster.
 
 use crate::process::kills::{Drill, Round};
-use crate::process::{Keeps, binary, turn};
+use crate::process::{Keeps, binary, turn_alone};
 use std::io::{self, Write};
 use std::time::{Instant, SystemTime};
 
@@ -60,7 +60,7 @@ pub fn run(args: &Arguments, out: &mut impl Write) -> io::Result<bool> {
     let start = Instant::now();
     let (mut single, mut whole) = (0u64, 0u64);
     // Held only during a round. An idle cluster does not disturb waiting tests.
-    let in_turn = || turn().map_err(io::Error::other);
+    let in_turn = || turn_alone().map_err(io::Error::other);
     let held = in_turn()?;
     let mut drill = Drill::new(args.keeps, seed).map_err(io::Error::other)?;
     drop(held);

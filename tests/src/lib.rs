@@ -25,6 +25,11 @@ pub mod surface;
 mod tidy;
 pub mod upgrade_cli;
 
+// The simulator spends a tenth of its time in the system's allocator.
+#[cfg(test)]
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// Tests the examples in the documents.
 #[cfg(doctest)]
 #[doc = include_str!("../../README.md")]

@@ -1,15 +1,12 @@
-//! Runs every example. `cargo test` builds them. They run one after the other, because each starts a cluster.
+//! Runs every example. `cargo test` builds them.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 /// Long enough for an unoptimised build on a busy machine.
 const LIMIT: Duration = Duration::from_secs(180);
-
-static TURN: Mutex<()> = Mutex::new(());
 
 /// This test is `target/debug/deps/examples-…`, and the examples are in `target/debug/examples/`.
 fn binary(name: &str) -> PathBuf {
@@ -19,8 +16,6 @@ fn binary(name: &str) -> PathBuf {
 }
 
 fn run(name: &str) {
-    // A failed test does not stop the others.
-    let _turn = TURN.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
     let path = binary(name);
     assert!(path.exists(), "{} is missing: run `cargo build -p crema-node --examples`", path.display());
     // Writes the output to files, because a full pipe would block the example.

@@ -1,14 +1,14 @@
-//! Builds the `crema` program in the profile of the running test.
+//! Finds the `crema` program. `CREMA_BIN` sets another one.
 //!
-//! Cargo gives tests the path of a program only in the program's own package, so this module reads it from cargo's
-//! output. `CREMA_BIN` sets another program.
+//! Process tests use `crema-under-test`, which cargo builds with them from the same libraries. It contains the mutants,
+//! but nothing in it plants one. Benchmarks and the commands of `crema-tests` build the released program.
 
 use super::{Context, Failure, Result};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::OnceLock;
 
-/// The path of the program. The first call builds it.
+/// The path of the program. Outside of tests, the first call builds it.
 pub fn crema() -> Result<&'static Path> {
     static PATH: OnceLock<std::result::Result<PathBuf, String>> = OnceLock::new();
     let found = PATH.get_or_init(|| find().map_err(|e| e.to_string()));
@@ -21,9 +21,13 @@ fn find() -> Result<PathBuf> {
         // Absolute, because nodes run in other directories.
         return path.canonicalize().context(format!("CREMA_BIN {}", path.display()));
     }
+    let exe = std::env::current_exe().context("the path of this program")?;
+    // Only tests run from this directory.
+    if let Some(deps) = exe.parent().filter(|dir| dir.ends_with("deps")) {
+        return Ok(deps.with_file_name("crema-under-test"));
+    }
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let manifest = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join("Cargo.toml");
-    let exe = std::env::current_exe().context("the path of this program")?;
     let output = Command::new(&cargo)
         // Only this package: a build of the whole workspace would include the mutants.
         .args(["build", "-p", "crema-node", "--bin", "crema", "--message-format", "json-render-diagnostics"])
@@ -50,8 +54,7 @@ fn executable_in(messages: &str) -> Option<PathBuf> {
 
 /// The cargo profile of `exe`. `dev` uses the directory `debug`.
 fn profile_of(exe: &Path) -> String {
-    let parent = exe.parent().filter(|p| !p.ends_with("deps")).or_else(|| exe.parent().and_then(Path::parent));
-    match parent.and_then(Path::file_name).and_then(|name| name.to_str()) {
+    match exe.parent().and_then(Path::file_name).and_then(|name| name.to_str()) {
         None | Some("debug") => "dev".into(),
         Some(name) => name.into(),
     }
@@ -63,7 +66,6 @@ mod tests {
 
     #[test]
     fn the_directory_gives_the_profile() {
-        assert_eq!(profile_of(Path::new("/t/debug/deps/process-0")), "dev");
         assert_eq!(profile_of(Path::new("/t/debug/crema-benches")), "dev");
         assert_eq!(profile_of(Path::new("/t/x86_64/release/crema-benches")), "release");
     }

@@ -24,7 +24,7 @@ pub mod turn;
 pub use child::{Process, Scratch};
 pub use cluster::{Cluster, Keeps, WITH_PARENT};
 pub use load::{Load, WriterReport};
-pub use turn::turn;
+pub use turn::{turn, turn_alone};
 
 use std::fmt;
 use std::time::{Duration, Instant};

@@ -1,8 +1,8 @@
-//! A lock, so that only one test cluster runs at a time, also in other processes.
+//! A lock that decides which test clusters run at the same time, also in other processes.
 //!
-//! On a small machine, the load of several clusters could cause elections.
+//! On a small machine, the load of one cluster can cause elections and late replies in another.
 
-use super::{Context, Failure, Result, eventually};
+use super::{Context, Result, eventually};
 use rustix::fs::{FlockOperation, flock};
 use std::fs::File;
 use std::time::Duration;
@@ -14,13 +14,26 @@ pub struct Turn {
     _file: File,
 }
 
-/// Waits at most ten minutes.
+/// For most tests: others can run beside them.
 pub fn turn() -> Result<Turn> {
-    let path = std::env::current_exe().context("the path of this program")?.with_file_name("crema-process.lock");
+    take(FlockOperation::NonBlockingLockShared)
+}
+
+/// For a test that overloads the machine, or that fails on an election or a late reply.
+pub fn turn_alone() -> Result<Turn> {
+    take(FlockOperation::NonBlockingLockExclusive)
+}
+
+fn take(how: FlockOperation) -> Result<Turn> {
+    // No test passes one that waits to be alone.
+    let _queue = lock("crema-queue.lock", FlockOperation::NonBlockingLockExclusive)?;
+    Ok(Turn { _file: lock("crema-process.lock", how)? })
+}
+
+/// Waits at most ten minutes.
+fn lock(name: &str, how: FlockOperation) -> Result<File> {
+    let path = std::env::current_exe().context("the path of this program")?.with_file_name(name);
     let file = File::options().create(true).append(true).open(&path).context(format!("opening {}", path.display()))?;
-    eventually("waiting for other tests", Duration::from_secs(600), || {
-        flock(&file, FlockOperation::NonBlockingLockExclusive)
-            .map_err(|e| Failure::new(format!("{}: {e}", path.display())))
-    })?;
-    Ok(Turn { _file: file })
+    eventually("waiting for other tests", Duration::from_secs(600), || flock(&file, how).context(path.display()))?;
+    Ok(file)
 }

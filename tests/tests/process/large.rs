@@ -5,7 +5,7 @@ use crema_tests::process::load::tag_per_shard;
 use crema_tests::process::netns::{self, Network};
 use crema_tests::process::ports::Use;
 use crema_tests::process::resp::{Client, Value, encode};
-use crema_tests::process::{Cluster, binary, turn};
+use crema_tests::process::{Cluster, binary, turn_alone};
 use crema_tests::skip::skip;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +14,7 @@ const NODES: u64 = 3;
 
 #[test]
 fn a_large_set_on_a_slow_link_causes_no_election() {
-    let _turn = turn().unwrap();
+    let _turn = turn_alone().unwrap();
     if let Err(reason) = netns::slow_links_available() {
         return skip("large values on slow links", reason);
     }
@@ -46,7 +46,7 @@ fn large_replies_through_another_node_are_not_dropped() {
     const GETS: usize = 200;
     /// Dropped messages between nodes. The gateway repeats such a request after 1.5 s.
     const DROPS: &str = "crema_driver_send_drops_total";
-    let _turn = turn().unwrap();
+    let _turn = turn_alone().unwrap();
     let cluster = Cluster::ready(NODES, SHARDS).unwrap();
     cluster.settled_terms(1).unwrap();
     let leaders = cluster.leaders(1).unwrap();

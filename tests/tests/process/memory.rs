@@ -2,7 +2,7 @@
 
 use crate::SHARDS;
 use crema_tests::process::greedy::{self, Greed, MOST_RESIDENT};
-use crema_tests::process::turn;
+use crema_tests::process::turn_alone;
 use std::time::Duration;
 
 /// Enough time for a node without limits to use gigabytes.
@@ -10,7 +10,7 @@ const LASTS: Duration = Duration::from_secs(6);
 
 #[track_caller]
 fn expect_others_served_within_limit(greed: Greed) {
-    let _turn = turn().unwrap();
+    let _turn = turn_alone().unwrap();
     let mut cluster = greedy::cluster(SHARDS).unwrap();
     let figures = greedy::run(&mut cluster, greed, LASTS).unwrap();
     eprintln!("{greed:?}\n{figures}");
