@@ -820,7 +820,7 @@ could not read theirs.
 
 Is it intended? Then follow \"Change a format\" in CONTRIBUTING.md: old programs must refuse the new bytes by their
 version. Afterwards write the new lines:
-  CREMA_UPDATE_GOLDEN=1 cargo test -p crema-tests --lib golden";
+  CREMA_UPDATE_GOLDEN=1 cargo test --workspace --lib golden";
 
 #[test]
 fn no_format_has_changed() {
@@ -870,7 +870,7 @@ fn no_format_has_changed() {
     assert!(changed.is_empty(), "the bytes of a format have changed:\n{}\n{WAYS_OUT}", changed.join("\n"));
     assert!(
         new.is_empty(),
-        "examples without a line. Add them with CREMA_UPDATE_GOLDEN=1 cargo test -p crema-tests --lib golden:\n{}",
+        "examples without a line. Add them with CREMA_UPDATE_GOLDEN=1 cargo test --workspace --lib golden:\n{}",
         new.join("\n")
     );
 }

@@ -2,6 +2,7 @@
 //!
 //! `tests/golden/surface/README.md` describes the whole guard of the public surface.
 
+#[path = "../../../crates/crema-node/src/surface/pin.rs"]
 pub mod pin;
 mod programs;
 mod rustdoc;

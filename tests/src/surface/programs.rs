@@ -6,8 +6,7 @@ use super::tools::{artifact, cargo, output};
 use crate::process::Scratch;
 use std::process::Command;
 
-/// The commit of each release, and the number of its programs.
-const RELEASES: [(&str, usize); 2] = [("d3409eb", 19), ("322364c", 46)];
+const RELEASES: &str = include_str!("../../golden/releases.txt");
 /// The crates that the programs use.
 const CRATES: [&str; 5] = ["crema_node", "axum", "bytes", "serde", "tokio"];
 const EXAMPLES: &str = "crates/crema-node/examples/";
@@ -20,7 +19,10 @@ pub(super) fn check() -> Result<(), String> {
         folder.and_then(|()| std::fs::write(&path, text)).map_err(|e| format!("{}: {e}", path.display()))
     };
     let mut root = String::new();
-    for (release, expected) in RELEASES {
+    for line in RELEASES.lines().filter(|line| !line.starts_with('#')) {
+        let [release, _, expected] = line.split_whitespace().collect::<Vec<_>>()[..] else {
+            return Err(format!("releases.txt: {line:?} must have three words"));
+        };
         let mut count = 0;
         for (name, text) in sources(release)? {
             let name = format!("{release}/{name}");
@@ -30,7 +32,7 @@ pub(super) fn check() -> Result<(), String> {
                 root += &format!("#[path = {name:?}]\nmod of_{release}_{count};\n");
             }
         }
-        if count != expected {
+        if expected.parse() != Ok(count) {
             return Err(format!("{release} has {expected} programs, but {count} were found"));
         }
     }

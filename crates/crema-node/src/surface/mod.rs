@@ -2,7 +2,6 @@
 
 mod fields;
 mod flags;
-#[path = "../../../../tests/src/surface/pin.rs"]
 mod pin;
 mod routes;
 mod settings;

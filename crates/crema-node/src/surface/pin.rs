@@ -1,6 +1,6 @@
 //! Compares one part of the public surface with its file in `tests/golden/surface`.
 //!
-//! The unit tests of `crema-node` include this file, too. So it uses only `std`.
+//! `crema-tests` includes this file, too. So it uses only `std`.
 
 #![allow(unreachable_pub, reason = "only crema-tests exports this module")]
 
