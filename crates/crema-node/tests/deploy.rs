@@ -109,7 +109,13 @@ fn every_file_parses_and_every_variable_exists() {
         if name.ends_with(".yaml") {
             assert!(!documents(&name).is_empty(), "{name} is empty");
         }
-        let unknown: Vec<_> = variables(&text(&name)).difference(&known).cloned().collect();
+        let of_build = match name.as_str() {
+            "Dockerfile" => Some("CREMA_COMMIT"),
+            "package.sh" => Some("CREMA_BIN"),
+            _ => None,
+        };
+        let named = variables(&text(&name));
+        let unknown: Vec<_> = named.difference(&known).filter(|variable| of_build != Some(variable.as_str())).collect();
         assert!(unknown.is_empty(), "{name} names {unknown:?}");
     }
 }
