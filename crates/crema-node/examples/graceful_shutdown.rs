@@ -19,22 +19,23 @@ async fn main() -> Outcome {
         CacheConfig::new(node_id, raft_addr).with_memberlist(memberlist).with_seed_nodes(seed_nodes).with_replicas(5)
     })
     .await?;
-    let mut events = caches[0].memberlist_events().await;
-    for node_id in [4, 5] {
-        let event = next_event_of(&mut events, node_id).await;
+    // The nodes join in any order, so each gets a receiver of its own.
+    let (mut of_fourth, mut of_fifth) = (caches[0].memberlist_events().await, caches[0].memberlist_events().await);
+    for (events, node_id) in [(&mut of_fourth, 4), (&mut of_fifth, 5)] {
+        let event = next_event_of(events, node_id).await;
         assert!(matches!(event, MemberlistEvent::NodeJoin { .. }), "{event:?}");
     }
 
     let fifth = caches.pop().expect("node 5");
     fifth.shutdown().await?;
     let begin = Instant::now();
-    assert_eq!(next_event_of(&mut events, 5).await, MemberlistEvent::NodeLeave { node_id: 5 });
+    assert_eq!(next_event_of(&mut of_fifth, 5).await, MemberlistEvent::NodeLeave { node_id: 5 });
     println!("node 5 has left; node 1 knew it {:?} after the shutdown", begin.elapsed());
     assert_eq!(fifth.get("key").await, Err(CacheError::Stopped));
 
     drop(caches.pop().expect("node 4"));
     let begin = Instant::now();
-    assert_eq!(next_event_of(&mut events, 4).await, MemberlistEvent::NodeFailed { node_id: 4 });
+    assert_eq!(next_event_of(&mut of_fourth, 4).await, MemberlistEvent::NodeFailed { node_id: 4 });
     println!("node 4 has failed; node 1 knew it after {:?}", begin.elapsed());
 
     // Three of five replicas are a majority.

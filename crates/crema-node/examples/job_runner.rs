@@ -7,12 +7,12 @@
 
 mod common;
 
-use common::{Outcome, free_nodes, within};
+use common::{MAX_ATTEMPTS, Outcome, free_nodes, within};
 use crema_node::{CacheConfig, DistributedCache, NodeId};
 use std::process::Stdio;
 use std::time::Duration;
-use tokio::io::{AsyncBufReadExt, BufReader};
-use tokio::process::{Child, Command};
+use tokio::io::{AsyncBufReadExt, BufReader, Lines};
+use tokio::process::{Child, ChildStdout, Command};
 
 const JOBS: u32 = 12;
 /// How long the job of a killed process waits.
@@ -49,14 +49,32 @@ async fn run_worker(id: NodeId, addrs: &[String]) -> Outcome {
     let config = CacheConfig::new(id, nodes[id as usize - 1].1).with_seed_nodes(nodes);
     let cache = DistributedCache::new(config).await?;
     cache.wait_until_ready(Duration::from_secs(60)).await?;
+    println!("worker {id} is ready");
+    // The end of its input lets it begin.
+    tokio::task::spawn_blocking(|| std::io::stdin().lines().count()).await?;
     work(id, &cache).await?;
     // The last two processes need each other, so the first one waits.
     std::future::pending().await
 }
 
 fn start(id: NodeId, addrs: &[String]) -> std::io::Result<Child> {
-    let program = std::env::current_exe()?;
-    Command::new(program).arg(id.to_string()).args(addrs).stdout(Stdio::piped()).kill_on_drop(true).spawn()
+    let mut command = Command::new(std::env::current_exe()?);
+    command.arg(id.to_string()).args(addrs).stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true).spawn()
+}
+
+/// Waits until all are ready. Tries other ports if a worker ends, because another process has taken its port.
+async fn start_all() -> Outcome<([Child; 3], [Lines<BufReader<ChildStdout>>; 3])> {
+    for _ in 0..MAX_ATTEMPTS {
+        let addrs: Vec<String> = free_nodes(1..=3).into_iter().map(|(_, addr)| addr.to_string()).collect();
+        let mut workers = [start(1, &addrs)?, start(2, &addrs)?, start(3, &addrs)?];
+        let mut output = workers.each_mut().map(|worker| BufReader::new(worker.stdout.take().expect("piped")).lines());
+        let [first, second, third] =
+            output.each_mut().map(async |lines| lines.next_line().await.ok().flatten().ok_or(()));
+        if within("the workers", async { tokio::try_join!(first, second, third) }).await.is_ok() {
+            return Ok((workers, output));
+        }
+    }
+    Err("the workers do not start".into())
 }
 
 #[tokio::main]
@@ -65,12 +83,13 @@ async fn main() -> Outcome {
     if let Some((id, addrs)) = args.split_first() {
         return run_worker(id.parse()?, addrs).await;
     }
-    let addrs: Vec<String> = free_nodes(1..=3).into_iter().map(|(_, addr)| addr.to_string()).collect();
-    let mut workers = [start(1, &addrs)?, start(2, &addrs)?, start(3, &addrs)?];
-    let mut output = workers.each_mut().map(|worker| BufReader::new(worker.stdout.take().expect("piped")).lines());
+    let (mut workers, mut output) = start_all().await?;
 
+    // Worker 3 begins first, so that it gets a job.
+    workers[2].stdin = None;
     let line = within("a job of worker 3", output[2].next_line()).await?.ok_or("worker 3 has ended")?;
     workers[2].kill().await?;
+    workers.iter_mut().for_each(|worker| worker.stdin = None);
     println!("{line}, and is killed");
 
     let mut finished = 0;

@@ -15,7 +15,7 @@ pub(crate) type Nodes = Vec<(NodeId, SocketAddr)>;
 /// Long enough for a slow machine.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Another process can take a free port before the node does.
-const MAX_ATTEMPTS: usize = 20;
+pub(crate) const MAX_ATTEMPTS: usize = 20;
 
 /// Detects failures sooner than the defaults.
 pub(crate) fn quick() -> GossipTuning {
