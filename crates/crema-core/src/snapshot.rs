@@ -44,6 +44,8 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 pub const SNAPSHOT_VERSION: u8 = 6;
 /// Bytes of a chunk before its body.
 pub const CHUNK_HEAD_BYTES: usize = 14;
+/// The [`CorruptSnapshot::reason`] that is no damage, if a checksum outside of the chunk is right.
+pub const OF_A_NEWER_PROGRAM: &str = "a newer version of Crema wrote it: run that version";
 
 pub(crate) const DIGESTS_KEPT: usize = 8;
 
@@ -130,7 +132,10 @@ impl Chain {
         let (head, rest) = chunk.split_first_chunk::<6>().ok_or(corrupt("it is cut off"))?;
         let (sum, body) = rest.split_first_chunk::<8>().ok_or(corrupt("it is cut off"))?;
         let [version, kind, a, b, c, d] = *head;
-        if !(1..=SNAPSHOT_VERSION).contains(&version) {
+        if version > SNAPSHOT_VERSION {
+            return Err(corrupt(OF_A_NEWER_PROGRAM));
+        }
+        if version == 0 {
             return Err(corrupt("its version is unknown"));
         }
         if number > 0 && version != self.version {
@@ -328,7 +333,7 @@ impl Restore {
         }
         if chain.version > 5 {
             let version: u32 = take(&mut body).map_err(malformed)?;
-            extras.version = version.try_into().map_err(|_| corrupt("its cluster version is unknown"))?;
+            extras.version = version.try_into().map_err(|_| corrupt(OF_A_NEWER_PROGRAM))?;
         }
         let indexes_rise = head.digests.windows(2).all(|w| w[0].0 < w[1].0);
         if !body.is_empty()

@@ -22,6 +22,7 @@ use crate::disk::{
 };
 use crate::driver::{Input, Inputs};
 use bytes::Bytes;
+use crema_core::snapshot::OF_A_NEWER_PROGRAM;
 use crema_core::{NodeId, ReplicaId};
 use crema_shard::replica::durable::{GroupRecord, Recovered};
 use crema_shard::{CheckpointWrite, PersistBatch};
@@ -215,7 +216,7 @@ fn recover(checkpoints: &Path, replica: RecoveredReplica) -> Result<Recovered, S
     let recovered =
         Recovered::new(record, replica.hard, replica.entries, error.into_iter().chain(chunks), replica.retired);
     let Some(damage) = &recovered.damage else { return Ok(recovered) };
-    if start_fails.get() {
+    if start_fails.get() || damage.contains(OF_A_NEWER_PROGRAM) {
         return Err(format!("replica {id}: {damage}"));
     }
     let shard = recovered.record.shard;
@@ -432,6 +433,26 @@ impl CheckpointThread {
 mod tests {
     use super::*;
     use crossbeam::channel::bounded;
+
+    #[test]
+    fn a_checkpoint_of_a_newer_program_stops_the_start_and_is_no_damage() {
+        use crema_shard::replica::{Start, transfer::Point};
+        let dir = tempfile::tempdir().unwrap();
+        let point = Point { index: 9, term: 2, members: Default::default() };
+        let recover_with = |id: u64, snapshot_version: u8| {
+            let mut checkpoint = CheckpointWriter::create(dir.path(), id, point.index).unwrap();
+            checkpoint.chunk(&postcard::to_stdvec(&point).unwrap()).unwrap();
+            checkpoint.chunk(&[snapshot_version; 20]).unwrap();
+            checkpoint.finish().unwrap();
+            let (shard, start) = (crema_core::ShardId(0), Start::At(point.clone()));
+            let meta = GroupRecord { shard, id: crema_core::ReplicaId(id), start }.encode().to_vec();
+            let (hard, entries) = Default::default();
+            recover(dir.path(), RecoveredReplica { id, meta, hard, compacted_to: 9, entries, retired: None })
+        };
+        let known = crema_core::snapshot::SNAPSHOT_VERSION;
+        assert!(recover_with(1, known).unwrap().damage.is_some());
+        assert!(recover_with(2, known + 1).unwrap_err().ends_with("run that version"));
+    }
 
     #[test]
     fn a_stuck_disk_stops_the_node_and_no_later_batch_becomes_durable() {
