@@ -3,7 +3,7 @@
 use super::{client, expect};
 use crema_tests::process::cluster::Cluster;
 use crema_tests::process::resp::{Client, Value};
-use crema_tests::process::turn;
+use crema_tests::process::turn_alone;
 use std::time::{Duration, Instant};
 
 /// Each pair of clients has its own lock.
@@ -23,7 +23,7 @@ fn lease(holder: &mut Client, other: &mut Client, key: &str, ms: u64) -> (Durati
 
 #[test]
 fn a_lock_does_not_expire_early() {
-    let _turn = turn().unwrap();
+    let _turn = turn_alone().unwrap();
     let cluster = Cluster::ready(3, 4).unwrap();
     let short: Vec<(Duration, Duration)> = std::thread::scope(|scope| {
         let pairs: Vec<_> = (0..PAIRS)

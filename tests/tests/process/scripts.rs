@@ -4,7 +4,7 @@ use super::{client, expect};
 use crema_tests::process::cluster::Cluster;
 use crema_tests::process::ports::Use;
 use crema_tests::process::resp::{Client, Value, encode};
-use crema_tests::process::{Failure, eventually, turn};
+use crema_tests::process::{Failure, eventually, turn, turn_alone};
 use std::time::Duration;
 
 /// With four shards, each has one of these.
@@ -104,7 +104,7 @@ fn scripts_and_watches_stay_in_one_shard() {
 
 #[test]
 fn an_endless_script_lets_other_shards_work_and_can_be_killed() {
-    let _turn = turn().unwrap();
+    let _turn = turn_alone().unwrap();
     // One node leads all shards, so their scripts share its threads.
     let cluster = Cluster::ready(1, 4).unwrap();
     let (mut caller, mut other) = (client(&cluster, 1), client(&cluster, 1));
