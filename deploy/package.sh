@@ -71,7 +71,7 @@ debian_package() {
 Package: crema
 Version: $version
 Architecture: $(dpkg --print-architecture)
-Depends: ${libraries#shlibs:Depends=}, passwd
+Depends: ${libraries#shlibs:Depends=}, passwd, procps
 Installed-Size: $(du -sk "$tree" | cut -f1)
 END
   dpkg-deb --root-owner-group --build "$tree" "$work/out" >/dev/null
