@@ -436,7 +436,7 @@ mod tests {
 
     #[test]
     fn a_checkpoint_of_a_newer_program_stops_the_start_and_is_no_damage() {
-        use crema_shard::replica::{Start, transfer::Point};
+        use crema_shard::replica::{durable::Start, transfer::Point};
         let dir = tempfile::tempdir().unwrap();
         let point = Point { index: 9, term: 2, members: Default::default() };
         let recover_with = |id: u64, snapshot_version: u8| {
