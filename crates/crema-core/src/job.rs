@@ -9,10 +9,11 @@
 //!
 //! A job never changes the state machine. Its entry is only correct as the next one that changes the state.
 
-use crate::changes::{Events, Position};
+use crate::changes::Position;
 use crate::codec::{EntryBuilder, OpsRef};
 use crate::command::Op;
 use crate::command::catalog::{Catalog, CatalogChange, Sha};
+use crate::command::collections::Work;
 use crate::command::expiry::EntryTime;
 use crate::command::script::{ChangeCatalog, Refuse, RunScript, ScriptEffects};
 use crate::command::state::{Budget, Extras, State};
@@ -34,17 +35,13 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering::Relaxed};
 
-/// *Work* limits both the time that replicas need to apply writes, and the memory of the draft. A unit is about 2 ns, or
-/// one byte. Each write counts at least this.
-const WRITE_WORK: u64 = 128;
-/// Work of a flush, which creates an empty database.
-const FLUSH_WORK: u64 = 1024 * 1024;
-/// Copying and hashing so many bytes of a value is one unit of work.
-const COPIED_BYTES_PER_WORK: u64 = 16;
-/// Most work of a request with scripts. Its replicas do nothing else for about a tenth of a second.
-const MAX_WORK: u64 = 64 * 1024 * 1024;
+/// [`Work`] limits both the time that replicas need to apply writes, and the memory of the draft. Each write counts at
+/// least this.
+const WRITE_WORK: usize = 16;
+/// Keeping so many bytes in the draft counts as one unit.
+const HELD_BYTES_PER_WORK: u64 = 8;
 /// A job starts no further script after this work.
-const TARGET_WORK: u64 = 4 * 1024 * 1024;
+const TARGET_WORK: usize = Work::MAX / 16;
 
 /// Runs scripts. The shell has the implementation, because it needs Lua.
 pub trait Engine {
@@ -237,7 +234,7 @@ impl Runner<'_> {
         let draft = self.draft;
         self.block.clear();
         put_varint(&mut self.block, ops.len() as u64);
-        draft.allow_work(MAX_WORK);
+        draft.allow_work(Work::MAX);
         let (used_at_start, mut budget, mut scans) = (draft.used(), Budget::new(0), 0);
         for op in ops.iter() {
             if let Op::RunScript(script) = op {
@@ -297,8 +294,8 @@ struct DraftState {
     /// The encoded effects of the present script.
     writes: Vec<u8>,
     /// See [`WRITE_WORK`].
-    work: u64,
-    max_work: u64,
+    work: usize,
+    max_work: usize,
     random_calls: u64,
 }
 
@@ -383,7 +380,7 @@ impl Draft {
         state.extras.used(Reader::Overlay(&state.overlay), self.limits)
     }
 
-    fn allow_work(&self, work: u64) {
+    fn allow_work(&self, work: usize) {
         let mut state = self.state.borrow_mut();
         state.max_work = state.work + work;
     }
@@ -407,21 +404,13 @@ impl Draft {
     /// Also returns whether the operation has changed anything.
     fn perform(&self, op: Op<'_>, limits: MemoryLimits, budget: &mut Budget) -> (Reply, bool) {
         let DraftState { overlay, extras, work, max_work, .. } = &mut *self.state.borrow_mut();
-        let (edits, touched, held, steps) = (overlay.edits(), overlay.touched(), overlay.held(), budget.steps_used());
-        let (time, position, events) = (self.time, self.position, Events::default());
-        let mut state = State { store: Writer::Overlay(overlay), extras, time, limits, events, position };
+        let (edits, bytes, work_before) = (overlay.edits(), overlay.held(), budget.all_work());
+        let mut state = State::new(Writer::Overlay(overlay), extras, self.time, limits, self.position);
         let reply = op.execute(&mut state, budget).unwrap_or_else(Reply::Error);
         let changed = overlay.edits() != edits || matches!(op, Op::ChangeCatalog(_));
         if changed {
-            let touched = overlay.touched() - touched;
-            let time = match op {
-                Op::Flush(_) => FLUSH_WORK,
-                // They compute with each byte.
-                Op::BitOp(_) | Op::PfMerge(_) => touched,
-                Op::Restore(restore) if restore.is_string() => touched,
-                _ => touched / COPIED_BYTES_PER_WORK + (budget.steps_used() - steps) as u64,
-            };
-            *work += WRITE_WORK + time.max(overlay.held().saturating_sub(held));
+            let held = overlay.held().saturating_sub(bytes) / HELD_BYTES_PER_WORK;
+            *work += WRITE_WORK + (budget.all_work() - work_before).max(held as usize);
             if work > max_work {
                 self.exceed_limit();
             }

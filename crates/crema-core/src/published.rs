@@ -19,6 +19,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
+/// The driver answers longer reads, because it limits their share of the time.
+const MAX_SCANNED_BYTES: usize = 256 * 1024;
+
 /// A result that [`Published::finish`] must still confirm.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Found<R> {
@@ -135,6 +138,9 @@ impl Published {
         }
         table.get(key, |entry| {
             let live = entry.filter(|e| !has_expired(e.expire_at, log_time));
+            if op.scanned_bytes(live) > MAX_SCANNED_BYTES {
+                return None;
+            }
             Some(Found { expire_at: live.map_or(0, |e| e.expire_at), answer: f(op.read_entry(live)?) })
         })
     }

@@ -1,5 +1,6 @@
 //! Replies of operations, outcomes of requests, and their bytes.
 
+use crate::collection::Text;
 use crate::error::{CodecError, OpError};
 use crate::limits::{MAX_KEY_BYTES, MAX_OPS_PER_REQUEST, MAX_REPLY_BYTES, MAX_SCAN_COUNT, MAX_VALUE_BYTES};
 use crate::value::ValueType;
@@ -55,7 +56,7 @@ pub enum ReplyRef<'a> {
     /// A number.
     Int(i64),
     /// A string.
-    Bulk(&'a [u8]),
+    Bulk(Text<'a>),
     /// The type of a value.
     Type(ValueType),
     /// As [`Reply::Encoded`].
@@ -69,7 +70,7 @@ impl ReplyRef<'_> {
         match self {
             ReplyRef::Nil => Reply::Nil,
             ReplyRef::Int(n) => Reply::Int(n),
-            ReplyRef::Bulk(bytes) => Reply::Bulk(Bytes::copy_from_slice(bytes)),
+            ReplyRef::Bulk(text) => Reply::Bulk(text.bytes().into_owned().into()),
             ReplyRef::Type(kind) => Reply::Type(kind),
             ReplyRef::Encoded(bytes) => Reply::Encoded(bytes.clone()),
         }

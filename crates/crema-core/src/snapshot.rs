@@ -18,7 +18,7 @@
 //! | 3 trailer | chunks (`u32`, this one included), records (`u64`), digest of the state (`u64`) |
 //! | 4 catalog | from version 4 on: scripts and libraries, each `u32` length and bytes (`Catalog::encode`) |
 //! | 5 watches | from version 4 on: watches, each `u32` length and bytes (`Watches::encode`) |
-//! | 6 trees | from version 5 on: a run of items, then their record, which is empty if more items follow; each with its `u32` length |
+//! | 6 trees | from version 5 on: a run of items (from version 7 on, also pages of a string), then their record, which is empty if more items follow; each with its `u32` length |
 //! | 7 waiters | from version 5 on: leases, ready keys and waiters, each `u32` length and bytes (`Waiters::encode`) |
 
 use crate::collection::{Garbage, Run, Tree};
@@ -41,7 +41,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 /// The newest version that this program reads. It writes the oldest one that has room for the state, so that earlier
 /// programs can read it.
-pub const SNAPSHOT_VERSION: u8 = 6;
+pub const SNAPSHOT_VERSION: u8 = 7;
 /// Bytes of a chunk before its body.
 pub const CHUNK_HEAD_BYTES: usize = 14;
 /// The [`CorruptSnapshot::reason`] that is no damage, if a checksum outside of the chunk is right.
@@ -189,6 +189,7 @@ struct UnwrittenTree {
 impl Snapshot {
     pub(crate) fn begin(head: &Head, sessions: &Sessions, extras: &Extras, has_collections: bool) -> (Self, Bytes) {
         let version = match extras {
+            _ if extras.version.at_least(8) => 7,
             _ if extras.version.at_least(7) => 6,
             _ if has_collections || !extras.waiters.is_empty() => 5,
             _ if !extras.catalog.is_empty() || !extras.watches.is_empty() => 4,

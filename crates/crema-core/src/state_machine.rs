@@ -42,7 +42,7 @@ use std::sync::Arc;
 /// Most bytes of replies of one entry. Requests that might exceed it are not executed, and their gateways send them
 /// again.
 const ENTRY_REPLY_BYTES: usize = 4 * MAX_REPLY_BYTES;
-/// Work on collections counts as so many bytes of replies. So an entry starts no request after about 20 ms of it.
+/// Work counts as so many bytes of replies. So an entry starts no request after about 20 ms of it.
 const REPLY_BYTES_PER_WORK: usize = 40;
 /// Most expired fields of hashes that one entry removes.
 const MAX_EXPIRED_FIELDS: usize = 2048;
@@ -89,7 +89,7 @@ pub enum ReadResult {
     Unchanged(Reply),
 }
 
-/// Limits reads on collections to about half of the time, so that heartbeats and writes get their turn.
+/// Limits long reads to about half of the time, so that heartbeats and writes get their turn.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ReadWork(usize);
 
@@ -281,7 +281,7 @@ impl StateMachine {
     #[inline]
     fn state(&mut self, index: LogIndex, time: EntryTime, events: Events) -> State<'_> {
         let (store, position) = (Writer::Table(&mut self.table), Position { epoch: self.epoch, index });
-        State { store, time, limits: self.limits, extras: &mut self.extras, events, position }
+        State { events, ..State::new(store, &mut self.extras, time, self.limits, position) }
     }
 
     /// Answers `ops`, an ops block without writes. Several replies become a [`Reply::Array`]. `estimate` is the
@@ -307,10 +307,11 @@ impl StateMachine {
             position: Position { epoch: self.epoch, index: self.applied },
         };
         let mut budget = Budget::new(room);
-        let mut one = |op: Op<'_>| match op.read(view, &mut budget) {
-            Err(Unread::Failed(e)) => Ok(Reply::Error(e)),
-            other => other,
-        };
+        let mut one =
+            |op: Op<'_>| match budget.check_work().map_err(Unread::from).and_then(|()| op.read(view, &mut budget)) {
+                Err(Unread::Failed(e)) => Ok(Reply::Error(e)),
+                other => other,
+            };
         let single = ops.iter().next().filter(|_| ops.len() == 1);
         let waits = match single {
             Some(Op::Changes(changes)) => changes.waits(view),
@@ -322,7 +323,7 @@ impl StateMachine {
             Some(op) => one(op),
             None => ops.iter().map(one).collect::<Result<Vec<Reply>, Unread>>().map(Reply::Array),
         };
-        work.0 += budget.work.used();
+        work.0 += budget.all_work();
         match reply {
             Ok(_) if budget.used() > room => ReadResult::Larger(budget.used()),
             Ok(reply) if waits => ReadResult::Unchanged(reply),
@@ -381,7 +382,8 @@ impl StateMachine {
             }
             reply
         });
-        *room = room.saturating_sub(budget.used() + budget.work.used() * REPLY_BYTES_PER_WORK);
+        let work = if self.version().at_least(8) { budget.all_work() } else { budget.work.used() };
+        *room = room.saturating_sub(budget.used() + work * REPLY_BYTES_PER_WORK);
         reply
     }
 

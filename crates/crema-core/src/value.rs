@@ -1,6 +1,6 @@
 //! Values, and edits of keys.
 
-use crate::collection::{Collection, Trailer, Tree};
+use crate::collection::{Collection, Text, Trailer, Tree};
 use crate::error::OpError;
 
 pub use crate::value_type::{TypeTotals, ValueType};
@@ -12,7 +12,7 @@ pub struct Value<'a> {
     pub kind: ValueType,
     /// The bytes, whose meaning depends on the type.
     pub bytes: &'a [u8],
-    /// The items of a large collection.
+    /// The items of a large collection, or the pages of a large string.
     pub tree: Option<&'a Tree>,
 }
 
@@ -28,12 +28,16 @@ impl<'a> Value<'a> {
         if self.kind == ValueType::STRING { None } else { Some(Trailer::parse(self.bytes)?.0) }
     }
 
-    /// The bytes of a value of type `kind`.
+    /// The bytes of a string.
     ///
     /// # Errors
     /// [`OpError::WrongType`] if the value has another type.
-    pub fn of(self, kind: ValueType) -> Result<&'a [u8], OpError> {
-        if self.kind == kind { Ok(self.bytes) } else { Err(OpError::WrongType) }
+    #[inline]
+    pub fn text(self) -> Result<Text<'a>, OpError> {
+        match self.kind {
+            ValueType::STRING => Ok(self.tree.map_or(Text::Flat(self.bytes), Text::of_pages)),
+            _ => Err(OpError::WrongType),
+        }
     }
 }
 
@@ -81,8 +85,13 @@ pub enum Edit<'v> {
         /// Log time in milliseconds; 0 for never.
         expire_at: u64,
     },
-    /// Appends bytes. Type and expiry stay. An absent key becomes a string.
-    Append(&'v [u8]),
+    /// Overwrites a part of a string, after zeros if it is shorter. The expiry stays. An absent key is an empty string.
+    Write {
+        /// The first position.
+        at: usize,
+        /// The new bytes.
+        bytes: &'v [u8],
+    },
     /// Sets the expiry of an existing key; 0 for never.
     Expiry(u64),
 }

@@ -9,9 +9,11 @@
 //! order of their keys, it can also find them by key. The key of an item is internal, and is not a Redis key.
 
 mod item;
+pub(crate) mod pages;
 mod tree;
 
 pub(crate) use item::{Item, Run};
+pub use pages::Text;
 pub use tree::{Garbage, Tree};
 
 use crate::value_type::ValueType;

@@ -120,8 +120,11 @@ impl Tree {
 
     /// About its resident memory. It depends only on the items, so that all replicas agree.
     pub(crate) fn accounted_bytes(&self) -> u64 {
-        let nodes = self.totals.bytes / if self.has_keys() { 4 } else { 16 };
-        (ROOT_BYTES + self.totals.bytes + nodes) as u64
+        Self::accounted_bytes_of(self.totals.bytes, self.has_keys())
+    }
+
+    pub(super) fn accounted_bytes_of(item_bytes: usize, has_keys: bool) -> u64 {
+        (ROOT_BYTES + item_bytes + item_bytes / if has_keys { 4 } else { 16 }) as u64
     }
 
     /// Covers the items, but not their order.

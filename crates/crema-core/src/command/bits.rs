@@ -1,15 +1,14 @@
 //! Commands on the bits of strings, such as SETBIT, BITCOUNT, BITOP and BITFIELD. Bit 0 is the highest one of the first
 //! byte.
 
-use super::expiry::Expiry;
 use super::state::{Budget, State};
 use super::*;
+use crate::collection::Text;
 use crate::limits::MAX_REPLY_BYTES;
 use crate::reply::ReplyRef;
 use crate::value::{Edit, Value};
 use serde::{Deserialize, Serialize};
 
-const STRING: ValueType = ValueType::STRING;
 /// Bits of the longest value.
 const MAX_BITS: u64 = MAX_VALUE_BYTES as u64 * 8;
 
@@ -73,7 +72,7 @@ pub(super) fn parse<'a>(cmd: Cmd, call: &Call<'a>) -> Result<Parsed<'a>, Refused
                 return Err("The bit argument must be 1 or 0.".into());
             }
             let range = match args.len() {
-                3 => BitRange { start: 0, end: None, bits: false },
+                3 => BitRange::ALL,
                 4 => BitRange { start: integer(args.get(3))?, end: None, bits: false },
                 5 | 6 => range(args, 3)?,
                 _ => return Err(SYNTAX),
@@ -193,31 +192,30 @@ macro_rules! on_fields {
 
 on_fields! { GetField SetField }
 
-fn bytes_of(entry: Option<Entry<'_>>) -> Result<&[u8], OpError> {
-    entry.map_or(Ok(&[]), |e| e.value.of(STRING))
+fn text_of(entry: Option<Entry<'_>>) -> Result<Text<'_>, OpError> {
+    Ok(string::text_of(entry)?.unwrap_or_default())
 }
 
-/// Changes a copy of the value, which gets at least `bits` bits.
+/// Changes up to 64 bits. `change` gets the old ones, and returns the new ones and the reply. The value grows with zeros.
 fn change(
     state: &mut State<'_>,
     key: KeyRef<'_>,
-    bits: u64,
-    change: impl FnOnce(&mut [u8]) -> Option<i64>,
+    (at, width): (u64, u8),
+    change: impl FnOnce(u64) -> Option<(u64, i64)>,
 ) -> Result<Reply, OpError> {
-    let mut new = Vec::new();
-    let new = &mut new;
+    let (first, end) = ((at / 8) as usize, (at + u64::from(width)).div_ceil(8) as usize);
+    let window = &mut [0; 16];
     state.try_edit(key, move |entry| {
-        let old = bytes_of(entry)?;
-        let len = old.len().max(bits.div_ceil(8) as usize);
-        new.reserve_exact(len);
-        new.extend_from_slice(old);
-        new.resize(len, 0);
-        Ok(match change(new) {
-            // As in Redis, this is no change for WATCH and notifications.
-            Some(reply) if new[..] == *old => (Reply::Int(reply), Edit::Keep),
-            Some(reply) => (Reply::Int(reply), Expiry::Keep.put(Value::string(new), entry)),
-            None => (Reply::Nil, Edit::Keep),
-        })
+        let text = text_of(entry)?;
+        let old = get(text, at, width);
+        let Some((new, reply)) = change(old) else { return Ok((Reply::Nil, Edit::Keep)) };
+        let flipped = u128::from(old ^ new) << (128 - width) >> (at % 8);
+        // As in Redis, this is no change for WATCH and notifications.
+        if flipped == 0 && end <= text.len() {
+            return Ok((Reply::Int(reply), Edit::Keep));
+        }
+        *window = (u128::from_be_bytes(text.window(first)) ^ flipped).to_be_bytes();
+        Ok((Reply::Int(reply), Edit::Write { at: first, bytes: &window[..end - first] }))
     })
 }
 
@@ -233,7 +231,7 @@ pub struct GetBit<'a> {
 
 impl GetBit<'_> {
     pub(super) fn read<'e>(&self, entry: Option<Entry<'e>>) -> Result<ReplyRef<'e>, OpError> {
-        Ok(ReplyRef::Int(get(bytes_of(entry)?, self.at, 1) as i64))
+        Ok(ReplyRef::Int(get(text_of(entry)?, self.at, 1) as i64))
     }
 }
 
@@ -254,11 +252,7 @@ impl SetBit<'_> {
         if self.at >= MAX_BITS {
             return Err(OpError::TooLong);
         }
-        change(state, self.key, self.at + 1, |value| {
-            let old = get(value, self.at, 1);
-            set(value, self.at, 1, self.on.into());
-            Some(old as i64)
-        })
+        change(state, self.key, (self.at, 1), |old| Some((self.on.into(), old as i64)))
     }
 }
 
@@ -274,8 +268,15 @@ pub struct BitRange {
 }
 
 impl BitRange {
+    pub(super) const ALL: BitRange = BitRange { start: 0, end: None, bits: false };
+
+    /// How many bytes of a string it covers.
+    pub(super) fn bytes_in(self, entry: Option<Entry<'_>>) -> usize {
+        self.of(text_of(entry).unwrap_or_default()).map_or(0, |(from, to)| (to - from) as usize / 8)
+    }
+
     /// The first bit, and the one after the last; `None` if there are none.
-    fn of(self, value: &[u8]) -> Option<(u64, u64)> {
+    fn of(self, value: Text<'_>) -> Option<(u64, u64)> {
         let unit = if self.bits { 1 } else { 8 };
         let len = value.len() as i64 * 8 / unit;
         let (start, end) = (self.start, self.end.unwrap_or(-1));
@@ -297,14 +298,12 @@ pub struct BitCount<'a> {
 
 impl BitCount<'_> {
     pub(super) fn read<'e>(&self, entry: Option<Entry<'e>>) -> Result<ReplyRef<'e>, OpError> {
-        let value = bytes_of(entry)?;
-        let range = self.range.unwrap_or(BitRange { start: 0, end: None, bits: false });
+        let (value, range) = (text_of(entry)?, self.range.unwrap_or(BitRange::ALL));
         // As in Redis: with two negative positions, BITCOUNT checks the order before they are limited to the value.
         let reversed = range.end.is_some_and(|end| range.start < 0 && end < range.start);
         let part = if reversed { None } else { range.of(value) };
         let Some((from, to)) = part else { return Ok(ReplyRef::Int(0)) };
-        let bytes = &value[(from / 8) as usize..to.div_ceil(8) as usize];
-        let all: u64 = bytes.iter().map(|byte| u64::from(byte.count_ones())).sum();
+        let all: u64 = value.part((from / 8) as usize..to.div_ceil(8) as usize).chunks().map(count_ones).sum();
         // Bits of the first and of the last byte that are outside.
         let outside = get(value, from / 8 * 8, (from % 8) as u8).count_ones()
             + get(value, to, (to.div_ceil(8) * 8 - to) as u8).count_ones();
@@ -328,21 +327,17 @@ impl BitPos<'_> {
     pub(super) fn read<'e>(&self, entry: Option<Entry<'e>>) -> Result<ReplyRef<'e>, OpError> {
         let value = match entry {
             None => return Ok(ReplyRef::Int(if self.on { -1 } else { 0 })),
-            Some(entry) => entry.value.of(STRING)?,
+            Some(entry) => entry.value.text()?,
         };
         let Some((from, to)) = self.range.of(value) else { return Ok(ReplyRef::Int(-1)) };
-        let bit = |at: &u64| (get(value, *at, 1) == 1) == self.on;
-        // Bytes in which all bits have the other value.
+        let is_wanted = |at: &u64| (get(value, *at, 1) == 1) == self.on;
+        let whole_bytes = from.div_ceil(8)..(to / 8).max(from.div_ceil(8));
         let other = if self.on { 0 } else { 0xff };
-        let mut at = from;
-        while at < to {
-            if at % 8 == 0 && to - at >= 8 && value[(at / 8) as usize] == other {
-                at += 8;
-            } else if bit(&at) {
-                return Ok(ReplyRef::Int(at as i64));
-            } else {
-                at += 1;
-            }
+        let skipped = leading(value.part(whole_bytes.start as usize..whole_bytes.end as usize), other) as u64;
+        if let Some(at) =
+            (from..to.min(whole_bytes.start * 8)).chain((whole_bytes.start + skipped) * 8..to).find(is_wanted)
+        {
+            return Ok(ReplyRef::Int(at as i64));
         }
         // As in Redis, zeros follow a value, unless the client names its end.
         let behind = !self.on && self.range.end.is_none();
@@ -380,38 +375,42 @@ impl<'a> BitOp<'a> {
         Keys::List { db: self.db, list: self.keys, step: 1 }
     }
 
-    pub(super) fn write(&self, state: &mut State<'_>, _: &mut Budget) -> Result<Reply, OpError> {
+    pub(super) fn write(&self, state: &mut State<'_>, budget: &mut Budget) -> Result<Reply, OpError> {
         let mut keys = self.keys().iter();
         let Some(target) = keys.next() else { return Ok(Reply::Int(0)) };
         let (mut result, mut read): (Option<Vec<u8>>, usize) = (None, 0);
+        let mut shortest = usize::MAX;
         for key in keys {
             state.live(key, |entry| -> Result<(), OpError> {
-                let value = bytes_of(entry)?;
+                let value = text_of(entry)?;
                 read += value.len();
                 if read > MAX_REPLY_BYTES {
                     return Err(OpError::ReplyTooLarge);
                 }
+                budget.touch(value.len());
+                shortest = shortest.min(value.len());
                 let Some(result) = &mut result else {
-                    result = Some(value.to_vec());
+                    result = Some(value.bytes().into_owned());
                     return Ok(());
                 };
-                if result.len() < value.len() {
-                    result.resize(value.len(), 0);
-                }
-                let other = value.iter().copied().chain(std::iter::repeat(0));
-                for (own, other) in result.iter_mut().zip(other) {
+                result.resize(result.len().max(value.len()), 0);
+                let mut rest = &mut result[..];
+                for chunk in value.chunks() {
+                    let pairs = rest.split_off_mut(..chunk.len()).unwrap_or_default().iter_mut().zip(chunk);
                     match self.combine {
-                        Combine::And => *own &= other,
-                        Combine::Or => *own |= other,
-                        Combine::Xor | Combine::Not => *own ^= other,
+                        Combine::And => pairs.for_each(|(own, other)| *own &= other),
+                        Combine::Or => pairs.for_each(|(own, other)| *own |= other),
+                        Combine::Xor | Combine::Not => pairs.for_each(|(own, other)| *own ^= other),
                     }
                 }
                 Ok(())
             })?;
         }
         let mut result = result.unwrap_or_default();
-        if self.combine == Combine::Not {
-            result.iter_mut().for_each(|byte| *byte = !*byte);
+        match self.combine {
+            Combine::And => result.iter_mut().skip(shortest).for_each(|byte| *byte = 0),
+            Combine::Not => result.iter_mut().for_each(|byte| *byte = !*byte),
+            Combine::Or | Combine::Xor => {}
         }
         let (result, len) = (&result, Reply::Int(result.len() as i64));
         state.try_edit(target, |_| {
@@ -453,10 +452,6 @@ impl Field {
         if (1..=most).contains(&self.width) && self.at < MAX_BITS { Ok(0) } else { Err(CodecError::Malformed) }
     }
 
-    fn read(self, value: &[u8]) -> i64 {
-        self.of_bits(get(value, self.at, self.width))
-    }
-
     fn of_bits(self, bits: u64) -> i64 {
         let unused = 64 - u32::from(self.width);
         if self.signed { ((bits << unused) as i64) >> unused } else { (bits << unused >> unused) as i64 }
@@ -491,7 +486,7 @@ pub struct GetField<'a> {
 
 impl GetField<'_> {
     pub(super) fn read<'e>(&self, entry: Option<Entry<'e>>) -> Result<ReplyRef<'e>, OpError> {
-        Ok(ReplyRef::Int(self.field.read(bytes_of(entry)?)))
+        Ok(ReplyRef::Int(self.field.of_bits(get(text_of(entry)?, self.field.at, self.field.width))))
     }
 }
 
@@ -517,8 +512,8 @@ impl SetField<'_> {
         if field.at + u64::from(field.width) > MAX_BITS {
             return Err(OpError::TooLong);
         }
-        change(state, self.key, field.at + u64::from(field.width), |bytes| {
-            let old = field.read(bytes);
+        change(state, self.key, (field.at, field.width), |bits| {
+            let old = field.of_bits(bits);
             let wanted = i128::from(value) + if adds { i128::from(old) } else { 0 };
             let (least, most) = field.range();
             let new = match overflow {
@@ -527,26 +522,35 @@ impl SetField<'_> {
                 Overflow::Saturate => wanted.clamp(least, most) as i64,
                 Overflow::Fail => return None,
             };
-            set(bytes, field.at, field.width, new as u64);
-            Some(if adds { new } else { old })
+            Some((new as u64, if adds { new } else { old }))
         })
     }
 }
 
 /// Up to 64 bits. Missing ones are 0.
-fn get(value: &[u8], at: u64, width: u8) -> u64 {
-    let bit = |i: u64| value.get((i / 8) as usize).map_or(0, |byte| u64::from(byte >> (7 - i % 8) & 1));
-    (at..at.saturating_add(width.into())).fold(0, |bits, i| bits << 1 | bit(i))
+fn get(value: Text<'_>, at: u64, width: u8) -> u64 {
+    let window = u128::from_be_bytes(value.window(usize::try_from(at / 8).unwrap_or(usize::MAX)));
+    (window << (at % 8)).checked_shr(128 - u32::from(width)).unwrap_or(0) as u64
 }
 
-fn set(value: &mut [u8], at: u64, width: u8, bits: u64) {
-    for i in 0..u64::from(width) {
-        let (position, on) = (at + i, bits >> (u64::from(width) - 1 - i) & 1 == 1);
-        let mask = 1 << (7 - position % 8);
-        if let Some(byte) = value.get_mut((position / 8) as usize) {
-            *byte = if on { *byte | mask } else { *byte & !mask };
+fn count_ones(bytes: &[u8]) -> u64 {
+    let (words, rest) = bytes.as_chunks();
+    let of_words = words.iter().map(|word| u64::from_ne_bytes(*word).count_ones());
+    of_words.chain(rest.iter().map(|byte| byte.count_ones())).map(u64::from).sum()
+}
+
+/// How many of the first bytes are this one.
+fn leading(value: Text<'_>, byte: u8) -> usize {
+    let mut count = 0;
+    for chunk in value.chunks() {
+        let in_words = 16 * chunk.as_chunks().0.iter().take_while(|word| **word == [byte; 16]).count();
+        let same = in_words + chunk[in_words..].iter().take_while(|own| **own == byte).count();
+        count += same;
+        if same < chunk.len() {
+            break;
         }
     }
+    count
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 
 use super::expiry::SetExpire;
 use super::state::{Budget, State, View};
-use super::string::bytes_of;
+use super::string::text_of;
 use super::*;
 use crate::value::{Edit, Value};
 use serde::{Deserialize, Serialize};
@@ -83,9 +83,10 @@ pub struct Lcs<'a> {
 
 impl Lcs<'_> {
     pub(super) fn list(&self, view: View<'_>, budget: &mut Budget) -> Result<Reply, Unread> {
-        let copy = |entry: Option<Entry<'_>>| Ok(bytes_of(entry)?.unwrap_or_default().to_vec());
-        let (a, b) = (view.entry(self.a, copy)?, view.entry(self.b, copy)?);
-        budget.take_steps((a.len() + 1).saturating_mul(b.len() + 1))?;
+        let len = |key| view.entry(key, |entry| Ok(text_of(entry)?.unwrap_or_default().len()));
+        budget.take_steps((len(self.a)? + 1).saturating_mul(len(self.b)? + 1))?;
+        let copy = |key| view.entry(key, |entry| Ok(text_of(entry)?.unwrap_or_default().bytes().into_owned()));
+        let (a, b) = (copy(self.a)?, copy(self.b)?);
         let table = lengths(&a, &b);
         let (text, parts) = trace(&a, &b, &table);
         Ok(match self.wants {
@@ -180,10 +181,10 @@ impl SetIf<'_> {
     pub(super) fn write(&self, state: &mut State<'_>, budget: &mut Budget) -> Result<Reply, OpError> {
         let expiry = state.time.of_value(self.expire)?;
         state.try_edit(self.key, |old| {
-            let present = bytes_of(old)?;
+            let present = text_of(old)?;
             let before =
                 if self.get { Some(budget.copy(present.map_or(ReplyRef::Nil, ReplyRef::Bulk))?) } else { None };
-            if (present == Some(self.other)) != self.equal {
+            if present.is_some_and(|text| text.equals(self.other)) != self.equal {
                 return Ok((before.unwrap_or(Reply::Nil), Edit::Keep));
             }
             Ok((before.unwrap_or(Reply::Ok), expiry.put(Value::string(self.value), old)))

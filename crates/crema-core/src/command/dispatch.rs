@@ -100,7 +100,10 @@ macro_rules! operations {
                 match self {
                     $(Op::$name(op) => by_kind!(
                         $kind,
-                        view.entry(op.key, |entry| budget.copy(op.read(entry)?)),
+                        view.entry(op.key, |entry| {
+                            budget.touch(self.scanned_bytes(entry));
+                            budget.copy(op.read(entry)?)
+                        }),
                         view.entry(op.key, |entry| budget.copy(op.read(entry, view.clock())?)),
                         Ok(op.list(view, budget)?),
                         Err(Unread::Write)
@@ -109,7 +112,7 @@ macro_rules! operations {
             }
 
             pub(crate) fn execute(&self, state: &mut State<'_>, budget: &mut Budget) -> Result<Reply, OpError> {
-                match self {
+                let result = match self {
                     $(Op::$name(op) => by_kind!(
                         $kind,
                         self.read(state.view(), budget).or_else(Unread::at_log_time),
@@ -117,7 +120,9 @@ macro_rules! operations {
                         self.read(state.view(), budget).or_else(Unread::at_log_time),
                         op.write(state, budget)
                     ),)*
-                }
+                };
+                budget.touch(std::mem::take(&mut state.touched));
+                result
             }
         }
     };

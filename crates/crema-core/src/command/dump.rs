@@ -10,6 +10,7 @@
 use super::collections::{Done, Failure, Line, Reading, payload};
 use super::expiry::{Expiry, SetExpire};
 use super::state::{Budget, State, Unread, View};
+use super::string::text_of;
 use super::*;
 use crate::limits::MAX_REPLY_BYTES;
 use crate::value::{Edit, Value};
@@ -28,6 +29,8 @@ const NEWEST_VERSION: u16 = 14;
 const MAX_BODY_BYTES: usize = MAX_REPLY_BYTES - 32;
 pub(super) const MALFORMED: Refused = Cow::Borrowed("Bad data format");
 const TAIL_BYTES: usize = 10;
+/// The checksum of so many bytes, or unpacking them, is one unit of work.
+const CHECKED_BYTES_PER_UNIT: usize = 5;
 const WRONG: Refused = Cow::Borrowed("DUMP payload version or checksum are wrong");
 
 /// A command of this file.
@@ -258,6 +261,7 @@ impl Dump<'_> {
 
     fn reply(&self, db: &Reading<'_>, budget: &mut Budget) -> Done<Reply> {
         let Some(payload) = self.payload(db, budget)? else { return Ok(Reply::Nil) };
+        budget.spend(payload.len() / CHECKED_BYTES_PER_UNIT);
         budget.take(payload.len())?;
         Ok(match payload.len() {
             ..=MAX_VALUE_BYTES => Reply::Bulk(payload.into()),
@@ -269,7 +273,7 @@ impl Dump<'_> {
         let key = self.key.bytes;
         match db.entry(key, |entry| Ok(entry.map(|entry| entry.value.kind)))? {
             None => Ok(None),
-            Some(ValueType::STRING) => db.entry(key, |entry| Ok(entry.map(|entry| encode(entry.value.bytes)))),
+            Some(ValueType::STRING) => db.entry(key, |entry| Ok(text_of(entry)?.map(|text| encode(&text.bytes())))),
             Some(kind) => {
                 let max_bytes = budget.left().min(MAX_BODY_BYTES);
                 Ok(payload::encode(&db.get(key, kind)?, db.time, max_bytes, &mut budget.work)?.map(finish))
@@ -314,6 +318,9 @@ impl Restore<'_> {
         let expiry = state.time.of_value(self.expire)?;
         if self.is_string() {
             let string = decode(self.payload).ok_or(OpError::WrongType)?;
+            if let Cow::Owned(unpacked) = &string {
+                budget.spend(unpacked.len() / CHECKED_BYTES_PER_UNIT);
+            }
             return self.put(state, Value::string(&string), expiry);
         }
         if !self.replace && state.exists(self.key) {

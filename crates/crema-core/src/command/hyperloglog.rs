@@ -7,6 +7,7 @@
 //! Values are strings in the dense format of Redis, which also has a sparse one. Both can be read.
 
 use super::state::{Budget, State, Unread, View};
+use super::string::text_of;
 use super::*;
 use crate::limits::MAX_REPLY_BYTES;
 use crate::value::{Edit, Value};
@@ -19,6 +20,11 @@ const ZERO_BITS: u32 = 64 - INDEX_BITS;
 const REGISTER_BITS: usize = 6;
 const HEAD_BYTES: usize = 16;
 const DENSE_BYTES: usize = HEAD_BYTES + REGISTERS * REGISTER_BITS / 8;
+/// A code of the sparse format has at most two bytes, and at least one register.
+const MAX_SPARSE_BYTES: usize = HEAD_BYTES + 2 * REGISTERS;
+/// Units of work for one pass over all registers.
+const PASS_WORK: usize = REGISTERS / 8;
+const ELEMENT_WORK: usize = 2;
 const DENSE: u8 = 0;
 const SPARSE: u8 = 1;
 /// Marks the number in the head as outdated.
@@ -77,9 +83,7 @@ impl Registers {
         match (&head[..4], head[4]) {
             (b"HYLL", DENSE) if value.len() == DENSE_BYTES => {
                 for (i, register) in registers.0.iter_mut().enumerate() {
-                    let (byte, shift) = (i * REGISTER_BITS / 8, i * REGISTER_BITS % 8);
-                    let next = body.get(byte + 1).copied().unwrap_or(0);
-                    *register = ((u16::from(body[byte]) | u16::from(next) << 8) >> shift & 0x3f) as u8;
+                    *register = dense_register(body, i);
                 }
             }
             (b"HYLL", SPARSE) => {
@@ -110,30 +114,10 @@ impl Registers {
 
     fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(DENSE_BYTES);
-        out.extend_from_slice(b"HYLL\0\0\0\0");
-        out.extend_from_slice(&NO_COUNT);
         out.resize(DENSE_BYTES, 0);
-        let body = &mut out[HEAD_BYTES..];
-        for (i, register) in self.0.iter().enumerate() {
-            let (byte, shift) = (i * REGISTER_BITS / 8, i * REGISTER_BITS % 8);
-            let bits = u16::from(*register) << shift;
-            body[byte] |= bits as u8;
-            if let Some(next) = body.get_mut(byte + 1) {
-                *next |= (bits >> 8) as u8;
-            }
-        }
+        write_head(&mut out);
+        self.0.iter().enumerate().for_each(|(i, register)| set_dense_register(&mut out[HEAD_BYTES..], i, *register));
         out
-    }
-
-    /// Returns whether a register changed.
-    fn add(&mut self, element: &[u8]) -> bool {
-        let hash = murmur(element);
-        let register = &mut self.0[hash as usize % REGISTERS];
-        // A bit behind the last one ends the count.
-        let zeros = (hash >> INDEX_BITS | 1 << ZERO_BITS).trailing_zeros() as u8 + 1;
-        let grows = zeros > *register;
-        *register = zeros.max(*register);
-        grows
     }
 
     fn merge(&mut self, other: &Registers) {
@@ -152,6 +136,39 @@ impl Registers {
         sum += m * sigma(f64::from(with[0]) / m);
         (ALPHA * m * m / sum).round() as i64
     }
+}
+
+fn write_head(dense: &mut [u8]) {
+    dense[..8].copy_from_slice(b"HYLL\0\0\0\0");
+    dense[8..HEAD_BYTES].copy_from_slice(&NO_COUNT);
+}
+
+fn dense_register(body: &[u8], i: usize) -> u8 {
+    let (byte, shift) = (i * REGISTER_BITS / 8, i * REGISTER_BITS % 8);
+    let next = body.get(byte + 1).copied().unwrap_or(0);
+    ((u16::from(body[byte]) | u16::from(next) << 8) >> shift & 0x3f) as u8
+}
+
+fn set_dense_register(body: &mut [u8], i: usize, register: u8) {
+    let (byte, shift) = (i * REGISTER_BITS / 8, i * REGISTER_BITS % 8);
+    let [low, high] = (u16::from(register ^ dense_register(body, i)) << shift).to_le_bytes();
+    body[byte] ^= low;
+    if let Some(next) = body.get_mut(byte + 1) {
+        *next ^= high;
+    }
+}
+
+/// Returns whether a register has changed.
+fn add(body: &mut [u8], element: &[u8]) -> bool {
+    let hash = murmur(element);
+    let i = hash as usize % REGISTERS;
+    // A bit behind the last one ends the count.
+    let zeros = (hash >> INDEX_BITS | 1 << ZERO_BITS).trailing_zeros() as u8 + 1;
+    let grows = zeros > dense_register(body, i);
+    if grows {
+        set_dense_register(body, i, zeros);
+    }
+    grows
 }
 
 /// x + x² + 2x⁴ + 4x⁸ + …
@@ -211,18 +228,23 @@ fn murmur(data: &[u8]) -> u64 {
 
 fn registers_of(entry: Option<Entry<'_>>) -> Result<Option<Registers>, OpError> {
     let Some(entry) = entry else { return Ok(None) };
-    Registers::parse(entry.value.of(ValueType::STRING)?).map(Some).ok_or(OpError::WrongType)
+    let text = Some(entry.value.text()?).filter(|text| text.len() <= MAX_SPARSE_BYTES);
+    text.and_then(|text| Registers::parse(&text.bytes())).map(Some).ok_or(OpError::WrongType)
 }
 
 /// Refuses more than [`MAX_REPLY_BYTES`] of values. A client could repeat a key thousands of times.
 fn union<E: From<OpError>>(
     keys: Keys<'_>,
+    budget: &mut Budget,
     read: impl Fn(KeyRef<'_>) -> Result<Option<Registers>, E>,
 ) -> Result<Registers, E> {
     let (mut all, mut bytes) = (Registers::empty(), 0);
+    // For what the caller does with the result.
+    budget.spend(PASS_WORK);
     for key in keys.iter() {
         let Some(registers) = read(key)? else { continue };
         bytes += DENSE_BYTES;
+        budget.spend(PASS_WORK);
         if bytes > MAX_REPLY_BYTES {
             return Err(OpError::ReplyTooLarge.into());
         }
@@ -243,18 +265,27 @@ pub struct PfAdd<'a> {
 }
 
 impl PfAdd<'_> {
-    pub(super) fn write(&self, state: &mut State<'_>, _: &mut Budget) -> Result<Reply, OpError> {
+    pub(super) fn write(&self, state: &mut State<'_>, budget: &mut Budget) -> Result<Reply, OpError> {
         let mut new = Vec::new();
         let new = &mut new;
+        budget.spend(self.elements.len() * ELEMENT_WORK);
         state.try_edit(self.key, move |entry| {
-            let old = registers_of(entry)?;
-            let mut changed = old.is_none();
-            let mut registers = old.unwrap_or_else(Registers::empty);
-            self.elements.iter().for_each(|element| changed |= registers.add(element));
+            let is_dense = |value: &&[u8]| value.len() == DENSE_BYTES && value.starts_with(b"HYLL\0");
+            *new = match text_of(entry)?.map(|text| text.flat().filter(is_dense)) {
+                None => vec![0; DENSE_BYTES],
+                Some(Some(dense)) => dense.to_vec(),
+                Some(None) => {
+                    budget.spend(2 * PASS_WORK);
+                    registers_of(entry)?.unwrap_or_else(Registers::empty).encode()
+                }
+            };
+            let mut changed = entry.is_none();
+            self.elements.iter().for_each(|element| changed |= add(&mut new[HEAD_BYTES..], element));
             if !changed {
+                budget.touch(DENSE_BYTES / 4);
                 return Ok((Reply::Int(0), Edit::Keep));
             }
-            *new = registers.encode();
+            write_head(new);
             let expire_at = entry.map_or(0, |e| e.expire_at);
             Ok((Reply::Int(1), Edit::Put { value: Value::string(new), expire_at }))
         })
@@ -284,9 +315,9 @@ pub struct PfCount<'a> {
 }
 
 impl PfCount<'_> {
-    pub(super) fn list(&self, view: View<'_>, _: &mut Budget) -> Result<Reply, Unread> {
+    pub(super) fn list(&self, view: View<'_>, budget: &mut Budget) -> Result<Reply, Unread> {
         let keys = Keys::List { db: self.db, list: self.keys, step: 1 };
-        Ok(Reply::Int(union(keys, |key| view.entry(key, registers_of))?.count()))
+        Ok(Reply::Int(union(keys, budget, |key| view.entry(key, registers_of))?.count()))
     }
 }
 
@@ -301,10 +332,10 @@ pub struct PfMerge<'a> {
 }
 
 impl PfMerge<'_> {
-    pub(super) fn write(&self, state: &mut State<'_>, _: &mut Budget) -> Result<Reply, OpError> {
+    pub(super) fn write(&self, state: &mut State<'_>, budget: &mut Budget) -> Result<Reply, OpError> {
         let keys = Keys::List { db: self.db, list: self.keys, step: 1 };
         let Some(target) = keys.iter().next() else { return Ok(Reply::Ok) };
-        let new = union(keys, |key| state.live(key, registers_of))?.encode();
+        let new = union(keys, budget, |key| state.live(key, registers_of))?.encode();
         state.try_edit(target, |entry| {
             let expire_at = entry.map_or(0, |e| e.expire_at);
             Ok((Reply::Ok, Edit::Put { value: Value::string(&new), expire_at }))
@@ -339,8 +370,9 @@ mod tests {
     #[test]
     fn the_estimate_is_close_and_survives_encoding() {
         for (count, error) in [(0, 0), (1, 0), (100, 2), (10_000, 300), (200_000, 6_000)] {
-            let mut registers = Registers::empty();
-            (0..count).for_each(|i: i64| _ = registers.add(format!("element {i}").as_bytes()));
+            let mut dense = Registers::empty().encode();
+            (0..count).for_each(|i: i64| _ = add(&mut dense[HEAD_BYTES..], format!("element {i}").as_bytes()));
+            let registers = Registers::parse(&dense).expect("its own format");
             let value = registers.encode();
             let again = Registers::parse(&value).expect("its own format");
             assert_eq!((value.len(), &again.0), (DENSE_BYTES, &registers.0));

@@ -1,6 +1,7 @@
 //! Commands that describe a key: its expiry as a point in time, the form of its value, and its memory.
 
 use super::*;
+use crate::collection::Text;
 use crate::reply::ReplyRef;
 use crate::store::entry_bytes;
 use crate::time::EntryClock;
@@ -105,12 +106,13 @@ impl Inspect<'_> {
         Ok(match self.what {
             Property::Exists => ReplyRef::Int(1),
             Property::Bytes => ReplyRef::Int(entry_bytes(self.key, entry) as i64),
-            Property::Encoding => ReplyRef::Bulk(match entry.value.trailer() {
+            Property::Encoding => ReplyRef::Bulk(Text::Flat(match entry.value.trailer() {
                 Some(trailer) => trailer.encoding.name().as_bytes(),
+                None if entry.value.tree.is_some() => b"raw",
                 None if parse_i64(entry.value.bytes).is_some() => b"int",
                 None if entry.value.bytes.len() <= EMBEDDED_BYTES => b"embstr",
                 None => b"raw",
-            }),
+            })),
         })
     }
 }

@@ -14,6 +14,11 @@ const SCAN_COUNT: u32 = 10;
 /// Keys that one step of KEYS looks at. Other requests of the shard wait for it.
 const KEYS_COUNT: u32 = 2000;
 
+/// Units of work.
+const SCANNED_KEY_WORK: usize = 16;
+/// A flush creates an empty database.
+const FLUSHED_SLOT_WORK: usize = 8;
+
 /// A command of this file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "each is the command of its name")]
@@ -191,6 +196,7 @@ impl<'a> Scan<'a> {
         }
         let Scan { db, cursor, count, pattern } = *self;
         let step = view.store.scan(cursor, ScanQuery { db, count, now: view.now.0, pattern, kind });
+        budget.spend((count as usize).min(view.store.len(db) as usize) * SCANNED_KEY_WORK);
         budget.take_found(step.keys.iter().map(Bytes::len).sum());
         Ok(Reply::Scan { next: step.next, keys: step.keys })
     }
@@ -249,7 +255,8 @@ pub struct Flush {
 }
 
 impl Flush {
-    pub(super) fn write(&self, state: &mut State<'_>, _: &mut Budget) -> Result<Reply, OpError> {
+    pub(super) fn write(&self, state: &mut State<'_>, budget: &mut Budget) -> Result<Reply, OpError> {
+        budget.spend(state.store.reader().range().len() * FLUSHED_SLOT_WORK);
         state.store.flush(self.db);
         state.extras.watches.flushed(self.db);
         let databases = self.db.map_or(0..DATABASES, |db| db..db + 1);

@@ -2,6 +2,7 @@
 
 use super::expiry::{Expiry, SetExpire};
 use super::state::{Budget, State};
+use super::string::{digits_of, text_of};
 use super::*;
 use crate::time::has_expired;
 use crate::value::{Edit, Value};
@@ -17,6 +18,8 @@ pub const MAX_BURST_US: u64 = 365 * 24 * 3600 * 1_000_000;
 
 /// First line of a lock's value, which operators can read with GET.
 const HEAD: &str = "lock";
+/// Reading and writing so many bytes of holders is one unit of work.
+const PARSED_BYTES_PER_UNIT: usize = 4;
 
 /// One holder of a lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,11 +58,17 @@ fn lock_value(holders: &[Holder<'_>]) -> Vec<u8> {
     out
 }
 
-fn live_holders(entry: Option<Entry<'_>>, now: u64) -> Result<Vec<Holder<'_>>, OpError> {
-    let Some(entry) = entry else { return Ok(Vec::new()) };
-    let mut all = holders(entry.value.of(ValueType::STRING)?).ok_or(OpError::WrongType)?;
+fn live_holders(value: Option<&[u8]>, now: u64) -> Result<Vec<Holder<'_>>, OpError> {
+    let Some(value) = value else { return Ok(Vec::new()) };
+    let mut all = holders(value).ok_or(OpError::WrongType)?;
     all.retain(|holder| !has_expired(holder.until, now));
     Ok(all)
+}
+
+fn value_of<'e>(entry: Option<Entry<'e>>, budget: &mut Budget) -> Result<Option<Cow<'e, [u8]>>, OpError> {
+    let text = text_of(entry)?;
+    budget.spend(text.unwrap_or_default().len() / PARSED_BYTES_PER_UNIT);
+    Ok(text.map(|text| text.bytes()))
 }
 
 /// The key lives as long as its last holder.
@@ -88,7 +97,7 @@ pub struct Acquire<'a> {
 }
 
 impl Acquire<'_> {
-    pub(super) fn write(&self, state: &mut State<'_>, _: &mut Budget) -> Result<Reply, OpError> {
+    pub(super) fn write(&self, state: &mut State<'_>, budget: &mut Budget) -> Result<Reply, OpError> {
         let now = state.time.log_time.0;
         let Expiry::At(until) = state.time.of_value(SetExpire::After(self.for_ms))? else {
             return Err(OpError::InvalidExpire);
@@ -97,7 +106,8 @@ impl Acquire<'_> {
         let (mut text, mut is_new) = (Vec::new(), false);
         let (text, new) = (&mut text, &mut is_new);
         let reply = state.try_edit(self.key, move |entry| {
-            let mut holders = live_holders(entry, now)?;
+            let value = value_of(entry, budget)?;
+            let mut holders = live_holders(value.as_deref(), now)?;
             let token = if let Some(own) = holders.iter_mut().find(|holder| holder.owner == self.owner) {
                 own.until = until;
                 own.token
@@ -151,12 +161,13 @@ pub struct Release<'a> {
 }
 
 impl Release<'_> {
-    pub(super) fn write(&self, state: &mut State<'_>, _: &mut Budget) -> Result<Reply, OpError> {
+    pub(super) fn write(&self, state: &mut State<'_>, budget: &mut Budget) -> Result<Reply, OpError> {
         let now = state.time.log_time.0;
         let mut text = Vec::new();
         let text = &mut text;
         state.try_edit(self.key, move |entry| {
-            let mut holders = live_holders(entry, now)?;
+            let value = value_of(entry, budget)?;
+            let mut holders = live_holders(value.as_deref(), now)?;
             let before = holders.len();
             holders.retain(|holder| holder.owner != self.owner);
             if holders.len() == before {
@@ -205,8 +216,8 @@ impl Throttle<'_> {
         state.try_edit(self.key, move |entry| {
             let unused_at = match entry {
                 None => now,
-                Some(entry) => {
-                    let value = parse_i64(entry.value.of(ValueType::STRING)?).and_then(|at| u64::try_from(at).ok());
+                Some(_) => {
+                    let value = parse_i64(digits_of(entry)?).and_then(|at| u64::try_from(at).ok());
                     // A limit that was made smaller counts at most as full.
                     value.ok_or(OpError::NotInteger)?.clamp(now, now.saturating_add(burst))
                 }

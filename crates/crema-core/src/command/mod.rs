@@ -15,6 +15,7 @@
 mod dispatch;
 mod args;
 pub mod bits;
+mod budget;
 pub mod catalog;
 pub mod collections;
 pub mod compare;
@@ -269,6 +270,16 @@ impl<'a> Op<'a> {
             Op::WriteCollections(_) => true,
             _ if self.depends_on_waiters() => true,
             _ => self.is_write() && matches!(self.scope(), Scope::Keys(_) | Scope::Database(_) | Scope::Everything),
+        }
+    }
+
+    /// Most bytes of a value that a `read` operation examines, beside those of its reply.
+    #[inline]
+    pub(crate) fn scanned_bytes(&self, entry: Option<Entry<'_>>) -> usize {
+        match self {
+            Op::BitCount(bits::BitCount { range, .. }) => range.unwrap_or(bits::BitRange::ALL).bytes_in(entry),
+            Op::BitPos(bits::BitPos { range, .. }) => range.bytes_in(entry),
+            _ => 0,
         }
     }
 

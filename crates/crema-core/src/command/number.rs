@@ -2,7 +2,7 @@
 
 use super::expiry::{Expiry, SetExpire, Timing};
 use super::state::{Budget, State};
-use super::string::bytes_of;
+use super::string::digits_of;
 use super::*;
 use crate::float::Number;
 use crate::value::{Edit, Value};
@@ -119,7 +119,7 @@ impl AddFloat<'_> {
         budget.take_steps(Number::steps(self.by))?;
         let by = Number::parse(self.by).ok_or(OpError::NotFloat)?;
         let text = state.live(self.key, |old| {
-            let old = bytes_of(old)?.unwrap_or(b"0");
+            let old = digits_of(old)?;
             budget.take_steps(Number::steps(old))?;
             let value = Number::parse(old).ok_or(OpError::NotFloat)?;
             let sum = value.plus(by);
@@ -252,7 +252,7 @@ impl IncrEx<'_> {
         let (by, (lower, upper)) = (parse(self.by)?, self.bounds()?);
         let expiry = state.time.of_value(self.expire)?;
         let (old, expires) = state.live(self.key, |entry| {
-            let old = bytes_of(entry)?.unwrap_or(b"0");
+            let old = digits_of(entry)?;
             budget.take_steps(if self.float { Number::steps(old) } else { 0 })?;
             Ok((parse(old)?, entry.is_some_and(|entry| entry.expire_at != 0)))
         })?;

@@ -108,8 +108,8 @@ impl Rename<'_> {
             (Some(_), RenameMode::IfAbsent | RenameMode::Move) if same || state.exists(self.to) => false,
             (Some(_), _) if same => true,
             (Some(old), _) => {
-                // First, because it can fail for lack of memory. A tree moves without a copy.
-                if old.tree.is_some() {
+                // First, because before cluster version 8 it can fail for lack of memory. A tree moves without a copy.
+                if old.tree.is_some() || state.extras.version.at_least(8) {
                     state.edit(self.to, |_| ((), old.edit()));
                 } else {
                     old.put(state, self.to)?;

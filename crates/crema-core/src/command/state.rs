@@ -1,22 +1,22 @@
 //! The part of a shard's state that operations read and write.
 
-use super::collections::Work;
+pub(crate) use super::budget::Budget;
 use super::expiry::EntryTime;
 use crate::changes::{Changes, Event, Events, Position};
+use crate::collection::{Tree, pages};
 use crate::command::catalog::Catalog;
 use crate::error::OpError;
 use crate::key::KeyRef;
-use crate::limits::{MAX_REPLY_BYTES, MemoryLimits};
+use crate::limits::MemoryLimits;
 use crate::mutant::{Mutant, planted};
-use crate::reply::{Reply, ReplyRef};
+use crate::reply::Reply;
 use crate::store::{Reader, Writer, entry_bytes, record_bytes};
 use crate::time::{EntryClock, LogTime, has_expired};
 use crate::trackers::Trackers;
-use crate::value::{Edit, Entry};
+use crate::value::{Edit, Entry, Value, ValueType};
 use crate::version::LogVersion;
 use crate::waiters::Waiters;
 use crate::watches::Watches;
-use bytes::Bytes;
 use std::sync::Arc;
 
 /// What operations read and write beside keys and values.
@@ -110,9 +110,27 @@ pub(crate) struct State<'s> {
     /// Of the operation that is being executed.
     pub(crate) events: Events,
     pub(crate) position: Position,
+    /// Bytes that edits have copied or hashed, until the budget of their operation takes them.
+    pub(crate) touched: usize,
 }
 
-impl State<'_> {
+impl<'s> State<'s> {
+    #[inline]
+    pub(crate) fn new(
+        store: Writer<'s>,
+        extras: &'s mut Extras,
+        time: EntryTime,
+        limits: MemoryLimits,
+        position: Position,
+    ) -> Self {
+        State { store, extras, time, limits, events: Events::default(), position, touched: 0 }
+    }
+
+    /// Whether large strings are stored in pages.
+    fn has_pages(&self) -> bool {
+        self.extras.version.at_least(8)
+    }
+
     pub(crate) fn view(&self) -> View<'_> {
         View {
             store: self.store.reader(),
@@ -171,6 +189,7 @@ impl State<'_> {
     ) -> R {
         let now = self.time.log_time.0;
         let (mut change, mut expires, mut replaces_expired) = (None, false, false);
+        let (has_pages, built) = (self.has_pages(), &mut Built::default());
         let answer = self.store.edit(key, |entry| {
             let live = entry.filter(|e| !has_expired(e.expire_at, now));
             let (answer, edit) = decide(live);
@@ -178,7 +197,7 @@ impl State<'_> {
             let edit = if stale && edit == Edit::Keep { Edit::Delete } else { edit };
             change = match edit {
                 Edit::Keep => None,
-                Edit::Put { .. } | Edit::Append(_) => Some(self.events.put),
+                Edit::Put { .. } | Edit::Write { .. } => Some(self.events.put),
                 Edit::Expiry(0) => live.map(|_| Event::Persist),
                 Edit::Expiry(_) => live.map(|_| Event::Expire),
                 Edit::Delete if stale => Some(Event::Expired),
@@ -186,7 +205,8 @@ impl State<'_> {
             };
             replaces_expired = stale && change != Some(Event::Expired);
             expires = matches!(edit, Edit::Put { expire_at, .. } if expire_at != 0) && self.events.reports_expiry;
-            (answer, edit)
+            self.touched += touched_bytes(entry, edit);
+            (answer, Built::for_store(built, live, edit, has_pages))
         });
         if replaces_expired {
             self.extras.changes.record(key.db, Event::Expired, key.bytes);
@@ -206,9 +226,9 @@ impl State<'_> {
         key: KeyRef<'_>,
         decide: impl FnOnce(Option<Entry<'_>>) -> Result<(Reply, Edit<'v>), OpError>,
     ) -> Result<Reply, OpError> {
-        let (room, each) = (self.room(), self.limits.bytes_per_key());
+        let (room, each, has_pages) = (self.room(), self.limits.bytes_per_key(), self.has_pages());
         self.edit(key, |entry| match decide(entry) {
-            Ok((_, edit)) if room < u64::MAX && growth(key, entry, edit, each) > room => {
+            Ok((_, edit)) if room < u64::MAX && growth(key, entry, edit, each, has_pages) > room => {
                 (Err(OpError::OutOfMemory), Edit::Keep)
             }
             Ok((reply, edit)) => (Ok(reply), edit),
@@ -217,82 +237,75 @@ impl State<'_> {
     }
 }
 
-/// Edits without a value never fail for lack of memory.
-fn growth(key: KeyRef<'_>, old: Option<Entry<'_>>, edit: Edit<'_>, each: u64) -> u64 {
-    let bytes = |len, expire_at| record_bytes(key.bytes.len(), len, expire_at != 0) + each;
-    let before = old.map_or(0, |e| entry_bytes(key, e) + each);
-    let after = match edit {
-        Edit::Put { value, expire_at } => entry_bytes(key, Entry { value, expire_at }) + each,
-        Edit::Append(tail) => {
-            old.map_or(bytes(tail.len(), 0), |e| bytes(e.value.bytes.len() + tail.len(), e.expire_at))
+/// The value of an edit that the store needs in another form.
+#[derive(Default)]
+struct Built {
+    flat: Vec<u8>,
+    pages: Option<Tree>,
+}
+
+impl Built {
+    /// Puts a large string into pages. Also replaces a write to an absent key, because its expired record may exist.
+    #[inline]
+    fn for_store<'v>(&'v mut self, live: Option<Entry<'_>>, edit: Edit<'v>, has_pages: bool) -> Edit<'v> {
+        let is_large = |len: usize| has_pages && len > pages::MAX_FLAT_BYTES;
+        let needs_pages = |value: Value<'_>| value.kind == ValueType::STRING && is_large(value.bytes.len());
+        let (tree, expire_at) = match (edit, live) {
+            (Edit::Put { value, expire_at }, _) if needs_pages(value) => (pages::of(value.bytes), expire_at),
+            (Edit::Expiry(at), Some(old)) if needs_pages(old.value) => (pages::of(old.value.bytes), at),
+            (Edit::Write { at, bytes }, _) if live.is_none_or(|old| old.value.tree.is_none()) => {
+                let (old, expire_at) = live.map_or((&[][..], 0), |old| (old.value.bytes, old.expire_at));
+                if is_large(old.len().max(at + bytes.len())) {
+                    let mut tree = pages::of(old);
+                    pages::write(&mut tree, at, bytes);
+                    (tree, expire_at)
+                } else if live.is_none() {
+                    self.flat.resize(at, 0);
+                    self.flat.extend_from_slice(bytes);
+                    return Edit::Put { value: Value::string(&self.flat), expire_at };
+                } else {
+                    return edit;
+                }
+            }
+            _ => return edit,
+        };
+        Edit::Put { value: Value { tree: Some(self.pages.insert(tree)), ..Value::string(&[]) }, expire_at }
+    }
+}
+
+/// The store hashes a flat value before and after an edit. Of a string in pages, it touches only the changed ones.
+#[inline]
+fn touched_bytes(old: Option<Entry<'_>>, edit: Edit<'_>) -> usize {
+    let flat = old.map_or(0, |old| old.value.bytes.len());
+    match edit {
+        Edit::Keep => 0,
+        Edit::Delete => flat,
+        Edit::Expiry(_) => 2 * flat,
+        Edit::Put { value, .. } => flat + value.bytes.len(),
+        Edit::Write { at, bytes } => {
+            let pages = if old.is_some_and(|old| old.value.tree.is_some()) { 2 * pages::PAGE_BYTES } else { 0 };
+            2 * flat + pages + at.saturating_sub(len_of(old)) + bytes.len()
         }
-        Edit::Keep | Edit::Delete | Edit::Expiry(_) => 0,
+    }
+}
+
+fn len_of(string: Option<Entry<'_>>) -> usize {
+    string.and_then(|entry| entry.value.text().ok()).unwrap_or_default().len()
+}
+
+/// Edits without a value never fail for lack of memory.
+fn growth(key: KeyRef<'_>, old: Option<Entry<'_>>, edit: Edit<'_>, each: u64, has_pages: bool) -> u64 {
+    let of_string = |len, expire_at| match has_pages && len > pages::MAX_FLAT_BYTES {
+        true => record_bytes(key.bytes.len(), 0, expire_at != 0) + pages::accounted_bytes(len),
+        false => record_bytes(key.bytes.len(), len, expire_at != 0),
     };
-    after.saturating_sub(before)
-}
-
-/// Bytes and time that a request has for its replies and its execution.
-pub(crate) struct Budget {
-    left: usize,
-    /// The client's limit. Replies beyond it are counted, but not copied.
-    room: usize,
-    /// Left for operations that take long for their size.
-    steps: usize,
-    /// Of commands on collections.
-    pub(crate) work: Work,
-}
-
-/// Some milliseconds, in which each replica does nothing else. Enough for LCS of two values with 1,024 bytes.
-const MAX_STEPS: usize = 1025 * 1025;
-
-impl Budget {
-    pub(crate) fn new(room: usize) -> Self {
-        Budget { left: MAX_REPLY_BYTES, room, steps: MAX_STEPS, work: Work::new(Work::MAX) }
-    }
-
-    /// Operations fail beyond these lower limits.
-    pub(crate) fn limited(reply_bytes: usize, work: usize) -> Self {
-        Budget { left: reply_bytes, work: Work::new(work), ..Budget::new(MAX_REPLY_BYTES) }
-    }
-
-    pub(crate) fn used(&self) -> usize {
-        MAX_REPLY_BYTES - self.left
-    }
-
-    /// The client's limit.
-    pub(crate) fn room(&self) -> usize {
-        self.room
-    }
-
-    pub(crate) fn left(&self) -> usize {
-        self.left
-    }
-
-    pub(crate) fn take(&mut self, bytes: usize) -> Result<(), OpError> {
-        self.left = self.left.checked_sub(bytes).ok_or(OpError::ReplyTooLarge)?;
-        Ok(())
-    }
-
-    /// The counted time so far, in steps of about 2 ns.
-    pub(crate) fn steps_used(&self) -> usize {
-        MAX_STEPS - self.steps + 8 * self.work.used()
-    }
-
-    /// Call this before the steps.
-    pub(crate) fn take_steps(&mut self, steps: usize) -> Result<(), OpError> {
-        self.steps = self.steps.checked_sub(steps).ok_or(OpError::TooMuchWork)?;
-        Ok(())
-    }
-
-    /// Counts bytes even beyond the limit.
-    pub(crate) fn take_found(&mut self, bytes: usize) {
-        self.left = self.left.saturating_sub(bytes);
-    }
-
-    pub(crate) fn copy(&mut self, reply: ReplyRef<'_>) -> Result<Reply, OpError> {
-        let ReplyRef::Bulk(value) = reply else { return Ok(reply.to_reply()) };
-        self.take(value.len())?;
-        let fits = self.used() <= self.room;
-        Ok(if fits { Reply::Bulk(Bytes::copy_from_slice(value)) } else { Reply::Nil })
-    }
+    let after = match edit {
+        Edit::Put { value: Value { kind: ValueType::STRING, bytes, tree: None }, expire_at } => {
+            of_string(bytes.len(), expire_at)
+        }
+        Edit::Put { value, expire_at } => entry_bytes(key, Entry { value, expire_at }),
+        Edit::Write { at, bytes } => of_string(len_of(old).max(at + bytes.len()), old.map_or(0, |old| old.expire_at)),
+        Edit::Keep | Edit::Delete | Edit::Expiry(_) => return 0,
+    };
+    (after + each).saturating_sub(old.map_or(0, |old| entry_bytes(key, old) + each))
 }

@@ -5,12 +5,12 @@ use super::expiry::{Expiry, SetExpire, Timing};
 use super::keys::Del;
 use super::state::{Budget, State};
 use super::*;
+use crate::collection::Text;
 use crate::value::{Edit, Value};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::io::Write as _;
 
-const STRING: ValueType = ValueType::STRING;
 /// Longest text of a float, as in Redis.
 const MAX_FLOAT_TEXT: usize = 5 * 1024;
 
@@ -210,8 +210,14 @@ carry_no_value! {
     Strlen, returns_value: false;
 }
 
-pub(super) fn bytes_of<'a>(entry: Option<Entry<'a>>) -> Result<Option<&'a [u8]>, OpError> {
-    entry.map(|e| e.value.of(STRING)).transpose()
+#[inline]
+pub(super) fn text_of(entry: Option<Entry<'_>>) -> Result<Option<Text<'_>>, OpError> {
+    entry.map(|entry| entry.value.text()).transpose()
+}
+
+/// The text of a number; 0 for an absent key. A string in pages is too long for one, and gives an empty text.
+pub(super) fn digits_of(entry: Option<Entry<'_>>) -> Result<&[u8], OpError> {
+    Ok(text_of(entry)?.map_or(b"0", |text| text.flat().unwrap_or_default()))
 }
 
 fn check_length(value: &[u8]) -> Result<usize, CodecError> {
@@ -228,7 +234,7 @@ pub struct Get<'a> {
 
 impl Get<'_> {
     pub(super) fn read<'e>(&self, entry: Option<Entry<'e>>) -> Result<ReplyRef<'e>, OpError> {
-        Ok(bytes_of(entry)?.map_or(ReplyRef::Nil, ReplyRef::Bulk))
+        Ok(text_of(entry)?.map_or(ReplyRef::Nil, ReplyRef::Bulk))
     }
 }
 
@@ -242,7 +248,7 @@ pub struct Strlen<'a> {
 
 impl Strlen<'_> {
     pub(super) fn read<'e>(&self, entry: Option<Entry<'e>>) -> Result<ReplyRef<'e>, OpError> {
-        Ok(ReplyRef::Int(bytes_of(entry)?.map_or(0, |bytes| bytes.len() as i64)))
+        Ok(ReplyRef::Int(text_of(entry)?.unwrap_or_default().len() as i64))
     }
 }
 
@@ -332,7 +338,11 @@ impl CompareAndSet<'_> {
         // As with SET.
         let expiry = state.time.of_value(self.expire)?;
         state.try_edit(self.key, |old| {
-            if bytes_of(old)? != self.expected {
+            let is_expected = match (text_of(old)?, self.expected) {
+                (Some(text), Some(expected)) => text.equals(expected),
+                (text, expected) => text.is_none() && expected.is_none(),
+            };
+            if !is_expected {
                 return Ok((Reply::Int(0), Edit::Keep));
             }
             Ok((Reply::Int(1), expiry.put(Value::string(self.value), old)))
@@ -414,7 +424,7 @@ impl GetEx<'_> {
         let expiry = state.time.of_value(self.expire);
         state.try_edit(self.key, |old| {
             // As in Redis, an absent key comes before an impossible expiry.
-            let Some(value) = bytes_of(old)? else { return Ok((Reply::Nil, Edit::Keep)) };
+            let Some(value) = text_of(old)? else { return Ok((Reply::Nil, Edit::Keep)) };
             let edit = match expiry? {
                 Expiry::Never if old.is_some_and(|old| old.expire_at == 0) => Edit::Keep,
                 Expiry::Never => Edit::Expiry(0),
@@ -466,19 +476,13 @@ pub struct Append<'a> {
 
 impl Append<'_> {
     pub(super) fn write(&self, state: &mut State<'_>, _: &mut Budget) -> Result<Reply, OpError> {
-        let value = self.value;
         state.try_edit(self.key, |old| {
-            let old = bytes_of(old)?;
-            let len = old.map_or(0, <[u8]>::len) + value.len();
+            let at = text_of(old)?.unwrap_or_default().len();
+            let len = at + self.value.len();
             if len > MAX_VALUE_BYTES {
                 return Err(OpError::TooLong);
             }
-            let edit = match old {
-                // Not an append: the record of an expired key may exist.
-                None => Edit::Put { value: Value::string(value), expire_at: 0 },
-                Some(_) => Edit::Append(value),
-            };
-            Ok((Reply::Int(len as i64), edit))
+            Ok((Reply::Int(len as i64), Edit::Write { at, bytes: self.value }))
         })
     }
 }
@@ -509,14 +513,13 @@ pub struct GetRange<'a> {
 
 impl GetRange<'_> {
     pub(super) fn read<'e>(&self, entry: Option<Entry<'e>>) -> Result<ReplyRef<'e>, OpError> {
-        let value = bytes_of(entry)?.unwrap_or_default();
+        let value = text_of(entry)?.unwrap_or_default();
         // As in Redis: with two negative indexes, the order is checked before they are limited to the value.
         if self.start < 0 && self.end < 0 && self.start > self.end {
-            return Ok(ReplyRef::Bulk(&[]));
+            return Ok(ReplyRef::Bulk(Text::default()));
         }
         let index = |i: i64| if i < 0 { i.saturating_add(value.len() as i64).max(0) } else { i } as usize;
-        let end = index(self.end).saturating_add(1).min(value.len());
-        Ok(ReplyRef::Bulk(value.get(index(self.start)..end).unwrap_or_default()))
+        Ok(ReplyRef::Bulk(value.part(index(self.start)..index(self.end).saturating_add(1))))
     }
 }
 
@@ -535,10 +538,8 @@ pub struct SetRange<'a> {
 
 impl SetRange<'_> {
     pub(super) fn write(&self, state: &mut State<'_>, _: &mut Budget) -> Result<Reply, OpError> {
-        let mut new = Vec::new();
-        let new = &mut new;
-        state.try_edit(self.key, move |entry| {
-            let old = bytes_of(entry)?.unwrap_or_default();
+        state.try_edit(self.key, |entry| {
+            let old = text_of(entry)?.unwrap_or_default();
             if self.value.is_empty() {
                 return Ok((Reply::Int(old.len() as i64), Edit::Keep));
             }
@@ -546,12 +547,8 @@ impl SetRange<'_> {
             if end > MAX_VALUE_BYTES as u64 {
                 return Err(OpError::TooLong);
             }
-            let (at, end) = (self.at as usize, end as usize);
-            new.reserve_exact(end.max(old.len()));
-            new.extend_from_slice(old);
-            new.resize(end.max(old.len()), 0);
-            new[at..end].copy_from_slice(self.value);
-            Ok((Reply::Int(new.len() as i64), Expiry::Keep.put(Value::string(new), entry)))
+            let len = old.len().max(end as usize);
+            Ok((Reply::Int(len as i64), Edit::Write { at: self.at as usize, bytes: self.value }))
         })
     }
 }
@@ -583,7 +580,7 @@ impl IncrBy<'_> {
         let mut text = [0u8; 20];
         let text = &mut text;
         state.try_edit(self.key, move |old| {
-            let value = bytes_of(old)?.map_or(Some(0), parse_i64).ok_or(OpError::NotInteger)?;
+            let value = parse_i64(digits_of(old)?).ok_or(OpError::NotInteger)?;
             let sum = value.checked_add(self.by).ok_or(OpError::Overflow)?;
             Ok((Reply::Int(sum), Expiry::Keep.put(Value::string(format_integer(sum, text)), old)))
         })
@@ -605,7 +602,7 @@ impl IncrByFloat<'_> {
         let mut text = String::new();
         let text = &mut text;
         state.try_edit(self.key, move |old| {
-            let value = bytes_of(old)?.map_or(Some(0.0), parse_float).ok_or(OpError::NotFloat)?;
+            let value = parse_float(digits_of(old)?).ok_or(OpError::NotFloat)?;
             let sum = value + self.by.get();
             if !sum.is_finite() {
                 return Err(OpError::NotFinite);

@@ -205,6 +205,7 @@ fn commands_on_strings_refuse_other_types() {
             time,
             limits: MemoryLimits::default(),
             position: Position { epoch: Epoch(1), index: LogIndex(1) },
+            touched: 0,
         };
         let reply = op.execute(&mut state, &mut Budget::new(100)).unwrap_or_else(Reply::Error);
         assert!(seen.is_none_or(|seen| seen == reply), "{line}: readers see something else");
@@ -234,5 +235,9 @@ fn a_released_version_gets_no_further_command() {
     for version in VERSIONS_OF_CODES.iter().copied().chain(collections::versions_of_rows()) {
         counts[version as usize - 1] += 1;
     }
-    assert_eq!(counts, [18, 2, 22, 6, 8, 141, 0], "a new command needs a version that no release has");
+    assert_eq!(
+        counts,
+        [18, 2, 22, 6, 8, 141, 0, 0],
+        "one count for each version: a new command needs an unreleased one"
+    );
 }

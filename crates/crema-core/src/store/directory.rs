@@ -233,7 +233,7 @@ mod tests {
         let hash = 0xDEAD_BEEF_0000_0001;
         for i in 0..50u8 {
             let key = [i];
-            let record = Record::created(0, &KeyRef::new(0, &key).unwrap(), Edit::Append(b"")).unwrap();
+            let record = Record::created(0, &KeyRef::new(0, &key).unwrap(), Edit::Write { at: 0, bytes: b"" }).unwrap();
             write(&d.first.records).insert(hash, record);
         }
         for _ in 0..MAX_DEPTH + 5 {

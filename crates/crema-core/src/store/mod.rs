@@ -261,11 +261,14 @@ impl TableWriter {
                         database.account(&directory, segment, None, Some(before));
                         emptied = directory.keys.load(Relaxed) == 0;
                     }
-                    Edit::Put { .. } | Edit::Append(_) | Edit::Expiry(_) => {
+                    Edit::Put { .. } | Edit::Write { .. } | Edit::Expiry(_) => {
                         let record = records.table.item_mut(index);
-                        let old = record.change(edit, parity, walk.is_some());
-                        if let (Some(walk), Some(old)) = (walk, old) {
-                            walk.displaced(old);
+                        if let Some(walk) = walk
+                            && let Some(new) = Record::edited(parity, &key, Some(record.entry()), edit)
+                        {
+                            walk.displaced(std::mem::replace(record, new));
+                        } else {
+                            record.change(edit);
                         }
                         begins_to_expire = record.expires() && !before.expires;
                         database.account(&directory, segment, Some((record, hash)), Some(before));

@@ -10,9 +10,8 @@ use crate::glob::glob_match;
 use crate::key::KeyRef;
 use crate::limits::DATABASES;
 use crate::slot::SlotRange;
-use crate::value::{Edit, Entry};
+use crate::value::{Edit, Entry, ValueType};
 use bytes::Bytes;
-use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -130,9 +129,8 @@ pub(crate) struct Overlay {
     databases: [Layer; DATABASES as usize],
     /// The number of changes so far.
     edits: u64,
-    /// Bytes of the values that were read or written so far.
-    touched: Cell<u64>,
-    /// Bytes of its own records, with those that were flushed. Their trees share most nodes with the table.
+    /// Bytes of its own records, with those that were flushed, and of new pages. Other trees share most nodes with the
+    /// table.
     held: u64,
 }
 
@@ -160,7 +158,7 @@ impl Overlay {
             let bytes = base.database(db as u8).map_or(0, |database| database.bytes.load(Relaxed));
             Layer { keys: base.len(db as u8), bytes, ..Layer::default() }
         });
-        Overlay { base, databases, edits: 0, touched: Cell::new(0), held: 0 }
+        Overlay { base, databases, edits: 0, held: 0 }
     }
 
     pub(crate) fn base(&self) -> &Table {
@@ -169,10 +167,6 @@ impl Overlay {
 
     pub(crate) fn edits(&self) -> u64 {
         self.edits
-    }
-
-    pub(crate) fn touched(&self) -> u64 {
-        self.touched.get()
     }
 
     pub(crate) fn held(&self) -> u64 {
@@ -194,7 +188,9 @@ impl Overlay {
         same_cursor.iter_mut().find(|changed| changed.record.is(&key))?.record.tree_mut()
     }
 
-    fn look<R>(&self, key: KeyRef<'_>, show: impl FnOnce(Option<Entry<'_>>) -> R) -> R {
+    /// Not inlined, to keep the code for tables small.
+    #[inline(never)]
+    fn get<R>(&self, key: KeyRef<'_>, show: impl FnOnce(Option<Entry<'_>>) -> R) -> R {
         match self.changed(key) {
             Some(changed) => show((!changed.deleted).then(|| changed.record.entry())),
             None if self.databases[usize::from(key.db)].flushed => show(None),
@@ -202,29 +198,19 @@ impl Overlay {
         }
     }
 
-    /// Not inlined, to keep the code for tables small.
-    #[inline(never)]
-    fn get<R>(&self, key: KeyRef<'_>, show: impl FnOnce(Option<Entry<'_>>) -> R) -> R {
-        self.look(key, |entry| {
-            self.touched.set(self.touched() + entry.map_or(0, |entry| entry.value.bytes.len() as u64));
-            show(entry)
-        })
-    }
-
     fn edit(&mut self, key: KeyRef<'_>, edit: Edit<'_>) {
         if edit == Edit::Keep {
             return;
         }
-        let (old_bytes, new) = self.look(key, |old| {
+        let (old_bytes, new) = self.get(key, |old| {
             let bytes = old.map(|old| super::entry_bytes(key, old));
-            (bytes, Record::edited(&key, old, edit))
+            (bytes, Record::edited(0, &key, old, edit))
         });
         if old_bytes.is_none() && new.is_none() {
             return;
         }
         let (cursor, new_bytes) = (self.cursor(key), new.as_ref().map_or(0, Record::bytes));
         self.edits += 1;
-        *self.touched.get_mut() += new.as_ref().map_or(0, Record::bytes_without_tree);
         let layer = &mut self.databases[usize::from(key.db)];
         // After its leader has stepped down, the table may change. Then the totals are wrong, but are not used.
         layer.keys = (layer.keys + u64::from(new.is_some())).saturating_sub(old_bytes.is_some().into());
@@ -234,6 +220,10 @@ impl Overlay {
         let replaced = same_cursor.extract_if(.., |changed| changed.record.is(&key)).next();
         self.held = self.held + new.record.bytes_without_tree()
             - replaced.map_or(0, |changed| changed.record.bytes_without_tree());
+        if new.record.tree().is_some() && new.record.entry().value.kind == ValueType::STRING {
+            let shared = if matches!(edit, Edit::Put { .. }) { 0 } else { old_bytes.unwrap_or(0) };
+            self.held += new_bytes.saturating_sub(shared);
+        }
         same_cursor.push(new);
     }
 

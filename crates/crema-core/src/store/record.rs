@@ -1,6 +1,6 @@
 //! The bytes of a record, and the memory that it counts for.
 
-use crate::collection::{self, Trailer, Tree};
+use crate::collection::{self, Trailer, Tree, pages};
 use crate::key::KeyRef;
 use crate::limits::{DATABASES, MAX_VALUE_BYTES};
 use crate::value::{Edit, Entry, Value, ValueType};
@@ -63,11 +63,11 @@ impl Record {
     const COLLECTION: u8 = 0x10;
     const DATABASE: u8 = 0x0F;
 
-    /// `tail` follows the value's bytes. Keys are limited when parsed, so their length fits 16 bits.
-    fn new(parity: u8, db: u8, key: &[u8], value: Value<'_>, tail: &[u8], expire_at: u64) -> Self {
+    /// Keys are limited when parsed, so their length fits 16 bits.
+    fn new(parity: u8, db: u8, key: &[u8], value: Value<'_>, expire_at: u64) -> Self {
         let flags = parity | Self::type_bits(value.kind) | db;
         let head = Self::head_len(expire_at != 0);
-        let mut data = Vec::with_capacity(head + key.len() + value.bytes.len() + tail.len());
+        let mut data = Vec::with_capacity(head + key.len() + value.bytes.len());
         data.push(if expire_at == 0 { flags } else { flags | Self::EXPIRES });
         data.extend_from_slice(&(key.len() as u16).to_le_bytes());
         if expire_at != 0 {
@@ -75,7 +75,6 @@ impl Record {
         }
         data.extend_from_slice(key);
         data.extend_from_slice(value.bytes);
-        data.extend_from_slice(tail);
         Record(match value.tree {
             None => Body::Flat(data.into_boxed_slice()),
             Some(tree) => Body::WithTree(Box::new((data.into_boxed_slice(), tree.clone()))),
@@ -85,25 +84,33 @@ impl Record {
     /// The record that an edit of an absent key creates.
     pub(super) fn created(parity: u8, key: &KeyRef<'_>, edit: Edit<'_>) -> Option<Self> {
         match edit {
-            Edit::Put { value, expire_at } => Some(Record::new(parity, key.db, key.bytes, value, &[], expire_at)),
-            Edit::Append(value) => Some(Record::new(parity, key.db, key.bytes, Value::string(value), &[], 0)),
+            Edit::Put { value, expire_at } => Some(Record::new(parity, key.db, key.bytes, value, expire_at)),
+            Edit::Write { at, bytes } => {
+                let mut record = Record::new(parity, key.db, key.bytes, Value::string(&[]), 0);
+                record.write(at, bytes);
+                Some(record)
+            }
             Edit::Keep | Edit::Delete | Edit::Expiry(_) => None,
         }
     }
 
     /// A new record with the result of an edit; `None` if the key is absent afterwards.
-    pub(super) fn edited(key: &KeyRef<'_>, old: Option<Entry<'_>>, edit: Edit<'_>) -> Option<Self> {
-        let (old, tail, expire_at) = match (old, edit) {
-            (Some(old), Edit::Keep) => (old, &[][..], old.expire_at),
-            (Some(old), Edit::Append(tail)) => (old, tail, old.expire_at),
-            (Some(old), Edit::Expiry(at)) => (old, &[][..], at),
-            _ => return Record::created(0, key, edit),
-        };
-        Some(Record::new(0, key.db, key.bytes, old.value, tail, expire_at))
+    pub(super) fn edited(parity: u8, key: &KeyRef<'_>, old: Option<Entry<'_>>, edit: Edit<'_>) -> Option<Self> {
+        let copy = |old: Entry<'_>, expire_at| Record::new(parity, key.db, key.bytes, old.value, expire_at);
+        match (old, edit) {
+            (Some(old), Edit::Keep) => Some(copy(old, old.expire_at)),
+            (Some(old), Edit::Expiry(at)) => Some(copy(old, at)),
+            (Some(old), Edit::Write { at, bytes }) => {
+                let mut record = copy(old, old.expire_at);
+                record.write(at, bytes);
+                Some(record)
+            }
+            _ => Record::created(parity, key, edit),
+        }
     }
 
     pub(super) fn without_value(key: &KeyRef<'_>) -> Self {
-        Record::new(0, key.db, key.bytes, Value::string(&[]), &[], 0)
+        Record::new(0, key.db, key.bytes, Value::string(&[]), 0)
     }
 
     pub(super) fn db(&self) -> u8 {
@@ -169,24 +176,32 @@ impl Record {
         self.db() == key.db && self.key() == key.bytes
     }
 
-    /// Changes value or expiry. Returns the old record if a new one replaces it: with `keep_old` always.
-    pub(super) fn change(&mut self, edit: Edit<'_>, parity: u8, keep_old: bool) -> Option<Record> {
-        let new = |value, tail, expire_at| Record::new(parity, self.db(), self.key(), value, tail, expire_at);
-        let new = match edit {
-            Edit::Put { value, expire_at } if keep_old => new(value, &[], expire_at),
-            Edit::Expiry(at) if keep_old => new(self.entry().value, &[], at),
-            Edit::Append(tail) => new(self.entry().value, tail, self.expire_at()),
-            Edit::Put { value, expire_at } => {
-                self.replace(value, expire_at);
-                return None;
+    /// Changes value or expiry.
+    pub(super) fn change(&mut self, edit: Edit<'_>) {
+        match edit {
+            Edit::Put { value, expire_at } => self.replace(value, expire_at),
+            Edit::Write { at, bytes } => self.write(at, bytes),
+            Edit::Expiry(at) => self.set_expiry(at),
+            Edit::Keep | Edit::Delete => {}
+        }
+    }
+
+    fn write(&mut self, at: usize, bytes: &[u8]) {
+        let start = self.value_at() + at;
+        match &mut self.0 {
+            Body::WithTree(both) => pages::write(&mut both.1, at, bytes),
+            Body::Flat(data) => {
+                let end = start + bytes.len();
+                if end > data.len() {
+                    // A new allocation, because one that grows in place may be larger than it is accounted.
+                    let mut longer = Vec::with_capacity(end);
+                    longer.extend_from_slice(data);
+                    longer.resize(end, 0);
+                    *data = longer.into_boxed_slice();
+                }
+                data[start..end].copy_from_slice(bytes);
             }
-            Edit::Expiry(at) => {
-                self.set_expiry(at);
-                return None;
-            }
-            Edit::Keep | Edit::Delete => return None,
-        };
-        Some(std::mem::replace(self, new))
+        }
     }
 
     /// Works in place if the size stays the same.
@@ -201,7 +216,7 @@ impl Record {
             self.0[at..].copy_from_slice(value.bytes);
             self.write_expiry(expire_at);
         } else {
-            *self = Record::new(self.parity(), self.db(), self.key(), value, &[], expire_at);
+            *self = Record::new(self.parity(), self.db(), self.key(), value, expire_at);
         }
     }
 
@@ -209,7 +224,7 @@ impl Record {
         if self.expires() == (expire_at != 0) {
             self.write_expiry(expire_at);
         } else {
-            *self = Record::new(self.parity(), self.db(), self.key(), self.entry().value, &[], expire_at);
+            *self = Record::new(self.parity(), self.db(), self.key(), self.entry().value, expire_at);
         }
     }
 
@@ -329,7 +344,9 @@ impl<'a> RecordBytes<'a> {
         let key = KeyRef::new(flags & Record::DATABASE, key)?;
         let value = Value { kind: Record::kind(*flags, bytes)?, bytes, tree };
         let is_valid = match value.kind {
-            ValueType::STRING => bytes.len() <= MAX_VALUE_BYTES && tree.is_none(),
+            ValueType::STRING => {
+                tree.map_or(bytes.len() <= MAX_VALUE_BYTES, |tree| bytes.is_empty() && pages::are_well_formed(tree))
+            }
             _ => collection::is_well_formed(bytes, tree),
         };
         is_valid.then_some(RecordView { key, value, expire_at })
@@ -344,7 +361,7 @@ mod tests {
     fn records_return_their_contents() {
         for expire_at in [0, 1, u64::MAX] {
             for key in [&b""[..], b"k", &[7; 65_535]] {
-                let mut r = Record::new(Record::PARITY, 15, key, Value::string(b"va"), b"lue", expire_at);
+                let mut r = Record::new(Record::PARITY, 15, key, Value::string(b"value"), expire_at);
                 assert_eq!((r.db(), r.key(), r.value(), r.expire_at()), (15, key, &b"value"[..], expire_at));
                 assert_eq!(r.bytes(), record_bytes(key.len(), 5, expire_at != 0));
                 for (value, at) in
@@ -366,7 +383,7 @@ mod tests {
     #[test]
     fn a_record_costs_one_pointer_in_the_table() {
         assert_eq!(size_of::<Record>(), 16);
-        assert_eq!(Record::new(0, 0, &[0; 16], Value::string(&[0; 128]), &[], 0).0.len(), 16 + 128 + 3);
+        assert_eq!(Record::new(0, 0, &[0; 16], Value::string(&[0; 128]), 0).0.len(), 16 + 128 + 3);
     }
 
     #[test]

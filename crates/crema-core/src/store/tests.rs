@@ -74,10 +74,10 @@ fn edits_change_value_and_expiry() {
         w.edit(k, |e| (assert_eq!(e, None), edit));
         assert_eq!((get(w.table(), k), w.table().keys()), (None, 0));
     }
-    w.edit(k, |_| ((), Edit::Append(b"ab")));
+    w.edit(k, |_| ((), Edit::Write { at: 0, bytes: b"ab" }));
     assert_eq!(get(w.table(), k), Some((b"ab".to_vec(), 0)));
     w.edit(k, |_| ((), Edit::Expiry(9)));
-    w.edit(k, |_| ((), Edit::Append(b"cd")));
+    w.edit(k, |_| ((), Edit::Write { at: 2, bytes: b"cd" }));
     assert_eq!(
         w.edit(k, |e| (e.map(|e| (e.value.bytes.to_vec(), e.expire_at)), Edit::Keep)),
         Some((b"abcd".to_vec(), 9))

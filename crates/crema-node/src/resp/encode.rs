@@ -1,6 +1,7 @@
 //! Writes replies in RESP2 or RESP3. The protocols differ in nulls, maps, sets and verbatim strings.
 
 use bytes::{BufMut, BytesMut};
+use crema_core::collection::Text;
 use crema_core::command::collections::Line;
 use crema_core::command::{Format, parse_i64, type_name};
 use crema_core::reply::ReplyRef;
@@ -140,7 +141,7 @@ pub(crate) fn reply(out: &mut BytesMut, proto: Proto, reply: &Reply, format: For
         Reply::Encoded(encoded) => Ok(ReplyRef::Encoded(encoded)),
         Reply::Nil => Ok(ReplyRef::Nil),
         Reply::Int(n) => Ok(ReplyRef::Int(*n)),
-        Reply::Bulk(bytes) => Ok(ReplyRef::Bulk(bytes)),
+        Reply::Bulk(bytes) => Ok(ReplyRef::Bulk(Text::Flat(bytes))),
         Reply::Type(kind) => Ok(ReplyRef::Type(*kind)),
         Reply::Error(e) => Err(*e),
     };
@@ -199,9 +200,14 @@ pub(crate) fn reply_ref(
             int(out, (ms.saturating_add(500) / 1000).max(1));
         }
         Ok(ReplyRef::Int(n)) => int(out, n),
-        Ok(ReplyRef::Bulk(text)) if format == Format::Numbers => numbers(out, proto, text),
-        Ok(ReplyRef::Bulk(text)) if format == Format::Matches => matches(out, proto, text),
-        Ok(ReplyRef::Bulk(bytes)) => bulk(out, bytes),
+        Ok(ReplyRef::Bulk(text)) if format == Format::Numbers => numbers(out, proto, &text.bytes()),
+        Ok(ReplyRef::Bulk(text)) if format == Format::Matches => matches(out, proto, &text.bytes()),
+        Ok(ReplyRef::Bulk(Text::Flat(bytes))) => bulk(out, bytes),
+        Ok(ReplyRef::Bulk(text)) => {
+            bulk_head(out, text.len());
+            out.reserve(text.len() + 2);
+            text.chunks().chain([&b"\r\n"[..]]).for_each(|chunk| out.put_slice(chunk));
+        }
         Ok(ReplyRef::Type(kind)) => simple(out, type_name(kind).unwrap_or("unknown")),
         Ok(ReplyRef::Encoded(encoded)) => out.put_slice(encoded),
         Err(e) if becomes_nil(&e, name) => nil(out, proto),

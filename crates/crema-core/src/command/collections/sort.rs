@@ -274,7 +274,7 @@ fn read_value(key: &[u8], field: Option<&[u8]>, db: &Reading<'_>, work: &mut Wor
     work.visit((key.len() + field.map_or(0, <[u8]>::len)) * BYTE_WEIGHT)?;
     match field {
         _ if key.len() > MAX_KEY_BYTES => Ok(None),
-        None => db.entry(key, |entry| entry.map(|entry| Ok(entry.value.of(ValueType::STRING)?.to_vec())).transpose()),
+        None => db.entry(key, |entry| entry.map(|entry| Ok(entry.value.text()?.bytes().into_owned())).transpose()),
         Some(field) => {
             let fields = db.get(key, ValueType::HASH)?;
             hash::count_searches(work, &fields, 1)?;
