@@ -30,7 +30,7 @@ use crate::time::WallTime;
 use crate::wire::put_varint;
 use bytes::{Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
-use std::cell::{Cell, Ref, RefCell};
+use std::cell::{Ref, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering::Relaxed};
@@ -137,8 +137,15 @@ pub struct JobResult {
 
 /// Why a request with scripts has no effects.
 enum Unfinished {
-    Failed(OpError),
+    /// With this error as its reply.
+    Failed(Reply),
     NeedsBytes(u64),
+}
+
+impl From<OpError> for Unfinished {
+    fn from(error: OpError) -> Self {
+        Unfinished::Failed(Reply::Error(error))
+    }
 }
 
 impl Job {
@@ -163,7 +170,7 @@ impl Job {
             max_work: 0,
             random_calls: 0,
         };
-        let draft = Rc::new(Draft { state: state.into(), time, limits, position, stop, exceeded: Cell::new(None) });
+        let draft = Rc::new(Draft { state: state.into(), time, limits, position, stop, exceeded: RefCell::new(None) });
         let mut runner = Runner { engine, draft: &draft, block: Vec::new(), reply: BytesMut::new() };
         let mut entry = EntryBuilder::new(time.log_time, time.wall_offset);
         let (used, mut grows_bytes, mut needs_bytes) = (draft.used(), 0, 0);
@@ -177,7 +184,7 @@ impl Job {
             }
             let foreign = || !ops.iter().all(|op| op.belongs_to(draft.state.borrow().overlay.base()));
             if let Some(error) = request.refusal.or_else(|| foreign().then(|| draft.wrong_slot())) {
-                entry.push(request.tag, &refusal(draft.range(), error));
+                entry.push(request.tag, &refusal(draft.range(), &Reply::Error(error)));
                 continue;
             }
             // `StateMachine::job` has checked the watch of the first request.
@@ -202,8 +209,12 @@ impl Job {
                     break;
                 }
                 Err(unfinished) => {
-                    let error = if let Unfinished::Failed(error) = unfinished { error } else { OpError::OutOfMemory };
-                    entry.push(request.tag, &refusal(draft.range(), error));
+                    let error = if let Unfinished::Failed(error) = unfinished {
+                        error
+                    } else {
+                        Reply::Error(OpError::OutOfMemory)
+                    };
+                    entry.push(request.tag, &refusal(draft.range(), &error));
                     exact = false;
                 }
             }
@@ -213,10 +224,15 @@ impl Job {
 }
 
 /// The ops block of a request that fails.
-fn refusal(range: SlotRange, error: OpError) -> Vec<u8> {
-    let mut block = Vec::new();
+fn refusal(range: SlotRange, error: &Reply) -> Vec<u8> {
+    let (mut block, slot) = (Vec::new(), Slot(range.start));
     put_varint(&mut block, 1);
-    Op::from(Refuse { slot: Slot(range.start), error }).encode(&mut block);
+    let op = match error {
+        Reply::Encoded(reply) => Op::from(ScriptEffects { slot, writes: &[], reply }),
+        Reply::Error(error) => Op::from(Refuse { slot, error: *error }),
+        _ => Op::from(Refuse { slot, error: OpError::EngineFailed }),
+    };
+    op.encode(&mut block);
     block
 }
 
@@ -235,40 +251,44 @@ impl Runner<'_> {
         self.block.clear();
         put_varint(&mut self.block, ops.len() as u64);
         draft.allow_work(Work::MAX);
-        let (used_at_start, mut budget, mut scans) = (draft.used(), Budget::new(0), 0);
+        let (used_at_start, mut budget, mut scans) = (draft.used(), Budget::of_request(MAX_REPLY_BYTES), 0);
         for op in ops.iter() {
+            budget.check_work()?;
+            let used = draft.used();
             if let Op::RunScript(script) = op {
-                let used = draft.used();
-                self.run_script(script).map_err(Unfinished::Failed)?;
+                self.run_script(script)?;
                 budget.take_found(self.reply.len());
+                budget.add_reply(Reply::Ok.size() + self.reply.len())?;
                 if draft.used() > used.max(draft.limits.most()) {
                     return Err(Unfinished::NeedsBytes(draft.used().saturating_sub(used_at_start).max(1)));
                 }
             } else {
                 scans += usize::from(matches!(op, Op::Scan(_) | Op::ScanType(_)));
-                draft.perform(op, draft.limits, &mut budget);
+                let (reply, _) = draft.perform(op, draft.limits, &mut budget);
+                budget.within_limits(&op, reply).map_err(Unfinished::Failed)?;
                 op.encode(&mut self.block);
             }
-            // SCAN can return more keys in `apply` than here. Near the limit of replies, a write could then fail only there.
+            // SCAN can return more keys in `apply` than here. Near a limit, the request could then fail only there.
             if scans > 0 && budget.left() < MAX_VALUE_BYTES + scans * (SCAN_BYTES + MAX_KEY_BYTES) {
-                return Err(Unfinished::Failed(OpError::ReplyTooLarge));
+                return Err(OpError::ReplyTooLarge.into());
             }
             if self.block.len() > MAX_REQUEST_BYTES {
-                return Err(Unfinished::Failed(OpError::ScriptWritesTooMuch));
+                return Err(OpError::ScriptWritesTooMuch.into());
             }
-            draft.failure().map_or(Ok(()), |error| Err(Unfinished::Failed(error)))?;
+            draft.check().map_err(Unfinished::Failed)?;
         }
         Ok(())
     }
 
-    fn run_script(&mut self, script: RunScript<'_>) -> Result<(), OpError> {
+    fn run_script(&mut self, script: RunScript<'_>) -> Result<(), Unfinished> {
         self.reply.clear();
         self.draft.state.borrow_mut().writes.clear();
         let result = self.engine.run(script, self.draft, &mut self.reply);
         // The engine does not know why it had to stop.
-        self.draft.failure().map_or(result, Err)?;
+        self.draft.check().map_err(Unfinished::Failed)?;
+        result?;
         if self.reply.len() > MAX_VALUE_BYTES {
-            return Err(OpError::ReplyTooLarge);
+            return Err(OpError::ReplyTooLarge.into());
         }
         let writes = &self.draft.state.borrow().writes;
         let slot = script.slot.unwrap_or(Slot(self.draft.range().start));
@@ -284,8 +304,8 @@ pub struct Draft {
     limits: MemoryLimits,
     position: Position,
     stop: StopSignal,
-    /// The limit that a request has exceeded. The draft is useless from then on.
-    exceeded: Cell<Option<OpError>>,
+    /// The error of the limit that a request has reached. The draft is useless from then on.
+    exceeded: RefCell<Option<Reply>>,
 }
 
 struct DraftState {
@@ -300,23 +320,22 @@ struct DraftState {
 }
 
 impl Draft {
-    /// Executes an operation of a script. Keys of other shards give [`OpError::WrongSlot`].
+    /// Executes an operation of a script. Keys of other shards give [`OpError::WrongSlot`]. A limit ends the script.
     pub fn execute(&self, op: Op<'_>) -> Reply {
-        if let Some(error) = self.failure() {
-            return Reply::Error(error);
+        if let Err(error) = self.check() {
+            return error;
         }
         // Each replica would stop at such an operation.
         if op.check().is_err() {
-            return Reply::Error(OpError::TooLong);
+            return self.refuse(Reply::Error(OpError::TooLong));
         }
         if !op.belongs_to(self.state.borrow().overlay.base()) {
             return Reply::Error(self.wrong_slot());
         }
         let hidden = planted(Mutant::HalfAScript) && matches!(op, Op::Set(_)) && !self.state.borrow().writes.is_empty();
-        let (reply, changed) = match hidden {
-            true => (Reply::Ok, true),
-            false => self.perform(op, MemoryLimits::default(), &mut Budget::new(MAX_REPLY_BYTES)),
-        };
+        let mut budget = Budget::of_request(MAX_REPLY_BYTES);
+        let (reply, changed) =
+            if hidden { (Reply::Ok, true) } else { self.perform(op, MemoryLimits::default(), &mut budget) };
         if changed {
             let writes = &mut self.state.borrow_mut().writes;
             op.encode(writes);
@@ -324,17 +343,22 @@ impl Draft {
                 self.exceed_limit();
             }
         }
-        reply
+        budget.within_limits(&op, reply).unwrap_or_else(|error| self.refuse(error))
+    }
+
+    /// Ends the script because of a limit. Its request changes nothing, and gets this error, which is also returned.
+    pub fn refuse(&self, error: Reply) -> Reply {
+        self.exceeded.borrow_mut().get_or_insert(error).clone()
     }
 
     /// Ends the script because it writes or publishes too much.
     pub fn exceed_limit(&self) {
-        self.exceeded.set(Some(OpError::ScriptWritesTooMuch));
+        self.refuse(Reply::Error(OpError::ScriptWritesTooMuch));
     }
 
     /// Whether the script must end at once.
     pub fn must_stop(&self) -> bool {
-        self.failure().is_some()
+        self.check().is_err()
     }
 
     /// The loaded scripts and functions. Drop the result before the next operation.
@@ -367,8 +391,10 @@ impl Draft {
         self.state.borrow().overlay.base().range()
     }
 
-    fn failure(&self) -> Option<OpError> {
-        self.stop.get().and_then(Stop::error).or(self.exceeded.get())
+    /// Fails with the reply of a request that must end.
+    fn check(&self) -> Result<(), Reply> {
+        let stopped = self.stop.get().and_then(Stop::error).map(Reply::Error);
+        stopped.or_else(|| self.exceeded.borrow().clone()).map_or(Ok(()), Err)
     }
 
     fn wrong_slot(&self) -> OpError {
@@ -391,13 +417,15 @@ impl Draft {
             return true;
         }
         self.state.borrow_mut().max_work = TARGET_WORK;
-        let mut budget = Budget::new(0);
+        let mut budget = Budget::of_request(MAX_REPLY_BYTES);
         ops.iter().all(|op| {
-            if op.depends_on_waiters() {
+            if op.depends_on_waiters() || budget.check_work().is_err() {
                 return false;
             }
-            self.perform(op, self.limits, &mut budget);
-            !matches!(op, Op::Scan(_) | Op::ScanType(_)) && self.exceeded.get().is_none()
+            let (reply, _) = self.perform(op, self.limits, &mut budget);
+            // The draft cannot undo a request.
+            let is_complete = budget.within_limits(&op, reply).is_ok() && self.exceeded.borrow().is_none();
+            is_complete && !matches!(op, Op::Scan(_) | Op::ScanType(_))
         })
     }
 

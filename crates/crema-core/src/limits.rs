@@ -1,5 +1,6 @@
 //! The limits of the data path, checked before memory is allocated.
 
+use crate::command::collections::Work;
 use serde::{Deserialize, Serialize};
 
 /// Longest key in bytes.
@@ -12,8 +13,8 @@ pub const DATABASES: u8 = 16;
 pub const MAX_OPS_PER_REQUEST: usize = 16 * 1024;
 /// Most bytes of one encoded request: room for a value of the largest size.
 pub const MAX_REQUEST_BYTES: usize = 16 * 1024 * 1024;
-/// Most bytes of values and keys in the replies of one request, which may name a large value thousands of times. An
-/// operation beyond it fails with [`crate::OpError::ReplyTooLarge`] and changes nothing.
+/// Most bytes of values and keys in the replies of one request, which may name a large value thousands of times. A
+/// request beyond it fails with [`crate::OpError::ReplyTooLarge`] and changes nothing.
 pub const MAX_REPLY_BYTES: usize = MAX_REQUEST_BYTES;
 /// Size at which an entry is closed. A larger request gets its own entry.
 pub const TARGET_ENTRY_BYTES: usize = 256 * 1024;
@@ -27,6 +28,26 @@ pub const MAX_SESSIONS: usize = 1024;
 pub const MAX_SCAN_COUNT: u32 = 10_000;
 /// Most records that one entry removes.
 pub const MAX_VICTIMS: usize = 4096;
+
+/// The limits of a request in a log entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RequestLimits {
+    /// See [`MAX_REPLY_BYTES`].
+    pub reply_bytes: usize,
+    /// In units of about 16 ns.
+    pub work: usize,
+}
+
+impl RequestLimits {
+    /// Those of a released program.
+    pub const REAL: RequestLimits = RequestLimits { reply_bytes: MAX_REPLY_BYTES, work: Work::MAX };
+
+    /// The simulator has small ones, see [`crate::mutant`].
+    #[inline]
+    pub(crate) fn in_force() -> RequestLimits {
+        crate::mutant::request_limits()
+    }
+}
 
 /// The memory limits of a shard. They are set through the log, so all replicas decide alike.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -3,6 +3,8 @@
 //! They exist only with the feature `mutants`, which only the test package enables. Without it, [`planted`] is always
 //! `false`.
 
+use crate::limits::RequestLimits;
+
 /// A planted fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Mutant {
@@ -78,11 +80,13 @@ pub enum Mutant {
     DeadNodeLosesJob,
     /// A timeout also removes a waiter that was served.
     TimeoutLosesJob,
+    /// A request continues after an operation has reached a limit.
+    HalfATransaction,
 }
 
 impl Mutant {
     /// All faults.
-    pub const ALL: [Mutant; 36] = [
+    pub const ALL: [Mutant; 37] = [
         Mutant::AckBeforeApply,
         Mutant::ReusedReadContext,
         Mutant::PersistAfterSend,
@@ -119,6 +123,7 @@ impl Mutant {
         Mutant::DisconnectLosesJob,
         Mutant::DeadNodeLosesJob,
         Mutant::TimeoutLosesJob,
+        Mutant::HalfATransaction,
     ];
 }
 
@@ -133,14 +138,20 @@ pub const fn planted(_: Mutant) -> bool {
 #[inline(always)]
 pub(crate) const fn between_keys() {}
 
+#[cfg(not(feature = "mutants"))]
+#[inline(always)]
+pub(crate) const fn request_limits() -> RequestLimits {
+    RequestLimits::REAL
+}
+
 #[cfg(feature = "mutants")]
-pub(crate) use switch::between_keys;
+pub(crate) use switch::{between_keys, request_limits};
 #[cfg(feature = "mutants")]
-pub use switch::{on_between_keys, plant, planted};
+pub use switch::{on_between_keys, plant, planted, set_request_limits};
 
 #[cfg(feature = "mutants")]
 mod switch {
-    use super::Mutant;
+    use super::{Mutant, RequestLimits};
     use std::cell::{Cell, RefCell};
 
     type Hook = Box<dyn FnMut()>;
@@ -148,6 +159,16 @@ mod switch {
     thread_local! {
         static PLANTED: Cell<Option<Mutant>> = const { Cell::new(None) };
         static HOOK: RefCell<Option<Hook>> = const { RefCell::new(None) };
+        static LIMITS: Cell<RequestLimits> = const { Cell::new(RequestLimits::REAL) };
+    }
+
+    /// Lets small requests reach the limits, on this thread.
+    pub fn set_request_limits(limits: RequestLimits) {
+        LIMITS.set(limits);
+    }
+
+    pub(crate) fn request_limits() -> RequestLimits {
+        LIMITS.get()
     }
 
     /// Whether the fault is planted on this thread.

@@ -10,7 +10,7 @@
 //! reader has expired for all later ones.
 
 use crate::changes::{Event, Events, Position};
-use crate::codec::{EntryBody, Ops, OpsRef, Request, Victims, decode_entry};
+use crate::codec::{EntryBody, OpsRef, Victims, decode_entry};
 use crate::collection::Garbage;
 use crate::command::blocking::serving;
 use crate::command::collections::Work;
@@ -23,11 +23,11 @@ use crate::ids::{Epoch, LogIndex};
 use crate::job::{Job, JobRequest, StopSignal};
 use crate::key::Victim;
 use crate::limits::{MAX_REPLY_BYTES, MemoryLimits};
-use crate::mutant::{self, Mutant, planted};
+use crate::mutant::{Mutant, planted};
 use crate::published::Published;
 use crate::reply::{Outcome, Reply};
-use crate::session::{Sessions, Verdict};
-use crate::slot::{Slot, SlotRange};
+use crate::session::Sessions;
+use crate::slot::SlotRange;
 use crate::snapshot::{DIGESTS_KEPT, Head, Restore, Snapshot, SnapshotStep};
 use crate::store::{Reader, Table, TableWriter, Writer};
 use crate::time::{LogTime, has_expired};
@@ -39,11 +39,8 @@ use bytes::Bytes;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// Most bytes of replies of one entry. Requests that might exceed it are not executed, and their gateways send them
-/// again.
-const ENTRY_REPLY_BYTES: usize = 4 * MAX_REPLY_BYTES;
-/// Work counts as so many bytes of replies. So an entry starts no request after about 20 ms of it.
-const REPLY_BYTES_PER_WORK: usize = 40;
+mod requests;
+
 /// Most expired fields of hashes that one entry removes.
 const MAX_EXPIRED_FIELDS: usize = 2048;
 /// A restored collection is often so many times larger than its payload, which is packed and has no index.
@@ -178,30 +175,10 @@ impl StateMachine {
             self.published.set_log_time(self.log_time);
             self.extras.changes.begin(index, self.log_time);
             self.extras.watches.remove_old(self.log_time);
-            let mut serving = Work::new(serving::ENTRY_WORK);
             match entry.body {
                 EntryBody::Batch(requests) => {
                     self.wall_offset = entry.wall_offset;
-                    result.outcomes.reserve_exact(requests.len());
-                    if requests.len() > 1 {
-                        let keys = requests.iter().flat_map(|r| r.ops.iter()).filter_map(|op| op.key());
-                        keys.for_each(|key| self.table.table().touch(key));
-                    }
-                    let mut room = ENTRY_REPLY_BYTES;
-                    for Request { tag, ops } in requests {
-                        result.outcomes.push(match self.sessions.judge(tag, index) {
-                            Verdict::Execute if room < MAX_REPLY_BYTES => Outcome::Gap,
-                            Verdict::Execute => {
-                                let reply = self.execute(index, ops, &mut room, &mut serving);
-                                self.sessions.executed(tag, first_slot(ops), &reply);
-                                Outcome::Reply(reply)
-                            }
-                            Verdict::Again(reply) => Outcome::Reply(reply),
-                            Verdict::Gap => Outcome::Gap,
-                            Verdict::Unknown => Outcome::Unknown,
-                            Verdict::NoSession => Outcome::NoSession,
-                        });
-                    }
+                    self.apply_requests(index, requests, &mut result);
                 }
                 EntryBody::OpenSession { gateway } => {
                     let id = self.sessions.open(gateway, index);
@@ -209,6 +186,7 @@ impl StateMachine {
                 }
                 EntryBody::Advance => {}
                 EntryBody::ServeWaiters(ended) => self.together(true, |m| {
+                    let mut serving = Work::new(serving::ENTRY_WORK);
                     let state = &mut m.state(index, m.time(), Events::default());
                     if let Some(leases) = ended {
                         serving::end_leases(leases, state, &mut serving);
@@ -361,57 +339,6 @@ impl StateMachine {
             position: Position { epoch: self.epoch, index: self.applied },
             stop: StopSignal::default(),
         }
-    }
-
-    /// As in a Redis transaction, a failed operation does not undo the others. If the shard lacks a slot of any
-    /// operation, it executes none.
-    fn execute(&mut self, index: LogIndex, ops: Ops<'_>, room: &mut usize, serving: &mut Work) -> Reply {
-        if !self.owns_all(ops.iter()) {
-            return self.wrong_slot();
-        }
-        let mut budget = Budget::new(MAX_REPLY_BYTES);
-        let serves = !self.waiters().is_empty() && self.may_wake_waiters(ops);
-        let in_steps = match ops {
-            Ops::One(op) => op.writes_in_steps(),
-            Ops::Several(ops) => ops.is_write(),
-        };
-        let reply = self.together(serves || in_steps, |m| {
-            let reply = m.execute_within(index, ops, &mut budget);
-            if serves {
-                serving::serve(&mut m.state(index, m.time(), Events::default()), serving);
-            }
-            reply
-        });
-        let work = if self.version().at_least(8) { budget.all_work() } else { budget.work.used() };
-        *room = room.saturating_sub(budget.used() + work * REPLY_BYTES_PER_WORK);
-        reply
-    }
-
-    /// Most writes have one key without waiters. They need not hide their change from readers.
-    fn may_wake_waiters(&self, ops: Ops<'_>) -> bool {
-        let key = if let Ops::One(op) = ops { op.key() } else { None };
-        key.is_none_or(|key| self.waiters().wait_for(key.db, key.bytes))
-    }
-
-    fn execute_within(&mut self, index: LogIndex, ops: Ops<'_>, budget: &mut Budget) -> Reply {
-        let time = self.time();
-        let mut one = |m: &mut Self, op: Op<'_>| {
-            let events = if m.extras.changes.recording() { op.events() } else { Events::default() };
-            op.execute(&mut m.state(index, time, events), budget).unwrap_or_else(Reply::Error)
-        };
-        let ops = match ops {
-            Ops::One(op) => return one(self, op),
-            Ops::Several(ops) => ops,
-        };
-        let mut replies = Vec::with_capacity(ops.len());
-        for op in ops.iter() {
-            match one(self, op) {
-                failed @ Reply::Error(OpError::WatchedKeyChanged) if replies.is_empty() => return failed,
-                reply => replies.push(reply),
-            }
-            mutant::between_keys();
-        }
-        Reply::Array(replies)
     }
 
     /// Makes a change of several keys visible to readers at once.
@@ -775,11 +702,6 @@ impl Restore {
         }
         Ok(machine)
     }
-}
-
-/// A kept reply belongs to the slot of the first key.
-fn first_slot(ops: Ops<'_>) -> Option<Slot> {
-    ops.iter().find_map(|op| op.key()).map(|k| k.slot)
 }
 
 #[cfg(test)]

@@ -30,7 +30,7 @@ const fn hunt(mutant: Mutant, name: &'static str, within: u64) -> Hunt {
 }
 
 /// The limits are several times the observed numbers.
-pub const HUNTS: [Hunt; 36] = [
+pub const HUNTS: [Hunt; 37] = [
     hunt(Mutant::AckBeforeApply, "ack-before-apply", 20),
     Hunt {
         reads: Some(ReadMode::ReadIndex),
@@ -85,6 +85,7 @@ pub const HUNTS: [Hunt; 36] = [
         ..hunt(Mutant::DeadNodeLosesJob, "dead-node-loses-job", 20)
     },
     Hunt { collections: true, ..hunt(Mutant::TimeoutLosesJob, "timeout-loses-job", 40) },
+    hunt(Mutant::HalfATransaction, "half-a-transaction", 40),
 ];
 
 /// Its command-line name.

@@ -46,7 +46,8 @@ const fn row(
     Spec::new(super::Cmd::Bits(cmd), name, arity, flags, since, summary).group("bitmap").keyed(1, 1, 1)
 }
 
-const NO_BIT: Refused = Cow::Borrowed("bit is not an integer or out of range");
+const NO_OFFSET: &str = "bit offset is not an integer or out of range";
+const NO_BIT: Refused = Refused::new("bit is not an integer or out of range");
 
 pub(super) fn parse<'a>(cmd: Cmd, call: &Call<'a>) -> Result<Parsed<'a>, Refused> {
     let args = call.args;
@@ -92,7 +93,11 @@ fn offset(text: &[u8], width: Option<u8>) -> Result<u64, Refused> {
         _ => (text, 1),
     };
     let at = parse_i64(digits).and_then(|at| u64::try_from(at).ok()?.checked_mul(factor));
-    at.filter(|at| *at < MAX_BITS).ok_or(Cow::Borrowed("bit offset is not an integer or out of range"))
+    match at {
+        Some(at) if at <= MAX_BITS - u64::from(width.unwrap_or(1)) => Ok(at),
+        Some(at) if at < REDIS_VALUE_BYTES * 8 => Err(Refused::limit(NO_OFFSET)),
+        _ => Err(NO_OFFSET.into()),
+    }
 }
 
 fn range(args: Args<'_>, from: usize) -> Result<BitRange, Refused> {
@@ -137,9 +142,6 @@ fn parse_bitfield<'a>(call: &Call<'a>, may_write: bool) -> Result<Parsed<'a>, Re
         }
         let (signed, width) = integer_type(args.get(i + 1))?;
         let at = offset(args.get(i + 2), Some(width))?;
-        if at + u64::from(width) > MAX_BITS {
-            return Err("bit offset is not an integer or out of range".into());
-        }
         let field = Field { signed, width, at };
         if reads {
             ops.push(GetField { key, field }.into());

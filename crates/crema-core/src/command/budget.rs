@@ -1,17 +1,25 @@
 //! What a request may spend on its replies and its execution. See `docs/design/limits.md`.
 
+use super::Op;
 use super::collections::Work;
 use crate::error::OpError;
-use crate::limits::MAX_REPLY_BYTES;
+use crate::limits::{MAX_REPLY_BYTES, RequestLimits};
 use crate::reply::{Reply, ReplyRef};
 
 /// Copying and hashing so many bytes is one unit of [`Work`].
 const TOUCHED_BYTES_PER_UNIT: usize = 64;
 const STEPS_PER_UNIT: usize = 8;
+/// For what replies need beside their values. With it, those of a request still fit into one chunk of a snapshot.
+const REPLY_SLACK: usize = 64 * 1024;
 
 /// Bytes and time that a request has for its replies and its execution.
 pub(crate) struct Budget {
+    limits: RequestLimits,
     left: usize,
+    /// The sum of [`Reply::size`] so far.
+    reply_size: usize,
+    /// A handler has reached a limit whose error is no [`OpError`].
+    pub(crate) exceeded: bool,
     /// The client's limit. Replies beyond it are counted, but not copied.
     room: usize,
     /// Left for operations that take long for their size.
@@ -27,7 +35,13 @@ const MAX_STEPS: usize = 1025 * 1025;
 
 impl Budget {
     pub(crate) fn new(room: usize) -> Self {
-        Budget { left: MAX_REPLY_BYTES, room, steps: MAX_STEPS, work: Work::new(Work::MAX), touched: 0 }
+        Budget::with(RequestLimits::REAL, room)
+    }
+
+    /// For a request in a log entry, and its draft.
+    #[inline]
+    pub(crate) fn of_request(room: usize) -> Self {
+        Budget::with(RequestLimits::in_force(), room)
     }
 
     /// Operations fail beyond these lower limits.
@@ -35,8 +49,28 @@ impl Budget {
         Budget { left: reply_bytes, work: Work::new(work), ..Budget::new(MAX_REPLY_BYTES) }
     }
 
+    #[inline]
+    fn with(limits: RequestLimits, room: usize) -> Self {
+        let (left, work) = (limits.reply_bytes, Work::new(limits.work));
+        Budget { limits, left, reply_size: 0, exceeded: false, room, steps: MAX_STEPS, work, touched: 0 }
+    }
+
     pub(crate) fn used(&self) -> usize {
-        MAX_REPLY_BYTES - self.left
+        self.limits.reply_bytes - self.left
+    }
+
+    /// Takes the reply of each operation. Fails with the error that refuses the whole request.
+    pub(crate) fn within_limits(&mut self, op: &Op<'_>, reply: Reply) -> Result<Reply, Reply> {
+        if self.exceeded || matches!(reply, Reply::Error(error) if op.is_limit(error)) {
+            return Err(reply);
+        }
+        self.add_reply(reply.size()).map(|()| reply).map_err(Reply::Error)
+    }
+
+    /// Some replies cannot fail by themselves, such as errors and those of scripts.
+    pub(crate) fn add_reply(&mut self, size: usize) -> Result<(), OpError> {
+        self.reply_size += size;
+        if self.reply_size <= self.limits.reply_bytes + REPLY_SLACK { Ok(()) } else { Err(OpError::ReplyTooLarge) }
     }
 
     /// The client's limit.
@@ -60,7 +94,7 @@ impl Budget {
 
     /// Fails if the request has taken too long for a further operation.
     pub(crate) fn check_work(&self) -> Result<(), OpError> {
-        if self.all_work() <= Work::MAX { Ok(()) } else { Err(OpError::TooMuchWork) }
+        if self.all_work() <= self.limits.work { Ok(()) } else { Err(OpError::TooMuchWork) }
     }
 
     #[inline]

@@ -27,11 +27,11 @@ const EXPIRING_HASH_VERSION: u16 = 12;
 const NEWEST_VERSION: u16 = 14;
 /// Leaves room for the tail, and for the lines of RESP around the payload.
 const MAX_BODY_BYTES: usize = MAX_REPLY_BYTES - 32;
-pub(super) const MALFORMED: Refused = Cow::Borrowed("Bad data format");
+pub(super) const MALFORMED: Refused = Refused::new("Bad data format");
 const TAIL_BYTES: usize = 10;
 /// The checksum of so many bytes, or unpacking them, is one unit of work.
 const CHECKED_BYTES_PER_UNIT: usize = 5;
-const WRONG: Refused = Cow::Borrowed("DUMP payload version or checksum are wrong");
+const WRONG: Refused = Refused::new("DUMP payload version or checksum are wrong");
 
 /// A command of this file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -86,7 +86,11 @@ pub(super) fn parse<'a>(cmd: Cmd, call: &Call<'a>) -> Result<Parsed<'a>, Refused
     };
     let restore = Restore { key, payload: checked(args.get(3)).ok_or(WRONG)?, expire, replace };
     // To check a collection is to build it, so only the replicas do that.
-    if restore.is_string() && decode(restore.payload).is_none() { Err(MALFORMED) } else { one(restore) }
+    match restore.payload {
+        [STRING_TYPE, string @ ..] if declared_len(string).is_some_and(|len| len > MAX_VALUE_BYTES) => Err(too_long()),
+        [STRING_TYPE, ..] if decode(restore.payload).is_none() => Err(MALFORMED),
+        _ => one(restore),
+    }
 }
 
 /// The payload without its end, if that is valid.
@@ -172,12 +176,15 @@ pub(super) fn take_string(bytes: &[u8]) -> Option<(Cow<'_, [u8]>, &[u8])> {
 
 /// How long the result of [`take_string`] will be, without decompression. 0 for a number.
 pub(super) fn expanded_len(bytes: &[u8]) -> Option<usize> {
-    let len = match bytes {
-        [0xc0..=0xc2, ..] => 0,
-        [0xc3, rest @ ..] => length(length(rest)?.1)?.0,
-        _ => length(bytes)?.0,
-    };
-    (len <= MAX_VALUE_BYTES).then_some(len)
+    declared_len(bytes).filter(|len| *len <= MAX_VALUE_BYTES)
+}
+
+fn declared_len(bytes: &[u8]) -> Option<usize> {
+    match bytes {
+        [0xc0..=0xc2, ..] => Some(0),
+        [0xc3, rest @ ..] => Some(length(length(rest)?.1)?.0),
+        _ => Some(length(bytes)?.0),
+    }
 }
 
 pub(super) fn length(bytes: &[u8]) -> Option<(usize, &[u8])> {

@@ -1,8 +1,8 @@
 //! Commands on whole databases, such as SCAN, DBSIZE and FLUSHDB.
 
+use super::notices::Notice;
 use super::state::{Budget, State, View};
 use super::*;
-use crate::changes::Event;
 use crate::glob::MAX_PATTERN_BYTES;
 use crate::limits::MAX_SCAN_COUNT;
 use crate::store::{SCAN_BYTES, ScanQuery};
@@ -74,7 +74,7 @@ pub(super) fn parse<'a>(cmd: Cmd, call: &Call<'a>) -> Result<Parsed<'a>, Refused
         Cmd::Keys => {
             let pattern = call.args.get(1);
             if pattern.len() > MAX_PATTERN_BYTES {
-                return Err("the pattern is too long".into());
+                return Err(Refused::limit("the pattern is too long"));
             }
             let pattern = (pattern != b"*").then_some(pattern);
             Ok(Parsed::Gather { step: Scan { db: call.db, cursor: 0, count: KEYS_COUNT, pattern }, all: true })
@@ -113,7 +113,7 @@ fn parse_scan<'a>(call: &Call<'a>) -> Result<Parsed<'a>, Refused> {
             count = n.min(i64::from(MAX_SCAN_COUNT)) as u32;
         } else if option.eq_ignore_ascii_case(b"match") {
             if value.len() > MAX_KEY_BYTES {
-                return Err("the pattern is longer than a key may be".into());
+                return Err(Refused::limit("the pattern is longer than a key may be"));
             }
             pattern = (value != b"*").then_some(value);
         } else if option.eq_ignore_ascii_case(b"type") {
@@ -258,10 +258,7 @@ impl Flush {
     pub(super) fn write(&self, state: &mut State<'_>, budget: &mut Budget) -> Result<Reply, OpError> {
         budget.spend(state.store.reader().range().len() * FLUSHED_SLOT_WORK);
         state.store.flush(self.db);
-        state.extras.watches.flushed(self.db);
-        let databases = self.db.map_or(0..DATABASES, |db| db..db + 1);
-        databases.clone().for_each(|db| state.extras.waiters.flushed(db));
-        databases.for_each(|db| state.extras.changes.record(db, Event::Flushed, &[]));
+        state.extras.notify(Notice::Flushed(self.db));
         Ok(Reply::Ok)
     }
 }

@@ -26,7 +26,9 @@ pub mod inspect;
 pub mod keys;
 pub mod keyspace;
 pub mod lock;
+mod notices;
 pub mod number;
+mod refused;
 pub mod rename;
 pub mod script;
 mod spec;
@@ -37,6 +39,7 @@ pub mod watched_keys;
 
 pub use args::{Args, List, OwnedArgs, parse_i64};
 pub use collections::blocking;
+pub use refused::Refused;
 pub use spec::*;
 
 use crate::error::{CodecError, OpError};
@@ -51,6 +54,9 @@ use crate::wire;
 use keys::ExpireCond;
 use state::{Budget, State, Unread, View};
 use std::borrow::Cow;
+
+/// Longest string in Redis.
+const REDIS_VALUE_BYTES: u64 = 512 * 1024 * 1024;
 
 const TYPES: &[(ValueType, &str)] = &[
     (ValueType::NONE, "none"),
@@ -283,6 +289,15 @@ impl<'a> Op<'a> {
         }
     }
 
+    /// Whether this error of the operation comes from a limit that Redis does not have.
+    pub fn is_limit(&self, error: OpError) -> bool {
+        use OpError::*;
+        match (self, error) {
+            (Op::SetRange(op), TooLong) => op.at.saturating_add(op.value.len() as u64) <= REDIS_VALUE_BYTES,
+            _ => matches!(error, TooLong | ReplyTooLarge | OutOfMemory | TooMuchWork | TooManyElements),
+        }
+    }
+
     /// Whether it can take as long as thousands of others.
     pub(crate) fn is_slow(&self) -> bool {
         match self.scope() {
@@ -324,10 +339,7 @@ pub fn type_name(kind: ValueType) -> Option<&'static str> {
     TYPES.iter().find(|(known, _)| *known == kind).map(|(_, name)| *name)
 }
 
-/// The error's text without `ERR`.
-pub type Refused = Cow<'static, str>;
-
-const SYNTAX: Refused = Cow::Borrowed("syntax error");
+const SYNTAX: Refused = Refused::new("syntax error");
 
 /// The operations of a command.
 #[derive(Clone, Debug, PartialEq)]
@@ -431,12 +443,12 @@ impl<'a> Call<'a> {
 
     fn key_in(&self, db: u8, i: usize) -> Result<KeyRef<'a>, Refused> {
         let key = KeyRef::new(db, self.args.get(i));
-        key.ok_or_else(|| format!("key is longer than {MAX_KEY_BYTES} bytes").into())
+        key.ok_or_else(|| Refused::limit(format!("key is longer than {MAX_KEY_BYTES} bytes")))
     }
 
     fn value(&self, i: usize) -> Result<&'a [u8], Refused> {
         let bytes = self.args.get(i);
-        if bytes.len() <= MAX_VALUE_BYTES { Ok(bytes) } else { Err("string exceeds maximum allowed size".into()) }
+        if bytes.len() <= MAX_VALUE_BYTES { Ok(bytes) } else { Err(too_long()) }
     }
 
     /// For each key from position 1.
@@ -455,8 +467,12 @@ fn one<'a>(op: impl Into<Op<'a>>) -> Result<Parsed<'a>, Refused> {
     Ok(Parsed::One(op.into()))
 }
 
+fn too_long() -> Refused {
+    Refused::limit(OpError::TooLong.to_string())
+}
+
 fn integer(bytes: &[u8]) -> Result<i64, Refused> {
-    parse_i64(bytes).ok_or(Cow::Borrowed("value is not an integer or out of range"))
+    parse_i64(bytes).ok_or(Refused::new("value is not an integer or out of range"))
 }
 
 #[cfg(test)]

@@ -39,7 +39,7 @@ const fn row(
     Spec::new(super::Cmd::Rename(cmd), name, arity, flags, since, summary).group("generic").keyed(1, 1, 1)
 }
 
-const SAME: Refused = Cow::Borrowed("source and destination objects are the same");
+const SAME: Refused = Refused::new("source and destination objects are the same");
 
 pub(super) fn parse<'a>(cmd: Cmd, call: &Call<'a>) -> Result<Parsed<'a>, Refused> {
     let from = call.key(1)?;
@@ -72,7 +72,7 @@ pub(super) fn parse<'a>(cmd: Cmd, call: &Call<'a>) -> Result<Parsed<'a>, Refused
 
 fn database(text: &[u8]) -> Result<u8, Refused> {
     let db = integer(text)?;
-    u8::try_from(db).ok().filter(|db| *db < DATABASES).ok_or(Cow::Borrowed("DB index is out of range"))
+    u8::try_from(db).ok().filter(|db| *db < DATABASES).ok_or(Refused::new("DB index is out of range"))
 }
 
 /// What [`Rename`] does if the target exists, and what it replies.

@@ -2,6 +2,7 @@
 
 pub(crate) use super::budget::Budget;
 use super::expiry::EntryTime;
+use super::notices::Notice;
 use crate::changes::{Changes, Event, Events, Position};
 use crate::collection::{Tree, pages};
 use crate::command::catalog::Catalog;
@@ -33,6 +34,8 @@ pub(crate) struct Extras {
     pub(crate) catalog: Arc<Catalog>,
     /// Not replicated.
     pub(crate) changes: Changes,
+    /// While the request may be undone.
+    pub(crate) held_notices: Option<Vec<Notice<'static>>>,
 }
 
 impl Extras {
@@ -170,14 +173,19 @@ impl<'s> State<'s> {
         if event.ends_watches() {
             self.end_watches(key);
         }
-        self.extras.waiters.changed(key.db, key.bytes);
-        self.extras.changes.record(key.db, event, key.bytes);
+        self.extras.notify(Notice::WakeWaiters(key.db, key.bytes.into()));
+        self.record(key, event);
+    }
+
+    #[inline]
+    fn record(&mut self, key: KeyRef<'_>, event: Event) {
+        self.extras.notify(Notice::Record(event, key.db, key.bytes.into()));
     }
 
     #[inline]
     pub(crate) fn end_watches(&mut self, key: KeyRef<'_>) {
         if !self.extras.watches.is_empty() && !planted(Mutant::WatchMissesChange) {
-            self.extras.watches.changed(self.store.reader().hash(key));
+            self.extras.notify(Notice::EndWatches(self.store.reader().hash(key)));
         }
     }
 
@@ -209,12 +217,12 @@ impl<'s> State<'s> {
             (answer, Built::for_store(built, live, edit, has_pages))
         });
         if replaces_expired {
-            self.extras.changes.record(key.db, Event::Expired, key.bytes);
+            self.record(key, Event::Expired);
         }
         if let Some(event) = change {
             self.report(key, event);
             if expires {
-                self.extras.changes.record(key.db, Event::SetWithExpiry, key.bytes);
+                self.record(key, Event::SetWithExpiry);
             }
         }
         answer

@@ -33,7 +33,7 @@ fn words(line: &str) -> OwnedArgs {
 }
 
 fn built(line: &str) -> Result<String, String> {
-    parsed(&words(line), 3).map(|p| format!("{p:?}")).map_err(Cow::into_owned)
+    parsed(&words(line), 3).map(|p| format!("{p:?}")).map_err(|refused| refused.to_string())
 }
 
 fn set_parts(line: &str) -> (SetCond, SetExpire, bool) {

@@ -1,3 +1,4 @@
+use super::requests::ENTRY_REPLY_BYTES;
 use super::*;
 use crate::codec::tests::{key, tag};
 use crate::codec::{
@@ -8,7 +9,7 @@ use crate::command::{expiry::*, keys::*, keyspace::*, string::*};
 use crate::ids::Incarnation;
 use crate::key::KeyRef;
 use crate::limits::{EVICTION_BYTES_PER_KEY, LimitPolicy, MAX_VALUE_BYTES};
-use crate::slot::{SLOT_COUNT, slot_of, slots_of};
+use crate::slot::{SLOT_COUNT, Slot, slot_of, slots_of};
 use crate::store::{SCAN_SLOT_SHIFT, ScanQuery, record_bytes};
 use crate::time::WallTime;
 use crate::value::ValueType;

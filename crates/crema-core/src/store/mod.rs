@@ -16,7 +16,7 @@
 //! Digests are sums over records, so they do not depend on order or segments.
 //!
 //! `database`, `directory` and `record` are the levels above. `scan`, `walk` and `victims` pass over all records in
-//! small steps. `overlay` keeps the changes of scripts that are not committed yet.
+//! small steps. `overlay` keeps the changes of scripts that are not committed yet. `journal` undoes a request.
 
 use crate::collection::{Garbage, Tree};
 use crate::eviction::Queues;
@@ -26,6 +26,7 @@ use crate::slot::{Slot, SlotRange, slots_of};
 use crate::value::{Edit, Entry, TypeTotals};
 use database::{Database, Position};
 use directory::{Directory, Segment};
+use journal::Journal;
 use record::{Record, SPREAD};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
@@ -34,6 +35,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 mod database;
 mod directory;
+mod journal;
 mod overlay;
 mod record;
 mod scan;
@@ -206,6 +208,8 @@ pub struct TableWriter {
     victim_cursor: Option<Position>,
     /// Replaced tables and trees, which take long to free.
     garbage: Vec<Garbage>,
+    /// While changes may be undone.
+    journal: Option<Journal>,
 }
 
 impl TableWriter {
@@ -220,6 +224,7 @@ impl TableWriter {
             adopting: None,
             victim_cursor: None,
             garbage: Vec::new(),
+            journal: None,
         }
     }
 
@@ -244,6 +249,9 @@ impl TableWriter {
             Some(index) => {
                 let found = records.item(index);
                 let (answer, edit) = decide(Some(found.entry()));
+                if let Some(journal) = self.journal.as_mut().filter(|_| edit != Edit::Keep) {
+                    journal.save(&key, hash, Some(found.entry()));
+                }
                 let before = found.sums(hash, edit != Edit::Keep);
                 if let (Some(tree), Edit::Delete | Edit::Put { .. }) = (found.tree(), edit) {
                     self.garbage.extend(tree.garbage());
@@ -282,6 +290,9 @@ impl TableWriter {
             None => {
                 let (answer, edit) = decide(None);
                 if let Some(record) = Record::created(parity, &key, edit) {
+                    if let Some(journal) = &mut self.journal {
+                        journal.save(&key, hash, None);
+                    }
                     database.account(&directory, segment, Some((&record, hash)), None);
                     (created, begins_to_expire) = (true, record.expires());
                     records.insert(hash, record);
@@ -314,29 +325,39 @@ impl TableWriter {
         let hash = self.table.hash(key.db, key.bytes);
         let directory = read(slot);
         let mut records = write(&directory.segment(hash).records);
-        if let Some(index) = records.find(hash, |r| r.is(&key) && r.parity() == self.parity)
-            && let Some(tree) = records.table.item_mut(index).tree_mut()
-        {
-            change(tree);
+        let Some(index) = records.find(hash, |r| r.is(&key) && r.parity() == self.parity) else { return };
+        let record = records.table.item_mut(index);
+        if let Some(journal) = &mut self.journal {
+            journal.save(&key, hash, Some(record.entry()));
         }
+        record.tree_mut().map_or((), change);
     }
 
     /// Deletes all keys of one database, or of all, in constant time. Readers of the old table can finish.
     pub fn flush(&mut self, db: Option<u8>) {
         let t = &*self.table;
-        let goes = |i: u8| db.is_none_or(|db| db == i) && t.len(i) > 0;
-        if !(0..DATABASES).any(goes) {
+        let goes = |i: &u8| db.is_none_or(|db| db == *i) && t.len(*i) > 0;
+        let replaced = (0..DATABASES).filter(goes).fold(0, |bits, i| bits | 1 << i);
+        if replaced == 0 {
             return;
-        }
-        if let Some(walk) = &mut self.walk {
-            walk.flushed(t, goes);
         }
         let databases = std::array::from_fn(|i| {
             let database = t.databases[i].as_ref()?;
-            Some(if goes(i as u8) { Arc::new(Database::new(database.range)) } else { database.clone() })
+            Some(if goes(&(i as u8)) { Arc::new(Database::new(database.range)) } else { database.clone() })
         });
         let table = Arc::new(Table { databases, ..*t });
         let old = std::mem::replace(&mut self.table, table);
+        match &mut self.journal {
+            Some(journal) => journal.flushed(old, replaced),
+            None => self.release_flushed(old, replaced),
+        }
+    }
+
+    /// `replaced` has a bit for each database of `old` that a flush has replaced.
+    fn release_flushed(&mut self, old: Arc<Table>, replaced: u16) {
+        if let Some(walk) = &mut self.walk {
+            walk.flushed(&old, |db| replaced >> db & 1 == 1);
+        }
         self.garbage.push(old);
         self.end_walk();
     }

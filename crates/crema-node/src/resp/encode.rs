@@ -215,6 +215,11 @@ pub(crate) fn reply_ref(
     }
 }
 
+/// The reply of EXEC if nothing was executed.
+pub(crate) fn aborted(out: &mut BytesMut, reason: &[u8]) {
+    error(out, &[b"EXECABORT Transaction discarded because of: ", reason].concat());
+}
+
 /// MGET treats a key of another type as missing.
 pub(crate) fn becomes_nil(e: &OpError, name: &str) -> bool {
     *e == OpError::WrongType && name == "mget"

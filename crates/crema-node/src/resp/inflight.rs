@@ -130,11 +130,11 @@ pub struct Many {
 }
 
 /// Why a command has no proper reply.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 enum Failure {
     Refused(Refusal),
-    /// The shard has executed nothing of a transaction.
-    Aborted(OpError),
+    /// A shard has refused its whole part, with this error.
+    Aborted(Reply),
     /// The keys of a transaction are now on several shards.
     CrossSlot,
     ReadLost,
@@ -144,7 +144,7 @@ enum Failure {
 }
 
 impl Failure {
-    fn rank(self) -> u8 {
+    fn rank(&self) -> u8 {
         match self {
             Failure::Refused(_) | Failure::Aborted(_) => 0,
             Failure::CrossSlot => 1,
@@ -243,7 +243,7 @@ impl Many {
     }
 
     fn fail(&mut self, failure: Failure) {
-        if self.failure.is_none_or(|f| f.rank() < failure.rank()) {
+        if self.failure.as_ref().is_none_or(|f| f.rank() < failure.rank()) {
             self.failure = Some(failure);
         }
     }
@@ -278,12 +278,8 @@ impl Many {
         };
         let failure = match result {
             _ if *positions == Positions::Some(Vec::new()) => None,
-            ClientResult::Reply(Reply::Error(e))
-                if e == OpError::WatchedKeyChanged
-                    || matches!(self.finish, Finish::Transaction(_))
-                        && OpsRef::trusted(&ops).is_ok_and(|ops| ops.has_script()) =>
-            {
-                Some(Failure::Aborted(e))
+            ClientResult::Reply(error) if refuses_all(&self.finish, write, &ops, &error) => {
+                Some(Failure::Aborted(error))
             }
             ClientResult::Reply(Reply::Array(list)) if positions_fit(positions, list.len(), self.replies.len()) => {
                 for (i, reply) in list.into_iter().enumerate() {
@@ -365,12 +361,15 @@ impl Many {
             out.extend_from_slice(reply);
             return None;
         }
-        if let Some(failure) = self.failure {
+        if let Some(failure) = self.failure.take() {
             match failure {
-                Failure::Refused(_) | Failure::CrossSlot | Failure::ReadLost if self.wrote => {
+                Failure::Refused(_) | Failure::Aborted(_) | Failure::CrossSlot | Failure::ReadLost if self.wrote => {
                     encode::error(out, PARTIAL.as_bytes())
                 }
-                Failure::Aborted(OpError::WatchedKeyChanged) => encode::nil_array(out, proto),
+                Failure::Aborted(Reply::Error(OpError::WatchedKeyChanged)) => encode::nil_array(out, proto),
+                Failure::Aborted(error) if !matches!(self.finish, Finish::Transaction(_)) => {
+                    encode::reply(out, proto, &error, Format::Plain, name);
+                }
                 failure => write_failure(out, failure),
             }
             return None;
@@ -526,6 +525,23 @@ fn write_same(out: &mut BytesMut, proto: Proto, replies: &[Option<Reply>], name:
     }
 }
 
+/// Whether a reply says that the shard has executed nothing of a part.
+fn refuses_all(finish: &Finish, is_write: bool, ops: &[u8], reply: &Reply) -> bool {
+    let Ok(ops) = OpsRef::trusted(ops) else { return false };
+    match reply {
+        // The replies of several operations are an array.
+        Reply::Encoded(reply) => ops.len() > 1 && reply.starts_with(b"-"),
+        Reply::Error(error) => match finish {
+            _ if ops.len() > 1 || *error == OpError::WatchedKeyChanged => true,
+            Finish::Transaction(_) => ops.has_script() || ops.iter().any(|op| op.is_limit(*error)),
+            // Other shards may have executed their parts.
+            Finish::Combine(_) => is_write,
+            _ => false,
+        },
+        _ => false,
+    }
+}
+
 fn positions_fit(positions: &Positions, answers: usize, count: usize) -> bool {
     match positions {
         Positions::All => answers == count,
@@ -570,7 +586,12 @@ const PARTIAL: &str = "UNKNOWN outcome partial: the command was executed on some
 fn write_failure(out: &mut BytesMut, failure: Failure) {
     let text = match failure {
         Failure::Refused(refusal) => return write_refusal(out, refusal),
-        Failure::Aborted(e) => &format!("EXECABORT Transaction discarded because of: {e}"),
+        Failure::Aborted(error) => {
+            let mut line = BytesMut::new();
+            encode::reply(&mut line, Proto::Resp2, &error, Format::Plain, "exec");
+            let reason = line.trim_ascii_end();
+            return encode::aborted(out, reason.strip_prefix(b"-ERR ").or(reason.strip_prefix(b"-")).unwrap_or(reason));
+        }
         Failure::CrossSlot => CROSSSLOT,
         Failure::ReadLost => "TRYAGAIN the read was not answered in time; it changed nothing",
         Failure::Garbled => "UNKNOWN internal error: the answer does not fit the command, which may have been executed",

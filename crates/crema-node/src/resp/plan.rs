@@ -247,7 +247,7 @@ fn decide(ctx: &Context<'_>, state: &mut ClientState, args: Args<'_>, out: &mut 
     if state.multi.is_some() && !spec.has(UNQUEUED) {
         return queue(ctx, state, spec, args, out);
     }
-    if waits_for_version(ctx, spec) {
+    if waits_for_version(ctx, spec) && spec.cmd != Cmd::Watch {
         return elsewhere(route(ctx, Slot(0)), Slot(0), out);
     }
     state.reads_keys(spec, args, state.db);
@@ -327,7 +327,7 @@ pub(crate) fn parse<'a>(
     caller: Caller,
 ) -> Result<Parsed<'a>, data::Refused> {
     let parsed = data::parse(cmd, name, args, caller)?.for_version(version);
-    needs_version(version, name, parsed.needs_version())?;
+    needs_version(version, name, parsed.needs_version()).map_err(data::Refused::limit)?;
     Ok(parsed)
 }
 
@@ -347,7 +347,7 @@ fn reject(state: &mut ClientState, args: Args<'_>, text: &[u8], out: &mut BytesM
     }
     let exec = command::lookup(args.get(0)).is_some_and(|s| s.cmd == Cmd::Exec);
     if exec && state.multi.take().is_some() {
-        encode::error(out, &[b"EXECABORT Transaction discarded because of: ", text].concat());
+        encode::aborted(out, text);
         return Plan::Replied;
     }
     dirty(state);

@@ -13,7 +13,7 @@ use crate::resp::watch::WatchGuard;
 use crate::resp::{encode, local, pubsub, scripts, topology};
 use bytes::BytesMut;
 use crema_core::command::keyspace::Scan;
-use crema_core::command::{Args, Caller, Format, OwnedArgs, Parsed};
+use crema_core::command::{Args, Caller, Format, OwnedArgs, Parsed, Refused};
 use crema_core::limits::MAX_OPS_PER_REQUEST;
 use crema_core::{Op, ShardId, Slot, encode_ops, slot_of, slots_of};
 
@@ -199,6 +199,11 @@ pub(crate) fn exec(ctx: &Context<'_>, state: &mut ClientState, out: &mut BytesMu
         encode::error(out, b"EXECABORT Transaction discarded because of previous errors.");
         return Plan::Replied;
     }
+    if multi.watch.as_ref().is_some_and(|watch| !watch.is_complete()) {
+        state.multi = None;
+        encode::nil_array(out, state.proto);
+        return Plan::Replied;
+    }
     // As for PUBLISH alone.
     if ctx.writes_open && multi.queued.iter().any(|queued| matches!(queued.spec.cmd, Cmd::Publish(_))) {
         return Plan::After;
@@ -242,7 +247,7 @@ pub(crate) fn exec(ctx: &Context<'_>, state: &mut ClientState, out: &mut BytesMu
         let (name, proto) = (spec.name, state.proto);
         let mut item = |count: usize, shape| items.push(TxItem::Ops { count: count as u32, shape, name, proto });
         let on_leader = || {
-            needs_version(version, name, scripts::VERSION)?;
+            needs_version(version, name, scripts::VERSION).map_err(Refused::limit)?;
             Ok(Parsed::One(scripts::operation(ctx, args.args(), slot, *db, proto)))
         };
         let parsed = match spec.cmd {
@@ -285,6 +290,7 @@ pub(crate) fn exec(ctx: &Context<'_>, state: &mut ClientState, out: &mut BytesMu
                 }
                 // This was replaced above.
                 Ok(Parsed::Gather { .. }) => no_keys(&mut reply),
+                Err(text) if text.is_limit() => return abort(&text, out),
                 Err(text) => encode::err(&mut reply, text.as_bytes()),
             },
             (None, Cmd::Publish(_)) => match pubsub::request(version, spec, args.args()) {
@@ -294,12 +300,10 @@ pub(crate) fn exec(ctx: &Context<'_>, state: &mut ClientState, out: &mut BytesMu
                     item(1, Shape::One(Format::Plain));
                     continue;
                 }
-                Err(text) => encode::err(&mut reply, text.as_bytes()),
+                Err(text) => return abort(&text, out),
             },
             // A few bytes can request a long list.
-            _ if replied > MAX_QUEUED_BYTES => {
-                encode::err(&mut reply, b"the replies of the transaction are too large");
-            }
+            _ if replied > MAX_QUEUED_BYTES => return abort("the replies of the transaction are too large", out),
             _ => match local::run(ctx, state, spec, args.args(), &mut reply) {
                 Ok(()) if reply.starts_with(b"-") => {}
                 Ok(()) => changes::log(ctx, &state.info, spec, args.args(), *db),
@@ -347,9 +351,12 @@ pub(crate) fn exec(ctx: &Context<'_>, state: &mut ClientState, out: &mut BytesMu
                 Many::new(vec![(part, positions)], replies, Finish::Transaction(items)).then(messages).watching(watch);
             Plan::Send(InFlight::many("exec", state.proto, ctx.deadline, many))
         }
-        Err(e) => {
-            encode::error(out, &[b"EXECABORT Transaction discarded because of: ", too_large(e).as_bytes()].concat());
-            Plan::Replied
-        }
+        Err(e) => abort(&too_large(e), out),
     }
+}
+
+/// A limit refuses the whole transaction.
+fn abort(reason: &str, out: &mut BytesMut) -> Plan {
+    encode::aborted(out, reason.as_bytes());
+    Plan::Replied
 }

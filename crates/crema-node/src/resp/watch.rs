@@ -56,6 +56,8 @@ impl NodeWatches {
 #[derive(Debug)]
 pub(crate) struct WatchGuard {
     condition: IfUnchanged,
+    /// Whether this node has sent all keys to the shard.
+    is_complete: bool,
     /// `None` if the shard has removed the watch.
     shared: Option<Arc<NodeWatches>>,
 }
@@ -63,12 +65,16 @@ pub(crate) struct WatchGuard {
 impl WatchGuard {
     fn new(shared: &Arc<NodeWatches>, slot: Slot) -> WatchGuard {
         let id = WatchId { process: shared.process, number: shared.next_number.fetch_add(1, Ordering::Relaxed) };
-        WatchGuard { condition: IfUnchanged { slot, id, keys: 0 }, shared: Some(shared.clone()) }
+        WatchGuard { condition: IfUnchanged { slot, id, keys: 0 }, is_complete: true, shared: Some(shared.clone()) }
     }
 
     /// The first operation of the transaction.
     pub(crate) fn condition(&self) -> IfUnchanged {
         self.condition
+    }
+
+    pub(crate) fn is_complete(&self) -> bool {
+        self.is_complete
     }
 
     pub(crate) fn bytes(&self) -> usize {
@@ -83,7 +89,7 @@ impl WatchGuard {
 
 impl Drop for WatchGuard {
     fn drop(&mut self) {
-        let Some(shared) = &self.shared else { return };
+        let Some(shared) = self.shared.as_ref().filter(|_| self.condition.keys > 0) else { return };
         let mut ended = shared.ended.lock().expect("no panic while held");
         if ended.len() < MAX_ENDED {
             ended.push(Unwatch { slot: self.condition.slot, id: self.condition.id });
@@ -94,25 +100,29 @@ impl Drop for WatchGuard {
 
 /// Plans WATCH.
 pub(crate) fn plan(ctx: &Context<'_>, state: &mut ClientState, args: Args<'_>, out: &mut BytesMut) -> Plan {
-    let allowed = match state.multi {
-        Some(_) => Err("WATCH inside MULTI is not allowed".to_owned()),
-        None => needs_version(ctx.view.cluster_version, "watch", VERSION),
-    };
-    if let Err(text) = allowed {
-        encode::err(out, text.as_bytes());
+    if state.multi.is_some() {
+        encode::err(out, b"WATCH inside MULTI is not allowed");
         return Plan::Replied;
     }
     let slot = slot_of(state.db, args.get(1));
-    let shard = match route(ctx, slot) {
-        Route::Shard(shard) => shard,
-        other => return elsewhere(other, slot, out),
-    };
-    let condition = &mut state.watch.get_or_insert_with(|| WatchGuard::new(&ctx.front.watches, slot)).condition;
-    // Keys also count if they do not reach the shard. Then EXEC fails, even for a client that ignores the error.
-    let count = args.len() - 1;
+    let route = route(ctx, slot);
+    if matches!(route, Route::Hold) {
+        return Plan::Hold;
+    }
+    let watch = state.watch.get_or_insert_with(|| WatchGuard::new(&ctx.front.watches, slot));
+    // Until the request is sent. So EXEC fails, even for a client that ignores an error.
+    let was_complete = std::mem::replace(&mut watch.is_complete, false);
+    let Route::Shard(shard) = route else { return elsewhere(route, slot, out) };
+    if let Err(text) = needs_version(ctx.view.cluster_version, "watch", VERSION) {
+        encode::err(out, text.as_bytes());
+        return Plan::Replied;
+    }
+    // The shard compares this number with the keys that have reached it.
+    let (count, condition) = (args.len() - 1, &mut watch.condition);
     condition.keys = (condition.keys as usize + count).min(MAX_KEYS + 1) as u32;
     match request(ctx, condition, state.db, args) {
         Ok(ops) => {
+            watch.is_complete = was_complete;
             let parts = vec![(Part::new(shard, true, ops), Positions::All)];
             let many = Many::new(parts, count, Finish::Combine(Format::AllOk));
             Plan::Send(InFlight::many("watch", state.proto, ctx.deadline, many))

@@ -8,12 +8,11 @@ use crate::resp::{local, plan, pubsub, scripts};
 use bytes::BytesMut;
 use crema_core::command::keyspace::Scan;
 use crema_core::command::script::RunScript;
-use crema_core::command::{self as data, Args, Caller, Format, Parsed};
+use crema_core::command::{self as data, Args, Caller, Format, Parsed, Refused};
 use crema_core::job::Draft;
 use crema_core::limits::{MAX_REPLY_BYTES, MAX_VALUE_BYTES};
 use crema_core::store::SCAN_SLOT_SHIFT;
 use crema_core::{Op, OpError, Reply, Slot, slots_of};
-use std::borrow::Cow;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
@@ -23,9 +22,6 @@ const OTHER_SHARD: &str = "Script attempted to access a non local key: all keys 
 const SEVERAL_SHARDS: &str = "This command concerns several shards, and a script runs in one. Send it without a script, \
                               or use one of the databases 1 to 15";
 const NOT_ALLOWED: &str = "This Redis command is not allowed from script";
-
-/// The text of an error, without `ERR`.
-type Refused = Cow<'static, str>;
 
 /// Executes the commands of one script, and keeps its database and messages.
 pub(super) struct Commands {
@@ -40,7 +36,11 @@ pub(super) struct Commands {
 impl Server for Commands {
     fn call(&self, args: Args<'_>, proto: Proto, out: &mut BytesMut) {
         if let Err(text) = self.execute(args, proto, out) {
+            let start = out.len();
             encode::err(out, text.as_bytes());
+            if text.is_limit() {
+                self.draft.refuse(Reply::Encoded(out[start..].to_vec().into()));
+            }
         }
     }
 
@@ -84,7 +84,7 @@ impl Commands {
                 encode::simple(out, "OK");
             }
             Cmd::Publish(_) => {
-                let (request, _) = pubsub::request(self.version, spec, args)?;
+                let (request, _) = pubsub::request(self.version, spec, args).map_err(Refused::limit)?;
                 let (messages, count) = &mut *self.messages.borrow_mut();
                 if *count >= MAX_SCRIPT_MESSAGES || messages.len() + request.len() > MAX_VALUE_BYTES {
                     self.draft.exceed_limit();
@@ -139,13 +139,21 @@ impl Commands {
         Ok(())
     }
 
-    fn check_keys(&self, op: &Op<'_>) -> Result<(), &'static str> {
+    fn check_keys(&self, op: &Op<'_>) -> Result<(), Refused> {
         let is_here = |slot: Slot| self.draft.range().contains(slot);
-        if op.slot().into_iter().chain(op.other_slots()).all(is_here) { Ok(()) } else { Err(OTHER_SHARD) }
+        if op.slot().into_iter().chain(op.other_slots()).all(is_here) {
+            Ok(())
+        } else {
+            Err(Refused::limit(OTHER_SHARD))
+        }
     }
 
-    fn check_database(&self, db: u8) -> Result<(), &'static str> {
-        if self.draft.range().intersection(slots_of(db)) == slots_of(db) { Ok(()) } else { Err(SEVERAL_SHARDS) }
+    fn check_database(&self, db: u8) -> Result<(), Refused> {
+        if self.draft.range().intersection(slots_of(db)) == slots_of(db) {
+            Ok(())
+        } else {
+            Err(Refused::limit(SEVERAL_SHARDS))
+        }
     }
 
     fn combine(&self, ops: &[Op<'_>], spec: &Spec, proto: Proto, out: &mut BytesMut) -> Result<(), Refused> {
@@ -200,5 +208,5 @@ impl Commands {
 }
 
 fn within_limit(reply_bytes: usize) -> Result<(), Refused> {
-    if reply_bytes <= MAX_REPLY_BYTES { Ok(()) } else { Err(OpError::ReplyTooLarge.to_string().into()) }
+    if reply_bytes <= MAX_REPLY_BYTES { Ok(()) } else { Err(Refused::limit(OpError::ReplyTooLarge.to_string())) }
 }

@@ -1,6 +1,6 @@
 //! The keys of one database, as the handlers of commands read and change them.
 
-use super::{Done, Failure};
+use super::{Done, Failure, Refused};
 use crate::changes::Event;
 use crate::collection::{Collection, Tree};
 use crate::command::expiry::EntryTime;
@@ -73,10 +73,10 @@ impl<'s> Reading<'s> {
     }
 
     fn key<'k>(&self, bytes: &'k [u8]) -> Done<KeyRef<'k>> {
-        let key = KeyRef::new(self.db, bytes).ok_or("the key is too long")?;
+        let key = KeyRef::new(self.db, bytes).ok_or_else(|| Refused::limit("the key is too long"))?;
         // Only SORT can reach a key that is not among its arguments.
         let elsewhere = "a key is in another shard: give all keys one hash tag, or use one of the databases 1 to 15";
-        if self.store.range().contains(key.slot) { Ok(key) } else { Err(elsewhere.into()) }
+        if self.store.range().contains(key.slot) { Ok(key) } else { Err(Refused::limit(elsewhere).into()) }
     }
 }
 

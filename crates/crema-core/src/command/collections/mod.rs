@@ -72,6 +72,8 @@ pub(super) fn parse<'a>(cmd: Cmd, call: &super::Call<'a>) -> Result<Parsed<'a>, 
     for position in positions.iter().cloned().flatten() {
         slot = slot.or(Some(call.key(position)?.slot));
     }
+    // A reply must be able to hold each element.
+    (1..call.args.len()).try_for_each(|i| call.value(i).map(drop))?;
     let command = Command {
         cmd,
         db: call.db,
@@ -136,6 +138,7 @@ impl<'a> Command<'a> {
         let mut call = Call { args, name: row.spec.name, out, work: budget.work, seed: self.seed };
         let result = call.work.lookups(args.len() - 1).and_then(|()| handle(row, &mut call));
         budget.work = call.work;
+        budget.exceeded |= matches!(&result, Err(Failure::Refused(refused)) if refused.is_limit());
         let reply = result.map(|()| call.out.finish()).or_else(|failure| failure.into_reply_within(budget.left()))?;
         if let Reply::Encoded(bytes) = &reply {
             budget.take_found(bytes.len());
@@ -235,7 +238,10 @@ impl WriteCollections<'_> {
             }
             handler(call, &mut Writing { state, db: self.0.db })?;
             // Handlers check before they change anything. If one forgets it, the error must not say that nothing changed.
-            call.out.check().map_err(|_| "the command was executed, but its reply is too large".into())
+            match state.extras.held_notices {
+                Some(_) => call.out.check(),
+                None => call.out.check().map_err(|_| "the command was executed, but its reply is too large".into()),
+            }
         });
         result.or_else(Unread::at_log_time)
     }

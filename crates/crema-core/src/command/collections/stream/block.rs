@@ -131,7 +131,7 @@ impl Fields {
     pub(super) fn encode<'a>(pairs: impl Iterator<Item = [&'a [u8]; 2]> + Clone, work: &mut Work) -> Done<Fields> {
         let reply_bytes = pairs.clone().flatten().map(|text| text.len() + REPLY_BYTES_PER_ARGUMENT).sum();
         if reply_bytes > Fields::MAX_REPLY_BYTES {
-            return Err("the stream entry is larger than 12 MiB: split it into several entries".into());
+            return Err(Refused::limit("the stream entry is larger than 12 MiB: split it into several entries").into());
         }
         work.visit(reply_bytes)?;
         let mut bytes = Vec::with_capacity(reply_bytes);

@@ -1,0 +1,50 @@
+//! Tells watches, waiters and the list of changes about changed keys. A request that may be undone holds this back.
+
+use super::state::Extras;
+use crate::changes::Event;
+use crate::limits::DATABASES;
+use std::borrow::Cow;
+
+/// Keys are a database and a name.
+#[derive(Debug)]
+pub(crate) enum Notice<'k> {
+    /// By the hash of the key.
+    EndWatches(u64),
+    WakeWaiters(u8, Cow<'k, [u8]>),
+    Record(Event, u8, Cow<'k, [u8]>),
+    /// `None` for all databases.
+    Flushed(Option<u8>),
+}
+
+impl Extras {
+    #[inline]
+    pub(crate) fn notify(&mut self, notice: Notice<'_>) {
+        let Some(held) = &mut self.held_notices else { return self.deliver(notice) };
+        held.extend(match notice {
+            Notice::EndWatches(hash) => Some(Notice::EndWatches(hash)),
+            Notice::Flushed(db) => Some(Notice::Flushed(db)),
+            Notice::WakeWaiters(db, key) => {
+                self.waiters.wait_for(db, &key).then(|| Notice::WakeWaiters(db, key.into_owned().into()))
+            }
+            Notice::Record(event, db, key) => {
+                self.changes.recording().then(|| Notice::Record(event, db, key.into_owned().into()))
+            }
+        });
+    }
+
+    #[inline]
+    pub(crate) fn deliver(&mut self, notice: Notice<'_>) {
+        match notice {
+            Notice::EndWatches(hash) => self.watches.changed(hash),
+            Notice::WakeWaiters(db, key) => self.waiters.changed(db, &key),
+            Notice::Record(event, db, key) => self.changes.record(db, event, &key),
+            Notice::Flushed(db) => {
+                self.watches.flushed(db);
+                for db in db.map_or(0..DATABASES, |db| db..db + 1) {
+                    self.waiters.flushed(db);
+                    self.changes.record(db, Event::Flushed, &[]);
+                }
+            }
+        }
+    }
+}

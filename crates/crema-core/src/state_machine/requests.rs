@@ -1,0 +1,137 @@
+//! Executes the requests of an entry. A limit refuses a whole request, or nothing. See `docs/design/limits.md`.
+//!
+//! ```text
+//!   request --session--> operations --an error that Redis gives, too--> the next operation
+//!                                   --a limit--> undo all --> the error is the whole reply
+//! ```
+
+use super::{Applied, StateMachine};
+use crate::changes::Events;
+use crate::codec::{Ops, Request};
+use crate::command::Op;
+use crate::command::blocking::serving;
+use crate::command::collections::Work;
+use crate::command::state::Budget;
+use crate::error::OpError;
+use crate::ids::LogIndex;
+use crate::limits::MAX_REPLY_BYTES;
+use crate::mutant::{self, Mutant, planted};
+use crate::reply::{Outcome, Reply};
+use crate::session::Verdict;
+use crate::slot::Slot;
+
+/// Most bytes of replies of one entry. Requests that might exceed it are not executed, and their gateways send them
+/// again.
+pub(super) const ENTRY_REPLY_BYTES: usize = 4 * MAX_REPLY_BYTES;
+/// Work counts as so many bytes of replies. So an entry starts no request after about 20 ms of it.
+const REPLY_BYTES_PER_WORK: usize = 40;
+
+impl StateMachine {
+    pub(super) fn apply_requests(&mut self, index: LogIndex, requests: Vec<Request<'_>>, result: &mut Applied) {
+        result.outcomes.reserve_exact(requests.len());
+        if requests.len() > 1 {
+            let keys = requests.iter().flat_map(|r| r.ops.iter()).filter_map(|op| op.key());
+            keys.for_each(|key| self.table.table().touch(key));
+        }
+        let (mut room, mut serving) = (ENTRY_REPLY_BYTES, Work::new(serving::ENTRY_WORK));
+        for Request { tag, ops } in requests {
+            result.outcomes.push(match self.sessions.judge(tag, index) {
+                Verdict::Execute if room < MAX_REPLY_BYTES => Outcome::Gap,
+                Verdict::Execute => {
+                    let reply = self.execute(index, ops, &mut room, &mut serving);
+                    self.sessions.executed(tag, first_slot(ops), &reply);
+                    Outcome::Reply(reply)
+                }
+                Verdict::Again(reply) => Outcome::Reply(reply),
+                Verdict::Gap => Outcome::Gap,
+                Verdict::Unknown => Outcome::Unknown,
+                Verdict::NoSession => Outcome::NoSession,
+            });
+        }
+    }
+
+    /// If the shard lacks a slot of any operation, it executes none.
+    fn execute(&mut self, index: LogIndex, ops: Ops<'_>, room: &mut usize, serving: &mut Work) -> Reply {
+        if !self.owns_all(ops.iter()) {
+            return self.wrong_slot();
+        }
+        let mut budget = Budget::of_request(MAX_REPLY_BYTES);
+        let serves = !self.waiters().is_empty() && self.may_wake_waiters(ops);
+        let in_steps = match ops {
+            Ops::One(op) => op.writes_in_steps(),
+            Ops::Several(ops) => ops.is_write(),
+        };
+        let is_whole = self.version().at_least(8) && !planted(Mutant::HalfATransaction);
+        let reply = self.together(serves || in_steps, |m| {
+            let reply = match ops {
+                // It stores its keys one by one.
+                Ops::Several(_) | Ops::One(Op::SetAbsent(_)) if is_whole => m.all_or_nothing(index, ops, &mut budget),
+                Ops::Several(_) => m.each(index, ops, &mut budget, false).unwrap_or_else(|error| error),
+                Ops::One(op) => m.one(index, op, &mut budget),
+            };
+            if serves {
+                serving::serve(&mut m.state(index, m.time(), Events::default()), serving);
+            }
+            reply
+        });
+        let work = if self.version().at_least(8) { budget.all_work() } else { budget.work.used() };
+        *room = room.saturating_sub(budget.used() + work * REPLY_BYTES_PER_WORK);
+        reply
+    }
+
+    /// Most writes have one key without waiters. They need not hide their change from readers.
+    fn may_wake_waiters(&self, ops: Ops<'_>) -> bool {
+        let key = if let Ops::One(op) = ops { op.key() } else { None };
+        key.is_none_or(|key| self.waiters().wait_for(key.db, key.bytes))
+    }
+
+    fn all_or_nothing(&mut self, index: LogIndex, ops: Ops<'_>, budget: &mut Budget) -> Reply {
+        let (last_token, catalog) = (self.extras.last_token, self.extras.catalog.clone());
+        self.table.begin();
+        self.extras.held_notices = Some(Vec::new());
+        let result = self.each(index, ops, budget, true);
+        let notices = self.extras.held_notices.take().unwrap_or_default();
+        if result.is_ok() {
+            self.table.commit();
+            notices.into_iter().for_each(|notice| self.extras.deliver(notice));
+        } else {
+            self.table.roll_back();
+            (self.extras.last_token, self.extras.catalog) = (last_token, catalog);
+        }
+        result.unwrap_or_else(|error| error)
+    }
+
+    /// Fails with the reply that ends the request. Before cluster version 8, a limit ends only its operation.
+    fn each(&mut self, index: LogIndex, ops: Ops<'_>, budget: &mut Budget, limits_end: bool) -> Result<Reply, Reply> {
+        let mut replies = Vec::with_capacity(if let Ops::Several(ops) = ops { ops.len() } else { 1 });
+        for op in ops.iter() {
+            if limits_end {
+                budget.check_work().map_err(Reply::Error)?;
+            }
+            let mut reply = self.one(index, op, budget);
+            if replies.is_empty() && reply == Reply::Error(OpError::WatchedKeyChanged) {
+                return Err(reply);
+            }
+            if limits_end {
+                reply = budget.within_limits(&op, reply)?;
+            }
+            if let Ops::One(_) = ops {
+                return Ok(reply);
+            }
+            replies.push(reply);
+            mutant::between_keys();
+        }
+        Ok(Reply::Array(replies))
+    }
+
+    #[inline]
+    fn one(&mut self, index: LogIndex, op: Op<'_>, budget: &mut Budget) -> Reply {
+        let events = if self.extras.changes.recording() { op.events() } else { Events::default() };
+        op.execute(&mut self.state(index, self.time(), events), budget).unwrap_or_else(Reply::Error)
+    }
+}
+
+/// A kept reply belongs to the slot of the first key.
+fn first_slot(ops: Ops<'_>) -> Option<Slot> {
+    ops.iter().find_map(|op| op.key()).map(|k| k.slot)
+}
