@@ -20,8 +20,12 @@ pub const MAX_REPLY_BYTES: usize = MAX_REQUEST_BYTES;
 pub const TARGET_ENTRY_BYTES: usize = 256 * 1024;
 /// Most writes of one session without a known outcome. The gateway delays further ones.
 pub const SESSION_WINDOW: usize = 1024;
-/// Most bytes of replies that one session keeps. The retry of a larger one gets *unknown*.
+/// A session that keeps so many bytes of replies executes no further write, until its gateway has confirmed some.
+pub const SESSION_KEPT_BYTES: usize = 1024 * 1024;
+/// An idle session may keep so many bytes of replies. Before cluster version 8, no session keeps more.
 pub const SESSION_REPLY_BYTES: usize = 64 * 1024;
+/// The replies of a session expire when it was not used for so long. That is longer than any deadline of a request.
+pub const SESSION_REPLY_MS: u64 = 11 * 60 * 1000;
 /// Most sessions of a shard. One more replaces the least recently used.
 pub const MAX_SESSIONS: usize = 1024;
 /// Most keys that one SCAN step returns.
@@ -36,11 +40,14 @@ pub struct RequestLimits {
     pub reply_bytes: usize,
     /// In units of about 16 ns.
     pub work: usize,
+    /// See [`SESSION_KEPT_BYTES`].
+    pub session_bytes: usize,
 }
 
 impl RequestLimits {
     /// Those of a released program.
-    pub const REAL: RequestLimits = RequestLimits { reply_bytes: MAX_REPLY_BYTES, work: Work::MAX };
+    pub const REAL: RequestLimits =
+        RequestLimits { reply_bytes: MAX_REPLY_BYTES, work: Work::MAX, session_bytes: SESSION_KEPT_BYTES };
 
     /// The simulator has small ones, see [`crate::mutant`].
     #[inline]

@@ -82,11 +82,13 @@ pub enum Mutant {
     TimeoutLosesJob,
     /// A request continues after an operation has reached a limit.
     HalfATransaction,
+    /// A full session executes a write, and drops its reply.
+    DroppedReply,
 }
 
 impl Mutant {
     /// All faults.
-    pub const ALL: [Mutant; 37] = [
+    pub const ALL: [Mutant; 38] = [
         Mutant::AckBeforeApply,
         Mutant::ReusedReadContext,
         Mutant::PersistAfterSend,
@@ -124,6 +126,7 @@ impl Mutant {
         Mutant::DeadNodeLosesJob,
         Mutant::TimeoutLosesJob,
         Mutant::HalfATransaction,
+        Mutant::DroppedReply,
     ];
 }
 

@@ -82,7 +82,7 @@ impl ReplyRef<'_> {
 pub enum Outcome {
     /// Executed now or before, with this reply.
     Reply(Reply),
-    /// Not executed: an earlier write of its session is missing, or the replies of the entry take too much memory. Send
+    /// Not executed: an earlier write of its session is missing, or the shard has no room for it or its reply yet. Send
     /// it again, in order.
     Gap,
     /// This copy was not executed. An earlier one may have been, but its reply was dropped.

@@ -5,16 +5,27 @@
 //!       --reply kept--> that reply          seq follows the last executed one, or all between are <= low --> execute
 //!       --otherwise--> Gap: an earlier write has not arrived yet
 //! ```
+//!
+//! A session keeps each reply until its gateway has confirmed it with the low mark. While it keeps too many bytes, its
+//! next write waits.
 
 use crate::ids::{Incarnation, LogIndex, Seq, SessionId};
-use crate::limits::{MAX_SESSIONS, SESSION_REPLY_BYTES, SESSION_WINDOW};
+use crate::limits::{
+    MAX_REPLY_BYTES, MAX_SESSIONS, RequestLimits, SESSION_KEPT_BYTES, SESSION_REPLY_BYTES, SESSION_REPLY_MS,
+    SESSION_WINDOW,
+};
 use crate::mutant::{Mutant, planted};
 use crate::reply::{Outcome, Reply, decode_outcome, encode_outcome};
 use crate::slot::Slot;
+use crate::time::LogTime;
+use crate::version::LogVersion;
 use crate::wire::{put, put_bytes, take};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
+
+/// The first entry in each period of so many milliseconds drops expired replies.
+const SWEEP_MS: u64 = 1000;
 
 /// Makes the copies of a write execute once, and the writes of a session in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,6 +47,8 @@ pub enum Verdict {
     Again(Reply),
     /// An earlier write is missing.
     Gap,
+    /// It is the next write, but the gateway must first confirm replies.
+    Full,
     /// It is finished, or its reply was dropped.
     Unknown,
     /// The session does not exist.
@@ -59,6 +72,40 @@ struct Session {
     kept: VecDeque<Kept>,
     bytes: usize,
     used: LogIndex,
+    /// Matters only from cluster version 8 on, and while it has replies.
+    used_at: LogTime,
+}
+
+impl Session {
+    fn new(gateway: Incarnation, low: u64, last: u64, used: LogIndex) -> Session {
+        Session { gateway, low, last, kept: VecDeque::new(), bytes: 0, used, used_at: LogTime(0) }
+    }
+
+    fn keep(&mut self, seq: u64, slot: Option<Slot>, reply: Reply) {
+        let (bytes, digest) = (reply.size(), reply_digest(&reply));
+        self.bytes += bytes;
+        self.kept.push_back(Kept { seq, slot, reply, bytes, digest });
+    }
+
+    /// Takes a reply from a snapshot. `None` if it is malformed.
+    fn restore_reply(&mut self, bytes: &mut &[u8], max_bytes: usize) -> Option<()> {
+        let (seq, slot): (u64, Option<Slot>) = take(bytes).ok()?;
+        // Slices would keep the whole snapshot in memory.
+        let encoded = Bytes::copy_from_slice(take(bytes).ok()?);
+        let (Outcome::Reply(reply), taken) = decode_outcome(&encoded).ok()? else { return None };
+        let follows = seq > self.kept.back().map_or(self.low, |k| k.seq) && seq <= self.last;
+        let fits = self.bytes + reply.size() <= max_bytes && self.kept.len() < SESSION_WINDOW;
+        (taken == encoded.len() && follows && fits).then(|| self.keep(seq, slot, reply))
+    }
+}
+
+impl Kept {
+    fn encode(&self, out: &mut Vec<u8>) {
+        let mut reply = Vec::new();
+        encode_outcome(&Outcome::Reply(self.reply.clone()), &mut reply);
+        put(out, &(self.seq, self.slot));
+        put_bytes(out, &reply);
+    }
 }
 
 /// The sessions of one shard.
@@ -67,9 +114,35 @@ pub struct Sessions {
     by_id: BTreeMap<SessionId, Session>,
     by_gateway: BTreeMap<Incarnation, SessionId>,
     by_use: BTreeMap<(LogIndex, SessionId), ()>,
+    /// Of the entry that is being applied.
+    now: LogTime,
+    /// Whether its version drops no reply.
+    keeps_all: bool,
 }
 
 impl Sessions {
+    /// An entry of this version raises log time from `before` to `now`.
+    #[inline]
+    pub(crate) fn begin(&mut self, version: LogVersion, before: LogTime, now: LogTime) {
+        (self.now, self.keeps_all) = (now, version.at_least(8) && !planted(Mutant::DroppedReply));
+        if version.at_least(8) && before.0 / SWEEP_MS != now.0 / SWEEP_MS {
+            for s in self.by_id.values_mut().filter(|s| now.0.saturating_sub(s.used_at.0) > SESSION_REPLY_MS) {
+                (s.kept, s.bytes) = (VecDeque::new(), 0);
+            }
+        }
+    }
+
+    /// For the entry that starts cluster version 8. Earlier snapshots do not say when a session was used.
+    pub(crate) fn use_all(&mut self) {
+        self.by_id.values_mut().for_each(|s| s.used_at = self.now);
+    }
+
+    /// An entry after this time frees the large replies of a gateway that has died.
+    pub(crate) fn next_expiry(&self) -> Option<LogTime> {
+        let large = self.by_id.values().filter(|s| s.bytes > SESSION_REPLY_BYTES);
+        large.map(|s| LogTime(s.used_at.0 + SESSION_REPLY_MS + SWEEP_MS)).min()
+    }
+
     /// Opens a session at the entry `index`. Drops the earlier session of the gateway, whose writes never execute
     /// again. Beyond [`MAX_SESSIONS`], drops the least recently used session.
     pub fn open(&mut self, gateway: Incarnation, index: LogIndex) -> SessionId {
@@ -81,8 +154,7 @@ impl Sessions {
             self.drop_session(oldest);
         }
         let id = SessionId(index.0);
-        let session = Session { gateway, low: 0, last: 0, kept: VecDeque::new(), bytes: 0, used: index };
-        self.by_id.insert(id, session);
+        self.by_id.insert(id, Session::new(gateway, 0, 0, index));
         self.by_gateway.insert(gateway, id);
         self.by_use.insert((index, id), ());
         id
@@ -102,7 +174,7 @@ impl Sessions {
         let Some(s) = self.by_id.get_mut(&tag.session) else { return Verdict::NoSession };
         if s.used != index {
             self.by_use.remove(&(s.used, tag.session));
-            s.used = index;
+            (s.used, s.used_at) = (index, self.now);
             self.by_use.insert((index, tag.session), ());
         }
         s.low = s.low.max(tag.low.0);
@@ -122,11 +194,15 @@ impl Sessions {
                 Err(_) => Verdict::Unknown,
             };
         }
-        if seq == s.last.max(s.low) + 1 { Verdict::Execute } else { Verdict::Gap }
+        if seq != s.last.max(s.low) + 1 {
+            return Verdict::Gap;
+        }
+        let is_full = s.bytes >= RequestLimits::in_force().session_bytes || s.kept.len() >= SESSION_WINDOW;
+        if self.keeps_all && is_full { Verdict::Full } else { Verdict::Execute }
     }
 
     /// Returns a function that takes the writes of the next entry, in order. It predicts whether [`Sessions::judge`] will
-    /// execute each.
+    /// execute each, unless a session becomes [`Verdict::Full`].
     pub(crate) fn forecast(&self) -> impl FnMut(SessionTag) -> bool {
         let mut finished = BTreeMap::new();
         move |tag| {
@@ -143,12 +219,10 @@ impl Sessions {
     pub fn executed(&mut self, tag: SessionTag, slot: Option<Slot>, reply: &Reply) {
         let Some(s) = self.by_id.get_mut(&tag.session) else { return };
         s.last = tag.seq.0;
-        let size = reply.size();
-        // A reply that does not fit is dropped; `last` still records the execution.
-        if s.bytes + size <= SESSION_REPLY_BYTES && s.kept.len() < SESSION_WINDOW {
-            s.bytes += size;
-            let digest = reply_digest(reply);
-            s.kept.push_back(Kept { seq: tag.seq.0, slot, reply: reply.clone(), bytes: size, digest });
+        let most = SESSION_REPLY_BYTES.min(RequestLimits::in_force().session_bytes);
+        // Without its reply, `last` still records the execution.
+        if self.keeps_all || s.bytes + reply.size() <= most && s.kept.len() < SESSION_WINDOW {
+            s.keep(tag.seq.0, slot, reply.clone());
         }
     }
 
@@ -179,20 +253,34 @@ impl Sessions {
 }
 
 impl Sessions {
-    /// About 80 KiB each at most.
-    pub(crate) fn encode(&self) -> impl Iterator<Item = Vec<u8>> {
-        self.by_id.iter().map(|(id, s)| {
-            let mut out = Vec::with_capacity(64 + s.bytes + s.kept.len() * 8);
-            put(&mut out, &(id, s.gateway, s.low, s.last, s.used, s.kept.len() as u64));
-            let mut reply = Vec::new();
-            for k in &s.kept {
-                put(&mut out, &(k.seq, k.slot));
-                reply.clear();
-                encode_outcome(&Outcome::Reply(k.reply.clone()), &mut reply);
-                put_bytes(&mut out, &reply);
-            }
+    /// With their replies, they have about 80 KiB each at most.
+    pub(crate) fn encode(&self, with_replies: bool) -> impl Iterator<Item = Vec<u8>> {
+        self.by_id.iter().map(move |(id, s)| {
+            let (mut out, count) = (Vec::new(), if with_replies { s.kept.len() } else { 0 });
+            put(&mut out, &(id, s.gateway, s.low, s.last, s.used, count as u64));
+            s.kept.iter().take(count).for_each(|kept| kept.encode(&mut out));
             out
         })
+    }
+
+    /// From cluster version 8 on, the replies of a session may need several chunks. So each is an item of its own.
+    pub(crate) fn encode_replies(&self) -> impl Iterator<Item = Vec<u8>> {
+        self.by_id.iter().flat_map(|(id, s)| {
+            s.kept.iter().map(move |kept| {
+                let mut out = Vec::new();
+                put(&mut out, &(id, s.used_at));
+                kept.encode(&mut out);
+                out
+            })
+        })
+    }
+
+    /// Takes an item of [`Sessions::encode_replies`]. `None` if it is malformed.
+    pub(crate) fn restore_reply(&mut self, mut bytes: &[u8]) -> Option<()> {
+        let (id, used_at): (SessionId, LogTime) = take(&mut bytes).ok()?;
+        let s = self.by_id.get_mut(&id)?;
+        s.used_at = used_at;
+        s.restore_reply(&mut bytes, SESSION_KEPT_BYTES + 2 * MAX_REPLY_BYTES).filter(|()| bytes.is_empty())
     }
 
     /// `None`, and nothing changes, if the session is malformed or contradicts another one.
@@ -207,21 +295,8 @@ impl Sessions {
         {
             return None;
         }
-        let mut s = Session { gateway, low, last, kept: VecDeque::new(), bytes: 0, used };
-        for _ in 0..count {
-            let (seq, slot): (u64, Option<Slot>) = take(&mut bytes).ok()?;
-            // Slices would keep the whole snapshot in memory.
-            let encoded = Bytes::copy_from_slice(take(&mut bytes).ok()?);
-            let (Outcome::Reply(reply), taken) = decode_outcome(&encoded).ok()? else { return None };
-            let size = reply.size();
-            let after = s.kept.back().map_or(low, |k| k.seq);
-            if taken != encoded.len() || seq <= after || seq > last || s.bytes + size > SESSION_REPLY_BYTES {
-                return None;
-            }
-            s.bytes += size;
-            let digest = reply_digest(&reply);
-            s.kept.push_back(Kept { seq, slot, reply, bytes: size, digest });
-        }
+        let mut s = Session::new(gateway, low, last, used);
+        (0..count).try_for_each(|_| s.restore_reply(&mut bytes, SESSION_REPLY_BYTES))?;
         if !bytes.is_empty() {
             return None;
         }

@@ -20,6 +20,7 @@
 //! | 5 watches | from version 4 on: watches, each `u32` length and bytes (`Watches::encode`) |
 //! | 6 trees | from version 5 on: a run of items (from version 7 on, also pages of a string), then their record, which is empty if more items follow; each with its `u32` length |
 //! | 7 waiters | from version 5 on: leases, ready keys and waiters, each `u32` length and bytes (`Waiters::encode`) |
+//! | 8 replies | from version 7 on: the replies of sessions, each `u32` length and bytes (`Sessions::encode_replies`) |
 
 use crate::collection::{Garbage, Run, Tree};
 use crate::command::state::Extras;
@@ -57,6 +58,7 @@ const KIND_CATALOG: u8 = 4;
 const KIND_WATCHES: u8 = 5;
 const KIND_TREES: u8 = 6;
 const KIND_WAITERS: u8 = 7;
+const KIND_REPLIES: u8 = 8;
 
 /// Limits the time to write or restore a chunk of small items.
 const MAX_TREE_ITEMS: usize = 8192;
@@ -210,7 +212,10 @@ impl Snapshot {
             put(&mut chunk, &extras.version);
         }
         let chunk = chain.close(KIND_HEAD, chunk);
-        let mut items: VecDeque<_> = sessions.encode().map(|item| (KIND_SESSIONS, item)).collect();
+        let mut items: VecDeque<_> = sessions.encode(version < 7).map(|item| (KIND_SESSIONS, item)).collect();
+        if version >= 7 {
+            items.extend(sessions.encode_replies().map(|item| (KIND_REPLIES, item)));
+        }
         items.extend(extras.catalog.encode().into_iter().map(|item| (KIND_CATALOG, item)));
         items.extend(extras.watches.encode().map(|item| (KIND_WATCHES, item)));
         items.extend(extras.waiters.encode().map(|item| (KIND_WAITERS, item)));
@@ -396,6 +401,12 @@ impl Restore {
                 while !body.is_empty() {
                     let session = take_item(&mut body).ok_or(corrupt("a session is cut off"))?;
                     self.sessions.restore(session).ok_or(corrupt("a session is malformed"))?;
+                }
+            }
+            KIND_REPLIES => {
+                while !body.is_empty() {
+                    let reply = take_item(&mut body).ok_or(corrupt("a reply is cut off"))?;
+                    self.sessions.restore_reply(reply).ok_or(corrupt("a reply is malformed"))?;
                 }
             }
             KIND_CATALOG => {

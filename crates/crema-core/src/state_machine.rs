@@ -171,7 +171,9 @@ impl StateMachine {
         let mut result = Applied::default();
         if !payload.is_empty() {
             let entry = decode_entry(payload).map_err(|e| corrupt(e.to_string()))?;
-            self.log_time = self.log_time.max(entry.stamp);
+            let before = self.log_time;
+            self.log_time = before.max(entry.stamp);
+            self.sessions.begin(self.version(), before, self.log_time);
             self.published.set_log_time(self.log_time);
             self.extras.changes.begin(index, self.log_time);
             self.extras.watches.remove_old(self.log_time);
@@ -204,7 +206,12 @@ impl StateMachine {
                     }
                 }
                 EntryBody::SetLimits(limits) => self.limits = limits,
-                EntryBody::UseVersion(version) => self.extras.version = self.extras.version.max(version),
+                EntryBody::UseVersion(version) => {
+                    if version.at_least(8) && !self.version().at_least(8) {
+                        self.sessions.use_all();
+                    }
+                    self.extras.version = self.extras.version.max(version);
+                }
                 EntryBody::Remove { victims, expired_only } => {
                     let now = self.log_time.0;
                     let expired = |e: Entry<'_>| has_expired(e.expire_at, now);
@@ -659,6 +666,11 @@ impl StateMachine {
     /// Frees the memory of [`StateMachine::victims`], when the replica no longer leads.
     pub fn forget_victims(&mut self) {
         self.table.forget_victims();
+    }
+
+    /// An entry after this time frees the replies of a gateway that has died.
+    pub fn replies_expire_at(&self) -> Option<LogTime> {
+        self.sessions.next_expiry()
     }
 
     /// Number of open sessions.

@@ -30,7 +30,7 @@ const fn hunt(mutant: Mutant, name: &'static str, within: u64) -> Hunt {
 }
 
 /// The limits are several times the observed numbers.
-pub const HUNTS: [Hunt; 37] = [
+pub const HUNTS: [Hunt; 38] = [
     hunt(Mutant::AckBeforeApply, "ack-before-apply", 20),
     Hunt {
         reads: Some(ReadMode::ReadIndex),
@@ -86,6 +86,7 @@ pub const HUNTS: [Hunt; 37] = [
     },
     Hunt { collections: true, ..hunt(Mutant::TimeoutLosesJob, "timeout-loses-job", 40) },
     hunt(Mutant::HalfATransaction, "half-a-transaction", 40),
+    hunt(Mutant::DroppedReply, "dropped-reply", 40),
 ];
 
 /// Its command-line name.

@@ -539,11 +539,11 @@ fn sessions_that_cannot_be_are_refused() {
         sessions.judge(tag, LogIndex(12));
         sessions.executed(tag, Some(Slot(3)), &reply);
     }
-    let encoded: Vec<Vec<u8>> = sessions.encode().collect();
+    let encoded: Vec<Vec<u8>> = sessions.encode(true).collect();
     let mut back = Sessions::default();
     encoded.iter().for_each(|s| back.restore(s).unwrap());
     assert_eq!(back.digest(), sessions.digest());
-    assert_eq!(back.encode().collect::<Vec<_>>(), encoded);
+    assert_eq!(back.encode(true).collect::<Vec<_>>(), encoded);
     assert!(back.restore(&encoded[0]).is_none(), "twice");
     for len in 0..encoded[1].len() {
         assert!(Sessions::default().restore(&encoded[1][..len]).is_none(), "cut to {len}");

@@ -34,9 +34,16 @@ impl StateMachine {
             keys.for_each(|key| self.table.table().touch(key));
         }
         let (mut room, mut serving) = (ENTRY_REPLY_BYTES, Work::new(serving::ENTRY_WORK));
+        // A job expects that the earlier requests are executed. If one of them must wait, its results may be wrong.
+        let mut one_waits = false;
         for Request { tag, ops } in requests {
             result.outcomes.push(match self.sessions.judge(tag, index) {
                 Verdict::Execute if room < MAX_REPLY_BYTES => Outcome::Gap,
+                Verdict::Execute if one_waits && ops.iter().any(is_from_a_job) => Outcome::Gap,
+                Verdict::Full => {
+                    one_waits = true;
+                    Outcome::Gap
+                }
                 Verdict::Execute => {
                     let reply = self.execute(index, ops, &mut room, &mut serving);
                     self.sessions.executed(tag, first_slot(ops), &reply);
@@ -134,4 +141,8 @@ impl StateMachine {
 /// A kept reply belongs to the slot of the first key.
 fn first_slot(ops: Ops<'_>) -> Option<Slot> {
     ops.iter().find_map(|op| op.key()).map(|k| k.slot)
+}
+
+fn is_from_a_job(op: Op<'_>) -> bool {
+    matches!(op, Op::ScriptEffects(_) | Op::Refuse(_))
 }

@@ -330,7 +330,9 @@ impl TableWriter {
         if let Some(journal) = &mut self.journal {
             journal.save(&key, hash, Some(record.entry()));
         }
-        record.tree_mut().map_or((), change);
+        if let Some(tree) = record.tree_mut() {
+            change(tree);
+        }
     }
 
     /// Deletes all keys of one database, or of all, in constant time. Readers of the old table can finish.

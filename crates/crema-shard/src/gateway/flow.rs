@@ -46,6 +46,7 @@ impl Flow {
             backoff: MIN_BACKOFF,
             quiet_since: MonoTime(0),
             reads_quiet_since: MonoTime(0),
+            unconfirmed_bytes: 0,
         }
     }
 
@@ -136,6 +137,7 @@ impl Flow {
                 let tag = SessionTag { session, seq: Seq(seq), low: Seq(self.low) };
                 let id = KIND_WRITE << KIND_SHIFT | attempt << SEQ_BITS | (seq & SEQ_MASK);
                 room.take(w.ops.len());
+                self.unconfirmed_bytes = 0;
                 send(id, RequestBody::Write { tag, ops: w.ops.clone() });
             }
             self.sent += 1;

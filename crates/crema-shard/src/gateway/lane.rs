@@ -182,7 +182,7 @@ pub(super) fn is_large(room: u32) -> bool {
     room as usize > SMALL_BYTES
 }
 
-/// Replaces a write whose client is gone. Changes nothing.
+/// Changes nothing, but uses a number of the session.
 pub(super) fn empty_write() -> Bytes {
     let key = KeyRef::new(0, b"").expect("an empty key is a key");
     encode_ops(&[Op::Exists(Exists { key })]).expect("one small operation")

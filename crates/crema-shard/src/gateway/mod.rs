@@ -94,6 +94,8 @@ struct Flow {
     quiet_since: MonoTime,
     /// The same for reads.
     reads_quiet_since: MonoTime,
+    /// Bytes of the replies since the last write was sent. The session keeps them until the next one.
+    unconfirmed_bytes: usize,
 }
 
 #[derive(Debug)]
@@ -312,6 +314,7 @@ impl Gateway {
         match answer {
             Answer::Outcome(Outcome::Reply(reply)) => {
                 flow.backoff = MIN_BACKOFF;
+                flow.unconfirmed_bytes += reply.size();
                 self.finish_write(shard, position, result_of(reply), done);
             }
             // The answer of an earlier copy is lost.

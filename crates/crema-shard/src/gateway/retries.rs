@@ -1,12 +1,17 @@
 //! Repeats requests when the leader changes, a peer is lost or no answer comes, and ends them at their deadline.
 
 use super::flow::{MIN_BACKOFF, STALL};
+use super::lane::empty_write;
 use super::{Gateway, Session, Target, Write, WriteState};
 use crate::effect::{ClientResult, Completion, Refusal};
 use crate::input::{ConnId, Token};
 use bytes::Bytes;
+use crema_core::limits::SESSION_REPLY_BYTES;
 use crema_core::{MonoTime, NodeId, ShardId};
 use std::time::Duration;
+
+/// It has no lane, so its writes get no completion.
+const CONFIRMS: ConnId = ConnId(u64::MAX - 4);
 
 impl Gateway {
     /// Sets the leader of `shard`. Requests sent to another node or in an earlier term are sent again.
@@ -77,6 +82,7 @@ impl Gateway {
         }
         for shard in self.active.clone() {
             self.expire(shard, now, done);
+            self.confirm_large_replies(shard, now);
             let flow = &mut self.flows[shard.0 as usize];
             let writes = flow.sent > 0 || matches!(flow.session, Session::Opening(_));
             let late = |since: MonoTime, retry_after: Duration| {
@@ -96,6 +102,16 @@ impl Gateway {
             } else {
                 self.pending.insert(shard);
             }
+        }
+    }
+
+    /// Each write confirms the replies before it. An idle flow sends an empty one, so that the replicas can free them.
+    fn confirm_large_replies(&mut self, shard: ShardId, now: MonoTime) {
+        let flow = &mut self.flows[shard.0 as usize];
+        if flow.window.is_empty() && std::mem::take(&mut flow.unconfirmed_bytes) > SESSION_REPLY_BYTES {
+            let (ops, deadline) = (empty_write(), now.after(4 * STALL));
+            flow.window.push_back(Write { conn: CONFIRMS, token: Token(0), ops, deadline, state: WriteState::Waiting });
+            self.in_flight += 1;
         }
     }
 

@@ -189,10 +189,10 @@ impl Replica {
         if wanted == 0 { held } else { held.min(wanted) }
     }
 
-    /// Whether this replica leads and has expired keys to remove.
+    /// Whether this replica leads and has expired keys or replies to remove.
     pub fn has_expired(&self, now: Now) -> bool {
         let Machine::Data(m) = &self.machine else { return false };
-        self.leads() && m.next_expiry_hint().is_some_and(|at| at < self.stamp(now))
+        self.leads() && m.next_expiry_hint().into_iter().chain(m.replies_expire_at()).any(|at| at < self.stamp(now))
     }
 
     pub(super) fn keep_memory(&mut self, now: Now) {
@@ -220,7 +220,8 @@ impl Replica {
         let victims = machine.expired(estimate, effort);
         let more = victims.len() >= effort;
         // `effort` is at most `MAX_VICTIMS`, so the entry can be encoded.
-        if let (false, Ok(entry)) = (victims.is_empty(), encode_remove(estimate, &victims, true)) {
+        let is_due = !victims.is_empty() || machine.replies_expire_at().is_some_and(|at| at < estimate);
+        if let (true, Ok(entry)) = (is_due, encode_remove(estimate, &victims, true)) {
             self.queue.push(Queued::Command(entry));
             self.memory.removing = Some(self.raw.raft.raft_log.last_index() + 1);
         }
