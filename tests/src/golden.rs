@@ -332,6 +332,8 @@ fn entries() -> Vec<(&'static str, Bytes)> {
         ("UseVersion", encode_use_version(at, LogVersion::for_cluster(7))),
         ("Remove", encode_remove(at, &[victim], false).expect("a valid victim")),
         ("Remove expired", encode_remove(at, &[victim], true).expect("a valid victim")),
+        ("Evict", encode_evict(at, &[(victim, u64::MAX - 1)], 300).expect("a valid victim")),
+        ("SetHeadroom", encode_set_headroom(at, 300)),
     ]
 }
 
@@ -353,6 +355,11 @@ fn entry_again(bytes: &Bytes) -> Result<Vec<u8>, Box<dyn Error>> {
         EntryBody::CheckDigest { index, digest } => encode_check_digest(at, index, digest),
         EntryBody::SetLimits(limits) => encode_set_limits(at, limits),
         EntryBody::UseVersion(version) => encode_use_version(at, version),
+        EntryBody::SetHeadroom(bytes) => encode_set_headroom(at, bytes),
+        EntryBody::Evict { victims, above } => {
+            let victims: Option<Vec<_>> = victims.with_digests().map(|(v, digest)| Some((v, digest?))).collect();
+            encode_evict(at, &victims.ok_or("a digest is missing")?, above)?
+        }
         EntryBody::Remove { victims, expired_only } => {
             encode_remove(at, &victims.iter().collect::<Vec<_>>(), expired_only)?
         }
@@ -597,6 +604,7 @@ fn controls() -> impl IntoIterator<Item = (&'static str, Control)> {
         Control::Credit { link: 7, taken: 300 },
         Control::RegisterDeclined { refused: INCARNATION, reason: reason() },
         Control::Held { groups: vec![(SHARD, Need { held: 300, fixed: 7 })] },
+        Control::Usage { groups: vec![(SHARD, Usage { fixed: 7, evictable: 300, next: 2, later: 3, age_ms: 900 })] },
         Control::Replace { replicas: vec![member(1).id] },
         Control::Finalize { version: 2 },
         Control::NodeReport { report: Bytes::from_static(b"report") },
@@ -784,7 +792,13 @@ fn examples() -> Examples {
     with_script.apply(index, &batch(&[(tag, &[load.into(), watch.into()])])).expect("a valid entry");
     let mut with_version = machine();
     with_version.apply(index, &encode_use_version(LogTime(0), LogVersion::for_cluster(7))).expect("a valid entry");
+    let mut with_replies = machine();
+    let entries = [encode_use_version(LogTime(0), LogVersion::for_cluster(8)), encode_set_headroom(LogTime(0), 300)];
+    for entry in entries {
+        with_replies.apply(LogIndex(with_replies.applied().0 + 1), &entry).expect("a valid entry");
+    }
     let machines = [
+        ("with replies and headroom", with_replies),
         ("with a version", with_version),
         ("chunks", machine()),
         ("with a fencing token", with_token),

@@ -18,6 +18,8 @@
 //! | 5 remove | expired only (a byte, 0 or 1), then ten bytes a victim: slot, hash (little-endian) |
 //! | 6 serve waiters | the leases that end, if any |
 //! | 7 use version | the cluster version of the entries that follow |
+//! | 8 evict | the bytes above which victims go, then 18 bytes a victim: slot, hash, digest (little-endian) |
+//! | 9 set headroom | bytes |
 
 use crate::command::watched_keys::IfUnchanged;
 use crate::command::{IF_UNCHANGED_CODE, Op, RUN_SCRIPT_CODE};
@@ -46,7 +48,10 @@ const KIND_SET_LIMITS: u8 = 4;
 const KIND_REMOVE: u8 = 5;
 const KIND_SERVE_WAITERS: u8 = 6;
 const KIND_USE_VERSION: u8 = 7;
+const KIND_EVICT: u8 = 8;
+const KIND_SET_HEADROOM: u8 = 9;
 const VICTIM_BYTES: usize = 10;
+const DIGEST_BYTES: usize = 8;
 
 const OP_OVERHEAD: usize = 48;
 /// Tag, length, and number and code of operations.
@@ -281,27 +286,53 @@ pub fn encode_remove(stamp: LogTime, victims: &[Victim], expired_only: bool) -> 
     out.reserve_exact(1 + victims.len() * VICTIM_BYTES);
     let head = out.len();
     out.push(u8::from(expired_only));
-    for v in victims {
-        out.extend_from_slice(&v.slot.0.to_le_bytes());
-        out.extend_from_slice(&v.hash.to_le_bytes());
-    }
-    take_victims(&out[head..])?;
+    victims.iter().for_each(|victim| put_victim(&mut out, victim));
+    take_removed(&out[head..])?;
     Ok(Bytes::from(out))
 }
 
-fn take_victims(body: &[u8]) -> Result<(Victims<'_>, bool), CodecError> {
-    let ([flag @ (0 | 1)], rest) = body.split_first_chunk::<1>().ok_or(CodecError::Malformed)? else {
-        return Err(CodecError::Malformed);
-    };
-    if rest.len() > MAX_VICTIMS * VICTIM_BYTES {
+/// An entry that evicts each victim if it still has this digest, and the shard uses more than `above` bytes. Needs
+/// cluster version 8.
+///
+/// # Errors
+/// As [`encode_remove`].
+pub fn encode_evict(stamp: LogTime, victims: &[(Victim, u64)], above: u64) -> Result<Bytes, CodecError> {
+    let mut out = entry_head(stamp, 0, KIND_EVICT);
+    put(&mut out, &above);
+    out.reserve_exact(victims.len() * (VICTIM_BYTES + DIGEST_BYTES));
+    let head = out.len();
+    for (victim, digest) in victims {
+        put_victim(&mut out, victim);
+        out.extend_from_slice(&digest.to_le_bytes());
+    }
+    take_victims(&out[head..], VICTIM_BYTES + DIGEST_BYTES)?;
+    Ok(Bytes::from(out))
+}
+
+/// An entry that sets [`crate::StateMachine::headroom`]. Needs cluster version 8.
+pub fn encode_set_headroom(stamp: LogTime, bytes: u64) -> Bytes {
+    let mut out = entry_head(stamp, 0, KIND_SET_HEADROOM);
+    put(&mut out, &bytes);
+    Bytes::from(out)
+}
+
+fn put_victim(out: &mut Vec<u8>, victim: &Victim) {
+    out.extend_from_slice(&victim.slot.0.to_le_bytes());
+    out.extend_from_slice(&victim.hash.to_le_bytes());
+}
+
+fn take_removed(body: &[u8]) -> Result<(Victims<'_>, bool), CodecError> {
+    let [flag @ (0 | 1), rest @ ..] = body else { return Err(CodecError::Malformed) };
+    Ok((take_victims(rest, VICTIM_BYTES)?, *flag == 1))
+}
+
+fn take_victims(bytes: &[u8], each: usize) -> Result<Victims<'_>, CodecError> {
+    if bytes.len() > MAX_VICTIMS * each {
         return Err(CodecError::TooLarge);
     }
-    let (victims, []) = rest.as_chunks() else { return Err(CodecError::Malformed) };
-    let victims = Victims(victims);
-    if victims.iter().any(|v| v.slot.0 >= SLOT_COUNT) {
-        return Err(CodecError::Malformed);
-    }
-    Ok((victims, *flag == 1))
+    let victims = Victims { bytes, each };
+    let is_valid = bytes.len().is_multiple_of(each) && victims.iter().all(|v| v.slot.0 < SLOT_COUNT);
+    if is_valid { Ok(victims) } else { Err(CodecError::Malformed) }
 }
 
 /// A decoded and checked entry, which borrows its payload.
@@ -347,29 +378,48 @@ pub enum EntryBody<'a> {
         /// Keeps records that have not expired by log time.
         expired_only: bool,
     },
+    /// Evicts the victims that have not changed since the leader chose them.
+    Evict {
+        /// The records, with their digests.
+        victims: Victims<'a>,
+        /// Victims go only while the shard uses more bytes.
+        above: u64,
+    },
+    /// Sets [`crate::StateMachine::headroom`].
+    SetHeadroom(u64),
 }
 
 /// The victims of an entry.
 #[derive(Clone, Copy, Debug)]
-pub struct Victims<'a>(&'a [[u8; VICTIM_BYTES]]);
+pub struct Victims<'a> {
+    bytes: &'a [u8],
+    /// Bytes of one victim.
+    each: usize,
+}
 
 impl<'a> Victims<'a> {
     /// The victims, in order.
     pub fn iter(&self) -> impl Iterator<Item = Victim> + use<'a> {
-        self.0.iter().map(|[a, b, hash @ ..]| Victim {
-            slot: Slot(u16::from_le_bytes([*a, *b])),
-            hash: u64::from_le_bytes(*hash),
+        self.with_digests().map(|(victim, _)| victim)
+    }
+
+    /// Only an eviction has digests.
+    pub fn with_digests(&self) -> impl Iterator<Item = (Victim, Option<u64>)> + use<'a> {
+        self.bytes.chunks_exact(self.each).filter_map(|bytes| {
+            let ([a, b, hash @ ..], digest) = bytes.split_first_chunk::<VICTIM_BYTES>()?;
+            let victim = Victim { slot: Slot(u16::from_le_bytes([*a, *b])), hash: u64::from_le_bytes(*hash) };
+            Some((victim, digest.first_chunk().copied().map(u64::from_le_bytes)))
         })
     }
 
     /// Number of victims.
     pub fn len(&self) -> usize {
-        self.0.len()
+        self.bytes.len() / self.each
     }
 
     /// Whether there is no victim.
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.bytes.is_empty()
     }
 }
 
@@ -437,10 +487,14 @@ pub fn decode_entry(bytes: &[u8]) -> Result<EntryView<'_>, CodecError> {
         KIND_SERVE_WAITERS => EntryBody::ServeWaiters(take(&mut rest)?),
         KIND_USE_VERSION => EntryBody::UseVersion(take::<u32>(&mut rest)?.try_into()?),
         KIND_REMOVE => {
-            let (victims, expired_only) = take_victims(rest)?;
-            rest = &[];
+            let (victims, expired_only) = take_removed(std::mem::take(&mut rest))?;
             EntryBody::Remove { victims, expired_only }
         }
+        KIND_EVICT => {
+            let above = take(&mut rest)?;
+            EntryBody::Evict { victims: take_victims(std::mem::take(&mut rest), VICTIM_BYTES + DIGEST_BYTES)?, above }
+        }
+        KIND_SET_HEADROOM => EntryBody::SetHeadroom(take(&mut rest)?),
         _ => return Err(CodecError::Malformed),
     };
     if rest.is_empty() { Ok(EntryView { stamp, wall_offset, body }) } else { Err(CodecError::Malformed) }

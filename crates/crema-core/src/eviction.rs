@@ -13,7 +13,7 @@
 //! - Random eviction and `volatile-ttl` need no queues.
 //!
 //! The [`crate::store::Table`] counts uses. Queues are not replicated, and can have names of deleted keys. An entry
-//! ([`crate::encode_remove`]) removes the victims on all replicas.
+//! ([`crate::encode_evict`]) removes the victims on all replicas.
 
 use crate::slot::Slot;
 use serde::{Deserialize, Serialize};

@@ -99,14 +99,21 @@ pub struct JobRequest {
     pub ops: Bytes,
     /// If set, the request is not executed and gets this error.
     pub refusal: Option<OpError>,
-    /// Whether the leader has tried to make room for it, after [`JobResult::needs_bytes`].
-    pub is_memory_retry: bool,
 }
 
 impl JobRequest {
     fn runs_script(&self) -> bool {
         self.refusal.is_none() && OpsRef::trusted(&self.ops).is_ok_and(|ops| ops.has_script())
     }
+}
+
+/// Memory beyond the shard's limit, in bytes.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Reserve {
+    /// What the leader can get for one request. A request that needs no more waits for it.
+    pub headroom: u64,
+    /// Otherwise a script may let the shard grow to this size, after [`Draft::allow_overdraft`].
+    pub ceiling: u64,
 }
 
 /// Requests, and the state to execute them on.
@@ -118,6 +125,7 @@ pub struct Job {
     pub(crate) extras: Extras,
     pub(crate) time: EntryTime,
     pub(crate) limits: MemoryLimits,
+    pub(crate) reserve: Reserve,
     pub(crate) position: Position,
     pub(crate) stop: StopSignal,
 }
@@ -161,7 +169,7 @@ impl Job {
 
     /// Executes the requests. This takes as long as their scripts do.
     pub fn run(self, engine: &mut dyn Engine) -> JobResult {
-        let Job { requests, table, extras, time, limits, position, stop } = self;
+        let Job { requests, table, extras, time, limits, reserve, position, stop } = self;
         let state = DraftState {
             overlay: Overlay::new(table),
             extras,
@@ -169,9 +177,10 @@ impl Job {
             work: 0,
             max_work: 0,
             random_calls: 0,
+            may_overdraw: false,
         };
         let draft = Rc::new(Draft { state: state.into(), time, limits, position, stop, exceeded: RefCell::new(None) });
-        let mut runner = Runner { engine, draft: &draft, block: Vec::new(), reply: BytesMut::new() };
+        let mut runner = Runner { engine, draft: &draft, reserve, block: Vec::new(), reply: BytesMut::new() };
         let mut entry = EntryBuilder::new(time.log_time, time.wall_offset);
         let (used, mut grows_bytes, mut needs_bytes) = (draft.used(), 0, 0);
         let last_script = requests.iter().rposition(JobRequest::runs_script).unwrap_or(0);
@@ -204,16 +213,11 @@ impl Job {
                     entry.push(request.tag, &runner.block);
                     grows_bytes = draft.used().saturating_sub(used);
                 }
-                Err(Unfinished::NeedsBytes(bytes)) if !request.is_memory_retry => {
+                Err(Unfinished::NeedsBytes(bytes)) => {
                     needs_bytes = bytes;
                     break;
                 }
-                Err(unfinished) => {
-                    let error = if let Unfinished::Failed(error) = unfinished {
-                        error
-                    } else {
-                        Reply::Error(OpError::OutOfMemory)
-                    };
+                Err(Unfinished::Failed(error)) => {
                     entry.push(request.tag, &refusal(draft.range(), &error));
                     exact = false;
                 }
@@ -240,6 +244,7 @@ fn refusal(range: SlotRange, error: &Reply) -> Vec<u8> {
 struct Runner<'j> {
     engine: &'j mut dyn Engine,
     draft: &'j Rc<Draft>,
+    reserve: Reserve,
     /// The ops block for the log.
     block: Vec<u8>,
     reply: BytesMut,
@@ -252,6 +257,7 @@ impl Runner<'_> {
         put_varint(&mut self.block, ops.len() as u64);
         draft.allow_work(Work::MAX);
         let (used_at_start, mut budget, mut scans) = (draft.used(), Budget::of_request(MAX_REPLY_BYTES), 0);
+        let mut may_overdraw = true;
         for op in ops.iter() {
             budget.check_work()?;
             let used = draft.used();
@@ -259,12 +265,17 @@ impl Runner<'_> {
                 self.run_script(script)?;
                 budget.take_found(self.reply.len());
                 budget.add_reply(Reply::Ok.size() + self.reply.len())?;
-                if draft.used() > used.max(draft.limits.most()) {
-                    return Err(Unfinished::NeedsBytes(draft.used().saturating_sub(used_at_start).max(1)));
+                if draft.used() > used {
+                    budget.peak = budget.peak.max(draft.used());
+                    may_overdraw &= draft.state.borrow().may_overdraw;
                 }
             } else {
                 scans += usize::from(matches!(op, Op::Scan(_) | Op::ScanType(_)));
-                let (reply, _) = draft.perform(op, draft.limits, &mut budget);
+                let peak = std::mem::take(&mut budget.peak);
+                let (reply, _) = draft.perform(op, draft.limits.raised_to(u64::MAX / 2), &mut budget);
+                // `apply` checks the limit for this operation.
+                may_overdraw &= budget.peak <= draft.limits.most();
+                budget.peak = budget.peak.max(peak);
                 budget.within_limits(&op, reply).map_err(Unfinished::Failed)?;
                 op.encode(&mut self.block);
             }
@@ -277,12 +288,18 @@ impl Runner<'_> {
             }
             draft.check().map_err(Unfinished::Failed)?;
         }
-        Ok(())
+        match budget.peak.saturating_sub(used_at_start).max(1) {
+            _ if budget.peak <= draft.limits.most() => Ok(()),
+            bytes if bytes <= self.reserve.headroom => Err(Unfinished::NeedsBytes(bytes)),
+            _ if may_overdraw && budget.peak <= self.reserve.ceiling => Ok(()),
+            _ => Err(OpError::OutOfMemory.into()),
+        }
     }
 
     fn run_script(&mut self, script: RunScript<'_>) -> Result<(), Unfinished> {
         self.reply.clear();
         self.draft.state.borrow_mut().writes.clear();
+        self.draft.state.borrow_mut().may_overdraw = false;
         let result = self.engine.run(script, self.draft, &mut self.reply);
         // The engine does not know why it had to stop.
         self.draft.check().map_err(Unfinished::Failed)?;
@@ -317,6 +334,8 @@ struct DraftState {
     work: usize,
     max_work: usize,
     random_calls: u64,
+    /// Of the present script.
+    may_overdraw: bool,
 }
 
 impl Draft {
@@ -354,6 +373,11 @@ impl Draft {
     /// Ends the script because it writes or publishes too much.
     pub fn exceed_limit(&self) {
         self.refuse(Reply::Error(OpError::ScriptWritesTooMuch));
+    }
+
+    /// Lets the script continue although the memory is full, see [`Reserve::ceiling`].
+    pub fn allow_overdraft(&self) {
+        self.state.borrow_mut().may_overdraw = true;
     }
 
     /// Whether the script must end at once.

@@ -11,6 +11,7 @@
 //! No module imports a higher one. From the bottom up: `wire`, `limits`, `collection` and `value`; `store`; [`command`]; `codec`,
 //! `session` and `snapshot`; [`job`]; [`state_machine`].
 
+mod ages;
 pub mod cell;
 pub mod changes;
 pub mod codec;
@@ -48,8 +49,8 @@ mod tests;
 
 pub use cell::{ReadCell, Seen};
 pub use codec::{
-    EntryBuilder, EntryView, OpsRef, Victims, decode_entry, encode_advance, encode_check_digest, encode_open_session,
-    encode_ops, encode_remove, encode_set_limits, encode_use_version,
+    EntryBuilder, EntryView, OpsRef, Victims, decode_entry, encode_advance, encode_check_digest, encode_evict,
+    encode_open_session, encode_ops, encode_remove, encode_set_headroom, encode_set_limits, encode_use_version,
 };
 pub use command::{Op, expiry::SetExpire, keys::ExpireCond, string::SetCond};
 pub use error::{CodecError, CorruptEntry, CorruptSnapshot, OpError};

@@ -84,6 +84,11 @@ impl MemoryLimits {
         bytes + keys * self.bytes_per_key()
     }
 
+    /// A higher limit, under which keys count the same.
+    pub(crate) fn raised_to(self, bytes: u64) -> MemoryLimits {
+        MemoryLimits { max_bytes: if self.max_bytes == 0 { 0 } else { self.max_bytes.max(bytes) }, ..self }
+    }
+
     /// Beyond this, writes fail.
     pub(crate) fn most(&self) -> u64 {
         match (self.max_bytes, self.policy) {

@@ -84,11 +84,13 @@ pub enum Mutant {
     HalfATransaction,
     /// A full session executes a write, and drops its reply.
     DroppedReply,
+    /// A victim is evicted although it has changed since the leader chose it.
+    BlindEviction,
 }
 
 impl Mutant {
     /// All faults.
-    pub const ALL: [Mutant; 38] = [
+    pub const ALL: [Mutant; 39] = [
         Mutant::AckBeforeApply,
         Mutant::ReusedReadContext,
         Mutant::PersistAfterSend,
@@ -127,6 +129,7 @@ impl Mutant {
         Mutant::TimeoutLosesJob,
         Mutant::HalfATransaction,
         Mutant::DroppedReply,
+        Mutant::BlindEviction,
     ];
 }
 

@@ -12,7 +12,7 @@
 //!
 //! | kind | body |
 //! |---|---|
-//! | 0 head | `Head`, postcard; from version 2 on, the last fencing token; from version 3 on, the [`Trackers`]; from version 6 on, the [`crate::LogVersion`] |
+//! | 0 head | `Head`, postcard; from version 2 on, the last fencing token; from version 3 on, the [`Trackers`]; from version 6 on, the [`crate::LogVersion`]; from version 7 on, the headroom |
 //! | 1 sessions | sessions, each `u32` length and bytes (`Sessions::encode`) |
 //! | 2 records | records, each `u32` length and bytes (`RecordBytes`), in no order |
 //! | 3 trailer | chunks (`u32`, this one included), records (`u64`), digest of the state (`u64`) |
@@ -211,6 +211,9 @@ impl Snapshot {
         if version > 5 {
             put(&mut chunk, &extras.version);
         }
+        if version > 6 {
+            put(&mut chunk, &extras.headroom);
+        }
         let chunk = chain.close(KIND_HEAD, chunk);
         let mut items: VecDeque<_> = sessions.encode(version < 7).map(|item| (KIND_SESSIONS, item)).collect();
         if version >= 7 {
@@ -340,6 +343,9 @@ impl Restore {
         if chain.version > 5 {
             let version: u32 = take(&mut body).map_err(malformed)?;
             extras.version = version.try_into().map_err(|_| corrupt(OF_A_NEWER_PROGRAM))?;
+        }
+        if chain.version > 6 {
+            extras.headroom = take(&mut body).map_err(malformed)?;
         }
         let indexes_rise = head.digests.windows(2).all(|w| w[0].0 < w[1].0);
         if !body.is_empty()

@@ -9,8 +9,8 @@
 //! A key whose expiry is before log time is absent, even while its record exists. So a key that has expired for one
 //! reader has expired for all later ones.
 
-use crate::changes::{Event, Events, Position};
-use crate::codec::{EntryBody, OpsRef, Victims, decode_entry};
+use crate::changes::{Events, Position};
+use crate::codec::{EntryBody, OpsRef, decode_entry};
 use crate::collection::Garbage;
 use crate::command::blocking::serving;
 use crate::command::collections::Work;
@@ -18,33 +18,27 @@ use crate::command::expiry::EntryTime;
 use crate::command::state::{Budget, Extras, State, Unread, View};
 use crate::command::{Op, collections};
 use crate::error::{CorruptEntry, CorruptSnapshot, OpError};
-use crate::eviction::EvictionPolicy;
 use crate::ids::{Epoch, LogIndex};
-use crate::job::{Job, JobRequest, StopSignal};
-use crate::key::Victim;
+use crate::job::{Job, JobRequest, Reserve, StopSignal};
 use crate::limits::{MAX_REPLY_BYTES, MemoryLimits};
 use crate::mutant::{Mutant, planted};
 use crate::published::Published;
 use crate::reply::{Outcome, Reply};
-use crate::session::Sessions;
+use crate::session::{SessionTag, Sessions};
 use crate::slot::SlotRange;
 use crate::snapshot::{DIGESTS_KEPT, Head, Restore, Snapshot, SnapshotStep};
 use crate::store::{Reader, Table, TableWriter, Writer};
-use crate::time::{LogTime, has_expired};
+use crate::time::LogTime;
 use crate::trackers::Trackers;
-use crate::value::Entry;
 use crate::version::LogVersion;
 use crate::waiters::Waiters;
 use bytes::Bytes;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+mod memory;
 mod requests;
 
-/// Most expired fields of hashes that one entry removes.
-const MAX_EXPIRED_FIELDS: usize = 2048;
-/// A restored collection is often so many times larger than its payload, which is packed and has no index.
-const GROWTH_PER_PAYLOAD_BYTE: u64 = 3;
 /// A digest is recorded at each multiple of this index.
 const DIGEST_EVERY: u64 = 1024;
 
@@ -70,6 +64,8 @@ pub struct Applied {
     pub outcomes: Vec<Outcome>,
     /// Index at which this replica's digest differs from the leader's. The difference is logged and counted.
     pub digest_mismatch: Option<LogIndex>,
+    /// Writes that were not executed yet, and the bytes of memory that the leader must get for each.
+    pub need_memory: Vec<(SessionTag, u64)>,
 }
 
 /// Result of a read.
@@ -212,28 +208,12 @@ impl StateMachine {
                     }
                     self.extras.version = self.extras.version.max(version);
                 }
-                EntryBody::Remove { victims, expired_only } => {
-                    let now = self.log_time.0;
-                    let expired = |e: Entry<'_>| has_expired(e.expire_at, now);
-                    let (total, event) = if expired_only {
-                        (&mut self.removed.expired, Event::Expired)
-                    } else {
-                        (&mut self.removed.evicted, Event::Evicted)
-                    };
-                    for victim in victims.iter() {
-                        for (db, key) in self.table.remove(victim, |e| !expired_only || expired(e)) {
-                            *total += 1;
-                            self.extras.changes.record(db, event, &key);
-                            self.extras.waiters.changed(db, &key);
-                            if !expired_only {
-                                self.extras.watches.changed(victim.hash);
-                            }
-                        }
-                    }
-                    if expired_only && self.table().has_collections() {
-                        self.remove_expired_fields(index, victims);
-                    }
-                }
+                EntryBody::SetHeadroom(bytes) if self.version().at_least(8) => self.extras.headroom = bytes,
+                // Earlier snapshots have no place for it.
+                EntryBody::SetHeadroom(_) => {}
+                EntryBody::Remove { victims, expired_only: true } => self.remove_expired(index, victims),
+                EntryBody::Remove { victims, expired_only: false } => victims.iter().for_each(|v| self.evict(v)),
+                EntryBody::Evict { victims, above } => self.evict_unchanged(victims, above),
             }
         }
         self.applied = index;
@@ -245,18 +225,6 @@ impl StateMachine {
             self.digests.push_back((index, digest));
         }
         Ok(result)
-    }
-
-    fn remove_expired_fields(&mut self, index: LogIndex, victims: Victims<'_>) {
-        let time = self.time();
-        let is_due = |entry: Entry<'_>| entry.first_expiry().is_some_and(|at| has_expired(at, time.log_time.0));
-        let hashes: Vec<_> = victims.iter().flat_map(|victim| self.table.keys_of(victim, is_due)).collect();
-        for (db, key) in &hashes {
-            let max = MAX_EXPIRED_FIELDS.div_ceil(hashes.len());
-            self.together(true, |m| {
-                collections::remove_expired_fields(&mut m.state(index, time, Events::default()), *db, key, max);
-            });
-        }
     }
 
     fn time(&self) -> EntryTime {
@@ -323,7 +291,7 @@ impl StateMachine {
 
     /// Prepares the next entry from requests with scripts. Until the job has ended, no entry may change this state.
     /// `stamp` and `wall_offset` are those of [`crate::EntryBuilder::new`].
-    pub fn job(&self, stamp: LogTime, wall_offset: i64, mut requests: Vec<JobRequest>) -> Job {
+    pub fn job(&self, stamp: LogTime, wall_offset: i64, mut requests: Vec<JobRequest>, reserve: Reserve) -> Job {
         let time = EntryTime { log_time: self.log_time.max(stamp), wall_offset };
         let mut executes = self.sessions.forecast();
         for request in requests.iter_mut().filter(|request| !executes(request.tag)) {
@@ -343,6 +311,7 @@ impl StateMachine {
             extras: Extras { version, last_token, catalog, waiters: self.waiters().for_draft(), ..Extras::default() },
             time,
             limits: self.limits,
+            reserve,
             position: Position { epoch: self.epoch, index: self.applied },
             stop: StopSignal::default(),
         }
@@ -484,7 +453,7 @@ impl StateMachine {
     #[cfg(feature = "mutants")]
     pub fn expire_alone(&mut self, now: LogTime) {
         for victim in self.expired(now, 64) {
-            self.table.remove(victim, |e| has_expired(e.expire_at, now.0));
+            self.table.remove(victim, |e| crate::time::has_expired(e.expire_at, now.0));
         }
     }
 
@@ -550,7 +519,7 @@ impl StateMachine {
         // and watches. They must get the same digest while there are none.
         let digest = xxhash_rust::xxh3::xxh3_64(if self.extras.last_token == 0 { &bytes[..56] } else { &bytes });
         let digest = digest ^ self.extras.catalog.digest() ^ self.extras.watches.digest() ^ self.waiters().digest();
-        let digest = digest ^ self.version().digest();
+        let digest = digest ^ self.version().digest() ^ self.extras.headroom;
         if self.extras.trackers.is_empty() { digest } else { digest ^ self.extras.trackers.digest() }
     }
 
@@ -562,41 +531,6 @@ impl StateMachine {
     /// Accounted bytes of all keys.
     pub fn bytes(&self) -> u64 {
         self.table().bytes()
-    }
-
-    /// Bytes that count against [`MemoryLimits::max_bytes`]: keys, values, scripts, and memory to choose victims.
-    pub fn used(&self) -> u64 {
-        self.extras.used(Reader::Table(self.table()), self.limits)
-    }
-
-    /// The part of [`StateMachine::used`] that the policy cannot free.
-    pub fn fixed(&self, policy: Option<EvictionPolicy>) -> u64 {
-        let freed = match policy {
-            None => 0,
-            Some(policy) if policy.only_expiring() => {
-                let (keys, bytes) = self.table().expiring();
-                self.limits.used(keys, bytes)
-            }
-            Some(_) => self.limits.used(self.keys(), self.bytes()),
-        };
-        self.used() - freed
-    }
-
-    /// Estimates how much more memory a request needs than one that sets strings and has the same size. The leader makes
-    /// this room first. The results of commands such as SUNIONSTORE are not known, and do not count.
-    pub fn extra_growth(&self, ops: OpsRef<'_>) -> u64 {
-        let growth = |op: Op<'_>| match op {
-            Op::WriteCollections(write) => write.extra_growth(),
-            Op::Copy(copy) if op.belongs_to(self.table()) => copy.extra_growth(self.table()),
-            Op::Restore(restore) if !restore.is_string() => restore.payload.len() as u64 * GROWTH_PER_PAYLOAD_BYTE,
-            _ => 0,
-        };
-        ops.iter().map(growth).sum()
-    }
-
-    /// The memory limits.
-    pub fn limits(&self) -> MemoryLimits {
-        self.limits
     }
 
     /// The clients of blocking commands.
@@ -622,50 +556,6 @@ impl StateMachine {
     /// Whether an entry after `after` has changed a key that begins with `prefix`. Also if that is not known any more.
     pub fn has_changed(&self, after: LogIndex, db: u8, prefix: &[u8]) -> bool {
         self.extras.changes.any(after, db, prefix)
-    }
-
-    /// How many records entries have removed.
-    pub fn removed(&self) -> Removed {
-        self.removed
-    }
-
-    /// Finds records that have expired, or have expired fields, by `estimate`, the leader's log time, for [`crate::encode_remove`]. Until that
-    /// entry is applied, the next call may find them again.
-    ///
-    /// Each call continues after the last one and looks at about ten thousand records. There may be more while
-    /// [`StateMachine::next_expiry_hint`] is before `estimate`.
-    pub fn expired(&mut self, estimate: LogTime, max_records: usize) -> Vec<Victim> {
-        self.table.expired(estimate.0, max_records)
-    }
-
-    /// No record expires before this time. [`StateMachine::expired`] raises it.
-    pub fn next_expiry_hint(&self) -> Option<LogTime> {
-        Some(self.table().earliest_expiry()).filter(|at| *at != u64::MAX).map(LogTime)
-    }
-
-    /// Chooses records to evict, for [`crate::encode_remove`]: until they have `bytes` together, or are `max`. The
-    /// replicated state does not change.
-    ///
-    /// The first call starts to record the use of keys, so its choice is arbitrary. Each call looks at about 65,000
-    /// records and may find too few: call again. Ask only for what will be proposed, because a record is not chosen
-    /// again soon.
-    pub fn victims(&mut self, policy: EvictionPolicy, bytes: u64, max: usize) -> Vec<Victim> {
-        self.table.victims(policy, bytes, max, self.log_time.0)
-    }
-
-    #[cfg(test)]
-    pub(crate) fn queues(&self) -> Option<&crate::eviction::Queues> {
-        self.table.queues()
-    }
-
-    #[cfg(test)]
-    pub(crate) fn names(&self) -> usize {
-        self.queues().map_or(0, |q| q.len())
-    }
-
-    /// Frees the memory of [`StateMachine::victims`], when the replica no longer leads.
-    pub fn forget_victims(&mut self) {
-        self.table.forget_victims();
     }
 
     /// An entry after this time frees the replies of a gateway that has died.

@@ -383,13 +383,40 @@ impl NodeAddrs {
     }
 }
 
-/// A shard's memory on each of its nodes.
+/// [`Usage`] before cluster version 8.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Need {
     /// Bytes that it holds or will write soon.
     pub held: u64,
     /// Those that cannot be evicted.
     pub fixed: u64,
+}
+
+/// A shard's memory on each of its nodes, in bytes. Only its leader knows more than `fixed` and `evictable`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Usage {
+    /// What cannot be evicted.
+    pub fixed: u64,
+    /// What can be evicted.
+    pub evictable: u64,
+    /// For the writes in flight, and the first one that waits.
+    pub next: u64,
+    /// For the other waiting writes, and for further growth at the recent rate.
+    pub later: u64,
+    /// For how many milliseconds its next victim has waited.
+    pub age_ms: u64,
+}
+
+impl From<Need> for Usage {
+    fn from(Need { held, fixed }: Need) -> Usage {
+        Usage { fixed, evictable: held.saturating_sub(fixed), ..Usage::default() }
+    }
+}
+
+impl From<Usage> for Need {
+    fn from(usage: Usage) -> Need {
+        Need { held: usage.fixed + usage.evictable + usage.next + usage.later, fixed: usage.fixed }
+    }
 }
 
 /// Limit of [`Control::AskLeaders`].
@@ -606,11 +633,17 @@ pub enum Control {
         /// Only the shell reads it.
         report: Bytes,
     },
+    /// Replaces [`Control::Held`] from cluster version 8 on.
+    Usage {
+        /// The groups and their memory.
+        #[serde(deserialize_with = "bounded_vec::<_, _, HELD_AT_ONCE>")]
+        groups: Vec<(ShardId, Usage)>,
+    },
 }
 
 /// Limit of [`Control::NodeReport`]. Longer ones are ignored.
 pub const MAX_NODE_REPORT_BYTES: usize = 512 * 1024;
-/// Limit of [`Control::Held`] and [`Control::BusyShards`].
+/// Limit of [`Control::Held`], [`Control::Usage`] and [`Control::BusyShards`].
 pub const HELD_AT_ONCE: usize = 256;
 
 /// Encodes a frame.

@@ -30,7 +30,7 @@ const fn hunt(mutant: Mutant, name: &'static str, within: u64) -> Hunt {
 }
 
 /// The limits are several times the observed numbers.
-pub const HUNTS: [Hunt; 38] = [
+pub const HUNTS: [Hunt; 39] = [
     hunt(Mutant::AckBeforeApply, "ack-before-apply", 20),
     Hunt {
         reads: Some(ReadMode::ReadIndex),
@@ -87,6 +87,7 @@ pub const HUNTS: [Hunt; 38] = [
     Hunt { collections: true, ..hunt(Mutant::TimeoutLosesJob, "timeout-loses-job", 40) },
     hunt(Mutant::HalfATransaction, "half-a-transaction", 40),
     hunt(Mutant::DroppedReply, "dropped-reply", 40),
+    hunt(Mutant::BlindEviction, "blind-eviction", 200),
 ];
 
 /// Its command-line name.

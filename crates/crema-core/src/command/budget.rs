@@ -20,6 +20,8 @@ pub(crate) struct Budget {
     reply_size: usize,
     /// A handler has reached a limit whose error is no [`OpError`].
     pub(crate) exceeded: bool,
+    /// Most bytes of the shard that the request has asked for.
+    pub(crate) peak: u64,
     /// The client's limit. Replies beyond it are counted, but not copied.
     room: usize,
     /// Left for operations that take long for their size.
@@ -52,7 +54,7 @@ impl Budget {
     #[inline]
     fn with(limits: RequestLimits, room: usize) -> Self {
         let (left, work) = (limits.reply_bytes, Work::new(limits.work));
-        Budget { limits, left, reply_size: 0, exceeded: false, room, steps: MAX_STEPS, work, touched: 0 }
+        Budget { limits, left, reply_size: 0, exceeded: false, peak: 0, room, steps: MAX_STEPS, work, touched: 0 }
     }
 
     pub(crate) fn used(&self) -> usize {

@@ -122,6 +122,7 @@ macro_rules! operations {
                     ),)*
                 };
                 budget.touch(std::mem::take(&mut state.touched));
+                budget.peak = budget.peak.max(std::mem::take(&mut state.peak));
                 result
             }
         }

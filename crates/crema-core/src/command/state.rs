@@ -27,6 +27,8 @@ pub(crate) struct Extras {
     pub(crate) version: LogVersion,
     /// The last fencing token.
     pub(crate) last_token: u64,
+    /// See [`crate::StateMachine::headroom`].
+    pub(crate) headroom: u64,
     pub(crate) trackers: Trackers,
     pub(crate) watches: Watches,
     pub(crate) waiters: Waiters,
@@ -115,6 +117,8 @@ pub(crate) struct State<'s> {
     pub(crate) position: Position,
     /// Bytes that edits have copied or hashed, until the budget of their operation takes them.
     pub(crate) touched: usize,
+    /// Most bytes of the shard that an edit has asked for, until the budget takes them.
+    pub(crate) peak: u64,
 }
 
 impl<'s> State<'s> {
@@ -126,7 +130,7 @@ impl<'s> State<'s> {
         limits: MemoryLimits,
         position: Position,
     ) -> Self {
-        State { store, extras, time, limits, events: Events::default(), position, touched: 0 }
+        State { store, extras, time, limits, events: Events::default(), position, touched: 0, peak: 0 }
     }
 
     /// Whether large strings are stored in pages.
@@ -161,10 +165,19 @@ impl<'s> State<'s> {
         self.extras.last_token = token;
     }
 
+    /// Bytes that the shard uses; `None` without a limit.
+    fn used(&self) -> Option<u64> {
+        (self.limits.max_bytes != 0).then(|| self.extras.used(self.store.reader(), self.limits))
+    }
+
     /// Bytes of memory that are left; `u64::MAX` without a limit.
     pub(crate) fn room(&self) -> u64 {
-        let most = self.limits.most();
-        if most == u64::MAX { most } else { most.saturating_sub(self.extras.used(self.store.reader(), self.limits)) }
+        self.used().map_or(u64::MAX, |used| self.limits.most().saturating_sub(used))
+    }
+
+    /// Fails unless the shard has room for so many more bytes.
+    pub(crate) fn reserve(&mut self, bytes: impl FnOnce() -> u64) -> Result<(), OpError> {
+        self.used().map_or(Ok(()), |used| reserve(used, bytes(), self.limits, &mut self.peak))
     }
 
     /// Reports the change of a key to WATCH, waiters, notifications and the caches of clients.
@@ -234,15 +247,25 @@ impl<'s> State<'s> {
         key: KeyRef<'_>,
         decide: impl FnOnce(Option<Entry<'_>>) -> Result<(Reply, Edit<'v>), OpError>,
     ) -> Result<Reply, OpError> {
-        let (room, each, has_pages) = (self.room(), self.limits.bytes_per_key(), self.has_pages());
-        self.edit(key, |entry| match decide(entry) {
-            Ok((_, edit)) if room < u64::MAX && growth(key, entry, edit, each, has_pages) > room => {
-                (Err(OpError::OutOfMemory), Edit::Keep)
-            }
-            Ok((reply, edit)) => (Ok(reply), edit),
-            Err(e) => (Err(e), Edit::Keep),
-        })
+        let (used, limits, has_pages, mut peak) = (self.used(), self.limits, self.has_pages(), self.peak);
+        let result = self.edit(key, |entry| {
+            let decided = decide(entry).and_then(|(reply, edit)| {
+                if let Some(used) = used {
+                    reserve(used, growth(key, entry, edit, limits.bytes_per_key(), has_pages), limits, &mut peak)?;
+                }
+                Ok((Ok(reply), edit))
+            });
+            decided.unwrap_or_else(|error| (Err(error), Edit::Keep))
+        });
+        self.peak = peak;
+        result
     }
+}
+
+fn reserve(used: u64, bytes: u64, limits: MemoryLimits, peak: &mut u64) -> Result<(), OpError> {
+    let wanted = if bytes == 0 { 0 } else { used.saturating_add(bytes) };
+    *peak = wanted.max(*peak);
+    if wanted <= limits.most() { Ok(()) } else { Err(OpError::OutOfMemory) }
 }
 
 /// The value of an edit that the store needs in another form.

@@ -206,6 +206,7 @@ fn commands_on_strings_refuse_other_types() {
             limits: MemoryLimits::default(),
             position: Position { epoch: Epoch(1), index: LogIndex(1) },
             touched: 0,
+            peak: 0,
         };
         let reply = op.execute(&mut state, &mut Budget::new(100)).unwrap_or_else(Reply::Error);
         assert!(seen.is_none_or(|seen| seen == reply), "{line}: readers see something else");

@@ -3,6 +3,7 @@
 //! ```text
 //!   request --session--> operations --an error that Redis gives, too--> the next operation
 //!                                   --a limit--> undo all --> the error is the whole reply
+//!                                   --memory that the leader can get--> undo all --> the gateway sends it again
 //! ```
 
 use super::{Applied, StateMachine};
@@ -26,6 +27,9 @@ pub(super) const ENTRY_REPLY_BYTES: usize = 4 * MAX_REPLY_BYTES;
 /// Work counts as so many bytes of replies. So an entry starts no request after about 20 ms of it.
 const REPLY_BYTES_PER_WORK: usize = 40;
 
+/// Bytes for a request that has changed nothing yet.
+struct NeedsMemory(u64);
+
 impl StateMachine {
     pub(super) fn apply_requests(&mut self, index: LogIndex, requests: Vec<Request<'_>>, result: &mut Applied) {
         result.outcomes.reserve_exact(requests.len());
@@ -44,11 +48,17 @@ impl StateMachine {
                     one_waits = true;
                     Outcome::Gap
                 }
-                Verdict::Execute => {
-                    let reply = self.execute(index, ops, &mut room, &mut serving);
-                    self.sessions.executed(tag, first_slot(ops), &reply);
-                    Outcome::Reply(reply)
-                }
+                Verdict::Execute => match self.execute(index, ops, &mut room, &mut serving) {
+                    Ok(reply) => {
+                        self.sessions.executed(tag, first_slot(ops), &reply);
+                        Outcome::Reply(reply)
+                    }
+                    Err(NeedsMemory(bytes)) => {
+                        result.need_memory.push((tag, bytes));
+                        one_waits = true;
+                        Outcome::Gap
+                    }
+                },
                 Verdict::Again(reply) => Outcome::Reply(reply),
                 Verdict::Gap => Outcome::Gap,
                 Verdict::Unknown => Outcome::Unknown,
@@ -58,9 +68,15 @@ impl StateMachine {
     }
 
     /// If the shard lacks a slot of any operation, it executes none.
-    fn execute(&mut self, index: LogIndex, ops: Ops<'_>, room: &mut usize, serving: &mut Work) -> Reply {
+    fn execute(
+        &mut self,
+        index: LogIndex,
+        ops: Ops<'_>,
+        room: &mut usize,
+        serving: &mut Work,
+    ) -> Result<Reply, NeedsMemory> {
         if !self.owns_all(ops.iter()) {
-            return self.wrong_slot();
+            return Ok(self.wrong_slot());
         }
         let mut budget = Budget::of_request(MAX_REPLY_BYTES);
         let serves = !self.waiters().is_empty() && self.may_wake_waiters(ops);
@@ -83,7 +99,13 @@ impl StateMachine {
         });
         let work = if self.version().at_least(8) { budget.all_work() } else { budget.work.used() };
         *room = room.saturating_sub(budget.used() + work * REPLY_BYTES_PER_WORK);
-        reply
+        if reply == Reply::Error(OpError::OutOfMemory) && budget.peak > self.limits.most() {
+            let bytes = budget.peak.saturating_sub(self.used());
+            if bytes <= self.headroom() {
+                return Err(NeedsMemory(bytes));
+            }
+        }
+        Ok(reply)
     }
 
     /// Most writes have one key without waiters. They need not hide their change from readers.
@@ -96,7 +118,14 @@ impl StateMachine {
         let (last_token, catalog) = (self.extras.last_token, self.extras.catalog.clone());
         self.table.begin();
         self.extras.held_notices = Some(Vec::new());
+        // The request continues beyond the limit. So the leader learns all that it needs, before it evicts anything.
+        let limits = self.limits;
+        self.limits = limits.raised_to(self.used().saturating_add(self.headroom()));
         let result = self.each(index, ops, budget, true);
+        self.limits = limits;
+        let fits =
+            |reply| if budget.peak <= limits.most() { Ok(reply) } else { Err(Reply::Error(OpError::OutOfMemory)) };
+        let result = result.and_then(fits);
         let notices = self.extras.held_notices.take().unwrap_or_default();
         if result.is_ok() {
             self.table.commit();

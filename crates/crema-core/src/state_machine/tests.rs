@@ -6,8 +6,9 @@ use crate::codec::{
     encode_set_limits,
 };
 use crate::command::{expiry::*, keys::*, keyspace::*, string::*};
+use crate::eviction::EvictionPolicy;
 use crate::ids::Incarnation;
-use crate::key::KeyRef;
+use crate::key::{KeyRef, Victim};
 use crate::limits::{EVICTION_BYTES_PER_KEY, LimitPolicy, MAX_VALUE_BYTES};
 use crate::slot::{SLOT_COUNT, Slot, slot_of, slots_of};
 use crate::store::{SCAN_SLOT_SHIFT, ScanQuery, record_bytes};

@@ -18,8 +18,9 @@
 //! `database`, `directory` and `record` are the levels above. `scan`, `walk` and `victims` pass over all records in
 //! small steps. `overlay` keeps the changes of scripts that are not committed yet. `journal` undoes a request.
 
+use crate::ages::Ages;
 use crate::collection::{Garbage, Tree};
-use crate::eviction::Queues;
+use crate::eviction::{EvictionPolicy, Queues};
 use crate::key::KeyRef;
 use crate::limits::DATABASES;
 use crate::slot::{Slot, SlotRange, slots_of};
@@ -206,6 +207,8 @@ pub struct TableWriter {
     /// Records before this position are in the queues; `None` if all are.
     adopting: Option<Position>,
     victim_cursor: Option<Position>,
+    /// `None` until victims are needed.
+    ages: Option<(EvictionPolicy, Ages)>,
     /// Replaced tables and trees, which take long to free.
     garbage: Vec<Garbage>,
     /// While changes may be undone.
@@ -223,6 +226,7 @@ impl TableWriter {
             queues: None,
             adopting: None,
             victim_cursor: None,
+            ages: None,
             garbage: Vec::new(),
             journal: None,
         }

@@ -6,6 +6,7 @@ use super::database::lower;
 use super::record::Record;
 use super::walk::WALK_VISITS;
 use super::{Position, Table, TableWriter, read, write};
+use crate::ages::Ages;
 use crate::eviction::{EvictionPolicy, Name, Order, Queues, Used};
 use crate::key::{KeyRef, Victim};
 use crate::limits::EVICTION_BYTES_PER_KEY;
@@ -74,16 +75,61 @@ impl TableWriter {
         found
     }
 
-    pub(crate) fn victims(&mut self, policy: EvictionPolicy, bytes: u64, max: usize, now: u64) -> Vec<Victim> {
-        match policy.order() {
-            Order::Random => return self.victims_by_position(policy, bytes, max, 1),
-            Order::Soonest => return self.victims_by_position(policy, bytes, max, SAMPLE),
-            Order::S3Fifo | Order::Sieve | Order::SecondChance => {}
+    /// How long the next victim has waited. The first call starts to record the use of keys.
+    pub(crate) fn victim_age(&mut self, policy: EvictionPolicy, now: u64) -> u64 {
+        if !matches!(policy.order(), Order::Random | Order::Soonest) {
+            self.keep_queues(policy);
         }
+        let len = self.waiting_keys(policy);
+        self.ages.take_if(|(of, _)| *of != policy);
+        let (_, ages) = self.ages.get_or_insert_with(|| (policy, Ages::new(candidates(policy, &self.table))));
+        ages.mark(now, len);
+        ages.oldest(now)
+    }
+
+    fn waiting_keys(&self, policy: EvictionPolicy) -> usize {
+        self.queues.as_ref().map_or(0, |queues| queues.len()).max(candidates(policy, &self.table))
+    }
+
+    /// Looks only at keys that have waited for `min_age`.
+    pub(crate) fn victims(
+        &mut self,
+        policy: EvictionPolicy,
+        bytes: u64,
+        max: usize,
+        min_age: u64,
+        now: u64,
+    ) -> Vec<Victim> {
+        self.victim_age(policy, now);
+        let len = self.waiting_keys(policy);
+        let old_enough = self
+            .ages
+            .as_ref()
+            .filter(|_| min_age > 0)
+            .map_or(usize::MAX, |(_, ages)| ages.as_old_as(min_age, now, len));
+        let (victims, passed, spared) = match policy.order() {
+            Order::S3Fifo | Order::Sieve | Order::SecondChance => {
+                self.victims_of_queues(bytes, max, old_enough.min(VICTIM_VISITS), now)
+            }
+            order => {
+                let sample = if order == Order::Soonest { SAMPLE } else { 1 };
+                let victims = self.victims_by_position(policy, bytes, max.min(old_enough), sample);
+                let passed = victims.len();
+                (victims, passed, 0)
+            }
+        };
+        if let Some((_, ages)) = &mut self.ages {
+            ages.leave(passed, len);
+            ages.enter(spared);
+        }
+        victims
+    }
+
+    fn keep_queues(&mut self, policy: EvictionPolicy) {
         let keys = candidates(policy, &self.table);
         let fresh = self.queues.as_ref().is_none_or(|q| {
-            // Names are missing if victims were chosen but not removed.
-            let few = self.adopting.is_none() && q.len() + keys / 8 + STRAY_NAMES < keys;
+            // Names are missing if victims were chosen, but their entry was not proposed.
+            let few = self.adopting.is_none() && (q.len() + keys / 8 + STRAY_NAMES < keys || q.len() == 0 && keys > 0);
             q.policy() != policy || few || too_many_names(q, &self.table)
         });
         let mut queues = self.queues.take().unwrap_or_else(|| Box::new(Queues::new(policy)));
@@ -92,8 +138,21 @@ impl TableWriter {
             self.adopting = self.table.begin(0);
         }
         self.adopt(&mut queues);
+        self.queues = Some(queues);
+    }
+
+    /// Also returns how many names it has visited, and how many of them have entered a queue again.
+    fn victims_of_queues(
+        &mut self,
+        bytes: u64,
+        max: usize,
+        max_visits: usize,
+        now: u64,
+    ) -> (Vec<Victim>, usize, usize) {
+        let Some(queues) = &mut self.queues else { return (Vec::new(), 0, 0) };
+        let (policy, before) = (queues.policy(), queues.len());
         let t = &*self.table;
-        let (mut victims, mut freed, mut visits) = (Vec::new(), 0, VICTIM_VISITS);
+        let (mut victims, mut freed, mut visits) = (Vec::new(), 0, max_visits);
         while freed < bytes && victims.len() < max {
             let mut found = (0, 0);
             let next = queues.next(&mut visits, |name, change| {
@@ -105,8 +164,8 @@ impl TableWriter {
             freed += found.1 + EVICTION_BYTES_PER_KEY;
             victims.push(Victim { slot: name.slot(), hash: found.0 });
         }
-        self.queues = Some(queues);
-        victims
+        let visited = max_visits - visits;
+        (victims, visited, (visited + queues.len()).saturating_sub(before))
     }
 
     /// Continues after the last search, in the arbitrary order of hashes. Takes those that expire first among `sample`
@@ -167,13 +226,16 @@ impl TableWriter {
 
     /// Called for keys that were created or got an expiry.
     pub(super) fn entered(&mut self, key: &KeyRef<'_>, hash: u64, created: bool, begins_to_expire: bool) {
-        let Some(queues) = &mut self.queues else { return };
-        let enters = if queues.policy().only_expiring() { begins_to_expire } else { created };
-        let position = Position { db: key.db, slot: key.slot.0, hash };
-        // The pass that fills the queues will find this key.
-        if !enters || self.adopting.is_some_and(|at| position >= at) {
+        let Some((policy, ages)) = &mut self.ages else { return };
+        if !(if policy.only_expiring() { begins_to_expire } else { created }) {
             return;
         }
+        ages.enter(1);
+        let position = Position { db: key.db, slot: key.slot.0, hash };
+        // The pass that fills the queues will find this key.
+        let Some(queues) = self.queues.as_mut().filter(|_| self.adopting.is_none_or(|at| position < at)) else {
+            return;
+        };
         queues.insert(Name::new(key.slot, hash));
         if too_many_names(queues, &self.table) {
             **queues = Queues::new(queues.policy());
@@ -187,20 +249,39 @@ impl TableWriter {
     }
 
     pub(crate) fn forget_victims(&mut self) {
-        (self.queues, self.adopting, self.victim_cursor) = (None, None, None);
+        (self.queues, self.adopting, self.victim_cursor, self.ages) = (None, None, None, None);
     }
 
-    /// Databases and keys of the records with the victim's hash that `which` selects.
-    pub(crate) fn keys_of(&self, victim: Victim, which: impl Fn(Entry<'_>) -> bool) -> Vec<(u8, Vec<u8>)> {
+    /// Shows the records with the victim's hash. All count, because their order differs between replicas.
+    fn records_of(&self, victim: Victim, mut show: impl FnMut(&Record)) {
         let t = &*self.table;
-        let mut keys: Vec<(u8, Vec<u8>)> = Vec::new();
         for directory in t.directories(victim.slot) {
             let directory = read(directory);
             let records = read(&directory.segment(victim.hash).records);
-            // All records with this hash count, because their order differs between replicas.
-            let found = records.with_hash(victim.hash).filter(|r| t.hash_of(r) == victim.hash);
-            keys.extend(found.filter(|r| which(r.entry())).map(|r| (r.db(), r.key().to_vec())));
+            records.with_hash(victim.hash).filter(|r| t.hash_of(r) == victim.hash).for_each(&mut show);
         }
+    }
+
+    /// Changes with the victim's value and expiry.
+    pub(crate) fn digest_of(&self, victim: Victim) -> u64 {
+        let mut digest = 0u64;
+        self.records_of(victim, |r| digest = digest.wrapping_add(r.digest(victim.hash)));
+        digest
+    }
+
+    /// A victim that stays must enter the queues again, because its choice has taken it out.
+    pub(crate) fn spare(&mut self, victim: Victim) {
+        if self.ages.is_some() {
+            for (db, key) in self.keys_of(victim, |_| true) {
+                self.entered(&KeyRef { slot: victim.slot, db, bytes: &key }, victim.hash, true, true);
+            }
+        }
+    }
+
+    /// Databases and keys of the victim's records that `which` selects.
+    pub(crate) fn keys_of(&self, victim: Victim, which: impl Fn(Entry<'_>) -> bool) -> Vec<(u8, Vec<u8>)> {
+        let mut keys = Vec::new();
+        self.records_of(victim, |r| keys.extend(which(r.entry()).then(|| (r.db(), r.key().to_vec()))));
         keys.sort_unstable();
         keys
     }

@@ -29,6 +29,7 @@ pub(super) struct Commands {
     db: Cell<u8>,
     version: u32,
     read_only: bool,
+    has_written: Cell<bool>,
     /// The published messages, and their number.
     messages: RefCell<(BytesMut, usize)>,
 }
@@ -52,7 +53,14 @@ impl Server for Commands {
 impl Commands {
     pub(super) fn new(draft: &Rc<Draft>, script: &RunScript<'_>, read_only: bool) -> Commands {
         let (db, version) = (Cell::new(script.db), script.version);
-        Commands { draft: draft.clone(), db, version, read_only, messages: RefCell::default() }
+        Commands {
+            draft: draft.clone(),
+            db,
+            version,
+            read_only,
+            has_written: Cell::new(false),
+            messages: RefCell::default(),
+        }
     }
 
     /// See [`scripts::put_message`].
@@ -73,6 +81,10 @@ impl Commands {
         }
         if self.read_only && (spec.has(WRITE) || matches!(spec.cmd, Cmd::Publish(_))) {
             return Err("Write commands are not allowed from read-only scripts.".into());
+        }
+        // As in Redis, the first write decides whether a script may run while the memory is full.
+        if spec.has(WRITE) && !self.has_written.replace(true) && !spec.has(data::DENYOOM) {
+            self.draft.allow_overdraft();
         }
         match spec.cmd {
             Cmd::Data(cmd) => return self.on_data(cmd, spec, args, proto, out),

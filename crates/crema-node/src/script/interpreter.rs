@@ -166,6 +166,9 @@ impl Request<'_> {
             return Err("ERR Can not execute a script with write flag using *_ro command.".into());
         }
         let read_only = spec.has(READONLY) || flags.is_some_and(|flags| flags.no_writes);
+        if flags.is_some_and(|flags| flags.allow_oom) {
+            self.draft.allow_overdraft();
+        }
         let commands = Rc::new(Commands::new(self.draft, &self.script, read_only));
         let words: Vec<&[u8]> = self.args.from(3).collect();
         let (keys, args) = words.split_at(keys);

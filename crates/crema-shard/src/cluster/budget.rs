@@ -1,95 +1,170 @@
-//! Divides the memory of the nodes over their shards.
+//! Divides the memory of the nodes over their shards. See `docs/design/memory.md`.
 //!
 //! ```text
-//!   Need of each shard + memory of each node --divide--> shares --smallest--> budget --leader: SetLimits--> log
-//!     \-- from own replicas, or from the leaders of other shards
+//!   Usage of each shard + memory of each node --divide--> shares --smallest--> budget --leader: SetLimits--> log
 //! ```
 //!
 //! A node gives each shard what it holds, and divides its free memory in proportion to that. So one large shard can use
-//! nearly all that the others leave. When memory is full, shards that can evict keys give to shards below an equal
-//! share.
+//! nearly all that the others leave. When memory is full, the shards with the oldest victims give to the others.
 //!
-//! All leaders compute this function from nearly the same numbers. It is continuous, and a shard gets a new limit only
-//! when the difference matters. So limits do not swing.
+//! All leaders compute this function from nearly the same numbers. A shard gets a new limit only when the difference
+//! matters, so limits do not swing.
 
 use super::table::MetaState;
 use crate::limits::WHOLE_SHARE;
-use crate::message::Need;
+use crate::message::Usage;
 use crema_core::{NodeId, ShardId};
 use std::collections::BTreeMap;
+
+/// All shards together may grow by this part of the memory before others have given it back.
+const GROWTH_PARTS: u64 = 16;
+/// No write waits for this last part of the memory, because it comes in small steps.
+const LAST_PARTS: u64 = 64;
+/// Scripts that empty a full node may exceed its memory for data by this part.
+const OVERDRAFT_PARTS: u64 = 8;
+/// Ages that differ by less than the time of two reports count as equal.
+const AGE_SLACK_MS: u64 = 200;
 
 /// The part of a node's memory for keys and values. A sixteenth is for logs; the rest for buffers, snapshot transfers,
 /// and memory that the allocator cannot give back.
 pub fn data_limit(max_memory: u64) -> u64 {
     max_memory / 4 * 3
 }
-/// All shards together may grow by one sixteenth of that before others have to give memory back.
-const GROWTH_PARTS: u64 = 16;
 
-/// The budget of each data shard in bytes, 0 for no limit: the smallest share on its nodes. `share_of` returns the
-/// usable part of a node's memory, of [`WHOLE_SHARE`].
-pub fn budgets(state: &MetaState, share_of: impl Fn(NodeId) -> u8, need_of: impl Fn(ShardId) -> Need) -> Vec<u64> {
-    let mut held: BTreeMap<NodeId, Vec<(usize, Need)>> = BTreeMap::new();
-    for (i, s) in state.shards.iter().enumerate() {
-        let need = need_of(ShardId(i as u32));
-        for r in s.replicas.iter().chain(s.moving.iter().flat_map(|m| &m.leaving)) {
-            held.entry(r.node).or_default().push((i, need));
+/// What a shard may use, in bytes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Budget {
+    /// Its limit; 0 for none.
+    pub bytes: u64,
+    /// What one write could get, if all shards evicted what they can.
+    pub headroom: u64,
+    /// What scripts may add beyond the limit.
+    pub overdraft: u64,
+    /// Younger keys are not evicted, because other shards have older ones. Writes wait for a larger budget instead.
+    pub min_age_ms: u64,
+}
+
+impl Budget {
+    /// The node with the least memory decides.
+    fn within(self, other: Budget) -> Budget {
+        let tighter = if other.bytes < self.bytes { other } else { self };
+        Budget {
+            headroom: self.headroom.min(other.headroom),
+            overdraft: self.overdraft.min(other.overdraft),
+            ..tighter
         }
     }
-    let mut budgets = vec![0; state.shards.len()];
-    for (node, shards) in held {
+}
+
+/// The budget of each data shard. `share_of` returns the usable part of a node's memory, of [`WHOLE_SHARE`].
+pub fn budgets(state: &MetaState, share_of: impl Fn(NodeId) -> u8, usage_of: impl Fn(ShardId) -> Usage) -> Vec<Budget> {
+    let mut held: BTreeMap<NodeId, (Vec<usize>, Vec<Usage>)> = BTreeMap::new();
+    for (i, s) in state.shards.iter().enumerate() {
+        let usage = usage_of(ShardId(i as u32));
+        for r in s.replicas.iter().chain(s.moving.iter().flat_map(|m| &m.leaving)) {
+            held.entry(r.node).or_default().extend([(i, usage)]);
+        }
+    }
+    let mut budgets = vec![Budget::default(); state.shards.len()];
+    for (node, (shards, usage)) in held {
         let limit = state.nodes.get(&node).map_or(0, |n| n.max_memory);
         if limit == 0 {
             continue;
         }
-        let part = u64::from(share_of(node).clamp(1, WHOLE_SHARE));
-        let data = data_limit(limit) / u64::from(WHOLE_SHARE) * part;
-        for (i, share) in divide(data, &shards) {
-            // 0 would mean no limit.
-            let share = share.max(1);
-            budgets[i] = if budgets[i] == 0 { share } else { share.min(budgets[i]) };
+        let (whole, part) = (data_limit(limit), u64::from(share_of(node).clamp(1, WHOLE_SHARE)));
+        for (i, budget) in shards.into_iter().zip(divide(whole / u64::from(WHOLE_SHARE) * part, whole, &usage)) {
+            budgets[i] = if budgets[i].bytes == 0 { budget } else { budgets[i].within(budget) };
         }
     }
     budgets
 }
 
-/// Divides one node's bytes. The sum never exceeds `total`, even if keys that cannot be evicted need more: otherwise
-/// their shard could grow by its tolerance again and again.
-fn divide(total: u64, shards: &[(usize, Need)]) -> impl Iterator<Item = (usize, u64)> {
-    let count = shards.len().max(1) as u64;
-    let growth = total / GROWTH_PARTS / count;
-    let sum = |of: &dyn Fn(&Need) -> u64| shards.iter().fold(0u64, |sum, (_, need)| sum.saturating_add(of(need)));
-    let wanted = move |need: &Need| need.held.saturating_sub(need.fixed).saturating_add(growth);
-    let (fixed, all) = (sum(&|need| need.fixed), sum(&wanted));
-    let rest = total.saturating_sub(fixed);
-    let (free, over) = (rest.saturating_sub(all), all.saturating_sub(rest));
-    // The missing bytes come from shards above an equal share, in proportion to their excess.
-    let excess = move |need: &Need| wanted(need).saturating_sub(rest / count);
-    let all_excess = sum(&excess);
-    shards.iter().map(move |(i, need)| {
-        let wants = wanted(need);
-        let weight = need.fixed.saturating_add(wants);
-        let more = u128::from(free) * u128::from(weight) / u128::from(fixed.saturating_add(all).max(1));
-        let less = (u128::from(over) * u128::from(excess(need))).div_ceil(u128::from(all_excess.max(1)));
-        let kept = match fixed > total {
-            true => (u128::from(need.fixed) * u128::from(total) / u128::from(fixed)) as u64,
-            false => need.fixed,
-        };
-        (*i, kept.saturating_add(wants.saturating_sub(less as u64)).saturating_add(more as u64))
-    })
+/// Divides the `total` bytes that a node can use now, of the `whole` that it has for data. The sum never exceeds
+/// `total`, even if keys that cannot be evicted need more: otherwise their shard could grow by its tolerance again and
+/// again.
+fn divide(total: u64, whole: u64, shards: &[Usage]) -> Vec<Budget> {
+    let reserve = total / GROWTH_PARTS;
+    let growth = |usage: &Usage| reserve / shards.len() as u64 + usage.later.min(reserve);
+    let wants = |usage: &Usage| sum([usage.fixed, usage.evictable, usage.next, growth(usage)]);
+    let mut shares: Vec<u64> = shards.iter().map(wants).collect();
+    let (wanted, fixed) = (sum(shares.iter().copied()), sum(shards.iter().map(|usage| usage.fixed)));
+    let used = sum(shards.iter().map(|usage| usage.evictable).chain([fixed]));
+
+    let old = old_age(shards, reserve);
+    let young = (old / 4 * 3).saturating_sub(AGE_SLACK_MS);
+    let min_age_ms = match wanted.checked_sub(total) {
+        None | Some(0) => {
+            let weights = shares.iter().zip(shards).map(|(share, usage)| share.saturating_add(usage.later));
+            let weights: Vec<u64> = weights.collect();
+            let all = sum(weights.iter().copied());
+            shares.iter_mut().zip(weights).for_each(|(share, weight)| *share += part(total - wanted, weight, all));
+            u64::MAX
+        }
+        Some(mut over) => {
+            let of_old_keys =
+                |usage: &Usage| part(usage.evictable, usage.age_ms.min(old).saturating_sub(young), old - young);
+            take(&mut shares, &mut over, shards.iter().map(of_old_keys).collect());
+            let certain = |usage: &Usage| usage.fixed.saturating_add(usage.next);
+            let rest = shares.iter().zip(shards).map(|(share, usage)| share.saturating_sub(certain(usage))).collect();
+            take(&mut shares, &mut over, rest);
+            // One after the other, so that some of these writes get all that they need.
+            for (share, usage) in shares.iter_mut().zip(shards).rev() {
+                let taken = over.min(usage.next).min(*share);
+                (*share, over) = (*share - taken, over - taken);
+            }
+            let all = shares.clone();
+            take(&mut shares, &mut over, all);
+            if used > total.saturating_add(reserve) { 0 } else { young }
+        }
+    };
+    let headroom = (total - total / LAST_PARTS).saturating_sub(fixed);
+    let overdraft = whole.saturating_add(whole / OVERDRAFT_PARTS).saturating_sub(used);
+    // 0 would mean no limit.
+    shares.into_iter().map(|share| Budget { bytes: share.max(1), headroom, overdraft, min_age_ms }).collect()
+}
+
+/// Shards with victims of this age or more can evict `bytes` together. 0 if all shards together cannot.
+fn old_age(shards: &[Usage], bytes: u64) -> u64 {
+    let mut by_age: Vec<(u64, u64)> = shards.iter().map(|usage| (usage.age_ms, usage.evictable)).collect();
+    by_age.sort_unstable();
+    let mut found = 0;
+    let is_enough = |(_, evictable): &(u64, u64)| {
+        found = sum([found, *evictable]);
+        found >= bytes
+    };
+    by_age.into_iter().rev().find(is_enough).map_or(0, |(age, _)| age)
+}
+
+/// Takes up to `over` bytes from the shares, in proportion to what each `can_give`.
+fn take(shares: &mut [u64], over: &mut u64, can_give: Vec<u64>) {
+    let (all, wanted) = (sum(can_give.iter().copied()), *over);
+    for (share, can_give) in shares.iter_mut().zip(can_give) {
+        let taken = (can_give - part(can_give, all.saturating_sub(wanted), all)).min(*share);
+        (*share, *over) = (*share - taken, over.saturating_sub(taken));
+    }
+}
+
+/// `numerator` of `denominator` parts, rounded down.
+fn part(bytes: u64, numerator: u64, denominator: u64) -> u64 {
+    (u128::from(bytes) * u128::from(numerator) / u128::from(denominator.max(1))) as u64
+}
+
+/// Other nodes may report any numbers.
+fn sum(numbers: impl IntoIterator<Item = u64>) -> u64 {
+    numbers.into_iter().fold(0, u64::saturating_add)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::message::NodeAddrs;
+    use crate::message::{Need, NodeAddrs};
     use crema_core::{ClusterUuid, Incarnation, WallTime};
 
     const TOTAL: u64 = 1 << 30;
 
     fn share(needs: &[Need]) -> Vec<u64> {
-        let shards: Vec<_> = needs.iter().copied().enumerate().collect();
-        divide(TOTAL, &shards).map(|(_, share)| share).collect()
+        let shards: Vec<Usage> = needs.iter().map(|need| (*need).into()).collect();
+        divide(TOTAL, TOTAL, &shards).into_iter().map(|budget| budget.bytes).collect()
     }
 
     /// The shards in `grow` use their whole budgets, one after the other.
@@ -131,9 +206,30 @@ mod tests {
         });
         assert!(rounds < Some(10), "{rounds:?}");
         // Waiting writes count, so a value larger than the usual room fits.
-        let mut needs = [Need { held: TOTAL / 32, fixed: TOTAL / 32 }; 16];
-        needs[5].held += TOTAL / 3;
-        assert!(share(&needs)[5] >= needs[5].held);
+        let mut shards = [Usage { fixed: TOTAL / 32, ..Usage::default() }; 16];
+        shards[5].next = TOTAL / 3;
+        assert!(divide(TOTAL, TOTAL, &shards)[5].bytes >= TOTAL / 32 + TOTAL / 3);
+    }
+
+    #[test]
+    fn one_of_two_large_writes_gets_its_room() {
+        let shard = Usage { evictable: TOTAL / 2, next: TOTAL / 3 * 2, ..Usage::default() };
+        let budgets = divide(TOTAL, TOTAL, &[shard; 2]);
+        assert!(budgets[0].bytes >= shard.next && budgets[1].headroom >= shard.next, "{budgets:?}");
+    }
+
+    #[test]
+    fn the_shards_with_the_oldest_victims_give_memory() {
+        let aged = |age_ms| Usage { evictable: TOTAL / 4, age_ms, ..Usage::default() };
+        let budgets = divide(TOTAL, TOTAL, &[aged(60_000), aged(60_000), aged(50_000), aged(1_000)]);
+        let bytes: Vec<u64> = budgets.iter().map(|budget| budget.bytes).collect();
+        assert!(
+            bytes[1] < TOTAL / 4 && bytes[1] < bytes[2] && bytes[2] < bytes[3] && bytes[3] > TOTAL / 4,
+            "{bytes:?}"
+        );
+        assert!((1_000..50_000).contains(&budgets[3].min_age_ms));
+        assert_eq!(divide(TOTAL / 2, TOTAL, &[aged(60_000); 4])[0].min_age_ms, 0, "far above the limit, any key goes");
+        assert_eq!(divide(TOTAL, TOTAL, &[aged(60_000); 3])[0].min_age_ms, u64::MAX, "with free memory, none goes");
     }
 
     #[test]
@@ -184,7 +280,10 @@ mod tests {
     fn the_budget_is_the_smallest_share_of_its_nodes() {
         let members: Vec<_> = (1..=4).map(|n| (NodeId(n), Incarnation(n.into()), NodeAddrs::default())).collect();
         let mut state = MetaState::bootstrap(ClusterUuid(1), "c".into(), 5, WallTime(1), &members, 8, 3);
-        let none = |_| Need::default();
+        let budgets = |state: &MetaState, share: fn(NodeId) -> u8, need: &dyn Fn(ShardId) -> Need| -> Vec<u64> {
+            budgets(state, share, |shard| need(shard).into()).into_iter().map(|budget| budget.bytes).collect()
+        };
+        let none = &|_| Need::default();
         assert_eq!(budgets(&state, |_| WHOLE_SHARE, none), [0; 8], "no node has a limit");
         state.nodes.get_mut(&NodeId(1)).unwrap().max_memory = 1 << 30;
         let here =
@@ -193,7 +292,7 @@ mod tests {
         assert!((0..8).all(|i| (some[i] > 0) == here(&state, i, 1)), "{some:?}");
         state.nodes.values_mut().for_each(|n| n.max_memory = 1 << 30);
         let large = (0..8).find(|i| here(&state, *i, 1)).unwrap();
-        let need = |shard: ShardId| Need { held: if shard.0 as usize == large { 1 << 29 } else { 0 }, fixed: 0 };
+        let need = &|shard: ShardId| Need { held: if shard.0 as usize == large { 1 << 29 } else { 0 }, fixed: 0 };
         let whole = budgets(&state, |_| WHOLE_SHARE, need);
         assert!(whole[large] > (1 << 30) / 4 * 3 / 10 * 9, "{whole:?}");
         let half = budgets(&state, |n| if n == NodeId(1) { WHOLE_SHARE / 2 } else { WHOLE_SHARE }, need);

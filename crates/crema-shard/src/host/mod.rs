@@ -767,7 +767,7 @@ impl Host {
             // Never catch up on ticks: a burst of heartbeats would shorten the promises of voters.
             self.next_raft_tick = now.mono.after(t.tick);
             if self.replicas.waits_for_memory() {
-                self.divide_memory();
+                self.divide_memory(now);
             }
             self.replicas.tick(now, &mut self.out);
             self.peers.values_mut().for_each(|p| p.link.tick(now.mono));
@@ -799,7 +799,7 @@ impl Host {
             self.next_heartbeat = now.mono.after(t.heartbeat);
             let epoch = self.announced_epoch();
             self.control_to_all(&Control::Heartbeat { epoch, share: self.share });
-            self.divide_memory();
+            self.divide_memory(now);
             self.report_busy_shards(now);
         }
         if now.mono >= self.next_ask {
@@ -811,13 +811,17 @@ impl Host {
     }
 
     /// Divides memory over the shards, and reports the needs of shards that are led here.
-    fn divide_memory(&mut self) {
+    fn divide_memory(&mut self, now: Now) {
         let Some(state) = self.state.as_ref().filter(|state| state.limits_memory()) else { return };
-        self.replicas.divide_memory(state, &mut self.out);
-        let groups = self.replicas.needs_to_tell();
-        if !groups.is_empty() {
-            self.control_to_all(&Control::Held { groups });
+        let groups = self.replicas.divide_memory(state, now, &mut self.out);
+        if groups.is_empty() {
+            return;
         }
+        let report = match state.cluster_version {
+            8.. => Control::Usage { groups },
+            _ => Control::Held { groups: groups.into_iter().map(|(shard, usage)| (shard, usage.into())).collect() },
+        };
+        self.control_to_all(&report);
     }
 
     /// The next [`Input::Tick`].

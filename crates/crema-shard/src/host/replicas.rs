@@ -7,16 +7,12 @@
 //! If a replica panics or cannot be trusted, the others continue. A replica id is used only once: if placement assigns
 //! a new one, the old replica is deleted.
 
-use crate::cluster::budget::budgets;
 use crate::cluster::table::{MetaMachine, MetaState, Recreated};
 use crate::effect::{Effects, LogWrite, PersistBatch, Send};
 use crate::input::JobId;
-use crate::limits::WHOLE_SHARE;
 use crate::link::Room;
 use crate::members::{Member, Members};
-use crate::message::{
-    Answer, Body, Channel, Chunk, ChunkAck, Envelope, HELD_AT_ONCE, Need, Ticket, encode_chunk, encode_chunk_ack,
-};
+use crate::message::{Answer, Body, Channel, Chunk, ChunkAck, Envelope, Ticket, encode_chunk, encode_chunk_ack};
 use crate::replica::durable::Recovered;
 use crate::replica::reads::Read;
 use crate::replica::{AnswerRooms, Machine, MayBegin, MemoryOptions, ReadMode, Replica, ReplicaCounts, ReplicaInit};
@@ -33,6 +29,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
+
+mod memory;
 
 const EXPIRY_CHECK_PERIOD: Duration = Duration::from_secs(1);
 /// Least log in memory per group, unless the limit is smaller.
@@ -94,12 +92,7 @@ pub struct Replicas {
     persisting: VecDeque<Persisting>,
     present: BTreeMap<NodeId, Incarnation>,
     connected: BTreeMap<NodeId, Incarnation>,
-    /// Usable parts of the nodes' memory, if not all.
-    shares: BTreeMap<NodeId, u8>,
-    /// Needs of other shards, from their leaders.
-    reported_needs: BTreeMap<ShardId, Need>,
-    /// The next group led here that reports its needs.
-    next_need: usize,
+    memory: memory::Reports,
     logger: slog::Logger,
     dropped: u64,
     /// Bytes of uncommitted writes by group, at the last poll.
@@ -133,9 +126,7 @@ impl Replicas {
             persisting: VecDeque::new(),
             present: BTreeMap::new(),
             connected: BTreeMap::new(),
-            shares: BTreeMap::new(),
-            reported_needs: BTreeMap::new(),
-            next_need: 0,
+            memory: memory::Reports::default(),
             logger: crate::replica::raft_log::logger(),
             dropped: 0,
             backlogs: BTreeMap::new(),
@@ -327,7 +318,7 @@ impl Replicas {
                 self.dirty.insert(shard);
             }
         }
-        self.divide_memory(state, out);
+        self.divide_memory(state, now, out);
         Ok(changed)
     }
 
@@ -341,49 +332,6 @@ impl Replicas {
         self.meta
             .as_deref()
             .is_none_or(|r| r.has_no_state() || r.cannot_serve() || r.committed().0 >= self.meta_log_end)
-    }
-
-    fn share_of(&self, node: NodeId) -> u8 {
-        self.shares.get(&node).copied().unwrap_or(WHOLE_SHARE)
-    }
-
-    /// Sets the usable part of a node's memory.
-    pub fn set_share(&mut self, node: NodeId, share: u8) {
-        match share {
-            WHOLE_SHARE => _ = self.shares.remove(&node),
-            share => _ = self.shares.insert(node, share),
-        }
-    }
-
-    /// Sets the memory budgets of the replicas here.
-    pub fn divide_memory(&mut self, state: &MetaState, out: &mut Effects) {
-        let own = |shard| self.get(shard).and_then(Replica::need);
-        let need = |shard| own(shard).or_else(|| self.reported_needs.get(&shard).copied()).unwrap_or_default();
-        let budgets = budgets(state, |node| self.share_of(node), need);
-        for (i, budget) in budgets.into_iter().enumerate() {
-            self.with(ShardId(i as u32), out, |r, _| r.set_budget(budget));
-        }
-    }
-
-    /// Whether writes wait for a larger budget.
-    pub fn waits_for_memory(&self) -> bool {
-        self.awake().any(Replica::waits_for_memory)
-    }
-
-    /// The needs of some groups led here, in turn.
-    pub fn needs_to_tell(&mut self) -> Vec<(ShardId, Need)> {
-        let led = self.iter().filter(|r| r.leadership().leads);
-        let needs: Vec<_> = led.filter_map(|r| Some((r.shard(), r.need()?))).collect();
-        let from = if self.next_need < needs.len() { self.next_need } else { 0 };
-        let sent: Vec<_> = needs.into_iter().skip(from).take(HELD_AT_ONCE).collect();
-        self.next_need = from + sent.len();
-        sent
-    }
-
-    /// Takes needs from a leader.
-    pub fn hear_needs(&mut self, needs: &[(ShardId, Need)]) {
-        let known = self.data.len() as u32;
-        self.reported_needs.extend(needs.iter().copied().filter(|(shard, _)| shard.0 < known));
     }
 
     fn take(&mut self, shard: ShardId) -> Option<Box<Replica>> {

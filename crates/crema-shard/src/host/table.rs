@@ -93,7 +93,8 @@ impl Host {
             Control::Leads { groups } => self.take_leaders(from, incarnation, groups, now),
             Control::BusyShards { shards } => self.busy_shards.reported(from, shards, now.mono),
             Control::NodeReport { report } => self.receive_node_report(from, report, now),
-            Control::Held { groups } => self.replicas.hear_needs(&groups),
+            Control::Held { groups } => self.replicas.hear_usage(groups, now),
+            Control::Usage { groups } => self.replicas.hear_usage(groups, now),
             // Messages of a finished bootstrap or recovery.
             _ => {}
         }

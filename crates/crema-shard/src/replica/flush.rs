@@ -339,6 +339,9 @@ impl Replica {
                     if let Some(at) = applied.digest_mismatch {
                         out.notes.push(Note::DigestMismatch { shard: self.shard, index: at.0 });
                     }
+                    if self.leadership.leads {
+                        self.memory.delay(applied.need_memory);
+                    }
                     applied.outcomes
                 }
                 Err(corrupt) => return self.fail(corrupt.to_string(), out),

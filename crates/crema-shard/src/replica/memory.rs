@@ -3,11 +3,14 @@
 //! Keys are removed only by log entries, so all replicas agree. The leader chooses them by its accesses.
 
 use super::{Machine, Queued, Replica};
-use crate::message::Need;
+use crate::cluster::budget::Budget;
+use crate::message::Usage;
+use crema_core::job::Reserve;
 use crema_core::limits::MAX_VICTIMS;
 use crema_core::mutant::{Mutant, planted};
 use crema_core::{
-    EvictionPolicy, LimitPolicy, LogTime, MemoryLimits, Now, OpsRef, StateMachine, encode_remove, encode_set_limits,
+    EvictionPolicy, LimitPolicy, LogTime, MemoryLimits, Now, OpsRef, SessionTag, StateMachine, encode_evict,
+    encode_remove, encode_set_headroom, encode_set_limits,
 };
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
@@ -19,16 +22,17 @@ const ROOM_PARTS: u64 = 64;
 /// A shard is near its limit when less than this part is free.
 const NEAR_PARTS: u64 = 16;
 
+/// Room for a write comes within a few ticks. After so many, keys of any age are evicted for it.
+const PATIENCE_TICKS: u32 = 10;
+/// The leader remembers the needs of so many delayed writes. Others are delayed again.
+const MAX_DELAYED: usize = 64;
+
 /// Bytes of memory for a key in addition to its length.
 const KEY_OVERHEAD: u64 = 64;
 
-/// Most bytes of memory for a write: the store's `record_bytes` rounds up by less than a half. `APPEND` to a large
-/// value may take more.
+/// The memory that is made free for a write, before it is proposed.
 pub(super) fn room_of(item: &Queued) -> u64 {
-    let Queued::Write { ops, script, extra_growth, .. } = item else { return 0 };
-    let keys = OpsRef::trusted(ops).map_or(1, |ops| ops.len() as u64);
-    let len = ops.len() as u64;
-    len + len / 2 + keys * KEY_OVERHEAD + extra_growth + script.map_or(0, |script| script.needs_bytes)
+    if let Queued::Write { room, .. } = item { *room } else { 0 }
 }
 
 /// Memory options of a node.
@@ -43,11 +47,14 @@ pub struct MemoryOptions {
 #[derive(Debug)]
 pub(super) struct Memory {
     eviction: Option<EvictionPolicy>,
-    /// See [`crate::cluster::budget`]: 0 for no limit, `None` until placement is known.
-    budget: Option<u64>,
-    /// Whether the last budget left almost no room. Otherwise the budget grows with the need, and nothing is removed or
-    /// refused for lack of memory.
-    full: bool,
+    /// `None` until placement is known.
+    budget: Option<Budget>,
+    /// What the shard used when it got the budget.
+    used_then: u64,
+    /// Ticks for which the first queued write has waited for memory.
+    waited: u32,
+    /// Writes that `apply` has delayed, with the bytes that they need. Their gateways send them again.
+    delayed: VecDeque<(SessionTag, u64)>,
     /// Expired keys that the next tick looks for.
     effort: usize,
     /// Index of an unapplied entry that evicts keys.
@@ -62,6 +69,8 @@ pub(super) struct Memory {
     removing: Option<u64>,
     /// Index and limit of an unapplied entry that sets the limits.
     limiting: Option<(u64, u64)>,
+    /// Index of an unapplied entry that sets the headroom.
+    announcing: Option<u64>,
 }
 
 impl Memory {
@@ -69,7 +78,9 @@ impl Memory {
         Memory {
             eviction,
             budget: None,
-            full: true,
+            used_then: 0,
+            waited: 0,
+            delayed: VecDeque::new(),
             effort: FEW_EXPIRED,
             making_room: None,
             frees: 0,
@@ -78,70 +89,99 @@ impl Memory {
             coming: 0,
             removing: None,
             limiting: None,
+            announcing: None,
         }
     }
 
     /// Whether an unapplied entry evicts keys or changes the limits.
     pub(super) fn changes_room(&self) -> bool {
-        self.making_room.is_some() || self.limiting.is_some()
+        self.making_room.is_some() || self.limiting.is_some() || self.announcing.is_some()
     }
 
-    /// Whether a larger budget or eviction can make so much room.
-    pub(super) fn can_make_room(&self, bytes: u64) -> bool {
-        !self.full || self.budget.is_some_and(|budget| bytes <= budget / 2)
+    fn budget(&self) -> Budget {
+        self.budget.unwrap_or_default()
+    }
+
+    pub(super) fn reserve(&self) -> Reserve {
+        Reserve { headroom: self.budget().headroom, ceiling: self.used_then + self.budget().overdraft }
+    }
+
+    /// Takes [`crema_core::Applied::need_memory`].
+    pub(super) fn delay(&mut self, writes: Vec<(SessionTag, u64)>) {
+        self.delayed.extend(writes);
+        self.delayed.drain(..self.delayed.len().saturating_sub(MAX_DELAYED));
     }
 
     /// The next proposal has writes that need these bytes.
     pub(super) fn will_propose(&mut self, bytes: u64) {
-        self.coming = bytes;
+        (self.coming, self.waited) = (bytes, 0);
     }
 
     fn limits(&self) -> MemoryLimits {
         let policy = if self.eviction.is_some() { LimitPolicy::Evict } else { LimitPolicy::Refuse };
-        MemoryLimits { max_bytes: self.budget.unwrap_or(0), policy }
+        MemoryLimits { max_bytes: self.budget().bytes, policy }
     }
 }
 
 impl Replica {
-    /// Sets the shard's budget; 0 for no limit.
-    pub fn set_budget(&mut self, bytes: u64) {
-        let held = self.need().map_or(0, |need| need.held);
-        self.memory.budget = Some(bytes);
-        self.memory.full = held.saturating_add(bytes / NEAR_PARTS) > bytes;
+    /// Sets the shard's budget.
+    pub fn set_budget(&mut self, budget: Budget) {
+        self.memory.budget = Some(budget);
+        self.memory.used_then = self.size().map_or(0, |size| size.fixed + size.evictable);
         // A sleeping leader would never write the limits.
         if self.asleep && self.leads() && self.wanted_limits(0).is_some() {
             self.wake();
         }
     }
 
-    /// The memory that the shard needs, if known here.
-    pub fn need(&self) -> Option<Need> {
+    /// The part of its usage that each replica knows, if it has a state.
+    pub fn size(&self) -> Option<Usage> {
         let Machine::Data(machine) = &self.machine else { return None };
-        let waiting = if self.leads() { self.memory.in_flight_bytes + self.queue_room() } else { 0 };
-        let need = Need { held: machine.used() + waiting, fixed: machine.fixed(self.memory.eviction) };
-        (!self.empty && !self.failed).then_some(need)
+        let fixed = machine.fixed(self.memory.eviction);
+        (!self.empty && !self.failed).then(|| Usage { fixed, evictable: machine.used() - fixed, ..Usage::default() })
+    }
+
+    /// As the leader.
+    pub fn measure_usage(&mut self, now: Now) -> Option<Usage> {
+        let (size, stamp, queued) = (self.size()?, self.stamp(now), self.queue_room());
+        self.forget_applied_writes();
+        let first = self.queue.iter().find(|item| item.is_write()).map_or(0, room_of);
+        let Machine::Data(machine) = &mut self.machine else { return None };
+        let age_ms = self.memory.eviction.map_or(0, |policy| machine.victim_age_ms(policy, stamp));
+        let grown = self.memory.budget.map_or(0, |_| machine.used().saturating_sub(self.memory.used_then));
+        Some(Usage { next: self.memory.in_flight_bytes + first, later: queued - first + grown, age_ms, ..size })
     }
 
     /// Whether the keys that cannot be evicted have nearly reached the budget.
     pub fn is_full(&self) -> bool {
-        let near = |(need, budget): (Need, u64)| budget > 0 && need.fixed > budget - budget / NEAR_PARTS;
-        self.need().zip(self.memory.budget).is_some_and(near)
+        let budget = self.memory.budget().bytes;
+        budget > 0 && self.size().is_some_and(|size| size.fixed > budget - budget / NEAR_PARTS)
     }
 
-    /// See [`StateMachine::extra_growth`]. No key is evicted for a write that cannot fit anyway.
-    pub(super) fn extra_growth(&self, ops: &[u8]) -> u64 {
-        let (Machine::Data(machine), Some(1..)) = (&self.machine, self.memory.budget) else { return 0 };
-        let bytes = OpsRef::trusted(ops).map_or(0, |ops| machine.extra_growth(ops));
-        if self.memory.can_make_room(bytes) { bytes } else { 0 }
+    /// The memory for a new write: what `apply` has reported, or else an estimate. It is 0 if the shard may not get so
+    /// much, because a refused write must evict nothing.
+    pub(super) fn room_for(&mut self, tag: SessionTag, ops: &[u8]) -> u64 {
+        let (Machine::Data(machine), Ok(parsed)) = (&self.machine, OpsRef::trusted(ops)) else { return 0 };
+        let budget = self.memory.budget();
+        let is_same = |(other, _): &(SessionTag, u64)| (other.session, other.seq) == (tag.session, tag.seq);
+        let bytes = match self.memory.delayed.iter().rposition(is_same) {
+            Some(position) => self.memory.delayed[position].1,
+            // The store's `record_bytes` rounds up by less than a half.
+            None if budget.bytes > 0 => {
+                ops.len() as u64 * 3 / 2 + parsed.len() as u64 * KEY_OVERHEAD + machine.extra_growth(parsed)
+            }
+            None => 0,
+        };
+        if bytes <= budget.headroom { bytes } else { 0 }
     }
 
     pub(super) fn queue_room(&self) -> u64 {
         self.queue.iter().map(room_of).sum()
     }
 
-    /// Whether writes wait for the budget to grow.
+    /// Whether the first queued write waits for memory.
     pub fn waits_for_memory(&self) -> bool {
-        self.leads() && !self.queue.is_empty() && !self.memory.full
+        self.leads() && self.queue.iter().any(Queued::is_write) && self.writes_that_fit() == 0
     }
 
     /// Budgets change often. So limits are written only if the shard is near the old or new ones after `coming` more
@@ -153,10 +193,27 @@ impl Replica {
         if self.memory.budget.is_none() || held == wanted || (held.max_bytes, wanted.max_bytes) == (0, 0) {
             return None;
         }
-        let least = held.max_bytes.min(wanted.max_bytes);
-        let near = machine.used() + self.memory.in_flight_bytes + coming > least - least / NEAR_PARTS;
+        let (least, soon) =
+            (held.max_bytes.min(wanted.max_bytes), machine.used() + self.memory.in_flight_bytes + coming);
+        let near = soon > least - least / NEAR_PARTS;
         let differ = held.max_bytes.abs_diff(wanted.max_bytes) > least / ROOM_PARTS;
-        (least == 0 || held.policy != wanted.policy || near && differ).then_some(wanted)
+        let makes_room = self.memory.waited > 0 && wanted.max_bytes > held.max_bytes;
+        (least == 0 || held.policy != wanted.policy || near && differ || makes_room).then_some(wanted)
+    }
+
+    /// Headroom changes all the time. A value that is too high only delays a write, so it falls only after that.
+    fn keep_headroom(&mut self, now: Now) {
+        let Machine::Data(machine) = &self.machine else { return };
+        let (applied, held, wanted) = (self.applied().0, machine.headroom(), self.memory.budget().headroom);
+        self.memory.announcing.take_if(|index| *index <= applied);
+        let is_in_vain = |(_, bytes): &(SessionTag, u64)| (wanted + 1..=held).contains(bytes);
+        let differs = wanted > held + held / NEAR_PARTS || self.memory.delayed.iter().any(is_in_vain);
+        if differs && self.versions.finalised.at_least(8) && self.memory.announcing.is_none() && !self.queue.is_empty()
+        {
+            self.queue.insert(0, Queued::Command(encode_set_headroom(self.stamp(now), wanted)));
+            self.memory.announcing = Some(self.raw.raft.raft_log.last_index() + 1);
+            self.memory.delayed.retain(|delayed| !is_in_vain(delayed));
+        }
     }
 
     /// The entry goes before the writes that need it.
@@ -184,9 +241,13 @@ impl Replica {
         self.memory.eviction.is_some() && machine.fixed(self.memory.eviction) < machine.used()
     }
 
+    /// The log gets a budget that is much higher than its limit soon.
     fn room_limit(&self, machine: &StateMachine) -> u64 {
-        let (held, wanted) = (machine.limits().max_bytes, self.memory.budget.unwrap_or(0));
-        if wanted == 0 { held } else { held.min(wanted) }
+        match (machine.limits().max_bytes, self.memory.budget().bytes) {
+            (held, 0) => held,
+            (held, wanted) if wanted <= held + held / ROOM_PARTS => held.min(wanted),
+            (_, wanted) => wanted,
+        }
     }
 
     /// Whether this replica leads and has expired keys or replies to remove.
@@ -196,8 +257,9 @@ impl Replica {
     }
 
     pub(super) fn keep_memory(&mut self, now: Now) {
+        self.memory.waited = if self.waits_for_memory() { self.memory.waited + 1 } else { 0 };
         self.remove_expired(now);
-        self.make_room(0, now);
+        self.make_room(self.queue_room(), now);
     }
 
     fn remove_expired(&mut self, now: Now) {
@@ -244,6 +306,7 @@ impl Replica {
     pub(super) fn make_room(&mut self, coming: u64, now: Now) {
         self.forget_applied_writes();
         self.keep_limits(coming, now);
+        self.keep_headroom(now);
         let applied = self.applied().0;
         self.memory.making_room.take_if(|index| *index <= applied);
         // An earlier leader's unapplied evictions would be counted twice.
@@ -253,29 +316,34 @@ impl Replica {
         let (Some(policy), stamp) = (self.memory.eviction, self.stamp(now)) else { return };
         let Machine::Data(machine) = &self.machine else { return };
         let (limits, max) = (machine.limits(), self.room_limit(machine));
-        let busy = self.memory.making_room.is_some() || !self.memory.full;
-        if limits.max_bytes == 0 || limits.policy != LimitPolicy::Evict || busy {
+        if limits.max_bytes == 0 || limits.policy != LimitPolicy::Evict || self.memory.making_room.is_some() {
             return;
         }
-        let part = max / ROOM_PARTS;
-        let coming = coming.min(max / 2);
+        // A large write first waits for a budget that includes it, so that its shard does not pay alone.
+        let first = self.queue.iter().find(|item| item.is_write()).map_or(0, room_of);
+        let has_budget = self.memory.waited > 0 && first <= self.memory.budget().headroom;
+        let (part, coming) = (max / ROOM_PARTS, coming.min(max / NEAR_PARTS).max(if has_budget { first } else { 0 }));
         let used = machine.used() + self.memory.in_flight_bytes + coming;
         if used + part / 2 <= max {
             return;
         }
+        let min_age = if self.memory.waited < PATIENCE_TICKS { self.memory.budget().min_age_ms } else { 0 };
         let Machine::Data(machine) = &mut self.machine else { return };
         let wanted = used + part - max;
-        let victims = machine.victims(policy, wanted, MAX_VICTIMS);
-        let frees = if victims.len() < MAX_VICTIMS { wanted } else { 0 };
+        let victims = machine.old_victims(policy, wanted, MAX_VICTIMS, min_age, stamp);
         if victims.is_empty() {
             return;
         }
-        if let Ok(entry) = encode_remove(stamp, &victims, false) {
+        let entry = match self.versions.finalised.at_least(8) {
+            true => encode_evict(stamp, &machine.with_digests(&victims), max.saturating_sub(part + coming)),
+            false => encode_remove(stamp, &victims, false),
+        };
+        if let Ok(entry) = entry {
             self.quiet_ticks = 0;
             // Before the writes that need the memory.
             self.queue.insert(0, Queued::Command(entry));
             self.memory.making_room = Some(self.raw.raft.raft_log.last_index() + 1);
-            self.memory.frees = frees;
+            self.memory.frees = if victims.len() < MAX_VICTIMS && min_age == 0 { wanted } else { 0 };
         }
     }
 
@@ -287,37 +355,33 @@ impl Replica {
         if let Some((_, coming)) = self.memory.limiting.filter(|(_, coming)| *coming > 0) {
             limits.max_bytes = if limits.max_bytes == 0 { coming } else { limits.max_bytes.min(coming) };
         }
-        let evicts = limits.policy == LimitPolicy::Evict && self.can_evict(machine);
-        let full = self.memory.full;
-        if limits.max_bytes == 0 || full && !evicts {
+        if limits.max_bytes == 0 {
             return None;
         }
         // An earlier leader's limits may not be applied yet.
         if self.applied_term != self.term() {
             return Some(0);
         }
-        let frees = if self.memory.making_room.is_some() { self.memory.frees } else { 0 };
-        let most = match self.memory.budget {
-            Some(budget) if !full => limits.max_bytes.min(budget),
-            _ => limits.max_bytes + limits.max_bytes / 32 + frees,
-        };
+        // A shard that has to shrink can still replace its keys.
+        let budget = self.memory.budget.filter(|budget| budget.bytes > 0);
+        let mut most =
+            budget.map_or(limits.max_bytes, |budget| limits.max_bytes.min(budget.bytes.max(self.memory.used_then)));
+        if limits.policy == LimitPolicy::Evict && self.can_evict(machine) {
+            most += most / 32 + if self.memory.making_room.is_some() { self.memory.frees } else { 0 };
+        }
         Some(most.saturating_sub(machine.used() + self.memory.in_flight_bytes))
     }
 
     /// How many of the first queued writes fit into memory; `usize::MAX` without a limit.
     pub(super) fn writes_that_fit(&self) -> usize {
         let Some(allowance) = self.allowance() else { return usize::MAX };
-        let behind = self.applied_term != self.term();
-        let in_progress = behind || !self.memory.in_flight.is_empty() || self.memory.making_room.is_some();
-        // With nothing in flight, the first write always goes, unless the budget is about to grow.
-        let least = usize::from(!in_progress && self.memory.full);
-        let mut bytes = 0;
-        let writes = self.queue.iter().filter(|item| item.is_write());
-        let fit = writes.take_while(|item| {
-            bytes += room_of(item);
+        let (headroom, mut bytes) = (self.memory.budget().headroom, 0);
+        // `apply` refuses a write for which no room can come.
+        let fit = self.queue.iter().filter(|item| item.is_write()).take_while(|item| {
+            bytes += Some(room_of(item)).filter(|room| *room <= headroom).unwrap_or(0);
             bytes <= allowance
         });
-        fit.count().max(least)
+        fit.count().max(usize::from(self.memory.waited >= 2 * PATIENCE_TICKS))
     }
 
     /// Takes all requests except writes, and the first writes that fit.
@@ -337,7 +401,9 @@ impl Replica {
             Queued::Open { .. } | Queued::Command(_) => true,
         };
         let taken: Vec<Queued> = self.queue.extract_if(.., goes).collect();
-        self.memory.will_propose(taken.iter().map(room_of).sum());
+        if taken.iter().any(Queued::is_write) {
+            self.memory.will_propose(taken.iter().map(room_of).sum());
+        }
         taken
     }
 
@@ -372,12 +438,14 @@ impl Replica {
         self.memory.making_room = None;
         self.memory.removing = None;
         self.memory.limiting = None;
+        self.memory.announcing = None;
         self.memory.coming = 0;
     }
 
     pub(super) fn forget_leader_memory(&mut self) {
         self.forget_pending_entries();
         (self.memory.in_flight, self.memory.in_flight_bytes) = (VecDeque::new(), 0);
+        (self.memory.delayed, self.memory.waited) = (VecDeque::new(), 0);
         if let Machine::Data(m) = &mut self.machine {
             m.forget_victims();
         }

@@ -121,7 +121,7 @@ pub struct MayBegin {
 }
 
 enum Queued {
-    Write { ticket: Ticket, tag: SessionTag, ops: Bytes, script: Option<QueuedScript>, extra_growth: u64 },
+    Write { ticket: Ticket, tag: SessionTag, ops: Bytes, script: Option<QueuedScript>, room: u64 },
     Open { ticket: Ticket },
     Command(Bytes),
 }
@@ -555,7 +555,8 @@ impl Replica {
         if self.admit_or_refuse(ops.len(), urgent, ticket, out) {
             let script = OpsRef::trusted(&ops).is_ok_and(|ops| ops.has_script()).then(|| self.scripts.enqueue());
             self.queue_bytes += ops.len();
-            self.queue.push(Queued::Write { ticket, tag, extra_growth: self.extra_growth(&ops), ops, script });
+            let room = self.room_for(tag, &ops);
+            self.queue.push(Queued::Write { ticket, tag, ops, script, room });
         }
     }
 

@@ -40,9 +40,7 @@ pub(super) struct JobScheduler {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct QueuedScript {
     since: Duration,
-    /// From an earlier job, see [`JobResult::needs_bytes`].
-    pub(super) needs_bytes: u64,
-    /// Set if its job was abandoned, or there can be no room for it.
+    /// Set if its job was abandoned.
     refusal: Option<OpError>,
 }
 
@@ -82,7 +80,7 @@ impl JobScheduler {
 
     pub(super) fn enqueue(&mut self) -> QueuedScript {
         self.queued += 1;
-        QueuedScript { since: self.clock, needs_bytes: 0, refusal: None }
+        QueuedScript { since: self.clock, refusal: None }
     }
 
     /// The queue was emptied.
@@ -181,11 +179,10 @@ impl Replica {
         let (since, mut deadline) = (self.scripts.clock, Duration::MAX);
         let request = |item: &Queued| {
             let Queued::Write { tag, ops, script, .. } = item else { return None };
-            let mut request = JobRequest { tag: *tag, ops: ops.clone(), refusal: None, is_memory_retry: false };
+            let mut request = JobRequest { tag: *tag, ops: ops.clone(), refusal: None };
             if let Some(script) = script {
                 let ends = script.since + self.script_limit();
                 request.refusal = script.refusal.or((ends <= since).then_some(OpError::ScriptsBusy));
-                request.is_memory_retry = script.needs_bytes > 0;
                 deadline = if request.refusal.is_none() { deadline.min(ends) } else { deadline };
             }
             Some(request)
@@ -197,7 +194,7 @@ impl Replica {
         }
         let writes = requests.len();
         let stamp = self.stamp(now);
-        let job = machine.job(stamp, self.wall_offset(stamp, now), requests);
+        let job = machine.job(stamp, self.wall_offset(stamp, now), requests, self.memory.reserve());
         self.scripts.last_job_number += 1;
         let id = JobId { shard: self.shard, replica: self.id, number: self.scripts.last_job_number };
         self.scripts.job =
@@ -216,12 +213,8 @@ impl Replica {
             }
         }
         let next = self.queue.iter_mut().find(|item| item.is_write());
-        if let Some(Queued::Write { script: Some(script), .. }) = next {
-            match result.needs_bytes {
-                0 => {}
-                bytes if self.memory.can_make_room(bytes) => script.needs_bytes = bytes,
-                _ => script.refusal = Some(OpError::OutOfMemory),
-            }
+        if let Some(Queued::Write { room, .. }) = next {
+            *room = result.needs_bytes.max(*room);
         }
         if planted(Mutant::ScriptOnDeposedLeader) {
             self.answer_without_log(&result, &tickets, out);

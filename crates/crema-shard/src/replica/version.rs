@@ -9,7 +9,7 @@ use crema_core::{LogVersion, Now, Term, encode_use_version};
 
 #[derive(Default)]
 pub(super) struct Versions {
-    finalised: LogVersion,
+    pub(super) finalised: LogVersion,
     /// The entry of an earlier term may be lost.
     proposed: Option<(Term, LogVersion)>,
 }

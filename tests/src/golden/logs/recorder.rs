@@ -174,8 +174,8 @@ impl Recorder {
             return self.batch(&ops, 1);
         }
         (self.tag.low, self.tag.seq) = (self.tag.seq, Seq(self.tag.seq.0 + 1));
-        let request = JobRequest { tag: self.tag, ops, refusal: None, is_memory_retry: true };
-        self.append(run_job(self.shard.job(self.now, WALL_OFFSET, vec![request])).entry);
+        let request = JobRequest { tag: self.tag, ops, refusal: None };
+        self.append(run_job(self.shard.job(self.now, WALL_OFFSET, vec![request], Default::default())).entry);
     }
 
     fn batch(&mut self, ops: &[u8], count: usize) {

@@ -233,8 +233,8 @@ impl WriteCollections<'_> {
             if reply_room < call.args.len() * REPLY_BYTES_PER_ARGUMENT {
                 return Err(OpError::ReplyTooLarge.into());
             }
-            if row.spec.has(DENYOOM) && state.room() < call.args.from(0).map(|arg| arg.len() as u64).sum() {
-                return Err(OpError::OutOfMemory.into());
+            if row.spec.has(DENYOOM) {
+                state.reserve(|| call.args.from(0).map(|arg| arg.len() as u64).sum())?;
             }
             handler(call, &mut Writing { state, db: self.0.db })?;
             // Handlers check before they change anything. If one forgets it, the error must not say that nothing changed.

@@ -24,17 +24,20 @@ fn sort(call: &mut Call<'_>, db: &mut Writing<'_, '_>) -> Done {
     let options = Options::parse(call, true)?;
     let Some(key) = options.store else { return options.reply(call, &db.read()) };
     let (mut list, mut bytes) = (Collection::new(ValueType::LIST), 0);
-    options.for_each_result(call, &db.read(), |call, result| {
+    let most = db.state.room().saturating_add(db.state.extras.headroom);
+    let stored = options.for_each_result(call, &db.read(), |call, result| {
         let item = Item::plain(result.unwrap_or_default());
         call.work.lookups(1)?;
         // GET can repeat a large value many times.
         bytes += item.encoded_len();
-        if bytes as u64 > db.state.room() {
+        if bytes as u64 > most {
             return Err(OpError::OutOfMemory.into());
         }
         list.push(item);
         Ok(())
-    })?;
+    });
+    db.state.reserve(|| bytes as u64)?;
+    stored?;
     call.out.count(list.len());
     db.store(key, list, Event::Sortstore)
 }

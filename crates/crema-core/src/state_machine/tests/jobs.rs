@@ -74,14 +74,14 @@ fn failed(error: OpError) -> Outcome {
 
 impl Rig {
     /// Takes each request with its distance from the last executed one.
-    fn numbered_job(&self, ms: u64, requests: impl IntoIterator<Item = (u64, Bytes)>, is_memory_retry: bool) -> Job {
-        let request = |(n, ops)| JobRequest {
-            tag: tag(self.session, self.seq + n, self.seq),
-            ops,
-            refusal: None,
-            is_memory_retry,
-        };
-        self.m.job(LogTime(T + ms), 0, requests.into_iter().map(request).collect())
+    fn numbered_job(&self, ms: u64, requests: impl IntoIterator<Item = (u64, Bytes)>, headroom: u64) -> Job {
+        let request = |(n, ops)| JobRequest { tag: tag(self.session, self.seq + n, self.seq), ops, refusal: None };
+        self.m.job(
+            LogTime(T + ms),
+            0,
+            requests.into_iter().map(request).collect(),
+            Reserve { headroom, ceiling: 20_000 },
+        )
     }
 
     fn commit(&mut self, result: &JobResult) -> Vec<Outcome> {
@@ -91,7 +91,7 @@ impl Rig {
 
     fn run(&mut self, ms: u64, requests: &[Bytes]) -> Vec<Outcome> {
         let digest = self.m.digest();
-        let result = self.numbered_job(ms, (1..).zip(requests.to_vec()), true).run(&mut Lines);
+        let result = self.numbered_job(ms, (1..).zip(requests.to_vec()), 0).run(&mut Lines);
         assert_eq!(self.m.digest(), digest, "a job changes nothing");
         self.commit(&result)
     }
@@ -164,7 +164,7 @@ proptest! {
 fn copies_and_writes_after_a_gap_do_not_run() {
     let mut r = Rig::new();
     let requests = [1, 1, 3, 2].map(|n| (n, script(&["incr k"])));
-    let result = r.numbered_job(0, requests, false).run(&mut Lines);
+    let result = r.numbered_job(0, requests, 5_000).run(&mut Lines);
     assert_eq!(r.commit(&result), [said("Int(1);"), said("Int(1);"), Outcome::Gap, said("Int(2);")]);
 }
 
@@ -184,7 +184,7 @@ fn a_stopped_job_ends_with_its_present_script() {
         (Stop::Killed, failed(OpError::ScriptKilled), 0),
     ] {
         let mut r = Rig::new();
-        let job = r.numbered_job(0, [1, 2].map(|n| (n, script(&["incr k"]))), false);
+        let job = r.numbered_job(0, [1, 2].map(|n| (n, script(&["incr k"]))), 0);
         job.stop_signal().send(stop);
         assert_eq!((r.commit(&job.run(&mut Lines)), r.m.keys()), (vec![outcome], keys));
     }
@@ -209,7 +209,7 @@ fn a_script_without_room_asks_for_it_once() {
     r.run(0, &[plain("setrange old 5000 x"), plain("set lock 1")]);
     r.next(&encode_set_limits(LogTime(T), MemoryLimits { max_bytes: 1000, policy: LimitPolicy::Refuse }));
     let grows = script(&["del lock", "setrange k 2000 x"]);
-    let result = r.numbered_job(0, [(1, grows.clone())], false).run(&mut Lines);
+    let result = r.numbered_job(0, [(1, grows.clone())], 5_000).run(&mut Lines);
     assert!(result.requests == 0 && (1900..2500).contains(&result.needs_bytes), "{result:?}");
     assert_eq!(r.run(0, &[grows]), [failed(OpError::OutOfMemory)]);
     assert_eq!(r.run(0, &[script(&["set new 1", "del lock"])]), [said("Ok;Int(1);")], "it needs no more than before");

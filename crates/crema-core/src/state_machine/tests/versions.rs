@@ -23,7 +23,7 @@ fn scripts_and_recovered_shards_have_the_version_also_after_a_flush() {
     let mut shard = Shard::new();
     shard.apply(&use_version(LogVersion::NEWEST));
     shard.expect("flushall -> OK");
-    assert_eq!(shard.machine.job(LogTime(0), 0, Vec::new()).extras.version, LogVersion::NEWEST);
+    assert_eq!(shard.machine.job(LogTime(0), 0, Vec::new(), Default::default()).extras.version, LogVersion::NEWEST);
     assert_eq!(shard.machine.restarted(Epoch(2), LogIndex(5)).version(), LogVersion::NEWEST);
 }
 

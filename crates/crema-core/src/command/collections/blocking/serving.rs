@@ -21,6 +21,10 @@ const NIL_RESP3: &[u8] = b"_\r\n";
 
 /// Executes a new command. Returns its waiter, which waits or is served.
 pub(super) fn begin(command: Command<'_>, state: &mut State<'_>, budget: &mut Budget) -> Waiter {
+    if state.extras.version.at_least(8) {
+        // It only moves elements, and workers must be able to empty a full shard.
+        state.limits = MemoryLimits::default();
+    }
     let limited = command.pattern(&mut Vec::new()).and_then(|pattern| pattern.with_limited_count());
     let command = limited.as_ref().map_or(command, |args| Command { args: List::Args(args.args(), 0), ..command });
     if let Some(served) = try_command(command, false, state, &mut budget.work) {

@@ -1,0 +1,176 @@
+//! The memory of a shard: what it uses, and the removal of expired and evicted keys. See `docs/design/memory.md`.
+
+use super::{Removed, StateMachine};
+use crate::changes::{Event, Events};
+use crate::codec::{OpsRef, Victims};
+use crate::command::{Op, collections};
+use crate::eviction::EvictionPolicy;
+use crate::ids::LogIndex;
+use crate::key::Victim;
+use crate::limits::MemoryLimits;
+use crate::mutant::{Mutant, planted};
+use crate::store::Reader;
+use crate::time::{LogTime, has_expired};
+use crate::value::Entry;
+
+/// Most expired fields of hashes that one entry removes.
+const MAX_EXPIRED_FIELDS: usize = 2048;
+/// A restored collection is often so many times larger than its payload, which is packed and has no index.
+const GROWTH_PER_PAYLOAD_BYTE: u64 = 3;
+
+impl StateMachine {
+    pub(super) fn remove_expired(&mut self, index: LogIndex, victims: Victims<'_>) {
+        let now = self.log_time.0;
+        for victim in victims.iter() {
+            self.removed.expired += self.remove(victim, Event::Expired, |entry| has_expired(entry.expire_at, now));
+        }
+        if self.table().has_collections() {
+            self.remove_expired_fields(index, victims);
+        }
+    }
+
+    /// Writes that were in flight at the leader's choice may have changed a victim, or freed the memory.
+    pub(super) fn evict_unchanged(&mut self, victims: Victims<'_>, above: u64) {
+        for (victim, digest) in victims.with_digests() {
+            let is_unchanged = || digest == Some(self.table.digest_of(victim)) || planted(Mutant::BlindEviction);
+            if self.used() > above && is_unchanged() { self.evict(victim) } else { self.table.spare(victim) }
+        }
+    }
+
+    pub(super) fn evict(&mut self, victim: Victim) {
+        let count = self.remove(victim, Event::Evicted, |_| true);
+        if count > 0 {
+            self.removed.evicted += count;
+            self.extras.watches.changed(victim.hash);
+        }
+    }
+
+    /// Returns the number of removed keys.
+    fn remove(&mut self, victim: Victim, event: Event, which: impl Fn(Entry<'_>) -> bool) -> u64 {
+        let keys = self.table.remove(victim, which);
+        for (db, key) in &keys {
+            self.extras.changes.record(*db, event, key);
+            self.extras.waiters.changed(*db, key);
+        }
+        keys.len() as u64
+    }
+
+    fn remove_expired_fields(&mut self, index: LogIndex, victims: Victims<'_>) {
+        let time = self.time();
+        let is_due = |entry: Entry<'_>| entry.first_expiry().is_some_and(|at| has_expired(at, time.log_time.0));
+        let hashes: Vec<_> = victims.iter().flat_map(|victim| self.table.keys_of(victim, is_due)).collect();
+        for (db, key) in &hashes {
+            let max = MAX_EXPIRED_FIELDS.div_ceil(hashes.len());
+            self.together(true, |m| {
+                collections::remove_expired_fields(&mut m.state(index, time, Events::default()), *db, key, max);
+            });
+        }
+    }
+
+    /// Bytes that count against [`MemoryLimits::max_bytes`]: keys, values, scripts, and memory to choose victims.
+    pub fn used(&self) -> u64 {
+        self.extras.used(Reader::Table(self.table()), self.limits)
+    }
+
+    /// The part of [`StateMachine::used`] that the policy cannot free.
+    pub fn fixed(&self, policy: Option<EvictionPolicy>) -> u64 {
+        let freed = match policy {
+            None => 0,
+            Some(policy) if policy.only_expiring() => {
+                let (keys, bytes) = self.table().expiring();
+                self.limits.used(keys, bytes)
+            }
+            Some(_) => self.limits.used(self.keys(), self.bytes()),
+        };
+        self.used() - freed
+    }
+
+    /// Estimates how much more memory a request needs than one that sets strings and has the same size. The leader makes
+    /// this room first. The results of commands such as SUNIONSTORE are not known, and do not count.
+    pub fn extra_growth(&self, ops: OpsRef<'_>) -> u64 {
+        let growth = |op: Op<'_>| match op {
+            Op::WriteCollections(write) => write.extra_growth(),
+            Op::Copy(copy) if op.belongs_to(self.table()) => copy.extra_growth(self.table()),
+            Op::Restore(restore) if !restore.is_string() => restore.payload.len() as u64 * GROWTH_PER_PAYLOAD_BYTE,
+            _ => 0,
+        };
+        ops.iter().map(growth).sum()
+    }
+
+    /// The memory limits.
+    pub fn limits(&self) -> MemoryLimits {
+        self.limits
+    }
+
+    /// Most bytes of memory that the leader can get for one write, by a larger limit or by eviction. A write that needs
+    /// no more waits for them. It is 0 before cluster version 8.
+    pub fn headroom(&self) -> u64 {
+        self.extras.headroom
+    }
+
+    /// How many records entries have removed.
+    pub fn removed(&self) -> Removed {
+        self.removed
+    }
+
+    /// Finds records that have expired, or have expired fields, by `estimate`, the leader's log time, for [`crate::encode_remove`]. Until that
+    /// entry is applied, the next call may find them again.
+    ///
+    /// Each call continues after the last one and looks at about ten thousand records. There may be more while
+    /// [`StateMachine::next_expiry_hint`] is before `estimate`.
+    pub fn expired(&mut self, estimate: LogTime, max_records: usize) -> Vec<Victim> {
+        self.table.expired(estimate.0, max_records)
+    }
+
+    /// No record expires before this time. [`StateMachine::expired`] raises it.
+    pub fn next_expiry_hint(&self) -> Option<LogTime> {
+        Some(self.table().earliest_expiry()).filter(|at| *at != u64::MAX).map(LogTime)
+    }
+
+    /// Chooses records to evict: until they have `bytes` together, or are `max`. The
+    /// replicated state does not change.
+    ///
+    /// The first call starts to record the use of keys, so its choice is arbitrary. Each call looks at about 65,000
+    /// records and may find too few: call again. Ask only for what will be proposed, because a record is not chosen
+    /// again soon.
+    pub fn victims(&mut self, policy: EvictionPolicy, bytes: u64, max: usize) -> Vec<Victim> {
+        self.old_victims(policy, bytes, max, 0, self.log_time)
+    }
+
+    /// As [`StateMachine::victims`], among the keys that have waited for `min_age_ms` by the leader's `estimate`.
+    pub fn old_victims(
+        &mut self,
+        policy: EvictionPolicy,
+        bytes: u64,
+        max: usize,
+        min_age_ms: u64,
+        estimate: LogTime,
+    ) -> Vec<Victim> {
+        self.table.victims(policy, bytes, max, min_age_ms, estimate.0)
+    }
+
+    /// For how many milliseconds the next victim has waited. Call it often: keys count as new until the next call.
+    pub fn victim_age_ms(&mut self, policy: EvictionPolicy, estimate: LogTime) -> u64 {
+        self.table.victim_age(policy, estimate.0)
+    }
+
+    /// The victims with their conditions, for [`crate::encode_evict`].
+    pub fn with_digests(&self, victims: &[Victim]) -> Vec<(Victim, u64)> {
+        victims.iter().map(|victim| (*victim, self.table.digest_of(*victim))).collect()
+    }
+
+    #[cfg(test)]
+    pub(crate) fn queues(&self) -> Option<&crate::eviction::Queues> {
+        self.table.queues()
+    }
+
+    #[cfg(test)]
+    pub(crate) fn names(&self) -> usize {
+        self.queues().map_or(0, |q| q.len())
+    }
+
+    /// Frees the memory of [`StateMachine::victims`], when the replica no longer leads.
+    pub fn forget_victims(&mut self) {
+        self.table.forget_victims();
+    }
+}

@@ -1,0 +1,72 @@
+//! Collects what the shards use, and gives each replica of this node its [budget](crate::cluster::budget).
+
+use super::Replicas;
+use crate::cluster::budget::budgets;
+use crate::cluster::table::MetaState;
+use crate::effect::Effects;
+use crate::limits::WHOLE_SHARE;
+use crate::message::{HELD_AT_ONCE, Usage};
+use crate::replica::Replica;
+use crema_core::{MonoTime, NodeId, Now, ShardId};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// Without a newer report, a shard may have no leader. Then it neither grows nor gives memory to others.
+const REPORT_VALID: Duration = Duration::from_secs(3);
+
+#[derive(Default)]
+pub(super) struct Reports {
+    /// Usable parts of the nodes' memory, if not all.
+    shares: BTreeMap<NodeId, u8>,
+    /// From the leaders, also from those on this node.
+    usage: BTreeMap<ShardId, (Usage, MonoTime)>,
+    /// The next group led here that is reported to other nodes.
+    next: usize,
+}
+
+impl Replicas {
+    /// Sets the usable part of a node's memory.
+    pub fn set_share(&mut self, node: NodeId, share: u8) {
+        match share {
+            WHOLE_SHARE => _ = self.memory.shares.remove(&node),
+            share => _ = self.memory.shares.insert(node, share),
+        }
+    }
+
+    /// Sets the budgets of the replicas here. Returns the usage of some groups led here, in turn.
+    pub fn divide_memory(&mut self, state: &MetaState, now: Now, out: &mut Effects) -> Vec<(ShardId, Usage)> {
+        let led: Vec<ShardId> = self.iter().filter(|r| r.leadership().leads).map(Replica::shard).collect();
+        let measure = |shard| Some((shard, self.with(shard, out, |r, _| r.measure_usage(now))??));
+        let own: Vec<(ShardId, Usage)> = led.into_iter().filter_map(measure).collect();
+        self.hear_usage(own.iter().copied(), now);
+
+        let share_of = |node| self.memory.shares.get(&node).copied().unwrap_or(WHOLE_SHARE);
+        for (i, budget) in budgets(state, share_of, |shard| self.usage_of(shard, now)).into_iter().enumerate() {
+            self.with(ShardId(i as u32), out, |r, _| r.set_budget(budget));
+        }
+
+        let from = if self.memory.next < own.len() { self.memory.next } else { 0 };
+        let sent: Vec<_> = own.into_iter().skip(from).take(HELD_AT_ONCE).collect();
+        self.memory.next = from + sent.len();
+        sent
+    }
+
+    /// A replica here knows the size sooner than a report does.
+    fn usage_of(&self, shard: ShardId, now: Now) -> Usage {
+        let (reported, at) = self.memory.usage.get(&shard).copied().unwrap_or((Usage::default(), now.mono));
+        let Usage { fixed, evictable, .. } = self.get(shard).and_then(Replica::size).unwrap_or(reported);
+        let of_leader = if now.mono.since(at) < REPORT_VALID { reported } else { Usage::default() };
+        Usage { fixed, evictable, ..of_leader }
+    }
+
+    /// Whether writes wait for memory.
+    pub fn waits_for_memory(&self) -> bool {
+        self.awake().any(Replica::waits_for_memory)
+    }
+
+    /// Takes the report of a leader.
+    pub fn hear_usage(&mut self, groups: impl IntoIterator<Item = (ShardId, impl Into<Usage>)>, now: Now) {
+        let known = groups.into_iter().filter(|(shard, _)| (shard.0 as usize) < self.data.len());
+        self.memory.usage.extend(known.map(|(shard, usage)| (shard, (usage.into(), now.mono))));
+    }
+}
