@@ -44,6 +44,7 @@ shift 2
 
 all_passed=0
 all=0
+status=0
 for unit in ${*:-$(awk '!/^#/ { print $1 }' "$here/units.txt")}; do
     total=$(awk -v unit="$unit" '$1 == unit { print $2 }' "$here/units.txt")
     [ -n "$total" ] || { echo "unknown unit $unit: choose one of $here/units.txt" >&2; exit 2; }
@@ -58,5 +59,11 @@ for unit in ${*:-$(awk '!/^#/ { print $1 }' "$here/units.txt")}; do
     { grep -av '^ok: ' results || true; grep -a -A1 panicked crema.log; } | sed 's/ in tests\/[^ ]*//; s/^/    /' || true
     all_passed=$((all_passed + passed))
     all=$((all + total))
+    least=$(awk -v unit="$unit" '$1 == unit { print $3 }' "$here/units.txt")
+    if ! [ "$passed" -ge "$least" ] || grep -aq panicked crema.log; then
+        echo "FAILED: $unit must pass $least tests, without a panic"
+        status=1
+    fi
 done
 echo "passed: $all_passed/$all in $SECONDS s. The runner answered CONFIG for encoding settings itself."
+exit $status
