@@ -2,12 +2,13 @@
 //!
 //! The catalog only stores their text. The leader has compiled it before.
 
+use super::shared_map::SharedMap;
 use crate::command::List;
 use crate::error::{CodecError, OpError};
 use crate::wire::{self, put, take};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// Longest script or library in bytes.
@@ -73,7 +74,7 @@ impl CatalogChange<'_> {
 /// The newest scripts, within a limit.
 #[derive(Clone, Debug, Default)]
 pub struct Scripts {
-    sources: BTreeMap<Sha, Bytes>,
+    sources: SharedMap<Sha, Bytes>,
     /// The oldest first.
     order: VecDeque<Sha>,
     bytes: usize,
@@ -91,7 +92,7 @@ impl Scripts {
     }
 
     fn add(&mut self, sha: Sha, source: &[u8], (max_count, max_bytes): (usize, usize)) {
-        if self.sources.contains_key(&sha) {
+        if self.get(&sha).is_some() {
             return;
         }
         self.sources.insert(sha, Bytes::copy_from_slice(source));
@@ -132,9 +133,9 @@ impl Library {
 pub struct Catalog {
     evaluated: Scripts,
     loaded: Scripts,
-    libraries: BTreeMap<Bytes, Library>,
+    libraries: SharedMap<Bytes, Library>,
     /// The library of each function.
-    functions: BTreeMap<Bytes, Bytes>,
+    functions: SharedMap<Bytes, Bytes>,
     library_bytes: usize,
 }
 
@@ -160,7 +161,7 @@ impl Catalog {
     }
 
     /// All libraries, by name.
-    pub fn libraries(&self) -> impl ExactSizeIterator<Item = &Library> {
+    pub fn libraries(&self) -> impl Iterator<Item = &Library> {
         self.libraries.values()
     }
 
@@ -183,7 +184,7 @@ impl Catalog {
                 }
                 self.delete_library(&name);
                 self.library_bytes += library.bytes();
-                self.functions.extend(library.functions.iter().map(|function| (function.clone(), name.clone())));
+                library.functions.iter().for_each(|function| self.functions.insert(function.clone(), name.clone()));
                 self.libraries.insert(name, library);
             }
             CatalogChange::DeleteLibrary(name) => self.delete_library(name),
@@ -234,7 +235,11 @@ impl Catalog {
         };
         for (scripts, loaded) in [(&self.evaluated, false), (&self.loaded, true)] {
             for sha in &scripts.order {
-                add(CatalogChange::AddScript { sha: *sha, source: &scripts.sources[sha], loaded });
+                add(CatalogChange::AddScript {
+                    sha: *sha,
+                    source: scripts.get(sha).map_or(&[], |source| source),
+                    loaded,
+                });
             }
         }
         for library in self.libraries() {

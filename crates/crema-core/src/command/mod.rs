@@ -31,6 +31,7 @@ pub mod number;
 mod refused;
 pub mod rename;
 pub mod script;
+mod shared_map;
 mod spec;
 pub(crate) mod state;
 pub mod string;

@@ -121,7 +121,7 @@ impl Key {
         match parse_any(args.args(), Caller { seed: self.cache.client().new_seed(), ..Caller::default() }) {
             Ok(Parsed::One(op)) => Ok(op),
             Ok(_) => Err(CacheError::Invalid("this is not a command on a collection".to_owned())),
-            Err(refused) => Err(CacheError::Invalid(refused.into_owned())),
+            Err(refused) => Err(CacheError::Invalid(refused.to_string())),
         }
     }
 
