@@ -23,8 +23,9 @@ pub(crate) struct Reading<'s> {
     /// Log time, or the leader's later estimate: for times in replies.
     pub(crate) now: LogTime,
     /// A connection that reads without the driver follows the newest rules, because no replica repeats its read.
-    #[expect(dead_code, reason = "no read differs between the versions so far")]
     pub(crate) version: LogVersion,
+    /// Such a read has lower limits. Beyond them it must fail, so that the driver repeats it.
+    pub(crate) is_short: bool,
     /// The first expiry of a key or field that was read; `u64::MAX` if there is none.
     pub(super) valid_until: Cell<u64>,
 }
@@ -38,6 +39,7 @@ impl<'s> Reading<'s> {
             time,
             now: view.now,
             version: view.extras.version,
+            is_short: false,
             valid_until: Cell::new(u64::MAX),
         }
     }
@@ -45,7 +47,15 @@ impl<'s> Reading<'s> {
     /// For commands whose replies contain no times.
     pub(super) fn without_clock(store: Reader<'s>, db: u8, log_time: LogTime) -> Self {
         let time = EntryTime { log_time, wall_offset: 0 };
-        Reading { store, db, time, now: log_time, version: LogVersion::NEWEST, valid_until: Cell::new(u64::MAX) }
+        Reading {
+            store,
+            db,
+            time,
+            now: log_time,
+            version: LogVersion::NEWEST,
+            is_short: true,
+            valid_until: Cell::new(u64::MAX),
+        }
     }
 
     /// The collection of a key; empty if the key is absent.

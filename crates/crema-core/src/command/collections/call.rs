@@ -148,7 +148,7 @@ pub(crate) struct Work {
 impl Work {
     /// A little more than a tenth of a second.
     pub(crate) const MAX: usize = 8 * 1024 * 1024;
-    const LOOKUP: usize = 16;
+    pub(crate) const LOOKUP: usize = 16;
     pub(crate) const BYTES_PER_UNIT: usize = 16;
 
     pub(crate) fn new(max: usize) -> Work {
@@ -157,6 +157,10 @@ impl Work {
 
     pub(crate) fn used(self) -> usize {
         self.used
+    }
+
+    pub(crate) fn left(self) -> usize {
+        self.max.saturating_sub(self.used)
     }
 
     /// Counts work that is done already, even beyond the limit.

@@ -30,6 +30,11 @@ impl Output {
         self.resp3
     }
 
+    /// Bytes that the reply can still get.
+    pub(crate) fn room(&self) -> usize {
+        self.max_bytes.saturating_sub(self.bytes.len())
+    }
+
     /// Fails if the reply has become too large.
     pub(crate) fn check(&self) -> Done {
         if self.is_too_large { Err(OpError::ReplyTooLarge.into()) } else { Ok(()) }

@@ -167,17 +167,29 @@ impl<'a> Iterator for Entries<'a> {
 }
 
 /// A stored entry.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Default)]
 pub(super) struct Entry<'a> {
     pub(super) id: Id,
     names: &'a [u8],
     values: &'a [u8],
 }
 
+const UNITS_PER_ID_OR_FIELD: usize = 3;
+/// Most bytes of a reply beside the stored ones. Stored integers are shorter than their text.
+const REPLY_BYTES_PER_ID_OR_FIELD: usize = 64;
+
 impl<'a> Entry<'a> {
+    /// Most bytes and work of its reply.
+    pub(super) fn cost(self) -> (usize, usize) {
+        let (parts, stored) = (1 + texts(self.names).count(), self.names.len() + self.values.len());
+        (
+            parts * REPLY_BYTES_PER_ID_OR_FIELD + stored,
+            parts * UNITS_PER_ID_OR_FIELD + 1 + stored / Work::BYTES_PER_UNIT,
+        )
+    }
+
     /// Also returns the number of fields.
     pub(super) fn count_work(self, work: &mut Work) -> Done<usize> {
-        const UNITS_PER_ID_OR_FIELD: usize = 3;
         let fields = texts(self.names).count();
         work.add((1 + fields) * UNITS_PER_ID_OR_FIELD)?;
         work.visit(self.names.len() + self.values.len())?;

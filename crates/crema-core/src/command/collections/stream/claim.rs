@@ -42,13 +42,17 @@ pub(super) fn xclaim(call: &mut Call<'_>, db: &mut Writing<'_, '_>) -> Done {
 pub(super) fn xautoclaim(call: &mut Call<'_>, db: &mut Writing<'_, '_>) -> Done {
     let mut rules = Rules::new(call, db.time())?;
     let ids = Interval::parse(call.arg(5), b"+")?;
-    let count = rules.parse_xautoclaim_options(call)?;
+    let (count, mut room) = (rules.parse_xautoclaim_options(call)?, Room::of(call, &db.read()));
     db.update(call.arg(1), STREAM, None, |stream| {
         let group = group_of_command(call, stream)?;
         let (mut plan, mut claimed) = (Plan::new(group, call.arg(3), rules.time.log_time), Vec::new());
         let mut cursor = Id::ZERO;
         for (examined, id) in group.pending_ids(stream, None, ids).enumerate() {
-            if claimed.len() + plan.deleted.len() == count || examined / EXAMINED_PER_COUNT == count {
+            let is_enough = claimed.len() + plan.deleted.len() == count || examined / EXAMINED_PER_COUNT == count;
+            if is_enough
+                || room.is_limited()
+                    && !room.take(entries::find(stream, id, &mut call.work)?.filter(|_| !rules.only_ids))
+            {
                 cursor = id;
                 break;
             }

@@ -18,6 +18,7 @@ mod group;
 mod id;
 mod info;
 mod reads;
+mod room;
 #[cfg(test)]
 mod tests;
 mod xgroup;
@@ -33,6 +34,7 @@ use group::{Consumer, Delivery, Group, Pending, Plan};
 pub(super) use id::Id;
 use id::Interval;
 pub(super) use reads::{read_option, resolved_id};
+use room::Room;
 
 const STREAM: ValueType = ValueType::STREAM;
 

@@ -40,17 +40,27 @@ pub(super) fn xrange(call: &mut Call<'_>, db: &Reading<'_>, reverse: bool) -> Do
 
 pub(super) fn xread(call: &mut Call<'_>, db: &Reading<'_>) -> Done {
     let (request, mut reply) = (Request::parse(call, db.time, false)?, StreamsReply::default());
+    let mut room = Room::of(call, db);
     for (key, id) in request.streams(call.args) {
         call.work.add(SEARCH_WORK)?;
         let stream = db.get(key, STREAM)?;
         let ids = Interval::after(resolve(&stream, id)?);
-        let mut found = entries::oldest_first(&stream, ids).take(request.count).peekable();
+        let mut found = fitting(&stream, ids, request.count, &mut room).peekable();
         if found.peek().is_some() {
             reply.add_key(&mut call.out, key);
             entries::reply(call, found)?;
         }
     }
     reply.finish(&mut call.out)
+}
+
+fn fitting<'s>(
+    stream: &'s Collection,
+    ids: Interval,
+    count: usize,
+    room: &mut Room,
+) -> impl Iterator<Item = Entry<'s>> {
+    entries::oldest_first(stream, ids).take(count).take_while(|entry| room.take(Some(*entry)))
 }
 
 /// The ID after which XREAD starts. A client that waits must keep it, because `$` and `+` move with the stream.
@@ -90,7 +100,7 @@ fn plan_group_reads<'a>(
     reply: &mut StreamsReply,
 ) -> Done<Vec<Plan<'a>>> {
     let (name, consumer) = request.group_and_consumer.ok_or("Missing GROUP option for XREADGROUP")?;
-    let mut plans: Vec<Plan<'a>> = Vec::new();
+    let (mut plans, mut room): (Vec<Plan<'a>>, _) = (Vec::new(), Room::of(call, db));
     // A key can appear again. That read must see the last plan for the key, so it applies the plan to a copy.
     let mut copies: BTreeMap<&[u8], (Collection, usize)> = BTreeMap::new();
     for (key, id) in request.streams(call.args) {
@@ -107,9 +117,9 @@ fn plan_group_reads<'a>(
         let mut plan = Plan::new(Group::find(&stream, name).ok_or_else(no_group)?, consumer, db.time.log_time);
         if let Some(after) = pending_after(id)? {
             reply.add_key(&mut call.out, key);
-            deliver_again(call, &stream, Interval::after(after), request.count, &mut plan)?;
+            deliver_again(call, &stream, Interval::after(after), request.count, &mut plan, &mut room)?;
         } else {
-            let mut new = entries::oldest_first(&stream, Interval::after(plan.group.last_id)).peekable();
+            let mut new = fitting(&stream, Interval::after(plan.group.last_id), request.count, &mut room).peekable();
             if new.peek().is_some() {
                 reply.add_key(&mut call.out, key);
                 deliver_new(call, &stream, new, request, &mut plan)?;
@@ -140,7 +150,7 @@ fn deliver_new<'s>(
 ) -> Done {
     let progress = Progress::of(stream);
     plan.serves = true;
-    let delivered = new.take(request.count).inspect(|entry| {
+    let delivered = new.inspect(|entry| {
         progress.advance(&mut plan.group, entry.id);
         if request.needs_ack {
             plan.deliver(entry.id, Delivery { at: plan.now, count: 1 });
@@ -149,18 +159,31 @@ fn deliver_new<'s>(
     entries::reply(call, delivered)
 }
 
-fn deliver_again(call: &mut Call<'_>, stream: &Collection, ids: Interval, count: usize, plan: &mut Plan<'_>) -> Done {
+fn deliver_again(
+    call: &mut Call<'_>,
+    stream: &Collection,
+    ids: Interval,
+    count: usize,
+    plan: &mut Plan<'_>,
+    room: &mut Room,
+) -> Done {
     (plan.serves, plan.repeats) = (true, true);
     let group = plan.group;
     let Some(consumer) = group.consumer(stream, plan.consumer) else {
         call.out.array(0);
         return Ok(());
     };
-    let owned = group.pending_entries(stream, Some(&consumer), ids).take(count);
+    let owned = group.pending_entries(stream, Some(&consumer), ids).take(count.min(room.entries()));
     call.work.lookups(owned.len())?;
-    call.out.array(owned.len());
+    let (array, mut len) = (call.out.begin_array(), 0);
+    room.allow_one();
     for (id, pending) in owned {
-        if let Some(entry) = entries::find(stream, id, &mut call.work)? {
+        let entry = entries::find(stream, id, &mut call.work)?;
+        if !room.take(entry) {
+            break;
+        }
+        len += 1;
+        if let Some(entry) = entry {
             entry.reply(call)?;
             plan.deliver(id, Delivery { at: plan.now, count: pending.delivery.count.saturating_add(1) });
         } else {
@@ -169,6 +192,7 @@ fn deliver_again(call: &mut Call<'_>, stream: &Collection, ids: Interval, count:
             call.out.nil_array();
         }
     }
+    call.out.end_array(array, len);
     Ok(())
 }
 
