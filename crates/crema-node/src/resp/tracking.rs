@@ -11,6 +11,8 @@ use bytes::BytesMut;
 use crema_core::ShardId;
 use crema_core::command::{Args, Format, List, OwnedArgs, parse_i64};
 use crema_shard::PubSubRequest;
+use std::collections::BTreeSet;
+use std::ops::Bound;
 
 /// The first cluster version whose leaders wait for caches.
 const VERSION: u32 = 4;
@@ -25,7 +27,8 @@ pub(crate) struct TrackingOptions {
     opt_in: bool,
     opt_out: bool,
     no_loop: bool,
-    prefixes: Vec<Box<[u8]>>,
+    /// None of them starts with another.
+    prefixes: BTreeSet<Box<[u8]>>,
     /// What CLIENT CACHING said about the next command or transaction.
     caches_next: Option<bool>,
     /// The connection for the invalidations has closed.
@@ -34,18 +37,22 @@ pub(crate) struct TrackingOptions {
 
 /// CLIENT TRACKING.
 pub(crate) fn plan(ctx: &Context<'_>, state: &mut ClientState, args: Args<'_>, out: &mut BytesMut) -> Plan {
-    let wanted = match options(ctx, state, args) {
+    let mut wanted = match options(ctx, state, args) {
         Ok(wanted) => wanted,
         Err(text) => {
             encode::err(out, text.as_bytes());
             return Plan::Replied;
         }
     };
-    let request = match &wanted {
+    let request = match &mut wanted {
         Some(tracking) => {
-            let prefixes = OwnedArgs::new(tracking.prefixes.iter().map(|prefix| &prefix[..]));
+            // Prefixes are added to those of earlier calls. The host gets only the new ones.
+            let old = state.tracking.take().unwrap_or_default().prefixes;
+            let new = std::mem::replace(&mut tracking.prefixes, old);
             // Without a prefix, the client wants all keys.
-            let prefixes = if tracking.prefixes.is_empty() { OwnedArgs::new([&b""[..]]) } else { prefixes };
+            let all = (new.is_empty() && tracking.prefixes.is_empty()).then_some(&b""[..]);
+            let prefixes = OwnedArgs::new(new.iter().map(|prefix| &prefix[..]).chain(all));
+            tracking.prefixes.extend(new);
             let prefixes = tracking.broadcasts.then(|| List::Args(prefixes.args(), 0));
             PubSubRequest::TrackingOn { redirect: tracking.redirect, prefixes }.encode()
         }
@@ -56,10 +63,10 @@ pub(crate) fn plan(ctx: &Context<'_>, state: &mut ClientState, args: Args<'_>, o
     Plan::Send(InFlight::one("client|tracking", state.proto, ctx.deadline, part, Format::Text("OK")))
 }
 
-/// `None` to end the tracking.
+/// With the prefixes of this call alone. `None` to end the tracking.
 fn options(ctx: &Context<'_>, state: &ClientState, args: Args<'_>) -> Result<Option<TrackingOptions>, String> {
     let is = |i: usize, name: &str| args.get(i).eq_ignore_ascii_case(name.as_bytes());
-    let mut new = TrackingOptions::default();
+    let (mut new, mut prefixes) = (TrackingOptions::default(), Vec::new());
     let mut i = 3;
     while i < args.len() {
         match () {
@@ -71,7 +78,7 @@ fn options(ctx: &Context<'_>, state: &ClientState, args: Args<'_>) -> Result<Opt
             }
             () if is(i, "prefix") && i + 1 < args.len() => {
                 i += 1;
-                new.prefixes.push(args.get(i).into());
+                prefixes.push(args.get(i));
             }
             () if is(i, "bcast") => new.broadcasts = true,
             () if is(i, "optin") => new.opt_in = true,
@@ -88,7 +95,7 @@ fn options(ctx: &Context<'_>, state: &ClientState, args: Args<'_>) -> Result<Opt
         return Err(SYNTAX.into());
     }
     needs_version(ctx.view.cluster_version, "client|tracking", VERSION)?;
-    if !new.broadcasts && !new.prefixes.is_empty() {
+    if !new.broadcasts && !prefixes.is_empty() {
         return Err("PREFIX option requires BCAST mode to be enabled".into());
     }
     if new.opt_in && new.opt_out {
@@ -105,27 +112,33 @@ fn options(ctx: &Context<'_>, state: &ClientState, args: Args<'_>) -> Result<Opt
         if old.opt_in && new.opt_out || old.opt_out && new.opt_in {
             return Err(format!("You can't switch OPTIN/OPTOUT mode {again}"));
         }
-        // Prefixes are added to those of earlier calls.
-        new.prefixes.splice(0..0, old.prefixes.iter().cloned());
     }
-    let mut sorted: Vec<(&[u8], usize)> = new.prefixes.iter().enumerate().map(|(i, prefix)| (&prefix[..], i)).collect();
-    sorted.sort_unstable();
-    // If any two prefixes overlap, two neighbours do.
-    for pair in sorted.windows(2) {
-        if pair[1].0.starts_with(pair[0].0) {
-            let [first, second] = [pair[0].1.min(pair[1].1), pair[0].1.max(pair[1].1)];
-            let show = |i: usize| String::from_utf8_lossy(&new.prefixes[i]).into_owned();
-            let is_old = state.tracking.as_ref().is_some_and(|old| first < old.prefixes.len());
-            let (prefix, which, other) = match is_old {
-                true => (show(second), "an existing", show(first)),
-                false => (show(first), "another provided", show(second)),
-            };
-            return Err(format!(
-                "Prefix '{prefix}' overlaps with {which} prefix '{other}'. Prefixes for a single client must not overlap."
-            ));
-        }
+    for prefix in prefixes {
+        let existing = state.tracking.as_ref().and_then(|old| overlapping(&old.prefixes, prefix));
+        let (first, which, second) = match (existing, overlapping(&new.prefixes, prefix)) {
+            (Some(other), _) => (prefix, "an existing", other),
+            (None, Some(other)) => (other, "another provided", prefix),
+            (None, None) => {
+                new.prefixes.insert(prefix.into());
+                continue;
+            }
+        };
+        let [first, second] = [first, second].map(String::from_utf8_lossy);
+        return Err(format!(
+            "Prefix '{first}' overlaps with {which} prefix '{second}'. Prefixes for a single client must not overlap."
+        ));
     }
     Ok(Some(new))
+}
+
+/// If any of the prefixes overlaps, a neighbour does.
+fn overlapping<'p>(prefixes: &'p BTreeSet<Box<[u8]>>, prefix: &[u8]) -> Option<&'p [u8]> {
+    let before = prefixes.range::<[u8], _>((Bound::Unbounded, Bound::Included(prefix))).next_back();
+    let after = prefixes.range::<[u8], _>((Bound::Excluded(prefix), Bound::Unbounded)).next();
+    before
+        .filter(|other| prefix.starts_with(other))
+        .or(after.filter(|other| other.starts_with(prefix)))
+        .map(|other| &other[..])
 }
 
 /// CLIENT CACHING.

@@ -88,7 +88,8 @@ pub enum PubSubRequest<'a> {
     TrackingOn {
         /// The connection that gets the invalidations, if it is another one.
         redirect: Option<u64>,
-        /// The client wants invalidations for all keys with these prefixes, instead of those that it reads.
+        /// The client wants invalidations for all keys with these prefixes, instead of those that it reads. They
+        /// are added to those of its earlier requests.
         #[serde(borrow)]
         prefixes: Option<List<'a>>,
     },

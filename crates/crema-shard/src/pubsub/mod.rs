@@ -323,7 +323,9 @@ impl PubSub {
             PubSubRequest::TrackingOn { redirect, prefixes } => {
                 // The client may have cached keys already.
                 let to = redirect.map_or(conn, ConnId);
-                self.subscriptions.remove_kind(conn, Kind::KeyPrefix);
+                if prefixes.is_none() {
+                    self.subscriptions.remove_kind(conn, Kind::KeyPrefix);
+                }
                 for prefix in prefixes.iter().flat_map(|prefixes| prefixes.iter()) {
                     if let Err(e) = self.subscriptions.add(conn, Kind::KeyPrefix, prefix, at.account) {
                         self.stop_caching(conn);

@@ -49,7 +49,7 @@ impl Subscriptions {
         let subscribers = &mut self.subscribers[kind as usize];
         let is_new = !subscribers.contains_key(name);
         let slow = if is_new { slow_bytes(kind, name) } else { 0 };
-        if is_new && matches!(kind, Kind::Pattern | Kind::KeyPrefix) && subscribers.len() >= MAX_PATTERNS
+        if is_new && kind == Kind::Pattern && subscribers.len() >= MAX_PATTERNS
             || slow > 0 && self.slow_bytes + slow > MAX_SLOW_BYTES
         {
             return Err(OpError::TooManyPatterns);
