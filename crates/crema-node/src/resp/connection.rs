@@ -9,7 +9,7 @@
 //! ```
 //!
 //! **Bounds.** `MAX_IN_FLIGHT`, `MAX_IN_FLIGHT_BYTES` and `MAX_OUTPUT_BYTES` limit what is in flight. Beyond
-//! them, nothing is read. Missing results count as large as recent ones.
+//! them, nothing is planned, and only `read_ahead` reads. Missing results count as large as recent ones.
 //!
 //! **Memory.** Once a loop, the connection reports to its account what it holds, including the room for replies. A
 //! write cannot be refused after it was done, so few writes that return stored values are open at once.
@@ -21,6 +21,7 @@
 mod asked;
 mod blocked;
 mod messages;
+mod read_ahead;
 
 use crate::clock;
 use crate::driver::client::{Client, OpenConn};
@@ -41,6 +42,7 @@ use blocked::{Blocked, READ_AHEAD_BYTES};
 use bytes::{Buf, Bytes, BytesMut};
 use crema_core::{Epoch, MonoTime, Now, ShardId};
 use crema_shard::{ClientResult, Grant, Refusal, RoutingView, Token};
+use read_ahead::ReadAhead;
 use std::collections::VecDeque;
 use std::io::{self, IoSlice};
 use std::sync::Arc;
@@ -140,6 +142,7 @@ struct Connection {
     state: ClientState,
     decoder: Decoder,
     buf: BytesMut,
+    ahead: ReadAhead,
     out: BytesMut,
     /// Sent after `out`, without copying it.
     value: Bytes,
@@ -242,6 +245,7 @@ impl Connection {
             state,
             decoder: Decoder::default(),
             buf: BytesMut::new(),
+            ahead: ReadAhead::default(),
             out: BytesMut::new(),
             value: Bytes::new(),
             allocated: [0; 2],
@@ -385,17 +389,22 @@ impl Connection {
             {
                 timer.as_mut().reset(at);
             }
-            let wants_bytes = pause == Pause::Starved || pause == Pause::Blocked && self.buf.len() < READ_AHEAD_BYTES;
-            let read = self.phase == Phase::Open && wants_bytes && !self.output_full();
+            let wants_bytes = pause == Pause::Starved
+                || pause == Pause::Blocked && self.buf.len() + self.ahead.held() < READ_AHEAD_BYTES;
+            let into_buf = self.phase == Phase::Open && wants_bytes && !self.output_full();
+            let read = into_buf || self.may_read_ahead();
             let write = self.has_output();
             let parked = self.parked;
-            if read && !parked {
+            // Bytes must keep their order.
+            let into_buf = into_buf && self.ahead.is_empty();
+            if into_buf && !parked {
                 self.make_room(read_size).await;
             }
             let read_more = async {
                 match parked {
                     true => rd.readable().await.map(|()| None),
-                    false => rd.read_buf(&mut self.buf).await.map(Some),
+                    false if into_buf => rd.read_buf(&mut self.buf).await.map(Some),
+                    false => rd.read_buf(self.ahead.tail()).await.map(Some),
                 }
             };
             tokio::select! {
@@ -437,6 +446,7 @@ impl Connection {
         self.probe.flush(&self.link.front);
         let queue = self.queue.capacity() * size_of::<InFlight>() + self.probe.bytes();
         let buffers = self.allocated.iter().sum::<usize>()
+            + self.ahead.held()
             + self.urgent.len()
             + self.value.len()
             + self.scratch.capacity()
@@ -503,7 +513,8 @@ impl Connection {
         let again = if pause == Pause::Paused { Some(now + *HOLD_CHECK.end()) } else { again };
         let guard = (self.open > 0).then(|| now + GUARD_CHECK);
         let idle = (self.open == 0 && !self.parked && self.buf.is_empty()).then(|| now + IDLE);
-        [again, auth_by, guard, idle, self.stalled()].into_iter().flatten().min()
+        let stuck = self.next_look_at_stuck(now);
+        [again, auth_by, guard, idle, stuck, self.stalled()].into_iter().flatten().min()
     }
 
     /// When to drop a closing or blocked connection whose client does not read.
@@ -619,7 +630,7 @@ impl Connection {
             self.permission.give_back();
             return Pause::Blocked;
         }
-        if self.buf.is_empty() && self.phase == Phase::Open {
+        if self.buf.is_empty() && self.ahead.is_empty() && self.phase == Phase::Open {
             self.permission.give_back();
             return Pause::Starved;
         }
@@ -666,6 +677,10 @@ impl Connection {
             }
             match self.decoder.poll(&mut self.buf, self.state.authenticated) {
                 Ok(true) => {}
+                Ok(false) if self.ahead.feed(&mut self.buf) => {
+                    self.allocated[0] = self.allocated[0].max(self.buf.capacity());
+                    continue;
+                }
                 Ok(false) => return Pause::Starved,
                 Err(e) => {
                     self.link.front.stats.protocol_errors.fetch_add(1, Ordering::Relaxed);

@@ -84,7 +84,8 @@ impl Permission {
         exempt
     }
 
-    fn set_waits(&mut self, waits: bool) {
+    /// While a client waits and nothing is freed, the largest one is disconnected.
+    pub(crate) fn set_waits(&mut self, waits: bool) {
         match (std::mem::replace(&mut self.waits, waits), waits) {
             (false, true) => _ = self.front.waiting.count.fetch_add(1, Ordering::Relaxed),
             (true, false) => _ = self.front.waiting.count.fetch_sub(1, Ordering::Relaxed),
