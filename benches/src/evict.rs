@@ -25,9 +25,9 @@ pub(crate) struct Args {
 
 pub(crate) fn run(args: &Args) -> Result<()> {
     let traces = [
-        ("Zipf 1.0", zipf(args, 1.0)),
-        ("Zipf 0.8", zipf(args, 0.8)),
-        ("Zipf 1.0 and scans", scans(args, zipf(args, 1.0))),
+        ("Zipf 1.0", zipf(args.keys, args.accesses, 1.0)),
+        ("Zipf 0.8", zipf(args.keys, args.accesses, 0.8)),
+        ("Zipf 1.0 and scans", scans(args, zipf(args.keys, args.accesses, 1.0))),
     ];
     let mut rows = Vec::new();
     for (name, trace) in &traces {
@@ -182,16 +182,16 @@ impl Random {
 }
 
 /// The probability of key k is proportional to k^-skew.
-fn zipf(args: &Args, skew: f64) -> Vec<u32> {
+pub(crate) fn zipf(keys: u32, accesses: u32, skew: f64) -> Vec<u32> {
     let mut sum = 0.0;
-    let up_to: Vec<f64> = (1..=args.keys)
+    let up_to: Vec<f64> = (1..=keys)
         .map(|k| {
             sum += f64::from(k).powf(-skew);
             sum
         })
         .collect();
     let mut random = Random(0x9E37_79B9_7F4A_7C15);
-    (0..args.accesses)
+    (0..accesses)
         .map(|_| {
             let at = random.unit() * sum;
             up_to.partition_point(|s| *s <= at) as u32

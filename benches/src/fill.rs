@@ -4,9 +4,9 @@ use crema_core::command::string::Set;
 use crema_core::command::{Caller, OwnedArgs, Parsed, parse_any};
 use crema_core::limits::TARGET_ENTRY_BYTES;
 use crema_core::{
-    EntryBuilder, Epoch, Incarnation, KeyRef, LogIndex, LogTime, Op, Outcome, Reply, SLOT_COUNT, Seq, SessionId,
-    SessionTag, SetCond, SetExpire, ShardInit, SlotRange, StateMachine, WallTime, encode_open_session, encode_ops,
-    slot_of,
+    Applied, EntryBuilder, Epoch, Incarnation, KeyRef, LogIndex, LogTime, LogVersion, Op, Outcome, Reply, SLOT_COUNT,
+    Seq, SessionId, SessionTag, SetCond, SetExpire, ShardInit, SlotRange, StateMachine, WallTime, encode_open_session,
+    encode_ops, encode_use_version, slot_of,
 };
 use crema_tests::process::{Context, Failure, Result};
 use std::time::{Duration, Instant};
@@ -28,14 +28,13 @@ impl Machine {
         let init = ShardInit { range, epoch: Epoch(1), secret: 0x5EED, log_time: NOW, applied: LogIndex(0) };
         let mut m = StateMachine::new(init);
         m.apply(LogIndex(1), &encode_open_session(NOW, Incarnation(1))).expect("an entry that opens a session");
+        m.apply(LogIndex(2), &encode_use_version(NOW, LogVersion::NEWEST)).expect("a known version");
         Machine { m, session: SessionId(1), seq: 0, entry: EntryBuilder::new(NOW, 0) }
     }
 
     /// Applies the next entry if it is full.
     pub(crate) fn write(&mut self, op: Op<'_>) {
-        self.seq += 1;
-        let tag = SessionTag { session: self.session, seq: Seq(self.seq), low: Seq(self.seq - 1) };
-        self.entry.push(tag, &encode_ops(&[op]).expect("an operation within its limits"));
+        self.push(&encode_ops(&[op]).expect("an operation within its limits"));
         if self.entry.len() >= BATCH || self.entry.size() >= TARGET_ENTRY_BYTES {
             self.flush();
         }
@@ -47,20 +46,31 @@ impl Machine {
 
     /// Applies a command on one key as an entry of its own, and returns the time for this. Its name is in lower case.
     pub(crate) fn run(&mut self, line: &str) -> Result<Duration> {
-        let args = OwnedArgs::new(line.split(' ').map(str::as_bytes));
-        match parse_any(args.args(), Caller { db: 0, now: WallTime(NOW.0), resp3: false, seed: 0 }) {
-            Ok(Parsed::One(op)) => self.write(op),
-            Ok(Parsed::Each(ops)) => ops.into_iter().for_each(|op| self.write(op)),
-            other => return Err(Failure::new(format!("{line}: {other:?}"))),
+        let (applied, time) = self.measure(&OwnedArgs::new(line.split(' ').map(str::as_bytes)))?;
+        match &applied.outcomes[..] {
+            [Outcome::Reply(Reply::Int(_) | Reply::Ok | Reply::Array(_))] => Ok(time),
+            [Outcome::Reply(Reply::Encoded(reply))] if !reply.starts_with(b"-") => Ok(time),
+            other => Err(Failure::new(format!("{line:.100}: {other:?}"))),
         }
+    }
+
+    /// Like [`Machine::run`], but an error in the reply is no failure.
+    pub(crate) fn measure(&mut self, args: &OwnedArgs) -> Result<(Applied, Duration)> {
+        let ops = match parse_any(args.args(), Caller { db: 0, now: WallTime(NOW.0), resp3: false, seed: 0 }) {
+            Ok(Parsed::One(op)) => vec![op],
+            Ok(Parsed::Each(ops)) => ops,
+            other => return Err(Failure::new(format!("not a command on keys: {other:?}"))),
+        };
+        self.push(&encode_ops(&ops).context("encoding a command")?);
         let entry = std::mem::replace(&mut self.entry, EntryBuilder::new(NOW, 0)).finish();
         let start = Instant::now();
         let applied = self.m.apply(LogIndex(self.m.applied().0 + 1), &entry).context("applying an entry")?;
-        match &applied.outcomes[..] {
-            [Outcome::Reply(Reply::Int(_))] => Ok(start.elapsed()),
-            [Outcome::Reply(Reply::Encoded(reply))] if !reply.starts_with(b"-") => Ok(start.elapsed()),
-            other => Err(Failure::new(format!("{line}: {other:?}"))),
-        }
+        Ok((applied, start.elapsed()))
+    }
+
+    fn push(&mut self, ops: &[u8]) {
+        self.seq += 1;
+        self.entry.push(SessionTag { session: self.session, seq: Seq(self.seq), low: Seq(self.seq - 1) }, ops);
     }
 
     /// Like [`Machine::run`]. It also frees what the commands have removed.

@@ -33,6 +33,8 @@ mod soak;
 mod stats;
 mod transfer;
 mod types;
+mod work;
+mod working_set;
 
 use clap::{Parser, Subcommand};
 use std::process::ExitCode;
@@ -75,6 +77,10 @@ enum Bench {
     Churn(churn::Args),
     /// Hit ratios and times of the eviction policies, exact LRU and moka.
     Evict(evict::Args),
+    /// Hit ratio of a full cluster whose shards are used unevenly, next to Redis.
+    WorkingSet(working_set::Args),
+    /// Counted work and time of every command, on small and on very large values.
+    Work(work::Args),
     /// Pause for FLUSHDB, and the time to free the keys.
     Flush(flush::Args),
     /// Cost of a snapshot, and of its restore.
@@ -111,6 +117,8 @@ fn main() -> ExitCode {
         Bench::Clients(args) => clients::run(args),
         Bench::Churn(args) => churn::run(args),
         Bench::Evict(args) => evict::run(args),
+        Bench::WorkingSet(args) => working_set::run(args),
+        Bench::Work(args) => work::run(args),
         Bench::Flush(args) => flush::run(args),
         Bench::Snapshot(args) => snapshot::run(args),
         Bench::Transfer(args) => transfer::run(args),

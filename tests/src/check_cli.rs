@@ -159,7 +159,7 @@ mod tests {
     #[test]
     fn an_exported_history_is_judged_like_the_original() {
         let mut world = checked(Options::default());
-        let mut load = Workload::new(&mut world, Rng::new(11), false);
+        let mut load = Workload::new(&mut world, Rng::new(11), false, crate::sim::limits::Limits::REAL);
         let until = 8 * S;
         loop {
             match world.step(until) {

@@ -18,6 +18,8 @@ mod kills;
 mod large;
 #[path = "process/leases.rs"]
 mod leases;
+#[path = "process/limits.rs"]
+mod limits;
 #[path = "process/memory.rs"]
 mod memory;
 #[path = "process/messages.rs"]

@@ -1,6 +1,5 @@
 //! The limits of the data path, checked before memory is allocated.
 
-use crate::command::collections::Work;
 use serde::{Deserialize, Serialize};
 
 /// Longest key in bytes.
@@ -26,6 +25,8 @@ pub const SESSION_KEPT_BYTES: usize = 1024 * 1024;
 pub const SESSION_REPLY_BYTES: usize = 64 * 1024;
 /// The replies of a session expire when it was not used for so long. That is longer than any deadline of a request.
 pub const SESSION_REPLY_MS: u64 = 11 * 60 * 1000;
+/// Most work of a request, in units of about 16 ns: a little more than a tenth of a second.
+pub const MAX_WORK: usize = 8 * 1024 * 1024;
 /// Most sessions of a shard. One more replaces the least recently used.
 pub const MAX_SESSIONS: usize = 1024;
 /// Most keys that one SCAN step returns.
@@ -33,12 +34,12 @@ pub const MAX_SCAN_COUNT: u32 = 10_000;
 /// Most records that one entry removes.
 pub const MAX_VICTIMS: usize = 4096;
 
-/// The limits of a request in a log entry.
+/// The limits of a request in a log entry. The simulator has small ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RequestLimits {
     /// See [`MAX_REPLY_BYTES`].
     pub reply_bytes: usize,
-    /// In units of about 16 ns.
+    /// See [`MAX_WORK`].
     pub work: usize,
     /// See [`SESSION_KEPT_BYTES`].
     pub session_bytes: usize,
@@ -47,13 +48,7 @@ pub struct RequestLimits {
 impl RequestLimits {
     /// Those of a released program.
     pub const REAL: RequestLimits =
-        RequestLimits { reply_bytes: MAX_REPLY_BYTES, work: Work::MAX, session_bytes: SESSION_KEPT_BYTES };
-
-    /// The simulator has small ones, see [`crate::mutant`].
-    #[inline]
-    pub(crate) fn in_force() -> RequestLimits {
-        crate::mutant::request_limits()
-    }
+        RequestLimits { reply_bytes: MAX_REPLY_BYTES, work: MAX_WORK, session_bytes: SESSION_KEPT_BYTES };
 }
 
 /// The memory limits of a shard. They are set through the log, so all replicas decide alike.

@@ -11,10 +11,9 @@
 
 use crate::ids::{Incarnation, LogIndex, Seq, SessionId};
 use crate::limits::{
-    MAX_REPLY_BYTES, MAX_SESSIONS, RequestLimits, SESSION_KEPT_BYTES, SESSION_REPLY_BYTES, SESSION_REPLY_MS,
-    SESSION_WINDOW,
+    MAX_REPLY_BYTES, MAX_SESSIONS, SESSION_KEPT_BYTES, SESSION_REPLY_BYTES, SESSION_REPLY_MS, SESSION_WINDOW,
 };
-use crate::mutant::{Mutant, planted};
+use crate::mutant::{Mutant, planted, request_limits};
 use crate::reply::{Outcome, Reply, decode_outcome, encode_outcome};
 use crate::slot::Slot;
 use crate::time::LogTime;
@@ -197,7 +196,7 @@ impl Sessions {
         if seq != s.last.max(s.low) + 1 {
             return Verdict::Gap;
         }
-        let is_full = s.bytes >= RequestLimits::in_force().session_bytes || s.kept.len() >= SESSION_WINDOW;
+        let is_full = s.bytes >= request_limits().session_bytes || s.kept.len() >= SESSION_WINDOW;
         if self.keeps_all && is_full { Verdict::Full } else { Verdict::Execute }
     }
 
@@ -219,7 +218,7 @@ impl Sessions {
     pub fn executed(&mut self, tag: SessionTag, slot: Option<Slot>, reply: &Reply) {
         let Some(s) = self.by_id.get_mut(&tag.session) else { return };
         s.last = tag.seq.0;
-        let most = SESSION_REPLY_BYTES.min(RequestLimits::in_force().session_bytes);
+        let most = SESSION_REPLY_BYTES.min(request_limits().session_bytes);
         // Without its reply, `last` still records the execution.
         if self.keeps_all || s.bytes + reply.size() <= most && s.kept.len() < SESSION_WINDOW {
             s.keep(tag.seq.0, slot, reply.clone());

@@ -66,6 +66,8 @@ pub struct Applied {
     pub digest_mismatch: Option<LogIndex>,
     /// Writes that were not executed yet, and the bytes of memory that the leader must get for each.
     pub need_memory: Vec<(SessionTag, u64)>,
+    /// The counted time of its requests, in units of about 16 ns.
+    pub work: usize,
 }
 
 /// Result of a read.
@@ -276,7 +278,7 @@ impl StateMachine {
             Some(op) => one(op),
             None => ops.iter().map(one).collect::<Result<Vec<Reply>, Unread>>().map(Reply::Array),
         };
-        work.0 += budget.all_work();
+        work.0 += budget.work_beside_copies();
         match reply {
             Ok(_) if budget.used() > room => ReadResult::Larger(budget.used()),
             Ok(reply) if waits => ReadResult::Unchanged(reply),
@@ -561,6 +563,13 @@ impl StateMachine {
     /// An entry after this time frees the replies of a gateway that has died.
     pub fn replies_expire_at(&self) -> Option<LogTime> {
         self.sessions.next_expiry()
+    }
+
+    /// As if the log had started with this program's version.
+    #[cfg(test)]
+    pub(crate) fn newest(mut self) -> StateMachine {
+        self.extras.version = LogVersion::NEWEST;
+        self
     }
 
     /// Number of open sessions.

@@ -3,7 +3,7 @@
 use super::faults::{Fault, Faults};
 use super::mutants::{self, HUNTS};
 use super::pool;
-use super::run::{Plan, run_seed};
+use super::run::{Load, Plan, run_seed};
 use crema_core::mutant::Mutant;
 use crema_shard::ReadMode;
 use std::collections::BTreeMap;
@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 pub const USAGE: &str =
     "usage: crema-tests sim --seeds N [--seed S] [--nodes n] [--shards s] [--faults a,b|all|none] [--always]
                        [--reads lease|read_index] [--jobs j] [--history FILE] [--trace FILE] [--mutant NAME]
-                       [--collections]
+                       [--strings|--collections]
        crema-tests sim --mutants [--jobs j]
   --seeds    number of seeds to run, from S on (default 1)
   --seed     first seed (default: a random one, printed)
@@ -31,7 +31,8 @@ pub const USAGE: &str =
   --trace    write all events of the last seed to FILE
   --mutant   enable a deliberate bug in the code under test
   --mutants  run all deliberate bugs in turn: each must be found within its number of seeds
-  --collections  clients use job queues, sets and sorted sets instead of strings
+  --strings  only the clients of strings run, and limits have their real size
+  --collections  only the other clients run: job queues, sets, accounts, a stream and a cache
 ";
 
 /// Further failed seeds only print their replay command.
@@ -53,7 +54,7 @@ pub struct Arguments {
     trace: Option<PathBuf>,
     mutant: Option<Mutant>,
     mutants: bool,
-    collections: bool,
+    load: Load,
 }
 
 impl Arguments {
@@ -72,7 +73,7 @@ impl Arguments {
             trace: None,
             mutant: None,
             mutants: false,
-            collections: false,
+            load: Load::All,
         };
         let mut args = args.iter();
         while let Some(name) = args.next() {
@@ -99,7 +100,8 @@ impl Arguments {
                 "--history" => parsed.history = Some(value()?.into()),
                 "--trace" => parsed.trace = Some(value()?.into()),
                 "--mutant" => parsed.mutant = Some(mutants::parse(value()?)?),
-                "--collections" => parsed.collections = true,
+                "--strings" => parsed.load = Load::Strings,
+                "--collections" => parsed.load = Load::Collections,
                 "--mutants" => parsed.mutants = true,
                 other => return Err(format!("unknown argument {other:?}")),
             }
@@ -116,7 +118,7 @@ impl Arguments {
             always: self.always,
             reads: self.reads,
             mutant: self.mutant,
-            collections: self.collections,
+            load: self.load,
             history: false,
         }
     }
@@ -286,7 +288,7 @@ mod tests {
             always: true,
             reads: Some(ReadMode::ReadIndex),
             mutant: Some(Mutant::NoDedup),
-            collections: false,
+            load: Load::All,
             history: false,
         };
         let line = plan.replay();

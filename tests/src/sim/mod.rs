@@ -9,6 +9,7 @@ pub mod cli;
 pub mod collections;
 pub mod faults;
 pub mod judge;
+pub mod limits;
 pub mod model;
 pub mod mutants;
 pub mod pool;
@@ -20,4 +21,4 @@ pub mod workload;
 pub mod world;
 
 pub use faults::{Fault, Faults};
-pub use run::{Plan, Report, run_seed};
+pub use run::{Load, Plan, Report, run_seed};

@@ -2,7 +2,7 @@
 
 use super::faults::Faults;
 use super::pool;
-use super::run::{Plan, Report};
+use super::run::{Load, Plan, Report};
 use crema_core::mutant::Mutant;
 use crema_shard::ReadMode;
 
@@ -21,12 +21,12 @@ pub struct Hunt {
     pub always: bool,
     /// How nodes confirm reads, if that matters.
     pub reads: Option<ReadMode>,
-    /// See [`Plan::collections`].
-    pub collections: bool,
+    /// The clients that find it.
+    pub load: Load,
 }
 
 const fn hunt(mutant: Mutant, name: &'static str, within: u64) -> Hunt {
-    Hunt { mutant, name, within, faults: "all", always: false, reads: None, collections: false }
+    Hunt { mutant, name, within, faults: "all", always: false, reads: None, load: Load::Strings }
 }
 
 /// The limits are several times the observed numbers.
@@ -77,17 +77,17 @@ pub const HUNTS: [Hunt; 39] = [
     hunt(Mutant::HalfAScript, "half-a-script", 300),
     hunt(Mutant::ScriptStartsEarly, "script-starts-early", 40),
     hunt(Mutant::WatchMissesChange, "watch-misses-change", 40),
-    Hunt { collections: true, ..hunt(Mutant::DisconnectLosesJob, "disconnect-loses-job", 20) },
+    Hunt { load: Load::Collections, ..hunt(Mutant::DisconnectLosesJob, "disconnect-loses-job", 20) },
     Hunt {
-        collections: true,
+        load: Load::Collections,
         faults: "kill",
         always: true,
         ..hunt(Mutant::DeadNodeLosesJob, "dead-node-loses-job", 20)
     },
-    Hunt { collections: true, ..hunt(Mutant::TimeoutLosesJob, "timeout-loses-job", 40) },
-    hunt(Mutant::HalfATransaction, "half-a-transaction", 40),
-    hunt(Mutant::DroppedReply, "dropped-reply", 40),
-    hunt(Mutant::BlindEviction, "blind-eviction", 200),
+    Hunt { load: Load::Collections, ..hunt(Mutant::TimeoutLosesJob, "timeout-loses-job", 40) },
+    Hunt { load: Load::All, ..hunt(Mutant::HalfATransaction, "half-a-transaction", 40) },
+    Hunt { load: Load::All, ..hunt(Mutant::DroppedReply, "dropped-reply", 40) },
+    Hunt { load: Load::All, ..hunt(Mutant::BlindEviction, "blind-eviction", 200) },
 ];
 
 /// Its command-line name.
@@ -115,7 +115,7 @@ impl Hunt {
             always: self.always,
             reads: self.reads,
             mutant: Some(self.mutant),
-            collections: self.collections,
+            load: self.load,
             history: false,
         }
     }

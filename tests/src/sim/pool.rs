@@ -61,7 +61,7 @@ mod tests {
             always: false,
             reads: None,
             mutant: None,
-            collections: false,
+            load: crate::sim::Load::Strings,
             history: false,
         };
         let mut seen = Vec::new();

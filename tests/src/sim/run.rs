@@ -5,15 +5,16 @@
 //!         -> replicas catch up, equal digests -> groups sleep and wake again -> the history is checked
 //! ```
 
-use super::collections::Collections;
+use super::collections::{self, Collections};
 use super::faults::{Fault, Faults};
 use super::judge::judge;
+use super::limits::Limits;
 use super::model::{Command, Ended};
 use super::mutants;
 use super::workload::Workload;
 use super::world::{Conditions, DiskError, MS, Options, S, Step, World, checked};
 use crema_core::mutant::Mutant;
-use crema_core::{NodeId, Reply, ShardId, Term};
+use crema_core::{NodeId, ShardId, Term};
 use crema_shard::sim::rng::Rng;
 use crema_shard::{LeaderHint, ReadMode};
 use std::collections::BTreeMap;
@@ -40,6 +41,17 @@ const SLOW_LINK: u64 = 12_500_000;
 const NEMESIS: u64 = 1_000;
 const UNDO: u64 = 1_001;
 
+/// Which clients run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Load {
+    /// Both kinds, with small limits.
+    All,
+    /// Those of [`Workload`] alone, with real limits.
+    Strings,
+    /// Those of [`Collections`] alone, with small limits.
+    Collections,
+}
+
 /// What to simulate.
 #[derive(Clone, Debug)]
 pub struct Plan {
@@ -57,8 +69,8 @@ pub struct Plan {
     pub reads: Option<ReadMode>,
     /// A deliberate bug.
     pub mutant: Option<Mutant>,
-    /// Whether the clients use queues, sets and sorted sets instead of strings.
-    pub collections: bool,
+    /// The clients.
+    pub load: Load,
     /// Whether to keep the history and all events.
     pub history: bool,
 }
@@ -79,8 +91,10 @@ impl Plan {
         if self.always {
             line += " --always";
         }
-        if self.collections {
-            line += " --collections";
+        match self.load {
+            Load::All => {}
+            Load::Strings => line += " --strings",
+            Load::Collections => line += " --collections",
         }
         match self.reads {
             Some(ReadMode::Lease) => line += " --reads lease",
@@ -143,6 +157,7 @@ pub fn run_seed(plan: &Plan) -> Report {
     crema_core::mutant::plant(plan.mutant);
     let caught = catch_unwind(AssertUnwindSafe(|| Run::new(plan).run()));
     crema_core::mutant::plant(None);
+    crema_core::mutant::set_request_limits(Limits::REAL.requests);
     caught.unwrap_or_else(|panic| {
         let text = panic.downcast_ref::<String>().cloned();
         let text = text.or_else(|| panic.downcast_ref::<&str>().map(|s| (*s).to_owned())).unwrap_or_default();
@@ -191,8 +206,8 @@ struct Run<'a> {
     faults: Faults,
     world: World,
     load: Workload,
-    /// Replaces the clients of `load`.
     collections: Option<Collections>,
+    limits: Limits,
     rng: Rng,
     undo: Vec<Option<Undo>>,
     stopping: Option<NodeId>,
@@ -223,6 +238,8 @@ impl<'a> Run<'a> {
         let reply_room = *rng.pick(&[0, 8, 4_096, 65_536]);
         let nodes = plan.nodes.unwrap_or(nodes);
         let moves = faults.has(Fault::Voters);
+        let limits = if plan.load == Load::Strings { Limits::REAL } else { Limits::draw(&mut rng) };
+        crema_core::mutant::set_request_limits(limits.requests);
         let options = Options {
             seed: rng.next_u64(),
             nodes,
@@ -236,8 +253,7 @@ impl<'a> Run<'a> {
             chunk_bytes,
             durable,
             checkpoint_log_bytes,
-            // Eviction would look like lost writes.
-            memory: crema_shard::MemoryOptions::default(),
+            memory: limits.memory,
             read_index: match plan.reads {
                 Some(ReadMode::Lease) => 0,
                 Some(ReadMode::ReadIndex) => 1_000,
@@ -255,14 +271,15 @@ impl<'a> Run<'a> {
             world.trace.keep_all();
         }
         let load_rng = rng.fork();
-        let load = Workload::new(&mut world, load_rng, faults.has(Fault::Clock));
-        let collections = plan.collections.then(|| Collections::new(&mut world, rng.fork()));
+        let load = Workload::new(&mut world, load_rng, faults.has(Fault::Clock), limits);
+        let collections = (plan.load != Load::Strings).then(|| Collections::new(&mut world, rng.fork(), limits));
         Run {
             plan,
             faults,
             world,
             load,
             collections,
+            limits,
             rng,
             undo: Vec::new(),
             stopping: None,
@@ -276,6 +293,9 @@ impl<'a> Run<'a> {
         // Later failures are usually consequences of the first.
         let _ = self.all_phases();
         self.failures.append(&mut self.world.violations);
+        if !self.failures.is_empty() {
+            self.world.trace.note(self.world.now(), format!("{:?}", self.limits));
+        }
         let mut outcomes = self.collections.as_ref().map_or([0; 3], |load| load.outcomes);
         for r in self.load.history() {
             match r.ended {
@@ -338,9 +358,11 @@ impl<'a> Run<'a> {
         self.reach(ANSWERED_WITHIN, "collections are read", |r| r.collections.iter().all(Collections::has_read_all))?;
         self.world.check_logs();
         self.settled()?;
-        self.failures.extend(
-            judge(self.load.history(), self.world.options().drift_ppm, Workload::without_search).into_failures(),
-        );
+        // An eviction looks like a lost write.
+        if self.limits.keeps_keys() {
+            let verdict = judge(self.load.history(), self.world.options().drift_ppm, Workload::without_search);
+            self.failures.extend(verdict.into_failures());
+        }
         Ok(())
     }
 
@@ -363,10 +385,11 @@ impl<'a> Run<'a> {
                 Step::Worked => {}
                 Step::User(NEMESIS) => self.nemesis(),
                 Step::User(mark) if mark >= UNDO => self.undo((mark - UNDO) as usize),
-                Step::User(client) => match &mut self.collections {
-                    Some(load) => load.turn(&mut self.world, client, self.load.active),
-                    None => self.load.turn(&mut self.world, client),
-                },
+                Step::User(timer) if timer >= collections::FIRST_TIMER => {
+                    self.collections.iter_mut().for_each(|load| load.turn(&mut self.world, timer, self.load.active));
+                }
+                Step::User(_) if self.plan.load == Load::Collections => {}
+                Step::User(client) => self.load.turn(&mut self.world, client),
             }
             if !self.world.ended.is_empty() {
                 let ended = std::mem::take(&mut self.world.ended);
@@ -808,8 +831,7 @@ impl<'a> Run<'a> {
             }
             let next = (self.world.now() + 50 * MS).min(until);
             self.go_on(next, |_| false)?;
-            let history = self.load.history();
-            wanted.retain(|_, place| !place.is_some_and(|p| history[p].ended == Some(Ended::Replied(Reply::Ok))));
+            wanted.retain(|_, place| !place.is_some_and(|p| self.load.is_committed(p)));
             if wanted.is_empty() {
                 return Ok(());
             }

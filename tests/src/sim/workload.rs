@@ -5,6 +5,7 @@
 
 use super::caches::{Caches, Turn};
 use super::judge::OWN;
+use super::limits::Limits;
 use super::model::{Command, Ended, Half, Record, Value};
 use super::scripts;
 use super::world::{Finished, MS, Pair, World};
@@ -12,7 +13,7 @@ use crate::history::{self, Operation};
 use crema_core::{NodeId, OpError, Reply, ShardId};
 use crema_shard::sim::rng::Rng;
 use crema_shard::{ClientResult, ConnId, ReadLevel, Refusal, Token};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
 use std::time::Duration;
 
@@ -65,6 +66,9 @@ struct Client {
 /// All clients and their history.
 pub struct Workload {
     rng: Rng,
+    limits: Limits,
+    /// Places in the history whose requests a limit has refused.
+    limited: BTreeSet<usize>,
     clients: Vec<Client>,
     caches: Option<Caches>,
     /// How many commands of 1,000 are scripts or use WATCH.
@@ -90,9 +94,9 @@ pub struct Workload {
 
 impl Workload {
     /// The caller passes timers with low ids to [`Workload::turn`]. `wrong_clocks`: wall clocks may jump.
-    pub fn new(world: &mut World, mut rng: Rng, wrong_clocks: bool) -> Workload {
+    pub fn new(world: &mut World, mut rng: Rng, wrong_clocks: bool, limits: Limits) -> Workload {
         // After an outage of all nodes, expiry depends on the wall clock.
-        let lifetimes = !(wrong_clocks && world.options().durable > 0);
+        let lifetimes = !(wrong_clocks && world.options().durable > 0) && limits.memory.eviction.is_none();
         let kinds = [
             (Kind::Register, "r", rng.range(1, 4)),
             (Kind::Counter, "c", rng.range(1, 2)),
@@ -112,7 +116,8 @@ impl Workload {
         };
         let keys: Vec<(String, Kind)> =
             kinds.into_iter().flat_map(|(k, n, most)| (0..most).map(move |i| (name(k, n, i), k))).collect();
-        world.pairs = keys.iter().filter(|(_, k)| matches!(k, Kind::Pair)).map(|(name, _)| Pair::named(name)).collect();
+        let pairs = keys.iter().filter(|(_, k)| matches!(k, Kind::Pair) && limits.keeps_keys());
+        world.pairs = pairs.map(|(name, _)| Pair::named(name)).collect();
         let gateways = world.alive();
         let busy = rng.range(20, 160);
         let clients: Vec<Client> = (0..rng.range(3, 8))
@@ -136,6 +141,8 @@ impl Workload {
         let scripts = *rng.pick(&[0, 0, 0, 200, 800]);
         world.worker = Some(scripts::run_job);
         Workload {
+            limits,
+            limited: BTreeSet::new(),
             scripts,
             optimistic: BTreeMap::new(),
             rng,
@@ -389,6 +396,11 @@ impl Workload {
         self.send(world, gateway, conn, &key, command, patience)
     }
 
+    /// Whether the log has this probe. A full shard refuses it there.
+    pub fn is_committed(&self, place: usize) -> bool {
+        self.history[place].ended == Some(Ended::Replied(Reply::Ok)) || self.limited.contains(&place)
+    }
+
     /// Takes completions. Fails for an impossible answer.
     pub fn take(&mut self, world: &mut World) -> Result<(), String> {
         for finished in std::mem::take(&mut world.finished) {
@@ -420,6 +432,13 @@ impl Workload {
                 ClientResult::Reply(Reply::Error(
                     OpError::WatchedKeyChanged | OpError::ScriptsBusy | OpError::ScriptTooSlow,
                 )) => Ended::NotApplied,
+                ClientResult::Reply(Reply::Error(error)) if self.limits.explains(error) => {
+                    self.limited.insert(place);
+                    Ended::NotApplied
+                }
+                ClientResult::Reply(Reply::Error(OpError::OutOfMemory)) => {
+                    return Err(format!("{} of {conn:?}: answered OOM, but there are keys to evict", record.key));
+                }
                 ClientResult::Reply(reply) => Ended::Replied(reply),
                 ClientResult::NotApplied(Refusal::WrongShard) => {
                     return Err(format!("{} of {conn:?}: answered `wrong shard`, but no slot has moved", record.key));

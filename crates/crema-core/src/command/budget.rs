@@ -30,6 +30,8 @@ pub(crate) struct Budget {
     pub(crate) work: Work,
     /// Bytes that operations have copied or hashed. Other work counts as the bytes that take as long.
     touched: usize,
+    /// Bytes of values that were copied into replies.
+    copied: usize,
 }
 
 /// Some milliseconds, in which each replica does nothing else. Enough for LCS of two values with 1,024 bytes.
@@ -43,7 +45,7 @@ impl Budget {
     /// For a request in a log entry, and its draft.
     #[inline]
     pub(crate) fn of_request(room: usize) -> Self {
-        Budget::with(RequestLimits::in_force(), room)
+        Budget::with(crate::mutant::request_limits(), room)
     }
 
     /// Operations fail beyond these lower limits.
@@ -54,7 +56,18 @@ impl Budget {
     #[inline]
     fn with(limits: RequestLimits, room: usize) -> Self {
         let (left, work) = (limits.reply_bytes, Work::new(limits.work));
-        Budget { limits, left, reply_size: 0, exceeded: false, peak: 0, room, steps: MAX_STEPS, work, touched: 0 }
+        Budget {
+            limits,
+            left,
+            reply_size: 0,
+            exceeded: false,
+            peak: 0,
+            room,
+            steps: MAX_STEPS,
+            work,
+            touched: 0,
+            copied: 0,
+        }
     }
 
     pub(crate) fn used(&self) -> usize {
@@ -91,6 +104,11 @@ impl Budget {
 
     /// All counted time so far, in units of [`Work`].
     pub(crate) fn all_work(&self) -> usize {
+        self.work_beside_copies() + self.copied / TOUCHED_BYTES_PER_UNIT
+    }
+
+    /// For reads outside the log. The memory of their clients limits how many values they copy at once.
+    pub(crate) fn work_beside_copies(&self) -> usize {
         self.work.used() + (MAX_STEPS - self.steps) / STEPS_PER_UNIT + self.touched / TOUCHED_BYTES_PER_UNIT
     }
 
@@ -123,7 +141,7 @@ impl Budget {
     pub(crate) fn copy(&mut self, reply: ReplyRef<'_>) -> Result<Reply, OpError> {
         let ReplyRef::Bulk(value) = reply else { return Ok(reply.to_reply()) };
         self.take(value.len())?;
-        self.touch(value.len());
+        self.copied += value.len();
         Ok(if self.used() <= self.room { reply.to_reply() } else { Reply::Nil })
     }
 }

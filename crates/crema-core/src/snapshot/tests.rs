@@ -36,7 +36,7 @@ struct Rig {
 impl Rig {
     fn new() -> Self {
         let init = ShardInit { range: ALL, epoch: Epoch(4), secret: 99, log_time: LogTime(T), applied: LogIndex(5) };
-        let mut r = Rig { m: StateMachine::new(init), now: T, seq: [0; 2], log: Vec::new() };
+        let mut r = Rig { m: StateMachine::new(init).newest(), now: T, seq: [0; 2], log: Vec::new() };
         r.apply(encode_open_session(LogTime(T), Incarnation(1)));
         r.apply(encode_open_session(LogTime(T), Incarnation(2)));
         r

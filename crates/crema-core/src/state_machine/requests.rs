@@ -48,7 +48,7 @@ impl StateMachine {
                     one_waits = true;
                     Outcome::Gap
                 }
-                Verdict::Execute => match self.execute(index, ops, &mut room, &mut serving) {
+                Verdict::Execute => match self.execute(index, ops, &mut room, &mut result.work, &mut serving) {
                     Ok(reply) => {
                         self.sessions.executed(tag, first_slot(ops), &reply);
                         Outcome::Reply(reply)
@@ -73,6 +73,7 @@ impl StateMachine {
         index: LogIndex,
         ops: Ops<'_>,
         room: &mut usize,
+        counted: &mut usize,
         serving: &mut Work,
     ) -> Result<Reply, NeedsMemory> {
         if !self.owns_all(ops.iter()) {
@@ -98,6 +99,7 @@ impl StateMachine {
             reply
         });
         let work = if self.version().at_least(8) { budget.all_work() } else { budget.work.used() };
+        *counted += work;
         *room = room.saturating_sub(budget.used() + work * REPLY_BYTES_PER_WORK);
         if reply == Reply::Error(OpError::OutOfMemory) && budget.peak > self.limits.most() {
             let bytes = budget.peak.saturating_sub(self.used());

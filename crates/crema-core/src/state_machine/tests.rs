@@ -22,6 +22,7 @@ pub(crate) const T: u64 = 1_000_000;
 
 fn machine(range: SlotRange) -> StateMachine {
     StateMachine::new(ShardInit { range, epoch: Epoch(4), secret: 99, log_time: LogTime(T), applied: LogIndex(5) })
+        .newest()
 }
 
 pub(crate) struct Rig {
@@ -89,6 +90,7 @@ const CLEAR: SetExpire = SetExpire::Clear;
 mod commands;
 mod events;
 mod jobs;
+mod limits;
 mod locks;
 mod versions;
 mod watches;

@@ -90,15 +90,22 @@ fn divide(total: u64, whole: u64, shards: &[Usage]) -> Vec<Budget> {
     let (wanted, fixed) = (sum(shares.iter().copied()), sum(shards.iter().map(|usage| usage.fixed)));
     let used = sum(shards.iter().map(|usage| usage.evictable).chain([fixed]));
 
-    let old = old_age(shards, reserve);
-    let young = (old / 4 * 3).saturating_sub(AGE_SLACK_MS);
-    let min_age_ms = match wanted.checked_sub(total) {
+    let old_age = old_ages(shards);
+    let younger = |old: u64| (old / 4 * 3).saturating_sub(AGE_SLACK_MS);
+    let (old, young) = (old_age(reserve), younger(old_age(reserve)));
+    let min_age_ms = |usage: &Usage| match () {
+        () if wanted <= total => u64::MAX,
+        () if used > total.saturating_add(reserve) => 0,
+        // Only the keys of other shards count.
+        () if usage.age_ms >= old => younger(old_age(reserve.saturating_add(usage.evictable))),
+        () => young,
+    };
+    match wanted.checked_sub(total) {
         None | Some(0) => {
             let weights = shares.iter().zip(shards).map(|(share, usage)| share.saturating_add(usage.later));
             let weights: Vec<u64> = weights.collect();
             let all = sum(weights.iter().copied());
             shares.iter_mut().zip(weights).for_each(|(share, weight)| *share += part(total - wanted, weight, all));
-            u64::MAX
         }
         Some(mut over) => {
             let of_old_keys =
@@ -114,25 +121,23 @@ fn divide(total: u64, whole: u64, shards: &[Usage]) -> Vec<Budget> {
             }
             let all = shares.clone();
             take(&mut shares, &mut over, all);
-            if used > total.saturating_add(reserve) { 0 } else { young }
         }
-    };
+    }
     let headroom = (total - total / LAST_PARTS).saturating_sub(fixed);
     let overdraft = whole.saturating_add(whole / OVERDRAFT_PARTS).saturating_sub(used);
     // 0 would mean no limit.
-    shares.into_iter().map(|share| Budget { bytes: share.max(1), headroom, overdraft, min_age_ms }).collect()
+    let budget =
+        |(share, usage): (u64, _)| Budget { bytes: share.max(1), headroom, overdraft, min_age_ms: min_age_ms(usage) };
+    shares.into_iter().zip(shards).map(budget).collect()
 }
 
-/// Shards with victims of this age or more can evict `bytes` together. 0 if all shards together cannot.
-fn old_age(shards: &[Usage], bytes: u64) -> u64 {
+/// Returns a function from bytes to an age: shards with victims of this age or more can evict so many bytes together. It
+/// is 0 if all shards together cannot.
+fn old_ages(shards: &[Usage]) -> impl Fn(u64) -> u64 + use<> {
     let mut by_age: Vec<(u64, u64)> = shards.iter().map(|usage| (usage.age_ms, usage.evictable)).collect();
-    by_age.sort_unstable();
-    let mut found = 0;
-    let is_enough = |(_, evictable): &(u64, u64)| {
-        found = sum([found, *evictable]);
-        found >= bytes
-    };
-    by_age.into_iter().rev().find(is_enough).map_or(0, |(age, _)| age)
+    by_age.sort_unstable_by(|a, b| b.cmp(a));
+    (1..by_age.len()).for_each(|i| by_age[i].1 = sum([by_age[i - 1].1, by_age[i].1]));
+    move |bytes| by_age.get(by_age.partition_point(|(_, found)| *found < bytes)).map_or(0, |(age, _)| *age)
 }
 
 /// Takes up to `over` bytes from the shares, in proportion to what each `can_give`.

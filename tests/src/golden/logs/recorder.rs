@@ -87,10 +87,19 @@ impl Recorder {
             ["!evict", policy, count, ref request @ ..] => {
                 let policy = EvictionPolicy::by_name(policy).unwrap().unwrap();
                 let victims = self.shard.victims(policy, u64::MAX, number(count));
+                let entry = encode_evict(now, &self.shard.with_digests(&victims), 0).unwrap();
                 if !request.is_empty() {
                     self.line(request);
                 }
-                self.append(encode_remove(now, &victims, false).unwrap());
+                self.append(entry);
+            }
+            ["!headroom", bytes] => self.append(encode_set_headroom(now, number(bytes))),
+            // This request leaves the earlier replies in the session.
+            ["!unconfirmed", ref request @ ..] => {
+                self.tag.seq.0 += 1;
+                let mut entry = EntryBuilder::new(now, WALL_OFFSET);
+                entry.push(self.tag, &self.encode(request));
+                self.append(entry.finish());
             }
             ["!serve"] => self.append(encode_serve_waiters(now, None)),
             ["!end-old-leases"] => self.append(encode_serve_waiters(now, Some(EndedLeases::ExpiredBefore(now)))),

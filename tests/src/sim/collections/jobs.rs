@@ -2,16 +2,20 @@
 
 use super::{Command, Outcome};
 use crate::sim::world::MS;
+use crema_core::limits::SESSION_REPLY_BYTES;
 use crema_shard::sim::rng::Rng;
 
 /// For BRPOP, BLMOVE and BZPOPMIN.
 const POPPED: &str = "popped";
 const MOVED: &str = "moved";
 const RANKED: &str = "ranked";
-const QUEUES: [&str; 3] = [POPPED, MOVED, RANKED];
+/// Workers take several jobs at once, without waiting. Those of a reply that they do not get are lost.
+const PULLED: &str = "pulled";
+const QUEUES: [&str; 4] = [POPPED, MOVED, RANKED, PULLED];
 /// The destination of BLMOVE.
 const WORKING: &str = "{moved}working";
-pub(super) const LAST_READS: [&str; 3] = ["lrange popped 0 -1", "lrange moved 0 -1", "zrange ranked 0 -1"];
+pub(super) const LAST_READS: [&str; 4] =
+    ["lrange pulled 0 -1", "lrange popped 0 -1", "lrange moved 0 -1", "zrange ranked 0 -1"];
 
 /// When a node passes a job on, its lease holds for longer than this.
 const LEASE_LEFT: u64 = 500 * MS;
@@ -22,6 +26,7 @@ const RENEWED_LEASE: u64 = 4_000 * MS;
 pub(super) enum JobCommand {
     Push(usize),
     Take { sent: u64 },
+    Pull { count: usize },
     Acknowledge { job: usize, delivered: u64, lease_until: u64 },
 }
 
@@ -35,18 +40,33 @@ struct Job {
     done_since: u64,
 }
 
-/// All jobs, by their number.
-#[derive(Default)]
-pub(super) struct Jobs(Vec<Job>);
+pub(super) struct Jobs {
+    /// By their number.
+    all: Vec<Job>,
+    /// Bytes of a large job. A reply has room for one or two.
+    large: usize,
+    /// Most jobs that pulls with an unknown outcome have taken.
+    pulled_unseen: usize,
+}
 
 pub(super) fn take(worker: usize, rng: &mut Rng, now: u64) -> (String, Command) {
     let timeout = rng.pick(&["0", "0.01", "0.1", "2"]);
     let line = match QUEUES[worker % QUEUES.len()] {
         POPPED => format!("brpop {POPPED} {timeout}"),
         MOVED => format!("blmove {MOVED} {WORKING} right left {timeout}"),
-        _ => format!("bzpopmin {RANKED} {timeout}"),
+        RANKED => format!("bzpopmin {RANKED} {timeout}"),
+        _ => return pull(rng),
     };
     (line, Command::Job(JobCommand::Take { sent: now }))
+}
+
+fn pull(rng: &mut Rng) -> (String, Command) {
+    let count = rng.range(1, 5) as usize;
+    let line = match rng.permille(500) {
+        true => format!("lpop {PULLED} {count}"),
+        false => format!("lrange {PULLED} 0 {}; ltrim {PULLED} {count} -1", count - 1),
+    };
+    (line, Command::Job(JobCommand::Pull { count }))
 }
 
 fn number_of(word: &str) -> Option<usize> {
@@ -54,11 +74,14 @@ fn number_of(word: &str) -> Option<usize> {
 }
 
 impl Jobs {
+    pub(super) fn new(reply_bytes: usize) -> Jobs {
+        Jobs { all: Vec::new(), large: SESSION_REPLY_BYTES.min(reply_bytes / 2), pulled_unseen: 0 }
+    }
+
     pub(super) fn push(&mut self, rng: &mut Rng) -> (String, Command) {
-        let (number, queue) = (self.0.len(), *rng.pick(&QUEUES));
-        self.0.push(Job { queue, is_pushed: None, last_delivery: None, done_since: u64::MAX });
-        // A session cannot keep such a reply.
-        let padding = ".".repeat(if rng.permille(20) { crema_core::limits::SESSION_REPLY_BYTES } else { 0 });
+        let (number, queue) = (self.all.len(), *rng.pick(&QUEUES));
+        self.all.push(Job { queue, is_pushed: None, last_delivery: None, done_since: u64::MAX });
+        let padding = ".".repeat(if rng.permille(if self.large < 10_000 { 200 } else { 20 }) { self.large } else { 0 });
         let start = if queue == RANKED { format!("zadd {queue} {}", rng.below(9)) } else { format!("lpush {queue}") };
         (format!("{start} job{number}{padding}"), Command::Job(JobCommand::Push(number)))
     }
@@ -71,14 +94,14 @@ impl Jobs {
         now: u64,
     ) -> Result<Option<(String, Command)>, String> {
         match (command, outcome) {
-            (JobCommand::Push(job), Outcome::Replied(_)) => self.0[job].is_pushed = Some(true),
-            (JobCommand::Push(job), Outcome::NotApplied) => self.0[job].is_pushed = Some(false),
+            (JobCommand::Push(job), Outcome::Replied(_)) => self.all[job].is_pushed = Some(true),
+            (JobCommand::Push(job), Outcome::NotApplied) => self.all[job].is_pushed = Some(false),
             (JobCommand::Take { sent }, Outcome::Replied(words)) => {
                 let found = words.iter().find_map(|word| Some((number_of(word)?, word)));
                 return found.map(|(job, word)| self.delivered(job, word, sent, now)).transpose();
             }
             (JobCommand::Acknowledge { job, delivered, lease_until }, Outcome::Replied(removed)) => {
-                let Job { done_since, last_delivery, .. } = &mut self.0[job];
+                let Job { done_since, last_delivery, .. } = &mut self.all[job];
                 if now < lease_until {
                     // The node's confirmation came before this write.
                     if *last_delivery != Some(delivered) {
@@ -89,13 +112,20 @@ impl Jobs {
                     *done_since = now.min(*done_since);
                 }
             }
+            (JobCommand::Pull { .. }, Outcome::Replied(words)) => {
+                for (number, word) in words.iter().filter_map(|word| Some((number_of(word)?, word))) {
+                    self.delivered(number, word, 0, now)?;
+                    self.all[number].done_since = 0;
+                }
+            }
+            (JobCommand::Pull { count }, Outcome::Unknown) => self.pulled_unseen += count,
             _ => {}
         }
         Ok(None)
     }
 
     fn delivered(&mut self, number: usize, word: &str, sent: u64, now: u64) -> Result<(String, Command), String> {
-        let job = &mut self.0[number];
+        let job = &mut self.all[number];
         if job.is_pushed == Some(false) {
             return Err(format!("job {number} was delivered, but its push was refused"));
         }
@@ -112,10 +142,11 @@ impl Jobs {
     /// Checks what a queue contains at the end.
     pub(super) fn check(&self, queue: &str, content: &[String]) -> Result<(), String> {
         let left: Vec<usize> = content.iter().filter_map(|word| number_of(word)).collect();
-        for (number, job) in self.0.iter().enumerate().filter(|(_, job)| job.queue == queue) {
+        let mut may_be_lost = if queue == PULLED { self.pulled_unseen } else { 0 };
+        for (number, job) in self.all.iter().enumerate().filter(|(_, job)| job.queue == queue) {
             let copies = left.iter().filter(|left| **left == number).count();
             if copies == 0 && job.is_pushed == Some(true) && job.last_delivery.is_none() {
-                return Err(format!("job {number} is lost: {job:?}"));
+                may_be_lost = may_be_lost.checked_sub(1).ok_or_else(|| format!("job {number} is lost: {job:?}"))?;
             }
             if copies > usize::from(job.is_pushed != Some(false) && job.done_since == u64::MAX) {
                 return Err(format!("job {number} is in its queue {copies} times: {job:?}"));

@@ -1,42 +1,42 @@
-//! The workload of `sim --collections`: job queues, a set and a sorted set. Each client has one open command.
+//! Clients that act like applications: job queues, sets, accounts with a stream, and a cache. Each has one open request.
 
+mod accounts;
+mod cache;
 mod jobs;
 mod members;
+mod request;
 
+use super::limits::Limits;
 use super::world::{Finished, MS, World};
-use crema_core::command::blocking::Block;
-use crema_core::command::{Caller, OwnedArgs, Parsed, parse_any};
-use crema_core::{NodeId, Reply, encode_ops};
+use accounts::{AccountCommand, Accounts};
+use cache::{Cache, CacheCommand};
+use crema_core::{MonoTime, NodeId};
 use crema_shard::sim::rng::Rng;
-use crema_shard::{ClientResult, ConnId, Token, WaitSignal};
+use crema_shard::{ConnId, WaitSignal};
 use jobs::{JobCommand, Jobs};
 use members::{MemberCommand, Members};
+use request::{Outcome, PATIENCE, key_of, outcome_of};
+pub(super) use request::{send, send_script};
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 /// The timer of the first client. The other workload has lower ones.
-const FIRST_TIMER: u64 = 900;
-const PATIENCE: Duration = Duration::from_secs(3);
-
-/// How a command has ended.
-#[derive(Debug)]
-enum Outcome {
-    /// The strings and numbers of the reply.
-    Replied(Vec<String>),
-    NotApplied,
-    Unknown,
-}
+pub(super) const FIRST_TIMER: u64 = 900;
 
 #[derive(Clone, Copy)]
 enum Role {
     Producer,
     Worker,
     Editor,
+    Banker,
+    Follower,
+    Filler,
 }
 
 enum Command {
     Job(JobCommand),
     Member(MemberCommand),
+    Account(AccountCommand),
+    Cache(CacheCommand),
 }
 
 struct Client {
@@ -46,16 +46,23 @@ struct Client {
     process: u64,
     conn: ConnId,
     open: Option<Command>,
+    /// Of the open command, by the clock of the node.
+    deadline: MonoTime,
 }
 
 /// The clients, and what they know.
 pub struct Collections {
     rng: Rng,
+    limits: Limits,
+    /// How many commands of 1,000 are scripts.
+    scripts: u64,
     clients: Vec<Client>,
     /// Most nanoseconds between two jobs of a producer. It decides whether jobs or workers wait.
     producer_pause: u64,
     jobs: Jobs,
     members: Members,
+    accounts: Accounts,
+    cache: Cache,
     /// The open reads at the end, by their connection.
     last_reads: BTreeMap<ConnId, &'static str>,
     /// Answered, refused and unknown commands.
@@ -64,24 +71,46 @@ pub struct Collections {
 
 impl Collections {
     /// Starts the timers of the clients.
-    pub fn new(world: &mut World, mut rng: Rng) -> Collections {
+    pub fn new(world: &mut World, mut rng: Rng, limits: Limits) -> Collections {
         let mut clients = Vec::new();
-        for (role, count) in [(Role::Producer, 2), (Role::Worker, rng.range(3, 9)), (Role::Editor, 2)] {
+        for (role, count) in [
+            (Role::Producer, 2),
+            (Role::Worker, rng.range(4, 8)),
+            (Role::Editor, 1),
+            (Role::Banker, 2),
+            (Role::Follower, 1),
+            (Role::Filler, if limits.memory.max_memory > 0 { 3 } else { 0 }),
+        ] {
             for _ in 0..count {
                 world.remind(rng.below(50 * MS), FIRST_TIMER + clients.len() as u64);
                 clients.push(Client::connect(world, role, *rng.pick(&world.alive())));
             }
         }
         let (producer_pause, members) = (*rng.pick(&[60, 200, 800]) * MS, Members::new(&mut rng));
-        let (jobs, last_reads) = Default::default();
-        Collections { rng, clients, producer_pause, jobs, members, last_reads, outcomes: [0; 3] }
+        Collections {
+            scripts: *rng.pick(&[0, 100, 500]),
+            rng,
+            limits,
+            clients,
+            producer_pause,
+            jobs: Jobs::new(limits.requests.reply_bytes),
+            members,
+            accounts: Accounts::new(limits.keeps_keys()),
+            cache: Cache::new(limits),
+            last_reads: BTreeMap::new(),
+            outcomes: [0; 3],
+        }
     }
 
     /// Lets the client of this timer act. It starts a command only while the load is `active`.
     pub fn turn(&mut self, world: &mut World, timer: u64, active: bool) {
-        let Some(i) = timer.checked_sub(FIRST_TIMER).map(|i| i as usize) else { return };
+        let i = (timer - FIRST_TIMER) as usize;
         let Some(client) = self.clients.get(i) else { return };
-        let pause = if matches!(client.role, Role::Producer) { self.producer_pause } else { 100 * MS };
+        let pause = match client.role {
+            Role::Producer => self.producer_pause,
+            Role::Follower => 1_000 * MS,
+            _ => 150 * MS,
+        };
         world.remind(self.rng.range(MS, pause), timer);
         if !client.is_connected(world) || self.rng.permille(10) {
             return self.reconnect(world, i);
@@ -91,6 +120,9 @@ impl Collections {
                 Role::Producer => self.jobs.push(&mut self.rng),
                 Role::Worker => jobs::take(i, &mut self.rng, world.now()),
                 Role::Editor => self.members.next(&mut self.rng),
+                Role::Banker => self.accounts.next(&mut self.rng),
+                Role::Follower => Accounts::follow(),
+                Role::Filler => self.cache.next(&mut self.rng),
             };
             self.start(world, i, &line, command);
         }
@@ -98,17 +130,24 @@ impl Collections {
 
     fn start(&mut self, world: &mut World, i: usize, line: &str, command: Command) {
         let client = &mut self.clients[i];
-        client.open = Some(command);
+        let is_script = !command.blocks() && self.rng.permille(self.scripts);
+        (client.open, client.deadline) = (Some(command), world.clock(client.node).mono.after(PATIENCE));
+        let send = if is_script { send_script } else { send };
         if send(world, client.node, client.conn, line).is_none() {
             self.end(world, i, &Outcome::NotApplied);
         }
     }
 
     fn end(&mut self, world: &mut World, i: usize, outcome: &Outcome) {
+        let unless_evicted = |violation| if self.limits.keeps_keys() { Err(violation) } else { Ok(None) };
         let next = match self.clients[i].open.take() {
             None => return,
             Some(Command::Job(command)) => self.jobs.ended(command, outcome, world.now()),
-            Some(Command::Member(command)) => self.members.ended(command, outcome).map(|()| None),
+            Some(Command::Member(command)) => {
+                self.members.ended(command, outcome).map_or_else(unless_evicted, |()| Ok(None))
+            }
+            Some(Command::Account(command)) => self.accounts.ended(command, outcome).map(|()| None),
+            Some(Command::Cache(command)) => self.cache.ended(command, outcome),
         };
         match outcome {
             Outcome::Replied(_) => self.outcomes[0] += 1,
@@ -143,12 +182,19 @@ impl Collections {
             if client.is_none() && !self.last_reads.contains_key(conn) {
                 continue;
             }
-            let (conn, token, outcome) = (*conn, *token, outcome_of(result));
-            if let Some(key) = self.last_reads.remove(&conn) {
-                world.violations.extend(self.check_content(key, &outcome).err());
+            let (conn, token) = (*conn, *token);
+            let outcome = match outcome_of(result, &self.limits) {
+                Ok(outcome) => outcome,
+                Err(error) => return world.violations.push(format!("{token:?} of {conn:?} has failed: {error}")),
+            };
+            if let Some(read) = self.last_reads.remove(&conn) {
+                world.violations.extend(self.check_content(read, &outcome).err());
             }
             let Some(i) = client else { continue };
-            if matches!(self.clients[i].open, Some(Command::Job(JobCommand::Take { .. }))) {
+            if matches!(outcome, Outcome::Unknown) && self.clients[i].must_get_reply(world) {
+                world.violations.push(format!("the reply to {token:?} of {conn:?} was dropped before its deadline"));
+            }
+            if self.clients[i].open.as_ref().is_some_and(Command::blocks) {
                 if self.rng.permille(50) {
                     // The node has the reply, but cannot write it.
                     self.reconnect(world, i);
@@ -168,9 +214,9 @@ impl Collections {
 
     /// Reads and checks all keys. Call this when the shards have no waiters any more.
     pub fn read_all(&mut self, world: &mut World) {
-        for line in jobs::LAST_READS.into_iter().chain(members::LAST_READS) {
+        for line in jobs::LAST_READS.into_iter().chain(members::LAST_READS).chain(accounts::LAST_READS) {
             let (node, conn) = (*self.rng.pick(&world.alive()), world.connect());
-            self.last_reads.insert(conn, key_of(line));
+            self.last_reads.insert(conn, line);
             send(world, node, conn, line);
         }
     }
@@ -180,47 +226,37 @@ impl Collections {
         self.last_reads.is_empty()
     }
 
-    fn check_content(&self, key: &str, outcome: &Outcome) -> Result<(), String> {
-        match outcome {
-            Outcome::Replied(content) if jobs::LAST_READS.map(key_of).contains(&key) => self.jobs.check(key, content),
-            Outcome::Replied(content) => self.members.check(key, content),
-            _ => Err(format!("{key} cannot be read after healing: {outcome:?}")),
+    fn check_content(&self, read: &str, outcome: &Outcome) -> Result<(), String> {
+        let Outcome::Replied(content) = outcome else {
+            return Err(format!("`{read}` fails after healing: {outcome:?}"));
+        };
+        match read {
+            _ if accounts::LAST_READS.contains(&read) => self.accounts.check(read, content),
+            _ if !self.limits.keeps_keys() => Ok(()),
+            _ if jobs::LAST_READS.contains(&read) => self.jobs.check(key_of(read), content),
+            _ => self.members.check(key_of(read), content),
         }
+    }
+}
+
+impl Command {
+    fn blocks(&self) -> bool {
+        matches!(self, Command::Job(JobCommand::Take { .. }))
     }
 }
 
 impl Client {
     fn connect(world: &mut World, role: Role, node: NodeId) -> Client {
-        Client { role, node, process: world.process(node), conn: world.connect(), open: None }
+        Client { role, node, process: world.process(node), conn: world.connect(), open: None, deadline: MonoTime(0) }
     }
 
     fn is_connected(&self, world: &World) -> bool {
         world.host(self.node).is_some() && world.process(self.node) == self.process
     }
-}
 
-fn key_of(line: &str) -> &str {
-    line.split(' ').nth(1).expect("the first argument is a key")
-}
-
-/// Sends a command as a Redis connection does.
-pub(super) fn send(world: &mut World, node: NodeId, conn: ConnId, line: &str) -> Option<Token> {
-    let words = OwnedArgs::new(line.split(' ').map(str::as_bytes));
-    let Ok(Parsed::One(op)) = parse_any(words.args(), Caller::default()) else { panic!("{line}") };
-    let ops = Block::request(op).unwrap_or_else(|| encode_ops(&[op])).expect("a small command");
-    world.submit(node, conn, key_of(line), op.is_write() || Block::of_request(&ops).is_some(), ops, PATIENCE)
-}
-
-fn outcome_of(result: &ClientResult) -> Outcome {
-    match result {
-        ClientResult::Reply(Reply::Int(n)) => Outcome::Replied(vec![n.to_string()]),
-        ClientResult::Reply(Reply::Encoded(resp)) if !resp.starts_with(b"-") => {
-            let text = String::from_utf8_lossy(resp);
-            let values = text.lines().filter(|line| !line.starts_with(['*', '$']));
-            Outcome::Replied(values.map(str::to_owned).collect())
-        }
-        ClientResult::Reply(other) => panic!("a command on a collection has failed: {other:?}"),
-        ClientResult::NotApplied(_) => Outcome::NotApplied,
-        ClientResult::Unknown => Outcome::Unknown,
+    /// Only its deadline, or the end of its node, may leave the outcome of a write unknown.
+    fn must_get_reply(&self, world: &World) -> bool {
+        let has_time = self.open.as_ref().is_some_and(|command| !command.blocks());
+        has_time && self.is_connected(world) && world.clock(self.node).mono < self.deadline
     }
 }

@@ -10,7 +10,7 @@ fn plan(seed: u64) -> Plan {
         always: false,
         reads: None,
         mutant: None,
-        collections: false,
+        load: Load::All,
         history: false,
     }
 }
@@ -31,16 +31,6 @@ fn a_fixed_range_of_seeds_runs_without_failures() {
     });
     assert!(failed.is_none(), "{}", failed.map_or(String::new(), |r| r.describe()));
     assert!(answered > 100_000 && local > 10_000, "the workload works: {answered} answers, {local} without a driver");
-}
-
-#[test]
-fn queues_and_sets_pass_a_fixed_range_of_seeds() {
-    let mut answered = 0;
-    for report in (0..12).map(|seed| run_seed(&Plan { collections: true, ..plan(seed) })) {
-        assert!(report.failures.is_empty(), "{}", report.describe());
-        answered += report.outcomes[0];
-    }
-    assert!(answered > 5_000, "the workload works: {answered} answers");
 }
 
 #[test]

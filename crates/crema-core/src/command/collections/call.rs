@@ -146,8 +146,7 @@ pub(crate) struct Work {
 }
 
 impl Work {
-    /// A little more than a tenth of a second.
-    pub(crate) const MAX: usize = 8 * 1024 * 1024;
+    pub(crate) const MAX: usize = crate::limits::MAX_WORK;
     pub(crate) const LOOKUP: usize = 16;
     pub(crate) const BYTES_PER_UNIT: usize = 16;
 

@@ -16,7 +16,7 @@ impl Shard {
     pub(crate) fn new() -> Shard {
         let (range, now) = (slots_of(DB), 1_000_000);
         let init = ShardInit { range, epoch: Epoch(1), secret: 7, log_time: LogTime(now), applied: LogIndex(0) };
-        let mut shard = Shard { machine: StateMachine::new(init), now };
+        let mut shard = Shard { machine: StateMachine::new(init).newest(), now };
         shard.apply(&encode_open_session(LogTime(now), Incarnation(1)));
         shard
     }

@@ -16,7 +16,12 @@ fn track(r: &mut Rig, tracker: u64, for_ms: u64) -> Position {
 }
 
 pub(super) fn restored(m: &mut StateMachine) -> StateMachine {
-    let mut copy = Restore::begin(&m.begin_snapshot().expect("the first snapshot")).unwrap();
+    let head = m.begin_snapshot().expect("the first snapshot");
+    finish_snapshot(m, &head)
+}
+
+pub(super) fn finish_snapshot(m: &mut StateMachine, head: &Bytes) -> StateMachine {
+    let mut copy = Restore::begin(head).unwrap();
     loop {
         match m.snapshot_step(1 << 20) {
             SnapshotStep::Chunk(chunk) => _ = copy.chunk(&chunk).unwrap(),

@@ -11,7 +11,7 @@ use std::rc::Rc;
 
 const DB: u8 = 1;
 
-fn with_op<R>(line: &str, take: impl FnOnce(Op<'_>) -> R) -> R {
+pub(super) fn with_op<R>(line: &str, take: impl FnOnce(Op<'_>) -> R) -> R {
     let words = OwnedArgs::new(line.split(' ').map(str::as_bytes));
     take(match parse_any(words.args(), Caller { db: DB, ..Default::default() }).expect(line) {
         Parsed::One(op) | Parsed::Everywhere(op) => op,
@@ -35,7 +35,7 @@ fn answer(line: &str, mut execute: impl FnMut(Op<'_>) -> Reply) -> String {
     })
 }
 
-struct Lines;
+pub(super) struct Lines;
 
 impl Engine for Lines {
     fn run(&mut self, script: RunScript<'_>, draft: &Rc<Draft>, reply: &mut BytesMut) -> Result<(), OpError> {
@@ -56,11 +56,11 @@ fn script_after(before: &[Op<'_>], lines: &[impl AsRef<str>]) -> Bytes {
     encode_ops(&[before, &[script.into()]].concat()).unwrap()
 }
 
-fn script(lines: &[impl AsRef<str>]) -> Bytes {
+pub(super) fn script(lines: &[impl AsRef<str>]) -> Bytes {
     script_after(&[], lines)
 }
 
-fn plain(line: &str) -> Bytes {
+pub(super) fn plain(line: &str) -> Bytes {
     with_op(line, |op| encode_ops(&[op]).unwrap())
 }
 
@@ -89,7 +89,7 @@ impl Rig {
         self.next(&result.entry).outcomes
     }
 
-    fn run(&mut self, ms: u64, requests: &[Bytes]) -> Vec<Outcome> {
+    pub(super) fn run(&mut self, ms: u64, requests: &[Bytes]) -> Vec<Outcome> {
         let digest = self.m.digest();
         let result = self.numbered_job(ms, (1..).zip(requests.to_vec()), 0).run(&mut Lines);
         assert_eq!(self.m.digest(), digest, "a job changes nothing");

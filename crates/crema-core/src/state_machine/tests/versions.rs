@@ -9,6 +9,7 @@ fn use_version(version: LogVersion) -> Vec<u8> {
 #[test]
 fn the_version_only_rises_and_is_part_of_the_digest() {
     let mut shard = Shard::new();
+    shard.machine.extras.version = LogVersion::UNNAMED;
     let before = shard.machine.digest();
     assert!(shard.machine.version().at_least(6) && !shard.machine.version().at_least(7));
     for version in [LogVersion::NEWEST, LogVersion::UNNAMED] {
@@ -21,6 +22,7 @@ fn the_version_only_rises_and_is_part_of_the_digest() {
 #[test]
 fn scripts_and_recovered_shards_have_the_version_also_after_a_flush() {
     let mut shard = Shard::new();
+    shard.machine.extras.version = LogVersion::UNNAMED;
     shard.apply(&use_version(LogVersion::NEWEST));
     shard.expect("flushall -> OK");
     assert_eq!(shard.machine.job(LogTime(0), 0, Vec::new(), Default::default()).extras.version, LogVersion::NEWEST);

@@ -1124,3 +1124,27 @@ fn error_messages_say_what_to_do() {
     assert!(CacheError::OutcomeUnknown.to_string().contains("read before you retry"));
     assert!(CacheError::Stopped.to_string().contains("failure()"));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_results_of_a_batch_are_true_whichever_position_reaches_a_limit() {
+    let (mut nodes, _) = nodes_with::<1>(|_, config| config.with_max_memory(32 << 20).with_eviction(None)).await;
+    let cache = nodes.remove(0);
+    let half = vec![b'v'; 5 << 20];
+    let stored = cache.put_many((0..6).map(|i| (format!("{{a}}large{i}"), &half))).await;
+    let count = stored.iter().filter(|result| result.is_ok()).count();
+    assert!((2..6).contains(&count), "{stored:?}");
+    for (limit, value) in [("memory", half.clone()), ("size", vec![b'v'; 9 << 20])] {
+        for position in 0..3 {
+            let keys: Vec<_> = (0..3).map(|i| format!("{{a}}{limit}{position}{i}")).collect();
+            let values = (0..3).map(|i| if i == position { &value[..] } else { b"small" });
+            let results = cache.put_many(keys.iter().zip(values)).await;
+            assert!(results[position].is_err());
+            let exist = cache.get_many(&keys).await.into_iter().map(|value| value.unwrap().is_some());
+            assert!(exist.eq(results.iter().map(Result::is_ok)), "{limit} at {position}: {results:?}");
+        }
+    }
+    // Together, they exceed a reply.
+    let values = cache.get_many((0..6).map(|i| format!("{{a}}large{i}"))).await;
+    assert_eq!(values.into_iter().filter_map(Result::unwrap).count(), count);
+    cache.shutdown().await.unwrap();
+}

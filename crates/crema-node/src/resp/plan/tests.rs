@@ -196,6 +196,8 @@ fn before_the_placement_is_known_commands_are_held() {
         p.patient = true;
         assert_eq!(p.local("ping"), "+PONG\r\n");
         p.local("multi");
+        assert_eq!(p.local("exec"), "*-1\r\n", "its WATCH has failed");
+        p.local("multi");
         p.local("publish a b");
         assert!(matches!(p.plan("exec").0, Plan::Hold));
     }
@@ -477,9 +479,18 @@ fn lists_asked_for_within_a_transaction_are_bounded() {
     p.local("command");
     let count = 2 * MAX_QUEUED_BYTES / proxy().local("command").len();
     (1..count).for_each(|_| drop(p.local("command")));
-    let reply = p.local("exec");
-    assert!(reply.len() < MAX_QUEUED_BYTES * 5 / 4, "{} bytes", reply.len());
-    assert!(reply.ends_with("-ERR the replies of the transaction are too large\r\n"));
+    let aborted = "-EXECABORT Transaction discarded because of: the replies of the transaction are too large\r\n";
+    assert_eq!(p.local("exec"), aborted);
+}
+
+#[test]
+fn a_watch_that_was_redirected_fails_its_transaction() {
+    let mut p = cluster();
+    assert!(p.local("watch a").starts_with("-MOVED"));
+    assert_eq!(p.sent("watch b"), [(0, true, 1)]);
+    p.local("multi");
+    p.local("set b 1");
+    assert_eq!(p.local("exec"), "*-1\r\n");
 }
 
 #[test]
