@@ -116,6 +116,12 @@ pub struct Process {
 }
 
 impl Process {
+    /// Names its sessions, see [`crate::encode_open_session`].
+    pub fn gateway(&self) -> Incarnation {
+        const ODD: u128 = 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835;
+        Incarnation(self.incarnation.0 ^ u128::from(self.boot).wrapping_mul(ODD))
+    }
+
     /// As [`crate::command::watch::Track::tracker`].
     pub fn tracker(&self) -> u64 {
         // 0 means none.

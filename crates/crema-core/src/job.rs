@@ -177,6 +177,7 @@ impl Job {
             work: 0,
             max_work: 0,
             random_calls: 0,
+            messages: 0,
             may_overdraw: false,
         };
         let draft = Rc::new(Draft { state: state.into(), time, limits, position, stop, exceeded: RefCell::new(None) });
@@ -256,6 +257,7 @@ impl Runner<'_> {
         self.block.clear();
         put_varint(&mut self.block, ops.len() as u64);
         draft.allow_work(Work::MAX);
+        draft.state.borrow_mut().messages = 0;
         let (used_at_start, mut budget, mut scans) = (draft.used(), Budget::of_request(MAX_REPLY_BYTES), 0);
         let mut may_overdraw = true;
         for op in ops.iter() {
@@ -334,6 +336,8 @@ struct DraftState {
     work: usize,
     max_work: usize,
     random_calls: u64,
+    /// Of the present request.
+    messages: usize,
     /// Of the present script.
     may_overdraw: bool,
 }
@@ -373,6 +377,13 @@ impl Draft {
     /// Ends the script because it writes or publishes too much.
     pub fn exceed_limit(&self) {
         self.refuse(Reply::Error(OpError::ScriptWritesTooMuch));
+    }
+
+    /// Counts a published message. Returns how many the scripts of its request have published.
+    pub fn count_message(&self) -> usize {
+        let messages = &mut self.state.borrow_mut().messages;
+        *messages += 1;
+        *messages
     }
 
     /// Lets the script continue although the memory is full, see [`Reserve::ceiling`].

@@ -142,9 +142,14 @@ impl Sessions {
         large.map(|s| LogTime(s.used_at.0 + SESSION_REPLY_MS + SWEEP_MS)).min()
     }
 
-    /// Opens a session at the entry `index`. Drops the earlier session of the gateway, whose writes never execute
-    /// again. Beyond [`MAX_SESSIONS`], drops the least recently used session.
+    /// Opens a session at the entry `index`. Beyond [`MAX_SESSIONS`], drops the least recently used session.
+    ///
+    /// A gateway that has a session keeps it, because this may be a late copy of its request. Before cluster version 8,
+    /// that session is dropped.
     pub fn open(&mut self, gateway: Incarnation, index: LogIndex) -> SessionId {
+        if let Some(id) = self.by_gateway.get(&gateway).filter(|_| self.keeps_all) {
+            return *id;
+        }
         if let Some(old) = self.by_gateway.remove(&gateway) {
             self.drop_session(old);
         }

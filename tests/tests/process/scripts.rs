@@ -91,6 +91,12 @@ fn scripts_and_watches_stay_in_one_shard() {
     subscriber.call("SUBSCRIBE news").unwrap();
     let aborted = transaction(&mut c, &["PUBLISH news never", "EVAL return(('v'):rep(9e6)) 0"]);
     assert!(matches!(&aborted, Value::Error(text) if text.starts_with("EXECABORT")), "{aborted:?}");
+    let long_key = "EVAL return(redis.pcall('set',('k'):rep(70000),1)) 0";
+    let many = "EVAL ('.'):rep(9000):gsub('.',function()redis.call('publish','news','never')end) 0";
+    for commands in [["PUBLISH news never", long_key], [many, many]] {
+        let aborted = transaction(&mut c, &commands);
+        assert!(matches!(&aborted, Value::Error(text) if text.starts_with("EXECABORT")), "{aborted:?}");
+    }
     let publish = "EVAL redis.call('publish','news','done');return(5) 0";
     expect(&mut c, publish, Value::Int(5));
     assert_eq!(transaction(&mut c, &["DEL a", publish]), Value::Array(vec![Value::Int(1), Value::Int(5)]));

@@ -421,11 +421,26 @@ pub struct Caller {
 /// Parses a command with a valid number of arguments.
 pub fn parse<'a>(cmd: Cmd, name: &'static str, args: Args<'a>, caller: Caller) -> Result<Parsed<'a>, Refused> {
     let Caller { db, now, resp3, seed } = caller;
-    parse_call(cmd, &Call { name, args, db, now, resp3, seed })
+    let call = Call { name, args, db, now, resp3, seed };
+    if matches!(cmd, Cmd::Collections(_)) {
+        // A reply must be able to hold each element.
+        (1..args.len()).try_for_each(|i| call.value(i).map(drop))?;
+    }
+    parse_call(cmd, &call)
+}
+
+/// For commands that `apply` builds from stored elements. Those of earlier versions may exceed the limit of a value.
+pub(crate) fn parse_stored(args: Args<'_>, db: u8) -> Result<Parsed<'_>, Refused> {
+    let spec = find(args)?;
+    parse_call(spec.cmd, &Call { name: spec.name, args, db, now: WallTime::default(), resp3: false, seed: 0 })
 }
 
 /// Finds the command by its name in lower case, and parses it. Connections have a faster table.
 pub fn parse_any(args: Args<'_>, caller: Caller) -> Result<Parsed<'_>, Refused> {
+    find(args).and_then(|spec| parse(spec.cmd, spec.name, args, caller))
+}
+
+fn find(args: Args<'_>) -> Result<&'static Spec<Cmd>, Refused> {
     let is_named = |spec: &&Spec<Cmd>| match spec.name.as_bytes().strip_prefix(args.get(0)) {
         Some([b'|', subcommand @ ..]) => subcommand == args.get(1),
         rest => rest == Some(&[]),
@@ -434,7 +449,7 @@ pub fn parse_any(args: Args<'_>, caller: Caller) -> Result<Parsed<'_>, Refused> 
     if !spec.fits(args.len()) {
         return Err(format!("wrong number of arguments for '{}' command", spec.name).into());
     }
-    parse(spec.cmd, spec.name, args, caller)
+    Ok(spec)
 }
 
 impl<'a> Call<'a> {

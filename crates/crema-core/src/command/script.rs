@@ -67,8 +67,8 @@ impl ScriptEffects<'_> {
             && let Ok(op) = Op::decode(&mut rest)
         {
             state.events = op.events();
-            // The script has seen this result already.
-            let _ = op.execute(state, &mut Budget::new(0));
+            // The script has seen this result already. It had the same budget, so a stream delivers the same entries.
+            let _ = op.execute(state, &mut Budget::of_request(0));
             crate::mutant::between_keys();
         }
         budget.take_found(self.reply.len());

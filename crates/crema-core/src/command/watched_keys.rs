@@ -39,7 +39,10 @@ pub struct IfUnchanged {
 impl IfUnchanged {
     pub(super) fn write(&self, state: &mut State<'_>, _: &mut Budget) -> Result<Reply, OpError> {
         let holds = state.extras.watches.holds(self.id, self.keys, state.time.log_time);
-        state.extras.watches.remove(self.id);
+        // Otherwise the end of the request removes it.
+        if state.extras.held_notices.is_none() {
+            state.extras.watches.remove(self.id);
+        }
         if holds { Ok(Reply::Ok) } else { Err(OpError::WatchedKeyChanged) }
     }
 }

@@ -2,16 +2,17 @@
 
 use super::{Removed, StateMachine};
 use crate::changes::{Event, Events};
-use crate::codec::{OpsRef, Victims};
+use crate::codec::{Ops, OpsRef, Victims};
 use crate::command::{Op, collections};
 use crate::eviction::EvictionPolicy;
 use crate::ids::LogIndex;
-use crate::key::Victim;
-use crate::limits::MemoryLimits;
+use crate::key::{KeyRef, Victim};
+use crate::limits::{MAX_VALUE_BYTES, MemoryLimits};
 use crate::mutant::{Mutant, planted};
 use crate::store::Reader;
 use crate::time::{LogTime, has_expired};
 use crate::value::Entry;
+use std::collections::BTreeMap;
 
 /// Most expired fields of hashes that one entry removes.
 const MAX_EXPIRED_FIELDS: usize = 2048;
@@ -95,6 +96,29 @@ impl StateMachine {
             _ => 0,
         };
         ops.iter().map(growth).sum()
+    }
+
+    /// The least memory for the writes at offsets and the copies of a request. They can need far more than their size.
+    pub(super) fn growth_in_place(&self, ops: Ops<'_>) -> u64 {
+        let mut by_key: BTreeMap<(u8, &[u8]), u64> = BTreeMap::new();
+        let beyond = |key: KeyRef<'_>, end: u64| {
+            let len = self
+                .table()
+                .get(key, |entry| entry.and_then(|entry| entry.value.text().ok()).unwrap_or_default().len());
+            end.min(MAX_VALUE_BYTES as u64).saturating_sub(len as u64)
+        };
+        for op in ops.iter() {
+            let (key, bytes) = match op {
+                Op::SetBit(op) => (op.key, beyond(op.key, op.at / 8)),
+                Op::SetField(op) => (op.key, beyond(op.key, op.field.at / 8)),
+                Op::SetRange(op) if !op.value.is_empty() => (op.key, beyond(op.key, op.at)),
+                Op::Copy(op) => (op.to, op.extra_growth(self.table())),
+                _ => continue,
+            };
+            let most = by_key.entry((key.db, key.bytes)).or_default();
+            *most = bytes.max(*most);
+        }
+        by_key.values().sum()
     }
 
     /// The memory limits.

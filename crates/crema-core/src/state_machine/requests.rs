@@ -15,7 +15,7 @@ use crate::command::collections::Work;
 use crate::command::state::Budget;
 use crate::error::OpError;
 use crate::ids::LogIndex;
-use crate::limits::MAX_REPLY_BYTES;
+use crate::limits::{MAX_REPLY_BYTES, MAX_REQUEST_BYTES};
 use crate::mutant::{self, Mutant, planted};
 use crate::reply::{Outcome, Reply};
 use crate::session::Verdict;
@@ -26,6 +26,9 @@ use crate::slot::Slot;
 pub(super) const ENTRY_REPLY_BYTES: usize = 4 * MAX_REPLY_BYTES;
 /// Work counts as so many bytes of replies. So an entry starts no request after about 20 ms of it.
 const REPLY_BYTES_PER_WORK: usize = 40;
+
+/// Most memory that a request allocates beyond the limit, only to be undone.
+const TRIAL_BYTES: u64 = MAX_REQUEST_BYTES as u64;
 
 /// Bytes for a request that has changed nothing yet.
 struct NeedsMemory(u64);
@@ -101,13 +104,24 @@ impl StateMachine {
         let work = if self.version().at_least(8) { budget.all_work() } else { budget.work.used() };
         *counted += work;
         *room = room.saturating_sub(budget.used() + work * REPLY_BYTES_PER_WORK);
-        if reply == Reply::Error(OpError::OutOfMemory) && budget.peak > self.limits.most() {
-            let bytes = budget.peak.saturating_sub(self.used());
+        if reply == Reply::Error(OpError::OutOfMemory) && budget.peak > self.most_used() {
+            let bytes = budget.peak - self.used();
             if bytes <= self.headroom() {
                 return Err(NeedsMemory(bytes));
             }
         }
+        // A request that waits needs its watch again.
+        if let Ops::Several(ops) = ops
+            && let Some(condition) = ops.condition()
+        {
+            self.extras.watches.remove(condition.id);
+        }
         Ok(reply)
+    }
+
+    /// A shard that is above its limit still takes requests that leave it no larger.
+    fn most_used(&self) -> u64 {
+        self.limits.most().max(self.used())
     }
 
     /// Most writes have one key without waiters. They need not hide their change from readers.
@@ -121,12 +135,12 @@ impl StateMachine {
         self.table.begin();
         self.extras.held_notices = Some(Vec::new());
         // The request continues beyond the limit. So the leader learns all that it needs, before it evicts anything.
-        let limits = self.limits;
-        self.limits = limits.raised_to(self.used().saturating_add(self.headroom()));
+        let (limits, most) = (self.limits, self.most_used());
+        let trial = limits.raised_to(self.used().saturating_add(self.headroom().min(TRIAL_BYTES)));
+        self.limits = trial;
         let result = self.each(index, ops, budget, true);
         self.limits = limits;
-        let fits =
-            |reply| if budget.peak <= limits.most() { Ok(reply) } else { Err(Reply::Error(OpError::OutOfMemory)) };
+        let fits = |reply| if budget.peak <= most { Ok(reply) } else { Err(Reply::Error(OpError::OutOfMemory)) };
         let result = result.and_then(fits);
         let notices = self.extras.held_notices.take().unwrap_or_default();
         if result.is_ok() {
@@ -135,6 +149,9 @@ impl StateMachine {
         } else {
             self.table.roll_back();
             (self.extras.last_token, self.extras.catalog) = (last_token, catalog);
+            if budget.peak > trial.most() {
+                budget.peak = budget.peak.max(self.used().saturating_add(self.growth_in_place(ops)));
+            }
         }
         result.unwrap_or_else(|error| error)
     }

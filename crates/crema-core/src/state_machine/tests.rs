@@ -385,7 +385,7 @@ fn a_full_shard_refuses_only_writes_that_need_memory() {
         0,
         &[Op::GetDel(GetDel { key: key(b"f") }), set(&[0; 16]), Op::Append(Append { key: k, value: &[0; 300] })],
     );
-    assert_eq!(reply, Reply::Array(vec![bulk(b"1"), Reply::Ok, full.clone()]));
+    assert_eq!((reply, r.m.table().digest()), (full.clone(), table));
     limits(&mut r, 1, LimitPolicy::Refuse);
     for op in [
         set(&[b'1'; 15]),
@@ -797,15 +797,15 @@ fn replies_of_a_request_have_a_bound() {
     assert!(replies[..fits].iter().all(|r| matches!(r, Reply::Bulk(_))));
     assert_eq!(replies[fits..], [error.clone(), error.clone()]);
     // A write whose reply does not fit is not executed.
-    let mut ops = vec![get; fits];
-    ops.push(Op::GetDel(GetDel { key: key(b"k") }));
-    ops.push(Op::Set(Set { key: key(b"k"), value: b"v", cond: SetCond::Always, expire: CLEAR, get: true }));
-    ops.push(Op::GetEx(GetEx { key: key(b"k"), expire: SetExpire::After(1) }));
-    ops.push(Op::Scan(Scan { db: 0, cursor: 0, count: 1, pattern: None }));
-    ops.push(Op::Strlen(Strlen { key: key(b"k") }));
-    let Reply::Array(replies) = r.request_at(0, &ops) else { panic!("replies") };
-    assert!(replies[fits..fits + 4].iter().all(|r| *r == error));
-    assert_eq!(replies[fits + 4], Reply::Int(MAX_VALUE_BYTES as i64));
+    for last in [
+        Op::GetDel(GetDel { key: key(b"k") }),
+        Op::Set(Set { key: key(b"k"), value: b"v", cond: SetCond::Always, expire: CLEAR, get: true }),
+        Op::GetEx(GetEx { key: key(b"k"), expire: SetExpire::After(1) }),
+        Op::Scan(Scan { db: 0, cursor: 0, count: 1, pattern: None }),
+    ] {
+        assert!(r.request_at(0, &[vec![get; fits], vec![last]].concat()) == error, "{last:?}");
+    }
+    assert_eq!(r.op(Op::Strlen(Strlen { key: key(b"k") })), Reply::Int(MAX_VALUE_BYTES as i64));
     assert_eq!(r.pttl(b"k"), -1);
 }
 
@@ -818,13 +818,21 @@ fn requests_beyond_the_replies_of_an_entry_are_executed_by_a_later_one() {
     let mut next = first;
     while next <= last {
         let mut b = EntryBuilder::new(LogTime(T), 0);
-        (next..=last).for_each(|seq| b.push(tag(r.session, seq, first - 1), &ops));
+        (next..=last).for_each(|seq| b.push(tag(r.session, seq, next - 1), &ops));
         let outcomes = r.next(&b.finish()).outcomes;
         let done = outcomes.iter().take_while(|o| matches!(o, Outcome::Reply(Reply::Bulk(_)))).count();
         assert!(done > 0 && done * MAX_VALUE_BYTES <= ENTRY_REPLY_BYTES);
         assert!(outcomes[done..].iter().all(|o| *o == Outcome::Gap));
         next += done as u64;
     }
+    // The same with many sessions, none of which is full.
+    let mut b = EntryBuilder::new(LogTime(T), 0);
+    for gateway in 2..22 {
+        r.next(&encode_open_session(LogTime(T), Incarnation(gateway)));
+        b.push(tag(r.m.applied().0, 1, 0), &ops);
+    }
+    let done = r.next(&b.finish()).outcomes.iter().filter(|o| **o != Outcome::Gap).count();
+    assert!(done > 1 && done * MAX_VALUE_BYTES <= ENTRY_REPLY_BYTES, "{done}");
 }
 
 #[test]

@@ -12,7 +12,7 @@ use crate::resp::server::ListenerKind;
 use crate::resp::watch::WatchGuard;
 use crate::resp::{encode, local, pubsub, scripts, topology};
 use bytes::BytesMut;
-use crema_core::command::keyspace::Scan;
+use crema_core::command::keyspace::{DbSize, Scan};
 use crema_core::command::{Args, Caller, Format, OwnedArgs, Parsed, Refused};
 use crema_core::limits::MAX_OPS_PER_REQUEST;
 use crema_core::{Op, ShardId, Slot, encode_ops, slot_of, slots_of};
@@ -319,6 +319,11 @@ pub(crate) fn exec(ctx: &Context<'_>, state: &mut ClientState, out: &mut BytesMu
         // Its reply is the last one, which no item writes.
         ops.insert(0, watch.condition().into());
         positions.insert(0, positions_of(1).start);
+    }
+    if let [Op::RunScript(script)] = ops[..] {
+        // With two operations, an error of the script is in an array, and a refusal of the whole request is not.
+        ops.push(DbSize { db: script.db }.into());
+        positions.extend(positions_of(1));
     }
     let replies = next as usize;
     let shard = shard.filter(|_| !ops.is_empty());

@@ -30,8 +30,8 @@ pub(super) struct Commands {
     version: u32,
     read_only: bool,
     has_written: Cell<bool>,
-    /// The published messages, and their number.
-    messages: RefCell<(BytesMut, usize)>,
+    /// The published messages.
+    messages: RefCell<BytesMut>,
 }
 
 impl Server for Commands {
@@ -65,7 +65,8 @@ impl Commands {
 
     /// See [`scripts::put_message`].
     pub(super) fn put_messages_before(&self, reply: &mut BytesMut) {
-        if let (mut all, 1..) = self.messages.take() {
+        let mut all = self.messages.take();
+        if !all.is_empty() {
             all.extend_from_slice(reply);
             *reply = all;
         }
@@ -97,12 +98,12 @@ impl Commands {
             }
             Cmd::Publish(_) => {
                 let (request, _) = pubsub::request(self.version, spec, args).map_err(Refused::limit)?;
-                let (messages, count) = &mut *self.messages.borrow_mut();
-                if *count >= MAX_SCRIPT_MESSAGES || messages.len() + request.len() > MAX_VALUE_BYTES {
+                let messages = &mut *self.messages.borrow_mut();
+                if self.draft.count_message() > MAX_SCRIPT_MESSAGES || messages.len() + request.len() > MAX_VALUE_BYTES
+                {
                     self.draft.exceed_limit();
                 }
                 scripts::put_message(messages, &request);
-                *count += 1;
                 // No subscriber has it yet.
                 encode::int(out, 0);
             }

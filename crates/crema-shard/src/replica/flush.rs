@@ -119,7 +119,7 @@ impl Replica {
                     batch_tickets.push(ticket);
                 }
                 Queued::Open { ticket } => {
-                    entries.push((encode_open_session(stamp, ticket.process.incarnation), vec![ticket]));
+                    entries.push((encode_open_session(stamp, ticket.process.gateway()), vec![ticket]));
                 }
                 Queued::Command(payload) => {
                     entries.push((payload, Vec::new()));

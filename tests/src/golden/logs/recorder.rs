@@ -174,7 +174,7 @@ impl Recorder {
     }
 
     fn open_session(&mut self) {
-        self.append(encode_open_session(self.now, Incarnation(1)));
+        self.append(encode_open_session(self.now, Incarnation(self.shard.applied().0.into())));
         self.tag = SessionTag { session: SessionId(self.shard.applied().0), seq: Seq(0), low: Seq(0) };
     }
 

@@ -72,8 +72,6 @@ pub(super) fn parse<'a>(cmd: Cmd, call: &super::Call<'a>) -> Result<Parsed<'a>, 
     for position in positions.iter().cloned().flatten() {
         slot = slot.or(Some(call.key(position)?.slot));
     }
-    // A reply must be able to hold each element.
-    (1..call.args.len()).try_for_each(|i| call.value(i).map(drop))?;
     let command = Command {
         cmd,
         db: call.db,
@@ -238,9 +236,9 @@ impl WriteCollections<'_> {
             }
             handler(call, &mut Writing { state, db: self.0.db })?;
             // Handlers check before they change anything. If one forgets it, the error must not say that nothing changed.
-            match state.extras.held_notices {
-                Some(_) => call.out.check(),
-                None => call.out.check().map_err(|_| "the command was executed, but its reply is too large".into()),
+            match state.extras.held_notices.is_some() || matches!(state.store, crate::store::Writer::Overlay(_)) {
+                true => call.out.check(),
+                false => call.out.check().map_err(|_| "the command was executed, but its reply is too large".into()),
             }
         });
         result.or_else(Unread::at_log_time)

@@ -3,6 +3,7 @@
 use super::*;
 use crate::command::{Args, DANGEROUS};
 use crate::limits::MAX_KEY_BYTES;
+use crate::limits::MAX_REQUEST_BYTES;
 use std::borrow::Cow;
 use std::cmp::Ordering;
 
@@ -24,7 +25,7 @@ fn sort(call: &mut Call<'_>, db: &mut Writing<'_, '_>) -> Done {
     let options = Options::parse(call, true)?;
     let Some(key) = options.store else { return options.reply(call, &db.read()) };
     let (mut list, mut bytes) = (Collection::new(ValueType::LIST), 0);
-    let most = db.state.room().saturating_add(db.state.extras.headroom);
+    let most = db.state.room().saturating_add(db.state.extras.headroom.min(MAX_REQUEST_BYTES as u64));
     let stored = options.for_each_result(call, &db.read(), |call, result| {
         let item = Item::plain(result.unwrap_or_default());
         call.work.lookups(1)?;

@@ -34,6 +34,8 @@ fn a_snapshot_has_small_chunks_and_no_later_changes() {
             let (mut shard, mut steps) = (with_list(10_000), 0);
             shard.expect("copy l twin -> 1\n rpush small a -> 1");
             let all = shard.run("lrange l 0 -1");
+            // The session keeps a reply until the next request.
+            shard.expect("llen small -> 1");
             let (mut restored, largest) = through_snapshot(&mut shard, |shard| {
                 steps += 1;
                 if steps > unchanged_steps {
@@ -161,12 +163,14 @@ fn scan_selects_a_type() {
     assert_eq!(found, Reply::Scan { next: None, keys: vec!["l".into()] });
 }
 
-/// The reply of the last command.
+/// The reply of the last command, or the error that refuses all.
 fn transaction(shard: &mut Shard, lines: &[&str]) -> String {
     let blocks: Vec<_> = lines.iter().map(|line| shard.ops(line)).collect();
     let ops: Vec<_> = blocks.iter().flat_map(|block| OpsRef::parse(block).unwrap().iter()).collect();
-    let Reply::Array(replies) = shard.execute(&encode_ops(&ops).unwrap()) else { panic!("not executed") };
-    text(replies.last().unwrap())
+    match shard.execute(&encode_ops(&ops).unwrap()) {
+        Reply::Array(replies) => text(replies.last().unwrap()),
+        error => text(&error),
+    }
 }
 
 #[test]

@@ -195,8 +195,8 @@ fn a_script_that_writes_too_much_changes_nothing() {
     let mut r = Rig::new();
     let large = format!("set k {}", "v".repeat(6 << 20));
     let much_memory: Vec<String> = (0..9).map(|key| format!("setrange {key} 8000000 x")).collect();
-    for lines in [script(&much_memory), script(&["setrange k 8000000 x"; 100]), script(&["incrbyfloat k 1e-4900"; 200])]
-    {
+    let rewrites = [&["setrange k 8000000 x"][..], &["bitop not k k"; 100]].concat();
+    for lines in [script(&much_memory), script(&rewrites), script(&["incrbyfloat k 1e-4900"; 200])] {
         assert_eq!(r.run(0, &[lines]), [failed(OpError::ScriptWritesTooMuch)]);
     }
     assert_eq!(r.run(0, &[script(&[&large, "get k", "get k"])]), [failed(OpError::ReplyTooLarge)]);

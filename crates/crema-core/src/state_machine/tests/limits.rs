@@ -1,7 +1,8 @@
 //! No limit loses data: not that of a request, of a session or of the memory.
 
 use super::events::{finish_snapshot, restored};
-use super::jobs::{plain, script};
+use super::jobs::{plain, script, with_op};
+use super::watches::{if_unchanged, watch};
 use super::*;
 use crate::codec::{encode_evict, encode_set_headroom};
 use crate::command::{Caller, OwnedArgs, Parsed, parse_any};
@@ -11,6 +12,7 @@ fn transaction(lines: &[&str]) -> Bytes {
     let words: Vec<_> = lines.iter().map(|line| OwnedArgs::new(line.split(' ').map(str::as_bytes))).collect();
     let op = |words| match parse_any(OwnedArgs::args(words), Caller { db: 1, ..Default::default() }) {
         Ok(Parsed::One(op) | Parsed::Everywhere(op)) => op,
+        Ok(Parsed::Each(ops)) => ops[0],
         other => panic!("{other:?}"),
     };
     encode_ops(&words.iter().map(op).collect::<Vec<_>>()).unwrap()
@@ -186,8 +188,57 @@ fn changes_of_a_large_string_count_as_little_as_they_cost() {
     for line in ["setbit b 7 1", "setrange b 9 x", "append b x", "bitfield b incrby u8 0 1", "expire b 9", "rename b c"]
     {
         r.seq += 1;
-        let work = r.send(0, r.seq, r.seq - 1, &plain(line)).work;
+        let work = r.send(0, r.seq, r.seq - 1, &transaction(&[line])).work;
         assert!(work < 1_000, "{line}: {work}");
     }
     assert!(r.send(0, r.seq + 1, r.seq, &plain("bitcount c")).work > 50_000);
+}
+
+#[test]
+fn a_transaction_that_waits_for_memory_keeps_its_watch() {
+    let mut r = Rig::new();
+    r.op(watch(b"w"));
+    r.leave_room(1_000);
+    r.next(&encode_set_headroom(LogTime(T), 100_000));
+    let request = with_op("setrange a 30000 x", |op| encode_ops(&[if_unchanged(1), op]).unwrap());
+    assert_eq!(r.send(0, 2, 1, &request).outcomes, [Outcome::Gap]);
+    r.leave_room(50_000);
+    assert_eq!(r.ask(&request), Reply::Array(vec![Reply::Ok, Reply::Int(30_001)]));
+    assert_eq!(r.ask(&request), Reply::Error(OpError::WatchedKeyChanged), "now the watch has ended");
+}
+
+#[test]
+fn a_shard_above_its_limit_takes_a_transaction_that_frees_more_than_it_needs() {
+    let mut r = Rig::with_keys(&["setrange other 9000 x", &format!("rpush q {}", "j".repeat(1_000))]);
+    r.next(&encode_set_limits(LogTime(T), MemoryLimits { max_bytes: 1_000, policy: LimitPolicy::Refuse }));
+    assert!(matches!(r.ask(&transaction(&["lpop q", "rpush done 1"])), Reply::Array(_)));
+    assert_eq!(r.ask(&transaction(&["lpop done", "setrange more 500 x"])), Reply::Error(OpError::OutOfMemory));
+}
+
+#[test]
+fn a_short_request_for_much_memory_states_its_need_without_allocating_it() {
+    let mut r = Rig::new();
+    r.leave_room(1_000);
+    r.next(&encode_set_headroom(LogTime(T), 400_000_000));
+    let bitmaps = |count: usize| (0..2 * count).map(|i| format!("setbit {} 60000000 1", i / 2)).collect::<Vec<_>>();
+    let request = |count| transaction(&bitmaps(count).iter().map(String::as_str).collect::<Vec<_>>());
+    let applied = r.send(0, 1, 0, &request(40));
+    assert_eq!((applied.need_memory[0].1, r.m.keys()), (40 * 7_500_000, 0));
+    assert!(applied.work < 3 * 7_500_000 / 64, "{}", applied.work);
+    assert_eq!(r.ask(&request(60)), Reply::Error(OpError::OutOfMemory));
+}
+
+#[test]
+fn a_late_copy_of_the_request_for_a_session_drops_no_reply() {
+    let mut r = Rig::with_keys(&["incr n"]);
+    let again = r.next(&encode_open_session(LogTime(T), Incarnation(1))).outcomes;
+    assert_eq!(again, [Outcome::Reply(Reply::Int(r.session as i64))]);
+    assert_eq!(r.send(0, 1, 0, &plain("incr n")).outcomes, [Outcome::Reply(Reply::Int(1))]);
+}
+
+#[test]
+fn an_element_of_an_earlier_version_goes_back_although_it_exceeds_the_limit() {
+    let words = OwnedArgs::new([&b"lpush"[..], b"q", &vec![b'j'; MAX_VALUE_BYTES + 1]]);
+    assert!(parse_any(words.args(), Caller::default()).is_err_and(|refused| refused.is_limit()));
+    assert!(crate::command::parse_stored(words.args(), 1).is_ok());
 }

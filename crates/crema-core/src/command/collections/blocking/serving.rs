@@ -1,7 +1,7 @@
 //! Executes the commands of waiters, and gives their elements back.
 
 use super::*;
-use crate::command::{Caller, OwnedArgs, parse_any};
+use crate::command::{OwnedArgs, parse_stored};
 use crate::limits::{MAX_REPLY_BYTES, MemoryLimits};
 use crate::value::Edit;
 use crate::waiters::{EndedLeases, Place, Queue, Stage, place_bytes};
@@ -146,6 +146,6 @@ pub(super) fn give_back(waiter: &Waiter, state: &mut State<'_>, work: &mut Work)
 }
 
 fn run(command: &OwnedArgs, db: u8, state: &mut State<'_>, work: &mut Work) -> Option<Reply> {
-    let Ok(Parsed::One(op)) = parse_any(command.args(), Caller { db, ..Caller::default() }) else { return None };
+    let Ok(Parsed::One(op)) = parse_stored(command.args(), db) else { return None };
     execute(op, state, work).ok()
 }

@@ -49,7 +49,7 @@ fn xread_with_plus_returns_the_newest_entry_that_exists() {
 }
 
 #[test]
-fn a_reply_that_is_too_large_delivers_nothing_from_any_stream() {
+fn a_read_delivers_what_fits_and_a_claim_that_is_too_large_nothing() {
     let (mut shard, value) = (Shard::new(), vec![b'x'; 6 << 20]);
     let mut add = |key: &str, fields: usize| {
         let args = [vec![&b"xadd"[..], key.as_bytes(), b"1-*"], [&b"f"[..], &value].repeat(fields)].concat();
@@ -60,10 +60,11 @@ fn a_reply_that_is_too_large_delivers_nothing_from_any_stream() {
     shard.expect(
         "xgroup create a g 0 -> OK
          xgroup create b g 0 -> OK
-         xreadgroup group g ann streams a b > > -> ReplyTooLarge
          xclaim a g ann 0 1 1 1 force lastid 5 -> ReplyTooLarge
          xinfo groups a -> [[name g consumers 0 pending 0 last-delivered-id 0-0 entries-read nil lag 1]]",
     );
+    let mut read = || shard.run("xreadgroup group g ann streams a b > >").replace('x', "");
+    assert_eq!([read(), read(), read()], ["[[a [[1-0 [f ]]]] [b [[1-0 [f ]]]]]", "[[b [[1-1 [f ]]]]]", "nil"]);
 }
 
 const TIME: EntryTime = EntryTime { log_time: LogTime(1000), wall_offset: 5000 };
