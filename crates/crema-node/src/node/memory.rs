@@ -12,7 +12,7 @@
 use crema_shard::limits::WHOLE_SHARE;
 use std::time::Duration;
 
-/// Allowed above the limit, for program, threads and connections. An empty node uses half of it.
+/// Allowed above the limit, for program, threads and connections. An empty node uses two thirds of it.
 pub(crate) const BASE: u64 = 32 << 20;
 /// Clients get at least 1/8 of the limit.
 const CLIENT_PARTS: u64 = 8;
@@ -20,8 +20,9 @@ const CLIENT_PARTS: u64 = 8;
 const MACHINE_PARTS: u64 = 4;
 const UNKNOWN_MACHINE: u64 = 1 << 30;
 pub(crate) const CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// Checks below the goal before the share rises by one part. Freed memory leaves the process slowly.
-const CALM_CHECKS: u32 = 20;
+/// Checks below the goal before the share rises.
+const CALM_CHECKS: u32 = 5;
+/// Freed memory leaves the process slowly. A small excess must also last for so many checks, before it counts.
 const CHECKS_BETWEEN_CUTS: u32 = 3;
 /// Bounds the eviction when resident memory does not shrink.
 pub(crate) const LEAST_SHARE: u8 = WHOLE_SHARE / 4;
@@ -34,36 +35,49 @@ pub struct Pressure {
     calm: u32,
     since_cut: u32,
     at_cut: u64,
+    /// Checks above the goal in a row.
+    above: u32,
+    /// The most resident bytes of the calm checks.
+    peak: u64,
 }
 
 impl Pressure {
     pub(crate) fn new(limit: u64) -> Pressure {
-        Pressure { limit, share: WHOLE_SHARE, calm: 0, since_cut: CHECKS_BETWEEN_CUTS, at_cut: 0 }
+        Pressure { limit, share: WHOLE_SHARE, calm: 0, since_cut: CHECKS_BETWEEN_CUTS, at_cut: 0, above: 0, peak: 0 }
     }
 
     /// Returns the share for data, in parts of [`WHOLE_SHARE`].
     ///
-    /// The goal is limit + [`BASE`] - 3/32 of the limit. Above it, the share drops at once by the excess. Two parts
-    /// below it, the share rises slowly.
+    /// The goal is limit + [`BASE`] - 3/32 of the limit. Above it, the share drops by the excess. Below it, the share
+    /// rises by half of the room. So a burst of requests costs data only for seconds.
     pub(crate) fn look(&mut self, resident: u64) -> u8 {
-        let part = (self.limit / u64::from(WHOLE_SHARE)).max(1);
+        let part = self.part();
         let goal = self.limit + BASE - self.limit / 32 * 3;
         self.since_cut = self.since_cut.saturating_add(1);
-        if resident > goal {
-            self.calm = 0;
+        self.above = if resident > goal { self.above.saturating_add(1) } else { 0 };
+        let is_calm = resident + part < goal;
+        (self.calm, self.peak) = if is_calm { (self.calm + 1, self.peak.max(resident)) } else { (0, 0) };
+        if self.above >= CHECKS_BETWEEN_CUTS || resident > goal + self.limit / 16 {
             if self.since_cut >= CHECKS_BETWEEN_CUTS || resident > self.at_cut + part {
                 let over = (resident - goal).div_ceil(part).clamp(1, u64::from(WHOLE_SHARE / 8)) as u8;
                 self.share = self.share.saturating_sub(over).max(LEAST_SHARE);
                 (self.since_cut, self.at_cut) = (0, resident);
             }
-        } else if resident + 2 * part < goal {
-            self.calm += 1;
-            if self.calm >= CALM_CHECKS && self.share < WHOLE_SHARE {
-                self.share += 1;
-                self.calm = 0;
-            }
+        } else if self.calm >= CALM_CHECKS {
+            let room = ((goal - self.peak) / part / 2).clamp(1, u64::from(WHOLE_SHARE / 8)) as u8;
+            self.share = (self.share + room).min(WHOLE_SHARE);
+            (self.calm, self.peak) = (0, 0);
         }
         self.share
+    }
+
+    /// Bytes that data has given up. They are not for clients, or data would never get them back.
+    pub(crate) fn given_up(&self) -> u64 {
+        u64::from(WHOLE_SHARE - self.share) * self.part()
+    }
+
+    fn part(&self) -> u64 {
+        (self.limit / u64::from(WHOLE_SHARE)).max(1)
     }
 }
 
@@ -131,7 +145,7 @@ mod tests {
     const LIMIT: u64 = 256 << 20;
 
     #[test]
-    fn the_share_drops_at_once_and_rises_slowly() {
+    fn the_share_drops_at_once_and_rises_in_steps() {
         let mut p = Pressure::new(LIMIT);
         assert_eq!(p.look(LIMIT), WHOLE_SHARE);
         let over = LIMIT + BASE + (16 << 20);
@@ -146,12 +160,16 @@ mod tests {
         for _ in 0..CALM_CHECKS {
             p.look(LIMIT / 2);
         }
-        assert_eq!(p.look(LIMIT / 2), LEAST_SHARE + 1);
-        for _ in 0..CALM_CHECKS * 64 {
+        assert_eq!(p.look(LIMIT / 2), LEAST_SHARE + WHOLE_SHARE / 8);
+        for _ in 0..CALM_CHECKS * 5 {
             p.look(LIMIT / 2);
         }
         assert_eq!(p.look(LIMIT / 2), WHOLE_SHARE);
-        // Between the goal and two parts below it, the share is constant.
+        // The allocator returns memory in waves.
+        let goal = LIMIT + BASE - LIMIT / 32 * 3;
+        (0..1000).for_each(|check| _ = p.look(if check % 3 == 0 { goal } else { goal + (4 << 20) }));
+        assert_eq!((p.share, p.given_up()), (WHOLE_SHARE, 0));
+        // Between the goal and one part below it, the share is constant.
         let mut steady = Pressure::new(LIMIT);
         steady.look(over);
         let share = steady.share;

@@ -203,7 +203,8 @@ pub(crate) async fn follow_resident(driver: Option<DriverHandle>, clients: Arc<C
         look.tick().await;
         // Reads /proc, so it does not wait for a disk.
         let Some(resident) = memory::resident() else { return };
-        let (now, wanted) = (clients.limit(), memory::for_clients(limit, resident, clients.used()));
+        let (now, wanted) =
+            (clients.limit(), memory::for_clients(limit, resident + pressure.given_up(), clients.used()));
         // Lower the limit slowly, so that clients can finish their requests.
         clients.set_limit(wanted.max(now - now.saturating_sub(wanted).div_ceil(CLIENT_SHRINK_CHECKS)));
         let Some(driver) = &driver else { continue };
