@@ -95,7 +95,7 @@ fn examples() -> Result<Vec<String>> {
     {
         let text = std::fs::read_to_string(file.context("requests")?.path()).context("requests")?;
         let commands = text.lines().flat_map(|line| line.split(" ; "));
-        examples.extend(commands.filter(|command| !command.contains(['{', '<', '\''])).map(str::to_owned));
+        examples.extend(commands.filter(|command| !command.contains(['{', '<'])).map(str::to_owned));
     }
     examples.sort();
     examples.dedup();

@@ -2,13 +2,12 @@
 //!
 //! Each access reads a key, and writes it if it is absent. Redis gets as much memory as Crema has for data.
 
-use crate::dev::Dev;
 use crate::evict::zipf;
 use crate::stats::table;
 use crema_tests::compare::Redis;
 use crema_tests::process::ports::Use;
 use crema_tests::process::resp::{Client, Value, encode};
-use crema_tests::process::{Context, Failure, Result};
+use crema_tests::process::{Cluster, Context, Failure, Keeps, Result};
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -44,8 +43,8 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     let mut rows = Vec::new();
     for case in &cases {
         let limit = format!("--max-memory={}mb", args.megabytes);
-        let crema = Dev::start(3, 16, &["--processes", &limit, &format!("--eviction={}", args.policy)])?;
-        let (ratio, keys) = measure(crema.addrs(Use::Redis)[0], &[], fit, case)?;
+        let crema = Cluster::ready_keeping(Keeps::Memory, 3, 16, &[&limit, &format!("--eviction={}", args.policy)])?;
+        let (ratio, keys) = measure(crema.addr(1, Use::Redis), &[], fit, case)?;
         drop(crema);
         let redis = Redis::start()?.ok_or_else(|| Failure::new("there is no redis-server in the PATH; install it"))?;
         let settings =

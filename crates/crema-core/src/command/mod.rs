@@ -299,6 +299,17 @@ impl<'a> Op<'a> {
         }
     }
 
+    /// The key of a write at an offset, and the bytes before that offset. A short command can create all of them.
+    pub fn reach(&self) -> Option<(KeyRef<'a>, usize)> {
+        let (key, at) = match self {
+            Op::SetBit(op) => (op.key, op.at / 8),
+            Op::SetField(op) => (op.key, op.field.at / 8),
+            Op::SetRange(op) if !op.value.is_empty() => (op.key, op.at),
+            _ => return None,
+        };
+        Some((key, at.min(MAX_VALUE_BYTES as u64) as usize))
+    }
+
     /// Whether it can take as long as thousands of others.
     pub(crate) fn is_slow(&self) -> bool {
         match self.scope() {

@@ -304,7 +304,8 @@ impl Built {
     }
 }
 
-/// The store hashes a flat value before and after an edit. Of a string in pages, it touches only the changed ones.
+/// The store hashes a flat value before and after an edit. Of a string in pages, it touches only the changed ones. New
+/// bytes before an offset are allocated and hashed.
 #[inline]
 fn touched_bytes(old: Option<Entry<'_>>, edit: Edit<'_>) -> usize {
     let flat = old.map_or(0, |old| old.value.bytes.len());
@@ -315,7 +316,7 @@ fn touched_bytes(old: Option<Entry<'_>>, edit: Edit<'_>) -> usize {
         Edit::Put { value, .. } => flat + value.bytes.len(),
         Edit::Write { at, bytes } => {
             let pages = if old.is_some_and(|old| old.value.tree.is_some()) { 2 * pages::PAGE_BYTES } else { 0 };
-            2 * flat + pages + at.saturating_sub(len_of(old)) + bytes.len()
+            2 * flat + pages + 2 * at.saturating_sub(len_of(old)) + bytes.len()
         }
     }
 }

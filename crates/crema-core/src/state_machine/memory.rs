@@ -6,8 +6,8 @@ use crate::codec::{Ops, OpsRef, Victims};
 use crate::command::{Op, collections};
 use crate::eviction::EvictionPolicy;
 use crate::ids::LogIndex;
-use crate::key::{KeyRef, Victim};
-use crate::limits::{MAX_VALUE_BYTES, MemoryLimits};
+use crate::key::Victim;
+use crate::limits::MemoryLimits;
 use crate::mutant::{Mutant, planted};
 use crate::store::Reader;
 use crate::time::{LogTime, has_expired};
@@ -101,18 +101,11 @@ impl StateMachine {
     /// The least memory for the writes at offsets and the copies of a request. They can need far more than their size.
     pub(super) fn growth_in_place(&self, ops: Ops<'_>) -> u64 {
         let mut by_key: BTreeMap<(u8, &[u8]), u64> = BTreeMap::new();
-        let beyond = |key: KeyRef<'_>, end: u64| {
-            let len = self
-                .table()
-                .get(key, |entry| entry.and_then(|entry| entry.value.text().ok()).unwrap_or_default().len());
-            end.min(MAX_VALUE_BYTES as u64).saturating_sub(len as u64)
-        };
+        let len = |entry: Option<Entry<'_>>| entry.and_then(|entry| entry.value.text().ok()).unwrap_or_default().len();
         for op in ops.iter() {
-            let (key, bytes) = match op {
-                Op::SetBit(op) => (op.key, beyond(op.key, op.at / 8)),
-                Op::SetField(op) => (op.key, beyond(op.key, op.field.at / 8)),
-                Op::SetRange(op) if !op.value.is_empty() => (op.key, beyond(op.key, op.at)),
-                Op::Copy(op) => (op.to, op.extra_growth(self.table())),
+            let (key, bytes) = match (op, op.reach()) {
+                (_, Some((key, at))) => (key, at.saturating_sub(self.table().get(key, len)) as u64),
+                (Op::Copy(op), _) => (op.to, op.extra_growth(self.table())),
                 _ => continue,
             };
             let most = by_key.entry((key.db, key.bytes)).or_default();

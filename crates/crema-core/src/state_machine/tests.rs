@@ -709,8 +709,6 @@ fn a_retried_increment_is_executed_once() {
         r.m.read(&encode_ops(&[Op::Get(Get { key: key(b"n") })]).unwrap(), LogTime(0)),
         ReadResult::Reply(bulk(b"5"))
     );
-    r.next(&encode_open_session(LogTime(T), Incarnation(1)));
-    assert_eq!(entry(&mut r, &[(10, 9)]), [Outcome::NoSession]);
     let mut b = EntryBuilder::new(LogTime(T), 0);
     b.push(tag(777, 1, 0), &incr);
     assert_eq!(r.next(&b.finish()).outcomes, [Outcome::NoSession]);

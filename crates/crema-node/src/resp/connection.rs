@@ -53,6 +53,8 @@ use tokio::time::Instant;
 pub(crate) const MAX_IN_FLIGHT: usize = 1024;
 /// A single command may exceed it.
 pub(crate) const MAX_IN_FLIGHT_BYTES: usize = 8 * 1024 * 1024;
+/// Open writes at offsets may create so many bytes. The writes of other clients wait behind them.
+const MAX_REACH_BYTES: usize = 4 * MAX_IN_FLIGHT_BYTES;
 /// The last reply may exceed it.
 pub(crate) const MAX_OUTPUT_BYTES: usize = 1024 * 1024;
 /// Replaces both limits while memory is short.
@@ -261,6 +263,7 @@ impl Connection {
                 writes: 0,
                 values: 0,
                 room: 0,
+                reach: 0,
             },
             bytes: 0,
             window: FIRST_WINDOW,
@@ -563,6 +566,7 @@ impl Connection {
         self.output_full()
             || self.queue.len() >= self.window
             || self.asked.values >= self.values_window
+            || self.asked.reach >= MAX_REACH_BYTES
             || (self.bytes + self.open * self.large >= most_bytes && !self.queue.is_empty())
     }
 

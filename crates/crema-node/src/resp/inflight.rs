@@ -49,6 +49,8 @@ pub struct Part {
     pub ops: Bytes,
     /// A write that can return stored values, whose size is known only afterwards.
     pub answers_values: bool,
+    /// Bytes that it may create at offsets, see [`Op::reach`].
+    pub(crate) reach: u32,
     /// See [`crema_shard::ClientRequest::room`].
     pub room: u32,
     /// Whether it was sent to a second shard.
@@ -57,7 +59,7 @@ pub struct Part {
 
 impl Part {
     pub(crate) fn new(shard: ShardId, write: bool, ops: Bytes) -> Part {
-        Part { shard, write, ops, answers_values: false, room: 0, retried: false }
+        Part { shard, write, ops, answers_values: false, reach: 0, room: 0, retried: false }
     }
 
     pub(crate) fn without_ops(&self) -> Part {
@@ -66,6 +68,11 @@ impl Part {
 
     pub(crate) fn answering_values(mut self, answers_values: bool) -> Part {
         self.answers_values = answers_values;
+        self
+    }
+
+    pub(crate) fn reaching(mut self, ops: &[Op<'_>]) -> Part {
+        self.reach = ops.iter().filter_map(Op::reach).fold(0, |sum: u32, (_, bytes)| sum.saturating_add(bytes as u32));
         self
     }
 }

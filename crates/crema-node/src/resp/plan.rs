@@ -429,7 +429,7 @@ fn one(ctx: &Context<'_>, state: &mut ClientState, spec: &'static Spec, op: Op<'
         Route::Shard(shard) if !write && read_here(ctx, state, spec, shard, &op, out) => Plan::Replied,
         Route::Shard(shard) => match blocking.unwrap_or_else(|| encode_ops(&[op])) {
             Ok(ops) => {
-                let part = Part::new(shard, write, ops).answering_values(write && op.returns_value());
+                let part = Part::new(shard, write, ops).reaching(&[op]).answering_values(write && op.returns_value());
                 let format = op.format().unwrap_or(spec.format);
                 Plan::Send(InFlight::one(spec.name, state.proto, ctx.deadline, part, format))
             }
@@ -523,7 +523,7 @@ fn many(ctx: &Context<'_>, state: &mut ClientState, spec: &'static Spec, ops: &[
             }
         };
         match encoded {
-            Ok(bytes) => parts.push((Part::new(shard, spec.has(WRITE), bytes), positions)),
+            Ok(bytes) => parts.push((Part::new(shard, spec.has(WRITE), bytes).reaching(ops), positions)),
             Err(e) => {
                 encode::err(out, too_large(e).as_bytes());
                 return Plan::Replied;

@@ -349,7 +349,9 @@ pub(crate) fn exec(ctx: &Context<'_>, state: &mut ClientState, out: &mut BytesMu
     let write = ops.iter().any(Op::is_write);
     match encode_ops(&ops) {
         Ok(bytes) => {
-            let part = Part::new(shard, write, bytes).answering_values(write && ops.iter().any(Op::returns_value));
+            let part = Part::new(shard, write, bytes)
+                .reaching(&ops)
+                .answering_values(write && ops.iter().any(Op::returns_value));
             let positions =
                 if messages.is_empty() && watch.is_none() { Positions::All } else { Positions::Some(positions) };
             let many =

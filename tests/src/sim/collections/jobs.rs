@@ -1,6 +1,7 @@
 //! Job queues, and their checks: no job is lost, and none is delivered again after its acknowledgement.
 
 use super::{Command, Outcome};
+use crate::sim::limits::Limits;
 use crate::sim::world::MS;
 use crema_core::limits::SESSION_REPLY_BYTES;
 use crema_shard::sim::rng::Rng;
@@ -74,8 +75,13 @@ fn number_of(word: &str) -> Option<usize> {
 }
 
 impl Jobs {
-    pub(super) fn new(reply_bytes: usize) -> Jobs {
-        Jobs { all: Vec::new(), large: SESSION_REPLY_BYTES.min(reply_bytes / 2), pulled_unseen: 0 }
+    pub(super) fn new(limits: &Limits) -> Jobs {
+        let of_memory = Some(limits.memory.max_memory as usize / 16).filter(|bytes| *bytes > 0).unwrap_or(usize::MAX);
+        Jobs {
+            all: Vec::new(),
+            large: SESSION_REPLY_BYTES.min(limits.requests.reply_bytes / 2).min(of_memory),
+            pulled_unseen: 0,
+        }
     }
 
     pub(super) fn push(&mut self, rng: &mut Rng) -> (String, Command) {

@@ -93,7 +93,7 @@ impl Collections {
             limits,
             clients,
             producer_pause,
-            jobs: Jobs::new(limits.requests.reply_bytes),
+            jobs: Jobs::new(&limits),
             members,
             accounts: Accounts::new(limits.keeps_keys()),
             cache: Cache::new(limits),

@@ -15,7 +15,6 @@ fn plan(seed: u64) -> Plan {
     }
 }
 
-/// About 30 s.
 const SEEDS: std::ops::Range<u64> = 0..500;
 
 #[test]

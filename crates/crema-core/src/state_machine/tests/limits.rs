@@ -224,7 +224,7 @@ fn a_short_request_for_much_memory_states_its_need_without_allocating_it() {
     let request = |count| transaction(&bitmaps(count).iter().map(String::as_str).collect::<Vec<_>>());
     let applied = r.send(0, 1, 0, &request(40));
     assert_eq!((applied.need_memory[0].1, r.m.keys()), (40 * 7_500_000, 0));
-    assert!(applied.work < 3 * 7_500_000 / 64, "{}", applied.work);
+    assert!(applied.work < 3 * 2 * 7_500_000 / 64, "{}", applied.work);
     assert_eq!(r.ask(&request(60)), Reply::Error(OpError::OutOfMemory));
 }
 

@@ -16,6 +16,8 @@ pub(super) struct Asked {
     /// Requests whose replies can hold values and cannot be refused: writes, and reads that follow writes in the log.
     pub values: usize,
     pub room: usize,
+    /// The sum of `Part::reach`.
+    pub reach: usize,
 }
 
 impl Asked {
@@ -28,6 +30,7 @@ impl Asked {
         self.writes += usize::from(part.write);
         self.values += usize::from(part.answers_values);
         self.room += part.room as usize;
+        self.reach += part.reach as usize;
         self.batch.push(ClientRequest {
             conn: self.conn,
             token: Token(number << PART_BITS | u64::from(index)),
@@ -59,10 +62,11 @@ impl Asked {
         self.writes = self.writes.saturating_sub(usize::from(part.write));
         self.values = self.values.saturating_sub(usize::from(part.answers_values));
         self.room = self.room.saturating_sub(part.room as usize);
+        self.reach = self.reach.saturating_sub(part.reach as usize);
     }
 
     pub(super) fn give_up(&mut self) {
         self.by_shard.give_up();
-        (self.writes, self.values, self.room) = (0, 0, 0);
+        (self.writes, self.values, self.room, self.reach) = (0, 0, 0, 0);
     }
 }

@@ -526,3 +526,11 @@ fn crossslot_names_two_keys_of_different_shards() {
         assert!(refused.starts_with("-CROSSSLOT") && refused.contains("give 'a' and 'b' a"), "{line}: {refused}");
     }
 }
+
+#[test]
+fn writes_at_offsets_count_with_the_bytes_that_they_may_create() {
+    for (line, reach) in [("setbit a 8000 1", 1000), ("bitfield a set u8 80 1 set u8 8 1", 11), ("getbit a 8000", 0)] {
+        let (Plan::Send(command), _) = proxy().plan(line) else { panic!("{line}") };
+        assert_eq!(command.part(0).unwrap().reach, reach, "{line}");
+    }
+}
