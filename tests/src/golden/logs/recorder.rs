@@ -34,6 +34,7 @@ pub(super) fn record(lines: &[&str]) -> String {
         caller: Caller::default(),
         tag: SessionTag { session: SessionId(0), seq: Seq(0), low: Seq(0) },
         last_entry: Bytes::new(),
+        last_request: Bytes::new(),
         last_string: Bytes::new(),
     };
     recorder.append(encode_use_version(START, LogVersion::NEWEST));
@@ -53,6 +54,8 @@ struct Recorder {
     /// Of the last request.
     tag: SessionTag,
     last_entry: Bytes,
+    /// The last entry with outcomes.
+    last_request: Bytes,
     last_string: Bytes,
 }
 
@@ -72,6 +75,7 @@ impl Recorder {
             }
             ["!open-session"] => self.open_session(),
             ["!retry"] => self.append(self.last_entry.clone()),
+            ["!resend"] => self.append(self.last_request.clone()),
             ["!lose-request"] => self.tag.seq.0 += 1,
             ["!check-digest"] => self.append(encode_check_digest(now, self.shard.applied(), self.shard.digest())),
             ["!leave-room", bytes, policy] => {
@@ -202,6 +206,9 @@ impl Recorder {
         writeln!(self.log, "entry {}\n= {result}", hex(&entry)).unwrap();
         if let [Outcome::Reply(Reply::Bulk(string))] = &outcomes[..] {
             self.last_string = string.clone();
+        }
+        if !outcomes.is_empty() {
+            self.last_request = entry.clone();
         }
         self.last_entry = entry;
     }

@@ -13,6 +13,9 @@ use crema_shard::{ClientResult, Refusal};
 fn proxy() -> Planner {
     Planner::new(ListenerKind::Proxy, three_shards())
 }
+fn newest() -> RoutingView {
+    RoutingView { cluster_version: crema_core::version::CLUSTER_VERSION, ..three_shards() }
+}
 fn cluster() -> Planner {
     Planner::new(ListenerKind::Cluster, three_shards())
 }
@@ -485,7 +488,7 @@ fn lists_asked_for_within_a_transaction_are_bounded() {
 
 #[test]
 fn a_watch_that_was_redirected_fails_its_transaction() {
-    let mut p = cluster();
+    let mut p = Planner::new(ListenerKind::Cluster, newest());
     assert!(p.local("watch a").starts_with("-MOVED"));
     assert_eq!(p.sent("watch b"), [(0, true, 1)]);
     p.local("multi");
@@ -530,7 +533,7 @@ fn crossslot_names_two_keys_of_different_shards() {
 #[test]
 fn writes_at_offsets_count_with_the_bytes_that_they_may_create() {
     for (line, reach) in [("setbit a 8000 1", 1000), ("bitfield a set u8 80 1 set u8 8 1", 11), ("getbit a 8000", 0)] {
-        let (Plan::Send(command), _) = proxy().plan(line) else { panic!("{line}") };
+        let (Plan::Send(command), _) = Planner::new(ListenerKind::Proxy, newest()).plan(line) else { panic!("{line}") };
         assert_eq!(command.part(0).unwrap().reach, reach, "{line}");
     }
 }
