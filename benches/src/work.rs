@@ -1,4 +1,5 @@
-//! Compares the work that a state machine counts with the time that it needs. The limits of a request rely on the count.
+//! Compares the work that a state machine counts with the time that it needs. The limits of a request rely on the
+//! count.
 //!
 //! The commands come from the command table, and their arguments from the golden requests, which must have each
 //! command. Every example runs with its keys replaced by a small and by a very large value of each type.
@@ -14,6 +15,8 @@ use std::time::Duration;
 const MOST_NANOS_PER_UNIT: u64 = 100;
 /// It may also take so long without counting.
 const UNCOUNTED: Duration = Duration::from_micros(200);
+/// Of the times of [`CHANGES`] on a large and a small string.
+const MOST_RATIO: f64 = 2.0;
 const TYPES: [&str; 7] = ["string", "hyperloglog", "hash", "list", "set", "zset", "stream"];
 const CHANGES: [&str; 6] =
     ["setbit k 7 1", "setrange k 5000 x", "append k x", "bitfield k incrby u8 800 1", "expire k 100", "rename k other"];
@@ -44,23 +47,24 @@ impl Cost {
 
 pub(crate) fn run(args: &Args) -> Result<()> {
     let (mut small, mut large) = (filled(10, 8_000)?, filled(args.elements, 8_000_000)?);
-    let mut rows = Vec::new();
+    let (mut rows, mut slow) = (Vec::new(), Vec::new());
     for line in CHANGES {
         let mut pairs = Vec::new();
         for _ in 0..201 {
             pairs.push([change_time(&mut small, line)?, change_time(&mut large, line)?]);
         }
         let [small, large] = [0, 1].map(|i| median(pairs.iter().map(|pair| pair[i])));
+        slow.extend((large > MOST_RATIO * small).then_some(line));
         rows.push(vec![line.to_owned(), thousands(small), thousands(large), format!("{:.2}", large / small)]);
     }
     println!("{}", table(&["change of a string", "8 KB: ns", "8 MB: ns", "ratio"], &rows));
 
-    let (examples, mut rows, mut uncounted, mut count) = (examples()?, Vec::new(), Vec::new(), 0);
+    let (examples, mut rows, mut count) = (examples()?, Vec::new(), 0);
     for spec in commands() {
         let (small, large) = (worst(&mut small, spec, &examples)?, worst(&mut large, spec, &examples)?);
         count += 1;
         if small.of_allowed().max(large.of_allowed()) > 1.0 {
-            uncounted.push(spec.name);
+            slow.push(spec.name);
         }
         if args.all || large.time > UNCOUNTED || small.time > UNCOUNTED {
             let micros = |cost: &Cost| thousands(cost.time.as_secs_f64() * 1e6);
@@ -77,10 +81,11 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         }
     }
     print!("{}", table(&["worst example", "type", "small: µs", "large: µs", "units", "ns per unit"], &rows));
-    match uncounted.is_empty() {
-        true => Ok(println!("\nAll {count} commands count their work.")),
-        false => Err(Failure::new(format!("these commands take longer than they count: {}", uncounted.join(", ")))),
+    if !slow.is_empty() {
+        return Err(Failure::new(format!("these commands take too long: {}", slow.join(", "))));
     }
+    println!("\nAll {count} commands count their work.");
+    Ok(())
 }
 
 fn commands() -> impl Iterator<Item = &'static Spec<Cmd>> {

@@ -1,4 +1,5 @@
-//! Hit ratio of a cluster that is full of unused keys, when clients begin to use others. Memory must flow to their shards.
+//! Hit ratio of a cluster that is full of unused keys, when clients begin to use others. Memory must flow to their
+//! shards.
 //!
 //! Each access reads a key, and writes it if it is absent. Redis gets as much memory as Crema has for data.
 

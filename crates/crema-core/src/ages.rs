@@ -1,4 +1,5 @@
-//! How long the next victims of a shard have waited. Memory flows from shards with old victims to those with young ones.
+//! How long the next victims of a shard have waited. Memory flows from shards with old victims to those with young
+//! ones.
 //!
 //! All policies count as one queue. A key enters it when it is created, and again when a search spares it.
 

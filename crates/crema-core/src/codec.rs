@@ -237,7 +237,7 @@ impl EntryBuilder {
     }
 }
 
-/// An entry that opens a session and replaces the gateway's earlier one. Returns `Reply::Int(session id)`.
+/// An entry that opens a session, see [`crate::session::Sessions::open`]. Returns `Reply::Int(session id)`.
 pub fn encode_open_session(stamp: LogTime, gateway: Incarnation) -> Bytes {
     let mut out = entry_head(stamp, 0, KIND_OPEN_SESSION);
     put(&mut out, &gateway);

@@ -22,7 +22,7 @@ pub const SESSION_WINDOW: usize = 1024;
 /// A session that keeps so many bytes of replies executes no further write, until its gateway has confirmed some.
 pub const SESSION_KEPT_BYTES: usize = 1024 * 1024;
 /// An idle session may keep so many bytes of replies. Before cluster version 8, no session keeps more.
-pub const SESSION_REPLY_BYTES: usize = 64 * 1024;
+pub const IDLE_SESSION_BYTES: usize = 64 * 1024;
 /// The replies of a session expire when it was not used for so long. That is longer than any deadline of a request.
 pub const SESSION_REPLY_MS: u64 = 11 * 60 * 1000;
 /// Most work of a request, in units of about 16 ns: a little more than a tenth of a second.

@@ -1,7 +1,7 @@
 //! Planted faults. The simulator must find each within a stated number of seeds (`tests/README.md`).
 //!
 //! They exist only with the feature `mutants`, which only the test package enables. Without it, [`planted`] is always
-//! `false`.
+//! `false`. The feature also lets the simulator lower the limits of a request.
 
 use crate::limits::RequestLimits;
 

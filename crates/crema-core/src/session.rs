@@ -2,7 +2,8 @@
 //!
 //! ```text
 //!   tag --no such session--> NoSession      seq <= low, or executed and its reply dropped --> Unknown
-//!       --reply kept--> that reply          seq follows the last executed one, or all between are <= low --> execute
+//!       --reply kept--> that reply          seq follows the last executed one, or all between are <= low --> execute,
+//!                                           or Full while the session keeps too many replies
 //!       --otherwise--> Gap: an earlier write has not arrived yet
 //! ```
 //!
@@ -11,7 +12,7 @@
 
 use crate::ids::{Incarnation, LogIndex, Seq, SessionId};
 use crate::limits::{
-    MAX_REPLY_BYTES, MAX_SESSIONS, SESSION_KEPT_BYTES, SESSION_REPLY_BYTES, SESSION_REPLY_MS, SESSION_WINDOW,
+    IDLE_SESSION_BYTES, MAX_REPLY_BYTES, MAX_SESSIONS, SESSION_KEPT_BYTES, SESSION_REPLY_MS, SESSION_WINDOW,
 };
 use crate::mutant::{Mutant, planted, request_limits};
 use crate::reply::{Outcome, Reply, decode_outcome, encode_outcome};
@@ -138,7 +139,7 @@ impl Sessions {
 
     /// An entry after this time frees the large replies of a gateway that has died.
     pub(crate) fn next_expiry(&self) -> Option<LogTime> {
-        let large = self.by_id.values().filter(|s| s.bytes > SESSION_REPLY_BYTES);
+        let large = self.by_id.values().filter(|s| s.bytes > IDLE_SESSION_BYTES);
         large.map(|s| LogTime(s.used_at.0 + SESSION_REPLY_MS + SWEEP_MS)).min()
     }
 
@@ -223,7 +224,7 @@ impl Sessions {
     pub fn executed(&mut self, tag: SessionTag, slot: Option<Slot>, reply: &Reply) {
         let Some(s) = self.by_id.get_mut(&tag.session) else { return };
         s.last = tag.seq.0;
-        let most = SESSION_REPLY_BYTES.min(request_limits().session_bytes);
+        let most = IDLE_SESSION_BYTES.min(request_limits().session_bytes);
         // Without its reply, `last` still records the execution.
         if self.keeps_all || s.bytes + reply.size() <= most && s.kept.len() < SESSION_WINDOW {
             s.keep(tag.seq.0, slot, reply.clone());
@@ -300,7 +301,7 @@ impl Sessions {
             return None;
         }
         let mut s = Session::new(gateway, low, last, used);
-        (0..count).try_for_each(|_| s.restore_reply(&mut bytes, SESSION_REPLY_BYTES))?;
+        (0..count).try_for_each(|_| s.restore_reply(&mut bytes, IDLE_SESSION_BYTES))?;
         if !bytes.is_empty() {
             return None;
         }
@@ -407,12 +408,12 @@ mod tests {
     fn a_write_with_a_large_reply_is_executed_but_its_reply_is_dropped() {
         let mut r = Rig::new();
         assert_eq!(r.judge(1, 0), Verdict::Execute);
-        let large = Reply::Bulk(Bytes::from(vec![0; SESSION_REPLY_BYTES]));
+        let large = Reply::Bulk(Bytes::from(vec![0; IDLE_SESSION_BYTES]));
         r.s.executed(tag(r.id, 1, 0), None, &large);
         assert_eq!(r.judge(1, 0), Verdict::Unknown, "never executed again");
         r.execute(2, 0);
         assert_eq!(r.judge(2, 0), Verdict::Again(Reply::Int(2)), "a small one still fits");
-        let half = Reply::Bulk(Bytes::from(vec![0; SESSION_REPLY_BYTES / 2]));
+        let half = Reply::Bulk(Bytes::from(vec![0; IDLE_SESSION_BYTES / 2]));
         for seq in 3..=4 {
             assert_eq!(r.judge(seq, 0), Verdict::Execute);
             r.s.executed(tag(r.id, seq, 0), None, &half);

@@ -267,10 +267,10 @@ fn a_retried_write_is_executed_once_and_in_order() {
 }
 
 #[test]
-fn answers_too_large_to_keep_are_unknown_not_repeated() {
+fn before_version_8_answers_too_large_to_keep_are_unknown_not_repeated() {
     let mut s = Shard::new(ALL);
     let id = s.open(9);
-    let big = vec![b'x'; limits::SESSION_REPLY_BYTES];
+    let big = vec![b'x'; limits::IDLE_SESSION_BYTES];
     let value =
         Op::Set(Set { key: key("k"), value: &big, cond: SetCond::Always, expire: SetExpire::Clear, get: false });
     assert_eq!(s.send(id, 1, 0, &[value]), Outcome::Reply(Reply::Ok));

@@ -2,8 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The code of a value's type. Operations name the type that they expect ([`crate::value::Value::text`]), so they refuse all others,
-/// also future ones.
+/// The code of a value's type. Operations name the type that they expect ([`crate::value::Value::text`]), so they
+/// refuse all others, also future ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ValueType(u8);
 

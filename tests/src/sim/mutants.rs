@@ -29,7 +29,7 @@ const fn hunt(mutant: Mutant, name: &'static str, within: u64) -> Hunt {
     Hunt { mutant, name, within, faults: "all", always: false, reads: None, load: Load::Strings }
 }
 
-/// The limits are several times the observed numbers.
+/// The bounds are several times the observed numbers.
 pub const HUNTS: [Hunt; 39] = [
     hunt(Mutant::AckBeforeApply, "ack-before-apply", 20),
     Hunt {

@@ -198,7 +198,8 @@ fn text_of(entry: Option<Entry<'_>>) -> Result<Text<'_>, OpError> {
     Ok(string::text_of(entry)?.unwrap_or_default())
 }
 
-/// Changes up to 64 bits. `change` gets the old ones, and returns the new ones and the reply. The value grows with zeros.
+/// Changes up to 64 bits. `change` gets the old ones, and returns the new ones and the reply. The value grows with
+/// zeros.
 fn change(
     state: &mut State<'_>,
     key: KeyRef<'_>,

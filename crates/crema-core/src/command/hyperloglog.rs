@@ -113,8 +113,7 @@ impl Registers {
     }
 
     fn encode(&self) -> Vec<u8> {
-        let mut out = Vec::with_capacity(DENSE_BYTES);
-        out.resize(DENSE_BYTES, 0);
+        let mut out = vec![0; DENSE_BYTES];
         write_head(&mut out);
         self.0.iter().enumerate().for_each(|(i, register)| set_dense_register(&mut out[HEAD_BYTES..], i, *register));
         out

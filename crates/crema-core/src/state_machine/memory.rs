@@ -86,8 +86,8 @@ impl StateMachine {
         self.used() - freed
     }
 
-    /// Estimates how much more memory a request needs than one that sets strings and has the same size. The leader makes
-    /// this room first. The results of commands such as SUNIONSTORE are not known, and do not count.
+    /// Estimates how much more memory a request needs than one that sets strings and has the same size. The leader
+    /// makes this room first. The results of commands such as SUNIONSTORE are not known, and do not count.
     pub fn extra_growth(&self, ops: OpsRef<'_>) -> u64 {
         let growth = |op: Op<'_>| match op {
             Op::WriteCollections(write) => write.extra_growth(),
@@ -99,7 +99,7 @@ impl StateMachine {
     }
 
     /// The least memory for the writes at offsets and the copies of a request. They can need far more than their size.
-    pub(super) fn growth_in_place(&self, ops: Ops<'_>) -> u64 {
+    pub(super) fn least_growth(&self, ops: Ops<'_>) -> u64 {
         let mut by_key: BTreeMap<(u8, &[u8]), u64> = BTreeMap::new();
         let len = |entry: Option<Entry<'_>>| entry.and_then(|entry| entry.value.text().ok()).unwrap_or_default().len();
         for op in ops.iter() {
@@ -130,8 +130,8 @@ impl StateMachine {
         self.removed
     }
 
-    /// Finds records that have expired, or have expired fields, by `estimate`, the leader's log time, for [`crate::encode_remove`]. Until that
-    /// entry is applied, the next call may find them again.
+    /// Finds records that have expired, or have expired fields, by `estimate`, the leader's log time, for
+    /// [`crate::encode_remove`]. Until that entry is applied, the next call may find them again.
     ///
     /// Each call continues after the last one and looks at about ten thousand records. There may be more while
     /// [`StateMachine::next_expiry_hint`] is before `estimate`.

@@ -134,7 +134,8 @@ impl StateMachine {
         let (last_token, catalog) = (self.extras.last_token, self.extras.catalog.clone());
         self.table.begin();
         self.extras.held_notices = Some(Vec::new());
-        // The request continues beyond the limit. So the leader learns all that it needs, before it evicts anything.
+        // The request continues beyond the limit. So the leader learns what it needs, before it evicts anything.
+        // Beyond `TRIAL_BYTES`, it learns a lower bound.
         let (limits, most) = (self.limits, self.most_used());
         let trial = limits.raised_to(self.used().saturating_add(self.headroom().min(TRIAL_BYTES)));
         self.limits = trial;
@@ -150,7 +151,7 @@ impl StateMachine {
             self.table.roll_back();
             (self.extras.last_token, self.extras.catalog) = (last_token, catalog);
             if budget.peak > trial.most() {
-                budget.peak = budget.peak.max(self.used().saturating_add(self.growth_in_place(ops)));
+                budget.peak = budget.peak.max(self.used().saturating_add(self.least_growth(ops)));
             }
         }
         result.unwrap_or_else(|error| error)

@@ -25,7 +25,9 @@ const CALM_CHECKS: u32 = 5;
 /// Freed memory leaves the process slowly. A small excess must also last for so many checks, before it counts.
 const CHECKS_BETWEEN_CUTS: u32 = 3;
 /// Bounds the eviction when resident memory does not shrink.
-pub(crate) const LEAST_SHARE: u8 = WHOLE_SHARE / 4;
+const LEAST_SHARE: u8 = WHOLE_SHARE / 4;
+/// The overhead of a small node hardly depends on its data. So it keeps this much of its limit, or half of it.
+const KEPT_BYTES: u64 = 64 << 20;
 
 #[doc(hidden)]
 #[derive(Debug)]
@@ -60,7 +62,7 @@ impl Pressure {
         if self.above >= CHECKS_BETWEEN_CUTS || resident > goal + self.limit / 16 {
             if self.since_cut >= CHECKS_BETWEEN_CUTS || resident > self.at_cut + part {
                 let over = (resident - goal).div_ceil(part).clamp(1, u64::from(WHOLE_SHARE / 8)) as u8;
-                self.share = self.share.saturating_sub(over).max(LEAST_SHARE);
+                self.share = self.share.saturating_sub(over).max(self.least_share());
                 (self.since_cut, self.at_cut) = (0, resident);
             }
         } else if self.calm >= CALM_CHECKS {
@@ -74,6 +76,10 @@ impl Pressure {
     /// Bytes that data has given up. They are not for clients, or data would never get them back.
     pub(crate) fn given_up(&self) -> u64 {
         u64::from(WHOLE_SHARE - self.share) * self.part()
+    }
+
+    pub(crate) fn least_share(&self) -> u8 {
+        (KEPT_BYTES / self.part()).clamp(LEAST_SHARE.into(), (WHOLE_SHARE / 2).into()) as u8
     }
 
     fn part(&self) -> u64 {
@@ -175,6 +181,12 @@ mod tests {
         let share = steady.share;
         (0..1000).for_each(|_| _ = steady.look(LIMIT + BASE - LIMIT / 32 * 3));
         assert_eq!(steady.share, share);
+    }
+
+    #[test]
+    fn a_small_node_keeps_half_of_its_data() {
+        let mut p = Pressure::new(64 << 20);
+        assert_eq!((0..100).map(|_| p.look(LIMIT)).last(), Some(WHOLE_SHARE / 2));
     }
 
     #[test]

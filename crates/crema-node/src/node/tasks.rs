@@ -209,7 +209,7 @@ pub(crate) async fn follow_resident(driver: Option<DriverHandle>, clients: Arc<C
         clients.set_limit(wanted.max(now - now.saturating_sub(wanted).div_ceil(CLIENT_SHRINK_CHECKS)));
         let Some(driver) = &driver else { continue };
         let share = pressure.look(resident);
-        if share == memory::LEAST_SHARE && sent != share {
+        if share == pressure.least_share() && sent != share {
             tracing::warn!(
                 resident,
                 limit,

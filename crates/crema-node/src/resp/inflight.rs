@@ -231,6 +231,7 @@ impl Many {
             Reply::Array(replies) => replies.iter_mut().for_each(|reply| self.take_messages(reply)),
             Reply::Encoded(reply) => {
                 while let Some(request) = scripts::take_message(reply) {
+                    // Leaders of earlier versions count the messages of each script alone.
                     if self.then.len() < MAX_SCRIPT_MESSAGES {
                         self.then.push((Part::new(ShardId::NODES, false, request), Positions::Some(Vec::new())));
                     }

@@ -312,6 +312,17 @@ async fn commands_in_flight_are_bounded() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn few_writes_that_may_create_large_strings_are_open() {
+    let view = RoutingView { cluster_version: crema_core::version::CLUSTER_VERSION, ..three_shards() };
+    let rig = start(ListenerKind::Proxy, FakeDriver::new(view, Box::new(|_| Verdict::Keep)), |_| {}).await;
+    let mut stream = rig.connect().await;
+    stream.write_all("SETBIT a 60000000 1\r\n".repeat(100).as_bytes()).await.unwrap();
+    until(|| rig.driver.kept() >= 5).await;
+    rig.pings().await;
+    assert_eq!(rig.driver.kept(), 5);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bytes_in_flight_are_bounded() {
     let keep = FakeDriver::new(three_shards(), Box::new(|_| Verdict::Keep));
     let rig = start(ListenerKind::Proxy, keep, |_| {}).await;

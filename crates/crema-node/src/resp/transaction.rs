@@ -321,7 +321,8 @@ pub(crate) fn exec(ctx: &Context<'_>, state: &mut ClientState, out: &mut BytesMu
         positions.insert(0, positions_of(1).start);
     }
     if let [Op::RunScript(script)] = ops[..] {
-        // With two operations, an error of the script is in an array, and a refusal of the whole request is not.
+        // Padding: with two operations, an error of the script is in an array, and a refusal of the whole request is
+        // not.
         ops.push(DbSize { db: script.db }.into());
         positions.extend(positions_of(1));
     }

@@ -131,8 +131,8 @@ fn divide(total: u64, whole: u64, shards: &[Usage]) -> Vec<Budget> {
     shares.into_iter().zip(shards).map(budget).collect()
 }
 
-/// Returns a function from bytes to an age: shards with victims of this age or more can evict so many bytes together. It
-/// is 0 if all shards together cannot.
+/// Returns a function from bytes to an age: shards with victims of this age or more can evict so many bytes together.
+/// It is 0 if all shards together cannot.
 fn old_ages(shards: &[Usage]) -> impl Fn(u64) -> u64 + use<> {
     let mut by_age: Vec<(u64, u64)> = shards.iter().map(|usage| (usage.age_ms, usage.evictable)).collect();
     by_age.sort_unstable_by(|a, b| b.cmp(a));

@@ -6,7 +6,7 @@ use super::{Gateway, Session, Target, Write, WriteState};
 use crate::effect::{ClientResult, Completion, Refusal};
 use crate::input::{ConnId, Token};
 use bytes::Bytes;
-use crema_core::limits::SESSION_REPLY_BYTES;
+use crema_core::limits::IDLE_SESSION_BYTES;
 use crema_core::{MonoTime, NodeId, ShardId};
 use std::time::Duration;
 
@@ -108,7 +108,7 @@ impl Gateway {
     /// Each write confirms the replies before it. An idle flow sends an empty one, so that the replicas can free them.
     fn confirm_large_replies(&mut self, shard: ShardId, now: MonoTime) {
         let flow = &mut self.flows[shard.0 as usize];
-        if flow.window.is_empty() && std::mem::take(&mut flow.unconfirmed_bytes) > SESSION_REPLY_BYTES {
+        if flow.window.is_empty() && std::mem::take(&mut flow.unconfirmed_bytes) > IDLE_SESSION_BYTES {
             let (ops, deadline) = (empty_write(), now.after(4 * STALL));
             flow.window.push_back(Write { conn: CONFIRMS, token: Token(0), ops, deadline, state: WriteState::Waiting });
             self.in_flight += 1;

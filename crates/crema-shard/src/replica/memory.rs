@@ -159,7 +159,7 @@ impl Replica {
     }
 
     /// The memory for a new write: what `apply` has reported, or else an estimate. It is 0 if the shard may not get so
-    /// much, because a refused write must evict nothing.
+    /// much, so that no key is evicted for a write that cannot fit.
     pub(super) fn room_for(&mut self, tag: SessionTag, ops: &[u8]) -> u64 {
         let (Machine::Data(machine), Ok(parsed)) = (&self.machine, OpsRef::trusted(ops)) else { return 0 };
         let budget = self.memory.budget();

@@ -3,7 +3,7 @@
 use super::{Command, Outcome};
 use crate::sim::limits::Limits;
 use crate::sim::world::MS;
-use crema_core::limits::SESSION_REPLY_BYTES;
+use crema_core::limits::IDLE_SESSION_BYTES;
 use crema_shard::sim::rng::Rng;
 
 /// For BRPOP, BLMOVE and BZPOPMIN.
@@ -79,7 +79,7 @@ impl Jobs {
         let of_memory = Some(limits.memory.max_memory as usize / 16).filter(|bytes| *bytes > 0).unwrap_or(usize::MAX);
         Jobs {
             all: Vec::new(),
-            large: SESSION_REPLY_BYTES.min(limits.requests.reply_bytes / 2).min(of_memory),
+            large: IDLE_SESSION_BYTES.min(limits.requests.reply_bytes / 2).min(of_memory),
             pulled_unseen: 0,
         }
     }

@@ -1,4 +1,5 @@
-//! Clients that act like applications: job queues, sets, accounts with a stream, and a cache. Each has one open request.
+//! Clients that act like applications: job queues, sets, accounts with a stream, and a cache. Each has one open
+//! request.
 
 mod accounts;
 mod cache;

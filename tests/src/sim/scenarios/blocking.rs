@@ -36,10 +36,15 @@ fn a_paused_node_does_not_deliver_a_job_that_went_back_and_its_client_waits_agai
 
 #[test]
 fn a_large_reply_arrives_after_its_first_answer_was_lost() {
-    let mut s = Scenario::new();
+    // Before cluster version 8, the session drops the reply.
+    [7, crema_core::version::CLUSTER_VERSION].into_iter().for_each(lose_a_large_reply);
+}
+
+fn lose_a_large_reply(knows_version: u32) {
+    let mut s = Scenario::with_options(Options { knows_version, ..Options::default() }, |_| {});
     let leader = s.leader();
     let [gateway, _] = s.others(leader);
-    let job = "x".repeat(crema_core::limits::SESSION_REPLY_BYTES);
+    let job = "x".repeat(crema_core::limits::IDLE_SESSION_BYTES);
     s.command(gateway, &format!("lpush q {job} next"));
     s.world.cut_one_way(leader, gateway);
     let asked = s.command(gateway, "brpop q 0");

@@ -237,7 +237,7 @@ fn a_late_copy_of_the_request_for_a_session_drops_no_reply() {
 }
 
 #[test]
-fn an_element_of_an_earlier_version_goes_back_although_it_exceeds_the_limit() {
+fn only_clients_are_refused_an_element_that_exceeds_the_limit() {
     let words = OwnedArgs::new([&b"lpush"[..], b"q", &vec![b'j'; MAX_VALUE_BYTES + 1]]);
     assert!(parse_any(words.args(), Caller::default()).is_err_and(|refused| refused.is_limit()));
     assert!(crate::command::parse_stored(words.args(), 1).is_ok());

@@ -1,7 +1,7 @@
 //! Takes the commands of a client that does not read its replies yet.
 //!
-//! Libraries such as redis-py write a whole pipeline before they read. If the connection stopped reading when its output
-//! is full, each side would wait for the other.
+//! Libraries such as redis-py write a whole pipeline before they read. If the connection stopped reading when its
+//! output is full, each side would wait for the other.
 
 use super::{Connection, HOLD_CHECK, MAX_READ, Phase};
 use bytes::BytesMut;
