@@ -72,6 +72,7 @@ fn writes(prefix: &str) -> Vec<String> {
         format!("INCRBY {prefix}:counter -1000000"),
         format!("INCRBYFLOAT {prefix}:float 1.5"),
         format!("SET {prefix}:long {}", "long".repeat(500)),
+        format!("SETRANGE {prefix}:paged 17000 end"),
         format!("SET {prefix}:expired value PX 1"),
         format!("SET {prefix}:expiring value EXAT {EXPIRY}"),
         format!("RPUSH {prefix}:list first {} last", "long".repeat(600)),
@@ -86,6 +87,7 @@ fn writes(prefix: &str) -> Vec<String> {
 /// Commands that read them. They also check the expiry, and change nothing if it is right.
 fn reads(prefix: &str) -> Vec<String> {
     let read = |write: String| match write.split(' ').collect::<Vec<_>>()[..] {
+        ["SETRANGE", key, at, ..] => format!("GETRANGE {key} {at} -1"),
         ["RPUSH", key, ..] => format!("LINDEX {key} 2"),
         ["HSET", key, ..] => format!("HGET {key} b"),
         ["SADD", key, ..] => format!("SISMEMBER {key} b"),

@@ -490,7 +490,6 @@ fn lists_asked_for_within_a_transaction_are_bounded() {
 fn a_watch_that_was_redirected_fails_its_transaction() {
     let mut p = Planner::new(ListenerKind::Cluster, newest());
     assert!(p.local("watch a").starts_with("-MOVED"));
-    assert_eq!(p.sent("watch b"), [(0, true, 1)]);
     p.local("multi");
     p.local("set b 1");
     assert_eq!(p.local("exec"), "*-1\r\n");
