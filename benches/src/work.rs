@@ -127,10 +127,10 @@ fn filled(elements: u32, bytes: usize) -> Result<Machine> {
     Ok(machine)
 }
 
-/// In nanoseconds, on a string that shares nothing with another key.
+/// In nanoseconds, on pages that are not shared with another key.
 fn change_time(machine: &mut Machine, line: &str) -> Result<f64> {
     machine.run_all(
-        ["del k other", "copy model-string k", "setbit k 7 0", "setbit k 40000 0", "append k x"]
+        ["del k other", "copy model-string k", "setrange k 1 y", "setrange k 5001 y", "append k x"]
             .map(str::to_owned)
             .into_iter(),
     )?;

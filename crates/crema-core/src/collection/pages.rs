@@ -122,15 +122,20 @@ pub(crate) fn of(bytes: &[u8]) -> Tree {
 /// Overwrites the bytes from `at` on, after zeros if the string is shorter.
 pub(crate) fn write(pages: &mut Tree, at: usize, bytes: &[u8]) {
     let (old_len, end) = (len(pages), at + bytes.len());
-    let mut page = Vec::with_capacity(PAGE_BYTES);
+    let mut page = Vec::new();
     for number in at.min(old_len) / PAGE_BYTES..end.div_ceil(PAGE_BYTES) {
         let start = number * PAGE_BYTES;
+        let (from, to) = (at.max(start), end.min(start + PAGE_BYTES));
+        if from < to && to <= old_len {
+            pages.overwrite(number, from - start, &bytes[from - at..to - at]);
+            continue;
+        }
         let old = pages.iter_from(number).next();
         let exists = old.is_some();
         page.clear();
+        page.reserve(PAGE_BYTES);
         page.extend_from_slice(old.unwrap_or_default().value);
         page.resize(PAGE_BYTES.min(old_len.max(end) - start), 0);
-        let (from, to) = (at.max(start), end.min(start + PAGE_BYTES));
         if from < to {
             page[from - start..to - start].copy_from_slice(&bytes[from - at..to - at]);
         }

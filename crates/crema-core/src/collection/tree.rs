@@ -193,6 +193,30 @@ impl Tree {
         }
     }
 
+    /// Changes bytes within the value of the item at `rank`, without copying the item.
+    pub(super) fn overwrite(&mut self, rank: usize, at: usize, bytes: &[u8]) {
+        let (before, after) = match &mut self.node {
+            Node::Inner(children) => {
+                let children = Arc::make_mut(children);
+                let (index, first) = child_at(children, self.totals.len, rank);
+                let before = children[index].totals;
+                children[index].overwrite(rank - first, at, bytes);
+                (before, children[index].totals)
+            }
+            Node::Leaf(run) => {
+                let run = Arc::make_mut(run);
+                let span = item::span(run, self.totals.len, rank..rank + 1);
+                let encoded = &mut run[span];
+                let old = Run(encoded).next().unwrap_or_default();
+                let (before, start) = (Totals::of_item(old), encoded.len() - old.value.len() + at);
+                encoded[start..start + bytes.len()].copy_from_slice(bytes);
+                (before, Totals::of_run(encoded))
+            }
+            Node::Lent => return,
+        };
+        self.totals = self.totals - before + after;
+    }
+
     /// Returns the new trees that follow this one, if it has split.
     fn put_below(&mut self, old: Range<usize>, item: Item<'_>) -> Vec<Tree> {
         let Node::Inner(children) = &mut self.node else { return self.put_in_leaf(old, item) };
