@@ -87,7 +87,12 @@ pub const HUNTS: [Hunt; 39] = [
     Hunt { load: Load::Collections, ..hunt(Mutant::TimeoutLosesJob, "timeout-loses-job", 40) },
     Hunt { load: Load::All, ..hunt(Mutant::HalfATransaction, "half-a-transaction", 40) },
     Hunt { load: Load::All, ..hunt(Mutant::DroppedReply, "dropped-reply", 40) },
-    Hunt { load: Load::All, ..hunt(Mutant::BlindEviction, "blind-eviction", 200) },
+    Hunt {
+        load: Load::Collections,
+        faults: "delay,lag,slowdisk",
+        always: true,
+        ..hunt(Mutant::BlindEviction, "blind-eviction", 600)
+    },
 ];
 
 /// Its command-line name.

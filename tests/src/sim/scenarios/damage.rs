@@ -121,6 +121,15 @@ fn a_follower_sends_its_state_to_replicas_with_newer_logs() {
     assert!(tested >= 3, "{tested} of 8 seeds");
 }
 
+/// Random faults rarely damage the same shard on two nodes.
+#[test]
+fn that_scenario_finds_the_mutant_states_from_leaders() {
+    crema_core::mutant::plant(Some(crema_core::mutant::Mutant::StatesFromLeaders));
+    let result = std::panic::catch_unwind(a_follower_sends_its_state_to_replicas_with_newer_logs);
+    crema_core::mutant::plant(None);
+    assert!(result.is_err());
+}
+
 #[test]
 fn a_damaged_log_entry_replaces_only_its_own_replica() {
     let mut s = with_checkpoints(2);
