@@ -724,13 +724,14 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// All other nodes need their memory, or enough of them while replicas move.
+    /// All other nodes need their memory. While replicas move, the members decide: a node can count as whole although
+    /// it has lost a replica that is leaving, and still has a vote.
     fn may_lose(&self, node: NodeId) -> bool {
         let others = || self.world.ids().into_iter().all(|n| n == node || self.world.whole(n));
         self.stopping.is_none()
             && self.world.host(node).is_some()
             && self.world.states_elsewhere(node)
-            && (others() || (self.faults.has(Fault::Voters) && self.world.bears_loss(node)))
+            && if self.faults.has(Fault::Voters) { self.world.bears_loss(node) } else { others() }
     }
 
     /// All logs must be on disk, and at most one may be damaged.

@@ -144,6 +144,8 @@ fn a_flipped_bit_is_harmless_or_found_by_the_next_restart() {
         let before = damaged(&s);
         s.world.kill(node);
         s.world.start(node);
+        // The others may keep their connections to the old process for three seconds.
+        s.run(3_500);
         let ready = |w: &World, n| w.host(n).is_some_and(|h| h.view().not_ready.is_none());
         s.wait(10_000, "all ready", |w| w.ids().into_iter().all(|n| ready(w, n)) && w.leader(SHARD).is_some());
         match damaged(&s) - before {
