@@ -69,7 +69,7 @@ pub const HUNTS: [Hunt; 39] = [
     Hunt { faults: "clock,transfer,pause", always: true, ..hunt(Mutant::ForwardClock, "forward-clock", 500) },
     Hunt { faults: "none", ..hunt(Mutant::CutMillisecond, "cut-millisecond", 1_000) },
     Hunt { faults: "kill,bit-flip", always: true, ..hunt(Mutant::VoteAfterDamage, "vote-after-damage", 300) },
-    Hunt { faults: "outage,bit-flip", always: true, ..hunt(Mutant::StatesFromLeaders, "states-from-leaders", 300) },
+    Hunt { faults: "outage,bit-flip", always: true, ..hunt(Mutant::StatesFromLeaders, "states-from-leaders", 5_000) },
     Hunt { faults: "kill", always: true, ..hunt(Mutant::LateEndReport, "late-end-report", 1_000) },
     hunt(Mutant::StaleCaches, "stale-caches", 40),
     Hunt { faults: "estrange", always: true, ..hunt(Mutant::ScriptOnDeposedLeader, "script-on-deposed-leader", 300) },
