@@ -167,6 +167,12 @@ async function test(browser) {
     await page.locator("#hot-keys").getByText(HOSTILE_KEY).waitFor();
     assert.equal(await page.locator("main img").count(), 0);
   });
+  await check("a script over several shards is listed, as text", async () => {
+    runClient(nodes[0], () => [["EVAL", `return redis.call('mget','a','b')--${HOSTILE_KEY}`, "0"]]);
+    await page.locator("#wide-scripts").getByText(HOSTILE_KEY).waitFor();
+    await shows(page, "#wide-share", /% of all requests/);
+    assert.equal(await page.locator("main img").count(), 0);
+  });
   await check("the keyboard controls the map", async () => {
     await page.getByRole("radio", { name: "Leader" }).press("ArrowRight");
     await shows(page, "#legend", /≤ \S+\/s/);

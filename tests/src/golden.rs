@@ -15,13 +15,16 @@ use crema_core::extras::changes::{Change, ChangeBatch, ChangeKind, Event, EventB
 use crema_core::extras::script_catalog::CatalogChange;
 use crema_core::extras::watches::WatchId;
 use crema_core::log::codec::{EntryBody, encode_remove, encode_serve_waiters};
+use crema_core::log::commit::{Decision, Step};
 use crema_core::log::snapshot::{Restore, SnapshotStep};
+use crema_core::operation::wide::Link as Chained;
+use crema_core::operation::{Effects, copies, script, watch, wide};
 use crema_core::operation::{
     bits::*, change_feed::*, compare::*, dump, dump::*, expiry::*, hyperloglog::*, inspect::*, keys::*, keyspace::*,
     lock::*, number::*, rename::*, string::*,
 };
-use crema_core::operation::{script, watch};
 use crema_core::reply::{decode_outcome, encode_outcome};
+use crema_core::script_job::{Held, Reserve};
 use crema_core::*;
 use crema_shard::cluster::table::{Departed, MetaCommand, Moving, Recreated, Recreation};
 use crema_shard::link::{self, Link, PART_BYTES};
@@ -81,6 +84,7 @@ const POSITION: Position = Position { epoch: Epoch(4), index: LogIndex(300) };
 const TAG: SessionTag = SessionTag { session: SessionId(300), seq: Seq(7), low: Seq(5) };
 const INCARNATION: Incarnation = Incarnation(0x0123_4567_89ab_cdef_0123_4567_89ab_cdef);
 
+const JOB: WideId = WideId { home: SHARD, epoch: Epoch(4), term: Term(5), number: 300 };
 const WATCH: WatchId = WatchId { process: 7, number: 300 };
 
 fn key() -> KeyRef<'static> {
@@ -250,6 +254,10 @@ fn operations() -> Vec<(String, Op<'static>)> {
         Op::PfCount(PfCount { db: 3, keys: list }),
         Op::PfMerge(PfMerge { db: 3, keys: list }),
         Op::Dump(Dump { key }),
+        Op::Version(wide::Version { key }),
+        Op::Export(copies::Export { key, with_value: true }),
+        Op::Import(copies::Import { key, event: Event::CopyTo, reports_expiry: true, record: b"\0\0\x01v\0" }),
+        Op::Require(watch::Require { key, exists: true, value: Some(value) }),
         Op::Restore(dump::Restore { key, payload: b"\0\x01v", expire, replace: true }),
     ]
     .map(|op| (first_word(&op), op))
@@ -305,6 +313,10 @@ fn operations() -> Vec<(String, Op<'static>)> {
     ] {
         add(format!("Expire cond {name}"), Op::Expire(Expire { key, at: ExpireAt::After(1), cond }));
     }
+    for (name, link) in each_variant![Chained::None {}, Chained::Plain { 0: 300 }, Chained::Dependent { 0: 300 }] {
+        let ops = encode_ops(&[Op::Del(Del { key })]).expect("a valid operation").to_vec().leak();
+        add(format!("Wide {name}"), Op::Wide(wide::Wide { home: (name == "None").then_some(Slot(300)), link, ops }));
+    }
     all.extend(collections::operations());
     all
 }
@@ -335,7 +347,22 @@ fn entries() -> Vec<(&'static str, Bytes)> {
         ("Remove expired", encode_remove(at, &[victim], true).expect("a valid victim")),
         ("Evict", encode_evict(at, &[(victim, u64::MAX - 1)], 300).expect("a valid victim")),
         ("SetHeadroom", encode_set_headroom(at, 300)),
+        ("Prepare", Step::Prepare(JOB, Effects(&effects())).encode(at, -300)),
+        ("Decide", decide(at)),
+        ("Finish", Step::Finish(JOB, true).encode(at, -300)),
     ]
+}
+
+/// Of a wide job in one shard.
+fn effects() -> Bytes {
+    // Without the number of operations.
+    encode_ops(&[Op::Del(Del { key: key() })]).expect("a valid operation").slice(1..)
+}
+
+fn decide(at: LogTime) -> Bytes {
+    let replies = vec![(SessionTag { seq: Seq(2), low: Seq(1), ..TAG }, Some(Reply::Int(1))), (TAG, None)];
+    let (participants, broken) = (vec![ShardId(300)], vec![(TAG.session, 300)]);
+    Step::Decide(Decision { job: JOB, participants, broken, effects: Effects(&effects()), replies }).encode(at, -300)
 }
 
 /// For a new kind of entry, also add an example to [`entries`].
@@ -356,6 +383,7 @@ fn entry_again(bytes: &Bytes) -> Result<Vec<u8>, Box<dyn Error>> {
         EntryBody::CheckDigest { index, digest } => encode_check_digest(at, index, digest),
         EntryBody::SetLimits(limits) => encode_set_limits(at, limits),
         EntryBody::UseVersion(version) => encode_use_version(at, version),
+        EntryBody::Commit(step) => step.encode(at, entry.wall_offset),
         EntryBody::SetHeadroom(bytes) => encode_set_headroom(at, bytes),
         EntryBody::Evict { victims, above } => {
             let victims: Option<Vec<_>> = victims.with_digests().map(|(v, digest)| Some((v, digest?))).collect();
@@ -482,6 +510,15 @@ fn encode_envelopes(envelopes: &[Envelope]) -> Vec<u8> {
 
 fn requests() -> impl IntoIterator<Item = (&'static str, Request)> {
     let encoded = |op: Op<'_>| encode_ops(&[op]).expect("a valid operation");
+    let steps = each_variant![
+        WideStep::Turn {},
+        WideStep::EndTurn {},
+        WideStep::Hold { room: 300, for_ms: 600 },
+        WideStep::Execute { at: POSITION, number: 300, ops: encoded(Op::Get(Get { key: key() })) },
+        WideStep::Prepare { at: POSITION, effects: effects() },
+        WideStep::Finish { has_committed: true },
+        WideStep::Ask { participant: SHARD },
+    ];
     each_variant![
         RequestBody::Write { tag: TAG, ops: encoded(Op::Del(Del { key: key() })) },
         RequestBody::Read { ops: encoded(Op::Get(Get { key: key() })), room: 300 },
@@ -489,7 +526,11 @@ fn requests() -> impl IntoIterator<Item = (&'static str, Request)> {
         RequestBody::ReadIndex {},
         RequestBody::Cancel { ids: vec![7, 300] },
         RequestBody::PubSub { request: NodeRequest::CountPatterns.encode() },
+        RequestBody::OpenWideSession {},
+        RequestBody::Wide { 0: Box::new((JOB, WideStep::Turn)) },
     ]
+    .into_iter()
+    .chain(steps.map(|(name, step)| (name, RequestBody::Wide(Box::new((JOB, step))))))
     .map(|(name, body)| (name, Request { shard: SHARD, id: 300, body }))
 }
 
@@ -510,14 +551,36 @@ fn pubsub_requests() -> impl IntoIterator<Item = (String, NodeRequest<'static>)>
     lists.into_iter().chain(others.map(|request| (first_word(&request), request)))
 }
 
-fn answers() -> impl IntoIterator<Item = (&'static str, Answer)> {
+fn answers() -> impl IntoIterator<Item = (String, Answer)> {
+    let held = Held {
+        position: POSITION,
+        range: SlotRange::ALL,
+        stamp: LogTime(300),
+        wall_offset: -300,
+        used: 300,
+        limits: MemoryLimits { max_bytes: 1 << 30, policy: LimitPolicy::Refuse },
+        reserve: Reserve { headroom: 300, ceiling: 1 << 30 },
+    };
+    let reports = each_variant![
+        WideReport::Turn {},
+        WideReport::Held { 0: Box::new(held) },
+        WideReport::Executed { number: 300, result: Bytes::from_static(b"result") },
+        WideReport::Logged {},
+        WideReport::Failed {},
+        WideReport::Outcome { participant: SHARD, has_committed: true },
+    ];
+    let reports = reports.map(|(name, report)| (format!("Wide {name}"), Answer::Wide(Box::new((JOB, report)))));
     each_variant![
         Answer::Outcome { 0: Outcome::Reply(Reply::Bulk(Bytes::from_static(b"value"))) },
         Answer::NotLeader { leader: Some(NodeId(2)), term: Term(300) },
         Answer::Lost {},
         Answer::Busy {},
         Answer::Larger { 0: 9_000_000 },
+        Answer::Wide { 0: Box::new((JOB, WideReport::Turn)) },
     ]
+    .map(|(name, answer)| (text(name), answer))
+    .into_iter()
+    .chain(reports)
 }
 
 /// Frames with the header of a link, and of the urgent channel.
@@ -708,10 +771,12 @@ fn examples() -> Examples {
     );
     // Every event that decodes.
     let event = |code: u8| Some(postcard::take_from_bytes::<Event>(&[code]).ok()?.0);
-    let events = (0..).map_while(event).map(|event| KeyEvent { db: 3, event, key: b"key" }).collect();
+    let events = (0..).map_while(event).map(|event| KeyEvent { db: 3, event, key: b"key" });
+    let (of_wide_jobs, others) = events.partition(|event| event.event as u8 >= Event::Prepared as u8);
+    let events = |changes| EventBatch { next: POSITION, missed: true, changes };
     all.add(
         "events",
-        [("every kind", EventBatch { next: POSITION, missed: true, changes: events })],
+        [("every kind", events(others)), ("of wide jobs", events(of_wide_jobs))],
         EventBatch::encode,
         |bytes| Ok(EventBatch::decode(bytes)?.encode()),
     );
@@ -806,6 +871,14 @@ fn examples() -> Examples {
     with_script.apply(index, &batch(&[(tag, &[load.into(), watch.into()])])).expect("a valid entry");
     let mut with_version = machine();
     with_version.apply(index, &encode_use_version(LogTime(0), LogVersion::for_cluster(7))).expect("a valid entry");
+    let mut with_jobs = machine();
+    let prepare = Step::Prepare(JOB, Effects(&effects())).encode(LogTime(0), -300);
+    for (index, entry) in
+        (304..).zip([encode_use_version(LogTime(0), LogVersion::for_cluster(11)), decide(LogTime(0)), prepare])
+    {
+        with_jobs.apply(LogIndex(index), &entry).expect("a valid entry");
+    }
+    assert!(with_jobs.prepared() == Some(JOB) && with_jobs.has_committed(JOB, ShardId(300)));
     let mut with_replies = machine();
     let entries = [encode_use_version(LogTime(0), LogVersion::for_cluster(8)), encode_set_headroom(LogTime(0), 300)];
     for entry in entries {
@@ -815,6 +888,7 @@ fn examples() -> Examples {
         ("with replies and headroom", with_replies),
         ("with a version", with_version),
         ("chunks", machine()),
+        ("with wide jobs", with_jobs),
         ("with a fencing token", with_token),
         ("with a tracker", with_tracker),
         ("with a script and a watch", with_script),

@@ -32,8 +32,8 @@ struct Access {
 enum Form {
     Alone,
     Transaction,
-    Script,
-    /// It is not atomic.
+    /// It declares so many of its keys.
+    Script(usize),
     Mget,
 }
 
@@ -102,32 +102,40 @@ impl Request {
         let all = self.accesses.iter();
         match self.form {
             Form::Alone | Form::Transaction => all.map(Access::words).collect(),
-            Form::Script => {
-                let head = ["EVAL".to_owned(), SCRIPT.to_owned(), "1".to_owned(), self.accesses[0].key()];
-                vec![head.into_iter().chain(all.map(|access| access.words().join(" "))).collect()]
+            Form::Script(keys) => {
+                let head = ["EVAL".to_owned(), SCRIPT.to_owned(), keys.to_string()].into_iter();
+                let head = head.chain(self.declared().iter().map(Access::key));
+                vec![head.chain(all.map(|access| access.words().join(" "))).collect()]
             }
             Form::Mget => vec![["MGET".to_owned()].into_iter().chain(all.map(Access::key)).collect()],
         }
     }
 
     fn is_write(&self) -> bool {
-        self.form == Form::Script || self.accesses.iter().any(Access::is_write)
+        matches!(self.form, Form::Script(_)) || self.accesses.iter().any(Access::is_write)
     }
 
     fn is_plain(&self) -> bool {
-        self.form != Form::Script && !self.accesses.iter().any(|access| access.is_list && access.is_write())
+        let pushes = self.accesses.iter().any(|access| access.is_list && access.is_write());
+        !matches!(self.form, Form::Script(_)) && !pushes && self.only_shard().is_some()
+    }
+
+    fn declared(&self) -> &[Access] {
+        if let Form::Script(keys) = self.form { &self.accesses[..keys] } else { &self.accesses }
     }
 
     fn only_shard(&self) -> Option<usize> {
-        Some(self.accesses[0].shard).filter(|first| self.accesses.iter().all(|access| access.shard == *first))
+        Some(self.accesses[0].shard).filter(|first| self.declared().iter().all(|access| access.shard == *first))
     }
 
-    /// Whether it is sent only after the result of `earlier`.
+    /// Whether it takes effect after `earlier`, also if it is in another shard.
     fn waits_for(&self, earlier: &Request, is_strict: bool) -> bool {
         let names = |request: &Request| Vec::from_iter(request.commands().into_iter().map(|words| words[0].clone()));
+        let only_reads =
+            |request: &Request| !request.is_write() && (request.form == Form::Mget || request.only_shard().is_some());
         let are_independent = self.is_plain() && earlier.is_plain()
-            || !self.is_write() && !earlier.is_write()
-            || names(self) == names(earlier);
+            || only_reads(self) && only_reads(earlier)
+            || names(self) == names(earlier) && self.only_shard().is_some() && earlier.only_shard().is_some();
         (is_strict || !are_independent) && self.only_shard().is_none_or(|shard| earlier.only_shard() != Some(shard))
     }
 
@@ -165,7 +173,17 @@ impl Pipelines {
     /// The requests that a client sends together. Some clients only read, so that they do not wait for a failed write.
     pub fn draw(&mut self) -> Vec<Request> {
         let writes = *self.rng.pick(&[0, 500, 800]);
-        (0..self.rng.range(1, 6)).map(|_| self.request(writes)).collect()
+        // Long pipelines let a connection widen its requests.
+        let most = *self.rng.pick(&[6, 6, 6, 24]);
+        (0..self.rng.range(1, most)).map(|_| self.request(writes)).collect()
+    }
+
+    /// A read of one string, and its key.
+    pub fn draw_get(&mut self) -> (Request, String) {
+        let shard = self.any_shard();
+        let access = self.access(shard, false, 0);
+        let key = access.key();
+        (Request { form: Form::Alone, accesses: vec![access] }, key)
     }
 
     /// Reads every key, to find lost writes.
@@ -189,22 +207,18 @@ impl Pipelines {
     }
 
     fn request(&mut self, writes: u64) -> Request {
-        let form = match self.rng.below(10) {
-            0 | 1 => Form::Transaction,
-            2 if writes > 0 => Form::Script,
-            3 => Form::Mget,
-            _ => Form::Alone,
+        let count = self.rng.range(2, 3) as usize;
+        let (form, count) = match self.rng.below(10) {
+            0 | 1 => (Form::Transaction, count),
+            2 if writes > 0 => (Form::Script(*self.rng.pick(&[1, count])), count),
+            3 => (Form::Mget, count),
+            _ => (Form::Alone, 1),
         };
-        let (count, shard) = (if form == Form::Alone { 1 } else { self.rng.range(2, 3) }, self.any_shard());
-        let access = |_| match form {
-            Form::Mget => {
-                let shard = self.any_shard();
-                self.access(shard, false, 0)
-            }
-            _ => {
-                let is_list = self.rng.permille(500);
-                self.access(shard, is_list, writes)
-            }
+        let (first, is_wide) = (self.any_shard(), form == Form::Mget || self.rng.permille(600));
+        let access = |_| {
+            let shard = if is_wide { self.any_shard() } else { first };
+            let is_list = form != Form::Mget && self.rng.permille(500);
+            self.access(shard, is_list, if form == Form::Mget { 0 } else { writes })
         };
         Request { form, accesses: (0..count).map(access).collect() }
     }
@@ -225,22 +239,17 @@ impl Pipelines {
 
     /// Takes a pipeline that has reached its node in one piece at the time `call`. Its connection had no open request.
     pub fn record(&mut self, call: u64, pipeline: &[Request], ends: &[End]) {
-        // Each transaction with its request and shard.
-        let mut earlier: Vec<(usize, &Request, usize)> = Vec::new();
+        let first = self.history.len();
         for (at, (request, end)) in pipeline.iter().zip(ends).enumerate() {
-            let (outcome, steps) = self.outcome_of(request, end);
-            self.check_refusal(&pipeline[..=at], &ends[..=at], outcome);
-            let (ret, before) = (end.as_ref().map_or(0, |(ret, _)| *ret), earlier.len());
-            let size = if request.form == Form::Mget { 1 } else { steps.len() };
-            for (steps, accesses) in steps.chunks(size).zip(request.accesses.chunks(size)) {
-                let shard = accesses[0].shard;
-                let is_before = |(_, other, at): &&(usize, &Request, usize)| {
-                    *at == shard || request.waits_for(other, self.is_strict)
-                };
-                let follows = earlier[..before].iter().filter(is_before).map(|(i, ..)| *i).collect();
-                earlier.push((self.history.len(), request, shard));
-                self.history.push(Transaction { steps: steps.to_vec(), call, ret, outcome, follows });
-            }
+            let ((outcome, steps), ret) = (self.outcome_of(request, end), end.as_ref().map_or(0, |(ret, _)| *ret));
+            let is_before = |earlier: &usize| {
+                let earlier = &pipeline[*earlier];
+                request.waits_for(earlier, self.is_strict)
+                    || request.only_shard().is_some() && request.only_shard() == earlier.only_shard()
+            };
+            let follows = (0..at).filter(is_before).map(|earlier| first + earlier).collect();
+            self.history.push(Transaction { steps, call, ret, outcome, follows });
+            self.check_refusal(&pipeline[..=at], &ends[..=at], first);
         }
     }
 
@@ -260,18 +269,27 @@ impl Pipelines {
         (outcome, request.accesses.iter().map(|access| access.step.clone()).collect())
     }
 
-    /// Checks that the last request was refused if it depends on a failed write, and not without one.
-    fn check_refusal(&mut self, pipeline: &[Request], ends: &[End], outcome: Outcome) {
+    /// Checks that the last request was refused if it depends on a failed write, and not without one. The transactions of
+    /// the pipeline begin at `first`.
+    fn check_refusal(&mut self, pipeline: &[Request], ends: &[End], first: usize) {
         let (Some((request, earlier)), Some(end)) = (pipeline.split_last(), ends.last()) else { return };
-        let mut failed = earlier.iter().zip(ends).filter(|(earlier, end)| earlier.is_write() && is_failure(end));
+        let mut failed = (0..earlier.len()).filter(|at| earlier[*at].is_write() && is_failure(&ends[*at]));
         let may_be_refused = request.is_write() && (self.is_strict || !request.is_plain());
-        let wrong = if error_of(end).is_some_and(|text| text.starts_with(AFTER_FAILURE)) {
-            (!may_be_refused || failed.next().is_none()).then_some("was refused without a reason")
-        } else {
-            let must_be_refused =
-                may_be_refused && failed.any(|(earlier, _)| request.waits_for(earlier, self.is_strict));
-            (must_be_refused && outcome == Outcome::Ok).then_some("has run after a failed write")
-        };
+        let Transaction { outcome, ret, .. } = self.history[first + earlier.len()];
+        let mut wrong = None;
+        if error_of(end).is_some_and(|text| text.starts_with(AFTER_FAILURE)) {
+            wrong = (!may_be_refused || failed.next().is_none()).then_some("was refused without a reason");
+        } else if may_be_refused && outcome == Outcome::Ok {
+            for at in failed.filter(|at| request.waits_for(&earlier[*at], self.is_strict)) {
+                let failed = &mut self.history[first + at];
+                match failed.outcome {
+                    Outcome::Fail => wrong = Some("has run after a failed write"),
+                    // Both were sent together, and only the reply was lost. So the write must have taken effect.
+                    _ => (failed.outcome, failed.ret) = (Outcome::Ok, ret),
+                }
+                failed.steps.retain(|step| matches!(step, Step::Append(..)));
+            }
+        }
         let commands = || Vec::from_iter(pipeline.iter().map(Request::commands));
         self.violations.extend(wrong.map(|wrong| format!("the last request {wrong}: {:?} got {ends:?}", commands())));
     }

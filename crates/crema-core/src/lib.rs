@@ -31,6 +31,7 @@ mod tests;
 
 pub use base::{error, glob, ids, key, limits, mutant, slot, time, version, wire};
 pub use error::{CodecError, CorruptEntry, CorruptSnapshot, OpError};
+pub use extras::commits::WideId;
 pub use extras::session::SessionTag;
 pub use extras::trackers::Trackers;
 pub use ids::{

@@ -8,39 +8,41 @@
 //! ```
 //!
 //! A job never changes the state machine. Its entry is only correct as the next one that changes the state.
+//!
+//! A *wide* job has a draft for each shard that it uses, see `wide.rs` and `docs/design/wide-jobs.md`.
+
+mod copies;
+mod draft;
+mod members;
+mod shard_draft;
+mod wide;
+
+pub use draft::Draft;
+pub use members::{Answer, Held, OnlyHome, Opened, Question, Shards};
+pub use shard_draft::{Base, Executed, ShardDraft};
+pub(crate) use wide::WideStart;
+pub use wide::{Share, WideResult, WideScript};
 
 use crate::error::OpError;
-use crate::extras::Extras;
-use crate::extras::changes::Position;
-use crate::extras::script_catalog::{Catalog, CatalogChange, Sha};
 use crate::extras::session::SessionTag;
-use crate::limits::{
-    MAX_KEY_BYTES, MAX_REPLY_BYTES, MAX_REQUEST_BYTES, MAX_VALUE_BYTES, MemoryLimits, TARGET_ENTRY_BYTES,
-};
+use crate::limits::{MAX_KEY_BYTES, MAX_REPLY_BYTES, MAX_REQUEST_BYTES, MAX_VALUE_BYTES, TARGET_ENTRY_BYTES};
 use crate::log::codec::{EntryBuilder, OpsRef};
-use crate::mutant::{Mutant, planted};
 use crate::operation::Op;
-use crate::operation::expiry::EntryTime;
-use crate::operation::script::{ChangeCatalog, Refuse, RunScript, ScriptEffects};
-use crate::operation::state::{Budget, State};
+use crate::operation::script::{Refuse, RunScript, ScriptEffects};
+use crate::operation::state::Budget;
+use crate::operation::wide::Wide;
 use crate::operation::work::Work;
 use crate::reply::Reply;
 use crate::slot::{Slot, SlotRange};
-use crate::store::{Overlay, Reader, SCAN_BYTES, Table, Writer};
-use crate::time::WallTime;
+use crate::store::SCAN_BYTES;
 use crate::wire::put_varint;
 use bytes::{Bytes, BytesMut};
+use draft::Reach;
 use serde::{Deserialize, Serialize};
-use std::cell::{Ref, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering::Relaxed};
 
-/// [`Work`] limits both the time that replicas need to apply writes, and the memory of the draft. Each write counts at
-/// least this.
-const WRITE_WORK: usize = 16;
-/// Keeping so many bytes in the draft counts as one unit.
-const HELD_BYTES_PER_WORK: u64 = 8;
 /// A job starts no further script after this work.
 const TARGET_WORK: usize = Work::MAX / 16;
 
@@ -51,6 +53,16 @@ pub trait Engine {
     /// # Errors
     /// The script did not finish. Its request changes nothing.
     fn run(&mut self, script: RunScript<'_>, draft: &Rc<Draft>, reply: &mut BytesMut) -> Result<(), OpError>;
+}
+
+/// An engine that refuses each script.
+#[derive(Clone, Copy, Debug)]
+pub struct WithoutScripts;
+
+impl Engine for WithoutScripts {
+    fn run(&mut self, _: RunScript<'_>, _: &Rc<Draft>, _: &mut BytesMut) -> Result<(), OpError> {
+        Err(OpError::EngineFailed)
+    }
 }
 
 /// Why a job should end early. A later variant overrides an earlier one.
@@ -104,12 +116,12 @@ pub struct JobRequest {
 
 impl JobRequest {
     fn runs_script(&self) -> bool {
-        self.refusal.is_none() && OpsRef::trusted(&self.ops).is_ok_and(|ops| ops.has_script())
+        self.refusal.is_none() && OpsRef::trusted(Wide::inner(&self.ops)).is_ok_and(|ops| ops.has_script())
     }
 }
 
 /// Memory beyond the shard's limit, in bytes.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reserve {
     /// What the leader can get for one request. A request that needs no more waits for it.
     pub headroom: u64,
@@ -118,21 +130,17 @@ pub struct Reserve {
 }
 
 /// Requests, and the state to execute them on.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Job {
     pub(crate) requests: Vec<JobRequest>,
-    pub(crate) table: Arc<Table>,
-    /// Only what [`Extras::for_draft`] keeps.
-    pub(crate) extras: Extras,
-    pub(crate) time: EntryTime,
-    pub(crate) limits: MemoryLimits,
+    pub(crate) base: Base,
     pub(crate) reserve: Reserve,
-    pub(crate) position: Position,
     pub(crate) stop: StopSignal,
+    pub(crate) wide: Option<Box<WideStart>>,
 }
 
 /// What a job has done.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobResult {
     /// The payload of a log entry.
     pub entry: Bytes,
@@ -142,6 +150,10 @@ pub struct JobResult {
     pub grows_bytes: u64,
     /// If not 0, the next request needs this much memory, and the shard has less.
     pub needs_bytes: u64,
+    /// Whether the next request has reached another shard. A wide job must repeat it.
+    pub needs_other_shards: bool,
+    /// Of a wide job.
+    pub wide: Option<Box<WideResult>>,
 }
 
 /// Why a request with scripts has no effects.
@@ -149,6 +161,7 @@ enum Unfinished {
     /// With this error as its reply.
     Failed(Reply),
     NeedsBytes(u64),
+    NeedsOtherShards,
 }
 
 impl From<OpError> for Unfinished {
@@ -168,65 +181,71 @@ impl Job {
         self.requests.iter().any(JobRequest::runs_script)
     }
 
-    /// Executes the requests. This takes as long as their scripts do.
-    pub fn run(self, engine: &mut dyn Engine) -> JobResult {
-        let Job { requests, table, extras, time, limits, reserve, position, stop } = self;
-        let state = DraftState {
-            overlay: Overlay::new(table),
-            extras,
-            writes: Vec::new(),
-            work: 0,
-            max_work: 0,
-            random_calls: 0,
-            messages: 0,
-            may_overdraw: false,
-        };
-        let draft = Rc::new(Draft { state: state.into(), time, limits, position, stop, exceeded: RefCell::new(None) });
-        let mut runner = Runner { engine, draft: &draft, reserve, block: Vec::new(), reply: BytesMut::new() };
-        let mut entry = EntryBuilder::new(time.log_time, time.wall_offset);
-        let (used, mut grows_bytes, mut needs_bytes) = (draft.used(), 0, 0);
-        let last_script = requests.iter().rposition(JobRequest::runs_script).unwrap_or(0);
-        // Whether the draft is what `apply` will have at this point.
-        let mut exact = true;
-        for (i, request) in requests.iter().enumerate() {
-            let Ok(ops) = OpsRef::trusted(&request.ops) else { break };
-            if entry.size() >= TARGET_ENTRY_BYTES {
+    /// Executes the requests. This takes as long as their scripts do. Only a wide job asks `shards`.
+    pub fn run(self, engine: &mut dyn Engine, shards: Rc<dyn Shards>) -> JobResult {
+        let Job { requests, base, reserve, stop, wide } = self;
+        let draft = Rc::new(Draft::new(base, reserve, stop, shards));
+        match wide {
+            Some(start) => wide::run(*start, &requests, engine, &draft),
+            None => run_in_one_shard(&requests, engine, &draft, reserve),
+        }
+    }
+}
+
+fn run_in_one_shard(
+    requests: &[JobRequest],
+    engine: &mut dyn Engine,
+    draft: &Rc<Draft>,
+    reserve: Reserve,
+) -> JobResult {
+    let mut runner = Runner { engine, draft, reserve, block: Vec::new(), reply: BytesMut::new() };
+    let (time, range, used) = (draft.time(), draft.home().range(), draft.home().used());
+    let (mut entry, mut result) = (EntryBuilder::new(time.log_time, time.wall_offset), JobResult::default());
+    let last_script = requests.iter().rposition(JobRequest::runs_script).unwrap_or(0);
+    // Whether the draft is what `apply` will have at this point.
+    let mut exact = true;
+    for (i, request) in requests.iter().enumerate() {
+        let Ok(ops) = OpsRef::trusted(Wide::inner(&request.ops)) else { break };
+        if entry.size() >= TARGET_ENTRY_BYTES {
+            break;
+        }
+        if let Some(error) = request.refusal.or_else(|| draft.home().lacks_slots_of(&request.ops)) {
+            entry.push(request.tag, &refusal(range, &Reply::Error(error)));
+            continue;
+        }
+        // `StateMachine::job` has checked the watch of the first request.
+        exact &= i == 0 || ops.condition().is_none();
+        // `apply` serves waiters after each request, but the draft does not.
+        exact &= i == 0 || !draft.home().has_ready_keys();
+        let is_wide = Wide::of_request(&request.ops).is_some();
+        if !ops.has_script() && !is_wide {
+            exact = exact && i < last_script && draft.replay(ops);
+            entry.push(request.tag, &request.ops);
+            continue;
+        }
+        if !exact || i > 0 && draft.has_done_enough() {
+            break;
+        }
+        match runner.run(ops, if is_wide { Reach::UntilOtherShard } else { Reach::Home }) {
+            Ok(()) => {
+                entry.push(request.tag, &runner.block);
+                result.grows_bytes = draft.home().used().saturating_sub(used);
+            }
+            Err(Unfinished::NeedsBytes(bytes)) => {
+                result.needs_bytes = bytes;
                 break;
             }
-            let foreign = || !ops.iter().all(|op| op.belongs_to(draft.state.borrow().overlay.base()));
-            if let Some(error) = request.refusal.or_else(|| foreign().then(|| draft.wrong_slot())) {
-                entry.push(request.tag, &refusal(draft.range(), &Reply::Error(error)));
-                continue;
-            }
-            // `StateMachine::job` has checked the watch of the first request.
-            exact &= i == 0 || ops.condition().is_none();
-            // `apply` serves waiters after each request, but the draft does not.
-            exact &= i == 0 || !draft.state.borrow().extras.waiters.has_ready_keys();
-            if !ops.has_script() {
-                exact = exact && i < last_script && draft.replay(ops);
-                entry.push(request.tag, &request.ops);
-                continue;
-            }
-            if !exact || i > 0 && (draft.stop.get().is_some() || draft.state.borrow().work > TARGET_WORK) {
+            Err(Unfinished::NeedsOtherShards) => {
+                result.needs_other_shards = true;
                 break;
             }
-            match runner.run(ops) {
-                Ok(()) => {
-                    entry.push(request.tag, &runner.block);
-                    grows_bytes = draft.used().saturating_sub(used);
-                }
-                Err(Unfinished::NeedsBytes(bytes)) => {
-                    needs_bytes = bytes;
-                    break;
-                }
-                Err(Unfinished::Failed(error)) => {
-                    entry.push(request.tag, &refusal(draft.range(), &error));
-                    exact = false;
-                }
+            Err(Unfinished::Failed(error)) => {
+                entry.push(request.tag, &refusal(range, &error));
+                exact = false;
             }
         }
-        JobResult { requests: entry.len(), entry: entry.finish(), grows_bytes, needs_bytes }
     }
+    JobResult { requests: entry.len(), entry: entry.finish(), ..result }
 }
 
 /// The ops block of a request that fails.
@@ -253,31 +272,34 @@ struct Runner<'j> {
 }
 
 impl Runner<'_> {
-    fn run(&mut self, ops: OpsRef<'_>) -> Result<(), Unfinished> {
-        let draft = self.draft;
+    fn run(&mut self, ops: OpsRef<'_>, reach: Reach) -> Result<(), Unfinished> {
+        let (draft, limits) = (self.draft, self.draft.home().limits());
+        let is_elsewhere = |op: Op<'_>| !matches!(op, Op::RunScript(_)) && !op.lies_within(draft.home().range());
+        if reach == Reach::UntilOtherShard && (!ops.has_script() || ops.iter().any(is_elsewhere)) {
+            return Err(Unfinished::NeedsOtherShards);
+        }
         self.block.clear();
         put_varint(&mut self.block, ops.len() as u64);
-        draft.allow_work(Work::MAX);
-        draft.state.borrow_mut().messages = 0;
-        let (used_at_start, mut budget, mut scans) = (draft.used(), Budget::of_request(MAX_REPLY_BYTES), 0);
+        draft.begin_request(reach);
+        let (used_at_start, mut budget, mut scans) = (draft.home().used(), Budget::of_request(MAX_REPLY_BYTES), 0);
         let mut may_overdraw = true;
         for op in ops.iter() {
             budget.check_work()?;
-            let used = draft.used();
+            let used = draft.home().used();
             if let Op::RunScript(script) = op {
                 self.run_script(script)?;
                 budget.take_found(self.reply.len());
                 budget.add_reply(Reply::Ok.size() + self.reply.len())?;
-                if draft.used() > used {
-                    budget.peak = budget.peak.max(draft.used());
-                    may_overdraw &= draft.state.borrow().may_overdraw;
+                if draft.home().used() > used {
+                    budget.peak = budget.peak.max(draft.home().used());
+                    may_overdraw &= draft.may_overdraw();
                 }
             } else {
                 scans += usize::from(matches!(op, Op::Scan(_) | Op::ScanType(_)));
                 let peak = std::mem::take(&mut budget.peak);
-                let (reply, _) = draft.perform(op, draft.limits.raised_to(u64::MAX / 2), &mut budget);
+                let reply = draft.perform(op, limits.raised_to(u64::MAX / 2), &mut budget);
                 // `apply` checks the limit for this operation.
-                may_overdraw &= budget.peak <= draft.limits.most();
+                may_overdraw &= budget.peak <= limits.most();
                 budget.peak = budget.peak.max(peak);
                 budget.within_limits(&op, reply).map_err(Unfinished::Failed)?;
                 op.encode(&mut self.block);
@@ -291,194 +313,31 @@ impl Runner<'_> {
             }
             draft.check().map_err(Unfinished::Failed)?;
         }
-        match budget.peak.saturating_sub(used_at_start).max(1) {
-            _ if budget.peak <= draft.limits.most() => Ok(()),
-            bytes if bytes <= self.reserve.headroom => Err(Unfinished::NeedsBytes(bytes)),
-            _ if may_overdraw && budget.peak <= self.reserve.ceiling => Ok(()),
-            _ => Err(OpError::OutOfMemory.into()),
-        }
+        self.reserve.check(used_at_start, budget.peak, limits.most(), may_overdraw)
     }
 
     fn run_script(&mut self, script: RunScript<'_>) -> Result<(), Unfinished> {
-        self.reply.clear();
-        self.draft.state.borrow_mut().writes.clear();
-        self.draft.state.borrow_mut().may_overdraw = false;
-        let result = self.engine.run(script, self.draft, &mut self.reply);
-        // The engine does not know why it had to stop.
-        self.draft.check().map_err(Unfinished::Failed)?;
-        result?;
-        if self.reply.len() > MAX_VALUE_BYTES {
-            return Err(OpError::ReplyTooLarge.into());
+        self.draft.forget_effects();
+        let result = self.draft.run_script(self.engine, script, &mut self.reply);
+        if self.draft.has_reached_other_shard() {
+            return Err(Unfinished::NeedsOtherShards);
         }
-        let writes = &self.draft.state.borrow().writes;
-        let slot = script.slot.unwrap_or(Slot(self.draft.range().start));
-        Op::from(ScriptEffects { slot, writes, reply: &self.reply }).encode(&mut self.block);
+        result.map_err(Unfinished::Failed)?;
+        let slot = script.slot.unwrap_or(Slot(self.draft.home().range().start));
+        Op::from(ScriptEffects { slot, writes: &self.draft.home_effects(), reply: &self.reply })
+            .encode(&mut self.block);
         Ok(())
     }
 }
 
-/// The state that the scripts of a job work on.
-pub struct Draft {
-    state: RefCell<DraftState>,
-    time: EntryTime,
-    limits: MemoryLimits,
-    position: Position,
-    stop: StopSignal,
-    /// The error of the limit that a request has reached. The draft is useless from then on.
-    exceeded: RefCell<Option<Reply>>,
-}
-
-struct DraftState {
-    overlay: Overlay,
-    extras: Extras,
-    /// The encoded effects of the present script.
-    writes: Vec<u8>,
-    /// See [`WRITE_WORK`].
-    work: usize,
-    max_work: usize,
-    random_calls: u64,
-    /// Of the present request.
-    messages: usize,
-    /// Of the present script.
-    may_overdraw: bool,
-}
-
-impl Draft {
-    /// Executes an operation of a script. Keys of other shards give [`OpError::WrongSlot`]. A limit ends the script.
-    pub fn execute(&self, op: Op<'_>) -> Reply {
-        if let Err(error) = self.check() {
-            return error;
+impl Reserve {
+    /// For a request that has let its shard grow from `before` to `peak` bytes, where `most` are allowed.
+    fn check(self, before: u64, peak: u64, most: u64, may_overdraw: bool) -> Result<(), Unfinished> {
+        match peak.saturating_sub(before).max(1) {
+            _ if peak <= most => Ok(()),
+            bytes if bytes <= self.headroom => Err(Unfinished::NeedsBytes(bytes)),
+            _ if may_overdraw && peak <= self.ceiling => Ok(()),
+            _ => Err(OpError::OutOfMemory.into()),
         }
-        // Each replica would stop at such an operation.
-        if op.check().is_err() {
-            return self.refuse(Reply::Error(OpError::TooLong));
-        }
-        if !op.belongs_to(self.state.borrow().overlay.base()) {
-            return Reply::Error(self.wrong_slot());
-        }
-        let hidden = planted(Mutant::HalfAScript) && matches!(op, Op::Set(_)) && !self.state.borrow().writes.is_empty();
-        let mut budget = Budget::of_request(MAX_REPLY_BYTES);
-        let (reply, changed) =
-            if hidden { (Reply::Ok, true) } else { self.perform(op, MemoryLimits::default(), &mut budget) };
-        if changed {
-            let writes = &mut self.state.borrow_mut().writes;
-            op.encode(writes);
-            if writes.len() > MAX_REQUEST_BYTES {
-                self.exceed_limit();
-            }
-        }
-        budget.within_limits(&op, reply).unwrap_or_else(|error| self.refuse(error))
-    }
-
-    /// Ends the script because of a limit. Its request changes nothing, and gets this error, which is also returned.
-    pub fn refuse(&self, error: Reply) -> Reply {
-        self.exceeded.borrow_mut().get_or_insert(error).clone()
-    }
-
-    /// Ends the script because it writes or publishes too much.
-    pub fn exceed_limit(&self) {
-        self.refuse(Reply::Error(OpError::ScriptWritesTooMuch));
-    }
-
-    /// Counts a published message. Returns how many the scripts of its request have published.
-    pub fn count_message(&self) -> usize {
-        let messages = &mut self.state.borrow_mut().messages;
-        *messages += 1;
-        *messages
-    }
-
-    /// Lets the script continue although the memory is full, see [`Reserve::ceiling`].
-    pub fn allow_overdraft(&self) {
-        self.state.borrow_mut().may_overdraw = true;
-    }
-
-    /// Whether the script must end at once.
-    pub fn must_stop(&self) -> bool {
-        self.check().is_err()
-    }
-
-    /// The loaded scripts and functions. Drop the result before the next operation.
-    pub fn catalog(&self) -> Ref<'_, Catalog> {
-        Ref::map(self.state.borrow(), |state| &*state.extras.catalog)
-    }
-
-    /// Adds the script of EVAL to the catalog, if it is new and the shard has room.
-    pub fn remember_script(&self, sha: Sha, source: &[u8]) {
-        let growth = self.catalog().growth(source);
-        if self.catalog().script(&sha).is_none() && (growth == 0 || self.used() + growth <= self.limits.most()) {
-            self.execute(ChangeCatalog(CatalogChange::AddScript { sha, source, loaded: false }).into());
-        }
-    }
-
-    /// The wall time of the job's entry.
-    pub fn wall_time(&self) -> WallTime {
-        WallTime(self.time.log_time.0.saturating_add_signed(self.time.wall_offset))
-    }
-
-    /// A number that looks random, for commands such as RANDOMKEY.
-    pub fn random(&self) -> u64 {
-        let random_calls = &mut self.state.borrow_mut().random_calls;
-        *random_calls += 1;
-        xxhash_rust::xxh3::xxh3_64_with_seed(&random_calls.to_le_bytes(), self.position.index.0)
-    }
-
-    /// The slots of the shard.
-    pub fn range(&self) -> SlotRange {
-        self.state.borrow().overlay.base().range()
-    }
-
-    /// Fails with the reply of a request that must end.
-    fn check(&self) -> Result<(), Reply> {
-        let stopped = self.stop.get().and_then(Stop::error).map(Reply::Error);
-        stopped.or_else(|| self.exceeded.borrow().clone()).map_or(Ok(()), Err)
-    }
-
-    fn wrong_slot(&self) -> OpError {
-        OpError::WrongSlot { epoch: self.position.epoch }
-    }
-
-    fn used(&self) -> u64 {
-        let state = self.state.borrow();
-        state.extras.used(Reader::Overlay(&state.overlay), self.limits)
-    }
-
-    fn allow_work(&self, work: usize) {
-        let mut state = self.state.borrow_mut();
-        state.max_work = state.work + work;
-    }
-
-    /// Executes a request without scripts, as `apply` will. Returns whether the draft is still exact.
-    fn replay(&self, ops: OpsRef<'_>) -> bool {
-        if !ops.is_write() {
-            return true;
-        }
-        self.state.borrow_mut().max_work = TARGET_WORK;
-        let mut budget = Budget::of_request(MAX_REPLY_BYTES);
-        ops.iter().all(|op| {
-            if op.depends_on_waiters() || budget.check_work().is_err() {
-                return false;
-            }
-            let (reply, _) = self.perform(op, self.limits, &mut budget);
-            // The draft cannot undo a request.
-            let is_complete = budget.within_limits(&op, reply).is_ok() && self.exceeded.borrow().is_none();
-            is_complete && !matches!(op, Op::Scan(_) | Op::ScanType(_))
-        })
-    }
-
-    /// Also returns whether the operation has changed anything.
-    fn perform(&self, op: Op<'_>, limits: MemoryLimits, budget: &mut Budget) -> (Reply, bool) {
-        let DraftState { overlay, extras, work, max_work, .. } = &mut *self.state.borrow_mut();
-        let (edits, bytes, work_before) = (overlay.edits(), overlay.held(), budget.all_work());
-        let mut state = State::new(Writer::Overlay(overlay), extras, self.time, limits, self.position);
-        let reply = op.execute(&mut state, budget).unwrap_or_else(Reply::Error);
-        let changed = overlay.edits() != edits || matches!(op, Op::ChangeCatalog(_));
-        if changed {
-            let held = overlay.held().saturating_sub(bytes) / HELD_BYTES_PER_WORK;
-            *work += WRITE_WORK + (budget.all_work() - work_before).max(held as usize);
-            if work > max_work {
-                self.exceed_limit();
-            }
-        }
-        (reply, changed)
     }
 }

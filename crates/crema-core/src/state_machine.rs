@@ -26,9 +26,9 @@ use crate::operation::Op;
 use crate::operation::blocking::serving;
 use crate::operation::expiry::EntryTime;
 use crate::operation::state::{Budget, State, Unread, View};
+use crate::operation::wide::Version;
 use crate::operation::work::Work;
 use crate::reply::{Outcome, Reply};
-use crate::script_job::{Job, JobRequest, Reserve, StopSignal};
 use crate::slot::SlotRange;
 use crate::store::{Reader, Table, TableWriter, Writer};
 use crate::time::LogTime;
@@ -37,6 +37,8 @@ use bytes::Bytes;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+mod commits;
+mod jobs;
 mod memory;
 mod requests;
 
@@ -168,13 +170,17 @@ impl StateMachine {
         let mut result = Applied::default();
         if !payload.is_empty() {
             let entry = decode_entry(payload).map_err(|e| corrupt(e.to_string()))?;
-            let before = self.log_time;
-            self.log_time = before.max(entry.stamp);
-            self.extras.sessions.begin(self.version(), before, self.log_time);
-            self.published.set_log_time(self.log_time);
-            self.extras.changes.begin(index, self.log_time);
-            self.extras.watches.remove_old(self.log_time);
+            // Prepared effects need the keys and the time that their job has seen.
+            let is_frozen = self.prepared().is_some() && !planted(Mutant::EvictWhilePrepared);
+            self.begin_entry(index, if is_frozen { self.log_time } else { entry.stamp });
             match entry.body {
+                EntryBody::Commit(step) => self.apply_step(index, step, (entry.stamp, entry.wall_offset), &mut result),
+                EntryBody::Batch(requests) if is_frozen => result.outcomes = vec![Outcome::Gap; requests.len()],
+                EntryBody::ServeWaiters(_)
+                | EntryBody::UseVersion(_)
+                | EntryBody::Remove { .. }
+                | EntryBody::Evict { .. }
+                    if is_frozen => {}
                 EntryBody::Batch(requests) => {
                     self.wall_offset = entry.wall_offset;
                     self.apply_requests(index, requests, &mut result);
@@ -228,6 +234,16 @@ impl StateMachine {
         Ok(result)
     }
 
+    fn begin_entry(&mut self, index: LogIndex, stamp: LogTime) {
+        let before = self.log_time;
+        self.log_time = before.max(stamp);
+        self.table.versions.at = index;
+        self.extras.sessions.begin(self.version(), before, self.log_time);
+        self.published.set_log_time(self.log_time);
+        self.extras.changes.begin(index, self.log_time);
+        self.extras.watches.remove_old(self.log_time);
+    }
+
     fn time(&self) -> EntryTime {
         EntryTime { log_time: self.log_time, wall_offset: self.wall_offset }
     }
@@ -260,11 +276,15 @@ impl StateMachine {
             position: Position { epoch: self.epoch, index: self.applied },
         };
         let mut budget = Budget::new(room);
-        let mut one =
-            |op: Op<'_>| match budget.check_work().map_err(Unread::from).and_then(|()| op.read(view, &mut budget)) {
-                Err(Unread::Failed(e)) => Ok(Reply::Error(e)),
-                other => other,
-            };
+        let mut one = |op: Op<'_>| {
+            let reply = budget.check_work().map_err(Unread::from).and_then(|()| match op {
+                Op::Version(Version { key }) => view.entry(key, |entry| {
+                    Ok(Reply::Int((self.table.versions.of(key.slot).0 * 2 + u64::from(entry.is_some())) as i64))
+                }),
+                op => op.read(view, &mut budget),
+            });
+            if let Err(Unread::Failed(e)) = reply { Ok(Reply::Error(e)) } else { reply }
+        };
         let single = ops.iter().next().filter(|_| ops.len() == 1);
         let waits = match single {
             Some(Op::Changes(changes)) => changes.waits(view),
@@ -286,33 +306,6 @@ impl StateMachine {
                 debug_assert!(false, "reads are checked before they are accepted");
                 ReadResult::Reply(self.wrong_slot())
             }
-        }
-    }
-
-    /// Prepares the next entry from requests with scripts. Until the job has ended, no entry may change this state.
-    /// `stamp` and `wall_offset` are those of [`crate::EntryBuilder::new`].
-    pub fn job(&self, stamp: LogTime, wall_offset: i64, mut requests: Vec<JobRequest>, reserve: Reserve) -> Job {
-        let time = EntryTime { log_time: self.log_time.max(stamp), wall_offset };
-        let mut executes = self.extras.sessions.forecast();
-        for request in requests.iter_mut().filter(|request| !executes(request.tag)) {
-            // The session answers it, so no client gets this error.
-            request.refusal = Some(OpError::ScriptsBusy);
-        }
-        if let Some(first) = requests.first_mut()
-            && let Some(watch) = OpsRef::trusted(&first.ops).ok().and_then(|ops| ops.condition())
-            && !self.extras.watches.holds(watch.id, watch.keys, time.log_time)
-        {
-            first.refusal = Some(OpError::WatchedKeyChanged);
-        }
-        Job {
-            requests,
-            table: self.table().clone(),
-            extras: self.extras.for_draft(),
-            time,
-            limits: self.limits,
-            reserve,
-            position: Position { epoch: self.epoch, index: self.applied },
-            stop: StopSignal::default(),
         }
     }
 
@@ -420,6 +413,7 @@ impl StateMachine {
     pub fn restarted(mut self, epoch: Epoch, applied: LogIndex) -> Self {
         self.abandon_snapshot();
         self.extras.restart();
+        self.table.versions.begin_at(applied);
         let published = Arc::new(Published::new(self.table.table().clone(), self.log_time));
         StateMachine {
             epoch,
@@ -566,7 +560,8 @@ impl Restore {
     /// # Errors
     /// Chunks are missing, or the state does not match the head.
     pub fn finish(self) -> Result<StateMachine, CorruptSnapshot> {
-        let (next, head, table, mut extras) = self.into_parts()?;
+        let (next, head, mut table, mut extras) = self.into_parts()?;
+        table.versions.begin_at(head.applied);
         let published = Arc::new(Published::new(table.table().clone(), head.log_time));
         extras.changes.restore(&extras.trackers, head.applied);
         let machine = StateMachine {

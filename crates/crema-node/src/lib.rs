@@ -77,6 +77,7 @@ pub use crema_gossip::{
 };
 pub use crema_shard::{ReadLevel, ReadMode};
 pub use deprecated::*;
+pub use embed::atomic::Atomic;
 pub use embed::cache::{DistributedCache, Expiry};
 pub use embed::collections::hash::Hash;
 pub use embed::collections::list::List;

@@ -144,12 +144,17 @@ macro_rules! settings { ($define:ident) => { $define! {
     reads: Reads = "lease" { REQUESTS, env = "CREMA_READS", flag = "HOW" };
 
     /// Which commands of a connection to redis_addr wait for its earlier commands at other shards. Each wait costs a round trip.
-    /// shard: only PUBLISH waits. auto: at present, the same as shard.
+    /// shard: only PUBLISH waits. auto: queues from cluster version 11, and shard before.
     /// queues: pushes, ZADD, XADD, scripts, PUBLISH and commands on whole databases wait, and later commands wait for them.
     /// strict: all commands wait.
     /// With queues and strict, such writes get NOTEXECUTED if an earlier write of their pipeline has failed.
     pipeline_order: PipelineOrder = "auto" { REQUESTS, env = "CREMA_PIPELINE_ORDER", flag = "ORDER" }
         => pipeline_order: PipelineOrder;
+
+    /// Sends MGET, MSET, DEL, EXISTS, FLUSHALL and similar commands of Redis clients to each shard separately.
+    /// That is faster, but they are then atomic only within each shard. Transactions and scripts stay atomic.
+    split_commands: bool = false { REQUESTS, env = "CREMA_SPLIT_COMMANDS", flag = "BOOL", alone = "true" }
+        => split_commands: bool;
 
     /// Maximum number of Redis clients, all Redis addresses together, 1 to 1000000. SIGHUP applies a new value.
     max_clients: usize = 10000 { REQUESTS, env = "CREMA_MAX_CLIENTS", flag = "N", between(1, 1_000_000), reload = true }

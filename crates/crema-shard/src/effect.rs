@@ -8,7 +8,7 @@ use crate::operator::{RecoverResult, VoterResult};
 use crate::view::RoutingView;
 use bytes::Bytes;
 use crema_core::collection::Garbage;
-use crema_core::script_job::Job;
+use crema_core::script_job::{self, Job};
 use crema_core::{ClusterUuid, CodecError, Epoch, Incarnation, MonoTime, NodeId, ReplicaId, Reply, ShardId, Term};
 use raft::eraftpb::{Entry, HardState};
 use std::sync::Arc;
@@ -311,6 +311,8 @@ pub struct HostWork {
     pub members_written: Vec<(ShardId, u64)>,
     /// Groups whose leader, term, own role or members changed.
     pub roles: Vec<ShardId>,
+    /// Shards that are led here, and have requests for a wide job.
+    pub homes: Vec<ShardId>,
     /// Whether the table changed.
     pub meta_changed: bool,
 }
@@ -325,6 +327,8 @@ pub struct Effects {
     pub checkpoints: Vec<CheckpointWrite>,
     /// Jobs to run on other threads. Report each with [`crate::Input::JobDone`].
     pub jobs: Vec<(JobId, Job)>,
+    /// Answers to [`crate::Input::JobAsks`].
+    pub job_answers: Vec<(JobId, script_job::Answer)>,
     /// Frames to send.
     pub sends: Vec<Send>,
     /// Frames that did not decode.
@@ -359,6 +363,7 @@ impl Effects {
         self.persist.clear();
         self.checkpoints.clear();
         self.jobs.clear();
+        self.job_answers.clear();
         self.sends.clear();
         self.bad_frames.clear();
         self.completions.clear();
@@ -377,6 +382,7 @@ impl Effects {
         self.persist.is_empty()
             && self.checkpoints.is_empty()
             && self.jobs.is_empty()
+            && self.job_answers.is_empty()
             && self.sends.is_empty()
             && self.bad_frames.is_empty()
             && self.completions.is_empty()

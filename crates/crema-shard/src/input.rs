@@ -4,7 +4,7 @@ use crate::message::Channel;
 use crate::operator::{RecoverRequest, VoterRequest};
 use bytes::Bytes;
 use crema_core::command::search::Search;
-use crema_core::script_job::JobResult;
+use crema_core::script_job::{JobResult, Question};
 use crema_core::{MonoTime, NodeId, Process, ReplicaId, ShardId, Slot, SlotRange, Term};
 use serde::{Deserialize, Serialize};
 
@@ -103,6 +103,8 @@ pub enum Input {
     TraceOneIn(u32),
     /// Concerns the request of a blocking command.
     Wait(ConnId, Token, WaitSignal),
+    /// A running job waits for an entry of [`crate::Effects::job_answers`], or for its stop signal.
+    JobAsks(JobId, Question),
 }
 
 /// What the caller of a blocking command reports or wants.
@@ -192,7 +194,7 @@ impl ClientRequest {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Target {
     /// The owner of this slot executes the operations of [`crema_core::encode_ops`] atomically. The replies of several
-    /// are an array.
+    /// are an array. Inside of [`crema_core::operation::wide::Wide`], they may use other shards, too.
     Slot(Slot),
     /// Each operation of [`crema_core::encode_each`] goes to the owner of its slot. The replies are an array.
     Keys,
@@ -205,6 +207,8 @@ pub enum Target {
     Transaction(Option<Slot>, Box<[Bytes]>),
     /// In place of operations, it has an encoded [`crate::NodeRequest`].
     Nodes,
+    /// As [`Target::Keys`], for reads of one key each. They see all shards at one moment. Needs cluster version 11.
+    Moment,
 }
 
 /// A leader named by gossip. The highest term wins.

@@ -26,6 +26,7 @@ mod event_classes;
 mod health;
 mod nodes;
 mod requests;
+mod wide;
 
 pub use addrs::NodeAddrs;
 pub use census::{GroupReport, ReplicaReport, Report};
@@ -42,6 +43,7 @@ pub use requests::{
     Answer, CANCELLED_AT_ONCE, Request, RequestBody, Ticket, decode_answers, decode_requests, encode_answer,
     encode_request,
 };
+pub use wide::{OfJob, WideReport, WideStep};
 
 /// Longest frame body: enough for a few of the largest entries.
 pub const MAX_FRAME_BYTES: usize = 2 * MAX_REQUEST_BYTES;

@@ -196,6 +196,7 @@ pub fn digest(effects: &Effects) -> u64 {
         }
     }
     effects.jobs.iter().for_each(|(id, _)| hash.add(id));
+    effects.job_answers.iter().for_each(|(id, _)| hash.add(id));
     effects.blocked.iter().for_each(|request| hash.add(request));
     hash.add(&effects.deliveries);
     hash.add(&(&effects.led, &effects.notes, &effects.recoveries, &effects.voters));

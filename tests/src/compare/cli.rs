@@ -8,9 +8,10 @@ use std::hash::{BuildHasher, RandomState};
 use std::io::Write;
 
 /// Help text.
-pub const USAGE: &str = "usage: crema-tests redis [--commands N] [--seed SEED] [--history N]
+pub const USAGE: &str = "usage: crema-tests redis [--commands N] [--db N] [--seed SEED] [--history N]
   Sends N random commands (default: 300000) to a redis-server 7.0 from the PATH and to a cluster, half of them in RESP2
   and half in RESP3. Exit code 0: all replies are equal, apart from the intended differences.
+  --db chooses the database (default: 0, which is spread over 16 shards).
   --history prints up to N commands before each difference.
 ";
 
@@ -18,12 +19,14 @@ const MOST_SHOWN: usize = 40;
 
 /// Returns whether there is no difference.
 pub fn run(args: &[String], out: &mut impl Write) -> Result<bool> {
-    let (mut count, mut history, mut seed) = (300_000, 0, RandomState::new().hash_one(0) >> 16);
+    let (mut count, mut db, mut history, mut seed) = (300_000, 0, 0, RandomState::new().hash_one(0) >> 16);
     for pair in args.chunks(2) {
         let number = pair.get(1).and_then(|n| n.parse::<u64>().ok());
         let number = number.ok_or_else(|| Failure::new(format!("{} needs a number", pair[0])))?;
         match pair[0].as_str() {
             "--commands" => count = number as usize,
+            "--db" if number < 16 => db = number as u8,
+            "--db" => return Err(Failure::new("--db needs a number from 0 to 15")),
             "--history" => history = number as usize,
             "--seed" => seed = number,
             other => return Err(Failure::new(format!("unknown option {other}"))),
@@ -31,8 +34,8 @@ pub fn run(args: &[String], out: &mut impl Write) -> Result<bool> {
     }
     let missing = || Failure::new("there is no redis-server 7.0 in the PATH");
     let redis = if Redis::has_expected_version() { Redis::start()? } else { None }.ok_or_else(missing)?;
-    let cluster = Cluster::ready(3, 4)?;
-    let Comparison { differences: all, coverage } = compare(redis.addr, cluster.addr(1, Use::Redis), seed, count)?;
+    let cluster = Cluster::ready(3, 16)?;
+    let Comparison { differences: all, coverage } = compare(redis.addr, cluster.addr(1, Use::Redis), db, seed, count)?;
     let mut print = |text: String| writeln!(out, "{text}").map_err(|e| Failure::new(e.to_string()));
     for difference in all.iter().take(MOST_SHOWN) {
         difference.history.iter().rev().take(history).rev().try_for_each(|line| print(format!("    {line}")))?;

@@ -17,8 +17,6 @@ use std::net::{SocketAddr, TcpStream};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// One shard has this database, so all commands with several keys work.
-const DATABASE: &str = "3";
 /// Commands that are sent together.
 const BATCH: usize = 64;
 /// One of so many rounds sends single commands, because a node answers reads on another path then.
@@ -83,14 +81,14 @@ struct Connection {
 }
 
 impl Connection {
-    fn open(addr: SocketAddr, resp3: bool) -> Result<Connection> {
+    fn open(addr: SocketAddr, db: u8, resp3: bool) -> Result<Connection> {
         let stream = TcpStream::connect(addr).context(format!("connecting to {addr}"))?;
         stream.set_read_timeout(Some(PATIENCE)).context("setting a time limit")?;
         stream.set_nodelay(true).context("setting an option")?;
         let mut connection = Connection { stream: BufReader::new(stream) };
         let hello: &[&[u8]] = &[b"hello", if resp3 { b"3" } else { b"2" }];
         connection.call(hello)?;
-        connection.call(&[b"select", DATABASE.as_bytes()])?;
+        connection.call(&[b"select", db.to_string().as_bytes()])?;
         Ok(connection)
     }
 
@@ -103,7 +101,7 @@ impl Connection {
         self.call(&[b"unwatch"])?;
         self.call(&[b"script", b"flush"])?;
         self.call(&[b"function", b"flush"])?;
-        self.call(&[b"flushdb"]).map(drop)
+        self.call(&[b"flushall"]).map(drop)
     }
 
     fn send(&mut self, commands: &[Vec<Vec<u8>>]) -> Result<()> {
@@ -161,12 +159,12 @@ pub struct Comparison {
     pub coverage: BTreeMap<&'static str, Coverage>,
 }
 
-/// Compares the replies to `count` random commands: half of them in RESP2, and half in RESP3.
-pub fn compare(redis: SocketAddr, crema: SocketAddr, seed: u64, count: usize) -> Result<Comparison> {
+/// Compares the replies to `count` random commands: half of them in RESP2, and half in RESP3. Keys have no hash tags.
+pub fn compare(redis: SocketAddr, crema: SocketAddr, db: u8, seed: u64, count: usize) -> Result<Comparison> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).map_err(|_| Failure::new("the clock is before 1970"))?;
     let (mut random, mut result) = (Commands::new(seed, now.as_secs()), Comparison::default());
     for resp3 in [false, true] {
-        let (mut redis, mut crema) = (Connection::open(redis, resp3)?, Connection::open(crema, resp3)?);
+        let (mut redis, mut crema) = (Connection::open(redis, db, resp3)?, Connection::open(crema, db, resp3)?);
         // Otherwise each timeout of a blocking command takes up to 100 ms.
         redis.call(&[b"config", b"set", b"hz", b"500"])?;
         let (mut sent, mut rounds) = (0, 0);

@@ -3,7 +3,7 @@
 use super::*;
 use crema_core::command::{Caller, OwnedArgs, Parsed, parse};
 use crema_core::extras::waiters::WaiterId;
-use crema_core::operation::collections::blocking::{Block, ChangeWaiter, Served, WaiterChange};
+use crema_core::operation::collections::blocking::{Block, ChangeWaiter, Served, Take, WaiterChange};
 
 const WAITER: WaiterId = WaiterId { process: 7, number: 300 };
 
@@ -37,7 +37,9 @@ fn command(line: &str) -> Op<'static> {
 pub(super) fn operations() -> Vec<(String, Op<'static>)> {
     let scan = Scan { db: 3, cursor: 300, count: 10, pattern: None }.of_type(Some(value::ValueType::STREAM));
     let served = Served { slot: Slot(300), process: 7, lease: POSITION, after: 300 }.into();
-    let plain = [command("srandmember k"), command("zunionstore k 2 a b"), command("blpop k 0"), scan, served];
+    let Op::Block(block) = command("blpop k 0") else { unreachable!("it blocks") };
+    let plain =
+        [command("srandmember k"), command("zunionstore k 2 a b"), block.into(), Take(block).into(), scan, served];
     let changes = each_variant![
         WaiterChange::Renew {},
         WaiterChange::Cancel {},

@@ -172,7 +172,7 @@ impl Member for OurReplica {
         self.waiting.push(number);
         if self.session.is_none() {
             let ticket = Ticket { origin: NodeId(self.id), process: process(self.id), id: OPENING };
-            self.replica.open_session(ticket, &mut self.out);
+            self.replica.open_session(ticket, process(self.id).incarnation, &mut self.out);
         }
         self.send_writes();
     }

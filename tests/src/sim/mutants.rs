@@ -30,7 +30,7 @@ const fn hunt(mutant: Mutant, name: &'static str, within: u64) -> Hunt {
 }
 
 /// The bounds are several times the observed numbers.
-pub const HUNTS: [Hunt; 43] = [
+pub const HUNTS: [Hunt; 58] = [
     hunt(Mutant::AckBeforeApply, "ack-before-apply", 20),
     Hunt {
         reads: Some(ReadMode::ReadIndex),
@@ -102,6 +102,36 @@ pub const HUNTS: [Hunt; 43] = [
         always: true,
         ..hunt(Mutant::ReadOvertakes, "read-overtakes", 100)
     },
+    Hunt { load: Load::Pipelines, ..hunt(Mutant::PrepareIgnoresIndex, "prepare-ignores-index", 100) },
+    Hunt {
+        load: Load::Pipelines,
+        faults: "delay",
+        always: true,
+        ..hunt(Mutant::DecideIgnoresIndex, "decide-ignores-index", 100)
+    },
+    Hunt { load: Load::Pipelines, ..hunt(Mutant::ReaderReleasedEarly, "reader-released-early", 100) },
+    Hunt { load: Load::All, ..hunt(Mutant::EvictWhilePrepared, "evict-while-prepared", 100) },
+    Hunt { load: Load::Collections, faults: "none", ..hunt(Mutant::FinishAtNewTime, "finish-at-new-time", 100) },
+    Hunt { load: Load::Pipelines, ..hunt(Mutant::FinishOtherJob, "finish-other-job", 100) },
+    Hunt { load: Load::Pipelines, ..hunt(Mutant::ReadWhilePrepared, "read-while-prepared", 100) },
+    Hunt { load: Load::Pipelines, ..hunt(Mutant::MgetReadsOnce, "mget-reads-once", 100) },
+    hunt(Mutant::InvalidateAtFinish, "invalidate-at-finish", 100),
+    hunt(Mutant::FinishBeforeInvalidation, "finish-before-invalidation", 100),
+    Hunt { load: Load::Pipelines, ..hunt(Mutant::AbortOnTimeout, "abort-on-timeout", 100) },
+    Hunt {
+        load: Load::Pipelines,
+        faults: "kill,transfer,lag,delay,slowdisk",
+        always: true,
+        ..hunt(Mutant::DeposedHomeAnswers, "deposed-home-answers", 100)
+    },
+    Hunt { load: Load::Collections, ..hunt(Mutant::HalfADecision, "half-a-decision", 100) },
+    Hunt {
+        load: Load::Collections,
+        faults: "lag,slowdisk",
+        always: true,
+        ..hunt(Mutant::StampBeforeRequest, "stamp-before-request", 100)
+    },
+    Hunt { load: Load::Collections, ..hunt(Mutant::SignalNotPassedOn, "signal-not-passed-on", 100) },
 ];
 
 /// Its command-line name.

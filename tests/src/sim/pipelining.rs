@@ -1,11 +1,12 @@
 //! Clients that send [`Pipelines`]. Each does what a Redis connection does: it plans its requests one after another, and
 //! asks the production [`Order`] when to send them.
 
+use super::caches::{Caches, Turn};
 use super::collections::request::{PATIENCE, bytes_of, plan};
 use super::world::{Finished, MS, World};
 use crate::pipelines::{End, Pipelines, Request, all_answered};
 use crate::process::load::tag_per_shard;
-use crate::process::resp;
+use crate::process::resp::{self, Value};
 use crema_core::command::OwnedArgs;
 use crema_core::{Epoch, NodeId};
 use crema_shard::request::{Load, Order, Pending, Planned, Routing, Rule};
@@ -14,6 +15,8 @@ use crema_shard::{ClientResult, ConnId, ReadLevel, Refusal, Token};
 use std::collections::BTreeMap;
 
 const CLIENTS: u64 = 12;
+/// The timers after those of the clients.
+const CACHE_TIMERS: u64 = 8;
 /// With more, the clients would rarely meet at a key.
 const MOST_SHARDS: usize = 4;
 
@@ -39,7 +42,14 @@ struct Client {
 pub struct Pipelining {
     rng: Rng,
     rule: Rule,
+    first_timer: u64,
     clients: Vec<Client>,
+    /// Each use of a cached value is a read in the history.
+    caches: Option<Caches>,
+    /// After how many turns of 1,000 a node forgets its holds.
+    lost_holds: u64,
+    /// Most nanoseconds between two turns of a client. With few writes, values stay in the caches.
+    pause: u64,
     /// Counts calls and results, which can have the same simulated time.
     time: u64,
     /// Whether the last pipeline that has ended got all its answers. See [`Pipelining::read_all`].
@@ -59,14 +69,37 @@ impl Pipelining {
             world.remind(rng.below(50 * MS), timer);
             clients.push(Client::connect(world, *rng.pick(&world.alive())));
         }
-        Pipelining { rng, rule, clients, time: 0, has_read_all: false, pipelines }
+        let caches = rng.permille(350).then(|| Caches::new(world, rng.fork()));
+        (0..CACHE_TIMERS)
+            .filter(|_| caches.is_some())
+            .for_each(|i| world.remind(rng.below(50 * MS), first_timer + CLIENTS + i));
+        let lost_holds = *rng.pick(&[0, 0, 30, 200]);
+        let pause = if caches.is_some() && rng.permille(500) { 600 * MS } else { 150 * MS };
+        Pipelining {
+            rng,
+            rule,
+            pause,
+            first_timer,
+            clients,
+            caches,
+            lost_holds,
+            time: 0,
+            has_read_all: false,
+            pipelines,
+        }
     }
 
     /// Lets the client of this timer act. It starts a pipeline only while the load is `active`.
     pub fn turn(&mut self, world: &mut World, timer: u64, active: bool) {
-        let i = (timer % CLIENTS) as usize;
+        if timer >= self.first_timer + CLIENTS {
+            return self.read_cache(world, timer, active);
+        }
+        let i = (timer - self.first_timer) as usize;
         let Some(client) = self.clients.get_mut(i) else { return };
-        world.remind(self.rng.range(MS, 150 * MS), timer);
+        world.remind(self.rng.range(MS, self.pause), timer);
+        if active && self.rng.permille(self.lost_holds) {
+            world.end_holds(client.node);
+        }
         if !client.is_connected(world) || self.rng.permille(10) {
             self.reconnect(world, i);
         } else if active
@@ -79,10 +112,24 @@ impl Pipelining {
         }
     }
 
+    fn read_cache(&mut self, world: &mut World, timer: u64, active: bool) {
+        let Some(caches) = &mut self.caches else { return };
+        world.remind(caches.pause(), timer);
+        let (request, key) = self.pipelines.draw_get();
+        if active && let Turn::Uses(value) = caches.turn(world, timer as usize % 2, &key) {
+            self.time += 2;
+            self.pipelines.record(
+                self.time - 1,
+                &[request],
+                &[Some((self.time, value.map_or(Value::Nil, Value::Bulk)))],
+            );
+        }
+    }
+
     /// Sends requests until one must wait. Records the pipeline if it has ended.
     fn advance(&mut self, world: &mut World, i: usize) {
         let client = &mut self.clients[i];
-        while let Some((planned, epoch)) = client.waiting.take().or_else(|| client.plan_next(world)) {
+        while let Some((planned, epoch)) = client.waiting.take().or_else(|| client.plan_next(world, self.rule)) {
             let (at, load) = (client.ends.len(), planned.request.load);
             let is_refused = client.order.refuses(self.rule, load, client.before + at as u64);
             if !is_refused && client.order.delays(self.rule, load, epoch) {
@@ -126,8 +173,9 @@ impl Pipelining {
     pub fn take(&mut self, world: &mut World) {
         // A request that is sent here can add a result at once.
         let mut seen = 0;
-        while let Some(Finished { conn, token, result }) = world.finished.get(seen) {
+        while let Some(finished @ Finished { conn, token, result }) = world.finished.get(seen) {
             seen += 1;
+            self.caches.iter_mut().for_each(|caches| caches.take(finished));
             let Some(i) = self.clients.iter().position(|client| client.conn == *conn) else { continue };
             let client = &mut self.clients[i];
             let Some(request) = client.open.remove(token) else { continue };
@@ -137,12 +185,14 @@ impl Pipelining {
                 self.advance(world, i);
             }
         }
+        self.caches.iter_mut().for_each(|caches| caches.invalidate(world));
     }
 
     /// Disconnects all clients.
     pub fn close(&mut self, world: &mut World) {
         (0..self.clients.len()).for_each(|i| self.reconnect(world, i));
         self.clients.clear();
+        self.caches.take().into_iter().for_each(|mut caches| caches.close(world));
     }
 
     /// Reads all keys. Call this after [`Pipelining::close`].
@@ -157,7 +207,7 @@ impl Pipelining {
 impl Client {
     fn connect(world: &mut World, node: NodeId) -> Client {
         let (process, conn) = (world.process(node), world.connect());
-        let (order, pipeline, ends, open) = Default::default();
+        let (order, (pipeline, ends, open)) = (Order::new(conn), Default::default());
         Client { node, process, conn, order, before: 0, call: 0, pipeline, ends, waiting: None, open }
     }
 
@@ -165,11 +215,13 @@ impl Client {
         world.host(self.node).is_some() && world.process(self.node) == self.process
     }
 
-    fn plan_next(&self, world: &World) -> Option<(Planned, Epoch)> {
+    fn plan_next(&mut self, world: &World, rule: Rule) -> Option<(Planned, Epoch)> {
         let (commands, view) = (self.pipeline.get(self.ends.len())?.commands(), world.host(self.node)?.view());
         let commands = Vec::from_iter(commands.iter().map(|words| OwnedArgs::new(words.iter().map(String::as_bytes))));
-        let planned = plan(Routing { view: &view, is_cluster_client: false }, &commands);
-        Some((planned.expect("a valid request"), view.epoch))
+        let routing = Routing { pipeline: self.order.pipeline(rule), ..Routing::new(&view) };
+        let planned = plan(routing, &commands).expect("a valid request");
+        self.order.arrive(rule, planned.request.load, view.epoch);
+        Some((planned, view.epoch))
     }
 
     fn end(&mut self, (at, load, reply): (usize, Load, Pending), time: u64, result: &ClientResult) {

@@ -258,7 +258,8 @@ impl<'a> Run<'a> {
         }
         let load_rng = rng.fork();
         let load = Workload::new(&mut world, load_rng, faults.has(Fault::Clock), limits);
-        let collections = has_collections.then(|| Collections::new(&mut world, rng.fork(), limits));
+        let collections =
+            has_collections.then(|| Collections::new(&mut world, rng.fork(), limits, !faults.has(Fault::Clock)));
         let pipelining = (plan.load == Load::Pipelines).then(|| Pipelining::new(&mut world, rng.fork(), FIRST_TIMER));
         Run {
             plan,
@@ -331,6 +332,10 @@ impl<'a> Run<'a> {
 
         self.heal();
         self.probe_all("writable after healing", WRITABLE_WITHIN)?;
+        self.reach(ANSWERED_WITHIN, "blocked clients are served", |r| {
+            r.collections.iter().all(Collections::are_awake)
+        })?;
+        self.collections.iter_mut().for_each(|load| load.close(&mut self.world));
         self.reach(ANSWERED_WITHIN, "everything in flight is completed", |r| r.in_flight() == 0)?;
         self.reach(REFILLED_WITHIN, "every node is ready", |r| {
             r.world.ids().iter().all(|n| r.world.host(*n).is_some_and(|h| h.view().not_ready.is_none()))

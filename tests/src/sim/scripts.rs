@@ -8,12 +8,13 @@ use crema_core::extras::watches::WatchId;
 use crema_core::operation::script::RunScript;
 use crema_core::operation::string::{Get, Set};
 use crema_core::operation::watch::{IfUnchanged, WatchKey};
-use crema_core::script_job::{Engine, Job, JobResult};
+use crema_core::script_job::{Engine, Job, JobResult, Shards};
 use crema_core::version::CLUSTER_VERSION;
 use crema_core::{Reply, SetCond, SetExpire, encode_ops};
 use crema_shard::ConnId;
 use crema_shard::sim::key_ref;
 use std::cell::RefCell;
+use std::rc::Rc;
 
 const GET: &str = "return redis.call('get', KEYS[1])";
 const INCR: &str = "local n = (redis.call('get', KEYS[1]) or 0) + 1 redis.call('set', KEYS[1], n) return n";
@@ -27,9 +28,9 @@ const PAIR_SET: &str =
 const PAIR_GET: &str = "return {redis.call('get', KEYS[1] .. 'a'), redis.call('get', KEYS[1] .. 'b')}";
 
 /// Runs a job with the engine of a real node.
-pub fn run_job(job: Job) -> JobResult {
+pub fn run_job(job: Job, shards: Rc<dyn Shards>) -> JobResult {
     thread_local!(static ENGINE: RefCell<Box<dyn Engine>> = RefCell::new(crema_node::script::engine(0, 1, None)));
-    ENGINE.with_borrow_mut(|engine| job.run(engine.as_mut()))
+    ENGINE.with_borrow_mut(|engine| job.run(engine.as_mut(), shards))
 }
 
 /// A script that does what the command does, if there is one.

@@ -10,6 +10,7 @@ use super::model::{Command, Ended, Half, Record, Value};
 use super::scripts;
 use super::world::{Finished, MS, Pair, World};
 use crate::history::{self, Operation};
+use crema_core::operation::wide::Wide;
 use crema_core::{NodeId, OpError, Reply, ShardId};
 use crema_shard::sim::rng::Rng;
 use crema_shard::{ClientResult, ConnId, ReadLevel, Refusal, Token};
@@ -73,6 +74,8 @@ pub struct Workload {
     caches: Option<Caches>,
     /// How many commands of 1,000 are scripts or use WATCH.
     scripts: u64,
+    /// How many commands of 1,000 run in wide jobs.
+    wide: u64,
     optimistic: BTreeMap<ConnId, Optimistic>,
     keys: Vec<(String, Kind)>,
     used: Vec<u32>,
@@ -139,11 +142,12 @@ impl Workload {
             world.remind(rng.below(50 * MS), CACHES + i as u64);
         }
         let scripts = *rng.pick(&[0, 0, 0, 200, 800]);
-        world.worker = Some(scripts::run_job);
+        world.worker = scripts::run_job;
         Workload {
             limits,
             limited: BTreeSet::new(),
             scripts,
+            wide: *rng.pick(&[0, 0, 100, 500]),
             optimistic: BTreeMap::new(),
             rng,
             clients,
@@ -365,10 +369,13 @@ impl Workload {
             }
             _ => {
                 let is_script = self.active && self.rng.permille(self.scripts);
-                match is_script.then(|| scripts::as_script(&command, key)).flatten() {
-                    Some(script) => world.submit(gateway, conn, key, true, script, patience)?,
-                    None => world.submit(gateway, conn, key, command.is_write(), ops, patience)?,
-                }
+                let script = is_script.then(|| scripts::as_script(&command, key)).flatten();
+                let (write, ops) = script.map_or((command.is_write(), ops), |script| (true, script));
+                // Nothing here keeps wide requests in order with others.
+                let is_wide =
+                    self.active && !key.starts_with(OWN) && command != Command::Flush && self.rng.permille(self.wide);
+                let ops = if is_wide { Wide::of(&ops).request().expect("a short request") } else { ops };
+                world.submit(gateway, conn, key, write || is_wide, ops, patience)?
             }
         };
         if let Command::SetPx { px, .. } = command
@@ -430,7 +437,10 @@ impl Workload {
             record.ret_ns = world.now();
             record.ended = Some(match result {
                 ClientResult::Reply(Reply::Error(
-                    OpError::WatchedKeyChanged | OpError::ScriptsBusy | OpError::ScriptTooSlow,
+                    OpError::WatchedKeyChanged
+                    | OpError::ScriptsBusy
+                    | OpError::ScriptTooSlow
+                    | OpError::Unavailable { .. },
                 )) => Ended::NotApplied,
                 ClientResult::Reply(Reply::Error(error)) if self.limits.explains(error) => {
                     self.limited.insert(place);
@@ -466,6 +476,8 @@ impl Workload {
                 let Some((number, ops)) = scripts::increment(conn, key, &reply) else {
                     return Some(ClientResult::Reply(reply));
                 };
+                let ops =
+                    if self.rng.permille(self.wide) { Wide::of(&ops).request().expect("a short request") } else { ops };
                 let Some(token) = world.submit(gateway, conn, key, true, ops, Duration::from_secs(1)) else {
                     return Some(ClientResult::Unknown);
                 };

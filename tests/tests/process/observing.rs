@@ -47,6 +47,13 @@ fn one_node_shows_the_load_and_the_problems_of_all() {
             && overview["events"].to_string().contains("FLUSHALL")
     });
 
+    shows(&cluster, "a script over several shards", |overview| {
+        elsewhere.words(&["EVAL", "return redis.call('mget', KEYS[1], \"b\")", "1", "a"]).unwrap();
+        overview["wide"]["requests_per_s"].as_u64() > Some(0) && overview["wide"]["scripts"][0]["key"] == "a"
+    });
+    let all: String = (1..=3).map(|node| http::get(cluster.addr(node, Use::Http), "/metrics").unwrap().1).collect();
+    assert!(all.contains("crema_wide_script_calls_total{script=\"return redis.call('mget', KEYS[1], %22b%22)\"}"));
+
     let is_down = |overview: &Json| overview["problems"].to_string().contains("Node 3 does not answer");
     cluster.kill(3).unwrap();
     shows(&cluster, "the dead node", is_down);
@@ -59,7 +66,9 @@ fn one_node_shows_the_load_and_the_problems_of_all() {
 #[test]
 fn dashboard_alerts_and_documents_name_only_metrics_that_exist() {
     let _turn = turn().unwrap();
-    let cluster = Cluster::ready_keeping(Keeps::Disk, 1, 1, &[]).unwrap();
+    let cluster = Cluster::ready_keeping(Keeps::Disk, 1, 2, &[]).unwrap();
+    client(&cluster, 1).words(&["EVAL", "redis.call(\"mget\", 'a', 'b')\n", "0"]).unwrap();
+    shows(&cluster, "the script", |overview| overview["wide"]["scripts"][0].is_object());
     let page = metrics(&cluster);
     let words = |text: &str| -> BTreeSet<String> {
         let all = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');

@@ -1,6 +1,6 @@
 //! Replies are those of Redis.
 
-use crema_tests::compare::{Redis, compare};
+use crema_tests::compare::{Comparison, Redis, compare};
 use crema_tests::process::cluster::Cluster;
 use crema_tests::process::ports::Use;
 use crema_tests::process::resp::{Client, Value};
@@ -11,22 +11,34 @@ use std::time::Duration;
 
 const COMMANDS: usize = 40_000;
 const SEED: u64 = 7;
+const KINDS: [&str; 5] = ["list", "hash", "set", "zset", "stream"];
 
 #[test]
 fn random_commands_have_the_replies_of_redis() {
+    let result = compare_in_database(3, COMMANDS);
+    for (kind, of) in result.iter().flat_map(|result| KINDS.map(|kind| (kind, result.coverage[kind]))) {
+        assert!(of.hits > of.commands / 2 && of.large > 0, "too few commands find a {kind}: {of:?}");
+    }
+}
+
+#[test]
+fn random_commands_over_several_shards_have_the_replies_of_redis() {
+    compare_in_database(0, COMMANDS / 5);
+}
+
+/// Fails for a difference. `None` without Redis.
+fn compare_in_database(db: u8, commands: usize) -> Option<Comparison> {
     let _turn = turn().unwrap();
     let redis = if Redis::has_expected_version() { Redis::start().unwrap() } else { None };
     let Some(redis) = redis else {
-        return skip("replies of Redis", "there is no redis-server 7.0 in the PATH");
+        skip("replies of Redis", "there is no redis-server 7.0 in the PATH");
+        return None;
     };
     let cluster = Cluster::ready(3, 4).unwrap();
-    let result = compare(redis.addr, cluster.addr(1, Use::Redis), SEED, COMMANDS).unwrap();
+    let result = compare(redis.addr, cluster.addr(1, Use::Redis), db, SEED, commands).unwrap();
     let first: Vec<_> = result.differences.iter().take(10).map(ToString::to_string).collect();
     assert!(first.is_empty(), "{} differences:\n{}", result.differences.len(), first.join("\n"));
-    for kind in ["list", "hash", "set", "zset", "stream"] {
-        let of = result.coverage[kind];
-        assert!(of.hits > of.commands / 2 && of.large > 0, "too few commands find a {kind}: {of:?}");
-    }
+    Some(result)
 }
 
 /// The positions of the keys, the categories and the key specifications of each command and subcommand.

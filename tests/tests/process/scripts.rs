@@ -4,7 +4,7 @@ use super::{client, expect};
 use crema_tests::process::cluster::Cluster;
 use crema_tests::process::ports::Use;
 use crema_tests::process::resp::{Client, Value, encode};
-use crema_tests::process::{Failure, eventually, turn, turn_alone};
+use crema_tests::process::{Failure, Keeps, eventually, turn, turn_alone};
 use std::time::Duration;
 
 /// With four shards, each has one of these.
@@ -64,18 +64,17 @@ fn loaded_scripts_functions_and_watches_survive_a_failover() {
 }
 
 #[test]
-fn scripts_and_watches_stay_in_one_shard() {
+fn scripts_and_watches_use_several_shards_except_on_the_cluster_port() {
     let _turn = turn().unwrap();
     let cluster = Cluster::ready(3, 4).unwrap();
     let mut c = client(&cluster, 1);
-    let ways_out = ["hash tag", "databases 1 to 15"];
     let undeclared = "EVAL return(redis.call('mset','a',1,'b',1)) 1 a";
-    for command in [undeclared, "EVAL return 2 a b", "WATCH a b"] {
-        expect_error(&mut c, command, &ways_out);
-    }
-    assert_eq!(transaction(&mut c, &["SET a 1"]), Value::Nil, "its WATCH has failed");
-    expect_error(&mut c, "EVAL return(redis.call('dbsize')) 0", &["several shards"]);
-    expect(&mut c, "EXISTS a b", Value::Int(0));
+    expect(&mut c, "WATCH a b", Value::ok());
+    expect(&mut client(&cluster, 2), undeclared, Value::ok());
+    assert_eq!(transaction(&mut c, &["SET a 2"]), Value::Nil);
+    expect(&mut c, "EVAL return(redis.call('dbsize')) 0", Value::Int(2));
+    expect(&mut c, "WATCH a b", Value::ok());
+    assert_eq!(transaction(&mut c, &["DEL a b"]), Value::Array(vec![Value::Int(2)]));
 
     // After one EVAL, EVALSHA works in all shards.
     let sha = text(c.call("EVAL return(redis.sha1hex('return(7)')) 0").unwrap());
@@ -106,6 +105,37 @@ fn scripts_and_watches_stay_in_one_shard() {
 
     let mut cluster_client = Client::connect(cluster.addr(1, Use::RedisCluster), PATIENCE).unwrap();
     expect_error(&mut cluster_client, "SELECT 1", &["not allowed in cluster mode"]);
+    for command in ["EVAL return 2 a b", "MSET a 2 b 2"] {
+        expect_error(&mut cluster_client, command, &["CROSSSLOT"]);
+    }
+    let undeclared_at =
+        |node| Client::connect(cluster.addr(node, Use::RedisCluster), PATIENCE).unwrap().call(undeclared).unwrap();
+    let replies = format!("{:?}", [1, 2, 3].map(undeclared_at));
+    assert!(replies.contains("hash tag") && !replies.contains("OK"), "{replies}");
+}
+
+#[test]
+fn an_endless_script_over_several_shards_lets_the_others_work() {
+    let _turn = turn_alone().unwrap();
+    let cluster = Cluster::ready_keeping(Keeps::Memory, 1, 4, &["--request-deadline-ms", "60000"]).unwrap();
+    let (mut caller, mut other) = (client(&cluster, 1), client(&cluster, 1));
+    // The next job with a script also asks for these shards.
+    expect(&mut caller, "MSET a 1 b 1 c 1 d 1", Value::ok());
+    let mut endless = Vec::new();
+    encode(&[b"EVAL", b"redis.call('set', 'a', 2) while true do end", b"2", b"a", b"b"], &mut endless);
+    caller.send(&endless).unwrap();
+    eventually("writes get BUSY", PATIENCE, || {
+        let mut writer = Client::connect(cluster.addr(1, Use::Redis), Duration::from_millis(200));
+        match writer.as_mut().map(|writer| writer.call("DEL {b}x")) {
+            Ok(Ok(Value::Error(text))) if text.starts_with("BUSY") => Ok(()),
+            other => Err(Failure::new(format!("{other:?}"))),
+        }
+    })
+    .unwrap();
+    expect(&mut other, "INCR c", Value::Int(2));
+    expect(&mut other, "SCRIPT KILL", Value::ok());
+    assert!(matches!(caller.read().unwrap(), Value::Error(_)));
+    expect(&mut other, "INCR a", Value::Int(2));
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Errors of the pure core, and what callers should do.
 
-use crate::ids::Epoch;
+use crate::ids::{Epoch, ShardId};
 use serde::{Deserialize, Serialize};
 
 /// The operation failed and changed nothing. Do not retry it unchanged.
@@ -85,6 +85,36 @@ pub enum OpError {
     /// The waiting of a blocking command was interrupted.
     #[error("client unblocked via CLIENT UNBLOCK")]
     Unblocked,
+    /// A request over several shards needs one that does not serve. Try again later.
+    #[error("shard {shard} is not available, so the command was not executed. Try again")]
+    Unavailable {
+        /// The shard.
+        shard: ShardId,
+        /// The reason.
+        why: Unavailable,
+    },
+    /// A request over several shards writes or copies too many bytes.
+    #[error(
+        "this moves more than 16 MiB between shards and changed nothing: give its keys a common hash tag, as in \
+         {{user}}:a and {{user}}:b, keep them in one database, or work on less data at once"
+    )]
+    TooWide,
+    /// It may depend on an earlier write of its connection, which needed a shard that does not serve.
+    #[error("an earlier write has failed, so the command was not executed")]
+    AfterFailure,
+}
+
+/// Why a shard does not serve.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Unavailable {
+    /// It did not answer in time.
+    Busy,
+    /// It runs a long script.
+    LongScript,
+    /// It has no majority at present.
+    NoMajority,
+    /// An operator has to recover it.
+    Lost,
 }
 
 /// Bytes that do not decode. Refuse a client's request; close the connection of a peer.

@@ -89,6 +89,9 @@ impl ShardId {
     /// Requests to nodes instead of a shard have this id.
     pub const NODES: ShardId = ShardId(u32::MAX - 1);
 
+    /// Requests that name several shards have this id in their gateway. The first shard gets them.
+    pub const WIDE: ShardId = ShardId(u32::MAX - 2);
+
     /// Whether this is the meta group.
     pub fn is_meta(self) -> bool {
         self == Self::META
@@ -120,6 +123,11 @@ impl Process {
     pub fn gateway(&self) -> Incarnation {
         const ODD: u128 = 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835;
         Incarnation(self.incarnation.0 ^ u128::from(self.boot).wrapping_mul(ODD))
+    }
+
+    /// Names its second session in the first shard, that of [`ShardId::WIDE`].
+    pub fn wide_gateway(&self) -> Incarnation {
+        Incarnation(!self.gateway().0)
     }
 
     /// As [`crate::operation::change_feed::Track::tracker`].

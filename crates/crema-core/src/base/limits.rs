@@ -17,6 +17,10 @@ pub const MAX_REQUEST_BYTES: usize = 16 * 1024 * 1024;
 pub const MAX_REPLY_BYTES: usize = MAX_REQUEST_BYTES;
 /// Size at which an entry is closed. A larger request gets its own entry.
 pub const TARGET_ENTRY_BYTES: usize = 256 * 1024;
+/// Most bytes of the effects of a wide job: a full entry, and one request of the largest size.
+pub const MAX_EFFECTS_BYTES: usize = TARGET_ENTRY_BYTES + MAX_REQUEST_BYTES;
+/// Most writes of one job. With more, gateways and followers would be idle while it runs.
+pub const MAX_JOB_REQUESTS: usize = 256;
 /// Most writes of one session without a known outcome. The gateway delays further ones.
 pub const SESSION_WINDOW: usize = 1024;
 /// A session that keeps so many bytes of replies executes no further write, until its gateway has confirmed some.

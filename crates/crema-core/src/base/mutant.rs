@@ -94,11 +94,41 @@ pub enum Mutant {
     PushAfterFailure,
     /// A read is answered although an earlier read of its connection is lost.
     ReadOvertakes,
+    /// A shard prepares although its log has grown since the job read it.
+    PrepareIgnoresIndex,
+    /// A home decides although its log has grown since the job read it.
+    DecideIgnoresIndex,
+    /// A shard that a wide job has only read does not prepare.
+    ReaderReleasedEarly,
+    /// A prepared shard proposes and applies other entries that change keys.
+    EvictWhilePrepared,
+    /// Prepared effects are applied at the time of `Finish`.
+    FinishAtNewTime,
+    /// `Finish` ends a prepared job with another id.
+    FinishOtherJob,
+    /// A shard with prepared effects answers reads.
+    ReadWhilePrepared,
+    /// MGET over several shards does not confirm its values.
+    MgetReadsOnce,
+    /// Caches are invalidated only when prepared effects are applied.
+    InvalidateAtFinish,
+    /// Participants learn of a commit before the home has invalidated the caches.
+    FinishBeforeInvalidation,
+    /// A prepared shard aborts when its home does not answer.
+    AbortOnTimeout,
+    /// A home that no longer leads reports its open job as aborted.
+    DeposedHomeAnswers,
+    /// `Decide` applies only the first of its effects.
+    HalfADecision,
+    /// A wide job takes requests that arrived after its holds.
+    StampBeforeRequest,
+    /// A key signals its node only once, although further commands wait for it.
+    SignalNotPassedOn,
 }
 
 impl Mutant {
     /// All faults.
-    pub const ALL: [Mutant; 43] = [
+    pub const ALL: [Mutant; 58] = [
         Mutant::AckBeforeApply,
         Mutant::ReusedReadContext,
         Mutant::PersistAfterSend,
@@ -142,6 +172,21 @@ impl Mutant {
         Mutant::PushOvertakes,
         Mutant::PushAfterFailure,
         Mutant::ReadOvertakes,
+        Mutant::PrepareIgnoresIndex,
+        Mutant::DecideIgnoresIndex,
+        Mutant::ReaderReleasedEarly,
+        Mutant::EvictWhilePrepared,
+        Mutant::FinishAtNewTime,
+        Mutant::FinishOtherJob,
+        Mutant::ReadWhilePrepared,
+        Mutant::MgetReadsOnce,
+        Mutant::InvalidateAtFinish,
+        Mutant::FinishBeforeInvalidation,
+        Mutant::AbortOnTimeout,
+        Mutant::DeposedHomeAnswers,
+        Mutant::HalfADecision,
+        Mutant::StampBeforeRequest,
+        Mutant::SignalNotPassedOn,
     ];
 }
 

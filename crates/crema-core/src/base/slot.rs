@@ -17,6 +17,11 @@ pub const SLOT_COUNT: u16 = 16_384;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct Slot(pub u16);
 
+impl Slot {
+    /// Its owner is the *first shard*, which all wide jobs need.
+    pub const FIRST: Slot = Slot(0);
+}
+
 /// The slots from `start` to `end`, which is exclusive.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SlotRange {
@@ -27,6 +32,17 @@ pub struct SlotRange {
 }
 
 impl SlotRange {
+    /// All slots.
+    pub const ALL: SlotRange = SlotRange { start: 0, end: SLOT_COUNT };
+
+    /// One slot.
+    pub fn only(slot: Slot) -> SlotRange {
+        SlotRange { start: slot.0, end: slot.0 + 1 }
+    }
+    /// Whether the range has all slots of `other`.
+    pub fn covers(&self, other: SlotRange) -> bool {
+        self.start <= other.start && other.end <= self.end
+    }
     /// Whether the range has `slot`.
     pub fn contains(&self, slot: Slot) -> bool {
         (self.start..self.end).contains(&slot.0)

@@ -17,12 +17,15 @@
 //! | 8 | limits refuse whole requests, sessions keep every reply, evictions have conditions, strings in pages |
 //! | 9 | health reports and relayed frames between nodes |
 //! | 10 | MSETEX |
+//! | 11 | requests over several shards |
 
 use serde::Serialize;
 
 /// The newest cluster version that this program knows. Clients can use only what an operator has finalised. Raise it for
 /// a new operation, and for each change of what an entry does.
-pub const CLUSTER_VERSION: u32 = 10;
+pub const CLUSTER_VERSION: u32 = 11;
+/// The first cluster version with requests over several shards.
+pub const WIDE_VERSION: u32 = 11;
 
 /// For the tables of operations and commands, which do not compile with another number.
 pub(crate) const fn known(version: u32) -> u32 {

@@ -111,6 +111,10 @@ pub enum Event {
     XgroupDestroy,
     XgroupCreateconsumer,
     XgroupDelconsumer,
+    /// A prepared job may change the key. Only the caches of clients see this.
+    Prepared,
+    /// The same for all keys.
+    PreparedFlush,
 }
 
 impl Event {
@@ -131,7 +135,7 @@ impl Event {
             Event::Evicted => "evicted",
             Event::Expire | Event::SetWithExpiry => "expire",
             Event::Expired => "expired",
-            Event::Flushed => return None,
+            Event::Flushed | Event::Prepared | Event::PreparedFlush => return None,
             Event::IncrBy => "incrby",
             Event::IncrByFloat => "incrbyfloat",
             Event::MoveFrom => "move_from",
@@ -199,7 +203,7 @@ impl Event {
             Event::Expire | Event::Persist => ChangeKind::Expiry,
             Event::Expired => ChangeKind::Expired,
             Event::Flushed => ChangeKind::Flushed,
-            Event::SetWithExpiry => return None,
+            Event::SetWithExpiry | Event::Prepared | Event::PreparedFlush => return None,
             _ => ChangeKind::Set,
         })
     }
@@ -357,9 +361,13 @@ impl Changes {
 
     fn push(&mut self, change: Recorded) {
         self.bytes += change.key.len();
-        let renamed = matches!(change.event, Event::RenameFrom | Event::MoveFrom);
+        // The new name can be in another shard.
+        let has_new_name =
+            |last: &Recorded| last.at == change.at && matches!(last.event, Event::RenameTo | Event::MoveTo);
+        let renamed =
+            matches!(change.event, Event::RenameFrom | Event::MoveFrom) && self.list.back().is_some_and(has_new_name);
         self.list.push_back(change);
-        if renamed && self.list.len() > 1 {
+        if renamed {
             // Redis reports the old name first.
             self.list.swap(self.list.len() - 2, self.list.len() - 1);
         }

@@ -3,6 +3,7 @@
 //! A new part implements `Part`, and gets a line in `extras!` below.
 
 pub mod changes;
+pub mod commits;
 pub(crate) mod notices;
 pub(crate) mod part;
 pub mod script_catalog;
@@ -122,4 +123,5 @@ extras! {
     watches: watches::Watches,
     waiters: waiters::Waiters,
     changes: changes::Changes,
+    commits: commits::Commits,
 }

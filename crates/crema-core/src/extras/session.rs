@@ -206,22 +206,20 @@ impl Sessions {
         if seq != s.last.max(s.low) + 1 {
             return Verdict::Gap;
         }
-        let is_full = s.bytes >= request_limits().session_bytes || s.kept.len() >= SESSION_WINDOW;
-        if self.keeps_all && is_full { Verdict::Full } else { Verdict::Execute }
+        if self.keeps_all && is_full(s.kept.len(), s.bytes) { Verdict::Full } else { Verdict::Execute }
     }
 
-    /// Returns a function that takes the writes of the next entry, in order. It predicts whether [`Sessions::judge`] will
-    /// execute each, unless a session becomes [`Verdict::Full`].
-    pub(crate) fn forecast(&self) -> impl FnMut(SessionTag) -> bool {
-        let mut finished = BTreeMap::new();
-        move |tag| {
-            let Some(s) = self.by_id.get(&tag.session) else { return false };
-            let finished = finished.entry(tag.session).or_insert(s.last.max(s.low));
-            *finished = tag.low.0.max(*finished);
-            let executes = finished.checked_add(1) == Some(tag.seq.0);
-            *finished += u64::from(executes);
-            executes || planted(Mutant::ScriptRunsTwice) && tag.seq.0 <= *finished
+    /// For an entry with these writes.
+    pub(crate) fn forecast(&self, tags: impl Iterator<Item = SessionTag>) -> Forecast {
+        let mut sessions = BTreeMap::new();
+        for (id, s) in tags.filter_map(|tag| Some((tag.session, self.by_id.get(&tag.session)?))) {
+            sessions.entry(id).or_insert_with(|| Expected {
+                finished: s.last.max(s.low),
+                kept: s.kept.iter().map(|kept| (kept.seq, kept.bytes)).collect(),
+                bytes: s.bytes,
+            });
         }
+        Forecast(sessions)
     }
 
     /// Records the execution of a write.
@@ -298,6 +296,46 @@ impl Sessions {
         self.by_gateway.insert(gateway, id);
         self.by_use.insert((used, id), ());
         Some(())
+    }
+}
+
+fn is_full(replies: usize, bytes: usize) -> bool {
+    bytes >= request_limits().session_bytes || replies >= SESSION_WINDOW
+}
+
+/// Predicts what [`Sessions::judge`] will say about the writes of the next entry. Give them to it in order.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Forecast(BTreeMap<SessionId, Expected>);
+
+#[derive(Clone, Debug)]
+struct Expected {
+    finished: u64,
+    /// The number and the size of each reply.
+    kept: VecDeque<(u64, usize)>,
+    bytes: usize,
+}
+
+impl Forecast {
+    /// Whether the write is the next one of its session.
+    pub(crate) fn is_next(&mut self, tag: SessionTag) -> bool {
+        let Some(s) = self.0.get_mut(&tag.session) else { return false };
+        s.finished = s.finished.max(tag.low.0);
+        while s.kept.front().is_some_and(|(seq, _)| *seq <= tag.low.0) {
+            s.bytes -= s.kept.pop_front().map_or(0, |(_, bytes)| bytes);
+        }
+        s.finished.checked_add(1) == Some(tag.seq.0) || planted(Mutant::ScriptRunsTwice) && tag.seq.0 <= s.finished
+    }
+
+    /// See [`Verdict::Full`].
+    pub(crate) fn is_full(&self, tag: SessionTag) -> bool {
+        self.0.get(&tag.session).is_some_and(|s| is_full(s.kept.len(), s.bytes))
+    }
+
+    pub(crate) fn executed(&mut self, tag: SessionTag, reply_size: usize) {
+        if let Some(s) = self.0.get_mut(&tag.session) {
+            (s.finished, s.bytes) = (s.finished.max(tag.seq.0), s.bytes + reply_size);
+            s.kept.push_back((tag.seq.0, reply_size));
+        }
     }
 }
 

@@ -6,7 +6,7 @@
 use super::part::{ItemKind, Part, Saved};
 use crate::error::OpError;
 use crate::extras::changes::Position;
-use crate::limits::DATABASES;
+use crate::limits::{DATABASES, MAX_JOB_REQUESTS};
 use crate::time::LogTime;
 use crate::wire::{put, take};
 use bytes::Bytes;
@@ -177,6 +177,8 @@ pub struct Waiters {
     commands_bytes: usize,
     held_bytes: usize,
     waiters_digest: u64,
+    /// Only in a draft: whether the held replies of its job might not fit.
+    is_nearly_full: bool,
 }
 
 impl Waiters {
@@ -209,15 +211,26 @@ impl Waiters {
 
     /// Creates a lease if the process has none. Fails if the shard has no room for a further waiter.
     pub(crate) fn admit(&mut self, process: u64, since: Position, now: LogTime) -> Result<(), OpError> {
-        let is_full = self.by_id.len() >= MAX_WAITERS
-            || self.commands_bytes >= MAX_COMMANDS_BYTES
-            || self.held_bytes >= MAX_HELD_BYTES
-            || self.leases.len() >= MAX_LEASES && !self.leases.contains_key(&process);
-        if is_full {
+        if self.lacks_room(1) || self.leases.len() >= MAX_LEASES && !self.leases.contains_key(&process) {
             return Err(OpError::TooManyWaiters);
         }
-        self.leases.entry(process).or_insert(Lease { since, until: now });
+        self.lease(process, since, now);
         Ok(())
+    }
+
+    pub(crate) fn lease(&mut self, process: u64, since: Position, now: LogTime) {
+        self.leases.entry(process).or_insert(Lease { since, until: now });
+    }
+
+    fn lacks_room(&self, waiters: usize) -> bool {
+        self.by_id.len() + waiters > MAX_WAITERS
+            || self.commands_bytes >= MAX_COMMANDS_BYTES
+            || self.held_bytes >= MAX_HELD_BYTES
+    }
+
+    /// Effects cannot fail in `apply`, so the draft checks the limits for a whole job.
+    pub(crate) fn admit_to_job(&self) -> Result<(), OpError> {
+        if self.is_nearly_full { Err(OpError::TooManyWaiters) } else { Ok(()) }
     }
 
     /// Returns the start of the lease, if there is one.
@@ -416,9 +429,12 @@ impl Part for Waiters {
         item.is_empty().then_some(())
     }
 
-    /// A draft only knows whether keys are ready.
+    /// A draft only knows whether keys are ready, and whether there is room.
     fn for_draft(&self) -> Self {
         let ready = self.ready.front().cloned().into_iter().collect();
-        Waiters { queues: self.queues.clone(), waiting: self.waiting, ready, ..Waiters::default() }
+        let is_nearly_full = self.is_nearly_full
+            || self.lacks_room(MAX_JOB_REQUESTS)
+            || self.leases.len() + MAX_JOB_REQUESTS > MAX_LEASES;
+        Waiters { queues: self.queues.clone(), waiting: self.waiting, ready, is_nearly_full, ..Waiters::default() }
     }
 }

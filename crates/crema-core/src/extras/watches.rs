@@ -7,6 +7,7 @@ use crate::time::{LogTime, has_expired};
 use crate::wire::{put, take};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// Most watched keys of a shard. One more removes the oldest watch.
@@ -25,7 +26,7 @@ pub struct WatchId {
     pub number: u64,
 }
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 struct Watch {
     /// Log time of the first key.
     since: u64,
@@ -37,12 +38,12 @@ struct Watch {
     hashes: Vec<u64>,
 }
 
-/// The watches of one shard whose keys have not changed.
-#[derive(Debug, Default)]
+/// The watches of one shard whose keys have not changed. A clone is cheap, for the drafts of wide jobs.
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Watches {
-    by_id: BTreeMap<WatchId, Watch>,
-    by_hash: BTreeSet<(u64, WatchId)>,
-    by_age: BTreeSet<(u64, WatchId)>,
+    by_id: Arc<BTreeMap<WatchId, Watch>>,
+    by_hash: Arc<BTreeSet<(u64, WatchId)>>,
+    by_age: Arc<BTreeSet<(u64, WatchId)>>,
     keys: usize,
 }
 
@@ -55,14 +56,14 @@ impl Watches {
     /// Adds a key to a watch. `found` has its database and expiry, if it exists.
     pub(crate) fn add(&mut self, id: WatchId, hash: u64, found: Option<(u8, u64)>, now: LogTime) {
         let new = Watch { since: now.0, expire_at: 0, databases: 0, hashes: Vec::new() };
-        let watch = self.by_id.entry(id).or_insert(new);
+        let watch = Arc::make_mut(&mut self.by_id).entry(id).or_insert(new);
         watch.hashes.push(hash);
         if let Some((db, expire_at)) = found {
             watch.databases |= 1 << db;
             watch.expire_at = [watch.expire_at, expire_at].into_iter().filter(|at| *at != 0).min().unwrap_or(0);
         }
-        self.by_age.insert((watch.since, id));
-        self.by_hash.insert((hash, id));
+        Arc::make_mut(&mut self.by_age).insert((watch.since, id));
+        Arc::make_mut(&mut self.by_hash).insert((hash, id));
         self.keys += 1;
         self.remove_old(now);
     }
@@ -75,11 +76,14 @@ impl Watches {
     }
 
     pub(crate) fn remove(&mut self, id: WatchId) {
-        let Some(watch) = self.by_id.remove(&id) else { return };
-        self.by_age.remove(&(watch.since, id));
+        let Some(watch) = self.by_id.contains_key(&id).then(|| Arc::make_mut(&mut self.by_id).remove(&id)).flatten()
+        else {
+            return;
+        };
+        Arc::make_mut(&mut self.by_age).remove(&(watch.since, id));
         self.keys -= watch.hashes.len();
         for hash in watch.hashes {
-            self.by_hash.remove(&(hash, id));
+            Arc::make_mut(&mut self.by_hash).remove(&(hash, id));
         }
     }
 
@@ -139,9 +143,9 @@ impl Part for Watches {
             return None;
         }
         self.keys += watch.hashes.len();
-        self.by_age.insert((watch.since, id));
-        self.by_hash.extend(watch.hashes.iter().map(|hash| (*hash, id)));
-        self.by_id.insert(id, watch);
+        Arc::make_mut(&mut self.by_age).insert((watch.since, id));
+        Arc::make_mut(&mut self.by_hash).extend(watch.hashes.iter().map(|hash| (*hash, id)));
+        Arc::make_mut(&mut self.by_id).insert(id, watch);
         Some(())
     }
 }

@@ -20,7 +20,9 @@
 //! | 7 use version | the cluster version of the entries that follow |
 //! | 8 evict | the bytes above which victims go, then 18 bytes a victim: slot, hash, digest (little-endian) |
 //! | 9 set headroom | bytes |
+//! | 10 prepare, 11 decide, 12 finish | see [`super::commit`] |
 
+use super::commit::{self, Step};
 use crate::error::CodecError;
 use crate::extras::session::SessionTag;
 use crate::extras::waiters::EndedLeases;
@@ -28,6 +30,7 @@ use crate::ids::{Incarnation, LogIndex};
 use crate::key::Victim;
 use crate::limits::{MAX_OPS_PER_REQUEST, MAX_REQUEST_BYTES, MAX_VICTIMS, MemoryLimits};
 use crate::operation::watch::IfUnchanged;
+use crate::operation::wide::WIDE_CODE;
 use crate::operation::{IF_UNCHANGED_CODE, Op, RUN_SCRIPT_CODE};
 use crate::slot::{SLOT_COUNT, Slot};
 use crate::time::LogTime;
@@ -149,6 +152,9 @@ impl<'a> OpsRef<'a> {
             let op = Op::decode(&mut rest)?;
             op.check()?;
             check_slow(&op, &mut slow)?;
+            if ops.count > 1 && matches!(op, Op::Wide(_)) {
+                return Err(CodecError::Malformed);
+            }
             last = Some(op);
         }
         match last {
@@ -201,7 +207,7 @@ impl<'a> OpsRef<'a> {
     #[inline]
     pub fn has_script(&self) -> bool {
         // A leader asks this of each write, so a single operation is not decoded.
-        self.body.first() == Some(&RUN_SCRIPT_CODE)
+        matches!(self.body.first(), Some(&(RUN_SCRIPT_CODE | WIDE_CODE)))
             || self.count > 1 && self.iter().any(|op| matches!(op, Op::RunScript(_)))
     }
 
@@ -209,6 +215,14 @@ impl<'a> OpsRef<'a> {
     pub(crate) fn condition(&self) -> Option<IfUnchanged> {
         let mut rest = self.body.strip_prefix(&[IF_UNCHANGED_CODE])?;
         take(&mut rest).ok()
+    }
+}
+
+impl Step<'_> {
+    /// The entry. The arguments are those of [`EntryBuilder::new`].
+    pub fn encode(self, stamp: LogTime, wall_offset: i64) -> Bytes {
+        let head = entry_head(stamp, wall_offset, self.kind());
+        self.after(head)
     }
 }
 
@@ -414,6 +428,8 @@ pub enum EntryBody<'a> {
     },
     /// Sets [`crate::StateMachine::headroom`].
     SetHeadroom(u64),
+    /// A step of a commit over several shards.
+    Commit(Step<'a>),
 }
 
 /// The victims of an entry.
@@ -522,7 +538,7 @@ pub fn decode_entry(bytes: &[u8]) -> Result<EntryView<'_>, CodecError> {
             EntryBody::Evict { victims: take_victims(std::mem::take(&mut rest), VICTIM_BYTES + DIGEST_BYTES)?, above }
         }
         KIND_SET_HEADROOM => EntryBody::SetHeadroom(take(&mut rest)?),
-        _ => return Err(CodecError::Malformed),
+        _ => EntryBody::Commit(commit::take_step(kind, &mut rest)?),
     };
     if rest.is_empty() { Ok(EntryView { stamp, wall_offset, body }) } else { Err(CodecError::Malformed) }
 }

@@ -1,4 +1,5 @@
 //! The formats of a shard's log: its entries, and the snapshots that replace them.
 
 pub mod codec;
+pub mod commit;
 pub mod snapshot;

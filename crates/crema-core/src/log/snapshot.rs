@@ -21,6 +21,7 @@
 //! | 6 trees | from version 5 on: a run of items (from version 7 on, also pages of a string), then their record, which is empty if more items follow; each with its `u32` length |
 //! | 7 waiters | from version 5 on: leases, ready keys and waiters, each `u32` length and bytes (`Waiters::save`) |
 //! | 8 replies | from version 7 on: the replies of sessions, each `u32` length and bytes (`Sessions::save`) |
+//! | 9 commits | from version 8 on: the prepared job and the decisions, each `u32` length and bytes (`Commits::save`) |
 
 use crate::collection::{Garbage, Run, Tree};
 use crate::error::{CodecError, CorruptSnapshot};
@@ -40,7 +41,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 /// The newest version that this program reads. It writes the oldest one that has room for the state, so that earlier
 /// programs can read it.
-pub const SNAPSHOT_VERSION: u8 = 7;
+pub const SNAPSHOT_VERSION: u8 = 8;
 /// Bytes of a chunk before its body.
 pub const CHUNK_HEAD_BYTES: usize = 14;
 /// The [`CorruptSnapshot::reason`] that is no damage, if a checksum outside of the chunk is right.

@@ -15,7 +15,9 @@ mod budget;
 pub mod change_feed;
 pub mod collections;
 pub mod compare;
+pub mod copies;
 pub mod dump;
+mod effects;
 pub mod expiry;
 mod failure;
 pub mod hyperloglog;
@@ -32,9 +34,11 @@ pub mod script;
 pub(crate) mod state;
 pub mod string;
 pub mod watch;
+pub mod wide;
 pub(crate) mod work;
 
 pub use collections::blocking;
+pub use effects::Effects;
 pub use op::*;
 pub(crate) use scope::Scope;
 

@@ -6,7 +6,7 @@ use super::keys::ExpireCond;
 use super::state::{Budget, State, Unread, View};
 use super::*;
 use crate::extras::changes::{Event, Events};
-use crate::limits::MemoryLimits;
+use crate::slot::{SlotRange, slots_of};
 use crate::store::{SCAN_SLOT_SHIFT, Table};
 use crate::syntax::Format;
 use bytes::Bytes;
@@ -74,6 +74,12 @@ operations! {
     60 since 6 write Block(blocking::Block<'a>) on scope, checks content, returns value;
     61 since 6 write ChangeWaiter(blocking::ChangeWaiter) on slot, checks nothing, returns no_value;
     62 since 6 list Served(blocking::Served) on slot, checks nothing, returns no_value;
+    63 since 11 write Wide(wide::Wide<'a>) on scope, checks content, returns value;
+    64 since 11 list Version(wide::Version<'a>) on key, checks nothing, returns no_value;
+    65 since 11 list Export(copies::Export<'a>) on key, checks nothing, returns value;
+    66 since 11 write Import(copies::Import<'a>) on key, checks content, returns no_value;
+    67 since 11 write Take(blocking::Take<'a>) on scope, checks content, returns value;
+    68 since 11 read Require(watch::Require<'a>) on key, checks content, returns no_value;
 }
 
 /// Wire codes from the list above.
@@ -137,6 +143,54 @@ impl<'a> Op<'a> {
         }
     }
 
+    /// The slots of its keys, or those of the databases that it concerns as a whole.
+    pub fn extent(&self) -> impl Iterator<Item = SlotRange> + use<'a> {
+        let whole = match self.scope() {
+            Scope::Database(db) => Some(slots_of(db)),
+            Scope::Everything => Some(SlotRange::ALL),
+            Scope::Slot(_) | Scope::Cursor(..) => self.slot().map(SlotRange::only),
+            Scope::Key(_) | Scope::Keys(_) => None,
+        };
+        whole.into_iter().chain(self.keys().map(|key| SlotRange::only(key.slot)))
+    }
+
+    /// Whether it can read keys of any slot beside its own, as `SORT … BY` does.
+    #[inline]
+    pub fn has_undeclared_keys(&self) -> bool {
+        self.command().is_some_and(|command| command.has_undeclared_keys())
+    }
+
+    /// Whether a shard with these slots has all that it concerns.
+    #[inline]
+    pub fn lies_within(&self, range: SlotRange) -> bool {
+        let has_declared = match self.scope() {
+            Scope::Key(KeyRef { slot, .. }) | Scope::Slot(slot) => range.contains(slot),
+            _ => self.extent().all(|slots| range.covers(slots)),
+        };
+        has_declared && (!self.has_undeclared_keys() || range == SlotRange::ALL)
+    }
+
+    #[inline]
+    pub(crate) fn command(&self) -> Option<collections::Command<'a>> {
+        match self {
+            Op::ReadCollections(collections::ReadCollections(command))
+            | Op::WriteCollections(collections::WriteCollections(command)) => Some(*command),
+            _ => None,
+        }
+    }
+
+    /// Whether its failure ends its request, with [`OpError::WatchedKeyChanged`].
+    pub(crate) fn is_condition(&self) -> bool {
+        matches!(self, Op::IfUnchanged(_) | Op::Require(_))
+    }
+
+    /// Whether a draft gives the same result as `apply`. A draft lacks waiters, trackers and recorded changes.
+    pub(crate) fn runs_on_drafts(&self) -> bool {
+        use Op::*;
+        let needs_shard = matches!(self, Block(_) | ChangeWaiter(_) | Track(_) | Watch(_) | Version(_));
+        !needs_shard && !self.is_long_poll() && !matches!(self, Wide(_) | ScriptEffects(_) | Refuse(_))
+    }
+
     /// Whether it changes the table in several steps, which readers must not see.
     pub(crate) fn writes_in_steps(&self) -> bool {
         match self {
@@ -194,11 +248,7 @@ impl<'a> Op<'a> {
     /// The request that lets a command wait. It is always a write. `None` if the command never waits.
     #[inline]
     pub fn blocking_request(&self) -> Option<Result<Bytes, CodecError>> {
-        match self {
-            Op::ReadCollections(collections::ReadCollections(command))
-            | Op::WriteCollections(collections::WriteCollections(command)) => blocking::Block::request(*command),
-            _ => None,
-        }
+        blocking::Block::request(self.command()?)
     }
 
     /// Whether a leader may keep this read until its answer changes.
@@ -210,7 +260,9 @@ impl<'a> Op<'a> {
     pub(crate) fn depends_on_waiters(&self) -> bool {
         matches!(
             self,
-            Op::Block(_) | Op::ChangeWaiter(blocking::ChangeWaiter { change: blocking::WaiterChange::GiveBack, .. })
+            Op::Block(_)
+                | Op::Take(_)
+                | Op::ChangeWaiter(blocking::ChangeWaiter { change: blocking::WaiterChange::GiveBack, .. })
         )
     }
 
@@ -228,6 +280,7 @@ impl<'a> Op<'a> {
             Op::Copy(_) => (Event::CopyTo, Event::Deleted),
             Op::PfAdd(_) | Op::PfMerge(_) => (Event::PfAdd, Event::Deleted),
             Op::Restore(_) => (Event::Restore, Event::Deleted),
+            Op::Import(op) => (op.event, op.event),
             _ => (Event::Set, Event::Deleted),
         };
         let sets_expiry = |expire| matches!(expire, SetExpire::After(_) | SetExpire::At(_));
@@ -235,6 +288,7 @@ impl<'a> Op<'a> {
             Op::Set(op) => sets_expiry(op.expire),
             Op::SetIf(op) => sets_expiry(op.expire),
             Op::IncrEx(op) => sets_expiry(op.expire),
+            Op::Import(op) => op.reports_expiry,
             _ => false,
         };
         Events { put, delete, reports_expiry }
@@ -253,29 +307,13 @@ impl Budget {
 
 impl script::ScriptEffects<'_> {
     fn write(&self, state: &mut State<'_>, budget: &mut Budget) -> Result<Reply, OpError> {
-        // The job has checked the memory of the whole script.
-        state.limits = MemoryLimits::default();
-        let mut rest = self.writes;
-        while !rest.is_empty()
-            && let Ok(op) = Op::decode(&mut rest)
-        {
-            state.events = op.events();
-            // The script has seen this result already. It had the same budget, so a stream delivers the same entries.
-            let _ = op.execute(state, &mut Budget::of_request(0));
-            crate::mutant::between_keys();
-        }
+        Effects(self.writes).apply(state);
         budget.take_found(self.reply.len());
         Ok(Reply::Encoded(Bytes::copy_from_slice(self.reply)))
     }
 
     fn check(&self) -> Result<usize, CodecError> {
-        let mut rest = self.writes;
-        while !rest.is_empty() {
-            match Op::decode(&mut rest)? {
-                Op::ScriptEffects(_) => return Err(CodecError::Malformed),
-                op => op.check()?,
-            };
-        }
+        Effects(self.writes).check()?;
         let fits = self.reply.len() <= MAX_VALUE_BYTES;
         if fits { Ok(self.writes.len() + self.reply.len()) } else { Err(CodecError::TooLarge) }
     }

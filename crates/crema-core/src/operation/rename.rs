@@ -1,12 +1,12 @@
 //! Commands that move or copy a key to another name or database.
 
+use super::copies::Copied;
 use super::state::{Budget, State};
 use super::work::Work;
 use super::*;
-use crate::collection::Tree;
 use crate::store::Table;
 use crate::store::entry_bytes;
-use crate::value::{Edit, Value};
+use crate::value::Edit;
 use serde::{Deserialize, Serialize};
 
 /// COPY shares a tree, but the next writes of its request can copy the nodes. So it counts them as work, up to this size.
@@ -46,10 +46,10 @@ impl<'a> Rename<'a> {
             (Some(_), _) if same => true,
             (Some(old), _) => {
                 // First, because before cluster version 8 it can fail for lack of memory. A tree moves without a copy.
-                if old.tree.is_some() || state.extras.version.at_least(8) {
+                if old.entry().value.tree.is_some() || state.extras.version.at_least(8) {
                     state.edit(self.to, |_| ((), old.edit()));
                 } else {
-                    old.put(state, self.to)?;
+                    state.put_copy(self.to, &old)?;
                 }
                 state.edit(self.from, |_| ((), Edit::Delete));
                 true
@@ -91,10 +91,10 @@ impl<'a> CopyKey<'a> {
         if !self.replace && state.exists(self.to) {
             return Ok(Reply::Int(0));
         }
-        if let Some(tree) = &value.tree {
+        if let Some(tree) = value.entry().value.tree {
             budget.work.visit(tree.item_bytes().min(MAX_COUNTED_TREE_BYTES)).or(Err(OpError::TooManyElements))?;
         }
-        value.put(state, self.to)?;
+        state.put_copy(self.to, &value)?;
         Ok(Reply::Int(1))
     }
 
@@ -103,34 +103,13 @@ impl<'a> CopyKey<'a> {
     }
 }
 
-/// A copied value with its expiry.
-pub(super) struct OwnedEntry {
-    kind: ValueType,
-    bytes: Vec<u8>,
-    tree: Option<Tree>,
-    expire_at: u64,
-}
-
-impl OwnedEntry {
-    fn edit(&self) -> Edit<'_> {
-        let value = Value { kind: self.kind, bytes: &self.bytes, tree: self.tree.as_ref() };
-        Edit::Put { value, expire_at: self.expire_at }
-    }
-
-    fn put(&self, state: &mut State<'_>, key: KeyRef<'_>) -> Result<Reply, OpError> {
-        state.try_edit(key, |_| Ok((Reply::Ok, self.edit())))
-    }
-}
-
 impl State<'_> {
-    fn value(&self, key: KeyRef<'_>) -> Option<OwnedEntry> {
-        let copy = |e: Entry<'_>| OwnedEntry {
-            kind: e.value.kind,
-            bytes: e.value.bytes.to_vec(),
-            tree: e.value.tree.cloned(),
-            expire_at: e.expire_at,
-        };
-        self.live(key, |entry| entry.map(copy))
+    fn value(&self, key: KeyRef<'_>) -> Option<Copied> {
+        self.live(key, |entry| entry.map(Copied::of))
+    }
+
+    fn put_copy(&mut self, key: KeyRef<'_>, copy: &Copied) -> Result<Reply, OpError> {
+        self.try_edit(key, |_| Ok((Reply::Ok, copy.edit())))
     }
 
     pub(super) fn exists(&self, key: KeyRef<'_>) -> bool {

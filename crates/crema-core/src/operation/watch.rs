@@ -1,4 +1,4 @@
-//! The operations behind WATCH. See [`crate::extras::watches`].
+//! The conditions of transactions: WATCH, see [`crate::extras::watches`], and those of the Rust API.
 
 use super::state::{Budget, State};
 use super::*;
@@ -24,8 +24,8 @@ impl WatchKey<'_> {
     }
 }
 
-/// The first operation of a transaction after WATCH. It ends the watch, and replies with `Ok`. If it fails, the request
-/// ends, and the error is its whole reply.
+/// A transaction after WATCH begins with one for each shard. It ends the watch, and replies with `Ok`. If it fails, the
+/// request ends, and the error is its whole reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IfUnchanged {
     /// The slot of a watched key.
@@ -60,5 +60,30 @@ impl Unwatch {
     pub(super) fn write(&self, state: &mut State<'_>, _: &mut Budget) -> Result<Reply, OpError> {
         state.extras.watches.remove(self.id);
         Ok(Reply::Ok)
+    }
+}
+
+/// A condition of a transaction, before its other operations. Replies with `Int` 1. It fails as [`IfUnchanged`] does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Require<'a> {
+    /// The key.
+    #[serde(borrow)]
+    pub key: KeyRef<'a>,
+    /// Whether it must exist, or be absent.
+    pub exists: bool,
+    /// The string that it must have.
+    #[serde(borrow, serialize_with = "wire::optional_bytes")]
+    pub value: Option<&'a [u8]>,
+}
+
+impl Require<'_> {
+    pub(super) fn read<'e>(&self, entry: Option<Entry<'e>>) -> Result<ReplyRef<'e>, OpError> {
+        let has = |value| entry.is_some_and(|entry| entry.value.text().is_ok_and(|text| text.equals(value)));
+        let holds = entry.is_some() == self.exists && self.value.is_none_or(has);
+        if holds { Ok(ReplyRef::Int(1)) } else { Err(OpError::WatchedKeyChanged) }
+    }
+
+    pub(super) fn check(&self) -> Result<usize, CodecError> {
+        Some(self.value.map_or(0, <[u8]>::len)).filter(|len| *len <= MAX_VALUE_BYTES).ok_or(CodecError::TooLarge)
     }
 }

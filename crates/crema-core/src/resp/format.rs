@@ -142,7 +142,7 @@ fn op_error(out: &mut BytesMut, e: &OpError, name: &str) {
         }
         OpError::ScriptsBusy => error(out, format!("BUSY {e}").as_bytes()),
         OpError::Unblocked => error(out, format!("UNBLOCKED {e}").as_bytes()),
-        OpError::TooManyWaiters => error(out, format!("TRYAGAIN {e}").as_bytes()),
+        OpError::TooManyWaiters | OpError::Unavailable { .. } => error(out, format!("TRYAGAIN {e}").as_bytes()),
         OpError::BusyKey => error(out, format!("BUSYKEY {e}").as_bytes()),
         e => err(out, e.to_string().as_bytes()),
     }

@@ -165,7 +165,8 @@ impl StateMachine {
                 budget.check_work().map_err(Reply::Error)?;
             }
             let mut reply = self.one(index, op, budget);
-            if replies.is_empty() && reply == Reply::Error(OpError::WatchedKeyChanged) {
+            if (replies.is_empty() || matches!(op, Op::Require(_))) && reply == Reply::Error(OpError::WatchedKeyChanged)
+            {
                 return Err(reply);
             }
             if limits_end {

@@ -31,6 +31,7 @@ use journal::Journal;
 use record::{Record, SPREAD};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use versions::SlotVersions;
 use walk::Walk;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -43,10 +44,11 @@ mod overlay;
 mod packed;
 mod record;
 mod scan;
+mod versions;
 mod victims;
 mod walk;
 
-pub(crate) use overlay::{Overlay, Reader, Writer};
+pub(crate) use overlay::{Name, Overlay, Reader, Writer};
 pub use record::record_bytes;
 pub(crate) use record::{RecordBytes, entry_bytes};
 pub use scan::{SCAN_BYTES, SCAN_SLOT_SHIFT, ScanQuery, ScanStep};
@@ -216,6 +218,7 @@ pub struct TableWriter {
     garbage: Vec<Garbage>,
     /// While changes may be undone.
     journal: Option<Journal>,
+    pub(crate) versions: SlotVersions,
 }
 
 impl TableWriter {
@@ -232,6 +235,7 @@ impl TableWriter {
             ages: None,
             garbage: Vec::new(),
             journal: None,
+            versions: SlotVersions::new(range),
         }
     }
 
@@ -242,6 +246,7 @@ impl TableWriter {
 
     /// Shows a key and performs the returned edit, under one lock. Never writes to a slot that is not in this table.
     pub fn edit<'v, R>(&mut self, key: KeyRef<'_>, decide: impl FnOnce(Option<Entry<'_>>) -> (R, Edit<'v>)) -> R {
+        self.versions.changed(key.slot);
         let (t, parity) = (&*self.table, self.parity);
         let Some((database, slot)) = t.database(key.db).and_then(|d| Some((d, d.slot(key.slot)?))) else {
             debug_assert!(false, "slots are checked before keys are written");
@@ -344,6 +349,7 @@ impl TableWriter {
 
     /// Deletes all keys of one database, or of all, in constant time. Readers of the old table can finish.
     pub fn flush(&mut self, db: Option<u8>) {
+        self.versions.all_changed();
         let t = &*self.table;
         let goes = |i: &u8| db.is_none_or(|db| db == *i) && t.len(*i) > 0;
         let replaced = (0..DATABASES).filter(goes).fold(0, |bits, i| bits | 1 << i);

@@ -12,6 +12,7 @@ use crate::limits::DATABASES;
 use crate::slot::SlotRange;
 use crate::value::{Edit, Entry, ValueType};
 use bytes::Bytes;
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -57,6 +58,7 @@ impl Reader<'_> {
     pub(crate) fn range(self) -> SlotRange {
         match self {
             Reader::Table(table) => table.range(),
+            Reader::Overlay(overlay) if overlay.misses.is_some() => SlotRange::ALL,
             Reader::Overlay(overlay) => overlay.base.range(),
         }
     }
@@ -132,7 +134,12 @@ pub(crate) struct Overlay {
     /// Bytes of its own records, with those that were flushed, and of new pages. Other trees share most nodes with the
     /// table.
     held: u64,
+    /// Only in [`Overlay::for_copies`].
+    misses: Option<RefCell<Vec<Name>>>,
 }
+
+/// A database and a key.
+pub(crate) type Name = (u8, Vec<u8>);
 
 /// One database.
 #[derive(Default)]
@@ -158,7 +165,26 @@ impl Overlay {
             let bytes = base.database(db as u8).map_or(0, |database| database.bytes.load(Relaxed));
             Layer { keys: base.len(db as u8), bytes, ..Layer::default() }
         });
-        Overlay { base, databases, edits: 0, held: 0 }
+        Overlay { base, databases, edits: 0, held: 0, misses: None }
+    }
+
+    /// An overlay without a table, for keys of any slot. It knows only the keys of [`Overlay::put`].
+    pub(crate) fn for_copies() -> Self {
+        Overlay { misses: Some(RefCell::default()), ..Overlay::new(Arc::new(Table::new(SlotRange::default(), 0))) }
+    }
+
+    /// Sets a key, or marks it as absent.
+    pub(crate) fn put(&mut self, key: KeyRef<'_>, entry: Option<Entry<'_>>) {
+        let (cursor, absent) = (self.cursor(key), Changed { record: Record::without_value(&key), deleted: true });
+        self.databases[usize::from(key.db)].changed.entry(cursor).or_default().push(absent);
+        if let Some(Entry { value, expire_at }) = entry {
+            self.edit(key, Edit::Put { value, expire_at });
+        }
+    }
+
+    /// The keys that operations have read, and that it does not know.
+    pub(crate) fn take_misses(&mut self) -> Vec<Name> {
+        self.misses.as_ref().map(RefCell::take).unwrap_or_default()
     }
 
     pub(crate) fn base(&self) -> &Table {
@@ -194,7 +220,10 @@ impl Overlay {
         match self.changed(key) {
             Some(changed) => show((!changed.deleted).then(|| changed.record.entry())),
             None if self.databases[usize::from(key.db)].flushed => show(None),
-            None => self.base.get(key, show),
+            None => {
+                self.misses.iter().for_each(|misses| misses.borrow_mut().push((key.db, key.bytes.to_vec())));
+                self.base.get(key, show)
+            }
         }
     }
 

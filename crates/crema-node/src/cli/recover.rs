@@ -16,7 +16,8 @@ pub struct RecoverArgs {
     /// The node to query.
     #[command(flatten)]
     pub at: HttpArgs,
-    /// Recover now. Writes that existed only on the lost replicas are lost. Without this flag, nothing changes.
+    /// Recover now. Writes that existed only on the lost replicas are lost, and a request over several shards can
+    /// become partial. Without this flag, nothing changes.
     #[arg(long)]
     pub accept_data_loss: bool,
     /// Ids of nodes whose processes are stopped and will not return with their data, separated by commas. Make sure
@@ -83,6 +84,9 @@ fn describe(answer: &RecoverBody, accepted: bool) -> String {
             "start these nodes to recover their data: {missing}. If their processes are stopped and will not return \
              with their data, add --stopped {missing}"
         );
+    }
+    if !answer.lost.is_empty() {
+        text.push_str("a request that has used a lost shard and other shards may remain in only some of them\n");
     }
     match (answer.done, answer.lost.is_empty() && !answer.all_data_lost) {
         (true, _) if answer.lost.iter().any(|l| l.restart_node.is_none()) => {

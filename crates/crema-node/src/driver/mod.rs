@@ -27,7 +27,7 @@ use crate::net::log_limit::LogLimit;
 use crate::observe::SPIKE_THRESHOLD;
 use crate::peers::{Inbox, PeerBatch, PeerEvent, PeerLink, PeersHandle, Refused, SendError, add};
 use arc_swap::ArcSwap;
-use crema_core::script_job::JobResult;
+use crema_core::script_job::{JobResult, Question};
 use crema_core::{ClusterUuid, IdMap, Incarnation, MonoTime, NodeId, Now, ReplicaId, ShardId};
 use crema_shard::effect::Span;
 use crema_shard::{
@@ -98,6 +98,7 @@ pub enum Input {
     },
     /// From a thread that runs scripts.
     JobDone(JobId, Option<JobResult>),
+    JobAsks(JobId, Question),
     /// See [`HostInput::NodeReport`].
     NodeReport(bytes::Bytes),
     /// See [`HostInput::TraceOneIn`].
@@ -573,6 +574,7 @@ impl<E: HostInterface> Loop<E> {
             Input::CheckpointWritten { shard, replica, file, seq } => {
                 self.host.handle(now, HostInput::CheckpointWritten { shard, replica, file, seq });
             }
+            Input::JobAsks(id, question) => self.host.handle(now, HostInput::JobAsks(id, question)),
             Input::JobDone(id, result) => self.host.handle(now, HostInput::JobDone(id, result)),
             Input::NodeReport(report) => self.host.handle(now, HostInput::NodeReport(report)),
             Input::TraceOneIn(one_in) => self.host.handle(now, HostInput::TraceOneIn(one_in)),
@@ -707,6 +709,7 @@ impl<E: HostInterface> Loop<E> {
         }
         self.garbage.take(&mut effects.garbage);
         self.workers.enqueue(&mut effects.jobs);
+        self.workers.answer(&mut effects.job_answers);
         for send in effects.sends.drain(..) {
             self.send(send);
         }

@@ -94,6 +94,7 @@ impl HostInterface for Fake {
                 }
             }
             HostInput::NodeGone(node) => self.call("gone", node.to_string()),
+            HostInput::JobAsks(..) => self.call("asks", String::new()),
             HostInput::MemoryShare(share) => self.call("share", share.to_string()),
             HostInput::Tick { .. } => {
                 self.call("tick", String::new());

@@ -1,16 +1,18 @@
 //! Threads that run the jobs of scripts. They start when they are first needed.
 //!
 //! Waking a thread costs more than a short script. So one thread takes all jobs, and a further one wakes only when a job
-//! has waited for [`EXTRA_THREAD_DELAY`]. That is the delay which a long script causes for other shards.
+//! has waited for [`EXTRA_THREAD_DELAY`]. That is the delay which a long script causes for other shards. A thread whose
+//! wide job waits for other shards takes no jobs meanwhile, and they may need one.
 
 use crate::clock;
 use crate::driver::{Input, Inputs};
 use crate::net::log_limit::LogLimit;
 use crema_core::MonoTime;
-use crema_core::script_job::{Engine, Job};
+use crema_core::script_job::{Answer, Engine, Job, Question, Shards, Stop, StopSignal};
 use crema_shard::JobId;
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::rc::Rc;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -21,6 +23,9 @@ const STACK_BYTES: usize = 16 * 1024 * 1024;
 pub(super) const EXTRA_THREAD_DELAY: Duration = Duration::from_millis(2);
 /// An idle thread ends after this time, and frees its interpreter.
 const IDLE: Duration = Duration::from_secs(30);
+
+/// A job that waits for an answer looks at its stop signal after this time.
+const STOP_CHECK: Duration = Duration::from_millis(20);
 
 /// Creates the engine of a thread.
 pub type NewEngine = Arc<dyn Fn() -> Box<dyn Engine> + Send + Sync>;
@@ -37,6 +42,7 @@ pub(super) struct Workers {
 struct Shared {
     state: Mutex<State>,
     wake: Condvar,
+    answered: Condvar,
     new_engine: NewEngine,
     results: Inputs,
 }
@@ -48,12 +54,15 @@ struct State {
     threads: usize,
     /// Threads that wait for `wake`.
     idle: usize,
+    /// The jobs that wait for `answered`.
+    asking: Vec<(JobId, Option<Answer>)>,
     stopping: bool,
 }
 
 impl Workers {
     pub(super) fn new(new_engine: NewEngine, results: Inputs) -> Workers {
-        let shared = Arc::new(Shared { state: Mutex::default(), wake: Condvar::new(), new_engine, results });
+        let (state, wake, answered) = Default::default();
+        let shared = Arc::new(Shared { state, wake, answered, new_engine, results });
         Workers { shared, has_waiting: false, woken: MonoTime(0), log: LogLimit::default() }
     }
 
@@ -66,6 +75,15 @@ impl Workers {
             waiting.retain(|(old, ..)| jobs.iter().all(|(new, _)| new.shard != old.shard));
             waiting.extend(jobs.drain(..).map(|(id, job)| (id, job, now)));
             self.has_waiting = true;
+        }
+    }
+
+    pub(super) fn answer(&self, answers: &mut Vec<(JobId, Answer)>) {
+        for (id, answer) in answers.drain(..) {
+            if let Some((_, place)) = self.shared.lock().asking.iter_mut().find(|(asking, _)| *asking == id) {
+                *place = Some(answer);
+            }
+            self.shared.answered.notify_all();
         }
     }
 
@@ -84,7 +102,7 @@ impl Workers {
             self.has_waiting = false;
             return;
         };
-        let is_served = state.idle < state.threads || self.woken >= since;
+        let is_served = state.idle + state.asking.len() < state.threads || self.woken >= since;
         if is_served && now.since(since.max(self.woken)) < EXTRA_THREAD_DELAY {
             return;
         }
@@ -120,10 +138,11 @@ impl Shared {
         self.state.lock().expect("no panic while held")
     }
 
-    fn work(&self) {
+    fn work(self: Arc<Self>) {
         let mut engine = (self.new_engine)();
         while let Some((id, job)) = self.next_job() {
-            let result = catch_unwind(AssertUnwindSafe(|| job.run(engine.as_mut()))).ok();
+            let host = Rc::new(HostOfJob { shared: self.clone(), id, stop: job.stop_signal() });
+            let result = catch_unwind(AssertUnwindSafe(|| job.run(engine.as_mut(), host))).ok();
             if result.is_none() {
                 tracing::error!(shard = %id.shard, "a script caused a panic and changed nothing: please report this bug");
                 engine = (self.new_engine)();
@@ -143,5 +162,26 @@ impl Shared {
         let job = state.jobs.pop_front().filter(|_| !state.stopping);
         state.threads -= usize::from(job.is_none());
         job.map(|(id, job, _)| (id, job))
+    }
+}
+
+struct HostOfJob {
+    shared: Arc<Shared>,
+    id: JobId,
+    stop: StopSignal,
+}
+
+impl Shards for HostOfJob {
+    fn ask(&self, question: Question) -> Option<Answer> {
+        self.shared.lock().asking.push((self.id, None));
+        let is_sent = self.shared.results.send(Input::JobAsks(self.id, question)).is_ok();
+        let mut state = self.shared.lock();
+        loop {
+            let position = state.asking.iter().position(|(id, _)| *id == self.id)?;
+            if state.asking[position].1.is_some() || !is_sent || self.stop.get().and_then(Stop::error).is_some() {
+                return state.asking.swap_remove(position).1;
+            }
+            state = self.shared.answered.wait_timeout(state, STOP_CHECK).expect("no panic while held").0;
+        }
     }
 }

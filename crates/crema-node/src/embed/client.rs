@@ -10,7 +10,9 @@ use crate::embed::error::{CacheError, Result, refusal};
 use bytes::Bytes;
 use crema_core::command::check_version;
 use crema_core::operation::blocking::Block;
+use crema_core::version::WIDE_VERSION;
 use crema_core::{ClusterUuid, CodecError, MonoTime, Op, OpError, Reply, Slot, encode_ops, limits};
+use crema_shard::request::{Request, Routing};
 use crema_shard::{ClientRequest, ClientResult, ReadLevel, Refusal, Target, Token, WaitSignal};
 use lane::Lane;
 use std::sync::Arc;
@@ -162,6 +164,13 @@ impl CacheClient {
         self.submit(self.request_for(ops)?).await
     }
 
+    /// Executes operations on any keys in one step. The result is an array, or an error that refuses all.
+    pub(super) async fn execute_atomically(&self, ops: &[Op<'_>]) -> Result<Reply> {
+        self.wait_for_shards(tokio::time::Instant::now() + self.shared.deadline).await?;
+        let Request { target, ops, .. } = Routing::new(&self.shared.client.view()).atomic(ops).map_err(unencodable)?;
+        self.submit(OwnedRequest { write: true, needs_version: WIDE_VERSION, ..OwnedRequest::new(target, ops) }).await
+    }
+
     /// Executes a command that can wait for elements. If the caller drops the future, popped elements go back.
     pub(super) async fn block(&self, op: Op<'_>) -> Result<Reply> {
         let Some(ops) = op.blocking_request() else { return self.execute(op).await };
@@ -302,11 +311,15 @@ pub(super) fn reply_of(result: ClientResult, write: bool) -> Result<Reply> {
 
 /// A valid key and valid values can together be too long for one request.
 fn encode(ops: &[Op<'_>]) -> Result<Bytes> {
-    encode_ops(ops).map_err(|error| match error {
+    encode_ops(ops).map_err(unencodable)
+}
+
+fn unencodable(error: CodecError) -> CacheError {
+    match error {
         CodecError::TooLarge => CacheError::Invalid(format!(
             "an operation may have at most {} bytes, its key and values together",
             limits::MAX_REQUEST_BYTES
         )),
         error => CacheError::Invalid(error.to_string()),
-    })
+    }
 }

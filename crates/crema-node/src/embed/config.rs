@@ -165,6 +165,12 @@ impl CacheConfig {
         self.node.pipeline_order = order;
         self
     }
+    /// Whether `MGET`, `MSET`, `DEL` and similar commands of Redis clients go to each shard separately. That is
+    /// faster, but they are then atomic only within each shard.
+    pub fn with_split_commands(mut self, split: bool) -> Self {
+        self.node.split_commands = split;
+        self
+    }
     /// Serves the live page, health, metrics and the admin API at this address too.
     pub fn with_http_addr(mut self, addr: SocketAddr) -> Self {
         self.node.bind.http = Some(addr);

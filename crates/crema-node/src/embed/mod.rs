@@ -1,5 +1,6 @@
 //! The embedding API.
 
+pub(crate) mod atomic;
 pub(crate) mod batch;
 pub(crate) mod cache;
 pub(crate) mod client;

@@ -419,6 +419,18 @@ fn host_samples(status: &HostStatus, into: &mut Vec<Sample>) {
     for &(name, help, value) in &status.counters {
         into.push(counter(name, help, value));
     }
+    for script in &status.wide.scripts {
+        let help = "Calls of this script that have used several shards. A hash tag would speed them up";
+        into.push(counter("wide_script_calls", help, script.calls).with("script", label_of(&script.name)));
+    }
+}
+
+/// Bytes that a label would have to escape become `%` and their hexadecimal code.
+fn label_of(text: &[u8]) -> String {
+    let is_plain = |byte: &u8| (b' '..=b'~').contains(byte) && !b"\"\\%".contains(byte);
+    text.iter()
+        .map(|byte| if is_plain(byte) { char::from(*byte).to_string() } else { format!("%{byte:02X}") })
+        .collect()
 }
 
 struct ProcessStats {

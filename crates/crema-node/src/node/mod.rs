@@ -824,6 +824,7 @@ fn front_config(config: &NodeConfig, tls: ClientTls, clients: Arc<ClientMemory>,
     front.tls = tls;
     front.mode = config.redis_mode;
     front.pipeline_order = config.pipeline_order;
+    front.split_commands = config.split_commands;
     front.logins = Arc::new(crate::net::login::Logins::new(config.login_delay));
     front.watches = Arc::new(NodeWatches::new(random));
     front.requirepass.set(config.requirepass.clone());

@@ -7,11 +7,13 @@ use crate::disk::LogStats;
 use crate::driver::Input;
 use crate::http::source::{AdminSource, not_ready};
 use crate::observe::expiry::CertificateExpiry;
-use crate::observe::overview::{Event, EventKind, Point, Process, ShardLoad};
+use crate::observe::overview::{Event, EventKind, Point, Process, ShardLoad, WideLoad, WideScriptRow};
 use crate::observe::problems::{self, Finding, Problems, counted, is_live};
 use crate::observe::report::{Appendix, Report, types_led};
 use crate::resp::FrontConfig;
+use crate::resp::shared::diagnostics::printable;
 use crate::resp::shared::stats::Counts;
+use crema_core::script_job::WideScript;
 use crema_core::state_machine::Removed;
 use crema_core::{MonoTime, NodeId, Now, ShardId};
 use crema_shard::cluster::budget::data_limit;
@@ -78,6 +80,10 @@ pub(super) async fn observe(
     }
 }
 
+fn row_of_script(WideScript { name, key, calls }: &WideScript) -> WideScriptRow {
+    WideScriptRow { script: printable(name, name.len()), key: printable(key, key.len()), calls: *calls }
+}
+
 fn reports_of_others(status: &HostStatus, view: &RoutingView, now: Now) -> impl Iterator<Item = (NodeId, Report)> {
     status.reports.iter().filter_map(move |(node, (bytes, arrived))| {
         let is_recent = now.mono.since(arrived.mono) < MAX_REPORT_AGE && is_live(view, *node);
@@ -100,6 +106,8 @@ struct Observer {
 struct State {
     totals: Totals,
     shards: BTreeMap<ShardId, ShardState>,
+    /// Requests and commits over several shards.
+    wide: (u64, u64),
     problems: Problems,
     events: Vec<Event>,
     /// Recent wrong passwords, and the time of the last one.
@@ -174,7 +182,7 @@ impl Observer {
         if let Some(reason) = not_ready.filter(|_| !is_explained()) {
             findings.push(problems::NOT_READY.found(view.this, format!("Node {} is not ready: {reason}.", view.this)));
         }
-        let State { events, problems, shards, .. } = &mut self.state;
+        let State { events, problems, shards, wide, .. } = &mut self.state;
         events.extend(self.front.telemetry.take_events());
         events.extend(problems.update(findings, now));
         events.drain(..events.len().saturating_sub(REPEATED_EVENTS));
@@ -231,7 +239,14 @@ impl Observer {
         info.resident.store(process.resident_bytes, Relaxed);
         info.bytes.store(data_bytes, Relaxed);
         info.most_bytes.fetch_max(data_bytes, Relaxed);
+        let (requests_before, commits_before) = std::mem::replace(wide, (status.wide.requests, status.wide.jobs));
+        let wide = WideLoad {
+            requests_per_s: per_second(wide.0.saturating_sub(requests_before)),
+            commits_per_s: per_second(wide.1.saturating_sub(commits_before)),
+            scripts: status.wide.scripts.iter().map(row_of_script).collect(),
+        };
         Report {
+            wide,
             load: load.with_percentiles(&latency),
             latency,
             process,

@@ -14,7 +14,7 @@ use std::time::Duration;
 /// One hour.
 const MAX_HISTORY: usize = 3600;
 const MAX_EVENTS: usize = 100;
-/// Most slow commands, hot keys and moves in an overview.
+/// Most slow commands, hot keys, scripts and moves in an overview.
 const MAX_LISTED: usize = 20;
 /// Clocks that differ by more are a problem.
 pub(crate) const MAX_SKEW_MS: u64 = 1000;
@@ -164,6 +164,7 @@ impl Cluster {
             moves,
             slow_commands,
             hot_keys: self.hot_keys(),
+            wide: self.wide(),
             events: self.events.clone(),
         }
     }
@@ -275,6 +276,23 @@ impl Cluster {
         keys.sort_by_key(|key| Reverse(key.commands_per_s));
         keys.truncate(MAX_LISTED);
         keys
+    }
+
+    fn wide(&self) -> WideLoad {
+        let mut sum = WideLoad::default();
+        for wide in self.reports.values().map(|report| &report.wide) {
+            sum.requests_per_s = sum.requests_per_s.saturating_add(wide.requests_per_s);
+            sum.commits_per_s = sum.commits_per_s.saturating_add(wide.commits_per_s);
+            for row in &wide.scripts {
+                match sum.scripts.iter_mut().find(|known| known.script == row.script) {
+                    Some(known) => known.calls = known.calls.saturating_add(row.calls),
+                    None => sum.scripts.push(row.clone()),
+                }
+            }
+        }
+        sum.scripts.sort_by_key(|row| Reverse(row.calls));
+        sum.scripts.truncate(MAX_LISTED);
+        sum
     }
 }
 

@@ -26,6 +26,8 @@ pub(crate) struct Overview {
     pub slow_commands: Vec<SlowCommand>,
     /// The hottest first.
     pub hot_keys: Vec<HotKey>,
+    #[serde(default)]
+    pub wide: WideLoad,
     /// The newest first.
     pub events: Vec<Event>,
 }
@@ -169,6 +171,28 @@ pub(crate) struct HotKey {
     pub slot: u16,
     /// An estimate from samples.
     pub commands_per_s: u64,
+}
+
+/// Requests over several shards.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct WideLoad {
+    /// They are a part of the requests of the shards.
+    pub requests_per_s: u64,
+    /// One commit covers all requests that have waited for it.
+    pub commits_per_s: u64,
+    /// The most frequent first.
+    pub scripts: Vec<WideScriptRow>,
+}
+
+/// A script that has used several shards. With a common hash tag for its keys, it would be faster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct WideScriptRow {
+    /// The start of the source of `EVAL`, the SHA-1 of `EVALSHA`, or the name of a function.
+    pub script: String,
+    /// The first declared key of one call, or empty. Both texts have the form of [`HotKey::key`].
+    pub key: String,
+    /// Such calls since the nodes have started.
+    pub calls: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,6 +1,6 @@
 //! What each node sends to all others, once a second.
 
-use super::overview::{Event, HotKey, Point, Problem, Process, ShardLoad, SlowCommand, TypeRow};
+use super::overview::{Event, HotKey, Point, Problem, Process, ShardLoad, SlowCommand, TypeRow, WideLoad};
 use bytes::Bytes;
 use crema_core::value::{TypeTotals, ValueType};
 use crema_shard::HostStatus;
@@ -30,6 +30,9 @@ pub(crate) struct Report {
     /// Follows the other fields, where older programs ignore it. Their own reports have none.
     #[serde(skip)]
     pub appendix: Option<Appendix>,
+    /// Follows the appendix in the same way.
+    #[serde(skip)]
+    pub wide: WideLoad,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
@@ -53,13 +56,18 @@ impl Report {
     pub(crate) fn encode(&self) -> Bytes {
         let mut out = vec![VERSION];
         crema_core::wire::put(&mut out, self);
-        self.appendix.iter().for_each(|appendix| crema_core::wire::put(&mut out, appendix));
+        self.appendix.iter().for_each(|appendix| crema_core::wire::put(&mut out, &(appendix, &self.wide)));
         out.into()
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Option<Report> {
         let (report, rest) = postcard::take_from_bytes(bytes.strip_prefix(&[VERSION])?).ok()?;
-        Some(Report { appendix: postcard::from_bytes(rest).ok(), ..report })
+        let (appendix, rest) = postcard::take_from_bytes(rest).ok().unzip();
+        Some(Report {
+            appendix,
+            wide: rest.and_then(|rest| postcard::from_bytes(rest).ok()).unwrap_or_default(),
+            ..report
+        })
     }
 }
 

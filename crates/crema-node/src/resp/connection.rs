@@ -42,7 +42,7 @@ use blocked::{Blocked, READ_AHEAD_BYTES};
 use bytes::{Buf, Bytes, BytesMut};
 use crema_core::command::Format;
 use crema_core::resp::encode;
-use crema_core::{Epoch, MonoTime, Now};
+use crema_core::{MonoTime, Now};
 use crema_shard::request::{LARGE_VALUE, Planned, Step, result_size};
 use crema_shard::{ClientResult, Grant, Refusal, RoutingView, Token};
 use decode::Decoder;
@@ -231,6 +231,10 @@ pub(crate) async fn run(mut stream: ClientStream, link: Link) {
     }
 }
 
+fn has_left(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset)
+}
+
 /// Gives the client time to read its last reply, see [`Phase::Closing`].
 async fn linger(stream: &mut ClientStream) -> io::Result<()> {
     stream.shutdown().await?;
@@ -343,6 +347,8 @@ impl Connection {
                     Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
                     Ok(n) => self.written(n),
                     Err(e) if e.kind() == io::ErrorKind::WouldBlock => break,
+                    // As in Redis, the commands of a client that has left still run. An undelivered pop must go back.
+                    Err(e) if has_left(&e) && self.blocked.is_none() => (self.out, self.value) = Default::default(),
                     Err(e) => return Err(e),
                 }
             }
@@ -407,7 +413,7 @@ impl Connection {
             tokio::select! {
                 biased;
                 () = outbox.ready() => {}
-                n = read_more, if read => match n? {
+                n = read_more, if read => match n.or_else(|e| self.end_of_input(e))? {
                     None => (self.parked, read_size) = (false, MIN_READ),
                     Some(0) => self.phase = Phase::HalfClosed,
                     Some(n) => {
@@ -435,6 +441,12 @@ impl Connection {
                 }
             }
         }
+    }
+
+    /// Takes an error of a read. Commands that have arrived before a reset still run.
+    fn end_of_input(&self, error: io::Error) -> io::Result<Option<usize>> {
+        let has_commands = self.asked.waiting.is_some() || !self.buf.is_empty() || !self.ahead.is_empty();
+        if has_left(&error) && has_commands { Ok(Some(0)) } else { Err(error) }
     }
 
     /// Reports the held memory, and only then releases the reservations for it. Also adds to the statistics.
@@ -747,7 +759,7 @@ impl Connection {
                     for ops in std::mem::take(&mut self.state.will_read) {
                         self.asked.report(ops, deadline);
                     }
-                    self.send(planned, view.epoch, (since, deadline), replies != Replies::On);
+                    self.send(planned, view, (since, deadline), replies != Replies::On);
                 }
                 Plan::Close => {
                     self.reply();
@@ -786,11 +798,13 @@ impl Connection {
     }
 
     /// Queues the reply. The request leaves at once, or after its wait.
-    fn send(&mut self, planned: Planned, epoch: Epoch, (began, deadline): (MonoTime, MonoTime), is_silent: bool) {
+    fn send(&mut self, planned: Planned, view: &RoutingView, (began, deadline): (MonoTime, MonoTime), is_silent: bool) {
         let (number, room) = (self.first + self.queue.len() as u64, self.reply_room(planned.request.load.width));
         self.blocked = Blocked::by(&planned.request, number);
         let (position, watch) = (self.buffered - self.buf.len() as u64, self.state.executing.take());
-        let mut command = self.asked.push(planned, Sending { number, room, began, deadline, epoch, position, watch });
+        let (rule, epoch) = (self.link.front.pipeline_order.rule(self.link.kind, view), view.epoch);
+        let mut command =
+            self.asked.push(planned, Sending { number, room, began, deadline, rule, epoch, position, watch });
         // The confirmations of subscriptions count as messages, not as replies.
         command.is_silent = is_silent && command.reply.format() != Some(Format::Subscriptions);
         // The next command may depend on the number of subscriptions.

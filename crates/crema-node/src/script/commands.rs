@@ -6,12 +6,12 @@ use crate::resp::commands::{local, pubsub};
 use bytes::BytesMut;
 use crema_core::command::search::Search;
 use crema_core::command::{Args, Caller, Cmd, Command, DENYOOM, Format, Origin, Parsed, Refused, WRITE, prepare};
-use crema_core::limits::{MAX_REPLY_BYTES, MAX_VALUE_BYTES};
+use crema_core::limits::MAX_VALUE_BYTES;
 use crema_core::operation::script::RunScript;
 use crema_core::resp::encode::{self, Proto};
 use crema_core::resp::format;
 use crema_core::script_job::Draft;
-use crema_core::{Op, OpError, Reply};
+use crema_core::{Op, OpError, Reply, slots_of};
 use crema_shard::message::{MAX_SCRIPT_MESSAGES, put_script_message};
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -97,8 +97,8 @@ impl Commands {
             Parsed::One(op) => {
                 format::reply(out, proto, &self.draft.execute(op), op.format().unwrap_or(row.format), row.name)
             }
-            Parsed::Each(ops) => self.combine(command, &ops, out)?,
-            Parsed::Everywhere(op) => self.combine(command, &[op], out)?,
+            Parsed::Each(ops) => self.combine(command, &ops, out),
+            Parsed::Everywhere(op) => self.combine(command, &[op], out),
             Parsed::Search(search) => format::reply(out, proto, &self.search(*search)?, Format::Plain, row.name),
             Parsed::ForNode => self.without_keys(command, out)?,
         }
@@ -111,7 +111,7 @@ impl Commands {
         if !footprint.only_key().map_or_else(|| footprint.keys().all(is_here), is_here) {
             return Err(Refused::limit(OTHER_SHARD));
         }
-        let has_all = footprint.whole_databases().is_none_or(|slots| range.intersection(slots) == slots);
+        let has_all = footprint.whole_databases().is_none_or(|slots| range.covers(slots));
         if has_all { Ok(()) } else { Err(Refused::limit(SEVERAL_SHARDS)) }
     }
 
@@ -141,29 +141,22 @@ impl Commands {
         Ok(())
     }
 
-    fn combine(&self, command: &Command<'_>, ops: &[Op<'_>], out: &mut BytesMut) -> Result<(), Refused> {
+    fn combine(&self, command: &Command<'_>, ops: &[Op<'_>], out: &mut BytesMut) {
         let (row, proto) = (command.row, command.caller.proto);
-        let (mut replies, mut bytes) = (Vec::with_capacity(ops.len()), 0);
-        for op in ops {
-            let reply = self.draft.execute(*op);
-            bytes += reply.size();
-            if bytes > MAX_REPLY_BYTES {
-                return Err(too_large(OpError::ReplyTooLarge));
-            }
-            replies.push(reply);
-        }
+        let replies = self.draft.execute_each(ops);
         if format::combine(out, proto, &replies, row.format, row.name) {
             replies.iter().for_each(|reply| format::reply(out, proto, reply, Format::Plain, row.name));
         }
-        Ok(())
     }
 
     fn search(&self, search: Search) -> Result<Reply, Refused> {
-        let (mut walk, mut cursors) = search.begin([self.draft.range()].into_iter());
-        while let Some(cursor) = cursors.pop()
-            && let Reply::Scan { next, keys } = self.draft.execute(walk.step(cursor))
-        {
-            cursors.extend(walk.take(self.draft.range(), next, keys));
+        let shards = self.draft.shards_of(slots_of(search.db));
+        let (mut walk, mut cursors) = search.begin(shards.iter().copied());
+        while let Some(cursor) = cursors.pop() {
+            let step = walk.step(cursor);
+            let shard = step.slot().and_then(|slot| shards.iter().find(|range| range.contains(slot)));
+            let (Some(shard), Reply::Scan { next, keys }) = (shard, self.draft.execute(step)) else { break };
+            cursors.extend(walk.take(*shard, next, keys));
         }
         walk.finish().map_err(too_large)
     }

@@ -33,24 +33,26 @@ pub use without_lua::engine;
 
 #[cfg(not(feature = "scripts"))]
 mod without_lua {
-    use crema_core::OpError;
-    use crema_core::operation::script::RunScript;
-    use crema_core::script_job::{Draft, Engine};
-    use std::rc::Rc;
-
-    struct WithoutLua;
+    use crema_core::script_job::{Engine, WithoutScripts};
 
     /// An engine that refuses each script.
     pub fn engine(_max_memory: u64, _seed: u64, _observer: Option<super::Observer>) -> Box<dyn Engine> {
-        tracing::error!(
-            "a Redis client has sent a script: build this program with the feature `scripts` of crema-node"
-        );
         Box::new(WithoutLua)
     }
 
+    struct WithoutLua;
+
     impl Engine for WithoutLua {
-        fn run(&mut self, _: RunScript<'_>, _: &Rc<Draft>, _: &mut bytes::BytesMut) -> Result<(), OpError> {
-            Err(OpError::EngineFailed)
+        fn run(
+            &mut self,
+            script: crema_core::operation::script::RunScript<'_>,
+            draft: &std::rc::Rc<crema_core::script_job::Draft>,
+            reply: &mut bytes::BytesMut,
+        ) -> Result<(), crema_core::OpError> {
+            static LOGGED: std::sync::Once = std::sync::Once::new();
+            let text = "a Redis client has sent a script: build this program with the feature `scripts` of crema-node";
+            LOGGED.call_once(|| tracing::error!("{text}"));
+            WithoutScripts.run(script, draft, reply)
         }
     }
 }

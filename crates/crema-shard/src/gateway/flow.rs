@@ -18,13 +18,13 @@ pub(super) const STALL: Duration = Duration::from_millis(1500);
 const SLOWEST: usize = 4 * 1024 * 1024;
 const READ_WINDOW: usize = 4096;
 
-/// Request ids: two bits of kind, then lower bits of attempt and sequence number, or a counter.
+/// Request ids: two bits of kind, one for `flows.rs`, then lower bits of attempt and sequence number, or a counter.
 pub(super) const KIND_SHIFT: u32 = 62;
 const KIND_WRITE: u64 = 0;
 pub(super) const KIND_READ: u64 = 1;
 pub(super) const KIND_OPEN: u64 = 2;
-/// Two attempts are confused only after four million rewinds while one message is in flight.
-const ATTEMPT_BITS: u32 = 22;
+/// Two attempts are confused only after two million rewinds while one message is in flight.
+const ATTEMPT_BITS: u32 = 21;
 const ATTEMPT_MASK: u64 = (1 << ATTEMPT_BITS) - 1;
 /// At most a window of sequence numbers is open.
 const SEQ_BITS: u32 = 40;

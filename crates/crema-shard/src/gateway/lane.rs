@@ -1,12 +1,13 @@
 //! Keeps the requests of a connection to one shard in order, also while a large reply waits for memory.
 
-use super::{Gateway, PendingRead, WriteState};
+use super::{Gateway, PendingRead, WriteState, flows};
 use crate::client_memory::Account;
 use crate::effect::{ClientResult, Completion};
 use crate::input::{ConnId, ReadLevel, ShardRequest};
 use crate::link::SMALL_BYTES;
 use bytes::Bytes;
 use crema_core::operation::keys::Exists;
+use crema_core::operation::wide::Wide;
 use crema_core::{KeyRef, Op, OpError, Reply, ShardId, encode_ops};
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -44,7 +45,7 @@ impl Gateway {
 
     /// The reply is too large: holds the read and the later requests of its connection until there is memory.
     pub(super) fn needs_room(&mut self, shard: ShardId, id: u64, bytes: u32) {
-        let flow = &mut self.flows[shard.0 as usize];
+        let flow = &mut self.flows[shard];
         let Some(conn) = flow.reading.get(&id).map(|r| r.conn) else { return };
         let later: Vec<u64> = flow.reading.range(id..).filter(|(_, r)| r.conn == conn).map(|(id, _)| *id).collect();
         let mut back: Vec<PendingRead> = later.iter().filter_map(|id| flow.reading.remove(id)).collect();
@@ -139,7 +140,7 @@ impl Gateway {
         // The order of messages must not depend on a hash table.
         shards.sort_unstable();
         for shard in shards {
-            let flow = &mut self.flows[shard.0 as usize];
+            let flow = &mut self.flows[shard];
             let before = flow.reads.len() + flow.window.len();
             flow.reads.retain(|r| r.conn != conn);
             let mut position = 0;
@@ -149,7 +150,7 @@ impl Gateway {
             });
             self.in_flight -= before - flow.reads.len() - flow.window.len();
             for w in flow.window.iter_mut().filter(|w| w.conn == conn && w.state == WriteState::Waiting) {
-                w.ops = empty_write();
+                w.ops = empty_write(shard);
             }
             let gone: Vec<u64> = flow.reading.iter().filter(|(_, r)| r.conn == conn).map(|(id, _)| *id).collect();
             gone.iter().for_each(|id| _ = flow.reading.remove(id));
@@ -162,7 +163,8 @@ impl Gateway {
 
     /// Replaces a queued write whose client is gone.
     pub fn replacement(&self, shard: ShardId, id: u64) -> Option<Bytes> {
-        let flow = self.flows.get(shard.0 as usize)?;
+        let (shard, id) = flows::sender_of(shard, id);
+        let flow = self.flows.get(shard)?;
         let write = flow.window.get(flow.position(id)?)?;
         (write.state == WriteState::Waiting && !self.lanes.contains_key(&(write.conn, shard)))
             .then(|| write.ops.clone())
@@ -183,7 +185,8 @@ pub(super) fn is_large(room: u32) -> bool {
 }
 
 /// Changes nothing, but uses a number of the session.
-pub(super) fn empty_write() -> Bytes {
+pub(super) fn empty_write(flow: ShardId) -> Bytes {
     let key = KeyRef::new(0, b"").expect("an empty key is a key");
-    encode_ops(&[Op::Exists(Exists { key })]).expect("one small operation")
+    let ops = encode_ops(&[Op::Exists(Exists { key })]).expect("one small operation");
+    if flow == ShardId::WIDE { Wide::of(&ops).request().expect("one small operation") } else { ops }
 }

@@ -22,6 +22,7 @@ use crate::input::{ConnId, ShardRequest, Token};
 use crate::link::Room;
 use crate::message::{Answer, CANCELLED_AT_ONCE, Request, RequestBody};
 use bytes::Bytes;
+use crema_core::error::Unavailable;
 use crema_core::{IdMap, MonoTime, NodeId, OpError, Outcome, Reply, SessionId, ShardId, Term};
 use flow::{KIND_OPEN, KIND_READ, KIND_SHIFT, MIN_BACKOFF};
 use lane::{is_large, must_wait};
@@ -30,11 +31,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 mod flow;
+mod flows;
 mod lane;
 pub mod relaxed;
 mod retries;
 pub mod router;
 pub mod waits;
+pub mod wide_waits;
 
 /// The known leader of a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,7 +51,7 @@ pub struct Target {
 /// Unanswered client requests of one node.
 #[derive(Default)]
 pub struct Gateway {
-    flows: Vec<Flow>,
+    flows: flows::Flows,
     pending: BTreeSet<ShardId>,
     active: BTreeSet<ShardId>,
     lanes: IdMap<(ConnId, ShardId), Lane>,
@@ -139,7 +142,18 @@ struct PendingRead {
 impl Gateway {
     /// Sets the number of shards.
     pub fn set_shards(&mut self, shards: usize) {
-        self.flows.resize_with(shards, Flow::new);
+        self.flows.set_shards(shards);
+    }
+
+    /// Sets the shard that gets the requests for [`ShardId::WIDE`].
+    pub fn set_first_shard(&mut self, shard: ShardId) {
+        self.flows.first = shard;
+    }
+
+    /// The shard that gets the requests with this target.
+    #[inline]
+    pub fn receiver_of(&self, target: ShardId) -> ShardId {
+        self.flows.receiver_of(target)
     }
 
     /// Unanswered requests.
@@ -155,7 +169,7 @@ impl Gateway {
     /// Takes a request. Refuses it if the shard does not exist.
     pub fn submit(&mut self, request: ShardRequest, done: &mut Vec<Completion>) {
         let (conn, shard) = (request.conn, request.target);
-        if shard.0 as usize >= self.flows.len() {
+        if self.flows.get(shard).is_none() {
             let result = ClientResult::NotApplied(Refusal::WrongShard);
             done.push(Completion::of(&request, result));
             return;
@@ -173,7 +187,7 @@ impl Gateway {
     /// A read after writes of its connection is sent like a write.
     fn admit(&mut self, r: ShardRequest, grant: Option<Grant>) {
         let lane = self.lanes.entry((r.conn, r.target)).or_default();
-        let flow = &mut self.flows[r.target.0 as usize];
+        let flow = &mut self.flows[r.target];
         if r.write || lane.writes > 0 {
             lane.writes += 1;
             let w =
@@ -209,7 +223,7 @@ impl Gateway {
         }
         let mut no_room = Vec::new();
         for shard in std::mem::take(&mut self.pending) {
-            let flow = &mut self.flows[shard.0 as usize];
+            let (receiver, flow) = (self.flows.receiver_of(shard), &mut self.flows[shard]);
             let Some(target) = flow.target.filter(|_| now >= flow.hold_until) else {
                 // Continues when a leader is known, or at the next tick.
                 continue;
@@ -222,7 +236,7 @@ impl Gateway {
             if flow.reading.is_empty() {
                 flow.reads_quiet_since = now;
             }
-            let mut send = |id, body| send.push((target.node, Request { shard, id, body }));
+            let mut send = |id, body| send.push((target.node, flows::request(shard, receiver, id, body)));
             let reads_wait = flow.send_reads(&mut self.last_id, room, &mut send);
             if flow.send_writes(&mut self.last_id, room, &mut send) || reads_wait {
                 no_room.push(shard);
@@ -240,7 +254,8 @@ impl Gateway {
         now: MonoTime,
         done: &mut Vec<Completion>,
     ) -> Option<(Option<NodeId>, Term)> {
-        let flow = self.flows.get_mut(shard.0 as usize)?;
+        let (shard, id) = flows::sender_of(shard, id);
+        let flow = self.flows.get_mut(shard)?;
         let hint = match &answer {
             Answer::NotLeader { leader, term } => Some((*leader, *term)),
             _ => None,
@@ -265,7 +280,7 @@ impl Gateway {
             },
             _ => self.write_answer(shard, id, answer, now, done),
         }
-        let flow = &mut self.flows[shard.0 as usize];
+        let flow = &mut self.flows[shard];
         if before.0 != flow.attempt || before.1 != flow.low || before.2 != matches!(flow.session, Session::Opening(_)) {
             flow.quiet_since = now;
         }
@@ -279,7 +294,7 @@ impl Gateway {
     }
 
     fn read_answer(&mut self, shard: ShardId, id: u64, answer: Answer, now: MonoTime, done: &mut Vec<Completion>) {
-        let flow = &mut self.flows[shard.0 as usize];
+        let flow = &mut self.flows[shard];
         let reply = match answer {
             Answer::Outcome(Outcome::Reply(reply)) if !flow.is_out_of_order(id) => reply,
             // Too large to send: asking again would not help.
@@ -299,7 +314,7 @@ impl Gateway {
     }
 
     fn write_answer(&mut self, shard: ShardId, id: u64, answer: Answer, now: MonoTime, done: &mut Vec<Completion>) {
-        let flow = &mut self.flows[shard.0 as usize];
+        let flow = &mut self.flows[shard];
         let current = flow.is_current(id);
         let position = flow.position(id);
         match answer {
@@ -319,7 +334,8 @@ impl Gateway {
             | Answer::NotLeader { .. }
             | Answer::Lost
             | Answer::Busy
-            | Answer::Larger(_) => {
+            | Answer::Larger(_)
+            | Answer::Wide(_) => {
                 if current && position.is_some() {
                     self.retries += 1;
                     flow.rewind(now, true);
@@ -335,7 +351,7 @@ impl Gateway {
         result: ClientResult,
         done: &mut Vec<Completion>,
     ) {
-        let flow = &mut self.flows[shard.0 as usize];
+        let flow = &mut self.flows[shard];
         let Some(w) = position.and_then(|i| flow.window.get_mut(i)) else { return };
         let waiting = w.state == WriteState::Waiting;
         w.state = WriteState::Answered;
@@ -369,7 +385,7 @@ impl Gateway {
 
     /// Shards with unanswered requests.
     pub fn waiting(&self) -> Vec<ShardId> {
-        self.active.iter().copied().collect()
+        self.active.iter().map(|flow| self.flows.receiver_of(*flow)).collect()
     }
 }
 
@@ -377,6 +393,13 @@ pub(crate) fn result_of(reply: Reply) -> ClientResult {
     match reply {
         // Apply refused it, so nothing was written.
         Reply::Error(OpError::WrongSlot { .. }) => ClientResult::NotApplied(Refusal::WrongShard),
+        Reply::Error(OpError::Unavailable { shard, why }) => ClientResult::NotApplied(match why {
+            Unavailable::Busy => Refusal::Busy(shard),
+            Unavailable::LongScript => Refusal::LongScript(shard),
+            Unavailable::NoMajority => Refusal::NoMajority(shard),
+            Unavailable::Lost => Refusal::Lost(shard),
+        }),
+        Reply::Error(OpError::AfterFailure) => ClientResult::NotApplied(Refusal::AfterFailure),
         reply => ClientResult::Reply(reply),
     }
 }

@@ -16,7 +16,11 @@ const CONFIRMS: ConnId = ConnId(u64::MAX - 4);
 impl Gateway {
     /// Sets the leader of `shard`. Requests sent to another node or in an earlier term are sent again.
     pub fn set_target(&mut self, shard: ShardId, target: Option<Target>, now: MonoTime) {
-        let Some(flow) = self.flows.get_mut(shard.0 as usize) else { return };
+        self.flows.to(shard).for_each(|flow| self.set_target_of_flow(flow, target, now));
+    }
+
+    fn set_target_of_flow(&mut self, shard: ShardId, target: Option<Target>, now: MonoTime) {
+        let Some(flow) = self.flows.get_mut(shard) else { return };
         if flow.target == target {
             return;
         }
@@ -37,7 +41,7 @@ impl Gateway {
     /// Requests to `node` may be lost.
     pub fn peer_lost(&mut self, node: NodeId, now: MonoTime) {
         for shard in self.active.clone() {
-            let flow = &mut self.flows[shard.0 as usize];
+            let flow = &mut self.flows[shard];
             if flow.target.is_some_and(|t| t.node == node) && flow.in_flight() {
                 self.retries += 1;
                 flow.rewind(now, true);
@@ -50,7 +54,7 @@ impl Gateway {
     pub fn next_due(&self) -> Option<MonoTime> {
         self.active
             .iter()
-            .map(|s| &self.flows[s.0 as usize])
+            .map(|s| &self.flows[*s])
             .filter(|f| f.target.is_some() && f.hold_until > MonoTime(0))
             .map(|f| f.hold_until)
             .min()
@@ -59,7 +63,7 @@ impl Gateway {
     /// Continues flows whose back-off is over.
     pub fn retry_due(&mut self, now: MonoTime) {
         for shard in &self.active {
-            let flow = &mut self.flows[shard.0 as usize];
+            let flow = &mut self.flows[*shard];
             if flow.hold_until > MonoTime(0) && flow.hold_until <= now {
                 flow.hold_until = MonoTime(0);
                 self.pending.insert(*shard);
@@ -83,7 +87,7 @@ impl Gateway {
         for shard in self.active.clone() {
             self.expire(shard, now, done);
             self.confirm_large_replies(shard, now);
-            let flow = &mut self.flows[shard.0 as usize];
+            let flow = &mut self.flows[shard];
             let writes = flow.sent > 0 || matches!(flow.session, Session::Opening(_));
             let late = |since: MonoTime, retry_after: Duration| {
                 let silent = now.since(since);
@@ -107,19 +111,19 @@ impl Gateway {
 
     /// Each write confirms the replies before it. An idle flow sends an empty one, so that the replicas can free them.
     fn confirm_large_replies(&mut self, shard: ShardId, now: MonoTime) {
-        let flow = &mut self.flows[shard.0 as usize];
+        let flow = &mut self.flows[shard];
         if flow.window.is_empty() && std::mem::take(&mut flow.unconfirmed_bytes) > IDLE_SESSION_BYTES {
-            let (ops, deadline) = (empty_write(), now.after(4 * STALL));
+            let (ops, deadline) = (empty_write(shard), now.after(4 * STALL));
             flow.window.push_back(Write { conn: CONFIRMS, token: Token(0), ops, deadline, state: WriteState::Waiting });
             self.in_flight += 1;
         }
     }
 
     fn expire(&mut self, shard: ShardId, now: MonoTime, done: &mut Vec<Completion>) {
-        let flow = &mut self.flows[shard.0 as usize];
+        let (receiver, flow) = (self.flows.receiver_of(shard), &mut self.flows[shard]);
         let refusal = match flow.target {
-            Some(_) => Refusal::Busy(shard),
-            None => Refusal::NoLeader(shard),
+            Some(_) => Refusal::Busy(receiver),
+            None => Refusal::NoLeader(receiver),
         };
         let mut over: Vec<(ConnId, Token, Option<u32>, ClientResult)> = Vec::new();
         let ever_sent = flow.ever_sent;
@@ -159,7 +163,11 @@ impl Gateway {
 
     /// Refuses reads and unsent writes. They were certainly not executed.
     pub fn refuse_unsent(&mut self, shard: ShardId, refusal: Refusal, done: &mut Vec<Completion>) {
-        let Some(flow) = self.flows.get_mut(shard.0 as usize) else { return };
+        self.flows.to(shard).for_each(|flow| self.refuse_unsent_of_flow(flow, refusal, done));
+    }
+
+    fn refuse_unsent_of_flow(&mut self, shard: ShardId, refusal: Refusal, done: &mut Vec<Completion>) {
+        let Some(flow) = self.flows.get_mut(shard) else { return };
         let writes = flow.window.drain(flow.ever_sent..).map(|w| (w.conn, w.token, None));
         let reads = std::mem::take(&mut flow.reading).into_values().chain(flow.reads.drain(..));
         let refused: Vec<_> = writes.chain(reads.map(|r| (r.conn, r.token, Some(r.room)))).collect();
@@ -171,18 +179,18 @@ impl Gateway {
 
     /// The shard was re-created without its sessions.
     pub fn recreated(&mut self, shard: ShardId, done: &mut Vec<Completion>) {
-        let Some(flow) = self.flows.get_mut(shard.0 as usize) else { return };
-        if matches!(flow.session, Session::None) {
-            return;
+        for shard in self.flows.to(shard) {
+            if let Some(flow) = self.flows.get_mut(shard).filter(|flow| !matches!(flow.session, Session::None)) {
+                flow.rewind_reads();
+                self.session_lost(shard, done);
+                self.pending.insert(shard);
+            }
         }
-        flow.rewind_reads();
-        self.session_lost(shard, done);
-        self.pending.insert(shard);
     }
 
     /// Sent writes have an unknown outcome. The others continue.
     pub(super) fn session_lost(&mut self, shard: ShardId, done: &mut Vec<Completion>) {
-        let flow = &mut self.flows[shard.0 as usize];
+        let flow = &mut self.flows[shard];
         let lost: Vec<Write> = flow.window.drain(..flow.ever_sent).filter(|w| w.state == WriteState::Waiting).collect();
         flow.session = Session::None;
         flow.attempt += 1;

@@ -164,7 +164,7 @@ fn a_long_poll_delays_no_other_answer() {
     let mut r = Rig::new();
     (1..=2).for_each(|t| r.submit(9, t, false));
     let after = crema_core::extras::changes::Position { epoch: crema_core::Epoch(1), index: crema_core::LogIndex(1) };
-    r.g.flows[0].reads[0].ops =
+    r.g.flows[ShardId(0)].reads[0].ops =
         crema_core::encode_ops(&[Events { slot: Default::default(), after, tracker: 0 }.into()]).unwrap();
     let sent = r.sent();
     r.answer(sent[1].1.id, int(5));
@@ -356,7 +356,7 @@ fn closing_a_connection_empties_its_writes_and_cancels_its_reads() {
         other => panic!("{other:?}"),
     };
     assert_eq!(tags(&again), [(1, 1, 0), (1, 2, 0), (1, 3, 0)], "the same numbers as before");
-    assert_eq!((ops(0), ops(2)), (empty_write(), empty_write()));
+    assert_eq!((ops(0), ops(2)), (empty_write(ShardId(0)), empty_write(ShardId(0))));
     assert_eq!(ops(1), "2");
     assert!(!again.iter().any(|(_, q)| q.id == read || is_read(q)));
     again.iter().for_each(|(_, q)| r.answer(q.id, int(0)));
@@ -381,7 +381,7 @@ fn a_session_continues_when_sequence_numbers_exceed_the_request_id() {
     let mut r = Rig::writing(1);
     let first = r.sent();
     r.answer(first[0].1.id, int(1));
-    r.g.flows[0].low = SEQ_MASK - 1;
+    r.g.flows[ShardId(0)].low = SEQ_MASK - 1;
     for t in 2..6 {
         r.submit(9, t, true);
         let sent = r.sent();
@@ -396,7 +396,7 @@ fn a_large_request_without_room_delays_only_its_own_connection() {
     let mut r = Rig::new();
     let large = Bytes::from(vec![b'1'; SMALL_BYTES + 1]);
     r.submit(9, 1, false);
-    r.g.flows[0].reads[0].ops = large;
+    r.g.flows[ShardId(0)].reads[0].ops = large;
     r.submit(9, 2, false);
     r.submit(8, 3, false);
     let mut rooms = BTreeMap::from([(NodeId(1), Room { small: 100, large: 0 })]);

@@ -30,10 +30,10 @@ const RENEW_AFTER: Duration = Duration::from_secs(1);
 /// Shorter than the lease, by more than the rates of two clocks may differ.
 const CERTAIN_FOR: Duration = Duration::from_millis(LEASE_MS * 85 / 100);
 /// Without a renewal for so long, waits end with an error. Their clients can then try another node.
-const GIVE_UP_AFTER: Duration = Duration::from_millis(3 * LEASE_MS);
-const DEADLINE: Duration = Duration::from_secs(5);
+pub(super) const GIVE_UP_AFTER: Duration = Duration::from_millis(3 * LEASE_MS);
+pub(super) const DEADLINE: Duration = Duration::from_secs(5);
 
-type RequestId = (ConnId, Token);
+pub(super) type RequestId = (ConnId, Token);
 
 /// See the module documentation.
 #[derive(Debug, Default)]
@@ -121,19 +121,54 @@ impl Waits {
     /// Takes a caller's request with a [`Block`] operation.
     pub fn begin(&mut self, request: &ShardRequest, block: Block<'_>, now: MonoTime, out: &mut Effects) {
         let ShardRequest { conn, token, target: shard, deadline, .. } = *request;
-        self.last_number += 1;
-        let (number, caller) = (self.last_number, (conn, token));
-        let op = Op::from(Block { id: WaiterId { process: self.process, number }, ..block });
+        let (id, caller) = (self.new_id(), (conn, token));
+        let (number, op) = (id.number, Op::from(Block { id, ..block }));
         let Some(ops) = encode_ops(&[op]).ok().filter(|_| self.waits.len() < MAX_WAITERS) else {
             return complete(caller, ClientResult::Reply(Reply::Error(OpError::TooManyWaiters)), out);
         };
+        self.add(number, caller, (shard, op.slot().unwrap_or_default()), block.command, deadline, now);
+        // On the caller's connection, so that it follows the earlier commands.
+        self.open.insert(caller, (Purpose::Wait(number), now));
+        self.unsent.push(ShardRequest { ops, ..*request });
+    }
+
+    /// An id for a further blocking command.
+    pub(super) fn new_id(&mut self) -> WaiterId {
+        self.last_number += 1;
+        WaiterId { process: self.process, number: self.last_number }
+    }
+
+    /// Continues a command over several shards, whose reply this shard holds. It fetches the reply as a timeout would.
+    pub(super) fn adopt(&mut self, caller: RequestId, block: Block<'_>, source: (ShardId, Slot), now: MonoTime) {
+        self.add(block.id.number, caller, source, block.command, now.after(DEADLINE), now);
+        self.enter(block.id.number, Phase::Cancelling, now);
+    }
+
+    /// The caller wants no result any more.
+    pub(super) fn abandon(&mut self, caller: RequestId, now: MonoTime) {
+        if let Some(&number) = self.by_caller.get(&caller) {
+            self.open.remove(&caller);
+            let phase = if planted(Mutant::DisconnectLosesJob) { Phase::Confirming } else { Phase::GivingBack };
+            self.enter(number, phase, now);
+        }
+    }
+
+    fn add(
+        &mut self,
+        number: u64,
+        caller: RequestId,
+        (shard, slot): (ShardId, Slot),
+        command: &[u8],
+        deadline: MonoTime,
+        now: MonoTime,
+    ) {
         let of_shard = self.shards.entry(shard).or_default();
-        of_shard.slot = op.slot().unwrap_or_default();
+        of_shard.slot = slot;
         of_shard.count += 1;
         let wait = Wait {
             caller,
             shard,
-            command: Bytes::copy_from_slice(block.command),
+            command: Bytes::copy_from_slice(command),
             phase: REGISTERING,
             request: caller,
             began: now,
@@ -143,9 +178,6 @@ impl Waits {
         };
         self.waits.insert(number, wait);
         self.by_caller.insert(caller, number);
-        // On the caller's connection, so that it follows the earlier commands.
-        self.open.insert(caller, (Purpose::Wait(number), now));
-        self.unsent.push(ShardRequest { ops, ..*request });
     }
 
     /// Takes a signal of the caller.
@@ -163,10 +195,8 @@ impl Waits {
 
     /// Gives back what the connection has not delivered.
     pub fn connection_closed(&mut self, conn: ConnId, now: MonoTime) {
-        while let Some((caller, &number)) = self.by_caller.range((conn, Token(0))..=(conn, Token(u64::MAX))).next() {
-            self.open.remove(caller);
-            let phase = if planted(Mutant::DisconnectLosesJob) { Phase::Confirming } else { Phase::GivingBack };
-            self.enter(number, phase, now);
+        while let Some((&caller, _)) = self.by_caller.range((conn, Token(0))..=(conn, Token(u64::MAX))).next() {
+            self.abandon(caller, now);
         }
     }
 
@@ -403,6 +433,6 @@ fn report_of(result: &ClientResult) -> Option<WaiterReport> {
     if let ClientResult::Reply(reply) = result { WaiterReport::decode(reply) } else { None }
 }
 
-fn complete((conn, token): RequestId, result: ClientResult, out: &mut Effects) {
+pub(super) fn complete((conn, token): RequestId, result: ClientResult, out: &mut Effects) {
     out.completions.push(Completion { conn, token, result, grant: None });
 }

@@ -12,9 +12,11 @@ use super::messages::Messages;
 use crate::client_memory::Account;
 use crate::effect::{ClientResult, Completion, Refusal, Stage};
 use crate::gateway::relaxed::Due;
+use crate::gateway::wide_waits::{At, WideWaits};
 use crate::input::{ClientRequest, ConnId, ReadLevel, ShardRequest};
 use crate::message::{Answer, Request, RequestBody};
 use crema_core::operation::blocking::Block;
+use crema_core::operation::wide::Wide;
 use crema_core::{LogIndex, NodeId, Now, Outcome, Reply, ShardId, Term};
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,6 +25,8 @@ use std::time::Duration;
 pub(super) const INDEX_TIMEOUT: Duration = Duration::from_millis(500);
 /// Marks the ids of such rounds, next to those of [`crate::gateway`].
 const KIND_INDEX: u64 = 3 << 62;
+/// The request id of all steps of wide jobs. Their answers name their jobs.
+pub(super) const STEP_ID: u64 = KIND_INDEX | 1 << 61;
 
 impl Host {
     pub(super) fn submit(&mut self, now: Now, request: ClientRequest) {
@@ -49,6 +53,7 @@ impl Host {
         let mut any = false;
         loop {
             self.waits.take_results(now.mono, &mut self.out);
+            self.with_wide_waits(now, WideWaits::take_results);
             any |= self.send_for_waits();
             self.dispatcher.take_results(&mut self.out.completions, |conn| self.gateway.account(conn));
             if !self.send_parts(now) {
@@ -59,7 +64,7 @@ impl Host {
     }
 
     fn submit_part(&mut self, now: Now, request: ShardRequest) {
-        let refusal = match request.target {
+        let refusal = match self.gateway.receiver_of(request.target) {
             ShardId::NODES => return self.take_messages(now, Messages::OfClient(request)),
             shard if request.deadline <= now.mono => Some(Refusal::Busy(shard)),
             shard if request.write && self.busy_shards.contains(shard, now.mono) => Some(Refusal::LongScript(shard)),
@@ -80,17 +85,26 @@ impl Host {
     }
 
     fn submit_write(&mut self, request: ShardRequest, now: Now) {
-        let Some(block) = Block::of_request(&request.ops) else {
-            return self.gateway.submit(request, &mut self.out.completions);
-        };
-        self.waits.begin(&request, block, now.mono, &mut self.out);
+        match Block::of_request(Wide::inner(&request.ops)) {
+            None => return self.gateway.submit(request, &mut self.out.completions),
+            Some(block) if request.target == ShardId::WIDE => {
+                self.with_wide_waits(now, |waits, at| waits.begin(&request, block, at));
+            }
+            Some(block) => self.waits.begin(&request, block, now.mono, &mut self.out),
+        }
         self.send_for_waits();
+    }
+
+    /// Call [`Host::send_for_waits`] afterwards.
+    pub(super) fn with_wide_waits(&mut self, now: Now, act: impl FnOnce(&mut WideWaits, &mut At<'_>)) {
+        let (waits, map, out) = (&mut self.waits, self.dispatcher.map(), &mut self.out);
+        act(&mut self.wide_waits, &mut At { now: now.mono, waits, map, out });
     }
 
     /// Call this at once, so that later commands of clients follow these requests. Returns whether there were any.
     pub(super) fn send_for_waits(&mut self) -> bool {
         let mut any = false;
-        for request in self.waits.take_requests() {
+        for request in self.wide_waits.take_requests().chain(self.waits.take_requests()) {
             self.gateway.submit(request, &mut self.out.completions);
             any = true;
         }
@@ -160,10 +174,12 @@ impl Host {
         }
         let ticket = self.config.ticket(id);
         self.out.spans.extend(self.observing.tracer.end(Stage::Gateway, shard, ticket, &answer, now.mono));
-        let hint = if id & KIND_INDEX == KIND_INDEX {
-            self.take_index(shard, id, answer)
-        } else {
-            self.gateway.answer(shard, id, answer, now.mono, &mut self.out.completions)
+        let hint = match answer {
+            Answer::Wide(report) => return self.take_wide_report(now, shard, report.0, report.1),
+            Answer::NotLeader { leader, term } if id == STEP_ID => Some((leader, term)),
+            _ if id == STEP_ID => None,
+            answer if id & KIND_INDEX == KIND_INDEX => self.take_index(shard, id, answer),
+            answer => self.gateway.answer(shard, id, answer, now.mono, &mut self.out.completions),
         };
         if let Some((leader, term)) = hint {
             self.refused(shard, from, leader, term, now);
@@ -195,6 +211,7 @@ impl Host {
         self.dispatcher.connection_closed(conn);
         self.gateway.connection_closed(conn);
         self.waits.connection_closed(conn, now.mono);
+        self.with_wide_waits(now, |waits, at| waits.connection_closed(conn, at));
         self.send_for_waits();
         self.pubsub.connection_closed(conn, &mut self.out.deliveries);
         self.delayed.retain(|request| !matches!(request, Messages::OfClient(request) if request.conn == conn));

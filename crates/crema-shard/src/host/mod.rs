@@ -15,6 +15,7 @@ use crate::gateway::Gateway;
 use crate::gateway::relaxed::RelaxedReads;
 use crate::gateway::router::Router;
 use crate::gateway::waits::Waits;
+use crate::gateway::wide_waits::WideWaits;
 use crate::input::Input;
 use crate::limits::WHOLE_SHARE;
 use crate::link::{Incoming, Room};
@@ -48,6 +49,7 @@ mod table;
 mod tick;
 mod tracer;
 mod view;
+mod wide;
 
 pub use config::HostConfig;
 pub use disk_watch::DISK_TIMEOUT;
@@ -61,6 +63,8 @@ use placing::Placing;
 use recovering::Recovering;
 use scripts::BusyShards;
 pub use view::{HostStatus, OwnReplica, ShardStatus};
+use wide::Homes;
+pub use wide::WideCounts;
 
 /// One node without its shell.
 pub struct Host {
@@ -69,6 +73,8 @@ pub struct Host {
     dispatcher: Dispatcher,
     gateway: Gateway,
     waits: Waits,
+    wide_waits: WideWaits,
+    homes: Homes,
     pubsub: PubSub,
     /// Messages that wait for the next poll.
     delayed: VecDeque<Messages>,
@@ -153,6 +159,8 @@ impl Host {
             dispatcher: Dispatcher::default(),
             gateway: Gateway::default(),
             waits: Waits::new(config.process().tracker()),
+            wide_waits: WideWaits::default(),
+            homes: Homes::default(),
             pubsub: PubSub::default(),
             delayed: VecDeque::new(),
             followers: RelaxedReads::default(),
@@ -230,6 +238,7 @@ impl Host {
             Input::ConnectionClosed(conn) => self.connection_closed(now, conn),
             Input::Wait(conn, token, signal) => {
                 self.waits.signal(conn, token, signal, now.mono);
+                self.with_wide_waits(now, |waits, at| waits.signal((conn, token), signal, at));
                 self.send_for_waits();
             }
             Input::PeerUp { peer, process } => self.set_connection(now, peer, Some(process)),
@@ -264,6 +273,7 @@ impl Host {
             Input::TransferLeader { shard, to } => self.transfer_leader(shard, to),
             Input::NodeReport(report) => self.send_node_report(report),
             Input::TraceOneIn(one_in) => self.observing.tracer.one_in = one_in,
+            Input::JobAsks(id, question) => self.take_question(now, id, question),
             Input::JobDone(id, result) => {
                 self.replicas.job_done(id, result, &mut self.out);
                 if self.busy_shards.contains(id.shard, now.mono) {

@@ -76,6 +76,7 @@ impl Host {
     /// Names, help texts and values for [`super::HostStatus::counters`].
     pub(super) fn counters(&self) -> Vec<(&'static str, &'static str, u64)> {
         let (own, counts, removed) = (&self.observing.counters, self.replicas.counts(), self.replicas.removed());
+        let wide = &self.homes.counts;
         vec![
             ("reads_leased", "Reads that the driver answered under a lease", counts.leased),
             ("reads_indexed", "Reads that had to wait until a majority confirmed the leader", counts.indexed),
@@ -103,6 +104,18 @@ impl Host {
             ("replicas_failed", "Replicas of this node that stopped because of a fault", own.replicas_failed),
             ("keys_expired", "Expired keys that this node's replicas have removed", removed.expired),
             ("keys_evicted", "Keys that this node's replicas have removed to free memory", removed.evicted),
+            ("wide_requests", "Requests over several shards that this node has decided as their home", wide.requests),
+            (
+                "wide_commits",
+                "Commits over several shards that this node has decided. One covers many requests",
+                wide.jobs,
+            ),
+            ("wide_aborts", "Attempts of such commits that this node has given up, and repeated", wide.aborts),
+            (
+                "wide_round_trips",
+                "Times that such a request has waited for a shard without a replica here",
+                wide.round_trips,
+            ),
         ]
     }
 }

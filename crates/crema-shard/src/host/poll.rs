@@ -38,6 +38,7 @@ impl Host {
             }
             self.answers = answers;
             quiet &= !self.take_results(now);
+            quiet &= !self.advance_wide_jobs(now);
             if quiet && !self.pubsub.has_feed_results(&self.out.completions) {
                 break;
             }
@@ -78,7 +79,7 @@ impl Host {
             if node == self.config.node {
                 self.serve(now, node, self.config.process(), request);
             } else if let Some(peer) = self.peers.get_mut(&node) {
-                self.observing.counters.requests_forwarded += 1;
+                self.observing.counters.requests_forwarded += u64::from(!matches!(request.body, RequestBody::Wide(_)));
                 peer.link.push(Message::Request(request));
             } else {
                 lost.insert(node);
@@ -99,7 +100,15 @@ impl Host {
         match r.body {
             RequestBody::Write { tag, ops } => self.replicas.write(r.shard, ticket, tag, ops, &mut self.out),
             RequestBody::Read { ops, room } => self.replicas.read(r.shard, ticket, ops, room, &mut self.out),
-            RequestBody::OpenSession => self.replicas.open_session(r.shard, ticket, &mut self.out),
+            RequestBody::OpenSession => self.replicas.open_session(r.shard, ticket, process.gateway(), &mut self.out),
+            RequestBody::OpenWideSession => {
+                self.replicas.open_session(r.shard, ticket, process.wide_gateway(), &mut self.out);
+            }
+            RequestBody::Wide(step) => {
+                let (job, step) = *step;
+                self.replicas
+                    .request(r.shard, ticket, &mut self.out, |r, out| r.wide_step(job, step, ticket, now, out));
+            }
             RequestBody::ReadIndex => self.replicas.read(r.shard, ticket, Bytes::new(), 0, &mut self.out),
             RequestBody::PubSub { request } => self.take_messages(now, Messages::OfNode(ticket, request)),
             RequestBody::Cancel { ids } => {

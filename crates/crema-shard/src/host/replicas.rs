@@ -472,7 +472,7 @@ impl Replicas {
     }
 
     /// A panic in `f` sets only this replica aside.
-    fn with<R>(
+    pub(super) fn with<R>(
         &mut self,
         shard: ShardId,
         out: &mut Effects,
@@ -496,13 +496,19 @@ impl Replicas {
     }
 
     /// The same, and the next poll flushes the replica.
-    fn input(&mut self, shard: ShardId, out: &mut Effects, f: impl FnOnce(&mut Replica, &mut Effects)) {
+    pub(super) fn input(&mut self, shard: ShardId, out: &mut Effects, f: impl FnOnce(&mut Replica, &mut Effects)) {
         self.with(shard, out, f);
         self.dirty.insert(shard);
     }
 
     /// Without a replica here, the request is refused.
-    fn request(&mut self, shard: ShardId, to: Ticket, out: &mut Effects, f: impl FnOnce(&mut Replica, &mut Effects)) {
+    pub(super) fn request(
+        &mut self,
+        shard: ShardId,
+        to: Ticket,
+        out: &mut Effects,
+        f: impl FnOnce(&mut Replica, &mut Effects),
+    ) {
         match self.with(shard, out, f) {
             Some(()) => _ = self.dirty.insert(shard),
             None => out.host.answers.push((shard, to, Answer::NotLeader { leader: None, term: Term(0) })),
@@ -603,8 +609,8 @@ impl Replicas {
     }
 
     /// Opens a session.
-    pub fn open_session(&mut self, shard: ShardId, ticket: Ticket, out: &mut Effects) {
-        self.request(shard, ticket, out, |r, out| r.open_session(ticket, out));
+    pub fn open_session(&mut self, shard: ShardId, ticket: Ticket, gateway: Incarnation, out: &mut Effects) {
+        self.request(shard, ticket, out, |r, out| r.open_session(ticket, gateway, out));
     }
 
     /// Proposes a command if this node leads the meta group.

@@ -31,7 +31,7 @@ impl Host {
     }
 
     /// Where to send a shard's requests. Without a known leader or a replica here, any replica: it names the leader.
-    fn target(&self, shard: ShardId) -> Option<Target> {
+    pub(super) fn target(&self, shard: ShardId) -> Option<Target> {
         let claim = self.router.claim(shard);
         if let Some(node) = claim.leader {
             return Some(Target { node, term: claim.term });

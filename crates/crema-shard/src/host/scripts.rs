@@ -25,10 +25,16 @@ impl BusyShards {
     }
 }
 
+/// A shard that stays prepared for longer than a failover counts as busy, too. Its home has probably lost its majority.
+const STUCK: Duration = Duration::from_secs(3);
+
 impl Host {
     /// Sends nothing while no script is long, because nodes before cluster version 5 do not know the message.
     pub(super) fn report_busy_shards(&mut self, now: Now) {
-        let busy = self.replicas.awake().filter(|replica| replica.is_busy_with_script());
+        let busy = self
+            .replicas
+            .awake()
+            .filter(|replica| replica.is_busy_with_script() || replica.overdue_job(now.mono, STUCK).is_some());
         let shards: Vec<ShardId> = busy.map(|replica| replica.shard()).take(HELD_AT_ONCE).collect();
         if !shards.is_empty() || self.busy_shards.0.contains_key(&self.config.node) {
             self.busy_shards.reported(self.config.node, shards.clone(), now.mono);

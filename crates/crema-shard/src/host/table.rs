@@ -192,6 +192,7 @@ impl Host {
             }
         }
         self.dispatcher.set_map(SlotMap::by_id(state.shards.iter().map(|shard| shard.range)));
+        self.gateway.set_first_shard(self.dispatcher.map().shard_of(crema_core::Slot::FIRST).unwrap_or_default());
         self.heard.retain(|node, _| !state.departed.contains_key(node));
         self.state = Some(state);
         self.view_stale = true;

@@ -3,6 +3,7 @@
 use super::Host;
 use super::clients::INDEX_TIMEOUT;
 use crate::effect::Note;
+use crate::gateway::wide_waits::WideWaits;
 use crate::input::Input;
 use crate::limits::WHOLE_SHARE;
 use crate::message::Control;
@@ -29,6 +30,8 @@ impl Host {
             self.gateway.tick(now.mono, busy, &mut self.out.completions);
             self.dispatcher.tick(now.mono);
             self.waits.tick(now.mono);
+            self.with_wide_waits(now, WideWaits::tick);
+            self.tick_wide_jobs(now);
             self.send_for_waits();
             self.pubsub.tick(now.mono, &mut self.out.completions);
             self.expire_rounds(now, INDEX_TIMEOUT);

@@ -90,6 +90,8 @@ pub struct HostStatus {
     pub counters: Vec<(&'static str, &'static str, u64)>,
     /// From the proposal of an entry with requests until it is applied.
     pub commit_times: Histogram,
+    /// Of the homes that this node has led.
+    pub wide: super::WideCounts,
     /// See [`Host::in_flight`].
     pub in_flight: usize,
     /// The last [`crate::Input::NodeReport`] of each connected node, and when it arrived.
@@ -265,7 +267,8 @@ impl Host {
     /// For the admin API.
     pub fn status(&self) -> HostStatus {
         let mut status = HostStatus {
-            open_waits: self.waits.count(),
+            open_waits: self.waits.count() + self.wide_waits.count(),
+            wide: self.homes.counts.clone(),
             uuid: self.state.as_ref().map(|s| s.uuid),
             epoch: self.epoch(),
             meta_leader: self.router.claim(ShardId::META).leader,

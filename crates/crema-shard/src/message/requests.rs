@@ -1,6 +1,6 @@
 //! Requests of a gateway to a shard's leader, and their answers.
 
-use super::{NodeRequest, as_bytes, read};
+use super::{NodeRequest, OfJob, WideReport, WideStep, as_bytes, read};
 use crate::limits::bounded_vec;
 use bytes::Bytes;
 use crema_core::reply::{decode_outcome, encode_outcome};
@@ -39,6 +39,10 @@ pub enum RequestBody {
         /// An encoded [`crate::NodeRequest`].
         request: Bytes,
     },
+    /// Opens the sender's session for [`ShardId::WIDE`]. Needs cluster version 11.
+    OpenWideSession,
+    /// A step of a wide job.
+    Wide(OfJob<WideStep>),
 }
 
 /// Limit of [`RequestBody::Cancel`].
@@ -73,7 +77,8 @@ impl Request {
             RequestBody::Write { ops, .. } | RequestBody::Read { ops, .. } => ops.len(),
             RequestBody::PubSub { request } => request.len(),
             RequestBody::Cancel { ids } => 10 * ids.len(),
-            RequestBody::OpenSession | RequestBody::ReadIndex => 0,
+            RequestBody::Wide(step) => 48 + step.1.size(),
+            RequestBody::OpenSession | RequestBody::OpenWideSession | RequestBody::ReadIndex => 0,
         }
     }
 }
@@ -100,6 +105,8 @@ enum WireBody<'a> {
         #[serde(serialize_with = "as_bytes")]
         request: &'a [u8],
     },
+    OpenWideSession,
+    Wide(OfJob<WideStep>),
 }
 
 #[derive(Serialize, Deserialize)]
@@ -119,6 +126,8 @@ pub fn encode_request(out: &mut Vec<u8>, r: &Request) {
         RequestBody::ReadIndex => WireBody::ReadIndex,
         RequestBody::Cancel { ids } => WireBody::Cancel { ids: ids.clone() },
         RequestBody::PubSub { request } => WireBody::PubSub { request },
+        RequestBody::OpenWideSession => WireBody::OpenWideSession,
+        RequestBody::Wide(step) => WireBody::Wide(step.clone()),
     };
     put(out, &WireRequest { shard: r.shard, id: r.id, body });
 }
@@ -147,6 +156,8 @@ pub fn decode_requests(frame: &Bytes) -> Result<Vec<Request>, CodecError> {
                 NodeRequest::check_from_node(request)?;
                 RequestBody::PubSub { request: frame.slice_ref(request) }
             }
+            WireBody::OpenWideSession => RequestBody::OpenWideSession,
+            WireBody::Wide(step) => step.1.check().map(|()| RequestBody::Wide(step))?,
         };
         out.push(Request { shard: w.shard, id: w.id, body });
     }
@@ -171,6 +182,8 @@ pub enum Answer {
     Busy,
     /// The reply is larger than allowed: this many bytes of values.
     Larger(u32),
+    /// Answers [`RequestBody::Wide`].
+    Wide(OfJob<WideReport>),
 }
 
 impl Answer {
@@ -178,6 +191,9 @@ impl Answer {
     pub fn size(&self) -> usize {
         match self {
             Answer::Outcome(Outcome::Reply(reply)) => 24 + reply.size(),
+            Answer::Wide(report) => {
+                128 + if let WideReport::Executed { result, .. } = &report.1 { result.len() } else { 0 }
+            }
             _ => 24,
         }
     }
@@ -190,6 +206,7 @@ enum WireAnswer {
     Lost,
     Busy,
     Larger(u32),
+    Wide(OfJob<WideReport>),
 }
 
 /// Appends an answer to a frame.
@@ -200,6 +217,7 @@ pub fn encode_answer(out: &mut Vec<u8>, shard: ShardId, id: u64, answer: &Answer
         Answer::Lost => WireAnswer::Lost,
         Answer::Busy => WireAnswer::Busy,
         Answer::Larger(bytes) => WireAnswer::Larger(*bytes),
+        Answer::Wide(report) => WireAnswer::Wide(report.clone()),
     };
     put(out, &(shard, id, wire));
     if let Answer::Outcome(o) = answer {
@@ -226,6 +244,7 @@ pub fn decode_answers(frame: &Bytes) -> Result<Vec<(ShardId, u64, Answer)>, Code
             WireAnswer::Lost => Answer::Lost,
             WireAnswer::Busy => Answer::Busy,
             WireAnswer::Larger(bytes) => Answer::Larger(bytes),
+            WireAnswer::Wide(report) => Answer::Wide(report),
         };
         out.push((shard, id, answer));
     }

@@ -416,7 +416,7 @@ impl PubSub {
 
     /// Reports events to caches and subscribers.
     fn report(&mut self, events: &EventBatch<'_>, deliveries: &mut Vec<Delivery>) {
-        if events.changes.iter().any(|change| change.event == Event::Flushed) {
+        if events.changes.iter().any(|change| matches!(change.event, Event::Flushed | Event::PreparedFlush)) {
             self.invalidate_all(deliveries);
         }
         for KeyEvent { db, event, key } in &events.changes {

@@ -67,6 +67,9 @@ impl Replica {
             self.answer_reads(now, rooms, out);
         }
         self.release_answers(now.mono, out);
+        if self.has_wide_requests() {
+            out.host.homes.push(self.shard);
+        }
         self.send_snapshot(now, out);
         self.checkpoint(out);
         self.publish(now);
@@ -82,7 +85,18 @@ impl Replica {
 
     pub(super) fn propose(&mut self, now: Now, out: &mut Effects) {
         // raft-rs takes no proposals during a leader transfer.
-        if self.leader.queue.is_empty() || !self.leads() || self.raw.raft.lead_transferee.is_some() {
+        if !self.leads() || self.raw.raft.lead_transferee.is_some() {
+            return;
+        }
+        if self.leader.holds.is_idle() && !self.is_prepared() {
+            self.propose_writes(now, out);
+        } else {
+            self.propose_between_holds(now, out);
+        }
+    }
+
+    pub(super) fn propose_writes(&mut self, now: Now, out: &mut Effects) {
+        if self.leader.queue.is_empty() {
             return;
         }
         self.propose_version(now, out);
@@ -120,8 +134,8 @@ impl Replica {
                     batch.push(tag, &ops);
                     batch_tickets.push(ticket);
                 }
-                Queued::Open { ticket } => {
-                    entries.push((encode_open_session(stamp, ticket.process.gateway()), vec![ticket]));
+                Queued::Open { ticket, gateway } => {
+                    entries.push((encode_open_session(stamp, gateway), vec![ticket]));
                 }
                 Queued::Command(payload) => {
                     entries.push((payload, Vec::new()));
@@ -365,6 +379,7 @@ impl Replica {
                 }
             }
         }
+        self.report_logged(index, now.mono, out);
     }
 
     /// For [`Mutant::LocalClockInApply`].
@@ -415,7 +430,8 @@ impl Replica {
     /// Whether [`Replica::flush`] has something to do.
     pub fn has_work(&self) -> bool {
         !self.failed
-            && (!self.leader.queue.is_empty() && !self.blocked_by_scripts()
+            && (!self.leader.queue.is_empty() && !self.blocked_by_scripts() && !self.is_paused()
+                || self.leader.holds.has_work()
                 || self.reading.has_work()
                 || self.snapshots.has_work()
                 || self.disk.as_ref().is_some_and(Disk::has_work)

@@ -1,8 +1,10 @@
 //! Start and end of a leadership.
 
+use super::holds::Holds;
 use super::lease::Lease;
 use super::proposals::Proposals;
 use super::queue::{Queue, Queued, QueuedWrite};
+use super::turns::Turns;
 use super::{Leadership, Machine, Replica};
 use crate::effect::{Effects, Note};
 use crate::message::Answer;
@@ -16,6 +18,12 @@ use raft::eraftpb::EntryType;
 #[derive(Default)]
 pub(super) struct Leader {
     pub(super) queue: Queue,
+    /// The writes of the sessions for [`crema_core::ShardId::WIDE`]. They delay no others while they wait.
+    pub(super) wide_queue: Queue,
+    pub(super) holds: Holds,
+    pub(super) turns: Turns,
+    /// The number of its last wide job.
+    pub(super) last_wide_job: u64,
     pub(super) proposals: Proposals,
     pub(super) lease: Lease,
     /// No member needs the entries up to this index.
@@ -114,18 +122,18 @@ impl Replica {
 
     /// A replica that gained and lost the leadership between two rounds may hold requests.
     fn turn_away(&mut self, out: &mut Effects) {
-        let taken = !self.leader.queue.is_empty() || self.reading.has_unconfirmed();
+        let taken = !self.leader.queue.is_empty() || self.has_wide_work() || self.reading.has_unconfirmed();
         if taken && !self.leads() {
             self.step_down(out);
         }
     }
 
     fn step_down(&mut self, out: &mut Effects) {
-        let Leader { mut queue, mut proposals, .. } = std::mem::take(&mut self.leader);
+        let Leader { mut queue, mut wide_queue, mut proposals, .. } = std::mem::take(&mut self.leader);
         out.host.answers.extend(proposals.drain().into_iter().map(|ticket| (self.shard, ticket, Answer::Lost)));
         self.scripts.stop_job();
-        let queued = queue.take_all().into_iter().filter_map(|item| match item {
-            Queued::Write(QueuedWrite { ticket, .. }) | Queued::Open { ticket } => Some(ticket),
+        let queued = queue.take_all().into_iter().chain(wide_queue.take_all()).filter_map(|item| match item {
+            Queued::Write(QueuedWrite { ticket, .. }) | Queued::Open { ticket, .. } => Some(ticket),
             Queued::Command(_) => None,
         });
         let reads = self.reading.step_down();

@@ -185,7 +185,8 @@ impl Replica {
 
     pub(super) fn publish(&self, now: Now) {
         let Machine::Data(machine) = &self.machine else { return };
-        if self.may_lease() && !self.leader.lease.suspended() && self.caches_are_current(now.mono) {
+        let is_current = !machine.has_prepared_effects() && self.caches_are_current(now.mono);
+        if self.may_lease() && !self.leader.lease.suspended() && is_current {
             let published = machine.published();
             published.set_clock(self.clock.running());
             published.cell().open(self.raw.raft.term, machine.epoch().0, self.leader.lease.until().0);

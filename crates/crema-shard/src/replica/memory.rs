@@ -98,6 +98,13 @@ impl Memory {
         (self.coming, self.waited) = (bytes, 0);
     }
 
+    /// A hold that has waited for so many bytes begins.
+    pub(super) fn hold_granted(&mut self, room: u64) {
+        if room > 0 {
+            self.waited = 0;
+        }
+    }
+
     /// The proposal ends at `index`.
     pub(super) fn proposed(&mut self, index: u64) {
         let bytes = std::mem::take(&mut self.coming);
@@ -174,9 +181,17 @@ impl Replica {
         if bytes <= budget.headroom { bytes } else { 0 }
     }
 
-    /// Whether the first queued write waits for memory.
+    /// Whether the first queued write, or the next hold, waits for memory.
     pub fn waits_for_memory(&self) -> bool {
-        self.leads() && self.leader.queue.writes().next().is_some() && self.writes_that_fit() == 0
+        let write_waits = || self.leader.queue.writes().next().is_some() && self.writes_that_fit() == 0;
+        self.leads() && (write_waits() || !self.has_room_for_hold())
+    }
+
+    /// The limit in the log must have the room, because the job checks against it.
+    pub(super) fn has_room_for_hold(&self) -> bool {
+        let room = self.leader.queue.hold_room;
+        let fits = || !self.memory.changes_room() && self.allowance().is_none_or(|allowance| room <= allowance);
+        room == 0 || room > self.memory.budget().headroom || fits() || self.memory.waited >= 2 * PATIENCE_TICKS
     }
 
     /// Budgets change often. So limits are written only if the shard is near the old or new ones after `coming` more

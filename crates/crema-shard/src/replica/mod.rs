@@ -43,6 +43,8 @@ mod checkpoint;
 mod clock;
 pub mod durable;
 mod flush;
+mod holds;
+mod home;
 mod leading;
 pub mod lease;
 pub mod log_store;
@@ -62,12 +64,14 @@ mod snapshots;
 mod succession;
 mod tracking;
 pub mod transfer;
+mod turns;
 mod version;
 mod waiters;
 
 use checkpoint::Disk;
 pub use clock::GroupClock;
 use flush::Unpersisted;
+pub(crate) use home::{Batch, Progress};
 use leading::Leader;
 pub use machine::{Machine, restore_machine};
 use membership::Expected;
@@ -81,6 +85,7 @@ use snapshots::Snapshots;
 use succession::Succession;
 pub(crate) use tracking::TRACKER_LEASE;
 use tracking::Tracking;
+pub(crate) use turns::HOLD_TIMEOUT;
 use version::Versions;
 use waiters::WaiterLeases;
 
@@ -561,6 +566,7 @@ impl Replica {
         if self.leads() {
             self.keep_lease(now);
             self.tick_scripts();
+            self.end_silent_holds(now, out);
             self.update_floor(present);
             self.change_members(now);
             self.keep_memory(now);

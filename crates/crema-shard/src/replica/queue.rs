@@ -5,14 +5,15 @@ use crate::effect::Effects;
 use crate::message::{Answer, Ticket};
 use bytes::Bytes;
 use crema_core::limits::MAX_REQUEST_BYTES;
-use crema_core::{Op, OpError, OpsRef, SessionTag};
+use crema_core::operation::wide::Wide;
+use crema_core::{Incarnation, Op, OpError, OpsRef, SessionTag};
 use std::time::Duration;
 
 const MAX_QUEUED_BYTES: usize = 4 * MAX_REQUEST_BYTES;
 
 pub(super) enum Queued {
     Write(QueuedWrite),
-    Open { ticket: Ticket },
+    Open { ticket: Ticket, gateway: Incarnation },
     Command(Bytes),
 }
 
@@ -30,6 +31,8 @@ pub(super) struct QueuedScript {
     pub(super) since: Duration,
     /// Set if its job was abandoned.
     pub(super) refusal: Option<OpError>,
+    /// Whether a job has found that it uses other shards.
+    pub(super) is_wide: bool,
 }
 
 impl Queued {
@@ -44,6 +47,10 @@ pub(super) struct Queue {
     /// Bytes of the writes, and how many of them have a script.
     bytes: usize,
     scripts: usize,
+    /// How many writes have left it.
+    pub(super) taken: u64,
+    /// The memory that the next hold waits for.
+    pub(super) hold_room: u64,
 }
 
 impl Queue {
@@ -64,11 +71,16 @@ impl Queue {
     }
 
     pub(super) fn first_room(&self) -> u64 {
-        self.writes().next().map_or(0, |write| write.room)
+        self.writes().next().map_or(0, |write| write.room).max(self.hold_room)
+    }
+
+    /// Whether its first write waits for a wide job.
+    pub(super) fn begins_wide(&self) -> bool {
+        self.has_scripts() && self.writes().next().and_then(|write| write.script).is_some_and(|script| script.is_wide)
     }
 
     pub(super) fn room(&self) -> u64 {
-        self.writes().map(|write| write.room).sum()
+        self.writes().map(|write| write.room).sum::<u64>() + self.hold_room
     }
 
     /// Queues an entry without a client, even if the queue is full.
@@ -82,7 +94,8 @@ impl Queue {
     }
 
     pub(super) fn take_all(&mut self) -> Vec<Queued> {
-        std::mem::take(self).items
+        (self.taken, self.bytes, self.scripts) = (self.taken + self.items.len() as u64, 0, 0);
+        std::mem::take(&mut self.items)
     }
 
     /// Takes the first `writes` writes, and with `others` all items that are no writes.
@@ -91,6 +104,7 @@ impl Queue {
             Queued::Write(_) if writes == 0 => false,
             Queued::Write(write) => {
                 writes -= 1;
+                self.taken += 1;
                 self.bytes -= write.ops.len();
                 self.scripts -= usize::from(write.script.is_some());
                 true
@@ -108,30 +122,35 @@ impl Replica {
         let urgent = !self.has_room(ops.len()) && matches!(only_op(&ops), Some(Op::Track(_)));
         if self.admit_or_refuse(ops.len(), urgent, ticket, out) {
             let has_script = OpsRef::trusted(&ops).is_ok_and(|ops| ops.has_script());
-            let script = has_script.then(|| QueuedScript { since: self.scripts.clock(), refusal: None });
-            let room = self.room_for(tag, &ops);
-            let queue = &mut self.leader.queue;
+            let is_wide = has_script && Wide::uses_wide_session(&ops);
+            let script = has_script.then(|| QueuedScript { since: self.scripts.clock(), refusal: None, is_wide });
+            let room = if is_wide { 0 } else { self.room_for(tag, &ops) };
+            let queue = if is_wide { &mut self.leader.wide_queue } else { &mut self.leader.queue };
             queue.bytes += ops.len();
             queue.scripts += usize::from(has_script);
             queue.items.push(Queued::Write(QueuedWrite { ticket, tag, ops, script, room }));
         }
     }
 
-    /// Opens a session for the incarnation of `ticket`.
-    pub fn open_session(&mut self, ticket: Ticket, out: &mut Effects) {
+    /// Opens the session with this name.
+    pub fn open_session(&mut self, ticket: Ticket, gateway: Incarnation, out: &mut Effects) {
         if self.admit_or_refuse(0, false, ticket, out) {
-            self.leader.queue.items.push(Queued::Open { ticket });
+            self.leader.queue.items.push(Queued::Open { ticket, gateway });
         }
     }
 
     fn has_room(&self, bytes: usize) -> bool {
-        self.leader.queue.items.len() + self.leader.proposals.len() < MAX_QUEUED
-            && self.leader.queue.bytes + bytes <= MAX_QUEUED_BYTES
+        self.leader.queue.items.len() + self.leader.wide_queue.items.len() + self.leader.proposals.len() < MAX_QUEUED
+            && self.queued_bytes() + bytes <= MAX_QUEUED_BYTES
             && !self.tracking.is_full()
     }
 
+    fn queued_bytes(&self) -> usize {
+        self.leader.queue.bytes + self.leader.wide_queue.bytes
+    }
+
     /// Whether the queue takes a request. If not, it is answered.
-    fn admit_or_refuse(&mut self, bytes: usize, urgent: bool, ticket: Ticket, out: &mut Effects) -> bool {
+    pub(super) fn admit_or_refuse(&mut self, bytes: usize, urgent: bool, ticket: Ticket, out: &mut Effects) -> bool {
         let refusal = if self.failed || !self.leads() {
             // The leader's replica may be gone while its node still runs. An awake replica finds out.
             self.wake_if_asleep();
@@ -158,6 +177,6 @@ impl Replica {
 
     /// Bytes of uncommitted writes that it took as the leader.
     pub fn backlog(&self) -> usize {
-        if self.leads() && !self.failed { self.leader.queue.bytes + self.raw.raft.uncommitted_size() } else { 0 }
+        if self.leads() && !self.failed { self.queued_bytes() + self.raw.raft.uncommitted_size() } else { 0 }
     }
 }

@@ -7,7 +7,7 @@
 
 use super::long_polls::LongPolls;
 use super::reads::{Read, Reads};
-use super::{MAX_QUEUED, Machine, Replica};
+use super::{MAX_QUEUED, Machine, Replica, only_op};
 use crate::effect::Effects;
 use crate::link::Room;
 use crate::message::{Answer, Ticket};
@@ -28,7 +28,7 @@ pub(super) struct Reading {
     next_context: u64,
     /// Empty between calls. It keeps its capacity.
     ready: Vec<Read>,
-    /// Confirmed reads that wait for room at their node.
+    /// Confirmed reads that wait for room at their node, or for the outcome of prepared effects.
     awaiting_room: Vec<Read>,
     /// While it needs a pause, reads wait in `awaiting_room`.
     work: ReadWork,
@@ -193,6 +193,13 @@ impl Replica {
         ready.extend(fresh);
         for read in ready.drain(..) {
             let Machine::Data(machine) = &self.machine else { continue };
+            // Long polls show no key. They must pass, because a job can wait for a tracker, and the others for the job.
+            let is_held_back = machine.has_prepared_effects() || !self.reading.awaiting_advance.is_empty();
+            let passes = is_held_back && only_op(&read.ops).is_some_and(|op| op.is_long_poll());
+            if machine.has_prepared_effects() && !passes {
+                self.reading.awaiting_room.push(read);
+                continue;
+            }
             if read.ops.is_empty() {
                 let index = Outcome::Reply(Reply::Int(applied as i64));
                 out.host.answers.push((self.shard, read.ticket, Answer::Outcome(index)));
@@ -200,7 +207,7 @@ impl Replica {
             }
             debug_assert!(OpsRef::parse(&read.ops).is_ok_and(|ops| !ops.is_write()));
             // All reads behind a waiting one wait too.
-            if !self.reading.awaiting_advance.is_empty() {
+            if !self.reading.awaiting_advance.is_empty() && !passes {
                 self.reading.awaiting_advance.push(read.waiting_for(estimate));
                 continue;
             }
@@ -238,6 +245,11 @@ impl Replica {
             }
         }
         self.reading.ready = ready;
+        if self.is_prepared() && !self.leads() {
+            // It may not learn the outcome for a long time.
+            let reads = std::mem::take(&mut self.reading.awaiting_room);
+            self.refuse(reads.iter().map(|read| read.ticket), out);
+        }
         if self.reading.awaiting_advance.is_empty() {
             self.reading.advance_proposed = None;
             return;

@@ -6,19 +6,18 @@
 //!
 //! The writes of a job stay in the queue until its entry is proposed. They are always the first writes there.
 
-use super::queue::{Queued, QueuedWrite};
+use super::queue::{Queue, Queued, QueuedWrite};
 use super::{Machine, Replica};
 use crate::effect::Effects;
 use crate::input::JobId;
 use crate::message::{Answer, Ticket};
+use crema_core::limits::MAX_JOB_REQUESTS;
 use crema_core::log::codec::{EntryBody, Ops};
 use crema_core::mutant::{Mutant, planted};
-use crema_core::script_job::{JobRequest, JobResult, Stop, StopSignal};
+use crema_core::script_job::{Job, JobRequest, JobResult, Stop, StopSignal};
 use crema_core::{Now, Op, OpError, Outcome, Reply, decode_entry};
 use std::time::Duration;
 
-/// Most writes of one job. With more, gateways and followers would be idle while it runs.
-const MAX_JOB_REQUESTS: usize = 256;
 /// The leader waits so long for a stopped job. A single instruction of Lua on a huge string can take longer.
 const STOP_TIMEOUT: Duration = Duration::from_millis(300);
 /// After this time, a job starts no further script, and SCRIPT KILL can stop it.
@@ -41,11 +40,20 @@ struct StartedJob {
     since: Duration,
     /// When its first script reaches the time limit. Time in the queue counts.
     deadline: Duration,
+    source: Source,
     writes: usize,
     stop: StopSignal,
     /// When a tick first saw that its script was stopped.
     stopped: Option<Duration>,
     result: Option<JobResult>,
+}
+
+/// The queue that has the writes of a job.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Source {
+    #[default]
+    Shard,
+    Wide,
 }
 
 impl StartedJob {
@@ -73,6 +81,13 @@ impl JobScheduler {
         self.job.is_some()
     }
 
+    /// `None` if the job is gone, and `Some(None)` while it runs.
+    pub(super) fn take_result(&mut self, id: JobId) -> Option<Option<JobResult>> {
+        let result = self.job.as_mut().filter(|job| job.id == id)?.result.take();
+        self.job.take_if(|_| result.is_some());
+        Some(result)
+    }
+
     fn running_for(&self, least: Duration) -> Option<&StartedJob> {
         self.job.as_ref().filter(|job| job.has_run_for(least, self.clock))
     }
@@ -90,8 +105,8 @@ impl Replica {
 
     /// Continues without the job's result. All its scripts fail, because it is unknown which one is at fault.
     fn abandon_job(&mut self, error: OpError) {
-        let writes = self.scripts.job.take().map_or(0, |job| job.writes);
-        for script in self.leader.queue.writes_mut().take(writes).filter_map(|write| write.script.as_mut()) {
+        let Some((source, writes)) = self.scripts.job.take().map(|job| (job.source, job.writes)) else { return };
+        for script in self.queue_mut(source).writes_mut().take(writes).filter_map(|write| write.script.as_mut()) {
             script.refusal.get_or_insert(error);
         }
     }
@@ -141,6 +156,9 @@ impl Replica {
             // Only now, so that a stream of such entries cannot keep scripts waiting for ever.
             self.propose_all_but_writes(now, out);
         }
+        if self.leader.queue.begins_wide() {
+            return self.propose_all_but_writes(now, out);
+        }
         let all_applied = self.applied() == self.last_index() || planted(Mutant::ScriptStartsEarly);
         if !self.leader.queue.has_scripts() || !all_applied {
             return;
@@ -152,36 +170,60 @@ impl Replica {
         }
     }
 
-    fn propose_all_but_writes(&mut self, now: Now, out: &mut Effects) {
+    pub(super) fn propose_all_but_writes(&mut self, now: Now, out: &mut Effects) {
         let others = self.leader.queue.take(0, true);
         self.propose_queued(others, now, out);
     }
 
-    fn start_job(&mut self, writes: usize, now: Now, out: &mut Effects) {
-        let Machine::Data(machine) = &self.machine else { return };
-        let (since, mut deadline) = (self.scripts.clock, Duration::MAX);
-        let request = |QueuedWrite { tag, ops, script, .. }: &QueuedWrite| {
-            let mut request = JobRequest { tag: *tag, ops: ops.clone(), refusal: None };
-            if let Some(script) = script {
-                let ends = script.since + self.script_limit();
-                request.refusal = script.refusal.or((ends <= since).then_some(OpError::ScriptsBusy));
-                deadline = if request.refusal.is_none() { deadline.min(ends) } else { deadline };
-            }
-            request
+    pub(super) fn queue(&self, source: Source) -> &Queue {
+        if source == Source::Wide { &self.leader.wide_queue } else { &self.leader.queue }
+    }
+
+    pub(super) fn queue_mut(&mut self, source: Source) -> &mut Queue {
+        if source == Source::Wide { &mut self.leader.wide_queue } else { &mut self.leader.queue }
+    }
+
+    /// The error for a write that must not run any more. `late` is for one that has waited too long.
+    pub(super) fn refusal_of(&self, write: &QueuedWrite, late: OpError) -> Option<OpError> {
+        let script = write.script?;
+        script.refusal.or((script.since + self.script_limit() <= self.scripts.clock).then_some(late))
+    }
+
+    /// The first writes of a queue, for a job.
+    pub(super) fn job_requests(&self, source: Source, writes: usize, late: OpError) -> Vec<JobRequest> {
+        let request = |write: &QueuedWrite| JobRequest {
+            tag: write.tag,
+            ops: write.ops.clone(),
+            refusal: self.refusal_of(write, late),
         };
-        let mut requests: Vec<_> = self.leader.queue.writes().map(request).take(writes.min(MAX_JOB_REQUESTS)).collect();
+        let mut requests: Vec<_> =
+            self.queue(source).writes().map(request).take(writes.min(MAX_JOB_REQUESTS)).collect();
         // Errors must not wait for a further script, which may be long, too.
         if let Some(last) = requests.iter().rposition(|request| request.refusal.is_some()) {
             requests.truncate(last + 1);
         }
+        requests
+    }
+
+    fn start_job(&mut self, writes: usize, now: Now, out: &mut Effects) {
+        let Machine::Data(machine) = &self.machine else { return };
+        let (requests, stamp) = (self.job_requests(Source::Shard, writes, OpError::ScriptsBusy), self.stamp(now));
         let writes = requests.len();
-        let stamp = self.stamp(now);
         let job = machine.job(stamp, self.wall_offset(stamp, now), requests, self.memory.reserve());
+        self.hand_over(job, Source::Shard, writes, out);
+    }
+
+    /// Gives the shell a job with the first writes of a queue.
+    pub(super) fn hand_over(&mut self, job: Job, source: Source, writes: usize, out: &mut Effects) -> JobId {
+        let runs = |write: &&QueuedWrite| self.refusal_of(write, OpError::ScriptsBusy).is_none();
+        let first = self.queue(source).writes().take(writes).filter(runs).find_map(|write| write.script);
+        let (since, stop) = (self.scripts.clock, job.stop_signal());
+        let deadline = first.map_or(Duration::MAX, |script| script.since + self.script_limit());
         self.scripts.last_job_number += 1;
         let id = JobId { shard: self.shard, replica: self.id, number: self.scripts.last_job_number };
-        self.scripts.job =
-            Some(StartedJob { id, since, deadline, writes, stop: job.stop_signal(), stopped: None, result: None });
+        self.scripts.job = Some(StartedJob { id, since, deadline, source, writes, stop, stopped: None, result: None });
         out.jobs.push((id, job));
+        id
     }
 
     fn propose_job(&mut self, result: JobResult, now: Now, out: &mut Effects) {
@@ -190,6 +232,7 @@ impl Replica {
         let tickets: Vec<Ticket> = writes().map(|write| write.ticket).collect();
         if let Some(next) = self.leader.queue.writes_mut().next() {
             next.room = next.room.max(result.needs_bytes);
+            next.script.iter_mut().for_each(|script| script.is_wide |= result.needs_other_shards);
         }
         if planted(Mutant::ScriptOnDeposedLeader) {
             self.answer_without_log(&result, &tickets, out);

@@ -63,6 +63,7 @@ impl Replica {
     /// A node is gone or disconnected. Wakes the replica if a member was there. If that node led, the election timeout
     /// has already passed: during sleep, heartbeats between the nodes replace the leader's.
     pub fn node_down(&mut self, node: NodeId) {
+        self.end_holds_of_node(node);
         if !self.sleep.asleep {
             self.seek_successor(node);
             return;
@@ -141,6 +142,8 @@ impl Replica {
             || self.snapshots.sends()
             || self.wants_change()
             || self.has_waiters()
+            || self.has_wide_work()
+            || self.is_prepared()
             || self.wanted_limits(0).is_some()
     }
 

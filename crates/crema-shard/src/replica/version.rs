@@ -14,6 +14,12 @@ pub(super) struct Versions {
     proposed: Option<(Term, LogVersion)>,
 }
 
+impl Versions {
+    pub(super) fn forget_proposal(&mut self) {
+        self.proposed = None;
+    }
+}
+
 impl Replica {
     /// Sets the version that the node's table names.
     pub fn set_cluster_version(&mut self, finalised: u32) {

@@ -9,6 +9,7 @@
 //! **Order.** A shard executes the parts of a connection in order. When slots move, earlier parts may come back. So
 //! the connection's new requests are held until all open parts have a result, and then follow those that came back.
 
+use super::moment::{Moment, Next};
 use super::split::{self, Piece};
 use super::whole::{Kind, Whole};
 use crate::client_memory::Account;
@@ -17,6 +18,7 @@ use crate::input::{ClientRequest, ConnId, ShardRequest, Target, Token};
 use crate::message::has_script_message;
 use crate::slot_map::SlotMap;
 use bytes::Bytes;
+use crema_core::operation::wide::Wide;
 use crema_core::{IdMap, MonoTime, OpsRef, Reply, ShardId, Slot, SlotRange, encode_ops};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -71,6 +73,11 @@ impl Dispatcher {
             self.open.keys().for_each(|(conn, _)| _ = self.held.entry(*conn).or_default());
             self.held.values_mut().for_each(|held| held.is_due = true);
         }
+    }
+
+    /// The owners of the slots.
+    pub fn map(&self) -> &SlotMap {
+        &self.map
     }
 
     /// Takes a request. Afterwards, take [`Dispatcher::next_request`] until none is left.
@@ -192,7 +199,7 @@ impl Dispatcher {
                 self.close(&part);
             }
             Target::Transaction(slot, messages) => {
-                let count = slot.and(OpsRef::trusted(&part.request.ops).ok()).map_or(0, |ops| ops.len());
+                let count = slot.and(OpsRef::trusted(Wide::inner(&part.request.ops)).ok()).map_or(0, |ops| ops.len());
                 let mut whole = Whole::new(Kind::Transaction, count + messages.len());
                 whole.messages = messages.into_iter().zip((count as u32..).map(Some)).collect();
                 self.begin(&part, whole);
@@ -200,6 +207,11 @@ impl Dispatcher {
                     Some(slot) => self.send_to_slot(Part { role: Role::Atomic, ..part }, slot),
                     None => self.close(&part),
                 }
+            }
+            Target::Moment => {
+                let moment = Moment::new(part.request.ops.clone());
+                self.begin(&part, Whole::new(Kind::Moment(Box::new(moment)), 0));
+                self.close(&part);
             }
             Target::Nodes => {
                 part.request.target = Target::Nodes;
@@ -221,6 +233,7 @@ impl Dispatcher {
         if let Role::Step(slots) = &mut part.role {
             *slots = range;
         }
+        let shard = if Wide::uses_wide_session(&part.request.ops) { ShardId::WIDE } else { shard };
         self.send(part, shard);
     }
 
@@ -303,7 +316,7 @@ impl Dispatcher {
         let Some(whole) = self.wholes.get_mut(&part.id()) else { return };
         whole.hold(done.grant);
         match (&part.role, done.result) {
-            (Role::Request | Role::Atomic, result) => whole.take_atomic(ops, result),
+            (Role::Request | Role::Atomic, result) => whole.take_atomic(Wide::inner(ops), result),
             (Role::Share(positions), result) => whole.take(positions, write, result),
             (Role::Step(slots), ClientResult::Reply(Reply::Scan { next, keys })) => {
                 if let Kind::Search(walk) = &mut whole.kind
@@ -324,6 +337,17 @@ impl Dispatcher {
         whole.open -= 1;
         if whole.open > 0 {
             return;
+        }
+        let next = match whole.next_of_moment() {
+            Some(Next::Read(ops, count)) => {
+                Some(part.next(Target::Keys, ops, Role::Share((0..count as u32).collect())))
+            }
+            Some(Next::Job(ops)) => Some(part.next(Target::Slot(Slot::FIRST), ops, Role::Atomic)),
+            _ => None,
+        };
+        if let Some(mut next) = next {
+            (whole.open, next.request.write) = (1, matches!(next.role, Role::Atomic));
+            return self.route(next);
         }
         let messages = std::mem::take(&mut whole.messages);
         whole.open = messages.len();
@@ -350,7 +374,7 @@ impl Part {
     fn is_ended_by(&self, result: &ClientResult) -> bool {
         match (&self.role, result) {
             (Role::Request, ClientResult::Reply(Reply::Encoded(reply))) if has_script_message(reply) => {
-                !OpsRef::trusted(&self.request.ops).is_ok_and(|ops| ops.has_script())
+                !OpsRef::trusted(Wide::inner(&self.request.ops)).is_ok_and(|ops| ops.has_script())
             }
             (Role::Request, result) => !matches!(result, ClientResult::NotApplied(Refusal::WrongShard)),
             _ => false,

@@ -18,15 +18,25 @@ pub struct Load {
     pub shard: Option<ShardId>,
     /// Decides which requests wait for each other.
     pub class: Class,
+    /// Whether its keys are in several shards, which execute it together.
+    pub is_wide: bool,
+    /// The shard of its keys, if it goes to [`ShardId::WIDE`] only to keep the order of its connection.
+    pub widened_from: Option<ShardId>,
 }
 
 impl Load {
+    /// As if it had not been widened.
+    #[inline]
+    pub(super) fn as_narrow(self) -> Load {
+        Load { shard: self.widened_from.or(self.shard), widened_from: None, ..self }
+    }
+
     /// For the operations of a request to `shard`.
     #[inline]
     pub(super) fn of(ops: &[Op<'_>], shard: Option<ShardId>) -> Load {
         let write = ops.iter().any(Op::is_write);
         let reach = ops.iter().filter_map(Op::reach).fold(0, |sum: u32, (_, bytes)| sum.saturating_add(bytes as u32));
         let answers_values = write && ops.iter().any(Op::returns_value);
-        Load { write, answers_values, reach, width: 1, shard, class: Class::Plain }
+        Load { write, answers_values, reach, width: 1, shard, ..Load::default() }
     }
 }

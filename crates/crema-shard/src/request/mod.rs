@@ -11,6 +11,7 @@
 mod class;
 mod dispatch;
 mod load;
+mod moment;
 mod order;
 mod plan;
 mod reply;
@@ -19,11 +20,12 @@ mod split;
 mod tests;
 mod transaction;
 mod whole;
+mod widening;
 
 pub use class::Class;
 pub use dispatch::Dispatcher;
 pub use load::Load;
-pub use order::{Order, Rule};
-pub use plan::{Planned, Request, Routing, too_large};
+pub use order::{Order, Pipeline, Rule};
+pub use plan::{Place, Planned, Request, Routing, too_large};
 pub use reply::{CROSSSLOT, LARGE_VALUE, LOADING, Pending, Shape, Step, result_size};
 pub use transaction::Transaction;

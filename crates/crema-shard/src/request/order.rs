@@ -5,15 +5,19 @@
 
 use super::class::Class;
 use super::load::Load;
-use super::reply::Pending;
+use super::reply::{LARGE_VALUE, Pending, result_size};
+use super::widening::Widening;
 use crate::effect::{ClientResult, Refusal};
+use crate::input::ConnId;
 use crema_core::mutant::{Mutant, planted};
+use crema_core::operation::wide::Link;
 use crema_core::{Epoch, ShardId};
 
 /// Which requests wait for the earlier ones at other shards.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Rule {
-    /// Only messages wait, for all writes.
+    /// Only messages wait, for all writes. So do requests over several shards, and those behind them.
+    #[default]
     Shard,
     /// A request waits, unless both are plain, both read, or both call the same command.
     Queues,
@@ -27,16 +31,45 @@ pub enum Rule {
 #[derive(Debug, Default)]
 pub struct Order {
     /// How many are open, and what they have had in common since none was. By [`Traits::group`].
-    groups: [(u32, Traits); 4],
+    groups: [(u32, Traits); 6],
+    open: usize,
+    /// Of the last request, as if it had gone to its own shard.
+    last: Traits,
+    widening: Widening,
     writes: usize,
     /// Commands before this position had arrived when a write failed.
     refusals_end: u64,
+    /// See [`Link`].
+    chain: u64,
+}
+
+/// What the order of a connection means for the plan of its next request.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Pipeline {
+    /// Whether it should be a wide request, although its keys are in one shard.
+    pub(super) widens: bool,
+    rule: Rule,
+    chain: u64,
+}
+
+impl Pipeline {
+    /// For a wide request.
+    pub(super) fn link(self, load: Load) -> Link {
+        match self.rule {
+            _ if !load.write => Link::None,
+            Rule::Shard => Link::None,
+            rule if Traits::depends_on_failures(load, rule) => Link::Dependent(self.chain),
+            _ => Link::Plain(self.chain),
+        }
+    }
 }
 
 /// What the order depends on.
 #[derive(Clone, Copy, Debug, Default)]
 struct Traits {
     is_plain: bool,
+    /// It can use the keys of a shard without following the other requests there.
+    is_wide: bool,
     /// It writes or publishes.
     changes: bool,
     /// `None` for several shards. A shard can have other slots in another epoch.
@@ -55,43 +88,95 @@ impl Traits {
             Class::WithMessages => (true, None, None),
             Class::Plain | Class::WholeDatabase | Class::Unordered => (load.write, own, None),
         };
-        Traits { is_plain: load.class == Class::Plain, changes, place, call }
+        let is_wide = load.is_wide || load.widened_from.is_some();
+        Traits {
+            is_plain: load.class == Class::Plain && !is_wide,
+            is_wide,
+            changes,
+            place,
+            call: call.filter(|_| !is_wide),
+        }
+    }
+
+    fn depends_on_failures(load: Load, rule: Rule) -> bool {
+        let Traits { is_plain, changes, .. } = Traits::of(load.as_narrow(), Epoch::default());
+        changes && (rule == Rule::Strict || rule == Rule::Queues && !is_plain)
+    }
+
+    #[inline]
+    fn can_be_wide(self) -> bool {
+        self.place.map_or(self.is_wide && !self.changes, |(shard, _)| shard != ShardId::NODES)
+    }
+
+    #[inline]
+    fn is_in_wide_job(self) -> bool {
+        self.place.is_some_and(|(shard, _)| shard == ShardId::WIDE)
     }
 
     #[inline]
     fn group(self) -> usize {
-        usize::from(self.is_plain) * 2 + usize::from(self.changes)
+        usize::from(self.is_wide) * 4 + usize::from(self.is_plain) * 2 + usize::from(self.changes)
     }
 
     #[inline]
     fn waits_for(self, earlier: Traits, rule: Rule) -> bool {
         let both_plain = self.is_plain && earlier.is_plain;
-        let both_read = !self.changes && !earlier.changes;
+        // Otherwise two reads of one key could change their order when a connection begins to widen its requests.
+        let both_read = !self.changes && !earlier.changes && self.is_in_wide_job() == earlier.is_in_wide_job();
         let same_call = self.call.is_some() && self.call == earlier.call;
         let same_shard = self.place.is_some() && self.place == earlier.place;
-        !same_shard && (rule == Rule::Strict || !(both_plain || both_read || same_call))
+        !same_shard
+            && match rule {
+                Rule::Shard => (self.is_wide || earlier.is_wide) && !both_read,
+                Rule::Queues => !(both_plain || both_read || same_call),
+                Rule::Strict => true,
+            }
     }
 }
 
 impl Order {
+    /// Without open requests.
+    pub fn new(conn: ConnId) -> Order {
+        Order { chain: conn.0 << 24, ..Order::default() }
+    }
+
     /// Whether the request must wait for a further result. Later requests then wait, too. `epoch` is that of the view
     /// with which it was planned.
     #[inline]
     pub fn delays(&self, rule: Rule, load: Load, epoch: Epoch) -> bool {
         match (rule, load.class) {
             (_, Class::Unordered) => false,
-            (Rule::Shard, class) => matches!(class, Class::Message | Class::WithMessages) && self.has_writes(),
+            _ if self.open == 0 => false,
+            (Rule::Shard, Class::Message | Class::WithMessages) if self.has_writes() => true,
             (_, Class::Handover(_)) if planted(Mutant::PushOvertakes) => false,
-            _ => self.groups.iter().any(|(open, group)| *open > 0 && Traits::of(load, epoch).waits_for(*group, rule)),
+            _ => {
+                let new = Traits::of(load, epoch);
+                self.groups.iter().any(|(open, group)| *open > 0 && new.waits_for(*group, rule))
+            }
         }
     }
 
     /// Whether the request that begins at `position` gets [`Refusal::AfterFailure`].
     #[inline]
     pub fn refuses(&self, rule: Rule, load: Load, position: u64) -> bool {
-        position < self.refusals_end && !planted(Mutant::PushAfterFailure) && {
-            let Traits { is_plain, changes, .. } = Traits::of(load, Epoch::default());
-            changes && (rule == Rule::Strict || rule == Rule::Queues && !is_plain)
+        position < self.refusals_end && !planted(Mutant::PushAfterFailure) && Traits::depends_on_failures(load, rule)
+    }
+
+    /// For the plan of the next request.
+    #[inline]
+    pub fn pipeline(&self, rule: Rule) -> Pipeline {
+        Pipeline { widens: self.widening.is_on(), rule, chain: self.chain }
+    }
+
+    /// Call this once for each request, before its wait.
+    #[inline]
+    pub fn arrive(&mut self, rule: Rule, load: Load, epoch: Epoch) {
+        if load.class != Class::Unordered {
+            let narrow = Traits::of(load.as_narrow(), epoch);
+            let last = std::mem::replace(&mut self.last, narrow);
+            // A message waits for a wide request, too.
+            let would_wait = narrow.waits_for(last, rule) && narrow.can_be_wide() && last.can_be_wide();
+            self.widening.count(self.open == 0, would_wait);
         }
     }
 
@@ -106,7 +191,7 @@ impl Order {
         let place = new.place.filter(|_| *open == 0 || new.place == group.place);
         let call = new.call.filter(|_| *open == 0 || new.call == group.call);
         (*open, *group) = (*open + 1, Traits { place, call, ..new });
-        self.writes += usize::from(load.write);
+        (self.open, self.writes) = (self.open + 1, self.writes + usize::from(load.write));
     }
 
     /// Takes the result of an open request, before its `reply` gets it.
@@ -116,7 +201,11 @@ impl Order {
             return;
         }
         self.groups[Traits::of(load, Epoch::default()).group()].0 -= 1;
-        self.writes -= usize::from(load.write);
+        (self.open, self.writes) = (self.open - 1, self.writes - usize::from(load.write));
+        if load.widened_from.is_some() && (reply.is_failure(result) || result_size(result) >= LARGE_VALUE) {
+            // Its own shard may be available. And the replies of wide requests pass through a log.
+            self.widening = Widening::default();
+        }
         if load.write && reply.is_failure(result) && *result != ClientResult::NotApplied(Refusal::AfterFailure) {
             self.fail();
         }
@@ -124,7 +213,7 @@ impl Order {
 
     /// A write has failed. Call [`Order::end_refusals_at`] before its reply leaves.
     pub fn fail(&mut self) {
-        self.refusals_end = u64::MAX;
+        (self.refusals_end, self.chain) = (u64::MAX, self.chain.wrapping_add(1));
     }
 
     /// The position from which no request is refused.

@@ -2,15 +2,18 @@
 
 use super::class::{Calls, Class};
 use super::load::Load;
+use super::order::Pipeline;
 use super::reply::{CROSSSLOT, Item, List, Pending, Shape, refusal_text};
 use crate::effect::Refusal;
 use crate::input::{ClientRequest, ConnId, ReadLevel, Target, Token};
 use crate::view::RoutingView;
 use bytes::Bytes;
-use crema_core::command::{Cmd, Command, Format, Parsed, Script};
+use crema_core::command::{BLOCKING, Cmd, Command, Format, Parsed, Script};
 use crema_core::extras::script_catalog::Sha;
 use crema_core::operation::script::HasScript;
+use crema_core::operation::wide::{Link, Wide};
 use crema_core::resp::encode::Proto;
+use crema_core::version::WIDE_VERSION;
 use crema_core::{
     CodecError, KeyRef, MonoTime, Op, OpsRef, Reply, ShardId, Slot, SlotRange, encode_each, encode_ops, slots_of,
 };
@@ -43,7 +46,9 @@ pub struct Planned {
 impl Request {
     /// A linearizable request of this connection.
     pub fn of(self, conn: ConnId, token: Token, room: u32, deadline: MonoTime) -> ClientRequest {
-        let Request { target, ops, load: Load { write, .. } } = self;
+        let Request { target, ops, load } = self;
+        // Even a wide read needs the log of its home.
+        let write = load.write || load.shard == Some(ShardId::WIDE);
         ClientRequest { conn, token, target, write, level: ReadLevel::Linearizable, ops, room, deadline }
     }
 
@@ -66,10 +71,14 @@ impl Request {
     /// What the node holds for it. The places of many short replies can take more than the operations.
     #[inline]
     fn bytes(&self) -> usize {
-        let places = || OpsRef::trusted(&self.ops).map_or(0, |ops| ops.len() * (size_of::<Reply>() + size_of::<u32>()));
+        let places = || {
+            OpsRef::trusted(Wide::inner(&self.ops)).map_or(0, |ops| ops.len() * (size_of::<Reply>() + size_of::<u32>()))
+        };
         match &self.target {
             // The parts are copies.
             Target::Keys => 2 * self.ops.len() + places(),
+            // Each key also has a version.
+            Target::Moment => 5 * self.ops.len() + 3 * places(),
             Target::Transaction(_, messages) => {
                 self.ops.len() + places() + messages.iter().map(Bytes::len).sum::<usize>()
             }
@@ -85,9 +94,100 @@ pub struct Routing<'v> {
     pub view: &'v RoutingView,
     /// Such a client keeps the keys of a command in one slot. It sends a command without keys to each announced owner.
     pub is_cluster_client: bool,
+    /// If so, commands such as MGET and MSET have an independent part for each shard.
+    pub splits_commands: bool,
+    /// See [`super::Order::pipeline`].
+    pub pipeline: Pipeline,
 }
 
-impl Routing<'_> {
+/// Where the atomic operations of a request go.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Place {
+    /// To the shard of this slot.
+    Shard(Slot),
+    /// To the first shard, because they concern several.
+    Wide,
+    /// To the first shard, although the shard of this slot has all their keys.
+    Widened(Slot),
+}
+
+impl Place {
+    /// A slot of the shard that gets the request.
+    pub fn slot(self) -> Slot {
+        if let Place::Shard(slot) = self { slot } else { Slot::FIRST }
+    }
+}
+
+impl<'v> Routing<'v> {
+    /// For a client that knows no shards.
+    pub fn new(view: &'v RoutingView) -> Routing<'v> {
+        Routing { view, is_cluster_client: false, splits_commands: false, pipeline: Pipeline::default() }
+    }
+
+    /// Whether one request may use several shards.
+    #[inline]
+    pub fn allows_wide(&self) -> bool {
+        !self.is_cluster_client && self.view.cluster_version >= WIDE_VERSION && self.view.shards.len() > 1
+    }
+
+    /// The place of a request with these slots. `None` without any. Unless wide requests are allowed, the first slot
+    /// decides.
+    #[inline]
+    pub fn place(&self, mut slots: impl Iterator<Item = SlotRange>) -> Option<Place> {
+        let first = slots.next()?;
+        let mut is_together = || {
+            let home = self.view.slots.owner(Slot(first.start)).map_or(SlotRange::ALL, |(range, _)| range);
+            home.covers(first) && slots.all(|slots| home.covers(slots))
+        };
+        Some(match self.allows_wide() {
+            true if !is_together() => Place::Wide,
+            true if self.pipeline.widens => Place::Widened(Slot(first.start)),
+            _ => Place::Shard(Slot(first.start)),
+        })
+    }
+
+    /// The place of a command with one operation.
+    #[inline]
+    pub fn place_of(&self, command: &Command<'_>, op: &Op<'_>) -> Place {
+        let (footprint, slot) = (command.footprint(), op.slot().unwrap_or_default());
+        let place = match footprint.only_key() {
+            _ if op.has_undeclared_keys() && self.allows_wide() => Place::Wide,
+            Some(_) if !self.pipeline.widens => Place::Shard(slot),
+            _ => self.place(footprint.keys().map(|key| SlotRange::only(key.slot))).unwrap_or(Place::Shard(slot)),
+        };
+        // Only its own shard can let a command wait in order.
+        if matches!(place, Place::Widened(_)) && command.row.has(BLOCKING) { Place::Shard(slot) } else { place }
+    }
+
+    /// The request for the atomic operations in `ops`. `load` is that in their own shard.
+    #[inline]
+    pub(super) fn placed(
+        &self,
+        place: Place,
+        ops: Bytes,
+        has_script: bool,
+        load: Load,
+    ) -> Result<(Bytes, Load), CodecError> {
+        let (home, load) = match place {
+            Place::Shard(slot) if has_script && self.allows_wide() => (Some(slot), load),
+            Place::Shard(_) => return Ok((ops, load)),
+            Place::Wide => (None, Load { is_wide: true, ..load }),
+            Place::Widened(slot) => (None, Load { widened_from: self.view.shard_of(slot), ..load }),
+        };
+        let load = match home {
+            // The reply of a read cannot be refused there.
+            None => Load {
+                shard: Some(ShardId::WIDE),
+                width: 1,
+                answers_values: load.answers_values || !load.write,
+                ..load
+            },
+            Some(_) => load,
+        };
+        let link = if home.is_none() { self.pipeline.link(load) } else { Link::None };
+        Ok((Wide { home, link, ops: &ops }.request()?, load))
+    }
+
     /// The slot of the first key, if there is one. Fails if the keys must be together, and are not.
     #[inline]
     pub fn check_keys(&self, command: &Command<'_>, parsed: &Parsed<'_>) -> Result<Option<Slot>, String> {
@@ -109,7 +209,9 @@ impl Routing<'_> {
         let home = self.view.slots.owner(first);
         match self.is_cluster_client {
             true if slots.any(|slot| slot != first) => Err(CROSSSLOT.to_owned()),
-            false if home.is_some_and(|(range, _)| !slots.all(|slot| range.contains(slot))) => Err(self.advice(keys)),
+            false if !self.allows_wide() && home.is_some_and(|(range, _)| !slots.all(|slot| range.contains(slot))) => {
+                Err(self.advice(keys))
+            }
             _ => Ok(Some(first)),
         }
     }
@@ -134,9 +236,13 @@ impl Routing<'_> {
         let row = command.row;
         let (request, shape) = match parsed {
             Parsed::One(op) => {
-                (self.one(op, Calls::default().and(command).class())?, Shape::One(op.format().unwrap_or(row.format)))
+                let (place, class) = (self.place_of(command, &op), Calls::default().and(command).class());
+                (self.one(op, place, class)?, Shape::One(op.format().unwrap_or(row.format)))
             }
-            Parsed::Each(ops) => (self.each(&ops)?, Shape::Each(row.format)),
+            Parsed::Each(ops) => (self.at_once(&ops).map_or_else(|| self.each(&ops), Ok)?, Shape::Each(row.format)),
+            Parsed::Everywhere(op) if self.changes_all_at_once(command, &op) => {
+                (self.one(op, Place::Wide, Class::WholeDatabase)?, Shape::One(Format::Plain))
+            }
             Parsed::Everywhere(op) => {
                 let (ranges, load) = self.covered(command, Load { answers_values: false, ..Load::of(&[op], None) });
                 let ops = encode_ops(&[op]).map_err(too_large)?;
@@ -153,9 +259,8 @@ impl Routing<'_> {
     }
 
     #[inline]
-    fn one(&self, op: Op<'_>, class: Class) -> Result<Request, String> {
-        let slot = op.slot().unwrap_or_default();
-        let mut load = Load { class, ..Load::of(&[op], self.view.shard_of(slot)) };
+    fn one(&self, op: Op<'_>, place: Place, class: Class) -> Result<Request, String> {
+        let mut load = Load { class, ..Load::of(&[op], self.view.shard_of(place.slot())) };
         let ops = match op.blocking_request() {
             None => encode_ops(&[op]).map_err(too_large)?,
             Some(request) => {
@@ -163,7 +268,39 @@ impl Routing<'_> {
                 request.map_err(|_| "ERR the command is too large to wait: wait for fewer keys")?
             }
         };
-        Ok(Request { target: Target::Slot(slot), ops, load })
+        let (ops, load) = self.placed(place, ops, matches!(op, Op::RunScript(_)), load).map_err(too_large)?;
+        Ok(Request { target: Target::Slot(place.slot()), ops, load })
+    }
+
+    /// Whether a command for all shards is one wide request. SCRIPT LOAD and SCRIPT FLUSH must work without a shard.
+    fn changes_all_at_once(&self, command: &Command<'_>, op: &Op<'_>) -> bool {
+        let is_for_cache = matches!(command.row.cmd, Cmd::Scripts(Script::ScriptLoad | Script::ScriptFlush));
+        op.is_write() && !is_for_cache && !self.splits_commands && self.place(op.extent()) == Some(Place::Wide)
+    }
+
+    /// The atomic request for a command such as MGET or MSET. `None` if each shard gets a part of its own.
+    fn at_once(&self, ops: &[Op<'_>]) -> Option<Request> {
+        let place = self.place(ops.iter().flat_map(Op::extent)).filter(|place| !matches!(place, Place::Shard(_)))?;
+        let load = Load { answers_values: false, ..Load::of(ops, None) };
+        let block = encode_ops(ops).ok().filter(|_| !self.splits_commands || place != Place::Wide)?;
+        let (wide, wide_load) = self.placed(place, block.clone(), false, load).ok()?;
+        Some(match load.write || self.pipeline.widens {
+            true => {
+                Request { target: Target::Transaction(Some(Slot::FIRST), Box::default()), ops: wide, load: wide_load }
+            }
+            false => {
+                let width = ops.len().min(self.view.shards.len()) as u32;
+                Request { target: Target::Moment, ops: block, load: Load { width, is_wide: true, ..load } }
+            }
+        })
+    }
+
+    /// The request for atomic operations on any keys. Its result is an array, or an error that refuses all.
+    pub fn atomic(&self, ops: &[Op<'_>]) -> Result<Request, CodecError> {
+        let place = self.place(ops.iter().flat_map(Op::extent)).unwrap_or(Place::Shard(Slot(0)));
+        let (ops, load) =
+            self.placed(place, encode_ops(ops)?, false, Load::of(ops, self.view.shard_of(place.slot())))?;
+        Ok(Request { target: Target::Transaction(Some(place.slot()), Box::default()), ops, load })
     }
 
     /// A request of operations that need not be together.

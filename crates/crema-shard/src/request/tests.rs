@@ -53,12 +53,12 @@ impl Rig {
     fn plan(&self, text: &str) -> Planned {
         let lines: Vec<_> = text.split("; ").map(|line| OwnedArgs::new(line.split(' ').map(str::as_bytes))).collect();
         let commands: Vec<_> = lines.iter().map(|line| prepare(line.args(), Caller::default()).unwrap()).collect();
-        let routing = Routing { view: &self.view, is_cluster_client: false };
+        let routing = Routing::new(&self.view);
         if let [command] = commands[..] {
             routing.plan(&command, command.parse().unwrap()).unwrap()
         } else {
             let mut transaction =
-                Transaction::new(routing.check_keys_of_all(commands.iter().copied(), None).unwrap(), None);
+                Transaction::new(routing.check_keys_of_all(commands.iter().copied(), std::iter::empty()).unwrap(), &[]);
             for command in &commands {
                 match transaction.add(command, command.parse().unwrap()) {
                     true => {}

@@ -2,23 +2,24 @@
 
 use super::class::{Calls, Class};
 use super::load::Load;
-use super::plan::{Planned, Request, Routing, too_large};
+use super::plan::{Place, Planned, Request, Routing, too_large};
 use super::reply::{Item, List, Shape};
 use crate::input::Target;
 use bytes::{Bytes, BytesMut};
 use crema_core::command::search::{Walk, Wants};
 use crema_core::command::{Cmd, Command, Parsed};
 use crema_core::operation::keyspace::DbSize;
+use crema_core::operation::script::HasScript;
 use crema_core::operation::watch::IfUnchanged;
 use crema_core::resp::encode::{self, Proto};
-use crema_core::{Op, Slot, encode_ops, slots_of};
+use crema_core::{Op, Slot, SlotRange, encode_ops, slots_of};
 
 const LAST_PAGE: &[u8] = b"*2\r\n$1\r\n0\r\n*0\r\n";
 
 /// The operations and replies of a transaction so far.
 #[derive(Debug)]
 pub struct Transaction<'a> {
-    slot: Option<Slot>,
+    place: Option<Place>,
     ops: Vec<Op<'a>>,
     /// Each SCAN with its cursor, and the position of its operation.
     scans: Vec<(Walk, u64, usize)>,
@@ -28,30 +29,39 @@ pub struct Transaction<'a> {
 }
 
 impl Routing<'_> {
-    /// The first slot of the commands, or of their watch. Fails if one request cannot use them all.
+    /// The place of the commands and their watched slots. Fails if one request cannot use them all.
     pub fn check_keys_of_all<'a>(
         &self,
         commands: impl Iterator<Item = Command<'a>> + Clone,
-        watched: Option<Slot>,
-    ) -> Result<Option<Slot>, String> {
+        watched: impl Iterator<Item = Slot> + Clone,
+    ) -> Result<Option<Place>, String> {
         let slots = commands.clone().flat_map(|command| {
             let (footprint, db) = (command.footprint(), command.caller.db);
-            // A command on a whole database is here only if one shard has the database.
             let of_database = command.row.cmd.is_data() && footprint.keys().next().is_none();
             // A script without keys can run in any shard of database 0.
             let of_script = matches!(command.row.cmd, Cmd::Scripts(_)) && db != 0;
-            footprint.keys().map(|key| key.slot).chain((of_database || of_script).then(|| Slot(slots_of(db).start)))
+            let any_slot = (of_database || of_script).then(|| SlotRange::only(Slot(slots_of(db).start)));
+            // Without wide requests, a command on a whole database is here only if one shard has the database.
+            let whole = footprint.whole_databases().filter(|_| self.allows_wide());
+            let is_open = command.row.cmd.is_data() && footprint.has_undeclared_keys() && self.allows_wide();
+            let is_open = is_open && matches!(command.parse(), Ok(Parsed::One(op)) if op.has_undeclared_keys());
+            let keys = footprint.keys().map(|key| SlotRange::only(key.slot));
+            keys.chain(whole.or(any_slot)).chain(is_open.then_some(SlotRange::ALL))
         });
-        self.together(slots.chain(watched), commands.flat_map(|command| command.footprint().keys()))
+        let slots = slots.chain(watched.map(SlotRange::only));
+        if !self.allows_wide() {
+            self.together(slots.clone().map(|slots| Slot(slots.start)), commands.flat_map(|c| c.footprint().keys()))?;
+        }
+        Ok(self.place(slots))
     }
 }
 
 impl<'a> Transaction<'a> {
-    /// For the shard of `slot`, which only commands of the node do not need.
-    pub fn new(slot: Option<Slot>, condition: Option<IfUnchanged>) -> Transaction<'a> {
-        let ops: Vec<Op<'a>> = condition.map(Op::from).into_iter().collect();
+    /// Only commands of the node need no place. There is one condition for each shard with watched keys.
+    pub fn new(place: Option<Place>, conditions: &[IfUnchanged]) -> Transaction<'a> {
+        let ops: Vec<Op<'a>> = conditions.iter().copied().map(Op::from).collect();
         let list = List { skipped: ops.len(), ..List::default() };
-        Transaction { slot, ops, scans: Vec::new(), messages: Vec::new(), list, calls: Calls::default() }
+        Transaction { place, ops, scans: Vec::new(), messages: Vec::new(), list, calls: Calls::default() }
     }
 
     /// Adds the operations of a command, and returns whether it has any. Otherwise add its reply or its message.
@@ -59,7 +69,10 @@ impl<'a> Transaction<'a> {
         let (row, proto) = (command.row, command.caller.proto);
         let (each, format) = match parsed {
             Parsed::ForNode => return false,
-            Parsed::Search(search) if matches!(search.wants, Wants::Page { .. }) => {
+            Parsed::Search(search)
+                if matches!(search.wants, Wants::Page { .. })
+                    && !(self.place == Some(Place::Wide) && search.db == 0) =>
+            {
                 let db = search.db;
                 let (walk, cursors) = search.begin([slots_of(db)].into_iter());
                 let Some(&cursor) = cursors.first() else {
@@ -73,7 +86,7 @@ impl<'a> Transaction<'a> {
             }
             // Another search takes too long for the core thread, so it runs like a script.
             Parsed::One(Op::RunScript(_)) | Parsed::Search(_) => {
-                self.ops.push(command.for_leader(self.slot));
+                self.ops.push(command.for_leader(self.place.map(Place::slot)));
                 (None, row.format)
             }
             Parsed::One(op) => {
@@ -110,9 +123,10 @@ impl<'a> Transaction<'a> {
     pub fn finish(mut self, routing: &Routing<'_>, proto: Proto, out: &mut BytesMut) -> Option<Planned> {
         if let [Op::RunScript(script)] = self.ops[..] {
             // With two operations, an error of the script is in an array, and a refusal of the whole request is not.
-            self.ops.push(DbSize { db: script.db }.into());
+            self.ops.push(HasScript { slot: script.slot.unwrap_or_default(), sha: Default::default() }.into());
         }
-        let slot = self.slot.filter(|_| !self.ops.is_empty());
+        let place = self.place.filter(|_| !self.ops.is_empty());
+        let slot = place.map(Place::slot);
         if slot.is_none() && self.messages.is_empty() {
             encode::array(out, self.list.items.len());
             for item in &self.list.items {
@@ -124,10 +138,13 @@ impl<'a> Transaction<'a> {
         }
         let mut all = self.ops;
         self.scans.iter().for_each(|(walk, cursor, at)| all[*at] = walk.step(*cursor));
-        let ops = slot.map_or(Ok(Bytes::new()), |_| encode_ops(&all)).map_err(too_large);
-        let ops = ops.inspect_err(|text| encode::aborted(out, text.trim_start_matches("ERR ").as_bytes())).ok()?;
         let class = if self.messages.is_empty() { self.calls.class() } else { Class::WithMessages };
         let load = Load { class, ..Load::of(&all, slot.and_then(|slot| routing.view.shard_of(slot))) };
+        let has_script = all.iter().any(|op| matches!(op, Op::RunScript(_)));
+        let placed =
+            place.map_or(Ok((Bytes::new(), load)), |place| routing.placed(place, encode_ops(&all)?, has_script, load));
+        let abort = |text: &String| encode::aborted(out, text.trim_start_matches("ERR ").as_bytes());
+        let (ops, load) = placed.map_err(too_large).inspect_err(abort).ok()?;
         let request = Request { target: Target::Transaction(slot, self.messages.into()), ops, load };
         Some(request.replying("exec", proto, Shape::List(Box::new(self.list))))
     }

@@ -1,5 +1,6 @@
 //! Collects the results of a request's parts.
 
+use super::moment::{Moment, Next};
 use crate::client_memory::Grant;
 use crate::effect::ClientResult;
 use crate::message::{MAX_SCRIPT_MESSAGES, take_script_message};
@@ -33,6 +34,8 @@ pub(super) enum Kind {
     /// One script that has published messages.
     Script,
     Search(Box<Walk>),
+    /// Its rounds have the parts of [`Kind::Each`].
+    Moment(Box<Moment>),
     /// A part has decided the result.
     Ended(ClientResult),
 }
@@ -99,11 +102,31 @@ impl Whole {
         }
     }
 
+    /// When no part is open: what a [`Kind::Moment`] does next. Makes it ready for that.
+    pub(super) fn next_of_moment(&mut self) -> Option<Next> {
+        let Kind::Moment(moment) = &mut self.kind else { return None };
+        if let Some((_, failure)) = self.failed.pop() {
+            self.end(failure);
+            return None;
+        }
+        let mut next = moment.take(std::mem::take(&mut self.replies));
+        if !moment.has_values() {
+            self.grant = None;
+        }
+        match &mut next {
+            Next::Read(_, count) => self.replies = vec![Reply::Nil; *count],
+            Next::Job(_) => (self.replies, self.kind) = (vec![Reply::Nil; moment.keys()], Kind::Transaction),
+            Next::Done(replies) => (self.replies, self.kind) = (std::mem::take(replies), Kind::Each),
+        }
+        Some(next)
+    }
+
     /// When no part is open.
     pub(super) fn finish(mut self) -> (ClientResult, Option<Grant>) {
         let result = match self.kind {
             Kind::Ended(result) => result,
             Kind::Search(walk) => ClientResult::Reply(walk.finish().unwrap_or_else(Reply::Error)),
+            Kind::Moment(_) => ClientResult::Unknown,
             Kind::Script => ClientResult::Reply(self.replies.swap_remove(0)),
             Kind::Each | Kind::Transaction if self.failed.is_empty() => ClientResult::Reply(Reply::Array(self.replies)),
             Kind::Each | Kind::Transaction => {
@@ -119,5 +142,7 @@ impl Whole {
 /// Whether the reply to a single operation says that the shard has refused the request.
 fn refuses_all(ops: OpsRef<'_>, reply: &Reply) -> bool {
     let Reply::Error(error) = *reply else { return false };
-    error == OpError::WatchedKeyChanged || ops.has_script() || ops.iter().any(|op| op.is_limit(error))
+    matches!(error, OpError::WatchedKeyChanged | OpError::TooWide)
+        || ops.has_script()
+        || ops.iter().any(|op| op.is_limit(error))
 }

@@ -14,7 +14,7 @@ use crate::{
     Host, Input as HostInput, LeaderHint, RecoverResult, Token, VoterResult,
 };
 use bytes::Bytes;
-use crema_core::script_job::{Job, JobResult};
+use crema_core::script_job::{Job, JobResult, Shards, WithoutScripts};
 use crema_core::{ClusterUuid, Incarnation, MonoTime, NodeId, Now, Process, ShardId, Term, WallTime};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
@@ -23,6 +23,7 @@ use std::time::Duration;
 
 mod clients;
 mod disk;
+mod jobs;
 mod ledger;
 mod network;
 mod observer;
@@ -114,7 +115,7 @@ enum Event {
         node: NodeId,
         process: u64,
         id: JobId,
-        job: Box<Job>,
+        run: Box<jobs::Run>,
     },
     Dial {
         from: NodeId,
@@ -265,8 +266,10 @@ pub struct World {
     pub deliveries: Vec<(NodeId, Delivery)>,
     /// Violations found.
     pub violations: Vec<String>,
-    /// Runs the scripts of all nodes. Set it before a client sends one.
-    pub worker: Option<fn(Job) -> JobResult>,
+    /// Runs the jobs of all nodes. The default refuses scripts.
+    pub worker: fn(Job, std::rc::Rc<dyn Shards>) -> JobResult,
+    /// The jobs that wait for an answer, by node, process and home.
+    asking: BTreeMap<(NodeId, u64, ShardId), jobs::Run>,
     observer: Option<Box<dyn Observer>>,
     effects: Effects,
     steps: u64,
@@ -338,7 +341,8 @@ impl World {
             trace: Trace::default(),
             ledger: Ledger::default(),
             finished: Vec::new(),
-            worker: None,
+            worker: |job, shards| job.run(&mut WithoutScripts, shards),
+            asking: BTreeMap::new(),
             deliveries: Vec::new(),
             violations: Vec::new(),
             observer,
@@ -447,7 +451,7 @@ impl World {
                     }
                 }
             }
-            Event::Job { node, process, id, job } => self.run_job(node, process, id, job),
+            Event::Job { node, process, id, run } => self.run_job(node, process, id, run),
             Event::Dial { from, to, process } => self.dial(from, to, process),
             Event::Break { from, to, number } => self.break_link(from, to, number),
             Event::Watch { from, to, number } => {

@@ -3,6 +3,7 @@
 
 use super::{Event, Finished, MS, US, World};
 use crate::{ClientRequest, ClientResult, ConnId, Input as HostInput, ReadLevel, Target, Token};
+use crema_core::operation::wide::Wide;
 use crema_core::{Found, NodeId, OpsRef, Published, Reply, Seen, ShardId};
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -64,7 +65,7 @@ impl World {
     /// `None` unless the request is for one slot.
     pub(super) fn only_shard(&self, node: NodeId, request: &ClientRequest) -> Option<ShardId> {
         let Target::Slot(slot) = request.target else { return None };
-        self.host(node)?.view().shard_of(slot)
+        self.host(node)?.view().shard_of(slot).filter(|_| !Wide::uses_wide_session(&request.ops))
     }
 
     /// Whether the driver may have a request of the connection for this shard.

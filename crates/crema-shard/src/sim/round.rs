@@ -3,10 +3,7 @@
 use super::disk::{DiskError, Written};
 use super::{Event, Finished, Input, LiveNode, MS, Stepped, US, World};
 use crate::message::decode_relayed;
-use crate::{
-    BadFrame, Channel, ClientResult, Completion, Effects, Grant, Host, Input as HostInput, JobId, LeaderHint, Note,
-};
-use crema_core::script_job::{Job, Stop};
+use crate::{BadFrame, Channel, ClientResult, Completion, Effects, Grant, Host, Input as HostInput, LeaderHint, Note};
 use crema_core::{NodeId, Now, Reply};
 use std::collections::BTreeSet;
 
@@ -189,12 +186,8 @@ impl World {
             let (at, process) = (n.last_state, n.process);
             self.at(at, Event::CheckpointWritten { node: id, process, write });
         }
-        for (job_id, job) in effects.jobs.drain(..) {
-            // Some jobs outlast a leader transfer.
-            let longest = if self.rng.permille(10) { 300 * MS } else { MS };
-            let at = self.now + self.rng.range(10 * US, longest);
-            self.at(at, Event::Job { node: id, process: self.nodes[&id].process, id: job_id, job: Box::new(job) });
-        }
+        effects.jobs.drain(..).for_each(|(job_id, job)| self.start_job(id, job_id, job));
+        effects.job_answers.drain(..).for_each(|(job_id, answer)| self.answer_job(id, job_id, answer));
         let incarnation = self.nodes[&id].incarnation;
         for send in effects.sends.drain(..) {
             // Frames are checked at the node that wrote them, and not again at a relay.
@@ -266,21 +259,6 @@ impl World {
                 // Only replaced nodes may be fenced, and those are dead here.
                 _ => self.violations.push(text),
             }
-        }
-    }
-
-    /// Runs a job, as a worker thread of the node would.
-    pub(super) fn run_job(&mut self, node: NodeId, process: u64, id: JobId, job: Box<Job>) {
-        if self.nodes[&node].process != process {
-            return;
-        }
-        let may_go_on = self.conditions.scripts_ignore_stop || job.stop_signal().get().and_then(Stop::error).is_none();
-        if self.conditions.endless_scripts == Some(id.shard) && may_go_on && job.runs_scripts() {
-            return self.at(self.now + MS, Event::Job { node, process, id, job });
-        }
-        match self.worker {
-            Some(run) => self.input(node, HostInput::JobDone(id, Some(run(*job)))),
-            None => self.violations.push("a client has sent a script, but `World::worker` is not set".to_owned()),
         }
     }
 

@@ -13,6 +13,7 @@ use super::{hex, unhex};
 use bytes::Bytes;
 use crema_core::command::table;
 use crema_core::log::codec::EntryBody;
+use crema_core::log::commit;
 use crema_core::reply::encode_outcome;
 use crema_core::version::CLUSTER_VERSION;
 use crema_core::*;
@@ -136,13 +137,15 @@ fn missing_commands(steps: &[Step]) -> Vec<String> {
 fn missing_writes(steps: &[Step]) -> Vec<String> {
     let mut logged = BTreeSet::new();
     for step in steps {
-        if let EntryBody::Batch(requests) = decode_entry(&step.entry).unwrap().body {
-            let ops = requests.iter().flat_map(|request| request.ops.iter());
-            logged.extend(ops.map(|op| encode_ops(&[op]).unwrap()[1]));
-        }
+        let ops: Vec<_> = match decode_entry(&step.entry).unwrap().body {
+            EntryBody::Batch(requests) => requests.iter().flat_map(|request| request.ops.iter()).collect(),
+            EntryBody::Commit(commit::Step::Prepare(_, effects)) => effects.iter().collect(),
+            _ => Vec::new(),
+        };
+        logged.extend(ops.into_iter().map(|op| encode_ops(&[op]).unwrap()[1]));
     }
-    // A job replaces the first one. The second one is only inside the effects of scripts.
-    let is_logged = |op: &Op<'_>| op.is_write() && !matches!(op, Op::RunScript(_) | Op::ChangeCatalog(_));
+    // A job replaces the first two. The third one is only inside the effects of scripts.
+    let is_logged = |op: &Op<'_>| op.is_write() && !matches!(op, Op::RunScript(_) | Op::Wide(_) | Op::ChangeCatalog(_));
     let writes = super::operations().into_iter().filter(|(_, op)| is_logged(op));
     writes.filter(|(_, op)| !logged.contains(&encode_ops(&[*op]).unwrap()[1])).map(|(name, _)| name).collect()
 }

@@ -8,20 +8,25 @@ use crate::sim::scripts::run_job;
 use bytes::Bytes;
 use crema_core::command::search::Wants;
 use crema_core::command::{Args, Caller, List, OwnedArgs, Parsed, parse};
+use crema_core::extras::changes::Event;
 use crema_core::extras::waiters::{EndedLeases, WaiterId};
 use crema_core::extras::watches::WatchId;
 use crema_core::log::codec::encode_serve_waiters;
-use crema_core::operation::blocking::{Block, ChangeWaiter, WaiterChange};
+use crema_core::log::commit::{Decision, Step};
+use crema_core::operation::Effects;
+use crema_core::operation::blocking::{Block, ChangeWaiter, Take, WaiterChange};
 use crema_core::operation::change_feed::{Track, Watch};
+use crema_core::operation::copies::{Export, Import};
 use crema_core::operation::lock::{Acquire, Release, Throttle};
 use crema_core::operation::script::RunScript;
 use crema_core::operation::string::{CompareAndSet, IncrByFloat};
-use crema_core::operation::watch::{IfUnchanged, Unwatch, WatchKey};
+use crema_core::operation::watch::{IfUnchanged, Require, Unwatch, WatchKey};
 use crema_core::resp::encode::Proto;
-use crema_core::script_job::JobRequest;
+use crema_core::script_job::{JobRequest, OnlyHome};
 use crema_core::version::CLUSTER_VERSION;
 use crema_core::*;
 use std::fmt::Write;
+use std::rc::Rc;
 
 /// Not 0, so that a confusion of wall time and log time changes a result.
 const WALL_OFFSET: i64 = 3_000;
@@ -63,6 +68,10 @@ struct Recorder {
 
 fn number<N: std::str::FromStr>(word: &str) -> N {
     word.parse().unwrap_or_else(|_| panic!("{word:?} is not a number"))
+}
+
+fn job(word: &str) -> WideId {
+    WideId { number: number(word), ..WideId::default() }
 }
 
 impl Recorder {
@@ -115,6 +124,21 @@ impl Recorder {
                 let id = WaiterId { process: PROCESS, number: number(waiter) };
                 self.request(encode_ops(&[Block { id, ..Block::of_request(&request).unwrap() }.into()]).unwrap());
             }
+            // The commands are the effects of a wide job.
+            ["!prepare", number, ref commands @ ..] => {
+                self.append(Step::Prepare(job(number), Effects(&self.encode(commands)[1..])).encode(now, WALL_OFFSET));
+            }
+            ["!finish", number, outcome] => {
+                self.append(Step::Finish(job(number), outcome == "commit").encode(now, WALL_OFFSET))
+            }
+            ["!decide", number, ref commands @ ..] => {
+                (self.tag.low, self.tag.seq) = (self.tag.seq, Seq(self.tag.seq.0 + 1));
+                let (ops, replies) = (self.encode(commands), vec![(self.tag, Some(Reply::Ok))]);
+                let (participants, broken) = (vec![ShardId(1)], vec![(self.tag.session, 1)]);
+                let decision =
+                    Decision { job: job(number), participants, broken, effects: Effects(&ops[1..]), replies };
+                self.append(Step::Decide(decision).encode(now, WALL_OFFSET));
+            }
             // One entry with the same request many times.
             ["!batch", count, ref request @ ..] => self.batch(&self.encode(request), number(count)),
             _ => self.request(self.encode(words)),
@@ -154,7 +178,7 @@ impl Recorder {
 
     /// Operations of the Rust API, of connections, and of earlier versions.
     fn inner_op<'a>(&self, args: Args<'a>) -> Op<'a> {
-        let words: Vec<_> = args.from(0).map(|word| str::from_utf8(word).unwrap()).collect();
+        let words: Vec<_> = args.from(0).map(|word| str::from_utf8(word).unwrap_or_default()).collect();
         let (key, slot) = (KeyRef::new(self.caller.db, args.get(1)).unwrap(), Slot(0));
         let watch = |id| WatchId { process: PROCESS, number: number(id) };
         let change = |id, change| ChangeWaiter { slot, id: WaiterId { process: PROCESS, number: number(id) }, change };
@@ -174,6 +198,20 @@ impl Recorder {
             ["!watch", _, id] => WatchKey { key, id: watch(id) }.into(),
             ["!if-unchanged", id, keys] => IfUnchanged { slot, id: watch(id), keys: number(keys) }.into(),
             ["!unwatch", id] => Unwatch { slot, id: watch(id) }.into(),
+            ["!require", _, value] => Require {
+                key,
+                exists: value != "nil",
+                value: (value != "nil" && value != "any").then_some(value.as_bytes()),
+            }
+            .into(),
+            ["!export", _] => Export { key, with_value: true }.into(),
+            ["!import", _, _] => Import { key, event: Event::CopyTo, reports_expiry: true, record: args.get(2) }.into(),
+            ["!take", waiter, ..] => {
+                let command = self.args(&words[2..]);
+                let request = self.ops(command.args())[0].blocking_request().unwrap().unwrap().to_vec().leak();
+                let id = WaiterId { process: PROCESS, number: number(waiter) };
+                Take(Block { id, ..Block::of_request(request).unwrap() }).into()
+            }
             ["!renew", id] => change(id, WaiterChange::Renew).into(),
             ["!cancel", id] => change(id, WaiterChange::Cancel).into(),
             ["!confirm", id] => change(id, WaiterChange::Confirm).into(),
@@ -193,7 +231,9 @@ impl Recorder {
         }
         (self.tag.low, self.tag.seq) = (self.tag.seq, Seq(self.tag.seq.0 + 1));
         let request = JobRequest { tag: self.tag, ops, refusal: None };
-        self.append(run_job(self.shard.job(self.now, WALL_OFFSET, vec![request], Default::default())).entry);
+        self.append(
+            run_job(self.shard.job(self.now, WALL_OFFSET, vec![request], Default::default()), Rc::new(OnlyHome)).entry,
+        );
     }
 
     fn batch(&mut self, ops: &[u8], count: usize) {
@@ -209,7 +249,7 @@ impl Recorder {
     fn append(&mut self, entry: Bytes) {
         let (outcomes, result) = apply(&mut self.shard, &entry);
         writeln!(self.log, "entry {}\n= {result}", hex(&entry)).unwrap();
-        if let [Outcome::Reply(Reply::Bulk(string))] = &outcomes[..] {
+        if let [Outcome::Reply(Reply::Bulk(string) | Reply::Encoded(string))] = &outcomes[..] {
             self.last_string = string.clone();
         }
         if !outcomes.is_empty() {

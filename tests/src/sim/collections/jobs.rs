@@ -48,6 +48,8 @@ pub(super) struct Jobs {
     large: usize,
     /// Most jobs that pulls with an unknown outcome have taken.
     pulled_unseen: usize,
+    /// Whether undelivered jobs stay in the destination of BLMOVE. Large ones would not fit into the last read.
+    moves_for_good: bool,
 }
 
 pub(super) fn take(worker: usize, rng: &mut Rng, now: u64) -> (String, Command) {
@@ -75,19 +77,22 @@ fn number_of(word: &str) -> Option<usize> {
 }
 
 impl Jobs {
-    pub(super) fn new(limits: &Limits) -> Jobs {
+    pub(super) fn new(limits: &Limits, moves_for_good: bool) -> Jobs {
         let of_memory = Some(limits.memory.max_memory as usize / 16).filter(|bytes| *bytes > 0).unwrap_or(usize::MAX);
         Jobs {
             all: Vec::new(),
             large: IDLE_SESSION_BYTES.min(limits.requests.reply_bytes / 2).min(of_memory),
             pulled_unseen: 0,
+            moves_for_good,
         }
     }
 
     pub(super) fn push(&mut self, rng: &mut Rng) -> (String, Command) {
         let (number, queue) = (self.all.len(), *rng.pick(&QUEUES));
         self.all.push(Job { queue, is_pushed: None, last_delivery: None, done_since: u64::MAX });
-        let padding = ".".repeat(if rng.permille(if self.large < 10_000 { 200 } else { 20 }) { self.large } else { 0 });
+        let is_large =
+            rng.permille(if self.large < 10_000 { 200 } else { 20 }) && !(queue == MOVED && self.moves_for_good);
+        let padding = ".".repeat(if is_large { self.large } else { 0 });
         let start = if queue == RANKED { format!("zadd {queue} {}", rng.below(9)) } else { format!("lpush {queue}") };
         (format!("{start} job{number}{padding}"), Command::Job(JobCommand::Push(number)))
     }

@@ -2,6 +2,7 @@
 //! Each has one open request.
 
 mod accounts;
+mod brief;
 mod cache;
 mod jobs;
 mod members;
@@ -11,6 +12,7 @@ mod spread;
 use super::limits::Limits;
 use super::world::{Finished, MS, World};
 use accounts::{AccountCommand, Accounts};
+use brief::BriefCommand;
 use cache::{Cache, CacheCommand};
 use crema_core::{MonoTime, NodeId};
 use crema_shard::request::Pending;
@@ -19,14 +21,25 @@ use crema_shard::{ConnId, WaitSignal};
 use jobs::{JobCommand, Jobs};
 use members::{MemberCommand, Members};
 pub(super) use request::send;
-use request::{Outcome, PATIENCE, key_of, outcome_of, send_script};
+use request::{Outcome, PATIENCE, key_of, outcome_of, send_script, send_split};
 use spread::{Spread, SpreadCommand};
 use std::collections::BTreeMap;
 
 /// The timer of the first client. The other workload has lower ones.
 pub(super) const FIRST_TIMER: u64 = 900;
 
-#[derive(Clone, Copy)]
+/// What lets the commands use several shards, in the order of application.
+const WIDENINGS: [(&str, &str); 5] = [
+    ("{bank}", "bank"),
+    // An undelivered BLMOVE leaves its job there.
+    ("lrange moved 0 -1", "lrange moved 0 -1; lrange working 0 -1"),
+    ("{moved}working", "working"),
+    // Other workers still wait in the queue's own shard.
+    ("brpop popped 0", "brpop idle popped unused 0"),
+    ("bzpopmin ranked 0", "bzpopmin idle unused ranked 0"),
+];
+
+#[derive(Clone, Copy, PartialEq, Eq)]
 enum Role {
     Producer,
     Worker,
@@ -35,6 +48,11 @@ enum Role {
     Follower,
     Filler,
     Spreader,
+    Expirer,
+    /// Waits for keys in several shards, without a timeout. All use the same node, and so they share signals.
+    Sleeper,
+    /// Wakes them. After the load, it goes on until all are awake.
+    Waker,
 }
 
 enum Command {
@@ -43,6 +61,9 @@ enum Command {
     Account(AccountCommand),
     Cache(CacheCommand),
     Spread(SpreadCommand),
+    Brief(BriefCommand),
+    Sleep,
+    Wake,
 }
 
 struct Client {
@@ -62,6 +83,8 @@ pub struct Collections {
     limits: Limits,
     /// How many commands of 1,000 are scripts.
     scripts: u64,
+    /// Whether commands get the [`WIDENINGS`]. Otherwise MSET and MGET are split.
+    is_wide: bool,
     clients: Vec<Client>,
     /// Most nanoseconds between two jobs of a producer. It decides whether jobs or workers wait.
     producer_pause: u64,
@@ -79,9 +102,11 @@ pub struct Collections {
 }
 
 impl Collections {
-    /// Starts the timers of the clients.
-    pub fn new(world: &mut World, mut rng: Rng, limits: Limits) -> Collections {
-        let mut clients = Vec::new();
+    /// Starts the timers of the clients. Without `has_lifetimes`, keys may expire early.
+    pub fn new(world: &mut World, mut rng: Rng, limits: Limits, has_lifetimes: bool) -> Collections {
+        let (mut clients, is_wide) = (Vec::new(), rng.permille(600));
+        // Their checks need keys that stay, and writes that succeed.
+        let extra = u64::from(is_wide && limits.memory.max_memory == 0);
         for (role, count) in [
             (Role::Producer, 2),
             (Role::Worker, rng.range(4, 8)),
@@ -90,6 +115,9 @@ impl Collections {
             (Role::Follower, 1),
             (Role::Filler, if limits.memory.max_memory > 0 { 3 } else { 0 }),
             (Role::Spreader, 1),
+            (Role::Expirer, if has_lifetimes { extra } else { 0 }),
+            (Role::Sleeper, 4 * extra),
+            (Role::Waker, extra),
         ] {
             for _ in 0..count {
                 world.remind(rng.below(50 * MS), FIRST_TIMER + clients.len() as u64);
@@ -98,16 +126,17 @@ impl Collections {
         }
         let (producer_pause, members) = (*rng.pick(&[60, 200, 800]) * MS, Members::new(&mut rng));
         Collections {
+            is_wide,
             scripts: *rng.pick(&[0, 100, 500]),
             rng,
             limits,
             clients,
             producer_pause,
-            jobs: Jobs::new(&limits),
+            jobs: Jobs::new(&limits, is_wide),
             members,
             accounts: Accounts::new(limits.keeps_keys()),
             cache: Cache::new(limits),
-            spread: Spread::new(limits.keeps_keys()),
+            spread: Spread::new(limits.keeps_keys(), is_wide),
             replies: BTreeMap::new(),
             last_reads: BTreeMap::new(),
             outcomes: [0; 3],
@@ -124,10 +153,11 @@ impl Collections {
             _ => 150 * MS,
         };
         world.remind(self.rng.range(MS, pause), timer);
-        if !client.is_connected(world) || self.rng.permille(10) {
+        let leaves = if client.role == Role::Sleeper { 100 } else { 10 };
+        if !client.is_connected(world) || active && self.rng.permille(leaves) {
             return self.reconnect(world, i);
         }
-        if active && client.open.is_none() {
+        if client.open.is_none() && (active || client.role == Role::Waker && !self.are_awake()) {
             let (line, command) = match client.role {
                 Role::Producer => self.jobs.push(&mut self.rng),
                 Role::Worker => jobs::take(i, &mut self.rng, world.now()),
@@ -136,20 +166,33 @@ impl Collections {
                 Role::Follower => Accounts::follow(),
                 Role::Filler => self.cache.next(&mut self.rng),
                 Role::Spreader => self.spread.next(&mut self.rng),
+                Role::Expirer => brief::begin(&mut self.rng, world.now()),
+                Role::Sleeper => ("blpop alarm bell clock 0".to_owned(), Command::Sleep),
+                Role::Waker => ("lpush alarm 1".to_owned(), Command::Wake),
             };
             self.start(world, i, &line, command);
         }
     }
 
     fn start(&mut self, world: &mut World, i: usize, line: &str, command: Command) {
-        let client = &mut self.clients[i];
+        let (line, client) = (&self.widened(line), &mut self.clients[i]);
         let is_script = command.is_atomic() && self.rng.permille(self.scripts);
         (client.open, client.deadline) = (Some(command), world.clock(client.node).mono.after(PATIENCE));
-        let send = if is_script { send_script } else { send };
+        let send = if is_script {
+            send_script
+        } else if self.is_wide {
+            send
+        } else {
+            send_split
+        };
         match send(world, client.node, client.conn, line) {
             Some((_, reply)) => _ = self.replies.insert(client.conn, reply),
             None => self.end(world, i, &Outcome::NotApplied),
         }
+    }
+
+    fn widened(&self, line: &str) -> String {
+        WIDENINGS.iter().filter(|_| self.is_wide).fold(line.to_owned(), |line, (from, to)| line.replace(from, to))
     }
 
     fn end(&mut self, world: &mut World, i: usize, outcome: &Outcome) {
@@ -163,6 +206,8 @@ impl Collections {
             Some(Command::Account(command)) => self.accounts.ended(command, outcome).map(|()| None),
             Some(Command::Cache(command)) => self.cache.ended(command, outcome),
             Some(Command::Spread(command)) => self.spread.ended(command, outcome),
+            Some(Command::Brief(command)) => brief::ended(command, outcome, world.now()),
+            Some(Command::Sleep | Command::Wake) => Ok(None),
         };
         match outcome {
             Outcome::Replied(_) => self.outcomes[0] += 1,
@@ -220,6 +265,11 @@ impl Collections {
         }
     }
 
+    /// Whether no client waits for the waker.
+    pub fn are_awake(&self) -> bool {
+        !self.clients.iter().any(|client| matches!(client.open, Some(Command::Sleep)))
+    }
+
     /// Disconnects all clients.
     pub fn close(&mut self, world: &mut World) {
         (0..self.clients.len()).for_each(|i| self.reconnect(world, i));
@@ -231,7 +281,7 @@ impl Collections {
         for line in jobs::LAST_READS.into_iter().chain(members::LAST_READS).chain(accounts::LAST_READS) {
             let (node, conn) = (*self.rng.pick(&world.alive()), world.connect());
             self.last_reads.insert(conn, line);
-            self.replies.extend(send(world, node, conn, line).map(|(_, reply)| (conn, reply)));
+            self.replies.extend(send(world, node, conn, &self.widened(line)).map(|(_, reply)| (conn, reply)));
         }
     }
 
@@ -255,7 +305,7 @@ impl Collections {
 
 impl Command {
     fn blocks(&self) -> bool {
-        matches!(self, Command::Job(JobCommand::Take { .. }))
+        matches!(self, Command::Job(JobCommand::Take { .. }) | Command::Sleep)
     }
 
     /// Whether one shard executes it at once.
@@ -266,6 +316,7 @@ impl Command {
 
 impl Client {
     fn connect(world: &mut World, role: Role, node: NodeId) -> Client {
+        let node = world.alive().first().copied().filter(|_| role == Role::Sleeper).unwrap_or(node);
         Client { role, node, process: world.process(node), conn: world.connect(), open: None, deadline: MonoTime(0) }
     }
 

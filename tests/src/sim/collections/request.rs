@@ -25,7 +25,7 @@ pub(super) enum Outcome {
     Unknown,
 }
 
-/// The first key. All keys of a script have its slot.
+/// The first key. A script declares only this one.
 pub(super) fn key_of(text: &str) -> &str {
     let mut words = text.split([' ', ';']);
     words.find(|word| word.starts_with('{')).or(text.split(' ').nth(1)).expect("a key")
@@ -33,19 +33,39 @@ pub(super) fn key_of(text: &str) -> &str {
 
 /// Several commands, separated by `; `, are a transaction. `None` if the node does not know the placement.
 pub(in crate::sim) fn send(world: &mut World, node: NodeId, conn: ConnId, text: &str) -> Option<(Token, Pending)> {
-    let lines: Vec<_> = text.split("; ").map(|line| OwnedArgs::new(line.split(' ').map(str::as_bytes))).collect();
-    send_all(world, node, conn, &lines)
+    send_all(world, node, conn, &lines_of(text), false)
+}
+
+/// The same with the setting `split_commands`.
+pub(in crate::sim) fn send_split(
+    world: &mut World,
+    node: NodeId,
+    conn: ConnId,
+    text: &str,
+) -> Option<(Token, Pending)> {
+    send_all(world, node, conn, &lines_of(text), true)
+}
+
+fn lines_of(text: &str) -> Vec<OwnedArgs> {
+    text.split("; ").map(|line| OwnedArgs::new(line.split(' ').map(str::as_bytes))).collect()
 }
 
 /// The same as one script.
 pub(super) fn send_script(world: &mut World, node: NodeId, conn: ConnId, text: &str) -> Option<(Token, Pending)> {
     let words = ["eval", SCRIPT, "1", key_of(text)].into_iter().chain(text.split("; "));
-    send_all(world, node, conn, &[OwnedArgs::new(words.map(str::as_bytes))])
+    send_all(world, node, conn, &[OwnedArgs::new(words.map(str::as_bytes))], false)
 }
 
-fn send_all(world: &mut World, node: NodeId, conn: ConnId, lines: &[OwnedArgs]) -> Option<(Token, Pending)> {
-    let routing = Routing { view: &world.host(node)?.view(), is_cluster_client: false };
-    let Planned { request, reply } = plan(routing, lines).expect("a valid request");
+fn send_all(
+    world: &mut World,
+    node: NodeId,
+    conn: ConnId,
+    lines: &[OwnedArgs],
+    splits_commands: bool,
+) -> Option<(Token, Pending)> {
+    let view = world.host(node)?.view();
+    let Planned { request, reply } =
+        plan(Routing { splits_commands, ..Routing::new(&view) }, lines).expect("a valid request");
     Some((world.enter(node, conn, request, ReadLevel::Linearizable, PATIENCE)?, reply))
 }
 
@@ -56,7 +76,8 @@ pub(in crate::sim) fn plan(routing: Routing<'_>, lines: &[OwnedArgs]) -> Option<
         routing.check_keys(&command, &parsed).ok()?;
         return routing.plan(&command, parsed).ok();
     }
-    let mut transaction = Transaction::new(routing.check_keys_of_all(commands.iter().copied(), None).ok()?, None);
+    let mut transaction =
+        Transaction::new(routing.check_keys_of_all(commands.iter().copied(), std::iter::empty()).ok()?, &[]);
     for command in &commands {
         transaction.add(command, command.parse().ok()?);
     }
@@ -94,7 +115,8 @@ pub(super) fn outcome_of(reply: Pending, result: &ClientResult, limits: &Limits)
 fn is_explained(result: &ClientResult, limits: &Limits) -> bool {
     let is_fine = |reply: &Reply| match reply {
         Reply::Error(error) => {
-            limits.explains(*error) || matches!(error, OpError::ScriptsBusy | OpError::ScriptTooSlow)
+            limits.explains(*error)
+                || matches!(error, OpError::ScriptsBusy | OpError::ScriptTooSlow | OpError::Unavailable { .. })
         }
         reply => !reply.is_error(),
     };

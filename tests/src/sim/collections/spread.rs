@@ -18,6 +18,8 @@ pub(super) enum SpreadCommand {
 pub(super) struct Spread {
     /// See [`crate::sim::limits::Limits::keeps_keys`].
     keeps_keys: bool,
+    /// Whether MSET and MGET are atomic.
+    is_atomic: bool,
     last_number: u64,
     acknowledged: Option<u64>,
     /// They can take effect at any time.
@@ -35,8 +37,8 @@ fn scan(cursor: &str, found: Vec<String>) -> (String, Command) {
 }
 
 impl Spread {
-    pub(super) fn new(keeps_keys: bool) -> Spread {
-        Spread { keeps_keys, ..Spread::default() }
+    pub(super) fn new(keeps_keys: bool, is_atomic: bool) -> Spread {
+        Spread { keeps_keys, is_atomic, ..Spread::default() }
     }
 
     pub(super) fn next(&mut self, rng: &mut Rng) -> (String, Command) {
@@ -90,6 +92,7 @@ impl Spread {
         let is_possible = |number: &u64| self.acknowledged == Some(*number) || self.unknown.contains(number);
         if keys.is_sorted_by(|a, b| a < b)
             && numbers.iter().all(is_possible)
+            && (!self.is_atomic || numbers.iter().all(|number| *number == numbers[0]))
             && (keys.len() == KEYS || !self.must_have_all())
         {
             return Ok(());

@@ -386,7 +386,6 @@ impl Run<'_> {
             self.world.start(node);
         }
         self.load.close_caches(&mut self.world);
-        self.collections.iter_mut().for_each(|load| load.close(&mut self.world));
         self.pipelining.iter_mut().for_each(|load| load.close(&mut self.world));
     }
 }

@@ -55,8 +55,7 @@ fn lose_a_large_reply(knows_version: u32) {
 
 #[test]
 fn the_end_of_a_lease_does_not_overtake_a_confirmation_behind_a_script() {
-    let mut s =
-        Scenario::with_shards(Options { shards: 1, ..Options::default() }, |world| world.worker = Some(run_job));
+    let mut s = Scenario::with_shards(Options { shards: 1, ..Options::default() }, |world| world.worker = run_job);
     let leader = s.leader();
     let [gateway, _] = s.others(leader);
     s.command(leader, "lpush q a");

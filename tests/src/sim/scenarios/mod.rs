@@ -24,6 +24,7 @@ mod succession;
 mod tracking;
 mod versions;
 mod voters;
+mod wide;
 
 use super::model::Command;
 use super::world::{Block, MS, Options, World, checked};

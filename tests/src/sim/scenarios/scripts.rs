@@ -8,7 +8,7 @@ use crema_shard::{MemoryOptions, NodeRequest, Refusal};
 const INCR: &str = "return redis.call('incr', KEYS[1])";
 
 fn start(options: Options) -> Scenario {
-    Scenario::with_shards(options, |world| world.worker = Some(run_job))
+    Scenario::with_shards(options, |world| world.worker = run_job)
 }
 
 fn eval(s: &mut Scenario, node: NodeId, key: &str, source: &str) -> (ConnId, Token) {

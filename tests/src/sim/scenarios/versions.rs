@@ -10,7 +10,7 @@ use crema_shard::replica::Machine;
 /// All nodes know the newest version, and the cluster uses version 6.
 fn upgraded(durable: u64) -> Scenario {
     let options = Options { knows_version: 6, durable, ..Options::default() };
-    let mut s = Scenario::with_options(options, |world| world.worker = Some(run_job));
+    let mut s = Scenario::with_options(options, |world| world.worker = run_job);
     s.world.install_version(CLUSTER_VERSION);
     s.world.ids().into_iter().for_each(|node| restart(&mut s, node));
     s.expect(s.leader(), "k", Command::Incr, Reply::Int(1));

@@ -514,7 +514,8 @@ fn records_that_cannot_be_are_refused() {
     }
     let more = forged(|h| h.keys = 1, KIND_RECORDS, &[b"\x00\x03\x00barv", b"\x01\x03\x00barv"]);
     assert_eq!(more.expect_err("a lie").reason, "there are more keys than the head says");
-    assert_eq!(forged(|_| {}, 9, &[b"x"]).expect_err("a lie").reason, "its kind is unknown");
+    assert_eq!(forged(|_| {}, 9, &[b"x"]).expect_err("a lie").reason, "a commit is malformed");
+    assert_eq!(forged(|_| {}, 99, &[b"x"]).expect_err("a lie").reason, "its kind is unknown");
 }
 
 #[test]

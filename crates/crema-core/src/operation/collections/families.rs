@@ -1,12 +1,15 @@
 //! The rows of all commands with a handler.
 
 use super::handler::Row;
-use super::{geo, hash, list, set, sort, sorted_set, stream, string};
+use super::{geo, hash, list, probes, set, sort, sorted_set, stream, string};
 use serde::{Deserialize, Serialize};
+
+/// The family that clients cannot call.
+const INTERNAL: &str = "";
 
 /// Each family's group in the documentation of Redis, and its rows. The log contains positions in this list and in
 /// the rows, so add only at the ends.
-const FAMILIES: [(&str, &[Row]); 8] = [
+const FAMILIES: [(&str, &[Row]); 9] = [
     ("list", list::ROWS),
     ("hash", hash::ROWS),
     ("set", set::ROWS),
@@ -15,6 +18,7 @@ const FAMILIES: [(&str, &[Row]); 8] = [
     ("stream", stream::ROWS),
     ("generic", sort::ROWS),
     ("string", string::ROWS),
+    (INTERNAL, probes::ROWS),
 ];
 
 /// Names a row in the log.
@@ -25,6 +29,11 @@ pub struct Code {
 }
 
 impl Code {
+    /// Also finds internal rows.
+    pub(super) fn named(name: &[u8]) -> Option<Code> {
+        all_rows().find(|(.., row)| row.name.as_bytes() == name).map(|(_, code, _)| code)
+    }
+
     pub(super) fn row(self) -> Option<&'static Row> {
         FAMILIES.get(usize::from(self.family))?.1.get(usize::from(self.row))
     }
@@ -32,6 +41,10 @@ impl Code {
 
 /// Each row with its group and its code. Subcommands have names such as `xgroup|create`.
 pub(crate) fn rows() -> impl Iterator<Item = (&'static str, Code, &'static Row)> {
+    all_rows().filter(|(group, ..)| *group != INTERNAL)
+}
+
+fn all_rows() -> impl Iterator<Item = (&'static str, Code, &'static Row)> {
     let of_family = |(family, (group, rows))| (0..).zip(rows).map(move |(row, of)| (group, Code { family, row }, of));
     (0..).zip(FAMILIES).flat_map(of_family)
 }

@@ -13,9 +13,10 @@ use crate::operation::scope::{Keys, Scope};
 use crate::operation::state::{Budget, State, Unread, View};
 use crate::operation::work::Work;
 use crate::reply::Reply;
-use crate::slot::Slot;
+use crate::slot::{Slot, slot_of};
 use crate::store::{Reader, Table};
-use crate::syntax::{Args, At, DENYOOM, List, WRITE};
+use crate::syntax::access::REPLACES;
+use crate::syntax::{Args, At, DENYOOM, List, OwnedArgs, WRITE};
 use crate::time::LogTime;
 use serde::{Deserialize, Serialize};
 
@@ -47,6 +48,42 @@ impl<'a> Command<'a> {
         let ranges = cmd.row().map(|row| row.key_ranges(args)).unwrap_or_default();
         let keys = ranges.map(|range| (range.start as u32, range.end as u32));
         Command { cmd, db, slot, keys, resp3: false, seed: 0, args: List::Args(args, 0) }
+    }
+
+    /// A command with one key, which is at `position`. It has the database and the protocol of this one.
+    pub(super) fn with_args<'b>(&self, args: &'b OwnedArgs, position: u32) -> Command<'b> {
+        let (args, Command { cmd, db, resp3, seed, .. }) = (args.args(), *self);
+        let (slot, keys) = (slot_of(db, args.get(position as usize)), [(position, position + 1), (0, 0)]);
+        Command { cmd, db, slot, keys, resp3, seed, args: List::Args(args, 0) }
+    }
+
+    /// The same for another command, whose name is in lower case and whose key follows it.
+    pub(super) fn other<'b>(&self, args: &'b OwnedArgs) -> Command<'b> {
+        Command { cmd: Code::named(args.args().get(0)).expect("the name of a row"), ..self.with_args(args, 1) }
+    }
+
+    /// Whether patterns name keys that can be in other shards. A pattern without `*` names no key.
+    #[inline]
+    pub(crate) fn has_undeclared_keys(&self) -> bool {
+        let is_open = |row: &Row| row.key_specs().any(|spec| matches!(spec.at, At::Undeclared));
+        let may_leave =
+            |arg: &[u8]| arg.iter().position(|byte| *byte == b'*').is_some_and(|star| !self.is_home_of(&arg[..star]));
+        self.db == 0 && self.cmd.row().is_some_and(is_open) && self.args.iter().skip(2).any(may_leave)
+    }
+
+    /// Whether all its keys have the slot of each key with this prefix.
+    fn is_home_of(&self, prefix: &[u8]) -> bool {
+        let Some(open) = prefix.iter().position(|byte| *byte == b'{') else { return false };
+        let has_tag = prefix[open..].iter().position(|byte| *byte == b'}').is_some_and(|close| close > 1);
+        has_tag && self.scope().keys().all(|key| key.slot == crate::slot_of(self.db, prefix))
+    }
+
+    /// The keys whose values it reads. It only replaces its other keys.
+    pub(crate) fn read_keys(&self) -> Vec<KeyRef<'a>> {
+        let (all, mut ranges) = (Vec::from_iter(self.args.iter()), Vec::new());
+        let args = self.args.as_args(&mut ranges);
+        let specs = self.cmd.row().into_iter().flat_map(Row::key_specs).filter(|spec| spec.access != REPLACES);
+        specs.flat_map(|spec| spec.at.positions(args)).filter_map(|i| KeyRef::new(self.db, all.get(i)?)).collect()
     }
 
     pub(crate) fn for_client(self, resp3: bool, seed: u64) -> Self {

@@ -10,6 +10,7 @@
 //! **To add a command**, write its handler, and append its row to `ROWS` in the same family. `list.rs` is a short example.
 
 mod access;
+pub(crate) mod across;
 pub mod blocking;
 mod call;
 mod families;
@@ -21,6 +22,7 @@ mod logged;
 mod members;
 mod output;
 pub(super) mod payload;
+mod probes;
 mod set;
 mod sort;
 mod sorted_set;
@@ -50,6 +52,15 @@ use call::{Call, Effect, REPLY_BYTES_PER_ARGUMENT, Wait, ranks, unlimited_if_zer
 use handler::{Row, read, write};
 use output::Output;
 use std::ops::Range;
+
+/// A copy whose stored times are so many milliseconds later. `None` if it has no times.
+pub(crate) fn shifted(collection: &Collection, ms: i64) -> Option<Collection> {
+    match collection.kind() {
+        ValueType::HASH => hash::shifted(collection, ms),
+        ValueType::STREAM => Some(stream::shifted(collection, ms)),
+        _ => None,
+    }
+}
 
 #[cfg(test)]
 mod tests;

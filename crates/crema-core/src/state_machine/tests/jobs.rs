@@ -6,7 +6,7 @@ use crate::command::{Caller, List, OwnedArgs, Parsed, parse};
 use crate::extras::part::Part;
 use crate::extras::script_catalog::{CatalogChange, MAX_SOURCE_BYTES};
 use crate::operation::script::{ChangeCatalog, HasScript, RunScript};
-use crate::script_job::{Draft, Engine, JobResult, Stop};
+use crate::script_job::{Draft, Engine, Job, JobRequest, JobResult, OnlyHome, Reserve, Stop};
 use bytes::BytesMut;
 use std::rc::Rc;
 
@@ -94,7 +94,7 @@ impl Rig {
 
     pub(super) fn run(&mut self, ms: u64, requests: &[Bytes]) -> Vec<Outcome> {
         let digest = self.m.digest();
-        let result = self.numbered_job(ms, (1..).zip(requests.to_vec()), 0).run(&mut Lines);
+        let result = self.numbered_job(ms, (1..).zip(requests.to_vec()), 0).run(&mut Lines, Rc::new(OnlyHome));
         assert_eq!(self.m.digest(), digest, "a job changes nothing");
         self.commit(&result)
     }
@@ -167,7 +167,7 @@ proptest! {
 fn copies_and_writes_after_a_gap_do_not_run() {
     let mut r = Rig::new();
     let requests = [1, 1, 3, 2].map(|n| (n, script(&["incr k"])));
-    let result = r.numbered_job(0, requests, 5_000).run(&mut Lines);
+    let result = r.numbered_job(0, requests, 5_000).run(&mut Lines, Rc::new(OnlyHome));
     assert_eq!(r.commit(&result), [said("Int(1);"), said("Int(1);"), Outcome::Gap, said("Int(2);")]);
 }
 
@@ -189,7 +189,7 @@ fn a_stopped_job_ends_with_its_present_script() {
         let mut r = Rig::new();
         let job = r.numbered_job(0, [1, 2].map(|n| (n, script(&["incr k"]))), 0);
         job.stop_signal().send(stop);
-        assert_eq!((r.commit(&job.run(&mut Lines)), r.m.keys()), (vec![outcome], keys));
+        assert_eq!((r.commit(&job.run(&mut Lines, Rc::new(OnlyHome))), r.m.keys()), (vec![outcome], keys));
     }
 }
 
@@ -212,7 +212,7 @@ fn a_script_without_room_asks_for_it_once() {
     r.run(0, &[plain("setrange old 5000 x"), plain("set lock 1")]);
     r.next(&encode_set_limits(LogTime(T), MemoryLimits { max_bytes: 1000, policy: LimitPolicy::Refuse }));
     let grows = script(&["del lock", "setrange k 2000 x"]);
-    let result = r.numbered_job(0, [(1, grows.clone())], 5_000).run(&mut Lines);
+    let result = r.numbered_job(0, [(1, grows.clone())], 5_000).run(&mut Lines, Rc::new(OnlyHome));
     assert!(result.requests == 0 && (1900..2500).contains(&result.needs_bytes), "{result:?}");
     assert_eq!(r.run(0, &[grows]), [failed(OpError::OutOfMemory)]);
     assert_eq!(r.run(0, &[script(&["set new 1", "del lock"])]), [said("Ok;Int(1);")], "it needs no more than before");

@@ -25,7 +25,10 @@ fn scripts_and_recovered_shards_have_the_version_also_after_a_flush() {
     shard.machine.extras.version = LogVersion::UNNAMED;
     shard.apply(&use_version(LogVersion::NEWEST));
     shard.expect("flushall -> OK");
-    assert_eq!(shard.machine.job(LogTime(0), 0, Vec::new(), Default::default()).extras.version, LogVersion::NEWEST);
+    assert_eq!(
+        shard.machine.job(LogTime(0), 0, Vec::new(), Default::default()).base.extras.version,
+        LogVersion::NEWEST
+    );
     assert_eq!(shard.machine.restarted(Epoch(2), LogIndex(5)).version(), LogVersion::NEWEST);
 }
 

@@ -651,8 +651,21 @@ function showTypes() {
   show($("types"), types.map((type) => fact(TYPES[type.name] ?? type.name, numbers(type))));
 }
 
+function showWide({ requests_per_s, commits_per_s, scripts }) {
+  const all = Math.max(requests_per_s, sum(state.overview.shards.map((shard) => shard.load.requests_per_s)));
+  const rates = `${whole(requests_per_s)}/s in ${whole(commits_per_s)} commits/s`;
+  show($("wide-share"), requests_per_s ? `${percent((100 * requests_per_s) / all)} of all requests: ${rates}` : "None now");
+  const rows = table(scripts, (row) => row.script, [
+    ["A hash tag would speed up this script", "wide", (row) => [code(row.script), bar(row.calls / scripts[0].calls)]],
+    ["One of its keys", "", (row) => (row.key ? code(row.key) : null)],
+    ["Calls", "number", (row) => whole(row.calls)],
+  ]);
+  show($("wide-scripts"), rows ?? empty("No such scripts", "Scripts that a hash tag would speed up appear here."));
+}
+
 function showLists() {
   const { overview } = state;
+  showWide(overview.wide);
   const events = table(overview.events, JSON.stringify, [
     ["Time", "", (event) => time(event.at_ms)],
     ["Kind", "", (event) => badge(...(EVENT_KINDS[event.kind] ?? ["plain", event.kind]))],

@@ -29,13 +29,15 @@ pub struct Context<'c> {
 
 impl<'c> Context<'c> {
     pub(crate) fn routing(&self) -> Routing<'c> {
-        Routing { view: self.view, is_cluster_client: self.kind == ListenerKind::Cluster }
+        let pipeline = self.order.pipeline(self.front.pipeline_order.rule(self.kind, self.view));
+        let (is_cluster_client, splits_commands) = (self.kind == ListenerKind::Cluster, self.front.split_commands);
+        Routing { view: self.view, is_cluster_client, splits_commands, pipeline }
     }
 
     /// Whether the open requests of the connection allow it to answer a read of this shard itself.
     #[inline]
     pub(crate) fn may_read(&self, shard: Option<ShardId>) -> bool {
-        let (rule, epoch) = (self.front.pipeline_order.rule(self.kind), self.view.epoch);
+        let (rule, epoch) = (self.front.pipeline_order.rule(self.kind, self.view), self.view.epoch);
         self.unanswered.allows(shard, epoch) && !self.order.delays(rule, Load { shard, ..Load::default() }, epoch)
     }
 }

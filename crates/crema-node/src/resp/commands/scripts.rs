@@ -8,6 +8,12 @@ use crema_core::extras::script_catalog::Scripts;
 use crema_shard::NodeRequest;
 use crema_shard::request::{Planned, Request, Shape};
 
+/// With other arguments, the shards refuse SCRIPT FLUSH.
+fn has_only_a_mode(command: &Command<'_>) -> bool {
+    let is_mode = |word: &[u8]| word.eq_ignore_ascii_case(b"sync") || word.eq_ignore_ascii_case(b"async");
+    command.args.len() <= 3 && command.args.from(2).all(is_mode)
+}
+
 /// Plans a command of this module.
 pub(crate) fn plan(
     ctx: &Context<'_>,
@@ -29,12 +35,12 @@ pub(crate) fn plan(
             let scripts: Vec<_> = shas.map(|sha| (sha, ctx.front.evaluated.lock().get(&sha).is_some())).collect();
             return ctx.routing().script_exists(command, &scripts);
         }
-        (Cmd::ScriptFlush, _) => {
+        (Cmd::ScriptFlush, _) if has_only_a_mode(command) => {
             *ctx.front.evaluated.lock() = Scripts::default();
             state.sent_scripts = SentScripts::default();
         }
         (_, Parsed::One(op)) => {
-            if let Some(args) = op.slot().and_then(|slot| state.sent_scripts.add_source(ctx, command, slot))
+            if let Some(args) = state.sent_scripts.add_source(ctx, command, ctx.routing().place_of(command, op).slot())
                 && let Ok(with_source) = command::prepare(args.args(), command.caller)
             {
                 return ctx.routing().plan(command, Parsed::One(with_source.for_leader(op.slot())));

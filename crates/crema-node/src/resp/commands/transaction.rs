@@ -1,5 +1,5 @@
-//! MULTI queues commands. EXEC makes one request of them, and so one log entry. So all keys must be on one shard, and on
-//! the cluster listener in one slot. That includes the keys of WATCH.
+//! MULTI queues commands. EXEC makes one atomic request of them. On the cluster listener, all keys must be in one slot,
+//! and before cluster version 11 in one shard. That includes the keys of WATCH.
 
 use crate::resp::client::context::{Route, elsewhere, fail, refuse, route, waits_for_version};
 use crate::resp::client::{ClientState, Context, Multi, Plan, Queued};
@@ -10,7 +10,7 @@ use crema_core::Slot;
 use crema_core::command::{ADMIN, Caller, Cmd, Command, NO_MULTI, OwnedArgs, Row, prepare};
 use crema_core::limits::MAX_OPS_PER_REQUEST;
 use crema_core::resp::encode;
-use crema_shard::request::{CROSSSLOT, Transaction};
+use crema_shard::request::{CROSSSLOT, Place, Transaction};
 
 pub(crate) const MAX_QUEUED_BYTES: usize = 8 * 1024 * 1024;
 pub(crate) const MAX_QUEUED: usize = MAX_OPS_PER_REQUEST;
@@ -38,7 +38,7 @@ pub(crate) fn dirty(state: &mut ClientState) {
 pub(crate) fn queue(ctx: &Context<'_>, state: &mut ClientState, command: &Command<'_>, out: &mut BytesMut) -> Plan {
     let Command { row, args, .. } = *command;
     let db = state.multi.as_ref().map_or(state.db, |multi| multi.db);
-    let refusal: Option<&[u8]> = if row.has(NO_MULTI) && !concerns_one_shard(ctx, command, db) {
+    let refusal: Option<&[u8]> = if row.has(NO_MULTI) && !fits_one_request(ctx, command, db) {
         Some(NOT_IN_MULTI)
     } else if state.multi.as_ref().is_some_and(|multi| multi.watch.is_some()) && changes_this_node(row) {
         Some(NOT_AFTER_WATCH)
@@ -91,11 +91,11 @@ fn changes_this_node(row: &Row) -> bool {
     row.has(ADMIN) || row.group == "connection" && !matches!(row.cmd, Cmd::Ping | Cmd::Echo)
 }
 
-/// Whether one shard has all keys that a command on databases concerns.
-fn concerns_one_shard(ctx: &Context<'_>, command: &Command<'_>, db: u8) -> bool {
+/// Whether one request can use all keys that a command on databases concerns.
+fn fits_one_request(ctx: &Context<'_>, command: &Command<'_>, db: u8) -> bool {
     let command = prepare(command.args, Caller { db, ..command.caller });
     let slots = command.ok().and_then(|command| command.footprint().whole_databases());
-    slots.is_some_and(|slots| ctx.view.slots.within(slots).len() == 1)
+    slots.is_some_and(|slots| ctx.routing().allows_wide() || ctx.view.slots.within(slots).len() == 1)
 }
 
 pub(crate) fn exec(ctx: &Context<'_>, state: &mut ClientState, out: &mut BytesMut) -> Plan {
@@ -115,29 +115,29 @@ pub(crate) fn exec(ctx: &Context<'_>, state: &mut ClientState, out: &mut BytesMu
     // First the route, so that the whole transaction can be held.
     let commands = multi.queued.iter().filter_map(|queued| queued.prepare(Caller::default()));
     let needs_route = || multi.commands().any(|row| matches!(row.cmd, Cmd::Scripts(_)) || waits_for_version(ctx, row));
-    let slot = ctx.routing().check_keys_of_all(commands, multi.watch.as_ref().map(|watch| watch.condition.slot));
-    let slot = slot.map(|slot| slot.or_else(|| needs_route().then_some(Slot(0))));
-    let plan = match slot.map(|slot| slot.map(|slot| (slot, route(ctx, slot)))) {
+    let place = ctx.routing().check_keys_of_all(commands, multi.watch.iter().flat_map(|watch| watch.slots()));
+    let place = place.map(|place| place.or_else(|| needs_route().then_some(Place::Shard(Slot(0)))));
+    let plan = match place.map(|place| place.map(|place| (place, route(ctx, place.slot())))) {
         Ok(Some((_, Route::Hold))) => return Plan::Hold,
-        Ok(Some((slot, Route::Here))) => return execute(ctx, state, Some(slot), out),
+        Ok(Some((place, Route::Here))) => return execute(ctx, state, Some(place), out),
         Ok(None) => return execute(ctx, state, None, out),
-        Ok(Some((slot, other))) => elsewhere(other, slot, out),
+        Ok(Some((place, other))) => elsewhere(other, place.slot(), out),
         Err(text) => refuse(&text, out),
     };
     state.multi = None;
     plan
 }
 
-fn execute(ctx: &Context<'_>, state: &mut ClientState, slot: Option<Slot>, out: &mut BytesMut) -> Plan {
+fn execute(ctx: &Context<'_>, state: &mut ClientState, place: Option<Place>, out: &mut BytesMut) -> Plan {
     let Some(Multi { mut queued, watch, .. }) = state.multi.take() else { return Plan::Replied };
     for queued in queued.iter_mut().filter(|queued| matches!(queued.row.cmd, Cmd::Scripts(_))) {
-        if let Some((slot, command)) = slot.zip(queued.prepare(Caller::default()))
+        if let Some((slot, command)) = place.map(Place::slot).zip(queued.prepare(Caller::default()))
             && let Some(with_source) = state.sent_scripts.add_source(ctx, &command, slot)
         {
             queued.args = with_source;
         }
     }
-    let mut transaction = Transaction::new(slot, watch.as_ref().map(|watch| watch.condition));
+    let mut transaction = Transaction::new(place, watch.as_ref().map_or(&[], |watch| &watch.conditions));
     let (mut reply, mut replied) = (BytesMut::new(), 0);
     for queued in &queued {
         let Some(command) = queued.prepare(state.caller(ctx)) else { continue };

@@ -14,8 +14,8 @@ use crate::resp::shared::watches::WatchGuard;
 use bytes::BytesMut;
 use crema_core::command::{Command, Format};
 use crema_core::limits::MAX_KEY_BYTES;
-use crema_core::operation::watch::{IfUnchanged, WatchKey};
-use crema_core::{Op, slot_of};
+use crema_core::operation::watch::WatchKey;
+use crema_core::{Op, SlotRange, slot_of};
 use crema_shard::Token;
 use crema_shard::request::{Request, Routing, Shape};
 use std::sync::Arc;
@@ -37,31 +37,29 @@ pub(crate) fn plan(ctx: &Context<'_>, state: &mut ClientState, command: &Command
     if matches!(route, Route::Hold) {
         return Plan::Hold;
     }
-    let watch = state.watch.get_or_insert_with(|| WatchGuard::new(&ctx.front.watches, slot));
+    let watch = state.watch.get_or_insert_with(|| WatchGuard::new(&ctx.front.watches));
     // Until the request is sent. So EXEC fails, even for a client that ignores an error.
     let was_complete = std::mem::replace(&mut watch.is_complete, false);
     let Route::Here = route else { return elsewhere(route, slot, out) };
     if let Err(text) = command.parse() {
         return fail(text.as_bytes(), out);
     }
-    // The shard compares this number with the keys that have reached it.
-    let (count, condition) = (args.len() - 1, &mut watch.condition);
-    condition.keys = (condition.keys as usize + count).min(MAX_KEYS + 1) as u32;
-    let request = request(ctx, condition, command);
+    let request = request(ctx, watch, command);
     watch.is_complete = was_complete && request.is_ok();
     send(request.map(|request| request.replying("watch", state.proto, Shape::Each(Format::AllOk))), out)
 }
 
-fn request(ctx: &Context<'_>, condition: &IfUnchanged, command: &Command<'_>) -> Result<Request, String> {
-    if condition.keys as usize > MAX_KEYS {
+fn request(ctx: &Context<'_>, watch: &mut WatchGuard, command: &Command<'_>) -> Result<Request, String> {
+    if watch.keys() + command.args.len() - 1 > MAX_KEYS {
         return Err(format!("ERR a connection can watch {MAX_KEYS} keys: send UNWATCH, and watch fewer"));
     }
     let keys = command.footprint().keys();
     if keys.clone().any(|key| key.bytes.len() > MAX_KEY_BYTES) {
         return Err(format!("ERR key is longer than {MAX_KEY_BYTES} bytes"));
     }
-    let ops: Vec<Op<'_>> = keys.clone().map(|key| WatchKey { key, id: condition.id }.into()).collect();
-    ctx.routing().together([condition.slot].into_iter().chain(ops.iter().filter_map(Op::slot)), keys)?;
+    let ops: Vec<Op<'_>> = keys.clone().map(|key| WatchKey { key, id: watch.id }.into()).collect();
+    ctx.routing().together(watch.slots().chain(ops.iter().filter_map(Op::slot)), keys.clone())?;
+    keys.for_each(|key| watch.add(key.slot, ctx.view.slots.owner(key.slot).map_or(SlotRange::ALL, |(range, _)| range)));
     ctx.routing().each(&ops)
 }
 
@@ -73,7 +71,7 @@ pub(crate) async fn end_watches(client: Client, front: Arc<FrontConfig>) {
         let Ok(conn) = client.open().await else { return };
         let ended = std::mem::take(&mut *front.watches.ended.lock().expect("no panic while held"));
         let ops: Vec<Op<'_>> = ended.into_iter().map(Op::from).collect();
-        let request = Routing { view: &client.view(), is_cluster_client: false }.each(&ops);
+        let request = Routing::new(&client.view()).each(&ops);
         let Ok(request) = request else { continue };
         if client.submit(vec![request.of(conn.id(), Token(0), 0, clock::mono().after(front.deadline))]).await.is_err() {
             return;

@@ -5,7 +5,7 @@ use crate::resp::client::unanswered::Unanswered;
 use crate::resp::shared::watches::WatchGuard;
 use bytes::Bytes;
 use crema_core::{Epoch, MonoTime};
-use crema_shard::request::{Load, Order, Planned, Request};
+use crema_shard::request::{Load, Order, Planned, Request, Rule};
 use crema_shard::{ClientRequest, ClientResult, ConnId, Target, Token};
 
 pub(super) struct Asked {
@@ -26,6 +26,7 @@ pub(super) struct Asked {
 pub(super) struct Waiting {
     pub request: ClientRequest,
     pub load: Load,
+    pub rule: Rule,
     pub epoch: Epoch,
     pub position: u64,
 }
@@ -36,6 +37,7 @@ pub(super) struct Sending {
     pub room: usize,
     pub began: MonoTime,
     pub deadline: MonoTime,
+    pub rule: Rule,
     /// Of the view that it was planned with.
     pub epoch: Epoch,
     /// Where its command begins in the input.
@@ -45,13 +47,13 @@ pub(super) struct Sending {
 
 impl Asked {
     pub(super) fn new(conn: ConnId) -> Asked {
-        let (batch, by_shard, order) = Default::default();
+        let ((batch, by_shard), order) = (Default::default(), Order::new(conn));
         Asked { conn, batch, by_shard, order, waiting: None, values: 0, room: 0, reach: 0 }
     }
 
     /// Counts a request, and makes it the waiting one.
     pub(super) fn push(&mut self, Planned { request, reply }: Planned, sending: Sending) -> InFlight {
-        let Sending { number, room, began, deadline, epoch, position, watch } = sending;
+        let Sending { number, room, began, deadline, rule, epoch, position, watch } = sending;
         let answered_by = match request.target {
             Target::Nodes => AnsweredBy::Nodes,
             Target::Search(_) => AnsweredBy::Search,
@@ -66,8 +68,14 @@ impl Asked {
         self.values += usize::from(load.answers_values);
         self.room += room as usize * load.width.max(1) as usize;
         self.reach += load.reach as usize;
-        self.waiting =
-            Some(Waiting { request: request.of(self.conn, Token(number), room, deadline), load, epoch, position });
+        self.order.arrive(rule, load, epoch);
+        self.waiting = Some(Waiting {
+            request: request.of(self.conn, Token(number), room, deadline),
+            load,
+            rule,
+            epoch,
+            position,
+        });
         InFlight { reply, began, deadline, is_silent: false, load, room, answered_by, watch }
     }
 

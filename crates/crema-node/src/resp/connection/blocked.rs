@@ -27,8 +27,7 @@ pub(super) struct Blocked {
 impl Blocked {
     /// `None` for other commands.
     pub(super) fn by(request: &Request, number: u64) -> Option<Blocked> {
-        Block::of_request(&Some(request).filter(|request| request.load.write)?.ops)?;
-        Some(Blocked { number, ..Blocked::default() })
+        (request.load.write && Block::is_in(&request.ops)).then(|| Blocked { number, ..Blocked::default() })
     }
 
     /// The connection no longer waits for the result of the command with this number.

@@ -12,8 +12,7 @@ impl Connection {
     /// Sends or refuses the waiting request, unless it must wait longer. Returns whether it was sent.
     #[inline]
     pub(super) fn try_send(&mut self) -> bool {
-        let Some(Waiting { load, epoch, position, .. }) = self.asked.waiting else { return false };
-        let rule = self.link.front.pipeline_order.rule(self.link.kind);
+        let Some(Waiting { load, rule, epoch, position, .. }) = self.asked.waiting else { return false };
         if self.asked.order.refuses(rule, load, position) {
             self.refuse_waiting(Refusal::AfterFailure);
         } else if !self.asked.order.delays(rule, load, epoch) {
@@ -49,7 +48,7 @@ impl Connection {
     }
 }
 
-/// Whether the command is a write that has failed, if it gets `LOADING`.
+/// Whether `LOADING` as its reply counts as the failure of a write.
 pub(super) fn may_write(command: Command<'_>) -> bool {
     command.row.may_write() || matches!(command.row.cmd, Cmd::Exec)
 }

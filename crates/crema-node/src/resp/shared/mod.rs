@@ -43,6 +43,7 @@ pub struct FrontConfig {
     pub(crate) tls: ClientTls,
     pub(crate) mode: RedisMode,
     pub(crate) pipeline_order: PipelineOrder,
+    pub(crate) split_commands: bool,
     /// The Sentinel listeners of all nodes, if this node has one.
     pub(crate) sentinel_addrs: Mutex<BTreeMap<NodeId, String>>,
     /// The names under which clients have asked for the master.
@@ -81,6 +82,7 @@ impl FrontConfig {
             tls: ClientTls::default(),
             mode: RedisMode::default(),
             pipeline_order: PipelineOrder::default(),
+            split_commands: false,
             sentinel_addrs: Mutex::default(),
             sentinel_names: Mutex::default(),
             sentinel_named_itself: AtomicBool::new(false),

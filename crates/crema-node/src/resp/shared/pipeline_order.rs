@@ -1,6 +1,8 @@
 //! The setting `pipeline_order`. See `docs/design/pipelines.md`.
 
 use super::mode::ListenerKind;
+use crema_core::version::WIDE_VERSION;
+use crema_shard::RoutingView;
 use crema_shard::request::Rule;
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -12,10 +14,10 @@ use std::fmt;
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum PipelineOrder {
-    /// Crema chooses. At present, this is the same as `shard`.
+    /// `queues` from cluster version 11 on, and before that `shard`.
     #[default]
     Auto,
-    /// Only PUBLISH waits.
+    /// Only PUBLISH and requests over several shards wait.
     Shard,
     /// Pushes, ZADD, XADD, scripts, PUBLISH and commands on whole databases wait, and later commands wait for them.
     Queues,
@@ -24,12 +26,14 @@ pub enum PipelineOrder {
 }
 
 impl PipelineOrder {
-    pub(crate) fn rule(self, kind: ListenerKind) -> Rule {
+    pub(crate) fn rule(self, kind: ListenerKind, view: &RoutingView) -> Rule {
         match self {
             // Cluster clients divide their pipelines among the nodes.
             _ if kind == ListenerKind::Cluster => Rule::Shard,
-            PipelineOrder::Auto | PipelineOrder::Shard => Rule::Shard,
-            PipelineOrder::Queues => Rule::Queues,
+            // Without wide requests, a connection that many callers share would be slow.
+            PipelineOrder::Auto if view.cluster_version < WIDE_VERSION => Rule::Shard,
+            PipelineOrder::Shard => Rule::Shard,
+            PipelineOrder::Auto | PipelineOrder::Queues => Rule::Queues,
             PipelineOrder::Strict => Rule::Strict,
         }
     }

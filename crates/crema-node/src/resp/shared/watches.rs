@@ -1,9 +1,9 @@
 //! The watches that WATCH has opened in shards, and those that have ended.
 
-use crema_core::Slot;
 use crema_core::extras::watches::WatchId;
 use crema_core::limits::MAX_OPS_PER_REQUEST;
 use crema_core::operation::watch::{IfUnchanged, Unwatch};
+use crema_core::{Slot, SlotRange};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use tokio::sync::Notify;
@@ -29,28 +29,46 @@ impl NodeWatches {
     }
 }
 
-/// The watched keys of a connection, all in one shard. Dropping it ends the watch.
+/// The watched keys of a connection. Dropping it ends the watch.
 #[derive(Debug)]
 pub(crate) struct WatchGuard {
-    /// The first operation of the transaction.
-    pub condition: IfUnchanged,
-    /// Whether this node has sent all keys to the shard.
+    pub id: WatchId,
+    /// The first operations of the transaction, one for each shard.
+    pub conditions: Vec<IfUnchanged>,
+    /// Whether this node has sent all keys to their shards.
     pub is_complete: bool,
-    /// `None` if the shard has removed the watch.
+    /// `None` if the shards have removed the watch.
     shared: Option<Arc<NodeWatches>>,
 }
 
 impl WatchGuard {
-    pub(crate) fn new(shared: &Arc<NodeWatches>, slot: Slot) -> WatchGuard {
+    pub(crate) fn new(shared: &Arc<NodeWatches>) -> WatchGuard {
         let id = WatchId { process: shared.process, number: shared.next_number.fetch_add(1, Ordering::Relaxed) };
-        WatchGuard { condition: IfUnchanged { slot, id, keys: 0 }, is_complete: true, shared: Some(shared.clone()) }
+        WatchGuard { id, conditions: Vec::new(), is_complete: true, shared: Some(shared.clone()) }
+    }
+
+    /// Counts a key of the shard with these slots. The shard compares the number with the keys that have reached it.
+    pub(crate) fn add(&mut self, slot: Slot, shard: SlotRange) {
+        match self.conditions.iter_mut().find(|condition| shard.contains(condition.slot)) {
+            Some(condition) => condition.keys += 1,
+            None => self.conditions.push(IfUnchanged { slot, id: self.id, keys: 1 }),
+        }
+    }
+
+    /// A slot of each of its shards.
+    pub(crate) fn slots(&self) -> impl Iterator<Item = Slot> + Clone {
+        self.conditions.iter().map(|condition| condition.slot)
+    }
+
+    pub(crate) fn keys(&self) -> usize {
+        self.conditions.iter().map(|condition| condition.keys as usize).sum()
     }
 
     pub(crate) fn bytes(&self) -> usize {
-        self.condition.keys as usize * KEY_BYTES
+        self.keys() * KEY_BYTES
     }
 
-    /// The shard has executed the condition.
+    /// The shards have executed the conditions.
     pub(crate) fn skip_unwatch(mut self) {
         self.shared = None;
     }
@@ -58,11 +76,10 @@ impl WatchGuard {
 
 impl Drop for WatchGuard {
     fn drop(&mut self) {
-        let Some(shared) = self.shared.as_ref().filter(|_| self.condition.keys > 0) else { return };
+        let Some(shared) = self.shared.as_ref().filter(|_| !self.conditions.is_empty()) else { return };
         let mut ended = shared.ended.lock().expect("no panic while held");
-        if ended.len() < MAX_ENDED {
-            ended.push(Unwatch { slot: self.condition.slot, id: self.condition.id });
-            shared.has_ended.notify_one();
-        }
+        let room = MAX_ENDED.saturating_sub(ended.len());
+        ended.extend(self.slots().take(room).map(|slot| Unwatch { slot, id: self.id }));
+        shared.has_ended.notify_one();
     }
 }

@@ -56,7 +56,7 @@ async fn a_read_under_a_lease_does_not_overtake_a_push() {
 async fn the_setting_and_the_port_choose_the_order() {
     use {ListenerKind::*, PipelineOrder::*};
     for (kind, order, second, wanted) in [
-        (Proxy, Auto, "LPUSH b x", 0),
+        (Proxy, Auto, "LPUSH b x", 1),
         (Proxy, Auto, "PUBLISH b x", 1),
         (Proxy, Queues, "LPUSH b x", 1),
         (Proxy, Queues, "INCR b", 0),
@@ -70,6 +70,23 @@ async fn the_setting_and_the_port_choose_the_order() {
         until(|| waits(&rig) + rig.driver.seen().len() as u64 == 2).await;
         assert_eq!(waits(&rig), wanted, "{kind:?} {order} {second}");
     }
+}
+
+#[tokio::test]
+async fn commands_run_although_their_client_has_left_without_its_replies() {
+    let rig = for_queues().await;
+    let mut stream = rig.connect().await;
+    stream.write_all(&lines(&["PING", "LPUSH a 1", "SET b 1", "LPUSH a 2", "SET c last"])).await.unwrap();
+    until(|| waits(&rig) == 1 && rig.driver.kept() == 1).await;
+    // With the unread reply, this resets the connection.
+    stream.readable().await.unwrap();
+    drop(stream);
+    for _ in 0..2 {
+        until(|| rig.driver.kept() == 1).await;
+        rig.driver.release(|_| ClientResult::Reply(Reply::Int(1)));
+    }
+    until(|| rig.front.stats.connected.load(Ordering::Relaxed) == 0).await;
+    assert_eq!(rig.says(&lines(&["GET c"])).await, "$4\r\nlast\r\n");
 }
 
 #[tokio::test]
@@ -131,13 +148,13 @@ async fn a_push_is_refused_if_its_job_came_before_the_node_had_joined() {
 async fn the_deadline_of_a_command_starts_after_its_wait() {
     let rig = for_queues().await;
     let mut stream = rig.connect().await;
-    stream.write_all(&lines(&["LPUSH a job", "MGET a c"])).await.unwrap();
+    stream.write_all(&lines(&["LPUSH a job", "DBSIZE"])).await.unwrap();
     until(|| waits(&rig) == 1 && rig.driver.kept() == 1).await;
     let least = crate::clock::mono().after(rig.front.deadline);
     rig.driver.release(|_| ClientResult::Reply(Reply::Int(1)));
     until(|| rig.driver.kept() == 1).await;
     rig.driver.release(|read| ClientResult::Reply(Reply::Int((read.deadline >= least).into())));
-    hear(&mut stream, ":1\r\n*2\r\n:1\r\n$-1\r\n").await;
+    hear(&mut stream, ":1\r\n:1\r\n").await;
 }
 
 #[tokio::test]

@@ -7,7 +7,12 @@ mod pattern;
 pub(crate) mod serving;
 #[cfg(test)]
 mod tests;
+mod wide;
 
+pub(crate) use wide::try_across;
+pub use wide::{Take, Tried};
+
+use super::across::is_nil;
 use super::logged::{Command, ReadCollections, WriteCollections};
 use super::*;
 use crate::error::CodecError;
@@ -17,6 +22,7 @@ use crate::key::KeyRef;
 use crate::mutant::{Mutant, planted};
 use crate::operation::scope::Scope;
 use crate::operation::state::{Unread, View};
+use crate::operation::wide::Wide;
 use crate::reply::Reply;
 use crate::resp::read;
 use crate::slot::Slot;
@@ -57,6 +63,12 @@ impl<'a> Block<'a> {
     #[inline]
     pub fn of_request(ops: &'a [u8]) -> Option<Self> {
         wire::take(&mut ops.strip_prefix(&REQUEST_START)?).ok()
+    }
+
+    /// Whether a request waits, in one shard or in several.
+    #[inline]
+    pub fn is_in(ops: &[u8]) -> bool {
+        Wide::inner(ops).starts_with(&REQUEST_START)
     }
 
     /// Whether a [`Block::command`] with this reply has taken elements that can go back.

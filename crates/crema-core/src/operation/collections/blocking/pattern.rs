@@ -8,13 +8,13 @@ use crate::syntax::{OwnedArgs, parse_i64};
 pub(super) const MAX_POPPED: i64 = 8192;
 
 /// A blocking command with valid arguments.
-pub(super) struct Pattern<'a> {
+pub(in super::super) struct Pattern<'a> {
     args: Args<'a>,
     wait: Wait<'a>,
 }
 
 /// The keys that a command pops from. Old logs also have such commands with invalid options.
-pub(super) struct Sources<'a> {
+pub(in super::super) struct Sources<'a> {
     args: Args<'a>,
     keys: Range<usize>,
 }
@@ -22,7 +22,7 @@ pub(super) struct Sources<'a> {
 impl<'a> Command<'a> {
     /// `None` if the command never waits, or its handler refuses it. `ranges` is a buffer.
     #[inline]
-    pub(super) fn pattern(self, ranges: &'a mut Vec<(u32, u32)>) -> Option<Pattern<'a>> {
+    pub(in super::super) fn pattern(self, ranges: &'a mut Vec<(u32, u32)>) -> Option<Pattern<'a>> {
         let row = self.cmd.row().filter(|row| row.cmd.blocks.is_some())?;
         let call = self.call(row, self.args.as_args(ranges), 0, Work::new(0));
         Some(Pattern { args: call.args, wait: call.wait().ok()? })
@@ -39,7 +39,7 @@ impl<'a> Command<'a> {
     }
 
     /// `None` if the command pops nothing.
-    pub(super) fn sources(self, ranges: &'a mut Vec<(u32, u32)>) -> Option<Sources<'a>> {
+    pub(in super::super) fn sources(self, ranges: &'a mut Vec<(u32, u32)>) -> Option<Sources<'a>> {
         let (spec, args) = (self.cmd.row()?.key_specs().find(|spec| spec.access == TAKES)?, self.args.as_args(ranges));
         Some(Sources { args, keys: spec.at.range(args) })
     }
@@ -62,7 +62,7 @@ impl<'a> Sources<'a> {
     }
 
     /// The arguments without the other keys, and the position of `key`. `None` unless it has several.
-    pub(super) fn with_only(&self, key: &'a [u8]) -> Option<(OwnedArgs, u32)> {
+    pub(in super::super) fn with_only(&self, key: &[u8]) -> Option<(OwnedArgs, u32)> {
         if self.keys.len() == 1 {
             return None;
         }
@@ -102,6 +102,51 @@ impl<'a> Pattern<'a> {
             places.extend(queue.map(|queue| (Bytes::copy_from_slice(key), queue)));
         }
         (OwnedArgs::new(args.iter().map(|arg| &arg[..])), places)
+    }
+
+    /// Whether the shard holds its reply for a request over several shards. A moved element stays in its destination.
+    pub(super) fn can_give_back(&self) -> bool {
+        matches!(self.wait.effect, Effect::PopList { .. } | Effect::PopSortedSet { .. })
+    }
+
+    pub(in super::super) fn reads_for_group(&self) -> bool {
+        matches!(self.wait.effect, Effect::ReadStreams { group: Some(_) })
+    }
+
+    /// Each key that it waits for. A stream has its ID.
+    fn keys_and_ids(&self) -> impl Iterator<Item = (&'a [u8], &'a [u8])> {
+        self.wait.keys.clone().zip(self.wait.keys.end..).map(|(key, id)| (self.args.get(key), self.args.get(id)))
+    }
+
+    /// The arguments of a signal for each key, see [`probes`].
+    pub(in super::super) fn signals(&self) -> impl Iterator<Item = OwnedArgs> {
+        self.keys_and_ids().map(|(key, id)| match self.wait.effect {
+            Effect::PopList { .. } | Effect::Move { .. } => OwnedArgs::new([probes::LIST_SIGNAL.as_bytes(), key]),
+            Effect::PopSortedSet { .. } => OwnedArgs::new([probes::SORTED_SET_SIGNAL.as_bytes(), key]),
+            Effect::ReadStreams { group: None } => OwnedArgs::new([probes::STREAM_SIGNAL.as_bytes(), key, id]),
+            Effect::ReadStreams { group: Some(group) } => {
+                OwnedArgs::new([probes::GROUP_SIGNAL.as_bytes(), key, group, id])
+            }
+        })
+    }
+
+    /// The arguments for each stream alone, and the position of its key.
+    pub(in super::super) fn for_each_stream(&self) -> impl Iterator<Item = (OwnedArgs, u32)> {
+        let start = self.wait.keys.start;
+        self.keys_and_ids()
+            .map(move |(key, id)| (OwnedArgs::new(self.args.from(0).take(start).chain([key, id])), start as u32))
+    }
+
+    /// The arguments for later tries of XREAD. `resolve` gets the arguments of a probe for each stream, and returns the
+    /// IDs. `None` for other commands.
+    pub(super) fn resolved(&self, resolve: impl FnOnce(Vec<OwnedArgs>) -> Vec<Bytes>) -> Option<OwnedArgs> {
+        matches!(self.wait.effect, Effect::ReadStreams { group: None }).then(|| {
+            let probe = |(key, id)| OwnedArgs::new([probes::RESOLVE_ID.as_bytes(), key, id]);
+            let ids = resolve(self.keys_and_ids().map(probe).collect());
+            let mut args = Vec::from_iter(self.args.from(0).take(self.wait.keys.end));
+            args.extend(ids.iter().map(|id| &id[..]));
+            OwnedArgs::new(args)
+        })
     }
 
     /// How to undo the command, which had this reply.

@@ -14,6 +14,7 @@ const MAX_HELD_REPLY_BYTES: usize = MAX_REPLY_BYTES - MAX_COMMAND_BYTES;
 const TRY_WORK: usize = 128;
 /// The [`Work`] of decoding an argument, and of leaving its queue.
 const ARGUMENT_WORK: usize = 16;
+pub(super) const TOO_LARGE: &[u8] = b"-ERR the command is too large to wait: wait for fewer keys\r\n";
 /// One entry starts no further try after this work.
 pub(crate) const ENTRY_WORK: usize = 4096 * TRY_WORK;
 
@@ -44,18 +45,25 @@ pub(super) fn begin(command: Command<'_>, state: &mut State<'_>, budget: &mut Bu
     waiting.unwrap_or_else(|| Waiter {
         db: command.db,
         command: Bytes::new(),
-        reply: Ok(Bytes::from_static(b"-ERR the command is too large to wait: wait for fewer keys\r\n")),
+        reply: Ok(Bytes::from_static(TOO_LARGE)),
         stage: Stage::Held { has_waited: false, source_expiry: None },
     })
+}
+
+/// Executes a pop without waiting. Returns a served waiter, unless the reply is nil.
+pub(super) fn take(command: Command<'_>, state: &mut State<'_>, budget: &mut Budget) -> Option<Waiter> {
+    let limited = command.sources(&mut Vec::new()).and_then(|sources| sources.with_limited_count());
+    let command = limited.as_ref().map_or(command, |args| Command { args: List::Args(args.args(), 0), ..command });
+    try_command(command, false, state, &mut budget.work)
 }
 
 /// Returns a served waiter, unless the reply is nil.
 fn try_command(command: Command<'_>, has_waited: bool, state: &mut State<'_>, work: &mut Work) -> Option<Waiter> {
     let db = Reading::new(state.view(), command.db);
     let source_expiry = command.sources(&mut Vec::new()).and_then(|sources| sources.expiry(&db));
-    let is_nil = |reply: &[u8]| matches!(read::first(reply), Some(read::Item::Missing | read::Item::Null));
     let reply = match execute(command, state, work) {
-        Ok(Reply::Encoded(reply)) if !is_nil(&reply) => Ok(reply),
+        Ok(reply) if is_nil(&reply) => return None,
+        Ok(Reply::Encoded(reply)) => Ok(reply),
         Ok(_) => return None,
         Err(error) => Err(error),
     };
@@ -153,6 +161,6 @@ pub(super) fn give_back(waiter: &Waiter, state: &mut State<'_>, work: &mut Work)
 
 fn run(command: &OwnedArgs, db: u8, state: &mut State<'_>, work: &mut Work) -> Option<Reply> {
     let args = command.args();
-    let (_, code, _) = super::super::families::rows().find(|(.., row)| row.name.as_bytes() == args.get(0))?;
+    let code = Code::named(args.get(0))?;
     execute(Command::new(code, args, db, KeyRef::new(db, args.get(1))?.slot), state, work).ok()
 }

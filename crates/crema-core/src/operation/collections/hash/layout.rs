@@ -236,6 +236,19 @@ fn make_hashtable(hash: &mut Collection) {
     }
 }
 
+/// A copy whose fields expire so many milliseconds later. `None` if no field expires.
+pub(crate) fn shifted(hash: &Collection, ms: i64) -> Option<Collection> {
+    if hash.next_expiry() == 0 {
+        return None;
+    }
+    let mut copy = Collection::new(hash.kind());
+    copy.restart(hash.encoding());
+    for Field { name, value, expire_at } in fields(hash, BEGINNING) {
+        insert(&mut copy, name, value, if expire_at == 0 { 0 } else { expire_at.saturating_add_signed(ms).max(1) });
+    }
+    Some(copy)
+}
+
 /// Returns whether there was a live field.
 pub(super) fn remove(hash: &mut Collection, name: &[u8], now: LogTime) -> bool {
     let Some(old_expiry) = remove_items(hash, name, now) else { return false };

@@ -6,7 +6,7 @@ mod options;
 #[cfg(test)]
 mod tests;
 
-pub(super) use layout::{Field, count_searches, fields, insert, remove_expired, value};
+pub(super) use layout::{Field, count_searches, fields, insert, remove_expired, shifted, value};
 
 use super::members::{Scan, random_ranks};
 use super::*;

@@ -64,6 +64,22 @@ fn new_number(stream: &mut Collection) -> u64 {
     counters.last_number
 }
 
+/// A copy in which all deliveries, and the visits of all consumers, were so many milliseconds later.
+pub(crate) fn shifted(stream: &Collection, ms: i64) -> Collection {
+    let (mut copy, shift) = (stream.clone(), |at: Moment| Moment(at.0.saturating_add(ms)));
+    for group in Group::all(stream) {
+        for consumer in group.consumers(stream) {
+            let (seen, active) = (shift(consumer.seen), consumer.active.map(shift));
+            group.save_consumer(&mut copy, &Consumer { seen, active, ..consumer });
+        }
+        for (id, mut pending) in group.pending_entries(stream, None, Interval::ALL) {
+            pending.delivery.at = shift(pending.delivery.at);
+            save(&mut copy, &group.pending_key(id), &pending);
+        }
+    }
+    copy
+}
+
 impl<'a> Group<'a> {
     /// Also creates an absent stream.
     pub(super) fn create(stream: &mut Collection, name: &'a [u8], last_id: Id, entries_read: Option<i64>) -> Self {

@@ -30,10 +30,11 @@ use crate::syntax::parse_i64;
 use crate::wire::put_varint;
 use block::{Block, Entry};
 use entries::Counters;
+pub(super) use group::shifted;
 use group::{Consumer, Delivery, Group, Pending, Plan, Progress};
 pub(super) use id::Id;
 use id::Interval;
-pub(super) use reads::resolved_id;
+pub(super) use reads::{has_entries_after, has_entries_for_group, resolved_id};
 use room::Room;
 use serde::{Deserialize, Serialize};
 

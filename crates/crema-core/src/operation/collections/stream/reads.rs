@@ -79,6 +79,24 @@ pub(crate) fn resolved_id(db: &Reading<'_>, key: &[u8], id: &[u8]) -> Done<Strin
     resolve(&db.get(key, STREAM)?, id).map(|Id { ms, seq }| format!("{ms}-{seq}"))
 }
 
+/// Whether XREAD would return an entry.
+pub(crate) fn has_entries_after(db: &Reading<'_>, key: &[u8], id: &[u8]) -> Done<bool> {
+    let stream = db.get(key, STREAM)?;
+    Ok(entries::oldest_first(&stream, Interval::after(resolve(&stream, id)?)).next().is_some())
+}
+
+/// Whether the group has new entries. Fails as XREADGROUP with this ID would.
+pub(crate) fn has_entries_for_group(db: &Reading<'_>, key: &[u8], group: &[u8], id: &[u8]) -> Done<bool> {
+    let stream = db.get(key, STREAM)?;
+    let group = group_to_read(&stream, key, group)?;
+    pending_after(id)?;
+    Ok(entries::oldest_first(&stream, Interval::after(group.last_id)).next().is_some())
+}
+
+fn group_to_read<'a>(stream: &Collection, key: &[u8], name: &'a [u8]) -> Done<Group<'a>> {
+    Group::find(stream, name).ok_or_else(|| no_key_or_group(key, name, " in XREADGROUP with GROUP option"))
+}
+
 pub(super) fn xreadgroup(call: &mut Call<'_>, db: &mut Writing<'_, '_>) -> Done {
     let (request, mut reply) = (Request::parse(call, db.time(), true)?, StreamsReply::default());
     let plans = plan_group_reads(call, &db.read(), &request, &mut reply)?;
@@ -113,8 +131,7 @@ fn plan_group_reads<'a>(
             }
             None => db.get(key, STREAM)?,
         };
-        let no_group = || no_key_or_group(key, name, " in XREADGROUP with GROUP option");
-        let mut plan = Plan::new(Group::find(&stream, name).ok_or_else(no_group)?, consumer, db.time.log_time);
+        let mut plan = Plan::new(group_to_read(&stream, key, name)?, consumer, db.time.log_time);
         if let Some(after) = pending_after(id)? {
             reply.add_key(&mut call.out, key);
             deliver_again(call, &stream, Interval::after(after), request.count, &mut plan, &mut room)?;

@@ -1,0 +1,115 @@
+//! What a shard keeps of the commits over several shards. See `docs/design/wide-jobs.md`.
+
+use super::part::{ItemKind, Part, Saved};
+use crate::ids::{Epoch, SessionId, ShardId, Term};
+use crate::limits::MAX_EFFECTS_BYTES;
+use crate::slot::SLOT_COUNT;
+use crate::wire::{self, put, take};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+
+const ITEM: ItemKind = ItemKind { code: 9, cut_off: "a commit is cut off", malformed: "a commit is malformed" };
+/// A chain matters only until its connection has the refusal.
+const MAX_BROKEN_CHAINS: usize = 4096;
+const PIECE_BYTES: usize = 64 * 1024;
+
+/// Names one attempt of a wide job. It is never used again. The later ids of a home are greater.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct WideId {
+    /// The shard that decides.
+    pub home: ShardId,
+    /// Of the home's log.
+    pub epoch: Epoch,
+    /// Of the home's leader.
+    pub term: Term,
+    /// Counts the attempts of this leader.
+    pub number: u64,
+}
+
+/// A job whose outcome the shard does not know yet.
+#[derive(Debug)]
+pub(crate) struct Prepared {
+    pub(crate) job: WideId,
+    /// Encoded operations, one after the other. Empty if the job has only read the shard.
+    pub(crate) effects: Vec<u8>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Commits {
+    /// As a participant.
+    pub(crate) prepared: Option<Prepared>,
+    /// As a home: the last committed job of each participant. A participant prepares no further job before it has
+    /// finished this one, so it never needs an earlier outcome.
+    pub(crate) decided: BTreeMap<ShardId, WideId>,
+    /// As a home: the last ones, see [`crate::operation::wide::Link`]. A job shares them.
+    pub(crate) broken: Arc<VecDeque<Chain>>,
+}
+
+/// The session of a connection's node, and the number that the connection has chosen.
+pub type Chain = (SessionId, u64);
+
+/// A part of a snapshot.
+#[derive(Serialize, Deserialize)]
+enum Item<'a> {
+    Prepared(WideId),
+    Effects(#[serde(serialize_with = "wire::bytes")] &'a [u8]),
+    Decided(ShardId, WideId),
+    Broken(Chain),
+}
+
+impl Commits {
+    fn is_empty(&self) -> bool {
+        self.prepared.is_none() && self.decided.is_empty() && self.broken.is_empty()
+    }
+
+    pub(crate) fn break_chain(&mut self, chain: Chain) {
+        let broken = Arc::make_mut(&mut self.broken);
+        broken.push_back(chain);
+        broken.drain(..broken.len().saturating_sub(MAX_BROKEN_CHAINS));
+    }
+}
+
+impl Part for Commits {
+    /// The other shards of a job still need them.
+    const SURVIVES_LOST_WRITES: bool = true;
+    const KINDS: &[ItemKind] = &[ITEM];
+
+    fn added_digest(&self) -> u64 {
+        if self.is_empty() {
+            return 0;
+        }
+        let mut bytes = Vec::new();
+        put(&mut bytes, &(self.prepared.as_ref().map(|prepared| prepared.job), &self.decided, &*self.broken));
+        xxh3_64_with_seed(&bytes, self.prepared.as_ref().map_or(0, |prepared| xxh3_64(&prepared.effects)))
+    }
+
+    fn save(&self, to: &mut Saved) {
+        if let Some(Prepared { job, effects }) = &self.prepared {
+            to.push(ITEM, &Item::Prepared(*job));
+            effects.chunks(PIECE_BYTES).for_each(|piece| to.push(ITEM, &Item::Effects(piece)));
+        }
+        self.decided.iter().for_each(|(shard, job)| to.push(ITEM, &Item::Decided(*shard, *job)));
+        self.broken.iter().for_each(|chain| to.push(ITEM, &Item::Broken(*chain)));
+    }
+
+    fn snapshot_version(&self) -> u8 {
+        if self.is_empty() { 1 } else { 8 }
+    }
+
+    fn load_item(&mut self, _: u8, mut item: &[u8]) -> Option<()> {
+        match (take(&mut item).ok()?, &mut self.prepared) {
+            (Item::Prepared(job), None) => self.prepared = Some(Prepared { job, effects: Vec::new() }),
+            (Item::Effects(piece), Some(Prepared { effects, .. })) if effects.len() < MAX_EFFECTS_BYTES => {
+                effects.extend_from_slice(piece);
+            }
+            (Item::Decided(shard, job), _) if self.decided.len() < SLOT_COUNT.into() => {
+                self.decided.insert(shard, job);
+            }
+            (Item::Broken(chain), _) => self.break_chain(chain),
+            _ => return None,
+        }
+        item.is_empty().then_some(())
+    }
+}

@@ -1,0 +1,124 @@
+//! The entries of a commit over several shards. They need cluster version 11. See `docs/design/wide-jobs.md`.
+//!
+//! | kind | body |
+//! |---|---|
+//! | 10 prepare | job, effects |
+//! | 11 decide | job, participants, broken chains, effects, number of requests, then each: tag, encoded outcome or nothing |
+//! | 12 finish | job, whether it has committed |
+
+use crate::error::CodecError;
+use crate::extras::commits::{Chain, WideId};
+use crate::extras::session::SessionTag;
+use crate::ids::ShardId;
+use crate::limits::{MAX_EFFECTS_BYTES, MAX_JOB_REQUESTS};
+use crate::operation::Effects;
+use crate::reply::{Outcome, Reply, decode_outcome, encode_outcome};
+use crate::slot::SLOT_COUNT;
+use crate::wire::{put, put_bytes, put_varint, take, take_count};
+use bytes::Bytes;
+
+const KIND_PREPARE: u8 = 10;
+const KIND_DECIDE: u8 = 11;
+const KIND_FINISH: u8 = 12;
+
+/// What such an entry does.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Step<'a> {
+    /// A participant stores its effects. It must directly follow the entry whose state the job has read.
+    Prepare(WideId, Effects<'a>),
+    /// The home commits the job. It must directly follow that entry, too.
+    Decide(Decision<'a>),
+    /// A participant applies its effects if the job has committed, or else drops them.
+    Finish(WideId, bool),
+}
+
+/// See [`Step::Decide`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Decision<'a> {
+    /// The job.
+    pub job: WideId,
+    /// The shards that are prepared.
+    pub participants: Vec<ShardId>,
+    /// See [`crate::operation::wide::Link`].
+    pub broken: Vec<Chain>,
+    /// Of the home.
+    pub effects: Effects<'a>,
+    /// A request without a reply was not executed. Its session answers it.
+    pub replies: Vec<(SessionTag, Option<Reply>)>,
+}
+
+impl Step<'_> {
+    pub(super) fn kind(&self) -> u8 {
+        match self {
+            Step::Prepare(..) => KIND_PREPARE,
+            Step::Decide(_) => KIND_DECIDE,
+            Step::Finish(..) => KIND_FINISH,
+        }
+    }
+
+    /// Appends its body to the head of an entry.
+    pub(super) fn after(self, mut out: Vec<u8>) -> Bytes {
+        match self {
+            Step::Prepare(job, effects) => {
+                put(&mut out, &job);
+                put_bytes(&mut out, effects.0);
+            }
+            Step::Decide(Decision { job, participants, broken, effects, replies }) => {
+                put(&mut out, &(job, participants, broken));
+                put_bytes(&mut out, effects.0);
+                put_varint(&mut out, replies.len() as u64);
+                let mut outcome = Vec::new();
+                for (tag, reply) in replies {
+                    outcome.clear();
+                    reply.into_iter().for_each(|reply| encode_outcome(&Outcome::Reply(reply), &mut outcome));
+                    put(&mut out, &tag);
+                    put_bytes(&mut out, &outcome);
+                }
+            }
+            Step::Finish(job, has_committed) => put(&mut out, &(job, has_committed)),
+        }
+        out.shrink_to_fit();
+        out.into()
+    }
+}
+
+pub(super) fn take_step<'a>(kind: u8, rest: &mut &'a [u8]) -> Result<Step<'a>, CodecError> {
+    let job = take(rest)?;
+    Ok(match kind {
+        KIND_PREPARE => Step::Prepare(job, checked_effects(take(rest)?)?),
+        KIND_DECIDE => {
+            let participants =
+                (0..take_count(rest, SLOT_COUNT.into())?).map(|_| take(rest)).collect::<Result<_, _>>()?;
+            let broken = (0..take_count(rest, MAX_JOB_REQUESTS)?).map(|_| take(rest)).collect::<Result<_, _>>()?;
+            let effects = checked_effects(take(rest)?)?;
+            let replies = (0..take_count(rest, MAX_JOB_REQUESTS)?).map(|_| take_reply(rest));
+            Step::Decide(Decision { job, participants, broken, effects, replies: replies.collect::<Result<_, _>>()? })
+        }
+        KIND_FINISH => Step::Finish(job, take(rest)?),
+        _ => return Err(CodecError::Malformed),
+    })
+}
+
+/// Checks the effects of one shard.
+///
+/// # Errors
+/// As [`crate::OpsRef::parse`].
+pub fn checked_effects(bytes: &[u8]) -> Result<Effects<'_>, CodecError> {
+    if bytes.len() <= MAX_EFFECTS_BYTES {
+        Effects(bytes).check().map(|()| Effects(bytes))
+    } else {
+        Err(CodecError::TooLarge)
+    }
+}
+
+fn take_reply(rest: &mut &[u8]) -> Result<(SessionTag, Option<Reply>), CodecError> {
+    let (tag, outcome): (SessionTag, &[u8]) = take(rest)?;
+    if outcome.is_empty() {
+        return Ok((tag, None));
+    }
+    // A slice would keep the whole entry in its session.
+    match decode_outcome(&Bytes::copy_from_slice(outcome))? {
+        (Outcome::Reply(reply), len) if len == outcome.len() => Ok((tag, Some(reply))),
+        _ => Err(CodecError::Malformed),
+    }
+}

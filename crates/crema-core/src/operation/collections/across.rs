@@ -1,0 +1,162 @@
+//! Commands that change a few elements of keys in several shards. Each becomes commands on one key, so that no
+//! collection is copied. See `docs/design/wide-jobs.md`.
+
+use super::logged::Command;
+use super::*;
+use crate::key::KeyRef;
+use crate::limits::MAX_REPLY_BYTES;
+use crate::operation::Op;
+use crate::operation::inspect::{Inspect, Property};
+use crate::operation::keys::{Exists, Type};
+use crate::reply::Reply;
+use crate::resp::{encode, read};
+use crate::syntax::OwnedArgs;
+use bytes::BytesMut;
+
+/// The reply of one stream always leaves this much room for others.
+const MAX_EARLIER_STREAMS_BYTES: usize = MAX_REPLY_BYTES / 32;
+/// An estimate for streams, with a margin.
+const REPLY_PER_STORED_BYTE: usize = 4;
+
+/// The drafts of a wide job. After a limit, each reply is an error.
+pub(crate) trait Drafts {
+    /// Executes operations that each lie in one shard.
+    fn execute_all(&self, ops: &[Op<'_>]) -> Vec<Reply>;
+
+    /// The reply if all keys were absent. It shows the errors of arguments.
+    fn without_keys(&self, op: Op<'_>) -> Reply;
+
+    fn execute_one(&self, op: Op<'_>) -> Reply {
+        self.execute_all(&[op]).pop().unwrap_or(Reply::Nil)
+    }
+}
+
+/// `None` if the command has no such form, and must run on copies of its values.
+pub(crate) fn execute(command: Command<'_>, drafts: &dyn Drafts) -> Option<Reply> {
+    let (name, mut ranges) = (command.cmd.row()?.name, Vec::new());
+    let args = command.args.as_args(&mut ranges);
+    let reply = match name {
+        "lmove" | "blmove" => move_element(command, args, [args.get(3), args.get(4)], drafts),
+        "rpoplpush" | "brpoplpush" => move_element(command, args, [b"right", b"left"], drafts),
+        "smove" => move_member(command, args, drafts),
+        "xread" | "xreadgroup" => read_streams(command, drafts),
+        _ => return pop_first(command, drafts, |only| drafts.execute_one(only.into())),
+    };
+    Some(reply.unwrap_or_else(|early| early))
+}
+
+/// Gives `pop` the command for one source after the other, until its reply is not nil. `None` if it pops nothing.
+pub(super) fn pop_first(
+    command: Command<'_>,
+    drafts: &dyn Drafts,
+    mut pop: impl FnMut(Command<'_>) -> Reply,
+) -> Option<Reply> {
+    let mut ranges = Vec::new();
+    let sources = command.sources(&mut ranges)?;
+    let mut pop_from = |key: KeyRef<'_>| match sources.with_only(key.bytes) {
+        Some((args, position)) => pop(command.with_args(&args, position)),
+        None => pop(command),
+    };
+    let mut keys = command.scope().keys();
+    let first = pop_from(keys.next()?);
+    if !is_nil(&first) {
+        return Some(first);
+    }
+    // One round trip finds the others, however many are empty.
+    let others: Vec<Op<'_>> = keys.map(|key| Exists { key }.into()).collect();
+    let found = others.iter().zip(drafts.execute_all(&others)).find(|(_, exists)| *exists != Reply::Int(0));
+    Some(found.and_then(|(op, _)| op.key()).map_or(first, pop_from))
+}
+
+/// An early reply is `Err`.
+type Moved = Result<Reply, Reply>;
+
+fn checked(reply: Reply) -> Moved {
+    if reply.is_error() { Err(reply) } else { Ok(reply) }
+}
+
+/// Ends the command unless its source has this type, and its destination can get an element.
+fn check_types(command: Command<'_>, kind: ValueType, drafts: &dyn Drafts) -> Result<(), Reply> {
+    let without_source = checked(drafts.without_keys(command.into()))?;
+    let types: Vec<Op<'_>> = command.scope().keys().map(|key| Type { key }.into()).collect();
+    let (absent, fitting) = (Reply::Type(ValueType::NONE), Reply::Type(kind));
+    match &drafts.execute_all(&types)[..] {
+        [source, _] if *source == absent => Err(without_source),
+        [source, target] if *source == fitting && (*target == fitting || *target == absent) => Ok(()),
+        _ => Err(Reply::Error(OpError::WrongType)),
+    }
+}
+
+fn call(like: Command<'_>, words: &[&[u8]], drafts: &dyn Drafts) -> Moved {
+    checked(drafts.execute_one(like.other(&OwnedArgs::new(words.iter().copied())).into()))
+}
+
+fn move_element(command: Command<'_>, args: Args<'_>, ends: [&[u8]; 2], drafts: &dyn Drafts) -> Moved {
+    check_types(command, ValueType::LIST, drafts)?;
+    let [from_right, to_right] = ends.map(|end| end.eq_ignore_ascii_case(b"right"));
+    let popped = call(command, &[if from_right { b"rpop" } else { b"lpop" }, args.get(1)], drafts)?;
+    if let Reply::Encoded(reply) = &popped
+        && let Some(read::Item::Bulk(element)) = read::first(reply)
+    {
+        call(command, &[if to_right { b"rpush" } else { b"lpush" }, args.get(2), element], drafts)?;
+    }
+    Ok(popped)
+}
+
+fn move_member(command: Command<'_>, args: Args<'_>, drafts: &dyn Drafts) -> Moved {
+    check_types(command, ValueType::SET, drafts)?;
+    let removed = call(command, &[b"srem", args.get(1), args.get(3)], drafts)?;
+    if removed == Reply::Int(1) {
+        call(command, &[b"sadd", args.get(2), args.get(3)], drafts)?;
+    }
+    Ok(removed)
+}
+
+fn read_streams(command: Command<'_>, drafts: &dyn Drafts) -> Moved {
+    let mut ranges = Vec::new();
+    let pattern = command.pattern(&mut ranges).ok_or_else(|| drafts.without_keys(command.into()))?;
+    if pattern.reads_for_group() {
+        // An error in a later stream must come before any delivery.
+        let checks = Vec::from_iter(pattern.signals());
+        let checks = Vec::from_iter(checks.iter().map(|args| Op::from(command.other(args))));
+        drafts.execute_all(&checks).into_iter().try_for_each(|reply| checked(reply).map(drop))?;
+    }
+    let (mut pairs, mut count, mut nothing) = (Vec::new(), 0, Reply::Nil);
+    for (args, position) in pattern.for_each_stream() {
+        let only = command.with_args(&args, position);
+        if !has_room(pairs.len(), only, drafts) {
+            continue;
+        }
+        match checked(drafts.execute_one(only.into()))? {
+            reply if is_nil(&reply) => nothing = reply,
+            Reply::Encoded(reply) => {
+                let mut pair = &reply[..];
+                read::take(&mut pair);
+                pairs.extend_from_slice(pair);
+                count += 1;
+            }
+            _ => {}
+        }
+    }
+    let mut reply = BytesMut::new();
+    match count {
+        0 => return Ok(nothing),
+        _ if command.resp3 => encode::map(&mut reply, encode::Proto::Resp3, count),
+        _ => encode::array(&mut reply, count),
+    }
+    reply.extend_from_slice(&pairs);
+    Ok(Reply::Encoded(reply.freeze()))
+}
+
+/// Whether the read of a stream fits behind so many bytes. A delivery to a group cannot be undone.
+fn has_room(earlier: usize, read: Command<'_>, drafts: &dyn Drafts) -> bool {
+    let size = |key| drafts.execute_one(Inspect { key, what: Property::Bytes }.into());
+    let fits =
+        |size| !matches!(size, Reply::Int(bytes) if earlier + REPLY_PER_STORED_BYTE * bytes as usize > MAX_REPLY_BYTES);
+    earlier < MAX_EARLIER_STREAMS_BYTES || read.scope().keys().map(size).all(fits)
+}
+
+/// Whether a command has found nothing.
+pub(super) fn is_nil(reply: &Reply) -> bool {
+    matches!(reply, Reply::Encoded(resp) if matches!(read::first(resp), Some(read::Item::Missing | read::Item::Null)))
+}

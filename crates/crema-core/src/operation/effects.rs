@@ -1,0 +1,46 @@
+//! The operations with which a job has changed a draft.
+
+use super::Op;
+use super::state::{Budget, State};
+use crate::error::CodecError;
+use crate::limits::MemoryLimits;
+
+/// Encoded operations, one after the other.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Effects<'a>(pub &'a [u8]);
+
+impl<'a> Effects<'a> {
+    /// Checks each operation.
+    ///
+    /// # Errors
+    /// As [`crate::OpsRef::parse`].
+    pub fn check(self) -> Result<(), CodecError> {
+        let mut rest = self.0;
+        while !rest.is_empty() {
+            match Op::decode(&mut rest)? {
+                Op::ScriptEffects(_) | Op::Wide(_) => return Err(CodecError::Malformed),
+                op => op.check()?,
+            };
+        }
+        Ok(())
+    }
+
+    /// The operations of checked effects.
+    pub fn iter(self) -> impl Iterator<Item = Op<'a>> {
+        let mut rest = self.0;
+        std::iter::from_fn(move || if rest.is_empty() { None } else { Op::decode(&mut rest).ok() })
+    }
+
+    /// The state must be that with which the draft began.
+    pub(crate) fn apply(self, state: &mut State<'_>) {
+        self.iter().for_each(|op| repeat(op, state));
+    }
+}
+
+fn repeat(op: Op<'_>, state: &mut State<'_>) {
+    // The job has checked the memory of each request.
+    (state.limits, state.events) = (MemoryLimits::default(), op.events());
+    // The job has seen this result already. It had the same budget, so a stream delivers the same entries.
+    let _ = op.execute(state, &mut Budget::of_request(0));
+    crate::mutant::between_keys();
+}

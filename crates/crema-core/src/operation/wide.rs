@@ -1,0 +1,114 @@
+//! The operations of requests over several shards. See `docs/design/wide-jobs.md`.
+
+use super::state::{Budget, State, View};
+use super::*;
+use crate::limits::{MAX_OPS_PER_REQUEST, MAX_REQUEST_BYTES};
+use crate::wire::take;
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+/// The first byte of an encoded [`Wide`].
+pub(crate) const WIDE_CODE: u8 = 63;
+/// The number of operations in a request with a [`Wide`], and its code.
+const REQUEST_START: [u8; 2] = [1, WIDE_CODE];
+/// Most bytes of a request beside [`Wide::ops`].
+const HEAD_BYTES: usize = 32;
+
+/// Atomic operations that may use any shard. It is the only operation of its request, and has their reply.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Wide<'a> {
+    /// A slot of the shard whose session carries it: all declared keys are there, but its scripts may reach others.
+    /// `None` for the session of [`crate::ShardId::WIDE`].
+    pub home: Option<Slot>,
+    /// Its place among the requests of its connection.
+    pub link: Link,
+    /// An ops block. A [`blocking::Block`] in it only tries its command, see [`blocking::Tried`].
+    #[serde(borrow, serialize_with = "wire::bytes")]
+    pub ops: &'a [u8],
+}
+
+/// A connection sends wide requests without waiting for each other. If a shard is not available for one of its writes,
+/// the home must refuse those that depend on it. See `docs/design/pipelines.md`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Link {
+    /// Its failure concerns no other request.
+    #[default]
+    None,
+    /// Its failure breaks this *chain*. A connection begins a new one after each failure that it has seen.
+    Plain(u64),
+    /// The same, and it is refused if the chain is broken.
+    Dependent(u64),
+}
+
+impl<'a> Wide<'a> {
+    /// For the session of [`crate::ShardId::WIDE`], and independent of other requests.
+    pub fn of(ops: &'a [u8]) -> Self {
+        Wide { home: None, link: Link::None, ops }
+    }
+
+    /// The request with this operation, for checked `ops`.
+    ///
+    /// # Errors
+    /// It is too large.
+    pub fn request(self) -> Result<Bytes, CodecError> {
+        let mut request = Vec::with_capacity(HEAD_BYTES + self.ops.len());
+        request.extend_from_slice(&REQUEST_START);
+        wire::put(&mut request, &self);
+        if request.len() <= MAX_REQUEST_BYTES { Ok(request.into()) } else { Err(CodecError::TooLarge) }
+    }
+
+    /// The operation of such a request.
+    #[inline]
+    pub fn of_request(ops: &'a [u8]) -> Option<Self> {
+        take(&mut ops.strip_prefix(&REQUEST_START)?).ok()
+    }
+
+    /// Whether a request belongs to the session of [`crate::ShardId::WIDE`].
+    #[inline]
+    pub fn uses_wide_session(ops: &[u8]) -> bool {
+        Wide::of_request(ops).is_some_and(|wide| wide.home.is_none())
+    }
+
+    /// The operations of any request, without a [`Wide`] around them.
+    #[inline]
+    pub fn inner(ops: &'a [u8]) -> &'a [u8] {
+        Wide::of_request(ops).map_or(ops, |wide| wide.ops)
+    }
+
+    /// No leader proposes this operation.
+    pub(super) fn write(&self, _: &mut State<'_>, _: &mut Budget) -> Result<Reply, OpError> {
+        Err(OpError::EngineFailed)
+    }
+
+    pub(super) fn scope(&self) -> Scope<'a> {
+        Scope::Slot(self.home.unwrap_or_default())
+    }
+
+    pub(super) fn check(&self) -> Result<usize, CodecError> {
+        let mut rest = self.ops;
+        let count = wire::take_count(&mut rest, MAX_OPS_PER_REQUEST)?;
+        for _ in 0..count {
+            match Op::decode(&mut rest)? {
+                op if op.runs_on_drafts() || count == 1 && matches!(op, Op::Block(_)) => op.check()?,
+                _ => return Err(CodecError::Malformed),
+            };
+        }
+        if count > 0 && rest.is_empty() { Ok(self.ops.len()) } else { Err(CodecError::Malformed) }
+    }
+}
+
+/// Replies with an `Int`. If two reads get the same one, the key has not changed or expired between them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Version<'a> {
+    /// The key.
+    #[serde(borrow)]
+    pub key: KeyRef<'a>,
+}
+
+impl Version<'_> {
+    /// Replicas can have different versions, so the reply in a log entry is `Nil`. [`crate::StateMachine::read`] has the
+    /// real one.
+    pub(super) fn list(&self, _: View<'_>, _: &mut Budget) -> Result<Reply, OpError> {
+        Ok(Reply::Nil)
+    }
+}

@@ -1,0 +1,156 @@
+//! Runs an operation with keys in several shards on copies of their values, and writes the changed ones back.
+//!
+//! ```text
+//!   Export from each shard --> execute on the copies --it has read other keys--> export those, and repeat
+//!                                                    --otherwise--> Import each changed key into its shard
+//! ```
+
+use super::draft::Draft;
+use super::shard_draft::ShardDraft;
+use crate::error::OpError;
+use crate::extras::changes::Event;
+use crate::extras::notices::Notice;
+use crate::key::KeyRef;
+use crate::limits::{MAX_REPLY_BYTES, MAX_REQUEST_BYTES};
+use crate::operation::Op;
+use crate::operation::collections::across::Drafts;
+use crate::operation::copies::{Copied, Export, Import};
+use crate::operation::rename;
+use crate::operation::state::Budget;
+use crate::reply::Reply;
+use crate::slot::SlotRange;
+use crate::store::Name;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Most bytes of the copies for one operation. A tree of a replica on this node is shared, and does not count.
+const MAX_COPIED_BYTES: usize = 4 * MAX_REQUEST_BYTES;
+/// Counted for each key.
+const KEY_OVERHEAD_BYTES: usize = 64;
+
+/// Values with the times of the home. An absent key has none.
+#[derive(Default)]
+struct Copies {
+    by_name: BTreeMap<Name, Option<Copied>>,
+    bytes: usize,
+}
+
+fn key_of((db, bytes): &Name) -> Option<KeyRef<'_>> {
+    KeyRef::new(*db, bytes)
+}
+
+impl Draft {
+    pub(super) fn on_copies(&self, op: Op<'_>) -> Reply {
+        self.try_on_copies(op).unwrap_or_else(|error| self.refuse(error))
+    }
+
+    /// Fails with the error of a limit.
+    fn try_on_copies(&self, op: Op<'_>) -> Result<Reply, Reply> {
+        let name = |key: KeyRef<'_>| (key.db, key.bytes.to_vec());
+        let mut wanted: BTreeMap<Name, bool> = op.keys().map(|key| (name(key), false)).collect();
+        wanted.extend(op.read_keys().into_iter().map(|key| (name(key), true)));
+        let mut copies = Copies::default();
+        loop {
+            self.export(wanted, &mut copies)?;
+            let mut draft = self.home().for_copies();
+            for (key, copy) in copies.by_name.iter().filter_map(|(name, copy)| Some((key_of(name)?, copy))) {
+                draft.overlay.put(key, copy.as_ref().map(Copied::entry));
+            }
+            let (reply, _) = draft.execute(op, &mut Budget::of_request(MAX_REPLY_BYTES));
+            wanted = draft.overlay.take_misses().into_iter().map(|name| (name, true)).collect();
+            if wanted.is_empty() {
+                return reply.and_then(|reply| self.import(draft).map(|()| reply));
+            }
+        }
+    }
+
+    /// By how many milliseconds the log time of the key's shard is ahead of the home's.
+    fn lead_of(&self, key: KeyRef<'_>) -> Result<(usize, i64), Reply> {
+        let owner = self.owners(SlotRange::only(key.slot)).pop();
+        self.check()?;
+        let owner = owner.ok_or(Reply::Error(OpError::EngineFailed))?;
+        Ok((owner, self.members.borrow().all[owner].held.stamp.0 as i64 - self.time().log_time.0 as i64))
+    }
+
+    /// Takes each key, and whether its value is needed.
+    fn export(&self, wanted: BTreeMap<Name, bool>, copies: &mut Copies) -> Result<(), Reply> {
+        let exports = wanted.iter().filter_map(|(name, value)| Some(Export { key: key_of(name)?, with_value: *value }));
+        let exports = Vec::from_iter(exports);
+        self.open(exports.iter().map(|export| SlotRange::only(export.key.slot)));
+        let mut elsewhere = Vec::new();
+        for export in exports {
+            let (owner, lead) = self.lead_of(export.key)?;
+            let here = self.members.borrow_mut().touch(owner).draft.as_mut().map(|draft| draft.export(export));
+            match here {
+                Some(copy) => {
+                    let bytes = copy.as_ref().map_or(0, Copied::own_bytes);
+                    copies.add(export.key, copy, bytes, lead)?;
+                }
+                None => elsewhere.push((export, lead)),
+            }
+        }
+        let replies = self.execute_all(&Vec::from_iter(elsewhere.iter().map(|(export, _)| Op::from(*export))));
+        self.check().map_err(|error| match error {
+            Reply::Error(OpError::ReplyTooLarge) => self.replace_refusal(OpError::TooWide),
+            error => error,
+        })?;
+        for ((export, lead), reply) in elsewhere.into_iter().zip(replies) {
+            let copy = match &reply {
+                Reply::Nil => None,
+                Reply::Encoded(record) => Some(Copied::decode(record).ok_or(Reply::Error(OpError::EngineFailed))?),
+                _ => return Err(reply),
+            };
+            copies.add(export.key, copy, reply.size(), lead)?;
+        }
+        Ok(())
+    }
+
+    fn import(&self, mut draft: ShardDraft) -> Result<(), Reply> {
+        let (mut changes, mut expiring, mut seen) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
+        for notice in draft.extras.held_notices.take().unwrap_or_default() {
+            match notice {
+                Notice::Record(Event::SetWithExpiry, db, key) => _ = expiring.insert((db, key.into_owned())),
+                Notice::Record(event, db, key) if seen.insert((db, key.to_vec())) => {
+                    changes.push(((db, key.into_owned()), event));
+                }
+                _ => {}
+            }
+        }
+        let (mut records, mut bytes) = (Vec::new(), 0);
+        for key in changes.iter().filter_map(|(name, _)| key_of(name)) {
+            let (_, lead) = self.lead_of(key)?;
+            let copy = draft.export(Export { key, with_value: true }).map(|copy| copy.shifted(lead));
+            let record = copy.map_or(Ok(Vec::new()), |copy| copy.encode()).map_err(Reply::Error)?;
+            bytes += record.len();
+            if bytes > MAX_REQUEST_BYTES {
+                return Err(Reply::Error(OpError::TooWide));
+            }
+            records.push((key, record));
+        }
+        let imports = changes.iter().zip(&records).map(|((name, event), (key, record))| {
+            Op::from(Import { key: *key, event: *event, reports_expiry: expiring.contains(name), record })
+        });
+        let failure = self.execute_all(&Vec::from_iter(imports)).into_iter().find(Reply::is_error);
+        self.check().and(failure.map_or(Ok(()), Err))
+    }
+}
+
+impl Copies {
+    fn add(&mut self, key: KeyRef<'_>, copy: Option<Copied>, bytes: usize, lead: i64) -> Result<(), Reply> {
+        self.bytes += KEY_OVERHEAD_BYTES + key.bytes.len() + bytes;
+        self.by_name.insert((key.db, key.bytes.to_vec()), copy.map(|copy| copy.shifted(-lead)));
+        if self.bytes <= MAX_COPIED_BYTES { Ok(()) } else { Err(Reply::Error(OpError::TooWide)) }
+    }
+}
+
+impl<'a> Op<'a> {
+    /// The keys whose values it reads. It looks at its other keys only to see whether they exist, and when they expire.
+    fn read_keys(&self) -> Vec<KeyRef<'a>> {
+        match (self, self.command()) {
+            (Op::Rename(rename::Rename { from, .. }) | Op::Copy(rename::CopyKey { from, .. }), _) => vec![*from],
+            (Op::BitOp(_), _) => self.keys().skip(1).collect(),
+            (Op::SetAbsent(_), _) => Vec::new(),
+            (_, Some(command)) if !command.has_undeclared_keys() => command.read_keys(),
+            _ => self.keys().collect(),
+        }
+    }
+}

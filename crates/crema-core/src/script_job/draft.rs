@@ -1,0 +1,488 @@
+//! What the requests and scripts of a job work on. It sends each operation to the draft of its shard, and counts their
+//! limits together.
+
+use super::members::{Answer, HOME, Member, Members, Question, Shards};
+use super::shard_draft::{Base, ShardDraft};
+use super::{Engine, Reserve, Stop, StopSignal, TARGET_WORK};
+use crate::error::OpError;
+use crate::extras::script_catalog::{Catalog, CatalogChange, Sha};
+use crate::limits::{MAX_OPS_PER_REQUEST, MAX_REPLY_BYTES, MAX_REQUEST_BYTES, MAX_VALUE_BYTES, MemoryLimits};
+use crate::log::codec::{MAX_SHARD_WIDE_OPS, OpsRef, encode_each};
+use crate::mutant::{Mutant, planted};
+use crate::operation::collections::across::{self, Drafts};
+use crate::operation::expiry::EntryTime;
+use crate::operation::script::{ChangeCatalog, RunScript};
+use crate::operation::state::Budget;
+use crate::operation::work::Work;
+use crate::operation::{Op, Scope};
+use crate::reply::Reply;
+use crate::slot::SlotRange;
+use crate::time::WallTime;
+use bytes::BytesMut;
+use std::cell::{Cell, Ref, RefCell};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+/// A job starts no further request after so many round trips to drafts on other nodes. Its shards take no other writes
+/// meanwhile.
+const TARGET_ROUND_TRIPS: usize = 128;
+/// One round trip carries about so many bytes of operations, or a single larger one.
+const ROUND_TRIP_BYTES: usize = 1024 * 1024;
+
+/// The shards that a request may use.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Reach {
+    /// Keys of other shards are an error.
+    #[default]
+    Home,
+    /// A key of another shard ends the request, so that a wide job repeats it.
+    UntilOtherShard,
+    All,
+}
+
+/// The state that the scripts of a job work on.
+pub struct Draft {
+    pub(super) members: RefCell<Members>,
+    shards: Rc<dyn Shards>,
+    stop: StopSignal,
+    /// The error of the limit that a request has reached. Its changes make the draft useless from then on.
+    exceeded: RefCell<Option<Reply>>,
+    reach: Cell<Reach>,
+    tally: RefCell<Tally>,
+}
+
+#[derive(Default)]
+struct Tally {
+    work: usize,
+    max_work: usize,
+    round_trips: usize,
+    random_calls: u64,
+    // Of the present request.
+    messages: usize,
+    effects_bytes: usize,
+    has_reached_other_shard: bool,
+    /// Of the present script.
+    may_overdraw: bool,
+}
+
+impl Draft {
+    /// Executes an operation of a script. A limit ends the script.
+    pub fn execute(&self, op: Op<'_>) -> Reply {
+        if let Err(error) = self.check() {
+            return error;
+        }
+        // Each replica would stop at such an operation.
+        if op.check().is_err() {
+            return self.refuse(Reply::Error(OpError::TooLong));
+        }
+        let range = self.home().range();
+        match self.reach.get() {
+            Reach::Home if !op.belongs_to(self.home().overlay.base()) => Reply::Error(self.home().wrong_slot()),
+            Reach::Home => self.execute_here(HOME, op),
+            _ if op.lies_within(range) => self.execute_here(HOME, op),
+            Reach::UntilOtherShard => self.leave_shard(),
+            Reach::All => self.execute_one(op),
+        }
+    }
+
+    /// As [`Draft::execute`] for each. Operations for other nodes travel together. After a limit, replies are missing.
+    pub fn execute_each(&self, ops: &[Op<'_>]) -> Vec<Reply> {
+        if self.reach.get() == Reach::All && ops.iter().all(|op| op.check().is_ok()) {
+            return self.execute_all(ops);
+        }
+        let mut bytes = 0;
+        let counted = |op: &Op<'_>| {
+            let reply = self.execute(*op);
+            self.count_reply(&reply, &mut bytes).then_some(reply)
+        };
+        ops.iter().map_while(counted).collect()
+    }
+
+    /// Ends the script because of a limit. Its request changes nothing, and gets this error, which is also returned.
+    pub fn refuse(&self, error: Reply) -> Reply {
+        self.exceeded.borrow_mut().get_or_insert(error).clone()
+    }
+
+    /// Ends the script because it writes or publishes too much.
+    pub fn exceed_limit(&self) {
+        self.refuse(Reply::Error(OpError::ScriptWritesTooMuch));
+    }
+
+    /// Counts a published message. Returns how many the scripts of its request have published.
+    pub fn count_message(&self) -> usize {
+        let messages = &mut self.tally.borrow_mut().messages;
+        *messages += 1;
+        *messages
+    }
+
+    /// Lets the script continue although the memory is full, see [`Reserve::ceiling`].
+    pub fn allow_overdraft(&self) {
+        self.tally.borrow_mut().may_overdraw = true;
+    }
+
+    /// Whether the script must end at once.
+    pub fn must_stop(&self) -> bool {
+        self.check().is_err()
+    }
+
+    /// The loaded scripts and functions. Drop the result before the next operation.
+    pub fn catalog(&self) -> Ref<'_, Catalog> {
+        Ref::map(self.home(), ShardDraft::catalog)
+    }
+
+    /// Adds the script of EVAL to the home's catalog, if it is new and the shard has room.
+    pub fn remember_script(&self, sha: Sha, source: &[u8]) {
+        let growth = self.catalog().growth(source);
+        let fits = growth == 0 || self.home().used() + growth <= self.home().limits().most();
+        let op = Op::from(ChangeCatalog(CatalogChange::AddScript { sha, source, loaded: false }));
+        if self.catalog().script(&sha).is_none() && fits && op.check().is_ok() {
+            self.execute_here(HOME, op);
+        }
+    }
+
+    /// The wall time of the job's entry.
+    pub fn wall_time(&self) -> WallTime {
+        self.time().wall()
+    }
+
+    /// A number that looks random, for commands such as RANDOMKEY.
+    pub fn random(&self) -> u64 {
+        let random_calls = &mut self.tally.borrow_mut().random_calls;
+        *random_calls += 1;
+        xxhash_rust::xxh3::xxh3_64_with_seed(&random_calls.to_le_bytes(), self.home().position.index.0)
+    }
+
+    /// The slots that the script may use.
+    pub fn range(&self) -> SlotRange {
+        if self.reach.get() == Reach::Home { self.home().range() } else { SlotRange::ALL }
+    }
+
+    /// The slots of each shard that has some of these, ascending. Empty if the script must end.
+    pub fn shards_of(&self, slots: SlotRange) -> Vec<SlotRange> {
+        let home = self.home().range();
+        match self.reach.get() {
+            reach if reach == Reach::Home || home.covers(slots) => vec![home],
+            Reach::All => self.owners(slots).iter().map(|owner| self.members.borrow().all[*owner].held.range).collect(),
+            _ => {
+                self.leave_shard();
+                Vec::new()
+            }
+        }
+    }
+}
+
+impl Draft {
+    pub(super) fn new(base: Base, reserve: Reserve, stop: StopSignal, shards: Rc<dyn Shards>) -> Draft {
+        let (exceeded, reach, tally) = Default::default();
+        Draft { members: Members::new(base, reserve).into(), shards, stop, exceeded, reach, tally }
+    }
+
+    pub(super) fn home(&self) -> Ref<'_, ShardDraft> {
+        Ref::map(self.members.borrow(), |members| members.all[HOME].draft.as_ref().expect("the home is here"))
+    }
+
+    pub(super) fn home_effects(&self) -> Ref<'_, [u8]> {
+        Ref::map(self.members.borrow(), |members| &members.all[HOME].effects[..])
+    }
+
+    /// In one shard, each script has its own effects.
+    pub(super) fn forget_effects(&self) {
+        self.members.borrow_mut().all[HOME].effects.clear();
+        self.tally.borrow_mut().effects_bytes = 0;
+    }
+
+    pub(super) fn time(&self) -> EntryTime {
+        self.home().time
+    }
+
+    /// Fails with the reply of a request that must end.
+    pub(super) fn check(&self) -> Result<(), Reply> {
+        let stopped = self.stop.get().and_then(Stop::error).map(Reply::Error);
+        stopped.or_else(|| self.exceeded.borrow().clone()).map_or(Ok(()), Err)
+    }
+
+    pub(super) fn begin_request(&self, reach: Reach) {
+        self.members.borrow_mut().begin_request();
+        self.reach.set(reach);
+        self.exceeded.take();
+        let tally = &mut *self.tally.borrow_mut();
+        (tally.max_work, tally.messages, tally.effects_bytes) = (tally.work + Work::MAX, 0, 0);
+    }
+
+    /// Whether the job should start no further request.
+    pub(super) fn has_done_enough(&self) -> bool {
+        let tally = self.tally.borrow();
+        self.stop.get().is_some() || tally.work > TARGET_WORK || tally.round_trips >= TARGET_ROUND_TRIPS
+    }
+
+    /// Bytes of the effects of the present request.
+    pub(super) fn effects_bytes(&self) -> usize {
+        self.tally.borrow().effects_bytes
+    }
+
+    pub(super) fn may_overdraw(&self) -> bool {
+        self.tally.borrow().may_overdraw
+    }
+
+    pub(super) fn has_reached_other_shard(&self) -> bool {
+        self.tally.borrow().has_reached_other_shard
+    }
+
+    /// Gives the request a better error than that of its limit.
+    pub(super) fn replace_refusal(&self, error: OpError) -> Reply {
+        self.exceeded.take();
+        self.refuse(Reply::Error(error))
+    }
+
+    fn leave_shard(&self) -> Reply {
+        self.tally.borrow_mut().has_reached_other_shard = true;
+        let error = self.home().wrong_slot();
+        self.refuse(Reply::Error(error))
+    }
+
+    /// Puts the script's reply into `reply`. Fails with the reply of the whole request.
+    pub(super) fn run_script(
+        self: &Rc<Self>,
+        engine: &mut dyn Engine,
+        script: RunScript<'_>,
+        reply: &mut BytesMut,
+    ) -> Result<(), Reply> {
+        reply.clear();
+        self.tally.borrow_mut().may_overdraw = false;
+        let result = engine.run(script, self, reply);
+        // The engine does not know why it had to stop.
+        self.check()?;
+        result
+            .and(if reply.len() <= MAX_VALUE_BYTES { Ok(()) } else { Err(OpError::ReplyTooLarge) })
+            .map_err(Reply::Error)
+    }
+
+    /// Executes a request without scripts, as `apply` will. Returns whether the draft is still exact.
+    pub(super) fn replay(&self, ops: OpsRef<'_>) -> bool {
+        if !ops.is_write() {
+            return true;
+        }
+        self.tally.borrow_mut().max_work = TARGET_WORK;
+        let (mut budget, limits) = (Budget::of_request(MAX_REPLY_BYTES), self.home().limits());
+        ops.iter().all(|op| {
+            if op.depends_on_waiters() || budget.check_work().is_err() {
+                return false;
+            }
+            let reply = self.perform(op, limits, &mut budget);
+            let goes_on = !matches!(op, Op::Require(_)) || !reply.is_error();
+            // The draft cannot undo a request.
+            let is_complete = budget.within_limits(&op, reply).is_ok() && self.exceeded.borrow().is_none();
+            goes_on && is_complete && !matches!(op, Op::Scan(_) | Op::ScanType(_))
+        })
+    }
+
+    /// Executes an operation at the home that the log gets as it is.
+    pub(super) fn perform(&self, op: Op<'_>, limits: MemoryLimits, budget: &mut Budget) -> Reply {
+        let members = &mut *self.members.borrow_mut();
+        let (reply, work) = members.all[HOME].draft.as_mut().expect("the home is here").perform(op, limits, budget);
+        self.count_change(work, 0);
+        reply
+    }
+
+    /// For a member whose draft is on this node.
+    fn execute_here(&self, position: usize, op: Op<'_>) -> Reply {
+        let members = &mut *self.members.borrow_mut();
+        let member = members.touch(position);
+        let is_hidden = planted(Mutant::HalfAScript) && matches!(op, Op::Set(_)) && self.effects_bytes() > 0;
+        let (reply, work) = match &mut member.draft {
+            Some(draft) if !is_hidden => draft.execute(op, &mut Budget::of_request(MAX_REPLY_BYTES)),
+            _ => (Ok(Reply::Ok), 1),
+        };
+        self.record(member, op, work);
+        reply.unwrap_or_else(|error| self.refuse(error))
+    }
+
+    #[inline]
+    fn record(&self, member: &mut Member, op: Op<'_>, work: usize) {
+        if work > 0 {
+            let before = member.effects.len();
+            op.encode(&mut member.effects);
+            self.count_change(work, member.effects.len() - before);
+        }
+    }
+
+    fn count_change(&self, work: usize, bytes: usize) {
+        let tally = &mut *self.tally.borrow_mut();
+        (tally.work, tally.effects_bytes) = (tally.work + work, tally.effects_bytes + bytes);
+        if work > 0 && (tally.work > tally.max_work || tally.effects_bytes > MAX_REQUEST_BYTES) {
+            self.exceed_limit();
+        }
+    }
+
+    /// Adds a reply to `bytes`. Returns whether the request may go on.
+    fn count_reply(&self, reply: &Reply, bytes: &mut usize) -> bool {
+        *bytes += reply.size() - Reply::Ok.size();
+        if *bytes > MAX_REPLY_BYTES {
+            self.refuse(Reply::Error(OpError::ReplyTooLarge));
+        }
+        !self.must_stop()
+    }
+
+    fn ask(&self, question: Question) -> Option<Answer> {
+        let answer = if self.must_stop() { None } else { self.shards.ask(question) };
+        if answer.is_none() {
+            self.refuse(Reply::Error(OpError::ScriptKilled));
+        }
+        answer
+    }
+
+    /// Holds the owners of all these slots. Returns whether the request may go on.
+    pub(super) fn open(&self, slots: impl Iterator<Item = SlotRange>) -> bool {
+        let is_missing = |slots: &SlotRange| self.members.borrow().within(*slots).any(|member| member.is_err());
+        let mut missing: Vec<SlotRange> = slots.filter(is_missing).collect();
+        missing.dedup();
+        if !missing.is_empty()
+            && let Some(Answer::Opened(opened)) = self.ask(Question::Open(missing))
+        {
+            opened.into_iter().for_each(|opened| self.members.borrow_mut().add(opened));
+        }
+        !self.must_stop()
+    }
+
+    /// The members with these slots. Empty if the request must end, also because one of them is not available.
+    pub(super) fn owners(&self, slots: SlotRange) -> Vec<usize> {
+        self.open([slots].into_iter());
+        let wrong_slot = self.home().wrong_slot();
+        let owners = self.members.borrow().within(slots).map(|member| member.unwrap_or(Err(wrong_slot))).collect();
+        Result::unwrap_or_else(owners, |error| {
+            self.refuse(Reply::Error(error));
+            Vec::new()
+        })
+    }
+
+    /// The member that has all that the operation concerns. The job has opened its slots.
+    pub(super) fn only_owner(&self, op: &Op<'_>) -> Option<usize> {
+        let members = self.members.borrow();
+        let first = op.slot().or_else(|| op.extent().next().map(|slots| crate::slot::Slot(slots.start)))?;
+        let position = members.find(first)?.1.ok()?;
+        op.lies_within(members.all[position].held.range).then_some(position)
+    }
+
+    /// Executes an operation that concerns several shards, or one that is not available.
+    fn execute_across(&self, op: Op<'_>) -> Reply {
+        let owners: Vec<usize> = op.extent().flat_map(|slots| self.owners(slots)).collect();
+        if let Err(error) = self.check() {
+            return error;
+        }
+        if !matches!(op.scope(), Scope::Database(_) | Scope::Everything) {
+            return op
+                .command()
+                .and_then(|command| across::execute(command, self))
+                .unwrap_or_else(|| self.on_copies(op));
+        }
+        let replies = self.execute_at(owners.into_iter().map(|owner| (Some(owner), op)));
+        let add = |all, reply| match (all, reply) {
+            (Reply::Int(sum), Reply::Int(count)) => Reply::Int(sum + count),
+            // The other shards have changed.
+            (all, reply) if reply != all && (reply.is_error() || all.is_error()) => {
+                self.refuse(if reply.is_error() { reply } else { all })
+            }
+            (all, _) => all,
+        };
+        replies.into_iter().reduce(add).unwrap_or(Reply::Nil)
+    }
+
+    /// Executes each operation at its member. Those of one member keep their order. Without a member, an operation
+    /// follows all earlier ones.
+    fn execute_at<'o>(&self, ops: impl Iterator<Item = (Option<usize>, Op<'o>)>) -> Vec<Reply> {
+        let (mut replies, mut reply_bytes, mut parcels) = (Vec::new(), 0, Parcels::default());
+        for (owner, op) in ops {
+            if owner.is_none() || !parcels.has_room(&op) {
+                self.send(std::mem::take(&mut parcels), &mut replies, &mut reply_bytes);
+            }
+            let reply = match (self.check(), owner) {
+                (Err(error), _) => error,
+                (_, None) => self.execute_across(op),
+                (_, Some(owner)) if self.members.borrow().all[owner].draft.is_some() => self.execute_here(owner, op),
+                (_, Some(owner)) => {
+                    parcels.push(owner, replies.len(), op);
+                    Reply::Error(OpError::ScriptKilled)
+                }
+            };
+            self.count_reply(&reply, &mut reply_bytes);
+            replies.push(reply);
+        }
+        self.send(parcels, &mut replies, &mut reply_bytes);
+        replies
+    }
+
+    /// One round trip to drafts on other nodes.
+    fn send(&self, parcels: Parcels<'_>, replies: &mut [Reply], reply_bytes: &mut usize) {
+        if parcels.by_member.is_empty() {
+            return;
+        }
+        self.tally.borrow_mut().round_trips += 1;
+        let block = |(owner, ops): (&usize, &Vec<(usize, Op<'_>)>)| {
+            let ops = Vec::from_iter(ops.iter().map(|(_, op)| *op));
+            let block = encode_each(&ops).ok().filter(|block| block.len() <= MAX_REQUEST_BYTES)?;
+            Some((self.members.borrow_mut().touch(*owner).shard, block))
+        };
+        let Some(blocks) = parcels.by_member.iter().map(block).collect() else { return self.exceed_limit() };
+        let Some(Answer::Executed(all)) = self.ask(Question::Execute(blocks)) else { return };
+        let members = &mut *self.members.borrow_mut();
+        for ((owner, ops), executed) in parcels.by_member.into_iter().zip(all) {
+            if executed.has_reached_limit || executed.replies.len() != ops.len() {
+                self.refuse(executed.replies.last().map_or(Reply::Error(OpError::EngineFailed), |last| last.0.clone()));
+            }
+            members.all[owner].used_elsewhere = executed.used;
+            for ((position, op), (reply, work)) in ops.into_iter().zip(executed.replies) {
+                self.record(&mut members.all[owner], op, work);
+                self.count_reply(&reply, reply_bytes);
+                replies[position] = reply;
+            }
+        }
+    }
+}
+
+impl Drafts for Draft {
+    fn execute_all(&self, ops: &[Op<'_>]) -> Vec<Reply> {
+        self.open(ops.iter().flat_map(Op::extent));
+        self.execute_at(ops.iter().map(|op| (self.only_owner(op), *op)))
+    }
+
+    fn without_keys(&self, op: Op<'_>) -> Reply {
+        let mut empty = self.home().for_copies();
+        empty.perform(op, MemoryLimits::default(), &mut Budget::of_request(MAX_REPLY_BYTES)).0
+    }
+
+    #[inline]
+    fn execute_one(&self, op: Op<'_>) -> Reply {
+        match self.only_owner(&op).filter(|owner| self.members.borrow().all[*owner].draft.is_some()) {
+            Some(owner) if !self.must_stop() => self.execute_here(owner, op),
+            _ => self.execute_all(&[op]).pop().unwrap_or(Reply::Nil),
+        }
+    }
+}
+
+/// Operations for drafts on other nodes, each with the position of its reply.
+#[derive(Default)]
+struct Parcels<'o> {
+    by_member: BTreeMap<usize, Vec<(usize, Op<'o>)>>,
+    count: usize,
+    bytes: usize,
+    /// Most operations on whole databases in one parcel.
+    slow: usize,
+}
+
+impl<'o> Parcels<'o> {
+    fn has_room(&self, op: &Op<'_>) -> bool {
+        self.count == 0
+            || self.count < MAX_OPS_PER_REQUEST
+                && self.slow < MAX_SHARD_WIDE_OPS
+                && self.bytes + op.check().unwrap_or(0) <= ROUND_TRIP_BYTES
+    }
+
+    fn push(&mut self, member: usize, position: usize, op: Op<'o>) {
+        let ops = self.by_member.entry(member).or_default();
+        ops.push((position, op));
+        if op.is_slow() {
+            self.slow = self.slow.max(ops.iter().filter(|(_, op)| op.is_slow()).count());
+        }
+        (self.count, self.bytes) = (self.count + 1, self.bytes + op.check().unwrap_or(0));
+    }
+}

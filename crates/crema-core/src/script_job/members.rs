@@ -1,0 +1,179 @@
+//! The shards of a job, and how it reaches them. A job in one shard has only its home.
+//!
+//! ```text
+//!   job --Question::Open-----> host: holds the shards --> Opened: with a Base if this node has the replica
+//!       --Question::Execute--> host: the leaders' drafts --> Executed
+//! ```
+
+use super::Reserve;
+use super::shard_draft::{Base, Executed, ShardDraft};
+use crate::error::OpError;
+use crate::extras::changes::Position;
+use crate::ids::ShardId;
+use crate::limits::MemoryLimits;
+use crate::slot::{Slot, SlotRange};
+use crate::time::LogTime;
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// Reaches the host of a wide job.
+pub trait Shards {
+    /// Waits for the answer. `None` if the job was stopped.
+    fn ask(&self, question: Question) -> Option<Answer>;
+}
+
+/// For a job that runs without a host.
+#[derive(Clone, Copy, Debug)]
+pub struct OnlyHome;
+
+impl Shards for OnlyHome {
+    fn ask(&self, _: Question) -> Option<Answer> {
+        None
+    }
+}
+
+/// What a wide job needs from other shards.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Question {
+    /// Hold the owners of these slots.
+    Open(Vec<SlotRange>),
+    /// Execute each ops block on the draft that the shard's leader keeps.
+    Execute(Vec<(ShardId, Bytes)>),
+}
+
+/// The answer to a [`Question`].
+#[derive(Clone, Debug)]
+pub enum Answer {
+    /// These shards, and others that the job does not have yet.
+    Opened(Vec<Opened>),
+    /// In the order of the question.
+    Executed(Vec<Executed>),
+}
+
+/// What a leader reports when it has paused its writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Held {
+    /// Its last entry, which is applied.
+    pub position: Position,
+    /// Its slots.
+    pub range: SlotRange,
+    /// The log time of the job in this shard.
+    pub stamp: LogTime,
+    /// See [`crate::EntryBuilder::new`].
+    pub wall_offset: i64,
+    /// See [`crate::StateMachine::used`].
+    pub used: u64,
+    /// The limits of its memory.
+    pub limits: MemoryLimits,
+    /// What it can get beyond them.
+    pub reserve: Reserve,
+}
+
+/// A shard for a wide job.
+#[derive(Clone, Debug)]
+pub enum Opened {
+    /// It is held. Without a base, its leader keeps the draft.
+    Held(ShardId, Held, Option<Box<Base>>),
+    /// A request that needs these slots gets this error.
+    Unavailable(SlotRange, OpError),
+}
+
+/// A held shard.
+pub(super) struct Member {
+    pub(super) shard: ShardId,
+    pub(super) held: Held,
+    /// `None` if its leader keeps the draft.
+    pub(super) draft: Option<ShardDraft>,
+    /// The encoded operations that have changed the draft.
+    pub(super) effects: Vec<u8>,
+    /// Bytes of a draft on another node.
+    pub(super) used_elsewhere: u64,
+    /// Whether the job has read or written it.
+    pub(super) is_used: bool,
+    /// Bytes of the shard and of `effects` before the present request, if this has used the shard.
+    pub(super) before: Option<(u64, usize)>,
+}
+
+impl Member {
+    fn new(shard: ShardId, held: Held, draft: Option<ShardDraft>) -> Member {
+        Member { shard, held, draft, effects: Vec::new(), used_elsewhere: held.used, is_used: false, before: None }
+    }
+
+    pub(super) fn used(&self) -> u64 {
+        self.draft.as_ref().map_or(self.used_elsewhere, ShardDraft::used)
+    }
+}
+
+/// The position of the home in [`Members`].
+pub(super) const HOME: usize = 0;
+
+pub(super) struct Members {
+    pub(super) all: Vec<Member>,
+    /// The positions of those that the present request has used.
+    pub(super) touched: Vec<usize>,
+    /// By first slot: the end of the range, and its member.
+    by_slot: BTreeMap<u16, (u16, Result<usize, OpError>)>,
+    has_unavailable: bool,
+}
+
+impl Members {
+    pub(super) fn new(base: Base, reserve: Reserve) -> Members {
+        let home = ShardDraft::new(base);
+        let (position, range, used, limits) = (home.position, home.range(), home.used(), home.limits());
+        let (stamp, wall_offset) = (home.time.log_time, home.time.wall_offset);
+        let held = Held { position, range, stamp, wall_offset, used, limits, reserve };
+        let by_slot = [(range.start, (range.end, Ok(HOME)))].into();
+        // Only the host needs the id of a home.
+        let all = vec![Member::new(ShardId::default(), held, Some(home))];
+        Members { all, touched: Vec::new(), by_slot, has_unavailable: false }
+    }
+
+    pub(super) fn add(&mut self, opened: Opened) {
+        let (range, member) = match opened {
+            Opened::Held(shard, held, base) => {
+                self.all.push(Member::new(shard, held, base.map(|base| ShardDraft::new(*base))));
+                (held.range, Ok(self.all.len() - 1))
+            }
+            Opened::Unavailable(range, error) => (range, Err(error)),
+        };
+        self.has_unavailable |= member.is_err();
+        self.by_slot.insert(range.start, (range.end, member));
+    }
+
+    pub(super) fn has_unavailable(&self) -> bool {
+        self.has_unavailable
+    }
+
+    /// The end of the range with this slot, and its member. `None` if the job has not opened it.
+    #[inline]
+    pub(super) fn find(&self, slot: Slot) -> Option<(u16, Result<usize, OpError>)> {
+        self.by_slot.range(..=slot.0).next_back().map(|(_, found)| *found).filter(|(end, _)| slot.0 < *end)
+    }
+
+    /// The members with these slots, ascending. Ends with the first slot that the job has not opened.
+    pub(super) fn within(&self, slots: SlotRange) -> impl Iterator<Item = Result<Result<usize, OpError>, Slot>> {
+        let mut next = slots.start;
+        std::iter::from_fn(move || {
+            let slot = Slot(next);
+            let found = slots.contains(slot).then(|| self.find(slot))?;
+            next = found.map_or(slots.end, |(end, _)| end);
+            Some(found.map(|(_, member)| member).ok_or(slot))
+        })
+    }
+
+    /// Call this before a request uses the member.
+    #[inline]
+    pub(super) fn touch(&mut self, position: usize) -> &mut Member {
+        let member = &mut self.all[position];
+        if member.before.is_none() {
+            (member.is_used, member.before) = (true, Some((member.used(), member.effects.len())));
+            self.touched.push(position);
+        }
+        member
+    }
+
+    pub(super) fn begin_request(&mut self) {
+        self.touched.drain(..).for_each(|position| self.all[position].before = None);
+    }
+}

@@ -1,0 +1,191 @@
+//! The draft of one shard: its applied state, and the changes of a job.
+
+use crate::error::{CodecError, OpError};
+use crate::extras::Extras;
+use crate::extras::changes::Position;
+use crate::extras::script_catalog::Catalog;
+use crate::limits::{MAX_OPS_PER_REQUEST, MAX_REPLY_BYTES, MemoryLimits};
+use crate::log::codec::OpsRef;
+use crate::operation::Op;
+use crate::operation::copies::{Copied, Export};
+use crate::operation::expiry::EntryTime;
+use crate::operation::state::{Budget, State};
+use crate::operation::work::Work;
+use crate::reply::{Outcome, Reply, decode_outcome, encode_outcome};
+use crate::slot::SlotRange;
+use crate::store::{Overlay, Reader, Table, Writer};
+use crate::wire::{put, take, take_count};
+use bytes::Bytes;
+use std::sync::Arc;
+
+/// [`Work`] limits both the time that replicas need to apply writes, and the memory of the draft. Each write counts at
+/// least this.
+const WRITE_WORK: usize = 16;
+/// Keeping so many bytes in the draft counts as one unit.
+const HELD_BYTES_PER_WORK: u64 = 8;
+
+/// The state with which a draft begins. It shares the keys with its replica, so the replica must not change them.
+#[derive(Debug)]
+pub struct Base {
+    pub(crate) table: Arc<Table>,
+    /// Only what [`Extras::for_draft`] keeps, and in a wide job the watches.
+    pub(crate) extras: Extras,
+    pub(crate) time: EntryTime,
+    pub(crate) limits: MemoryLimits,
+    pub(crate) position: Position,
+}
+
+impl Clone for Base {
+    fn clone(&self) -> Base {
+        let extras = Extras { watches: self.extras.watches.clone(), ..self.extras.for_draft() };
+        Base { table: self.table.clone(), extras, ..*self }
+    }
+}
+
+/// See the module documentation.
+pub struct ShardDraft {
+    pub(super) overlay: Overlay,
+    pub(super) extras: Extras,
+    pub(super) time: EntryTime,
+    limits: MemoryLimits,
+    pub(super) position: Position,
+}
+
+/// What a draft on another node has done with some operations.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Executed {
+    /// Each reply with the work of its change, which is 0 if nothing has changed.
+    pub(super) replies: Vec<(Reply, usize)>,
+    /// If so, the last reply is the error of a limit, and the other operations were not executed.
+    pub(super) has_reached_limit: bool,
+    /// Bytes of the shard afterwards.
+    pub(super) used: u64,
+}
+
+impl ShardDraft {
+    /// A draft without changes.
+    pub fn new(Base { table, extras, time, limits, position }: Base) -> ShardDraft {
+        ShardDraft { overlay: Overlay::new(table), extras, time, limits, position }
+    }
+
+    /// An empty draft with this one's time, for keys of any shard. It holds the notices of its changes.
+    pub(super) fn for_copies(&self) -> ShardDraft {
+        let mut extras = Extras { version: self.extras.version, held_notices: Some(Vec::new()), ..Extras::default() };
+        extras.changes.watch(u64::MAX);
+        ShardDraft { overlay: Overlay::for_copies(), extras, limits: MemoryLimits::default(), ..*self }
+    }
+
+    /// Executes a checked ops block for a job on another node. It takes no longer than a request in `apply`.
+    pub fn execute_all(&mut self, ops: &[u8]) -> Executed {
+        let (mut executed, mut work, mut bytes) = (Executed::default(), 0, 0);
+        for op in OpsRef::trusted(ops).iter().flat_map(OpsRef::iter) {
+            let mut budget = Budget::of_request(MAX_REPLY_BYTES);
+            let (reply, change) = match op.belongs_to(self.overlay.base()) && op.runs_on_drafts() {
+                true if work <= Work::MAX => self.execute(op, &mut budget),
+                true => (Err(Reply::Error(OpError::TooMuchWork)), 0),
+                false => (Err(Reply::Error(self.wrong_slot())), 0),
+            };
+            work += budget.all_work().max(change);
+            bytes += reply.as_ref().map_or(0, |reply| reply.size() - Reply::Ok.size());
+            let reply = if bytes > MAX_REPLY_BYTES { Err(Reply::Error(OpError::ReplyTooLarge)) } else { reply };
+            executed.has_reached_limit = reply.is_err();
+            executed.replies.push((reply.unwrap_or_else(|error| error), change));
+            if executed.has_reached_limit {
+                break;
+            }
+        }
+        Executed { used: self.used(), ..executed }
+    }
+
+    /// Executes an operation as its effect will be applied. Returns its reply or the error of a limit, and the work of
+    /// its change.
+    #[inline]
+    pub(super) fn execute(&mut self, op: Op<'_>, budget: &mut Budget) -> (Result<Reply, Reply>, usize) {
+        let (reply, change) = self.perform(op, MemoryLimits::default(), budget);
+        (budget.within_limits(&op, reply), change)
+    }
+
+    /// Also returns the work of its change, which is 0 if nothing has changed.
+    pub(super) fn perform(&mut self, op: Op<'_>, limits: MemoryLimits, budget: &mut Budget) -> (Reply, usize) {
+        let (edits, bytes, work_before) = (self.overlay.edits(), self.overlay.held(), budget.all_work());
+        let events = if self.extras.changes.recording() { op.events() } else { Default::default() };
+        let reply = op.execute(&mut State { events, ..self.state(limits) }, budget).unwrap_or_else(Reply::Error);
+        let changes_extras = matches!(op, Op::ChangeCatalog(_) | Op::WatchKey(_) | Op::IfUnchanged(_) | Op::Unwatch(_));
+        if self.overlay.edits() == edits && !changes_extras {
+            return (reply, 0);
+        }
+        let held = self.overlay.held().saturating_sub(bytes) / HELD_BYTES_PER_WORK;
+        (reply, WRITE_WORK + (budget.all_work() - work_before).max(held as usize))
+    }
+
+    fn state(&mut self, limits: MemoryLimits) -> State<'_> {
+        State::new(Writer::Overlay(&mut self.overlay), &mut self.extras, self.time, limits, self.position)
+    }
+
+    /// As the operation, but a large value shares its tree.
+    pub(super) fn export(&mut self, export: Export<'_>) -> Option<Copied> {
+        export.copy(self.state(self.limits).view()).ok().flatten()
+    }
+
+    /// The error for a request that is not for this shard.
+    pub(super) fn lacks_slots_of(&self, ops: &[u8]) -> Option<OpError> {
+        let is_here = OpsRef::trusted(ops).is_ok_and(|ops| ops.iter().all(|op| op.belongs_to(self.overlay.base())));
+        (!is_here).then(|| self.wrong_slot())
+    }
+
+    pub(super) fn wrong_slot(&self) -> OpError {
+        OpError::WrongSlot { epoch: self.position.epoch }
+    }
+
+    pub(super) fn range(&self) -> SlotRange {
+        self.overlay.base().range()
+    }
+
+    pub(super) fn limits(&self) -> MemoryLimits {
+        self.limits
+    }
+
+    pub(super) fn used(&self) -> u64 {
+        self.extras.used(Reader::Overlay(&self.overlay), self.limits)
+    }
+
+    pub(super) fn has_ready_keys(&self) -> bool {
+        self.extras.waiters.has_ready_keys()
+    }
+
+    pub(super) fn catalog(&self) -> &Catalog {
+        &self.extras.catalog
+    }
+}
+
+impl Executed {
+    /// The bytes for the job's node.
+    pub fn encode(self) -> Bytes {
+        let mut out = Vec::new();
+        put(&mut out, &(self.has_reached_limit, self.used, self.replies.len()));
+        for (reply, change) in self.replies {
+            put(&mut out, &change);
+            encode_outcome(&Outcome::Reply(reply), &mut out);
+        }
+        out.into()
+    }
+
+    /// Reads the result of [`Executed::encode`].
+    ///
+    /// # Errors
+    /// The bytes are malformed.
+    pub fn decode(bytes: &Bytes) -> Result<Executed, CodecError> {
+        let mut rest = &bytes[..];
+        let (has_reached_limit, used) = take(&mut rest)?;
+        let mut replies = Vec::new();
+        for _ in 0..take_count(&mut rest, MAX_OPS_PER_REQUEST)? {
+            let change: u32 = take(&mut rest)?;
+            let (Outcome::Reply(reply), len) = decode_outcome(&bytes.slice_ref(rest))? else {
+                return Err(CodecError::Malformed);
+            };
+            rest = &rest[len..];
+            replies.push((reply, change as usize));
+        }
+        if rest.is_empty() { Ok(Executed { replies, has_reached_limit, used }) } else { Err(CodecError::Malformed) }
+    }
+}

@@ -1,0 +1,274 @@
+//! A job that uses several shards. See `docs/design/wide-jobs.md`.
+//!
+//! It executes every operation of its requests on the drafts, and checks all limits. The logs get only the effects and
+//! the replies, so `apply` cannot refuse a part.
+
+use super::draft::{Draft, Reach};
+use super::members::{HOME, Opened};
+use super::{Engine, JobRequest, JobResult, Unfinished};
+use crate::command::{Caller, Cmd, Script, prepare};
+use crate::error::{OpError, Unavailable};
+use crate::extras::commits::{Chain, WideId};
+use crate::extras::session::Forecast;
+use crate::ids::ShardId;
+use crate::limits::{MAX_EFFECTS_BYTES, MAX_REPLY_BYTES, TARGET_ENTRY_BYTES};
+use crate::log::codec::OpsRef;
+use crate::log::commit::{Decision, Step};
+use crate::mutant::{Mutant, planted};
+use crate::operation::blocking::try_across;
+use crate::operation::script::RunScript;
+use crate::operation::state::Budget;
+use crate::operation::wide::{Link, Wide};
+use crate::operation::{Effects, Op};
+use crate::reply::Reply;
+use crate::slot::SlotRange;
+use bytes::{Bytes, BytesMut};
+use serde::{Deserialize, Serialize};
+use std::collections::VecDeque;
+use std::rc::Rc;
+use std::sync::Arc;
+
+/// Most bytes of a function's name, and of a key, in a [`WideScript`].
+const SHOWN_BYTES: usize = 64;
+
+/// What a wide job has beside its requests.
+#[derive(Clone, Debug)]
+pub(crate) struct WideStart {
+    pub(crate) id: WideId,
+    pub(crate) sessions: Forecast,
+    pub(crate) others: Vec<Opened>,
+    pub(crate) broken: Arc<VecDeque<Chain>>,
+}
+
+/// What a wide job has done beside its `Decide`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WideResult {
+    /// The shards that must prepare.
+    pub shares: Vec<Share>,
+    /// A shard that lacks so many bytes for the next request. That can be the home.
+    pub needs: Option<(ShardId, u64)>,
+    /// How many requests were executed or refused now.
+    pub answered: usize,
+    /// The scripts that have used several shards.
+    pub scripts: Vec<WideScript>,
+}
+
+/// The part of one participant.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Share {
+    /// The participant.
+    pub shard: ShardId,
+    /// See [`Effects`].
+    pub effects: Bytes,
+}
+
+/// A script that a hash tag would speed up.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WideScript {
+    /// The source of EVAL, the SHA-1 of EVALSHA, or the name of a function. It may be cut.
+    pub name: Bytes,
+    /// The first declared key of one call. It may be cut.
+    pub key: Bytes,
+    /// In this job.
+    pub calls: u64,
+}
+
+impl JobRequest {
+    /// Whether a wide job can execute it.
+    pub fn fits_wide_job(ops: &[u8]) -> bool {
+        OpsRef::trusted(ops).is_ok_and(|ops| ops.iter().all(|op| op.runs_on_drafts() || matches!(op, Op::Wide(_))))
+    }
+
+    /// Shows the slots that a wide request names. Returns whether it has scripts, which can use others.
+    pub fn declared_slots(ops: &[u8], mut show: impl FnMut(SlotRange)) -> bool {
+        let Some(Ok(ops)) = Wide::of_request(ops).map(|wide| OpsRef::trusted(wide.ops)) else { return false };
+        let mut ranges = Vec::new();
+        for op in ops.iter() {
+            let Op::RunScript(RunScript { command, db, .. }) = op else {
+                op.extent().for_each(&mut show);
+                continue;
+            };
+            if let Ok(command) = prepare(command.as_args(&mut ranges), Caller { db, ..Caller::default() }) {
+                command.footprint().keys().for_each(|key| show(SlotRange::only(key.slot)));
+            }
+        }
+        ops.has_script()
+    }
+}
+
+pub(super) fn run(start: WideStart, requests: &[JobRequest], engine: &mut dyn Engine, draft: &Rc<Draft>) -> JobResult {
+    let WideStart { id, mut sessions, others, broken: broken_before } = start;
+    others.into_iter().for_each(|opened| draft.members.borrow_mut().add(opened));
+    let mut runner = Runner { engine, draft, home: id.home, bytes: 0, result: WideResult::default() };
+    let (mut replies, mut broken) = (Vec::new(), Vec::new());
+    for request in requests {
+        if runner.bytes >= TARGET_ENTRY_BYTES || !replies.is_empty() && draft.has_done_enough() {
+            break;
+        }
+        if !sessions.is_next(request.tag) || sessions.is_full(request.tag) {
+            replies.push((request.tag, None));
+            continue;
+        }
+        let link = Wide::of_request(&request.ops).map_or(Link::None, |wide| wide.link);
+        let chain = if let Link::Plain(number) | Link::Dependent(number) = link {
+            Some((request.tag.session, number))
+        } else {
+            None
+        };
+        let is_broken = chain.is_some_and(|chain| broken.contains(&chain) || broken_before.contains(&chain));
+        let is_refused = is_broken && matches!(link, Link::Dependent(_)) && !planted(Mutant::PushAfterFailure);
+        let (reply, is_exact) =
+            match if is_refused { Ok(Reply::Error(OpError::AfterFailure)) } else { runner.run(request) } {
+                Ok(reply) => (reply, true),
+                // The drafts have no undo.
+                Err(Unfinished::Failed(error)) => (runner.explain(request, error), !runner.drop_effects()),
+                Err(Unfinished::NeedsBytes(_) | Unfinished::NeedsOtherShards) => {
+                    runner.drop_effects();
+                    break;
+                }
+            };
+        broken.extend(chain.filter(|_| !is_broken && matches!(reply, Reply::Error(OpError::Unavailable { .. }))));
+        runner.bytes += reply.size();
+        runner.result.answered += 1;
+        sessions.executed(request.tag, reply.size());
+        replies.push((request.tag, Some(reply)));
+        if !is_exact {
+            break;
+        }
+    }
+    let (time, mut result, members) = (draft.time(), runner.result, &mut *draft.members.borrow_mut());
+    for member in members.all.iter_mut().skip(HOME + 1) {
+        if member.is_used && !(member.effects.is_empty() && planted(Mutant::ReaderReleasedEarly)) {
+            result.shares.push(Share { shard: member.shard, effects: std::mem::take(&mut member.effects).into() });
+        }
+    }
+    let (participants, requests) = (result.shares.iter().map(|share| share.shard).collect(), replies.len());
+    let decision = Decision { job: id, participants, broken, effects: Effects(&members.all[HOME].effects), replies };
+    let entry = Step::Decide(decision).encode(time.log_time, time.wall_offset);
+    JobResult { entry, requests, wide: Some(Box::new(result)), ..JobResult::default() }
+}
+
+struct Runner<'j> {
+    engine: &'j mut dyn Engine,
+    draft: &'j Rc<Draft>,
+    home: ShardId,
+    /// Of the effects and replies so far.
+    bytes: usize,
+    result: WideResult,
+}
+
+impl Runner<'_> {
+    fn run(&mut self, request: &JobRequest) -> Result<Reply, Unfinished> {
+        let draft = self.draft;
+        draft.begin_request(if Wide::of_request(&request.ops).is_some() { Reach::All } else { Reach::Home });
+        request.refusal.or_else(|| draft.home().lacks_slots_of(&request.ops)).map_or(Ok(()), Err)?;
+        if draft.members.borrow().has_unavailable() {
+            // Before any change, so that the job can continue with the next request.
+            JobRequest::declared_slots(&request.ops, |slots| _ = draft.owners(slots));
+            draft.check().map_err(Unfinished::Failed)?;
+        }
+        let ops = OpsRef::trusted(Wide::inner(&request.ops)).map_err(|_| OpError::EngineFailed)?;
+        let ops = Vec::from_iter(ops.iter());
+        let reply = match ops[..] {
+            // It only moves elements, and workers must be able to empty a full shard.
+            [Op::Block(block)] => {
+                let (reply, held_bytes) = try_across(block, &**draft, |op| draft.execute(op));
+                draft.check().map_err(Unfinished::Failed)?;
+                self.bytes += held_bytes;
+                reply
+            }
+            _ => self.execute(&ops)?,
+        };
+        // `Decide` has the replies, and perhaps all effects.
+        if draft.effects_bytes() + reply.size() > MAX_EFFECTS_BYTES {
+            return Err(OpError::ScriptWritesTooMuch.into());
+        }
+        self.bytes += draft.effects_bytes();
+        Ok(reply)
+    }
+
+    fn execute(&mut self, ops: &[Op<'_>]) -> Result<Reply, Unfinished> {
+        let draft = self.draft;
+        let (conditions, rest) = ops.split_at(ops.iter().take_while(|op| op.is_condition()).count());
+        let mut replies = draft.execute_each(conditions);
+        draft.check().map_err(Unfinished::Failed)?;
+        if replies.iter().any(Reply::is_error) {
+            return Ok(Reply::Error(OpError::WatchedKeyChanged));
+        }
+        let (mut budget, mut may_overdraw) = (Budget::of_request(MAX_REPLY_BYTES), true);
+        let is_script = |op: &Op<'_>| matches!(op, Op::RunScript(_));
+        for group in rest.chunk_by(|a, b| !is_script(a) && !is_script(b)) {
+            let (done, effects_bytes) = (replies.len(), draft.effects_bytes());
+            if let [Op::RunScript(script)] = group {
+                let mut reply = BytesMut::new();
+                draft.run_script(self.engine, *script, &mut reply).map_err(Unfinished::Failed)?;
+                replies.push(Reply::Encoded(reply.freeze()));
+                self.count_script(*script);
+            } else {
+                replies.append(&mut draft.execute_each(group));
+                draft.check().map_err(Unfinished::Failed)?;
+            }
+            may_overdraw &= draft.effects_bytes() == effects_bytes || is_script(&group[0]) && draft.may_overdraw();
+            replies[done..].iter().try_for_each(|reply| budget.add_reply(reply.size()))?;
+        }
+        self.check_memory(may_overdraw)?;
+        Ok(if ops.len() == 1 { replies.swap_remove(0) } else { Reply::Array(replies) })
+    }
+
+    fn check_memory(&mut self, may_overdraw: bool) -> Result<(), Unfinished> {
+        let members = self.draft.members.borrow();
+        for (position, member) in members.touched.iter().map(|position| (*position, &members.all[*position])) {
+            let (before, used) = (member.before.map_or(0, |(used, _)| used), member.used());
+            let most = member.held.limits.most().max(before);
+            member.held.reserve.check(before, used, most, may_overdraw).inspect_err(|unfinished| {
+                if let Unfinished::NeedsBytes(bytes) = unfinished {
+                    self.result.needs = Some((if position == HOME { self.home } else { member.shard }, *bytes));
+                }
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Removes the effects of the present request. Returns whether there were any.
+    fn drop_effects(&self) -> bool {
+        let members = &mut *self.draft.members.borrow_mut();
+        for position in &members.touched {
+            let member = &mut members.all[*position];
+            member.effects.truncate(member.before.map_or(0, |(_, len)| len));
+        }
+        self.draft.effects_bytes() > 0
+    }
+
+    /// The errors about scripts would mislead a client that has sent none.
+    fn explain(&self, request: &JobRequest, error: Reply) -> Reply {
+        let has_script = OpsRef::trusted(Wide::inner(&request.ops)).is_ok_and(|ops| ops.has_script());
+        let late = OpError::Unavailable { shard: self.home, why: Unavailable::Busy };
+        match error {
+            Reply::Error(OpError::ScriptKilled | OpError::ScriptTooSlow) if !has_script => Reply::Error(late),
+            Reply::Error(OpError::ScriptWritesTooMuch) if !has_script => Reply::Error(OpError::TooWide),
+            error => error,
+        }
+    }
+
+    fn count_script(&mut self, script: RunScript<'_>) {
+        let members = self.draft.members.borrow();
+        if members.touched.len() < 2 {
+            return;
+        }
+        let mut words = script.command.iter();
+        let is_call = |name| {
+            let row = crate::command::table::command(name);
+            row.is_some_and(|row| matches!(row.cmd, Cmd::Scripts(Script::Eval | Script::Evalsha | Script::Fcall)))
+        };
+        let Some(name) = words.next().filter(|name| is_call(name)).and(words.next()) else { return };
+        let key = words.next().filter(|count| *count != b"0").and(words.next()).unwrap_or_default();
+        let [name, key] = [name, key].map(|text| &text[..text.len().min(SHOWN_BYTES)]);
+        match self.result.scripts.iter_mut().find(|known| known.name == name) {
+            Some(known) => known.calls += 1,
+            None => {
+                let [name, key] = [name, key].map(Bytes::copy_from_slice);
+                self.result.scripts.push(WideScript { name, key, calls: 1 });
+            }
+        }
+    }
+}

@@ -1,0 +1,66 @@
+//! Gives jobs their requests, and the state for their drafts. See [`crate::script_job`].
+
+use super::StateMachine;
+use crate::error::OpError;
+use crate::extras::changes::Position;
+use crate::extras::commits::WideId;
+use crate::log::codec::OpsRef;
+use crate::operation::expiry::EntryTime;
+use crate::operation::wide::Wide;
+use crate::script_job::{Base, Job, JobRequest, Opened, Reserve, StopSignal, WideStart};
+use crate::time::LogTime;
+
+impl StateMachine {
+    /// Prepares the next entry from requests with scripts. Until the job has ended, no entry may change this state.
+    /// `stamp` and `wall_offset` are those of [`crate::EntryBuilder::new`].
+    pub fn job(&self, stamp: LogTime, wall_offset: i64, mut requests: Vec<JobRequest>, reserve: Reserve) -> Job {
+        let base = self.base_without_watches(stamp, wall_offset);
+        let mut sessions = self.extras.sessions.forecast(requests.iter().map(|request| request.tag));
+        for request in &mut requests {
+            match sessions.is_next(request.tag) {
+                true => sessions.executed(request.tag, 0),
+                // The session answers it, so no client gets this error.
+                false => request.refusal = Some(OpError::ScriptsBusy),
+            }
+        }
+        if let Some(first) = requests.first_mut()
+            && let Some(watch) = OpsRef::trusted(Wide::inner(&first.ops)).ok().and_then(|ops| ops.condition())
+            && !self.extras.watches.holds(watch.id, watch.keys, base.time.log_time)
+        {
+            first.refusal = Some(OpError::WatchedKeyChanged);
+        }
+        Job { requests, base, reserve, stop: StopSignal::default(), wide: None }
+    }
+
+    /// As [`StateMachine::job`], for the home of a wide job. Its entry is a `Decide`. `others` are already held.
+    pub fn wide_job(
+        &self,
+        id: WideId,
+        (stamp, wall_offset): (LogTime, i64),
+        requests: Vec<JobRequest>,
+        reserve: Reserve,
+        others: Vec<Opened>,
+    ) -> Job {
+        let sessions = self.extras.sessions.forecast(requests.iter().map(|request| request.tag));
+        let wide = Some(Box::new(WideStart { id, sessions, others, broken: self.extras.commits.broken.clone() }));
+        Job { requests, base: self.base(stamp, wall_offset), reserve, stop: StopSignal::default(), wide }
+    }
+
+    /// The present state, for a draft of a wide job.
+    pub fn base(&self, stamp: LogTime, wall_offset: i64) -> Base {
+        let mut base = self.base_without_watches(stamp, wall_offset);
+        base.extras.watches = self.extras.watches.clone();
+        base
+    }
+
+    fn base_without_watches(&self, stamp: LogTime, wall_offset: i64) -> Base {
+        let time = EntryTime { log_time: self.log_time.max(stamp), wall_offset };
+        let (table, extras) = (self.table().clone(), self.extras.for_draft());
+        Base { table, extras, time, limits: self.limits, position: self.position() }
+    }
+
+    /// The last applied entry.
+    pub fn position(&self) -> Position {
+        Position { epoch: self.epoch, index: self.applied }
+    }
+}

@@ -1,0 +1,112 @@
+//! Connects the wide jobs of the shards that are led here with leaders, replicas and workers. `wide/attempt.rs` has
+//! their steps. See `docs/design/wide-jobs.md`.
+
+mod attempt;
+mod counts;
+
+use super::Host;
+use super::clients::STEP_ID;
+use crate::effect::Refusal;
+use crate::input::JobId;
+use crate::message::{Request, RequestBody, WideReport, WideStep};
+use attempt::Home;
+pub use counts::WideCounts;
+use crema_core::error::Unavailable;
+use crema_core::script_job::Question;
+use crema_core::{Now, OpError, ShardId, WideId};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// A prepared shard asks the home with each tick after this time.
+const ASK_AFTER: Duration = Duration::from_millis(50);
+
+/// The shards that have been homes here.
+#[derive(Default)]
+pub(super) struct Homes {
+    by_shard: BTreeMap<ShardId, Home>,
+    /// Those with requests or an attempt.
+    active: Vec<ShardId>,
+    pub(super) counts: WideCounts,
+}
+
+impl Host {
+    /// Lets each home go as far as it can. Returns whether any has new work for this node.
+    pub(super) fn advance_wide_jobs(&mut self, now: Now) -> bool {
+        if self.homes.active.is_empty() && self.out.host.homes.is_empty() {
+            return false;
+        }
+        let mut active = std::mem::take(&mut self.homes.active);
+        active.append(&mut self.out.host.homes);
+        active.sort_unstable();
+        active.dedup();
+        let mut has_moved = false;
+        active.retain(|shard| {
+            self.with_home(*shard, |home, host| {
+                has_moved |= home.advance(host, now);
+                home.is_active()
+            })
+        });
+        self.homes.active = active;
+        has_moved
+    }
+
+    fn with_home<R>(&mut self, shard: ShardId, act: impl FnOnce(&mut Home, &mut Host) -> R) -> R {
+        let mut home = self.homes.by_shard.remove(&shard).unwrap_or_else(|| Home::new(shard));
+        let result = act(&mut home, self);
+        self.homes.by_shard.insert(shard, home);
+        result
+    }
+
+    pub(super) fn tick_wide_jobs(&mut self, now: Now) {
+        for shard in self.homes.active.clone() {
+            self.with_home(shard, |home, host| home.tick(host, now));
+        }
+        let overdue = self.replicas.awake().filter_map(|r| Some((r.overdue_job(now.mono, ASK_AFTER)?, r.shard())));
+        for (job, participant) in overdue.collect::<Vec<_>>() {
+            self.send_step(job.home, job, WideStep::Ask { participant });
+        }
+    }
+
+    /// Safety must not depend on holds, so the simulator ends them at random.
+    #[cfg(feature = "sim")]
+    pub(crate) fn end_all_holds(&mut self) {
+        for shard in self.replicas.awake().map(|replica| replica.shard()).collect::<Vec<_>>() {
+            self.replicas.input(shard, &mut self.out, |replica, _| replica.end_all_holds());
+        }
+    }
+
+    pub(super) fn take_question(&mut self, now: Now, id: JobId, question: Question) {
+        self.with_home(id.shard, |home, host| home.take_question(id, question, host, now));
+    }
+
+    /// Takes the answer of the leader of `shard`.
+    pub(super) fn take_wide_report(&mut self, now: Now, shard: ShardId, job: WideId, report: WideReport) {
+        match (self.homes.by_shard.get_mut(&job.home).filter(|home| home.runs(job)), report) {
+            (_, WideReport::Outcome { participant, has_committed }) => {
+                self.replicas.input(participant, &mut self.out, |r, _| r.finish(job, has_committed));
+            }
+            (Some(home), report) => home.take_report(shard, report, now),
+            // A late copy of `Turn` has got it again.
+            (None, WideReport::Turn) => self.send_step(shard, job, WideStep::EndTurn),
+            (None, _) => {}
+        }
+    }
+
+    /// Drops the step if no leader is known. Ticks repeat it, or end its attempt.
+    fn send_step(&mut self, shard: ShardId, job: WideId, step: WideStep) {
+        if let Some(target) = self.target(shard) {
+            let body = RequestBody::Wide(Box::new((job, step)));
+            self.requests.push((target.node, Request { shard, id: STEP_ID, body }));
+        }
+    }
+
+    /// The error for requests that need this shard, if waiting for it is pointless.
+    fn unavailability(&self, shard: ShardId, now: Now) -> Option<OpError> {
+        let why = match self.refusal(shard, now) {
+            Some(Refusal::Lost(_)) => Unavailable::Lost,
+            Some(_) => Unavailable::NoMajority,
+            None => self.busy_shards.contains(shard, now.mono).then_some(Unavailable::LongScript)?,
+        };
+        Some(OpError::Unavailable { shard, why })
+    }
+}

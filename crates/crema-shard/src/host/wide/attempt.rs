@@ -1,0 +1,472 @@
+//! The steps of one home's wide jobs, one attempt at a time.
+//!
+//! ```text
+//!   Turn --> Late --> Holding --> Running --> Preparing --> Deciding --> Finish to all
+//!              each of these --a shard fails or is too slow--> abort, and try again with the next tick
+//! ```
+//!
+//! **Slow shards.** An attempt that waits for one shard pauses all the others that it holds. So it gives up soon. The next
+//! attempt first waits for the shards that were *late*, and holds nothing else meanwhile.
+
+use crate::host::Host;
+use crate::input::JobId;
+use crate::message::{WideReport, WideStep};
+use crate::replica::{Batch, HOLD_TIMEOUT, Progress};
+use crema_core::error::Unavailable;
+use crema_core::script_job::{Answer, Executed, Held, JobResult, Opened, Question};
+use crema_core::{MonoTime, Now, OpError, ShardId, Slot, SlotRange, WideId};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// How long an attempt waits for a shard. It doubles with each abort.
+const LEAST_PATIENCE: Duration = Duration::from_millis(100);
+const MOST_PATIENCE: Duration = Duration::from_secs(2);
+/// After this time, a job does not wait for the replica on its node, and uses the leader's draft.
+const REPLICA_PATIENCE: Duration = Duration::from_millis(20);
+/// A job that runs for longer may only pause the shards of its own request.
+const SLOW_JOB: Duration = Duration::from_millis(250);
+/// Large effects get more time, as on a link of this speed.
+const SLOWEST_BYTES_PER_S: f64 = 4.0 * 1024.0 * 1024.0;
+
+/// What a home remembers from one attempt to the next.
+pub(super) struct Home {
+    shard: ShardId,
+    attempt: Option<Box<Attempt>>,
+    patience: Duration,
+    /// After an abort.
+    waits_for_tick: bool,
+    late: BTreeSet<ShardId>,
+    /// The shards that the last job has used. Scripts probably use them again.
+    recent: BTreeSet<ShardId>,
+    /// So many requests get a job each, because one of them is slow.
+    singles: usize,
+    /// Bytes that the first request lacks.
+    needs: BTreeMap<ShardId, u64>,
+}
+
+struct Attempt {
+    job: WideId,
+    batch: Batch,
+    phase: Phase,
+    /// The shard at which it has or wants the turn.
+    turn_at: Option<ShardId>,
+    /// Without the turn, it holds only its home, and all other shards have this error.
+    alone: Option<OpError>,
+    members: BTreeMap<ShardId, Member>,
+    /// The shards whose answer the present step needs.
+    awaited: BTreeSet<ShardId>,
+    /// When the step is given up. `None` if it pauses no healthy shard.
+    deadline: Option<MonoTime>,
+    /// From when its job counts as slow, if it holds shards that the slow request may not need.
+    slow_at: Option<MonoTime>,
+    has_failed: bool,
+}
+
+enum Phase {
+    Turn,
+    Late,
+    Holding,
+    Running(JobId, Waiting),
+    Preparing(Box<JobResult>),
+    Deciding,
+}
+
+/// What a running job waits for.
+enum Waiting {
+    Nothing,
+    Open,
+    Execute(Vec<(ShardId, Option<Executed>)>),
+}
+
+#[derive(Default)]
+struct Member {
+    /// With the time of the answer.
+    held: Option<(Held, MonoTime)>,
+    /// Whether the job knows it, as held or as unavailable.
+    is_opened: bool,
+    /// The number of the last [`WideStep::Execute`].
+    steps: u32,
+}
+
+/// The attempt cannot commit.
+struct Abort;
+
+impl Home {
+    pub(super) fn new(shard: ShardId) -> Home {
+        let (late, recent, needs) = Default::default();
+        Home { shard, attempt: None, patience: LEAST_PATIENCE, waits_for_tick: false, late, recent, singles: 0, needs }
+    }
+
+    pub(super) fn is_active(&self) -> bool {
+        self.attempt.is_some() || self.waits_for_tick
+    }
+
+    pub(super) fn runs(&self, job: WideId) -> bool {
+        self.attempt.as_ref().is_some_and(|attempt| attempt.job == job)
+    }
+
+    /// Takes all steps that need no further answer. Returns whether there were any.
+    pub(super) fn advance(&mut self, host: &mut Host, now: Now) -> bool {
+        let mut has_moved = false;
+        while let Some(mut attempt) =
+            self.attempt.take().or_else(|| self.begin(host, now).inspect(|_| has_moved = true))
+        {
+            match self.step(&mut attempt, host, now) {
+                Ok(Some(true)) => self.attempt = Some(attempt),
+                Ok(Some(false)) => {
+                    self.attempt = Some(attempt);
+                    break;
+                }
+                Ok(None) => {}
+                Err(Abort) => self.abort(&mut attempt, host),
+            }
+            has_moved = true;
+        }
+        has_moved
+    }
+
+    /// Renews the turn and the holds. That also repeats them for a new leader.
+    pub(super) fn tick(&mut self, host: &mut Host, now: Now) {
+        self.waits_for_tick = false;
+        let Some(mut attempt) = self.attempt.take() else { return };
+        let is_waiting = matches!(attempt.phase, Phase::Turn | Phase::Late);
+        if attempt.deadline.is_some_and(|deadline| deadline <= now.mono) {
+            let is_opening = matches!(attempt.phase, Phase::Holding | Phase::Running(_, Waiting::Open));
+            let is_late = |shard: &ShardId| !is_opening || attempt.lacks(*shard, host, now);
+            self.late = attempt.awaited.iter().copied().filter(is_late).collect();
+            self.patience = (self.patience * 2).min(MOST_PATIENCE);
+            attempt.has_failed = true;
+        } else if matches!(attempt.phase, Phase::Running(..)) && attempt.slow_at.is_some_and(|at| at <= now.mono) {
+            (self.singles, attempt.has_failed) = (attempt.batch.writes, true);
+        } else if is_waiting && host.replicas.get(self.shard).is_some_and(|home| home.is_overdue(attempt.batch)) {
+            attempt.has_failed = true;
+        } else if !matches!(attempt.phase, Phase::Deciding) {
+            attempt.turn_at.into_iter().for_each(|first| host.send_step(first, attempt.job, WideStep::Turn));
+            // The others have logged their `Prepare`, or will.
+            let is_held = |shard: &&ShardId| **shard == self.shard || !matches!(attempt.phase, Phase::Preparing(_));
+            for shard in attempt.members.keys().filter(is_held).filter(|shard| !attempt.members[shard].is_unavailable())
+            {
+                self.ask_for_hold(attempt.job, *shard, Duration::ZERO, host);
+            }
+        }
+        self.attempt = Some(attempt);
+    }
+
+    pub(super) fn take_report(&mut self, shard: ShardId, report: WideReport, now: Now) {
+        let Some(attempt) = &mut self.attempt else { return };
+        match (&mut attempt.phase, report, attempt.members.get_mut(&shard)) {
+            (Phase::Turn, WideReport::Turn, _) => attempt.awaited.clear(),
+            (Phase::Preparing(_), WideReport::Logged, _) => _ = attempt.awaited.remove(&shard),
+            (Phase::Deciding, WideReport::Logged, _) if shard == self.shard => attempt.awaited.clear(),
+            // These holds have ended as they should.
+            (Phase::Deciding, ..) => {}
+            (Phase::Preparing(_), WideReport::Failed, _)
+                if shard != self.shard && !attempt.awaited.contains(&shard) => {}
+            (_, WideReport::Failed, Some(_)) => attempt.has_failed = true,
+            (_, WideReport::Held(held), Some(member)) if !member.is_unavailable() => {
+                // A new leader holds another state.
+                attempt.has_failed |= member.held.get_or_insert((*held, now.mono)).0.position != held.position;
+            }
+            (Phase::Running(_, Waiting::Execute(all)), WideReport::Executed { number, result }, Some(member))
+                if number == member.steps =>
+            {
+                let executed = Executed::decode(&result).inspect_err(|_| attempt.has_failed = true).ok();
+                all.iter_mut().filter(|(of, _)| *of == shard).for_each(|(_, place)| *place = executed.clone());
+                attempt.awaited.remove(&shard);
+            }
+            _ => {}
+        }
+    }
+
+    pub(super) fn take_question(&mut self, id: JobId, question: Question, host: &mut Host, now: Now) {
+        let is_asking =
+            |attempt: &mut Box<Attempt>| matches!(attempt.phase, Phase::Running(running, _) if running == id);
+        let Some(mut attempt) = self.attempt.take_if(is_asking) else { return };
+        let (waiting, bytes) = match question {
+            Question::Open(slots) => {
+                attempt.awaited = slots.into_iter().flat_map(|slots| owners(host, slots)).collect();
+                self.hold_all(attempt.awaited.clone(), &mut attempt, host, now);
+                (Waiting::Open, 0)
+            }
+            Question::Execute(blocks) => {
+                host.homes.counts.round_trips += 1;
+                attempt.awaited = blocks.iter().map(|(shard, _)| *shard).collect();
+                let (shards, bytes) =
+                    (blocks.iter().map(|(shard, _)| (*shard, None)).collect(), blocks.iter().map(|b| b.1.len()).sum());
+                for (shard, ops) in blocks {
+                    let Some(Member { held: Some((held, _)), steps, .. }) = attempt.members.get_mut(&shard) else {
+                        continue;
+                    };
+                    *steps += 1;
+                    host.send_step(shard, attempt.job, WideStep::Execute { at: held.position, number: *steps, ops });
+                }
+                (Waiting::Execute(shards), bytes)
+            }
+        };
+        (attempt.phase, attempt.deadline) =
+            (Phase::Running(id, waiting), Some(now.mono.after(self.patience_for(bytes))));
+        self.attempt = Some(attempt);
+    }
+
+    fn patience_for(&self, bytes: usize) -> Duration {
+        self.patience + Duration::from_secs_f64(bytes as f64 / SLOWEST_BYTES_PER_S)
+    }
+
+    fn begin(&mut self, host: &mut Host, now: Now) -> Option<Box<Attempt>> {
+        let batch = host.replicas.get(self.shard).filter(|_| !self.waits_for_tick)?.wide_batch(self.singles > 0)?;
+        let job = host.replicas.with(self.shard, &mut host.out, |home, _| home.next_wide_id())??;
+        let first = owners(host, SlotRange::only(Slot::FIRST)).next()?;
+        let alone = match batch.is_refused {
+            true => Some(self.late_error()),
+            false => host.unavailability(first, now).filter(|_| first != self.shard),
+        };
+        let turn_at = alone.is_none().then_some(first);
+        turn_at.into_iter().for_each(|first| host.send_step(first, job, WideStep::Turn));
+        let (members, awaited) = (BTreeMap::new(), turn_at.into_iter().collect());
+        let phase = Phase::Turn;
+        Some(Box::new(Attempt {
+            job,
+            batch,
+            phase,
+            turn_at,
+            alone,
+            members,
+            awaited,
+            deadline: None,
+            slow_at: None,
+            has_failed: false,
+        }))
+    }
+
+    /// For a request that has waited too long.
+    fn late_error(&self) -> OpError {
+        OpError::Unavailable { shard: self.late.first().copied().unwrap_or(self.shard), why: Unavailable::Busy }
+    }
+
+    /// Returns whether the attempt has moved on; `None` if it has committed.
+    fn step(&mut self, attempt: &mut Attempt, host: &mut Host, now: Now) -> Result<Option<bool>, Abort> {
+        let job = attempt.job;
+        if let Phase::Deciding = attempt.phase
+            && attempt.awaited.is_empty()
+        {
+            attempt.end(true, host);
+            self.patience = (self.patience / 2).max(LEAST_PATIENCE);
+            return Ok(None);
+        }
+        let home =
+            host.replicas.get(self.shard).filter(|home| home.leads_job(job) && !attempt.has_failed).ok_or(Abort)?;
+        let needs_holds = matches!(attempt.phase, Phase::Late | Phase::Holding);
+        let has_holds = needs_holds && attempt.is_ready(host, now);
+        match &mut attempt.phase {
+            Phase::Turn if attempt.awaited.is_empty() => {
+                attempt.awaited = if attempt.alone.is_none() { self.late.clone() } else { BTreeSet::new() };
+                self.hold_all(attempt.awaited.clone(), attempt, host, now);
+                attempt.phase = Phase::Late;
+            }
+            Phase::Turn
+                if attempt
+                    .turn_at
+                    .is_some_and(|first| first != self.shard && host.unavailability(first, now).is_some()) =>
+            {
+                return Err(Abort);
+            }
+            Phase::Late if has_holds => {
+                // No stamp may be older than its request. So further requests join only before the first hold.
+                if attempt.members.is_empty() && attempt.alone.is_none() {
+                    attempt.batch = home.wide_batch(self.singles > 0).ok_or(Abort)?;
+                }
+                let mut awaited = BTreeSet::from([self.shard]);
+                let has_scripts = attempt.alone.is_none()
+                    && home.declared_slots(attempt.batch, |slots| awaited.extend(owners(host, slots)));
+                let recent = self.recent.iter().copied().filter(|_| has_scripts && self.singles == 0);
+                self.hold_all(awaited.iter().copied().chain(recent).collect(), attempt, host, now);
+                // Its own hold is all that a job without the turn waits for.
+                attempt.deadline = attempt.alone.is_none().then(|| now.mono.after(self.patience));
+                (attempt.phase, attempt.awaited) = (Phase::Holding, awaited);
+            }
+            Phase::Holding if has_holds => {
+                let (others, batch, late) =
+                    (attempt.take_opened(self.shard, host, now), attempt.batch, self.late_error());
+                let start = host
+                    .replicas
+                    .with(self.shard, &mut host.out, |home, out| home.start_wide_job(job, batch, others, late, out));
+                let is_shared = batch.writes > 1 || attempt.members.len() > attempt.awaited.len();
+                attempt.slow_at = is_shared.then(|| now.mono.after(SLOW_JOB));
+                (attempt.phase, attempt.deadline) =
+                    (Phase::Running(start.flatten().ok_or(Abort)?, Waiting::Nothing), None);
+            }
+            Phase::Running(id, _) => {
+                let id = *id;
+                match host
+                    .replicas
+                    .with(self.shard, &mut host.out, |home, _| home.wide_job_progress(id))
+                    .ok_or(Abort)?
+                {
+                    Progress::Running => return Ok(Some(attempt.answer(id, self.shard, host, now))),
+                    Progress::Done(result) => self.prepare(attempt, result, host, now)?,
+                    Progress::Gone => return Err(Abort),
+                }
+            }
+            Phase::Preparing(result) if attempt.awaited.is_empty() => {
+                let (mut result, batch, mut is_proposed) = (std::mem::take(&mut **result), attempt.batch, false);
+                let wide = result.wide.take().unwrap_or_default();
+                host.replicas.input(self.shard, &mut host.out, |home, out| {
+                    is_proposed = home.decide(job, batch, result, now, out)
+                });
+                if !is_proposed {
+                    return Err(Abort);
+                }
+                host.homes.counts.add(*wide);
+                (attempt.phase, attempt.awaited, attempt.deadline) = (Phase::Deciding, [self.shard].into(), None);
+            }
+            _ => return Ok(Some(false)),
+        }
+        Ok(Some(true))
+    }
+
+    fn ask_for_hold(&self, job: WideId, shard: ShardId, extra: Duration, host: &mut Host) {
+        let for_ms = (HOLD_TIMEOUT.max(2 * self.patience) + extra).as_millis() as u32;
+        host.send_step(shard, job, WideStep::Hold { room: self.needs.get(&shard).copied().unwrap_or(0), for_ms });
+    }
+
+    fn hold_all(&self, shards: BTreeSet<ShardId>, attempt: &mut Attempt, host: &mut Host, now: Now) {
+        for shard in shards.into_iter().filter(|shard| !attempt.members.contains_key(shard)).collect::<Vec<_>>() {
+            if attempt.error_of(shard, host, now).is_none() {
+                self.ask_for_hold(attempt.job, shard, Duration::ZERO, host);
+            }
+            attempt.members.insert(shard, Member::default());
+        }
+    }
+
+    fn prepare(
+        &mut self,
+        attempt: &mut Attempt,
+        mut result: JobResult,
+        host: &mut Host,
+        now: Now,
+    ) -> Result<(), Abort> {
+        let (job, wide) = (attempt.job, result.wide.as_mut().ok_or(Abort)?);
+        let shares = std::mem::take(&mut wide.shares);
+        self.recent = shares.iter().map(|share| share.shard).collect();
+        if result.requests > 0 {
+            self.needs.clear();
+            self.singles = self.singles.saturating_sub(1);
+        }
+        self.needs.extend(wide.needs);
+        // Making room takes some ticks.
+        self.late = self.needs.keys().copied().collect();
+        if result.requests == 0 {
+            return Err(Abort);
+        }
+        attempt.end_turn(host);
+        attempt.members.retain(|shard, _| {
+            let is_used = *shard == self.shard || self.recent.contains(shard);
+            if !is_used {
+                host.send_step(*shard, job, WideStep::Finish { has_committed: false });
+            }
+            is_used
+        });
+        let patience = self.patience_for(shares.iter().map(|share| share.effects.len()).sum());
+        for share in shares {
+            let (held, _) = attempt.members.get(&share.shard).and_then(|member| member.held).ok_or(Abort)?;
+            if patience > HOLD_TIMEOUT / 2 {
+                // Renewals would wait behind the effects.
+                self.ask_for_hold(job, share.shard, patience, host);
+            }
+            host.send_step(share.shard, job, WideStep::Prepare { at: held.position, effects: share.effects });
+        }
+        (attempt.awaited, attempt.deadline) = (self.recent.clone(), Some(now.mono.after(patience)));
+        attempt.phase = Phase::Preparing(Box::new(result));
+        Ok(())
+    }
+
+    fn abort(&mut self, attempt: &mut Attempt, host: &mut Host) {
+        host.homes.counts.aborts += 1;
+        self.waits_for_tick = true;
+        // A proposed `Decide` may still commit. The participants ask the next leader.
+        if !matches!(attempt.phase, Phase::Deciding) {
+            attempt.end(false, host);
+        }
+    }
+}
+
+impl Member {
+    fn is_unavailable(&self) -> bool {
+        self.is_opened && self.held.is_none()
+    }
+}
+
+impl Attempt {
+    fn end_turn(&mut self, host: &mut Host) {
+        self.turn_at.take().into_iter().for_each(|first| host.send_step(first, self.job, WideStep::EndTurn));
+    }
+
+    fn end(&mut self, has_committed: bool, host: &mut Host) {
+        self.end_turn(host);
+        for shard in self.members.keys().filter(|shard| !has_committed || **shard != self.job.home) {
+            host.send_step(*shard, self.job, WideStep::Finish { has_committed });
+        }
+    }
+
+    /// Why the job must do without this shard.
+    fn error_of(&self, shard: ShardId, host: &Host, now: Now) -> Option<OpError> {
+        if shard == self.job.home { None } else { self.alone.or_else(|| host.unavailability(shard, now)) }
+    }
+
+    /// What the job can get of a shard now.
+    fn opened(&self, shard: ShardId, host: &Host, now: Now) -> Option<Opened> {
+        let Some((held, _)) = self.members.get(&shard).filter(|_| !self.lacks(shard, host, now))?.held else {
+            let range = host.state.as_ref()?.shards.get(shard.0 as usize)?.range;
+            return self.error_of(shard, host, now).map(|error| Opened::Unavailable(range, error));
+        };
+        Some(Opened::Held(shard, held, host.replicas.get(shard).and_then(|replica| replica.base_at(&held))))
+    }
+
+    fn lacks(&self, shard: ShardId, host: &Host, now: Now) -> bool {
+        match self.members.get(&shard) {
+            Some(Member { is_opened: true, .. }) => false,
+            Some(Member { held: Some((held, since)), .. }) => {
+                now.mono.since(*since) < REPLICA_PATIENCE
+                    && host.replicas.get(shard).is_some_and(|r| r.will_reach(held))
+            }
+            _ => self.error_of(shard, host, now).is_none(),
+        }
+    }
+
+    /// Whether the job can get all awaited shards.
+    fn is_ready(&self, host: &Host, now: Now) -> bool {
+        !self.awaited.iter().any(|shard| self.lacks(*shard, host, now))
+    }
+
+    /// All shards that the job can get now, and does not have yet.
+    fn take_opened(&mut self, home: ShardId, host: &Host, now: Now) -> Vec<Opened> {
+        let new = self.members.iter().filter(|(shard, member)| **shard != home && !member.is_opened);
+        let opened: Vec<_> = new.filter_map(|(shard, _)| Some((*shard, self.opened(*shard, host, now)?))).collect();
+        let mark = |(shard, opened)| {
+            self.members.entry(shard).or_default().is_opened = true;
+            opened
+        };
+        opened.into_iter().map(mark).collect()
+    }
+
+    /// Answers the job's question, if that is possible. Returns whether it was.
+    fn answer(&mut self, id: JobId, home: ShardId, host: &mut Host, now: Now) -> bool {
+        let answer = match &mut self.phase {
+            Phase::Running(_, Waiting::Execute(all)) if self.awaited.is_empty() => {
+                Answer::Executed(all.drain(..).filter_map(|(_, executed)| executed).collect())
+            }
+            Phase::Running(_, Waiting::Open) => match self.is_ready(host, now) {
+                true => Answer::Opened(self.take_opened(home, host, now)),
+                false => return false,
+            },
+            _ => return false,
+        };
+        host.out.job_answers.push((id, answer));
+        (self.phase, self.deadline) = (Phase::Running(id, Waiting::Nothing), None);
+        true
+    }
+}
+
+fn owners(host: &Host, slots: SlotRange) -> impl Iterator<Item = ShardId> {
+    host.dispatcher.map().within(slots).iter().map(|(_, shard)| *shard)
+}

@@ -1,0 +1,36 @@
+//! What operators see of the wide jobs of a node's homes.
+
+use crema_core::script_job::{WideResult, WideScript};
+
+/// Beyond so many scripts, a new one replaces the one with the fewest calls.
+const MAX_SCRIPTS: usize = 32;
+
+/// Since the start of the process.
+#[derive(Clone, Debug, Default)]
+pub struct WideCounts {
+    /// Jobs whose decision was proposed.
+    pub jobs: u64,
+    /// Their requests.
+    pub requests: u64,
+    /// Attempts that were given up.
+    pub aborts: u64,
+    /// Round trips to drafts on other nodes.
+    pub round_trips: u64,
+    /// The scripts that have used several shards most often.
+    pub scripts: Vec<WideScript>,
+}
+
+impl WideCounts {
+    pub(super) fn add(&mut self, result: WideResult) {
+        (self.jobs, self.requests) = (self.jobs + 1, self.requests + result.answered as u64);
+        for script in result.scripts {
+            if let Some(known) = self.scripts.iter_mut().find(|known| known.name == script.name) {
+                known.calls += script.calls;
+            } else if self.scripts.len() < MAX_SCRIPTS {
+                self.scripts.push(script);
+            } else if let Some(rarest) = self.scripts.iter_mut().min_by_key(|known| known.calls) {
+                *rarest = script;
+            }
+        }
+    }
+}

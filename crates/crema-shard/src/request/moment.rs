@@ -1,0 +1,90 @@
+//! Reads keys of several shards at one moment, without pausing any. See `docs/design/wide-jobs.md`.
+//!
+//! ```text
+//!   read versions and values --> read the versions again --equal--> done
+//!             ^-------------------- once more ------------/  \--they differ again--> a wide job
+//! ```
+//!
+//! The second round begins after the last answer of the first. If no version has changed, all values were current then.
+
+use bytes::Bytes;
+use crema_core::limits::MAX_REPLY_BYTES;
+use crema_core::mutant::{Mutant, planted};
+use crema_core::operation::wide::{Version, Wide};
+use crema_core::{Op, OpsRef, Reply, encode_each};
+
+/// A wide job always succeeds, but pauses the writes of its shards.
+const TRIES: u32 = 2;
+
+#[derive(Debug)]
+pub(super) struct Moment {
+    /// Reads of one key each.
+    ops: Bytes,
+    tries: u32,
+    round: Round,
+}
+
+#[derive(Debug)]
+enum Round {
+    None,
+    First,
+    /// With the versions and then the values of the first.
+    Second(Vec<Reply>),
+}
+
+pub(super) enum Next {
+    /// Send so many operations to their shards.
+    Read(Bytes, usize),
+    /// Send this wide request. It has the result.
+    Job(Bytes),
+    Done(Vec<Reply>),
+}
+
+impl Moment {
+    pub(super) fn new(ops: Bytes) -> Moment {
+        Moment { ops, tries: 0, round: Round::None }
+    }
+
+    pub(super) fn keys(&self) -> usize {
+        OpsRef::trusted(&self.ops).map_or(0, |ops| ops.len())
+    }
+
+    pub(super) fn has_values(&self) -> bool {
+        !matches!(self.round, Round::First) && self.tries <= TRIES
+    }
+
+    /// Takes the replies of the last round.
+    pub(super) fn take(&mut self, mut replies: Vec<Reply>) -> Next {
+        let keys = self.keys();
+        match std::mem::replace(&mut self.round, Round::None) {
+            Round::First if planted(Mutant::MgetReadsOnce) => return Next::Done(replies.split_off(keys)),
+            Round::First => {
+                self.round = Round::Second(replies);
+                return self.read(false);
+            }
+            Round::Second(mut first) => {
+                let is_same = |(before, after): (&Reply, &Reply)| before == after && matches!(after, Reply::Int(_));
+                // A wide job would refuse such a reply.
+                let is_split = || first.iter().map(Reply::size).sum::<usize>() > MAX_REPLY_BYTES;
+                if first.iter().zip(&replies).all(is_same) || is_split() {
+                    return Next::Done(first.split_off(keys));
+                }
+            }
+            Round::None => {}
+        }
+        self.tries += 1;
+        if self.tries > TRIES {
+            return Next::Job(Wide::of(&self.ops).request().expect("its plan has checked the size"));
+        }
+        self.round = Round::First;
+        self.read(true)
+    }
+
+    /// The versions come first, so that none is newer than its value.
+    fn read(&self, with_values: bool) -> Next {
+        let reads = || OpsRef::trusted(&self.ops).into_iter().flat_map(|ops| ops.iter());
+        let versions = reads().filter_map(|op| Some(Op::from(Version { key: op.key()? })));
+        let ops = Vec::from_iter(versions.chain(reads().filter(|_| with_values)));
+        Next::Read(encode_each(&ops).expect("the keys are checked"), ops.len())
+    }
+}

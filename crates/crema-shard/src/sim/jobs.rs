@@ -1,0 +1,87 @@
+//! Runs jobs, as the worker threads of a node would.
+//!
+//! A real worker blocks while its job waits for an answer. Here the run ends instead, and starts again from the
+//! beginning with all answers so far.
+
+use super::{Event, MS, US, World};
+use crate::{Input as HostInput, JobId};
+use crema_core::NodeId;
+use crema_core::script_job::{Answer, Job, Question, Shards, Stop};
+use std::cell::RefCell;
+use std::rc::Rc;
+
+/// A job with its questions and their answers. The last question may have none.
+#[derive(Debug)]
+pub(super) struct Run {
+    job: Job,
+    questions: Vec<Question>,
+    answers: Vec<Answer>,
+}
+
+/// Gives a run its recorded answers.
+struct Recorded {
+    answered: RefCell<std::vec::IntoIter<(Question, Answer)>>,
+    /// The first question without an answer, and whether it differs from the recorded one.
+    open: RefCell<Option<(Question, bool)>>,
+}
+
+impl Shards for Recorded {
+    fn ask(&self, question: Question) -> Option<Answer> {
+        match self.answered.borrow_mut().next() {
+            Some((recorded, answer)) if recorded == question => return Some(answer),
+            recorded => self.open.borrow_mut().get_or_insert((question, recorded.is_some())),
+        };
+        None
+    }
+}
+
+impl World {
+    /// Ends the holds of wide jobs at this node's leaders, and does not tell their homes.
+    pub fn end_holds(&mut self, node: NodeId) {
+        self.trace.note(self.now, format!("{node:?} ends its holds"));
+        self.nodes.get_mut(&node).and_then(|n| n.host.as_mut()).into_iter().for_each(|host| host.end_all_holds());
+    }
+
+    pub(super) fn start_job(&mut self, node: NodeId, id: JobId, job: Job) {
+        // Some jobs outlast a leader transfer.
+        let longest = if self.rng.permille(10) { 300 * MS } else { MS };
+        self.schedule(node, id, Run { job, questions: Vec::new(), answers: Vec::new() }, longest);
+    }
+
+    pub(super) fn answer_job(&mut self, node: NodeId, id: JobId, answer: Answer) {
+        let process = self.nodes[&node].process;
+        if let Some(mut run) = self.asking.remove(&(node, process, id.shard)) {
+            run.answers.push(answer);
+            self.schedule(node, id, run, 100 * US);
+        }
+    }
+
+    fn schedule(&mut self, node: NodeId, id: JobId, run: Run, longest: u64) {
+        let at = self.now + self.rng.range(10 * US, longest);
+        self.at(at, Event::Job { node, process: self.nodes[&node].process, id, run: Box::new(run) });
+    }
+
+    pub(super) fn run_job(&mut self, node: NodeId, process: u64, id: JobId, mut run: Box<Run>) {
+        if self.nodes[&node].process != process {
+            return;
+        }
+        let is_stopped = run.job.stop_signal().get().and_then(Stop::error).is_some();
+        let may_go_on = self.conditions.scripts_ignore_stop || !is_stopped;
+        if self.conditions.endless_scripts == Some(id.shard) && may_go_on && run.job.runs_scripts() {
+            return self.at(self.now + MS, Event::Job { node, process, id, run });
+        }
+        let answered = Vec::from_iter(run.questions.iter().cloned().zip(run.answers.iter().cloned()));
+        let shards = Rc::new(Recorded { answered: answered.into_iter().into(), open: RefCell::default() });
+        let result = (self.worker)(run.job.clone(), shards.clone());
+        match shards.open.take() {
+            None => self.input(node, HostInput::JobDone(id, Some(result))),
+            Some((question, false)) => {
+                run.questions.push(question.clone());
+                self.asking.insert((node, process, id.shard), *run);
+                self.input(node, HostInput::JobAsks(id, question));
+            }
+            // A replica has changed under the job, so it cannot commit. Any result must be harmless.
+            Some((_, true)) => self.input(node, HostInput::JobDone(id, Some(result))),
+        }
+    }
+}
