@@ -3,6 +3,7 @@
 # Usage: tests/frameworks/run.sh target/release/crema [PATTERN]
 # PATTERN selects frameworks by name. It is a regular expression that ignores case, such as 'lock|limit'.
 # CREMA_PACKAGES names a directory that keeps the installed packages for the next run.
+# CREMA_NODES is the number of nodes, 3 by default.
 # CREMA_PORT is the first of 50 ports for the cluster.
 # The exit code is 0 only if something ran and nothing failed. If CI is set, a skipped language is a failure.
 set -euo pipefail
@@ -17,9 +18,7 @@ cp -r "$(dirname "$0")"/{python,node,ruby,php} "$temp"
 cd "$temp"
 ln -s "$packages"/{venv,arq,node/node_modules} .
 export CREMA_SECONDS=8
-# This hash tag is in the shard of database 1, which begins with this slot.
-tag='{jobs20}'
-slot=1024
+nodes=${CREMA_NODES:-3}
 runs=0
 touch table
 
@@ -32,7 +31,7 @@ trap 'stop; rm -rf "$temp"' EXIT
 start_cluster() {
   # The loop below must not find the "ready" of the previous cluster.
   : >cluster.log
-  "$crema" dev --processes --redis-port "$port" --redis-cluster-port $((port + 10)) --gossip-port $((port + 20)) \
+  "$crema" dev --processes --nodes "$nodes" --redis-port "$port" --redis-cluster-port $((port + 10)) --gossip-port $((port + 20)) \
     --raft-port $((port + 30)) --http-port $((port + 40)) >>cluster.log 2>&1 &
   until grep -q '^ready' cluster.log; do
     kill -0 $!
@@ -40,11 +39,11 @@ start_cluster() {
   done
 }
 
-# Prints the node that leads the shard of database 1.
+# Prints the node that leads the first shard. All requests over several shards need it.
 leader() {
   {
     printf 'CLUSTER NODES\r\nQUIT\r\n' >&0
-    awk -v range=" $slot-" 'index($0, range) { print substr($1, 40) }'
+    awk 'index($0, " 0-") { print substr($1, 40) }'
   } <>"/dev/tcp/127.0.0.1/$port"
 }
 
@@ -66,10 +65,10 @@ fail() {
 
 # run FRAMEWORK VERSION FAULT COMMAND...
 # Programs connect to the first two nodes of CREMA_URLS. FAULT says which node is killed:
-#   leader  The leader of database 1. It has no clients.
-#   first   The first node. It does not lead database 1.
+#   leader  The leader of the first shard. It has no clients.
+#   first   The first node. It does not lead the first shard.
 #   node    The same, and it restarts.
-#   both    The first node, which also leads database 1. It restarts.
+#   both    The first node, which also leads the first shard. It restarts.
 run() {
   local name=$1 version=$2 fault=$3 result=ok leader first victim urls=
   shift 3
@@ -80,9 +79,9 @@ run() {
   : >summary
   start_cluster
   leader=$(leader)
-  if [ "$fault" = both ]; then first=$leader; else first=$((leader % 3 + 1)); fi
+  if [ "$fault" = both ]; then first=$leader; else first=$((leader % nodes + 1)); fi
   if [ "$fault" = leader ]; then victim=$leader; else victim=$first; fi
-  for i in 0 1 2; do urls+=,redis://127.0.0.1:$((port + (first - 1 + i) % 3)); done
+  for i in 0 1 2; do urls+=,redis://127.0.0.1:$((port + (first - 1 + i) % nodes)); done
   fail "$victim" "$fault" "$leader" &
   CREMA_URLS=${urls#,} CREMA_FAULT=$fault timeout 300 "$@" && [ -e killed ] || result=FAILED
   [ ! -e moved ] || result="FAILED: the leader changed before the kill. Run it again."
@@ -90,13 +89,12 @@ run() {
   row "$name" "$version" "$result $(cat summary)" | tee -a table
 }
 
-# run_queue FRAMEWORK VERSION DATABASES COMMAND...
+# run_queue FRAMEWORK VERSION COMMAND...
 run_queue() {
-  local name=$1 version=$2 databases=$3 count=(python3 python/count_jobs.py "${@:4}")
+  local name=$1 version=$2 count=(python3 python/count_jobs.py "${@:3}")
   run "$name jobs, leader killed" "$version" leader "${count[@]}"
   run "$name jobs, workers' node killed" "$version" node "${count[@]}"
   run "$name jobs, both killed" "$version" both "${count[@]}"
-  [ "$databases" = 1 ] || CREMA_TAG=$tag run "$name jobs, database 0" "$version" leader "${count[@]}"
 }
 
 row() {
@@ -133,12 +131,12 @@ if command -v python3 >/dev/null; then
   run django-redis "$(version django-redis)" leader venv/bin/python python/django_redis_cache.py
   run dogpile.cache "$(version dogpile.cache)" leader venv/bin/python python/dogpile_cache.py
   run aiocache "$(version aiocache)" leader venv/bin/python python/aiocache_cache.py
-  run_queue Celery "$(version celery)" 0,1 venv/bin/python python/celery_jobs.py
-  run_queue RQ "$(version rq)" 1 venv/bin/python python/rq_jobs.py
-  run_queue Dramatiq "$(version dramatiq)" 0,1 venv/bin/python python/dramatiq_jobs.py
-  run_queue arq "$(version arq arq)" 1 arq/bin/python python/arq_jobs.py
-  run_queue huey "$(version huey)" 0,1 venv/bin/python python/huey_jobs.py
-  run_queue channels_redis "$(version channels-redis)" 1 venv/bin/python python/channels_jobs.py
+  run_queue Celery "$(version celery)" venv/bin/python python/celery_jobs.py
+  run_queue RQ "$(version rq)" venv/bin/python python/rq_jobs.py
+  run_queue Dramatiq "$(version dramatiq)" venv/bin/python python/dramatiq_jobs.py
+  run_queue arq "$(version arq arq)" arq/bin/python python/arq_jobs.py
+  run_queue huey "$(version huey)" venv/bin/python python/huey_jobs.py
+  run_queue channels_redis "$(version channels-redis)" venv/bin/python python/channels_jobs.py
 else
   skip Python "python3 is not installed"
 fi
@@ -159,8 +157,8 @@ if command -v npm >/dev/null; then
   run express-rate-limit "$(version express-rate-limit)" leader node node/express_limit.mjs
   run Keyv "$(version keyv)" leader node node/keyv.mjs
   run cache-manager "$(version cache-manager)" leader node node/cache_manager.mjs
-  run_queue BullMQ "$(version bullmq)" 0,1 node node/bullmq.mjs
-  run_queue "Socket.IO streams" "$(version @socket.io/redis-streams-adapter)" 0,1 node node/socket_io_jobs.mjs
+  run_queue BullMQ "$(version bullmq)" node node/bullmq.mjs
+  run_queue "Socket.IO streams" "$(version @socket.io/redis-streams-adapter)" node node/socket_io_jobs.mjs
 else
   skip Node.js "npm is not installed"
 fi
@@ -176,7 +174,7 @@ version() { dpkg-query -W -f '${source:Upstream-Version}' "$1" | cut -d+ -f1; }
 
 if ensure_packages ruby ruby-activesupport ruby-redis ruby-sidekiq; then
   run "Rails cache" "$(version ruby-activesupport)" leader ruby ruby/rails_cache.rb
-  run_queue Sidekiq "$(version ruby-sidekiq)" 1 ruby ruby/sidekiq_jobs.rb
+  run_queue Sidekiq "$(version ruby-sidekiq)" ruby ruby/sidekiq_jobs.rb
 else
   skip Ruby "ruby, ruby-activesupport, ruby-redis and ruby-sidekiq are not installed"
 fi

@@ -3,9 +3,9 @@
 import { deepEqual, equal } from "node:assert/strict";
 import { setTimeout as sleep } from "node:timers/promises";
 import { FlowProducer, Queue, QueueEvents, Worker } from "bullmq";
-import { produce, record, tag, url } from "./ledger.mjs";
+import { produce, record, url } from "./ledger.mjs";
 
-const options = { connection: { url }, prefix: `bull${tag}` };
+const options = { connection: { url } };
 
 async function perform(job) {
   const { number } = job.data;

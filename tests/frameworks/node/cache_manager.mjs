@@ -1,4 +1,4 @@
-// cache-manager: two caches on two nodes. They use database 1, because mset and mdel are transactions.
+// cache-manager: two caches on two nodes.
 
 import { deepEqual, equal } from "node:assert/strict";
 import { createKeyv } from "@keyv/redis";
@@ -6,7 +6,7 @@ import { createCache } from "cache-manager";
 import { repeat, urls } from "./check.mjs";
 
 function start(url) {
-  const store = createKeyv(`${url}/1`, { namespace: "shop", throwOnErrors: true }).on("error", console.error);
+  const store = createKeyv(url, { namespace: "shop", throwOnErrors: true }).on("error", console.error);
   return createCache({ stores: [store], ttl: 60_000 });
 }
 

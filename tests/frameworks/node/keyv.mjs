@@ -1,10 +1,10 @@
-// Keyv: two stores on two nodes. They use database 1, because setMany, hasMany and deleteMany are transactions.
+// Keyv: two stores on two nodes.
 
 import { deepEqual, equal } from "node:assert/strict";
 import { createKeyv } from "@keyv/redis";
 import { repeat, urls } from "./check.mjs";
 
-const start = (url, namespace) => createKeyv(`${url}/1`, { namespace, throwOnErrors: true }).on("error", console.error);
+const start = (url, namespace) => createKeyv(url, { namespace, throwOnErrors: true }).on("error", console.error);
 const [one, two, other] = [start(urls[0], "shop"), start(urls[1], "shop"), start(urls[1], "blog")];
 
 async function set_get() {

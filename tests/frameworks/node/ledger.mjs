@@ -3,7 +3,7 @@
 import { appendFileSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
 
-export const { CREMA_URL: url, CREMA_TAG: tag = "", CREMA_PROCESS: name } = process.env;
+export const { CREMA_URL: url, CREMA_PROCESS: name } = process.env;
 
 export const record = (event, number) => appendFileSync("ledger", `${event} ${number} ${name}\n`);
 

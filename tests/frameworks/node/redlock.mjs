@@ -34,8 +34,7 @@ async function mutual_exclusion() {
 }
 
 async function several_keys() {
-  const tag = randomUUID();
-  await assertExclusive([`{${tag}}:source`, `{${tag}}:target`]);
+  await assertExclusive([randomUUID(), randomUUID()]);
 }
 
 async function extend() {

@@ -7,14 +7,14 @@ import { createAdapter } from "@socket.io/redis-streams-adapter";
 import { createClient } from "redis";
 import { Server } from "socket.io";
 import { io } from "socket.io-client";
-import { name, produce, record, tag, url } from "./ledger.mjs";
+import { name, produce, record, url } from "./ledger.mjs";
 
 const redis = await createClient({ url }).on("error", console.error).connect();
 // The adapter's own connections need a listener, too. Without one, a lost connection ends the process.
 redis.duplicate = () => createClient({ url }).on("error", console.error);
 const http = createServer().listen(0, "127.0.0.1");
 await once(http, "listening");
-const server = new Server(http, { adapter: createAdapter(redis, { streamName: `socket.io${tag}` }) });
+const server = new Server(http, { adapter: createAdapter(redis) });
 
 if (process.argv[2] === "work") {
   server.on("connection", (socket) => socket.join(name));

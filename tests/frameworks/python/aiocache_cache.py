@@ -1,4 +1,4 @@
-"""aiocache: two caches, on two nodes, with RedLock and OptimisticLock in database 1."""
+"""aiocache: two caches, on two nodes, with RedLock and OptimisticLock."""
 
 import asyncio
 import functools
@@ -9,7 +9,7 @@ from aiocache.lock import OptimisticLock, OptimisticLockError, RedLock
 from check import URLS, equal, new_key, repeat
 
 loop = asyncio.new_event_loop()
-one, two = (Cache.from_url(f"{url}/1") for url in URLS[:2])
+one, two = (Cache.from_url(url) for url in URLS[:2])
 
 
 def blocking(check):

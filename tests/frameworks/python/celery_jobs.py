@@ -3,15 +3,14 @@
 from celery import Celery, chord
 from kombu.transport.redis import Channel, QoS
 
-from ledger import PROCESS, TAG, URL, main, perform, record
+from ledger import PROCESS, URL, main, perform, record
 
 app = Celery("jobs", broker=URL, backend=URL)
 app.conf.task_acks_late = True
 # Without these two, a worker drops a task if it cannot store a result or send a retry.
 app.conf.result_backend_always_retry = True
 app.conf.task_publish_retry_policy = {"max_retries": 100}
-app.conf.broker_transport_options = {"global_keyprefix": TAG, "visibility_timeout": 20, "unacked_restore_throttle": 1}
-app.conf.result_backend_transport_options = {"global_keyprefix": TAG}
+app.conf.broker_transport_options = {"visibility_timeout": 20, "unacked_restore_throttle": 1}
 
 
 @app.task(autoretry_for=[ValueError], default_retry_delay=1)

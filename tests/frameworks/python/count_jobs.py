@@ -4,8 +4,6 @@
 append "EVENT NUMBER PROCESS" to the file `ledger`. So the count does not depend on Crema.
 Of ten jobs, number 3 is delayed, and number 7 fails once.
 
-With CREMA_TAG, the queue is in database 0 and uses this hash tag. Otherwise it is in database 1.
-
 Some workers drop a job that they hold when their connection fails. They record "received" when they have read a job
 from the reply of a pop, and "returned" when Crema has confirmed that it stores this job again. A lost job fails the run
 unless it was received more often than returned. So an earlier delivery does not excuse the loss of a retry.
@@ -21,7 +19,6 @@ from contextlib import suppress
 from pathlib import Path
 
 URLS = os.environ["CREMA_URLS"].split(",")
-DATABASE = 0 if os.environ.get("CREMA_TAG") else 1
 WORKERS_DISCONNECT = os.environ.get("CREMA_FAULT") in ("node", "both")
 JOBS_AFTER_FAULT = 50
 # Longer than Crema holds the elements for a dead node. Otherwise the count misses jobs that are done twice.
@@ -34,7 +31,7 @@ LEDGER = Path("ledger")
 class Process:
     def __init__(self, name, role, url):
         self.command = [*sys.argv[1:], role]
-        self.env = os.environ | {"CREMA_URL": f"{url}/{DATABASE}", "CREMA_PROCESS": name}
+        self.env = os.environ | {"CREMA_URL": url, "CREMA_PROCESS": name}
         self.starts = 0
         self.start()
 

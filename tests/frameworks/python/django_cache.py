@@ -4,8 +4,7 @@ from django.conf import settings
 
 from check import URLS, equal, repeat
 
-# Not database 0: set_many is a transaction, and there, all its keys would have to be in one shard.
-backend = {"BACKEND": "django.core.cache.backends.redis.RedisCache", "LOCATION": f"{URLS[0]}/1"}
+backend = {"BACKEND": "django.core.cache.backends.redis.RedisCache", "LOCATION": URLS[0]}
 settings.configure(CACHES={"default": backend}, SESSION_ENGINE="django.contrib.sessions.backends.cache")
 
 from django.contrib.sessions.backends.cache import SessionStore  # noqa: E402

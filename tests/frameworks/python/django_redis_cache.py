@@ -1,11 +1,11 @@
-"""django-redis: two caches, on two nodes, in database 1."""
+"""django-redis: two caches, on two nodes."""
 
 from django.conf import settings
 from django.core.cache import caches
 
 from check import URLS, assert_exclusive, assert_raises, concurrently, equal, new_key, repeat
 
-settings.configure(CACHES={url: {"BACKEND": "django_redis.cache.RedisCache", "LOCATION": f"{url}/1"} for url in URLS})
+settings.configure(CACHES={url: {"BACKEND": "django_redis.cache.RedisCache", "LOCATION": url} for url in URLS})
 one, two = (caches[url] for url in URLS[:2])
 
 

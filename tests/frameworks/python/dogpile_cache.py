@@ -1,4 +1,4 @@
-"""dogpile.cache: two regions, on two nodes, with a distributed lock in database 1."""
+"""dogpile.cache: two regions, on two nodes, with a distributed lock."""
 
 import time
 
@@ -16,9 +16,9 @@ arguments = {
     "lock_sleep": 0.005,
 }
 one, two = (
-    make_region().configure("dogpile.cache.redis", arguments={"url": f"{url}/1", **arguments}) for url in URLS[:2]
+    make_region().configure("dogpile.cache.redis", arguments={"url": url, **arguments}) for url in URLS[:2]
 )
-observer = redis.Redis.from_url(f"{URLS[1]}/1")
+observer = redis.Redis.from_url(URLS[1])
 
 
 def value_is_created_once():

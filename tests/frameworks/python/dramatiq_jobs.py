@@ -8,11 +8,11 @@ from dramatiq.brokers.redis import RedisBroker
 from dramatiq.results import Results
 from dramatiq.results.backends import RedisBackend
 
-from ledger import TAG, URL, main, perform
+from ledger import URL, main, perform
 
 # Without retries, a worker drops a failed job if it cannot add it to the queue again.
 client = redis.from_url(URL, retry=redis.retry.Retry(redis.backoff.ConstantBackoff(0.2), 100))
-broker = RedisBroker(client=client, namespace=f"dramatiq{TAG}", heartbeat_timeout=15_000, maintenance_chance=100_000)
+broker = RedisBroker(client=client, heartbeat_timeout=15_000, maintenance_chance=100_000)
 broker.add_middleware(Results(backend=RedisBackend(client=client)))
 dramatiq.set_broker(broker)
 

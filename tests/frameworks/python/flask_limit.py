@@ -24,8 +24,7 @@ def start(url, strategy):
 fixed = [start(url, "fixed-window") for url in URLS[:2]]
 sliding = [start(url, "sliding-window-counter") for url in URLS[:2]]
 moving = [start(url, "moving-window") for url in URLS[:2]]
-# Not database 0: reset is a script that finds keys with KEYS and deletes them, so they must be in one shard.
-resettable = [start(f"{url}/1", "fixed-window") for url in URLS[:2]]
+resettable = [start(url, "fixed-window") for url in URLS[:2]]
 
 
 def assert_limit(apps, user):

@@ -1,4 +1,4 @@
-"""huey, with results. It needs no hash tag in database 0."""
+"""huey, with results."""
 
 from huey import RedisHuey
 from huey.storage import RedisStorage
@@ -32,8 +32,8 @@ class RecordingStorage(RedisStorage):
 
 # Without retries, a worker drops the jobs that it has taken when its connection fails.
 pool = ConnectionPool.from_url(URL, retry=Retry(ConstantBackoff(0.2), 100))
-# With this name, the queue is in the shard of database 1, whose leader is killed.
-huey = RedisHuey("jobs10", storage_class=RecordingStorage, connection_pool=pool)
+# With this name, the queue is in the shard whose leader is killed.
+huey = RedisHuey("jobs3", storage_class=RecordingStorage, connection_pool=pool)
 
 
 @huey.task(retries=3, retry_delay=1)

@@ -7,7 +7,6 @@ import time
 from pathlib import Path
 
 URL = os.environ["CREMA_URL"]
-TAG = os.environ.get("CREMA_TAG", "")
 PROCESS = os.environ["CREMA_PROCESS"]
 
 

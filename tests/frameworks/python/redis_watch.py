@@ -10,8 +10,7 @@ one, two = (redis.Redis.from_url(url, decode_responses=True) for url in URLS[:2]
 
 
 def no_update_is_lost():
-    tag = new_key()
-    source, target = f"{{{tag}}}:source", f"{{{tag}}}:target"
+    source, target = new_key(), new_key()
     one.mset({source: 10, target: 0})
 
     def transfer(pipeline):
