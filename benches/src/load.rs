@@ -4,7 +4,7 @@
 //! snapshots.
 
 use crate::protocol::{Answer, Protocol};
-use crema_tests::process::resp;
+use crema_tests::process::{Context, Failure, Result, resp};
 use hdrhistogram::Histogram;
 use std::io;
 use std::net::SocketAddr;
@@ -23,7 +23,8 @@ pub(crate) enum Operation {
     Get,
     /// SET of every key once.
     Fill,
-    /// These Redis commands in turn, with the same key in place of `KEY`. Each must return `OK` or a number.
+    /// These Redis commands in turn, with the same key in place of `KEY`, and any key for `OTHER`. Each must return
+    /// `OK`, a number or a list of strings.
     Commands(&'static [&'static str]),
     /// A Redis command with a key in place of `KEY`, and a random digit for each `#`. It must not return an error, nil
     /// or an empty list. The keys are the same for all commands.
@@ -39,11 +40,13 @@ pub(crate) struct Target {
     /// `None`: all keys of the plan. [`Operation::Fill`] always uses all.
     pub keys: Option<Arc<[u32]>>,
     pub protocol: Protocol,
+    /// The Redis database.
+    pub db: u8,
 }
 
 impl Target {
     pub(crate) fn anything(addr: SocketAddr) -> Target {
-        Target { addr, keys: None, protocol: Protocol::Redis }
+        Target { addr, keys: None, protocol: Protocol::Redis, db: 0 }
     }
 }
 
@@ -88,14 +91,26 @@ pub(crate) async fn run(plan: &Plan, operation: Operation) -> io::Result<Measure
     run_at(plan, operation, None).await
 }
 
+/// Runs a load on this thread. Fails if a reply is wrong.
+pub(crate) fn without_errors(load: impl Future<Output = io::Result<Measured>>) -> Result<Measured> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("a runtime")?;
+    let measured = runtime.block_on(load).context("the load")?;
+    if measured.wrong == 0 { Ok(measured) } else { Err(Failure::new(format!("{} wrong replies", measured.wrong))) }
+}
+
 /// With a fixed number of requests per second. A request that has to wait for an earlier one counts from the time when it
 /// was due, so a pause of the server delays all requests in it (no coordinated omission).
 pub(crate) async fn run_at(plan: &Plan, operation: Operation, per_second: Option<f64>) -> io::Result<Measured> {
     let interval = per_second.map(|n| Duration::from_secs_f64(f64::from(plan.clients) * f64::from(plan.pipeline) / n));
     let mut streams = Vec::new();
     for i in 0..plan.clients {
-        let stream = TcpStream::connect(plan.targets[i as usize % plan.targets.len()].addr).await?;
+        let Target { addr, db, .. } = plan.targets[i as usize % plan.targets.len()];
+        let mut stream = TcpStream::connect(addr).await?;
         stream.set_nodelay(true)?;
+        if db != 0 {
+            stream.write_all(format!("SELECT {db}\r\n").as_bytes()).await?;
+            tokio::time::timeout(REPLY_TIMEOUT, stream.read_exact(&mut [0; b"+OK\r\n".len()])).await??;
+        }
         streams.push(stream);
     }
     let start = Instant::now();
@@ -163,7 +178,10 @@ async fn client(
             }
             match operation {
                 Operation::Commands(all) => {
-                    let line = all[turn % all.len()].replace("KEY", &key_name(key));
+                    let mut line = all[turn % all.len()].replace("KEY", &key_name(key));
+                    if line.contains("OTHER") {
+                        line = line.replace("OTHER", &key_name(random.below(plan.keys)));
+                    }
                     resp::encode(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>(), &mut requests);
                     (turn, last_key) = (turn + 1, key);
                 }

@@ -34,6 +34,7 @@ mod soak;
 mod stats;
 mod transfer;
 mod types;
+mod wide;
 mod work;
 mod working_set;
 
@@ -72,6 +73,8 @@ enum Bench {
     Scripts(scripts::Args),
     /// Pipelines and scripts of job queues, under each value of pipeline_order.
     Queues(queues::Args),
+    /// Scripts, transactions and commands over several shards, next to database 1 and Redis.
+    Wide(wide::Args),
     /// Memory and speed of hashes, lists, sets, sorted sets and streams, next to Redis.
     Types(types::Args),
     /// Resident memory with greedy clients, and the latency of others.
@@ -117,6 +120,7 @@ fn main() -> ExitCode {
         Bench::Messages(args) => messages::run(args),
         Bench::Scripts(args) => scripts::run(args),
         Bench::Queues(args) => queues::run(args),
+        Bench::Wide(args) => wide::run(args),
         Bench::Types(args) => types::run(args),
         Bench::Clients(args) => clients::run(args),
         Bench::Churn(args) => churn::run(args),

@@ -6,6 +6,7 @@ use crate::stats::{median, table, thousands};
 use crema_tests::process::ports::Use;
 use crema_tests::process::resp::{Client, Value};
 use crema_tests::process::{Cluster, Context, Failure, Keeps, Result};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 /// The first one is the base of the ratios.
@@ -13,11 +14,12 @@ const ORDERS: [&str; 3] = ["shard", "queues", "strict"];
 const KEYS: u32 = 10_000;
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// Adds a job, takes it and finishes it.
-const QUEUE_SCRIPT: &str = "local id = redis.call('incr', KEYS[1]) redis.call('hset', KEYS[2], id, ARGV[1]) \
+pub(crate) const QUEUE_SCRIPT: &str = "local id = redis.call('incr', KEYS[1]) redis.call('hset', KEYS[2], id, ARGV[1]) \
     redis.call('lpush', KEYS[3], id) redis.call('lmove', KEYS[3], KEYS[4], 'right', 'left') \
     redis.call('set', KEYS[5], id) redis.call('lrem', KEYS[4], 1, id) redis.call('zadd', KEYS[6], id, 'last') \
     redis.call('xadd', KEYS[7], 'maxlen', 100, '*', 'id', id) redis.call('hdel', KEYS[2], id) \
     return redis.call('incr', KEYS[8])";
+pub(crate) const QUEUE_KEYS: &str = "{q}:id {q}:jobs {q}:wait {q}:active {q}:lock {q}:done {q}:events {q}:count";
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
@@ -57,14 +59,10 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     let clusters = ORDERS.into_iter().map(start).collect::<Result<Vec<_>>>()?;
     let mut sha = String::new();
     for cluster in &clusters {
-        let Value::Bulk(loaded) = call(cluster, &["SCRIPT", "LOAD", QUEUE_SCRIPT])? else {
-            return Err(Failure::new("SCRIPT LOAD has failed"));
-        };
-        sha = String::from_utf8_lossy(&loaded).into_owned();
+        sha = load_script(cluster.addr(1, Use::Redis), QUEUE_SCRIPT)?;
     }
-    let keys = "{q}:id {q}:jobs {q}:wait {q}:active {q}:lock {q}:done {q}:events {q}:count";
     let mut rows = Vec::new();
-    for load in loads(format!("EVALSHA {sha} 8 {keys} KEY").leak()) {
+    for load in loads(format!("EVALSHA {sha} 8 {QUEUE_KEYS} KEY").leak()) {
         eprintln!("{}", load.name);
         let round = |_| clusters.iter().map(|cluster| measure(cluster, &load, args)).collect::<Result<Vec<f64>>>();
         let rounds = (0..args.rounds).map(round).collect::<Result<Vec<_>>>()?;
@@ -84,20 +82,23 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     Ok(())
 }
 
-fn call(cluster: &Cluster, words: &[&str]) -> Result<Value> {
-    Client::connect(cluster.addr(1, Use::Redis), TIMEOUT).and_then(|mut client| client.words(words)).context(words[0])
+pub(crate) fn call(addr: SocketAddr, words: &[&str]) -> Result<Value> {
+    Client::connect(addr, TIMEOUT).and_then(|mut client| client.words(words)).context(words[0])
+}
+
+/// Returns its SHA-1.
+pub(crate) fn load_script(addr: SocketAddr, source: &str) -> Result<String> {
+    match call(addr, &["SCRIPT", "LOAD", source])? {
+        Value::Bulk(sha) => Ok(String::from_utf8_lossy(&sha).into_owned()),
+        other => Err(Failure::new(format!("SCRIPT LOAD returned {other:?}"))),
+    }
 }
 
 /// Commands per second.
 fn measure(cluster: &Cluster, load: &Load, args: &Args) -> Result<f64> {
-    call(cluster, &["FLUSHALL"])?;
+    call(cluster.addr(1, Use::Redis), &["FLUSHALL"])?;
     let targets = (1..=3).map(|node| Target::anything(cluster.addr(node, Use::Redis))).collect();
     let duration = Duration::from_secs(args.seconds);
     let plan = Plan { targets, clients: load.clients, pipeline: load.pipeline, keys: KEYS, value_bytes: 0, duration };
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("a runtime")?;
-    let measured = runtime.block_on(load::run(&plan, Operation::Commands(load.commands))).context(load.name)?;
-    if measured.wrong > 0 {
-        return Err(Failure::new(format!("{}: {} wrong replies", load.name, measured.wrong)));
-    }
-    Ok(measured.per_second)
+    Ok(load::without_errors(load::run(&plan, Operation::Commands(load.commands)))?.per_second)
 }
