@@ -23,7 +23,9 @@ use crate::resp::commands::{clients, local, pubsub, scripts, tracking, watch};
 use crate::resp::outage;
 use crate::resp::shared::stats::Counts;
 use bytes::BytesMut;
-use crema_core::command::{Args, Cmd, Command, Format, NO_AUTH, Parsed, Rejected, Row, UNQUEUED, prepare, table};
+use crema_core::command::{
+    Args, BLOCKING, Cmd, Command, Format, NO_AUTH, Parsed, Rejected, Row, UNQUEUED, prepare, table,
+};
 use crema_core::limits::{MAX_REQUEST_BYTES, MAX_VALUE_BYTES};
 use crema_core::reply::ReplyRef;
 use crema_core::resp::{encode, format};
@@ -168,6 +170,10 @@ pub(crate) fn refuse_too_large(state: &mut ClientState, out: &mut BytesMut) {
 fn read_here(ctx: &Context<'_>, state: &mut ClientState, row: &Row, op: &Op<'_>, out: &mut BytesMut) -> bool {
     // The host must know of a tracked read first.
     if !Published::answers(op) || !state.will_read.is_empty() {
+        return false;
+    }
+    // Only the shard can let XREAD wait.
+    if row.has(BLOCKING) && op.blocking_request().is_some() {
         return false;
     }
     let shard = op.slot().and_then(|slot| ctx.view.shard_of(slot));

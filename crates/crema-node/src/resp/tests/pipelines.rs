@@ -53,6 +53,15 @@ async fn a_read_under_a_lease_does_not_overtake_a_push() {
 }
 
 #[tokio::test]
+async fn a_read_that_may_wait_is_not_answered_under_a_lease() {
+    let rig = for_queues().await;
+    let mut stream = rig.connect().await;
+    say(&mut stream, &lines(&["XREAD STREAMS a $"]), "*-1\r\n").await;
+    stream.write_all(&lines(&["XREAD BLOCK 0 STREAMS a $"])).await.unwrap();
+    until(|| rig.driver.kept() == 1).await;
+}
+
+#[tokio::test]
 async fn the_setting_and_the_port_choose_the_order() {
     use {ListenerKind::*, PipelineOrder::*};
     for (kind, order, second, wanted) in [
