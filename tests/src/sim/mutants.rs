@@ -93,7 +93,12 @@ pub const HUNTS: [Hunt; 58] = [
         always: true,
         ..hunt(Mutant::BlindEviction, "blind-eviction", 600)
     },
-    Hunt { load: Load::Collections, ..hunt(Mutant::PartialAsRefused, "partial-as-refused", 40) },
+    Hunt {
+        load: Load::Collections,
+        faults: "partition",
+        always: true,
+        ..hunt(Mutant::PartialAsRefused, "partial-as-refused", 40)
+    },
     Hunt { load: Load::Pipelines, ..hunt(Mutant::PushOvertakes, "push-overtakes", 20) },
     Hunt { load: Load::Pipelines, ..hunt(Mutant::PushAfterFailure, "push-after-failure", 40) },
     Hunt {
@@ -113,23 +118,28 @@ pub const HUNTS: [Hunt; 58] = [
     Hunt { load: Load::All, ..hunt(Mutant::EvictWhilePrepared, "evict-while-prepared", 100) },
     Hunt { load: Load::Collections, faults: "none", ..hunt(Mutant::FinishAtNewTime, "finish-at-new-time", 100) },
     Hunt { load: Load::Pipelines, ..hunt(Mutant::FinishOtherJob, "finish-other-job", 100) },
-    Hunt { load: Load::Pipelines, ..hunt(Mutant::ReadWhilePrepared, "read-while-prepared", 100) },
+    Hunt { load: Load::Pipelines, ..hunt(Mutant::ReadWhilePrepared, "read-while-prepared", 20) },
     Hunt { load: Load::Pipelines, ..hunt(Mutant::MgetReadsOnce, "mget-reads-once", 100) },
     hunt(Mutant::InvalidateAtFinish, "invalidate-at-finish", 100),
-    hunt(Mutant::FinishBeforeInvalidation, "finish-before-invalidation", 100),
+    Hunt {
+        load: Load::Pipelines,
+        faults: "lag",
+        always: true,
+        ..hunt(Mutant::FinishBeforeInvalidation, "finish-before-invalidation", 200)
+    },
     Hunt { load: Load::Pipelines, ..hunt(Mutant::AbortOnTimeout, "abort-on-timeout", 100) },
     Hunt {
         load: Load::Pipelines,
-        faults: "kill,transfer,lag,delay,slowdisk",
+        faults: "estrange",
         always: true,
-        ..hunt(Mutant::DeposedHomeAnswers, "deposed-home-answers", 100)
+        ..hunt(Mutant::DeposedHomeAnswers, "deposed-home-answers", 500)
     },
-    Hunt { load: Load::Collections, ..hunt(Mutant::HalfADecision, "half-a-decision", 100) },
+    Hunt { load: Load::Collections, ..hunt(Mutant::HalfADecision, "half-a-decision", 20) },
     Hunt {
         load: Load::Collections,
         faults: "lag,slowdisk",
         always: true,
-        ..hunt(Mutant::StampBeforeRequest, "stamp-before-request", 100)
+        ..hunt(Mutant::StampBeforeRequest, "stamp-before-request", 200)
     },
     Hunt { load: Load::Collections, ..hunt(Mutant::SignalNotPassedOn, "signal-not-passed-on", 100) },
 ];
