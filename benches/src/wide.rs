@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 
 const KEYS: u32 = 10_000;
 const CLIENTS: u32 = 50;
-/// Of the clusters for database 1, for six nodes, and for the costs.
+/// Of the clusters for database 1, for five nodes, and for the costs.
 const DEFAULT_SHARDS: u32 = 16;
 const TRANSFER_SCRIPT: &str = "redis.call('decrby', KEYS[1], ARGV[1]) return redis.call('incrby', KEYS[2], ARGV[1])";
 const MGET: &str = "MGET KEY:0 KEY:1 KEY:2 KEY:3 KEY:4 KEY:5 KEY:6 KEY:7 KEY:8 KEY:9";
@@ -63,12 +63,12 @@ fn rates(args: &Args) -> Result<()> {
     targets.iter_mut().for_each(|target| target.db = 1);
     let (mut clusters, mut systems) =
         (vec![of_database], vec![System { name: "database 1".to_owned(), targets, is_baseline: true }]);
-    for (nodes, shards) in args.shards.iter().map(|shards| (3, *shards)).chain([(6, DEFAULT_SHARDS)]) {
+    for (nodes, shards) in args.shards.iter().map(|shards| (3, *shards)).chain([(5, DEFAULT_SHARDS)]) {
         let (cluster, targets) = start(nodes, shards, &[])?;
         let name = format!(
             "{shards} shard{}{}",
             if shards == 1 { "" } else { "s" },
-            if nodes == 6 { ", six nodes" } else { "" }
+            if nodes == 5 { ", five nodes" } else { "" }
         );
         clusters.push(cluster);
         systems.push(System { name, targets, is_baseline: false });
