@@ -231,10 +231,6 @@ pub(crate) async fn run(mut stream: ClientStream, link: Link) {
     }
 }
 
-fn has_left(error: &io::Error) -> bool {
-    matches!(error.kind(), io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset)
-}
-
 /// Gives the client time to read its last reply, see [`Phase::Closing`].
 async fn linger(stream: &mut ClientStream) -> io::Result<()> {
     stream.shutdown().await?;
@@ -348,7 +344,9 @@ impl Connection {
                     Ok(n) => self.written(n),
                     Err(e) if e.kind() == io::ErrorKind::WouldBlock => break,
                     // As in Redis, the commands of a client that has left still run. An undelivered pop must go back.
-                    Err(e) if has_left(&e) && self.blocked.is_none() => (self.out, self.value) = Default::default(),
+                    Err(e) if self.outlives(&e) && self.blocked.is_none() => {
+                        (self.out, self.value) = Default::default()
+                    }
                     Err(e) => return Err(e),
                 }
             }
@@ -445,8 +443,13 @@ impl Connection {
 
     /// Takes an error of a read. Commands that have arrived before a reset still run.
     fn end_of_input(&self, error: io::Error) -> io::Result<Option<usize>> {
-        let has_commands = self.asked.waiting.is_some() || !self.buf.is_empty() || !self.ahead.is_empty();
-        if has_left(&error) && has_commands { Ok(Some(0)) } else { Err(error) }
+        if self.outlives(&error) { Ok(Some(0)) } else { Err(error) }
+    }
+
+    /// Whether it goes on without its client. Reads alone are not worth their memory.
+    fn outlives(&self, error: &io::Error) -> bool {
+        let has_left = matches!(error.kind(), io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset);
+        has_left && (self.asked.waiting.is_some() || self.asked.order.has_writes() && self.blocked.is_none())
     }
 
     /// Reports the held memory, and only then releases the reservations for it. Also adds to the statistics.
