@@ -38,6 +38,7 @@ fn a_batch_changes_all_keys_or_none() {
 
             assert!(batch.if_equal("a", "1").if_absent("b").commit().await.unwrap());
             assert_eq!((value(&cache, "a").await, value(&cache, "c").await), (None, Some("3".into())));
+            // The lifetime is under test, and the time is simulated.
             sleep(2).await;
             assert_eq!((value(&cache, "b").await, value(&cache, "c").await), (Some("2".into()), None));
         });
@@ -64,23 +65,28 @@ fn transfers_keep_their_sum_while_nodes_die() {
         Simulation::new(seed).nodes(5).shards(8).with_disks().run(|cluster| async move {
             let open = ACCOUNTS.into_iter().fold(cluster.cache(1).atomic(), |batch, account| batch.put(account, "100"));
             assert!(open.commit().await.unwrap());
-            let banker = async |node: NodeId| {
-                let (cache, mut rng, mut done) = (cluster.cache(node), Rng::new(seed + node), 0);
-                while done < 30 {
+            // Both bankers make ten transfers. The simulation's time limit is their deadline.
+            let banker = async |node: NodeId, mut rng: Rng| {
+                let (cache, mut done) = (cluster.cache(node), 0);
+                while done < 10 {
                     let from = rng.below(4) as usize;
                     let to = (from + rng.range(1, 3) as usize) % 4;
                     done += u32::from(transfer(&cache, ACCOUNTS[from], ACCOUNTS[to]).await.unwrap_or(false));
-                    tokio::time::sleep(SECOND / 20).await;
                 }
             };
-            tokio::join!(banker(1), banker(2), async {
-                for node in 3..=5 {
+            let mut rng = Rng::new(seed);
+            for node in 3..=5 {
+                let (first, second) = (rng.fork(), rng.fork());
+                let kill_amid_transfers = async {
+                    let cache = cluster.cache(1);
+                    let before = balances(&cache).await;
+                    while balances(&cache).await == before {}
                     cluster.kill(node);
-                    sleep(1).await;
-                    cluster.restart(node);
-                }
-            });
-            sleep(6).await;
+                };
+                tokio::join!(kill_amid_transfers, banker(1, first), banker(2, second));
+                cluster.restart(node);
+                cluster.cache(node).wait_until_ready(30 * SECOND).await.unwrap();
+            }
             let all = balances(&cluster.cache(1)).await;
             assert_eq!(all.iter().map(|balance| balance.parse::<i64>().unwrap()).sum::<i64>(), 400, "{all:?}");
         });
