@@ -18,7 +18,7 @@ use raft::eraftpb::EntryType;
 #[derive(Default)]
 pub(super) struct Leader {
     pub(super) queue: Queue,
-    /// The writes of the sessions for [`crema_core::ShardId::WIDE`]. They delay no others while they wait.
+    /// The writes of the sessions for [`crema_core::ShardId::WIDE`]. Other writes pass them, but share their limit.
     pub(super) wide_queue: Queue,
     pub(super) holds: Holds,
     pub(super) turns: Turns,
