@@ -226,11 +226,13 @@ fn for_shards(ctx: &Context<'_>, state: &mut ClientState, command: &Command<'_>,
     match (row.cmd, &parsed) {
         (Cmd::Scripts(cmd), _) => return send(scripts::plan(ctx, state, cmd, command, parsed), out),
         (_, Parsed::One(op)) if read_here(ctx, state, row, op, out) => return Plan::Replied,
-        // MGET of one key. Several keys go to the host, so that each shard reads its keys at one moment.
+        // MGET of one key, or BITFIELD. Several keys go to the host, so that they are read at one moment.
         (_, Parsed::Each(ops)) if ops.len() <= 1 && row.format == Format::Plain => {
             let from = out.len();
             encode::array(out, ops.len());
-            if ops.iter().all(|op| read_here(ctx, state, row, op, out)) {
+            let element = out.len();
+            // An error is the whole reply. The host's path knows that.
+            if ops.iter().all(|op| read_here(ctx, state, row, op, out)) && out.get(element) != Some(&b'-') {
                 return Plan::Replied;
             }
             out.truncate(from);

@@ -62,6 +62,16 @@ async fn a_read_that_may_wait_is_not_answered_under_a_lease() {
 }
 
 #[tokio::test]
+async fn an_error_under_a_lease_is_not_wrapped_in_an_array() {
+    let rig = for_queues().await;
+    assert_eq!(rig.says(&lines(&["LPUSH b x"])).await, ":1\r\n");
+    for line in ["BITFIELD b GET i32 129", "BITFIELD_RO b GET u8 0"] {
+        assert!(rig.says(&lines(&[line])).await.starts_with("-WRONGTYPE "), "{line}");
+    }
+    assert_eq!(rig.says(&lines(&["MGET b"])).await, "*1\r\n$-1\r\n");
+}
+
+#[tokio::test]
 async fn the_setting_and_the_port_choose_the_order() {
     use {ListenerKind::*, PipelineOrder::*};
     for (kind, order, second, wanted) in [
