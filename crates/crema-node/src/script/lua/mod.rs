@@ -187,8 +187,11 @@ impl Lua {
     }
 
     /// Whether the caller should replace this interpreter. An abort can leave the variables of a library half changed.
+    /// A script keeps no variables, and is stopped each time that it reaches another shard.
     pub(crate) fn needs_replacement(&self) -> bool {
-        self.run.was_ever_aborted() || self.lua.used_memory() > 2 * self.initial_bytes + self.limits.memory_bytes / 2
+        self.run.has_reached_limit()
+            || self.run.was_ever_aborted() && !self.cache.libraries.is_empty()
+            || self.lua.used_memory() > 2 * self.initial_bytes + self.limits.memory_bytes / 2
     }
 
     fn compile_body(&self, body: &[u8], name: &str) -> mlua::Result<RegistryKey> {

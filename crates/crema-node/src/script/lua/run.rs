@@ -26,6 +26,7 @@ pub(super) struct Run {
     max_memory_bytes: Cell<usize>,
     abort: Cell<Option<Abort>>,
     was_ever_aborted: Cell<bool>,
+    has_reached_limit: Cell<bool>,
 }
 
 impl Run {
@@ -78,10 +79,16 @@ impl Run {
     pub(super) fn abort(&self, reason: Abort) -> Error {
         self.abort.set(self.abort.get().or(Some(reason)));
         self.was_ever_aborted.set(true);
+        self.has_reached_limit.set(self.has_reached_limit.get() || reason != Abort::Stopped);
         Error::runtime("the script was aborted")
     }
 
     pub(super) fn was_ever_aborted(&self) -> bool {
         self.was_ever_aborted.get()
+    }
+
+    /// Whether any run was aborted for its memory or its instructions.
+    pub(super) fn has_reached_limit(&self) -> bool {
+        self.has_reached_limit.get()
     }
 }

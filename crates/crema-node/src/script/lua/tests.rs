@@ -212,7 +212,7 @@ fn no_script_can_catch_an_abort() {
             let mut lua = lua();
             let source = format!("local function f() {body} end {call} redis.call('nil')");
             assert_eq!(eval_in(&mut lua, Proto::Resp2, &source), Err(abort), "{source}");
-            assert!(lua.needs_replacement());
+            assert_eq!(lua.needs_replacement(), abort != Abort::Stopped);
             assert_eq!(eval(&mut lua, "return 1"), ":1|");
         }
     }
@@ -319,6 +319,16 @@ fn a_library_registers_functions_in_both_forms() {
     (0..2).for_each(|function| lua.fcall(&[0; 20], function, invocation(Proto::Resp2), &mut out).unwrap());
     let error = "Script attempted to access nonexistent global variable 'KEYS' script: g, on @user_function:4.";
     assert_eq!(text(&out), format!("$2|ka|-ERR user_function:4: {error}|"));
+}
+
+#[test]
+fn a_stopped_function_needs_a_new_interpreter() {
+    let source = b"#!lua name=lib\nredis.register_function('f', function() redis.pcall('stop') redis.call('nil') end)";
+    let mut lua = lua();
+    lua.load_library(&[0; 20], source, Rc::new(FakeServer::default())).unwrap();
+    assert!(!lua.needs_replacement());
+    assert_eq!(lua.fcall(&[0; 20], 0, invocation(Proto::Resp2), &mut BytesMut::new()), Err(Abort::Stopped));
+    assert!(lua.needs_replacement());
 }
 
 #[test]
