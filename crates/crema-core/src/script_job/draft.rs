@@ -285,9 +285,9 @@ impl Draft {
     }
 
     /// For a member whose draft is on this node.
-    fn execute_here(&self, position: usize, op: Op<'_>) -> Reply {
+    fn execute_here(&self, owner: usize, op: Op<'_>) -> Reply {
         let members = &mut *self.members.borrow_mut();
-        let member = members.touch(position);
+        let member = members.touch(owner);
         let is_hidden = planted(Mutant::HalfAScript) && matches!(op, Op::Set(_)) && self.effects_bytes() > 0;
         let (reply, work) = match &mut member.draft {
             Some(draft) if !is_hidden => draft.execute(op, &mut Budget::of_request(MAX_REPLY_BYTES)),
@@ -359,8 +359,8 @@ impl Draft {
     pub(super) fn only_owner(&self, op: &Op<'_>) -> Option<usize> {
         let members = self.members.borrow();
         let first = op.slot().or_else(|| op.extent().next().map(|slots| crate::slot::Slot(slots.start)))?;
-        let position = members.find(first)?.1.ok()?;
-        op.lies_within(members.all[position].held.range).then_some(position)
+        let owner = members.find(first)?.1.ok()?;
+        op.lies_within(members.all[owner].held.range).then_some(owner)
     }
 
     /// Executes an operation that concerns several shards, or one that is not available.
@@ -430,10 +430,10 @@ impl Draft {
                 self.refuse(executed.replies.last().map_or(Reply::Error(OpError::EngineFailed), |last| last.0.clone()));
             }
             members.all[owner].used_elsewhere = executed.used;
-            for ((position, op), (reply, work)) in ops.into_iter().zip(executed.replies) {
+            for ((at, op), (reply, work)) in ops.into_iter().zip(executed.replies) {
                 self.record(&mut members.all[owner], op, work);
                 self.count_reply(&reply, reply_bytes);
-                replies[position] = reply;
+                replies[at] = reply;
             }
         }
     }
@@ -459,7 +459,7 @@ impl Drafts for Draft {
     }
 }
 
-/// Operations for drafts on other nodes, each with the position of its reply.
+/// Operations for drafts on other nodes, each with the place of its reply.
 #[derive(Default)]
 struct Parcels<'o> {
     by_member: BTreeMap<usize, Vec<(usize, Op<'o>)>>,
@@ -477,9 +477,9 @@ impl<'o> Parcels<'o> {
                 && self.bytes + op.check().unwrap_or(0) <= ROUND_TRIP_BYTES
     }
 
-    fn push(&mut self, member: usize, position: usize, op: Op<'o>) {
+    fn push(&mut self, member: usize, at: usize, op: Op<'o>) {
         let ops = self.by_member.entry(member).or_default();
-        ops.push((position, op));
+        ops.push((at, op));
         if op.is_slow() {
             self.slow = self.slow.max(ops.iter().filter(|(_, op)| op.is_slow()).count());
         }

@@ -105,12 +105,12 @@ impl Member {
     }
 }
 
-/// The position of the home in [`Members`].
+/// The number of the home. A member's number is its place in [`Members::all`].
 pub(super) const HOME: usize = 0;
 
 pub(super) struct Members {
     pub(super) all: Vec<Member>,
-    /// The positions of those that the present request has used.
+    /// The numbers of those that the present request has used.
     pub(super) touched: Vec<usize>,
     /// By first slot: the end of the range, and its member.
     by_slot: BTreeMap<u16, (u16, Result<usize, OpError>)>,
@@ -164,16 +164,16 @@ impl Members {
 
     /// Call this before a request uses the member.
     #[inline]
-    pub(super) fn touch(&mut self, position: usize) -> &mut Member {
-        let member = &mut self.all[position];
+    pub(super) fn touch(&mut self, number: usize) -> &mut Member {
+        let member = &mut self.all[number];
         if member.before.is_none() {
             (member.is_used, member.before) = (true, Some((member.used(), member.effects.len())));
-            self.touched.push(position);
+            self.touched.push(number);
         }
         member
     }
 
     pub(super) fn begin_request(&mut self) {
-        self.touched.drain(..).for_each(|position| self.all[position].before = None);
+        self.touched.drain(..).for_each(|number| self.all[number].before = None);
     }
 }

@@ -217,12 +217,12 @@ impl Runner<'_> {
 
     fn check_memory(&mut self, may_overdraw: bool) -> Result<(), Unfinished> {
         let members = self.draft.members.borrow();
-        for (position, member) in members.touched.iter().map(|position| (*position, &members.all[*position])) {
+        for (number, member) in members.touched.iter().map(|number| (*number, &members.all[*number])) {
             let (before, used) = (member.before.map_or(0, |(used, _)| used), member.used());
             let most = member.held.limits.most().max(before);
             member.held.reserve.check(before, used, most, may_overdraw).inspect_err(|unfinished| {
                 if let Unfinished::NeedsBytes(bytes) = unfinished {
-                    self.result.needs = Some((if position == HOME { self.home } else { member.shard }, *bytes));
+                    self.result.needs = Some((if number == HOME { self.home } else { member.shard }, *bytes));
                 }
             })?;
         }
@@ -232,8 +232,8 @@ impl Runner<'_> {
     /// Removes the effects of the present request. Returns whether there were any.
     fn drop_effects(&self) -> bool {
         let members = &mut *self.draft.members.borrow_mut();
-        for position in &members.touched {
-            let member = &mut members.all[*position];
+        for number in &members.touched {
+            let member = &mut members.all[*number];
             member.effects.truncate(member.before.map_or(0, |(_, len)| len));
         }
         self.draft.effects_bytes() > 0
