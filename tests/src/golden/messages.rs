@@ -1,0 +1,233 @@
+//! Examples of the messages between nodes.
+
+use super::*;
+
+pub(super) fn raft_message(msg_type: MessageType) -> Message {
+    Message { msg_type, to: 1 << 32 | 1, from: 1 << 32 | 2, term: 300, ..Message::default() }
+}
+
+pub(super) fn envelope(body: Body) -> Envelope {
+    Envelope { shard: SHARD, log_time: 1_700_000_000_000, floor: 5, body }
+}
+
+/// An append with `bytes` in its first entry.
+pub(super) fn append(bytes: usize) -> Envelope {
+    let step = ConfStep { change: ConfChangeKind::Leave, epoch: Epoch(5) };
+    let entry = Entry { term: 300, index: 8, data: vec![7; bytes].into(), ..Entry::default() };
+    let (entry_type, context) = (EntryType::EntryConfChangeV2, step.encode().into());
+    let change = Entry { entry_type, term: 300, index: 9, context, ..Entry::default() };
+    let mut message = Message { log_term: 299, index: 7, commit: 6, ..raft_message(MessageType::MsgAppend) };
+    message.set_entries(vec![entry, change].into());
+    envelope(Body::Raft(message))
+}
+
+pub(super) fn envelopes() -> Vec<(String, Envelope)> {
+    use MessageType::*;
+    let types = [
+        MsgAppendResponse,
+        MsgRequestVote,
+        MsgRequestVoteResponse,
+        MsgHeartbeat,
+        MsgHeartbeatResponse,
+        MsgTimeoutNow,
+        MsgRequestPreVote,
+        MsgRequestPreVoteResponse,
+    ];
+    let mut all: Vec<_> = types
+        .into_iter()
+        .map(|kind| {
+            let context = Bytes::from_static(b"context");
+            let (log_term, index, commit, commit_term) = (299, 7, 6, 298);
+            let (reject, reject_hint) = (true, 4);
+            let fields = Message { log_term, index, commit, commit_term, reject, reject_hint, ..raft_message(kind) };
+            (first_word(&kind), envelope(Body::Raft(Message { context, ..fields })))
+        })
+        .collect();
+    let mut snapshot = raft_message(MsgSnapshot);
+    snapshot.set_snapshot(snapshot_of(7, 299, &members()));
+    announce(&mut snapshot, &members());
+    all.push((text("MsgSnapshot"), envelope(Body::Raft(snapshot))));
+    all.push((text("MsgAppend"), append(3)));
+    for (name, ok) in [("Sleep", false), ("Sleep ok", true)] {
+        let (from, to) = (member(1).id, member(2).id);
+        all.push((text(name), envelope(Body::Sleep { from, to, term: Term(300), index: 7, ok })));
+    }
+    all
+}
+
+pub(super) fn encode_envelopes(envelopes: &[Envelope]) -> Vec<u8> {
+    let mut out = Vec::new();
+    envelopes.iter().for_each(|e| assert!(encode_envelope(&mut out, e), "{e:?} never leaves a node"));
+    out
+}
+
+pub(super) fn requests() -> impl IntoIterator<Item = (&'static str, Request)> {
+    let encoded = |op: Op<'_>| encode_ops(&[op]).expect("a valid operation");
+    let steps = each_variant![
+        WideStep::Turn {},
+        WideStep::EndTurn {},
+        WideStep::Hold { room: 300, for_ms: 600 },
+        WideStep::Execute { at: POSITION, number: 300, ops: encoded(Op::Get(Get { key: key() })) },
+        WideStep::Prepare { at: POSITION, effects: effects() },
+        WideStep::Finish { has_committed: true },
+        WideStep::Ask { participant: SHARD },
+    ];
+    each_variant![
+        RequestBody::Write { tag: TAG, ops: encoded(Op::Del(Del { key: key() })) },
+        RequestBody::Read { ops: encoded(Op::Get(Get { key: key() })), room: 300 },
+        RequestBody::OpenSession {},
+        RequestBody::ReadIndex {},
+        RequestBody::Cancel { ids: vec![7, 300] },
+        RequestBody::PubSub { request: NodeRequest::CountPatterns.encode() },
+        RequestBody::OpenWideSession {},
+        RequestBody::Wide { 0: Box::new((JOB, WideStep::Turn)) },
+    ]
+    .into_iter()
+    .chain(steps.map(|(name, step)| (name, RequestBody::Wide(Box::new((JOB, step))))))
+    .map(|(name, body)| (name, Request { shard: SHARD, id: 300, body }))
+}
+
+/// Requests of clients to all nodes.
+pub(super) fn pubsub_requests() -> impl IntoIterator<Item = (String, NodeRequest<'static>)> {
+    let (channel, payload) = (b"channel".as_slice(), b"message".as_slice());
+    let list = List::Bytes(b"\x01\0\0\0a\x01\0\0\0b");
+    let kinds = [("Channel", Kind::Channel), ("Pattern", Kind::Pattern), ("ShardChannel", Kind::ShardChannel)];
+    let lists = kinds.map(|(name, kind)| (format!("List {name}"), NodeRequest::List { kind, pattern: Some(list) }));
+    let kind = Kind::Channel;
+    let others = [
+        NodeRequest::Publish { kind, channel, payload },
+        NodeRequest::List { kind, pattern: None },
+        NodeRequest::Count { kind, channels: list },
+        NodeRequest::CountPatterns,
+        NodeRequest::KillScripts,
+    ];
+    lists.into_iter().chain(others.map(|request| (first_word(&request), request)))
+}
+
+pub(super) fn answers() -> impl IntoIterator<Item = (String, Answer)> {
+    let held = Held {
+        position: POSITION,
+        range: SlotRange::ALL,
+        stamp: LogTime(300),
+        wall_offset: -300,
+        used: 300,
+        limits: MemoryLimits { max_bytes: 1 << 30, policy: LimitPolicy::Refuse },
+        reserve: Reserve { headroom: 300, ceiling: 1 << 30 },
+    };
+    let reports = each_variant![
+        WideReport::Turn {},
+        WideReport::Held { 0: Box::new(held) },
+        WideReport::Executed { number: 300, result: Bytes::from_static(b"result") },
+        WideReport::Logged {},
+        WideReport::Failed {},
+        WideReport::Outcome { participant: SHARD, has_committed: true },
+    ];
+    let reports = reports.map(|(name, report)| (format!("Wide {name}"), Answer::Wide(Box::new((JOB, report)))));
+    each_variant![
+        Answer::Outcome { 0: Outcome::Reply(Reply::Bulk(Bytes::from_static(b"value"))) },
+        Answer::NotLeader { leader: Some(NodeId(2)), term: Term(300) },
+        Answer::Lost {},
+        Answer::Busy {},
+        Answer::Larger { 0: 9_000_000 },
+        Answer::Wide { 0: Box::new((JOB, WideReport::Turn)) },
+    ]
+    .map(|(name, answer)| (text(name), answer))
+    .into_iter()
+    .chain(reports)
+}
+
+/// Frames with the header of a link, and of the urgent channel.
+pub(super) fn frames() -> Vec<(&'static str, Bytes)> {
+    let heartbeat = || link::Message::Raft(envelope(Body::Raft(raft_message(MessageType::MsgHeartbeat))));
+    let request = Request { shard: SHARD, id: 300, body: RequestBody::ReadIndex };
+    let send = |messages: Vec<link::Message>| -> Vec<Bytes> {
+        let (mut link, mut out) = (Link::new(300), Vec::new());
+        messages.into_iter().for_each(|message| assert!(link.push(message)));
+        link.send(NodeId(2), MonoTime(0), &mut out);
+        out.into_iter().map(|send| send.frame).collect()
+    };
+    let only = |message| send(vec![message]).pop().expect("a frame");
+    // A heartbeat does not wait for a large message. Of this one, only the last part is short.
+    let frames = send(vec![link::Message::Raft(append(PART_BYTES)), heartbeat()]);
+    let [urgent, _, part] = &frames[..] else { panic!("an urgent frame and two parts, not {}", frames.len()) };
+    vec![
+        ("log", only(heartbeat())),
+        ("requests", only(link::Message::Request(request))),
+        ("answers", only(link::Message::Answer { shard: SHARD, id: 300, answer: Answer::Busy })),
+        ("part", part.clone()),
+        ("urgent", urgent.clone()),
+    ]
+}
+
+pub(super) fn frame_again(frame: &Bytes) -> Result<Vec<u8>, Box<dyn Error>> {
+    if frame[0] == KIND_RAFT {
+        return Ok([vec![KIND_RAFT], encode_envelopes(&decode_envelopes(&frame.slice(1..))?)].concat());
+    }
+    let (link, position, body) = link::split_header(frame)?;
+    Ok([&frame[..1], &link.to_le_bytes(), &position.to_le_bytes(), &body].concat())
+}
+
+/// Messages between nodes that belong to no group.
+pub(super) fn controls() -> impl IntoIterator<Item = (&'static str, Control)> {
+    let (round, hash, reason) = (300, u64::MAX, || text("why"));
+    let replica = ReplicaReport {
+        id: member(1).id,
+        voters: vec![member(1)],
+        outgoing: vec![member(2)],
+        last_term: Term(300),
+        last: LogIndex(7),
+        votes: true,
+        has_state: false,
+        begins: LogIndex(5),
+    };
+    let group = GroupReport { shard: SHARD, led: false, term: Term(300), failed: true, replica: Some(replica) };
+    let report = Report {
+        uuid: Some(ClusterUuid(7)),
+        generation: 2,
+        epoch: Epoch(300),
+        state: Some(vec![1, 2, 3]),
+        addrs: addrs(),
+        max_memory: 1 << 30,
+        holds: 4,
+        groups: vec![group],
+    };
+    each_variant![
+        Control::Heartbeat { epoch: Epoch(300), share: 64 },
+        Control::Ask {},
+        Control::Answer { state: Some(vec![1, 2, 3]), addrs: addrs() },
+        Control::Propose { record: vec![1, 2, 3] },
+        Control::Accept { hash },
+        Control::Refuse { hash, reason: reason(), lasting: true },
+        Control::Found { hash },
+        Control::Register { addrs: addrs(), max_memory: 1 << 30 },
+        Control::RegisterRefused { refused: INCARNATION, by: Incarnation(7) },
+        Control::SetDraining { draining: true },
+        Control::Placement { state: vec![1, 2, 3] },
+        Control::TakeCensus { round, version: (2, Epoch(300)), groups: vec![SHARD, ShardId::META] },
+        Control::Census { round, report: Box::new(report) },
+        Control::Recreate { command: vec![1, 2, 3] },
+        Control::RecreateRefused { reason: reason() },
+        Control::ProposeRecovery { record: vec![1, 2, 3] },
+        Control::AcceptRecovery { hash },
+        Control::RefuseRecovery { hash, reason: reason() },
+        Control::Approve { round, nodes: vec![NodeId(2)], approved: true },
+        Control::Approved { round },
+        Control::ApproveRefused { round, reason: reason() },
+        Control::Settled { shard: SHARD, epoch: Epoch(5), members: vec![member(1).id] },
+        Control::AskLeaders { groups: vec![SHARD] },
+        Control::Leads { groups: vec![(SHARD, Term(300))] },
+        Control::ApproveNotNow { round, reason: reason() },
+        Control::ApproveNotJoined { round, node: NodeId(2) },
+        Control::Credit { link: 7, taken: 300 },
+        Control::RegisterDeclined { refused: INCARNATION, reason: reason() },
+        Control::Held { groups: vec![(SHARD, Need { held: 300, fixed: 7 })] },
+        Control::Usage { groups: vec![(SHARD, Usage { fixed: 7, evictable: 300, next: 2, later: 3, age_ms: 900 })] },
+        Control::Health {
+            0: Health { gaps: Gaps { missed: vec![NodeId(2)], missed_by: vec![NodeId(300)] }, disk_wait_ms: 1_500 }
+        },
+        Control::Replace { replicas: vec![member(1).id] },
+        Control::Finalize { version: 2 },
+        Control::NodeReport { report: Bytes::from_static(b"report") },
+        Control::BusyShards { shards: vec![ShardId(300)] },
+    ]
+}

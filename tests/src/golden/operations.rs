@@ -1,0 +1,148 @@
+//! Examples of the operations in log entries.
+
+use super::*;
+
+pub(super) fn operations() -> Vec<(String, Op<'static>)> {
+    let key = key();
+    let (value, expire) = (b"value".as_slice(), SetExpire::Clear);
+    let range = BitRange { start: -300, end: Some(300), bits: true };
+    let field = Field { signed: true, width: 64, at: 300 };
+    let list = List::Bytes(b"\x01\0\0\0a\x01\0\0\0b");
+    let mut all: Vec<(String, Op<'_>)> = [
+        Op::Get(Get { key }),
+        Op::GetDel(GetDel { key }),
+        Op::Del(Del { key }),
+        Op::Exists(Exists { key }),
+        Op::IncrBy(IncrBy { key, by: -300 }),
+        Op::IncrByFloat(IncrByFloat { key, by: f64Bits::from(-1.5) }),
+        Op::Append(Append { key, value }),
+        Op::Strlen(Strlen { key }),
+        Op::Persist(Persist { key }),
+        Op::Pttl(Pttl { key }),
+        Op::Type(Type { key }),
+        Op::DbSize(DbSize { db: 3 }),
+        Op::Scan(Scan { db: 3, cursor: 300, count: 10, pattern: Some(b"k*") }),
+        Op::Flush(Flush { db: Some(3) }),
+        Op::CompareAndSet(CompareAndSet { key, expected: Some(b"old"), value, expire }),
+        Op::SetRange(SetRange { key, at: 300, value }),
+        Op::GetRange(GetRange { key, start: -300, end: 300 }),
+        Op::Acquire(Acquire { key, owner: "1.a", most: 3, for_ms: 300 }),
+        Op::Release(Release { key, owner: "1.a" }),
+        Op::Throttle(Throttle { key, burst: 3, interval_us: 300, take: 2 }),
+        Op::Watch(Watch { slot: Slot(300), for_ms: 300 }),
+        Op::Changes(Changes { slot: Slot(300), db: 3, prefix: b"k", after: POSITION }),
+        Op::WatchKey(watch::WatchKey { key, id: WATCH }),
+        Op::IfUnchanged(watch::IfUnchanged { slot: Slot(300), id: WATCH, keys: 2 }),
+        Op::Unwatch(watch::Unwatch { slot: Slot(300), id: WATCH }),
+        Op::RunScript(script::RunScript {
+            slot: Some(Slot(300)),
+            db: 1,
+            resp3: true,
+            version: 5,
+            command: List::Bytes(b"\x04\0\0\0ping"),
+        }),
+        Op::ScriptEffects(script::ScriptEffects { slot: Slot(300), writes: &[16, 0], reply: b"+OK\r\n" }),
+        Op::Refuse(script::Refuse { slot: Slot(300), error: OpError::ScriptKilled }),
+        Op::HasScript(script::HasScript { slot: Slot(300), sha: [7; 20] }),
+        Op::Track(Track { slot: Slot(300), tracker: 7, for_ms: 300 }),
+        Op::AddFloat(AddFloat { key, by: b"-1.5" }),
+        Op::IncrEx(IncrEx {
+            key,
+            by: b"1",
+            float: false,
+            lower: Some(b"-5"),
+            upper: Some(b"300"),
+            saturates: true,
+            expire,
+            only_without_expiry: true,
+        }),
+        Op::SetIf(SetIf { key, other: b"old", equal: true, value, expire, get: true }),
+        Op::Events(Events { slot: Slot(300), after: POSITION, tracker: 7 }),
+        Op::Copy(CopyKey { from: key, to: key, replace: true }),
+        Op::ExpireTime(ExpireTime { key }),
+        Op::GetBit(GetBit { key, at: 300 }),
+        Op::SetBit(SetBit { key, at: 300, on: true }),
+        Op::BitCount(BitCount { key, range: None }),
+        Op::BitPos(BitPos { key, on: true, range }),
+        Op::GetField(GetField { key, field }),
+        Op::SetAbsent(SetAbsent { db: 3, pairs: list }),
+        Op::PfAdd(PfAdd { key, elements: list }),
+        Op::PfCount(PfCount { db: 3, keys: list }),
+        Op::PfMerge(PfMerge { db: 3, keys: list }),
+        Op::Dump(Dump { key }),
+        Op::Version(wide::Version { key }),
+        Op::Export(copies::Export { key, with_value: true }),
+        Op::Import(copies::Import { key, event: Event::CopyTo, reports_expiry: true, record: b"\0\0\x01v\0" }),
+        Op::Require(watch::Require { key, exists: true, value: Some(value) }),
+        Op::Restore(dump::Restore { key, payload: b"\0\x01v", expire, replace: true }),
+    ]
+    .map(|op| (first_word(&op), op))
+    .into();
+    let mut add = |name: String, op: Op<'static>| all.push((name, op));
+    add(text("Flush everything"), Op::Flush(Flush { db: None }));
+    add(text("CompareAndSet absent"), Op::CompareAndSet(CompareAndSet { key, expected: None, value, expire }));
+    for (name, cond) in each_variant![SetCond::Always {}, SetCond::IfAbsent {}, SetCond::IfPresent {}] {
+        add(format!("Set {name}"), Op::Set(Set { key, value, cond, expire, get: name == "Always" }));
+    }
+    for (name, expire) in each_variant![
+        SetExpire::Clear {},
+        SetExpire::Keep {},
+        SetExpire::After { 0: 300 },
+        SetExpire::At { 0: WallTime(1_700_000_000_000) },
+    ] {
+        add(format!("GetEx {name}"), Op::GetEx(GetEx { key, expire }));
+    }
+    for (name, wants) in each_variant![Wants::Text {}, Wants::Length {}, Wants::Ranges { least: 300, with_len: true }] {
+        add(format!("Lcs {name}"), Op::Lcs(Lcs { a: key, b: key, wants }));
+    }
+    for (name, change) in each_variant![
+        CatalogChange::AddScript { sha: [7; 20], source: value, loaded: true },
+        CatalogChange::FlushScripts {},
+        CatalogChange::PutLibrary { sha: [7; 20], source: value, names: list },
+        CatalogChange::DeleteLibrary { 0: value },
+        CatalogChange::FlushLibraries {},
+    ] {
+        add(format!("ChangeCatalog {name}"), script::ChangeCatalog(change).into());
+    }
+    for (name, mode) in each_variant![RenameMode::Replace {}, RenameMode::IfAbsent {}, RenameMode::Move {}] {
+        add(format!("Rename {name}"), Op::Rename(Rename { from: key, to: key, mode }));
+    }
+    for (name, what) in each_variant![Property::Exists {}, Property::Encoding {}, Property::Bytes {}] {
+        add(format!("Inspect {name}"), Op::Inspect(Inspect { key, what }));
+    }
+    for (name, combine) in each_variant![Combine::And {}, Combine::Or {}, Combine::Xor {}, Combine::Not {}] {
+        add(format!("BitOp {name}"), Op::BitOp(BitOp { db: 3, combine, keys: list }));
+    }
+    for (name, overflow) in each_variant![Overflow::Wrap {}, Overflow::Saturate {}, Overflow::Fail {}] {
+        add(format!("SetField {name}"), Op::SetField(SetField { key, field, value: -300, adds: true, overflow }));
+    }
+    for (name, at) in each_variant![ExpireAt::After { 0: -300 }, ExpireAt::At { 0: 1_700_000_000_000 }] {
+        add(format!("Expire {name}"), Op::Expire(Expire { key, at, cond: ExpireCond::Always }));
+    }
+    for (name, cond) in each_variant![
+        ExpireCond::Always {},
+        ExpireCond::IfNone {},
+        ExpireCond::IfSome {},
+        ExpireCond::IfGreater {},
+        ExpireCond::IfLess {},
+        ExpireCond::IfSomeAndLess {},
+    ] {
+        add(format!("Expire cond {name}"), Op::Expire(Expire { key, at: ExpireAt::After(1), cond }));
+    }
+    for (name, link) in each_variant![Chained::None {}, Chained::Plain { 0: 300 }, Chained::Dependent { 0: 300 }] {
+        let ops = encode_ops(&[Op::Del(Del { key })]).expect("a valid operation").to_vec().leak();
+        add(format!("Wide {name}"), Op::Wide(wide::Wide { home: (name == "None").then_some(Slot(300)), link, ops }));
+    }
+    all.extend(collections::operations());
+    all
+}
+
+#[test]
+fn every_operation_has_an_example() {
+    // Zeros are enough for the fields of every operation.
+    let known = |code: &u8| OpsRef::trusted(&[&[1, *code][..], &[0; 64]].concat()).unwrap().iter().next().is_some();
+    let codes: BTreeSet<u8> = operations().iter().map(|(_, op)| encode_ops(&[*op]).unwrap()[1]).collect();
+    let missing: Vec<u8> = (0..0x80).filter(known).filter(|code| !codes.contains(code)).collect();
+    assert!(missing.is_empty(), "add examples to `operations` for these wire codes: {missing:?}");
+    assert!(known(&0) && !known(&0x7f), "the test distinguishes known codes");
+}
