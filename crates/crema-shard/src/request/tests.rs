@@ -13,6 +13,7 @@ use crema_core::{MonoTime, Op, OpError, OpsRef, Reply, ShardId, SlotRange, Term}
 use std::sync::Arc;
 
 mod order;
+mod wide;
 
 /// Shard 0 has b and bar, shard 1 has c, and shard 2 has a and foo.
 const THREE: [u16; 4] = [0, 5462, 10923, 16384];
