@@ -33,7 +33,7 @@ pub enum Refusal {
     NoLeader(ShardId),
     /// The leader was busy until the deadline.
     Busy(ShardId),
-    /// The shard is running a long script.
+    /// The shard is running a long script, or has waited for seconds for the outcome of a commit.
     LongScript(ShardId),
     /// This node does not know the placement yet.
     NotReady,

@@ -68,7 +68,9 @@ pub(crate) fn refusal(refusal: Refusal) -> CacheError {
         Refusal::Lost(shard) => {
             format!("shard {shard} has lost a majority of its replicas for good: see `crema recover`")
         }
-        Refusal::LongScript(shard) => format!("shard {shard} is running a long script of a Redis client"),
+        Refusal::LongScript(shard) => {
+            format!("shard {shard} is running a long script of a Redis client, or waits for a shard without a majority")
+        }
         Refusal::Busy(shard) => format!("the leader of shard {shard} was too busy"),
         Refusal::NotReady => "this node has not created or joined the cluster yet".to_owned(),
         Refusal::WrongShard | Refusal::CrossSlot => "the slot of the key was moving".to_owned(),

@@ -9,7 +9,7 @@ use std::time::Duration;
 /// A report holds for this long, in case the next one is lost.
 const REPORT_HOLDS: Duration = Duration::from_millis(300);
 
-/// The shards that are busy with a long script, by their leaders' nodes, and when each node has reported them.
+/// The shards whose writes a long script pauses, by the nodes that have reported them, with the time of each report.
 #[derive(Debug, Default)]
 pub(super) struct BusyShards(BTreeMap<NodeId, (Vec<ShardId>, MonoTime)>);
 
@@ -31,11 +31,16 @@ const STUCK: Duration = Duration::from_secs(3);
 impl Host {
     /// Sends nothing while no script is long, because nodes before cluster version 5 do not know the message.
     pub(super) fn report_busy_shards(&mut self, now: Now) {
-        let busy = self
-            .replicas
-            .awake()
-            .filter(|replica| replica.is_busy_with_script() || replica.overdue_job(now.mono, STUCK).is_some());
-        let shards: Vec<ShardId> = busy.map(|replica| replica.shard()).take(HELD_AT_ONCE).collect();
+        let mut shards = Vec::new();
+        for replica in self.replicas.awake() {
+            if replica.is_busy_with_script() {
+                shards.push(replica.shard());
+                shards.extend(self.homes.participants_of(replica.shard()));
+            } else if replica.overdue_job(now.mono, STUCK).is_some() {
+                shards.push(replica.shard());
+            }
+        }
+        shards.truncate(HELD_AT_ONCE);
         if !shards.is_empty() || self.busy_shards.0.contains_key(&self.config.node) {
             self.busy_shards.reported(self.config.node, shards.clone(), now.mono);
             self.control_to_all(&Control::BusyShards { shards });

@@ -29,6 +29,13 @@ pub(super) struct Homes {
     pub(super) counts: WideCounts,
 }
 
+impl Homes {
+    /// The other shards that the present job of this home holds.
+    pub(super) fn participants_of(&self, home: ShardId) -> impl Iterator<Item = ShardId> {
+        self.by_shard.get(&home).into_iter().flat_map(Home::held_shards).filter(move |shard| *shard != home)
+    }
+}
+
 impl Host {
     /// Lets each home go as far as it can. Returns whether any has new work for this node.
     pub(super) fn advance_wide_jobs(&mut self, now: Now) -> bool {

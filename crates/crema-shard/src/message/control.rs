@@ -246,7 +246,7 @@ pub enum Control {
         /// The version.
         version: u32,
     },
-    /// All shards that the sender leads and that are busy with a long script.
+    /// All shards that a long script or an open commit at the sender pauses.
     BusyShards {
         /// The shards.
         #[serde(deserialize_with = "bounded_vec::<_, _, HELD_AT_ONCE>")]

@@ -307,7 +307,10 @@ pub(super) fn refusal_text(refusal: Refusal) -> String {
         ),
         Refusal::Busy(shard) => format!("TRYAGAIN shard {shard} did not take the command in time; it was not executed"),
         Refusal::LongScript(shard) => {
-            format!("BUSY shard {shard} is running a long script; {NO_EFFECT}. Wait, or use SCRIPT KILL")
+            format!(
+                "BUSY shard {shard} is running a long script, or waits for a shard without a majority; {NO_EFFECT}. \
+                 Wait, use SCRIPT KILL, or see `crema status`"
+            )
         }
         Refusal::NotReady => LOADING.into(),
         Refusal::WrongShard => format::MOVING.into(),

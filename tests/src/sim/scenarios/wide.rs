@@ -4,6 +4,7 @@ use super::*;
 use crate::sim::collections::request::{bytes_of, send};
 use crate::sim::scripts::run_job;
 use crema_shard::WaitSignal;
+use crema_shard::replica::Machine;
 use crema_shard::request::Pending;
 
 type Sent = (NodeId, (ConnId, Token), Pending);
@@ -112,4 +113,39 @@ fn each_element_wakes_one_waiter_and_the_others_time_out() {
     assert_eq!(s.reply_to(NodeId(2), "rpush c 1 2 3"), ":3");
     assert_eq!(waiters.map(|sent| s.text_of(sent)), ["*2 $1 c $1 1", "*2 $1 c $1 2", "$1 3", "*-1"]);
     assert_eq!(s.reply_to(NodeId(2), "llen c; llen d"), "*2 :0 :1");
+}
+
+#[test]
+fn a_long_script_makes_all_its_shards_busy() {
+    let mut s = four_shards(3, 3);
+    s.world.conditions.endless_scripts = Some(ShardId(0));
+    let script = s.begin(NodeId(1), "eval return(1) 2 c a");
+    s.run(1_500);
+    for key in ["b", "c", "a"] {
+        assert!(s.reply_to(NodeId(2), &format!("incr {key}")).starts_with("-BUSY shard "), "{key}");
+    }
+    assert_eq!(s.reply_to(NodeId(2), "incr d"), ":1");
+    s.world.conditions.endless_scripts = None;
+    assert_eq!(s.text_of(script), ":1");
+    assert_eq!(s.reply_to(NodeId(1), "incr a"), ":1");
+}
+
+#[test]
+fn a_shard_that_waits_for_its_home_is_busy_until_the_home_returns() {
+    let mut s = four_shards(4, 1);
+    let (home, participant) = (s.leader(), s.world.leader(ShardId(3)).unwrap());
+    s.begin(home, "mset b 1 a 1");
+    s.wait(1_000, "the Prepare", |world| {
+        let replica = world.host(participant).and_then(|host| host.replicas().get(ShardId(3)));
+        replica.is_some_and(|replica| matches!(replica.machine(), Machine::Data(data) if data.prepared().is_some()))
+    });
+    s.world.isolate(home);
+    s.run(3_500);
+    let refusal = s.reply_to(participant, "set a 2");
+    assert!(refusal.starts_with("-BUSY shard 3 ") && refusal.contains("without a majority"), "{refusal}");
+    s.world.heal_cuts();
+    s.run(3_000);
+    let values = s.reply_to(participant, "mget a b");
+    assert!(["*2 $1 1 $1 1", "*2 $-1 $-1"].contains(&&*values), "{values}");
+    assert_eq!(s.reply_to(participant, "set a 2"), "+OK");
 }

@@ -105,6 +105,11 @@ impl Home {
         self.attempt.as_ref().is_some_and(|attempt| attempt.job == job)
     }
 
+    pub(super) fn held_shards(&self) -> impl Iterator<Item = ShardId> {
+        let members = self.attempt.iter().flat_map(|attempt| &attempt.members);
+        members.filter(|(_, member)| member.held.is_some()).map(|(shard, _)| *shard)
+    }
+
     /// Takes all steps that need no further answer. Returns whether there were any.
     pub(super) fn advance(&mut self, host: &mut Host, now: Now) -> bool {
         let mut has_moved = false;
