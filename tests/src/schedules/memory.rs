@@ -40,3 +40,14 @@ fn a_stuck_follower_does_not_exhaust_the_leaders_memory() {
     assert!(s.member(C).replica().applied() < s.member(F).replica().applied());
     assert!(s.stale.is_empty() && s.overlaps.is_empty());
 }
+
+#[test]
+fn waiting_wide_requests_are_bounded_and_leave_room_for_other_writes() {
+    let mut s = l_leads::<OurReplica>();
+    s.release();
+    s.write(L, 2);
+    let taken = (0..100_000).take_while(|_| s.member_mut(L).offer_wide_request()).count();
+    assert_eq!(taken, 16 * 1024);
+    s.write(L, 3);
+    assert_eq!(s.acknowledged, 3);
+}

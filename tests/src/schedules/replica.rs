@@ -2,7 +2,9 @@
 
 use super::stage::{Answer, Id, Member, timing};
 use bytes::Bytes;
+use crema_core::operation::keys::Del;
 use crema_core::operation::string::{Get, Set};
+use crema_core::operation::wide::Wide;
 use crema_core::{
     Epoch, Incarnation, KeyRef, LogIndex, LogTime, NodeId, Now, Op, Outcome, Process, ReplicaId, Reply, SLOT_COUNT,
     Seq, SessionId, SessionTag, SetCond, SetExpire, ShardId, ShardInit, SlotRange, StateMachine, encode_ops,
@@ -51,6 +53,15 @@ fn encode(op: Op<'_>) -> Bytes {
 impl OurReplica {
     pub(super) fn replica(&self) -> &Replica {
         &self.replica
+    }
+
+    /// Queues a request over several shards. No host runs it, so it stays. Returns whether the queue has taken it.
+    pub(super) fn offer_wide_request(&mut self) -> bool {
+        let ops = Wide::of(&encode(Op::Del(Del { key: key() }))).request().expect("a short request");
+        let tag = SessionTag { session: SessionId(0), seq: Seq(1), low: Seq(0) };
+        let (ticket, mut out) = (self.ticket(Asked::Write(0)), Effects::default());
+        self.replica.write(ticket, tag, ops, &mut out);
+        out.host.answers.is_empty()
     }
 
     fn ticket(&mut self, asked: Asked) -> Ticket {

@@ -83,7 +83,7 @@ impl Replica {
         if let (WideStep::Ask { participant }, true) = (&step, planted(Mutant::DeposedHomeAnswers)) {
             return self.report_outcome(job, *participant, ticket, now.mono, out);
         }
-        if !self.admit_or_refuse(0, true, ticket, out) {
+        if !self.admit_or_refuse(true, ticket, out) {
             return;
         }
         let report = match step {

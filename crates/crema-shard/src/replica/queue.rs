@@ -1,5 +1,6 @@
 //! Requests and commands that a leader has taken, until it proposes them.
 
+use super::scripts::Source;
 use super::{MAX_QUEUED, Replica, only_op};
 use crate::effect::Effects;
 use crate::message::{Answer, Ticket};
@@ -118,14 +119,15 @@ impl Queue {
 impl Replica {
     /// Takes a write of a session. A refused write is certainly not executed.
     pub fn write(&mut self, ticket: Ticket, tag: SessionTag, ops: Bytes, out: &mut Effects) {
+        let has_script = OpsRef::trusted(&ops).is_ok_and(|ops| ops.has_script());
+        let is_wide = has_script && Wide::uses_wide_session(&ops);
+        let source = if is_wide { Source::Wide } else { Source::Shard };
         // A tracker must get through: others may wait for it.
-        let urgent = !self.has_room(ops.len()) && matches!(only_op(&ops), Some(Op::Track(_)));
-        if self.admit_or_refuse(ops.len(), urgent, ticket, out) {
-            let has_script = OpsRef::trusted(&ops).is_ok_and(|ops| ops.has_script());
-            let is_wide = has_script && Wide::uses_wide_session(&ops);
+        let fits = self.has_room(source, ops.len()) || matches!(only_op(&ops), Some(Op::Track(_)));
+        if self.admit_or_refuse(fits, ticket, out) {
             let script = has_script.then(|| QueuedScript { since: self.scripts.clock(), refusal: None, is_wide });
             let room = if is_wide { 0 } else { self.room_for(tag, &ops) };
-            let queue = if is_wide { &mut self.leader.wide_queue } else { &mut self.leader.queue };
+            let queue = self.queue_mut(source);
             queue.bytes += ops.len();
             queue.scripts += usize::from(has_script);
             queue.items.push(Queued::Write(QueuedWrite { ticket, tag, ops, script, room }));
@@ -134,14 +136,16 @@ impl Replica {
 
     /// Opens the session with this name.
     pub fn open_session(&mut self, ticket: Ticket, gateway: Incarnation, out: &mut Effects) {
-        if self.admit_or_refuse(0, false, ticket, out) {
+        if self.admit_or_refuse(self.has_room(Source::Shard, 0), ticket, out) {
             self.leader.queue.items.push(Queued::Open { ticket, gateway });
         }
     }
 
-    fn has_room(&self, bytes: usize) -> bool {
-        self.leader.queue.items.len() + self.leader.wide_queue.items.len() + self.leader.proposals.len() < MAX_QUEUED
-            && self.queued_bytes() + bytes <= MAX_QUEUED_BYTES
+    /// Each queue has its own limit, because wide requests can wait for other shards.
+    fn has_room(&self, source: Source, bytes: usize) -> bool {
+        let queue = self.queue(source);
+        queue.items.len() + self.leader.proposals.len() < MAX_QUEUED
+            && queue.bytes + bytes <= MAX_QUEUED_BYTES
             && !self.tracking.is_full()
     }
 
@@ -150,12 +154,12 @@ impl Replica {
     }
 
     /// Whether the queue takes a request. If not, it is answered.
-    pub(super) fn admit_or_refuse(&mut self, bytes: usize, urgent: bool, ticket: Ticket, out: &mut Effects) -> bool {
+    pub(super) fn admit_or_refuse(&mut self, fits: bool, ticket: Ticket, out: &mut Effects) -> bool {
         let refusal = if self.failed || !self.leads() {
             // The leader's replica may be gone while its node still runs. An awake replica finds out.
             self.wake_if_asleep();
             self.not_leader()
-        } else if !urgent && !self.has_room(bytes) {
+        } else if !fits {
             Answer::Busy
         } else {
             self.wake();
