@@ -407,11 +407,11 @@ impl Replica {
             Machine::Missing(_) => 0,
         }
     }
-    /// (index, term, payload) of the entries kept.
-    pub fn log(&self) -> Vec<(u64, u64, Bytes)> {
+    /// (index, term, payload) of the kept entries from this index on.
+    pub fn log_from(&self, index: u64) -> Vec<(u64, u64, Bytes)> {
         let store = self.raw.store();
         let context = raft::GetEntriesContext::empty(false);
-        let from = store.truncated() + 1;
+        let from = index.clamp(store.truncated() + 1, store.last() + 1);
         raft::Storage::entries(store, from, store.last() + 1, None, context)
             .map(|es| es.into_iter().map(|e| (e.index, e.term, payload(&e).clone())).collect())
             .unwrap_or_default()

@@ -192,7 +192,8 @@ impl Collections {
     }
 
     fn widened(&self, line: &str) -> String {
-        WIDENINGS.iter().filter(|_| self.is_wide).fold(line.to_owned(), |line, (from, to)| line.replace(from, to))
+        let fitting = WIDENINGS.iter().filter(|(from, _)| self.is_wide && line.contains(from));
+        fitting.fold(line.to_owned(), |line, (from, to)| line.replace(from, to))
     }
 
     fn end(&mut self, world: &mut World, i: usize, outcome: &Outcome) {

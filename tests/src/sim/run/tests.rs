@@ -15,7 +15,7 @@ fn plan(seed: u64) -> Plan {
     }
 }
 
-const SEEDS: std::ops::Range<u64> = 0..200;
+const SEEDS: std::ops::Range<u64> = 0..500;
 
 #[test]
 fn a_fixed_range_of_seeds_runs_without_failures() {

@@ -76,7 +76,11 @@ impl Invariant for Committed {
             if state.committed > before || elected || seen.whole {
                 let from = if elected || seen.whole { 0 } else { before };
                 let (shard, term, committed) = (state.shard, state.term, state.committed);
-                self.see(Place { shard, node: seen.node, term, from, committed, elected }, &replica.log(), bad);
+                self.see(
+                    Place { shard, node: seen.node, term, from, committed, elected },
+                    &replica.log_from(from),
+                    bad,
+                );
             }
         }
     }
