@@ -493,6 +493,15 @@ impl<'a> Ops<'a> {
         };
         one.into_iter().chain(several.into_iter().flatten())
     }
+
+    /// The key of the first operation that has exactly one.
+    #[inline]
+    pub(crate) fn first_key(&self) -> Option<crate::key::KeyRef<'a>> {
+        match self {
+            Ops::One(op) => op.key(),
+            Ops::Several(ops) => ops.iter().find_map(|op| op.key()),
+        }
+    }
 }
 
 /// Decodes and checks an entry.

@@ -19,7 +19,6 @@ use crate::operation::blocking::serving;
 use crate::operation::state::Budget;
 use crate::operation::work::Work;
 use crate::reply::{Outcome, Reply};
-use crate::slot::Slot;
 
 /// Most bytes of replies of one entry. Requests that might exceed it are not executed, and their gateways send them
 /// again.
@@ -37,8 +36,7 @@ impl StateMachine {
     pub(super) fn apply_requests(&mut self, index: LogIndex, requests: Vec<Request<'_>>, result: &mut Applied) {
         result.outcomes.reserve_exact(requests.len());
         if requests.len() > 1 {
-            let keys = requests.iter().flat_map(|r| r.ops.iter()).filter_map(|op| op.key());
-            keys.for_each(|key| self.table.table().touch(key));
+            self.table.table().touch(requests.iter().filter_map(|request| request.ops.first_key()));
         }
         let (mut room, mut serving) = (ENTRY_REPLY_BYTES, Work::new(serving::ENTRY_WORK));
         // A job expects that the earlier requests are executed. If one of them must wait, its results may be wrong.
@@ -53,7 +51,8 @@ impl StateMachine {
                 }
                 Verdict::Execute => match self.execute(index, ops, &mut room, &mut result.work, &mut serving) {
                     Ok(reply) => {
-                        self.extras.sessions.executed(tag, first_slot(ops), &reply);
+                        // A kept reply belongs to the slot of the first key.
+                        self.extras.sessions.executed(tag, ops.first_key().map(|key| key.slot), &reply);
                         Outcome::Reply(reply)
                     }
                     Err(NeedsMemory(bytes)) => {
@@ -79,7 +78,11 @@ impl StateMachine {
         counted: &mut usize,
         serving: &mut Work,
     ) -> Result<Reply, NeedsMemory> {
-        if !self.owns_all(ops.iter()) {
+        let owns_all = match ops {
+            Ops::One(op) => op.belongs_to(self.table.table()),
+            Ops::Several(ops) => self.owns_all(ops.iter()),
+        };
+        if !owns_all {
             return Ok(self.wrong_slot());
         }
         let mut budget = Budget::of_request(MAX_REPLY_BYTES);
@@ -186,11 +189,6 @@ impl StateMachine {
         let events = if self.extras.changes.recording() { op.events() } else { Events::default() };
         op.execute(&mut self.state(index, self.time(), events), budget).unwrap_or_else(Reply::Error)
     }
-}
-
-/// A kept reply belongs to the slot of the first key.
-fn first_slot(ops: Ops<'_>) -> Option<Slot> {
-    ops.iter().find_map(|op| op.key()).map(|k| k.slot)
 }
 
 fn is_from_a_job(op: Op<'_>) -> bool {

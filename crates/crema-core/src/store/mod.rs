@@ -44,6 +44,7 @@ mod overlay;
 mod packed;
 mod record;
 mod scan;
+mod touch;
 mod versions;
 mod victims;
 mod walk;
@@ -86,13 +87,6 @@ impl Table {
         let index = records.find(hash, |r| r.is(&key));
         index.inspect(|index| records.hit(*index));
         f(index.map(|index| records.item(index).entry()))
-    }
-
-    /// Loads the first cache line of the key's slot. After this call for several keys, their lookups wait for memory
-    /// together and not one after another.
-    pub(crate) fn touch(&self, key: KeyRef<'_>) {
-        let slot = self.database(key.db).and_then(|d| d.slot(key.slot));
-        std::hint::black_box(slot.is_some_and(|slot| slot.is_poisoned()));
     }
 
     /// Number of keys of a database. Expired keys count until their records are removed.

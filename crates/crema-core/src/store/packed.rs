@@ -92,6 +92,12 @@ impl<T: Default> Packed<T> {
         self.candidates(hash).map(|p| &self.items[p])
     }
 
+    /// Loads the place where a search for `hash` begins. `load` reads something of an item.
+    pub(crate) fn touch(&self, hash: u64, load: impl Fn(&T) -> usize) {
+        let home = self.home(Self::tag(hash));
+        std::hint::black_box((self.tags.get(home).copied(), self.items.get(home).map(load)));
+    }
+
     pub(crate) fn item(&self, index: usize) -> &T {
         &self.items[index]
     }

@@ -176,6 +176,16 @@ impl Record {
         self.db() == key.db && self.key() == key.bytes
     }
 
+    /// Reads only the record's place in its table.
+    pub(super) fn flat_len(&self) -> usize {
+        if let Body::Flat(bytes) = &self.0 { bytes.len() } else { 0 }
+    }
+    /// Loads its first cache lines.
+    pub(super) fn touch(&self) {
+        let last = self.0.len().saturating_sub(1);
+        std::hint::black_box([0, 64, 128, 192].map(|at| self.0.get(last.min(at)).copied()));
+    }
+
     /// Changes value or expiry.
     pub(super) fn change(&mut self, edit: Edit<'_>) {
         match edit {
