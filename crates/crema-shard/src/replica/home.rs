@@ -2,8 +2,8 @@
 //! between. See `docs/design/wide-jobs.md`.
 
 use super::Replica;
+use super::queue::Source;
 use super::queue::{Queued, QueuedWrite};
-use super::scripts::Source;
 use crate::effect::Effects;
 use crate::input::JobId;
 use crate::message::{Answer, Ticket, WideReport};

@@ -1,6 +1,5 @@
 //! Requests and commands that a leader has taken, until it proposes them.
 
-use super::scripts::Source;
 use super::{MAX_QUEUED, Replica, only_op};
 use crate::effect::Effects;
 use crate::message::{Answer, Ticket};
@@ -11,6 +10,14 @@ use crema_core::{Incarnation, Op, OpError, OpsRef, SessionTag};
 use std::time::Duration;
 
 const MAX_QUEUED_BYTES: usize = 4 * MAX_REQUEST_BYTES;
+
+/// The queue that has the writes of a job.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Source {
+    #[default]
+    Shard,
+    Wide,
+}
 
 pub(super) enum Queued {
     Write(QueuedWrite),
@@ -139,6 +146,14 @@ impl Replica {
         if self.admit_or_refuse(self.has_room(Source::Shard, 0), ticket, out) {
             self.leader.queue.items.push(Queued::Open { ticket, gateway });
         }
+    }
+
+    pub(super) fn queue(&self, source: Source) -> &Queue {
+        if source == Source::Wide { &self.leader.wide_queue } else { &self.leader.queue }
+    }
+
+    pub(super) fn queue_mut(&mut self, source: Source) -> &mut Queue {
+        if source == Source::Wide { &mut self.leader.wide_queue } else { &mut self.leader.queue }
     }
 
     /// Each queue has its own limit, because wide requests can wait for other shards.

@@ -6,7 +6,7 @@
 //!
 //! The writes of a job stay in the queue until its entry is proposed. They are always the first writes there.
 
-use super::queue::{Queue, Queued, QueuedWrite};
+use super::queue::{Queued, QueuedWrite, Source};
 use super::{Machine, Replica};
 use crate::effect::Effects;
 use crate::input::JobId;
@@ -46,14 +46,6 @@ struct StartedJob {
     /// When a tick first saw that its script was stopped.
     stopped: Option<Duration>,
     result: Option<JobResult>,
-}
-
-/// The queue that has the writes of a job.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Source {
-    #[default]
-    Shard,
-    Wide,
 }
 
 impl StartedJob {
@@ -173,14 +165,6 @@ impl Replica {
     pub(super) fn propose_all_but_writes(&mut self, now: Now, out: &mut Effects) {
         let others = self.leader.queue.take(0, true);
         self.propose_queued(others, now, out);
-    }
-
-    pub(super) fn queue(&self, source: Source) -> &Queue {
-        if source == Source::Wide { &self.leader.wide_queue } else { &self.leader.queue }
-    }
-
-    pub(super) fn queue_mut(&mut self, source: Source) -> &mut Queue {
-        if source == Source::Wide { &mut self.leader.wide_queue } else { &mut self.leader.queue }
     }
 
     /// The error for a write that must not run any more. `late` is for one that has waited too long.
