@@ -29,7 +29,7 @@ pub mod value;
 #[cfg(test)]
 mod tests;
 
-pub use base::{error, glob, ids, key, limits, mutant, slot, time, version, wire};
+pub use base::{error, glob, ids, key, limits, mutant, shortest, slot, time, version, wire};
 pub use error::{CodecError, CorruptEntry, CorruptSnapshot, OpError};
 pub use extras::commits::WideId;
 pub use extras::session::SessionTag;

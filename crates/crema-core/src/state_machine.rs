@@ -257,11 +257,18 @@ impl StateMachine {
     /// Answers `ops`, an ops block without writes. Several replies become a [`Reply::Array`]. `estimate` is the
     /// leader's estimate of log time.
     pub fn read(&self, ops: &[u8], estimate: LogTime) -> ReadResult {
-        self.read_within(ops, estimate, MAX_REPLY_BYTES, &mut ReadWork::default())
+        self.read_within(ops, (estimate, self.version()), MAX_REPLY_BYTES, &mut ReadWork::default())
     }
 
-    /// As [`StateMachine::read`], for at most `room` bytes of values.
-    pub fn read_within(&self, ops: &[u8], estimate: LogTime, room: usize, work: &mut ReadWork) -> ReadResult {
+    /// As [`StateMachine::read`], for at most `room` bytes of values. It follows the rules of the `finalised` version,
+    /// which the log of a shard without writes does not name yet.
+    pub fn read_within(
+        &self,
+        ops: &[u8],
+        (estimate, finalised): (LogTime, LogVersion),
+        room: usize,
+        work: &mut ReadWork,
+    ) -> ReadResult {
         debug_assert!(OpsRef::parse(ops).is_ok(), "reads are checked before they are accepted");
         let Some(ops) = OpsRef::trusted(ops).ok().filter(|ops| self.owns_all(ops.iter())) else {
             return ReadResult::Reply(self.wrong_slot());
@@ -273,6 +280,7 @@ impl StateMachine {
             now: log_time.max(estimate),
             wall_offset: self.wall_offset,
             extras: &self.extras,
+            version: self.version().max(finalised),
             position: Position { epoch: self.epoch, index: self.applied },
         };
         let mut budget = Budget::new(room);

@@ -7,6 +7,7 @@ pub mod ids;
 pub mod key;
 pub mod limits;
 pub mod mutant;
+pub mod shortest;
 pub mod slot;
 pub mod time;
 pub(crate) mod value_type;

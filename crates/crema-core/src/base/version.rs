@@ -18,14 +18,19 @@
 //! | 9 | health reports and relayed frames between nodes |
 //! | 10 | MSETEX |
 //! | 11 | requests over several shards |
+//! | 12 | users and settings in the cluster's table, scripts with the rights of a user, the replies and commands of Redis 8 |
 
 use serde::Serialize;
 
 /// The newest cluster version that this program knows. Clients can use only what an operator has finalised. Raise it for
 /// a new operation, and for each change of what an entry does.
-pub const CLUSTER_VERSION: u32 = 11;
+pub const CLUSTER_VERSION: u32 = 12;
 /// The first cluster version with requests over several shards.
 pub const WIDE_VERSION: u32 = 11;
+/// The first cluster version with users and settings in the table.
+pub const USERS_VERSION: u32 = 12;
+/// The first cluster version that follows Redis 8.8. Earlier ones follow Redis 7.0.
+pub const REDIS_8_VERSION: u32 = 12;
 
 /// For the tables of operations and commands, which do not compile with another number.
 pub(crate) const fn known(version: u32) -> u32 {
@@ -54,6 +59,11 @@ impl LogVersion {
     /// Whether the rules of this cluster version hold.
     pub fn at_least(self, version: u32) -> bool {
         self.0 >= version
+    }
+
+    /// See [`REDIS_8_VERSION`].
+    pub(crate) fn follows_redis_8(self) -> bool {
+        self.at_least(REDIS_8_VERSION)
     }
 
     /// Its part of a shard's digest. Programs of version 6 must get the same digest without it.

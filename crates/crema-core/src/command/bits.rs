@@ -71,21 +71,27 @@ fn offset(text: &[u8], width: Option<u8>) -> Result<u64, Refused> {
 }
 
 fn range(args: Args<'_>, from: usize) -> Result<BitRange, Refused> {
-    let (start, end) = (integer(args.get(from))?, integer(args.get(from + 1))?);
+    let start = integer(args.get(from))?;
+    // BITPOS reports a wrong unit first, and BITCOUNT a wrong end.
+    let end = if from == 2 { Ok(integer(args.get(from + 1))?) } else { integer(args.get(from + 1)) };
     let bits = match args.get(from + 2) {
         unit if unit.eq_ignore_ascii_case(b"bit") => true,
         unit if args.len() == from + 2 || unit.eq_ignore_ascii_case(b"byte") => false,
         _ => return Err(SYNTAX),
     };
-    Ok(BitRange { start, end: Some(end), bits })
+    Ok(BitRange { start, end: Some(end?), bits })
 }
 
 fn bitop<'a>(call: &Command<'a>) -> Parsing<'a> {
-    let names: [(&[u8], Combine); 4] =
-        [(b"and", Combine::And), (b"or", Combine::Or), (b"xor", Combine::Xor), (b"not", Combine::Not)];
-    let combine = names.into_iter().find(|(name, _)| call.args.get(1).eq_ignore_ascii_case(name)).ok_or(SYNTAX)?.1;
-    if combine == Combine::Not && call.args.len() != 4 {
+    use Combine::*;
+    let names = ["AND", "OR", "XOR", "NOT", "DIFF", "DIFF1", "ANDOR", "ONE"];
+    let mut all = names.into_iter().zip([And, Or, Xor, Not, Diff, Diff1, AndOr, One]);
+    let (name, combine) = all.find(|(name, _)| call.args.get(1).eq_ignore_ascii_case(name.as_bytes())).ok_or(SYNTAX)?;
+    if combine == Not && call.args.len() != 4 {
         return Err("BITOP NOT must be called with a single source key.".into());
+    }
+    if combine.needs_two() && call.args.len() == 4 {
+        return Err(format!("BITOP {name} must be called with at least two source keys.").into());
     }
     one(BitOp { db: call.caller.db, combine, keys: call.keys_from(2)? })
 }

@@ -1,6 +1,6 @@
 //! One command with its row and its caller, and what parsing makes of it.
 
-use super::kinds::{Diagnostics, Kind, Script};
+use super::kinds::{Acl, Diagnostics, Kind, Script};
 use super::search::Search;
 use crate::error::OpError;
 use crate::key::KeyRef;
@@ -27,6 +27,7 @@ pub enum Cmd {
     Logged(Code),
     Scripts(Script),
     Diagnostics(Diagnostics),
+    Acl(Acl),
     /// A command that needs a subcommand.
     Container,
     /// The subcommand HELP of any container.
@@ -60,11 +61,13 @@ pub enum Cmd {
     CommandCount,
     CommandDocs,
     CommandGetkeys,
+    CommandGetkeysandflags,
     CommandInfo,
     CommandList,
     ConfigGet,
     ConfigResetstat,
     ConfigSet,
+    ConfigUnset,
     Discard,
     Echo,
     Exec,
@@ -93,6 +96,7 @@ pub enum Cmd {
     Unsubscribe(Kind),
     Unwatch,
     Wait,
+    Waitaof,
     Watch,
 }
 
@@ -162,6 +166,8 @@ pub struct Command<'a> {
     pub args: Args<'a>,
     /// Its caller.
     pub caller: Caller,
+    /// Empty for all rights. See [`Command::of_user`].
+    pub user: &'a [u8],
     /// The key of a row that has exactly one, so that its slot is computed once.
     pub(super) only_key: Option<KeyRef<'a>>,
 }

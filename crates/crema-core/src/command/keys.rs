@@ -56,6 +56,10 @@ pub(super) const ROWS: &[Row] = &[
         .group("server"),
     row("object|encoding", 3, READONLY | PEEKS, "2.2.3", "How Redis would store a value",
         |c| inspect(c, Property::Encoding)).at(At::only(2)),
+    row("object|freq", 3, READONLY | PEEKS, "4.0.0", "How often this node's clients have used a key lately",
+        |c| inspect(c, Property::Exists)).at(At::only(2)).format(Format::Number(0)).tips(&[tip::VARYING]),
+    row("object|idletime", 3, READONLY | PEEKS, "2.2.3", "0 if the key exists: Crema keeps no time of its last use",
+        |c| inspect(c, Property::Exists)).at(At::only(2)).format(Format::Number(0)).tips(&[tip::VARYING]),
     row("object|refcount", 3, READONLY | PEEKS, "2.2.3", "1 if the key exists", |c| inspect(c, Property::Exists))
         .at(At::only(2)),
 ];

@@ -1,18 +1,22 @@
 //! Commands on whole databases, such as SCAN, DBSIZE and FLUSHDB.
 
 use super::call::{Row, *};
-use super::search::{Search, Wants};
+use super::search::{Search, Wants, long_cursor};
 use crate::glob::MAX_PATTERN_BYTES;
 use crate::limits::{MAX_KEY_BYTES, MAX_SCAN_COUNT};
 use crate::operation::keyspace::{DbSize, Flush, parse_cursor};
+use crate::slot::{SLOT_COUNT, Slot};
 use crate::syntax::*;
 use crate::value::ValueType;
+use crate::version::REDIS_8_VERSION;
 use bytes::Bytes;
 
 /// Default of COUNT, as in Redis.
 const SCAN_COUNT: u32 = 10;
 /// Keys that one step of KEYS looks at. Other requests of the shard wait for it.
 const KEYS_COUNT: u32 = 2000;
+/// The same for the keys of one slot. The last step also looks at later slots.
+const SLOT_KEYS_COUNT: u32 = 256;
 
 const READS_ALL: u32 = READONLY | NO_MULTI | WHOLE_DATABASE;
 const FLUSH: u32 = WRITE | NO_MULTI | DANGEROUS;
@@ -34,6 +38,10 @@ pub(super) const ROWS: &[Row] = &[
         .tips(&[tip::ALL_SHARDS, tip::VARYING]),
     row("scan", -2, READS_ALL, "2.8.0", "Iterate over the keys of the selected database", scan).group("generic")
         .tips(&[tip::VARYING, tip::BY_CURSOR]),
+    row("cluster|countkeysinslot", 3, STALE | NO_MULTI | WHOLE_DATABASE, "3.0.0", "Number of keys in a slot",
+        keys_in_slot).group("cluster"),
+    row("cluster|getkeysinslot", 4, STALE | NO_MULTI | WHOLE_DATABASE, "3.0.0", "Keys of a slot", keys_in_slot)
+        .group("cluster").tips(&[tip::VARYING]),
 ];
 
 fn flush<'a>(call: &Command<'a>, db: Option<u8>) -> Parsing<'a> {
@@ -80,7 +88,17 @@ fn scan<'a>(call: &Command<'a>) -> Parsing<'a> {
     if kind.take_if(|_| call.caller.version < 6).is_some_and(|kind| kind != ValueType::STRING) {
         cursor = u64::MAX;
     }
-    search(call, count, pattern, kind, Wants::Page { cursor })
+    let is_short = call.caller.version >= REDIS_8_VERSION;
+    let wants = if is_short { Wants::ShortPage { cursor: long_cursor(cursor) } } else { Wants::Page { cursor } };
+    search(call, count, pattern, kind, wants)
+}
+
+/// With a number after the slot, it lists the keys.
+fn keys_in_slot<'a>(call: &Command<'a>) -> Parsing<'a> {
+    let (slot, most) = (call.integer(2)?, (call.args.len() > 3).then(|| call.integer(3)).transpose()?);
+    let slot = u16::try_from(slot).ok().filter(|slot| *slot < SLOT_COUNT && most.is_none_or(|most| most >= 0));
+    let slot = slot.ok_or(if most.is_some() { "Invalid slot or number of keys" } else { "Invalid slot" })?;
+    search(call, SLOT_KEYS_COUNT, None, None, Wants::InSlot { slot: Slot(slot), most: most.map(|most| most as u64) })
 }
 
 fn search<'a>(
@@ -91,5 +109,5 @@ fn search<'a>(
     wants: Wants,
 ) -> Parsing<'a> {
     let pattern = glob.filter(|glob| *glob != b"*").map(Bytes::copy_from_slice);
-    Ok(Parsed::Search(Box::new(Search { db: call.caller.db, count, pattern, kind, wants })))
+    Ok(Parsed::Search(Box::new(Search { db: call.caller.db, count, pattern, kind, visible: None, wants })))
 }

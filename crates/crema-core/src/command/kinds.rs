@@ -36,6 +36,7 @@ pub enum Script {
     FunctionList,
     FunctionLoad,
     FunctionRestore,
+    FunctionStats,
     Kill,
     ScriptExists,
     ScriptFlush,
@@ -54,8 +55,28 @@ pub enum Diagnostics {
     LatencyLatest,
     LatencyReset,
     MemoryDoctor,
+    MemoryStats,
     Monitor,
     SlowlogGet,
     SlowlogLen,
     SlowlogReset,
+}
+
+/// A subcommand of ACL.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[allow(missing_docs, reason = "each is the command of its name")]
+pub enum Acl {
+    Cat,
+    Deluser,
+    Dryrun,
+    Genpass,
+    Getuser,
+    List,
+    Load,
+    Log,
+    Save,
+    Setuser,
+    Unset,
+    Users,
+    Whoami,
 }

@@ -22,10 +22,10 @@ pub mod search;
 mod string;
 pub mod table;
 
-pub use crate::syntax::{Args, At, KeySpec, List, OwnedArgs, Refused, access, flags::*, parse_i64};
+pub use crate::syntax::{Args, At, CATEGORIES, KeySpec, List, OwnedArgs, Refused, access, flags::*, parse_i64};
 pub use call::{Caller, Cmd, Command, Origin, Parsed, Row, wrong_arity};
 pub use footprint::Footprint;
-pub use kinds::{Diagnostics, Kind, Script};
+pub use kinds::{Acl, Diagnostics, Kind, Script};
 pub use prepare::{Rejected, check_version, parse, prepare};
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! The commands that have no operations on keys. Nodes answer them, and leaders those about scripts.
 
 use super::call::{Cmd, Row};
-use super::kinds::{Diagnostics, Kind, Script};
+use super::kinds::{Acl, Diagnostics, Kind, Script};
 use crate::syntax::{access::*, *};
 
 /// Each group in the documentation of Redis, and its rows.
@@ -42,6 +42,10 @@ const fn pubsub(cmd: Cmd, name: Text, arity: i16, flags: u32, since: Text, summa
 
 const fn diagnostic(cmd: Diagnostics, name: Text, arity: i16, since: Text, summary: Text) -> Row {
     node(Cmd::Diagnostics(cmd), name, arity, OPERATORS, since, summary).tips(OF_EACH_NODE)
+}
+
+const fn acl(cmd: Acl, name: Text, arity: i16, flags: u32, summary: Text) -> Row {
+    node(Cmd::Acl(cmd), name, arity, flags | NOSCRIPT | CALM, "6.0.0", summary)
 }
 
 const fn script(cmd: Script, name: Text, arity: i16, flags: u32, since: Text, summary: Text) -> Row {
@@ -120,11 +124,30 @@ const CONNECTION_ROWS: &[Row] = &[
 
 #[rustfmt::skip]
 const SERVER_ROWS: &[Row] = &[
+    container("acl", "6.0.0", "Commands about users and their rights"),
+    acl(Acl::Cat, "acl|cat", -2, 0, "The categories, or the commands of one"),
+    acl(Acl::Deluser, "acl|deluser", -3, ADMIN, "Removes users from the cluster, and closes their connections")
+        .version(12),
+    node(Cmd::Acl(Acl::Dryrun), "acl|dryrun", -4, OPERATORS, "7.0.0", "Whether a user may send a command"),
+    acl(Acl::Genpass, "acl|genpass", -2, 0, "A random password"),
+    acl(Acl::Getuser, "acl|getuser", 3, ADMIN, "The rights of a user"),
+    help("acl|help", "6.0.0"),
+    acl(Acl::List, "acl|list", 2, ADMIN, "All users, in the form of an ACL file"),
+    acl(Acl::Load, "acl|load", 2, ADMIN, "Refused: SIGHUP reads the ACL file again"),
+    acl(Acl::Log, "acl|log", -2, ADMIN, "What this node has refused lately"),
+    acl(Acl::Save, "acl|save", 2, ADMIN, "Accepted; the cluster has stored each change already"),
+    acl(Acl::Setuser, "acl|setuser", -3, ADMIN, "Creates or changes a user of the cluster").version(12),
+    acl(Acl::Unset, "acl|unset", -3, ADMIN, "Forgets what commands have done to users, so that the nodes' files count")
+        .version(12),
+    acl(Acl::Users, "acl|users", 2, ADMIN, "The names of all users"),
+    acl(Acl::Whoami, "acl|whoami", 2, 0, "The connection's user"),
     node(Cmd::Command, "command", -1, CALM, "2.8.13", "The commands").tips(&[tip::VARYING_ORDER]).category(CONNECTION),
     node(Cmd::CommandCount, "command|count", 2, CALM, "2.8.13", "Number of commands").category(CONNECTION),
     node(Cmd::CommandDocs, "command|docs", -2, CALM, "7.0.0", "Documentation of commands").tips(&[tip::VARYING_ORDER])
         .category(CONNECTION),
-    node(Cmd::CommandGetkeys, "command|getkeys", -4, CALM, "2.8.13", "The keys of a full command").category(CONNECTION),
+    node(Cmd::CommandGetkeys, "command|getkeys", -3, CALM, "2.8.13", "The keys of a full command").category(CONNECTION),
+    node(Cmd::CommandGetkeysandflags, "command|getkeysandflags", -3, CALM, "7.0.0",
+        "The keys of a full command, and what it does with them").category(CONNECTION),
     help("command|help", "5.0.0").category(CONNECTION),
     node(Cmd::CommandInfo, "command|info", -2, CALM, "2.8.13", "Details of commands").tips(&[tip::VARYING_ORDER])
         .category(CONNECTION),
@@ -134,7 +157,9 @@ const SERVER_ROWS: &[Row] = &[
     node(Cmd::ConfigGet, "config|get", -3, OPERATORS, "2.0.0", "Values of settings"),
     help("config|help", "5.0.0"),
     node(Cmd::ConfigResetstat, "config|resetstat", 2, OPERATORS, "2.0.0", "Sets the statistics of INFO to 0"),
-    node(Cmd::ConfigSet, "config|set", -4, OPERATORS, "2.0.0", "Changes settings until the node restarts"),
+    node(Cmd::ConfigSet, "config|set", -4, OPERATORS, "2.0.0", "Changes settings of this node or of the cluster"),
+    node(Cmd::ConfigUnset, "config|unset", -3, OPERATORS, "7.4.0",
+        "Lets each node use its own configuration for these settings again").version(12),
     node(Cmd::Info, "info", -1, CALM | DANGEROUS, "1.0.0", "State and statistics of this node")
         .tips(&[tip::VARYING, tip::ALL_SHARDS, tip::NOT_COMBINED]),
     container("memory", "4.0.0", "Commands about memory"),
@@ -173,6 +198,8 @@ const SERVER_ROWS: &[Row] = &[
     diagnostic(Diagnostics::Hotkeys, "hotkeys", -1, "7.4.0", "The keys that this node's clients use most"),
     node(Cmd::Diagnostics(Diagnostics::MemoryDoctor), "memory|doctor", 2, NOSCRIPT | CALM, "4.0.0",
         "Problems with this node's memory, and what to do").tips(OF_EACH_NODE),
+    node(Cmd::Diagnostics(Diagnostics::MemoryStats), "memory|stats", 2, 0, "4.0.0", "Figures of this node's memory")
+        .tips(&[tip::VARYING, tip::ALL_SHARDS, tip::NOT_COMBINED]),
     node(Cmd::Diagnostics(Diagnostics::Monitor), "monitor", 1, OPERATORS | NO_MULTI, "1.0.0",
         "Shows the commands of this node's clients"),
 ];
@@ -191,7 +218,9 @@ const TRANSACTIONS_ROWS: &[Row] = &[
 const GENERIC_ROWS: &[Row] = &[
     container("object", "2.2.3", "Commands about values"),
     help("object|help", "6.2.0"),
-    node(Cmd::Wait, "wait", 3, NOSCRIPT, "3.0.0", "How many further replicas have all acknowledged writes")
+    node(Cmd::Wait, "wait", 3, 0, "3.0.0", "How many further replicas have all acknowledged writes")
+        .tips(&[tip::ALL_SHARDS, tip::LEAST]).category(&["connection", "blocking"]),
+    node(Cmd::Waitaof, "waitaof", 4, 0, "7.2.0", "Whether acknowledged writes are on disk, and on how many further disks")
         .tips(&[tip::ALL_SHARDS, tip::LEAST]).category(&["connection", "blocking"]),
 ];
 
@@ -251,6 +280,8 @@ const SCRIPTING_ROWS: &[Row] = &[
     script(Script::FunctionLoad, "function|load", -3, CHANGE, "7.0.0", "Adds or replaces a library")
         .tips(ON_ALL_SHARDS),
     script(Script::FunctionRestore, "function|restore", -3, CHANGE, "7.0.0", "Loads a dump").tips(ON_ALL_SHARDS),
+    script(Script::FunctionStats, "function|stats", 2, NO_MULTI, "7.0.0", "Number of libraries and functions")
+        .version(12),
     container("script", "2.6.0", "Commands about Lua scripts"),
     script(Script::ScriptExists, "script|exists", -3, NO_MULTI, "2.6.0", "Whether scripts are loaded")
         .tips(&[tip::ALL_SHARDS, tip::ALL_TRUE]),

@@ -6,7 +6,7 @@ use super::table;
 use crate::key::KeyRef;
 use crate::operation::Op;
 use crate::operation::collections::{self, Code};
-use crate::operation::script::RunScript;
+use crate::operation::script::{RunScript, Sender};
 use crate::resp::encode::Proto;
 use crate::slot::{Slot, slots_of};
 use crate::syntax::{Args, List, NOSCRIPT, Refused, WRITE};
@@ -39,13 +39,15 @@ pub fn prepare(args: Args<'_>, caller: Caller) -> Result<Command<'_>, Rejected> 
         check_script(row, caller.origin).map_err(|text| Rejected { row: Some(row), text: text.into() })?;
     }
     let only_key = row.only_key().and_then(|position| KeyRef::new(caller.db, args.get(position)));
-    Ok(Command { row, args, caller, only_key })
+    Ok(Command { row, args, caller, user: &[], only_key })
 }
 
 fn check_script(row: &Row, origin: Origin) -> Result<(), &'static str> {
     let is_message = matches!(row.cmd, Cmd::Publish(_));
-    let needs_no_node = row.cmd.is_data() || matches!(row.cmd, Cmd::Ping | Cmd::Echo | Cmd::Time | Cmd::Select);
-    if row.has(NOSCRIPT) || !needs_no_node && !is_message {
+    let needs_no_client = row.cmd.is_data()
+        || matches!(row.cmd, Cmd::Ping | Cmd::Echo | Cmd::Time | Cmd::Select | Cmd::Info | Cmd::Wait | Cmd::Waitaof)
+        || matches!(row.cmd, Cmd::PubsubCount(_) | Cmd::PubsubCountPatterns | Cmd::PubsubNames(_));
+    if row.has(NOSCRIPT) || !needs_no_client && !is_message {
         Err("This Redis command is not allowed from script")
     } else if origin == Origin::ReadOnlyScript && (row.has(WRITE) || is_message) {
         Err("Write commands are not allowed from read-only scripts.")
@@ -71,6 +73,11 @@ pub fn check_version(version: u32, what: &str, needed: u32) -> Result<(), Refuse
 }
 
 impl<'a> Command<'a> {
+    /// With the rights that its scripts get, see [`Sender::Restricted`].
+    pub fn of_user(self, user: &'a [u8]) -> Self {
+        Command { user, ..self }
+    }
+
     /// Checks the arguments and the cluster version.
     #[inline]
     pub fn parse(&self) -> Parsing<'a> {
@@ -90,6 +97,11 @@ impl<'a> Command<'a> {
         Ok(parsed)
     }
 
+    /// For a form of a typed command that has a handler with this name.
+    pub(super) fn by_handler(&self, name: &str) -> Parsing<'a> {
+        self.logged(Code::named(name.as_bytes()).expect("the name of a row"))
+    }
+
     fn logged(&self, code: Code) -> Parsing<'a> {
         // A reply must be able to hold each element.
         (1..self.args.len()).try_for_each(|i| self.value(i).map(drop))?;
@@ -106,7 +118,7 @@ impl<'a> Command<'a> {
     fn about_scripts(&self, cmd: Script) -> Parsed<'a> {
         use Script::*;
         match cmd {
-            Eval | Evalsha | Fcall | FunctionList | FunctionDump | ScriptShow => {
+            Eval | Evalsha | Fcall | FunctionList | FunctionDump | FunctionStats | ScriptShow => {
                 let first = self.footprint().keys().next().map(|key| key.slot);
                 Parsed::One(self.for_leader(first.or(Some(Slot(slots_of(self.caller.db).start)))))
             }
@@ -120,7 +132,8 @@ impl<'a> Command<'a> {
     /// The operation that lets the leader of `slot`, or any leader, execute the command on a worker thread.
     pub fn for_leader(&self, slot: Option<Slot>) -> Op<'a> {
         let Caller { db, proto, version, .. } = self.caller;
-        RunScript { slot, db, resp3: proto == Proto::Resp3, version, command: List::Args(self.args, 0) }.into()
+        let sender = Sender::new(proto == Proto::Resp3, self.user);
+        RunScript { slot, db, sender, version, command: List::Args(self.args, 0) }.into()
     }
 }
 

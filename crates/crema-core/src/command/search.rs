@@ -1,14 +1,15 @@
-//! The steps of SCAN, KEYS and RANDOMKEY. The host runs them over its shards, and a script over its own.
+//! The steps of SCAN, KEYS and similar commands. The host runs them over its shards, and a script over its own.
 //!
 //! A cursor is a slot and a hash, so the shards follow each other in the order of their slots.
 
 use crate::error::OpError;
+use crate::glob::glob_match;
 use crate::limits::MAX_REPLY_BYTES;
 use crate::operation::Op;
 use crate::operation::keyspace::Scan;
 use crate::reply::Reply;
-use crate::slot::{Slot, SlotRange, slots_of};
-use crate::store::SCAN_SLOT_SHIFT;
+use crate::slot::{Slot, SlotRange, slot_of, slots_of};
+use crate::store::{ROUND_CURSOR_BITS, SCAN_SLOT_SHIFT};
 use crate::value::ValueType;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -28,6 +29,8 @@ pub struct Search {
     pub pattern: Option<Bytes>,
     /// The type that they must have.
     pub kind: Option<ValueType>,
+    /// If set, the keys must also match one of these globs. They are the keys that a user may use.
+    pub visible: Option<Vec<Bytes>>,
     /// When the search ends.
     pub wants: Wants,
 }
@@ -39,6 +42,18 @@ pub enum Wants {
     Page {
         /// From the last page; 0 for the first.
         cursor: u64,
+    },
+    /// The same with a [short cursor](short_cursor) in the reply.
+    ShortPage {
+        /// As in a step.
+        cursor: u64,
+    },
+    /// CLUSTER GETKEYSINSLOT: an array. Without `most`, only the number of keys.
+    InSlot {
+        /// The slot.
+        slot: Slot,
+        /// Most keys.
+        most: Option<u64>,
     },
     /// KEYS: an array.
     All,
@@ -57,6 +72,8 @@ pub struct Walk {
     shards: Vec<SlotRange>,
     keys: Vec<Bytes>,
     bytes: usize,
+    /// Keys of the wanted slot.
+    found: u64,
     /// The cursor of the next page.
     next: Option<u64>,
     /// The ends of the shards that the search has reached.
@@ -65,6 +82,31 @@ pub struct Walk {
 
 fn cursor_of(slot: u16) -> u64 {
     u64::from(slot) << SCAN_SLOT_SHIFT
+}
+
+/// The lowest bits of a short cursor. Those of a round one are 0.
+const SHORT_MARK: u64 = 0b10_1101_0111;
+const SHORT_MARK_BITS: u32 = 10;
+const SHORT_CURSOR_BITS: u32 = 46;
+
+fn is_short(cursor: u64) -> bool {
+    cursor >> SHORT_CURSOR_BITS == 0 && cursor % (1 << SHORT_MARK_BITS) == SHORT_MARK
+}
+
+/// A cursor that no node takes for a short one. One that is a little lower skips no key.
+fn plain_cursor(cursor: u64) -> u64 {
+    cursor - u64::from(is_short(cursor))
+}
+
+/// A round cursor in at most 14 digits, because Lua's `tostring` keeps no more.
+fn short_cursor(cursor: u64) -> u64 {
+    let is_round = cursor.trailing_zeros() >= ROUND_CURSOR_BITS;
+    if is_round { cursor >> ROUND_CURSOR_BITS << SHORT_MARK_BITS | SHORT_MARK } else { plain_cursor(cursor) }
+}
+
+/// The cursor of a step, from that of a client.
+pub(super) fn long_cursor(cursor: u64) -> u64 {
+    if is_short(cursor) { cursor >> SHORT_MARK_BITS << ROUND_CURSOR_BITS } else { cursor }
 }
 
 impl Search {
@@ -80,21 +122,22 @@ impl Search {
         let shards: Vec<SlotRange> = shards.map(|range| range.intersection(home)).filter(|r| !r.is_empty()).collect();
         let starts = shards.iter().map(|range| cursor_of(range.start));
         let cursors = match &mut self.wants {
-            Wants::Page { cursor: 0 } => starts.take(1).collect(),
+            Wants::Page { cursor: 0 } | Wants::ShortPage { cursor: 0 } => starts.take(1).collect(),
             // A scan ends in the shard where it began, even if that is not among `shards` any more. Otherwise no node
             // might return the remaining keys.
-            Wants::Page { cursor } => {
+            Wants::Page { cursor } | Wants::ShortPage { cursor } => {
                 let slot = u16::try_from(*cursor >> SCAN_SLOT_SHIFT).ok();
                 slot.filter(|slot| home.contains(Slot(*slot))).map(|_| *cursor).into_iter().collect()
             }
             Wants::All => starts.collect(),
+            Wants::InSlot { slot, .. } => Vec::from_iter(home.contains(*slot).then(|| cursor_of(slot.0))),
             // It begins in the middle of each shard, so that all keys can be found.
             Wants::Any { random } => {
                 *random = xxhash_rust::xxh3::xxh3_64(&random.to_le_bytes());
                 starts.zip(&shards).map(|(start, range)| start + *random % cursor_of(range.len() as u16)).collect()
             }
         };
-        (Walk { search: self, shards, keys: Vec::new(), bytes: 0, next: None, ends: Vec::new() }, cursors)
+        (Walk { search: self, shards, keys: Vec::new(), bytes: 0, found: 0, next: None, ends: Vec::new() }, cursors)
     }
 }
 
@@ -105,8 +148,16 @@ impl Walk {
     }
 
     /// Takes the reply of a step in the shard with these slots. Returns the cursor of its next step.
-    pub fn take(&mut self, shard: SlotRange, next: Option<u64>, keys: Vec<Bytes>) -> Option<u64> {
+    pub fn take(&mut self, shard: SlotRange, next: Option<u64>, mut keys: Vec<Bytes>) -> Option<u64> {
         let found = keys.len() as u32;
+        if let Some(visible) = &self.search.visible {
+            keys.retain(|key| visible.iter().any(|pattern| glob_match(pattern, key)));
+        }
+        if let Wants::InSlot { slot, most } = self.search.wants {
+            keys.retain(|key| slot_of(self.search.db, key) == slot);
+            self.found += keys.len() as u64;
+            keys.truncate(most.map_or(0, |most| (most as usize).saturating_sub(self.keys.len())));
+        }
         self.bytes += keys.iter().map(|key| Reply::Ok.size() + key.len()).sum::<usize>();
         self.keys.extend(keys);
         let after = self.shards.iter().find(|range| range.end > shard.end);
@@ -116,13 +167,17 @@ impl Walk {
                 let rest = after.filter(|range| range.start < shard.end).map(|_| cursor_of(shard.end));
                 next.or(rest).filter(|_| self.bytes <= MAX_REPLY_BYTES)
             }
+            Wants::InSlot { slot, most } => {
+                let wants_more = most.is_none_or(|most| self.found < most) && self.bytes <= MAX_REPLY_BYTES;
+                next.filter(|next| wants_more && *next < cursor_of(slot.0 + 1))
+            }
             Wants::Any { .. } if !self.keys.is_empty() => None,
             Wants::Any { .. } => next.or_else(|| {
                 let is_first = !self.ends.contains(&shard.end);
                 self.ends.push(shard.end);
                 is_first.then(|| cursor_of(shard.intersection(slots_of(self.search.db)).start))
             }),
-            Wants::Page { .. } => {
+            Wants::Page { .. } | Wants::ShortPage { .. } => {
                 self.next = next.or(after.map(|range| cursor_of(range.start.max(shard.end))));
                 self.search.count = self.search.count.saturating_sub(found);
                 self.ends.push(shard.end);
@@ -137,11 +192,28 @@ impl Walk {
     pub fn finish(self) -> Result<Reply, OpError> {
         let Walk { mut keys, next, .. } = self;
         Ok(match self.search.wants {
-            Wants::All if self.bytes > MAX_REPLY_BYTES => return Err(OpError::ReplyTooLarge),
-            Wants::All => Reply::Array(keys.into_iter().map(Reply::Bulk).collect()),
+            Wants::All | Wants::InSlot { .. } if self.bytes > MAX_REPLY_BYTES => return Err(OpError::ReplyTooLarge),
+            Wants::InSlot { most: None, .. } => Reply::Int(self.found as i64),
+            Wants::All | Wants::InSlot { .. } => Reply::Array(keys.into_iter().map(Reply::Bulk).collect()),
             Wants::Any { .. } if keys.is_empty() => Reply::Nil,
             Wants::Any { random } => Reply::Bulk(keys.swap_remove((random >> 32) as usize % keys.len())),
-            Wants::Page { .. } => Reply::Scan { next, keys },
+            Wants::Page { .. } => Reply::Scan { next: next.map(plain_cursor), keys },
+            Wants::ShortPage { .. } => Reply::Scan { next: next.map(short_cursor), keys },
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_cursor_of_a_client_lies_behind_that_of_the_step() {
+        let starts = [0, 1 << 30, cursor_of(127), cursor_of(128), cursor_of(16_383)];
+        for cursor in starts.into_iter().flat_map(|start| start..start + 2_000) {
+            for shown in [short_cursor(cursor), plain_cursor(cursor)] {
+                assert!(cursor.checked_sub(long_cursor(shown)).is_some_and(|back| back <= 1), "{cursor}");
+            }
+        }
     }
 }

@@ -2,6 +2,7 @@
 
 use super::call::{Row, *};
 use crate::base::float::Number;
+use crate::operation::collections::{DELEX_IF, SET_IF_DIGEST};
 use crate::operation::compare::{Lcs, SetIf, Wants};
 use crate::operation::expiry::ExpiryOptions;
 use crate::operation::expiry::{SetExpire, Timing};
@@ -10,6 +11,7 @@ use crate::operation::number::{AddFloat, IncrEx, Sum};
 use crate::operation::string::*;
 use crate::syntax::{access::*, *};
 use crate::time::WallTime;
+use crate::version::REDIS_8_VERSION;
 use std::cmp::Ordering;
 
 #[rustfmt::skip]
@@ -84,12 +86,13 @@ fn setrange<'a>(call: &Command<'a>) -> Parsing<'a> {
 fn delex<'a>(call: &Command<'a>) -> Parsing<'a> {
     match call.args.len() {
         2 => one(Del { key: call.key(1)? }),
-        4 if call.args.get(2).eq_ignore_ascii_case(b"ifeq") => {
+        4 if call.args.get(2).eq_ignore_ascii_case(b"ifeq") && call.caller.version < REDIS_8_VERSION => {
             // A value that has expired already is a deletion.
             let (expected, expire) = (Some(call.value(3)?), SetExpire::At(WallTime(1)));
             one(CompareAndSet { key: call.key(1)?, expected, value: b"", expire })
         }
-        _ => Err(SYNTAX),
+        4 => call.by_handler(DELEX_IF),
+        _ => Err(wrong_arity(call.row)),
     }
 }
 
@@ -113,8 +116,12 @@ fn set<'a>(call: &Command<'a>) -> Parsing<'a> {
     while i < args.len() {
         let arg = args.get(i);
         let is = |word: &[u8]| arg.eq_ignore_ascii_case(word);
-        if (is(b"ifeq") || is(b"ifne")) && compared.is_none() && cond == SetCond::Always && i + 1 < args.len() {
-            compared = Some((call.value(i + 1)?, is(b"ifeq")));
+        let comparison = ["ifeq", "ifne", "ifdeq", "ifdne"].into_iter().find(|word| is(word.as_bytes()));
+        if let Some(word) = comparison.filter(|word| compared.is_none_or(|(_, earlier)| earlier == *word))
+            && cond == SetCond::Always
+            && i + 1 < args.len()
+        {
+            compared = Some((call.value(i + 1)?, word));
             i += 1;
         } else if (is(b"nx") || is(b"xx")) && compared.is_some() {
             return Err(SYNTAX);
@@ -130,10 +137,11 @@ fn set<'a>(call: &Command<'a>) -> Parsing<'a> {
         i += 1;
     }
     let expire = expiry.finish(call.row.name, call.caller.now)?;
-    if let Some((other, equal)) = compared {
-        return one(SetIf { key, other, equal, value, expire, get });
+    match compared {
+        None => one(Set { key, value, cond, expire, get }),
+        Some((_, "ifdeq" | "ifdne")) => call.by_handler(SET_IF_DIGEST),
+        Some((other, word)) => one(SetIf { key, other, equal: word == "ifeq", value, expire, get }),
     }
-    one(Set { key, value, cond, expire, get })
 }
 
 fn setex<'a>(call: &Command<'a>, timing: Timing) -> Parsing<'a> {
@@ -147,12 +155,7 @@ fn getex<'a>(call: &Command<'a>) -> Parsing<'a> {
         // A plain read needs no log entry.
         2 => return one(Get { key }),
         3 if args.get(2).eq_ignore_ascii_case(b"persist") => SetExpire::Clear,
-        4 => {
-            let timing = Timing::of_option(args.get(2)).ok_or(SYNTAX)?;
-            integer(args.get(3))?;
-            // As in Redis, an impossible time is an error only if the key exists.
-            timing.of_value(args.get(3), call.row.name, call.caller.now).unwrap_or(SetExpire::At(WallTime(u64::MAX)))
-        }
+        4 => Timing::of_option(args.get(2)).ok_or(SYNTAX)?.of_value(args.get(3), call.row.name, call.caller.now)?,
         _ => return Err(SYNTAX),
     };
     one(GetEx { key, expire })

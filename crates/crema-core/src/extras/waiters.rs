@@ -24,6 +24,8 @@ const MAX_COMMANDS_BYTES: usize = 32 * 1024 * 1024;
 /// The last reply may exceed it.
 const MAX_HELD_BYTES: usize = 64 * 1024 * 1024;
 const MAX_LEASES: usize = 1024;
+/// Least time between two tries of a node's waiters for idle entries.
+const CLAIM_PERIOD_MS: u64 = 250;
 /// Accounted bytes of a place in a queue, without its key.
 const PLACE_BYTES: usize = 128;
 
@@ -65,13 +67,15 @@ pub(crate) enum Queue {
     After(Bytes),
     /// New entries for the consumer group with this name.
     Group(Bytes),
+    /// The same, or pending entries that are idle for so many milliseconds.
+    Claim(Bytes, i64),
 }
 
 /// A key, and one of its queues.
 pub(crate) type Place = (Bytes, Queue);
 
 pub(crate) fn place_bytes((key, queue): &Place) -> usize {
-    let name = if let Queue::After(name) | Queue::Group(name) = queue { name.len() } else { 0 };
+    let name = if let Queue::After(name) | Queue::Group(name) | Queue::Claim(name, _) = queue { name.len() } else { 0 };
     PLACE_BYTES + key.len() + name
 }
 
@@ -103,6 +107,10 @@ impl Waiter {
 
     pub(crate) fn waits(&self) -> bool {
         matches!(self.stage, Stage::Waiting(_))
+    }
+
+    fn claims(&self) -> bool {
+        matches!(self.places(), [(_, Queue::Claim(..)), ..])
     }
 
     fn command_bytes(&self) -> usize {
@@ -170,6 +178,8 @@ pub struct Waiters {
     /// A job shares them.
     queues: Arc<[Queues; DATABASES as usize]>,
     waiting: usize,
+    /// Those of them in a [`Queue::Claim`].
+    claiming: usize,
     /// The ready keys of which no queue was tried.
     untried: BTreeSet<(u8, Bytes)>,
     /// The numbers of waiters that were served after waiting, by process and order.
@@ -236,8 +246,20 @@ impl Waiters {
     /// Returns the start of the lease, if there is one.
     pub(crate) fn renew(&mut self, process: u64, now: LogTime) -> Option<Position> {
         let lease = self.leases.get_mut(&process)?;
+        let (before, since) = (lease.until, lease.since);
         lease.until = LogTime(now.0.saturating_add(LEASE_MS));
-        Some(lease.since)
+        if self.claiming > 0 && before.0 / CLAIM_PERIOD_MS != lease.until.0 / CLAIM_PERIOD_MS {
+            self.wake_claiming(process);
+        }
+        Some(since)
+    }
+
+    /// Pending entries become idle without a change of their key. A node renews its lease at least once a second.
+    fn wake_claiming(&mut self, process: u64) {
+        let own = self.by_id.range(WaiterId { process, number: 0 }..=WaiterId { process, number: u64::MAX });
+        let claiming = own.map(|(_, stored)| &stored.waiter).filter(|waiter| waiter.claims());
+        let keys = claiming.flat_map(|waiter| waiter.places().iter().map(|(key, _)| (waiter.db, key.clone())));
+        Vec::from_iter(keys).into_iter().for_each(|(db, key)| self.mark_ready(db, key));
     }
 
     /// Whether this process has one of these leases.
@@ -289,6 +311,7 @@ impl Waiters {
         }
         let digest = xxh3_64(&Item::Waiter(id, order, waiter.clone()).encode());
         self.waiting += usize::from(waiter.waits());
+        self.claiming += usize::from(waiter.claims());
         self.commands_bytes += waiter.command_bytes();
         self.held_bytes += waiter.reply_bytes();
         self.waiters_digest ^= digest;
@@ -307,6 +330,7 @@ impl Waiters {
         }
         self.served.remove(&(id.process, order));
         self.waiting -= usize::from(waiter.waits());
+        self.claiming -= usize::from(waiter.claims());
         self.commands_bytes -= waiter.command_bytes();
         self.held_bytes -= waiter.reply_bytes();
         self.waiters_digest ^= digest;

@@ -177,6 +177,25 @@ pub enum Combine {
     Xor,
     /// Bits that are not set in the only value.
     Not,
+    /// Bits that are set in the first value, and in no other.
+    Diff,
+    /// Bits that are set in another value, but not in the first.
+    Diff1,
+    /// Bits that are set in the first value, and in another.
+    AndOr,
+    /// Bits that are set in exactly one value.
+    One,
+}
+
+impl Combine {
+    pub(crate) fn is_of_redis_8(self) -> bool {
+        !matches!(self, Combine::And | Combine::Or | Combine::Xor | Combine::Not)
+    }
+
+    /// Whether the first value has a role of its own.
+    pub(crate) fn needs_two(self) -> bool {
+        matches!(self, Combine::Diff | Combine::Diff1 | Combine::AndOr)
+    }
 }
 
 /// Stores the combined bits of several values. Shorter values continue with zeros. Replies with the length as `Int`.
@@ -200,7 +219,8 @@ impl<'a> BitOp<'a> {
         let mut keys = self.keys().iter();
         let Some(target) = keys.next() else { return Ok(Reply::Int(0)) };
         let (mut result, mut read): (Option<Vec<u8>>, usize) = (None, 0);
-        let mut shortest = usize::MAX;
+        // The bits of the values after the first. For `One`, those of several values.
+        let (mut shortest, mut others) = (usize::MAX, Vec::new());
         for key in keys {
             state.live(key, |entry| -> Result<(), OpError> {
                 let value = text_of(entry)?;
@@ -215,13 +235,23 @@ impl<'a> BitOp<'a> {
                     return Ok(());
                 };
                 result.resize(result.len().max(value.len()), 0);
+                if self.combine.is_of_redis_8() {
+                    others.resize(result.len(), 0);
+                    for ((own, others), byte) in result.iter_mut().zip(&mut others).zip(value.bytes().iter()) {
+                        match self.combine {
+                            Combine::One => (*others, *own) = (*others | *own & byte, *own | byte),
+                            _ => *others |= byte,
+                        }
+                    }
+                    return Ok(());
+                }
                 let mut rest = &mut result[..];
                 for chunk in value.chunks() {
                     let pairs = rest.split_off_mut(..chunk.len()).unwrap_or_default().iter_mut().zip(chunk);
                     match self.combine {
                         Combine::And => pairs.for_each(|(own, other)| *own &= other),
                         Combine::Or => pairs.for_each(|(own, other)| *own |= other),
-                        Combine::Xor | Combine::Not => pairs.for_each(|(own, other)| *own ^= other),
+                        _ => pairs.for_each(|(own, other)| *own ^= other),
                     }
                 }
                 Ok(())
@@ -232,6 +262,9 @@ impl<'a> BitOp<'a> {
             Combine::And => result.iter_mut().skip(shortest).for_each(|byte| *byte = 0),
             Combine::Not => result.iter_mut().for_each(|byte| *byte = !*byte),
             Combine::Or | Combine::Xor => {}
+            Combine::Diff | Combine::One => result.iter_mut().zip(others).for_each(|(own, others)| *own &= !others),
+            Combine::Diff1 => result.iter_mut().zip(others).for_each(|(own, others)| *own = !*own & others),
+            Combine::AndOr => result.iter_mut().zip(others).for_each(|(own, others)| *own &= others),
         }
         let (result, len) = (&result, Reply::Int(result.len() as i64));
         state.try_edit(target, |_| {

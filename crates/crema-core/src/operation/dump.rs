@@ -85,7 +85,7 @@ impl Restore<'_> {
         if !self.replace && state.exists(self.key) {
             return Err(OpError::BusyKey);
         }
-        match payload::decode(self.payload, state.time, &mut budget.work) {
+        match payload::decode(self.payload, state.time, state.extras.version, &mut budget.work) {
             Ok(expired) if expired.is_empty() => Ok(state.edit(self.key, |_| (Reply::Ok, Edit::Delete))),
             Ok(collection) => collection.close(|value| self.put(state, value, expiry)),
             Err(failure) => failure.into_reply().or_else(Unread::at_log_time),

@@ -69,7 +69,8 @@ impl<'a> Scan<'a> {
             return Err(OpError::ReplyTooLarge);
         }
         let Scan { db, cursor, count, pattern } = *self;
-        let step = view.store.scan(cursor, ScanQuery { db, count, now: view.now.0, pattern, kind });
+        let is_round = view.version.follows_redis_8();
+        let step = view.store.scan(cursor, ScanQuery { db, count, now: view.now.0, pattern, kind, is_round });
         budget.spend((count as usize).min(view.store.len(db) as usize) * SCANNED_KEY_WORK);
         budget.take_found(step.keys.iter().map(Bytes::len).sum());
         Ok(Reply::Scan { next: step.next, keys: step.keys })

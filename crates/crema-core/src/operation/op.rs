@@ -95,6 +95,8 @@ impl<'a> Op<'a> {
             Op::ReadCollections(collections::ReadCollections(command))
             | Op::WriteCollections(collections::WriteCollections(command)) => command.needs_version(),
             Op::Block(block) => block.needs_version(),
+            Op::BitOp(op) if op.combine.is_of_redis_8() => crate::version::REDIS_8_VERSION,
+            Op::RunScript(script) if script.sender.user().is_some() => crate::version::USERS_VERSION,
             _ => 1,
         };
         self.version_of_code().max(of_content)

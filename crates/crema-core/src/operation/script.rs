@@ -15,13 +15,52 @@ pub struct RunScript<'a> {
     pub slot: Option<Slot>,
     /// The client's database.
     pub db: u8,
-    /// Whether the client speaks RESP3.
-    pub resp3: bool,
+    /// The client.
+    #[serde(borrow)]
+    pub sender: Sender<'a>,
     /// The cluster version. The script may only use operations that all replicas know.
     pub version: u32,
     /// The command's name and arguments.
     #[serde(borrow)]
     pub command: List<'a>,
+}
+
+/// The client of a script. The first two have the bytes of the `bool` that earlier versions send.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Sender<'a> {
+    /// It has all rights, and speaks RESP2.
+    Resp2,
+    /// It has all rights, and speaks RESP3.
+    Resp3,
+    /// Needs cluster version 12.
+    Restricted {
+        /// Whether it speaks RESP3.
+        resp3: bool,
+        /// Its user's name and rights. Only the engine reads them.
+        #[serde(borrow, serialize_with = "wire::bytes")]
+        user: &'a [u8],
+    },
+}
+
+impl<'a> Sender<'a> {
+    /// `user` is empty for all rights.
+    pub fn new(resp3: bool, user: &'a [u8]) -> Self {
+        match (resp3, user) {
+            (false, []) => Sender::Resp2,
+            (true, []) => Sender::Resp3,
+            _ => Sender::Restricted { resp3, user },
+        }
+    }
+
+    /// Whether it speaks RESP3.
+    pub fn resp3(self) -> bool {
+        matches!(self, Sender::Resp3 | Sender::Restricted { resp3: true, .. })
+    }
+
+    /// `None` if it has all rights.
+    pub fn user(self) -> Option<&'a [u8]> {
+        if let Sender::Restricted { user, .. } = self { Some(user) } else { None }
+    }
 }
 
 impl<'a> RunScript<'a> {
@@ -35,7 +74,10 @@ impl<'a> RunScript<'a> {
     }
 
     pub(super) fn check(&self) -> Result<usize, CodecError> {
-        if self.db < DATABASES { self.command.check() } else { Err(CodecError::Malformed) }
+        if self.db >= DATABASES {
+            return Err(CodecError::Malformed);
+        }
+        Ok(self.command.check()? + self.sender.user().map_or(0, <[u8]>::len))
     }
 }
 

@@ -15,6 +15,7 @@ use crate::reply::Reply;
 use crate::store::{Reader, Writer, entry_bytes, record_bytes};
 use crate::time::{EntryClock, LogTime, has_expired};
 use crate::value::{Edit, Entry, Value, ValueType};
+use crate::version::LogVersion;
 
 #[derive(Clone, Copy)]
 pub(crate) struct View<'s> {
@@ -25,6 +26,8 @@ pub(crate) struct View<'s> {
     /// Wall time less log time in milliseconds, at the last write.
     pub(crate) wall_offset: i64,
     pub(crate) extras: &'s Extras,
+    /// That of the log. A read outside of the log can have a later one.
+    pub(crate) version: LogVersion,
     /// The last applied entry, or the one that is being applied.
     pub(crate) position: Position,
 }
@@ -89,6 +92,7 @@ impl<'s> State<'s> {
 
     pub(crate) fn view(&self) -> View<'_> {
         View {
+            version: self.extras.version,
             store: self.store.reader(),
             log_time: self.time.log_time,
             now: self.time.log_time,

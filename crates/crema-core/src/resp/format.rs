@@ -90,7 +90,7 @@ pub fn reply_ref(out: &mut BytesMut, proto: Proto, reply: Result<ReplyRef<'_>, O
         }
         Ok(ReplyRef::Int(1..)) if format == Format::Killed => simple(out, "OK"),
         Ok(_) if format == Format::Killed => error(out, b"NOTBUSY No scripts in execution right now."),
-        Ok(ReplyRef::Int(n)) => int(out, n),
+        Ok(ReplyRef::Int(n)) => int(out, if let Format::Number(other) = format { other.into() } else { n }),
         Ok(ReplyRef::Bulk(text)) if format == Format::Numbers => numbers(out, proto, &text.bytes()),
         Ok(ReplyRef::Bulk(text)) if format == Format::Matches => matches(out, proto, &text.bytes()),
         Ok(ReplyRef::Bulk(Text::Flat(bytes))) => bulk(out, bytes),

@@ -1251,7 +1251,7 @@ proptest! {
         for db in 0..2 {
             let (mut found, mut cursor) = (Vec::new(), Some(u64::from(slots_of(db).start) << SCAN_SLOT_SHIFT));
             while let Some(at) = cursor {
-                let step = r.m.table().scan(at, ScanQuery { db, count: 1, now: T + time, pattern: None, kind: None });
+                let step = r.m.table().scan(at, ScanQuery { db, count: 1, now: T + time, pattern: None, kind: None, is_round: false });
                 found.extend(step.keys.iter().map(|k| k.to_vec()));
                 cursor = step.next;
             }

@@ -52,7 +52,7 @@ mod walk;
 pub(crate) use overlay::{Name, Overlay, Reader, Writer};
 pub use record::record_bytes;
 pub(crate) use record::{RecordBytes, entry_bytes};
-pub use scan::{SCAN_BYTES, SCAN_SLOT_SHIFT, ScanQuery, ScanStep};
+pub use scan::{ROUND_CURSOR_BITS, SCAN_BYTES, SCAN_SLOT_SHIFT, ScanQuery, ScanStep};
 
 /// The keys and values of one shard, for readers.
 pub struct Table {

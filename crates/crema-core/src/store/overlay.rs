@@ -269,11 +269,14 @@ impl Overlay {
         let mut step = if layer.flushed { ScanStep::default() } else { self.base.scan(cursor, query) };
         let (mut own, mut comparisons) = (Vec::new(), 0);
         let end = step.next.unwrap_or(u64::MAX).max(cursor);
+        let mut last = None;
         for (count, (at, same_cursor)) in layer.changed.range(cursor..end).enumerate() {
-            if count >= query.count as usize || comparisons >= SCAN_COMPARISONS {
-                step.next = Some(*at);
+            let at = Some(query.rounded(*at));
+            if (count >= query.count as usize || comparisons >= SCAN_COMPARISONS) && at != last {
+                step.next = at;
                 break;
             }
+            last = at;
             let live = same_cursor.iter().filter(|c| !c.deleted && query.allows(&c.record));
             for key in live.map(|changed| changed.record.key()) {
                 comparisons += key.len() * query.pattern.map_or(1, <[u8]>::len);

@@ -11,6 +11,8 @@ use bytes::Bytes;
 
 /// A SCAN cursor is the slot, then this many upper bits of the key's hash: 53 bits, so clients can keep it in a double.
 pub const SCAN_SLOT_SHIFT: u32 = 39;
+/// See [`ScanQuery::is_round`]. The other 22 bits of the hash are more than those that choose a segment.
+pub const ROUND_CURSOR_BITS: u32 = 17;
 /// Most slots that one SCAN step visits.
 pub(super) const SCAN_VISITS: usize = 4096;
 /// A SCAN step ends after this many bytes of found keys.
@@ -41,9 +43,16 @@ pub struct ScanQuery<'a> {
     pub pattern: Option<&'a [u8]>,
     /// The type that the values must have.
     pub kind: Option<ValueType>,
+    /// Whether the step ends at a cursor whose lowest [`ROUND_CURSOR_BITS`] are 0.
+    pub is_round: bool,
 }
 
 impl ScanQuery<'_> {
+    /// The last cursor up to this one at which the step can end.
+    pub(super) fn rounded(&self, cursor: u64) -> u64 {
+        if self.is_round { cursor >> ROUND_CURSOR_BITS << ROUND_CURSOR_BITS } else { cursor }
+    }
+
     /// Checks all except the pattern.
     pub(super) fn allows(&self, record: &Record) -> bool {
         !has_expired(record.expire_at(), self.now) && self.kind.is_none_or(|kind| record.entry().value.kind == kind)
@@ -61,7 +70,7 @@ impl Table {
     ///
     /// The order depends only on key and seed. So a key that exists during the whole scan is returned at least once,
     /// even if segments split or another replica takes over. Keys with equal upper bits are returned together, because
-    /// no cursor separates them. If more than [`MAX_SCAN_COUNT`] keys agree in slot and all 39 bits, the rest is left
+    /// no cursor separates them. If more than [`MAX_SCAN_COUNT`] keys agree in all bits of a cursor, the rest is left
     /// out.
     ///
     /// Sessions store the replies, so the result must not depend on segments, which differ between replicas.
@@ -114,6 +123,7 @@ impl Table {
             .iter()
             .map(|r| (self.hash_of(r) >> (64 - SCAN_SLOT_SHIFT), r))
             .filter(|(hash, _)| *hash >= from)
+            .map(|(hash, r)| (query.rounded(hash), r))
             .collect();
         found.sort_unstable_by_key(|(hash, r)| (*hash, r.key()));
         for group in found.chunk_by(|a, b| a.0 == b.0) {

@@ -283,7 +283,7 @@ fn segments_split_and_memory_comes_back() {
 }
 
 fn query(count: u32) -> ScanQuery<'static> {
-    ScanQuery { db: 0, count, now: 0, pattern: None, kind: None }
+    ScanQuery { db: 0, count, now: 0, pattern: None, kind: None, is_round: false }
 }
 
 /// Returns how often each key came.
@@ -377,7 +377,7 @@ fn a_scan_answers_by_content_alone() {
         for (count, pattern) in [(1, None), (10, None), (700, Some(&b"*7*"[..])), (10_000, None)] {
             let mut cursor = Some(u64::from(slots_of(db).start) << SCAN_SLOT_SHIFT);
             while let Some(at) = cursor {
-                let query = ScanQuery { db, count, now: 0, pattern, kind: None };
+                let query = ScanQuery { db, count, now: 0, pattern, kind: None, is_round: false };
                 let step = a.table().scan(at, query);
                 assert_eq!(step, b.table().scan(at, query), "database {db}, {count} keys from {at:#x}");
                 cursor = step.next;

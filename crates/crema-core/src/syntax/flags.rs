@@ -100,4 +100,6 @@ pub enum Format {
     Any,
     /// OK if the number of stopped scripts is not 0.
     Killed,
+    /// This number instead of any other.
+    Number(u8),
 }

@@ -21,6 +21,9 @@ pub mod access {
     pub const NOT_KEY: u32 = 1 << 31;
     pub(crate) const ALL: u32 = !(READ_ONLY - 1);
 
+    /// Any of these bits means that the command can change the key.
+    pub const MODIFIES: u32 = UPDATE | INSERT | DELETE;
+
     /// Looks only at its existence, type or size.
     pub const PEEKS: u32 = READ_ONLY;
     /// Reads the value.

@@ -11,4 +11,4 @@ pub(crate) use flags::*;
 pub use keys::{At, Find, KeySpec, access};
 pub use refused::Refused;
 pub(crate) use refused::{SYNTAX, integer};
-pub use row::Row;
+pub use row::{CATEGORIES, Row};

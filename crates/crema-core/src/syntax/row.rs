@@ -39,9 +39,9 @@ pub struct Row<C> {
 
 type Text = &'static str;
 
-/// In the order of Redis.
+/// The categories of commands, in the order of Redis.
 #[rustfmt::skip]
-const CATEGORIES: [Text; 21] = [
+pub const CATEGORIES: [Text; 21] = [
     "keyspace", "read", "write", "set", "sortedset", "list", "hash", "string", "bitmap", "hyperloglog", "geo", "stream",
     "pubsub", "admin", "fast", "slow", "blocking", "dangerous", "connection", "transaction", "scripting",
 ];

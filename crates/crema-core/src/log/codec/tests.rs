@@ -101,7 +101,7 @@ fn all_ops() -> Vec<Op<'static>> {
         Op::RunScript(script::RunScript {
             slot: Some(Slot(300)),
             db: 1,
-            resp3: true,
+            sender: script::Sender::new(true, b""),
             version: 5,
             command: List::Bytes(b"\x04\0\0\0ping"),
         }),

@@ -87,7 +87,8 @@ fn state(m: &StateMachine) -> impl PartialEq + std::fmt::Debug + use<> {
     for db in 0..3 {
         let mut cursor = Some(u64::from(slots_of(db).start) << SCAN_SLOT_SHIFT);
         while let Some(at) = cursor {
-            let step = m.table().scan(at, ScanQuery { db, count: 10_000, now: 0, pattern: None, kind: None });
+            let step =
+                m.table().scan(at, ScanQuery { db, count: 10_000, now: 0, pattern: None, kind: None, is_round: false });
             for k in step.keys {
                 let key = KeyRef::new(db, &k).unwrap();
                 let entry = m.table().get(key, |e| e.map(|e| (e.value.bytes.to_vec(), e.expire_at))).unwrap();

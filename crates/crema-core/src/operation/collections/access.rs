@@ -3,6 +3,7 @@
 use crate::collection::{Collection, Tree};
 use crate::error::OpError;
 use crate::extras::changes::Event;
+use crate::extras::notices::Notice;
 use crate::key::KeyRef;
 use crate::operation::expiry::EntryTime;
 use crate::operation::expiry::SetExpire;
@@ -45,7 +46,7 @@ impl<'s> Reading<'s> {
             db,
             time,
             now: view.now,
-            version: view.extras.version,
+            version: view.version,
             is_short: false,
             valid_until: Cell::new(u64::MAX),
             declared: None,
@@ -198,6 +199,18 @@ impl Writing<'_, '_> {
         self.state.events.reports_expiry = matches!(expire, SetExpire::After(_) | SetExpire::At(_));
         self.state.edit(key, |old| ((), expiry.put(Value::string(value), old)));
         Ok(())
+    }
+
+    /// Deletes a key of any type.
+    pub(crate) fn delete(&mut self, key: &[u8]) -> Done {
+        let key = self.read().key(key)?;
+        self.state.edit(key, |_| ((), Edit::Delete));
+        Ok(())
+    }
+
+    /// Lets the waiters of a key try again, after a change without an event.
+    pub(crate) fn wake_waiters(&mut self, key: &[u8]) {
+        self.state.extras.notify(Notice::WakeWaiters(self.db, key.into()));
     }
 
     fn put(&mut self, key: KeyRef<'_>, collection: Collection, expire_at: u64) {

@@ -17,6 +17,8 @@ pub(crate) struct Call<'a> {
     pub(crate) name: &'static str,
     pub(crate) out: Output,
     pub(crate) work: Work,
+    /// See [`crate::version::REDIS_8_VERSION`].
+    pub(crate) follows_redis_8: bool,
     pub(super) seed: u64,
     pub(super) blocks: Option<ParseWait>,
 }
@@ -35,10 +37,23 @@ pub(super) struct Wait<'a> {
 /// What a blocking command does. With a count, the reply has an array of elements.
 #[derive(Clone, Copy)]
 pub(super) enum Effect<'a> {
-    PopList { from_right: bool, count: Option<usize> },
-    Move { from_right: bool, to_right: bool },
-    PopSortedSet { from_back: bool, count: Option<usize> },
-    ReadStreams { group: Option<&'a [u8]> },
+    PopList {
+        from_right: bool,
+        count: Option<usize>,
+    },
+    Move {
+        from_right: bool,
+        to_right: bool,
+    },
+    PopSortedSet {
+        from_back: bool,
+        count: Option<usize>,
+    },
+    /// With `claim_ms`, it also waits for pending entries that are idle for so long.
+    ReadStreams {
+        group: Option<&'a [u8]>,
+        claim_ms: Option<i64>,
+    },
 }
 
 impl<'a> Call<'a> {

@@ -9,7 +9,7 @@ const INTERNAL: &str = "";
 
 /// Each family's group in the documentation of Redis, and its rows. The log contains positions in this list and in
 /// the rows, so add only at the ends.
-const FAMILIES: [(&str, &[Row]); 9] = [
+const FAMILIES: [(&str, &[Row]); 10] = [
     ("list", list::ROWS),
     ("hash", hash::ROWS),
     ("set", set::ROWS),
@@ -19,6 +19,7 @@ const FAMILIES: [(&str, &[Row]); 9] = [
     ("generic", sort::ROWS),
     ("string", string::ROWS),
     (INTERNAL, probes::ROWS),
+    (INTERNAL, string::FORMS),
 ];
 
 /// Names a row in the log.
@@ -30,7 +31,7 @@ pub struct Code {
 
 impl Code {
     /// Also finds internal rows.
-    pub(super) fn named(name: &[u8]) -> Option<Code> {
+    pub(crate) fn named(name: &[u8]) -> Option<Code> {
         all_rows().find(|(.., row)| row.name.as_bytes() == name).map(|(_, code, _)| code)
     }
 

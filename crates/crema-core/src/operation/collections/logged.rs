@@ -18,6 +18,7 @@ use crate::store::{Reader, Table};
 use crate::syntax::access::REPLACES;
 use crate::syntax::{Args, At, DENYOOM, List, OwnedArgs, WRITE};
 use crate::time::LogTime;
+use crate::version::{LogVersion, REDIS_8_VERSION};
 use serde::{Deserialize, Serialize};
 
 /// Limits of a read that a connection answers itself. The driver repeats a larger one.
@@ -103,11 +104,13 @@ impl<'a> Command<'a> {
     }
 
     pub(super) fn call<'c>(&self, row: &Row, args: Args<'c>, room: usize, work: Work) -> Call<'c> {
-        Call { args, name: row.name, out: Output::new(self.resp3, room), work, seed: self.seed, blocks: row.cmd.blocks }
+        let out = Output::new(self.resp3, room);
+        Call { args, name: row.name, out, work, follows_redis_8: true, seed: self.seed, blocks: row.cmd.blocks }
     }
 
     pub(crate) fn needs_version(&self) -> u32 {
-        self.cmd.row().map_or(u32::MAX, |row| row.version)
+        let claims = self.pattern(&mut Vec::new()).is_some_and(|pattern| pattern.claims());
+        self.cmd.row().map_or(u32::MAX, |row| if claims { REDIS_8_VERSION } else { row.version })
     }
 
     pub(super) fn scope(&self) -> Scope<'a> {
@@ -133,10 +136,16 @@ impl<'a> Command<'a> {
         }
     }
 
-    fn run(&self, budget: &mut Budget, handle: impl FnOnce(&Row, &mut Call<'_>) -> Done) -> Result<Reply, Unread> {
+    fn run(
+        &self,
+        version: LogVersion,
+        budget: &mut Budget,
+        handle: impl FnOnce(&Row, &mut Call<'_>) -> Done,
+    ) -> Result<Reply, Unread> {
         let Some(row) = self.cmd.row() else { return Ok(Reply::Nil) };
         let mut ranges = Vec::new();
         let mut call = self.call(row, self.args.as_args(&mut ranges), budget.left(), budget.work);
+        call.follows_redis_8 = version.follows_redis_8();
         let result = call.work.lookups(call.args.len() - 1).and_then(|()| handle(row, &mut call));
         budget.work = call.work;
         budget.exceeded |= matches!(&result, Err(Failure::Refused(refused)) if refused.is_limit());
@@ -158,7 +167,7 @@ impl<'a> ReadCollections<'a> {
     }
 
     fn read(&self, db: &Reading<'_>, budget: &mut Budget) -> Result<Reply, Unread> {
-        self.0.run(budget, |row, call| {
+        self.0.run(db.version, budget, |row, call| {
             let Run::Read(handler) = row.cmd.run else { return Err(SYNTAX) };
             handler(call, db)?;
             call.out.check()
@@ -203,7 +212,7 @@ impl<'a> WriteCollections<'a> {
 
     pub(crate) fn write(&self, state: &mut State<'_>, budget: &mut Budget) -> Result<Reply, OpError> {
         let reply_room = budget.left();
-        let result = self.0.run(budget, |row, call| {
+        let result = self.0.run(state.extras.version, budget, |row, call| {
             let Run::Write(handler) = row.cmd.run else { return Err(SYNTAX) };
             if reply_room < call.args.len() * REPLY_BYTES_PER_ARGUMENT {
                 return Err(OpError::ReplyTooLarge.into());

@@ -10,6 +10,8 @@ pub(super) const SORTED_SET_SIGNAL: &str = "signal-zset";
 pub(super) const STREAM_SIGNAL: &str = "signal-stream";
 /// With a group and an ID. Fails as XREADGROUP would.
 pub(super) const GROUP_SIGNAL: &str = "signal-group";
+/// The same with the time of CLAIM after the ID.
+pub(super) const CLAIM_SIGNAL: &str = "signal-claim";
 /// With an ID such as `$`. Replies with the ID that it stands for now.
 pub(super) const RESOLVE_ID: &str = "resolve-id";
 
@@ -19,10 +21,12 @@ pub(super) const ROWS: &[Row] = &[
         .blocks(|_| waits(Effect::PopList { from_right: false, count: None })),
     read(11, SORTED_SET_SIGNAL, 2, PEEKS, "", "", |c, db| length(c, db, ValueType::SORTED_SET, sorted_set::len))
         .blocks(|_| waits(Effect::PopSortedSet { from_back: false, count: None })),
-    read(11, STREAM_SIGNAL, 3, PEEKS, "", "", entries).blocks(|_| waits(Effect::ReadStreams { group: None })),
+    read(11, STREAM_SIGNAL, 3, PEEKS, "", "", entries).blocks(|_| waits(Effect::ReadStreams { group: None, claim_ms: None })),
     read(11, GROUP_SIGNAL, 4, PEEKS, "", "", new_entries)
-        .blocks(|c| waits(Effect::ReadStreams { group: Some(c.arg(2)) })),
+        .blocks(|c| waits(Effect::ReadStreams { group: Some(c.arg(2)), claim_ms: None })),
     read(11, RESOLVE_ID, 3, PEEKS, "", "", resolve_id),
+    read(12, CLAIM_SIGNAL, 5, PEEKS, "", "", new_or_idle_entries)
+        .blocks(|c| waits(Effect::ReadStreams { group: Some(c.arg(2)), claim_ms: Some(c.integer(4)?) })),
 ];
 
 fn waits(effect: Effect<'_>) -> Done<Wait<'_>> {
@@ -55,7 +59,12 @@ fn entries(call: &mut Call<'_>, db: &Reading<'_>) -> Done {
 }
 
 fn new_entries(call: &mut Call<'_>, db: &Reading<'_>) -> Done {
-    signal(call, stream::has_entries_for_group(db, call.arg(1), call.arg(2), call.arg(3))?.into())
+    signal(call, stream::has_entries_for_group(db, call.arg(1), call.arg(2), call.arg(3), None)?.into())
+}
+
+fn new_or_idle_entries(call: &mut Call<'_>, db: &Reading<'_>) -> Done {
+    let claim_ms = Some(call.integer(4)?);
+    signal(call, stream::has_entries_for_group(db, call.arg(1), call.arg(2), call.arg(3), claim_ms)?.into())
 }
 
 fn resolve_id(call: &mut Call<'_>, db: &Reading<'_>) -> Done {

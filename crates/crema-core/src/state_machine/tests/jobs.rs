@@ -55,7 +55,13 @@ impl Engine for Lines {
 /// A request with other operations, and then a script.
 fn script_after(before: &[Op<'_>], lines: &[impl AsRef<str>]) -> Bytes {
     let lines = OwnedArgs::new(lines.iter().map(|line| line.as_ref().as_bytes()));
-    let script = RunScript { slot: None, db: DB, resp3: false, version: 5, command: List::Args(lines.args(), 0) };
+    let script = RunScript {
+        slot: None,
+        db: DB,
+        sender: crate::operation::script::Sender::Resp2,
+        version: 5,
+        command: List::Args(lines.args(), 0),
+    };
     encode_ops(&[before, &[script.into()]].concat()).unwrap()
 }
 

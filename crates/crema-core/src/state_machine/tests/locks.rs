@@ -115,7 +115,7 @@ fn changes(prefix: &[u8], after: Position) -> Op<'_> {
 /// The changes after `after`, and the next position; `None` if some are missing.
 fn seen(r: &Rig, prefix: &[u8], after: &mut Position) -> Option<Vec<(ChangeKind, String)>> {
     let ask = encode_ops(&[changes(prefix, *after)]).unwrap();
-    let reply = match r.m.read_within(&ask, LogTime(T), 64 * 1024, &mut ReadWork::default()) {
+    let reply = match r.m.read_within(&ask, (LogTime(T), r.m.version()), 64 * 1024, &mut ReadWork::default()) {
         ReadResult::Reply(Reply::Bulk(batch)) | ReadResult::Unchanged(Reply::Bulk(batch)) => batch,
         other => panic!("{other:?}"),
     };

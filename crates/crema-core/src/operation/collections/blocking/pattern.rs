@@ -90,7 +90,10 @@ impl<'a> Pattern<'a> {
         let shared = match self.wait.effect {
             Effect::PopList { .. } | Effect::Move { .. } => Some(Queue::List),
             Effect::PopSortedSet { .. } => Some(Queue::SortedSet),
-            Effect::ReadStreams { group } => group.map(|group| Queue::Group(Bytes::copy_from_slice(group))),
+            Effect::ReadStreams { group, claim_ms } => group.map(Bytes::copy_from_slice).map(|group| match claim_ms {
+                Some(ms) => Queue::Claim(group, ms),
+                None => Queue::Group(group),
+            }),
         };
         let mut places = Vec::new();
         for (key, id) in self.wait.keys.clone().map(|i| self.args.get(i)).zip(self.wait.keys.end..) {
@@ -110,7 +113,11 @@ impl<'a> Pattern<'a> {
     }
 
     pub(in super::super) fn reads_for_group(&self) -> bool {
-        matches!(self.wait.effect, Effect::ReadStreams { group: Some(_) })
+        matches!(self.wait.effect, Effect::ReadStreams { group: Some(_), .. })
+    }
+
+    pub(in super::super) fn claims(&self) -> bool {
+        matches!(self.wait.effect, Effect::ReadStreams { claim_ms: Some(_), .. })
     }
 
     /// Each key that it waits for. A stream has its ID.
@@ -123,8 +130,11 @@ impl<'a> Pattern<'a> {
         self.keys_and_ids().map(|(key, id)| match self.wait.effect {
             Effect::PopList { .. } | Effect::Move { .. } => OwnedArgs::new([probes::LIST_SIGNAL.as_bytes(), key]),
             Effect::PopSortedSet { .. } => OwnedArgs::new([probes::SORTED_SET_SIGNAL.as_bytes(), key]),
-            Effect::ReadStreams { group: None } => OwnedArgs::new([probes::STREAM_SIGNAL.as_bytes(), key, id]),
-            Effect::ReadStreams { group: Some(group) } => {
+            Effect::ReadStreams { group: None, .. } => OwnedArgs::new([probes::STREAM_SIGNAL.as_bytes(), key, id]),
+            Effect::ReadStreams { group: Some(group), claim_ms: Some(ms) } => {
+                OwnedArgs::new([probes::CLAIM_SIGNAL.as_bytes(), key, group, id, ms.to_string().as_bytes()])
+            }
+            Effect::ReadStreams { group: Some(group), claim_ms: None } => {
                 OwnedArgs::new([probes::GROUP_SIGNAL.as_bytes(), key, group, id])
             }
         })
@@ -140,7 +150,7 @@ impl<'a> Pattern<'a> {
     /// The arguments for later tries of XREAD. `resolve` gets the arguments of a probe for each stream, and returns the
     /// IDs. `None` for other commands.
     pub(super) fn resolved(&self, resolve: impl FnOnce(Vec<OwnedArgs>) -> Vec<Bytes>) -> Option<OwnedArgs> {
-        matches!(self.wait.effect, Effect::ReadStreams { group: None }).then(|| {
+        matches!(self.wait.effect, Effect::ReadStreams { group: None, .. }).then(|| {
             let probe = |(key, id)| OwnedArgs::new([probes::RESOLVE_ID.as_bytes(), key, id]);
             let ids = resolve(self.keys_and_ids().map(probe).collect());
             let mut args = Vec::from_iter(self.args.from(0).take(self.wait.keys.end));

@@ -100,7 +100,7 @@ fn try_waiter(id: WaiterId, (key, queue): &Place, state: &mut State<'_>, work: &
         Queue::SortedSet => kind == Some(ValueType::SORTED_SET),
         Queue::After(_) => kind == Some(ValueType::STREAM),
         // It gets an error if its group is gone.
-        Queue::Group(_) => true,
+        Queue::Group(_) | Queue::Claim(..) => true,
     };
     if concerns_it { try_with_key(Command::decode(&command)?, key, state, work) } else { None }
 }

@@ -210,3 +210,23 @@ fn large_pops_are_limited_and_go_back_in_several_entries() {
     assert!(shard.machine.waiters().is_empty());
     shard.expect("zcard z -> 8194");
 }
+
+#[test]
+fn a_waiter_with_claim_gets_entries_that_are_released_or_become_idle() {
+    let mut shard = Shard::new();
+    for command in ["xadd s 1 f v", "xadd s 2 f v", "xgroup create s g 0", "xreadgroup group g ann streams s >"] {
+        shard.run(command);
+    }
+    shard.with_waiters([
+        "xreadgroup group g bob block 0 streams s >",
+        "xreadgroup group g cy block 0 claim 9000 streams s >",
+        "xreadgroup group g di block 0 claim 2000 streams s >",
+    ]);
+    shard.now += 1_999;
+    assert_eq!(shard.states(), ["waits"; 3]);
+    shard.expect("xack s g 2 -> 1");
+    shard.now += 1_000;
+    assert_eq!(shard.states(), ["waits", "waits", "[[s [[1-0 [f v] 2999 1]]]]"]);
+    shard.expect("xnack s g fail ids 1 1 -> 1");
+    assert_eq!(shard.states::<2>(), ["waits", "[[s [[1-0 [f v] 1002999 2]]]]"]);
+}

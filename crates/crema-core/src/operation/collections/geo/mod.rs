@@ -60,7 +60,10 @@ fn position(places: &Collection, member: &[u8]) -> Option<Point> {
 fn reply_point(call: &mut Call<'_>, point: Point) -> Done {
     call.out.array(2);
     for degrees in [point.longitude, point.latitude] {
-        call.out.double(format!("{degrees:.17}").trim_end_matches('0').trim_end_matches('.').as_bytes());
+        match call.follows_redis_8 {
+            true => call.out.double(&crate::shortest::text(degrees)),
+            false => call.out.double(format!("{degrees:.17}").trim_end_matches('0').trim_end_matches('.').as_bytes()),
+        }
     }
     call.work.add(2 * NUMBER_WORK)
 }
@@ -132,7 +135,7 @@ mod tests {
         Shard::new().expect(
             "geoadd g 13.361389 38.115556 palermo 15.087269 37.502669 catania -74 40.7 far -> 3
              georadius g 15 37 200 km storedist near -> 2
-             zrange near 0 -1 withscores -> [catania 56.441257870158204 palermo 190.44242984775784]",
+             zrange near 0 -1 withscores -> [catania 56.4412578701582 palermo 190.44242984775784]",
         );
     }
 

@@ -10,6 +10,7 @@ mod streams;
 mod tests;
 
 use super::*;
+use crate::LogVersion;
 use crate::operation::expiry::EntryTime;
 use crate::operation::rdb::EXPIRING_HASH;
 use body::{Body, Input};
@@ -101,14 +102,19 @@ fn encode_hash(collection: &Collection, time: EntryTime, body: &mut Body<'_>) ->
 }
 
 /// The collection in the body of a payload. It is empty only for a hash whose fields have all expired.
-pub(in crate::operation) fn decode(body: &[u8], time: EntryTime, work: &mut Work) -> Done<Collection> {
+pub(in crate::operation) fn decode(
+    body: &[u8],
+    time: EntryTime,
+    version: LogVersion,
+    work: &mut Work,
+) -> Done<Collection> {
     let mut input = Input { rest: body, work };
     let [code] = input.array()?;
     let collection = match kind_of(code) {
         Some(kind) => {
             Builder { code, collection: Collection::new(kind), time, has_expired_fields: false }.read(&mut input)?
         }
-        None => streams::decode(code, &mut input, time)?,
+        None => streams::decode(code, &mut input, time, version)?,
     };
     require(input.rest.is_empty()).map(|()| collection)
 }

@@ -2,21 +2,21 @@
 //!
 //! | Part | Content |
 //! |---|---|
-//! | stream | nodes, counters, groups |
+//! | stream | nodes, counters, groups, producers |
 //! | node | base ID, and a listpack: numbers of live and deleted entries, shared names of fields, 0, entries |
 //! | entry | flags, distance from the base ID, values or names with values, number of these elements |
-//! | group | name, last ID, entries read, deliveries, consumers |
+//! | group | name, last ID, entries read, deliveries, consumers, IDs of released deliveries |
 //! | consumer | name, times, IDs of its deliveries |
 
 use super::packed::Listpack;
 use super::*;
 use std::collections::BTreeMap;
 use stream::Id;
-use stream::contents::{Contents, PlainConsumer, PlainEntry, PlainGroup, PlainPending, export, import};
+use stream::contents::{Contents, PlainConsumer, PlainEntry, PlainGroup, PlainPending, PlainProducers, export, import};
 
 // The first byte of a payload. Each type adds to the one before it.
 const REDIS_5: u8 = 15;
-/// The counters of added and read entries. DUMP writes this type.
+/// The counters of added and read entries. DUMP writes this type if it can, because most servers read it.
 const REDIS_7_0: u8 = 19;
 /// The time of a consumer's last delivery.
 const REDIS_7_2: u8 = 21;
@@ -41,8 +41,10 @@ pub(super) fn encode(stream: &Collection, time: EntryTime, body: &mut Body<'_>) 
     if stream.tree().is_some_and(|tree| tree.item_bytes() / 2 > body.max_bytes) {
         return Err(OpError::ReplyTooLarge.into());
     }
-    let Contents { entries, last_id, max_deleted_id, entries_added, groups } = export(stream, time, body.work)?;
-    body.raw(&[REDIS_7_0])?;
+    let Contents { entries, last_id, max_deleted_id, entries_added, groups, producers } =
+        export(stream, time, body.work)?;
+    let is_new = producers.is_some() || groups.iter().any(|group| !group.released.is_empty());
+    body.raw(&[if is_new { REDIS_8_8 } else { REDIS_7_0 }])?;
     body.count(entries.len().div_ceil(NODE_ENTRIES))?;
     entries.chunks(NODE_ENTRIES).try_for_each(|entries| encode_node(&entries[0], entries, body))?;
     body.count(entries.len())?;
@@ -51,7 +53,21 @@ pub(super) fn encode(stream: &Collection, time: EntryTime, body: &mut Body<'_>) 
     }
     body.number(entries_added)?;
     body.count(groups.len())?;
-    groups.iter().try_for_each(|group| encode_group(group, body))
+    groups.iter().try_for_each(|group| encode_group(group, is_new, body))?;
+    if is_new { encode_producers(&producers.unwrap_or_default(), body) } else { Ok(()) }
+}
+
+fn encode_producers(PlainProducers { state, names }: &PlainProducers, body: &mut Body<'_>) -> Done {
+    body.number(state.seconds)?;
+    body.number(state.most)?;
+    body.count(names.len())?;
+    for (producer, names) in names {
+        body.string(producer)?;
+        body.count(names.len())?;
+        names.iter().try_for_each(|(name, id)| body.string(name).and_then(|()| encode_id(*id, body)))?;
+    }
+    body.number(state.added as u64)?;
+    body.number(state.repeated as u64)
 }
 
 fn encode_node(base: &PlainEntry, entries: &[PlainEntry], body: &mut Body<'_>) -> Done {
@@ -81,11 +97,11 @@ fn encode_entry(base: &PlainEntry, PlainEntry { id, fields }: &PlainEntry, node:
     node.integer((node.count() - before) as i64);
 }
 
-fn encode_group(group: &PlainGroup, body: &mut Body<'_>) -> Done {
+fn encode_group(group: &PlainGroup, is_new: bool, body: &mut Body<'_>) -> Done {
     body.string(&group.name)?;
     encode_id(group.last_id, body)?;
     body.number(group.entries_read.unwrap_or(UNKNOWN) as u64)?;
-    let deliveries = || group.consumers.iter().flat_map(|consumer| &consumer.pending);
+    let deliveries = || group.consumers.iter().flat_map(|consumer| &consumer.pending).chain(&group.released);
     body.count(deliveries().count())?;
     for delivery in deliveries() {
         body.raw(&id_bytes(delivery.id))?;
@@ -93,12 +109,20 @@ fn encode_group(group: &PlainGroup, body: &mut Body<'_>) -> Done {
         body.number(delivery.delivery_count as u64)?;
     }
     body.count(group.consumers.len())?;
-    group.consumers.iter().try_for_each(|consumer| {
+    for consumer in &group.consumers {
         body.string(&consumer.name)?;
         body.raw(&consumer.seen_ms.to_le_bytes())?;
-        body.count(consumer.pending.len())?;
-        consumer.pending.iter().try_for_each(|delivery| body.raw(&id_bytes(delivery.id)))
-    })
+        if is_new {
+            body.raw(&consumer.active_ms.unwrap_or(UNKNOWN).to_le_bytes())?;
+        }
+        encode_ids(&consumer.pending, body)?;
+    }
+    if is_new { encode_ids(&group.released, body) } else { Ok(()) }
+}
+
+fn encode_ids(deliveries: &[PlainPending], body: &mut Body<'_>) -> Done {
+    body.count(deliveries.len())?;
+    deliveries.iter().try_for_each(|delivery| body.raw(&id_bytes(delivery.id)))
 }
 
 fn encode_id(id: Id, body: &mut Body<'_>) -> Done {
@@ -119,7 +143,7 @@ fn id_of(bytes: [u8; 16]) -> Id {
     Id { ms: (both >> 64) as u64, seq: both as u64 }
 }
 
-pub(super) fn decode(code: u8, input: &mut Input<'_>, time: EntryTime) -> Done<Collection> {
+pub(super) fn decode(code: u8, input: &mut Input<'_>, time: EntryTime, version: LogVersion) -> Done<Collection> {
     require([REDIS_5, REDIS_7_0, REDIS_7_2, REDIS_8_6, REDIS_8_8].contains(&code))?;
     let mut entries = Vec::new();
     (0..input.number()?).try_for_each(|_| decode_node(input, &mut entries))?;
@@ -132,9 +156,23 @@ pub(super) fn decode(code: u8, input: &mut Input<'_>, time: EntryTime) -> Done<C
     }
     contents.groups = decode_list(input, |input| decode_group(code, input))?;
     if code >= REDIS_8_6 {
-        skip_producers(input)?;
+        contents.producers = Some(decode_producers(input)?).filter(|found| *found != PlainProducers::default());
+    }
+    if !version.follows_redis_8() {
+        contents.producers = None;
+        contents.groups.iter_mut().for_each(adopt_released);
     }
     import(&contents, time, input.work)
+}
+
+/// Before cluster version 12, each pending entry has a consumer. Released ones get the one with an empty name.
+fn adopt_released(group: &mut PlainGroup) {
+    let pending = std::mem::take(&mut group.released);
+    match group.consumers.iter_mut().find(|consumer| consumer.name.is_empty()) {
+        Some(consumer) => consumer.pending.extend(pending),
+        None if pending.is_empty() => {}
+        None => group.consumers.push(PlainConsumer { name: Vec::new(), seen_ms: 0, active_ms: None, pending }),
+    }
 }
 
 fn decode_list<T>(input: &mut Input<'_>, mut decode: impl FnMut(&mut Input<'_>) -> Done<T>) -> Done<Vec<T>> {
@@ -185,11 +223,9 @@ fn decode_group(code: u8, input: &mut Input<'_>) -> Done<PlainGroup> {
         let delivery_count = input.number()?.try_into().unwrap_or(i64::MAX);
         require(deliveries.insert(id, PlainPending { id, delivered_ms, delivery_count }).is_none())
     })?;
-    let mut consumers = decode_list(input, |input| decode_consumer(code, input, &mut deliveries))?;
-    if code >= REDIS_8_8 {
-        add_without_owner(&mut consumers, take_deliveries(input, &mut deliveries)?);
-    }
-    require(deliveries.is_empty()).map(|()| PlainGroup { name, last_id, entries_read, consumers })
+    let consumers = decode_list(input, |input| decode_consumer(code, input, &mut deliveries))?;
+    let released = if code >= REDIS_8_8 { take_deliveries(input, &mut deliveries)? } else { Vec::new() };
+    require(deliveries.is_empty()).map(|()| PlainGroup { name, last_id, entries_read, consumers, released })
 }
 
 fn decode_consumer(code: u8, input: &mut Input<'_>, deliveries: &mut Deliveries) -> Done<PlainConsumer> {
@@ -202,22 +238,12 @@ fn take_deliveries(input: &mut Input<'_>, deliveries: &mut Deliveries) -> Done<V
     decode_list(input, |input| deliveries.remove(&id_of(input.array()?)).ok_or(MALFORMED))
 }
 
-/// Here each pending entry has a consumer. These get the one with an empty name, as XPENDING of Redis shows them.
-fn add_without_owner(consumers: &mut Vec<PlainConsumer>, pending: Vec<PlainPending>) {
-    match consumers.iter_mut().find(|consumer| consumer.name.is_empty()) {
-        Some(consumer) => consumer.pending.extend(pending),
-        None if pending.is_empty() => {}
-        None => consumers.push(PlainConsumer { name: Vec::new(), seen_ms: 0, active_ms: None, pending }),
-    }
-}
-
-/// Crema has no `XADD … IDMP`.
-fn skip_producers(input: &mut Input<'_>) -> Done {
-    let _limits = (input.number()?, input.number()?);
-    decode_list(input, |input| {
-        let _producer = input.string()?;
-        decode_list(input, |input| input.string().and_then(|_| decode_id(input))).map(drop)
-    })?;
-    let _counters = (input.number()?, input.number()?);
-    Ok(())
+fn decode_producers(input: &mut Input<'_>) -> Done<PlainProducers> {
+    let mut all = PlainProducers::default();
+    (all.state.seconds, all.state.most) = (input.number()?, input.number()?);
+    let name = |input: &mut Input<'_>| Ok((input.string()?.into_owned(), decode_id(input)?));
+    all.names = decode_list(input, |input| Ok((input.string()?.into_owned(), decode_list(input, name)?)))?;
+    let mut counter = || input.number().map(|number| number.try_into().unwrap_or(i64::MAX));
+    (all.state.added, all.state.repeated) = (counter()?, counter()?);
+    Ok(all)
 }

@@ -115,7 +115,7 @@ fn compressed_strings_count_before_they_expand() {
     // A list with one element of 8 MiB. Its compressed bytes are missing.
     let body = from_hex("0101c3008000800000");
     let time = EntryTime { log_time: LogTime(1), wall_offset: 0 };
-    let failure = |work| decode(&body, time, &mut Work::new(work)).unwrap_err();
+    let failure = |work| decode(&body, time, LogVersion::NEWEST, &mut Work::new(work)).unwrap_err();
     assert_eq!((failure(Work::MAX), failure(Work::MAX / 4)), (MALFORMED, OpError::TooManyElements.into()));
 }
 
@@ -139,7 +139,7 @@ fn fields_keep_their_expiry_in_wall_time() {
     hash::insert(&mut fields, b"b", b"", 30);
     assert_eq!(encode(&fields, time(31, 1000), 100, work), Ok(None));
     let body = encode(&fields, time(10, 1000), 100, work).unwrap().unwrap();
-    let restored = decode(&body, time(525, 500), work).unwrap();
+    let restored = decode(&body, time(525, 500), LogVersion::NEWEST, work).unwrap();
     assert_eq!(Vec::from_iter(hash::fields(&restored, LogTime(0)).map(|field| field.expire_at)), [530]);
 
     let mut later = Shard::new();

@@ -28,6 +28,8 @@ enum Purpose {
 struct Input {
     set: Collection,
     weight: f64,
+    /// Each member has the score 1, as in a set.
+    only_counts: bool,
 }
 
 impl Input {
@@ -39,9 +41,13 @@ impl Input {
         if self.is_sorted() { len(&self.set) } else { set::len(&self.set) }
     }
 
+    fn weighted(&self, score: f64) -> f64 {
+        if self.only_counts { self.weight } else { score * self.weight }
+    }
+
     fn weighted_members(&self) -> Box<dyn Iterator<Item = Entry<'_>> + '_> {
         if self.is_sorted() {
-            Box::new(members(&self.set).map(|(member, score)| (member.into(), zero_if_nan(score * self.weight))))
+            Box::new(members(&self.set).map(|(member, score)| (member.into(), zero_if_nan(self.weighted(score)))))
         } else {
             Box::new(set::members(&self.set).map(|member| (member, self.weight)))
         }
@@ -51,7 +57,7 @@ impl Input {
     fn weighted_score(&self, member: &[u8], work: &mut Work) -> Done<Option<f64>> {
         count_search(member, work)?;
         Ok(if self.is_sorted() {
-            score_of(&self.set, member).map(|score| score * self.weight)
+            score_of(&self.set, member).map(|score| self.weighted(score))
         } else {
             set::contains(&self.set, member).then_some(self.weight)
         })
@@ -105,7 +111,9 @@ impl Query {
     fn parse(call: &mut Call<'_>, db: &Reading<'_>, operator: Operator, purpose: Purpose) -> Done<Query> {
         let keys = key_positions(call, if purpose == Purpose::Store { 2 } else { 1 })?;
         call.work.add(keys.len() * INPUT_WORK)?;
-        let open = |i| Ok(Input { set: db.get_any(call.arg(i), &[SORTED_SET, ValueType::SET])?, weight: 1.0 });
+        let open = |i| {
+            Ok(Input { set: db.get_any(call.arg(i), &[SORTED_SET, ValueType::SET])?, weight: 1.0, only_counts: false })
+        };
         let inputs = keys.clone().map(open).collect::<Done<_>>()?;
         let mut query = Query { operator, inputs, aggregate: Aggregate::Sum, with_scores: false, limit: 0 };
         call.args.from(keys.end).try_for_each(|weight| count_parsing(weight, &mut call.work))?;
@@ -130,7 +138,9 @@ impl Query {
             }
             Ok(self.inputs.len())
         } else if combines_scores && is("aggregate", 1) {
-            self.aggregate = Aggregate::parse(call, i + 1)?;
+            let only_counts = call.follows_redis_8 && call.is(i + 1, "count");
+            self.inputs.iter_mut().for_each(|input| input.only_counts = only_counts);
+            self.aggregate = if only_counts { Aggregate::Sum } else { Aggregate::parse(call, i + 1)? };
             Ok(1)
         } else if purpose == Purpose::Count && is("limit", 1) {
             self.limit = call.at_least(i + 1, 0, "LIMIT can't be negative")?;

@@ -127,17 +127,17 @@ impl Listing {
 
 fn reply_score(call: &mut Call<'_>, score: Option<f64>) -> Done {
     match score {
-        Some(score) => call.out.double(&score_text(score, &mut call.work)?),
+        Some(score) => score_text(score, call).map(|text| call.out.double(&text))?,
         None => call.out.nil(),
     }
     call.out.check()
 }
 
-fn score_text(score: f64, work: &mut Work) -> Done<score::Buffer> {
+fn score_text(score: f64, call: &mut Call<'_>) -> Done<score::Buffer> {
     const INTEGER_WORK: usize = 2;
     const FRACTION_WORK: usize = 24;
-    work.add(if score::as_integer(score).is_some() { INTEGER_WORK } else { FRACTION_WORK })?;
-    Ok(score::text(score))
+    call.work.add(if score::as_integer(score).is_some() { INTEGER_WORK } else { FRACTION_WORK })?;
+    Ok(if call.follows_redis_8 { crate::shortest::text(score) } else { score::text(score) })
 }
 
 /// Replaces a key with different members, which are in order. Replies with their number.
@@ -240,7 +240,7 @@ fn zscan(call: &mut Call<'_>, db: &Reading<'_>) -> Done {
         match score::as_integer(score) {
             _ if scan.only_members => {}
             Some(n) if !has_index && n.unsigned_abs() <= MAX_PLAIN_INTEGER => call.out.bulk(&score::integer_text(n)),
-            _ => call.out.bulk(&score_text(score, &mut call.work)?),
+            _ => score_text(score, call).map(|text| call.out.bulk(&text))?,
         }
     }
     call.out.end_array(array, if scan.only_members { matches } else { 2 * matches });

@@ -2,10 +2,9 @@
 
 use super::super::{Done, Work};
 use crate::resp::encode::Line;
+pub(super) use crate::shortest::Buffer;
 use rustc_apfloat::ieee::Double;
 use rustc_apfloat::{Float, Round};
-use std::fmt::{self, Write};
-use std::ops::Deref;
 
 const SIGN: u64 = 1 << 63;
 /// Significant digits in replies.
@@ -15,45 +14,6 @@ const MIN_WITH_EXPONENT: f64 = 1e17;
 /// The parser of hexadecimal numbers is slow.
 const MAX_HEX_BYTES: usize = 128;
 
-/// The bytes or the text of a score, without an allocation.
-#[derive(Default)]
-pub(super) struct Buffer {
-    bytes: [u8; 32],
-    len: usize,
-}
-
-impl Buffer {
-    fn of(parts: &[&[u8]]) -> Buffer {
-        let mut buffer = Buffer::default();
-        parts.iter().for_each(|part| buffer.push(part));
-        buffer
-    }
-
-    fn push(&mut self, part: &[u8]) {
-        self.bytes[self.len..][..part.len()].copy_from_slice(part);
-        self.len += part.len();
-    }
-
-    fn print(&mut self, text: fmt::Arguments<'_>) {
-        // `write_str` has no errors.
-        let _ = self.write_fmt(text);
-    }
-}
-
-impl Write for Buffer {
-    fn write_str(&mut self, text: &str) -> fmt::Result {
-        self.push(text.as_bytes());
-        Ok(())
-    }
-}
-
-impl Deref for Buffer {
-    type Target = [u8];
-    fn deref(&self) -> &[u8] {
-        &self.bytes[..self.len]
-    }
-}
-
 /// One byte for the integers up to 255. Otherwise the first 2 to 8 bytes of the `f64`; the rest are zeros.
 pub(super) fn pack(score: f64) -> Buffer {
     let bits = score.to_bits();
@@ -61,7 +21,7 @@ pub(super) fn pack(score: f64) -> Buffer {
         return Buffer::of(&[&[score as u8]]);
     }
     let len = (8 - bits.trailing_zeros() as usize / 8).max(2);
-    Buffer { len, ..Buffer::of(&[&bits.to_be_bytes()]) }
+    Buffer::of(&[&bits.to_be_bytes()[..len]])
 }
 
 pub(super) fn unpack(bytes: &[u8]) -> f64 {
@@ -132,7 +92,7 @@ pub(super) fn integer_text(n: i64) -> Buffer {
     Buffer::of(&[Line::new(b':', n).bytes()[1..].trim_ascii_end()])
 }
 
-/// The score in the C format `%.17g`.
+/// The score in the C format `%.17g`, as Redis 7.0 writes it.
 pub(super) fn text(score: f64) -> Buffer {
     let sign: &[u8] = if score.is_sign_negative() { b"-" } else { b"" };
     match as_integer(score) {
@@ -149,8 +109,8 @@ fn unsigned_text(score: f64) -> Buffer {
         shift @ ..0 => Buffer::of(&[&b"0.000"[..=-shift as usize], &digits]),
         shift => Buffer::of(&[&digits[..=shift as usize], b".", &digits[shift as usize + 1..]]),
     };
-    text.len -= text.iter().rev().take_while(|digit| **digit == b'0').count();
-    text.len -= usize::from(text.ends_with(b"."));
+    text.truncate(text.len() - text.iter().rev().take_while(|digit| **digit == b'0').count());
+    text.truncate(text.len() - usize::from(text.ends_with(b".")));
     if needs_exponent {
         text.print(format_args!("e{exponent:+03}"));
     }

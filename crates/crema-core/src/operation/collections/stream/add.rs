@@ -1,17 +1,19 @@
 //! The commands that add and remove entries.
 
 use super::block::Fields;
-use super::entries::{REWRITE_WORK, SEARCH_WORK};
+use super::producers::Origin;
+use super::trim::{Keep, Trim};
 use super::*;
 
 /// The default LIMIT of trimming with `~`.
 const APPROXIMATE_LIMIT: usize = 10_000;
-/// Trimming reads only the head of a block that it removes.
-const WORK_PER_TRIMMED_BLOCK: usize = 4;
 
 pub(super) fn xadd(call: &mut Call<'_>, db: &mut Writing<'_, '_>) -> Done {
     let (options, args) = (Options::parse(call, true)?, call.args);
     let new_id = if options.end < args.len() { NewId::parse(call.arg(options.end))? } else { NewId::Automatic };
+    if options.origin.is_some() && !matches!(new_id, NewId::Automatic) {
+        return Err("syntax error, IDMP/IDMPAUTO can be used only with auto-generated IDs".into());
+    }
     let trim = options.trim()?;
     let positions = options.end + 1..args.len();
     if positions.is_empty() || positions.len() % 2 == 1 {
@@ -20,26 +22,37 @@ pub(super) fn xadd(call: &mut Call<'_>, db: &mut Writing<'_, '_>) -> Done {
     if matches!(new_id, NewId::Exactly(Id::ZERO)) {
         return Err("The ID specified in XADD must be greater than 0-0".into());
     }
-    let fields = Fields::encode(positions.step_by(2).map(|i| [args.get(i), args.get(i + 1)]), &mut call.work)?;
+    let pairs = positions.step_by(2).map(|i| [args.get(i), args.get(i + 1)]);
+    let fields = Fields::encode(pairs.clone(), &mut call.work)?;
+    let origin =
+        options.origin.map(|(producer, name)| Origin::new(producer, name, pairs, &mut call.work)).transpose()?;
     let now_ms = wall_ms(db.time()) as u64;
-    db.update(call.arg(1), STREAM, Event::Xadd, |stream| {
+    db.update(call.arg(1), STREAM, None, |stream| {
         if stream.is_empty() && options.must_exist {
             call.out.nil();
+            return Ok(());
+        }
+        if let Some(earlier) = origin.as_ref().and_then(|origin| origin.repeats(stream, now_ms)) {
+            earlier.reply(&mut call.out);
             return Ok(());
         }
         let old = Counters::of(stream);
         let id = new_id.after(old.last_id, now_ms)?;
         let mut counters = Counters { len: old.len + 1, last_id: id, added: old.added.saturating_add(1), ..old };
-        call.work.add(trim.map_or(0, |trim| trim.work(stream, counters.len)))?;
+        let trim = trim.map(|trim| trim.plan(stream, counters.len, Some(id), &mut call.work)).transpose()?;
         id.reply(&mut call.out);
         call.out.check()?;
-        entries::append(stream, id, &fields);
+        match call.follows_redis_8 {
+            true => counters.node_bytes = Some(entries::append_like_redis(stream, id, &fields, old.node_bytes)),
+            false => entries::append(stream, id, &fields),
+        }
+        stream.report(Event::Xadd);
         if let Some(removed @ 1..) = trim.map(|trim| trim.apply(stream, counters.len)) {
             counters.len -= removed;
-            stream.report(Event::Xadd);
             stream.report(Event::Xtrim);
         }
         counters.save(stream);
+        origin.inspect(|origin| origin.record(stream, id, now_ms));
         Ok(())
     })
 }
@@ -82,8 +95,7 @@ pub(super) fn xtrim(call: &mut Call<'_>, db: &mut Writing<'_, '_>) -> Done {
     let trim = options.trim()?.ok_or(SYNTAX)?;
     db.update(call.arg(1), STREAM, Event::Xtrim, |stream| {
         let counters = Counters::of(stream);
-        call.work.add(trim.work(stream, counters.len))?;
-        let removed = trim.apply(stream, counters.len);
+        let removed = trim.plan(stream, counters.len, None, &mut call.work)?.apply(stream, counters.len);
         if removed > 0 {
             Counters { len: counters.len - removed, ..counters }.save(stream);
         }
@@ -94,17 +106,20 @@ pub(super) fn xtrim(call: &mut Call<'_>, db: &mut Writing<'_, '_>) -> Done {
 
 /// Of XADD and XTRIM.
 #[derive(Default)]
-struct Options {
+struct Options<'a> {
     keep: Option<Keep>,
     is_approximate: bool,
     limit: Option<i64>,
     must_exist: bool,
+    references: Option<References>,
+    /// The producer, and its name for the entry. Without a name, the content counts.
+    origin: Option<(&'a [u8], Option<&'a [u8]>)>,
     /// The position of the first argument that is not an option.
     end: usize,
 }
 
-impl Options {
-    fn parse(call: &Call<'_>, is_xadd: bool) -> Done<Options> {
+impl<'a> Options<'a> {
+    fn parse(call: &Call<'a>, is_xadd: bool) -> Done<Self> {
         let mut options = Options { end: 2, ..Options::default() };
         loop {
             let i = options.end;
@@ -115,9 +130,27 @@ impl Options {
                 (options.limit, options.end) = (Some(limit), i + 2);
             } else if is_xadd && call.is(i, "nomkstream") {
                 (options.must_exist, options.end) = (true, i + 1);
+            } else if !call.follows_redis_8 {
+                return Ok(options);
+            } else if let (None, Some(references)) = (options.references, References::parse(call, i)) {
+                (options.references, options.end) = (Some(references), i + 1);
+            } else if is_xadd && (is_option(call, i, "idmpauto") || call.is(i, "idmp") && i + 2 < call.args.len()) {
+                options.end = options.parse_origin(call, i)?;
             } else {
                 return Ok(options);
             }
+        }
+    }
+
+    /// Returns the position of the next option.
+    fn parse_origin(&mut self, call: &Call<'a>, i: usize) -> Done<usize> {
+        let (producer, name) = (call.arg(i + 1), call.is(i, "idmp").then(|| call.arg(i + 2)));
+        match (self.origin.replace((producer, name)), producer, name) {
+            (Some(_), ..) => Err("syntax error, IDMP/IDMPAUTO specified multiple times".into()),
+            (_, [], None) => Err("syntax error, IDMPAUTO requires a non-empty producer ID".into()),
+            (_, [], _) => Err("syntax error, IDMP requires a non-empty producer ID".into()),
+            (_, _, Some([])) => Err("syntax error, IDMP requires a non-empty idempotent ID".into()),
+            _ => Ok(i + 2 + usize::from(name.is_some())),
         }
     }
 
@@ -143,7 +176,8 @@ impl Options {
             (_, Some(_)) => Err("syntax error, LIMIT cannot be used without the special ~ option"),
             (_, None) => Ok(usize::MAX),
         }?;
-        Ok(self.keep.map(|keep| Trim { keep, only_whole_blocks: self.is_approximate, max_removed }))
+        let references = self.references.unwrap_or_default();
+        Ok(self.keep.map(|keep| Trim { keep, only_whole_blocks: self.is_approximate, max_removed, references }))
     }
 }
 
@@ -151,79 +185,11 @@ fn integer_from_zero(call: &Call<'_>, i: usize, error: &'static str) -> Done<i64
     Ok(Some(call.integer(i)?).filter(|n| *n >= 0).ok_or(error)?)
 }
 
-/// The entries that trimming must leave.
-#[derive(Clone, Copy)]
-enum Keep {
-    Newest(usize),
-    From(Id),
-}
-
-#[derive(Clone, Copy)]
-struct Trim {
-    keep: Keep,
-    only_whole_blocks: bool,
-    max_removed: usize,
-}
-
-impl Trim {
-    /// The most entries to remove from a stream with `len` entries, and the ranks of the blocks that can have them.
-    fn reach(self, stream: &Collection, len: usize) -> (usize, Range<usize>) {
-        let (entries, end) = match self.keep {
-            Keep::Newest(kept) if len <= kept => return (0, 0..0),
-            Keep::Newest(kept) => (len - kept, stream.len()),
-            Keep::From(id) => (len, stream.rank(&Block::key(id))),
-        };
-        (entries.min(self.max_removed), entries::block_ranks(stream).start..end)
-    }
-
-    fn work(self, stream: &Collection, len: usize) -> usize {
-        let (entries, blocks) = self.reach(stream, len);
-        entries.min(blocks.len()) * WORK_PER_TRIMMED_BLOCK
-    }
-
-    /// Returns the number of removed entries.
-    fn apply(self, stream: &mut Collection, len: usize) -> usize {
-        let (most, ranks) = self.reach(stream, len);
-        let (mut removed, mut end, mut of_next_block) = (0, ranks.start, 0);
-        for block in stream.range(ranks.clone()).map_while(Block::of) {
-            let old = match self.keep {
-                Keep::From(id) if end + 1 == ranks.end => block.entries().take_while(|entry| entry.id < id).count(),
-                _ => block.len(),
-            };
-            let removable = old.min(most - removed);
-            if removable < block.len() {
-                of_next_block = if self.only_whole_blocks { 0 } else { removable };
-                break;
-            }
-            (removed, end) = (removed + removable, end + 1);
-        }
-        if of_next_block > 0 {
-            entries::remove_from_block(stream, end, 0..of_next_block);
-        }
-        stream.remove(ranks.start..end);
-        removed + of_next_block
-    }
-}
-
 pub(super) fn xdel(call: &mut Call<'_>, db: &mut Writing<'_, '_>) -> Done {
     db.update(call.arg(1), STREAM, Event::Xdel, |stream| {
         let ids = if stream.is_empty() { Vec::new() } else { call.args.from(2).map(Id::parse).collect::<Done<_>>()? };
-        for id in &ids {
-            // Only the digest reads a large block, which is much faster than a copy.
-            const DIGESTED_BYTES_PER_UNIT: usize = 128;
-            let size = entries::block_at(stream, entries::rank_for(stream, *id)).map_or(0, Block::size);
-            call.work.add(SEARCH_WORK + REWRITE_WORK.max(size / DIGESTED_BYTES_PER_UNIT))?;
-        }
-        let (mut counters, mut deleted) = (Counters::of(stream), 0);
-        for id in ids {
-            if entries::delete(stream, id) {
-                counters.max_deleted_id = counters.max_deleted_id.max(id);
-                deleted += 1;
-            }
-        }
-        if deleted > 0 {
-            Counters { len: counters.len.saturating_sub(deleted), ..counters }.save(stream);
-        }
+        ids.iter().try_for_each(|id| entries::count_deletion(stream, *id, &mut call.work))?;
+        let deleted = ids.into_iter().filter(|id| entries::delete_and_count(stream, *id)).count();
         call.out.count(deleted);
         Ok(())
     })
@@ -248,6 +214,9 @@ pub(super) fn xsetid(call: &mut Call<'_>, db: &mut Writing<'_, '_>) -> Done {
         let (added, max_deleted_id) = (added.unwrap_or(old.added), max_deleted_id.unwrap_or(old.max_deleted_id));
         if stream.is_empty() {
             return Err("no such key".into());
+        }
+        if call.follows_redis_8 && last_id < old.max_deleted_id {
+            return Err("The ID specified in XSETID is smaller than current max_deleted_entry_id".into());
         }
         if entries::last(stream).is_some_and(|entry| entry.id > last_id) {
             return Err("The ID specified in XSETID is smaller than the target stream top item".into());

@@ -60,6 +60,22 @@ impl<'a> Block<'a> {
         self.bytes[EVER] < MAX_ENTRIES && self.size() + fields.bytes.len() + OVERHEAD_BYTES <= MAX_BYTES
     }
 
+    /// `node_bytes` is the size of the block in Redis.
+    pub(super) fn has_room_in_redis(self, node_bytes: usize, fields: &Fields) -> bool {
+        self.bytes[EVER] < MAX_ENTRIES && node_bytes + fields.text_bytes < MAX_BYTES
+    }
+
+    /// By how much an entry of this block lets its node grow in Redis.
+    pub(super) fn entry_bytes_in_redis(self, id: Id, fields: &Fields) -> usize {
+        let (names, values) = fields.names_and_values();
+        let (count, has_own_names) = (texts(names).count() as i64, names != self.entries().shared_names);
+        let distance = [id.ms.wrapping_sub(self.base.ms), id.seq.wrapping_sub(self.base.seq)].map(|n| n as i64);
+        let elements = if has_own_names { 2 * count + 4 } else { count + 3 };
+        let numbers = [0, elements].into_iter().chain(distance).chain(has_own_names.then_some(count));
+        let texts = texts(if has_own_names { names } else { &[] }).chain(texts(values));
+        numbers.map(Text::Integer).chain(texts).map(Text::listpack_bytes).sum()
+    }
+
     pub(super) fn with(self, id: Id, fields: &Fields) -> NewBlock {
         let mut bytes = Vec::with_capacity(self.size() + fields.bytes.len() + OVERHEAD_BYTES);
         bytes.extend_from_slice(self.bytes);
@@ -121,6 +137,8 @@ impl NewBlock {
 pub(super) struct Fields {
     bytes: Vec<u8>,
     names_end: usize,
+    /// Of the arguments.
+    text_bytes: usize,
 }
 
 impl Fields {
@@ -137,8 +155,15 @@ impl Fields {
         let mut bytes = Vec::with_capacity(reply_bytes);
         pairs.clone().for_each(|[name, _]| put_text(&mut bytes, name));
         let names_end = bytes.len();
-        pairs.for_each(|[_, value]| put_text(&mut bytes, value));
-        Ok(Fields { bytes, names_end })
+        pairs.clone().for_each(|[_, value]| put_text(&mut bytes, value));
+        Ok(Fields { bytes, names_end, text_bytes: pairs.flatten().map(<[u8]>::len).sum() })
+    }
+
+    /// The size of a node without entries in Redis, if it shares these names.
+    pub(super) fn node_head_bytes(&self) -> usize {
+        // The frame of a listpack, and four small numbers.
+        const FIXED_BYTES: usize = 7 + 4 * 2;
+        FIXED_BYTES + texts(self.names_and_values().0).map(Text::listpack_bytes).sum::<usize>()
     }
 
     fn names_and_values(&self) -> (&[u8], &[u8]) {
@@ -201,14 +226,20 @@ impl<'a> Entry<'a> {
     }
 
     pub(super) fn reply(self, call: &mut Call<'_>) -> Done {
+        self.reply_with(call, &[])
+    }
+
+    /// The numbers follow the fields.
+    pub(super) fn reply_with(self, call: &mut Call<'_>, numbers: &[i64]) -> Done {
         let fields = self.count_work(&mut call.work)?;
-        call.out.array(2);
+        call.out.array(2 + numbers.len());
         self.id.reply(&mut call.out);
         call.out.array(2 * fields);
         for (name, value) in self.fields() {
             name.show(|bytes| call.out.bulk(bytes));
             value.show(|bytes| call.out.bulk(bytes));
         }
+        numbers.iter().for_each(|number| call.out.int(*number));
         call.out.check()
     }
 }
@@ -221,6 +252,19 @@ pub(super) enum Text<'a> {
 }
 
 impl Text<'_> {
+    /// Its size as an element of a listpack: head, content and the length of both.
+    fn listpack_bytes(self) -> usize {
+        let bytes = match self {
+            Text::Integer(0..128) => 1,
+            Text::Integer(-4096..4096) => 2,
+            Text::Integer(n) => {
+                1 + [2, 3, 4].into_iter().find(|bytes| matches!(n >> (8 * bytes - 1), -1 | 0)).unwrap_or(8)
+            }
+            Text::Bytes(text) => text.len() + if text.len() < 64 { 1 } else { 2 },
+        };
+        bytes + if bytes < 128 { 1 } else { 2 }
+    }
+
     pub(super) fn show<R>(self, show: impl FnOnce(&[u8]) -> R) -> R {
         match self {
             Text::Bytes(bytes) => show(bytes),

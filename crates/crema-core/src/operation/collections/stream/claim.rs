@@ -1,4 +1,4 @@
-//! The commands that acknowledge pending entries, or give them to another consumer.
+//! The commands that acknowledge pending entries, release them, or give them to another consumer.
 
 use super::group::LOOKUPS_PER_CHANGE;
 use super::*;
@@ -20,6 +20,83 @@ pub(super) fn xack(call: &mut Call<'_>, db: &mut Writing<'_, '_>) -> Done {
     Ok(())
 }
 
+pub(super) fn xnack(call: &mut Call<'_>, db: &mut Writing<'_, '_>) -> Done {
+    let now = db.time().log_time;
+    let released = db.update(call.arg(1), STREAM, None, |stream| {
+        let (group, Release { ids, count, force }) = (group_of_command(call, stream)?, Release::parse(call)?);
+        call.work.add(ids.len() * (entries::SEARCH_WORK + LOOKUPS_PER_CHANGE * Work::LOOKUP))?;
+        let mut released = 0;
+        for id in ids {
+            let so_far = group.pending(stream, id).map(|pending| pending.delivery.count);
+            if let Some(so_far) = so_far.or_else(|| (force && entries::exists(stream, id)).then_some(0)) {
+                group.release(stream, id, now, count.after(so_far));
+                released += 1;
+            }
+        }
+        Ok(released)
+    })?;
+    if released > 0 {
+        db.wake_waiters(call.arg(1));
+    }
+    call.out.int(released);
+    Ok(())
+}
+
+/// The arguments of XNACK.
+struct Release {
+    ids: Vec<Id>,
+    count: NewCount,
+    /// Also releases entries that are not pending.
+    force: bool,
+}
+
+/// The number of deliveries after a release.
+#[derive(Clone, Copy)]
+enum NewCount {
+    LowerBy(i64),
+    Exactly(i64),
+}
+
+impl NewCount {
+    fn after(self, so_far: i64) -> i64 {
+        match self {
+            NewCount::LowerBy(less) => so_far.saturating_sub(less).max(0),
+            NewCount::Exactly(count) => count,
+        }
+    }
+}
+
+impl Release {
+    fn parse(call: &Call<'_>) -> Done<Release> {
+        let modes =
+            [("silent", NewCount::LowerBy(1)), ("fail", NewCount::LowerBy(0)), ("fatal", NewCount::Exactly(i64::MAX))];
+        let mode = modes.into_iter().find(|(mode, _)| call.is(3, mode));
+        let (mut count, mut force) = (mode.ok_or("mode must be SILENT, FAIL, or FATAL")?.1, false);
+        let (mut positions, mut i) = (None, 4);
+        while i < call.args.len() {
+            if is_option(call, i, "ids") {
+                let end = call.at_least(i + 1, 1, "numids must be a positive integer")?.saturating_add(i + 2);
+                positions = Some(
+                    i + 2
+                        ..Some(end)
+                            .filter(|end| *end <= call.args.len())
+                            .ok_or("number of IDs doesn't match numids")?,
+                );
+                i = end;
+            } else if is_option(call, i, "retrycount") {
+                let given = Some(call.integer(i + 1)?).filter(|count| *count >= 0);
+                (count, i) = (NewCount::Exactly(given.ok_or("Invalid RETRYCOUNT value, must be >= 0")?), i + 2);
+            } else if call.is(i, "force") {
+                (force, i) = (true, i + 1);
+            } else {
+                return Err(Failure::Coded([b"ERR Unrecognized XNACK option '", call.arg(i), b"'"].concat()));
+            }
+        }
+        let ids = positions.ok_or("syntax error, expected IDS keyword")?.map(|i| Id::parse(call.arg(i)));
+        Ok(Release { ids: ids.collect::<Done<_>>()?, count, force })
+    }
+}
+
 pub(super) fn xclaim(call: &mut Call<'_>, db: &mut Writing<'_, '_>) -> Done {
     let time = db.time();
     db.update(call.arg(1), STREAM, None, |stream| {
@@ -27,7 +104,7 @@ pub(super) fn xclaim(call: &mut Call<'_>, db: &mut Writing<'_, '_>) -> Done {
         let ids: Vec<Id> = call.args.from(5).map_while(|text| Id::parse(text).ok()).collect();
         let mut rules = Rules::new(call, time)?;
         rules.parse_xclaim_options(call, 5 + ids.len())?;
-        let (mut plan, mut claimed) = (Plan::new(group, call.arg(3), time.log_time), Vec::new());
+        let (mut plan, mut claimed) = (Plan::new(call, group, call.arg(3), time.log_time), Vec::new());
         plan.group.last_id = group.last_id.max(rules.last_id);
         for id in ids {
             claimed.extend(rules.claim(stream, id, &mut plan, &mut call.work)?);
@@ -45,7 +122,7 @@ pub(super) fn xautoclaim(call: &mut Call<'_>, db: &mut Writing<'_, '_>) -> Done 
     let (count, mut room) = (rules.parse_xautoclaim_options(call)?, Room::of(call, &db.read()));
     db.update(call.arg(1), STREAM, None, |stream| {
         let group = group_of_command(call, stream)?;
-        let (mut plan, mut claimed) = (Plan::new(group, call.arg(3), rules.time.log_time), Vec::new());
+        let (mut plan, mut claimed) = (Plan::new(call, group, call.arg(3), rules.time.log_time), Vec::new());
         let mut cursor = Id::ZERO;
         for (examined, id) in group.pending_ids(stream, None, ids).enumerate() {
             let is_enough = claimed.len() + plan.deleted.len() == count || examined / EXAMINED_PER_COUNT == count;

@@ -2,6 +2,7 @@
 
 use super::block::{Fields, NewBlock};
 use super::group::LOOKUPS_PER_CHANGE;
+pub(crate) use super::producers::PlainProducers;
 use super::*;
 
 const INCONSISTENT: &str = "Bad data format";
@@ -14,6 +15,7 @@ pub(crate) struct Contents {
     pub(crate) max_deleted_id: Id,
     pub(crate) entries_added: u64,
     pub(crate) groups: Vec<PlainGroup>,
+    pub(crate) producers: Option<PlainProducers>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,6 +31,8 @@ pub(crate) struct PlainGroup {
     pub(crate) last_id: Id,
     pub(crate) entries_read: Option<i64>,
     pub(crate) consumers: Vec<PlainConsumer>,
+    /// Pending entries without a consumer.
+    pub(crate) released: Vec<PlainPending>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -51,7 +55,8 @@ pub(crate) fn export(stream: &Collection, time: EntryTime, work: &mut Work) -> D
     let entries = entries::oldest_first(stream, Interval::ALL).map(|entry| export_entry(entry, work));
     let entries = entries.collect::<Done<_>>()?;
     let groups = Group::all(stream).map(|group| export_group(stream, &group, time, work)).collect::<Done<_>>()?;
-    Ok(Contents { entries, last_id, max_deleted_id, entries_added: added as u64, groups })
+    let producers = producers::export(stream, work)?;
+    Ok(Contents { entries, last_id, max_deleted_id, entries_added: added as u64, groups, producers })
 }
 
 fn export_entry(entry: Entry<'_>, work: &mut Work) -> Done<PlainEntry> {
@@ -81,18 +86,28 @@ fn export_group(stream: &Collection, group: &Group<'_>, time: EntryTime, work: &
             pending: owned.map(plain).collect(),
         });
     }
-    Ok(PlainGroup { name: group.name.to_vec(), last_id: group.last_id, entries_read: group.entries_read, consumers })
+    let released = group.pending_entries(stream, Some(&Consumer::NONE), Interval::ALL);
+    work.lookups(released.len() * LOOKUPS_PER_CHANGE)?;
+    let released = released.map(|entry| PlainPending { delivered_ms: 0, ..plain(entry) }).collect();
+    Ok(PlainGroup {
+        name: group.name.to_vec(),
+        last_id: group.last_id,
+        entries_read: group.entries_read,
+        consumers,
+        released,
+    })
 }
 
 /// The contents come from a client, so this checks all that the commands rely on.
 pub(crate) fn import(contents: &Contents, time: EntryTime, work: &mut Work) -> Done<Collection> {
-    let Contents { ref entries, last_id, max_deleted_id, entries_added, ref groups } = *contents;
+    let Contents { ref entries, last_id, max_deleted_id, entries_added, ref groups, ref producers } = *contents;
     require(entries.is_sorted_by(|a, b| a.id < b.id))?;
     require(entries.iter().all(|entry| entry.id != Id::ZERO && entry.id <= last_id && !entry.fields.is_empty()))?;
     require((entries.len() as u64..=i64::MAX as u64).contains(&entries_added))?;
     let mut stream = Collection::new(STREAM);
     let added = entries_added as i64;
-    Counters { len: entries.len(), last_id, max_deleted_id, added, last_number: 0 }.save(&mut stream);
+    Counters { len: entries.len(), last_id, max_deleted_id, added, ..Counters::default() }.save(&mut stream);
+    producers.iter().try_for_each(|producers| producers::import(&mut stream, producers, work))?;
     for group in groups {
         import_group(&mut stream, group, time, work)?;
     }
@@ -132,6 +147,8 @@ fn import_group(stream: &mut Collection, plain: &PlainGroup, time: EntryTime, wo
             require(group.assign(stream, entry.id, &consumer, delivery))?;
         }
     }
+    work.lookups(plain.released.len() * LOOKUPS_PER_CHANGE)?;
+    plain.released.iter().for_each(|entry| group.release(stream, entry.id, time.log_time, entry.delivery_count));
     Ok(())
 }
 

@@ -20,16 +20,20 @@ pub(super) struct Counters {
     pub(super) added: i64,
     /// Of the newest group or consumer.
     pub(super) last_number: u64,
+    /// The size of the last block in Redis, from cluster version 12 on.
+    #[serde(skip)]
+    pub(super) node_bytes: Option<usize>,
 }
 
 impl Counters {
     /// All zero for an absent key.
     pub(super) fn of(stream: &Collection) -> Counters {
-        stream.at(0).map(|item| load(item.value)).unwrap_or_default()
+        let (counters, node_bytes) = load_with_tail(stream.at(0).map_or(&[][..], |item| item.value));
+        Counters { node_bytes, ..counters }
     }
 
     pub(super) fn save(&self, stream: &mut Collection) {
-        save(stream, &[COUNTERS], self);
+        save_with_tail(stream, &[COUNTERS], self, self.node_bytes);
     }
 }
 
@@ -72,6 +76,10 @@ pub(super) fn find<'s>(stream: &'s Collection, id: Id, work: &mut Work) -> Done<
     Ok(oldest_first(stream, Interval { first: id, last: id }).next())
 }
 
+pub(super) fn exists(stream: &Collection, id: Id) -> bool {
+    oldest_first(stream, Interval { first: id, last: id }).next().is_some()
+}
+
 /// Writes an array.
 pub(super) fn reply<'s>(call: &mut Call<'_>, entries: impl Iterator<Item = Entry<'s>>) -> Done {
     let (array, mut len) = (call.out.begin_array(), 0);
@@ -92,6 +100,33 @@ pub(super) fn append(stream: &mut Collection, id: Id, fields: &Fields) {
     }
 }
 
+/// As [`append`], but a block ends where that of Redis would. Returns the new [`Counters::node_bytes`].
+pub(super) fn append_like_redis(stream: &mut Collection, id: Id, fields: &Fields, node_bytes: Option<usize>) -> usize {
+    let (last, end) = (stream.len().saturating_sub(1), stream.len());
+    let with_size = block_at(stream, last).map(|block| (block, node_bytes.unwrap_or(0).max(block.size())));
+    let (block, rank, bytes) = match with_size.filter(|(block, bytes)| block.has_room_in_redis(*bytes, fields)) {
+        Some((block, bytes)) => (block.with(id, fields), last, bytes),
+        None => (NewBlock::new(id, fields), end, fields.node_head_bytes()),
+    };
+    let bytes = bytes + block.view().entry_bytes_in_redis(id, fields);
+    block.store(stream, rank);
+    bytes
+}
+
+/// The IDs must ascend, and have entries.
+pub(super) fn delete_all(stream: &mut Collection, mut ids: &[Id]) {
+    while let Some(last) = ids.last() {
+        let rank = rank_for(stream, *last);
+        let entries = block_at(stream, rank).into_iter().flat_map(Block::entries).enumerate();
+        let positions =
+            Vec::from_iter(entries.filter(|(_, entry)| ids.binary_search(&entry.id).is_ok()).map(|(i, _)| i));
+        for run in positions.chunk_by(|a, b| a + 1 == *b).rev() {
+            remove_from_block(stream, rank, run[0]..run[0] + run.len());
+        }
+        ids = &ids[..ids.len().saturating_sub(positions.len().max(1))];
+    }
+}
+
 /// Returns whether the entry existed.
 pub(super) fn delete(stream: &mut Collection, id: Id) -> bool {
     let rank = rank_for(stream, id);
@@ -106,4 +141,21 @@ pub(super) fn remove_from_block(stream: &mut Collection, rank: usize, positions:
         Some(rest) => rest.store(stream, rank),
         None => stream.remove(rank..rank + 1),
     }
+}
+
+pub(super) fn count_deletion(stream: &Collection, id: Id, work: &mut Work) -> Done {
+    // Only the digest reads a large block, which is much faster than a copy.
+    const DIGESTED_BYTES_PER_UNIT: usize = 128;
+    let size = block_at(stream, rank_for(stream, id)).map_or(0, Block::size);
+    work.add(SEARCH_WORK + REWRITE_WORK.max(size / DIGESTED_BYTES_PER_UNIT))
+}
+
+/// Also updates the counters. Returns whether the entry existed.
+pub(super) fn delete_and_count(stream: &mut Collection, id: Id) -> bool {
+    let existed = delete(stream, id);
+    if existed {
+        let old = Counters::of(stream);
+        Counters { len: old.len.saturating_sub(1), max_deleted_id: old.max_deleted_id.max(id), ..old }.save(stream);
+    }
+    existed
 }

@@ -9,6 +9,7 @@
 //! | [`NAME`], consumer's number | its name |
 //! | [`PENDING`], ID | [`Pending`] |
 //! | [`OWNED`], consumer's number, ID | none |
+//! | [`BY_TIME`], time of the delivery, ID | none. A group gets this index when it is first read with CLAIM. |
 
 use super::*;
 use std::collections::BTreeMap;
@@ -17,6 +18,12 @@ const CONSUMER: u8 = 1;
 const NAME: u8 = 2;
 const PENDING: u8 = 3;
 const OWNED: u8 = 4;
+const BY_TIME: u8 = 5;
+
+/// One command adds at most so many earlier entries to the index by time.
+const INDEXED_AT_ONCE: usize = 4096;
+/// Released entries count as delivered so long ago, in milliseconds. So they come first, in the order of their release.
+const RELEASED_AGO: i64 = 1 << 62;
 
 /// To add, move or remove one pending entry.
 pub(super) const LOOKUPS_PER_CHANGE: usize = 4;
@@ -30,6 +37,9 @@ pub(super) struct Group<'a> {
     pub(super) last_id: Id,
     /// See [`Progress`].
     pub(super) entries_read: Option<i64>,
+    /// If it has an index by time, that has at least the pending entries before this ID.
+    #[serde(skip)]
+    indexed_to: Option<Id>,
 }
 
 #[derive(Clone, Copy, Default, Serialize, Deserialize)]
@@ -43,11 +53,22 @@ pub(super) struct Consumer<'a> {
     pub(super) active: Option<Moment>,
 }
 
+impl Consumer<'_> {
+    /// Owns the entries that XNACK has released.
+    pub(super) const NONE: Consumer<'static> = Consumer { name: &[], number: 0, seen: Moment(0), active: None };
+}
+
 #[derive(Clone, Copy, Default, Serialize, Deserialize)]
 pub(super) struct Pending {
     /// The number of a consumer.
     owner: u64,
     pub(super) delivery: Delivery,
+}
+
+impl Pending {
+    pub(super) fn is_released(self) -> bool {
+        self.owner == Consumer::NONE.number
+    }
 }
 
 /// The last delivery of an entry.
@@ -68,6 +89,10 @@ fn new_number(stream: &mut Collection) -> u64 {
 pub(crate) fn shifted(stream: &Collection, ms: i64) -> Collection {
     let (mut copy, shift) = (stream.clone(), |at: Moment| Moment(at.0.saturating_add(ms)));
     for group in Group::all(stream) {
+        if group.indexed_to.is_some() {
+            copy.remove(copy.with_prefix(&group.prefix(&[BY_TIME])));
+            Group { indexed_to: None, ..group }.save(&mut copy);
+        }
         for consumer in group.consumers(stream) {
             let (seen, active) = (shift(consumer.seen), consumer.active.map(shift));
             group.save_consumer(&mut copy, &Consumer { seen, active, ..consumer });
@@ -83,22 +108,33 @@ pub(crate) fn shifted(stream: &Collection, ms: i64) -> Collection {
 impl<'a> Group<'a> {
     /// Also creates an absent stream.
     pub(super) fn create(stream: &mut Collection, name: &'a [u8], last_id: Id, entries_read: Option<i64>) -> Self {
-        let group = Group { name, number: new_number(stream), last_id, entries_read };
+        let group = Group { name, number: new_number(stream), last_id, entries_read, indexed_to: None };
         group.save(stream);
         group
     }
 
     pub(super) fn find(stream: &Collection, name: &'a [u8]) -> Option<Self> {
-        Some(Group { name, ..load(stream.get(&Group::key(name))?) })
+        Some(Group::load(name, stream.get(&Group::key(name))?))
+    }
+
+    fn load(name: &'a [u8], value: &[u8]) -> Self {
+        let (group, indexed_to) = load_with_tail(value);
+        Group { name, indexed_to, ..group }
     }
 
     /// In the order of their names.
     pub(super) fn all(stream: &'a Collection) -> impl ExactSizeIterator<Item = Self> {
-        with_prefix(stream, &[GROUP]).map(|(name, value)| Group { name, ..load(value) })
+        with_prefix(stream, &[GROUP]).map(|(name, value)| Group::load(name, value))
     }
 
     pub(super) fn save(&self, stream: &mut Collection) {
-        save(stream, &Group::key(self.name), self);
+        save_with_tail(stream, &Group::key(self.name), self, self.indexed_to);
+    }
+
+    /// It can no longer be saved, and does not borrow from its stream.
+    pub(super) fn without_name(self) -> Group<'static> {
+        let Group { number, last_id, entries_read, indexed_to, .. } = self;
+        Group { name: &[], number, last_id, entries_read, indexed_to }
     }
 
     pub(super) fn destroy(self, stream: &mut Collection) {
@@ -138,6 +174,7 @@ impl<'a> Group<'a> {
         work.lookups(self.pending_count(stream, Some(consumer)))?;
         let ids: Vec<Id> = self.pending_ids(stream, Some(consumer), Interval::ALL).collect();
         for id in &ids {
+            self.forget_time(stream, *id);
             stream.delete(&self.pending_key(*id));
         }
         stream.remove(stream.with_prefix(&self.numbered(OWNED, consumer.number)));
@@ -185,6 +222,10 @@ impl<'a> Group<'a> {
     /// Takes the entry from its old owner, if it has one. Returns whether it had none.
     pub(super) fn assign(&self, stream: &mut Collection, id: Id, to: &Consumer<'_>, delivery: Delivery) -> bool {
         let old = self.pending(stream, id);
+        if self.indexed_to.is_some() {
+            self.forget_time(stream, id);
+            stream.set(&self.time_key(delivery.at, id), &[]);
+        }
         if let Some(old) = old {
             stream.delete(&self.owned_key(old.owner, id));
         }
@@ -196,8 +237,54 @@ impl<'a> Group<'a> {
     /// Returns whether the entry was pending.
     pub(super) fn acknowledge(&self, stream: &mut Collection, id: Id) -> bool {
         let Some(pending) = self.pending(stream, id) else { return false };
+        self.forget_time(stream, id);
         stream.delete(&self.owned_key(pending.owner, id));
         stream.delete(&self.pending_key(id))
+    }
+
+    /// Makes an entry pending without a consumer, so that it can be claimed at once.
+    pub(super) fn release(&self, stream: &mut Collection, id: Id, now: LogTime, count: i64) {
+        self.assign(stream, id, &Consumer::NONE, Delivery { at: Moment(Moment::of(now).0 - RELEASED_AGO), count });
+    }
+
+    // ---- the index by time -------------------------------------------------------------------------------------
+
+    pub(super) fn has_whole_index(&self) -> bool {
+        self.indexed_to == Some(Id::MAX)
+    }
+
+    /// Begins or continues the index.
+    pub(super) fn extend_index(mut self, stream: &mut Collection, work: &mut Work) -> Done {
+        let rest = Interval { first: self.indexed_to.unwrap_or_default(), last: Id::MAX };
+        let mut entries = Vec::from_iter(self.pending_entries(stream, None, rest).take(INDEXED_AT_ONCE + 1));
+        work.lookups(2 * entries.len())?;
+        let next = if entries.len() > INDEXED_AT_ONCE { entries.pop() } else { None };
+        for (id, pending) in entries {
+            stream.set(&self.time_key(pending.delivery.at, id), &[]);
+        }
+        self.indexed_to = Some(next.map_or(Id::MAX, |(id, _)| id));
+        self.save(stream);
+        Ok(())
+    }
+
+    /// The indexed entries that are idle for at least this long, the oldest delivery first.
+    pub(super) fn idle_entries(
+        &self,
+        stream: &Collection,
+        now: LogTime,
+        ms: i64,
+    ) -> impl Iterator<Item = (Id, Pending)> {
+        let prefix = self.prefix(&[BY_TIME]);
+        let ids = with_prefix(stream, &prefix).map(|(key, _)| Id::from_key(key, size_of::<Moment>()));
+        let entries = ids.filter_map(|id| Some((id, self.pending(stream, id)?)));
+        entries.take_while(move |(_, pending)| pending.is_released() || pending.delivery.at.idle_ms(now) >= ms)
+    }
+
+    /// Removes a pending entry from the index.
+    fn forget_time(&self, stream: &mut Collection, id: Id) {
+        if let Some(pending) = self.indexed_to.and_then(|_| self.pending(stream, id)) {
+            stream.delete(&self.time_key(pending.delivery.at, id));
+        }
     }
 
     // ---- keys of items -----------------------------------------------------------------------------------------
@@ -232,49 +319,19 @@ impl<'a> Group<'a> {
         id.key(self.prefix(&[PENDING]))
     }
 
+    fn time_key(&self, at: Moment, id: Id) -> Vec<u8> {
+        let mut key = self.prefix(&[BY_TIME]);
+        key.extend((at.0 as u64 ^ 1 << 63).to_be_bytes());
+        id.key(key)
+    }
+
     fn owned_key(&self, consumer: u64, id: Id) -> Vec<u8> {
         id.key(self.numbered(OWNED, consumer))
     }
 }
 
-/// Tells how far a group has read, from the counters alone. Gaps from XDEL can make that impossible.
-pub(super) struct Progress {
-    counters: Counters,
-    first_id: Option<Id>,
-}
-
-impl Progress {
-    pub(super) fn of(stream: &Collection) -> Progress {
-        Progress { counters: Counters::of(stream), first_id: entries::first(stream).map(|entry| entry.id) }
-    }
-
-    /// Moves a group to its next entry.
-    pub(super) fn advance(&self, group: &mut Group<'_>, id: Id) {
-        group.entries_read = self.added_through(id, group.entries_read.map(|read| read.saturating_add(1)));
-        group.last_id = id;
-    }
-
-    /// The number of entries that the group has not read yet.
-    pub(super) fn lag(&self, group: &Group<'_>) -> Option<i64> {
-        match self.counters.added {
-            0 => Some(0),
-            added => Some(added.saturating_sub(self.added_through(group.last_id, group.entries_read)?)),
-        }
-    }
-
-    /// The number of entries that were ever added up to an ID. A group's own count is valid if no gap follows.
-    fn added_through(&self, id: Id, counted: Option<i64>) -> Option<i64> {
-        let Counters { len, last_id, max_deleted_id, added, .. } = self.counters;
-        let Some(first_id) = self.first_id else { return counted.or((id <= last_id).then_some(added)) };
-        let last_gap = Some(max_deleted_id).filter(|gap| *gap >= first_id);
-        let at_end = (id == last_id).then_some(added);
-        let at_start = (id <= first_id && last_gap.is_none()).then(|| added - len as i64 + i64::from(id == first_id));
-        counted.filter(|_| last_gap.is_none_or(|gap| gap < id)).or(at_end).or(at_start)
-    }
-}
-
 /// The rest of each key, and its value.
-fn with_prefix<'s>(
+pub(super) fn with_prefix<'s>(
     stream: &'s Collection,
     prefix: &[u8],
 ) -> impl ExactSizeIterator<Item = (&'s [u8], &'s [u8])> + use<'s> {
@@ -288,19 +345,21 @@ pub(super) struct Plan<'a> {
     pub(super) group: Group<'a>,
     pub(super) consumer: &'a [u8],
     pub(super) now: Moment,
-    /// Only a consumer that is served gets created.
+    /// Before cluster version 12, only a consumer that is served gets created.
     pub(super) serves: bool,
     /// The consumer reads its own pending entries again, which does not make it active.
     pub(super) repeats: bool,
     pub(super) deliveries: BTreeMap<Id, Delivery>,
     /// Pending entries that are no longer in the stream.
     pub(super) deleted: Vec<Id>,
+    /// The same, but they stay pending. CLAIM need not look at them again.
+    pub(super) unclaimable: Vec<Id>,
 }
 
 impl<'a> Plan<'a> {
-    pub(super) fn new(group: Group<'a>, consumer: &'a [u8], now: LogTime) -> Plan<'a> {
-        let (deliveries, deleted) = Default::default();
-        Plan { group, consumer, now: Moment::of(now), serves: false, repeats: false, deliveries, deleted }
+    pub(super) fn new(call: &Call<'_>, group: Group<'a>, consumer: &'a [u8], now: LogTime) -> Plan<'a> {
+        let ((deliveries, deleted, unclaimable), serves) = (Default::default(), call.follows_redis_8);
+        Plan { group, consumer, now: Moment::of(now), serves, repeats: false, deliveries, deleted, unclaimable }
     }
 
     pub(super) fn deliver(&mut self, id: Id, delivery: Delivery) {
@@ -328,6 +387,7 @@ impl<'a> Plan<'a> {
         for id in &self.deleted {
             group.acknowledge(stream, *id);
         }
+        self.unclaimable.iter().for_each(|id| group.forget_time(stream, *id));
         let known = group.consumer(stream, self.consumer);
         if known.is_none() && !self.serves {
             return false;

@@ -7,7 +7,7 @@ use super::*;
 const FULL_COUNT: usize = 10;
 /// To describe one group, consumer or pending entry.
 const LOOKUPS_PER_ROW: usize = 4;
-/// The time of a consumer that was never active.
+/// The time of a consumer that was never active, and of a released entry.
 const NEVER: i64 = -1;
 
 pub(super) fn xpending(call: &mut Call<'_>, db: &Reading<'_>) -> Done {
@@ -60,6 +60,7 @@ fn list_pending(
         call.work.lookups(1)?;
         let idle_ms = pending.delivery.at.idle_ms(now);
         if idle_ms >= filter.min_idle_ms {
+            let idle_ms = if pending.is_released() { NEVER } else { idle_ms };
             pending_row(call, id, Some(group.owner_name(stream, pending)), idle_ms, pending)?;
             len += 1;
         }
@@ -107,7 +108,7 @@ fn summarize_pending(call: &mut Call<'_>, stream: &Collection, group: &Group<'_>
 
 pub(super) fn groups(call: &mut Call<'_>, db: &Reading<'_>) -> Done {
     let stream = existing(call, db)?;
-    let (groups, progress) = (Group::all(&stream), Progress::of(&stream));
+    let (groups, progress) = (Group::all(&stream), Progress::of(call, &stream));
     call.out.array(groups.len());
     for group in groups {
         begin_named_map(call, 6, group.name)?;
@@ -135,7 +136,7 @@ pub(super) fn consumers(call: &mut Call<'_>, db: &Reading<'_>) -> Done {
 pub(super) fn stream(call: &mut Call<'_>, db: &Reading<'_>) -> Done {
     let stream = &existing(call, db)?;
     let count = match call.args.len() {
-        3 => return summarize_stream(call, stream),
+        3 => return summarize_stream(call, stream, db.time),
         4 if call.is(3, "full") => FULL_COUNT,
         6 if call.is(3, "full") && call.is(4, "count") => match call.integer(5)? {
             ..0 => FULL_COUNT,
@@ -146,8 +147,8 @@ pub(super) fn stream(call: &mut Call<'_>, db: &Reading<'_>) -> Done {
     FullReport { stream, count, time: db.time }.reply(call)
 }
 
-fn summarize_stream(call: &mut Call<'_>, stream: &Collection) -> Done {
-    begin_stream_map(call, 10, stream);
+fn summarize_stream(call: &mut Call<'_>, stream: &Collection, time: EntryTime) -> Done {
+    begin_stream_map(call, 10, stream, time);
     field(call, "groups").count(Group::all(stream).len());
     for (name, entry) in [("first-entry", entries::first(stream)), ("last-entry", entries::last(stream))] {
         field(call, name);
@@ -169,15 +170,17 @@ struct FullReport<'s> {
 
 impl FullReport<'_> {
     fn reply(&self, call: &mut Call<'_>) -> Done {
-        begin_stream_map(call, 9, self.stream);
+        begin_stream_map(call, 9, self.stream, self.time);
         field(call, "entries");
         entries::reply(call, entries::oldest_first(self.stream, Interval::ALL).take(self.count))?;
-        let (groups, progress) = (Group::all(self.stream), Progress::of(self.stream));
+        let (groups, progress) = (Group::all(self.stream), Progress::of(call, self.stream));
         field(call, "groups").array(groups.len());
         for group in groups {
-            begin_named_map(call, 7, group.name)?;
+            // Libraries that do not know a field can fail, so a group has it only after XNACK.
+            let released = Some(group.pending_count(self.stream, Some(&Consumer::NONE))).filter(|count| *count > 0);
+            begin_named_map(call, 7 + usize::from(released.is_some()), group.name)?;
             position_fields(call, &group, &progress);
-            self.pending_fields(call, &group, None)?;
+            self.pending_fields(call, &group, None, released)?;
             self.consumers_field(call, &group)?;
         }
         Ok(())
@@ -190,18 +193,26 @@ impl FullReport<'_> {
             begin_named_map(call, 5, consumer.name)?;
             field(call, "seen-time").int(consumer.seen.wall_ms(self.time));
             field(call, "active-time").int(consumer.active.map_or(NEVER, |at| at.wall_ms(self.time)));
-            self.pending_fields(call, group, Some(&consumer))?;
+            self.pending_fields(call, group, Some(&consumer), None)?;
         }
         Ok(())
     }
 
-    fn pending_fields(&self, call: &mut Call<'_>, group: &Group<'_>, owner: Option<&Consumer<'_>>) -> Done {
+    fn pending_fields(
+        &self,
+        call: &mut Call<'_>,
+        group: &Group<'_>,
+        owner: Option<&Consumer<'_>>,
+        released: Option<usize>,
+    ) -> Done {
         let all = group.pending_entries(self.stream, owner, Interval::ALL);
         field(call, "pel-count").count(all.len());
+        released.inspect(|released| field(call, "nacked-count").count(*released));
         field(call, "pending").array(all.len().min(self.count));
         for (id, pending) in all.take(self.count) {
             let name = owner.is_none().then(|| group.owner_name(self.stream, pending));
-            pending_row(call, id, name, pending.delivery.at.wall_ms(self.time), pending)?;
+            let at_ms = if pending.is_released() { 0 } else { pending.delivery.at.wall_ms(self.time) };
+            pending_row(call, id, name, at_ms, pending)?;
         }
         Ok(())
     }
@@ -211,9 +222,10 @@ fn existing(call: &Call<'_>, db: &Reading<'_>) -> Done<Collection> {
     Ok(Some(db.get(call.arg(2), STREAM)?).filter(|stream| !stream.is_empty()).ok_or("no such key")?)
 }
 
-fn begin_stream_map(call: &mut Call<'_>, fields: usize, stream: &Collection) {
+fn begin_stream_map(call: &mut Call<'_>, fields: usize, stream: &Collection, time: EntryTime) {
     let (counters, blocks) = (Counters::of(stream), entries::block_ranks(stream).len());
-    call.out.map(fields);
+    let of_producers = producers::info(stream, wall_ms(time) as u64);
+    call.out.map(fields + of_producers.len());
     field(call, "length").count(counters.len);
     field(call, "radix-tree-keys").count(blocks);
     // Clients require this field. The shape of our tree differs between replicas, so it counts the blocks and a root.
@@ -222,6 +234,7 @@ fn begin_stream_map(call: &mut Call<'_>, fields: usize, stream: &Collection) {
     counters.max_deleted_id.reply(field(call, "max-deleted-entry-id"));
     field(call, "entries-added").int(counters.added);
     entries::first(stream).map_or(Id::ZERO, |entry| entry.id).reply(field(call, "recorded-first-entry-id"));
+    of_producers.into_iter().for_each(|(name, number)| field(call, name).int(number));
 }
 
 fn begin_named_map(call: &mut Call<'_>, fields: usize, name: &[u8]) -> Done {

@@ -3,6 +3,7 @@
 //! | Key | Value | File |
 //! |---|---|---|
 //! | [`COUNTERS`] | [`Counters`]. So a stream without entries still exists. | `entries.rs` |
+//! | [`COUNTERS`], … | what the producers of `XADD … IDMP` have added | `producers.rs` |
 //! | [`GROUP`], name | the number and position of a consumer group | `group.rs` |
 //! | [`IN_GROUP`], number, … | the consumers and pending entries of that group | `group.rs` |
 //! | [`BLOCK`], ID | up to 100 entries, from that ID on | `block.rs` |
@@ -17,10 +18,14 @@ mod entries;
 mod group;
 mod id;
 mod info;
+mod producers;
+mod progress;
 mod reads;
+mod references;
 mod room;
 #[cfg(test)]
 mod tests;
+mod trim;
 mod xgroup;
 
 use super::access::Update;
@@ -31,10 +36,12 @@ use crate::wire::put_varint;
 use block::{Block, Entry};
 use entries::Counters;
 pub(super) use group::shifted;
-use group::{Consumer, Delivery, Group, Pending, Plan, Progress};
+use group::{Consumer, Delivery, Group, Pending, Plan};
 pub(super) use id::Id;
 use id::Interval;
+use progress::Progress;
 pub(super) use reads::{has_entries_after, has_entries_for_group, resolved_id};
+use references::References;
 use room::Room;
 use serde::{Deserialize, Serialize};
 
@@ -75,6 +82,10 @@ pub(super) const ROWS: &[Row] = &[
     read(6, "xinfo|groups", 3, READS, "5.0.0", "Describe the groups of a stream", info::groups).at(At::only(2)),
     read(6, "xinfo|consumers", 4, READS, "5.0.0", "Describe the consumers of a group", info::consumers).at(At::only(2))
         .needs_driver(),
+    write(12, "xdelex", -5, FAST | DELETES, "8.2.0", "XDEL, with a rule for pending entries", references::xdelex),
+    write(12, "xackdel", -6, FAST | UPDATES, "8.2.0", "XACK and XDELEX", references::xackdel),
+    write(12, "xnack", -7, FAST | UPDATES, "8.8.0", "Release pending entries for other consumers", claim::xnack),
+    write(12, "xcfgset", -2, FAST | UPDATES, "8.6.0", "Set how long XADD detects repetitions", producers::xcfgset),
 ];
 
 /// Log time in milliseconds. It has a sign, because XCLAIM and RESTORE can name a time before the log began.
@@ -111,6 +122,19 @@ fn save(stream: &mut Collection, key: &[u8], numbers: &impl Serialize) {
 
 fn load<'a, T: Deserialize<'a> + Default>(value: &'a [u8]) -> T {
     postcard::from_bytes(value).unwrap_or_default()
+}
+
+/// A later cluster version can store more behind a struct.
+fn save_with_tail(stream: &mut Collection, key: &[u8], numbers: &impl Serialize, tail: Option<impl Serialize>) {
+    match tail {
+        Some(tail) => save(stream, key, &(numbers, tail)),
+        None => save(stream, key, numbers),
+    }
+}
+
+fn load_with_tail<'a, T: Deserialize<'a> + Default, U: Deserialize<'a>>(value: &'a [u8]) -> (T, Option<U>) {
+    let (numbers, tail) = postcard::take_from_bytes(value).unwrap_or_default();
+    (numbers, postcard::from_bytes(tail).ok())
 }
 
 /// Whether an argument is this word, and another argument follows.

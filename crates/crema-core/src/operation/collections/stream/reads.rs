@@ -7,6 +7,10 @@ use crate::syntax::Args;
 use std::collections::BTreeMap;
 
 const UNBALANCED: &str = "Unbalanced XREAD list of streams: for each stream key an ID or '$' must be specified.";
+const UNBALANCED_READ: &str =
+    "Unbalanced 'xread' list of streams: for each stream key an ID, '+', or '$' must be specified.";
+const UNBALANCED_GROUP_READ: &str =
+    "Unbalanced 'xreadgroup' list of streams: for each stream key an ID or '>' must be specified.";
 const NEW_WITHOUT_GROUP: &str =
     "The > ID can be specified only when calling XREADGROUP using the GROUP <group> <consumer> option.";
 const LAST_WITH_GROUP: &str = "The $ ID is meaningless in the context of XREADGROUP: you want to read the history of \
@@ -85,12 +89,20 @@ pub(crate) fn has_entries_after(db: &Reading<'_>, key: &[u8], id: &[u8]) -> Done
     Ok(entries::oldest_first(&stream, Interval::after(resolve(&stream, id)?)).next().is_some())
 }
 
-/// Whether the group has new entries. Fails as XREADGROUP with this ID would.
-pub(crate) fn has_entries_for_group(db: &Reading<'_>, key: &[u8], group: &[u8], id: &[u8]) -> Done<bool> {
+/// Whether XREADGROUP should try to read. Fails as XREADGROUP with this ID would.
+pub(crate) fn has_entries_for_group(
+    db: &Reading<'_>,
+    key: &[u8],
+    group: &[u8],
+    id: &[u8],
+    claim_ms: Option<i64>,
+) -> Done<bool> {
     let stream = db.get(key, STREAM)?;
     let group = group_to_read(&stream, key, group)?;
-    pending_after(id)?;
-    Ok(entries::oldest_first(&stream, Interval::after(group.last_id)).next().is_some())
+    pending_after(id, db.version.follows_redis_8())?;
+    let may_claim = |ms| !group.has_whole_index() || group.idle_entries(&stream, db.time.log_time, ms).next().is_some();
+    Ok(entries::oldest_first(&stream, Interval::after(group.last_id)).next().is_some()
+        || claim_ms.is_some_and(may_claim))
 }
 
 fn group_to_read<'a>(stream: &Collection, key: &[u8], name: &'a [u8]) -> Done<Group<'a>> {
@@ -99,6 +111,15 @@ fn group_to_read<'a>(stream: &Collection, key: &[u8], name: &'a [u8]) -> Done<Gr
 
 pub(super) fn xreadgroup(call: &mut Call<'_>, db: &mut Writing<'_, '_>) -> Done {
     let (request, mut reply) = (Request::parse(call, db.time(), true)?, StreamsReply::default());
+    if let (Some((name, _)), Some(_)) = (request.group_and_consumer, request.claim_ms) {
+        for (key, _) in request.streams(call.args) {
+            // The plans report all errors, in their order.
+            let group = db.read().get(key, STREAM).ok().and_then(|stream| Group::find(&stream, name));
+            if let Some(group) = group.filter(|group| !group.has_whole_index()) {
+                db.update(key, STREAM, None, |stream| group.extend_index(stream, &mut call.work))?;
+            }
+        }
+    }
     let plans = plan_group_reads(call, &db.read(), &request, &mut reply)?;
     reply.finish(&mut call.out)?;
     for ((key, _), plan) in request.streams(call.args).zip(plans) {
@@ -131,15 +152,20 @@ fn plan_group_reads<'a>(
             }
             None => db.get(key, STREAM)?,
         };
-        let mut plan = Plan::new(group_to_read(&stream, key, name)?, consumer, db.time.log_time);
-        if let Some(after) = pending_after(id)? {
+        let mut plan = Plan::new(call, group_to_read(&stream, key, name)?, consumer, db.time.log_time);
+        if let Some(after) = pending_after(id, call.follows_redis_8)? {
             reply.add_key(&mut call.out, key);
             deliver_again(call, &stream, Interval::after(after), request.count, &mut plan, &mut room)?;
         } else {
-            let mut new = fitting(&stream, Interval::after(plan.group.last_id), request.count, &mut room).peekable();
-            if new.peek().is_some() {
+            let idle = find_idle(call, &stream, request, db.time.log_time, &mut plan, &mut room)?;
+            let (ids, count) = (Interval::after(plan.group.last_id), request.count - idle.len());
+            let mut new = fitting(&stream, ids, count, &mut room).peekable();
+            if new.peek().is_some() || !idle.is_empty() {
                 reply.add_key(&mut call.out, key);
-                deliver_new(call, &stream, new, request, &mut plan)?;
+                let array = call.out.begin_array();
+                let len = deliver_idle(call, idle, db.time, &mut plan)?
+                    + deliver_new(call, &stream, new, request, &mut plan)?;
+                call.out.end_array(array, len);
             }
         }
         plan.check(call)?;
@@ -150,30 +176,79 @@ fn plan_group_reads<'a>(
 }
 
 /// `None` if the consumer asks for new entries. In Redis, the largest ID means that too.
-fn pending_after(id: &[u8]) -> Done<Option<Id>> {
+fn pending_after(id: &[u8], follows_redis_8: bool) -> Done<Option<Id>> {
     match id {
         b">" => Ok(None),
         b"$" => Err(LAST_WITH_GROUP.into()),
+        b"+" if follows_redis_8 => Err(LAST_WITH_GROUP.replace('$', "+").into()),
         _ => Ok(Some(Id::parse(id)?).filter(|id| *id != Id::MAX)),
     }
 }
 
+/// The pending entries for CLAIM.
+fn find_idle<'s>(
+    call: &mut Call<'_>,
+    stream: &'s Collection,
+    request: &Request<'_>,
+    now: LogTime,
+    plan: &mut Plan<'_>,
+    room: &mut Room,
+) -> Done<Vec<(Entry<'s>, Pending)>> {
+    let (mut found, group) = (Vec::new(), plan.group);
+    for (id, pending) in request.claim_ms.into_iter().flat_map(|ms| group.idle_entries(stream, now, ms)) {
+        let entry = entries::find(stream, id, &mut call.work)?;
+        if found.len() == request.count || !room.take(entry) {
+            break;
+        }
+        match entry {
+            Some(entry) => found.push((entry, pending)),
+            None => plan.unclaimable.push(id),
+        }
+    }
+    // Deleted entries have used the room.
+    if found.is_empty() && !plan.unclaimable.is_empty() {
+        room.allow_one();
+    }
+    Ok(found)
+}
+
+/// Each entry has its idle time, and its deliveries so far. Returns their number.
+fn deliver_idle(
+    call: &mut Call<'_>,
+    idle: Vec<(Entry<'_>, Pending)>,
+    time: EntryTime,
+    plan: &mut Plan<'_>,
+) -> Done<usize> {
+    for (entry, pending) in &idle {
+        let Delivery { at, count } = pending.delivery;
+        entry.reply_with(
+            call,
+            &[if pending.is_released() { wall_ms(time) } else { at.idle_ms(time.log_time) }, count],
+        )?;
+        plan.deliver(entry.id, Delivery { at: plan.now, count: count.saturating_add(1) });
+    }
+    Ok(idle.len())
+}
+
+/// Returns their number.
 fn deliver_new<'s>(
     call: &mut Call<'_>,
     stream: &Collection,
     new: impl Iterator<Item = Entry<'s>>,
     request: &Request<'_>,
     plan: &mut Plan<'_>,
-) -> Done {
-    let progress = Progress::of(stream);
+) -> Done<usize> {
+    let (progress, mut len) = (Progress::of(call, stream), 0);
     plan.serves = true;
-    let delivered = new.inspect(|entry| {
+    for entry in new {
         progress.advance(&mut plan.group, entry.id);
         if request.needs_ack {
             plan.deliver(entry.id, Delivery { at: plan.now, count: 1 });
         }
-    });
-    entries::reply(call, delivered)
+        entry.reply_with(call, if request.claim_ms.is_some() { &[0, 0] } else { &[] })?;
+        len += 1;
+    }
+    Ok(len)
 }
 
 fn deliver_again(
@@ -219,6 +294,8 @@ struct Request<'a> {
     /// For each stream.
     count: usize,
     needs_ack: bool,
+    /// Also delivers pending entries that are idle for so long.
+    claim_ms: Option<i64>,
     /// Positions among the arguments. The IDs follow.
     keys: Range<usize>,
     timeout_ms: Option<u64>,
@@ -226,27 +303,45 @@ struct Request<'a> {
 
 /// The time only decides whether a timeout is too long, which the handler checks again.
 pub(super) fn waits<'a>(call: &Call<'a>, has_group: bool) -> Done<Wait<'a>> {
-    let Request { group_and_consumer, keys, timeout_ms, .. } = Request::parse(call, EntryTime::default(), has_group)?;
-    Ok(Wait { effect: Effect::ReadStreams { group: group_and_consumer.map(|(group, _)| group) }, keys, timeout_ms })
+    let Request { group_and_consumer, keys, timeout_ms, claim_ms, .. } =
+        Request::parse(call, EntryTime::default(), has_group)?;
+    Ok(Wait {
+        effect: Effect::ReadStreams { group: group_and_consumer.map(|(group, _)| group), claim_ms },
+        keys,
+        timeout_ms,
+    })
 }
 
 impl<'a> Request<'a> {
     fn parse(call: &Call<'a>, time: EntryTime, has_group: bool) -> Done<Request<'a>> {
         let keys = key_positions(call.args);
-        let mut request =
-            Request { group_and_consumer: None, count: usize::MAX, needs_ack: true, keys, timeout_ms: None };
+        let mut request = Request {
+            group_and_consumer: None,
+            count: usize::MAX,
+            needs_ack: true,
+            claim_ms: None,
+            keys,
+            timeout_ms: None,
+        };
         for (word, i) in options(call.args) {
             match word {
-                "GROUP" | "NOACK" if !has_group => {
+                "CLAIM" if !call.follows_redis_8 => break,
+                "GROUP" | "NOACK" | "CLAIM" if !has_group => {
                     let error = format!("The {word} option is only supported by XREADGROUP. You called XREAD instead.");
                     return Err(error.into());
                 }
                 "GROUP" => request.group_and_consumer = Some((call.arg(i), call.arg(i + 1))),
                 "NOACK" => request.needs_ack = false,
+                "CLAIM" => {
+                    let ms = parse_i64(call.arg(i)).ok_or("min-idle-time is not an integer or out of range")?;
+                    request.claim_ms =
+                        Some(Some(ms).filter(|ms| *ms >= 0).ok_or("min-idle-time must be a positive integer")?);
+                }
                 "COUNT" => request.count = limit(call.integer(i)?),
                 "BLOCK" => request.timeout_ms = Some(timeout_ms(call.arg(i), time)?),
-                _ if request.keys.is_empty() => return Err(UNBALANCED.into()),
-                _ => return Ok(request),
+                _ if !request.keys.is_empty() => return Ok(request),
+                _ if !call.follows_redis_8 => return Err(UNBALANCED.into()),
+                _ => return Err(if has_group { UNBALANCED_GROUP_READ } else { UNBALANCED_READ }.into()),
             }
         }
         Err(SYNTAX)
@@ -260,7 +355,8 @@ impl<'a> Request<'a> {
 
 /// Each option with the position of its first value. Ends before an unknown or incomplete option.
 fn options(args: Args<'_>) -> impl Iterator<Item = (&'static str, usize)> {
-    const VALUES: [(&str, usize); 5] = [("STREAMS", 1), ("COUNT", 1), ("BLOCK", 1), ("GROUP", 2), ("NOACK", 0)];
+    const VALUES: [(&str, usize); 6] =
+        [("STREAMS", 1), ("COUNT", 1), ("BLOCK", 1), ("GROUP", 2), ("NOACK", 0), ("CLAIM", 1)];
     let mut i = 1;
     std::iter::from_fn(move || {
         let (word, values) = VALUES.into_iter().find(|(word, _)| args.get(i).eq_ignore_ascii_case(word.as_bytes()))?;

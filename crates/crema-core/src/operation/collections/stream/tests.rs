@@ -30,7 +30,7 @@ fn an_entry_can_be_claimed_as_soon_as_it_was_idle_long_enough() {
         "xpending s g idle 30 - + 9 -> [[1-0 ann 30 1]]
          xautoclaim s g bob 31 - -> [0-0 [] []]
          xreadgroup group g ann streams s > -> nil
-         xinfo consumers s g -> [[name ann pending 1 idle 0 inactive 30]]
+         xinfo consumers s g -> [[name ann pending 1 idle 0 inactive 30] [name bob pending 0 idle 0 inactive -1]]
          xclaim s g bob 30 1 1 idle 7 -> [[1-0 [f v]]]
          xpending s g - + 9 -> [[1-0 bob 7 2]]",
     );
@@ -79,13 +79,17 @@ fn sample() -> Contents {
         pending: vec![PlainPending { id: id(n), delivered_ms: 7, delivery_count: 2 }],
     };
     let consumers = vec![consumer(0), consumer(1)];
-    let groups = vec![PlainGroup { name: "g".into(), last_id: id(1), entries_read: Some(2), consumers }];
+    let released = vec![PlainPending { id: id(9), delivered_ms: 0, delivery_count: 3 }];
+    let groups = vec![PlainGroup { name: "g".into(), last_id: id(1), entries_read: Some(2), consumers, released }];
+    let names =
+        vec![("p".into(), vec![("b".into(), id(1)), ("a".into(), id(2))]), ("q".into(), vec![("a".into(), id(3))])];
     Contents {
         entries: (1..=250).map(entry).collect(),
         last_id: id(250),
         max_deleted_id: id(0),
         entries_added: 251,
         groups,
+        producers: Some(contents::PlainProducers { names, ..Default::default() }),
     }
 }
 
@@ -130,4 +134,81 @@ fn removed_consumers_and_groups_leave_no_items() {
     assert_eq!(stream.len(), before);
     group.destroy(&mut stream);
     assert_eq!(stream.len(), without_groups);
+}
+
+/// Entries 1 to `len`, all pending for ann.
+fn with_pending(len: usize) -> Shard {
+    let mut shard = Shard::new();
+    (1..=len).for_each(|id| _ = shard.run(&format!("xadd s {id} f v")));
+    shard.run("xgroup create s g 0");
+    shard.run("xreadgroup group g ann streams s >");
+    shard
+}
+
+#[test]
+fn claim_delivers_released_entries_first_and_then_the_longest_idle() {
+    let mut shard = with_pending(4);
+    for command in ["xclaim s g ann 0 2", "xclaim s g ann 0 1", "xnack s g fail ids 1 4", "xadd s 5 f v"] {
+        shard.now += 10;
+        shard.run(command);
+    }
+    shard.expect(
+        "xreadgroup group g bob claim 30 streams s > -> [[s [[4-0 [f v] 1000040 1] [3-0 [f v] 40 1] [2-0 [f v] 30 2] [5-0 [f v] 0 0]]]]
+         xreadgroup group g bob claim 21 streams s > -> nil
+         xack s g 1 -> 1
+         xdel s 2 -> 1
+         xreadgroup group g cy claim 0 count 2 streams s > -> [[s [[3-0 [f v] 0 2] [4-0 [f v] 0 2]]]]
+         xpending s g -> [4 2-0 5-0 [[bob 2] [cy 2]]]",
+    );
+}
+
+#[test]
+fn claim_reaches_each_of_many_entries_that_were_pending_before_its_first_use() {
+    let mut shard = with_pending(5_000);
+    shard.now += 10;
+    let mut claim = || shard.run("xreadgroup group g bob claim 10 streams s >").matches("[f v]").count();
+    assert_eq!([claim(), claim(), claim()], [4_096, 904, 0]);
+    shard.expect("xpending s g -> [5000 1-0 5000-0 [[bob 5000]]]");
+}
+
+#[test]
+fn a_producer_s_names_end_with_their_time_or_their_number_and_leave_no_items() {
+    let mut shard = Shard::new();
+    shard.expect(
+        "xadd s idmp p a * f v -> 1000000-0
+         xcfgset s idmp-duration 2 idmp-maxsize 2 -> OK
+         xadd s idmp p a * f v -> 1000000-1
+         xadd s idmp q a * f v -> 1000000-2
+         xadd s idmp p b * f v -> 1000000-3
+         xadd s idmp p a * f other -> 1000000-1
+         xadd s idmp p c * f v -> 1000000-4
+         xadd s idmp p a * f v -> 1000000-5
+         xadd s idmpauto r * f 1 g 2 -> 1000000-6
+         xadd s idmpauto r * g 2 f 1 -> 1000000-6",
+    );
+    shard.now += 2_000;
+    shard.expect("xadd s idmp q a * f v -> 1000000-2");
+    shard.now += 1;
+    shard.expect("xadd s idmp q a * f v -> 1002001-0");
+    assert!(shard.run("xinfo stream s").contains("pids-tracked 1 iids-tracked 1 iids-added 8 iids-duplicates 3"));
+}
+
+#[test]
+fn the_lag_of_a_group_is_never_outdated_or_negative() {
+    with_pending(1).expect(
+        "xadd s 2 f v -> 2-0
+         xtrim s maxlen 0 -> 2
+         xgroup create s h 0 entriesread 7 -> OK
+         xreadgroup group h bob streams s > -> nil
+         xinfo groups s -> [[name g consumers 1 pending 1 last-delivered-id 1-0 entries-read 1 lag 0] [name h consumers 1 pending 0 last-delivered-id 0-0 entries-read 2 lag 0]]",
+    );
+}
+
+#[test]
+fn producers_go_on_while_many_groups_lag() {
+    let mut shard = with_pending(6_000);
+    (0..40).for_each(|group| _ = shard.run(&format!("xgroup create s other{group} $")));
+    shard.expect("xadd s acked maxlen 10 7000 f v -> 7000-0\nxtrim s maxlen ~ 10 acked -> 0\nxlen s -> 6001");
+    (7_001..7_010).for_each(|id| shard.expect(&format!("xadd s delref maxlen 10 {id} f v -> {id}-0")));
+    shard.expect("xlen s -> 10");
 }

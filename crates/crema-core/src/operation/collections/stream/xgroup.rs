@@ -18,6 +18,7 @@ pub(super) fn create(call: &mut Call<'_>, db: &mut Writing<'_, '_>) -> Done {
         if Group::find(stream, call.arg(3)).is_some() {
             return Err(Failure::Coded(b"BUSYGROUP Consumer Group name already exists".into()));
         }
+        let entries_read = at_most_added(call, stream, entries_read);
         Group::create(stream, call.arg(3), last_id, entries_read);
         call.out.ok();
         Ok(())
@@ -32,7 +33,7 @@ pub(super) fn set_id(call: &mut Call<'_>, db: &mut Writing<'_, '_>) -> Done {
             return Err(subcommand_syntax(call));
         }
         group.last_id = if call.is(4, "$") { Counters::of(stream).last_id } else { Id::parse_bound(call.arg(4), 0)? };
-        group.entries_read = options.entries_read;
+        group.entries_read = at_most_added(call, stream, options.entries_read);
         group.save(stream);
         call.out.ok();
         Ok(())
@@ -73,6 +74,11 @@ pub(super) fn delete_consumer(call: &mut Call<'_>, db: &mut Writing<'_, '_>) -> 
         call.out.count(pending);
         Ok(())
     })
+}
+
+/// A larger number would make the lag negative.
+fn at_most_added(call: &Call<'_>, stream: &Collection, entries_read: Option<i64>) -> Option<i64> {
+    entries_read.map(|read| if call.follows_redis_8 { read.min(Counters::of(stream).added) } else { read })
 }
 
 fn update_existing(
