@@ -27,6 +27,8 @@ pub struct Timing {
     pub ask_again: Duration,
     /// A leader stops a script after this time. Nodes may differ in it.
     pub script_limit: Duration,
+    /// If set, a script that has started may run for this time instead.
+    pub script_run_limit: Option<Duration>,
     /// A node creates no cluster in this time after its start, so that an existing one can connect. Nodes may differ in
     /// it.
     pub listen_first: Duration,
@@ -45,6 +47,7 @@ impl Default for Timing {
             heartbeat_timeout: Duration::from_millis(600),
             ask_again: Duration::from_millis(100),
             script_limit: Duration::from_secs(4),
+            script_run_limit: None,
             listen_first: Duration::ZERO,
         }
     }

@@ -1,5 +1,6 @@
 //! The routing view. Every request reads it.
 
+use crate::cluster::shared::Shared;
 use crate::message::NodeAddrs;
 use crate::operator::Recovery;
 use crate::slot_map::SlotMap;
@@ -32,12 +33,16 @@ pub struct RoutingView {
     pub meta_down: Option<Down>,
     /// The table's generation.
     pub generation: u32,
+    /// Since its start, the node has not made sure that it has the cluster's present table.
+    pub is_behind: bool,
     /// The cluster version that an operator has finalised. Clients can use its operations.
     pub cluster_version: u32,
     /// The newest version that the programs of all nodes know.
     pub common_version: u32,
     /// The recovery that created this generation, if any.
     pub recovery: Option<Recovery>,
+    /// The users and settings of the table.
+    pub shared: Arc<Shared>,
     /// Why this node is not ready, if so.
     pub not_ready: Option<String>,
     /// Whether two other nodes reach each other only through this one.

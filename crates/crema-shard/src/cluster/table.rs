@@ -7,6 +7,7 @@
 //! ```
 
 use super::placement::{arcs, assign, meta_nodes};
+use super::shared::Shared;
 use crate::limits::{MAX_NODES, MAX_REPLICAS, MAX_SHARDS, bounded_map, bounded_vec};
 use crate::members::Member;
 use crate::message::NodeAddrs;
@@ -38,6 +39,8 @@ const MAX_EPOCH: Epoch = Epoch(1 << 62);
 /// Highest first index and term that we accept.
 const MAX_START: u64 = 1 << 60;
 const STATE_VERSION: u8 = 4;
+/// [`Shared`] follows the table. Only a cluster of version 12 has such a table.
+const STATE_VERSION_WITH_SHARED: u8 = 5;
 
 /// The record of one node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -207,6 +210,9 @@ pub struct MetaState {
     pub meta_recreated: Option<Recreated>,
     /// The recovery that created this generation, if any.
     pub recovery: Option<Recovery>,
+    /// Users and settings.
+    #[serde(skip)]
+    pub shared: Arc<Shared>,
 }
 
 impl MetaState {
@@ -273,6 +279,7 @@ impl MetaState {
             meta_moving: None,
             meta_recreated: None,
             recovery: None,
+            shared: Arc::default(),
         }
     }
 
@@ -282,6 +289,7 @@ impl MetaState {
         ensure(self.cluster.len() <= MAX_NAME_BYTES, &|| {
             format!("the cluster's name is longer than {MAX_NAME_BYTES} bytes")
         })?;
+        ensure(self.shared.fits(), &|| "the users and settings are too large".into())?;
         ensure(self.generation >= 1, &|| "the generation is 0".into())?;
         ensure(self.cluster_version >= 1, &|| "the cluster version is 0".into())?;
         ensure((Epoch(1)..=MAX_EPOCH).contains(&self.epoch), &|| format!("epoch {} is out of range", self.epoch))?;
@@ -385,7 +393,10 @@ impl MetaState {
 
     /// A version, then postcard. Equal tables have equal bytes.
     pub fn encode(&self) -> Vec<u8> {
-        encode_versioned(STATE_VERSION, self)
+        match self.shared.revision {
+            0 => encode_versioned(STATE_VERSION, self),
+            _ => encode_versioned(STATE_VERSION_WITH_SHARED, &(self, &*self.shared)),
+        }
     }
 
     /// Decodes a table. [`MetaState::check`] must check the contents. Allocates at most a small multiple of the input.
@@ -393,7 +404,11 @@ impl MetaState {
         if bytes.len() > MAX_STATE_BYTES {
             return Err(CodecError::TooLarge);
         }
-        decode_versioned(STATE_VERSION, bytes)
+        if bytes.first() != Some(&STATE_VERSION_WITH_SHARED) {
+            return decode_versioned(STATE_VERSION, bytes);
+        }
+        let (state, shared) = decode_versioned(STATE_VERSION_WITH_SHARED, bytes)?;
+        Ok(MetaState { shared: Arc::new(shared), ..state })
     }
 
     /// Gives a group new replicas on the same nodes. The one that re-creates the group gets the lowest id, because ids
@@ -557,7 +572,7 @@ impl MetaState {
 
     /// Whether any node has a memory limit.
     pub fn limits_memory(&self) -> bool {
-        self.nodes.values().any(|n| n.max_memory > 0)
+        self.nodes.values().any(|n| self.shared.node_memory(n.max_memory) > 0)
     }
 
     /// Whether the replica's incarnation is valid.

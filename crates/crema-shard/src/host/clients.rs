@@ -209,6 +209,7 @@ impl Host {
 
     pub(super) fn connection_closed(&mut self, now: Now, conn: ConnId) {
         self.dispatcher.connection_closed(conn);
+        self.changes.retain(|change| change.conn != conn);
         self.gateway.connection_closed(conn);
         self.waits.connection_closed(conn, now.mono);
         self.with_wide_waits(now, |waits, at| waits.connection_closed(conn, at));

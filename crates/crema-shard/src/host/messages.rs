@@ -59,6 +59,9 @@ impl Host {
     }
 
     pub(super) fn submit_pubsub(&mut self, now: Now, request: ShardRequest) {
+        if let Ok(NodeRequest::Change(change)) = NodeRequest::decode(&request.ops) {
+            return self.begin_change(&request, change, now);
+        }
         let killed = kills_scripts(&request.ops).then(|| self.kill_scripts());
         let nodes = self.peers.iter().filter(|(_, peer)| peer.live_since.is_some()).map(|(node, _)| *node);
         let at = pubsub::At { now: now.mono, account: self.gateway.account(request.conn) };

@@ -31,6 +31,7 @@ use replicas::{ReplicaOptions, Replicas};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+mod changes;
 mod clients;
 mod config;
 mod disk_watch;
@@ -98,6 +99,8 @@ pub struct Host {
     heard: BTreeMap<NodeId, Vec<Heard>>,
     view: Arc<RoutingView>,
     view_stale: bool,
+    /// See [`RoutingView::is_behind`].
+    is_behind: bool,
     view_sent: bool,
     out: Effects,
     requests: Vec<(NodeId, Request)>,
@@ -122,6 +125,9 @@ pub struct Host {
     placing: Placing,
     observing: Observing,
     busy_shards: BusyShards,
+    changes: Vec<changes::OpenChange>,
+    /// Whether any node has had a limit of memory. After the limit is removed, the shards must lose their budgets.
+    divides_memory: bool,
     /// The usable part of this node's memory, of [`WHOLE_SHARE`].
     share: u8,
 }
@@ -183,6 +189,7 @@ impl Host {
                 ..RoutingView::default()
             }),
             view_stale: true,
+            is_behind: true,
             view_sent: false,
             out: Effects::default(),
             requests: Vec::new(),
@@ -204,6 +211,8 @@ impl Host {
             placing: Placing::default(),
             observing: Observing::default(),
             busy_shards: BusyShards::default(),
+            changes: Vec::new(),
+            divides_memory: false,
             share: WHOLE_SHARE,
             config,
         }

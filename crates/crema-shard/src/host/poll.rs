@@ -37,6 +37,7 @@ impl Host {
                 self.return_answer(now, shard, ticket, answer);
             }
             self.answers = answers;
+            quiet &= !self.advance_changes(now);
             quiet &= !self.take_results(now);
             quiet &= !self.advance_wide_jobs(now);
             if quiet && !self.pubsub.has_feed_results(&self.out.completions) {

@@ -208,12 +208,17 @@ impl Replicas {
         ReplicaInit { log_time, ..self.init(shard, id, machine, state.shards.len()) }
     }
 
-    fn init(&self, shard: ShardId, id: ReplicaId, machine: Machine, shards: usize) -> ReplicaInit {
+    /// For each replica of a cluster with so many shards.
+    fn max_log_bytes(&self, shards: usize) -> usize {
         let o = &self.options;
-        let groups = 1 + shards as u64;
         // An entry keeps the frame that it came in, which can be as large again.
         let most = if o.memory.max_memory == 0 { u64::MAX } else { o.memory.max_memory / 16 };
-        let max_log_bytes = o.max_log_bytes.min(usize::try_from(most).unwrap_or(usize::MAX));
+        let all = o.max_log_bytes.min(usize::try_from(most).unwrap_or(usize::MAX));
+        (all / (1 + shards)).max(MIN_LOG_BYTES.min(all))
+    }
+
+    fn init(&self, shard: ShardId, id: ReplicaId, machine: Machine, shards: usize) -> ReplicaInit {
+        let (o, groups) = (&self.options, 1 + shards as u64);
         ReplicaInit {
             shard,
             id,
@@ -221,7 +226,7 @@ impl Replicas {
             machine,
             log_time: LogTime(0),
             timing: o.timing,
-            max_log_bytes: (max_log_bytes / groups as usize).max(MIN_LOG_BYTES.min(max_log_bytes)),
+            max_log_bytes: self.max_log_bytes(shards),
             context_prefix: o.unique,
             read_mode: o.read_mode,
             chunk_bytes: o.chunk_bytes,

@@ -81,6 +81,7 @@ impl Host {
             }
             Control::SetDraining { draining } => self.set_draining(from, incarnation, draining),
             Control::Finalize { version } => self.finalize(version, false),
+            Control::Edit { revision, edits } => self.propose_edits(revision, edits),
             Control::Replace { replicas } => self.replace(from, incarnation, replicas),
             Control::Approve { round, nodes, approved } => self.take_approve(from, round, &nodes, approved, now),
             Control::Approved { round } => self.take_approve_answer(round, Ok(())),
@@ -177,6 +178,7 @@ impl Host {
             self.out.notes.push(Note::Misfit(reason));
             return;
         }
+        self.follow_shared(&state.shared, now);
         if let Err(reason) = self.replicas.adopt(&state, fresh, now, &mut self.out) {
             self.out.notes.push(Note::Misfit(reason));
             return;

@@ -73,8 +73,11 @@ impl Host {
 
     /// Divides memory over the shards, and reports the needs of shards that are led here.
     fn divide_memory(&mut self, now: Now) {
-        let has_limit = self.config.memory.max_memory > 0;
-        let Some(state) = self.state.as_ref().filter(|state| has_limit || state.limits_memory()) else { return };
+        let Some(state) = &self.state else { return };
+        self.divides_memory = self.divides_memory || self.config.memory.max_memory > 0 || state.limits_memory();
+        if !self.divides_memory {
+            return;
+        }
         let groups = self.replicas.divide_memory(state, now, &mut self.out);
         if groups.is_empty() {
             return;

@@ -145,6 +145,9 @@ impl Host {
 
     /// Puts the view into the effects if it has changed.
     pub(super) fn publish_view(&mut self) {
+        if self.is_behind && self.has_present_table() {
+            (self.is_behind, self.view_stale) = (false, true);
+        }
         if self.view_stale {
             self.view_stale = false;
             let view = self.build_view();
@@ -161,6 +164,7 @@ impl Host {
             this: self.config.node,
             epoch: self.epoch(),
             not_ready: self.not_ready(),
+            is_behind: self.is_behind,
             is_only_relay: self.is_only_relay,
             relayed: self.peers.iter().filter_map(|(node, peer)| peer.relay.and(Some((*node, peer.process)))).collect(),
             ..RoutingView::default()
@@ -173,6 +177,7 @@ impl Host {
         view.cluster_version = state.cluster_version;
         view.common_version = state.common_version();
         view.recovery = state.recovery;
+        view.shared = state.shared.clone();
         view.slots = SlotMap::by_id(state.shards.iter().map(|shard| shard.range));
         view.shards = (0..state.shards.len() as u32)
             .map(ShardId)

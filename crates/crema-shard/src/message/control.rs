@@ -1,6 +1,7 @@
 //! Messages between nodes that belong to no Raft group.
 
 use super::{Health, KIND_CONTROL, NodeAddrs, Report, read};
+use crate::cluster::shared::Edits;
 use crate::limits::{MAX_NODES, MAX_REPLICAS, MAX_SHARDS, bounded_vec};
 use bytes::Bytes;
 use crema_core::wire::put;
@@ -265,6 +266,13 @@ pub enum Control {
     },
     /// Follows a heartbeat while something is wrong. Needs cluster version 9.
     Health(Health),
+    /// A client changes users or settings. Needs cluster version 12.
+    Edit {
+        /// As in [`crate::cluster::table::MetaCommand::Edit`].
+        revision: u64,
+        /// The same.
+        edits: Edits,
+    },
 }
 
 /// Limit of [`Control::NodeReport`]. Longer ones are ignored.

@@ -1,4 +1,4 @@
-//! Requests to nodes instead of shards: messages between clients, tracked keys, and SCRIPT KILL.
+//! Requests to nodes instead of shards: messages between clients, tracked keys, SCRIPT KILL, users and settings.
 
 use super::EventClasses;
 use super::as_bytes;
@@ -99,6 +99,16 @@ pub enum NodeRequest<'a> {
         #[serde(borrow, serialize_with = "as_bytes")]
         payload: &'a [u8],
     },
+    /// Own node only. An encoded [`crate::cluster::shared::Change`]. The reply comes when all live nodes know it.
+    Change(#[serde(borrow, serialize_with = "as_bytes")] &'a [u8]),
+    /// Replies as [`NodeRequest::Publish`] would, and sends no message. It needs cluster version 12.
+    CountReceivers {
+        /// Not [`Kind::Pattern`].
+        kind: Kind,
+        /// The channel.
+        #[serde(borrow, serialize_with = "as_bytes")]
+        channel: &'a [u8],
+    },
 }
 
 impl<'a> NodeRequest<'a> {
@@ -123,6 +133,9 @@ impl<'a> NodeRequest<'a> {
                 let fits = channel.len() <= MAX_CHANNEL_BYTES && payload.len() <= MAX_VALUE_BYTES;
                 return if fits { Ok(request) } else { Err(CodecError::TooLarge) };
             }
+            NodeRequest::CountReceivers { channel, .. } => {
+                return if channel.len() <= MAX_CHANNEL_BYTES { Ok(request) } else { Err(CodecError::TooLarge) };
+            }
             NodeRequest::List { pattern, .. } => (pattern, MAX_PATTERN_BYTES),
             NodeRequest::Subscribe { kind: Kind::Pattern, names } => (Some(names), MAX_PATTERN_BYTES),
             NodeRequest::Count { channels: names, .. }
@@ -135,6 +148,7 @@ impl<'a> NodeRequest<'a> {
             | NodeRequest::TrackingOff
             | NodeRequest::Notify(_)
             | NodeRequest::LimitCachedKeys(_)
+            | NodeRequest::Change(_)
             | NodeRequest::KillScripts => (None, 0),
         };
         if let Some(names) = names {
@@ -152,8 +166,10 @@ impl<'a> NodeRequest<'a> {
     /// It is malformed, exceeds a limit, or is not for other nodes.
     pub fn check_from_node(bytes: &'a [u8]) -> Result<(), CodecError> {
         let request = NodeRequest::decode(bytes)?;
-        let (NodeRequest::Publish { kind, .. } | NodeRequest::List { kind, .. } | NodeRequest::Count { kind, .. }) =
-            request
+        let (NodeRequest::Publish { kind, .. }
+        | NodeRequest::List { kind, .. }
+        | NodeRequest::Count { kind, .. }
+        | NodeRequest::CountReceivers { kind, .. }) = request
         else {
             return if request.is_for_all_nodes() { Ok(()) } else { Err(CodecError::Malformed) };
         };
@@ -169,6 +185,7 @@ impl<'a> NodeRequest<'a> {
                 | NodeRequest::List { .. }
                 | NodeRequest::Count { .. }
                 | NodeRequest::CountPatterns
+                | NodeRequest::CountReceivers { .. }
                 | NodeRequest::KillScripts
         )
     }

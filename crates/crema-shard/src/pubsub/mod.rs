@@ -263,6 +263,9 @@ impl PubSub {
                 let pattern = pattern.and_then(|p| p.iter().next());
                 self.list(*kind, |name| pattern.is_none_or(|pattern| glob_match(pattern, name)))
             }
+            NodeRequest::CountReceivers { kind, channel } => Reply::Int(
+                self.subscriptions.receivers(*kind, channel, b"").map(|(conns, _)| conns.len()).sum::<usize>() as i64,
+            ),
             NodeRequest::CountPatterns => self.list(Kind::Pattern, |_| true),
             NodeRequest::Count { kind, channels } => {
                 let count = |name| Reply::Int(self.subscriptions.subscribers(*kind, name) as i64);
@@ -352,10 +355,12 @@ impl PubSub {
             | NodeRequest::List { .. }
             | NodeRequest::Count { .. }
             | NodeRequest::CountPatterns
+            | NodeRequest::CountReceivers { .. }
             | NodeRequest::KillScripts
             | NodeRequest::Notify(_)
             | NodeRequest::PublishHere { .. }
             | NodeRequest::LimitCachedKeys(_)
+            | NodeRequest::Change(_)
             | NodeRequest::WillRead { .. } => return Reply::Nil,
         }
         Reply::Array(replies)

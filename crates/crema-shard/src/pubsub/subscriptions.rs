@@ -131,7 +131,7 @@ impl Subscriptions {
     ) -> usize {
         let before = out.len();
         let mut copy: Option<(Bytes, Bytes)> = None;
-        let mut deliver = |conns: &BTreeSet<ConnId>, pattern: Option<&Bytes>| {
+        for (conns, pattern) in self.receivers(kind, channel, patterns) {
             // The message may be a part of a large frame, which a slow subscriber would keep in memory.
             let (channel, payload) = copy.get_or_insert_with(|| {
                 let both = Bytes::from([channel, payload].concat());
@@ -144,18 +144,21 @@ impl Subscriptions {
                 payload: payload.clone(),
             };
             out.extend(conns.iter().map(|conn| Delivery { conn: *conn, content: content.clone() }));
-        };
-        if let Some(conns) = self.subscribers[kind as usize].get(channel) {
-            deliver(conns, None);
-        }
-        if kind == Kind::Channel {
-            for (pattern, conns) in self.beginning_with(Kind::Pattern, patterns) {
-                if glob_match(pattern, channel) {
-                    deliver(conns, Some(pattern));
-                }
-            }
         }
         out.len() - before
+    }
+
+    /// The subscribers of the channel, and those of each pattern that matches it and begins with `patterns`.
+    pub(super) fn receivers<'s>(
+        &'s self,
+        kind: Kind,
+        channel: &'s [u8],
+        patterns: &'s [u8],
+    ) -> impl Iterator<Item = (&'s BTreeSet<ConnId>, Option<&'s Bytes>)> {
+        let of_patterns = self.beginning_with(Kind::Pattern, patterns).take_while(move |_| kind == Kind::Channel);
+        let matching = of_patterns.filter(|(pattern, _)| glob_match(pattern, channel));
+        let of_channel = self.subscribers[kind as usize].get(channel).map(|conns| (conns, None));
+        of_channel.into_iter().chain(matching.map(|(pattern, conns)| (conns, Some(pattern))))
     }
 
     /// Whether a client has subscribed to such a name.

@@ -5,7 +5,9 @@
 use super::queue::Queued;
 use super::{Machine, Replica};
 use crate::cluster::budget::Budget;
+use crate::cluster::shared::{Setting, Shared};
 use crate::message::Usage;
+use crate::timing::Timing;
 use crema_core::limits::MAX_VICTIMS;
 use crema_core::mutant::{Mutant, planted};
 use crema_core::script_job::Reserve;
@@ -38,6 +40,17 @@ pub struct MemoryOptions {
     pub max_memory: u64,
     /// Which keys to evict when a shard is full. `None`: it refuses writes.
     pub eviction: Option<EvictionPolicy>,
+}
+
+impl MemoryOptions {
+    /// With the settings that commands have changed.
+    pub fn overridden_by(self, shared: &Shared) -> MemoryOptions {
+        let eviction = shared.text(Setting::Eviction).and_then(|name| EvictionPolicy::by_name(name).ok());
+        MemoryOptions {
+            max_memory: shared.number(Setting::MaxMemory).unwrap_or(self.max_memory),
+            eviction: eviction.unwrap_or(self.eviction),
+        }
+    }
 }
 
 #[derive(Debug, Default)]
@@ -130,6 +143,11 @@ impl Memory {
 }
 
 impl Replica {
+    /// Takes the settings that can change. The next [`Replica::set_budget`] puts a new policy into the log.
+    pub fn tune(&mut self, timing: Timing, eviction: Option<EvictionPolicy>, max_log_bytes: usize) {
+        (self.timing, self.memory.eviction, self.max_log_bytes) = (timing, eviction, max_log_bytes);
+    }
+
     /// Sets the shard's budget.
     pub fn set_budget(&mut self, budget: Budget) {
         self.memory.budget = Some(budget);

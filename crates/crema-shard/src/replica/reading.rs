@@ -217,8 +217,12 @@ impl Replica {
                 continue;
             }
             let most = if planted(Mutant::UnreservedReplies) { usize::MAX } else { read.room as usize };
-            let result =
-                machine.read_within(&read.ops, read.estimate.unwrap_or(estimate), most, &mut self.reading.work);
+            let result = machine.read_within(
+                &read.ops,
+                (read.estimate.unwrap_or(estimate), self.versions.finalised),
+                most,
+                &mut self.reading.work,
+            );
             // Its request tells how far it is, so it must not wait for itself.
             let tracker = self.tracker_of(&read);
             if let Some((tracker, after)) = tracker {

@@ -202,7 +202,11 @@ impl Replica {
         let runs = |write: &&QueuedWrite| self.refusal_of(write, OpError::ScriptsBusy).is_none();
         let first = self.queue(source).writes().take(writes).filter(runs).find_map(|write| write.script);
         let (since, stop) = (self.scripts.clock, job.stop_signal());
-        let deadline = first.map_or(Duration::MAX, |script| script.since + self.script_limit());
+        let deadline = first.map_or(Duration::MAX, |script| match self.timing.script_run_limit {
+            // The last script of a job can start late.
+            Some(limit) => since + YIELD_AGE + limit,
+            None => script.since + self.script_limit(),
+        });
         self.scripts.last_job_number += 1;
         let id = JobId { shard: self.shard, replica: self.id, number: self.scripts.last_job_number };
         self.scripts.job = Some(StartedJob { id, since, deadline, source, writes, stop, stopped: None, result: None });

@@ -62,6 +62,11 @@ impl Request {
         Request { target: Target::Nodes, ops, load: Load { class: Class::Message, ..Load::default() } }
     }
 
+    /// From [`crate::cluster::shared::Change::request`].
+    pub fn change(ops: Bytes) -> Request {
+        Request { target: Target::Nodes, ops, load: Load { class: Class::Message, write: true, ..Load::default() } }
+    }
+
     /// For the reply of the command with this name.
     #[inline]
     pub fn replying(self, name: &'static str, proto: Proto, shape: Shape) -> Planned {

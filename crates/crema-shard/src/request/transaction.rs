@@ -28,6 +28,11 @@ pub struct Transaction<'a> {
     calls: Calls,
 }
 
+/// Whether it is SCRIPT LOAD or a similar command, which concerns all shards.
+pub fn changes_catalog(command: &Command<'_>) -> bool {
+    matches!(command.row.cmd, Cmd::Scripts(_)) && matches!(command.parse(), Ok(Parsed::Everywhere(_)))
+}
+
 impl Routing<'_> {
     /// The place of the commands and their watched slots. Fails if one request cannot use them all.
     pub fn check_keys_of_all<'a>(
@@ -43,6 +48,7 @@ impl Routing<'_> {
             let any_slot = (of_database || of_script).then(|| SlotRange::only(Slot(slots_of(db).start)));
             // Without wide requests, a command on a whole database is here only if one shard has the database.
             let whole = footprint.whole_databases().filter(|_| self.allows_wide());
+            let whole = whole.or(changes_catalog(&command).then_some(SlotRange::ALL));
             let is_open = command.row.cmd.is_data() && footprint.has_undeclared_keys() && self.allows_wide();
             let is_open = is_open && matches!(command.parse(), Ok(Parsed::One(op)) if op.has_undeclared_keys());
             let keys = footprint.keys().map(|key| SlotRange::only(key.slot));
@@ -70,7 +76,8 @@ impl<'a> Transaction<'a> {
         let (each, format) = match parsed {
             Parsed::ForNode => return false,
             Parsed::Search(search)
-                if matches!(search.wants, Wants::Page { .. })
+                if matches!(search.wants, Wants::Page { .. } | Wants::ShortPage { .. })
+                    && search.visible.is_none()
                     && !(self.place == Some(Place::Wide) && search.db == 0) =>
             {
                 let db = search.db;

@@ -6,9 +6,11 @@ use super::{
     DEPARTED_INCARNATIONS, Departed, MAX_DEPARTED, MAX_LEAVING, MAX_MOVING, MetaState, Moving, NO_INCARNATION,
     NodeRecord, Recreation, uuid_of_copy,
 };
+use crate::cluster::shared::Edits;
 use crate::limits::{MAX_NODES, MAX_REPLICAS, MAX_SHARDS, bounded_vec};
 use crate::members::Member;
 use crate::message::NodeAddrs;
+use crema_core::version::USERS_VERSION;
 use crema_core::wire::{decode_versioned, encode_versioned};
 use crema_core::{CodecError, CorruptEntry, Epoch, Incarnation, LogIndex, NodeId, ReplicaId, ShardId};
 use serde::{Deserialize, Serialize};
@@ -101,6 +103,13 @@ pub enum MetaCommand {
         /// Void unless it is new and the programs of all nodes know it.
         version: u32,
     },
+    /// Changes users and settings. Needs cluster version 12.
+    Edit {
+        /// Void unless they have this revision, so a repeated command is harmless.
+        revision: u64,
+        /// Void if the result would be too large.
+        edits: Edits,
+    },
 }
 
 impl MetaCommand {
@@ -182,6 +191,7 @@ impl MetaMachine {
             Some(MetaCommand::Forget { nodes }) => self.forget(&nodes),
             Some(MetaCommand::Replace { node, incarnation, replicas }) => self.replace(node, incarnation, &replicas),
             Some(MetaCommand::Finalize { version }) => self.finalize(version),
+            Some(MetaCommand::Edit { revision, edits }) => self.edit(revision, &edits),
             None => false,
         };
         self.applied = index;
@@ -388,6 +398,12 @@ impl MetaMachine {
         }
         self.change().cluster_version = version;
         true
+    }
+
+    fn edit(&mut self, revision: u64, edits: &Edits) -> bool {
+        let is_next = revision == self.state.shared.revision;
+        let edited = self.state.shared.edited(edits).filter(|_| is_next && self.state.cluster_version >= USERS_VERSION);
+        edited.map(|shared| self.change().shared = Arc::new(shared)).is_some()
     }
 
     fn set_draining(&mut self, node: NodeId, incarnation: Incarnation, draining: bool) -> bool {

@@ -1,4 +1,5 @@
 use super::*;
+use crate::cluster::shared::{MAX_SHARED_BYTES, MAX_SHARED_ENTRIES, Name};
 use crate::limits::{MAX_ADDR_BYTES, MAX_ZONE_BYTES};
 use proptest::prelude::*;
 
@@ -163,6 +164,9 @@ fn the_largest_table_is_within_its_size_limit() {
         r.node = NodeId(u64::MAX - r.node.0);
         r.incarnation = Incarnation(u128::MAX - 99);
     }
+    let rules = bytes::Bytes::from(vec![0; MAX_SHARED_BYTES / MAX_SHARED_ENTRIES - 8]);
+    let users = (0..MAX_SHARED_ENTRIES as u64).map(|n| (Name::User(n.to_le_bytes().to_vec().into()), rules.clone()));
+    s.shared = Arc::new(Shared { revision: u64::MAX, entries: users.collect() });
     assert_eq!(s.check(), Ok(()));
     let bytes = s.encode();
     assert!(bytes.len() <= MAX_STATE_BYTES, "{} bytes", bytes.len());

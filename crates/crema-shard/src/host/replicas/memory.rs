@@ -2,11 +2,12 @@
 
 use super::Replicas;
 use crate::cluster::budget::budgets;
+use crate::cluster::shared::{Setting, Shared};
 use crate::cluster::table::MetaState;
 use crate::effect::Effects;
 use crate::limits::WHOLE_SHARE;
 use crate::message::{HELD_AT_ONCE, Usage};
-use crate::replica::Replica;
+use crate::replica::{MemoryOptions, Replica};
 use crema_core::{MonoTime, NodeId, Now, ShardId};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -25,6 +26,17 @@ pub(super) struct Reports {
 }
 
 impl Replicas {
+    /// Applies the cluster's settings to the present replicas, and to later ones.
+    pub fn tune(&mut self, shared: &Shared, configured: MemoryOptions, out: &mut Effects) {
+        let memory =
+            MemoryOptions { max_memory: shared.node_memory(configured.max_memory), ..configured.overridden_by(shared) };
+        (self.options.memory, self.options.timing.script_run_limit) = (memory, shared.script_limit());
+        let (timing, max_log_bytes) = (self.options.timing, self.max_log_bytes(self.data.len()));
+        for shard in (0..self.data.len() as u32).map(ShardId) {
+            self.with(shard, out, |replica, _| replica.tune(timing, memory.eviction, max_log_bytes));
+        }
+    }
+
     /// Sets the usable part of a node's memory.
     pub fn set_share(&mut self, node: NodeId, share: u8) {
         match share {
@@ -43,7 +55,8 @@ impl Replicas {
         let memory_of = |node| {
             // Writes can arrive before this node has registered its limit.
             let own = (node == self.options.node).then_some(self.options.memory.max_memory);
-            let limit = own.or_else(|| Some(state.nodes.get(&node)?.max_memory));
+            let limit =
+                state.shared.number(Setting::MaxMemory).or(own).or_else(|| Some(state.nodes.get(&node)?.max_memory));
             (limit.unwrap_or(0), self.memory.shares.get(&node).copied().unwrap_or(WHOLE_SHARE))
         };
         for (i, budget) in budgets(state, memory_of, |shard| self.usage_of(shard, now)).into_iter().enumerate() {

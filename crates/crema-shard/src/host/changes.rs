@@ -1,0 +1,155 @@
+//! Changes of users and settings by this node's clients. See `docs/design/users.md`.
+//!
+//! ```text
+//!   Change --Edit(revision)--> meta group --a new table--> has the new values --> all live nodes have it --> reply
+//!     ^------------------------------------------------------ has a later revision without them
+//! ```
+
+use super::Host;
+use crate::cluster::shared::{Change, Edits, MAX_SHARED_BYTES, MAX_SHARED_ENTRIES, Shared};
+use crate::cluster::table::MetaCommand;
+use crate::effect::{ClientResult, Completion, Refusal};
+use crate::input::{ConnId, ShardRequest, Token};
+use crate::message::Control;
+use crema_core::version::USERS_VERSION;
+use crema_core::{Epoch, MonoTime, Now, Reply, ShardId};
+use std::time::Duration;
+
+const PROPOSE_AGAIN: Duration = Duration::from_millis(200);
+const CONFLICT: &str = "TRYAGAIN another command has changed this user at the same time; the command was not executed";
+
+pub(super) struct OpenChange {
+    pub(super) conn: ConnId,
+    token: Token,
+    deadline: MonoTime,
+    change: Change,
+    /// The revision and the time of its last proposal.
+    proposed: Option<(u64, MonoTime)>,
+    /// This node has missed a table, so a proposal may have taken effect and been overwritten.
+    is_uncertain: bool,
+    /// Of the first table with the new values.
+    done: Option<Epoch>,
+}
+
+enum Next {
+    Wait,
+    Propose,
+    End(ClientResult),
+}
+
+impl OpenChange {
+    fn next(&mut self, shared: &Shared, epoch: Epoch, oldest_epoch: Epoch, now: MonoTime) -> Next {
+        let (Change { edits, read, count }, is_late) = (&self.change, self.deadline <= now);
+        let has_values = || edits.0.iter().all(|edit| shared.has(edit));
+        let is_open = self.proposed.is_some_and(|(revision, _)| revision == shared.revision);
+        if let Some((revision, _)) = self.proposed.filter(|_| !is_open && self.done.is_none()) {
+            self.done = has_values().then_some(epoch);
+            self.is_uncertain |= shared.revision != revision + 1;
+        }
+        let refuse = |text: &str| match self.is_uncertain {
+            true => Next::End(ClientResult::Unknown),
+            false => Next::End(ClientResult::Reply(Reply::Encoded(format!("-{text}\r\n").into()))),
+        };
+        match (self.done, self.proposed) {
+            (Some(done), _) if is_late || done <= oldest_epoch => {
+                Next::End(ClientResult::Reply(count.map_or(Reply::Ok, Reply::Int)))
+            }
+            (Some(_), _) => Next::Wait,
+            (None, Some(_)) if is_late => Next::End(ClientResult::Unknown),
+            (None, Some((_, at))) if is_open && now.since(at) < PROPOSE_AGAIN => Next::Wait,
+            _ if !has_values() && !read.0.iter().all(|entry| shared.has(entry)) => refuse(CONFLICT),
+            _ if shared.edited(edits).is_none() => refuse(&format!(
+                "ERR a cluster can have {MAX_SHARED_ENTRIES} users with {MAX_SHARED_BYTES} bytes of rules: remove some first"
+            )),
+            _ => {
+                self.proposed = Some((shared.revision, now));
+                Next::Propose
+            }
+        }
+    }
+}
+
+impl Host {
+    pub(super) fn begin_change(&mut self, request: &ShardRequest, change: &[u8], now: Now) {
+        let ShardRequest { conn, token, deadline, .. } = *request;
+        let is_possible = self.state.as_ref().is_some_and(|state| state.cluster_version >= USERS_VERSION);
+        let refusal = match (postcard::from_bytes(change), self.refusal(ShardId::META, now)) {
+            _ if !is_possible => Refusal::NotReady,
+            (Err(_), _) => Refusal::TooLarge,
+            (_, Some(refusal)) => refusal,
+            (Ok(change), None) => {
+                let open =
+                    OpenChange { conn, token, deadline, change, proposed: None, is_uncertain: false, done: None };
+                return self.changes.push(open);
+            }
+        };
+        self.out.completions.push(Completion::of(request, ClientResult::NotApplied(refusal)));
+    }
+
+    /// Returns whether any has moved on.
+    pub(super) fn advance_changes(&mut self, now: Now) -> bool {
+        let Some(state) = self.state.as_ref().filter(|_| !self.changes.is_empty()).cloned() else { return false };
+        let live = self.peers.values().filter(|peer| peer.live_since.is_some());
+        let oldest_epoch = live.map(|peer| peer.epoch).min().unwrap_or(state.epoch);
+        let (mut changes, mut has_moved) = (std::mem::take(&mut self.changes), false);
+        // A change of a transaction can build on the one before it.
+        let mut busy = Vec::new();
+        changes.retain_mut(|open| {
+            let next = match busy.contains(&open.conn) {
+                true if now.mono < open.deadline => Next::Wait,
+                true => Next::End(ClientResult::NotApplied(Refusal::NotReady)),
+                false => open.next(&state.shared, state.epoch, oldest_epoch, now.mono),
+            };
+            has_moved |= !matches!(next, Next::Wait);
+            match next {
+                Next::Wait => {}
+                Next::Propose if self.leads_meta() => {
+                    self.propose_edits(state.shared.revision, open.change.edits.clone())
+                }
+                // To all nodes, because the known leader may be only a hint.
+                Next::Propose => {
+                    self.control_to_all(&Control::Edit {
+                        revision: state.shared.revision,
+                        edits: open.change.edits.clone(),
+                    });
+                }
+                Next::End(result) => {
+                    self.out.completions.push(Completion { conn: open.conn, token: open.token, result, grant: None });
+                    return false;
+                }
+            }
+            busy.push(open.conn);
+            true
+        });
+        self.changes = changes;
+        has_moved
+    }
+
+    pub(super) fn propose_edits(&mut self, revision: u64, edits: Edits) {
+        let state = self.state.as_ref().filter(|state| state.cluster_version >= USERS_VERSION);
+        if self.leads_meta() && state.is_some_and(|state| state.shared.revision <= revision) {
+            self.replicas.meta_command(MetaCommand::Edit { revision, edits }.encode().into(), &mut self.out);
+        }
+    }
+
+    /// Whether the meta group's leader or most nodes have named their table, and no live node has a later one.
+    pub(super) fn has_present_table(&self) -> bool {
+        let Some(state) = &self.state else { return false };
+        let live = || self.peers.iter().filter(|(_, peer)| peer.live_since.is_some());
+        let is_known = |node| node == self.config.node || live().any(|(id, peer)| *id == node && peer.epoch > Epoch(0));
+        let voters = || state.nodes.iter().filter(|(_, record)| record.approved).map(|(node, _)| *node);
+        let has_majority = 2 * voters().filter(|node| is_known(*node)).count() > voters().count();
+        let leader = self.router.claim(ShardId::META).leader.filter(|node| *node != self.config.node);
+        (has_majority || self.leads_meta() || leader.is_some_and(is_known))
+            && live().all(|(_, peer)| peer.epoch <= state.epoch)
+    }
+
+    /// Call this for each new table, before its replicas start.
+    pub(super) fn follow_shared(&mut self, shared: &Shared, now: Now) {
+        if self.state.as_ref().map_or(shared.revision > 0, |before| *before.shared != *shared) {
+            self.replicas.tune(shared, self.config.memory, &mut self.out);
+            // The node of the change waits for it.
+            self.next_heartbeat = now.mono;
+        }
+    }
+}
