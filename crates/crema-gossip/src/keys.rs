@@ -8,8 +8,8 @@
 //!   l/<shard> = <epoch>:<term>              this node leads the shard
 //! ```
 //!
-//! Keys are never deleted, because a deleted key can reset a peer that is behind. Keys and values are short printable
-//! ASCII: chitchat panics on other keys, and one value that is too long blocks all later ones.
+//! Keys are never deleted, because a deleted key can reset a peer that is behind. Keys are printable ASCII, because
+//! chitchat panics on others. Values are short, because one that is too long blocks all later ones.
 //!
 //! Invalid values of other nodes are ignored and counted. They never cause a panic.
 
@@ -77,7 +77,7 @@ pub enum KeyError {
     #[error("metadata key {0}: 1 to {MAX_METADATA_KEY_BYTES} printable ASCII characters without space are allowed")]
     MetadataKey(String),
     /// The value of a metadata entry is invalid.
-    #[error("metadata value of {0}: at most {MAX_VALUE_BYTES} printable ASCII characters are allowed")]
+    #[error("metadata value of {0}: at most {MAX_VALUE_BYTES} bytes without control characters are allowed")]
     MetadataValue(String),
     /// There are too many metadata entries.
     #[error("more than {MAX_METADATA_ENTRIES} metadata entries")]
@@ -301,7 +301,7 @@ fn is_metadata_key(name: &str) -> bool {
 }
 
 fn is_value(value: &str) -> bool {
-    value.len() <= MAX_VALUE_BYTES && value.bytes().all(|b| b == b' ' || b.is_ascii_graphic())
+    value.len() <= MAX_VALUE_BYTES && !value.chars().any(char::is_control)
 }
 
 /// Quotes, escapes and shortens a value for an error.
@@ -399,7 +399,10 @@ mod tests {
         assert!(matches!(refused(|m| drop(m.metadata.insert("zöne".into(), "a".into()))), KeyError::MetadataKey(_)));
         assert!(matches!(refused(|m| drop(m.metadata.insert("é".into(), "a".into()))), KeyError::MetadataKey(_)));
         assert!(matches!(refused(|m| drop(m.metadata.insert(String::new(), "a".into()))), KeyError::MetadataKey(_)));
-        assert!(matches!(refused(|m| drop(m.metadata.insert("a".into(), "é".into()))), KeyError::MetadataValue(_)));
+        assert!(matches!(
+            refused(|m| drop(m.metadata.insert("a".into(), "é".repeat(513)))),
+            KeyError::MetadataValue(_)
+        ));
         assert!(matches!(refused(|m| drop(m.metadata.insert("a".into(), "\n".into()))), KeyError::MetadataValue(_)));
         assert!(matches!(
             refused(|m| drop(m.metadata.insert("a".into(), "x".repeat(1025)))),

@@ -62,6 +62,8 @@ mod observe;
 #[doc(hidden)]
 pub mod peers;
 // Deprecated for other crates.
+mod byte_size;
+mod config_error;
 #[doc(hidden)]
 pub mod resp;
 /// Only for the tests of this repository.
@@ -70,6 +72,7 @@ pub mod script;
 mod settings;
 #[cfg(all(test, feature = "cli"))]
 mod surface;
+mod users;
 
 pub use crema_core::EvictionPolicy;
 pub use crema_gossip::{

@@ -11,7 +11,7 @@
 //! |---|---|
 //! | `flag = "N"` | The name of the flag's value. |
 //! | `alone = "true"` | The value if the flag has none. |
-//! | `split = list` | Commas separate several values. |
+//! | `split = ','` | Commas separate several values. |
 //! | `between(1, 7)` | Other values are refused. |
 //! | `reload = true` | `SIGHUP` applies a new value, in `cli/reload.rs`. |
 //! | `after = name` | The help shows it after this setting, and not in the order of the rows. |
@@ -19,7 +19,7 @@
 /// Passes all rows to the macro `$define`. `node::config` and `cli::config` each define their type from them, because
 /// only the second one may need the feature `cli`.
 macro_rules! settings { ($define:ident) => { $define! {
-    /// Id of this node, from 1. Each node of the cluster needs its own. Required without node_id_from_hostname.
+    /// Id of this node, from 1. Each node of the cluster needs its own. A node without seeds is node 1 by default.
     node_id: u64 { CLUSTER, env = "CREMA_NODE_ID", flag = "ID" };
 
     /// Takes the node id from the host name: the number after the last dash, plus 1. For example, crema-0 is node 1.
@@ -35,11 +35,11 @@ macro_rules! settings { ($define:ident) => { $define! {
 
     /// Ids of the nodes that create the cluster together. Set the same list on each of them.
     /// If it is empty and join is not set, this node creates a cluster of its own.
-    initial_members: Vec<u64> = [] { CLUSTER, env = "CREMA_INITIAL_MEMBERS", flag = "ID,…", split = list };
+    initial_members: Vec<u64> = [] { CLUSTER, env = "CREMA_INITIAL_MEMBERS", flag = "ID,…", split = ',' };
 
     /// Gossip addresses of some other nodes: ip:port, host:port, or srv:NAME, such as srv:_crema._tcp.example.
     /// Names are looked up again every 15 seconds.
-    seeds: Vec<String> = [] { CLUSTER, env = "CREMA_SEEDS", flag = "HOST:PORT,…", split = list };
+    seeds: Vec<String> = [] { CLUSTER, env = "CREMA_SEEDS", flag = "HOST:PORT,…", split = ',' };
 
     /// Number of shards, 1 to 16384. It counts when the cluster is created, and cannot change later.
     shards: u32 = 16 { CLUSTER, env = "CREMA_SHARDS", flag = "N", between(1, 16_384) } => shards: u32;
@@ -66,6 +66,12 @@ macro_rules! settings { ($define:ident) => { $define! {
     /// Most clients of Sentinel do not need it, because redis_addr also answers the SENTINEL commands.
     sentinel_addr: Option<SocketAddr> { ADDRESSES, env = "CREMA_SENTINEL_ADDR", flag = "IP:PORT" };
 
+    /// Path of a unix socket for Redis clients on this machine. It works like redis_addr, and needs no TLS.
+    unix_socket: Option<PathBuf> { ADDRESSES, env = "CREMA_UNIX_SOCKET", flag = "FILE" } => unix_socket: Option<PathBuf>;
+
+    /// Who may use unix_socket, as for chmod. With 770, the node's group may, too.
+    unix_socket_mode: String = "700" { ADDRESSES, env = "CREMA_UNIX_SOCKET_MODE", flag = "MODE" } => unix_socket_mode: String;
+
     /// What redis_addr claims to be in INFO, HELLO and CLUSTER: "auto", "standalone" or "cluster".
     /// auto: a single server for connections that have selected another database than 0, or whose library would switch
     /// to cluster mode by itself, such as rueidis and StackExchange.Redis. A cluster for all others.
@@ -82,13 +88,13 @@ macro_rules! settings { ($define:ident) => { $define! {
     /// Further names under which clients reach this node, such as that of a load balancer. IP addresses and *.DOMAIN work, too.
     /// The certificate that the node issues for clients contains them.
     /// Without a password, HTTP refuses other public names, unless the list contains *.
-    host_aliases: Vec<String> = [] { ADDRESSES, env = "CREMA_HOST_ALIASES", flag = "HOST,…", split = list }
+    host_aliases: Vec<String> = [] { ADDRESSES, env = "CREMA_HOST_ALIASES", flag = "HOST,…", split = ',' }
         => host_aliases: Vec<String>;
 
     /// Description of this node, which all other nodes see, such as { zone = "a", rack = "7" }.
     /// Crema places the replicas of a shard in different zones if there are enough zones.
     /// As a flag or environment variable: zone=a,rack=7. The flag may be repeated.
-    #[config(parse_env = key_values, deserialize_with = metadata_of_file, layer_attr(arg(skip)))]
+    #[config(layer_attr(arg(skip)))]
     metadata: BTreeMap<String, String> = {} { CLUSTER, env = "CREMA_METADATA" } => metadata: BTreeMap<String, String>;
 
     /// File with the cluster keys, one per line. All nodes need the same keys. `openssl rand -hex 32` creates one.
@@ -112,6 +118,15 @@ macro_rules! settings { ($define:ident) => { $define! {
     /// File with the password in its first line. Redis clients send it with AUTH, HTTP clients as a bearer token.
     /// Health checks need no password. SIGHUP reads the file again. Connected clients stay connected.
     requirepass_file: Option<PathBuf> { SECURITY, env = "CREMA_REQUIREPASS_FILE", flag = "FILE", reload = true };
+
+    /// File with users, in the format of Redis's aclfile. Use the same file on all nodes. SIGHUP reads it again.
+    /// Its user default replaces requirepass_file. After ACL SETUSER or DELUSER, the file no longer counts for that user.
+    acl_file: Option<PathBuf> { SECURITY, env = "CREMA_ACL_FILE", flag = "FILE", reload = true };
+
+    /// At this node, the user default is that of requirepass_file or acl_file, whatever commands have changed.
+    /// Use it to get access again after a lost password.
+    local_default_user: bool = false { SECURITY, env = "CREMA_LOCAL_DEFAULT_USER", flag = "BOOL", alone = "true" }
+        => local_default_user: bool;
 
     /// Certificate of this node for Redis and HTTP clients that use TLS. PEM, with intermediate certificates after it.
     /// The Redis and HTTP ports accept both plain and TLS connections. Without this file, a node with cluster_key_file
@@ -160,6 +175,16 @@ macro_rules! settings { ($define:ident) => { $define! {
     max_clients: usize = 10000 { REQUESTS, env = "CREMA_MAX_CLIENTS", flag = "N", between(1, 1_000_000), reload = true }
         => max_clients: usize;
 
+    /// Disconnects Redis clients that are idle for this many seconds, unless they wait for messages or keys. 0: never.
+    /// CONFIG SET timeout overrides it.
+    idle_timeout_s: u64 = 0 { REQUESTS, env = "CREMA_IDLE_TIMEOUT_S", flag = "S", between(0, 2_147_483_647) }
+        => idle_timeout_s: u64;
+
+    /// Probes idle connections of Redis clients after this many seconds, to find vanished machines, up to 32767. 0: never.
+    /// CONFIG SET tcp-keepalive overrides it.
+    tcp_keepalive_s: u64 = 300 { REQUESTS, env = "CREMA_TCP_KEEPALIVE_S", flag = "S", between(0, 32_767) }
+        => tcp_keepalive_s: u64;
+
     /// Maximum milliseconds that a stopping node waits for other nodes to take over, 0 to 600000.
     stop_grace_ms: u64 = 10000 { REQUESTS, env = "CREMA_STOP_GRACE_MS", flag = "MS", between(0, 600_000) }
         => stop_grace: Duration = Duration::from_millis(stop_grace_ms);
@@ -169,7 +194,7 @@ macro_rules! settings { ($define:ident) => { $define! {
     parent_process: bool = true { REQUESTS, env = "CREMA_PARENT_PROCESS", flag = "BOOL" };
 
     /// Maximum memory for log entries that slow replicas still need, for all shards together, 1mb to 1tb.
-    /// Units: b, kb, mb, gb, tb, in steps of 1024.
+    /// Units: b, kb, mb, gb, tb, in steps of 1024. As in Redis, k, m, g and t alone are steps of 1000.
     max_log_bytes: ByteSize = "256mb"
         { MEMORY, env = "CREMA_MAX_LOG_BYTES", flag = "SIZE", between("1mb", "1tb"), after = eviction }
         => max_log_bytes: usize = max_log_bytes.as_usize();
@@ -177,6 +202,7 @@ macro_rules! settings { ($define:ident) => { $define! {
     /// Memory that this node may use, at least 16mb. Without it, there is no limit.
     /// At most three quarters are for keys and values. The rest is for logs and buffers.
     /// The smallest node of a shard limits the whole shard, so use the same value on all nodes.
+    /// CONFIG SET maxmemory overrides it.
     max_memory: Option<ByteSize> { MEMORY, env = "CREMA_MAX_MEMORY", flag = "SIZE" };
 
     /// What happens when the memory for keys and values is full. Use the same value on all nodes.
@@ -187,6 +213,7 @@ macro_rules! settings { ($define:ident) => { $define! {
     /// volatile-lfu, volatile-lru, volatile-random: the same, but only keys that have an expiry.
     /// volatile-ttl: deletes the keys that expire first.
     /// Other names: none (noeviction), s3-fifo (allkeys-lfu), lru (allkeys-lru), sieve (similar to allkeys-lru).
+    /// CONFIG SET maxmemory-policy overrides it.
     eviction: Eviction = "noeviction" { MEMORY, env = "CREMA_EVICTION", flag = "POLICY" };
 
     /// Gives replicas to each node that has joined, after auto_voters_after_s, unless an operator has removed it.

@@ -6,15 +6,20 @@
 //!                                Config --resolve()--> Settings { NodeConfig, warnings }
 //! ```
 //!
-//! `settings.rs` declares the fields of [`Config`].
+//! `settings.rs` declares the fields of [`Config`]. `values` parses them, for all three sources.
+
+pub(super) mod names;
+pub(super) mod redis;
+mod values;
 
 use crate::cli::logs;
 pub use crate::cli::logs::LogFormat;
 use crate::http::client::is_host_and_port;
 use crate::net::address::is_loopback;
-use crate::net::credentials::{SecretFiles, TlsFiles, read_capped, read_password};
+use crate::net::credentials::{SecretFiles, TlsFiles, read_password};
+use crate::net::text_file::read_capped;
 use crate::node::config::{
-    BindAddrs, ByteSize, ConfigError, MAX_NAMED_NODES, NodeConfig, TraceOptions, bad, check_metadata,
+    AclFile, BindAddrs, ByteSize, ConfigError, MAX_NAMED_NODES, NodeConfig, TraceOptions, bad, check_metadata,
 };
 pub use crate::node::config::{PipelineOrder, RedisMode};
 use crate::settings::{literal, settings};
@@ -59,7 +64,7 @@ pub(super) struct Row {
 macro_rules! define_config {
     ($(
         $(#[$($attribute:tt)*])* $name:ident: $type:ident $(<$($inner:ty),+>)? $(= $default:tt)? {
-            $group:ident, env = $env:tt $(, flag = $flag:tt)? $(, alone = $alone:tt)? $(, split = $split:ident)?
+            $group:ident, env = $env:tt $(, flag = $flag:tt)? $(, alone = $alone:tt)? $(, split = $split:tt)?
             $(, between($least:expr, $most:expr))? $(, reload = $reload:tt)? $(, after = $after:ident)?
         } $(=> $field:ident: $field_type:ty $(= $value:expr)?)?;
     )*) => {
@@ -73,11 +78,29 @@ macro_rules! define_config {
         #[config(layer_attr(serde(deny_unknown_fields)))]
         pub struct Config {$(
             $(#[$($attribute)*])*
-            #[config(env = $env $(, default = $default)? $(, layer_attr(arg(long, value_name = $flag)))?)]
-            $(#[config(layer_attr(arg(num_args = 0..=1, require_equals = true, default_missing_value = $alone)))])?
-            $(#[config(parse_env = $split, layer_attr(arg(value_delimiter = ',')))])?
+            #[config(env = $env, deserialize_with = values::deserialize $(, default = $default)?)]
+            $(#[config(layer_attr(arg(long, value_name = $flag, value_parser = parsers::$name())))])?
+            $(#[config(layer_attr(arg(num_args = 0..=1, default_missing_value = $alone)))])?
+            $(#[config(layer_attr(arg(value_delimiter = $split)))])?
             pub $name: $type $(<$($inner),+>)?,
         )*}
+
+        /// The parser of each flag.
+        #[allow(dead_code, reason = "metadata has a flag of its own")]
+        mod parsers {
+            use super::*;
+            $(pub(super) fn $name() -> values::Parser<<$type $(<$($inner),+>)? as values::Field>::Item> {
+                values::Parser::default()
+            })*
+        }
+
+        /// An empty variable is the same as none. But an empty list overrides the file.
+        fn of_environment() -> Result<ConfigLayer, ConfigError> {
+            let mut layer = ConfigLayer::from_env().map_err(explain)?;
+            let is_blank = |name| std::env::var(name).is_ok_and(|value| values::bare(&value).is_empty());
+            $(layer.$name.take_if(|_| !<$type $(<$($inner),+>)? as values::Field>::IS_LIST && is_blank($env));)*
+            Ok(layer)
+        }
 
         pub(super) const ROWS: &[Row] = &[$(Row {
             name: stringify!($name),
@@ -120,11 +143,16 @@ impl Config {
     ///
     /// Fails if the file cannot be read, a setting is unknown or invalid, or the node id is missing or ambiguous.
     pub fn load(flags: ConfigLayer, file: Option<&Path>) -> Result<Config, ConfigError> {
-        let mut layer = flags.with_fallback(ConfigLayer::from_env().map_err(explain)?);
+        let mut layer = flags.with_fallback(of_environment()?);
         if let Some(path) = file {
             layer = layer.with_fallback(read_file(path)?);
         }
         let mut merged = layer.with_fallback(ConfigLayer::default_values());
+        // A flag such as --seeds "a:1," has an empty item.
+        [&mut merged.seeds, &mut merged.host_aliases]
+            .into_iter()
+            .flatten()
+            .for_each(|list| list.retain(|item| !item.is_empty()));
         set_node_id(&mut merged, &rustix::system::uname().nodename().to_string_lossy())?;
         Config::from_layer(merged).map_err(explain)
     }
@@ -148,7 +176,16 @@ impl Config {
         let secret = secret_files.as_ref().map(SecretFiles::read).transpose()?;
         let tls_files = self.tls_files()?;
         let tls_certificate = tls_files.as_ref().map(TlsFiles::read).transpose()?;
-        let warnings = self.check_exposure(secret.is_some(), requirepass.is_some())?;
+        let acl = self.acl_file.as_deref().map(read_acl).transpose()?.unwrap_or_default();
+        let has_password = acl.default_is_open().map_or(requirepass.is_some(), |is_open| !is_open);
+        let mut warnings = self.check_exposure(secret.is_some(), has_password)?;
+        if requirepass.is_some() && acl.default_is_open().is_some() {
+            warnings.push("requirepass_file has no effect, because acl_file has the user default".to_owned());
+        }
+        for dir in [&self.data_dir, &self.state_dir].into_iter().flatten().filter(|dir| dir.starts_with("~")) {
+            warnings
+                .push(format!("{} is in a directory with the name ~, and not in your home directory", dir.display()));
+        }
         let node = NodeConfig {
             may_replace_lost_node: true,
             initial_members,
@@ -166,6 +203,7 @@ impl Config {
             tls_certificate,
             tls_files,
             requirepass,
+            acl,
             reads: self.reads.into(),
             memory: MemoryOptions { max_memory: self.max_memory.map_or(0, |size| size.0), eviction: self.eviction.0 },
             auto_voters: AutoVoters {
@@ -179,6 +217,25 @@ impl Config {
         };
         node.check().map_err(ConfigError)?;
         Ok(Settings { node, warnings })
+    }
+
+    /// By name. Empty if a path is not UTF-8.
+    pub(super) fn values(&self) -> BTreeMap<String, serde_json::Value> {
+        serde_json::to_value(self).and_then(serde_json::from_value).unwrap_or_default()
+    }
+
+    /// The settings without their default, in TOML.
+    pub(super) fn changed_values(&self) -> Vec<(String, String)> {
+        let defaults = Config::from_layer(ConfigLayer { node_id: Some(0), ..ConfigLayer::default_values() });
+        let defaults = defaults.expect("only node_id has no default").values();
+        let toml = |value: &serde_json::Value| match value.as_object() {
+            Some(table) => {
+                format!("{{ {} }}", Vec::from_iter(table.iter().map(|(k, v)| format!("{} = {v}", json!(k)))).join(", "))
+            }
+            None => value.to_string(),
+        };
+        let changed = self.values().into_iter().filter(|(name, value)| defaults.get(name) != Some(value));
+        changed.map(|(name, value)| (name, toml(&value))).collect()
     }
 
     /// Either the cluster keys or a certificate.
@@ -293,7 +350,8 @@ impl Config {
     fn check_exposure(&self, has_keys: bool, has_password: bool) -> Result<Vec<String>, ConfigError> {
         let mut warnings = Vec::new();
         let key = (has_keys, "there are no cluster keys", "set cluster_key_file");
-        let password = (has_password, "no password is set", "set requirepass_file");
+        let password =
+            (has_password, "no password is set", "set requirepass_file, or give default a password in acl_file");
         let listeners = [
             ("gossip_addr", self.gossip_addr, key),
             ("raft_addr", self.raft_addr, key),
@@ -319,6 +377,7 @@ impl Config {
 }
 
 fn set_node_id(layer: &mut ConfigLayer, hostname: &str) -> Result<(), ConfigError> {
+    let is_alone = layer.seeds.iter().all(Vec::is_empty) && layer.initial_members.iter().flatten().all(|id| *id == 1);
     match (layer.node_id, layer.node_id_from_hostname == Some(true)) {
         (Some(id), true) => {
             bad(format!("node_id is {id}, but node_id_from_hostname is set too: set only one of the two"))
@@ -328,10 +387,14 @@ fn set_node_id(layer: &mut ConfigLayer, hostname: &str) -> Result<(), ConfigErro
             layer.node_id = Some(id_of_hostname(hostname)?);
             Ok(())
         }
-        (None, false) => {
-            bad("node_id is required: set it with --node-id, CREMA_NODE_ID or in the configuration file, or set \
-             node_id_from_hostname")
+        (None, false) if is_alone => {
+            layer.node_id = Some(1);
+            Ok(())
         }
+        (None, false) => bad(
+            "node_id is required in a cluster: set it with --node-id, CREMA_NODE_ID or in the configuration file, or set \
+             node_id_from_hostname",
+        ),
     }
 }
 
@@ -370,8 +433,14 @@ fn read_file(path: &Path) -> Result<ConfigLayer, ConfigError> {
         ));
     }
     let text = read_capped("configuration file", path, MAX_CONFIG_FILE_BYTES)?;
-    toml::from_str(&text)
-        .map_err(|e| ConfigError(format!("configuration file {}: {}", path.display(), e.to_string().trim_end())))
+    toml::from_str(&text).map_err(|error| {
+        ConfigError(format!("configuration file {}: {}", path.display(), names::in_file(&text, &error)))
+    })
+}
+
+fn read_acl(path: &Path) -> Result<AclFile, String> {
+    let text = read_capped("acl_file", path, MAX_CONFIG_FILE_BYTES)?;
+    AclFile::parse(&text).map_err(|why| format!("acl_file: {}: {why}", path.display()))
 }
 
 fn explain(error: confique::Error) -> ConfigError {
@@ -384,23 +453,6 @@ fn list<T: FromStr>(text: &str) -> Result<Vec<T>, T::Err> {
 
 fn key_values(text: &str) -> Result<BTreeMap<String, String>, ConfigError> {
     list::<KeyValue>(text).and_then(unique)
-}
-
-/// Accepts a table, or the same text as in the environment.
-fn metadata_of_file<'de, D: serde::Deserializer<'de>>(from: D) -> Result<BTreeMap<String, String>, D::Error> {
-    #[derive(Deserialize)]
-    #[serde(
-        untagged,
-        expecting = "metadata is a table of texts such as { zone = \"a\" }, or a text such as \"zone=a,rack=7\""
-    )]
-    enum Form {
-        Table(BTreeMap<String, String>),
-        Text(String),
-    }
-    match Form::deserialize(from)? {
-        Form::Table(table) => Ok(table),
-        Form::Text(text) => key_values(&text).map_err(serde::de::Error::custom),
-    }
 }
 
 /// Commas separate pairs. In a flag with only one pair they are part of the value, except for the zone.
@@ -441,7 +493,11 @@ impl FromStr for KeyValue {
     type Err = ConfigError;
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         match text.trim().split_once('=') {
-            Some((key, value)) if !key.is_empty() => Ok(KeyValue { key: key.to_owned(), value: value.to_owned() }),
+            Some((key, value)) if !key.is_empty() => {
+                // Blanks at the start of a value count, unless the key has them, too.
+                let value = if key.ends_with(' ') { value.trim_start() } else { value };
+                Ok(KeyValue { key: key.trim_end().to_owned(), value: value.to_owned() })
+            }
             _ => bad(format!(
                 "{text:?} is not of the form key=value: commas separate pairs. For a value with a comma, use the \
                  configuration file"
@@ -475,6 +531,16 @@ pub struct StartArgs {
 }
 
 impl StartArgs {
+    /// As [`Config::resolve`]. Also warns of variables whose names are almost those of settings.
+    pub(super) fn resolve(config: &Config) -> Result<Settings, ConfigError> {
+        let mut settings = config.resolve()?;
+        let variables = std::env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value)));
+        settings
+            .warnings
+            .extend(variables.filter_map(|(name, value)| names::of_variable(&name, &value.to_string_lossy())));
+        Ok(settings)
+    }
+
     /// Loads all settings. Fails like [`Config::load`].
     pub fn load(&self) -> Result<Config, ConfigError> {
         let mut flags = self.settings.clone();
@@ -537,6 +603,11 @@ impl fmt::Display for Reads {
             Reads::ReadIndex => "read_index",
         })
     }
+}
+
+/// For the paths of other commands, which share variables with a node.
+pub(super) fn path_parser() -> impl clap::builder::TypedValueParser<Value = PathBuf> {
+    values::Parser::default()
 }
 
 #[cfg(test)]

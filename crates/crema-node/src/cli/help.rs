@@ -25,12 +25,14 @@ const WIDTH: usize = 90;
 const EXAMPLES: &[(&str, &str)] = &[
     ("Three nodes in one process", "crema dev"),
     ("Five processes, next to a Redis on port 6379", "crema dev --nodes 5 --processes --redis-port 6400"),
-    ("A cache of one node", "crema start --node-id 1 --max-memory 1gb --eviction allkeys-lfu"),
+    ("A cache of one node", "crema start --max-memory 1gb --eviction allkeys-lfu"),
     (
         "One of three nodes that create a cluster. The file has the addresses and credentials",
         "crema start --config crema.toml --node-id 1 --initial-members 1,2,3 --seeds a:8001,b:8001",
     ),
     ("A node that joins this cluster", "crema start --config crema.toml --node-id 4 --join --seeds a:8001"),
+    ("Before a restart", "crema config check --config crema.toml"),
+    ("Move from Redis", "crema config from-redis /etc/redis/redis.conf > crema.toml"),
     ("The node on this machine", "crema status"),
     ("The first of three nodes that answers", "crema status --http-addr a:8080,b:8080,c:8080"),
     ("With TLS and a password", "crema status --http-addr https://a:8080 --ca-file ca.pem --requirepass-file password"),
@@ -94,7 +96,7 @@ fn complete(parent: &str, mut command: Command) -> Command {
         Some(help) => arg.help(first_sentence(&help)).long_help(wrap(&help)).hide_env_values(true),
         None => arg,
     });
-    if name == "crema start" || name == "crema doctor" {
+    if ["crema start", "crema doctor", "crema config check"].contains(&name.as_str()) {
         command = with_settings(command);
     }
     command.mut_subcommands(|command| complete(&name, command))

@@ -11,8 +11,10 @@ use crate::cli::upgrade::UpgradeCommand;
 use crate::cli::voters::VotersCommand;
 use crate::http::client::{AdminEndpoint, HttpError};
 use crate::net::credentials::{read_password, read_pem};
+use clap::error::{ContextKind, ErrorKind};
 use clap::{Args, FromArgMatches, Parser, Subcommand};
 use crema_gossip::secure::clients::client;
+use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -20,6 +22,7 @@ use std::sync::Arc;
 mod ask;
 mod ca;
 pub mod config;
+mod configure;
 pub(crate) mod dev;
 mod doctor;
 mod help;
@@ -68,6 +71,9 @@ pub enum Command {
     /// Run one node. Each setting is a flag (--node-id), a variable (CREMA_NODE_ID) or a key in the file of --config
     /// (node_id). The first of these wins.
     Start(Box<StartArgs>),
+    /// Check the settings of a node, or convert those of Redis.
+    #[command(subcommand)]
+    Config(configure::ConfigCommand),
     /// Show the state of one node and its cluster. Exits with 3 if the node is not ready or a shard has no leader.
     #[command(after_help = EXIT_CODES)]
     Status(AskArgs),
@@ -165,11 +171,14 @@ pub struct HttpArgs {
     #[arg(long, value_name = "HOST:PORT,…", env = "CREMA_HTTP_ADDR", default_value = "127.0.0.1:8080")]
     pub http_addr: String,
     /// File with the certificate authorities of the nodes, in PEM, for https://. See `crema ca`.
-    #[arg(long, value_name = "FILE", env = "CREMA_CA_FILE")]
+    #[arg(long, value_name = "FILE", env = "CREMA_CA_FILE", value_parser = config::path_parser())]
     pub ca_file: Option<PathBuf>,
     /// File with the password, if the nodes have one.
-    #[arg(long, value_name = "FILE", env = "CREMA_REQUIREPASS_FILE")]
+    #[arg(long, value_name = "FILE", env = "CREMA_REQUIREPASS_FILE", value_parser = config::path_parser())]
     pub requirepass_file: Option<PathBuf>,
+    /// The user of this password, if it is not the user default.
+    #[arg(long, value_name = "NAME", env = "CREMA_USER")]
+    pub user: Option<String>,
 }
 
 impl HttpArgs {
@@ -184,7 +193,7 @@ impl HttpArgs {
         let scheme = if secure { "https://" } else { "http://" };
         let addrs: Vec<_> = given().map(|addr| addr.trim_start_matches(scheme).trim_end_matches('/')).collect();
         let tls = secure.then(|| self.tls()).transpose()?;
-        Ok(AdminEndpoint { password, tls, ..AdminEndpoint::open(addrs.join(",")) })
+        Ok(AdminEndpoint { user: self.user.clone(), password, tls, ..AdminEndpoint::open(addrs.join(",")) })
     }
 
     fn tls(&self) -> Result<Arc<rustls::ClientConfig>, CliError> {
@@ -268,7 +277,38 @@ impl CliError {
 
 /// Reads the arguments of this process. Prints help and errors itself, and then exits with 0 or 2.
 pub fn parse() -> Cli {
-    Cli::from_arg_matches(&help::command().get_matches()).unwrap_or_else(|error| error.exit())
+    let words: Vec<OsString> = std::env::args_os().collect();
+    let matches = without_empty_variables(help::command()).try_get_matches_from(&words);
+    matches
+        .and_then(|matches| Cli::from_arg_matches(&matches))
+        .unwrap_or_else(|error| with_advice(error, &words).exit())
+}
+
+/// Compose files and templates set a variable without a value where they mean none.
+fn without_empty_variables(command: clap::Command) -> clap::Command {
+    let is_empty = |arg: &clap::Arg| arg.get_env().and_then(std::env::var_os).is_some_and(|value| value.is_empty());
+    command.mut_args(|arg| if is_empty(&arg) { arg.env(None) } else { arg }).mut_subcommands(without_empty_variables)
+}
+
+/// Names our flag for one of Redis.
+fn with_advice(error: clap::Error, words: &[OsString]) -> clap::Error {
+    let words = Vec::from_iter(words.iter().map(|word| word.to_string_lossy()));
+    let has_settings = words
+        .get(1)
+        .is_some_and(|command| ["start", "config", "doctor"].contains(&&**command) || command.starts_with("--"));
+    let unknown =
+        error.get(ContextKind::InvalidArg).filter(|_| has_settings && error.kind() == ErrorKind::UnknownArgument);
+    let Some(flag) = unknown.map(ToString::to_string) else { return error };
+    let mut rest = words.iter().flat_map(|word| word.splitn(2, '=')).skip_while(|word| *word != flag);
+    let advice = match config::names::of_flag(&flag, rest.nth(1).unwrap_or_default()) {
+        _ if flag.ends_with(".conf") => {
+            "`crema config from-redis FILE` converts a file of Redis. Pass the result with --config".to_owned()
+        }
+        Some(advice) if words[1].starts_with("--") => format!("run `crema start`, and {advice}"),
+        Some(advice) => advice,
+        None => return error,
+    };
+    clap::Error::raw(ErrorKind::UnknownArgument, format!("unexpected argument '{flag}': {advice}\n"))
 }
 
 /// Runs a command and returns the exit code.
@@ -276,6 +316,7 @@ pub fn run(cli: Cli) -> ExitCode {
     let result = match cli.command {
         Command::Dev(args) => start::block_on(dev::dev(&args)),
         Command::Start(args) => start::start(&args),
+        Command::Config(command) => configure::run(&command),
         Command::Status(args) => ask(Ask::Status, &args),
         Command::Top(args) => top::top(&args),
         Command::Doctor(args) => start::block_on(doctor::doctor(&args)),
@@ -448,7 +489,7 @@ mod tests {
     }
 
     fn endpoint(http_addr: String) -> Result<AdminEndpoint, CliError> {
-        HttpArgs { http_addr, ca_file: None, requirepass_file: None }.endpoint()
+        HttpArgs { http_addr, ca_file: None, requirepass_file: None, user: None }.endpoint()
     }
 
     #[test]

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   SIGHUP --> flags, environment, files --error--> log the reason, continue with the old settings
-//!                                        '--> settings with `reload`, password --> Node, Logs
+//!                                        '--> settings with `reload`, users --> Node, Logs
 //!                                        '--> other changed settings: log that they need a restart
 //! ```
 
@@ -32,7 +32,7 @@ struct Changes {
 
 impl Reloader {
     pub(crate) fn new(args: &StartArgs, config: &Config, node: &NodeConfig) -> Reloader {
-        Reloader { args: args.clone(), values: values(config), node: node.clone() }
+        Reloader { args: args.clone(), values: config.values(), node: node.clone() }
     }
 
     /// After an error, the old settings stay.
@@ -58,11 +58,14 @@ impl Reloader {
         self.values.insert("log".to_owned(), logs.level.get().into());
         let config = Config { log: or_default(&config.log).to_owned(), ..config.clone() };
         let mut changes = self.compare(&config);
-        let NodeConfig { max_clients, requirepass, .. } = new.node;
-        if self.node.requirepass != requirepass {
-            node.set_password(requirepass.clone());
-            self.node.requirepass = requirepass;
-            changes.applied.push("the password".to_owned());
+        let NodeConfig { max_clients, requirepass, acl, .. } = new.node;
+        let logins = [(self.node.requirepass != requirepass, "the password"), (self.node.acl != acl, "the users")];
+        if logins.iter().any(|(has_changed, _)| *has_changed) {
+            node.set_users(requirepass.as_ref(), &acl).iter().for_each(|line| tracing::warn!("{line}"));
+            (self.node.requirepass, self.node.acl) = (requirepass, acl);
+            changes
+                .applied
+                .extend(logins.iter().filter(|(has_changed, _)| *has_changed).map(|(_, what)| what.to_string()));
         }
         // An operator may have raised the hard limit of this process.
         descriptors::claim_process(1);
@@ -76,7 +79,7 @@ impl Reloader {
     /// Remembers only applied settings, so the others are reported again at the next reload.
     fn compare(&mut self, config: &Config) -> Changes {
         let mut changes = Changes::default();
-        for (key, value) in values(config) {
+        for (key, value) in config.values() {
             if self.values.get(&key) == Some(&value) {
                 continue;
             }
@@ -113,9 +116,4 @@ fn read(args: &StartArgs) -> Result<(Config, Settings), ConfigError> {
     let config = args.load()?;
     let settings = config.resolve()?;
     Ok((config, settings))
-}
-
-/// Empty if a path is not UTF-8. The log then names no changed settings.
-fn values(config: &Config) -> BTreeMap<String, Value> {
-    serde_json::to_value(config).and_then(serde_json::from_value).unwrap_or_default()
 }

@@ -183,7 +183,7 @@ pub fn block_on(main: impl Future<Output = Result<(), CliError>>) -> Result<(), 
 pub async fn run(args: &StartArgs) -> Result<(), CliError> {
     let config = args.load().map_err(|e| CliError::Usage(e.to_string()))?;
     let logs = crate::cli::logs::start(&config.log, config.log_format).map_err(CliError::Usage)?;
-    let mut settings = config.resolve().map_err(|e| CliError::Usage(e.to_string()))?;
+    let mut settings = StartArgs::resolve(&config).map_err(|e| CliError::Usage(e.to_string()))?;
     settings.node.record = args.record.clone().map(|path| RecordOptions { path, limit: args.record_limit.0 });
     if settings.node.memory.max_memory > 0 {
         tune_allocator();

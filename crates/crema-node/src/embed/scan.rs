@@ -64,7 +64,7 @@ impl Scan {
         }
         while let Some(cursor) = self.cursor {
             let (pattern, wants) = (Some(self.pattern.clone()), Wants::Page { cursor });
-            let search = Search { db: 0, count: COUNT, pattern, kind: None, wants };
+            let search = Search { db: 0, count: COUNT, pattern, kind: None, visible: None, wants };
             let target = Target::Search(Box::new((search, [slots_of(0)].into())));
             let Reply::Scan { next, keys } = self.client.submit(OwnedRequest::new(target, Bytes::new())).await? else {
                 return Err(unexpected(&Reply::Nil));

@@ -29,6 +29,8 @@ pub(crate) struct AdminEndpoint {
     pub(crate) addr: String,
     /// Index of the address that answered last. The next request starts there.
     pub(crate) answered: Arc<AtomicUsize>,
+    /// `None` for the user `default`.
+    pub(crate) user: Option<String>,
     pub(crate) password: Option<Secret>,
     /// For https.
     pub(crate) tls: Option<Arc<rustls::ClientConfig>>,
@@ -36,7 +38,7 @@ pub(crate) struct AdminEndpoint {
 
 impl AdminEndpoint {
     pub(crate) fn open(addr: impl Into<String>) -> AdminEndpoint {
-        AdminEndpoint { addr: addr.into(), answered: Arc::default(), password: None, tls: None }
+        AdminEndpoint { addr: addr.into(), answered: Arc::default(), user: None, password: None, tls: None }
     }
 
     /// The address that answered last.
@@ -162,13 +164,19 @@ fn request(endpoint: &AdminEndpoint, addr: &str, path: &str, body: Option<&str>)
         .header(header::HOST, addr)
         .header(header::ACCEPT, "application/json")
         .header(header::CONNECTION, "close");
-    if let Some(password) = endpoint.password.as_ref().map(Secret::expose) {
-        if !password.bytes().all(|b| b.is_ascii_graphic()) {
-            return Err(HttpError::Usage(
-                "the password has characters that HTTP does not allow: use printable ASCII without spaces".to_owned(),
-            ));
+    let login = match (&endpoint.user, endpoint.password.as_ref().map(Secret::typed)) {
+        (None, None) => None,
+        // Earlier releases know only this form.
+        (None, Some(password)) if password.bytes().all(|b| b == b' ' || b.is_ascii_graphic()) => {
+            Some(format!("Bearer {password}"))
         }
-        request = request.header(header::AUTHORIZATION, format!("Bearer {password}"));
+        (user, password) => {
+            let both = format!("{}:{}", user.as_deref().unwrap_or("default"), password.unwrap_or_default());
+            Some(format!("Basic {}", base64::Engine::encode(&base64::engine::general_purpose::STANDARD, both)))
+        }
+    };
+    if let Some(login) = login {
+        request = request.header(header::AUTHORIZATION, login);
     }
     if body.is_some() {
         request = request.method(Method::POST).header(header::CONTENT_TYPE, "application/json");

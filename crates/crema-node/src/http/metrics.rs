@@ -315,7 +315,7 @@ pub(crate) fn front_samples(front: &FrontConfig, into: &mut Vec<Sample>) {
         let help = "Time from taking a Redis command until its reply is ready";
         into.push(histogram("command_duration_seconds", help, times).with("family", family));
     }
-    let max_memory = front.memory.max_memory;
+    let max_memory = front.memory().max_memory;
     into.extend([
         gauge("memory_limit_bytes", "The setting max_memory; 0 without a limit", max_memory as f64),
         gauge(

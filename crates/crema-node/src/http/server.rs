@@ -385,7 +385,7 @@ pub(crate) mod tests {
         let secret = crate::net::credentials::Secret::new("s3cret");
         let _server = AdminServer::start(
             listener,
-            router(Arc::new(fake()), Auth { password: Some(secret.clone()).into(), ..Auth::default() }),
+            router(Arc::new(fake()), Auth::default().with_password(secret.expose())),
             ClientTls::default(),
         );
         for path in ["/livez", "/readyz", "/", "/page.js"] {

@@ -1,15 +1,13 @@
 //! The password, what proves that a node belongs to the cluster, and their files.
 
-use arc_swap::ArcSwapOption;
+use crate::net::text_file::{read_capped, read_text};
 use crema_core::NodeId;
 use crema_gossip::KeyRing;
 use crema_gossip::secure::clients::OwnCertificate;
 use crema_gossip::secure::keys::MAX_KEY_FILE_BYTES;
 use crema_gossip::secure::{Credentials, CredentialsError, PemFiles};
 use std::fmt;
-use std::io::Read;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 /// A longer password is refused.
 pub const MAX_PASSWORD_BYTES: u64 = 512;
@@ -74,18 +72,6 @@ pub(crate) fn read_pem(setting: &str, path: &Path) -> Result<Vec<u8>, String> {
     read_capped(setting, path, MAX_PEM_BYTES).map(String::into_bytes)
 }
 
-pub(crate) fn read_capped(key: &str, path: &Path, most: u64) -> Result<String, String> {
-    let fail = |why: String| format!("{key}: {} {why}", path.display());
-    let file = std::fs::File::open(path).map_err(|e| fail(format!("cannot be opened: {e}")))?;
-    let mut text = String::new();
-    // The file may be huge, or a device.
-    file.take(most + 1).read_to_string(&mut text).map_err(|e| fail(format!("cannot be read: {e}")))?;
-    if text.len() as u64 > most {
-        return Err(fail(format!("is longer than {most} bytes")));
-    }
-    Ok(text)
-}
-
 /// Errors never contain the content of the file.
 pub(crate) fn read_keys(path: &Path) -> Result<KeyRing, String> {
     let text = read_capped("cluster_key_file", path, MAX_KEY_FILE_BYTES as u64)?;
@@ -94,9 +80,9 @@ pub(crate) fn read_keys(path: &Path) -> Result<KeyRing, String> {
 
 /// Reads the first line of the file, which must not be empty.
 pub(crate) fn read_password(path: &Path) -> Result<Secret, String> {
-    let text = read_capped("requirepass_file", path, MAX_PASSWORD_BYTES)?;
+    let text = read_text("requirepass_file", path, MAX_PASSWORD_BYTES)?;
     match text.lines().next() {
-        Some(line) if !line.is_empty() => Ok(Secret(line.to_owned())),
+        Some(line) if !line.trim_start_matches('\u{feff}').is_empty() => Ok(Secret(line.to_owned())),
         _ => Err(format!("requirepass_file: the first line of {} is empty", path.display())),
     }
 }
@@ -130,6 +116,14 @@ impl Secret {
         }
         difference == 0
     }
+    /// As a person would type it: without a byte order mark, and without blanks around it.
+    pub(crate) fn typed(&self) -> &str {
+        Some(self.0.trim_start_matches('\u{feff}').trim()).filter(|typed| !typed.is_empty()).unwrap_or(&self.0)
+    }
+    /// What a client may send. Programs that read the same file send it unchanged.
+    pub(crate) fn forms(&self) -> impl Iterator<Item = &str> {
+        [self.typed()].into_iter().chain(Some(self.expose()).filter(|exact| *exact != self.typed()))
+    }
     /// The password itself.
     pub fn expose(&self) -> &str {
         &self.0
@@ -139,24 +133,5 @@ impl Secret {
 impl fmt::Debug for Secret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("(redacted)")
-    }
-}
-
-/// Can change while the node runs. Clones share it.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Password(Arc<ArcSwapOption<Secret>>);
-
-impl Password {
-    pub(crate) fn get(&self) -> Option<Arc<Secret>> {
-        self.0.load_full()
-    }
-    pub(crate) fn set(&self, password: Option<Secret>) {
-        self.0.store(password.map(Arc::new));
-    }
-}
-
-impl From<Option<Secret>> for Password {
-    fn from(password: Option<Secret>) -> Self {
-        Password(Arc::new(ArcSwapOption::from_pointee(password)))
     }
 }

@@ -89,8 +89,14 @@ impl Logins {
         Logins(Mutex::new(State { no_delay: !delay, ..State::default() }))
     }
 
-    /// `given` is the password that `is_right` checks.
-    pub(crate) fn attempt(&self, from: IpAddr, now: MonoTime, given: &[u8], is_right: impl FnOnce() -> bool) -> Login {
+    /// `given` is the user and the password that `is_right` checks.
+    pub(crate) fn attempt(
+        &self,
+        from: IpAddr,
+        now: MonoTime,
+        given: (&[u8], &[u8]),
+        is_right: impl FnOnce() -> bool,
+    ) -> Login {
         // Held during the check, so that parallel connections cannot exceed the debt.
         let mut state = self.0.lock().expect("no panic while held");
         state.forget_old(now);
@@ -98,7 +104,7 @@ impl Logins {
         let key = state.key(network);
         let debt = state.guesses.get(&key).map_or(Duration::ZERO, |guesses| guesses.debt_ends.since(now));
         let wait = if state.no_delay { Duration::ZERO } else { debt.saturating_sub(MAX_DEBT) };
-        if !wait.is_zero() && given.len() < LONG_PASSWORD_BYTES {
+        if !wait.is_zero() && given.1.len() < LONG_PASSWORD_BYTES {
             return Login::Wait(wait);
         }
         if is_right() {
@@ -185,7 +191,9 @@ mod tests {
     const RIGHT: u64 = u64::MAX;
 
     fn login(logins: &Logins, from: &str, ms: u64, password: u64) -> Login {
-        logins.attempt(from.parse().unwrap(), MonoTime(ms * 1_000_000), &password.to_le_bytes(), || password == RIGHT)
+        logins.attempt(from.parse().unwrap(), MonoTime(ms * 1_000_000), (b"default", &password.to_le_bytes()), || {
+            password == RIGHT
+        })
     }
 
     /// Free guesses, and those that fit into the debt.
@@ -249,7 +257,8 @@ mod tests {
     fn only_a_long_password_is_accepted_despite_the_debt() {
         let logins = Logins::default();
         assert_eq!((0..100).filter(|guess| is_checked(login(&logins, "192.0.2.1", 0, *guess))).count(), BURST);
-        let attempt = |given: &[u8], right| logins.attempt([192, 0, 2, 1].into(), MonoTime(0), given, || right);
+        let attempt =
+            |given: &[u8], right| logins.attempt([192, 0, 2, 1].into(), MonoTime(0), (b"default", given), || right);
         assert_eq!(attempt(&[7; 32], true), Login::Accepted);
         assert!(!is_checked(attempt(&[7; 31], true)));
         assert!(

@@ -6,6 +6,7 @@ pub(crate) mod descriptors;
 pub(crate) mod host_names;
 pub(crate) mod log_limit;
 pub(crate) mod login;
+pub(crate) mod text_file;
 pub(crate) mod tls;
 pub(crate) mod validity;
 pub(crate) use crema_gossip::secure::unauthenticated;

@@ -1,9 +1,11 @@
 //! Binds the node's listeners and determines their advertised addresses.
 
-use crate::node::StartError;
+use crate::node::{NodeConfig, StartError};
+use crate::resp::listener::{SocketFile, bind_unix};
 use rustix::io::Errno;
 use std::io;
 use std::net::SocketAddr;
+use std::os::unix::net::UnixListener;
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpSocket};
 
@@ -27,6 +29,14 @@ pub(crate) fn bind(key: &'static str, addr: SocketAddr) -> Result<Bound, StartEr
         Ok(Bound { key, listener, addr })
     };
     try_bind().map_err(|e: io::Error| StartError::Bind { key, addr, reason: reason(&e) })
+}
+
+pub(super) fn unix_socket(config: &NodeConfig) -> Result<Option<(UnixListener, SocketFile)>, StartError> {
+    let Some(path) = &config.unix_socket else { return Ok(None) };
+    bind_unix(path, config.unix_socket_permissions().map_err(StartError::Invalid)?).map(Some).map_err(|error| {
+        let text = format!("unix_socket {} cannot be created: {error}", path.display());
+        if error.kind() == io::ErrorKind::AddrInUse { StartError::Failed(text) } else { StartError::Invalid(text) }
+    })
 }
 
 fn bound_socket(addr: SocketAddr) -> io::Result<TcpSocket> {

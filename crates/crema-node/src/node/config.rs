@@ -1,27 +1,25 @@
 //! The configuration of a node. `settings.rs` declares the settings.
 
+pub use crate::byte_size::ByteSize;
+pub(crate) use crate::byte_size::MAX_MEMORY;
+pub use crate::config_error::ConfigError;
+pub(crate) use crate::config_error::bad;
 use crate::driver::recording::RecordOptions;
 use crate::net::credentials::{ClusterSecret, Secret, SecretFiles, TlsFiles};
-use crate::node::gossip_config;
 pub use crate::resp::shared::mode::RedisMode;
 pub use crate::resp::shared::pipeline_order::PipelineOrder;
 use crate::settings::{literal, settings};
+pub(crate) use crate::users::AclFile;
 use crema_core::{Incarnation, NodeId};
 use crema_gossip::SeedAddr;
 use crema_gossip::secure::clients::OwnCertificate;
 use crema_shard::limits::MAX_ZONE_BYTES;
 use crema_shard::{AutoVoters, MemoryOptions, NodeAddrs, ReadMode};
-use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::collections::BTreeMap;
-use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
-use std::str::FromStr;
 use std::time::Duration;
-
-/// A smaller limit would leave no memory for data.
-pub(crate) const MAX_MEMORY: std::ops::RangeInclusive<u64> = 16 << 20..=1 << 50;
 
 /// The addresses on which a node listens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -115,6 +113,8 @@ macro_rules! define_node_config {
             pub tls_files: Option<TlsFiles>,
             /// For Redis and HTTP clients.
             pub requirepass: Option<Secret>,
+            /// The users of the setting `acl_file`.
+            pub acl: AclFile,
             /// The setting `reads`.
             pub reads: ReadMode,
             /// The settings `max_memory` and `eviction`.
@@ -151,6 +151,7 @@ macro_rules! define_node_config {
                     tls_certificate: None,
                     tls_files: None,
                     requirepass: None,
+                    acl: AclFile::default(),
                     reads: ReadMode::default(),
                     memory: MemoryOptions::default(),
                     auto_voters: AutoVoters { add: false, remove: false, after },
@@ -250,6 +251,7 @@ impl NodeConfig {
                         tls_key_file, or cluster_key_file"
                 .to_owned());
         }
+        self.unix_socket_permissions()?;
         self.bind.check()?;
         crate::net::host_names::check_aliases(&self.host_aliases)?;
         check_metadata(&self.metadata).map_err(|e| e.to_string())?;
@@ -257,6 +259,16 @@ impl NodeConfig {
             Some(bind) => self.check_gossip(bind),
             None => Ok(()),
         }
+    }
+
+    pub(super) fn unix_socket_permissions(&self) -> Result<u32, String> {
+        let mode = u32::from_str_radix(&self.unix_socket_mode, 8).ok().filter(|mode| (0o600..=0o777).contains(mode));
+        mode.ok_or_else(|| {
+            format!(
+                "unix_socket_mode {:?} must let the owner read and write: write it as for chmod, such as \"770\"",
+                self.unix_socket_mode
+            )
+        })
     }
 
     fn check_gossip(&self, bind: SocketAddr) -> Result<(), String> {
@@ -297,10 +309,12 @@ pub(crate) fn check_metadata(metadata: &BTreeMap<String, String>) -> Result<(), 
     for (key, value) in metadata {
         let key_ok = !key.is_empty() && key.len() <= 64 && key.chars().all(|c| c.is_ascii_graphic());
         if !key_ok {
-            return bad(format!("metadata: the key {key:?} must be 1 to 64 printable ASCII characters"));
+            return bad(format!(
+                "metadata: the key {key:?} must be 1 to 64 printable ASCII characters without blanks. Only its value may have others"
+            ));
         }
-        if value.len() > 1024 || !value.chars().all(|c| c.is_ascii_graphic() || c == ' ') {
-            return bad(format!("metadata: the value of {key:?} must be at most 1024 printable ASCII characters"));
+        if value.len() > 1024 || value.chars().any(char::is_control) {
+            return bad(format!("metadata: the value of {key:?} must be one line of at most 1024 bytes, without tabs"));
         }
         // A missing separator would put several pairs into one value, and the node into a wrong zone.
         let mut further_pairs = value.split([',', ';', ' ']).skip(1).filter_map(|rest| rest.split_once('='));
@@ -315,69 +329,6 @@ pub(crate) fn check_metadata(metadata: &BTreeMap<String, String>) -> Result<(), 
         }
     }
     Ok(())
-}
-
-/// Written as `4096`, `64kb`, `256mb` or `2gb`. Units are powers of 1024.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-pub struct ByteSize(pub u64);
-
-impl ByteSize {
-    const UNITS: [(&'static str, u32); 5] = [("tb", 40), ("gb", 30), ("mb", 20), ("kb", 10), ("b", 0)];
-
-    /// Saturates.
-    pub fn as_usize(self) -> usize {
-        usize::try_from(self.0).unwrap_or(usize::MAX)
-    }
-}
-
-impl FromStr for ByteSize {
-    type Err = ConfigError;
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let lower = text.trim().to_ascii_lowercase();
-        let (digits, shift) = Self::UNITS
-            .iter()
-            .find_map(|&(unit, shift)| lower.strip_suffix(unit).map(|digits| (digits, shift)))
-            .unwrap_or((&lower, 0));
-        let number = digits.trim_end();
-        // `parse` alone would accept a leading plus sign.
-        let value = number.bytes().all(|b| b.is_ascii_digit()).then(|| number.parse::<u64>().ok()).flatten();
-        match value.and_then(|n| n.checked_mul(1 << shift)) {
-            Some(bytes) => Ok(ByteSize(bytes)),
-            None => bad(format!("{text:?} is not a size such as 4096, 64kb, 256mb or 2gb")),
-        }
-    }
-}
-
-impl fmt::Display for ByteSize {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (unit, shift) = Self::UNITS
-            .iter()
-            .find(|&&(_, shift)| self.0 != 0 && self.0.trailing_zeros() >= shift)
-            .unwrap_or(&("b", 0));
-        write!(f, "{}{unit}", self.0 >> shift)
-    }
-}
-
-impl<'de> Deserialize<'de> for ByteSize {
-    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Visitor;
-        impl serde::de::Visitor<'_> for Visitor {
-            type Value = ByteSize;
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("a size such as 4096 or \"256mb\"")
-            }
-            fn visit_str<E: serde::de::Error>(self, text: &str) -> Result<ByteSize, E> {
-                text.parse().map_err(E::custom)
-            }
-            fn visit_u64<E: serde::de::Error>(self, bytes: u64) -> Result<ByteSize, E> {
-                Ok(ByteSize(bytes))
-            }
-            fn visit_i64<E: serde::de::Error>(self, bytes: i64) -> Result<ByteSize, E> {
-                u64::try_from(bytes).map(ByteSize).map_err(|_| E::custom("a size must not be negative"))
-            }
-        }
-        deserializer.deserialize_any(Visitor)
-    }
 }
 
 /// Intervals and failure detection of gossip. All nodes should use the same values.
@@ -426,17 +377,27 @@ impl GossipTuning {
     }
 }
 
-/// One sentence for the operator. The process exits with code 2.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct ConfigError(pub String);
-
-pub(crate) fn bad<T>(sentence: impl Into<String>) -> Result<T, ConfigError> {
-    Err(ConfigError(sentence.into()))
-}
-
-impl From<String> for ConfigError {
-    fn from(sentence: String) -> ConfigError {
-        ConfigError(sentence)
-    }
+pub(super) fn gossip_config(
+    config: &NodeConfig,
+    incarnation: Incarnation,
+    addrs: &NodeAddrs,
+    bind: SocketAddr,
+    advertise: SocketAddr,
+) -> crema_gossip::GossipConfig {
+    let raft = addrs.raft.clone();
+    let mut gossip = crema_gossip::GossipConfig::new(config.node_id, incarnation, raft, config.cluster.clone(), bind);
+    gossip.redis_addr = addrs.redis.clone();
+    gossip.redis_cluster_addr = addrs.redis_cluster.clone();
+    gossip.http_addr = addrs.http.clone();
+    gossip.metadata = config.metadata.clone();
+    gossip.seeds = config.seeds.clone();
+    gossip.advertise = advertise;
+    gossip.max_unauthenticated = crate::net::descriptors::OpenFileBudget::now().max_unauthenticated();
+    // Gossip starts after the directory is locked for this process.
+    gossip.generation_file =
+        config.data_dir.as_ref().or(config.state_dir.as_ref()).map(|dir| dir.join(crate::disk::GOSSIP));
+    config.gossip.tuning.apply(&mut gossip);
+    // The caller has checked which addresses may be open without credentials.
+    gossip.insecure = true;
+    gossip
 }

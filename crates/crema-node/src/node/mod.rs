@@ -16,7 +16,7 @@
 //! A node first binds all addresses, because others connect when it announces itself. A stopping node forwards client
 //! requests until its listeners close.
 
-use crate::disk::{self, DataDir, LogStats};
+use crate::disk::{DataDir, LogStats};
 use crate::driver::client::{Client, Stopped};
 use crate::driver::core_thread::CoreThread;
 use crate::driver::host::NodeHost;
@@ -32,7 +32,6 @@ use crate::http::sites::Sites;
 use crate::http::source::{Facts, members_body, not_ready};
 use crate::net::credentials::ClusterSecret;
 use crate::net::credentials::Secret;
-use crate::net::descriptors::OpenFileBudget;
 use crate::net::tls::ClientTls;
 use crate::node::address_book::{AddressBook, Placed, update_addresses};
 use crate::node::bind::{Bound, advertised, advertised_ip, bind, reason};
@@ -41,19 +40,20 @@ use crate::node::directories::{open_state, open_storage, random};
 use crate::node::gossip::{GossipContext, Membership};
 use crate::node::status::{DRIVER_ANSWER, Watch};
 use crate::node::tasks::{
-    KEY_FILE_CHECK_INTERVAL, follow_callers, follow_events, follow_resident, follow_sentinels, superseded_timeout,
-    watch_registration,
+    KEY_FILE_CHECK_INTERVAL, follow_callers, follow_events, follow_memory, follow_sentinels, follow_shared,
+    superseded_timeout, watch_registration,
 };
 use crate::observe::cluster::Cluster;
 use crate::peers::end_report::EndReports;
 use crate::peers::{PeerOptions, Peers, PeersConfig, PeersHandle};
 use crate::resp::commands::sentinel::announce_switches;
 use crate::resp::commands::watch::end_watches;
+use crate::resp::listener::Listener;
 use crate::resp::outage::close_subscribers;
 use crate::resp::shared::watches::NodeWatches;
 use crate::resp::shortage::relieve;
 use crate::resp::{FrontConfig, ListenerKind, Server, ServerHandle};
-use crate::script::Observer;
+use crate::users::{AclFile, Users};
 use crema_core::version::CLUSTER_VERSION;
 use crema_core::{ClusterUuid, Incarnation, NodeId, Process};
 use crema_gossip::events::EventHub;
@@ -79,11 +79,14 @@ pub(crate) mod directories;
 pub(crate) mod gossip;
 pub(crate) mod memory;
 mod observer;
+mod parts;
 mod status;
 mod tasks;
 mod traces;
 
+use config::gossip_config;
 pub use config::{BindAddrs, GossipOptions, NodeConfig};
+use parts::{front_config, metric_sources, start_gossip, timing, view_hook};
 
 const DRAIN_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 /// How long a node that stops waits for shards to take its last confirmations.
@@ -185,6 +188,7 @@ impl Node {
         let redis_cluster = optional("redis_cluster_addr", config.bind.redis_cluster)?;
         let sentinel = optional("sentinel_addr", config.bind.sentinel)?;
         let http = optional("http_addr", config.bind.http)?;
+        let unix_socket = bind::unix_socket(&config)?;
 
         let host = config.advertise_host.as_deref();
         let advertised_of = |bound: &Option<Bound>| bound.as_ref().map(|b| advertised(b.addr, host));
@@ -264,7 +268,6 @@ impl Node {
         let own_book = book.clone();
         let (view_changes, view_changed) = watch::channel(());
         let (reach, reach_changed) = watch::channel(());
-        let on_view = view_hook(config.node_id, book.clone(), peers.clone(), view_changes, reach);
         let (storage, data_dir) = match storage {
             Some(opened) => {
                 let (storage, dir) =
@@ -279,11 +282,10 @@ impl Node {
             limit => memory::for_clients(limit, memory::resident().unwrap_or(limit), 0),
         });
         let front = Arc::new(front_config(&config, certificates.tls.clone(), clients.clone(), entropy()?));
-        let observed = front.clone();
-        let observer: Observer = Arc::new(move |command, failed| observed.script_called(command, failed));
-        let (max_memory, seeds) = (config.memory.max_memory, AtomicU64::new(entropy()?));
+        let on_view = view_hook(front.clone(), book.clone(), peers.clone(), view_changes, reach);
+        let (observer, seeds) = (front.clone(), AtomicU64::new(entropy()?));
         let new_engine = Arc::new(move || {
-            crate::script::engine(max_memory, seeds.fetch_add(1, Ordering::Relaxed), Some(observer.clone()))
+            crate::script::engine(observer.node_memory(), seeds.fetch_add(1, Ordering::Relaxed), Some(observer.clone()))
         });
         let driver = Driver::start(
             core.clone(),
@@ -297,6 +299,8 @@ impl Node {
         let (driver, outputs) = driver.map_err(|e| failed("cannot start the driver", &e))?;
         update_addresses(&book, &peers, |book| book.set_configured(config.static_peers.clone()));
 
+        let port = redis.as_ref().and_then(|bound| bound.listener.local_addr().ok()).map_or(0, |addr| addr.port());
+        front.driver.get_or_init(|| (driver.client(), port));
         let mut servers = Vec::new();
         // With few cores, switches between threads cost more than a second thread gains.
         let small = std::thread::available_parallelism().map_or(1, |n| n.get()) <= 2;
@@ -311,6 +315,19 @@ impl Node {
                 let others = small.then_some(own);
                 servers.push(Server::start(listener, kind, driver.client(), front.clone(), others));
             }
+        }
+
+        if let Some(bound) = unix_socket {
+            let own = tokio::runtime::Handle::current();
+            let _core = small.then(|| core.handle().enter());
+            let listener = Listener::of_unix(bound).map_err(|e| failed("unix_socket", &e))?;
+            servers.push(Server::start(
+                listener,
+                ListenerKind::Proxy,
+                driver.client(),
+                front.clone(),
+                small.then_some(own),
+            ));
         }
 
         let (cluster, observed) = watch::channel(Cluster::new(config.cluster.clone(), driver.view()));
@@ -341,9 +358,9 @@ impl Node {
             rivalry: Mutex::new(None),
             view_changed,
         });
-        let (password, logins) = (front.requirepass.clone(), front.logins.clone());
+        let (users, logins) = (front.users.clone(), front.logins.clone());
         let (sites, held) = (Sites::new(&certificates.hosts, &config.host_aliases), Default::default());
-        let auth = Auth { password, logins, node: config.node_id, key: [entropy()?, entropy()?], sites, held };
+        let auth = Auth { users, logins, node: config.node_id, key: [entropy()?, entropy()?], sites, held };
         let admin = http.map(|bound| {
             let router = router(watch.clone(), auth);
             AdminServer::start(bound.listener, router, certificates.tls.clone())
@@ -388,10 +405,8 @@ impl Node {
             let what = "the certificate for clients and its key";
             tasks.push(tokio::spawn(follow_files(what, move || files.read(), known, apply, KEY_FILE_CHECK_INTERVAL)));
         }
-        if config.memory.max_memory > 0 {
-            let driver = config.bound_resident.then(|| watch.driver.clone());
-            tasks.push(tokio::spawn(follow_resident(driver, clients, config.memory.max_memory)));
-        }
+        tasks.push(tokio::spawn(follow_memory(config.bound_resident.then(|| watch.driver.clone()), front.clone())));
+        tasks.push(tokio::spawn(follow_shared(front.clone())));
         let events = Arc::new(EventHub::default());
         let mut led = outputs.led;
         if let Some(membership) = watch.membership.clone() {
@@ -573,9 +588,11 @@ impl Node {
         certificates.apply(&ClusterSecret::Keys(keys))
     }
 
-    /// For Redis clients and HTTP. Connected clients stay connected.
-    pub(crate) fn set_password(&self, password: Option<Secret>) {
-        self.inner.front.requirepass.set(password);
+    /// For Redis clients and HTTP. After a new password, connected clients stay connected. Returns warnings.
+    pub(crate) fn set_users(&self, password: Option<&Secret>, file: &AclFile) -> Vec<String> {
+        self.inner.front.users.configure(password, file);
+        self.inner.front.live.changed.send_replace(());
+        self.inner.front.users.accounts().warnings().collect()
     }
 
     pub(crate) fn set_max_clients(&self, most: usize) {
@@ -728,140 +745,6 @@ impl Drop for StopCore {
         let _ = driver.inputs().try_send(Input::Stop);
         peers.close();
     }
-}
-
-fn timing(config: &NodeConfig) -> Timing {
-    let is_alone = config.initial_members == [config.node_id];
-    let listen =
-        if crate::net::address::is_loopback(config.bind.raft) { LISTEN_ON_LOOPBACK } else { LISTEN_ON_NETWORK };
-    Timing {
-        // The client of a stopped script should get its error before the deadline.
-        script_limit: config.request_deadline * 4 / 5,
-        listen_first: if is_alone && config.may_replace_lost_node { listen } else { Duration::ZERO },
-        ..Timing::default()
-    }
-}
-
-fn gossip_config(
-    config: &NodeConfig,
-    incarnation: Incarnation,
-    addrs: &NodeAddrs,
-    bind: SocketAddr,
-    advertise: SocketAddr,
-) -> GossipConfig {
-    let raft = addrs.raft.clone();
-    let mut gossip = GossipConfig::new(config.node_id, incarnation, raft, config.cluster.clone(), bind);
-    gossip.redis_addr = addrs.redis.clone();
-    gossip.redis_cluster_addr = addrs.redis_cluster.clone();
-    gossip.http_addr = addrs.http.clone();
-    gossip.metadata = config.metadata.clone();
-    gossip.seeds = config.seeds.clone();
-    gossip.advertise = advertise;
-    gossip.max_unauthenticated = OpenFileBudget::now().max_unauthenticated();
-    // Gossip starts after the directory is locked for this process.
-    gossip.generation_file = config.data_dir.as_ref().or(config.state_dir.as_ref()).map(|dir| dir.join(disk::GOSSIP));
-    config.gossip.tuning.apply(&mut gossip);
-    // The caller has checked which addresses may be open without credentials.
-    gossip.insecure = true;
-    gossip
-}
-
-async fn start_gossip(
-    config: &NodeConfig,
-    incarnation: Incarnation,
-    addrs: &NodeAddrs,
-    sentinel_addr: Option<String>,
-    security: Security,
-) -> Result<Option<Membership>, StartError> {
-    let Some(bind) = config.bind.gossip else {
-        return Ok(None);
-    };
-    let advertise = match config.gossip.advertise {
-        Some(addr) => addr,
-        None => advertised_ip(bind, config.advertise_host.as_deref()).await?,
-    };
-    let config = GossipConfig { security, sentinel_addr, ..gossip_config(config, incarnation, addrs, bind, advertise) };
-    match Membership::start(config).await {
-        Ok(membership) => Ok(Some(membership)),
-        Err(GossipError::Bind { addr, source }) => {
-            Err(StartError::Bind { key: "gossip_addr", addr, reason: reason(&source) })
-        }
-        Err(e @ (GossipError::Config(_) | GossipError::Key(_))) => Err(StartError::Invalid(e.to_string())),
-        Err(e) => Err(StartError::Failed(e.to_string())),
-    }
-}
-
-fn view_hook(
-    this: NodeId,
-    book: Arc<Mutex<AddressBook>>,
-    peers: PeersHandle,
-    changes: watch::Sender<()>,
-    reach: watch::Sender<()>,
-) -> crate::driver::ViewHook {
-    let mut known = BTreeMap::new();
-    Box::new(move |view| {
-        peers.set_cluster_version(view.cluster_version);
-        peers.set_relayed(&view.relayed);
-        let others = view.nodes.iter().filter(|(node, _)| **node != this);
-        let placed: BTreeMap<_, _> = others
-            .map(|(node, route)| {
-                let placed = Placed { address: route.addrs.raft.clone(), live: route.live, approved: route.approved };
-                (*node, placed)
-            })
-            .collect();
-        // Leaders change often, addresses and liveness rarely.
-        if placed != known {
-            known.clone_from(&placed);
-            update_addresses(&book, &peers, |book| book.set_placed(placed));
-            reach.send_replace(());
-        }
-        changes.send_replace(());
-    })
-}
-
-fn front_config(config: &NodeConfig, tls: ClientTls, clients: Arc<ClientMemory>, random: u64) -> FrontConfig {
-    let mut front = FrontConfig::new(config.node_id, config.cluster.clone());
-    front.tls = tls;
-    front.mode = config.redis_mode;
-    front.pipeline_order = config.pipeline_order;
-    front.split_commands = config.split_commands;
-    front.logins = Arc::new(crate::net::login::Logins::new(config.login_delay));
-    front.watches = Arc::new(NodeWatches::new(random));
-    front.requirepass.set(config.requirepass.clone());
-    front.deadline = config.request_deadline;
-    front.limit_clients(config.max_clients, config.bind.serves_redis());
-    front.memory = config.memory;
-    front.client_memory = clients;
-    front.durable = config.data_dir.is_some();
-    front
-}
-
-fn metric_sources(
-    driver: &DriverHandle,
-    peers: &PeersHandle,
-    membership: Option<&Arc<Membership>>,
-    front: &Arc<FrontConfig>,
-    log: Option<Arc<LogStats>>,
-) -> Vec<metrics::Source> {
-    let view = driver.client();
-    let (driver_stats, peer_stats) = (driver.stats().clone(), peers.stats().clone());
-    let mut sources: Vec<metrics::Source> = vec![
-        Box::new(move |into| metrics::view_samples(&view.view(), into)),
-        Box::new(move |into| metrics::driver_samples(&driver_stats, into)),
-        Box::new(move |into| metrics::peer_samples(&peer_stats, into)),
-    ];
-    let front = front.clone();
-    sources.push(Box::new(move |into| metrics::front_samples(&front, into)));
-    if let Some(membership) = membership.cloned() {
-        sources.push(Box::new(move |into| {
-            let gossip = membership.gossip();
-            metrics::gossip_samples(&gossip.stats(), gossip.tracker().conflicts(), into)
-        }));
-    }
-    if let Some(log) = log {
-        sources.push(Box::new(move |into| metrics::log_samples(&log, into)));
-    }
-    sources
 }
 
 #[cfg(test)]

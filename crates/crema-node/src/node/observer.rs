@@ -7,6 +7,7 @@ use crate::disk::LogStats;
 use crate::driver::Input;
 use crate::http::source::{AdminSource, not_ready};
 use crate::observe::expiry::CertificateExpiry;
+use crate::observe::key_counts::{count_keys, sum_of_counts};
 use crate::observe::overview::{Event, EventKind, Point, Process, ShardLoad, WideLoad, WideScriptRow};
 use crate::observe::problems::{self, Finding, Problems, counted, is_live};
 use crate::observe::report::{Appendix, Report, types_led};
@@ -70,7 +71,10 @@ pub(super) async fn observe(
             let own = observer.report(status, &view, not_ready.as_deref(), now);
             // If the queue is full, the other nodes get the next one.
             let _ = watch.driver.inputs().try_send(Input::NodeReport(own.encode()));
-            let all = reports_of_others(status, &view, now).chain([(view.this, own)]);
+            let others = Vec::from_iter(reports_of_others(status, &view, now));
+            *observer.front.stats.data.keys_of_others.lock().expect("no panic while held") =
+                sum_of_counts(others.iter().map(|(_, report)| report.keys));
+            let all = others.into_iter().chain([(view.this, own)]);
             reports = Some((all.collect(), status.moves_open as u64));
         }
         watch.cluster.send_if_modified(|cluster| {
@@ -212,7 +216,7 @@ impl Observer {
 
         let (commands, latency) = (totals.commands - before.commands, totals.latency.since(&before.latency));
         let (syncs, max_memory) =
-            (totals.syncs.since(&before.syncs), Some(self.front.memory.max_memory).filter(|max| *max > 0));
+            (totals.syncs.since(&before.syncs), Some(self.front.memory().max_memory).filter(|max| *max > 0));
         let load = Point {
             at_ms: now.wall.0,
             commands_per_s: per_second(commands.calls + commands.rejected),
@@ -247,6 +251,7 @@ impl Observer {
         };
         Report {
             wide,
+            keys: count_keys(view, |shard| shard.leader == Some(view.this)),
             load: load.with_percentiles(&latency),
             latency,
             process,

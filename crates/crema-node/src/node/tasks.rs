@@ -1,4 +1,4 @@
-//! Background tasks of a node: incoming peers, files with keys, driver events, registration and memory.
+//! Background tasks of a node: incoming peers, files with keys, driver events, registration, settings and memory.
 
 use super::Watch;
 use crate::disk::DataDir;
@@ -11,6 +11,7 @@ use crate::node::memory;
 use crate::node::memory::Pressure;
 use crate::peers::PeersHandle;
 use crate::resp::FrontConfig;
+use crate::resp::commands::settings::OF_CLUSTER;
 use crema_shard::ClientMemory;
 use crema_shard::cluster::table::NO_INCARNATION;
 use crema_shard::limits::WHOLE_SHARE;
@@ -226,6 +227,52 @@ pub(super) fn superseded_timeout(tuning: &GossipTuning) -> Duration {
 pub(crate) const KEY_FILE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 pub(crate) const CLIENT_SHRINK_CHECKS: u64 = 8;
+
+/// Lets each client take changed users and settings, and reports what overrides this node's configuration.
+pub(super) async fn follow_shared(front: Arc<FrontConfig>) {
+    let (mut changed, mut reported) = (front.live.changed.subscribe(), Vec::new());
+    loop {
+        front.clients().iter().for_each(|client| client.wake());
+        let (table, accounts) = (front.live.table(), front.users.accounts());
+        let settings = OF_CLUSTER.iter().filter(|(name, _)| *name != "lua-time-limit").filter_map(|(name, setting)| {
+            let value = table.text(*setting)?;
+            Some(format!(
+                "CONFIG SET has set {name} to {value} for all nodes. CONFIG UNSET {name} restores their configuration"
+            ))
+        });
+        let overrides: Vec<String> = settings.chain(accounts.warnings()).collect();
+        overrides.iter().filter(|line| !reported.contains(*line)).for_each(|line| tracing::warn!("{line}"));
+        reported = overrides;
+        if changed.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Runs [`follow_resident`] with the present limit.
+pub(super) async fn follow_memory(driver: Option<DriverHandle>, front: Arc<FrontConfig>) {
+    let (mut changed, clients) = (front.live.changed.subscribe(), &front.client_memory);
+    loop {
+        let limit = front.node_memory();
+        let follow = async {
+            if limit > 0 {
+                follow_resident(driver.clone(), clients.clone(), limit).await;
+            }
+            std::future::pending().await
+        };
+        tokio::select! {
+            () = follow => {}
+            _ = changed.wait_for(|()| front.node_memory() != limit) => {}
+        }
+        if front.node_memory() == 0 {
+            clients.set_limit(memory::for_clients_unlimited());
+        }
+        if let Some(driver) = &driver {
+            // It fails only if the node stops.
+            let _ = driver.send(Input::MemoryShare(WHOLE_SHARE)).await;
+        }
+    }
+}
 
 /// Limits the memory for clients and, with a `driver`, for data: see [`Pressure`].
 pub(crate) async fn follow_resident(driver: Option<DriverHandle>, clients: Arc<ClientMemory>, limit: u64) {

@@ -1,6 +1,7 @@
 use super::tasks::*;
 use super::*;
 use crate::net::credentials::SecretFiles;
+use crate::net::descriptors::OpenFileBudget;
 use crate::node::config::{BindAddrs, GossipTuning};
 use std::time::Instant;
 

@@ -9,6 +9,7 @@
 
 pub(crate) mod cluster;
 pub(crate) mod expiry;
+pub(crate) mod key_counts;
 pub(crate) mod overview;
 pub(crate) mod problems;
 pub(crate) mod report;

@@ -33,6 +33,9 @@ pub(crate) struct Report {
     /// Follows the appendix in the same way.
     #[serde(skip)]
     pub wide: WideLoad,
+    /// Of the shards that the node leads. It follows `wide`.
+    #[serde(skip)]
+    pub keys: crate::observe::key_counts::KeyCounts,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
@@ -56,18 +59,15 @@ impl Report {
     pub(crate) fn encode(&self) -> Bytes {
         let mut out = vec![VERSION];
         crema_core::wire::put(&mut out, self);
-        self.appendix.iter().for_each(|appendix| crema_core::wire::put(&mut out, &(appendix, &self.wide)));
+        self.appendix.iter().for_each(|appendix| crema_core::wire::put(&mut out, &(appendix, &self.wide, &self.keys)));
         out.into()
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Option<Report> {
         let (report, rest) = postcard::take_from_bytes(bytes.strip_prefix(&[VERSION])?).ok()?;
         let (appendix, rest) = postcard::take_from_bytes(rest).ok().unzip();
-        Some(Report {
-            appendix,
-            wide: rest.and_then(|rest| postcard::from_bytes(rest).ok()).unwrap_or_default(),
-            ..report
-        })
+        let (wide, rest) = rest.and_then(|rest| postcard::take_from_bytes(rest).ok()).unwrap_or_default();
+        Some(Report { appendix, wide, keys: postcard::from_bytes(rest).unwrap_or_default(), ..report })
     }
 }
 

@@ -22,9 +22,11 @@ mod blocked;
 pub(super) mod decode;
 pub(super) mod inflight;
 mod messages;
+mod planning;
 mod probe;
 mod read_ahead;
 mod resending;
+mod rights;
 mod waiting;
 
 use crate::clock;
@@ -209,6 +211,8 @@ struct Connection {
     parked: bool,
     /// `commands` at the last idle check.
     idle_at: u64,
+    /// Of the users and settings in the last view.
+    table_revision: u64,
 }
 
 pub(crate) async fn run(mut stream: ClientStream, link: Link) {
@@ -290,6 +294,7 @@ impl Connection {
             was_filled: false,
             parked: false,
             idle_at: 0,
+            table_revision: 0,
             link,
         }
     }
@@ -315,9 +320,12 @@ impl Connection {
             if self.link.draining.load(Ordering::Acquire) && matches!(self.phase, Phase::Open | Phase::HalfClosed) {
                 self.phase = Phase::Closing;
             }
+            let view = client.view();
+            self.follow_users(&view);
             self.collect();
             let fresh = self.first + self.queue.len() as u64;
-            let pause = self.plan_all(&client.view());
+            let pause = self.plan_all(&view);
+            drop(view);
             if !self.asked.batch.is_empty() {
                 if self.bytes >= LARGE_VALUE {
                     // `submit` may wait.
@@ -370,7 +378,7 @@ impl Connection {
                     continue;
                 }
             }
-            if pause == Pause::Blocked && self.blocked.is_none() {
+            if pause == Pause::Blocked && self.blocked.is_none() || self.has_old_rights() {
                 continue;
             }
             let may_plan = matches!(pause, Pause::Full | Pause::Barrier) && !self.is_full();
@@ -416,6 +424,9 @@ impl Connection {
                     Some(0) => self.phase = Phase::HalfClosed,
                     Some(n) => {
                         front.stats.bytes_in.fetch_add(n as u64, Ordering::Relaxed);
+                        if front.idle_timeout_s() > 0 {
+                            self.link.info.last_active.store(clock::mono().0, Ordering::Relaxed);
+                        }
                         self.buffered += if into_buf { n as u64 } else { 0 };
                         self.session = rd.held();
                         self.was_filled = into_buf && self.buf.len() == self.buf.capacity();
@@ -426,6 +437,9 @@ impl Connection {
                 () = timer.as_mut(), if wake.is_some() => {
                     if self.stalled().is_some_and(|at| Instant::now() >= at) {
                         return Err(io::ErrorKind::TimedOut.into());
+                    }
+                    if self.idle_until().is_some_and(|at| at <= Instant::now()) {
+                        return Ok(());
                     }
                     // An empty batch fails if the driver has stopped.
                     if self.open > 0 && client.submit(Vec::new()).await.is_err() {
@@ -528,7 +542,23 @@ impl Connection {
         let guard = (self.open > 0).then(|| now + GUARD_CHECK);
         let idle = (self.open == 0 && !self.parked && self.buf.is_empty()).then(|| now + IDLE);
         let stuck = self.next_look_at_stuck(now);
-        [again, auth_by, guard, idle, stuck, self.stalled()].into_iter().flatten().min()
+        [again, auth_by, guard, idle, stuck, self.stalled(), self.idle_until()].into_iter().flatten().min()
+    }
+
+    /// When the setting `timeout` closes it. Clients that wait for something are not idle.
+    fn idle_until(&self) -> Option<Instant> {
+        let (seconds, state) = (self.link.front.idle_timeout_s(), &self.state);
+        if seconds == 0
+            || !self.queue.is_empty()
+            || self.held.or(self.waits).is_some()
+            || state.subscribed != [0; 2]
+            || state.monitors
+            || self.link.info.is_paused.load(Ordering::Relaxed)
+        {
+            return None;
+        }
+        let since_command = clock::mono().since(MonoTime(self.link.info.last_active.load(Ordering::Relaxed)));
+        Some(Instant::now() + Duration::from_secs(seconds).saturating_sub(since_command.min(self.progress.elapsed())))
     }
 
     /// When to drop a closing or blocked connection whose client does not read.
@@ -628,196 +658,6 @@ impl Connection {
     /// For the reply of each of so many shards. They have unequal numbers of keys.
     fn reply_room(&self, shards: u32) -> usize {
         (2 * self.large / (shards as usize).div_ceil(2).max(1)).clamp(*ROOM.start(), *ROOM.end())
-    }
-
-    fn plan_all(&mut self, view: &RoutingView) -> Pause {
-        self.short = self.link.front.client_memory.is_short();
-        self.end_wait();
-        if self.blocked.is_some() {
-            self.permission.give_back();
-            return Pause::Blocked;
-        }
-        if self.buf.is_empty() && self.ahead.is_empty() && self.phase == Phase::Open {
-            self.permission.give_back();
-            return Pause::Starved;
-        }
-        let now = clock::now();
-        let only_request = self.queue.is_empty() && !self.has_output();
-        if self.permission.ask(self.link.conn.outbox().account(), only_request) {
-            self.waits = None;
-        } else if matches!(self.phase, Phase::Open | Phase::HalfClosed) {
-            self.waits.get_or_insert(now.mono);
-            return Pause::Memory;
-        }
-        let before = self.commands;
-        let pause = self.plan_each(view, now);
-        if self.commands > before {
-            self.link.info.last_active.store(now.mono.0, Ordering::Relaxed);
-            self.state.show();
-            self.update_monitor();
-        }
-        if self.tally.is_open() {
-            self.tally.settle(Some(clock::mono()), &self.link.front.stats);
-        }
-        if self.buf.is_empty() && self.allocated[0] > KEPT_BUFFER {
-            (self.buf, self.allocated[0]) = (BytesMut::new(), 0);
-        }
-        self.allocated[1] = self.allocated[1].max(self.out.capacity());
-        pause
-    }
-
-    fn plan_each(&mut self, view: &RoutingView, now: Now) -> Pause {
-        loop {
-            if matches!(self.phase, Phase::Closing | Phase::Dropped) {
-                return Pause::Ended;
-            }
-            if self.blocked.is_some() {
-                return Pause::Blocked;
-            }
-            if self.is_full() {
-                return Pause::Full;
-            }
-            // Each turn takes at least one command, also on a machine that pauses this thread all the time.
-            let checks = self.commands != self.turn && self.commands.is_multiple_of(16);
-            if checks && clock::mono().since(now.mono) >= TURN_TIME || self.commands - self.turn >= TURN {
-                return Pause::Turn;
-            }
-            match self.decoder.poll(&mut self.buf, self.state.authenticated) {
-                Ok(true) => {}
-                Ok(false) if self.ahead.feed(&mut self.buf, &mut self.buffered) => {
-                    self.allocated[0] = self.allocated[0].max(self.buf.capacity());
-                    continue;
-                }
-                Ok(false) => return Pause::Starved,
-                Err(e) => {
-                    self.link.front.stats.protocol_errors.fetch_add(1, Ordering::Relaxed);
-                    encode::err(&mut self.scratch, &e.text());
-                    self.reply();
-                    self.phase = Phase::Closing;
-                    return Pause::Ended;
-                }
-            }
-            if !self.may_plan() {
-                return Pause::Barrier;
-            }
-            self.barrier = false;
-            let since = self.held.unwrap_or(now.mono);
-            let deadline = since.after(self.link.front.deadline);
-            let context = Context {
-                view,
-                kind: self.link.kind,
-                front: &self.link.front,
-                now,
-                local: self.link.info.local,
-                patient: now.mono < since.after(self.patience(view)),
-                unanswered: &self.asked.by_shard,
-                order: &self.asked.order,
-                clock: clock::mono,
-            };
-            let is_followed = self.has_input_after(self.decoder.ready_bytes());
-            let args = self.decoder.args(&self.buf);
-            if self.decoder.is_too_large() {
-                plan::refuse_too_large(&mut self.state, &mut self.scratch);
-                let counts = Counts { rejected: 1, ..Counts::default() };
-                self.tally.replied("", &self.link.front.stats, now.mono, counts);
-                self.reply();
-                self.decoder.finish(&mut self.buf);
-                self.commands += 1;
-                continue;
-            }
-            // A reply with no command before it goes straight to the output.
-            let out = if self.queue.is_empty() { &mut self.out } else { &mut self.scratch };
-            let (written, replies) = (out.len(), self.state.replies);
-            let (plan, command) = plan(&context, &mut self.state, args, out);
-            let failed = self.link.front.stats.count_if_error(&out[written..]);
-            if failed {
-                resending::prevent(out, written, &self.link.info, self.link.kind, is_followed);
-            }
-            if replies != Replies::On && matches!(plan, Plan::Replied) && self.state.replies != Replies::On {
-                out.truncate(written);
-            }
-            command.inspect(|command| self.probe.planned(&context, &self.state, command, &plan, since, failed));
-            if failed && view.shards.is_empty() && command.is_some_and(waiting::may_write) {
-                self.asked.order.fail();
-            }
-            self.state.new_settings.drain(..).for_each(|setting| self.asked.report(setting, deadline));
-            if matches!(plan, Plan::Replied | Plan::Close) {
-                let mut counts = std::mem::take(&mut self.state.read);
-                if counts.rejected == 0 {
-                    (counts.calls, counts.failed) = (1, failed.into());
-                }
-                self.tally.replied(self.state.command, &self.link.front.stats, now.mono, counts);
-            }
-            match plan {
-                Plan::Paused => return Pause::Paused,
-                Plan::Hold => {
-                    if self.held.is_none() {
-                        self.link.front.stats.holds.fetch_add(1, Ordering::Relaxed);
-                    }
-                    self.held = Some(since);
-                    return Pause::Held;
-                }
-                Plan::Replied => self.reply(),
-                Plan::Send(planned) => {
-                    for ops in std::mem::take(&mut self.state.will_read) {
-                        self.asked.report(ops, deadline);
-                    }
-                    self.send(planned, view, (since, deadline), replies != Replies::On);
-                }
-                Plan::Close => {
-                    self.reply();
-                    self.phase = Phase::Closing;
-                }
-                Plan::Drop => self.phase = Phase::Dropped,
-            }
-            if replies == Replies::SkipNext && self.state.replies == Replies::SkipNext {
-                self.state.replies = Replies::On;
-            }
-            self.held = None;
-            self.commands += 1;
-            self.decoder.finish(&mut self.buf);
-        }
-    }
-
-    /// How long a command may be held. Without a known leader, the driver gets it soon: it knows whether there can be
-    /// one.
-    fn patience(&self, view: &RoutingView) -> Duration {
-        let deadline = self.link.front.deadline;
-        if view.shards.is_empty() { deadline } else { MOVED_PATIENCE.min(deadline / 2) }
-    }
-
-    /// Queues the reply in the scratch buffer behind earlier commands. Without any, sends it, unless it is already in
-    /// the output.
-    fn reply(&mut self) {
-        if self.queue.is_empty() {
-            self.out.extend_from_slice(&self.scratch);
-            self.scratch.clear();
-        } else {
-            let reply: Bytes = self.scratch.split().freeze();
-            self.bytes += reply.len();
-            // `InFlight::ready` counts the same bytes in `held`.
-            self.queue.push_back(InFlight::ready(reply));
-        }
-    }
-
-    /// Queues the reply. The request leaves at once, or after its wait.
-    fn send(&mut self, planned: Planned, view: &RoutingView, (began, deadline): (MonoTime, MonoTime), is_silent: bool) {
-        let (number, room) = (self.first + self.queue.len() as u64, self.reply_room(planned.request.load.width));
-        self.blocked = Blocked::by(&planned.request, number);
-        let (position, watch) = (self.buffered - self.buf.len() as u64, self.state.executing.take());
-        let (rule, epoch) = (self.link.front.pipeline_order.rule(self.link.kind, view), view.epoch);
-        let mut command =
-            self.asked.push(planned, Sending { number, room, began, deadline, rule, epoch, position, watch });
-        // The confirmations of subscriptions count as messages, not as replies.
-        command.is_silent = is_silent && command.reply.format() != Some(Format::Subscriptions);
-        // The next command may depend on the number of subscriptions.
-        self.barrier = command.changes_subscriptions();
-        self.bytes += command.reply.held;
-        self.open += 1;
-        self.queue.push_back(command);
-        if !self.try_send() && self.asked.waiting.is_some() {
-            self.link.front.stats.pipeline_waits.fetch_add(1, Ordering::Relaxed);
-        }
     }
 
     fn write_finished(&mut self) {

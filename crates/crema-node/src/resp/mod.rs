@@ -17,7 +17,7 @@
 //! | `client` | The state of one client, and the context of its commands. |
 //! | `outage`, `shortage` | Clients of a node that cannot serve, or that lacks memory. Each has a task. |
 //! | `shared` | The state that all connections share. |
-//! | `stream`, `topology` | A socket with or without TLS. The cluster as clients see it. |
+//! | `listener`, `stream`, `topology` | A port or a unix socket. A connection with or without TLS. The cluster as clients see it. |
 //!
 //! A [`ListenerKind::Proxy`] sends every command to the shards of its keys. A [`ListenerKind::Cluster`] redirects
 //! cluster clients to the leader with `MOVED`. A [`ListenerKind::Sentinel`] is a proxy that claims to be a Sentinel.
@@ -25,6 +25,7 @@
 mod client;
 pub(crate) mod commands;
 pub mod connection;
+pub(crate) mod listener;
 pub(crate) mod outage;
 pub mod plan;
 pub mod server;

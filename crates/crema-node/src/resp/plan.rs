@@ -18,23 +18,24 @@
 
 use crate::resp::client::context::{Route, elsewhere, fail, refuse, route, send, waits_for_version};
 pub use crate::resp::client::{ClientState, Context, Multi, Plan};
+use crate::resp::commands::login::LoginDelayed;
 use crate::resp::commands::transaction::{self, dirty, exec, queue};
-use crate::resp::commands::{clients, local, pubsub, scripts, tracking, watch};
+use crate::resp::commands::{acl, clients, local, pubsub, scripts, tracking, watch};
 use crate::resp::outage;
 use crate::resp::shared::stats::Counts;
 use bytes::BytesMut;
 use crema_core::command::{
-    Args, BLOCKING, Cmd, Command, Format, NO_AUTH, Parsed, Rejected, Row, UNQUEUED, prepare, table,
+    Acl, Args, BLOCKING, Cmd, Command, Format, NO_AUTH, OwnedArgs, Parsed, Rejected, Row, UNQUEUED, prepare, table,
 };
 use crema_core::limits::{MAX_REQUEST_BYTES, MAX_VALUE_BYTES};
 use crema_core::reply::ReplyRef;
 use crema_core::resp::{encode, format};
 use crema_core::{Op, Published, Slot};
-use crema_shard::request::LARGE_VALUE;
+use crema_shard::request::{LARGE_VALUE, LOADING, Request, Shape};
 use crema_shard::view::Outage;
 use std::sync::atomic::Ordering;
 
-/// Appends a reply that is already known to `out`. Also returns the command, unless it is malformed or lacks a login.
+/// Appends a reply that is already known to `out`. Also returns the command, unless it is malformed, or lacks a login or a right.
 pub(crate) fn plan<'a>(
     ctx: &Context<'_>,
     state: &mut ClientState,
@@ -51,6 +52,13 @@ pub(crate) fn plan<'a>(
         }
         Ok(command) if !state.authenticated && !command.row.has(NO_AUTH) => {
             encode::error(out, b"NOAUTH Authentication required.");
+            (Plan::Replied, None)
+        }
+        Ok(command) if !acl::permits(ctx, state, &command, out) => {
+            state.read.rejected = 1;
+            // EXEC ends its transaction.
+            state.multi.take_if(|_| matches!(command.row.cmd, Cmd::Exec));
+            dirty(state);
             (Plan::Replied, None)
         }
         Ok(command) => (decide(ctx, state, &command, out), Some(command)),
@@ -84,6 +92,14 @@ fn decide(ctx: &Context<'_>, state: &mut ClientState, command: &Command<'_>, out
     }
     if waits_for_version(ctx, row) && !matches!(row.cmd, Cmd::Watch) {
         return elsewhere(route(ctx, Slot(0)), Slot(0), out);
+    }
+    if ctx.view.is_behind && !ctx.view.shards.is_empty() && needs_present_users(row) {
+        if ctx.patient {
+            return Plan::Hold;
+        }
+        if ctx.front.users.accounts().is_protected() {
+            return reject(state, args, LOADING.as_bytes(), out);
+        }
     }
     if let Some(plan) = during_outage(ctx, row, out) {
         return plan;
@@ -121,10 +137,27 @@ fn decide(ctx: &Context<'_>, state: &mut ClientState, command: &Command<'_>, out
             pubsub::reset(state)
         }
         _ => match local::run(ctx, state, row, args, out) {
-            Ok(()) => Plan::Replied,
-            Err(local::LoginDelayed) => Plan::Paused,
+            Ok(None) => Plan::Replied,
+            Ok(Some(change)) => {
+                Plan::Send(Request::change(change).replying(row.name, state.proto, Shape::One(Format::Plain)))
+            }
+            Err(LoginDelayed) => Plan::Paused,
         },
     }
+}
+
+/// A node that has missed a change of the users must not let these commands pass with the old rights.
+fn needs_present_users(row: &Row) -> bool {
+    row.cmd.is_data()
+        || matches!(
+            row.cmd,
+            Cmd::Scripts(_)
+                | Cmd::Exec
+                | Cmd::Publish(_)
+                | Cmd::Acl(Acl::Setuser | Acl::Deluser | Acl::Unset)
+                | Cmd::ConfigSet
+                | Cmd::ConfigUnset
+        )
 }
 
 /// The commands by which clients choose a node fail while this one cannot serve.
@@ -214,7 +247,9 @@ fn read_here(ctx: &Context<'_>, state: &mut ClientState, row: &Row, op: &Op<'_>,
 /// Plans a command that has operations or a search.
 fn for_shards(ctx: &Context<'_>, state: &mut ClientState, command: &Command<'_>, out: &mut BytesMut) -> Plan {
     let (row, routing) = (command.row, ctx.routing());
-    let parsed = match command.parse() {
+    // Only scripts and searches depend on the user.
+    let user = (!row.cmd.is_data() || !row.has_keys()).then(|| state.login.user.clone());
+    let parsed = match user.as_ref().map_or_else(|| command.parse(), |user| user.parse(command)) {
         Ok(parsed) => parsed,
         Err(text) => return fail(text.as_bytes(), out),
     };
@@ -225,6 +260,15 @@ fn for_shards(ctx: &Context<'_>, state: &mut ClientState, command: &Command<'_>,
     }
     match (row.cmd, &parsed) {
         (Cmd::Scripts(cmd), _) => return send(scripts::plan(ctx, state, cmd, command, parsed), out),
+        (_, Parsed::One(op)) if matches!(row.format, Format::Number(_)) && row.short_name() == "freq" => {
+            let hot_keys = &ctx.front.diagnostics.hot_keys;
+            let frequency = op.key().map_or(0, |key| hot_keys.frequency(ctx.now.mono, key.db, key.bytes));
+            let shape = Shape::One(Format::Number(frequency));
+            return send(
+                routing.plan(command, parsed).map(|planned| planned.request.replying(row.name, state.proto, shape)),
+                out,
+            );
+        }
         (_, Parsed::One(op)) if read_here(ctx, state, row, op, out) => return Plan::Replied,
         // MGET of one key, or BITFIELD. Several keys go to the host, so that they are read at one moment.
         (_, Parsed::Each(ops)) if ops.len() <= 1 && row.format == Format::Plain => {
@@ -238,6 +282,9 @@ fn for_shards(ctx: &Context<'_>, state: &mut ClientState, command: &Command<'_>,
             out.truncate(from);
         }
         _ => {}
+    }
+    if row.has(BLOCKING) {
+        state.login.blocking = Some(OwnedArgs::new(command.args.from(0)));
     }
     send(routing.plan(command, parsed), out)
 }

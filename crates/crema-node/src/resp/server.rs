@@ -9,16 +9,15 @@ use crate::clock;
 use crate::driver::client::{Client, Outbox};
 use crate::net::log_limit::LogLimit;
 use crate::resp::connection::{self, Link};
-use crate::resp::shared::KEEPALIVE;
+use crate::resp::listener::{Accepted, Listener};
 pub use crate::resp::shared::{ClientInfo, FrontConfig, ListenerKind, stats::FrontStats};
 use crate::resp::stream::ClientStream;
 use std::collections::HashMap;
 use std::io::{self, Write as _};
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::{Id, JoinHandle, JoinSet};
@@ -69,7 +68,7 @@ pub struct Server;
 impl Server {
     /// Call this within a tokio runtime.
     pub(crate) fn start(
-        listener: TcpListener,
+        listener: impl Into<Listener>,
         kind: ListenerKind,
         client: Client,
         front: Arc<FrontConfig>,
@@ -86,7 +85,7 @@ impl Server {
             open: HashMap::new(),
             log: LogLimit::default(),
         };
-        let task = tokio::spawn(acceptor.run(listener, stopped));
+        let task = tokio::spawn(acceptor.run(listener.into(), stopped));
         ServerHandle { stop, task: tokio::sync::Mutex::new(Some(task)) }
     }
 }
@@ -131,7 +130,7 @@ struct Acceptor {
 }
 
 impl Acceptor {
-    async fn run(mut self, listener: TcpListener, mut stop: watch::Receiver<Option<Instant>>) {
+    async fn run(mut self, listener: Listener, mut stop: watch::Receiver<Option<Instant>>) {
         let (mut pause, mut paused) = (MIN_PAUSE, None);
         loop {
             let rest = async {
@@ -146,9 +145,9 @@ impl Acceptor {
                 Some(ended) = self.tasks.join_next_with_id(), if !self.tasks.is_empty() => self.ended(ended),
                 () = rest => paused = None,
                 accepted = listener.accept(), if paused.is_none() => match accepted {
-                    Ok((stream, peer)) => {
+                    Ok(accepted) => {
                         pause = MIN_PAUSE;
-                        if self.admit(stream, peer).await.is_err() {
+                        if self.admit(accepted).await.is_err() {
                             break;
                         }
                     }
@@ -205,7 +204,10 @@ impl Acceptor {
     }
 
     /// An error means that the driver has stopped.
-    async fn admit(&mut self, stream: TcpStream, peer: SocketAddr) -> Result<(), crate::driver::client::Stopped> {
+    async fn admit(
+        &mut self,
+        Accepted { stream, peer, local, is_tcp }: Accepted,
+    ) -> Result<(), crate::driver::client::Stopped> {
         let stats = &self.front.stats;
         stats.accepted.fetch_add(1, Ordering::Relaxed);
         let Some(mut place) = Place::take(&self.front) else {
@@ -213,9 +215,8 @@ impl Acceptor {
             refuse(stream);
             return Ok(());
         };
-        // The client has already gone.
-        let Ok(local) = stream.local_addr() else { return Ok(()) };
-        if let Err(error) = prepare(&stream)
+        if is_tcp
+            && let Err(error) = prepare(&stream, Duration::from_secs(self.front.keepalive_s()))
             && let Some(left_out) = self.log.allow()
         {
             tracing::debug!(%error, left_out, "cannot set the options of a RESP connection");
@@ -223,6 +224,7 @@ impl Acceptor {
         let conn = self.client.open().await?;
         let outbox = conn.outbox().clone();
         let info = Arc::new(ClientInfo::new(conn.id().0, peer, local, clock::mono(), outbox.account().clone()));
+        let _ = info.outbox.set(outbox.clone());
         place.register(info.clone());
         let link = Link {
             conn,
@@ -232,7 +234,10 @@ impl Acceptor {
             info: info.clone(),
             draining: self.draining.clone(),
         };
-        let stream = ClientStream::new(stream, self.front.tls.clone(), self.front.auth_timeout);
+        let mut tls = self.front.tls.clone();
+        // The bytes of a unix socket never leave the machine.
+        tls.required &= is_tcp;
+        let stream = ClientStream::new(stream, tls, self.front.auth_timeout);
         let connection = async move {
             connection::run(stream, link).await;
             drop(place);
@@ -253,12 +258,16 @@ fn is_clients_own(e: &io::Error) -> bool {
     matches!(e.kind(), ConnectionAborted | ConnectionReset | ConnectionRefused | BrokenPipe | Interrupted)
 }
 
-fn prepare(stream: &TcpStream) -> io::Result<()> {
+/// Idle connections are probed after `keepalive`, to detect clients whose machine has vanished.
+fn prepare(stream: &TcpStream, keepalive: Duration) -> io::Result<()> {
     stream.set_nodelay(true)?;
+    if keepalive.is_zero() {
+        return Ok(());
+    }
     use rustix::net::sockopt;
     sockopt::set_socket_keepalive(stream, true)?;
-    sockopt::set_tcp_keepidle(stream, KEEPALIVE)?;
-    sockopt::set_tcp_keepintvl(stream, KEEPALIVE / 3)?;
+    sockopt::set_tcp_keepidle(stream, keepalive)?;
+    sockopt::set_tcp_keepintvl(stream, (keepalive / 3).max(Duration::from_secs(1)))?;
     sockopt::set_tcp_keepcnt(stream, 3)?;
     Ok(())
 }

@@ -106,7 +106,7 @@ impl Planner {
     }
 
     pub(crate) fn with_password(mut self, password: &str) -> Planner {
-        self.front.requirepass.set(Some(Secret::new(password)));
+        self.front.users.configure(Some(&Secret::new(password)), &Default::default());
         self.state = ClientState::new(self.state.info.clone(), &self.front);
         self
     }

@@ -556,7 +556,7 @@ async fn a_protocol_error_ends_the_connection_after_what_came_before() {
 async fn passwords_and_their_time() {
     let driver = FakeDriver::obedient(three_shards());
     let rig = start(ListenerKind::Proxy, driver, |f| {
-        f.requirepass.set(Some(Secret::new("secret")));
+        f.users.configure(Some(&Secret::new("secret")), &Default::default());
         f.auth_timeout = Duration::from_millis(200);
     })
     .await;

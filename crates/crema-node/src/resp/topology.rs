@@ -10,7 +10,7 @@
 
 use bytes::BytesMut;
 use crema_core::resp::encode::{self, Proto};
-use crema_core::{NodeId, SLOT_COUNT};
+use crema_core::{NodeId, SLOT_COUNT, SlotRange};
 use crema_shard::{RoutingView, ShardRoute, Standing};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -105,15 +105,26 @@ pub(crate) fn slots(out: &mut BytesMut, proto: Proto, view: &RoutingView, local:
     }
 }
 
+/// One entry for each primary: of several, rueidis keeps only the last.
 pub(crate) fn shards(out: &mut BytesMut, proto: Proto, view: &RoutingView, local: SocketAddr) {
-    let arcs = named(view, local);
-    encode::array(out, arcs.len());
-    for (route, nodes) in arcs {
+    type Nodes = Vec<(NodeId, Endpoint)>;
+    let mut by_owner: Vec<(Vec<SlotRange>, Nodes)> = Vec::new();
+    for (route, nodes) in named(view, local) {
+        match by_owner.iter_mut().find(|(_, known)| known[0] == nodes[0]) {
+            Some((ranges, known)) => {
+                ranges.push(route.range);
+                // A client expects all slots of the entry at each replica.
+                known.retain(|node| nodes.contains(node));
+            }
+            None => by_owner.push((vec![route.range], nodes)),
+        }
+    }
+    encode::array(out, by_owner.len());
+    for (ranges, nodes) in by_owner {
         encode::map(out, proto, 2);
         encode::bulk(out, b"slots");
-        encode::array(out, 2);
-        encode::int(out, i64::from(route.range.start));
-        encode::int(out, i64::from(route.range.end) - 1);
+        encode::array(out, 2 * ranges.len());
+        ranges.iter().flat_map(|range| [range.start, range.end - 1]).for_each(|slot| encode::int(out, slot.into()));
         encode::bulk(out, b"nodes");
         encode::array(out, nodes.len());
         for (i, (node, endpoint)) in nodes.iter().enumerate() {

@@ -1,17 +1,25 @@
 //! `redis.call`: executes the commands of one script on the draft. Parsing and replies are those of a connection.
 
-use super::Observer;
 use super::lua::Server;
-use crate::resp::commands::{local, pubsub};
+use super::request::Request;
+use super::{Observer, nodes};
+use crate::clock;
+use crate::driver::client::Client;
+use crate::resp::FrontConfig;
+use crate::resp::commands::{info, local, pubsub};
+use crate::resp::shared::mode::Appearance;
+use crate::users::User;
+use crate::users::refusals::Refusal;
 use bytes::BytesMut;
 use crema_core::command::search::Search;
 use crema_core::command::{Args, Caller, Cmd, Command, DENYOOM, Format, Origin, Parsed, Refused, WRITE, prepare};
 use crema_core::limits::MAX_VALUE_BYTES;
-use crema_core::operation::script::RunScript;
 use crema_core::resp::encode::{self, Proto};
 use crema_core::resp::format;
 use crema_core::script_job::Draft;
+use crema_core::version::REDIS_8_VERSION;
 use crema_core::{Op, OpError, Reply, slots_of};
+use crema_shard::NodeRequest;
 use crema_shard::message::{MAX_SCRIPT_MESSAGES, put_script_message};
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -22,13 +30,20 @@ const OTHER_SHARD: &str = "Script attempted to access a non local key: all keys 
 const SEVERAL_SHARDS: &str = "This command concerns several shards, and a script runs in one. Send it without a script, \
                               or use one of the databases 1 to 15";
 
+const NO_ANSWER: &str = "the node has not answered the script in time: try again";
+
 /// Executes the commands of one script, and keeps its database and messages.
 pub(super) struct Commands {
     draft: Rc<Draft>,
     db: Cell<u8>,
     version: u32,
+    /// `None` if it has all rights.
+    user: Option<Rc<User>>,
     origin: Origin,
     observer: Option<Observer>,
+    /// Whether PUBLISH must find the number of subscribers.
+    counts_receivers: bool,
+    questions: RefCell<nodes::Questions>,
     has_written: Cell<bool>,
     /// The published messages.
     messages: RefCell<BytesMut>,
@@ -42,6 +57,14 @@ impl Server for Commands {
             Ok(command) => command,
             Err(rejected) => return encode::err(out, &rejected.text),
         };
+        if let Some((user, denial)) = self.user.as_ref().and_then(|user| Some((user, user.check(&command).err()?))) {
+            let refusal = Refusal::of_command(&user.name, command.row, denial, "lua");
+            self.observer.iter().for_each(|front| front.users.refusals.add(refusal.clone(), "cmd=eval".into(), now));
+            return encode::err(
+                out,
+                format!("ACL failure in script: {}", user.explain(command.row, denial, false)).as_bytes(),
+            );
+        }
         let start = out.len();
         if let Err(text) = self.execute(&command, out) {
             encode::err(out, text.as_bytes());
@@ -49,7 +72,15 @@ impl Server for Commands {
                 draft.refuse(Reply::Encoded(out[start..].to_vec().into()));
             }
         }
-        self.observer.iter().for_each(|observe| observe(&command, out[start..].starts_with(b"-")));
+        self.observer.iter().for_each(|front| front.script_called(&command, out[start..].starts_with(b"-")));
+    }
+
+    fn allows(&self, args: Args<'_>) -> Result<bool, &'static str> {
+        let command = prepare(args, Caller::default()).map_err(|rejected| match rejected.row {
+            Some(_) => "Wrong number of args for redis.acl_check_cmd()",
+            None => "Invalid command passed to redis.acl_check_cmd()",
+        })?;
+        Ok(self.user.as_ref().is_none_or(|user| user.check(&command).is_ok()))
     }
 
     fn must_stop(&self) -> bool {
@@ -58,22 +89,25 @@ impl Server for Commands {
 }
 
 impl Commands {
-    pub(super) fn new(
-        draft: &Rc<Draft>,
-        script: &RunScript<'_>,
-        origin: Origin,
-        observer: Option<Observer>,
-    ) -> Commands {
+    pub(super) fn new(request: &Request<'_>, origin: Origin, observer: Option<Observer>) -> Commands {
+        let Request { draft, script, user, .. } = request;
         let (db, version) = (Cell::new(script.db), script.version);
         Commands {
-            draft: draft.clone(),
+            draft: Rc::clone(draft),
+            user: user.clone(),
             db,
             version,
             origin,
             observer,
+            counts_receivers: false,
+            questions: RefCell::default(),
             has_written: Cell::new(false),
             messages: RefCell::default(),
         }
+    }
+
+    pub(super) fn counting(self, counts_receivers: bool) -> Commands {
+        Commands { counts_receivers, ..self }
     }
 
     /// See [`put_script_message`].
@@ -91,7 +125,7 @@ impl Commands {
         if row.has(WRITE) && !self.has_written.replace(true) && !row.has(DENYOOM) {
             self.draft.allow_overdraft();
         }
-        let parsed = command.parse()?;
+        let parsed = self.user.as_ref().map_or_else(|| command.parse(), |user| user.parse(command))?;
         self.check_slots(command)?;
         match parsed {
             Parsed::One(op) => {
@@ -125,8 +159,16 @@ impl Commands {
                 self.db.set(local::database(args.get(1))?);
                 encode::simple(out, "OK");
             }
-            // `prepare` has refused all others.
-            _ => {
+            Cmd::Info => {
+                let (front, driver, port) = self.node()?;
+                let (view, now, appearance) = (&driver.view(), clock::now(), Appearance::Standalone);
+                let text = info::text(info::Subject { front, view, now, port, appearance, counts_all: true }, args);
+                encode::verbatim(out, command.caller.proto, text.as_bytes());
+            }
+            Cmd::Wait | Cmd::Waitaof => {
+                self.node().and_then(|(front, driver, _)| Ok(local::wait(front, &driver.view(), args, out)?))?
+            }
+            Cmd::Publish(kind) => {
                 let (request, _) = pubsub::request(row, args).map_err(Refused::limit)?;
                 let messages = &mut *self.messages.borrow_mut();
                 if self.draft.count_message() > MAX_SCRIPT_MESSAGES || messages.len() + request.len() > MAX_VALUE_BYTES
@@ -134,11 +176,30 @@ impl Commands {
                     self.draft.exceed_limit();
                 }
                 put_script_message(messages, &request);
-                // No subscriber has it yet.
-                encode::int(out, 0);
+                // The message leaves after the commit, so this is the number of those who would get it now.
+                let is_wanted = self.counts_receivers && self.version >= REDIS_8_VERSION;
+                let question = NodeRequest::CountReceivers { kind, channel: args.get(1) };
+                let count = is_wanted.then(|| self.ask(question.encode())).flatten();
+                encode::int(out, if let Some(Reply::Int(count)) = count { count } else { 0 });
+            }
+            // PUBSUB. `prepare` has refused all others.
+            _ => {
+                let (request, format) = pubsub::request(row, args).map_err(Refused::limit)?;
+                let reply = self.ask(request).ok_or(Refused::limit(NO_ANSWER))?;
+                format::reply(out, command.caller.proto, &reply, format, row.name);
             }
         }
         Ok(())
+    }
+
+    fn ask(&self, request: bytes::Bytes) -> Option<Reply> {
+        self.questions.borrow_mut().ask(self.node().ok()?.1, request, || self.draft.must_stop())
+    }
+
+    /// The node that runs the script, its driver and its port. A simulated one has none.
+    fn node(&self) -> Result<(&FrontConfig, &Client, u16), Refused> {
+        let node = self.observer.as_deref().and_then(|front| Some((front, front.driver.get()?)));
+        node.map(|(front, (driver, port))| (front, driver, *port)).ok_or(Refused::limit(NO_ANSWER))
     }
 
     fn combine(&self, command: &Command<'_>, ops: &[Op<'_>], out: &mut BytesMut) {

@@ -133,6 +133,27 @@ pub(super) fn list(mut request: Request<'_>) -> Result<(), Failure> {
     Ok(())
 }
 
+/// It runs like a script, so no other one runs in its shard.
+pub(super) fn stats(mut request: Request<'_>) -> Result<(), Failure> {
+    let (catalog, mut functions) = (request.draft.catalog(), 0);
+    for stored in catalog.libraries() {
+        functions += request.load_library(&stored.sha, &stored.source)?.functions.len();
+    }
+    let (out, proto) = (request.out, request.proto);
+    encode::map(out, proto, 2);
+    encode::bulk(out, b"running_script");
+    encode::nil(out, proto);
+    for (name, pairs) in [("engines", 1), ("LUA", 2)] {
+        encode::bulk(out, name.as_bytes());
+        encode::map(out, proto, pairs);
+    }
+    for (name, count) in [("libraries_count", catalog.libraries().count()), ("functions_count", functions)] {
+        encode::bulk(out, name.as_bytes());
+        encode::int(out, count as i64);
+    }
+    Ok(())
+}
+
 pub(super) fn dump(request: Request<'_>) -> Result<(), Failure> {
     let catalog = request.draft.catalog();
     encode::bulk(request.out, &rdb::encode_libraries(catalog.libraries().map(|library| &library.source[..])));

@@ -6,6 +6,7 @@ use super::functions;
 use super::lua::{Invocation, Limits, Lua, Server};
 use super::request::{Failure, Request, checked_source};
 use crate::resp::shared::scripts::{hex, parse_sha, sha1};
+use crate::users::User;
 use bytes::BytesMut;
 use crema_core::OpError;
 use crema_core::command::{self, Caller, Origin, READONLY, Row, Script as Cmd, parse_i64};
@@ -14,19 +15,21 @@ use crema_core::limits::MAX_VALUE_BYTES;
 use crema_core::operation::script::RunScript;
 use crema_core::resp::encode::{self, Proto};
 use crema_core::script_job::{Draft, Engine};
+use std::collections::HashMap;
 use std::rc::Rc;
 
 /// Memory of Lua in bytes: a sixteenth of the node's limit, within this range.
 const MEMORY: std::ops::RangeInclusive<u64> = 8 * 1024 * 1024..=128 * 1024 * 1024;
 /// About a minute. The time limit is usually reached first.
 const MAX_INSTRUCTIONS: u64 = 10_000_000_000;
+const MAX_CACHED_USERS: usize = 64;
 const NOSCRIPT: &str = "NOSCRIPT No matching script. Please use EVAL.";
 
 /// An engine for one thread. `max_memory` is the node's limit in bytes, or 0. `seed` starts `math.random`.
 pub fn engine(max_memory: u64, seed: u64, observer: Option<Observer>) -> Box<dyn Engine> {
     let share = if max_memory == 0 { u64::MAX } else { max_memory / 16 };
     let memory_bytes = share.clamp(*MEMORY.start(), *MEMORY.end()) as usize;
-    Box::new(Interpreter { lua: None, memory_bytes, seed, observer, ranges: Vec::new() })
+    Box::new(Interpreter { lua: None, memory_bytes, seed, observer, ranges: Vec::new(), users: HashMap::new() })
 }
 
 struct Interpreter {
@@ -36,14 +39,17 @@ struct Interpreter {
     observer: Option<Observer>,
     /// For the arguments of a command.
     ranges: Vec<(u32, u32)>,
+    /// By their text in requests.
+    users: HashMap<Vec<u8>, Rc<User>>,
 }
 
 impl Engine for Interpreter {
     fn run(&mut self, script: RunScript<'_>, draft: &Rc<Draft>, reply: &mut BytesMut) -> Result<(), OpError> {
         let mut lua = self.lua.take().map_or_else(|| self.new_lua(), Ok)?;
+        let user = script.sender.user().map(|text| self.user(text));
         let args = script.command.as_args(&mut self.ranges);
-        let (proto, observer) = (Proto::resp3_if(script.resp3), &self.observer);
-        let result = Request { lua: &mut lua, draft, script, args, proto, observer, out: reply }.execute();
+        let (proto, observer) = (Proto::resp3_if(script.sender.resp3()), &self.observer);
+        let result = Request { lua: &mut lua, draft, script, args, proto, user, observer, out: reply }.execute();
         self.lua = Some(lua).filter(|lua| !lua.needs_replacement());
         match result {
             Ok(()) => {}
@@ -58,6 +64,16 @@ impl Engine for Interpreter {
 }
 
 impl Interpreter {
+    fn user(&mut self, text: &[u8]) -> Rc<User> {
+        if let Some(known) = self.users.get(text) {
+            return known.clone();
+        }
+        if self.users.len() >= MAX_CACHED_USERS {
+            self.users.clear();
+        }
+        self.users.entry(text.to_vec()).or_insert(Rc::new(User::of_script(text))).clone()
+    }
+
     fn new_lua(&mut self) -> Result<Lua, OpError> {
         // Each Lua must get other random numbers.
         self.seed = xxhash_rust::xxh3::xxh3_64(&self.seed.to_le_bytes());
@@ -77,7 +93,7 @@ impl Request<'_> {
             .row;
         let command::Cmd::Scripts(cmd) = row.cmd else {
             // KEYS or RANDOMKEY in a transaction.
-            Commands::new(self.draft, &self.script, Origin::ReadOnlyScript, None).call(self.args, self.proto, self.out);
+            Commands::new(&self, Origin::ReadOnlyScript, None).call(self.args, self.proto, self.out);
             return Ok(());
         };
         match cmd {
@@ -98,6 +114,7 @@ impl Request<'_> {
             Cmd::FunctionLoad => functions::load(self),
             Cmd::FunctionDelete => functions::delete(self),
             Cmd::FunctionList => functions::list(self),
+            Cmd::FunctionStats => functions::stats(self),
             Cmd::FunctionDump => functions::dump(self),
             Cmd::FunctionRestore => functions::restore(self),
             Cmd::Kill | Cmd::ScriptExists => Err("ERR internal error: this command is not for a leader".into()),
@@ -133,7 +150,8 @@ impl Request<'_> {
             self.draft.allow_overdraft();
         }
         let origin = if read_only { Origin::ReadOnlyScript } else { Origin::Script };
-        let commands = Rc::new(Commands::new(self.draft, &self.script, origin, self.observer.clone()));
+        let commands =
+            Rc::new(Commands::new(self, origin, self.observer.clone()).counting(self.lua.may_use_count(&sha)));
         let words: Vec<&[u8]> = self.args.from(3).collect();
         let (keys, args) = words.split_at(keys);
         let call = Invocation { server: commands.clone(), keys, args, proto: self.proto };

@@ -7,11 +7,8 @@
 //!
 //! Only `os.clock` reads a clock, so the simulator runs all other scripts unchanged.
 
-use crema_core::command::Command;
-use std::sync::Arc;
-
-/// Sees each command of a script, and whether it has failed.
-pub type Observer = Arc<dyn Fn(&Command<'_>, bool) + Send + Sync>;
+/// Counts, shows and logs the commands of scripts.
+pub type Observer = std::sync::Arc<crate::resp::FrontConfig>;
 
 #[cfg(feature = "scripts")]
 mod commands;
@@ -21,6 +18,8 @@ mod functions;
 mod interpreter;
 #[cfg(feature = "scripts")]
 mod lua;
+#[cfg(feature = "scripts")]
+mod nodes;
 #[cfg(feature = "scripts")]
 mod request;
 

@@ -3,6 +3,7 @@
 use super::Observer;
 use super::commands::Commands;
 use super::lua::{Abort, Library, Lua};
+use crate::users::User;
 use bytes::BytesMut;
 use crema_core::command::{Args, Origin};
 use crema_core::extras::script_catalog::{CatalogChange, MAX_SOURCE_BYTES, Sha};
@@ -19,6 +20,8 @@ pub(super) struct Request<'r> {
     pub script: RunScript<'r>,
     pub args: Args<'r>,
     pub proto: Proto,
+    /// `None` if the client has all rights.
+    pub user: Option<Rc<User>>,
     pub observer: &'r Option<Observer>,
     pub out: &'r mut BytesMut,
 }
@@ -29,11 +32,8 @@ impl Request<'_> {
         if self.draft.must_stop() {
             return Err(Abort::Stopped.into());
         }
-        Ok(self.lua.load_library(
-            sha,
-            source,
-            Rc::new(Commands::new(self.draft, &self.script, Origin::ReadOnlyScript, None)),
-        )?)
+        let commands = Rc::new(Commands::new(self, Origin::ReadOnlyScript, None));
+        Ok(self.lua.load_library(sha, source, commands)?)
     }
 
     pub(super) fn change(&self, change: CatalogChange<'_>) -> Result<(), Failure> {

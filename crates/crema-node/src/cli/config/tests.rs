@@ -1,6 +1,8 @@
 use super::*;
 use clap::Parser;
 
+mod forms;
+
 #[derive(Parser)]
 struct Cli {
     #[command(flatten)]
@@ -44,9 +46,18 @@ fn the_sample_with_every_key_uncommented_loads_and_equals_the_defaults() {
         match key_line {
             Some(key) if key.trim_end().ends_with('=') && key.starts_with("node_id") => text.push_str("node_id = 1\n"),
             Some(key) if key.trim_end().ends_with('=') => assert!(
-                ["advertise_host", "max_memory", "data_dir", "state_dir", "otlp_addr", "copy_of", "sentinel_addr"]
-                    .iter()
-                    .any(|k| key.starts_with(k))
+                [
+                    "advertise_host",
+                    "max_memory",
+                    "data_dir",
+                    "state_dir",
+                    "otlp_addr",
+                    "copy_of",
+                    "sentinel_addr",
+                    "unix_socket"
+                ]
+                .iter()
+                .any(|k| key.starts_with(k))
                     || key.trim_end_matches([' ', '=']).ends_with("_file"),
                 "only these are optional: {key}"
             ),
@@ -104,7 +115,10 @@ fn the_node_id_comes_from_the_setting_or_from_the_host_name() {
     let both = ["--node-id", "1", "--node-id-from-hostname"];
     assert!(node_id(&both, "crema-0").unwrap_err().0.contains("only one"));
     assert_eq!(node_id(&["--node-id", "7", "--node-id-from-hostname=false"], "crema-0"), Ok(7));
-    assert!(node_id(&[], "crema-0").unwrap_err().0.contains("node_id is required"), "the host name is not the default");
+    assert_eq!(node_id(&[], "crema-3"), Ok(1), "the host name is not the default");
+    for flags in [["--seeds", "a:1"], ["--initial-members", "1,2"]] {
+        assert!(node_id(&flags, "crema-0").unwrap_err().0.contains("node_id is required"));
+    }
 }
 
 #[test]
@@ -216,11 +230,30 @@ fn sizes_are_parsed_with_and_without_units() {
         ("256MB", 256 << 20),
         ("2 gb", 2 << 30),
         ("1tb", 1 << 40),
+        ("1g", 1_000_000_000),
+        ("512M", 512_000_000),
+        ("1 GiB", 1 << 30),
+        ("512Mi", 512 << 20),
+        ("1.5gb", 3 << 29),
+        ("1_000", 1000),
     ] {
         assert_eq!(text.parse(), Ok(ByteSize(bytes)), "{text}");
         assert_eq!(ByteSize(bytes).to_string().parse(), Ok(ByteSize(bytes)));
     }
-    for text in ["", "mb", "-1", "+1", "1.5gb", "1pb", "99999999999999999999", "18446744073709551615kb"] {
+    for text in [
+        "",
+        "mb",
+        "-1",
+        "+1",
+        "1,5gb",
+        "1.000mb",
+        "1.5",
+        "1..5gb",
+        "1gbit",
+        "1pb",
+        "99999999999999999999",
+        "18446744073709551615kb",
+    ] {
         assert!(text.parse::<ByteSize>().is_err(), "{text}");
     }
 }

@@ -85,9 +85,9 @@ fn describes_node(args: &StartArgs) -> bool {
         || ["CREMA_NODE_ID", "CREMA_NODE_ID_FROM_HOSTNAME"].iter().any(|name| std::env::var_os(name).is_some())
 }
 
-fn read_settings(args: &StartArgs) -> Result<(Config, Settings, Security), Box<dyn std::error::Error>> {
+pub(super) fn read_settings(args: &StartArgs) -> Result<(Config, Settings, Security), Box<dyn std::error::Error>> {
     let config = args.load()?;
-    let settings = config.resolve()?;
+    let settings = StartArgs::resolve(&config)?;
     let node = &settings.node;
     if let Some(certificate) = &node.tls_certificate {
         certificate.server().map_err(|e| format!("tls_cert_file and tls_key_file: {e}"))?;
@@ -98,7 +98,7 @@ fn read_settings(args: &StartArgs) -> Result<(Config, Settings, Security), Box<d
 
 /// Reads the variables as `crema status` does. There, `CREMA_HTTP_ADDR` may contain host names.
 async fn examine_cluster(args: &DoctorArgs) -> Vec<Check> {
-    let (flags, variable) = (&args.node.settings, |name| std::env::var(name).ok());
+    let (flags, variable) = (&args.node.settings, |name| std::env::var(name).ok().filter(|value| !value.is_empty()));
     let addr = args.ask.clone().or(flags.http_addr.map(|addr| addr.to_string())).or(variable("CREMA_HTTP_ADDR"));
     let password = flags.requirepass_file.clone().or(variable("CREMA_REQUIREPASS_FILE").map(PathBuf::from));
     let running = endpoint(args, addr.as_deref().unwrap_or("127.0.0.1:8080"), password).and_then(Running::ask);
@@ -151,7 +151,13 @@ fn certificates(node: &NodeConfig) -> impl Iterator<Item = Check> {
 }
 
 fn endpoint(args: &DoctorArgs, addr: &str, requirepass_file: Option<PathBuf>) -> Result<AdminEndpoint, CliError> {
-    HttpArgs { http_addr: addr.to_owned(), ca_file: args.ca_file.clone(), requirepass_file }.endpoint()
+    HttpArgs {
+        user: std::env::var("CREMA_USER").ok().filter(|user| !user.is_empty()),
+        http_addr: addr.to_owned(),
+        ca_file: args.ca_file.clone(),
+        requirepass_file,
+    }
+    .endpoint()
 }
 
 fn own_endpoint(args: &DoctorArgs, config: &Config, node: &NodeConfig) -> Result<AdminEndpoint, CliError> {

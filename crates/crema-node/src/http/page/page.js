@@ -826,7 +826,7 @@ async function logIn(event) {
   const response = await fetch("v1/login", {
     method: "POST",
     headers: { "Content-Type": "application/json" },
-    body: JSON.stringify({ password: $("password").value }),
+    body: JSON.stringify({ user: $("user").value, password: $("password").value }),
     signal: AbortSignal.timeout(3 * RECONNECT_MS),
   }).catch(() => null);
   button.disabled = false;

@@ -4,7 +4,7 @@ use super::unanswered::Unanswered;
 use crate::resp::shared::{FrontConfig, ListenerKind};
 use crate::resp::topology;
 use bytes::BytesMut;
-use crema_core::command::{Cmd, Row};
+use crema_core::command::{Acl, Cmd, Row};
 use crema_core::resp::encode;
 use crema_core::{MonoTime, Now, ShardId, Slot};
 use crema_shard::RoutingView;
@@ -116,6 +116,8 @@ pub(crate) fn waits_for_version(ctx: &Context<'_>, row: &Row) -> bool {
             Cmd::Typed(_)
                 | Cmd::Logged(_)
                 | Cmd::Scripts(_)
+                | Cmd::Acl(Acl::Setuser | Acl::Deluser | Acl::Unset)
+                | Cmd::ConfigUnset
                 | Cmd::Watch
                 | Cmd::ClientTracking
                 | Cmd::Publish(_)

@@ -1,10 +1,12 @@
 //! The state of one client, which only its connection uses.
 
 pub(crate) mod context;
+mod login;
 mod sent_scripts;
 pub(crate) mod unanswered;
 
 pub use context::{Context, Plan};
+pub(crate) use login::{INVALIDATIONS, Login};
 pub(crate) use sent_scripts::SentScripts;
 
 use crate::resp::shared::mode::Appearance;
@@ -25,6 +27,9 @@ pub struct ClientState {
     pub db: u8,
     pub proto: Proto,
     pub authenticated: bool,
+    pub(crate) login: Login,
+    /// It has lost a right that it was using, and gets no further messages.
+    pub(crate) is_dismissed: bool,
     pub multi: Option<Multi>,
     /// MULTI takes it.
     pub(crate) watch: Option<WatchGuard>,
@@ -53,12 +58,15 @@ pub struct ClientState {
 
 impl ClientState {
     pub(crate) fn new(info: Arc<ClientInfo>, front: &FrontConfig) -> ClientState {
-        let authenticated = front.requirepass.get().is_none();
+        let login = Login::new(&front.users.accounts());
+        info.set_user(login.user.name.clone());
         ClientState {
             info,
             db: 0,
             proto: Proto::Resp2,
-            authenticated,
+            authenticated: login.user.is_open(),
+            login,
+            is_dismissed: false,
             multi: None,
             watch: None,
             executing: None,
@@ -108,6 +116,7 @@ impl ClientState {
         self.multi.as_ref().map_or(0, Multi::bytes)
             + self.watch.as_ref().map_or(0, WatchGuard::bytes)
             + self.sent_scripts.bytes()
+            + self.login.bytes()
     }
 }
 

@@ -2,13 +2,13 @@
 
 use crate::resp::client::context::fail;
 use crate::resp::client::{ClientState, Context, Plan};
+use crate::resp::commands::client_filters;
 use crate::resp::shared::ClientInfo;
 use bytes::BytesMut;
 use crema_core::MonoTime;
 use crema_core::command::{Args, parse_i64, table};
 use crema_core::resp::encode;
 use crema_shard::WaitSignal;
-use std::net::SocketAddr;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
@@ -43,8 +43,12 @@ pub(crate) fn set_library(state: &ClientState, args: Args<'_>, out: &mut BytesMu
 
 /// CLIENT INFO.
 pub(crate) fn own(ctx: &Context<'_>, state: &ClientState, out: &mut BytesMut) {
+    encode::verbatim(out, state.proto, &own_line(ctx, state));
+}
+
+pub(crate) fn own_line(ctx: &Context<'_>, state: &ClientState) -> Vec<u8> {
     show(state);
-    encode::verbatim(out, state.proto, &line(&state.info, ctx.now.mono));
+    line(&state.info, ctx.now.mono)
 }
 
 /// Other connections see a command only after it has ended.
@@ -60,18 +64,9 @@ fn line(client: &ClientInfo, now: MonoTime) -> Vec<u8> {
     let last = MonoTime(client.last_active.load(Relaxed));
     let [sub, psub, ssub] = [0, 1, 2].map(|kind| client.subscriptions[kind].load(Relaxed));
     let (queued, redirect) = (client.queued.load(Relaxed), client.redirect.load(Relaxed));
-    let all = [
-        (client.monitors.load(Relaxed), 'O'),
-        (sub + psub + ssub > 0, 'P'),
-        (queued >= 0, 'x'),
-        (client.is_blocked(), 'b'),
-        (redirect >= 0, 't'),
-        (redirect >= 0 && client.broadcasts.load(Relaxed), 'B'),
-    ];
-    let flags: String = all.iter().filter(|(is_set, _)| *is_set).map(|(_, flag)| flag).collect();
     format!(
         "id={} addr={} laddr={} fd=-1 name={} age={} idle={} flags={} db={} sub={sub} psub={psub} ssub={ssub} \
-         multi={queued} watch=0 tot-mem={} events=r cmd={} user=default redir={redirect} resp={} lib-name={} \
+         multi={queued} watch=0 tot-mem={} events=r cmd={} user={} redir={redirect} resp={} lib-name={} \
          lib-ver={}\n",
         client.id,
         client.peer,
@@ -79,10 +74,11 @@ fn line(client: &ClientInfo, now: MonoTime) -> Vec<u8> {
         show(&client.name()),
         now.since(client.since).as_secs(),
         now.since(last).as_secs(),
-        if flags.is_empty() { "N" } else { &flags },
+        client.flags(),
         client.db.load(Relaxed),
         client.account.bytes(),
         table::rows().get(client.command.load(Relaxed)).map_or("NULL", |row| row.name),
+        show(&client.user()),
         if client.resp3.load(Relaxed) { 3 } else { 2 },
         show(&lib_name),
         show(&lib_ver),
@@ -91,33 +87,14 @@ fn line(client: &ClientInfo, now: MonoTime) -> Vec<u8> {
 }
 
 pub(crate) fn list(ctx: &Context<'_>, state: &ClientState, args: Args<'_>, out: &mut BytesMut) {
-    let mut ids: Option<Vec<u64>> = None;
-    let mut kind = None;
-    match (args.len(), args.get(2)) {
-        (2, _) => {}
-        (4, option) if option.eq_ignore_ascii_case(b"type") => match client_type(args.get(3)) {
-            Some(known) => kind = Some(known),
-            None => return encode::err(out, &unknown_type(args.get(3))),
-        },
-        (4.., option) if option.eq_ignore_ascii_case(b"id") => {
-            let given: Option<Vec<u64>> =
-                args.from(3).map(|id| parse_i64(id).and_then(|n| u64::try_from(n).ok())).collect();
-            match given {
-                Some(given) => ids = Some(given),
-                None => return encode::err(out, b"Invalid client ID"),
-            }
-        }
-        _ => return encode::err(out, b"syntax error"),
-    }
-    let mut text = Vec::new();
-    let clients = match ids {
-        Some(ids) => ctx.front.clients_by_id(&ids),
-        None => ctx.front.clients(),
-    };
     show(state);
-    let chosen = clients.iter().filter(|client| kind.is_none_or(|kind| client.kind() == kind));
-    chosen.for_each(|client| text.extend(line(client, ctx.now.mono)));
-    encode::verbatim(out, state.proto, &text);
+    match client_filters::choose(ctx, state, args, false) {
+        Ok(chosen) => {
+            let lines = chosen.iter().flat_map(|client| line(client, ctx.now.mono));
+            encode::verbatim(out, state.proto, &Vec::from_iter(lines));
+        }
+        Err(text) => encode::err(out, &text),
+    }
 }
 
 pub(crate) fn pause(ctx: &Context<'_>, args: Args<'_>, out: &mut BytesMut) {
@@ -156,43 +133,15 @@ pub(crate) fn unblock(ctx: &Context<'_>, args: Args<'_>, out: &mut BytesMut) {
 
 /// CLIENT KILL. Closes connections of this node.
 pub(crate) fn kill(ctx: &Context<'_>, state: &ClientState, args: Args<'_>, out: &mut BytesMut) -> Plan {
-    let is_address = |wanted: &[u8], address: SocketAddr| wanted == address.to_string().as_bytes();
-    let mut chosen = ctx.front.clients();
     let by_address = args.len() == 3;
-    let mut skip_me = !by_address;
-    if by_address {
-        chosen.retain(|client| is_address(args.get(2), client.peer));
-    } else if !args.len().is_multiple_of(2) {
-        return fail(b"syntax error", out);
-    }
-    for i in (2..args.len()).step_by(2).filter(|_| !by_address) {
-        let value = args.get(i + 1);
-        match args.get(i).to_ascii_lowercase().as_slice() {
-            b"id" => match parse_i64(value).filter(|id| *id > 0) {
-                Some(id) => chosen.retain(|client| client.id == id as u64),
-                None => return fail(b"client-id should be greater than 0", out),
-            },
-            b"addr" => chosen.retain(|client| is_address(value, client.peer)),
-            b"laddr" => chosen.retain(|client| is_address(value, client.local)),
-            b"user" if value == b"default" => {}
-            b"user" => return fail(&[b"No such user '", value, b"'"].concat(), out),
-            b"maxage" => match parse_i64(value) {
-                Some(age) if age > 0 => {
-                    chosen.retain(|client| ctx.now.mono.since(client.since).as_secs() >= age as u64);
-                }
-                Some(_) => return fail(b"maxage should be greater than 0", out),
-                None => return fail(b"maxage is not an integer or out of range", out),
-            },
-            b"type" => match client_type(value) {
-                Some(kind) => chosen.retain(|client| client.kind() == kind),
-                None => return fail(&unknown_type(value), out),
-            },
-            b"skipme" if value.eq_ignore_ascii_case(b"yes") => skip_me = true,
-            b"skipme" if value.eq_ignore_ascii_case(b"no") => skip_me = false,
-            _ => return fail(b"syntax error", out),
-        }
-    }
-    chosen.retain(|client| client.id != state.info.id || !skip_me);
+    let chosen = match by_address {
+        true => Ok(ctx.front.clients().into_iter().filter(|c| c.peer.to_string().as_bytes() == args.get(2)).collect()),
+        false => client_filters::choose(ctx, state, args, true),
+    };
+    let chosen = match chosen {
+        Ok(chosen) => chosen,
+        Err(text) => return fail(&text, out),
+    };
     if by_address && chosen.is_empty() {
         return fail(b"No such client", out);
     }
@@ -203,16 +152,6 @@ pub(crate) fn kill(ctx: &Context<'_>, state: &ClientState, args: Args<'_>, out: 
     let (own, others): (Vec<_>, Vec<_>) = chosen.into_iter().partition(|client| client.id == state.info.id);
     others.iter().for_each(|client| client.disconnect());
     if own.is_empty() { Plan::Replied } else { Plan::Close }
-}
-
-/// The names of client types in Redis. Crema has only the first two.
-fn client_type(name: &[u8]) -> Option<&'static str> {
-    let known = ["normal", "pubsub", "master", "replica", "slave"];
-    known.into_iter().find(|known| name.eq_ignore_ascii_case(known.as_bytes()))
-}
-
-fn unknown_type(name: &[u8]) -> Vec<u8> {
-    [b"Unknown client type '", &name[..name.len().min(128)], b"'"].concat()
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
 //! COMMAND and the HELP subcommands, which describe the table of commands.
 
+use crate::users::rights::access_of;
 use bytes::BytesMut;
 use crema_core::command::{Args, At, Caller, FLAG_NAMES, KeySpec, List, Row, access, prepare, table};
 use crema_core::glob::glob_match;
@@ -8,6 +9,11 @@ use crema_core::resp::encode::{self, Proto};
 fn simple_set(out: &mut BytesMut, proto: Proto, items: &[&str]) {
     encode::set(out, proto, items.len());
     items.iter().for_each(|i| encode::simple(out, i));
+}
+
+fn access_names(out: &mut BytesMut, proto: Proto, bits: u32) {
+    let names = access::NAMES.iter().filter(|(bit, _)| bits & bit != 0);
+    simple_set(out, proto, &names.map(|(_, name)| *name).collect::<Vec<_>>());
 }
 
 pub(crate) fn details(out: &mut BytesMut, proto: Proto, row: &Row) {
@@ -57,8 +63,7 @@ fn key_spec(out: &mut BytesMut, proto: Proto, spec: &KeySpec, keyword: &str) {
     };
     encode::map(out, proto, 3);
     words(out, &["flags"]);
-    let names = access::NAMES.iter().filter(|(bit, _)| spec.access & bit != 0);
-    simple_set(out, proto, &names.map(|(_, name)| *name).collect::<Vec<_>>());
+    access_names(out, proto, spec.access);
     match spec.at {
         At::Fixed(at, ..) | At::Counted(at, _) => method(out, "begin_search", "index", &[("index", at.into())]),
         At::After(_, at, _) | At::Streams(at, _) => method(out, "begin_search", "keyword", &[("startfrom", at.into())]),
@@ -115,8 +120,8 @@ pub(crate) fn list(args: Args<'_>, out: &mut BytesMut) {
     names.iter().for_each(|n| encode::bulk(out, n.as_bytes()));
 }
 
-/// COMMAND GETKEYS.
-pub(crate) fn getkeys(args: Args<'_>, out: &mut BytesMut) {
+/// COMMAND GETKEYS. With a protocol for the flags, GETKEYSANDFLAGS.
+pub(crate) fn getkeys(args: Args<'_>, flags: Option<Proto>, out: &mut BytesMut) {
     let mut ranges = Vec::new();
     let command = prepare(List::Args(args, 2).as_args(&mut ranges), Caller::default());
     let refusal: &[u8] = match (command.as_ref().map_or_else(|rejected| rejected.row, |c| Some(c.row)), command) {
@@ -124,12 +129,17 @@ pub(crate) fn getkeys(args: Args<'_>, out: &mut BytesMut) {
         (Some(row), _) if !row.has_keys() => b"The command has no key arguments",
         (_, Err(_)) => b"Invalid number of arguments specified for command",
         (_, Ok(command)) => {
-            let mut keys: Vec<_> = command.footprint().keys().collect();
+            let mut keys: Vec<_> = command.footprint().accesses().collect();
             // MOVE names its key once, for two databases.
-            keys.dedup_by(|a, b| std::ptr::eq(a.bytes, b.bytes) && a.db != b.db);
+            keys.dedup_by(|(a, _), (b, _)| std::ptr::eq(a.bytes, b.bytes) && a.db != b.db);
             if !keys.is_empty() || !command.row.cmd.is_data() {
                 encode::array(out, keys.len());
-                return keys.iter().for_each(|key| encode::bulk(out, key.bytes));
+                for (key, bits) in keys {
+                    flags.inspect(|_| encode::array(out, 2));
+                    encode::bulk(out, key.bytes);
+                    flags.inspect(|proto| access_names(out, *proto, access_of(&command, bits)));
+                }
+                return;
             }
             b"Invalid arguments specified for command"
         }

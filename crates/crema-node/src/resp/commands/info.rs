@@ -1,23 +1,47 @@
 //! INFO. The names of the fields are those of Redis, because dashboards and exporters know them.
 //!
-//! Numbers are those of this node. A node counts only the keys of the shards that it leads, so the sum
-//! over all nodes is that of the cluster.
+//! Numbers are those of this node. For cluster clients, a node counts only the keys of the shards that it leads, so
+//! the sum over all nodes is that of the cluster. Other clients see all keys.
 
-use crate::resp::client::Context;
-use crate::resp::shared::ClientInfo;
+use crate::observe::key_counts::{KeyCounts, count_keys, sum_of_counts};
 use crate::resp::shared::mode::Appearance;
 use crate::resp::shared::stats::Counts;
-use crema_core::EvictionPolicy;
+use crate::resp::shared::{ClientInfo, FrontConfig};
 use crema_core::command::Args;
-use crema_core::limits::DATABASES;
-use crema_shard::view::Outage;
+use crema_core::version::REDIS_8_VERSION;
+use crema_core::{EvictionPolicy, Now};
+use crema_shard::view::{Outage, RoutingView};
 use std::fmt::{Display, Write as _};
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
 /// The newest version of Redis whose commands and replies Crema follows. Some clients use a command only from a certain
 /// version on, and read this as a semantic version.
-pub(crate) const REDIS_VERSION: &str = "7.4.0";
+pub(crate) fn redis_version(view: &RoutingView) -> &'static str {
+    // Until a node has joined, it does not know the version of its cluster.
+    if (1..REDIS_8_VERSION).contains(&view.cluster_version) { "7.4.0" } else { "8.8.0" }
+}
+
+/// What INFO describes, and for whom.
+#[derive(Clone, Copy)]
+pub(crate) struct Subject<'a> {
+    pub front: &'a FrontConfig,
+    pub view: &'a RoutingView,
+    pub now: Now,
+    pub port: u16,
+    pub appearance: Appearance,
+    /// Whether it counts the keys of all shards. Cluster clients add up those of the leaders.
+    pub counts_all: bool,
+}
+
+fn keyspace(Subject { front, view, counts_all, .. }: Subject<'_>) -> KeyCounts {
+    let led = count_keys(view, |shard| shard.leader == Some(view.this));
+    match view.shards.iter().all(|shard| shard.published.is_some()) {
+        _ if !counts_all => led,
+        true => count_keys(view, |_| true),
+        false => sum_of_counts([led, *front.stats.data.keys_of_others.lock().expect("no panic while held")]),
+    }
+}
 
 /// Only in INFO ALL and INFO EVERYTHING, as in Redis.
 const COMMANDSTATS: &str = "Commandstats";
@@ -73,15 +97,15 @@ fn one_line(text: &str) -> String {
 }
 
 /// The reply.
-pub(crate) fn text(ctx: &Context<'_>, appearance: Appearance, args: Args<'_>) -> String {
-    let (front, view) = (ctx.front, ctx.view);
+pub(crate) fn text(subject: Subject<'_>, args: Args<'_>) -> String {
+    let Subject { front, view, now, port, appearance, .. } = subject;
     let (stats, data) = (&front.stats, &front.stats.data);
     let get = |n: &AtomicU64| n.load(Relaxed);
     let mut page = Page { args, text: String::new(), open: false };
-    let uptime = ctx.now.mono.since(front.started).as_secs();
+    let uptime = now.mono.since(front.started).as_secs();
 
     page.section("Server");
-    page.line("redis_version", REDIS_VERSION);
+    page.line("redis_version", redis_version(view));
     page.line("redis_mode", appearance.name());
     page.line("crema_version", &front.version);
     page.line("crema_cluster", one_line(&front.cluster));
@@ -90,8 +114,8 @@ pub(crate) fn text(ctx: &Context<'_>, appearance: Appearance, args: Args<'_>) ->
     page.line("os", format_args!("{} {}", std::env::consts::OS, std::env::consts::ARCH));
     page.line("arch_bits", usize::BITS);
     page.line("process_id", std::process::id());
-    page.line("tcp_port", ctx.local.port());
-    page.line("server_time_usec", ctx.now.wall.0.saturating_mul(1000));
+    page.line("tcp_port", port);
+    page.line("server_time_usec", now.wall.0.saturating_mul(1000));
     page.line("uptime_in_seconds", uptime);
     page.line("uptime_in_days", uptime / 86_400);
 
@@ -111,8 +135,8 @@ pub(crate) fn text(ctx: &Context<'_>, appearance: Appearance, args: Args<'_>) ->
         page.bytes("used_memory_rss", resident);
         page.bytes("used_memory_peak", get(&data.most_bytes));
         page.bytes("total_system_memory", get(&data.machine));
-        page.bytes("maxmemory", front.memory.max_memory);
-        page.line("maxmemory_policy", EvictionPolicy::redis_name(front.memory.eviction));
+        page.bytes("maxmemory", front.memory().max_memory);
+        page.line("maxmemory_policy", EvictionPolicy::redis_name(front.memory().eviction));
         let ratio = resident as f64 / used.max(LEAST_USED) as f64;
         page.line("mem_fragmentation_ratio", format_args!("{ratio:.2}"));
         page.line("mem_clients_normal", front.client_memory.used());
@@ -139,6 +163,8 @@ pub(crate) fn text(ctx: &Context<'_>, appearance: Appearance, args: Args<'_>) ->
         page.line("keyspace_misses", sum(|counts| counts.misses));
         page.line("total_error_replies", sum(|counts| counts.rejected + counts.failed));
         stats.others().iter().for_each(|(name, count)| page.line(name, count));
+        let refused = front.users.refusals.lock().totals;
+        refused.iter().for_each(|(name, count)| page.line(format!("acl_access_denied_{name}"), count));
     }
 
     page.section("Replication");
@@ -182,10 +208,7 @@ pub(crate) fn text(ctx: &Context<'_>, appearance: Appearance, args: Args<'_>) ->
 
     let led = || view.shards.iter().filter(|shard| shard.leader == Some(view.this));
     if page.section("Keyspace") {
-        for db in 0..DATABASES {
-            let published = led().filter_map(|shard| shard.published.as_deref());
-            let counts = published.map(|published| published.count_keys(db));
-            let (keys, expiring) = counts.fold((0, 0), |(a, b), (keys, expiring)| (a + keys, b + expiring));
+        for (db, (keys, expiring)) in keyspace(subject).into_iter().enumerate() {
             if keys > 0 {
                 page.line(format_args!("db{db}"), format_args!("keys={keys},expires={expiring},avg_ttl=0"));
             }
@@ -240,7 +263,7 @@ mod tests {
         let mut p = Planner::proxy();
         let all = p.local("info");
         for line in [
-            "redis_version:7.4.0",
+            "redis_version:8.8.0",
             "redis_mode:cluster",
             "role:master",
             "loading:0",

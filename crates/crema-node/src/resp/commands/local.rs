@@ -1,31 +1,28 @@
-//! Commands that a connection answers by itself, such as HELLO, CLIENT, CLUSTER, COMMAND and INFO.
+//! Commands that a connection answers by itself, such as CLIENT, CLUSTER, COMMAND and INFO.
 
-use crate::net::login::Login;
 use crate::resp::client::{ClientState, Context, Replies};
+use crate::resp::commands::login::{LoginDelayed, auth, hello};
 use crate::resp::commands::sentinel::Sentinel;
-use crate::resp::commands::{clients, describe, diagnostics, info, settings, tracking};
-use crate::resp::shared::ListenerKind;
+use crate::resp::commands::{acl, clients, describe, diagnostics, info, settings, tracking};
 use crate::resp::shared::mode::{Appearance, NO_CLUSTER};
+use crate::resp::shared::{FrontConfig, ListenerKind};
 use crate::resp::topology;
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use crema_core::command::{Args, Cmd, Row, parse_i64, table, wrong_arity};
 use crema_core::limits::DATABASES;
-use crema_core::resp::encode::{self, Proto};
+use crema_core::resp::encode;
 use crema_core::{WallTime, slot_of};
+use crema_shard::RoutingView;
 
-const WRONGPASS: &[u8] = b"WRONGPASS invalid username-password pair or user is disabled.";
-
-/// The address of the client has sent too many wrong passwords. Nothing was done, and no reply was written.
-#[derive(Debug)]
-pub(crate) struct LoginDelayed;
-
+/// Writes the reply. A command that changes the cluster returns its request for [`crema_shard::request::Request::change`]
+/// instead.
 pub(crate) fn run(
     ctx: &Context<'_>,
     state: &mut ClientState,
     row: &'static Row,
     args: Args<'_>,
     out: &mut BytesMut,
-) -> Result<(), LoginDelayed> {
+) -> Result<Option<Bytes>, LoginDelayed> {
     let proto = state.proto;
     let ok = |out: &mut BytesMut| encode::simple(out, "OK");
     let sentinel = Sentinel { view: ctx.view, front: ctx.front, kind: ctx.kind, local: ctx.local, proto };
@@ -56,15 +53,24 @@ pub(crate) fn run(
             out,
             b"a client cannot stop a node of the cluster. Stop the node's service, or send SIGTERM to its process",
         ),
-        Cmd::Wait => match (parse_i64(args.get(1)), parse_i64(args.get(2))) {
-            (None, _) => encode::err(out, b"value is not an integer or out of range"),
-            (_, None) => encode::err(out, b"timeout is not an integer or out of range"),
-            (_, Some(timeout)) if timeout < 0 => encode::err(out, b"timeout is negative"),
-            // A quorum has every acknowledged write, so WAIT does not wait.
-            _ => encode::int(out, topology::quorum_others(ctx.view) as i64),
-        },
-        Cmd::Info => encode::verbatim(out, proto, info::text(ctx, state.appearance(ctx), args).as_bytes()),
-        Cmd::ConfigSet => settings::set(ctx, state, args, out),
+        Cmd::Wait | Cmd::Waitaof => {
+            wait(ctx.front, ctx.view, args, out).unwrap_or_else(|text| encode::err(out, text.as_bytes()))
+        }
+        Cmd::Info => {
+            let (Context { front, view, now, .. }, appearance) = (*ctx, state.appearance(ctx));
+            let subject = info::Subject {
+                front,
+                view,
+                now,
+                port: ctx.local.port(),
+                appearance,
+                counts_all: ctx.kind != ListenerKind::Cluster,
+            };
+            encode::verbatim(out, proto, info::text(subject, args).as_bytes());
+        }
+        Cmd::Acl(cmd) => return Ok(acl::run(ctx, state, cmd, args, out)),
+        Cmd::ConfigSet => return Ok(settings::set(ctx, state, args, out)),
+        Cmd::ConfigUnset => return Ok(settings::unset(args, out)),
         Cmd::ConfigResetstat => {
             ctx.front.stats.reset();
             ok(out);
@@ -144,7 +150,8 @@ pub(crate) fn run(
             chosen.into_iter().for_each(|c| describe::docs(out, proto, c));
         }
         Cmd::CommandList => describe::list(args, out),
-        Cmd::CommandGetkeys => describe::getkeys(args, out),
+        Cmd::CommandGetkeys => describe::getkeys(args, None, out),
+        Cmd::CommandGetkeysandflags => describe::getkeys(args, Some(proto), out),
         Cmd::Help => describe::help(out, &String::from_utf8_lossy(args.get(0)).to_uppercase()),
         // `plan` handles these, or they need a subcommand.
         Cmd::Typed(_)
@@ -167,7 +174,7 @@ pub(crate) fn run(
             encode::err(out, b"internal error: no such local command");
         }
     }
-    Ok(())
+    Ok(None)
 }
 
 pub(crate) fn ping(row: &Row, args: Args<'_>, out: &mut BytesMut) {
@@ -176,6 +183,35 @@ pub(crate) fn ping(row: &Row, args: Args<'_>, out: &mut BytesMut) {
         2 => encode::bulk(out, args.get(1)),
         _ => encode::err(out, wrong_arity(row).as_bytes()),
     }
+}
+
+/// WAIT, and WAITAOF with one more argument. A quorum has every acknowledged write, so they do not wait.
+pub(crate) fn wait(
+    front: &FrontConfig,
+    view: &RoutingView,
+    args: Args<'_>,
+    out: &mut BytesMut,
+) -> Result<(), &'static str> {
+    let (number, is_for_disks) = (|i| parse_i64(args.get(i)), args.len() > 3);
+    let first = number(1).ok_or("value is not an integer or out of range")?;
+    if is_for_disks {
+        Some(first)
+            .filter(|local| matches!(local, 0 | 1))
+            .ok_or("value is out of range, value must between 0 and 1")?;
+        number(2).filter(|others| *others >= 0).ok_or("value is out of range, must be positive")?;
+    }
+    if number(args.len() - 1).ok_or("timeout is not an integer or out of range")? < 0 {
+        return Err("timeout is negative");
+    }
+    if is_for_disks && first == 1 && !front.durable {
+        return Err("WAITAOF cannot be used when numlocal is set but appendonly is disabled.");
+    }
+    if is_for_disks {
+        encode::array(out, 2);
+        encode::int(out, front.durable.into());
+    }
+    encode::int(out, if is_for_disks && !front.durable { 0 } else { topology::quorum_others(view) as i64 });
+    Ok(())
 }
 
 /// A node that cannot serve is like a replica without a master.
@@ -235,118 +271,6 @@ fn select(ctx: &Context<'_>, state: &mut ClientState, arg: &[u8], out: &mut Byte
         }
         Err(text) => encode::err(out, text.as_bytes()),
     }
-}
-
-fn admits(ctx: &Context<'_>, state: &ClientState, user: &[u8], password: &[u8]) -> Result<bool, LoginDelayed> {
-    let Some(secret) = ctx.front.requirepass.get() else { return Ok(user == b"default") };
-    let is_right = || user == b"default" && secret.is(password);
-    match ctx.front.logins.attempt(state.info.peer.ip(), ctx.now.mono, password, is_right) {
-        Login::Accepted => Ok(true),
-        Login::Wrong => {
-            ctx.front.stats.auth_failures.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
-            Ok(false)
-        }
-        Login::WrongAfter(_) | Login::Wait(_) => Err(LoginDelayed),
-    }
-}
-
-fn auth(ctx: &Context<'_>, state: &mut ClientState, args: Args<'_>, out: &mut BytesMut) -> Result<(), LoginDelayed> {
-    let (user, password) = match args.len() {
-        2 if ctx.front.requirepass.get().is_none() => {
-            encode::err(
-                out,
-                b"AUTH <password> called without any password configured for the default user. \
-                  Are you sure your configuration is correct?",
-            );
-            return Ok(());
-        }
-        2 => (b"default".as_slice(), args.get(1)),
-        3 => (args.get(1), args.get(2)),
-        _ => {
-            encode::err(out, b"syntax error");
-            return Ok(());
-        }
-    };
-    if admits(ctx, state, user, password)? {
-        state.authenticated = true;
-        encode::simple(out, "OK");
-    } else {
-        encode::error(out, WRONGPASS);
-    }
-    Ok(())
-}
-
-fn hello(ctx: &Context<'_>, state: &mut ClientState, args: Args<'_>, out: &mut BytesMut) -> Result<(), LoginDelayed> {
-    let mut proto = state.proto;
-    if args.len() > 1 {
-        proto = match parse_i64(args.get(1)) {
-            None => {
-                encode::err(out, b"Protocol version is not an integer or out of range");
-                return Ok(());
-            }
-            Some(2) => Proto::Resp2,
-            Some(3) => Proto::Resp3,
-            Some(_) => {
-                encode::error(out, b"NOPROTO unsupported protocol version");
-                return Ok(());
-            }
-        };
-    }
-    let (mut login, mut name) = (None, None);
-    let mut i = 2;
-    while i < args.len() {
-        let (option, left) = (args.get(i), args.len() - i - 1);
-        if option.eq_ignore_ascii_case(b"auth") && left >= 2 {
-            login = Some((args.get(i + 1), args.get(i + 2)));
-            i += 3;
-        } else if option.eq_ignore_ascii_case(b"setname") && left >= 1 {
-            if let Err(text) = clients::check_name(args.get(i + 1), "Client names") {
-                encode::err(out, text.as_bytes());
-                return Ok(());
-            }
-            name = Some(args.get(i + 1));
-            i += 2;
-        } else {
-            let shown = &option[..option.len().min(128)];
-            encode::err(out, &[b"Syntax error in HELLO option '", shown, b"'"].concat());
-            return Ok(());
-        }
-    }
-    if let Some((user, password)) = login {
-        if !admits(ctx, state, user, password)? {
-            encode::error(out, WRONGPASS);
-            return Ok(());
-        }
-        state.authenticated = true;
-    }
-    if !state.authenticated {
-        encode::error(
-            out,
-            b"NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO <proto> AUTH <user> \
-              <pass> option can be used to authenticate the client and select the RESP protocol version at the same time",
-        );
-        return Ok(());
-    }
-    if let Some(name) = name {
-        state.info.set_name(name);
-    }
-    state.proto = proto;
-    encode::map(out, proto, 7);
-    let mut text = |key: &str, value: &str| {
-        encode::bulk(out, key.as_bytes());
-        encode::bulk(out, value.as_bytes());
-    };
-    text("server", "redis");
-    text("version", info::REDIS_VERSION);
-    text("mode", state.appearance(ctx).name());
-    text("role", if ctx.view.outage().is_some() { "replica" } else { "master" });
-    encode::bulk(out, b"proto");
-    encode::int(out, if proto == Proto::Resp3 { 3 } else { 2 });
-    encode::bulk(out, b"id");
-    encode::int(out, state.info.id as i64);
-    encode::bulk(out, b"modules");
-    encode::array(out, 0);
-    Ok(())
 }
 
 #[cfg(test)]
@@ -474,7 +398,7 @@ mod tests {
     fn hello_switches_protocols() {
         let mut p = Planner::proxy();
         let three = p.local("hello 3 setname lib");
-        assert!(three.starts_with("%7\r\n$6\r\nserver\r\n$5\r\nredis\r\n$7\r\nversion\r\n$5\r\n7.4.0\r\n"), "{three}");
+        assert!(three.starts_with("%7\r\n$6\r\nserver\r\n$5\r\nredis\r\n$7\r\nversion\r\n$5\r\n8.8.0\r\n"), "{three}");
         assert!(three.contains("$5\r\nproto\r\n:3\r\n"));
         assert_eq!(p.local("config get save"), "%1\r\n$4\r\nsave\r\n$0\r\n\r\n");
         assert!(p.local("client info").starts_with("="));
@@ -486,7 +410,7 @@ mod tests {
         p.local("select 4");
         p.local("hello 3");
         assert_eq!(p.local("reset"), "+RESET\r\n");
-        assert_eq!((p.state.db, p.state.proto), (0, Proto::Resp2));
+        assert_eq!((p.state.db, p.state.proto), (0, encode::Proto::Resp2));
         assert_eq!(p.local("client getname"), "$-1\r\n");
     }
 

@@ -5,7 +5,7 @@
 
 use crate::driver::client::Outbox;
 use crate::resp::client::context::fail;
-use crate::resp::client::{ClientState, Plan};
+use crate::resp::client::{ClientState, INVALIDATIONS, Plan};
 use bytes::{Bytes, BytesMut};
 use crema_core::Reply;
 use crema_core::command::{Args, Cmd, Format, List, Row};
@@ -87,6 +87,11 @@ impl ClientState {
         // Channels and patterns are counted together.
         let before = std::mem::replace(&mut self.subscribed[usize::from(kind == Kind::ShardChannel)], *now);
         self.info.subscriptions[kind as usize].fetch_add(now - before, Ordering::Relaxed);
+        for reply in pairs {
+            if let Reply::Bulk(channel) = reply {
+                self.login.set_subscribed(kind, channel, !name.contains("unsub"));
+            }
+        }
         if name.contains("unsub") {
             // Built before the outbox is locked, because the driver needs it, too.
             let names: BTreeSet<&[u8]> = pairs
@@ -125,10 +130,10 @@ pub(crate) fn not_while_listening(row: &Row) -> String {
     )
 }
 
-/// The channel that a RESP2 client subscribes to for the invalidations of another connection.
-const INVALIDATIONS: &[u8] = b"__redis__:invalidate";
-
 pub(crate) fn message(out: &mut BytesMut, state: &ClientState, delivery: &Delivery) {
+    if !state.login.may_get(&delivery.content) {
+        return;
+    }
     let proto = state.proto;
     out.reserve(delivery.size());
     let (kind, pattern, channel, payload) = match &delivery.content {

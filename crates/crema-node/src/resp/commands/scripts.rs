@@ -43,6 +43,7 @@ pub(crate) fn plan(
             if let Some(args) = state.sent_scripts.add_source(ctx, command, ctx.routing().place_of(command, op).slot())
                 && let Ok(with_source) = command::prepare(args.args(), command.caller)
             {
+                let with_source = with_source.of_user(state.login.user.for_scripts());
                 return ctx.routing().plan(command, Parsed::One(with_source.for_leader(op.slot())));
             }
         }

@@ -1,33 +1,80 @@
-//! CONFIG GET and SET, with the names that Redis gives to settings.
+//! CONFIG GET, SET and UNSET, with the names that Redis gives to settings.
 
+use crate::byte_size::{ByteSize, MAX_MEMORY};
 use crate::resp::client::{ClientState, Context};
-use crate::resp::shared::KEEPALIVE;
+use crate::resp::commands::acl;
 use crate::resp::shared::diagnostics::slow_log;
-use bytes::BytesMut;
+use crate::resp::shared::live::script_limit;
+use crate::users::{DEFAULT, refusals};
+use bytes::{Bytes, BytesMut};
 use crema_core::EvictionPolicy;
-use crema_core::command::{Args, parse_i64};
+use crema_core::command::{Args, check_version, parse_i64};
 use crema_core::glob::glob_match;
 use crema_core::limits::{DATABASES, MAX_VALUE_BYTES};
 use crema_core::resp::encode;
+use crema_core::version::USERS_VERSION;
 use crema_shard::NodeRequest;
+use crema_shard::cluster::shared::{self, Edits, Name, Setting};
 use crema_shard::message::EventClasses;
 use std::ops::RangeInclusive;
 use std::sync::atomic::Ordering;
 
+/// The settings that the cluster's table can override.
+pub(crate) const OF_CLUSTER: [(&str, Setting); 6] = [
+    ("busy-reply-threshold", Setting::ScriptLimit),
+    ("lua-time-limit", Setting::ScriptLimit),
+    ("maxmemory", Setting::MaxMemory),
+    ("maxmemory-policy", Setting::Eviction),
+    ("tcp-keepalive", Setting::Keepalive),
+    ("timeout", Setting::IdleTimeout),
+];
+/// Lua also stops a script after about a minute of instructions.
+const MAX_SCRIPT_LIMIT_MS: i64 = 60_000;
+/// Linux allows no more.
+pub(crate) const MAX_KEEPALIVE_S: i64 = 32_767;
+
+/// They only tune how Redis lays out values in memory. With the defaults of Redis 8.8.
+pub(crate) const ENCODINGS: [(&str, &str); 17] = [
+    ("hash-max-listpack-entries", "512"),
+    ("hash-max-listpack-value", "64"),
+    ("hash-max-ziplist-entries", "512"),
+    ("hash-max-ziplist-value", "64"),
+    ("hll-sparse-max-bytes", "3000"),
+    ("list-compress-depth", "0"),
+    ("list-max-listpack-size", "-2"),
+    ("list-max-ziplist-size", "-2"),
+    ("set-max-intset-entries", "512"),
+    ("set-max-listpack-entries", "128"),
+    ("set-max-listpack-value", "64"),
+    ("stream-node-max-bytes", "4096"),
+    ("stream-node-max-entries", "100"),
+    ("zset-max-listpack-entries", "128"),
+    ("zset-max-listpack-value", "64"),
+    ("zset-max-ziplist-entries", "128"),
+    ("zset-max-ziplist-value", "64"),
+];
+
 fn settings(ctx: &Context<'_>) -> Vec<(&'static str, String)> {
     let front = ctx.front;
     let host = *front.host_settings.lock();
-    vec![
+    let (memory, ignored) = (front.memory(), front.live.ignored.lock().expect("no panic while held").clone());
+    let script_limit = front.live.table().script_limit().unwrap_or(script_limit(front.deadline)).as_millis();
+    let encodings =
+        ENCODINGS.map(|(name, default)| (name, ignored.get(name).map_or(default, String::as_str).to_owned()));
+    let others = [
+        ("acllog-max-len", front.users.refusals.lock().max_len.to_string()),
         ("appendonly", if front.durable { "yes" } else { "no" }.into()),
         ("bind", ctx.local.ip().to_string()),
+        ("busy-reply-threshold", script_limit.to_string()),
         ("cluster-enabled", "yes".into()),
         ("databases", DATABASES.to_string()),
         ("hz", "10".into()),
         ("latency-monitor-threshold", front.telemetry.threshold_ms.load(Ordering::Relaxed).to_string()),
+        ("lua-time-limit", script_limit.to_string()),
         ("maxclients", front.max_clients.load(Ordering::Relaxed).to_string()),
-        ("maxmemory", front.memory.max_memory.to_string()),
+        ("maxmemory", memory.max_memory.to_string()),
         ("maxmemory-clients", front.client_memory.limit().to_string()),
-        ("maxmemory-policy", EvictionPolicy::redis_name(front.memory.eviction).into()),
+        ("maxmemory-policy", EvictionPolicy::redis_name(memory.eviction).into()),
         // On by default, without any cost while no client has subscribed.
         ("notify-keyspace-events", host.classes.map_or("AKE".into(), |classes| classes.to_string())),
         ("port", ctx.local.port().to_string()),
@@ -37,10 +84,11 @@ fn settings(ctx: &Context<'_>) -> Vec<(&'static str, String)> {
         ("slave-read-only", "no".into()),
         ("slowlog-log-slower-than", front.diagnostics.slow_log.slower_than_us.load(Ordering::Relaxed).to_string()),
         ("slowlog-max-len", front.diagnostics.slow_log.max_len().to_string()),
-        ("tcp-keepalive", KEEPALIVE.as_secs().to_string()),
-        ("timeout", "0".into()),
+        ("tcp-keepalive", front.keepalive_s().to_string()),
+        ("timeout", front.idle_timeout_s().to_string()),
         ("tracking-table-max-keys", host.max_cached_keys.to_string()),
-    ]
+    ];
+    others.into_iter().chain(encodings).collect()
 }
 
 /// CONFIG GET.
@@ -55,14 +103,52 @@ pub(crate) fn get(ctx: &Context<'_>, state: &ClientState, args: Args<'_>, out: &
     }
 }
 
-/// CONFIG SET. Changes all settings or none.
-pub(crate) fn set(ctx: &Context<'_>, state: &mut ClientState, args: Args<'_>, out: &mut BytesMut) {
-    match changes(ctx, args) {
-        Ok(changes) => {
-            changes.into_iter().for_each(|change| change.apply(ctx, state));
-            encode::simple(out, "OK");
+/// CONFIG SET. A wrong name or value changes nothing. See [`super::local::run`].
+pub(crate) fn set(ctx: &Context<'_>, state: &mut ClientState, args: Args<'_>, out: &mut BytesMut) -> Option<Bytes> {
+    let checked = changes(ctx, args).and_then(|changes| Ok((of_cluster(ctx, state, &changes)?, changes)));
+    let (of_cluster, changes) = checked.inspect_err(|text| encode::err(out, text.as_bytes())).ok()?;
+    changes.into_iter().for_each(|change| change.apply(ctx, state));
+    if of_cluster.edits.0.is_empty() {
+        encode::simple(out, "OK");
+        return None;
+    }
+    Some(acl::request(ctx, state, &of_cluster))
+}
+
+/// CONFIG UNSET.
+pub(crate) fn unset(args: Args<'_>, out: &mut BytesMut) -> Option<Bytes> {
+    let is_named = |name: &str| args.from(2).any(|arg| arg.eq_ignore_ascii_case(name.as_bytes()));
+    let named = Vec::from_iter(OF_CLUSTER.iter().filter(|(name, _)| is_named(name)));
+    if named.len() < args.len() - 2 {
+        let names = OF_CLUSTER.map(|(name, _)| name).join(", ");
+        encode::err(out, format!("CONFIG UNSET takes each of these once: {names}").as_bytes());
+        return None;
+    }
+    let edits = Edits(named.iter().map(|(_, setting)| (Name::Setting(*setting), None)).collect());
+    Some(shared::Change { edits, ..Default::default() }.request())
+}
+
+fn of_cluster(ctx: &Context<'_>, state: &ClientState, changes: &[Change]) -> Result<shared::Change, String> {
+    let mut all = shared::Change::default();
+    for change in changes {
+        match change {
+            Change::Cluster(setting, value) => {
+                // Two names can mean one setting.
+                all.edits.0.retain(|(name, _)| *name != Name::Setting(*setting));
+                all.edits.0.push((Name::Setting(*setting), Some(value.clone().into())));
+            }
+            Change::Password(rule) => {
+                all = acl::set_user(&acl::accounts(ctx, state), DEFAULT, [&b"resetpass"[..], rule].into_iter(), all)?;
+            }
+            _ => {}
         }
-        Err(text) => encode::err(out, text.as_bytes()),
+    }
+    match all.edits.0.is_empty() {
+        true => Ok(all),
+        false if ctx.view.shards.is_empty() => Err("this node has not joined its cluster yet: try again".into()),
+        false => check_version(ctx.view.cluster_version, "config|set", USERS_VERSION)
+            .map(|()| all)
+            .map_err(|e| e.to_string()),
     }
 }
 
@@ -71,7 +157,9 @@ fn changes(ctx: &Context<'_>, args: Args<'_>) -> Result<Vec<Change>, String> {
         return Err("wrong number of arguments for 'config|set' command".into());
     }
     let failed = |name: &str, why: &str| format!("CONFIG SET failed (possibly related to argument '{name}') - {why}");
-    let (settings, mut wanted) = (settings(ctx), Vec::new());
+    let (mut settings, mut wanted) = (settings(ctx), Vec::new());
+    // CONFIG GET cannot show it: only its hash is stored.
+    settings.push(("requirepass", String::new()));
     for (name, value) in (2..args.len()).step_by(2).map(|i| (args.get(i), args.get(i + 1))) {
         let Some((name, present)) = settings.iter().find(|(known, _)| known.as_bytes().eq_ignore_ascii_case(name))
         else {
@@ -84,13 +172,20 @@ fn changes(ctx: &Context<'_>, args: Args<'_>) -> Result<Vec<Change>, String> {
         wanted.push((*name, present.as_str(), value));
     }
     let parse = |(name, present, value)| {
-        Change::parse(name, present, value).and_then(|change| change.check(ctx)).map_err(|why| failed(name, &why))
+        Change::parse(name, present, value, ctx.view.cluster_version)
+            .and_then(|change| change.check(ctx))
+            .map_err(|why| failed(name, &why))
     };
     wanted.into_iter().map(parse).collect()
 }
 
 enum Change {
     Nothing,
+    Cluster(Setting, String),
+    /// With its ACL rule.
+    Password(Vec<u8>),
+    Ignored(&'static str, String),
+    AclLogLen(usize),
     LatencyThreshold(u64),
     MaxCachedKeys(u64),
     MaxClients(usize),
@@ -100,13 +195,43 @@ enum Change {
 }
 
 impl Change {
-    fn parse(name: &str, present: &str, value: &[u8]) -> Result<Change, String> {
+    fn parse(name: &'static str, present: &str, value: &[u8], version: u32) -> Result<Change, String> {
         let number = |range: RangeInclusive<i64>| match parse_i64(value) {
             Some(n) if range.contains(&n) => Ok(n),
             Some(_) => Err(format!("argument must be between {} and {} inclusive", range.start(), range.end())),
             None => Err("argument couldn't be parsed into an integer".into()),
         };
+        let text = String::from_utf8_lossy(value);
+        let size =
+            || text.parse::<ByteSize>().map(|size| size.0).map_err(|_| "argument must be a memory value".to_owned());
+        if let Some((_, setting)) = OF_CLUSTER.into_iter().find(|(known, _)| *known == name) {
+            let value = match setting {
+                Setting::MaxMemory => size()?.min(*MAX_MEMORY.end()).to_string(),
+                Setting::Eviction => {
+                    let policy =
+                        EvictionPolicy::by_name(&text.to_ascii_lowercase()).map_err(|error| error.to_string())?;
+                    EvictionPolicy::redis_name(policy).to_owned()
+                }
+                Setting::ScriptLimit => match number(0..=i64::MAX)? {
+                    // In Redis, 0 means no limit.
+                    0 => MAX_SCRIPT_LIMIT_MS.to_string(),
+                    ms => ms.min(MAX_SCRIPT_LIMIT_MS).to_string(),
+                },
+                Setting::IdleTimeout => number(0..=i32::MAX.into())?.to_string(),
+                Setting::Keepalive => number(0..=MAX_KEEPALIVE_S)?.to_string(),
+            };
+            // Programs set a value without reading it first, also where the cluster cannot store it yet.
+            let is_needless = value == present && version < USERS_VERSION;
+            return Ok(if is_needless { Change::Nothing } else { Change::Cluster(setting, value) });
+        }
         Ok(match name {
+            "acllog-max-len" => Change::AclLogLen(number(0..=refusals::MAX_LEN)? as usize),
+            "requirepass" if value.is_empty() => Change::Password(b"nopass".to_vec()),
+            "requirepass" => Change::Password([b">", value].concat()),
+            _ if ENCODINGS.iter().any(|(known, _)| *known == name) => {
+                let number = number(i64::MIN..=i64::MAX).map(|n| n.to_string());
+                Change::Ignored(name, number.or_else(|why| size().map(|n| n.to_string()).map_err(|_| why))?)
+            }
             "latency-monitor-threshold" => Change::LatencyThreshold(number(0..=i64::MAX)? as u64),
             "maxclients" => Change::MaxClients(number(1..=u32::MAX.into())? as usize),
             "notify-keyspace-events" => Change::Notify(
@@ -115,7 +240,6 @@ impl Change {
             "slowlog-log-slower-than" => Change::SlowerThan(number(-1..=i64::MAX)?),
             "slowlog-max-len" => Change::SlowLogLen(number(0..=slow_log::MAX_LEN)? as usize),
             "tracking-table-max-keys" => Change::MaxCachedKeys(number(0..=i64::MAX)? as u64),
-            // Many programs set a value without reading it first.
             _ if value == present.as_bytes() => Change::Nothing,
             _ => return Err("it can only be changed in the configuration of the node, followed by a restart".into()),
         })
@@ -134,7 +258,11 @@ impl Change {
     fn apply(self, ctx: &Context<'_>, state: &mut ClientState) {
         let front = ctx.front;
         match self {
-            Change::Nothing => {}
+            Change::Nothing | Change::Cluster(..) | Change::Password(_) => {}
+            Change::Ignored(name, value) => {
+                _ = front.live.ignored.lock().expect("no panic while held").insert(name, value)
+            }
+            Change::AclLogLen(len) => front.users.refusals.lock().max_len = len,
             Change::LatencyThreshold(ms) => front.telemetry.threshold_ms.store(ms, Ordering::Relaxed),
             Change::MaxCachedKeys(most) => {
                 front.host_settings.lock().max_cached_keys = most;

@@ -49,8 +49,15 @@ fn options(ctx: &Context<'_>, state: &ClientState, args: Args<'_>) -> Result<Opt
             () if is(i, "redirect") && i + 1 < args.len() => {
                 i += 1;
                 let id = parse_i64(args.get(i)).ok_or("value is not an integer or out of range")?;
-                let id = u64::try_from(id).ok().filter(|id| !ctx.front.clients_by_id(&[*id]).is_empty());
-                new.redirect = Some(id.ok_or("The client ID you want redirect to does not exist")?);
+                let target = ctx.front.clients_by_id(&[id as u64]).pop();
+                let target = target.ok_or("The client ID you want redirect to does not exist")?;
+                // That connection gets only the invalidations of keys that its user may use.
+                let (accounts, user) = (ctx.front.users.accounts(), target.user());
+                if user != state.login.user.name && accounts.get(&user).is_none_or(|a| a.user.visible_keys().is_some())
+                {
+                    return Err("The client you want to redirect to has another user, with fewer keys".into());
+                }
+                new.redirect = Some(target.id);
             }
             () if is(i, "prefix") && i + 1 < args.len() => {
                 i += 1;

@@ -3,14 +3,16 @@
 
 use crate::resp::client::context::{Route, elsewhere, fail, refuse, route, waits_for_version};
 use crate::resp::client::{ClientState, Context, Multi, Plan, Queued};
-use crate::resp::commands::{local, pubsub};
+use crate::resp::commands::login::LoginDelayed;
+use crate::resp::commands::{acl, local, pubsub};
 use crate::resp::shared::ListenerKind;
 use bytes::BytesMut;
 use crema_core::Slot;
-use crema_core::command::{ADMIN, Caller, Cmd, Command, NO_MULTI, OwnedArgs, Row, prepare};
+use crema_core::command::{ADMIN, Caller, Cmd, Command, NO_MULTI, OwnedArgs, Parsed, Row, check_version, prepare};
 use crema_core::limits::MAX_OPS_PER_REQUEST;
 use crema_core::resp::encode;
-use crema_shard::request::{CROSSSLOT, Place, Transaction};
+use crema_core::version::USERS_VERSION;
+use crema_shard::request::{CROSSSLOT, Place, Transaction, changes_catalog};
 
 pub(crate) const MAX_QUEUED_BYTES: usize = 8 * 1024 * 1024;
 pub(crate) const MAX_QUEUED: usize = MAX_OPS_PER_REQUEST;
@@ -91,8 +93,11 @@ fn changes_this_node(row: &Row) -> bool {
     row.has(ADMIN) || row.group == "connection" && !matches!(row.cmd, Cmd::Ping | Cmd::Echo)
 }
 
-/// Whether one request can use all keys that a command on databases concerns.
+/// Whether one request can use all keys or scripts that a command concerns.
 fn fits_one_request(ctx: &Context<'_>, command: &Command<'_>, db: u8) -> bool {
+    if changes_catalog(command) {
+        return ctx.routing().allows_wide();
+    }
     let command = prepare(command.args, Caller { db, ..command.caller });
     let slots = command.ok().and_then(|command| command.footprint().whole_databases());
     slots.is_some_and(|slots| ctx.routing().allows_wide() || ctx.view.slots.within(slots).len() == 1)
@@ -137,13 +142,29 @@ fn execute(ctx: &Context<'_>, state: &mut ClientState, place: Option<Place>, out
             queued.args = with_source;
         }
     }
+    let user = state.login.user.clone();
+    // The rights may have changed since the commands were queued.
+    let mut refusal = BytesMut::new();
+    let mut commands = queued.iter().filter_map(|queued| queued.prepare(Caller::default()));
+    if user.is_restricted() && !commands.all(|command| acl::permits(ctx, state, &command, &mut refusal)) {
+        encode::aborted(out, refusal[1..].trim_ascii_end());
+        return Plan::Replied;
+    }
     let mut transaction = Transaction::new(place, watch.as_ref().map_or(&[], |watch| &watch.conditions));
     let (mut reply, mut replied) = (BytesMut::new(), 0);
+    state.login.planned = None;
     for queued in &queued {
         let Some(command) = queued.prepare(state.caller(ctx)) else { continue };
-        let Command { row, args, .. } = command;
+        let (Command { row, args, .. }, command) = (command, command.of_user(user.for_scripts()));
         state.reads_keys(&command);
-        match command.parse().map(|parsed| transaction.add(&command, parsed)) {
+        // A search runs like a script here.
+        let has_version = |parsed| match parsed {
+            Parsed::Search(_) if user.is_restricted() => {
+                check_version(command.caller.version, row.name, USERS_VERSION).map(|()| parsed)
+            }
+            _ => Ok(parsed),
+        };
+        match user.parse(&command).and_then(has_version).map(|parsed| transaction.add(&command, parsed)) {
             Ok(true) => {
                 ctx.front.log_change(Some(&state.info), &command);
                 continue;
@@ -162,9 +183,14 @@ fn execute(ctx: &Context<'_>, state: &mut ClientState, place: Option<Place>, out
                 return abort("the replies of the transaction are too large", out);
             }
             Ok(false) => match local::run(ctx, state, row, args, &mut reply) {
-                Ok(()) if reply.starts_with(b"-") => {}
-                Ok(()) => ctx.front.log_change(Some(&state.info), &command),
-                Err(local::LoginDelayed) => {
+                Ok(None) if reply.starts_with(b"-") => {}
+                Ok(None) => ctx.front.log_change(Some(&state.info), &command),
+                Ok(Some(change)) => {
+                    ctx.front.log_change(Some(&state.info), &command);
+                    transaction.add_message(change);
+                    continue;
+                }
+                Err(LoginDelayed) => {
                     encode::err(&mut reply, b"too many wrong passwords from this address: log in before MULTI");
                 }
             },
@@ -172,6 +198,7 @@ fn execute(ctx: &Context<'_>, state: &mut ClientState, place: Option<Place>, out
         replied += reply.len();
         transaction.add_reply(reply.split().freeze());
     }
+    state.login.planned = None;
     let Some(planned) = transaction.finish(&ctx.routing(), state.proto, out) else { return Plan::Replied };
     state.executing = watch.map(Box::new);
     Plan::Send(planned)

@@ -1,16 +1,17 @@
 //! A connection with a blocking command. It plans nothing until the reply is written. See `docs/design/blocking.md`.
 
 use super::{Connection, Phase};
+use bytes::Bytes;
 use crema_core::operation::blocking::Block;
 use crema_core::{OpError, Reply};
-use crema_shard::request::Request;
+use crema_shard::request::{Pending, Request};
 use crema_shard::{ClientResult, Token, WaitSignal};
 
 /// Most bytes of later commands that a blocked connection reads, to notice a disconnect.
 pub(super) const READ_AHEAD_BYTES: usize = 1024 * 1024;
 
 /// A blocking command. It is the last command in the queue, but messages can follow it.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Debug, Default)]
 pub(super) struct Blocked {
     number: u64,
     /// Whether the shard has registered it as a waiter.
@@ -20,6 +21,8 @@ pub(super) struct Blocked {
     client_has_left: bool,
     /// If so, the client gets an error instead of the reply, and the elements go back.
     is_abandoned: bool,
+    /// Its user has lost the right for it. This replaces its reply.
+    refusal: Option<Bytes>,
     /// Bytes of the output up to the end of the reply, as soon as the output has all of it.
     unwritten: Option<usize>,
 }
@@ -33,6 +36,10 @@ impl Blocked {
     /// The connection no longer waits for the result of the command with this number.
     pub(super) fn abandon(&mut self, number: u64) {
         self.is_abandoned |= self.number == number;
+    }
+
+    pub(super) fn forbid(&mut self, refusal: Bytes) {
+        self.refusal = Some(refusal);
     }
 
     fn token(&self) -> Token {
@@ -52,7 +59,7 @@ impl Connection {
         if self.phase == Phase::HalfClosed {
             (self.phase, blocked.client_has_left) = (Phase::Closing, true);
         }
-        if self.phase != Phase::Closing {
+        if self.phase != Phase::Closing && blocked.refusal.is_none() {
             return;
         }
         if waits && !std::mem::replace(&mut blocked.is_interrupted, true) {
@@ -60,12 +67,21 @@ impl Connection {
         }
         // Clients connect again after a closed connection, but many give up after an error.
         let got_nothing = command.reply.result() == Some(&ClientResult::Reply(Reply::Error(OpError::Unblocked)));
-        command.is_silent |= blocked.client_has_left || got_nothing;
+        // A reply that has begun must end.
+        if let Some(refusal) = blocked.refusal.take_if(|_| command.reply.result().is_some()) {
+            if !got_nothing {
+                // The elements go back when the connection closes.
+                (self.phase, blocked.is_abandoned) = (Phase::Closing, true);
+            }
+            self.bytes = self.bytes + refusal.len() - command.reply.held;
+            command.reply = Pending::ready(refusal);
+        }
+        command.is_silent |= blocked.client_has_left || got_nothing && self.phase == Phase::Closing;
     }
 
     /// Whether the command with this number has waited for a key. It is then neither slow nor lost.
     pub(super) fn has_waited(&self, number: u64) -> bool {
-        self.blocked.is_some_and(|blocked| blocked.has_waited && blocked.number == number)
+        self.blocked.as_ref().is_some_and(|blocked| blocked.has_waited && blocked.number == number)
     }
 
     /// Whether a message can go straight to the output.

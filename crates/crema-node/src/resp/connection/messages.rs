@@ -10,7 +10,7 @@ impl Connection {
     /// not use an old value meanwhile, and an open read may still return one.
     pub(super) fn take_messages(&mut self) {
         self.messages_wait = false;
-        loop {
+        while !self.state.is_dismissed {
             if !self.has_room_for_message() {
                 self.messages_wait = true;
                 return;

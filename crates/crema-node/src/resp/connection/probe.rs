@@ -5,7 +5,7 @@ use crate::resp::shared::diagnostics::hot_keys::Sampler;
 use crate::resp::shared::diagnostics::slow_log::{ShortKey, Summary};
 use crate::resp::shared::{ClientInfo, FrontConfig};
 use crema_core::MonoTime;
-use crema_core::command::{Cmd, Command, FAST};
+use crema_core::command::{Cmd, Command, FAST, Format};
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -43,7 +43,8 @@ impl Probe {
             shared.monitors.show(command, &state.info.peer);
         }
         let has_keys = row.has_keys();
-        if has_keys && !failed {
+        // OBJECT FREQ must not count itself.
+        if has_keys && !failed && !matches!(row.format, Format::Number(_)) {
             shared
                 .hot_keys
                 .offer(&mut self.sampler, ctx.now.mono, state.db, || command.footprint().keys().map(|key| key.bytes));

@@ -1,6 +1,7 @@
 //! What other connections and the node can see of a client.
 
-use crate::driver::client::WaitHandle;
+use crate::driver::client::{Outbox, WaitHandle};
+use bytes::Bytes;
 use crema_core::MonoTime;
 use crema_shard::Account;
 use std::net::SocketAddr;
@@ -34,6 +35,7 @@ pub struct ClientInfo {
     pub subscriptions: [AtomicI64; 3],
     pub account: Arc<Account>,
     pub task: OnceLock<AbortHandle>,
+    pub(crate) outbox: OnceLock<Arc<Outbox>>,
     /// Its blocking command, while that waits for a key.
     wait: Mutex<Option<WaitHandle>>,
     names: Mutex<Names>,
@@ -64,6 +66,7 @@ impl ClientInfo {
             subscriptions: Default::default(),
             account,
             task: OnceLock::new(),
+            outbox: OnceLock::new(),
             wait: Mutex::default(),
             names: Mutex::default(),
         }
@@ -73,6 +76,21 @@ impl ClientInfo {
     pub(crate) fn kind(&self) -> &'static str {
         let listens = self.subscriptions.iter().any(|count| count.load(Ordering::Relaxed) > 0);
         if listens { "pubsub" } else { "normal" }
+    }
+
+    /// The letters for CLIENT LIST.
+    pub(crate) fn flags(&self) -> String {
+        let tracks = self.redirect.load(Ordering::Relaxed) >= 0;
+        let all = [
+            (self.monitors.load(Ordering::Relaxed), 'O'),
+            (self.kind() == "pubsub", 'P'),
+            (self.queued.load(Ordering::Relaxed) >= 0, 'x'),
+            (self.is_blocked(), 'b'),
+            (tracks, 't'),
+            (tracks && self.broadcasts.load(Ordering::Relaxed), 'B'),
+        ];
+        let flags: String = all.iter().filter(|(is_set, _)| *is_set).map(|(_, flag)| flag).collect();
+        if flags.is_empty() { "N".into() } else { flags }
     }
 
     /// Returns the earlier one.
@@ -89,6 +107,19 @@ impl ClientInfo {
         if let Some(task) = self.task.get() {
             task.abort();
         }
+    }
+
+    /// Lets its task look at the users and settings.
+    pub(crate) fn wake(&self) {
+        self.outbox.get().into_iter().for_each(|outbox| outbox.deliver([]));
+    }
+
+    pub(crate) fn user(&self) -> Bytes {
+        self.names.lock().expect("no panic while held").user.clone()
+    }
+
+    pub(crate) fn set_user(&self, name: Bytes) {
+        self.names.lock().expect("no panic while held").user = name;
     }
 
     pub(crate) fn name(&self) -> Box<[u8]> {
@@ -121,6 +152,7 @@ impl ClientInfo {
 
 #[derive(Debug, Default)]
 struct Names {
+    user: Bytes,
     name: Box<[u8]>,
     lib_name: Box<[u8]>,
     lib_ver: Box<[u8]>,

@@ -2,6 +2,7 @@
 
 mod client_info;
 pub(crate) mod diagnostics;
+pub(crate) mod live;
 pub(crate) mod mode;
 pub(crate) mod pipeline_order;
 pub(crate) mod scripts;
@@ -12,34 +13,33 @@ pub use client_info::ClientInfo;
 pub use mode::ListenerKind;
 
 use crate::clock;
-use crate::net::credentials::Password;
 use crate::net::descriptors::{OpenFileBudget, Share};
 use crate::net::login::Logins;
 use crate::net::tls::ClientTls;
 use crate::observe::Telemetry;
 use crate::observe::overview::SlowCommand;
+use crate::users::Users;
 use crema_core::command::{Cmd, Command, Row};
 use crema_core::{MonoTime, NodeId};
 use crema_shard::message::EventClasses;
 use crema_shard::{ClientMemory, MemoryOptions};
 use diagnostics::Diagnostics;
+use live::LiveSettings;
 use mode::RedisMode;
 use pipeline_order::PipelineOrder;
 use scripts::Evaluated;
 use stats::{Counts, FrontStats};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 use watches::NodeWatches;
-
-/// Idle connections are probed after this time, to detect clients whose machine has vanished.
-pub(crate) const KEEPALIVE: Duration = Duration::from_secs(300);
 
 /// Fill the public fields before the first listener starts.
 #[derive(Debug)]
 pub struct FrontConfig {
-    pub(crate) requirepass: Password,
+    pub(crate) users: Arc<Users>,
+    pub(crate) live: LiveSettings,
     pub(crate) tls: ClientTls,
     pub(crate) mode: RedisMode,
     pub(crate) pipeline_order: PipelineOrder,
@@ -61,6 +61,7 @@ pub struct FrontConfig {
     pub version: String,
     pub started: MonoTime,
     pub stats: FrontStats,
+    /// As configured. [`FrontConfig::memory`] has what holds.
     pub memory: MemoryOptions,
     pub client_memory: Arc<ClientMemory>,
     pub(crate) waiting: Waiting,
@@ -72,13 +73,16 @@ pub struct FrontConfig {
     pub(crate) watches: Arc<NodeWatches>,
     pub(crate) evaluated: Evaluated,
     pub durable: bool,
+    /// For scripts that ask about nodes, with the port of the plain listener.
+    pub(crate) driver: OnceLock<(crate::driver::client::Client, u16)>,
     pub(crate) clients: Mutex<BTreeMap<u64, Arc<ClientInfo>>>,
 }
 
 impl FrontConfig {
     pub(crate) fn new(node: NodeId, cluster: impl Into<String>) -> FrontConfig {
         FrontConfig {
-            requirepass: Password::default(),
+            users: Arc::default(),
+            live: LiveSettings::default(),
             tls: ClientTls::default(),
             mode: RedisMode::default(),
             pipeline_order: PipelineOrder::default(),
@@ -106,6 +110,7 @@ impl FrontConfig {
             watches: Arc::default(),
             evaluated: Evaluated::default(),
             durable: false,
+            driver: OnceLock::new(),
             clients: Mutex::default(),
         }
     }
@@ -126,7 +131,7 @@ impl FrontConfig {
         self.clients().iter().filter(|client| client.is_blocked()).count() as u64
     }
 
-    /// Call this only for commands that the node has not refused: a refused CONFIG SET can contain a password.
+    /// Call this only for commands that the node has not refused: a refused CONFIG SET can contain any secret.
     /// Without a client, a script has sent it.
     pub(crate) fn log_change(&self, client: Option<&ClientInfo>, command: &Command<'_>) {
         if let Some(line) = self.diagnostics.changes.line(self.node, client, command) {

@@ -253,6 +253,8 @@ pub(crate) struct DataStats {
     pub evicted: AtomicU64,
     /// Commands, bytes received and bytes sent in the last second.
     pub rates: [AtomicU64; 3],
+    /// In the shards that other nodes lead, by their last reports.
+    pub keys_of_others: std::sync::Mutex<crate::observe::key_counts::KeyCounts>,
 }
 
 impl Default for FrontStats {

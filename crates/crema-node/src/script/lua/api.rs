@@ -1,6 +1,6 @@
 //! The table `redis`, and the random numbers of `math`.
 
-use super::convert::{Reader, format_number, tagged, text_of, trim_line_ends, until_nul};
+use super::convert::{Reader, tagged, text_of, trim_line_ends, until_nul};
 use super::errors::{self, fail};
 use super::library;
 use super::run::{BYTES_PER_INSTRUCTION, Run};
@@ -8,6 +8,7 @@ use crate::script::{hex, sha1};
 use bytes::BytesMut;
 use crema_core::command::Args;
 use crema_core::resp::encode::{self, Proto};
+use crema_core::shortest;
 use mlua::{Error, Function, IntoLua, Lua, MultiValue, Nil, Result, Table, Value};
 use std::rc::Rc;
 
@@ -32,7 +33,7 @@ pub(super) fn install(lua: &Lua, run: &Rc<Run>) -> Result<()> {
         ("status_reply", status_reply),
         ("setresp", setresp),
         ("set_repl", set_repl),
-        ("acl_check_cmd", |_, _, args| if args.is_empty() { fail(NO_COMMAND) } else { Ok(Value::Boolean(true)) }),
+        ("acl_check_cmd", acl_check_cmd),
         ("replicate_commands", |_, _, _| Ok(Value::Boolean(true))),
         ("breakpoint", |_, _, _| Ok(Value::Boolean(false))),
         ("debug", |_, _, _| Ok(Nil)),
@@ -67,8 +68,8 @@ pub(super) fn loading_tables(lua: &Lua, run: &Rc<Run>) -> Result<Table> {
 fn common_table(lua: &Lua, run: &Rc<Run>) -> Result<Table> {
     let redis = lua.create_table_from([("LOG_DEBUG", 0), ("LOG_VERBOSE", 1), ("LOG_NOTICE", 2), ("LOG_WARNING", 3)])?;
     redis.set("log", function(lua, run, log)?)?;
-    redis.set("REDIS_VERSION", "7.4.0")?;
-    redis.set("REDIS_VERSION_NUM", 0x07_04_00)?;
+    redis.set("REDIS_VERSION", "8.8.0")?;
+    redis.set("REDIS_VERSION_NUM", 0x08_08_00)?;
     Ok(redis)
 }
 
@@ -88,6 +89,16 @@ fn command_function(lua: &Lua, run: &Rc<Run>, raises: bool) -> Result<Function> 
         }
         result
     })
+}
+
+fn acl_check_cmd(_: &Lua, run: &Run, args: &[Value]) -> Result<Value> {
+    let mut command = Command::default();
+    let allows = command.copy_arguments(args.iter().cloned().collect()).and_then(|()| match &*run.server.borrow() {
+        Some(server) => server.allows(Args::new(&command.bytes, &command.ranges)),
+        None => Ok(true),
+    });
+    run.charge((COMMAND_INSTRUCTIONS + command.bytes.len() / BYTES_PER_INSTRUCTION) as u64)?;
+    allows.map_or_else(fail, |allows| Ok(Value::Boolean(allows)))
 }
 
 /// The buffers of one command. The next command uses them again.
@@ -125,8 +136,9 @@ impl Command {
             let start = self.bytes.len();
             match arg {
                 Value::String(text) => self.bytes.extend_from_slice(&text.as_bytes()),
-                Value::Integer(n) => format_number(&mut self.bytes, *n as f64),
-                Value::Number(n) => format_number(&mut self.bytes, *n),
+                Value::Integer(n) => self.bytes.extend_from_slice(&shortest::text(*n as f64)),
+                // As an argument, 0 has no sign.
+                Value::Number(n) => self.bytes.extend_from_slice(&shortest::text(n + 0.0)),
                 _ => return Err("Lua redis lib command arguments must be strings or integers"),
             }
             if self.bytes.len() > MAX_COMMAND_BYTES {

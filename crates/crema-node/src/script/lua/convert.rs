@@ -5,8 +5,8 @@ use super::run::Run;
 use bytes::{BufMut, BytesMut};
 use crema_core::resp::encode::{self, Proto};
 use crema_core::resp::read::{self, Item};
+use crema_core::shortest;
 use mlua::{Error, IntoLua, Lua, LuaString, Nil, Result, Table, Value};
-use std::io::Write;
 
 /// Bounds the recursion, also for a table that contains itself.
 const MAX_DEPTH: usize = 200;
@@ -156,9 +156,7 @@ impl Writer<'_> {
     }
 
     fn double(&mut self, n: f64) {
-        let mut text = Vec::new();
-        format_number(&mut text, n);
-        self.number(b',', &text);
+        self.number(b',', &shortest::text(n));
     }
 
     fn number(&mut self, kind: u8, text: &[u8]) {
@@ -185,31 +183,6 @@ impl Writer<'_> {
 /// A number out of range becomes the smallest integer, as in Redis on x86.
 fn truncate(n: f64) -> i64 {
     if n < i64::MAX as f64 { n as i64 } else { i64::MIN }
-}
-
-/// Appends `n` in the C format `%.17g`.
-pub(super) fn format_number(out: &mut Vec<u8>, n: f64) {
-    if n.is_sign_negative() {
-        out.push(b'-');
-    }
-    let n = n.abs();
-    // Writing to a vector cannot fail.
-    let _ = if !n.is_finite() {
-        out.write_all(if n.is_nan() { b"nan" } else { b"inf" })
-    } else if n < 1e17 && n.fract() == 0.0 {
-        write!(out, "{}", n as u64)
-    } else {
-        let scientific = format!("{n:.16e}");
-        let (digits, exponent) = scientific.split_once('e').unwrap_or_default();
-        match exponent.parse().unwrap_or(0) {
-            exponent @ -4..16 => write!(out, "{}", trim_zeros(&format!("{n:.*}", (16 - exponent) as usize))),
-            exponent => write!(out, "{}e{exponent:+03}", trim_zeros(digits)),
-        }
-    };
-}
-
-fn trim_zeros(decimal: &str) -> &str {
-    decimal.trim_end_matches('0').trim_end_matches('.')
 }
 
 /// The table `{[tag] = value}`.

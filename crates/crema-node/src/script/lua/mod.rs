@@ -1,4 +1,4 @@
-//! Runs Lua 5.1 scripts and functions as Redis 7 does. Reads no clock and reaches data only through [`Server`].
+//! Runs Lua 5.1 scripts and functions as Redis 8 does. Reads no clock and reaches data only through [`Server`].
 //!
 //! ```text
 //! source -> header (first line) -> sandbox (compiler, globals) -> cache
@@ -8,6 +8,7 @@
 
 mod api;
 mod convert;
+mod counts;
 mod errors;
 mod header;
 mod library;
@@ -26,7 +27,7 @@ use crema_core::resp::encode::{self, Proto};
 use mlua::{IntoLuaMulti, Nil, RegistryKey, Table, Value};
 use run::Run;
 use sandbox::Sandbox;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 const MAX_CACHED_SOURCES: usize = 2048;
@@ -39,6 +40,10 @@ const LOAD_MEMORY_BYTES: usize = 1 << 20;
 pub(crate) trait Server {
     /// Executes a command and appends its RESP reply, which may be an error.
     fn call(&self, args: Args<'_>, proto: Proto, out: &mut BytesMut);
+    /// Whether the script's user may send the command. Fails if there is no such command.
+    fn allows(&self, _: Args<'_>) -> Result<bool, &'static str> {
+        Ok(true)
+    }
     /// Whether the script must end now. Must be cheap.
     fn must_stop(&self) -> bool;
 }
@@ -88,6 +93,8 @@ pub(crate) struct Library {
 struct Cache {
     scripts: BTreeMap<Sha, (Option<Flags>, RegistryKey)>,
     libraries: BTreeMap<Sha, (Rc<Library>, Vec<RegistryKey>)>,
+    /// Those of both that [can use the reply of PUBLISH](counts).
+    counting: BTreeSet<Sha>,
     source_bytes: usize,
 }
 
@@ -125,6 +132,7 @@ impl Lua {
             .map_err(|e| format!("ERR Error compiling script (new function): {}", errors::message(&e)))?;
         self.make_room(source.len());
         self.cache.scripts.insert(*sha, (flags, code));
+        self.cache.counting.extend(counts::may_use_count(body).then_some(*sha));
         Ok(flags)
     }
 
@@ -164,6 +172,7 @@ impl Lua {
         self.make_room(source.len() + functions.iter().map(library::size).sum::<usize>());
         let library = Rc::new(Library { name, functions });
         self.cache.libraries.insert(*sha, (library.clone(), callbacks));
+        self.cache.counting.extend(counts::may_use_count(body).then_some(*sha));
         Ok(library)
     }
 
@@ -184,6 +193,11 @@ impl Lua {
             self.sandbox.set_keys_and_argv(Nil, Nil)?;
             self.execute(&callbacks[function], (keys, args))
         })
+    }
+
+    /// Whether a compiled script or library can use the reply of PUBLISH.
+    pub(crate) fn may_use_count(&self, sha: &Sha) -> bool {
+        self.cache.counting.contains(sha)
     }
 
     /// Whether the caller should replace this interpreter. An abort can leave the variables of a library half changed.

@@ -37,6 +37,7 @@ impl Run {
 
     pub(super) fn start(&self, lua: &Lua, server: Option<Rc<dyn Server>>, instructions: u64, memory_bytes: usize) {
         self.server.replace(server);
+        super::libs::reset(lua);
         self.proto.set(Proto::Resp2);
         self.logged_lines.set(0);
         self.error_position.set(None);

@@ -7,6 +7,8 @@
 //! - CVE-2025-46818 (shared metatables): no `getfenv`, `setfenv` or `newproxy`, and a hidden string metatable.
 //! - CVE-2025-46817 (`unpack`) and recursion in patterns: `libs` replaces these functions.
 //! - CVE-2014-5461 (varargs): the vendored source has the fix. A test checks it.
+//! - The overflow of `key - 1` in `luaH_getnum`: the result is only compared with the size of an array, as an unsigned
+//!   number. A test uses the lowest index.
 
 use super::convert::until_nul;
 use super::run::Run;

@@ -95,13 +95,13 @@ fn a_returned_reply_of_a_command_is_unchanged() {
 }
 
 #[test]
-fn numbers_become_arguments_with_17_digits() {
+fn numbers_become_arguments_as_in_redis_8() {
     for (number, argument) in [
         ("-5", "-5"),
         ("2^53", "9007199254740992"),
-        ("0.1", "0.10000000000000001"),
-        ("1e17", "1e+17"),
-        ("1e-5", "1.0000000000000001e-05"),
+        ("0.1", "0.1"),
+        ("1e17", "100000000000000000"),
+        ("1e-5", "0.00001"),
         ("-1/0", "-inf"),
     ] {
         assert_eq!(eval(&mut lua(), &format!("return {{ok = redis.call('echo', {number})}}")), format!("+{argument}|"));
@@ -364,4 +364,10 @@ fn loading_a_library_can_be_stopped() {
 fn os_has_only_a_clock() {
     let names = "local all = {} for name in pairs(os) do all[#all + 1] = name end return all";
     assert_replies_contain(&[(names, "*1|$5|clock|"), ("return type(os.clock())", "number")]);
+}
+
+#[test]
+fn the_lowest_index_is_no_part_of_an_array() {
+    let script = "local t, i = {1, 2, 3}, -2147483648 local before = t[i] t[i] = 7 return {before == nil, t[i], #t}";
+    assert_eq!(eval(&mut lua(), script), "*3|:1|:7|:3|");
 }

@@ -26,7 +26,7 @@ pub(super) fn memory(front: &FrontConfig) -> String {
         &front.stats.clients_evicted,
     ]
     .map(|number| number.load(Relaxed));
-    let (limit, clients) = (front.memory.max_memory, front.client_memory.used());
+    let (limit, clients) = (front.memory().max_memory, front.client_memory.used());
     let room = crema_shard::cluster::budget::data_limit(limit);
     let mut findings = Vec::new();
     if limit == 0 {
@@ -36,7 +36,7 @@ pub(super) fn memory(front: &FrontConfig) -> String {
         findings.push(format!("max_memory exceeds the {} that the system provides. Lower it.", human(machine)));
     }
     if room > 0 && data >= room / 10 * 9 {
-        let then = if front.memory.eviction.is_some() { "evict keys" } else { "refuse writes" };
+        let then = if front.memory().eviction.is_some() { "evict keys" } else { "refuse writes" };
         findings.push(format!(
             "Data fills {} % of its room, which is three quarters of max_memory. Full shards {then}. \
              Raise max_memory, add nodes, or give keys a shorter time to live.",

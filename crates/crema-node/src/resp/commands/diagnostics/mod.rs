@@ -1,7 +1,8 @@
-//! Commands for operators: SLOWLOG, LATENCY, MONITOR, HOTKEYS and MEMORY DOCTOR. All concern this node and its clients.
+//! Commands for operators: SLOWLOG, LATENCY, MONITOR, HOTKEYS and MEMORY. All concern this node and its clients.
 
 mod doctor;
 mod latency;
+mod memory;
 
 use crate::resp::client::{ClientState, Context};
 use bytes::BytesMut;
@@ -19,6 +20,7 @@ pub(crate) fn run(ctx: &Context<'_>, state: &mut ClientState, cmd: Cmd, args: Ar
         Cmd::LatencyLatest => latency::latest(&front.telemetry, out),
         Cmd::LatencyReset => latency::reset(&front.telemetry, args, out),
         Cmd::MemoryDoctor => encode::verbatim(out, proto, doctor::memory(front).as_bytes()),
+        Cmd::MemoryStats => memory::stats(ctx, proto, out),
         Cmd::Monitor => {
             state.monitors = true;
             encode::simple(out, "OK");

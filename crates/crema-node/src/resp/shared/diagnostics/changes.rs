@@ -25,8 +25,14 @@ impl Changes {
         let (row, args, db) = (command.row, command.args, command.caller.db);
         let details = match row.name {
             "flushdb" => format!(" for database {db}"),
-            "config|set" | "client|kill" | "client|pause" | "function|delete" => {
-                args.from(2).take(MAX_ARGS).fold(String::new(), |text, arg| text + " " + &printable(arg, MAX_ARG_BYTES))
+            "acl|setuser" => format!(" {}", printable(args.get(2), MAX_ARG_BYTES)),
+            "acl|deluser" | "acl|unset" | "config|set" | "config|unset" | "client|kill" | "client|pause"
+            | "function|delete" => {
+                let word = |i: usize| match args.get(i - 1).eq_ignore_ascii_case(b"requirepass") {
+                    true => " (redacted)".to_owned(),
+                    false => format!(" {}", printable(args.get(i), MAX_ARG_BYTES)),
+                };
+                (2..args.len()).take(MAX_ARGS).map(word).collect()
             }
             "flushall" | "client|unpause" | "script|flush" | "script|kill" | "function|flush" | "function|kill"
             | "function|load" | "function|restore" => String::new(),

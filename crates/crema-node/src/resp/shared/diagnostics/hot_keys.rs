@@ -75,6 +75,10 @@ struct Counted {
     uses: u64,
 }
 
+fn hash_of(db: u8, key: &[u8]) -> u64 {
+    xxhash_rust::xxh3::xxh3_64_with_seed(key, db.into())
+}
+
 impl HotKeys {
     /// Call this for each command. `keys` returns its keys.
     #[inline]
@@ -94,7 +98,7 @@ impl HotKeys {
 
     #[cold]
     fn add(&self, now: MonoTime, db: u8, key: &[u8], commands: u64, uses: u64) {
-        let hash = xxhash_rust::xxh3::xxh3_64_with_seed(key, db.into());
+        let hash = hash_of(db, key);
         let mut seconds = self.seconds.lock().expect("no panic while held");
         let second = self.advance(&mut seconds, now);
         let new = || Counted { db, slot: slot_of(db, key).0, shown: printable(key, KEY_BYTES), samples: 0, uses: 0 };
@@ -152,6 +156,16 @@ impl HotKeys {
             commands_per_s: (uses as f64 / window).round() as u64,
         });
         rows.collect()
+    }
+
+    /// For OBJECT FREQ. Like the counter of Redis, it grows with the square root of the uses.
+    pub(crate) fn frequency(&self, now: MonoTime, db: u8, key: &[u8]) -> u8 {
+        /// That of a new key in Redis, and the uses for each further step of a square.
+        const START: u64 = 5;
+        let (hash, mut seconds) = (hash_of(db, key), self.seconds.lock().expect("no panic while held"));
+        self.advance(&mut seconds, now);
+        let uses: u64 = seconds.iter().filter_map(|second| second.keys.get(&hash)).map(|counted| counted.uses).sum();
+        if uses == 0 { 0 } else { u8::try_from(START + (uses / START).isqrt()).unwrap_or(u8::MAX) }
     }
 
     /// HOTKEYS.

@@ -1,4 +1,4 @@
-//! `cjson`: JSON with the default settings of Redis. Scripts cannot change the settings.
+//! `cjson`: JSON as in Redis.
 
 use mlua::{Lua, Result, Table, Value};
 
@@ -7,9 +7,10 @@ use super::call::{
     BYTES_PER_INSTRUCTION, Call, Library, MAX_DEPTH, Output, VALUE_COST, array_index, as_number, count_while, fail,
     type_name, until_nul,
 };
+use super::cjson_settings::{self, Settings, Switch};
 
-/// A longer array must be at least half full.
-const MAX_SPARSE_LENGTH: usize = 10;
+/// A table whose metatable has this field is an array.
+const ARRAY_MARK: &str = "__is_cjson_array";
 /// Each byte with the letter that stands for it after a backslash.
 const ESCAPES: [(u8, u8); 8] =
     [(b'"', b'"'), (b'\\', b'\\'), (b'/', b'/'), (8, b'b'), (12, b'f'), (b'\n', b'n'), (b'\r', b'r'), (b'\t', b't')];
@@ -18,6 +19,9 @@ pub(super) fn library(lua: &Lua, meter: &Meter) -> Result<Table> {
     let library = Library::new(lua, meter)?;
     library.add("encode", encode)?;
     library.add("decode", decode)?;
+    cjson_settings::install(&library)?;
+    library.table.set("_NAME", "cjson")?;
+    library.table.set("_VERSION", "2.1.0")?;
     library.table.set("null", Value::NULL)?;
     Ok(library.table)
 }
@@ -28,13 +32,14 @@ fn expect_one_argument(call: &Call<'_>) -> Result<()> {
 
 fn encode(call: &Call<'_>) -> Result<Value> {
     expect_one_argument(call)?;
-    let mut encoder = Encoder { call, out: Output::default() };
+    let mut encoder = Encoder { call, settings: Settings::of(call.lua), out: Output::default() };
     encoder.value(call.arg(1), 1)?;
     call.new_string(encoder.out.bytes())
 }
 
 struct Encoder<'a> {
     call: &'a Call<'a>,
+    settings: Settings,
     out: Output,
 }
 
@@ -47,7 +52,10 @@ impl Encoder<'_> {
             Value::Integer(number) => self.number(*number as f64),
             Value::Number(number) => self.number(*number),
             Value::String(text) => self.string(&text.as_bytes()),
-            Value::Table(_) if depth > MAX_DEPTH => fail(format!("Cannot serialise, excessive nesting ({depth})")),
+            Value::Table(_) if depth > self.settings.encode_depth.min(MAX_DEPTH) => {
+                fail(format!("Cannot serialise, excessive nesting ({depth})"))
+            }
+            Value::Table(table) if is_marked(table)? => self.array(table, table.raw_len(), depth),
             Value::Table(table) => match self.array_length(table)? {
                 0 => self.object(table, depth),
                 length => self.array(table, length, depth),
@@ -66,15 +74,18 @@ impl Encoder<'_> {
             length = length.max(index);
             count += 1;
         }
-        if length > MAX_SPARSE_LENGTH.max(2 * count) {
-            return fail("Cannot serialise table: excessively sparse array");
+        match self.settings {
+            Settings { sparse_ratio: 0, .. } => Ok(length),
+            Settings { sparse_ratio, sparse_safe, .. } if length <= sparse_safe.max(sparse_ratio * count) => Ok(length),
+            Settings { converts_sparse: Switch::On, .. } => Ok(0),
+            _ => fail("Cannot serialise table: excessively sparse array"),
         }
-        Ok(length)
     }
 
     fn array(&mut self, table: &Table, length: usize, depth: usize) -> Result<()> {
+        self.out.push(b"[")?;
         for index in 1..=length {
-            self.out.push(if index == 1 { b"[" } else { b"," })?;
+            self.out.push(if index == 1 { b"" } else { b"," })?;
             self.value(&table.raw_get(index)?, depth + 1)?;
         }
         self.out.push(b"]")
@@ -97,14 +108,14 @@ impl Encoder<'_> {
     fn key(&mut self, key: &Value) -> Result<()> {
         match (key, as_number(key)) {
             (Value::String(text), _) => self.string(&text.as_bytes())?,
-            (_, Some(number)) => self.string(format_number(number)?.as_bytes())?,
+            (_, Some(number)) => self.string(format_number(number, self.settings)?.as_bytes())?,
             _ => return fail(format!("Cannot serialise {}: table key must be a number or string", type_name(key))),
         }
         self.out.push(b":")
     }
 
     fn number(&mut self, number: f64) -> Result<()> {
-        self.out.push(format_number(number)?.as_bytes())
+        self.out.push(format_number(number, self.settings)?.as_bytes())
     }
 
     fn string(&mut self, mut rest: &[u8]) -> Result<()> {
@@ -123,21 +134,29 @@ impl Encoder<'_> {
     }
 }
 
-/// Formats like `%.14g` in C.
-fn format_number(number: f64) -> Result<String> {
-    if !number.is_finite() {
-        return fail("Cannot serialise number: must not be NaN or Inf");
+fn is_marked(table: &Table) -> Result<bool> {
+    table.metatable().map_or(Ok(false), |metatable| metatable.raw_get(ARRAY_MARK))
+}
+
+/// Formats like `%.14g` in C, or with another precision.
+fn format_number(number: f64, Settings { precision, encodes_invalid_numbers, .. }: Settings) -> Result<String> {
+    match encodes_invalid_numbers {
+        _ if number.is_finite() => {}
+        Switch::Off => return fail("Cannot serialise number: must not be NaN or Inf"),
+        Switch::On => return Ok(number.to_string().to_lowercase()),
+        Switch::Null => return Ok("null".into()),
     }
-    if number.fract() == 0.0 && number.abs() < 1e14 {
+    let places = precision as i32 - 1;
+    if number.fract() == 0.0 && number.abs() < 10f64.powi(places + 1) {
         return Ok(number.to_string());
     }
-    let scientific = format!("{number:.13e}");
+    let scientific = format!("{number:.*e}", places as usize);
     let (digits, exponent) = scientific.split_once('e').expect("a finite number has an exponent");
     let exponent: i32 = exponent.parse().expect("the exponent is an integer");
     let trim = |digits: &str| digits.trim_end_matches('0').trim_end_matches('.').to_owned();
     Ok(match exponent {
-        -4..13 => trim(&format!("{number:.*}", (13 - exponent) as usize)),
-        13 => digits.replace('.', ""),
+        _ if exponent == places => digits.replace('.', ""),
+        _ if (-4..places).contains(&exponent) => trim(&format!("{number:.*}", (places - exponent) as usize)),
         _ => format!("{}e{exponent:+03}", trim(digits)),
     })
 }
@@ -149,13 +168,19 @@ fn decode(call: &Call<'_>) -> Result<Value> {
         return fail("JSON parser does not support UTF-16 or UTF-32");
     }
     call.charge(text.len() / BYTES_PER_INSTRUCTION)?;
-    let mut decoder = Decoder { call, text: until_nul(&text), offset: 0 };
+    let settings = Settings::of(call.lua);
+    let of_arrays =
+        (settings.marks_arrays == Switch::On).then(|| call.lua.create_table_from([(ARRAY_MARK, true)])).transpose()?;
+    let mut decoder = Decoder { call, settings, of_arrays, text: until_nul(&text), offset: 0 };
     let value = decoder.value(1)?;
     if decoder.peek().is_some() { decoder.unexpected("the end") } else { Ok(value) }
 }
 
 struct Decoder<'a> {
     call: &'a Call<'a>,
+    settings: Settings,
+    /// The metatable of arrays.
+    of_arrays: Option<Table>,
     text: &'a [u8],
     offset: usize,
 }
@@ -165,7 +190,7 @@ impl<'a> Decoder<'a> {
         self.call.charge(VALUE_COST)?;
         let Some(bracket @ (b'[' | b'{')) = self.peek() else { return self.scalar("value") };
         self.offset += 1;
-        if depth > MAX_DEPTH {
+        if depth > self.settings.decode_depth.min(MAX_DEPTH) {
             return fail(format!("Found too many nested data structures ({depth}) at character {}", self.offset));
         }
         let is_array = bracket == b'[';
@@ -179,6 +204,9 @@ impl<'a> Decoder<'a> {
             count += 1;
             let key = if is_array { Value::Integer(count) } else { self.key()? };
             table.raw_set(key, self.value(depth + 1)?)?;
+        }
+        if is_array && self.of_arrays.is_some() {
+            table.set_metatable(self.of_arrays.clone())?;
         }
         Ok(Value::Table(table))
     }
@@ -206,7 +234,12 @@ impl<'a> Decoder<'a> {
             None => "T_END",
             Some(first) => match self.number()? {
                 Some(number) => return Ok(Value::Number(number)),
-                None if matches!(first, b'+' | b'-') => "invalid number",
+                None if first == b'-'
+                    || first.is_ascii_digit()
+                    || first == b'+' && self.settings.decodes_invalid_numbers == Switch::On =>
+                {
+                    "invalid number"
+                }
                 None => "invalid token",
             },
         };
@@ -215,6 +248,9 @@ impl<'a> Decoder<'a> {
 
     fn number(&mut self) -> Result<Option<f64>> {
         let text = &self.rest()[..number_length(self.rest())];
+        if self.settings.decodes_invalid_numbers == Switch::Off && !is_strict_number(text) {
+            return Ok(None);
+        }
         self.offset += text.len();
         match str::from_utf8(text).ok().and_then(|text| text.parse().ok()) {
             // Only Lua can parse hexadecimal numbers.
@@ -282,6 +318,14 @@ impl<'a> Decoder<'a> {
         let found = self.rest().starts_with(word);
         self.offset += if found { word.len() } else { 0 };
         found
+    }
+}
+
+/// Whether the number starts as JSON demands.
+fn is_strict_number(text: &[u8]) -> bool {
+    match text.strip_prefix(b"-").unwrap_or(text) {
+        [b'0', b'0'..=b'9' | b'x' | b'X', ..] => false,
+        digits => digits.first().is_some_and(u8::is_ascii_digit),
     }
 }
 

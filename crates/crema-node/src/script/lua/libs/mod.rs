@@ -6,6 +6,7 @@
 mod bit;
 mod call;
 mod cjson;
+mod cjson_settings;
 mod cmsgpack;
 mod guards;
 mod pattern;
@@ -20,6 +21,11 @@ use mlua::{Lua, Result};
 
 /// Charges about that many Lua instructions. An error means that the script must end.
 pub(super) type Meter = Rc<dyn Fn(u64) -> Result<()>>;
+
+/// Undoes the settings of the last script. In Redis they stay, but here the next script may run on another node.
+pub(super) fn reset(lua: &Lua) {
+    lua.remove_app_data::<cjson_settings::Settings>();
+}
 
 /// Needs the base, table and string libraries, which must still be writable.
 pub(super) fn install(lua: &Lua, meter: Meter) -> Result<()> {

@@ -1,0 +1,119 @@
+//! The user of a client, and what happens to the client when this user changes. See `docs/design/users.md`.
+
+use super::ClientState;
+use crate::users::user::PasswordHash;
+use crate::users::{Account, Accounts, User};
+use bytes::Bytes;
+use crema_core::command::{Kind, OwnedArgs, table};
+use crema_shard::Content;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+/// The channel that a RESP2 client subscribes to for the invalidations of another connection.
+pub(crate) const INVALIDATIONS: &[u8] = b"__redis__:invalidate";
+/// Counted for each subscription, beside its name.
+const SUBSCRIPTION_BYTES: usize = 64;
+
+#[derive(Debug)]
+pub(crate) struct Login {
+    pub user: Arc<User>,
+    /// See [`Account::since`].
+    since: u64,
+    /// Of the [`Accounts`] that had `user`.
+    pub revision: u64,
+    /// Set while the node's users may be outdated: the password that the client has sent, if any.
+    unconfirmed: Option<Option<PasswordHash>>,
+    /// By [`Kind`], up to the shard channels.
+    subscriptions: [BTreeSet<Bytes>; 3],
+    subscription_bytes: usize,
+    /// The last blocking command. It can still wait.
+    pub blocking: Option<OwnedArgs>,
+    /// During EXEC: the users after the changes of its commands so far.
+    pub planned: Option<Arc<Accounts>>,
+}
+
+impl Login {
+    /// A new connection belongs to the user `default`.
+    pub(super) fn new(accounts: &Accounts) -> Login {
+        let Account { user, since } = accounts.default_user().clone();
+        let (subscriptions, unconfirmed) = (Default::default(), accounts.is_outdated.then_some(None));
+        Login {
+            user,
+            since,
+            revision: accounts.revision,
+            unconfirmed,
+            subscriptions,
+            subscription_bytes: 0,
+            blocking: None,
+            planned: None,
+        }
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.subscription_bytes + self.blocking.as_ref().map_or(0, OwnedArgs::size)
+    }
+
+    pub(crate) fn set_subscribed(&mut self, kind: Kind, name: &Bytes, is_subscribed: bool) {
+        let (names, bytes) = (&mut self.subscriptions[kind as usize], SUBSCRIPTION_BYTES + name.len());
+        if is_subscribed && names.insert(name.clone()) {
+            self.subscription_bytes += bytes;
+            // The user may have changed since the command was checked.
+            if !self.user.has_channel(kind, name) {
+                self.revision = 0;
+            }
+        } else if !is_subscribed && names.remove(name) {
+            self.subscription_bytes -= bytes;
+        }
+    }
+
+    fn may_listen(&self) -> bool {
+        let mut all = Kind::ALL.into_iter().zip(&self.subscriptions);
+        !self.user.is_restricted()
+            || all.all(|(kind, names)| names.iter().all(|name| self.user.has_channel(kind, name)))
+    }
+
+    /// Invalidations and notifications name keys.
+    pub(crate) fn may_get(&self, content: &Content) -> bool {
+        let key = match content {
+            _ if !self.user.is_restricted() => None,
+            Content::Invalidate(key) => Some(&key[..]),
+            Content::Message { channel, payload, .. } if channel.starts_with(b"__keyevent@") => Some(&payload[..]),
+            Content::Message { channel, .. } => {
+                channel.strip_prefix(b"__keyspace@").and_then(|rest| rest.splitn(2, |byte| *byte == b':').nth(1))
+            }
+            Content::InvalidateAll | Content::RedirectClosed(_) => None,
+        };
+        key.is_none_or(|key| self.user.sees_key(key))
+    }
+}
+
+impl ClientState {
+    pub(crate) fn log_in(&mut self, accounts: &Accounts, account: &Account, password: PasswordHash) {
+        let login = &mut self.login;
+        (login.user, login.since, self.authenticated) = (account.user.clone(), account.since, true);
+        // Subscriptions of the earlier user need a check.
+        (login.revision, login.unconfirmed) = (0, accounts.is_outdated.then_some(Some(password)));
+        self.info.set_user(account.user.name.clone());
+    }
+
+    /// Takes the present rights of its user. Returns whether the connection may stay open.
+    pub(crate) fn follow_users(&mut self, accounts: &Accounts) -> bool {
+        let login = &mut self.login;
+        let Some(account) = accounts.get(&login.user.name).filter(|account| account.since == login.since) else {
+            return false;
+        };
+        let before = std::mem::replace(&mut login.user, account.user.clone());
+        let is_wrong = login.unconfirmed.is_some_and(|password| !login.user.admits(password.as_ref()));
+        (login.revision, login.unconfirmed) = (accounts.revision, login.unconfirmed.filter(|_| accounts.is_outdated));
+        let caches = self.tracking.is_some() || login.subscriptions[Kind::Channel as usize].contains(INVALIDATIONS);
+        if is_wrong {
+            self.authenticated = false;
+            return !caches && !self.monitors && self.subscribed == [0; 2] && login.blocking.is_none();
+        }
+        self.authenticated |= login.user.name == crate::users::DEFAULT && login.user.is_open() && !accounts.is_outdated;
+        // A client empties its cache when it loses the connection. It would miss the invalidations of hidden keys.
+        let may_cache = !caches || before.visible_keys() == login.user.visible_keys();
+        let may_monitor = !self.monitors || table::named(b"monitor").is_some_and(|row| login.user.has_command(row));
+        may_cache && may_monitor && login.may_listen()
+    }
+}

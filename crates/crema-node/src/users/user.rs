@@ -1,0 +1,304 @@
+//! One user: its passwords and selectors, and the rules that change and describe them.
+
+use super::rights::{Denial, SYNTAX, Selector, has_blank};
+use bytes::Bytes;
+use crema_core::command::{Command, Kind, Parsed, Refused, Row};
+use crema_core::glob::glob_match;
+use std::fmt;
+
+pub(crate) const DEFAULT: &[u8] = b"default";
+const MAX_NAME_BYTES: usize = 256;
+/// Each script of the user carries its rights.
+const MAX_RULES_BYTES: usize = 32 * 1024;
+const TOO_LARGE: &str = "The rules of a user can have 32 KiB: use fewer patterns";
+
+/// SHA-256, as in Redis.
+pub(crate) type PasswordHash = [u8; 32];
+
+pub(crate) fn hash(password: &[u8]) -> PasswordHash {
+    ring::digest::digest(&ring::digest::SHA256, password).as_ref().try_into().expect("SHA-256 has 32 bytes")
+}
+
+pub(crate) fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) struct User {
+    pub name: Bytes,
+    is_on: bool,
+    any_password: bool,
+    pub passwords: Vec<PasswordHash>,
+    /// Only shown. RESTORE checks each payload.
+    skips_sanitizing: bool,
+    /// The first has the rules outside of parentheses.
+    selectors: Vec<Selector>,
+    /// See [`User::for_scripts`].
+    for_scripts: Bytes,
+}
+
+impl fmt::Debug for User {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "User({})", self.name.escape_ascii())
+    }
+}
+
+/// A rule that cannot be applied.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum RuleError {
+    Name(&'static str),
+    /// With the rule. A password is not repeated.
+    Rule(String, &'static str),
+    OpenSelector(String),
+}
+
+impl fmt::Display for RuleError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            RuleError::Name(why) => f.write_str(why),
+            RuleError::Rule(rule, why) => write!(f, "Error in ACL SETUSER modifier '{rule}': {why}"),
+            RuleError::OpenSelector(rule) => write!(f, "Unmatched parenthesis in acl selector starting at '{rule}'."),
+        }
+    }
+}
+
+fn shown(rule: &[u8]) -> String {
+    match rule {
+        [sign @ (b'>' | b'<'), ..] => format!("{}(redacted)", *sign as char),
+        _ => String::from_utf8_lossy(&rule[..rule.len().min(128)]).into_owned(),
+    }
+}
+
+pub(crate) fn words(text: &[u8]) -> impl Iterator<Item = &[u8]> {
+    text.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty())
+}
+
+impl User {
+    /// It is off, and may do nothing.
+    pub(crate) fn new(name: &[u8]) -> Result<User, RuleError> {
+        match name.len() {
+            _ if has_blank(name) => Err(RuleError::Name("Usernames can't contain spaces or null characters")),
+            1..=MAX_NAME_BYTES => Ok(User::empty(Bytes::copy_from_slice(name))),
+            _ => Err(RuleError::Name("A username must have 1 to 256 bytes")),
+        }
+    }
+
+    fn empty(name: Bytes) -> User {
+        let (passwords, selectors, for_scripts) = (Vec::new(), vec![Selector::default()], name.clone());
+        User { name, is_on: false, any_password: false, passwords, skips_sanitizing: false, selectors, for_scripts }
+    }
+
+    /// The user `default` of a node without an ACL file. It needs one of the passwords, if there are any.
+    pub(crate) fn with_all_rights(passwords: Vec<PasswordHash>) -> User {
+        let user = User::stored(DEFAULT, b"on ~* &* +@all");
+        User { any_password: passwords.is_empty(), passwords, ..user }
+    }
+
+    /// From the result of [`User::describe`], also of a newer release. With rules that it cannot read, the user may do
+    /// nothing.
+    pub(crate) fn stored(name: &[u8], rules: &[u8]) -> User {
+        let empty = User::empty(Bytes::copy_from_slice(name));
+        empty.clone().with(words(rules), true).unwrap_or(empty)
+    }
+
+    /// Reads the result of [`User::for_scripts`].
+    #[cfg(any(test, feature = "scripts"))]
+    pub(crate) fn of_script(text: &[u8]) -> User {
+        let (name, rules) = text.split_at(text.iter().position(|byte| *byte == b' ').unwrap_or(text.len()));
+        User::stored(name, rules)
+    }
+
+    /// Applies all rules, or none.
+    pub(crate) fn changed<'r>(&self, rules: impl Iterator<Item = &'r [u8]>) -> Result<User, RuleError> {
+        self.clone().with(rules, false)
+    }
+
+    fn with<'r>(mut self, mut rules: impl Iterator<Item = &'r [u8]>, is_stored: bool) -> Result<User, RuleError> {
+        let mut bytes = 0;
+        while let Some(first) = rules.next() {
+            let mut rule = first.to_vec();
+            while rule.starts_with(b"(") && !rule.ends_with(b")") {
+                let next = rules.next().ok_or_else(|| RuleError::OpenSelector(shown(first)))?;
+                rule.extend([&b" "[..], next].into_iter().flatten());
+            }
+            // Also limits the time for one command.
+            bytes += rule.len();
+            let applied = if bytes > 2 * MAX_RULES_BYTES { Err(TOO_LARGE) } else { self.apply(&rule, is_stored) };
+            applied.map_err(|why| RuleError::Rule(shown(&rule), why))?;
+        }
+        let is_free = self.selectors.iter().any(Selector::allows_everything);
+        self.for_scripts = if is_free { Bytes::new() } else { [&self.name[..], &self.rights()].join(&b' ').into() };
+        if is_stored || self.describe().len() <= MAX_RULES_BYTES { Ok(self) } else { Err(RuleError::Name(TOO_LARGE)) }
+    }
+
+    fn apply(&mut self, rule: &[u8], is_stored: bool) -> Result<(), &'static str> {
+        match (&rule.to_ascii_lowercase()[..], rule) {
+            (b"", _) => {}
+            (word @ (b"on" | b"off"), _) => self.is_on = word == b"on",
+            (b"sanitize-payload", _) => self.skips_sanitizing = false,
+            (b"skip-sanitize-payload", _) => self.skips_sanitizing = true,
+            (word @ (b"nopass" | b"resetpass"), _) => {
+                (self.any_password, self.passwords) = (word == b"nopass", Vec::new())
+            }
+            (b"clearselectors", _) => self.selectors.truncate(1),
+            (b"reset", _) => *self = User::empty(self.name.clone()),
+            (_, [b'>', password @ ..]) => self.add_password(hash(password)),
+            (_, [b'#', digits @ ..]) => self.add_password(parse_hash(digits)?),
+            (_, [b'<', password @ ..]) => self.remove_password(hash(password))?,
+            (_, [b'!', digits @ ..]) => self.remove_password(parse_hash(digits)?)?,
+            (_, [b'(', inner @ .., b')']) => {
+                let mut selector = Selector::default();
+                for rule in words(inner) {
+                    // It would end the selector when its description is read.
+                    if rule.ends_with(b")") {
+                        return Err(SYNTAX);
+                    }
+                    selector.apply(rule, is_stored)?;
+                }
+                self.selectors.push(selector);
+            }
+            _ => self.selectors[0].apply(rule, is_stored)?,
+        }
+        Ok(())
+    }
+
+    fn add_password(&mut self, hash: PasswordHash) {
+        self.any_password = false;
+        if !self.passwords.contains(&hash) {
+            self.passwords.push(hash);
+        }
+    }
+
+    fn remove_password(&mut self, hash: PasswordHash) -> Result<(), &'static str> {
+        let position = self.passwords.iter().position(|known| *known == hash);
+        self.passwords.remove(position.ok_or("The password you are trying to remove from the user does not exist")?);
+        Ok(())
+    }
+
+    pub(crate) fn flags(&self) -> Vec<&'static str> {
+        let sanitizing = if self.skips_sanitizing { "skip-sanitize-payload" } else { "sanitize-payload" };
+        [Some(if self.is_on { "on" } else { "off" }), self.any_password.then_some("nopass"), Some(sanitizing)]
+            .into_iter()
+            .flatten()
+            .collect()
+    }
+
+    /// For each selector: its rules for commands, keys and channels.
+    pub(crate) fn selectors(&self) -> impl ExactSizeIterator<Item = [Vec<u8>; 3]> {
+        let parts = |s: &Selector| [s.command_rules(), s.key_rules(), s.channel_rules()].map(|rules| rules.join(&b' '));
+        self.selectors.iter().map(parts)
+    }
+
+    fn rights(&self) -> Vec<u8> {
+        let others = self.selectors[1..].iter().map(|selector| [&b"("[..], &selector.describe(), b")"].concat());
+        Vec::from_iter([self.selectors[0].describe()].into_iter().chain(others)).join(&b' ')
+    }
+
+    /// The rules that make it from a new user.
+    pub(crate) fn describe(&self) -> Vec<u8> {
+        let passwords: String = self.passwords.iter().map(|hash| format!(" #{}", hex(hash))).collect();
+        [format!("{}{passwords} ", self.flags().join(" ")).into_bytes(), self.rights()].concat()
+    }
+
+    /// Its name and rights, for the leader that runs its script. Empty if it may do everything.
+    #[inline]
+    pub(crate) fn for_scripts(&self) -> &[u8] {
+        &self.for_scripts
+    }
+
+    #[inline]
+    pub(crate) fn is_restricted(&self) -> bool {
+        !self.for_scripts.is_empty()
+    }
+
+    /// Whether anyone can log in as this user.
+    pub(crate) fn is_open(&self) -> bool {
+        self.is_on && self.any_password
+    }
+
+    /// The time of a comparison of hashes reveals nothing about a password.
+    pub(crate) fn admits(&self, password: Option<&PasswordHash>) -> bool {
+        self.is_open() || self.is_on && password.is_some_and(|hash| self.passwords.contains(hash))
+    }
+
+    #[inline]
+    pub(crate) fn check<'a>(&self, command: &Command<'a>) -> Result<(), Denial<'a>> {
+        let mut denial = Denial::Command;
+        for selector in &self.selectors {
+            match selector.check(command) {
+                Ok(()) => return Ok(()),
+                Err(other) => denial = denial.max(other),
+            }
+        }
+        Err(denial)
+    }
+
+    /// As [`Command::parse`], for a command that it may send. A search finds only its keys, and a script gets its rights.
+    #[inline]
+    pub(crate) fn parse<'a>(&'a self, command: &Command<'a>) -> Result<Parsed<'a>, Refused> {
+        if !self.is_restricted() {
+            return command.parse();
+        }
+        let mut parsed = command.of_user(&self.for_scripts).parse()?;
+        if let Parsed::Search(search) = &mut parsed {
+            search.visible = self.visible_keys();
+            // The keys of a user can be rare.
+            if search.visible.is_some() && matches!(search.wants, crema_core::command::search::Wants::Any { .. }) {
+                search.count = search.count.max(1000);
+            }
+        }
+        Ok(parsed)
+    }
+
+    /// Whether it may do everything without a password.
+    pub(super) fn has_no_guard(&self) -> bool {
+        self.is_open() && !self.is_restricted()
+    }
+
+    pub(crate) fn has_command(&self, row: &Row) -> bool {
+        self.selectors.iter().any(|selector| selector.has_command(row))
+    }
+
+    pub(crate) fn has_channel(&self, kind: Kind, name: &[u8]) -> bool {
+        self.selectors.iter().any(|selector| selector.has_channel(kind, name))
+    }
+
+    /// The globs of the keys whose names it may learn. `None` for all keys.
+    pub(crate) fn visible_keys(&self) -> Option<Vec<Bytes>> {
+        let patterns = || self.selectors.iter().flat_map(Selector::key_patterns);
+        patterns().all(|pattern| pattern != b"*").then(|| patterns().map(Bytes::copy_from_slice).collect())
+    }
+
+    pub(crate) fn sees_key(&self, key: &[u8]) -> bool {
+        self.selectors.iter().flat_map(Selector::key_patterns).any(|pattern| glob_match(pattern, key))
+    }
+
+    /// The error without its code. With `names_it`, it has the key or the channel.
+    pub(crate) fn explain(&self, row: &Row, denial: Denial<'_>, names_it: bool) -> String {
+        let (user, text) = (String::from_utf8_lossy(&self.name), |name| String::from_utf8_lossy(name).into_owned());
+        let (kind, name) = match denial {
+            Denial::Command => return format!("User {user} has no permissions to run the '{}' command", row.name),
+            Denial::Pattern(option) => {
+                return format!("{option} option of SORT denied due to insufficient ACL permissions.");
+            }
+            Denial::Key(..) if !row.has_keys() => {
+                return format!("No permissions to access a key: '{}' needs the right to write all keys", row.name);
+            }
+            Denial::Key(_, key) => ("key", key),
+            Denial::Channel(_, channel) => ("channel", channel),
+        };
+        match names_it {
+            true => format!("User {user} has no permissions to access the '{}' {kind}", text(name)),
+            false => format!("No permissions to access a {kind}"),
+        }
+    }
+}
+
+fn parse_hash(digits: &[u8]) -> Result<PasswordHash, &'static str> {
+    let digit = |byte: u8| char::from(byte).to_digit(16).filter(|_| !byte.is_ascii_uppercase());
+    let byte = |pair: &[u8]| Some((digit(pair[0])? << 4 | digit(*pair.get(1)?)?) as u8);
+    let bytes: Option<Vec<u8>> = digits.chunks(2).map(byte).collect();
+    bytes
+        .and_then(|bytes| bytes.try_into().ok())
+        .ok_or("The password hash must be exactly 64 characters and contain only lowercase hexadecimal characters")
+}
