@@ -26,6 +26,7 @@ use crema_core::operation::{
 use crema_core::reply::{decode_outcome, encode_outcome};
 use crema_core::script_job::{Held, Reserve};
 use crema_core::*;
+use crema_shard::cluster::shared::{Edits, Name, Setting, Shared};
 use crema_shard::cluster::table::{Departed, MetaCommand, Moving, Recreated, Recreation};
 use crema_shard::link::{self, Link, PART_BYTES};
 use crema_shard::members::{ConfChangeKind, ConfStep, Member, Members};
@@ -157,7 +158,20 @@ fn table() -> MetaState {
         meta_moving: moving(),
         meta_recreated: recreated(3),
         recovery: Some(Recovery { at: WallTime(1_700_000_000_000), all_data_lost: true, mark: 300 }),
+        shared: Default::default(),
     }
+}
+
+fn edits() -> Edits {
+    use Setting::*;
+    let settings = [MaxMemory, Eviction, ScriptLimit, IdleTimeout, Keepalive].map(Name::Setting);
+    let user = (Name::User("app".into()), Some("on nopass ~app:* resetchannels +@all".into()));
+    let set = settings.map(|name| (name, Some("300".into())));
+    Edits([user, (Name::User("old".into()), None)].into_iter().chain(set).collect())
+}
+
+fn table_with_users() -> MetaState {
+    MetaState { shared: Shared::default().edited(&edits()).expect("it is small").into(), ..table() }
 }
 
 /// Replies of leaders to gateways. Sessions keep them, too.
@@ -333,6 +347,7 @@ fn meta_commands() -> impl IntoIterator<Item = (&'static str, MetaCommand)> {
         MetaCommand::Forget { nodes: vec![(node, incarnation)] },
         MetaCommand::Replace { node, incarnation, replicas: vec![member(1).id] },
         MetaCommand::Finalize { version: 2 },
+        MetaCommand::Edit { revision: 300, edits: edits() },
     ]
 }
 
@@ -539,7 +554,9 @@ fn examples() -> Examples {
     let take = |m: &Mutex<Option<StateMachine>>| snapshot_of_machine(m.lock().unwrap().take().expect("encoded once"));
     all.add("snapshot", machines, take, snapshot_again);
     collections::add_codes(&mut all);
-    all.add("table", [("full", table())], MetaState::encode, |bytes| Ok(MetaState::decode(bytes)?.encode()));
+    all.add("table", [("full", table()), ("with users", table_with_users())], MetaState::encode, |bytes| {
+        Ok(MetaState::decode(bytes)?.encode())
+    });
     all
 }
 

@@ -44,10 +44,14 @@ mod redis;
 mod replay;
 #[path = "process/scripts.rs"]
 mod scripts;
+#[path = "process/settings.rs"]
+mod settings;
 #[path = "process/starting.rs"]
 mod starting;
 #[path = "process/surface.rs"]
 mod surface;
+#[path = "process/users.rs"]
+mod users;
 #[path = "process/voters.rs"]
 mod voters;
 
@@ -76,6 +80,28 @@ fn client(cluster: &Cluster, node: u64) -> Client {
 #[track_caller]
 fn expect(client: &mut Client, command: &str, reply: Value) {
     assert_eq!(client.call(command).expect(command), reply, "{command}");
+}
+
+/// The reply as `redis-cli` would show it on one line, such as `[a nil 3]`.
+fn shown(reply: &Value) -> String {
+    match reply {
+        Value::Simple(text) | Value::Error(text) => text.clone(),
+        Value::Int(number) => number.to_string(),
+        Value::Bulk(bytes) => String::from_utf8_lossy(bytes).into_owned(),
+        Value::Nil => "nil".to_owned(),
+        Value::Array(items) => format!("[{}]", Vec::from_iter(items.iter().map(shown)).join(" ")),
+    }
+}
+
+/// Runs lines of the form `command -> start of the reply`. In a command, `·` is a blank inside of an argument.
+#[track_caller]
+fn dialogue(client: &mut Client, lines: &str) {
+    for line in lines.lines() {
+        let (command, start) = line.trim().split_once(" -> ").expect("a command and its reply");
+        let words = Vec::from_iter(command.split(' ').map(|word| word.replace('·', " ")));
+        let reply = shown(&client.words(&words).expect(command));
+        assert!(reply.starts_with(start), "{command}: {reply}");
+    }
 }
 
 #[track_caller]

@@ -65,5 +65,5 @@ for unit in ${*:-$(awk '!/^#/ { print $1 }' "$here/units.txt")}; do
         status=1
     fi
 done
-echo "passed: $all_passed/$all in $SECONDS s. The runner answered CONFIG for encoding settings itself."
+echo "passed: $all_passed/$all in $SECONDS s."
 exit $status

@@ -4,9 +4,6 @@
 namespace eval runner {
     lassign $::argv port unit
     set reply_timeout_ms 10000
-    # Settings that only choose how Valkey lays out a value in memory.
-    set encoding_setting {^(hash|list|set|zset)-max-(ziplist|listpack|intset)-|^list-compress-depth$|^stream-node-max-}
-    set encoding_values {}
 }
 
 set argv [list --host 127.0.0.1 --port $runner::port --durable --ignore-encoding --ignore-digest \
@@ -44,21 +41,6 @@ proc valkey::valkey_read_reply {id channel} {
         if {!$::runner::readable} {error "assertion:no reply in time"}
     }
     read_without_timeout $id $channel
-}
-
-# Crema has no encoding settings. The runner answers CONFIG GET and CONFIG SET for them, and sends nothing.
-rename r send_command
-proc r {args} {
-    lassign $args command action name value
-    if {![string equal -nocase $command config] || ![regexp $::runner::encoding_setting $name]
-        || [info exists ::env(SEND_ENCODING_SETTINGS)]} {
-        tailcall send_command {*}$args
-    }
-    if {[string equal -nocase $action set]} {
-        dict set ::runner::encoding_values $name $value
-        return OK
-    }
-    list $name [dict get [dict merge [list $name 128] $::runner::encoding_values] $name]
 }
 
 # A test that fails does not clean up. Its blocked clients, unread messages or open MULTI would fail the next tests.

@@ -1,6 +1,6 @@
 //! `crema-tests redis`: compares random commands with a real Redis.
 
-use super::{Comparison, Redis, compare};
+use super::{Comparison, NO_MODEL, Redis, compare};
 use crate::process::cluster::Cluster;
 use crate::process::ports::Use;
 use crate::process::{Failure, Result};
@@ -9,7 +9,7 @@ use std::io::Write;
 
 /// Help text.
 pub const USAGE: &str = "usage: crema-tests redis [--commands N] [--db N] [--seed SEED] [--history N]
-  Sends N random commands (default: 300000) to a redis-server 7.0 from the PATH and to a cluster, half of them in RESP2
+  Sends N random commands (default: 300000) to a redis-server 8.8 and to a cluster, half of them in RESP2
   and half in RESP3. Exit code 0: all replies are equal, apart from the intended differences.
   --db chooses the database (default: 0, which is spread over 16 shards).
   --history prints up to N commands before each difference.
@@ -32,8 +32,7 @@ pub fn run(args: &[String], out: &mut impl Write) -> Result<bool> {
             other => return Err(Failure::new(format!("unknown option {other}"))),
         }
     }
-    let missing = || Failure::new("there is no redis-server 7.0 in the PATH");
-    let redis = if Redis::has_expected_version() { Redis::start()? } else { None }.ok_or_else(missing)?;
+    let redis = Redis::start_model()?.ok_or_else(|| Failure::new(format!("{NO_MODEL}. Run .ci/install")))?;
     let cluster = Cluster::ready(3, 16)?;
     let Comparison { differences: all, coverage } = compare(redis.addr, cluster.addr(1, Use::Redis), db, seed, count)?;
     let mut print = |text: String| writeln!(out, "{text}").map_err(|e| Failure::new(e.to_string()));

@@ -24,13 +24,14 @@
 //! | `EACH*` | once for each element of a new collection |
 //! | `a; b` | two commands |
 
-use super::types::{EQUAL_SCORES, Family, GENERIC, HASHES, LISTS, PLACES, SETS, SORTED_SETS, STREAMS};
+use super::types::{EQUAL_SCORES, Family, GENERIC, HASHES, LISTS, PLACES, SETS, SORTED_SETS, STREAMS, WORK_QUEUES};
 use crema_shard::sim::rng::Rng;
 
 const STRINGS: Family = Family { kind: "string", create: "set $ V|N", templates: TEMPLATES };
-const FAMILIES: [&Family; 8] = [&STRINGS, &LISTS, &HASHES, &SETS, &SORTED_SETS, &EQUAL_SCORES, &PLACES, &STREAMS];
+const FAMILIES: [&Family; 9] =
+    [&STRINGS, &LISTS, &HASHES, &SETS, &SORTED_SETS, &EQUAL_SCORES, &PLACES, &STREAMS, &WORK_QUEUES];
 
-/// Commands that Redis 7.0 and Crema both have, apart from those on collections.
+/// Commands that Redis and Crema both have, apart from those on collections.
 const TEMPLATES: &[&str] = &[
     "append K V",
     "bitcount K",
@@ -46,6 +47,7 @@ const TEMPLATES: &[&str] = &[
     "bitop or K K+",
     "bitop xor K K+",
     "bitop not K K",
+    "bitop diff|diff1|andor|one K K+",
     "bitpos K B",
     "bitpos K B I",
     "bitpos K B I I",
@@ -57,6 +59,10 @@ const TEMPLATES: &[&str] = &[
     "decr K",
     "decrby K N",
     "del K+",
+    "delex K ifeq|ifne|x V|N",
+    "delex K ifdeq|ifdne DIGEST",
+    "delex K ifeq|",
+    "digest K",
     "dump K",
     "echo V",
     "exists K+",
@@ -124,6 +130,11 @@ const TEMPLATES: &[&str] = &[
     "set K V nx",
     "set K V xx",
     "set K V get",
+    "set K V ifeq|ifne V|N get| keepttl|ex,S||",
+    // With GET, Redis sends two replies for a malformed hash code.
+    "set K V ifdeq|ifdne DIGEST keepttl|ex,S||",
+    "increx K byint,N|byfloat,F| lbound,I|| ubound,I|| saturate|| ex,S||",
+    "msetex 2 K V K V nx|xx| ex,S|keepttl|",
     "set K V keepttl",
     "set K V xx get keepttl",
     "set K V nx get",
@@ -149,6 +160,7 @@ const TEMPLATES: &[&str] = &[
     "pfadd H V+",
     "pfadd H",
     "pfcount H",
+    "pfadd H EACH*; strlen H",
     "pfcount H H",
     "pfmerge H H",
     "del H",
@@ -170,6 +182,10 @@ const TEMPLATES: &[&str] = &[
     "exec",
     "discard",
     "wait 0 0 0",
+    "waitaof 1|2|x 0|-1 0|-1",
+    "object idletime key:2",
+    "function stats",
+    "command getkeysandflags lmove K K left right",
     "publish K V",
     "pubsub channels",
     "pubsub numsub K K",
@@ -223,6 +239,14 @@ const SCRIPTS: &[&str] = &[
     "return cjson.encode({cjson.decode(cjson.encode(ARGV)), {k = KEYS[1]}, 0.1, cjson.null})",
     "local packed = cmsgpack.pack(ARGV, {1.5, -7, {a = true}}) return {packed, (cmsgpack.unpack(packed))}",
     "local n = #(ARGV[1] or '') return {struct.pack('>Hd', n, n / 3), bit.tohex(bit.bxor(bit.rol(n, 29), 77))}",
+    "local n = tonumber(ARGV[2] or '') or 0.1 return {redis.call('echo', n), redis.call('echo', n * 2^70), {double = n}}",
+    "redis.call('zadd', KEYS[1], 1.1, 'a') redis.setresp(3) return redis.call('zrange', KEYS[1], 0, 0, 'withscores')",
+    "local old = cjson.encode_number_precision() cjson.encode_number_precision(3) cjson.encode_invalid_numbers('null') \
+     local text = cjson.encode({1234, 0.012345, 999.9, 1/0}) cjson.encode_number_precision(old) \
+     return {text, cjson.encode_invalid_numbers(), cjson.encode_invalid_numbers(false), cjson.encode_sparse_array()}",
+    "cjson.decode_array_with_array_mt(true) local t = cjson.decode('[[],{}]') cjson.decode_array_with_array_mt(false) \
+     return {cjson.encode(t), cjson.encode(cjson.decode('[[]]'))}",
+    "return {redis.call('pubsub', 'numsub', KEYS[1]), redis.call('publish', 'a', 'b'), redis.call('blpop', 'no', 0)}",
     "return {(ARGV[1] or ''):gsub('(a+)(b?)', '%2-%1')}",
     "#!lua flags=no-writes\nreturn redis.call('del', KEYS[1])",
     "#!lua\nreturn redis.call('strlen', KEYS[1])",
@@ -347,6 +371,9 @@ impl Commands {
         for command in (0..self.rng.range(0, 6)).flat_map(|_| self.some()) {
             match command.words[0].as_slice() {
                 // Redis allows them here, and Crema does not, or not after WATCH.
+                b"script" | b"function" if matches!(&command.words[1][..], b"load" | b"delete") => {
+                    all.push(Command { target: None, ..command });
+                }
                 b"pubsub" | b"script" | b"function" | b"client" | b"config" | b"select" => {}
                 // They belong to the transaction itself.
                 b"exec" | b"discard" | b"multi" | b"watch" => {}
@@ -373,9 +400,8 @@ impl Commands {
         }
         self.key = self.any_key();
         let has_mistakes = !can_block && !template.contains(';') && self.rng.permille(60);
-        // Scripts cannot ask about nodes. Redis allows blocking commands in them only from 7.2 on.
-        let only_plain = ["command", "pubsub", "eval RESTORE"].iter().any(|name| template.starts_with(name));
-        let as_script = !only_plain && !can_block && self.rng.permille(200);
+        let only_plain = ["command", "eval RESTORE"].iter().any(|name| template.starts_with(name));
+        let as_script = !only_plain && self.rng.permille(200);
         let command = |text: &str| {
             let mut words = self.fill(text, has_mistakes).words;
             if as_script {
@@ -456,6 +482,10 @@ impl Commands {
             ("ID", 4..12) => id(rng.below(6)),
             ("ID", _) => id(rng.below(self.last_id + 2)),
             ("AFTER", _) => format!("({}", id(number)),
+            // That of "value", and of nothing else.
+            ("DIGEST", n) => {
+                ["87d57e269b9df0f0", "87D57E269B9DF0F0", "0123456789abcdef", "0"][n as usize % 4].to_owned()
+            }
             ("LAST", _) => "$".to_owned(),
             ("GROUP", n) => if n < 30 { "g1" } else { "g2" }.to_owned(),
             ("CONSUMER", _) => (*rng.pick(&["ann", "ann", "bob", "cy"])).to_owned(),

@@ -1,6 +1,4 @@
 //! Compares the replies of Crema with those of a real `redis-server`, byte for byte, for random commands.
-//!
-//! Commands that are newer than Redis 7.0 are not here: their tests follow the specification.
 
 pub mod cli;
 pub mod commands;
@@ -14,8 +12,12 @@ use replies::{Exchange, Reply};
 use std::collections::BTreeMap;
 use std::io::{BufReader, Write};
 use std::net::{SocketAddr, TcpStream};
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+/// Why [`Redis::start_model`] has found nothing.
+pub const NO_MODEL: &str = "there is no redis-server 8.8 in the PATH or in target/redis/bin";
 
 /// Commands that are sent together.
 const BATCH: usize = 64;
@@ -35,22 +37,33 @@ pub struct Redis {
 }
 
 impl Redis {
-    /// Whether `redis-server` is installed in the version whose replies [`compare`] expects. Others differ a little.
-    pub fn has_expected_version() -> bool {
-        let output = Command::new("redis-server").arg("--version").output();
-        output.is_ok_and(|output| String::from_utf8_lossy(&output.stdout).contains("v=7.0."))
-    }
-
     /// The id of its process.
     pub fn pid(&self) -> u32 {
         self.child.id()
     }
 
-    /// `None` if it is not installed.
+    /// Starts the version whose replies [`compare`] expects. Others differ a little. `None` if it is not installed.
+    pub fn start_model() -> Result<Option<Redis>> {
+        let installed = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/redis/bin/redis-server");
+        let is_model = |program: &&Path| {
+            let output = Command::new(program).arg("--version").output();
+            output.is_ok_and(|output| String::from_utf8_lossy(&output.stdout).contains("v=8.8."))
+        };
+        [installed.as_path(), Path::new("redis-server")]
+            .into_iter()
+            .find(is_model)
+            .map_or(Ok(None), Redis::start_program)
+    }
+
+    /// Starts the one in the PATH. `None` if there is none.
     pub fn start() -> Result<Option<Redis>> {
+        Redis::start_program(Path::new("redis-server"))
+    }
+
+    fn start_program(program: &Path) -> Result<Option<Redis>> {
         let (scratch, block) = (Scratch::new()?, ports::reserve()?);
         let addr = block.addr(1, Use::Redis);
-        let mut command = Command::new("redis-server");
+        let mut command = Command::new(program);
         command.args(["--port", &addr.port().to_string(), "--bind", "127.0.0.1", "--save", "", "--appendonly", "no"]);
         // SORT compares by the locale.
         command.env("LC_ALL", "C");

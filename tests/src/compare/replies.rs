@@ -116,22 +116,26 @@ impl Exchange<'_> {
 
 /// Whether the replies are equal, apart from these intended differences:
 ///
-/// - the order of a hash table: keys, and the elements of a collection for which Redis reports such an encoding;
+/// - the order of a hash table: keys, and the elements of a collection for which Redis reports such an encoding. All
+///   sets but those of integers have it here;
+/// - the last digit of a long floating-point number, if both texts give the same number;
+/// - the order in which `XREADGROUP … CLAIM` returns entries that were delivered in the same millisecond;
 /// - random elements, which must be in the collection, and distinct unless the count is negative;
 /// - the key of `RANDOMKEY`, which looks several times, and so may find a key of a later command in the pipeline;
 /// - times that pass between the two servers, up to a second;
-/// - in `XINFO`, the size of Redis's radix tree, and two fields that Redis 7.2 has added;
+/// - in `XINFO`, the size of Redis's radix tree, and new fields that have their default value;
 /// - the bytes of `DUMP`, which name the version of Redis;
-/// - `OBJECT ENCODING` of a string: Redis shows how it was written, and Crema what it contains;
-/// - arguments that Redis 7.0 does not check if the key is missing or has another type;
+/// - `OBJECT ENCODING` of a string: Redis shows how it was written, and Crema what it contains. Lists and sets are
+///   never a `listpack` here;
 /// - errors with other texts: the list below.
 pub fn agree(before: &[Exchange<'_>], last: &Exchange<'_>) -> bool {
     let (redis, crema, subcommand) = (&last.redis, &last.crema, last.word(1));
     let mut encodings = before.iter().rev().take_while(|earlier| earlier.word(0) == b"object");
-    let is_table = encodings.any(|earlier| matches!(&earlier.redis.content[..], b"hashtable" | b"skiplist"));
+    let has_table = |reply: &Reply| matches!(&reply.content[..], b"hashtable" | b"skiplist");
+    let is_table = encodings.any(|earlier| has_table(&earlier.redis) || has_table(&earlier.crema));
     let same_page = |width| redis.matches(crema, |_, a, b| same_in_any_order(a, b, width));
     match last.word(0) {
-        _ if redis == crema => true,
+        _ if same_numbers(redis, crema) => true,
         b"keys" => same_in_any_order(redis, crema, 1),
         b"scan" => same_page(1),
         b"hkeys" | b"hvals" | b"smembers" | b"sinter" | b"sunion" | b"sdiff" if is_table => {
@@ -146,18 +150,19 @@ pub fn agree(before: &[Exchange<'_>], last: &Exchange<'_>) -> bool {
         b"randomkey" => !crema.is_error(),
         b"dump" => redis.is_nil() == crema.is_nil() && !crema.is_error(),
         b"exec" => redis.head == crema.head && first_disagreement(&transaction(before, last)).is_none(),
-        b"xadd" if last.word(2) == b"*" => {
-            let millis = |id: &Reply| std::str::from_utf8(&id.content).ok()?.strip_suffix("-0")?.parse::<i64>().ok();
+        b"xadd" if last.words.iter().any(|word| word == b"*") => {
+            let millis = |id: &Reply| std::str::from_utf8(&id.content).ok()?.split_once('-')?.0.parse::<i64>().ok();
             millis(redis).zip(millis(crema)).is_some_and(|(a, b)| (a - b).abs() <= MOST_MILLIS)
         }
         b"xpending" => same_pending(redis, crema),
-        b"xinfo" => same_info(redis, &without_newer_fields(crema)),
-        b"bitcount" | b"bitpos" | b"getex" if crema.is_error() => {
-            redis.is_nil() || redis.head.starts_with(b"-WRONGTYPE") || redis.number().is_some_and(|n| n <= 0)
-        }
+        b"xinfo" => same_info(&without_default_fields(redis), &without_default_fields(crema)),
+        b"xreadgroup" if last.word(4) == b"claim" => same_claimed(redis, crema),
         b"incrbyfloat" if redis.head.starts_with(b"-WRONGTYPE") => {
             crema.head.starts_with(b"-ERR value is not a valid float")
                 || crema.head.starts_with(b"-ERR increment would")
+        }
+        b"object" if redis.content == b"listpack" => {
+            matches!(&crema.content[..], b"quicklist" | b"hashtable" | b"intset")
         }
         b"object" if subcommand == b"encoding" => {
             [redis, crema].iter().all(|reply| matches!(&reply.content[..], b"embstr" | b"int" | b"raw"))
@@ -179,6 +184,30 @@ pub(super) fn transaction<'a>(before: &[Exchange<'a>], exec: &Exchange<'a>) -> V
 /// The position of the first replies that do not [`agree`].
 pub(super) fn first_disagreement(all: &[Exchange<'_>]) -> Option<usize> {
     (0..all.len()).find(|at| !agree(&all[..*at], &all[*at]))
+}
+
+/// Equal, but for the last digit of floating-point numbers with 16 or 17 digits.
+fn same_numbers(a: &Reply, b: &Reply) -> bool {
+    let number = |reply: &Reply| {
+        let text = std::str::from_utf8(reply.head.strip_prefix(b",").unwrap_or(&reply.content)).ok()?;
+        let is_long = text.bytes().take_while(|byte| *byte != b'e').filter(u8::is_ascii_digit).count() >= 15;
+        text.parse::<f64>().ok().filter(|number| is_long && (text.contains('.') || number.abs() > 1e19))
+    };
+    let is_same_number = a.head[0] == b.head[0] && number(a).is_some() && number(a) == number(b);
+    a == b || is_same_number || a.matches(b, |_, a, b| same_numbers(a, b))
+}
+
+/// For one stream. Each entry has its ID, its fields, its idle time and its deliveries.
+fn same_claimed(redis: &Reply, crema: &Reply) -> bool {
+    let entries = |reply: &Reply| {
+        let pair = reply.elements.first().filter(|_| reply.head[0] == b'*').unwrap_or(reply);
+        let mut entries = pair.elements.get(1).map(|entries| entries.elements.clone()).unwrap_or_default();
+        entries.sort();
+        entries
+    };
+    let same = |a: &Reply, b: &Reply| a.matches(b, |i, a, b| a == b || i == 2 && close(a, b, MOST_MILLIS));
+    let (theirs, ours) = (entries(redis), entries(crema));
+    redis.head == crema.head && theirs.len() == ours.len() && theirs.iter().zip(&ours).all(|(a, b)| same(a, b))
 }
 
 fn same_in_any_order(a: &Reply, b: &Reply, width: usize) -> bool {
@@ -205,10 +234,24 @@ fn same_pending(redis: &Reply, crema: &Reply) -> bool {
     })
 }
 
-fn without_newer_fields(reply: &Reply) -> Reply {
-    let mut reply = Reply { elements: reply.elements.iter().map(without_newer_fields).collect(), ..reply.clone() };
-    if let Some(at) = reply.elements.iter().position(|name| matches!(&name.content[..], b"inactive" | b"active-time")) {
-        reply.elements.drain(at..reply.elements.len().min(at + 2));
+/// Crema shows these fields of `XINFO` only for streams that use `IDMP` or `XNACK`.
+const NEW_FIELDS: [(&str, i64); 7] = [
+    ("idmp-duration", 100),
+    ("idmp-maxsize", 100),
+    ("pids-tracked", 0),
+    ("iids-tracked", 0),
+    ("iids-added", 0),
+    ("iids-duplicates", 0),
+    ("nacked-count", 0),
+];
+
+fn without_default_fields(reply: &Reply) -> Reply {
+    let mut reply = Reply { elements: reply.elements.iter().map(without_default_fields).collect(), ..reply.clone() };
+    let is_default = |pair: &[Reply]| {
+        NEW_FIELDS.iter().any(|(name, n)| pair[0].content == name.as_bytes() && pair[1].number() == Some(*n))
+    };
+    while let Some(at) = reply.elements.windows(2).position(is_default) {
+        reply.elements.drain(at..at + 2);
         let len = reply.elements.len();
         reply.head = if reply.head[0] == b'%' { format!("%{}", len / 2) } else { format!("*{len}") }.into_bytes();
     }
@@ -217,7 +260,7 @@ fn without_newer_fields(reply: &Reply) -> Reply {
 
 fn same_info(redis: &Reply, crema: &Reply) -> bool {
     redis.matches(crema, |i, a, b| match i.checked_sub(1).map(|name| &redis.elements[name].content[..]) {
-        Some(b"idle" | b"seen-time") => close(a, b, MOST_MILLIS),
+        Some(b"idle" | b"seen-time" | b"inactive" | b"active-time") => a == b || close(a, b, MOST_MILLIS),
         Some(b"radix-tree-keys" | b"radix-tree-nodes") => b.number().is_some(),
         Some(b"pending") => same_pending(a, b),
         _ => same_info(a, b),

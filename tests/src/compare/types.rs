@@ -72,6 +72,7 @@ pub(super) const HASHES: Family = Family {
         "hmget $ ELEMENT+",
         "hdel $ ELEMENT+",
         "hlen $",
+        "hgetdel $ fields 2 ELEMENT ELEMENT",
         "hincrby $ ELEMENT N",
         "hincrbyfloat $ ELEMENT F",
         "object encoding $; hgetall|hkeys|hvals $",
@@ -123,6 +124,7 @@ pub(super) const SORTED_SETS: Family = Family {
         "zrem $ ELEMENT+",
         "zcard $",
         "zscore|zrank|zrevrank $ ELEMENT",
+        "zrank|zrevrank $ ELEMENT withscore",
         "zmscore $ ELEMENT+",
         "zcount $ BOUND BOUND",
         "zrange $ RANK,RANK|0,-1 rev| withscores|",
@@ -136,7 +138,7 @@ pub(super) const SORTED_SETS: Family = Family {
         "zmpop 1,$|2,K,$ min|max count,COUNT|",
         "bzpopmin|bzpopmax K| $ TIMEOUT",
         "bzmpop TIMEOUT 2 K $ min|max count,COUNT|",
-        "zunion|zinter 2 $ K weights,SCORE,SCORE| aggregate,min|aggregate,max|aggregate,sum| withscores|",
+        "zunion|zinter 2 $ K weights,SCORE,SCORE| aggregate,min|aggregate,max|aggregate,sum|aggregate,count| withscores|",
         "zunionstore|zinterstore key:2|K 3 $ K K weights,SCORE,SCORE,SCORE| aggregate,min|aggregate,max|",
         "zdiff 1,$|2,$,K|3,$,K,K withscores|",
         "zdiffstore key:2|K 2 $ K",
@@ -197,7 +199,8 @@ pub(super) const STREAMS: Family = Family {
         "xrevrange $ +|ID|AFTER -|ID|AFTER count,COUNT|",
         "xdel $ ID+",
         "xtrim $ maxlen,RANK|minid,ID|minid,=,ID",
-        // `~` removes whole blocks. Only with short entries, they end where those of Redis end.
+        // `~` removes whole blocks, which must end where those of Redis end.
+        "eval XADD 1 spare 1-*,EACH*; xtrim spare maxlen ~ COUNT; xlen spare; del spare",
         "eval XADD 1 spare 1-*,COUNT*; xtrim spare maxlen,~,RANK|minid,~,1-150 limit,RANK||; \
          xadd spare maxlen ~ RANK 2-0 field 1; xlen spare; del spare",
         "xsetid $ ID|NEXT entriesadded,M|entriesadded,RANK|| maxdeletedid,ID||",
@@ -220,4 +223,30 @@ pub(super) const STREAMS: Family = Family {
         "xinfo consumers $ GROUP",
         "eval RESTORE 2 $ spare; xinfo stream spare full; del spare",
     ],
+};
+
+/// What Redis has added to streams since version 8.2.
+pub(super) const WORK_QUEUES: Family = Family {
+    templates: &[
+        "xadd $ keepref|delref|acked maxlen,RANK|minid,ID|maxlen,~,COUNT| NEXT field V",
+        "xadd $ NEXT ELEMENT,V+",
+        "xtrim $ maxlen,RANK|minid,ID|maxlen,~,RANK|minid,~,ID keepref|delref|acked",
+        "xdelex $ keepref|delref|acked| ids 1,ID|2,ID,ID|3,ID,ID,ID|2,ID",
+        "xackdel $ GROUP keepref|delref|acked| ids 1,ID|2,ID,ID|3,ID,ID,ID",
+        "xnack $ GROUP silent|fail|fatal ids 1,ID|2,ID,ID|3,ID,ID,ID retrycount,COUNT|| force|",
+        "xreadgroup group GROUP CONSUMER count,COUNT| noack||| streams $ >|>|0",
+        "xreadgroup group GROUP CONSUMER claim IDLE noack||| streams $ >",
+        "xack $ GROUP ID+",
+        "xdel $ ID",
+        "xpending $ GROUP -,+,1000|idle,IDLE,-,+,COUNT|",
+        "xclaim $ GROUP CONSUMER IDLE ID+ justid|",
+        "xautoclaim $ GROUP CONSUMER IDLE - count,COUNT|",
+        "xgroup delconsumer $ GROUP CONSUMER",
+        "xinfo stream $ full",
+        "xinfo groups $",
+        "xadd $ idmp,CONSUMER,COUNT|idmpauto,CONSUMER NEXT field V",
+        "xadd spare idmp CONSUMER COUNT * f V; xadd spare idmpauto CONSUMER * f COUNT; xlen spare",
+        "xcfgset spare idmp-maxsize,COUNT|idmp-duration,1000|idmp-duration,x|",
+    ],
+    ..STREAMS
 };

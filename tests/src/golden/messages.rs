@@ -100,6 +100,7 @@ pub(super) fn pubsub_requests() -> impl IntoIterator<Item = (String, NodeRequest
         NodeRequest::Count { kind, channels: list },
         NodeRequest::CountPatterns,
         NodeRequest::KillScripts,
+        NodeRequest::CountReceivers { kind, channel: b"news" },
     ];
     lists.into_iter().chain(others.map(|request| (first_word(&request), request)))
 }
@@ -227,6 +228,7 @@ pub(super) fn controls() -> impl IntoIterator<Item = (&'static str, Control)> {
         },
         Control::Replace { replicas: vec![member(1).id] },
         Control::Finalize { version: 2 },
+        Control::Edit { revision: 300, edits: edits() },
         Control::NodeReport { report: Bytes::from_static(b"report") },
         Control::BusyShards { shards: vec![ShardId(300)] },
     ]

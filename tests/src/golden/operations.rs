@@ -37,7 +37,7 @@ pub(super) fn operations() -> Vec<(String, Op<'static>)> {
         Op::RunScript(script::RunScript {
             slot: Some(Slot(300)),
             db: 1,
-            resp3: true,
+            sender: script::Sender::new(true, b""),
             version: 5,
             command: List::Bytes(b"\x04\0\0\0ping"),
         }),
@@ -110,7 +110,17 @@ pub(super) fn operations() -> Vec<(String, Op<'static>)> {
     for (name, what) in each_variant![Property::Exists {}, Property::Encoding {}, Property::Bytes {}] {
         add(format!("Inspect {name}"), Op::Inspect(Inspect { key, what }));
     }
-    for (name, combine) in each_variant![Combine::And {}, Combine::Or {}, Combine::Xor {}, Combine::Not {}] {
+    let combines = each_variant![
+        Combine::And {},
+        Combine::Or {},
+        Combine::Xor {},
+        Combine::Not {},
+        Combine::Diff {},
+        Combine::Diff1 {},
+        Combine::AndOr {},
+        Combine::One {},
+    ];
+    for (name, combine) in combines {
         add(format!("BitOp {name}"), Op::BitOp(BitOp { db: 3, combine, keys: list }));
     }
     for (name, overflow) in each_variant![Overflow::Wrap {}, Overflow::Saturate {}, Overflow::Fail {}] {
@@ -133,6 +143,14 @@ pub(super) fn operations() -> Vec<(String, Op<'static>)> {
         let ops = encode_ops(&[Op::Del(Del { key })]).expect("a valid operation").to_vec().leak();
         add(format!("Wide {name}"), Op::Wide(wide::Wide { home: (name == "None").then_some(Slot(300)), link, ops }));
     }
+    let (sender, command) = (
+        script::Sender::new(true, b"app ~app:* +@all"),
+        List::Args(Box::leak(Box::new(command::OwnedArgs::new([&b"eval"[..]]))).args(), 0),
+    );
+    add(
+        "RunScript of a user".to_owned(),
+        Op::RunScript(script::RunScript { slot: None, db: 3, sender, version: 12, command }),
+    );
     all.extend(collections::operations());
     all
 }

@@ -5,7 +5,7 @@ use super::model::Command;
 use bytes::Bytes;
 use crema_core::command::{List, OwnedArgs, parse_i64};
 use crema_core::extras::watches::WatchId;
-use crema_core::operation::script::RunScript;
+use crema_core::operation::script::{RunScript, Sender};
 use crema_core::operation::string::{Get, Set};
 use crema_core::operation::watch::{IfUnchanged, WatchKey};
 use crema_core::script_job::{Engine, Job, JobResult, Shards};
@@ -59,7 +59,8 @@ pub fn as_script(command: &Command, key: &str) -> Option<Bytes> {
 pub fn for_leader(key: &str, words: &[&[u8]]) -> Bytes {
     let (key, words) = (key_ref(key), OwnedArgs::new(words.iter().copied()));
     let command = List::Args(words.args(), 0);
-    let script = RunScript { slot: Some(key.slot), db: key.db, resp3: false, version: CLUSTER_VERSION, command };
+    let script =
+        RunScript { slot: Some(key.slot), db: key.db, sender: Sender::Resp2, version: CLUSTER_VERSION, command };
     encode_ops(&[script.into()]).expect("a short command")
 }
 

@@ -80,6 +80,11 @@ fn writes(prefix: &str) -> Vec<String> {
         format!("SADD {prefix}:set a b"),
         format!("ZADD {prefix}:zset 1.5 a -2 b"),
         format!("XADD {prefix}:stream 5-1 a 1"),
+        format!("XGROUP CREATE {prefix}:stream group 0"),
+        format!("XNACK {prefix}:stream group FAIL IDS 1 5-1 FORCE"),
+        format!("XADD {prefix}:named IDMP producer name * a 1"),
+        format!("PFADD {prefix}:visitors a b c"),
+        format!("ACL SETUSER {prefix} on >password ~{prefix}:* &news +@read (+set %W~other)"),
     ];
     texts(3, 5).chain(texts(0, 12)).chain(others).collect()
 }
@@ -92,6 +97,10 @@ fn reads(prefix: &str) -> Vec<String> {
         ["HSET", key, ..] => format!("HGET {key} b"),
         ["SADD", key, ..] => format!("SISMEMBER {key} b"),
         ["ZADD", key, ..] => format!("ZSCORE {key} a"),
+        ["XGROUP", _, key, ..] => format!("XINFO GROUPS {key}"),
+        ["XNACK", key, group, ..] => format!("XPENDING {key} {group}"),
+        ["PFADD", key, ..] => format!("PFCOUNT {key}"),
+        ["ACL", _, user, ..] => format!("ACL GETUSER {user}"),
         ["XADD", key, ..] => format!("XRANGE {key} - +"),
         [command, key, ..] if command != "SELECT" => format!("GET {key}"),
         _ => write,

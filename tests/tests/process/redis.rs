@@ -1,6 +1,8 @@
 //! Replies are those of Redis.
 
-use crema_tests::compare::{Comparison, Redis, compare};
+use crate::shown;
+use crema_core::command::table;
+use crema_tests::compare::{Comparison, NO_MODEL, Redis, compare};
 use crema_tests::process::cluster::Cluster;
 use crema_tests::process::ports::Use;
 use crema_tests::process::resp::{Client, Value};
@@ -29,9 +31,8 @@ fn random_commands_over_several_shards_have_the_replies_of_redis() {
 /// Fails for a difference. `None` without Redis.
 fn compare_in_database(db: u8, commands: usize) -> Option<Comparison> {
     let _turn = turn().unwrap();
-    let redis = if Redis::has_expected_version() { Redis::start().unwrap() } else { None };
-    let Some(redis) = redis else {
-        skip("replies of Redis", "there is no redis-server 7.0 in the PATH");
+    let Some(redis) = Redis::start_model().unwrap() else {
+        skip("replies of Redis", NO_MODEL);
         return None;
     };
     let cluster = Cluster::ready(3, 4).unwrap();
@@ -57,21 +58,77 @@ fn keys_and_categories(client: &mut Client) -> BTreeMap<String, Vec<Value>> {
     found
 }
 
-/// It works with each version from Redis 7.0 on.
 #[test]
 fn keys_access_and_categories_are_those_of_redis() {
     let _turn = turn().unwrap();
-    let Some(redis) = Redis::start().unwrap() else {
-        return skip("COMMAND INFO", "there is no redis-server in the PATH");
+    let Some(redis) = Redis::start_model().unwrap() else {
+        return skip("COMMAND INFO", NO_MODEL);
     };
     let cluster = Cluster::ready(1, 1).unwrap();
     let theirs = keys_and_categories(&mut Client::connect(redis.addr, Duration::from_secs(30)).unwrap());
     let mut ours = keys_and_categories(&mut super::client(&cluster, 1));
-    // HOTKEYS of Redis is another command. Redis has corrected the other two after 7.0.
-    let differ: &[&str] = if Redis::has_expected_version() { &["sinterstore", "wait"] } else { &["hotkeys"] };
-    ours.retain(|name, _| theirs.contains_key(name) && !differ.contains(&name.as_str()));
+    // HOTKEYS of Redis is another command.
+    ours.retain(|name, _| theirs.contains_key(name) && name != "hotkeys");
     assert!(ours.len() > 270, "only {} commands are compared", ours.len());
     ours.retain(|name, facts| *facts != theirs[name]);
     let differences: Vec<_> = ours.iter().map(|(name, facts)| (name, facts, &theirs[name])).collect();
     assert!(differences.is_empty(), "name, Crema, Redis: {differences:?}");
+}
+
+/// Commands that work, but not as in Redis.
+const DIFFERENT: [(&str, &str); 9] = [
+    ("acl|load", "refused: SIGHUP reads the file"),
+    ("client|no-evict client|no-touch asking readonly readwrite", "accepted without effect"),
+    ("hotkeys", "another command, which needs no start"),
+    ("memory|stats", "fewer fields"),
+    ("object|encoding", "lists and sets are never a `listpack`"),
+    ("object|freq", "counts the last ten seconds, at this node"),
+    ("object|idletime", "always 0"),
+    ("shutdown", "refused: send SIGTERM"),
+    ("wait waitaof", "returns at once, because a majority has each acknowledged write"),
+];
+
+/// Why commands are missing, by the start of their names. The first match counts.
+const MISSING: [(&str, &str); 9] = [
+    ("ar", "arrays are no type of Crema"),
+    ("v", "vector sets are no type of Crema"),
+    ("module", "Crema has no modules"),
+    ("cluster| failover replicaof slaveof trimslots", "Crema places its shards itself"),
+    ("psync sync replconf restore-asking xidmprecord", "for the replication of Redis"),
+    ("bgrewriteaof config|rewrite", "Crema stores each change itself"),
+    ("bgsave save lastsave migrate swapdb", "not yet"),
+    ("hotkeys|", "use `HOTKEYS`"),
+    ("debug script|debug pfdebug pfselftest latency|graph lolwut memory|", "for the internals of Redis"),
+];
+
+#[test]
+fn the_page_of_commands_has_the_state_of_each_command_of_redis() {
+    let _turn = turn().unwrap();
+    let Some(redis) = Redis::start_model().unwrap() else { return skip("the page of commands", NO_MODEL) };
+    let names = shown(&Client::connect(redis.addr, Duration::from_secs(30)).unwrap().call("COMMAND LIST").unwrap());
+    let names = names.trim_matches(['[', ']']).to_lowercase();
+    let theirs = names.split(' ').map(|name| (name, true));
+    let all = BTreeMap::from_iter(table::rows().iter().map(|row| (row.name, false)).chain(theirs));
+    let mut page = "# Commands\n\nEach command of Redis 8.8, and the few that only Crema has. [Redis clients](redis.md#differences) has the \
+        differences that\nconcern many commands. A test makes this page from the table of commands.\n\n| Command | State |\n|---|---|\n"
+        .to_owned();
+    for (name, is_in_redis) in all {
+        let note = |notes: &[(&str, &'static str)], fits: &dyn Fn(&str) -> bool| {
+            notes.iter().find(|(names, _)| names.split(' ').any(fits)).map(|(_, note)| *note)
+        };
+        let state = match (table::named(name.as_bytes()), note(&DIFFERENT, &|known| known == name)) {
+            (None, _) => format!("**missing**: {}", note(&MISSING, &|start| name.starts_with(start)).expect(name)),
+            (Some(_), Some(note)) => format!("**differs**: {note}"),
+            (Some(_), None) => if is_in_redis { "works" } else { "works; not in Redis" }.to_owned(),
+        };
+        page += &format!("| `{}` | {state} |\n", name.replace('|', " ").to_uppercase());
+    }
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/commands.md");
+    if std::env::var_os("CREMA_UPDATE_GOLDEN").is_some() {
+        std::fs::write(path, &page).unwrap();
+    }
+    assert!(
+        std::fs::read_to_string(path).unwrap() == page,
+        "docs/commands.md is outdated: run this test with CREMA_UPDATE_GOLDEN=1"
+    );
 }

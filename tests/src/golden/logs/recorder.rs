@@ -18,7 +18,7 @@ use crema_core::operation::blocking::{Block, ChangeWaiter, Take, WaiterChange};
 use crema_core::operation::change_feed::{Track, Watch};
 use crema_core::operation::copies::{Export, Import};
 use crema_core::operation::lock::{Acquire, Release, Throttle};
-use crema_core::operation::script::RunScript;
+use crema_core::operation::script::{RunScript, Sender};
 use crema_core::operation::string::{CompareAndSet, IncrByFloat};
 use crema_core::operation::watch::{IfUnchanged, Require, Unwatch, WatchKey};
 use crema_core::resp::encode::Proto;
@@ -161,7 +161,16 @@ impl Recorder {
             [b'!', ..] => vec![self.inner_op(args)],
             b"eval" | b"evalsha" | b"fcall" | b"script" | b"function" => {
                 let command = List::Args(args, 0);
-                vec![RunScript { slot: Some(Slot(0)), db, resp3, version: CLUSTER_VERSION, command }.into()]
+                vec![
+                    RunScript {
+                        slot: Some(Slot(0)),
+                        db,
+                        sender: Sender::new(resp3, b""),
+                        version: CLUSTER_VERSION,
+                        command,
+                    }
+                    .into(),
+                ]
             }
             _ => match parse(args, Caller { now, seed: self.tag.seq.0, ..self.caller }) {
                 Ok(Parsed::One(op) | Parsed::Everywhere(op)) => vec![op],

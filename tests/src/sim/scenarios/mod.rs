@@ -18,6 +18,7 @@ mod pubsub;
 mod recovery;
 mod requests;
 mod scripts;
+mod settings;
 mod sleep;
 mod snapshot_transfers;
 mod succession;

@@ -1,0 +1,112 @@
+//! Settings that change while a cluster runs, the unix socket, and the commands of operators.
+
+use crate::{REPLY, client, dialogue, shown};
+use crema_tests::process::cluster::Cluster;
+use crema_tests::process::resp::{Client, Value};
+use crema_tests::process::{Failure, Keeps, Scratch, eventually, turn};
+use std::collections::BTreeSet;
+use std::io::{Read, Write};
+use std::os::unix::net::UnixStream;
+
+fn until_reply_has(client: &mut Client, command: &str, part: &str) {
+    eventually(part, REPLY, || match shown(&client.call(command).unwrap()) {
+        reply if reply.contains(part) => Ok(()),
+        reply => Err(Failure::new(reply)),
+    })
+    .unwrap();
+}
+
+#[test]
+fn config_set_holds_for_the_cluster_and_wins_after_a_restart_until_it_is_unset() {
+    let _turn = turn().unwrap();
+    let mut cluster = Cluster::ready_keeping(Keeps::Disk, 3, 4, &["--max-memory=200mb"]).unwrap();
+    dialogue(&mut client(&cluster, 1), "config set maxmemory 1 maxmemory-policy VOLATILE-LRU lua-time-limit 100 -> OK");
+    let changed = "config get maxmemory -> [maxmemory 1]
+         config get maxmemory-policy -> [maxmemory-policy volatile-lru]
+         set k v -> OOM
+         eval while·true·do·end 0 -> ERR";
+    dialogue(&mut client(&cluster, 2), changed);
+    cluster.kill(3).unwrap();
+    cluster.restart(3).unwrap();
+    cluster.wait_ready(4 * REPLY).unwrap();
+    let mut restarted = client(&cluster, 3);
+    dialogue(&mut restarted, changed);
+    assert!(cluster.process(3).stderr().contains("CONFIG UNSET"), "{}", cluster.process(3).stderr());
+    dialogue(
+        &mut restarted,
+        "config unset maxmemory -> OK\nconfig get maxmemory -> [maxmemory 209715200]\nset k v -> OK",
+    );
+
+    let (mut idle, mut subscriber) = (client(&cluster, 2), client(&cluster, 2));
+    dialogue(&mut subscriber, "subscribe news -> [subscribe");
+    dialogue(&mut restarted, "config set timeout 1 tcp-keepalive 60 hash-max-listpack-entries 5 -> OK");
+    assert!(idle.closes());
+    dialogue(&mut subscriber, "ping -> [pong");
+}
+
+#[test]
+fn clients_use_the_unix_socket_also_after_a_kill() {
+    let (_turn, scratch) = (turn().unwrap(), Scratch::new().unwrap());
+    let path = scratch.path().join("crema.sock");
+    let mut cluster =
+        Cluster::ready_keeping(Keeps::Disk, 1, 2, &[&format!("--unix-socket={}", path.display())]).unwrap();
+    for count in 1..=2 {
+        let (mut socket, mut replies) = (UnixStream::connect(&path).unwrap(), String::new());
+        socket.write_all(b"incr n\r\nquit\r\n").unwrap();
+        socket.read_to_string(&mut replies).unwrap();
+        assert_eq!(replies, format!(":{count}\r\n+OK\r\n"));
+        cluster.kill(1).unwrap();
+        cluster.restart(1).unwrap();
+        cluster.wait_ready(4 * REPLY).unwrap();
+    }
+}
+
+#[test]
+fn each_node_describes_the_whole_cluster_also_to_scripts() {
+    let _turn = turn().unwrap();
+    let cluster = Cluster::ready_keeping(Keeps::Memory, 4, 8, &["--redis-mode=standalone"]).unwrap();
+    let (mut first, mut subscribers) = (client(&cluster, 1), [2, 3, 4].map(|node| client(&cluster, node)));
+    dialogue(
+        &mut first,
+        "eval for·i=1,300·do·redis.call('set','k'..i,1)·redis.call('set','{a}'..i,1)·end 0 -> nil
+         cluster countkeysinslot 15495 -> 300
+         cluster getkeysinslot 15495 2 -> [{a}
+         multi -> OK
+         script load return·1 -> QUEUED
+         exec -> [e0e1f9fabfc9d4800c877a703b823ac0578ff8db]
+         select 1 -> OK
+         eval for·i=1,2000·do·redis.call('set','k'..i,1,'ex',1000)·end 0 -> nil",
+    );
+    let random: BTreeSet<_> = (0..100).map(|_| shown(&first.call("randomkey").unwrap())).collect();
+    assert!(random.len() > 80, "{random:?}");
+    for node in 1..=4 {
+        let mut here = client(&cluster, node);
+        until_reply_has(&mut here, "info keyspace", "db0:keys=600,expires=0,avg_ttl=0\r\ndb1:keys=2000,expires=2000");
+        dialogue(&mut here, &format!("evalsha e0e1f9fabfc9d4800c877a703b823ac0578ff8db 1 k{node} -> 1"));
+    }
+    // Each cursor survives Lua's numbers, and each key is found once.
+    let scan = "local cursor, found = '0', 0 repeat local page = redis.call('scan', cursor, 'count', 7) \
+        cursor, found = tostring(tonumber(page[1])), found + #page[2] assert(cursor == page[1]) until cursor == '0' return found";
+    assert_eq!(
+        [&mut subscribers[0], &mut first].map(|db| db.words(&["eval", scan, "0"]).unwrap()),
+        [600, 2000].map(Value::Int)
+    );
+
+    for (subscriber, command) in subscribers.iter_mut().zip(["subscribe news", "subscribe news", "psubscribe n*"]) {
+        subscriber.call(command).unwrap();
+    }
+    dialogue(
+        &mut first,
+        "eval return·redis.call('publish','news','hello') 0 -> 3
+         eval return·redis.call('pubsub','numsub','news') 0 -> [news 2]
+         eval return·redis.call('info','server'):match('redis_version:(%S+)') 0 -> 8.8.0",
+    );
+    assert!(subscribers.iter_mut().all(|subscriber| shown(&subscriber.read().unwrap()).ends_with("news hello]")));
+
+    (0..500).for_each(|_| dialogue(&mut first, "get k1 -> 1"));
+    let [hot, cold, absent] = ["k1", "k2", "none"].map(|key| first.call(&format!("object freq {key}")).unwrap());
+    assert!(
+        matches!((&hot, &cold, &absent), (Value::Int(10..), Value::Int(0), Value::Nil)),
+        "{hot:?} {cold:?} {absent:?}"
+    );
+}
