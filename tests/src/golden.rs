@@ -26,10 +26,10 @@ use crema_core::operation::{
 use crema_core::reply::{decode_outcome, encode_outcome};
 use crema_core::script_job::{Held, Reserve};
 use crema_core::*;
-use crema_shard::cluster::shared::{Edits, Name, Setting, Shared};
 use crema_shard::cluster::table::{Departed, MetaCommand, Moving, Recreated, Recreation};
 use crema_shard::link::{self, Link, PART_BYTES};
 use crema_shard::members::{ConfChangeKind, ConfStep, Member, Members};
+use crema_shard::message::shared::{Edits, Name, Setting, Shared};
 use crema_shard::message::*;
 use crema_shard::operator::Recovery;
 use crema_shard::replica::durable::{GroupRecord, Start};

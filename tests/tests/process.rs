@@ -104,6 +104,14 @@ fn dialogue(client: &mut Client, lines: &str) {
     }
 }
 
+fn until_reply_has(client: &mut Client, command: &str, part: &str) {
+    eventually(part, REPLY, || match shown(&client.call(command).unwrap()) {
+        reply if reply.contains(part) => Ok(()),
+        reply => Err(Failure::new(reply)),
+    })
+    .unwrap();
+}
+
 #[track_caller]
 fn expect_exit(status: ExitStatus, code: i32, output: &str) {
     assert_eq!(status.code(), Some(code), "{status}; output: {output}");

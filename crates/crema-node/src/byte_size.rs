@@ -6,7 +6,7 @@ use std::fmt;
 use std::str::FromStr;
 
 /// A smaller limit would leave no memory for data.
-pub(crate) const MAX_MEMORY: std::ops::RangeInclusive<u64> = 16 << 20..=1 << 50;
+pub(crate) const MAX_MEMORY: std::ops::RangeInclusive<u64> = crema_shard::message::shared::LEAST_NODE_MEMORY..=1 << 50;
 
 /// Written as `4096`, `64kb`, `256mb` or `1.5gb`. These units are powers of 1024, and so are `Gi` and `GiB`. As in Redis
 /// and Kubernetes, `k`, `m`, `g` and `t` alone are powers of 1000.

@@ -182,7 +182,7 @@ macro_rules! settings { ($define:ident) => { $define! {
 
     /// Probes idle connections of Redis clients after this many seconds, to find vanished machines, up to 32767. 0: never.
     /// CONFIG SET tcp-keepalive overrides it.
-    tcp_keepalive_s: u64 = 300 { REQUESTS, env = "CREMA_TCP_KEEPALIVE_S", flag = "S", between(0, 32_767) }
+    tcp_keepalive_s: u64 = 300 { REQUESTS, env = "CREMA_TCP_KEEPALIVE_S", flag = "S", between(0, crate::net::MAX_KEEPALIVE_S) }
         => tcp_keepalive_s: u64;
 
     /// Maximum milliseconds that a stopping node waits for other nodes to take over, 0 to 600000.

@@ -26,6 +26,7 @@ mod event_classes;
 mod health;
 mod nodes;
 mod requests;
+pub mod shared;
 mod wide;
 
 pub use addrs::NodeAddrs;

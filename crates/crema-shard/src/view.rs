@@ -1,7 +1,7 @@
 //! The routing view. Every request reads it.
 
-use crate::cluster::shared::Shared;
 use crate::message::NodeAddrs;
+use crate::message::shared::Shared;
 use crate::operator::Recovery;
 use crate::slot_map::SlotMap;
 use crema_core::{

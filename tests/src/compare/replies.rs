@@ -118,7 +118,8 @@ impl Exchange<'_> {
 ///
 /// - the order of a hash table: keys, and the elements of a collection for which Redis reports such an encoding. All
 ///   sets but those of integers have it here;
-/// - the last digit of a long floating-point number, if both texts give the same number;
+/// - the last digit of a long floating-point number, if both texts give the same number. `ZSCAN` of
+///   Redis has 17 digits for large sorted sets;
 /// - the order in which `XREADGROUP … CLAIM` returns entries that were delivered in the same millisecond;
 /// - random elements, which must be in the collection, and distinct unless the count is negative;
 /// - the key of `RANDOMKEY`, which looks several times, and so may find a key of a later command in the pipeline;
@@ -127,6 +128,7 @@ impl Exchange<'_> {
 /// - the bytes of `DUMP`, which name the version of Redis;
 /// - `OBJECT ENCODING` of a string: Redis shows how it was written, and Crema what it contains. Lists and sets are
 ///   never a `listpack` here;
+/// - `GETEX` with a wrong time fails for each key, and in Redis only for a string;
 /// - errors with other texts: the list below.
 pub fn agree(before: &[Exchange<'_>], last: &Exchange<'_>) -> bool {
     let (redis, crema, subcommand) = (&last.redis, &last.crema, last.word(1));
@@ -143,7 +145,8 @@ pub fn agree(before: &[Exchange<'_>], last: &Exchange<'_>) -> bool {
         }
         b"hgetall" if is_table => same_in_any_order(redis, crema, 2),
         b"sscan" if is_table => same_page(1),
-        b"hscan" | b"zscan" if is_table => same_page(2),
+        b"hscan" if is_table => same_page(2),
+        b"zscan" if is_table => redis.matches(crema, |_, a, b| a.content == b.content && scores(a) == scores(b)),
         b"hrandfield" | b"srandmember" | b"zrandmember" | b"spop" => {
             before.last().is_some_and(|all| is_random_choice(last, &all.redis))
         }
@@ -160,6 +163,10 @@ pub fn agree(before: &[Exchange<'_>], last: &Exchange<'_>) -> bool {
         b"incrbyfloat" if redis.head.starts_with(b"-WRONGTYPE") => {
             crema.head.starts_with(b"-ERR value is not a valid float")
                 || crema.head.starts_with(b"-ERR increment would")
+        }
+        b"getex" if redis.is_nil() || redis.head.starts_with(b"-WRONGTYPE") => {
+            crema.head.starts_with(b"-ERR invalid expire time")
+                || crema.head.starts_with(b"-ERR value is not an integer")
         }
         b"object" if redis.content == b"listpack" => {
             matches!(&crema.content[..], b"quicklist" | b"hashtable" | b"intset")
@@ -212,6 +219,12 @@ fn same_claimed(redis: &Reply, crema: &Reply) -> bool {
 
 fn same_in_any_order(a: &Reply, b: &Reply, width: usize) -> bool {
     a.head == b.head && a.groups(width) == b.groups(width)
+}
+
+/// The members of a page with the values of their scores, sorted.
+fn scores(page: &Reply) -> Vec<(&Reply, Option<u64>)> {
+    let value = |score: &Reply| Some(std::str::from_utf8(&score.content).ok()?.parse::<f64>().ok()?.to_bits());
+    page.groups(2).into_iter().map(|pair| (pair[0], pair.get(1).and_then(|score| value(score)))).collect()
 }
 
 fn is_random_choice(exchange: &Exchange<'_>, all: &Reply) -> bool {

@@ -98,7 +98,7 @@ pub(super) const SETS: Family = Family {
         "sintercard 1,$|2,$,K|3,$,K,K limit,COUNT|",
         "object encoding $; smembers $",
         "object encoding $; sscan $ 0 count 10000 match,*1|match,e?|",
-        "object encoding $; sdiff $ K+",
+        "object encoding $; object encoding b; object encoding c; sdiff $ b|c|b,c|c,$|",
         "object encoding $; object encoding b; object encoding key:2; sinter $ b key:2|||",
         "sunionstore spare $ b c; object encoding spare; sunion $ b c; del spare",
         "object encoding $; smembers $; srandmember $ RANK|",

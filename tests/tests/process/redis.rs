@@ -76,8 +76,9 @@ fn keys_access_and_categories_are_those_of_redis() {
 }
 
 /// Commands that work, but not as in Redis.
-const DIFFERENT: [(&str, &str); 9] = [
+const DIFFERENT: [(&str, &str); 10] = [
     ("acl|load", "refused: SIGHUP reads the file"),
+    ("acl|save", "does nothing, because each change is stored; an error without `data_dir`"),
     ("client|no-evict client|no-touch asking readonly readwrite", "accepted without effect"),
     ("hotkeys", "another command, which needs no start"),
     ("memory|stats", "fewer fields"),

@@ -1,20 +1,13 @@
 //! Settings that change while a cluster runs, the unix socket, and the commands of operators.
 
-use crate::{REPLY, client, dialogue, shown};
-use crema_tests::process::cluster::Cluster;
-use crema_tests::process::resp::{Client, Value};
-use crema_tests::process::{Failure, Keeps, Scratch, eventually, turn};
+use crate::{REPLY, client, dialogue, expect_exit, shown, until_reply_has};
+use crema_tests::process::cluster::{self, Cluster};
+use crema_tests::process::resp::Value;
+use crema_tests::process::{Keeps, Scratch, binary, turn};
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
-
-fn until_reply_has(client: &mut Client, command: &str, part: &str) {
-    eventually(part, REPLY, || match shown(&client.call(command).unwrap()) {
-        reply if reply.contains(part) => Ok(()),
-        reply => Err(Failure::new(reply)),
-    })
-    .unwrap();
-}
+use std::process::Command;
 
 #[test]
 fn config_set_holds_for_the_cluster_and_wins_after_a_restart_until_it_is_unset() {
@@ -42,6 +35,30 @@ fn config_set_holds_for_the_cluster_and_wins_after_a_restart_until_it_is_unset()
     dialogue(&mut restarted, "config set timeout 1 tcp-keepalive 60 hash-max-listpack-entries 5 -> OK");
     assert!(idle.closes());
     dialogue(&mut subscriber, "ping -> [pong");
+}
+
+#[test]
+fn a_file_of_redis_becomes_settings_that_pass_the_check() {
+    let scratch = Scratch::new().unwrap();
+    let [theirs, ours] = ["redis.conf", "crema.toml"].map(|name| scratch.path().join(name).display().to_string());
+    std::fs::write(&theirs, "port 7001\r\nmaxmemory 1g\r\nsave 60 1\r\n").unwrap();
+    let (exit, converted, stderr) =
+        cluster::run("convert", &scratch, &["config", "from-redis", &theirs].map(str::to_owned)).unwrap();
+    expect_exit(exit, 0, &stderr);
+    std::fs::write(&ours, converted).unwrap();
+
+    let check = |flags: &[&str]| {
+        let mut command = Command::new(binary::crema().unwrap());
+        command.args(["config", "check", "--config", &ours]).args(flags);
+        let output = command.envs([("CREMA_MAX_MEMORY", ""), ("CREMA_MAXMEMORY", "2g")]).output().unwrap();
+        (output.status, String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
+    };
+    let (exit, text) = check(&[]);
+    expect_exit(exit, 0, &text);
+    assert!(["127.0.0.1:7001", "max_memory", "CREMA_MAXMEMORY"].iter().all(|part| text.contains(part)), "{text}");
+    let (exit, text) = check(&["--port", "7000"]);
+    expect_exit(exit, 2, &text);
+    assert!(text.contains("--redis-addr"), "{text}");
 }
 
 #[test]
@@ -74,6 +91,10 @@ fn each_node_describes_the_whole_cluster_also_to_scripts() {
          multi -> OK
          script load return·1 -> QUEUED
          exec -> [e0e1f9fabfc9d4800c877a703b823ac0578ff8db]
+         multi -> OK
+         function list -> QUEUED
+         exec -> [[]]
+         memory stats -> [peak.allocated
          select 1 -> OK
          eval for·i=1,2000·do·redis.call('set','k'..i,1,'ex',1000)·end 0 -> nil",
     );

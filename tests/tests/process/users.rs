@@ -1,12 +1,13 @@
 //! Users and their rights, on all nodes of a cluster.
 
-use crate::{REPLY, client, dialogue, expect_exit, shown};
+use crate::{REPLY, client, dialogue, expect_exit, shown, until_reply_has};
 use crema_core::command::{BLOCKING, Caller, OwnedArgs, READONLY, prepare, table};
 use crema_tests::process::cluster::{self, Cluster};
 use crema_tests::process::ports::Use;
 use crema_tests::process::resp::{Client, Value, encode};
-use crema_tests::process::{Failure, Keeps, eventually, turn};
-use std::collections::BTreeMap;
+use crema_tests::process::{Failure, Keeps, Scratch, eventually, turn};
+use rustix::process::Signal;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read, Write};
 use std::iter::repeat;
 use std::net::TcpStream;
@@ -45,14 +46,6 @@ fn a_node_that_has_missed_a_change_lets_no_old_password_write() {
     );
     cluster.wait_ready(4 * REPLY).unwrap();
     dialogue(&mut admin, "acl unset app -> OK\nacl getuser app -> nil");
-}
-
-fn wait_for_blocked(admin: &mut Client) {
-    eventually("the client waits", REPLY, || match shown(&admin.call("info clients").unwrap()) {
-        info if info.contains("blocked_clients:1") => Ok(()),
-        info => Err(Failure::new(info)),
-    })
-    .unwrap();
 }
 
 #[test]
@@ -119,7 +112,7 @@ fn a_change_reaches_open_connections() {
     dialogue(&mut events, "subscribe __keyevent@0__:set -> [subscribe");
     dialogue(&mut in_multi, "multi -> OK\nset a 2 -> QUEUED\nset q2 2 -> QUEUED");
     worker.send(b"blpop queue 0\r\n").unwrap();
-    wait_for_blocked(&mut beside);
+    until_reply_has(&mut beside, "info clients", "blocked_clients:1");
 
     dialogue(&mut admin, "acl setuser app resetkeys ~a* resetchannels &__key* -> OK\nrpush queue job -> 1");
     assert!(shown(&worker.read().unwrap()).starts_with("NOPERM"));
@@ -136,6 +129,84 @@ fn a_change_reaches_open_connections() {
 
     dialogue(&mut admin, "acl deluser app stranger -> 1");
     assert!([idle, worker, events, in_multi].iter_mut().all(Client::closes));
+}
+
+#[test]
+fn a_cache_learns_no_hidden_key_and_ends_with_the_rights_that_it_had() {
+    let _turn = turn().unwrap();
+    let cluster = Cluster::ready(1, 2).unwrap();
+    let mut admin = client(&cluster, 1);
+    dialogue(&mut admin, "acl setuser app on >app-password +@all ~a* &* -> OK");
+    let [mut cache, mut app, mut monitor] = [(); 3].map(|()| login(&cluster, 1, "app"));
+    let [of_admin, of_cache] = [&mut admin, &mut cache].map(|client| shown(&client.call("client id").unwrap()));
+    dialogue(&mut cache, "subscribe __redis__:invalidate -> [subscribe");
+    dialogue(&mut app, &format!("client tracking on bcast redirect {of_admin} -> ERR"));
+    dialogue(&mut app, &format!("client tracking on bcast redirect {of_cache} -> OK"));
+    dialogue(&mut admin, "set hidden{a} 1 -> OK\nset a 1 -> OK");
+    assert_eq!(shown(&cache.read().unwrap()), "[message __redis__:invalidate [a]]");
+
+    dialogue(&mut monitor, "monitor -> OK");
+    dialogue(&mut client(&cluster, 1), "acl setuser app resetkeys ~b* -monitor -> OK");
+    assert!(cache.closes() && app.closes());
+    while let Ok(line) = monitor.read() {
+        assert!(!shown(&line).contains("later"));
+        admin.call("get later").unwrap();
+    }
+}
+
+#[test]
+fn users_of_a_file_are_described_and_follow_the_file() {
+    let (_turn, scratch) = (turn().unwrap(), Scratch::new().unwrap());
+    let file = scratch.path().join("users.acl");
+    std::fs::write(&file, "\u{feff}user app on nopass ~app:* +get\r\n").unwrap();
+    let mut cluster =
+        Cluster::ready_keeping(Keeps::Memory, 1, 1, &[&format!("--acl-file={}", file.display())]).unwrap();
+    let mut admin = client(&cluster, 1);
+    dialogue(
+        &mut admin,
+        "acl users -> [app default]
+         acl list -> [user app on nopass
+         acl dryrun app get app:1 -> OK
+         acl dryrun app get other -> User app has no permissions to access the 'other' key
+         acl dryrun app set app:1 1 -> User app has no permissions to run the 'set' command
+         acl cat hyperloglog -> [pf
+         acl save -> ERR",
+    );
+    let [first, second] = [(); 2].map(|()| shown(&admin.call("acl genpass").unwrap()));
+    assert!(first.len() == 64 && first != second, "{first} {second}");
+
+    std::fs::write(&file, "user app on nopass ~app:* +get +set\n").unwrap();
+    cluster.process(1).signal(Signal::HUP).unwrap();
+    until_reply_has(&mut admin, "acl dryrun app set app:1 1", "OK");
+}
+
+#[test]
+fn clients_are_found_and_closed_by_filters() {
+    let _turn = turn().unwrap();
+    let cluster = Cluster::ready(1, 1).unwrap();
+    let (mut admin, mut subscriber) = (client(&cluster, 1), client(&cluster, 1));
+    dialogue(&mut admin, "acl setuser app on >app-password +@all -> OK\nclient setname admin -> OK");
+    let mut app = login(&cluster, 1, "app");
+    dialogue(&mut app, "client setname app -> OK\nselect 3 -> OK");
+    dialogue(&mut subscriber, "client setname subscriber -> OK\nsubscribe news -> [subscribe");
+    for (filters, wanted) in [
+        ("user app", "app"),
+        ("type pubsub", "subscriber"),
+        ("flags P", "subscriber"),
+        ("db 3", "app"),
+        ("name admin", "admin"),
+        ("not-user app type normal", "admin"),
+        ("skipme yes", "subscriber app"),
+        ("maxage 1000", ""),
+        ("idle 1000", ""),
+    ] {
+        let list = shown(&admin.call(&format!("client list {filters}")).unwrap());
+        let names = list.split(' ').filter_map(|field| field.strip_prefix("name="));
+        assert_eq!(BTreeSet::from_iter(names), wanted.split_whitespace().collect(), "{filters}");
+    }
+    dialogue(&mut admin, "client kill user default -> 1");
+    assert!(subscriber.closes());
+    dialogue(&mut app, "ping -> PONG");
 }
 
 #[test]
@@ -165,7 +236,8 @@ fn http_has_the_same_users() {
     assert_eq!(status("POST", "/v1/upgrade/finalize", &metrics), "403");
 
     let file = cluster.scratch().path().join("password");
-    std::fs::write(&file, "m\n").unwrap();
+    dialogue(&mut admin, "acl setuser metrics >two·words -> OK");
+    std::fs::write(&file, "two words\n").unwrap();
     let (addr, file) = (cluster.addr(1, Use::Http).to_string(), file.display().to_string());
     let args = ["status", "--user", "metrics", "--requirepass-file", &file, "--http-addr", &addr].map(str::to_owned);
     let (exit, _, stderr) = cluster::run("status", cluster.scratch(), &args).unwrap();

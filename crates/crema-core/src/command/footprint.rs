@@ -4,7 +4,7 @@ use super::call::{Cmd, Command, Parsed};
 use crate::key::KeyRef;
 use crate::operation::Op;
 use crate::slot::{SLOT_COUNT, SlotRange, slot_of, slots_of};
-use crate::syntax::{ALL_DATABASES, At, KeySpec, WHOLE_DATABASE};
+use crate::syntax::{ALL_DATABASES, At, KeySpec, WHOLE_DATABASE, access};
 
 /// Debug builds compare the keys of shorter commands with their operations.
 const MAX_CHECKED_ARGS: usize = 64;
@@ -18,6 +18,25 @@ impl<'a> Command<'a> {
     #[inline]
     pub fn footprint(&self) -> Footprint<'a> {
         Footprint(*self)
+    }
+
+    /// What this call does with a key, if the `bits` of its row depend on the options.
+    #[inline]
+    pub fn access(&self, bits: u32) -> u32 {
+        if bits & access::VARIES == 0 {
+            return bits;
+        }
+        let has = |first, options: &[&str]| {
+            self.args.from(first).any(|arg| options.iter().any(|option| arg.eq_ignore_ascii_case(option.as_bytes())))
+        };
+        match self.row.name {
+            // A comparison reveals the value, too.
+            "set" if has(3, &["get", "ifeq", "ifne", "ifdeq", "ifdne"]) => access::CHANGES,
+            "set" => access::REPLACES,
+            "bitfield" if !has(2, &["set", "incrby"]) => access::READS,
+            "delex" if self.args.len() > 2 => access::TAKES,
+            _ => bits & !access::VARIES,
+        }
     }
 }
 

@@ -272,15 +272,15 @@ const SCRIPTING_ROWS: &[Row] = &[
         .at(At::Counted(2, 1)),
     container("function", "7.0.0", "Commands about libraries of functions"),
     script(Script::FunctionDelete, "function|delete", 3, CHANGE, "7.0.0", "Removes a library").tips(ON_ALL_SHARDS),
-    script(Script::FunctionDump, "function|dump", 2, NO_MULTI, "7.0.0", "All libraries, for FUNCTION RESTORE"),
+    script(Script::FunctionDump, "function|dump", 2, 0, "7.0.0", "All libraries, for FUNCTION RESTORE"),
     script(Script::FunctionFlush, "function|flush", -2, CHANGE, "7.0.0", "Removes all libraries").tips(ON_ALL_SHARDS),
     help("function|help", "7.0.0"),
     script(Script::Kill, "function|kill", 2, NO_MULTI, "7.0.0", "The same as SCRIPT KILL").tips(ONE_MUST_SUCCEED),
-    script(Script::FunctionList, "function|list", -2, NO_MULTI, "7.0.0", "The libraries and their functions"),
+    script(Script::FunctionList, "function|list", -2, 0, "7.0.0", "The libraries and their functions"),
     script(Script::FunctionLoad, "function|load", -3, CHANGE, "7.0.0", "Adds or replaces a library")
         .tips(ON_ALL_SHARDS),
     script(Script::FunctionRestore, "function|restore", -3, CHANGE, "7.0.0", "Loads a dump").tips(ON_ALL_SHARDS),
-    script(Script::FunctionStats, "function|stats", 2, NO_MULTI, "7.0.0", "Number of libraries and functions")
+    script(Script::FunctionStats, "function|stats", 2, 0, "7.0.0", "Number of libraries and functions")
         .version(12),
     container("script", "2.6.0", "Commands about Lua scripts"),
     script(Script::ScriptExists, "script|exists", -3, NO_MULTI, "2.6.0", "Whether scripts are loaded")
@@ -289,5 +289,5 @@ const SCRIPTING_ROWS: &[Row] = &[
     help("script|help", "5.0.0"),
     script(Script::Kill, "script|kill", 2, NO_MULTI, "2.6.0", "Stops long scripts on all nodes").tips(ONE_MUST_SUCCEED),
     script(Script::ScriptLoad, "script|load", 3, NO_MULTI, "2.6.0", "Loads a script for EVALSHA").tips(ON_ALL_NODES),
-    script(Script::ScriptShow, "script|show", 3, NO_MULTI, "8.0.0", "The source of a loaded script"),
+    script(Script::ScriptShow, "script|show", 3, 0, "8.0.0", "The source of a loaded script"),
 ];

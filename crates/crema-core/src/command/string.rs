@@ -165,13 +165,18 @@ fn increx<'a>(call: &Command<'a>) -> Parsing<'a> {
     let args = call.args;
     let (mut by, mut float, mut lower, mut upper) = (None, false, None, None);
     let (mut expire, mut saturates, mut only_without_expiry) = (None, false, false);
-    let mut i = 2;
+    let (mut i, mut time) = (2, None);
     while i < args.len() {
         let option = args.get(i).to_ascii_lowercase();
         let value = (i + 1 < args.len()).then(|| args.get(i + 1));
         let place = match option.as_slice() {
             b"byint" | b"byfloat" if by.is_none() => {
                 float = option == b"byfloat";
+                let by_text = value.ok_or(SYNTAX)?;
+                if infinity(by_text, float).is_some() {
+                    return Err("BYFLOAT increment cannot be Infinity".into());
+                }
+                named_number("Increment", by_text, float)?;
                 &mut by
             }
             b"lbound" => &mut lower,
@@ -190,7 +195,8 @@ fn increx<'a>(call: &Command<'a>) -> Parsing<'a> {
                 let (Some(timing), Some(value), None) = (Timing::of_option(other), value, expire) else {
                     return Err(SYNTAX);
                 };
-                expire = Some(timing.of_value(value, call.row.name, call.caller.now)?);
+                // Redis checks the time last.
+                (expire, time) = (Some(SetExpire::Keep), Some((timing, value)));
                 i += 2;
                 continue;
             }
@@ -198,29 +204,48 @@ fn increx<'a>(call: &Command<'a>) -> Parsing<'a> {
         *place = Some(value.ok_or(SYNTAX)?);
         i += 2;
     }
-    if only_without_expiry && expire.is_none() {
-        return Err("ENX flag requires an expiration".into());
-    }
     if only_without_expiry && expire == Some(SetExpire::Clear) {
         return Err(SYNTAX);
     }
-    let parse = |text: Option<&[u8]>| text.map(|text| Sum::parse(text, float)).transpose();
-    if let (Some(low), Some(high)) = (parse(lower)?, parse(upper)?)
-        && low.compare(high) == Ordering::Greater
-    {
+    let bound = |name, text: Option<&[u8]>| {
+        text.filter(|text| infinity(text, float).is_none()).map(|text| named_number(name, text, float)).transpose()
+    };
+    let (low, high) = (bound("LBOUND", lower)?, bound("UBOUND", upper)?);
+    let sign = |text: Option<&[u8]>| infinity(text?, float);
+    let is_empty = low.zip(high).is_some_and(|(low, high)| low.compare(high).is_gt());
+    if is_empty || sign(lower) == Some(Ordering::Greater) || sign(upper) == Some(Ordering::Less) {
         return Err("LBOUND can't be greater than UBOUND".into());
     }
-    parse(by)?;
+    if only_without_expiry && expire.is_none() {
+        return Err("ENX flag requires an expiration".into());
+    }
+    if let Some((timing, value)) = time {
+        expire = Some(timing.of_value(value, call.row.name, call.caller.now)?);
+    }
     one(IncrEx {
         key: call.key(1)?,
         by: by.unwrap_or(b"1"),
         float,
-        lower,
-        upper,
+        lower: low.and(lower),
+        upper: high.and(upper),
         saturates,
         expire: expire.unwrap_or(SetExpire::Keep),
         only_without_expiry,
     })
+}
+
+fn named_number(name: &str, text: &[u8], float: bool) -> Result<Sum, Refused> {
+    let problem = if float { "is not a valid float" } else { "is not an integer or out of range" };
+    Sum::parse(text, float).map_err(|_| format!("{name} {problem}").into())
+}
+
+/// The sign of an infinite number.
+fn infinity(text: &[u8], float: bool) -> Option<Ordering> {
+    let (sign, word) = match text {
+        [b'-', word @ ..] => (Ordering::Less, word),
+        [b'+', word @ ..] | word => (Ordering::Greater, word),
+    };
+    (float && (word.eq_ignore_ascii_case(b"inf") || word.eq_ignore_ascii_case(b"infinity"))).then_some(sign)
 }
 
 pub(super) fn lcs<'a>(call: &Command<'a>) -> Parsing<'a> {

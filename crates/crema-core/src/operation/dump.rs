@@ -47,7 +47,7 @@ impl Dump<'_> {
             Some(ValueType::STRING) => db.entry(key, |entry| Ok(text_of(entry)?.map(|text| encode(&text.bytes())))),
             Some(kind) => {
                 let max_bytes = budget.left().min(MAX_BODY_BYTES);
-                Ok(payload::encode(&db.get(key, kind)?, db.time, max_bytes, &mut budget.work)?.map(finish))
+                Ok(payload::encode(&db.get(key, kind)?, db.time, db.version, max_bytes, &mut budget.work)?.map(finish))
             }
         }
     }

@@ -16,8 +16,13 @@ pub(crate) const STRING_TYPE: u8 = 0;
 const LIBRARY_TYPE: u8 = 245;
 /// The type of a hash with lifetimes.
 pub(super) const EXPIRING_HASH: u8 = 24;
+/// The types of streams that DUMP writes only if it must.
+pub(super) const STREAM_7_2: u8 = 21;
+pub(super) const STREAM_8_8: u8 = 27;
 /// That of Redis 7.0.
 const WRITTEN_VERSION: u16 = 10;
+/// That of Redis 7.2.
+const STREAM_7_2_VERSION: u16 = 11;
 /// That of Redis 7.4, the first with lifetimes of fields.
 const EXPIRING_HASH_VERSION: u16 = 12;
 /// That of Redis 8.8.
@@ -75,7 +80,12 @@ pub(super) fn put_length(out: &mut Vec<u8>, len: u32) {
 }
 
 pub(super) fn finish(mut out: Vec<u8>) -> Vec<u8> {
-    let version = if out.starts_with(&[EXPIRING_HASH]) { EXPIRING_HASH_VERSION } else { WRITTEN_VERSION };
+    let version = match out.first().copied() {
+        Some(STREAM_7_2) => STREAM_7_2_VERSION,
+        Some(EXPIRING_HASH) => EXPIRING_HASH_VERSION,
+        Some(STREAM_8_8) => NEWEST_VERSION,
+        _ => WRITTEN_VERSION,
+    };
     out.extend_from_slice(&version.to_le_bytes());
     out.extend_from_slice(&crc64(&out).to_le_bytes());
     out

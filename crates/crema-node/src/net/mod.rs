@@ -32,3 +32,6 @@ pub(crate) async fn off_the_task<I: Send + 'static, T: Send + 'static>(
         },
     }
 }
+
+/// The longest time before an idle connection is probed. Linux allows no more.
+pub(crate) const MAX_KEEPALIVE_S: u64 = 32_767;

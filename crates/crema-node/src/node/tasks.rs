@@ -11,7 +11,7 @@ use crate::node::memory;
 use crate::node::memory::Pressure;
 use crate::peers::PeersHandle;
 use crate::resp::FrontConfig;
-use crate::resp::commands::settings::OF_CLUSTER;
+use crate::resp::setting_names::OF_CLUSTER;
 use crema_shard::ClientMemory;
 use crema_shard::cluster::table::NO_INCARNATION;
 use crema_shard::limits::WHOLE_SHARE;

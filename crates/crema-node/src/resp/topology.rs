@@ -266,6 +266,15 @@ mod tests {
     }
 
     #[test]
+    fn a_primary_has_one_entry_for_all_its_shards() {
+        let mut view = three_shards();
+        view.shards[2].leader = view.shards[0].leader;
+        let text = written(|out| shards(out, Proto::Resp3, &view, local()));
+        let start = "*2\r\n%2\r\n$5\r\nslots\r\n*4\r\n:0\r\n:5461\r\n:10923\r\n:16383\r\n";
+        assert!(text.starts_with(start), "{text}");
+    }
+
+    #[test]
     fn no_node_is_both_primary_and_replica() {
         for view in [three_shards(), view_of(&[(0, 8192), (8192, 16384)]), view_of(&[(0, 16384)])] {
             let arcs = named(&view, local());

@@ -1,8 +1,7 @@
 //! `redis.call`: executes the commands of one script on the draft. Parsing and replies are those of a connection.
 
 use super::lua::Server;
-use super::request::Request;
-use super::{Observer, nodes};
+use super::nodes;
 use crate::clock;
 use crate::driver::client::Client;
 use crate::resp::FrontConfig;
@@ -14,6 +13,7 @@ use bytes::BytesMut;
 use crema_core::command::search::Search;
 use crema_core::command::{Args, Caller, Cmd, Command, DENYOOM, Format, Origin, Parsed, Refused, WRITE, prepare};
 use crema_core::limits::MAX_VALUE_BYTES;
+use crema_core::operation::script::RunScript;
 use crema_core::resp::encode::{self, Proto};
 use crema_core::resp::format;
 use crema_core::script_job::Draft;
@@ -23,6 +23,7 @@ use crema_shard::NodeRequest;
 use crema_shard::message::{MAX_SCRIPT_MESSAGES, put_script_message};
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
+use std::sync::Arc;
 
 const OTHER_SHARD: &str = "Script attempted to access a non local key: all keys of a script must be in one shard. Pass a key \
                            in KEYS and give all keys its hash tag, as in {user}:a and {user}:b, or use one of the \
@@ -40,7 +41,8 @@ pub(super) struct Commands {
     /// `None` if it has all rights.
     user: Option<Rc<User>>,
     origin: Origin,
-    observer: Option<Observer>,
+    /// The node, which counts, shows and logs the commands.
+    front: Option<Arc<FrontConfig>>,
     /// Whether PUBLISH must find the number of subscribers.
     counts_receivers: bool,
     questions: RefCell<nodes::Questions>,
@@ -59,7 +61,7 @@ impl Server for Commands {
         };
         if let Some((user, denial)) = self.user.as_ref().and_then(|user| Some((user, user.check(&command).err()?))) {
             let refusal = Refusal::of_command(&user.name, command.row, denial, "lua");
-            self.observer.iter().for_each(|front| front.users.refusals.add(refusal.clone(), "cmd=eval".into(), now));
+            self.front.iter().for_each(|front| front.users.refusals.add(refusal.clone(), "cmd=eval".into(), now));
             return encode::err(
                 out,
                 format!("ACL failure in script: {}", user.explain(command.row, denial, false)).as_bytes(),
@@ -72,7 +74,7 @@ impl Server for Commands {
                 draft.refuse(Reply::Encoded(out[start..].to_vec().into()));
             }
         }
-        self.observer.iter().for_each(|front| front.script_called(&command, out[start..].starts_with(b"-")));
+        self.front.iter().for_each(|front| front.script_called(&command, out[start..].starts_with(b"-")));
     }
 
     fn allows(&self, args: Args<'_>) -> Result<bool, &'static str> {
@@ -89,16 +91,21 @@ impl Server for Commands {
 }
 
 impl Commands {
-    pub(super) fn new(request: &Request<'_>, origin: Origin, observer: Option<Observer>) -> Commands {
-        let Request { draft, script, user, .. } = request;
+    pub(super) fn new(
+        draft: &Rc<Draft>,
+        script: &RunScript<'_>,
+        user: Option<Rc<User>>,
+        origin: Origin,
+        front: Option<Arc<FrontConfig>>,
+    ) -> Commands {
         let (db, version) = (Cell::new(script.db), script.version);
         Commands {
             draft: Rc::clone(draft),
-            user: user.clone(),
+            user,
             db,
             version,
             origin,
-            observer,
+            front,
             counts_receivers: false,
             questions: RefCell::default(),
             has_written: Cell::new(false),
@@ -198,7 +205,7 @@ impl Commands {
 
     /// The node that runs the script, its driver and its port. A simulated one has none.
     fn node(&self) -> Result<(&FrontConfig, &Client, u16), Refused> {
-        let node = self.observer.as_deref().and_then(|front| Some((front, front.driver.get()?)));
+        let node = self.front.as_deref().and_then(|front| Some((front, front.driver.get()?)));
         node.map(|(front, (driver, port))| (front, driver, *port)).ok_or(Refused::limit(NO_ANSWER))
     }
 

@@ -1,10 +1,9 @@
 //! The engine of one worker thread: EVAL, FCALL and SCRIPT.
 
-use super::Observer;
-use super::commands::Commands;
 use super::functions;
 use super::lua::{Invocation, Limits, Lua, Server};
 use super::request::{Failure, Request, checked_source};
+use crate::resp::FrontConfig;
 use crate::resp::shared::scripts::{hex, parse_sha, sha1};
 use crate::users::User;
 use bytes::BytesMut;
@@ -17,6 +16,7 @@ use crema_core::resp::encode::{self, Proto};
 use crema_core::script_job::{Draft, Engine};
 use std::collections::HashMap;
 use std::rc::Rc;
+use std::sync::Arc;
 
 /// Memory of Lua in bytes: a sixteenth of the node's limit, within this range.
 const MEMORY: std::ops::RangeInclusive<u64> = 8 * 1024 * 1024..=128 * 1024 * 1024;
@@ -26,17 +26,17 @@ const MAX_CACHED_USERS: usize = 64;
 const NOSCRIPT: &str = "NOSCRIPT No matching script. Please use EVAL.";
 
 /// An engine for one thread. `max_memory` is the node's limit in bytes, or 0. `seed` starts `math.random`.
-pub fn engine(max_memory: u64, seed: u64, observer: Option<Observer>) -> Box<dyn Engine> {
+pub fn engine(max_memory: u64, seed: u64, front: Option<Arc<FrontConfig>>) -> Box<dyn Engine> {
     let share = if max_memory == 0 { u64::MAX } else { max_memory / 16 };
     let memory_bytes = share.clamp(*MEMORY.start(), *MEMORY.end()) as usize;
-    Box::new(Interpreter { lua: None, memory_bytes, seed, observer, ranges: Vec::new(), users: HashMap::new() })
+    Box::new(Interpreter { lua: None, memory_bytes, seed, front, ranges: Vec::new(), users: HashMap::new() })
 }
 
 struct Interpreter {
     lua: Option<Lua>,
     memory_bytes: usize,
     seed: u64,
-    observer: Option<Observer>,
+    front: Option<Arc<FrontConfig>>,
     /// For the arguments of a command.
     ranges: Vec<(u32, u32)>,
     /// By their text in requests.
@@ -48,8 +48,8 @@ impl Engine for Interpreter {
         let mut lua = self.lua.take().map_or_else(|| self.new_lua(), Ok)?;
         let user = script.sender.user().map(|text| self.user(text));
         let args = script.command.as_args(&mut self.ranges);
-        let (proto, observer) = (Proto::resp3_if(script.sender.resp3()), &self.observer);
-        let result = Request { lua: &mut lua, draft, script, args, proto, user, observer, out: reply }.execute();
+        let (proto, front) = (Proto::resp3_if(script.sender.resp3()), &self.front);
+        let result = Request { lua: &mut lua, draft, script, args, proto, user, front, out: reply }.execute();
         self.lua = Some(lua).filter(|lua| !lua.needs_replacement());
         match result {
             Ok(()) => {}
@@ -93,7 +93,7 @@ impl Request<'_> {
             .row;
         let command::Cmd::Scripts(cmd) = row.cmd else {
             // KEYS or RANDOMKEY in a transaction.
-            Commands::new(&self, Origin::ReadOnlyScript, None).call(self.args, self.proto, self.out);
+            self.commands(Origin::ReadOnlyScript, None).call(self.args, self.proto, self.out);
             return Ok(());
         };
         match cmd {
@@ -150,8 +150,7 @@ impl Request<'_> {
             self.draft.allow_overdraft();
         }
         let origin = if read_only { Origin::ReadOnlyScript } else { Origin::Script };
-        let commands =
-            Rc::new(Commands::new(self, origin, self.observer.clone()).counting(self.lua.may_use_count(&sha)));
+        let commands = Rc::new(self.commands(origin, self.front.clone()).counting(self.lua.may_use_count(&sha)));
         let words: Vec<&[u8]> = self.args.from(3).collect();
         let (keys, args) = words.split_at(keys);
         let call = Invocation { server: commands.clone(), keys, args, proto: self.proto };

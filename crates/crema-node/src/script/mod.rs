@@ -7,9 +7,6 @@
 //!
 //! Only `os.clock` reads a clock, so the simulator runs all other scripts unchanged.
 
-/// Counts, shows and logs the commands of scripts.
-pub type Observer = std::sync::Arc<crate::resp::FrontConfig>;
-
 #[cfg(feature = "scripts")]
 mod commands;
 #[cfg(feature = "scripts")]
@@ -35,7 +32,11 @@ mod without_lua {
     use crema_core::script_job::{Engine, WithoutScripts};
 
     /// An engine that refuses each script.
-    pub fn engine(_max_memory: u64, _seed: u64, _observer: Option<super::Observer>) -> Box<dyn Engine> {
+    pub fn engine(
+        _max_memory: u64,
+        _seed: u64,
+        _front: Option<std::sync::Arc<crate::resp::FrontConfig>>,
+    ) -> Box<dyn Engine> {
         Box::new(WithoutLua)
     }
 

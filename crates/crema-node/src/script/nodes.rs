@@ -15,6 +15,8 @@ use std::time::{Duration, Instant};
 
 /// For all questions of one script. A node that has not answered by then counts as one without subscribers.
 const PATIENCE: Duration = Duration::from_millis(250);
+/// The driver needs a tick to notice that the time is over.
+const DRIVER_DELAY: Duration = Duration::from_millis(250);
 /// How often a waiting script looks whether it must stop.
 const STOP_CHECK: Duration = Duration::from_millis(20);
 
@@ -32,7 +34,7 @@ impl Questions {
             return Some(reply.clone());
         }
         let (start, patience) = (Instant::now(), PATIENCE.checked_sub(self.waited)?);
-        let reply = within(patience + PATIENCE, must_stop, answer(driver, request.clone(), patience));
+        let reply = within(patience + DRIVER_DELAY, must_stop, answer(driver, request.clone(), patience));
         self.waited += start.elapsed();
         let reply = reply??;
         // A list can be long.

@@ -1,8 +1,8 @@
 //! A command on scripts while the leader executes it, and how it can fail.
 
-use super::Observer;
 use super::commands::Commands;
 use super::lua::{Abort, Library, Lua};
+use crate::resp::FrontConfig;
 use crate::users::User;
 use bytes::BytesMut;
 use crema_core::command::{Args, Origin};
@@ -12,6 +12,7 @@ use crema_core::resp::encode::Proto;
 use crema_core::script_job::Draft;
 use crema_core::{OpError, Reply};
 use std::rc::Rc;
+use std::sync::Arc;
 
 /// One command of a client.
 pub(super) struct Request<'r> {
@@ -22,17 +23,21 @@ pub(super) struct Request<'r> {
     pub proto: Proto,
     /// `None` if the client has all rights.
     pub user: Option<Rc<User>>,
-    pub observer: &'r Option<Observer>,
+    pub front: &'r Option<Arc<FrontConfig>>,
     pub out: &'r mut BytesMut,
 }
 
 impl Request<'_> {
+    pub(super) fn commands(&self, origin: Origin, front: Option<Arc<FrontConfig>>) -> Commands {
+        Commands::new(self.draft, &self.script, self.user.clone(), origin, front)
+    }
+
     pub(super) fn load_library(&mut self, sha: &Sha, source: &[u8]) -> Result<Rc<Library>, Failure> {
         // A command can load many.
         if self.draft.must_stop() {
             return Err(Abort::Stopped.into());
         }
-        let commands = Rc::new(Commands::new(self, Origin::ReadOnlyScript, None));
+        let commands = Rc::new(self.commands(Origin::ReadOnlyScript, None));
         Ok(self.lua.load_library(sha, source, commands)?)
     }
 

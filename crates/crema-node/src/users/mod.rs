@@ -21,7 +21,7 @@ pub(crate) use user::{DEFAULT, User};
 use crate::net::credentials::Secret;
 use arc_swap::ArcSwap;
 use bytes::Bytes;
-use crema_shard::cluster::shared::{Change, Name, Shared};
+use crema_shard::message::shared::{Change, Name, Shared};
 use refusals::Refusals;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};

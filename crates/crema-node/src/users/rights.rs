@@ -238,27 +238,8 @@ impl Selector {
 /// A command that only looks at the type or size of a key needs any pattern.
 #[inline]
 fn needed_mode(command: &Command<'_>, bits: u32) -> Mode {
-    let bits = access_of(command, bits);
+    let bits = command.access(bits);
     (if bits & access::ACCESS != 0 { READ } else { 0 }) | if bits & access::MODIFIES != 0 { MODIFY } else { 0 }
-}
-
-/// What this call does with a key, if the `bits` of its row depend on the options.
-#[inline]
-pub(crate) fn access_of(command: &Command<'_>, bits: u32) -> u32 {
-    if bits & access::VARIES == 0 {
-        return bits;
-    }
-    let has = |first, options: &[&str]| {
-        command.args.from(first).any(|arg| options.iter().any(|option| arg.eq_ignore_ascii_case(option.as_bytes())))
-    };
-    match command.row.name {
-        // A comparison reveals the value, too.
-        "set" if has(3, &["get", "ifeq", "ifne", "ifdeq", "ifdne"]) => access::CHANGES,
-        "set" => access::REPLACES,
-        "bitfield" if !has(2, &["set", "incrby"]) => access::READS,
-        "delex" if command.args.len() > 2 => access::TAKES,
-        _ => bits & !access::VARIES,
-    }
 }
 
 /// Blanks separate rules.

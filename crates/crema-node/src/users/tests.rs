@@ -1,7 +1,7 @@
 use super::user::{hash, words};
 use super::*;
 use crema_core::command::{Caller, OwnedArgs, prepare, table};
-use crema_shard::cluster::shared::Edits;
+use crema_shard::message::shared::Edits;
 
 /// Random choices that a seed repeats.
 pub(crate) struct Seeded(pub u64);

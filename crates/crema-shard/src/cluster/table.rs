@@ -7,10 +7,10 @@
 //! ```
 
 use super::placement::{arcs, assign, meta_nodes};
-use super::shared::Shared;
 use crate::limits::{MAX_NODES, MAX_REPLICAS, MAX_SHARDS, bounded_map, bounded_vec};
 use crate::members::Member;
 use crate::message::NodeAddrs;
+use crate::message::shared::Shared;
 use crate::operator::Recovery;
 use crema_core::version::CLUSTER_VERSION;
 use crema_core::wire::{decode_versioned, encode_versioned};

@@ -6,11 +6,11 @@
 //! ```
 
 use super::Host;
-use crate::cluster::shared::{Change, Edits, MAX_SHARED_BYTES, MAX_SHARED_ENTRIES, Shared};
 use crate::cluster::table::MetaCommand;
 use crate::effect::{ClientResult, Completion, Refusal};
 use crate::input::{ConnId, ShardRequest, Token};
 use crate::message::Control;
+use crate::message::shared::{Change, Edits, MAX_SHARED_BYTES, MAX_SHARED_ENTRIES, Shared};
 use crema_core::version::USERS_VERSION;
 use crema_core::{Epoch, MonoTime, Now, Reply, ShardId};
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! Messages between nodes that belong to no Raft group.
 
+use super::shared::Edits;
 use super::{Health, KIND_CONTROL, NodeAddrs, Report, read};
-use crate::cluster::shared::Edits;
 use crate::limits::{MAX_NODES, MAX_REPLICAS, MAX_SHARDS, bounded_vec};
 use bytes::Bytes;
 use crema_core::wire::put;

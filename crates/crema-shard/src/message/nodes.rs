@@ -99,7 +99,7 @@ pub enum NodeRequest<'a> {
         #[serde(borrow, serialize_with = "as_bytes")]
         payload: &'a [u8],
     },
-    /// Own node only. An encoded [`crate::cluster::shared::Change`]. The reply comes when all live nodes know it.
+    /// Own node only. An encoded [`crate::message::shared::Change`]. The reply comes when all live nodes know it.
     Change(#[serde(borrow, serialize_with = "as_bytes")] &'a [u8]),
     /// Replies as [`NodeRequest::Publish`] would, and sends no message. It needs cluster version 12.
     CountReceivers {

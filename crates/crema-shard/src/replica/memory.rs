@@ -5,8 +5,8 @@
 use super::queue::Queued;
 use super::{Machine, Replica};
 use crate::cluster::budget::Budget;
-use crate::cluster::shared::{Setting, Shared};
 use crate::message::Usage;
+use crate::message::shared::{Setting, Shared};
 use crate::timing::Timing;
 use crema_core::limits::MAX_VICTIMS;
 use crema_core::mutant::{Mutant, planted};

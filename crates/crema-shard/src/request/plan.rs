@@ -62,7 +62,7 @@ impl Request {
         Request { target: Target::Nodes, ops, load: Load { class: Class::Message, ..Load::default() } }
     }
 
-    /// From [`crate::cluster::shared::Change::request`].
+    /// From [`crate::message::shared::Change::request`].
     pub fn change(ops: Bytes) -> Request {
         Request { target: Target::Nodes, ops, load: Load { class: Class::Message, write: true, ..Load::default() } }
     }

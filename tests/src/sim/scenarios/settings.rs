@@ -5,7 +5,7 @@ use crate::sim::scripts::{as_plain, for_leader, run_job};
 use bytes::Bytes;
 use crema_core::OpError;
 use crema_shard::NodeRequest;
-use crema_shard::cluster::shared::{Change, Edits, Name, Setting};
+use crema_shard::message::shared::{Change, Edits, Name, Setting};
 use crema_shard::sim::rng::Rng;
 
 const OK: Option<ClientResult> = Some(ClientResult::Reply(Reply::Ok));

@@ -1,6 +1,6 @@
 //! Converts `redis.conf` into Crema's file.
 
-use crate::resp::commands::settings::ENCODINGS;
+use crate::resp::setting_names::ENCODINGS;
 use std::fmt::Write;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
@@ -43,7 +43,7 @@ const LEFT_OUT: [(&[&str], &str); 16] = [
         "a node runs in the foreground, and logs to standard error. Use a service manager"),
     (&["protected-mode"], "a node refuses to listen on the network without a password, unless insecure is set"),
     (&["databases"], "there are always 16 databases"),
-    (&["busy-reply-threshold", "lua-time-limit"], "a script is stopped after 4 s, and changes nothing. CONFIG SET changes this limit"),
+    (&["busy-reply-threshold", "lua-time-limit"], "a script is stopped after 4 s by default, and changes nothing. CONFIG SET changes this limit"),
     (&["notify-keyspace-events"], "notifications are on. CONFIG SET chooses some for a running node"),
     (&["slowlog-", "latency-", "acllog-", "tracking-table"], "the file has no such setting. Some can be set with CONFIG SET"),
     (&["active", "lazyfree-", "io-threads", "hz", "dynamic-hz", "jemalloc", "oom-score", "disable-thp", "tcp-backlog", "lfu-",

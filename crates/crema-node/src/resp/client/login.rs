@@ -13,9 +13,11 @@ use std::sync::Arc;
 pub(crate) const INVALIDATIONS: &[u8] = b"__redis__:invalidate";
 /// Counted for each subscription, beside its name.
 const SUBSCRIPTION_BYTES: usize = 64;
+/// No accounts have this revision, so the connection checks its user again.
+const UNCHECKED: u64 = 0;
 
 #[derive(Debug)]
-pub(crate) struct Login {
+pub(crate) struct Identity {
     pub user: Arc<User>,
     /// See [`Account::since`].
     since: u64,
@@ -32,12 +34,12 @@ pub(crate) struct Login {
     pub planned: Option<Arc<Accounts>>,
 }
 
-impl Login {
+impl Identity {
     /// A new connection belongs to the user `default`.
-    pub(super) fn new(accounts: &Accounts) -> Login {
+    pub(super) fn new(accounts: &Accounts) -> Identity {
         let Account { user, since } = accounts.default_user().clone();
         let (subscriptions, unconfirmed) = (Default::default(), accounts.is_outdated.then_some(None));
-        Login {
+        Identity {
             user,
             since,
             revision: accounts.revision,
@@ -59,7 +61,7 @@ impl Login {
             self.subscription_bytes += bytes;
             // The user may have changed since the command was checked.
             if !self.user.has_channel(kind, name) {
-                self.revision = 0;
+                self.revision = UNCHECKED;
             }
         } else if !is_subscribed && names.remove(name) {
             self.subscription_bytes -= bytes;
@@ -92,7 +94,7 @@ impl ClientState {
         let login = &mut self.login;
         (login.user, login.since, self.authenticated) = (account.user.clone(), account.since, true);
         // Subscriptions of the earlier user need a check.
-        (login.revision, login.unconfirmed) = (0, accounts.is_outdated.then_some(Some(password)));
+        (login.revision, login.unconfirmed) = (UNCHECKED, accounts.is_outdated.then_some(Some(password)));
         self.info.set_user(account.user.name.clone());
     }
 

@@ -6,7 +6,7 @@ mod sent_scripts;
 pub(crate) mod unanswered;
 
 pub use context::{Context, Plan};
-pub(crate) use login::{INVALIDATIONS, Login};
+pub(crate) use login::{INVALIDATIONS, Identity};
 pub(crate) use sent_scripts::SentScripts;
 
 use crate::resp::shared::mode::Appearance;
@@ -27,7 +27,7 @@ pub struct ClientState {
     pub db: u8,
     pub proto: Proto,
     pub authenticated: bool,
-    pub(crate) login: Login,
+    pub(crate) login: Identity,
     /// It has lost a right that it was using, and gets no further messages.
     pub(crate) is_dismissed: bool,
     pub multi: Option<Multi>,
@@ -58,7 +58,7 @@ pub struct ClientState {
 
 impl ClientState {
     pub(crate) fn new(info: Arc<ClientInfo>, front: &FrontConfig) -> ClientState {
-        let login = Login::new(&front.users.accounts());
+        let login = Identity::new(&front.users.accounts());
         info.set_user(login.user.name.clone());
         ClientState {
             info,

@@ -9,7 +9,7 @@ use crate::users::{Accounts, DEFAULT, Denial, User};
 use bytes::{Bytes, BytesMut};
 use crema_core::command::{Acl, Args, CATEGORIES, Caller, Command, List, parse_i64, prepare, table};
 use crema_core::resp::encode::{self, Proto};
-use crema_shard::cluster::shared::{Change, Edits, Name};
+use crema_shard::message::shared::{Change, Edits, Name};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 

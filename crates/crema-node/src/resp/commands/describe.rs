@@ -1,6 +1,5 @@
 //! COMMAND and the HELP subcommands, which describe the table of commands.
 
-use crate::users::rights::access_of;
 use bytes::BytesMut;
 use crema_core::command::{Args, At, Caller, FLAG_NAMES, KeySpec, List, Row, access, prepare, table};
 use crema_core::glob::glob_match;
@@ -137,7 +136,7 @@ pub(crate) fn getkeys(args: Args<'_>, flags: Option<Proto>, out: &mut BytesMut) 
                 for (key, bits) in keys {
                     flags.inspect(|_| encode::array(out, 2));
                     encode::bulk(out, key.bytes);
-                    flags.inspect(|proto| access_names(out, *proto, access_of(&command, bits)));
+                    flags.inspect(|proto| access_names(out, *proto, command.access(bits)));
                 }
                 return;
             }

@@ -1,8 +1,10 @@
 //! CONFIG GET, SET and UNSET, with the names that Redis gives to settings.
 
 use crate::byte_size::{ByteSize, MAX_MEMORY};
+use crate::net::MAX_KEEPALIVE_S;
 use crate::resp::client::{ClientState, Context};
 use crate::resp::commands::acl;
+use crate::resp::setting_names::{ENCODINGS, OF_CLUSTER};
 use crate::resp::shared::diagnostics::slow_log;
 use crate::resp::shared::live::script_limit;
 use crate::users::{DEFAULT, refusals};
@@ -14,45 +16,13 @@ use crema_core::limits::{DATABASES, MAX_VALUE_BYTES};
 use crema_core::resp::encode;
 use crema_core::version::USERS_VERSION;
 use crema_shard::NodeRequest;
-use crema_shard::cluster::shared::{self, Edits, Name, Setting};
 use crema_shard::message::EventClasses;
+use crema_shard::message::shared::{Change, Edits, Name, Setting};
 use std::ops::RangeInclusive;
 use std::sync::atomic::Ordering;
 
-/// The settings that the cluster's table can override.
-pub(crate) const OF_CLUSTER: [(&str, Setting); 6] = [
-    ("busy-reply-threshold", Setting::ScriptLimit),
-    ("lua-time-limit", Setting::ScriptLimit),
-    ("maxmemory", Setting::MaxMemory),
-    ("maxmemory-policy", Setting::Eviction),
-    ("tcp-keepalive", Setting::Keepalive),
-    ("timeout", Setting::IdleTimeout),
-];
 /// Lua also stops a script after about a minute of instructions.
 const MAX_SCRIPT_LIMIT_MS: i64 = 60_000;
-/// Linux allows no more.
-pub(crate) const MAX_KEEPALIVE_S: i64 = 32_767;
-
-/// They only tune how Redis lays out values in memory. With the defaults of Redis 8.8.
-pub(crate) const ENCODINGS: [(&str, &str); 17] = [
-    ("hash-max-listpack-entries", "512"),
-    ("hash-max-listpack-value", "64"),
-    ("hash-max-ziplist-entries", "512"),
-    ("hash-max-ziplist-value", "64"),
-    ("hll-sparse-max-bytes", "3000"),
-    ("list-compress-depth", "0"),
-    ("list-max-listpack-size", "-2"),
-    ("list-max-ziplist-size", "-2"),
-    ("set-max-intset-entries", "512"),
-    ("set-max-listpack-entries", "128"),
-    ("set-max-listpack-value", "64"),
-    ("stream-node-max-bytes", "4096"),
-    ("stream-node-max-entries", "100"),
-    ("zset-max-listpack-entries", "128"),
-    ("zset-max-listpack-value", "64"),
-    ("zset-max-ziplist-entries", "128"),
-    ("zset-max-ziplist-value", "64"),
-];
 
 fn settings(ctx: &Context<'_>) -> Vec<(&'static str, String)> {
     let front = ctx.front;
@@ -125,19 +95,19 @@ pub(crate) fn unset(args: Args<'_>, out: &mut BytesMut) -> Option<Bytes> {
         return None;
     }
     let edits = Edits(named.iter().map(|(_, setting)| (Name::Setting(*setting), None)).collect());
-    Some(shared::Change { edits, ..Default::default() }.request())
+    Some(Change { edits, ..Default::default() }.request())
 }
 
-fn of_cluster(ctx: &Context<'_>, state: &ClientState, changes: &[Change]) -> Result<shared::Change, String> {
-    let mut all = shared::Change::default();
+fn of_cluster(ctx: &Context<'_>, state: &ClientState, changes: &[Assignment]) -> Result<Change, String> {
+    let mut all = Change::default();
     for change in changes {
         match change {
-            Change::Cluster(setting, value) => {
+            Assignment::Cluster(setting, value) => {
                 // Two names can mean one setting.
                 all.edits.0.retain(|(name, _)| *name != Name::Setting(*setting));
                 all.edits.0.push((Name::Setting(*setting), Some(value.clone().into())));
             }
-            Change::Password(rule) => {
+            Assignment::Password(rule) => {
                 all = acl::set_user(&acl::accounts(ctx, state), DEFAULT, [&b"resetpass"[..], rule].into_iter(), all)?;
             }
             _ => {}
@@ -152,7 +122,7 @@ fn of_cluster(ctx: &Context<'_>, state: &ClientState, changes: &[Change]) -> Res
     }
 }
 
-fn changes(ctx: &Context<'_>, args: Args<'_>) -> Result<Vec<Change>, String> {
+fn changes(ctx: &Context<'_>, args: Args<'_>) -> Result<Vec<Assignment>, String> {
     if !args.len().is_multiple_of(2) {
         return Err("wrong number of arguments for 'config|set' command".into());
     }
@@ -172,14 +142,14 @@ fn changes(ctx: &Context<'_>, args: Args<'_>) -> Result<Vec<Change>, String> {
         wanted.push((*name, present.as_str(), value));
     }
     let parse = |(name, present, value)| {
-        Change::parse(name, present, value, ctx.view.cluster_version)
+        Assignment::parse(name, present, value, ctx.view.cluster_version)
             .and_then(|change| change.check(ctx))
             .map_err(|why| failed(name, &why))
     };
     wanted.into_iter().map(parse).collect()
 }
 
-enum Change {
+enum Assignment {
     Nothing,
     Cluster(Setting, String),
     /// With its ACL rule.
@@ -194,8 +164,8 @@ enum Change {
     SlowerThan(i64),
 }
 
-impl Change {
-    fn parse(name: &'static str, present: &str, value: &[u8], version: u32) -> Result<Change, String> {
+impl Assignment {
+    fn parse(name: &'static str, present: &str, value: &[u8], version: u32) -> Result<Assignment, String> {
         let number = |range: RangeInclusive<i64>| match parse_i64(value) {
             Some(n) if range.contains(&n) => Ok(n),
             Some(_) => Err(format!("argument must be between {} and {} inclusive", range.start(), range.end())),
@@ -218,37 +188,37 @@ impl Change {
                     ms => ms.min(MAX_SCRIPT_LIMIT_MS).to_string(),
                 },
                 Setting::IdleTimeout => number(0..=i32::MAX.into())?.to_string(),
-                Setting::Keepalive => number(0..=MAX_KEEPALIVE_S)?.to_string(),
+                Setting::Keepalive => number(0..=MAX_KEEPALIVE_S as i64)?.to_string(),
             };
             // Programs set a value without reading it first, also where the cluster cannot store it yet.
             let is_needless = value == present && version < USERS_VERSION;
-            return Ok(if is_needless { Change::Nothing } else { Change::Cluster(setting, value) });
+            return Ok(if is_needless { Assignment::Nothing } else { Assignment::Cluster(setting, value) });
         }
         Ok(match name {
-            "acllog-max-len" => Change::AclLogLen(number(0..=refusals::MAX_LEN)? as usize),
-            "requirepass" if value.is_empty() => Change::Password(b"nopass".to_vec()),
-            "requirepass" => Change::Password([b">", value].concat()),
+            "acllog-max-len" => Assignment::AclLogLen(number(0..=refusals::MAX_LEN)? as usize),
+            "requirepass" if value.is_empty() => Assignment::Password(b"nopass".to_vec()),
+            "requirepass" => Assignment::Password([b">", value].concat()),
             _ if ENCODINGS.iter().any(|(known, _)| *known == name) => {
                 let number = number(i64::MIN..=i64::MAX).map(|n| n.to_string());
-                Change::Ignored(name, number.or_else(|why| size().map(|n| n.to_string()).map_err(|_| why))?)
+                Assignment::Ignored(name, number.or_else(|why| size().map(|n| n.to_string()).map_err(|_| why))?)
             }
-            "latency-monitor-threshold" => Change::LatencyThreshold(number(0..=i64::MAX)? as u64),
-            "maxclients" => Change::MaxClients(number(1..=u32::MAX.into())? as usize),
-            "notify-keyspace-events" => Change::Notify(
+            "latency-monitor-threshold" => Assignment::LatencyThreshold(number(0..=i64::MAX)? as u64),
+            "maxclients" => Assignment::MaxClients(number(1..=u32::MAX.into())? as usize),
+            "notify-keyspace-events" => Assignment::Notify(
                 EventClasses::parse(value).ok_or("Invalid event class character. Use 'Ag$lshzxeKEtmdn'.")?,
             ),
-            "slowlog-log-slower-than" => Change::SlowerThan(number(-1..=i64::MAX)?),
-            "slowlog-max-len" => Change::SlowLogLen(number(0..=slow_log::MAX_LEN)? as usize),
-            "tracking-table-max-keys" => Change::MaxCachedKeys(number(0..=i64::MAX)? as u64),
-            _ if value == present.as_bytes() => Change::Nothing,
+            "slowlog-log-slower-than" => Assignment::SlowerThan(number(-1..=i64::MAX)?),
+            "slowlog-max-len" => Assignment::SlowLogLen(number(0..=slow_log::MAX_LEN)? as usize),
+            "tracking-table-max-keys" => Assignment::MaxCachedKeys(number(0..=i64::MAX)? as u64),
+            _ if value == present.as_bytes() => Assignment::Nothing,
             _ => return Err("it can only be changed in the configuration of the node, followed by a restart".into()),
         })
     }
 
-    fn check(self, ctx: &Context<'_>) -> Result<Change, String> {
+    fn check(self, ctx: &Context<'_>) -> Result<Assignment, String> {
         match (&self, ctx.front.possible_clients()) {
             // The words of Redis.
-            (Change::MaxClients(wanted), most) if *wanted > most => Err(format!(
+            (Assignment::MaxClients(wanted), most) if *wanted > most => Err(format!(
                 "The operating system is not able to handle the specified number of clients, try with {most}"
             )),
             _ => Ok(self),
@@ -258,23 +228,25 @@ impl Change {
     fn apply(self, ctx: &Context<'_>, state: &mut ClientState) {
         let front = ctx.front;
         match self {
-            Change::Nothing | Change::Cluster(..) | Change::Password(_) => {}
-            Change::Ignored(name, value) => {
+            Assignment::Nothing | Assignment::Cluster(..) | Assignment::Password(_) => {}
+            Assignment::Ignored(name, value) => {
                 _ = front.live.ignored.lock().expect("no panic while held").insert(name, value)
             }
-            Change::AclLogLen(len) => front.users.refusals.lock().max_len = len,
-            Change::LatencyThreshold(ms) => front.telemetry.threshold_ms.store(ms, Ordering::Relaxed),
-            Change::MaxCachedKeys(most) => {
+            Assignment::AclLogLen(len) => front.users.refusals.lock().max_len = len,
+            Assignment::LatencyThreshold(ms) => front.telemetry.threshold_ms.store(ms, Ordering::Relaxed),
+            Assignment::MaxCachedKeys(most) => {
                 front.host_settings.lock().max_cached_keys = most;
                 state.new_settings.push(NodeRequest::LimitCachedKeys(most).encode());
             }
-            Change::MaxClients(most) => front.max_clients.store(most, Ordering::Relaxed),
-            Change::Notify(classes) => {
+            Assignment::MaxClients(most) => front.max_clients.store(most, Ordering::Relaxed),
+            Assignment::Notify(classes) => {
                 front.host_settings.lock().classes = Some(classes);
                 state.new_settings.push(NodeRequest::Notify(classes).encode());
             }
-            Change::SlowLogLen(len) => front.diagnostics.slow_log.set_max_len(len),
-            Change::SlowerThan(micros) => front.diagnostics.slow_log.slower_than_us.store(micros, Ordering::Relaxed),
+            Assignment::SlowLogLen(len) => front.diagnostics.slow_log.set_max_len(len),
+            Assignment::SlowerThan(micros) => {
+                front.diagnostics.slow_log.slower_than_us.store(micros, Ordering::Relaxed)
+            }
         }
     }
 }

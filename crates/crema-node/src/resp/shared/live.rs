@@ -3,7 +3,7 @@
 use super::FrontConfig;
 use arc_swap::ArcSwap;
 use crema_core::Epoch;
-use crema_shard::cluster::shared::{Setting, Shared};
+use crema_shard::message::shared::{Setting, Shared};
 use crema_shard::{MemoryOptions, RoutingView};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};

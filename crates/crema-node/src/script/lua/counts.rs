@@ -14,7 +14,7 @@ use Token::*;
 /// An expression follows these words.
 const BEFORE_VALUES: [&[u8]; 9] = [b"return", b"and", b"or", b"not", b"if", b"elseif", b"while", b"until", b"in"];
 
-/// It may be wrong only if it is true.
+/// False only if the script cannot use the count.
 pub(super) fn may_use_count(source: &[u8]) -> bool {
     let tokens = tokens(source);
     (0..tokens.len()).any(|at| match tokens[at] {

@@ -6,10 +6,10 @@ use super::{
     DEPARTED_INCARNATIONS, Departed, MAX_DEPARTED, MAX_LEAVING, MAX_MOVING, MetaState, Moving, NO_INCARNATION,
     NodeRecord, Recreation, uuid_of_copy,
 };
-use crate::cluster::shared::Edits;
 use crate::limits::{MAX_NODES, MAX_REPLICAS, MAX_SHARDS, bounded_vec};
 use crate::members::Member;
 use crate::message::NodeAddrs;
+use crate::message::shared::Edits;
 use crema_core::version::USERS_VERSION;
 use crema_core::wire::{decode_versioned, encode_versioned};
 use crema_core::{CodecError, CorruptEntry, Epoch, Incarnation, LogIndex, NodeId, ReplicaId, ShardId};

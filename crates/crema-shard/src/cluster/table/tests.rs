@@ -1,6 +1,6 @@
 use super::*;
-use crate::cluster::shared::{MAX_SHARED_BYTES, MAX_SHARED_ENTRIES, Name};
 use crate::limits::{MAX_ADDR_BYTES, MAX_ZONE_BYTES};
+use crate::message::shared::{MAX_SHARED_BYTES, MAX_SHARED_ENTRIES, Name};
 use proptest::prelude::*;
 
 fn addrs(n: u64) -> NodeAddrs {

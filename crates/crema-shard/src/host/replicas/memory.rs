@@ -2,10 +2,10 @@
 
 use super::Replicas;
 use crate::cluster::budget::budgets;
-use crate::cluster::shared::{Setting, Shared};
 use crate::cluster::table::MetaState;
 use crate::effect::Effects;
 use crate::limits::WHOLE_SHARE;
+use crate::message::shared::{Setting, Shared};
 use crate::message::{HELD_AT_ONCE, Usage};
 use crate::replica::{MemoryOptions, Replica};
 use crema_core::{MonoTime, NodeId, Now, ShardId};

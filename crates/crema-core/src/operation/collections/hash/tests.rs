@@ -1,4 +1,4 @@
-//! Lifetimes of fields, which a comparison with Redis 7.0 cannot show.
+//! Lifetimes of fields, which need a clock that the test controls.
 
 use super::*;
 use crate::collection::Encoding;

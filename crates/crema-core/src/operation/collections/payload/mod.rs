@@ -49,6 +49,7 @@ const MAX_UNINDEXED_ITEMS: usize = 512;
 pub(in crate::operation) fn encode(
     collection: &Collection,
     time: EntryTime,
+    version: LogVersion,
     max_bytes: usize,
     work: &mut Work,
 ) -> Done<Option<Vec<u8>>> {
@@ -74,7 +75,7 @@ pub(in crate::operation) fn encode(
         }
         ValueType::HASH if hash::fields(collection, time.log_time).next().is_none() => return Ok(None),
         ValueType::HASH => encode_hash(collection, time, &mut body)?,
-        _ => streams::encode(collection, time, &mut body)?,
+        _ => streams::encode(collection, time, version, &mut body)?,
     }
     Ok(Some(body.bytes))
 }

@@ -10,6 +10,7 @@
 
 use super::packed::Listpack;
 use super::*;
+use crate::operation::rdb;
 use std::collections::BTreeMap;
 use stream::Id;
 use stream::contents::{Contents, PlainConsumer, PlainEntry, PlainGroup, PlainPending, PlainProducers, export, import};
@@ -19,11 +20,11 @@ const REDIS_5: u8 = 15;
 /// The counters of added and read entries. DUMP writes this type if it can, because most servers read it.
 const REDIS_7_0: u8 = 19;
 /// The time of a consumer's last delivery.
-const REDIS_7_2: u8 = 21;
+const REDIS_7_2: u8 = rdb::STREAM_7_2;
 /// The producers of `XADD … IDMP`.
 const REDIS_8_6: u8 = 26;
 /// Pending entries without a consumer, after XNACK.
-const REDIS_8_8: u8 = 27;
+const REDIS_8_8: u8 = rdb::STREAM_8_8;
 
 // The flags of an entry.
 const DELETED: i64 = 1;
@@ -36,7 +37,7 @@ const UNKNOWN: i64 = -1;
 /// Work for the allocations of one name or value.
 const TEXT_WORK: usize = 4;
 
-pub(super) fn encode(stream: &Collection, time: EntryTime, body: &mut Body<'_>) -> Done {
+pub(super) fn encode(stream: &Collection, time: EntryTime, version: LogVersion, body: &mut Body<'_>) -> Done {
     // Avoids the copy of a stream that is far too large.
     if stream.tree().is_some_and(|tree| tree.item_bytes() / 2 > body.max_bytes) {
         return Err(OpError::ReplyTooLarge.into());
@@ -44,7 +45,15 @@ pub(super) fn encode(stream: &Collection, time: EntryTime, body: &mut Body<'_>) 
     let Contents { entries, last_id, max_deleted_id, entries_added, groups, producers } =
         export(stream, time, body.work)?;
     let is_new = producers.is_some() || groups.iter().any(|group| !group.released.is_empty());
-    body.raw(&[if is_new { REDIS_8_8 } else { REDIS_7_0 }])?;
+    let mut consumers = groups.iter().flat_map(|group| &group.consumers);
+    let code = if is_new {
+        REDIS_8_8
+    } else if version.follows_redis_8() && consumers.any(|consumer| consumer.active_ms != Some(consumer.seen_ms)) {
+        REDIS_7_2
+    } else {
+        REDIS_7_0
+    };
+    body.raw(&[code])?;
     body.count(entries.len().div_ceil(NODE_ENTRIES))?;
     entries.chunks(NODE_ENTRIES).try_for_each(|entries| encode_node(&entries[0], entries, body))?;
     body.count(entries.len())?;
@@ -53,7 +62,7 @@ pub(super) fn encode(stream: &Collection, time: EntryTime, body: &mut Body<'_>) 
     }
     body.number(entries_added)?;
     body.count(groups.len())?;
-    groups.iter().try_for_each(|group| encode_group(group, is_new, body))?;
+    groups.iter().try_for_each(|group| encode_group(group, code, body))?;
     if is_new { encode_producers(&producers.unwrap_or_default(), body) } else { Ok(()) }
 }
 
@@ -97,7 +106,7 @@ fn encode_entry(base: &PlainEntry, PlainEntry { id, fields }: &PlainEntry, node:
     node.integer((node.count() - before) as i64);
 }
 
-fn encode_group(group: &PlainGroup, is_new: bool, body: &mut Body<'_>) -> Done {
+fn encode_group(group: &PlainGroup, code: u8, body: &mut Body<'_>) -> Done {
     body.string(&group.name)?;
     encode_id(group.last_id, body)?;
     body.number(group.entries_read.unwrap_or(UNKNOWN) as u64)?;
@@ -112,12 +121,12 @@ fn encode_group(group: &PlainGroup, is_new: bool, body: &mut Body<'_>) -> Done {
     for consumer in &group.consumers {
         body.string(&consumer.name)?;
         body.raw(&consumer.seen_ms.to_le_bytes())?;
-        if is_new {
+        if code >= REDIS_7_2 {
             body.raw(&consumer.active_ms.unwrap_or(UNKNOWN).to_le_bytes())?;
         }
         encode_ids(&consumer.pending, body)?;
     }
-    if is_new { encode_ids(&group.released, body) } else { Ok(()) }
+    if code >= REDIS_8_8 { encode_ids(&group.released, body) } else { Ok(()) }
 }
 
 fn encode_ids(deliveries: &[PlainPending], body: &mut Body<'_>) -> Done {

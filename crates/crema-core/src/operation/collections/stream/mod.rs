@@ -83,7 +83,7 @@ pub(super) const ROWS: &[Row] = &[
     read(6, "xinfo|consumers", 4, READS, "5.0.0", "Describe the consumers of a group", info::consumers).at(At::only(2))
         .needs_driver(),
     write(12, "xdelex", -5, FAST | DELETES, "8.2.0", "XDEL, with a rule for pending entries", references::xdelex),
-    write(12, "xackdel", -6, FAST | UPDATES, "8.2.0", "XACK and XDELEX", references::xackdel),
+    write(12, "xackdel", -6, FAST | UPDATES | DELETES, "8.2.0", "XACK and XDELEX", references::xackdel),
     write(12, "xnack", -7, FAST | UPDATES, "8.8.0", "Release pending entries for other consumers", claim::xnack),
     write(12, "xcfgset", -2, FAST | UPDATES, "8.6.0", "Set how long XADD detects repetitions", producers::xcfgset),
 ];

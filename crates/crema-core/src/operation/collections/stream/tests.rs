@@ -1,4 +1,4 @@
-//! Behaviour that a comparison with Redis 7.0 cannot show: clocks, limits and later additions.
+//! Behaviour that a comparison with Redis cannot show: clocks, limits and layouts.
 
 use super::contents::{self, Contents, PlainConsumer, PlainEntry, PlainGroup, PlainPending};
 use super::*;

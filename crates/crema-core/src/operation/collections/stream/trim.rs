@@ -56,17 +56,16 @@ impl Trim {
     /// consumers lag.
     fn choose(self, stream: &Collection, len: usize, new: Option<Id>, work: &mut Work) -> Done<Vec<Id>> {
         let (groups, mut chosen) = (Groups::of(stream, work)?, Vec::new());
-        let (mut examined, reserve) = (0, if new.is_some() || self.only_whole_blocks { work.left() / 2 } else { 0 });
+        let reserve = if new.is_some() || self.only_whole_blocks { work.left() / 2 } else { 0 };
         let is_old = |id, removed: usize| match self.keep {
             Keep::Newest(kept) => len - removed > kept,
             Keep::From(first) => id < first,
         };
         let blocks = stream.range(entries::block_ranks(stream)).map_while(Block::of);
         let blocks = blocks.map(|block| Vec::from_iter(block.entries().map(|entry| entry.id)));
-        for ids in blocks.chain(new.filter(|_| !self.only_whole_blocks).map(|id| vec![id])) {
-            examined += ids.len();
-            let is_whole = ids.last().is_some_and(|last| is_old(*last, chosen.len() + ids.len() - 1));
-            if self.only_whole_blocks && !is_whole || examined > self.max_removed {
+        for ids in blocks.chain(new.map(|id| vec![id])) {
+            // As in Redis, only the limit concerns whole blocks here.
+            if chosen.len() + ids.len() > self.max_removed {
                 break;
             }
             for id in ids {

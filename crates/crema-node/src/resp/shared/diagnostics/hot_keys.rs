@@ -160,12 +160,13 @@ impl HotKeys {
 
     /// For OBJECT FREQ. Like the counter of Redis, it grows with the square root of the uses.
     pub(crate) fn frequency(&self, now: MonoTime, db: u8, key: &[u8]) -> u8 {
-        /// That of a new key in Redis, and the uses for each further step of a square.
+        /// The counter of a new key in Redis.
         const START: u64 = 5;
+        const USES_PER_STEP: u64 = 5;
         let (hash, mut seconds) = (hash_of(db, key), self.seconds.lock().expect("no panic while held"));
         self.advance(&mut seconds, now);
         let uses: u64 = seconds.iter().filter_map(|second| second.keys.get(&hash)).map(|counted| counted.uses).sum();
-        if uses == 0 { 0 } else { u8::try_from(START + (uses / START).isqrt()).unwrap_or(u8::MAX) }
+        if uses == 0 { 0 } else { u8::try_from(START + (uses / USES_PER_STEP).isqrt()).unwrap_or(u8::MAX) }
     }
 
     /// HOTKEYS.

@@ -68,7 +68,7 @@ impl Shared {
         next.fits().then_some(next)
     }
 
-    pub(super) fn fits(&self) -> bool {
+    pub(crate) fn fits(&self) -> bool {
         let size =
             |(name, value): (&Name, &Bytes)| value.len() + if let Name::User(name) = name { name.len() } else { 0 };
         self.entries.len() <= MAX_SHARED_ENTRIES && self.entries.iter().map(size).sum::<usize>() <= MAX_SHARED_BYTES
@@ -117,6 +117,6 @@ impl Change {
     pub fn request(&self) -> Bytes {
         let mut bytes = Vec::new();
         crema_core::wire::put(&mut bytes, self);
-        crate::NodeRequest::Change(&bytes).encode()
+        super::nodes::NodeRequest::Change(&bytes).encode()
     }
 }
