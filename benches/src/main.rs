@@ -34,6 +34,7 @@ mod soak;
 mod stats;
 mod transfer;
 mod types;
+mod users;
 mod wide;
 mod work;
 mod working_set;
@@ -71,6 +72,8 @@ enum Bench {
     Messages(messages::Args),
     /// Lua scripts for locks and rate limits, next to INCR.
     Scripts(scripts::Args),
+    /// GET and SET with a restricted user, next to one with all rights.
+    Users(users::Args),
     /// Pipelines and scripts of job queues, under each value of pipeline_order.
     Queues(queues::Args),
     /// Scripts, transactions and commands over several shards, next to database 1 and Redis.
@@ -119,6 +122,7 @@ fn main() -> ExitCode {
         Bench::Memory(args) => memory::run(args),
         Bench::Messages(args) => messages::run(args),
         Bench::Scripts(args) => scripts::run(args),
+        Bench::Users(args) => users::run(args),
         Bench::Queues(args) => queues::run(args),
         Bench::Wide(args) => wide::run(args),
         Bench::Types(args) => types::run(args),

@@ -32,6 +32,8 @@ fn a_node_that_has_missed_a_change_lets_no_old_password_write() {
          acl setuser app ~* +@all -> QUEUED
          exec -> [OK 1 OK OK]",
     );
+    admin.send(b"multi\r\nacl setuser brief\r\nexec\r\nacl deluser brief\r\n").unwrap();
+    assert_eq!([(); 4].map(|()| shown(&admin.read().unwrap())), ["OK", "QUEUED", "[OK]", "1"]);
     dialogue(&mut client(&cluster, 3), "auth app lost -> WRONGPASS\nauth app old -> OK\nset k before -> OK");
     assert!(cluster.terminate(3, 4 * REPLY).unwrap().success());
     dialogue(&mut admin, "acl setuser app resetpass >new -> OK");

@@ -16,7 +16,7 @@ use crate::store::Table;
 use crate::time::{LogClock, LogTime, MonoTime, has_expired};
 use arc_swap::ArcSwap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
 /// The driver answers longer reads, because it limits their share of the time.
@@ -37,6 +37,8 @@ pub struct Published {
     cell: ReadCell,
     table: ArcSwap<Table>,
     log_time: AtomicU64,
+    /// The finalised cluster version.
+    version: AtomicU32,
     clock: AtomicI64,
     used: AtomicBool,
     reads: AtomicU64,
@@ -57,6 +59,7 @@ impl Published {
             cell: ReadCell::default(),
             table: ArcSwap::new(table),
             log_time: AtomicU64::new(log_time.0),
+            version: AtomicU32::new(crate::version::CLUSTER_VERSION),
             clock: AtomicI64::new(0),
             used: AtomicBool::new(false),
             reads: AtomicU64::new(0),
@@ -79,6 +82,11 @@ impl Published {
 
     pub(crate) fn set_log_time(&self, time: LogTime) {
         self.log_time.store(time.0, Ordering::Release);
+    }
+
+    /// Replies follow the rules of this cluster version.
+    pub fn set_version(&self, finalised: u32) {
+        self.version.store(finalised, Ordering::Relaxed);
     }
 
     /// Publishes the leader's clock.
@@ -126,8 +134,9 @@ impl Published {
         // Loaded before the entry, because a later log time could make a new entry look expired.
         let log_time = self.log_time.load(Ordering::Acquire);
         if let Op::ReadCollections(read) = op {
+            let version = crate::LogVersion::for_cluster(self.version.load(Ordering::Relaxed));
             let (answer, expire_at) =
-                read.needs_only_its_key().then(|| read.read_short(&table, LogTime(log_time)))??;
+                read.needs_only_its_key().then(|| read.read_short(&table, LogTime(log_time), version))??;
             let reply = match &answer {
                 Reply::Int(n) => Ok(ReplyRef::Int(*n)),
                 Reply::Encoded(bytes) => Ok(ReplyRef::Encoded(bytes)),

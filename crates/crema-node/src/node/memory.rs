@@ -41,11 +41,28 @@ pub struct Pressure {
     above: u32,
     /// The most resident bytes of the calm checks.
     peak: u64,
+    /// The fewest resident bytes since the limit has changed; 0 if it never has.
+    lowest: u64,
 }
 
 impl Pressure {
     pub(crate) fn new(limit: u64) -> Pressure {
-        Pressure { limit, share: WHOLE_SHARE, calm: 0, since_cut: CHECKS_BETWEEN_CUTS, at_cut: 0, above: 0, peak: 0 }
+        Pressure {
+            limit,
+            share: WHOLE_SHARE,
+            calm: 0,
+            since_cut: CHECKS_BETWEEN_CUTS,
+            at_cut: 0,
+            above: 0,
+            peak: 0,
+            lowest: 0,
+        }
+    }
+
+    /// For a process that had another limit. Evicted keys leave scattered holes, so it may never shrink to the new
+    /// limit. More eviction would not help, and only growth counts.
+    pub(crate) fn after_change(limit: u64) -> Pressure {
+        Pressure { lowest: u64::MAX, ..Pressure::new(limit) }
     }
 
     /// Returns the share for data, in parts of [`WHOLE_SHARE`].
@@ -54,7 +71,8 @@ impl Pressure {
     /// rises by half of the room. So a burst of requests costs data only for seconds.
     pub(crate) fn look(&mut self, resident: u64) -> u8 {
         let part = self.part();
-        let goal = self.limit + BASE - self.limit / 32 * 3;
+        self.lowest = self.lowest.min(resident);
+        let goal = (self.limit + BASE - self.limit / 32 * 3).max(self.lowest + self.limit / 16);
         self.since_cut = self.since_cut.saturating_add(1);
         self.above = if resident > goal { self.above.saturating_add(1) } else { 0 };
         let is_calm = resident + part < goal;
@@ -149,6 +167,14 @@ mod tests {
     use super::*;
 
     const LIMIT: u64 = 256 << 20;
+
+    #[test]
+    fn after_a_lower_limit_only_growth_costs_data() {
+        let mut p = Pressure::after_change(LIMIT);
+        let shrinking = (0..100).map(|check| 4 * LIMIT - check * LIMIT / 50).chain([2 * LIMIT; 100]);
+        assert!(shrinking.into_iter().all(|resident| p.look(resident) == WHOLE_SHARE));
+        assert!(p.look(2 * LIMIT + LIMIT / 4) < WHOLE_SHARE);
+    }
 
     #[test]
     fn the_share_drops_at_once_and_rises_in_steps() {

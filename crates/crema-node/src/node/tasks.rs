@@ -252,11 +252,14 @@ pub(super) async fn follow_shared(front: Arc<FrontConfig>) {
 /// Runs [`follow_resident`] with the present limit.
 pub(super) async fn follow_memory(driver: Option<DriverHandle>, front: Arc<FrontConfig>) {
     let (mut changed, clients) = (front.live.changed.subscribe(), &front.client_memory);
+    let mut has_changed = false;
     loop {
         let limit = front.node_memory();
+        let pressure = if has_changed { Pressure::after_change(limit) } else { Pressure::new(limit) };
+        has_changed = true;
         let follow = async {
             if limit > 0 {
-                follow_resident(driver.clone(), clients.clone(), limit).await;
+                follow_resident(driver.clone(), clients.clone(), limit, pressure).await;
             }
             std::future::pending().await
         };
@@ -275,10 +278,10 @@ pub(super) async fn follow_memory(driver: Option<DriverHandle>, front: Arc<Front
 }
 
 /// Limits the memory for clients and, with a `driver`, for data: see [`Pressure`].
-pub(crate) async fn follow_resident(driver: Option<DriverHandle>, clients: Arc<ClientMemory>, limit: u64) {
+async fn follow_resident(driver: Option<DriverHandle>, clients: Arc<ClientMemory>, limit: u64, mut pressure: Pressure) {
     let mut look = tokio::time::interval(memory::CHECK_INTERVAL);
     look.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let (mut pressure, mut sent) = (Pressure::new(limit), WHOLE_SHARE);
+    let mut sent = WHOLE_SHARE;
     loop {
         look.tick().await;
         // Reads /proc, so it does not wait for a disk.

@@ -94,11 +94,12 @@ fn decide(ctx: &Context<'_>, state: &mut ClientState, command: &Command<'_>, out
         return elsewhere(route(ctx, Slot(0)), Slot(0), out);
     }
     if ctx.view.is_behind && !ctx.view.shards.is_empty() && needs_present_users(row) {
-        if ctx.patient {
-            return Plan::Hold;
-        }
         if ctx.front.users.accounts().is_protected() {
-            return reject(state, args, LOADING.as_bytes(), out);
+            return if ctx.patient { Plan::Hold } else { reject(state, args, LOADING.as_bytes(), out) };
+        }
+        // It may have missed the first password.
+        if ctx.now.mono.since(ctx.front.started) < ctx.front.deadline {
+            return Plan::Hold;
         }
     }
     if let Some(plan) = during_outage(ctx, row, out) {

@@ -134,6 +134,11 @@ impl Accounts {
         self.changed(|new| new.table = self.table.edited(&change.edits).map_or_else(|| self.table.clone(), Arc::new))
     }
 
+    /// Whether the cluster's table has it.
+    pub(crate) fn is_stored(&self, name: &Name) -> bool {
+        self.table.entries.contains_key(name)
+    }
+
     /// Whether anything needs a password.
     pub(crate) fn is_protected(&self) -> bool {
         self.by_name.len() > 1 || !self.default_user().user.has_no_guard()

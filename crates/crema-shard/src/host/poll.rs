@@ -50,6 +50,7 @@ impl Host {
         for node in lost {
             self.gateway.peer_lost(node, now.mono);
         }
+        self.check_table(now.mono);
         self.publish_view();
         self.observing.counters.count_notes(&self.out.notes);
         debug_assert!(effects.is_empty(), "the effects of the last poll were not performed");

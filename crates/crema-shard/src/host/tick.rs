@@ -74,7 +74,11 @@ impl Host {
     /// Divides memory over the shards, and reports the needs of shards that are led here.
     fn divide_memory(&mut self, now: Now) {
         let Some(state) = &self.state else { return };
-        self.divides_memory = self.divides_memory || self.config.memory.max_memory > 0 || state.limits_memory();
+        // A log can still have a limit that was removed before this node started.
+        self.divides_memory = self.divides_memory
+            || self.config.memory.max_memory > 0
+            || state.limits_memory()
+            || self.replicas.iter().any(|replica| replica.has_memory_limit());
         if !self.divides_memory {
             return;
         }

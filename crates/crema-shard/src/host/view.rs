@@ -145,9 +145,6 @@ impl Host {
 
     /// Puts the view into the effects if it has changed.
     pub(super) fn publish_view(&mut self) {
-        if self.is_behind && self.has_present_table() {
-            (self.is_behind, self.view_stale) = (false, true);
-        }
         if self.view_stale {
             self.view_stale = false;
             let view = self.build_view();

@@ -148,6 +148,11 @@ impl Replica {
         (self.timing, self.memory.eviction, self.max_log_bytes) = (timing, eviction, max_log_bytes);
     }
 
+    /// Whether the log has set one.
+    pub fn has_memory_limit(&self) -> bool {
+        matches!(&self.machine, Machine::Data(machine) if machine.limits().max_bytes > 0)
+    }
+
     /// Sets the shard's budget.
     pub fn set_budget(&mut self, budget: Budget) {
         self.memory.budget = Some(budget);

@@ -24,6 +24,7 @@ impl Replica {
     /// Sets the version that the node's table names.
     pub fn set_cluster_version(&mut self, finalised: u32) {
         self.versions.finalised = LogVersion::for_cluster(finalised);
+        self.published().inspect(|published| published.set_version(finalised));
     }
 
     pub(super) fn propose_version(&mut self, now: Now, out: &mut Effects) {

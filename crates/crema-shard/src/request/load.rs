@@ -18,6 +18,8 @@ pub struct Load {
     pub shard: Option<ShardId>,
     /// Decides which requests wait for each other.
     pub class: Class,
+    /// It changes users or settings, on which the next command can depend.
+    pub is_change: bool,
     /// Whether its keys are in several shards, which execute it together.
     pub is_wide: bool,
     /// The shard of its keys, if it goes to [`ShardId::WIDE`] only to keep the order of its connection.

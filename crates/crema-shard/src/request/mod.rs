@@ -28,4 +28,4 @@ pub use load::Load;
 pub use order::{Order, Pipeline, Rule};
 pub use plan::{Place, Planned, Request, Routing, too_large};
 pub use reply::{CROSSSLOT, LARGE_VALUE, LOADING, Pending, Shape, Step, result_size};
-pub use transaction::{Transaction, changes_catalog};
+pub use transaction::{MAX_CHANGES, Transaction, changes_catalog};

@@ -64,7 +64,11 @@ impl Request {
 
     /// From [`crate::message::shared::Change::request`].
     pub fn change(ops: Bytes) -> Request {
-        Request { target: Target::Nodes, ops, load: Load { class: Class::Message, write: true, ..Load::default() } }
+        Request {
+            target: Target::Nodes,
+            ops,
+            load: Load { class: Class::Message, write: true, is_change: true, ..Load::default() },
+        }
     }
 
     /// For the reply of the command with this name.

@@ -14,6 +14,8 @@ use crema_core::operation::watch::IfUnchanged;
 use crema_core::resp::encode::{self, Proto};
 use crema_core::{Op, Slot, SlotRange, encode_ops, slots_of};
 
+/// Changes of users and settings in one transaction. Each needs a round of the meta group within the one deadline.
+pub const MAX_CHANGES: usize = 100;
 const LAST_PAGE: &[u8] = b"*2\r\n$1\r\n0\r\n*0\r\n";
 
 /// The operations and replies of a transaction so far.
@@ -24,6 +26,8 @@ pub struct Transaction<'a> {
     /// Each SCAN with its cursor, and the position of its operation.
     scans: Vec<(Walk, u64, usize)>,
     messages: Vec<Bytes>,
+    /// So many of the messages change users or settings.
+    changes: usize,
     list: List,
     calls: Calls,
 }
@@ -67,7 +71,7 @@ impl<'a> Transaction<'a> {
     pub fn new(place: Option<Place>, conditions: &[IfUnchanged]) -> Transaction<'a> {
         let ops: Vec<Op<'a>> = conditions.iter().copied().map(Op::from).collect();
         let list = List { skipped: ops.len(), ..List::default() };
-        Transaction { place, ops, scans: Vec::new(), messages: Vec::new(), list, calls: Calls::default() }
+        Transaction { place, ops, scans: Vec::new(), messages: Vec::new(), changes: 0, list, calls: Calls::default() }
     }
 
     /// Adds the operations of a command, and returns whether it has any. Otherwise add its reply or its message.
@@ -126,6 +130,14 @@ impl<'a> Transaction<'a> {
         self.list.items.push(Item::Message);
     }
 
+    /// As [`Transaction::add_message`], for a change of users or settings. False beyond [`MAX_CHANGES`].
+    #[must_use]
+    pub fn add_change(&mut self, request: Bytes) -> bool {
+        self.add_message(request);
+        self.changes += 1;
+        self.changes <= MAX_CHANGES
+    }
+
     /// Returns the request, or writes the reply of EXEC.
     pub fn finish(mut self, routing: &Routing<'_>, proto: Proto, out: &mut BytesMut) -> Option<Planned> {
         if let [Op::RunScript(script)] = self.ops[..] {
@@ -152,6 +164,10 @@ impl<'a> Transaction<'a> {
             place.map_or(Ok((Bytes::new(), load)), |place| routing.placed(place, encode_ops(&all)?, has_script, load));
         let abort = |text: &String| encode::aborted(out, text.trim_start_matches("ERR ").as_bytes());
         let (ops, load) = placed.map_err(too_large).inspect_err(abort).ok()?;
+        let load = match self.changes {
+            0 => load,
+            _ => Load { write: true, answers_values: true, is_change: true, ..load },
+        };
         let request = Request { target: Target::Transaction(slot, self.messages.into()), ops, load };
         Some(request.replying("exec", proto, Shape::List(Box::new(self.list))))
     }

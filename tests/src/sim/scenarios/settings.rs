@@ -98,6 +98,19 @@ fn concurrent_changes_and_lost_leaders_lose_no_confirmed_rule_and_apply_no_refus
 }
 
 #[test]
+fn a_restarted_node_is_behind_until_it_has_met_another_one() {
+    let mut s = Scenario::with_options(Options { nodes: 5, durable: 1000, ..Options::default() }, |_| {});
+    s.run(2_000);
+    s.world.ids().into_iter().for_each(|node| _ = s.world.kill(node));
+    s.world.start(NodeId(1));
+    s.run(10_000);
+    assert!(s.world.host(NodeId(1)).unwrap().view().is_behind);
+    // Two of five nodes can be the majority of a shard.
+    s.world.start(NodeId(2));
+    s.wait(10_000, "it is no longer behind", |w| w.host(NodeId(1)).is_some_and(|host| !host.view().is_behind));
+}
+
+#[test]
 fn a_memory_limit_and_its_policy_begin_and_end_while_the_cluster_runs() {
     let mut s = Scenario::new();
     let (value, full) = (set(&"x".repeat(150)), Reply::Error(OpError::OutOfMemory));

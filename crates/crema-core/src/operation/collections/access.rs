@@ -29,7 +29,6 @@ pub(crate) struct Reading<'s> {
     pub(crate) time: EntryTime,
     /// Log time, or the leader's later estimate: for times in replies.
     pub(crate) now: LogTime,
-    /// A connection that reads without the driver follows the newest rules, because no replica repeats its read.
     pub(crate) version: LogVersion,
     /// Such a read has lower limits. Beyond them it must fail, so that the driver repeats it.
     pub(crate) is_short: bool,
@@ -54,14 +53,14 @@ impl<'s> Reading<'s> {
     }
 
     /// For commands whose replies contain no times.
-    pub(super) fn without_clock(store: Reader<'s>, db: u8, log_time: LogTime) -> Self {
+    pub(super) fn without_clock(store: Reader<'s>, db: u8, log_time: LogTime, version: LogVersion) -> Self {
         let time = EntryTime { log_time, wall_offset: 0 };
         Reading {
             store,
             db,
             time,
             now: log_time,
-            version: LogVersion::NEWEST,
+            version,
             is_short: true,
             valid_until: Cell::new(u64::MAX),
             declared: None,

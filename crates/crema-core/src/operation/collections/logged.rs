@@ -181,8 +181,8 @@ impl<'a> ReadCollections<'a> {
 
     /// The reply for a reader outside of the driver. `None` if the read is too long for that.
     /// Also returns when the key or one of its fields expires; 0 for never.
-    pub(crate) fn read_short(&self, table: &Table, log_time: LogTime) -> Option<(Reply, u64)> {
-        let db = Reading::without_clock(Reader::Table(table), self.0.db, log_time);
+    pub(crate) fn read_short(&self, table: &Table, log_time: LogTime, version: LogVersion) -> Option<(Reply, u64)> {
+        let db = Reading::without_clock(Reader::Table(table), self.0.db, log_time, version);
         let answer = match self.read(&db, &mut Budget::limited(SHORT_READ_BYTES, SHORT_READ_WORK)) {
             Err(Unread::Failed(OpError::WrongType)) => Reply::Error(OpError::WrongType),
             other => other.ok()?,

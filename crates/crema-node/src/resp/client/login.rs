@@ -68,6 +68,10 @@ impl Identity {
         }
     }
 
+    pub(crate) fn is_unchecked(&self) -> bool {
+        self.revision == UNCHECKED
+    }
+
     fn may_listen(&self) -> bool {
         let mut all = Kind::ALL.into_iter().zip(&self.subscriptions);
         !self.user.is_restricted()

@@ -84,7 +84,8 @@ fn execute(
         (Acl::Deluser, _) => return remove_users(&accounts, args.from(2).collect()).map(Some),
         (Acl::Unset, _) => {
             let names = BTreeSet::from_iter(args.from(2)).into_iter().map(Bytes::copy_from_slice);
-            let edits = Edits(names.map(|name| (Name::User(name), None)).collect());
+            let stored = names.map(Name::User).filter(|name| accounts.is_stored(name));
+            let edits = Edits(stored.map(|name| (name, None)).collect());
             return Ok(Some(Change { edits, ..Change::default() }));
         }
         (Acl::Cat, 2) => bulks(out, CATEGORIES),

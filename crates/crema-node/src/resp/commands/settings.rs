@@ -178,9 +178,9 @@ impl Assignment {
             let value = match setting {
                 Setting::MaxMemory => size()?.min(*MAX_MEMORY.end()).to_string(),
                 Setting::Eviction => {
-                    let policy =
-                        EvictionPolicy::by_name(&text.to_ascii_lowercase()).map_err(|error| error.to_string())?;
-                    EvictionPolicy::redis_name(policy).to_owned()
+                    let name = text.to_ascii_lowercase();
+                    EvictionPolicy::by_name(&name).map_err(|error| error.to_string())?;
+                    name
                 }
                 Setting::ScriptLimit => match number(0..=i64::MAX)? {
                     // In Redis, 0 means no limit.

@@ -12,7 +12,7 @@ use crema_core::command::{ADMIN, Caller, Cmd, Command, NO_MULTI, OwnedArgs, Pars
 use crema_core::limits::MAX_OPS_PER_REQUEST;
 use crema_core::resp::encode;
 use crema_core::version::USERS_VERSION;
-use crema_shard::request::{CROSSSLOT, Place, Transaction, changes_catalog};
+use crema_shard::request::{CROSSSLOT, MAX_CHANGES, Place, Transaction, changes_catalog};
 
 pub(crate) const MAX_QUEUED_BYTES: usize = 8 * 1024 * 1024;
 pub(crate) const MAX_QUEUED: usize = MAX_OPS_PER_REQUEST;
@@ -186,8 +186,10 @@ fn execute(ctx: &Context<'_>, state: &mut ClientState, place: Option<Place>, out
                 Ok(None) if reply.starts_with(b"-") => {}
                 Ok(None) => ctx.front.log_change(Some(&state.info), &command),
                 Ok(Some(change)) => {
+                    if !transaction.add_change(change) {
+                        return abort(&format!("a transaction can change users or settings {MAX_CHANGES} times"), out);
+                    }
                     ctx.front.log_change(Some(&state.info), &command);
-                    transaction.add_message(change);
                     continue;
                 }
                 Err(LoginDelayed) => {

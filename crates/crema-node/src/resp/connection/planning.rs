@@ -153,7 +153,7 @@ impl Connection {
             self.held = None;
             self.commands += 1;
             self.decoder.finish(&mut self.buf);
-            if self.state.login.revision == 0 {
+            if self.state.login.is_unchecked() {
                 self.follow_users(view);
             }
         }
@@ -195,8 +195,7 @@ impl Connection {
         // The confirmations of subscriptions count as messages, not as replies.
         command.is_silent = is_silent && command.reply.format() != Some(Format::Subscriptions);
         // The next command may depend on the number of subscriptions, or on the users and settings.
-        self.barrier =
-            command.changes_subscriptions() || command.load.write && command.answered_by == AnsweredBy::Nodes;
+        self.barrier = command.changes_subscriptions() || command.load.is_change;
         self.bytes += command.reply.held;
         self.open += 1;
         self.queue.push_back(command);

@@ -189,8 +189,7 @@ pub(super) fn xdel(call: &mut Call<'_>, db: &mut Writing<'_, '_>) -> Done {
     db.update(call.arg(1), STREAM, Event::Xdel, |stream| {
         let ids = if stream.is_empty() { Vec::new() } else { call.args.from(2).map(Id::parse).collect::<Done<_>>()? };
         ids.iter().try_for_each(|id| entries::count_deletion(stream, *id, &mut call.work))?;
-        let deleted = ids.into_iter().filter(|id| entries::delete_and_count(stream, *id)).count();
-        call.out.count(deleted);
+        call.out.count(entries::delete_and_count(stream, &ids));
         Ok(())
     })
 }

@@ -150,12 +150,15 @@ pub(super) fn count_deletion(stream: &Collection, id: Id, work: &mut Work) -> Do
     work.add(SEARCH_WORK + REWRITE_WORK.max(size / DIGESTED_BYTES_PER_UNIT))
 }
 
-/// Also updates the counters. Returns whether the entry existed.
-pub(super) fn delete_and_count(stream: &mut Collection, id: Id) -> bool {
-    let existed = delete(stream, id);
-    if existed {
-        let old = Counters::of(stream);
-        Counters { len: old.len.saturating_sub(1), max_deleted_id: old.max_deleted_id.max(id), ..old }.save(stream);
+/// Also updates the counters. Returns how many of the entries existed.
+pub(super) fn delete_and_count(stream: &mut Collection, ids: &[Id]) -> usize {
+    let (mut counters, mut deleted) = (Counters::of(stream), 0);
+    for id in ids.iter().filter(|id| delete(stream, **id)) {
+        (counters.max_deleted_id, deleted) = (counters.max_deleted_id.max(*id), deleted + 1);
     }
-    existed
+    // Only once: the counters can grow, and so change the layout that the digest sees.
+    if deleted > 0 {
+        Counters { len: counters.len.saturating_sub(deleted), ..counters }.save(stream);
+    }
+    deleted
 }

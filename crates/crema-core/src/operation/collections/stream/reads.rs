@@ -112,10 +112,14 @@ fn group_to_read<'a>(stream: &Collection, key: &[u8], name: &'a [u8]) -> Done<Gr
 pub(super) fn xreadgroup(call: &mut Call<'_>, db: &mut Writing<'_, '_>) -> Done {
     let (request, mut reply) = (Request::parse(call, db.time(), true)?, StreamsReply::default());
     if let (Some((name, _)), Some(_)) = (request.group_and_consumer, request.claim_ms) {
+        // A command that fails changes nothing.
+        for (key, id) in request.streams(call.args) {
+            group_to_read(&db.read().get(key, STREAM)?, key, name)?;
+            pending_after(id, call.follows_redis_8)?;
+        }
         for (key, _) in request.streams(call.args) {
-            // The plans report all errors, in their order.
-            let group = db.read().get(key, STREAM).ok().and_then(|stream| Group::find(&stream, name));
-            if let Some(group) = group.filter(|group| !group.has_whole_index()) {
+            let group = group_to_read(&db.read().get(key, STREAM)?, key, name)?;
+            if !group.has_whole_index() {
                 db.update(key, STREAM, None, |stream| group.extend_index(stream, &mut call.work))?;
             }
         }

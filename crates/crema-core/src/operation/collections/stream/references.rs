@@ -91,7 +91,7 @@ fn delete_each(call: &mut Call<'_>, db: &mut Writing<'_, '_>, group_name: Option
                 REFERRED_TO
             } else {
                 references.delete(stream, &[id]);
-                if entries::delete_and_count(stream, id) || group.is_some() { DELETED } else { ABSENT }
+                if entries::delete_and_count(stream, &[id]) > 0 || group.is_some() { DELETED } else { ABSENT }
             });
         }
         if Counters::of(stream).len < len {
