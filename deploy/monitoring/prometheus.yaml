@@ -9,9 +9,8 @@ rule_files: [alerts.yaml]
 scrape_configs:
   # Use one job for each cluster. The alerts need a name that contains "crema".
   - job_name: crema
-    authorization:
-      # A copy of the nodes' password file, beside this file.
-      credentials_file: password
+    # A user that can only read: ACL SETUSER metrics on >PASSWORD +info
+    basic_auth: { username: metrics, password_file: metrics-password }
     # Without these two lines, the password is not encrypted. `crema ca` prints ca.pem.
     scheme: https
     tls_config: { ca_file: ca.pem }
