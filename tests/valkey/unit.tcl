@@ -43,7 +43,7 @@ proc valkey::valkey_read_reply {id channel} {
     read_without_timeout $id $channel
 }
 
-# A test that fails does not clean up. Its blocked clients, unread messages or open MULTI would fail the next tests.
+# A test that fails does not clean up. Its blocked clients, unread messages, settings or open MULTI would fail the next tests.
 rename test run_test
 proc test {args} {
     if {$::servers eq {}} {tailcall run_test {*}$args}
@@ -74,6 +74,7 @@ proc runner::clean_up {newest resp3 raw deferred} {
     if {[catch {r ping} reply] || $reply ne "PONG"} {disconnect $main}
     r unwatch
     r client unpause
+    catch {r config unset maxmemory maxmemory-policy lua-time-limit}
     after 100
     r select 9
     r hello [expr {$resp3 ? 3 : 2}]

@@ -129,6 +129,8 @@ impl Exchange<'_> {
 /// - `OBJECT ENCODING` of a string: Redis shows how it was written, and Crema what it contains. Lists and sets are
 ///   never a `listpack` here;
 /// - `GETEX` with a wrong time fails for each key, and in Redis only for a string;
+/// - `OBJECT IDLETIME` is always 0 here;
+/// - `SORT` takes an empty element for 0, as Redis 7 does. Redis 8 refuses it;
 /// - errors with other texts: the list below.
 pub fn agree(before: &[Exchange<'_>], last: &Exchange<'_>) -> bool {
     let (redis, crema, subcommand) = (&last.redis, &last.crema, last.word(1));
@@ -168,6 +170,10 @@ pub fn agree(before: &[Exchange<'_>], last: &Exchange<'_>) -> bool {
             crema.head.starts_with(b"-ERR invalid expire time")
                 || crema.head.starts_with(b"-ERR value is not an integer")
         }
+        b"sort" | b"sort_ro" if redis.head.starts_with(b"-ERR One or more scores") => {
+            crema.elements.iter().any(|element| element.head == b"$0")
+        }
+        b"object" if subcommand == b"idletime" => close(redis, crema, 60),
         b"object" if redis.content == b"listpack" => {
             matches!(&crema.content[..], b"quicklist" | b"hashtable" | b"intset")
         }
@@ -198,9 +204,11 @@ fn same_numbers(a: &Reply, b: &Reply) -> bool {
     let number = |reply: &Reply| {
         let text = std::str::from_utf8(reply.head.strip_prefix(b",").unwrap_or(&reply.content)).ok()?;
         let is_long = text.bytes().take_while(|byte| *byte != b'e').filter(u8::is_ascii_digit).count() >= 15;
-        text.parse::<f64>().ok().filter(|number| is_long && (text.contains('.') || number.abs() > 1e19))
+        text.parse::<f64>().ok().filter(|number| text.contains('.') || number.abs() > 1e19).zip(Some(is_long))
     };
-    let is_same_number = a.head[0] == b.head[0] && number(a).is_some() && number(a) == number(b);
+    // Redis does not always find the shortest text.
+    let is_same_number =
+        a.head[0] == b.head[0] && matches!((number(a), number(b)), (Some((x, true)), Some((y, _))) if x == y);
     a == b || is_same_number || a.matches(b, |_, a, b| same_numbers(a, b))
 }
 
@@ -236,7 +244,10 @@ fn is_random_choice(exchange: &Exchange<'_>, all: &Reply) -> bool {
         _ => redis.matches(crema, |_, a, b| a.elements.len() == b.elements.len()),
     };
     same_shape
-        && chosen.iter().all(|one| all.binary_search(one).is_ok())
+        && chosen.iter().all(|one| {
+            let found = all.binary_search_by_key(&one[0], |known| known[0]);
+            found.is_ok_and(|at| all[at].len() == one.len() && all[at].iter().zip(one).all(|(a, b)| same_numbers(a, b)))
+        })
         && (exchange.word(2).starts_with(b"-") || chosen.is_sorted_by(|a, b| a < b))
 }
 

@@ -119,6 +119,7 @@ fn a_change_reaches_open_connections() {
     dialogue(&mut admin, "acl setuser app resetkeys ~a* resetchannels &__key* -> OK\nrpush queue job -> 1");
     assert!(shown(&worker.read().unwrap()).starts_with("NOPERM"));
     assert!(subscriber.closes());
+    assert_eq!(shown(&beside.call("client list type pubsub").unwrap()).lines().count(), 1);
     dialogue(&mut in_multi, "exec -> EXECABORT");
     dialogue(&mut idle, "llen queue -> NOPERM\nget a -> nil");
     eventually("the job stays in its queue", REPLY, || match admin.call("llen queue").unwrap() {
@@ -140,9 +141,9 @@ fn a_cache_learns_no_hidden_key_and_ends_with_the_rights_that_it_had() {
     let mut admin = client(&cluster, 1);
     dialogue(&mut admin, "acl setuser app on >app-password +@all ~a* &* -> OK");
     let [mut cache, mut app, mut monitor] = [(); 3].map(|()| login(&cluster, 1, "app"));
-    let [of_admin, of_cache] = [&mut admin, &mut cache].map(|client| shown(&client.call("client id").unwrap()));
+    let of_cache = shown(&cache.call("client id").unwrap());
     dialogue(&mut cache, "subscribe __redis__:invalidate -> [subscribe");
-    dialogue(&mut app, &format!("client tracking on bcast redirect {of_admin} -> ERR"));
+    dialogue(&mut admin, &format!("client tracking on bcast redirect {of_cache} -> ERR"));
     dialogue(&mut app, &format!("client tracking on bcast redirect {of_cache} -> OK"));
     dialogue(&mut admin, "set hidden{a} 1 -> OK\nset a 1 -> OK");
     assert_eq!(shown(&cache.read().unwrap()), "[message __redis__:invalidate [a]]");

@@ -84,7 +84,7 @@ impl Pressure {
                 (self.since_cut, self.at_cut) = (0, resident);
             }
         } else if self.calm >= CALM_CHECKS {
-            let room = ((goal - self.peak) / part / 2).clamp(1, u64::from(WHOLE_SHARE / 8)) as u8;
+            let room = (goal.saturating_sub(self.peak) / part / 2).clamp(1, u64::from(WHOLE_SHARE / 8)) as u8;
             self.share = (self.share + room).min(WHOLE_SHARE);
             (self.calm, self.peak) = (0, 0);
         }

@@ -227,6 +227,7 @@ pub(crate) async fn run(mut stream: ClientStream, link: Link) {
         // The client has gone.
         Err(_) => return,
     };
+    connection.link.info.has_ended.store(true, Ordering::Relaxed);
     drop(connection);
     stream.end_session();
     if lingers {

@@ -27,7 +27,7 @@ mod machine;
 pub use machine::{MetaCommand, MetaMachine};
 
 /// Most bytes of an encoded table. The other limits here ensure it.
-pub const MAX_STATE_BYTES: usize = 8 * 1024 * 1024;
+pub const MAX_STATE_BYTES: usize = 8_704 * 1024;
 /// Most departed nodes that stay fenced.
 const MAX_DEPARTED: usize = 1024;
 /// Incarnations that stay fenced of each.

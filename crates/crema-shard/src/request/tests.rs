@@ -8,7 +8,6 @@ use crate::{
 use bytes::{Bytes, BytesMut};
 use crema_core::command::{Caller, OwnedArgs, prepare};
 use crema_core::resp::encode::{self, Proto};
-use crema_core::store::SCAN_SLOT_SHIFT;
 use crema_core::{MonoTime, Op, OpError, OpsRef, Reply, ShardId, SlotRange, Term};
 use std::sync::Arc;
 
@@ -299,7 +298,8 @@ fn a_refused_request_is_repeated_until_its_deadline_and_never_split_if_it_is_ato
 #[test]
 fn a_search_goes_from_shard_to_shard_and_its_keys_count_as_the_clients_memory() {
     let page = |next, key: &'static str| ClientResult::Reply(Reply::Scan { next, keys: vec![key.into()] });
-    let cursor = (10923u64 << SCAN_SLOT_SHIFT).to_string();
+    // The short cursor of slot 10923.
+    let cursor = "46913927774935";
     let wanted = format!("*2\r\n${}\r\n{cursor}\r\n*2\r\n$1\r\nb\r\n$1\r\nc\r\n", cursor.len());
     assert_eq!(reply_to("scan 0 count 2", [page(None, "b"), page(None, "c")]), wanted);
     assert_eq!(reply_to(&format!("scan {}", u64::MAX), []), "*2\r\n$1\r\n0\r\n*0\r\n");

@@ -320,7 +320,7 @@ mod tests {
             ("info nosuch", "$0\r\n\r\n"),
             ("command getkeys get a", "*1\r\n$1\r\na\r\n"),
             ("command getkeys mset a 1 b 2", "*2\r\n$1\r\na\r\n$1\r\nb\r\n"),
-            ("command getkeys ping", "-ERR wrong number of arguments for 'command|getkeys' command\r\n"),
+            ("command getkeys ping", "-ERR The command has no key arguments\r\n"),
             ("command getkeys nosuch a", "-ERR Invalid command specified\r\n"),
             ("command getkeys get a b c", "-ERR Invalid number of arguments specified for command\r\n"),
             ("command getkeys echo a", "-ERR The command has no key arguments\r\n"),

@@ -156,7 +156,8 @@ impl FrontConfig {
     }
 
     pub(crate) fn clients(&self) -> Vec<Arc<ClientInfo>> {
-        self.clients.lock().expect("no panic while held").values().cloned().collect()
+        let clients = self.clients.lock().expect("no panic while held");
+        clients.values().filter(|client| !client.has_ended.load(Ordering::Relaxed)).cloned().collect()
     }
 
     pub(crate) fn clients_holding(&self, least: u64) -> Vec<Arc<ClientInfo>> {
