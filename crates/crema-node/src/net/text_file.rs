@@ -24,6 +24,14 @@ pub(crate) fn read_text(key: &str, path: &Path, most: u64) -> Result<String, Str
     if text.len() as u64 > most { Err(too_long()) } else { Ok(text) }
 }
 
+/// For the error of a line that looks right. Text from web pages often has such characters.
+#[cfg(any(test, feature = "cli"))]
+pub(crate) fn invisible_character(line: &str) -> Option<String> {
+    let is_invisible = |c: &char| !c.is_ascii_whitespace() && (c.is_whitespace() || c.is_control()) || *c == '\u{200b}';
+    let (column, found) = (1..).zip(line.chars()).find(|(_, c)| is_invisible(c))?;
+    Some(format!("column {column} has the invisible character U+{:04X}: type the line again", u32::from(found)))
+}
+
 fn decode(bytes: Vec<u8>) -> Result<String, String> {
     type ToUnit = fn([u8; 2]) -> u16;
     let (units, unit): (&[u8], ToUnit) = match &bytes[..] {
@@ -68,6 +76,7 @@ mod tests {
 
     #[test]
     fn errors_name_the_cause() {
+        assert!(invisible_character("a\t=\u{a0}1").unwrap().starts_with("column 4 has the invisible character U+00A0"));
         assert!(read(b"a\n# Z\xfcrich\n", 99).unwrap_err().contains("line 2 that is not UTF-8"));
         assert!(read(b"\xff\xfea\0b", 99).unwrap_err().contains("UTF-16"));
         assert!([4, 400].iter().all(|len| read(&vec![b'a'; *len], 3).unwrap_err().contains("longer than 3 bytes")));

@@ -19,10 +19,12 @@ impl AclFile {
         let mut users = BTreeMap::new();
         for (line, number) in text.split('\n').zip(1..) {
             let mut words = words(line.as_bytes());
+            let invisible =
+                || crate::net::text_file::invisible_character(line).map(|why| format!("line {number}: {why}"));
             let user = match (words.next(), words.next()) {
                 (None | Some([b'#', ..]), _) => continue,
                 (Some(start), Some(name)) if start.eq_ignore_ascii_case(b"user") => User::new(name),
-                _ => return Err(format!("line {number} must start with `user` and a name")),
+                _ => return Err(invisible().unwrap_or(format!("line {number} must start with `user` and a name"))),
             };
             let user = user.and_then(|user| user.changed(words)).map_err(|error| match error {
                 RuleError::Rule(rule, why) => {
@@ -31,7 +33,7 @@ impl AclFile {
                     let word = at.map_or(String::new(), |at| format!(", word {}", at + 1));
                     let advice =
                         if line.contains('>') { ". Blanks separate rules, so a password cannot have any" } else { "" };
-                    format!("line {number}{word}: {why}{advice}")
+                    invisible().unwrap_or(format!("line {number}{word}: {why}{advice}"))
                 }
                 error => format!("line {number}: {error}"),
             })?;

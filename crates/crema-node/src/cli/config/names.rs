@@ -49,7 +49,11 @@ pub(in crate::cli) fn of_flag(flag: &str, value: &str) -> Option<String> {
 pub(super) fn in_file(text: &str, error: &toml::de::Error) -> String {
     let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
     let number = before.split('\n').count();
-    let line = text.split('\n').nth(number - 1).unwrap_or_default().trim();
+    let line = text.split('\n').nth(number - 1).unwrap_or_default();
+    if let Some(cause) = crate::net::text_file::invisible_character(line) {
+        return format!("line {number}: {cause}");
+    }
+    let line = line.trim();
     let (message, (key, value)) = (error.message().trim_end(), line.split_once('=').unwrap_or((line, "")));
     let key = key.split_whitespace().next().unwrap_or_default();
     let is_toml = text.parse::<toml::Table>().is_ok();
