@@ -167,7 +167,7 @@ const TEMPLATES: &[&str] = &[
     "exists H",
     "set H V",
     "client getname",
-    "client setname V",
+    "client setname V; client setname first|second",
     "client id x",
     "client nosuch",
     "command getkeys mset K V K V",

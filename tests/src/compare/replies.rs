@@ -131,6 +131,7 @@ impl Exchange<'_> {
 /// - `GETEX` with a wrong time fails for each key, and in Redis only for a string;
 /// - `OBJECT IDLETIME` is always 0 here;
 /// - `SORT` takes an empty element for 0, as Redis 7 does. Redis 8 refuses it;
+/// - Redis checks the name of a client only up to a zero byte;
 /// - errors with other texts: the list below.
 pub fn agree(before: &[Exchange<'_>], last: &Exchange<'_>) -> bool {
     let (redis, crema, subcommand) = (&last.redis, &last.crema, last.word(1));
@@ -171,8 +172,10 @@ pub fn agree(before: &[Exchange<'_>], last: &Exchange<'_>) -> bool {
                 || crema.head.starts_with(b"-ERR value is not an integer")
         }
         b"sort" | b"sort_ro" if redis.head.starts_with(b"-ERR One or more scores") => {
-            crema.elements.iter().any(|element| element.head == b"$0")
+            let first = before.last().and_then(|earlier| earlier.redis.elements.first());
+            first.is_some_and(|element| element.head == b"$0") && !crema.is_error()
         }
+        b"client" if subcommand == b"setname" && last.word(2).contains(&0) => crema.is_error(),
         b"object" if subcommand == b"idletime" => close(redis, crema, 60),
         b"object" if redis.content == b"listpack" => {
             matches!(&crema.content[..], b"quicklist" | b"hashtable" | b"intset")

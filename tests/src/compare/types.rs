@@ -28,7 +28,9 @@ pub(super) const GENERIC: &[&str] = &[
     "scan 0 count 10000 type string|list|hash|set|zset|stream",
 ];
 
-const SORT: &str = "sort|sort_ro $ alpha|alpha|by,weight:*|by,object:*->n| limit,RANK,RANK| asc|desc|";
+/// The first command shows whether an element is empty.
+const SORT: &str =
+    "sort_ro $ alpha limit 0 1; sort|sort_ro $ alpha|alpha|by,weight:*|by,object:*->n| limit,RANK,RANK| asc|desc|";
 const SORT_GET: &str = "sort $ alpha|by,weight:* get #|weight:*|object:*->n|none get,#| desc| store,key:2|";
 const WEIGHTS: &str = "mset weight:1 COUNT weight:2 COUNT weight:e3 RANK; hset object:1|object:e2 n COUNT";
 
@@ -100,7 +102,8 @@ pub(super) const SETS: Family = Family {
         "object encoding $; sscan $ 0 count 10000 match,*1|match,e?|",
         "object encoding $; object encoding b; object encoding c; sdiff $ b|c|b,c|c,$|",
         "object encoding $; object encoding b; object encoding key:2; sinter $ b key:2|||",
-        "sunionstore spare $ b c; object encoding spare; sunion $ b c; del spare",
+        "sunionstore spare $ b c; object encoding spare; object encoding $; object encoding b; object encoding c; \
+         sunion $ b c; del spare",
         "object encoding $; smembers $; srandmember $ RANK|",
         "copy $ spare; object encoding $; smembers $; spop spare RANK|; sintercard 2 $ spare; del spare",
         // Redis promises an order for these two.

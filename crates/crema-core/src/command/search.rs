@@ -43,7 +43,7 @@ pub enum Wants {
         /// From the last page; 0 for the first.
         cursor: u64,
     },
-    /// The same with a [short cursor](short_cursor) in the reply.
+    /// The same with a short cursor in the reply.
     ShortPage {
         /// As in a step.
         cursor: u64,

@@ -61,7 +61,7 @@ pub struct FrontConfig {
     pub version: String,
     pub started: MonoTime,
     pub stats: FrontStats,
-    /// As configured. [`FrontConfig::memory`] has what holds.
+    /// As configured. CONFIG SET can override it.
     pub memory: MemoryOptions,
     pub client_memory: Arc<ClientMemory>,
     pub(crate) waiting: Waiting,
