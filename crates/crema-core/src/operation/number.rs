@@ -168,6 +168,12 @@ impl IncrEx<'_> {
             return Ok(old.after(old));
         }
         let new = bound.unwrap_or(wanted);
+        // The reply could not say what was added.
+        if matches!(new.minus(old), Sum::Int(added) if i64::try_from(added).is_err())
+            && state.extras.version.follows_redis_8()
+        {
+            return Err(OpError::Overflow);
+        }
         let text = new.text();
         budget.take(2 * text.len())?;
         let expiry = if self.only_without_expiry && expires { Expiry::Keep } else { expiry };

@@ -123,6 +123,7 @@ fn numbers_stay_within_their_bounds() {
         ("increx f byfloat 1.5 ubound 2.25 saturate", text("2.25,0.75")),
         ("set m 9223372036854775807", Reply::Ok),
         ("increx m", text("9223372036854775807 0")),
+        ("increx m ubound -5 saturate", Reply::Error(OpError::Overflow)),
         ("increx f", Reply::Error(OpError::NotInteger)),
     ]);
 }
