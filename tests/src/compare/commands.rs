@@ -240,7 +240,7 @@ const SCRIPTS: &[&str] = &[
     "local packed = cmsgpack.pack(ARGV, {1.5, -7, {a = true}}) return {packed, (cmsgpack.unpack(packed))}",
     "local n = #(ARGV[1] or '') return {struct.pack('>Hd', n, n / 3), bit.tohex(bit.bxor(bit.rol(n, 29), 77))}",
     "local n = tonumber(ARGV[2] or '') or 0.1 return {redis.call('echo', n), redis.call('echo', n * 2^70), {double = n}}",
-    "redis.call('zadd', KEYS[1], 1.1, 'a') redis.setresp(3) return redis.call('zrange', KEYS[1], 0, 0, 'withscores')",
+    "redis.call('zadd', 'spare', 1.1, 'a') redis.setresp(3) return redis.call('zpopmin', 'spare', 1)",
     "local old = cjson.encode_number_precision() cjson.encode_number_precision(3) cjson.encode_invalid_numbers('null') \
      local text = cjson.encode({1234, 0.012345, 999.9, 1/0}) cjson.encode_number_precision(old) \
      return {text, cjson.encode_invalid_numbers(), cjson.encode_invalid_numbers(false), cjson.encode_sparse_array()}",

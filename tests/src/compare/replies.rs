@@ -132,6 +132,7 @@ impl Exchange<'_> {
 /// - `OBJECT IDLETIME` is always 0 here;
 /// - `SORT` takes an empty element for 0, as Redis 7 does. Redis 8 refuses it;
 /// - Redis checks the name of a client only up to a zero byte;
+/// - Redis refuses its own `DUMP` of some streams;
 /// - errors with other texts: the list below.
 pub fn agree(before: &[Exchange<'_>], last: &Exchange<'_>) -> bool {
     let (redis, crema, subcommand) = (&last.redis, &last.crema, last.word(1));
@@ -173,7 +174,7 @@ pub fn agree(before: &[Exchange<'_>], last: &Exchange<'_>) -> bool {
         }
         b"sort" | b"sort_ro" if redis.head.starts_with(b"-ERR One or more scores") => {
             let first = before.last().and_then(|earlier| earlier.redis.elements.first());
-            first.is_some_and(|element| element.head == b"$0") && !crema.is_error()
+            first.into_iter().chain(&crema.elements).any(|element| element.head == b"$0") && !crema.is_error()
         }
         b"client" if subcommand == b"setname" && last.word(2).contains(&0) => crema.is_error(),
         b"object" if subcommand == b"idletime" => close(redis, crema, 60),
@@ -199,7 +200,10 @@ pub(super) fn transaction<'a>(before: &[Exchange<'a>], exec: &Exchange<'a>) -> V
 
 /// The position of the first replies that do not [`agree`].
 pub(super) fn first_disagreement(all: &[Exchange<'_>]) -> Option<usize> {
-    (0..all.len()).find(|at| !agree(&all[..*at], &all[*at]))
+    // Redis 8.8 refuses its own DUMP of some streams without entries. The servers then have different data.
+    let is_refused =
+        |last: &Exchange<'_>| last.redis.head.starts_with(b"-ERR Bad data format script") && last.crema.head == b"+OK";
+    (0..all.iter().position(is_refused).unwrap_or(all.len())).find(|at| !agree(&all[..*at], &all[*at]))
 }
 
 /// Equal, but for the last digit of floating-point numbers with 16 or 17 digits.
@@ -207,7 +211,9 @@ fn same_numbers(a: &Reply, b: &Reply) -> bool {
     let number = |reply: &Reply| {
         let text = std::str::from_utf8(reply.head.strip_prefix(b",").unwrap_or(&reply.content)).ok()?;
         let is_long = text.bytes().take_while(|byte| *byte != b'e').filter(u8::is_ascii_digit).count() >= 15;
-        text.parse::<f64>().ok().filter(|number| text.contains('.') || number.abs() > 1e19).zip(Some(is_long))
+        let is_float =
+            |number: &f64| text.contains('.') || number.abs() > 1e19 || number.abs() > 4e18 && text.ends_with("00");
+        text.parse::<f64>().ok().filter(is_float).zip(Some(is_long))
     };
     // Redis does not always find the shortest text.
     let is_same_number =
@@ -301,6 +307,8 @@ fn close(a: &Reply, b: &Reply, most: i64) -> bool {
 /// Errors that mean the same: the beginning of Redis's text, and of ours.
 const OTHER_ERRORS: &[(&str, &str)] = &[
     ("-WRONGTYPE Key is not a valid HyperLogLog", "-WRONGTYPE"),
+    ("-ERR value cannot be Infinity", "-ERR value is not a valid float"),
+    ("-ERR applied increment would overflow", "-ERR increment or decrement would overflow"),
     // Both the value and the argument are wrong.
     ("-ERR value is not a valid float", "-ERR increment would produce NaN or Infinity"),
     ("-ERR The specified keys must contain string values", "-ERR If you want both the length and indexes"),

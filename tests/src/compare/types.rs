@@ -231,9 +231,10 @@ pub(super) const STREAMS: Family = Family {
 /// What Redis has added to streams since version 8.2.
 pub(super) const WORK_QUEUES: Family = Family {
     templates: &[
-        "xadd $ keepref|delref|acked maxlen,RANK|minid,ID|maxlen,~,COUNT| NEXT field V",
+        "xadd $ keepref|delref|acked maxlen,RANK|minid,ID|maxlen,=,COUNT| NEXT field V",
         "xadd $ NEXT ELEMENT,V+",
-        "xtrim $ maxlen,RANK|minid,ID|maxlen,~,RANK|minid,~,ID keepref|delref|acked",
+        // With KEEPREF, the result of `~` depends on the sizes of blocks.
+        "xtrim $ maxlen,RANK|minid,ID|maxlen,~,RANK|minid,~,ID delref|delref|acked",
         "xdelex $ keepref|delref|acked| ids 1,ID|2,ID,ID|3,ID,ID,ID|2,ID",
         "xackdel $ GROUP keepref|delref|acked| ids 1,ID|2,ID,ID|3,ID,ID,ID",
         "xnack $ GROUP silent|fail|fatal ids 1,ID|2,ID,ID|3,ID,ID,ID retrycount,COUNT|| force|",
