@@ -4,9 +4,6 @@
 namespace eval runner {
     lassign $::argv port unit
     set reply_timeout_ms 10000
-    # Settings that only choose how Valkey lays out a value in memory.
-    set encoding_setting {^(hash|list|set|zset)-max-(ziplist|listpack|intset)-|^list-compress-depth$|^stream-node-max-}
-    set encoding_values {}
 }
 
 set argv [list --host 127.0.0.1 --port $runner::port --durable --ignore-encoding --ignore-digest \
@@ -46,22 +43,7 @@ proc valkey::valkey_read_reply {id channel} {
     read_without_timeout $id $channel
 }
 
-# Crema has no encoding settings. The runner answers CONFIG GET and CONFIG SET for them, and sends nothing.
-rename r send_command
-proc r {args} {
-    lassign $args command action name value
-    if {![string equal -nocase $command config] || ![regexp $::runner::encoding_setting $name]
-        || [info exists ::env(SEND_ENCODING_SETTINGS)]} {
-        tailcall send_command {*}$args
-    }
-    if {[string equal -nocase $action set]} {
-        dict set ::runner::encoding_values $name $value
-        return OK
-    }
-    list $name [dict get [dict merge [list $name 128] $::runner::encoding_values] $name]
-}
-
-# A test that fails does not clean up. Its blocked clients, unread messages or open MULTI would fail the next tests.
+# A test that fails does not clean up. Its blocked clients, unread messages, settings or open MULTI would fail the next tests.
 rename test run_test
 proc test {args} {
     if {$::servers eq {}} {tailcall run_test {*}$args}
@@ -92,6 +74,7 @@ proc runner::clean_up {newest resp3 raw deferred} {
     if {[catch {r ping} reply] || $reply ne "PONG"} {disconnect $main}
     r unwatch
     r client unpause
+    catch {r config unset maxmemory maxmemory-policy lua-time-limit}
     after 100
     r select 9
     r hello [expr {$resp3 ? 3 : 2}]
@@ -108,6 +91,8 @@ proc runner::disconnect {id} {
 # An error in the setup of a group of tests ends only this group.
 rename start_server start_group
 proc start_server {args} {
+    # The first group of each ACL unit changes users, so the suite keeps it away from outside servers.
+    if {[lindex $args 0] eq {tags {"acl external:skip"}}} {lset args 0 {tags acl}}
     set outer [list $::tags [llength $::servers]]
     if {[catch {uplevel 1 [list start_group {*}$args]} error]} {puts "err: setup of a group: $error"}
     lassign $outer ::tags depth

@@ -28,7 +28,9 @@ pub(super) const GENERIC: &[&str] = &[
     "scan 0 count 10000 type string|list|hash|set|zset|stream",
 ];
 
-const SORT: &str = "sort|sort_ro $ alpha|alpha|by,weight:*|by,object:*->n| limit,RANK,RANK| asc|desc|";
+/// The first command shows whether an element is empty.
+const SORT: &str =
+    "sort_ro $ alpha limit 0 1; sort|sort_ro $ alpha|alpha|by,weight:*|by,object:*->n| limit,RANK,RANK| asc|desc|";
 const SORT_GET: &str = "sort $ alpha|by,weight:* get #|weight:*|object:*->n|none get,#| desc| store,key:2|";
 const WEIGHTS: &str = "mset weight:1 COUNT weight:2 COUNT weight:e3 RANK; hset object:1|object:e2 n COUNT";
 
@@ -72,6 +74,7 @@ pub(super) const HASHES: Family = Family {
         "hmget $ ELEMENT+",
         "hdel $ ELEMENT+",
         "hlen $",
+        "hgetdel $ fields 2 ELEMENT ELEMENT",
         "hincrby $ ELEMENT N",
         "hincrbyfloat $ ELEMENT F",
         "object encoding $; hgetall|hkeys|hvals $",
@@ -97,9 +100,10 @@ pub(super) const SETS: Family = Family {
         "sintercard 1,$|2,$,K|3,$,K,K limit,COUNT|",
         "object encoding $; smembers $",
         "object encoding $; sscan $ 0 count 10000 match,*1|match,e?|",
-        "object encoding $; sdiff $ K+",
+        "object encoding $; object encoding b; object encoding c; sdiff $ b|c|b,c|c,$|",
         "object encoding $; object encoding b; object encoding key:2; sinter $ b key:2|||",
-        "sunionstore spare $ b c; object encoding spare; sunion $ b c; del spare",
+        "sunionstore spare $ b c; object encoding spare; object encoding $; object encoding b; object encoding c; \
+         sunion $ b c; del spare",
         "object encoding $; smembers $; srandmember $ RANK|",
         "copy $ spare; object encoding $; smembers $; spop spare RANK|; sintercard 2 $ spare; del spare",
         // Redis promises an order for these two.
@@ -123,6 +127,7 @@ pub(super) const SORTED_SETS: Family = Family {
         "zrem $ ELEMENT+",
         "zcard $",
         "zscore|zrank|zrevrank $ ELEMENT",
+        "zrank|zrevrank $ ELEMENT withscore",
         "zmscore $ ELEMENT+",
         "zcount $ BOUND BOUND",
         "zrange $ RANK,RANK|0,-1 rev| withscores|",
@@ -136,7 +141,7 @@ pub(super) const SORTED_SETS: Family = Family {
         "zmpop 1,$|2,K,$ min|max count,COUNT|",
         "bzpopmin|bzpopmax K| $ TIMEOUT",
         "bzmpop TIMEOUT 2 K $ min|max count,COUNT|",
-        "zunion|zinter 2 $ K weights,SCORE,SCORE| aggregate,min|aggregate,max|aggregate,sum| withscores|",
+        "zunion|zinter 2 $ K weights,SCORE,SCORE| aggregate,min|aggregate,max|aggregate,sum|aggregate,count| withscores|",
         "zunionstore|zinterstore key:2|K 3 $ K K weights,SCORE,SCORE,SCORE| aggregate,min|aggregate,max|",
         "zdiff 1,$|2,$,K|3,$,K,K withscores|",
         "zdiffstore key:2|K 2 $ K",
@@ -197,7 +202,8 @@ pub(super) const STREAMS: Family = Family {
         "xrevrange $ +|ID|AFTER -|ID|AFTER count,COUNT|",
         "xdel $ ID+",
         "xtrim $ maxlen,RANK|minid,ID|minid,=,ID",
-        // `~` removes whole blocks. Only with short entries, they end where those of Redis end.
+        // `~` removes whole blocks, which must end where those of Redis end.
+        "eval XADD 1 spare 1-*,EACH*; xtrim spare maxlen ~ COUNT; xlen spare; del spare",
         "eval XADD 1 spare 1-*,COUNT*; xtrim spare maxlen,~,RANK|minid,~,1-150 limit,RANK||; \
          xadd spare maxlen ~ RANK 2-0 field 1; xlen spare; del spare",
         "xsetid $ ID|NEXT entriesadded,M|entriesadded,RANK|| maxdeletedid,ID||",
@@ -220,4 +226,31 @@ pub(super) const STREAMS: Family = Family {
         "xinfo consumers $ GROUP",
         "eval RESTORE 2 $ spare; xinfo stream spare full; del spare",
     ],
+};
+
+/// What Redis has added to streams since version 8.2.
+pub(super) const WORK_QUEUES: Family = Family {
+    templates: &[
+        "xadd $ keepref|delref|acked maxlen,RANK|minid,ID|maxlen,=,COUNT| NEXT field V",
+        "xadd $ NEXT ELEMENT,V+",
+        // With KEEPREF, the result of `~` depends on the sizes of blocks.
+        "xtrim $ maxlen,RANK|minid,ID|maxlen,~,RANK|minid,~,ID delref|delref|acked",
+        "xdelex $ keepref|delref|acked| ids 1,ID|2,ID,ID|3,ID,ID,ID|2,ID",
+        "xackdel $ GROUP keepref|delref|acked| ids 1,ID|2,ID,ID|3,ID,ID,ID",
+        "xnack $ GROUP silent|fail|fatal ids 1,ID|2,ID,ID|3,ID,ID,ID retrycount,COUNT|| force|",
+        "xreadgroup group GROUP CONSUMER count,COUNT| noack||| streams $ >|>|0",
+        "xreadgroup group GROUP CONSUMER claim IDLE noack||| streams $ >",
+        "xack $ GROUP ID+",
+        "xdel $ ID",
+        "xpending $ GROUP -,+,1000|idle,IDLE,-,+,COUNT|",
+        "xclaim $ GROUP CONSUMER IDLE ID+ justid|",
+        "xautoclaim $ GROUP CONSUMER IDLE - count,COUNT|",
+        "xgroup delconsumer $ GROUP CONSUMER",
+        "xinfo stream $ full",
+        "xinfo groups $",
+        "xadd $ idmp,CONSUMER,COUNT|idmpauto,CONSUMER NEXT field V",
+        "xadd spare idmp CONSUMER COUNT * f V; xadd spare idmpauto CONSUMER * f COUNT; xlen spare",
+        "xcfgset spare idmp-maxsize,COUNT|idmp-duration,1000|idmp-duration,x|",
+    ],
+    ..STREAMS
 };

@@ -2,6 +2,7 @@
 
 use super::call::{Row, *};
 use crate::base::float::Number;
+use crate::operation::collections::{DELEX_IF, SET_IF_DIGEST};
 use crate::operation::compare::{Lcs, SetIf, Wants};
 use crate::operation::expiry::ExpiryOptions;
 use crate::operation::expiry::{SetExpire, Timing};
@@ -10,6 +11,7 @@ use crate::operation::number::{AddFloat, IncrEx, Sum};
 use crate::operation::string::*;
 use crate::syntax::{access::*, *};
 use crate::time::WallTime;
+use crate::version::REDIS_8_VERSION;
 use std::cmp::Ordering;
 
 #[rustfmt::skip]
@@ -84,12 +86,13 @@ fn setrange<'a>(call: &Command<'a>) -> Parsing<'a> {
 fn delex<'a>(call: &Command<'a>) -> Parsing<'a> {
     match call.args.len() {
         2 => one(Del { key: call.key(1)? }),
-        4 if call.args.get(2).eq_ignore_ascii_case(b"ifeq") => {
+        4 if call.args.get(2).eq_ignore_ascii_case(b"ifeq") && call.caller.version < REDIS_8_VERSION => {
             // A value that has expired already is a deletion.
             let (expected, expire) = (Some(call.value(3)?), SetExpire::At(WallTime(1)));
             one(CompareAndSet { key: call.key(1)?, expected, value: b"", expire })
         }
-        _ => Err(SYNTAX),
+        4 => call.by_handler(DELEX_IF),
+        _ => Err(wrong_arity(call.row)),
     }
 }
 
@@ -113,8 +116,12 @@ fn set<'a>(call: &Command<'a>) -> Parsing<'a> {
     while i < args.len() {
         let arg = args.get(i);
         let is = |word: &[u8]| arg.eq_ignore_ascii_case(word);
-        if (is(b"ifeq") || is(b"ifne")) && compared.is_none() && cond == SetCond::Always && i + 1 < args.len() {
-            compared = Some((call.value(i + 1)?, is(b"ifeq")));
+        let comparison = ["ifeq", "ifne", "ifdeq", "ifdne"].into_iter().find(|word| is(word.as_bytes()));
+        if let Some(word) = comparison.filter(|word| compared.is_none_or(|(_, earlier)| earlier == *word))
+            && cond == SetCond::Always
+            && i + 1 < args.len()
+        {
+            compared = Some((call.value(i + 1)?, word));
             i += 1;
         } else if (is(b"nx") || is(b"xx")) && compared.is_some() {
             return Err(SYNTAX);
@@ -130,10 +137,11 @@ fn set<'a>(call: &Command<'a>) -> Parsing<'a> {
         i += 1;
     }
     let expire = expiry.finish(call.row.name, call.caller.now)?;
-    if let Some((other, equal)) = compared {
-        return one(SetIf { key, other, equal, value, expire, get });
+    match compared {
+        None => one(Set { key, value, cond, expire, get }),
+        Some((_, "ifdeq" | "ifdne")) => call.by_handler(SET_IF_DIGEST),
+        Some((other, word)) => one(SetIf { key, other, equal: word == "ifeq", value, expire, get }),
     }
-    one(Set { key, value, cond, expire, get })
 }
 
 fn setex<'a>(call: &Command<'a>, timing: Timing) -> Parsing<'a> {
@@ -147,12 +155,7 @@ fn getex<'a>(call: &Command<'a>) -> Parsing<'a> {
         // A plain read needs no log entry.
         2 => return one(Get { key }),
         3 if args.get(2).eq_ignore_ascii_case(b"persist") => SetExpire::Clear,
-        4 => {
-            let timing = Timing::of_option(args.get(2)).ok_or(SYNTAX)?;
-            integer(args.get(3))?;
-            // As in Redis, an impossible time is an error only if the key exists.
-            timing.of_value(args.get(3), call.row.name, call.caller.now).unwrap_or(SetExpire::At(WallTime(u64::MAX)))
-        }
+        4 => Timing::of_option(args.get(2)).ok_or(SYNTAX)?.of_value(args.get(3), call.row.name, call.caller.now)?,
         _ => return Err(SYNTAX),
     };
     one(GetEx { key, expire })
@@ -162,13 +165,18 @@ fn increx<'a>(call: &Command<'a>) -> Parsing<'a> {
     let args = call.args;
     let (mut by, mut float, mut lower, mut upper) = (None, false, None, None);
     let (mut expire, mut saturates, mut only_without_expiry) = (None, false, false);
-    let mut i = 2;
+    let (mut i, mut time) = (2, None);
     while i < args.len() {
         let option = args.get(i).to_ascii_lowercase();
         let value = (i + 1 < args.len()).then(|| args.get(i + 1));
         let place = match option.as_slice() {
             b"byint" | b"byfloat" if by.is_none() => {
                 float = option == b"byfloat";
+                let by_text = value.ok_or(SYNTAX)?;
+                if infinity(by_text, float).is_some() {
+                    return Err("BYFLOAT increment cannot be Infinity".into());
+                }
+                named_number("Increment", by_text, float)?;
                 &mut by
             }
             b"lbound" => &mut lower,
@@ -187,7 +195,8 @@ fn increx<'a>(call: &Command<'a>) -> Parsing<'a> {
                 let (Some(timing), Some(value), None) = (Timing::of_option(other), value, expire) else {
                     return Err(SYNTAX);
                 };
-                expire = Some(timing.of_value(value, call.row.name, call.caller.now)?);
+                // Redis checks the time last.
+                (expire, time) = (Some(SetExpire::Keep), Some((timing, value)));
                 i += 2;
                 continue;
             }
@@ -195,29 +204,48 @@ fn increx<'a>(call: &Command<'a>) -> Parsing<'a> {
         *place = Some(value.ok_or(SYNTAX)?);
         i += 2;
     }
-    if only_without_expiry && expire.is_none() {
-        return Err("ENX flag requires an expiration".into());
-    }
     if only_without_expiry && expire == Some(SetExpire::Clear) {
         return Err(SYNTAX);
     }
-    let parse = |text: Option<&[u8]>| text.map(|text| Sum::parse(text, float)).transpose();
-    if let (Some(low), Some(high)) = (parse(lower)?, parse(upper)?)
-        && low.compare(high) == Ordering::Greater
-    {
+    let bound = |name, text: Option<&[u8]>| {
+        text.filter(|text| infinity(text, float).is_none()).map(|text| named_number(name, text, float)).transpose()
+    };
+    let (low, high) = (bound("LBOUND", lower)?, bound("UBOUND", upper)?);
+    let sign = |text: Option<&[u8]>| infinity(text?, float);
+    let is_empty = low.zip(high).is_some_and(|(low, high)| low.compare(high).is_gt());
+    if is_empty || sign(lower) == Some(Ordering::Greater) || sign(upper) == Some(Ordering::Less) {
         return Err("LBOUND can't be greater than UBOUND".into());
     }
-    parse(by)?;
+    if only_without_expiry && expire.is_none() {
+        return Err("ENX flag requires an expiration".into());
+    }
+    if let Some((timing, value)) = time {
+        expire = Some(timing.of_value(value, call.row.name, call.caller.now)?);
+    }
     one(IncrEx {
         key: call.key(1)?,
         by: by.unwrap_or(b"1"),
         float,
-        lower,
-        upper,
+        lower: low.and(lower),
+        upper: high.and(upper),
         saturates,
         expire: expire.unwrap_or(SetExpire::Keep),
         only_without_expiry,
     })
+}
+
+fn named_number(name: &str, text: &[u8], float: bool) -> Result<Sum, Refused> {
+    let problem = if float { "is not a valid float" } else { "is not an integer or out of range" };
+    Sum::parse(text, float).map_err(|_| format!("{name} {problem}").into())
+}
+
+/// The sign of an infinite number.
+fn infinity(text: &[u8], float: bool) -> Option<Ordering> {
+    let (sign, word) = match text {
+        [b'-', word @ ..] => (Ordering::Less, word),
+        [b'+', word @ ..] | word => (Ordering::Greater, word),
+    };
+    (float && (word.eq_ignore_ascii_case(b"inf") || word.eq_ignore_ascii_case(b"infinity"))).then_some(sign)
 }
 
 pub(super) fn lcs<'a>(call: &Command<'a>) -> Parsing<'a> {

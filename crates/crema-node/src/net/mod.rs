@@ -6,6 +6,7 @@ pub(crate) mod descriptors;
 pub(crate) mod host_names;
 pub(crate) mod log_limit;
 pub(crate) mod login;
+pub(crate) mod text_file;
 pub(crate) mod tls;
 pub(crate) mod validity;
 pub(crate) use crema_gossip::secure::unauthenticated;
@@ -31,3 +32,6 @@ pub(crate) async fn off_the_task<I: Send + 'static, T: Send + 'static>(
         },
     }
 }
+
+/// The longest time before an idle connection is probed. Linux allows no more.
+pub(crate) const MAX_KEEPALIVE_S: u64 = 32_767;

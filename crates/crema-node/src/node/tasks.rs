@@ -1,4 +1,4 @@
-//! Background tasks of a node: incoming peers, files with keys, driver events, registration and memory.
+//! Background tasks of a node: incoming peers, files with keys, driver events, registration, settings and memory.
 
 use super::Watch;
 use crate::disk::DataDir;
@@ -11,6 +11,7 @@ use crate::node::memory;
 use crate::node::memory::Pressure;
 use crate::peers::PeersHandle;
 use crate::resp::FrontConfig;
+use crate::resp::setting_names::OF_CLUSTER;
 use crema_shard::ClientMemory;
 use crema_shard::cluster::table::NO_INCARNATION;
 use crema_shard::limits::WHOLE_SHARE;
@@ -227,11 +228,60 @@ pub(crate) const KEY_FILE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 pub(crate) const CLIENT_SHRINK_CHECKS: u64 = 8;
 
+/// Lets each client take changed users and settings, and reports what overrides this node's configuration.
+pub(super) async fn follow_shared(front: Arc<FrontConfig>) {
+    let (mut changed, mut reported) = (front.live.changed.subscribe(), Vec::new());
+    loop {
+        front.clients().iter().for_each(|client| client.wake());
+        let (table, accounts) = (front.live.table(), front.users.accounts());
+        let settings = OF_CLUSTER.iter().filter(|(name, _)| *name != "lua-time-limit").filter_map(|(name, setting)| {
+            let value = table.text(*setting)?;
+            Some(format!(
+                "CONFIG SET has set {name} to {value} for all nodes. CONFIG UNSET {name} restores their configuration"
+            ))
+        });
+        let overrides: Vec<String> = settings.chain(accounts.warnings()).collect();
+        overrides.iter().filter(|line| !reported.contains(*line)).for_each(|line| tracing::warn!("{line}"));
+        reported = overrides;
+        if changed.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Runs [`follow_resident`] with the present limit.
+pub(super) async fn follow_memory(driver: Option<DriverHandle>, front: Arc<FrontConfig>) {
+    let (mut changed, clients) = (front.live.changed.subscribe(), &front.client_memory);
+    let mut has_changed = false;
+    loop {
+        let limit = front.node_memory();
+        let pressure = if has_changed { Pressure::after_change(limit) } else { Pressure::new(limit) };
+        has_changed = true;
+        let follow = async {
+            if limit > 0 {
+                follow_resident(driver.clone(), clients.clone(), limit, pressure).await;
+            }
+            std::future::pending().await
+        };
+        tokio::select! {
+            () = follow => {}
+            _ = changed.wait_for(|()| front.node_memory() != limit) => {}
+        }
+        if front.node_memory() == 0 {
+            clients.set_limit(memory::for_clients_unlimited());
+        }
+        if let Some(driver) = &driver {
+            // It fails only if the node stops.
+            let _ = driver.send(Input::MemoryShare(WHOLE_SHARE)).await;
+        }
+    }
+}
+
 /// Limits the memory for clients and, with a `driver`, for data: see [`Pressure`].
-pub(crate) async fn follow_resident(driver: Option<DriverHandle>, clients: Arc<ClientMemory>, limit: u64) {
+async fn follow_resident(driver: Option<DriverHandle>, clients: Arc<ClientMemory>, limit: u64, mut pressure: Pressure) {
     let mut look = tokio::time::interval(memory::CHECK_INTERVAL);
     look.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let (mut pressure, mut sent) = (Pressure::new(limit), WHOLE_SHARE);
+    let mut sent = WHOLE_SHARE;
     loop {
         look.tick().await;
         // Reads /proc, so it does not wait for a disk.

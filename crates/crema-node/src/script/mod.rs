@@ -7,12 +7,6 @@
 //!
 //! Only `os.clock` reads a clock, so the simulator runs all other scripts unchanged.
 
-use crema_core::command::Command;
-use std::sync::Arc;
-
-/// Sees each command of a script, and whether it has failed.
-pub type Observer = Arc<dyn Fn(&Command<'_>, bool) + Send + Sync>;
-
 #[cfg(feature = "scripts")]
 mod commands;
 #[cfg(feature = "scripts")]
@@ -21,6 +15,8 @@ mod functions;
 mod interpreter;
 #[cfg(feature = "scripts")]
 mod lua;
+#[cfg(feature = "scripts")]
+mod nodes;
 #[cfg(feature = "scripts")]
 mod request;
 
@@ -36,7 +32,11 @@ mod without_lua {
     use crema_core::script_job::{Engine, WithoutScripts};
 
     /// An engine that refuses each script.
-    pub fn engine(_max_memory: u64, _seed: u64, _observer: Option<super::Observer>) -> Box<dyn Engine> {
+    pub fn engine(
+        _max_memory: u64,
+        _seed: u64,
+        _front: Option<std::sync::Arc<crate::resp::FrontConfig>>,
+    ) -> Box<dyn Engine> {
         Box::new(WithoutLua)
     }
 

@@ -1,8 +1,9 @@
 //! A command on scripts while the leader executes it, and how it can fail.
 
-use super::Observer;
 use super::commands::Commands;
 use super::lua::{Abort, Library, Lua};
+use crate::resp::FrontConfig;
+use crate::users::User;
 use bytes::BytesMut;
 use crema_core::command::{Args, Origin};
 use crema_core::extras::script_catalog::{CatalogChange, MAX_SOURCE_BYTES, Sha};
@@ -11,6 +12,7 @@ use crema_core::resp::encode::Proto;
 use crema_core::script_job::Draft;
 use crema_core::{OpError, Reply};
 use std::rc::Rc;
+use std::sync::Arc;
 
 /// One command of a client.
 pub(super) struct Request<'r> {
@@ -19,21 +21,24 @@ pub(super) struct Request<'r> {
     pub script: RunScript<'r>,
     pub args: Args<'r>,
     pub proto: Proto,
-    pub observer: &'r Option<Observer>,
+    /// `None` if the client has all rights.
+    pub user: Option<Rc<User>>,
+    pub front: &'r Option<Arc<FrontConfig>>,
     pub out: &'r mut BytesMut,
 }
 
 impl Request<'_> {
+    pub(super) fn commands(&self, origin: Origin, front: Option<Arc<FrontConfig>>) -> Commands {
+        Commands::new(self.draft, &self.script, self.user.clone(), origin, front)
+    }
+
     pub(super) fn load_library(&mut self, sha: &Sha, source: &[u8]) -> Result<Rc<Library>, Failure> {
         // A command can load many.
         if self.draft.must_stop() {
             return Err(Abort::Stopped.into());
         }
-        Ok(self.lua.load_library(
-            sha,
-            source,
-            Rc::new(Commands::new(self.draft, &self.script, Origin::ReadOnlyScript, None)),
-        )?)
+        let commands = Rc::new(self.commands(Origin::ReadOnlyScript, None));
+        Ok(self.lua.load_library(sha, source, commands)?)
     }
 
     pub(super) fn change(&self, change: CatalogChange<'_>) -> Result<(), Failure> {

@@ -37,6 +37,7 @@ impl Host {
                 self.return_answer(now, shard, ticket, answer);
             }
             self.answers = answers;
+            quiet &= !self.advance_changes(now);
             quiet &= !self.take_results(now);
             quiet &= !self.advance_wide_jobs(now);
             if quiet && !self.pubsub.has_feed_results(&self.out.completions) {
@@ -49,6 +50,7 @@ impl Host {
         for node in lost {
             self.gateway.peer_lost(node, now.mono);
         }
+        self.check_table(now.mono);
         self.publish_view();
         self.observing.counters.count_notes(&self.out.notes);
         debug_assert!(effects.is_empty(), "the effects of the last poll were not performed");

@@ -73,8 +73,15 @@ impl Host {
 
     /// Divides memory over the shards, and reports the needs of shards that are led here.
     fn divide_memory(&mut self, now: Now) {
-        let has_limit = self.config.memory.max_memory > 0;
-        let Some(state) = self.state.as_ref().filter(|state| has_limit || state.limits_memory()) else { return };
+        let Some(state) = &self.state else { return };
+        // A log can still have a limit that was removed before this node started.
+        self.divides_memory = self.divides_memory
+            || self.config.memory.max_memory > 0
+            || state.limits_memory()
+            || self.replicas.iter().any(|replica| replica.has_memory_limit());
+        if !self.divides_memory {
+            return;
+        }
         let groups = self.replicas.divide_memory(state, now, &mut self.out);
         if groups.is_empty() {
             return;

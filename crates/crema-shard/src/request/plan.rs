@@ -62,6 +62,15 @@ impl Request {
         Request { target: Target::Nodes, ops, load: Load { class: Class::Message, ..Load::default() } }
     }
 
+    /// From [`crate::message::shared::Change::request`].
+    pub fn change(ops: Bytes) -> Request {
+        Request {
+            target: Target::Nodes,
+            ops,
+            load: Load { class: Class::Message, write: true, is_change: true, ..Load::default() },
+        }
+    }
+
     /// For the reply of the command with this name.
     #[inline]
     pub fn replying(self, name: &'static str, proto: Proto, shape: Shape) -> Planned {

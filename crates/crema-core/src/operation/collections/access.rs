@@ -3,6 +3,7 @@
 use crate::collection::{Collection, Tree};
 use crate::error::OpError;
 use crate::extras::changes::Event;
+use crate::extras::notices::Notice;
 use crate::key::KeyRef;
 use crate::operation::expiry::EntryTime;
 use crate::operation::expiry::SetExpire;
@@ -28,7 +29,6 @@ pub(crate) struct Reading<'s> {
     pub(crate) time: EntryTime,
     /// Log time, or the leader's later estimate: for times in replies.
     pub(crate) now: LogTime,
-    /// A connection that reads without the driver follows the newest rules, because no replica repeats its read.
     pub(crate) version: LogVersion,
     /// Such a read has lower limits. Beyond them it must fail, so that the driver repeats it.
     pub(crate) is_short: bool,
@@ -45,7 +45,7 @@ impl<'s> Reading<'s> {
             db,
             time,
             now: view.now,
-            version: view.extras.version,
+            version: view.version,
             is_short: false,
             valid_until: Cell::new(u64::MAX),
             declared: None,
@@ -53,14 +53,14 @@ impl<'s> Reading<'s> {
     }
 
     /// For commands whose replies contain no times.
-    pub(super) fn without_clock(store: Reader<'s>, db: u8, log_time: LogTime) -> Self {
+    pub(super) fn without_clock(store: Reader<'s>, db: u8, log_time: LogTime, version: LogVersion) -> Self {
         let time = EntryTime { log_time, wall_offset: 0 };
         Reading {
             store,
             db,
             time,
             now: log_time,
-            version: LogVersion::NEWEST,
+            version,
             is_short: true,
             valid_until: Cell::new(u64::MAX),
             declared: None,
@@ -198,6 +198,18 @@ impl Writing<'_, '_> {
         self.state.events.reports_expiry = matches!(expire, SetExpire::After(_) | SetExpire::At(_));
         self.state.edit(key, |old| ((), expiry.put(Value::string(value), old)));
         Ok(())
+    }
+
+    /// Deletes a key of any type.
+    pub(crate) fn delete(&mut self, key: &[u8]) -> Done {
+        let key = self.read().key(key)?;
+        self.state.edit(key, |_| ((), Edit::Delete));
+        Ok(())
+    }
+
+    /// Lets the waiters of a key try again, after a change without an event.
+    pub(crate) fn wake_waiters(&mut self, key: &[u8]) {
+        self.state.extras.notify(Notice::WakeWaiters(self.db, key.into()));
     }
 
     fn put(&mut self, key: KeyRef<'_>, collection: Collection, expire_at: u64) {
