@@ -18,6 +18,20 @@ fn ids_follow_the_wall_clock_but_never_go_back() {
 }
 
 #[test]
+fn a_trim_of_acknowledged_entries_ends_in_the_block_that_has_the_limit() {
+    let mut shard = Shard::new();
+    (1..=250).for_each(|id| shard.expect(&format!("xadd s {id} f v -> {id}-0")));
+    shard.expect("xgroup create s g $ -> OK");
+    for id in (1..=100).filter(|id| *id != 50) {
+        shard.expect(&format!("xclaim s g ann 0 {id} force justid -> [{id}-0]"));
+    }
+    shard.expect(
+        "xtrim s maxlen 240 acked -> 1
+         xtrim s maxlen ~ 140 acked -> 109",
+    );
+}
+
+#[test]
 fn an_entry_can_be_claimed_as_soon_as_it_was_idle_long_enough() {
     let mut shard = Shard::new();
     shard.expect(

@@ -64,10 +64,10 @@ impl Trim {
         let blocks = stream.range(entries::block_ranks(stream)).map_while(Block::of);
         let blocks = blocks.map(|block| Vec::from_iter(block.entries().map(|entry| entry.id)));
         for ids in blocks.chain(new.map(|id| vec![id])) {
-            // As in Redis, only the limit concerns whole blocks here.
             if chosen.len() + ids.len() > self.max_removed {
                 break;
             }
+            let is_whole = ids.last().is_some_and(|last| is_old(*last, chosen.len() + ids.len() - 1));
             for id in ids {
                 let only_unreferenced = self.references == References::OnlyWithout;
                 if !is_old(id, chosen.len()) || only_unreferenced && groups.will_read(id) || work.left() < reserve {
@@ -75,6 +75,10 @@ impl Trim {
                 }
                 work.add(WORK_PER_CHOSEN_ENTRY + groups.work_per_entry())?;
                 chosen.extend(Some(id).filter(|id| !only_unreferenced || !groups.have_pending(stream, *id)));
+            }
+            // As in Redis, it looks no further for replacements of pending entries.
+            if !is_whole {
+                break;
             }
         }
         Ok(chosen)
