@@ -43,9 +43,11 @@
 // Some functions are called only by the `crema` program.
 #![cfg_attr(not(feature = "cli"), allow(dead_code, unreachable_pub))]
 
+mod byte_size;
 #[cfg(feature = "cli")]
 pub mod cli;
 pub mod clock;
+mod config_error;
 mod deprecated;
 /// Only for the tests of this repository.
 #[doc(hidden)]
@@ -62,8 +64,6 @@ mod observe;
 #[doc(hidden)]
 pub mod peers;
 // Deprecated for other crates.
-mod byte_size;
-mod config_error;
 #[doc(hidden)]
 pub mod resp;
 /// Only for the tests of this repository.

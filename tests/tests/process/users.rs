@@ -130,7 +130,7 @@ fn a_change_reaches_open_connections() {
     dialogue(&mut admin, "set hidden{a} 1 -> OK\nset a 1 -> OK");
     assert_eq!(shown(&events.read().unwrap()), "[message __keyevent@0__:set a]");
 
-    dialogue(&mut admin, "acl deluser app stranger -> 1");
+    dialogue(&mut admin, "acl deluser app absent -> 1");
     assert!([idle, worker, events, in_multi].iter_mut().all(Client::closes));
 }
 

@@ -5,7 +5,8 @@
 //!                           \--FUNCTION--> functions --changes of the catalog------------------->/
 //! ```
 //!
-//! Only `os.clock` reads a clock, so the simulator runs all other scripts unchanged.
+//! `os.clock` reads a clock. `INFO`, `WAIT`, `PUBSUB` and the count of `PUBLISH` need a node. The simulator runs all
+//! other scripts unchanged.
 
 #[cfg(feature = "scripts")]
 mod commands;
