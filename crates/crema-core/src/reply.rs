@@ -2,7 +2,7 @@
 
 use crate::collection::Text;
 use crate::error::{CodecError, OpError};
-use crate::limits::{MAX_KEY_BYTES, MAX_OPS_PER_REQUEST, MAX_REPLY_BYTES, MAX_SCAN_COUNT, MAX_VALUE_BYTES};
+use crate::limits::{MAX_KEY_BYTES, MAX_SCAN_COUNT, PLAIN_OPS, PLAIN_REPLY_BYTES, PLAIN_VALUE_BYTES};
 use crate::value::ValueType;
 use crate::wire::{put, put_bytes, put_varint, take, take_count, take_slice};
 use bytes::Bytes;
@@ -164,7 +164,7 @@ pub fn decode_outcome(input: &Bytes) -> Result<(Outcome, usize), CodecError> {
     let outcome = match take::<u8>(&mut rest)? {
         OUTCOME_REPLY => Outcome::Reply(match take::<u8>(&mut rest)? {
             REPLY_ARRAY => {
-                let count = take_count(&mut rest, MAX_OPS_PER_REQUEST)?;
+                let count = take_count(&mut rest, PLAIN_OPS)?;
                 let mut replies = Vec::with_capacity(count.min(PREALLOCATED_ITEMS));
                 for _ in 0..count {
                     let code = take(&mut rest)?;
@@ -188,8 +188,8 @@ fn take_reply(input: &Bytes, code: u8, rest: &mut &[u8]) -> Result<Reply, CodecE
         REPLY_OK => Reply::Ok,
         REPLY_NIL => Reply::Nil,
         REPLY_INT => Reply::Int(take(rest)?),
-        REPLY_BULK => Reply::Bulk(take_slice(input, rest, MAX_VALUE_BYTES)?),
-        REPLY_ENCODED => Reply::Encoded(take_slice(input, rest, MAX_REPLY_BYTES)?),
+        REPLY_BULK => Reply::Bulk(take_slice(input, rest, PLAIN_VALUE_BYTES)?),
+        REPLY_ENCODED => Reply::Encoded(take_slice(input, rest, PLAIN_REPLY_BYTES)?),
         REPLY_TYPE => Reply::Type(take::<ValueType>(rest)?),
         REPLY_SCAN => {
             let next = take(rest)?;
@@ -258,9 +258,9 @@ pub(crate) mod tests {
             put_varint(&mut b, n);
             Bytes::from(b)
         };
-        assert_eq!(decode_outcome(&array(MAX_OPS_PER_REQUEST as u64 + 1)).unwrap_err(), CodecError::TooLarge);
+        assert_eq!(decode_outcome(&array(PLAIN_OPS as u64 + 1)).unwrap_err(), CodecError::TooLarge);
         assert_eq!(decode_outcome(&array(u64::MAX)).unwrap_err(), CodecError::TooLarge);
-        assert_eq!(decode_outcome(&array(MAX_OPS_PER_REQUEST as u64)).unwrap_err(), CodecError::Malformed);
+        assert_eq!(decode_outcome(&array(PLAIN_OPS as u64)).unwrap_err(), CodecError::Malformed);
         let mut scan = vec![OUTCOME_REPLY, REPLY_SCAN, 0];
         put_varint(&mut scan, u64::from(MAX_SCAN_COUNT) + 1);
         assert_eq!(decode_outcome(&scan.into()).unwrap_err(), CodecError::TooLarge);

@@ -25,7 +25,7 @@ pub use wide::{Share, WideResult, WideScript};
 
 use crate::error::OpError;
 use crate::extras::session::SessionTag;
-use crate::limits::{MAX_KEY_BYTES, MAX_REPLY_BYTES, MAX_REQUEST_BYTES, MAX_VALUE_BYTES, TARGET_ENTRY_BYTES};
+use crate::limits::{MAX_KEY_BYTES, PLAIN_REPLY_BYTES, PLAIN_REQUEST_BYTES, PLAIN_VALUE_BYTES, TARGET_ENTRY_BYTES};
 use crate::log::codec::{EntryBuilder, OpsRef};
 use crate::operation::Op;
 use crate::operation::script::{Refuse, RunScript, ScriptEffects};
@@ -281,7 +281,7 @@ impl Runner<'_> {
         self.block.clear();
         put_varint(&mut self.block, ops.len() as u64);
         draft.begin_request(reach);
-        let (used_at_start, mut budget, mut scans) = (draft.home().used(), Budget::of_request(MAX_REPLY_BYTES), 0);
+        let (used_at_start, mut budget, mut scans) = (draft.home().used(), Budget::of_request(PLAIN_REPLY_BYTES), 0);
         let mut may_overdraw = true;
         for op in ops.iter() {
             budget.check_work()?;
@@ -305,10 +305,10 @@ impl Runner<'_> {
                 op.encode(&mut self.block);
             }
             // SCAN can return more keys in `apply` than here. Near a limit, the request could then fail only there.
-            if scans > 0 && budget.left() < MAX_VALUE_BYTES + scans * (SCAN_BYTES + MAX_KEY_BYTES) {
+            if scans > 0 && budget.left() < PLAIN_VALUE_BYTES + scans * (SCAN_BYTES + MAX_KEY_BYTES) {
                 return Err(OpError::ReplyTooLarge.into());
             }
-            if self.block.len() > MAX_REQUEST_BYTES {
+            if self.block.len() > PLAIN_REQUEST_BYTES {
                 return Err(OpError::ScriptWritesTooMuch.into());
             }
             draft.check().map_err(Unfinished::Failed)?;

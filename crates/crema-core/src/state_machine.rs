@@ -18,7 +18,7 @@ use crate::extras::trackers::Trackers;
 use crate::extras::waiters::Waiters;
 use crate::ids::{Epoch, LogIndex};
 use crate::leased::published::Published;
-use crate::limits::{MAX_REPLY_BYTES, MemoryLimits};
+use crate::limits::{MemoryLimits, PLAIN_REPLY_BYTES};
 use crate::log::codec::{EntryBody, OpsRef, decode_entry};
 use crate::log::snapshot::{DIGESTS_KEPT, Head, Restore, Snapshot, SnapshotStep};
 use crate::mutant::{Mutant, planted};
@@ -257,7 +257,7 @@ impl StateMachine {
     /// Answers `ops`, an ops block without writes. Several replies become a [`Reply::Array`]. `estimate` is the
     /// leader's estimate of log time.
     pub fn read(&self, ops: &[u8], estimate: LogTime) -> ReadResult {
-        self.read_within(ops, (estimate, self.version()), MAX_REPLY_BYTES, &mut ReadWork::default())
+        self.read_within(ops, (estimate, self.version()), PLAIN_REPLY_BYTES, &mut ReadWork::default())
     }
 
     /// As [`StateMachine::read`], for at most `room` bytes of values. It follows the rules of the `finalised` version,

@@ -200,7 +200,7 @@ fn append_and_length() {
     assert_eq!(s.one(append("cd")), Reply::Int(4));
     assert_eq!(s.get("k"), bulk("abcd"));
     assert_eq!(s.one(Op::Strlen(Strlen { key: key("k") })), Reply::Int(4));
-    let big = vec![b'x'; limits::MAX_VALUE_BYTES];
+    let big = vec![b'x'; limits::PLAIN_VALUE_BYTES];
     let op = Op::Append(Append { key: key("k"), value: &big });
     assert_eq!(s.one(op), Reply::Error(OpError::TooLong));
     assert_eq!(s.one(Op::Type(Type { key: key("k") })), Reply::Type(ValueType::STRING));
@@ -407,7 +407,7 @@ fn ill_formed_operations_are_refused_before_they_are_proposed() {
     }
     let long = vec![b'k'; limits::MAX_KEY_BYTES + 1];
     assert_eq!(KeyRef::new(0, &long), None);
-    let value = vec![0; limits::MAX_VALUE_BYTES + 1];
+    let value = vec![0; limits::PLAIN_VALUE_BYTES + 1];
     let op = Op::Append(Append { key: k, value: &value });
     assert_eq!(encode_ops(&[op]), Err(CodecError::TooLarge));
     assert_eq!(encode_ops(&[]), Err(CodecError::Malformed));

@@ -12,7 +12,7 @@
 
 use crate::members::Members;
 use bytes::Bytes;
-use crema_core::limits::MAX_REQUEST_BYTES;
+use crema_core::limits::PLAIN_REQUEST_BYTES;
 use crema_core::wire::put;
 use crema_core::{CodecError, ReplicaId, ShardId, Term};
 use raft::eraftpb::{Entry, EntryType, Message, MessageType, Snapshot};
@@ -47,7 +47,7 @@ pub use requests::{
 pub use wide::{OfJob, WideReport, WideStep};
 
 /// Longest frame body: enough for a few of the largest entries.
-pub const MAX_FRAME_BYTES: usize = 2 * MAX_REQUEST_BYTES;
+pub const MAX_FRAME_BYTES: usize = 2 * PLAIN_REQUEST_BYTES;
 
 /// The streams between two nodes. Their frames have no common order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

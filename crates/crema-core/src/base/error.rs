@@ -19,7 +19,7 @@ pub enum OpError {
     /// The sum is not finite.
     #[error("increment would produce NaN or Infinity")]
     NotFinite,
-    /// The value would exceed [`crate::limits::MAX_VALUE_BYTES`].
+    /// The value would exceed [`crate::limits::PLAIN_VALUE_BYTES`].
     #[error("string exceeds maximum allowed size")]
     TooLong,
     /// The expiry is out of range.

@@ -5,20 +5,20 @@ use serde::{Deserialize, Serialize};
 /// Longest key in bytes.
 pub const MAX_KEY_BYTES: usize = 64 * 1024 - 1;
 /// Longest value in bytes.
-pub const MAX_VALUE_BYTES: usize = 8 * 1024 * 1024;
+pub const PLAIN_VALUE_BYTES: usize = 8 * 1024 * 1024;
 /// Databases that `SELECT` can choose.
 pub const DATABASES: u8 = 16;
 /// Most operations in one request, such as one MULTI block.
-pub const MAX_OPS_PER_REQUEST: usize = 16 * 1024;
+pub const PLAIN_OPS: usize = 16 * 1024;
 /// Most bytes of one encoded request: room for a value of the largest size.
-pub const MAX_REQUEST_BYTES: usize = 16 * 1024 * 1024;
+pub const PLAIN_REQUEST_BYTES: usize = 16 * 1024 * 1024;
 /// Most bytes of values and keys in the replies of one request, which may name a large value thousands of times. A
 /// request beyond it fails with [`crate::OpError::ReplyTooLarge`] and changes nothing.
-pub const MAX_REPLY_BYTES: usize = MAX_REQUEST_BYTES;
+pub const PLAIN_REPLY_BYTES: usize = PLAIN_REQUEST_BYTES;
 /// Size at which an entry is closed. A larger request gets its own entry.
 pub const TARGET_ENTRY_BYTES: usize = 256 * 1024;
 /// Most bytes of the effects of a wide job: a full entry, and one request of the largest size.
-pub const MAX_EFFECTS_BYTES: usize = TARGET_ENTRY_BYTES + MAX_REQUEST_BYTES;
+pub const PLAIN_EFFECTS_BYTES: usize = TARGET_ENTRY_BYTES + PLAIN_REQUEST_BYTES;
 /// Most writes of one job. With more, gateways and followers would be idle while it runs.
 pub const MAX_JOB_REQUESTS: usize = 256;
 /// Most writes of one session without a known outcome. The gateway delays further ones.
@@ -41,7 +41,7 @@ pub const MAX_VICTIMS: usize = 4096;
 /// The limits of a request in a log entry. The simulator has small ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RequestLimits {
-    /// See [`MAX_REPLY_BYTES`].
+    /// See [`PLAIN_REPLY_BYTES`].
     pub reply_bytes: usize,
     /// See [`MAX_WORK`].
     pub work: usize,
@@ -52,7 +52,7 @@ pub struct RequestLimits {
 impl RequestLimits {
     /// Those of a released program.
     pub const REAL: RequestLimits =
-        RequestLimits { reply_bytes: MAX_REPLY_BYTES, work: MAX_WORK, session_bytes: SESSION_KEPT_BYTES };
+        RequestLimits { reply_bytes: PLAIN_REPLY_BYTES, work: MAX_WORK, session_bytes: SESSION_KEPT_BYTES };
 }
 
 /// The memory limits of a shard. They are set through the log, so all replicas decide alike.

@@ -4,7 +4,7 @@ use super::kinds::{Acl, Diagnostics, Kind, Script};
 use super::search::Search;
 use crate::error::OpError;
 use crate::key::KeyRef;
-use crate::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
+use crate::limits::{MAX_KEY_BYTES, PLAIN_VALUE_BYTES};
 use crate::operation::Op;
 use crate::operation::collections::Code;
 use crate::resp::encode::Proto;
@@ -192,7 +192,7 @@ impl<'a> Command<'a> {
 
     pub(super) fn value(&self, i: usize) -> Result<&'a [u8], Refused> {
         let bytes = self.args.get(i);
-        if bytes.len() <= MAX_VALUE_BYTES { Ok(bytes) } else { Err(too_long()) }
+        if bytes.len() <= PLAIN_VALUE_BYTES { Ok(bytes) } else { Err(too_long()) }
     }
 
     pub(super) fn integer(&self, i: usize) -> Result<i64, Refused> {

@@ -1,7 +1,7 @@
 //! Commands on keys of any type, such as DEL, EXPIRE, RENAME and RESTORE.
 
 use super::call::{Row, *};
-use crate::limits::{DATABASES, MAX_VALUE_BYTES};
+use crate::limits::{DATABASES, PLAIN_VALUE_BYTES};
 use crate::operation::dump::{Dump, Restore};
 use crate::operation::expiry::{SetExpire, Timing};
 use crate::operation::inspect::{ExpireTime, Inspect, Property};
@@ -173,7 +173,9 @@ pub(super) fn restore<'a>(call: &Command<'a>) -> Parsing<'a> {
     let restore = Restore { key, payload, expire, replace };
     // To check a collection is to build it, so only the replicas do that.
     match restore.payload {
-        [STRING_TYPE, string @ ..] if declared_len(string).is_some_and(|len| len > MAX_VALUE_BYTES) => Err(too_long()),
+        [STRING_TYPE, string @ ..] if declared_len(string).is_some_and(|len| len > PLAIN_VALUE_BYTES) => {
+            Err(too_long())
+        }
         [STRING_TYPE, ..] if decode(restore.payload).is_none() => Err(MALFORMED),
         _ => one(restore),
     }

@@ -4,7 +4,7 @@
 
 use crate::error::OpError;
 use crate::glob::glob_match;
-use crate::limits::MAX_REPLY_BYTES;
+use crate::limits::PLAIN_REPLY_BYTES;
 use crate::operation::Op;
 use crate::operation::keyspace::Scan;
 use crate::reply::Reply;
@@ -165,10 +165,10 @@ impl Walk {
             // The shard can have become smaller since the search began.
             Wants::All => {
                 let rest = after.filter(|range| range.start < shard.end).map(|_| cursor_of(shard.end));
-                next.or(rest).filter(|_| self.bytes <= MAX_REPLY_BYTES)
+                next.or(rest).filter(|_| self.bytes <= PLAIN_REPLY_BYTES)
             }
             Wants::InSlot { slot, most } => {
-                let wants_more = most.is_none_or(|most| self.found < most) && self.bytes <= MAX_REPLY_BYTES;
+                let wants_more = most.is_none_or(|most| self.found < most) && self.bytes <= PLAIN_REPLY_BYTES;
                 next.filter(|next| wants_more && *next < cursor_of(slot.0 + 1))
             }
             Wants::Any { .. } if !self.keys.is_empty() => None,
@@ -192,7 +192,7 @@ impl Walk {
     pub fn finish(self) -> Result<Reply, OpError> {
         let Walk { mut keys, next, .. } = self;
         Ok(match self.search.wants {
-            Wants::All | Wants::InSlot { .. } if self.bytes > MAX_REPLY_BYTES => return Err(OpError::ReplyTooLarge),
+            Wants::All | Wants::InSlot { .. } if self.bytes > PLAIN_REPLY_BYTES => return Err(OpError::ReplyTooLarge),
             Wants::InSlot { most: None, .. } => Reply::Int(self.found as i64),
             Wants::All | Wants::InSlot { .. } => Reply::Array(keys.into_iter().map(Reply::Bulk).collect()),
             Wants::Any { .. } if keys.is_empty() => Reply::Nil,

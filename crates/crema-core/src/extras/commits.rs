@@ -2,7 +2,7 @@
 
 use super::part::{ItemKind, Part, Saved};
 use crate::ids::{Epoch, SessionId, ShardId, Term};
-use crate::limits::MAX_EFFECTS_BYTES;
+use crate::limits::PLAIN_EFFECTS_BYTES;
 use crate::slot::SLOT_COUNT;
 use crate::wire::{self, put, take};
 use serde::{Deserialize, Serialize};
@@ -101,7 +101,7 @@ impl Part for Commits {
     fn load_item(&mut self, _: u8, mut item: &[u8]) -> Option<()> {
         match (take(&mut item).ok()?, &mut self.prepared) {
             (Item::Prepared(job), None) => self.prepared = Some(Prepared { job, effects: Vec::new() }),
-            (Item::Effects(piece), Some(Prepared { effects, .. })) if effects.len() < MAX_EFFECTS_BYTES => {
+            (Item::Effects(piece), Some(Prepared { effects, .. })) if effects.len() < PLAIN_EFFECTS_BYTES => {
                 effects.extend_from_slice(piece);
             }
             (Item::Decided(shard, job), _) if self.decided.len() < SLOT_COUNT.into() => {

@@ -13,7 +13,7 @@
 use super::part::{ItemKind, Part, Saved};
 use crate::ids::{Incarnation, LogIndex, Seq, SessionId};
 use crate::limits::{
-    IDLE_SESSION_BYTES, MAX_REPLY_BYTES, MAX_SESSIONS, SESSION_KEPT_BYTES, SESSION_REPLY_MS, SESSION_WINDOW,
+    IDLE_SESSION_BYTES, MAX_SESSIONS, PLAIN_REPLY_BYTES, SESSION_KEPT_BYTES, SESSION_REPLY_MS, SESSION_WINDOW,
 };
 use crate::mutant::{Mutant, planted, request_limits};
 use crate::reply::{Outcome, Reply, decode_outcome, encode_outcome};
@@ -272,7 +272,7 @@ impl Sessions {
         let (id, used_at): (SessionId, LogTime) = take(&mut bytes).ok()?;
         let s = self.by_id.get_mut(&id)?;
         s.used_at = used_at;
-        s.restore_reply(&mut bytes, SESSION_KEPT_BYTES + 2 * MAX_REPLY_BYTES).filter(|()| bytes.is_empty())
+        s.restore_reply(&mut bytes, SESSION_KEPT_BYTES + 2 * PLAIN_REPLY_BYTES).filter(|()| bytes.is_empty())
     }
 
     /// `None`, and nothing changes, if the session is malformed or contradicts another one.

@@ -28,7 +28,7 @@ use crate::extras::session::SessionTag;
 use crate::extras::waiters::EndedLeases;
 use crate::ids::{Incarnation, LogIndex};
 use crate::key::Victim;
-use crate::limits::{MAX_OPS_PER_REQUEST, MAX_REQUEST_BYTES, MAX_VICTIMS, MemoryLimits};
+use crate::limits::{MAX_VICTIMS, MemoryLimits, PLAIN_OPS, PLAIN_REQUEST_BYTES};
 use crate::operation::watch::IfUnchanged;
 use crate::operation::wide::WIDE_CODE;
 use crate::operation::{IF_UNCHANGED_CODE, Op, RUN_SCRIPT_CODE};
@@ -63,7 +63,7 @@ const LEAST_REQUEST_BYTES: usize = 3 + 1 + 2;
 fn check_count(count: usize) -> Result<(), CodecError> {
     match count {
         0 => Err(CodecError::Malformed),
-        1..=MAX_OPS_PER_REQUEST => Ok(()),
+        1..=PLAIN_OPS => Ok(()),
         _ => Err(CodecError::TooLarge),
     }
 }
@@ -86,13 +86,13 @@ pub fn encode_ops(ops: &[Op<'_>]) -> Result<Bytes, CodecError> {
         let bare = op.check()?;
         check_slow(op, &mut slow)?;
         size += bare + OP_OVERHEAD;
-        if size - 4 > MAX_REQUEST_BYTES + ops.len() * OP_OVERHEAD {
+        if size - 4 > PLAIN_REQUEST_BYTES + ops.len() * OP_OVERHEAD {
             return Err(CodecError::TooLarge);
         }
     }
     let out = block_of(ops, size);
     debug_assert!(out.len() <= size, "an operation is longer than its bound");
-    if out.len() > MAX_REQUEST_BYTES { Err(CodecError::TooLarge) } else { Ok(out) }
+    if out.len() > PLAIN_REQUEST_BYTES { Err(CodecError::TooLarge) } else { Ok(out) }
 }
 
 /// Encodes without checks.
@@ -121,7 +121,7 @@ pub fn join_ops<'a>(ops: impl ExactSizeIterator<Item = &'a [u8]> + Clone) -> Res
     let mut out = Vec::with_capacity(4 + ops.clone().map(<[u8]>::len).sum::<usize>());
     put_varint(&mut out, ops.len() as u64);
     ops.for_each(|op| out.extend_from_slice(op));
-    if out.len() > MAX_REQUEST_BYTES { Err(CodecError::TooLarge) } else { Ok(Bytes::from(out)) }
+    if out.len() > PLAIN_REQUEST_BYTES { Err(CodecError::TooLarge) } else { Ok(Bytes::from(out)) }
 }
 
 /// The operations of one request, borrowed and checked.
@@ -142,7 +142,7 @@ impl<'a> OpsRef<'a> {
 
     /// Also returns the last operation.
     fn parse_last(bytes: &'a [u8]) -> Result<(Self, Op<'a>), CodecError> {
-        if bytes.len() > MAX_REQUEST_BYTES {
+        if bytes.len() > PLAIN_REQUEST_BYTES {
             return Err(CodecError::TooLarge);
         }
         let ops = Self::trusted(bytes)?;

@@ -10,7 +10,7 @@ use crate::error::CodecError;
 use crate::extras::commits::{Chain, WideId};
 use crate::extras::session::SessionTag;
 use crate::ids::ShardId;
-use crate::limits::{MAX_EFFECTS_BYTES, MAX_JOB_REQUESTS};
+use crate::limits::{MAX_JOB_REQUESTS, PLAIN_EFFECTS_BYTES};
 use crate::operation::Effects;
 use crate::reply::{Outcome, Reply, decode_outcome, encode_outcome};
 use crate::slot::SLOT_COUNT;
@@ -104,7 +104,7 @@ pub(super) fn take_step<'a>(kind: u8, rest: &mut &'a [u8]) -> Result<Step<'a>, C
 /// # Errors
 /// As [`crate::OpsRef::parse`].
 pub fn checked_effects(bytes: &[u8]) -> Result<Effects<'_>, CodecError> {
-    if bytes.len() <= MAX_EFFECTS_BYTES {
+    if bytes.len() <= PLAIN_EFFECTS_BYTES {
         Effects(bytes).check().map(|()| Effects(bytes))
     } else {
         Err(CodecError::TooLarge)

@@ -4,13 +4,13 @@
 use super::state::{Budget, State};
 use super::*;
 use crate::collection::Text;
-use crate::limits::MAX_REPLY_BYTES;
+use crate::limits::PLAIN_REPLY_BYTES;
 use crate::reply::ReplyRef;
 use crate::value::{Edit, Value};
 use serde::{Deserialize, Serialize};
 
 /// Bits of the longest value.
-pub(crate) const MAX_BITS: u64 = MAX_VALUE_BYTES as u64 * 8;
+pub(crate) const MAX_BITS: u64 = PLAIN_VALUE_BYTES as u64 * 8;
 
 fn text_of(entry: Option<Entry<'_>>) -> Result<Text<'_>, OpError> {
     Ok(string::text_of(entry)?.unwrap_or_default())
@@ -225,7 +225,7 @@ impl<'a> BitOp<'a> {
             state.live(key, |entry| -> Result<(), OpError> {
                 let value = text_of(entry)?;
                 read += value.len();
-                if read > MAX_REPLY_BYTES {
+                if read > PLAIN_REPLY_BYTES {
                     return Err(OpError::ReplyTooLarge);
                 }
                 budget.touch(value.len());

@@ -2,7 +2,7 @@
 
 use super::work::Work;
 use crate::error::OpError;
-use crate::limits::{MAX_REPLY_BYTES, RequestLimits};
+use crate::limits::{PLAIN_REPLY_BYTES, RequestLimits};
 use crate::reply::{Reply, ReplyRef};
 
 /// Copying and hashing so many bytes is one unit of [`Work`].
@@ -49,7 +49,7 @@ impl Budget {
 
     /// Operations fail beyond these lower limits.
     pub(crate) fn limited(reply_bytes: usize, work: usize) -> Self {
-        Budget { left: reply_bytes, work: Work::new(work), ..Budget::new(MAX_REPLY_BYTES) }
+        Budget { left: reply_bytes, work: Work::new(work), ..Budget::new(PLAIN_REPLY_BYTES) }
     }
 
     #[inline]

@@ -4,12 +4,12 @@ use super::state::{Budget, State, Unread, View};
 use super::*;
 use crate::collection::{self, Collection, Run, Tree, pages};
 use crate::extras::changes::Event;
-use crate::limits::MAX_REQUEST_BYTES;
+use crate::limits::PLAIN_REQUEST_BYTES;
 use crate::value::{Edit, Value};
 use serde::{Deserialize, Serialize};
 
 /// Leaves room for the key.
-const MAX_RECORD_BYTES: usize = MAX_REQUEST_BYTES - 128 * 1024;
+const MAX_RECORD_BYTES: usize = PLAIN_REQUEST_BYTES - 128 * 1024;
 /// Units of work to copy an item of a tree.
 const ITEM_WORK: usize = 4;
 
@@ -85,7 +85,7 @@ impl Copied {
         run.by_ref().for_each(|item| tree.get_or_insert_with(Tree::default).push(item));
         let copy = Copied { kind, bytes: bytes.to_vec(), tree, expire_at };
         let is_valid = match (kind, &copy.tree) {
-            (ValueType::STRING, None) => bytes.len() <= MAX_VALUE_BYTES,
+            (ValueType::STRING, None) => bytes.len() <= PLAIN_VALUE_BYTES,
             (ValueType::STRING, Some(tree)) => bytes.is_empty() && pages::are_well_formed(tree),
             (_, tree) => {
                 collection::is_well_formed(bytes, tree.as_ref())

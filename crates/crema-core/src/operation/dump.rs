@@ -7,13 +7,13 @@ use super::rdb::{STRING_TYPE, decode, encode, finish};
 use super::state::{Budget, State, Unread, View};
 use super::string::text_of;
 use super::*;
-use crate::limits::MAX_REPLY_BYTES;
+use crate::limits::PLAIN_REPLY_BYTES;
 use crate::resp::encode::Line;
 use crate::value::{Edit, Value};
 use serde::{Deserialize, Serialize};
 
 /// Leaves room for the tail, and for the lines of RESP around the payload.
-const MAX_BODY_BYTES: usize = MAX_REPLY_BYTES - 32;
+const MAX_BODY_BYTES: usize = PLAIN_REPLY_BYTES - 32;
 /// The checksum of so many bytes, or unpacking them, is one unit of work.
 const CHECKED_BYTES_PER_UNIT: usize = 5;
 
@@ -35,7 +35,7 @@ impl Dump<'_> {
         budget.spend(payload.len() / CHECKED_BYTES_PER_UNIT);
         budget.take(payload.len())?;
         Ok(match payload.len() {
-            ..=MAX_VALUE_BYTES => Reply::Bulk(payload.into()),
+            ..=PLAIN_VALUE_BYTES => Reply::Bulk(payload.into()),
             len => Reply::Encoded([Line::new(b'$', len as i64).bytes(), &payload, b"\r\n"].concat().into()),
         })
     }
@@ -102,6 +102,6 @@ impl Restore<'_> {
 
     pub(super) fn check(&self) -> Result<usize, CodecError> {
         self.expire.check()?;
-        if self.payload.len() <= MAX_VALUE_BYTES + 16 { Ok(self.payload.len()) } else { Err(CodecError::TooLarge) }
+        if self.payload.len() <= PLAIN_VALUE_BYTES + 16 { Ok(self.payload.len()) } else { Err(CodecError::TooLarge) }
     }
 }

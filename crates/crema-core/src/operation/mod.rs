@@ -44,7 +44,7 @@ pub(crate) use scope::Scope;
 
 use crate::error::{CodecError, OpError};
 use crate::key::KeyRef;
-use crate::limits::{DATABASES, MAX_VALUE_BYTES};
+use crate::limits::{DATABASES, PLAIN_VALUE_BYTES};
 use crate::reply::{Reply, ReplyRef};
 use crate::slot::Slot;
 use crate::syntax::{List, parse_i64};

@@ -230,7 +230,7 @@ impl<'a> Op<'a> {
             Op::SetRange(op) if !op.value.is_empty() => (op.key, op.at),
             _ => return None,
         };
-        Some((key, at.min(MAX_VALUE_BYTES as u64) as usize))
+        Some((key, at.min(PLAIN_VALUE_BYTES as u64) as usize))
     }
 
     /// Whether it can take as long as thousands of others.
@@ -316,7 +316,7 @@ impl script::ScriptEffects<'_> {
 
     fn check(&self) -> Result<usize, CodecError> {
         Effects(self.writes).check()?;
-        let fits = self.reply.len() <= MAX_VALUE_BYTES;
+        let fits = self.reply.len() <= PLAIN_VALUE_BYTES;
         if fits { Ok(self.writes.len() + self.reply.len()) } else { Err(CodecError::TooLarge) }
     }
 }

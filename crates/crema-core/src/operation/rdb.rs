@@ -7,7 +7,7 @@
 //! | version | `u16`, little-endian |
 //! | checksum | CRC-64 of all before it, little-endian |
 
-use crate::limits::MAX_VALUE_BYTES;
+use crate::limits::PLAIN_VALUE_BYTES;
 use crate::syntax::Refused;
 use std::borrow::Cow;
 
@@ -53,7 +53,7 @@ pub fn encode_libraries<'a>(sources: impl Iterator<Item = &'a [u8]>) -> Vec<u8> 
 
 /// The sources in a reply of FUNCTION DUMP. `None` if it is malformed or too large.
 pub fn decode_libraries(payload: &[u8]) -> Option<Vec<Cow<'_, [u8]>>> {
-    let (mut body, mut sources, mut room) = (checked(payload)?, Vec::new(), MAX_VALUE_BYTES);
+    let (mut body, mut sources, mut room) = (checked(payload)?, Vec::new(), PLAIN_VALUE_BYTES);
     while !body.is_empty() {
         let (source, rest) = take_string(body.strip_prefix(&[LIBRARY_TYPE])?)?;
         (body, room) = (rest, room.checked_sub(source.len() + size_of_val(&source))?);
@@ -113,12 +113,12 @@ pub(super) fn take_string(bytes: &[u8]) -> Option<(Cow<'_, [u8]>, &[u8])> {
         rest => length(rest)?,
     };
     let (value, rest) = rest.split_at_checked(len)?;
-    (len <= MAX_VALUE_BYTES).then_some((Cow::Borrowed(value), rest))
+    (len <= PLAIN_VALUE_BYTES).then_some((Cow::Borrowed(value), rest))
 }
 
 /// How long the result of [`take_string`] will be, without decompression. 0 for a number.
 pub(super) fn expanded_len(bytes: &[u8]) -> Option<usize> {
-    declared_len(bytes).filter(|len| *len <= MAX_VALUE_BYTES)
+    declared_len(bytes).filter(|len| *len <= PLAIN_VALUE_BYTES)
 }
 
 pub(crate) fn declared_len(bytes: &[u8]) -> Option<usize> {
@@ -140,7 +140,7 @@ pub(super) fn length(bytes: &[u8]) -> Option<(usize, &[u8])> {
 
 /// LZF: literal bytes, and copies of earlier ones.
 fn decompress(mut packed: &[u8], len: usize) -> Option<Vec<u8>> {
-    if len > MAX_VALUE_BYTES {
+    if len > PLAIN_VALUE_BYTES {
         return None;
     }
     let mut out = Vec::with_capacity(len);

@@ -89,7 +89,7 @@ pub struct ScriptEffects<'a> {
     /// Encoded operations, one after the other.
     #[serde(borrow, serialize_with = "wire::bytes")]
     pub writes: &'a [u8],
-    /// At most [`MAX_VALUE_BYTES`].
+    /// At most [`PLAIN_VALUE_BYTES`].
     #[serde(borrow, serialize_with = "wire::bytes")]
     pub reply: &'a [u8],
 }

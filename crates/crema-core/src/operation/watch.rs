@@ -84,6 +84,6 @@ impl Require<'_> {
     }
 
     pub(super) fn check(&self) -> Result<usize, CodecError> {
-        Some(self.value.map_or(0, <[u8]>::len)).filter(|len| *len <= MAX_VALUE_BYTES).ok_or(CodecError::TooLarge)
+        Some(self.value.map_or(0, <[u8]>::len)).filter(|len| *len <= PLAIN_VALUE_BYTES).ok_or(CodecError::TooLarge)
     }
 }

@@ -11,7 +11,7 @@ use crate::error::OpError;
 use crate::extras::changes::Event;
 use crate::extras::notices::Notice;
 use crate::key::KeyRef;
-use crate::limits::{MAX_REPLY_BYTES, MAX_REQUEST_BYTES};
+use crate::limits::{PLAIN_REPLY_BYTES, PLAIN_REQUEST_BYTES};
 use crate::operation::Op;
 use crate::operation::collections::across::Drafts;
 use crate::operation::copies::{Copied, Export, Import};
@@ -23,7 +23,7 @@ use crate::store::Name;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Most bytes of the copies for one operation. A tree of a replica on this node is shared, and does not count.
-const MAX_COPIED_BYTES: usize = 4 * MAX_REQUEST_BYTES;
+const MAX_COPIED_BYTES: usize = 4 * PLAIN_REQUEST_BYTES;
 /// Counted for each key.
 const KEY_OVERHEAD_BYTES: usize = 64;
 
@@ -55,7 +55,7 @@ impl Draft {
             for (key, copy) in copies.by_name.iter().filter_map(|(name, copy)| Some((key_of(name)?, copy))) {
                 draft.overlay.put(key, copy.as_ref().map(Copied::entry));
             }
-            let (reply, _) = draft.execute(op, &mut Budget::of_request(MAX_REPLY_BYTES));
+            let (reply, _) = draft.execute(op, &mut Budget::of_request(PLAIN_REPLY_BYTES));
             wanted = draft.overlay.take_misses().into_iter().map(|name| (name, true)).collect();
             if wanted.is_empty() {
                 return reply.and_then(|reply| self.import(draft).map(|()| reply));
@@ -121,7 +121,7 @@ impl Draft {
             let copy = draft.export(Export { key, with_value: true }).map(|copy| copy.shifted(lead));
             let record = copy.map_or(Ok(Vec::new()), |copy| copy.encode()).map_err(Reply::Error)?;
             bytes += record.len();
-            if bytes > MAX_REQUEST_BYTES {
+            if bytes > PLAIN_REQUEST_BYTES {
                 return Err(Reply::Error(OpError::TooWide));
             }
             records.push((key, record));

@@ -6,7 +6,7 @@ use super::shard_draft::{Base, ShardDraft};
 use super::{Engine, Reserve, Stop, StopSignal, TARGET_WORK};
 use crate::error::OpError;
 use crate::extras::script_catalog::{Catalog, CatalogChange, Sha};
-use crate::limits::{MAX_OPS_PER_REQUEST, MAX_REPLY_BYTES, MAX_REQUEST_BYTES, MAX_VALUE_BYTES, MemoryLimits};
+use crate::limits::{MemoryLimits, PLAIN_OPS, PLAIN_REPLY_BYTES, PLAIN_REQUEST_BYTES, PLAIN_VALUE_BYTES};
 use crate::log::codec::{MAX_SHARD_WIDE_OPS, OpsRef, encode_each};
 use crate::mutant::{Mutant, planted};
 use crate::operation::collections::across::{self, Drafts};
@@ -253,7 +253,7 @@ impl Draft {
         // The engine does not know why it had to stop.
         self.check()?;
         result
-            .and(if reply.len() <= MAX_VALUE_BYTES { Ok(()) } else { Err(OpError::ReplyTooLarge) })
+            .and(if reply.len() <= PLAIN_VALUE_BYTES { Ok(()) } else { Err(OpError::ReplyTooLarge) })
             .map_err(Reply::Error)
     }
 
@@ -263,7 +263,7 @@ impl Draft {
             return true;
         }
         self.tally.borrow_mut().max_work = TARGET_WORK;
-        let (mut budget, limits) = (Budget::of_request(MAX_REPLY_BYTES), self.home().limits());
+        let (mut budget, limits) = (Budget::of_request(PLAIN_REPLY_BYTES), self.home().limits());
         ops.iter().all(|op| {
             if op.depends_on_waiters() || budget.check_work().is_err() {
                 return false;
@@ -290,7 +290,7 @@ impl Draft {
         let member = members.touch(owner);
         let is_hidden = planted(Mutant::HalfAScript) && matches!(op, Op::Set(_)) && self.effects_bytes() > 0;
         let (reply, work) = match &mut member.draft {
-            Some(draft) if !is_hidden => draft.execute(op, &mut Budget::of_request(MAX_REPLY_BYTES)),
+            Some(draft) if !is_hidden => draft.execute(op, &mut Budget::of_request(PLAIN_REPLY_BYTES)),
             _ => (Ok(Reply::Ok), 1),
         };
         self.record(member, op, work);
@@ -309,7 +309,7 @@ impl Draft {
     fn count_change(&self, work: usize, bytes: usize) {
         let tally = &mut *self.tally.borrow_mut();
         (tally.work, tally.effects_bytes) = (tally.work + work, tally.effects_bytes + bytes);
-        if work > 0 && (tally.work > tally.max_work || tally.effects_bytes > MAX_REQUEST_BYTES) {
+        if work > 0 && (tally.work > tally.max_work || tally.effects_bytes > PLAIN_REQUEST_BYTES) {
             self.exceed_limit();
         }
     }
@@ -317,7 +317,7 @@ impl Draft {
     /// Adds a reply to `bytes`. Returns whether the request may go on.
     fn count_reply(&self, reply: &Reply, bytes: &mut usize) -> bool {
         *bytes += reply.size() - Reply::Ok.size();
-        if *bytes > MAX_REPLY_BYTES {
+        if *bytes > PLAIN_REPLY_BYTES {
             self.refuse(Reply::Error(OpError::ReplyTooLarge));
         }
         !self.must_stop()
@@ -419,7 +419,7 @@ impl Draft {
         self.tally.borrow_mut().round_trips += 1;
         let block = |(owner, ops): (&usize, &Vec<(usize, Op<'_>)>)| {
             let ops = Vec::from_iter(ops.iter().map(|(_, op)| *op));
-            let block = encode_each(&ops).ok().filter(|block| block.len() <= MAX_REQUEST_BYTES)?;
+            let block = encode_each(&ops).ok().filter(|block| block.len() <= PLAIN_REQUEST_BYTES)?;
             Some((self.members.borrow_mut().touch(*owner).shard, block))
         };
         let Some(blocks) = parcels.by_member.iter().map(block).collect() else { return self.exceed_limit() };
@@ -447,7 +447,7 @@ impl Drafts for Draft {
 
     fn without_keys(&self, op: Op<'_>) -> Reply {
         let mut empty = self.home().for_copies();
-        empty.perform(op, MemoryLimits::default(), &mut Budget::of_request(MAX_REPLY_BYTES)).0
+        empty.perform(op, MemoryLimits::default(), &mut Budget::of_request(PLAIN_REPLY_BYTES)).0
     }
 
     #[inline]
@@ -472,7 +472,7 @@ struct Parcels<'o> {
 impl<'o> Parcels<'o> {
     fn has_room(&self, op: &Op<'_>) -> bool {
         self.count == 0
-            || self.count < MAX_OPS_PER_REQUEST
+            || self.count < PLAIN_OPS
                 && self.slow < MAX_SHARD_WIDE_OPS
                 && self.bytes + op.check().unwrap_or(0) <= ROUND_TRIP_BYTES
     }

@@ -4,7 +4,7 @@ use crate::error::{CodecError, OpError};
 use crate::extras::Extras;
 use crate::extras::changes::Position;
 use crate::extras::script_catalog::Catalog;
-use crate::limits::{MAX_OPS_PER_REQUEST, MAX_REPLY_BYTES, MemoryLimits};
+use crate::limits::{MemoryLimits, PLAIN_OPS, PLAIN_REPLY_BYTES};
 use crate::log::codec::OpsRef;
 use crate::operation::Op;
 use crate::operation::copies::{Copied, Export};
@@ -79,7 +79,7 @@ impl ShardDraft {
     pub fn execute_all(&mut self, ops: &[u8]) -> Executed {
         let (mut executed, mut work, mut bytes) = (Executed::default(), 0, 0);
         for op in OpsRef::trusted(ops).iter().flat_map(OpsRef::iter) {
-            let mut budget = Budget::of_request(MAX_REPLY_BYTES);
+            let mut budget = Budget::of_request(PLAIN_REPLY_BYTES);
             let (reply, change) = match op.belongs_to(self.overlay.base()) && op.runs_on_drafts() {
                 true if work <= Work::MAX => self.execute(op, &mut budget),
                 true => (Err(Reply::Error(OpError::TooMuchWork)), 0),
@@ -87,7 +87,7 @@ impl ShardDraft {
             };
             work += budget.all_work().max(change);
             bytes += reply.as_ref().map_or(0, |reply| reply.size() - Reply::Ok.size());
-            let reply = if bytes > MAX_REPLY_BYTES { Err(Reply::Error(OpError::ReplyTooLarge)) } else { reply };
+            let reply = if bytes > PLAIN_REPLY_BYTES { Err(Reply::Error(OpError::ReplyTooLarge)) } else { reply };
             executed.has_reached_limit = reply.is_err();
             executed.replies.push((reply.unwrap_or_else(|error| error), change));
             if executed.has_reached_limit {
@@ -178,7 +178,7 @@ impl Executed {
         let mut rest = &bytes[..];
         let (has_reached_limit, used) = take(&mut rest)?;
         let mut replies = Vec::new();
-        for _ in 0..take_count(&mut rest, MAX_OPS_PER_REQUEST)? {
+        for _ in 0..take_count(&mut rest, PLAIN_OPS)? {
             let change: u32 = take(&mut rest)?;
             let (Outcome::Reply(reply), len) = decode_outcome(&bytes.slice_ref(rest))? else {
                 return Err(CodecError::Malformed);

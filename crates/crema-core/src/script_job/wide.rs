@@ -11,7 +11,7 @@ use crate::error::{OpError, Unavailable};
 use crate::extras::commits::{Chain, WideId};
 use crate::extras::session::Forecast;
 use crate::ids::ShardId;
-use crate::limits::{MAX_EFFECTS_BYTES, MAX_REPLY_BYTES, TARGET_ENTRY_BYTES};
+use crate::limits::{PLAIN_EFFECTS_BYTES, PLAIN_REPLY_BYTES, TARGET_ENTRY_BYTES};
 use crate::log::codec::OpsRef;
 use crate::log::commit::{Decision, Step};
 use crate::mutant::{Mutant, planted};
@@ -180,7 +180,7 @@ impl Runner<'_> {
             _ => self.execute(&ops)?,
         };
         // `Decide` has the replies, and perhaps all effects.
-        if draft.effects_bytes() + reply.size() > MAX_EFFECTS_BYTES {
+        if draft.effects_bytes() + reply.size() > PLAIN_EFFECTS_BYTES {
             return Err(OpError::ScriptWritesTooMuch.into());
         }
         self.bytes += draft.effects_bytes();
@@ -195,7 +195,7 @@ impl Runner<'_> {
         if replies.iter().any(Reply::is_error) {
             return Ok(Reply::Error(OpError::WatchedKeyChanged));
         }
-        let (mut budget, mut may_overdraw) = (Budget::of_request(MAX_REPLY_BYTES), true);
+        let (mut budget, mut may_overdraw) = (Budget::of_request(PLAIN_REPLY_BYTES), true);
         let is_script = |op: &Op<'_>| matches!(op, Op::RunScript(_));
         for group in rest.chunk_by(|a, b| !is_script(a) && !is_script(b)) {
             let (done, effects_bytes) = (replies.len(), draft.effects_bytes());

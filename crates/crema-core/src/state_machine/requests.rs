@@ -11,7 +11,7 @@ use crate::error::OpError;
 use crate::extras::changes::Events;
 use crate::extras::session::Verdict;
 use crate::ids::LogIndex;
-use crate::limits::{MAX_REPLY_BYTES, MAX_REQUEST_BYTES};
+use crate::limits::{PLAIN_REPLY_BYTES, PLAIN_REQUEST_BYTES};
 use crate::log::codec::{Ops, Request};
 use crate::mutant::{self, Mutant, planted};
 use crate::operation::Op;
@@ -22,12 +22,12 @@ use crate::reply::{Outcome, Reply};
 
 /// Most bytes of replies of one entry. Requests that might exceed it are not executed, and their gateways send them
 /// again.
-pub(super) const ENTRY_REPLY_BYTES: usize = 4 * MAX_REPLY_BYTES;
+pub(super) const ENTRY_REPLY_BYTES: usize = 4 * PLAIN_REPLY_BYTES;
 /// Work counts as so many bytes of replies. So an entry starts no request after about 20 ms of it.
 const REPLY_BYTES_PER_WORK: usize = 40;
 
 /// Most memory that a request allocates beyond the limit, only to be undone.
-const TRIAL_BYTES: u64 = MAX_REQUEST_BYTES as u64;
+const TRIAL_BYTES: u64 = PLAIN_REQUEST_BYTES as u64;
 
 /// Bytes for a request that has changed nothing yet.
 struct NeedsMemory(u64);
@@ -43,7 +43,7 @@ impl StateMachine {
         let mut one_waits = false;
         for Request { tag, ops } in requests {
             result.outcomes.push(match self.extras.sessions.judge(tag, index) {
-                Verdict::Execute if room < MAX_REPLY_BYTES => Outcome::Gap,
+                Verdict::Execute if room < PLAIN_REPLY_BYTES => Outcome::Gap,
                 Verdict::Execute if one_waits && ops.iter().any(is_from_a_job) => Outcome::Gap,
                 Verdict::Full => {
                     one_waits = true;
@@ -85,7 +85,7 @@ impl StateMachine {
         if !owns_all {
             return Ok(self.wrong_slot());
         }
-        let mut budget = Budget::of_request(MAX_REPLY_BYTES);
+        let mut budget = Budget::of_request(PLAIN_REPLY_BYTES);
         let serves = !self.waiters().is_empty() && self.may_wake_waiters(ops);
         let in_steps = match ops {
             Ops::One(op) => op.writes_in_steps(),

@@ -2,7 +2,7 @@ use super::requests::ENTRY_REPLY_BYTES;
 use super::*;
 use crate::ids::Incarnation;
 use crate::key::{KeyRef, Victim};
-use crate::limits::{EVICTION_BYTES_PER_KEY, LimitPolicy, MAX_VALUE_BYTES};
+use crate::limits::{EVICTION_BYTES_PER_KEY, LimitPolicy, PLAIN_VALUE_BYTES};
 use crate::log::codec::tests::{key, tag};
 use crate::log::codec::{
     EntryBuilder, encode_advance, encode_check_digest, encode_open_session, encode_ops, encode_remove,
@@ -613,10 +613,10 @@ fn append_keeps_the_expiry_and_has_an_end() {
     r.op(Op::Expire(Expire { key: key(b"k"), at: ExpireAt::After(50), cond: ExpireCond::Always }));
     assert_eq!((r.op(append(b"cd")), r.get(b"k"), r.pttl(b"k")), (Reply::Int(4), bulk(b"abcd"), 50));
     assert_eq!(r.op(append(b"")), Reply::Int(4));
-    let rest = vec![b'x'; MAX_VALUE_BYTES - 4];
-    assert_eq!(r.op(append(&rest)), Reply::Int(MAX_VALUE_BYTES as i64));
+    let rest = vec![b'x'; PLAIN_VALUE_BYTES - 4];
+    assert_eq!(r.op(append(&rest)), Reply::Int(PLAIN_VALUE_BYTES as i64));
     assert_eq!(r.op(append(b"y")), Reply::Error(OpError::TooLong));
-    assert_eq!(r.op(Op::Strlen(Strlen { key: key(b"k") })), Reply::Int(MAX_VALUE_BYTES as i64));
+    assert_eq!(r.op(Op::Strlen(Strlen { key: key(b"k") })), Reply::Int(PLAIN_VALUE_BYTES as i64));
 }
 
 #[test]
@@ -645,7 +645,7 @@ fn parts_of_values_are_read_and_overwritten() {
     for (start, end, expected) in cases {
         assert_eq!(r.op(part(start, end)), bulk(expected), "{start} {end}");
     }
-    assert_eq!(r.op(write(MAX_VALUE_BYTES as u64, b"x")), Reply::Error(OpError::TooLong));
+    assert_eq!(r.op(write(PLAIN_VALUE_BYTES as u64, b"x")), Reply::Error(OpError::TooLong));
     assert_eq!(r.op(write(u64::MAX, b"x")), Reply::Error(OpError::TooLong));
 }
 
@@ -789,11 +789,11 @@ fn reads_wait_for_log_time_only_where_it_matters() {
 #[test]
 fn replies_of_a_request_have_a_bound() {
     let mut r = Rig::new();
-    let large = vec![b'x'; MAX_VALUE_BYTES];
+    let large = vec![b'x'; PLAIN_VALUE_BYTES];
     r.set(b"k", &large, CLEAR);
     let get = Op::Get(Get { key: key(b"k") });
     let error = Reply::Error(OpError::ReplyTooLarge);
-    let fits = MAX_REPLY_BYTES / MAX_VALUE_BYTES;
+    let fits = PLAIN_REPLY_BYTES / PLAIN_VALUE_BYTES;
     let ReadResult::Reply(Reply::Array(replies)) = r.read(0, &vec![get; fits + 2]) else { panic!("replies") };
     assert!(replies[..fits].iter().all(|r| matches!(r, Reply::Bulk(_))));
     assert_eq!(replies[fits..], [error.clone(), error.clone()]);
@@ -806,14 +806,14 @@ fn replies_of_a_request_have_a_bound() {
     ] {
         assert!(r.request_at(0, &[vec![get; fits], vec![last]].concat()) == error, "{last:?}");
     }
-    assert_eq!(r.op(Op::Strlen(Strlen { key: key(b"k") })), Reply::Int(MAX_VALUE_BYTES as i64));
+    assert_eq!(r.op(Op::Strlen(Strlen { key: key(b"k") })), Reply::Int(PLAIN_VALUE_BYTES as i64));
     assert_eq!(r.pttl(b"k"), -1);
 }
 
 #[test]
 fn requests_beyond_the_replies_of_an_entry_are_executed_by_a_later_one() {
     let mut r = Rig::new();
-    r.set(b"k", &vec![b'x'; MAX_VALUE_BYTES], CLEAR);
+    r.set(b"k", &vec![b'x'; PLAIN_VALUE_BYTES], CLEAR);
     let ops = encode_ops(&[Op::GetEx(GetEx { key: key(b"k"), expire: SetExpire::Keep })]).unwrap();
     let (first, last) = (r.seq + 1, r.seq + 20);
     let mut next = first;
@@ -822,7 +822,7 @@ fn requests_beyond_the_replies_of_an_entry_are_executed_by_a_later_one() {
         (next..=last).for_each(|seq| b.push(tag(r.session, seq, next - 1), &ops));
         let outcomes = r.next(&b.finish()).outcomes;
         let done = outcomes.iter().take_while(|o| matches!(o, Outcome::Reply(Reply::Bulk(_)))).count();
-        assert!(done > 0 && done * MAX_VALUE_BYTES <= ENTRY_REPLY_BYTES);
+        assert!(done > 0 && done * PLAIN_VALUE_BYTES <= ENTRY_REPLY_BYTES);
         assert!(outcomes[done..].iter().all(|o| *o == Outcome::Gap));
         next += done as u64;
     }
@@ -833,7 +833,7 @@ fn requests_beyond_the_replies_of_an_entry_are_executed_by_a_later_one() {
         b.push(tag(r.m.applied().0, 1, 0), &ops);
     }
     let done = r.next(&b.finish()).outcomes.iter().filter(|o| **o != Outcome::Gap).count();
-    assert!(done > 1 && done * MAX_VALUE_BYTES <= ENTRY_REPLY_BYTES, "{done}");
+    assert!(done > 1 && done * PLAIN_VALUE_BYTES <= ENTRY_REPLY_BYTES, "{done}");
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use crate::collection::{self, Trailer, Tree, pages};
 use crate::key::KeyRef;
-use crate::limits::{DATABASES, MAX_VALUE_BYTES};
+use crate::limits::{DATABASES, PLAIN_VALUE_BYTES};
 use crate::value::{Edit, Entry, Value, ValueType};
 use std::ops::{Deref, DerefMut};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -355,7 +355,7 @@ impl<'a> RecordBytes<'a> {
         let value = Value { kind: Record::kind(*flags, bytes)?, bytes, tree };
         let is_valid = match value.kind {
             ValueType::STRING => {
-                tree.map_or(bytes.len() <= MAX_VALUE_BYTES, |tree| bytes.is_empty() && pages::are_well_formed(tree))
+                tree.map_or(bytes.len() <= PLAIN_VALUE_BYTES, |tree| bytes.is_empty() && pages::are_well_formed(tree))
             }
             _ => collection::is_well_formed(bytes, tree),
         };

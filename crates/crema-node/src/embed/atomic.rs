@@ -2,7 +2,7 @@
 
 use crate::embed::cache::{DistributedCache, check_value, expire_after, key_ref, set_op, unexpected};
 use crate::embed::error::{CacheError, Result};
-use crema_core::limits::MAX_OPS_PER_REQUEST;
+use crema_core::limits::PLAIN_OPS;
 use crema_core::operation::keys::Del;
 use crema_core::operation::watch::Require;
 use crema_core::{Op, OpError, Reply, SetExpire};
@@ -98,8 +98,8 @@ impl Atomic {
         if ops.is_empty() {
             return Ok(true);
         }
-        if ops.len() > MAX_OPS_PER_REQUEST {
-            let text = format!("a batch can have {MAX_OPS_PER_REQUEST} conditions and changes: divide it");
+        if ops.len() > PLAIN_OPS {
+            let text = format!("a batch can have {PLAIN_OPS} conditions and changes: divide it");
             return Err(CacheError::Invalid(text));
         }
         match self.cache.client().execute_atomically(&ops).await? {

@@ -453,8 +453,8 @@ pub(super) fn expire_after(ttl: Duration) -> Result<SetExpire> {
 }
 
 pub(super) fn check_value(value: &[u8]) -> Result<()> {
-    if value.len() > limits::MAX_VALUE_BYTES {
-        return Err(CacheError::Invalid(format!("a value may have at most {} bytes", limits::MAX_VALUE_BYTES)));
+    if value.len() > limits::PLAIN_VALUE_BYTES {
+        return Err(CacheError::Invalid(format!("a value may have at most {} bytes", limits::PLAIN_VALUE_BYTES)));
     }
     Ok(())
 }

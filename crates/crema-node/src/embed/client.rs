@@ -318,7 +318,7 @@ fn unencodable(error: CodecError) -> CacheError {
     match error {
         CodecError::TooLarge => CacheError::Invalid(format!(
             "an operation may have at most {} bytes, its key and values together",
-            limits::MAX_REQUEST_BYTES
+            limits::PLAIN_REQUEST_BYTES
         )),
         error => CacheError::Invalid(error.to_string()),
     }

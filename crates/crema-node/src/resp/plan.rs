@@ -27,7 +27,7 @@ use bytes::BytesMut;
 use crema_core::command::{
     Acl, Args, BLOCKING, Cmd, Command, Format, NO_AUTH, OwnedArgs, Parsed, Rejected, Row, UNQUEUED, prepare, table,
 };
-use crema_core::limits::{MAX_REQUEST_BYTES, MAX_VALUE_BYTES};
+use crema_core::limits::{PLAIN_REQUEST_BYTES, PLAIN_VALUE_BYTES};
 use crema_core::reply::ReplyRef;
 use crema_core::resp::{encode, format};
 use crema_core::{Op, Published, Slot};
@@ -195,7 +195,7 @@ fn reject(state: &mut ClientState, args: Args<'_>, text: &[u8], out: &mut BytesM
 /// For a command of which nothing was kept.
 pub(crate) fn refuse_too_large(state: &mut ClientState, out: &mut BytesMut) {
     dirty(state);
-    let (value, command) = (MAX_VALUE_BYTES >> 20, MAX_REQUEST_BYTES >> 20);
+    let (value, command) = (PLAIN_VALUE_BYTES >> 20, PLAIN_REQUEST_BYTES >> 20);
     encode::err(out, format!("too large: a value can have {value} MiB, and a command {command} MiB").as_bytes());
 }
 

@@ -12,7 +12,7 @@ use crate::users::refusals::Refusal;
 use bytes::BytesMut;
 use crema_core::command::search::Search;
 use crema_core::command::{Args, Caller, Cmd, Command, DENYOOM, Format, Origin, Parsed, Refused, WRITE, prepare};
-use crema_core::limits::MAX_VALUE_BYTES;
+use crema_core::limits::PLAIN_VALUE_BYTES;
 use crema_core::operation::script::RunScript;
 use crema_core::resp::encode::{self, Proto};
 use crema_core::resp::format;
@@ -178,7 +178,8 @@ impl Commands {
             Cmd::Publish(kind) => {
                 let (request, _) = pubsub::request(row, args).map_err(Refused::limit)?;
                 let messages = &mut *self.messages.borrow_mut();
-                if self.draft.count_message() > MAX_SCRIPT_MESSAGES || messages.len() + request.len() > MAX_VALUE_BYTES
+                if self.draft.count_message() > MAX_SCRIPT_MESSAGES
+                    || messages.len() + request.len() > PLAIN_VALUE_BYTES
                 {
                     self.draft.exceed_limit();
                 }

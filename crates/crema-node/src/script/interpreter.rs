@@ -10,7 +10,7 @@ use bytes::BytesMut;
 use crema_core::OpError;
 use crema_core::command::{self, Caller, Origin, READONLY, Row, Script as Cmd, parse_i64};
 use crema_core::extras::script_catalog::CatalogChange;
-use crema_core::limits::MAX_VALUE_BYTES;
+use crema_core::limits::PLAIN_VALUE_BYTES;
 use crema_core::operation::script::RunScript;
 use crema_core::resp::encode::{self, Proto};
 use crema_core::script_job::{Draft, Engine};
@@ -78,7 +78,7 @@ impl Interpreter {
         // Each Lua must get other random numbers.
         self.seed = xxhash_rust::xxh3::xxh3_64(&self.seed.to_le_bytes());
         let limits =
-            Limits { memory_bytes: self.memory_bytes, instructions: MAX_INSTRUCTIONS, reply_bytes: MAX_VALUE_BYTES };
+            Limits { memory_bytes: self.memory_bytes, instructions: MAX_INSTRUCTIONS, reply_bytes: PLAIN_VALUE_BYTES };
         Lua::new(limits, self.seed).map_err(|error| {
             tracing::error!(%error, "cannot start Lua");
             OpError::EngineFailed

@@ -7,7 +7,7 @@ use crema_core::CodecError;
 use crema_core::command::Kind;
 use crema_core::command::List;
 use crema_core::glob::MAX_PATTERN_BYTES;
-use crema_core::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
+use crema_core::limits::{MAX_KEY_BYTES, PLAIN_VALUE_BYTES};
 use crema_core::wire::put;
 use serde::{Deserialize, Serialize};
 
@@ -130,7 +130,7 @@ impl<'a> NodeRequest<'a> {
         }
         let (names, longest) = match request {
             NodeRequest::Publish { channel, payload, .. } | NodeRequest::PublishHere { channel, payload } => {
-                let fits = channel.len() <= MAX_CHANNEL_BYTES && payload.len() <= MAX_VALUE_BYTES;
+                let fits = channel.len() <= MAX_CHANNEL_BYTES && payload.len() <= PLAIN_VALUE_BYTES;
                 return if fits { Ok(request) } else { Err(CodecError::TooLarge) };
             }
             NodeRequest::CountReceivers { channel, .. } => {

@@ -4,12 +4,12 @@ use super::{MAX_QUEUED, Replica, only_op};
 use crate::effect::Effects;
 use crate::message::{Answer, Ticket};
 use bytes::Bytes;
-use crema_core::limits::MAX_REQUEST_BYTES;
+use crema_core::limits::PLAIN_REQUEST_BYTES;
 use crema_core::operation::wide::Wide;
 use crema_core::{Incarnation, Op, OpError, OpsRef, SessionTag};
 use std::time::Duration;
 
-const MAX_QUEUED_BYTES: usize = 4 * MAX_REQUEST_BYTES;
+const MAX_QUEUED_BYTES: usize = 4 * PLAIN_REQUEST_BYTES;
 
 /// The queue that has the writes of a job.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

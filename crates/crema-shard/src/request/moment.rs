@@ -8,7 +8,7 @@
 //! The second round begins after the last answer of the first. If no version has changed, all values were current then.
 
 use bytes::Bytes;
-use crema_core::limits::MAX_REPLY_BYTES;
+use crema_core::limits::PLAIN_REPLY_BYTES;
 use crema_core::mutant::{Mutant, planted};
 use crema_core::operation::wide::{Version, Wide};
 use crema_core::{Op, OpsRef, Reply, encode_each};
@@ -65,7 +65,7 @@ impl Moment {
             Round::Second(mut first) => {
                 let is_same = |(before, after): (&Reply, &Reply)| before == after && matches!(after, Reply::Int(_));
                 // A wide job would refuse such a reply.
-                let is_split = || first.iter().map(Reply::size).sum::<usize>() > MAX_REPLY_BYTES;
+                let is_split = || first.iter().map(Reply::size).sum::<usize>() > PLAIN_REPLY_BYTES;
                 if first.iter().zip(&replies).all(is_same) || is_split() {
                     return Next::Done(first.split_off(keys));
                 }

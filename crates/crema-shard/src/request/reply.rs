@@ -6,7 +6,7 @@
 use crate::effect::{ClientResult, Refusal};
 use bytes::{Bytes, BytesMut};
 use crema_core::command::Format;
-use crema_core::limits::{MAX_OPS_PER_REQUEST, MAX_REQUEST_BYTES};
+use crema_core::limits::{PLAIN_OPS, PLAIN_REQUEST_BYTES};
 use crema_core::resp::encode::{self, LINE_END, Proto};
 use crema_core::resp::format;
 use crema_core::{OpError, Reply};
@@ -316,9 +316,7 @@ pub(super) fn refusal_text(refusal: Refusal) -> String {
         Refusal::WrongShard => format::MOVING.into(),
         Refusal::CrossSlot => CROSSSLOT.into(),
         Refusal::TooLarge => {
-            format!(
-                "ERR more than {MAX_OPS_PER_REQUEST} keys or {MAX_REQUEST_BYTES} bytes for one shard in one command"
-            )
+            format!("ERR more than {PLAIN_OPS} keys or {PLAIN_REQUEST_BYTES} bytes for one shard in one command")
         }
         // No library repeats a command after this code.
         Refusal::AfterFailure => {

@@ -253,7 +253,7 @@ fn both_sides_refuse_impossible_operations() {
     let scan = |db, count, pattern| Op::Scan(Scan { db, cursor: 0, count, pattern });
     let cas = |expected, value, expire| Op::CompareAndSet(CompareAndSet { key: k, expected, value, expire });
     let long_key = vec![b'k'; MAX_KEY_BYTES + 1];
-    let long_value = vec![0; MAX_VALUE_BYTES + 1];
+    let long_value = vec![0; PLAIN_VALUE_BYTES + 1];
     let long_pattern = vec![b'*'; MAX_PATTERN_BYTES + 1];
     use CodecError::{Malformed, TooLarge};
     for (op, why) in [
@@ -284,7 +284,7 @@ fn both_sides_refuse_impossible_operations() {
         put_bytes(&mut b, &block_of(&[op], 0));
         assert_eq!(decode_entry(&b).unwrap_err(), why, "{op:?}");
     }
-    let many = vec![Op::Exists(Exists { key: k }); MAX_OPS_PER_REQUEST + 1];
+    let many = vec![Op::Exists(Exists { key: k }); PLAIN_OPS + 1];
     let wide = vec![Op::Flush(Flush { db: None }); MAX_SHARD_WIDE_OPS + 1];
     for (ops, why) in [(&[][..], Malformed), (&many, TooLarge), (&wide, TooLarge)] {
         assert_eq!(encode_ops(ops).unwrap_err(), why);
@@ -297,12 +297,12 @@ fn both_sides_refuse_impossible_operations() {
 #[test]
 fn limits_are_inclusive_and_requests_have_their_own() {
     let long_key = vec![b'k'; MAX_KEY_BYTES];
-    let value = vec![1; MAX_VALUE_BYTES];
+    let value = vec![1; PLAIN_VALUE_BYTES];
     let set = Op::Append(Append { key: KeyRef::new(0, &long_key).unwrap(), value: &value });
     let one = encode_ops(&[set]).unwrap();
     assert!(OpsRef::parse(&one).is_ok());
     assert_eq!(encode_ops(&[set, set]).unwrap_err(), CodecError::TooLarge);
-    assert_eq!(OpsRef::parse(&vec![0; MAX_REQUEST_BYTES + 1]).unwrap_err(), CodecError::TooLarge);
+    assert_eq!(OpsRef::parse(&vec![0; PLAIN_REQUEST_BYTES + 1]).unwrap_err(), CodecError::TooLarge);
     // A wrong count must not reserve memory.
     assert!(OpsRef::parse(&[0xff, 0xff, 0xff, 0xff, 0x0f]).is_err());
     let mut lying = entry_head(LogTime(1), 0, KIND_BATCH);

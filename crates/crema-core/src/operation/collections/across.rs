@@ -4,7 +4,7 @@
 use super::logged::Command;
 use super::*;
 use crate::key::KeyRef;
-use crate::limits::MAX_REPLY_BYTES;
+use crate::limits::PLAIN_REPLY_BYTES;
 use crate::operation::Op;
 use crate::operation::inspect::{Inspect, Property};
 use crate::operation::keys::{Exists, Type};
@@ -14,7 +14,7 @@ use crate::syntax::OwnedArgs;
 use bytes::BytesMut;
 
 /// The reply of one stream always leaves this much room for others.
-const MAX_EARLIER_STREAMS_BYTES: usize = MAX_REPLY_BYTES / 32;
+const MAX_EARLIER_STREAMS_BYTES: usize = PLAIN_REPLY_BYTES / 32;
 /// An estimate for streams, with a margin.
 const REPLY_PER_STORED_BYTE: usize = 4;
 
@@ -151,8 +151,7 @@ fn read_streams(command: Command<'_>, drafts: &dyn Drafts) -> Moved {
 /// Whether the read of a stream fits behind so many bytes. A delivery to a group cannot be undone.
 fn has_room(earlier: usize, read: Command<'_>, drafts: &dyn Drafts) -> bool {
     let size = |key| drafts.execute_one(Inspect { key, what: Property::Bytes }.into());
-    let fits =
-        |size| !matches!(size, Reply::Int(bytes) if earlier + REPLY_PER_STORED_BYTE * bytes as usize > MAX_REPLY_BYTES);
+    let fits = |size| !matches!(size, Reply::Int(bytes) if earlier + REPLY_PER_STORED_BYTE * bytes as usize > PLAIN_REPLY_BYTES);
     earlier < MAX_EARLIER_STREAMS_BYTES || read.scope().keys().map(size).all(fits)
 }
 

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::limits::MAX_KEY_BYTES;
-use crate::limits::MAX_REQUEST_BYTES;
+use crate::limits::PLAIN_REQUEST_BYTES;
 use crate::syntax::{Args, DANGEROUS};
 use std::borrow::Cow;
 use std::cmp::Ordering;
@@ -28,7 +28,7 @@ fn sort(call: &mut Call<'_>, db: &mut Writing<'_, '_>) -> Done {
     let options = Options::parse(call, true)?;
     let Some(key) = options.store else { return options.reply(call, &db.read()) };
     let (mut list, mut bytes) = (Collection::new(ValueType::LIST), 0);
-    let most = db.state.room().saturating_add(db.state.extras.headroom.min(MAX_REQUEST_BYTES as u64));
+    let most = db.state.room().saturating_add(db.state.extras.headroom.min(PLAIN_REQUEST_BYTES as u64));
     let stored = options.for_each_result(call, &db.read(), |call, result| {
         let item = Item::plain(result.unwrap_or_default());
         call.work.lookups(1)?;

@@ -472,7 +472,7 @@ async fn three_embedded_nodes_are_one_cache() {
     }
     let long = vec![0; limits::MAX_KEY_BYTES + 1];
     assert!(matches!(a.get(&long).await, Err(CacheError::Invalid(_))));
-    assert!(matches!(a.put("k", vec![0; limits::MAX_VALUE_BYTES + 1]).await, Err(CacheError::Invalid(_))));
+    assert!(matches!(a.put("k", vec![0; limits::PLAIN_VALUE_BYTES + 1]).await, Err(CacheError::Invalid(_))));
     a.shutdown().await.unwrap();
     for level in [ReadLevel::Linearizable, ReadLevel::Bounded(Duration::from_secs(600)), ReadLevel::Local] {
         assert_eq!(a.get_with("local", level).await, Err(CacheError::Stopped));
@@ -868,7 +868,7 @@ async fn values_can_expire_be_incremented_and_be_compared() {
     assert_eq!(cache.compare_and_set("c", Some(b"a"), "b").await, Ok(true));
     let held = cache.get("c").await.unwrap();
     assert_eq!(cache.compare_and_set("c", held.as_deref(), "c").await, Ok(true), "the value that was read is compared");
-    let long = vec![0; limits::MAX_VALUE_BYTES + 1];
+    let long = vec![0; limits::PLAIN_VALUE_BYTES + 1];
     assert!(matches!(cache.compare_and_set("c", None, &long).await, Err(CacheError::Invalid(_))));
     assert!(matches!(cache.compare_and_set("c", Some(&long), "v").await, Err(CacheError::Invalid(_))));
     let longest = &long[1..];

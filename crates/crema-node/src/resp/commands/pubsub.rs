@@ -10,7 +10,7 @@ use bytes::{Bytes, BytesMut};
 use crema_core::Reply;
 use crema_core::command::{Args, Cmd, Format, List, Row};
 use crema_core::glob::MAX_PATTERN_BYTES;
-use crema_core::limits::MAX_VALUE_BYTES;
+use crema_core::limits::PLAIN_VALUE_BYTES;
 use crema_core::resp::encode::{self, Proto};
 use crema_shard::message::{Kind, MAX_CHANNEL_BYTES};
 use crema_shard::request::{Request, Shape};
@@ -56,7 +56,7 @@ pub(crate) fn request(row: &Row, args: Args<'_>) -> Result<(Bytes, Format), Stri
     match NodeRequest::decode(&request) {
         Ok(_) => Ok((request, format)),
         Err(_) => Err(format!(
-            "a channel may have {MAX_CHANNEL_BYTES} bytes, a pattern {MAX_PATTERN_BYTES}, and a message {MAX_VALUE_BYTES}"
+            "a channel may have {MAX_CHANNEL_BYTES} bytes, a pattern {MAX_PATTERN_BYTES}, and a message {PLAIN_VALUE_BYTES}"
         )),
     }
 }

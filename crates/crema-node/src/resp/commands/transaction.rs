@@ -9,13 +9,13 @@ use crate::resp::shared::ListenerKind;
 use bytes::BytesMut;
 use crema_core::Slot;
 use crema_core::command::{ADMIN, Caller, Cmd, Command, NO_MULTI, OwnedArgs, Parsed, Row, check_version, prepare};
-use crema_core::limits::MAX_OPS_PER_REQUEST;
+use crema_core::limits::PLAIN_OPS;
 use crema_core::resp::encode;
 use crema_core::version::USERS_VERSION;
 use crema_shard::request::{CROSSSLOT, MAX_CHANGES, Place, Transaction, changes_catalog};
 
 pub(crate) const MAX_QUEUED_BYTES: usize = 8 * 1024 * 1024;
-pub(crate) const MAX_QUEUED: usize = MAX_OPS_PER_REQUEST;
+pub(crate) const MAX_QUEUED: usize = PLAIN_OPS;
 const NOT_IN_MULTI: &[u8] = b"ERR Command not allowed inside a transaction";
 const NOT_AFTER_WATCH: &[u8] = b"ERR Command not allowed inside a transaction after WATCH: send it before MULTI";
 

@@ -11,11 +11,11 @@
 
 use bytes::{Buf, BytesMut};
 use crema_core::command::{Args, parse_i64};
-use crema_core::limits::{MAX_REQUEST_BYTES, MAX_VALUE_BYTES};
+use crema_core::limits::{PLAIN_REQUEST_BYTES, PLAIN_VALUE_BYTES};
 use std::borrow::Cow;
 
-pub(crate) const MAX_BULK_BYTES: usize = MAX_VALUE_BYTES;
-pub(crate) const MAX_FRAME_BYTES: usize = MAX_REQUEST_BYTES;
+pub(crate) const MAX_BULK_BYTES: usize = PLAIN_VALUE_BYTES;
+pub(crate) const MAX_FRAME_BYTES: usize = PLAIN_REQUEST_BYTES;
 pub(crate) const MAX_ARGS: usize = 256 * 1024;
 /// Longest argument that is skipped. After a longer one, the connection is closed, as in Redis.
 const MAX_SKIPPED_BYTES: usize = 512 * 1024 * 1024;

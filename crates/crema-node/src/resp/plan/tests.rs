@@ -3,7 +3,7 @@ use crate::resp::ListenerKind;
 use crate::resp::commands::transaction::{MAX_QUEUED, MAX_QUEUED_BYTES};
 use crate::resp::testing::{Planner, three_shards};
 use bytes::Bytes;
-use crema_core::limits::{MAX_OPS_PER_REQUEST, MAX_SCAN_COUNT};
+use crema_core::limits::{MAX_SCAN_COUNT, PLAIN_OPS};
 use crema_core::operation::keyspace::Scan;
 use crema_core::store::{SCAN_SLOT_SHIFT, TableWriter};
 use crema_core::value::{Edit, Value};
@@ -432,8 +432,8 @@ fn browsers_are_dropped_and_quit_closes() {
 #[test]
 fn many_keys_of_a_shard_become_several_requests() {
     let mut p = proxy();
-    let line = format!("mget{} b", " a".repeat(MAX_OPS_PER_REQUEST + 1));
-    assert_eq!(p.sent(&line), [(0, false, 1), (2, false, MAX_OPS_PER_REQUEST), (2, false, 1)]);
+    let line = format!("mget{} b", " a".repeat(PLAIN_OPS + 1));
+    assert_eq!(p.sent(&line), [(0, false, 1), (2, false, PLAIN_OPS), (2, false, 1)]);
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! The watches that WATCH has opened in shards, and those that have ended.
 
 use crema_core::extras::watches::WatchId;
-use crema_core::limits::MAX_OPS_PER_REQUEST;
+use crema_core::limits::PLAIN_OPS;
 use crema_core::operation::watch::{IfUnchanged, Unwatch};
 use crema_core::{Slot, SlotRange};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,7 +11,7 @@ use tokio::sync::Notify;
 /// What a watched key takes in its shard. The client's account counts it.
 const KEY_BYTES: usize = 100;
 /// Most ended watches that wait for their `Unwatch`. The shards remove further ones by age.
-const MAX_ENDED: usize = MAX_OPS_PER_REQUEST;
+const MAX_ENDED: usize = PLAIN_OPS;
 
 /// What the watches of a node's clients share.
 #[derive(Debug, Default)]

@@ -2,14 +2,14 @@
 
 use super::*;
 use crate::extras::waiters::{EndedLeases, Place, Queue, Stage, place_bytes};
-use crate::limits::{MAX_REPLY_BYTES, MemoryLimits};
+use crate::limits::{MemoryLimits, PLAIN_REPLY_BYTES};
 use crate::resp::encode::{self, Proto};
 use crate::syntax::OwnedArgs;
 use crate::value::Edit;
 use bytes::BytesMut;
 
 /// With its command, a held reply must fit into one chunk of a snapshot.
-const MAX_HELD_REPLY_BYTES: usize = MAX_REPLY_BYTES - MAX_COMMAND_BYTES;
+const MAX_HELD_REPLY_BYTES: usize = PLAIN_REPLY_BYTES - MAX_COMMAND_BYTES;
 /// The [`Work`] of one try, without that of its command.
 const TRY_WORK: usize = 128;
 /// The [`Work`] of decoding an argument, and of leaving its queue.

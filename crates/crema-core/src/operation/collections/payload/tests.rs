@@ -2,7 +2,7 @@ use super::super::testing::{Shard, text};
 use super::packed::Listpack;
 use super::*;
 use crate::command::OwnedArgs;
-use crate::limits::MAX_VALUE_BYTES;
+use crate::limits::PLAIN_VALUE_BYTES;
 use crate::operation::dump::Restore;
 use crate::operation::rdb::put_length;
 use crate::reply::{Outcome, decode_outcome, encode_outcome};
@@ -156,11 +156,11 @@ fn only_collections_need_cluster_version_6() {
 #[test]
 fn each_dump_can_travel_to_another_node() {
     let mut shard = Shard::new();
-    let push = shard.ops_of(&OwnedArgs::new([&b"rpush"[..], b"k", &vec![0; MAX_VALUE_BYTES]]));
+    let push = shard.ops_of(&OwnedArgs::new([&b"rpush"[..], b"k", &vec![0; PLAIN_VALUE_BYTES]]));
     shard.execute(&push);
     let mut bytes = Vec::new();
     encode_outcome(&Outcome::Reply(shard.execute(&shard.ops("dump k"))), &mut bytes);
-    assert!(bytes.len() > MAX_VALUE_BYTES && decode_outcome(&bytes.into()).is_ok());
+    assert!(bytes.len() > PLAIN_VALUE_BYTES && decode_outcome(&bytes.into()).is_ok());
     shard.execute(&push);
     shard.expect("dump k -> ReplyTooLarge");
 }
