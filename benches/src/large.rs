@@ -82,7 +82,7 @@ struct Variant {
 }
 
 /// Wrong replies by text.
-type Errors = BTreeMap<String, u64>;
+pub(crate) type Errors = BTreeMap<String, u64>;
 
 struct Sample {
     /// Time until the last large reply.
@@ -95,9 +95,9 @@ struct Sample {
     elections: usize,
 }
 
-struct Small {
-    latency_us: Histogram<u32>,
-    errors: Errors,
+pub(crate) struct Small {
+    pub latency_us: Histogram<u32>,
+    pub errors: Errors,
 }
 
 struct Repeater {
@@ -173,7 +173,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     Ok(())
 }
 
-fn command() -> String {
+pub(crate) fn command() -> String {
     let program = std::env::var("CREMA_BIN").map_or(String::new(), |path| format!("CREMA_BIN={path} "));
     let flags: Vec<String> = std::env::args().skip(1).collect();
     format!("{program}cargo run -p crema-benches --release -- {}", flags.join(" "))
@@ -201,11 +201,11 @@ fn row(variant: Variant, own: &[Sample], all: &BTreeMap<Variant, Vec<Sample>>) -
     ]
 }
 
-fn cell(text: &String) -> serde_json::Value {
+pub(crate) fn cell(text: &String) -> serde_json::Value {
     text.parse::<f64>().map_or_else(|_| json!(text), |number| json!(number))
 }
 
-fn sum<'a>(all: impl IntoIterator<Item = &'a Errors>) -> Errors {
+pub(crate) fn sum<'a>(all: impl IntoIterator<Item = &'a Errors>) -> Errors {
     let mut sums = Errors::new();
     for (text, count) in all.into_iter().flatten() {
         *sums.entry(text.clone()).or_default() += count;
@@ -257,16 +257,16 @@ impl Sample {
 }
 
 impl Small {
-    fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let latency_us = Histogram::new_with_bounds(1, 60_000_000, 3).expect("valid bounds");
         Small { latency_us, errors: Errors::new() }
     }
 
-    fn ms(&self, quantile: f64) -> f64 {
+    pub(crate) fn ms(&self, quantile: f64) -> f64 {
         self.latency_us.value_at_quantile(quantile) as f64 / 1e3
     }
 
-    fn json(&self) -> serde_json::Value {
+    pub(crate) fn json(&self) -> serde_json::Value {
         let (p50, p99, max) = (self.ms(0.5), self.ms(0.99), self.ms(1.0));
         json!({ "requests": self.latency_us.len(), "p50": p50, "p99": p99, "max": max, "errors": self.errors })
     }
@@ -324,7 +324,7 @@ fn set(client: &mut Client, key: &str, value: &[u8]) -> Result<Value> {
     client.read().context("the reply to a SET")
 }
 
-fn expect(reply: &Value, expected: &Value, errors: &mut Errors) {
+pub(crate) fn expect(reply: &Value, expected: &Value, errors: &mut Errors) {
     if reply != expected {
         let text = match reply {
             Value::Error(text) => text.clone(),
@@ -429,7 +429,7 @@ impl Bench {
                 ask(&mut client, case, &mut errors)
             };
             seconds = asked_at.elapsed().as_secs_f64();
-            let asked = asked.and_then(|()| wait_applied(cluster));
+            let asked = asked.and_then(|()| wait_applied(cluster, LARGE_SHARD));
             end.store(true, Relaxed);
             let join = |thread: std::thread::ScopedJoinHandle<'_, Result<(u32, Small)>>| {
                 thread.join().unwrap_or_else(|_| Err(Failure::new("a client panicked")))
@@ -469,11 +469,11 @@ impl Repeater {
     }
 }
 
-/// Waits until all replicas have applied the large values.
-fn wait_applied(cluster: &Cluster) -> Result<()> {
+/// Waits until all replicas of the shard have applied the large values.
+pub(crate) fn wait_applied(cluster: &Cluster, shard: u32) -> Result<()> {
     let applied = |node| {
         let list = http::get_json(cluster.addr(node, Use::Http), "/v1/shards")?;
-        let applied = list[LARGE_SHARD as usize]["applied"].as_u64();
+        let applied = list[shard as usize]["applied"].as_u64();
         applied.ok_or_else(|| Failure::new(format!("node {node} has no replica of the shard")))
     };
     let all = (1..=NODES).map(applied).collect::<Result<Vec<u64>>>()?;

@@ -17,6 +17,7 @@ mod flush;
 mod gossip;
 mod large;
 mod load;
+mod long;
 mod memory;
 mod messages;
 mod peers;
@@ -100,6 +101,8 @@ enum Bench {
     Durable(durable::Args),
     /// Large values between nodes, and small requests meanwhile.
     Large(large::Args),
+    /// Commands on 100 MB and on millions of elements next to Redis, and small requests meanwhile.
+    Long(long::Args),
     /// Time from kill -9 until every shard accepts writes again.
     Restart(restart::Args),
     /// Gossip traffic, and the time until nodes know of changes.
@@ -136,6 +139,7 @@ fn main() -> ExitCode {
         Bench::Transfer(args) => transfer::run(args),
         Bench::Durable(args) => durable::run(args),
         Bench::Large(args) => large::run(args),
+        Bench::Long(args) => long::run(args),
         Bench::Restart(args) => restart::run(args),
         Bench::Gossip(args) => gossip::run(args),
         Bench::Soak(args) => soak::run(args),

@@ -149,10 +149,26 @@ fn way(name: String, servers: &[Servers], clients: Clients) -> Way {
 }
 
 fn start_redis(program: PathBuf, name: &str, servers: &mut Vec<Servers>, ways: &mut Vec<Way>) -> Result<()> {
+    let (redis, primary) = redis_with_replicas(&program, name, NODES - 1, &[])?;
+    servers.push(redis);
+    for (how, protocol) in [("asynchronous", Protocol::Redis), ("WAIT 1", Protocol::RedisWait)] {
+        let targets = vec![Target { protocol, ..Target::anything(primary) }];
+        ways.push(way(format!("{name}, 2 replicas, {how}"), servers, Clients::Of(targets)));
+    }
+    Ok(())
+}
+
+/// Also returns the address of the primary.
+pub(crate) fn redis_with_replicas(
+    program: &Path,
+    name: &str,
+    replicas: u64,
+    more_flags: &[&str],
+) -> Result<(Servers, SocketAddr)> {
     let (scratch, block) = (Scratch::new()?, ports::reserve()?);
     let primary = block.addr(1, Use::Redis);
     let mut processes = Vec::new();
-    for node in 1..=NODES {
+    for node in 1..=1 + replicas {
         let dir = scratch.path().join(node.to_string());
         std::fs::create_dir_all(&dir).context("a directory")?;
         let port = block.port(node, Use::Redis).to_string();
@@ -160,25 +176,21 @@ fn start_redis(program: PathBuf, name: &str, servers: &mut Vec<Servers>, ways: &
             .map(str::to_owned)
             .to_vec();
         flags.push(dir.display().to_string());
+        flags.extend(more_flags.iter().map(|flag| flag.to_string()));
         if node > 1 {
             flags.extend(["--replicaof".to_owned(), "127.0.0.1".to_owned(), primary.port().to_string()]);
         }
-        processes.push(Process::spawn_program(&program, &format!("{name}-{node}"), &scratch, &flags, None)?);
+        processes.push(Process::spawn_program(program, &format!("{name}-{node}"), &scratch, &flags, None)?);
     }
-    eventually("two replicas", START, || {
+    eventually("Redis and its replicas", START, || {
         let mut client = Client::connect(primary, ANSWER).context("connecting")?;
         client.call("SET ready 1").context("SET")?;
-        match client.call("WAIT 2 100").context("WAIT")? {
-            Value::Int(2) => Ok(()),
+        match client.call(&format!("WAIT {replicas} 100")).context("WAIT")? {
+            Value::Int(count) if count as u64 == replicas => Ok(()),
             other => Err(Failure::new(format!("{other:?}"))),
         }
     })?;
-    servers.push(Servers::others(processes, block, scratch));
-    for (how, protocol) in [("asynchronous", Protocol::Redis), ("WAIT 1", Protocol::RedisWait)] {
-        let targets = vec![Target { protocol, ..Target::anything(primary) }];
-        ways.push(way(format!("{name}, 2 replicas, {how}"), servers, Clients::Of(targets)));
-    }
-    Ok(())
+    Ok((Servers::others(processes, block, scratch), primary))
 }
 
 fn start_etcd(program: PathBuf, servers: &mut Vec<Servers>, ways: &mut Vec<Way>) -> Result<()> {
