@@ -150,6 +150,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         "small max",
         "longest",
         "same shard max",
+        "longest, all shards",
         "small errors",
         "elections",
     ];
@@ -196,6 +197,7 @@ fn row(variant: Variant, own: &[Sample], all: &BTreeMap<Variant, Vec<Sample>>) -
         ms(|s| s.small.ms(1.0)),
         format!("{:.1}", own.iter().map(|s| s.small.ms(1.0)).fold(0.0, f64::max)),
         ms(|s| s.same_shard.ms(1.0)),
+        format!("{:.1}", own.iter().flat_map(|s| [s.small.ms(1.0), s.same_shard.ms(1.0)]).fold(0.0, f64::max)),
         count(sum(own.iter().flat_map(|s| [&s.small.errors, &s.same_shard.errors]))),
         own.iter().map(|s| s.elections).sum::<usize>().to_string(),
     ]
