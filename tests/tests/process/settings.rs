@@ -38,6 +38,36 @@ fn config_set_holds_for_the_cluster_and_wins_after_a_restart_until_it_is_unset()
 }
 
 #[test]
+fn config_set_changes_the_settings_of_the_node_only_if_the_cluster_accepts_its_part() {
+    let _turn = turn().unwrap();
+    let cluster = Cluster::ready(1, 1).unwrap();
+    let (mut admin, mut subscriber) = (client(&cluster, 1), client(&cluster, 1));
+    admin.send(b"config set maxclients 70 timeout 900\r\nconfig get maxclients\r\n").unwrap();
+    assert_eq!([(); 2].map(|()| shown(&admin.read().unwrap())), ["OK", "[maxclients 70]"]);
+    // The host learns of the setting, although this connection sends no further command.
+    dialogue(&mut subscriber, "psubscribe __key* -> [psubscribe");
+    dialogue(&mut client(&cluster, 1), "config set notify-keyspace-events E$ timeout 800 -> OK");
+    dialogue(&mut admin, "sadd s m -> 1\nset k v -> OK");
+    assert_eq!(shown(&subscriber.read().unwrap()), "[pmessage __key* __keyevent@0__:set k]");
+
+    // Ever smaller users fill the cluster's table, until it has no room for a password.
+    let mut names = 0..1_000;
+    for patterns in [100, 10, 1, 0] {
+        let rules: String = (0..patterns).map(|i| format!(" ~{i:0250}")).collect();
+        let is_full = names.any(|name| admin.call(&format!("acl setuser {name}{rules}")).unwrap() != Value::ok());
+        assert!(is_full);
+    }
+    dialogue(
+        &mut admin,
+        "config set maxclients 80 requirepass secret -> ERR
+         config get maxclients -> [maxclients 70]
+         acl deluser 0 -> 1
+         config set timeout 700 -> OK
+         config get maxclients -> [maxclients 70]",
+    );
+}
+
+#[test]
 fn a_file_of_redis_becomes_settings_that_pass_the_check() {
     let scratch = Scratch::new().unwrap();
     let [theirs, ours] = ["redis.conf", "crema.toml"].map(|name| scratch.path().join(name).display().to_string());

@@ -44,7 +44,7 @@ use blocked::{Blocked, READ_AHEAD_BYTES};
 use bytes::{Buf, Bytes, BytesMut};
 use crema_core::command::Format;
 use crema_core::resp::encode;
-use crema_core::{MonoTime, Now};
+use crema_core::{MonoTime, Now, Reply};
 use crema_shard::request::{LARGE_VALUE, Planned, Step, result_size};
 use crema_shard::{ClientResult, Grant, Refusal, RoutingView, Token};
 use decode::Decoder;
@@ -652,8 +652,12 @@ impl Connection {
             _ => self.state.sent_scripts = Default::default(),
         }
         self.asked.answered(command, &result);
+        let accepted = command.load.is_change.then_some(matches!(result, ClientResult::Reply(Reply::Ok)));
         command.complete(result, size);
         self.open -= 1;
+        if let Some(accepted) = accepted {
+            self.end_change(accepted);
+        }
     }
 
     /// For the reply of each of so many shards. They have unequal numbers of keys.

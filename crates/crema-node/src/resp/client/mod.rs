@@ -2,11 +2,13 @@
 
 pub(crate) mod context;
 mod login;
+mod node_settings;
 mod sent_scripts;
 pub(crate) mod unanswered;
 
 pub use context::{Context, Plan};
 pub(crate) use login::{INVALIDATIONS, Identity};
+pub(crate) use node_settings::NodeSetting;
 pub(crate) use sent_scripts::SentScripts;
 
 use crate::resp::shared::mode::Appearance;
@@ -43,6 +45,8 @@ pub struct ClientState {
     pub will_read: Vec<Bytes>,
     /// What CONFIG SET has changed, for the host.
     pub new_settings: Vec<Bytes>,
+    /// Of a CONFIG SET that waits for the cluster. The connection plans no other command meanwhile.
+    pub(crate) unconfirmed_settings: Vec<NodeSetting>,
     pub(crate) replies: Replies,
     /// Of the command that was planned last; empty if it is unknown.
     pub command: &'static str,
@@ -75,6 +79,7 @@ impl ClientState {
             tracking: None,
             will_read: Vec::new(),
             new_settings: Vec::new(),
+            unconfirmed_settings: Vec::new(),
             replies: Replies::On,
             command: "",
             monitors: false,

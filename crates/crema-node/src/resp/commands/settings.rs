@@ -2,7 +2,7 @@
 
 use crate::byte_size::{ByteSize, MAX_MEMORY};
 use crate::net::MAX_KEEPALIVE_S;
-use crate::resp::client::{ClientState, Context};
+use crate::resp::client::{ClientState, Context, NodeSetting};
 use crate::resp::commands::acl;
 use crate::resp::setting_names::{ENCODINGS, OF_CLUSTER};
 use crate::resp::shared::diagnostics::slow_log;
@@ -15,7 +15,6 @@ use crema_core::glob::glob_match;
 use crema_core::limits::{DATABASES, PLAIN_VALUE_BYTES};
 use crema_core::resp::encode;
 use crema_core::version::USERS_VERSION;
-use crema_shard::NodeRequest;
 use crema_shard::message::EventClasses;
 use crema_shard::message::shared::{Change, Edits, Name, Setting};
 use std::ops::RangeInclusive;
@@ -77,7 +76,15 @@ pub(crate) fn get(ctx: &Context<'_>, state: &ClientState, args: Args<'_>, out: &
 pub(crate) fn set(ctx: &Context<'_>, state: &mut ClientState, args: Args<'_>, out: &mut BytesMut) -> Option<Bytes> {
     let checked = changes(ctx, args).and_then(|changes| Ok((of_cluster(ctx, state, &changes)?, changes)));
     let (of_cluster, changes) = checked.inspect_err(|text| encode::err(out, text.as_bytes())).ok()?;
-    changes.into_iter().for_each(|change| change.apply(ctx, state));
+    // The later commands of a transaction are planned before the cluster answers, and must see the node's settings.
+    let waits = !of_cluster.edits.0.is_empty() && state.command != "exec";
+    for change in changes {
+        match change {
+            Assignment::Node(setting) if waits => state.unconfirmed_settings.push(setting),
+            Assignment::Node(setting) => setting.apply(ctx.front, state),
+            _ => {}
+        }
+    }
     if of_cluster.edits.0.is_empty() {
         encode::simple(out, "OK");
         return None;
@@ -154,14 +161,7 @@ enum Assignment {
     Cluster(Setting, String),
     /// With its ACL rule.
     Password(Vec<u8>),
-    Ignored(&'static str, String),
-    AclLogLen(usize),
-    LatencyThreshold(u64),
-    MaxCachedKeys(u64),
-    MaxClients(usize),
-    Notify(EventClasses),
-    SlowLogLen(usize),
-    SlowerThan(i64),
+    Node(NodeSetting),
 }
 
 impl Assignment {
@@ -194,59 +194,34 @@ impl Assignment {
             let is_needless = value == present && version < USERS_VERSION;
             return Ok(if is_needless { Assignment::Nothing } else { Assignment::Cluster(setting, value) });
         }
-        Ok(match name {
-            "acllog-max-len" => Assignment::AclLogLen(number(0..=refusals::MAX_LEN)? as usize),
-            "requirepass" if value.is_empty() => Assignment::Password(b"nopass".to_vec()),
-            "requirepass" => Assignment::Password([b">", value].concat()),
+        Ok(Assignment::Node(match name {
+            "acllog-max-len" => NodeSetting::AclLogLen(number(0..=refusals::MAX_LEN)? as usize),
+            "requirepass" if value.is_empty() => return Ok(Assignment::Password(b"nopass".to_vec())),
+            "requirepass" => return Ok(Assignment::Password([b">", value].concat())),
             _ if ENCODINGS.iter().any(|(known, _)| *known == name) => {
                 let number = number(i64::MIN..=i64::MAX).map(|n| n.to_string());
-                Assignment::Ignored(name, number.or_else(|why| size().map(|n| n.to_string()).map_err(|_| why))?)
+                NodeSetting::Ignored(name, number.or_else(|why| size().map(|n| n.to_string()).map_err(|_| why))?)
             }
-            "latency-monitor-threshold" => Assignment::LatencyThreshold(number(0..=i64::MAX)? as u64),
-            "maxclients" => Assignment::MaxClients(number(1..=u32::MAX.into())? as usize),
-            "notify-keyspace-events" => Assignment::Notify(
+            "latency-monitor-threshold" => NodeSetting::LatencyThreshold(number(0..=i64::MAX)? as u64),
+            "maxclients" => NodeSetting::MaxClients(number(1..=u32::MAX.into())? as usize),
+            "notify-keyspace-events" => NodeSetting::Notify(
                 EventClasses::parse(value).ok_or("Invalid event class character. Use 'Ag$lshzxeKEtmdn'.")?,
             ),
-            "slowlog-log-slower-than" => Assignment::SlowerThan(number(-1..=i64::MAX)?),
-            "slowlog-max-len" => Assignment::SlowLogLen(number(0..=slow_log::MAX_LEN)? as usize),
-            "tracking-table-max-keys" => Assignment::MaxCachedKeys(number(0..=i64::MAX)? as u64),
-            _ if value == present.as_bytes() => Assignment::Nothing,
+            "slowlog-log-slower-than" => NodeSetting::SlowerThan(number(-1..=i64::MAX)?),
+            "slowlog-max-len" => NodeSetting::SlowLogLen(number(0..=slow_log::MAX_LEN)? as usize),
+            "tracking-table-max-keys" => NodeSetting::MaxCachedKeys(number(0..=i64::MAX)? as u64),
+            _ if value == present.as_bytes() => return Ok(Assignment::Nothing),
             _ => return Err("it can only be changed in the configuration of the node, followed by a restart".into()),
-        })
+        }))
     }
 
     fn check(self, ctx: &Context<'_>) -> Result<Assignment, String> {
         match (&self, ctx.front.possible_clients()) {
             // The words of Redis.
-            (Assignment::MaxClients(wanted), most) if *wanted > most => Err(format!(
+            (Assignment::Node(NodeSetting::MaxClients(wanted)), most) if *wanted > most => Err(format!(
                 "The operating system is not able to handle the specified number of clients, try with {most}"
             )),
             _ => Ok(self),
-        }
-    }
-
-    fn apply(self, ctx: &Context<'_>, state: &mut ClientState) {
-        let front = ctx.front;
-        match self {
-            Assignment::Nothing | Assignment::Cluster(..) | Assignment::Password(_) => {}
-            Assignment::Ignored(name, value) => {
-                _ = front.live.ignored.lock().expect("no panic while held").insert(name, value)
-            }
-            Assignment::AclLogLen(len) => front.users.refusals.lock().max_len = len,
-            Assignment::LatencyThreshold(ms) => front.telemetry.threshold_ms.store(ms, Ordering::Relaxed),
-            Assignment::MaxCachedKeys(most) => {
-                front.host_settings.lock().max_cached_keys = most;
-                state.new_settings.push(NodeRequest::LimitCachedKeys(most).encode());
-            }
-            Assignment::MaxClients(most) => front.max_clients.store(most, Ordering::Relaxed),
-            Assignment::Notify(classes) => {
-                front.host_settings.lock().classes = Some(classes);
-                state.new_settings.push(NodeRequest::Notify(classes).encode());
-            }
-            Assignment::SlowLogLen(len) => front.diagnostics.slow_log.set_max_len(len),
-            Assignment::SlowerThan(micros) => {
-                front.diagnostics.slow_log.slower_than_us.store(micros, Ordering::Relaxed)
-            }
         }
     }
 }
@@ -256,6 +231,7 @@ mod tests {
     use super::*;
 
     use crate::resp::testing::Planner;
+    use crema_shard::NodeRequest;
 
     #[test]
     fn settings_are_found_by_pattern() {

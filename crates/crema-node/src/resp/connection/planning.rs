@@ -159,6 +159,17 @@ impl Connection {
         }
     }
 
+    /// Applies the node's part of a CONFIG SET if the cluster has accepted the other part.
+    #[cold]
+    pub(super) fn end_change(&mut self, accepted: bool) {
+        let settings = std::mem::take(&mut self.state.unconfirmed_settings);
+        if accepted {
+            settings.into_iter().for_each(|setting| setting.apply(&self.link.front, &mut self.state));
+            let deadline = clock::mono().after(self.link.front.deadline);
+            self.state.new_settings.drain(..).for_each(|setting| self.asked.report(setting, deadline));
+        }
+    }
+
     /// How long a command may be held. Without a known leader, the driver gets it soon: it knows whether there can be
     /// one.
     fn patience(&self, view: &RoutingView) -> Duration {
