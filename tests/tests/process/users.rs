@@ -8,7 +8,7 @@ use crema_tests::process::resp::{Client, Value, encode};
 use crema_tests::process::{Failure, Keeps, Scratch, eventually, turn};
 use rustix::process::Signal;
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{Read, Write};
+use std::io::{ErrorKind, Read, Write};
 use std::iter::repeat;
 use std::net::TcpStream;
 
@@ -151,10 +151,14 @@ fn a_cache_learns_no_hidden_key_and_ends_with_the_rights_that_it_had() {
     dialogue(&mut monitor, "monitor -> OK");
     dialogue(&mut client(&cluster, 1), "acl setuser app resetkeys ~b* -monitor -> OK");
     assert!(cache.closes() && app.closes());
-    while let Ok(line) = monitor.read() {
-        assert!(!shown(&line).contains("later"));
-        admin.call("get later").unwrap();
-    }
+    admin.call("get later").unwrap();
+    let end = loop {
+        match monitor.read() {
+            Ok(line) => assert!(!shown(&line).contains("later")),
+            Err(error) => break error,
+        }
+    };
+    assert!(matches!(end.kind(), ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset), "still open: {end}");
 }
 
 #[test]
