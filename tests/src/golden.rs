@@ -15,15 +15,14 @@ use crema_core::extras::changes::{Change, ChangeBatch, ChangeKind, Event, EventB
 use crema_core::extras::script_catalog::CatalogChange;
 use crema_core::extras::watches::WatchId;
 use crema_core::log::codec::{EntryBody, encode_remove, encode_serve_waiters};
-use crema_core::log::commit::{Decision, Step};
+use crema_core::log::commit::{Decision, Step, encode_reply};
 use crema_core::log::snapshot::{Restore, SnapshotStep};
 use crema_core::operation::wide::Link as Chained;
-use crema_core::operation::{Effects, copies, script, watch, wide};
 use crema_core::operation::{
-    bits::*, change_feed::*, compare::*, dump, dump::*, expiry::*, hyperloglog::*, inspect::*, keys::*, keyspace::*,
-    lock::*, number::*, rename::*, string::*,
+    Effects, bits::*, change_feed::*, compare::*, copies, dump, dump::*, expiry::*, hyperloglog::*, inspect::*,
+    keys::*, keyspace::*, large, lock::*, number::*, rename::*, script, string::*, watch, wide,
 };
-use crema_core::reply::{decode_outcome, encode_outcome};
+use crema_core::reply::{Packed, decode_outcome, encode_outcome};
 use crema_core::script_job::{Held, Reserve};
 use crema_core::*;
 use crema_shard::cluster::table::{Departed, MetaCommand, Moving, Recreated, Recreation};
@@ -91,6 +90,7 @@ const TAG: SessionTag = SessionTag { session: SessionId(300), seq: Seq(7), low: 
 const INCARNATION: Incarnation = Incarnation(0x0123_4567_89ab_cdef_0123_4567_89ab_cdef);
 
 const JOB: WideId = WideId { home: SHARD, epoch: Epoch(4), term: Term(5), number: 300 };
+const STAGE: StageId = StageId { gateway: INCARNATION, number: 300 };
 const WATCH: WatchId = WatchId { process: 7, number: 300 };
 
 fn key() -> KeyRef<'static> {
@@ -187,6 +187,7 @@ fn outcomes() -> Vec<(String, Outcome)> {
         Reply::Error { 0: OpError::NotInteger },
         Reply::Array { 0: vec![Reply::Int(1), Reply::Nil] },
         Reply::Encoded { 0: bulk("+OK\r\n") },
+        Reply::Packed { 0: Packed::new(&[Reply::Int(1), Reply::Nil], true).into() },
     ];
     // Every error that decodes.
     let error = |code: u8| Some(postcard::take_from_bytes::<OpError>(&[code, 5]).ok()?.0);
@@ -234,6 +235,7 @@ fn entries() -> Vec<(&'static str, Bytes)> {
         ("Prepare", Step::Prepare(JOB, Effects(&effects())).encode(at, -300)),
         ("Decide", decide(at)),
         ("Finish", Step::Finish(JOB, true).encode(at, -300)),
+        ("Chunk", LargeEntry::new(Bytes::from_static(b"head"), vec![0; 300].into()).next().expect("a chunk")),
     ]
 }
 
@@ -244,7 +246,8 @@ fn effects() -> Bytes {
 }
 
 fn decide(at: LogTime) -> Bytes {
-    let replies = vec![(SessionTag { seq: Seq(2), low: Seq(1), ..TAG }, Some(Reply::Int(1))), (TAG, None)];
+    let reply = encode_reply(Reply::Int(1));
+    let replies = vec![(SessionTag { seq: Seq(2), low: Seq(1), ..TAG }, &reply[..]), (TAG, &[])];
     let (participants, broken) = (vec![ShardId(300)], vec![(TAG.session, 300)]);
     Step::Decide(Decision { job: JOB, participants, broken, effects: Effects(&effects()), replies }).encode(at, -300)
 }
@@ -262,6 +265,7 @@ fn entry_again(bytes: &Bytes) -> Result<Vec<u8>, Box<dyn Error>> {
             again.finish()
         }
         EntryBody::OpenSession { gateway } => encode_open_session(at, gateway),
+        EntryBody::Chunk(chunk) => chunk.encode(),
         EntryBody::Advance => encode_advance(at),
         EntryBody::ServeWaiters(ended) => encode_serve_waiters(at, ended),
         EntryBody::CheckDigest { index, digest } => encode_check_digest(at, index, digest),
@@ -539,7 +543,16 @@ fn examples() -> Examples {
     for entry in entries {
         with_replies.apply(LogIndex(with_replies.applied().0 + 1), &entry).expect("a valid entry");
     }
+    let mut with_stage = machine();
+    let stage = large::Stage { id: STAGE, total: 300, at: 0, bytes: b"chunk" };
+    for (index, entry) in
+        (304..).zip([encode_use_version(LogTime(0), LogVersion::for_cluster(13)), batch(&[(tag, &[stage.into()])])])
+    {
+        with_stage.apply(LogIndex(index), &entry).expect("a valid entry");
+    }
+    assert_eq!(with_stage.staged_bytes(), 300);
     let machines = [
+        ("with a stage", with_stage),
         ("with replies and headroom", with_replies),
         ("with a version", with_version),
         ("chunks", machine()),

@@ -97,6 +97,7 @@ impl From<&Reply> for Answer {
             Reply::Bulk(v) => Answer::Bulk(Text(v.to_vec())),
             Reply::Error(e) => Answer::Error(e.to_string()),
             Reply::Array(all) => Answer::Array(all.iter().map(Answer::from).collect()),
+            Reply::Packed(packed) => Answer::from(&packed.unpack()),
             // No operation of a history returns this.
             other @ (Reply::Type(_) | Reply::Encoded(_) | Reply::Scan { .. }) => {
                 Answer::Error(format!("unexpected answer {other:?}"))

@@ -341,7 +341,7 @@ fn a_node_answers_bad_input_and_keeps_running() {
 
     let too_long = format!("*1\r\n${}\r\n", u64::MAX);
     let broken: [&[u8]; 6] = [
-        b"*99999999\r\n",
+        b"*9999999999\r\n",
         b"*1\r\n$-5\r\n",
         b"*1\r\n:5\r\n",
         b"*x\r\n",

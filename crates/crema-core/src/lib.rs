@@ -29,10 +29,11 @@ pub mod value;
 #[cfg(test)]
 mod tests;
 
-pub use base::{error, glob, ids, key, limits, mutant, shortest, slot, time, version, wire};
+pub use base::{error, glob, ids, key, limits, mutant, shortest, slot, task, time, version, wire};
 pub use error::{CodecError, CorruptEntry, CorruptSnapshot, OpError};
 pub use extras::commits::WideId;
 pub use extras::session::SessionTag;
+pub use extras::stages::StageId;
 pub use extras::trackers::Trackers;
 pub use ids::{
     ClusterUuid, Epoch, IdMap, Incarnation, LogIndex, NodeId, Process, ReplicaId, Seq, SessionId, ShardId, Term,
@@ -41,6 +42,7 @@ pub use key::{KeyRef, Victim};
 pub use leased::cell::{ReadCell, Seen};
 pub use leased::published::{Found, Published};
 pub use limits::{LimitPolicy, MemoryLimits};
+pub use log::chunks::LargeEntry;
 pub use log::codec::{
     EntryBuilder, EntryView, OpsRef, Victims, decode_entry, encode_advance, encode_check_digest, encode_each,
     encode_evict, encode_open_session, encode_ops, encode_remove, encode_set_headroom, encode_set_limits,
@@ -50,7 +52,7 @@ pub use log::snapshot::{Restore, SnapshotStep};
 pub use operation::{Op, expiry::SetExpire, keys::ExpireCond, string::SetCond};
 pub use reply::{Outcome, Reply};
 pub use slot::{SLOT_COUNT, Slot, SlotRange, slot_of, slots_of};
-pub use state_machine::{Applied, ReadResult, ShardInit, StateMachine};
+pub use state_machine::{Applied, LongRead, Progress, ReadResult, ShardInit, StateMachine};
 pub use store::eviction::EvictionPolicy;
 pub use time::{LogClock, LogTime, MonoTime, Now, WallTime, has_expired};
 pub use version::LogVersion;

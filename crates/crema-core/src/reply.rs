@@ -2,7 +2,7 @@
 
 use crate::collection::Text;
 use crate::error::{CodecError, OpError};
-use crate::limits::{MAX_KEY_BYTES, MAX_SCAN_COUNT, PLAIN_OPS, PLAIN_REPLY_BYTES, PLAIN_VALUE_BYTES};
+use crate::limits::{MAX_ARGUMENTS, MAX_KEY_BYTES, MAX_REPLY_BYTES, MAX_SCAN_COUNT, MAX_STAGED_BYTES, request_limits};
 use crate::value::ValueType;
 use crate::wire::{put, put_bytes, put_varint, take, take_count, take_slice};
 use bytes::Bytes;
@@ -34,9 +34,65 @@ pub enum Reply {
     Array(Vec<Reply>),
     /// A reply in RESP: of a script, or of a command on collections.
     Encoded(Bytes),
+    /// A large `Array`, on its way from a worker to the client's task.
+    Packed(Box<Packed>),
+}
+
+/// An encoded array of replies. It passes the core threads in constant time.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Packed {
+    /// The number of replies.
+    pub len: u32,
+    /// Whether scripts may have given some of them.
+    pub has_scripts: bool,
+    bytes: Bytes,
+}
+
+impl Packed {
+    /// Copies the replies.
+    pub fn new(replies: &[Reply], has_scripts: bool) -> Packed {
+        let mut bytes = Vec::with_capacity(replies.iter().map(|reply| reply.size() - 10).sum::<usize>() + 16);
+        bytes.extend([OUTCOME_REPLY, REPLY_ARRAY]);
+        put_varint(&mut bytes, replies.len() as u64);
+        replies.iter().for_each(|reply| put_reply(&mut bytes, reply));
+        Packed { len: replies.len() as u32, has_scripts, bytes: bytes.into() }
+    }
+
+    /// The array. Its strings are not copied.
+    pub fn unpack(&self) -> Reply {
+        match decode_outcome(&self.bytes) {
+            Ok((Outcome::Reply(array @ Reply::Array(_)), _)) => array,
+            _ => Reply::Error(OpError::EngineFailed),
+        }
+    }
 }
 
 impl Reply {
+    /// Packs a large array.
+    pub fn packed(self, has_scripts: bool) -> Reply {
+        match &self {
+            Reply::Array(replies) if request_limits().is_large(self.size()) => {
+                Reply::Packed(Packed::new(replies, has_scripts).into())
+            }
+            _ => self,
+        }
+    }
+
+    /// Undoes [`Reply::packed`].
+    #[inline]
+    pub fn unpacked(self) -> Reply {
+        if let Reply::Packed(packed) = &self { packed.unpack() } else { self }
+    }
+
+    /// The part that can be large. It is the end of the encoded reply.
+    pub fn payload_mut(&mut self) -> Option<&mut Bytes> {
+        match self {
+            Reply::Bulk(bytes) | Reply::Encoded(bytes) => Some(bytes),
+            Reply::Packed(packed) => Some(&mut packed.bytes),
+            _ => None,
+        }
+    }
+
     /// Whether a client gets an error.
     pub fn is_error(&self) -> bool {
         matches!(self, Reply::Error(_)) || matches!(self, Reply::Encoded(reply) if reply.starts_with(b"-"))
@@ -46,6 +102,7 @@ impl Reply {
     pub fn size(&self) -> usize {
         16 + match self {
             Reply::Bulk(b) | Reply::Encoded(b) => b.len(),
+            Reply::Packed(packed) => packed.bytes.len(),
             Reply::Scan { keys, .. } => keys.iter().map(|k| k.len() + 16).sum(),
             Reply::Array(items) => items.iter().map(Reply::size).sum(),
             _ => 0,
@@ -113,6 +170,7 @@ const REPLY_SCAN: u8 = 5;
 const REPLY_ERROR: u8 = 6;
 const REPLY_ARRAY: u8 = 7;
 const REPLY_ENCODED: u8 = 8;
+const REPLY_PACKED: u8 = 9;
 
 /// Appends an outcome. Arrays do not nest.
 pub fn encode_outcome(outcome: &Outcome, out: &mut Vec<u8>) {
@@ -140,6 +198,10 @@ fn put_reply(out: &mut Vec<u8>, reply: &Reply) {
             out.push(REPLY_ENCODED);
             put_bytes(out, bytes);
         }
+        Reply::Packed(packed) => {
+            put(out, &(REPLY_PACKED, packed.len, packed.has_scripts));
+            put_bytes(out, &packed.bytes);
+        }
         Reply::Type(t) => put(out, &(REPLY_TYPE, t)),
         Reply::Scan { next, keys } => {
             put(out, &(REPLY_SCAN, next));
@@ -164,7 +226,7 @@ pub fn decode_outcome(input: &Bytes) -> Result<(Outcome, usize), CodecError> {
     let outcome = match take::<u8>(&mut rest)? {
         OUTCOME_REPLY => Outcome::Reply(match take::<u8>(&mut rest)? {
             REPLY_ARRAY => {
-                let count = take_count(&mut rest, PLAIN_OPS)?;
+                let count = take_count(&mut rest, MAX_ARGUMENTS)?;
                 let mut replies = Vec::with_capacity(count.min(PREALLOCATED_ITEMS));
                 for _ in 0..count {
                     let code = take(&mut rest)?;
@@ -188,8 +250,12 @@ fn take_reply(input: &Bytes, code: u8, rest: &mut &[u8]) -> Result<Reply, CodecE
         REPLY_OK => Reply::Ok,
         REPLY_NIL => Reply::Nil,
         REPLY_INT => Reply::Int(take(rest)?),
-        REPLY_BULK => Reply::Bulk(take_slice(input, rest, PLAIN_VALUE_BYTES)?),
-        REPLY_ENCODED => Reply::Encoded(take_slice(input, rest, PLAIN_REPLY_BYTES)?),
+        REPLY_BULK => Reply::Bulk(take_slice(input, rest, MAX_REPLY_BYTES)?),
+        REPLY_ENCODED => Reply::Encoded(take_slice(input, rest, MAX_REPLY_BYTES)?),
+        REPLY_PACKED => {
+            let (len, has_scripts) = take(rest)?;
+            Reply::Packed(Packed { len, has_scripts, bytes: take_slice(input, rest, MAX_STAGED_BYTES)? }.into())
+        }
         REPLY_TYPE => Reply::Type(take::<ValueType>(rest)?),
         REPLY_SCAN => {
             let next = take(rest)?;
@@ -258,9 +324,9 @@ pub(crate) mod tests {
             put_varint(&mut b, n);
             Bytes::from(b)
         };
-        assert_eq!(decode_outcome(&array(PLAIN_OPS as u64 + 1)).unwrap_err(), CodecError::TooLarge);
+        assert_eq!(decode_outcome(&array(MAX_ARGUMENTS as u64 + 1)).unwrap_err(), CodecError::TooLarge);
         assert_eq!(decode_outcome(&array(u64::MAX)).unwrap_err(), CodecError::TooLarge);
-        assert_eq!(decode_outcome(&array(PLAIN_OPS as u64)).unwrap_err(), CodecError::Malformed);
+        assert_eq!(decode_outcome(&array(MAX_ARGUMENTS as u64)).unwrap_err(), CodecError::Malformed);
         let mut scan = vec![OUTCOME_REPLY, REPLY_SCAN, 0];
         put_varint(&mut scan, u64::from(MAX_SCAN_COUNT) + 1);
         assert_eq!(decode_outcome(&scan.into()).unwrap_err(), CodecError::TooLarge);

@@ -25,11 +25,12 @@ pub use wide::{Share, WideResult, WideScript};
 
 use crate::error::OpError;
 use crate::extras::session::SessionTag;
-use crate::limits::{MAX_KEY_BYTES, PLAIN_REPLY_BYTES, PLAIN_REQUEST_BYTES, PLAIN_VALUE_BYTES, TARGET_ENTRY_BYTES};
+use crate::extras::stages::Stage;
+use crate::limits::{MAX_KEY_BYTES, PLAIN_VALUE_BYTES, TARGET_ENTRY_BYTES};
 use crate::log::codec::{EntryBuilder, OpsRef};
 use crate::operation::Op;
+use crate::operation::large::{Long, Staged};
 use crate::operation::script::{Refuse, RunScript, ScriptEffects};
-use crate::operation::state::Budget;
 use crate::operation::wide::Wide;
 use crate::operation::work::Work;
 use crate::reply::Reply;
@@ -115,6 +116,21 @@ pub struct JobRequest {
 }
 
 impl JobRequest {
+    /// Whether it is wide, or has a script.
+    pub(crate) fn is_for_job(&self) -> bool {
+        OpsRef::trusted(&self.ops).is_ok_and(|ops| ops.has_script())
+    }
+
+    /// Replaces a [`Staged`] by the request in its stage, if that needs a job.
+    fn unstage(&mut self, mut stage: Stage) {
+        let (ops, staged) = (stage.join(), Staged::of_request(&self.ops));
+        match OpsRef::parse(&ops).ok().zip(staged) {
+            Some((parsed, _)) if parsed.has_script() => self.ops = ops,
+            Some((_, staged)) => self.ops = Staged { may_have_scripts: false, ..staged }.request(),
+            None => self.refusal = Some(OpError::EngineFailed),
+        }
+    }
+
     fn runs_script(&self) -> bool {
         self.refusal.is_none() && OpsRef::trusted(Wide::inner(&self.ops)).is_ok_and(|ops| ops.has_script())
     }
@@ -137,6 +153,8 @@ pub struct Job {
     pub(crate) reserve: Reserve,
     pub(crate) stop: StopSignal,
     pub(crate) wide: Option<Box<WideStart>>,
+    /// The chunks of its only request.
+    pub(crate) stage: Option<Stage>,
 }
 
 /// What a job has done.
@@ -176,14 +194,27 @@ impl Job {
         self.stop.clone()
     }
 
-    /// Whether it needs the engine. If not, it ends at once.
+    /// See [`crate::version::LARGE_VERSION`].
+    pub fn allows_large(&self) -> bool {
+        self.base.extras.version.allows_large()
+    }
+
+    /// Of its request; 0 unless that is staged.
+    pub fn staged_bytes(&self) -> u64 {
+        self.stage.as_ref().map_or(0, Stage::len)
+    }
+
+    /// Whether it may need the engine.
     pub fn runs_scripts(&self) -> bool {
         self.requests.iter().any(JobRequest::runs_script)
     }
 
     /// Executes the requests. This takes as long as their scripts do. Only a wide job asks `shards`.
     pub fn run(self, engine: &mut dyn Engine, shards: Rc<dyn Shards>) -> JobResult {
-        let Job { requests, base, reserve, stop, wide } = self;
+        let Job { mut requests, base, reserve, stop, wide, stage } = self;
+        if let Some((request, stage)) = requests.first_mut().zip(stage) {
+            request.unstage(stage);
+        }
         let draft = Rc::new(Draft::new(base, reserve, stop, shards));
         match wide {
             Some(start) => wide::run(*start, &requests, engine, &draft),
@@ -281,7 +312,7 @@ impl Runner<'_> {
         self.block.clear();
         put_varint(&mut self.block, ops.len() as u64);
         draft.begin_request(reach);
-        let (used_at_start, mut budget, mut scans) = (draft.home().used(), Budget::of_request(PLAIN_REPLY_BYTES), 0);
+        let (used_at_start, mut budget, mut scans) = (draft.home().used(), draft.home().budget(), 0);
         let mut may_overdraw = true;
         for op in ops.iter() {
             budget.check_work()?;
@@ -308,12 +339,17 @@ impl Runner<'_> {
             if scans > 0 && budget.left() < PLAIN_VALUE_BYTES + scans * (SCAN_BYTES + MAX_KEY_BYTES) {
                 return Err(OpError::ReplyTooLarge.into());
             }
-            if self.block.len() > PLAIN_REQUEST_BYTES {
+            if self.block.len() > draft.max_effects_bytes() {
                 return Err(OpError::ScriptWritesTooMuch.into());
             }
             draft.check().map_err(Unfinished::Failed)?;
         }
-        self.reserve.check(used_at_start, budget.peak, limits.most(), may_overdraw)
+        self.reserve.check(used_at_start, budget.peak, limits.most(), may_overdraw)?;
+        if draft.is_long(draft.request_work(), self.block.len()) || draft.allows_large() && budget.exceeds_short() {
+            let ops = std::mem::replace(&mut self.block, vec![1]);
+            Op::from(Long { ops: &ops }).encode(&mut self.block);
+        }
+        Ok(())
     }
 
     fn run_script(&mut self, script: RunScript<'_>) -> Result<(), Unfinished> {

@@ -4,13 +4,13 @@
 //!   entry --> log time = max(last, stamp) --> each request: session verdict --> execute in order --> outcome
 //! ```
 //!
-//! `apply` is synchronous, total and pure, so all replicas get the same state and outcomes.
+//! `apply` is total and pure, so all replicas get the same state and outcomes. Other threads do its long parts.
 //!
 //! A key whose expiry is before log time is absent, even while its record exists. So a key that has expired for one
 //! reader has expired for all later ones.
 
 use crate::collection::Garbage;
-use crate::error::{CorruptEntry, CorruptSnapshot, OpError};
+use crate::error::{CodecError, CorruptEntry, CorruptSnapshot, OpError};
 use crate::extras::Extras;
 use crate::extras::changes::{Events, Position};
 use crate::extras::session::SessionTag;
@@ -19,18 +19,17 @@ use crate::extras::waiters::Waiters;
 use crate::ids::{Epoch, LogIndex};
 use crate::leased::published::Published;
 use crate::limits::{MemoryLimits, PLAIN_REPLY_BYTES};
-use crate::log::codec::{EntryBody, OpsRef, decode_entry};
+use crate::log::codec::{EntryBody, decode_entry};
 use crate::log::snapshot::{DIGESTS_KEPT, Head, Restore, Snapshot, SnapshotStep};
 use crate::mutant::{Mutant, planted};
 use crate::operation::Op;
 use crate::operation::blocking::serving;
 use crate::operation::expiry::EntryTime;
-use crate::operation::state::{Budget, State, Unread, View};
-use crate::operation::wide::Version;
+use crate::operation::state::State;
 use crate::operation::work::Work;
 use crate::reply::{Outcome, Reply};
 use crate::slot::SlotRange;
-use crate::store::{Reader, Table, TableWriter, Writer};
+use crate::store::{Table, TableWriter, Writer};
 use crate::time::LogTime;
 use crate::version::LogVersion;
 use bytes::Bytes;
@@ -39,8 +38,21 @@ use std::sync::Arc;
 
 mod commits;
 mod jobs;
+mod long;
 mod memory;
+mod reads;
 mod requests;
+
+pub use long::Progress;
+use long::{Current, Unfinished, Wait};
+pub use reads::{LongRead, ReadResult, ReadWork};
+
+/// Most bytes of replies of one entry. Requests that might exceed it are not executed, and their gateways send them
+/// again.
+const ENTRY_REPLY_BYTES: usize = 4 * PLAIN_REPLY_BYTES;
+
+/// Bytes for a request that has changed nothing yet.
+struct NeedsMemory(u64);
 
 /// A digest is recorded at each multiple of this index.
 const DIGEST_EVERY: u64 = 1024;
@@ -73,41 +85,6 @@ pub struct Applied {
     pub work: usize,
 }
 
-/// Result of a read.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ReadResult {
-    /// The reply.
-    Reply(Reply),
-    /// A key expires between log time and the leader's estimate. Commit an `Advance` first, so that later leaders
-    /// agree.
-    NeedsAdvance,
-    /// The reply has this many bytes of values, too many for the given room.
-    Larger(usize),
-    /// A watcher waits for changes, and there are none. It gets this reply if none comes for a while.
-    Unchanged(Reply),
-}
-
-/// Limits long reads to about half of the time, so that heartbeats and writes get their turn.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct ReadWork(usize);
-
-impl ReadWork {
-    /// About 25 ms.
-    const PER_TICK: usize = Work::MAX / 5;
-
-    /// Whether further reads must wait for a later tick.
-    pub fn needs_pause(self) -> bool {
-        self.0 > Self::PER_TICK
-    }
-
-    /// Returns whether this tick ends a pause.
-    pub fn tick(&mut self) -> bool {
-        let was_paused = self.needs_pause();
-        self.0 = self.0.saturating_sub(Self::PER_TICK);
-        was_paused && !self.needs_pause()
-    }
-}
-
 /// Records that this replica has removed since its start. Not replicated.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Removed {
@@ -133,6 +110,8 @@ pub struct StateMachine {
     removed: Removed,
     snapshot: Option<Snapshot>,
     extras: Extras,
+    /// The entry after `applied`, while a worker has a part of it.
+    unfinished: Option<Box<Unfinished>>,
 }
 
 impl StateMachine {
@@ -154,75 +133,105 @@ impl StateMachine {
             removed: Removed::default(),
             snapshot: None,
             extras: Extras::default(),
+            unfinished: None,
         }
     }
 
-    /// Applies the committed entry at `index`. Raft's own no-op is an empty payload.
+    /// Applies the committed entry at `index` on this thread, however long it takes.
+    ///
+    /// # Errors
+    /// As [`StateMachine::begin`].
+    pub fn apply(&mut self, index: LogIndex, payload: &[u8]) -> Result<Applied, CorruptEntry> {
+        let progress = self.begin(index, &Bytes::copy_from_slice(payload))?;
+        self.finish_here(progress)
+    }
+
+    /// Applies the committed entry at `index`, until a worker must do a part of it. Raft's own no-op is an empty payload.
     ///
     /// # Errors
     /// The entry does not decode, or is not the next. The replica must stop, because skipping an entry would let
     /// replicas differ.
-    pub fn apply(&mut self, index: LogIndex, payload: &[u8]) -> Result<Applied, CorruptEntry> {
-        let corrupt = |reason: String| CorruptEntry { index: index.0, reason };
-        if self.applied.0.checked_add(1) != Some(index.0) {
-            return Err(corrupt(format!("it does not follow entry {}", self.applied)));
+    pub fn begin(&mut self, index: LogIndex, payload: &Bytes) -> Result<Progress, CorruptEntry> {
+        if self.applied.0.checked_add(1) != Some(index.0) || self.is_applying() {
+            return Err(CorruptEntry { index: index.0, reason: format!("it does not follow entry {}", self.applied) });
         }
-        let mut result = Applied::default();
-        if !payload.is_empty() {
-            let entry = decode_entry(payload).map_err(|e| corrupt(e.to_string()))?;
-            // Prepared effects need the keys and the time that their job has seen.
-            let is_frozen = self.prepared().is_some() && !planted(Mutant::EvictWhilePrepared);
-            self.begin_entry(index, if is_frozen { self.log_time } else { entry.stamp });
-            match entry.body {
-                EntryBody::Commit(step) => self.apply_step(index, step, (entry.stamp, entry.wall_offset), &mut result),
-                EntryBody::Batch(requests) if is_frozen => result.outcomes = vec![Outcome::Gap; requests.len()],
-                EntryBody::ServeWaiters(_)
-                | EntryBody::UseVersion(_)
-                | EntryBody::Remove { .. }
-                | EntryBody::Evict { .. }
-                    if is_frozen => {}
-                EntryBody::Batch(requests) => {
-                    self.wall_offset = entry.wall_offset;
-                    self.apply_requests(index, requests, &mut result);
-                }
-                EntryBody::OpenSession { gateway } => {
-                    let id = self.extras.sessions.open(gateway, index);
-                    result.outcomes.push(Outcome::Reply(Reply::Int(id.0 as i64)));
-                }
-                EntryBody::Advance => {}
-                EntryBody::ServeWaiters(ended) => self.together(true, |m| {
-                    let mut serving = Work::new(serving::ENTRY_WORK);
-                    let state = &mut m.state(index, m.time(), Events::default());
-                    if let Some(leases) = ended {
-                        serving::end_leases(leases, state, &mut serving);
-                    }
-                    serving::serve(state, &mut serving);
-                }),
-                EntryBody::CheckDigest { index: at, digest } => {
-                    // Ignores an index in the future, which would stop later comparisons.
-                    if at < index {
-                        self.checked = self.checked.max(at);
-                    }
-                    let own = self.digests.iter().find(|(i, _)| *i == at);
-                    if own.is_some_and(|(_, d)| *d != digest) {
-                        result.digest_mismatch = Some(at);
-                    }
-                }
-                EntryBody::SetLimits(limits) => self.limits = limits,
-                EntryBody::UseVersion(version) => {
-                    if version.at_least(8) && !self.version().at_least(8) {
-                        self.extras.sessions.use_all();
-                    }
-                    self.extras.version = self.extras.version.max(version);
-                }
-                EntryBody::SetHeadroom(bytes) if self.version().at_least(8) => self.extras.headroom = bytes,
-                // Earlier snapshots have no place for it.
-                EntryBody::SetHeadroom(_) => {}
-                EntryBody::Remove { victims, expired_only: true } => self.remove_expired(index, victims),
-                EntryBody::Remove { victims, expired_only: false } => victims.iter().for_each(|v| self.evict(v)),
-                EntryBody::Evict { victims, above } => self.evict_unchanged(victims, above),
+        let mut current = Current::new(index, payload.clone());
+        let wait = self.apply_payload(&mut current);
+        self.conclude(current, wait)
+    }
+
+    fn apply_payload(&mut self, current: &mut Current) -> Result<Option<Wait>, CodecError> {
+        if current.payload.is_empty() {
+            return Ok(None);
+        }
+        let (index, payload) = (current.index, current.payload.clone());
+        let entry = decode_entry(&payload)?;
+        if let EntryBody::Chunk(chunk) = entry.body {
+            return Ok(self.take_chunk(&payload, chunk));
+        }
+        // Prepared effects need the keys and the time that their job has seen.
+        let is_frozen = self.prepared().is_some() && !planted(Mutant::EvictWhilePrepared);
+        self.begin_entry(index, if is_frozen { self.log_time } else { entry.stamp });
+        let result = &mut current.result;
+        match entry.body {
+            EntryBody::Commit(step) => return self.apply_step(current, step, (entry.stamp, entry.wall_offset)),
+            EntryBody::Batch(requests) if is_frozen => result.outcomes = vec![Outcome::Gap; requests.len()],
+            EntryBody::ServeWaiters(_)
+            | EntryBody::UseVersion(_)
+            | EntryBody::Remove { .. }
+            | EntryBody::Evict { .. }
+                if is_frozen => {}
+            EntryBody::Batch(requests) => {
+                self.wall_offset = entry.wall_offset;
+                return Ok(self.apply_requests(current, &requests));
             }
+            EntryBody::OpenSession { gateway } => {
+                let id = self.extras.sessions.open(gateway, index);
+                result.outcomes.push(Outcome::Reply(Reply::Int(id.0 as i64)));
+            }
+            EntryBody::Advance | EntryBody::Chunk(_) => {}
+            EntryBody::ServeWaiters(ended) => self.together(true, |m| {
+                let mut serving = Work::new(serving::ENTRY_WORK);
+                let state = &mut m.state(index, m.time(), Events::default());
+                if let Some(leases) = ended {
+                    serving::end_leases(leases, state, &mut serving);
+                }
+                serving::serve(state, &mut serving);
+            }),
+            EntryBody::CheckDigest { index: at, digest } => {
+                // Ignores an index in the future, which would stop later comparisons.
+                if at < index {
+                    self.checked = self.checked.max(at);
+                }
+                let own = self.digests.iter().find(|(i, _)| *i == at);
+                if own.is_some_and(|(_, d)| *d != digest) {
+                    result.digest_mismatch = Some(at);
+                }
+            }
+            EntryBody::SetLimits(limits) => {
+                self.limits = limits;
+                self.note_memory();
+            }
+            EntryBody::UseVersion(version) => {
+                if version.at_least(8) && !self.version().at_least(8) {
+                    self.extras.sessions.use_all();
+                }
+                self.extras.version = self.extras.version.max(version);
+            }
+            EntryBody::SetHeadroom(bytes) if self.version().at_least(8) => {
+                self.extras.headroom = bytes;
+                self.note_memory();
+            }
+            // Earlier snapshots have no place for it.
+            EntryBody::SetHeadroom(_) => {}
+            EntryBody::Remove { victims, expired_only: true } => self.remove_expired(index, victims),
+            EntryBody::Remove { victims, expired_only: false } => victims.iter().for_each(|v| self.evict(v)),
+            EntryBody::Evict { victims, above } => self.evict_unchanged(victims, above),
         }
+        Ok(None)
+    }
+
+    fn end_entry(&mut self, index: LogIndex) {
         self.applied = index;
         if index.0.is_multiple_of(DIGEST_EVERY) {
             if self.digests.len() >= DIGESTS_KEPT {
@@ -231,7 +240,12 @@ impl StateMachine {
             let digest = self.digest();
             self.digests.push_back((index, digest));
         }
-        Ok(result)
+    }
+
+    /// Call this when the limits or the headroom change.
+    fn note_memory(&mut self) {
+        let max_bytes = self.limits.max_bytes;
+        self.extras.memory = (max_bytes != 0).then(|| max_bytes.max(self.extras.headroom));
     }
 
     fn begin_entry(&mut self, index: LogIndex, stamp: LogTime) {
@@ -242,6 +256,7 @@ impl StateMachine {
         self.published.set_log_time(self.log_time);
         self.extras.changes.begin(index, self.log_time);
         self.extras.watches.remove_old(self.log_time);
+        self.extras.stages.begin(before, self.log_time);
     }
 
     fn time(&self) -> EntryTime {
@@ -252,69 +267,6 @@ impl StateMachine {
     fn state(&mut self, index: LogIndex, time: EntryTime, events: Events) -> State<'_> {
         let (store, position) = (Writer::Table(&mut self.table), Position { epoch: self.epoch, index });
         State { events, ..State::new(store, &mut self.extras, time, self.limits, position) }
-    }
-
-    /// Answers `ops`, an ops block without writes. Several replies become a [`Reply::Array`]. `estimate` is the
-    /// leader's estimate of log time.
-    pub fn read(&self, ops: &[u8], estimate: LogTime) -> ReadResult {
-        self.read_within(ops, (estimate, self.version()), PLAIN_REPLY_BYTES, &mut ReadWork::default())
-    }
-
-    /// As [`StateMachine::read`], for at most `room` bytes of values. It follows the rules of the `finalised` version,
-    /// which the log of a shard without writes does not name yet.
-    pub fn read_within(
-        &self,
-        ops: &[u8],
-        (estimate, finalised): (LogTime, LogVersion),
-        room: usize,
-        work: &mut ReadWork,
-    ) -> ReadResult {
-        debug_assert!(OpsRef::parse(ops).is_ok(), "reads are checked before they are accepted");
-        let Some(ops) = OpsRef::trusted(ops).ok().filter(|ops| self.owns_all(ops.iter())) else {
-            return ReadResult::Reply(self.wrong_slot());
-        };
-        let log_time = self.log_time;
-        let view = View {
-            store: Reader::Table(self.table.table()),
-            log_time,
-            now: log_time.max(estimate),
-            wall_offset: self.wall_offset,
-            extras: &self.extras,
-            version: self.version().max(finalised),
-            position: Position { epoch: self.epoch, index: self.applied },
-        };
-        let mut budget = Budget::new(room);
-        let mut one = |op: Op<'_>| {
-            let reply = budget.check_work().map_err(Unread::from).and_then(|()| match op {
-                Op::Version(Version { key }) => view.entry(key, |entry| {
-                    Ok(Reply::Int((self.table.versions.of(key.slot).0 * 2 + u64::from(entry.is_some())) as i64))
-                }),
-                op => op.read(view, &mut budget),
-            });
-            if let Err(Unread::Failed(e)) = reply { Ok(Reply::Error(e)) } else { reply }
-        };
-        let single = ops.iter().next().filter(|_| ops.len() == 1);
-        let waits = match single {
-            Some(Op::Changes(changes)) => changes.waits(view),
-            Some(Op::Events(events)) => events.waits(view),
-            Some(Op::Served(served)) => served.waits(self.waiters()),
-            _ => false,
-        };
-        let reply = match single {
-            Some(op) => one(op),
-            None => ops.iter().map(one).collect::<Result<Vec<Reply>, Unread>>().map(Reply::Array),
-        };
-        work.0 += budget.work_beside_copies();
-        match reply {
-            Ok(_) if budget.used() > room => ReadResult::Larger(budget.used()),
-            Ok(reply) if waits => ReadResult::Unchanged(reply),
-            Ok(reply) => ReadResult::Reply(reply),
-            Err(Unread::Undecided) => ReadResult::NeedsAdvance,
-            Err(Unread::Write | Unread::Failed(_)) => {
-                debug_assert!(false, "reads are checked before they are accepted");
-                ReadResult::Reply(self.wrong_slot())
-            }
-        }
     }
 
     /// Makes a change of several keys visible to readers at once.
@@ -337,13 +289,13 @@ impl StateMachine {
         Reply::Error(OpError::WrongSlot { epoch: self.epoch })
     }
 
-    /// Begins a snapshot of the present state and returns its first chunk. `None` while an earlier snapshot is
-    /// unfinished, or an abandoned one needs cleaning, of which each call does a part.
+    /// Begins a snapshot of the present state and returns its first chunk. `None` while an entry or an earlier
+    /// snapshot is unfinished, or an abandoned one needs cleaning, of which each call does a part.
     ///
     /// [`StateMachine::snapshot_step`] returns the other chunks. Entries applied meanwhile do not change the snapshot.
     /// It keeps overwritten and deleted records until it has emitted them, at worst a second copy of the shard's data.
     pub fn begin_snapshot(&mut self) -> Option<Bytes> {
-        if self.snapshot.is_some() {
+        if self.snapshot.is_some() || self.is_applying() {
             return None;
         }
         if self.table.walking() {
@@ -405,7 +357,9 @@ impl StateMachine {
     /// Returns the old keys and values. Drop them on another thread, because it takes time.
     pub fn install(&mut self, restored: StateMachine) -> Arc<Table> {
         let published = self.published.clone();
-        published.cell().changing();
+        if !self.is_merging() {
+            published.cell().changing();
+        }
         let mut former = std::mem::replace(self, restored);
         self.published = published;
         self.published.set_table(self.table.table());
@@ -413,6 +367,7 @@ impl StateMachine {
         self.published.cell().changed();
         former.abandon_snapshot();
         self.table.discard(former.take_garbage());
+        self.table.discard(former.unfinished.take().map(|entry| Arc::new(std::sync::Mutex::new(entry)) as Garbage));
         former.table.table().clone()
     }
 
@@ -493,7 +448,7 @@ impl StateMachine {
         self.wall_offset
     }
 
-    /// Digest of the whole state, equal on all replicas at the same index. Its time depends on the number of sessions.
+    /// Digest of the whole state, equal on all replicas at the same index, unless [`StateMachine::is_applying`]. Its time depends on the number of sessions.
     pub fn digest(&self) -> u64 {
         let MemoryLimits { max_bytes, policy } = self.limits;
         let (keys, sessions, token) = (self.table().digest(), self.extras.sessions.digest(), self.extras.last_token);
@@ -539,9 +494,14 @@ impl StateMachine {
         self.extras.changes.any(after, db, prefix)
     }
 
-    /// An entry after this time frees the replies of a gateway that has died.
-    pub fn replies_expire_at(&self) -> Option<LogTime> {
-        self.extras.sessions.next_expiry()
+    /// An entry after this time helps to free the replies and the chunks of a gateway that has died.
+    pub fn leftovers_expire_at(&self) -> Option<LogTime> {
+        self.extras.sessions.next_expiry().into_iter().chain(self.extras.stages.next_period(self.log_time)).min()
+    }
+
+    /// Bytes of the large requests whose chunks it has begun to take.
+    pub fn staged_bytes(&self) -> u64 {
+        crate::extras::part::Part::used(&self.extras.stages)
     }
 
     /// As if the log had started with this program's version.
@@ -572,7 +532,7 @@ impl Restore {
         table.versions.begin_at(head.applied);
         let published = Arc::new(Published::new(table.table().clone(), head.log_time));
         extras.changes.restore(&extras.trackers, head.applied);
-        let machine = StateMachine {
+        let mut machine = StateMachine {
             range: head.range,
             epoch: head.epoch,
             table,
@@ -586,7 +546,9 @@ impl Restore {
             removed: Removed::default(),
             snapshot: None,
             extras,
+            unfinished: None,
         };
+        machine.note_memory();
         if machine.digest() != head.digest {
             return Err(CorruptSnapshot { chunk: next, reason: "the state has another digest" });
         }

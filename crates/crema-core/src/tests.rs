@@ -407,9 +407,9 @@ fn ill_formed_operations_are_refused_before_they_are_proposed() {
     }
     let long = vec![b'k'; limits::MAX_KEY_BYTES + 1];
     assert_eq!(KeyRef::new(0, &long), None);
-    let value = vec![0; limits::PLAIN_VALUE_BYTES + 1];
+    let value = vec![0; limits::MAX_VALUE_BYTES + 1];
     let op = Op::Append(Append { key: k, value: &value });
-    assert_eq!(encode_ops(&[op]), Err(CodecError::TooLarge));
+    assert_eq!(encode_ops(&[op]).map(drop), Err(CodecError::TooLarge));
     assert_eq!(encode_ops(&[]), Err(CodecError::Malformed));
 }
 

@@ -14,6 +14,7 @@
 //!
 //! All types are thread-safe. The shell decides when to disconnect a client.
 
+use crema_core::limits::{MAX_REQUEST_BYTES, PLAIN_REQUEST_BYTES};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -49,6 +50,11 @@ impl ClientMemory {
     /// Most bytes of all clients together.
     pub fn limit(&self) -> u64 {
         self.limit.load(Ordering::Relaxed)
+    }
+
+    /// Most bytes of one request. It exists twice while it is encoded, and its chunks make this limit smaller.
+    pub fn max_request_bytes(&self) -> usize {
+        (self.limit() / 3).clamp(PLAIN_REQUEST_BYTES as u64, MAX_REQUEST_BYTES as u64) as usize
     }
 
     /// Bytes that clients hold now.

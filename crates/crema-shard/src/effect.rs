@@ -9,6 +9,7 @@ use crate::view::RoutingView;
 use bytes::Bytes;
 use crema_core::collection::Garbage;
 use crema_core::script_job::{self, Job};
+use crema_core::task::Runner;
 use crema_core::{ClusterUuid, CodecError, Epoch, Incarnation, MonoTime, NodeId, ReplicaId, Reply, ShardId, Term};
 use raft::eraftpb::{Entry, HardState};
 use std::sync::Arc;
@@ -303,6 +304,8 @@ pub struct HostWork {
     pub chunk_acks: Vec<(Member, ChunkAck)>,
     /// Answers for gateways, in order.
     pub answers: Vec<(ShardId, Ticket, Answer)>,
+    /// Long reads that leaders have confirmed. Each may run when its [`Answer::Working`] is among the answers.
+    pub long_reads: Vec<(Ticket, crema_core::LongRead)>,
     /// Applied entries of this node's leaders: when each was proposed, and its requests.
     pub committed: Vec<(ShardId, MonoTime, Vec<Ticket>)>,
     /// For the next batch.
@@ -327,6 +330,10 @@ pub struct Effects {
     pub checkpoints: Vec<CheckpointWrite>,
     /// Jobs to run on other threads. Report each with [`crate::Input::JobDone`].
     pub jobs: Vec<(JobId, Job)>,
+    /// Other work for such threads. Report each with [`crate::Input::TaskDone`].
+    pub tasks: Vec<(JobId, Runner)>,
+    /// The requests of these connections wait for long work. Their deadlines have moved, at most to these times.
+    pub postponed: Vec<(ConnId, MonoTime)>,
     /// Answers to [`crate::Input::JobAsks`].
     pub job_answers: Vec<(JobId, script_job::Answer)>,
     /// Frames to send.
@@ -363,6 +370,8 @@ impl Effects {
         self.persist.clear();
         self.checkpoints.clear();
         self.jobs.clear();
+        self.tasks.clear();
+        self.postponed.clear();
         self.job_answers.clear();
         self.sends.clear();
         self.bad_frames.clear();
@@ -382,6 +391,8 @@ impl Effects {
         self.persist.is_empty()
             && self.checkpoints.is_empty()
             && self.jobs.is_empty()
+            && self.tasks.is_empty()
+            && self.postponed.is_empty()
             && self.job_answers.is_empty()
             && self.sends.is_empty()
             && self.bad_frames.is_empty()

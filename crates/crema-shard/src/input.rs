@@ -105,6 +105,8 @@ pub enum Input {
     Wait(ConnId, Token, WaitSignal),
     /// A running job waits for an entry of [`crate::Effects::job_answers`], or for its stop signal.
     JobAsks(JobId, Question),
+    /// A runner of [`crate::Effects::tasks`] has returned, or panicked.
+    TaskDone(JobId),
 }
 
 /// What the caller of a blocking command reports or wants.
@@ -118,7 +120,7 @@ pub enum WaitSignal {
     Interrupt,
 }
 
-/// Names a job that runs scripts.
+/// Names a job that runs scripts, or a task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobId {
     /// The shard.

@@ -4,6 +4,7 @@
 //! ```text
 //!   append, request, answer --push--> Lane: small messages, in batches --first--> frames, while in flight < WINDOW
 //!     (one lane each)                       large messages ---------------then--> parts, while in flight < Link::window
+//!   a large payload ----push_unordered--> `bulk` -----------------------------------^
 //!
 //!   frame --Incoming::take--> complete messages        every CREDIT_STEP bytes: Control::Credit back to the sender
 //! ```
@@ -20,8 +21,8 @@
 
 use crate::effect::Send;
 use crate::message::{
-    Answer, Body, Channel, Envelope, KIND_ANSWERS, KIND_LOG, KIND_PART, KIND_RAFT, KIND_REQUESTS, MAX_FRAME_BYTES,
-    Request, RequestBody, encode_answer, encode_envelope, encode_request,
+    Answer, Body, Channel, Envelope, KIND_ANSWERS, KIND_BULK, KIND_LOG, KIND_PART, KIND_RAFT, KIND_REQUESTS,
+    MAX_FRAME_BYTES, Request, RequestBody, encode_answer, encode_envelope, encode_request,
 };
 use crate::paths::Path;
 use bytes::Bytes;
@@ -29,6 +30,8 @@ use crema_core::mutant::{Mutant, planted};
 use crema_core::{CodecError, MonoTime, NodeId, ReplicaId, ShardId};
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
+
+mod bulk;
 
 /// Longest small message. Larger ones are sent in parts.
 pub const SMALL_BYTES: usize = 16 * 1024;
@@ -279,6 +282,8 @@ pub struct Link {
     /// The shortest measured delay.
     fastest: Duration,
     lanes: [Lane; 3],
+    bulk: bulk::Sender,
+    /// The bulky messages come after the lanes.
     next_lane: usize,
     last_number: u32,
     /// Large log entries in flight, with the position after them.
@@ -299,6 +304,7 @@ impl Link {
             probe: None,
             fastest: Duration::MAX,
             lanes: Default::default(),
+            bulk: bulk::Sender::default(),
             next_lane: 0,
             last_number: 0,
             entries_in_flight: VecDeque::new(),
@@ -328,6 +334,21 @@ impl Link {
     /// Whether requests may wait here. Then a missing answer does not mean a lost request.
     pub fn is_busy(&self) -> bool {
         self.lanes[Order::Requests as usize].bytes() > 0 || self.in_flight() >= self.window
+    }
+
+    /// As [`Link::push`], for a request or an answer of any size that others may overtake. Needs cluster version 13.
+    pub fn push_unordered(&mut self, message: Message) {
+        self.bulk.push(message).map(|small| self.push(small));
+    }
+
+    /// The shard, the id and the bytes of each such message with a large payload, until its last part has left.
+    pub fn bulky(&self) -> impl Iterator<Item = (ShardId, u64, usize)> {
+        self.bulk.messages()
+    }
+
+    /// Drops such answers, because their clients are gone.
+    pub fn cancel(&mut self, shard: ShardId, ids: &[u64]) {
+        self.bulk.cancel(shard, ids);
     }
 
     /// Queues a message. Returns `false` if too many log entries wait.
@@ -369,6 +390,7 @@ impl Link {
     fn is_calm(&self) -> bool {
         self.in_flight() + (self.waiting() as u64) < LARGE_WINDOW
             && self.lanes.iter().all(|lane| lane.behind.is_empty())
+            && self.bulk.is_empty()
     }
 
     /// Raft repeats entries until they arrive.
@@ -415,6 +437,7 @@ impl Link {
 
     /// Restarts unfinished large messages, because frames were dropped.
     pub fn dropped(&mut self) {
+        self.bulk.restart();
         self.entries_in_flight.clear();
         for large in self.lanes.iter_mut().filter_map(|lane| lane.large.as_mut()) {
             self.last_number = self.last_number.wrapping_add(1);
@@ -443,16 +466,23 @@ impl Link {
                 return;
             }
             let turn = self.next_lane;
-            let ready = (turn..turn + 3).map(|i| i % 3).find(|i| {
-                self.lanes[*i].prepare_large(&mut self.last_number);
-                self.lanes[*i].large.is_some()
+            let ready = (turn..turn + 4).map(|i| i % 4).find(|i| {
+                let Some(lane) = self.lanes.get_mut(*i) else { return !self.bulk.is_empty() };
+                lane.prepare_large(&mut self.last_number);
+                lane.large.is_some()
             });
             let Some(i) = ready else {
                 // `prepare_large` may have added to the batches.
                 return self.send_batches(to, now, out);
             };
-            self.next_lane = (i + 1) % 3;
-            self.send_part(i, to, now, out);
+            self.next_lane = (i + 1) % 4;
+            if i < self.lanes.len() {
+                self.send_part(i, to, now, out);
+            } else {
+                let mut frame = vec![0; HEADER_BYTES];
+                self.bulk.write_part(&mut frame);
+                self.frame(KIND_BULK, frame, to, now, out);
+            }
         }
     }
 
@@ -528,12 +558,22 @@ pub struct Incoming {
     taken: u64,
     reported: u64,
     partial: [Option<Partial>; 3],
+    bulk: bulk::Receiver,
+}
+
+/// What a frame has completed.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Received {
+    /// The kind and the body of some messages.
+    Messages(u8, Bytes),
+    /// The kind, the head and the payload of one message from [`Link::push_unordered`].
+    Bulky(u8, Bytes, Bytes),
 }
 
 impl Incoming {
-    /// Returns the kind and body of the messages that the frame completes. Drops a part if an earlier one is missing,
+    /// Returns the messages that the frame completes. Drops a part if an earlier one is missing,
     /// and a frame that was overtaken on another path.
-    pub fn take(&mut self, path: Path, frame: &Bytes) -> Result<Option<(u8, Bytes)>, CodecError> {
+    pub fn take(&mut self, path: Path, frame: &Bytes) -> Result<Option<Received>, CodecError> {
         let (link, position, body) = split_header(frame)?;
         // The links of a process have ascending ids, which may wrap.
         let is_older = (link.wrapping_sub(self.link).cast_signed(), position) <= (0, self.taken);
@@ -546,9 +586,15 @@ impl Incoming {
         self.path = Some(path);
         self.taken = self.taken.max(position);
         match frame[0] {
-            KIND_PART => self.take_part(&body),
-            kind => Ok(Some((kind, body))),
+            KIND_PART => Ok(self.take_part(&body)?.map(|(kind, body)| Received::Messages(kind, body))),
+            KIND_BULK => Ok(self.bulk.take(&body)?.map(|(kind, head, payload)| Received::Bulky(kind, head, payload))),
+            kind => Ok(Some(Received::Messages(kind, body))),
         }
+    }
+
+    /// Frees a large message whose rest is lost.
+    pub fn tick(&mut self) {
+        self.bulk.tick();
     }
 
     fn take_part(&mut self, body: &Bytes) -> Result<Option<(u8, Bytes)>, CodecError> {
@@ -587,7 +633,7 @@ impl Incoming {
 
     /// Memory of incomplete messages.
     pub fn bytes(&self) -> usize {
-        self.partial.iter().flatten().map(|p| p.body.capacity()).sum()
+        self.partial.iter().flatten().map(|p| p.body.capacity()).sum::<usize>() + self.bulk.bytes()
     }
 }
 
@@ -658,7 +704,15 @@ mod tests {
 
         fn take(&mut self, frame: &Bytes) {
             self.frames.push(frame.len());
-            let Some((kind, body)) = self.incoming.take(DIRECT, frame).unwrap() else { return };
+            let (kind, body) = match self.incoming.take(DIRECT, frame).unwrap() {
+                Some(Received::Messages(kind, body)) => (kind, body),
+                Some(Received::Bulky(_, head, payload)) => {
+                    let (shard, id, answer) = crate::message::decode_bulky_answer(&head, payload).unwrap();
+                    assert_eq!(answer.size() >> 10, id as usize, "its id is its size");
+                    return self.seen.push((Order::Answers, shard.0, id));
+                }
+                None => return,
+            };
             match kind {
                 KIND_LOG => {
                     for e in decode_envelopes(&body).unwrap() {

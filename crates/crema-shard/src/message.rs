@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   Urgent channel:    kind byte | RAFT: WireMessage*      | CONTROL: one Control
-//!   Data channel:      kind byte | header of `link` | LOG: WireMessage* | WireRequest* | WireAnswer* | PART
+//!   Data channel:      kind byte | header of `link` | LOG: WireMessage* | WireRequest* | WireAnswer* | PART | BULK
 //!   Snapshot channel:  kind byte | CHUNK: one WireChunk    | CHUNK_ACK: one ChunkAck
 //!   Any channel:       kind byte | RELAYED: header, and one of the frames above
 //! ```
@@ -41,8 +41,8 @@ pub use health::{Gaps, Health, MAX_GAPS, Relayed, decode_relayed, encode_relayed
 pub use nodes::{MAX_CHANNEL_BYTES, MAX_SCRIPT_MESSAGES, NodeRequest, put_script_message};
 pub(crate) use nodes::{has_script_message, take_script_message};
 pub use requests::{
-    Answer, CANCELLED_AT_ONCE, Request, RequestBody, Ticket, decode_answers, decode_requests, encode_answer,
-    encode_request,
+    Answer, CANCELLED_AT_ONCE, Request, RequestBody, Ticket, decode_answers, decode_bulky_answer, decode_bulky_request,
+    decode_requests, encode_answer, encode_request,
 };
 pub use wide::{OfJob, WideReport, WideStep};
 
@@ -85,6 +85,8 @@ pub const KIND_LOG: u8 = 7;
 pub const KIND_PART: u8 = 8;
 /// Any channel: a frame that passes a relay. Needs cluster version 9.
 pub const KIND_RELAYED: u8 = 9;
+/// Data channel: a part of a message of any size, see [`crate::link`]. Needs cluster version 13.
+pub const KIND_BULK: u8 = 10;
 
 /// Asks a voter to sleep at (term, index). It is ordered with the Raft messages.
 pub const MSG_SLEEP: u8 = 200;

@@ -75,6 +75,7 @@ pub(super) fn requests() -> impl IntoIterator<Item = (&'static str, Request)> {
     each_variant![
         RequestBody::Write { tag: TAG, ops: encoded(Op::Del(Del { key: key() })) },
         RequestBody::Read { ops: encoded(Op::Get(Get { key: key() })), room: 300 },
+        RequestBody::LongRead { ops: encoded(Op::Get(Get { key: key() })), room: 300, most: 1 << 30 },
         RequestBody::OpenSession {},
         RequestBody::ReadIndex {},
         RequestBody::Cancel { ids: vec![7, 300] },
@@ -129,6 +130,9 @@ pub(super) fn answers() -> impl IntoIterator<Item = (String, Answer)> {
         Answer::NotLeader { leader: Some(NodeId(2)), term: Term(300) },
         Answer::Lost {},
         Answer::Busy {},
+        Answer::Long {},
+        Answer::Working {},
+        Answer::NeedsLog {},
         Answer::Larger { 0: 9_000_000 },
         Answer::Wide { 0: Box::new((JOB, WideReport::Turn)) },
     ]
@@ -151,7 +155,15 @@ pub(super) fn frames() -> Vec<(&'static str, Bytes)> {
     // A heartbeat does not wait for a large message. Of this one, only the last part is short.
     let frames = send(vec![link::Message::Raft(append(PART_BYTES)), heartbeat()]);
     let [urgent, _, part] = &frames[..] else { panic!("an urgent frame and two parts, not {}", frames.len()) };
+    let (mut link, mut bulk) = (Link::new(300), Vec::new());
+    let answer = Answer::Outcome(Outcome::Reply(Reply::Bulk(vec![7; 40].into())));
+    limits::set_request_limits(limits::RequestLimits { chunk_bytes: 4, ..limits::RequestLimits::REAL });
+    link.push_unordered(link::Message::Answer { shard: SHARD, id: 300, answer });
+    link.send(NodeId(2), MonoTime(0), &mut bulk);
+    limits::set_request_limits(limits::RequestLimits::REAL);
     vec![
+        ("bulk first", bulk[0].frame.clone()),
+        ("bulk last", bulk[2].frame.clone()),
         ("log", only(heartbeat())),
         ("requests", only(link::Message::Request(request))),
         ("answers", only(link::Message::Answer { shard: SHARD, id: 300, answer: Answer::Busy })),
@@ -231,5 +243,6 @@ pub(super) fn controls() -> impl IntoIterator<Item = (&'static str, Control)> {
         Control::Edit { revision: 300, edits: edits() },
         Control::NodeReport { report: Bytes::from_static(b"report") },
         Control::BusyShards { shards: vec![ShardId(300)] },
+        Control::LongWork { working: vec![ShardId(300)], waiting: vec![SHARD] },
     ]
 }

@@ -191,7 +191,7 @@ impl Member for OurReplica {
     fn read(&mut self, mark: u64) {
         let ticket = self.ticket(Asked::Read(mark));
         self.replica.read(
-            Read { ticket, ops: encode(Op::Get(Get { key: key() })), room: u32::MAX, estimate: None },
+            Read { ticket, ops: encode(Op::Get(Get { key: key() })), room: u32::MAX, is_long: false, estimate: None },
             &mut self.out,
         );
     }

@@ -1,6 +1,6 @@
 //! The limits of a seed. They are so small that ordinary requests reach them.
 
-use crema_core::limits::RequestLimits;
+use crema_core::limits::{Allowance, RequestLimits};
 use crema_core::{EvictionPolicy, OpError};
 use crema_shard::MemoryOptions;
 use crema_shard::sim::rng::Rng;
@@ -26,14 +26,24 @@ impl Limits {
             false => real,
         };
         let real = RequestLimits::REAL;
-        let requests = RequestLimits {
-            reply_bytes: small(real.reply_bytes, 4_000, 20_000),
-            work: small(real.work, 1_500, 10_000),
-            session_bytes: small(real.session_bytes, 10, 4_000),
-        };
+        let (reply_bytes, work) = (small(real.plain.reply_bytes, 4_000, 20_000), small(real.plain.work, 1_500, 10_000));
+        let (plain, session_bytes) = (Allowance { reply_bytes, work }, small(real.session_bytes, 10, 4_000));
+        let requests = RequestLimits { plain, long: plain, session_bytes, ..real };
         let max_memory = small(0, 96 << 10, 512 << 10) as u64;
         let eviction = rng.pick(&EvictionPolicy::NAMES).1.filter(|_| max_memory > 0 && rng.permille(800));
         Limits { memory: MemoryOptions { max_memory, eviction }, requests }
+    }
+
+    /// In a quarter of the seeds, ordinary requests are large or long.
+    pub fn with_tiny_chunks(mut self, rng: &mut Rng) -> Limits {
+        let RequestLimits { short, long, chunk_bytes, .. } = &mut self.requests;
+        if rng.permille(250) {
+            *chunk_bytes = *rng.pick(if self.memory.max_memory == 0 { &[3, 8, 16] } else { &[16, 64, 256] });
+            *short = Allowance { reply_bytes: *rng.pick(&[4, 32, 1_000]), work: *rng.pick(&[1, 30, 300, 1_000]) };
+        }
+        *short =
+            Allowance { reply_bytes: short.reply_bytes.min(long.reply_bytes / 4), work: short.work.min(long.work / 4) };
+        self
     }
 
     /// Whether keys without an expiry must stay.
@@ -45,8 +55,9 @@ impl Limits {
     pub fn explains(&self, error: OpError) -> bool {
         match error {
             OpError::OutOfMemory => self.memory.max_memory > 0 && self.keeps_keys(),
-            OpError::ReplyTooLarge => self.requests.reply_bytes < RequestLimits::REAL.reply_bytes,
-            OpError::TooMuchWork | OpError::TooManyElements => self.requests.work < RequestLimits::REAL.work,
+            OpError::ReplyTooLarge => self.requests.long.reply_bytes < RequestLimits::REAL.plain.reply_bytes,
+            OpError::TooMuchWork | OpError::TooManyElements => self.requests.long.work < RequestLimits::REAL.plain.work,
+            OpError::Unstaged => self.requests.chunk_bytes < RequestLimits::REAL.chunk_bytes,
             _ => false,
         }
     }

@@ -30,7 +30,7 @@ const fn hunt(mutant: Mutant, name: &'static str, within: u64) -> Hunt {
 }
 
 /// The bounds are several times the observed numbers.
-pub const HUNTS: [Hunt; 58] = [
+pub const HUNTS: [Hunt; 63] = [
     hunt(Mutant::AckBeforeApply, "ack-before-apply", 20),
     Hunt {
         reads: Some(ReadMode::ReadIndex),
@@ -142,6 +142,11 @@ pub const HUNTS: [Hunt; 58] = [
         ..hunt(Mutant::StampBeforeRequest, "stamp-before-request", 200)
     },
     Hunt { load: Load::Collections, ..hunt(Mutant::SignalNotPassedOn, "signal-not-passed-on", 100) },
+    Hunt { faults: "kill", always: true, ..hunt(Mutant::StageOutlivesGateway, "stage-outlives-gateway", 300) },
+    Hunt { load: Load::All, ..hunt(Mutant::ReadWhileMerging, "read-while-merging", 300) },
+    Hunt { load: Load::Pipelines, ..hunt(Mutant::LongReadOvertaken, "long-read-overtaken", 300) },
+    Hunt { load: Load::Pipelines, ..hunt(Mutant::StagedWriteOvertaken, "staged-write-overtaken", 300) },
+    hunt(Mutant::EntryBetweenChunks, "entry-between-chunks", 300),
 ];
 
 /// Its command-line name.

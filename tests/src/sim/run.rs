@@ -34,6 +34,7 @@ const REFILLED_WITHIN: Duration = Duration::from_secs(20);
 /// Longer than the 5 s after which a sender looks for lost chunks.
 const CAUGHT_UP_WITHIN: Duration = Duration::from_secs(10);
 /// 40 quiet ticks, plus failed rounds.
+const STAGES_END_WITHIN: Duration = Duration::from_secs(20);
 const ASLEEP_WITHIN: Duration = Duration::from_secs(12);
 /// For changes requested by an operator.
 const MOVED_WITHIN: Duration = Duration::from_secs(60);
@@ -162,7 +163,7 @@ pub fn run_seed(plan: &Plan) -> Report {
     crema_core::mutant::plant(plan.mutant);
     let caught = catch_unwind(AssertUnwindSafe(|| Run::new(plan).run()));
     crema_core::mutant::plant(None);
-    crema_core::mutant::set_request_limits(Limits::REAL.requests);
+    crema_core::limits::set_request_limits(Limits::REAL.requests);
     caught.unwrap_or_else(|panic| {
         let text = panic.downcast_ref::<String>().cloned();
         let text = text.or_else(|| panic.downcast_ref::<&str>().map(|s| (*s).to_owned())).unwrap_or_default();
@@ -224,7 +225,8 @@ impl<'a> Run<'a> {
         let moves = faults.has(Fault::Voters);
         let has_collections = matches!(plan.load, Load::All | Load::Collections);
         let limits = if has_collections { Limits::draw(&mut rng) } else { Limits::REAL };
-        crema_core::mutant::set_request_limits(limits.requests);
+        let limits = limits.with_tiny_chunks(&mut Rng::new(plan.seed ^ 0xc4a2_0000_0000));
+        crema_core::limits::set_request_limits(limits.requests);
         let options = Options {
             seed: rng.next_u64(),
             nodes,
@@ -550,6 +552,10 @@ impl<'a> Run<'a> {
                 }
             })
         };
+        self.reach(STAGES_END_WITHIN, "the stages of failed writes end", |r| {
+            let hosts = r.world.alive().into_iter().filter_map(|n| r.world.host(n));
+            hosts.flat_map(|host| host.replicas().iter()).all(|replica| replica.staged_bytes() == 0)
+        })?;
         self.reach(ASLEEP_WITHIN, "idle groups sleep", asleep)?;
         for shard in self.world.shards() {
             let replicas: Vec<_> = self

@@ -1,11 +1,11 @@
-//! Large values between nodes must not delay heartbeats.
+//! Large values and long commands work through any node, and do not delay heartbeats.
 
-use super::{REPLY, SHARDS, noise};
+use super::{REPLY, SHARDS, dialogue, expect, noise};
 use crema_tests::process::load::tag_per_shard;
 use crema_tests::process::netns::{self, Network};
 use crema_tests::process::ports::Use;
 use crema_tests::process::resp::{Client, Value, encode};
-use crema_tests::process::{Cluster, binary, turn_alone};
+use crema_tests::process::{Cluster, Keeps, binary, turn_alone};
 use crema_tests::skip::skip;
 use std::sync::Arc;
 use std::time::Duration;
@@ -74,4 +74,75 @@ fn large_replies_through_another_node_are_not_dropped() {
         );
     }
     assert_eq!(cluster.counter(DROPS).unwrap() - before, 0, "messages between nodes were dropped");
+}
+
+/// An unoptimised build is slow.
+fn patient_client(cluster: &Cluster, node: u64) -> Client {
+    Client::connect(cluster.addr(node, Use::Redis), Duration::from_secs(120)).unwrap()
+}
+
+#[test]
+fn what_people_keep_in_redis_fits_and_survives_a_restart() {
+    let _turn = turn_alone().unwrap();
+    let mut cluster = Cluster::ready_keeping(Keeps::Disk, NODES, SHARDS, &[]).unwrap();
+    let before = cluster.settled_terms(1).unwrap();
+    let (mut c, mut other) = (patient_client(&cluster, 1), patient_client(&cluster, 2));
+    let large = noise(30 << 20);
+    let (mib, bulk) = (|i: usize| &large[i << 20..(i + 1) << 20], |bytes: &[u8]| Value::Bulk(bytes.to_vec()));
+
+    assert_eq!(c.words(&[&b"SET"[..], b"a", &large]).unwrap(), Value::ok());
+    dialogue(&mut c, "RENAME a string -> OK\nSETBIT bloom 95850583 1 -> 0\nBITCOUNT bloom -> 1");
+    let keys = Vec::from_iter((0..20).map(|i| format!("key{i}")));
+    let pairs = keys.iter().enumerate().flat_map(|(i, key)| [key.as_bytes(), mib(i)]);
+    assert_eq!(c.words(&Vec::from_iter([&b"MSET"[..]].into_iter().chain(pairs))).unwrap(), Value::ok());
+    let twenty = Value::Array((0..20).map(|i| bulk(mib(i))).collect());
+    assert!(other.call(&format!("MGET {}", keys.join(" "))).unwrap() == twenty);
+
+    expect(&mut c, "MULTI", Value::ok());
+    (0..20).for_each(|i| drop(c.words(&[&b"RPUSH"[..], b"list", mib(i)]).unwrap()));
+    expect(&mut c, "EXEC", Value::Array((1..=20).map(Value::Int).collect()));
+    let Value::Bulk(payload) = other.call("DUMP list").unwrap() else { panic!("no payload") };
+    assert_eq!(c.words(&[&b"RESTORE"[..], b"copy", b"0", &payload]).unwrap(), Value::ok());
+
+    let members = String::from_iter((0..300_000).map(|i| format!(" {i} m{i}")));
+    expect(&mut c, &format!("ZADD {{z}}{members}"), Value::Int(300_000));
+    dialogue(&mut c, "ZUNIONSTORE {z}sum 2 {z} {z} -> 300000\nZSCORE {z}sum m299999 -> 599998");
+    dialogue(&mut c, "SETRANGE string 536870912 x -> ERR string exceeds\nSTRLEN string -> 31457280");
+    cluster.wait_equal_digests(Duration::from_secs(60)).unwrap();
+    assert_eq!(cluster.settled_terms(1).unwrap(), before, "the term of each shard, after and before");
+
+    cluster.kill_all().unwrap();
+    cluster.restart_all().unwrap();
+    cluster.wait_ready(Duration::from_secs(120)).unwrap();
+    cluster.wait_equal_digests(Duration::from_secs(120)).unwrap();
+    let mut c = patient_client(&cluster, 3);
+    assert!(c.call("GET string").unwrap() == bulk(&large));
+    assert!(c.call("LRANGE copy 0 -1").unwrap() == twenty);
+    dialogue(&mut c, "ZCARD {z}sum -> 300000\nGETBIT bloom 95850583 -> 1");
+}
+
+#[test]
+fn a_value_beyond_the_memory_is_refused_and_evicts_nothing() {
+    let _turn = turn_alone().unwrap();
+    let cluster = Cluster::ready_keeping(Keeps::Memory, 1, 4, &["--max-memory=16mb"]).unwrap();
+    let mut c = patient_client(&cluster, 1);
+    expect(&mut c, "SET k small", Value::ok());
+    for (bytes, start) in [(15 << 20, "OOM"), (40 << 20, "ERR too large: a command can have 16 MiB")] {
+        let reply = c.words(&[&b"SET"[..], b"k", &vec![0; bytes]]).unwrap();
+        assert!(matches!(&reply, Value::Error(text) if text.starts_with(start)), "{reply:?}");
+        expect(&mut c, "GET k", Value::bulk("small"));
+    }
+}
+
+#[test]
+fn a_paused_large_write_runs_when_the_pause_ends() {
+    let _turn = turn_alone().unwrap();
+    let cluster = Cluster::ready_keeping(Keeps::Memory, 1, 1, &[]).unwrap();
+    let (mut writer, mut operator) = (patient_client(&cluster, 1), patient_client(&cluster, 1));
+    expect(&mut operator, "CLIENT PAUSE 600000 WRITE", Value::ok());
+    let mut set = Vec::new();
+    encode(&[b"SET", b"k", &noise(1 << 20)], &mut set);
+    writer.send(&set).unwrap();
+    dialogue(&mut operator, "EXISTS k -> 0\nCLIENT UNPAUSE -> OK");
+    assert_eq!(writer.read().unwrap(), Value::ok());
 }

@@ -88,7 +88,13 @@ fn scripts_and_watches_use_several_shards_except_on_the_cluster_port() {
     expect(&mut c, "EVAL return(('v'):rep(100000)) 0", Value::bulk("v".repeat(100_000)));
     let mut subscriber = client(&cluster, 2);
     subscriber.call("SUBSCRIBE news").unwrap();
-    let aborted = transaction(&mut c, &["PUBLISH news never", "EVAL return(('v'):rep(9e6)) 0"]);
+    let aborted = transaction(
+        &mut c,
+        &[
+            "PUBLISH news never",
+            "EVAL return((function(v)return{v,v,v,v,v,v,v,v,v,v,v,v,v,v,v,v}end)(('v'):rep(9e6))) 0",
+        ],
+    );
     assert!(matches!(&aborted, Value::Error(text) if text.starts_with("EXECABORT")), "{aborted:?}");
     let long_key = "EVAL return(redis.pcall('set',('k'):rep(70000),1)) 0";
     let many = "EVAL ('.'):rep(9000):gsub('.',function()redis.call('publish','news','never')end) 0";

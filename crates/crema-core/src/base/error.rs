@@ -19,7 +19,7 @@ pub enum OpError {
     /// The sum is not finite.
     #[error("increment would produce NaN or Infinity")]
     NotFinite,
-    /// The value would exceed [`crate::limits::PLAIN_VALUE_BYTES`].
+    /// The value would exceed [`crate::limits::MAX_VALUE_BYTES`].
     #[error("string exceeds maximum allowed size")]
     TooLong,
     /// The expiry is out of range.
@@ -32,7 +32,9 @@ pub enum OpError {
         epoch: Epoch,
     },
     /// The replies of the request would be too large. Request fewer or smaller values at once.
-    #[error("the reply would be too large: ask for fewer values at once")]
+    #[error(
+        "the reply would be too large: ask for fewer values at once. A reply can have 3 GiB, or less if max_memory is low"
+    )]
     ReplyTooLarge,
     /// The shard's memory is full. Delete keys, or raise the limit.
     #[error("command not allowed when used memory > 'maxmemory'.")]
@@ -95,13 +97,17 @@ pub enum OpError {
     },
     /// A request over several shards writes or copies too many bytes.
     #[error(
-        "this moves more than 16 MiB between shards and changed nothing: give its keys a common hash tag, as in \
-         {{user}}:a and {{user}}:b, keep them in one database, or work on less data at once"
+        "this moves too much data between shards and changed nothing: give its keys a common hash tag, as in \
+         {{user}}:a and {{user}}:b, keep them in one database, or work on less data at once. The limit is \
+         2 GiB, or less if max_memory is low"
     )]
     TooWide,
     /// It may depend on an earlier write of its connection, which needed a shard that does not serve.
     #[error("an earlier write has failed, so the command was not executed")]
     AfterFailure,
+    /// The shard has dropped the chunks of a large request, because they came too slowly. Try again.
+    #[error("the shard has lost a part of the command, so it was not executed. Try again")]
+    Unstaged,
 }
 
 /// Why a shard does not serve.
@@ -153,4 +159,11 @@ pub struct CorruptSnapshot {
     pub chunk: u32,
     /// The cause.
     pub reason: &'static str,
+}
+
+impl OpError {
+    /// Whether a request with this error can succeed as a long one.
+    pub(crate) fn makes_long(self) -> bool {
+        matches!(self, OpError::ReplyTooLarge | OpError::TooMuchWork | OpError::TooManyElements)
+    }
 }

@@ -4,20 +4,33 @@ use serde::{Deserialize, Serialize};
 
 /// Longest key in bytes.
 pub const MAX_KEY_BYTES: usize = 64 * 1024 - 1;
-/// Longest value in bytes.
-pub const PLAIN_VALUE_BYTES: usize = 8 * 1024 * 1024;
+/// Longest string or element in bytes, as in Redis.
+pub const MAX_VALUE_BYTES: usize = 512 * 1024 * 1024;
+/// Most bytes of a command or a transaction, as its client sends it.
+pub const MAX_REQUEST_BYTES: usize = 1024 * 1024 * 1024;
+/// Most arguments of a command or a transaction.
+pub const MAX_ARGUMENTS: usize = 10 * 1024 * 1024;
+/// Most bytes of an encoded request, of the effects of a job, and of a value that moves between shards.
+pub const MAX_ENCODED_BYTES: usize = 2 * MAX_REQUEST_BYTES;
+/// Most bytes of the replies of one request, which may name a large value thousands of times.
+pub const MAX_REPLY_BYTES: usize = 3 * MAX_REQUEST_BYTES;
+/// Most bytes of the effects and replies of a job, in one staged entry.
+pub const MAX_STAGED_BYTES: usize = MAX_REPLY_BYTES + MAX_REQUEST_BYTES / 2;
 /// Databases that `SELECT` can choose.
 pub const DATABASES: u8 = 16;
-/// Most operations in one request, such as one MULTI block.
+
+/// Longest value of a *plain* request, which fits into one message and one log entry. Before cluster version 13, all
+/// requests and replies are plain.
+pub const PLAIN_VALUE_BYTES: usize = 8 * 1024 * 1024;
+/// Most operations of a plain request.
 pub const PLAIN_OPS: usize = 16 * 1024;
-/// Most bytes of one encoded request: room for a value of the largest size.
+/// Most bytes of an encoded plain request.
 pub const PLAIN_REQUEST_BYTES: usize = 16 * 1024 * 1024;
-/// Most bytes of values and keys in the replies of one request, which may name a large value thousands of times. A
-/// request beyond it fails with [`crate::OpError::ReplyTooLarge`] and changes nothing.
+/// Most bytes of values and keys in a plain reply.
 pub const PLAIN_REPLY_BYTES: usize = PLAIN_REQUEST_BYTES;
 /// Size at which an entry is closed. A larger request gets its own entry.
 pub const TARGET_ENTRY_BYTES: usize = 256 * 1024;
-/// Most bytes of the effects of a wide job: a full entry, and one request of the largest size.
+/// Most bytes of the effects in one entry: a full entry, and one plain request.
 pub const PLAIN_EFFECTS_BYTES: usize = TARGET_ENTRY_BYTES + PLAIN_REQUEST_BYTES;
 /// Most writes of one job. With more, gateways and followers would be idle while it runs.
 pub const MAX_JOB_REQUESTS: usize = 256;
@@ -29,8 +42,8 @@ pub const SESSION_KEPT_BYTES: usize = 1024 * 1024;
 pub const IDLE_SESSION_BYTES: usize = 64 * 1024;
 /// The replies of a session expire when it was not used for so long. That is longer than any deadline of a request.
 pub const SESSION_REPLY_MS: u64 = 11 * 60 * 1000;
-/// Most work of a request, in units of about 16 ns: a little more than a tenth of a second.
-pub const MAX_WORK: usize = 8 * 1024 * 1024;
+/// Most work of a plain request, in units of about 16 ns: a little more than a tenth of a second.
+pub const PLAIN_WORK: usize = 8 * 1024 * 1024;
 /// Most sessions of a shard. One more replaces the least recently used.
 pub const MAX_SESSIONS: usize = 1024;
 /// Most keys that one SCAN step returns.
@@ -38,21 +51,66 @@ pub const MAX_SCAN_COUNT: u32 = 10_000;
 /// Most records that one entry removes.
 pub const MAX_VICTIMS: usize = 4096;
 
-/// The limits of a request in a log entry. The simulator has small ones.
+/// What one request may spend.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Allowance {
+    /// Bytes of values and keys in its replies.
+    pub reply_bytes: usize,
+    /// Units of about 16 ns.
+    pub work: usize,
+}
+
+/// The limits of a request. The simulator has small ones. See `docs/design/limits.md`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RequestLimits {
-    /// See [`PLAIN_REPLY_BYTES`].
-    pub reply_bytes: usize,
-    /// See [`MAX_WORK`].
-    pub work: usize,
+    /// Before cluster version 13.
+    pub plain: Allowance,
+    /// On the core thread. A request that needs more is *long*, and is repeated on another thread.
+    pub short: Allowance,
+    /// For a long request.
+    pub long: Allowance,
     /// See [`SESSION_KEPT_BYTES`].
     pub session_bytes: usize,
+    /// Bytes of one chunk of a large request, entry or message.
+    pub chunk_bytes: usize,
 }
 
 impl RequestLimits {
     /// Those of a released program.
-    pub const REAL: RequestLimits =
-        RequestLimits { reply_bytes: PLAIN_REPLY_BYTES, work: MAX_WORK, session_bytes: SESSION_KEPT_BYTES };
+    pub const REAL: RequestLimits = RequestLimits {
+        plain: Allowance { reply_bytes: PLAIN_REPLY_BYTES, work: PLAIN_WORK },
+        short: Allowance { reply_bytes: 1024 * 1024, work: 512 * 1024 },
+        // About a minute.
+        long: Allowance { reply_bytes: MAX_REPLY_BYTES, work: u32::MAX as usize },
+        session_bytes: SESSION_KEPT_BYTES,
+        chunk_bytes: 64 * 1024,
+    };
+
+    /// Whether so many bytes travel in chunks.
+    #[inline]
+    pub fn is_large(self, bytes: usize) -> bool {
+        bytes > 8 * self.chunk_bytes
+    }
+}
+
+/// [`RequestLimits::REAL`], except in the simulator.
+#[inline]
+pub fn request_limits() -> RequestLimits {
+    #[cfg(any(test, feature = "mutants"))]
+    return LIMITS.get();
+    #[cfg(not(any(test, feature = "mutants")))]
+    RequestLimits::REAL
+}
+
+#[cfg(any(test, feature = "mutants"))]
+thread_local! {
+    static LIMITS: std::cell::Cell<RequestLimits> = const { std::cell::Cell::new(RequestLimits::REAL) };
+}
+
+/// Lets small requests reach the limits, on this thread.
+#[cfg(any(test, feature = "mutants"))]
+pub fn set_request_limits(limits: RequestLimits) {
+    LIMITS.set(limits);
 }
 
 /// The memory limits of a shard. They are set through the log, so all replicas decide alike.
@@ -101,3 +159,9 @@ impl MemoryLimits {
 /// Accounted bytes of a key in the queues of victims. All replicas count them, because memory decisions must not depend
 /// on who leads.
 pub const EVICTION_BYTES_PER_KEY: u64 = 9;
+
+/// Lets the long requests of this thread reach their limits as soon as plain ones.
+#[cfg(test)]
+pub(crate) fn lower_for_test() {
+    set_request_limits(RequestLimits { long: RequestLimits::REAL.plain, ..RequestLimits::REAL });
+}

@@ -9,6 +9,7 @@ pub mod limits;
 pub mod mutant;
 pub mod shortest;
 pub mod slot;
+pub mod task;
 pub mod time;
 pub(crate) mod value_type;
 pub mod version;

@@ -3,8 +3,6 @@
 //! They exist only with the feature `mutants`, which only the test package enables. Without it, [`planted`] is always
 //! `false`. The feature also lets the simulator lower the limits of a request.
 
-use crate::limits::RequestLimits;
-
 /// A planted fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Mutant {
@@ -124,11 +122,21 @@ pub enum Mutant {
     StampBeforeRequest,
     /// A key signals its node only once, although further commands wait for it.
     SignalNotPassedOn,
+    /// The chunks of a gateway that has died stay for ever.
+    StageOutlivesGateway,
+    /// A shard answers reads while it takes over the changes of a long request.
+    ReadWhileMerging,
+    /// Later requests of a connection pass its long read.
+    LongReadOvertaken,
+    /// Later requests of a connection pass its large write.
+    StagedWriteOvertaken,
+    /// A leader proposes other entries between the chunks of a job's entry.
+    EntryBetweenChunks,
 }
 
 impl Mutant {
     /// All faults.
-    pub const ALL: [Mutant; 58] = [
+    pub const ALL: [Mutant; 63] = [
         Mutant::AckBeforeApply,
         Mutant::ReusedReadContext,
         Mutant::PersistAfterSend,
@@ -187,6 +195,11 @@ impl Mutant {
         Mutant::HalfADecision,
         Mutant::StampBeforeRequest,
         Mutant::SignalNotPassedOn,
+        Mutant::StageOutlivesGateway,
+        Mutant::ReadWhileMerging,
+        Mutant::LongReadOvertaken,
+        Mutant::StagedWriteOvertaken,
+        Mutant::EntryBetweenChunks,
     ];
 }
 
@@ -201,20 +214,14 @@ pub const fn planted(_: Mutant) -> bool {
 #[inline(always)]
 pub(crate) const fn between_keys() {}
 
-#[cfg(not(feature = "mutants"))]
-#[inline(always)]
-pub(crate) const fn request_limits() -> RequestLimits {
-    RequestLimits::REAL
-}
-
 #[cfg(feature = "mutants")]
-pub(crate) use switch::{between_keys, request_limits};
+pub(crate) use switch::between_keys;
 #[cfg(feature = "mutants")]
-pub use switch::{on_between_keys, plant, planted, set_request_limits};
+pub use switch::{on_between_keys, plant, planted};
 
 #[cfg(feature = "mutants")]
 mod switch {
-    use super::{Mutant, RequestLimits};
+    use super::Mutant;
     use std::cell::{Cell, RefCell};
 
     type Hook = Box<dyn FnMut()>;
@@ -222,16 +229,6 @@ mod switch {
     thread_local! {
         static PLANTED: Cell<Option<Mutant>> = const { Cell::new(None) };
         static HOOK: RefCell<Option<Hook>> = const { RefCell::new(None) };
-        static LIMITS: Cell<RequestLimits> = const { Cell::new(RequestLimits::REAL) };
-    }
-
-    /// Lets small requests reach the limits, on this thread.
-    pub fn set_request_limits(limits: RequestLimits) {
-        LIMITS.set(limits);
-    }
-
-    pub(crate) fn request_limits() -> RequestLimits {
-        LIMITS.get()
     }
 
     /// Whether the fault is planted on this thread.

@@ -19,18 +19,23 @@
 //! | 10 | MSETEX |
 //! | 11 | requests over several shards |
 //! | 12 | users and settings in the cluster's table, scripts with the rights of a user, the replies and commands of Redis 8 |
+//! | 13 | staged requests, long requests, and values of 512 MiB |
 
+use crate::limits::{MAX_ENCODED_BYTES, MAX_VALUE_BYTES, PLAIN_REQUEST_BYTES, PLAIN_VALUE_BYTES};
 use serde::Serialize;
 
 /// The newest cluster version that this program knows. Clients can use only what an operator has finalised. Raise it for
 /// a new operation, and for each change of what an entry does.
-pub const CLUSTER_VERSION: u32 = 12;
+pub const CLUSTER_VERSION: u32 = 13;
 /// The first cluster version with requests over several shards.
 pub const WIDE_VERSION: u32 = 11;
 /// The first cluster version with users and settings in the table.
 pub const USERS_VERSION: u32 = 12;
 /// The first cluster version that follows Redis 8.8. Earlier ones follow Redis 7.0.
 pub const REDIS_8_VERSION: u32 = 12;
+
+/// The first cluster version with large values and long requests.
+pub const LARGE_VERSION: u32 = 13;
 
 /// For the tables of operations and commands, which do not compile with another number.
 pub(crate) const fn known(version: u32) -> u32 {
@@ -64,6 +69,22 @@ impl LogVersion {
     /// See [`REDIS_8_VERSION`].
     pub(crate) fn follows_redis_8(self) -> bool {
         self.at_least(REDIS_8_VERSION)
+    }
+
+    /// See [`LARGE_VERSION`].
+    #[inline]
+    pub fn allows_large(self) -> bool {
+        self.at_least(LARGE_VERSION)
+    }
+
+    /// Longest string or element in bytes.
+    pub fn max_value_bytes(self) -> usize {
+        if self.allows_large() { MAX_VALUE_BYTES } else { PLAIN_VALUE_BYTES }
+    }
+
+    /// Most bytes of an encoded request, or of its effects.
+    pub fn max_encoded_bytes(self) -> usize {
+        if self.allows_large() { MAX_ENCODED_BYTES } else { PLAIN_REQUEST_BYTES }
     }
 
     /// Its part of a shard's digest. Programs of version 6 must get the same digest without it.

@@ -2,9 +2,11 @@
 //! panics.
 
 use crate::error::CodecError;
+use crate::limits::{PLAIN_EFFECTS_BYTES, PLAIN_REPLY_BYTES};
 use bytes::Bytes;
 use postcard::ser_flavors::Flavor;
 use serde::{Deserialize, Serialize, Serializer};
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 /// Lets postcard append to a vector.
 struct Append<'v>(&'v mut Vec<u8>);
@@ -83,6 +85,27 @@ pub(crate) fn put_varint(out: &mut Vec<u8>, mut n: u64) {
 pub(crate) fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     put_varint(out, bytes.len() as u64);
     out.extend_from_slice(bytes);
+}
+
+/// `out` ends with an empty string. Afterwards, `len` bytes must follow as its content.
+pub fn set_last_length(out: &mut Vec<u8>, len: usize) {
+    assert_eq!(out.pop(), Some(0), "an empty string is at the end");
+    put_varint(out, len as u64);
+}
+
+/// A copy of `part`, so that it does not keep `whole` in memory. A part with more than half of the bytes is shared.
+pub(crate) fn detach(whole: &Bytes, part: &[u8]) -> Bytes {
+    if part.len() > whole.len() / 2 { whole.slice_ref(part) } else { Bytes::copy_from_slice(part) }
+}
+
+/// For digests. Of more bytes than a plain request can have, it covers only the length and both ends.
+pub(crate) fn digest_of(bytes: &[u8]) -> u64 {
+    const END_BYTES: usize = 64 * 1024;
+    if bytes.len() <= PLAIN_EFFECTS_BYTES + PLAIN_REPLY_BYTES {
+        return xxh3_64(bytes);
+    }
+    let head = xxh3_64_with_seed(&bytes[..END_BYTES], bytes.len() as u64);
+    xxh3_64_with_seed(&bytes[bytes.len() - END_BYTES..], head)
 }
 
 /// Takes bytes with their length as a `u32`.

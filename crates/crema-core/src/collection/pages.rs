@@ -3,7 +3,7 @@
 //! The key of a page is its number, so the tree's digest covers the order. All pages are full, except the last.
 
 use super::{Item, Tree};
-use crate::limits::PLAIN_VALUE_BYTES;
+use crate::limits::MAX_VALUE_BYTES;
 use std::borrow::Cow;
 use std::ops::Range;
 
@@ -155,7 +155,7 @@ pub(crate) fn are_well_formed(pages: &Tree) -> bool {
         let least = if number + 1 == pages.len() { 1 } else { PAGE_BYTES };
         page.key == key(number) && (least..=PAGE_BYTES).contains(&page.value.len())
     };
-    pages.iter_from(0).enumerate().all(fits) && (1..=PLAIN_VALUE_BYTES).contains(&len(pages))
+    pages.iter_from(0).enumerate().all(fits) && (1..=MAX_VALUE_BYTES).contains(&len(pages))
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@
 //! A clone takes constant time. The shape of a tree differs between replicas, so no result may depend on it.
 
 use super::item::{self, Item, Run};
+use bytes::Bytes;
 use std::any::Any;
 use std::ops::{Add, Range, RangeInclusive, Sub};
 use std::sync::Arc;
@@ -159,6 +160,24 @@ impl Tree {
                 children[index].leaf_at(rank - first)
             }
             Node::Lent => (&[], 0),
+        }
+    }
+
+    /// The encoded item at `rank`, if it has a leaf for itself. It is not copied.
+    pub(crate) fn single_item_at(&self, rank: usize) -> Option<Bytes> {
+        struct Shared(Arc<Vec<u8>>);
+        impl AsRef<[u8]> for Shared {
+            fn as_ref(&self) -> &[u8] {
+                &self.0
+            }
+        }
+        match &self.node {
+            Node::Leaf(run) if self.len() == 1 => Some(Bytes::from_owner(Shared(run.clone()))),
+            Node::Inner(children) => {
+                let (index, first) = child_at(children, self.len(), rank);
+                children[index].single_item_at(rank - first)
+            }
+            Node::Leaf(_) | Node::Lent => None,
         }
     }
 

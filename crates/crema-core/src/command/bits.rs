@@ -1,7 +1,6 @@
 //! Commands that use a string as bits, or as a HyperLogLog.
 
 use super::call::{Row, *};
-use crate::operation::REDIS_VALUE_BYTES;
 use crate::operation::bits::*;
 use crate::operation::hyperloglog::{PfAdd, PfCount, PfMerge};
 use crate::syntax::{access::*, *};
@@ -19,7 +18,7 @@ pub(super) const ROWS: &[Row] = &[
         .at(At::only(2)).and(READS, At::from(3)),
     row("bitpos", -3, READONLY | READS, "2.8.7", "Find the first bit that is set, or not set", bitpos),
     row("getbit", 3, READONLY | FAST | READS, "2.2.0", "One bit of a value",
-        |c| one(GetBit { key: c.key(1)?, at: offset(c.args.get(2), None)? })),
+        |c| one(GetBit { key: c.key(1)?, at: offset(c, c.args.get(2), None)? })),
     row("setbit", 4, WRITE | DENYOOM | CHANGES, "2.2.0", "Change one bit of a value", setbit),
     row("pfadd", -2, WRITE | DENYOOM | FAST | INSERTS, "2.8.9", "Add elements to a HyperLogLog",
         |c| one(PfAdd { key: c.key(1)?, elements: List::Args(c.args, 2) })).group("hyperloglog"),
@@ -30,7 +29,7 @@ pub(super) const ROWS: &[Row] = &[
 ];
 
 fn setbit<'a>(call: &Command<'a>) -> Parsing<'a> {
-    let (key, at, bit) = (call.key(1)?, offset(call.args.get(2), None)?, call.args.get(3));
+    let (key, at, bit) = (call.key(1)?, offset(call, call.args.get(2), None)?, call.args.get(3));
     if matches!(bit, b"0" | b"1") { one(SetBit { key, at, on: bit == b"1" }) } else { Err(NO_BIT) }
 }
 
@@ -57,15 +56,15 @@ fn bitpos<'a>(call: &Command<'a>) -> Parsing<'a> {
 }
 
 /// With the width of an integer, `#n` is the n-th integer of this width.
-fn offset(text: &[u8], width: Option<u8>) -> Result<u64, Refused> {
+fn offset(call: &Command<'_>, text: &[u8], width: Option<u8>) -> Result<u64, Refused> {
     let (digits, factor) = match (text, width) {
         ([b'#', digits @ ..], Some(width)) => (digits, u64::from(width)),
         _ => (text, 1),
     };
     let at = parse_i64(digits).and_then(|at| u64::try_from(at).ok()?.checked_mul(factor));
     match at {
-        Some(at) if at <= MAX_BITS - u64::from(width.unwrap_or(1)) => Ok(at),
-        Some(at) if at < REDIS_VALUE_BYTES * 8 => Err(Refused::limit(NO_OFFSET)),
+        Some(at) if at <= call.max_value_bytes() as u64 * 8 - u64::from(width.unwrap_or(1)) => Ok(at),
+        Some(at) if at < MAX_BITS => Err(Refused::limit(NO_OFFSET)),
         _ => Err(NO_OFFSET.into()),
     }
 }
@@ -116,7 +115,7 @@ fn bitfield<'a>(call: &Command<'a>, may_write: bool) -> Parsing<'a> {
             return Err(SYNTAX);
         }
         let (signed, width) = integer_type(args.get(i + 1))?;
-        let at = offset(args.get(i + 2), Some(width))?;
+        let at = offset(call, args.get(i + 2), Some(width))?;
         let field = Field { signed, width, at };
         if reads {
             ops.push(GetField { key, field }.into());

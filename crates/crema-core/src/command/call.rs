@@ -4,13 +4,13 @@ use super::kinds::{Acl, Diagnostics, Kind, Script};
 use super::search::Search;
 use crate::error::OpError;
 use crate::key::KeyRef;
-use crate::limits::{MAX_KEY_BYTES, PLAIN_VALUE_BYTES};
+use crate::limits::MAX_KEY_BYTES;
 use crate::operation::Op;
 use crate::operation::collections::Code;
 use crate::resp::encode::Proto;
 use crate::syntax::{self, Args, List, Refused};
 use crate::time::WallTime;
-use crate::version::CLUSTER_VERSION;
+use crate::version::{CLUSTER_VERSION, LogVersion};
 
 /// A row of the table of all commands.
 pub type Row = syntax::Row<Cmd>;
@@ -192,7 +192,12 @@ impl<'a> Command<'a> {
 
     pub(super) fn value(&self, i: usize) -> Result<&'a [u8], Refused> {
         let bytes = self.args.get(i);
-        if bytes.len() <= PLAIN_VALUE_BYTES { Ok(bytes) } else { Err(too_long()) }
+        if bytes.len() <= self.max_value_bytes() { Ok(bytes) } else { Err(too_long()) }
+    }
+
+    #[inline]
+    pub(super) fn max_value_bytes(&self) -> usize {
+        LogVersion::for_cluster(self.caller.version).max_value_bytes()
     }
 
     pub(super) fn integer(&self, i: usize) -> Result<i64, Refused> {

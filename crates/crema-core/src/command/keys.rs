@@ -173,9 +173,9 @@ pub(super) fn restore<'a>(call: &Command<'a>) -> Parsing<'a> {
     let restore = Restore { key, payload, expire, replace };
     // To check a collection is to build it, so only the replicas do that.
     match restore.payload {
-        [STRING_TYPE, string @ ..] if declared_len(string).is_some_and(|len| len > PLAIN_VALUE_BYTES) => {
-            Err(too_long())
-        }
+        [STRING_TYPE, string @ ..] if declared_len(string) > Some(call.max_value_bytes()) => Err(too_long()),
+        // A short payload could expand to much memory here.
+        [STRING_TYPE, string @ ..] if declared_len(string) > Some(PLAIN_VALUE_BYTES) => one(restore),
         [STRING_TYPE, ..] if decode(restore.payload).is_none() => Err(MALFORMED),
         _ => one(restore),
     }

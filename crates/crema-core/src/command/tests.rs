@@ -4,12 +4,11 @@ use super::*;
 use crate::collection::{Collection, Item};
 use crate::extras::changes::Position;
 use crate::limits::MAX_KEY_BYTES;
-use crate::operation::VERSIONS_OF_CODES;
-use crate::operation::collections;
 use crate::operation::expiry::{EntryTime, ExpireAt};
 use crate::operation::keys::Expire;
 use crate::operation::state::{Budget, State};
 use crate::operation::string::Set;
+use crate::operation::{VERSIONS_OF_CODES, collections};
 use crate::store::TableWriter;
 use crate::value::{Edit, ValueType};
 use crate::*;
@@ -195,7 +194,9 @@ fn commands_on_strings_refuse_other_types() {
             touched: 0,
             peak: 0,
         };
-        let reply = op.execute(&mut state, &mut Budget::new(100)).unwrap_or_else(Reply::Error);
+        let reply = op
+            .execute(&mut state, &mut Budget::with(crate::limits::RequestLimits::REAL.plain, 100))
+            .unwrap_or_else(Reply::Error);
         assert!(seen.is_none_or(|seen| seen == reply), "{line}: readers see something else");
         (reply, table.table().get(key, |entry| entry.map(|e| e.value.kind)))
     };
@@ -225,7 +226,7 @@ fn a_released_version_gets_no_further_command() {
     }
     assert_eq!(
         counts,
-        [18, 2, 22, 6, 8, 141, 0, 0, 0, 1, 6, 6],
+        [18, 2, 22, 6, 8, 141, 0, 0, 0, 1, 6, 6, 3],
         "one count for each version: a new command needs an unreleased one"
     );
 }

@@ -2,18 +2,18 @@
 
 use super::part::{ItemKind, Part, Saved};
 use crate::ids::{Epoch, SessionId, ShardId, Term};
-use crate::limits::PLAIN_EFFECTS_BYTES;
+use crate::limits::MAX_STAGED_BYTES;
 use crate::slot::SLOT_COUNT;
 use crate::wire::{self, put, take};
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 const ITEM: ItemKind = ItemKind { code: 9, cut_off: "a commit is cut off", malformed: "a commit is malformed" };
 /// A chain matters only until its connection has the refusal.
 const MAX_BROKEN_CHAINS: usize = 4096;
-const PIECE_BYTES: usize = 64 * 1024;
 
 /// Names one attempt of a wide job. It is never used again. The later ids of a home are greater.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -33,7 +33,7 @@ pub struct WideId {
 pub(crate) struct Prepared {
     pub(crate) job: WideId,
     /// Encoded operations, one after the other. Empty if the job has only read the shard.
-    pub(crate) effects: Vec<u8>,
+    pub(crate) effects: Bytes,
 }
 
 #[derive(Debug, Default)]
@@ -82,13 +82,13 @@ impl Part for Commits {
         }
         let mut bytes = Vec::new();
         put(&mut bytes, &(self.prepared.as_ref().map(|prepared| prepared.job), &self.decided, &*self.broken));
-        xxh3_64_with_seed(&bytes, self.prepared.as_ref().map_or(0, |prepared| xxh3_64(&prepared.effects)))
+        xxh3_64_with_seed(&bytes, self.prepared.as_ref().map_or(0, |prepared| wire::digest_of(&prepared.effects)))
     }
 
     fn save(&self, to: &mut Saved) {
         if let Some(Prepared { job, effects }) = &self.prepared {
             to.push(ITEM, &Item::Prepared(*job));
-            effects.chunks(PIECE_BYTES).for_each(|piece| to.push(ITEM, &Item::Effects(piece)));
+            to.push_pieces(ITEM, &Item::Effects(&[]), effects);
         }
         self.decided.iter().for_each(|(shard, job)| to.push(ITEM, &Item::Decided(*shard, *job)));
         self.broken.iter().for_each(|chain| to.push(ITEM, &Item::Broken(*chain)));
@@ -98,11 +98,15 @@ impl Part for Commits {
         if self.is_empty() { 1 } else { 8 }
     }
 
-    fn load_item(&mut self, _: u8, mut item: &[u8]) -> Option<()> {
+    fn load_item(&mut self, _: u8, item: &Bytes) -> Option<()> {
+        let mut item = &item[..];
         match (take(&mut item).ok()?, &mut self.prepared) {
-            (Item::Prepared(job), None) => self.prepared = Some(Prepared { job, effects: Vec::new() }),
-            (Item::Effects(piece), Some(Prepared { effects, .. })) if effects.len() < PLAIN_EFFECTS_BYTES => {
-                effects.extend_from_slice(piece);
+            (Item::Prepared(job), None) => self.prepared = Some(Prepared { job, effects: Bytes::new() }),
+            (Item::Effects(piece), Some(Prepared { effects, .. })) if effects.len() < MAX_STAGED_BYTES => {
+                // It has no other owner, so this copies nothing.
+                let mut all = Vec::from(std::mem::take(effects));
+                all.extend_from_slice(piece);
+                *effects = all.into();
             }
             (Item::Decided(shard, job), _) if self.decided.len() < SLOT_COUNT.into() => {
                 self.decided.insert(shard, job);

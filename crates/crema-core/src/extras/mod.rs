@@ -9,18 +9,22 @@ pub(crate) mod part;
 pub mod script_catalog;
 pub mod session;
 mod shared_map;
+pub mod stages;
 pub mod trackers;
 pub mod waiters;
 pub mod watches;
 
 use crate::error::CodecError;
-use crate::limits::MemoryLimits;
+use crate::limits::{MAX_REPLY_BYTES, MemoryLimits, PLAIN_REPLY_BYTES};
 use crate::store::Reader;
 use crate::version::LogVersion;
 use crate::wire::{put, take};
 use notices::Notice;
 use part::{ItemKind, Part, Saved};
 use std::sync::Arc;
+
+/// The replies or effects of one request may have this part of the memory that a shard can get.
+const MEMORY_PARTS: u64 = 3;
 
 macro_rules! extras {
     ($($part:ident: $type:ty,)*) => {
@@ -33,6 +37,10 @@ macro_rules! extras {
             pub(crate) last_token: u64,
             /// See [`crate::StateMachine::headroom`].
             pub(crate) headroom: u64,
+            /// The most that the shard can get, if memory is limited. It follows from the limits and the headroom.
+            pub(crate) memory: Option<u64>,
+            /// Of a long request. It has its own copy of the watches, so their notices are not held.
+            pub(crate) is_draft: bool,
             /// While the request may be undone.
             pub(crate) held_notices: Option<Vec<Notice<'static>>>,
             $(pub(crate) $part: $type,)*
@@ -45,14 +53,21 @@ macro_rules! extras {
                 limits.used(keys, bytes) $(+ self.$part.used())*
             }
 
+            /// Most bytes of the replies of one request. All replicas keep them, and its client needs room for them.
+            #[inline]
+            pub(crate) fn max_reply_bytes(&self) -> usize {
+                let part = |bytes: u64| (bytes / MEMORY_PARTS).clamp(PLAIN_REPLY_BYTES as u64, MAX_REPLY_BYTES as u64) as usize;
+                if self.version.allows_large() { self.memory.map_or(MAX_REPLY_BYTES, part) } else { PLAIN_REPLY_BYTES }
+            }
+
             /// The shard's digest includes this by XOR.
             pub(crate) fn added_digest(&self) -> u64 {
                 self.version.digest() ^ self.headroom $(^ self.$part.added_digest())*
             }
 
             pub(crate) fn for_draft(&self) -> Extras {
-                let Extras { version, last_token, .. } = *self;
-                Extras { version, last_token, headroom: 0, held_notices: None, $($part: self.$part.for_draft(),)* }
+                let Extras { version, last_token, memory, .. } = *self;
+                Extras { version, last_token, memory, $($part: self.$part.for_draft(),)* ..Extras::default() }
             }
 
             /// Keeps only what a re-created group may keep.
@@ -65,6 +80,7 @@ macro_rules! extras {
             /// The oldest version of snapshots that has room for all of this.
             pub(crate) fn snapshot_version(&self) -> u8 {
                 let own: u8 = match self.version {
+                    version if version.allows_large() => 9,
                     version if version.at_least(8) => 7,
                     version if version.at_least(7) => 6,
                     _ => 1 + u8::from(self.last_token != 0),
@@ -105,7 +121,7 @@ macro_rules! extras {
             }
 
             /// `None` if the item is malformed.
-            pub(crate) fn load_item(&mut self, code: u8, item: &[u8]) -> Option<()> {
+            pub(crate) fn load_item(&mut self, code: u8, item: &bytes::Bytes) -> Option<()> {
                 $(if <$type>::KINDS.iter().any(|kind| kind.code == code) {
                     return self.$part.load_item(code, item);
                 })*
@@ -124,4 +140,5 @@ extras! {
     waiters: waiters::Waiters,
     changes: changes::Changes,
     commits: commits::Commits,
+    stages: stages::Stages,
 }

@@ -20,7 +20,11 @@ impl Extras {
     #[inline]
     pub(crate) fn notify(&mut self, notice: Notice<'_>) {
         let Some(held) = &mut self.held_notices else { return self.deliver(notice) };
+        if let (Notice::Flushed(db), true) = (&notice, self.is_draft) {
+            self.watches.flushed(*db);
+        }
         held.extend(match notice {
+            Notice::EndWatches(hash) if self.is_draft => return self.watches.changed(hash),
             Notice::EndWatches(hash) => Some(Notice::EndWatches(hash)),
             Notice::Flushed(db) => Some(Notice::Flushed(db)),
             Notice::WakeWaiters(db, key) => {

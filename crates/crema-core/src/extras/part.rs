@@ -1,9 +1,12 @@
 //! What a shard needs from each part of its state beside the keys.
 
 use crate::error::CodecError;
-use crate::wire::put;
+use crate::wire::{put, set_last_length};
+use bytes::Bytes;
 use serde::Serialize;
 use std::collections::VecDeque;
+
+const PIECE_BYTES: usize = 64 * 1024;
 
 /// A part of [`super::Extras`]. An empty part must change neither a snapshot nor the digest, so that programs which do
 /// not know it get the same results.
@@ -30,7 +33,7 @@ pub(crate) trait Part: Default {
     }
 
     /// Takes an item of one of its kinds. `None` if it is malformed.
-    fn load_item(&mut self, _kind: u8, _item: &[u8]) -> Option<()> {
+    fn load_item(&mut self, _kind: u8, _item: &Bytes) -> Option<()> {
         None
     }
 
@@ -57,14 +60,42 @@ pub(crate) struct ItemKind {
 pub(crate) struct Saved {
     pub(crate) version: u8,
     pub(crate) head: Vec<u8>,
-    /// With the code of their kind.
-    pub(crate) items: VecDeque<(u8, Vec<u8>)>,
+    pub(crate) items: VecDeque<SavedItem>,
+}
+
+/// An item of a snapshot.
+#[derive(Debug)]
+pub(crate) struct SavedItem {
+    pub(crate) kind: u8,
+    pub(crate) head: Vec<u8>,
+    /// Follows the head. It is shared with the state, because it can be large.
+    pub(crate) payload: Bytes,
+}
+
+impl SavedItem {
+    pub(crate) fn len(&self) -> usize {
+        self.head.len() + self.payload.len()
+    }
 }
 
 impl Saved {
     pub(super) fn push(&mut self, kind: ItemKind, value: &impl Serialize) {
         let mut item = Vec::new();
         put(&mut item, value);
-        self.items.push_back((kind.code, item));
+        self.push_encoded(kind, item, Bytes::new());
+    }
+
+    pub(super) fn push_encoded(&mut self, kind: ItemKind, head: Vec<u8>, payload: Bytes) {
+        self.items.push_back(SavedItem { kind: kind.code, head, payload });
+    }
+
+    /// `empty` ends with an empty string. Pushes one such value for each piece of `bytes`, with the piece in its place.
+    pub(super) fn push_pieces(&mut self, kind: ItemKind, empty: &impl Serialize, bytes: &Bytes) {
+        for piece in bytes.chunks(PIECE_BYTES) {
+            let mut head = Vec::new();
+            put(&mut head, empty);
+            set_last_length(&mut head, piece.len());
+            self.push_encoded(kind, head, bytes.slice_ref(piece));
+        }
     }
 }

@@ -248,7 +248,8 @@ impl Part for Arc<Catalog> {
         if self.bytes() == 0 { 1 } else { 4 }
     }
 
-    fn load_item(&mut self, _: u8, mut item: &[u8]) -> Option<()> {
+    fn load_item(&mut self, _: u8, item: &Bytes) -> Option<()> {
+        let mut item = &item[..];
         let change: CatalogChange<'_> = take(&mut item).ok()?;
         change.check().ok().filter(|_| item.is_empty())?;
         Arc::make_mut(self).change(change).ok()

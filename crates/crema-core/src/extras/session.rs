@@ -13,14 +13,14 @@
 use super::part::{ItemKind, Part, Saved};
 use crate::ids::{Incarnation, LogIndex, Seq, SessionId};
 use crate::limits::{
-    IDLE_SESSION_BYTES, MAX_SESSIONS, PLAIN_REPLY_BYTES, SESSION_KEPT_BYTES, SESSION_REPLY_MS, SESSION_WINDOW,
+    IDLE_SESSION_BYTES, MAX_SESSIONS, MAX_STAGED_BYTES, SESSION_REPLY_MS, SESSION_WINDOW, request_limits,
 };
-use crate::mutant::{Mutant, planted, request_limits};
+use crate::mutant::{Mutant, planted};
 use crate::reply::{Outcome, Reply, decode_outcome, encode_outcome};
 use crate::slot::Slot;
 use crate::time::LogTime;
 use crate::version::LogVersion;
-use crate::wire::{put, put_bytes, take};
+use crate::wire::{detach, digest_of, put, set_last_length, take};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
@@ -92,10 +92,9 @@ impl Session {
     }
 
     /// Takes a reply from a snapshot. `None` if it is malformed.
-    fn restore_reply(&mut self, bytes: &mut &[u8], max_bytes: usize) -> Option<()> {
+    fn restore_reply(&mut self, item: &Bytes, bytes: &mut &[u8], max_bytes: usize) -> Option<()> {
         let (seq, slot): (u64, Option<Slot>) = take(bytes).ok()?;
-        // Slices would keep the whole snapshot in memory.
-        let encoded = Bytes::copy_from_slice(take(bytes).ok()?);
+        let encoded = detach(item, take(bytes).ok()?);
         let (Outcome::Reply(reply), taken) = decode_outcome(&encoded).ok()? else { return None };
         let follows = seq > self.kept.back().map_or(self.low, |k| k.seq) && seq <= self.last;
         let fits = self.bytes + reply.size() <= max_bytes && self.kept.len() < SESSION_WINDOW;
@@ -104,11 +103,16 @@ impl Session {
 }
 
 impl Kept {
-    fn encode(&self, out: &mut Vec<u8>) {
-        let mut reply = Vec::new();
-        encode_outcome(&Outcome::Reply(self.reply.clone()), &mut reply);
-        put(out, &(self.seq, self.slot));
-        put_bytes(out, &reply);
+    /// Returns the bytes that must follow.
+    fn encode(&self, out: &mut Vec<u8>) -> Bytes {
+        let (mut reply, mut head) = (self.reply.clone(), Vec::new());
+        let payload = reply.payload_mut().map(std::mem::take);
+        encode_outcome(&Outcome::Reply(reply), &mut head);
+        payload.iter().for_each(|payload| set_last_length(&mut head, payload.len()));
+        let payload = payload.unwrap_or_default();
+        put(out, &(self.seq, self.slot, head.len() + payload.len()));
+        out.extend_from_slice(&head);
+        payload
     }
 }
 
@@ -263,20 +267,25 @@ impl Sessions {
         self.by_id.iter().map(move |(id, s)| {
             let (mut out, count) = (Vec::new(), if with_replies { s.kept.len() } else { 0 });
             put(&mut out, &(id, s.gateway, s.low, s.last, s.used, count as u64));
-            s.kept.iter().take(count).for_each(|kept| kept.encode(&mut out));
+            for kept in s.kept.iter().take(count) {
+                let payload = kept.encode(&mut out);
+                out.extend_from_slice(&payload);
+            }
             out
         })
     }
 
-    fn restore_reply(&mut self, mut bytes: &[u8]) -> Option<()> {
+    fn restore_reply(&mut self, item: &Bytes) -> Option<()> {
+        let mut bytes = &item[..];
         let (id, used_at): (SessionId, LogTime) = take(&mut bytes).ok()?;
         let s = self.by_id.get_mut(&id)?;
         s.used_at = used_at;
-        s.restore_reply(&mut bytes, SESSION_KEPT_BYTES + 2 * PLAIN_REPLY_BYTES).filter(|()| bytes.is_empty())
+        s.restore_reply(item, &mut bytes, MAX_STAGED_BYTES).filter(|()| bytes.is_empty())
     }
 
     /// `None`, and nothing changes, if the session is malformed or contradicts another one.
-    pub(crate) fn restore(&mut self, mut bytes: &[u8]) -> Option<()> {
+    pub(crate) fn restore(&mut self, item: &Bytes) -> Option<()> {
+        let mut bytes = &item[..];
         type Head = (SessionId, Incarnation, u64, u64, LogIndex, u64);
         let (id, gateway, low, last, used, count): Head = take(&mut bytes).ok()?;
         if self.by_id.len() >= MAX_SESSIONS
@@ -288,7 +297,7 @@ impl Sessions {
             return None;
         }
         let mut s = Session::new(gateway, low, last, used);
-        (0..count).try_for_each(|_| s.restore_reply(&mut bytes, IDLE_SESSION_BYTES))?;
+        (0..count).try_for_each(|_| s.restore_reply(item, &mut bytes, IDLE_SESSION_BYTES))?;
         if !bytes.is_empty() {
             return None;
         }
@@ -351,18 +360,19 @@ impl Part for Sessions {
 
     /// From version 7 on, the replies of a session may need several chunks. So each is an item of its own.
     fn save(&self, to: &mut Saved) {
-        to.items.extend(self.encode(to.version < 7).map(|item| (SESSION.code, item)));
-        for (id, s) in self.by_id.iter().filter(|_| to.version >= 7) {
+        self.encode(to.version < 7).for_each(|item| to.push_encoded(SESSION, item, Bytes::new()));
+        let has_replies = to.version >= 7;
+        for (id, s) in self.by_id.iter().filter(|_| has_replies) {
             for kept in &s.kept {
                 let mut item = Vec::new();
                 put(&mut item, &(id, s.used_at));
-                kept.encode(&mut item);
-                to.items.push_back((REPLY.code, item));
+                let payload = kept.encode(&mut item);
+                to.push_encoded(REPLY, item, payload);
             }
         }
     }
 
-    fn load_item(&mut self, kind: u8, item: &[u8]) -> Option<()> {
+    fn load_item(&mut self, kind: u8, item: &Bytes) -> Option<()> {
         if kind == SESSION.code { self.restore(item) } else { self.restore_reply(item) }
     }
 }
@@ -372,7 +382,8 @@ fn reply_digest(reply: &Reply) -> u64 {
         Reply::Ok => 1,
         Reply::Nil => 2,
         Reply::Int(n) => *n as u64,
-        Reply::Bulk(bytes) | Reply::Encoded(bytes) => xxhash_rust::xxh3::xxh3_64(bytes),
+        Reply::Bulk(bytes) | Reply::Encoded(bytes) => digest_of(bytes),
+        Reply::Packed(_) => reply.clone().payload_mut().map_or(0, |bytes| digest_of(bytes)),
         Reply::Array(replies) => replies.iter().fold(3, |a, r| a.wrapping_mul(31).wrapping_add(reply_digest(r))),
         Reply::Type(_) | Reply::Scan { .. } | Reply::Error(_) => {
             let mut bytes = Vec::new();

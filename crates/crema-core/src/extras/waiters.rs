@@ -437,7 +437,8 @@ impl Part for Waiters {
         if self.is_empty() { 1 } else { 5 }
     }
 
-    fn load_item(&mut self, _: u8, mut item: &[u8]) -> Option<()> {
+    fn load_item(&mut self, _: u8, item: &Bytes) -> Option<()> {
+        let mut item = &item[..];
         match take(&mut item).ok()? {
             Item::LastOrder(order) => self.last_order = order,
             Item::Lease(process, lease) if self.leases.len() < MAX_LEASES => _ = self.leases.insert(process, lease),

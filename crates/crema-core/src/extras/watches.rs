@@ -136,7 +136,8 @@ impl Part for Watches {
         if self.is_empty() { 1 } else { 4 }
     }
 
-    fn load_item(&mut self, _: u8, mut item: &[u8]) -> Option<()> {
+    fn load_item(&mut self, _: u8, item: &bytes::Bytes) -> Option<()> {
+        let mut item = &item[..];
         let (id, watch): (WatchId, Watch) = take(&mut item).ok()?;
         let fits = (1..=MAX_WATCHED_KEYS - self.keys).contains(&watch.hashes.len());
         if !item.is_empty() || !fits || self.by_id.contains_key(&id) {

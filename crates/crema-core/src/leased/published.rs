@@ -9,6 +9,7 @@
 
 use crate::error::OpError;
 use crate::leased::cell::{ReadCell, Seen};
+use crate::limits::request_limits;
 use crate::mutant::{Mutant, planted};
 use crate::operation::Op;
 use crate::reply::{Reply, ReplyRef};
@@ -150,7 +151,11 @@ impl Published {
             if op.scanned_bytes(live) > MAX_SCANNED_BYTES {
                 return None;
             }
-            Some(Found { expire_at: live.map_or(0, |e| e.expire_at), answer: f(op.read_entry(live)?) })
+            let reply = op.read_entry(live)?;
+            if matches!(reply, Ok(ReplyRef::Bulk(value)) if value.len() > request_limits().short.reply_bytes) {
+                return None;
+            }
+            Some(Found { expire_at: live.map_or(0, |e| e.expire_at), answer: f(reply) })
         })
     }
 

@@ -21,21 +21,24 @@
 //! | 8 evict | the bytes above which victims go, then 18 bytes a victim: slot, hash, digest (little-endian) |
 //! | 9 set headroom | bytes |
 //! | 10 prepare, 11 decide, 12 finish | see [`super::commit`] |
+//! | 13 chunk | bytes of a large entry, bytes of its earlier chunks, then the chunk |
 
+use super::chunks::{Chunk, KIND_CHUNK, LargeEntry};
 use super::commit::{self, Step};
 use crate::error::CodecError;
+use crate::extras::commits::WideId;
 use crate::extras::session::SessionTag;
 use crate::extras::waiters::EndedLeases;
 use crate::ids::{Incarnation, LogIndex};
 use crate::key::Victim;
-use crate::limits::{MAX_VICTIMS, MemoryLimits, PLAIN_OPS, PLAIN_REQUEST_BYTES};
+use crate::limits::{MAX_ARGUMENTS, MAX_ENCODED_BYTES, MAX_STAGED_BYTES, MAX_VICTIMS, MemoryLimits};
 use crate::operation::watch::IfUnchanged;
 use crate::operation::wide::WIDE_CODE;
-use crate::operation::{IF_UNCHANGED_CODE, Op, RUN_SCRIPT_CODE};
+use crate::operation::{Effects, IF_UNCHANGED_CODE, Op, RUN_SCRIPT_CODE, large::Staged};
 use crate::slot::{SLOT_COUNT, Slot};
 use crate::time::LogTime;
 use crate::version::LogVersion;
-use crate::wire::{put, put_bytes, put_varint, take};
+use crate::wire::{put, put_bytes, put_varint, set_last_length, take};
 use bytes::Bytes;
 
 /// The only version that this build writes and reads.
@@ -63,7 +66,7 @@ const LEAST_REQUEST_BYTES: usize = 3 + 1 + 2;
 fn check_count(count: usize) -> Result<(), CodecError> {
     match count {
         0 => Err(CodecError::Malformed),
-        1..=PLAIN_OPS => Ok(()),
+        1..=MAX_ARGUMENTS => Ok(()),
         _ => Err(CodecError::TooLarge),
     }
 }
@@ -86,13 +89,13 @@ pub fn encode_ops(ops: &[Op<'_>]) -> Result<Bytes, CodecError> {
         let bare = op.check()?;
         check_slow(op, &mut slow)?;
         size += bare + OP_OVERHEAD;
-        if size - 4 > PLAIN_REQUEST_BYTES + ops.len() * OP_OVERHEAD {
+        if size - 4 > MAX_ENCODED_BYTES + ops.len() * OP_OVERHEAD {
             return Err(CodecError::TooLarge);
         }
     }
     let out = block_of(ops, size);
     debug_assert!(out.len() <= size, "an operation is longer than its bound");
-    if out.len() > PLAIN_REQUEST_BYTES { Err(CodecError::TooLarge) } else { Ok(out) }
+    if out.len() > MAX_ENCODED_BYTES { Err(CodecError::TooLarge) } else { Ok(out) }
 }
 
 /// Encodes without checks.
@@ -121,7 +124,7 @@ pub fn join_ops<'a>(ops: impl ExactSizeIterator<Item = &'a [u8]> + Clone) -> Res
     let mut out = Vec::with_capacity(4 + ops.clone().map(<[u8]>::len).sum::<usize>());
     put_varint(&mut out, ops.len() as u64);
     ops.for_each(|op| out.extend_from_slice(op));
-    if out.len() > PLAIN_REQUEST_BYTES { Err(CodecError::TooLarge) } else { Ok(Bytes::from(out)) }
+    if out.len() > MAX_ENCODED_BYTES { Err(CodecError::TooLarge) } else { Ok(Bytes::from(out)) }
 }
 
 /// The operations of one request, borrowed and checked.
@@ -142,7 +145,7 @@ impl<'a> OpsRef<'a> {
 
     /// Also returns the last operation.
     fn parse_last(bytes: &'a [u8]) -> Result<(Self, Op<'a>), CodecError> {
-        if bytes.len() > PLAIN_REQUEST_BYTES {
+        if bytes.len() > MAX_STAGED_BYTES {
             return Err(CodecError::TooLarge);
         }
         let ops = Self::trusted(bytes)?;
@@ -152,7 +155,7 @@ impl<'a> OpsRef<'a> {
             let op = Op::decode(&mut rest)?;
             op.check()?;
             check_slow(&op, &mut slow)?;
-            if ops.count > 1 && matches!(op, Op::Wide(_)) {
+            if ops.count > 1 && matches!(op, Op::Wide(_) | Op::Stage(_) | Op::Staged(_) | Op::Long(_)) {
                 return Err(CodecError::Malformed);
             }
             last = Some(op);
@@ -208,6 +211,7 @@ impl<'a> OpsRef<'a> {
     pub fn has_script(&self) -> bool {
         // A leader asks this of each write, so a single operation is not decoded.
         matches!(self.body.first(), Some(&(RUN_SCRIPT_CODE | WIDE_CODE)))
+            || self.body.starts_with(&Staged::FOR_JOB)
             || self.count > 1 && self.iter().any(|op| matches!(op, Op::RunScript(_)))
     }
 
@@ -224,9 +228,16 @@ impl Step<'_> {
         let head = entry_head(stamp, wall_offset, self.kind());
         self.after(head)
     }
+
+    /// The entry of a [`Step::Prepare`]. It shares the effects.
+    pub fn prepare(job: WideId, effects: Bytes, stamp: LogTime, wall_offset: i64) -> LargeEntry {
+        let mut head = Vec::from(Step::Prepare(job, Effects(&[])).encode(stamp, wall_offset));
+        set_last_length(&mut head, effects.len());
+        LargeEntry::new(head.into(), effects)
+    }
 }
 
-fn entry_head(stamp: LogTime, wall_offset: i64, kind: u8) -> Vec<u8> {
+pub(super) fn entry_head(stamp: LogTime, wall_offset: i64, kind: u8) -> Vec<u8> {
     let mut out = Vec::with_capacity(64);
     out.push(ENTRY_VERSION);
     put(&mut out, &(stamp, wall_offset, kind));
@@ -430,6 +441,8 @@ pub enum EntryBody<'a> {
     SetHeadroom(u64),
     /// A step of a commit over several shards.
     Commit(Step<'a>),
+    /// A part of a large entry.
+    Chunk(Chunk<'a>),
 }
 
 /// The victims of an entry.
@@ -473,6 +486,8 @@ pub struct Request<'a> {
     pub tag: SessionTag,
     /// What it does.
     pub ops: Ops<'a>,
+    /// The ops block.
+    pub bytes: &'a [u8],
 }
 
 /// The operations of a request. Most have one, which is decoded only once.
@@ -485,6 +500,13 @@ pub enum Ops<'a> {
 }
 
 impl<'a> Ops<'a> {
+    /// As [`OpsRef::parse`].
+    #[inline]
+    pub(crate) fn parse(bytes: &'a [u8]) -> Result<Self, CodecError> {
+        let (ops, last) = OpsRef::parse_last(bytes)?;
+        Ok(if ops.len() == 1 { Ops::One(last) } else { Ops::Several(ops) })
+    }
+
     /// The operations, in order.
     pub fn iter(&self) -> impl Iterator<Item = Op<'a>> + use<'a> {
         let (one, several) = match self {
@@ -492,6 +514,11 @@ impl<'a> Ops<'a> {
             Ops::Several(ops) => (None, Some(ops.iter())),
         };
         one.into_iter().chain(several.into_iter().flatten())
+    }
+
+    /// The watch that the request depends on.
+    pub(crate) fn condition(&self) -> Option<IfUnchanged> {
+        if let Ops::Several(ops) = self { ops.condition() } else { None }
     }
 
     /// The key of the first operation that has exactly one.
@@ -523,9 +550,8 @@ pub fn decode_entry(bytes: &[u8]) -> Result<EntryView<'_>, CodecError> {
             // A wrong count runs out of bytes.
             let mut batch = Vec::with_capacity((count as usize).min(requests.len() / LEAST_REQUEST_BYTES));
             for _ in 0..count {
-                let (tag, ops) = take::<(SessionTag, &[u8])>(&mut rest)?;
-                let (ops, last) = OpsRef::parse_last(ops)?;
-                batch.push(Request { tag, ops: if ops.len() == 1 { Ops::One(last) } else { Ops::Several(ops) } });
+                let (tag, bytes) = take::<(SessionTag, &[u8])>(&mut rest)?;
+                batch.push(Request { tag, ops: Ops::parse(bytes)?, bytes });
             }
             EntryBody::Batch(batch)
         }
@@ -547,9 +573,21 @@ pub fn decode_entry(bytes: &[u8]) -> Result<EntryView<'_>, CodecError> {
             EntryBody::Evict { victims: take_victims(std::mem::take(&mut rest), VICTIM_BYTES + DIGEST_BYTES)?, above }
         }
         KIND_SET_HEADROOM => EntryBody::SetHeadroom(take(&mut rest)?),
+        KIND_CHUNK => EntryBody::Chunk(Chunk::take(&mut rest)?),
         _ => EntryBody::Commit(commit::take_step(kind, &mut rest)?),
     };
     if rest.is_empty() { Ok(EntryView { stamp, wall_offset, body }) } else { Err(CodecError::Malformed) }
+}
+
+impl Chunk<'_> {
+    /// The entry. It does not move log time.
+    pub fn encode(self) -> Bytes {
+        let mut out = entry_head(LogTime(0), 0, KIND_CHUNK);
+        put(&mut out, &(self.total, self.at));
+        out.reserve_exact(self.bytes.len());
+        out.extend_from_slice(self.bytes);
+        out.into()
+    }
 }
 
 #[cfg(test)]

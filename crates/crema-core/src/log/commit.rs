@@ -12,9 +12,10 @@ use crate::extras::session::SessionTag;
 use crate::ids::ShardId;
 use crate::limits::{MAX_JOB_REQUESTS, PLAIN_EFFECTS_BYTES};
 use crate::operation::Effects;
+use crate::operation::large::Long;
 use crate::reply::{Outcome, Reply, decode_outcome, encode_outcome};
 use crate::slot::SLOT_COUNT;
-use crate::wire::{put, put_bytes, put_varint, take, take_count};
+use crate::wire::{detach, put, put_bytes, put_varint, take, take_count};
 use bytes::Bytes;
 
 const KIND_PREPARE: u8 = 10;
@@ -43,8 +44,8 @@ pub struct Decision<'a> {
     pub broken: Vec<Chain>,
     /// Of the home.
     pub effects: Effects<'a>,
-    /// A request without a reply was not executed. Its session answers it.
-    pub replies: Vec<(SessionTag, Option<Reply>)>,
+    /// Each is empty, or an encoded outcome. A request without one was not executed. Its session answers it.
+    pub replies: Vec<(SessionTag, &'a [u8])>,
 }
 
 impl Step<'_> {
@@ -67,12 +68,9 @@ impl Step<'_> {
                 put(&mut out, &(job, participants, broken));
                 put_bytes(&mut out, effects.0);
                 put_varint(&mut out, replies.len() as u64);
-                let mut outcome = Vec::new();
-                for (tag, reply) in replies {
-                    outcome.clear();
-                    reply.into_iter().for_each(|reply| encode_outcome(&Outcome::Reply(reply), &mut outcome));
+                for (tag, outcome) in replies {
                     put(&mut out, &tag);
-                    put_bytes(&mut out, &outcome);
+                    put_bytes(&mut out, outcome);
                 }
             }
             Step::Finish(job, has_committed) => put(&mut out, &(job, has_committed)),
@@ -91,7 +89,7 @@ pub(super) fn take_step<'a>(kind: u8, rest: &mut &'a [u8]) -> Result<Step<'a>, C
                 (0..take_count(rest, SLOT_COUNT.into())?).map(|_| take(rest)).collect::<Result<_, _>>()?;
             let broken = (0..take_count(rest, MAX_JOB_REQUESTS)?).map(|_| take(rest)).collect::<Result<_, _>>()?;
             let effects = checked_effects(take(rest)?)?;
-            let replies = (0..take_count(rest, MAX_JOB_REQUESTS)?).map(|_| take_reply(rest));
+            let replies = (0..take_count(rest, MAX_JOB_REQUESTS)?).map(|_| take(rest));
             Step::Decide(Decision { job, participants, broken, effects, replies: replies.collect::<Result<_, _>>()? })
         }
         KIND_FINISH => Step::Finish(job, take(rest)?),
@@ -104,21 +102,29 @@ pub(super) fn take_step<'a>(kind: u8, rest: &mut &'a [u8]) -> Result<Step<'a>, C
 /// # Errors
 /// As [`crate::OpsRef::parse`].
 pub fn checked_effects(bytes: &[u8]) -> Result<Effects<'_>, CodecError> {
-    if bytes.len() <= PLAIN_EFFECTS_BYTES {
+    if Long::of_effects(bytes).is_some() {
+        Ok(Effects(bytes))
+    } else if bytes.len() <= PLAIN_EFFECTS_BYTES {
         Effects(bytes).check().map(|()| Effects(bytes))
     } else {
         Err(CodecError::TooLarge)
     }
 }
 
-fn take_reply(rest: &mut &[u8]) -> Result<(SessionTag, Option<Reply>), CodecError> {
-    let (tag, outcome): (SessionTag, &[u8]) = take(rest)?;
+/// The bytes of one of [`Decision::replies`].
+pub fn encode_reply(reply: Reply) -> Vec<u8> {
+    let mut outcome = Vec::new();
+    encode_outcome(&Outcome::Reply(reply), &mut outcome);
+    outcome
+}
+
+/// Takes one of the replies of the decision in `entry`.
+pub(crate) fn decode_reply(entry: &Bytes, outcome: &[u8]) -> Result<Option<Reply>, CodecError> {
     if outcome.is_empty() {
-        return Ok((tag, None));
+        return Ok(None);
     }
-    // A slice would keep the whole entry in its session.
-    match decode_outcome(&Bytes::copy_from_slice(outcome))? {
-        (Outcome::Reply(reply), len) if len == outcome.len() => Ok((tag, Some(reply))),
+    match decode_outcome(&detach(entry, outcome))? {
+        (Outcome::Reply(reply), len) if len == outcome.len() => Ok(Some(reply)),
         _ => Err(CodecError::Malformed),
     }
 }

@@ -22,13 +22,15 @@
 //! | 7 waiters | from version 5 on: leases, ready keys and waiters, each `u32` length and bytes (`Waiters::save`) |
 //! | 8 replies | from version 7 on: the replies of sessions, each `u32` length and bytes (`Sessions::save`) |
 //! | 9 commits | from version 8 on: the prepared job and the decisions, each `u32` length and bytes (`Commits::save`) |
+//! | 10 stages | from version 9 on: the chunks of large requests, each `u32` length and bytes (`Stages::save`) |
+//! | 11 part | from version 9 on: a kind, the length of a large body of that kind (`u64`), and the next bytes of this body |
 
 use crate::collection::{Garbage, Run, Tree};
 use crate::error::{CodecError, CorruptSnapshot};
 use crate::extras::Extras;
-use crate::extras::part::{ItemKind, Saved};
+use crate::extras::part::{ItemKind, Saved, SavedItem};
 use crate::ids::{Epoch, LogIndex};
-use crate::limits::MemoryLimits;
+use crate::limits::{MAX_STAGED_BYTES, MemoryLimits, request_limits};
 use crate::slot::{SLOT_COUNT, SlotRange};
 use crate::store::{RecordBytes, TableWriter};
 use crate::time::LogTime;
@@ -41,7 +43,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 /// The newest version that this program reads. It writes the oldest one that has room for the state, so that earlier
 /// programs can read it.
-pub const SNAPSHOT_VERSION: u8 = 8;
+pub const SNAPSHOT_VERSION: u8 = 9;
 /// Bytes of a chunk before its body.
 pub const CHUNK_HEAD_BYTES: usize = 14;
 /// The [`CorruptSnapshot::reason`] that is no damage, if a checksum outside of the chunk is right.
@@ -54,6 +56,7 @@ const KIND_HEAD: u8 = 0;
 const KIND_RECORDS: u8 = 2;
 const KIND_TRAILER: u8 = 3;
 const KIND_TREES: u8 = 6;
+const KIND_PART: u8 = 11;
 
 /// Limits the time to write or restore a chunk of small items.
 const MAX_TREE_ITEMS: usize = 8192;
@@ -160,12 +163,40 @@ fn put_item(out: &mut Vec<u8>, len: usize) {
 #[derive(Debug)]
 pub(crate) struct Snapshot {
     chain: Chain,
-    /// What comes before the records, with the kind of its chunk.
-    items: VecDeque<(u8, Vec<u8>)>,
+    /// What comes before the records.
+    items: VecDeque<SavedItem>,
+    /// Everything else waits until this is written.
+    large: Option<LargeBody>,
     /// The walk waits until these are written.
     trees: VecDeque<UnwrittenTree>,
     records: u64,
     digest: u64,
+}
+
+/// The rest of a body with one large item.
+#[derive(Debug)]
+struct LargeBody {
+    kind: u8,
+    len: usize,
+    parts: VecDeque<Bytes>,
+}
+
+impl LargeBody {
+    /// The body has `head`, `payload` and `tail`, after the length of the first two.
+    fn new(kind: u8, head: &[u8], payload: Bytes, tail: Vec<u8>) -> LargeBody {
+        let head = [&((head.len() + payload.len()) as u32).to_le_bytes(), head].concat();
+        let parts =
+            VecDeque::from_iter([head.into(), payload, tail.into()].into_iter().filter(|part| !part.is_empty()));
+        LargeBody { kind, len: parts.iter().map(Bytes::len).sum(), parts }
+    }
+
+    fn write_part(&mut self, chunk: &mut Vec<u8>, max_bytes: usize) {
+        let Some(part) = self.parts.front_mut() else { return };
+        chunk.push(self.kind);
+        chunk.extend_from_slice(&(self.len as u64).to_le_bytes());
+        chunk.extend_from_slice(&part.split_to(part.len().min(max_bytes.max(1))));
+        self.parts.retain(|part| !part.is_empty());
+    }
 }
 
 /// A large collection that the walk has passed. Later writes do not change this clone.
@@ -184,15 +215,44 @@ impl Snapshot {
         extras.save(&mut saved);
         let mut chain = Chain { version, ..Chain::default() };
         let chunk = chain.close(KIND_HEAD, saved.head);
-        (Snapshot { chain, items: saved.items, trees: VecDeque::new(), records: 0, digest: head.digest }, chunk)
+        (
+            Snapshot {
+                chain,
+                items: saved.items,
+                large: None,
+                trees: VecDeque::new(),
+                records: 0,
+                digest: head.digest,
+            },
+            chunk,
+        )
     }
 
     pub(crate) fn pending_bytes(&self) -> u64 {
-        self.items.iter().map(|(_, item)| item.len() as u64).sum()
+        self.items.iter().map(|item| item.len() as u64).sum()
     }
 
     pub(crate) fn garbage(&self) -> impl Iterator<Item = Garbage> {
         self.trees.iter().filter_map(|unwritten| unwritten.tree.garbage())
+    }
+
+    /// Takes the next item, if it needs several chunks.
+    fn take_large(&mut self, table: &mut TableWriter) -> Option<LargeBody> {
+        let is_large = |bytes| self.chain.version >= 9 && request_limits().is_large(bytes);
+        if let Some(item) = self.items.front() {
+            let item = is_large(item.len()).then(|| self.items.pop_front())??;
+            return Some(LargeBody::new(item.kind, &item.head, item.payload, Vec::new()));
+        }
+        let UnwrittenTree { record, tree, next_rank } = self.trees.front_mut()?;
+        let run = tree.single_item_at(*next_rank).filter(|run| is_large(run.len()))?;
+        *next_rank += 1;
+        let (is_complete, mut tail) = (*next_rank == tree.len(), Vec::new());
+        put_item(&mut tail, if is_complete { record.len() } else { 0 });
+        if is_complete {
+            tail.append(record);
+            table.discard(self.trees.pop_front().and_then(|written| written.tree.garbage()));
+        }
+        Some(LargeBody::new(KIND_TREES, &[], run, tail))
     }
 
     fn write_trees(&mut self, chunk: &mut Vec<u8>, table: &mut TableWriter, max_bytes: usize) {
@@ -223,12 +283,16 @@ impl Snapshot {
             chunk.len() > CHUNK_HEAD_BYTES && chunk.len() - CHUNK_HEAD_BYTES + 4 + more > max_bytes
         };
         let mut chunk = Chain::open(max_bytes.min(64 * 1024));
-        if let Some(&(kind, _)) = self.items.front() {
-            while let Some((_, item)) =
-                self.items.front().filter(|(next, item)| *next == kind && !full(&chunk, item.len()))
-            {
+        if let Some(mut large) = self.large.take().or_else(|| self.take_large(table)) {
+            large.write_part(&mut chunk, max_bytes);
+            self.large = Some(large).filter(|large| !large.parts.is_empty());
+            return SnapshotStep::Chunk(self.chain.close(KIND_PART, chunk));
+        }
+        if let Some(kind) = self.items.front().map(|item| item.kind) {
+            while let Some(item) = self.items.front().filter(|item| item.kind == kind && !full(&chunk, item.len())) {
                 put_item(&mut chunk, item.len());
-                chunk.extend_from_slice(item);
+                chunk.extend_from_slice(&item.head);
+                chunk.extend_from_slice(&item.payload);
                 self.items.pop_front();
             }
             return SnapshotStep::Chunk(self.chain.close(kind, chunk));
@@ -276,6 +340,8 @@ pub struct Restore {
     extras: Extras,
     /// The items of a large collection whose record has not come yet.
     tree: Tree,
+    /// The parts of a large body so far.
+    large: Vec<u8>,
     records: u64,
     complete: bool,
 }
@@ -309,7 +375,16 @@ impl Restore {
             return Err(corrupt("it is malformed"));
         }
         let table = TableWriter::new(head.range, head.secret);
-        Ok(Restore { head, chain, table, extras, tree: Tree::default(), records: 0, complete: false })
+        Ok(Restore {
+            head,
+            chain,
+            table,
+            extras,
+            tree: Tree::default(),
+            large: Vec::new(),
+            records: 0,
+            complete: false,
+        })
     }
 
     /// The index at which the snapshot was taken.
@@ -343,7 +418,15 @@ impl Restore {
         if self.complete {
             return Err(corrupt("the snapshot was complete"));
         }
-        let (kind, mut body) = self.chain.check(chunk)?;
+        let (mut kind, mut body) = self.chain.check(chunk)?;
+        let mut joined = Bytes::new();
+        if kind == KIND_PART {
+            let Some(whole) = self.part(body).map_err(corrupt)? else { return Ok(false) };
+            (kind, joined) = whole;
+            body = &joined;
+        } else if !self.large.is_empty() {
+            return Err(corrupt("a large item is cut off"));
+        }
         match kind {
             KIND_RECORDS => {
                 while !body.is_empty() {
@@ -371,11 +454,25 @@ impl Restore {
                     Extras::item_kind(kind).ok_or(corrupt("its kind is unknown"))?;
                 while !body.is_empty() {
                     let item = take_item(&mut body).ok_or(corrupt(cut_off))?;
-                    self.extras.load_item(kind, item).ok_or(corrupt(malformed))?;
+                    let item = if joined.is_empty() { Bytes::copy_from_slice(item) } else { joined.slice_ref(item) };
+                    self.extras.load_item(kind, &item).ok_or(corrupt(malformed))?;
                 }
             }
         }
         Ok(self.complete)
+    }
+
+    /// Returns the kind and the body that this part completes.
+    fn part(&mut self, part: &[u8]) -> Result<Option<(u8, Bytes)>, &'static str> {
+        let ([kind, len @ ..], bytes) = part.split_first_chunk::<9>().ok_or("a part is cut off")?;
+        let len = usize::try_from(u64::from_le_bytes(*len)).unwrap_or(usize::MAX);
+        let missing =
+            len.checked_sub(self.large.len()).filter(|missing| *missing >= bytes.len() && len <= MAX_STAGED_BYTES);
+        self.large
+            .try_reserve_exact(missing.ok_or("a part is malformed")?)
+            .or(Err("an item is too large for this node"))?;
+        self.large.extend_from_slice(bytes);
+        Ok((self.large.len() == len).then(|| (*kind, std::mem::take(&mut self.large).into())))
     }
 
     fn items(&mut self, mut run: Run<'_>, record: &[u8]) -> Result<(), &'static str> {

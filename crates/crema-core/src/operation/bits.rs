@@ -9,8 +9,10 @@ use crate::reply::ReplyRef;
 use crate::value::{Edit, Value};
 use serde::{Deserialize, Serialize};
 
+/// BITOP takes as long for a byte as copying so many.
+const COMBINED_BYTE_WEIGHT: usize = 4;
 /// Bits of the longest value.
-pub(crate) const MAX_BITS: u64 = PLAIN_VALUE_BYTES as u64 * 8;
+pub(crate) const MAX_BITS: u64 = MAX_VALUE_BYTES as u64 * 8;
 
 fn text_of(entry: Option<Entry<'_>>) -> Result<Text<'_>, OpError> {
     Ok(string::text_of(entry)?.unwrap_or_default())
@@ -69,10 +71,8 @@ pub struct SetBit<'a> {
 }
 
 impl SetBit<'_> {
-    pub(super) fn write(&self, state: &mut State<'_>, _: &mut Budget) -> Result<Reply, OpError> {
-        if self.at >= MAX_BITS {
-            return Err(OpError::TooLong);
-        }
+    pub(super) fn write(&self, state: &mut State<'_>, budget: &mut Budget) -> Result<Reply, OpError> {
+        state.check_write(self.key, self.at / 8 + 1, budget)?;
         change(state, self.key, (self.at, 1), |old| Some((self.on.into(), old as i64)))
     }
 }
@@ -225,8 +225,12 @@ impl<'a> BitOp<'a> {
             state.live(key, |entry| -> Result<(), OpError> {
                 let value = text_of(entry)?;
                 read += value.len();
-                if read > PLAIN_REPLY_BYTES {
+                if read > PLAIN_REPLY_BYTES && !state.extras.version.allows_large() {
                     return Err(OpError::ReplyTooLarge);
+                }
+                budget.check_short(read * COMBINED_BYTE_WEIGHT)?;
+                if budget.work.is_long() {
+                    budget.check_work()?;
                 }
                 budget.touch(value.len());
                 shortest = shortest.min(value.len());
@@ -361,11 +365,9 @@ pub struct SetField<'a> {
 }
 
 impl SetField<'_> {
-    pub(super) fn write(&self, state: &mut State<'_>, _: &mut Budget) -> Result<Reply, OpError> {
+    pub(super) fn write(&self, state: &mut State<'_>, budget: &mut Budget) -> Result<Reply, OpError> {
         let SetField { field, value, adds, overflow, .. } = *self;
-        if field.at + u64::from(field.width) > MAX_BITS {
-            return Err(OpError::TooLong);
-        }
+        state.check_write(self.key, (field.at + u64::from(field.width)).div_ceil(8), budget)?;
         change(state, self.key, (field.at, field.width), |bits| {
             let old = field.of_bits(bits);
             let wanted = i128::from(value) + if adds { i128::from(old) } else { 0 };

@@ -2,8 +2,10 @@
 
 use super::work::Work;
 use crate::error::OpError;
-use crate::limits::{PLAIN_REPLY_BYTES, RequestLimits};
+use crate::extras::Extras;
+use crate::limits::{Allowance, MAX_VALUE_BYTES, RequestLimits, request_limits};
 use crate::reply::{Reply, ReplyRef};
+use crate::version::LogVersion;
 
 /// Copying and hashing so many bytes is one unit of [`Work`].
 const TOUCHED_BYTES_PER_UNIT: usize = 64;
@@ -13,7 +15,9 @@ const REPLY_SLACK: usize = 64 * 1024;
 
 /// Bytes and time that a request has for its replies and its execution.
 pub(crate) struct Budget {
-    limits: RequestLimits,
+    limits: Allowance,
+    /// A request that exceeds it is repeated as a long one. So no reply may end early because of it.
+    pub(crate) is_short: bool,
     left: usize,
     /// The sum of [`Reply::size`] so far.
     reply_size: usize,
@@ -23,8 +27,9 @@ pub(crate) struct Budget {
     pub(crate) peak: u64,
     /// The client's limit. Replies beyond it are counted, but not copied.
     room: usize,
-    /// Left for operations that take long for their size.
+    /// Of operations that take long for their size.
     steps: usize,
+    max_steps: usize,
     /// Of commands on collections.
     pub(crate) work: Work,
     /// Bytes that operations have copied or hashed. Other work counts as the bytes that take as long.
@@ -37,36 +42,80 @@ pub(crate) struct Budget {
 const MAX_STEPS: usize = 1025 * 1025;
 
 impl Budget {
-    pub(crate) fn new(room: usize) -> Self {
-        Budget::with(RequestLimits::REAL, room)
-    }
-
-    /// For a request in a log entry, and its draft.
+    /// For a request on the core thread.
     #[inline]
-    pub(crate) fn of_request(room: usize) -> Self {
-        Budget::with(crate::mutant::request_limits(), room)
+    pub(crate) fn short(version: LogVersion, room: usize) -> Self {
+        match version.allows_large() {
+            true => Budget { is_short: true, ..Budget::with(request_limits().short, room) },
+            false => Budget::with(request_limits().plain, room),
+        }
     }
 
-    /// Operations fail beyond these lower limits.
+    /// For a write of a job. It is large enough for a stream to deliver the same entries as in the job.
+    #[inline]
+    pub(crate) fn for_effects(version: LogVersion) -> Self {
+        if version.allows_large() {
+            Budget::of_long(request_limits().long, 0)
+        } else {
+            Budget::with(request_limits().plain, 0)
+        }
+    }
+
+    /// For a request on another thread.
+    #[inline]
+    pub(crate) fn long(extras: &Extras, room: usize) -> Self {
+        if !extras.version.allows_large() {
+            return Budget::with(request_limits().plain, room);
+        }
+        let long = request_limits().long;
+        Budget::of_long(Allowance { reply_bytes: long.reply_bytes.min(extras.max_reply_bytes()), ..long }, room)
+    }
+
+    /// For a long read, whose client can never take more than `most` bytes.
+    pub(crate) fn long_read(room: usize, most: usize) -> Self {
+        let long = RequestLimits::REAL.long;
+        Budget::of_long(Allowance { reply_bytes: long.reply_bytes.min(most), ..long }, room)
+    }
+
+    /// Operations fail beyond these limits.
     pub(crate) fn limited(reply_bytes: usize, work: usize) -> Self {
-        Budget { left: reply_bytes, work: Work::new(work), ..Budget::new(PLAIN_REPLY_BYTES) }
+        Budget::with(Allowance { reply_bytes, work }, usize::MAX)
+    }
+
+    /// A step of LCS needs four bytes.
+    fn of_long(limits: Allowance, room: usize) -> Self {
+        Budget { max_steps: (limits.reply_bytes.min(MAX_VALUE_BYTES) / 4).max(MAX_STEPS), ..Budget::with(limits, room) }
     }
 
     #[inline]
-    fn with(limits: RequestLimits, room: usize) -> Self {
-        let (left, work) = (limits.reply_bytes, Work::new(limits.work));
+    pub(crate) fn with(limits: Allowance, room: usize) -> Self {
         Budget {
             limits,
-            left,
+            is_short: false,
+            left: limits.reply_bytes,
             reply_size: 0,
             exceeded: false,
             peak: 0,
             room,
-            steps: MAX_STEPS,
-            work,
+            steps: 0,
+            max_steps: MAX_STEPS,
+            work: Work::new(limits.work),
             touched: 0,
             copied: 0,
         }
+    }
+
+    /// Whether a request with this budget would have been long.
+    pub(crate) fn exceeds_short(&self) -> bool {
+        let short = request_limits().short;
+        self.all_work() > short.work || self.used().max(self.reply_size) > short.reply_bytes
+    }
+
+    /// Call this before an operation copies, hashes or creates so many bytes. Fails if that makes it long.
+    #[inline]
+    pub(crate) fn check_short(&self, bytes: usize) -> Result<(), OpError> {
+        let is_long = self.is_short && bytes / TOUCHED_BYTES_PER_UNIT > self.limits.work;
+        if is_long { Err(OpError::TooMuchWork) } else { Ok(()) }
     }
 
     pub(crate) fn used(&self) -> usize {
@@ -100,7 +149,7 @@ impl Budget {
 
     /// For reads outside the log. The memory of their clients limits how many values they copy at once.
     pub(crate) fn work_beside_copies(&self) -> usize {
-        self.work.used() + (MAX_STEPS - self.steps) / STEPS_PER_UNIT + self.touched / TOUCHED_BYTES_PER_UNIT
+        self.work.used() + self.steps / STEPS_PER_UNIT + self.touched / TOUCHED_BYTES_PER_UNIT
     }
 
     /// Fails if the request has taken too long for a further operation.
@@ -120,7 +169,7 @@ impl Budget {
 
     /// Call this before the steps.
     pub(crate) fn take_steps(&mut self, steps: usize) -> Result<(), OpError> {
-        self.steps = self.steps.checked_sub(steps).ok_or(OpError::TooMuchWork)?;
+        self.steps = self.steps.checked_add(steps).filter(|sum| *sum <= self.max_steps).ok_or(OpError::TooMuchWork)?;
         Ok(())
     }
 

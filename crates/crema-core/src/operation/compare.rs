@@ -141,7 +141,7 @@ impl SetIf<'_> {
 
     pub(super) fn check(&self) -> Result<usize, CodecError> {
         self.expire.check()?;
-        if self.value.len().max(self.other.len()) > PLAIN_VALUE_BYTES {
+        if self.value.len().max(self.other.len()) > MAX_VALUE_BYTES {
             return Err(CodecError::TooLarge);
         }
         Ok(self.value.len() + self.other.len())

@@ -4,12 +4,13 @@ use super::state::{Budget, State, Unread, View};
 use super::*;
 use crate::collection::{self, Collection, Run, Tree, pages};
 use crate::extras::changes::Event;
-use crate::limits::PLAIN_REQUEST_BYTES;
+use crate::limits::PLAIN_VALUE_BYTES;
 use crate::value::{Edit, Value};
+use crate::version::LogVersion;
 use serde::{Deserialize, Serialize};
 
 /// Leaves room for the key.
-const MAX_RECORD_BYTES: usize = PLAIN_REQUEST_BYTES - 128 * 1024;
+const KEY_ROOM_BYTES: usize = 128 * 1024;
 /// Units of work to copy an item of a tree.
 const ITEM_WORK: usize = 4;
 
@@ -67,9 +68,9 @@ impl Copied {
         }
     }
 
-    pub(crate) fn encode(&self) -> Result<Vec<u8>, OpError> {
+    pub(crate) fn encode(&self, version: LogVersion) -> Result<Vec<u8>, OpError> {
         let item_bytes = self.tree.as_ref().map_or(0, Tree::item_bytes);
-        if self.bytes.len() + item_bytes > MAX_RECORD_BYTES {
+        if self.bytes.len() + item_bytes > version.max_encoded_bytes() - KEY_ROOM_BYTES {
             return Err(OpError::TooWide);
         }
         let (mut items, mut out) = (Vec::with_capacity(item_bytes), Vec::new());
@@ -117,7 +118,10 @@ impl Export<'_> {
 
     pub(super) fn list(&self, view: View<'_>, budget: &mut Budget) -> Result<Reply, Unread> {
         let Some(copy) = self.copy(view)? else { return Ok(Reply::Nil) };
-        let record = copy.encode()?;
+        if view.version.allows_large() && copy.tree.as_ref().is_some_and(|tree| tree.item_bytes() > budget.left()) {
+            return Err(OpError::ReplyTooLarge.into());
+        }
+        let record = copy.encode(view.version)?;
         budget.spend(copy.items() * ITEM_WORK);
         budget.take_found(record.len());
         Ok(Reply::Encoded(record.into()))

@@ -115,7 +115,9 @@ macro_rules! operations {
                     $(Op::$name(op) => by_kind!(
                         $kind,
                         view.entry(op.key, |entry| {
-                            budget.touch(self.scanned_bytes(entry));
+                            let bytes = self.scanned_bytes(entry);
+                            budget.check_short(bytes)?;
+                            budget.touch(bytes);
                             budget.copy(op.read(entry)?)
                         }),
                         view.entry(op.key, |entry| budget.copy(op.read(entry, view.clock())?)),

@@ -3,7 +3,7 @@
 use super::collections::{Reading, payload};
 use super::expiry::{Expiry, SetExpire};
 use super::failure::{Done, Failure};
-use super::rdb::{STRING_TYPE, decode, encode, finish};
+use super::rdb::{STRING_TYPE, TAIL_BYTES, declared_len, decode, encode, finish};
 use super::state::{Budget, State, Unread, View};
 use super::string::text_of;
 use super::*;
@@ -13,11 +13,12 @@ use crate::value::{Edit, Value};
 use serde::{Deserialize, Serialize};
 
 /// Leaves room for the tail, and for the lines of RESP around the payload.
-const MAX_BODY_BYTES: usize = PLAIN_REPLY_BYTES - 32;
+const PLAIN_BODY_BYTES: usize = PLAIN_REPLY_BYTES - 32;
 /// The checksum of so many bytes, or unpacking them, is one unit of work.
 const CHECKED_BYTES_PER_UNIT: usize = 5;
 
-/// Replies with the value in the format of Redis, as `Bulk`, or with `Nil`. A payload that is too long for `Bulk` is `Encoded`.
+/// Replies with the value in the format of Redis, as `Bulk`, or with `Nil`. Before cluster version 13, a
+/// payload of more than 8 MiB is `Encoded`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Dump<'a> {
     /// The key.
@@ -31,24 +32,27 @@ impl Dump<'_> {
     }
 
     fn reply(&self, db: &Reading<'_>, budget: &mut Budget) -> Done<Reply> {
-        let Some(payload) = self.payload(db, budget)? else { return Ok(Reply::Nil) };
-        budget.spend(payload.len() / CHECKED_BYTES_PER_UNIT);
-        budget.take(payload.len())?;
-        Ok(match payload.len() {
-            ..=PLAIN_VALUE_BYTES => Reply::Bulk(payload.into()),
-            len => Reply::Encoded([Line::new(b'$', len as i64).bytes(), &payload, b"\r\n"].concat().into()),
+        let Some(body) = self.body(db, budget)? else { return Ok(Reply::Nil) };
+        let len = body.len() + TAIL_BYTES;
+        budget.spend(len / CHECKED_BYTES_PER_UNIT);
+        budget.take(len)?;
+        Ok(match len {
+            _ if budget.used() > budget.room() => Reply::Nil,
+            _ if len <= PLAIN_VALUE_BYTES || db.version.allows_large() => Reply::Bulk(finish(body).into()),
+            _ => Reply::Encoded([Line::new(b'$', len as i64).bytes(), &finish(body), b"\r\n"].concat().into()),
         })
     }
 
-    fn payload(&self, db: &Reading<'_>, budget: &mut Budget) -> Done<Option<Vec<u8>>> {
-        let key = self.key.bytes;
+    fn body(&self, db: &Reading<'_>, budget: &mut Budget) -> Done<Option<Vec<u8>>> {
+        let (key, has_large) = (self.key.bytes, db.version.allows_large());
+        let max_bytes = if has_large { budget.left() } else { budget.left().min(PLAIN_BODY_BYTES) };
         match db.entry(key, |entry| Ok(entry.map(|entry| entry.value.kind)))? {
             None => Ok(None),
-            Some(ValueType::STRING) => db.entry(key, |entry| Ok(text_of(entry)?.map(|text| encode(&text.bytes())))),
-            Some(kind) => {
-                let max_bytes = budget.left().min(MAX_BODY_BYTES);
-                Ok(payload::encode(&db.get(key, kind)?, db.time, db.version, max_bytes, &mut budget.work)?.map(finish))
-            }
+            Some(ValueType::STRING) => db.entry(key, |entry| match text_of(entry)? {
+                Some(text) if has_large && text.len() > max_bytes => Err(OpError::ReplyTooLarge.into()),
+                text => Ok(text.map(encode)),
+            }),
+            Some(kind) => payload::encode(&db.get(key, kind)?, db.time, db.version, max_bytes, &mut budget.work),
         }
     }
 }
@@ -75,7 +79,12 @@ impl Restore<'_> {
 
     pub(super) fn write(&self, state: &mut State<'_>, budget: &mut Budget) -> Result<Reply, OpError> {
         let expiry = state.time.of_value(self.expire)?;
+        // A short payload can expand to much memory.
+        let room = if state.extras.version.allows_large() { budget.left() } else { usize::MAX };
         if self.is_string() {
+            if declared_len(&self.payload[1..]) > Some(room.max(self.payload.len())) {
+                return Err(too_large(budget));
+            }
             let string = decode(self.payload).ok_or(OpError::WrongType)?;
             if let Cow::Owned(unpacked) = &string {
                 budget.spend(unpacked.len() / CHECKED_BYTES_PER_UNIT);
@@ -85,9 +94,10 @@ impl Restore<'_> {
         if !self.replace && state.exists(self.key) {
             return Err(OpError::BusyKey);
         }
-        match payload::decode(self.payload, state.time, state.extras.version, &mut budget.work) {
+        match payload::decode(self.payload, state.time, state.extras.version, room, &mut budget.work) {
             Ok(expired) if expired.is_empty() => Ok(state.edit(self.key, |_| (Reply::Ok, Edit::Delete))),
             Ok(collection) => collection.close(|value| self.put(state, value, expiry)),
+            Err(Failure::Op(OpError::ReplyTooLarge)) => Err(too_large(budget)),
             Err(failure) => failure.into_reply().or_else(Unread::at_log_time),
         }
     }
@@ -102,6 +112,11 @@ impl Restore<'_> {
 
     pub(super) fn check(&self) -> Result<usize, CodecError> {
         self.expire.check()?;
-        if self.payload.len() <= PLAIN_VALUE_BYTES + 16 { Ok(self.payload.len()) } else { Err(CodecError::TooLarge) }
+        Ok(self.payload.len())
     }
+}
+
+/// The error for a payload that expands beyond the budget.
+fn too_large(budget: &Budget) -> OpError {
+    if budget.is_short { OpError::TooMuchWork } else { OpError::OutOfMemory }
 }

@@ -18,7 +18,7 @@ impl<'a> Effects<'a> {
         let mut rest = self.0;
         while !rest.is_empty() {
             match Op::decode(&mut rest)? {
-                Op::ScriptEffects(_) | Op::Wide(_) => return Err(CodecError::Malformed),
+                Op::ScriptEffects(_) | Op::Wide(_) | Op::Long(_) => return Err(CodecError::Malformed),
                 op => op.check()?,
             };
         }
@@ -40,7 +40,8 @@ impl<'a> Effects<'a> {
 fn repeat(op: Op<'_>, state: &mut State<'_>) {
     // The job has checked the memory of each request.
     (state.limits, state.events) = (MemoryLimits::default(), op.events());
-    // The job has seen this result already. It had the same budget, so a stream delivers the same entries.
-    let _ = op.execute(state, &mut Budget::of_request(0));
+    // The job has seen this result already. The memory limit may have fallen since.
+    let mut budget = Budget::for_effects(state.extras.version);
+    let _ = op.execute(state, &mut budget);
     crate::mutant::between_keys();
 }

@@ -65,7 +65,7 @@ impl<'a> Scan<'a> {
 
     fn step(&self, kind: Option<ValueType>, view: View<'_>, budget: &mut Budget) -> Result<Reply, OpError> {
         // A step finds fewer bytes than this, but for one key. Checked before the work.
-        if budget.left() < SCAN_BYTES {
+        if budget.left() < SCAN_BYTES && !budget.is_short {
             return Err(OpError::ReplyTooLarge);
         }
         let Scan { db, cursor, count, pattern } = *self;

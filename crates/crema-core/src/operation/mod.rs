@@ -24,6 +24,7 @@ pub mod hyperloglog;
 pub mod inspect;
 pub mod keys;
 pub mod keyspace;
+pub mod large;
 pub mod lock;
 pub mod number;
 mod op;
@@ -44,7 +45,7 @@ pub(crate) use scope::Scope;
 
 use crate::error::{CodecError, OpError};
 use crate::key::KeyRef;
-use crate::limits::{DATABASES, PLAIN_VALUE_BYTES};
+use crate::limits::{DATABASES, MAX_VALUE_BYTES, PLAIN_VALUE_BYTES};
 use crate::reply::{Reply, ReplyRef};
 use crate::slot::Slot;
 use crate::syntax::{List, parse_i64};
@@ -52,6 +53,3 @@ use crate::value::{Entry, ValueType};
 use crate::wire;
 use scope::Keys;
 use std::borrow::Cow;
-
-/// Longest string in Redis.
-pub(crate) const REDIS_VALUE_BYTES: u64 = 512 * 1024 * 1024;

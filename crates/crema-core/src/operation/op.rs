@@ -6,6 +6,7 @@ use super::keys::ExpireCond;
 use super::state::{Budget, State, Unread, View};
 use super::*;
 use crate::extras::changes::{Event, Events};
+use crate::limits::MAX_REPLY_BYTES;
 use crate::slot::{SlotRange, slots_of};
 use crate::store::{SCAN_SLOT_SHIFT, Table};
 use crate::syntax::Format;
@@ -80,6 +81,9 @@ operations! {
     66 since 11 write Import(copies::Import<'a>) on key, checks content, returns no_value;
     67 since 11 write Take(blocking::Take<'a>) on scope, checks content, returns value;
     68 since 11 read Require(watch::Require<'a>) on key, checks content, returns no_value;
+    69 since 13 write Stage(large::Stage<'a>) on scope, checks content, returns no_value;
+    70 since 13 write Staged(large::Staged) on scope, checks nothing, returns value;
+    71 since 13 write Long(large::Long<'a>) on scope, checks content, returns value;
 }
 
 /// Wire codes from the list above.
@@ -91,6 +95,7 @@ impl<'a> Op<'a> {
     pub fn needs_version(&self) -> u32 {
         let of_content = match self {
             Op::Expire(expire) if expire.cond == ExpireCond::IfSomeAndLess => 3,
+            _ if self.longest_value() > PLAIN_VALUE_BYTES => crate::version::LARGE_VERSION,
             Op::Restore(restore) if !restore.is_string() => 6,
             Op::ReadCollections(collections::ReadCollections(command))
             | Op::WriteCollections(collections::WriteCollections(command)) => command.needs_version(),
@@ -100,6 +105,23 @@ impl<'a> Op<'a> {
             _ => 1,
         };
         self.version_of_code().max(of_content)
+    }
+
+    /// Of those that programs before cluster version 13 check.
+    #[inline]
+    fn longest_value(&self) -> usize {
+        match self {
+            Op::Set(op) => op.value.len(),
+            Op::Append(op) => op.value.len(),
+            Op::SetRange(op) => op.value.len(),
+            Op::SetIf(op) => op.value.len().max(op.other.len()),
+            Op::CompareAndSet(op) => op.value.len().max(op.expected.map_or(0, <[u8]>::len)),
+            Op::Require(op) => op.value.map_or(0, <[u8]>::len),
+            Op::SetAbsent(op) => op.pairs.iter().map(<[u8]>::len).max().unwrap_or(0),
+            // The length of a string has some bytes, too.
+            Op::Restore(op) => op.payload.len().saturating_sub(16),
+            _ => 0,
+        }
     }
 
     /// The form of the reply, if it depends on the options of the command.
@@ -190,7 +212,16 @@ impl<'a> Op<'a> {
     pub(crate) fn runs_on_drafts(&self) -> bool {
         use Op::*;
         let needs_shard = matches!(self, Block(_) | ChangeWaiter(_) | Track(_) | Watch(_) | Version(_));
-        !needs_shard && !self.is_long_poll() && !matches!(self, Wide(_) | ScriptEffects(_) | Refuse(_))
+        let is_for_apply = matches!(self, Wide(_) | ScriptEffects(_) | Refuse(_) | Stage(_) | Staged(_) | Long(_));
+        !needs_shard && !self.is_long_poll() && !is_for_apply
+    }
+
+    /// Whether `apply` may execute it on another thread.
+    pub(crate) fn may_be_long(&self) -> bool {
+        match self {
+            Op::ScriptEffects(script) => Effects(script.writes).iter().all(|op| !op.depends_on_waiters()),
+            op => op.runs_on_drafts() && !op.depends_on_waiters() || matches!(op, Op::Version(_)),
+        }
     }
 
     /// Whether it changes the table in several steps, which readers must not see.
@@ -198,6 +229,7 @@ impl<'a> Op<'a> {
         match self {
             Op::ScriptEffects(effects) => !effects.writes.is_empty(),
             Op::WriteCollections(_) => true,
+            Op::Stage(_) => false,
             _ if self.depends_on_waiters() => true,
             _ => self.is_write() && matches!(self.scope(), Scope::Keys(_) | Scope::Database(_) | Scope::Everything),
         }
@@ -217,7 +249,7 @@ impl<'a> Op<'a> {
     pub fn is_limit(&self, error: OpError) -> bool {
         use OpError::*;
         match (self, error) {
-            (Op::SetRange(op), TooLong) => op.at.saturating_add(op.value.len() as u64) <= REDIS_VALUE_BYTES,
+            (Op::SetRange(op), TooLong) => op.at.saturating_add(op.value.len() as u64) <= MAX_VALUE_BYTES as u64,
             _ => matches!(error, TooLong | ReplyTooLarge | OutOfMemory | TooMuchWork | TooManyElements),
         }
     }
@@ -230,7 +262,7 @@ impl<'a> Op<'a> {
             Op::SetRange(op) if !op.value.is_empty() => (op.key, op.at),
             _ => return None,
         };
-        Some((key, at.min(PLAIN_VALUE_BYTES as u64) as usize))
+        Some((key, at.min(MAX_VALUE_BYTES as u64) as usize))
     }
 
     /// Whether it can take as long as thousands of others.
@@ -316,7 +348,7 @@ impl script::ScriptEffects<'_> {
 
     fn check(&self) -> Result<usize, CodecError> {
         Effects(self.writes).check()?;
-        let fits = self.reply.len() <= PLAIN_VALUE_BYTES;
+        let fits = self.reply.len() <= MAX_REPLY_BYTES;
         if fits { Ok(self.writes.len() + self.reply.len()) } else { Err(CodecError::TooLarge) }
     }
 }

@@ -7,7 +7,8 @@
 //! | version | `u16`, little-endian |
 //! | checksum | CRC-64 of all before it, little-endian |
 
-use crate::limits::PLAIN_VALUE_BYTES;
+use crate::collection::Text;
+use crate::limits::{MAX_VALUE_BYTES, PLAIN_VALUE_BYTES};
 use crate::syntax::Refused;
 use std::borrow::Cow;
 
@@ -27,21 +28,27 @@ const STREAM_7_2_VERSION: u16 = 11;
 const EXPIRING_HASH_VERSION: u16 = 12;
 /// That of Redis 8.8.
 const NEWEST_VERSION: u16 = 14;
+/// Three bytes of LZF give at most 264.
+const MOST_EXPANSION: usize = 88;
 pub(crate) const MALFORMED: Refused = Refused::new("Bad data format");
-const TAIL_BYTES: usize = 10;
+pub(super) const TAIL_BYTES: usize = 10;
 
 /// The payload without its end, if that is valid.
 pub(crate) fn checked(payload: &[u8]) -> Option<&[u8]> {
     let (body, tail) = payload.split_at_checked(payload.len().checked_sub(TAIL_BYTES)?)?;
     let (version, sum) = tail.split_first_chunk()?;
-    let valid = u16::from_le_bytes(*version) <= NEWEST_VERSION && sum == crc64(&[body, version].concat()).to_le_bytes();
+    let covered = &payload[..body.len() + version.len()];
+    let valid = u16::from_le_bytes(*version) <= NEWEST_VERSION && sum == crc64(covered).to_le_bytes();
     valid.then_some(body)
 }
 
-pub(super) fn encode(value: &[u8]) -> Vec<u8> {
+/// The body for a string.
+pub(super) fn encode(value: Text<'_>) -> Vec<u8> {
     let mut out = Vec::with_capacity(value.len() + 16);
-    put_string(&mut out, STRING_TYPE, value);
-    finish(out)
+    out.push(STRING_TYPE);
+    put_length(&mut out, value.len() as u32);
+    value.chunks().for_each(|chunk| out.extend_from_slice(chunk));
+    out
 }
 
 /// The reply of FUNCTION DUMP.
@@ -55,7 +62,8 @@ pub fn encode_libraries<'a>(sources: impl Iterator<Item = &'a [u8]>) -> Vec<u8> 
 pub fn decode_libraries(payload: &[u8]) -> Option<Vec<Cow<'_, [u8]>>> {
     let (mut body, mut sources, mut room) = (checked(payload)?, Vec::new(), PLAIN_VALUE_BYTES);
     while !body.is_empty() {
-        let (source, rest) = take_string(body.strip_prefix(&[LIBRARY_TYPE])?)?;
+        let string = body.strip_prefix(&[LIBRARY_TYPE]).filter(|string| declared_len(string) <= Some(room))?;
+        let (source, rest) = take_string(string)?;
         (body, room) = (rest, room.checked_sub(source.len() + size_of_val(&source))?);
         sources.push(source);
     }
@@ -113,14 +121,10 @@ pub(super) fn take_string(bytes: &[u8]) -> Option<(Cow<'_, [u8]>, &[u8])> {
         rest => length(rest)?,
     };
     let (value, rest) = rest.split_at_checked(len)?;
-    (len <= PLAIN_VALUE_BYTES).then_some((Cow::Borrowed(value), rest))
+    (len <= MAX_VALUE_BYTES).then_some((Cow::Borrowed(value), rest))
 }
 
 /// How long the result of [`take_string`] will be, without decompression. 0 for a number.
-pub(super) fn expanded_len(bytes: &[u8]) -> Option<usize> {
-    declared_len(bytes).filter(|len| *len <= PLAIN_VALUE_BYTES)
-}
-
 pub(crate) fn declared_len(bytes: &[u8]) -> Option<usize> {
     match bytes {
         [0xc0..=0xc2, ..] => Some(0),
@@ -140,7 +144,7 @@ pub(super) fn length(bytes: &[u8]) -> Option<(usize, &[u8])> {
 
 /// LZF: literal bytes, and copies of earlier ones.
 fn decompress(mut packed: &[u8], len: usize) -> Option<Vec<u8>> {
-    if len > PLAIN_VALUE_BYTES {
+    if len > MAX_VALUE_BYTES.min(packed.len().saturating_mul(MOST_EXPANSION)) {
         return None;
     }
     let mut out = Vec::with_capacity(len);
@@ -175,24 +179,29 @@ fn decompress(mut packed: &[u8], len: usize) -> Option<Vec<u8>> {
     (out.len() == len).then_some(out)
 }
 
-/// The polynomial of Jones, reflected, as in Redis.
-const CRC_TABLE: [u64; 256] = {
-    let mut table = [0; 256];
+/// The polynomial of Jones, reflected, as in Redis. Table `n` is for a byte that `n` further ones follow.
+static CRC_TABLES: [[u64; 256]; 8] = {
+    let mut tables = [[0; 256]; 8];
     let mut i = 0;
     while i < 256 {
         let (mut crc, mut bit) = (i as u64, 0);
-        while bit < 8 {
+        while bit < 64 {
             crc = if crc & 1 == 1 { crc >> 1 ^ 0x95ac_9329_ac4b_c9b5 } else { crc >> 1 };
+            tables[bit / 8][i] = crc;
             bit += 1;
         }
-        table[i] = crc;
         i += 1;
     }
-    table
+    tables
 };
 
 fn crc64(bytes: &[u8]) -> u64 {
-    bytes.iter().fold(0, |crc, byte| CRC_TABLE[usize::from(crc as u8 ^ byte)] ^ crc >> 8)
+    let (words, rest) = bytes.as_chunks();
+    let of_words = words.iter().fold(0, |crc, word| {
+        let bytes = (crc ^ u64::from_le_bytes(*word)).to_be_bytes();
+        bytes.iter().zip(&CRC_TABLES).fold(0, |sum, (byte, table)| sum ^ table[usize::from(*byte)])
+    });
+    rest.iter().fold(of_words, |crc, byte| CRC_TABLES[0][usize::from(crc as u8 ^ byte)] ^ crc >> 8)
 }
 
 #[cfg(test)]
@@ -204,7 +213,7 @@ mod tests {
         assert_eq!(crc64(b"123456789"), 0xe9c6_d914_c4b8_d9ca, "the check value of this CRC");
         for len in [0, 1, 63, 64, 16_383, 16_384, 100_000] {
             let value = vec![b'x'; len];
-            let payload = encode(&value);
+            let payload = finish(encode(Text::Flat(&value)));
             assert_eq!(checked(&payload).and_then(decode).as_deref(), Some(&value[..]));
             let mut damaged = payload.clone();
             damaged[0] ^= 1;

@@ -89,7 +89,7 @@ pub struct ScriptEffects<'a> {
     /// Encoded operations, one after the other.
     #[serde(borrow, serialize_with = "wire::bytes")]
     pub writes: &'a [u8],
-    /// At most [`PLAIN_VALUE_BYTES`].
+    /// In RESP.
     #[serde(borrow, serialize_with = "wire::bytes")]
     pub reply: &'a [u8],
 }

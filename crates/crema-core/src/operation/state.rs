@@ -17,6 +17,9 @@ use crate::time::{EntryClock, LogTime, has_expired};
 use crate::value::{Edit, Entry, Value, ValueType};
 use crate::version::LogVersion;
 
+/// A new byte of a string takes as long as copying so many: it is allocated, set and hashed.
+const NEW_BYTE_WEIGHT: usize = 4;
+
 #[derive(Clone, Copy)]
 pub(crate) struct View<'s> {
     pub(crate) store: Reader<'s>,
@@ -83,6 +86,15 @@ impl<'s> State<'s> {
     pub(crate) fn charge(&mut self, budget: &mut Budget) {
         budget.touch(std::mem::take(&mut self.touched));
         budget.peak = budget.peak.max(std::mem::take(&mut self.peak));
+    }
+
+    /// Call this before a write that ends at byte `end` of a string.
+    pub(crate) fn check_write(&self, key: KeyRef<'_>, end: u64, budget: &Budget) -> Result<(), OpError> {
+        if end > self.extras.version.max_value_bytes() as u64 {
+            return Err(OpError::TooLong);
+        }
+        let check = |zeros: usize| budget.check_short(zeros * NEW_BYTE_WEIGHT);
+        check(end as usize).or_else(|_| check((end as usize).saturating_sub(self.live(key, len_of))))
     }
 
     /// Whether large strings are stored in pages.

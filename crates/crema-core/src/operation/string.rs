@@ -23,7 +23,7 @@ pub(super) fn digits_of(entry: Option<Entry<'_>>) -> Result<&[u8], OpError> {
 }
 
 fn check_length(value: &[u8]) -> Result<usize, CodecError> {
-    if value.len() > PLAIN_VALUE_BYTES { Err(CodecError::TooLarge) } else { Ok(value.len()) }
+    if value.len() > MAX_VALUE_BYTES { Err(CodecError::TooLarge) } else { Ok(value.len()) }
 }
 
 /// Replies with the value, `Bulk` or `Nil`.
@@ -188,7 +188,7 @@ impl<'a> SetAbsent<'a> {
     }
 
     pub(super) fn check(&self) -> Result<usize, CodecError> {
-        if self.pairs.iter().skip(1).step_by(2).any(|value| value.len() > PLAIN_VALUE_BYTES) {
+        if self.pairs.iter().skip(1).step_by(2).any(|value| value.len() > MAX_VALUE_BYTES) {
             return Err(CodecError::TooLarge);
         }
         if self.pairs.len().is_multiple_of(2) { self.pairs.check() } else { Err(CodecError::Malformed) }
@@ -254,10 +254,11 @@ pub struct Append<'a> {
 
 impl Append<'_> {
     pub(super) fn write(&self, state: &mut State<'_>, _: &mut Budget) -> Result<Reply, OpError> {
+        let most = state.extras.version.max_value_bytes();
         state.try_edit(self.key, |old| {
             let at = text_of(old)?.unwrap_or_default().len();
             let len = at + self.value.len();
-            if len > PLAIN_VALUE_BYTES {
+            if len > most {
                 return Err(OpError::TooLong);
             }
             Ok((Reply::Int(len as i64), Edit::Write { at, bytes: self.value }))
@@ -307,16 +308,15 @@ pub struct SetRange<'a> {
 }
 
 impl SetRange<'_> {
-    pub(super) fn write(&self, state: &mut State<'_>, _: &mut Budget) -> Result<Reply, OpError> {
+    pub(super) fn write(&self, state: &mut State<'_>, budget: &mut Budget) -> Result<Reply, OpError> {
+        let end = self.at.saturating_add(self.value.len() as u64);
+        let fits = state.check_write(self.key, end, budget);
         state.try_edit(self.key, |entry| {
             let old = text_of(entry)?.unwrap_or_default();
             if self.value.is_empty() {
                 return Ok((Reply::Int(old.len() as i64), Edit::Keep));
             }
-            let end = self.at.saturating_add(self.value.len() as u64);
-            if end > PLAIN_VALUE_BYTES as u64 {
-                return Err(OpError::TooLong);
-            }
+            fits?;
             let len = old.len().max(end as usize);
             Ok((Reply::Int(len as i64), Edit::Write { at: self.at as usize, bytes: self.value }))
         })

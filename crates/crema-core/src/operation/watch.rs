@@ -40,7 +40,7 @@ impl IfUnchanged {
     pub(super) fn write(&self, state: &mut State<'_>, _: &mut Budget) -> Result<Reply, OpError> {
         let holds = state.extras.watches.holds(self.id, self.keys, state.time.log_time);
         // Otherwise the end of the request removes it.
-        if state.extras.held_notices.is_none() {
+        if state.extras.held_notices.is_none() || state.extras.is_draft {
             state.extras.watches.remove(self.id);
         }
         if holds { Ok(Reply::Ok) } else { Err(OpError::WatchedKeyChanged) }
@@ -84,6 +84,6 @@ impl Require<'_> {
     }
 
     pub(super) fn check(&self) -> Result<usize, CodecError> {
-        Some(self.value.map_or(0, <[u8]>::len)).filter(|len| *len <= PLAIN_VALUE_BYTES).ok_or(CodecError::TooLarge)
+        Some(self.value.map_or(0, <[u8]>::len)).filter(|len| *len <= MAX_VALUE_BYTES).ok_or(CodecError::TooLarge)
     }
 }

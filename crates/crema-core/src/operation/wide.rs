@@ -2,7 +2,7 @@
 
 use super::state::{Budget, State, View};
 use super::*;
-use crate::limits::{PLAIN_OPS, PLAIN_REQUEST_BYTES};
+use crate::limits::{MAX_ARGUMENTS, MAX_ENCODED_BYTES};
 use crate::wire::take;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -54,7 +54,7 @@ impl<'a> Wide<'a> {
         let mut request = Vec::with_capacity(HEAD_BYTES + self.ops.len());
         request.extend_from_slice(&REQUEST_START);
         wire::put(&mut request, &self);
-        if request.len() <= PLAIN_REQUEST_BYTES { Ok(request.into()) } else { Err(CodecError::TooLarge) }
+        if request.len() <= MAX_ENCODED_BYTES { Ok(request.into()) } else { Err(CodecError::TooLarge) }
     }
 
     /// The operation of such a request.
@@ -86,10 +86,10 @@ impl<'a> Wide<'a> {
 
     pub(super) fn check(&self) -> Result<usize, CodecError> {
         let mut rest = self.ops;
-        let count = wire::take_count(&mut rest, PLAIN_OPS)?;
+        let count = wire::take_count(&mut rest, MAX_ARGUMENTS)?;
         for _ in 0..count {
             match Op::decode(&mut rest)? {
-                op if op.runs_on_drafts() || count == 1 && matches!(op, Op::Block(_)) => op.check()?,
+                op if op.runs_on_drafts() || count == 1 && matches!(op, Op::Block(_) | Op::Staged(_)) => op.check()?,
                 _ => return Err(CodecError::Malformed),
             };
         }

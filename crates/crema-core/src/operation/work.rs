@@ -12,7 +12,7 @@ pub(crate) struct Work {
 }
 
 impl Work {
-    pub(crate) const MAX: usize = crate::limits::MAX_WORK;
+    pub(crate) const MAX: usize = crate::limits::PLAIN_WORK;
     pub(crate) const LOOKUP: usize = 16;
     pub(crate) const BYTES_PER_UNIT: usize = 16;
 
@@ -22,6 +22,11 @@ impl Work {
 
     pub(crate) fn used(self) -> usize {
         self.used
+    }
+
+    /// Whether it belongs to a long request.
+    pub(crate) fn is_long(self) -> bool {
+        self.max > Self::MAX
     }
 
     pub(crate) fn left(self) -> usize {

@@ -37,6 +37,7 @@ pub fn reply(out: &mut BytesMut, proto: Proto, reply: &Reply, format: Format, na
             }
             return;
         }
+        Reply::Packed(packed) => return self::reply(out, proto, &packed.unpack(), format, name),
         Reply::Encoded(encoded) => Ok(ReplyRef::Encoded(encoded)),
         Reply::Nil => Ok(ReplyRef::Nil),
         Reply::Int(n) => Ok(ReplyRef::Int(*n)),
@@ -142,7 +143,9 @@ fn op_error(out: &mut BytesMut, e: &OpError, name: &str) {
         }
         OpError::ScriptsBusy => error(out, format!("BUSY {e}").as_bytes()),
         OpError::Unblocked => error(out, format!("UNBLOCKED {e}").as_bytes()),
-        OpError::TooManyWaiters | OpError::Unavailable { .. } => error(out, format!("TRYAGAIN {e}").as_bytes()),
+        OpError::TooManyWaiters | OpError::Unstaged | OpError::Unavailable { .. } => {
+            error(out, format!("TRYAGAIN {e}").as_bytes())
+        }
         OpError::BusyKey => error(out, format!("BUSYKEY {e}").as_bytes()),
         e => err(out, e.to_string().as_bytes()),
     }

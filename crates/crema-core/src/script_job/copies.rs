@@ -11,19 +11,17 @@ use crate::error::OpError;
 use crate::extras::changes::Event;
 use crate::extras::notices::Notice;
 use crate::key::KeyRef;
-use crate::limits::{PLAIN_REPLY_BYTES, PLAIN_REQUEST_BYTES};
-use crate::operation::Op;
 use crate::operation::collections::across::Drafts;
 use crate::operation::copies::{Copied, Export, Import};
-use crate::operation::rename;
-use crate::operation::state::Budget;
+use crate::operation::{Op, rename};
 use crate::reply::Reply;
 use crate::slot::SlotRange;
 use crate::store::Name;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Most bytes of the copies for one operation. A tree of a replica on this node is shared, and does not count.
-const MAX_COPIED_BYTES: usize = 4 * PLAIN_REQUEST_BYTES;
+/// The copies for one operation may have so many times the bytes of its effects. A tree of a replica on this node is
+/// shared, and does not count.
+const COPIES_PER_EFFECT: usize = 4;
 /// Counted for each key.
 const KEY_OVERHEAD_BYTES: usize = 64;
 
@@ -32,6 +30,7 @@ const KEY_OVERHEAD_BYTES: usize = 64;
 struct Copies {
     by_name: BTreeMap<Name, Option<Copied>>,
     bytes: usize,
+    max_bytes: usize,
 }
 
 fn key_of((db, bytes): &Name) -> Option<KeyRef<'_>> {
@@ -48,14 +47,15 @@ impl Draft {
         let name = |key: KeyRef<'_>| (key.db, key.bytes.to_vec());
         let mut wanted: BTreeMap<Name, bool> = op.keys().map(|key| (name(key), false)).collect();
         wanted.extend(op.read_keys().into_iter().map(|key| (name(key), true)));
-        let mut copies = Copies::default();
+        let mut copies =
+            Copies { max_bytes: self.max_effects_bytes().saturating_mul(COPIES_PER_EFFECT), ..Copies::default() };
         loop {
             self.export(wanted, &mut copies)?;
             let mut draft = self.home().for_copies();
             for (key, copy) in copies.by_name.iter().filter_map(|(name, copy)| Some((key_of(name)?, copy))) {
                 draft.overlay.put(key, copy.as_ref().map(Copied::entry));
             }
-            let (reply, _) = draft.execute(op, &mut Budget::of_request(PLAIN_REPLY_BYTES));
+            let (reply, _) = draft.execute(op, &mut draft.budget());
             wanted = draft.overlay.take_misses().into_iter().map(|name| (name, true)).collect();
             if wanted.is_empty() {
                 return reply.and_then(|reply| self.import(draft).map(|()| reply));
@@ -119,9 +119,9 @@ impl Draft {
         for key in changes.iter().filter_map(|(name, _)| key_of(name)) {
             let (_, lead) = self.lead_of(key)?;
             let copy = draft.export(Export { key, with_value: true }).map(|copy| copy.shifted(lead));
-            let record = copy.map_or(Ok(Vec::new()), |copy| copy.encode()).map_err(Reply::Error)?;
+            let record = copy.map_or(Ok(Vec::new()), |copy| copy.encode(self.version)).map_err(Reply::Error)?;
             bytes += record.len();
-            if bytes > PLAIN_REQUEST_BYTES {
+            if bytes > self.max_effects_bytes() {
                 return Err(Reply::Error(OpError::TooWide));
             }
             records.push((key, record));
@@ -138,7 +138,7 @@ impl Copies {
     fn add(&mut self, key: KeyRef<'_>, copy: Option<Copied>, bytes: usize, lead: i64) -> Result<(), Reply> {
         self.bytes += KEY_OVERHEAD_BYTES + key.bytes.len() + bytes;
         self.by_name.insert((key.db, key.bytes.to_vec()), copy.map(|copy| copy.shifted(-lead)));
-        if self.bytes <= MAX_COPIED_BYTES { Ok(()) } else { Err(Reply::Error(OpError::TooWide)) }
+        if self.bytes <= self.max_bytes { Ok(()) } else { Err(Reply::Error(OpError::TooWide)) }
     }
 }
 

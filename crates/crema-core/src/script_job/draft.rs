@@ -6,7 +6,7 @@ use super::shard_draft::{Base, ShardDraft};
 use super::{Engine, Reserve, Stop, StopSignal, TARGET_WORK};
 use crate::error::OpError;
 use crate::extras::script_catalog::{Catalog, CatalogChange, Sha};
-use crate::limits::{MemoryLimits, PLAIN_OPS, PLAIN_REPLY_BYTES, PLAIN_REQUEST_BYTES, PLAIN_VALUE_BYTES};
+use crate::limits::{MemoryLimits, PLAIN_OPS, PLAIN_REPLY_BYTES, PLAIN_VALUE_BYTES, RequestLimits, request_limits};
 use crate::log::codec::{MAX_SHARD_WIDE_OPS, OpsRef, encode_each};
 use crate::mutant::{Mutant, planted};
 use crate::operation::collections::across::{self, Drafts};
@@ -18,6 +18,7 @@ use crate::operation::{Op, Scope};
 use crate::reply::Reply;
 use crate::slot::SlotRange;
 use crate::time::WallTime;
+use crate::version::LogVersion;
 use bytes::BytesMut;
 use std::cell::{Cell, Ref, RefCell};
 use std::collections::BTreeMap;
@@ -49,6 +50,10 @@ pub struct Draft {
     exceeded: RefCell<Option<Reply>>,
     reach: Cell<Reach>,
     tally: RefCell<Tally>,
+    /// Of the home.
+    pub(super) version: LogVersion,
+    /// Most bytes of the replies of one request.
+    pub(super) max_bytes: usize,
 }
 
 #[derive(Default)]
@@ -58,6 +63,7 @@ struct Tally {
     round_trips: usize,
     random_calls: u64,
     // Of the present request.
+    work_before: usize,
     messages: usize,
     effects_bytes: usize,
     has_reached_other_shard: bool,
@@ -174,7 +180,8 @@ impl Draft {
 impl Draft {
     pub(super) fn new(base: Base, reserve: Reserve, stop: StopSignal, shards: Rc<dyn Shards>) -> Draft {
         let (exceeded, reach, tally) = Default::default();
-        Draft { members: Members::new(base, reserve).into(), shards, stop, exceeded, reach, tally }
+        let (version, max_bytes) = (base.extras.version, base.extras.max_reply_bytes());
+        Draft { members: Members::new(base, reserve).into(), shards, stop, exceeded, reach, tally, version, max_bytes }
     }
 
     pub(super) fn home(&self) -> Ref<'_, ShardDraft> {
@@ -206,7 +213,28 @@ impl Draft {
         self.reach.set(reach);
         self.exceeded.take();
         let tally = &mut *self.tally.borrow_mut();
-        (tally.max_work, tally.messages, tally.effects_bytes) = (tally.work + Work::MAX, 0, 0);
+        let work = if self.allows_large() { RequestLimits::REAL.long.work } else { Work::MAX };
+        (tally.max_work, tally.work_before) = (tally.work.saturating_add(work), tally.work);
+        (tally.messages, tally.effects_bytes) = (0, 0);
+    }
+
+    pub(super) fn allows_large(&self) -> bool {
+        self.version.allows_large()
+    }
+
+    pub(super) fn max_effects_bytes(&self) -> usize {
+        self.max_bytes.min(self.version.max_encoded_bytes())
+    }
+
+    /// Whether workers must apply such effects.
+    pub(super) fn is_long(&self, work: usize, bytes: usize) -> bool {
+        self.allows_large() && (work > request_limits().short.work || request_limits().is_large(bytes))
+    }
+
+    /// Of the changes of the present request.
+    pub(super) fn request_work(&self) -> usize {
+        let tally = self.tally.borrow();
+        tally.work - tally.work_before
     }
 
     /// Whether the job should start no further request.
@@ -252,9 +280,8 @@ impl Draft {
         let result = engine.run(script, self, reply);
         // The engine does not know why it had to stop.
         self.check()?;
-        result
-            .and(if reply.len() <= PLAIN_VALUE_BYTES { Ok(()) } else { Err(OpError::ReplyTooLarge) })
-            .map_err(Reply::Error)
+        let most = if self.allows_large() { self.max_bytes } else { PLAIN_VALUE_BYTES };
+        result.and(if reply.len() <= most { Ok(()) } else { Err(OpError::ReplyTooLarge) }).map_err(Reply::Error)
     }
 
     /// Executes a request without scripts, as `apply` will. Returns whether the draft is still exact.
@@ -263,9 +290,9 @@ impl Draft {
             return true;
         }
         self.tally.borrow_mut().max_work = TARGET_WORK;
-        let (mut budget, limits) = (Budget::of_request(PLAIN_REPLY_BYTES), self.home().limits());
+        let (mut budget, limits) = (Budget::short(self.version, PLAIN_REPLY_BYTES), self.home().limits());
         ops.iter().all(|op| {
-            if op.depends_on_waiters() || budget.check_work().is_err() {
+            if op.depends_on_waiters() || matches!(op, Op::Stage(_) | Op::Staged(_)) || budget.check_work().is_err() {
                 return false;
             }
             let reply = self.perform(op, limits, &mut budget);
@@ -290,7 +317,7 @@ impl Draft {
         let member = members.touch(owner);
         let is_hidden = planted(Mutant::HalfAScript) && matches!(op, Op::Set(_)) && self.effects_bytes() > 0;
         let (reply, work) = match &mut member.draft {
-            Some(draft) if !is_hidden => draft.execute(op, &mut Budget::of_request(PLAIN_REPLY_BYTES)),
+            Some(draft) if !is_hidden => draft.execute(op, &mut draft.budget()),
             _ => (Ok(Reply::Ok), 1),
         };
         self.record(member, op, work);
@@ -302,6 +329,7 @@ impl Draft {
         if work > 0 {
             let before = member.effects.len();
             op.encode(&mut member.effects);
+            member.work += work;
             self.count_change(work, member.effects.len() - before);
         }
     }
@@ -309,7 +337,7 @@ impl Draft {
     fn count_change(&self, work: usize, bytes: usize) {
         let tally = &mut *self.tally.borrow_mut();
         (tally.work, tally.effects_bytes) = (tally.work + work, tally.effects_bytes + bytes);
-        if work > 0 && (tally.work > tally.max_work || tally.effects_bytes > PLAIN_REQUEST_BYTES) {
+        if work > 0 && (tally.work > tally.max_work || tally.effects_bytes > self.max_effects_bytes()) {
             self.exceed_limit();
         }
     }
@@ -317,7 +345,7 @@ impl Draft {
     /// Adds a reply to `bytes`. Returns whether the request may go on.
     fn count_reply(&self, reply: &Reply, bytes: &mut usize) -> bool {
         *bytes += reply.size() - Reply::Ok.size();
-        if *bytes > PLAIN_REPLY_BYTES {
+        if *bytes > self.max_bytes {
             self.refuse(Reply::Error(OpError::ReplyTooLarge));
         }
         !self.must_stop()
@@ -419,7 +447,7 @@ impl Draft {
         self.tally.borrow_mut().round_trips += 1;
         let block = |(owner, ops): (&usize, &Vec<(usize, Op<'_>)>)| {
             let ops = Vec::from_iter(ops.iter().map(|(_, op)| *op));
-            let block = encode_each(&ops).ok().filter(|block| block.len() <= PLAIN_REQUEST_BYTES)?;
+            let block = encode_each(&ops).ok().filter(|block| block.len() <= self.max_effects_bytes())?;
             Some((self.members.borrow_mut().touch(*owner).shard, block))
         };
         let Some(blocks) = parcels.by_member.iter().map(block).collect() else { return self.exceed_limit() };
@@ -447,7 +475,7 @@ impl Drafts for Draft {
 
     fn without_keys(&self, op: Op<'_>) -> Reply {
         let mut empty = self.home().for_copies();
-        empty.perform(op, MemoryLimits::default(), &mut Budget::of_request(PLAIN_REPLY_BYTES)).0
+        empty.perform(op, MemoryLimits::default(), &mut empty.budget()).0
     }
 
     #[inline]

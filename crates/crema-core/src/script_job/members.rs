@@ -87,6 +87,8 @@ pub(super) struct Member {
     pub(super) draft: Option<ShardDraft>,
     /// The encoded operations that have changed the draft.
     pub(super) effects: Vec<u8>,
+    /// What they have taken.
+    pub(super) work: usize,
     /// Bytes of a draft on another node.
     pub(super) used_elsewhere: u64,
     /// Whether the job has read or written it.
@@ -97,7 +99,16 @@ pub(super) struct Member {
 
 impl Member {
     fn new(shard: ShardId, held: Held, draft: Option<ShardDraft>) -> Member {
-        Member { shard, held, draft, effects: Vec::new(), used_elsewhere: held.used, is_used: false, before: None }
+        Member {
+            shard,
+            held,
+            draft,
+            effects: Vec::new(),
+            work: 0,
+            used_elsewhere: held.used,
+            is_used: false,
+            before: None,
+        }
     }
 
     pub(super) fn used(&self) -> u64 {

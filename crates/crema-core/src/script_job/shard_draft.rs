@@ -4,7 +4,7 @@ use crate::error::{CodecError, OpError};
 use crate::extras::Extras;
 use crate::extras::changes::Position;
 use crate::extras::script_catalog::Catalog;
-use crate::limits::{MemoryLimits, PLAIN_OPS, PLAIN_REPLY_BYTES};
+use crate::limits::{MemoryLimits, PLAIN_OPS};
 use crate::log::codec::OpsRef;
 use crate::operation::Op;
 use crate::operation::copies::{Copied, Export};
@@ -23,6 +23,8 @@ use std::sync::Arc;
 const WRITE_WORK: usize = 16;
 /// Keeping so many bytes in the draft counts as one unit.
 const HELD_BYTES_PER_WORK: u64 = 8;
+/// A draft may grow by so much more than its shard can get. The rest of a request may free it again.
+const SPARE_BYTES: u64 = 64 * 1024 * 1024;
 
 /// The state with which a draft begins. It shares the keys with its replica, so the replica must not change them.
 #[derive(Debug)]
@@ -49,6 +51,7 @@ pub struct ShardDraft {
     pub(super) time: EntryTime,
     limits: MemoryLimits,
     pub(super) position: Position,
+    used_at_start: u64,
 }
 
 /// What a draft on another node has done with some operations.
@@ -65,29 +68,37 @@ pub struct Executed {
 impl ShardDraft {
     /// A draft without changes.
     pub fn new(Base { table, extras, time, limits, position }: Base) -> ShardDraft {
-        ShardDraft { overlay: Overlay::new(table), extras, time, limits, position }
+        let used_at_start = extras.used(Reader::Table(&table), limits);
+        ShardDraft { overlay: Overlay::new(table), extras, time, limits, position, used_at_start }
     }
 
     /// An empty draft with this one's time, for keys of any shard. It holds the notices of its changes.
     pub(super) fn for_copies(&self) -> ShardDraft {
-        let mut extras = Extras { version: self.extras.version, held_notices: Some(Vec::new()), ..Extras::default() };
+        let mut extras = Extras {
+            version: self.extras.version,
+            memory: self.extras.memory,
+            held_notices: Some(Vec::new()),
+            ..Extras::default()
+        };
         extras.changes.watch(u64::MAX);
         ShardDraft { overlay: Overlay::for_copies(), extras, limits: MemoryLimits::default(), ..*self }
     }
 
-    /// Executes a checked ops block for a job on another node. It takes no longer than a request in `apply`.
+    /// Executes a checked ops block for a job on another node. It takes as long as a long request.
     pub fn execute_all(&mut self, ops: &[u8]) -> Executed {
         let (mut executed, mut work, mut bytes) = (Executed::default(), 0, 0);
+        let max_work = Work::MAX.max(self.budget().work.left());
         for op in OpsRef::trusted(ops).iter().flat_map(OpsRef::iter) {
-            let mut budget = Budget::of_request(PLAIN_REPLY_BYTES);
+            let mut budget = self.budget();
             let (reply, change) = match op.belongs_to(self.overlay.base()) && op.runs_on_drafts() {
-                true if work <= Work::MAX => self.execute(op, &mut budget),
+                true if work <= max_work => self.execute(op, &mut budget),
                 true => (Err(Reply::Error(OpError::TooMuchWork)), 0),
                 false => (Err(Reply::Error(self.wrong_slot())), 0),
             };
             work += budget.all_work().max(change);
             bytes += reply.as_ref().map_or(0, |reply| reply.size() - Reply::Ok.size());
-            let reply = if bytes > PLAIN_REPLY_BYTES { Err(Reply::Error(OpError::ReplyTooLarge)) } else { reply };
+            let reply =
+                if bytes > self.extras.max_reply_bytes() { Err(Reply::Error(OpError::ReplyTooLarge)) } else { reply };
             executed.has_reached_limit = reply.is_err();
             executed.replies.push((reply.unwrap_or_else(|error| error), change));
             if executed.has_reached_limit {
@@ -101,7 +112,11 @@ impl ShardDraft {
     /// its change.
     #[inline]
     pub(super) fn execute(&mut self, op: Op<'_>, budget: &mut Budget) -> (Result<Reply, Reply>, usize) {
-        let (reply, change) = self.perform(op, MemoryLimits::default(), budget);
+        // The job checks the memory of a request at its end. This only keeps the draft from filling the node.
+        let most = self.extras.memory.filter(|_| self.extras.version.allows_large());
+        let limits =
+            most.map_or(MemoryLimits::default(), |most| self.limits.raised_to(self.used_at_start + most + SPARE_BYTES));
+        let (reply, change) = self.perform(op, limits, budget);
         (budget.within_limits(&op, reply), change)
     }
 
@@ -135,6 +150,12 @@ impl ShardDraft {
 
     pub(super) fn wrong_slot(&self) -> OpError {
         OpError::WrongSlot { epoch: self.position.epoch }
+    }
+
+    /// For one operation, or one request.
+    #[inline]
+    pub(super) fn budget(&self) -> Budget {
+        Budget::long(&self.extras, usize::MAX)
     }
 
     pub(super) fn range(&self) -> SlotRange {
@@ -179,7 +200,7 @@ impl Executed {
         let (has_reached_limit, used) = take(&mut rest)?;
         let mut replies = Vec::new();
         for _ in 0..take_count(&mut rest, PLAIN_OPS)? {
-            let change: u32 = take(&mut rest)?;
+            let change: u64 = take(&mut rest)?;
             let (Outcome::Reply(reply), len) = decode_outcome(&bytes.slice_ref(rest))? else {
                 return Err(CodecError::Malformed);
             };

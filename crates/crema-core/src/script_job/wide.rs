@@ -11,17 +11,17 @@ use crate::error::{OpError, Unavailable};
 use crate::extras::commits::{Chain, WideId};
 use crate::extras::session::Forecast;
 use crate::ids::ShardId;
-use crate::limits::{PLAIN_EFFECTS_BYTES, PLAIN_REPLY_BYTES, TARGET_ENTRY_BYTES};
+use crate::limits::{MAX_STAGED_BYTES, PLAIN_EFFECTS_BYTES, TARGET_ENTRY_BYTES};
 use crate::log::codec::OpsRef;
-use crate::log::commit::{Decision, Step};
+use crate::log::commit::{Decision, Step, encode_reply};
 use crate::mutant::{Mutant, planted};
 use crate::operation::blocking::try_across;
+use crate::operation::large::Long;
 use crate::operation::script::RunScript;
-use crate::operation::state::Budget;
 use crate::operation::wide::{Link, Wide};
 use crate::operation::{Effects, Op};
 use crate::reply::Reply;
-use crate::slot::SlotRange;
+use crate::slot::{Slot, SlotRange};
 use bytes::{Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
@@ -83,7 +83,8 @@ impl JobRequest {
     pub fn declared_slots(ops: &[u8], mut show: impl FnMut(SlotRange)) -> bool {
         let Some(Ok(ops)) = Wide::of_request(ops).map(|wide| OpsRef::trusted(wide.ops)) else { return false };
         let mut ranges = Vec::new();
-        for op in ops.iter() {
+        // The job finds the slots of a staged request.
+        for op in ops.iter().filter(|op| !matches!(op, Op::Staged(_))) {
             let Op::RunScript(RunScript { command, db, .. }) = op else {
                 op.extent().for_each(&mut show);
                 continue;
@@ -99,14 +100,15 @@ impl JobRequest {
 pub(super) fn run(start: WideStart, requests: &[JobRequest], engine: &mut dyn Engine, draft: &Rc<Draft>) -> JobResult {
     let WideStart { id, mut sessions, others, broken: broken_before } = start;
     others.into_iter().for_each(|opened| draft.members.borrow_mut().add(opened));
-    let mut runner = Runner { engine, draft, home: id.home, bytes: 0, result: WideResult::default() };
+    let mut runner =
+        Runner { engine, draft, home: id.home, bytes: 0, has_run_script: false, result: WideResult::default() };
     let (mut replies, mut broken) = (Vec::new(), Vec::new());
     for request in requests {
         if runner.bytes >= TARGET_ENTRY_BYTES || !replies.is_empty() && draft.has_done_enough() {
             break;
         }
         if !sessions.is_next(request.tag) || sessions.is_full(request.tag) {
-            replies.push((request.tag, None));
+            replies.push((request.tag, Vec::new()));
             continue;
         }
         let link = Wide::of_request(&request.ops).map_or(Link::None, |wide| wide.link);
@@ -127,22 +129,31 @@ pub(super) fn run(start: WideStart, requests: &[JobRequest], engine: &mut dyn En
                     break;
                 }
             };
-        broken.extend(chain.filter(|_| !is_broken && matches!(reply, Reply::Error(OpError::Unavailable { .. }))));
+        broken.extend(
+            chain.filter(|_| {
+                !is_broken && matches!(reply, Reply::Error(OpError::Unavailable { .. } | OpError::Unstaged))
+            }),
+        );
+        let reply = if draft.allows_large() { reply.packed(runner.has_run_script) } else { reply };
         runner.bytes += reply.size();
         runner.result.answered += 1;
         sessions.executed(request.tag, reply.size());
-        replies.push((request.tag, Some(reply)));
+        replies.push((request.tag, encode_reply(reply)));
         if !is_exact {
             break;
         }
     }
     let (time, mut result, members) = (draft.time(), runner.result, &mut *draft.members.borrow_mut());
+    for member in members.all.iter_mut().filter(|member| draft.is_long(member.work, member.effects.len())) {
+        member.effects = Long::wrap_effects(&member.effects, Slot(member.held.range.start));
+    }
     for member in members.all.iter_mut().skip(HOME + 1) {
         if member.is_used && !(member.effects.is_empty() && planted(Mutant::ReaderReleasedEarly)) {
             result.shares.push(Share { shard: member.shard, effects: std::mem::take(&mut member.effects).into() });
         }
     }
     let (participants, requests) = (result.shares.iter().map(|share| share.shard).collect(), replies.len());
+    let replies = replies.iter().map(|(tag, reply)| (*tag, &reply[..])).collect();
     let decision = Decision { job: id, participants, broken, effects: Effects(&members.all[HOME].effects), replies };
     let entry = Step::Decide(decision).encode(time.log_time, time.wall_offset);
     JobResult { entry, requests, wide: Some(Box::new(result)), ..JobResult::default() }
@@ -154,6 +165,7 @@ struct Runner<'j> {
     home: ShardId,
     /// Of the effects and replies so far.
     bytes: usize,
+    has_run_script: bool,
     result: WideResult,
 }
 
@@ -180,7 +192,8 @@ impl Runner<'_> {
             _ => self.execute(&ops)?,
         };
         // `Decide` has the replies, and perhaps all effects.
-        if draft.effects_bytes() + reply.size() > PLAIN_EFFECTS_BYTES {
+        let most = if draft.allows_large() { MAX_STAGED_BYTES - PLAIN_EFFECTS_BYTES } else { PLAIN_EFFECTS_BYTES };
+        if draft.effects_bytes() + reply.size() > most {
             return Err(OpError::ScriptWritesTooMuch.into());
         }
         self.bytes += draft.effects_bytes();
@@ -195,7 +208,7 @@ impl Runner<'_> {
         if replies.iter().any(Reply::is_error) {
             return Ok(Reply::Error(OpError::WatchedKeyChanged));
         }
-        let (mut budget, mut may_overdraw) = (Budget::of_request(PLAIN_REPLY_BYTES), true);
+        let (mut budget, mut may_overdraw) = (draft.home().budget(), true);
         let is_script = |op: &Op<'_>| matches!(op, Op::RunScript(_));
         for group in rest.chunk_by(|a, b| !is_script(a) && !is_script(b)) {
             let (done, effects_bytes) = (replies.len(), draft.effects_bytes());
@@ -203,6 +216,7 @@ impl Runner<'_> {
                 let mut reply = BytesMut::new();
                 draft.run_script(self.engine, *script, &mut reply).map_err(Unfinished::Failed)?;
                 replies.push(Reply::Encoded(reply.freeze()));
+                self.has_run_script = true;
                 self.count_script(*script);
             } else {
                 replies.append(&mut draft.execute_each(group));

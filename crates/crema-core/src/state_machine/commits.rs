@@ -5,18 +5,25 @@
 //!   home:         Decide --> own effects, sessions, and the record that participants ask for
 //! ```
 
-use super::{Applied, StateMachine};
+use super::StateMachine;
+use super::long::{Current, Source, Wait};
+use crate::error::CodecError;
 use crate::extras::changes::{Event, Events};
 use crate::extras::commits::{Prepared, WideId};
 use crate::extras::session::Verdict;
-use crate::ids::{LogIndex, ShardId};
-use crate::log::commit::{Decision, Step};
+use crate::ids::ShardId;
+use crate::log::commit::{Decision, Step, decode_reply};
 use crate::mutant::{Mutant, planted};
 use crate::operation::blocking::serving;
-use crate::operation::work::Work;
+use crate::operation::large::Long;
 use crate::operation::{Effects, Op};
 use crate::reply::Outcome;
 use crate::time::LogTime;
+use crate::wire::detach;
+use bytes::Bytes;
+
+/// Long effects with more operations empty the caches of clients, because listing their keys would take too long.
+const MAX_LISTED_OPS: usize = 4096;
 
 impl StateMachine {
     /// The job whose outcome the shard waits for.
@@ -39,52 +46,93 @@ impl StateMachine {
 
     pub(super) fn apply_step(
         &mut self,
-        index: LogIndex,
+        current: &mut Current,
         step: Step<'_>,
         (stamp, wall_offset): (LogTime, i64),
-        result: &mut Applied,
-    ) {
-        match (step, self.prepared()) {
+    ) -> Result<Option<Wait>, CodecError> {
+        let mut effects = match (&step, &self.extras.commits.prepared) {
             (Step::Prepare(job, effects), None) => {
                 self.wall_offset = wall_offset;
-                self.prepare(job, effects);
+                self.prepare(*job, detach(&current.payload, effects.0));
+                return Ok(None);
             }
             (Step::Decide(decision), None) => {
                 self.wall_offset = wall_offset;
-                self.decide(index, decision, result);
+                current.payload.slice_ref(decision.effects.0)
             }
             (Step::Finish(job, has_committed), Some(prepared))
-                if job == prepared || planted(Mutant::FinishOtherJob) =>
+                if *job == prepared.job || planted(Mutant::FinishOtherJob) =>
             {
-                self.finish(index, has_committed, stamp);
+                if *has_committed {
+                    prepared.effects.clone()
+                } else {
+                    Bytes::new()
+                }
             }
             // No leader proposes them for a prepared shard.
-            (Step::Decide(decision), Some(_)) => result.outcomes = vec![Outcome::Gap; decision.replies.len()],
-            (Step::Prepare(..), Some(_)) | (Step::Finish(..), _) => {}
+            (Step::Decide(decision), Some(_)) => {
+                current.result.outcomes = vec![Outcome::Gap; decision.replies.len()];
+                return Ok(None);
+            }
+            (Step::Prepare(..), Some(_)) | (Step::Finish(..), _) => return Ok(None),
+        };
+        if planted(Mutant::FinishAtNewTime) {
+            self.begin_entry(current.index, stamp);
         }
+        if let Some(long) = Long::of_effects(&effects) {
+            return Ok(Some(self.run_long(current.index, None, Source::Block(effects.slice_ref(long.ops)))));
+        }
+        if planted(Mutant::HalfADecision) && matches!(step, Step::Decide(_)) {
+            let mut first = Vec::new();
+            Effects(&effects).iter().take(1).for_each(|op| op.encode(&mut first));
+            effects = first.into();
+        }
+        self.together(!effects.is_empty() || self.waiters().can_serve(), |m| {
+            Effects(&effects).apply(&mut m.state(current.index, m.time(), Events::default()));
+            m.end_step(current, step, stamp).map(|()| None)
+        })
     }
 
     /// Another shard can show the job's changes before this one does. So the keys leave the caches of clients now.
-    fn prepare(&mut self, job: WideId, effects: Effects<'_>) {
-        self.extras.commits.prepared = Some(Prepared { job, effects: effects.0.to_vec() });
-        if self.extras.trackers.is_empty() || planted(Mutant::InvalidateAtFinish) {
-            return;
-        }
-        for op in effects.iter().filter(|op| !matches!(op, Op::WatchKey(_))) {
-            if let Op::Flush(flush) = op {
-                self.extras.changes.record(flush.db.unwrap_or(0), Event::PreparedFlush, &[]);
+    fn prepare(&mut self, job: WideId, effects: Bytes) {
+        if !self.extras.trackers.is_empty() && !planted(Mutant::InvalidateAtFinish) {
+            let long = Long::of_effects(&effects);
+            let all = Effects(long.map_or(&effects, Long::writes)).iter().filter(|op| !matches!(op, Op::WatchKey(_)));
+            for (count, op) in all.enumerate() {
+                if long.is_some() && count == MAX_LISTED_OPS {
+                    self.extras.changes.record(0, Event::PreparedFlush, &[]);
+                    break;
+                }
+                if let Op::Flush(flush) = op {
+                    self.extras.changes.record(flush.db.unwrap_or(0), Event::PreparedFlush, &[]);
+                }
+                op.keys().for_each(|key| self.extras.changes.record(key.db, Event::Prepared, key.bytes));
             }
-            op.keys().for_each(|key| self.extras.changes.record(key.db, Event::Prepared, key.bytes));
         }
+        self.extras.commits.prepared = Some(Prepared { job, effects });
     }
 
-    fn decide(&mut self, index: LogIndex, decision: Decision<'_>, result: &mut Applied) {
-        let Decision { job, participants, broken, mut effects, replies } = decision;
+    /// The effects are applied. Only now do participants learn of a decision, and reads of a prepared shard go on.
+    /// Then log time advances to `stamp`, and waiters are served.
+    pub(super) fn end_step(&mut self, current: &mut Current, step: Step<'_>, stamp: LogTime) -> Result<(), CodecError> {
+        match step {
+            Step::Decide(decision) => self.record_decision(current, decision)?,
+            _ => self.extras.commits.prepared = None,
+        }
+        self.begin_entry(current.index, stamp);
+        let state = &mut self.state(current.index, self.time(), Events::default());
+        serving::serve(state, &mut current.serving);
+        Ok(())
+    }
+
+    fn record_decision(&mut self, current: &mut Current, decision: Decision<'_>) -> Result<(), CodecError> {
+        let Decision { job, participants, broken, replies, .. } = decision;
         self.extras.commits.decided.extend(participants.into_iter().map(|shard| (shard, job)));
         broken.into_iter().for_each(|chain| self.extras.commits.break_chain(chain));
         for (tag, reply) in replies {
             // The job has checked that the session has room.
-            result.outcomes.push(match (self.extras.sessions.judge(tag, index), reply) {
+            let outcome = match (self.extras.sessions.judge(tag, current.index), decode_reply(&current.payload, reply)?)
+            {
                 (_, Some(reply)) => {
                     self.extras.sessions.executed(tag, None, &reply);
                     Outcome::Reply(reply)
@@ -93,30 +141,9 @@ impl StateMachine {
                 (Verdict::Execute | Verdict::Full | Verdict::Gap, None) => Outcome::Gap,
                 (Verdict::Unknown, None) => Outcome::Unknown,
                 (Verdict::NoSession, None) => Outcome::NoSession,
-            });
+            };
+            current.result.outcomes.push(outcome);
         }
-        let mut first = Vec::new();
-        if planted(Mutant::HalfADecision) {
-            effects.iter().take(1).for_each(|op| op.encode(&mut first));
-            effects = Effects(&first);
-        }
-        self.apply_effects(index, effects, self.log_time);
-    }
-
-    fn finish(&mut self, index: LogIndex, has_committed: bool, stamp: LogTime) {
-        let prepared = self.extras.commits.prepared.take().filter(|_| has_committed);
-        if planted(Mutant::FinishAtNewTime) {
-            self.begin_entry(index, stamp);
-        }
-        self.apply_effects(index, Effects(prepared.as_ref().map_or(&[], |prepared| &prepared.effects)), stamp);
-    }
-
-    /// Applies the effects at the present log time. Then advances it to `stamp`, and serves waiters.
-    fn apply_effects(&mut self, index: LogIndex, effects: Effects<'_>, stamp: LogTime) {
-        self.together(!effects.0.is_empty() || self.waiters().can_serve(), |m| {
-            effects.apply(&mut m.state(index, m.time(), Events::default()));
-            m.begin_entry(index, stamp);
-            serving::serve(&mut m.state(index, m.time(), Events::default()), &mut Work::new(serving::ENTRY_WORK));
-        });
+        Ok(())
     }
 }

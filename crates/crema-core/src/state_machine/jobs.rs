@@ -4,8 +4,10 @@ use super::StateMachine;
 use crate::error::OpError;
 use crate::extras::changes::Position;
 use crate::extras::commits::WideId;
+use crate::extras::stages::Stage;
 use crate::log::codec::OpsRef;
 use crate::operation::expiry::EntryTime;
+use crate::operation::large::Staged;
 use crate::operation::wide::Wide;
 use crate::script_job::{Base, Job, JobRequest, Opened, Reserve, StopSignal, WideStart};
 use crate::time::LogTime;
@@ -14,7 +16,7 @@ impl StateMachine {
     /// Prepares the next entry from requests with scripts. Until the job has ended, no entry may change this state.
     /// `stamp` and `wall_offset` are those of [`crate::EntryBuilder::new`].
     pub fn job(&self, stamp: LogTime, wall_offset: i64, mut requests: Vec<JobRequest>, reserve: Reserve) -> Job {
-        let base = self.base_without_watches(stamp, wall_offset);
+        let (base, stage) = (self.base_without_watches(stamp, wall_offset), self.stage_of(&mut requests));
         let mut sessions = self.extras.sessions.forecast(requests.iter().map(|request| request.tag));
         for request in &mut requests {
             match sessions.is_next(request.tag) {
@@ -29,7 +31,7 @@ impl StateMachine {
         {
             first.refusal = Some(OpError::WatchedKeyChanged);
         }
-        Job { requests, base, reserve, stop: StopSignal::default(), wide: None }
+        Job { requests, base, reserve, stop: StopSignal::default(), wide: None, stage }
     }
 
     /// As [`StateMachine::job`], for the home of a wide job. Its entry is a `Decide`. `others` are already held.
@@ -37,13 +39,25 @@ impl StateMachine {
         &self,
         id: WideId,
         (stamp, wall_offset): (LogTime, i64),
-        requests: Vec<JobRequest>,
+        mut requests: Vec<JobRequest>,
         reserve: Reserve,
         others: Vec<Opened>,
     ) -> Job {
+        let stage = self.stage_of(&mut requests);
         let sessions = self.extras.sessions.forecast(requests.iter().map(|request| request.tag));
         let wide = Some(Box::new(WideStart { id, sessions, others, broken: self.extras.commits.broken.clone() }));
-        Job { requests, base: self.base(stamp, wall_offset), reserve, stop: StopSignal::default(), wide }
+        Job { requests, base: self.base(stamp, wall_offset), reserve, stop: StopSignal::default(), wide, stage }
+    }
+
+    /// A staged request that a job must look at gets a job for itself.
+    fn stage_of(&self, requests: &mut Vec<JobRequest>) -> Option<Stage> {
+        let staged = |request: &JobRequest| Staged::of_request(&request.ops).filter(|_| request.is_for_job());
+        let position = requests.iter().position(|request| staged(request).is_some())?;
+        requests.truncate(position.max(1));
+        let first = &mut requests[0];
+        let stage = self.extras.stages.get(staged(first)?.id).filter(|stage| stage.is_complete());
+        first.refusal = first.refusal.or(stage.is_none().then_some(OpError::Unstaged));
+        stage.cloned()
     }
 
     /// The present state, for a draft of a wide job.

@@ -2,82 +2,133 @@
 //!
 //! ```text
 //!   request --session--> operations --an error that Redis gives, too--> the next operation
+//!                                   --too long for this thread--> undo all --> a worker repeats it
 //!                                   --a limit--> undo all --> the error is the whole reply
 //!                                   --memory that the leader can get--> undo all --> the gateway sends it again
 //! ```
 
-use super::{Applied, StateMachine};
+use super::long::{Current, Source, Wait};
+use super::{NeedsMemory, StateMachine};
 use crate::error::OpError;
 use crate::extras::changes::Events;
-use crate::extras::session::Verdict;
+use crate::extras::session::{SessionTag, Verdict};
 use crate::ids::LogIndex;
-use crate::limits::{PLAIN_REPLY_BYTES, PLAIN_REQUEST_BYTES};
+use crate::limits::{Allowance, PLAIN_REPLY_BYTES, PLAIN_REQUEST_BYTES, RequestLimits};
 use crate::log::codec::{Ops, Request};
 use crate::mutant::{self, Mutant, planted};
 use crate::operation::Op;
 use crate::operation::blocking::serving;
-use crate::operation::state::Budget;
+use crate::operation::large::Staged;
+use crate::operation::state::{Budget, State};
 use crate::operation::work::Work;
 use crate::reply::{Outcome, Reply};
+use crate::slot::Slot;
 
-/// Most bytes of replies of one entry. Requests that might exceed it are not executed, and their gateways send them
-/// again.
-pub(super) const ENTRY_REPLY_BYTES: usize = 4 * PLAIN_REPLY_BYTES;
 /// Work counts as so many bytes of replies. So an entry starts no request after about 20 ms of it.
 const REPLY_BYTES_PER_WORK: usize = 40;
 
 /// Most memory that a request allocates beyond the limit, only to be undone.
 const TRIAL_BYTES: u64 = PLAIN_REQUEST_BYTES as u64;
 
-/// Bytes for a request that has changed nothing yet.
-struct NeedsMemory(u64);
-
 impl StateMachine {
-    pub(super) fn apply_requests(&mut self, index: LogIndex, requests: Vec<Request<'_>>, result: &mut Applied) {
-        result.outcomes.reserve_exact(requests.len());
+    /// Continues with the first request that has no outcome, until one needs a worker.
+    pub(super) fn apply_requests(&mut self, current: &mut Current, requests: &[Request<'_>]) -> Option<Wait> {
+        let (index, requests) = (current.index, &requests[current.result.outcomes.len()..]);
+        current.result.outcomes.reserve_exact(requests.len());
         if requests.len() > 1 {
             self.table.table().touch(requests.iter().filter_map(|request| request.ops.first_key()));
         }
-        let (mut room, mut serving) = (ENTRY_REPLY_BYTES, Work::new(serving::ENTRY_WORK));
-        // A job expects that the earlier requests are executed. If one of them must wait, its results may be wrong.
-        let mut one_waits = false;
-        for Request { tag, ops } in requests {
-            result.outcomes.push(match self.extras.sessions.judge(tag, index) {
-                Verdict::Execute if room < PLAIN_REPLY_BYTES => Outcome::Gap,
-                Verdict::Execute if one_waits && ops.iter().any(is_from_a_job) => Outcome::Gap,
+        for &Request { tag, ops, bytes } in requests {
+            let outcome = match self.extras.sessions.judge(tag, index) {
+                Verdict::Execute if current.room < PLAIN_REPLY_BYTES => Outcome::Gap,
+                Verdict::Execute if current.one_waits && ops.iter().any(is_from_a_job) => Outcome::Gap,
                 Verdict::Full => {
-                    one_waits = true;
+                    current.one_waits = true;
                     Outcome::Gap
                 }
-                Verdict::Execute => match self.execute(index, ops, &mut room, &mut result.work, &mut serving) {
-                    Ok(reply) => {
-                        // A kept reply belongs to the slot of the first key.
-                        self.extras.sessions.executed(tag, ops.first_key().map(|key| key.slot), &reply);
-                        Outcome::Reply(reply)
+                Verdict::Execute => {
+                    match self.execute_short(current, ops, bytes) {
+                        Ok(reply) => self.end_request(current, tag, ops.first_key().map(|key| key.slot), reply),
+                        Err(source) => return Some(self.run_long(index, Some(tag), source)),
                     }
-                    Err(NeedsMemory(bytes)) => {
-                        result.need_memory.push((tag, bytes));
-                        one_waits = true;
-                        Outcome::Gap
-                    }
-                },
+                    continue;
+                }
                 Verdict::Again(reply) => Outcome::Reply(reply),
                 Verdict::Gap => Outcome::Gap,
                 Verdict::Unknown => Outcome::Unknown,
                 Verdict::NoSession => Outcome::NoSession,
-            });
+            };
+            current.result.outcomes.push(outcome);
+        }
+        None
+    }
+
+    /// A kept reply belongs to the slot of the first key.
+    #[inline]
+    pub(super) fn end_request(
+        &mut self,
+        current: &mut Current,
+        tag: SessionTag,
+        slot: Option<Slot>,
+        reply: Result<Reply, NeedsMemory>,
+    ) {
+        current.result.outcomes.push(match reply {
+            Ok(reply) => {
+                self.extras.sessions.executed(tag, slot, &reply);
+                Outcome::Reply(reply)
+            }
+            Err(NeedsMemory(bytes)) => {
+                current.result.need_memory.push((tag, bytes));
+                current.one_waits = true;
+                Outcome::Gap
+            }
+        });
+    }
+
+    /// Fails if the request is long. Then it has changed nothing.
+    #[inline]
+    fn execute_short(
+        &mut self,
+        current: &mut Current,
+        ops: Ops<'_>,
+        bytes: &[u8],
+    ) -> Result<Result<Reply, NeedsMemory>, Source> {
+        let budget = match ops {
+            Ops::One(Op::Long(long)) => return Err(Source::Block(current.payload.slice_ref(long.ops))),
+            Ops::One(Op::Staged(Staged { id, .. })) => {
+                let stage = self.extras.stages.remove(id).filter(|stage| stage.is_complete());
+                return stage.map_or(Ok(Ok(Reply::Error(OpError::Unstaged))), |stage| Err(Source::Stage(id, stage)));
+            }
+            Ops::One(op) if !op.runs_on_drafts() => self.whole_budget(),
+            _ => Budget::short(self.version(), PLAIN_REPLY_BYTES),
+        };
+        let (is_short, room) = (budget.is_short, current.room);
+        match self.execute(current, ops, budget) {
+            Ok(Reply::Error(error)) if is_short && error.makes_long() => {
+                // Other work passes before the entry goes on.
+                current.room = room;
+                Err(Source::Block(current.payload.slice_ref(bytes)))
+            }
+            reply => Ok(reply),
+        }
+    }
+
+    /// For a request that no worker can repeat.
+    pub(super) fn whole_budget(&self) -> Budget {
+        match self.version().allows_large() {
+            true => Budget::with(Allowance { work: Work::MAX, ..RequestLimits::REAL.long }, usize::MAX),
+            false => Budget::short(self.version(), PLAIN_REPLY_BYTES),
         }
     }
 
     /// If the shard lacks a slot of any operation, it executes none.
-    fn execute(
+    pub(super) fn execute(
         &mut self,
-        index: LogIndex,
+        current: &mut Current,
         ops: Ops<'_>,
-        room: &mut usize,
-        counted: &mut usize,
-        serving: &mut Work,
+        mut budget: Budget,
     ) -> Result<Reply, NeedsMemory> {
+        let index = current.index;
         let owns_all = match ops {
             Ops::One(op) => op.belongs_to(self.table.table()),
             Ops::Several(ops) => self.owns_all(ops.iter()),
@@ -85,7 +136,6 @@ impl StateMachine {
         if !owns_all {
             return Ok(self.wrong_slot());
         }
-        let mut budget = Budget::of_request(PLAIN_REPLY_BYTES);
         let serves = !self.waiters().is_empty() && self.may_wake_waiters(ops);
         let in_steps = match ops {
             Ops::One(op) => op.writes_in_steps(),
@@ -96,27 +146,29 @@ impl StateMachine {
             let reply = match ops {
                 // It stores its keys one by one.
                 Ops::Several(_) | Ops::One(Op::SetAbsent(_)) if is_whole => m.all_or_nothing(index, ops, &mut budget),
-                Ops::Several(_) => m.each(index, ops, &mut budget, false).unwrap_or_else(|error| error),
-                Ops::One(op) => m.one(index, op, &mut budget),
+                Ops::Several(_) => m
+                    .state(index, m.time(), Events::default())
+                    .each(ops, &mut budget, false)
+                    .unwrap_or_else(|error| error),
+                Ops::One(op) => m.state(index, m.time(), Events::default()).one(op, &mut budget),
             };
             if serves {
-                serving::serve(&mut m.state(index, m.time(), Events::default()), serving);
+                serving::serve(&mut m.state(index, m.time(), Events::default()), &mut current.serving);
             }
             reply
         });
         let work = if self.version().at_least(8) { budget.all_work() } else { budget.work.used() };
-        *counted += work;
-        *room = room.saturating_sub(budget.used() + work * REPLY_BYTES_PER_WORK);
+        current.result.work += work;
+        current.room = current.room.saturating_sub(budget.used() + work * REPLY_BYTES_PER_WORK);
         if reply == Reply::Error(OpError::OutOfMemory) && budget.peak > self.most_used() {
             let bytes = budget.peak - self.used();
             if bytes <= self.headroom() {
                 return Err(NeedsMemory(bytes));
             }
         }
-        // A request that waits needs its watch again.
-        if let Ops::Several(ops) = ops
-            && let Some(condition) = ops.condition()
-        {
+        // A request that waits, or that a worker repeats, needs its watch again.
+        let is_repeated = budget.is_short && matches!(reply, Reply::Error(error) if error.makes_long());
+        if let Some(condition) = ops.condition().filter(|_| !is_repeated) {
             self.extras.watches.remove(condition.id);
         }
         Ok(reply)
@@ -142,7 +194,7 @@ impl StateMachine {
         let (limits, most) = (self.limits, self.most_used());
         let trial = limits.raised_to(self.used().saturating_add(self.headroom().min(TRIAL_BYTES)));
         self.limits = trial;
-        let result = self.each(index, ops, budget, true);
+        let result = self.state(index, self.time(), Events::default()).each(ops, budget, true);
         self.limits = limits;
         let fits = |reply| if budget.peak <= most { Ok(reply) } else { Err(Reply::Error(OpError::OutOfMemory)) };
         let result = result.and_then(fits);
@@ -159,15 +211,17 @@ impl StateMachine {
         }
         result.unwrap_or_else(|error| error)
     }
+}
 
+impl State<'_> {
     /// Fails with the reply that ends the request. Before cluster version 8, a limit ends only its operation.
-    fn each(&mut self, index: LogIndex, ops: Ops<'_>, budget: &mut Budget, limits_end: bool) -> Result<Reply, Reply> {
+    pub(super) fn each(&mut self, ops: Ops<'_>, budget: &mut Budget, limits_end: bool) -> Result<Reply, Reply> {
         let mut replies = Vec::with_capacity(if let Ops::Several(ops) = ops { ops.len() } else { 1 });
         for op in ops.iter() {
             if limits_end {
                 budget.check_work().map_err(Reply::Error)?;
             }
-            let mut reply = self.one(index, op, budget);
+            let mut reply = self.one(op, budget);
             if (replies.is_empty() || matches!(op, Op::Require(_))) && reply == Reply::Error(OpError::WatchedKeyChanged)
             {
                 return Err(reply);
@@ -185,12 +239,16 @@ impl StateMachine {
     }
 
     #[inline]
-    fn one(&mut self, index: LogIndex, op: Op<'_>, budget: &mut Budget) -> Reply {
-        let events = if self.extras.changes.recording() { op.events() } else { Events::default() };
-        op.execute(&mut self.state(index, self.time(), events), budget).unwrap_or_else(Reply::Error)
+    fn one(&mut self, op: Op<'_>, budget: &mut Budget) -> Reply {
+        // Effects and waiters lift the limits.
+        let limits = self.limits;
+        self.events = if self.extras.changes.recording() { op.events() } else { Events::default() };
+        let reply = op.execute(self, budget).unwrap_or_else(Reply::Error);
+        self.limits = limits;
+        reply
     }
 }
 
 fn is_from_a_job(op: Op<'_>) -> bool {
-    matches!(op, Op::ScriptEffects(_) | Op::Refuse(_))
+    matches!(op, Op::ScriptEffects(_) | Op::Refuse(_) | Op::Long(_))
 }

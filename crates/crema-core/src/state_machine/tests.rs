@@ -1,8 +1,7 @@
-use super::requests::ENTRY_REPLY_BYTES;
 use super::*;
 use crate::ids::Incarnation;
 use crate::key::{KeyRef, Victim};
-use crate::limits::{EVICTION_BYTES_PER_KEY, LimitPolicy, PLAIN_VALUE_BYTES};
+use crate::limits::{EVICTION_BYTES_PER_KEY, LimitPolicy, PLAIN_REPLY_BYTES, PLAIN_VALUE_BYTES};
 use crate::log::codec::tests::{key, tag};
 use crate::log::codec::{
     EntryBuilder, encode_advance, encode_check_digest, encode_open_session, encode_ops, encode_remove,
@@ -46,6 +45,12 @@ pub(crate) struct Rig {
 impl Rig {
     pub(crate) fn new() -> Self {
         Self::with(ALL)
+    }
+    /// With the rules before large values.
+    pub(crate) fn plain() -> Self {
+        let mut rig = Self::new();
+        rig.m.extras.version = crate::version::LogVersion::for_cluster(12);
+        rig
     }
     fn with(range: SlotRange) -> Self {
         let mut m = machine(range);
@@ -101,6 +106,7 @@ const CLEAR: SetExpire = SetExpire::Clear;
 mod commands;
 mod events;
 mod jobs;
+mod large;
 mod limits;
 mod locks;
 mod versions;
@@ -607,7 +613,7 @@ fn incrbyfloat_prints_as_redis() {
 
 #[test]
 fn append_keeps_the_expiry_and_has_an_end() {
-    let mut r = Rig::new();
+    let mut r = Rig::plain();
     let append = |value| Op::Append(Append { key: key(b"k"), value });
     assert_eq!(r.op(append(b"ab")), Reply::Int(2));
     r.op(Op::Expire(Expire { key: key(b"k"), at: ExpireAt::After(50), cond: ExpireCond::Always }));
@@ -621,7 +627,7 @@ fn append_keeps_the_expiry_and_has_an_end() {
 
 #[test]
 fn parts_of_values_are_read_and_overwritten() {
-    let mut r = Rig::new();
+    let mut r = Rig::plain();
     let k = key(b"k");
     let write = |at, value| Op::SetRange(SetRange { key: k, at, value });
     let part = |start, end| Op::GetRange(GetRange { key: k, start, end });
@@ -788,7 +794,7 @@ fn reads_wait_for_log_time_only_where_it_matters() {
 
 #[test]
 fn replies_of_a_request_have_a_bound() {
-    let mut r = Rig::new();
+    let mut r = Rig::plain();
     let large = vec![b'x'; PLAIN_VALUE_BYTES];
     r.set(b"k", &large, CLEAR);
     let get = Op::Get(Get { key: key(b"k") });

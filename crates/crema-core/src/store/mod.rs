@@ -49,7 +49,7 @@ mod versions;
 mod victims;
 mod walk;
 
-pub(crate) use overlay::{Name, Overlay, Reader, Writer};
+pub(crate) use overlay::{Name, Overlay, Portion, Reader, Writer};
 pub use record::record_bytes;
 pub(crate) use record::{RecordBytes, entry_bytes};
 pub use scan::{ROUND_CURSOR_BITS, SCAN_BYTES, SCAN_SLOT_SHIFT, ScanQuery, ScanStep};

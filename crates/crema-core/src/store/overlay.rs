@@ -9,11 +9,11 @@ use crate::collection::{Garbage, Tree};
 use crate::glob::glob_match;
 use crate::key::KeyRef;
 use crate::limits::DATABASES;
-use crate::slot::SlotRange;
+use crate::slot::{Slot, SlotRange};
 use crate::value::{Edit, Entry, ValueType};
 use bytes::Bytes;
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -134,6 +134,8 @@ pub(crate) struct Overlay {
     /// Bytes of its own records, with those that were flushed, and of new pages. Other trees share most nodes with the
     /// table.
     held: u64,
+    /// The part of `held` that is in pages.
+    new_pages: u64,
     /// Only in [`Overlay::for_copies`].
     misses: Option<RefCell<Vec<Name>>>,
 }
@@ -159,13 +161,33 @@ struct Changed {
     deleted: bool,
 }
 
+/// Some changes of an overlay.
+#[derive(Default)]
+pub(crate) struct Portion {
+    /// A bit for each database to flush first.
+    flushed: u16,
+    changes: Vec<(Slot, Changed)>,
+}
+
+impl TableWriter {
+    /// The table must be the base of the overlay, with its earlier portions.
+    pub(crate) fn merge(&mut self, portion: Portion) {
+        (0..DATABASES).filter(|db| portion.flushed >> db & 1 == 1).for_each(|db| self.flush(Some(db)));
+        for (slot, Changed { record, deleted }) in portion.changes {
+            let Entry { value, expire_at } = record.entry();
+            let edit = if deleted { Edit::Delete } else { Edit::Put { value, expire_at } };
+            self.edit(KeyRef { slot, db: record.db(), bytes: record.key() }, |_| ((), edit));
+        }
+    }
+}
+
 impl Overlay {
     pub(crate) fn new(base: Arc<Table>) -> Self {
         let databases = std::array::from_fn(|db| {
             let bytes = base.database(db as u8).map_or(0, |database| database.bytes.load(Relaxed));
             Layer { keys: base.len(db as u8), bytes, ..Layer::default() }
         });
-        Overlay { base, databases, edits: 0, held: 0, misses: None }
+        Overlay { base, databases, edits: 0, held: 0, new_pages: 0, misses: None }
     }
 
     /// An overlay without a table, for keys of any slot. It knows only the keys of [`Overlay::put`].
@@ -176,7 +198,10 @@ impl Overlay {
     /// Sets a key, or marks it as absent.
     pub(crate) fn put(&mut self, key: KeyRef<'_>, entry: Option<Entry<'_>>) {
         let (cursor, absent) = (self.cursor(key), Changed { record: Record::without_value(&key), deleted: true });
-        self.databases[usize::from(key.db)].changed.entry(cursor).or_default().push(absent);
+        if self.changed(key).is_none() {
+            self.held += absent.record.bytes_without_tree();
+            self.databases[usize::from(key.db)].changed.entry(cursor).or_default().push(absent);
+        }
         if let Some(Entry { value, expire_at }) = entry {
             self.edit(key, Edit::Put { value, expire_at });
         }
@@ -187,12 +212,37 @@ impl Overlay {
         self.misses.as_ref().map(RefCell::take).unwrap_or_default()
     }
 
+    /// Its changes in portions of about `bytes`, for [`TableWriter::merge`].
+    pub(crate) fn into_portions(self, bytes: usize) -> VecDeque<Portion> {
+        let (mut portions, mut last, mut size) = (VecDeque::new(), Portion::default(), 0);
+        for (layer, db) in self.databases.into_iter().zip(0..) {
+            last.flushed |= u16::from(layer.flushed) << db;
+            for (cursor, changed) in
+                layer.changed.into_iter().flat_map(|(at, all)| all.into_iter().map(move |one| (at, one)))
+            {
+                if size >= bytes {
+                    portions.push_back(std::mem::take(&mut last));
+                    size = 0;
+                }
+                size += changed.record.bytes_without_tree() as usize;
+                last.changes.push((Slot((cursor >> SCAN_SLOT_SHIFT) as u16), changed));
+            }
+        }
+        portions.push_back(last);
+        portions
+    }
+
     pub(crate) fn base(&self) -> &Table {
         &self.base
     }
 
     pub(crate) fn edits(&self) -> u64 {
         self.edits
+    }
+
+    /// Bytes of its own records, without trees.
+    pub(crate) fn own_bytes(&self) -> usize {
+        (self.held - self.new_pages) as usize
     }
 
     pub(crate) fn held(&self) -> u64 {
@@ -252,6 +302,7 @@ impl Overlay {
         if new.record.tree().is_some() && new.record.entry().value.kind == ValueType::STRING {
             let shared = if matches!(edit, Edit::Put { .. }) { 0 } else { old_bytes.unwrap_or(0) };
             self.held += new_bytes.saturating_sub(shared);
+            self.new_pages += new_bytes.saturating_sub(shared);
         }
         same_cursor.push(new);
     }

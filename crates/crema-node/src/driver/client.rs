@@ -20,6 +20,8 @@ pub struct Outbox {
     account: Arc<Account>,
     closed: AtomicBool,
     slow: AtomicBool,
+    /// See [`Outbox::postpone`].
+    postponed: AtomicU64,
 }
 
 #[derive(Debug, Default)]
@@ -41,7 +43,17 @@ impl Outbox {
     /// `account` counts the connection's memory.
     pub fn new(account: Arc<Account>) -> Outbox {
         let (closed, slow) = (AtomicBool::new(false), AtomicBool::new(false));
-        Outbox { done: Mutex::default(), notify: Notify::new(), account, closed, slow }
+        Outbox { done: Mutex::default(), notify: Notify::new(), account, closed, slow, postponed: AtomicU64::new(0) }
+    }
+
+    /// Its requests wait for long work, and now have deadlines up to this time.
+    pub fn postpone(&self, deadline: MonoTime) {
+        self.postponed.fetch_max(deadline.0, Ordering::Relaxed);
+    }
+
+    /// The driver answers a request by this time, even if its own deadline was earlier.
+    pub fn postponed(&self) -> MonoTime {
+        MonoTime(self.postponed.load(Ordering::Relaxed))
     }
     /// Counts the connection's memory.
     pub fn account(&self) -> &Arc<Account> {

@@ -53,6 +53,7 @@ pub mod host;
 mod led;
 pub mod recording;
 pub mod storage;
+mod tasks;
 mod workers;
 
 pub use handle::DriverHandle;
@@ -66,6 +67,8 @@ const ROUND_INPUTS: usize = 4096;
 const ROUND_TIME: Duration = Duration::from_millis(1);
 /// Remaining work starts the next round immediately.
 const ROUND_POLLS: usize = 64;
+/// After so many, a round also ends after [`ROUND_TIME`].
+const LEAST_POLLS: usize = 4;
 const LONGEST_WAIT: Duration = Duration::from_secs(1);
 /// For embedded callers. Listeners have much lower limits.
 const MAX_CONNECTIONS: usize = 1 << 20;
@@ -99,6 +102,8 @@ pub enum Input {
     /// From a thread that runs scripts.
     JobDone(JobId, Option<JobResult>),
     JobAsks(JobId, Question),
+    /// See [`HostInput::TaskDone`].
+    TaskDone(JobId),
     /// See [`HostInput::NodeReport`].
     NodeReport(bytes::Bytes),
     /// See [`HostInput::TraceOneIn`].
@@ -388,6 +393,7 @@ struct Loop<E> {
     storage: Option<Storage>,
     garbage: Garbage,
     workers: Workers,
+    tasks: tasks::Tasks,
     view: Arc<ArcSwap<RoutingView>>,
     on_view: Option<ViewHook>,
     stats: Arc<DriverStats>,
@@ -429,6 +435,7 @@ impl<E: HostInterface> Loop<E> {
             inputs,
             storage: None,
             garbage: Garbage::start()?,
+            tasks: tasks::Tasks::new(sender.clone()),
             workers: Workers::new(new_engine, sender),
             view: Arc::default(),
             on_view: None,
@@ -576,6 +583,7 @@ impl<E: HostInterface> Loop<E> {
             }
             Input::JobAsks(id, question) => self.host.handle(now, HostInput::JobAsks(id, question)),
             Input::JobDone(id, result) => self.host.handle(now, HostInput::JobDone(id, result)),
+            Input::TaskDone(id) => self.host.handle(now, HostInput::TaskDone(id)),
             Input::NodeReport(report) => self.host.handle(now, HostInput::NodeReport(report)),
             Input::TraceOneIn(one_in) => self.host.handle(now, HostInput::TraceOneIn(one_in)),
             Input::NodeGone(node) => self.host.handle(now, HostInput::NodeGone(node)),
@@ -647,8 +655,13 @@ impl<E: HostInterface> Loop<E> {
         }
         self.handle_disk_updates();
         let mut more = true;
-        for _ in 0..ROUND_POLLS {
+        let began = now.mono;
+        for polls in 0..ROUND_POLLS {
             let now = clock::now();
+            // Without a disk and other replicas, the chunks of a large write need no input.
+            if polls >= LEAST_POLLS && now.mono.since(began) >= ROUND_TIME {
+                break;
+            }
             self.host.poll(now, &mut self.effects);
             if self.effects.is_empty() {
                 more = false;
@@ -709,6 +722,7 @@ impl<E: HostInterface> Loop<E> {
         }
         self.garbage.take(&mut effects.garbage);
         self.workers.enqueue(&mut effects.jobs);
+        self.tasks.start(&mut effects.tasks);
         self.workers.answer(&mut effects.job_answers);
         for send in effects.sends.drain(..) {
             self.send(send);
@@ -717,6 +731,9 @@ impl<E: HostInterface> Loop<E> {
             if let Some(open) = self.conns.get(&conn) {
                 open.outbox.report_blocked(token);
             }
+        }
+        for (conn, deadline) in effects.postponed.drain(..) {
+            self.conns.get(&conn).inspect(|open| open.outbox.postpone(deadline));
         }
         for completion in effects.completions.drain(..) {
             self.complete(completion);

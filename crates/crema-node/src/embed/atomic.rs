@@ -2,7 +2,6 @@
 
 use crate::embed::cache::{DistributedCache, check_value, expire_after, key_ref, set_op, unexpected};
 use crate::embed::error::{CacheError, Result};
-use crema_core::limits::PLAIN_OPS;
 use crema_core::operation::keys::Del;
 use crema_core::operation::watch::Require;
 use crema_core::{Op, OpError, Reply, SetExpire};
@@ -89,7 +88,7 @@ impl Atomic {
 
     /// Makes all changes if all conditions hold, and returns whether it did. Otherwise it changes nothing.
     ///
-    /// A batch can have 16,384 conditions and changes, with almost 16 MiB together. It needs cluster version 11. After
+    /// A batch can have ten million conditions and changes, with 1 GiB together. It needs cluster version 11. After
     /// [`CacheError::OutcomeUnknown`], all of it may have happened, or nothing.
     pub async fn commit(&self) -> Result<bool> {
         let conditions = self.conditions.iter().map(|(key, condition)| condition.op(key));
@@ -97,10 +96,6 @@ impl Atomic {
             conditions.chain(self.changes.iter().map(|(key, change)| change.op(key))).collect::<Result<_>>()?;
         if ops.is_empty() {
             return Ok(true);
-        }
-        if ops.len() > PLAIN_OPS {
-            let text = format!("a batch can have {PLAIN_OPS} conditions and changes: divide it");
-            return Err(CacheError::Invalid(text));
         }
         match self.cache.client().execute_atomically(&ops).await? {
             Reply::Error(OpError::WatchedKeyChanged) => Ok(false),

@@ -212,7 +212,7 @@ impl DistributedCache {
     /// Stores `new` under `key` if the current value is `expected`, in one atomic step. Returns whether it did.
     ///
     /// `None` means that the key must not exist. The expiry does not change. Key, `expected` and `new` together can
-    /// have almost 16 MiB. After [`CacheError::OutcomeUnknown`], `new` can come from this call or from another one.
+    /// have up to 1 GiB. After [`CacheError::OutcomeUnknown`], `new` can come from this call or from another one.
     pub async fn compare_and_set(
         &self,
         key: impl AsRef<[u8]>,
@@ -453,8 +453,8 @@ pub(super) fn expire_after(ttl: Duration) -> Result<SetExpire> {
 }
 
 pub(super) fn check_value(value: &[u8]) -> Result<()> {
-    if value.len() > limits::PLAIN_VALUE_BYTES {
-        return Err(CacheError::Invalid(format!("a value may have at most {} bytes", limits::PLAIN_VALUE_BYTES)));
+    if value.len() > limits::MAX_VALUE_BYTES {
+        return Err(CacheError::Invalid(format!("a value may have at most {} bytes", limits::MAX_VALUE_BYTES)));
     }
     Ok(())
 }

@@ -10,6 +10,7 @@ use crate::embed::error::{CacheError, Result, refusal};
 use bytes::Bytes;
 use crema_core::command::check_version;
 use crema_core::operation::blocking::Block;
+use crema_core::operation::large::Staged;
 use crema_core::version::WIDE_VERSION;
 use crema_core::{ClusterUuid, CodecError, MonoTime, Op, OpError, Reply, Slot, encode_ops, limits};
 use crema_shard::request::{Request, Routing};
@@ -26,6 +27,8 @@ pub(crate) const LANES: usize = 8;
 /// Limit for all requests in flight, in units of 1 KiB. A read takes [`READ_UNITS`] more for its value.
 pub(crate) const BUDGET_UNITS: usize = 64 * 1024;
 
+/// A larger request takes no more, so that others pass.
+const MAX_REQUEST_UNITS: usize = BUDGET_UNITS / 4;
 /// At most 16,384 reads are in flight.
 pub(crate) const READ_UNITS: usize = 3;
 
@@ -228,9 +231,10 @@ impl CacheClient {
         };
         let deadline = shared.client.mono().after(shared.deadline);
         let until = tokio::time::Instant::now() + shared.deadline;
-        let units = 1 + ops.len() / 1024 + if write { 0 } else { READ_UNITS };
-        if units > BUDGET_UNITS {
-            return Err(CacheError::Invalid("the request is too large".to_owned()));
+        let units = (1 + ops.len() / 1024 + if write { 0 } else { READ_UNITS }).min(MAX_REQUEST_UNITS);
+        let most = shared.client.memory().max_request_bytes();
+        if ops.len() > most {
+            return Err(CacheError::Invalid(format!("an operation may have {most} bytes with this node's memory")));
         }
         self.wait_for_shards(until).await?;
         check_version(shared.client.view().cluster_version, "this operation", needs_version)
@@ -245,8 +249,29 @@ impl CacheClient {
             drop(permit);
             return Box::pin(self.execute_blocking(request)).await.map_err(|Stopped| CacheError::Stopped);
         }
-        let result = lane.execute(&shared.client, request, permit).await;
-        result.ok_or(if write { CacheError::OutcomeUnknown } else { CacheError::Stopped })
+        // Later requests of a connection wait for a large write.
+        let result = match Staged::is_needed(&request.ops, write) {
+            true => Box::pin(self.execute_alone(request, permit)).await,
+            false => lane.execute(&shared.client, request, permit).await,
+        };
+        match result.ok_or(if write { CacheError::OutcomeUnknown } else { CacheError::Stopped })? {
+            ClientResult::Reply(reply) => Ok(ClientResult::Reply(reply.unpacked())),
+            other => Ok(other),
+        }
+    }
+
+    /// On a lane of its own. `None` if the driver stopped before it answered.
+    async fn execute_alone(&self, request: ClientRequest, permit: OwnedSemaphorePermit) -> Option<ClientResult> {
+        struct Closing(Arc<Lane>);
+        impl Drop for Closing {
+            fn drop(&mut self) {
+                self.0.close();
+            }
+        }
+        let Ok(lane) = Lane::open(&self.shared.client, &Arc::default()).await.map(Closing) else {
+            return Some(ClientResult::NotApplied(Refusal::ShuttingDown));
+        };
+        lane.0.execute(&self.shared.client, ClientRequest { conn: lane.0.conn, ..request }, permit).await
     }
 
     /// Executes a read that waits at the leader.
@@ -300,6 +325,9 @@ impl CacheClient {
 /// For the result of one operation, or of atomic ones.
 pub(super) fn reply_of(result: ClientResult, write: bool) -> Result<Reply> {
     match result {
+        ClientResult::Reply(Reply::Error(error @ OpError::Unstaged)) => {
+            Err(CacheError::NotApplied { reason: error.to_string() })
+        }
         ClientResult::Reply(reply) => Ok(reply),
         ClientResult::NotApplied(why) => Err(refusal(why)),
         ClientResult::Unknown | ClientResult::Mixed(_) if write => Err(CacheError::OutcomeUnknown),
@@ -318,7 +346,7 @@ fn unencodable(error: CodecError) -> CacheError {
     match error {
         CodecError::TooLarge => CacheError::Invalid(format!(
             "an operation may have at most {} bytes, its key and values together",
-            limits::PLAIN_REQUEST_BYTES
+            limits::MAX_REQUEST_BYTES
         )),
         error => CacheError::Invalid(error.to_string()),
     }

@@ -38,7 +38,7 @@ use crate::resp::shared::diagnostics::monitor::Monitor;
 use crate::resp::shared::stats::{Counts, Tally};
 use crate::resp::shared::{ClientInfo, FrontConfig, ListenerKind};
 use crate::resp::shortage::Permission;
-use crate::resp::stream::{ClientStream, SESSION_BYTES, UNSENT_BYTES, Writer, is_refusal};
+use crate::resp::stream::{ClientStream, Reader, SESSION_BYTES, UNSENT_BYTES, Writer, is_refusal};
 use asked::{Asked, Sending};
 use blocked::{Blocked, READ_AHEAD_BYTES};
 use bytes::{Buf, Bytes, BytesMut};
@@ -86,6 +86,10 @@ const MIN_WINDOW: usize = 4;
 /// Doubles while reads fill the buffer.
 const MIN_READ: usize = 4 * 1024;
 const MAX_READ: usize = 64 * 1024;
+/// A blocking thread plans a larger command, because copying and checking it takes a millisecond or more.
+const HEAVY_BYTES: usize = 512 * 1024;
+/// The read buffer grows to at most so many times the bytes that have arrived.
+const TRUST_FACTOR: usize = 16;
 /// Larger buffers are released when they are empty.
 const KEPT_BUFFER: usize = 256 * 1024;
 /// How often a held command is planned again: after a quarter of its waiting time, within these limits. Thousands of
@@ -142,7 +146,16 @@ enum Pause {
     Blocked,
     /// Other tasks must run.
     Turn,
+    /// A blocking thread must plan the next command.
+    Heavy,
     Ended,
+}
+
+/// Why [`Connection::serve`] has returned.
+enum Served {
+    Over,
+    /// Call it again after [`Connection::do_heavy_work`].
+    Heavy,
 }
 
 struct Connection {
@@ -207,6 +220,12 @@ struct Connection {
     short: bool,
     /// The last read has filled `buf`, so the socket may have more.
     was_filled: bool,
+    /// It is on a blocking thread.
+    may_block: bool,
+    /// Why that thread has left its command unplanned.
+    heavy_pause: Option<Pause>,
+    /// Bytes that the socket has read or written since the last yield for them.
+    moved: usize,
     /// All buffers were released.
     parked: bool,
     /// `commands` at the last idle check.
@@ -217,8 +236,16 @@ struct Connection {
 
 pub(crate) async fn run(mut stream: ClientStream, link: Link) {
     let mut connection = Connection::new(link);
-    let lingers = match connection.serve(&mut stream).await {
-        Ok(()) => connection.phase == Phase::Closing,
+    let (mut rd, wr) = stream.split();
+    let result = loop {
+        match connection.serve(&mut rd, &wr).await {
+            Ok(Served::Heavy) => connection = off_the_task(usize::MAX, connection, Connection::do_heavy_work).await,
+            result => break result,
+        }
+    };
+    drop((rd, wr));
+    let lingers = match result {
+        Ok(_) => connection.phase == Phase::Closing,
         Err(error) if is_refusal(&error) => {
             tracing::debug!(%error, client = %connection.link.info.peer, "a Redis client was refused");
             connection.link.front.stats.protocol_errors.fetch_add(1, Ordering::Relaxed);
@@ -293,6 +320,9 @@ impl Connection {
             counted: 0,
             short: false,
             was_filled: false,
+            may_block: false,
+            heavy_pause: None,
+            moved: 0,
             parked: false,
             idle_at: 0,
             table_revision: 0,
@@ -300,18 +330,33 @@ impl Connection {
         }
     }
 
-    async fn serve(&mut self, stream: &mut ClientStream) -> io::Result<()> {
-        let mut auth_by = Some(Instant::now() + self.link.front.auth_timeout);
+    /// Plans a large command, or begins a reply with very many parts.
+    fn do_heavy_work(mut self) -> Connection {
+        self.may_block = true;
+        let view = self.link.client.view();
+        self.follow_users(&view);
+        self.heavy_pause = Some(self.plan_all(&view)).filter(|pause| matches!(pause, Pause::Paused | Pause::Held));
+        self.write_finished();
+        self.may_block = false;
+        self
+    }
+
+    /// Whether `write_finished` needs a blocking thread.
+    fn has_heavy_reply(&self) -> bool {
+        !self.may_block && !self.output_full() && self.queue.front().is_some_and(|command| command.reply.is_packed())
+    }
+
+    async fn serve(&mut self, rd: &mut Reader<'_>, wr: &Writer<'_>) -> io::Result<Served> {
+        let mut auth_by = (!self.state.authenticated).then(|| Instant::now() + self.link.front.auth_timeout);
         let outbox = self.link.conn.outbox().clone();
         let client = self.link.client.clone();
         let front = self.link.front.clone();
-        let (mut rd, wr) = stream.split();
         let mut timer = std::pin::pin!(tokio::time::sleep(self.link.front.auth_timeout));
         let mut read_size = MIN_READ;
         loop {
             // The client has not authenticated in time. Close the connection even if replies are pending.
             if auth_by.is_some_and(|by| Instant::now() >= by) {
-                return Ok(());
+                return Ok(Served::Over);
             }
             if outbox.is_slow() {
                 tracing::debug!(client = %self.link.info.peer, "disconnected a subscriber that does not read its messages");
@@ -325,7 +370,7 @@ impl Connection {
             self.follow_users(&view);
             self.collect();
             let fresh = self.first + self.queue.len() as u64;
-            let pause = self.plan_all(&view);
+            let pause = self.heavy_pause.take().unwrap_or_else(|| self.plan_all(&view));
             drop(view);
             if !self.asked.batch.is_empty() {
                 if self.bytes >= LARGE_VALUE {
@@ -337,10 +382,10 @@ impl Connection {
                 }
             }
             if self.phase == Phase::Dropped {
-                return Ok(());
+                return Ok(Served::Over);
             }
             self.update_blocked();
-            self.limit_refusals(&rd);
+            self.limit_refusals(rd);
             // Write until the socket is full or the first command waits for a result: both wake this task later.
             // Stopping earlier could leave finished commands without a wake-up.
             loop {
@@ -348,9 +393,12 @@ impl Connection {
                 if !self.has_output() {
                     break;
                 }
-                match self.try_write(&wr) {
+                match self.try_write(wr) {
                     Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
-                    Ok(n) => self.written(n),
+                    Ok(n) => {
+                        self.written(n);
+                        self.share_thread(n).await;
+                    }
                     Err(e) if e.kind() == io::ErrorKind::WouldBlock => break,
                     // As in Redis, the commands of a client that has left still run. An undelivered pop must go back.
                     Err(e) if self.outlives(&e) && self.blocked.is_none() => {
@@ -370,7 +418,10 @@ impl Connection {
                 Phase::Closing | Phase::Dropped => idle,
             };
             if over {
-                return Ok(());
+                return Ok(Served::Over);
+            }
+            if pause == Pause::Heavy || self.has_heavy_reply() {
+                return Ok(Served::Heavy);
             }
             if pause == Pause::Turn || self.commands - self.turn >= TURN {
                 tokio::task::yield_now().await;
@@ -432,6 +483,7 @@ impl Connection {
                         self.session = rd.held();
                         self.was_filled = into_buf && self.buf.len() == self.buf.capacity();
                         read_size = if n >= read_size { (read_size * 2).min(MAX_READ) } else { read_size };
+                        self.share_thread(n).await;
                     }
                 },
                 writable = wr.writable(), if write => writable?,
@@ -440,7 +492,7 @@ impl Connection {
                         return Err(io::ErrorKind::TimedOut.into());
                     }
                     if self.idle_until().is_some_and(|at| at <= Instant::now()) {
-                        return Ok(());
+                        return Ok(Served::Over);
                     }
                     // An empty batch fails if the driver has stopped.
                     if self.open > 0 && client.submit(Vec::new()).await.is_err() {
@@ -453,6 +505,15 @@ impl Connection {
                     self.idle_at = self.commands;
                 }
             }
+        }
+    }
+
+    /// A fast client with a large value must not keep the thread.
+    async fn share_thread(&mut self, bytes: usize) {
+        self.moved += bytes;
+        if self.moved >= HEAVY_BYTES {
+            self.moved = 0;
+            tokio::task::yield_now().await;
         }
     }
 
@@ -511,11 +572,13 @@ impl Connection {
         let least = if self.buf.is_empty() { read_size } else { MIN_READ.max(hint.min(MAX_READ)) };
         if self.buf.capacity() - self.buf.len() < least {
             let wanted = self.decoder.wanted(self.buf.len());
-            if wanted > hint && wanted <= self.buf.len() {
-                // Most of a large argument is here: allocate exactly the rest. Growing would double the buffer.
+            let is_in_reach = wanted > hint && wanted <= self.buf.len() * TRUST_FACTOR;
+            if is_in_reach || self.buf.len() > HEAVY_BYTES {
+                // With a part of a large argument here, allocate the rest, and the short arguments after it.
                 let (len, old) = (self.buf.len(), std::mem::take(&mut self.buf));
+                let more = if is_in_reach && wanted >= len / 2 { wanted + MIN_READ } else { len };
                 self.buf = off_the_task(len, old, move |old| {
-                    let mut exact = BytesMut::with_capacity(len + wanted);
+                    let mut exact = BytesMut::with_capacity(len + more);
                     exact.extend_from_slice(&old);
                     exact
                 })
@@ -570,7 +633,9 @@ impl Connection {
     fn try_write(&self, to: &Writer<'_>) -> io::Result<usize> {
         match self.value.is_empty() {
             true => to.try_write(&[IoSlice::new(&self.out)]),
-            false => to.try_write(&[IoSlice::new(&self.out), IoSlice::new(&self.value)]),
+            false => {
+                to.try_write(&[IoSlice::new(&self.out), IoSlice::new(&self.value[..self.value.len().min(HEAVY_BYTES)])])
+            }
         }
     }
 
@@ -669,6 +734,7 @@ impl Connection {
         let (most, mut now) = (self.most_output(), None);
         self.write_urgent();
         while !self.output_full()
+            && !self.has_heavy_reply()
             && let Some(command) = self.queue.front_mut().filter(|c| c.is_finished())
         {
             let (before, written) = (command.reply.held, self.out.len());
@@ -725,7 +791,8 @@ impl Connection {
     }
 
     fn give_up_lost(&mut self, now: MonoTime) {
-        let lost = |c: &InFlight| !c.is_finished() && c.deadline.after(LOST_AFTER) < now;
+        let postponed = self.link.conn.outbox().postponed();
+        let lost = |c: &InFlight| !c.is_finished() && c.deadline.max(postponed).after(LOST_AFTER) < now;
         let overdue = self.open > 0 && self.queue.iter().zip(self.first..).any(|(c, n)| lost(c) && !self.has_waited(n));
         // Only requests that stay overdue are lost: after a pause of the whole process, the driver gets time to answer.
         let since = overdue.then(|| self.overdue_since.unwrap_or_else(Instant::now));

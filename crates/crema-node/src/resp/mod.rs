@@ -32,6 +32,7 @@ pub mod server;
 pub(crate) mod setting_names;
 pub(crate) mod shared;
 pub(crate) mod shortage;
+mod size_limits;
 mod stream;
 #[cfg(test)]
 pub(crate) mod testing;

@@ -27,7 +27,6 @@ use bytes::BytesMut;
 use crema_core::command::{
     Acl, Args, BLOCKING, Cmd, Command, Format, NO_AUTH, OwnedArgs, Parsed, Rejected, Row, UNQUEUED, prepare, table,
 };
-use crema_core::limits::{PLAIN_REQUEST_BYTES, PLAIN_VALUE_BYTES};
 use crema_core::reply::ReplyRef;
 use crema_core::resp::{encode, format};
 use crema_core::{Op, Published, Slot};
@@ -193,10 +192,9 @@ fn reject(state: &mut ClientState, args: Args<'_>, text: &[u8], out: &mut BytesM
 }
 
 /// For a command of which nothing was kept.
-pub(crate) fn refuse_too_large(state: &mut ClientState, out: &mut BytesMut) {
+pub(crate) fn refuse_too_large(state: &mut ClientState, error: &str, out: &mut BytesMut) {
     dirty(state);
-    let (value, command) = (PLAIN_VALUE_BYTES >> 20, PLAIN_REQUEST_BYTES >> 20);
-    encode::err(out, format!("too large: a value can have {value} MiB, and a command {command} MiB").as_bytes());
+    encode::err(out, error.as_bytes());
 }
 
 /// Answers a read from the table that this node's replica publishes. Returns `false` if the driver must answer. That

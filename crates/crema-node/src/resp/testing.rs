@@ -213,6 +213,7 @@ impl FakeShard {
                 match self.machine.read(&request.ops, stamp) {
                     ReadResult::Reply(reply) | ReadResult::Unchanged(reply) => return ClientResult::Reply(reply),
                     ReadResult::NeedsAdvance => drop(self.apply(&encode_advance(stamp))),
+                    ReadResult::Long | ReadResult::NeedsLog => break,
                     ReadResult::Larger(bytes) => panic!("{bytes} bytes, though there is room for any reply"),
                 }
             }

@@ -77,8 +77,8 @@ impl Interpreter {
     fn new_lua(&mut self) -> Result<Lua, OpError> {
         // Each Lua must get other random numbers.
         self.seed = xxhash_rust::xxh3::xxh3_64(&self.seed.to_le_bytes());
-        let limits =
-            Limits { memory_bytes: self.memory_bytes, instructions: MAX_INSTRUCTIONS, reply_bytes: PLAIN_VALUE_BYTES };
+        let (memory_bytes, reply_bytes) = (self.memory_bytes, self.memory_bytes.max(PLAIN_VALUE_BYTES));
+        let limits = Limits { memory_bytes, instructions: MAX_INSTRUCTIONS, reply_bytes };
         Lua::new(limits, self.seed).map_err(|error| {
             tracing::error!(%error, "cannot start Lua");
             OpError::EngineFailed

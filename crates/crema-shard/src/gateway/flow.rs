@@ -29,6 +29,18 @@ const ATTEMPT_MASK: u64 = (1 << ATTEMPT_BITS) - 1;
 /// At most a window of sequence numbers is open.
 const SEQ_BITS: u32 = 40;
 pub(super) const SEQ_MASK: u64 = (1 << SEQ_BITS) - 1;
+/// In the id of a long read.
+pub(super) const LONG_BIT: u64 = 1 << 60;
+
+/// Whether a leader must answer the request with this id in the order of its other reads.
+pub(crate) fn is_short_read(id: u64) -> bool {
+    id >> KIND_SHIFT == KIND_READ && id & LONG_BIT == 0
+}
+
+/// Whether an answer with one id also completes the request with the other.
+pub(crate) fn is_same_request(id: u64, other: u64) -> bool {
+    id == other || id >> KIND_SHIFT == KIND_WRITE && (id ^ other) & !(ATTEMPT_MASK << SEQ_BITS) == 0
+}
 
 impl Flow {
     pub(super) fn new() -> Self {
@@ -47,6 +59,8 @@ impl Flow {
             quiet_since: MonoTime(0),
             reads_quiet_since: MonoTime(0),
             unconfirmed_bytes: 0,
+            pace: Default::default(),
+            postponed: Duration::ZERO,
         }
     }
 
@@ -194,7 +208,7 @@ impl Flow {
     pub(super) fn settle(&mut self) {
         while self.window.front().is_some_and(|w| w.state != WriteState::Waiting) {
             self.window.pop_front();
-            self.low += 1;
+            (self.low, self.postponed) = (self.low + 1, Duration::ZERO);
             self.sent = self.sent.saturating_sub(1);
             self.ever_sent = self.ever_sent.saturating_sub(1);
         }

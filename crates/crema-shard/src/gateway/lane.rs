@@ -1,6 +1,6 @@
 //! Keeps the requests of a connection to one shard in order, also while a large reply waits for memory.
 
-use super::{Gateway, PendingRead, WriteState, flows};
+use super::{Gateway, Lane, Long, PendingRead, WriteState, flows};
 use crate::client_memory::Account;
 use crate::effect::{ClientResult, Completion};
 use crate::input::{ConnId, ReadLevel, ShardRequest};
@@ -19,7 +19,7 @@ const LOGGED_READ_ROOM: u32 = 4 * 1024;
 impl Gateway {
     pub(super) fn release_held(&mut self, conn: ConnId, shard: ShardId) {
         let Some(lane) = self.lanes.get_mut(&(conn, shard)) else { return };
-        if lane.needs.is_some() {
+        if lane.needs.is_some() || lane.long.is_some() {
             return;
         }
         let mut released = Vec::new();
@@ -27,6 +27,11 @@ impl Gateway {
         while let Some(next) = lane.held.front()
             && !must_wait(next, writes, reads, large)
         {
+            if self.uploads.is_for(next) {
+                lane.long = Some(Box::new(Long::Upload(self.uploads.begin())));
+                self.long.insert((conn, shard));
+                break;
+            }
             if next.write || writes > 0 {
                 writes += 1
             } else {
@@ -45,8 +50,17 @@ impl Gateway {
 
     /// The reply is too large: holds the read and the later requests of its connection until there is memory.
     pub(super) fn needs_room(&mut self, shard: ShardId, id: u64, bytes: u32) {
+        if let Some((conn, lane)) = self.put_back(shard, id)
+            && lane.needs.replace(bytes).is_none()
+        {
+            self.waiting_for_memory.push_back((conn, shard));
+        }
+    }
+
+    /// Makes a sent read the first held request of its lane again. The later reads of its connection follow it.
+    pub(super) fn put_back(&mut self, shard: ShardId, id: u64) -> Option<(ConnId, &mut Lane)> {
         let flow = &mut self.flows[shard];
-        let Some(conn) = flow.reading.get(&id).map(|r| r.conn) else { return };
+        let conn = flow.reading.get(&id)?.conn;
         let later: Vec<u64> = flow.reading.range(id..).filter(|(_, r)| r.conn == conn).map(|(id, _)| *id).collect();
         let mut back: Vec<PendingRead> = later.iter().filter_map(|id| flow.reading.remove(id)).collect();
         let (own, others) = std::mem::take(&mut flow.reads).into_iter().partition(|r| r.conn == conn);
@@ -54,8 +68,10 @@ impl Gateway {
         back.extend::<VecDeque<PendingRead>>(own);
         let Some(lane) = self.lanes.get_mut(&(conn, shard)) else {
             self.in_flight -= back.len();
-            return;
+            return None;
         };
+        // A later long read has waited for this one, and is not sent yet.
+        lane.long = None;
         lane.reads -= back.len();
         lane.large -= back.iter().filter(|r| is_large(r.room)).count();
         for r in back.into_iter().rev() {
@@ -63,9 +79,7 @@ impl Gateway {
             let level = ReadLevel::Linearizable;
             lane.held.push_front(ShardRequest { conn, token, target: shard, write: false, level, ops, room, deadline });
         }
-        if lane.needs.replace(bytes).is_none() {
-            self.waiting_for_memory.push_back((conn, shard));
-        }
+        Some((conn, lane))
     }
 
     pub(super) fn retry_large_reads(&mut self, done: &mut Vec<Completion>) {
@@ -110,8 +124,27 @@ impl Gateway {
         let Some(lane) = self.lanes.get_mut(&(conn, shard)) else { return };
         let Some(first) = lane.held.pop_front() else { return };
         self.in_flight -= 1;
+        self.chains.fail(conn, &first.ops);
         done.push(Completion::of(&first, result));
         self.release_held(conn, shard);
+    }
+
+    /// Ends the long read or the upload of a lane. Its request stays the first held one.
+    pub(super) fn drop_long(&mut self, (conn, shard): (ConnId, ShardId)) {
+        self.long.remove(&(conn, shard));
+        match self.lanes.get_mut(&(conn, shard)).and_then(|lane| lane.long.take()).map(|long| *long) {
+            Some(Long::Read(mut read)) => {
+                self.cancelled.extend(read.forget().map(|(node, id)| (node, shard, vec![id])))
+            }
+            Some(Long::Upload(upload)) => self.uploads.abandon(self.flows.receiver_of(shard), upload),
+            None => {}
+        }
+    }
+
+    /// The same, and its request gets this result.
+    pub(super) fn end_long(&mut self, key: (ConnId, ShardId), result: ClientResult, done: &mut Vec<Completion>) {
+        self.drop_long(key);
+        self.end_held(key.0, key.1, result, done);
     }
 
     /// Sets the account for the connection's large replies.
@@ -129,6 +162,11 @@ impl Gateway {
     pub fn connection_closed(&mut self, conn: ConnId) {
         self.accounts.remove(&conn);
         self.waiting_for_memory.retain(|(c, _)| *c != conn);
+        for key in Vec::from_iter(self.long.iter().copied().filter(|(of, _)| *of == conn)) {
+            self.drop_long(key);
+        }
+        self.uploads.connection_closed(conn);
+        self.chains.connection_closed(conn);
         let mut shards = Vec::new();
         self.lanes.retain(|(c, shard), lane| {
             if *c == conn {

@@ -12,7 +12,8 @@
 //! Then the read, and everything after it on its connection, waits until the client's account has room. A flow sends
 //! only what the link to the leader has room for.
 //!
-//! `lane` keeps the order of a connection's requests, `flow` sends them, and `retries` repeats them.
+//! `lane` keeps the order of a connection's requests, `flow` sends them, and `retries` repeats them. `uploads` has
+//! the large writes, and `long_reads` the large replies.
 //!
 //! See `docs/design/sessions.md` for order, deadlines and lost sessions.
 
@@ -23,6 +24,8 @@ use crate::link::Room;
 use crate::message::{Answer, CANCELLED_AT_ONCE, Request, RequestBody};
 use bytes::Bytes;
 use crema_core::error::Unavailable;
+use crema_core::limits::PLAIN_OPS;
+use crema_core::mutant::{Mutant, planted};
 use crema_core::{IdMap, MonoTime, NodeId, OpError, Outcome, Reply, SessionId, ShardId, Term};
 use flow::{KIND_OPEN, KIND_READ, KIND_SHIFT, MIN_BACKOFF};
 use lane::{is_large, must_wait};
@@ -30,14 +33,24 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+mod chains;
 mod flow;
 mod flows;
 mod lane;
+mod long_reads;
 pub mod relaxed;
 mod retries;
 pub mod router;
+mod uploads;
 pub mod waits;
 pub mod wide_waits;
+
+pub(crate) use flow::{is_same_request, is_short_read};
+
+/// It has no lane, so its writes get no completion.
+const CONFIRMS: ConnId = ConnId(u64::MAX - 4);
+/// Has the chunks of uploads. Their token is the number of their stage.
+const UPLOADS: ConnId = ConnId(u64::MAX - 8);
 
 /// The known leader of a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,6 +73,10 @@ pub struct Gateway {
     /// Reads to cancel at these nodes.
     cancelled: Vec<(NodeId, ShardId, Vec<u64>)>,
     accounts: IdMap<ConnId, Arc<Account>>,
+    /// The lanes whose first held request is a long read, or a large write.
+    long: BTreeSet<(ConnId, ShardId)>,
+    uploads: uploads::Uploads,
+    chains: chains::Chains,
     last_id: u64,
     in_flight: usize,
     retries: u64,
@@ -75,6 +92,14 @@ struct Lane {
     held: VecDeque<ShardRequest>,
     /// Bytes that the first held request waits for.
     needs: Option<u32>,
+    /// What the first held request does meanwhile.
+    long: Option<Box<Long>>,
+}
+
+/// Later requests of its lane wait for it, but those of other connections pass.
+enum Long {
+    Read(long_reads::LongRead),
+    Upload(uploads::Upload),
 }
 
 /// The requests of this node to one shard.
@@ -99,6 +124,9 @@ struct Flow {
     reads_quiet_since: MonoTime,
     /// Bytes of the replies since the last write was sent. The session keeps them until the next one.
     unconfirmed_bytes: usize,
+    pace: uploads::Pace,
+    /// For how long its deadlines have moved since a write was finished.
+    postponed: Duration,
 }
 
 #[derive(Debug)]
@@ -176,9 +204,18 @@ impl Gateway {
         }
         self.in_flight += 1;
         let lane = self.lanes.entry((conn, shard)).or_default();
-        if !lane.held.is_empty() || must_wait(&request, lane.writes, lane.reads, lane.large) {
+        let overtakes = match lane.long.as_deref() {
+            Some(Long::Read(_)) => planted(Mutant::LongReadOvertaken),
+            Some(Long::Upload(_)) => planted(Mutant::StagedWriteOvertaken),
+            None => false,
+        };
+        let is_large = self.uploads.is_for(&request);
+        if is_large || !lane.held.is_empty() && !overtakes || must_wait(&request, lane.writes, lane.reads, lane.large) {
             lane.held.push_back(request);
             self.active.insert(shard);
+            if is_large {
+                self.release_held(conn, shard);
+            }
             return;
         }
         self.admit(request, None);
@@ -212,6 +249,10 @@ impl Gateway {
         send: &mut Vec<(NodeId, Request)>,
         done: &mut Vec<Completion>,
     ) {
+        if !self.long.is_empty() || self.uploads.has_work() {
+            self.poll_uploads(now, done);
+            self.poll_long_reads(now, send, done);
+        }
         for (node, shard, mut ids) in self.cancelled.drain(..) {
             while !ids.is_empty() {
                 let some = ids.split_off(ids.len().saturating_sub(CANCELLED_AT_ONCE));
@@ -221,6 +262,7 @@ impl Gateway {
         if !self.waiting_for_memory.is_empty() {
             self.retry_large_reads(done);
         }
+        self.refuse_dependent_writes(done);
         let mut no_room = Vec::new();
         for shard in std::mem::take(&mut self.pending) {
             let (receiver, flow) = (self.flows.receiver_of(shard), &mut self.flows[shard]);
@@ -263,6 +305,10 @@ impl Gateway {
         let opening = matches!(flow.session, Session::Opening(_));
         let before = (flow.attempt, flow.low, opening, flow.reading.keys().next().copied());
         match id >> KIND_SHIFT {
+            KIND_READ if !is_short_read(id) => {
+                self.long_read_answer(shard, id, answer, now, done);
+                return hint;
+            }
             KIND_READ if !flow.reading.contains_key(&id) => return hint,
             KIND_READ => self.read_answer(shard, id, answer, now, done),
             KIND_OPEN if !matches!(flow.session, Session::Opening(requested) if requested == id) => return hint,
@@ -300,6 +346,7 @@ impl Gateway {
             // Too large to send: asking again would not help.
             Answer::Outcome(Outcome::Unknown) => Reply::Error(OpError::ReplyTooLarge),
             Answer::Larger(bytes) => return self.needs_room(shard, id, bytes),
+            Answer::Long => return self.begin_long_read(shard, id),
             // Reads can be repeated.
             _ => {
                 self.retries += 1;
@@ -335,6 +382,9 @@ impl Gateway {
             | Answer::Lost
             | Answer::Busy
             | Answer::Larger(_)
+            | Answer::Long
+            | Answer::Working
+            | Answer::NeedsLog
             | Answer::Wide(_) => {
                 if current && position.is_some() {
                     self.retries += 1;
@@ -370,6 +420,9 @@ impl Gateway {
     fn complete(&mut self, shard: ShardId, read_room: Option<u32>, completion: Completion, done: &mut Vec<Completion>) {
         let conn = completion.conn;
         self.in_flight -= 1;
+        if self.uploads.is_active() {
+            self.upload_write_ended(shard, &completion);
+        }
         // A closed connection gets no answer.
         let Some(lane) = self.lanes.get_mut(&(conn, shard)) else { return };
         match read_room {
@@ -385,7 +438,11 @@ impl Gateway {
 
     /// Shards with unanswered requests.
     pub fn waiting(&self) -> Vec<ShardId> {
-        self.active.iter().map(|flow| self.flows.receiver_of(*flow)).collect()
+        self.active
+            .iter()
+            .chain(self.long.iter().map(|(_, flow)| flow))
+            .map(|flow| self.flows.receiver_of(*flow))
+            .collect()
     }
 }
 
@@ -400,6 +457,8 @@ pub(crate) fn result_of(reply: Reply) -> ClientResult {
             Unavailable::Lost => Refusal::Lost(shard),
         }),
         Reply::Error(OpError::AfterFailure) => ClientResult::NotApplied(Refusal::AfterFailure),
+        // The client's task unpacks more.
+        Reply::Packed(packed) if packed.len as usize <= PLAIN_OPS => ClientResult::Reply(packed.unpack()),
         reply => ClientResult::Reply(reply),
     }
 }

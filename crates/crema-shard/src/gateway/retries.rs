@@ -2,16 +2,17 @@
 
 use super::flow::{MIN_BACKOFF, STALL};
 use super::lane::empty_write;
-use super::{Gateway, Session, Target, Write, WriteState};
+use super::{CONFIRMS, Gateway, Long, Session, Target, UPLOADS, Write, WriteState};
 use crate::effect::{ClientResult, Completion, Refusal};
 use crate::input::{ConnId, Token};
 use bytes::Bytes;
 use crema_core::limits::IDLE_SESSION_BYTES;
 use crema_core::{MonoTime, NodeId, ShardId};
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// It has no lane, so its writes get no completion.
-const CONFIRMS: ConnId = ConnId(u64::MAX - 4);
+/// A request waits for long work at most so much longer than its deadline.
+pub(super) const MAX_POSTPONED: Duration = Duration::from_secs(5 * 60);
 
 impl Gateway {
     /// Sets the leader of `shard`. Requests sent to another node or in an earlier term are sent again.
@@ -71,6 +72,57 @@ impl Gateway {
         }
     }
 
+    /// Gives one more `tick` to the requests that wait for long work: for that of these shards, or for a long read or an
+    /// upload of their own lane. Adds their connections to `postponed`.
+    pub fn postpone(
+        &mut self,
+        shards: &BTreeSet<ShardId>,
+        tick: Duration,
+        now: MonoTime,
+        postponed: &mut Vec<(ConnId, MonoTime)>,
+    ) {
+        if shards.is_empty() && self.long.is_empty() {
+            return;
+        }
+        let (mut latest, mut flows) = (BTreeMap::new(), BTreeSet::new());
+        let mut postpone = |conn, deadline: &mut MonoTime| {
+            *deadline = deadline.after(tick);
+            latest
+                .entry(conn)
+                .and_modify(|latest: &mut MonoTime| *latest = (*deadline).max(*latest))
+                .or_insert(*deadline);
+        };
+        for shard in Vec::from_iter(shards.iter().flat_map(|shard| self.flows.to(*shard))) {
+            let Some(flow) = self.flows.get_mut(shard).filter(|flow| flow.postponed < MAX_POSTPONED) else { continue };
+            flow.postponed = if flow.idle() { Duration::ZERO } else { flow.postponed + tick };
+            flow.window.iter_mut().for_each(|write| postpone(write.conn, &mut write.deadline));
+            flow.reads
+                .iter_mut()
+                .chain(flow.reading.values_mut())
+                .for_each(|read| postpone(read.conn, &mut read.deadline));
+            // A lost request is still sent again, but less often.
+            flow.quiet_since = flow.quiet_since.after(tick * 3 / 4).min(now);
+            // The large reply of a read would begin again.
+            let awaits_large =
+                flow.reading.values().any(|read| read.room as usize > crema_core::limits::PLAIN_REPLY_BYTES);
+            flow.reads_quiet_since =
+                flow.reads_quiet_since.after(if awaits_large { tick } else { tick * 3 / 4 }).min(now);
+            flows.insert(shard);
+        }
+        for ((conn, shard), lane) in &mut self.lanes {
+            let goes_on = match lane.long.as_deref_mut() {
+                Some(Long::Read(read)) => read.goes_on(tick, now),
+                // Each chunk has a deadline.
+                Some(Long::Upload(_)) => true,
+                None => false,
+            };
+            if goes_on || flows.contains(shard) {
+                lane.held.iter_mut().for_each(|request| postpone(*conn, &mut request.deadline));
+            }
+        }
+        postponed.extend(latest.into_iter().filter(|(conn, _)| ![CONFIRMS, UPLOADS].contains(conn)));
+    }
+
     /// Ends requests past their deadline, and repeats stalled ones. While large messages are in flight (`busy`), a late
     /// answer does not mean a loss.
     pub fn tick(&mut self, now: MonoTime, busy: impl Fn(NodeId) -> bool, done: &mut Vec<Completion>) {
@@ -82,6 +134,11 @@ impl Gateway {
                 // The requests after it may need less memory.
                 lane.needs = None;
                 self.end_held(conn, shard, ClientResult::NotApplied(Refusal::Busy(shard)), done);
+            }
+        }
+        for key in self.long.clone() {
+            if self.lanes.get(&key).is_some_and(|lane| lane.long.is_some() && lane.held[0].deadline <= now) {
+                self.end_long(key, ClientResult::NotApplied(Refusal::Busy(self.flows.receiver_of(key.1))), done);
             }
         }
         for shard in self.active.clone() {
@@ -113,9 +170,7 @@ impl Gateway {
     fn confirm_large_replies(&mut self, shard: ShardId, now: MonoTime) {
         let flow = &mut self.flows[shard];
         if flow.window.is_empty() && std::mem::take(&mut flow.unconfirmed_bytes) > IDLE_SESSION_BYTES {
-            let (ops, deadline) = (empty_write(shard), now.after(4 * STALL));
-            flow.window.push_back(Write { conn: CONFIRMS, token: Token(0), ops, deadline, state: WriteState::Waiting });
-            self.in_flight += 1;
+            self.push_own_write(shard, (CONFIRMS, Token(0)), empty_write(shard), now.after(4 * STALL));
         }
     }
 
@@ -137,6 +192,7 @@ impl Gateway {
         while i < flow.window.len() {
             if flow.window[i].deadline <= now {
                 let w = flow.window.remove(i).expect("within the window");
+                self.chains.fail(w.conn, &w.ops);
                 over.push((w.conn, w.token, None, ClientResult::NotApplied(refusal)));
             } else {
                 i += 1;
@@ -167,8 +223,17 @@ impl Gateway {
     }
 
     fn refuse_unsent_of_flow(&mut self, shard: ShardId, refusal: Refusal, done: &mut Vec<Completion>) {
+        for key in Vec::from_iter(self.long.iter().copied().filter(|(_, flow)| *flow == shard)) {
+            if self.lanes.get(&key).is_some_and(|lane| lane.long.is_some()) {
+                self.end_long(key, ClientResult::NotApplied(refusal), done);
+            }
+        }
         let Some(flow) = self.flows.get_mut(shard) else { return };
-        let writes = flow.window.drain(flow.ever_sent..).map(|w| (w.conn, w.token, None));
+        let writes = flow
+            .window
+            .drain(flow.ever_sent..)
+            .inspect(|w| self.chains.fail(w.conn, &w.ops))
+            .map(|w| (w.conn, w.token, None));
         let reads = std::mem::take(&mut flow.reading).into_values().chain(flow.reads.drain(..));
         let refused: Vec<_> = writes.chain(reads.map(|r| (r.conn, r.token, Some(r.room)))).collect();
         for (conn, token, read_room) in refused {

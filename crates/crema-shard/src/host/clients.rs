@@ -15,9 +15,13 @@ use crate::gateway::relaxed::Due;
 use crate::gateway::wide_waits::{At, WideWaits};
 use crate::input::{ClientRequest, ConnId, ReadLevel, ShardRequest};
 use crate::message::{Answer, Request, RequestBody};
+use crema_core::limits::{PLAIN_OPS, PLAIN_VALUE_BYTES};
+use crema_core::log::large::is_plain;
 use crema_core::operation::blocking::Block;
+use crema_core::operation::large::Staged;
 use crema_core::operation::wide::Wide;
-use crema_core::{LogIndex, NodeId, Now, Outcome, Reply, ShardId, Term};
+use crema_core::version::LARGE_VERSION;
+use crema_core::{LogIndex, NodeId, Now, OpsRef, Outcome, Reply, ShardId, Term};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -63,14 +67,19 @@ impl Host {
         }
     }
 
-    fn submit_part(&mut self, now: Now, request: ShardRequest) {
+    fn submit_part(&mut self, now: Now, mut request: ShardRequest) {
         let refusal = match self.gateway.receiver_of(request.target) {
             ShardId::NODES => return self.take_messages(now, Messages::OfClient(request)),
+            _ if request.ops.len() > PLAIN_OPS && !self.allows_large() && needs_large(&request.ops) => {
+                Some(Refusal::TooLarge)
+            }
             shard if request.deadline <= now.mono => Some(Refusal::Busy(shard)),
             shard if request.write && self.busy_shards.contains(shard, now.mono) => Some(Refusal::LongScript(shard)),
             shard if request.write || request.level == ReadLevel::Linearizable => self.refusal(shard, now),
             _ => None,
         };
+        // Only the log can take a request in chunks.
+        request.write |= Staged::is_needed(&request.ops, false);
         match refusal {
             Some(r) => {
                 let result = ClientResult::NotApplied(r);
@@ -221,4 +230,10 @@ impl Host {
             peer.link.replace_writes(|shard, id| self.gateway.replacement(shard, id));
         }
     }
+}
+
+/// Whether programs before cluster version 13 would refuse the request.
+fn needs_large(request: &[u8]) -> bool {
+    let is_large = |ops: OpsRef<'_>| ops.iter().any(|op| op.needs_version() >= LARGE_VERSION);
+    !is_plain(request) || request.len() > PLAIN_VALUE_BYTES && OpsRef::trusted(Wide::inner(request)).is_ok_and(is_large)
 }

@@ -36,6 +36,8 @@ mod clients;
 mod config;
 mod disk_watch;
 mod leading;
+mod long_reads;
+mod long_work;
 mod majority;
 mod messages;
 mod observing;
@@ -125,6 +127,8 @@ pub struct Host {
     placing: Placing,
     observing: Observing,
     busy_shards: BusyShards,
+    long_reads: long_reads::LongReads,
+    long_work: long_work::LongWork,
     changes: Vec<changes::OpenChange>,
     /// Whether any node has had a limit of memory. After the limit is removed, the shards must lose their budgets.
     divides_memory: bool,
@@ -211,6 +215,8 @@ impl Host {
             placing: Placing::default(),
             observing: Observing::default(),
             busy_shards: BusyShards::default(),
+            long_reads: Default::default(),
+            long_work: Default::default(),
             changes: Vec::new(),
             divides_memory: false,
             share: WHOLE_SHARE,
@@ -283,6 +289,10 @@ impl Host {
             Input::NodeReport(report) => self.send_node_report(report),
             Input::TraceOneIn(one_in) => self.observing.tracer.one_in = one_in,
             Input::JobAsks(id, question) => self.take_question(now, id, question),
+            Input::TaskDone(id) if id.shard == ShardId::NODES => self.long_read_done(id),
+            Input::TaskDone(id) => {
+                self.replicas.input(id.shard, &mut self.out, |replica, out| replica.task_done(id, out))
+            }
             Input::JobDone(id, result) => {
                 self.replicas.job_done(id, result, &mut self.out);
                 if self.busy_shards.contains(id.shard, now.mono) {

@@ -9,11 +9,11 @@
 use super::Host;
 use crate::effect::Send;
 use crate::limits::WHOLE_SHARE;
-use crate::link::Link;
+use crate::link::{Link, Received};
 use crate::message::{
     Channel, Control, Health, KIND_ANSWERS, KIND_CHUNK, KIND_CHUNK_ACK, KIND_CONTROL, KIND_LOG, KIND_RAFT,
-    KIND_REQUESTS, Relayed, decode_answers, decode_chunk, decode_chunk_ack, decode_control, decode_envelopes,
-    decode_relayed, decode_requests, encode_control, encode_relayed,
+    KIND_REQUESTS, Relayed, decode_answers, decode_bulky_answer, decode_bulky_request, decode_chunk, decode_chunk_ack,
+    decode_control, decode_envelopes, decode_relayed, decode_requests, encode_control, encode_relayed,
 };
 use crate::paths::Path;
 use bytes::Bytes;
@@ -188,7 +188,16 @@ impl Host {
         let (process, incarnation) = (path.process, path.process.incarnation);
         let (kind, body) = if channel == Channel::Data {
             match self.incoming.entry(peer).or_default().take(path, frame)? {
-                Some(message) => message,
+                Some(Received::Messages(kind, body)) => (kind, body),
+                Some(Received::Bulky(KIND_REQUESTS, head, payload)) => {
+                    self.serve(now, peer, process, decode_bulky_request(&head, payload)?);
+                    return Ok(());
+                }
+                Some(Received::Bulky(_, head, payload)) => {
+                    let (shard, id, answer) = decode_bulky_answer(&head, payload)?;
+                    self.take_answer(now, peer, shard, id, answer);
+                    return Ok(());
+                }
                 None => return Ok(()),
             }
         } else {

@@ -3,11 +3,13 @@
 use super::Host;
 use super::messages::Messages;
 use crate::effect::{Effects, Send, Stage};
+use crate::gateway::{is_same_request, is_short_read};
 use crate::link::{Message, Order};
 use crate::members::Member;
-use crate::message::{Answer, Channel, Control, Request, RequestBody, Ticket, encode_control};
+use crate::message::{Answer, Channel, Control, MAX_FRAME_BYTES, Request, RequestBody, Ticket, encode_control};
 use bytes::Bytes;
-use crema_core::{NodeId, Now, Process, ShardId};
+use crema_core::limits::request_limits;
+use crema_core::{NodeId, Now, Outcome, Process, ShardId};
 use std::collections::BTreeSet;
 
 impl Host {
@@ -30,6 +32,7 @@ impl Host {
             let mut answers = std::mem::replace(&mut self.out.host.answers, std::mem::take(&mut self.answers));
             quiet &= roles.is_empty() && answers.is_empty();
             self.follow_meta_replica(now);
+            self.take_long_reads(&answers);
             for shard in roles {
                 self.leadership_changed(shard, now);
             }
@@ -74,7 +77,7 @@ impl Host {
         }
         self.pubsub.poll(&mut rooms, &mut requests);
         self.rooms = rooms;
-        let any = !requests.is_empty();
+        let (any, allows_large) = (!requests.is_empty(), self.allows_large());
         for (node, request) in requests.drain(..) {
             let ticket = self.config.ticket(request.id);
             self.observing.tracer.begin(Stage::Gateway, request.shard, ticket, &request.body, now.mono);
@@ -82,7 +85,10 @@ impl Host {
                 self.serve(now, node, self.config.process(), request);
             } else if let Some(peer) = self.peers.get_mut(&node) {
                 self.observing.counters.requests_forwarded += u64::from(!matches!(request.body, RequestBody::Wide(_)));
-                peer.link.push(Message::Request(request));
+                match request.body {
+                    RequestBody::Wide(_) if allows_large => peer.link.push_unordered(Message::Request(request)),
+                    _ => _ = peer.link.push(Message::Request(request)),
+                }
             } else {
                 lost.insert(node);
             }
@@ -102,6 +108,7 @@ impl Host {
         match r.body {
             RequestBody::Write { tag, ops } => self.replicas.write(r.shard, ticket, tag, ops, &mut self.out),
             RequestBody::Read { ops, room } => self.replicas.read(r.shard, ticket, ops, room, &mut self.out),
+            RequestBody::LongRead { ops, room, most } => self.serve_long_read(now, r.shard, ticket, ops, (room, most)),
             RequestBody::OpenSession => self.replicas.open_session(r.shard, ticket, process.gateway(), &mut self.out),
             RequestBody::OpenWideSession => {
                 self.replicas.open_session(r.shard, ticket, process.wide_gateway(), &mut self.out);
@@ -114,12 +121,11 @@ impl Host {
             RequestBody::ReadIndex => self.replicas.read(r.shard, ticket, Bytes::new(), 0, &mut self.out),
             RequestBody::PubSub { request } => self.take_messages(now, Messages::OfNode(ticket, request)),
             RequestBody::Cancel { ids } => {
+                self.peers.get_mut(&origin).into_iter().for_each(|peer| peer.link.cancel(r.shard, &ids));
                 let ids: BTreeSet<u64> = ids.into_iter().collect();
-                self.replicas.cancel(
-                    r.shard,
-                    |t| Ticket { id: 0, ..*t } == ticket && ids.contains(&t.id),
-                    &mut self.out,
-                );
+                let is_gone = |t: &Ticket| Ticket { id: 0, ..*t } == ticket && ids.contains(&t.id);
+                self.long_reads.cancel(is_gone);
+                self.replicas.cancel(r.shard, is_gone, &mut self.out);
             }
         }
     }
@@ -156,6 +162,10 @@ impl Host {
 
     fn return_answer(&mut self, now: Now, shard: ShardId, ticket: Ticket, answer: Answer) {
         self.out.spans.extend(self.observing.tracer.end(Stage::Leader, shard, ticket, &answer, now.mono));
+        // The answers to short reads keep their order. Only a log of cluster version 13 has answers that fit no frame.
+        let size = answer.size();
+        let is_bulky = size > MAX_FRAME_BYTES / 4 * 3
+            || request_limits().is_large(size) && self.allows_large() && !is_short_read(ticket.id);
         if ticket.origin == self.config.node {
             if ticket.process == self.config.process() {
                 self.take_answer(now, ticket.origin, shard, ticket.id, answer);
@@ -163,7 +173,17 @@ impl Host {
         } else if let Some(peer) = self.peers.get_mut(&ticket.origin)
             && peer.process == ticket.process
         {
-            peer.link.push(Message::Answer { shard, id: ticket.id, answer });
+            let is_on_link = || peer.link.bulky().any(|(of, id, _)| of == shard && is_same_request(id, ticket.id));
+            match answer {
+                // A session answers each copy of a write.
+                Answer::Outcome(_) if is_bulky && is_on_link() => {}
+                Answer::Outcome(Outcome::Reply(reply)) if is_bulky => {
+                    let answer = Answer::Outcome(Outcome::Reply(reply.packed(true)));
+                    peer.link.push_unordered(Message::Answer { shard, id: ticket.id, answer });
+                }
+                answer if is_bulky => peer.link.push_unordered(Message::Answer { shard, id: ticket.id, answer }),
+                answer => _ = peer.link.push(Message::Answer { shard, id: ticket.id, answer }),
+            }
         }
     }
 

@@ -571,7 +571,7 @@ impl Replicas {
         }
     }
 
-    fn max_backlog(&self) -> usize {
+    pub(super) fn max_backlog(&self) -> usize {
         let limit = match self.options.memory.max_memory {
             0 => MAX_BACKLOG_BYTES,
             bytes => bytes / 16,
@@ -597,7 +597,9 @@ impl Replicas {
 
     /// Takes a read.
     pub fn read(&mut self, shard: ShardId, ticket: Ticket, ops: Bytes, room: u32, out: &mut Effects) {
-        self.request(shard, ticket, out, |r, out| r.read(Read { ticket, ops, room, estimate: None }, out));
+        self.request(shard, ticket, out, |r, out| {
+            r.read(Read { ticket, ops, room, is_long: false, estimate: None }, out)
+        });
     }
 
     /// Drops reads of closed clients.

@@ -9,7 +9,7 @@ use std::time::Duration;
 /// A report holds for this long, in case the next one is lost.
 const REPORT_HOLDS: Duration = Duration::from_millis(300);
 
-/// The shards whose writes a long script pauses, by the nodes that have reported them, with the time of each report.
+/// Shards, by the nodes that have reported them, with the time of each report.
 #[derive(Debug, Default)]
 pub(super) struct BusyShards(BTreeMap<NodeId, (Vec<ShardId>, MonoTime)>);
 
@@ -17,6 +17,10 @@ impl BusyShards {
     #[inline]
     pub(super) fn contains(&self, shard: ShardId, now: MonoTime) -> bool {
         self.0.values().any(|(shards, at)| now.since(*at) < REPORT_HOLDS && shards.contains(&shard))
+    }
+
+    pub(super) fn all(&self, now: MonoTime) -> impl Iterator<Item = ShardId> {
+        self.0.values().filter(move |(_, at)| now.since(*at) < REPORT_HOLDS).flat_map(|(shards, _)| shards).copied()
     }
 
     pub(super) fn reported(&mut self, node: NodeId, shards: Vec<ShardId>, now: MonoTime) {
@@ -36,7 +40,9 @@ impl Host {
             if replica.is_busy_with_script() {
                 shards.push(replica.shard());
                 shards.extend(self.homes.participants_of(replica.shard()));
-            } else if replica.overdue_job(now.mono, STUCK).is_some() {
+            } else if let Some(job) = replica.overdue_job(now.mono, STUCK)
+                && !self.long_work.delays(job.home, now.mono)
+            {
                 shards.push(replica.shard());
             }
         }

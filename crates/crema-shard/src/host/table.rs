@@ -9,6 +9,7 @@ use crate::message::{Channel, Control, NodeAddrs, encode_control};
 use crate::operator::VoterError;
 use crate::slot_map::SlotMap;
 use crema_core::mutant::{Mutant, planted};
+use crema_core::version::LARGE_VERSION;
 use crema_core::{Epoch, Incarnation, MonoTime, NodeId, Now, ReplicaId, ShardId};
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -98,6 +99,7 @@ impl Host {
             Control::AskLeaders { groups } => self.report_leaderships(from, &groups),
             Control::Leads { groups } => self.take_leaders(from, incarnation, groups, now),
             Control::BusyShards { shards } => self.busy_shards.reported(from, shards, now.mono),
+            Control::LongWork { working, waiting } => self.long_work.reported(from, working, waiting, now.mono),
             Control::NodeReport { report } => self.receive_node_report(from, report, now),
             Control::Held { groups } => self.replicas.hear_usage(groups, now),
             Control::Usage { groups } => self.replicas.hear_usage(groups, now),
@@ -194,6 +196,10 @@ impl Host {
             }
         }
         self.dispatcher.set_map(SlotMap::by_id(state.shards.iter().map(|shard| shard.range)));
+        if state.cluster_version >= LARGE_VERSION {
+            self.dispatcher.allow_large();
+            self.gateway.allow_large(self.config.process().gateway());
+        }
         self.gateway.set_first_shard(self.dispatcher.map().shard_of(crema_core::Slot::FIRST).unwrap_or_default());
         self.heard.retain(|node, _| !state.departed.contains_key(node));
         self.state = Some(state);

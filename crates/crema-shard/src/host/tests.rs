@@ -98,6 +98,7 @@ impl Net {
         host.poll(self.now, &mut e);
         let had_effects = !e.is_empty();
         e.persist.iter().for_each(|b| host.handle(self.now, Input::Persisted(b.number)));
+        e.tasks.iter().for_each(|(id, _)| host.handle(self.now, Input::TaskDone(*id)));
         e.sends.iter().for_each(|s| assert!(s.frame.len() <= MAX_FRAME_BYTES, "a frame of {}", s.frame.len()));
         self.frames.extend(e.sends.into_iter().map(|s| (node, s)));
         for c in e.completions {

@@ -21,6 +21,7 @@ impl Host {
                 self.divide_memory(now);
             }
             self.replicas.tick(now, &mut self.out);
+            self.tick_long_work(now);
             self.peers.values_mut().for_each(|p| p.link.tick(now.mono));
             self.refuse_waiting(now);
             let (peers, incoming) = (&self.peers, &self.incoming);

@@ -30,6 +30,11 @@ pub(super) struct Homes {
 }
 
 impl Homes {
+    /// Each active home, with the other shards that it waits for.
+    pub(super) fn awaited(&self) -> impl Iterator<Item = (ShardId, Vec<ShardId>)> {
+        self.active.iter().filter_map(|shard| Some((*shard, self.by_shard.get(shard)?.awaited())))
+    }
+
     /// The other shards that the present job of this home holds.
     pub(super) fn participants_of(&self, home: ShardId) -> impl Iterator<Item = ShardId> {
         self.by_shard.get(&home).into_iter().flat_map(Home::held_shards).filter(move |shard| *shard != home)

@@ -273,6 +273,15 @@ pub enum Control {
         /// The same.
         edits: Edits,
     },
+    /// Shards whose requests get more time. Needs cluster version 13.
+    LongWork {
+        /// The sender computes or sends something large for them.
+        #[serde(deserialize_with = "bounded_vec::<_, _, HELD_AT_ONCE>")]
+        working: Vec<ShardId>,
+        /// Wide jobs of the sender let them wait for such work.
+        #[serde(deserialize_with = "bounded_vec::<_, _, HELD_AT_ONCE>")]
+        waiting: Vec<ShardId>,
+    },
 }
 
 /// Limit of [`Control::NodeReport`]. Longer ones are ignored.

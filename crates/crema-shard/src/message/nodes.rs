@@ -1,11 +1,9 @@
 //! Requests to nodes instead of shards: messages between clients, tracked keys, SCRIPT KILL, users and settings.
 
-use super::EventClasses;
-use super::as_bytes;
+use super::{EventClasses, as_bytes};
 use bytes::{BufMut, Bytes, BytesMut};
 use crema_core::CodecError;
-use crema_core::command::Kind;
-use crema_core::command::List;
+use crema_core::command::{Kind, List};
 use crema_core::glob::MAX_PATTERN_BYTES;
 use crema_core::limits::{MAX_KEY_BYTES, PLAIN_VALUE_BYTES};
 use crema_core::wire::put;

@@ -43,6 +43,16 @@ pub enum RequestBody {
     OpenWideSession,
     /// A step of a wide job.
     Wide(OfJob<WideStep>),
+    /// A read that got [`Answer::Long`]. The gateway repeats it with the same id, until the reply has arrived. Needs
+    /// cluster version 13.
+    LongRead {
+        /// Operations.
+        ops: Bytes,
+        /// As in [`RequestBody::Read`].
+        room: u32,
+        /// The client can never get more room.
+        most: u32,
+    },
 }
 
 /// Limit of [`RequestBody::Cancel`].
@@ -74,7 +84,9 @@ impl Request {
     /// Approximate size.
     pub fn size(&self) -> usize {
         32 + match &self.body {
-            RequestBody::Write { ops, .. } | RequestBody::Read { ops, .. } => ops.len(),
+            RequestBody::Write { ops, .. } | RequestBody::Read { ops, .. } | RequestBody::LongRead { ops, .. } => {
+                ops.len()
+            }
             RequestBody::PubSub { request } => request.len(),
             RequestBody::Cancel { ids } => 10 * ids.len(),
             RequestBody::Wide(step) => 48 + step.1.size(),
@@ -107,6 +119,12 @@ enum WireBody<'a> {
     },
     OpenWideSession,
     Wide(OfJob<WideStep>),
+    LongRead {
+        room: u32,
+        most: u32,
+        #[serde(serialize_with = "as_bytes")]
+        ops: &'a [u8],
+    },
 }
 
 #[derive(Serialize, Deserialize)]
@@ -122,6 +140,7 @@ pub fn encode_request(out: &mut Vec<u8>, r: &Request) {
     let body = match &r.body {
         RequestBody::Write { tag, ops } => WireBody::Write { tag: *tag, ops },
         RequestBody::Read { ops, room } => WireBody::Read { ops, room: *room },
+        RequestBody::LongRead { ops, room, most } => WireBody::LongRead { ops, room: *room, most: *most },
         RequestBody::OpenSession => WireBody::OpenSession,
         RequestBody::ReadIndex => WireBody::ReadIndex,
         RequestBody::Cancel { ids } => WireBody::Cancel { ids: ids.clone() },
@@ -143,11 +162,9 @@ pub fn decode_requests(frame: &Bytes) -> Result<Vec<Request>, CodecError> {
                 crema_core::OpsRef::parse(ops)?;
                 RequestBody::Write { tag, ops: frame.slice_ref(ops) }
             }
-            WireBody::Read { ops, room } => {
-                if crema_core::OpsRef::parse(ops)?.is_write() {
-                    return Err(CodecError::Malformed);
-                }
-                RequestBody::Read { ops: frame.slice_ref(ops), room }
+            WireBody::Read { ops, room } => RequestBody::Read { ops: checked_read(frame, ops)?, room },
+            WireBody::LongRead { ops, room, most } => {
+                RequestBody::LongRead { ops: checked_read(frame, ops)?, room, most }
             }
             WireBody::OpenSession => RequestBody::OpenSession,
             WireBody::ReadIndex => RequestBody::ReadIndex,
@@ -162,6 +179,19 @@ pub fn decode_requests(frame: &Bytes) -> Result<Vec<Request>, CodecError> {
         out.push(Request { shard: w.shard, id: w.id, body });
     }
     Ok(out)
+}
+
+fn checked_read(frame: &Bytes, ops: &[u8]) -> Result<Bytes, CodecError> {
+    if crema_core::OpsRef::parse(ops)?.is_write() { Err(CodecError::Malformed) } else { Ok(frame.slice_ref(ops)) }
+}
+
+/// Decodes a step of a wide job whose operations have travelled apart from it, and checks them.
+pub fn decode_bulky_request(mut head: &[u8], payload: Bytes) -> Result<Request, CodecError> {
+    let WireRequest { shard, id, body: WireBody::Wide(mut step) } = read(&mut head)? else {
+        return Err(CodecError::Malformed);
+    };
+    *step.1.payload_mut().ok_or(CodecError::Malformed)? = payload;
+    step.1.check().map(|()| Request { shard, id, body: RequestBody::Wide(step) })
 }
 
 /// A replica's answer to a request.
@@ -184,9 +214,30 @@ pub enum Answer {
     Larger(u32),
     /// Answers [`RequestBody::Wide`].
     Wide(OfJob<WideReport>),
+    /// The read takes long. Send it as a [`RequestBody::LongRead`].
+    Long,
+    /// The leader has the long read, and will answer it.
+    Working,
+    /// Only the log can execute the long read. Send it like a write.
+    NeedsLog,
 }
 
 impl Answer {
+    /// The part that can be large.
+    pub(crate) fn payload_mut(&mut self) -> Option<&mut Bytes> {
+        match self {
+            Answer::Outcome(Outcome::Reply(reply)) => reply.payload_mut(),
+            Answer::Wide(report) => {
+                if let WideReport::Executed { result, .. } = &mut report.1 {
+                    Some(result)
+                } else {
+                    None
+                }
+            }
+            _ => None,
+        }
+    }
+
     /// Approximate size.
     pub fn size(&self) -> usize {
         match self {
@@ -207,6 +258,9 @@ enum WireAnswer {
     Busy,
     Larger(u32),
     Wide(OfJob<WideReport>),
+    Long,
+    Working,
+    NeedsLog,
 }
 
 /// Appends an answer to a frame.
@@ -216,6 +270,9 @@ pub fn encode_answer(out: &mut Vec<u8>, shard: ShardId, id: u64, answer: &Answer
         Answer::NotLeader { leader, term } => WireAnswer::NotLeader { leader: *leader, term: *term },
         Answer::Lost => WireAnswer::Lost,
         Answer::Busy => WireAnswer::Busy,
+        Answer::Long => WireAnswer::Long,
+        Answer::Working => WireAnswer::Working,
+        Answer::NeedsLog => WireAnswer::NeedsLog,
         Answer::Larger(bytes) => WireAnswer::Larger(*bytes),
         Answer::Wide(report) => WireAnswer::Wide(report.clone()),
     };
@@ -223,6 +280,13 @@ pub fn encode_answer(out: &mut Vec<u8>, shard: ShardId, id: u64, answer: &Answer
     if let Answer::Outcome(o) = answer {
         encode_outcome(o, out);
     }
+}
+
+/// Decodes an answer whose payload has travelled apart from it.
+pub fn decode_bulky_answer(head: &Bytes, payload: Bytes) -> Result<(ShardId, u64, Answer), CodecError> {
+    let (shard, id, mut answer) = decode_answers(head)?.pop().ok_or(CodecError::Malformed)?;
+    *answer.payload_mut().ok_or(CodecError::Malformed)? = payload;
+    Ok((shard, id, answer))
 }
 
 /// Decodes a frame without its kind byte.
@@ -243,6 +307,9 @@ pub fn decode_answers(frame: &Bytes) -> Result<Vec<(ShardId, u64, Answer)>, Code
             WireAnswer::NotLeader { leader, term } => Answer::NotLeader { leader, term },
             WireAnswer::Lost => Answer::Lost,
             WireAnswer::Busy => Answer::Busy,
+            WireAnswer::Long => Answer::Long,
+            WireAnswer::Working => Answer::Working,
+            WireAnswer::NeedsLog => Answer::NeedsLog,
             WireAnswer::Larger(bytes) => Answer::Larger(bytes),
             WireAnswer::Wide(report) => Answer::Wide(report),
         };

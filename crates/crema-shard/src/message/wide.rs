@@ -83,6 +83,11 @@ impl WideStep {
         if let WideStep::Execute { ops, .. } | WideStep::Prepare { effects: ops, .. } = self { ops.len() } else { 0 }
     }
 
+    /// Its operations.
+    pub(crate) fn payload_mut(&mut self) -> Option<&mut Bytes> {
+        if let WideStep::Execute { ops, .. } | WideStep::Prepare { effects: ops, .. } = self { Some(ops) } else { None }
+    }
+
     /// Each replica would stop at effects that it cannot decode.
     pub(super) fn check(&self) -> Result<(), CodecError> {
         match self {

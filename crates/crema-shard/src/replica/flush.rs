@@ -1,18 +1,15 @@
 //! One round of a replica: proposes requests, and handles the output of Raft.
 
-use super::proposals::Settled;
 use super::queue::{Queued, QueuedWrite};
 use super::reading::AnswerRooms;
 use super::{MAX_MESSAGE_BYTES, Machine, Replica, checkpoint::Disk};
-use crate::effect::{Effects, Note};
+use crate::effect::Effects;
 use crate::message::{Answer, Body, Envelope, Ticket, announce};
 use bytes::Bytes;
 use crema_core::limits::TARGET_ENTRY_BYTES;
 use crema_core::mutant::{Mutant, planted};
-use crema_core::{
-    EntryBuilder, LogIndex, LogTime, Now, OpsRef, Outcome, Reply, ShardId, StateMachine, Term, encode_open_session,
-};
-use raft::eraftpb::{Entry, EntryType, Message, MessageType};
+use crema_core::{EntryBuilder, LogIndex, LogTime, Now, OpsRef, Outcome, Reply, ShardId, encode_open_session};
+use raft::eraftpb::{Entry, Message, MessageType};
 
 /// The Readys that wait for the disk.
 #[derive(Default)]
@@ -51,6 +48,7 @@ impl Replica {
         }
         self.install_requested_snapshot(now, out);
         self.note_leadership(now, out);
+        self.continue_applying(now, out);
         self.answer_reads(now, rooms, out);
         self.begin_reads(now);
         self.propose(now, out);
@@ -88,6 +86,9 @@ impl Replica {
         if !self.leads() || self.raw.raft.lead_transferee.is_some() {
             return;
         }
+        if self.propose_chunks(now, out) {
+            return;
+        }
         if self.leader.holds.is_idle() && !self.is_prepared() {
             self.propose_writes(now, out);
         } else {
@@ -103,7 +104,7 @@ impl Replica {
         if self.leader.queue.has_scripts() {
             self.propose_with_scripts(now, out);
         }
-        if !self.leader.queue.has_scripts() {
+        if !self.leader.queue.has_scripts() && !self.is_between_chunks() {
             self.make_room(self.leader.queue.room(), now);
             let queue = self.take_proposable();
             self.propose_queued(queue, now, out);
@@ -308,91 +309,12 @@ impl Replica {
             }
             if self.lacks_state() {
                 self.snapshots.withhold(e.index);
-            } else if e.index > self.applied().0 {
-                // The received snapshot contains the others.
+            } else {
                 self.apply(e, now, out);
             }
         }
-        // raft-rs must not count more as applied than is durable.
-        if !self.failed && !self.snapshots.installing() {
-            self.raw.advance_apply_to(self.applied().0);
-        }
-        if !self.failed {
-            self.clock.at_least(self.applied_time(), now);
-        }
+        self.note_applied(now);
     }
-
-    pub(super) fn applied_time(&self) -> LogTime {
-        self.machine.data().map_or(LogTime(0), StateMachine::log_time)
-    }
-
-    pub(super) fn apply(&mut self, e: Entry, now: Now, out: &mut Effects) {
-        self.apply_by_own_clock(now);
-        let index = LogIndex(e.index);
-        if self.tracks() {
-            // Other threads must not see a change before the caches are invalidated.
-            self.close_cell();
-        }
-        self.applied_term = Term(e.term);
-        // The state machine sees a change of members as an empty entry.
-        let data = if e.entry_type == EntryType::EntryNormal { &e.data[..] } else { &[] };
-        if !self.apply_members(&e, out) {
-            return;
-        }
-        let outcomes: Vec<Outcome> = match &mut self.machine {
-            Machine::Data(m) => match m.apply(index, data) {
-                Ok(applied) => {
-                    if let Some(at) = applied.digest_mismatch {
-                        out.notes.push(Note::DigestMismatch { shard: self.shard, index: at.0 });
-                    }
-                    if self.leadership.leads {
-                        self.memory.delay(applied.need_memory);
-                    }
-                    applied.outcomes
-                }
-                Err(corrupt) => return self.fail(corrupt.to_string(), out),
-            },
-            Machine::Meta(m) => match m.apply(index, data) {
-                Ok(changed) => {
-                    out.host.meta_changed |= changed;
-                    Vec::new()
-                }
-                Err(corrupt) => return self.fail(corrupt.to_string(), out),
-            },
-            Machine::Missing(_) => {
-                return self.fail("cannot apply an entry: the state before it is missing".to_owned(), out);
-            }
-        };
-        match self.leader.proposals.settle(e.term, e.index) {
-            Settled::NoRequest => {}
-            Settled::Ours(tickets, proposed) => {
-                debug_assert_eq!(tickets.len(), outcomes.len());
-                for (ticket, outcome) in tickets.iter().zip(outcomes) {
-                    self.answer(*ticket, Answer::Outcome(outcome), now.mono, out);
-                }
-                self.counts.writes += tickets.len() as u64;
-                out.host.committed.push((self.shard, proposed, tickets));
-            }
-            Settled::Lost(tickets) => {
-                for ticket in tickets {
-                    out.host.answers.push((self.shard, ticket, Answer::Lost));
-                }
-            }
-        }
-        self.report_logged(index, now.mono, out);
-    }
-
-    /// For [`Mutant::LocalClockInApply`].
-    #[cfg(feature = "mutants")]
-    fn apply_by_own_clock(&mut self, now: Now) {
-        let time = self.clock.estimate(now);
-        if let (true, Machine::Data(m)) = (planted(Mutant::LocalClockInApply), &mut self.machine) {
-            m.set_log_time(time);
-        }
-    }
-
-    #[cfg(not(feature = "mutants"))]
-    fn apply_by_own_clock(&mut self, _: Now) {}
 
     /// For [`Mutant::AckBeforeApply`]: answers plain SETs when they are proposed.
     fn acknowledge_early(shard: ShardId, queue: &[Queued], out: &mut Effects) {
@@ -430,8 +352,12 @@ impl Replica {
     /// Whether [`Replica::flush`] has something to do.
     pub fn has_work(&self) -> bool {
         !self.failed
-            && (!self.leader.queue.is_empty() && !self.blocked_by_scripts() && !self.is_paused()
+            && (!self.leader.queue.is_empty()
+                && !self.blocked_by_scripts()
+                && !self.is_paused()
+                && !self.is_between_chunks()
                 || self.leader.holds.has_work()
+                || self.applying.has_work()
                 || self.reading.has_work()
                 || self.snapshots.has_work()
                 || self.disk.as_ref().is_some_and(Disk::has_work)

@@ -10,21 +10,25 @@
 
 use super::turns::{Granted, HOLD_TIMEOUT};
 use super::{Machine, Replica};
+use crate::JobId;
 use crate::effect::Effects;
 use crate::message::{Answer, Ticket, WideReport, WideStep};
 use bytes::Bytes;
 use crema_core::extras::changes::Position;
 use crema_core::log::commit::Step;
 use crema_core::mutant::{Mutant, planted};
-use crema_core::operation::Effects as Writes;
+use crema_core::operation::large::Long;
 use crema_core::script_job::{Base, Held, ShardDraft};
+use crema_core::task::Task;
 use crema_core::version::WIDE_VERSION;
-use crema_core::{LogIndex, MonoTime, NodeId, Now, ShardId, StateMachine, WideId};
+use crema_core::{LargeEntry, LogIndex, MonoTime, NodeId, Now, ShardId, StateMachine, WideId};
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 /// The longest time that a hold can ask for.
 const MAX_HOLD_TIMEOUT: Duration = Duration::from_secs(30);
+/// Stands for the index of a large entry until its last chunk is proposed.
+const UNPROPOSED: LogIndex = LogIndex(u64::MAX);
 
 #[derive(Default)]
 pub(super) struct Holds {
@@ -59,10 +63,26 @@ pub(super) struct Hold {
     pub(super) asked: Asked,
     pub(super) held: Held,
     /// For a job whose node lacks the replica, with the number of its last step.
-    draft: Option<(Box<ShardDraft>, u32)>,
+    draft: Option<(Draft, u32)>,
+}
+
+enum Draft {
+    Idle(Box<ShardDraft>),
+    /// A worker executes the last step. The ticket gets its result.
+    Executing(JobId, Ticket, Task<(Box<ShardDraft>, Bytes)>),
 }
 
 impl Holds {
+    /// Whether a worker executes a step on the draft.
+    pub(super) fn executes(&self) -> bool {
+        matches!(self.hold, Some(Hold { draft: Some((Draft::Executing(..), _)), .. }))
+    }
+
+    /// The last chunk of a large entry has this index.
+    pub(super) fn logs_at(&mut self, last: LogIndex) {
+        self.logging.iter_mut().filter(|(_, index, _)| *index == UNPROPOSED).for_each(|(_, index, _)| *index = last);
+    }
+
     #[inline]
     pub(super) fn is_idle(&self) -> bool {
         self.waiting.is_empty() && self.hold.is_none() && self.logging.is_none() && self.outcome.is_none()
@@ -99,7 +119,7 @@ impl Replica {
                 let until = now.mono.after(Duration::from_millis(for_ms.into()).min(MAX_HOLD_TIMEOUT));
                 self.ask_for_hold(Asked { job, ticket, room, until })
             }
-            WideStep::Execute { at, number, ops } => self.execute_on_draft(job, at, number, &ops),
+            WideStep::Execute { at, number, ops } => self.execute_on_draft(job, (at, number), ops, ticket, out),
             WideStep::Prepare { at, effects } => self.prepare(job, at, &effects, ticket, now, out),
             WideStep::Finish { has_committed } => return self.finish(job, has_committed),
             WideStep::Ask { participant } => return self.report_outcome(job, participant, ticket, now.mono, out),
@@ -170,6 +190,10 @@ impl Replica {
 
     fn ask_for_hold(&mut self, asked: Asked) -> Option<WideReport> {
         let job = asked.job;
+        // The home renews the hold until large effects have arrived.
+        if self.leader.holds.logging.is_some_and(|(logging, ..)| logging == job && job.home != self.shard) {
+            return None;
+        }
         if self.leader.holds.has_ended(job) {
             return Some(WideReport::Failed);
         }
@@ -245,6 +269,9 @@ impl Replica {
             // Effects do not pass the queue, so nothing else would make room for them in time.
             self.make_room(self.leader.queue.room(), now);
             self.propose_writes(now, out);
+            if self.is_between_chunks() {
+                return;
+            }
             let queue = &self.leader.queue;
             let has_more = queue.has_scripts() && !queue.begins_wide() && self.writes_that_fit() > 0;
             self.leader.holds.batch_after.take_if(|taken| queue.taken > *taken || !has_more);
@@ -279,18 +306,51 @@ impl Replica {
         out.host.answers.push((self.shard, asked.ticket, Answer::Wide(Box::new((asked.job, report)))));
     }
 
-    fn execute_on_draft(&mut self, job: WideId, at: Position, number: u32, ops: &[u8]) -> Option<WideReport> {
+    fn execute_on_draft(
+        &mut self,
+        job: WideId,
+        (at, number): (Position, u32),
+        ops: Bytes,
+        ticket: Ticket,
+        out: &mut Effects,
+    ) -> Option<WideReport> {
         let hold = self.leader.holds.hold.as_mut().filter(|hold| (hold.asked.job, hold.held.position) == (job, at));
         let (Some(Hold { held, draft, .. }), Machine::Data(machine)) = (hold, &self.machine) else {
             return Some(WideReport::Failed);
         };
-        let new = || (Box::new(ShardDraft::new(machine.base(held.stamp, held.wall_offset))), 0);
-        let (draft, last) = draft.get_or_insert_with(new);
-        // A repetition must not be executed.
-        (number == *last + 1).then(|| {
-            *last = number;
-            WideReport::Executed { number, result: draft.execute_all(ops).encode() }
-        })
+        let new = || (Draft::Idle(Box::new(ShardDraft::new(machine.base(held.stamp, held.wall_offset)))), 0);
+        let mut idle = match draft.take().unwrap_or_else(new) {
+            (Draft::Idle(idle), last) if number == last + 1 => idle,
+            // A repetition must not be executed.
+            other => return draft.replace(other).and(None),
+        };
+        let task = Task::new(move || {
+            let result = idle.execute_all(&ops).encode();
+            (idle, result)
+        });
+        let id = self.start_task(task.runner(), out);
+        self.leader.holds.hold.as_mut()?.draft = Some((Draft::Executing(id, ticket, task), number));
+        None
+    }
+
+    pub(super) fn draft_step_done(&mut self, id: JobId, out: &mut Effects) {
+        let Some(Hold { asked: Asked { job, .. }, draft, .. }) = &mut self.leader.holds.hold else { return };
+        let is_awaited =
+            |(draft, _): &mut (Draft, u32)| matches!(draft, Draft::Executing(awaited, ..) if *awaited == id);
+        let (job, Some((Draft::Executing(_, ticket, task), number))) = (*job, draft.take_if(is_awaited)) else {
+            return;
+        };
+        let report = match task.take() {
+            Some((idle, result)) => {
+                *draft = Some((Draft::Idle(idle), number));
+                WideReport::Executed { number, result }
+            }
+            None => {
+                self.end_hold_of(job);
+                WideReport::Failed
+            }
+        };
+        out.host.answers.push((self.shard, ticket, Answer::Wide(Box::new((job, report)))));
     }
 
     fn prepare(
@@ -305,6 +365,11 @@ impl Replica {
         if self.open_job() == Some(job) {
             return None;
         }
+        // The home's table may be newer than that of this node.
+        if Long::of_effects(effects).is_some() && !self.machine.data().is_some_and(|data| data.version().allows_large())
+        {
+            return Some(WideReport::Failed);
+        }
         let hold = self.leader.holds.hold.as_ref().filter(|hold| hold.asked.job == job).map(|hold| hold.held);
         let time = match hold {
             Some(held) if held.position == at && at.index == self.last_index() => (held.stamp, held.wall_offset),
@@ -313,7 +378,7 @@ impl Replica {
             }
             _ => return Some(WideReport::Failed),
         };
-        let entry = Step::Prepare(job, Writes(effects)).encode(time.0, time.1);
+        let entry = Step::prepare(job, effects.clone(), time.0, time.1);
         (!self.log_step(job, (entry, Vec::new()), ticket, now, out)).then_some(WideReport::Failed)
     }
 
@@ -321,17 +386,16 @@ impl Replica {
     pub(super) fn log_step(
         &mut self,
         job: WideId,
-        entry: (Bytes, Vec<Ticket>),
+        (entry, tickets): (LargeEntry, Vec<Ticket>),
         ticket: Ticket,
         now: Now,
         out: &mut Effects,
     ) -> bool {
-        let last = self.last_index();
         self.end_hold_of(job);
-        self.propose_entries(vec![entry], now, out);
-        let is_taken = self.last_index() > last;
+        let is_taken = self.propose_job_entry(entry, tickets, now, out);
         if is_taken {
-            self.leader.holds.logging = Some((job, self.last_index(), ticket));
+            let index = if self.leader.unproposed.is_some() { UNPROPOSED } else { self.last_index() };
+            self.leader.holds.logging = Some((job, index, ticket));
         }
         is_taken
     }

@@ -2,8 +2,7 @@
 //! between. See `docs/design/wide-jobs.md`.
 
 use super::Replica;
-use super::queue::Source;
-use super::queue::{Queued, QueuedWrite};
+use super::queue::{Queued, QueuedWrite, Source};
 use crate::effect::Effects;
 use crate::input::JobId;
 use crate::message::{Answer, Ticket, WideReport};
@@ -113,7 +112,7 @@ impl Replica {
             return false;
         }
         let tickets = queue.take(result.requests, false).iter().filter_map(Queued::write).map(|w| w.ticket).collect();
-        self.log_step(job, (result.entry, tickets), ticket, now, out)
+        self.log_step(job, (result.entry.into(), tickets), ticket, now, out)
     }
 
     /// Answers a prepared shard, unless the outcome is open or only a later leader can know it.

@@ -25,6 +25,9 @@ pub(super) struct Leader {
     /// The number of its last wide job.
     pub(super) last_wide_job: u64,
     pub(super) proposals: Proposals,
+    pub(super) unproposed: Option<super::chunks::Unproposed>,
+    /// Ticks for which it has done long work without a break.
+    pub(super) long_ticks: u32,
     pub(super) lease: Lease,
     /// No member needs the entries up to this index.
     pub(super) floor: u64,
@@ -122,14 +125,17 @@ impl Replica {
 
     /// A replica that gained and lost the leadership between two rounds may hold requests.
     fn turn_away(&mut self, out: &mut Effects) {
-        let taken = !self.leader.queue.is_empty() || self.has_wide_work() || self.reading.has_unconfirmed();
+        let taken = !self.leader.queue.is_empty()
+            || self.is_between_chunks()
+            || self.has_wide_work()
+            || self.reading.has_unconfirmed();
         if taken && !self.leads() {
             self.step_down(out);
         }
     }
 
     fn step_down(&mut self, out: &mut Effects) {
-        let Leader { mut queue, mut wide_queue, mut proposals, .. } = std::mem::take(&mut self.leader);
+        let Leader { mut queue, mut wide_queue, mut proposals, unproposed, .. } = std::mem::take(&mut self.leader);
         out.host.answers.extend(proposals.drain().into_iter().map(|ticket| (self.shard, ticket, Answer::Lost)));
         self.scripts.stop_job();
         let queued = queue.take_all().into_iter().chain(wide_queue.take_all()).filter_map(|item| match item {
@@ -137,7 +143,7 @@ impl Replica {
             Queued::Command(_) => None,
         });
         let reads = self.reading.step_down();
-        self.refuse(queued.chain(reads), out);
+        self.refuse(unproposed.into_iter().flat_map(|rest| rest.tickets).chain(queued).chain(reads), out);
         self.drop_held_answers(out);
         self.stop_snapshot();
         self.forget_leader_memory();

@@ -185,7 +185,7 @@ impl Replica {
 
     pub(super) fn publish(&self, now: Now) {
         let Machine::Data(machine) = &self.machine else { return };
-        let is_current = !machine.has_prepared_effects() && self.caches_are_current(now.mono);
+        let is_current = !machine.has_prepared_effects() && !machine.hides_keys() && self.caches_are_current(now.mono);
         if self.may_lease() && !self.leader.lease.suspended() && is_current {
             let published = machine.published();
             published.set_clock(self.clock.running());

@@ -12,7 +12,7 @@ use crema_core::limits::MAX_VICTIMS;
 use crema_core::mutant::{Mutant, planted};
 use crema_core::script_job::Reserve;
 use crema_core::{
-    EvictionPolicy, LimitPolicy, LogTime, MemoryLimits, Now, OpsRef, SessionTag, StateMachine, encode_evict,
+    EvictionPolicy, LimitPolicy, LogTime, MemoryLimits, Now, Op, OpsRef, SessionTag, StateMachine, encode_evict,
     encode_remove, encode_set_headroom, encode_set_limits,
 };
 use serde::{Deserialize, Serialize};
@@ -197,7 +197,11 @@ impl Replica {
             Some(position) => self.memory.delayed[position].1,
             // The store's `record_bytes` rounds up by less than a half.
             None if budget.bytes > 0 => {
-                ops.len() as u64 * 3 / 2 + parsed.len() as u64 * KEY_OVERHEAD + machine.extra_growth(parsed)
+                match parsed.iter().next() {
+                    // The first chunk takes the memory of all. A string in pages needs a little more.
+                    Some(Op::Stage(chunk)) => u64::from(chunk.at == 0) * (chunk.total + chunk.total / 8),
+                    _ => ops.len() as u64 * 3 / 2 + parsed.len() as u64 * KEY_OVERHEAD + machine.extra_growth(parsed),
+                }
             }
             None => 0,
         };
@@ -289,7 +293,7 @@ impl Replica {
     /// Whether this replica leads and has expired keys or replies to remove.
     pub fn has_expired(&self, now: Now) -> bool {
         let Machine::Data(m) = &self.machine else { return false };
-        self.leads() && m.next_expiry_hint().into_iter().chain(m.replies_expire_at()).any(|at| at < self.stamp(now))
+        self.leads() && m.next_expiry_hint().into_iter().chain(m.leftovers_expire_at()).any(|at| at < self.stamp(now))
     }
 
     pub(super) fn keep_memory(&mut self, now: Now) {
@@ -318,7 +322,7 @@ impl Replica {
         let victims = machine.expired(estimate, effort);
         let more = victims.len() >= effort;
         // `effort` is at most `MAX_VICTIMS`, so the entry can be encoded.
-        let is_due = !victims.is_empty() || machine.replies_expire_at().is_some_and(|at| at < estimate);
+        let is_due = !victims.is_empty() || machine.leftovers_expire_at().is_some_and(|at| at < estimate);
         if let (true, Ok(entry)) = (is_due, encode_remove(estimate, &victims, true)) {
             self.leader.queue.push_command(entry);
             self.memory.removing = Some(self.raw.raft.raft_log.last_index() + 1);

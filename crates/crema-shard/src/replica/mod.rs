@@ -39,7 +39,9 @@ use raft::{RawNode, ReadOnlyOption, StateRole};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
+mod applying;
 mod checkpoint;
+mod chunks;
 mod clock;
 pub mod durable;
 mod flush;
@@ -155,6 +157,8 @@ pub struct Replica {
     disk: Option<Disk>,
     snapshots: Snapshots,
     machine: Machine,
+    applying: applying::Applying,
+    /// Of the last applied entry, or of the one that is being applied.
     applied_term: Term,
     clock: GroupClock,
 
@@ -310,6 +314,7 @@ impl Replica {
             disk: init.checkpoint_log_bytes.map(Disk::new),
             snapshots: Snapshots::new(init.chunk_bytes, init.context_prefix),
             machine: init.machine,
+            applying: applying::Applying::default(),
             applied_term: Term(0),
             clock: GroupClock::new(init.log_time, now),
             members: init.members,
@@ -399,9 +404,10 @@ impl Replica {
     pub fn last_index(&self) -> LogIndex {
         LogIndex(self.raw.raft.raft_log.last_index())
     }
-    /// Digest of the applied state.
+    /// Digest of the applied state; 0 without one, and while [`Replica::is_applying`].
     pub fn digest(&self) -> u64 {
         match &self.machine {
+            Machine::Data(m) if m.is_applying() => 0,
             Machine::Data(m) => m.digest(),
             Machine::Meta(m) => m.digest(),
             Machine::Missing(_) => 0,
@@ -484,7 +490,7 @@ impl Replica {
                     // The sender no longer leads, or has continued since (`Lease::suspend`).
                     return;
                 }
-                if unable && !m.entries.is_empty() && self.is_full_without_state() {
+                if !m.entries.is_empty() && (unable && self.is_full_without_state() || self.applying.is_full()) {
                     // The leader tries again.
                     return;
                 }
@@ -543,6 +549,7 @@ impl Replica {
             return;
         }
         self.reading.tick();
+        self.applying.tick();
         if self.retired {
             return self.keep_snapshot(may.snapshot, now);
         }
@@ -601,7 +608,9 @@ impl Replica {
             .min()
             .unwrap_or(0);
         let bytes = self.raw.store().bytes();
-        let mut floor = if bytes > self.max_log_bytes { applied } else { slowest.min(applied) };
+        // A large write fills the log at once. A member that keeps up with it needs no snapshot.
+        let lags = bytes > self.max_log_bytes && self.raw.store().bytes_behind(slowest) > self.max_log_bytes;
+        let mut floor = if lags { applied } else { slowest.min(applied) };
         // A snapshot is useless without the entries after its point.
         if let Some(point) = self.snapshots.point()
             && bytes <= SNAPSHOT_LOG * self.max_log_bytes

@@ -123,6 +123,10 @@ impl Queue {
     }
 }
 
+fn is_for_stage(ops: &[u8]) -> bool {
+    matches!(only_op(Wide::inner(ops)), Some(Op::Stage(_) | Op::Staged(_)))
+}
+
 impl Replica {
     /// Takes a write of a session. A refused write is certainly not executed.
     pub fn write(&mut self, ticket: Ticket, tag: SessionTag, ops: Bytes, out: &mut Effects) {
@@ -131,7 +135,9 @@ impl Replica {
         let source = if is_wide { Source::Wide } else { Source::Shard };
         // A tracker must get through: others may wait for it.
         let fits = self.has_room(source, ops.len()) || matches!(only_op(&ops), Some(Op::Track(_)));
-        if self.admit_or_refuse(fits, ticket, out) {
+        // The gateway's table may be newer than that of this node.
+        let is_early = !self.versions.finalised.allows_large() && is_for_stage(&ops);
+        if self.admit_or_refuse(fits && !is_early, ticket, out) {
             let script = has_script.then(|| QueuedScript { since: self.scripts.clock(), refusal: None, is_wide });
             let room = if is_wide { 0 } else { self.room_for(tag, &ops) };
             let queue = self.queue_mut(source);

@@ -126,7 +126,7 @@ impl Replica {
 
     /// Answers a read from the current state, however old; `None` if that cannot be trusted.
     pub fn observe(&self, ops: &[u8]) -> Option<Reply> {
-        let Machine::Data(machine) = &self.machine else { return None };
+        let machine = self.machine.data().filter(|machine| !machine.hides_keys())?;
         match machine.read(ops, LogTime(0)) {
             ReadResult::Reply(reply) if !self.cannot_serve() && !self.empty => Some(reply),
             _ => None,
@@ -196,7 +196,7 @@ impl Replica {
             // Long polls show no key. They must pass, because a job can wait for a tracker, and the others for the job.
             let is_held_back = machine.has_prepared_effects() || !self.reading.awaiting_advance.is_empty();
             let passes = is_held_back && only_op(&read.ops).is_some_and(|op| op.is_long_poll());
-            if machine.has_prepared_effects() && !passes {
+            if machine.has_prepared_effects() && !passes || machine.hides_keys() {
                 self.reading.awaiting_room.push(read);
                 continue;
             }
@@ -211,18 +211,23 @@ impl Replica {
                 self.reading.awaiting_advance.push(read.waiting_for(estimate));
                 continue;
             }
-            let room = rooms.get_mut(&read.ticket.origin);
+            // The host limits the answers to long reads.
+            let room = rooms.get_mut(&read.ticket.origin).filter(|_| !read.is_long);
             if self.reading.work.needs_pause() || room.as_ref().is_some_and(|room| !room.has(read.room as usize)) {
                 self.reading.awaiting_room.push(read);
                 continue;
             }
             let most = if planted(Mutant::UnreservedReplies) { usize::MAX } else { read.room as usize };
-            let result = machine.read_within(
-                &read.ops,
-                (read.estimate.unwrap_or(estimate), self.versions.finalised),
-                most,
-                &mut self.reading.work,
-            );
+            let at = (read.estimate.unwrap_or(estimate), self.versions.finalised);
+            let result = match read.is_long.then(|| machine.long_read(&read.ops, at)) {
+                None => machine.read_within(&read.ops, at, most, &mut self.reading.work),
+                Some(Err(result)) => result,
+                Some(Ok(copies)) => {
+                    out.host.long_reads.push((read.ticket, copies));
+                    self.answer(read.ticket, Answer::Working, now.mono, out);
+                    continue;
+                }
+            };
             // Its request tells how far it is, so it must not wait for itself.
             let tracker = self.tracker_of(&read);
             if let Some((tracker, after)) = tracker {
@@ -231,6 +236,8 @@ impl Replica {
             let answer = match result {
                 ReadResult::Reply(reply) => Answer::Outcome(Outcome::Reply(reply)),
                 ReadResult::Larger(bytes) => Answer::Larger(bytes as u32),
+                ReadResult::Long => Answer::Long,
+                ReadResult::NeedsLog => Answer::NeedsLog,
                 ReadResult::Unchanged(reply) => {
                     self.reading.long_polls.push(read, reply, now.mono);
                     continue;

@@ -23,6 +23,8 @@ pub struct Read {
     pub ops: Bytes,
     /// Most bytes of values in the answer.
     pub room: u32,
+    /// Whether it is a [`crate::message::RequestBody::LongRead`].
+    pub is_long: bool,
     /// The estimate of log time at which it reads, if an earlier attempt has fixed it.
     pub estimate: Option<LogTime>,
 }
@@ -32,7 +34,7 @@ impl Read {
     /// reach it.
     pub(super) fn waiting_for(mut self, estimate: LogTime) -> Read {
         let reads_fields = |op| matches!(op, Op::ReadCollections(_) | Op::Dump(_));
-        if OpsRef::trusted(&self.ops).is_ok_and(|ops| ops.iter().any(reads_fields)) {
+        if self.is_long || OpsRef::trusted(&self.ops).is_ok_and(|ops| ops.iter().any(reads_fields)) {
             self.estimate.get_or_insert(estimate);
         }
         self
@@ -164,7 +166,7 @@ mod tests {
 
     fn read(id: u64) -> Read {
         let ticket = Ticket { origin: NodeId(1), process: Process::default(), id };
-        Read { ticket, ops: Bytes::new(), room: 0, estimate: None }
+        Read { ticket, ops: Bytes::new(), room: 0, is_long: false, estimate: None }
     }
     fn ids(reads: &[Read]) -> Vec<u64> {
         reads.iter().map(|r| r.ticket.id).collect()

@@ -47,6 +47,10 @@ impl Replica {
         if !usable {
             return None;
         }
+        if let Machine::Data(machine) = &mut self.machine {
+            machine.complete().ok()?;
+            machine.published().retire();
+        }
         let from = self.applied().0 + 1;
         let rest = self.raw.raft.raft_log.entries(from, None, GetEntriesContext::empty(false)).unwrap_or_default();
         let Machine::Data(mut machine) = self.machine else { return None };

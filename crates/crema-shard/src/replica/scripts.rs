@@ -24,6 +24,10 @@ const STOP_TIMEOUT: Duration = Duration::from_millis(300);
 const YIELD_AGE: Duration = Duration::from_millis(100);
 /// After a job has run for this long, gateways refuse writes to its shard.
 const BUSY_AGE: Duration = Duration::from_secs(1);
+/// A job gets one more second for so many bytes of a staged request.
+const STAGED_BYTES_PER_S: u64 = 4 * 1024 * 1024;
+/// Shorter work is not reported.
+const LONG_TICKS: u32 = 2;
 
 /// The job that runs the scripts in a leader's queue.
 #[derive(Debug, Default)]
@@ -40,6 +44,8 @@ struct StartedJob {
     since: Duration,
     /// When its first script reaches the time limit. Time in the queue counts.
     deadline: Duration,
+    /// It has no script, or a staged request. So its time says nothing about a script.
+    is_long: bool,
     source: Source,
     writes: usize,
     stop: StopSignal,
@@ -105,12 +111,28 @@ impl Replica {
 
     /// Stops a long script. Returns whether there was one.
     pub fn kill_script(&self) -> bool {
-        self.scripts.running_for(YIELD_AGE).inspect(|job| job.stop.send(Stop::Killed)).is_some()
+        self.scripts
+            .running_for(YIELD_AGE)
+            .filter(|job| job.deadline != Duration::MAX)
+            .inspect(|job| job.stop.send(Stop::Killed))
+            .is_some()
     }
 
     /// Whether a script has run for so long that new writes should be refused.
     pub fn is_busy_with_script(&self) -> bool {
-        self.scripts.running_for(BUSY_AGE).is_some_and(|job| job.stop.get() != Some(Stop::Killed))
+        self.scripts.running_for(BUSY_AGE).is_some_and(|job| job.stop.get() != Some(Stop::Killed) && !job.is_long)
+    }
+
+    /// Whether it leads, and has worked on large values for some ticks. Its requests then get more time.
+    pub fn does_long_work(&self) -> bool {
+        self.leader.long_ticks >= LONG_TICKS
+    }
+
+    /// The queued scripts and wide requests get one more tick.
+    pub(crate) fn postpone_jobs(&mut self) {
+        let (tick, clock) = (self.timing.tick, self.scripts.clock);
+        let all = self.leader.queue.writes_mut().chain(self.leader.wide_queue.writes_mut());
+        all.filter_map(|write| write.script.as_mut()).for_each(|script| script.since = clock.min(script.since + tick));
     }
 
     /// Whether nothing can be proposed before a job ends, or an entry is applied.
@@ -124,6 +146,9 @@ impl Replica {
     pub(super) fn tick_scripts(&mut self) {
         self.scripts.clock += self.timing.tick;
         let clock = self.scripts.clock;
+        let has_long_job = self.scripts.running_for(YIELD_AGE).is_some_and(|job| job.is_long);
+        let works = has_long_job || self.is_applying() || self.is_between_chunks() || self.leader.holds.executes();
+        self.leader.long_ticks = if works { self.leader.long_ticks.saturating_add(1) } else { 0 };
         let Some(job) = self.scripts.job.as_mut().filter(|job| job.has_run_for(YIELD_AGE, clock)) else { return };
         job.stop.send(if clock < job.deadline { Stop::AfterScript } else { Stop::TooSlow });
         if let Some(error) = job.stop.get().and_then(Stop::error)
@@ -144,6 +169,9 @@ impl Replica {
             let Some(result) = job.result.take() else { return };
             self.scripts.job = None;
             self.propose_job(result, now, out);
+            if self.is_between_chunks() {
+                return;
+            }
             self.propose_version(now, out);
             // Only now, so that a stream of such entries cannot keep scripts waiting for ever.
             self.propose_all_but_writes(now, out);
@@ -207,9 +235,16 @@ impl Replica {
             Some(limit) => since + YIELD_AGE + limit,
             None => script.since + self.script_limit(),
         });
+        let (allows_large, staged) = (job.allows_large(), job.staged_bytes());
+        let (deadline, is_long) = match job.runs_scripts() {
+            // Its work is limited.
+            false if allows_large => (Duration::MAX, true),
+            _ => (deadline.saturating_add(Duration::from_secs(staged / STAGED_BYTES_PER_S)), staged > 0),
+        };
         self.scripts.last_job_number += 1;
         let id = JobId { shard: self.shard, replica: self.id, number: self.scripts.last_job_number };
-        self.scripts.job = Some(StartedJob { id, since, deadline, source, writes, stop, stopped: None, result: None });
+        self.scripts.job =
+            Some(StartedJob { id, since, deadline, is_long, source, writes, stop, stopped: None, result: None });
         out.jobs.push((id, job));
         id
     }
@@ -227,7 +262,7 @@ impl Replica {
         }
         if !tickets.is_empty() {
             self.memory.will_propose(result.grows_bytes + writes().map(|write| write.room).sum::<u64>());
-            self.propose_entries(vec![(result.entry, tickets)], now, out);
+            self.propose_job_entry(result.entry.into(), tickets, now, out);
         }
     }
 

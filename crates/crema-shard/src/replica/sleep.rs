@@ -94,6 +94,7 @@ impl Replica {
             && self.applied().0 == last
             && self.leader.queue.is_empty()
             && self.leader.proposals.is_empty()
+            && !self.is_between_chunks()
             && self.reading.len() == 0
             && self.unpersisted.is_empty()
             && !self.lacks_state()

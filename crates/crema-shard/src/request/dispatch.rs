@@ -34,6 +34,7 @@ pub struct Dispatcher {
     unsent: VecDeque<ShardRequest>,
     done: Vec<Completion>,
     last_number: u64,
+    allows_large: bool,
 }
 
 /// A request, or a part of it, with the client's token.
@@ -73,6 +74,23 @@ impl Dispatcher {
             self.open.keys().for_each(|(conn, _)| _ = self.held.entry(*conn).or_default());
             self.held.values_mut().for_each(|held| held.is_due = true);
         }
+    }
+
+    /// Takes the new deadlines of connections that wait for long work, sorted by connection.
+    pub fn postpone(&mut self, postponed: &[(ConnId, crema_core::MonoTime)]) {
+        if postponed.is_empty() {
+            return;
+        }
+        for ((conn, _), whole) in &mut self.wholes {
+            if let Ok(position) = postponed.binary_search_by_key(conn, |(conn, _)| *conn) {
+                whole.postponed = postponed[position].1;
+            }
+        }
+    }
+
+    /// The cluster has finalised version 13.
+    pub fn allow_large(&mut self) {
+        self.allows_large = true;
     }
 
     /// The owners of the slots.
@@ -200,7 +218,8 @@ impl Dispatcher {
             }
             Target::Transaction(slot, messages) => {
                 let count = slot.and(OpsRef::trusted(Wide::inner(&part.request.ops)).ok()).map_or(0, |ops| ops.len());
-                let mut whole = Whole::new(Kind::Transaction, count + messages.len());
+                let mut whole =
+                    Whole::new(Kind::Transaction, if messages.is_empty() { 0 } else { count + messages.len() });
                 whole.messages = messages.into_iter().zip((count as u32..).map(Some)).collect();
                 self.begin(&part, whole);
                 match slot {
@@ -209,7 +228,7 @@ impl Dispatcher {
                 }
             }
             Target::Moment => {
-                let moment = Moment::new(part.request.ops.clone());
+                let moment = Moment::new(part.request.ops.clone(), self.allows_large);
                 self.begin(&part, Whole::new(Kind::Moment(Box::new(moment)), 0));
                 self.close(&part);
             }
@@ -305,7 +324,10 @@ impl Dispatcher {
         self.finish_part(part, done);
     }
 
-    fn finish_part(&mut self, part: Part, done: Completion) {
+    fn finish_part(&mut self, mut part: Part, done: Completion) {
+        if let Some(whole) = self.wholes.get(&part.id()) {
+            part.request.deadline = part.request.deadline.max(whole.postponed);
+        }
         let ClientRequest { write, ref ops, .. } = part.request;
         if let Role::Request = part.role {
             if !matches!(done.result, ClientResult::Reply(_)) {

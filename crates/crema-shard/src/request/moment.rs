@@ -20,6 +20,8 @@ const TRIES: u32 = 2;
 pub(super) struct Moment {
     /// Reads of one key each.
     ops: Bytes,
+    /// Whether a wide job can have a reply that is not plain.
+    allows_large: bool,
     tries: u32,
     round: Round,
 }
@@ -41,8 +43,8 @@ pub(super) enum Next {
 }
 
 impl Moment {
-    pub(super) fn new(ops: Bytes) -> Moment {
-        Moment { ops, tries: 0, round: Round::None }
+    pub(super) fn new(ops: Bytes, allows_large: bool) -> Moment {
+        Moment { ops, allows_large, tries: 0, round: Round::None }
     }
 
     pub(super) fn keys(&self) -> usize {
@@ -65,7 +67,8 @@ impl Moment {
             Round::Second(mut first) => {
                 let is_same = |(before, after): (&Reply, &Reply)| before == after && matches!(after, Reply::Int(_));
                 // A wide job would refuse such a reply.
-                let is_split = || first.iter().map(Reply::size).sum::<usize>() > PLAIN_REPLY_BYTES;
+                let is_split =
+                    || !self.allows_large && first.iter().map(Reply::size).sum::<usize>() > PLAIN_REPLY_BYTES;
                 if first.iter().zip(&replies).all(is_same) || is_split() {
                     return Next::Done(first.split_off(keys));
                 }

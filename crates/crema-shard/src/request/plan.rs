@@ -10,18 +10,22 @@ use crate::view::RoutingView;
 use bytes::Bytes;
 use crema_core::command::{BLOCKING, Cmd, Command, Format, Parsed, Script};
 use crema_core::extras::script_catalog::Sha;
+use crema_core::limits::{PLAIN_OPS, PLAIN_REQUEST_BYTES};
+use crema_core::log::large::is_plain;
 use crema_core::operation::script::HasScript;
 use crema_core::operation::wide::{Link, Wide};
 use crema_core::resp::encode::Proto;
-use crema_core::version::WIDE_VERSION;
+use crema_core::version::{LARGE_VERSION, WIDE_VERSION};
 use crema_core::{
     CodecError, KeyRef, MonoTime, Op, OpsRef, Reply, ShardId, Slot, SlotRange, encode_each, encode_ops, slots_of,
 };
 
 /// Most bytes of a key that an error repeats.
 const SHOWN_KEY_BYTES: usize = 128;
+/// Most operations of a request that the host splits by shard.
+const MAX_SPLIT_OPS: usize = 256 * 1024;
 /// Most questions of one SCRIPT EXISTS, over all shards.
-const MAX_QUESTIONS: usize = 256 * 1024;
+const MAX_QUESTIONS: usize = MAX_SPLIT_OPS;
 
 /// What a client asks of the host.
 #[derive(Clone, Debug)]
@@ -248,7 +252,9 @@ impl<'v> Routing<'v> {
                 let (place, class) = (self.place_of(command, &op), Calls::default().and(command).class());
                 (self.one(op, place, class)?, Shape::One(op.format().unwrap_or(row.format)))
             }
-            Parsed::Each(ops) => (self.at_once(&ops).map_or_else(|| self.each(&ops), Ok)?, Shape::Each(row.format)),
+            Parsed::Each(ops) => {
+                (self.at_once(command, &ops).map_or_else(|| self.each(&ops), Ok)?, Shape::Each(row.format))
+            }
             Parsed::Everywhere(op) if self.changes_all_at_once(command, &op) => {
                 (self.one(op, Place::Wide, Class::WholeDatabase)?, Shape::One(Format::Plain))
             }
@@ -288,15 +294,31 @@ impl<'v> Routing<'v> {
     }
 
     /// The atomic request for a command such as MGET or MSET. `None` if each shard gets a part of its own.
-    fn at_once(&self, ops: &[Op<'_>]) -> Option<Request> {
-        let place = self.place(ops.iter().flat_map(Op::extent)).filter(|place| !matches!(place, Place::Shard(_)))?;
-        let load = Load { answers_values: false, ..Load::of(ops, None) };
-        let block = encode_ops(ops).ok().filter(|_| !self.splits_commands || place != Place::Wide)?;
-        let (wide, wide_load) = self.placed(place, block.clone(), false, load).ok()?;
-        Some(match load.write || self.pipeline.widens {
-            true => {
-                Request { target: Target::Transaction(Some(Slot::FIRST), Box::default()), ops: wide, load: wide_load }
-            }
+    fn at_once(&self, command: &Command<'_>, ops: &[Op<'_>]) -> Option<Request> {
+        let allows_large = self.view.cluster_version >= LARGE_VERSION;
+        let bytes = || command.args.from(0).map(<[u8]>::len).sum::<usize>();
+        // The core thread would need too long to split it.
+        let is_huge = allows_large && (ops.len() > MAX_SPLIT_OPS || bytes() > PLAIN_REQUEST_BYTES);
+        let place = self.place(ops.iter().flat_map(Op::extent))?;
+        let is_one_part = matches!(place, Place::Shard(_)) && (ops.len() <= PLAIN_OPS || !allows_large);
+        if !is_huge && (is_one_part || self.splits_commands && place == Place::Wide) {
+            return None;
+        }
+        let load = Load {
+            answers_values: false,
+            ..Load::of(ops, self.view.shard_of(place.slot()).filter(|_| matches!(place, Place::Shard(_))))
+        };
+        let block = encode_ops(ops).ok()?;
+        let (placed, placed_load) = self.placed(place, block.clone(), false, load).ok()?;
+        if !allows_large && !is_plain(&placed) {
+            return None;
+        }
+        Some(match load.write || self.pipeline.widens || is_huge || !is_plain(&placed) {
+            true => Request {
+                target: Target::Transaction(Some(place.slot()), Box::default()),
+                ops: placed,
+                load: placed_load,
+            },
             false => {
                 let width = ops.len().min(self.view.shards.len()) as u32;
                 Request { target: Target::Moment, ops: block, load: Load { width, is_wide: true, ..load } }

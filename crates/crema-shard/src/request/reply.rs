@@ -124,6 +124,11 @@ impl Pending {
         if let State::Open(_, result) = &self.state { result.as_ref() } else { None }
     }
 
+    /// Whether the first [`Pending::write`] takes long.
+    pub fn is_packed(&self) -> bool {
+        matches!(self.result(), Some(ClientResult::Reply(Reply::Packed(_))))
+    }
+
     /// Takes the result, with its [`result_size`]. A second one is ignored.
     pub fn complete(&mut self, result: ClientResult, size: usize) {
         if let State::Open(_, open @ None) = &mut self.state {
@@ -136,6 +141,10 @@ impl Pending {
     /// large values are returned instead.
     pub fn write(&mut self, out: &mut BytesMut, most: usize) -> Step {
         match std::mem::replace(&mut self.state, State::Ready(Bytes::new())) {
+            State::Open(shape, Some(ClientResult::Reply(Reply::Packed(packed)))) => {
+                self.state = State::Open(shape, Some(ClientResult::Reply(packed.unpack())));
+                return self.write(out, most);
+            }
             State::Ready(reply) if reply.len() >= LARGE_VALUE => {
                 self.held = self.held.saturating_sub(reply.len());
                 return Step::Value(reply);
@@ -212,7 +221,7 @@ impl Pending {
     pub(super) fn is_failure(&self, result: &ClientResult) -> bool {
         match (&self.state, result) {
             (_, ClientResult::Reply(reply)) => {
-                matches!(reply, Reply::Error(OpError::ScriptsBusy | OpError::TooManyWaiters))
+                matches!(reply, Reply::Error(OpError::ScriptsBusy | OpError::TooManyWaiters | OpError::Unstaged))
             }
             (State::Open(shape, _), ClientResult::Mixed(results)) => {
                 self.decisive(shape, results).is_none_or(|decisive| self.is_failure(decisive))
@@ -315,9 +324,11 @@ pub(super) fn refusal_text(refusal: Refusal) -> String {
         Refusal::NotReady => LOADING.into(),
         Refusal::WrongShard => format::MOVING.into(),
         Refusal::CrossSlot => CROSSSLOT.into(),
-        Refusal::TooLarge => {
-            format!("ERR more than {PLAIN_OPS} keys or {PLAIN_REQUEST_BYTES} bytes for one shard in one command")
-        }
+        Refusal::TooLarge => format!(
+            "ERR the command is too large: a transaction can have 16 flushes and scans. Before cluster version 13, one \
+             shard takes {PLAIN_OPS} keys and {} MiB of one command",
+            PLAIN_REQUEST_BYTES >> 20
+        ),
         // No library repeats a command after this code.
         Refusal::AfterFailure => {
             format!("NOTEXECUTED an earlier write has failed; {NO_EFFECT}. Send it again after that write")

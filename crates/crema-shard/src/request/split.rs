@@ -4,7 +4,7 @@ use crate::effect::Refusal;
 use crate::input::Target;
 use crate::slot_map::SlotMap;
 use bytes::Bytes;
-use crema_core::limits::{PLAIN_OPS, PLAIN_REQUEST_BYTES};
+use crema_core::limits::PLAIN_OPS;
 use crema_core::{Op, OpsRef, ShardId, Slot, SlotRange, join_ops};
 
 /// What one shard gets.
@@ -27,7 +27,7 @@ pub(super) fn by_keys(map: &SlotMap, all: &Bytes) -> Result<Vec<Piece>, Refusal>
     placed.sort_unstable_by_key(|(shard, position, _)| (*shard, *position));
     let groups = placed.chunk_by(|a, b| a.0 == b.0).flat_map(|group| group.chunks(PLAIN_OPS));
     let piece = |group: &[(ShardId, u32, &[u8])]| {
-        let ops = match group.len() == ops.len() && all.len() <= PLAIN_REQUEST_BYTES {
+        let ops = match group.len() == ops.len() {
             true => all.clone(),
             false => join_ops(group.iter().map(|(.., encoded)| *encoded)).map_err(|_| Refusal::TooLarge)?,
         };

@@ -23,6 +23,8 @@ pub(super) struct Whole {
     pub messages: Vec<(Bytes, Option<u32>)>,
     /// The memory of the replies.
     pub grant: Option<Grant>,
+    /// Its further parts have no earlier deadline, because it has waited for long work.
+    pub postponed: crema_core::MonoTime,
 }
 
 #[derive(Debug)]
@@ -43,7 +45,15 @@ pub(super) enum Kind {
 impl Whole {
     pub(super) fn new(kind: Kind, positions: usize) -> Whole {
         let replies = vec![Reply::Nil; positions];
-        Whole { kind, open: 0, replies, failed: Vec::new(), messages: Vec::new(), grant: None }
+        Whole {
+            kind,
+            open: 0,
+            replies,
+            failed: Vec::new(),
+            messages: Vec::new(),
+            grant: None,
+            postponed: Default::default(),
+        }
     }
 
     pub(super) fn hold(&mut self, grant: Option<Grant>) {
@@ -75,6 +85,13 @@ impl Whole {
     /// Takes the result of the operations of a transaction or a script.
     pub(super) fn take_atomic(&mut self, ops: &[u8], result: ClientResult) {
         let Ok(ops) = OpsRef::trusted(ops) else { return self.end(result) };
+        let result = match result {
+            ClientResult::Reply(Reply::Packed(packed)) if packed.has_scripts || !self.messages.is_empty() => {
+                ClientResult::Reply(packed.unpack())
+            }
+            ClientResult::Reply(Reply::Packed(_)) => return self.end(result),
+            result => result,
+        };
         let mut replies = match result {
             ClientResult::Reply(Reply::Array(replies)) if ops.len() > 1 && replies.len() == ops.len() => replies,
             ClientResult::Reply(reply) if ops.len() == 1 && !refuses_all(ops, &reply) => vec![reply],
@@ -92,7 +109,7 @@ impl Whole {
         // Leaders of earlier versions count the messages of each script alone.
         published.truncate(MAX_SCRIPT_MESSAGES.saturating_sub(self.messages.len()));
         self.messages.extend(published);
-        self.replies.splice(..replies.len(), replies);
+        self.replies.splice(..replies.len().min(self.replies.len()), replies);
     }
 
     pub(super) fn end(&mut self, result: ClientResult) {
@@ -142,7 +159,7 @@ impl Whole {
 /// Whether the reply to a single operation says that the shard has refused the request.
 fn refuses_all(ops: OpsRef<'_>, reply: &Reply) -> bool {
     let Reply::Error(error) = *reply else { return false };
-    matches!(error, OpError::WatchedKeyChanged | OpError::TooWide)
+    matches!(error, OpError::WatchedKeyChanged | OpError::TooWide | OpError::Unstaged)
         || ops.has_script()
         || ops.iter().any(|op| op.is_limit(error))
 }

@@ -8,10 +8,9 @@
 //!
 //! The parent of a killed process reports its end, unless the whole machine died.
 
-use crate::JobId;
 use crate::{
     Account, Channel, CheckpointWrite, ClientMemory, ClientRequest, ClientResult, ConnId, Delivery, Effects, Grant,
-    Host, Input as HostInput, LeaderHint, RecoverResult, Token, VoterResult,
+    Host, Input as HostInput, JobId, LeaderHint, RecoverResult, Token, VoterResult,
 };
 use bytes::Bytes;
 use crema_core::script_job::{Job, JobResult, Shards, WithoutScripts};
@@ -110,6 +109,12 @@ enum Event {
         node: NodeId,
         process: u64,
         write: CheckpointWrite,
+    },
+    Task {
+        node: NodeId,
+        process: u64,
+        id: JobId,
+        runner: crema_core::task::Runner,
     },
     Job {
         node: NodeId,
@@ -268,6 +273,8 @@ pub struct World {
     pub violations: Vec<String>,
     /// Runs the jobs of all nodes. The default refuses scripts.
     pub worker: fn(Job, std::rc::Rc<dyn Shards>) -> JobResult,
+    /// The connections whose requests have waited for long work, with the latest deadline in the time of their node.
+    pub postponed: BTreeMap<crate::ConnId, crema_core::MonoTime>,
     /// The jobs that wait for an answer, by node, process and home.
     asking: BTreeMap<(NodeId, u64, ShardId), jobs::Run>,
     observer: Option<Box<dyn Observer>>,
@@ -342,6 +349,7 @@ impl World {
             ledger: Ledger::default(),
             finished: Vec::new(),
             worker: |job, shards| job.run(&mut WithoutScripts, shards),
+            postponed: BTreeMap::new(),
             asking: BTreeMap::new(),
             deliveries: Vec::new(),
             violations: Vec::new(),
@@ -451,6 +459,7 @@ impl World {
                     }
                 }
             }
+            Event::Task { node, process, id, runner } => self.run_task(node, process, id, &runner),
             Event::Job { node, process, id, run } => self.run_job(node, process, id, run),
             Event::Dial { from, to, process } => self.dial(from, to, process),
             Event::Break { from, to, number } => self.break_link(from, to, number),

@@ -89,6 +89,8 @@ pub struct Conditions {
     pub endless_scripts: Option<crema_core::ShardId>,
     /// They even run after that.
     pub scripts_ignore_stop: bool,
+    /// Least time of a task on a worker thread.
+    pub task_time: u64,
     /// Delay of a frame.
     pub delay: (u64, u64),
     /// Bytes per second that a node can send in total.
@@ -126,6 +128,7 @@ impl Default for Conditions {
         Conditions {
             endless_scripts: None,
             scripts_ignore_stop: false,
+            task_time: 0,
             delay: (100 * US, MS),
             bandwidth: None,
             spikes: 0,

@@ -187,6 +187,8 @@ impl World {
             self.at(at, Event::CheckpointWritten { node: id, process, write });
         }
         effects.jobs.drain(..).for_each(|(job_id, job)| self.start_job(id, job_id, job));
+        effects.tasks.drain(..).for_each(|(task_id, runner)| self.start_task(id, task_id, runner));
+        self.postponed.extend(effects.postponed.drain(..));
         effects.job_answers.drain(..).for_each(|(job_id, answer)| self.answer_job(id, job_id, answer));
         let incarnation = self.nodes[&id].incarnation;
         for send in effects.sends.drain(..) {

@@ -154,6 +154,7 @@ fn describe(out: &mut String, channel: Channel, frame: &Bytes) {
                         format!("Write S{} q{} low {}", tag.session.0, tag.seq.0, tag.low.0)
                     }
                     crate::message::RequestBody::Read { .. } => "Read".to_owned(),
+                    crate::message::RequestBody::LongRead { room, .. } => format!("LongRead {room}"),
                     crate::message::RequestBody::OpenSession => "OpenSession".to_owned(),
                     crate::message::RequestBody::ReadIndex => "ReadIndex".to_owned(),
                     crate::message::RequestBody::Cancel { ids } => format!("Cancel {}", ids.len()),

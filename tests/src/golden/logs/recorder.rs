@@ -12,11 +12,12 @@ use crema_core::extras::changes::Event;
 use crema_core::extras::waiters::{EndedLeases, WaiterId};
 use crema_core::extras::watches::WatchId;
 use crema_core::log::codec::encode_serve_waiters;
-use crema_core::log::commit::{Decision, Step};
+use crema_core::log::commit::{Decision, Step, encode_reply};
 use crema_core::operation::Effects;
 use crema_core::operation::blocking::{Block, ChangeWaiter, Take, WaiterChange};
 use crema_core::operation::change_feed::{Track, Watch};
 use crema_core::operation::copies::{Export, Import};
+use crema_core::operation::large::{Long, Stage, Staged};
 use crema_core::operation::lock::{Acquire, Release, Throttle};
 use crema_core::operation::script::{RunScript, Sender};
 use crema_core::operation::string::{CompareAndSet, IncrByFloat};
@@ -68,6 +69,10 @@ struct Recorder {
 
 fn number<N: std::str::FromStr>(word: &str) -> N {
     word.parse().unwrap_or_else(|_| panic!("{word:?} is not a number"))
+}
+
+fn stage_id(word: &str) -> StageId {
+    StageId { gateway: Incarnation(1), number: number(word) }
 }
 
 fn job(word: &str) -> WideId {
@@ -133,11 +138,34 @@ impl Recorder {
             }
             ["!decide", number, ref commands @ ..] => {
                 (self.tag.low, self.tag.seq) = (self.tag.seq, Seq(self.tag.seq.0 + 1));
-                let (ops, replies) = (self.encode(commands), vec![(self.tag, Some(Reply::Ok))]);
+                let (ops, reply) = (self.encode(commands), encode_reply(Reply::Ok));
+                let replies = vec![(self.tag, &reply[..])];
                 let (participants, broken) = (vec![ShardId(1)], vec![(self.tag.session, 1)]);
                 let decision =
                     Decision { job: job(number), participants, broken, effects: Effects(&ops[1..]), replies };
                 self.append(Step::Decide(decision).encode(now, WALL_OFFSET));
+            }
+            // Chunks of 16 bytes, from the first of these numbers to the second.
+            ["!stage", stage, from, to, ref request @ ..] => {
+                let ops = self.encode(request);
+                for (i, bytes) in (0..number(to)).zip(ops.chunks(16)).skip(number(from)) {
+                    let stage = Stage { id: stage_id(stage), total: ops.len() as u64, at: i * 16, bytes };
+                    self.batch(&stage.request(), 1);
+                }
+            }
+            ["!staged", stage] => self.batch(&Staged::replace(&self.encode(&["get", "k"]), stage_id(stage)), 1),
+            ["!unstage", stage] => self.batch(&Stage { id: stage_id(stage), total: 0, at: 0, bytes: &[] }.request(), 1),
+            ["!long", ref request @ ..] => {
+                self.batch(&encode_ops(&[Long { ops: &self.encode(request) }.into()]).unwrap(), 1);
+            }
+            // So many of the two chunks of the request's entry.
+            ["!chunks", count, ref request @ ..] => {
+                let tag = SessionTag { low: self.tag.seq, seq: Seq(self.tag.seq.0 + 1), ..self.tag };
+                let mut entry = EntryBuilder::new(now, WALL_OFFSET);
+                entry.push(tag, &self.encode(request));
+                let mut entry = entry.finish();
+                LargeEntry::new(entry.split_to(9), entry).take(number(count)).for_each(|chunk| self.append(chunk));
+                self.tag = if count == "2" { tag } else { self.tag };
             }
             // One entry with the same request many times.
             ["!batch", count, ref request @ ..] => self.batch(&self.encode(request), number(count)),

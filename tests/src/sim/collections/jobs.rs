@@ -81,7 +81,10 @@ impl Jobs {
         let of_memory = Some(limits.memory.max_memory as usize / 16).filter(|bytes| *bytes > 0).unwrap_or(usize::MAX);
         Jobs {
             all: Vec::new(),
-            large: IDLE_SESSION_BYTES.min(limits.requests.reply_bytes / 2).min(of_memory),
+            large: IDLE_SESSION_BYTES
+                .min(limits.requests.long.reply_bytes / 2)
+                .min(of_memory)
+                .min(60 * limits.requests.chunk_bytes),
             pulled_unseen: 0,
             moves_for_good,
         }

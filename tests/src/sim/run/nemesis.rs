@@ -276,7 +276,7 @@ impl Run<'_> {
     /// Large requests outside the history.
     fn burden(&mut self, gateway: NodeId) {
         let key = format!("large{}", self.rng.below(3));
-        let bytes = self.rng.range(100_000, 4_000_000) as usize;
+        let bytes = (self.rng.range(100_000, 4_000_000) as usize).min(200 * self.limits.requests.chunk_bytes);
         let commands = std::iter::once(Command::Set(vec![b'x'; bytes]));
         let reads = self.rng.range(0, 30) as usize;
         let (writer, reader) = (self.world.connect(), self.world.connect());

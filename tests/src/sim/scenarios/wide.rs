@@ -7,29 +7,29 @@ use crema_shard::WaitSignal;
 use crema_shard::replica::Machine;
 use crema_shard::request::Pending;
 
-type Sent = (NodeId, (ConnId, Token), Pending);
+pub(super) type Sent = (NodeId, (ConnId, Token), Pending);
 
-fn four_shards(nodes: u64, replication: u32) -> Scenario {
+pub(super) fn four_shards(nodes: u64, replication: u32) -> Scenario {
     Scenario::with_shards(Options { nodes, replication, shards: 4, ..Options::default() }, |world| {
         world.worker = run_job
     })
 }
 
 impl Scenario {
-    fn begin(&mut self, node: NodeId, line: &str) -> Sent {
+    pub(super) fn begin(&mut self, node: NodeId, line: &str) -> Sent {
         let conn = self.world.connect();
         let (token, reply) = send(&mut self.world, node, conn, line).unwrap();
         (node, (conn, token), reply)
     }
 
     /// With spaces for line ends.
-    fn text_of(&mut self, (node, id, reply): Sent) -> String {
+    pub(super) fn text_of(&mut self, (node, id, reply): Sent) -> String {
         let result = self.answer(id, 6_000).expect("a result");
         self.world.signal(node, id.0, id.1, WaitSignal::Delivered);
         String::from_utf8_lossy(&bytes_of(reply, &result)).replace("\r\n", " ").trim_end().to_owned()
     }
 
-    fn reply_to(&mut self, node: NodeId, line: &str) -> String {
+    pub(super) fn reply_to(&mut self, node: NodeId, line: &str) -> String {
         let sent = self.begin(node, line);
         self.text_of(sent)
     }

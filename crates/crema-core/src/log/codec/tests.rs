@@ -3,15 +3,13 @@ use crate::command::List;
 use crate::extras::changes::Position;
 use crate::extras::watches::WatchId;
 use crate::glob::MAX_PATTERN_BYTES;
-use crate::ids::Epoch;
-use crate::ids::{Seq, SessionId};
+use crate::ids::{Epoch, Seq, SessionId};
 use crate::key::KeyRef;
 use crate::limits::*;
 use crate::operation::{
     bits::*, change_feed::*, compare::*, dump::*, expiry::*, hyperloglog::*, inspect::*, keys::*, keyspace::*, lock::*,
-    number::*, rename::*, string::*,
+    number::*, rename::*, script, string::*, watch,
 };
-use crate::operation::{script, watch};
 use crate::reply::tests::outcomes;
 use crate::reply::{decode_outcome, encode_outcome};
 use crate::slot::slot_of;
@@ -253,20 +251,16 @@ fn both_sides_refuse_impossible_operations() {
     let scan = |db, count, pattern| Op::Scan(Scan { db, cursor: 0, count, pattern });
     let cas = |expected, value, expire| Op::CompareAndSet(CompareAndSet { key: k, expected, value, expire });
     let long_key = vec![b'k'; MAX_KEY_BYTES + 1];
-    let long_value = vec![0; PLAIN_VALUE_BYTES + 1];
+    let long_value = vec![0; MAX_VALUE_BYTES + 1];
     let long_pattern = vec![b'*'; MAX_PATTERN_BYTES + 1];
     use CodecError::{Malformed, TooLarge};
     for (op, why) in [
         (Op::Get(Get { key: KeyRef { slot: Slot(k.slot.0 ^ 1), ..k } }), Malformed),
         (Op::Get(Get { key: KeyRef { db: DATABASES, ..k } }), Malformed),
         (Op::Get(Get { key: KeyRef { slot: slot_of(0, &long_key), db: 0, bytes: &long_key } }), TooLarge),
-        (set(&long_value, SetExpire::Clear), TooLarge),
-        (Op::Append(Append { key: k, value: &long_value }), TooLarge),
         (set(b"", SetExpire::After(0)), Malformed),
         (Op::GetEx(GetEx { key: k, expire: SetExpire::After(0) }), Malformed),
         (cas(None, b"", SetExpire::After(0)), Malformed),
-        (cas(None, &long_value, SetExpire::Keep), TooLarge),
-        (cas(Some(&long_value[..]), b"", SetExpire::Keep), TooLarge),
         (Op::IncrByFloat(IncrByFloat { key: k, by: f64::NAN.into() }), Malformed),
         (Op::IncrByFloat(IncrByFloat { key: k, by: f64::INFINITY.into() }), Malformed),
         (Op::DbSize(DbSize { db: DATABASES }), Malformed),
@@ -284,13 +278,22 @@ fn both_sides_refuse_impossible_operations() {
         put_bytes(&mut b, &block_of(&[op], 0));
         assert_eq!(decode_entry(&b).unwrap_err(), why, "{op:?}");
     }
-    let many = vec![Op::Exists(Exists { key: k }); PLAIN_OPS + 1];
+    for op in [
+        set(&long_value, SetExpire::Clear),
+        Op::Append(Append { key: k, value: &long_value }),
+        cas(None, &long_value, SetExpire::Keep),
+        cas(Some(&long_value[..]), b"", SetExpire::Keep),
+    ] {
+        assert_eq!(encode_ops(&[op]).map(drop), Err(TooLarge));
+    }
+    let mut many = Vec::new();
+    put(&mut many, &(MAX_ARGUMENTS as u64 + 1));
+    assert_eq!(OpsRef::parse(&many).unwrap_err(), TooLarge);
     let wide = vec![Op::Flush(Flush { db: None }); MAX_SHARD_WIDE_OPS + 1];
-    for (ops, why) in [(&[][..], Malformed), (&many, TooLarge), (&wide, TooLarge)] {
+    for (ops, why) in [(&[][..], Malformed), (&wide, TooLarge)] {
         assert_eq!(encode_ops(ops).unwrap_err(), why);
         assert_eq!(OpsRef::parse(&block_of(ops, 0)).unwrap_err(), why);
     }
-    assert!(encode_ops(&many[1..]).is_ok());
     assert!(encode_ops(&wide[1..]).is_ok());
 }
 
@@ -301,8 +304,8 @@ fn limits_are_inclusive_and_requests_have_their_own() {
     let set = Op::Append(Append { key: KeyRef::new(0, &long_key).unwrap(), value: &value });
     let one = encode_ops(&[set]).unwrap();
     assert!(OpsRef::parse(&one).is_ok());
-    assert_eq!(encode_ops(&[set, set]).unwrap_err(), CodecError::TooLarge);
-    assert_eq!(OpsRef::parse(&vec![0; PLAIN_REQUEST_BYTES + 1]).unwrap_err(), CodecError::TooLarge);
+    assert_eq!(encode_ops(&[set; MAX_ENCODED_BYTES / PLAIN_VALUE_BYTES]).map(drop), Err(CodecError::TooLarge));
+    assert_eq!(OpsRef::parse(&vec![0; MAX_STAGED_BYTES + 1]).unwrap_err(), CodecError::TooLarge);
     // A wrong count must not reserve memory.
     assert!(OpsRef::parse(&[0xff, 0xff, 0xff, 0xff, 0x0f]).is_err());
     let mut lying = entry_head(LogTime(1), 0, KIND_BATCH);

@@ -529,16 +529,16 @@ fn sessions_that_cannot_be_are_refused() {
         sessions.judge(tag, LogIndex(12));
         sessions.executed(tag, Some(Slot(3)), &reply);
     }
-    let encoded: Vec<Vec<u8>> = sessions.encode(true).collect();
+    let encoded: Vec<Bytes> = sessions.encode(true).map(Bytes::from).collect();
     let mut back = Sessions::default();
     encoded.iter().for_each(|s| back.restore(s).unwrap());
     assert_eq!(back.digest(), sessions.digest());
     assert_eq!(back.encode(true).collect::<Vec<_>>(), encoded);
     assert!(back.restore(&encoded[0]).is_none(), "twice");
     for len in 0..encoded[1].len() {
-        assert!(Sessions::default().restore(&encoded[1][..len]).is_none(), "cut to {len}");
+        assert!(Sessions::default().restore(&encoded[1].slice(..len)).is_none(), "cut to {len}");
     }
-    assert!(Sessions::default().restore(&[&encoded[1][..], &[0]].concat()).is_none());
+    assert!(Sessions::default().restore(&[&encoded[1][..], &[0]].concat().into()).is_none());
     let session = |id: u64, low: u64, last: u64, used: u64, kept: &[u64], size: usize| {
         let mut out = Vec::new();
         put(&mut out, &(id, 9u128, low, last, used, kept.len() as u64));
@@ -549,7 +549,7 @@ fn sessions_that_cannot_be_are_refused() {
             crate::wire::put_bytes(&mut out, &reply);
         }
         let mut s = Sessions::default();
-        let taken = s.restore(&out).is_some();
+        let taken = s.restore(&out.into()).is_some();
         assert_eq!(taken, !s.is_empty(), "all or nothing");
         taken
     };
@@ -562,10 +562,10 @@ fn sessions_that_cannot_be_are_refused() {
     assert!(!session(5, 0, 2000, 5, &(1..1026).collect::<Vec<_>>(), 1));
     let mut out = Vec::new();
     put(&mut out, &(5u64, 9u128, 0u64, 9u64, 5u64, u64::MAX));
-    assert!(Sessions::default().restore(&out).is_none());
+    assert!(Sessions::default().restore(&out.into()).is_none());
     let mut out = Vec::new();
     put(&mut out, &(5u64, 9u128, 0u64, 9u64, 5u64, 1u64));
     put(&mut out, &(1u64, None::<u16>));
     put(&mut out, &[4u8, 0, 7, 0xFF][..].to_vec());
-    assert!(Sessions::default().restore(&out).is_none());
+    assert!(Sessions::default().restore(&out.into()).is_none());
 }

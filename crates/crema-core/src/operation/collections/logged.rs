@@ -105,7 +105,16 @@ impl<'a> Command<'a> {
 
     pub(super) fn call<'c>(&self, row: &Row, args: Args<'c>, room: usize, work: Work) -> Call<'c> {
         let out = Output::new(self.resp3, room);
-        Call { args, name: row.name, out, work, follows_redis_8: true, seed: self.seed, blocks: row.cmd.blocks }
+        Call {
+            args,
+            name: row.name,
+            out,
+            work,
+            follows_redis_8: true,
+            is_short: false,
+            seed: self.seed,
+            blocks: row.cmd.blocks,
+        }
     }
 
     pub(crate) fn needs_version(&self) -> u32 {
@@ -145,10 +154,14 @@ impl<'a> Command<'a> {
         let Some(row) = self.cmd.row() else { return Ok(Reply::Nil) };
         let mut ranges = Vec::new();
         let mut call = self.call(row, self.args.as_args(&mut ranges), budget.left(), budget.work);
-        call.follows_redis_8 = version.follows_redis_8();
+        (call.follows_redis_8, call.is_short) = (version.follows_redis_8(), budget.is_short);
+        call.out.keep_only(budget.room().saturating_sub(budget.used()));
         let result = call.work.lookups(call.args.len() - 1).and_then(|()| handle(row, &mut call));
         budget.work = call.work;
         budget.exceeded |= matches!(&result, Err(Failure::Refused(refused)) if refused.is_limit());
+        if result.is_ok() {
+            budget.take_found(call.out.dropped_bytes());
+        }
         let reply = result.map(|()| call.out.finish()).or_else(|failure| failure.into_reply_within(budget.left()))?;
         if let Reply::Encoded(bytes) = &reply {
             budget.take_found(bytes.len());

@@ -7,12 +7,17 @@ use crate::resp::encode::{self, Line, Proto, Sink};
 
 /// Room that a reply gets first.
 const FIRST_BYTES: usize = 192;
+/// Up to this size, a reply grows by doubling.
+const GROWING_BYTES: usize = 1024 * 1024;
 
 /// Stops to grow at its limit. The command then fails, so a write calls [`Output::check`] before it changes anything.
 pub(crate) struct Output {
     bytes: Vec<u8>,
     /// The reply, if it is only a number. That needs no allocation.
     only_number: Option<i64>,
+    /// Of the reply. Beyond `kept_bytes`, they are only counted.
+    len: usize,
+    kept_bytes: usize,
     max_bytes: usize,
     is_too_large: bool,
     proto: Proto,
@@ -24,7 +29,26 @@ pub(crate) struct OpenArray(usize);
 
 impl Output {
     pub(super) fn new(resp3: bool, max_bytes: usize) -> Output {
-        Output { bytes: Vec::new(), only_number: None, max_bytes, is_too_large: false, proto: Proto::resp3_if(resp3) }
+        let proto = Proto::resp3_if(resp3);
+        Output {
+            bytes: Vec::new(),
+            only_number: None,
+            len: 0,
+            kept_bytes: usize::MAX,
+            max_bytes,
+            is_too_large: false,
+            proto,
+        }
+    }
+
+    /// The client has no room for a longer reply, and needs only its size.
+    pub(super) fn keep_only(&mut self, bytes: usize) {
+        self.kept_bytes = bytes;
+    }
+
+    /// The size of such a reply, or else 0.
+    pub(super) fn dropped_bytes(&self) -> usize {
+        if self.len > self.kept_bytes { self.len } else { 0 }
     }
 
     pub(crate) fn is_resp3(&self) -> bool {
@@ -33,7 +57,7 @@ impl Output {
 
     /// Bytes that the reply can still get.
     pub(crate) fn room(&self) -> usize {
-        self.max_bytes.saturating_sub(self.bytes.len())
+        self.max_bytes.saturating_sub(self.len)
     }
 
     /// Fails if the reply has become too large.
@@ -46,7 +70,7 @@ impl Output {
     }
 
     pub(crate) fn int(&mut self, n: i64) {
-        if self.bytes.is_empty() {
+        if self.len == 0 {
             self.only_number = Some(n);
         } else {
             encode::int(self, n);
@@ -91,7 +115,7 @@ impl Output {
     }
 
     pub(crate) fn begin_array(&mut self) -> OpenArray {
-        let start = self.bytes.len();
+        let start = self.len;
         self.append([b"*"]);
         OpenArray(start)
     }
@@ -107,12 +131,19 @@ impl Output {
 
     fn end(&mut self, OpenArray(start): OpenArray, kind: u8, len: usize) {
         if !self.is_too_large {
-            self.bytes.splice(start..=start, Line::new(kind, len as i64).bytes().iter().copied());
-            self.is_too_large = self.bytes.len() > self.max_bytes;
+            let line = Line::new(kind, len as i64);
+            self.len += line.bytes().len() - 1;
+            self.is_too_large = self.len > self.max_bytes;
+            if self.len <= self.kept_bytes {
+                self.bytes.splice(start..=start, line.bytes().iter().copied());
+            }
         }
     }
 
     pub(super) fn finish(mut self) -> Reply {
+        if self.len > self.kept_bytes {
+            return self.only_number.map_or(Reply::Nil, Reply::Int);
+        }
         if self.bytes.len() > FIRST_BYTES {
             // Only the length of a reply counts as its memory.
             self.bytes.shrink_to_fit();
@@ -125,9 +156,17 @@ impl Sink for Output {
     #[inline]
     fn append<const N: usize>(&mut self, parts: [&[u8]; N]) {
         let more: usize = parts.iter().map(|part| part.len()).sum();
-        self.is_too_large |= self.bytes.len() + more > self.max_bytes;
-        if !self.is_too_large {
-            self.bytes.reserve(if self.bytes.is_empty() { more.max(FIRST_BYTES) } else { more });
+        self.is_too_large |= self.len + more > self.max_bytes;
+        if self.is_too_large {
+            return;
+        }
+        self.len += more;
+        if self.len <= self.kept_bytes {
+            if self.len > self.bytes.capacity() {
+                // The client has made its room for exactly this reply.
+                let is_known = self.len > GROWING_BYTES && self.kept_bytes <= self.max_bytes;
+                self.bytes.reserve(if is_known { self.kept_bytes - self.bytes.len() } else { more.max(FIRST_BYTES) });
+            }
             parts.iter().for_each(|part| self.bytes.extend_from_slice(part));
         }
     }

@@ -1,8 +1,7 @@
 //! SORT and SORT_RO, for lists, sets and sorted sets. ALPHA compares bytes, so that all replicas agree.
 
 use super::*;
-use crate::limits::MAX_KEY_BYTES;
-use crate::limits::PLAIN_REQUEST_BYTES;
+use crate::limits::{MAX_KEY_BYTES, PLAIN_REQUEST_BYTES};
 use crate::syntax::{Args, DANGEROUS};
 use std::borrow::Cow;
 use std::cmp::Ordering;
@@ -281,7 +280,12 @@ fn read_value(key: &[u8], field: Option<&[u8]>, db: &Reading<'_>, work: &mut Wor
     work.visit((key.len() + field.map_or(0, <[u8]>::len)) * BYTE_WEIGHT)?;
     match field {
         _ if key.len() > MAX_KEY_BYTES => Ok(None),
-        None => db.entry(key, |entry| entry.map(|entry| Ok(entry.value.text()?.bytes().into_owned())).transpose()),
+        None => db.entry(key, |entry| {
+            let Some(text) = entry.map(|entry| entry.value.text()).transpose()? else { return Ok(None) };
+            // The caller counts the copy, but too late for a short request.
+            work.add(text.len().saturating_sub(crate::limits::PLAIN_VALUE_BYTES) / Work::BYTES_PER_UNIT)?;
+            Ok(Some(text.bytes().into_owned()))
+        }),
         Some(field) => {
             let fields = db.get(key, ValueType::HASH)?;
             hash::count_searches(work, &fields, 1)?;
@@ -312,6 +316,7 @@ mod tests {
 
     #[test]
     fn a_large_value_is_not_copied_without_limit() {
+        crate::limits::lower_for_test();
         let mut shard = Shard::new();
         shard.run(&format!("rpush l{}", " 1".repeat(100)));
         shard.expect(

@@ -47,7 +47,7 @@ impl Shard {
         let mut entry = EntryBuilder::new(LogTime(self.now), 0);
         entry.push(self.tag(), ops);
         let Some(Outcome::Reply(reply)) = self.apply(&entry.finish()).pop() else { panic!("not executed") };
-        reply
+        reply.unpacked()
     }
 
     pub(crate) fn run(&mut self, line: &str) -> String {

@@ -107,6 +107,7 @@ fn a_full_shard_refuses_new_elements_but_lets_workers_take_some() {
 
 #[test]
 fn a_pop_whose_reply_is_too_large_takes_nothing() {
+    crate::limits::lower_for_test();
     let mut shard = Shard::new();
     let push = shard.ops(&format!("rpush l {}", "x".repeat(1 << 20)));
     (0..17).for_each(|_| drop(shard.execute(&push)));
@@ -180,6 +181,7 @@ fn transaction(shard: &mut Shard, lines: &[&str]) -> String {
 
 #[test]
 fn a_transaction_cannot_repeat_expensive_commands_without_limit() {
+    crate::limits::lower_for_test();
     let mut shard = Shard::new();
     shard.run(&format!("sadd s {}", "x".repeat(1 << 20)));
     assert_eq!(transaction(&mut shard, &["srandmember s -1000000", "scard s"]), "TooManyElements");
@@ -189,6 +191,7 @@ fn a_transaction_cannot_repeat_expensive_commands_without_limit() {
 
 #[test]
 fn errors_are_short_when_the_replies_have_no_room_left() {
+    crate::limits::lower_for_test();
     let (mut shard, wrong) = (Shard::new(), format!("xpending absent {}", "g".repeat(2000)));
     shard.run(&format!("setrange large {} x", limits::PLAIN_VALUE_BYTES - 1));
     assert_eq!(shard.run(&wrong).len(), super::MAX_ERROR_BYTES);
@@ -215,6 +218,7 @@ fn the_estimate_of_growth_covers_indexes_and_copies() {
 
 #[test]
 fn numbers_that_are_slow_to_parse_count_as_work() {
+    crate::limits::lower_for_test();
     let commands =
         [("zadd z", " N m"), ("zunion 1 z", " weights N"), ("geoadd z", " 0 N m"), ("geosearch z", " byradius N m")];
     for (start, part) in commands {

@@ -201,7 +201,7 @@ fn a_stopped_job_ends_with_its_present_script() {
 
 #[test]
 fn a_script_that_writes_too_much_changes_nothing() {
-    let mut r = Rig::new();
+    let mut r = Rig::plain();
     let large = format!("set k {}", "v".repeat(6 << 20));
     let much_memory: Vec<String> = (0..9).map(|key| format!("setrange {key} 8000000 x")).collect();
     let rewrites = [&["setrange k 8000000 x"][..], &["bitop not k k"; 100]].concat();

@@ -74,12 +74,16 @@ fn with_all_kinds() -> Rig {
         "set gone 1",
         "set old 1",
         "setrange half 4500000 x",
-        "setrange long 2000 x",
+        "setrange long 3000 x",
     ])
 }
 
 #[test]
 fn each_limit_at_each_position_refuses_the_whole_transaction_or_script() {
+    [12, 13].into_iter().for_each(each_limit_refuses_all);
+}
+
+fn each_limit_refuses_all(version: u32) {
     let replies = vec!["get half"; PLAIN_REPLY_BYTES / 4_500_000 + 1];
     let limits: [(OpError, &[&str]); 4] = [
         (OpError::OutOfMemory, &["setrange more 3000000 x"]),
@@ -88,9 +92,11 @@ fn each_limit_at_each_position_refuses_the_whole_transaction_or_script() {
         (OpError::ReplyTooLarge, &replies),
     ];
     let mut r = with_all_kinds();
+    r.m.extras.version = crate::version::LogVersion::for_cluster(version);
     r.leave_room(100_000);
     let before = r.data();
-    for (error, reaching) in limits {
+    // From version 13 on, the end of a string is an error of Redis.
+    for (error, reaching) in limits.into_iter().filter(|(error, _)| version < 13 || *error != OpError::TooLong) {
         for position in 0..=WRITES.len() {
             let lines = [&WRITES[..position], reaching, &WRITES[position..]].concat();
             assert_eq!(r.ask(&transaction(&lines)), Reply::Error(error), "{lines:?}");
@@ -116,7 +122,7 @@ fn a_refused_flush_leaves_all_keys_also_in_a_running_snapshot() {
     let mut r = with_all_kinds();
     let before = r.data();
     let head = r.m.begin_snapshot().unwrap();
-    let refused = transaction(&["incr to", "flushall", "set to 5", "setrange a 2000 x", "lcs a a len"]);
+    let refused = transaction(&["incr to", "flushall", "set to 5", "setrange a 12000 x", "lcs a a len"]);
     assert_eq!(r.ask(&refused), Reply::Error(OpError::TooMuchWork));
     assert_eq!(r.data(), before);
     r.ask(&plain("incr from"));
@@ -142,9 +148,9 @@ fn the_replies_of_a_dead_gateway_expire() {
     let mut r = Rig::with_keys(&["setrange large 100000 x"]);
     let reply = r.send(0, 2, 1, &plain("getdel large")).outcomes;
     assert_eq!(r.send(SESSION_REPLY_MS, 2, 1, &plain("getdel large")).outcomes, reply);
-    let due = r.m.replies_expire_at().unwrap();
+    let due = r.m.leftovers_expire_at().unwrap();
     r.next(&encode_advance(due));
-    assert_eq!(r.m.replies_expire_at(), None);
+    assert_eq!(r.m.leftovers_expire_at(), None);
     assert_eq!(r.send(due.0 - T, 2, 1, &plain("getdel large")).outcomes, [Outcome::Unknown]);
 }
 
@@ -239,5 +245,6 @@ fn a_late_copy_of_the_request_for_a_session_drops_no_reply() {
 #[test]
 fn clients_are_refused_an_element_that_exceeds_the_limit() {
     let words = OwnedArgs::new([&b"lpush"[..], b"q", &vec![b'j'; PLAIN_VALUE_BYTES + 1]]);
-    assert!(parse(words.args(), Caller::default()).is_err_and(|refused| refused.is_limit()));
+    assert!(parse(words.args(), Caller::default()).is_ok());
+    assert!(parse(words.args(), Caller { version: 12, ..Caller::default() }).is_err_and(|refused| refused.is_limit()));
 }

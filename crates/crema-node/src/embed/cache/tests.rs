@@ -374,10 +374,10 @@ async fn a_cancelled_shutdown_still_stops_the_node() {
 async fn requests_count_against_the_budget_after_their_callers_stop_waiting() {
     let (client, _driver) = fake_driver(Arc::new(ArcSwap::from_pointee(view(1))), |_| None);
     let cache = CacheClient::open(client, Duration::from_millis(200)).await.unwrap();
-    // Each request takes a quarter of the budget. The callers stop waiting.
-    let quarter = Bytes::from(vec![0; (BUDGET_UNITS / 4 - 1) * 1024]);
-    for _ in 0..4 {
-        let call = cache.execute_encoded(Slot(0), true, quarter.clone());
+    // Each request takes 512 units. The callers stop waiting.
+    let set = crema_core::encode_ops(&[set_op(b"k", &[0; 511 * 1024], crema_core::SetExpire::Clear).unwrap()]).unwrap();
+    for _ in 0..BUDGET_UNITS / 512 {
+        let call = cache.execute_encoded(Slot(0), true, set.clone());
         assert!(tokio::time::timeout(Duration::from_millis(1), call).await.is_err());
     }
     assert_eq!(cache.shared.budget.available_permits(), 0);
@@ -472,7 +472,7 @@ async fn three_embedded_nodes_are_one_cache() {
     }
     let long = vec![0; limits::MAX_KEY_BYTES + 1];
     assert!(matches!(a.get(&long).await, Err(CacheError::Invalid(_))));
-    assert!(matches!(a.put("k", vec![0; limits::PLAIN_VALUE_BYTES + 1]).await, Err(CacheError::Invalid(_))));
+    assert!(matches!(a.put("k", vec![0; limits::MAX_VALUE_BYTES + 1]).await, Err(CacheError::Invalid(_))));
     a.shutdown().await.unwrap();
     for level in [ReadLevel::Linearizable, ReadLevel::Bounded(Duration::from_secs(600)), ReadLevel::Local] {
         assert_eq!(a.get_with("local", level).await, Err(CacheError::Stopped));
@@ -868,19 +868,12 @@ async fn values_can_expire_be_incremented_and_be_compared() {
     assert_eq!(cache.compare_and_set("c", Some(b"a"), "b").await, Ok(true));
     let held = cache.get("c").await.unwrap();
     assert_eq!(cache.compare_and_set("c", held.as_deref(), "c").await, Ok(true), "the value that was read is compared");
-    let long = vec![0; limits::PLAIN_VALUE_BYTES + 1];
+    let long = vec![0; limits::MAX_VALUE_BYTES + 1];
     assert!(matches!(cache.compare_and_set("c", None, &long).await, Err(CacheError::Invalid(_))));
     assert!(matches!(cache.compare_and_set("c", Some(&long), "v").await, Err(CacheError::Invalid(_))));
-    let longest = &long[1..];
-    for (key, expected, word) in
-        [("c".to_owned(), &long[..], "value may have"), ("c".repeat(1000), longest, "operation")]
-    {
-        let error = cache.compare_and_set(key, Some(expected), longest).await.unwrap_err();
-        assert!(
-            matches!(&error, CacheError::Invalid(text) if text.contains(word) && text.contains("bytes")),
-            "{error}"
-        );
-    }
+    let large = vec![7; 20 << 20];
+    assert_eq!(cache.compare_and_set("large", None, &large).await, Ok(true));
+    assert!(cache.get("large").await == Ok(Some(large.into())));
     let error = cache.put_with_ttl("k", "v", Duration::from_millis(u64::MAX)).await.unwrap_err();
     assert!(error.to_string().contains("use put"), "{error}");
 

@@ -147,7 +147,11 @@ impl Lane {
             tokio::select! {
                 // A fixed order, so that a simulation can be repeated. The rarest event comes first.
                 biased;
-                _ = sweep.tick() => self.lock().waiting.drop_overdue(client.mono()),
+                _ = sweep.tick() => {
+                    if client.mono() > outbox.postponed().after(OVERDUE_AFTER) {
+                        self.lock().waiting.drop_overdue(client.mono());
+                    }
+                }
                 () = self.wake.notified() => {}
                 () = outbox.ready() => {}
             }

@@ -15,7 +15,7 @@ impl<T: Element> Hash<T> {
         self.0.call("hget", &[field.as_bytes()]).await?.unless_nil(Answer::element)
     }
 
-    /// Returns all fields. Beyond 16 MiB it fails: use [`Hash::scan`] then.
+    /// Returns all fields. They must fit into the memory of clients: otherwise use [`Hash::scan`].
     pub async fn get_all(&self) -> Result<BTreeMap<String, T>> {
         self.0.call("hgetall", &[]).await?.pairs(Answer::element, Answer::element)
     }

@@ -28,7 +28,7 @@ impl<T: Element> Set<T> {
         self.0.call("spop", &[]).await?.unless_nil(Answer::element)
     }
 
-    /// Returns all members. Beyond 16 MiB it fails: use [`Set::scan`] then.
+    /// Returns all members. They must fit into the memory of clients: otherwise use [`Set::scan`].
     pub async fn members(&self) -> Result<Vec<T>> {
         self.0.call("smembers", &[]).await?.each(Answer::element)
     }

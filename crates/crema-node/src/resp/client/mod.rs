@@ -140,6 +140,7 @@ pub struct Multi {
     /// The database of the next command.
     pub db: u8,
     pub bytes: usize,
+    pub arguments: usize,
     /// A command was refused, so EXEC refuses the transaction.
     pub dirty: bool,
     pub(crate) watch: Option<WatchGuard>,

@@ -12,9 +12,9 @@ use bytes::{Bytes, BytesMut};
 use crema_core::EvictionPolicy;
 use crema_core::command::{Args, check_version, parse_i64};
 use crema_core::glob::glob_match;
-use crema_core::limits::{DATABASES, PLAIN_VALUE_BYTES};
+use crema_core::limits::DATABASES;
 use crema_core::resp::encode;
-use crema_core::version::USERS_VERSION;
+use crema_core::version::{LogVersion, USERS_VERSION};
 use crema_shard::message::EventClasses;
 use crema_shard::message::shared::{Change, Edits, Name, Setting};
 use std::ops::RangeInclusive;
@@ -47,7 +47,7 @@ fn settings(ctx: &Context<'_>) -> Vec<(&'static str, String)> {
         // On by default, without any cost while no client has subscribed.
         ("notify-keyspace-events", host.classes.map_or("AKE".into(), |classes| classes.to_string())),
         ("port", ctx.local.port().to_string()),
-        ("proto-max-bulk-len", PLAIN_VALUE_BYTES.to_string()),
+        ("proto-max-bulk-len", LogVersion::for_cluster(ctx.view.cluster_version).max_value_bytes().to_string()),
         ("replica-read-only", "no".into()),
         ("save", String::new()),
         ("slave-read-only", "no".into()),

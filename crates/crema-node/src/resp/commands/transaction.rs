@@ -6,16 +6,17 @@ use crate::resp::client::{ClientState, Context, Multi, Plan, Queued};
 use crate::resp::commands::login::LoginDelayed;
 use crate::resp::commands::{acl, local, pubsub};
 use crate::resp::shared::ListenerKind;
+use crate::resp::size_limits::{Exceeded, SizeLimits};
 use bytes::BytesMut;
 use crema_core::Slot;
 use crema_core::command::{ADMIN, Caller, Cmd, Command, NO_MULTI, OwnedArgs, Parsed, Row, check_version, prepare};
-use crema_core::limits::PLAIN_OPS;
 use crema_core::resp::encode;
+use crema_core::syntax::Args;
 use crema_core::version::USERS_VERSION;
 use crema_shard::request::{CROSSSLOT, MAX_CHANGES, Place, Transaction, changes_catalog};
 
-pub(crate) const MAX_QUEUED_BYTES: usize = 8 * 1024 * 1024;
-pub(crate) const MAX_QUEUED: usize = PLAIN_OPS;
+/// Of the commands that the node answers itself.
+pub(crate) const MAX_OWN_REPLY_BYTES: usize = 8 * 1024 * 1024;
 const NOT_IN_MULTI: &[u8] = b"ERR Command not allowed inside a transaction";
 const NOT_AFTER_WATCH: &[u8] = b"ERR Command not allowed inside a transaction after WATCH: send it before MULTI";
 
@@ -63,11 +64,8 @@ pub(crate) fn queue(ctx: &Context<'_>, state: &mut ClientState, command: &Comman
         None
     };
     let Some(multi) = &mut state.multi else { return Plan::Replied };
-    let refusal = refusal.or_else(|| {
-        let bytes: usize = args.from(0).map(|a| a.len() + size_of::<(u32, u32)>()).sum();
-        let full = multi.queued.len() >= MAX_QUEUED || multi.bytes + bytes > MAX_QUEUED_BYTES;
-        full.then_some(b"ERR the transaction is too large".as_slice())
-    });
+    let too_large = check_size(ctx, multi, args).err().map(|error| format!("ERR {error}"));
+    let refusal = refusal.or(too_large.as_deref().map(str::as_bytes));
     match refusal {
         Some(text) => {
             multi.dirty = true;
@@ -77,7 +75,8 @@ pub(crate) fn queue(ctx: &Context<'_>, state: &mut ClientState, command: &Comman
         None if multi.dirty => encode::simple(out, "QUEUED"),
         None => {
             let owned = OwnedArgs::new(args.from(0));
-            multi.bytes += owned.size();
+            (multi.bytes, multi.arguments) =
+                (multi.bytes + owned.size() + size_of::<Queued>(), multi.arguments + args.len());
             if let (Cmd::Select, Ok(selected)) = (row.cmd, local::selected(ctx, args.get(1))) {
                 multi.db = selected;
             }
@@ -86,6 +85,19 @@ pub(crate) fn queue(ctx: &Context<'_>, state: &mut ClientState, command: &Comman
         }
     }
     Plan::Replied
+}
+
+/// Whether the transaction has room for a further command.
+fn check_size(ctx: &Context<'_>, multi: &Multi, args: Args<'_>) -> Result<(), String> {
+    let limits = SizeLimits::of(ctx.view.cluster_version, &ctx.front.client_memory);
+    let bytes: usize = args.from(0).map(|a| a.len() + size_of::<(u32, u32)>()).sum();
+    if multi.bytes + bytes > limits.request_bytes {
+        Err(limits.error(Exceeded::Request, "transaction"))
+    } else if multi.arguments + args.len() > limits.arguments {
+        Err(limits.error(Exceeded::Arguments, "transaction"))
+    } else {
+        Ok(())
+    }
 }
 
 /// Such a command takes effect when EXEC is planned, before the shard has checked the watched keys.
@@ -179,7 +191,7 @@ fn execute(ctx: &Context<'_>, state: &mut ClientState, place: Option<Place>, out
                 Err(text) => return abort(&text, out),
             },
             // A few bytes can request a long list.
-            Ok(false) if replied > MAX_QUEUED_BYTES => {
+            Ok(false) if replied > MAX_OWN_REPLY_BYTES => {
                 return abort("the replies of the transaction are too large", out);
             }
             Ok(false) => match local::run(ctx, state, row, args, &mut reply) {

@@ -9,16 +9,16 @@
 //! The decoder searches each byte once, however the stream is cut. It never reserves memory for an announced length:
 //! the buffer grows with the bytes that arrive.
 
+use crate::resp::size_limits::{Exceeded, SizeLimits};
 use bytes::{Buf, BytesMut};
 use crema_core::command::{Args, parse_i64};
-use crema_core::limits::{PLAIN_REQUEST_BYTES, PLAIN_VALUE_BYTES};
+use crema_core::limits::{MAX_REQUEST_BYTES, MAX_VALUE_BYTES};
 use std::borrow::Cow;
 
-pub(crate) const MAX_BULK_BYTES: usize = PLAIN_VALUE_BYTES;
-pub(crate) const MAX_FRAME_BYTES: usize = PLAIN_REQUEST_BYTES;
-pub(crate) const MAX_ARGS: usize = 256 * 1024;
-/// Longest argument that is skipped. After a longer one, the connection is closed, as in Redis.
-const MAX_SKIPPED_BYTES: usize = 512 * 1024 * 1024;
+/// Longest argument that is skipped. After a longer one, the connection is closed.
+const MAX_SKIPPED_BYTES: usize = MAX_REQUEST_BYTES + MAX_VALUE_BYTES;
+/// The same for the number of arguments, as in Redis.
+const MAX_SKIPPED_ARGS: i64 = i32::MAX as i64;
 /// Also the limit of a header line.
 pub(crate) const MAX_LINE_BYTES: usize = 64 * 1024;
 pub(crate) const PRE_AUTH_ARGS: usize = 10;
@@ -34,7 +34,7 @@ pub enum ProtocolError {
     UnbalancedQuotes,
     CountTooBig,
     BulkCountTooBig,
-    /// Not a number, or above `MAX_ARGS`.
+    /// Not a number, or above `MAX_SKIPPED_ARGS`.
     BadCount,
     CountBeforeAuth,
     /// This byte instead of the `$` of an argument.
@@ -97,7 +97,7 @@ pub struct Decoder {
     inline: Vec<u8>,
     is_inline: bool,
     /// The command is too large. Its bytes are dropped as they arrive.
-    skips: bool,
+    skips: Option<(SizeLimits, Exceeded)>,
 }
 
 impl Default for Decoder {
@@ -110,7 +110,7 @@ impl Default for Decoder {
             ranges: Vec::new(),
             inline: Vec::new(),
             is_inline: false,
-            skips: false,
+            skips: None,
         }
     }
 }
@@ -118,7 +118,12 @@ impl Default for Decoder {
 impl Decoder {
     /// Whether a whole command is at the front of `buf`. Call it again after more bytes have arrived, but not after an
     /// error. `trusted` lifts the limits for unauthenticated connections.
-    pub(crate) fn poll(&mut self, buf: &mut BytesMut, trusted: bool) -> Result<bool, ProtocolError> {
+    pub(crate) fn poll(
+        &mut self,
+        buf: &mut BytesMut,
+        trusted: bool,
+        limits: SizeLimits,
+    ) -> Result<bool, ProtocolError> {
         loop {
             match self.stage {
                 Stage::Ready(_) => return Ok(true),
@@ -148,7 +153,7 @@ impl Decoder {
                 Stage::Count => {
                     let Some(end) = self.search(buf, b'\r', 1, ProtocolError::CountTooBig)? else { return Ok(false) };
                     let count = parse_i64(&buf[self.pos..end]).filter(|_| buf[end + 1] == b'\n');
-                    let count = count.filter(|n| *n <= MAX_ARGS as i64).ok_or(ProtocolError::BadCount)?;
+                    let count = count.filter(|n| *n <= MAX_SKIPPED_ARGS).ok_or(ProtocolError::BadCount)?;
                     let Some(count) = usize::try_from(count).ok().filter(|n| *n > 0) else {
                         self.skip(buf, end + 2);
                         continue;
@@ -156,6 +161,7 @@ impl Decoder {
                     if count > PRE_AUTH_ARGS && !trusted {
                         return Err(ProtocolError::CountBeforeAuth);
                     }
+                    self.skips = (count > limits.arguments).then_some((limits, Exceeded::Arguments));
                     self.missing = count;
                     self.pos = end + 2;
                     self.stage = Stage::Bulk;
@@ -177,10 +183,13 @@ impl Decoder {
                         return Err(ProtocolError::BulkBeforeAuth);
                     }
                     self.pos = end + 2;
-                    self.skips |= len > MAX_BULK_BYTES || self.pos + len + 2 > MAX_FRAME_BYTES;
+                    if self.skips.is_none() && (len > limits.value_bytes || self.pos + len + 2 > limits.request_bytes) {
+                        self.skips =
+                            Some((limits, if len > limits.value_bytes { Exceeded::Value } else { Exceeded::Request }));
+                    }
                     self.stage = Stage::Data(len);
                 }
-                Stage::Data(len) if self.skips && (len > 0 || self.pos > 0) => {
+                Stage::Data(len) if self.skips.is_some() && (len > 0 || self.pos > 0) => {
                     self.ranges.clear();
                     buf.advance(self.pos);
                     self.pos = 0;
@@ -206,9 +215,9 @@ impl Decoder {
         }
     }
 
-    /// Whether the command is too large, and has no arguments here.
-    pub(crate) fn is_too_large(&self) -> bool {
-        self.skips
+    /// The error for a command that is too large. It has no arguments here.
+    pub(crate) fn too_large(&self) -> Option<String> {
+        self.skips.map(|(limits, exceeded)| limits.error(exceeded, "command"))
     }
 
     /// Memory for the positions of arguments, and for inline commands.
@@ -239,7 +248,7 @@ impl Decoder {
     /// Bytes that the current argument still needs: a hint for the size of the next read.
     pub(crate) fn wanted(&self, buffered: usize) -> usize {
         match self.stage {
-            Stage::Data(len) if !self.skips => (self.pos + len + 2).saturating_sub(buffered),
+            Stage::Data(len) if self.skips.is_none() => (self.pos + len + 2).saturating_sub(buffered),
             _ => 0,
         }
     }
@@ -249,7 +258,7 @@ impl Decoder {
         self.stage = Stage::Start;
         self.pos = 0;
         self.searched = 0;
-        self.skips = false;
+        self.skips = None;
         self.inline.clear();
         self.ranges.clear();
         self.ranges.shrink_to(KEPT_RANGES);
@@ -356,6 +365,9 @@ fn hex(digit: u8) -> u8 {
 mod tests {
     use super::*;
 
+    const LIMITS: SizeLimits = SizeLimits::PLAIN;
+    const MAX_BULK_BYTES: usize = LIMITS.value_bytes;
+
     type Decoded = (Vec<Vec<Vec<u8>>>, Option<ProtocolError>);
 
     fn decode(stream: &[u8], cuts: &[usize], trusted: bool) -> Decoded {
@@ -364,7 +376,7 @@ mod tests {
             buf.extend_from_slice(&stream[from..cut]);
             from = cut;
             loop {
-                match d.poll(&mut buf, trusted) {
+                match d.poll(&mut buf, trusted, LIMITS) {
                     Ok(false) => break,
                     Ok(true) => {
                         out.push(d.args(&buf).from(0).map(<[u8]>::to_vec).collect());
@@ -419,7 +431,7 @@ mod tests {
             (b"ECHO \"a\"b\r\n".to_vec(), "unbalanced quotes in request"),
             (b"ECHO 'a\r\n".to_vec(), "unbalanced quotes in request"),
             (b"*1\r\n$4\r\nPINGxx".to_vec(), "expected CRLF after a bulk string"),
-            (b"*262145\r\n".to_vec(), "invalid multibulk length"),
+            (b"*2147483648\r\n".to_vec(), "invalid multibulk length"),
         ];
         for (stream, text) in cases {
             let shown = String::from_utf8_lossy(&stream[..stream.len().min(40)]).into_owned();
@@ -447,21 +459,30 @@ mod tests {
         buf.extend_from_slice(b"*3\r\n");
         for _ in 0..2 {
             buf.extend_from_slice(format!("${}\r\n", MAX_BULK_BYTES - 100).as_bytes());
-            assert_eq!(d.poll(&mut buf, true), Ok(false));
+            assert_eq!(d.poll(&mut buf, true, LIMITS), Ok(false));
             assert_eq!(d.wanted(buf.len()), MAX_BULK_BYTES - 98);
             buf.resize(buf.len() + MAX_BULK_BYTES - 100, b'x');
             buf.extend_from_slice(b"\r\n");
-            assert_eq!(d.poll(&mut buf, true), Ok(false));
+            assert_eq!(d.poll(&mut buf, true, LIMITS), Ok(false));
         }
         buf.extend_from_slice(b"$200\r\n");
-        assert_eq!(d.poll(&mut buf, true), Ok(false));
+        assert_eq!(d.poll(&mut buf, true, LIMITS), Ok(false));
         assert!(buf.is_empty(), "nothing is kept");
         buf.extend_from_slice(&[b'x'; 200]);
         buf.extend_from_slice(b"\r\nPING\r\n");
-        assert_eq!((d.poll(&mut buf, true), d.is_too_large()), (Ok(true), true));
+        assert_eq!((d.poll(&mut buf, true, LIMITS), d.too_large().is_some()), (Ok(true), true));
         d.finish(&mut buf);
-        assert_eq!((d.poll(&mut buf, true), d.is_too_large()), (Ok(true), false));
+        assert_eq!((d.poll(&mut buf, true, LIMITS), d.too_large().is_some()), (Ok(true), false));
         assert_eq!(d.args(&buf).get(0), b"PING");
+    }
+
+    #[test]
+    fn a_command_with_too_many_arguments_is_skipped() {
+        let (mut buf, mut d) = (BytesMut::from("*3\r\n$1\r\na\r\n$0\r\n\r\n$1\r\nc\r\nPING\r\n"), Decoder::default());
+        assert_eq!(d.poll(&mut buf, true, SizeLimits { arguments: 2, ..LIMITS }), Ok(true));
+        assert!(d.too_large().unwrap().starts_with("too large: a command can have 2 arguments"));
+        d.finish(&mut buf);
+        assert_eq!((d.poll(&mut buf, true, LIMITS), d.args(&buf).get(0)), (Ok(true), &b"PING"[..]));
     }
 
     #[test]
@@ -470,12 +491,12 @@ mod tests {
         let len = MAX_BULK_BYTES + 1;
         buf.extend_from_slice(format!("*3\r\n$3\r\nSET\r\n${len}\r\n").as_bytes());
         for sent in (0..len).step_by(1000) {
-            assert_eq!(d.poll(&mut buf, true), Ok(false));
+            assert_eq!(d.poll(&mut buf, true, LIMITS), Ok(false));
             assert_eq!((buf.len(), d.wanted(0)), (0, 0));
             buf.extend_from_slice(&[b'x'; 1000][..(len - sent).min(1000)]);
         }
         buf.extend_from_slice(b"\r\n$1\r\nv\r\n");
-        assert_eq!((d.poll(&mut buf, true), d.is_too_large()), (Ok(true), true));
+        assert_eq!((d.poll(&mut buf, true, LIMITS), d.too_large().is_some()), (Ok(true), true));
         d.finish(&mut buf);
         assert!(buf.is_empty());
         let too_long = format!("*1\r\n${}\r\n", MAX_SKIPPED_BYTES + 1);
@@ -489,17 +510,17 @@ mod tests {
         buf.extend_from_slice(format!("*2\r\n$4\r\nECHO\r\n${MAX_BULK_BYTES}\r\n").as_bytes());
         let chunk = [b'\r'; 512];
         for _ in 0..MAX_BULK_BYTES / chunk.len() {
-            assert_eq!(d.poll(&mut buf, true), Ok(false));
+            assert_eq!(d.poll(&mut buf, true, LIMITS), Ok(false));
             assert_eq!((d.searched, d.stage), (0, Stage::Data(MAX_BULK_BYTES)));
             buf.extend_from_slice(&chunk);
         }
         buf.extend_from_slice(b"\r\n");
-        assert_eq!(d.poll(&mut buf, true), Ok(true));
+        assert_eq!(d.poll(&mut buf, true, LIMITS), Ok(true));
         assert_eq!(d.args(&buf).get(1).len(), MAX_BULK_BYTES);
         d.finish(&mut buf);
         for n in 0..MAX_LINE_BYTES {
             buf.extend_from_slice(b"a");
-            assert_eq!(d.poll(&mut buf, true), Ok(false));
+            assert_eq!(d.poll(&mut buf, true, LIMITS), Ok(false));
             assert_eq!(d.searched, n + 1);
         }
     }
@@ -538,7 +559,7 @@ mod tests {
         let (mut buf, mut d) = (BytesMut::new(), Decoder::default());
         buf.extend_from_slice(b"*65536\r\n$8388608\r\n");
         let before = buf.capacity();
-        assert_eq!(d.poll(&mut buf, true), Ok(false));
+        assert_eq!(d.poll(&mut buf, true, LIMITS), Ok(false));
         assert_eq!((buf.capacity(), d.ranges.capacity()), (before, 0));
     }
 
@@ -547,10 +568,10 @@ mod tests {
         let (mut buf, mut d) = (BytesMut::new(), Decoder::default());
         buf.extend_from_slice(b"*65536\r\n");
         buf.extend_from_slice(&b"$1\r\na\r\n".repeat(65536));
-        assert_eq!(d.poll(&mut buf, true), Ok(true));
+        assert_eq!(d.poll(&mut buf, true, LIMITS), Ok(true));
         assert_eq!(d.args(&buf).len(), 65536);
         d.finish(&mut buf);
         assert!(d.ranges.capacity() <= KEPT_RANGES);
-        assert_eq!(d.poll(&mut buf, true), Ok(false));
+        assert_eq!(d.poll(&mut buf, true, LIMITS), Ok(false));
     }
 }

@@ -1,6 +1,7 @@
 //! Plans the commands in the read buffer, and queues their replies and requests.
 
 use super::*;
+use crate::resp::size_limits::SizeLimits;
 use crema_core::command::Cmd;
 
 impl Connection {
@@ -41,6 +42,7 @@ impl Connection {
     }
 
     fn plan_each(&mut self, view: &RoutingView, now: Now) -> Pause {
+        let limits = SizeLimits::of(view.cluster_version, &self.link.front.client_memory);
         loop {
             if matches!(self.phase, Phase::Closing | Phase::Dropped) {
                 return Pause::Ended;
@@ -56,7 +58,7 @@ impl Connection {
             if checks && clock::mono().since(now.mono) >= TURN_TIME || self.commands - self.turn >= TURN {
                 return Pause::Turn;
             }
-            match self.decoder.poll(&mut self.buf, self.state.authenticated) {
+            match self.decoder.poll(&mut self.buf, self.state.authenticated, limits) {
                 Ok(true) => {}
                 Ok(false) if self.ahead.feed(&mut self.buf, &mut self.buffered) => {
                     self.allocated[0] = self.allocated[0].max(self.buf.capacity());
@@ -74,6 +76,9 @@ impl Connection {
             if !self.may_plan() {
                 return Pause::Barrier;
             }
+            if !self.may_block && self.is_heavy() {
+                return Pause::Heavy;
+            }
             self.barrier = false;
             let since = self.held.unwrap_or(now.mono);
             let deadline = since.after(self.link.front.deadline);
@@ -90,8 +95,8 @@ impl Connection {
             };
             let is_followed = self.has_input_after(self.decoder.ready_bytes());
             let args = self.decoder.args(&self.buf);
-            if self.decoder.is_too_large() {
-                plan::refuse_too_large(&mut self.state, &mut self.scratch);
+            if let Some(error) = self.decoder.too_large() {
+                plan::refuse_too_large(&mut self.state, &error, &mut self.scratch);
                 let counts = Counts { rejected: 1, ..Counts::default() };
                 self.tally.replied("", &self.link.front.stats, now.mono, counts);
                 self.reply();
@@ -168,6 +173,14 @@ impl Connection {
             let deadline = clock::mono().after(self.link.front.deadline);
             self.state.new_settings.drain(..).for_each(|setting| self.asked.report(setting, deadline));
         }
+    }
+
+    /// Whether planning the next command would delay the other tasks of this thread.
+    #[inline]
+    fn is_heavy(&self) -> bool {
+        let is_exec = || self.decoder.args(&self.buf).get(0).eq_ignore_ascii_case(b"exec");
+        self.decoder.ready_bytes() > HEAVY_BYTES
+            || self.state.multi.as_ref().is_some_and(|multi| multi.bytes > HEAVY_BYTES && is_exec())
     }
 
     /// How long a command may be held. Without a known leader, the driver gets it soon: it knows whether there can be

@@ -1,6 +1,6 @@
 use super::*;
 use crate::resp::ListenerKind;
-use crate::resp::commands::transaction::{MAX_QUEUED, MAX_QUEUED_BYTES};
+use crate::resp::commands::transaction::MAX_OWN_REPLY_BYTES;
 use crate::resp::testing::{Planner, three_shards};
 use bytes::Bytes;
 use crema_core::limits::{MAX_SCAN_COUNT, PLAIN_OPS};
@@ -336,17 +336,18 @@ fn a_held_transaction_loses_nothing() {
 
 #[test]
 fn queues_are_bounded() {
-    let mut p = proxy();
+    let mut p = Planner::new(ListenerKind::Proxy, RoutingView { cluster_version: 12, ..newest() });
     p.local("multi");
     let large = format!("set a {}", "x".repeat(1 << 20));
     let queued = (0..20).filter(|_| p.local(&large) == "+QUEUED\r\n").count();
-    assert_eq!(queued, 7);
+    assert_eq!(queued, 15);
     assert!(p.local("exec").starts_with("-EXECABORT "));
     p.local("multi");
-    for _ in 0..MAX_QUEUED {
-        assert_eq!(p.local("get a"), "+QUEUED\r\n");
+    let many = format!("exists{}", " a".repeat(1023));
+    for _ in 0..256 {
+        assert_eq!(p.local(&many), "+QUEUED\r\n");
     }
-    assert_eq!(p.local("get a"), "-ERR the transaction is too large\r\n");
+    assert!(p.local("get a").starts_with("-ERR too large: a transaction can have 262144 arguments before cluster"));
 }
 
 #[test]
@@ -459,7 +460,7 @@ fn lists_asked_for_within_a_transaction_are_bounded() {
     let mut p = proxy();
     p.local("multi");
     p.local("command");
-    let count = 2 * MAX_QUEUED_BYTES / proxy().local("command").len();
+    let count = 2 * MAX_OWN_REPLY_BYTES / proxy().local("command").len();
     (1..count).for_each(|_| drop(p.local("command")));
     let aborted = "-EXECABORT Transaction discarded because of: the replies of the transaction are too large\r\n";
     assert_eq!(p.local("exec"), aborted);

@@ -12,7 +12,8 @@ use crema_core::shortest;
 use mlua::{Error, Function, IntoLua, Lua, MultiValue, Nil, Result, Table, Value};
 use std::rc::Rc;
 
-const MAX_COMMAND_BYTES: usize = 16 << 20;
+/// A command may also be as large as the memory of Lua.
+const COMMAND_BYTES: usize = 16 << 20;
 const MAX_KEPT_BUFFER_BYTES: usize = 64 << 10;
 const COMMAND_INSTRUCTIONS: usize = 50;
 const MAX_LOG_LINES: u32 = 8;
@@ -93,10 +94,11 @@ fn command_function(lua: &Lua, run: &Rc<Run>, raises: bool) -> Result<Function> 
 
 fn acl_check_cmd(_: &Lua, run: &Run, args: &[Value]) -> Result<Value> {
     let mut command = Command::default();
-    let allows = command.copy_arguments(args.iter().cloned().collect()).and_then(|()| match &*run.server.borrow() {
-        Some(server) => server.allows(Args::new(&command.bytes, &command.ranges)),
-        None => Ok(true),
-    });
+    let allows =
+        command.copy_arguments(run, args.iter().cloned().collect()).and_then(|()| match &*run.server.borrow() {
+            Some(server) => server.allows(Args::new(&command.bytes, &command.ranges)),
+            None => Ok(true),
+        });
     run.charge((COMMAND_INSTRUCTIONS + command.bytes.len() / BYTES_PER_INSTRUCTION) as u64)?;
     allows.map_or_else(fail, |allows| Ok(Value::Boolean(allows)))
 }
@@ -112,7 +114,7 @@ struct Command {
 impl Command {
     fn execute(&mut self, lua: &Lua, run: &Run, args: MultiValue, raises: bool) -> Result<Value> {
         self.reply.clear();
-        match (self.copy_arguments(args), &*run.server.borrow()) {
+        match (self.copy_arguments(run, args), &*run.server.borrow()) {
             (Ok(()), Some(server)) => {
                 server.call(Args::new(&self.bytes, &self.ranges), run.proto.get(), &mut self.reply)
             }
@@ -129,7 +131,8 @@ impl Command {
         value
     }
 
-    fn copy_arguments(&mut self, args: MultiValue) -> std::result::Result<(), &'static str> {
+    fn copy_arguments(&mut self, run: &Run, args: MultiValue) -> std::result::Result<(), &'static str> {
+        let max_bytes = run.max_memory_bytes.get().max(COMMAND_BYTES);
         self.bytes.clear();
         self.ranges.clear();
         for arg in &args {
@@ -141,8 +144,10 @@ impl Command {
                 Value::Number(n) => self.bytes.extend_from_slice(&shortest::text(n + 0.0)),
                 _ => return Err("Lua redis lib command arguments must be strings or integers"),
             }
-            if self.bytes.len() > MAX_COMMAND_BYTES {
-                return Err("the arguments of the command are larger than 16 MiB; split the command");
+            if self.bytes.len() > max_bytes {
+                return Err(
+                    "the arguments of the command are larger than 16 MiB and than the memory of Lua; split the command",
+                );
             }
             self.ranges.push((start as u32, self.bytes.len() as u32));
         }

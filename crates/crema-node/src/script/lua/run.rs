@@ -23,7 +23,7 @@ pub(super) struct Run {
     /// Seeds `random` for each run, so that `math.randomseed` does not affect later scripts.
     seed: Cell<u64>,
     instructions_left: Cell<u64>,
-    max_memory_bytes: Cell<usize>,
+    pub max_memory_bytes: Cell<usize>,
     abort: Cell<Option<Abort>>,
     was_ever_aborted: Cell<bool>,
     has_reached_limit: Cell<bool>,

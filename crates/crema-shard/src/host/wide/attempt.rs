@@ -110,6 +110,11 @@ impl Home {
         members.filter(|(_, member)| member.held.is_some()).map(|(shard, _)| *shard)
     }
 
+    pub(super) fn awaited(&self) -> Vec<ShardId> {
+        let of_attempt = self.attempt.iter().flat_map(|attempt| &attempt.awaited);
+        of_attempt.chain(&self.late).copied().filter(|shard| *shard != self.shard).collect()
+    }
+
     /// Takes all steps that need no further answer. Returns whether there were any.
     pub(super) fn advance(&mut self, host: &mut Host, now: Now) -> bool {
         let mut has_moved = false;
@@ -135,6 +140,12 @@ impl Home {
         self.waits_for_tick = false;
         let Some(mut attempt) = self.attempt.take() else { return };
         let is_waiting = matches!(attempt.phase, Phase::Turn | Phase::Late);
+        let works = |shard: &ShardId| host.long_work.working.contains(*shard, now.mono);
+        let is_slowed = matches!(attempt.phase, Phase::Preparing(_) | Phase::Running(_, Waiting::Execute(_)))
+            && attempt.awaited.iter().any(works);
+        if is_slowed {
+            attempt.deadline = attempt.deadline.max(Some(now.mono.after(self.patience)));
+        }
         if attempt.deadline.is_some_and(|deadline| deadline <= now.mono) {
             let is_opening = matches!(attempt.phase, Phase::Holding | Phase::Running(_, Waiting::Open));
             let is_late = |shard: &ShardId| !is_opening || attempt.lacks(*shard, host, now);
@@ -148,7 +159,11 @@ impl Home {
         } else if !matches!(attempt.phase, Phase::Deciding) {
             attempt.turn_at.into_iter().for_each(|first| host.send_step(first, attempt.job, WideStep::Turn));
             // The others have logged their `Prepare`, or will.
-            let is_held = |shard: &&ShardId| **shard == self.shard || !matches!(attempt.phase, Phase::Preparing(_));
+            let is_held = |shard: &&ShardId| {
+                **shard == self.shard
+                    || !matches!(attempt.phase, Phase::Preparing(_))
+                    || is_slowed && attempt.awaited.contains(shard)
+            };
             for shard in attempt.members.keys().filter(is_held).filter(|shard| !attempt.members[shard].is_unavailable())
             {
                 self.ask_for_hold(attempt.job, *shard, Duration::ZERO, host);

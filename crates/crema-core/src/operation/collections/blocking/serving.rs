@@ -2,13 +2,13 @@
 
 use super::*;
 use crate::extras::waiters::{EndedLeases, Place, Queue, Stage, place_bytes};
-use crate::limits::{MemoryLimits, PLAIN_REPLY_BYTES};
+use crate::limits::{MAX_ENCODED_BYTES, MemoryLimits, PLAIN_REPLY_BYTES};
 use crate::resp::encode::{self, Proto};
 use crate::syntax::OwnedArgs;
 use crate::value::Edit;
 use bytes::BytesMut;
 
-/// With its command, a held reply must fit into one chunk of a snapshot.
+/// With its command, a plain reply must fit into one chunk of a snapshot.
 const MAX_HELD_REPLY_BYTES: usize = PLAIN_REPLY_BYTES - MAX_COMMAND_BYTES;
 /// The [`Work`] of one try, without that of its command.
 const TRY_WORK: usize = 128;
@@ -73,7 +73,12 @@ fn try_command(command: Command<'_>, has_waited: bool, state: &mut State<'_>, wo
 /// The command has limits of its own, so the work of other waiters cannot let it fail.
 fn execute(command: Command<'_>, state: &mut State<'_>, work: &mut Work) -> Result<Reply, OpError> {
     let mut budget = Budget::limited(MAX_HELD_REPLY_BYTES, Work::MAX);
-    let result = command.execute(state, &mut budget);
+    let mut result = command.execute(state, &mut budget);
+    if result.as_ref().is_err_and(|error| error.makes_long()) && state.extras.version.allows_large() {
+        // The element is large. Waiters are no part of a draft, so no other thread can move it.
+        budget = Budget::limited(MAX_ENCODED_BYTES, MAX_ENCODED_BYTES / Work::BYTES_PER_UNIT);
+        result = command.execute(state, &mut budget);
+    }
     work.add_done(budget.work.used());
     result
 }

@@ -138,6 +138,7 @@ fn random_changes_keep_the_live_fields_and_the_next_expiry_exact() {
 
 #[test]
 fn a_write_with_too_large_a_reply_or_too_much_work_changes_nothing() {
+    crate::limits::lower_for_test();
     let mut shard = Shard::new();
     shard.run(&format!("hset h a {}", "x".repeat(64 * 1024)));
     shard.expect(&format!("hgetex h ex 5 fields 300{} -> ReplyTooLarge", " a".repeat(300)));

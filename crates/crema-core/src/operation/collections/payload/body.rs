@@ -1,16 +1,18 @@
 //! The numbers and strings of a payload. Both directions count their work.
 
 use super::*;
-use crate::operation::rdb::{expanded_len, length, put_length, take_string};
+use crate::operation::rdb::{declared_len, length, put_length, take_string};
 
 /// Marks a length of eight bytes.
 const LONG_NUMBER: u8 = 0x81;
-/// Each byte counts as so many copied bytes: for the checksum, or for decompression and insertion. This also limits the
-/// memory that the payloads of one request expand to: 32 MiB.
+/// Each byte counts as so many copied bytes: for the checksum, or for decompression and insertion.
 const BYTE_WEIGHT: usize = 4;
 
 pub(super) struct Input<'a> {
     pub(super) rest: &'a [u8],
+    pub(super) max_string_bytes: usize,
+    /// Bytes that may still be allocated.
+    pub(super) room: usize,
     pub(super) work: &'a mut Work,
 }
 
@@ -37,7 +39,7 @@ impl<'a> Input<'a> {
     }
 
     pub(super) fn string(&mut self) -> Done<Cow<'a, [u8]>> {
-        self.count_bytes(expanded_len(self.rest).ok_or(MALFORMED)?)?;
+        self.count_bytes(declared_len(self.rest).filter(|len| *len <= self.max_string_bytes).ok_or(MALFORMED)?)?;
         let (string, rest) = take_string(self.rest).ok_or(MALFORMED)?;
         self.rest = rest;
         Ok(string)
@@ -45,6 +47,7 @@ impl<'a> Input<'a> {
 
     /// Call this before the bytes are allocated.
     pub(super) fn count_bytes(&mut self, len: usize) -> Done {
+        self.room = self.room.checked_sub(len).ok_or(OpError::ReplyTooLarge)?;
         self.work.visit(len.saturating_mul(BYTE_WEIGHT))
     }
 }

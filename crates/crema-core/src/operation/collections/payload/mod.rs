@@ -102,14 +102,16 @@ fn encode_hash(collection: &Collection, time: EntryTime, body: &mut Body<'_>) ->
     })
 }
 
-/// The collection in the body of a payload. It is empty only for a hash whose fields have all expired.
+/// The collection in the body of a payload. It is empty only for a hash whose fields have all expired. Its strings may
+/// expand to `room` bytes.
 pub(in crate::operation) fn decode(
     body: &[u8],
     time: EntryTime,
     version: LogVersion,
+    room: usize,
     work: &mut Work,
 ) -> Done<Collection> {
-    let mut input = Input { rest: body, work };
+    let mut input = Input { rest: body, max_string_bytes: version.max_value_bytes(), room, work };
     let [code] = input.array()?;
     let collection = match kind_of(code) {
         Some(kind) => {

@@ -6,8 +6,7 @@ use crate::limits::PLAIN_VALUE_BYTES;
 use crate::operation::dump::Restore;
 use crate::operation::rdb::put_length;
 use crate::reply::{Outcome, decode_outcome, encode_outcome};
-use crate::{KeyRef, Op, Reply};
-use crate::{SetExpire, encode_ops};
+use crate::{KeyRef, Op, Reply, SetExpire, encode_ops};
 
 /// A read with its reply, and the body of the key's payload: five from Redis 6.2, three from 7.0, and three from 8.8.
 #[rustfmt::skip]
@@ -115,12 +114,13 @@ fn compressed_strings_count_before_they_expand() {
     // A list with one element of 8 MiB. Its compressed bytes are missing.
     let body = from_hex("0101c3008000800000");
     let time = EntryTime { log_time: LogTime(1), wall_offset: 0 };
-    let failure = |work| decode(&body, time, LogVersion::NEWEST, &mut Work::new(work)).unwrap_err();
+    let failure = |work| decode(&body, time, LogVersion::NEWEST, usize::MAX, &mut Work::new(work)).unwrap_err();
     assert_eq!((failure(Work::MAX), failure(Work::MAX / 4)), (MALFORMED, OpError::TooManyElements.into()));
 }
 
 #[test]
 fn a_long_name_counts_for_each_entry_that_shares_it() {
+    crate::limits::lower_for_test();
     let mut node = Listpack::default();
     [100, 0, 1].into_iter().for_each(|n| node.integer(n));
     node.string(&vec![b'x'; 1 << 20]);
@@ -128,7 +128,7 @@ fn a_long_name_counts_for_each_entry_that_shares_it() {
     (1..=100).flat_map(|ms| [2, ms, 0, 7, 4]).for_each(|n| node.integer(n));
     let (mut body, node) = ([&[19, 1, 16][..], &[0; 16]].concat(), node.finish());
     put_length(&mut body, node.len() as u32);
-    assert_eq!(restore(&mut Shard::new(), &[body, node].concat()), "TooManyElements");
+    assert_eq!(restore(&mut Shard::new(), &[body, node].concat()), "OutOfMemory");
 }
 
 #[test]
@@ -139,7 +139,7 @@ fn fields_keep_their_expiry_in_wall_time() {
     hash::insert(&mut fields, b"b", b"", 30);
     assert_eq!(encode(&fields, time(31, 1000), LogVersion::NEWEST, 100, work), Ok(None));
     let body = encode(&fields, time(10, 1000), LogVersion::NEWEST, 100, work).unwrap().unwrap();
-    let restored = decode(&body, time(525, 500), LogVersion::NEWEST, work).unwrap();
+    let restored = decode(&body, time(525, 500), LogVersion::NEWEST, usize::MAX, work).unwrap();
     assert_eq!(Vec::from_iter(hash::fields(&restored, LogTime(0)).map(|field| field.expire_at)), [530]);
 
     let mut later = Shard::new();
@@ -155,6 +155,7 @@ fn only_collections_need_cluster_version_6() {
 
 #[test]
 fn each_dump_can_travel_to_another_node() {
+    crate::limits::lower_for_test();
     let mut shard = Shard::new();
     let push = shard.ops_of(&OwnedArgs::new([&b"rpush"[..], b"k", &vec![0; PLAIN_VALUE_BYTES]]));
     shard.execute(&push);
@@ -162,5 +163,5 @@ fn each_dump_can_travel_to_another_node() {
     encode_outcome(&Outcome::Reply(shard.execute(&shard.ops("dump k"))), &mut bytes);
     assert!(bytes.len() > PLAIN_VALUE_BYTES && decode_outcome(&bytes.into()).is_ok());
     shard.execute(&push);
-    shard.expect("dump k -> ReplyTooLarge");
+    assert_eq!(shard.execute(&shard.ops("dump k")), Reply::Error(OpError::ReplyTooLarge));
 }

@@ -39,7 +39,7 @@ pub(super) fn xadd(call: &mut Call<'_>, db: &mut Writing<'_, '_>) -> Done {
         let old = Counters::of(stream);
         let id = new_id.after(old.last_id, now_ms)?;
         let mut counters = Counters { len: old.len + 1, last_id: id, added: old.added.saturating_add(1), ..old };
-        let trim = trim.map(|trim| trim.plan(stream, counters.len, Some(id), &mut call.work)).transpose()?;
+        let trim = trim.map(|trim| trim.plan(stream, counters.len, Some(id), call)).transpose()?;
         id.reply(&mut call.out);
         call.out.check()?;
         match call.follows_redis_8 {
@@ -95,7 +95,7 @@ pub(super) fn xtrim(call: &mut Call<'_>, db: &mut Writing<'_, '_>) -> Done {
     let trim = options.trim()?.ok_or(SYNTAX)?;
     db.update(call.arg(1), STREAM, Event::Xtrim, |stream| {
         let counters = Counters::of(stream);
-        let removed = trim.plan(stream, counters.len, None, &mut call.work)?.apply(stream, counters.len);
+        let removed = trim.plan(stream, counters.len, None, call)?.apply(stream, counters.len);
         if removed > 0 {
             Counters { len: counters.len - removed, ..counters }.save(stream);
         }

@@ -2,6 +2,7 @@
 
 use super::group::LOOKUPS_PER_CHANGE;
 use super::*;
+use crate::limits::{PLAIN_REPLY_BYTES, PLAIN_WORK};
 
 /// To find an entry, and to record its delivery.
 const ENTRY_WORK: usize = 2 * entries::SEARCH_WORK + (1 + LOOKUPS_PER_CHANGE) * Work::LOOKUP;
@@ -17,8 +18,9 @@ pub(super) struct Room {
 impl Room {
     /// Leaves a part for other commands of a transaction. Before cluster version 8, a long reply is an error.
     pub(super) fn of(call: &Call<'_>, db: &Reading<'_>) -> Room {
-        match db.version.at_least(8) && !db.is_short {
-            true => Room { bytes: call.out.room() / 16 * 15, work: call.work.left() / 2, is_first: true },
+        let (bytes, work) = (call.out.room().min(PLAIN_REPLY_BYTES), call.work.left().min(PLAIN_WORK));
+        match db.version.at_least(8) && !db.is_short && !call.is_short {
+            true => Room { bytes: bytes / 16 * 15, work: work / 2, is_first: true },
             false => Room { bytes: usize::MAX, work: usize::MAX, is_first: true },
         }
     }

@@ -45,18 +45,27 @@ impl Planned {
 
 impl Trim {
     /// `len` includes the entry `new`, which is added before the trim.
-    pub(super) fn plan(self, stream: &Collection, len: usize, new: Option<Id>, work: &mut Work) -> Done<Planned> {
+    pub(super) fn plan(self, stream: &Collection, len: usize, new: Option<Id>, call: &mut Call<'_>) -> Done<Planned> {
+        let (is_short, work) = (call.is_short, &mut call.work);
         match self.references {
             References::Keep => work.add(self.work(stream, len)).map(|()| Planned::Oldest(self)),
-            references => Ok(Planned::Chosen(self.choose(stream, len, new, work)?, references)),
+            references => Ok(Planned::Chosen(self.choose(stream, (len, new), is_short, work)?, references)),
         }
     }
 
     /// XADD and a trim with `~` leave the rest to the next command if it takes long. Producers must not fail because
     /// consumers lag.
-    fn choose(self, stream: &Collection, len: usize, new: Option<Id>, work: &mut Work) -> Done<Vec<Id>> {
+    fn choose(
+        self,
+        stream: &Collection,
+        (len, new): (usize, Option<Id>),
+        is_short: bool,
+        work: &mut Work,
+    ) -> Done<Vec<Id>> {
         let (groups, mut chosen) = (Groups::of(stream, work)?, Vec::new());
-        let reserve = if new.is_some() || self.only_whole_blocks { work.left() / 2 } else { 0 };
+        // A short request is repeated instead, so that it removes the same entries as in a job.
+        let may_stop = (new.is_some() || self.only_whole_blocks) && !is_short;
+        let reserve = if may_stop { work.left() - work.left().min(Work::MAX).div_ceil(2) } else { 0 };
         let is_old = |id, removed: usize| match self.keep {
             Keep::Newest(kept) => len - removed > kept,
             Keep::From(first) => id < first,

@@ -1,0 +1,92 @@
+//! Work for another thread. Its result depends only on its input, so a replay can do the work when it needs the result.
+//!
+//! ```text
+//!   owner:   Task::new --runner()--> .. the shell reports the end .. --take()--> the result
+//!   worker:                  \--> Runner::run
+//! ```
+
+use std::fmt;
+use std::sync::{Arc, Mutex, Weak};
+
+/// A function and its result. Dropping it cancels the function, unless that has started.
+pub struct Task<T>(Arc<Mutex<State<T>>>);
+
+enum State<T> {
+    New(Box<dyn FnOnce() -> T + Send>),
+    Done(T),
+    Gone,
+}
+
+/// Runs a [`Task`] of any type.
+#[derive(Clone)]
+pub struct Runner(Weak<dyn Run>);
+
+trait Run: Send + Sync {
+    fn run(&self);
+}
+
+impl<T: Send + 'static> Task<T> {
+    /// Runs nothing yet.
+    pub fn new(work: impl FnOnce() -> T + Send + 'static) -> Task<T> {
+        Task(Arc::new(Mutex::new(State::New(Box::new(work)))))
+    }
+
+    /// For a worker thread.
+    pub fn runner(&self) -> Runner {
+        Runner(Arc::downgrade(&self.0) as Weak<Mutex<State<T>>>)
+    }
+
+    /// Does the work, or waits for it, unless a runner has finished. `None` if the work has panicked on another thread.
+    pub fn take(self) -> Option<T> {
+        self.0.run();
+        let state = std::mem::replace(&mut *self.0.lock().ok()?, State::Gone);
+        if let State::Done(result) = state { Some(result) } else { None }
+    }
+}
+
+impl<T: Send> Run for Mutex<State<T>> {
+    fn run(&self) {
+        let Ok(mut state) = self.lock() else { return };
+        *state = match std::mem::replace(&mut *state, State::Gone) {
+            State::New(work) => State::Done(work()),
+            other => other,
+        };
+    }
+}
+
+impl Runner {
+    /// Takes as long as the work does.
+    pub fn run(&self) {
+        self.0.upgrade().inspect(|task| task.run());
+    }
+}
+
+impl<T> fmt::Debug for Task<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Task")
+    }
+}
+
+impl fmt::Debug for Runner {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Runner")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+
+    #[test]
+    fn a_task_runs_once_and_not_after_it_was_dropped() {
+        static RUNS: AtomicU32 = AtomicU32::new(0);
+        let new = || Task::new(|| RUNS.fetch_add(1, Relaxed));
+        let task = new();
+        task.runner().run();
+        assert_eq!((task.take(), new().take()), (Some(0), Some(1)));
+        let runner = new().runner();
+        runner.run();
+        assert_eq!(RUNS.load(Relaxed), 2);
+    }
+}

@@ -1,0 +1,193 @@
+//! The chunks of large requests and entries, until their last entry takes them. See `docs/design/large-values.md`.
+
+use super::part::{ItemKind, Part, Saved};
+use crate::ids::Incarnation;
+use crate::limits::MAX_STAGED_BYTES;
+use crate::mutant::{Mutant, planted};
+use crate::time::LogTime;
+use crate::wire::{self, put, take};
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+const ITEM: ItemKind = ItemKind { code: 10, cut_off: "a stage is cut off", malformed: "a stage is malformed" };
+/// The first entry in each period of so many milliseconds makes the stages older.
+const PERIOD_MS: u64 = 1000;
+/// A stage without a new chunk ends after so many periods. One entry counts as one at most, so that a long pause of
+/// the shard ends no stage.
+const MAX_IDLE_PERIODS: u32 = 15;
+/// Most stages of a shard.
+const MAX_STAGES: usize = 16 * 1024;
+
+/// Names a stage. It is never used again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct StageId {
+    /// See [`crate::Process::gateway`].
+    pub gateway: Incarnation,
+    /// Counts the stages of this gateway, from 1.
+    pub number: u64,
+}
+
+impl StageId {
+    /// Has the chunks of a leader's large entry.
+    pub(crate) const ENTRY: StageId = StageId { gateway: Incarnation(0), number: 0 };
+}
+
+/// The chunks of one request or entry.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Stage {
+    head: Head,
+    chunks: Vec<Bytes>,
+    len: u64,
+}
+
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+struct Head {
+    total: u64,
+    idle_periods: u32,
+    /// Of the chunks as they have arrived.
+    digest: u64,
+}
+
+impl Stage {
+    pub(crate) fn is_complete(&self) -> bool {
+        self.len == self.head.total
+    }
+
+    pub(crate) fn len(&self) -> u64 {
+        self.len
+    }
+
+    /// Makes one chunk of all, and returns it. This takes long.
+    pub(crate) fn join(&mut self) -> Bytes {
+        if self.chunks.len() != 1 {
+            let mut all = Vec::with_capacity(self.len as usize);
+            self.chunks.drain(..).for_each(|chunk| all.extend_from_slice(&chunk));
+            self.chunks.push(all.into());
+        }
+        self.chunks[0].clone()
+    }
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Stages {
+    by_id: BTreeMap<StageId, Stage>,
+    /// The sum of their totals. A draft has only this.
+    bytes: u64,
+}
+
+/// A part of a snapshot.
+#[derive(Serialize, Deserialize)]
+enum Item<'a> {
+    Head(StageId, Head),
+    Chunk(StageId, #[serde(serialize_with = "wire::bytes")] &'a [u8]),
+}
+
+impl Stages {
+    #[inline]
+    pub(crate) fn is_empty(&self) -> bool {
+        self.by_id.is_empty()
+    }
+
+    /// Returns whether the chunk continues its stage, or begins one.
+    pub(crate) fn add(&mut self, id: StageId, total: u64, at: u64, chunk: Bytes) -> bool {
+        if at == 0 && (self.by_id.len() < MAX_STAGES || id == StageId::ENTRY) {
+            self.put(id, Stage { head: Head { total, ..Head::default() }, ..Stage::default() });
+        }
+        let continues =
+            |stage: &&mut Stage| (stage.head.total, stage.len) == (total, at) && at + chunk.len() as u64 <= total;
+        let Some(stage) = self.by_id.get_mut(&id).filter(continues) else { return false };
+        stage.head = Head { total, idle_periods: 0, digest: xxh3_64_with_seed(&chunk, stage.head.digest) };
+        stage.len += chunk.len() as u64;
+        stage.chunks.push(chunk);
+        true
+    }
+
+    pub(crate) fn get(&self, id: StageId) -> Option<&Stage> {
+        self.by_id.get(&id)
+    }
+
+    pub(crate) fn put(&mut self, id: StageId, mut stage: Stage) {
+        self.remove(id);
+        stage.head.idle_periods = 0;
+        self.bytes += stage.head.total;
+        self.by_id.insert(id, stage);
+    }
+
+    pub(crate) fn remove(&mut self, id: StageId) -> Option<Stage> {
+        self.by_id.remove(&id).inspect(|stage| self.bytes -= stage.head.total)
+    }
+
+    /// An entry that is no chunk raises log time from `before` to `now`.
+    #[inline]
+    pub(crate) fn begin(&mut self, before: LogTime, now: LogTime) {
+        if self.is_empty() {
+            return;
+        }
+        // Its leader would have continued it first.
+        self.remove(StageId::ENTRY);
+        if before.0 / PERIOD_MS != now.0 / PERIOD_MS && !planted(Mutant::StageOutlivesGateway) {
+            self.by_id.values_mut().for_each(|stage| stage.head.idle_periods += 1);
+            self.by_id.retain(|_, stage| stage.head.idle_periods <= MAX_IDLE_PERIODS);
+            self.bytes = self.by_id.values().map(|stage| stage.head.total).sum();
+        }
+    }
+
+    /// An entry after this time makes the stages older.
+    pub(crate) fn next_period(&self, now: LogTime) -> Option<LogTime> {
+        (!self.is_empty()).then(|| LogTime((now.0 / PERIOD_MS + 1) * PERIOD_MS))
+    }
+}
+
+impl Part for Stages {
+    /// Their sessions end.
+    const SURVIVES_LOST_WRITES: bool = false;
+    const KINDS: &[ItemKind] = &[ITEM];
+
+    fn added_digest(&self) -> u64 {
+        let mut bytes = Vec::new();
+        self.by_id.iter().fold(0, |digest, (id, stage)| {
+            bytes.clear();
+            put(&mut bytes, &(id, stage.head, stage.len));
+            xxh3_64_with_seed(&bytes, digest)
+        })
+    }
+
+    fn save(&self, to: &mut Saved) {
+        for (id, stage) in &self.by_id {
+            to.push(ITEM, &Item::Head(*id, stage.head));
+            stage.chunks.iter().for_each(|chunk| to.push_pieces(ITEM, &Item::Chunk(*id, &[]), chunk));
+        }
+    }
+
+    fn snapshot_version(&self) -> u8 {
+        if self.is_empty() { 1 } else { 9 }
+    }
+
+    fn load_item(&mut self, _: u8, item: &Bytes) -> Option<()> {
+        let mut rest = &item[..];
+        match take(&mut rest).ok()? {
+            Item::Head(id, head) if head.total <= MAX_STAGED_BYTES as u64 && self.by_id.len() <= MAX_STAGES => {
+                self.bytes += head.total;
+                self.by_id.insert(id, Stage { head, ..Stage::default() }).is_none().then_some(())?;
+            }
+            Item::Chunk(id, chunk) => {
+                let stage =
+                    self.by_id.get_mut(&id).filter(|stage| stage.len + chunk.len() as u64 <= stage.head.total)?;
+                stage.len += chunk.len() as u64;
+                stage.chunks.push(item.slice_ref(chunk));
+            }
+            Item::Head(..) => return None,
+        }
+        rest.is_empty().then_some(())
+    }
+
+    fn for_draft(&self) -> Self {
+        Stages { by_id: BTreeMap::new(), bytes: self.bytes }
+    }
+
+    fn used(&self) -> u64 {
+        self.bytes
+    }
+}

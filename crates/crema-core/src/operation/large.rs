@@ -1,0 +1,120 @@
+//! The operations of large and long requests. See `docs/design/large-values.md`.
+//!
+//! ```text
+//!   gateway:  Stage  Stage  ..  Stage  Staged      other writes pass in between
+//!   job:      Long                                 its effects take too long for the core thread
+//! ```
+
+use super::Scope;
+use super::state::{Budget, State};
+use super::wide::Wide;
+use crate::error::{CodecError, OpError};
+use crate::extras::stages::StageId;
+use crate::limits::{MAX_ENCODED_BYTES, PLAIN_REQUEST_BYTES};
+use crate::reply::Reply;
+use crate::wire;
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+pub(super) const STAGED_CODE: u8 = 70;
+pub(super) const LONG_CODE: u8 = 71;
+
+/// Adds a chunk to a stage. The first chunk creates the stage, and an empty one drops it. Replies with `Ok`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Stage<'a> {
+    /// The stage.
+    pub id: StageId,
+    /// Bytes of all its chunks.
+    pub total: u64,
+    /// Bytes of the earlier chunks.
+    pub at: u64,
+    /// The chunk.
+    #[serde(borrow, serialize_with = "wire::bytes")]
+    pub bytes: &'a [u8],
+}
+
+impl<'a> Stage<'a> {
+    pub(super) fn write(&self, state: &mut State<'_>, _: &mut Budget) -> Result<Reply, OpError> {
+        if self.at == 0 {
+            state.extras.stages.remove(self.id);
+        }
+        if self.bytes.is_empty() {
+            return Ok(Reply::Ok);
+        }
+        // A full shard must take a large DEL. A request that is not plain needs room for its chunks and its value.
+        let never_fits = state.extras.memory.is_some_and(|memory| self.total + self.total / 8 > memory);
+        if self.at == 0 && (self.total > PLAIN_REQUEST_BYTES as u64 || never_fits) {
+            state.reserve(|| 2 * self.total)?;
+        }
+        let is_next = state.extras.stages.add(self.id, self.total, self.at, Bytes::copy_from_slice(self.bytes));
+        if is_next { Ok(Reply::Ok) } else { Err(OpError::Unstaged) }
+    }
+
+    pub(super) fn scope(&self) -> Scope<'a> {
+        Scope::Everything
+    }
+
+    pub(super) fn check(&self) -> Result<usize, CodecError> {
+        let fits = self.total <= MAX_ENCODED_BYTES as u64 && self.id != StageId::ENTRY;
+        if fits { Ok(self.bytes.len()) } else { Err(CodecError::Malformed) }
+    }
+}
+
+/// Stands for the request in a stage, and has its reply. It is the only operation of its request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Staged {
+    /// Whether a job must look at it.
+    pub may_have_scripts: bool,
+    /// The stage.
+    pub id: StageId,
+}
+
+impl Staged {
+    /// The start of its encoding, if it needs a job.
+    pub(crate) const FOR_JOB: [u8; 2] = [STAGED_CODE, 1];
+
+    /// The operation of such a request.
+    #[inline]
+    pub fn of_request(request: &[u8]) -> Option<Staged> {
+        wire::take(&mut Wide::inner(request).strip_prefix(&[1, STAGED_CODE])?).ok()
+    }
+
+    /// `apply` replaces it.
+    pub(super) fn write(&self, _: &mut State<'_>, _: &mut Budget) -> Result<Reply, OpError> {
+        Err(OpError::Unstaged)
+    }
+
+    pub(super) fn scope<'a>(&self) -> Scope<'a> {
+        Scope::Everything
+    }
+}
+
+/// A request that `apply` gives to a worker at once, and that only the worker checks. It is the only operation of its
+/// request or effects.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Long<'a> {
+    /// An ops block.
+    #[serde(borrow, serialize_with = "wire::bytes")]
+    pub ops: &'a [u8],
+}
+
+impl<'a> Long<'a> {
+    /// The operation of such effects.
+    pub fn of_effects(effects: &'a [u8]) -> Option<Self> {
+        let mut rest = effects.strip_prefix(&[LONG_CODE])?;
+        wire::take(&mut rest).ok().filter(|_| rest.is_empty())
+    }
+
+    /// `apply` replaces it.
+    pub(super) fn write(&self, _: &mut State<'_>, _: &mut Budget) -> Result<Reply, OpError> {
+        Err(OpError::EngineFailed)
+    }
+
+    pub(super) fn scope(&self) -> Scope<'a> {
+        Scope::Everything
+    }
+
+    pub(super) fn check(&self) -> Result<usize, CodecError> {
+        Ok(self.ops.len())
+    }
+}

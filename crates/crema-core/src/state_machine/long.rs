@@ -1,0 +1,336 @@
+//! The parts of an entry that take too long for the core thread. See `docs/design/large-values.md`.
+//!
+//! ```text
+//!   last chunk of an entry --> a worker joins the chunks --> the entry is applied as usual
+//!   long request or effects --> a worker runs them on a draft --> the changes are merged in portions --> the entry goes on
+//! ```
+//!
+//! The entry counts as applied only at its end. No other entry begins before, so the draft's base does not change.
+
+use super::{Applied, ENTRY_REPLY_BYTES, NeedsMemory, StateMachine};
+use crate::error::{CodecError, CorruptEntry, OpError};
+use crate::extras::Extras;
+use crate::extras::changes::Events;
+use crate::extras::notices::Notice;
+use crate::extras::session::SessionTag;
+use crate::extras::stages::{Stage, StageId};
+use crate::extras::watches::WatchId;
+use crate::ids::LogIndex;
+use crate::limits::request_limits;
+use crate::log::chunks::Chunk;
+use crate::log::codec::{EntryBody, Ops, decode_entry};
+use crate::mutant::{Mutant, planted};
+use crate::operation::blocking::serving;
+use crate::operation::state::{Budget, State};
+use crate::operation::work::Work;
+use crate::reply::Reply;
+use crate::script_job::Base;
+use crate::slot::Slot;
+use crate::store::{Overlay, Portion, Reader, Writer};
+use crate::task::{Runner, Task};
+use crate::wire::detach;
+use bytes::Bytes;
+use std::collections::VecDeque;
+
+/// One step merges so many chunks of records: about a millisecond.
+const PORTION_CHUNKS: usize = 4;
+/// A notice takes as long as a record with so many bytes.
+const NOTICE_BYTES: usize = 64;
+
+/// How far an entry has come.
+#[derive(Debug)]
+pub enum Progress {
+    /// It is applied.
+    Applied(Applied),
+    /// Run this on another thread, and then call [`StateMachine::resume`].
+    Waits(Runner),
+}
+
+/// The entry that is being applied.
+#[derive(Debug)]
+pub(super) struct Current {
+    pub(super) index: LogIndex,
+    pub(super) payload: Bytes,
+    /// It has an outcome for each finished request.
+    pub(super) result: Applied,
+    /// Bytes that are left for replies.
+    pub(super) room: usize,
+    pub(super) serving: Work,
+    /// A job expects that the earlier requests are executed. If one of them must wait, its results may be wrong.
+    pub(super) one_waits: bool,
+}
+
+impl Current {
+    pub(super) fn new(index: LogIndex, payload: Bytes) -> Current {
+        let (result, serving) = (Applied::default(), Work::new(serving::ENTRY_WORK));
+        Current { index, payload, result, room: ENTRY_REPLY_BYTES, serving, one_waits: false }
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Unfinished {
+    current: Current,
+    wait: Wait,
+}
+
+/// What an entry waits for. A draft without a tag has the effects of a wide job.
+pub(super) enum Wait {
+    Joining(Task<Bytes>),
+    Running(Option<SessionTag>, Task<Ran>),
+    /// The task does nothing. It lets other work pass between two portions.
+    Merging(Option<SessionTag>, Box<Executed>, Task<()>),
+}
+
+impl std::fmt::Debug for Wait {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Wait")
+    }
+}
+
+/// Where the ops block of a long request is.
+pub(super) enum Source {
+    Block(Bytes),
+    Stage(StageId, Stage),
+}
+
+/// The result of a worker.
+pub(super) struct Ran {
+    /// A request that waits for memory needs its stage again.
+    source: Source,
+    /// `None` if the request needs more of the shard than a draft has.
+    executed: Option<Box<Executed>>,
+}
+
+pub(super) struct Executed {
+    reply: Result<Reply, NeedsMemory>,
+    first_slot: Option<Slot>,
+    condition: Option<WatchId>,
+    work: usize,
+    portions: VecDeque<Portion>,
+    notices: std::vec::IntoIter<Notice<'static>>,
+    /// Of the draft, if the request takes effect.
+    extras: Option<Extras>,
+}
+
+impl StateMachine {
+    /// Whether an entry waits for [`StateMachine::resume`].
+    #[inline]
+    pub fn is_applying(&self) -> bool {
+        self.unfinished.is_some()
+    }
+
+    /// Whether reads must wait for the end of that entry. Otherwise they see the state before its long request.
+    #[inline]
+    pub fn hides_keys(&self) -> bool {
+        // Watchers and caches learn of the entry's earlier changes only at its end.
+        let has_unreported =
+            |entry: &Unfinished| !entry.current.result.outcomes.is_empty() && self.extras.changes.recording();
+        self.is_merging() && !planted(Mutant::ReadWhileMerging)
+            || self.unfinished.as_deref().is_some_and(has_unreported)
+    }
+
+    pub(super) fn is_merging(&self) -> bool {
+        self.unfinished.as_ref().is_some_and(|entry| matches!(entry.wait, Wait::Merging(..)))
+    }
+
+    /// Continues the entry. If its runner has not run, this thread does the work.
+    ///
+    /// # Errors
+    /// As [`StateMachine::begin`], or the worker has panicked.
+    pub fn resume(&mut self) -> Result<Progress, CorruptEntry> {
+        let index = self.applied.0 + 1;
+        let failed = |reason: &str| CorruptEntry { index, reason: reason.to_owned() };
+        let Unfinished { mut current, wait } = *self.unfinished.take().ok_or_else(|| failed("it has not begun"))?;
+        let panicked = || failed("its worker has panicked");
+        let next = match wait {
+            Wait::Joining(task) => {
+                current.payload = task.take().ok_or_else(panicked)?;
+                self.apply_payload(&mut current)
+            }
+            Wait::Running(tag, task) => self.take_draft(&mut current, tag, task.take().ok_or_else(panicked)?),
+            Wait::Merging(tag, executed, _) => self.merge(&mut current, tag, executed),
+        };
+        self.conclude(current, next)
+    }
+
+    /// Completes an unfinished entry on this thread.
+    ///
+    /// # Errors
+    /// As [`StateMachine::resume`].
+    pub fn complete(&mut self) -> Result<(), CorruptEntry> {
+        if self.is_applying() {
+            self.resume().and_then(|progress| self.finish_here(progress)).map(drop)
+        } else {
+            Ok(())
+        }
+    }
+
+    pub(super) fn finish_here(&mut self, mut progress: Progress) -> Result<Applied, CorruptEntry> {
+        loop {
+            match progress {
+                Progress::Applied(applied) => return Ok(applied),
+                Progress::Waits(_) => progress = self.resume()?,
+            }
+        }
+    }
+
+    pub(super) fn conclude(
+        &mut self,
+        current: Current,
+        next: Result<Option<Wait>, CodecError>,
+    ) -> Result<Progress, CorruptEntry> {
+        let Some(wait) = next.map_err(|error| CorruptEntry { index: current.index.0, reason: error.to_string() })?
+        else {
+            self.end_entry(current.index);
+            return Ok(Progress::Applied(current.result));
+        };
+        let runner = match &wait {
+            Wait::Joining(task) => task.runner(),
+            Wait::Running(_, task) => task.runner(),
+            Wait::Merging(.., task) => task.runner(),
+        };
+        self.unfinished = Some(Box::new(Unfinished { current, wait }));
+        Ok(Progress::Waits(runner))
+    }
+
+    /// A chunk whose predecessor is missing belongs to an entry that no leader completes.
+    pub(super) fn take_chunk(&mut self, payload: &Bytes, Chunk { total, at, bytes }: Chunk<'_>) -> Option<Wait> {
+        let stages = &mut self.extras.stages;
+        stages.add(StageId::ENTRY, total, at, detach(payload, bytes));
+        stages.get(StageId::ENTRY).filter(|stage| stage.is_complete())?;
+        let mut stage = stages.remove(StageId::ENTRY)?;
+        Some(Wait::Joining(Task::new(move || stage.join())))
+    }
+
+    /// Gives a request to a worker.
+    pub(super) fn run_long(&self, index: LogIndex, tag: Option<SessionTag>, mut source: Source) -> Wait {
+        let mut base = self.base(self.log_time, self.wall_offset);
+        (base.position.index, base.extras.is_draft) = (index, true);
+        if self.extras.changes.recording() {
+            base.extras.changes.watch(u64::MAX);
+        }
+        let headroom = self.headroom();
+        let run = move || {
+            let (ops, freed) = match &mut source {
+                Source::Block(ops) => (ops.clone(), 0),
+                Source::Stage(_, stage) => (stage.join(), stage.len()),
+            };
+            Ran { executed: execute(base, &ops, headroom, freed), source }
+        };
+        Wait::Running(tag, Task::new(run))
+    }
+
+    fn take_draft(
+        &mut self,
+        current: &mut Current,
+        tag: Option<SessionTag>,
+        ran: Ran,
+    ) -> Result<Option<Wait>, CodecError> {
+        let Ran { mut source, executed } = ran;
+        let executed = match executed {
+            Some(executed) => executed,
+            None => {
+                let ops = match &mut source {
+                    Source::Block(ops) => ops.clone(),
+                    Source::Stage(_, stage) => stage.join(),
+                };
+                match Ops::parse(&ops) {
+                    Ok(ops) => Executed::new(self.execute(current, ops, self.whole_budget()), None),
+                    // No leader has checked the chunks of a gateway.
+                    Err(_) if tag.is_some() => Executed::new(Ok(Reply::Error(OpError::EngineFailed)), None),
+                    Err(error) => return Err(error),
+                }
+            }
+        };
+        if let (Source::Stage(id, stage), Err(NeedsMemory(_))) = (source, &executed.reply) {
+            self.extras.stages.put(id, stage);
+        }
+        self.published.cell().changing();
+        self.merge(current, tag, executed)
+    }
+
+    /// Readers on other threads wait from the first portion on.
+    fn merge(
+        &mut self,
+        current: &mut Current,
+        tag: Option<SessionTag>,
+        mut executed: Box<Executed>,
+    ) -> Result<Option<Wait>, CodecError> {
+        if let Some(Extras { watches, catalog, last_token, .. }) = executed.extras.take() {
+            (self.extras.watches, self.extras.catalog, self.extras.last_token) = (watches, catalog, last_token);
+        }
+        executed.portions.pop_front().into_iter().for_each(|portion| self.table.merge(portion));
+        if executed.portions.is_empty() {
+            let notices = executed.notices.by_ref().take(portion_bytes().div_ceil(NOTICE_BYTES));
+            notices.for_each(|notice| self.extras.deliver(notice));
+        }
+        if !executed.portions.is_empty() || executed.notices.len() > 0 {
+            return Ok(Some(Wait::Merging(tag, executed, Task::new(|| ()))));
+        }
+        let (index, payload) = (current.index, current.payload.clone());
+        let entry = decode_entry(&payload)?;
+        let Executed { reply, first_slot, condition, work, .. } = *executed;
+        current.result.work += work;
+        let requests = match (tag, entry.body) {
+            (Some(tag), EntryBody::Batch(requests)) => {
+                serving::serve(&mut self.state(index, self.time(), Events::default()), &mut current.serving);
+                if let Ok(reply) = &reply {
+                    condition.into_iter().for_each(|id| self.extras.watches.remove(id));
+                    current.room = current.room.saturating_sub(reply.size());
+                }
+                self.end_request(current, tag, first_slot, reply);
+                Some(requests)
+            }
+            (None, EntryBody::Commit(step)) => self.end_step(current, step, entry.stamp).map(|()| None)?,
+            _ => return Err(CodecError::Malformed),
+        };
+        self.published.set_table(self.table.table());
+        self.published.cell().changed();
+        Ok(requests.and_then(|requests| self.apply_requests(current, &requests)))
+    }
+}
+
+impl Executed {
+    /// Without changes.
+    fn new(reply: Result<Reply, NeedsMemory>, ops: Option<Ops<'_>>) -> Box<Executed> {
+        let first_slot = ops.and_then(|ops| ops.first_key()).map(|key| key.slot);
+        let condition = ops.and_then(|ops| ops.condition()).map(|watch| watch.id);
+        let (portions, notices) = Default::default();
+        Box::new(Executed { reply, first_slot, condition, work: 0, portions, notices, extras: None })
+    }
+}
+
+fn portion_bytes() -> usize {
+    PORTION_CHUNKS * request_limits().chunk_bytes
+}
+
+/// Runs on a worker. The request's stage had `freed` bytes, which the leader counts until the request has succeeded.
+fn execute(base: Base, ops: &[u8], headroom: u64, freed: u64) -> Option<Box<Executed>> {
+    let Base { table, mut extras, time, limits, position } = base;
+    let ops = Ops::parse(ops).ok().filter(|ops| ops.iter().all(|op| op.may_be_long() && op.belongs_to(&table)))?;
+    let (mut overlay, mut budget) = (Overlay::new(table), Budget::long(&extras, usize::MAX));
+    let used = extras.used(Reader::Overlay(&overlay), limits);
+    extras.held_notices = Some(Vec::new());
+    // The request continues beyond the limit, so that the leader learns what it needs.
+    let (most, trial) =
+        (limits.most().max(used), limits.raised_to(used.saturating_add(freed).saturating_add(headroom)));
+    let result =
+        State::new(Writer::Overlay(&mut overlay), &mut extras, time, trial, position).each(ops, &mut budget, true);
+    let needed = budget.peak.saturating_sub(used + freed).max(1);
+    let reply = match result {
+        Ok(_) | Err(Reply::Error(OpError::OutOfMemory)) if budget.peak > most && needed <= headroom => {
+            Err(NeedsMemory(needed))
+        }
+        Ok(_) if budget.peak > most => Ok(Reply::Error(OpError::OutOfMemory)),
+        Err(refusal) => Ok(refusal),
+        Ok(reply) => {
+            let has_scripts = ops.iter().any(|op| matches!(op, crate::Op::ScriptEffects(_)));
+            let mut executed = Executed::new(Ok(reply.packed(has_scripts)), Some(ops));
+            executed.notices = extras.held_notices.take().unwrap_or_default().into_iter();
+            (executed.portions, executed.extras) = (overlay.into_portions(portion_bytes()), Some(extras));
+            executed.work = budget.all_work();
+            return Some(executed);
+        }
+    };
+    Some(Executed::new(reply, Some(ops)))
+}

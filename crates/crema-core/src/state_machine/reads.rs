@@ -1,0 +1,236 @@
+//! Reads outside the log. A long one works on copies of its keys, on another thread. See `docs/design/large-values.md`.
+
+use super::StateMachine;
+use crate::error::OpError;
+use crate::extras::Extras;
+use crate::extras::changes::Position;
+use crate::key::KeyRef;
+use crate::limits::{Allowance, PLAIN_OPS, PLAIN_REPLY_BYTES, RequestLimits};
+use crate::log::codec::OpsRef;
+use crate::operation::Op;
+use crate::operation::expiry::EntryTime;
+use crate::operation::state::{Budget, Unread, View};
+use crate::operation::wide::Version;
+use crate::operation::work::Work;
+use crate::reply::Reply;
+use crate::store::{Overlay, Reader};
+use crate::time::{LogTime, has_expired};
+use crate::version::LogVersion;
+use bytes::Bytes;
+
+/// Result of a read.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ReadResult {
+    /// The reply.
+    Reply(Reply),
+    /// A key expires between log time and the leader's estimate. Commit an `Advance` first, so that later leaders
+    /// agree.
+    NeedsAdvance,
+    /// The reply has this many bytes of values, too many for the given room.
+    Larger(usize),
+    /// A watcher waits for changes, and there are none. It gets this reply if none comes for a while.
+    Unchanged(Reply),
+    /// It takes too long for this thread: use [`StateMachine::long_read`].
+    Long,
+    /// It takes long, and needs more than copies of some keys. Only a request in the log can have the whole shard.
+    NeedsLog,
+}
+
+/// Limits long reads to about half of the time, so that heartbeats and writes get their turn.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ReadWork(usize);
+
+impl ReadWork {
+    /// About 25 ms.
+    const PER_TICK: usize = Work::MAX / 5;
+
+    /// Whether further reads must wait for a later tick.
+    pub fn needs_pause(self) -> bool {
+        self.0 > Self::PER_TICK
+    }
+
+    /// Returns whether this tick ends a pause.
+    pub fn tick(&mut self) -> bool {
+        let was_paused = self.needs_pause();
+        self.0 = self.0.saturating_sub(Self::PER_TICK);
+        was_paused && !self.needs_pause()
+    }
+}
+
+/// A read with copies of its keys. Later writes do not change it.
+pub struct LongRead {
+    ops: Bytes,
+    copies: Overlay,
+    /// The replies of its `Version` operations.
+    versions: Vec<Reply>,
+    time: EntryTime,
+    now: LogTime,
+    version: LogVersion,
+    position: Position,
+}
+
+impl std::fmt::Debug for LongRead {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("LongRead").field("position", &self.position).finish_non_exhaustive()
+    }
+}
+
+impl LongRead {
+    /// Memory that it does not share with the shard.
+    pub fn own_bytes(&self) -> usize {
+        self.ops.len() + self.copies.own_bytes()
+    }
+
+    /// Takes long. `room` is as in [`StateMachine::read_within`]. A reply of more than `most` bytes is an error.
+    pub fn run(self, room: usize, most: usize) -> ReadResult {
+        let LongRead { ops, mut copies, versions, time, now, version, position } = self;
+        let Ok(ops) = OpsRef::trusted(&ops) else { return ReadResult::NeedsLog };
+        let (store, extras, mut versions) = (Reader::Overlay(&copies), &Extras::default(), versions.into_iter());
+        let view =
+            View { store, log_time: time.log_time, now, wall_offset: time.wall_offset, extras, version, position };
+        let mut budget = Budget::long_read(room, most);
+        let result = read_all(ops, view, &mut budget, |_| Ok(versions.next().unwrap_or(Reply::Nil)));
+        match result {
+            _ if !copies.take_misses().is_empty() => ReadResult::NeedsLog,
+            Ok(_) if budget.used() > room => ReadResult::Larger(budget.used()),
+            Ok(reply) => ReadResult::Reply(reply.packed(false)),
+            Err(Unread::Failed(error)) => ReadResult::Reply(Reply::Error(error)),
+            Err(Unread::Undecided | Unread::Write) => ReadResult::NeedsLog,
+        }
+    }
+}
+
+impl StateMachine {
+    /// Answers `ops`, an ops block without writes. Several replies become a [`Reply::Array`]. `estimate` is the
+    /// leader's estimate of log time.
+    pub fn read(&self, ops: &[u8], estimate: LogTime) -> ReadResult {
+        self.read_within(ops, (estimate, self.version()), PLAIN_REPLY_BYTES, &mut ReadWork::default())
+    }
+
+    /// As [`StateMachine::read`], for at most `room` bytes of values. It follows the rules of the `finalised` version,
+    /// which the log of a shard without writes does not name yet.
+    pub fn read_within(
+        &self,
+        ops: &[u8],
+        (estimate, finalised): (LogTime, LogVersion),
+        room: usize,
+        work: &mut ReadWork,
+    ) -> ReadResult {
+        debug_assert!(OpsRef::parse(ops).is_ok(), "reads are checked before they are accepted");
+        let Some(ops) = OpsRef::trusted(ops).ok().filter(|ops| self.owns_all(ops.iter())) else {
+            return ReadResult::Reply(self.wrong_slot());
+        };
+        let view = self.view(estimate, finalised);
+        let first = ops.iter().next();
+        let mut budget = match first {
+            _ if !view.version.allows_large() => Budget::with(RequestLimits::REAL.plain, room),
+            Some(op) if ops.len() > 1 || op.keys().next().is_some() => Budget::short(view.version, room),
+            // Such a read limits itself, but a waiter can get a large element.
+            _ => Budget::with(Allowance { work: Work::MAX, ..RequestLimits::REAL.long }, room),
+        };
+        let waits = match first.filter(|_| ops.len() == 1) {
+            Some(Op::Changes(changes)) => changes.waits(view),
+            Some(Op::Events(events)) => events.waits(view),
+            Some(Op::Served(served)) => served.waits(self.waiters()),
+            _ => false,
+        };
+        let reply = read_all(ops, view, &mut budget, |key| self.version_of(key, view));
+        work.0 += budget.work_beside_copies();
+        match reply {
+            Ok(_) if budget.used() > room => ReadResult::Larger(budget.used()),
+            Ok(reply) if waits => ReadResult::Unchanged(reply),
+            Ok(reply) => ReadResult::Reply(reply),
+            Err(Unread::Undecided) => ReadResult::NeedsAdvance,
+            Err(Unread::Failed(_)) => ReadResult::Long,
+            Err(Unread::Write) => {
+                debug_assert!(false, "reads are checked before they are accepted");
+                ReadResult::Reply(self.wrong_slot())
+            }
+        }
+    }
+
+    /// Copies what a read needs. That is cheap, because large values share their trees.
+    ///
+    /// # Errors
+    /// The result of a read that needs no worker, or cannot use one now.
+    pub fn long_read(
+        &self,
+        bytes: &Bytes,
+        (estimate, finalised): (LogTime, LogVersion),
+    ) -> Result<LongRead, ReadResult> {
+        let Some(ops) = OpsRef::trusted(bytes).ok().filter(|ops| self.owns_all(ops.iter())) else {
+            return Err(ReadResult::Reply(self.wrong_slot()));
+        };
+        let view = self.view(estimate, finalised);
+        let (mut copies, mut versions, mut keys) = (Overlay::for_copies(), Vec::new(), 0);
+        for op in ops.iter() {
+            if let Op::Version(Version { key }) = op {
+                versions.push(self.version_of(key, view).or(Err(ReadResult::NeedsAdvance))?);
+                continue;
+            }
+            op.keys().next().ok_or(ReadResult::NeedsLog)?;
+            for key in op.keys() {
+                let is_undecided = self.table().get(key, |entry| {
+                    let live = entry.filter(|entry| !has_expired(entry.expire_at, view.log_time.0));
+                    copies.put(key, live);
+                    let expires =
+                        live.and_then(|entry| entry.first_expiry()).is_some_and(|at| has_expired(at, view.now.0));
+                    expires && view.now > view.log_time
+                });
+                keys += 1;
+                match is_undecided {
+                    true => return Err(ReadResult::NeedsAdvance),
+                    false if keys > PLAIN_OPS || copies.own_bytes() > PLAIN_REPLY_BYTES => {
+                        return Err(ReadResult::NeedsLog);
+                    }
+                    false => {}
+                }
+            }
+        }
+        let View { now, version, position, .. } = view;
+        Ok(LongRead { ops: bytes.clone(), copies, versions, time: self.time(), now, version, position })
+    }
+
+    fn view(&self, estimate: LogTime, finalised: LogVersion) -> View<'_> {
+        View {
+            store: Reader::Table(self.table.table()),
+            log_time: self.log_time,
+            now: self.log_time.max(estimate),
+            wall_offset: self.wall_offset,
+            extras: &self.extras,
+            version: self.version().max(finalised),
+            position: self.position(),
+        }
+    }
+
+    /// The reply of [`Version`]. It is `Nil` while the entry that has changed the key can change it again.
+    fn version_of(&self, key: KeyRef<'_>, view: View<'_>) -> Result<Reply, Unread> {
+        let changed = Some(self.table.versions.of(key.slot)).filter(|index| *index <= self.applied);
+        view.entry(key, |entry| {
+            Ok(changed.map_or(Reply::Nil, |index| Reply::Int((index.0 * 2 + u64::from(entry.is_some())) as i64)))
+        })
+    }
+}
+
+/// Fails with the error of a limit only if the budget is short. Otherwise that is the reply of one operation.
+fn read_all(
+    ops: OpsRef<'_>,
+    view: View<'_>,
+    budget: &mut Budget,
+    mut version_of: impl FnMut(KeyRef<'_>) -> Result<Reply, Unread>,
+) -> Result<Reply, Unread> {
+    let mut one = |op: Op<'_>| {
+        let reply = budget.check_work().map_err(Unread::from).and_then(|()| match op {
+            Op::Version(Version { key }) => version_of(key),
+            op => op.read(view, budget),
+        });
+        match reply {
+            Err(Unread::Failed(error)) if !(budget.is_short && OpError::makes_long(error)) => Ok(Reply::Error(error)),
+            reply => reply,
+        }
+    };
+    match ops.iter().next().filter(|_| ops.len() == 1) {
+        Some(op) => one(op),
+        None => ops.iter().map(one).collect::<Result<Vec<Reply>, Unread>>().map(Reply::Array),
+    }
+}

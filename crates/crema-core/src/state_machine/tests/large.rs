@@ -1,0 +1,55 @@
+//! Stages and long requests.
+
+use super::events::restored;
+use super::jobs::plain;
+use super::*;
+use crate::extras::stages::StageId;
+use crate::limits::MAX_VALUE_BYTES;
+use crate::operation::large::{Stage, Staged};
+
+const ID: StageId = StageId { gateway: Incarnation(1), number: 1 };
+
+#[test]
+fn a_snapshot_has_the_chunks_of_a_stage_and_large_elements() {
+    let mut r = Rig::new();
+    let request = plain(&format!("rpush k {}", "x".repeat(20 << 20)));
+    let (first, second) = request.split_at(19 << 20);
+    let chunk = |at: usize, bytes| Stage { id: ID, total: request.len() as u64, at: at as u64, bytes }.into();
+    let before = r.m.used();
+    assert_eq!(r.op(chunk(0, first)), Reply::Ok);
+    assert_eq!((r.m.keys(), r.m.staged_bytes()), (0, request.len() as u64));
+    assert!(r.m.used() >= before + request.len() as u64);
+    r.m = restored(&mut r.m);
+    assert_eq!(r.op(chunk(first.len(), second)), Reply::Ok);
+    assert_eq!(r.op(Staged { may_have_scripts: false, id: ID }.into()), Reply::Int(1));
+    let copy = restored(&mut r.m);
+    assert_eq!((copy.keys(), copy.staged_bytes(), copy.digest(), copy.used()), (1, 0, r.m.digest(), r.m.used()));
+    assert_eq!(r.op(Staged { may_have_scripts: false, id: ID }.into()), Reply::Error(OpError::Unstaged));
+}
+
+#[test]
+fn reads_see_a_long_request_whole_or_not_at_all() {
+    let mut r = Rig::new();
+    let keys = Vec::from_iter((0..9).map(|i| format!("k{i}")));
+    let grow = Vec::from_iter(
+        keys.iter().map(|k| Op::SetRange(SetRange { key: key(k.as_bytes()), at: 9 << 20, value: b"x" })),
+    );
+    let mut entry = EntryBuilder::new(LogTime(T), 0);
+    entry.push(tag(r.session, 1, 0), &encode_ops(&grow).unwrap());
+    let (mut progress, mut steps) = (r.m.begin(LogIndex(7), &entry.finish()).unwrap(), 0);
+    while let Progress::Waits(runner) = progress {
+        runner.run();
+        assert!(r.m.applied() == LogIndex(6) && (r.m.hides_keys() || r.m.keys() == 0));
+        (progress, steps) = (r.m.resume().unwrap(), steps + 1);
+    }
+    assert!(steps > 0 && !r.m.hides_keys());
+    assert_eq!((r.m.applied(), r.m.keys()), (LogIndex(7), 9));
+}
+
+#[test]
+fn a_string_ends_at_the_limit_of_redis() {
+    let write = |at: usize| Op::SetRange(SetRange { key: key(b"k"), at: at as u64, value: b"x" });
+    let mut r = Rig::new();
+    assert_eq!(r.op(write(PLAIN_VALUE_BYTES)), Reply::Int(PLAIN_VALUE_BYTES as i64 + 1));
+    assert_eq!(r.op(write(MAX_VALUE_BYTES)), Reply::Error(OpError::TooLong));
+}

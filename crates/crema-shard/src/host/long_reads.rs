@@ -1,0 +1,195 @@
+//! The long reads of the shards that are led here, from their request to their last byte. Workers compute them from
+//! copies of their keys. See `docs/design/large-values.md`.
+//!
+//! ```text
+//!   Confirming --the replica copies the keys--> Copied --caches are current--> Ready --> Running --> Sending
+//! ```
+
+use super::Host;
+use crate::JobId;
+use crate::message::{Answer, Ticket};
+use crate::replica::reads::Read;
+use bytes::Bytes;
+use crema_core::limits::{PLAIN_REPLY_BYTES, request_limits};
+use crema_core::task::Task;
+use crema_core::{LongRead, MonoTime, Now, OpError, Outcome, ReadResult, ReplicaId, Reply, ShardId};
+use std::time::Duration;
+
+/// A read ends when its gateway has not repeated it for so long.
+const LEASE: Duration = Duration::from_secs(2);
+/// A read with no more room waits for no memory.
+const SMALL_ROOM: usize = 64 * 1024;
+/// Further ones get the answer `Busy`.
+const MAX_OPEN: usize = 1024;
+/// Workers for the reads of one shard, and of all. They need memory that is not counted.
+const RUNNING_IN_SHARD: usize = 2;
+const RUNNING: usize = 8;
+const RUNNING_WITH_MEMORY_LIMIT: usize = 2;
+
+#[derive(Default)]
+pub(super) struct LongReads {
+    /// In the order of their arrival.
+    open: Vec<Open>,
+    last_number: u64,
+}
+
+struct Open {
+    shard: ShardId,
+    ticket: Ticket,
+    room: usize,
+    most: usize,
+    asked: MonoTime,
+    stage: Stage,
+}
+
+enum Stage {
+    Confirming,
+    Copied(LongRead),
+    Ready(LongRead),
+    Running(JobId, Task<ReadResult>),
+    Sending,
+}
+
+impl Open {
+    fn is_running(&self) -> bool {
+        matches!(self.stage, Stage::Running(..))
+    }
+
+    fn copied_bytes(&self) -> usize {
+        if let Stage::Copied(read) | Stage::Ready(read) = &self.stage { read.own_bytes() } else { 0 }
+    }
+}
+
+impl LongReads {
+    fn find(&mut self, ticket: Ticket) -> Option<&mut Open> {
+        self.open.iter_mut().find(|open| open.ticket == ticket)
+    }
+
+    /// A worker cannot be stopped, so its read stays until it ends.
+    pub(super) fn cancel(&mut self, is_gone: impl Fn(&Ticket) -> bool) {
+        for open in self.open.iter_mut().filter(|open| is_gone(&open.ticket)) {
+            open.asked = MonoTime(0);
+        }
+        self.open.retain(|open| open.is_running() || !is_gone(&open.ticket));
+    }
+
+    pub(super) fn tick(&mut self, now: MonoTime) {
+        self.open.retain(|open| open.is_running() || now.since(open.asked) < LEASE);
+    }
+}
+
+impl Host {
+    /// Takes a new long read, or its repetition.
+    pub(super) fn serve_long_read(
+        &mut self,
+        now: Now,
+        shard: ShardId,
+        ticket: Ticket,
+        ops: Bytes,
+        (room, most): (u32, u32),
+    ) {
+        let is_on_link =
+            self.peers.get(&ticket.origin).is_some_and(|peer| peer.link.bulky().any(|(_, id, _)| id == ticket.id));
+        let copied: usize = self.long_reads.open.iter().map(Open::copied_bytes).sum();
+        let is_full = self.long_reads.open.len() >= MAX_OPEN || copied > PLAIN_REPLY_BYTES;
+        let answer = match self.long_reads.find(ticket) {
+            Some(open) => {
+                open.asked = now.mono;
+                match open.stage {
+                    Stage::Confirming | Stage::Copied(_) => return,
+                    // The reply arrives first, unless it is lost.
+                    Stage::Sending if !is_on_link => Answer::Lost,
+                    _ => Answer::Working,
+                }
+            }
+            None if is_full => Answer::Busy,
+            None => {
+                let (asked, stage) = (now.mono, Stage::Confirming);
+                self.long_reads.open.push(Open {
+                    shard,
+                    ticket,
+                    room: room as usize,
+                    most: most as usize,
+                    asked,
+                    stage,
+                });
+                let read = Read { ticket, ops, room, is_long: true, estimate: None };
+                return self.replicas.request(shard, ticket, &mut self.out, |replica, out| replica.read(read, out));
+            }
+        };
+        self.out.host.answers.push((shard, ticket, answer));
+    }
+
+    /// Call this before the answers of the replicas are returned.
+    pub(super) fn take_long_reads(&mut self, answers: &[(ShardId, Ticket, Answer)]) {
+        for (ticket, read) in self.out.host.long_reads.drain(..) {
+            if let Some(open) = self.long_reads.find(ticket).filter(|open| matches!(open.stage, Stage::Confirming)) {
+                open.stage = Stage::Copied(read);
+            }
+        }
+        if self.long_reads.open.is_empty() {
+            return;
+        }
+        for (_, ticket, _) in answers.iter().filter(|(.., answer)| *answer == Answer::Working) {
+            if let Some(open) = self.long_reads.find(*ticket) {
+                open.stage = match std::mem::replace(&mut open.stage, Stage::Sending) {
+                    Stage::Copied(read) => Stage::Ready(read),
+                    other => other,
+                };
+            }
+        }
+        self.start_long_reads();
+    }
+
+    /// The replies for other nodes share the memory of the backlog. The largest one does not count, so that it neither
+    /// waits for ever, nor lets others wait.
+    fn start_long_reads(&mut self) {
+        let most_running = if self.config.memory.max_memory > 0 { RUNNING_WITH_MEMORY_LIMIT } else { RUNNING };
+        for position in 0..self.long_reads.open.len() {
+            let next = &self.long_reads.open[position];
+            let running = || self.long_reads.open.iter().filter(|open| open.is_running());
+            if !matches!(next.stage, Stage::Ready(_))
+                || running().count() >= most_running
+                || running().filter(|open| open.shard == next.shard).count() >= RUNNING_IN_SHARD
+            {
+                continue;
+            }
+            let rooms =
+                running().chain([next]).filter(|open| open.ticket.origin != self.config.node).map(|open| open.room);
+            let replies = rooms.chain(self.peers.values().flat_map(|peer| peer.link.bulky()).map(|(.., bytes)| bytes));
+            let (sum, largest) = replies.fold((0, 0), |(sum, largest), bytes| (sum + bytes, bytes.max(largest)));
+            if next.ticket.origin != self.config.node
+                && next.room > SMALL_ROOM
+                && sum - largest > self.replicas.max_backlog()
+            {
+                continue;
+            }
+            self.long_reads.last_number += 1;
+            let id = JobId { shard: ShardId::NODES, replica: ReplicaId(0), number: self.long_reads.last_number };
+            let Open { room, most, stage, .. } = &mut self.long_reads.open[position];
+            let (room, most, Stage::Ready(read)) = (*room, *most, std::mem::replace(stage, Stage::Sending)) else {
+                continue;
+            };
+            let task = Task::new(move || read.run(room, most));
+            self.out.tasks.push((id, task.runner()));
+            *stage = Stage::Running(id, task);
+        }
+    }
+
+    pub(super) fn long_read_done(&mut self, id: JobId) {
+        let is_awaited = |open: &&mut Open| matches!(open.stage, Stage::Running(running, _) if running == id);
+        let Some(open) = self.long_reads.open.iter_mut().find(is_awaited) else { return };
+        let Stage::Running(_, task) = std::mem::replace(&mut open.stage, Stage::Sending) else { return };
+        let answer = match task.take().unwrap_or(ReadResult::Reply(Reply::Error(OpError::EngineFailed))) {
+            ReadResult::Reply(reply) => Answer::Outcome(Outcome::Reply(reply)),
+            ReadResult::Larger(bytes) => Answer::Larger(bytes as u32),
+            _ => Answer::NeedsLog,
+        };
+        let (ticket, is_cancelled) = (open.ticket, open.asked == MonoTime(0));
+        let is_over = is_cancelled || ticket.origin == self.config.node || !request_limits().is_large(answer.size());
+        if !is_cancelled {
+            self.out.host.answers.push((open.shard, ticket, answer));
+        }
+        self.long_reads.open.retain(|open| !(is_over && open.ticket == ticket));
+    }
+}

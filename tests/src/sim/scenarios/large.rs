@@ -1,0 +1,123 @@
+//! Large values and long commands, with chunks of 64 bytes. Of four shards, b is in shard 0, c in 1, d in 2, and a in 3.
+
+use super::wide::four_shards;
+use super::*;
+use crate::sim::world::S;
+use crema_core::limits::{Allowance, RequestLimits, set_request_limits};
+
+fn with_small_chunks() -> Scenario {
+    let short = Allowance { reply_bytes: 512, work: 500 };
+    set_request_limits(RequestLimits { chunk_bytes: 64, short, ..RequestLimits::REAL });
+    let mut s = four_shards(3, 3);
+    assert_eq!(s.reply_to(NodeId(1), "set b old"), "+OK");
+    s
+}
+
+fn value() -> String {
+    (0..20_000).map(|i| format!("{i},")).collect()
+}
+
+fn staged(world: &World) -> Vec<u64> {
+    world.alive().into_iter().filter_map(|node| replica(world, node)).map(Replica::staged_bytes).collect()
+}
+
+fn wait_for_chunks(s: &mut Scenario) {
+    s.wait(1_000, "all replicas have chunks", |world| staged(world).iter().all(|bytes| *bytes > 100_000));
+}
+
+#[test]
+fn other_writes_pass_between_chunks_which_survive_their_leader() {
+    let mut s = with_small_chunks();
+    let (leader, value) = (s.leader(), value());
+    let [gateway, other] = s.others(leader);
+    let set = s.begin(gateway, &format!("set b {value}"));
+    wait_for_chunks(&mut s);
+    assert_eq!(s.reply_to(gateway, "incr {b}n; get b"), "*2 :1 $3 old");
+    assert!(!s.answers.contains_key(&set.1));
+    s.world.kill(leader);
+    assert_eq!(s.text_of(set), "+OK");
+    assert!(s.reply_to(other, "get b") == format!("${} {value}", value.len()));
+    s.wait(1_000, "the stage has ended", |world| staged(world) == [0, 0]);
+}
+
+#[test]
+fn chunks_disappear_with_their_connection_and_with_their_gateway() {
+    let mut s = with_small_chunks();
+    let [gateway, other] = s.others(s.leader());
+    let (_, (conn, _), _) = s.begin(gateway, &format!("set b {}", value()));
+    wait_for_chunks(&mut s);
+    s.world.close(gateway, conn);
+    s.wait(200, "the gateway drops its stage", |world| staged(world) == [0, 0, 0]);
+    s.begin(gateway, &format!("set b {}", value()));
+    wait_for_chunks(&mut s);
+    s.world.kill(gateway);
+    s.wait(20_000, "the stage expires", |world| staged(world) == [0, 0]);
+    assert_eq!(s.reply_to(other, "get b"), "$3 old");
+}
+
+#[test]
+fn a_long_write_delays_only_the_writes_of_its_shard_and_none_fails() {
+    let mut s = with_small_chunks();
+    let (leader, members) = (s.leader(), String::from_iter((0..40).map(|i| format!(" m{i}"))));
+    let [gateway, other] = s.others(leader);
+    assert_eq!(s.reply_to(gateway, &format!("sadd {{b}}s{members}")), ":40");
+    s.run(100);
+    let term = s.replica(leader).unwrap().leadership().term;
+    s.world.conditions.task_time = 4 * PATIENCE.as_secs() * S;
+    let long = s.begin(gateway, &format!("sunionstore b{}", " {b}s".repeat(20)));
+    s.wait(1_000, "workers have it", |world| world.ids().iter().all(|n| replica(world, *n).unwrap().is_applying()));
+    s.world.conditions.task_time = 0;
+    let later = s.begin(other, "scard b; del b");
+    s.run(15_000);
+    assert_eq!([s.reply_to(other, "get b"), s.reply_to(other, "incr c")], ["$3 old", ":1"]);
+    assert!(!s.answers.contains_key(&long.1) && !s.answers.contains_key(&later.1));
+    assert_eq!([s.text_of(long), s.text_of(later)], [":40", "*2 :40 :1"]);
+    assert_eq!((s.leader(), s.replica(leader).unwrap().leadership().term), (leader, term));
+}
+
+#[test]
+fn a_large_reply_has_one_version_although_its_leader_dies() {
+    let mut s = with_small_chunks();
+    let (leader, value) = (s.leader(), value());
+    let [gateway, _] = s.others(leader);
+    assert_eq!(s.reply_to(leader, &format!("set b {value}")), "+OK");
+    s.world.conditions.bandwidth = Some(50_000);
+    let get = s.begin(gateway, "get b");
+    s.run(1_000);
+    assert!(!s.answers.contains_key(&get.1));
+    s.world.conditions.bandwidth = None;
+    assert!(s.text_of(get) == format!("${} {value}", value.len()));
+    s.world.conditions.task_time = S;
+    let get = s.begin(gateway, "get b");
+    s.run(100);
+    assert_eq!(s.reply_to(leader, "setrange b 0 x; exists b"), format!("*2 :{} :1", value.len()));
+    s.world.conditions.task_time = 0;
+    s.world.kill(leader);
+    assert!(s.text_of(get) == format!("${} x{}", value.len(), &value[1..]));
+}
+
+#[test]
+fn large_values_cross_shards_in_scripts_and_for_waiters() {
+    let (mut s, value) = (with_small_chunks(), value());
+    let bulk = format!("${} {value}", value.len());
+    for node in s.world.ids() {
+        let waiter = s.begin(node, "blpop c 0");
+        s.run(50);
+        assert_eq!(s.reply_to(node, &format!("mset a {value} b {value}")), "+OK");
+        assert!(s.reply_to(node, "mget a b") == format!("*2 {bulk} {bulk}"));
+        assert!(s.reply_to(node, "rename a d; getdel d") == format!("*2 +OK {bulk}"));
+        assert_eq!(s.reply_to(node, "eval return(redis.call('rpush','c',redis.call('get','b'))) 1 b"), ":1");
+        assert!(s.text_of(waiter) == format!("*2 $1 c {bulk}"));
+    }
+}
+
+#[test]
+fn a_read_of_several_shards_outlasts_its_deadline_behind_long_work() {
+    let (mut s, value) = (with_small_chunks(), value());
+    assert_eq!(s.reply_to(NodeId(1), &format!("set c {value}")), "+OK");
+    s.world.conditions.task_time = 4 * S;
+    let read = s.begin(NodeId(2), "mget b c");
+    s.run(7_000);
+    s.world.conditions.task_time = 0;
+    assert!(s.text_of(read) == format!("*2 $3 old ${} {value}", value.len()));
+}
