@@ -89,6 +89,7 @@ impl Reply {
         match self {
             Reply::Bulk(bytes) | Reply::Encoded(bytes) => Some(bytes),
             Reply::Packed(packed) => Some(&mut packed.bytes),
+            Reply::Array(replies) => replies.last_mut()?.payload_mut(),
             _ => None,
         }
     }

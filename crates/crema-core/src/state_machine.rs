@@ -23,10 +23,8 @@ use crate::log::codec::{EntryBody, decode_entry};
 use crate::log::snapshot::{DIGESTS_KEPT, Head, Restore, Snapshot, SnapshotStep};
 use crate::mutant::{Mutant, planted};
 use crate::operation::Op;
-use crate::operation::blocking::serving;
 use crate::operation::expiry::EntryTime;
 use crate::operation::state::State;
-use crate::operation::work::Work;
 use crate::reply::{Outcome, Reply};
 use crate::slot::SlotRange;
 use crate::store::{Table, TableWriter, Writer};
@@ -190,14 +188,7 @@ impl StateMachine {
                 result.outcomes.push(Outcome::Reply(Reply::Int(id.0 as i64)));
             }
             EntryBody::Advance | EntryBody::Chunk(_) => {}
-            EntryBody::ServeWaiters(ended) => self.together(true, |m| {
-                let mut serving = Work::new(serving::ENTRY_WORK);
-                let state = &mut m.state(index, m.time(), Events::default());
-                if let Some(leases) = ended {
-                    serving::end_leases(leases, state, &mut serving);
-                }
-                serving::serve(state, &mut serving);
-            }),
+            EntryBody::ServeWaiters(ended) => return Ok(self.serve_waiters(index, ended)),
             EntryBody::CheckDigest { index: at, digest } => {
                 // Ignores an index in the future, which would stop later comparisons.
                 if at < index {

@@ -14,7 +14,7 @@
 //!
 //! All types are thread-safe. The shell decides when to disconnect a client.
 
-use crema_core::limits::{MAX_REQUEST_BYTES, PLAIN_REQUEST_BYTES};
+use crema_core::limits::{MAX_REPLY_BYTES, MAX_REQUEST_BYTES, PLAIN_REQUEST_BYTES};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -55,6 +55,11 @@ impl ClientMemory {
     /// Most bytes of one request. It exists twice while it is encoded, and its chunks make this limit smaller.
     pub fn max_request_bytes(&self) -> usize {
         (self.limit() / 3).clamp(PLAIN_REQUEST_BYTES as u64, MAX_REQUEST_BYTES as u64) as usize
+    }
+
+    /// Most bytes of one reply. A node that was empty at the time of a write must return the value when it is full.
+    pub fn max_reply_bytes(&self) -> u64 {
+        self.limit().saturating_add(self.limit() / 3).clamp(PLAIN_REQUEST_BYTES as u64, MAX_REPLY_BYTES as u64)
     }
 
     /// Bytes that clients hold now.
@@ -139,6 +144,16 @@ impl Account {
     /// Reserves memory for a reply. `None`: try again later.
     pub fn reserve(self: &Arc<Self>, bytes: u64) -> Option<Grant> {
         let limit = self.memory.limit();
+        self.reserve_within(bytes, limit)
+    }
+
+    /// The same for up to [`ClientMemory::max_reply_bytes`]. A very large reply waits until little else is in use.
+    pub(crate) fn reserve_large(self: &Arc<Self>, bytes: u64) -> Option<Grant> {
+        let limit = self.memory.limit();
+        self.reserve_within(bytes, limit.max(bytes.saturating_add(limit / 4)))
+    }
+
+    fn reserve_within(self: &Arc<Self>, bytes: u64, limit: u64) -> Option<Grant> {
         let fits = |used: u64| used.checked_add(bytes).filter(|sum| *sum <= limit);
         if self.memory.used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, fits).is_err() {
             self.memory.refused.fetch_add(1, Ordering::Relaxed);

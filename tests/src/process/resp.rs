@@ -6,7 +6,7 @@ use std::time::Duration;
 
 /// Limits for replies.
 const MAX_LINE: u64 = 64 * 1024;
-const MAX_BULK: usize = 16 * 1024 * 1024;
+const MAX_BULK: usize = 64 * 1024 * 1024;
 const MAX_ELEMENTS: usize = 1024 * 1024;
 const MAX_DEPTH: usize = 8;
 

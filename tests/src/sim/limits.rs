@@ -34,11 +34,12 @@ impl Limits {
         Limits { memory: MemoryOptions { max_memory, eviction }, requests }
     }
 
-    /// In a quarter of the seeds, ordinary requests are large or long.
-    pub fn with_tiny_chunks(mut self, rng: &mut Rng) -> Limits {
+    /// In a fifth of the seeds, ordinary requests are large or long.
+    pub fn with_tiny_chunks(mut self, has_collections: bool, rng: &mut Rng) -> Limits {
         let RequestLimits { short, long, chunk_bytes, .. } = &mut self.requests;
-        if rng.permille(250) {
-            *chunk_bytes = *rng.pick(if self.memory.max_memory == 0 { &[3, 8, 16] } else { &[16, 64, 256] });
+        if rng.permille(200) {
+            // A request should have at most some hundred chunks. Those of collections have kilobytes.
+            *chunk_bytes = *rng.pick(if has_collections { &[16, 64, 256] } else { &[4, 8, 16] });
             *short = Allowance { reply_bytes: *rng.pick(&[4, 32, 1_000]), work: *rng.pick(&[1, 30, 300, 1_000]) };
         }
         *short =

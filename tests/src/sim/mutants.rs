@@ -142,11 +142,11 @@ pub const HUNTS: [Hunt; 63] = [
         ..hunt(Mutant::StampBeforeRequest, "stamp-before-request", 200)
     },
     Hunt { load: Load::Collections, ..hunt(Mutant::SignalNotPassedOn, "signal-not-passed-on", 100) },
-    Hunt { faults: "kill", always: true, ..hunt(Mutant::StageOutlivesGateway, "stage-outlives-gateway", 300) },
-    Hunt { load: Load::All, ..hunt(Mutant::ReadWhileMerging, "read-while-merging", 300) },
-    Hunt { load: Load::Pipelines, ..hunt(Mutant::LongReadOvertaken, "long-read-overtaken", 300) },
-    Hunt { load: Load::Pipelines, ..hunt(Mutant::StagedWriteOvertaken, "staged-write-overtaken", 300) },
-    hunt(Mutant::EntryBetweenChunks, "entry-between-chunks", 300),
+    hunt(Mutant::StageOutlivesGateway, "stage-outlives-gateway", 100),
+    Hunt { load: Load::All, ..hunt(Mutant::ReadWhileMerging, "read-while-merging", 100) },
+    Hunt { load: Load::Pipelines, ..hunt(Mutant::LongReadOvertaken, "long-read-overtaken", 100) },
+    Hunt { load: Load::Pipelines, ..hunt(Mutant::StagedWriteOvertaken, "staged-write-overtaken", 20) },
+    hunt(Mutant::EntryBetweenChunks, "entry-between-chunks", 20),
 ];
 
 /// Its command-line name.

@@ -225,7 +225,7 @@ impl<'a> Run<'a> {
         let moves = faults.has(Fault::Voters);
         let has_collections = matches!(plan.load, Load::All | Load::Collections);
         let limits = if has_collections { Limits::draw(&mut rng) } else { Limits::REAL };
-        let limits = limits.with_tiny_chunks(&mut Rng::new(plan.seed ^ 0xc4a2_0000_0000));
+        let limits = limits.with_tiny_chunks(has_collections, &mut Rng::new(plan.seed ^ 0xc4a2_0000_0000));
         crema_core::limits::set_request_limits(limits.requests);
         let options = Options {
             seed: rng.next_u64(),
@@ -448,7 +448,7 @@ impl<'a> Run<'a> {
                 let l = r.leadership();
                 let route = view.shard(r.shard()).map(|s| (s.leader, s.term));
                 out += &format!(
-                    "    {:?} #{} of {:?}+{:?} term {} leader {:?}{}{} {} applied {} \
+                    "    {:?} #{} of {:?}+{:?} term {} leader {:?}{}{}{} {} applied {} \
                      committed {} log to {} route {route:?}\n",
                     r.shard(),
                     r.id().0 as u32,
@@ -458,6 +458,7 @@ impl<'a> Run<'a> {
                     l.leader,
                     if r.asleep() { " asleep" } else { "" },
                     if r.cannot_serve() { " failed" } else { "" },
+                    if r.checkpoints() { " writes a checkpoint" } else { "" },
                     r.reads_in_words(),
                     r.applied(),
                     r.committed(),

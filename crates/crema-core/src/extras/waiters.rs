@@ -122,7 +122,7 @@ impl Waiter {
     }
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Stored {
     /// A sequence number. The waiter gets one when it begins to wait, and a new one when it is served.
     order: u64,
@@ -167,7 +167,7 @@ impl Item {
 }
 
 /// The waiters of one shard. Without a lease, everything is empty.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Waiters {
     /// By process.
     leases: BTreeMap<u64, Lease>,
@@ -211,6 +211,11 @@ impl Waiters {
     /// Whether waiters can be served now.
     pub fn can_serve(&self) -> bool {
         self.has_ready_keys() && self.held_bytes < MAX_HELD_BYTES
+    }
+
+    /// Of the replies that wait for their delivery.
+    pub(crate) fn held_bytes(&self) -> usize {
+        self.held_bytes
     }
 
     pub(crate) fn has_ready_keys(&self) -> bool {

@@ -105,6 +105,11 @@ impl Budget {
         }
     }
 
+    /// Lets an operation on waiters decide for itself whether it is long.
+    pub(crate) fn for_waiter(self) -> Self {
+        Budget { is_short: true, ..self }
+    }
+
     /// Whether a request with this budget would have been long.
     pub(crate) fn exceeds_short(&self) -> bool {
         let short = request_limits().short;

@@ -218,10 +218,7 @@ impl<'a> Op<'a> {
 
     /// Whether `apply` may execute it on another thread.
     pub(crate) fn may_be_long(&self) -> bool {
-        match self {
-            Op::ScriptEffects(script) => Effects(script.writes).iter().all(|op| !op.depends_on_waiters()),
-            op => op.runs_on_drafts() && !op.depends_on_waiters() || matches!(op, Op::Version(_)),
-        }
+        self.runs_on_drafts() || self.depends_on_waiters() || matches!(self, Op::ScriptEffects(_) | Op::Version(_))
     }
 
     /// Whether it changes the table in several steps, which readers must not see.

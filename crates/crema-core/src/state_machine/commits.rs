@@ -121,7 +121,7 @@ impl StateMachine {
         }
         self.begin_entry(current.index, stamp);
         let state = &mut self.state(current.index, self.time(), Events::default());
-        serving::serve(state, &mut current.serving);
+        serving::serve(state, &mut current.serving, true);
         Ok(())
     }
 

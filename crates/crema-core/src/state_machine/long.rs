@@ -14,6 +14,7 @@ use crate::extras::changes::Events;
 use crate::extras::notices::Notice;
 use crate::extras::session::SessionTag;
 use crate::extras::stages::{Stage, StageId};
+use crate::extras::waiters::EndedLeases;
 use crate::extras::watches::WatchId;
 use crate::ids::LogIndex;
 use crate::limits::request_limits;
@@ -73,7 +74,7 @@ pub(super) struct Unfinished {
     wait: Wait,
 }
 
-/// What an entry waits for. A draft without a tag has the effects of a wide job.
+/// What an entry waits for. A draft without a tag has the effects of a wide job, or serves waiters.
 pub(super) enum Wait {
     Joining(Task<Bytes>),
     Running(Option<SessionTag>, Task<Ran>),
@@ -202,14 +203,40 @@ impl StateMachine {
         Some(Wait::Joining(Task::new(move || stage.join())))
     }
 
-    /// Gives a request to a worker.
-    pub(super) fn run_long(&self, index: LogIndex, tag: Option<SessionTag>, mut source: Source) -> Wait {
+    /// Unlike the base of a job, it has the waiters.
+    fn base_for_worker(&self, index: LogIndex) -> Base {
         let mut base = self.base(self.log_time, self.wall_offset);
         (base.position.index, base.extras.is_draft) = (index, true);
+        (base.extras.waiters, base.extras.held_notices) = (self.extras.waiters.clone(), Some(Vec::new()));
         if self.extras.changes.recording() {
             base.extras.changes.watch(u64::MAX);
         }
-        let headroom = self.headroom();
+        base
+    }
+
+    /// The entry `ServeWaiters`. Only a worker moves large elements, and then it makes all changes of the entry.
+    pub(super) fn serve_waiters(&mut self, index: LogIndex, ended: Option<EndedLeases>) -> Option<Wait> {
+        let serve = move |state: &mut State<'_>, is_short| {
+            let mut work = Work::new(serving::ENTRY_WORK);
+            ended.into_iter().for_each(|leases| serving::end_leases(leases, state, &mut work));
+            serving::serve(state, &mut work, is_short) && ended.is_none()
+        };
+        let may_give_back_much = ended.is_some() && self.waiters().held_bytes() > serving::short_bytes();
+        let is_long = may_give_back_much && self.version().allows_large()
+            || self.together(true, |m| serve(&mut m.state(index, m.time(), Events::default()), true));
+        let Base { table, mut extras, time, limits, position } = is_long.then(|| self.base_for_worker(index))?;
+        let run = move || {
+            let mut overlay = Overlay::new(table);
+            serve(&mut State::new(Writer::Overlay(&mut overlay), &mut extras, time, limits, position), false);
+            let executed = Executed::new(Ok(Reply::Ok), None).with_changes(overlay, extras);
+            Ran { source: Source::Block(Bytes::new()), executed: Some(executed) }
+        };
+        Some(Wait::Running(None, Task::new(run)))
+    }
+
+    /// Gives a request to a worker.
+    pub(super) fn run_long(&self, index: LogIndex, tag: Option<SessionTag>, mut source: Source) -> Wait {
+        let (base, headroom) = (self.base_for_worker(index), self.headroom());
         let run = move || {
             let (ops, freed) = match &mut source {
                 Source::Block(ops) => (ops.clone(), 0),
@@ -256,7 +283,8 @@ impl StateMachine {
         tag: Option<SessionTag>,
         mut executed: Box<Executed>,
     ) -> Result<Option<Wait>, CodecError> {
-        if let Some(Extras { watches, catalog, last_token, .. }) = executed.extras.take() {
+        if let Some(Extras { watches, catalog, last_token, waiters, .. }) = executed.extras.take() {
+            self.extras.waiters = waiters;
             (self.extras.watches, self.extras.catalog, self.extras.last_token) = (watches, catalog, last_token);
         }
         executed.portions.pop_front().into_iter().for_each(|portion| self.table.merge(portion));
@@ -273,7 +301,7 @@ impl StateMachine {
         current.result.work += work;
         let requests = match (tag, entry.body) {
             (Some(tag), EntryBody::Batch(requests)) => {
-                serving::serve(&mut self.state(index, self.time(), Events::default()), &mut current.serving);
+                serving::serve(&mut self.state(index, self.time(), Events::default()), &mut current.serving, true);
                 if let Ok(reply) = &reply {
                     condition.into_iter().for_each(|id| self.extras.watches.remove(id));
                     current.room = current.room.saturating_sub(reply.size());
@@ -282,6 +310,7 @@ impl StateMachine {
                 Some(requests)
             }
             (None, EntryBody::Commit(step)) => self.end_step(current, step, entry.stamp).map(|()| None)?,
+            (None, EntryBody::ServeWaiters(_)) => None,
             _ => return Err(CodecError::Malformed),
         };
         self.published.set_table(self.table.table());
@@ -298,6 +327,12 @@ impl Executed {
         let (portions, notices) = Default::default();
         Box::new(Executed { reply, first_slot, condition, work: 0, portions, notices, extras: None })
     }
+
+    fn with_changes(mut self: Box<Self>, overlay: Overlay, mut extras: Extras) -> Box<Executed> {
+        self.notices = extras.held_notices.take().unwrap_or_default().into_iter();
+        (self.portions, self.extras) = (overlay.into_portions(portion_bytes()), Some(extras));
+        self
+    }
 }
 
 fn portion_bytes() -> usize {
@@ -310,7 +345,6 @@ fn execute(base: Base, ops: &[u8], headroom: u64, freed: u64) -> Option<Box<Exec
     let ops = Ops::parse(ops).ok().filter(|ops| ops.iter().all(|op| op.may_be_long() && op.belongs_to(&table)))?;
     let (mut overlay, mut budget) = (Overlay::new(table), Budget::long(&extras, usize::MAX));
     let used = extras.used(Reader::Overlay(&overlay), limits);
-    extras.held_notices = Some(Vec::new());
     // The request continues beyond the limit, so that the leader learns what it needs.
     let (most, trial) =
         (limits.most().max(used), limits.raised_to(used.saturating_add(freed).saturating_add(headroom)));
@@ -325,9 +359,7 @@ fn execute(base: Base, ops: &[u8], headroom: u64, freed: u64) -> Option<Box<Exec
         Err(refusal) => Ok(refusal),
         Ok(reply) => {
             let has_scripts = ops.iter().any(|op| matches!(op, crate::Op::ScriptEffects(_)));
-            let mut executed = Executed::new(Ok(reply.packed(has_scripts)), Some(ops));
-            executed.notices = extras.held_notices.take().unwrap_or_default().into_iter();
-            (executed.portions, executed.extras) = (overlay.into_portions(portion_bytes()), Some(extras));
+            let mut executed = Executed::new(Ok(reply.packed(has_scripts)), Some(ops)).with_changes(overlay, extras);
             executed.work = budget.all_work();
             return Some(executed);
         }

@@ -99,6 +99,9 @@ impl StateMachine {
                 let stage = self.extras.stages.remove(id).filter(|stage| stage.is_complete());
                 return stage.map_or(Ok(Ok(Reply::Error(OpError::Unstaged))), |stage| Err(Source::Stage(id, stage)));
             }
+            Ops::One(op) if op.depends_on_waiters() && self.version().allows_large() => {
+                self.whole_budget().for_waiter()
+            }
             Ops::One(op) if !op.runs_on_drafts() => self.whole_budget(),
             _ => Budget::short(self.version(), PLAIN_REPLY_BYTES),
         };
@@ -153,7 +156,7 @@ impl StateMachine {
                 Ops::One(op) => m.state(index, m.time(), Events::default()).one(op, &mut budget),
             };
             if serves {
-                serving::serve(&mut m.state(index, m.time(), Events::default()), &mut current.serving);
+                serving::serve(&mut m.state(index, m.time(), Events::default()), &mut current.serving, true);
             }
             reply
         });

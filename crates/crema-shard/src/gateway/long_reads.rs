@@ -11,7 +11,8 @@ use super::{Gateway, Long, Target, result_of};
 use crate::client_memory::Grant;
 use crate::message::{Answer, Request, RequestBody};
 use crate::{ClientResult, Completion, ConnId};
-use crema_core::limits::{MAX_REPLY_BYTES, PLAIN_REPLY_BYTES};
+use crema_core::limits::MAX_REPLY_BYTES;
+use crema_core::mutant::{Mutant, planted};
 use crema_core::{MonoTime, NodeId, OpError, Outcome, Reply, ShardId};
 use std::time::Duration;
 
@@ -59,6 +60,10 @@ impl Gateway {
     /// The leader has answered a read with [`Answer::Long`].
     pub(super) fn begin_long_read(&mut self, shard: ShardId, id: u64) {
         let Some((conn, lane)) = self.put_back(shard, id) else { return };
+        if planted(Mutant::LongReadOvertaken) && lane.held.iter().any(|later| later.write) {
+            lane.held.rotate_left(1);
+            return self.release_held(conn, shard);
+        }
         (lane.needs, lane.long) = (None, Some(Box::new(Long::Read(LongRead::default()))));
         self.long.insert((conn, shard));
     }
@@ -76,15 +81,14 @@ impl Gateway {
                 continue;
             };
             let (account, target) = (self.accounts.get(&conn), self.flows[shard].target);
-            let most = account.map_or(u64::MAX, |account| account.memory().limit());
-            let most = most.clamp(PLAIN_REPLY_BYTES as u64, MAX_REPLY_BYTES as u64);
+            let most = account.map_or(MAX_REPLY_BYTES as u64, |account| account.memory().max_reply_bytes());
             if let Some(needs) = read.needs {
                 if needs > most {
                     self.end_long(key, ClientResult::Reply(Reply::Error(OpError::ReplyTooLarge)), done);
                     continue;
                 }
                 let room = (needs + needs / SPARE_PARTS).min(most / 2).max(needs);
-                read.grant = account.and_then(|account| account.reserve(room));
+                read.grant = account.and_then(|account| account.reserve_large(room));
                 if account.is_some() && read.grant.is_none() {
                     continue;
                 }

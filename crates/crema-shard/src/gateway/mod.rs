@@ -204,11 +204,7 @@ impl Gateway {
         }
         self.in_flight += 1;
         let lane = self.lanes.entry((conn, shard)).or_default();
-        let overtakes = match lane.long.as_deref() {
-            Some(Long::Read(_)) => planted(Mutant::LongReadOvertaken),
-            Some(Long::Upload(_)) => planted(Mutant::StagedWriteOvertaken),
-            None => false,
-        };
+        let overtakes = planted(Mutant::StagedWriteOvertaken) && matches!(lane.long.as_deref(), Some(Long::Upload(_)));
         let is_large = self.uploads.is_for(&request);
         if is_large || !lane.held.is_empty() && !overtakes || must_wait(&request, lane.writes, lane.reads, lane.large) {
             lane.held.push_back(request);

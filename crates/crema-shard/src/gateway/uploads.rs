@@ -11,7 +11,7 @@ use super::flow::STALL;
 use super::{CONFIRMS, Gateway, Long, UPLOADS, Write, WriteState};
 use crate::{ClientResult, Completion, ConnId, Refusal, ShardRequest, Token};
 use bytes::Bytes;
-use crema_core::limits::{PLAIN_REQUEST_BYTES, request_limits};
+use crema_core::limits::request_limits;
 use crema_core::operation::large::{Stage, Staged};
 use crema_core::{Incarnation, MonoTime, Reply, ShardId, StageId};
 use std::collections::VecDeque;
@@ -130,7 +130,7 @@ impl Gateway {
                 // The request of another session must not pass its chunks.
                 sent if sent == len => upload.open == 0 || receiver == key.1,
                 // The shard may refuse the first chunk for lack of memory.
-                sent if sent <= request_limits().chunk_bytes && upload.open > 0 && len > PLAIN_REQUEST_BYTES => false,
+                sent if sent <= request_limits().chunk_bytes && upload.open > 0 => false,
                 _ => self.flows[receiver].pace.has_room(now),
             };
             can.then_some((upload.turn, *key, receiver))

@@ -177,8 +177,12 @@ impl Host {
             match answer {
                 // A session answers each copy of a write.
                 Answer::Outcome(_) if is_bulky && is_on_link() => {}
-                Answer::Outcome(Outcome::Reply(reply)) if is_bulky => {
-                    let answer = Answer::Outcome(Outcome::Reply(reply.packed(true)));
+                Answer::Outcome(Outcome::Reply(mut reply)) if is_bulky => {
+                    // The large element of a waiter is the end of its array, and needs no copy.
+                    let rest = reply.size() - reply.payload_mut().map_or(0, |payload| payload.len());
+                    let reply =
+                        if request_limits().is_large(rest) || rest > size / 2 { reply.packed(true) } else { reply };
+                    let answer = Answer::Outcome(Outcome::Reply(reply));
                     peer.link.push_unordered(Message::Answer { shard, id: ticket.id, answer });
                 }
                 answer if is_bulky => peer.link.push_unordered(Message::Answer { shard, id: ticket.id, answer }),

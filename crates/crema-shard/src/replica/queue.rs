@@ -123,7 +123,8 @@ impl Queue {
     }
 }
 
-fn is_for_stage(ops: &[u8]) -> bool {
+/// Whether the request is a part of a large write.
+pub(crate) fn is_for_stage(ops: &[u8]) -> bool {
     matches!(only_op(Wide::inner(ops)), Some(Op::Stage(_) | Op::Staged(_)))
 }
 

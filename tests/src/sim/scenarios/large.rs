@@ -112,6 +112,30 @@ fn large_values_cross_shards_in_scripts_and_for_waiters() {
 }
 
 #[test]
+fn workers_move_the_large_elements_of_waiters_and_give_them_back() {
+    let (mut s, value) = (with_small_chunks(), value());
+    let (leader, bulk) = (s.leader(), format!("${} {value}", value.len()));
+    let [gateway, other] = s.others(leader);
+    assert_eq!(s.reply_to(leader, &format!("rpush {{b}}1 {value}")), ":1");
+    let waiter = s.begin(other, "blmove {b}2 {b}3 left left 0");
+    s.run(100);
+    s.world.conditions.task_time = 200 * MS;
+    let at_once = s.begin(gateway, "blmove {b}1 {b}2 left left 0");
+    for (source, next) in [("{b}1", at_once), ("{b}2", waiter)] {
+        s.wait(1_000, "a worker has it", |world| replica(world, leader).unwrap().is_applying());
+        assert_eq!(s.reply_to(leader, &format!("llen {source}")), ":1");
+        assert!(s.text_of(next) == bulk);
+        // Only the next move takes long.
+        s.world.conditions.task_time = if source == "{b}1" { 200 * MS } else { 0 };
+    }
+    let (_, popped, _) = s.begin(gateway, "blpop {b}3 0");
+    assert!(replied(&s.answer(popped, 1_000)));
+    s.world.kill(gateway);
+    s.run(10_000);
+    assert!(s.reply_to(other, "lindex {b}3 0") == bulk);
+}
+
+#[test]
 fn a_read_of_several_shards_outlasts_its_deadline_behind_long_work() {
     let (mut s, value) = (with_small_chunks(), value());
     assert_eq!(s.reply_to(NodeId(1), &format!("set c {value}")), "+OK");

@@ -86,7 +86,7 @@ impl<'a> Block<'a> {
             && let Some(command) = Command::decode(self.command)
         {
             state.extras.waiters.admit(self.id.process, state.position, state.time.log_time)?;
-            let waiter = serving::begin(command, state, budget);
+            let waiter = serving::begin(command, state, budget).map_err(|serving::NeedsWorker| OpError::TooMuchWork)?;
             state.extras.waiters.put(self.id, waiter);
         }
         Ok(WaiterReport::renew_and_encode(self.id, state, budget))
@@ -130,6 +130,10 @@ pub enum WaiterChange {
 impl ChangeWaiter {
     pub(crate) fn write(&self, state: &mut State<'_>, budget: &mut Budget) -> Result<Reply, OpError> {
         let waiters = &mut state.extras.waiters;
+        let is_large = || waiters.get(self.id).is_some_and(|waiter| waiter.reply_bytes() > serving::short_bytes());
+        if self.change == WaiterChange::GiveBack && budget.is_short && is_large() {
+            return Err(OpError::TooMuchWork);
+        }
         let removes = match self.change {
             WaiterChange::Renew => false,
             WaiterChange::Cancel => waiters.get(self.id).is_some_and(Waiter::waits) || planted(Mutant::TimeoutLosesJob),

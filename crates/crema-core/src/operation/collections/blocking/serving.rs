@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::extras::waiters::{EndedLeases, Place, Queue, Stage, place_bytes};
-use crate::limits::{MAX_ENCODED_BYTES, MemoryLimits, PLAIN_REPLY_BYTES};
+use crate::limits::{MAX_ENCODED_BYTES, MemoryLimits, PLAIN_REPLY_BYTES, request_limits};
 use crate::resp::encode::{self, Proto};
 use crate::syntax::OwnedArgs;
 use crate::value::Edit;
@@ -18,16 +18,26 @@ pub(super) const TOO_LARGE: &[u8] = b"-ERR the command is too large to wait: wai
 /// One entry starts no further try after this work.
 pub(crate) const ENTRY_WORK: usize = 4096 * TRY_WORK;
 
+/// The core thread must not move such a large element. Nothing has changed.
+pub(super) struct NeedsWorker;
+
+type Tried = Result<Option<Waiter>, NeedsWorker>;
+
+/// Most bytes that the core thread moves for one waiter: [`MAX_HELD_REPLY_BYTES`], except in the simulator.
+pub(crate) fn short_bytes() -> usize {
+    MAX_HELD_REPLY_BYTES / MAX_COMMAND_BYTES * request_limits().short.reply_bytes
+}
+
 /// Executes a new command. Returns its waiter, which waits or is served.
-pub(super) fn begin(command: Command<'_>, state: &mut State<'_>, budget: &mut Budget) -> Waiter {
+pub(super) fn begin(command: Command<'_>, state: &mut State<'_>, budget: &mut Budget) -> Result<Waiter, NeedsWorker> {
     if state.extras.version.at_least(8) {
         // It only moves elements, and workers must be able to empty a full shard.
         state.limits = MemoryLimits::default();
     }
     let limited = command.sources(&mut Vec::new()).and_then(|sources| sources.with_limited_count());
     let command = limited.as_ref().map_or(command, |args| Command { args: List::Args(args.args(), 0), ..command });
-    if let Some(served) = try_command(command, false, state, &mut budget.work) {
-        return served;
+    if let Some(served) = try_command(command, false, state, &mut budget.work, budget.is_short)? {
+        return Ok(served);
     }
     let waiting = command.pattern(&mut Vec::new()).and_then(|pattern| {
         let (args, places) = pattern.wait(&Reading::new(state.view(), command.db));
@@ -42,63 +52,91 @@ pub(super) fn begin(command: Command<'_>, state: &mut State<'_>, budget: &mut Bu
             stage: Stage::Waiting(places),
         })
     });
-    waiting.unwrap_or_else(|| Waiter {
+    Ok(waiting.unwrap_or_else(|| Waiter {
         db: command.db,
         command: Bytes::new(),
         reply: Ok(Bytes::from_static(TOO_LARGE)),
         stage: Stage::Held { has_waited: false, source_expiry: None },
-    })
+    }))
 }
 
 /// Executes a pop without waiting. Returns a served waiter, unless the reply is nil.
 pub(super) fn take(command: Command<'_>, state: &mut State<'_>, budget: &mut Budget) -> Option<Waiter> {
     let limited = command.sources(&mut Vec::new()).and_then(|sources| sources.with_limited_count());
     let command = limited.as_ref().map_or(command, |args| Command { args: List::Args(args.args(), 0), ..command });
-    try_command(command, false, state, &mut budget.work)
+    try_command(command, false, state, &mut budget.work, false).ok()?
 }
 
 /// Returns a served waiter, unless the reply is nil.
-fn try_command(command: Command<'_>, has_waited: bool, state: &mut State<'_>, work: &mut Work) -> Option<Waiter> {
+fn try_command(
+    command: Command<'_>,
+    has_waited: bool,
+    state: &mut State<'_>,
+    work: &mut Work,
+    is_short: bool,
+) -> Tried {
     let db = Reading::new(state.view(), command.db);
     let source_expiry = command.sources(&mut Vec::new()).and_then(|sources| sources.expiry(&db));
-    let reply = match execute(command, state, work) {
-        Ok(reply) if is_nil(&reply) => return None,
+    let reply = match execute(command, state, work, is_short)? {
+        Ok(reply) if is_nil(&reply) => return Ok(None),
         Ok(Reply::Encoded(reply)) => Ok(reply),
-        Ok(_) => return None,
+        Ok(_) => return Ok(None),
         Err(error) => Err(error),
     };
-    Some(Waiter { db: command.db, command: command.encode(), reply, stage: Stage::Held { has_waited, source_expiry } })
+    Ok(Some(Waiter {
+        db: command.db,
+        command: command.encode(),
+        reply,
+        stage: Stage::Held { has_waited, source_expiry },
+    }))
 }
 
 /// The command has limits of its own, so the work of other waiters cannot let it fail.
-fn execute(command: Command<'_>, state: &mut State<'_>, work: &mut Work) -> Result<Reply, OpError> {
-    let mut budget = Budget::limited(MAX_HELD_REPLY_BYTES, Work::MAX);
+fn execute(
+    command: Command<'_>,
+    state: &mut State<'_>,
+    work: &mut Work,
+    is_short: bool,
+) -> Result<Result<Reply, OpError>, NeedsWorker> {
+    let allows_large = state.extras.version.allows_large();
+    let mut budget = Budget::limited(if allows_large { short_bytes() } else { MAX_HELD_REPLY_BYTES }, Work::MAX);
     let mut result = command.execute(state, &mut budget);
-    if result.as_ref().is_err_and(|error| error.makes_long()) && state.extras.version.allows_large() {
-        // The element is large. Waiters are no part of a draft, so no other thread can move it.
+    if allows_large && result.as_ref().is_err_and(|error| error.makes_long()) {
+        if is_short {
+            return Err(NeedsWorker);
+        }
         budget = Budget::limited(MAX_ENCODED_BYTES, MAX_ENCODED_BYTES / Work::BYTES_PER_UNIT);
         result = command.execute(state, &mut budget);
     }
     work.add_done(budget.work.used());
-    result
+    Ok(result)
 }
 
-/// Serves the waiters of ready keys, until `work` is used up.
-pub(crate) fn serve(state: &mut State<'_>, work: &mut Work) {
+/// Serves the waiters of ready keys, until `work` is used up. On the core thread (`is_short`), it also stops at a large
+/// element, and returns true if it has served none before.
+pub(crate) fn serve(state: &mut State<'_>, work: &mut Work, is_short: bool) -> bool {
     // The shard has accepted these commands when they began to wait.
     state.limits = MemoryLimits::default();
+    let mut is_first = true;
     while state.extras.waiters.can_serve() && work.add(TRY_WORK).is_ok() {
         let Some((id, place)) = state.extras.waiters.next_to_try() else { continue };
-        match try_waiter(id, &place, state, work) {
-            Some(served) => state.extras.waiters.put(id, served),
-            None => state.extras.waiters.skip(place.1),
+        match try_waiter(id, &place, state, work, is_short) {
+            Ok(Some(served)) => {
+                state.extras.waiters.put(id, served);
+                is_first = false;
+            }
+            Ok(None) => state.extras.waiters.skip(place.1),
+            Err(NeedsWorker) => return is_first,
         }
     }
+    false
 }
 
-fn try_waiter(id: WaiterId, (key, queue): &Place, state: &mut State<'_>, work: &mut Work) -> Option<Waiter> {
-    let (db, command) = state.extras.waiters.get(id).map(|waiter| (waiter.db, waiter.command.clone()))?;
-    let key = KeyRef::new(db, key)?;
+fn try_waiter(id: WaiterId, (key, queue): &Place, state: &mut State<'_>, work: &mut Work, is_short: bool) -> Tried {
+    let Some((db, command)) = state.extras.waiters.get(id).map(|waiter| (waiter.db, waiter.command.clone())) else {
+        return Ok(None);
+    };
+    let Some(key) = KeyRef::new(db, key) else { return Ok(None) };
     let kind = type_of(key, state);
     let concerns_it = match queue {
         Queue::List => kind == Some(ValueType::LIST),
@@ -107,18 +145,25 @@ fn try_waiter(id: WaiterId, (key, queue): &Place, state: &mut State<'_>, work: &
         // It gets an error if its group is gone.
         Queue::Group(_) | Queue::Claim(..) => true,
     };
-    if concerns_it { try_with_key(Command::decode(&command)?, key, state, work) } else { None }
+    let command = concerns_it.then(|| Command::decode(&command)).flatten();
+    command.map_or(Ok(None), |command| try_with_key(command, key, state, work, is_short))
 }
 
 /// A pop uses only the ready key. Its other keys can have earlier waiters, or another type.
-fn try_with_key(command: Command<'_>, key: KeyRef<'_>, state: &mut State<'_>, work: &mut Work) -> Option<Waiter> {
+fn try_with_key(
+    command: Command<'_>,
+    key: KeyRef<'_>,
+    state: &mut State<'_>,
+    work: &mut Work,
+    is_short: bool,
+) -> Tried {
     let narrowed = command.sources(&mut Vec::new()).and_then(|sources| sources.with_only(key.bytes));
     let command = narrowed.as_ref().map_or(command, |(args, position)| {
         work.add_done(command.args.len() * ARGUMENT_WORK);
         let keys = [(*position, position + 1), (0, 0)];
         Command { args: List::Args(args.args(), 0), keys, slot: key.slot, ..command }
     });
-    try_command(command, true, state, work)
+    try_command(command, true, state, work, is_short)
 }
 
 fn type_of(key: KeyRef<'_>, state: &State<'_>) -> Option<ValueType> {
@@ -167,5 +212,5 @@ pub(super) fn give_back(waiter: &Waiter, state: &mut State<'_>, work: &mut Work)
 fn run(command: &OwnedArgs, db: u8, state: &mut State<'_>, work: &mut Work) -> Option<Reply> {
     let args = command.args();
     let code = Code::named(args.get(0))?;
-    execute(Command::new(code, args, db, KeyRef::new(db, args.get(1))?.slot), state, work).ok()
+    execute(Command::new(code, args, db, KeyRef::new(db, args.get(1))?.slot), state, work, false).ok()?.ok()
 }
