@@ -14,7 +14,7 @@
 //!
 //! All types are thread-safe. The shell decides when to disconnect a client.
 
-use crema_core::limits::{MAX_REPLY_BYTES, MAX_REQUEST_BYTES, PLAIN_REQUEST_BYTES};
+use crema_core::limits::{MAX_REPLY_BYTES, MAX_REQUEST_BYTES, PLAIN_REQUEST_BYTES, PLAIN_VALUE_BYTES};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -59,7 +59,7 @@ impl ClientMemory {
 
     /// Most bytes of one reply. A node that was empty at the time of a write must return the value when it is full.
     pub fn max_reply_bytes(&self) -> u64 {
-        self.limit().saturating_add(self.limit() / 3).clamp(PLAIN_REQUEST_BYTES as u64, MAX_REPLY_BYTES as u64)
+        self.limit().saturating_add(self.limit() / 5).clamp(PLAIN_VALUE_BYTES as u64, MAX_REPLY_BYTES as u64)
     }
 
     /// Bytes that clients hold now.
@@ -150,7 +150,7 @@ impl Account {
     /// The same for up to [`ClientMemory::max_reply_bytes`]. A very large reply waits until little else is in use.
     pub(crate) fn reserve_large(self: &Arc<Self>, bytes: u64) -> Option<Grant> {
         let limit = self.memory.limit();
-        self.reserve_within(bytes, limit.max(bytes.saturating_add(limit / 4)))
+        self.reserve_within(bytes, limit.max(bytes.saturating_add(limit / 20)))
     }
 
     fn reserve_within(self: &Arc<Self>, bytes: u64, limit: u64) -> Option<Grant> {

@@ -122,12 +122,16 @@ fn what_people_keep_in_redis_fits_and_survives_a_restart() {
 }
 
 #[test]
-fn a_value_beyond_the_memory_is_refused_and_evicts_nothing() {
+fn a_value_beyond_the_memory_is_refused_and_keeps_the_connection() {
     let _turn = turn_alone().unwrap();
-    let cluster = Cluster::ready_keeping(Keeps::Memory, 1, 4, &["--max-memory=16mb"]).unwrap();
+    let cluster = Cluster::ready_keeping(Keeps::Memory, 1, 4, &["--max-memory=256mb"]).unwrap();
     let mut c = patient_client(&cluster, 1);
     expect(&mut c, "SET k small", Value::ok());
-    for (bytes, start) in [(15 << 20, "OOM"), (40 << 20, "ERR too large: a command can have 16 MiB")] {
+    let mut fill = (0..).map(|i| c.call(&format!("SETRANGE fill{i} 4000000 x")).unwrap());
+    assert!(
+        matches!(fill.find(|reply| *reply != Value::Int(4_000_001)), Some(Value::Error(text)) if text.starts_with("OOM"))
+    );
+    for (bytes, start) in [(8 << 20, "OOM"), (100 << 20, "ERR too large: a command can have")] {
         let reply = c.words(&[&b"SET"[..], b"k", &vec![0; bytes]]).unwrap();
         assert!(matches!(&reply, Value::Error(text) if text.starts_with(start)), "{reply:?}");
         expect(&mut c, "GET k", Value::bulk("small"));
