@@ -39,7 +39,7 @@ macro_rules! extras {
             pub(crate) headroom: u64,
             /// The most that the shard can get, if memory is limited. It follows from the limits and the headroom.
             pub(crate) memory: Option<u64>,
-            /// Of a long request. It has its own copy of the watches, so their notices are not held.
+            /// Of a long request. It has its own watches and waiters, so a flush reaches them at once.
             pub(crate) is_draft: bool,
             /// While the request may be undone.
             pub(crate) held_notices: Option<Vec<Notice<'static>>>,

@@ -20,12 +20,11 @@ impl Extras {
     #[inline]
     pub(crate) fn notify(&mut self, notice: Notice<'_>) {
         let Some(held) = &mut self.held_notices else { return self.deliver(notice) };
-        if let (Notice::Flushed(db), true) = (&notice, self.is_draft) {
-            self.watches.flushed(*db);
-        }
         held.extend(match notice {
             Notice::EndWatches(hash) if self.is_draft => return self.watches.changed(hash),
             Notice::EndWatches(hash) => Some(Notice::EndWatches(hash)),
+            // It must not reach the watches and pops that follow it in the draft.
+            Notice::Flushed(db) if self.is_draft => return self.flushed(db),
             Notice::Flushed(db) => Some(Notice::Flushed(db)),
             Notice::WakeWaiters(db, key) => {
                 self.waiters.wait_for(db, &key).then(|| Notice::WakeWaiters(db, key.into_owned().into()))
@@ -42,13 +41,15 @@ impl Extras {
             Notice::EndWatches(hash) => self.watches.changed(hash),
             Notice::WakeWaiters(db, key) => self.waiters.changed(db, &key),
             Notice::Record(event, db, key) => self.changes.record(db, event, &key),
-            Notice::Flushed(db) => {
-                self.watches.flushed(db);
-                for db in db.map_or(0..DATABASES, |db| db..db + 1) {
-                    self.waiters.flushed(db);
-                    self.changes.record(db, Event::Flushed, &[]);
-                }
-            }
+            Notice::Flushed(db) => self.flushed(db),
+        }
+    }
+
+    fn flushed(&mut self, db: Option<u8>) {
+        self.watches.flushed(db);
+        for db in db.map_or(0..DATABASES, |db| db..db + 1) {
+            self.waiters.flushed(db);
+            self.notify(Notice::Record(Event::Flushed, db, [].as_slice().into()));
         }
     }
 }

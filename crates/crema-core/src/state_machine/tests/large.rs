@@ -4,8 +4,11 @@ use super::events::restored;
 use super::jobs::plain;
 use super::*;
 use crate::extras::stages::StageId;
+use crate::extras::waiters::WaiterId;
 use crate::limits::MAX_VALUE_BYTES;
-use crate::operation::large::{Stage, Staged};
+use crate::log::codec::OpsRef;
+use crate::operation::blocking::{Block, ChangeWaiter, Take, WaiterChange};
+use crate::operation::large::{Long, Stage, Staged};
 
 const ID: StageId = StageId { gateway: Incarnation(1), number: 1 };
 
@@ -52,4 +55,19 @@ fn a_string_ends_at_the_limit_of_redis() {
     let mut r = Rig::new();
     assert_eq!(r.op(write(PLAIN_VALUE_BYTES)), Reply::Int(PLAIN_VALUE_BYTES as i64 + 1));
     assert_eq!(r.op(write(MAX_VALUE_BYTES)), Reply::Error(OpError::TooLong));
+}
+
+#[test]
+fn a_pop_after_a_flush_in_long_effects_can_go_back() {
+    let (mut r, id) = (Rig::new(), WaiterId { process: 7, number: 1 });
+    let (push, pop) = (plain("rpush k job"), plain("blpop k 0"));
+    let [push, pop] = [&push, &pop].map(|ops| OpsRef::parse(ops).unwrap().iter().next().unwrap());
+    let (slot, block) = (push.slot().unwrap(), pop.blocking_request().unwrap().unwrap());
+    let take = Take(Block { id, ..Block::of_request(&block).unwrap() });
+    let mut writes = Vec::new();
+    [Op::Flush(Flush { db: None }), push, take.into()].iter().for_each(|op| op.encode(&mut writes));
+    r.op(Long::of_effects(&Long::wrap_effects(&writes, slot)).unwrap().into());
+    assert_eq!(r.m.keys(), 0);
+    r.op(ChangeWaiter { slot, id, change: WaiterChange::GiveBack }.into());
+    assert_eq!(r.m.keys(), 1);
 }
