@@ -171,7 +171,8 @@ impl Item {
 pub struct Waiters {
     /// By process.
     leases: BTreeMap<u64, Lease>,
-    by_id: BTreeMap<WaiterId, Stored>,
+    /// The draft of a long request shares them, and `served`.
+    by_id: Arc<BTreeMap<WaiterId, Stored>>,
     ready: VecDeque<Ready>,
     last_order: u64,
     // The other fields follow from those above.
@@ -183,7 +184,7 @@ pub struct Waiters {
     /// The ready keys of which no queue was tried.
     untried: BTreeSet<(u8, Bytes)>,
     /// The numbers of waiters that were served after waiting, by process and order.
-    served: BTreeMap<(u64, u64), u64>,
+    served: Arc<BTreeMap<(u64, u64), u64>>,
     commands_bytes: usize,
     held_bytes: usize,
     waiters_digest: u64,
@@ -214,7 +215,7 @@ impl Waiters {
     }
 
     /// Of the replies that wait for their delivery.
-    pub(crate) fn held_bytes(&self) -> usize {
+    pub fn held_bytes(&self) -> usize {
         self.held_bytes
     }
 
@@ -312,7 +313,7 @@ impl Waiters {
             queues.entry(key.clone()).or_default().insert((queue.clone(), order), id);
         }
         if let Stage::Held { has_waited: true, .. } = waiter.stage {
-            self.served.insert((id.process, order), id.number);
+            Arc::make_mut(&mut self.served).insert((id.process, order), id.number);
         }
         let digest = xxh3_64(&Item::Waiter(id, order, waiter.clone()).encode());
         self.waiting += usize::from(waiter.waits());
@@ -320,11 +321,11 @@ impl Waiters {
         self.commands_bytes += waiter.command_bytes();
         self.held_bytes += waiter.reply_bytes();
         self.waiters_digest ^= digest;
-        self.by_id.insert(id, Stored { order, digest, waiter });
+        Arc::make_mut(&mut self.by_id).insert(id, Stored { order, digest, waiter });
     }
 
     pub(crate) fn remove(&mut self, id: WaiterId) -> Option<Waiter> {
-        let Stored { order, digest, waiter } = self.by_id.remove(&id)?;
+        let Stored { order, digest, waiter } = Arc::make_mut(&mut self.by_id).remove(&id)?;
         for (key, queue) in waiter.places() {
             let queues = &mut Arc::make_mut(&mut self.queues)[usize::from(waiter.db)];
             let Some(of_key) = queues.get_mut(key) else { continue };
@@ -333,7 +334,7 @@ impl Waiters {
                 queues.remove(key);
             }
         }
-        self.served.remove(&(id.process, order));
+        Arc::make_mut(&mut self.served).remove(&(id.process, order));
         self.waiting -= usize::from(waiter.waits());
         self.claiming -= usize::from(waiter.claims());
         self.commands_bytes -= waiter.command_bytes();
