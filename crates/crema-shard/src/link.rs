@@ -704,15 +704,7 @@ mod tests {
 
         fn take(&mut self, frame: &Bytes) {
             self.frames.push(frame.len());
-            let (kind, body) = match self.incoming.take(DIRECT, frame).unwrap() {
-                Some(Received::Messages(kind, body)) => (kind, body),
-                Some(Received::Bulky(_, head, payload)) => {
-                    let (shard, id, answer) = crate::message::decode_bulky_answer(&head, payload).unwrap();
-                    assert_eq!(answer.size() >> 10, id as usize, "its id is its size");
-                    return self.seen.push((Order::Answers, shard.0, id));
-                }
-                None => return,
-            };
+            let Some(Received::Messages(kind, body)) = self.incoming.take(DIRECT, frame).unwrap() else { return };
             match kind {
                 KIND_LOG => {
                     for e in decode_envelopes(&body).unwrap() {

@@ -52,8 +52,8 @@ impl Sender {
         else {
             return Some(message);
         };
-        // A wide job repeats its steps.
-        if self.all().all(|other| !std::ptr::eq(&other.payload[..], &payload[..])) {
+        // A wide job repeats its steps, and all of them have one id.
+        if self.all().all(|other| other.id != id || !std::ptr::eq(&other.payload[..], &payload[..])) {
             let (shard, kind, mut head) = (message.shard(), message.order().kind(), Vec::new());
             message.encode(&mut head);
             self.waiting.push(Outgoing { shard, id, kind, head, payload, number: 0, sent: 0 });
@@ -168,5 +168,32 @@ impl Receiver {
 
     pub(super) fn bytes(&self) -> usize {
         self.places.iter().flatten().map(|begun| begun.payload.capacity()).sum()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::message::{Answer, decode_bulky_answer};
+    use crema_core::{Outcome, Reply};
+
+    #[test]
+    fn two_answers_with_one_payload_both_arrive() -> Result<(), CodecError> {
+        let answer = Answer::Outcome(Outcome::Reply(Reply::Bulk(vec![7; 1 << 20].into())));
+        let (mut sender, mut receiver, mut ids) = (Sender::default(), Receiver::default(), Vec::new());
+        for id in [1, 2, 1] {
+            assert!(sender.push(Message::Answer { shard: ShardId(0), id, answer: answer.clone() }).is_none());
+        }
+        while !sender.is_empty() {
+            let mut part = Vec::new();
+            sender.write_part(&mut part);
+            if let Some((_, head, payload)) = receiver.take(&part)? {
+                let (_, id, received) = decode_bulky_answer(&head, payload)?;
+                assert!(received == answer);
+                ids.push(id);
+            }
+        }
+        assert_eq!(ids, [1, 2]);
+        Ok(())
     }
 }
