@@ -1,6 +1,7 @@
 //! The limits of the data path, checked before memory is allocated.
 
 use serde::{Deserialize, Serialize};
+use std::time::Duration;
 
 /// Longest key in bytes.
 pub const MAX_KEY_BYTES: usize = 64 * 1024 - 1;
@@ -44,6 +45,8 @@ pub const IDLE_SESSION_BYTES: usize = 64 * 1024;
 pub const SESSION_REPLY_MS: u64 = 11 * 60 * 1000;
 /// Most work of a plain request, in units of about 16 ns: a little more than a tenth of a second.
 pub const PLAIN_WORK: usize = 8 * 1024 * 1024;
+/// Long work moves a deadline by at most so much.
+pub const MAX_POSTPONED: Duration = Duration::from_secs(5 * 60);
 /// Most sessions of a shard. One more replaces the least recently used.
 pub const MAX_SESSIONS: usize = 1024;
 /// Most keys that one SCAN step returns.

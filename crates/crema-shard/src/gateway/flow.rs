@@ -61,6 +61,7 @@ impl Flow {
             unconfirmed_bytes: 0,
             pace: Default::default(),
             postponed: Duration::ZERO,
+            postponed_at: MonoTime(0),
         }
     }
 

@@ -6,12 +6,11 @@
 //! ```
 
 use super::flow::{KIND_READ, KIND_SHIFT, LONG_BIT, STALL};
-use super::retries::MAX_POSTPONED;
 use super::{Gateway, Long, Target, result_of};
 use crate::client_memory::Grant;
 use crate::message::{Answer, Request, RequestBody};
 use crate::{ClientResult, Completion, ConnId};
-use crema_core::limits::MAX_REPLY_BYTES;
+use crema_core::limits::{MAX_POSTPONED, MAX_REPLY_BYTES};
 use crema_core::mutant::{Mutant, planted};
 use crema_core::{MonoTime, NodeId, OpError, Outcome, Reply, ShardId};
 use std::time::Duration;

@@ -125,8 +125,9 @@ struct Flow {
     /// Bytes of the replies since the last write was sent. The session keeps them until the next one.
     unconfirmed_bytes: usize,
     pace: uploads::Pace,
-    /// For how long its deadlines have moved since a write was finished.
+    /// For how long its deadlines have moved since a write was finished or the long work began, and when they last did.
     postponed: Duration,
+    postponed_at: MonoTime,
 }
 
 #[derive(Debug)]

@@ -7,12 +7,10 @@ use crate::effect::{ClientResult, Completion, Refusal};
 use crate::input::{ConnId, Token};
 use bytes::Bytes;
 use crema_core::limits::IDLE_SESSION_BYTES;
+use crema_core::limits::{MAX_POSTPONED, PLAIN_REPLY_BYTES};
 use crema_core::{MonoTime, NodeId, ShardId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-
-/// A request waits for long work at most so much longer than its deadline.
-pub(super) const MAX_POSTPONED: Duration = Duration::from_secs(5 * 60);
 
 impl Gateway {
     /// Sets the leader of `shard`. Requests sent to another node or in an earlier term are sent again.
@@ -93,8 +91,12 @@ impl Gateway {
                 .or_insert(*deadline);
         };
         for shard in Vec::from_iter(shards.iter().flat_map(|shard| self.flows.to(*shard))) {
-            let Some(flow) = self.flows.get_mut(shard).filter(|flow| flow.postponed < MAX_POSTPONED) else { continue };
-            flow.postponed = if flow.idle() { Duration::ZERO } else { flow.postponed + tick };
+            let Some(flow) = self.flows.get_mut(shard) else { continue };
+            let is_new_work = now.since(std::mem::replace(&mut flow.postponed_at, now)) >= STALL;
+            flow.postponed = if flow.idle() || is_new_work { Duration::ZERO } else { flow.postponed + tick };
+            if flow.postponed >= MAX_POSTPONED {
+                continue;
+            }
             flow.window.iter_mut().for_each(|write| postpone(write.conn, &mut write.deadline));
             flow.reads
                 .iter_mut()
@@ -103,8 +105,7 @@ impl Gateway {
             // A lost request is still sent again, but less often.
             flow.quiet_since = flow.quiet_since.after(tick * 3 / 4).min(now);
             // The large reply of a read would begin again.
-            let awaits_large =
-                flow.reading.values().any(|read| read.room as usize > crema_core::limits::PLAIN_REPLY_BYTES);
+            let awaits_large = flow.reading.values().any(|read| read.room as usize > PLAIN_REPLY_BYTES);
             flow.reads_quiet_since =
                 flow.reads_quiet_since.after(if awaits_large { tick } else { tick * 3 / 4 }).min(now);
             flows.insert(shard);

@@ -73,6 +73,8 @@ struct Wait {
     deadline: Option<MonoTime>,
     /// The result if it is not served. Known from the first registration on.
     unserved: Option<Reply>,
+    /// A reply that came too late, and its lease. A renewal shows whether that lease still holds.
+    uncertain: Option<(Reply, Option<Position>)>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -175,6 +177,7 @@ impl Waits {
             timeout: None,
             deadline: Some(deadline),
             unserved: None,
+            uncertain: None,
         };
         self.waits.insert(number, wait);
         self.by_caller.insert(caller, number);
@@ -257,6 +260,13 @@ impl Waits {
         let Some(report) = report_of(&result) else { return self.take_failure(number, result, now, out) };
         let Wait { shard, phase, .. } = self.waits[&number];
         self.take_lease(shard, report.lease, sent, now);
+        match self.waits.get_mut(&number).and_then(|wait| wait.uncertain.take()) {
+            Some((reply, lease)) if lease.is_some() && lease == report.lease => {
+                return self.answer(number, reply, now, out);
+            }
+            Some(_) => return self.enter(number, phase, now),
+            None => {}
+        }
         match (phase, report.state) {
             (Phase::Confirming | Phase::GivingBack, _) => self.finish(number, None, out),
             (_, WaiterState::Held(reply)) => self.answer(number, reply, now, out),
@@ -338,10 +348,12 @@ impl Waits {
         self.fetch(shard, now);
     }
 
-    /// Asks again if the lease may have ended, because another client may have the elements then.
+    /// Checks the lease first if it may have ended, because another client may have the elements then.
     fn answer(&mut self, number: u64, reply: Reply, now: MonoTime, out: &mut Effects) {
         let Wait { caller, shard, phase, .. } = self.waits[&number];
         if now.since(self.shard(shard).renewed) >= CERTAIN_FOR {
+            let lease = self.shard(shard).lease;
+            self.waits.entry(number).and_modify(|wait| wait.uncertain = Some((reply, lease)));
             return self.enter(number, if phase == Phase::Waiting { REGISTERING } else { phase }, now);
         }
         // If nothing can go back, the shard need not hold the reply for a slow client.
@@ -367,11 +379,17 @@ impl Waits {
         let (shard, command) = (wait.shard, wait.command.clone());
         if matches!(phase, Phase::Confirming | Phase::GivingBack) {
             self.by_caller.remove(&wait.caller);
+            wait.uncertain = None;
         }
+        let is_uncertain = wait.uncertain.is_some();
         self.shard(shard).waiting.remove(&number);
         let (slot, id) = (self.shard(shard).slot, WaiterId { process: self.process, number });
         let change = |change| Op::from(ChangeWaiter { slot, id, change });
         let op = match phase {
+            // The report on the waiter itself would have the reply again, which may be why it came late.
+            _ if is_uncertain => {
+                ChangeWaiter { slot, id: WaiterId { number: 0, ..id }, change: WaiterChange::Renew }.into()
+            }
             Phase::Registering { .. } => Block { id, command: &command }.into(),
             Phase::Waiting => {
                 self.shard(shard).waiting.insert(number);

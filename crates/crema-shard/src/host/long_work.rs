@@ -41,7 +41,10 @@ impl Host {
         let LongWork { working, waiting } = &self.long_work;
         let shards = BTreeSet::from_iter(working.all(now.mono).chain(waiting.all(now.mono)));
         for shard in &shards {
-            self.replicas.with(*shard, &mut self.out, |replica, _| replica.postpone_jobs());
+            self.replicas.with(*shard, &mut self.out, |replica, _| {
+                replica.postpone_jobs();
+                replica.spare_leases();
+            });
         }
         let earlier = self.out.postponed.len();
         self.gateway.postpone(&shards, self.config.timing.tick, now.mono, &mut self.out.postponed);

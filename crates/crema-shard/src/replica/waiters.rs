@@ -3,8 +3,10 @@
 use super::queue::QueuedWrite;
 use super::{Machine, Replica, only_op};
 use crema_core::extras::waiters::{EndedLeases, Waiters};
+use crema_core::limits::{MAX_POSTPONED, request_limits};
 use crema_core::log::codec::encode_serve_waiters;
 use crema_core::{LogTime, Now, Op, Process, Term};
+use std::time::Duration;
 
 /// Milliseconds for which one leader must see that a node's lease has expired. Without a leader, no node can renew.
 const LEASE_GRACE_MS: u64 = 1_000;
@@ -15,6 +17,8 @@ const MAX_ENDED_PROCESSES: usize = 16;
 pub(super) struct WaiterLeases {
     /// When this leader has found an expired lease.
     expired: Option<(Term, LogTime)>,
+    /// For how long expired leases have been spared for a large reply.
+    spared: Duration,
     /// The last processes whose parents have reported their end. They may still have waiters.
     ended: Vec<u64>,
 }
@@ -33,6 +37,8 @@ impl Replica {
         expired.take_if(|(found_in, found)| *found_in != term || !any_expired(*found));
         if any_expired(stamp) {
             expired.get_or_insert((term, stamp));
+        } else {
+            self.waiter_leases.spared = Duration::ZERO;
         }
         let due = expired.filter(|(_, found)| stamp.0.saturating_sub(found.0) >= LEASE_GRACE_MS);
         let due = due.map(|(_, found)| EndedLeases::ExpiredBefore(found)).filter(|due| self.may_end(*due, waiters));
@@ -40,6 +46,14 @@ impl Replica {
             self.command(encode_serve_waiters(stamp, due));
         }
         self.remove_dead_waiters(now);
+    }
+
+    /// Call this with each tick of long work. While a large reply travels, its node cannot renew its lease.
+    pub(crate) fn spare_leases(&mut self) {
+        let holds_much = self.machine.data().is_some_and(|data| request_limits().is_large(data.waiters().held_bytes()));
+        if holds_much && self.waiter_leases.spared < MAX_POSTPONED && self.waiter_leases.expired.take().is_some() {
+            self.waiter_leases.spared += self.timing.tick;
+        }
     }
 
     /// Writes can wait for a script or for memory. The end of a lease must not overtake a confirmation or a renewal.

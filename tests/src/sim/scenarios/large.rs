@@ -145,3 +145,18 @@ fn a_read_of_several_shards_outlasts_its_deadline_behind_long_work() {
     s.world.conditions.task_time = 0;
     assert!(s.text_of(read) == format!("*2 $3 old ${} {value}", value.len()));
 }
+
+#[test]
+fn a_waiter_gets_an_element_that_travels_longer_than_its_lease() {
+    let (mut s, value) = (four_shards(3, 3), "x".repeat(4_000_000));
+    let (leader, expected) = (s.leader(), format!("*2 $1 b ${} {value}", value.len()));
+    let [gateway, _] = s.others(leader);
+    assert_eq!(s.reply_to(leader, &format!("rpush b {value}")), ":1");
+    s.run(500);
+    s.world.conditions.bandwidth = Some(400_000);
+    let pop = s.begin(gateway, "blpop b 0");
+    s.run(9_000);
+    assert!(!s.answers.contains_key(&pop.1), "it is still on its way");
+    assert!(s.text_of(pop) == expected);
+    assert_eq!(s.reply_to(leader, "llen b"), ":0");
+}
