@@ -582,9 +582,7 @@ impl Replicas {
     /// Takes a write, or answers `Busy` if too many are uncommitted.
     pub fn write(&mut self, shard: ShardId, ticket: Ticket, tag: SessionTag, ops: Bytes, out: &mut Effects) {
         // The last one may exceed the limit, so that small writes cannot keep a large one out for ever.
-        // Large writes leave half of it to the others.
-        let max = self.max_backlog();
-        if self.backlog >= max / 2 && (self.backlog >= max || crate::replica::is_for_stage(&ops)) {
+        if self.backlog >= self.max_backlog() {
             out.host.answers.push((shard, ticket, Answer::Busy));
             return;
         }

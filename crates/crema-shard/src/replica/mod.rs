@@ -79,7 +79,6 @@ pub use machine::{Machine, restore_machine};
 use membership::Expected;
 use memory::Memory;
 pub use memory::MemoryOptions;
-pub(crate) use queue::is_for_stage;
 pub use reading::AnswerRooms;
 use reading::Reading;
 use scripts::JobScheduler;

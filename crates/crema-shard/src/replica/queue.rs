@@ -124,7 +124,7 @@ impl Queue {
 }
 
 /// Whether the request is a part of a large write.
-pub(crate) fn is_for_stage(ops: &[u8]) -> bool {
+fn is_for_stage(ops: &[u8]) -> bool {
     matches!(only_op(Wide::inner(ops)), Some(Op::Stage(_) | Op::Staged(_)))
 }
 
