@@ -10,16 +10,18 @@
 //! small replies the connection counts [`crate::ClientRequest::room`].
 //!
 //! *Invariant:* a large reply is copied only after its bytes were reserved. So `used` exceeds the limit only by the
-//! bytes that connections add between two checks.
+//! bytes that connections add between two checks, and by one client within [`ClientMemory::max_client_bytes`].
 //!
 //! All types are thread-safe. The shell decides when to disconnect a client.
 
-use crema_core::limits::{MAX_REPLY_BYTES, MAX_REQUEST_BYTES, PLAIN_REQUEST_BYTES, PLAIN_VALUE_BYTES};
+use crema_core::limits::{MAX_REPLY_BYTES, MAX_REQUEST_BYTES, PLAIN_REQUEST_BYTES};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 /// The node always reads from clients below this.
 pub const SMALL_CLIENT_BYTES: u64 = 64 * 1024;
+/// For what does not grow with the limit: the memory of the program itself, and the buffers of a connection.
+const SPARE_BYTES: u64 = 6 * 1024 * 1024;
 
 /// The budget of a node.
 #[derive(Debug)]
@@ -57,9 +59,16 @@ impl ClientMemory {
         (self.limit() / 3).clamp(PLAIN_REQUEST_BYTES as u64, MAX_REQUEST_BYTES as u64) as usize
     }
 
-    /// Most bytes of one reply. A node that was empty at the time of a write must return the value when it is full.
+    /// Most bytes of one reply. The limit is four times as high on an empty node as on a full one, which must still
+    /// return what it took then.
     pub fn max_reply_bytes(&self) -> u64 {
-        self.limit().saturating_add(self.limit() / 5).clamp(PLAIN_VALUE_BYTES as u64, MAX_REPLY_BYTES as u64)
+        let of_limit = self.limit().saturating_add(self.limit() / 3).max(PLAIN_REQUEST_BYTES as u64);
+        of_limit.saturating_add(SPARE_BYTES).min(MAX_REPLY_BYTES as u64)
+    }
+
+    /// Most bytes that one client needs for a request or a reply. They can exceed the limit.
+    pub fn max_client_bytes(&self) -> u64 {
+        self.max_reply_bytes().max(2 * self.max_request_bytes() as u64) + SPARE_BYTES
     }
 
     /// Bytes that clients hold now.
@@ -150,7 +159,7 @@ impl Account {
     /// The same for up to [`ClientMemory::max_reply_bytes`]. A very large reply waits until little else is in use.
     pub(crate) fn reserve_large(self: &Arc<Self>, bytes: u64) -> Option<Grant> {
         let limit = self.memory.limit();
-        self.reserve_within(bytes, limit.max(bytes.saturating_add(limit / 20)))
+        self.reserve_within(bytes, limit.max(bytes.saturating_add(limit / 4)))
     }
 
     fn reserve_within(self: &Arc<Self>, bytes: u64, limit: u64) -> Option<Grant> {

@@ -139,6 +139,20 @@ fn a_value_beyond_the_memory_is_refused_and_keeps_the_connection() {
 }
 
 #[test]
+fn a_value_beyond_the_memory_of_a_small_node_is_refused_and_evicts_nothing() {
+    let _turn = turn_alone().unwrap();
+    let cluster =
+        Cluster::ready_keeping(Keeps::Memory, 1, 4, &["--max-memory=16mb", "--eviction=allkeys-lru"]).unwrap();
+    let mut c = patient_client(&cluster, 1);
+    expect(&mut c, "SET k small", Value::ok());
+    for (bytes, start) in [(15 << 20, "OOM"), (40 << 20, "ERR too large: a command can have 16 MiB")].repeat(5) {
+        let reply = c.words(&[&b"SET"[..], b"k", &vec![0; bytes]]).unwrap();
+        assert!(matches!(&reply, Value::Error(text) if text.starts_with(start)), "{reply:?}");
+        expect(&mut c, "GET k", Value::bulk("small"));
+    }
+}
+
+#[test]
 fn a_paused_large_write_runs_when_the_pause_ends() {
     let _turn = turn_alone().unwrap();
     let cluster = Cluster::ready_keeping(Keeps::Memory, 1, 1, &[]).unwrap();

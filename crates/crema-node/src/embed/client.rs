@@ -271,6 +271,9 @@ impl CacheClient {
         let Ok(lane) = Lane::open(&self.shared.client, &Arc::default()).await.map(Closing) else {
             return Some(ClientResult::NotApplied(Refusal::ShuttingDown));
         };
+        // The lane counts at most `MAX_REQUEST_UNITS` of it.
+        let rest = self.shared.client.memory().open();
+        rest.set_held(request.ops.len().saturating_sub(1024 * MAX_REQUEST_UNITS) as u64);
         lane.0.execute(&self.shared.client, ClientRequest { conn: lane.0.conn, ..request }, permit).await
     }
 

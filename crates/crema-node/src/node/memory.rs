@@ -169,6 +169,14 @@ mod tests {
     const LIMIT: u64 = 256 << 20;
 
     #[test]
+    fn a_full_node_can_return_what_an_empty_one_takes() {
+        for limit in [16 << 20, 64 << 20, 128 << 20, LIMIT, 1 << 30, 6 << 30, 1 << 40] {
+            let with = |resident| crema_shard::ClientMemory::new(for_clients(limit, resident, 0));
+            assert!(with(limit + BASE).max_reply_bytes() > with(0).max_request_bytes() as u64, "{limit}");
+        }
+    }
+
+    #[test]
     fn after_a_lower_limit_only_growth_costs_data() {
         let mut p = Pressure::after_change(LIMIT);
         let shrinking = (0..100).map(|check| 4 * LIMIT - check * LIMIT / 50).chain([2 * LIMIT; 100]);

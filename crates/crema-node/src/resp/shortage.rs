@@ -147,8 +147,12 @@ impl Relief {
         // an embedded node.
         let (mut used, limit): (u64, u64) = (largest.iter().map(|(_, bytes)| bytes).sum(), memory.limit());
 
+        // One client may exceed the limit with a request or reply that the node has accepted, unless others wait.
+        let is_accepted = |bytes: &u64| (limit - limit / EXCESS_PARTS..=memory.max_client_bytes()).contains(bytes);
+        let counted = used - largest.first().map(|(_, bytes)| *bytes).filter(is_accepted).unwrap_or(0);
+
         let refused = std::mem::replace(&mut self.refused, memory.refused());
-        if waiting > 0 || refused != self.refused || used > limit {
+        if waiting > 0 || refused != self.refused || counted > limit {
             self.wait = Some((self.wait.map_or(now, |(since, _)| since), now));
         }
         self.wait.take_if(|(_, seen)| now.duration_since(*seen) > ASKS_AGAIN);
@@ -157,7 +161,7 @@ impl Relief {
             self.freed = 0;
         }
 
-        let before = std::mem::replace(&mut self.over, used > limit.saturating_add(limit / EXCESS_PARTS));
+        let before = std::mem::replace(&mut self.over, counted > limit.saturating_add(limit / EXCESS_PARTS));
         let over = before && self.over;
         let stuck = |(since, seen)| now.duration_since(since) >= PATIENCE && Some(seen) > self.helped;
         let mut stuck = self.wait.is_some_and(stuck);
@@ -247,6 +251,19 @@ mod tests {
         let clients = [(1, 60 * MB), (3, 30 * MB), (4, 40 * MB)];
         assert!(relief.look(at(3), &memory, 0, &clients).is_empty());
         assert_eq!(relief.look(at(4), &memory, 0, &clients), [1]);
+    }
+
+    #[test]
+    fn one_request_or_reply_may_exceed_the_limit_until_others_wait() {
+        let (memory, start) = (ClientMemory::new(100 * MB), Instant::now());
+        let gone = |waiting, bytes| {
+            let mut relief = Relief::new(&memory);
+            let looks =
+                (0..200u32).map(|look| relief.look(start + look * LOOK, &memory, waiting, &[(1, bytes), (2, MB)]));
+            looks.flatten().next()
+        };
+        assert_eq!(gone(0, memory.max_reply_bytes()), None);
+        assert_eq!((gone(1, memory.max_reply_bytes()), gone(0, 200 * MB)), (Some(1), Some(1)));
     }
 
     #[test]
