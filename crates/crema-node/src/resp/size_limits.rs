@@ -6,6 +6,8 @@ use crema_shard::ClientMemory;
 
 /// Before cluster version 13, and with little memory.
 const FEW_ARGUMENTS: usize = 256 * 1024;
+/// Releases before cluster version 13 took 8 MiB of the shortest arguments in a transaction.
+const FEW_QUEUED_ARGUMENTS: usize = 1024 * 1024;
 /// An argument counts as so many bytes of a request, for its operation and its reply.
 const ARGUMENT_BYTES: usize = 64;
 
@@ -21,7 +23,8 @@ pub(crate) struct SizeLimits {
 pub(crate) enum Exceeded {
     Value,
     Request,
-    Arguments,
+    /// With the limit.
+    Arguments(usize),
 }
 
 impl SizeLimits {
@@ -39,6 +42,11 @@ impl SizeLimits {
         SizeLimits { value_bytes: MAX_VALUE_BYTES, request_bytes, arguments }
     }
 
+    /// Most arguments of all commands of a transaction.
+    pub(crate) fn queued_arguments(self) -> usize {
+        self.arguments.max(FEW_QUEUED_ARGUMENTS)
+    }
+
     /// The error without its code. `what` is "command" or "transaction".
     pub(crate) fn error(self, exceeded: Exceeded, what: &str) -> String {
         let (limit, is_highest) = match exceeded {
@@ -48,9 +56,7 @@ impl SizeLimits {
             Exceeded::Request => {
                 (format!("a {what} can have {} MiB", self.request_bytes >> 20), self.request_bytes == MAX_REQUEST_BYTES)
             }
-            Exceeded::Arguments => {
-                (format!("a {what} can have {} arguments", self.arguments), self.arguments == MAX_ARGUMENTS)
-            }
+            Exceeded::Arguments(most) => (format!("a {what} can have {most} arguments"), most == MAX_ARGUMENTS),
         };
         let advice = match self == SizeLimits::PLAIN {
             _ if is_highest => "",

@@ -93,8 +93,8 @@ fn check_size(ctx: &Context<'_>, multi: &Multi, args: Args<'_>) -> Result<(), St
     let bytes: usize = args.from(0).map(|a| a.len() + size_of::<(u32, u32)>()).sum();
     if multi.bytes + bytes > limits.request_bytes {
         Err(limits.error(Exceeded::Request, "transaction"))
-    } else if multi.arguments + args.len() > limits.arguments {
-        Err(limits.error(Exceeded::Arguments, "transaction"))
+    } else if multi.arguments + args.len() > limits.queued_arguments() {
+        Err(limits.error(Exceeded::Arguments(limits.queued_arguments()), "transaction"))
     } else {
         Ok(())
     }

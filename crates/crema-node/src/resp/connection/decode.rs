@@ -161,7 +161,7 @@ impl Decoder {
                     if count > PRE_AUTH_ARGS && !trusted {
                         return Err(ProtocolError::CountBeforeAuth);
                     }
-                    self.skips = (count > limits.arguments).then_some((limits, Exceeded::Arguments));
+                    self.skips = (count > limits.arguments).then_some((limits, Exceeded::Arguments(limits.arguments)));
                     self.missing = count;
                     self.pos = end + 2;
                     self.stage = Stage::Bulk;
@@ -480,7 +480,7 @@ mod tests {
     fn a_command_with_too_many_arguments_is_skipped() {
         let (mut buf, mut d) = (BytesMut::from("*3\r\n$1\r\na\r\n$0\r\n\r\n$1\r\nc\r\nPING\r\n"), Decoder::default());
         assert_eq!(d.poll(&mut buf, true, SizeLimits { arguments: 2, ..LIMITS }), Ok(true));
-        assert!(d.too_large().unwrap().starts_with("too large: a command can have 2 arguments"));
+        assert!(d.too_large().is_some_and(|error| error.starts_with("too large: a command can have 2 arguments")));
         d.finish(&mut buf);
         assert_eq!((d.poll(&mut buf, true, LIMITS), d.args(&buf).get(0)), (Ok(true), &b"PING"[..]));
     }

@@ -344,10 +344,11 @@ fn queues_are_bounded() {
     assert!(p.local("exec").starts_with("-EXECABORT "));
     p.local("multi");
     let many = format!("exists{}", " a".repeat(1023));
-    for _ in 0..256 {
+    // Earlier releases took 8 MiB of short arguments.
+    for _ in 0..1024 {
         assert_eq!(p.local(&many), "+QUEUED\r\n");
     }
-    assert!(p.local("get a").starts_with("-ERR too large: a transaction can have 262144 arguments before cluster"));
+    assert!(p.local("get a").starts_with("-ERR too large: a transaction can have 1048576 arguments before cluster"));
 }
 
 #[test]
