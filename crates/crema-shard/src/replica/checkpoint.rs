@@ -18,6 +18,8 @@ use raft::eraftpb::{Entry, HardState};
 
 /// Pieces in flight.
 const WINDOW: u32 = 4;
+/// After so many ticks without a commit, a leader assumes that it lacks a majority.
+const STALLED_TICKS: u32 = 10;
 /// A log of this size needs a checkpoint at once.
 const DUE: u64 = u64::MAX / 2;
 
@@ -41,6 +43,11 @@ pub(super) struct Disk {
     state_bytes: u64,
     files: u64,
     checkpoint: Option<Checkpoint>,
+    /// The commit index at the last tick, and for how many ticks further entries have waited for it to move.
+    committed: u64,
+    stalled_ticks: u32,
+    /// See [`Replica::gives_way`].
+    gives_way: bool,
     /// Last change of members whose commit is not durable yet.
     members_at: Option<u64>,
     begins: bool,
@@ -184,6 +191,9 @@ impl Replica {
 
     /// A checkpoint is due when the log exceeds the limit and the size of the last one.
     pub(super) fn keep_checkpoint(&mut self, may_begin: bool, out: &mut Effects) {
+        if self.gives_way() {
+            return;
+        }
         let (applied, shard, empty) = (self.applied(), self.shard, self.has_no_state());
         let Some(disk) = self.disk.as_mut().filter(|d| d.checkpoint.is_none()) else { return };
         let due = disk.log_bytes > disk.limit.max(disk.state_bytes);
@@ -201,6 +211,24 @@ impl Replica {
         }
         disk.checkpoint =
             Some(Checkpoint { file, point, made: 0, written: 0, whole: false, bytes: 0, meta_rest, head });
+    }
+
+    /// A snapshot cannot begin during a checkpoint. So the checkpoint stops if commits wait while a voter needs one.
+    fn gives_way(&mut self) -> bool {
+        let (committed, waits) = (self.committed().0, self.leads() && self.committed() < self.last_index());
+        let Some(disk) = self.disk.as_mut().filter(|disk| !disk.begins) else { return false };
+        if std::mem::replace(&mut disk.committed, committed) != committed || !waits {
+            (disk.stalled_ticks, disk.gives_way) = (0, false);
+            return false;
+        }
+        disk.stalled_ticks = disk.stalled_ticks.saturating_add(1);
+        let is_wanted = || self.raw.store().is_wanted_by(|id| self.members.is_voter(ReplicaId(id)));
+        disk.gives_way |= disk.stalled_ticks >= STALLED_TICKS && is_wanted();
+        let gives_way = disk.gives_way;
+        if gives_way && disk.checkpoint.as_ref().is_some_and(|checkpoint| !checkpoint.whole) {
+            self.stop_checkpoint();
+        }
+        gives_way
     }
 
     pub(super) fn stop_checkpoint(&mut self) {

@@ -89,6 +89,8 @@ pub struct Conditions {
     pub endless_scripts: Option<crema_core::ShardId>,
     /// They even run after that.
     pub scripts_ignore_stop: bool,
+    /// A node that needs so much more time for each chunk of a checkpoint.
+    pub slow_checkpoints: Option<(NodeId, u64)>,
     /// Least time of a task on a worker thread.
     pub task_time: u64,
     /// Delay of a frame.
@@ -128,6 +130,7 @@ impl Default for Conditions {
         Conditions {
             endless_scripts: None,
             scripts_ignore_stop: false,
+            slow_checkpoints: None,
             task_time: 0,
             delay: (100 * US, MS),
             bandwidth: None,

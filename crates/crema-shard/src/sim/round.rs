@@ -180,7 +180,8 @@ impl World {
             }
         }
         for write in effects.checkpoints.drain(..) {
-            let pause = self.rng.range(10 * US, 5 * MS);
+            let slower = self.conditions.slow_checkpoints.filter(|(node, _)| *node == id).map_or(0, |(_, more)| more);
+            let pause = slower + self.rng.range(10 * US, 5 * MS);
             let n = self.nodes.get_mut(&id).expect("nodes stay");
             n.last_state = n.last_state.max(self.now + pause);
             let (at, process) = (n.last_state, n.process);

@@ -270,3 +270,26 @@ fn a_database_can_be_flushed_during_a_snapshot_transfer() {
         }
     }
 }
+
+#[test]
+fn a_checkpoint_gives_way_to_a_snapshot_that_the_majority_needs() {
+    let options = Options { durable: 1_000, max_log_bytes: 2_000, checkpoint_log_bytes: 2_000, ..Options::default() };
+    let mut s = Scenario::with_options(Options { chunk_bytes: 100, ..options }, |_| {});
+    let leader = s.leader();
+    let [behind, other] = s.others(leader);
+    s.world.isolate(behind);
+    fill(&mut s, leader, 0..300);
+    s.wait(2_000, "no checkpoint runs", |w| !replica(w, leader).unwrap().checkpoints());
+    s.world.conditions.slow_checkpoints = Some((leader, 2_000 * MS));
+    for key in 300..600 {
+        fill(&mut s, leader, key..key + 1);
+        if s.replica(leader).unwrap().checkpoints() {
+            break;
+        }
+    }
+    assert!(s.replica(leader).unwrap().checkpoints());
+    s.world.heal_cuts();
+    s.run(200);
+    s.world.kill(other);
+    s.expect(leader, "key0", set("new"), Reply::Ok);
+}
