@@ -439,7 +439,8 @@ impl StateMachine {
         self.wall_offset
     }
 
-    /// Digest of the whole state, equal on all replicas at the same index, unless [`StateMachine::is_applying`]. Its time depends on the number of sessions.
+    /// Digest of the whole state, equal on all replicas at the same index, unless [`StateMachine::is_applying`].
+    /// Its time depends on the number of sessions.
     pub fn digest(&self) -> u64 {
         let MemoryLimits { max_bytes, policy } = self.limits;
         let (keys, sessions, token) = (self.table().digest(), self.extras.sessions.digest(), self.extras.last_token);

@@ -36,7 +36,7 @@ pub enum ReadResult {
     NeedsLog,
 }
 
-/// Limits long reads to about half of the time, so that heartbeats and writes get their turn.
+/// Limits reads on the core thread to about half of the time, so that heartbeats and writes get their turn.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ReadWork(usize);
 

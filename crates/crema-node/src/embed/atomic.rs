@@ -88,7 +88,8 @@ impl Atomic {
 
     /// Makes all changes if all conditions hold, and returns whether it did. Otherwise it changes nothing.
     ///
-    /// A batch can have ten million conditions and changes, with 1 GiB together. It needs cluster version 11. After
+    /// A batch can have ten million conditions and changes, with 1 GiB together, or less with little memory. It needs
+    /// cluster version 11, and version 13 beyond 16,384 of them or 16 MiB. After
     /// [`CacheError::OutcomeUnknown`], all of it may have happened, or nothing.
     pub async fn commit(&self) -> Result<bool> {
         let conditions = self.conditions.iter().map(|(key, condition)| condition.op(key));

@@ -70,7 +70,7 @@ impl Gateway {
             self.in_flight -= back.len();
             return None;
         };
-        // A later long read has waited for this one, and is not sent yet.
+        // A later read of the lane may be long. It is not sent before this one is answered, and begins again.
         lane.long = None;
         lane.reads -= back.len();
         lane.large -= back.iter().filter(|r| is_large(r.room)).count();

@@ -71,6 +71,7 @@ fn a_read_delivers_what_fits_and_a_claim_that_is_too_large_nothing() {
         text(&shard.execute(&shard.ops_of(&OwnedArgs::new(args))))
     };
     assert_eq!([add("a", 1), add("b", 1), add("b", 1)], ["1-0", "1-0", "1-1"]);
+    assert!(add("a", 2).contains("larger than 12 MiB"));
     shard.expect(
         "xgroup create a g 0 -> OK
          xgroup create b g 0 -> OK
