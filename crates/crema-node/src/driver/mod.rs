@@ -29,7 +29,6 @@ use crate::peers::{Inbox, PeerBatch, PeerEvent, PeerLink, PeersHandle, Refused, 
 use arc_swap::ArcSwap;
 use crema_core::script_job::{JobResult, Question};
 use crema_core::{ClusterUuid, IdMap, Incarnation, MonoTime, NodeId, Now, ReplicaId, ShardId};
-use crema_shard::effect::Span;
 use crema_shard::{
     Account, BadFrame, Channel, ClientMemory, ClientResult, Completion, ConnId, Delivery, Effects, Grant, HostStatus,
     Input as HostInput, JobId, LeaderHint, Note, RecoverRequest, RecoverResult, RoutingView, Token, VoterRequest,
@@ -39,7 +38,7 @@ use crossbeam::channel::{Receiver, Sender, TryRecvError, TrySendError};
 use std::collections::HashMap;
 use std::io;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::{Notify, mpsc, oneshot};
@@ -52,12 +51,14 @@ mod handle;
 pub mod host;
 mod led;
 pub mod recording;
+mod stats;
 pub mod storage;
 mod tasks;
 mod workers;
 
 pub use handle::DriverHandle;
 pub use led::LedReceiver;
+pub use stats::DriverStats;
 pub use workers::NewEngine;
 
 /// Senders wait while the driver's queue is full: the back-pressure of the whole node.
@@ -239,43 +240,6 @@ pub enum NodeEvent {
     DiskFailed(String),
     /// The driver panicked: stop the process.
     DriverDied,
-}
-
-/// Counters, and gauges where noted.
-#[derive(Debug, Default)]
-pub struct DriverStats {
-    /// Rounds.
-    pub rounds: AtomicU64,
-    /// Inputs.
-    pub inputs: AtomicU64,
-    /// Client requests.
-    pub requests: AtomicU64,
-    /// Peer frames.
-    pub frames: AtomicU64,
-    /// Invalid peer frames.
-    pub bad_frames: AtomicU64,
-    /// Delivered results.
-    pub completions: AtomicU64,
-    /// Requests and results of connections that are not open.
-    pub orphans: AtomicU64,
-    /// Frames queued for peers.
-    pub sends: AtomicU64,
-    /// Frames dropped because a queue was full or a link down.
-    pub send_drops: AtomicU64,
-    /// Nanoseconds in rounds.
-    pub busy_nanos: AtomicU64,
-    /// Longest round (a gauge).
-    pub longest_round_nanos: AtomicU64,
-    /// Rounds that left work after the last poll.
-    pub long_polls: AtomicU64,
-    /// Client connections (a gauge).
-    pub connections: AtomicU64,
-    /// Inputs that waited after the last round (a gauge).
-    pub queued_inputs: AtomicU64,
-    /// The longest time between two rounds, since the observer last took it.
-    pub longest_gap_nanos: AtomicU64,
-    /// Ended spans, until they are exported.
-    pub spans: Mutex<Vec<Span>>,
 }
 
 /// Called after each change of the routing view. Must not block the core thread.

@@ -1,0 +1,42 @@
+//! What the driver counts about itself.
+
+use crema_shard::effect::Span;
+use std::sync::Mutex;
+use std::sync::atomic::AtomicU64;
+
+/// Counters, and gauges where noted.
+#[derive(Debug, Default)]
+pub struct DriverStats {
+    /// Rounds.
+    pub rounds: AtomicU64,
+    /// Inputs.
+    pub inputs: AtomicU64,
+    /// Client requests.
+    pub requests: AtomicU64,
+    /// Peer frames.
+    pub frames: AtomicU64,
+    /// Invalid peer frames.
+    pub bad_frames: AtomicU64,
+    /// Delivered results.
+    pub completions: AtomicU64,
+    /// Requests and results of connections that are not open.
+    pub orphans: AtomicU64,
+    /// Frames queued for peers.
+    pub sends: AtomicU64,
+    /// Frames dropped because a queue was full or a link down.
+    pub send_drops: AtomicU64,
+    /// Nanoseconds in rounds.
+    pub busy_nanos: AtomicU64,
+    /// Longest round (a gauge).
+    pub longest_round_nanos: AtomicU64,
+    /// Rounds that left work after the last poll.
+    pub long_polls: AtomicU64,
+    /// Client connections (a gauge).
+    pub connections: AtomicU64,
+    /// Inputs that waited after the last round (a gauge).
+    pub queued_inputs: AtomicU64,
+    /// The longest time between two rounds, since the observer last took it.
+    pub longest_gap_nanos: AtomicU64,
+    /// Ended spans, until they are exported.
+    pub spans: Mutex<Vec<Span>>,
+}
