@@ -100,7 +100,7 @@ impl MemLog {
         std::mem::take(self.wanted.get_mut())
     }
 
-    /// Whether such a member has needed a snapshot since [`LogStore::take_wanted`].
+    /// Whether such a member has needed a snapshot since [`MemLog::take_wanted`].
     pub fn is_wanted_by(&self, member: impl Fn(u64) -> bool) -> bool {
         self.wanted.borrow().iter().copied().any(member)
     }
