@@ -165,7 +165,7 @@ impl StateMachine {
         let (index, payload) = (current.index, current.payload.clone());
         let entry = decode_entry(&payload)?;
         if let EntryBody::Chunk(chunk) = entry.body {
-            return Ok(self.take_chunk(&payload, chunk));
+            return Ok(self.take_chunk(chunk));
         }
         // Prepared effects need the keys and the time that their job has seen.
         let is_frozen = self.prepared().is_some() && !planted(Mutant::EvictWhilePrepared);

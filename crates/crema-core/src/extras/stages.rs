@@ -6,9 +6,10 @@ use crate::limits::MAX_STAGED_BYTES;
 use crate::mutant::{Mutant, planted};
 use crate::time::LogTime;
 use crate::wire::{self, put, take};
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 const ITEM: ItemKind = ItemKind { code: 10, cut_off: "a stage is cut off", malformed: "a stage is malformed" };
@@ -35,11 +36,27 @@ impl StageId {
 }
 
 /// The chunks of one request or entry.
-#[derive(Clone, Debug, Default)]
+#[derive(Debug, Default)]
 pub(crate) struct Stage {
     head: Head,
-    chunks: Vec<Bytes>,
+    /// A snapshot or a job has only a reference to the stage, and must not copy its bytes.
+    content: Box<Mutex<Content>>,
     len: u64,
+}
+
+/// Usually all bytes are in one buffer, so joining them is free.
+#[derive(Debug, Default)]
+struct Content {
+    shared: Vec<Bytes>,
+    /// Follows them. Its capacity becomes resident only as the chunks arrive.
+    open: BytesMut,
+}
+
+impl Clone for Stage {
+    fn clone(&self) -> Stage {
+        let content = Content { shared: self.pieces(), open: BytesMut::new() };
+        Stage { head: self.head, content: Box::new(content.into()), len: self.len }
+    }
 }
 
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
@@ -59,14 +76,24 @@ impl Stage {
         self.len
     }
 
-    /// Makes one chunk of all, and returns it. This takes long.
+    /// All bytes. This takes long if a snapshot has divided them.
     pub(crate) fn join(&mut self) -> Bytes {
-        if self.chunks.len() != 1 {
-            let mut all = Vec::with_capacity(self.len as usize);
-            self.chunks.drain(..).for_each(|chunk| all.extend_from_slice(&chunk));
-            self.chunks.push(all.into());
-        }
-        self.chunks[0].clone()
+        let all = match &self.pieces()[..] {
+            [all] => return all.clone(),
+            pieces => Bytes::from(pieces.concat()),
+        };
+        *self.content() = Content { shared: vec![all.clone()], open: BytesMut::new() };
+        all
+    }
+
+    fn pieces(&self) -> Vec<Bytes> {
+        let Content { shared, open } = &mut *self.content();
+        shared.extend(Some(open.split().freeze()).filter(|piece| !piece.is_empty()));
+        shared.clone()
+    }
+
+    fn content(&self) -> MutexGuard<'_, Content> {
+        self.content.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -91,16 +118,18 @@ impl Stages {
     }
 
     /// Returns whether the chunk continues its stage, or begins one.
-    pub(crate) fn add(&mut self, id: StageId, total: u64, at: u64, chunk: Bytes) -> bool {
+    pub(crate) fn add(&mut self, id: StageId, total: u64, at: u64, chunk: &[u8]) -> bool {
         if at == 0 && (self.by_id.len() < MAX_STAGES || id == StageId::ENTRY) {
             self.put(id, Stage { head: Head { total, ..Head::default() }, ..Stage::default() });
         }
         let continues =
             |stage: &&mut Stage| (stage.head.total, stage.len) == (total, at) && at + chunk.len() as u64 <= total;
         let Some(stage) = self.by_id.get_mut(&id).filter(continues) else { return false };
-        stage.head = Head { total, idle_periods: 0, digest: xxh3_64_with_seed(&chunk, stage.head.digest) };
+        stage.head = Head { total, idle_periods: 0, digest: xxh3_64_with_seed(chunk, stage.head.digest) };
         stage.len += chunk.len() as u64;
-        stage.chunks.push(chunk);
+        let open = &mut stage.content().open;
+        open.reserve((total - at) as usize);
+        open.extend_from_slice(chunk);
         true
     }
 
@@ -157,7 +186,7 @@ impl Part for Stages {
     fn save(&self, to: &mut Saved) {
         for (id, stage) in &self.by_id {
             to.push(ITEM, &Item::Head(*id, stage.head));
-            stage.chunks.iter().for_each(|chunk| to.push_pieces(ITEM, &Item::Chunk(*id, &[]), chunk));
+            stage.pieces().iter().for_each(|piece| to.push_pieces(ITEM, &Item::Chunk(*id, &[]), piece));
         }
     }
 
@@ -176,7 +205,7 @@ impl Part for Stages {
                 let stage =
                     self.by_id.get_mut(&id).filter(|stage| stage.len + chunk.len() as u64 <= stage.head.total)?;
                 stage.len += chunk.len() as u64;
-                stage.chunks.push(item.slice_ref(chunk));
+                stage.content().shared.push(item.slice_ref(chunk));
             }
             Item::Head(..) => return None,
         }

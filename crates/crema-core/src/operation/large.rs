@@ -13,7 +13,6 @@ use crate::extras::stages::StageId;
 use crate::limits::{MAX_ENCODED_BYTES, PLAIN_REQUEST_BYTES};
 use crate::reply::Reply;
 use crate::wire;
-use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 pub(super) const STAGED_CODE: u8 = 70;
@@ -46,7 +45,7 @@ impl<'a> Stage<'a> {
         if self.at == 0 && (self.total > PLAIN_REQUEST_BYTES as u64 || never_fits) {
             state.reserve(|| 2 * self.total)?;
         }
-        let is_next = state.extras.stages.add(self.id, self.total, self.at, Bytes::copy_from_slice(self.bytes));
+        let is_next = state.extras.stages.add(self.id, self.total, self.at, self.bytes);
         if is_next { Ok(Reply::Ok) } else { Err(OpError::Unstaged) }
     }
 

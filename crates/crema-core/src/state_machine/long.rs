@@ -29,7 +29,6 @@ use crate::script_job::Base;
 use crate::slot::Slot;
 use crate::store::{Overlay, Portion, Reader, Writer};
 use crate::task::{Runner, Task};
-use crate::wire::detach;
 use bytes::Bytes;
 use std::collections::VecDeque;
 
@@ -195,9 +194,9 @@ impl StateMachine {
     }
 
     /// A chunk whose predecessor is missing belongs to an entry that no leader completes.
-    pub(super) fn take_chunk(&mut self, payload: &Bytes, Chunk { total, at, bytes }: Chunk<'_>) -> Option<Wait> {
+    pub(super) fn take_chunk(&mut self, Chunk { total, at, bytes }: Chunk<'_>) -> Option<Wait> {
         let stages = &mut self.extras.stages;
-        stages.add(StageId::ENTRY, total, at, detach(payload, bytes));
+        stages.add(StageId::ENTRY, total, at, bytes);
         stages.get(StageId::ENTRY).filter(|stage| stage.is_complete())?;
         let mut stage = stages.remove(StageId::ENTRY)?;
         Some(Wait::Joining(Task::new(move || stage.join())))
