@@ -48,7 +48,9 @@ impl<'a> Item<'a> {
     }
 
     pub(crate) fn append_to(self, run: &mut Vec<u8>) {
-        self.write_over(run, run.len()..run.len());
+        let (lengths, used) = self.lengths();
+        run.reserve(used + self.key.len() + self.value.len());
+        [&lengths[..used], self.key, self.value].into_iter().for_each(|part| run.extend_from_slice(part));
     }
 
     /// Replaces the bytes at `old`.

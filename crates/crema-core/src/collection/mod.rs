@@ -14,6 +14,7 @@ mod tree;
 
 pub(crate) use item::{Item, Run};
 pub use pages::Text;
+pub(crate) use tree::TreeBuilder;
 pub use tree::{Garbage, Tree};
 
 use crate::base::value_type::ValueType;
@@ -208,6 +209,16 @@ impl Collection {
 
     pub(crate) fn push(&mut self, item: Item<'_>) {
         self.insert(self.len(), item);
+    }
+
+    /// The collection must be empty.
+    pub(crate) fn fill(&mut self, items: TreeBuilder) {
+        let tree = items.finish();
+        if tree.item_bytes() > MAX_FLAT_BYTES {
+            (self.tree, self.changed) = (Some(tree), true);
+        } else {
+            tree.iter_from(0).for_each(|item| self.push(item));
+        }
     }
 
     pub(crate) fn insert(&mut self, rank: usize, item: Item<'_>) {

@@ -2,7 +2,7 @@
 //!
 //! The key of a page is its number, so the tree's digest covers the order. All pages are full, except the last.
 
-use super::{Item, Tree};
+use super::{Item, Tree, TreeBuilder};
 use crate::limits::MAX_VALUE_BYTES;
 use std::borrow::Cow;
 use std::ops::Range;
@@ -114,9 +114,9 @@ fn key(number: usize) -> [u8; 4] {
 }
 
 pub(crate) fn of(bytes: &[u8]) -> Tree {
-    let mut pages = Tree::default();
+    let mut pages = TreeBuilder::default();
     bytes.chunks(PAGE_BYTES).enumerate().for_each(|(number, page)| pages.push(Item::new(&key(number), page)));
-    pages
+    pages.finish()
 }
 
 /// Overwrites the bytes from `at` on, after zeros if the string is shorter.

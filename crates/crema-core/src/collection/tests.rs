@@ -54,6 +54,25 @@ proptest! {
     }
 
     #[test]
+    fn a_built_tree_has_the_items_and_totals_of_single_insertions(seed: u64, size in 0..13u32) {
+        let mut below = numbers(seed);
+        for len in [1, 2, below(100) + 3, below(20_000 >> (size / 2)) + 1] {
+            let (mut built, mut pushed) = (TreeBuilder::default(), Tree::default());
+            for number in 0..len as u32 {
+                let value = vec![number as u8; if below(200) == 0 { 20_000 } else { below(1 << size) }];
+                built.push(Item::new(&number.to_be_bytes(), &value));
+                pushed.push(Item::new(&number.to_be_bytes(), &value));
+            }
+            let built = built.finish();
+            built.check();
+            prop_assert!(built.iter_from(0).eq(pushed.iter_from(0)));
+            prop_assert_eq!((built.digest(), built.accounted_bytes()), (pushed.digest(), pushed.accounted_bytes()));
+            let rank = below(len);
+            prop_assert_eq!(built.search(&(rank as u32).to_be_bytes()).0, rank);
+        }
+    }
+
+    #[test]
     fn changes_by_key_equal_those_of_a_map(seed: u64, common in 0..24usize) {
         let (mut below, mut map, mut model) = (numbers(seed), Collection::new(ValueType::HASH), BTreeMap::<Vec<u8>, _>::new());
         for step in 0..6000 {

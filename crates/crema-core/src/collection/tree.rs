@@ -374,6 +374,51 @@ impl Tree {
     }
 }
 
+/// Makes a tree of many items, faster than [`Tree::push`].
+#[derive(Default)]
+pub(crate) struct TreeBuilder {
+    leaves: Vec<Tree>,
+    /// The next leaf. Its items are in `run`.
+    leaf: Tree,
+    run: Vec<u8>,
+}
+
+impl TreeBuilder {
+    pub(crate) fn push(&mut self, item: Item<'_>) {
+        let new = Totals::of_item(item);
+        if self.leaf.is_too_much(self.leaf.totals + new) {
+            self.end_leaf();
+        }
+        if self.run.is_empty() {
+            self.leaf.prefix = Prefix::of(item.key);
+        }
+        self.leaf.totals = self.leaf.totals + new;
+        self.run.reserve_exact(self.leaf.totals.bytes.max(*LEAF_BYTES.end()) - self.run.len());
+        item.append_to(&mut self.run);
+    }
+
+    fn end_leaf(&mut self) {
+        let fills_buffer = allocation(self.run.len()) == self.run.capacity();
+        let run = if fills_buffer { std::mem::take(&mut self.run) } else { self.run.drain(..).as_slice().to_vec() };
+        let totals = std::mem::take(&mut self.leaf.totals);
+        self.leaves.push(Tree { prefix: self.leaf.prefix, totals, node: Node::Leaf(Arc::new(run)) });
+    }
+
+    pub(crate) fn finish(mut self) -> Tree {
+        self.end_leaf();
+        let mut level = self.leaves;
+        while level.len() > 1 {
+            let (parents, mut children) = (level.len().div_ceil(MAX_CHILDREN), level.into_iter());
+            let parent = |left| {
+                let share = children.len() / left;
+                Tree::inner(children.by_ref().take(share).collect())
+            };
+            level = (1..=parents).rev().map(parent).collect();
+        }
+        level.swap_remove(0)
+    }
+}
+
 /// The index of the child with the item at `rank`, and the rank of its first item. The children have `len` items.
 fn child_at(children: &[Tree], len: usize, rank: usize) -> (usize, usize) {
     // Queues mostly use the last child or the first.

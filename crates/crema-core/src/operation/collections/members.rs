@@ -5,11 +5,13 @@
 //! function needs no secret.
 
 use super::*;
+use crate::collection::TreeBuilder;
 use crate::glob::glob_match;
 use crate::limits::MAX_SCAN_COUNT;
 use crate::operation::keyspace::parse_cursor;
 use crate::store::SCAN_BYTES;
 use std::collections::BTreeMap;
+use std::ops::Deref;
 
 /// Keys of other items begin with a larger byte, so the index comes first.
 pub(super) const INDEX: u8 = 1;
@@ -18,7 +20,35 @@ const HEAD_BYTES: usize = 5;
 const SCAN_COUNT: usize = 10;
 
 pub(super) fn index_key(member: &[u8]) -> Vec<u8> {
-    [&head(INDEX, xxhash_rust::xxh3::xxh3_64(member) as u32), member].concat()
+    [&head(INDEX, hash_code(member)), member].concat()
+}
+
+fn hash_code(member: &[u8]) -> u32 {
+    xxhash_rust::xxh3::xxh3_64(member) as u32
+}
+
+/// The items of a whole index. Each id stands for a member and its value. Also returns whether all members differ.
+pub(super) fn build_index<M: Deref<Target = [u8]>, V: Deref<Target = [u8]>>(
+    ids: impl Iterator<Item = u32>,
+    member: impl Fn(u32) -> M,
+    value: impl Fn(u32) -> V,
+) -> (TreeBuilder, bool) {
+    let mut order = Vec::from_iter(ids.map(|id| (hash_code(&member(id)), id)));
+    order.sort_unstable();
+    let (mut index, mut key, mut members) = (TreeBuilder::default(), Vec::new(), Vec::new());
+    let mut all_differ = true;
+    for same_code in order.chunk_by(|a, b| a.0 == b.0) {
+        members.extend(same_code.iter().map(|&(_, id)| (member(id), id)));
+        members.sort_unstable_by(|a, b| a.0[..].cmp(&b.0[..]));
+        all_differ &= members.windows(2).all(|pair| pair[0].0[..] != pair[1].0[..]);
+        for (member, id) in members.drain(..) {
+            key.clear();
+            key.extend_from_slice(&head(INDEX, same_code[0].0));
+            key.extend_from_slice(&member);
+            index.push(Item::new(&key, &value(id)));
+        }
+    }
+    (index, all_differ)
 }
 
 pub(super) fn member_of(index_key: &[u8]) -> &[u8] {

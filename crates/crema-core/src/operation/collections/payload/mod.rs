@@ -1,9 +1,10 @@
 //! Collections in the payloads of DUMP and RESTORE. `operation/dump.rs` has the commands and the frame around the body.
 //!
 //! DUMP writes the simplest types that Redis reads. RESTORE also reads the packed types that Redis 6 to 8 write. It
-//! inserts the elements one by one, as commands do, so a payload cannot break the layout of a collection.
+//! builds a new collection from the elements, so a payload cannot break the layout of one.
 
 mod body;
+mod indexed;
 mod packed;
 mod streams;
 #[cfg(test)]
@@ -114,9 +115,8 @@ pub(in crate::operation) fn decode(
     let mut input = Input { rest: body, max_string_bytes: version.max_value_bytes(), room, work };
     let [code] = input.array()?;
     let collection = match kind_of(code) {
-        Some(kind) => {
-            Builder { code, collection: Collection::new(kind), time, has_expired_fields: false }.read(&mut input)?
-        }
+        Some(kind) => Builder { code, collection: Collection::new(kind), time, has_expired_fields: false }
+            .read(&mut input, version)?,
         None => streams::decode(code, &mut input, time, version)?,
     };
     require(input.rest.is_empty()).map(|()| collection)
@@ -146,10 +146,15 @@ struct Builder {
 }
 
 impl Builder {
-    fn read(mut self, input: &mut Input<'_>) -> Done<Collection> {
+    fn read(mut self, input: &mut Input<'_>, version: LogVersion) -> Done<Collection> {
         let earliest = if matches!(self.code, EXPIRING_HASH | EXPIRING_HASH_LISTPACK) { input.time()? } else { 0 };
         match self.code {
-            LIST | SET | HASH | SORTED_SET => (0..input.number()?).try_for_each(|_| self.read_element(input, None)),
+            LIST | SET | HASH | SORTED_SET => match input.number()? {
+                count if self.code != LIST && count > MAX_UNINDEXED_ITEMS as u64 && version.allows_large() => {
+                    return indexed::read(self.collection.kind(), count, input);
+                }
+                count => (0..count).try_for_each(|_| self.read_element(input, None)),
+            },
             EXPIRING_HASH => (0..input.number()?).try_for_each(|_| {
                 let expiry = input.number()?.checked_sub(1).map(|distance| earliest.saturating_add_unsigned(distance));
                 self.read_element(input, expiry)

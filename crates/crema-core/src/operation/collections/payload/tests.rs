@@ -110,6 +110,42 @@ fn duplicates_nan_and_empty_collections_change_nothing() {
 }
 
 #[test]
+fn a_large_payload_gives_the_collection_of_single_insertions() {
+    let time = EntryTime { log_time: LogTime(1), wall_offset: 0 };
+    let before_sorting = LogVersion::for_cluster(crate::version::LARGE_VERSION - 1);
+    for code in [HASH, SET, SORTED_SET] {
+        // With so many members, some have the same hash code. Number 0 is packed as an integer.
+        let body = |numbers: &[u32]| {
+            let mut body = vec![code];
+            put_length(&mut body, numbers.len() as u32);
+            for number in numbers {
+                let text = number.to_string();
+                let string = if *number == 0 { vec![0xc0, 0] } else { [&[text.len() as u8], text.as_bytes()].concat() };
+                body.extend(&string);
+                body.extend(match code {
+                    HASH => string,
+                    SORTED_SET => f64::from(number % 7).to_le_bytes().to_vec(),
+                    _ => Vec::new(),
+                });
+            }
+            body
+        };
+        let read = |body: &[u8], version| decode(body, time, version, usize::MAX, &mut Work::new(usize::MAX));
+        let mut numbers = Vec::from_iter(0..150_000);
+        let [sorted, inserted] = [LogVersion::NEWEST, before_sorting].map(|v| read(&body(&numbers), v).unwrap());
+        assert!(sorted.iter().eq(inserted.iter()) && sorted.encoding() == inserted.encoding(), "{code}");
+        let shares_code = |(a, b): (Item<'_>, Item<'_>)| a.key[..5] == b.key[..5];
+        assert!(sorted.range(0..numbers.len()).zip(sorted.range(1..numbers.len())).any(shares_code));
+
+        numbers.truncate(600);
+        let whole = body(&numbers);
+        assert_eq!(read(&whole[..whole.len() - 1], LogVersion::NEWEST).unwrap_err(), MALFORMED);
+        numbers.push(77);
+        assert_eq!(read(&body(&numbers), LogVersion::NEWEST).unwrap_err(), MALFORMED);
+    }
+}
+
+#[test]
 fn compressed_strings_count_before_they_expand() {
     // A list with one element of 8 MiB. Its compressed bytes are missing.
     let body = from_hex("0101c3008000800000");

@@ -1,8 +1,9 @@
 //! Finds and changes members in both encodings. Ranks here count members, not items.
 
-use super::super::members::{INDEX, index_key, member_of};
+use super::super::members::{INDEX, build_index, index_key, member_of};
 use super::score::{from_sortable, pack, sortable, unpack};
 use super::*;
+use crate::collection::TreeBuilder;
 
 /// Begins the keys of the items that are in the order of scores.
 const ORDER: u8 = INDEX + 1;
@@ -130,15 +131,20 @@ fn count_fill(sorted: &[Scored<'_>], work: &mut Work) -> Done {
     sorted.iter().try_for_each(|(member, _)| work.visit(2 * member.len()))
 }
 
-/// The set must be empty.
+/// The set must be empty, and the members must differ.
 fn fill(set: &mut Collection, sorted: &[Scored<'_>]) {
     if !has_index(set) {
         return sorted.iter().enumerate().for_each(|(rank, scored)| insert_small(set, rank, *scored));
     }
-    let mut index: Vec<_> = sorted.iter().map(|&(member, score)| (index_key(member), score)).collect();
-    index.sort_unstable_by(|a, b| a.0.cmp(&b.0));
-    index.into_iter().for_each(|(key, score)| set.push(Item::new(&key, &pack(score))));
-    sorted.iter().for_each(|&(member, score)| set.push(Item::new(&order_key(member, score), order_value(score))));
+    set.fill(items_with_index(sorted).0);
+}
+
+/// The members are in order. Also returns whether all differ.
+pub(crate) fn items_with_index(sorted: &[Scored<'_>]) -> (TreeBuilder, bool) {
+    let at = |rank: u32| sorted[rank as usize];
+    let (mut items, all_differ) = build_index(0..sorted.len() as u32, |rank| at(rank).0, |rank| pack(at(rank).1));
+    sorted.iter().for_each(|&(member, score)| items.push(Item::new(&order_key(member, score), order_value(score))));
+    (items, all_differ)
 }
 
 /// Returns whether the member existed.
