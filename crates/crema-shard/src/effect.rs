@@ -360,6 +360,8 @@ pub struct Effects {
     pub recoveries: Vec<(u64, RecoverResult)>,
     /// Finished voter changes, by request id.
     pub voters: Vec<(u64, VoterResult)>,
+    /// The host has left work for the next poll, so that other inputs can come first.
+    pub has_more: bool,
     /// Always empty for the shell.
     pub host: HostWork,
 }
@@ -385,8 +387,9 @@ impl Effects {
         self.garbage.clear();
         self.recoveries.clear();
         self.voters.clear();
+        self.has_more = false;
     }
-    /// Whether all lists are empty.
+    /// Whether nothing is left to do.
     pub fn is_empty(&self) -> bool {
         self.persist.is_empty()
             && self.checkpoints.is_empty()
@@ -406,5 +409,6 @@ impl Effects {
             && self.garbage.is_empty()
             && self.recoveries.is_empty()
             && self.voters.is_empty()
+            && !self.has_more
     }
 }

@@ -733,6 +733,7 @@ impl<E: HostInterface> Loop<E> {
         for note in effects.notes.drain(..) {
             self.note(note);
         }
+        effects.has_more = false;
         // Reuse the allocated memory.
         self.effects = effects;
     }

@@ -4,7 +4,7 @@ use super::Host;
 use super::messages::Messages;
 use crate::effect::{Effects, Send, Stage};
 use crate::gateway::{is_same_request, is_short_read};
-use crate::link::{Message, Order};
+use crate::link::{Message, Order, Room};
 use crate::members::Member;
 use crate::message::{Answer, Channel, Control, MAX_FRAME_BYTES, Request, RequestBody, Ticket, encode_control};
 use bytes::Bytes;
@@ -12,12 +12,16 @@ use crema_core::limits::request_limits;
 use crema_core::{NodeId, Now, Outcome, Process, ShardId};
 use std::collections::BTreeSet;
 
+/// For the answers to this node's own reads in one poll. Copying many large values would delay all other work.
+const OWN_ROOM: Room = Room { small: usize::MAX, large: 256 * 1024 };
+
 impl Host {
     /// Does the work that the inputs caused. `effects` must be empty. Call it after every round of inputs, and again
     /// after [`crate::Input::Persisted`], until `effects` stays empty.
     pub fn poll(&mut self, now: Now, effects: &mut Effects) {
         let mut lost = BTreeSet::new();
         self.handle_delayed_messages(now);
+        self.replicas.set_answer_room(self.config.node, OWN_ROOM);
         // Requests of this node to itself stay inside. Work that a group cannot finish waits for a message, so the loop
         // ends; the bound is a safety net.
         for _ in 0..64 {
@@ -47,6 +51,7 @@ impl Host {
                 break;
             }
         }
+        self.out.has_more = self.replicas.is_answer_room_full(self.config.node);
         self.dispatcher.take_done(&mut self.out.completions);
         self.send_on_links(now);
         self.route_sends();

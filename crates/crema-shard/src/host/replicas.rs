@@ -87,6 +87,8 @@ pub struct Replicas {
     awake: Vec<bool>,
     dirty: BTreeSet<ShardId>,
     rooms: AnswerRooms,
+    /// A poll begins here, so that the crowded shards take turns.
+    first_shard: ShardId,
     /// Replicas with reads that wait for room on a link.
     crowded: BTreeSet<ShardId>,
     persist_number: u64,
@@ -122,6 +124,7 @@ impl Replicas {
             awake: Vec::new(),
             dirty: BTreeSet::new(),
             rooms: AnswerRooms::new(),
+            first_shard: ShardId(0),
             crowded: BTreeSet::new(),
             persist_number: 0,
             persisting: VecDeque::new(),
@@ -611,8 +614,15 @@ impl Replicas {
     pub fn set_answer_room(&mut self, node: NodeId, room: Room) {
         let before = self.rooms.insert(node, room).unwrap_or_default();
         if (before.small == 0 && room.small > 0) || (before.large == 0 && room.large > 0) {
+            let next = self.crowded.iter().find(|shard| **shard > self.first_shard).or(self.crowded.first());
+            self.first_shard = next.copied().unwrap_or(self.first_shard);
             self.dirty.append(&mut self.crowded);
         }
+    }
+
+    /// Whether large answers for this node must wait.
+    pub fn is_answer_room_full(&self, node: NodeId) -> bool {
+        self.rooms.get(&node).is_some_and(|room| room.large == 0)
     }
 
     /// Opens a session.
@@ -750,7 +760,8 @@ impl Replicas {
     pub fn poll(&mut self, now: Now, cluster_version: u32, out: &mut Effects) {
         let mut readies = Vec::new();
         let mut rooms = std::mem::take(&mut self.rooms);
-        for shard in std::mem::take(&mut self.dirty) {
+        let (dirty, first) = (std::mem::take(&mut self.dirty), self.first_shard);
+        for &shard in dirty.range(first..).chain(dirty.range(..first)) {
             let again = self.with(shard, out, |r, out| {
                 r.set_cluster_version(cluster_version);
                 r.flush(now, &mut rooms, out, |number| readies.push((shard, number)));

@@ -16,7 +16,7 @@ use crema_core::state_machine::ReadWork;
 use crema_core::{LogTime, MonoTime, NodeId, Now, OpsRef, Outcome, ReadResult, Reply, encode_advance};
 use std::collections::BTreeMap;
 
-/// Room for answers on the links to connected nodes.
+/// Room for answers: on the links to connected nodes, and in this poll for this node.
 pub type AnswerRooms = BTreeMap<NodeId, Room>;
 
 /// All unanswered reads.

@@ -105,6 +105,36 @@ fn large_replies_through_another_node_arrive_without_an_error() {
 }
 
 #[test]
+fn large_replies_of_the_own_node_wait_for_no_tick() {
+    let mut s = Scenario::with_options(Options { client_memory: 256 << 20, ..Options::default() }, |_| {});
+    let leader = s.leader();
+    s.expect(leader, "large", large(MB / 2), Reply::Ok);
+    let conns: Vec<_> = (0..100).map(|_| s.world.connect()).collect();
+    let reads: Vec<_> = conns.iter().map(|conn| s.ask(leader, *conn, "large", &Command::Get, PATIENCE)).collect();
+    s.run(20);
+    assert!(reads.iter().all(|read| replied(&s.answers.get(read).cloned())));
+}
+
+#[test]
+fn shards_take_turns_with_their_large_replies() {
+    let options = Options { shards: 6, client_memory: 256 << 20, ..Options::default() };
+    let mut s = Scenario::with_shards(options, |_| {});
+    s.run(3_000);
+    let leader = s.leader();
+    let [gateway, _] = s.others(leader);
+    let later = (1..6).map(ShardId).find(|shard| s.world.leader(*shard) == Some(leader)).expect("a second shard");
+    let [hot, other] = [SHARD, later].map(|shard| s.world.key_of(shard, "large"));
+    [&hot, &other].into_iter().for_each(|key| s.expect(leader, key, large(MB / 2), Reply::Ok));
+    s.world.conditions.bandwidth = Some(SLOW);
+    let conns: Vec<_> = (0..50).map(|_| s.world.connect()).collect();
+    conns.iter().for_each(|conn| _ = s.ask(gateway, *conn, &hot, &Command::Get, PATIENCE));
+    s.run(100);
+    // The replies of the hot shard need two seconds.
+    let took = s.timed(gateway, &other, &Command::Get);
+    assert!(took < 700, "{took} ms");
+}
+
+#[test]
 fn a_reply_that_can_never_fit_is_refused_with_the_reason() {
     let mut s = Scenario::with_options(Options { client_memory: 100_000, ..Options::default() }, |_| {});
     let [gateway, _] = s.others(s.leader());
