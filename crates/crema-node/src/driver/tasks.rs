@@ -10,6 +10,9 @@ use std::sync::atomic::{AtomicUsize, Ordering::AcqRel, Ordering::Acquire};
 
 /// Further tasks wait.
 const MAX_THREADS: usize = 64;
+/// On a busy processor, such a thread gets a third of the time of another one.
+#[cfg(target_os = "linux")]
+const NICENESS: i32 = 5;
 
 type Task = (JobId, Runner);
 
@@ -44,6 +47,9 @@ impl Tasks {
     fn add_thread(&mut self) {
         let (queue, unfinished, results) = (self.queue.1.clone(), self.unfinished.clone(), self.results.clone());
         let work = move || {
+            // Other systems would slow down the whole process. If it fails, only short requests wait longer.
+            #[cfg(target_os = "linux")]
+            let _ = rustix::process::nice(NICENESS);
             for (id, runner) in queue {
                 // The owner of the task finds no result after a panic.
                 let _ = catch_unwind(AssertUnwindSafe(|| runner.run()));
