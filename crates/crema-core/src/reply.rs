@@ -48,6 +48,37 @@ pub struct Packed {
     bytes: Bytes,
 }
 
+/// Makes a [`Packed`] of replies that arrive one by one.
+#[derive(Debug)]
+pub(crate) struct Packer {
+    len: u32,
+    bytes: Vec<u8>,
+}
+
+impl Packer {
+    /// It never moves up to `most_bytes`. They become resident only as the replies arrive.
+    pub(crate) fn new(most_bytes: usize) -> Packer {
+        let mut bytes = vec![OUTCOME_REPLY, REPLY_ARRAY, 0, 0, 0, 0];
+        // Without so much address space, it grows in steps.
+        let _ = bytes.try_reserve_exact(most_bytes);
+        Packer { len: 0, bytes }
+    }
+
+    pub(crate) fn push(&mut self, reply: &Reply) {
+        put_reply(&mut self.bytes, reply);
+        self.len += 1;
+    }
+
+    /// `None` with more replies than an array can have.
+    pub(crate) fn finish(self) -> Option<Packed> {
+        let Packer { len, mut bytes } = self;
+        // A varint with leading zeros.
+        let digit = |position: u32| (len >> (7 * position)) as u8 & 0x7f;
+        bytes[2..6].copy_from_slice(&[digit(0) | 0x80, digit(1) | 0x80, digit(2) | 0x80, digit(3)]);
+        (len as usize <= MAX_ARGUMENTS).then(|| Packed { len, has_scripts: false, bytes: bytes.into() })
+    }
+}
+
 impl Packed {
     /// Copies the replies.
     pub fn new(replies: &[Reply], has_scripts: bool) -> Packed {

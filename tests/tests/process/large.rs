@@ -122,6 +122,20 @@ fn what_people_keep_in_redis_fits_and_survives_a_restart() {
 }
 
 #[test]
+fn keys_has_a_reply_of_20_mb() {
+    let _turn = turn_alone().unwrap();
+    let cluster = Cluster::ready_keeping(Keeps::Memory, 1, 4, &[]).unwrap();
+    let mut c = patient_client(&cluster, 1);
+    let keys = Vec::from_iter((0..2_000).map(|i| format!("{i:04}").repeat(2_500).into_bytes()));
+    let pairs = keys.iter().flat_map(|key| [&key[..], b"v"]);
+    assert_eq!(c.words(&Vec::from_iter([&b"MSET"[..]].into_iter().chain(pairs))).unwrap(), Value::ok());
+    let Value::Array(found) = c.call("KEYS *").unwrap() else { panic!("no array") };
+    let mut found = Vec::from_iter(found.iter().map(|key| if let Value::Bulk(key) = key { &key[..] } else { &[] }));
+    found.sort_unstable();
+    assert!(found == keys);
+}
+
+#[test]
 fn a_value_beyond_the_memory_is_refused_and_keeps_the_connection() {
     let _turn = turn_alone().unwrap();
     let cluster = Cluster::ready_keeping(Keeps::Memory, 1, 4, &["--max-memory=256mb"]).unwrap();

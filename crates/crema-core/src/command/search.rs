@@ -7,7 +7,7 @@ use crate::glob::glob_match;
 use crate::limits::PLAIN_REPLY_BYTES;
 use crate::operation::Op;
 use crate::operation::keyspace::Scan;
-use crate::reply::Reply;
+use crate::reply::{Packer, Reply};
 use crate::slot::{Slot, SlotRange, slot_of, slots_of};
 use crate::store::{ROUND_CURSOR_BITS, SCAN_SLOT_SHIFT};
 use crate::value::ValueType;
@@ -71,7 +71,11 @@ pub struct Walk {
     /// Ascending.
     shards: Vec<SlotRange>,
     keys: Vec<Bytes>,
+    /// Has the keys instead, if KEYS finds more than a plain reply holds.
+    packer: Option<Packer>,
     bytes: usize,
+    /// For the reply of KEYS.
+    most_bytes: usize,
     /// Keys of the wanted slot.
     found: u64,
     /// The cursor of the next page.
@@ -137,7 +141,8 @@ impl Search {
                 starts.zip(&shards).map(|(start, range)| start + *random % cursor_of(range.len() as u16)).collect()
             }
         };
-        (Walk { search: self, shards, keys: Vec::new(), bytes: 0, found: 0, next: None, ends: Vec::new() }, cursors)
+        let (keys, ends, most_bytes) = (Vec::new(), Vec::new(), PLAIN_REPLY_BYTES);
+        (Walk { search: self, shards, keys, packer: None, bytes: 0, most_bytes, found: 0, next: None, ends }, cursors)
     }
 }
 
@@ -145,6 +150,13 @@ impl Walk {
     /// The operation of a step.
     pub fn step(&self, cursor: u64) -> Op<'_> {
         self.search.step(cursor)
+    }
+
+    /// Lets KEYS have a larger reply. It is then a [`Reply::Packed`].
+    pub fn allow(&mut self, reply_bytes: usize) {
+        if self.bytes == 0 {
+            self.most_bytes = reply_bytes.max(PLAIN_REPLY_BYTES);
+        }
     }
 
     /// Takes the reply of a step in the shard with these slots. Returns the cursor of its next step.
@@ -165,7 +177,11 @@ impl Walk {
             // The shard can have become smaller since the search began.
             Wants::All => {
                 let rest = after.filter(|range| range.start < shard.end).map(|_| cursor_of(shard.end));
-                next.or(rest).filter(|_| self.bytes <= PLAIN_REPLY_BYTES)
+                if self.bytes > PLAIN_REPLY_BYTES && self.bytes <= self.most_bytes {
+                    let packer = self.packer.get_or_insert_with(|| Packer::new(self.most_bytes));
+                    std::mem::take(&mut self.keys).into_iter().for_each(|key| packer.push(&Reply::Bulk(key)));
+                }
+                next.or(rest).filter(|_| self.bytes <= self.most_bytes)
             }
             Wants::InSlot { slot, most } => {
                 let wants_more = most.is_none_or(|most| self.found < most) && self.bytes <= PLAIN_REPLY_BYTES;
@@ -190,7 +206,10 @@ impl Walk {
 
     /// The reply, when no step is left.
     pub fn finish(self) -> Result<Reply, OpError> {
-        let Walk { mut keys, next, .. } = self;
+        let Walk { mut keys, next, packer, .. } = self;
+        if let Some(packer) = packer.filter(|_| self.bytes <= self.most_bytes) {
+            return packer.finish().map(|keys| Reply::Packed(keys.into())).ok_or(OpError::ReplyTooLarge);
+        }
         Ok(match self.search.wants {
             Wants::All | Wants::InSlot { .. } if self.bytes > PLAIN_REPLY_BYTES => return Err(OpError::ReplyTooLarge),
             Wants::InSlot { most: None, .. } => Reply::Int(self.found as i64),
@@ -206,6 +225,20 @@ impl Walk {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn keys_has_a_large_reply_as_far_as_it_is_allowed() {
+        let keys = Vec::from_iter((0..20_000u32).map(|n| Bytes::from(n.to_be_bytes().repeat(250))));
+        let reply = |allowed| {
+            let search = Search { db: 0, count: 1, pattern: None, kind: None, visible: None, wants: Wants::All };
+            let (mut walk, _) = search.begin([slots_of(0)].into_iter());
+            walk.allow(allowed);
+            keys.chunks(300).all(|step| walk.take(slots_of(0), Some(1), step.to_vec()).is_some());
+            walk.finish().map(Reply::unpacked)
+        };
+        assert!(reply(21_000_000) == Ok(Reply::Array(keys.iter().cloned().map(Reply::Bulk).collect())));
+        assert_eq!([0, 19_000_000].map(|allowed| reply(allowed).err()), [Some(OpError::ReplyTooLarge); 2]);
+    }
 
     #[test]
     fn no_cursor_of_a_client_lies_behind_that_of_the_step() {

@@ -318,6 +318,12 @@ impl Dispatcher {
             // The client has counted the room of one step, but a search keeps the replies of many.
             (Role::Step(_), ClientResult::Reply(reply)) => {
                 done.grant = account(done.conn).map(|account| account.count(reply.size() as u64));
+                if let Some(account) = account(done.conn)
+                    && let Some(Whole { kind: Kind::Search(walk), .. }) = self.wholes.get_mut(&part.id())
+                {
+                    // The connection needs as much again to unpack it.
+                    walk.allow(account.memory().max_reply_bytes() as usize / 2);
+                }
             }
             _ => {}
         }
