@@ -331,6 +331,11 @@ impl StateMachine {
         step
     }
 
+    /// Whether an abandoned snapshot needs further steps, before the next one can begin.
+    pub fn is_sweeping(&self) -> bool {
+        self.snapshot.is_none() && self.table.walking() && !self.is_applying()
+    }
+
     /// Abandons the snapshot.
     pub fn abandon_snapshot(&mut self) {
         self.table.discard(self.snapshot.take().iter().flat_map(Snapshot::garbage));

@@ -51,7 +51,7 @@ impl Host {
                 break;
             }
         }
-        self.out.has_more = self.replicas.is_answer_room_full(self.config.node);
+        self.out.has_more |= self.replicas.is_answer_room_full(self.config.node);
         self.dispatcher.take_done(&mut self.out.completions);
         self.send_on_links(now);
         self.route_sends();

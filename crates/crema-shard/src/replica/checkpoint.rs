@@ -8,12 +8,12 @@
 use super::durable::{GroupRecord, Start};
 use super::log_store::BOOTSTRAP_INDEX;
 use super::transfer::Point;
-use super::{Machine, Replica};
+use super::{Machine, MayBegin, Replica};
 use crate::effect::{CheckpointWrite, Effects, LogWrite};
 use bytes::Bytes;
 use crema_core::log::snapshot::SnapshotStep;
 use crema_core::mutant::{Mutant, planted};
-use crema_core::{ReplicaId, ShardId, ShardInit, StateMachine};
+use crema_core::{MonoTime, ReplicaId, ShardId, ShardInit, StateMachine};
 use raft::eraftpb::{Entry, HardState};
 
 /// Pieces in flight.
@@ -190,15 +190,15 @@ impl Replica {
     }
 
     /// A checkpoint is due when the log exceeds the limit and the size of the last one.
-    pub(super) fn keep_checkpoint(&mut self, may_begin: bool, out: &mut Effects) {
-        if self.gives_way() {
+    pub(super) fn keep_checkpoint(&mut self, may: MayBegin, now: MonoTime, out: &mut Effects) {
+        if self.yield_to_snapshot(may.snapshot && self.voter_awaits_snapshot(now)) {
             return;
         }
         let (applied, shard, empty) = (self.applied(), self.shard, self.has_no_state());
         let Some(disk) = self.disk.as_mut().filter(|d| d.checkpoint.is_none()) else { return };
         let due = disk.log_bytes > disk.limit.max(disk.state_bytes);
         let busy = self.snapshots.sends() || self.snapshots.installing() || self.snapshots.incoming();
-        if !due || empty || busy || !may_begin {
+        if !due || empty || busy || !may.checkpoint {
             return;
         }
         let Ok(term) = self.raw.raft.raft_log.term(applied.0) else { return };
@@ -213,8 +213,9 @@ impl Replica {
             Some(Checkpoint { file, point, made: 0, written: 0, whole: false, bytes: 0, meta_rest, head });
     }
 
-    /// A snapshot cannot begin during a checkpoint. So the checkpoint stops if commits wait while a voter needs one.
-    fn gives_way(&mut self) -> bool {
+    /// A snapshot cannot begin during a checkpoint. So the checkpoint stops if commits wait while a voter awaits one.
+    /// Call this once in each tick. Returns whether no checkpoint may begin.
+    fn yield_to_snapshot(&mut self, is_awaited: bool) -> bool {
         let (committed, waits) = (self.committed().0, self.leads() && self.committed() < self.last_index());
         let Some(disk) = self.disk.as_mut().filter(|disk| !disk.begins) else { return false };
         if std::mem::replace(&mut disk.committed, committed) != committed || !waits {
@@ -222,8 +223,7 @@ impl Replica {
             return false;
         }
         disk.stalled_ticks = disk.stalled_ticks.saturating_add(1);
-        let is_wanted = || self.raw.store().is_wanted_by(|id| self.members.is_voter(ReplicaId(id)));
-        disk.gives_way |= disk.stalled_ticks >= STALLED_TICKS && is_wanted();
+        disk.gives_way |= disk.stalled_ticks >= STALLED_TICKS && is_awaited;
         let gives_way = disk.gives_way;
         if gives_way && disk.checkpoint.as_ref().is_some_and(|checkpoint| !checkpoint.whole) {
             self.stop_checkpoint();

@@ -70,6 +70,7 @@ impl Replica {
         }
         self.send_snapshot(now, out);
         self.checkpoint(out);
+        self.sweep(out);
         self.publish(now);
         self.discard(out);
     }
@@ -360,6 +361,7 @@ impl Replica {
                 || self.applying.has_work()
                 || self.reading.has_work()
                 || self.snapshots.has_work()
+                || self.machine.data().is_some_and(|machine| machine.is_sweeping())
                 || self.disk.as_ref().is_some_and(Disk::has_work)
                 || self.raw.has_ready())
     }

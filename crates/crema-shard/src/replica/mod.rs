@@ -567,7 +567,7 @@ impl Replica {
         self.expire_reads(now, out);
         self.release_answers(now.mono, out);
         self.expire_incoming(now.mono);
-        self.keep_checkpoint(may.checkpoint, out);
+        self.keep_checkpoint(may, now.mono, out);
         self.ask_for_state(now.mono, out);
         self.keep_snapshot(may.snapshot, now);
         if self.leads() {

@@ -228,6 +228,21 @@ impl Replica {
         }
     }
 
+    /// Whether a voter needs a snapshot, and would get it.
+    pub(super) fn voter_awaits_snapshot(&self, now: MonoTime) -> bool {
+        let may_get = |id| self.members.is_voter(id) && self.snapshots.refusals.may_be_sent(id, now);
+        self.raw.store().is_wanted_by(|id| may_get(ReplicaId(id)))
+    }
+
+    /// Cleans up after an abandoned snapshot or checkpoint, because the next one waits for that.
+    pub(super) fn sweep(&mut self, out: &mut Effects) {
+        if let Machine::Data(machine) = &mut self.machine
+            && machine.is_sweeping()
+        {
+            out.has_more |= matches!(machine.snapshot_step(0), SnapshotStep::Sweeping);
+        }
+    }
+
     fn begin_snapshot(&mut self, now: MonoTime) {
         // raft-rs reports the others again, or they ask again.
         let wanted = self.raw.mut_store().take_wanted();
