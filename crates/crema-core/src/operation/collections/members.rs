@@ -27,20 +27,25 @@ fn hash_code(member: &[u8]) -> u32 {
     xxhash_rust::xxh3::xxh3_64(member) as u32
 }
 
-/// The items of a whole index. Each id stands for a member and its value. Also returns whether all members differ.
+/// The items of a whole index. Each id stands for a member and its value. `None` if a member is there twice.
 pub(super) fn build_index<M: Deref<Target = [u8]>, V: Deref<Target = [u8]>>(
     ids: impl Iterator<Item = u32>,
     member: impl Fn(u32) -> M,
     value: impl Fn(u32) -> V,
-) -> (TreeBuilder, bool) {
+) -> Option<TreeBuilder> {
     let mut order = Vec::from_iter(ids.map(|id| (hash_code(&member(id)), id)));
     order.sort_unstable();
-    let (mut index, mut key, mut members) = (TreeBuilder::default(), Vec::new(), Vec::new());
-    let mut all_differ = true;
+    let (mut index, mut key, mut members) = (TreeBuilder::default(), Vec::new(), Vec::<(M, u32)>::new());
     for same_code in order.chunk_by(|a, b| a.0 == b.0) {
-        members.extend(same_code.iter().map(|&(_, id)| (member(id), id)));
-        members.sort_unstable_by(|a, b| a.0[..].cmp(&b.0[..]));
-        all_differ &= members.windows(2).all(|pair| pair[0].0[..] != pair[1].0[..]);
+        // In growing steps, so that many copies of one member fail early.
+        while members.len() < same_code.len() {
+            let more = same_code[members.len()..].iter().take(members.len() + 2);
+            members.extend(more.map(|&(_, id)| (member(id), id)));
+            members.sort_unstable_by(|a, b| a.0[..].cmp(&b.0[..]));
+            if members.windows(2).any(|pair| pair[0].0[..] == pair[1].0[..]) {
+                return None;
+            }
+        }
         for (member, id) in members.drain(..) {
             key.clear();
             key.extend_from_slice(&head(INDEX, same_code[0].0));
@@ -48,7 +53,7 @@ pub(super) fn build_index<M: Deref<Target = [u8]>, V: Deref<Target = [u8]>>(
             index.push(Item::new(&key, &value(id)));
         }
     }
-    (index, all_differ)
+    Some(index)
 }
 
 pub(super) fn member_of(index_key: &[u8]) -> &[u8] {

@@ -47,8 +47,13 @@ impl<'a> Input<'a> {
 
     /// Call this before the bytes are allocated.
     pub(super) fn count_bytes(&mut self, len: usize) -> Done {
-        self.room = self.room.checked_sub(len).ok_or(OpError::ReplyTooLarge)?;
+        self.take_room(len)?;
         self.work.visit(len.saturating_mul(BYTE_WEIGHT))
+    }
+
+    pub(super) fn take_room(&mut self, bytes: usize) -> Done {
+        self.room = self.room.checked_sub(bytes).ok_or(OpError::ReplyTooLarge)?;
+        Ok(())
     }
 }
 

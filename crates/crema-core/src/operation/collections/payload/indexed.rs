@@ -7,23 +7,23 @@ use crate::operation::rdb::take_string;
 
 /// `count` must exceed [`MAX_UNINDEXED_ITEMS`].
 pub(super) fn read(kind: ValueType, count: u64, input: &mut Input<'_>) -> Done<Collection> {
-    let (encoding, (items, all_differ)) = match kind {
+    let (encoding, items) = match kind {
         ValueType::SORTED_SET => (Encoding::Skiplist, scored_members(count, input)?),
         _ => (Encoding::Hashtable, members(kind == ValueType::HASH, count, input)?),
     };
-    require(all_differ)?;
     let mut collection = Collection::new(kind);
     collection.restart(encoding);
-    collection.fill(items);
+    collection.fill(items.ok_or(MALFORMED)?);
     Ok(collection)
 }
 
 /// Keeps only the positions of the members, to save memory.
-fn members(has_values: bool, count: u64, input: &mut Input<'_>) -> Done<(TreeBuilder, bool)> {
+fn members(has_values: bool, count: u64, input: &mut Input<'_>) -> Done<Option<TreeBuilder>> {
     let (elements, mut positions) = (input.rest, Vec::new());
     for _ in 0..count {
         positions.push((elements.len() - input.rest.len()) as u32);
         input.work.lookups(2)?;
+        input.take_room(3 * size_of::<u32>())?;
         (0..=u8::from(has_values)).try_for_each(|_| input.string().map(drop))?;
     }
     // The loop has checked these strings.
@@ -33,10 +33,11 @@ fn members(has_values: bool, count: u64, input: &mut Input<'_>) -> Done<(TreeBui
     Ok(build_index(positions.into_iter(), |at| member(at).0, value))
 }
 
-fn scored_members(count: u64, input: &mut Input<'_>) -> Done<(TreeBuilder, bool)> {
+fn scored_members(count: u64, input: &mut Input<'_>) -> Done<Option<TreeBuilder>> {
     let mut members = Vec::new();
     for _ in 0..count {
         input.work.lookups(4)?;
+        input.take_room(size_of::<sorted_set::Scored<'_>>())?;
         let (member, score) = (input.string()?, f64::from_le_bytes(input.array()?));
         require(!score.is_nan())?;
         members.push((member, score));

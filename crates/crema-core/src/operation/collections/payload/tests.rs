@@ -146,6 +146,16 @@ fn a_large_payload_gives_the_collection_of_single_insertions() {
 }
 
 #[test]
+fn empty_members_count_as_memory() {
+    let time = EntryTime { log_time: LogTime(1), wall_offset: 0 };
+    let mut body = vec![SET];
+    put_length(&mut body, 100_000);
+    body.resize(body.len() + 100_000, 0);
+    let failure = |room| decode(&body, time, LogVersion::NEWEST, room, &mut Work::new(Work::MAX)).unwrap_err();
+    assert_eq!((failure(1 << 20), failure(2 << 20)), (OpError::ReplyTooLarge.into(), MALFORMED));
+}
+
+#[test]
 fn compressed_strings_count_before_they_expand() {
     // A list with one element of 8 MiB. Its compressed bytes are missing.
     let body = from_hex("0101c3008000800000");

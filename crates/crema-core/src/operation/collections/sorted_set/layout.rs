@@ -131,20 +131,23 @@ fn count_fill(sorted: &[Scored<'_>], work: &mut Work) -> Done {
     sorted.iter().try_for_each(|(member, _)| work.visit(2 * member.len()))
 }
 
-/// The set must be empty, and the members must differ.
+/// The set must be empty.
 fn fill(set: &mut Collection, sorted: &[Scored<'_>]) {
     if !has_index(set) {
         return sorted.iter().enumerate().for_each(|(rank, scored)| insert_small(set, rank, *scored));
     }
-    set.fill(items_with_index(sorted).0);
+    match items_with_index(sorted) {
+        Some(items) => set.fill(items),
+        None => sorted.iter().for_each(|&(member, score)| _ = insert(set, member, score)),
+    }
 }
 
-/// The members are in order. Also returns whether all differ.
-pub(crate) fn items_with_index(sorted: &[Scored<'_>]) -> (TreeBuilder, bool) {
+/// The members are in order. `None` if one is there twice.
+pub(crate) fn items_with_index(sorted: &[Scored<'_>]) -> Option<TreeBuilder> {
     let at = |rank: u32| sorted[rank as usize];
-    let (mut items, all_differ) = build_index(0..sorted.len() as u32, |rank| at(rank).0, |rank| pack(at(rank).1));
+    let mut items = build_index(0..sorted.len() as u32, |rank| at(rank).0, |rank| pack(at(rank).1))?;
     sorted.iter().for_each(|&(member, score)| items.push(Item::new(&order_key(member, score), order_value(score))));
-    (items, all_differ)
+    Some(items)
 }
 
 /// Returns whether the member existed.
