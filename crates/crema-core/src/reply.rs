@@ -56,7 +56,7 @@ pub(crate) struct Packer {
 }
 
 impl Packer {
-    /// It never moves up to `most_bytes`. They become resident only as the replies arrive.
+    /// Reserves `most_bytes`, so that the buffer is not copied. They become resident only as the replies arrive.
     pub(crate) fn new(most_bytes: usize) -> Packer {
         let mut bytes = vec![OUTCOME_REPLY, REPLY_ARRAY, 0, 0, 0, 0];
         // Without so much address space, it grows in steps.

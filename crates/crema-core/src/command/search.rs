@@ -152,8 +152,8 @@ impl Walk {
         self.search.step(cursor)
     }
 
-    /// Lets KEYS have a larger reply. It is then a [`Reply::Packed`].
-    pub fn allow(&mut self, reply_bytes: usize) {
+    /// Lets KEYS have a larger reply. It is then a [`Reply::Packed`]. Ignored once a key was found.
+    pub fn set_reply_limit(&mut self, reply_bytes: usize) {
         if self.bytes == 0 {
             self.most_bytes = reply_bytes.max(PLAIN_REPLY_BYTES);
         }
@@ -232,7 +232,7 @@ mod tests {
         let reply = |allowed| {
             let search = Search { db: 0, count: 1, pattern: None, kind: None, visible: None, wants: Wants::All };
             let (mut walk, _) = search.begin([slots_of(0)].into_iter());
-            walk.allow(allowed);
+            walk.set_reply_limit(allowed);
             keys.chunks(300).all(|step| walk.take(slots_of(0), Some(1), step.to_vec()).is_some());
             walk.finish().map(Reply::unpacked)
         };

@@ -321,8 +321,8 @@ impl Dispatcher {
                 if let Some(account) = account(done.conn)
                     && let Some(Whole { kind: Kind::Search(walk), .. }) = self.wholes.get_mut(&part.id())
                 {
-                    // The connection needs as much again to unpack it.
-                    walk.allow(account.memory().max_reply_bytes() as usize / 2);
+                    // Short keys need three times as much when the connection unpacks them.
+                    walk.set_reply_limit(account.memory().max_reply_bytes() as usize / 3);
                 }
             }
             _ => {}

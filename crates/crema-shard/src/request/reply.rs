@@ -340,6 +340,8 @@ pub(super) fn refusal_text(refusal: Refusal) -> String {
 /// Approximate bytes of a result, in memory and on the wire.
 pub fn result_size(result: &ClientResult) -> usize {
     match result {
+        // The connection unpacks it.
+        ClientResult::Reply(reply @ Reply::Packed(packed)) => reply.size() + packed.len as usize * size_of::<Reply>(),
         ClientResult::Reply(reply) => reply.size(),
         ClientResult::Mixed(results) => results.iter().map(result_size).sum(),
         ClientResult::NotApplied(_) | ClientResult::Unknown => 16,
