@@ -39,7 +39,7 @@ impl StageId {
 #[derive(Debug, Default)]
 pub(crate) struct Stage {
     head: Head,
-    /// A snapshot or a job has only a reference to the stage, and must not copy its bytes.
+    /// The mutex lets `save` and `clone` freeze the buffer through `&self`, without a copy.
     content: Box<Mutex<Content>>,
     len: u64,
 }

@@ -386,7 +386,7 @@ impl Waits {
         let (slot, id) = (self.shard(shard).slot, WaiterId { process: self.process, number });
         let change = |change| Op::from(ChangeWaiter { slot, id, change });
         let op = match phase {
-            // The report on the waiter itself would have the reply again, which may be why it came late.
+            // Only renews: a report on this waiter would send its large reply again.
             _ if is_uncertain => {
                 ChangeWaiter { slot, id: WaiterId { number: 0, ..id }, change: WaiterChange::Renew }.into()
             }
