@@ -14,7 +14,7 @@ use std::io::{BufReader, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 /// Why [`Redis::start_model`] has found nothing.
 pub const NO_MODEL: &str = "there is no redis-server 8.8 in the PATH or in target/redis/bin";
@@ -30,10 +30,11 @@ const PATIENCE: Duration = Duration::from_secs(30);
 #[derive(Debug)]
 pub struct Redis {
     child: Child,
+    command: Command,
     /// Its address.
     pub addr: SocketAddr,
     _block: Block,
-    _scratch: Scratch,
+    scratch: Scratch,
 }
 
 impl Redis {
@@ -42,8 +43,25 @@ impl Redis {
         self.child.id()
     }
 
+    /// Kills it, and starts it again.
+    pub fn restart(&mut self) -> Result<()> {
+        self.child.kill().and_then(|()| self.child.wait()).context("ending redis-server")?;
+        self.child = self.command.spawn().context("starting redis-server")?;
+        Ok(())
+    }
+
+    /// Where it keeps its files.
+    pub fn dir(&self) -> &Path {
+        self.scratch.path()
+    }
+
     /// Starts the version whose replies [`compare`] expects. Others differ a little. `None` if it is not installed.
     pub fn start_model() -> Result<Option<Redis>> {
+        Redis::start_model_with(&[])
+    }
+
+    /// The same with further arguments.
+    pub fn start_model_with(args: &[&str]) -> Result<Option<Redis>> {
         let installed = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/redis/bin/redis-server");
         let is_model = |program: &&Path| {
             let output = Command::new(program).arg("--version").output();
@@ -52,19 +70,23 @@ impl Redis {
         [installed.as_path(), Path::new("redis-server")]
             .into_iter()
             .find(is_model)
-            .map_or(Ok(None), Redis::start_program)
+            .map_or(Ok(None), |program| Redis::start_program(program, args))
     }
 
     /// Starts the one in the PATH. `None` if there is none.
     pub fn start() -> Result<Option<Redis>> {
-        Redis::start_program(Path::new("redis-server"))
+        Redis::start_program(Path::new("redis-server"), &[])
     }
 
-    fn start_program(program: &Path) -> Result<Option<Redis>> {
+    fn start_program(program: &Path, args: &[&str]) -> Result<Option<Redis>> {
         let (scratch, block) = (Scratch::new()?, ports::reserve()?);
         let addr = block.addr(1, Use::Redis);
         let mut command = Command::new(program);
         command.args(["--port", &addr.port().to_string(), "--bind", "127.0.0.1", "--save", "", "--appendonly", "no"]);
+        if args.contains(&"--cluster-enabled") {
+            command.args(["--cluster-port", &block.addr(1, Use::Raft).port().to_string()]);
+        }
+        command.args(args);
         // SORT compares by the locale.
         command.env("LC_ALL", "C");
         command.current_dir(scratch.path()).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
@@ -73,7 +95,7 @@ impl Redis {
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(None),
             Err(e) => return Err(e).context("starting redis-server"),
         };
-        let redis = Redis { child, addr, _block: block, _scratch: scratch };
+        let redis = Redis { child, command, addr, _block: block, scratch };
         eventually("redis-server accepts connections", PATIENCE, || {
             TcpStream::connect(addr).map(drop).context("connecting to redis-server")
         })?;
@@ -186,10 +208,14 @@ pub fn compare(redis: SocketAddr, crema: SocketAddr, db: u8, seed: u64, count: u
             (sent, rounds) = (sent + round.len(), rounds + 1);
             redis.empty()?;
             crema.empty()?;
+            let mut slowest_millis = 0;
             for batch in round.chunks(if rounds % ROUNDS_PER_UNBATCHED == 0 { 1 } else { BATCH }) {
+                let start = Instant::now();
                 crema.send(&batch.iter().map(|command| command.words.clone()).collect::<Vec<_>>())?;
                 for (command, reply) in batch.iter().zip(result.ask_and_count(&mut redis, batch)?) {
-                    exchanges.push(Exchange { words: &command.words, redis: reply, crema: crema.read()? });
+                    let ours = crema.read()?;
+                    slowest_millis = slowest_millis.max(start.elapsed().as_millis() as i64);
+                    exchanges.push(Exchange { words: &command.words, redis: reply, crema: ours, slowest_millis });
                 }
             }
             result.differences.extend(first_difference(&exchanges));

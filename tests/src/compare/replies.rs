@@ -5,8 +5,8 @@ use std::io::{self, BufRead};
 
 const MOST_BYTES: usize = 64 * 1024 * 1024;
 const MOST_DEPTH: usize = 10;
-/// The time that may pass between the two servers.
-const MOST_MILLIS: i64 = 1000;
+/// Times of the two servers may always differ by this much.
+const LEAST_MILLIS_APART: i64 = 1000;
 
 /// A reply as it was sent.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -104,9 +104,16 @@ pub struct Exchange<'a> {
     pub redis: Reply,
     /// The reply of Crema.
     pub crema: Reply,
+    /// The longest time that both servers needed for a batch of commands, since the database was empty.
+    pub slowest_millis: i64,
 }
 
 impl Exchange<'_> {
+    /// How much times in the replies may differ. An idle time depends on two commands.
+    fn millis_apart(&self) -> i64 {
+        LEAST_MILLIS_APART.max(2 * self.slowest_millis)
+    }
+
     /// A word of the command, also if a script runs it.
     fn word(&self, at: usize) -> &[u8] {
         let is_script = self.words.get(1).is_some_and(|word| word == super::commands::AS_SCRIPT.as_bytes());
@@ -123,7 +130,7 @@ impl Exchange<'_> {
 /// - the order in which `XREADGROUP … CLAIM` returns entries that were delivered in the same millisecond;
 /// - random elements, which must be in the collection, and distinct unless the count is negative;
 /// - the key of `RANDOMKEY`, which looks several times, and so may find a key of a later command in the pipeline;
-/// - times that pass between the two servers, up to a second;
+/// - times that pass between the two servers: a second, or more if their replies were measured to be that slow;
 /// - in `XINFO`, the size of Redis's radix tree, and new fields that have their default value;
 /// - the bytes of `DUMP`, which name the version of Redis;
 /// - `OBJECT ENCODING` of a string: Redis shows how it was written, and Crema what it contains. Lists and sets are
@@ -136,6 +143,7 @@ impl Exchange<'_> {
 /// - errors with other texts: the list below.
 pub fn agree(before: &[Exchange<'_>], last: &Exchange<'_>) -> bool {
     let (redis, crema, subcommand) = (&last.redis, &last.crema, last.word(1));
+    let apart = last.millis_apart();
     let mut encodings = before.iter().rev().take_while(|earlier| earlier.word(0) == b"object");
     let has_table = |reply: &Reply| matches!(&reply.content[..], b"hashtable" | b"skiplist");
     let is_table = encodings.any(|earlier| has_table(&earlier.redis) || has_table(&earlier.crema));
@@ -159,11 +167,11 @@ pub fn agree(before: &[Exchange<'_>], last: &Exchange<'_>) -> bool {
         b"exec" => redis.head == crema.head && first_disagreement(&transaction(before, last)).is_none(),
         b"xadd" if last.words.iter().any(|word| word == b"*") => {
             let millis = |id: &Reply| std::str::from_utf8(&id.content).ok()?.split_once('-')?.0.parse::<i64>().ok();
-            millis(redis).zip(millis(crema)).is_some_and(|(a, b)| (a - b).abs() <= MOST_MILLIS)
+            millis(redis).zip(millis(crema)).is_some_and(|(a, b)| (a - b).abs() <= apart)
         }
-        b"xpending" => same_pending(redis, crema),
-        b"xinfo" => same_info(&without_default_fields(redis), &without_default_fields(crema)),
-        b"xreadgroup" if last.word(4) == b"claim" => same_claimed(redis, crema),
+        b"xpending" => same_pending(redis, crema, apart),
+        b"xinfo" => same_info(&without_default_fields(redis), &without_default_fields(crema), apart),
+        b"xreadgroup" if last.word(4) == b"claim" => same_claimed(redis, crema, apart),
         b"incrbyfloat" if redis.head.starts_with(b"-WRONGTYPE") => {
             crema.head.starts_with(b"-ERR value is not a valid float")
                 || crema.head.starts_with(b"-ERR increment would")
@@ -184,8 +192,8 @@ pub fn agree(before: &[Exchange<'_>], last: &Exchange<'_>) -> bool {
         b"object" if subcommand == b"encoding" => {
             [redis, crema].iter().all(|reply| matches!(&reply.content[..], b"embstr" | b"int" | b"raw"))
         }
-        b"ttl" | b"expiretime" => close(redis, crema, MOST_MILLIS / 1000),
-        b"pttl" | b"pexpiretime" => close(redis, crema, MOST_MILLIS),
+        b"ttl" | b"expiretime" => close(redis, crema, (apart + 999) / 1000),
+        b"pttl" | b"pexpiretime" => close(redis, crema, apart),
         _ => differs(redis, crema),
     }
 }
@@ -195,7 +203,7 @@ pub(super) fn transaction<'a>(before: &[Exchange<'a>], exec: &Exchange<'a>) -> V
     let start = before.iter().rposition(|earlier| earlier.words[0] == b"multi").map_or(0, |at| at + 1);
     let replies = exec.redis.elements.iter().cloned().zip(exec.crema.elements.iter().cloned());
     let queued = before[start..].iter().zip(replies);
-    queued.map(|(queued, (redis, crema))| Exchange { words: queued.words, redis, crema }).collect()
+    queued.map(|(queued, (redis, crema))| Exchange { words: queued.words, redis, crema, ..*exec }).collect()
 }
 
 /// The position of the first replies that do not [`agree`].
@@ -222,14 +230,14 @@ fn same_numbers(a: &Reply, b: &Reply) -> bool {
 }
 
 /// For one stream. Each entry has its ID, its fields, its idle time and its deliveries.
-fn same_claimed(redis: &Reply, crema: &Reply) -> bool {
+fn same_claimed(redis: &Reply, crema: &Reply, apart: i64) -> bool {
     let entries = |reply: &Reply| {
         let pair = reply.elements.first().filter(|_| reply.head[0] == b'*').unwrap_or(reply);
         let mut entries = pair.elements.get(1).map(|entries| entries.elements.clone()).unwrap_or_default();
         entries.sort();
         entries
     };
-    let same = |a: &Reply, b: &Reply| a.matches(b, |i, a, b| a == b || i == 2 && close(a, b, MOST_MILLIS));
+    let same = |a: &Reply, b: &Reply| a.matches(b, |i, a, b| a == b || i == 2 && close(a, b, apart));
     let (theirs, ours) = (entries(redis), entries(crema));
     redis.head == crema.head && theirs.len() == ours.len() && theirs.iter().zip(&ours).all(|(a, b)| same(a, b))
 }
@@ -261,9 +269,9 @@ fn is_random_choice(exchange: &Exchange<'_>, all: &Reply) -> bool {
 }
 
 /// Each pending entry of a stream ends with a time and the number of its deliveries.
-fn same_pending(redis: &Reply, crema: &Reply) -> bool {
+fn same_pending(redis: &Reply, crema: &Reply, apart: i64) -> bool {
     redis.matches(crema, |_, theirs, ours| {
-        theirs.matches(ours, |i, a, b| a == b || i + 2 == theirs.elements.len() && close(a, b, MOST_MILLIS))
+        theirs.matches(ours, |i, a, b| a == b || i + 2 == theirs.elements.len() && close(a, b, apart))
     })
 }
 
@@ -291,12 +299,12 @@ fn without_default_fields(reply: &Reply) -> Reply {
     reply
 }
 
-fn same_info(redis: &Reply, crema: &Reply) -> bool {
+fn same_info(redis: &Reply, crema: &Reply, apart: i64) -> bool {
     redis.matches(crema, |i, a, b| match i.checked_sub(1).map(|name| &redis.elements[name].content[..]) {
-        Some(b"idle" | b"seen-time" | b"inactive" | b"active-time") => a == b || close(a, b, MOST_MILLIS),
+        Some(b"idle" | b"seen-time" | b"inactive" | b"active-time") => a == b || close(a, b, apart),
         Some(b"radix-tree-keys" | b"radix-tree-nodes") => b.number().is_some(),
-        Some(b"pending") => same_pending(a, b),
-        _ => same_info(a, b),
+        Some(b"pending") => same_pending(a, b, apart),
+        _ => same_info(a, b, apart),
     })
 }
 
@@ -323,12 +331,26 @@ fn differs(redis: &Reply, crema: &Reply) -> bool {
 mod tests {
     use super::*;
 
-    /// Replies have blanks in place of line ends. Both servers have given the same reply to the first command.
+    /// The text has blanks in place of line ends.
+    fn reply(text: &str) -> Reply {
+        Reply::read(&mut format!("{text} ").replace(' ', "\r\n").as_bytes()).unwrap()
+    }
+
+    /// Both servers have given the same reply to the first command.
     fn agrees((first, both): (&str, &str), second: &str, redis: &str, crema: &str) -> bool {
-        let reply = |text: &str| Reply::read(&mut format!("{text} ").replace(' ', "\r\n").as_bytes()).unwrap();
         let [first, second] = [first, second].map(|line| line.split(' ').map(Vec::from).collect::<Vec<_>>());
-        let before = Exchange { words: &first, redis: reply(both), crema: reply(both) };
-        agree(&[before], &Exchange { words: &second, redis: reply(redis), crema: reply(crema) })
+        let before = Exchange { words: &first, redis: reply(both), crema: reply(both), slowest_millis: 0 };
+        agree(&[before], &Exchange { words: &second, redis: reply(redis), crema: reply(crema), slowest_millis: 0 })
+    }
+
+    #[test]
+    fn times_differ_by_more_than_a_second_only_after_slow_replies() {
+        let words = ["pttl", "k"].map(Vec::from);
+        let with = |crema, slowest_millis| {
+            agree(&[], &Exchange { words: &words, redis: reply(":5000"), crema: reply(crema), slowest_millis })
+        };
+        assert!(with(":4000", 20) && !with(":3999", 20));
+        assert!(with(":2400", 1300) && !with(":2399", 1300));
     }
 
     #[test]
