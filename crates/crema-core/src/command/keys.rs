@@ -6,7 +6,7 @@ use crate::operation::dump::{Dump, Restore};
 use crate::operation::expiry::{SetExpire, Timing};
 use crate::operation::inspect::{ExpireTime, Inspect, Property};
 use crate::operation::keys::*;
-use crate::operation::rdb::{MALFORMED, STRING_TYPE, checked, declared_len, decode};
+use crate::operation::rdb::{MALFORMED, checked, declared_len, decode, types};
 use crate::operation::rename::{CopyKey, Rename, RenameMode};
 use crate::syntax::{access::*, *};
 use crate::time::WallTime;
@@ -173,10 +173,10 @@ pub(super) fn restore<'a>(call: &Command<'a>) -> Parsing<'a> {
     let restore = Restore { key, payload, expire, replace };
     // To check a collection is to build it, so only the replicas do that.
     match restore.payload {
-        [STRING_TYPE, string @ ..] if declared_len(string) > Some(call.max_value_bytes()) => Err(too_long()),
+        [types::STRING, string @ ..] if declared_len(string) > Some(call.max_value_bytes()) => Err(too_long()),
         // A short payload could expand to much memory here.
-        [STRING_TYPE, string @ ..] if declared_len(string) > Some(PLAIN_VALUE_BYTES) => one(restore),
-        [STRING_TYPE, ..] if decode(restore.payload).is_none() => Err(MALFORMED),
+        [types::STRING, string @ ..] if declared_len(string) > Some(PLAIN_VALUE_BYTES) => one(restore),
+        [types::STRING, ..] if decode(restore.payload).is_none() => Err(MALFORMED),
         _ => one(restore),
     }
 }

@@ -3,7 +3,7 @@
 use super::collections::{Reading, payload};
 use super::expiry::{Expiry, SetExpire};
 use super::failure::{Done, Failure};
-use super::rdb::{STRING_TYPE, TAIL_BYTES, declared_len, decode, encode, finish};
+use super::rdb::{TAIL_BYTES, declared_len, decode, encode, finish, types};
 use super::state::{Budget, State, Unread, View};
 use super::string::text_of;
 use super::*;
@@ -74,7 +74,7 @@ pub struct Restore<'a> {
 
 impl Restore<'_> {
     pub(crate) fn is_string(&self) -> bool {
-        self.payload.starts_with(&[STRING_TYPE])
+        self.payload.starts_with(&[types::STRING])
     }
 
     pub(super) fn write(&self, state: &mut State<'_>, budget: &mut Budget) -> Result<Reply, OpError> {

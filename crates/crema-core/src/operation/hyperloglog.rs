@@ -109,6 +109,13 @@ impl Registers {
     }
 }
 
+/// The registers of a valid HyperLogLog. They are equal for the sparse and the dense format.
+pub(super) fn registers(value: &[u8]) -> Option<Box<[u8; REGISTERS]>> {
+    let mut all = Some(Registers::empty()).filter(|_| value.starts_with(b"HYLL") && value.len() <= MAX_SPARSE_BYTES);
+    all.as_mut()?.merge(value)?;
+    all.map(|all| all.0)
+}
+
 fn head(format: u8) -> [u8; HEAD_BYTES] {
     let mut head = *b"HYLL\0\0\0\0\0\0\0\0\0\0\0\0";
     head[4] = format;

@@ -7,19 +7,15 @@
 //! | version | `u16`, little-endian |
 //! | checksum | CRC-64 of all before it, little-endian |
 
+pub mod types;
+
 use crate::collection::Text;
 use crate::limits::{MAX_VALUE_BYTES, PLAIN_VALUE_BYTES};
 use crate::syntax::Refused;
 use std::borrow::Cow;
+use std::ops::RangeInclusive;
+use types::*;
 
-pub(crate) const STRING_TYPE: u8 = 0;
-/// FUNCTION DUMP has this type and a string for each library.
-const LIBRARY_TYPE: u8 = 245;
-/// The type of a hash with lifetimes.
-pub(super) const EXPIRING_HASH: u8 = 24;
-/// The types of streams that DUMP writes only if it must.
-pub(super) const STREAM_7_2: u8 = 21;
-pub(super) const STREAM_8_8: u8 = 27;
 /// That of Redis 7.0.
 const WRITTEN_VERSION: u16 = 10;
 /// That of Redis 7.2.
@@ -27,25 +23,35 @@ const STREAM_7_2_VERSION: u16 = 11;
 /// That of Redis 7.4, the first with lifetimes of fields.
 const EXPIRING_HASH_VERSION: u16 = 12;
 /// That of Redis 8.8.
-const NEWEST_VERSION: u16 = 14;
+pub const NEWEST_VERSION: u16 = 14;
+/// Those of Valkey 9. Its types above [`VALKEY_EXPIRING_HASH`] differ from those of Redis.
+pub const VALKEY_VERSIONS: RangeInclusive<u16> = 80..=81;
 /// Three bytes of LZF give at most 264.
 const MOST_EXPANSION: usize = 88;
 pub(crate) const MALFORMED: Refused = Refused::new("Bad data format");
 pub(super) const TAIL_BYTES: usize = 10;
 
 /// The payload without its end, if that is valid.
-pub(crate) fn checked(payload: &[u8]) -> Option<&[u8]> {
+pub fn checked(payload: &[u8]) -> Option<&[u8]> {
     let (body, tail) = payload.split_at_checked(payload.len().checked_sub(TAIL_BYTES)?)?;
     let (version, sum) = tail.split_first_chunk()?;
     let covered = &payload[..body.len() + version.len()];
-    let valid = u16::from_le_bytes(*version) <= NEWEST_VERSION && sum == crc64(covered).to_le_bytes();
-    valid.then_some(body)
+    let is_known = has_type(u16::from_le_bytes(*version), body.first().copied().unwrap_or(STRING));
+    (is_known && sum == crc64(0, covered).to_le_bytes()).then_some(body)
+}
+
+/// Whether Crema knows this version, and the number of the type has there the meaning of [`types`].
+pub fn has_type(version: u16, code: u8) -> bool {
+    match VALKEY_VERSIONS.contains(&version) {
+        true => code <= VALKEY_EXPIRING_HASH || code == LIBRARY,
+        false => version <= NEWEST_VERSION && code != VALKEY_EXPIRING_HASH,
+    }
 }
 
 /// The body for a string.
 pub(super) fn encode(value: Text<'_>) -> Vec<u8> {
     let mut out = Vec::with_capacity(value.len() + 16);
-    out.push(STRING_TYPE);
+    out.push(STRING);
     put_length(&mut out, value.len() as u32);
     value.chunks().for_each(|chunk| out.extend_from_slice(chunk));
     out
@@ -54,7 +60,7 @@ pub(super) fn encode(value: Text<'_>) -> Vec<u8> {
 /// The reply of FUNCTION DUMP.
 pub fn encode_libraries<'a>(sources: impl Iterator<Item = &'a [u8]>) -> Vec<u8> {
     let mut out = Vec::new();
-    sources.for_each(|source| put_string(&mut out, LIBRARY_TYPE, source));
+    sources.for_each(|source| put_string(&mut out, LIBRARY, source));
     finish(out)
 }
 
@@ -62,7 +68,7 @@ pub fn encode_libraries<'a>(sources: impl Iterator<Item = &'a [u8]>) -> Vec<u8> 
 pub fn decode_libraries(payload: &[u8]) -> Option<Vec<Cow<'_, [u8]>>> {
     let (mut body, mut sources, mut room) = (checked(payload)?, Vec::new(), PLAIN_VALUE_BYTES);
     while !body.is_empty() {
-        let string = body.strip_prefix(&[LIBRARY_TYPE]).filter(|string| declared_len(string) <= Some(room))?;
+        let string = body.strip_prefix(&[LIBRARY]).filter(|string| declared_len(string) <= Some(room))?;
         let (source, rest) = take_string(string)?;
         (body, room) = (rest, room.checked_sub(source.len() + size_of_val(&source))?);
         sources.push(source);
@@ -76,7 +82,8 @@ fn put_string(out: &mut Vec<u8>, kind: u8, value: &[u8]) {
     out.extend_from_slice(value);
 }
 
-pub(super) fn put_length(out: &mut Vec<u8>, len: u32) {
+/// Appends the length of a string, or a count.
+pub fn put_length(out: &mut Vec<u8>, len: u32) {
     match len {
         ..0x40 => out.push(len as u8),
         0x40..0x4000 => out.extend_from_slice(&(0x4000 | len as u16).to_be_bytes()),
@@ -87,26 +94,28 @@ pub(super) fn put_length(out: &mut Vec<u8>, len: u32) {
     }
 }
 
-pub(super) fn finish(mut out: Vec<u8>) -> Vec<u8> {
+/// Appends the version and the checksum to a body.
+pub fn finish(mut out: Vec<u8>) -> Vec<u8> {
     let version = match out.first().copied() {
         Some(STREAM_7_2) => STREAM_7_2_VERSION,
-        Some(EXPIRING_HASH) => EXPIRING_HASH_VERSION,
-        Some(STREAM_8_8) => NEWEST_VERSION,
+        Some(EXPIRING_HASH | EXPIRING_HASH_LISTPACK) => EXPIRING_HASH_VERSION,
+        Some(STREAM_8_6 | STREAM_8_8) => NEWEST_VERSION,
+        Some(VALKEY_EXPIRING_HASH) => *VALKEY_VERSIONS.start(),
         _ => WRITTEN_VERSION,
     };
     out.extend_from_slice(&version.to_le_bytes());
-    out.extend_from_slice(&crc64(&out).to_le_bytes());
+    out.extend_from_slice(&crc64(0, &out).to_le_bytes());
     out
 }
 
 /// The string of a payload. `None` if it is malformed, or of another type.
 pub(crate) fn decode(body: &[u8]) -> Option<Cow<'_, [u8]>> {
-    let (value, rest) = take_string(body.strip_prefix(&[STRING_TYPE])?)?;
+    let (value, rest) = take_string(body.strip_prefix(&[STRING])?)?;
     rest.is_empty().then_some(value)
 }
 
-/// Also returns the bytes after it.
-pub(super) fn take_string(bytes: &[u8]) -> Option<(Cow<'_, [u8]>, &[u8])> {
+/// The string at the start, and the bytes after it. `None` if it is malformed.
+pub fn take_string(bytes: &[u8]) -> Option<(Cow<'_, [u8]>, &[u8])> {
     let number = |n: i64, rest| Some((Cow::Owned(n.to_string().into_bytes()), rest));
     let (len, rest) = match bytes {
         [0xc0, a, rest @ ..] => return number(i64::from(*a as i8), rest),
@@ -195,9 +204,10 @@ static CRC_TABLES: [[u64; 256]; 8] = {
     tables
 };
 
-fn crc64(bytes: &[u8]) -> u64 {
+/// Continues the checksum `before`, which is 0 at first.
+pub fn crc64(before: u64, bytes: &[u8]) -> u64 {
     let (words, rest) = bytes.as_chunks();
-    let of_words = words.iter().fold(0, |crc, word| {
+    let of_words = words.iter().fold(before, |crc, word| {
         let bytes = (crc ^ u64::from_le_bytes(*word)).to_be_bytes();
         bytes.iter().zip(&CRC_TABLES).fold(0, |sum, (byte, table)| sum ^ table[usize::from(*byte)])
     });
@@ -210,7 +220,7 @@ mod tests {
 
     #[test]
     fn values_return_from_their_payload() {
-        assert_eq!(crc64(b"123456789"), 0xe9c6_d914_c4b8_d9ca, "the check value of this CRC");
+        assert_eq!(crc64(crc64(0, b"1"), b"23456789"), 0xe9c6_d914_c4b8_d9ca, "the check value of this CRC");
         for len in [0, 1, 63, 64, 16_383, 16_384, 100_000] {
             let value = vec![b'x'; len];
             let payload = finish(encode(Text::Flat(&value)));
@@ -219,6 +229,17 @@ mod tests {
             damaged[0] ^= 1;
             assert!(checked(&damaged).is_none() && checked(&payload[..len]).is_none());
         }
+    }
+
+    #[test]
+    fn the_version_decides_what_a_type_above_21_means() {
+        let accepts = |code, version: u16| {
+            let covered = [&[code][..], &version.to_le_bytes()].concat();
+            checked(&[&covered[..], &crc64(0, &covered).to_le_bytes()].concat()).is_some()
+        };
+        assert!(accepts(HASH, 80) && accepts(VALKEY_EXPIRING_HASH, 80) && accepts(LIBRARY, 80));
+        assert!(!accepts(EXPIRING_HASH, 80) && !accepts(VALKEY_EXPIRING_HASH, 12));
+        assert!(!accepts(HASH, 15) && !accepts(HASH, 82));
     }
 
     #[test]

@@ -38,6 +38,16 @@ impl<'a> Input<'a> {
         self.array().map(i64::from_le_bytes)
     }
 
+    pub(super) fn text_score(&mut self) -> Done<f64> {
+        let [len] = self.array()?;
+        if let Some(special) = len.checked_sub(FIRST_SPECIAL_SCORE) {
+            return Ok([f64::NAN, f64::INFINITY, f64::NEG_INFINITY][usize::from(special)]);
+        }
+        let text = self.rest.split_off(..usize::from(len)).ok_or(MALFORMED)?;
+        sorted_set::count_parsing(text, self.work)?;
+        sorted_set::parse_score(text).ok_or(MALFORMED)
+    }
+
     pub(super) fn string(&mut self) -> Done<Cow<'a, [u8]>> {
         self.count_bytes(declared_len(self.rest).filter(|len| *len <= self.max_string_bytes).ok_or(MALFORMED)?)?;
         let (string, rest) = take_string(self.rest).ok_or(MALFORMED)?;

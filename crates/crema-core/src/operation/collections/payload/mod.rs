@@ -1,43 +1,27 @@
 //! Collections in the payloads of DUMP and RESTORE. `operation/dump.rs` has the commands and the frame around the body.
 //!
-//! DUMP writes the simplest types that Redis reads. RESTORE also reads the packed types that Redis 6 to 8 write. It
+//! DUMP writes the simplest types that Redis reads. RESTORE also reads the types that Redis 2 to 8 and Valkey 9 write. It
 //! builds a new collection from the elements, so a payload cannot break the layout of one.
 
 mod body;
 mod indexed;
 mod packed;
 mod streams;
+pub mod summary;
 #[cfg(test)]
 mod tests;
 
 use super::*;
 use crate::LogVersion;
 use crate::operation::expiry::EntryTime;
-use crate::operation::rdb::EXPIRING_HASH;
+use crate::operation::rdb::types::*;
 use body::{Body, Input};
 use packed::{Packed, Packing};
 use std::borrow::Cow;
 
 const MALFORMED: Failure = Failure::Refused(crate::operation::rdb::MALFORMED);
 
-// The first byte of a payload. These types have a count, and so many elements.
-const LIST: u8 = 1;
-const SET: u8 = 2;
-const HASH: u8 = 4;
-const SORTED_SET: u8 = 5;
-// These have one packed string.
-const SET_INTSET: u8 = 11;
-const SORTED_SET_ZIPLIST: u8 = 12;
-const HASH_ZIPLIST: u8 = 13;
-const HASH_LISTPACK: u8 = 16;
-const SORTED_SET_LISTPACK: u8 = 17;
-const SET_LISTPACK: u8 = 20;
-/// Starts with the earliest expiry. After each value is its expiry, or 0.
-const EXPIRING_HASH_LISTPACK: u8 = 25;
-// These have a count, and so many packed strings.
-const LIST_ZIPLISTS: u8 = 14;
-/// A number before each string says whether it is one large element.
-const LIST_LISTPACKS: u8 = 18;
+// What a string of `LIST_LISTPACKS` is.
 const ONE_ELEMENT: u64 = 1;
 const PACKED_ELEMENTS: u64 = 2;
 
@@ -114,7 +98,7 @@ pub(in crate::operation) fn decode(
 ) -> Done<Collection> {
     let mut input = Input { rest: body, max_string_bytes: version.max_value_bytes(), room, work };
     let [code] = input.array()?;
-    let collection = match kind_of(code) {
+    let collection = match kind_of(code, version) {
         Some(kind) => Builder { code, collection: Collection::new(kind), time, has_expired_fields: false }
             .read(&mut input, version)?,
         None => streams::decode(code, &mut input, time, version)?,
@@ -122,8 +106,11 @@ pub(in crate::operation) fn decode(
     require(input.rest.is_empty()).map(|()| collection)
 }
 
-fn kind_of(code: u8) -> Option<ValueType> {
+fn kind_of(code: u8, version: LogVersion) -> Option<ValueType> {
     match code {
+        LIST_ZIPLIST if version.allows_large() => Some(ValueType::LIST),
+        SORTED_SET_TEXT if version.allows_large() => Some(ValueType::SORTED_SET),
+        HASH_ZIPMAP | VALKEY_EXPIRING_HASH if version.allows_large() => Some(ValueType::HASH),
         LIST | LIST_ZIPLISTS | LIST_LISTPACKS => Some(ValueType::LIST),
         SET | SET_INTSET | SET_LISTPACK => Some(ValueType::SET),
         SORTED_SET | SORTED_SET_ZIPLIST | SORTED_SET_LISTPACK => Some(ValueType::SORTED_SET),
@@ -155,6 +142,10 @@ impl Builder {
                 }
                 count => (0..count).try_for_each(|_| self.read_element(input, None)),
             },
+            SORTED_SET_TEXT | VALKEY_EXPIRING_HASH => {
+                (0..input.number()?).try_for_each(|_| self.read_element(input, None))
+            }
+            HASH_ZIPMAP => self.read_zipmap(input),
             EXPIRING_HASH => (0..input.number()?).try_for_each(|_| {
                 let expiry = input.number()?.checked_sub(1).map(|distance| earliest.saturating_add_unsigned(distance));
                 self.read_element(input, expiry)
@@ -166,7 +157,7 @@ impl Builder {
                 _ => Err(MALFORMED),
             }),
             SET_INTSET => self.read_packed(input, Packing::Intset),
-            HASH_ZIPLIST | SORTED_SET_ZIPLIST => self.read_packed(input, Packing::Ziplist),
+            LIST_ZIPLIST | HASH_ZIPLIST | SORTED_SET_ZIPLIST => self.read_packed(input, Packing::Ziplist),
             _ => self.read_packed(input, Packing::Listpack),
         }?;
         require(!self.collection.is_empty() || self.has_expired_fields).map(|()| self.collection)
@@ -176,7 +167,11 @@ impl Builder {
         self.count_insertion(input.work)?;
         let element = input.string()?;
         match self.collection.kind() {
+            ValueType::HASH if self.code == VALKEY_EXPIRING_HASH => {
+                self.add_field(&element, &input.string()?, Some(input.time()?).filter(|at| *at != -1))
+            }
             ValueType::HASH => self.add_field(&element, &input.string()?, expiry),
+            ValueType::SORTED_SET if self.code == SORTED_SET_TEXT => self.add_scored(&element, input.text_score()?),
             ValueType::SORTED_SET => self.add_scored(&element, f64::from_le_bytes(input.array()?)),
             _ => self.add(&element),
         }
@@ -202,6 +197,17 @@ impl Builder {
                 }
                 _ => self.add(&element)?,
             }
+        }
+        Ok(())
+    }
+
+    fn read_zipmap(&mut self, input: &mut Input<'_>) -> Done {
+        let bytes = input.string()?;
+        let mut rest = packed::open_zipmap(&bytes).ok_or(MALFORMED)?;
+        while !rest.is_empty() {
+            self.count_insertion(input.work)?;
+            let (name, value) = packed::take_of_zipmap(&mut rest).ok_or(MALFORMED)?;
+            self.add_field(name, value, None)?;
         }
         Ok(())
     }

@@ -1,8 +1,9 @@
-//! The three formats in which Redis packs many elements into one string. An element is a string or an integer.
+//! The formats in which Redis packs many elements into one string. An element is a string or an integer.
 //!
 //! | Format | Head | Element | End |
 //! |---|---|---|---|
 //! | intset | width of a number, count | a number | |
+//! | zipmap (Redis 2) | count | length, name, length, number of spare bytes, value, spare bytes | 255 |
 //! | ziplist (Redis 6) | size, offset of the last element, count | size of the previous element, tag, content | 255 |
 //! | listpack | size, count | tag, content, size of these two | 255 |
 //!
@@ -80,6 +81,24 @@ fn take_string<'a>(len: u32, rest: &mut &'a [u8]) -> Option<Element<'a>> {
 /// A number whose high bits are in the tag.
 fn take_low_byte(high: u8, rest: &mut &[u8]) -> Option<u16> {
     Some(u16::from_be_bytes([high, *rest.split_off_first()?]))
+}
+
+/// Its fields.
+pub(super) fn open_zipmap(bytes: &[u8]) -> Option<&[u8]> {
+    bytes.get(1..)?.strip_suffix(&[END])
+}
+
+/// A name and its value.
+pub(super) fn take_of_zipmap<'a>(rest: &mut &'a [u8]) -> Option<(&'a [u8], &'a [u8])> {
+    let length = |rest: &mut &[u8]| match *rest.split_off_first()? {
+        END => None,
+        0xfe => Some(u32::from_le_bytes(take_array(rest)?) as usize),
+        short => Some(short.into()),
+    };
+    let name_len = length(rest)?;
+    let name = rest.split_off(..name_len)?;
+    let (value_len, spare) = (length(rest)?, usize::from(*rest.split_off_first()?));
+    Some((name, &rest.split_off(..value_len + spare)?[..value_len]))
 }
 
 fn take_of_ziplist<'a>(rest: &mut &'a [u8]) -> Option<Element<'a>> {

@@ -10,21 +10,9 @@
 
 use super::packed::Listpack;
 use super::*;
-use crate::operation::rdb;
 use std::collections::BTreeMap;
 use stream::Id;
 use stream::contents::{Contents, PlainConsumer, PlainEntry, PlainGroup, PlainPending, PlainProducers, export, import};
-
-// The first byte of a payload. Each type adds to the one before it.
-const REDIS_5: u8 = 15;
-/// The counters of added and read entries. DUMP writes this type if it can, because most servers read it.
-const REDIS_7_0: u8 = 19;
-/// The time of a consumer's last delivery.
-const REDIS_7_2: u8 = rdb::STREAM_7_2;
-/// The producers of `XADD … IDMP`.
-const REDIS_8_6: u8 = 26;
-/// Pending entries without a consumer, after XNACK.
-const REDIS_8_8: u8 = rdb::STREAM_8_8;
 
 // The flags of an entry.
 const DELETED: i64 = 1;
@@ -47,11 +35,11 @@ pub(super) fn encode(stream: &Collection, time: EntryTime, version: LogVersion, 
     let is_new = producers.is_some() || groups.iter().any(|group| !group.released.is_empty());
     let mut consumers = groups.iter().flat_map(|group| &group.consumers);
     let code = if is_new {
-        REDIS_8_8
+        STREAM_8_8
     } else if version.follows_redis_8() && consumers.any(|consumer| consumer.active_ms != Some(consumer.seen_ms)) {
-        REDIS_7_2
+        STREAM_7_2
     } else {
-        REDIS_7_0
+        STREAM_7_0
     };
     body.raw(&[code])?;
     body.count(entries.len().div_ceil(NODE_ENTRIES))?;
@@ -121,12 +109,12 @@ fn encode_group(group: &PlainGroup, code: u8, body: &mut Body<'_>) -> Done {
     for consumer in &group.consumers {
         body.string(&consumer.name)?;
         body.raw(&consumer.seen_ms.to_le_bytes())?;
-        if code >= REDIS_7_2 {
+        if code >= STREAM_7_2 {
             body.raw(&consumer.active_ms.unwrap_or(UNKNOWN).to_le_bytes())?;
         }
         encode_ids(&consumer.pending, body)?;
     }
-    if code >= REDIS_8_8 { encode_ids(&group.released, body) } else { Ok(()) }
+    if code >= STREAM_8_8 { encode_ids(&group.released, body) } else { Ok(()) }
 }
 
 fn encode_ids(deliveries: &[PlainPending], body: &mut Body<'_>) -> Done {
@@ -153,18 +141,18 @@ fn id_of(bytes: [u8; 16]) -> Id {
 }
 
 pub(super) fn decode(code: u8, input: &mut Input<'_>, time: EntryTime, version: LogVersion) -> Done<Collection> {
-    require([REDIS_5, REDIS_7_0, REDIS_7_2, REDIS_8_6, REDIS_8_8].contains(&code))?;
+    require([STREAM_5, STREAM_7_0, STREAM_7_2, STREAM_8_6, STREAM_8_8].contains(&code))?;
     let mut entries = Vec::new();
     (0..input.number()?).try_for_each(|_| decode_node(input, &mut entries))?;
     let len = input.number()?;
     require(len == entries.len() as u64)?;
     let mut contents = Contents { entries, last_id: decode_id(input)?, entries_added: len, ..Contents::default() };
-    if code >= REDIS_7_0 {
+    if code >= STREAM_7_0 {
         let _first_id = decode_id(input)?;
         (contents.max_deleted_id, contents.entries_added) = (decode_id(input)?, input.number()?);
     }
     contents.groups = decode_list(input, |input| decode_group(code, input))?;
-    if code >= REDIS_8_6 {
+    if code >= STREAM_8_6 {
         contents.producers = Some(decode_producers(input)?).filter(|found| *found != PlainProducers::default());
     }
     if !version.follows_redis_8() {
@@ -225,7 +213,7 @@ type Deliveries = BTreeMap<Id, PlainPending>;
 
 fn decode_group(code: u8, input: &mut Input<'_>) -> Done<PlainGroup> {
     let (name, last_id) = (input.string()?.into_owned(), decode_id(input)?);
-    let entries_read = if code >= REDIS_7_0 { input.number()?.try_into().ok() } else { None };
+    let entries_read = if code >= STREAM_7_0 { input.number()?.try_into().ok() } else { None };
     let mut deliveries = Deliveries::new();
     decode_list(input, |input| {
         let (id, delivered_ms) = (id_of(input.array()?), input.time()?);
@@ -233,13 +221,13 @@ fn decode_group(code: u8, input: &mut Input<'_>) -> Done<PlainGroup> {
         require(deliveries.insert(id, PlainPending { id, delivered_ms, delivery_count }).is_none())
     })?;
     let consumers = decode_list(input, |input| decode_consumer(code, input, &mut deliveries))?;
-    let released = if code >= REDIS_8_8 { take_deliveries(input, &mut deliveries)? } else { Vec::new() };
+    let released = if code >= STREAM_8_8 { take_deliveries(input, &mut deliveries)? } else { Vec::new() };
     require(deliveries.is_empty()).map(|()| PlainGroup { name, last_id, entries_read, consumers, released })
 }
 
 fn decode_consumer(code: u8, input: &mut Input<'_>, deliveries: &mut Deliveries) -> Done<PlainConsumer> {
     let (name, seen_ms) = (input.string()?.into_owned(), input.time()?);
-    let active_ms = Some(if code >= REDIS_7_2 { input.time()? } else { seen_ms }).filter(|ms| *ms != UNKNOWN);
+    let active_ms = Some(if code >= STREAM_7_2 { input.time()? } else { seen_ms }).filter(|ms| *ms != UNKNOWN);
     Ok(PlainConsumer { name, seen_ms, active_ms, pending: take_deliveries(input, deliveries)? })
 }
 

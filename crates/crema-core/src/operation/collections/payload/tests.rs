@@ -9,6 +9,7 @@ use crate::reply::{Outcome, decode_outcome, encode_outcome};
 use crate::{KeyRef, Op, Reply, SetExpire, encode_ops};
 
 /// A read with its reply, and the body of the key's payload: five from Redis 6.2, three from 7.0, and three from 8.8.
+/// Three in the formats of Redis 2 follow, and one from Valkey 9.1.
 #[rustfmt::skip]
 const FROM_REDIS: &[(&str, &str)] = &[
     ("lrange k 0 -1 -> [a 5 -100 -3000 20000 70000 -9000000 5000000000]",
@@ -39,6 +40,14 @@ const FROM_REDIS: &[(&str, &str)] = &[
       01040100010201dfff0201018162028178020601ff02030001010200030101670300030200000000000000010000000000000001b0e461\
       aba20100000100000000000000030000000000000000b0e461aba201000001010163b0e461aba2010000b0e461aba20100000200000000\
       000000010000000000000001000000000000000300000000000000000040644064000000"),
+    ("zrange k 0 -1 withscores -> [b -inf a 1.5]",
+     "0302016103312e350162ff"),
+    ("hgetall k -> [b 1 a x]",
+     "090e02016201023100000161010078ff"),
+    ("lrange k 0 -1 -> [a 5]",
+     "0a10100000000d000000020000016103f6ff"),
+    ("hpexpiretime k fields 2 a b -> [9000000000000 -1]",
+     "16020161c0010090cd792f08000001620178ffffffffffffffff"),
 ];
 
 fn from_hex(hex: &str) -> Vec<u8> {
@@ -70,6 +79,33 @@ fn payloads_of_redis_are_restored_and_dumped_again() {
         dump_and_restore(&mut shard);
         shard.expect(read);
     }
+}
+
+#[test]
+fn the_types_of_redis_2_and_valkey_9_need_cluster_version_13() {
+    let time = EntryTime { log_time: LogTime(1), wall_offset: 0 };
+    for (_, hex) in &FROM_REDIS[FROM_REDIS.len() - 4..] {
+        let decoded = decode(&from_hex(hex), time, LogVersion::for_cluster(12), usize::MAX, &mut Work::new(Work::MAX));
+        assert_eq!(decoded.unwrap_err(), MALFORMED);
+    }
+}
+
+#[test]
+fn a_summary_ignores_the_encoding_but_not_the_content() {
+    let summary = |hex, now| summary::summarise(1, &from_hex(hex), crate::WallTime(now)).unwrap();
+    let (listpack, plain) =
+        (summary("10121200000004008162020101816102817802ff", 0), summary("0402016101780162c001", 0));
+    assert_eq!(listpack.digest, plain.digest);
+    for other in ["0402016101780162c002", "0402017801610162c001", "0204016101780162c001", "040101610178"] {
+        assert_ne!(summary(other, 0).digest, plain.digest, "{other}");
+    }
+    assert_ne!(summary("010201610162", 0).digest, summary("010201620161", 0).digest);
+
+    let expiring = "16020161c0010090cd792f08000001620178ffffffffffffffff";
+    assert_eq!((summary(expiring, 0).expiring_fields, summary(expiring, 0).expiry_sum), (1, 9_000_000_000_000));
+    assert_eq!(summary(expiring, 9_000_000_000_001).digest, summary("040101620178", 0).digest);
+    let later = summary::change_field_lifetimes(&from_hex(expiring), |at| at + 5).unwrap();
+    assert_eq!(summary::summarise(1, &later, crate::WallTime(0)).unwrap().expiry_sum, 9_000_000_000_005);
 }
 
 #[test]
