@@ -102,7 +102,8 @@ fn check_size(ctx: &Context<'_>, multi: &Multi, args: Args<'_>) -> Result<(), St
 
 /// Such a command takes effect when EXEC is planned, before the shard has checked the watched keys.
 fn changes_this_node(row: &Row) -> bool {
-    row.has(ADMIN) || row.group == "connection" && !matches!(row.cmd, Cmd::Ping | Cmd::Echo)
+    // EXEC checks that SELECT has no lasting effect.
+    row.has(ADMIN) || row.group == "connection" && !matches!(row.cmd, Cmd::Ping | Cmd::Echo | Cmd::Select)
 }
 
 /// Whether one request can use all keys or scripts that a command concerns.
@@ -123,6 +124,10 @@ pub(crate) fn exec(ctx: &Context<'_>, state: &mut ClientState, out: &mut BytesMu
         state.multi = None;
         encode::error(out, b"EXECABORT Transaction discarded because of previous errors.");
         return Plan::Replied;
+    }
+    if multi.watch.is_some() && multi.db != state.db {
+        state.multi = None;
+        return abort("after WATCH, a transaction must end in the database in which it began", out);
     }
     if multi.watch.as_ref().is_some_and(|watch| !watch.is_complete) {
         state.multi = None;
