@@ -41,6 +41,21 @@ impl AdminEndpoint {
         AdminEndpoint { addr: addr.into(), answered: Arc::default(), user: None, password: None, tls: None }
     }
 
+    /// The value of this header.
+    pub(crate) fn authorization(&self) -> Option<String> {
+        match (&self.user, self.password.as_ref().map(Secret::typed)) {
+            (None, None) => None,
+            // Earlier releases know only this form.
+            (None, Some(password)) if password.bytes().all(|b| b == b' ' || b.is_ascii_graphic()) => {
+                Some(format!("Bearer {password}"))
+            }
+            (user, password) => {
+                let both = format!("{}:{}", user.as_deref().unwrap_or("default"), password.unwrap_or_default());
+                Some(format!("Basic {}", base64::Engine::encode(&base64::engine::general_purpose::STANDARD, both)))
+            }
+        }
+    }
+
     /// The address that answered last.
     pub(crate) fn current(&self) -> &str {
         self.addr.split(',').nth(self.answered.load(Ordering::Relaxed)).unwrap_or(&self.addr)
@@ -164,18 +179,7 @@ fn request(endpoint: &AdminEndpoint, addr: &str, path: &str, body: Option<&str>)
         .header(header::HOST, addr)
         .header(header::ACCEPT, "application/json")
         .header(header::CONNECTION, "close");
-    let login = match (&endpoint.user, endpoint.password.as_ref().map(Secret::typed)) {
-        (None, None) => None,
-        // Earlier releases know only this form.
-        (None, Some(password)) if password.bytes().all(|b| b == b' ' || b.is_ascii_graphic()) => {
-            Some(format!("Bearer {password}"))
-        }
-        (user, password) => {
-            let both = format!("{}:{}", user.as_deref().unwrap_or("default"), password.unwrap_or_default());
-            Some(format!("Basic {}", base64::Engine::encode(&base64::engine::general_purpose::STANDARD, both)))
-        }
-    };
-    if let Some(login) = login {
+    if let Some(login) = endpoint.authorization() {
         request = request.header(header::AUTHORIZATION, login);
     }
     if body.is_some() {

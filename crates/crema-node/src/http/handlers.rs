@@ -7,7 +7,7 @@ use crate::http::bodies::{
 };
 use crate::http::metrics::Format;
 use crate::http::source::{AdminSource, Source, members_body, not_ready, status_body};
-use crate::http::{live, reason_503, refuse};
+use crate::http::{live, reason_503, refuse, tunnel};
 use crate::observe::stopping;
 use axum::extract::{DefaultBodyLimit, State};
 use axum::http::{HeaderMap, StatusCode, header};
@@ -105,6 +105,7 @@ pub(crate) fn router(source: Arc<dyn AdminSource>, auth: Auth) -> Router {
         .route("/v1/moves", get(moves))
         .route("/v1/shards", get(shards))
         .route("/v1/recover", post(recover).layer(DefaultBodyLimit::max(MAX_BODY_BYTES)))
+        .route(tunnel::PATH, post(tunnel::open))
         .fallback(not_found)
         .layer(middleware::from_fn_with_state(auth.clone(), auth::authenticate))
         // The following paths need no password.

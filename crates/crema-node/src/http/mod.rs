@@ -10,6 +10,7 @@ pub(crate) mod metrics;
 pub(crate) mod server;
 pub(crate) mod sites;
 pub(crate) mod source;
+pub(crate) mod tunnel;
 
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};

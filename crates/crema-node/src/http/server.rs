@@ -150,7 +150,8 @@ async fn serve_one(
             .max_headers(64)
             // No client may occupy a connection for long.
             .keep_alive(false)
-            .serve_connection(hyper_util::rt::TokioIo::new(stream), service);
+            .serve_connection(hyper_util::rt::TokioIo::new(stream), service)
+            .with_upgrades();
         // The client has gone.
         let _ = served.await;
     };

@@ -30,6 +30,7 @@ use crate::http::metrics::Metrics;
 use crate::http::server::AdminServer;
 use crate::http::sites::Sites;
 use crate::http::source::{Facts, members_body, not_ready};
+use crate::http::tunnel::Tunnels;
 use crate::net::credentials::ClusterSecret;
 use crate::net::credentials::Secret;
 use crate::net::tls::ClientTls;
@@ -330,6 +331,13 @@ impl Node {
             ));
         }
 
+        let tunnels = (http.is_some() && config.bind.serves_redis()).then(|| {
+            let (tunnels, arrivals) = Tunnels::new();
+            let listener = Listener::Tunnels(arrivals);
+            servers.push(Server::start(listener, ListenerKind::Proxy, driver.client(), front.clone(), None));
+            tunnels
+        });
+
         let (cluster, observed) = watch::channel(Cluster::new(config.cluster.clone(), driver.view()));
         let mut sources = metric_sources(&driver, &peers, membership.as_ref(), &front, log_stats.clone());
         sources.push(Box::new(move |into| metrics::problem_samples(&observed.borrow(), into)));
@@ -362,7 +370,8 @@ impl Node {
         let (sites, held) = (Sites::new(&certificates.hosts, &config.host_aliases), Default::default());
         let auth = Auth { users, logins, node: config.node_id, key: [entropy()?, entropy()?], sites, held };
         let admin = http.map(|bound| {
-            let router = router(watch.clone(), auth);
+            let router =
+                tunnels.into_iter().map(axum::Extension).fold(router(watch.clone(), auth), axum::Router::layer);
             AdminServer::start(bound.listener, router, certificates.tls.clone())
         });
         let mut tasks = vec![

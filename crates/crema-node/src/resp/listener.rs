@@ -1,4 +1,4 @@
-//! Where Redis clients connect: a TCP port or a unix socket.
+//! Where Redis clients connect: a TCP port, a unix socket, or through HTTP.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -11,10 +11,14 @@ use tokio::net::{TcpListener, TcpStream, UnixListener};
 /// Stands for both ends of a unix socket, which have no address.
 const NO_ADDRESS: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 
+/// For each client that comes through HTTP: one end of a pair of sockets, and the client's address.
+pub(crate) type Arrivals = tokio::sync::mpsc::Receiver<(unix::UnixStream, std::net::IpAddr)>;
+
 #[derive(Debug)]
 pub(crate) enum Listener {
     Tcp(TcpListener),
     Unix { listener: UnixListener, _file: SocketFile },
+    Tunnels(Arrivals),
 }
 
 pub(super) struct Accepted {
@@ -38,7 +42,7 @@ impl Listener {
     }
 
     /// Cancel-safe.
-    pub(super) async fn accept(&self) -> io::Result<Accepted> {
+    pub(super) async fn accept(&mut self) -> io::Result<Accepted> {
         match self {
             Listener::Tcp(listener) => {
                 let (stream, peer) = listener.accept().await?;
@@ -49,6 +53,11 @@ impl Listener {
             Listener::Unix { listener, .. } => {
                 let stream = TcpStream::from_std(OwnedFd::from(listener.accept().await?.0.into_std()?).into())?;
                 Ok(Accepted { stream, peer: NO_ADDRESS, local: NO_ADDRESS, is_tcp: false })
+            }
+            Listener::Tunnels(arrivals) => {
+                let Some((stream, ip)) = arrivals.recv().await else { return std::future::pending().await };
+                let stream = TcpStream::from_std(OwnedFd::from(stream).into())?;
+                Ok(Accepted { stream, peer: SocketAddr::new(ip, 0), local: NO_ADDRESS, is_tcp: false })
             }
         }
     }

@@ -130,7 +130,7 @@ struct Acceptor {
 }
 
 impl Acceptor {
-    async fn run(mut self, listener: Listener, mut stop: watch::Receiver<Option<Instant>>) {
+    async fn run(mut self, mut listener: Listener, mut stop: watch::Receiver<Option<Instant>>) {
         let (mut pause, mut paused) = (MIN_PAUSE, None);
         loop {
             let rest = async {

@@ -50,6 +50,7 @@ fn requests(route: &str) -> (Vec<String>, &'static [&'static str]) {
         "POST /v1/recover" => {
             (accepted::<RecoverRequestBody>(), &["{}", r#"{"stopped":[2]}"#, r#"{"accept_data_loss":true}"#])
         }
+        "POST /v1/redis" => (Vec::new(), &[""]),
         "POST /v1/upgrade" => (accepted::<FinalizeBody>(), &["{}"]),
         "POST /v1/voters" => (
             accepted::<ChangeBody>(),
