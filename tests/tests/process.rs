@@ -18,6 +18,8 @@ mod faults;
 mod golden;
 #[path = "process/guards.rs"]
 mod guards;
+#[path = "process/import.rs"]
+mod import;
 #[path = "process/kills.rs"]
 mod kills;
 #[path = "process/large.rs"]

@@ -26,6 +26,7 @@ mod configure;
 pub(crate) mod dev;
 mod doctor;
 mod help;
+mod import;
 mod locate;
 mod log_level;
 pub(crate) mod logs;
@@ -101,6 +102,9 @@ pub enum Command {
     Upgrade(UpgradeCommand),
     /// Recover shards that have lost a majority of their replicas. Changes nothing without --accept-data-loss.
     Recover(RecoverArgs),
+    /// Fill the cluster from an RDB file, an append-only file, or a running Redis or Valkey.
+    #[command(visible_alias = "restore", after_help = import::HELP)]
+    Import(Box<import::ImportArgs>),
     /// Print the certificate authority of a cluster key, in PEM. Clients that use TLS need it, for example
     /// `redis-cli --tls --cacert FILE`.
     Ca(CaArgs),
@@ -327,6 +331,7 @@ pub fn run(cli: Cli) -> ExitCode {
         Command::Voters(command) => voters::voters(&command),
         Command::Upgrade(command) => upgrade::upgrade(&command),
         Command::Recover(args) => recover::recover(&args),
+        Command::Import(args) => import::import(&args),
         Command::Ca(args) => ca::ca(&args),
         Command::Where(args) => locate::where_is(&args),
         Command::LogLevel(args) => log_level::log_level(&args),

@@ -1,0 +1,190 @@
+//! Reads the whole source before anything moves, and finds what the cluster cannot take.
+
+use super::client::{Value, field};
+use super::cluster::Cluster;
+use super::files::{Item, Part};
+use super::input::shown;
+use super::rdb::{Key, Record};
+use super::unfit::Unfit;
+use super::{Done, counted, failed, now_ms, progress};
+use crate::cli::ask::fetch;
+use crate::cli::units;
+use crate::http::bodies::{StatusBody, UpgradeBody, VoterBody};
+use crate::http::client::AdminEndpoint;
+use crema_core::WallTime;
+use crema_core::limits::DATABASES;
+use crema_core::operation::collections::summary::summarise;
+use crema_core::version::LARGE_VERSION;
+use crema_shard::ClientMemory;
+use serde::de::DeserializeOwned;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The report names so many reasons and modules. A damaged file could have any number.
+const MAX_REASONS: usize = 32;
+/// For the words of RESTORE around a payload and its key.
+const COMMAND_BYTES: usize = 128;
+
+/// What the cluster can take, as one of its nodes sees it.
+pub(super) struct Capacity {
+    voters: u64,
+    replicas: u64,
+    /// Bytes of data that a node can hold, and that it holds.
+    most_bytes: u64,
+    used_bytes: u64,
+    pub(super) request_bytes: usize,
+    pub(super) keys: u64,
+    pub(super) libraries: u64,
+}
+
+impl Capacity {
+    pub(super) fn ask(endpoint: &AdminEndpoint, cluster: &mut Cluster) -> Done<Capacity> {
+        fn get<T: DeserializeOwned>(endpoint: &AdminEndpoint, path: &str) -> Done<T> {
+            crate::cli::voters::read(endpoint.current(), (200, fetch(endpoint, path)?)).map(|(body, _)| body)
+        }
+        let version = get::<UpgradeBody>(endpoint, "/v1/upgrade")?.cluster_version;
+        if (1..LARGE_VERSION).contains(&version) {
+            let needs = format!("an import needs cluster version {LARGE_VERSION}, and this cluster has {version}");
+            return Err(failed(format!("{needs}: upgrade its nodes, and run `crema upgrade finalize`")));
+        }
+        let mut keys = 0;
+        for db in 0..DATABASES {
+            keys += cluster
+                .call(db, &[b"DBSIZE"], |reply| Ok(if let Value::Int(keys) = reply { keys as u64 } else { 0 }))?;
+        }
+        let libraries = cluster.call(0, &[b"FUNCTION", b"LIST"], Value::array)?.len() as u64;
+        let voters = get::<Vec<VoterBody>>(endpoint, "/v1/voters")?.len() as u64;
+        let replicas = u64::from(get::<StatusBody>(endpoint, "/v1/status")?.replicas).min(voters);
+        let info = cluster.call(0, &[b"INFO", b"memory"], Value::text)?;
+        let number = |name| field(&info, name).and_then(|number| number.parse().ok()).filter(|number| *number > 0);
+        let memory = number("maxmemory").or(number("total_system_memory")).unwrap_or(u64::MAX);
+        let for_clients = cluster.call(0, &[b"CONFIG", b"GET", b"maxmemory-clients"], |reply| {
+            let value = reply.array()?.pop().unwrap_or(Value::Nil).text()?;
+            Ok(String::from_utf8_lossy(&value).parse().unwrap_or(u64::MAX))
+        })?;
+        let (most_bytes, used_bytes) = (memory / 4 * 3, number("used_memory").unwrap_or(0));
+        let request_bytes = ClientMemory::new(for_clients).max_request_bytes();
+        Ok(Capacity { voters: voters.max(1), replicas, most_bytes, used_bytes, request_bytes, keys, libraries })
+    }
+}
+
+/// What a source contains.
+#[derive(Debug, Default)]
+pub(super) struct Survey {
+    keys: u64,
+    expired: u64,
+    libraries: u64,
+    pub(super) commands: u64,
+    /// The memory of one replica, by database.
+    bytes: [u64; DATABASES as usize],
+    /// By reason: how often, and the first key.
+    unfit: BTreeMap<Unfit, (u64, Vec<u8>)>,
+    /// Commands would give wrong results without something that does not fit.
+    pub(super) has_gaps: bool,
+    modules: BTreeSet<String>,
+}
+
+impl Survey {
+    /// Fails if a file is damaged.
+    pub(super) fn of(parts: &[Part], capacity: &Capacity) -> Done<Survey> {
+        let (mut survey, bar) = (Survey::default(), progress("checking", parts));
+        for part in parts {
+            part.read(&bar, |item| {
+                survey.take(item, capacity);
+                Ok(())
+            })?;
+        }
+        Ok(survey)
+    }
+
+    fn take(&mut self, item: Item, capacity: &Capacity) {
+        match item {
+            Item::Record(Record::Key(key)) => match memory_of(&key, capacity) {
+                Err(why) => self.add_unfit(why, key.name),
+                Ok(0) => self.expired += 1,
+                Ok(bytes) => {
+                    self.keys += 1;
+                    self.bytes[usize::from(key.db)] += bytes;
+                }
+            },
+            Item::Record(Record::Unfit(why, name)) => self.add_unfit(why, name),
+            Item::Record(Record::Library(_)) => self.libraries += 1,
+            Item::Record(Record::OfModule(name)) if self.modules.len() < MAX_REASONS => _ = self.modules.insert(name),
+            Item::Record(Record::OfModule(_) | Record::Script(_)) => {}
+            Item::Commands(commands) => {
+                for command in commands {
+                    self.commands += 1;
+                    if let Some(why) = command.unfit(capacity.request_bytes) {
+                        self.add_unfit(why, command.words.into_iter().nth(1).unwrap_or_default());
+                    }
+                }
+            }
+        }
+    }
+
+    fn add_unfit(&mut self, why: Unfit, key: Vec<u8>) {
+        self.has_gaps |= !why.leaves_no_gap();
+        if self.unfit.len() < MAX_REASONS || self.unfit.contains_key(&why) {
+            self.unfit.entry(why).or_insert((0, key)).0 += 1;
+        }
+    }
+
+    pub(super) fn has_unfit(&self) -> bool {
+        !self.unfit.is_empty()
+    }
+
+    /// A database above 0 is in one shard.
+    fn bytes_on_node(&self, capacity: &Capacity) -> u64 {
+        let spread = self.bytes.iter().sum::<u64>() * capacity.replicas / capacity.voters;
+        self.bytes[1..].iter().copied().fold(spread, u64::max)
+    }
+
+    /// The advice, if the keys cannot fit.
+    pub(super) fn lacks_memory(&self, capacity: &Capacity) -> Option<String> {
+        let (needed, most) = (self.bytes_on_node(capacity), capacity.most_bytes);
+        let [needed_text, most_text, limit] = [needed, most, needed / 3 * 4].map(units::bytes);
+        (needed > most).then(|| {
+            format!(
+                "a node needs {needed_text} for these keys, and has {most_text} for data: give each node more than \
+                 {limit} (max_memory), or add nodes"
+            )
+        })
+    }
+
+    pub(super) fn report(&self, capacity: &Capacity) -> String {
+        let needed = self.bytes_on_node(capacity);
+        let mut found = vec![counted(self.keys, "key", "keys")];
+        found.extend((self.expired > 0).then(|| counted(self.expired, "expired key", "expired keys")));
+        found.extend((self.libraries > 0).then(|| counted(self.libraries, "library", "libraries")));
+        found.extend((self.commands > 0).then(|| counted(self.commands, "command", "commands")));
+        let [needed_text, most, used] = [needed, capacity.most_bytes, capacity.used_bytes].map(units::bytes);
+        let mut lines = vec![
+            format!("The source has {}.", found.join(", ")),
+            format!("Its keys need about {needed_text} on a node, which has {most} for data and uses {used}."),
+        ];
+        if self.commands > 0 {
+            lines.push("The commands can add to that.".to_owned());
+        }
+        if needed <= capacity.most_bytes && needed + capacity.used_bytes > capacity.most_bytes {
+            lines.push(
+                "They fit only if they replace keys. Otherwise the cluster evicts keys, or refuses some.".to_owned(),
+            );
+        }
+        if !self.modules.is_empty() {
+            let names = Vec::from_iter(self.modules.iter().map(String::as_str)).join(", ");
+            lines.push(format!("Modules have stored data beside the keys, such as indexes. It is left out: {names}."));
+        }
+        let unfit = self.unfit.iter();
+        lines.extend(unfit.map(|(why, (count, key))| format!("Does not fit: {why} ({count}, first {}).", shown(key))));
+        lines.join("\n")
+    }
+}
+
+/// 0 if the key has expired. The error says why it does not fit.
+pub(super) fn memory_of(key: &Key, capacity: &Capacity) -> Result<u64, Unfit> {
+    if key.name.len() + key.body.len() + COMMAND_BYTES > capacity.request_bytes {
+        return Err(Unfit::Larger(capacity.request_bytes));
+    }
+    let now = now_ms();
+    let summary = summarise(key.name.len(), &key.body, WallTime(now)).ok_or(Unfit::Damaged)?;
+    Ok(if key.expire_at.is_some_and(|at| at < now) { 0 } else { summary.bytes })
+}

@@ -1,0 +1,108 @@
+//! Reads the commands of an append-only file, or of the stream that Redis sends to a replica.
+
+use super::input::{Input, invalid, length, shown};
+use super::unfit::Unfit;
+use crema_core::command::{Caller, Cmd, OwnedArgs, Parsed, prepare};
+use crema_core::limits::{DATABASES, MAX_ARGUMENTS, MAX_REQUEST_BYTES};
+use crema_core::syntax::parse_i64;
+use std::io::{self, BufRead};
+
+/// For the line before a word, and the line end after it.
+const WORD_BYTES: usize = 16;
+
+/// The name, and then the arguments.
+pub(super) type Words = Vec<Vec<u8>>;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Command {
+    pub(super) db: u64,
+    pub(super) words: Words,
+}
+
+impl Command {
+    /// Whether its name is among these.
+    pub(super) fn is(&self, names: &[&str]) -> bool {
+        names.iter().any(|name| self.words[0].eq_ignore_ascii_case(name.as_bytes()))
+    }
+
+    /// Why Crema cannot execute it. A file must not change users or settings, so only commands on data pass.
+    pub(super) fn unfit(&self, most_bytes: usize) -> Option<Unfit> {
+        if self.words.iter().map(|word| word.len() + WORD_BYTES).sum::<usize>() > most_bytes {
+            return Some(Unfit::Larger(most_bytes));
+        }
+        let Some(db) = u8::try_from(self.db).ok().filter(|db| *db < DATABASES) else {
+            return Some(Unfit::Database);
+        };
+        let args = OwnedArgs::new(self.words.iter().map(Vec::as_slice));
+        let fits = prepare(args.args(), Caller { db, ..Caller::default() }).is_ok_and(|command| {
+            let is_for_data = |parsed| !matches!(parsed, Parsed::ForNode) || matches!(command.row.cmd, Cmd::Scripts(_));
+            command.parse().is_ok_and(is_for_data)
+        });
+        (!fits).then(|| Unfit::Command(shown(&self.words[0].to_ascii_uppercase())))
+    }
+
+    /// Redis adds the ID that it has chosen to `XADD … IDMP`. Only a replica may get both. A duplicate has added
+    /// nothing, but Redis sends it, too, with `*` as its ID.
+    fn without_producer(mut self) -> Option<Command> {
+        let (mut position, count) = (2, self.words.len());
+        while let Some(word) = self.words.get(position).filter(|_| self.is(&["xadd"])) {
+            let has_sign = self.words.get(position + 1).is_some_and(|next| next == b"=" || next == b"~");
+            let end = |len| self.words.len().min(position + len);
+            match &word.to_ascii_lowercase()[..] {
+                b"idmp" => drop(self.words.drain(position..end(3))),
+                b"idmpauto" => drop(self.words.drain(position..end(2))),
+                b"maxlen" | b"minid" | b"limit" => position += 2 + usize::from(has_sign),
+                b"nomkstream" | b"keepref" | b"delref" | b"acked" => position += 1,
+                b"*" if self.words.len() < count => return None,
+                _ => break,
+            }
+        }
+        Some(self)
+    }
+}
+
+/// Remembers the selected database.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Reader {
+    db: u64,
+}
+
+impl Reader {
+    /// One command, or all commands of a transaction. Those that change no data are left out, so it can be empty.
+    pub(super) fn next(&mut self, input: &mut Input<impl BufRead>) -> io::Result<Vec<Command>> {
+        let (mut commands, mut is_in_transaction, mut db) = (Vec::new(), false, self.db);
+        let end = input.offset + MAX_REQUEST_BYTES as u64;
+        loop {
+            let command = Command { db, words: words(input, end)? };
+            if command.words.is_empty() || command.is(&["ping", "replconf", "publish", "spublish"]) {
+            } else if command.is(&["multi", "exec"]) {
+                is_in_transaction = command.is(&["multi"]);
+            } else if command.is(&["select"]) {
+                let number = command.words.get(1).and_then(|db| u64::try_from(parse_i64(db)?).ok());
+                db = number.ok_or_else(|| invalid("a SELECT has no number"))?;
+            } else {
+                commands.extend(command.without_producer());
+            }
+            if !is_in_transaction {
+                // After a broken link, the whole transaction comes again.
+                self.db = db;
+                return Ok(commands);
+            }
+        }
+    }
+}
+
+/// None for a comment or an empty line. The command must not go beyond the offset `end`.
+fn words(input: &mut Input<impl BufRead>, end: u64) -> io::Result<Words> {
+    let count = match &input.line()?[..] {
+        [] | [b'#', ..] => 0,
+        [b'*', count @ ..] => length(count, MAX_ARGUMENTS)?,
+        other => return Err(invalid(format!("no command starts with {}", shown(other)))),
+    };
+    let word = |_| match &input.line()?[..] {
+        [b'$', len @ ..] => input.bulk(length(len, end.saturating_sub(input.offset) as usize)?),
+        other => Err(invalid(format!("no argument starts with {}", shown(other)))),
+    };
+    let words: Words = (0..count).map(word).collect::<io::Result<_>>()?;
+    if input.offset > end { Err(invalid("a transaction is too large")) } else { Ok(words) }
+}

@@ -1,0 +1,174 @@
+//! The files of an import. Each is read several times: to check it, to import it, and to verify the result.
+
+use super::commands::{self, Command};
+use super::input::{Input, invalid};
+use super::rdb::{self, MARK_BYTES, Record};
+use super::{Done, failed};
+use crate::cli::CliError;
+use crate::net::text_file::read_text;
+use indicatif::ProgressBar;
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, Read, Seek};
+use std::path::{Path, PathBuf};
+
+const BUFFER_BYTES: usize = 256 * 1024;
+const GZIP: &[u8] = &[0x1f, 0x8b];
+const MAX_MANIFEST_BYTES: u64 = 1 << 20;
+
+/// An RDB file, commands, or the one after the other. It can be gzipped.
+pub(super) struct Part {
+    /// For messages.
+    pub(super) name: String,
+    /// It stays open, because a server may replace the file or append to it.
+    file: File,
+    pub(super) len: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Item {
+    Record(Record),
+    /// They take effect together.
+    Commands(Vec<Command>),
+}
+
+/// A file without a name, which disappears with this process.
+pub(super) fn temporary() -> Done<File> {
+    tempfile::tempfile().map_err(cannot_buffer)
+}
+
+pub(super) fn cannot_buffer(error: io::Error) -> CliError {
+    failed(format!("cannot use a temporary file: {error}. Set TMPDIR to a directory with enough room"))
+}
+
+/// A file, a directory of Redis, the manifest of its append-only files, or `-` for standard input.
+pub(super) fn open(path: &Path) -> Done<Vec<Part>> {
+    let unreadable = |error| match path.to_str().filter(|text| text.contains(":/")) {
+        // It may contain a password.
+        Some(_) => CliError::Usage("the address of a server must start with redis:// or rediss://".to_owned()),
+        None => CliError::Usage(format!("cannot read {}: {error}", path.display())),
+    };
+    if path.is_dir() {
+        return open(&file_in(path)?);
+    }
+    if path.extension().is_some_and(|end| end == "manifest") {
+        return of_manifest(path)?.iter().map(|path| open_file(path).map_err(|e| names(path, e))).collect();
+    }
+    let part = open_file(path).map_err(unreadable)?;
+    if part.len == 0 { Err(failed(format!("{} is empty", part.name))) } else { Ok(vec![part]) }
+}
+
+fn names(path: &Path, error: io::Error) -> CliError {
+    CliError::Usage(format!("cannot read {}, which the manifest names: {error}", path.display()))
+}
+
+fn open_file(path: &Path) -> io::Result<Part> {
+    let (name, mut file) = match path == Path::new("-") {
+        true => ("standard input".to_owned(), File::open("/dev/stdin")?),
+        false => (path.display().to_string(), File::open(path)?),
+    };
+    if !file.metadata()?.is_file() {
+        let mut copy = tempfile::tempfile()?;
+        io::copy(&mut file, &mut copy)?;
+        file = copy;
+    }
+    Part::new(name, file)
+}
+
+/// Redis leaves its old files when its settings change. So this does not choose between them.
+fn file_in(dir: &Path) -> Done<PathBuf> {
+    let with_ends = |dir: &Path, ends: &[&str]| {
+        let files = std::fs::read_dir(dir).into_iter().flatten().flatten().map(|file| file.path());
+        Vec::from_iter(files.filter(|file| file.extension().is_some_and(|own| ends.iter().any(|end| own == *end))))
+    };
+    let mut found = with_ends(dir, &["manifest"]);
+    if found.is_empty() {
+        found = [with_ends(dir, &["aof", "rdb"]), with_ends(&dir.join("appendonlydir"), &["manifest"])].concat();
+    }
+    found.sort();
+    match &found[..] {
+        [] => Err(CliError::Usage(format!("{} has no RDB file and no append-only file of Redis", dir.display()))),
+        [only] => Ok(only.clone()),
+        several => {
+            let names = Vec::from_iter(several.iter().map(|path| path.display().to_string())).join(", ");
+            Err(CliError::Usage(format!("name the file that Redis uses, by its setting appendonly: {names}")))
+        }
+    }
+}
+
+/// A line is `file NAME seq N type b|i|h`: the base, an increment, or history.
+fn of_manifest(path: &Path) -> Done<Vec<PathBuf>> {
+    let text = read_text("the manifest", path, MAX_MANIFEST_BYTES).map_err(CliError::Usage)?;
+    let mut files = Vec::new();
+    for (number, line) in (1..).zip(text.trim_start_matches('\u{feff}').lines().map(str::trim)) {
+        if line.is_empty() || line.starts_with('#') {
+            continue;
+        }
+        let parsed = line.strip_prefix("file ").and_then(|rest| rest.rsplit_once(" seq ")).and_then(|(name, rest)| {
+            let kind = rest.split_whitespace().skip_while(|word| *word != "type").nth(1)?;
+            (["b", "i", "h"].contains(&kind) && !name.contains('/')).then_some((kind, name.trim_matches('"')))
+        });
+        files.push(parsed.ok_or_else(|| failed(format!("{}: line {number} is damaged", path.display())))?);
+    }
+    files.retain(|(kind, _)| *kind != "h");
+    files.sort_by_key(|(kind, _)| *kind);
+    if files.is_empty() {
+        return Err(failed(format!("{} names no file", path.display())));
+    }
+    Ok(files.into_iter().map(|(_, name)| path.with_file_name(name)).collect())
+}
+
+impl Part {
+    pub(super) fn new(name: String, file: File) -> io::Result<Part> {
+        Ok(Part { name, len: file.metadata()?.len(), file })
+    }
+
+    /// Shows its items in order. `bar` counts the bytes of the file.
+    pub(super) fn read(&self, bar: &ProgressBar, mut show: impl FnMut(Item) -> Done) -> Done {
+        let unreadable = |error| failed(format!("cannot read {}: {error}", self.name));
+        (&self.file).rewind().map_err(unreadable)?;
+        let mut file = BufReader::with_capacity(BUFFER_BYTES, bar.wrap_read((&self.file).take(self.len)));
+        let is_packed = file.fill_buf().map_err(unreadable)?.starts_with(GZIP);
+        let source: Box<dyn Read> =
+            if is_packed { Box::new(flate2::bufread::MultiGzDecoder::new(file)) } else { Box::new(file) };
+        let mut input = Input::new(BufReader::with_capacity(BUFFER_BYTES, source));
+        read(&mut input, &mut show).unwrap_or_else(|error| {
+            let place = format!("byte {}{}", input.offset, if is_packed { " of its unpacked content" } else { "" });
+            Err(failed(match error.kind() {
+                io::ErrorKind::UnexpectedEof => format!(
+                    "{} is cut off at {place}. Copy it again; `redis-check-aof --fix` repairs an append-only file",
+                    self.name
+                ),
+                _ => format!("cannot import {}: at {place}, {error}", self.name),
+            }))
+        })
+    }
+}
+
+/// The outer error is about the bytes, and the inner one comes from `show`.
+pub(super) fn read(input: &mut Input<impl BufRead>, show: &mut impl FnMut(Item) -> Done) -> io::Result<Done> {
+    if input.peek()?.is_some_and(rdb::may_start_with) {
+        let mut records = rdb::Reader::open(input)?;
+        while let Some(record) = records.next()? {
+            if let Err(error) = show(Item::Record(record)) {
+                return Ok(Err(error));
+            }
+        }
+        // `redis-cli --rdb -` leaves the random text with which the server has ended the data.
+        if input.peek()?.is_some_and(|byte| byte.is_ascii_hexdigit()) {
+            let is_mark = input.array::<MARK_BYTES>()?.iter().all(u8::is_ascii_hexdigit) && input.peek()?.is_none();
+            return if is_mark { Ok(Ok(())) } else { Err(invalid("other bytes follow the end of the RDB file")) };
+        }
+    } else if input.peek()?.is_some_and(|first| !b"*#".contains(&first)) {
+        return Err(invalid("this is no RDB file and no append-only file"));
+    }
+    let mut reader = commands::Reader::default();
+    while input.peek()?.is_some() {
+        let commands = reader.next(input)?;
+        if !commands.is_empty()
+            && let Err(error) = show(Item::Commands(commands))
+        {
+            return Ok(Err(error));
+        }
+    }
+    Ok(Ok(()))
+}

@@ -1,0 +1,246 @@
+//! `--follow`: keeps the cluster up to date with a running Redis, until the operator switches the clients.
+//!
+//! ```text
+//!   primary --link--> temporary RDB file --check, load--> cluster
+//!                \--> backlog ----------------replay----> cluster --Ctrl-C--> catch up --> restore the lifetimes
+//! ```
+
+use super::backlog::Backlog;
+use super::client::field;
+use super::fetch::{self, Answer};
+use super::files::Part;
+use super::keys::Action;
+use super::lifetimes::Lifetimes;
+use super::link::{Break, Link, Shared};
+use super::replay::Replay;
+use super::server::{Primaries, Server};
+use super::{Done, Import, counted, failed, spinner};
+use crate::cli::text::say;
+use crate::cli::{CliError, units};
+use crate::clock;
+use indicatif::ProgressBar;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+use std::time::Duration;
+use tokio::signal::unix::{SignalKind, signal};
+
+/// How often the import starts again because Redis has dropped commands.
+const MAX_RESTARTS: usize = 5;
+/// The longest wait for commands, before it looks for a signal.
+const LOOK: Duration = Duration::from_millis(10);
+/// Period of the lines about the lag, without a terminal.
+const LINE_PERIOD: Duration = Duration::from_secs(10);
+/// For the commands that Redis has got after the switch.
+const LATE_PATIENCE: Duration = Duration::from_secs(1);
+
+const GUIDE: &str = "\
+The cluster has caught up, and follows Redis. To switch:
+  1. Stop the clients that write to Redis.
+  2. Press Ctrl-C here, once, and wait for \"Switch now\".
+  3. Start the clients with the address of Crema.";
+
+/// The first Ctrl-C sets it.
+static SWITCH: AtomicBool = AtomicBool::new(false);
+
+pub(super) fn follow(import: &mut Import<'_>, primaries: &Primaries) -> Done {
+    primaries.servers.iter().try_for_each(|server| offset_of(server).map(drop))?;
+    let (first_runs, mut restarts) = (runs_of(primaries)?, 0);
+    loop {
+        let addr = match attempt(import, primaries) {
+            Ok(()) => return Ok(()),
+            Err(Break::Failed(error)) => return Err(error),
+            Err(Break::NeedsEverything(addr)) => addr,
+        };
+        // The cluster may have the only copy now.
+        if runs_of(primaries)? != first_runs {
+            return Err(failed(format!("{addr} has restarted, and may have lost data")));
+        }
+        let why = format!("{addr} no longer has the commands since the break: raise its repl-backlog-size");
+        if restarts == MAX_RESTARTS {
+            return Err(failed(why));
+        }
+        say(format!("{why}. The import starts again."));
+        restarts += 1;
+    }
+}
+
+/// They change when a server restarts.
+fn runs_of(primaries: &Primaries) -> Done<Vec<Option<String>>> {
+    primaries.servers.iter().map(|server| Ok(field(&server.info("server")?, "run_id").map(str::to_owned))).collect()
+}
+
+fn attempt(import: &mut Import<'_>, primaries: &Primaries) -> Result<(), Break> {
+    let (lifetimes, bar, broken) = (Lifetimes::default(), ProgressBar::hidden(), Mutex::new(None));
+    let tell = |line: String| bar.suspend(|| say(line));
+    let shared = Shared {
+        backlog: Backlog::new()?,
+        lifetimes: &lifetimes,
+        applied: primaries.servers.iter().map(|_| AtomicU64::new(0)).collect(),
+        stops: false.into(),
+        is_partial: import.args.partial,
+        request_bytes: import.capacity.request_bytes,
+        is_cluster: primaries.slots.is_some(),
+        tell: &tell,
+    };
+    std::thread::scope(|scope| {
+        let mut run = || {
+            let mut parts: Vec<Part> = Vec::new();
+            for (number, server) in primaries.servers.iter().enumerate() {
+                let mut client = server.connect().map_err(|error| server.failure(error))?;
+                let position = match fetch::ask(&mut client, None).map_err(|error| server.failure(error))? {
+                    Answer::Everything(position) => position,
+                    Answer::Forbidden(why) => return Err(forbidden(server, &why).into()),
+                    Answer::Continues(_) => return Err(forbidden(server, "it sends no data").into()),
+                };
+                parts.push(fetch::receive(server, &mut client)?);
+                shared.applied[number].store(position.offset, SeqCst);
+                let (link, broken) =
+                    (Link { shared: &shared, server, number, position, reader: Default::default() }, &broken);
+                scope.spawn(move || {
+                    if let Err(end) = link.run(client) {
+                        broken.lock().expect("no panic while held").get_or_insert(end);
+                    }
+                });
+            }
+            import.check(&parts)?;
+            // The cluster was empty before the first attempt.
+            if import.args.flush || import.is_replaying {
+                import.flush()?;
+            }
+            let replay = import.begin_replay()?;
+            let mut following = Following { replay, shared: &shared, broken: &broken, bar: &bar, writes: 0 };
+            import.load(&parts, Action::Add, Some(&lifetimes))?;
+            drop(parts);
+            following.until_signal()?;
+            following.catch_up(primaries)?;
+            Ok(following.finish(import, primaries)?)
+        };
+        let result = run();
+        shared.stops.store(true, SeqCst);
+        bar.finish_and_clear();
+        result
+    })
+}
+
+fn forbidden(server: &Server, why: &str) -> CliError {
+    failed(format!("{} accepts no replica ({why}). Stop its writers, and import without --follow", server.addr))
+}
+
+/// Of all commands that the server has executed.
+fn offset_of(server: &Server) -> Done<u64> {
+    let info = server.info("replication")?;
+    let offset = field(&info, "master_repl_offset").and_then(|offset| offset.parse().ok());
+    // A replica may lack writes that clients were told have succeeded.
+    offset
+        .filter(|_| field(&info, "role") == Some("master"))
+        .ok_or_else(|| failed(format!("{} is no primary: follow the primary", server.addr)))
+}
+
+struct Following<'a> {
+    replay: Replay,
+    shared: &'a Shared<'a>,
+    broken: &'a Mutex<Option<Break>>,
+    bar: &'a ProgressBar,
+    writes: u64,
+}
+
+impl Following<'_> {
+    /// Gives the cluster one batch. Returns how long its oldest command has waited.
+    fn step(&mut self) -> Result<Duration, Break> {
+        let (heads, batch) = self.shared.backlog.take(LOOK)?;
+        if batch.commands.len > 0 {
+            self.replay.commit(&batch)?;
+        }
+        for head in &heads {
+            self.shared.applied[head.server].store(head.offset, SeqCst);
+            self.writes += head.writes;
+        }
+        let broken = self.broken.lock().expect("no panic while held").take();
+        broken.map_or(Ok(heads.first().map_or(Duration::ZERO, |head| clock::mono().since(head.arrived))), Err)
+    }
+
+    fn until_signal(&mut self) -> Result<(), Break> {
+        listen_for_switch()?;
+        spinner(self.bar);
+        let (mut is_guided, mut next_line) = (false, clock::mono().after(LINE_PERIOD));
+        while !SWITCH.load(SeqCst) {
+            let (lag, waiting) = (self.step()?, self.shared.backlog.bytes());
+            if lag < Duration::from_secs(1) && !std::mem::replace(&mut is_guided, true) {
+                (self.shared.tell)(GUIDE.to_owned());
+            }
+            let (lag, waiting) = (units::micros(lag.as_micros() as u64), units::bytes(waiting));
+            let line = format!("lag {lag}, {waiting} waiting, {} so far", counted(self.writes, "write", "writes"));
+            if self.bar.is_hidden() && clock::mono() >= next_line {
+                next_line = clock::mono().after(LINE_PERIOD);
+                say(&line);
+            }
+            self.bar.set_message(line);
+        }
+        Ok(())
+    }
+
+    /// Afterwards, the cluster has each write that Redis had answered before.
+    fn catch_up(&mut self, primaries: &Primaries) -> Result<(), Break> {
+        for (server, applied) in primaries.servers.iter().zip(&self.shared.applied) {
+            let goal = offset_of(server)?;
+            while applied.load(SeqCst) < goal {
+                self.step()?;
+            }
+        }
+        self.bar.finish_and_clear();
+        Ok(primaries.check_unchanged()?)
+    }
+
+    fn finish(&mut self, import: &mut Import<'_>, primaries: &Primaries) -> Done {
+        self.replay.finish(self.shared.lifetimes)?;
+        import.is_replaying = false;
+        if import.args.verify {
+            import.verify(&primaries.servers.iter().map(fetch::scan).collect::<Done<Vec<_>>>()?)?;
+        }
+        self.check_late_writes(primaries)?;
+        say("Switch now: the cluster has all writes. Start the clients with the address of Crema.");
+        Ok(())
+    }
+
+    /// Finds clients that were not stopped.
+    fn check_late_writes(&mut self, primaries: &Primaries) -> Done {
+        let mut late = 0;
+        for (server, applied) in primaries.servers.iter().zip(&self.shared.applied) {
+            // The operator may have stopped Redis already.
+            let (goal, until) = (offset_of(server).unwrap_or(0), clock::mono().after(LATE_PATIENCE));
+            while applied.load(SeqCst) < goal && late == 0 {
+                if clock::mono() > until {
+                    let addr = &server.addr;
+                    return Err(failed(format!(
+                        "the link to {addr} broke after Ctrl-C, so later writes are not known"
+                    )));
+                }
+                for head in self.shared.backlog.take(LOOK)?.0 {
+                    self.shared.applied[head.server].store(head.offset, SeqCst);
+                    late += head.writes;
+                }
+            }
+        }
+        let why = "a client has written to Redis after Ctrl-C: stop it, and repeat the import with --flush";
+        if late == 0 { Ok(()) } else { Err(failed(why)) }
+    }
+}
+
+/// A second Ctrl-C ends the program.
+fn listen_for_switch() -> Done {
+    static LISTENS: AtomicBool = AtomicBool::new(false);
+    if LISTENS.swap(true, SeqCst) {
+        return Ok(());
+    }
+    let cannot = |error| failed(format!("cannot wait for Ctrl-C: {error}"));
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(cannot)?;
+    let mut signals = runtime.block_on(async { signal(SignalKind::interrupt()) }).map_err(cannot)?;
+    std::thread::spawn(move || {
+        runtime.block_on(signals.recv());
+        SWITCH.store(true, SeqCst);
+        runtime.block_on(signals.recv());
+        eprintln!("crema: ended at once. If it had not printed \"Switch now\", the import is unfinished.");
+        std::process::exit(CliError::Interrupted.exit_code().into());
+    });
+    Ok(())
+}

@@ -1,0 +1,165 @@
+//! Sends keys to the cluster, or compares them with it, in batches over several connections.
+
+use super::client::{Pipeline, Value};
+use super::cluster::Cluster;
+use super::input::shown;
+use super::rdb::Key;
+use super::{Done, failed, now_ms};
+use crema_core::operation::collections::summary::{Summary, summarise};
+use crema_core::operation::rdb::{checked, finish};
+use crema_core::{WallTime, slot_of};
+use crossbeam::channel::bounded;
+use std::sync::Mutex;
+
+const CONNECTIONS: usize = 4;
+const BATCH_KEYS: usize = 8 * 1024;
+const BATCH_BYTES: usize = 1 << 20;
+/// Lifetimes may differ by so many milliseconds, because clocks do. Keys and fields that expire sooner are not compared.
+const TOLERANCE_MS: u64 = 2_000;
+const MAX_EXAMPLES: usize = 5;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Action {
+    /// Creates the keys that do not exist, and compares the others.
+    Add,
+    Replace,
+    Compare,
+}
+
+/// What has become of the keys.
+#[derive(Debug, Default)]
+pub(super) struct Tally {
+    pub(super) written: u64,
+    pub(super) equal: u64,
+    pub(super) different: u64,
+    /// The first different ones.
+    pub(super) examples: Vec<String>,
+}
+
+/// `produce` gets a function that takes the next key. All keys are done when this returns.
+pub(super) fn process(
+    cluster: &Cluster,
+    action: Action,
+    produce: impl FnOnce(&mut dyn FnMut(Key) -> Done) -> Done,
+) -> Done<Tally> {
+    let (tally, failure) = (Mutex::new(Tally::default()), Mutex::new(None));
+    let first_failure = || failure.lock().expect("no panic while held").clone().map_or(Ok(()), Err);
+    let produced = std::thread::scope(|scope| {
+        // Without a queue, few large values are in memory at once.
+        let (to_workers, batches) = bounded::<Vec<Key>>(0);
+        for number in 0..CONNECTIONS {
+            let (mut cluster, batches, tally, failure) = (cluster.further(number), batches.clone(), &tally, &failure);
+            scope.spawn(move || {
+                if let Err(error) =
+                    batches.iter().try_for_each(|batch| process_batch(&mut cluster, action, batch, tally))
+                {
+                    failure.lock().expect("no panic while held").get_or_insert(error);
+                }
+            });
+        }
+        drop(batches);
+        // Sending fails only after all workers have reported a failure.
+        let send = |batch| first_failure().map(|()| _ = to_workers.send(batch));
+        let (mut batch, mut bytes) = (Vec::new(), 0);
+        produce(&mut |key| {
+            bytes += key.name.len() + key.body.len();
+            batch.push(key);
+            if batch.len() < BATCH_KEYS && bytes < BATCH_BYTES {
+                return Ok(());
+            }
+            bytes = 0;
+            send(std::mem::take(&mut batch))
+        })?;
+        if batch.is_empty() { Ok(()) } else { send(batch) }
+    });
+    first_failure().and(produced).map(|()| tally.into_inner().expect("no panic while held"))
+}
+
+fn process_batch(cluster: &mut Cluster, action: Action, mut keys: Vec<Key>, tally: &Mutex<Tally>) -> Done {
+    // A pipeline waits each time that it changes the shard.
+    keys.sort_by_cached_key(|key| (key.db, slot_of(key.db, &key.name)));
+    let all = keys.len();
+    if action != Action::Compare {
+        keys = restore(cluster, keys, action == Action::Replace)?;
+    }
+    let different = differing(cluster, &keys)?;
+    let mut tally = tally.lock().expect("no panic while held");
+    tally.written += (all - keys.len()) as u64;
+    tally.equal += (keys.len() - different.len()) as u64;
+    tally.different += different.len() as u64;
+    let room = MAX_EXAMPLES - tally.examples.len();
+    tally.examples.extend(different.into_iter().take(room).map(describe));
+    Ok(())
+}
+
+fn describe(key: &Key) -> String {
+    if key.db == 0 { shown(&key.name) } else { format!("{} in database {}", shown(&key.name), key.db) }
+}
+
+/// Returns the keys that exist already.
+fn restore(cluster: &mut Cluster, keys: Vec<Key>, replaces: bool) -> Done<Vec<Key>> {
+    let replies = for_each(cluster, &keys, |key, pipeline| {
+        let (expiry, payload) = (key.expire_at.unwrap_or(0).to_string(), finish(key.body.clone()));
+        let words = [&b"RESTORE"[..], &key.name, expiry.as_bytes(), &payload, b"ABSTTL", b"REPLACE"];
+        pipeline.push(&words[..words.len() - usize::from(!replaces)]);
+    })?;
+    let mut existing = Vec::new();
+    for (key, reply) in keys.into_iter().zip(replies) {
+        match reply {
+            Value::Error(text) if text.starts_with("BUSYKEY") => existing.push(key),
+            Value::Error(text) => return Err(failed(format!("the cluster has refused {}: {text}", describe(&key)))),
+            _ => {}
+        }
+    }
+    Ok(existing)
+}
+
+fn differing<'a>(cluster: &mut Cluster, keys: &'a [Key]) -> Done<Vec<&'a Key>> {
+    let replies = for_each(cluster, keys, |key, pipeline| {
+        pipeline.push(&[&b"DUMP"[..], &key.name]);
+        pipeline.push(&[&b"PEXPIRETIME"[..], &key.name]);
+    })?;
+    if let Some(Value::Error(text)) = replies.iter().find(|reply| matches!(reply, Value::Error(_))) {
+        return Err(failed(format!("cannot read a key from the cluster: {text}")));
+    }
+    let later = now_ms() + TOLERANCE_MS;
+    Ok(keys
+        .iter()
+        .zip(replies.as_chunks().0)
+        .filter(|(key, replies)| !is_equal(key, replies, later))
+        .map(|(key, _)| key)
+        .collect())
+}
+
+/// Whether the key and the replies of DUMP and PEXPIRETIME mean the same from the time `later` on.
+fn is_equal(key: &Key, [payload, expiry]: &[Value; 2], later: u64) -> bool {
+    let summary = |body| summarise(0, body, WallTime(later));
+    let (Value::Text(payload), Value::Int(expiry @ -1..)) = (payload, expiry) else {
+        // A hash also disappears with its last field.
+        return key.expire_at.is_some_and(|at| at < later) || summary(&key.body).is_some_and(|rest| rest.bytes == 0);
+    };
+    let has_same_expiry = match (key.expire_at, u64::try_from(*expiry).ok()) {
+        (Some(wanted), Some(found)) => wanted.abs_diff(found) <= TOLERANCE_MS,
+        (wanted, found) => wanted == found,
+    };
+    let means_the_same = |(a, b): (Summary, Summary)| {
+        a.digest == b.digest && a.expiry_sum.abs_diff(b.expiry_sum) <= u128::from(a.expiring_fields * TOLERANCE_MS)
+    };
+    let has_same_value =
+        |found| found == &key.body[..] || summary(&key.body).zip(summary(found)).is_some_and(means_the_same);
+    has_same_expiry && checked(payload).is_some_and(has_same_value)
+}
+
+/// Runs the commands that `add` makes for each key, in its database, and returns their replies.
+fn for_each(cluster: &mut Cluster, keys: &[Key], add: impl Fn(&Key, &mut Pipeline)) -> Done<Vec<Value>> {
+    let mut replies = Vec::new();
+    for same_database in keys.chunk_by(|a, b| a.db == b.db) {
+        let mut pipeline = Pipeline::default();
+        pipeline.select(same_database[0].db);
+        same_database.iter().for_each(|key| add(key, &mut pipeline));
+        let mut all = cluster.run(&pipeline)?.into_iter();
+        all.next().map(Value::checked).transpose().map_err(|error| failed(format!("SELECT has failed: {error}")))?;
+        replies.extend(all);
+    }
+    Ok(replies)
+}

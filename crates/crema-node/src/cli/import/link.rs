@@ -1,0 +1,184 @@
+//! The link to one primary, as its replica. It puts the primary's commands into the backlog, and survives breaks.
+
+use super::backlog::{Backlog, Head};
+use super::client::{Client, Pipeline, TIMEOUT};
+use super::commands::{Command, Reader};
+use super::fetch::{self, Answer, Position};
+use super::input::Input;
+use super::lifetimes::Lifetimes;
+use super::replay::Batch;
+use super::server::Server;
+use super::{Done, failed};
+use crate::cli::CliError;
+use crate::clock;
+use crema_core::MonoTime;
+use std::io::{self, BufReader, ErrorKind, Read};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+use std::time::Duration;
+
+/// Period of acknowledgements, and of attempts to connect.
+const PERIOD: Duration = Duration::from_millis(100);
+/// How long the link may be broken.
+const PATIENCE: Duration = Duration::from_secs(600);
+
+/// Why a link has ended before it was stopped.
+pub(super) enum Break {
+    /// The primary no longer has the missed commands.
+    NeedsEverything(String),
+    Failed(CliError),
+}
+
+impl From<CliError> for Break {
+    fn from(error: CliError) -> Break {
+        Break::Failed(error)
+    }
+}
+
+struct Disconnected(io::Error);
+
+/// What all links use.
+pub(super) struct Shared<'a> {
+    pub(super) backlog: Backlog,
+    pub(super) lifetimes: &'a Lifetimes,
+    /// By server: the offset up to which the cluster has its commands.
+    pub(super) applied: Vec<AtomicU64>,
+    pub(super) stops: AtomicBool,
+    /// Commands that do not fit are left out.
+    pub(super) is_partial: bool,
+    pub(super) request_bytes: usize,
+    pub(super) is_cluster: bool,
+    /// Prints a line.
+    pub(super) tell: &'a (dyn Fn(String) + Sync),
+}
+
+pub(super) struct Link<'a> {
+    pub(super) shared: &'a Shared<'a>,
+    pub(super) server: &'a Server,
+    /// Its position among the primaries.
+    pub(super) number: usize,
+    /// After the last command in the backlog.
+    pub(super) position: Position,
+    pub(super) reader: Reader,
+}
+
+impl Link<'_> {
+    /// Returns when it is stopped. `client` has just received the data.
+    pub(super) fn run(mut self, mut client: Client) -> Result<(), Break> {
+        loop {
+            let Disconnected(error) = self.receive(client)?;
+            if self.shared.stops.load(SeqCst) {
+                return Ok(());
+            }
+            if error.kind() == ErrorKind::InvalidData {
+                return Err(self.server.failure(error).into());
+            }
+            (self.shared.tell)(format!("The link to {} is broken ({error}). Connecting again.", self.server.addr));
+            let Some(again) = self.reconnect()? else { return Ok(()) };
+            (self.shared.tell)(format!("The link to {} continues.", self.server.addr));
+            client = again;
+        }
+    }
+
+    /// Fails if connecting again would not help.
+    fn receive(&mut self, client: Client) -> Done<Disconnected> {
+        if let Err(error) = client.set_read_timeout(PERIOD) {
+            return Ok(Disconnected(error));
+        }
+        let (shared, now) = (self.shared, clock::mono());
+        let feed = Feed { client, applied: &shared.applied[self.number], stops: &shared.stops, heard: now, due: now };
+        let mut input = Input { offset: self.position.offset, ..Input::new(BufReader::with_capacity(64 * 1024, feed)) };
+        loop {
+            let commands = match self.reader.next(&mut input) {
+                Ok(commands) => commands,
+                Err(error) => return Ok(Disconnected(error)),
+            };
+            let (mut batch, mut writes) = (Batch::default(), 0);
+            for command in commands {
+                if self.accepts(&command)? {
+                    writes += u64::from(!command.is(&["del", "unlink", "hdel"]));
+                    batch.push(command, shared.lifetimes);
+                }
+            }
+            self.position.offset = input.offset;
+            shared
+                .backlog
+                .push(Head { server: self.number, offset: input.offset, arrived: clock::mono(), writes }, &batch)?;
+        }
+    }
+
+    fn accepts(&self, command: &Command) -> Done<bool> {
+        let addr = &self.server.addr;
+        // The streams of two primaries have no common order, and the cluster does not know their slots.
+        if self.shared.is_cluster && command.is(&["restore-asking", "trimslots", "flushall", "flushdb"]) {
+            return Err(failed(format!("{addr} has moved or flushed keys of its slots during the import: repeat it")));
+        }
+        match command.unfit(self.shared.request_bytes) {
+            // Each primary of a cluster gets the same functions.
+            None => Ok(self.number == 0 || !command.is(&["function"])),
+            Some(why) if !why.leaves_no_gap() => Err(failed(format!("{addr} has sent what Crema cannot take: {why}"))),
+            Some(_) if self.shared.is_partial => Ok(false),
+            Some(why) => {
+                Err(failed(format!("{addr} has sent what Crema cannot take: {why}. --partial leaves that out")))
+            }
+        }
+    }
+
+    /// `None` if it is stopped meanwhile.
+    fn reconnect(&mut self) -> Result<Option<Client>, Break> {
+        let began = clock::mono();
+        while !self.shared.stops.load(SeqCst) {
+            let asked = self
+                .server
+                .connect()
+                .and_then(|mut client| Ok((fetch::ask(&mut client, Some(&self.position))?, client)));
+            let error = match asked {
+                Ok((Answer::Continues(id), client)) => {
+                    self.position.id = id.unwrap_or_else(|| self.position.id.clone());
+                    return Ok(Some(client));
+                }
+                Ok((Answer::Everything(_), _)) => return Err(Break::NeedsEverything(self.server.addr.clone())),
+                Ok((Answer::Forbidden(why), _)) => io::Error::other(why),
+                Err(error) => error,
+            };
+            if clock::mono().since(began) > PATIENCE {
+                return Err(self.server.failure(error).into());
+            }
+            std::thread::sleep(PERIOD);
+        }
+        Ok(None)
+    }
+}
+
+/// The bytes of the primary. While it waits for them, it acknowledges what the cluster has.
+struct Feed<'a> {
+    client: Client,
+    applied: &'a AtomicU64,
+    stops: &'a AtomicBool,
+    heard: MonoTime,
+    /// The time of the next acknowledgement.
+    due: MonoTime,
+}
+
+impl Read for Feed<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        loop {
+            let now = clock::mono();
+            // A primary sends PING every 10 s.
+            if self.stops.load(SeqCst) || now.since(self.heard) > TIMEOUT {
+                return Err(ErrorKind::TimedOut.into());
+            }
+            if now >= self.due {
+                self.due = now.after(PERIOD);
+                let offset = self.applied.load(SeqCst).to_string();
+                self.client.write(&Pipeline::of(&[b"REPLCONF", b"ACK", offset.as_bytes()]).bytes)?;
+            }
+            match self.client.input.source.read(buffer) {
+                Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {}
+                result => {
+                    self.heard = clock::mono();
+                    return result;
+                }
+            }
+        }
+    }
+}

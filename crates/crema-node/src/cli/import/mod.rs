@@ -1,0 +1,371 @@
+//! `crema import`: fills a cluster from files or from a running server. See `docs/design/import.md`.
+//!
+//! ```text
+//!   files ------------------\                      /--keys------> RESTORE, in any order
+//!                            >--parts--> check --><
+//!   server --fetch or scan--/                      \--commands--> replay, in order and once
+//! ```
+
+mod backlog;
+mod check;
+mod client;
+mod cluster;
+mod commands;
+mod fetch;
+mod files;
+mod follow;
+mod input;
+mod keys;
+mod lifetimes;
+mod link;
+mod rdb;
+mod replay;
+mod server;
+#[cfg(test)]
+mod tests;
+mod unfit;
+
+use crate::cli::text::say;
+use crate::cli::{CliError, HttpArgs, config};
+use crate::clock;
+use check::{Capacity, Survey, memory_of};
+use client::{Pipeline, Value};
+use cluster::Cluster;
+use fetch::Answer;
+use files::{Item, Part};
+use indicatif::{ProgressBar, ProgressDrawTarget, ProgressFinish, ProgressStyle};
+use keys::{Action, Tally};
+use lifetimes::Lifetimes;
+use rdb::{Key, Record};
+use replay::{Batch, Replay};
+use server::{Primaries, Server};
+use std::path::PathBuf;
+
+type Done<T = ()> = Result<T, CliError>;
+
+pub(super) const HELP: &str = "\
+It first reads the whole source. A damaged source, or one that does not fit, changes nothing.
+You can repeat an interrupted import. docs/moving.md has the steps of a move from Redis.";
+
+const UNFINISHED: &str = "The import is unfinished, and its keys do not expire yet: repeat it with --flush, or keep what has \
+                          arrived with `crema import --finish`";
+const OF_SCAN: &str =
+    "Each key is read at another moment, and later writes are missed. Stop the writers for an exact copy.";
+
+/// Flags of `crema import`.
+#[derive(Clone, Debug, clap::Args)]
+pub struct ImportArgs {
+    /// RDB files, also gzipped, or - for standard input. Or an append-only file, or a directory of Redis. Or
+    /// redis://[USER:PASSWORD@]HOST[:PORT] of a server, or of any node of a Redis Cluster; rediss:// uses TLS.
+    #[arg(value_name = "SOURCE", required_unless_present = "finish")]
+    pub sources: Vec<PathBuf>,
+    /// Only say what the source has, and what does not fit. Changes nothing.
+    #[arg(long, conflicts_with_all = ["verify", "follow"])]
+    pub check: bool,
+    /// Afterwards, compare each key of the source with the cluster.
+    #[arg(long)]
+    pub verify: bool,
+    /// Replace keys that exist in the cluster. Otherwise they stay, and the command fails if they differ.
+    #[arg(long)]
+    pub replace: bool,
+    /// Delete all keys and functions of the cluster first, when the source has passed the check.
+    #[arg(long)]
+    pub flush: bool,
+    /// Leave out what does not fit, such as keys of modules.
+    #[arg(long)]
+    pub partial: bool,
+    /// Follow the server as a replica, until you press Ctrl-C to switch the clients. The cluster must be empty.
+    #[arg(long, conflicts_with = "scan")]
+    pub follow: bool,
+    /// Read the server with SCAN and DUMP, so that it does not fork. The keys are then not of one moment.
+    #[arg(long)]
+    pub scan: bool,
+    /// Keep what an interrupted --follow or append-only file has brought, and let its keys expire.
+    #[arg(long, conflicts_with_all = ["sources", "check", "verify", "replace", "flush", "partial", "follow", "scan"])]
+    pub finish: bool,
+    /// File with the password of the server. Its address then has only the user, if any: redis://USER@HOST.
+    #[arg(long, value_name = "FILE", value_parser = config::path_parser())]
+    pub source_password_file: Option<PathBuf>,
+    /// File with the certificate authorities for rediss://, in PEM. The default is those of this machine.
+    #[arg(long, value_name = "FILE", value_parser = config::path_parser())]
+    pub source_ca_file: Option<PathBuf>,
+    /// The cluster.
+    #[command(flatten)]
+    pub at: HttpArgs,
+}
+
+struct Import<'a> {
+    args: &'a ImportArgs,
+    cluster: Cluster,
+    capacity: Capacity,
+    /// The cluster may have postponed lifetimes of this import.
+    is_replaying: bool,
+}
+
+pub(super) fn import(args: &ImportArgs) -> Done {
+    let (mut parts, mut server) = (Vec::new(), None);
+    for source in &args.sources {
+        match server::is_address(source) {
+            true if args.sources.len() > 1 => {
+                return Err(CliError::Usage("a server must be the only source".to_owned()));
+            }
+            true => server = Some(Server::parse(&source.to_string_lossy(), args)?),
+            false if args.follow || args.scan => {
+                return Err(CliError::Usage("--follow and --scan need a server: redis://HOST:PORT".to_owned()));
+            }
+            false => parts.extend(files::open(source)?),
+        }
+    }
+    let endpoint = args.at.endpoint()?;
+    let mut cluster = Cluster::new(&endpoint);
+    let capacity = Capacity::ask(&endpoint, &mut cluster)?;
+    if args.finish {
+        return finish_interrupted(&mut cluster);
+    }
+    if !args.check && !args.flush && replay::has_marker(&mut cluster)? {
+        return Err(failed(format!("another import runs, or was interrupted. {UNFINISHED}")));
+    }
+    let mut import = Import { args, cluster, capacity, is_replaying: false };
+    let result = match server.map(|server| server.primaries()).transpose()? {
+        None => import.run(&parts),
+        Some(primaries) if args.follow => {
+            import.needs_empty_cluster().and_then(|()| follow::follow(&mut import, &primaries))
+        }
+        Some(primaries) => fetch_all(&primaries, args.scan).and_then(|parts| import.run(&parts)),
+    };
+    result.map_err(|error| match error {
+        CliError::Failed(why) if import.is_replaying => failed(format!("{why}. {UNFINISHED}")),
+        other => other,
+    })
+}
+
+fn finish_interrupted(cluster: &mut Cluster) -> Done {
+    replay::finish(cluster, &Lifetimes::unknown())?;
+    say("All keys have their lifetimes. The cluster has what had arrived before the interruption.");
+    Ok(())
+}
+
+fn fetch_all(primaries: &Primaries, scans: bool) -> Done<Vec<Part>> {
+    let fetch = |server: &Server| {
+        if !scans {
+            let mut client = server.connect().map_err(|error| server.failure(error))?;
+            match fetch::ask(&mut client, None).map_err(|error| server.failure(error))? {
+                Answer::Forbidden(why) => say(format!("{} accepts no replica ({why}), so it is scanned.", server.addr)),
+                _ => return fetch::receive(server, &mut client),
+            }
+        }
+        say(OF_SCAN);
+        fetch::scan(server)
+    };
+    let parts = primaries.servers.iter().map(fetch).collect::<Done<_>>()?;
+    primaries.check_unchanged().map(|()| parts)
+}
+
+impl Import<'_> {
+    fn run(&mut self, parts: &[Part]) -> Done {
+        let has_commands = self.check(parts)?.commands > 0;
+        if has_commands {
+            self.allows_commands()?;
+        }
+        if self.args.check {
+            say("It fits. Nothing was changed.");
+            return Ok(());
+        }
+        if self.args.flush {
+            self.flush()?;
+        }
+        if !has_commands {
+            self.load(parts, if self.args.replace { Action::Replace } else { Action::Add }, None)?;
+            return if self.args.verify { self.verify(parts) } else { Ok(()) };
+        }
+        let (mut replay, lifetimes) = (self.begin_replay()?, Lifetimes::default());
+        self.load(parts, Action::Add, Some(&lifetimes))?;
+        self.repeat(parts, &mut replay, &lifetimes)?;
+        replay.finish(&lifetimes)
+    }
+
+    /// For an append-only file.
+    fn allows_commands(&self) -> Done {
+        if self.args.verify {
+            let why = "--verify cannot know the result of commands: import without it, or from the running server";
+            return Err(CliError::Usage(why.to_owned()));
+        }
+        if self.args.sources.len() > 1 {
+            return Err(CliError::Usage("an append-only file must be the only source".to_owned()));
+        }
+        self.needs_empty_cluster()
+    }
+
+    /// Prints what the source has. Fails if it must not be imported.
+    fn check(&self, parts: &[Part]) -> Done<Survey> {
+        let survey = Survey::of(parts, &self.capacity)?;
+        say(survey.report(&self.capacity));
+        match survey.lacks_memory(&self.capacity) {
+            Some(why) => Err(failed(format!("{why}. Nothing was changed"))),
+            None if survey.has_gaps && (survey.commands > 0 || self.args.follow) => Err(failed(
+                "commands would give wrong results without what does not fit: import an RDB file. Nothing was changed",
+            )),
+            None if survey.has_unfit() && !self.args.partial => {
+                Err(failed("a part of the source does not fit: --partial leaves it out. Nothing was changed"))
+            }
+            None => Ok(survey),
+        }
+    }
+
+    /// Commands would also act on keys that are not theirs.
+    fn needs_empty_cluster(&self) -> Done {
+        let Capacity { keys, libraries, .. } = self.capacity;
+        if keys + libraries == 0 || self.args.flush {
+            return Ok(());
+        }
+        let (keys, libraries) = (counted(keys, "key", "keys"), counted(libraries, "library", "libraries"));
+        Err(failed(format!(
+            "--follow and append-only files need an empty cluster, and it has {keys} and {libraries}: --flush deletes all"
+        )))
+    }
+
+    fn flush(&mut self) -> Done {
+        self.cluster.call(0, &[b"FLUSHALL"], |_| Ok(()))?;
+        self.cluster.call(0, &[b"FUNCTION", b"FLUSH"], |_| Ok(()))
+    }
+
+    fn begin_replay(&mut self) -> Done<Replay> {
+        let replay = Replay::begin(self.cluster.further(0))?;
+        self.is_replaying = true;
+        Ok(replay)
+    }
+
+    /// The commands of append-only files.
+    fn repeat(&self, parts: &[Part], replay: &mut Replay, lifetimes: &Lifetimes) -> Done {
+        let (bar, mut batch, mut count) = (progress("repeating", parts), Batch::default(), 0);
+        for part in parts {
+            part.read(&bar, |item| {
+                let Item::Commands(commands) = item else { return Ok(()) };
+                for command in
+                    commands.into_iter().filter(|command| command.unfit(self.capacity.request_bytes).is_none())
+                {
+                    batch.push(command, lifetimes);
+                    count += 1;
+                }
+                if batch.is_full() { replay.commit(&std::mem::take(&mut batch)) } else { Ok(()) }
+            })?;
+        }
+        replay.commit(&batch)?;
+        bar.suspend(|| say(format!("Repeated {}.", counted(count, "command", "commands"))));
+        Ok(())
+    }
+
+    /// Everything except commands.
+    fn load(&mut self, parts: &[Part], action: Action, lifetimes: Option<&Lifetimes>) -> Done {
+        let (mut for_code, replaces) = (self.cluster.further(0), action == Action::Replace);
+        let tally = self.process(parts, "importing", action, |record, take| match record {
+            Record::Key(mut key) => {
+                lifetimes.inspect(|lifetimes| lifetimes.postpone_key(&mut key));
+                if key.expire_at.is_some_and(|at| at < now_ms()) { Ok(()) } else { take(key) }
+            }
+            Record::Library(source) => load_library(&mut for_code, &source, replaces),
+            Record::Script(source) => for_code.call(0, &[b"SCRIPT", b"LOAD", &source], |_| Ok(())),
+            Record::Unfit(..) | Record::OfModule(_) => Ok(()),
+        })?;
+        let there = (tally.equal > 0).then(|| format!(" {} already there.", counted(tally.equal, "was", "were")));
+        say(format!("Imported {}.{}", counted(tally.written, "key", "keys"), there.unwrap_or_default()));
+        differences(&tally, "The cluster keeps its own values: --replace overwrites them")
+    }
+
+    fn verify(&mut self, parts: &[Part]) -> Done {
+        let tally = self.process(parts, "verifying", Action::Compare, |record, take| match record {
+            Record::Key(key) if key.expire_at.is_none_or(|at| at >= now_ms()) => take(key),
+            _ => Ok(()),
+        })?;
+        differences(&tally, "A client may have changed them, or the cluster has evicted them")?;
+        say(format!(
+            "Verified: {} equal in the source and in the cluster.",
+            counted(tally.equal, "key is", "keys are")
+        ));
+        Ok(())
+    }
+
+    /// `handle` passes the keys for `action` to its second argument.
+    fn process(
+        &self,
+        parts: &[Part],
+        name: &str,
+        action: Action,
+        mut handle: impl FnMut(Record, &mut dyn FnMut(Key) -> Done) -> Done,
+    ) -> Done<Tally> {
+        let bar = progress(name, parts);
+        keys::process(&self.cluster, action, |take| {
+            parts.iter().try_for_each(|part| {
+                part.read(&bar, |item| match item {
+                    Item::Record(Record::Key(key)) if self.args.partial && memory_of(&key, &self.capacity).is_err() => {
+                        Ok(())
+                    }
+                    Item::Record(record) => handle(record, take),
+                    Item::Commands(_) => Ok(()),
+                })
+            })
+        })
+    }
+}
+
+/// Each primary of a Redis Cluster has the same libraries, and so does a cluster after an interrupted import.
+fn load_library(cluster: &mut Cluster, source: &[u8], replaces: bool) -> Done {
+    let words = [Some(&b"FUNCTION"[..]), Some(b"LOAD"), replaces.then_some(b"REPLACE"), Some(source)];
+    let reply = cluster.run(&Pipeline::of(&Vec::from_iter(words.into_iter().flatten())))?;
+    let [Value::Error(why)] = &reply[..] else { return Ok(()) };
+    let payload = cluster.call(0, &[b"FUNCTION", b"DUMP"], Value::text)?;
+    if crema_core::operation::rdb::decode_libraries(&payload).is_some_and(|all| all.iter().any(|own| **own == *source))
+    {
+        return Ok(());
+    }
+    let advice = if why.contains("already exists") { ". --replace overwrites it" } else { "" };
+    Err(failed(format!("cannot load a library of functions: {why}{advice}")))
+}
+
+fn differences(tally: &Tally, advice: &str) -> Done {
+    let (keys, examples) = (counted(tally.different, "key differs", "keys differ"), tally.examples.join(", "));
+    if tally.different == 0 {
+        Ok(())
+    } else {
+        Err(failed(format!("{keys} from the source, such as {examples}. {advice}")))
+    }
+}
+
+fn failed(why: impl Into<String>) -> CliError {
+    CliError::Failed(why.into())
+}
+
+fn now_ms() -> u64 {
+    clock::now().wall.0
+}
+
+/// Such as `1,200 keys`.
+fn counted(count: u64, one: &str, several: &str) -> String {
+    let digits = count.to_string();
+    let groups = Vec::from_iter(digits.as_bytes().rchunks(3).rev().map(String::from_utf8_lossy));
+    format!("{} {}", groups.join(","), if count == 1 { one } else { several })
+}
+
+/// Counts bytes. It disappears when it is dropped, and without a terminal it shows nothing.
+fn bar(name: &str, len: Option<u64>) -> ProgressBar {
+    let rest = if len.is_some() { "{bar:30} {bytes} of {total_bytes}, {eta} left" } else { "{bytes}" };
+    let style = ProgressStyle::with_template(&format!("{{prefix}} {rest}")).expect("the template is valid");
+    let bar = ProgressBar::with_draw_target(len, ProgressDrawTarget::stderr());
+    bar.with_style(style).with_prefix(name.to_owned()).with_finish(ProgressFinish::AndClear)
+}
+
+fn progress(name: &str, parts: &[Part]) -> ProgressBar {
+    bar(name, Some(parts.iter().map(|part| part.len).sum()))
+}
+
+/// Counts keys.
+fn counter(name: &str) -> ProgressBar {
+    let style = ProgressStyle::with_template("{prefix}: {human_pos} keys").expect("the template is valid");
+    bar(name, None).with_style(style)
+}
+
+/// Makes a hidden bar show its message.
+fn spinner(bar: &ProgressBar) {
+    bar.set_style(ProgressStyle::with_template("following: {msg}").expect("the template is valid"));
+    bar.set_draw_target(ProgressDrawTarget::stderr());
+}

@@ -1,0 +1,315 @@
+//! Reads an RDB file of Redis 2 to 8, or of Valkey 9, as a stream.
+//!
+//! It only finds the end of each value. The value's bytes are the body of a payload for RESTORE, so `crema-core` has the
+//! only code that understands them.
+
+use super::input::{Input, invalid, shown};
+use super::unfit::Unfit;
+use crema_core::limits::{DATABASES, MAX_KEY_BYTES, MAX_REQUEST_BYTES};
+use crema_core::operation::rdb::types::*;
+use crema_core::operation::rdb::{NEWEST_VERSION, VALKEY_VERSIONS, has_type, put_length, take_string};
+use std::io::{self, BufRead};
+
+// What can stand in the place of a type.
+const MODULE_VALUE: u8 = 7;
+/// [`EXPIRING_HASH`] and [`EXPIRING_HASH_LISTPACK`], as release candidates of Redis 7.4 wrote them.
+const EARLY_EXPIRING_HASHES: [u8; 2] = [22, 23];
+/// In Valkey, it describes slots that are being moved.
+const KEY_METADATA: u8 = 243;
+const SLOT_SIZES: u8 = 244;
+const MODULE_DATA: u8 = 247;
+const IDLE_TIME: u8 = 248;
+const FREQUENCY: u8 = 249;
+const AUXILIARY: u8 = 250;
+const DATABASE_SIZES: u8 = 251;
+pub(super) const EXPIRY_MS: u8 = 252;
+const EXPIRY_S: u8 = 253;
+pub(super) const SELECT: u8 = 254;
+pub(super) const END: u8 = 255;
+
+/// A server that sends a file of unknown length puts so many random bytes before and after it.
+pub(super) const MARK_BYTES: usize = 40;
+const FIRST_VERSION_WITH_CHECKSUM: u16 = 5;
+/// The first byte of a string that is a number of 1, 2 or 4 bytes, or is compressed.
+const SPECIAL_STRINGS: std::ops::RangeInclusive<u8> = 0xc0..=0xc3;
+const ID_BYTES: u64 = 16;
+const TIME_BYTES: u64 = 8;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Key {
+    pub(super) db: u8,
+    pub(super) name: Vec<u8>,
+    /// Wall time in milliseconds.
+    pub(super) expire_at: Option<u64>,
+    /// The payload without version and checksum.
+    pub(super) body: Vec<u8>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Record {
+    Key(Key),
+    /// The source of a library of functions.
+    Library(Vec<u8>),
+    /// Redis 4 to 6 store their scripts, because later commands name them.
+    Script(Vec<u8>),
+    /// A key that Crema cannot hold: why, and its name.
+    Unfit(Unfit, Vec<u8>),
+    /// The name of a module that has stored something beside the keys.
+    OfModule(String),
+}
+
+pub(super) struct Reader<'a, R> {
+    input: &'a mut Input<R>,
+    version: u16,
+    db: u64,
+    /// A copy of what was read since it was last taken.
+    copy: Vec<u8>,
+    /// The copy is incomplete, because no command could carry it.
+    is_too_large: bool,
+}
+
+/// Whether an RDB file can start with this byte. An append-only file cannot.
+pub(super) fn may_start_with(byte: u8) -> bool {
+    matches!(byte, b'R' | b'V')
+}
+
+/// The first bytes of a file with this version.
+pub(super) fn header(version: u16) -> String {
+    if version < *VALKEY_VERSIONS.start() { format!("REDIS{version:04}") } else { format!("VALKEY{version:03}") }
+}
+
+impl<'a, R: BufRead> Reader<'a, R> {
+    pub(super) fn open(input: &'a mut Input<R>) -> io::Result<Self> {
+        input.checksum = Some(0);
+        let head: [u8; 9] = input.array()?;
+        let digits = head.strip_prefix(b"REDIS").or(head.strip_prefix(b"VALKEY"));
+        let version = digits.and_then(|digits| str::from_utf8(digits).ok()?.parse().ok());
+        let version = version.ok_or_else(|| invalid("this is no RDB file and no append-only file"))?;
+        if !has_type(version, STRING) {
+            return Err(invalid(format!(
+                "the RDB version {version} is unknown: Crema reads those up to {NEWEST_VERSION} (Redis 8.8) and of Valkey 9"
+            )));
+        }
+        Ok(Reader { input, version, db: 0, copy: Vec::new(), is_too_large: false })
+    }
+
+    /// `None` after the checksum.
+    pub(super) fn next(&mut self) -> io::Result<Option<Record>> {
+        let mut expire_at = None;
+        loop {
+            self.take_copy();
+            let [code] = self.input.array()?;
+            match code {
+                END => return self.check_sum().map(|()| None),
+                SELECT => self.db = self.number()?,
+                // A key whose time is not positive has expired, too.
+                EXPIRY_MS => expire_at = Some(i64::from_le_bytes(self.input.array()?).max(1) as u64),
+                EXPIRY_S => expire_at = Some(i32::from_le_bytes(self.input.array()?).max(1) as u64 * 1000),
+                IDLE_TIME => self.numbers(1)?,
+                FREQUENCY => self.raw(1)?,
+                DATABASE_SIZES => self.numbers(2)?,
+                SLOT_SIZES => self.numbers(3)?,
+                LIBRARY => return Ok(Some(Record::Library(self.text()?))),
+                AUXILIARY => {
+                    let (name, value) = (self.text()?, self.text()?);
+                    if name == b"lua" {
+                        return Ok(Some(Record::Script(value)));
+                    }
+                }
+                MODULE_DATA => return Ok(Some(Record::OfModule(self.module()?))),
+                KEY_METADATA if VALKEY_VERSIONS.contains(&self.version) => {
+                    return Err(invalid("it was saved while slots were moving: save it again when they have moved"));
+                }
+                KEY_METADATA => self.list(|this| this.raw(4).and_then(|()| this.module_values()))?,
+                code => match self.key(code, expire_at.take())? {
+                    None => {}
+                    key => return Ok(key),
+                },
+            }
+        }
+    }
+
+    fn check_sum(&mut self) -> io::Result<()> {
+        let computed = self.input.checksum.take();
+        // A server with `rdbchecksum no` writes 0.
+        let stored =
+            if self.version < FIRST_VERSION_WITH_CHECKSUM { 0 } else { u64::from_le_bytes(self.input.array()?) };
+        if stored == 0 || Some(stored) == computed { Ok(()) } else { Err(invalid("the checksum is wrong")) }
+    }
+
+    /// `None` for an empty collection, which old servers could store.
+    fn key(&mut self, code: u8, expire_at: Option<u64>) -> io::Result<Option<Record>> {
+        let unknown = |what| invalid(format!("{what} has the type {code}, which Crema does not know"));
+        let name =
+            self.text().map_err(|error| if code > STREAM_8_8 { unknown("a record".to_owned()) } else { error })?;
+        if code == MODULE_VALUE {
+            return Ok(Some(Record::Unfit(Unfit::Module(self.module()?), name)));
+        }
+        // They lack only the earliest expiry. With 1 there, each distance equals its expiry.
+        let is_early = EARLY_EXPIRING_HASHES.contains(&code) && !VALKEY_VERSIONS.contains(&self.version);
+        let code = if is_early { code + 2 } else { code };
+        self.copy.push(code);
+        if is_early {
+            self.copy.extend(1i64.to_le_bytes());
+        }
+        if !has_type(self.version, code) || !self.value(code, if is_early { 0 } else { TIME_BYTES })? {
+            return Err(unknown(format!("the key {}", shown(&name))));
+        }
+        let why = match u8::try_from(self.db).ok().filter(|db| *db < DATABASES) {
+            None => Unfit::Database,
+            Some(_) if name.len() > MAX_KEY_BYTES => Unfit::LongName,
+            Some(_) if self.is_too_large => Unfit::Larger(MAX_REQUEST_BYTES),
+            Some(_) if code != STRING && self.copy[1..] == [0] => return Ok(None),
+            Some(db) => return Ok(Some(Record::Key(Key { db, name, expire_at, body: self.take_copy() }))),
+        };
+        Ok(Some(Record::Unfit(why, name)))
+    }
+
+    /// Returns whether it knows the type. The earliest expiry of a hash has `earliest_bytes`.
+    fn value(&mut self, code: u8, earliest_bytes: u64) -> io::Result<bool> {
+        match code {
+            STRING | HASH_ZIPMAP | LIST_ZIPLIST | SET_INTSET | SORTED_SET_ZIPLIST | HASH_ZIPLIST | HASH_LISTPACK
+            | SORTED_SET_LISTPACK | SET_LISTPACK => self.strings(1)?,
+            LIST | SET | LIST_ZIPLISTS => self.list(|this| this.strings(1))?,
+            HASH => self.list(|this| this.strings(2))?,
+            SORTED_SET => self.list(|this| this.strings(1).and_then(|()| this.raw(8)))?,
+            SORTED_SET_TEXT => self.list(|this| {
+                this.strings(1)?;
+                let [len] = this.input.array()?;
+                this.copy.push(len);
+                this.raw(if len < FIRST_SPECIAL_SCORE { len.into() } else { 0 })
+            })?,
+            LIST_LISTPACKS => self.list(|this| this.numbers(1).and_then(|()| this.strings(1)))?,
+            VALKEY_EXPIRING_HASH => self.list(|this| this.strings(2).and_then(|()| this.raw(TIME_BYTES)))?,
+            EXPIRING_HASH => {
+                self.raw(earliest_bytes)?;
+                self.list(|this| this.numbers(1).and_then(|()| this.strings(2)))?;
+            }
+            EXPIRING_HASH_LISTPACK => self.raw(earliest_bytes).and_then(|()| self.strings(1))?,
+            STREAM_5 | STREAM_7_0 | STREAM_7_2 | STREAM_8_6 | STREAM_8_8 => self.stream(code)?,
+            _ => return Ok(false),
+        }
+        Ok(true)
+    }
+
+    /// `operation/collections/payload/streams.rs` in `crema-core` describes the parts.
+    fn stream(&mut self, code: u8) -> io::Result<()> {
+        self.list(|node| node.strings(2))?;
+        self.numbers(if code >= STREAM_7_0 { 8 } else { 3 })?;
+        self.list(|group| {
+            group.strings(1)?;
+            group.numbers(if code >= STREAM_7_0 { 3 } else { 2 })?;
+            group.list(|delivery| delivery.raw(ID_BYTES + TIME_BYTES).and_then(|()| delivery.numbers(1)))?;
+            group.list(|consumer| {
+                consumer.strings(1)?;
+                consumer.raw(if code >= STREAM_7_2 { 2 * TIME_BYTES } else { TIME_BYTES })?;
+                consumer.list(|pending| pending.raw(ID_BYTES))
+            })?;
+            if code >= STREAM_8_8 { group.list(|released| released.raw(ID_BYTES)) } else { Ok(()) }
+        })?;
+        if code >= STREAM_8_6 {
+            self.numbers(2)?;
+            self.list(|producer| {
+                producer.strings(1)?;
+                producer.list(|name| name.strings(1).and_then(|()| name.numbers(2)))
+            })?;
+            self.numbers(2)?;
+        }
+        Ok(())
+    }
+
+    /// Passes over what a module has stored, and returns the module's name for it.
+    fn module(&mut self) -> io::Result<String> {
+        const LETTERS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
+        // Nine letters, and ten bits of a version.
+        let id = self.number()?;
+        self.module_values()?;
+        Ok((1..=9).map(|letter| char::from(LETTERS[(id >> (64 - 6 * letter)) as usize % 64])).collect())
+    }
+
+    fn module_values(&mut self) -> io::Result<()> {
+        loop {
+            self.take_copy();
+            match self.number()? {
+                0 => return Ok(()),
+                1 | 2 => self.numbers(1)?,
+                3 => self.raw(4)?,
+                4 => self.raw(8)?,
+                5 => self.strings(1)?,
+                _ => return Err(invalid("the data of a module is damaged")),
+            }
+        }
+    }
+
+    // ---- the following methods add what they read to the copy ---------------------------------------------------
+
+    fn list(&mut self, mut element: impl FnMut(&mut Self) -> io::Result<()>) -> io::Result<()> {
+        (0..self.number()?).try_for_each(|_| element(self))
+    }
+
+    fn numbers(&mut self, count: usize) -> io::Result<()> {
+        (0..count).try_for_each(|_| self.number().map(drop))
+    }
+
+    /// The copy has its shortest form.
+    fn number(&mut self) -> io::Result<u64> {
+        let number = match self.input.array()? {
+            [short @ ..0x40] => short.into(),
+            [high @ 0x40..0x80] => u16::from_be_bytes([high & 0x3f, self.input.array::<1>()?[0]]).into(),
+            [0x80] => u32::from_be_bytes(self.input.array()?).into(),
+            [0x81] => u64::from_be_bytes(self.input.array()?),
+            [other] => return Err(invalid(format!("no length starts with the byte {other}"))),
+        };
+        match u32::try_from(number) {
+            Ok(short) => put_length(&mut self.copy, short),
+            Err(_) => self.copy.extend([0x81].into_iter().chain(number.to_be_bytes())),
+        }
+        self.limit_copy();
+        Ok(number)
+    }
+
+    fn strings(&mut self, count: usize) -> io::Result<()> {
+        for _ in 0..count {
+            let len = match self.input.peek()?.filter(|first| SPECIAL_STRINGS.contains(first)) {
+                None => self.number()?,
+                Some(first) if first < *SPECIAL_STRINGS.end() => 1 + (1 << (first - SPECIAL_STRINGS.start())),
+                Some(_) => {
+                    self.raw(1)?;
+                    let (packed, _unpacked) = (self.number()?, self.number()?);
+                    packed
+                }
+            };
+            self.raw(len)?;
+        }
+        Ok(())
+    }
+
+    fn raw(&mut self, mut len: u64) -> io::Result<()> {
+        while len > 0 {
+            let step = len.min(1 << 20);
+            self.input.pieces(step, |piece| io::Write::write_all(&mut self.copy, piece))?;
+            self.limit_copy();
+            len -= step;
+        }
+        Ok(())
+    }
+
+    fn limit_copy(&mut self) {
+        if self.copy.len() > MAX_REQUEST_BYTES {
+            (self.copy, self.is_too_large) = (Vec::new(), true);
+        }
+    }
+
+    fn take_copy(&mut self) -> Vec<u8> {
+        self.is_too_large = false;
+        std::mem::take(&mut self.copy)
+    }
+
+    /// The content of the next string. The copy must be empty, and is so afterwards.
+    fn text(&mut self) -> io::Result<Vec<u8>> {
+        self.strings(1)?;
+        let (is_whole, copy) = (!self.is_too_large, self.take_copy());
+        let text = take_string(&copy).filter(|_| is_whole).ok_or_else(|| invalid("a string is damaged"))?;
+        Ok(text.0.into_owned())
+    }
+}

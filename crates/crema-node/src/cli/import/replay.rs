@@ -1,0 +1,132 @@
+//! Executes the commands of Redis in the cluster, in their order and exactly once. See `docs/design/import.md`.
+//!
+//! ```text
+//!   WATCH marker, GET marker --has the previous number--> MULTI, commands, SET marker to the next number, EXEC
+//!          ^                 \--has the next number--> an earlier attempt has committed
+//!          \---------------------------- after any failure ---------------------------------------------/
+//! ```
+
+use super::client::{Pipeline, Value};
+use super::cluster::{Cluster, unless_temporary};
+use super::commands::Command;
+use super::lifetimes::Lifetimes;
+use super::{Done, failed};
+use crate::cli::text::say;
+use std::io;
+
+/// In database 0. It exists while lifetimes are postponed.
+const MARKER: &[u8] = b"crema:import";
+/// A batch ends after so many bytes.
+const BATCH_BYTES: usize = 256 * 1024;
+
+/// Commands that take effect together.
+#[derive(Debug, Default)]
+pub(super) struct Batch {
+    pub(super) commands: Pipeline,
+    /// A transaction can have only few of them.
+    pub(super) has_flush: bool,
+    db: Option<u64>,
+}
+
+impl Batch {
+    pub(super) fn push(&mut self, mut command: Command, lifetimes: &Lifetimes) {
+        if self.db.replace(command.db) != Some(command.db) {
+            self.commands.select(command.db);
+        }
+        self.has_flush |= command.is(&["flushall", "flushdb"]);
+        lifetimes.postpone_command(&mut command);
+        self.commands.push(&command.words);
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.has_flush || self.commands.bytes.len() >= BATCH_BYTES
+    }
+}
+
+pub(super) struct Replay {
+    cluster: Cluster,
+    /// Differs from that of other imports.
+    id: u64,
+    /// Committed batches.
+    number: u64,
+    has_unseen_replies: bool,
+}
+
+impl Replay {
+    /// Creates the marker. The cluster must be empty.
+    pub(super) fn begin(cluster: Cluster) -> Done<Replay> {
+        let id = getrandom::u64().map_err(|error| failed(format!("cannot get a random number: {error}")))?;
+        let mut replay = Replay { cluster, id, number: 0, has_unseen_replies: false };
+        replay.commit(&Batch::default()).map(|()| replay)
+    }
+
+    fn marker(&self, number: u64) -> Value {
+        if number == 0 { Value::Nil } else { Value::Text(format!("{:016x} {number}", self.id).into()) }
+    }
+
+    pub(super) fn commit(&mut self, batch: &Batch) -> Done {
+        let (before, after) = (self.marker(self.number), self.marker(self.number + 1));
+        let mut watch = Pipeline::of(&[b"SELECT", b"0"]);
+        watch.push(&[b"WATCH", MARKER]);
+        watch.push(&[b"GET", MARKER]);
+        let (multi, mut exec) = (Pipeline::of(&[b"MULTI"]), Pipeline::of(&[b"SELECT", b"0"]));
+        exec.push(&[b"SET", MARKER, &after.clone().text().unwrap_or_default()]);
+        exec.push(&[b"EXEC"]);
+        let outcome = self.cluster.attempt(|client| {
+            let replies = client.run(&[&watch])?;
+            replies.iter().try_for_each(unless_temporary)?;
+            match replies.into_iter().try_fold(Value::Nil, |_, reply| reply.checked())? {
+                marker if marker == after => return client.call(&[b"UNWATCH"]).map(|_| Outcome::CommittedUnseen),
+                marker if marker != before => {
+                    let key = MARKER.escape_ascii();
+                    return Ok(Outcome::Failed(format!("another import or a client has changed the key {key}")));
+                }
+                _ => {}
+            }
+            let replies = client.run(&[&multi, &batch.commands, &exec])?;
+            replies.iter().try_for_each(unless_temporary)?;
+            match replies.last() {
+                Some(Value::Nil) => Err(io::Error::other("the transaction was not executed")),
+                // The other commands have taken effect, so a failed one must not be repeated.
+                Some(Value::Array(results)) => Ok(Outcome::of(results)),
+                _ => Ok(Outcome::of(&replies)),
+            }
+        })?;
+        self.number += 1;
+        self.has_unseen_replies |= matches!(outcome, Outcome::CommittedUnseen) && batch.commands.len > 0;
+        let Outcome::Failed(why) = outcome else { return Ok(()) };
+        Err(failed(format!("the cluster cannot repeat the commands of Redis: {why}")))
+    }
+
+    /// Ends the delay of the lifetimes.
+    pub(super) fn finish(&mut self, lifetimes: &Lifetimes) -> Done {
+        if self.has_unseen_replies {
+            say("Some replies were lost on the way. Their commands ran once, but an error of one would not be known.");
+        }
+        finish(&mut self.cluster, lifetimes)
+    }
+}
+
+enum Outcome {
+    Committed,
+    /// By an earlier attempt.
+    CommittedUnseen,
+    Failed(String),
+}
+
+impl Outcome {
+    fn of(replies: &[Value]) -> Outcome {
+        let error = replies.iter().find_map(|reply| if let Value::Error(text) = reply { Some(text) } else { None });
+        error.cloned().map_or(Outcome::Committed, Outcome::Failed)
+    }
+}
+
+/// The marker stays until all keys have their lifetimes.
+pub(super) fn finish(cluster: &mut Cluster, lifetimes: &Lifetimes) -> Done {
+    lifetimes.undo_delay(cluster)?;
+    cluster.call(0, &[b"DEL", MARKER], |_| Ok(()))
+}
+
+pub(super) fn has_marker(cluster: &mut Cluster) -> Done<bool> {
+    cluster.call(0, &[b"EXISTS", MARKER], |reply| Ok(reply == Value::Int(1)))
+}

@@ -1,0 +1,202 @@
+//! The readers, on correct and on damaged bytes. `tests/tests/process/import.rs` has the tests with real servers.
+
+use super::commands::Command;
+use super::input::Input;
+use super::unfit::Unfit;
+use super::*;
+use clap::Parser;
+use crema_core::WallTime;
+use crema_core::operation::collections::summary::summarise;
+use crema_core::operation::rdb::crc64;
+use proptest::prelude::*;
+use proptest::test_runner::RngSeed;
+use std::io::Write;
+
+/// After the header: an auxiliary field, data of a module, and keys of many types in two databases.
+const RECORDS: &[&[u8]] = &[
+    b"\xfa\x05ctime\xc2\x01\x02\x03\x04\xf7\x81\x45\xe2\x52\x38\xdf\x91\x2c\x03\x02\x02\x05\x01x\x00",
+    b"\xfe\x00\xfb\x05\x01\xfc\x00\x90\xcd\x79\x2f\x08\x00\x00\xf8\x07\x00\xc0\x07\xc3\x05\x0a\x01ab\xc0\x01",
+    b"\x03\x01z\x02\x01a\x031.5\x01b\xfe",
+    b"\x09\x01m\x09\x01\x01a\x01\x02b??\xff",
+    b"\x10\x01h\x0c\x0c\x00\x00\x00\x02\x00\x81b\x02\x01\x01\xff",
+    b"\x01\x05empty\x00\x02\x01s\x81\x00\x00\x00\x00\x00\x00\x00\x01\x01a",
+    b"\x07\x04json\x81\x45\xe2\x52\x38\xdf\x91\x2c\x03\x05\x02{}\x00",
+    b"\xfe\x10\x00\x03far\x01v\xff",
+];
+const COMMANDS: &[u8] =
+    b"*2\r\n$6\r\nSELECT\r\n$1\r\n3\r\n#TS:1\r\n*1\r\n$5\r\nMULTI\r\n*2\r\n$4\r\nINCR\r\n$1\r\na\r\n\
+    *2\r\n$3\r\nDEL\r\n$1\r\nb\r\n*1\r\n$4\r\nEXEC\r\n*1\r\n$4\r\nPING\r\n";
+
+fn rdb_file() -> Vec<u8> {
+    let bytes = [&b"REDIS0011"[..], &RECORDS.concat()].concat();
+    [&bytes[..], &crc64(0, &bytes).to_le_bytes()].concat()
+}
+
+fn items(bytes: &[u8]) -> Result<Vec<Item>, String> {
+    let (mut file, mut items) = (files::temporary().unwrap(), Vec::new());
+    file.write_all(bytes).unwrap();
+    let read = Part::new("f".to_owned(), file).unwrap().read(&ProgressBar::hidden(), |item| {
+        items.push(item);
+        Ok(())
+    });
+    read.map(|()| items).map_err(|error| error.to_string())
+}
+
+fn command(db: u64, text: &str) -> Command {
+    Command { db, words: text.split(' ').map(Vec::from).collect() }
+}
+
+#[test]
+fn a_file_gives_its_records_and_then_its_commands_also_if_it_is_gzipped() {
+    let key = |name: &str, expire_at, body: &[u8]| {
+        Record::Key(Key { db: 0, name: name.into(), expire_at, body: body.into() })
+    };
+    let records = [
+        Record::OfModule("ReJSON-RL".into()),
+        key("7", Some(9_000_000_000_000), b"\x00\xc3\x05\x0a\x01ab\xc0\x01"),
+        key("z", None, b"\x03\x02\x01a\x031.5\x01b\xfe"),
+        key("m", None, b"\x09\x09\x01\x01a\x01\x02b??\xff"),
+        key("h", None, b"\x10\x0c\x0c\x00\x00\x00\x02\x00\x81b\x02\x01\x01\xff"),
+        key("s", None, b"\x02\x01\x01a"),
+        Record::Unfit(Unfit::Module("ReJSON-RL".into()), b"json".into()),
+        Record::Unfit(Unfit::Database, b"far".into()),
+    ];
+    let mut expected = Vec::from(records.map(Item::Record));
+    expected.push(Item::Commands(vec![command(3, "INCR a"), command(3, "DEL b")]));
+    let plain = [&rdb_file()[..], COMMANDS].concat();
+    assert_eq!(items(&plain).as_ref(), Ok(&expected));
+
+    assert_eq!(items(&[&rdb_file()[..], &[b'f'; 40]].concat()).as_deref(), Ok(&expected[..8]));
+
+    let mut packer = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+    packer.write_all(&plain).unwrap();
+    let packed = packer.finish().unwrap();
+    assert_eq!(items(&packed), Ok(expected));
+    assert!(items(&packed[..packed.len() - 1]).unwrap_err().contains("cut off"));
+}
+
+#[test]
+fn a_cut_or_changed_file_is_named_with_its_offset() {
+    let file = rdb_file();
+    for len in 1..file.len() {
+        let error = items(&file[..len]).unwrap_err();
+        assert!(error.starts_with(&format!("f is cut off at byte {len}.")), "{error}");
+        let mut changed = file.clone();
+        changed[len] ^= 4;
+        assert!(items(&changed).unwrap_err().contains("at byte "), "{len}");
+    }
+    let before_exec = COMMANDS.len() - 2 * b"*1\r\n$4\r\nEXEC\r\n".len();
+    assert!(items(&COMMANDS[..before_exec]).unwrap_err().contains("cut off"));
+    assert!(items(b"REDIS0015\xff").unwrap_err().contains("version 15 is unknown"));
+    assert!(items(b"REDIS0014\x1c\x01k").unwrap_err().contains("the key \"k\" has the type 28"));
+    assert!(items(b"key,value\n").unwrap_err().contains("no RDB file"));
+}
+
+#[test]
+fn type_22_differs_between_valkey_and_early_versions_of_redis() {
+    let expiries = |head: &[u8], fields: &[u8]| {
+        let all = items(&[head, b"\x16\x01k\x01", fields, b"\xff\0\0\0\0\0\0\0\0"].concat()).unwrap();
+        let [Item::Record(Record::Key(key))] = &all[..] else { panic!("{all:?}") };
+        summarise(1, &key.body, WallTime(0)).unwrap().expiry_sum
+    };
+    assert_eq!(expiries(b"REDIS0012", b"\x21\x01a\x01b"), 33);
+    assert_eq!(expiries(b"VALKEY080", b"\x01a\x01b\x21\0\0\0\0\0\0\0"), 33);
+}
+
+#[test]
+fn only_commands_on_data_are_repeated() {
+    for text in
+        ["set k v pxat 5", "flushall", "function flush", "script load return", "xclaim s g c 0 1-1 force justid"]
+    {
+        assert_eq!(command(15, text).unfit(999), None, "{text}");
+    }
+    for text in ["acl setuser x on", "config set maxmemory 1", "shutdown", "swapdb 0 1", "json.set k $ 1", "set k"] {
+        assert!(command(0, text).unfit(999).is_some_and(|why| why.leaves_no_gap() == text.contains('.')), "{text}");
+    }
+    assert_eq!(command(16, "set k v").unfit(999), Some(Unfit::Database));
+    assert_eq!(command(0, "set k v").unfit(9), Some(Unfit::Larger(9)));
+    for (sent, repeated) in [
+        ("xadd s minid = 1-0 idmp p 1-1 2-0 idmp v", "xadd s minid = 1-0 2-0 idmp v"),
+        ("XADD idmp NOMKSTREAM IDMPAUTO p 2-0 a b", "XADD idmp NOMKSTREAM 2-0 a b"),
+    ] {
+        let mut bytes = Pipeline::default();
+        bytes.push(&command(0, sent).words);
+        assert_eq!(items(&bytes.bytes), Ok(vec![Item::Commands(vec![command(0, repeated)])]));
+    }
+    let mut duplicate = Pipeline::default();
+    duplicate.push(&command(0, "xadd s idmp p 1 * a b").words);
+    assert_eq!(items(&duplicate.bytes), Ok(Vec::new()));
+}
+
+#[test]
+fn a_manifest_gives_the_base_and_then_the_increments() {
+    let dir = tempfile::tempdir().unwrap();
+    let inner = dir.path().join("appendonlydir");
+    std::fs::create_dir(&inner).unwrap();
+    let manifest = "file a.9.aof seq 9 type i startoffset 0\r\nfile \"a b.rdb\" seq 2 type b\nfile old seq 1 type h\n\
+                    file a.10.aof seq 10 type i\n";
+    std::fs::write(inner.join("a.manifest"), manifest).unwrap();
+    ["a.9.aof", "a b.rdb"].iter().for_each(|name| std::fs::write(inner.join(name), "").unwrap());
+    assert!(
+        files::open(dir.path()).is_err_and(|error| error.to_string().contains("a.10.aof, which the manifest names"))
+    );
+    std::fs::write(inner.join("a.10.aof"), "").unwrap();
+    let parts = files::open(dir.path()).unwrap();
+    let names = Vec::from_iter(parts.iter().map(|part| part.name.rsplit('/').next().unwrap()));
+    assert_eq!(names, ["a b.rdb", "a.9.aof", "a.10.aof"]);
+    std::fs::write(dir.path().join("dump.rdb"), "").unwrap();
+    assert!(files::open(dir.path()).is_err_and(|error| error.to_string().starts_with("name the file")));
+    assert_eq!(files::open(&inner).map(|parts| parts.len()), Ok(3));
+}
+
+#[test]
+fn addresses_work_as_people_type_them_and_errors_hide_the_password() {
+    let crate::cli::Command::Import(args) = crate::cli::Cli::parse_from(["crema", "restore", "x"]).command else {
+        panic!()
+    };
+    let addr = |text| Server::parse(text, &args).map(|server| server.addr).map_err(|error| error.to_string());
+    for (text, expected) in [
+        ("redis://host", "host:6379"),
+        (" REDIS://:p@ss/w@host:1/0", "host:1"),
+        ("valkey://user:p%40ss@[::1]/", "[::1]:6379"),
+    ] {
+        assert_eq!(addr(text).as_deref(), Ok(expected));
+    }
+    for text in ["redis://:secret@host/3", "redis://:secret@host:port", "redis://:secret@"] {
+        assert!(!addr(text).unwrap_err().contains("secret"));
+    }
+    assert!(files::open("redis+tls://:secret@host".as_ref()).is_err_and(|error| !error.to_string().contains("secret")));
+}
+
+/// As an import reads them, with the check of each value.
+fn read_all(bytes: &[u8]) {
+    let _ = files::read(&mut Input::new(bytes), &mut |item| {
+        match item {
+            Item::Record(Record::Key(mut key)) => {
+                let was_valid = summarise(0, &key.body, WallTime(0)).is_some();
+                Lifetimes::default().postpone_key(&mut key);
+                assert_eq!(summarise(0, &key.body, WallTime(0)).is_some(), was_valid);
+            }
+            Item::Commands(commands) => commands.into_iter().for_each(|command| {
+                command.unfit(999);
+                Batch::default().push(command, &Lifetimes::default());
+            }),
+            Item::Record(_) => {}
+        }
+        Ok(())
+    });
+    let _ = client::reply(&mut Input::new(bytes), 0);
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), cases: 4_096.max(ProptestConfig::default().cases), ..ProptestConfig::default() })]
+
+    #[test]
+    fn no_damage_makes_a_reader_panic(has_keys: bool, changes in prop::collection::vec(any::<(prop::sample::Index, u8)>(), 1..6)) {
+        let mut bytes = [&if has_keys { rdb_file() } else { Vec::new() }, COMMANDS].concat();
+        for (place, byte) in changes {
+            *place.get_mut(&mut bytes) = byte;
+        }
+        read_all(&bytes);
+    }
+}

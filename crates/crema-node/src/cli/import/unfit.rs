@@ -1,0 +1,44 @@
+//! Why a part of a source cannot be imported.
+
+use crate::cli::units;
+use crema_core::limits::{DATABASES, MAX_KEY_BYTES};
+use std::fmt;
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Unfit {
+    /// A key of the module with this name.
+    Module(String),
+    /// A key or command in a database that Crema lacks.
+    Database,
+    /// A command with this name that Crema lacks or refuses.
+    Command(String),
+    LongName,
+    /// A key or command of more than so many bytes.
+    Larger(usize),
+    Damaged,
+}
+
+impl Unfit {
+    /// Whether later commands still give the right result without it.
+    pub(super) fn leaves_no_gap(&self) -> bool {
+        match self {
+            Unfit::Module(_) | Unfit::Database => true,
+            // By convention, the commands of modules have a dot.
+            Unfit::Command(name) => name.contains('.'),
+            Unfit::LongName | Unfit::Larger(_) | Unfit::Damaged => false,
+        }
+    }
+}
+
+impl fmt::Display for Unfit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Unfit::Module(name) => write!(f, "keys of the module {name}"),
+            Unfit::Database => write!(f, "databases above {}", DATABASES - 1),
+            Unfit::Command(name) => write!(f, "the command {name}"),
+            Unfit::LongName => write!(f, "names of more than {MAX_KEY_BYTES} bytes"),
+            Unfit::Larger(most) => write!(f, "more than {} in one key or command", units::bytes(*most as u64)),
+            Unfit::Damaged => write!(f, "damaged values"),
+        }
+    }
+}
