@@ -15,6 +15,7 @@ mod failover;
 mod fill;
 mod flush;
 mod gossip;
+mod import;
 mod large;
 mod load;
 mod long;
@@ -101,6 +102,8 @@ enum Bench {
     Durable(durable::Args),
     /// Large values between nodes, and small requests meanwhile.
     Large(large::Args),
+    /// `crema import` of an RDB file, beside Redis loading it.
+    Import(import::Args),
     /// Commands on 100 MB and on millions of elements next to Redis, and small requests meanwhile.
     Long(long::Args),
     /// Time from kill -9 until every shard accepts writes again.
@@ -138,6 +141,7 @@ fn main() -> ExitCode {
         Bench::Snapshot(args) => snapshot::run(args),
         Bench::Transfer(args) => transfer::run(args),
         Bench::Durable(args) => durable::run(args),
+        Bench::Import(args) => import::run(args),
         Bench::Large(args) => large::run(args),
         Bench::Long(args) => long::run(args),
         Bench::Restart(args) => restart::run(args),
