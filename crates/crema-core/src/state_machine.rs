@@ -81,6 +81,8 @@ pub struct Applied {
     pub need_memory: Vec<(SessionTag, u64)>,
     /// The counted time of its requests, in units of about 16 ns.
     pub work: usize,
+    /// The backups whose moment is the end of this entry.
+    pub cuts: Vec<u64>,
 }
 
 /// Records that this replica has removed since its start. Not replicated.
@@ -329,6 +331,11 @@ impl StateMachine {
             self.snapshot = None;
         }
         step
+    }
+
+    /// Whether a snapshot is unfinished, or an abandoned one needs further steps.
+    pub fn has_snapshot(&self) -> bool {
+        self.snapshot.is_some() || self.table.walking()
     }
 
     /// Whether an abandoned snapshot needs further steps, before the next one can begin.

@@ -155,6 +155,8 @@ pub(super) fn operations() -> Vec<(String, Op<'static>)> {
     add("Staged".to_owned(), large::Staged { may_have_scripts: true, id: STAGE }.into());
     let ops = encode_ops(&[Op::Del(Del { key })]).expect("a valid operation").to_vec().leak();
     add("Long".to_owned(), large::Long { ops }.into());
+    add("Cut".to_owned(), crema_core::operation::backup::Cut { backup: 300 }.into());
+    add("RaiseToken".to_owned(), crema_core::operation::backup::RaiseToken { token: 300 }.into());
     all.extend(collections::operations());
     all
 }

@@ -106,6 +106,10 @@ pub enum Mutant {
     FinishOtherJob,
     /// A shard with prepared effects answers reads.
     ReadWhilePrepared,
+    /// A replica begins the snapshot of a backup when it is reserved.
+    BackupWithoutCut,
+    /// A backup lacks the elements that waiters have popped, but not received.
+    BackupDropsHeldPops,
     /// MGET over several shards does not confirm its values.
     MgetReadsOnce,
     /// Caches are invalidated only when prepared effects are applied.
@@ -136,7 +140,7 @@ pub enum Mutant {
 
 impl Mutant {
     /// All faults.
-    pub const ALL: [Mutant; 63] = [
+    pub const ALL: [Mutant; 65] = [
         Mutant::AckBeforeApply,
         Mutant::ReusedReadContext,
         Mutant::PersistAfterSend,
@@ -187,6 +191,8 @@ impl Mutant {
         Mutant::FinishAtNewTime,
         Mutant::FinishOtherJob,
         Mutant::ReadWhilePrepared,
+        Mutant::BackupWithoutCut,
+        Mutant::BackupDropsHeldPops,
         Mutant::MgetReadsOnce,
         Mutant::InvalidateAtFinish,
         Mutant::FinishBeforeInvalidation,

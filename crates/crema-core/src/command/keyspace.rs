@@ -4,6 +4,7 @@ use super::call::{Row, *};
 use super::search::{Search, Wants, long_cursor};
 use crate::glob::MAX_PATTERN_BYTES;
 use crate::limits::{MAX_KEY_BYTES, MAX_SCAN_COUNT};
+use crate::operation::backup::{MAX_RAISED_TOKEN, RaiseToken};
 use crate::operation::keyspace::{DbSize, Flush, parse_cursor};
 use crate::slot::{SLOT_COUNT, Slot};
 use crate::syntax::*;
@@ -31,6 +32,8 @@ pub(super) const ROWS: &[Row] = &[
         .format(Format::AllOk).tips(ALL_DONE).category(&["keyspace"]),
     row("flushdb", -1, FLUSH | WHOLE_DATABASE, "1.0.0", "Delete all keys of the selected database",
         |c| flush(c, Some(c.caller.db))).format(Format::AllOk).tips(ALL_DONE).category(&["keyspace"]),
+    row("raisetoken", 2, FLUSH | ALL_DATABASES, "7.4.0", "Make all later fencing tokens larger than this one", raise_token)
+        .format(Format::AllOk).tips(ALL_DONE).category(&["keyspace"]),
     row("keys", 2, READS_ALL | DANGEROUS, "1.0.0", "All keys that match a pattern", keys).group("generic")
         .tips(&[tip::ALL_SHARDS, tip::VARYING_ORDER]),
     row("randomkey", 1, READS_ALL, "1.0.0", "Any key of the selected database",
@@ -48,6 +51,11 @@ fn flush<'a>(call: &Command<'a>, db: Option<u8>) -> Parsing<'a> {
     let is_mode = |word: &[u8]| word.eq_ignore_ascii_case(b"async") || word.eq_ignore_ascii_case(b"sync");
     let is_valid = call.args.len() <= 2 && call.args.from(1).all(is_mode);
     if is_valid { Ok(Parsed::Everywhere(Flush { db }.into())) } else { Err(SYNTAX) }
+}
+
+fn raise_token<'a>(call: &Command<'a>) -> Parsing<'a> {
+    let token = u64::try_from(integer(call.args.get(1))?).ok().filter(|token| *token <= MAX_RAISED_TOKEN);
+    Ok(Parsed::Everywhere(RaiseToken { token: token.ok_or("the token is out of range")? }.into()))
 }
 
 fn keys<'a>(call: &Command<'a>) -> Parsing<'a> {

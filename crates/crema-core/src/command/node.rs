@@ -175,6 +175,11 @@ const SERVER_ROWS: &[Row] = &[
     node(Cmd::SentinelReplicas, "sentinel|replicas", 3, ADMIN | CALM, "5.0.0", "Always empty"),
     node(Cmd::SentinelSentinels, "sentinel|sentinels", 3, ADMIN | CALM, "2.8.4", "The other nodes"),
     node(Cmd::SentinelReplicas, "sentinel|slaves", 3, ADMIN | CALM, "2.8.0", "Always empty"),
+    node(Cmd::Bgsave, "bgsave", -1, ADMIN | NOSCRIPT, "1.0.0", "Writes a backup of the cluster into this node's backup_dir"),
+    node(Cmd::Lastsave, "lastsave", 1, CALM | FAST, "1.0.0", "The time of the last backup in this node's backup_dir")
+        .category(&["admin", "dangerous"]).tips(&[tip::VARYING]),
+    node(Cmd::Replconf, "replconf", -1, OPERATORS, "3.0.0", "Prepares SYNC"),
+    node(Cmd::Sync, "sync", -1, ADMIN | NOSCRIPT | NO_MULTI, "1.0.0", "Sends a backup of the cluster, and closes the connection"),
     node(Cmd::Shutdown, "shutdown", -1, OPERATORS | NO_MULTI, "1.0.0", "Refused: clients cannot stop nodes"),
     node(Cmd::Time, "time", 1, CALM | FAST, "2.6.0", "This node's wall-clock time").tips(&[tip::VARYING]),
     container("latency", "2.8.13", "Commands about delays"),

@@ -41,6 +41,8 @@ macro_rules! extras {
             pub(crate) memory: Option<u64>,
             /// Of a long request. It has its own watches and waiters, so a flush reaches them at once.
             pub(crate) is_draft: bool,
+            /// Until the end of their entry. See [`crate::Applied::cuts`].
+            pub(crate) cuts: Vec<u64>,
             /// While the request may be undone.
             pub(crate) held_notices: Option<Vec<Notice<'static>>>,
             $(pub(crate) $part: $type,)*

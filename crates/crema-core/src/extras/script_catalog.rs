@@ -154,6 +154,11 @@ impl Catalog {
         self.loaded.get(sha).is_some()
     }
 
+    /// The sources that SCRIPT LOAD has added, the oldest first.
+    pub(crate) fn loaded(&self) -> impl Iterator<Item = &Bytes> {
+        self.loaded.order.iter().filter_map(|sha| self.loaded.get(sha))
+    }
+
     /// The library with this name.
     pub fn library(&self, name: &[u8]) -> Option<&Library> {
         self.libraries.get(name)

@@ -300,6 +300,11 @@ impl Waiters {
         self.by_id.get(&id).map(|stored| &stored.waiter)
     }
 
+    /// Those whose node has not confirmed the delivery of their reply.
+    pub(crate) fn held(&self) -> impl Iterator<Item = &Waiter> {
+        self.by_id.values().map(|stored| &stored.waiter).filter(|waiter| !waiter.waits())
+    }
+
     /// Adds or replaces a waiter. It comes after all others.
     pub(crate) fn put(&mut self, id: WaiterId, waiter: Waiter) {
         self.last_order = self.last_order.saturating_add(1);

@@ -3,5 +3,6 @@
 pub mod chunks;
 pub mod codec;
 pub mod commit;
+pub mod export;
 pub mod large;
 pub mod snapshot;

@@ -32,7 +32,7 @@ use crate::extras::part::{ItemKind, Saved, SavedItem};
 use crate::ids::{Epoch, LogIndex};
 use crate::limits::{MAX_STAGED_BYTES, MemoryLimits, request_limits};
 use crate::slot::{SLOT_COUNT, SlotRange};
-use crate::store::{RecordBytes, TableWriter};
+use crate::store::{RecordBytes, RecordView, TableWriter};
 use crate::time::LogTime;
 use crate::value::Edit;
 use crate::wire::{put, take, take_item};
@@ -331,13 +331,16 @@ impl Snapshot {
     }
 }
 
+/// Sees a record, and all that comes before the records. Returns whether it has taken it.
+type Take<'a> = &'a mut dyn FnMut(&Extras, RecordView<'_>) -> bool;
+
 /// A state that is being restored from a snapshot.
 #[derive(Debug)]
 pub struct Restore {
-    head: Head,
+    pub(super) head: Head,
     chain: Chain,
-    table: TableWriter,
-    extras: Extras,
+    pub(super) table: TableWriter,
+    pub(super) extras: Extras,
     /// The items of a large collection whose record has not come yet.
     tree: Tree,
     /// The parts of a large body so far.
@@ -413,6 +416,11 @@ impl Restore {
     /// The chunk is refused. Restart, unless only version, number or checksum were wrong: then the right chunk may
     /// follow.
     pub fn chunk(&mut self, chunk: &[u8]) -> Result<bool, CorruptSnapshot> {
+        self.divert(chunk, &mut |_, _| false)
+    }
+
+    /// The same, but it restores only the records that `take` refuses.
+    pub(super) fn divert(&mut self, chunk: &[u8], take: Take<'_>) -> Result<bool, CorruptSnapshot> {
         let number = self.chain.next;
         let corrupt = |reason| CorruptSnapshot { chunk: number, reason };
         if self.complete {
@@ -431,14 +439,14 @@ impl Restore {
             KIND_RECORDS => {
                 while !body.is_empty() {
                     let record = take_item(&mut body).ok_or(corrupt("a record is cut off"))?;
-                    self.record(record, None).map_err(corrupt)?;
+                    self.record(record, None, take).map_err(corrupt)?;
                 }
             }
             KIND_TREES => {
                 while !body.is_empty() {
                     let (run, record) =
                         take_item(&mut body).zip(take_item(&mut body)).ok_or(corrupt("a tree is cut off"))?;
-                    self.items(Run(run), record).map_err(corrupt)?;
+                    self.items(Run(run), record, take).map_err(corrupt)?;
                 }
             }
             KIND_TRAILER => {
@@ -475,7 +483,7 @@ impl Restore {
         Ok((self.large.len() == len).then(|| (*kind, std::mem::take(&mut self.large).into())))
     }
 
-    fn items(&mut self, mut run: Run<'_>, record: &[u8]) -> Result<(), &'static str> {
+    fn items(&mut self, mut run: Run<'_>, record: &[u8], take: Take<'_>) -> Result<(), &'static str> {
         run.by_ref().for_each(|item| self.tree.push(item));
         if !run.0.is_empty() || self.bytes() > self.head.bytes {
             return Err("a tree is malformed");
@@ -484,10 +492,10 @@ impl Restore {
             return Ok(());
         }
         let tree = std::mem::take(&mut self.tree);
-        self.record(record, Some(&tree))
+        self.record(record, Some(&tree), take)
     }
 
-    fn record(&mut self, bytes: &[u8], tree: Option<&Tree>) -> Result<(), &'static str> {
+    fn record(&mut self, bytes: &[u8], tree: Option<&Tree>, take: Take<'_>) -> Result<(), &'static str> {
         let record = RecordBytes::parse(bytes, tree).ok_or("a record is malformed")?;
         if !self.head.range.contains(record.key.slot) {
             return Err("a key is of another shard");
@@ -495,11 +503,14 @@ impl Restore {
         if self.records >= self.head.keys {
             return Err("there are more keys than the head says");
         }
+        self.records += 1;
+        if take(&self.extras, record) {
+            return Ok(());
+        }
         let absent = self.table.edit(record.key, |old| match old {
             Some(_) => (false, Edit::Keep),
             None => (true, Edit::Put { value: record.value, expire_at: record.expire_at }),
         });
-        self.records += 1;
         if absent { Ok(()) } else { Err("a key is repeated") }
     }
 

@@ -10,6 +10,7 @@
 
 #[macro_use]
 mod dispatch;
+pub mod backup;
 pub mod bits;
 mod budget;
 pub mod change_feed;

@@ -84,6 +84,8 @@ operations! {
     69 since 13 write Stage(large::Stage<'a>) on scope, checks content, returns no_value;
     70 since 13 write Staged(large::Staged) on scope, checks nothing, returns value;
     71 since 13 write Long(large::Long<'a>) on scope, checks content, returns value;
+    72 since 13 write Cut(backup::Cut) on scope, checks nothing, returns no_value;
+    73 since 13 write RaiseToken(backup::RaiseToken) on scope, checks content, returns no_value;
 }
 
 /// Wire codes from the list above.

@@ -7,6 +7,7 @@
 //! | version | `u16`, little-endian |
 //! | checksum | CRC-64 of all before it, little-endian |
 
+pub mod file;
 pub mod types;
 
 use crate::collection::Text;
@@ -54,6 +55,13 @@ pub(super) fn encode(value: Text<'_>) -> Vec<u8> {
     out.push(STRING);
     put_length(&mut out, value.len() as u32);
     value.chunks().for_each(|chunk| out.extend_from_slice(chunk));
+    out
+}
+
+/// The same for contiguous bytes.
+pub fn string_body(value: &[u8]) -> Vec<u8> {
+    let mut out = Vec::with_capacity(value.len() + 16);
+    put_string(&mut out, STRING, value);
     out
 }
 

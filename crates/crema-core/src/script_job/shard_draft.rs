@@ -125,7 +125,15 @@ impl ShardDraft {
         let (edits, bytes, work_before) = (self.overlay.edits(), self.overlay.held(), budget.all_work());
         let events = if self.extras.changes.recording() { op.events() } else { Default::default() };
         let reply = op.execute(&mut State { events, ..self.state(limits) }, budget).unwrap_or_else(Reply::Error);
-        let changes_extras = matches!(op, Op::ChangeCatalog(_) | Op::WatchKey(_) | Op::IfUnchanged(_) | Op::Unwatch(_));
+        let changes_extras = matches!(
+            op,
+            Op::ChangeCatalog(_)
+                | Op::WatchKey(_)
+                | Op::IfUnchanged(_)
+                | Op::Unwatch(_)
+                | Op::Cut(_)
+                | Op::RaiseToken(_)
+        );
         if self.overlay.edits() == edits && !changes_extras {
             return (reply, 0);
         }

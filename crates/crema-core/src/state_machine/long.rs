@@ -182,7 +182,7 @@ impl StateMachine {
         let Some(wait) = next.map_err(|error| CorruptEntry { index: current.index.0, reason: error.to_string() })?
         else {
             self.end_entry(current.index);
-            return Ok(Progress::Applied(current.result));
+            return Ok(Progress::Applied(Applied { cuts: std::mem::take(&mut self.extras.cuts), ..current.result }));
         };
         let runner = match &wait {
             Wait::Joining(task) => task.runner(),
@@ -282,7 +282,8 @@ impl StateMachine {
         tag: Option<SessionTag>,
         mut executed: Box<Executed>,
     ) -> Result<Option<Wait>, CodecError> {
-        if let Some(Extras { watches, catalog, last_token, waiters, .. }) = executed.extras.take() {
+        if let Some(Extras { watches, catalog, last_token, waiters, cuts, .. }) = executed.extras.take() {
+            self.extras.cuts.extend(cuts);
             self.extras.waiters = waiters;
             (self.extras.watches, self.extras.catalog, self.extras.last_token) = (watches, catalog, last_token);
         }

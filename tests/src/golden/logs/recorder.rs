@@ -221,6 +221,7 @@ impl Recorder {
         let change = |id, change| ChangeWaiter { slot, id: WaiterId { process: PROCESS, number: number(id) }, change };
         match words[..] {
             ["!acquire", _, owner, most, ms] => Acquire { key, owner, most: number(most), for_ms: number(ms) }.into(),
+            ["!cut", backup] => crema_core::operation::backup::Cut { backup: number(backup) }.into(),
             ["!release", _, owner] => Release { key, owner }.into(),
             ["!throttle", _, burst, us, take] => {
                 Throttle { key, burst: number(burst), interval_us: number(us), take: number(take) }.into()

@@ -1,12 +1,14 @@
 //! Executes the commands of waiters, and gives their elements back.
 
 use super::*;
-use crate::extras::waiters::{EndedLeases, Place, Queue, Stage, place_bytes};
+use crate::extras::waiters::{EndedLeases, Place, Queue, Stage, Waiters, place_bytes};
 use crate::limits::{MAX_ENCODED_BYTES, MemoryLimits, PLAIN_REPLY_BYTES, request_limits};
+use crate::operation::Op;
 use crate::resp::encode::{self, Proto};
 use crate::syntax::OwnedArgs;
 use crate::value::Edit;
 use bytes::BytesMut;
+use std::collections::BTreeSet;
 
 /// With its command, a plain reply must fit into one chunk of a snapshot.
 const MAX_HELD_REPLY_BYTES: usize = PLAIN_REPLY_BYTES - MAX_COMMAND_BYTES;
@@ -183,6 +185,12 @@ pub(crate) fn end_leases(leases: EndedLeases, state: &mut State<'_>, work: &mut 
         }
     }
     state.extras.waiters.end_leases(leases, state.position);
+}
+
+/// The keys that [`end_leases`] can change, with their databases.
+pub(crate) fn keys_of_held(waiters: &Waiters) -> BTreeSet<(u8, Vec<u8>)> {
+    let commands = waiters.held().filter_map(|waiter| Command::decode(&waiter.command));
+    commands.flat_map(|command| Op::from(command).keys()).map(|key| (key.db, key.bytes.to_vec())).collect()
 }
 
 /// Undoes the pop of a served waiter. `None` if nothing goes back.

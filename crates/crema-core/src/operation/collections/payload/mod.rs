@@ -14,6 +14,7 @@ mod tests;
 use super::*;
 use crate::LogVersion;
 use crate::operation::expiry::EntryTime;
+use crate::operation::rdb::file::Flavour;
 use crate::operation::rdb::types::*;
 use body::{Body, Input};
 use packed::{Packed, Packing};
@@ -34,7 +35,7 @@ const MAX_UNINDEXED_ITEMS: usize = 512;
 pub(in crate::operation) fn encode(
     collection: &Collection,
     time: EntryTime,
-    version: LogVersion,
+    (version, flavour): (LogVersion, Flavour),
     max_bytes: usize,
     work: &mut Work,
 ) -> Done<Option<Vec<u8>>> {
@@ -59,13 +60,13 @@ pub(in crate::operation) fn encode(
             }
         }
         ValueType::HASH if hash::fields(collection, time.log_time).next().is_none() => return Ok(None),
-        ValueType::HASH => encode_hash(collection, time, &mut body)?,
-        _ => streams::encode(collection, time, version, &mut body)?,
+        ValueType::HASH => encode_hash(collection, time, flavour, &mut body)?,
+        _ => streams::encode(collection, time, (version, flavour), &mut body)?,
     }
     Ok(Some(body.bytes))
 }
 
-fn encode_hash(collection: &Collection, time: EntryTime, body: &mut Body<'_>) -> Done {
+fn encode_hash(collection: &Collection, time: EntryTime, flavour: Flavour, body: &mut Body<'_>) -> Done {
     let fields = || hash::fields(collection, time.log_time);
     let expiry = |field: hash::Field<'_>| {
         let wall_ms = field.expire_at.saturating_add_signed(time.wall_offset);
@@ -74,16 +75,21 @@ fn encode_hash(collection: &Collection, time: EntryTime, body: &mut Body<'_>) ->
     body.work.add(collection.len().saturating_mul(2))?;
     let earliest = fields().filter_map(expiry).min();
     match earliest {
+        Some(_) if flavour == Flavour::Valkey => body.raw(&[VALKEY_EXPIRING_HASH])?,
         Some(earliest) => body.raw(&[&[EXPIRING_HASH][..], &earliest.to_le_bytes()].concat())?,
         None => body.raw(&[HASH])?,
     }
     body.count(fields().count())?;
     fields().try_for_each(|field| {
-        if let Some(earliest) = earliest {
+        if let (Some(earliest), Flavour::Redis) = (earliest, flavour) {
             body.number(expiry(field).map_or(0, |at| at - earliest + 1))?;
         }
         body.string(field.name)?;
-        body.string(field.value)
+        body.string(field.value)?;
+        if let (Some(_), Flavour::Valkey) = (earliest, flavour) {
+            body.raw(&expiry(field).map_or(-1, |at| at as i64).to_le_bytes())?;
+        }
+        Ok(())
     })
 }
 

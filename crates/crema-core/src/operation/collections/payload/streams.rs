@@ -25,13 +25,22 @@ const UNKNOWN: i64 = -1;
 /// Work for the allocations of one name or value.
 const TEXT_WORK: usize = 4;
 
-pub(super) fn encode(stream: &Collection, time: EntryTime, version: LogVersion, body: &mut Body<'_>) -> Done {
+pub(super) fn encode(
+    stream: &Collection,
+    time: EntryTime,
+    (version, flavour): (LogVersion, Flavour),
+    body: &mut Body<'_>,
+) -> Done {
     // Avoids the copy of a stream that is far too large.
     if stream.tree().is_some_and(|tree| tree.item_bytes() / 2 > body.max_bytes) {
         return Err(OpError::ReplyTooLarge.into());
     }
-    let Contents { entries, last_id, max_deleted_id, entries_added, groups, producers } =
+    let Contents { entries, last_id, max_deleted_id, entries_added, mut groups, mut producers } =
         export(stream, time, body.work)?;
+    if flavour == Flavour::Valkey {
+        producers = None;
+        groups.iter_mut().for_each(adopt_released);
+    }
     let is_new = producers.is_some() || groups.iter().any(|group| !group.released.is_empty());
     let mut consumers = groups.iter().flat_map(|group| &group.consumers);
     let code = if is_new {

@@ -64,7 +64,8 @@ pub fn change_field_lifetimes(body: &[u8], change: impl Fn(u64) -> u64) -> Optio
     for hash::Field { name, value, expire_at } in hash::fields(&old, LogTime(0)) {
         hash::insert(&mut new, name, value, if expire_at == 0 { 0 } else { change(expire_at) });
     }
-    encode(&new, time(WallTime(0)), LogVersion::NEWEST, usize::MAX, &mut Work::new(usize::MAX)).ok()?
+    encode(&new, time(WallTime(0)), (LogVersion::NEWEST, Flavour::Redis), usize::MAX, &mut Work::new(usize::MAX))
+        .ok()?
 }
 
 fn time(now: WallTime) -> EntryTime {

@@ -219,8 +219,8 @@ fn fields_keep_their_expiry_in_wall_time() {
     let (mut fields, work) = (Collection::new(ValueType::HASH), &mut Work::new(Work::MAX));
     hash::insert(&mut fields, b"a", b"", 20);
     hash::insert(&mut fields, b"b", b"", 30);
-    assert_eq!(encode(&fields, time(31, 1000), LogVersion::NEWEST, 100, work), Ok(None));
-    let body = encode(&fields, time(10, 1000), LogVersion::NEWEST, 100, work).unwrap().unwrap();
+    assert_eq!(encode(&fields, time(31, 1000), (LogVersion::NEWEST, Flavour::Redis), 100, work), Ok(None));
+    let body = encode(&fields, time(10, 1000), (LogVersion::NEWEST, Flavour::Redis), 100, work).unwrap().unwrap();
     let restored = decode(&body, time(525, 500), LogVersion::NEWEST, usize::MAX, work).unwrap();
     assert_eq!(Vec::from_iter(hash::fields(&restored, LogTime(0)).map(|field| field.expire_at)), [530]);
 

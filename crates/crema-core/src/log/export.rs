@@ -1,0 +1,143 @@
+//! Turns the snapshots of all shards into one RDB file, chunk by chunk. See `docs/design/backup.md`.
+//!
+//! It holds one value at a time. Only the keys from which waiters have popped stay until the end of their snapshot,
+//! because elements that may not have reached their clients go back.
+
+use super::snapshot::{Head, Restore};
+use crate::error::CorruptSnapshot;
+use crate::extras::changes::Position;
+use crate::extras::waiters::EndedLeases;
+use crate::limits::MemoryLimits;
+use crate::mutant::{Mutant, planted};
+use crate::operation::blocking::serving;
+use crate::operation::dump::whole_body;
+use crate::operation::expiry::EntryTime;
+use crate::operation::rdb::file::{FileWriter, Flavour, SCRIPT_FIELD, TOKEN_FIELD};
+use crate::operation::state::State;
+use crate::operation::work::Work;
+use crate::slot::SLOT_COUNT;
+use crate::store::{RecordBytes, RecordView, Writer};
+use crate::time::{LogTime, has_expired};
+use std::collections::BTreeSet;
+
+/// One backup on its way into a file.
+#[derive(Debug)]
+pub struct Export {
+    output: Output,
+    /// The snapshot whose chunks arrive.
+    shard: Option<Restore>,
+    /// Its keys that wait for its end. Known from its first record on.
+    held_keys: Option<BTreeSet<(u8, Vec<u8>)>>,
+    /// The end of the slots of the finished snapshots.
+    next_slot: u16,
+    highest_token: u64,
+}
+
+#[derive(Debug)]
+struct Output {
+    file: FileWriter,
+    flavour: Flavour,
+    keys: u64,
+    has_malformed_value: bool,
+}
+
+fn time_of(head: &Head) -> EntryTime {
+    EntryTime { log_time: head.log_time, wall_offset: head.wall_offset }
+}
+
+impl Output {
+    fn write(&mut self, RecordView { key, value, expire_at }: RecordView<'_>, time: EntryTime) {
+        let expire_at = (expire_at != 0).then_some(expire_at);
+        if expire_at.is_some_and(|at| has_expired(at, time.log_time.0)) {
+            return;
+        }
+        match whole_body(value, time, self.flavour) {
+            Ok(Some(body)) => {
+                self.file.key(key.db, key.bytes, expire_at.map(|at| at.saturating_add_signed(time.wall_offset)), &body);
+                self.keys += 1;
+            }
+            Ok(None) => {}
+            Err(_) => self.has_malformed_value = true,
+        }
+    }
+}
+
+impl Export {
+    /// A file that has only its header.
+    pub fn new(flavour: Flavour) -> Export {
+        let output = Output { file: FileWriter::new(flavour), flavour, keys: 0, has_malformed_value: false };
+        Export { output, shard: None, held_keys: None, next_slot: 0, highest_token: 0 }
+    }
+
+    /// To add auxiliary fields, and to take the bytes.
+    pub fn file(&mut self) -> &mut FileWriter {
+        &mut self.output.file
+    }
+
+    /// Those that the file has so far.
+    pub fn keys(&self) -> u64 {
+        self.output.keys
+    }
+
+    /// Takes the next chunk. The snapshots come one after the other, in the order of their slots.
+    ///
+    /// # Errors
+    /// The chunk is damaged, or not the next. The file must be dropped.
+    pub fn take_chunk(&mut self, chunk: &[u8]) -> Result<(), CorruptSnapshot> {
+        let Some(shard) = &mut self.shard else {
+            let shard = self.shard.insert(Restore::begin(chunk)?);
+            let is_next = shard.head.range.start == self.next_slot;
+            return if is_next { Ok(()) } else { Err(CorruptSnapshot { chunk: 0, reason: "it has other slots" }) };
+        };
+        let (time, number) = (time_of(&shard.head), shard.next_chunk());
+        let is_last = shard.divert(chunk, &mut |extras, record| {
+            let held = self.held_keys.get_or_insert_with(|| serving::keys_of_held(&extras.waiters));
+            let waits = !held.is_empty() && held.contains(&(record.key.db, record.key.bytes.to_vec()));
+            if !waits {
+                self.output.write(record, time);
+            }
+            !waits
+        })?;
+        if let Some(shard) = self.shard.take_if(|_| is_last) {
+            self.end_shard(shard);
+        }
+        match self.output.has_malformed_value {
+            true => Err(CorruptSnapshot { chunk: number, reason: "a value is malformed" }),
+            false => Ok(()),
+        }
+    }
+
+    fn end_shard(&mut self, Restore { head, mut table, mut extras, .. }: Restore) {
+        let (time, position) = (time_of(&head), Position { epoch: head.epoch, index: head.applied });
+        if !planted(Mutant::BackupDropsHeldPops) {
+            let state =
+                &mut State::new(Writer::Table(&mut table), &mut extras, time, MemoryLimits::default(), position);
+            serving::end_leases(EndedLeases::ExpiredBefore(LogTime(u64::MAX)), state, &mut Work::new(usize::MAX));
+        }
+        table.begin_walk();
+        let mut write = |record: RecordBytes<'_>| {
+            let mut bytes = Vec::new();
+            record.append_to(&mut bytes);
+            match RecordBytes::parse(&bytes, record.tree) {
+                Some(record) => self.output.write(record, time),
+                None => self.output.has_malformed_value = true,
+            }
+            true
+        };
+        while table.walk(&mut write) {}
+        // Each shard has the same.
+        if self.next_slot == 0 {
+            extras.catalog.libraries().for_each(|library| self.output.file.library(&library.source));
+            extras.catalog.loaded().for_each(|source| self.output.file.field(SCRIPT_FIELD, source));
+        }
+        // Tokens follow the log time, and the log time of another cluster can be behind.
+        self.highest_token = self.highest_token.max(extras.last_token).max(head.log_time.0);
+        (self.next_slot, self.held_keys) = (head.range.end, None);
+    }
+
+    /// The last bytes of the file. `None` if a shard is missing.
+    pub fn finish(mut self) -> Option<Vec<u8>> {
+        self.output.file.field(TOKEN_FIELD, self.highest_token.to_string().as_bytes());
+        (self.next_slot == SLOT_COUNT).then(|| self.output.file.finish())
+    }
+}
