@@ -453,6 +453,30 @@ fn examples() -> Examples {
         |ack| encode_chunk_ack(ack).into(),
         |bytes| Ok(encode_chunk_ack(&decode_chunk_ack(&bytes[1..])?).into()),
     );
+    let steps =
+        each_variant![BackupStep::Reserve {}, BackupStep::Keep {}, BackupStep::Pull { 0: 300 }, BackupStep::Release {}];
+    let reports = each_variant![
+        BackupReport::Reserved { keys: 300 },
+        BackupReport::NotYet {},
+        BackupReport::Chunk { number: 300, data: b"chunk".to_vec().into(), is_last: true },
+        BackupReport::Ended { 0: BackupEnd::Lost },
+    ];
+    let ends = each_variant![
+        BackupEnd::Lost {},
+        BackupEnd::Occupied {},
+        BackupEnd::Snapshot {},
+        BackupEnd::Checkpoint {},
+        BackupEnd::Memory {}
+    ];
+    let reports = reports.into_iter().chain(ends.map(|(name, why)| (name, BackupReport::Ended(why))));
+    let bodies = steps.map(|(name, step)| (name, BackupBody::Step(step))).into_iter();
+    let bodies = bodies.chain(reports.map(|(name, report)| (name, BackupBody::Report(report))));
+    all.add(
+        "backup",
+        bodies.map(|(name, body)| (name, BackupMessage { backup: 300, shard: SHARD, body })),
+        |message| encode_backup(message).into(),
+        |bytes| Ok(encode_backup(&decode_backup(&bytes[1..])?).into()),
+    );
     all.add(
         "control",
         controls(),

@@ -200,6 +200,22 @@ pub struct CheckpointWrite {
     pub last: bool,
 }
 
+/// The progress of a backup. The last event is `Done` or `Failed`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum BackupEvent {
+    /// Its moment has passed.
+    Began {
+        /// About so many keys will come.
+        keys: u64,
+    },
+    /// For [`crema_core::log::export::Export`].
+    Chunk(Bytes),
+    /// All chunks have come.
+    Done,
+    /// The reason, and what to do.
+    Failed(String),
+}
+
 /// A shard that this node leads, for gossip.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LedShard {
@@ -360,6 +376,8 @@ pub struct Effects {
     pub recoveries: Vec<(u64, RecoverResult)>,
     /// Finished voter changes, by request id.
     pub voters: Vec<(u64, VoterResult)>,
+    /// By the number of [`crate::Input::Backup`].
+    pub backups: Vec<(u64, BackupEvent)>,
     /// The host has left work for the next poll, so that other inputs can come first.
     pub has_more: bool,
     /// Always empty for the shell.
@@ -387,6 +405,7 @@ impl Effects {
         self.garbage.clear();
         self.recoveries.clear();
         self.voters.clear();
+        self.backups.clear();
         self.has_more = false;
     }
     /// Whether nothing is left to do.
@@ -409,6 +428,7 @@ impl Effects {
             && self.garbage.is_empty()
             && self.recoveries.is_empty()
             && self.voters.is_empty()
+            && self.backups.is_empty()
             && !self.has_more
     }
 }

@@ -107,6 +107,19 @@ pub enum Input {
     JobAsks(JobId, Question),
     /// A runner of [`crate::Effects::tasks`] has returned, or panicked.
     TaskDone(JobId),
+    /// Concerns the backup with this number of the caller. One runs at a time. See [`crate::Effects::backups`].
+    Backup(u64, BackupRequest),
+}
+
+/// What the caller of a backup wants.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum BackupRequest {
+    /// A new backup.
+    Begin,
+    /// One further chunk.
+    Next,
+    /// Nothing more.
+    Cancel,
 }
 
 /// What the caller of a blocking command reports or wants.

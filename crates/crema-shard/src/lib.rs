@@ -42,11 +42,13 @@ pub mod view;
 pub use client_memory::{Account, ClientMemory, Grant};
 pub use cluster::table::{MetaState, NodeRecord, ShardPlacement};
 pub use effect::{
-    BadFrame, CheckpointWrite, ClientResult, Completion, Content, Delivery, Effects, LedShard, LogWrite, Note,
-    PersistBatch, Refusal, Send,
+    BackupEvent, BadFrame, CheckpointWrite, ClientResult, Completion, Content, Delivery, Effects, LedShard, LogWrite,
+    Note, PersistBatch, Refusal, Send,
 };
 pub use host::{AutoVoters, Host, HostConfig, HostStatus, ShardStatus};
-pub use input::{ClientRequest, ConnId, Input, JobId, LeaderHint, ReadLevel, ShardRequest, Target, Token, WaitSignal};
+pub use input::{
+    BackupRequest, ClientRequest, ConnId, Input, JobId, LeaderHint, ReadLevel, ShardRequest, Target, Token, WaitSignal,
+};
 pub use message::{Channel, NodeAddrs, NodeRequest};
 pub use operator::{RecoverRequest, RecoverResult, VoterError, VoterRequest, VoterResult};
 pub use replica::{MemoryOptions, ReadMode};

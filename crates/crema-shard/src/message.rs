@@ -3,7 +3,7 @@
 //! ```text
 //!   Urgent channel:    kind byte | RAFT: WireMessage*      | CONTROL: one Control
 //!   Data channel:      kind byte | header of `link` | LOG: WireMessage* | WireRequest* | WireAnswer* | PART | BULK
-//!   Snapshot channel:  kind byte | CHUNK: one WireChunk    | CHUNK_ACK: one ChunkAck
+//!   Snapshot channel:  kind byte | CHUNK: one WireChunk    | CHUNK_ACK: one ChunkAck | BACKUP: one BackupMessage
 //!   Any channel:       kind byte | RELAYED: header, and one of the frames above
 //! ```
 //!
@@ -19,6 +19,7 @@ use raft::eraftpb::{Entry, EntryType, Message, MessageType, Snapshot};
 use serde::{Deserialize, Serialize};
 
 mod addrs;
+mod backup;
 mod census;
 mod chunk;
 mod control;
@@ -30,6 +31,7 @@ pub mod shared;
 mod wide;
 
 pub use addrs::NodeAddrs;
+pub use backup::{BackupBody, BackupEnd, BackupMessage, BackupReport, BackupStep, decode_backup, encode_backup};
 pub use census::{GroupReport, ReplicaReport, Report};
 pub use chunk::{Chunk, ChunkAck, Verdict, decode_chunk, decode_chunk_ack, encode_chunk, encode_chunk_ack};
 pub use control::{
@@ -58,7 +60,7 @@ pub enum Channel {
     /// Log entries, forwarded requests and answers, see [`crate::link`]. While it is calm, also Raft messages without
     /// entries.
     Data = 1,
-    /// Chunks of snapshot transfers. The shell compresses them and limits their rate.
+    /// Chunks of snapshot transfers and backups. The shell compresses them and limits their rate.
     Snapshot = 2,
 }
 
@@ -87,6 +89,8 @@ pub const KIND_PART: u8 = 8;
 pub const KIND_RELAYED: u8 = 9;
 /// Data channel: a part of a message of any size, see [`crate::link`]. Needs cluster version 13.
 pub const KIND_BULK: u8 = 10;
+/// Snapshot channel: one [`BackupMessage`]. Needs cluster version 13.
+pub const KIND_BACKUP: u8 = 11;
 
 /// Asks a voter to sleep at (term, index). It is ordered with the Raft messages.
 pub const MSG_SLEEP: u8 = 200;

@@ -9,7 +9,7 @@
 //! [`Event::Effects`] show it.
 
 use crate::client_memory::ClientMemory;
-use crate::effect::{ClientResult, Effects, LogWrite};
+use crate::effect::{BackupEvent, ClientResult, Effects, LogWrite};
 use crate::host::{Host, HostConfig};
 use crate::input::{ConnId, Input};
 use crate::message::{entry_of, payload};
@@ -198,6 +198,12 @@ pub fn digest(effects: &Effects) -> u64 {
     effects.jobs.iter().for_each(|(id, _)| hash.add(id));
     effects.job_answers.iter().for_each(|(id, _)| hash.add(id));
     effects.blocked.iter().for_each(|request| hash.add(request));
+    for (number, event) in &effects.backups {
+        match event {
+            BackupEvent::Chunk(chunk) => hash.0.update(chunk),
+            other => hash.add(&(number, other)),
+        }
+    }
     hash.add(&effects.deliveries);
     hash.add(&(&effects.led, &effects.notes, &effects.recoveries, &effects.voters));
     hash.0.digest()

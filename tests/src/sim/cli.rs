@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 pub const USAGE: &str =
     "usage: crema-tests sim --seeds N [--seed S] [--nodes n] [--shards s] [--faults a,b|all|none] [--always]
                        [--reads lease|read_index] [--jobs j] [--history FILE] [--trace FILE] [--mutant NAME]
-                       [--strings|--collections|--pipelines]
+                       [--strings|--collections|--pipelines|--backups]
        crema-tests sim --mutants [--jobs j]
   --seeds    number of seeds to run, from S on (default 1)
   --seed     first seed (default: a random one, printed)
@@ -34,6 +34,7 @@ pub const USAGE: &str =
   --strings  only the clients of strings run, and limits have their real size
   --collections  only the other clients run: job queues, sets, accounts, a stream and a cache
   --pipelines  only clients with pipelines over several shards run
+  --backups    only backups run, and clients whose data shows a wrong moment
 ";
 
 /// Further failed seeds only print their replay command.
@@ -103,6 +104,7 @@ impl Arguments {
                 "--mutant" => parsed.mutant = Some(mutants::parse(value()?)?),
                 "--strings" => parsed.load = Load::Strings,
                 "--collections" => parsed.load = Load::Collections,
+                "--backups" => parsed.load = Load::Backups,
                 "--pipelines" => parsed.load = Load::Pipelines,
                 "--mutants" => parsed.mutants = true,
                 other => return Err(format!("unknown argument {other:?}")),

@@ -3,6 +3,7 @@
 //! [`crema_shard::sim`] replaces crema-node: it drives the production [`Host`](crema_shard::Host). [`run`] runs a seed
 //! through all phases. A failed seed prints the command that replays it.
 
+pub mod backups;
 pub mod caches;
 pub mod check;
 pub mod cli;

@@ -30,7 +30,7 @@ const fn hunt(mutant: Mutant, name: &'static str, within: u64) -> Hunt {
 }
 
 /// The bounds are several times the observed numbers.
-pub const HUNTS: [Hunt; 63] = [
+pub const HUNTS: [Hunt; 65] = [
     hunt(Mutant::AckBeforeApply, "ack-before-apply", 20),
     Hunt {
         reads: Some(ReadMode::ReadIndex),
@@ -120,6 +120,8 @@ pub const HUNTS: [Hunt; 63] = [
     Hunt { load: Load::Pipelines, ..hunt(Mutant::FinishOtherJob, "finish-other-job", 100) },
     Hunt { load: Load::Pipelines, ..hunt(Mutant::ReadWhilePrepared, "read-while-prepared", 20) },
     Hunt { load: Load::Pipelines, ..hunt(Mutant::MgetReadsOnce, "mget-reads-once", 100) },
+    Hunt { load: Load::Backups, ..hunt(Mutant::BackupWithoutCut, "backup-without-cut", 20) },
+    Hunt { load: Load::Backups, ..hunt(Mutant::BackupDropsHeldPops, "backup-drops-held-pops", 20) },
     hunt(Mutant::InvalidateAtFinish, "invalidate-at-finish", 100),
     Hunt {
         load: Load::Pipelines,

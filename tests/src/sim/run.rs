@@ -7,6 +7,7 @@
 
 mod nemesis;
 
+use super::backups::Backups;
 use super::collections::{Collections, FIRST_TIMER};
 use super::faults::{Fault, Faults};
 use super::judge::judge;
@@ -38,6 +39,8 @@ const STAGES_END_WITHIN: Duration = Duration::from_secs(20);
 const ASLEEP_WITHIN: Duration = Duration::from_secs(12);
 /// For changes requested by an operator.
 const MOVED_WITHIN: Duration = Duration::from_secs(60);
+/// Longer than a backup waits for a replica.
+const BACKUP_ENDS_WITHIN: Duration = Duration::from_secs(45);
 const AWAKE_WITHIN: u64 = 2 * S;
 
 /// Clients use lower timer ids, ends of faults higher ones.
@@ -55,6 +58,8 @@ pub enum Load {
     Collections,
     /// Those of [`Pipelining`] alone, with real limits.
     Pipelines,
+    /// Those of [`Backups`] alone, with real limits.
+    Backups,
 }
 
 /// What to simulate.
@@ -101,6 +106,7 @@ impl Plan {
             Load::Strings => line += " --strings",
             Load::Collections => line += " --collections",
             Load::Pipelines => line += " --pipelines",
+            Load::Backups => line += " --backups",
         }
         match self.reads {
             Some(ReadMode::Lease) => line += " --reads lease",
@@ -192,6 +198,7 @@ struct Run<'a> {
     load: Workload,
     collections: Option<Collections>,
     pipelining: Option<Pipelining>,
+    backups: Option<Backups>,
     limits: Limits,
     rng: Rng,
     undo: Vec<Option<Undo>>,
@@ -263,6 +270,7 @@ impl<'a> Run<'a> {
         let collections =
             has_collections.then(|| Collections::new(&mut world, rng.fork(), limits, !faults.has(Fault::Clock)));
         let pipelining = (plan.load == Load::Pipelines).then(|| Pipelining::new(&mut world, rng.fork(), FIRST_TIMER));
+        let backups = (plan.load == Load::Backups).then(|| Backups::new(&mut world, rng.fork(), FIRST_TIMER));
         Run {
             plan,
             faults,
@@ -270,6 +278,7 @@ impl<'a> Run<'a> {
             load,
             collections,
             pipelining,
+            backups,
             limits,
             rng,
             undo: Vec::new(),
@@ -289,7 +298,8 @@ impl<'a> Run<'a> {
         }
         let mut outcomes = self.collections.as_ref().map_or([0; 3], |load| load.outcomes);
         outcomes = self.pipelining.as_ref().map_or(outcomes, |load| load.pipelines.outcomes());
-        for r in self.load.history() {
+        outcomes = self.backups.as_ref().map_or(outcomes, |load| [load.outcomes[0], load.outcomes[1], 0]);
+        for r in self.load.history().iter().filter(|_| self.backups.is_none()) {
             match r.ended {
                 Some(Ended::Replied(_)) => outcomes[0] += 1,
                 Some(Ended::NotApplied) => outcomes[1] += 1,
@@ -347,6 +357,7 @@ impl<'a> Run<'a> {
         })?;
         self.final_reads()?;
         self.reach(CAUGHT_UP_WITHIN, "all replicas have caught up", |r| r.caught_up())?;
+        self.final_backup()?;
         self.world.check_logs();
         self.sleep_and_wake()?;
         // The shards have slept, so all undelivered jobs are back.
@@ -389,8 +400,9 @@ impl<'a> Run<'a> {
                 Step::User(timer) if timer >= FIRST_TIMER => {
                     self.collections.iter_mut().for_each(|load| load.turn(&mut self.world, timer, self.load.active));
                     self.pipelining.iter_mut().for_each(|load| load.turn(&mut self.world, timer, self.load.active));
+                    self.backups.iter_mut().for_each(|load| load.turn(&mut self.world, timer, self.load.active));
                 }
-                Step::User(_) if matches!(self.plan.load, Load::Collections | Load::Pipelines) => {}
+                Step::User(_) if matches!(self.plan.load, Load::Collections | Load::Pipelines | Load::Backups) => {}
                 Step::User(client) => self.load.turn(&mut self.world, client),
             }
             if !self.world.ended.is_empty() {
@@ -405,6 +417,10 @@ impl<'a> Run<'a> {
             }
             self.collections.iter_mut().for_each(|load| load.take(&mut self.world));
             self.pipelining.iter_mut().for_each(|load| load.take(&mut self.world));
+            if let Some(backups) = &mut self.backups {
+                backups.take(&mut self.world);
+                self.failures.append(&mut backups.failures);
+            }
             if !self.world.finished.is_empty()
                 && let Err(e) = self.load.take(&mut self.world)
             {
@@ -525,6 +541,20 @@ impl<'a> Run<'a> {
             return self.fail(format!("not every key can be read after healing\n{picture}"));
         }
         Ok(())
+    }
+
+    /// Without faults, a backup succeeds, and then no replica stays reserved.
+    fn final_backup(&mut self) -> Result<(), ()> {
+        let is_idle = |r: &Self| r.backups.as_ref().is_none_or(|load| !load.is_busy());
+        self.reach(BACKUP_ENDS_WITHIN, "the last backup ends", is_idle)?;
+        let Some(backups) = &mut self.backups else { return Ok(()) };
+        let (complete, node) = (backups.outcomes[0], *self.rng.pick(&self.world.alive()));
+        backups.begin(&mut self.world, node);
+        self.reach(BACKUP_ENDS_WITHIN, "a backup succeeds and frees all replicas", |r| {
+            let mut replicas =
+                r.world.alive().into_iter().filter_map(|n| r.world.host(n)).flat_map(|host| host.replicas().iter());
+            r.backups.as_ref().is_some_and(|load| load.outcomes[0] > complete) && replicas.all(|r| r.backup().is_none())
+        })
     }
 
     fn caught_up(&self) -> bool {

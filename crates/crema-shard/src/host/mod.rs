@@ -31,6 +31,7 @@ use replicas::{ReplicaOptions, Replicas};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+mod backup;
 mod changes;
 mod clients;
 mod config;
@@ -127,6 +128,7 @@ pub struct Host {
     placing: Placing,
     observing: Observing,
     busy_shards: BusyShards,
+    backups: backup::Backups,
     long_reads: long_reads::LongReads,
     long_work: long_work::LongWork,
     changes: Vec<changes::OpenChange>,
@@ -215,6 +217,7 @@ impl Host {
             placing: Placing::default(),
             observing: Observing::default(),
             busy_shards: BusyShards::default(),
+            backups: Default::default(),
             long_reads: Default::default(),
             long_work: Default::default(),
             changes: Vec::new(),
@@ -279,6 +282,7 @@ impl Host {
             Input::CheckpointWritten { shard, replica, file, seq } => {
                 self.replicas.checkpoint_written(shard, replica, file, seq, &mut self.out)
             }
+            Input::Backup(number, request) => self.take_backup_request(now, number, request),
             Input::Recover(request) => self.recover(now, request),
             Input::ChangeVoters(request) => self.change_voters(now, request),
             Input::Drain => {

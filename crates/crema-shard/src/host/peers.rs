@@ -11,9 +11,10 @@ use crate::effect::Send;
 use crate::limits::WHOLE_SHARE;
 use crate::link::{Link, Received};
 use crate::message::{
-    Channel, Control, Health, KIND_ANSWERS, KIND_CHUNK, KIND_CHUNK_ACK, KIND_CONTROL, KIND_LOG, KIND_RAFT,
-    KIND_REQUESTS, Relayed, decode_answers, decode_bulky_answer, decode_bulky_request, decode_chunk, decode_chunk_ack,
-    decode_control, decode_envelopes, decode_relayed, decode_requests, encode_control, encode_relayed,
+    Channel, Control, Health, KIND_ANSWERS, KIND_BACKUP, KIND_CHUNK, KIND_CHUNK_ACK, KIND_CONTROL, KIND_LOG, KIND_RAFT,
+    KIND_REQUESTS, Relayed, decode_answers, decode_backup, decode_bulky_answer, decode_bulky_request, decode_chunk,
+    decode_chunk_ack, decode_control, decode_envelopes, decode_relayed, decode_requests, encode_control,
+    encode_relayed,
 };
 use crate::paths::Path;
 use bytes::Bytes;
@@ -224,6 +225,7 @@ impl Host {
                 let ack = decode_chunk_ack(&body)?;
                 self.replicas.chunk_acked(peer, ack, now, &mut self.out);
             }
+            (Channel::Snapshot, KIND_BACKUP) => self.take_backup_message(now, peer, decode_backup(&body)?),
             (Channel::Data, KIND_REQUESTS) => {
                 for r in decode_requests(&body)? {
                     self.serve(now, peer, process, r);

@@ -53,6 +53,7 @@ impl Host {
         }
         self.out.has_more |= self.replicas.is_answer_room_full(self.config.node);
         self.dispatcher.take_done(&mut self.out.completions);
+        self.take_cut_results(now);
         self.send_on_links(now);
         self.route_sends();
         for node in lost {

@@ -174,6 +174,7 @@ impl Replica {
                 if self.leadership.leads {
                     self.memory.delay(applied.need_memory);
                 }
+                self.take_cuts(&applied.cuts);
                 self.answer_entry(applied.outcomes, now, out);
             }
             Ok(Progress::Waits(runner)) => self.applying.task = Some((self.start_task(runner, out), false)),

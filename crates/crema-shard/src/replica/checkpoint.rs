@@ -20,6 +20,8 @@ use raft::eraftpb::{Entry, HardState};
 const WINDOW: u32 = 4;
 /// After so many ticks without a commit, a leader assumes that it lacks a majority.
 const STALLED_TICKS: u32 = 10;
+/// A backup may delay a checkpoint until the log is so many times as large as at other checkpoints.
+const OVERDUE_FACTOR: u64 = 8;
 /// A log of this size needs a checkpoint at once.
 const DUE: u64 = u64::MAX / 2;
 
@@ -187,6 +189,11 @@ impl Replica {
     /// Whether it writes a checkpoint.
     pub fn checkpoints(&self) -> bool {
         self.disk.as_ref().is_some_and(|d| d.checkpoint.is_some())
+    }
+
+    pub(super) fn is_checkpoint_overdue(&self) -> bool {
+        self.disk.as_ref().is_some_and(|disk| disk.log_bytes / OVERDUE_FACTOR > disk.limit.max(disk.state_bytes))
+            && !self.checkpoints()
     }
 
     /// A checkpoint is due when the log exceeds the limit and the size of the last one.

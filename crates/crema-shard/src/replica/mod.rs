@@ -40,6 +40,7 @@ use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
 mod applying;
+mod backup;
 mod checkpoint;
 mod chunks;
 mod clock;
@@ -156,6 +157,7 @@ pub struct Replica {
     unpersisted: Unpersisted,
     disk: Option<Disk>,
     snapshots: Snapshots,
+    source: Option<backup::Source>,
     machine: Machine,
     applying: applying::Applying,
     /// Of the last applied entry, or of the one that is being applied.
@@ -313,6 +315,7 @@ impl Replica {
             unpersisted: Unpersisted::default(),
             disk: init.checkpoint_log_bytes.map(Disk::new),
             snapshots: Snapshots::new(init.chunk_bytes, init.context_prefix),
+            source: None,
             machine: init.machine,
             applying: applying::Applying::default(),
             applied_term: Term(0),
@@ -550,6 +553,7 @@ impl Replica {
         }
         self.reading.tick();
         self.applying.tick();
+        let may = self.beside_backup(may, now.mono);
         if self.retired {
             return self.keep_snapshot(may.snapshot, now);
         }

@@ -9,7 +9,7 @@ use super::transfer::{Due, Incoming, Outgoing, Point};
 use super::{Machine, Replica, SNAPSHOT_LOG};
 use crate::effect::{CheckpointWrite, Effects};
 use crate::members::{ConfChangeKind, ConfStep, Member, Members};
-use crate::message::{Body, Chunk, ChunkAck, Envelope, Verdict, snapshot_of};
+use crate::message::{BackupEnd, Body, Chunk, ChunkAck, Envelope, Verdict, snapshot_of};
 use bytes::Bytes;
 use crema_core::log::snapshot::SnapshotStep;
 use crema_core::mutant::{Mutant, planted};
@@ -113,6 +113,16 @@ impl Snapshots {
 
     pub(super) fn sends(&self) -> bool {
         self.outgoing.is_some()
+    }
+
+    /// Whether a transfer reads the state machine, or has still to abandon its snapshot.
+    pub(super) fn reads(&self) -> bool {
+        self.walks
+    }
+
+    /// Whether a member without a state has asked for a snapshot.
+    pub(super) fn is_asked(&self) -> bool {
+        !self.asked.is_empty()
     }
 
     pub(super) fn point(&self) -> Option<u64> {
@@ -693,6 +703,7 @@ impl Replica {
         };
         self.snapshots.incoming = None;
         self.snapshots.walks = false;
+        self.end_backup(BackupEnd::Lost);
         self.snapshots.installing = Some(ready);
         self.raw.mut_store().restore(index, term);
         match (&mut self.machine, machine) {

@@ -135,6 +135,11 @@ impl World {
         self.input(node, HostInput::ConnectionClosed(conn));
     }
 
+    /// The events go to [`World::backups`].
+    pub fn backup(&mut self, node: NodeId, number: u64, request: crate::BackupRequest) {
+        self.input(node, HostInput::Backup(number, request));
+    }
+
     /// Starts a recovery for [`World::recoveries`].
     pub fn recover(&mut self, node: NodeId, accept_data_loss: bool, stopped: &[NodeId]) {
         let text = format!("{node:?} starts a recovery: accept data loss {accept_data_loss}, stopped {stopped:?}");

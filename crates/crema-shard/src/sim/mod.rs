@@ -301,6 +301,8 @@ pub struct World {
     /// Finished voter changes, by node and request.
     pub voters: Vec<(NodeId, u64, VoterResult)>,
     next_voter_request: u64,
+    /// Events of backups, by their numbers.
+    pub backups: Vec<(u64, crate::BackupEvent)>,
     /// Linearizable reads without an earlier open request on their connection.
     reads: BTreeSet<(ConnId, Token)>,
     /// Nodes that have transferred their leaderships, if [`Options::end_when_drained`] is false.
@@ -370,6 +372,7 @@ impl World {
             recoveries: Vec::new(),
             voters: Vec::new(),
             next_voter_request: 0,
+            backups: Vec::new(),
             reads: BTreeSet::new(),
             drained: Vec::new(),
             disk_failures: Vec::new(),

@@ -241,6 +241,7 @@ impl World {
             self.trace.note(self.now, format!("{id:?} finished voter change {request}: {result:?}"));
             self.voters.push((id, request, result));
         }
+        self.backups.append(&mut effects.backups);
         for note in effects.notes.drain(..) {
             let text = format!("{id:?} reports {note:?}");
             self.trace.note(self.now, text.clone());

@@ -3,8 +3,9 @@
 use crate::Channel;
 use crate::link::split_header;
 use crate::message::{
-    Body, Control, KIND_ANSWERS, KIND_CHUNK, KIND_CHUNK_ACK, KIND_CONTROL, KIND_LOG, KIND_RAFT, KIND_REQUESTS,
-    decode_answers, decode_chunk, decode_chunk_ack, decode_control, decode_envelopes, decode_relayed, decode_requests,
+    BackupBody, BackupReport, Body, Control, KIND_ANSWERS, KIND_BACKUP, KIND_CHUNK, KIND_CHUNK_ACK, KIND_CONTROL,
+    KIND_LOG, KIND_RAFT, KIND_REQUESTS, decode_answers, decode_backup, decode_chunk, decode_chunk_ack, decode_control,
+    decode_envelopes, decode_relayed, decode_requests,
 };
 use bytes::Bytes;
 use crema_core::{MonoTime, NodeId};
@@ -173,6 +174,14 @@ fn describe(out: &mut String, channel: Channel, frame: &Bytes) {
         (Channel::Snapshot, KIND_CHUNK) => decode_chunk(&body).map(|c| {
             let last = if c.last { " last" } else { "" };
             let _ = write!(out, "[{:?} chunk {}.{} +{}{last}]", c.shard, c.transfer, c.seq, c.data.len());
+        }),
+        (Channel::Snapshot, KIND_BACKUP) => decode_backup(&body).map(|message| {
+            let _ = match message.body {
+                BackupBody::Report(BackupReport::Chunk { number, .. }) => {
+                    write!(out, "[{:?} backup {number}]", message.shard)
+                }
+                body => write!(out, "[{:?} backup {body:?}]", message.shard),
+            };
         }),
         (Channel::Snapshot, KIND_CHUNK_ACK) => decode_chunk_ack(&body).map(|a| {
             let _ = write!(out, "[{:?} chunk ack {}.{} {:?}]", a.shard, a.transfer, a.next, a.verdict);

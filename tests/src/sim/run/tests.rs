@@ -46,6 +46,19 @@ fn pipelines_are_strictly_serializable_on_three_and_six_nodes() {
 }
 
 #[test]
+fn each_backup_is_of_one_moment_on_three_and_six_nodes() {
+    let plans = (0..30).map(|seed| Plan { nodes: Some(3 + seed % 2 * 3), load: Load::Backups, ..plan(seed) });
+    let (mut outcomes, mut failed) = ([0; 3], None);
+    pool::run(plans, pool::default_jobs(), |report| {
+        outcomes = std::array::from_fn(|i| outcomes[i] + report.outcomes[i]);
+        failed = Some(report).filter(|r| !r.failures.is_empty());
+        failed.is_none()
+    });
+    assert!(failed.is_none(), "{}", failed.map_or(String::new(), |r| r.describe()));
+    assert!(outcomes[0] > 200 && outcomes[1] > 10, "backups succeed and fail: {outcomes:?}");
+}
+
+#[test]
 fn the_same_seed_gives_the_same_run() {
     for seed in [1, 2] {
         let (a, b) = (run_seed(&plan(seed)), run_seed(&plan(seed)));

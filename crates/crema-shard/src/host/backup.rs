@@ -1,0 +1,320 @@
+//! Makes a backup: reads one replica of each shard, as it was at one moment. See `docs/design/backup.md`.
+//!
+//! ```text
+//!   Reserving --a replica of each shard is ready--> Cutting --the wide request has ended--> Reading, shard by shard
+//! ```
+//!
+//! It also passes the steps of all backups to the replicas of this node, and ends their reservations.
+
+use super::Host;
+use crate::effect::{BackupEvent, ClientResult, Send};
+use crate::input::{BackupRequest, ClientRequest, ConnId, ReadLevel, Target, Token};
+use crate::message::{BackupBody, BackupEnd, BackupMessage, BackupReport, BackupStep, Channel, encode_backup};
+use crema_core::operation::backup::Cut;
+use crema_core::operation::wide::Wide;
+use crema_core::version::LARGE_VERSION;
+use crema_core::{MonoTime, NodeId, Now, Reply, ShardId, Slot, encode_ops};
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+/// Carries the cuts. No client has it.
+const CUT_CONN: ConnId = ConnId(u64::MAX - 9);
+/// A replica is free again after so long without a step.
+const LEASE: Duration = Duration::from_secs(10);
+/// For renewals, and for pulls without an answer.
+const REPEAT_AFTER: Duration = Duration::from_secs(1);
+/// A replica that is not ready after this time gives its place to the next one.
+const TURN: Duration = Duration::from_secs(3);
+/// A backup fails after so long without progress.
+const PATIENCE: Duration = Duration::from_secs(40);
+/// Overwritten values may have this part of the node's memory limit.
+const MEMORY_PARTS: u64 = 8;
+
+#[derive(Default)]
+pub(super) struct Backups {
+    own: Option<Backup>,
+    begun: u64,
+    /// Cuts without a result.
+    open_cuts: usize,
+    /// When the reservations of this node's replicas end.
+    leases: BTreeMap<ShardId, MonoTime>,
+}
+
+struct Backup {
+    /// The caller's name for it.
+    number: u64,
+    id: u64,
+    stage: Stage,
+    /// The unread shards, in the order of their slots.
+    sources: VecDeque<Source>,
+    /// Chunks that the caller has asked for.
+    wanted: u32,
+    progress: MonoTime,
+    renewed: MonoTime,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Stage {
+    Reserving,
+    Cutting,
+    /// With the next chunk of the first source, and when to ask for it.
+    Reading(u32, MonoTime),
+}
+
+struct Source {
+    shard: ShardId,
+    /// `None` until one is asked.
+    node: Option<NodeId>,
+    /// How many replicas were asked, and when the next one is.
+    tries: usize,
+    turn_ends: MonoTime,
+    /// Known when it is reserved.
+    keys: Option<u64>,
+    refusal: Option<BackupEnd>,
+}
+
+fn explain(why: BackupEnd) -> &'static str {
+    match why {
+        BackupEnd::Lost => "has stopped, moved or fallen behind: try again",
+        BackupEnd::Occupied => "serves another backup: wait for its end",
+        BackupEnd::Snapshot => "must fill another replica first: try again",
+        BackupEnd::Checkpoint => {
+            "must shorten its log on disk: try again with a faster target, or raise checkpoint_log_bytes"
+        }
+        BackupEnd::Memory => {
+            "lacks memory for the values that were overwritten meanwhile: use a faster target, or raise max_memory"
+        }
+    }
+}
+
+impl Host {
+    pub(super) fn take_backup_request(&mut self, now: Now, number: u64, request: BackupRequest) {
+        match (request, self.backups.own.as_mut().filter(|own| own.number == number)) {
+            (BackupRequest::Begin, _) => {
+                if let Err(why) = self.begin_backup(now, number) {
+                    self.out.backups.push((number, BackupEvent::Failed(why)));
+                }
+            }
+            (BackupRequest::Next, Some(own)) => {
+                if own.wanted == 0 {
+                    own.progress = now.mono;
+                }
+                own.wanted = own.wanted.saturating_add(1);
+                self.pull(now);
+            }
+            (BackupRequest::Cancel, Some(_)) => self.fail_backup(now, "it was cancelled".to_owned()),
+            (_, None) => {}
+        }
+    }
+
+    fn begin_backup(&mut self, now: Now, number: u64) -> Result<(), String> {
+        let state = self.state.as_ref().ok_or("this node has not joined its cluster: try again later")?;
+        if self.backups.own.is_some() {
+            return Err("this node makes another backup: wait for its end".to_owned());
+        }
+        if !self.allows_large() {
+            return Err(format!(
+                "it needs cluster version {LARGE_VERSION}: upgrade all nodes, and run `crema upgrade finalize`"
+            ));
+        }
+        let mut shards = Vec::from_iter((0..).map(ShardId).zip(&state.shards));
+        shards.sort_by_key(|(_, placement)| placement.range.start);
+        let new = |(shard, _)| Source { shard, node: None, tries: 0, turn_ends: now.mono, keys: None, refusal: None };
+        let sources = shards.into_iter().map(new).collect();
+        self.backups.begun += 1;
+        let (id, stage) = (self.config.entropy[0].wrapping_add(self.backups.begun), Stage::Reserving);
+        self.backups.own =
+            Some(Backup { number, id, stage, sources, wanted: 0, progress: now.mono, renewed: now.mono });
+        self.reserve(now);
+        Ok(())
+    }
+
+    pub(super) fn tick_backups(&mut self, now: Now) {
+        self.end_reservations(now.mono);
+        let Some(own) = &mut self.backups.own else { return };
+        let waits = own.wanted > 0 || !matches!(own.stage, Stage::Reading(..));
+        let late = own.sources.iter().find(|source| source.keys.is_none()).or(own.sources.front());
+        if let Some(Source { shard, refusal, .. }) = late.filter(|_| waits && now.mono.since(own.progress) > PATIENCE) {
+            let why = refusal.map_or("has not answered in time: see `crema status`", explain);
+            let text = format!("the replica of shard {shard} {why}");
+            return self.fail_backup(now, text);
+        }
+        if now.mono.since(own.renewed) >= REPEAT_AFTER {
+            own.renewed = now.mono;
+            let reserved = own.sources.iter().filter(|source| source.keys.is_some());
+            let steps = reserved.filter_map(|source| Some((source.node?, source.shard, BackupStep::Keep))).collect();
+            self.send_steps(now, steps);
+        }
+        self.reserve(now);
+        self.pull(now);
+    }
+
+    /// Asks the replicas that are not ready. That of this node comes first, because it needs no network.
+    fn reserve(&mut self, now: Now) {
+        let (Some(mut own), Some(state)) = (self.backups.own.take_if(|own| own.stage == Stage::Reserving), &self.state)
+        else {
+            return;
+        };
+        let mut steps = Vec::new();
+        for source in own.sources.iter_mut().filter(|source| source.keys.is_none()) {
+            if now.mono >= source.turn_ends {
+                let usable = state.replicas(source.shard).iter().filter(|at| self.is_usable(at.node, at.incarnation));
+                let mut nodes = Vec::from_iter(usable.map(|replica| replica.node));
+                nodes.sort_by_key(|node| *node != self.config.node);
+                let next = source.tries.checked_rem(nodes.len()).map(|position| nodes[position]);
+                let before = std::mem::replace(&mut source.node, next).filter(|before| Some(*before) != next);
+                steps.extend(before.map(|node| (node, source.shard, BackupStep::Release)));
+                (source.tries, source.turn_ends) = (source.tries + 1, now.mono.after(TURN));
+            }
+            steps.extend(source.node.map(|node| (node, source.shard, BackupStep::Reserve)));
+        }
+        self.backups.own = Some(own);
+        self.send_steps(now, steps);
+    }
+
+    fn cut(&mut self, now: Now, backup: u64) {
+        let ops = encode_ops(&[Cut { backup }.into()]).and_then(|ops| Wide::of(&ops).request());
+        let (ops, deadline) = (ops.expect("a cut is valid"), now.mono.after(PATIENCE / 2));
+        let (token, target, level) = (Token(self.backups.begun), Target::Slot(Slot(0)), ReadLevel::Linearizable);
+        self.backups.open_cuts += 1;
+        self.submit(now, ClientRequest { conn: CUT_CONN, token, target, write: true, level, ops, room: 0, deadline });
+    }
+
+    /// Takes the results of cuts out of the completions.
+    #[inline]
+    pub(super) fn take_cut_results(&mut self, now: Now) {
+        while self.backups.open_cuts > 0
+            && let Some(position) = self.out.completions.iter().position(|done| done.conn == CUT_CONN)
+        {
+            self.backups.open_cuts -= 1;
+            let done = self.out.completions.remove(position);
+            let Some(own) = self.backups.own.as_mut().filter(|_| done.token.0 == self.backups.begun) else { continue };
+            // Without a result, the replicas show whether the cut has committed.
+            if matches!(done.result, ClientResult::Reply(Reply::Ok) | ClientResult::Unknown) {
+                (own.stage, own.progress) = (Stage::Reading(0, now.mono), now.mono);
+                let keys = own.sources.iter().filter_map(|source| source.keys).sum();
+                self.out.backups.push((own.number, BackupEvent::Began { keys }));
+                self.pull(now);
+            } else {
+                self.fail_backup(
+                    now,
+                    "a shard takes no writes at present: see `crema status`, and try again".to_owned(),
+                );
+            }
+        }
+    }
+
+    /// Asks for the next chunk, if it is due.
+    fn pull(&mut self, now: Now) {
+        if let Some(own) = self.backups.own.as_mut().filter(|own| own.wanted > 0)
+            && let (Stage::Reading(number, due), Some(&Source { shard, node: Some(node), .. })) =
+                (own.stage, own.sources.front())
+            && now.mono >= due
+        {
+            // A large chunk on a slow link must not be requested many times.
+            own.stage = Stage::Reading(number, now.mono.after(REPEAT_AFTER.max(now.mono.since(own.progress))));
+            self.send_steps(now, vec![(node, shard, BackupStep::Pull(number))]);
+        }
+    }
+
+    fn take_backup_report(&mut self, now: Now, from: NodeId, (backup, shard): (u64, ShardId), report: BackupReport) {
+        let Some(own) = self.backups.own.as_mut().filter(|own| own.id == backup) else { return };
+        let found =
+            own.sources.iter_mut().enumerate().find(|(_, source)| (source.shard, source.node) == (shard, Some(from)));
+        let Some((position, source)) = found else { return };
+        match (report, own.stage) {
+            (BackupReport::Reserved { keys }, Stage::Reserving) if source.keys.is_none() => {
+                (source.keys, source.refusal) = (Some(keys), None);
+                // Replicas that are reserved and end in turns are no progress.
+                if source.tries == 1 {
+                    own.progress = now.mono;
+                }
+                if own.sources.iter().all(|source| source.keys.is_some()) {
+                    (own.stage, own.progress) = (Stage::Cutting, now.mono);
+                    self.cut(now, backup);
+                }
+            }
+            (BackupReport::Ended(why), Stage::Reserving) => {
+                (source.keys, source.refusal, source.turn_ends) = (None, Some(why), now.mono);
+            }
+            (BackupReport::Ended(why), _) => {
+                self.fail_backup(now, format!("the replica of shard {shard} on node {from} {}", explain(why)));
+            }
+            (BackupReport::NotYet, Stage::Reading(next, _)) if position == 0 => {
+                own.stage = Stage::Reading(next, now.mono)
+            }
+            (BackupReport::Chunk { number, data, is_last }, Stage::Reading(next, _))
+                if (position, number) == (0, next) =>
+            {
+                (own.wanted, own.progress) = (own.wanted.saturating_sub(1), now.mono);
+                own.stage = Stage::Reading(if is_last { 0 } else { next.wrapping_add(1) }, now.mono);
+                self.out.backups.push((own.number, BackupEvent::Chunk(data)));
+                if is_last {
+                    own.sources.pop_front();
+                    self.send_steps(now, vec![(from, shard, BackupStep::Release)]);
+                }
+                let done = self.backups.own.take_if(|own| own.sources.is_empty());
+                self.out.backups.extend(done.map(|own| (own.number, BackupEvent::Done)));
+                self.pull(now);
+            }
+            _ => {}
+        }
+    }
+
+    fn fail_backup(&mut self, now: Now, why: String) {
+        let Some(Backup { number, id, sources, .. }) = self.backups.own.take() else { return };
+        for Source { shard, node, .. } in sources {
+            let release = BackupMessage { backup: id, shard, body: BackupBody::Step(BackupStep::Release) };
+            node.into_iter().for_each(|node| self.send_backup(now, node, release.clone()));
+        }
+        self.out.backups.push((number, BackupEvent::Failed(why)));
+    }
+
+    /// A replica of this node answers at once, so the backup can end in between.
+    fn send_steps(&mut self, now: Now, steps: Vec<(NodeId, ShardId, BackupStep)>) {
+        for (node, shard, step) in steps {
+            let Some(own) = &self.backups.own else { return };
+            self.send_backup(now, node, BackupMessage { backup: own.id, shard, body: BackupBody::Step(step) });
+        }
+    }
+
+    fn send_backup(&mut self, now: Now, to: NodeId, message: BackupMessage) {
+        if to == self.config.node {
+            self.take_backup_message(now, to, message);
+        } else if self.peers.contains_key(&to) {
+            self.out.sends.push(Send { to, channel: Channel::Snapshot, frame: encode_backup(&message) });
+        }
+    }
+
+    pub(super) fn take_backup_message(&mut self, now: Now, from: NodeId, message: BackupMessage) {
+        let BackupMessage { backup, shard, body } = message;
+        let step = match body {
+            BackupBody::Step(step) => step,
+            BackupBody::Report(report) => return self.take_backup_report(now, from, (backup, shard), report),
+        };
+        let mut report = Some(BackupReport::Ended(BackupEnd::Lost));
+        if !shard.is_meta() && self.replicas.get(shard).is_some() {
+            self.replicas.input(shard, &mut self.out, |replica, _| {
+                report = replica.backup_step(backup, step);
+                if replica.backup() == Some(backup) {
+                    self.backups.leases.insert(shard, now.mono.after(LEASE));
+                }
+            });
+        }
+        if let Some(report) = report.filter(|_| step != BackupStep::Release) {
+            self.send_backup(now, from, BackupMessage { backup, shard, body: BackupBody::Report(report) });
+        }
+    }
+
+    /// Replicas that sleep do not tick, so the host does this.
+    fn end_reservations(&mut self, now: MonoTime) {
+        let replica = |shard: &ShardId| self.replicas.get(*shard).filter(|replica| replica.backup().is_some());
+        self.backups.leases.retain(|shard, _| replica(shard).is_some());
+        let bytes: u64 = self.backups.leases.keys().filter_map(replica).map(|replica| replica.backup_bytes()).sum();
+        let is_short = (1..bytes.saturating_mul(MEMORY_PARTS)).contains(&self.config.memory.max_memory);
+        for (shard, _) in self.backups.leases.iter().filter(|(_, until)| is_short || now >= **until) {
+            let why = if is_short { BackupEnd::Memory } else { BackupEnd::Lost };
+            self.replicas.input(*shard, &mut self.out, |replica, _| replica.end_backup(why));
+        }
+    }
+}
