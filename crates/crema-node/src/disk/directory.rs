@@ -134,8 +134,8 @@ pub enum DirError {
     },
     /// An earlier version wrote the directory.
     #[error(
-        "an earlier version of Crema wrote {path}, and this one cannot read its data: start the earlier version, or \
-         move the data directory away and let the node join as a new one"
+        "an earlier version of Crema wrote {path}, and this one cannot open its data: stop all nodes, start a new \
+         cluster with empty directories, and fill it with `crema import DIR DIR DIR`, naming the old data directories"
     )]
     Older {
         /// The file.

@@ -35,6 +35,12 @@ fn parse(bytes: &[u8]) -> Option<u64> {
     (bytes[..SLOT_BYTES] == slot(sequence)).then_some(sequence)
 }
 
+/// The number in the file of this log, without a lock or a right to write.
+#[cfg(feature = "cli")]
+pub(crate) fn read(dir: &Path) -> Option<u64> {
+    std::fs::read(dir.join(NAME)).ok()?.chunks(SLOT_STRIDE).filter_map(|page| parse(page.get(..SLOT_BYTES)?)).max()
+}
+
 #[derive(Debug)]
 pub(super) enum Found {
     Missing,

@@ -24,7 +24,7 @@ pub mod checkpoint;
 pub mod directory;
 pub mod log_engine;
 pub mod log_writer;
-mod marker;
+pub(crate) mod marker;
 mod open;
 mod segment;
 
@@ -62,17 +62,17 @@ pub(crate) fn is_locked(dir: &Path) -> bool {
 }
 
 /// Makes changed names in a directory durable.
-fn sync_dir(dir: &Path) -> io::Result<()> {
+pub(crate) fn sync_dir(dir: &Path) -> io::Result<()> {
     open::with_retry(|| File::open(dir))?.sync_all()
 }
 
 /// Only the owner has access. An existing directory is not changed.
-fn create_dir(dir: &Path) -> io::Result<()> {
+pub(crate) fn create_dir(dir: &Path) -> io::Result<()> {
     DirBuilder::new().mode(0o700).recursive(true).create(dir)
 }
 
 /// Only the owner has access. An existing file becomes empty.
-fn create_file(path: &Path) -> io::Result<File> {
+pub(crate) fn create_file(path: &Path) -> io::Result<File> {
     open::with_retry(|| File::options().write(true).create(true).truncate(true).mode(0o600).open(path))
 }
 
