@@ -80,6 +80,16 @@ groups:
         annotations:
           summary: A certificate of {{ $labels.instance }} needs a renewal.
           runbook: docs/troubleshooting/certificate-expires.md
+      - alert: CremaBackupFailed
+        expr: crema_problem{kind="backup-failed"} == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: >-
+            Backups of {{ $labels.instance }} fail or are overdue.
+            {{ with query "time() - max(crema_last_backup_timestamp_seconds > 0)" }}The last one is
+            {{ . | first | value | humanizeDuration }} old.{{ else }}There is none.{{ end }}
+          runbook: docs/troubleshooting/backup-failed.md
       - alert: CremaBrokenLink
         expr: crema_problem{kind="broken-link"} == 1
         for: 1m

@@ -2,6 +2,8 @@
 
 #[path = "process/addresses.rs"]
 mod addresses;
+#[path = "process/backups.rs"]
+mod backups;
 #[path = "process/blocking.rs"]
 mod blocking;
 #[path = "process/choosing.rs"]

@@ -43,6 +43,7 @@
 // Some functions are called only by the `crema` program.
 #![cfg_attr(not(feature = "cli"), allow(dead_code, unreachable_pub))]
 
+mod backup;
 mod byte_size;
 #[cfg(feature = "cli")]
 pub mod cli;

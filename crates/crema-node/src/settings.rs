@@ -244,6 +244,16 @@ macro_rules! settings { ($define:ident) => { $define! {
         { DISK, env = "CREMA_CHECKPOINT_LOG_BYTES", flag = "SIZE", between("16mb", "1tb") }
         => checkpoint_log_bytes: u64 = checkpoint_log_bytes.0;
 
+    /// Directory into which this node writes backups of the whole cluster, at BGSAVE and by backup_interval_s.
+    /// One node of the cluster is enough. The files contain all data, and the hashes of all passwords.
+    backup_dir: Option<PathBuf> { DISK, env = "CREMA_BACKUP_DIR", flag = "DIR" } => backup_dir: Option<PathBuf>;
+
+    /// With backup_dir: seconds from one backup to the next. 0 makes them only at BGSAVE.
+    backup_interval_s: u64 = 0 { DISK, env = "CREMA_BACKUP_INTERVAL_S", flag = "S" } => backup_interval_s: u64;
+
+    /// With backup_dir: how many backups this node keeps there, 1 to 100000. It deletes its older ones.
+    backup_keep: usize = 7 { DISK, env = "CREMA_BACKUP_KEEP", flag = "N", between(1, 100_000) } => backup_keep: usize;
+
     /// Maximum bytes per second of all snapshot transfers from this node to others, after compression, 4mb to 1tb.
     /// Requests and heartbeats do not wait for snapshot transfers, but share the network with them.
     snapshot_rate: ByteSize = "128mb" { DISK, env = "CREMA_SNAPSHOT_RATE", flag = "SIZE", between("4mb", "1tb") }

@@ -7,6 +7,8 @@ use crema_tests::process::resp::{Client, Value};
 use crema_tests::process::{Cluster, Failure, Keeps, Process, eventually, turn, turn_alone};
 use crema_tests::skip::skip;
 use rustix::process::Signal;
+use std::path::Path;
+use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::SeqCst};
 use std::time::Duration;
 
@@ -24,7 +26,7 @@ const READS: &str = "\
     HPTTL hash FIELDS 1 b\nPFCOUNT visitors\nXRANGE stream - +\nXPENDING stream g\nXINFO GROUPS stream\nGET large\nHLEN many
     HGET many f1234\nFCALL one 0\nSELECT 3\nGET string\nSELECT 0";
 
-fn start_redis(args: &[&str]) -> Option<(Redis, Client)> {
+pub(super) fn start_redis(args: &[&str]) -> Option<(Redis, Client)> {
     let Some(redis) = Redis::start_model_with(&[args, &FAST_SYNC].concat()).unwrap() else {
         skip("an import from Redis", NO_MODEL);
         return None;
@@ -33,13 +35,13 @@ fn start_redis(args: &[&str]) -> Option<(Redis, Client)> {
     Some((redis, client))
 }
 
-fn run_all(client: &mut Client, commands: &str) -> Vec<Value> {
+pub(super) fn run_all(client: &mut Client, commands: &str) -> Vec<Value> {
     let replies = Vec::from_iter(commands.lines().map(|command| client.call(command.trim()).unwrap()));
     assert!(!replies.iter().any(|reply| matches!(reply, Value::Error(_))), "{replies:?}");
     replies
 }
 
-fn fill(redis: &mut Client) {
+pub(super) fn fill(redis: &mut Client) {
     run_all(redis, WRITES);
     run_all(redis, &format!("HSET many{}", String::from_iter((0..1_500).map(|i| format!(" f{i} {i}")))));
     run_all(redis, "HPEXPIREAT many 7000000000000 FIELDS 3 f1 f700 f1400");
@@ -48,7 +50,7 @@ fn fill(redis: &mut Client) {
 }
 
 /// Compares by commands of its own, so that it does not depend on `--verify`.
-fn assert_same_data(redis: &mut Client, crema: &mut Client) {
+pub(super) fn assert_same_data(redis: &mut Client, crema: &mut Client) {
     for (command, (wanted, found)) in READS.lines().zip(run_all(redis, READS).iter().zip(run_all(crema, READS))) {
         assert!(*wanted == found, "{command}: {:.300} in Redis, {:.300} in Crema", shown(wanted), shown(&found));
     }
@@ -65,29 +67,33 @@ fn assert_same_data(redis: &mut Client, crema: &mut Client) {
 }
 
 fn spawn_import(cluster: &Cluster, args: &[&str]) -> Process {
+    spawn(cluster, "import", args)
+}
+
+pub(super) fn spawn(cluster: &Cluster, command: &str, args: &[&str]) -> Process {
     let addrs = Vec::from_iter(cluster.running().into_iter().map(|node| cluster.addr(node, Use::Http).to_string()));
-    let all = ["import", "--http-addr", &addrs.join(",")]
+    let all = [command, "--http-addr", &addrs.join(",")]
         .into_iter()
         .chain(args.iter().copied())
         .map(str::to_owned)
         .collect::<Vec<_>>();
     static NUMBER: AtomicI64 = AtomicI64::new(0);
-    Process::spawn(&format!("import-{}", NUMBER.fetch_add(1, SeqCst)), cluster.scratch(), &all).unwrap()
+    Process::spawn(&format!("{command}-{}", NUMBER.fetch_add(1, SeqCst)), cluster.scratch(), &all).unwrap()
 }
 
 #[track_caller]
-fn ends(mut import: Process, code: i32, text: &str) {
+pub(super) fn ends(mut import: Process, code: i32, text: &str) {
     let status = import.wait(PATIENCE).unwrap();
     let output = import.stdout() + &import.stderr();
     assert!(status.code() == Some(code) && output.contains(text), "{status}, expected {code} and {text:?}:\n{output}");
 }
 
 #[track_caller]
-fn import(cluster: &Cluster, args: &[&str], code: i32, text: &str) {
+pub(super) fn import(cluster: &Cluster, args: &[&str], code: i32, text: &str) {
     ends(spawn_import(cluster, args), code, text);
 }
 
-fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
+pub(super) fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
     eventually(what, PATIENCE, || if holds() { Ok(()) } else { Err(Failure::new("not yet")) }).unwrap();
 }
 
@@ -295,4 +301,49 @@ fn a_redis_cluster_is_followed_through_any_of_its_nodes() {
     follow.signal(Signal::INT).unwrap();
     ends(follow, 0, "Verified: 2 keys are equal");
     dialogue(&mut client(&cluster, 1), "MGET a b -> [3 2]\nDBSIZE -> 2\nFCALL one 0 -> 1");
+}
+
+#[test]
+fn the_directories_of_d3409eb_arrive_whole_with_any_majority() {
+    let _turn = turn().unwrap();
+    let cluster = Cluster::ready_keeping(Keeps::Memory, 1, 3, &[]).unwrap();
+    let (golden, scratch) = (Path::new(env!("CARGO_MANIFEST_DIR")).join("golden"), cluster.scratch().path());
+    let mut unpack = Command::new("tar");
+    assert!(
+        unpack.arg("-xzf").arg(golden.join("data-d3409eb.tar.gz")).current_dir(scratch).status().unwrap().success()
+    );
+    let dirs = [1, 2, 3].map(|node| scratch.join(format!("d3409eb/node-{node}")).display().to_string());
+    let ([one, two, three], mut c) = (dirs.each_ref().map(String::as_str), client(&cluster, 1));
+    let expected = std::fs::read_to_string(golden.join("data-d3409eb.txt")).unwrap();
+    let mut arrive = |dirs: &[&str], text| {
+        import(&cluster, &[dirs, &["--flush"]].concat(), 0, text);
+        for line in expected.lines() {
+            let [db, key, expiry, value] = line.split(' ').collect::<Vec<_>>()[..] else { panic!("{line}") };
+            let replies = run_all(&mut c, &format!("SELECT {db}\nGET {key}\nEXPIRETIME {key}"));
+            let is_near = matches!(replies[2], Value::Int(at) if at.abs_diff(expiry.parse().unwrap()) <= 1);
+            assert!(replies[1] == Value::bulk(value) && is_near, "{line}: {replies:?}");
+        }
+    };
+    let all = format!("Imported {} keys.", expected.lines().count());
+    // Node 3 was killed before the last writes.
+    arrive(&[three, one, two], &all);
+    arrive(&[two, three], &all);
+    import(&cluster, &[one], 1, "no majority of the replicas of shard 0");
+    import(&cluster, &[three, "--partial", "--check"], 0, "Acknowledged writes may be missing");
+
+    let flip = |path: std::path::PathBuf, at: usize| {
+        let mut bytes = std::fs::read(&path).unwrap();
+        bytes[at] ^= 1;
+        std::fs::write(path, bytes).unwrap();
+    };
+    flip(Path::new(one).join("log/raft/0000000000000001.raftlog"), 5_000_000);
+    arrive(&[one, two, three], "0000000000000001.raftlog is damaged at byte 4");
+    std::fs::read_dir(Path::new(two).join("checkpoints")).unwrap().for_each(|file| flip(file.unwrap().path(), 50));
+    import(&cluster, &[one, two, three], 1, "no majority of the replicas of shard");
+
+    let start = ["start", "--node-id", "3", "--data-dir", three].map(String::from);
+    let unused = ["gossip", "raft", "redis", "redis-cluster", "http"].map(|name| format!("--{name}-addr=127.0.0.1:0"));
+    let (status, _, error) =
+        crema_tests::process::cluster::run("old", cluster.scratch(), &[start, unused].concat()).unwrap();
+    assert!(!status.success() && error.contains("`crema import DIR DIR DIR`"), "{error}");
 }

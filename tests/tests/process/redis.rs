@@ -76,9 +76,11 @@ fn keys_access_and_categories_are_those_of_redis() {
 }
 
 /// Commands that work, but not as in Redis.
-const DIFFERENT: [(&str, &str); 10] = [
+const DIFFERENT: [(&str, &str); 12] = [
     ("acl|load", "refused: SIGHUP reads the file"),
     ("acl|save", "does nothing, because each change is stored; an error without `data_dir`"),
+    ("bgsave lastsave", "concerns a [backup](backups.md) of the cluster in this node's `backup_dir`"),
+    ("sync replconf", "only for a [backup](backups.md), and not for replicas"),
     ("client|no-evict client|no-touch asking readonly readwrite", "accepted without effect"),
     ("hotkeys", "another command, which needs no start"),
     ("memory|stats", "fewer fields"),
@@ -90,14 +92,15 @@ const DIFFERENT: [(&str, &str); 10] = [
 ];
 
 /// Why commands are missing, by the start of their names. The first match counts.
-const MISSING: [(&str, &str); 9] = [
+const MISSING: [(&str, &str); 10] = [
     ("ar", "arrays are no type of Crema"),
     ("v", "vector sets are no type of Crema"),
     ("module", "Crema has no modules"),
     ("cluster| failover replicaof slaveof trimslots", "Crema places its shards itself"),
-    ("psync sync replconf restore-asking xidmprecord", "for the replication of Redis"),
+    ("psync restore-asking xidmprecord", "for the replication of Redis"),
     ("bgrewriteaof config|rewrite", "Crema stores each change itself"),
-    ("bgsave save lastsave migrate swapdb", "not yet"),
+    ("save", "use `BGSAVE`"),
+    ("migrate swapdb", "not yet"),
     ("hotkeys|", "use `HOTKEYS`"),
     ("debug script|debug pfdebug pfselftest latency|graph lolwut memory|", "for the internals of Redis"),
 ];

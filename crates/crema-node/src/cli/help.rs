@@ -56,6 +56,7 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("Move all replicas away from node 2", "crema voters remove 2 --wait"),
     ("Check that all nodes run the new program", "crema upgrade status"),
     ("Use the new version", "crema upgrade finalize"),
+    ("Back up the cluster while clients write", "crema backup today.rdb"),
     ("See whether a file fits, and change nothing", "crema import dump.rdb --check"),
     ("Import it, and compare each key afterwards", "crema import dump.rdb --verify"),
     ("Move from a Redis that is in use", "crema import redis://old:6379 --follow"),

@@ -102,6 +102,9 @@ pub enum Command {
     Upgrade(UpgradeCommand),
     /// Recover shards that have lost a majority of their replicas. Changes nothing without --accept-data-loss.
     Recover(RecoverArgs),
+    /// Write all data of the cluster, as it is at one moment, into an RDB file.
+    #[command(after_help = import::backup::HELP)]
+    Backup(import::backup::BackupArgs),
     /// Fill the cluster from an RDB file, an append-only file, or a running Redis or Valkey.
     #[command(visible_alias = "restore", after_help = import::HELP)]
     Import(Box<import::ImportArgs>),
@@ -331,6 +334,7 @@ pub fn run(cli: Cli) -> ExitCode {
         Command::Voters(command) => voters::voters(&command),
         Command::Upgrade(command) => upgrade::upgrade(&command),
         Command::Recover(args) => recover::recover(&args),
+        Command::Backup(args) => import::backup::backup(&args),
         Command::Import(args) => import::import(&args),
         Command::Ca(args) => ca::ca(&args),
         Command::Where(args) => locate::where_is(&args),

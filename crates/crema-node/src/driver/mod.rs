@@ -30,9 +30,9 @@ use arc_swap::ArcSwap;
 use crema_core::script_job::{JobResult, Question};
 use crema_core::{ClusterUuid, IdMap, Incarnation, MonoTime, NodeId, Now, ReplicaId, ShardId};
 use crema_shard::{
-    Account, BadFrame, Channel, ClientMemory, ClientResult, Completion, ConnId, Delivery, Effects, Grant, HostStatus,
-    Input as HostInput, JobId, LeaderHint, Note, RecoverRequest, RecoverResult, RoutingView, Token, VoterRequest,
-    VoterResult,
+    Account, BackupEvent, BackupRequest, BadFrame, Channel, ClientMemory, ClientResult, Completion, ConnId, Delivery,
+    Effects, Grant, HostStatus, Input as HostInput, JobId, LeaderHint, Note, RecoverRequest, RecoverResult,
+    RoutingView, Token, VoterRequest, VoterResult,
 };
 use crossbeam::channel::{Receiver, Sender, TryRecvError, TrySendError};
 use std::collections::HashMap;
@@ -125,6 +125,8 @@ pub enum Input {
     Recover(Recover, oneshot::Sender<RecoverResult>),
     /// See [`DriverHandle::change_voters`].
     Voters(Vec<NodeId>, bool, oneshot::Sender<VoterResult>),
+    /// See [`HostInput::Backup`]. Its beginning says where the events go.
+    Backup(u64, BackupRequest, Option<Sender<BackupEvent>>),
     /// See [`DriverHandle::shards_at_risk`].
     ShardsAtRisk(oneshot::Sender<Vec<ShardId>>),
     /// End the thread after this round.
@@ -380,6 +382,7 @@ struct Loop<E> {
     /// Waiting callers, by request id.
     recoveries: HashMap<u64, oneshot::Sender<RecoverResult>>,
     voter_changes: HashMap<u64, oneshot::Sender<VoterResult>>,
+    backups: HashMap<u64, Sender<BackupEvent>>,
     last_request_id: u64,
     stopping: bool,
 }
@@ -417,6 +420,7 @@ impl<E: HostInterface> Loop<E> {
             log: LogLimit::default(),
             recoveries: HashMap::new(),
             voter_changes: HashMap::new(),
+            backups: HashMap::new(),
             last_request_id: 0,
             stopping: false,
         })
@@ -570,6 +574,10 @@ impl<E: HostInterface> Loop<E> {
                 self.voter_changes.insert(id, reply);
                 self.host.handle(now, HostInput::ChangeVoters(VoterRequest { id, nodes, approved }));
             }
+            Input::Backup(number, request, events) => {
+                self.backups.extend(events.map(|events| (number, events)));
+                self.host.handle(now, HostInput::Backup(number, request));
+            }
             Input::ShardsAtRisk(reply) => {
                 let _ = reply.send(self.host.shards_at_risk());
             }
@@ -722,6 +730,12 @@ impl<E: HostInterface> Loop<E> {
         for (id, result) in effects.voters.drain(..) {
             if let Some(reply) = self.voter_changes.remove(&id) {
                 let _ = reply.send(result);
+            }
+        }
+        for (number, event) in effects.backups.drain(..) {
+            let is_last = matches!(event, BackupEvent::Done | BackupEvent::Failed(_));
+            if self.backups.get(&number).is_some_and(|events| events.send(event).is_err()) || is_last {
+                self.backups.remove(&number);
             }
         }
         if !effects.spans.is_empty() {

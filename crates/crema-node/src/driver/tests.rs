@@ -106,6 +106,7 @@ impl HostInterface for Fake {
             HostInput::CheckpointWritten { file, seq, .. } => self.call("state", format!("{file} {seq}")),
             HostInput::Recover(request) => self.call("recover", format!("{request:?}")),
             HostInput::ChangeVoters(request) => self.call("change_voters", format!("{request:?}")),
+            HostInput::Backup(number, request) => self.call("backup", format!("{number} {request:?}")),
             HostInput::Drain => self.call("drain", String::new()),
             HostInput::Finalize(version) => self.call("finalize", version.to_string()),
             HostInput::JobDone(..)

@@ -187,6 +187,11 @@ pub(crate) fn expiry_samples(expiry: &CertificateExpiry, into: &mut Vec<Sample>)
     }
 }
 
+pub(crate) fn backup_samples(status: &crate::backup::Status, into: &mut Vec<Sample>) {
+    let help = "Unix time at which the last successful backup of this node began; 0 without one";
+    into.push(gauge("last_backup_timestamp_seconds", help, (status.last_ms.unwrap_or(0) / 1000) as f64));
+}
+
 pub(crate) fn view_samples(view: &RoutingView, into: &mut Vec<Sample>) {
     let led = view.shards.iter().filter(|s| s.leader == Some(view.this)).count();
     let leaderless = view.shards.iter().filter(|s| s.leader.is_none()).count();

@@ -221,6 +221,9 @@ impl NodeConfig {
         if self.copy_of.as_ref() == Some(&self.cluster) {
             return Err(format!("a copy of cluster {:?} needs another name: set cluster", self.cluster));
         }
+        if self.backup_interval_s > 0 && self.backup_dir.is_none() {
+            return Err("backup_interval_s needs backup_dir: set it to the directory for the backups".to_owned());
+        }
         if self.copy_of.is_some() && self.data_dir.is_none() {
             return Err("copy_of needs data_dir: set it to the copied directory".to_owned());
         }

@@ -302,6 +302,7 @@ impl Node {
 
         let port = redis.as_ref().and_then(|bound| bound.listener.local_addr().ok()).map_or(0, |addr| addr.port());
         front.driver.get_or_init(|| (driver.client(), port));
+        front.backups.driver.get_or_init(|| driver.inputs().clone());
         let mut servers = Vec::new();
         // With few cores, switches between threads cost more than a second thread gains.
         let small = std::thread::available_parallelism().map_or(1, |n| n.get()) <= 2;
@@ -415,6 +416,7 @@ impl Node {
             tasks.push(tokio::spawn(follow_files(what, move || files.read(), known, apply, KEY_FILE_CHECK_INTERVAL)));
         }
         tasks.push(tokio::spawn(follow_memory(config.bound_resident.then(|| watch.driver.clone()), front.clone())));
+        tasks.push(tokio::spawn(crate::backup::directory::schedule(front.backups.clone(), watch.driver.client())));
         tasks.push(tokio::spawn(follow_shared(front.clone())));
         let events = Arc::new(EventHub::default());
         let mut led = outputs.led;

@@ -180,6 +180,7 @@ impl Observer {
         findings.extend(self.of_clients(&before));
         findings.extend(self.of_peers(&before, view));
         findings.extend(self.expiry.findings(view.this, now.wall));
+        findings.extend(self.of_backups(now));
         findings.extend(self.of_replicas(status, view, now.mono));
         // Groups without a leader have a problem of their own.
         let is_explained = || self.watch.draining() || problems::in_view(view).iter().any(Finding::is_critical);
@@ -262,6 +263,7 @@ impl Observer {
             slow_commands: self.front.slow_commands(),
             hot_keys: self.front.diagnostics.hot_keys.for_report(now.mono),
             events: events.clone(),
+            last_backup_ms: self.front.backups.status().last_ms,
             appendix: Some(Appendix { types: types_led(status), blocked_clients: self.front.blocked_clients() }),
         }
     }
@@ -322,6 +324,20 @@ impl Observer {
             }
         }
         findings
+    }
+
+    fn of_backups(&self, now: Now) -> Option<Finding> {
+        let (node, status, directory) =
+            (self.front.node, self.front.backups.status(), self.front.backups.directory.as_ref()?);
+        let age_ms = status.last_saved_ms.map(|at| now.wall.0.saturating_sub(at));
+        let waited_ms = age_ms.unwrap_or(u64::MAX).min(now.mono.since(self.front.started).as_millis() as u64);
+        let what = match status.save_error {
+            Some((_, why)) => format!("A backup of node {node} has failed: {why}."),
+            None if directory.is_overdue(waited_ms) => format!("The periodic backup of node {node} is overdue."),
+            None => return None,
+        };
+        let last = age_ms.map_or("It has none.".to_owned(), |ms| format!("Its last one is {} min old.", ms / 60_000));
+        Some(problems::BACKUP_FAILED.found(node, format!("{what} {last}")))
     }
 
     fn of_replicas(&mut self, status: &HostStatus, view: &RoutingView, now: MonoTime) -> Vec<Finding> {

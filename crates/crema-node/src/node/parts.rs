@@ -1,6 +1,8 @@
 //! Builds the parts of a node from its configuration.
 
 use super::*;
+use crate::backup::Backups;
+use crate::backup::directory::Directory;
 
 pub(super) fn timing(config: &NodeConfig) -> Timing {
     let is_alone = config.initial_members == [config.node_id];
@@ -88,6 +90,9 @@ pub(super) fn front_config(
     front.memory = config.memory;
     front.client_memory = clients;
     front.durable = config.data_dir.is_some();
+    let (owner, keep) = ((config.cluster.as_str(), config.node_id), config.backup_keep);
+    let directory = config.backup_dir.clone().map(|path| Directory::new(path, owner, keep, config.backup_interval_s));
+    front.backups = Arc::new(Backups::new(directory, front.users.clone()));
     front
 }
 
@@ -105,7 +110,8 @@ pub(super) fn metric_sources(
         Box::new(move |into| metrics::driver_samples(&driver_stats, into)),
         Box::new(move |into| metrics::peer_samples(&peer_stats, into)),
     ];
-    let front = front.clone();
+    let (front, backups) = (front.clone(), front.backups.clone());
+    sources.push(Box::new(move |into| metrics::backup_samples(&backups.status(), into)));
     sources.push(Box::new(move |into| metrics::front_samples(&front, into)));
     if let Some(membership) = membership.cloned() {
         sources.push(Box::new(move |into| {

@@ -165,6 +165,7 @@ impl Cluster {
             slow_commands,
             hot_keys: self.hot_keys(),
             wide: self.wide(),
+            last_backup_ms: self.reports.values().filter_map(|report| report.last_backup_ms).max(),
             events: self.events.clone(),
         }
     }

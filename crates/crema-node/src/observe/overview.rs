@@ -28,6 +28,9 @@ pub(crate) struct Overview {
     pub hot_keys: Vec<HotKey>,
     #[serde(default)]
     pub wide: WideLoad,
+    /// When the newest successful backup of the running nodes began. Null without one.
+    #[serde(default)]
+    pub last_backup_ms: Option<u64>,
     /// The newest first.
     pub events: Vec<Event>,
 }

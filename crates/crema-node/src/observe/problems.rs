@@ -67,6 +67,7 @@ pub(crate) const CLIENTS_REFUSED: Kind =
     incident("clients-refused", "Raise `max_clients` or `max_memory`. Then find the cause with `CLIENT LIST`.");
 pub(crate) const FAILED_LOGINS: Kind =
     incident("failed-logins", "The node's log has the address. Correct the password there, or block the address.");
+pub(crate) const BACKUP_FAILED: Kind = state("backup-failed", 0, "Repair the cause, and send `BGSAVE` to this node.");
 pub(crate) const CLOCK_SKEW: Kind = state("clock-skew", 5000, "Run a time service such as chrony on all machines.");
 pub(crate) const CERTIFICATE_EXPIRES: Kind =
     state("certificate-expires", 0, "Renew it and replace the file. The node needs no restart.");
@@ -82,7 +83,7 @@ pub(crate) const VOTER_WITHOUT_DISK: Kind = state(
 );
 
 /// The worst first.
-pub(crate) const KINDS: [&Kind; 18] = [
+pub(crate) const KINDS: [&Kind; 19] = [
     &SHARDS_LOST,
     &NO_MAJORITY,
     &REPLICA_FAULT,
@@ -93,6 +94,7 @@ pub(crate) const KINDS: [&Kind; 18] = [
     &DUPLICATE_NODE,
     &NOT_READY,
     &VOTER_WITHOUT_DISK,
+    &BACKUP_FAILED,
     &SLOW_DISK,
     &NODE_PAUSED,
     &REPLICA_LAG,

@@ -36,6 +36,9 @@ pub(crate) struct Report {
     /// Of the shards that the node leads. It follows `wide`.
     #[serde(skip)]
     pub keys: crate::observe::key_counts::KeyCounts,
+    /// When its last successful backup began. It follows `keys`.
+    #[serde(skip)]
+    pub last_backup_ms: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
@@ -59,7 +62,9 @@ impl Report {
     pub(crate) fn encode(&self) -> Bytes {
         let mut out = vec![VERSION];
         crema_core::wire::put(&mut out, self);
-        self.appendix.iter().for_each(|appendix| crema_core::wire::put(&mut out, &(appendix, &self.wide, &self.keys)));
+        self.appendix.iter().for_each(|appendix| {
+            crema_core::wire::put(&mut out, &(appendix, &self.wide, &self.keys, self.last_backup_ms))
+        });
         out.into()
     }
 
@@ -67,7 +72,8 @@ impl Report {
         let (report, rest) = postcard::take_from_bytes(bytes.strip_prefix(&[VERSION])?).ok()?;
         let (appendix, rest) = postcard::take_from_bytes(rest).ok().unzip();
         let (wide, rest) = rest.and_then(|rest| postcard::take_from_bytes(rest).ok()).unwrap_or_default();
-        Some(Report { appendix, wide, keys: postcard::from_bytes(rest).unwrap_or_default(), ..report })
+        let (keys, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
+        Some(Report { appendix, wide, keys, last_backup_ms: postcard::from_bytes(rest).unwrap_or_default(), ..report })
     }
 }
 

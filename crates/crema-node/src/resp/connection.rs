@@ -27,6 +27,7 @@ mod probe;
 mod read_ahead;
 mod resending;
 mod rights;
+mod sync;
 mod waiting;
 
 use crate::clock;
@@ -242,6 +243,12 @@ pub(crate) async fn run(mut stream: ClientStream, link: Link) {
             Ok(Served::Heavy) => connection = off_the_task(usize::MAX, connection, Connection::do_heavy_work).await,
             result => break result,
         }
+    };
+    let result = match (result, connection.state.backup) {
+        (Ok(served), Some(flavour)) if connection.phase == Phase::Closing => {
+            sync::send(&connection.link.front.backups, flavour, &wr).await.map(|()| served)
+        }
+        (result, _) => result,
     };
     drop((rd, wr));
     let lingers = match result {

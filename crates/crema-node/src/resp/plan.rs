@@ -20,7 +20,7 @@ use crate::resp::client::context::{Route, elsewhere, fail, refuse, route, send, 
 pub use crate::resp::client::{ClientState, Context, Multi, Plan};
 use crate::resp::commands::login::LoginDelayed;
 use crate::resp::commands::transaction::{self, dirty, exec, queue};
-use crate::resp::commands::{acl, clients, local, pubsub, scripts, tracking, watch};
+use crate::resp::commands::{acl, backup, clients, local, pubsub, scripts, tracking, watch};
 use crate::resp::outage;
 use crate::resp::shared::stats::Counts;
 use bytes::BytesMut;
@@ -131,6 +131,7 @@ fn decide(ctx: &Context<'_>, state: &mut ClientState, command: &Command<'_>, out
         | Cmd::PubsubCount(_)
         | Cmd::PubsubCountPatterns => pubsub::plan(state, row, args, out),
         Cmd::ClientTracking => tracking::plan(ctx, state, args, out),
+        Cmd::Sync => backup::sync(state, args, out),
         Cmd::ClientKill => clients::kill(ctx, state, args, out),
         Cmd::Reset if state.subscribed != [0; 2] || state.tracking.is_some() => {
             local::reset(ctx, state);

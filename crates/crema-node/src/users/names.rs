@@ -7,15 +7,15 @@ pub(super) const EMPTY_CATEGORIES: [&str; 9] =
 
 const ABSENT: &str = "\
     arcount ardel ardelrange arget argetrange argrep arinfo arinsert arlastitems arlen armget armset arnext arop \
-    arring arscan arseek arset bgrewriteaof bgsave client|capa client|import-source cluster|addslots \
+    arring arscan arseek arset bgrewriteaof client|capa client|import-source cluster|addslots \
     cluster|addslotsrange cluster|bumpepoch cluster|count-failure-reports cluster|delslots \
     cluster|delslotsrange cluster|failover cluster|flushslots cluster|forget cluster|links \
     cluster|meet cluster|migration cluster|myshardid cluster|replicas cluster|replicate cluster|reset \
     cluster|saveconfig cluster|set-config-epoch cluster|setslot cluster|slaves cluster|slot-stats cluster|syncslots \
     commandlog config|rewrite debug failover hotkeys|get hotkeys|reset hotkeys|start \
-    hotkeys|stop lastsave latency|graph lolwut memory|malloc-stats memory|purge migrate module \
-    pfdebug pfselftest psync replconf replicaof restore-asking save script|debug slaveof \
-    swapdb sync trimslots vadd vcard vdim vemb vgetattr vinfo vismember vlinks vrandmember vrange vrem vsetattr vsim \
+    hotkeys|stop latency|graph lolwut memory|malloc-stats memory|purge migrate module \
+    pfdebug pfselftest psync replicaof restore-asking save script|debug slaveof \
+    swapdb trimslots vadd vcard vdim vemb vgetattr vinfo vismember vlinks vrandmember vrange vrem vsetattr vsim \
     xidmprecord";
 
 /// `name` is in lower case. It can have a subcommand or a first argument. The commands of modules have a dot.

@@ -51,6 +51,7 @@ fn the_sample_with_every_key_uncommented_loads_and_equals_the_defaults() {
                     "max_memory",
                     "data_dir",
                     "state_dir",
+                    "backup_dir",
                     "otlp_addr",
                     "copy_of",
                     "sentinel_addr",

@@ -73,6 +73,7 @@ pub(super) struct Survey {
     keys: u64,
     expired: u64,
     libraries: u64,
+    users: u64,
     pub(super) commands: u64,
     /// The memory of one replica, by database.
     bytes: [u64; DATABASES as usize],
@@ -109,7 +110,8 @@ impl Survey {
             Item::Record(Record::Unfit(why, name)) => self.add_unfit(why, name),
             Item::Record(Record::Library(_)) => self.libraries += 1,
             Item::Record(Record::OfModule(name)) if self.modules.len() < MAX_REASONS => _ = self.modules.insert(name),
-            Item::Record(Record::OfModule(_) | Record::Script(_)) => {}
+            Item::Record(Record::User(_)) => self.users += 1,
+            Item::Record(Record::OfModule(_) | Record::Script(_) | Record::Token(_)) => {}
             Item::Commands(commands) => {
                 for command in commands {
                     self.commands += 1;
@@ -150,7 +152,7 @@ impl Survey {
         })
     }
 
-    pub(super) fn report(&self, capacity: &Capacity) -> String {
+    pub(super) fn report(&self, capacity: &Capacity, takes_users: bool) -> String {
         let needed = self.bytes_on_node(capacity);
         let mut found = vec![counted(self.keys, "key", "keys")];
         found.extend((self.expired > 0).then(|| counted(self.expired, "expired key", "expired keys")));
@@ -168,6 +170,9 @@ impl Survey {
             lines.push(
                 "They fit only if they replace keys. Otherwise the cluster evicts keys, or refuses some.".to_owned(),
             );
+        }
+        if self.users > 0 && !takes_users {
+            lines.push(format!("It has {}, which only --users imports.", counted(self.users, "user", "users")));
         }
         if !self.modules.is_empty() {
             let names = Vec::from_iter(self.modules.iter().map(String::as_str)).join(", ");

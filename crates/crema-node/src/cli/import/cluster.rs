@@ -1,4 +1,4 @@
-//! The connection to the cluster that is being filled. It repeats a step after a failure, through any of the addresses.
+//! The connection to the cluster. It repeats a step after a failure, through any of the addresses.
 
 use super::client::{Client, Pipeline, Value};
 use super::input::{length, shown};
@@ -47,6 +47,13 @@ impl Cluster {
         Cluster { position: self.position + number, ..Cluster::new(&self.endpoint) }
     }
 
+    /// A connection that is not used again after a failure, and a [`Cluster`] that begins with the same node.
+    pub(super) fn connect(mut self) -> Done<(Client, Cluster)> {
+        self.attempt(|client| client.call(&[b"PING"])?.checked())?;
+        let client = self.client.take().expect("the attempt has connected");
+        Ok((client, self))
+    }
+
     /// Repeats `step` on new connections until it succeeds. An error of the kind `Unsupported` ends that at once.
     pub(super) fn attempt<T>(&mut self, mut step: impl FnMut(&mut Client) -> io::Result<T>) -> Done<T> {
         let mut first_failure = None;
@@ -62,7 +69,7 @@ impl Cluster {
                 Err(error) => error,
             };
             if error.kind() == ErrorKind::Unsupported {
-                return Err(failed(format!("{addr} has refused the import: {error}")));
+                return Err(failed(format!("{addr} has refused: {error}")));
             }
             if clock::mono().since(*first_failure.get_or_insert_with(clock::mono)) > PATIENCE {
                 return Err(failed(format!("the cluster has not answered for {PATIENCE:?}. Last, at {addr}: {error}")));

@@ -3,10 +3,12 @@
 use super::client::{Client, Pipeline, Value, field};
 use super::files::{Part, cannot_buffer, temporary};
 use super::input::{invalid, length, shown};
-use super::rdb::{self, END, EXPIRY_MS, MARK_BYTES, SELECT};
+use super::rdb::MARK_BYTES;
 use super::server::Server;
 use super::{Done, bar, now_ms};
+use crate::cli::text::plain;
 use crema_core::limits::DATABASES;
+use crema_core::operation::rdb::file::{END, EXPIRY_MS, SELECT, header};
 use crema_core::operation::rdb::{NEWEST_VERSION, VALKEY_VERSIONS, put_length};
 use indicatif::ProgressBar;
 use std::collections::BTreeSet;
@@ -63,31 +65,31 @@ pub(super) fn ask(client: &mut Client, position: Option<&Position>) -> io::Resul
 
 /// Call this after [`Answer::Everything`].
 pub(super) fn receive(server: &Server, client: &mut Client) -> Done<Part> {
-    into_file(server, "fetching", |to, bar| {
-        let input = &mut client.input;
-        let mut head = Vec::new();
-        // Empty lines show that the server still prepares its data.
-        while head.is_empty() {
-            head = input.line()?;
-        }
-        let mark = match &head[..] {
-            [b'$', b'E', b'O', b'F', b':', mark @ ..] if mark.len() == MARK_BYTES => mark,
-            [b'$', len @ ..] => {
-                let len = length(len, usize::MAX)?;
-                return input.pieces(len, |piece| bar.wrap_write(&mut *to).write_all(piece));
-            }
-            other => return Err(invalid(format!("{} has come in place of the data", shown(other)))),
-        };
-        // No command follows before the first acknowledgement, so the mark is at the end of a read.
-        let mut held = Vec::new();
-        while held != mark {
-            let len = input.source.fill_buf()?.len().max(1);
-            input.pieces(len as u64, |piece| held.write_all(piece))?;
-            let data = held.drain(..held.len().saturating_sub(MARK_BYTES));
-            bar.wrap_write(&mut *to).write_all(data.as_slice())?;
-        }
-        Ok(())
-    })
+    into_file(server, "fetching", |to, bar| copy_file(client, &mut bar.wrap_write(to)))
+}
+
+/// Takes the file with which a server answers a replica. An error reply in its place has the kind `Unsupported`.
+pub(super) fn copy_file(client: &mut Client, to: &mut impl Write) -> io::Result<()> {
+    let input = &mut client.input;
+    let mut head = Vec::new();
+    // Empty lines show that the server still prepares its data.
+    while head.is_empty() {
+        head = input.line()?;
+    }
+    let mark = match &head[..] {
+        [b'$', b'E', b'O', b'F', b':', mark @ ..] if mark.len() == MARK_BYTES => mark,
+        [b'$', len @ ..] => return input.pieces(length(len, usize::MAX)?, |piece| to.write_all(piece)),
+        [b'-', text @ ..] => return Value::Error(plain(&String::from_utf8_lossy(text))).checked().map(drop),
+        other => return Err(invalid(format!("{} has come in place of the data", shown(other)))),
+    };
+    // No command follows before the first acknowledgement, so the mark is at the end of a read.
+    let mut held = Vec::new();
+    while held != mark {
+        let len = input.source.fill_buf()?.len().max(1);
+        input.pieces(len as u64, |piece| held.write_all(piece))?;
+        to.write_all(held.drain(..held.len().saturating_sub(MARK_BYTES)).as_slice())?;
+    }
+    Ok(())
 }
 
 /// Each key is read at another moment.
@@ -99,7 +101,7 @@ pub(super) fn scan(server: &Server) -> Done<Part> {
     let version = if field(&info, "valkey_version").is_some() { *VALKEY_VERSIONS.start() } else { NEWEST_VERSION };
     into_file(server, "scanning", |to, bar| {
         let (client, to) = (&mut server.connect()?, &mut bar.wrap_write(to));
-        to.write_all(rdb::header(version).as_bytes())?;
+        to.write_all(header(version).as_bytes())?;
         match client.call(&[b"FUNCTION", b"DUMP"])? {
             // Servers before Redis 7 have no functions.
             Value::Error(text) if text.contains("unknown") => {}

@@ -7,6 +7,7 @@
 //! ```
 
 mod backlog;
+pub(super) mod backup;
 mod check;
 mod client;
 mod cluster;
@@ -14,6 +15,7 @@ mod commands;
 mod fetch;
 mod files;
 mod follow;
+mod format_2;
 mod input;
 mod keys;
 mod lifetimes;
@@ -56,7 +58,8 @@ const OF_SCAN: &str =
 #[derive(Clone, Debug, clap::Args)]
 pub struct ImportArgs {
     /// RDB files, also gzipped, or - for standard input. Or an append-only file, or a directory of Redis. Or
-    /// redis://[USER:PASSWORD@]HOST[:PORT] of a server, or of any node of a Redis Cluster; rediss:// uses TLS.
+    /// redis://[USER:PASSWORD@]HOST[:PORT] of a server, or of any node of a Redis Cluster; rediss:// uses TLS. Or the
+    /// data directories of all nodes of a stopped cluster of the release d3409eb.
     #[arg(value_name = "SOURCE", required_unless_present = "finish")]
     pub sources: Vec<PathBuf>,
     /// Only say what the source has, and what does not fit. Changes nothing.
@@ -74,6 +77,9 @@ pub struct ImportArgs {
     /// Leave out what does not fit, such as keys of modules.
     #[arg(long)]
     pub partial: bool,
+    /// Also import the users of a backup of Crema, at the end. They replace those with the same names.
+    #[arg(long)]
+    pub users: bool,
     /// Follow the server as a replica, until you press Ctrl-C to switch the clients. The cluster must be empty.
     #[arg(long, conflicts_with = "scan")]
     pub follow: bool,
@@ -81,7 +87,7 @@ pub struct ImportArgs {
     #[arg(long)]
     pub scan: bool,
     /// Keep what an interrupted --follow or append-only file has brought, and let its keys expire.
-    #[arg(long, conflicts_with_all = ["sources", "check", "verify", "replace", "flush", "partial", "follow", "scan"])]
+    #[arg(long, conflicts_with_all = ["sources", "check", "verify", "replace", "flush", "partial", "users", "follow", "scan"])]
     pub finish: bool,
     /// File with the password of the server. Its address then has only the user, if any: redis://USER@HOST.
     #[arg(long, value_name = "FILE", value_parser = config::path_parser())]
@@ -100,11 +106,14 @@ struct Import<'a> {
     capacity: Capacity,
     /// The cluster may have postponed lifetimes of this import.
     is_replaying: bool,
+    /// Those that it has found so far.
+    users: Vec<Vec<u8>>,
 }
 
 pub(super) fn import(args: &ImportArgs) -> Done {
     let (mut parts, mut server) = (Vec::new(), None);
-    for source in &args.sources {
+    let is_format_2 = args.sources.iter().any(|source| format_2::is_directory(source)) && !args.follow && !args.scan;
+    for source in args.sources.iter().filter(|_| !is_format_2) {
         match server::is_address(source) {
             true if args.sources.len() > 1 => {
                 return Err(CliError::Usage("a server must be the only source".to_owned()));
@@ -125,8 +134,9 @@ pub(super) fn import(args: &ImportArgs) -> Done {
     if !args.check && !args.flush && replay::has_marker(&mut cluster)? {
         return Err(failed(format!("another import runs, or was interrupted. {UNFINISHED}")));
     }
-    let mut import = Import { args, cluster, capacity, is_replaying: false };
+    let mut import = Import { args, cluster, capacity, is_replaying: false, users: Vec::new() };
     let result = match server.map(|server| server.primaries()).transpose()? {
+        None if is_format_2 => format_2::convert(&args.sources, args.partial).and_then(|part| import.run(&[part])),
         None => import.run(&parts),
         Some(primaries) if args.follow => {
             import.needs_empty_cluster().and_then(|()| follow::follow(&mut import, &primaries))
@@ -176,7 +186,10 @@ impl Import<'_> {
         }
         if !has_commands {
             self.load(parts, if self.args.replace { Action::Replace } else { Action::Add }, None)?;
-            return if self.args.verify { self.verify(parts) } else { Ok(()) };
+            if self.args.verify {
+                self.verify(parts)?;
+            }
+            return if self.args.users { self.set_users() } else { Ok(()) };
         }
         let (mut replay, lifetimes) = (self.begin_replay()?, Lifetimes::default());
         self.load(parts, Action::Add, Some(&lifetimes))?;
@@ -199,7 +212,7 @@ impl Import<'_> {
     /// Prints what the source has. Fails if it must not be imported.
     fn check(&self, parts: &[Part]) -> Done<Survey> {
         let survey = Survey::of(parts, &self.capacity)?;
-        say(survey.report(&self.capacity));
+        say(survey.report(&self.capacity, self.args.users));
         match survey.lacks_memory(&self.capacity) {
             Some(why) => Err(failed(format!("{why}. Nothing was changed"))),
             None if survey.has_gaps && (survey.commands > 0 || self.args.follow) => Err(failed(
@@ -258,6 +271,7 @@ impl Import<'_> {
     /// Everything except commands.
     fn load(&mut self, parts: &[Part], action: Action, lifetimes: Option<&Lifetimes>) -> Done {
         let (mut for_code, replaces) = (self.cluster.further(0), action == Action::Replace);
+        let mut users = Vec::new();
         let tally = self.process(parts, "importing", action, |record, take| match record {
             Record::Key(mut key) => {
                 lifetimes.inspect(|lifetimes| lifetimes.postpone_key(&mut key));
@@ -265,11 +279,33 @@ impl Import<'_> {
             }
             Record::Library(source) => load_library(&mut for_code, &source, replaces),
             Record::Script(source) => for_code.call(0, &[b"SCRIPT", b"LOAD", &source], |_| Ok(())),
+            Record::Token(token) => for_code.call(0, &[b"RAISETOKEN", &token], |_| Ok(())),
+            Record::User(user) => {
+                users.push(user);
+                Ok(())
+            }
             Record::Unfit(..) | Record::OfModule(_) => Ok(()),
         })?;
+        self.users = users;
         let there = (tally.equal > 0).then(|| format!(" {} already there.", counted(tally.equal, "was", "were")));
         say(format!("Imported {}.{}", counted(tally.written, "key", "keys"), there.unwrap_or_default()));
         differences(&tally, "The cluster keeps its own values: --replace overwrites them")
+    }
+
+    /// Its own user comes last, because that can end its rights.
+    fn set_users(&mut self) -> Done {
+        let own = self.cluster.call(0, &[b"ACL", b"WHOAMI"], Value::text)?;
+        let mut users = Vec::from_iter(self.users.iter().map(|user| Vec::from_iter(user.split(|byte| *byte == b' '))));
+        users.sort_by_key(|words| words[0] == own);
+        for words in &users {
+            self.cluster.call(
+                0,
+                &[&[&b"ACL"[..], b"SETUSER", words[0], b"reset"], &words[1..]].concat(),
+                |_| Ok(()),
+            )?;
+        }
+        say(format!("Imported {}.", counted(users.len() as u64, "user", "users")));
+        Ok(())
     }
 
     fn verify(&mut self, parts: &[Part]) -> Done {

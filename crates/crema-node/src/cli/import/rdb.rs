@@ -6,6 +6,7 @@
 use super::input::{Input, invalid, shown};
 use super::unfit::Unfit;
 use crema_core::limits::{DATABASES, MAX_KEY_BYTES, MAX_REQUEST_BYTES};
+use crema_core::operation::rdb::file::{AUXILIARY, END, EXPIRY_MS, SCRIPT_FIELD, SELECT, TOKEN_FIELD, USER_FIELD};
 use crema_core::operation::rdb::types::*;
 use crema_core::operation::rdb::{NEWEST_VERSION, VALKEY_VERSIONS, has_type, put_length, take_string};
 use std::io::{self, BufRead};
@@ -20,12 +21,8 @@ const SLOT_SIZES: u8 = 244;
 const MODULE_DATA: u8 = 247;
 const IDLE_TIME: u8 = 248;
 const FREQUENCY: u8 = 249;
-const AUXILIARY: u8 = 250;
 const DATABASE_SIZES: u8 = 251;
-pub(super) const EXPIRY_MS: u8 = 252;
 const EXPIRY_S: u8 = 253;
-pub(super) const SELECT: u8 = 254;
-pub(super) const END: u8 = 255;
 
 /// A server that sends a file of unknown length puts so many random bytes before and after it.
 pub(super) const MARK_BYTES: usize = 40;
@@ -50,8 +47,12 @@ pub(super) enum Record {
     Key(Key),
     /// The source of a library of functions.
     Library(Vec<u8>),
-    /// Redis 4 to 6 store their scripts, because later commands name them.
+    /// Crema and Redis 4 to 6 store their scripts, because later commands name them.
     Script(Vec<u8>),
+    /// The highest fencing token in a backup of Crema, in decimal.
+    Token(Vec<u8>),
+    /// The name and the rules of a user in such a backup.
+    User(Vec<u8>),
     /// A key that Crema cannot hold: why, and its name.
     Unfit(Unfit, Vec<u8>),
     /// The name of a module that has stored something beside the keys.
@@ -71,11 +72,6 @@ pub(super) struct Reader<'a, R> {
 /// Whether an RDB file can start with this byte. An append-only file cannot.
 pub(super) fn may_start_with(byte: u8) -> bool {
     matches!(byte, b'R' | b'V')
-}
-
-/// The first bytes of a file with this version.
-pub(super) fn header(version: u16) -> String {
-    if version < *VALKEY_VERSIONS.start() { format!("REDIS{version:04}") } else { format!("VALKEY{version:03}") }
 }
 
 impl<'a, R: BufRead> Reader<'a, R> {
@@ -112,8 +108,11 @@ impl<'a, R: BufRead> Reader<'a, R> {
                 LIBRARY => return Ok(Some(Record::Library(self.text()?))),
                 AUXILIARY => {
                     let (name, value) = (self.text()?, self.text()?);
-                    if name == b"lua" {
-                        return Ok(Some(Record::Script(value)));
+                    match &name[..] {
+                        SCRIPT_FIELD => return Ok(Some(Record::Script(value))),
+                        TOKEN_FIELD => return Ok(Some(Record::Token(value))),
+                        USER_FIELD => return Ok(Some(Record::User(value))),
+                        _ => {}
                     }
                 }
                 MODULE_DATA => return Ok(Some(Record::OfModule(self.module()?))),

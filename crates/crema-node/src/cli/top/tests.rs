@@ -45,6 +45,7 @@ pub(in crate::cli) fn example(shards: u32, n: u64, word: &str) -> Overview {
         moves: vec![Move { shard: 5, from: vec![1], to: vec![4], percent: Some(n as u8) }],
         slow_commands: vec![SlowCommand { at_ms: 1, node_id: 1, duration_us: n, command, client: word.to_owned() }],
         wide: Default::default(),
+        last_backup_ms: None,
         hot_keys: vec![HotKey { db: 0, key: format!("cart:7{word}"), slot: 1, commands_per_s: n }],
         events: vec![overview::Event { at_ms: 1, kind: EventKind::Node, text: format!("Node 3 has joined{word}") }],
     }

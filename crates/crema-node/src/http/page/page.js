@@ -186,7 +186,9 @@ function showHealth() {
   const ready = share(overview.nodes, (node) => node.state === "ready");
   const led = share(overview.shards, (shard) => shard.leader !== null);
   const keys = count(sum(overview.shards.map((shard) => shard.load.keys)));
-  show($("facts"), fact("Nodes ready", ready), fact("Shards with a leader", led), fact("Keys", keys));
+  const since = (ms) => [age(Math.max(0, Math.round((overview.total.at_ms - ms) / 1000))), small(" ago")];
+  const backup = fact("Last backup", overview.last_backup_ms ? since(overview.last_backup_ms) : "None");
+  show($("facts"), fact("Nodes ready", ready), fact("Shards with a leader", led), fact("Keys", keys), backup);
 }
 
 // Plots

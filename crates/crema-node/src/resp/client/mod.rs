@@ -17,6 +17,7 @@ use crate::resp::shared::watches::WatchGuard;
 use crate::resp::shared::{ClientInfo, FrontConfig};
 use bytes::Bytes;
 use crema_core::command::{Caller, Command, Origin, OwnedArgs, Row, prepare};
+use crema_core::operation::rdb::file::Flavour;
 use crema_core::resp::encode::Proto;
 use crema_shard::Grant;
 use std::collections::BTreeSet;
@@ -52,6 +53,10 @@ pub struct ClientState {
     pub command: &'static str,
     /// The client has sent MONITOR.
     pub monitors: bool,
+    /// The client has sent `REPLCONF rdb-only 1`.
+    pub(crate) wants_only_rdb: bool,
+    /// The client has sent SYNC.
+    pub(crate) backup: Option<Flavour>,
     /// What reads under a lease have counted since the connection took it.
     pub(crate) read: Counts,
     /// Reserved for large replies of such reads, until the connection has counted the output.
@@ -83,6 +88,8 @@ impl ClientState {
             replies: Replies::On,
             command: "",
             monitors: false,
+            wants_only_rdb: false,
+            backup: None,
             read: Counts::default(),
             grants: Vec::new(),
             parsed: 0,

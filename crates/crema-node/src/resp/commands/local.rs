@@ -3,7 +3,7 @@
 use crate::resp::client::{ClientState, Context, Replies};
 use crate::resp::commands::login::{LoginDelayed, auth, hello};
 use crate::resp::commands::sentinel::Sentinel;
-use crate::resp::commands::{acl, clients, describe, diagnostics, info, settings, tracking};
+use crate::resp::commands::{acl, backup, clients, describe, diagnostics, info, settings, tracking};
 use crate::resp::shared::mode::{Appearance, NO_CLUSTER};
 use crate::resp::shared::{FrontConfig, ListenerKind};
 use crate::resp::topology;
@@ -43,6 +43,9 @@ pub(crate) fn run(
         Cmd::Select => select(ctx, state, args.get(1), out),
         Cmd::Readonly | Cmd::Readwrite | Cmd::Asking => ok(out),
         Cmd::Time => time(ctx.now.wall, out),
+        Cmd::Bgsave => backup::save(ctx, args, out),
+        Cmd::Lastsave => encode::int(out, backup::last_save(ctx.front, ctx.now) as i64),
+        Cmd::Replconf => backup::configure(state, args, out),
         Cmd::Role => role(ctx, out),
         Cmd::SentinelAddress => sentinel.address(args.get(2), out),
         Cmd::SentinelMaster => sentinel.master(args.get(2), out),
@@ -169,6 +172,7 @@ pub(crate) fn run(
         | Cmd::Discard
         | Cmd::Quit
         | Cmd::Scripts(_)
+        | Cmd::Sync
         | Cmd::Watch
         | Cmd::Container => {
             encode::err(out, b"internal error: no such local command");

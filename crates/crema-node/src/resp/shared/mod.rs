@@ -73,6 +73,7 @@ pub struct FrontConfig {
     pub(crate) watches: Arc<NodeWatches>,
     pub(crate) evaluated: Evaluated,
     pub durable: bool,
+    pub(crate) backups: Arc<crate::backup::Backups>,
     /// For scripts that ask about nodes, with the port of the plain listener.
     pub(crate) driver: OnceLock<(crate::driver::client::Client, u16)>,
     pub(crate) clients: Mutex<BTreeMap<u64, Arc<ClientInfo>>>,
@@ -110,6 +111,7 @@ impl FrontConfig {
             watches: Arc::default(),
             evaluated: Evaluated::default(),
             durable: false,
+            backups: Arc::default(),
             driver: OnceLock::new(),
             clients: Mutex::default(),
         }

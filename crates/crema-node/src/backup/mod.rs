@@ -1,0 +1,186 @@
+//! The backups that this node makes of the whole cluster. See `docs/design/backup.md`.
+//!
+//! ```text
+//!   driver --chunks of snapshots--> a thread with an Export --bytes of RDB--> a client of SYNC, or a file in backup_dir
+//! ```
+
+pub(crate) mod directory;
+
+use crate::clock;
+use crate::driver::{Input, Inputs};
+use crate::users::Users;
+use crema_core::log::export::Export;
+use crema_core::operation::rdb::file::{Flavour, USER_FIELD};
+use crema_shard::{BackupEvent, BackupRequest};
+use crossbeam::channel::{Receiver, unbounded};
+use directory::Directory;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::time::Duration;
+
+/// Chunks that are on their way while the thread converts one.
+const WINDOW: usize = 2;
+/// The host ends a backup long before it is silent for this long.
+const MAX_SILENCE: Duration = Duration::from_secs(300);
+/// On a busy processor, clients come first.
+#[cfg(target_os = "linux")]
+const NICENESS: i32 = 10;
+const STOPPING: &str = "the node is stopping";
+
+/// Where a backup goes. An error says what is wrong.
+pub(crate) trait Target: Send + 'static {
+    /// Takes the next bytes of the file.
+    fn write(&mut self, bytes: Vec<u8>) -> Result<(), String>;
+
+    /// The file is complete, and has so many keys.
+    fn finish(&mut self, keys: u64) -> Result<(), String>;
+
+    /// The backup has failed. [`Status::error`] has the reason when the target is dropped.
+    fn discard(&mut self);
+}
+
+/// Times are Unix milliseconds.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Status {
+    /// Counts the backups that have begun.
+    pub number: u64,
+    pub is_running: bool,
+    /// Of the running backup: those that are written, and about how many there are.
+    pub keys: (u64, u64),
+    /// When the last successful backup began, and the last one into the directory.
+    pub last_ms: Option<u64>,
+    pub last_saved_ms: Option<u64>,
+    /// Why the last one has failed.
+    pub error: Option<String>,
+    /// When and why the last one into the directory has failed.
+    pub save_error: Option<(u64, String)>,
+}
+
+/// One backup runs at a time.
+#[derive(Debug, Default)]
+pub(crate) struct Backups {
+    pub directory: Option<Directory>,
+    pub driver: OnceLock<Inputs>,
+    users: Arc<Users>,
+    status: Mutex<Status>,
+}
+
+/// Cancels the backup in the host, unless that has ended it.
+struct Running<'a> {
+    driver: &'a Inputs,
+    number: u64,
+    events: Receiver<BackupEvent>,
+}
+
+impl Running<'_> {
+    fn ask(&self, request: BackupRequest) -> Result<(), &'static str> {
+        self.driver.send(Input::Backup(self.number, request, None)).or(Err(STOPPING))
+    }
+}
+
+impl Drop for Running<'_> {
+    fn drop(&mut self) {
+        // A stopped driver has no backup.
+        let _ = self.ask(BackupRequest::Cancel);
+    }
+}
+
+impl Backups {
+    pub(crate) fn new(directory: Option<Directory>, users: Arc<Users>) -> Backups {
+        let last_ms = directory.as_ref().and_then(Directory::newest_ms);
+        let status = Mutex::new(Status { last_ms, last_saved_ms: last_ms, ..Status::default() });
+        Backups { directory, driver: OnceLock::new(), users, status }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Status> {
+        self.status.lock().expect("no panic while held")
+    }
+
+    pub(crate) fn status(&self) -> Status {
+        self.lock().clone()
+    }
+
+    /// Starts a backup into the directory.
+    pub(crate) fn save(self: &Arc<Self>) -> Result<(), String> {
+        let directory =
+            self.directory.as_ref().ok_or("this node has no backup_dir: set it, or use `crema backup FILE`")?;
+        self.spawn(Flavour::Redis, directory.new_file(), |status, began_ms| match &status.error {
+            None => (status.last_saved_ms, status.save_error) = (Some(began_ms), None),
+            Some(why) => status.save_error = Some((clock::now().wall.0, why.clone())),
+        })
+    }
+
+    /// Starts a backup to any other target.
+    pub(crate) fn send(self: &Arc<Self>, flavour: Flavour, target: impl Target) -> Result<(), String> {
+        self.spawn(flavour, target, |_, _| {})
+    }
+
+    fn spawn(
+        self: &Arc<Self>,
+        flavour: Flavour,
+        mut target: impl Target,
+        ended: fn(&mut Status, u64),
+    ) -> Result<(), String> {
+        let (mut status, this) = (self.lock(), self.clone());
+        if status.is_running {
+            return Err("Background save already in progress".to_owned());
+        }
+        let (number, began_ms) = (status.number + 1, clock::now().wall.0);
+        let work = move || {
+            // Other systems would slow down the whole process.
+            #[cfg(target_os = "linux")]
+            let _ = rustix::process::nice(NICENESS);
+            let result = catch_unwind(AssertUnwindSafe(|| this.write(number, flavour, &mut target)));
+            let result = result.unwrap_or_else(|_| Err("its thread has panicked: report a bug".to_owned()));
+            match &result {
+                Ok(keys) => tracing::info!(keys, "a backup is complete"),
+                Err(why) => {
+                    tracing::warn!("a backup has failed: {why}");
+                    target.discard();
+                }
+            }
+            let mut status = this.lock();
+            status.last_ms = result.is_ok().then_some(began_ms).or(status.last_ms);
+            (status.is_running, status.keys, status.error) = (false, (0, 0), result.err());
+            ended(&mut status, began_ms);
+            drop(status);
+            // Only now, because a client may ask for the status or for the next backup as soon as its target ends.
+            drop(target);
+        };
+        let thread = std::thread::Builder::new().name("crema-backup".to_owned()).spawn(work);
+        thread.map_err(|error| format!("cannot start a thread: {error}"))?;
+        (status.number, status.is_running) = (number, true);
+        Ok(())
+    }
+
+    /// Returns the number of keys.
+    fn write(&self, number: u64, flavour: Flavour, target: &mut impl Target) -> Result<u64, String> {
+        let (driver, (to_here, events)) = (self.driver.get().ok_or(STOPPING)?, unbounded());
+        driver.send(Input::Backup(number, BackupRequest::Begin, Some(to_here))).or(Err(STOPPING))?;
+        let (running, mut export) = (Running { driver, number, events }, Export::new(flavour));
+        loop {
+            match running.events.recv_timeout(MAX_SILENCE).or(Err(STOPPING))? {
+                BackupEvent::Began { keys } => {
+                    (0..WINDOW).try_for_each(|_| running.ask(BackupRequest::Next))?;
+                    self.lock().keys = (0, keys);
+                    export.file().field(b"ctime", (clock::now().wall.0 / 1000).to_string().as_bytes());
+                    for user in self.users.accounts().all() {
+                        export.file().field(USER_FIELD, &[&user.name[..], &user.describe()].join(&b' '));
+                    }
+                }
+                BackupEvent::Chunk(chunk) => {
+                    running.ask(BackupRequest::Next)?;
+                    export.take_chunk(&chunk).map_err(|error| format!("{error}: report a bug"))?;
+                    self.lock().keys.0 = export.keys();
+                }
+                BackupEvent::Done => {
+                    let keys = export.keys();
+                    target.write(export.finish().ok_or("a shard is missing: report a bug")?)?;
+                    return target.finish(keys).map(|()| keys);
+                }
+                BackupEvent::Failed(why) => return Err(why),
+            }
+            target.write(export.file().take())?;
+        }
+    }
+}

@@ -1,0 +1,126 @@
+//! `crema backup`: asks a node for a backup as `redis-cli --rdb` does, and checks its sum.
+
+use super::client::{Client, Value, field};
+use super::cluster::Cluster;
+use super::{Done, counted, failed, fetch};
+use crate::cli::text::{plain, say};
+use crate::cli::{CliError, HttpArgs, config, units};
+use crema_core::operation::rdb::crc64;
+use indicatif::{ProgressBar, ProgressDrawTarget, ProgressFinish, ProgressStyle};
+use std::fs::File;
+use std::io::{self, BufWriter, IsTerminal, Write};
+use std::path::{Path, PathBuf};
+use std::sync::mpsc;
+use std::time::Duration;
+
+pub(in crate::cli) const HELP: &str = "\
+The file has all keys, functions and users as they were at one moment. Clients can write meanwhile.
+`crema import` and Redis load it. docs/backups.md has more.";
+
+const PROGRESS_PERIOD: Duration = Duration::from_millis(200);
+const BUFFER_BYTES: usize = 256 * 1024;
+
+/// Flags of `crema backup`.
+#[derive(Clone, Debug, clap::Args)]
+pub struct BackupArgs {
+    /// The RDB file, or - for standard output. An existing file is replaced when the new one is complete.
+    #[arg(value_name = "FILE", value_parser = config::path_parser())]
+    pub file: PathBuf,
+    /// Write a file for Valkey 9, which Redis cannot load. Streams lose what only Redis 8.6 and later know.
+    #[arg(long)]
+    pub valkey: bool,
+    /// The cluster.
+    #[command(flatten)]
+    pub at: HttpArgs,
+}
+
+/// Passes a file on, and remembers what shows that it is whole.
+struct Checked<W> {
+    to: W,
+    len: u64,
+    /// Of all bytes. It is 0 for a file that ends with its own checksum.
+    sum: u64,
+    /// An error of `to`, and not of the connection.
+    has_failed: bool,
+}
+
+impl<W: Write> Write for Checked<W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.to.write_all(bytes).inspect_err(|_| self.has_failed = true)?;
+        (self.len, self.sum) = (self.len + bytes.len() as u64, crc64(self.sum, bytes));
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.to.flush().inspect_err(|_| self.has_failed = true)
+    }
+}
+
+pub(in crate::cli) fn backup(args: &BackupArgs) -> Done {
+    let path = &args.file;
+    let unwritable = |error| failed(format!("cannot write {}: {error}", path.display()));
+    if path == Path::new("-") {
+        if io::stdout().is_terminal() {
+            return Err(CliError::Usage("standard output is a terminal: name a file, or use a pipe".to_owned()));
+        }
+        return receive(args, io::stdout().lock()).map(drop);
+    }
+    // A pipe or a device must not be replaced. A link stays, too.
+    if path.metadata().is_ok_and(|found| !found.is_file()) {
+        return receive(args, File::options().write(true).open(path).map_err(unwritable)?).map(drop);
+    }
+    let path = &path.canonicalize().unwrap_or_else(|_| path.clone());
+    let dir = path.parent().filter(|dir| *dir != Path::new("")).unwrap_or(Path::new("."));
+    let file = tempfile::Builder::new().prefix(".crema-backup-unfinished-").tempfile_in(dir).map_err(unwritable)?;
+    let len = receive(args, file.as_file())?;
+    file.as_file().sync_all().map_err(unwritable)?;
+    file.persist(path).map_err(|error| error.error).and_then(|_| File::open(dir)?.sync_all()).map_err(unwritable)?;
+    say(format!("Wrote {} to {}.", units::bytes(len), args.file.display()));
+    Ok(())
+}
+
+/// Returns the bytes of the file.
+fn receive(args: &BackupArgs, to: impl Write) -> Done<u64> {
+    let (mut client, node) = Cluster::new(&args.at.endpoint()?).connect()?;
+    let (mut beside, _) = node.connect()?;
+    let mut to = Checked { to: BufWriter::with_capacity(BUFFER_BYTES, to), len: 0, sum: 0, has_failed: false };
+    let result = std::thread::scope(|scope| {
+        let (_runs, ended) = mpsc::channel();
+        let beside = &mut beside;
+        scope.spawn(move || show_progress(beside, &ended));
+        client.call(&[b"REPLCONF", b"rdb-only", b"1"])?.checked()?;
+        client.write(if args.valkey { b"*2\r\n$4\r\nSYNC\r\n$6\r\nVALKEY\r\n" } else { b"*1\r\n$4\r\nSYNC\r\n" })?;
+        fetch::copy_file(&mut client, &mut to).and_then(|()| to.flush())
+    });
+    let why = match result {
+        Ok(()) if to.sum == 0 && to.len > 0 => return Ok(to.len),
+        Ok(()) => "it was damaged on its way".to_owned(),
+        Err(error) if to.has_failed => format!("cannot write {}: {error}", args.file.display()),
+        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
+            let reason = status(&mut beside).and_then(|info| field(&info, "crema_last_backup_error").map(plain));
+            reason.filter(|why| !why.is_empty()).unwrap_or("the node has stopped, or closed the connection".to_owned())
+        }
+        Err(error) => error.to_string(),
+    };
+    Err(failed(format!("the backup has failed: {}", why.trim_start_matches("ERR "))))
+}
+
+fn status(node: &mut Client) -> Option<Vec<u8>> {
+    node.call(&[b"INFO", b"persistence"]).and_then(Value::text).ok()
+}
+
+fn show_progress(node: &mut Client, ended: &mpsc::Receiver<()>) {
+    let style = ProgressStyle::with_template("backing up {bar:30} {human_pos} of {msg}, {eta} left");
+    let bar = ProgressBar::with_draw_target(None, ProgressDrawTarget::stderr()).with_finish(ProgressFinish::AndClear);
+    bar.set_style(style.expect("the template is valid"));
+    while ended.recv_timeout(PROGRESS_PERIOD) == Err(mpsc::RecvTimeoutError::Timeout) {
+        let Some(info) = status(node) else { return };
+        let number = |name| field(&info, name).and_then(|number| number.parse().ok()).unwrap_or(0);
+        let (done, total) = (number("current_save_keys_processed"), number("current_save_keys_total"));
+        if total > 0 {
+            bar.set_length(total.max(done));
+            bar.set_position(done);
+            bar.set_message(counted(total.max(done), "key", "keys"));
+        }
+    }
+}

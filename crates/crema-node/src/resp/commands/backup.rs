@@ -1,0 +1,57 @@
+//! BGSAVE, LASTSAVE, and the commands with which `redis-cli --rdb` and `crema backup` ask for a backup.
+
+use crate::resp::client::context::fail;
+use crate::resp::client::{ClientState, Context, Plan};
+use crate::resp::shared::FrontConfig;
+use bytes::BytesMut;
+use crema_core::Now;
+use crema_core::command::Args;
+use crema_core::operation::rdb::file::Flavour;
+use crema_core::resp::encode;
+
+const NO_REPLICAS: &[u8] = b"Crema serves no replicas of Redis. For a backup, use `crema backup` or `redis-cli --rdb`";
+
+pub(super) fn save(ctx: &Context<'_>, args: Args<'_>, out: &mut BytesMut) {
+    if args.len() > 2 || !args.from(1).all(|word| word.eq_ignore_ascii_case(b"schedule")) {
+        return encode::err(out, b"syntax error");
+    }
+    match ctx.front.backups.save() {
+        Ok(()) => encode::simple(out, "Background saving started"),
+        Err(why) => encode::err(out, why.as_bytes()),
+    }
+}
+
+/// In seconds. Before the first backup it is the start of the node, as in Redis.
+pub(super) fn last_save(front: &FrontConfig, now: Now) -> u64 {
+    let started_ms = now.wall.0.saturating_sub(now.mono.since(front.started).as_millis() as u64);
+    front.backups.status().last_saved_ms.unwrap_or(started_ms) / 1000
+}
+
+/// REPLCONF.
+pub(super) fn configure(state: &mut ClientState, args: Args<'_>, out: &mut BytesMut) {
+    if args.len().is_multiple_of(2) {
+        return encode::err(out, b"syntax error");
+    }
+    for (name, value) in args.from(1).step_by(2).zip(args.from(2).step_by(2)) {
+        match &name.to_ascii_lowercase()[..] {
+            b"rdb-only" => state.wants_only_rdb = value == b"1",
+            b"capa" | b"version" => {}
+            _ => return encode::err(out, NO_REPLICAS),
+        }
+    }
+    encode::simple(out, "OK");
+}
+
+/// The connection sends the backup after its other replies. A replica would ask for one again and again.
+pub(crate) fn sync(state: &mut ClientState, args: Args<'_>, out: &mut BytesMut) -> Plan {
+    let flavour = match args.len() {
+        1 => Flavour::Redis,
+        2 if args.get(1).eq_ignore_ascii_case(b"valkey") => Flavour::Valkey,
+        _ => return fail(b"syntax error", out),
+    };
+    if !state.wants_only_rdb {
+        return fail(NO_REPLICAS, out);
+    }
+    state.backup = Some(flavour);
+    Plan::Close
+}

@@ -1,0 +1,87 @@
+//! Sends a backup to the client of SYNC, as Redis does without a disk.
+//!
+//! ```text
+//!   an empty line each second | $EOF:mark | the file | mark
+//! ```
+//!
+//! A failure before the file is an error reply. A later one ends the connection without the second mark.
+
+use crate::backup::{Backups, Target};
+use crate::resp::stream::Writer;
+use bytes::BytesMut;
+use crema_core::operation::rdb::file::Flavour;
+use crema_core::resp::encode;
+use std::io::{self, IoSlice};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+
+const KEEPALIVE: Duration = Duration::from_secs(1);
+/// Replicas are reserved meanwhile.
+const STALLED: Duration = Duration::from_secs(60);
+const WRITE_BYTES: usize = 256 * 1024;
+
+/// `None` ends a complete file.
+struct ToClient(mpsc::Sender<Option<Vec<u8>>>);
+
+impl ToClient {
+    fn send(&self, bytes: Option<Vec<u8>>) -> Result<(), String> {
+        self.0.blocking_send(bytes).map_err(|_| "its client has left, or has stopped reading".to_owned())
+    }
+}
+
+impl Target for ToClient {
+    fn write(&mut self, bytes: Vec<u8>) -> Result<(), String> {
+        self.send(Some(bytes))
+    }
+
+    fn finish(&mut self, _: u64) -> Result<(), String> {
+        self.send(None)
+    }
+
+    fn discard(&mut self) {}
+}
+
+pub(super) async fn send(backups: &Arc<Backups>, flavour: Flavour, to: &Writer<'_>) -> io::Result<()> {
+    let mut random = [0; 20];
+    getrandom::fill(&mut random).map_err(|error| io::Error::other(error.to_string()))?;
+    let (mark, (target, mut pieces)) = (String::from_iter(random.map(|byte| format!("{byte:02x}"))), mpsc::channel(1));
+    if let Err(why) = backups.send(flavour, ToClient(target)) {
+        return refuse(to, &why).await;
+    }
+    let mut next = loop {
+        match timeout(KEEPALIVE, pieces.recv()).await {
+            Ok(None) => return refuse(to, &backups.status().error.unwrap_or_default()).await,
+            Ok(first) => break first,
+            Err(_) => write(to, b"\n").await?,
+        }
+    };
+    write(to, format!("$EOF:{mark}\r\n").as_bytes()).await?;
+    while let Some(Some(bytes)) = next {
+        write(to, &bytes).await?;
+        next = pieces.recv().await;
+    }
+    // The node is ready for the next backup when the thread drops its target.
+    if next.is_some() && pieces.recv().await.is_none() { write(to, mark.as_bytes()).await } else { Ok(()) }
+}
+
+async fn refuse(to: &Writer<'_>, why: &str) -> io::Result<()> {
+    let mut out = BytesMut::new();
+    encode::err(&mut out, why.as_bytes());
+    write(to, &out).await
+}
+
+async fn write(to: &Writer<'_>, mut bytes: &[u8]) -> io::Result<()> {
+    while !bytes.is_empty() {
+        timeout(STALLED, to.writable()).await??;
+        match to.try_write(&[IoSlice::new(&bytes[..bytes.len().min(WRITE_BYTES)])]) {
+            Ok(written) => bytes = &bytes[written..],
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+            Err(error) => return Err(error),
+        }
+        // This can be the thread of the driver.
+        tokio::task::yield_now().await;
+    }
+    Ok(())
+}

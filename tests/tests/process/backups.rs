@@ -1,0 +1,158 @@
+//! `crema backup`, `redis-cli --rdb` and the backups in a directory, and who loads them.
+
+use super::import::{assert_same_data, ends, fill, import, run_all, spawn, start_redis, wait_until};
+use super::{REPLY, client, dialogue, expect, noise, shown, until_reply_has};
+use crema_tests::process::ports::Use;
+use crema_tests::process::resp::Client;
+use crema_tests::process::{Cluster, Keeps, Scratch, http, turn};
+use std::io::{Read, Write};
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+
+const ACCOUNTS: u64 = 50;
+
+fn sum(client: &mut Client) -> i64 {
+    let balance = |account| shown(&client.call(&format!("GET account{account}")).unwrap()).parse::<i64>().unwrap();
+    (0..ACCOUNTS).map(balance).sum()
+}
+
+fn names(dir: &Path) -> Vec<String> {
+    let all = std::fs::read_dir(dir).into_iter().flatten();
+    let mut names = Vec::from_iter(all.map(|file| file.unwrap().file_name().into_string().unwrap()));
+    names.sort();
+    names
+}
+
+#[test]
+fn a_backup_during_transfers_has_the_right_sum_in_another_cluster_and_in_redis() {
+    let _turn = turn().unwrap();
+    let Some((redis, mut r)) = start_redis(&["--enable-debug-command", "yes"]) else { return };
+    // Each node lacks some shards.
+    let cluster = Cluster::ready_keeping(Keeps::Memory, 3, 6, &["--replicas=2"]).unwrap();
+    let target = Cluster::ready_keeping(Keeps::Memory, 1, 5, &[]).unwrap();
+    let (mut c, mut t, file) = (client(&cluster, 1), client(&target, 1), redis.dir().join("dump.rdb"));
+    let file = file.to_str().unwrap();
+    fill(&mut c);
+    (0..ACCOUNTS).for_each(|account| drop(run_all(&mut c, &format!("SET account{account} 100"))));
+    let script = shown(&c.words(&["SCRIPT", "LOAD", "return 7"]).unwrap());
+    run_all(&mut c, "ACL SETUSER app on >secret ~app:* +get (~log:* +set)\nRAISETOKEN 4000000000000000");
+
+    let (stop, transfers) = (AtomicBool::new(false), AtomicU64::new(0));
+    std::thread::scope(|scope| {
+        for node in 1..=3 {
+            let (mut c, stop, transfers) = (client(&cluster, node), &stop, &transfers);
+            scope.spawn(move || {
+                // The bound ends the thread after a failure of the test.
+                for i in (0..20_000).take_while(|_| !stop.load(SeqCst)) {
+                    let (from, to) = ((i * 7 + node) % ACCOUNTS, (i * 13 + node * 5) % ACCOUNTS);
+                    run_all(&mut c, &format!("MULTI\nDECRBY account{from} {i}\nINCRBY account{to} {i}\nEXEC"));
+                    transfers.fetch_add(1, SeqCst);
+                }
+            });
+        }
+        for _ in 0..3 {
+            let before = transfers.load(SeqCst);
+            wait_until("further transfers", || transfers.load(SeqCst) > before + 20);
+            ends(spawn(&cluster, "backup", &[file]), 0, "Wrote ");
+            run_all(&mut r, "DEBUG RELOAD NOSAVE");
+            import(&target, &[file, "--flush", "--verify"], 0, "It has 2 users, which only --users imports.");
+            assert_eq!([sum(&mut r), sum(&mut t)], [100 * ACCOUNTS as i64; 2]);
+        }
+        stop.store(true, SeqCst);
+    });
+    assert_same_data(&mut c, &mut r);
+    assert_same_data(&mut r, &mut t);
+    dialogue(&mut t, &format!("EVALSHA {script} 0 -> 7\nACL USERS -> [default]"));
+    import(&target, &[file, "--users"], 0, "Imported 2 users.");
+    expect(&mut t, "ACL LIST", c.call("ACL LIST").unwrap());
+    ends(spawn(&target, "backup", &[file]), 0, "Wrote ");
+    let token = b"crema-token\x104000000000000000";
+    assert!(std::fs::read(file).unwrap().windows(token.len()).any(|bytes| bytes == token));
+
+    ends(spawn(&cluster, "backup", &[file, "--valkey"]), 0, "Wrote ");
+    assert!(std::fs::read(file).unwrap().starts_with(b"VALKEY080"));
+    import(&target, &[file, "--flush"], 0, "Imported ");
+    dialogue(&mut t, "HEXPIRETIME many FIELDS 2 f2 f1 -> [-1 \nHGET many f1400 -> 1400\nXPENDING stream g -> [2 ");
+    assert_eq!(shown(&t.call("HEXPIRETIME many FIELDS 1 f1").unwrap()).len(), "[7000000000]".len());
+
+    let port = cluster.addr(2, Use::Redis).port().to_string();
+    let mut redis_cli = std::process::Command::new("redis-cli");
+    let output = redis_cli.args(["-h", "127.0.0.1", "-p", &port, "--rdb", file]).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    run_all(&mut r, "DEBUG RELOAD NOSAVE");
+    assert_same_data(&mut c, &mut r);
+    dialogue(
+        &mut c,
+        "SYNC -> ERR Crema serves no replicas\nREPLCONF listening-port 1 -> ERR\nBGSAVE -> ERR this node has no backup_dir",
+    );
+}
+
+#[test]
+fn a_failed_backup_leaves_the_earlier_file_and_frees_the_node() {
+    let _turn = turn().unwrap();
+    let cluster = Cluster::ready_keeping(Keeps::Memory, 2, 2, &["--replicas=1"]).unwrap();
+    let (mut c, dir) = (client(&cluster, 1), cluster.scratch().path().join("backups"));
+    std::fs::create_dir(&dir).unwrap();
+    let file = dir.join("b.rdb");
+    let path = file.to_str().unwrap();
+    let value = noise(1 << 20);
+    (0..40).for_each(|i| drop(c.words(&[b"SET", format!("k{i}").as_bytes(), &value]).unwrap()));
+    ends(spawn(&cluster, "backup", &[path]), 0, "Wrote 40 MiB");
+    let earlier = std::fs::read(&file).unwrap();
+
+    // This client reads nothing, so its backup waits.
+    let mut slow = std::net::TcpStream::connect(cluster.addr(1, Use::Redis)).unwrap();
+    slow.write_all(b"REPLCONF rdb-only 1\r\nSYNC\r\n").unwrap();
+    until_reply_has(&mut c, "INFO persistence", "current_save_keys_total:40");
+    ends(spawn(&cluster, "backup", &[path]), 1, "already in progress");
+    assert!(std::fs::read(&file).unwrap() == earlier && names(&dir) == ["b.rdb"]);
+    ends(spawn(&cluster, "backup", &[&format!("{path}/b.rdb")]), 1, "cannot write");
+    drop(slow);
+    until_reply_has(&mut c, "INFO persistence", "crema_last_backup_error:its client has left");
+
+    // The moment of a backup is its beginning.
+    let mut slow = std::net::TcpStream::connect(cluster.addr(1, Use::Redis)).unwrap();
+    slow.set_read_timeout(Some(REPLY * 4)).unwrap();
+    slow.write_all(b"REPLCONF rdb-only 1\r\nSYNC\r\n").unwrap();
+    until_reply_has(&mut c, "INFO persistence", "current_save_keys_total:40");
+    run_all(&mut c, "FLUSHALL");
+    let mut bytes = Vec::new();
+    slow.read_to_end(&mut bytes).unwrap();
+    let start = bytes.windows(9).position(|head| head == b"REDIS0010").unwrap();
+    std::fs::write(&file, &bytes[start..]).unwrap();
+    import(&cluster, &[path, "--verify"], 0, "Verified: 40 keys");
+}
+
+#[test]
+fn periodic_backups_keep_their_number_and_a_failure_is_a_problem() {
+    let _turn = turn().unwrap();
+    let scratch = Scratch::new().unwrap();
+    let dir = scratch.path().join("backups");
+    // A file is in the way of the directory.
+    std::fs::write(&dir, "").unwrap();
+    let flags = [&format!("--backup-dir={}", dir.display())[..], "--backup-interval-s=1", "--backup-keep=2"];
+    let cluster = Cluster::ready_keeping(Keeps::Memory, 1, 1, &flags).unwrap();
+    let (mut c, page) = (client(&cluster, 1), |path| http::get(cluster.addr(1, Use::Http), path).unwrap().1);
+    run_all(&mut c, "SET k v");
+    wait_until("the problem", || page("/v1/overview").contains("A backup of node 1 has failed: cannot write to"));
+    until_reply_has(&mut c, "INFO persistence", "rdb_last_bgsave_status:err");
+    assert!(page("/v1/overview").contains("\"last_backup_ms\":null"));
+
+    std::fs::remove_file(&dir).unwrap();
+    let complete =
+        || Vec::from_iter(names(&dir).into_iter().filter(|name| name.ends_with(".rdb") && !name.contains("empty")));
+    wait_until("a backup", || !complete().is_empty());
+    let first = complete().remove(0);
+    wait_until("the first one is deleted", || !complete().contains(&first) && complete().len() == 2);
+    wait_until("the problem ends", || !page("/v1/overview").contains("backup-failed"));
+    assert!(!page("/v1/overview").contains("\"last_backup_ms\":null"));
+    assert!(
+        page("/metrics")
+            .lines()
+            .any(|line| line.starts_with("crema_last_backup_timestamp_seconds") && !line.ends_with(" 0"))
+    );
+
+    let saved = c.call("LASTSAVE").unwrap();
+    until_reply_has(&mut c, "BGSAVE", "Background saving started");
+    wait_until("a later backup", || c.call("LASTSAVE").unwrap() != saved);
+}
