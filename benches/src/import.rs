@@ -1,10 +1,13 @@
-//! Time and memory of `crema import`, beside the time in which Redis loads the same file.
+//! Time and memory of `crema import`, beside the time in which Redis loads the same file. Then the same of `crema
+//! backup`, and what it costs the writers.
 
 use crate::stats::{median, table};
 use crema_tests::compare::{NO_MODEL, Redis};
 use crema_tests::process::ports::Use;
-use crema_tests::process::resp::{Client, Value};
+use crema_tests::process::resp::{Client, Value, encode};
 use crema_tests::process::{Cluster, Context, Failure, Keeps, Process, Result};
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 const NODES: u64 = 3;
@@ -12,6 +15,10 @@ const SHARDS: u32 = 16;
 const PATIENCE: Duration = Duration::from_secs(1_800);
 /// The type, the lengths and the name of a key in the file.
 const KEY_BYTES: u64 = 15;
+const WRITERS: u64 = 6;
+const PIPELINE: u64 = 16;
+/// The writers also run alone for so long, before and after the backup.
+const ALONE: Duration = Duration::from_secs(2);
 const SAMPLE_PERIOD: Duration = Duration::from_millis(10);
 
 #[derive(clap::Args)]
@@ -27,7 +34,7 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(args: &Args) -> Result<()> {
-    let mut rows = Vec::new();
+    let (mut rows, mut backup_rows) = (Vec::new(), Vec::new());
     for megabytes in &args.megabytes {
         let keys = megabytes * 1_000_000 / (KEY_BYTES + args.value_bytes);
         let redis = Redis::start_model_with(&["--enable-debug-command", "yes", "--rdbcompression", "no"])?;
@@ -37,17 +44,30 @@ pub(crate) fn run(args: &Args) -> Result<()> {
             expect(&mut client, command, Value::ok())?;
         }
         let (mut loads, mut imports, mut most_resident) = (Vec::new(), Vec::new(), 0);
+        let mut backups = Vec::new();
         for _ in 0..args.rounds {
             let began = Instant::now();
             expect(&mut client, "DEBUG RELOAD NOSAVE", Value::ok())?;
             loads.push(began.elapsed().as_secs_f64());
             expect(&mut client, "DBSIZE", Value::Int(keys as i64))?;
             expect(&mut client, "FLUSHALL", Value::ok())?;
-            let (seconds, resident) = import(&redis.dir().join("dump.rdb").display().to_string(), keys)?;
+            let cluster = Cluster::ready_keeping(Keeps::Memory, NODES, SHARDS, &[])?;
+            let (seconds, resident) = command(&cluster, "import", &redis.dir().join("dump.rdb"))?;
+            let mut imported = Client::connect(cluster.addr(1, Use::Redis), PATIENCE).context("connecting")?;
+            expect(&mut imported, "DBSIZE", Value::Int(keys as i64))?;
+            backups.push(backup(&cluster, keys, args.value_bytes)?);
             eprintln!("{megabytes} MB: Crema {seconds:.2} s, Redis {:.2} s", loads[loads.len() - 1]);
             imports.push(seconds);
             most_resident = most_resident.max(resident);
         }
+        let column = |i: usize| median(backups.iter().map(|figures: &[f64; 4]| figures[i]));
+        let figures = [
+            format!("{:.1}", column(0)),
+            format!("{:.1}", column(1)),
+            format!("{:.2}", column(2)),
+            format!("{:.0}", column(3)),
+        ];
+        backup_rows.push([&[megabytes.to_string()][..], &figures].concat());
         let (load, import) = (median(loads), median(imports));
         let figures = [import, load, import / load].map(|figure| format!("{figure:.1}"));
         rows.push(
@@ -57,6 +77,8 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     }
     println!("{NODES} nodes in memory, {SHARDS} shards, strings of {} bytes, medians", args.value_bytes);
     print!("{}", table(&["MB", "keys", "import s", "Redis loads s", "ratio", "MB of the command"], &rows));
+    let header = ["MB", "backup s", "s beside writers", "their rate", "MB of the command"];
+    print!("\n{}", table(&header, &backup_rows));
     Ok(())
 }
 
@@ -65,21 +87,66 @@ fn expect(client: &mut Client, command: &str, wanted: Value) -> Result<()> {
     if reply == wanted { Ok(()) } else { Err(Failure::new(format!("{command}: {reply:?}"))) }
 }
 
-/// Into a new cluster. Returns the seconds, and the most resident bytes of the command.
-fn import(file: &str, keys: u64) -> Result<(f64, u64)> {
-    let cluster = Cluster::ready_keeping(Keeps::Memory, NODES, SHARDS, &[])?;
+/// Returns the seconds, and the most resident bytes of the command.
+fn command(cluster: &Cluster, name: &str, file: &Path) -> Result<(f64, u64)> {
     let addrs = Vec::from_iter((1..=NODES).map(|node| cluster.addr(node, Use::Http).to_string())).join(",");
     let (began, mut resident) = (Instant::now(), 0);
-    let mut command =
-        Process::spawn("import", cluster.scratch(), &["import", file, "--http-addr", &addrs].map(String::from))?;
+    let words = [name, &file.display().to_string(), "--http-addr", &addrs].map(String::from);
+    let mut command = Process::spawn(name, cluster.scratch(), &words)?;
     while command.ended()?.is_none() && began.elapsed() < PATIENCE {
         resident = peak_resident(command.pid()).unwrap_or(resident);
         std::thread::sleep(SAMPLE_PERIOD);
     }
-    let seconds = began.elapsed().as_secs_f64();
-    let mut client = Client::connect(cluster.addr(1, Use::Redis), PATIENCE).context("connecting")?;
-    expect(&mut client, "DBSIZE", Value::Int(keys as i64)).context(command.stderr())?;
-    Ok((seconds, resident))
+    match command.ended()? {
+        Some(status) if status.success() => Ok((began.elapsed().as_secs_f64(), resident)),
+        _ => Err(Failure::new(format!("crema {name}: {}", command.stderr()))),
+    }
+}
+
+/// Its seconds alone and beside writers, the part of their rate that they keep, and the MB of the command.
+fn backup(cluster: &Cluster, keys: u64, value_bytes: u64) -> Result<[f64; 4]> {
+    let file = cluster.scratch().path().join("backup.rdb");
+    let (alone, resident) = command(cluster, "backup", &file)?;
+    let (stop, writes) = (AtomicBool::new(false), AtomicU64::new(0));
+    let overwrite = |writer: u64| -> std::io::Result<()> {
+        let mut client = Client::connect(cluster.addr(1 + writer % NODES, Use::Redis), PATIENCE)?;
+        let (value, mut key) = (vec![b'w'; value_bytes as usize], writer * keys / WRITERS);
+        while !stop.load(Relaxed) {
+            let mut bytes = Vec::new();
+            for _ in 0..PIPELINE {
+                key = (key + 1) % keys;
+                encode(&[b"SET", format!("key:{key}").as_bytes(), &value], &mut bytes);
+            }
+            client.send(&bytes)?;
+            for _ in 0..PIPELINE {
+                writes.fetch_add(u64::from(client.read()? == Value::ok()), Relaxed);
+            }
+        }
+        Ok(())
+    };
+    let rate = |during: &dyn Fn() -> Result<()>| {
+        let (began, before) = (Instant::now(), writes.load(Relaxed));
+        during()
+            .map(|()| (writes.load(Relaxed) - before) as f64 / began.elapsed().as_secs_f64())
+            .map(|rate| (rate, began.elapsed()))
+    };
+    let wait = || {
+        std::thread::sleep(ALONE);
+        Ok(())
+    };
+    std::thread::scope(|scope| {
+        let writers = Vec::from_iter((0..WRITERS).map(|writer| scope.spawn(move || overwrite(writer))));
+        let phases = [rate(&wait), rate(&wait), rate(&|| command(cluster, "backup", &file).map(drop)), rate(&wait)];
+        stop.store(true, Relaxed);
+        writers
+            .into_iter()
+            .try_for_each(|writer| writer.join().expect("a writer does not panic"))
+            .context("writing")?;
+        let [_warming, before, during, after] = phases;
+        let ((before, _), (during, took), (after, _)) = (before?, during?, after?);
+        eprintln!("backup: {alone:.2} s, {took:.2?} beside writers. SET/s: {before:.0}, {during:.0}, {after:.0}");
+        Ok([alone, took.as_secs_f64(), 2.0 * during / (before + after), resident as f64 / 1e6])
+    })
 }
 
 fn peak_resident(pid: u32) -> Option<u64> {

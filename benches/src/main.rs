@@ -102,7 +102,7 @@ enum Bench {
     Durable(durable::Args),
     /// Large values between nodes, and small requests meanwhile.
     Large(large::Args),
-    /// `crema import` of an RDB file, beside Redis loading it.
+    /// `crema import` of an RDB file, beside Redis loading it, and `crema backup` beside writers.
     Import(import::Args),
     /// Commands on 100 MB and on millions of elements next to Redis, and small requests meanwhile.
     Long(long::Args),
