@@ -15,7 +15,7 @@ use std::time::Duration;
 /// Allowed above the limit, for program, threads and connections. An empty node uses two thirds of it.
 pub(crate) const BASE: u64 = 32 << 20;
 /// Clients get at least 1/8 of the limit.
-const CLIENT_PARTS: u64 = 8;
+pub(crate) const CLIENT_PARTS: u64 = 8;
 /// Without a limit, clients get 1/4 of the machine's memory.
 const MACHINE_PARTS: u64 = 4;
 const UNKNOWN_MACHINE: u64 = 1 << 30;

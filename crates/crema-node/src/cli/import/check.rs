@@ -11,8 +11,9 @@ use crate::cli::ask::fetch;
 use crate::cli::units;
 use crate::http::bodies::{StatusBody, UpgradeBody, VoterBody};
 use crate::http::client::AdminEndpoint;
+use crate::node::memory::CLIENT_PARTS;
 use crema_core::WallTime;
-use crema_core::limits::DATABASES;
+use crema_core::limits::{DATABASES, MAX_KEY_BYTES};
 use crema_core::operation::collections::summary::summarise;
 use crema_core::version::LARGE_VERSION;
 use crema_shard::ClientMemory;
@@ -21,8 +22,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The report names so many reasons and modules. A damaged file could have any number.
 const MAX_REASONS: usize = 32;
-/// For the words of RESTORE around a payload and its key.
-const COMMAND_BYTES: usize = 128;
+/// For the words of RESTORE around a payload.
+const COMMAND_BYTES: usize = MAX_KEY_BYTES + 128;
 
 /// What the cluster can take, as one of its nodes sees it.
 pub(super) struct Capacity {
@@ -32,6 +33,8 @@ pub(super) struct Capacity {
     most_bytes: u64,
     used_bytes: u64,
     pub(super) request_bytes: usize,
+    /// Most bytes of a value for RESTORE, also when the node has filled up.
+    pub(super) whole_bytes: usize,
     pub(super) keys: u64,
     pub(super) libraries: u64,
 }
@@ -63,7 +66,18 @@ impl Capacity {
         })?;
         let (most_bytes, used_bytes) = (memory / 4 * 3, number("used_memory").unwrap_or(0));
         let request_bytes = ClientMemory::new(for_clients).max_request_bytes();
-        Ok(Capacity { voters: voters.max(1), replicas, most_bytes, used_bytes, request_bytes, keys, libraries })
+        let when_full = ClientMemory::new(memory / CLIENT_PARTS).max_request_bytes();
+        let whole_bytes = request_bytes.min(when_full) - COMMAND_BYTES;
+        Ok(Capacity {
+            voters: voters.max(1),
+            replicas,
+            most_bytes,
+            used_bytes,
+            request_bytes,
+            whole_bytes,
+            keys,
+            libraries,
+        })
     }
 }
 
@@ -99,7 +113,7 @@ impl Survey {
 
     fn take(&mut self, item: Item, capacity: &Capacity) {
         match item {
-            Item::Record(Record::Key(key)) => match memory_of(&key, capacity) {
+            Item::Record(Record::Key(key)) => match memory_of(&key) {
                 Err(why) => self.add_unfit(why, key.name),
                 Ok(0) => self.expired += 1,
                 Ok(bytes) => {
@@ -185,10 +199,7 @@ impl Survey {
 }
 
 /// 0 if the key has expired. The error says why it does not fit.
-pub(super) fn memory_of(key: &Key, capacity: &Capacity) -> Result<u64, Unfit> {
-    if key.name.len() + key.body.len() + COMMAND_BYTES > capacity.request_bytes {
-        return Err(Unfit::Larger(capacity.request_bytes));
-    }
+pub(super) fn memory_of(key: &Key) -> Result<u64, Unfit> {
     let now = now_ms();
     let summary = summarise(key.name.len(), &key.body, WallTime(now)).ok_or(Unfit::Damaged)?;
     Ok(if key.expire_at.is_some_and(|at| at < now) { 0 } else { summary.bytes })

@@ -4,7 +4,7 @@ use super::client::{Pipeline, Value};
 use super::cluster::Cluster;
 use super::input::shown;
 use super::rdb::Key;
-use super::{Done, failed, now_ms};
+use super::{Done, failed, large, now_ms};
 use crema_core::operation::collections::summary::{Summary, summarise};
 use crema_core::operation::rdb::{checked, finish};
 use crema_core::{WallTime, slot_of};
@@ -32,14 +32,17 @@ pub(super) struct Tally {
     pub(super) written: u64,
     pub(super) equal: u64,
     pub(super) different: u64,
+    /// Equal ones of which only the length was compared.
+    pub(super) only_counted: u64,
     /// The first different ones.
     pub(super) examples: Vec<String>,
 }
 
-/// `produce` gets a function that takes the next key. All keys are done when this returns.
+/// `produce` gets a function that takes the next key. All keys are done when this returns. Values of more than `whole_bytes`
+/// go in pieces.
 pub(super) fn process(
     cluster: &Cluster,
-    action: Action,
+    (action, whole_bytes): (Action, usize),
     produce: impl FnOnce(&mut dyn FnMut(Key) -> Done) -> Done,
 ) -> Done<Tally> {
     let (tally, failure) = (Mutex::new(Tally::default()), Mutex::new(None));
@@ -50,8 +53,9 @@ pub(super) fn process(
         for number in 0..CONNECTIONS {
             let (mut cluster, batches, tally, failure) = (cluster.further(number), batches.clone(), &tally, &failure);
             scope.spawn(move || {
-                if let Err(error) =
-                    batches.iter().try_for_each(|batch| process_batch(&mut cluster, action, batch, tally))
+                if let Err(error) = batches
+                    .iter()
+                    .try_for_each(|batch| process_batch(&mut cluster, (action, whole_bytes), batch, tally))
                 {
                     failure.lock().expect("no panic while held").get_or_insert(error);
                 }
@@ -75,17 +79,35 @@ pub(super) fn process(
     first_failure().and(produced).map(|()| tally.into_inner().expect("no panic while held"))
 }
 
-fn process_batch(cluster: &mut Cluster, action: Action, mut keys: Vec<Key>, tally: &Mutex<Tally>) -> Done {
+fn process_batch(
+    cluster: &mut Cluster,
+    (action, whole_bytes): (Action, usize),
+    mut keys: Vec<Key>,
+    tally: &Mutex<Tally>,
+) -> Done {
     // A pipeline waits each time that it changes the shard.
     keys.sort_by_cached_key(|key| (key.db, slot_of(key.db, &key.name)));
     let all = keys.len();
+    let mut too_large = Vec::new();
+    for key in Vec::from_iter(keys.extract_if(.., |key| key.body.len() > whole_bytes)) {
+        if action == Action::Compare || !large::restore(cluster, &key, action == Action::Replace)? {
+            too_large.push(key);
+        }
+    }
     if action != Action::Compare {
         keys = restore(cluster, keys, action == Action::Replace)?;
     }
-    let different = differing(cluster, &keys)?;
+    let (mut different, mut only_counted) = (differing(cluster, &keys)?, 0);
+    for key in &too_large {
+        let has_same_length = large::has_same_length(cluster, key)?;
+        only_counted += u64::from(has_same_length);
+        different.extend((!has_same_length).then_some(key));
+    }
+    let compared = keys.len() + too_large.len();
     let mut tally = tally.lock().expect("no panic while held");
-    tally.written += (all - keys.len()) as u64;
-    tally.equal += (keys.len() - different.len()) as u64;
+    tally.written += (all - compared) as u64;
+    tally.only_counted += only_counted;
+    tally.equal += (compared - different.len()) as u64;
     tally.different += different.len() as u64;
     let room = MAX_EXAMPLES - tally.examples.len();
     tally.examples.extend(different.into_iter().take(room).map(describe));

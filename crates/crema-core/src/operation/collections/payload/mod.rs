@@ -6,6 +6,7 @@
 mod body;
 mod indexed;
 mod packed;
+pub mod pieces;
 mod streams;
 pub mod summary;
 #[cfg(test)]

@@ -68,11 +68,11 @@ pub fn change_field_lifetimes(body: &[u8], change: impl Fn(u64) -> u64) -> Optio
         .ok()?
 }
 
-fn time(now: WallTime) -> EntryTime {
+pub(super) fn time(now: WallTime) -> EntryTime {
     EntryTime { log_time: LogTime(now.0), wall_offset: 0 }
 }
 
-fn open(body: &[u8], now: WallTime) -> Option<Collection> {
+pub(super) fn open(body: &[u8], now: WallTime) -> Option<Collection> {
     decode(body, time(now), LogVersion::NEWEST, crate::limits::MAX_REPLY_BYTES, &mut Work::new(usize::MAX)).ok()
 }
 
