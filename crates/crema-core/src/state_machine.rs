@@ -351,7 +351,12 @@ impl StateMachine {
 
     /// Accounted bytes that only the snapshot keeps.
     pub fn snapshot_pending_bytes(&self) -> u64 {
-        self.snapshot.as_ref().map_or(0, |s| s.pending_bytes() + self.table.walk_bytes())
+        self.snapshot.as_ref().map_or(0, |s| s.pending_bytes() + self.table.walk_bytes().1)
+    }
+
+    /// The least and the most bytes of the overwritten and deleted values among them.
+    pub fn snapshot_old_bytes(&self) -> (u64, u64) {
+        self.table.walk_bytes()
     }
 
     /// Replaces the whole state. Readers see the old or the new state, never a mixture. An unfinished snapshot is

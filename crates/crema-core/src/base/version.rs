@@ -36,6 +36,8 @@ pub const REDIS_8_VERSION: u32 = 12;
 
 /// The first cluster version with large values and long requests.
 pub const LARGE_VERSION: u32 = 13;
+/// The first one with backups.
+pub const BACKUP_VERSION: u32 = 13;
 
 /// For the tables of operations and commands, which do not compile with another number.
 pub(crate) const fn known(version: u32) -> u32 {

@@ -154,9 +154,9 @@ impl Catalog {
         self.loaded.get(sha).is_some()
     }
 
-    /// The sources that SCRIPT LOAD has added, the oldest first.
-    pub(crate) fn loaded(&self) -> impl Iterator<Item = &Bytes> {
-        self.loaded.order.iter().filter_map(|sha| self.loaded.get(sha))
+    /// The scripts that SCRIPT LOAD has added, the oldest first.
+    pub(crate) fn loaded(&self) -> impl Iterator<Item = (&Sha, &Bytes)> {
+        self.loaded.order.iter().filter_map(|sha| Some((sha, self.loaded.get(sha)?)))
     }
 
     /// The library with this name.

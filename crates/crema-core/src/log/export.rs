@@ -6,6 +6,7 @@
 use super::snapshot::{Head, Restore};
 use crate::error::CorruptSnapshot;
 use crate::extras::changes::Position;
+use crate::extras::script_catalog::Sha;
 use crate::extras::waiters::EndedLeases;
 use crate::limits::MemoryLimits;
 use crate::mutant::{Mutant, planted};
@@ -31,6 +32,8 @@ pub struct Export {
     /// The end of the slots of the finished snapshots.
     next_slot: u16,
     highest_token: u64,
+    /// Those that the file has.
+    scripts: BTreeSet<Sha>,
 }
 
 #[derive(Debug)]
@@ -66,7 +69,7 @@ impl Export {
     /// A file that has only its header.
     pub fn new(flavour: Flavour) -> Export {
         let output = Output { file: FileWriter::new(flavour), flavour, keys: 0, has_malformed_value: false };
-        Export { output, shard: None, held_keys: None, next_slot: 0, highest_token: 0 }
+        Export { output, shard: None, held_keys: None, next_slot: 0, highest_token: 0, scripts: BTreeSet::new() }
     }
 
     /// To add auxiliary fields, and to take the bytes.
@@ -125,10 +128,12 @@ impl Export {
             true
         };
         while table.walk(&mut write) {}
-        // Each shard has the same.
+        // SCRIPT LOAD can miss a shard, but all have the same libraries.
+        for (_, source) in extras.catalog.loaded().filter(|(sha, _)| self.scripts.insert(**sha)) {
+            self.output.file.field(SCRIPT_FIELD, source);
+        }
         if self.next_slot == 0 {
             extras.catalog.libraries().for_each(|library| self.output.file.library(&library.source));
-            extras.catalog.loaded().for_each(|source| self.output.file.field(SCRIPT_FIELD, source));
         }
         // Tokens follow the log time, and the log time of another cluster can be behind.
         self.highest_token = self.highest_token.max(extras.last_token).max(head.log_time.0);

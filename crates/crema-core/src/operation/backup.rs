@@ -4,8 +4,8 @@ use super::state::{Budget, State};
 use super::*;
 use serde::{Deserialize, Serialize};
 
-/// Leaves room for all later tokens, which are signed numbers in replies.
-pub const MAX_RAISED_TOKEN: u64 = 1 << 62;
+/// Later tokens stay exact also as floating-point numbers, as in Lua and JavaScript.
+pub const MAX_RAISED_TOKEN: u64 = 1 << 52;
 
 /// Marks the moment of a backup in each log. It changes no state, and appears in [`crate::Applied::cuts`]. Replies with `Ok`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

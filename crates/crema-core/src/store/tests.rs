@@ -184,7 +184,7 @@ fn a_walk_shows_flushed_keys_but_no_later_ones() {
             }
             while walk_on(&mut w, &mut seen) {}
             assert_eq!(seen, expected, "{steps} steps, {flushed:?}");
-            assert_eq!(w.walk_bytes(), 0);
+            assert_eq!(w.walk_bytes().1, 0);
             recount(w.table());
         }
     }
@@ -200,7 +200,7 @@ fn an_abandoned_walk_leaves_flushed_keys_to_another_thread() {
         }
         w.flush(Some(1));
         w.abandon_walk();
-        assert_eq!(w.walk_bytes(), 0);
+        assert_eq!(w.walk_bytes().1, 0);
         let garbage = w.take_garbage();
         assert!(old.strong_count() > 0, "the writer does not free ten thousand keys");
         drop(garbage);

@@ -33,7 +33,14 @@ impl TableWriter {
             (left > 0).then_some(Unwalked { at, left, left_bytes, flushed: None })
         };
         let rest = (0..DATABASES).filter_map(unwalked).collect();
-        self.walk = Some(Walk { rest, abandoned: false, parity: self.parity, aside: VecDeque::new(), aside_bytes: 0 });
+        self.walk = Some(Walk {
+            rest,
+            abandoned: false,
+            parity: self.parity,
+            aside: VecDeque::new(),
+            aside_bytes: 0,
+            tree_bytes: 0,
+        });
         self.parity ^= Record::PARITY;
         true
     }
@@ -57,7 +64,7 @@ impl TableWriter {
         let Some(walk) = &mut self.walk else { return };
         walk.abandoned = true;
         self.garbage.extend(walk.aside.iter().filter_map(|record| record.tree()?.garbage()));
-        (walk.aside, walk.aside_bytes) = (VecDeque::new(), 0);
+        (walk.aside, walk.aside_bytes, walk.tree_bytes) = (VecDeque::new(), 0, 0);
         // The next walk does not see flushed databases.
         self.garbage.extend(walk.rest.iter().filter_map(Unwalked::garbage));
         walk.rest.retain(|u| u.flushed.is_none());
@@ -68,11 +75,13 @@ impl TableWriter {
         self.walk.is_some()
     }
 
-    /// Accounted bytes that only the walk keeps in memory.
-    pub(crate) fn walk_bytes(&self) -> u64 {
-        let Some(walk) = &self.walk else { return 0 };
+    /// The least and the most accounted bytes that only the walk keeps in memory. The tree of a large collection can share
+    /// nearly all with its successor.
+    pub(crate) fn walk_bytes(&self) -> (u64, u64) {
+        let Some(walk) = &self.walk else { return (0, 0) };
         let flushed = walk.rest.iter().filter(|u| u.flushed.is_some());
-        walk.aside_bytes + flushed.map(|u| u.left_bytes).sum::<u64>()
+        let most = walk.aside_bytes + flushed.map(|u| u.left_bytes).sum::<u64>();
+        (most - walk.tree_bytes, most)
     }
 }
 
@@ -85,6 +94,8 @@ pub(super) struct Walk {
     /// Records that were overwritten or deleted before the walk passed them.
     aside: VecDeque<Record>,
     aside_bytes: u64,
+    /// The part of them that is in trees.
+    tree_bytes: u64,
 }
 
 struct Unwalked {
@@ -123,6 +134,7 @@ impl Walk {
         }
         if !self.abandoned {
             self.aside_bytes += bytes;
+            self.tree_bytes += bytes - record.bytes_without_tree();
             self.aside.push_back(record);
         }
     }
@@ -144,6 +156,7 @@ impl Walk {
                 return;
             }
             self.aside_bytes -= record.bytes();
+            self.tree_bytes -= record.bytes() - record.bytes_without_tree();
             self.aside.pop_front();
         }
         if self.aside.capacity() > KEEP_ASIDE {

@@ -3,8 +3,6 @@
 //! ```text
 //!   Reserving --a replica of each shard is ready--> Cutting --the wide request has ended--> Reading, shard by shard
 //! ```
-//!
-//! It also passes the steps of all backups to the replicas of this node, and ends their reservations.
 
 use super::Host;
 use crate::effect::{BackupEvent, ClientResult, Send};
@@ -12,37 +10,33 @@ use crate::input::{BackupRequest, ClientRequest, ConnId, ReadLevel, Target, Toke
 use crate::message::{BackupBody, BackupEnd, BackupMessage, BackupReport, BackupStep, Channel, encode_backup};
 use crema_core::operation::backup::Cut;
 use crema_core::operation::wide::Wide;
-use crema_core::version::LARGE_VERSION;
+use crema_core::version::BACKUP_VERSION;
 use crema_core::{MonoTime, NodeId, Now, Reply, ShardId, Slot, encode_ops};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::time::Duration;
 
 /// Carries the cuts. No client has it.
 const CUT_CONN: ConnId = ConnId(u64::MAX - 9);
-/// A replica is free again after so long without a step.
-const LEASE: Duration = Duration::from_secs(10);
 /// For renewals, and for pulls without an answer.
 const REPEAT_AFTER: Duration = Duration::from_secs(1);
 /// A replica that is not ready after this time gives its place to the next one.
 const TURN: Duration = Duration::from_secs(3);
 /// A backup fails after so long without progress.
 const PATIENCE: Duration = Duration::from_secs(40);
-/// Overwritten values may have this part of the node's memory limit.
-const MEMORY_PARTS: u64 = 8;
 
 #[derive(Default)]
 pub(super) struct Backups {
     own: Option<Backup>,
+    /// Counts them. It is the token of the last one's cut.
     begun: u64,
     /// Cuts without a result.
     open_cuts: usize,
-    /// When the reservations of this node's replicas end.
-    leases: BTreeMap<ShardId, MonoTime>,
 }
 
 struct Backup {
     /// The caller's name for it.
     number: u64,
+    /// Its name in the cluster.
     id: u64,
     stage: Stage,
     /// The unread shards, in the order of their slots.
@@ -112,9 +106,9 @@ impl Host {
         if self.backups.own.is_some() {
             return Err("this node makes another backup: wait for its end".to_owned());
         }
-        if !self.allows_large() {
+        if state.cluster_version < BACKUP_VERSION {
             return Err(format!(
-                "it needs cluster version {LARGE_VERSION}: upgrade all nodes, and run `crema upgrade finalize`"
+                "it needs cluster version {BACKUP_VERSION}: upgrade all nodes, and run `crema upgrade finalize`"
             ));
         }
         let mut shards = Vec::from_iter((0..).map(ShardId).zip(&state.shards));
@@ -130,10 +124,10 @@ impl Host {
     }
 
     pub(super) fn tick_backups(&mut self, now: Now) {
-        self.end_reservations(now.mono);
         let Some(own) = &mut self.backups.own else { return };
         let waits = own.wanted > 0 || !matches!(own.stage, Stage::Reading(..));
-        let late = own.sources.iter().find(|source| source.keys.is_none()).or(own.sources.front());
+        let unreserved = || own.sources.iter().filter(|source| source.keys.is_none());
+        let late = unreserved().find(|source| source.refusal.is_some()).or(unreserved().next()).or(own.sources.front());
         if let Some(Source { shard, refusal, .. }) = late.filter(|_| waits && now.mono.since(own.progress) > PATIENCE) {
             let why = refusal.map_or("has not answered in time: see `crema status`", explain);
             let text = format!("the replica of shard {shard} {why}");
@@ -169,6 +163,17 @@ impl Host {
             steps.extend(source.node.map(|node| (node, source.shard, BackupStep::Reserve)));
         }
         self.backups.own = Some(own);
+        self.send_steps(now, steps);
+    }
+
+    /// Backups of several nodes must not wait for each other's replicas. Each tries again after another time.
+    fn step_back(&mut self, now: Now) {
+        let Some(own) = &mut self.backups.own else { return };
+        let (again, mut steps) = (now.mono.after(TURN * (1 + (own.id % 16) as u32) / 16), Vec::new());
+        for source in &mut own.sources {
+            steps.extend(source.node.take().map(|node| (node, source.shard, BackupStep::Release)));
+            (source.keys, source.turn_ends) = (None, again);
+        }
         self.send_steps(now, steps);
     }
 
@@ -236,6 +241,10 @@ impl Host {
             }
             (BackupReport::Ended(why), Stage::Reserving) => {
                 (source.keys, source.refusal, source.turn_ends) = (None, Some(why), now.mono);
+                let replicas = self.state.as_ref().map_or(1, |state| state.replicas(shard).len());
+                if why == BackupEnd::Occupied && source.tries.is_multiple_of(replicas) {
+                    self.step_back(now);
+                }
             }
             (BackupReport::Ended(why), _) => {
                 self.fail_backup(now, format!("the replica of shard {shard} on node {from} {}", explain(why)));
@@ -288,33 +297,13 @@ impl Host {
 
     pub(super) fn take_backup_message(&mut self, now: Now, from: NodeId, message: BackupMessage) {
         let BackupMessage { backup, shard, body } = message;
-        let step = match body {
-            BackupBody::Step(step) => step,
-            BackupBody::Report(report) => return self.take_backup_report(now, from, (backup, shard), report),
-        };
-        let mut report = Some(BackupReport::Ended(BackupEnd::Lost));
-        if !shard.is_meta() && self.replicas.get(shard).is_some() {
-            self.replicas.input(shard, &mut self.out, |replica, _| {
-                report = replica.backup_step(backup, step);
-                if replica.backup() == Some(backup) {
-                    self.backups.leases.insert(shard, now.mono.after(LEASE));
+        match body {
+            BackupBody::Report(report) => self.take_backup_report(now, from, (backup, shard), report),
+            BackupBody::Step(step) => {
+                if let Some(report) = self.serve_backup(now.mono, backup, shard, step) {
+                    self.send_backup(now, from, BackupMessage { backup, shard, body: BackupBody::Report(report) });
                 }
-            });
-        }
-        if let Some(report) = report.filter(|_| step != BackupStep::Release) {
-            self.send_backup(now, from, BackupMessage { backup, shard, body: BackupBody::Report(report) });
-        }
-    }
-
-    /// Replicas that sleep do not tick, so the host does this.
-    fn end_reservations(&mut self, now: MonoTime) {
-        let replica = |shard: &ShardId| self.replicas.get(*shard).filter(|replica| replica.backup().is_some());
-        self.backups.leases.retain(|shard, _| replica(shard).is_some());
-        let bytes: u64 = self.backups.leases.keys().filter_map(replica).map(|replica| replica.backup_bytes()).sum();
-        let is_short = (1..bytes.saturating_mul(MEMORY_PARTS)).contains(&self.config.memory.max_memory);
-        for (shard, _) in self.backups.leases.iter().filter(|(_, until)| is_short || now >= **until) {
-            let why = if is_short { BackupEnd::Memory } else { BackupEnd::Lost };
-            self.replicas.input(*shard, &mut self.out, |replica, _| replica.end_backup(why));
+            }
         }
     }
 }

@@ -47,6 +47,7 @@ mod placing;
 mod poll;
 mod recovering;
 pub mod replicas;
+mod reservations;
 mod routes;
 mod scripts;
 mod table;
@@ -129,6 +130,8 @@ pub struct Host {
     observing: Observing,
     busy_shards: BusyShards,
     backups: backup::Backups,
+    /// When the replicas that backups have reserved are free again.
+    reservations: BTreeMap<ShardId, MonoTime>,
     long_reads: long_reads::LongReads,
     long_work: long_work::LongWork,
     changes: Vec<changes::OpenChange>,
@@ -218,6 +221,7 @@ impl Host {
             observing: Observing::default(),
             busy_shards: BusyShards::default(),
             backups: Default::default(),
+            reservations: BTreeMap::new(),
             long_reads: Default::default(),
             long_work: Default::default(),
             changes: Vec::new(),

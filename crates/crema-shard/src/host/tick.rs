@@ -33,6 +33,7 @@ impl Host {
             self.waits.tick(now.mono);
             self.with_wide_waits(now, WideWaits::tick);
             self.tick_wide_jobs(now);
+            self.end_reservations(now.mono);
             self.tick_backups(now);
             self.send_for_waits();
             self.pubsub.tick(now.mono, &mut self.out.completions);

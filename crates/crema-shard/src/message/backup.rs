@@ -69,7 +69,7 @@ pub enum BackupEnd {
     Lost,
     /// It serves another backup.
     Occupied,
-    /// A voter needs a snapshot from it.
+    /// Another member needs a snapshot from it.
     Snapshot,
     /// Its log on disk needs a checkpoint urgently.
     Checkpoint,

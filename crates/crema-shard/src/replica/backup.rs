@@ -10,13 +10,18 @@ use bytes::Bytes;
 use crema_core::MonoTime;
 use crema_core::log::snapshot::SnapshotStep;
 use crema_core::mutant::{Mutant, planted};
+use std::time::Duration;
 
 /// Limits the work of a pull that finds only records which were written after the cut.
 const STEPS_OF_PULL: usize = 8;
+/// A learner may replace a lost replica, so it must not wait for a slow backup.
+const MAX_DELAY: Duration = Duration::from_secs(30);
 
 pub(super) struct Source {
     backup: u64,
     stage: Stage,
+    /// For so long a learner has waited for a snapshot.
+    delayed_ticks: u32,
 }
 
 enum Stage {
@@ -45,7 +50,11 @@ impl Replica {
             return Some(BackupReport::Ended(BackupEnd::Lost));
         }
         match (step, self.backup()) {
-            (BackupStep::Reserve, None) => self.source = Some(Source { backup, stage: Stage::Waiting }),
+            (BackupStep::Reserve, None) => {
+                self.source = Some(Source { backup, stage: Stage::Waiting, delayed_ticks: 0 });
+                // They may be from before its sleep. Members that still need a snapshot ask again.
+                self.forget_snapshot_requests();
+            }
             (BackupStep::Reserve, Some(other)) if other != backup => {
                 return Some(BackupReport::Ended(BackupEnd::Occupied));
             }
@@ -118,9 +127,9 @@ impl Replica {
         }
     }
 
-    /// Bytes of the values that only its backup keeps.
-    pub fn backup_bytes(&self) -> u64 {
-        self.machine.data().filter(|_| self.backup().is_some()).map_or(0, |machine| machine.snapshot_pending_bytes())
+    /// The least and the most bytes of the values that only its backup keeps.
+    pub fn backup_bytes(&self) -> (u64, u64) {
+        self.machine.data().filter(|_| self.backup().is_some()).map_or((0, 0), |machine| machine.snapshot_old_bytes())
     }
 
     /// A state has one snapshot at a time, so checkpoints and transfers wait for a backup. It gives way to urgent ones.
@@ -128,7 +137,11 @@ impl Replica {
         if self.backup().is_none() {
             return may;
         }
-        if self.voter_awaits_snapshot(now) || self.snapshots.is_asked() {
+        let learner_waits = may.snapshot && self.raw.store().is_wanted_by(|_| true);
+        let Some(source) = &mut self.source else { return may };
+        source.delayed_ticks += u32::from(learner_waits);
+        let has_delayed_too_long = self.timing.tick * source.delayed_ticks > MAX_DELAY;
+        if has_delayed_too_long || self.voter_awaits_snapshot(now) || self.snapshots.is_asked() {
             self.end_backup(BackupEnd::Snapshot);
         } else if self.is_checkpoint_overdue() {
             self.end_backup(BackupEnd::Checkpoint);

@@ -244,6 +244,11 @@ impl Replica {
         self.raw.store().is_wanted_by(|id| may_get(ReplicaId(id)))
     }
 
+    pub(super) fn forget_snapshot_requests(&mut self) {
+        self.raw.mut_store().take_wanted();
+        self.snapshots.asked.clear();
+    }
+
     /// Cleans up after an abandoned snapshot or checkpoint, because the next one waits for that.
     pub(super) fn sweep(&mut self, out: &mut Effects) {
         if let Machine::Data(machine) = &mut self.machine
