@@ -245,7 +245,7 @@ macro_rules! settings { ($define:ident) => { $define! {
         => checkpoint_log_bytes: u64 = checkpoint_log_bytes.0;
 
     /// Directory into which this node writes backups of the whole cluster, at BGSAVE and by backup_interval_s.
-    /// One node of the cluster is enough. The files contain all data, and the hashes of all passwords.
+    /// One node of the cluster is enough. The files contain all data, and the hashes of passwords.
     backup_dir: Option<PathBuf> { DISK, env = "CREMA_BACKUP_DIR", flag = "DIR" } => backup_dir: Option<PathBuf>;
 
     /// With backup_dir: seconds from one backup to the next. 0 makes them only at BGSAVE.

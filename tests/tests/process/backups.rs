@@ -6,6 +6,7 @@ use crema_tests::process::ports::Use;
 use crema_tests::process::resp::Client;
 use crema_tests::process::{Cluster, Keeps, Scratch, http, turn};
 use std::io::{Read, Write};
+use std::net::TcpStream;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 
@@ -55,7 +56,7 @@ fn a_backup_during_transfers_has_the_right_sum_in_another_cluster_and_in_redis()
             wait_until("further transfers", || transfers.load(SeqCst) > before + 20);
             ends(spawn(&cluster, "backup", &[file]), 0, "Wrote ");
             run_all(&mut r, "DEBUG RELOAD NOSAVE");
-            import(&target, &[file, "--flush", "--verify"], 0, "It has 2 users, which only --users imports.");
+            import(&target, &[file, "--flush", "--verify"], 0, "It has 1 user, which only --users imports.");
             assert_eq!([sum(&mut r), sum(&mut t)], [100 * ACCOUNTS as i64; 2]);
         }
         stop.store(true, SeqCst);
@@ -63,8 +64,12 @@ fn a_backup_during_transfers_has_the_right_sum_in_another_cluster_and_in_redis()
     assert_same_data(&mut c, &mut r);
     assert_same_data(&mut r, &mut t);
     dialogue(&mut t, &format!("EVALSHA {script} 0 -> 7\nACL USERS -> [default]"));
-    import(&target, &[file, "--users"], 0, "Imported 2 users.");
+    import(&target, &[file, "--users"], 0, "Set the users \"app\".");
     expect(&mut t, "ACL LIST", c.call("ACL LIST").unwrap());
+    let packed = format!("{file}.gz");
+    ends(spawn(&target, "backup", &[&packed]), 0, "Wrote ");
+    assert!(std::fs::read(&packed).unwrap().starts_with(&[0x1f, 0x8b]));
+    import(&target, &[&packed], 0, "Imported 0 keys. 61 were already there.");
     ends(spawn(&target, "backup", &[file]), 0, "Wrote ");
     let token = b"crema-token\x104000000000000000";
     assert!(std::fs::read(file).unwrap().windows(token.len()).any(|bytes| bytes == token));
@@ -87,6 +92,52 @@ fn a_backup_during_transfers_has_the_right_sum_in_another_cluster_and_in_redis()
     );
 }
 
+/// A client that reads nothing yet, so its backup of 40 keys waits.
+fn stalled_backup(cluster: &Cluster, before: &str) -> TcpStream {
+    let mut slow = TcpStream::connect(cluster.addr(1, Use::Redis)).unwrap();
+    slow.set_read_timeout(Some(REPLY * 4)).unwrap();
+    write!(slow, "{before}REPLCONF rdb-only 1\r\nSYNC\r\n").unwrap();
+    until_reply_has(&mut client(cluster, 1), "INFO persistence", "current_save_keys_total:40");
+    slow
+}
+
+#[test]
+fn keys_that_are_too_large_for_one_command_are_restored_in_pieces() {
+    let _turn = turn().unwrap();
+    let Some((redis, mut r)) = start_redis(&["--rdbcompression", "no"]) else { return };
+    // When it is full, a command can have 16 MiB.
+    let cluster = Cluster::ready_keeping(Keeps::Memory, 1, 1, &["--max-memory=380mb"]).unwrap();
+    let (mut c, file, large) = (client(&cluster, 1), redis.dir().join("dump.rdb"), noise(1 << 20));
+    for i in 0..18 {
+        let (id, element) = (format!("{}-1", i + 1), [&[b'a' + i][..], &large].concat());
+        for start in [
+            "APPEND string",
+            "RPUSH list",
+            "SADD set",
+            &format!("ZADD sorted {i}e300"),
+            &format!("HSET hash f{i}"),
+            &format!("XADD stream {id} f"),
+        ] {
+            r.words(&Vec::from_iter(start.split(' ').map(str::as_bytes).chain([&element[..]]))).unwrap();
+        }
+    }
+    run_all(&mut r, "PEXPIREAT list 8000000000000\nHPEXPIREAT hash 7000000000000 FIELDS 1 f3\nXDEL stream 18-1");
+    run_all(&mut r, "XADD stream 30-1 a b\nXGROUP CREATE stream g 0\nXREADGROUP GROUP g c COUNT 3 STREAMS stream >");
+    run_all(&mut r, "XNACK stream g FAIL IDS 1 2-1\nXGROUP CREATECONSUMER stream g idle\nSAVE");
+
+    import(&cluster, &[file.to_str().unwrap(), "--verify"], 0, "Of 6 large keys, only the length was compared.");
+    let reads = "GETRANGE string 16000000 17000000\nLINDEX list 16\nLINDEX list 0\nSCARD set\nZRANGE sorted 9 9\nZCOUNT sorted 9e300 +inf
+        HGET hash f9\nHPTTL hash FIELDS 1 f4\nXRANGE stream 16 +\nXPENDING stream g";
+    assert!(run_all(&mut r, reads) == run_all(&mut c, reads));
+    assert!(shown(&c.call("XINFO GROUPS stream").unwrap()).contains("consumers 2 pending 3 last-delivered-id 3-1"));
+    for (command, seconds) in [("EXPIRETIME list", 8_000_000_000), ("HEXPIRETIME hash FIELDS 1 f3", 7_000_000_000)] {
+        let found: i64 = shown(&c.call(command).unwrap()).trim_matches(['[', ']']).parse().unwrap();
+        assert!(found.abs_diff(seconds) <= 1, "{command}: {found}");
+    }
+    run_all(&mut c, "RPOP list");
+    import(&cluster, &[file.to_str().unwrap()], 1, "1 key differs from the source, such as \"list\"");
+}
+
 #[test]
 fn a_failed_backup_leaves_the_earlier_file_and_frees_the_node() {
     let _turn = turn().unwrap();
@@ -97,24 +148,26 @@ fn a_failed_backup_leaves_the_earlier_file_and_frees_the_node() {
     let path = file.to_str().unwrap();
     let value = noise(1 << 20);
     (0..40).for_each(|i| drop(c.words(&[b"SET", format!("k{i}").as_bytes(), &value]).unwrap()));
-    ends(spawn(&cluster, "backup", &[path]), 0, "Wrote 40 MiB");
+    ends(spawn(&cluster, "backup", &[path]), 0, "Wrote 40 MiB with 40 keys");
     let earlier = std::fs::read(&file).unwrap();
 
-    // This client reads nothing, so its backup waits.
-    let mut slow = std::net::TcpStream::connect(cluster.addr(1, Use::Redis)).unwrap();
-    slow.write_all(b"REPLCONF rdb-only 1\r\nSYNC\r\n").unwrap();
-    until_reply_has(&mut c, "INFO persistence", "current_save_keys_total:40");
+    let slow = stalled_backup(&cluster, "");
     ends(spawn(&cluster, "backup", &[path]), 1, "already in progress");
     assert!(std::fs::read(&file).unwrap() == earlier && names(&dir) == ["b.rdb"]);
-    ends(spawn(&cluster, "backup", &[&format!("{path}/b.rdb")]), 1, "cannot write");
+    ends(spawn(&cluster, "backup", &[&format!("{path}/b.rdb")]), 2, "cannot write");
     drop(slow);
     until_reply_has(&mut c, "INFO persistence", "crema_last_backup_error:its client has left");
 
+    // A user needs all keys, and until the end.
+    run_all(&mut c, "ACL SETUSER few on nopass ~k* +@all\nACL SETUSER gone on nopass ~* +@all");
+    dialogue(&mut client(&cluster, 1), "AUTH few x -> OK\nREPLCONF rdb-only 1 -> OK\nSYNC -> NOPERM");
+    let mut slow = stalled_backup(&cluster, "AUTH gone x\r\n");
+    run_all(&mut c, "ACL DELUSER gone");
+    assert!(slow.read_to_end(&mut Vec::new()).unwrap() < 30 << 20);
+    until_reply_has(&mut c, "INFO persistence", "rdb_bgsave_in_progress:0");
+
     // The moment of a backup is its beginning.
-    let mut slow = std::net::TcpStream::connect(cluster.addr(1, Use::Redis)).unwrap();
-    slow.set_read_timeout(Some(REPLY * 4)).unwrap();
-    slow.write_all(b"REPLCONF rdb-only 1\r\nSYNC\r\n").unwrap();
-    until_reply_has(&mut c, "INFO persistence", "current_save_keys_total:40");
+    let mut slow = stalled_backup(&cluster, "");
     run_all(&mut c, "FLUSHALL");
     let mut bytes = Vec::new();
     slow.read_to_end(&mut bytes).unwrap();

@@ -6,7 +6,7 @@
 //! CLUSTER-NODE-unfinished            is being written
 //! ```
 
-use super::{Backups, Status, Target};
+use super::{Backups, Sink, Status};
 use crate::clock;
 use crate::disk::{create_dir, create_file, sync_dir};
 use crate::driver::client::Client;
@@ -141,7 +141,7 @@ impl NewFile {
     }
 }
 
-impl Target for NewFile {
+impl Sink for NewFile {
     fn write(&mut self, bytes: Vec<u8>) -> Result<(), String> {
         self.append(&bytes).map_err(|error| self.explain(error))
     }

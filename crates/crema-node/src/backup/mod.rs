@@ -11,6 +11,7 @@ use crate::driver::{Input, Inputs};
 use crate::users::Users;
 use crema_core::log::export::Export;
 use crema_core::operation::rdb::file::{Flavour, USER_FIELD};
+use crema_shard::message::shared::Name;
 use crema_shard::{BackupEvent, BackupRequest};
 use crossbeam::channel::{Receiver, unbounded};
 use directory::Directory;
@@ -28,14 +29,14 @@ const NICENESS: i32 = 10;
 const STOPPING: &str = "the node is stopping";
 
 /// Where a backup goes. An error says what is wrong.
-pub(crate) trait Target: Send + 'static {
+pub(crate) trait Sink: Send + 'static {
     /// Takes the next bytes of the file.
     fn write(&mut self, bytes: Vec<u8>) -> Result<(), String>;
 
     /// The file is complete, and has so many keys.
     fn finish(&mut self, keys: u64) -> Result<(), String>;
 
-    /// The backup has failed. [`Status::error`] has the reason when the target is dropped.
+    /// The backup has failed. [`Status::error`] has the reason when the sink is dropped.
     fn discard(&mut self);
 }
 
@@ -46,8 +47,12 @@ pub(crate) struct Status {
     pub number: u64,
     pub is_running: bool,
     /// Of the running backup: those that are written, and about how many there are.
-    pub keys: (u64, u64),
-    /// When the last successful backup began, and the last one into the directory.
+    pub keys_written: u64,
+    pub keys_expected: u64,
+    /// Of the last successful one.
+    pub last_keys: u64,
+    /// When the last successful backup began, and the last one into the directory. After a restart, both are the
+    /// time of the newest file.
     pub last_ms: Option<u64>,
     pub last_saved_ms: Option<u64>,
     /// Why the last one has failed.
@@ -110,15 +115,15 @@ impl Backups {
         })
     }
 
-    /// Starts a backup to any other target.
-    pub(crate) fn send(self: &Arc<Self>, flavour: Flavour, target: impl Target) -> Result<(), String> {
-        self.spawn(flavour, target, |_, _| {})
+    /// Starts a backup to any other sink.
+    pub(crate) fn send(self: &Arc<Self>, flavour: Flavour, sink: impl Sink) -> Result<(), String> {
+        self.spawn(flavour, sink, |_, _| {})
     }
 
     fn spawn(
         self: &Arc<Self>,
         flavour: Flavour,
-        mut target: impl Target,
+        mut sink: impl Sink,
         ended: fn(&mut Status, u64),
     ) -> Result<(), String> {
         let (mut status, this) = (self.lock(), self.clone());
@@ -130,22 +135,24 @@ impl Backups {
             // Other systems would slow down the whole process.
             #[cfg(target_os = "linux")]
             let _ = rustix::process::nice(NICENESS);
-            let result = catch_unwind(AssertUnwindSafe(|| this.write(number, flavour, &mut target)));
+            let result = catch_unwind(AssertUnwindSafe(|| this.write(number, flavour, &mut sink)));
             let result = result.unwrap_or_else(|_| Err("its thread has panicked: report a bug".to_owned()));
             match &result {
                 Ok(keys) => tracing::info!(keys, "a backup is complete"),
                 Err(why) => {
                     tracing::warn!("a backup has failed: {why}");
-                    target.discard();
+                    sink.discard();
                 }
             }
             let mut status = this.lock();
             status.last_ms = result.is_ok().then_some(began_ms).or(status.last_ms);
-            (status.is_running, status.keys, status.error) = (false, (0, 0), result.err());
+            status.last_keys = *result.as_ref().unwrap_or(&status.last_keys);
+            (status.is_running, status.keys_written, status.keys_expected) = (false, 0, 0);
+            status.error = result.err();
             ended(&mut status, began_ms);
             drop(status);
-            // Only now, because a client may ask for the status or for the next backup as soon as its target ends.
-            drop(target);
+            // Only now, because a client may ask for the status or for the next backup as soon as its sink ends.
+            drop(sink);
         };
         let thread = std::thread::Builder::new().name("crema-backup".to_owned()).spawn(work);
         thread.map_err(|error| format!("cannot start a thread: {error}"))?;
@@ -154,7 +161,7 @@ impl Backups {
     }
 
     /// Returns the number of keys.
-    fn write(&self, number: u64, flavour: Flavour, target: &mut impl Target) -> Result<u64, String> {
+    fn write(&self, number: u64, flavour: Flavour, sink: &mut impl Sink) -> Result<u64, String> {
         let (driver, (to_here, events)) = (self.driver.get().ok_or(STOPPING)?, unbounded());
         driver.send(Input::Backup(number, BackupRequest::Begin, Some(to_here))).or(Err(STOPPING))?;
         let (running, mut export) = (Running { driver, number, events }, Export::new(flavour));
@@ -162,25 +169,27 @@ impl Backups {
             match running.events.recv_timeout(MAX_SILENCE).or(Err(STOPPING))? {
                 BackupEvent::Began { keys } => {
                     (0..WINDOW).try_for_each(|_| running.ask(BackupRequest::Next))?;
-                    self.lock().keys = (0, keys);
+                    self.lock().keys_expected = keys;
                     export.file().field(b"ctime", (clock::now().wall.0 / 1000).to_string().as_bytes());
-                    for user in self.users.accounts().all() {
+                    // The others are in the files of the nodes. An import would override these for good.
+                    let accounts = self.users.accounts();
+                    for user in accounts.all().filter(|user| accounts.is_stored(&Name::User(user.name.clone()))) {
                         export.file().field(USER_FIELD, &[&user.name[..], &user.describe()].join(&b' '));
                     }
                 }
                 BackupEvent::Chunk(chunk) => {
                     running.ask(BackupRequest::Next)?;
                     export.take_chunk(&chunk).map_err(|error| format!("{error}: report a bug"))?;
-                    self.lock().keys.0 = export.keys();
+                    self.lock().keys_written = export.keys();
                 }
                 BackupEvent::Done => {
                     let keys = export.keys();
-                    target.write(export.finish().ok_or("a shard is missing: report a bug")?)?;
-                    return target.finish(keys).map(|()| keys);
+                    sink.write(export.finish().ok_or("a shard is missing: report a bug")?)?;
+                    return sink.finish(keys).map(|()| keys);
                 }
                 BackupEvent::Failed(why) => return Err(why),
             }
-            target.write(export.file().take())?;
+            sink.write(export.file().take())?;
         }
     }
 }

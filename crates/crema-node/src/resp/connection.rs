@@ -246,7 +246,11 @@ pub(crate) async fn run(mut stream: ClientStream, link: Link) {
     };
     let result = match (result, connection.state.backup) {
         (Ok(served), Some(flavour)) if connection.phase == Phase::Closing => {
-            sync::send(&connection.link.front.backups, flavour, &wr).await.map(|()| served)
+            let (front, user) = (&connection.link.front, &connection.state.login.user);
+            // Any change of the user ends it.
+            let is_allowed =
+                || front.users.accounts().get(&user.name).is_some_and(|now| now.user.describe() == user.describe());
+            sync::send(&front.backups, flavour, &wr, is_allowed).await.map(|()| served)
         }
         (result, _) => result,
     };

@@ -223,6 +223,9 @@ impl Selector {
         if row.has(WRITE) && row.flags & (WHOLE_DATABASE | ALL_DATABASES) != 0 && !self.has_all_keys(MODIFY) {
             return Err(Denial::Key(0, b"*"));
         }
+        if matches!(row.cmd, Cmd::Sync) && !self.has_all_keys(READ) {
+            return Err(Denial::Key(0, b"*"));
+        }
         if !row.cmd.is_data() || !command.footprint().has_undeclared_keys() || self.has_all_keys(READ) {
             return Ok(());
         }

@@ -4,17 +4,23 @@ use super::client::{Client, Value, field};
 use super::cluster::Cluster;
 use super::{Done, counted, failed, fetch};
 use crate::cli::text::{plain, say};
-use crate::cli::{CliError, HttpArgs, config, units};
+use crate::cli::{CliError, HttpArgs, ask, config, units};
+use crate::disk::sync_dir;
 use crema_core::operation::rdb::crc64;
+use flate2::Compression;
+use flate2::write::GzEncoder;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressFinish, ProgressStyle};
+use rustix::fs::{FlockOperation, flock};
+use rustix::io::Errno;
 use std::fs::File;
 use std::io::{self, BufWriter, IsTerminal, Write};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 use std::time::Duration;
 
 pub(in crate::cli) const HELP: &str = "\
-The file has all keys, functions and users as they were at one moment. Clients can write meanwhile.
+The file has all keys and functions as they were at one moment, and the users. Clients can write meanwhile.
 `crema import` and Redis load it. docs/backups.md has more.";
 
 const PROGRESS_PERIOD: Duration = Duration::from_millis(200);
@@ -23,7 +29,8 @@ const BUFFER_BYTES: usize = 256 * 1024;
 /// Flags of `crema backup`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct BackupArgs {
-    /// The RDB file, or - for standard output. An existing file is replaced when the new one is complete.
+    /// The RDB file, or - for standard output. A name with .gz is gzipped. An existing file is replaced when the new one
+    /// is complete.
     #[arg(value_name = "FILE", value_parser = config::path_parser())]
     pub file: PathBuf,
     /// Write a file for Valkey 9, which Redis cannot load. Streams lose what only Redis 8.6 and later know.
@@ -58,30 +65,62 @@ impl<W: Write> Write for Checked<W> {
 
 pub(in crate::cli) fn backup(args: &BackupArgs) -> Done {
     let path = &args.file;
-    let unwritable = |error| failed(format!("cannot write {}: {error}", path.display()));
+    let unwritable = |error: io::Error| format!("cannot write {}: {error}", path.display());
     if path == Path::new("-") {
         if io::stdout().is_terminal() {
             return Err(CliError::Usage("standard output is a terminal: name a file, or use a pipe".to_owned()));
         }
         return receive(args, io::stdout().lock()).map(drop);
     }
-    // A pipe or a device must not be replaced. A link stays, too.
-    if path.metadata().is_ok_and(|found| !found.is_file()) {
-        return receive(args, File::options().write(true).open(path).map_err(unwritable)?).map(drop);
+    match path.metadata() {
+        Ok(found) if found.is_dir() => {
+            return Err(CliError::Usage(format!("{} is a directory: name a file in it", path.display())));
+        }
+        // A pipe or a device must not be replaced.
+        Ok(found) if !found.is_file() => {
+            return receive(args, File::options().write(true).open(path).map_err(unwritable).map_err(failed)?)
+                .map(drop);
+        }
+        _ => {}
     }
-    let path = &path.canonicalize().unwrap_or_else(|_| path.clone());
-    let dir = path.parent().filter(|dir| *dir != Path::new("")).unwrap_or(Path::new("."));
-    let file = tempfile::Builder::new().prefix(".crema-backup-unfinished-").tempfile_in(dir).map_err(unwritable)?;
-    let len = receive(args, file.as_file())?;
-    file.as_file().sync_all().map_err(unwritable)?;
-    file.persist(path).map_err(|error| error.error).and_then(|_| File::open(dir)?.sync_all()).map_err(unwritable)?;
-    say(format!("Wrote {} to {}.", units::bytes(len), args.file.display()));
+    // A link stays.
+    let path = path.canonicalize().unwrap_or_else(|_| path.clone());
+    let unfinished = PathBuf::from([path.as_os_str(), ".unfinished".as_ref()].join("".as_ref()));
+    let file = create_alone(&unfinished).map_err(unwritable).map_err(CliError::Usage)?;
+    let received = if args.file.extension().is_some_and(|end| end == "gz") {
+        let mut packer = GzEncoder::new(&file, Compression::fast());
+        receive(args, &mut packer).and_then(|keys| packer.finish().map(|_| keys).map_err(unwritable).map_err(failed))
+    } else {
+        receive(args, &file)
+    };
+    let publish = || {
+        file.sync_all().and_then(|()| std::fs::rename(&unfinished, &path))?;
+        sync_dir(path.parent().filter(|dir| *dir != Path::new("")).unwrap_or(Path::new(".")))?;
+        file.metadata().map(|found| found.len())
+    };
+    let result = received.and_then(|keys| Ok((keys, publish().map_err(unwritable).map_err(failed)?)));
+    // The next backup overwrites it anyway.
+    let (keys, len) = result.inspect_err(|_| _ = std::fs::remove_file(&unfinished))?;
+    let keys = keys.map(|keys| format!(" with {}", counted(keys, "key", "keys")));
+    say(format!("Wrote {}{} to {}.", units::bytes(len), keys.unwrap_or_default(), args.file.display()));
     Ok(())
 }
 
-/// Returns the bytes of the file.
-fn receive(args: &BackupArgs, to: impl Write) -> Done<u64> {
-    let (mut client, node) = Cluster::new(&args.at.endpoint()?).connect()?;
+/// An empty file, which replaces that of an interrupted backup.
+fn create_alone(path: &Path) -> io::Result<File> {
+    let file = File::options().write(true).create(true).truncate(false).mode(0o600).open(path)?;
+    if flock(&file, FlockOperation::NonBlockingLockExclusive) == Err(Errno::WOULDBLOCK) {
+        return Err(io::Error::other("another backup writes it"));
+    }
+    file.set_len(0).map(|()| file)
+}
+
+/// Returns the number of keys, if the node says it.
+fn receive(args: &BackupArgs, to: impl Write) -> Done<Option<u64>> {
+    let endpoint = args.at.endpoint()?;
+    // It reports a wrong address or login at once.
+    ask::fetch(&endpoint, "/v1/status")?;
+    let (mut client, node) = Cluster::new(&endpoint).connect()?;
     let (mut beside, _) = node.connect()?;
     let mut to = Checked { to: BufWriter::with_capacity(BUFFER_BYTES, to), len: 0, sum: 0, has_failed: false };
     let result = std::thread::scope(|scope| {
@@ -93,7 +132,9 @@ fn receive(args: &BackupArgs, to: impl Write) -> Done<u64> {
         fetch::copy_file(&mut client, &mut to).and_then(|()| to.flush())
     });
     let why = match result {
-        Ok(()) if to.sum == 0 && to.len > 0 => return Ok(to.len),
+        Ok(()) if to.sum == 0 && to.len > 0 => {
+            return Ok(status(&mut beside).and_then(|info| field(&info, "crema_last_backup_keys")?.parse().ok()));
+        }
         Ok(()) => "it was damaged on its way".to_owned(),
         Err(error) if to.has_failed => format!("cannot write {}: {error}", args.file.display()),
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {

@@ -132,7 +132,12 @@ impl Client {
 
     pub(super) fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         let socket = self.input.source.get_mut();
-        socket.write_all(bytes).and_then(|()| socket.flush())
+        socket.write_all(bytes).and_then(|()| socket.flush()).map_err(|error| match error.kind() {
+            io::ErrorKind::WouldBlock => {
+                io::Error::new(io::ErrorKind::TimedOut, "it reads nothing, or does not speak TLS")
+            }
+            _ => error,
+        })
     }
 
     pub(super) fn call(&mut self, words: &[&[u8]]) -> io::Result<Value> {

@@ -49,7 +49,7 @@ impl Cluster {
 
     /// A connection that is not used again after a failure, and a [`Cluster`] that begins with the same node.
     pub(super) fn connect(mut self) -> Done<(Client, Cluster)> {
-        self.attempt(|client| client.call(&[b"PING"])?.checked())?;
+        self.attempt(|_| Ok(()))?;
         let client = self.client.take().expect("the attempt has connected");
         Ok((client, self))
     }

@@ -45,6 +45,9 @@ pub(super) fn open(path: &Path) -> Done<Vec<Part>> {
     let unreadable = |error| match path.to_str().filter(|text| text.contains(":/")) {
         // It may contain a password.
         Some(_) => CliError::Usage("the address of a server must start with redis:// or rediss://".to_owned()),
+        None if path.to_string_lossy().rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok()) => {
+            CliError::Usage("that is no file. For a server, write redis://HOST:PORT".to_owned())
+        }
         None => CliError::Usage(format!("cannot read {}: {error}", path.display())),
     };
     if path.is_dir() {
@@ -86,7 +89,10 @@ fn file_in(dir: &Path) -> Done<PathBuf> {
     }
     found.sort();
     match &found[..] {
-        [] => Err(CliError::Usage(format!("{} has no RDB file and no append-only file of Redis", dir.display()))),
+        [] => Err(CliError::Usage(format!(
+            "{} has no RDB file and no append-only file of Redis. For d3409eb, name the data directory of each node",
+            dir.display()
+        ))),
         [only] => Ok(only.clone()),
         several => {
             let names = Vec::from_iter(several.iter().map(|path| path.display().to_string())).join(", ");
@@ -135,7 +141,7 @@ impl Part {
             let place = format!("byte {}{}", input.offset, if is_packed { " of its unpacked content" } else { "" });
             Err(failed(match error.kind() {
                 io::ErrorKind::UnexpectedEof => format!(
-                    "{} is cut off at {place}. Copy it again; `redis-check-aof --fix` repairs an append-only file",
+                    "{} is cut off at {place}. Copy it again. If it is an append-only file, `redis-check-aof --fix` repairs it",
                     self.name
                 ),
                 _ => format!("cannot import {}: at {place}, {error}", self.name),

@@ -18,6 +18,7 @@ mod follow;
 mod format_2;
 mod input;
 mod keys;
+mod large;
 mod lifetimes;
 mod link;
 mod rdb;
@@ -33,6 +34,7 @@ use crate::clock;
 use check::{Capacity, Survey, memory_of};
 use client::{Pipeline, Value};
 use cluster::Cluster;
+use crema_core::operation::backup::MAX_RAISED_TOKEN;
 use fetch::Answer;
 use files::{Item, Part};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressFinish, ProgressStyle};
@@ -279,7 +281,7 @@ impl Import<'_> {
             }
             Record::Library(source) => load_library(&mut for_code, &source, replaces),
             Record::Script(source) => for_code.call(0, &[b"SCRIPT", b"LOAD", &source], |_| Ok(())),
-            Record::Token(token) => for_code.call(0, &[b"RAISETOKEN", &token], |_| Ok(())),
+            Record::Token(token) => raise_token(&mut for_code, token),
             Record::User(user) => {
                 users.push(user);
                 Ok(())
@@ -304,7 +306,12 @@ impl Import<'_> {
                 |_| Ok(()),
             )?;
         }
-        say(format!("Imported {}.", counted(users.len() as u64, "user", "users")));
+        let names = Vec::from_iter(users.iter().map(|words| input::shown(words[0])));
+        say(if names.is_empty() {
+            "The source has no users.".to_owned()
+        } else {
+            format!("Set the users {}.", names.join(", "))
+        });
         Ok(())
     }
 
@@ -330,18 +337,23 @@ impl Import<'_> {
         mut handle: impl FnMut(Record, &mut dyn FnMut(Key) -> Done) -> Done,
     ) -> Done<Tally> {
         let bar = progress(name, parts);
-        keys::process(&self.cluster, action, |take| {
+        keys::process(&self.cluster, (action, self.capacity.whole_bytes), |take| {
             parts.iter().try_for_each(|part| {
                 part.read(&bar, |item| match item {
-                    Item::Record(Record::Key(key)) if self.args.partial && memory_of(&key, &self.capacity).is_err() => {
-                        Ok(())
-                    }
+                    Item::Record(Record::Key(key)) if self.args.partial && memory_of(&key).is_err() => Ok(()),
                     Item::Record(record) => handle(record, take),
                     Item::Commands(_) => Ok(()),
                 })
             })
         })
     }
+}
+
+fn raise_token(cluster: &mut Cluster, token: u64) -> Done {
+    if token > MAX_RAISED_TOKEN {
+        say(format!("Fencing tokens continue at {MAX_RAISED_TOKEN}, although the source had reached {token}."));
+    }
+    cluster.call(0, &[b"RAISETOKEN", token.min(MAX_RAISED_TOKEN).to_string().as_bytes()], |_| Ok(()))
 }
 
 /// Each primary of a Redis Cluster has the same libraries, and so does a cluster after an interrupted import.
@@ -359,6 +371,9 @@ fn load_library(cluster: &mut Cluster, source: &[u8], replaces: bool) -> Done {
 }
 
 fn differences(tally: &Tally, advice: &str) -> Done {
+    if tally.only_counted > 0 {
+        say(format!("Of {}, only the length was compared.", counted(tally.only_counted, "large key", "large keys")));
+    }
     let (keys, examples) = (counted(tally.different, "key differs", "keys differ"), tally.examples.join(", "));
     if tally.different == 0 {
         Ok(())

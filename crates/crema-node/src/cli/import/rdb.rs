@@ -49,8 +49,8 @@ pub(super) enum Record {
     Library(Vec<u8>),
     /// Crema and Redis 4 to 6 store their scripts, because later commands name them.
     Script(Vec<u8>),
-    /// The highest fencing token in a backup of Crema, in decimal.
-    Token(Vec<u8>),
+    /// The highest fencing token in a backup of Crema.
+    Token(u64),
     /// The name and the rules of a user in such a backup.
     User(Vec<u8>),
     /// A key that Crema cannot hold: why, and its name.
@@ -110,7 +110,12 @@ impl<'a, R: BufRead> Reader<'a, R> {
                     let (name, value) = (self.text()?, self.text()?);
                     match &name[..] {
                         SCRIPT_FIELD => return Ok(Some(Record::Script(value))),
-                        TOKEN_FIELD => return Ok(Some(Record::Token(value))),
+                        TOKEN_FIELD => {
+                            let token = str::from_utf8(&value).ok().and_then(|digits| digits.parse().ok());
+                            return token
+                                .map(|token| Some(Record::Token(token)))
+                                .ok_or_else(|| invalid("a token is no number"));
+                        }
                         USER_FIELD => return Ok(Some(Record::User(value))),
                         _ => {}
                     }

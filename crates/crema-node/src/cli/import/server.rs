@@ -99,6 +99,10 @@ impl Server {
     pub(super) fn primaries(&self) -> Done<Primaries> {
         let info = self.info("server")?;
         match field(&info, "redis_mode").or(field(&info, "server_mode")) {
+            _ if field(&info, "crema_version").is_some() => Err(CliError::Usage(format!(
+                "{} is a node of Crema: make a file with `crema backup`, and import that",
+                self.addr
+            ))),
             Some("sentinel") => Err(CliError::Usage(format!("{} is a sentinel: name its primary", self.addr))),
             Some("cluster") => {
                 let nodes = self.connect().and_then(|mut client| client.call(&[b"CLUSTER", b"NODES"])?.text());

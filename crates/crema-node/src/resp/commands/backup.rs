@@ -36,6 +36,9 @@ pub(super) fn configure(state: &mut ClientState, args: Args<'_>, out: &mut Bytes
         match &name.to_ascii_lowercase()[..] {
             b"rdb-only" => state.wants_only_rdb = value == b"1",
             b"capa" | b"version" => {}
+            b"rdb-filter-only" => {
+                return encode::err(out, b"a backup has everything: FUNCTION DUMP returns only the functions");
+            }
             _ => return encode::err(out, NO_REPLICAS),
         }
     }

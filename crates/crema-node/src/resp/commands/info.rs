@@ -148,11 +148,12 @@ pub(crate) fn text(subject: Subject<'_>, args: Args<'_>) -> String {
     page.line("loading", u8::from(outage == Some(Outage::Joining)));
     page.line("async_loading", 0);
     let backups = front.backups.status();
-    page.line("current_save_keys_processed", backups.keys.0);
-    page.line("current_save_keys_total", backups.keys.1);
+    page.line("current_save_keys_processed", backups.keys_written);
+    page.line("current_save_keys_total", backups.keys_expected);
     page.line("rdb_bgsave_in_progress", u8::from(backups.is_running));
     page.line("rdb_last_save_time", super::backup::last_save(front, now));
     page.line("rdb_last_bgsave_status", if backups.save_error.is_some() { "err" } else { "ok" });
+    page.line("crema_last_backup_keys", backups.last_keys);
     page.line("crema_last_backup_error", backups.error.unwrap_or_default().replace(char::is_control, " "));
     page.line("aof_enabled", u8::from(front.durable));
     page.line("aof_rewrite_in_progress", 0);

@@ -6,7 +6,7 @@
 //!
 //! A failure before the file is an error reply. A later one ends the connection without the second mark.
 
-use crate::backup::{Backups, Target};
+use crate::backup::{Backups, Sink};
 use crate::resp::stream::Writer;
 use bytes::BytesMut;
 use crema_core::operation::rdb::file::Flavour;
@@ -31,7 +31,7 @@ impl ToClient {
     }
 }
 
-impl Target for ToClient {
+impl Sink for ToClient {
     fn write(&mut self, bytes: Vec<u8>) -> Result<(), String> {
         self.send(Some(bytes))
     }
@@ -43,11 +43,17 @@ impl Target for ToClient {
     fn discard(&mut self) {}
 }
 
-pub(super) async fn send(backups: &Arc<Backups>, flavour: Flavour, to: &Writer<'_>) -> io::Result<()> {
+/// `is_allowed` says whether the user still has the right.
+pub(super) async fn send(
+    backups: &Arc<Backups>,
+    flavour: Flavour,
+    to: &Writer<'_>,
+    is_allowed: impl Fn() -> bool,
+) -> io::Result<()> {
     let mut random = [0; 20];
     getrandom::fill(&mut random).map_err(|error| io::Error::other(error.to_string()))?;
-    let (mark, (target, mut pieces)) = (String::from_iter(random.map(|byte| format!("{byte:02x}"))), mpsc::channel(1));
-    if let Err(why) = backups.send(flavour, ToClient(target)) {
+    let (mark, (sink, mut pieces)) = (String::from_iter(random.map(|byte| format!("{byte:02x}"))), mpsc::channel(1));
+    if let Err(why) = backups.send(flavour, ToClient(sink)) {
         return refuse(to, &why).await;
     }
     let mut next = loop {
@@ -59,10 +65,13 @@ pub(super) async fn send(backups: &Arc<Backups>, flavour: Flavour, to: &Writer<'
     };
     write(to, format!("$EOF:{mark}\r\n").as_bytes()).await?;
     while let Some(Some(bytes)) = next {
+        if !is_allowed() {
+            return Ok(());
+        }
         write(to, &bytes).await?;
         next = pieces.recv().await;
     }
-    // The node is ready for the next backup when the thread drops its target.
+    // The node is ready for the next backup when the thread drops its sink.
     if next.is_some() && pieces.recv().await.is_none() { write(to, mark.as_bytes()).await } else { Ok(()) }
 }
 
