@@ -10,7 +10,6 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-const NODES: u64 = 3;
 const SHARDS: u32 = 16;
 const PATIENCE: Duration = Duration::from_secs(1_800);
 /// The type, the lengths and the name of a key in the file.
@@ -29,6 +28,9 @@ pub(crate) struct Args {
     /// Bytes of each string.
     #[arg(long, default_value_t = 128, value_parser = clap::value_parser!(u64).range(16..=1_000_000))]
     value_bytes: u64,
+    /// Each has a replica of all data.
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=3))]
+    nodes: u64,
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
     rounds: u32,
 }
@@ -51,7 +53,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
             loads.push(began.elapsed().as_secs_f64());
             expect(&mut client, "DBSIZE", Value::Int(keys as i64))?;
             expect(&mut client, "FLUSHALL", Value::ok())?;
-            let cluster = Cluster::ready_keeping(Keeps::Memory, NODES, SHARDS, &[])?;
+            let cluster = Cluster::ready_keeping(Keeps::Memory, args.nodes, SHARDS, &[])?;
             let (seconds, resident) = command(&cluster, "import", &redis.dir().join("dump.rdb"))?;
             let mut imported = Client::connect(cluster.addr(1, Use::Redis), PATIENCE).context("connecting")?;
             expect(&mut imported, "DBSIZE", Value::Int(keys as i64))?;
@@ -75,7 +77,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
                 .concat(),
         );
     }
-    println!("{NODES} nodes in memory, {SHARDS} shards, strings of {} bytes, medians", args.value_bytes);
+    println!("nodes in memory: {}, {SHARDS} shards, strings of {} bytes, medians", args.nodes, args.value_bytes);
     print!("{}", table(&["MB", "keys", "import s", "Redis loads s", "ratio", "MB of the command"], &rows));
     let header = ["MB", "backup s", "s beside writers", "their rate", "MB of the command"];
     print!("\n{}", table(&header, &backup_rows));
@@ -89,7 +91,8 @@ fn expect(client: &mut Client, command: &str, wanted: Value) -> Result<()> {
 
 /// Returns the seconds, and the most resident bytes of the command.
 fn command(cluster: &Cluster, name: &str, file: &Path) -> Result<(f64, u64)> {
-    let addrs = Vec::from_iter((1..=NODES).map(|node| cluster.addr(node, Use::Http).to_string())).join(",");
+    let addrs =
+        Vec::from_iter(cluster.running().into_iter().map(|node| cluster.addr(node, Use::Http).to_string())).join(",");
     let (began, mut resident) = (Instant::now(), 0);
     let words = [name, &file.display().to_string(), "--http-addr", &addrs].map(String::from);
     let mut command = Process::spawn(name, cluster.scratch(), &words)?;
@@ -109,7 +112,8 @@ fn backup(cluster: &Cluster, keys: u64, value_bytes: u64) -> Result<[f64; 4]> {
     let (alone, resident) = command(cluster, "backup", &file)?;
     let (stop, writes) = (AtomicBool::new(false), AtomicU64::new(0));
     let overwrite = |writer: u64| -> std::io::Result<()> {
-        let mut client = Client::connect(cluster.addr(1 + writer % NODES, Use::Redis), PATIENCE)?;
+        let mut client =
+            Client::connect(cluster.addr(1 + writer % cluster.running().len() as u64, Use::Redis), PATIENCE)?;
         let (value, mut key) = (vec![b'w'; value_bytes as usize], writer * keys / WRITERS);
         while !stop.load(Relaxed) {
             let mut bytes = Vec::new();
