@@ -26,6 +26,10 @@ const MAX_SILENCE: Duration = Duration::from_secs(300);
 /// On a busy processor, clients come first.
 #[cfg(target_os = "linux")]
 const NICENESS: i32 = 10;
+/// After each chunk, the thread rests so many times as long as it has worked. Its priority alone does not limit the work
+/// that it causes on the core thread.
+const REST_FACTOR: u32 = 2;
+const MAX_REST: Duration = Duration::from_millis(50);
 const STOPPING: &str = "the node is stopping";
 
 /// Where a backup goes. An error says what is wrong.
@@ -179,7 +183,9 @@ impl Backups {
                 }
                 BackupEvent::Chunk(chunk) => {
                     running.ask(BackupRequest::Next)?;
+                    let began = clock::mono();
                     export.take_chunk(&chunk).map_err(|error| format!("{error}: report a bug"))?;
+                    std::thread::sleep((clock::mono().since(began) * REST_FACTOR).min(MAX_REST));
                     self.lock().keys_written = export.keys();
                 }
                 BackupEvent::Done => {
