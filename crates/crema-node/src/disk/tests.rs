@@ -928,7 +928,7 @@ fn a_damaged_or_truncated_identity_is_refused() {
         error
     };
     assert!(matches!(open_version(4), DirError::Newer { version: 4, .. }));
-    assert!(open_version(2).to_string().contains("move the data directory away"));
+    assert!(open_version(2).to_string().contains("`crema import DIR DIR DIR`"));
 }
 
 fn read_all(dir: &Path, replica: u64, index: u64) -> Result<Vec<Vec<u8>>, checkpoint::CheckpointError> {
