@@ -134,8 +134,8 @@ fn keys_that_are_too_large_for_one_command_are_restored_in_pieces() {
         let found: i64 = shown(&c.call(command).unwrap()).trim_matches(['[', ']']).parse().unwrap();
         assert!(found.abs_diff(seconds) <= 1, "{command}: {found}");
     }
-    run_all(&mut c, "RPOP list");
-    import(&cluster, &[file.to_str().unwrap()], 1, "1 key differs from the source, such as \"list\"");
+    run_all(&mut c, "PERSIST list\nSPOP set");
+    import(&cluster, &[file.to_str().unwrap()], 1, "2 keys differ from the source");
 }
 
 #[test]

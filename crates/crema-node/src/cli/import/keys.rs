@@ -99,9 +99,10 @@ fn process_batch(
     }
     let (mut different, mut only_counted) = (differing(cluster, &keys)?, 0);
     for key in &too_large {
-        let has_same_length = large::has_same_length(cluster, key)?;
-        only_counted += u64::from(has_same_length);
-        different.extend((!has_same_length).then_some(key));
+        // An import can end between the last piece and the expiry.
+        let is_alike = large::expiry_if_same_length(cluster, key)?.is_some_and(|expiry| has_expiry(key, expiry));
+        only_counted += u64::from(is_alike);
+        different.extend((!is_alike).then_some(key));
     }
     let compared = keys.len() + too_large.len();
     let mut tally = tally.lock().expect("no panic while held");
@@ -160,16 +161,20 @@ fn is_equal(key: &Key, [payload, expiry]: &[Value; 2], later: u64) -> bool {
         // A hash also disappears with its last field.
         return key.expire_at.is_some_and(|at| at < later) || summary(&key.body).is_some_and(|rest| rest.bytes == 0);
     };
-    let has_same_expiry = match (key.expire_at, u64::try_from(*expiry).ok()) {
-        (Some(wanted), Some(found)) => wanted.abs_diff(found) <= TOLERANCE_MS,
-        (wanted, found) => wanted == found,
-    };
     let means_the_same = |(a, b): (Summary, Summary)| {
         a.digest == b.digest && a.expiry_sum.abs_diff(b.expiry_sum) <= u128::from(a.expiring_fields * TOLERANCE_MS)
     };
     let has_same_value =
         |found| found == &key.body[..] || summary(&key.body).zip(summary(found)).is_some_and(means_the_same);
-    has_same_expiry && checked(payload).is_some_and(has_same_value)
+    has_expiry(key, *expiry) && checked(payload).is_some_and(has_same_value)
+}
+
+/// Takes the reply of PEXPIRETIME.
+fn has_expiry(key: &Key, expiry: i64) -> bool {
+    match (key.expire_at, u64::try_from(expiry).ok()) {
+        (Some(wanted), Some(found)) => wanted.abs_diff(found) <= TOLERANCE_MS,
+        (wanted, found) => wanted == found,
+    }
 }
 
 /// Runs the commands that `add` makes for each key, in its database, and returns their replies.

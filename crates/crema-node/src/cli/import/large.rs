@@ -47,13 +47,17 @@ pub(super) fn restore(cluster: &mut Cluster, key: &Key, replaces: bool) -> Done<
     key.expire_at.map_or(Ok(()), expire).map(|()| true)
 }
 
-/// Whether the cluster has as many elements. It may be unable to return the whole value.
-pub(super) fn has_same_length(cluster: &mut Cluster, key: &Key) -> Done<bool> {
+/// The expiry of the key in the cluster, if it has as many elements. The cluster may be unable to return the whole value.
+pub(super) fn expiry_if_same_length(cluster: &mut Cluster, key: &Key) -> Done<Option<i64>> {
     let Some((command, count)) = as_commands(&key.name, &key.body, WallTime(now_ms()), &mut |_| {}) else {
-        return Ok(false);
+        return Ok(None);
     };
     let mut pipeline = Pipeline::default();
     pipeline.select(key.db);
     pipeline.push(&[command.as_bytes(), &key.name]);
-    Ok(cluster.run(&pipeline)?.last() == Some(&Value::Int(count as i64)))
+    pipeline.push(&[&b"PEXPIRETIME"[..], &key.name]);
+    Ok(match cluster.run(&pipeline)?[..] {
+        [_, Value::Int(len), Value::Int(expiry)] if len == count as i64 => Some(expiry),
+        _ => None,
+    })
 }
