@@ -226,6 +226,7 @@ impl StateMachine {
 
     fn end_entry(&mut self, index: LogIndex) {
         self.applied = index;
+        self.publish_cutoff();
         if index.0.is_multiple_of(DIGEST_EVERY) {
             if self.digests.len() >= DIGESTS_KEPT {
                 self.digests.pop_front();
@@ -246,14 +247,18 @@ impl StateMachine {
         self.log_time = before.max(stamp);
         self.table.versions.at = index;
         self.extras.sessions.begin(self.version(), before, self.log_time);
-        self.published.set_log_time(self.log_time);
+        self.publish_cutoff();
         self.extras.changes.begin(index, self.log_time);
         self.extras.watches.remove_old(self.log_time);
         self.extras.stages.begin(before, self.log_time);
     }
 
+    fn publish_cutoff(&self) {
+        self.published.set_log_time(self.time().cutoff());
+    }
+
     fn time(&self) -> EntryTime {
-        EntryTime { log_time: self.log_time, wall_offset: self.wall_offset }
+        EntryTime::new(self.log_time, self.wall_offset).paused_until(self.extras.paused_until)
     }
 
     #[inline]
@@ -371,7 +376,7 @@ impl StateMachine {
         let mut former = std::mem::replace(self, restored);
         self.published = published;
         self.published.set_table(self.table.table());
-        self.published.set_log_time(self.log_time);
+        self.publish_cutoff();
         self.published.cell().changed();
         former.abandon_snapshot();
         self.table.discard(former.take_garbage());
@@ -385,7 +390,7 @@ impl StateMachine {
         self.abandon_snapshot();
         self.extras.restart();
         self.table.versions.begin_at(applied);
-        let published = Arc::new(Published::new(self.table.table().clone(), self.log_time));
+        let published = Arc::new(Published::new(self.table.table().clone(), self.time().cutoff()));
         StateMachine {
             epoch,
             applied,

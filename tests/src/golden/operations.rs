@@ -157,6 +157,7 @@ pub(super) fn operations() -> Vec<(String, Op<'static>)> {
     add("Long".to_owned(), large::Long { ops }.into());
     add("Cut".to_owned(), crema_core::operation::backup::Cut { backup: 300 }.into());
     add("RaiseToken".to_owned(), crema_core::operation::backup::RaiseToken { token: 300 }.into());
+    add("PauseExpiry".to_owned(), crema_core::operation::backup::PauseExpiry { ms: 300 }.into());
     all.extend(collections::operations());
     all
 }

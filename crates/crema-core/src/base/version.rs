@@ -20,13 +20,14 @@
 //! | 11 | requests over several shards |
 //! | 12 | users and settings in the cluster's table, scripts with the rights of a user, the replies and commands of Redis 8 |
 //! | 13 | staged requests, long requests, and values of 512 MiB |
+//! | 14 | a pause of expiry for imports |
 
 use crate::limits::{MAX_ENCODED_BYTES, MAX_VALUE_BYTES, PLAIN_REQUEST_BYTES, PLAIN_VALUE_BYTES};
 use serde::Serialize;
 
 /// The newest cluster version that this program knows. Clients can use only what an operator has finalised. Raise it for
 /// a new operation, and for each change of what an entry does.
-pub const CLUSTER_VERSION: u32 = 13;
+pub const CLUSTER_VERSION: u32 = 14;
 /// The first cluster version with requests over several shards.
 pub const WIDE_VERSION: u32 = 11;
 /// The first cluster version with users and settings in the table.
@@ -38,6 +39,8 @@ pub const REDIS_8_VERSION: u32 = 12;
 pub const LARGE_VERSION: u32 = 13;
 /// The first one with backups.
 pub const BACKUP_VERSION: u32 = 13;
+/// The first one in which expiry can pause.
+pub const PAUSE_VERSION: u32 = 14;
 
 /// For the tables of operations and commands, which do not compile with another number.
 pub(crate) const fn known(version: u32) -> u32 {

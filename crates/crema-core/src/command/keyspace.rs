@@ -4,7 +4,7 @@ use super::call::{Row, *};
 use super::search::{Search, Wants, long_cursor};
 use crate::glob::MAX_PATTERN_BYTES;
 use crate::limits::{MAX_KEY_BYTES, MAX_SCAN_COUNT};
-use crate::operation::backup::{MAX_RAISED_TOKEN, RaiseToken};
+use crate::operation::backup::{MAX_PAUSE_MS, MAX_RAISED_TOKEN, PauseExpiry, RaiseToken};
 use crate::operation::keyspace::{DbSize, Flush, parse_cursor};
 use crate::slot::{SLOT_COUNT, Slot};
 use crate::syntax::*;
@@ -34,6 +34,8 @@ pub(super) const ROWS: &[Row] = &[
         |c| flush(c, Some(c.caller.db))).format(Format::AllOk).tips(ALL_DONE).category(&["keyspace"]),
     row("raisetoken", 2, FLUSH | ALL_DATABASES, "7.4.0", "Make all later fencing tokens larger than this one", raise_token)
         .format(Format::AllOk).tips(ALL_DONE).category(&["keyspace"]),
+    row("pauseexpiry", 2, FLUSH | ALL_DATABASES, "7.4.0", "Let no key of an empty cluster expire for some milliseconds",
+        pause_expiry).format(Format::Sum).tips(&[tip::ALL_SHARDS, tip::SUM]).category(&["keyspace"]),
     row("keys", 2, READS_ALL | DANGEROUS, "1.0.0", "All keys that match a pattern", keys).group("generic")
         .tips(&[tip::ALL_SHARDS, tip::VARYING_ORDER]),
     row("randomkey", 1, READS_ALL, "1.0.0", "Any key of the selected database",
@@ -56,6 +58,11 @@ fn flush<'a>(call: &Command<'a>, db: Option<u8>) -> Parsing<'a> {
 fn raise_token<'a>(call: &Command<'a>) -> Parsing<'a> {
     let token = u64::try_from(integer(call.args.get(1))?).ok().filter(|token| *token <= MAX_RAISED_TOKEN);
     Ok(Parsed::Everywhere(RaiseToken { token: token.ok_or("the token is out of range")? }.into()))
+}
+
+fn pause_expiry<'a>(call: &Command<'a>) -> Parsing<'a> {
+    let ms = u64::try_from(integer(call.args.get(1))?).ok().filter(|ms| *ms <= MAX_PAUSE_MS);
+    Ok(Parsed::Everywhere(PauseExpiry { ms: ms.ok_or("a pause has 0 to 3600000 milliseconds")? }.into()))
 }
 
 fn keys<'a>(call: &Command<'a>) -> Parsing<'a> {

@@ -183,7 +183,7 @@ fn commands_on_strings_refuse_other_types() {
         let Ok(Parsed::One(op)) = parsed(&words, 0) else { panic!("{line}") };
         let published = Published::new(table.table().clone(), LogTime(1000));
         let seen = Published::answers(&op).then(|| published.observe(&op).expect("a key of the shard").answer);
-        let time = EntryTime { log_time: LogTime(1000), wall_offset: 0 };
+        let time = EntryTime::new(LogTime(1000), 0);
         let mut state = State {
             extras: &mut Default::default(),
             events: op.events(),
@@ -226,7 +226,7 @@ fn a_released_version_gets_no_further_command() {
     }
     assert_eq!(
         counts,
-        [18, 2, 22, 6, 8, 141, 0, 0, 0, 1, 6, 6, 5],
+        [18, 2, 22, 6, 8, 141, 0, 0, 0, 1, 6, 6, 5, 1],
         "one count for each version: a new command needs an unreleased one"
     );
 }

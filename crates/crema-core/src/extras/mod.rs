@@ -17,7 +17,8 @@ pub mod watches;
 use crate::error::CodecError;
 use crate::limits::{MAX_REPLY_BYTES, MemoryLimits, PLAIN_REPLY_BYTES};
 use crate::store::Reader;
-use crate::version::LogVersion;
+use crate::time::LogTime;
+use crate::version::{LogVersion, PAUSE_VERSION};
 use crate::wire::{put, take};
 use notices::Notice;
 use part::{ItemKind, Part, Saved};
@@ -35,6 +36,8 @@ macro_rules! extras {
             pub(crate) version: LogVersion,
             /// The last fencing token.
             pub(crate) last_token: u64,
+            /// No key expires before this time. See [`crate::operation::backup::PauseExpiry`].
+            pub(crate) paused_until: LogTime,
             /// See [`crate::StateMachine::headroom`].
             pub(crate) headroom: u64,
             /// The most that the shard can get, if memory is limited. It follows from the limits and the headroom.
@@ -64,12 +67,12 @@ macro_rules! extras {
 
             /// The shard's digest includes this by XOR.
             pub(crate) fn added_digest(&self) -> u64 {
-                self.version.digest() ^ self.headroom $(^ self.$part.added_digest())*
+                self.version.digest() ^ self.headroom ^ self.paused_until.0.rotate_left(32) $(^ self.$part.added_digest())*
             }
 
             pub(crate) fn for_draft(&self) -> Extras {
-                let Extras { version, last_token, memory, .. } = *self;
-                Extras { version, last_token, memory, $($part: self.$part.for_draft(),)* ..Extras::default() }
+                let Extras { version, last_token, paused_until, memory, .. } = *self;
+                Extras { version, last_token, paused_until, memory, $($part: self.$part.for_draft(),)* ..Extras::default() }
             }
 
             /// Keeps only what a re-created group may keep.
@@ -82,6 +85,7 @@ macro_rules! extras {
             /// The oldest version of snapshots that has room for all of this.
             pub(crate) fn snapshot_version(&self) -> u8 {
                 let own: u8 = match self.version {
+                    version if version.at_least(PAUSE_VERSION) => 10,
                     version if version.allows_large() => 9,
                     version if version.at_least(8) => 7,
                     version if version.at_least(7) => 6,
@@ -101,6 +105,9 @@ macro_rules! extras {
                 if to.version > 6 {
                     put(&mut to.head, &self.headroom);
                 }
+                if to.version > 9 {
+                    put(&mut to.head, &self.paused_until);
+                }
             }
 
             pub(crate) fn load_head(version: u8, head: &mut &[u8]) -> Result<Extras, CodecError> {
@@ -114,6 +121,9 @@ macro_rules! extras {
                 }
                 if version > 6 {
                     extras.headroom = take(head)?;
+                }
+                if version > 9 {
+                    extras.paused_until = take(head)?;
                 }
                 Ok(extras)
             }

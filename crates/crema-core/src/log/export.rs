@@ -45,7 +45,7 @@ struct Output {
 }
 
 fn time_of(head: &Head) -> EntryTime {
-    EntryTime { log_time: head.log_time, wall_offset: head.wall_offset }
+    EntryTime::new(head.log_time, head.wall_offset)
 }
 
 impl Output {

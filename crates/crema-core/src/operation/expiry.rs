@@ -42,6 +42,8 @@ pub(crate) struct EntryTime {
     pub(crate) log_time: LogTime,
     /// Wall time less log time in milliseconds.
     pub(crate) wall_offset: i64,
+    /// See [`super::backup::PauseExpiry`].
+    pub(crate) is_paused: bool,
 }
 
 #[derive(Clone, Copy)]
@@ -55,6 +57,29 @@ pub(super) enum Expiry {
 }
 
 impl EntryTime {
+    /// Expiry is not paused.
+    pub(crate) const fn new(log_time: LogTime, wall_offset: i64) -> EntryTime {
+        EntryTime { log_time, wall_offset, is_paused: false }
+    }
+
+    /// In a shard whose expiry is paused until this time.
+    #[inline]
+    pub(crate) fn paused_until(self, end: LogTime) -> EntryTime {
+        EntryTime { is_paused: self.log_time < end, ..self }
+    }
+
+    /// Keys and fields with an earlier expiry are absent.
+    #[inline]
+    pub(crate) fn cutoff(self) -> LogTime {
+        self.cutoff_at(self.log_time)
+    }
+
+    /// The same for the leader's estimate. A pause ends only with an entry.
+    #[inline]
+    pub(crate) fn cutoff_at(self, estimate: LogTime) -> LogTime {
+        if self.is_paused { LogTime(0) } else { estimate }
+    }
+
     pub(crate) fn wall(self) -> WallTime {
         WallTime(self.log_time.0.saturating_add_signed(self.wall_offset))
     }
@@ -63,7 +88,7 @@ impl EntryTime {
     fn after(self, ms: i128) -> Result<Expiry, OpError> {
         let at = i128::from(self.log_time.0) + ms;
         match u64::try_from(at.max(0)) {
-            Ok(at) if at <= self.log_time.0 => Ok(Expiry::Past(at)),
+            Ok(at) if at <= self.cutoff().0 => Ok(Expiry::Past(at)),
             Ok(at) if at <= MAX_EXPIRY => Ok(Expiry::At(at)),
             _ => Err(OpError::InvalidExpire),
         }

@@ -70,7 +70,9 @@ impl<'a> Scan<'a> {
         }
         let Scan { db, cursor, count, pattern } = *self;
         let is_round = view.version.follows_redis_8();
-        let step = view.store.scan(cursor, ScanQuery { db, count, now: view.now.0, pattern, kind, is_round });
+        let step = view
+            .store
+            .scan(cursor, ScanQuery { db, count, now: view.time.cutoff_at(view.now).0, pattern, kind, is_round });
         budget.spend((count as usize).min(view.store.len(db) as usize) * SCANNED_KEY_WORK);
         budget.take_found(step.keys.iter().map(Bytes::len).sum());
         Ok(Reply::Scan { next: step.next, keys: step.keys })

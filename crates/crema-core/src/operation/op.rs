@@ -86,6 +86,7 @@ operations! {
     71 since 13 write Long(large::Long<'a>) on scope, checks content, returns value;
     72 since 13 write Cut(backup::Cut) on scope, checks nothing, returns no_value;
     73 since 13 write RaiseToken(backup::RaiseToken) on scope, checks content, returns no_value;
+    74 since 14 write PauseExpiry(backup::PauseExpiry) on scope, checks content, returns no_value;
 }
 
 /// Wire codes from the list above.

@@ -23,11 +23,10 @@ const NEW_BYTE_WEIGHT: usize = 4;
 #[derive(Clone, Copy)]
 pub(crate) struct View<'s> {
     pub(crate) store: Reader<'s>,
-    pub(crate) log_time: LogTime,
+    /// Its wall offset is that of the last write.
+    pub(crate) time: EntryTime,
     /// Log time, or the leader's later estimate.
     pub(crate) now: LogTime,
-    /// Wall time less log time in milliseconds, at the last write.
-    pub(crate) wall_offset: i64,
     pub(crate) extras: &'s Extras,
     /// That of the log. A read outside of the log can have a later one.
     pub(crate) version: LogVersion,
@@ -37,7 +36,7 @@ pub(crate) struct View<'s> {
 
 impl View<'_> {
     pub(crate) fn clock(self) -> EntryClock {
-        EntryClock { now: self.now, wall_offset: self.wall_offset }
+        EntryClock { now: self.now, wall_offset: self.time.wall_offset }
     }
 
     pub(crate) fn entry<R>(
@@ -46,8 +45,8 @@ impl View<'_> {
         show: impl FnOnce(Option<Entry<'_>>) -> Result<R, OpError>,
     ) -> Result<R, Unread> {
         self.store.get(key, |entry| {
-            let live = entry.filter(|e| !has_expired(e.expire_at, self.now.0));
-            if live.is_none() && entry.is_some_and(|e| !has_expired(e.expire_at, self.log_time.0)) {
+            let live = entry.filter(|e| !has_expired(e.expire_at, self.time.cutoff_at(self.now).0));
+            if live.is_none() && entry.is_some_and(|e| !has_expired(e.expire_at, self.time.cutoff().0)) {
                 return Err(Unread::Undecided);
             }
             Ok(show(live)?)
@@ -78,6 +77,7 @@ impl<'s> State<'s> {
         limits: MemoryLimits,
         position: Position,
     ) -> Self {
+        let time = time.paused_until(extras.paused_until);
         State { store, extras, time, limits, events: Events::default(), position, touched: 0, peak: 0 }
     }
 
@@ -106,9 +106,8 @@ impl<'s> State<'s> {
         View {
             version: self.extras.version,
             store: self.store.reader(),
-            log_time: self.time.log_time,
+            time: self.time,
             now: self.time.log_time,
-            wall_offset: self.time.wall_offset,
             extras: self.extras,
             position: self.position,
         }
@@ -116,7 +115,7 @@ impl<'s> State<'s> {
 
     /// Shows a key, or `None` if it is absent or has expired.
     pub(crate) fn live<R>(&self, key: KeyRef<'_>, show: impl FnOnce(Option<Entry<'_>>) -> R) -> R {
-        let now = self.time.log_time.0;
+        let now = self.time.cutoff().0;
         self.store.reader().get(key, |entry| show(entry.filter(|e| !has_expired(e.expire_at, now))))
     }
 
@@ -173,7 +172,7 @@ impl<'s> State<'s> {
         key: KeyRef<'_>,
         decide: impl FnOnce(Option<Entry<'_>>) -> (R, Edit<'v>),
     ) -> R {
-        let now = self.time.log_time.0;
+        let now = self.time.cutoff().0;
         let (mut change, mut expires, mut replaces_expired) = (None, false, false);
         let (has_pages, built) = (self.has_pages(), &mut Built::default());
         let answer = self.store.edit(key, |entry| {

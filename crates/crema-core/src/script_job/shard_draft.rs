@@ -77,6 +77,7 @@ impl ShardDraft {
         let mut extras = Extras {
             version: self.extras.version,
             memory: self.extras.memory,
+            paused_until: self.extras.paused_until,
             held_notices: Some(Vec::new()),
             ..Extras::default()
         };
@@ -133,6 +134,7 @@ impl ShardDraft {
                 | Op::Unwatch(_)
                 | Op::Cut(_)
                 | Op::RaiseToken(_)
+                | Op::PauseExpiry(_)
         );
         if self.overlay.edits() == edits && !changes_extras {
             return (reply, 0);

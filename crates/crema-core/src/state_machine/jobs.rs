@@ -68,7 +68,7 @@ impl StateMachine {
     }
 
     fn base_without_watches(&self, stamp: LogTime, wall_offset: i64) -> Base {
-        let time = EntryTime { log_time: self.log_time.max(stamp), wall_offset };
+        let time = EntryTime::new(self.log_time.max(stamp), wall_offset);
         let (table, extras) = (self.table().clone(), self.extras.for_draft());
         Base { table, extras, time, limits: self.limits, position: self.position() }
     }

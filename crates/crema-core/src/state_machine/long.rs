@@ -282,9 +282,9 @@ impl StateMachine {
         tag: Option<SessionTag>,
         mut executed: Box<Executed>,
     ) -> Result<Option<Wait>, CodecError> {
-        if let Some(Extras { watches, catalog, last_token, waiters, cuts, .. }) = executed.extras.take() {
+        if let Some(Extras { watches, catalog, last_token, paused_until, waiters, cuts, .. }) = executed.extras.take() {
             self.extras.cuts.extend(cuts);
-            self.extras.waiters = waiters;
+            (self.extras.waiters, self.extras.paused_until) = (waiters, paused_until);
             (self.extras.watches, self.extras.catalog, self.extras.last_token) = (watches, catalog, last_token);
         }
         executed.portions.pop_front().into_iter().for_each(|portion| self.table.merge(portion));

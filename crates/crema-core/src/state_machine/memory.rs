@@ -21,7 +21,7 @@ const GROWTH_PER_PAYLOAD_BYTE: u64 = 3;
 
 impl StateMachine {
     pub(super) fn remove_expired(&mut self, index: LogIndex, victims: Victims<'_>) {
-        let now = self.log_time.0;
+        let now = self.time().cutoff().0;
         for victim in victims.iter() {
             self.removed.expired += self.remove(victim, Event::Expired, |entry| has_expired(entry.expire_at, now));
         }
@@ -58,7 +58,7 @@ impl StateMachine {
 
     fn remove_expired_fields(&mut self, index: LogIndex, victims: Victims<'_>) {
         let time = self.time();
-        let is_due = |entry: Entry<'_>| entry.first_expiry().is_some_and(|at| has_expired(at, time.log_time.0));
+        let is_due = |entry: Entry<'_>| entry.first_expiry().is_some_and(|at| has_expired(at, time.cutoff().0));
         let hashes: Vec<_> = victims.iter().flat_map(|victim| self.table.keys_of(victim, is_due)).collect();
         for (db, key) in &hashes {
             let max = MAX_EXPIRED_FIELDS.div_ceil(hashes.len());
@@ -136,12 +136,12 @@ impl StateMachine {
     /// Each call continues after the last one and looks at about ten thousand records. There may be more while
     /// [`StateMachine::next_expiry_hint`] is before `estimate`.
     pub fn expired(&mut self, estimate: LogTime, max_records: usize) -> Vec<Victim> {
-        self.table.expired(estimate.0, max_records)
+        if estimate < self.extras.paused_until { Vec::new() } else { self.table.expired(estimate.0, max_records) }
     }
 
     /// No record expires before this time. [`StateMachine::expired`] raises it.
     pub fn next_expiry_hint(&self) -> Option<LogTime> {
-        Some(self.table().earliest_expiry()).filter(|at| *at != u64::MAX).map(LogTime)
+        Some(self.table().earliest_expiry().max(self.extras.paused_until.0)).filter(|at| *at != u64::MAX).map(LogTime)
     }
 
     /// Chooses records to evict: until they have `bytes` together, or are `max`. The

@@ -86,8 +86,7 @@ impl LongRead {
         let LongRead { ops, mut copies, versions, time, now, version, position } = self;
         let Ok(ops) = OpsRef::trusted(&ops) else { return ReadResult::NeedsLog };
         let (store, extras, mut versions) = (Reader::Overlay(&copies), &Extras::default(), versions.into_iter());
-        let view =
-            View { store, log_time: time.log_time, now, wall_offset: time.wall_offset, extras, version, position };
+        let view = View { store, time, now, extras, version, position };
         let mut budget = Budget::long_read(room, most);
         let result = read_all(ops, view, &mut budget, |_| Ok(versions.next().unwrap_or(Reply::Nil)));
         match result {
@@ -171,11 +170,11 @@ impl StateMachine {
             op.keys().next().ok_or(ReadResult::NeedsLog)?;
             for key in op.keys() {
                 let is_undecided = self.table().get(key, |entry| {
-                    let live = entry.filter(|entry| !has_expired(entry.expire_at, view.log_time.0));
+                    let live = entry.filter(|entry| !has_expired(entry.expire_at, view.time.cutoff().0));
                     copies.put(key, live);
                     let expires =
                         live.and_then(|entry| entry.first_expiry()).is_some_and(|at| has_expired(at, view.now.0));
-                    expires && view.now > view.log_time
+                    expires && view.time.cutoff_at(view.now) > view.time.log_time
                 });
                 keys += 1;
                 match is_undecided {
@@ -194,9 +193,8 @@ impl StateMachine {
     fn view(&self, estimate: LogTime, finalised: LogVersion) -> View<'_> {
         View {
             store: Reader::Table(self.table.table()),
-            log_time: self.log_time,
+            time: self.time(),
             now: self.log_time.max(estimate),
-            wall_offset: self.wall_offset,
             extras: &self.extras,
             version: self.version().max(finalised),
             position: self.position(),

@@ -189,7 +189,7 @@ impl StateMachine {
     }
 
     fn all_or_nothing(&mut self, index: LogIndex, ops: Ops<'_>, budget: &mut Budget) -> Reply {
-        let (last_token, catalog) = (self.extras.last_token, self.extras.catalog.clone());
+        let before = (self.extras.last_token, self.extras.paused_until, self.extras.catalog.clone());
         self.table.begin();
         self.extras.held_notices = Some(Vec::new());
         // The request continues beyond the limit. So the leader learns what it needs, before it evicts anything.
@@ -207,7 +207,7 @@ impl StateMachine {
             notices.into_iter().for_each(|notice| self.extras.deliver(notice));
         } else {
             self.table.roll_back();
-            (self.extras.last_token, self.extras.catalog) = (last_token, catalog);
+            (self.extras.last_token, self.extras.paused_until, self.extras.catalog) = before;
             if budget.peak > trial.most() {
                 budget.peak = budget.peak.max(self.used().saturating_add(self.least_growth(ops)));
             }

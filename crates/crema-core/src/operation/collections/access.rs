@@ -25,7 +25,7 @@ type Declared<'d> = Option<&'d dyn Fn(&[u8]) -> bool>;
 pub(crate) struct Reading<'s> {
     store: Reader<'s>,
     db: u8,
-    /// Its log time decides which fields have expired.
+    /// Its cutoff decides which fields have expired.
     pub(crate) time: EntryTime,
     /// Log time, or the leader's later estimate: for times in replies.
     pub(crate) now: LogTime,
@@ -39,11 +39,10 @@ pub(crate) struct Reading<'s> {
 
 impl<'s> Reading<'s> {
     pub(crate) fn new(view: View<'s>, db: u8) -> Self {
-        let time = EntryTime { log_time: view.log_time, wall_offset: view.wall_offset };
         Reading {
             store: view.store,
             db,
-            time,
+            time: view.time,
             now: view.now,
             version: view.version,
             is_short: false,
@@ -54,7 +53,7 @@ impl<'s> Reading<'s> {
 
     /// For commands whose replies contain no times.
     pub(super) fn without_clock(store: Reader<'s>, db: u8, log_time: LogTime, version: LogVersion) -> Self {
-        let time = EntryTime { log_time, wall_offset: 0 };
+        let time = EntryTime::new(log_time, 0);
         Reading {
             store,
             db,
@@ -84,9 +83,9 @@ impl<'s> Reading<'s> {
     /// Calls `show` with a key of any type. This holds a lock, so `show` must be short and read no other key.
     pub(crate) fn entry<R>(&self, key: &[u8], show: impl FnOnce(Option<Entry<'_>>) -> Done<R>) -> Done<R> {
         self.store.get(self.key(key)?, |entry| {
-            let live = entry.filter(|entry| !has_expired(entry.expire_at, self.time.log_time.0));
+            let live = entry.filter(|entry| !has_expired(entry.expire_at, self.time.cutoff().0));
             if let Some(at) = live.and_then(Entry::first_expiry) {
-                if self.now > self.time.log_time && has_expired(at, self.now.0) {
+                if self.now > self.time.log_time && has_expired(at, self.time.cutoff_at(self.now).0) {
                     return Err(Failure::Undecided);
                 }
                 self.valid_until.set(self.valid_until.get().min(at));
@@ -216,7 +215,7 @@ impl Writing<'_, '_> {
         let store = &mut self.state.store;
         let old_expiry = collection
             .close(|value| store.edit(key, |old| (old.map_or(0, |old| old.expire_at), Edit::Put { value, expire_at })));
-        if has_expired(old_expiry, self.time().log_time.0) {
+        if has_expired(old_expiry, self.time().cutoff().0) {
             self.state.report(key, Event::Expired);
         }
     }

@@ -289,7 +289,7 @@ fn read_value(key: &[u8], field: Option<&[u8]>, db: &Reading<'_>, work: &mut Wor
         Some(field) => {
             let fields = db.get(key, ValueType::HASH)?;
             hash::count_searches(work, &fields, 1)?;
-            Ok(hash::value(&fields, field, db.time.log_time).map(<[u8]>::to_vec))
+            Ok(hash::value(&fields, field, db.time.cutoff()).map(<[u8]>::to_vec))
         }
     }
 }

@@ -22,7 +22,7 @@ pub(super) fn ttl(call: &mut Call<'_>, db: &Reading<'_>, timing: Timing) -> Done
     count_searches(&mut call.work, &hash, names.len())?;
     call.out.array(names.len());
     for name in arguments(call, names) {
-        call.out.int(match field(&hash, name, db.time.log_time) {
+        call.out.int(match field(&hash, name, db.time.cutoff()) {
             None => NO_FIELD,
             Some(Field { expire_at: 0, .. }) => NO_EXPIRY,
             Some(field) => time_in_reply(field.expire_at, timing, db),
@@ -43,7 +43,7 @@ pub(super) fn expire(call: &mut Call<'_>, db: &mut Writing<'_, '_>, timing: Timi
     let time = db.time();
     db.update(call.arg(1), HASH, None, |hash| {
         let options = ExpireOptions::parse(call, timing, time)?;
-        let change = Change { expiry: options.expiry, now: time.log_time };
+        let change = Change { expiry: options.expiry, now: time.cutoff() };
         change.reply_codes(call, hash, options.names.clone(), |old| {
             (!options.applies_to(old)).then_some(CONDITION_NOT_MET)
         })
@@ -51,7 +51,7 @@ pub(super) fn expire(call: &mut Call<'_>, db: &mut Writing<'_, '_>, timing: Timi
 }
 
 pub(super) fn hpersist(call: &mut Call<'_>, db: &mut Writing<'_, '_>) -> Done {
-    let change = Change { expiry: Expiry::Never, now: db.time().log_time };
+    let change = Change { expiry: Expiry::Never, now: db.time().cutoff() };
     db.update(call.arg(1), HASH, None, |hash| {
         change.reply_codes(call, hash, only_names(call)?, |old| (old == 0).then_some(NO_EXPIRY))
     })
@@ -61,18 +61,18 @@ pub(super) fn hgetex(call: &mut Call<'_>, db: &mut Writing<'_, '_>) -> Done {
     let time = db.time();
     db.update(call.arg(1), HASH, None, |hash| {
         let AccessOptions { expiry, fields, .. } = HGETEX.parse(call, time)?;
-        Change { expiry, now: time.log_time }.reply_values(call, hash, fields)
+        Change { expiry, now: time.cutoff() }.reply_values(call, hash, fields)
     })
 }
 
 pub(super) fn hgetdel(call: &mut Call<'_>, db: &mut Writing<'_, '_>) -> Done {
-    let change = Change { expiry: Expiry::Past(0), now: db.time().log_time };
+    let change = Change { expiry: Expiry::Past(0), now: db.time().cutoff() };
     db.update(call.arg(1), HASH, None, |hash| change.reply_values(call, hash, only_names(call)?))
 }
 
 pub(super) fn hsetex(call: &mut Call<'_>, db: &mut Writing<'_, '_>) -> Done {
     let AccessOptions { expiry, fields, must_exist } = HSETEX.parse(call, db.time())?;
-    let change = Change { expiry, now: db.time().log_time };
+    let change = Change { expiry, now: db.time().cutoff() };
     db.update(call.arg(1), HASH, None, |hash| {
         count_searches(&mut call.work, hash, fields.len())?;
         call.work.lookups(fields.len() / 2 * LOOKUPS_PER_EXPIRY)?;

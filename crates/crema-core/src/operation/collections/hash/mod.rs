@@ -62,7 +62,7 @@ pub(super) const ROWS: &[Row] = &[
 
 /// Removes up to `max` expired fields of a hash.
 pub(crate) fn remove_expired_fields(state: &mut State<'_>, db: u8, key: &[u8], max: usize) {
-    let now = state.time.log_time;
+    let now = state.time.cutoff();
     let mut db = Writing { state, db, declared: None };
     // This fails only for other types, which have no fields.
     let _ = db.update(key, ValueType::HASH, Event::Hexpired, |fields| Ok(remove_expired(fields, now, max)));
@@ -73,7 +73,7 @@ fn set_all(call: &mut Call<'_>, db: &mut Writing<'_, '_>) -> Done<usize> {
     if !call.args.len().is_multiple_of(2) {
         return Err(call.wrong_number_of_arguments());
     }
-    let now = db.time().log_time;
+    let now = db.time().cutoff();
     db.update(call.arg(1), HASH, Event::Hset, |hash| {
         prepare_puts(&mut call.work, hash, call.args.from(2))?;
         Ok(pairs(call, 2..call.args.len()).filter(|field| put(hash, *field, now)).count())
@@ -97,7 +97,7 @@ fn put_one(call: &mut Call<'_>, hash: &mut Collection, field: Field<'_>, now: Lo
 }
 
 fn hsetnx(call: &mut Call<'_>, db: &mut Writing<'_, '_>) -> Done {
-    let (new, now) = (Field { name: call.arg(2), value: call.arg(3), expire_at: 0 }, db.time().log_time);
+    let (new, now) = (Field { name: call.arg(2), value: call.arg(3), expire_at: 0 }, db.time().cutoff());
     db.update(call.arg(1), HASH, Event::Hset, |hash| {
         count_searches(&mut call.work, hash, 1)?;
         let is_absent = field(hash, new.name, now).is_none();
@@ -107,7 +107,7 @@ fn hsetnx(call: &mut Call<'_>, db: &mut Writing<'_, '_>) -> Done {
 }
 
 fn hdel(call: &mut Call<'_>, db: &mut Writing<'_, '_>) -> Done {
-    let now = db.time().log_time;
+    let now = db.time().cutoff();
     db.update(call.arg(1), HASH, Event::Hdel, |hash| {
         count_changes(call, hash, 2..call.args.len(), now)?;
         call.out.count(call.args.from(2).filter(|name| remove(hash, name, now)).count());
@@ -159,7 +159,7 @@ fn change_number(
     event: Event,
     change: impl FnOnce(&mut Call<'_>, &[u8]) -> Done<String>,
 ) -> Done {
-    let (name, now) = (call.arg(2), db.time().log_time);
+    let (name, now) = (call.arg(2), db.time().cutoff());
     db.update(call.arg(1), HASH, event, |hash| {
         count_searches(&mut call.work, hash, 1)?;
         let old = field(hash, name, now).unwrap_or(Field { name, value: b"0", expire_at: 0 });
@@ -196,7 +196,7 @@ fn hstrlen(call: &mut Call<'_>, db: &Reading<'_>) -> Done {
 fn for_each_value(call: &mut Call<'_>, db: &Reading<'_>, reply: fn(&mut Call<'_>, Option<&[u8]>) -> Done) -> Done {
     let hash = db.get(call.arg(1), HASH)?;
     count_searches(&mut call.work, &hash, call.args.len() - 2)?;
-    call.args.from(2).try_for_each(|name| reply(call, value(&hash, name, db.time.log_time)))
+    call.args.from(2).try_for_each(|name| reply(call, value(&hash, name, db.time.cutoff())))
 }
 
 fn reply_value(call: &mut Call<'_>, value: Option<&[u8]>) -> Done {
@@ -209,7 +209,7 @@ fn reply_value(call: &mut Call<'_>, value: Option<&[u8]>) -> Done {
 fn open(call: &mut Call<'_>, db: &Reading<'_>) -> Done<(Collection, LogTime)> {
     let hash = db.get(call.arg(1), HASH)?;
     count_searches(&mut call.work, &hash, 1)?;
-    Ok((hash, db.time.log_time))
+    Ok((hash, db.time.cutoff()))
 }
 
 fn hlen(call: &mut Call<'_>, db: &Reading<'_>) -> Done {
@@ -278,7 +278,7 @@ fn hscan(call: &mut Call<'_>, db: &Reading<'_>) -> Done {
     let (scan, hash) = Scan::parse(call, db, HASH)?;
     count_searches(&mut call.work, &hash, 1)?;
     let parts = if scan.only_members { Parts::Name } else { Parts::Both };
-    let step = layout::scan_step(call, &scan, &hash, db.time.log_time)?;
+    let step = layout::scan_step(call, &scan, &hash, db.time.cutoff())?;
     let (array, mut found) = (call.out.begin_array(), 0);
     for field in step {
         if scan.matches(field.name, &mut call.work)? {

@@ -60,7 +60,7 @@ pub(in crate::operation) fn encode(
                 body.raw(&score.to_le_bytes())?;
             }
         }
-        ValueType::HASH if hash::fields(collection, time.log_time).next().is_none() => return Ok(None),
+        ValueType::HASH if hash::fields(collection, time.cutoff()).next().is_none() => return Ok(None),
         ValueType::HASH => encode_hash(collection, time, flavour, &mut body)?,
         _ => streams::encode(collection, time, (version, flavour), &mut body)?,
     }
@@ -68,7 +68,7 @@ pub(in crate::operation) fn encode(
 }
 
 fn encode_hash(collection: &Collection, time: EntryTime, flavour: Flavour, body: &mut Body<'_>) -> Done {
-    let fields = || hash::fields(collection, time.log_time);
+    let fields = || hash::fields(collection, time.cutoff());
     let expiry = |field: hash::Field<'_>| {
         let wall_ms = field.expire_at.saturating_add_signed(time.wall_offset);
         (field.expire_at != 0).then_some(wall_ms.clamp(1, MAX_FIELD_EXPIRY_MS as u64))
@@ -245,7 +245,7 @@ impl Builder {
     fn add_field(&mut self, name: &[u8], value: &[u8], expiry: Option<i64>) -> Done {
         require(expiry.is_none_or(|at| (0..=MAX_FIELD_EXPIRY_MS).contains(&at)))?;
         let expire_at = expiry.map(|at| at.saturating_sub(self.time.wall_offset).max(0) as u64);
-        if expire_at.is_some_and(|at| at <= self.time.log_time.0) {
+        if expire_at.is_some_and(|at| at <= self.time.cutoff().0) {
             self.has_expired_fields = true;
             return Ok(());
         }

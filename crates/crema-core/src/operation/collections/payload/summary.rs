@@ -69,7 +69,7 @@ pub fn change_field_lifetimes(body: &[u8], change: impl Fn(u64) -> u64) -> Optio
 }
 
 pub(super) fn time(now: WallTime) -> EntryTime {
-    EntryTime { log_time: LogTime(now.0), wall_offset: 0 }
+    EntryTime::new(LogTime(now.0), 0)
 }
 
 pub(super) fn open(body: &[u8], now: WallTime) -> Option<Collection> {

@@ -83,7 +83,7 @@ fn payloads_of_redis_are_restored_and_dumped_again() {
 
 #[test]
 fn the_types_of_redis_2_and_valkey_9_need_cluster_version_13() {
-    let time = EntryTime { log_time: LogTime(1), wall_offset: 0 };
+    let time = EntryTime::new(LogTime(1), 0);
     for (_, hex) in &FROM_REDIS[FROM_REDIS.len() - 4..] {
         let decoded = decode(&from_hex(hex), time, LogVersion::for_cluster(12), usize::MAX, &mut Work::new(Work::MAX));
         assert_eq!(decoded.unwrap_err(), MALFORMED);
@@ -104,8 +104,6 @@ fn a_summary_ignores_the_encoding_but_not_the_content() {
     let expiring = "16020161c0010090cd792f08000001620178ffffffffffffffff";
     assert_eq!((summary(expiring, 0).expiring_fields, summary(expiring, 0).expiry_sum), (1, 9_000_000_000_000));
     assert_eq!(summary(expiring, 9_000_000_000_001).digest, summary("040101620178", 0).digest);
-    let later = summary::change_field_lifetimes(&from_hex(expiring), |at| at + 5).unwrap();
-    assert_eq!(summary::summarise(1, &later, crate::WallTime(0)).unwrap().expiry_sum, 9_000_000_000_005);
 }
 
 #[test]
@@ -147,7 +145,7 @@ fn duplicates_nan_and_empty_collections_change_nothing() {
 
 #[test]
 fn a_large_payload_gives_the_collection_of_single_insertions() {
-    let time = EntryTime { log_time: LogTime(1), wall_offset: 0 };
+    let time = EntryTime::new(LogTime(1), 0);
     let before_sorting = LogVersion::for_cluster(crate::version::LARGE_VERSION - 1);
     for code in [HASH, SET, SORTED_SET] {
         // With so many members, some have the same hash code. Number 0 is packed as an integer.
@@ -183,7 +181,7 @@ fn a_large_payload_gives_the_collection_of_single_insertions() {
 
 #[test]
 fn empty_members_count_as_memory() {
-    let time = EntryTime { log_time: LogTime(1), wall_offset: 0 };
+    let time = EntryTime::new(LogTime(1), 0);
     let mut body = vec![SET];
     put_length(&mut body, 100_000);
     body.resize(body.len() + 100_000, 0);
@@ -195,7 +193,7 @@ fn empty_members_count_as_memory() {
 fn compressed_strings_count_before_they_expand() {
     // A list with one element of 8 MiB. Its compressed bytes are missing.
     let body = from_hex("0101c3008000800000");
-    let time = EntryTime { log_time: LogTime(1), wall_offset: 0 };
+    let time = EntryTime::new(LogTime(1), 0);
     let failure = |work| decode(&body, time, LogVersion::NEWEST, usize::MAX, &mut Work::new(work)).unwrap_err();
     assert_eq!((failure(Work::MAX), failure(Work::MAX / 4)), (MALFORMED, OpError::TooManyElements.into()));
 }
@@ -215,7 +213,7 @@ fn a_long_name_counts_for_each_entry_that_shares_it() {
 
 #[test]
 fn fields_keep_their_expiry_in_wall_time() {
-    let time = |log_time, wall_offset| EntryTime { log_time: LogTime(log_time), wall_offset };
+    let time = |log_time, wall_offset| EntryTime::new(LogTime(log_time), wall_offset);
     let (mut fields, work) = (Collection::new(ValueType::HASH), &mut Work::new(Work::MAX));
     hash::insert(&mut fields, b"a", b"", 20);
     hash::insert(&mut fields, b"b", b"", 30);

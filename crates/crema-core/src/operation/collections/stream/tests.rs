@@ -82,7 +82,7 @@ fn a_read_delivers_what_fits_and_a_claim_that_is_too_large_nothing() {
     assert_eq!([read(), read(), read()], ["[[a [[1-0 [f ]]]] [b [[1-0 [f ]]]]]", "[[b [[1-1 [f ]]]]]", "nil"]);
 }
 
-const TIME: EntryTime = EntryTime { log_time: LogTime(1000), wall_offset: 5000 };
+const TIME: EntryTime = EntryTime::new(LogTime(1000), 5000);
 
 fn sample() -> Contents {
     let id = |n: u64| Id { ms: 1_700_000_000_000 + n / 3, seq: n % 3 };
