@@ -136,6 +136,9 @@ fn keys_that_are_too_large_for_one_command_are_restored_in_pieces() {
     }
     run_all(&mut c, "PERSIST list\nSPOP set");
     import(&cluster, &[file.to_str().unwrap()], 1, "2 keys differ from the source");
+    run_all(&mut c, "DEL string hash");
+    import(&cluster, &[file.to_str().unwrap(), "--replace", "--verify"], 0, "Verified: 6 keys are equal");
+    assert!(run_all(&mut r, "DBSIZE\nSCARD set") == run_all(&mut c, "DBSIZE\nSCARD set"));
 }
 
 #[test]

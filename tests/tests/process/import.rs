@@ -132,6 +132,9 @@ fn an_rdb_file_arrives_whole_or_not_at_all_and_replaces_keys_only_with_a_flag() 
     import(&cluster, &[file, "--partial", "--replace"], 0, "Imported 11 keys.");
     assert_same_data(&mut r, &mut c);
 
+    c.words(&["FUNCTION", "LOAD", "REPLACE", &LIBRARY.replace("return 1", "return 2")]).unwrap();
+    import(&cluster, &[file, "--partial", "--check"], 1, "the cluster has another library \"l\"");
+
     (0..7).for_each(|i| drop(run_all(&mut r, &format!("SETRANGE zeros{i} 8000000 x"))));
     import(&cluster, &[&format!("redis://{}", redis.addr), "--partial", "--flush"], 1, "and has 48 MiB for data");
     expect(&mut c, "DBSIZE", Value::Int(10));
@@ -173,7 +176,7 @@ fn an_append_only_file_keeps_keys_whose_lifetimes_it_renews() {
 
     run_all(&mut c, "SET own v");
     import(&cluster, &[copy.to_str().unwrap()], 1, "need an empty cluster, and it has 1 key and 0 libraries");
-    import(&cluster, &[copy.to_str().unwrap(), "--flush"], 0, "Repeated");
+    import(&cluster, &[copy.to_str().unwrap(), "--flush", "--verify"], 0, "Repeated");
     dialogue(&mut c, "MGET session counter own -> [v nil nil]\nTTL session -> -1\nHGET fields a -> 1");
     assert_same_data(&mut r, &mut c);
 }
@@ -261,7 +264,9 @@ fn following_starts_again_without_its_history_and_can_be_finished_after_a_crash(
     follow.kill().unwrap();
 
     import(&cluster, &[&source], 1, "another import runs, or was interrupted");
-    import(&cluster, &["--finish"], 0, "All keys have their lifetimes");
+    import(&cluster, &["--finish"], 0, "Keys expire again");
+    run_all(&mut c, "SET short v PX 1");
+    wait_until("a key expires", || c.call("DBSIZE").unwrap() == r.call("DBSIZE").unwrap());
     assert_same_data(&mut r, &mut c);
 }
 

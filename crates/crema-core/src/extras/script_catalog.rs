@@ -20,7 +20,7 @@ const MAX_EVALUATED: (usize, usize) = (500, 2 * MAX_SOURCE_BYTES);
 /// The same for SCRIPT LOAD.
 const MAX_LOADED: (usize, usize) = (4096, 8 * MAX_SOURCE_BYTES);
 /// Most bytes of all libraries. Further ones are refused.
-const MAX_TOTAL_LIBRARY_BYTES: usize = 4 * MAX_SOURCE_BYTES;
+pub const MAX_TOTAL_LIBRARY_BYTES: usize = 4 * MAX_SOURCE_BYTES;
 /// Accounted bytes of a script, library or function beside its text.
 const OVERHEAD: usize = 128;
 /// These bytes do not count against the memory limit, so that a full shard can load the script that releases a lock.

@@ -4,16 +4,17 @@ use super::client::{Value, field};
 use super::cluster::Cluster;
 use super::files::{Item, Part};
 use super::input::shown;
+use super::libraries::{self, Libraries};
 use super::rdb::{Key, Record};
 use super::unfit::Unfit;
 use super::{Done, counted, failed, now_ms, progress};
 use crate::cli::ask::fetch;
 use crate::cli::units;
-use crate::http::bodies::{StatusBody, UpgradeBody, VoterBody};
+use crate::http::bodies::{ShardBody, StatusBody, UpgradeBody, VoterBody};
 use crate::http::client::AdminEndpoint;
 use crate::node::memory::CLIENT_PARTS;
 use crema_core::WallTime;
-use crema_core::limits::{DATABASES, MAX_KEY_BYTES};
+use crema_core::limits::{DATABASES, MAX_KEY_BYTES, MAX_REQUEST_BYTES};
 use crema_core::operation::collections::summary::summarise;
 use crema_core::version::LARGE_VERSION;
 use crema_shard::ClientMemory;
@@ -27,6 +28,9 @@ const COMMAND_BYTES: usize = MAX_KEY_BYTES + 128;
 
 /// What the cluster can take, as one of its nodes sees it.
 pub(super) struct Capacity {
+    version: u32,
+    /// The first slot of each shard, ascending.
+    pub(super) first_slots: Vec<u16>,
     voters: u64,
     replicas: u64,
     /// Bytes of data that a node can hold, and that it holds.
@@ -36,7 +40,8 @@ pub(super) struct Capacity {
     /// Most bytes of a value for RESTORE, also when the node has filled up.
     pub(super) whole_bytes: usize,
     pub(super) keys: u64,
-    pub(super) libraries: u64,
+    /// Their texts.
+    pub(super) libraries: Vec<Vec<u8>>,
 }
 
 impl Capacity {
@@ -45,16 +50,16 @@ impl Capacity {
             crate::cli::voters::read(endpoint.current(), (200, fetch(endpoint, path)?)).map(|(body, _)| body)
         }
         let version = get::<UpgradeBody>(endpoint, "/v1/upgrade")?.cluster_version;
-        if (1..LARGE_VERSION).contains(&version) {
-            let needs = format!("an import needs cluster version {LARGE_VERSION}, and this cluster has {version}");
-            return Err(failed(format!("{needs}: upgrade its nodes, and run `crema upgrade finalize`")));
-        }
+        needs_version(version, LARGE_VERSION)?;
         let mut keys = 0;
         for db in 0..DATABASES {
             keys += cluster
                 .call(db, &[b"DBSIZE"], |reply| Ok(if let Value::Int(keys) = reply { keys as u64 } else { 0 }))?;
         }
-        let libraries = cluster.call(0, &[b"FUNCTION", b"LIST"], Value::array)?.len() as u64;
+        let libraries = libraries::of_cluster(cluster)?;
+        let shards = get::<Vec<ShardBody>>(endpoint, "/v1/shards")?;
+        let mut first_slots = Vec::from_iter(shards.iter().filter_map(|shard| shard.first_slot));
+        first_slots.sort_unstable();
         let voters = get::<Vec<VoterBody>>(endpoint, "/v1/voters")?.len() as u64;
         let replicas = u64::from(get::<StatusBody>(endpoint, "/v1/status")?.replicas).min(voters);
         let info = cluster.call(0, &[b"INFO", b"memory"], Value::text)?;
@@ -69,6 +74,8 @@ impl Capacity {
         let when_full = ClientMemory::new(memory / CLIENT_PARTS).max_request_bytes();
         let whole_bytes = request_bytes.min(when_full) - COMMAND_BYTES;
         Ok(Capacity {
+            version,
+            first_slots,
             voters: voters.max(1),
             replicas,
             most_bytes,
@@ -79,6 +86,24 @@ impl Capacity {
             libraries,
         })
     }
+
+    pub(super) fn needs_version(&self, least: u32) -> Done {
+        needs_version(self.version, least)
+    }
+
+    /// Most bytes of the dump of one key. This command holds it in memory.
+    pub(super) fn key_bytes(&self) -> usize {
+        usize::try_from(self.most_bytes).unwrap_or(usize::MAX).max(MAX_REQUEST_BYTES)
+    }
+}
+
+/// A node that has not joined its cluster reports 0.
+fn needs_version(version: u32, least: u32) -> Done {
+    if !(1..least).contains(&version) {
+        return Ok(());
+    }
+    let needs = format!("this import needs cluster version {least}, and the cluster has {version}");
+    Err(failed(format!("{needs}: upgrade its nodes, and run `crema upgrade finalize`")))
 }
 
 /// What a source contains.
@@ -86,7 +111,7 @@ impl Capacity {
 pub(super) struct Survey {
     keys: u64,
     expired: u64,
-    libraries: u64,
+    pub(super) libraries: Libraries,
     users: u64,
     pub(super) commands: u64,
     /// The memory of one replica, by database.
@@ -103,7 +128,7 @@ impl Survey {
     pub(super) fn of(parts: &[Part], capacity: &Capacity) -> Done<Survey> {
         let (mut survey, bar) = (Survey::default(), progress("checking", parts));
         for part in parts {
-            part.read(&bar, |item| {
+            part.read(&bar, capacity.key_bytes(), |item| {
                 survey.take(item, capacity);
                 Ok(())
             })?;
@@ -122,7 +147,7 @@ impl Survey {
                 }
             },
             Item::Record(Record::Unfit(why, name)) => self.add_unfit(why, name),
-            Item::Record(Record::Library(_)) => self.libraries += 1,
+            Item::Record(Record::Library(source)) => self.libraries.add(&source),
             Item::Record(Record::OfModule(name)) if self.modules.len() < MAX_REASONS => _ = self.modules.insert(name),
             Item::Record(Record::User(_)) => self.users += 1,
             Item::Record(Record::OfModule(_) | Record::Script(_) | Record::Token(_)) => {}
@@ -170,7 +195,8 @@ impl Survey {
         let needed = self.bytes_on_node(capacity);
         let mut found = vec![counted(self.keys, "key", "keys")];
         found.extend((self.expired > 0).then(|| counted(self.expired, "expired key", "expired keys")));
-        found.extend((self.libraries > 0).then(|| counted(self.libraries, "library", "libraries")));
+        let libraries = self.libraries.len() as u64;
+        found.extend((libraries > 0).then(|| counted(libraries, "library", "libraries")));
         found.extend((self.commands > 0).then(|| counted(self.commands, "command", "commands")));
         let [needed_text, most, used] = [needed, capacity.most_bytes, capacity.used_bytes].map(units::bytes);
         let mut lines = vec![

@@ -128,8 +128,8 @@ impl Part {
         Ok(Part { name, len: file.metadata()?.len(), file })
     }
 
-    /// Shows its items in order. `bar` counts the bytes of the file.
-    pub(super) fn read(&self, bar: &ProgressBar, mut show: impl FnMut(Item) -> Done) -> Done {
+    /// Shows its items in order. `bar` counts the bytes of the file. Keys of more than `key_bytes` do not fit.
+    pub(super) fn read(&self, bar: &ProgressBar, key_bytes: usize, mut show: impl FnMut(Item) -> Done) -> Done {
         let unreadable = |error| failed(format!("cannot read {}: {error}", self.name));
         (&self.file).rewind().map_err(unreadable)?;
         let mut file = BufReader::with_capacity(BUFFER_BYTES, bar.wrap_read((&self.file).take(self.len)));
@@ -137,7 +137,7 @@ impl Part {
         let source: Box<dyn Read> =
             if is_packed { Box::new(flate2::bufread::MultiGzDecoder::new(file)) } else { Box::new(file) };
         let mut input = Input::new(BufReader::with_capacity(BUFFER_BYTES, source));
-        read(&mut input, &mut show).unwrap_or_else(|error| {
+        read(&mut input, key_bytes, &mut show).unwrap_or_else(|error| {
             let place = format!("byte {}{}", input.offset, if is_packed { " of its unpacked content" } else { "" });
             Err(failed(match error.kind() {
                 io::ErrorKind::UnexpectedEof => format!(
@@ -151,9 +151,13 @@ impl Part {
 }
 
 /// The outer error is about the bytes, and the inner one comes from `show`.
-pub(super) fn read(input: &mut Input<impl BufRead>, show: &mut impl FnMut(Item) -> Done) -> io::Result<Done> {
+pub(super) fn read(
+    input: &mut Input<impl BufRead>,
+    key_bytes: usize,
+    show: &mut impl FnMut(Item) -> Done,
+) -> io::Result<Done> {
     if input.peek()?.is_some_and(rdb::may_start_with) {
-        let mut records = rdb::Reader::open(input)?;
+        let mut records = rdb::Reader::open(input, key_bytes)?;
         while let Some(record) = records.next()? {
             if let Err(error) = show(Item::Record(record)) {
                 return Ok(Err(error));

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   primary --link--> temporary RDB file --check, load--> cluster
-//!                \--> backlog ----------------replay----> cluster --Ctrl-C--> catch up --> restore the lifetimes
+//!                \--> backlog ----------------replay----> cluster --Ctrl-C--> catch up --> let keys expire
 //! ```
 
 use super::backlog::Backlog;
@@ -10,7 +10,6 @@ use super::client::field;
 use super::fetch::{self, Answer};
 use super::files::Part;
 use super::keys::Action;
-use super::lifetimes::Lifetimes;
 use super::link::{Break, Link, Shared};
 use super::replay::Replay;
 use super::server::{Primaries, Server};
@@ -70,11 +69,10 @@ fn runs_of(primaries: &Primaries) -> Done<Vec<Option<String>>> {
 }
 
 fn attempt(import: &mut Import<'_>, primaries: &Primaries) -> Result<(), Break> {
-    let (lifetimes, bar, broken) = (Lifetimes::default(), ProgressBar::hidden(), Mutex::new(None));
+    let (bar, broken) = (ProgressBar::hidden(), Mutex::new(None));
     let tell = |line: String| bar.suspend(|| say(line));
     let shared = Shared {
         backlog: Backlog::new()?,
-        lifetimes: &lifetimes,
         applied: primaries.servers.iter().map(|_| AtomicU64::new(0)).collect(),
         stops: false.into(),
         is_partial: import.args.partial,
@@ -109,7 +107,7 @@ fn attempt(import: &mut Import<'_>, primaries: &Primaries) -> Result<(), Break> 
             }
             let replay = import.begin_replay()?;
             let mut following = Following { replay, shared: &shared, broken: &broken, bar: &bar, writes: 0 };
-            import.load(&parts, Action::Add, Some(&lifetimes))?;
+            import.load(&parts, Action::Add)?;
             drop(parts);
             following.until_signal()?;
             following.catch_up(primaries)?;
@@ -192,7 +190,7 @@ impl Following<'_> {
     }
 
     fn finish(&mut self, import: &mut Import<'_>, primaries: &Primaries) -> Done {
-        self.replay.finish(self.shared.lifetimes)?;
+        self.replay.finish()?;
         import.is_replaying = false;
         if import.args.verify {
             import.verify(&primaries.servers.iter().map(fetch::scan).collect::<Done<Vec<_>>>()?)?;

@@ -1,15 +1,18 @@
 //! Sends keys to the cluster, or compares them with it, in batches over several connections.
 
+use super::check::Capacity;
 use super::client::{Pipeline, Value};
 use super::cluster::Cluster;
 use super::input::shown;
 use super::rdb::Key;
 use super::{Done, failed, large, now_ms};
 use crema_core::operation::collections::summary::{Summary, summarise};
-use crema_core::operation::rdb::{checked, finish};
+use crema_core::operation::rdb::{checked, finish, take_string, types};
 use crema_core::{WallTime, slot_of};
 use crossbeam::channel::bounded;
+use std::borrow::Cow;
 use std::sync::Mutex;
+use xxhash_rust::xxh3::xxh3_64;
 
 const CONNECTIONS: usize = 4;
 const BATCH_KEYS: usize = 8 * 1024;
@@ -17,6 +20,9 @@ const BATCH_BYTES: usize = 1 << 20;
 /// Lifetimes may differ by so many milliseconds, because clocks do. Keys and fields that expire sooner are not compared.
 const TOLERANCE_MS: u64 = 2_000;
 const MAX_EXAMPLES: usize = 5;
+/// Most keys of one MSET, and most bytes of each value.
+const GROUP_KEYS: usize = 512;
+const GROUP_VALUE_BYTES: usize = 1024;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Action {
@@ -24,6 +30,14 @@ pub(super) enum Action {
     Add,
     Replace,
     Compare,
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct Rules<'a> {
+    pub(super) action: Action,
+    pub(super) capacity: &'a Capacity,
+    /// Expiry is paused in the cluster.
+    pub(super) keeps_expired: bool,
 }
 
 /// What has become of the keys.
@@ -38,11 +52,10 @@ pub(super) struct Tally {
     pub(super) examples: Vec<String>,
 }
 
-/// `produce` gets a function that takes the next key. All keys are done when this returns. Values of more than `whole_bytes`
-/// go in pieces.
+/// `produce` gets a function that takes the next key. All keys are done when this returns.
 pub(super) fn process(
     cluster: &Cluster,
-    (action, whole_bytes): (Action, usize),
+    rules: Rules<'_>,
     produce: impl FnOnce(&mut dyn FnMut(Key) -> Done) -> Done,
 ) -> Done<Tally> {
     let (tally, failure) = (Mutex::new(Tally::default()), Mutex::new(None));
@@ -53,9 +66,8 @@ pub(super) fn process(
         for number in 0..CONNECTIONS {
             let (mut cluster, batches, tally, failure) = (cluster.further(number), batches.clone(), &tally, &failure);
             scope.spawn(move || {
-                if let Err(error) = batches
-                    .iter()
-                    .try_for_each(|batch| process_batch(&mut cluster, (action, whole_bytes), batch, tally))
+                if let Err(error) =
+                    batches.iter().try_for_each(|batch| process_batch(&mut cluster, rules, batch, tally))
                 {
                     failure.lock().expect("no panic while held").get_or_insert(error);
                 }
@@ -81,26 +93,28 @@ pub(super) fn process(
 
 fn process_batch(
     cluster: &mut Cluster,
-    (action, whole_bytes): (Action, usize),
+    Rules { action, capacity, keeps_expired }: Rules<'_>,
     mut keys: Vec<Key>,
     tally: &Mutex<Tally>,
 ) -> Done {
     // A pipeline waits each time that it changes the shard.
-    keys.sort_by_cached_key(|key| (key.db, slot_of(key.db, &key.name)));
+    keys.sort_by_cached_key(|key| (key.db, slot_of(key.db, &key.name), xxh3_64(&key.name)));
+    let cutoff = WallTime(if keeps_expired { 0 } else { now_ms() });
     let all = keys.len();
     let mut too_large = Vec::new();
-    for key in Vec::from_iter(keys.extract_if(.., |key| key.body.len() > whole_bytes)) {
-        if action == Action::Compare || !large::restore(cluster, &key, action == Action::Replace)? {
+    for key in Vec::from_iter(keys.extract_if(.., |key| key.body.len() > capacity.whole_bytes)) {
+        if action == Action::Compare || !large::restore(cluster, &key, cutoff, action == Action::Replace)? {
             too_large.push(key);
         }
     }
     if action != Action::Compare {
+        keys = set_strings(cluster, keys, &capacity.first_slots, action == Action::Replace)?;
         keys = restore(cluster, keys, action == Action::Replace)?;
     }
     let (mut different, mut only_counted) = (differing(cluster, &keys)?, 0);
     for key in &too_large {
-        // An import can end between the last piece and the expiry.
-        let is_alike = large::expiry_if_same_length(cluster, key)?.is_some_and(|expiry| has_expiry(key, expiry));
+        let is_alike =
+            large::expiry_if_same_length(cluster, key, cutoff)?.is_some_and(|expiry| has_expiry(key, expiry));
         only_counted += u64::from(is_alike);
         different.extend((!is_alike).then_some(key));
     }
@@ -117,6 +131,42 @@ fn process_batch(
 
 fn describe(key: &Key) -> String {
     if key.db == 0 { shown(&key.name) } else { format!("{} in database {}", shown(&key.name), key.db) }
+}
+
+/// Writes short strings without a lifetime in groups, which costs the nodes far less than RESTORE. The keys are sorted.
+/// Returns the other keys, and the groups that were refused.
+fn set_strings(cluster: &mut Cluster, mut keys: Vec<Key>, first_slots: &[u16], replaces: bool) -> Done<Vec<Key>> {
+    fn plain(key: &Key) -> Option<Cow<'_, [u8]>> {
+        let string = key.body.strip_prefix(&[types::STRING]).filter(|string| string.len() <= GROUP_VALUE_BYTES)?;
+        let (value, _) = take_string(string).filter(|_| key.expire_at.is_none())?;
+        (value.len() <= GROUP_VALUE_BYTES).then_some(value)
+    }
+    let mut groups: Vec<((u8, usize), Vec<usize>)> = Vec::new();
+    let (mut pipeline, mut values) = (Pipeline::default(), Vec::with_capacity(keys.len()));
+    for (position, key) in keys.iter().enumerate() {
+        // In one command, a second key with the same name would replace the first.
+        values.push(plain(key).filter(|_| position == 0 || keys[position - 1].name != key.name));
+        let slot = slot_of(key.db, &key.name).0;
+        let place = (key.db, first_slots.partition_point(|first| *first <= slot));
+        match groups.last_mut().filter(|(last, group)| *last == place && group.len() < GROUP_KEYS) {
+            _ if values[position].is_none() => {}
+            Some((_, group)) => group.push(position),
+            None => groups.push((place, vec![position])),
+        }
+    }
+    for ((db, _), group) in &groups {
+        let pairs = group.iter().flat_map(|i| [&keys[*i].name[..], values[*i].as_deref().unwrap_or_default()]);
+        pipeline.select(db);
+        pipeline.push(&Vec::from_iter([if replaces { &b"MSET"[..] } else { b"MSETNX" }].into_iter().chain(pairs)));
+    }
+    let mut is_written = vec![false; keys.len()];
+    for ((_, group), [selected, reply]) in groups.iter().zip(cluster.run(&pipeline)?.as_chunks().0) {
+        selected.clone().checked().map_err(|error| failed(format!("SELECT has failed: {error}")))?;
+        group.iter().for_each(|i| is_written[*i] = matches!(reply, Value::Int(1) | Value::Text(_)));
+    }
+    let mut is_written = is_written.into_iter();
+    keys.retain(|_| is_written.next() == Some(false));
+    Ok(keys)
 }
 
 /// Returns the keys that exist already.

@@ -1,21 +1,30 @@
-//! Imports a key that is too large for one command, element by element. Clients can see it half built.
+//! Imports a key that is too large for one command, element by element. It gets its name when it is complete.
 
+use super::Done;
 use super::client::{Pipeline, Value};
 use super::cluster::{Cluster, unless_temporary};
 use super::input::shown;
 use super::rdb::Key;
-use super::{Done, now_ms};
-use crema_core::WallTime;
 use crema_core::operation::collections::pieces::as_commands;
+use crema_core::{WallTime, slot_of};
 use std::io::{self, ErrorKind};
+use xxhash_rust::xxh3::xxh3_64;
 
 const PIPELINE_BYTES: usize = 256 * 1024;
 
-/// Returns whether it has written the key. Otherwise the key exists.
-pub(super) fn restore(cluster: &mut Cluster, key: &Key, replaces: bool) -> Done<bool> {
+/// In the slot of the key, so that renaming copies nothing. A repeated import finds the rest of an interrupted one there.
+fn unfinished_name(key: &Key) -> Vec<u8> {
+    let (hash, slot) = (xxh3_64(&key.name), slot_of(key.db, &key.name));
+    let mut names = (0u64..).map(|tag| format!("crema:import:{hash:016x}:{{{tag}}}").into_bytes());
+    names.find(|name| slot_of(key.db, name) == slot).expect("the numbers reach all slots")
+}
+
+/// Returns whether it has written the key. Otherwise the key exists. It leaves out fields that expire before `cutoff`.
+pub(super) fn restore(cluster: &mut Cluster, key: &Key, cutoff: WallTime, replaces: bool) -> Done<bool> {
     if !replaces && cluster.call(key.db, &[b"EXISTS", &key.name], |reply| Ok(reply == Value::Int(1)))? {
         return Ok(false);
     }
+    let name = unfinished_name(key);
     // Not each piece can be repeated, so each attempt begins with an absent key.
     cluster.attempt(|client| {
         let mut send = |pipeline: Pipeline| {
@@ -25,8 +34,8 @@ pub(super) fn restore(cluster: &mut Cluster, key: &Key, replaces: bool) -> Done<
         };
         let (mut pipeline, mut sent) = (Pipeline::default(), Ok(()));
         pipeline.select(key.db);
-        pipeline.push(&[&b"DEL"[..], &key.name]);
-        let length = as_commands(&key.name, &key.body, WallTime(now_ms()), &mut |words| {
+        pipeline.push(&[&b"DEL"[..], &name]);
+        let length = as_commands(&name, &key.body, cutoff, &mut |words| {
             if sent.is_ok() {
                 pipeline.push(words);
             }
@@ -38,18 +47,28 @@ pub(super) fn restore(cluster: &mut Cluster, key: &Key, replaces: bool) -> Done<
         sent.and_then(|()| send(pipeline)).map_err(named)?;
         let (command, count) = length.ok_or_else(|| named(io::Error::new(ErrorKind::Unsupported, "it is damaged")))?;
         // A push of an earlier attempt may have arrived late.
-        if command == "LLEN" && client.call(&[b"LLEN", &key.name])? != Value::Int(count as i64) {
+        if command == "LLEN" && client.call(&[b"LLEN", &name])? != Value::Int(count as i64) {
             return Err(named(io::Error::other("the list has another length")));
         }
-        Ok(())
-    })?;
-    let expire = |at: u64| cluster.call(key.db, &[b"PEXPIREAT", &key.name, at.to_string().as_bytes()], |_| Ok(()));
-    key.expire_at.map_or(Ok(()), expire).map(|()| true)
+        let mut last = Pipeline::of(&[b"MULTI"]);
+        key.expire_at.inspect(|at| last.push(&[b"PEXPIREAT", &name[..], at.to_string().as_bytes()]));
+        last.push(&[if replaces { &b"RENAME"[..] } else { b"RENAMENX" }, &name, &key.name]);
+        last.push(&[&b"DEL"[..], &name]);
+        last.push(&[b"EXEC"]);
+        let reply = client.run(&[&last])?.pop().unwrap_or(Value::Nil);
+        unless_temporary(&reply)?;
+        match &reply.array().map_err(named)?[..] {
+            // It has expired meanwhile.
+            [.., Value::Error(why), _] if why.contains("no such key") => Ok(true),
+            [.., renamed, _] => renamed.clone().checked().map(|reply| reply != Value::Int(0)).map_err(named),
+            _ => Err(named(io::Error::other("replies are missing"))),
+        }
+    })
 }
 
 /// The expiry of the key in the cluster, if it has as many elements. The cluster may be unable to return the whole value.
-pub(super) fn expiry_if_same_length(cluster: &mut Cluster, key: &Key) -> Done<Option<i64>> {
-    let Some((command, count)) = as_commands(&key.name, &key.body, WallTime(now_ms()), &mut |_| {}) else {
+pub(super) fn expiry_if_same_length(cluster: &mut Cluster, key: &Key, cutoff: WallTime) -> Done<Option<i64>> {
+    let Some((command, count)) = as_commands(&key.name, &key.body, cutoff, &mut |_| {}) else {
         return Ok(None);
     };
     let mut pipeline = Pipeline::default();

@@ -5,7 +5,6 @@ use super::client::{Client, Pipeline, TIMEOUT};
 use super::commands::{Command, Reader};
 use super::fetch::{self, Answer, Position};
 use super::input::Input;
-use super::lifetimes::Lifetimes;
 use super::replay::Batch;
 use super::server::Server;
 use super::{Done, failed};
@@ -39,7 +38,6 @@ struct Disconnected(io::Error);
 /// What all links use.
 pub(super) struct Shared<'a> {
     pub(super) backlog: Backlog,
-    pub(super) lifetimes: &'a Lifetimes,
     /// By server: the offset up to which the cluster has its commands.
     pub(super) applied: Vec<AtomicU64>,
     pub(super) stops: AtomicBool,
@@ -96,7 +94,7 @@ impl Link<'_> {
             for command in commands {
                 if self.accepts(&command)? {
                     writes += u64::from(!command.is(&["del", "unlink", "hdel"]));
-                    batch.push(command, shared.lifetimes);
+                    batch.push(command);
                 }
             }
             self.position.offset = input.offset;

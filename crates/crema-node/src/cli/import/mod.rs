@@ -19,8 +19,9 @@ mod format_2;
 mod input;
 mod keys;
 mod large;
-mod lifetimes;
+mod libraries;
 mod link;
+mod pause;
 mod rdb;
 mod replay;
 mod server;
@@ -32,14 +33,14 @@ use crate::cli::text::say;
 use crate::cli::{CliError, HttpArgs, config};
 use crate::clock;
 use check::{Capacity, Survey, memory_of};
-use client::{Pipeline, Value};
+use client::Value;
 use cluster::Cluster;
 use crema_core::operation::backup::MAX_RAISED_TOKEN;
+use crema_core::version::PAUSE_VERSION;
 use fetch::Answer;
 use files::{Item, Part};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressFinish, ProgressStyle};
-use keys::{Action, Tally};
-use lifetimes::Lifetimes;
+use keys::{Action, Rules, Tally};
 use rdb::{Key, Record};
 use replay::{Batch, Replay};
 use server::{Primaries, Server};
@@ -51,8 +52,8 @@ pub(super) const HELP: &str = "\
 It first reads the whole source. A damaged source, or one that does not fit, changes nothing.
 You can repeat an interrupted import. docs/moving.md has the steps of a move from Redis.";
 
-const UNFINISHED: &str = "The import is unfinished, and its keys do not expire yet: repeat it with --flush, or keep what has \
-                          arrived with `crema import --finish`";
+const UNFINISHED: &str =
+    "The import is unfinished: repeat it with --flush, or keep what has arrived with `crema import --finish`";
 const OF_SCAN: &str =
     "Each key is read at another moment, and later writes are missed. Stop the writers for an exact copy.";
 
@@ -106,7 +107,7 @@ struct Import<'a> {
     args: &'a ImportArgs,
     cluster: Cluster,
     capacity: Capacity,
-    /// The cluster may have postponed lifetimes of this import.
+    /// The cluster has the marker of this import, and its keys do not expire.
     is_replaying: bool,
     /// Those that it has found so far.
     users: Vec<Vec<u8>>,
@@ -152,8 +153,8 @@ pub(super) fn import(args: &ImportArgs) -> Done {
 }
 
 fn finish_interrupted(cluster: &mut Cluster) -> Done {
-    replay::finish(cluster, &Lifetimes::unknown())?;
-    say("All keys have their lifetimes. The cluster has what had arrived before the interruption.");
+    replay::finish(cluster)?;
+    say("Keys expire again. The cluster has what had arrived before the interruption.");
     Ok(())
 }
 
@@ -187,24 +188,25 @@ impl Import<'_> {
             self.flush()?;
         }
         if !has_commands {
-            self.load(parts, if self.args.replace { Action::Replace } else { Action::Add }, None)?;
+            self.load(parts, if self.args.replace { Action::Replace } else { Action::Add })?;
             if self.args.verify {
                 self.verify(parts)?;
             }
             return if self.args.users { self.set_users() } else { Ok(()) };
         }
-        let (mut replay, lifetimes) = (self.begin_replay()?, Lifetimes::default());
-        self.load(parts, Action::Add, Some(&lifetimes))?;
-        self.repeat(parts, &mut replay, &lifetimes)?;
-        replay.finish(&lifetimes)
+        let mut replay = self.begin_replay()?;
+        self.load(parts, Action::Add)?;
+        // Only a server knows the keys after the commands.
+        if self.args.verify {
+            self.verify(parts)?;
+            say("These are the keys before the commands. The import fails if a command does.");
+        }
+        self.repeat(parts, &mut replay)?;
+        replay.finish()
     }
 
     /// For an append-only file.
     fn allows_commands(&self) -> Done {
-        if self.args.verify {
-            let why = "--verify cannot know the result of commands: import without it, or from the running server";
-            return Err(CliError::Usage(why.to_owned()));
-        }
         if self.args.sources.len() > 1 {
             return Err(CliError::Usage("an append-only file must be the only source".to_owned()));
         }
@@ -215,7 +217,8 @@ impl Import<'_> {
     fn check(&self, parts: &[Part]) -> Done<Survey> {
         let survey = Survey::of(parts, &self.capacity)?;
         say(survey.report(&self.capacity, self.args.users));
-        match survey.lacks_memory(&self.capacity) {
+        let kept = if self.args.flush { &[][..] } else { &self.capacity.libraries };
+        match survey.lacks_memory(&self.capacity).or_else(|| survey.libraries.objection(kept, self.args.replace)) {
             Some(why) => Err(failed(format!("{why}. Nothing was changed"))),
             None if survey.has_gaps && (survey.commands > 0 || self.args.follow) => Err(failed(
                 "commands would give wrong results without what does not fit: import an RDB file. Nothing was changed",
@@ -229,7 +232,8 @@ impl Import<'_> {
 
     /// Commands would also act on keys that are not theirs.
     fn needs_empty_cluster(&self) -> Done {
-        let Capacity { keys, libraries, .. } = self.capacity;
+        self.capacity.needs_version(PAUSE_VERSION)?;
+        let (keys, libraries) = (self.capacity.keys, self.capacity.libraries.len() as u64);
         if keys + libraries == 0 || self.args.flush {
             return Ok(());
         }
@@ -251,15 +255,15 @@ impl Import<'_> {
     }
 
     /// The commands of append-only files.
-    fn repeat(&self, parts: &[Part], replay: &mut Replay, lifetimes: &Lifetimes) -> Done {
+    fn repeat(&self, parts: &[Part], replay: &mut Replay) -> Done {
         let (bar, mut batch, mut count) = (progress("repeating", parts), Batch::default(), 0);
         for part in parts {
-            part.read(&bar, |item| {
+            part.read(&bar, self.capacity.key_bytes(), |item| {
                 let Item::Commands(commands) = item else { return Ok(()) };
                 for command in
                     commands.into_iter().filter(|command| command.unfit(self.capacity.request_bytes).is_none())
                 {
-                    batch.push(command, lifetimes);
+                    batch.push(command);
                     count += 1;
                 }
                 if batch.is_full() { replay.commit(&std::mem::take(&mut batch)) } else { Ok(()) }
@@ -271,15 +275,13 @@ impl Import<'_> {
     }
 
     /// Everything except commands.
-    fn load(&mut self, parts: &[Part], action: Action, lifetimes: Option<&Lifetimes>) -> Done {
+    fn load(&mut self, parts: &[Part], action: Action) -> Done {
         let (mut for_code, replaces) = (self.cluster.further(0), action == Action::Replace);
         let mut users = Vec::new();
         let tally = self.process(parts, "importing", action, |record, take| match record {
-            Record::Key(mut key) => {
-                lifetimes.inspect(|lifetimes| lifetimes.postpone_key(&mut key));
-                if key.expire_at.is_some_and(|at| at < now_ms()) { Ok(()) } else { take(key) }
-            }
-            Record::Library(source) => load_library(&mut for_code, &source, replaces),
+            Record::Key(key) if !self.is_replaying && key.expire_at.is_some_and(|at| at < now_ms()) => Ok(()),
+            Record::Key(key) => take(key),
+            Record::Library(source) => libraries::load(&mut for_code, &source, replaces),
             Record::Script(source) => for_code.call(0, &[b"SCRIPT", b"LOAD", &source], |_| Ok(())),
             Record::Token(token) => raise_token(&mut for_code, token),
             Record::User(user) => {
@@ -337,9 +339,10 @@ impl Import<'_> {
         mut handle: impl FnMut(Record, &mut dyn FnMut(Key) -> Done) -> Done,
     ) -> Done<Tally> {
         let bar = progress(name, parts);
-        keys::process(&self.cluster, (action, self.capacity.whole_bytes), |take| {
+        let rules = Rules { action, capacity: &self.capacity, keeps_expired: self.is_replaying };
+        keys::process(&self.cluster, rules, |take| {
             parts.iter().try_for_each(|part| {
-                part.read(&bar, |item| match item {
+                part.read(&bar, self.capacity.key_bytes(), |item| match item {
                     Item::Record(Record::Key(key)) if self.args.partial && memory_of(&key).is_err() => Ok(()),
                     Item::Record(record) => handle(record, take),
                     Item::Commands(_) => Ok(()),
@@ -354,20 +357,6 @@ fn raise_token(cluster: &mut Cluster, token: u64) -> Done {
         say(format!("Fencing tokens continue at {MAX_RAISED_TOKEN}, although the source had reached {token}."));
     }
     cluster.call(0, &[b"RAISETOKEN", token.min(MAX_RAISED_TOKEN).to_string().as_bytes()], |_| Ok(()))
-}
-
-/// Each primary of a Redis Cluster has the same libraries, and so does a cluster after an interrupted import.
-fn load_library(cluster: &mut Cluster, source: &[u8], replaces: bool) -> Done {
-    let words = [Some(&b"FUNCTION"[..]), Some(b"LOAD"), replaces.then_some(b"REPLACE"), Some(source)];
-    let reply = cluster.run(&Pipeline::of(&Vec::from_iter(words.into_iter().flatten())))?;
-    let [Value::Error(why)] = &reply[..] else { return Ok(()) };
-    let payload = cluster.call(0, &[b"FUNCTION", b"DUMP"], Value::text)?;
-    if crema_core::operation::rdb::decode_libraries(&payload).is_some_and(|all| all.iter().any(|own| **own == *source))
-    {
-        return Ok(());
-    }
-    let advice = if why.contains("already exists") { ". --replace overwrites it" } else { "" };
-    Err(failed(format!("cannot load a library of functions: {why}{advice}")))
 }
 
 fn differences(tally: &Tally, advice: &str) -> Done {

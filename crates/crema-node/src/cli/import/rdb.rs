@@ -5,7 +5,7 @@
 
 use super::input::{Input, invalid, shown};
 use super::unfit::Unfit;
-use crema_core::limits::{DATABASES, MAX_KEY_BYTES, MAX_REQUEST_BYTES};
+use crema_core::limits::{DATABASES, MAX_KEY_BYTES};
 use crema_core::operation::rdb::file::{AUXILIARY, END, EXPIRY_MS, SCRIPT_FIELD, SELECT, TOKEN_FIELD, USER_FIELD};
 use crema_core::operation::rdb::types::*;
 use crema_core::operation::rdb::{NEWEST_VERSION, VALKEY_VERSIONS, has_type, put_length, take_string};
@@ -65,8 +65,9 @@ pub(super) struct Reader<'a, R> {
     db: u64,
     /// A copy of what was read since it was last taken.
     copy: Vec<u8>,
-    /// The copy is incomplete, because no command could carry it.
+    /// The copy is incomplete, because it has exceeded `max_bytes`.
     is_too_large: bool,
+    max_bytes: usize,
 }
 
 /// Whether an RDB file can start with this byte. An append-only file cannot.
@@ -75,7 +76,7 @@ pub(super) fn may_start_with(byte: u8) -> bool {
 }
 
 impl<'a, R: BufRead> Reader<'a, R> {
-    pub(super) fn open(input: &'a mut Input<R>) -> io::Result<Self> {
+    pub(super) fn open(input: &'a mut Input<R>, max_bytes: usize) -> io::Result<Self> {
         input.checksum = Some(0);
         let head: [u8; 9] = input.array()?;
         let digits = head.strip_prefix(b"REDIS").or(head.strip_prefix(b"VALKEY"));
@@ -86,7 +87,7 @@ impl<'a, R: BufRead> Reader<'a, R> {
                 "the RDB version {version} is unknown: Crema reads those up to {NEWEST_VERSION} (Redis 8.8) and of Valkey 9"
             )));
         }
-        Ok(Reader { input, version, db: 0, copy: Vec::new(), is_too_large: false })
+        Ok(Reader { input, version, db: 0, copy: Vec::new(), is_too_large: false, max_bytes })
     }
 
     /// `None` after the checksum.
@@ -162,7 +163,7 @@ impl<'a, R: BufRead> Reader<'a, R> {
         let why = match u8::try_from(self.db).ok().filter(|db| *db < DATABASES) {
             None => Unfit::Database,
             Some(_) if name.len() > MAX_KEY_BYTES => Unfit::LongName,
-            Some(_) if self.is_too_large => Unfit::Larger(MAX_REQUEST_BYTES),
+            Some(_) if self.is_too_large => Unfit::Larger(self.max_bytes),
             Some(_) if code != STRING && self.copy[1..] == [0] => return Ok(None),
             Some(db) => return Ok(Some(Record::Key(Key { db, name, expire_at, body: self.take_copy() }))),
         };
@@ -299,7 +300,7 @@ impl<'a, R: BufRead> Reader<'a, R> {
     }
 
     fn limit_copy(&mut self) {
-        if self.copy.len() > MAX_REQUEST_BYTES {
+        if self.copy.len() > self.max_bytes {
             (self.copy, self.is_too_large) = (Vec::new(), true);
         }
     }

@@ -9,12 +9,12 @@
 use super::client::{Pipeline, Value};
 use super::cluster::{Cluster, unless_temporary};
 use super::commands::Command;
-use super::lifetimes::Lifetimes;
+use super::pause::{self, Pause};
 use super::{Done, failed};
 use crate::cli::text::say;
 use std::io;
 
-/// In database 0. It exists while lifetimes are postponed.
+/// In database 0. It exists until the import is finished.
 const MARKER: &[u8] = b"crema:import";
 /// A batch ends after so many bytes.
 const BATCH_BYTES: usize = 256 * 1024;
@@ -29,12 +29,11 @@ pub(super) struct Batch {
 }
 
 impl Batch {
-    pub(super) fn push(&mut self, mut command: Command, lifetimes: &Lifetimes) {
+    pub(super) fn push(&mut self, command: Command) {
         if self.db.replace(command.db) != Some(command.db) {
             self.commands.select(command.db);
         }
         self.has_flush |= command.is(&["flushall", "flushdb"]);
-        lifetimes.postpone_command(&mut command);
         self.commands.push(&command.words);
     }
 
@@ -45,6 +44,8 @@ impl Batch {
 
 pub(super) struct Replay {
     cluster: Cluster,
+    /// Until the end.
+    pause: Option<Pause>,
     /// Differs from that of other imports.
     id: u64,
     /// Committed batches.
@@ -53,10 +54,11 @@ pub(super) struct Replay {
 }
 
 impl Replay {
-    /// Creates the marker. The cluster must be empty.
+    /// Pauses expiry, and creates the marker. The cluster must be empty.
     pub(super) fn begin(cluster: Cluster) -> Done<Replay> {
         let id = getrandom::u64().map_err(|error| failed(format!("cannot get a random number: {error}")))?;
-        let mut replay = Replay { cluster, id, number: 0, has_unseen_replies: false };
+        let pause = Some(Pause::begin(cluster.further(0))?);
+        let mut replay = Replay { cluster, pause, id, number: 0, has_unseen_replies: false };
         replay.commit(&Batch::default()).map(|()| replay)
     }
 
@@ -65,6 +67,7 @@ impl Replay {
     }
 
     pub(super) fn commit(&mut self, batch: &Batch) -> Done {
+        self.pause.take_if(|pause| pause.has_failed()).map_or(Ok(()), Pause::end)?;
         let (before, after) = (self.marker(self.number), self.marker(self.number + 1));
         let mut watch = Pipeline::of(&[b"SELECT", b"0"]);
         watch.push(&[b"WATCH", MARKER]);
@@ -98,12 +101,13 @@ impl Replay {
         Err(failed(format!("the cluster cannot repeat the commands of Redis: {why}")))
     }
 
-    /// Ends the delay of the lifetimes.
-    pub(super) fn finish(&mut self, lifetimes: &Lifetimes) -> Done {
+    /// Lets keys expire.
+    pub(super) fn finish(&mut self) -> Done {
         if self.has_unseen_replies {
             say("Some replies were lost on the way. Their commands ran once, but an error of one would not be known.");
         }
-        finish(&mut self.cluster, lifetimes)
+        self.pause.take().map_or(Ok(()), Pause::end)?;
+        delete_marker(&mut self.cluster)
     }
 }
 
@@ -121,9 +125,12 @@ impl Outcome {
     }
 }
 
-/// The marker stays until all keys have their lifetimes.
-pub(super) fn finish(cluster: &mut Cluster, lifetimes: &Lifetimes) -> Done {
-    lifetimes.undo_delay(cluster)?;
+/// For an import that was interrupted.
+pub(super) fn finish(cluster: &mut Cluster) -> Done {
+    pause::resume(cluster).and_then(|()| delete_marker(cluster))
+}
+
+fn delete_marker(cluster: &mut Cluster) -> Done {
     cluster.call(0, &[b"DEL", MARKER], |_| Ok(()))
 }
 

@@ -1,11 +1,13 @@
 //! The readers, on correct and on damaged bytes. `tests/tests/process/import.rs` has the tests with real servers.
 
+use super::client::Pipeline;
 use super::commands::Command;
 use super::input::Input;
 use super::unfit::Unfit;
 use super::*;
 use clap::Parser;
 use crema_core::WallTime;
+use crema_core::operation::collections::pieces::as_commands;
 use crema_core::operation::collections::summary::summarise;
 use crema_core::operation::rdb::crc64;
 use proptest::prelude::*;
@@ -35,7 +37,7 @@ fn rdb_file() -> Vec<u8> {
 fn items(bytes: &[u8]) -> Result<Vec<Item>, String> {
     let (mut file, mut items) = (files::temporary().unwrap(), Vec::new());
     file.write_all(bytes).unwrap();
-    let read = Part::new("f".to_owned(), file).unwrap().read(&ProgressBar::hidden(), |item| {
+    let read = Part::new("f".to_owned(), file).unwrap().read(&ProgressBar::hidden(), usize::MAX, |item| {
         items.push(item);
         Ok(())
     });
@@ -170,16 +172,15 @@ fn addresses_work_as_people_type_them_and_errors_hide_the_password() {
 
 /// As an import reads them, with the check of each value.
 fn read_all(bytes: &[u8]) {
-    let _ = files::read(&mut Input::new(bytes), &mut |item| {
+    let _ = files::read(&mut Input::new(bytes), 999, &mut |item| {
         match item {
-            Item::Record(Record::Key(mut key)) => {
-                let was_valid = summarise(0, &key.body, WallTime(0)).is_some();
-                Lifetimes::default().postpone_key(&mut key);
-                assert_eq!(summarise(0, &key.body, WallTime(0)).is_some(), was_valid);
+            Item::Record(Record::Key(key)) => {
+                let is_valid = summarise(0, &key.body, WallTime(0)).is_some();
+                assert_eq!(as_commands(b"k", &key.body, WallTime(0), &mut |_| {}).is_some(), is_valid);
             }
             Item::Commands(commands) => commands.into_iter().for_each(|command| {
                 command.unfit(999);
-                Batch::default().push(command, &Lifetimes::default());
+                Batch::default().push(command);
             }),
             Item::Record(_) => {}
         }

@@ -9,6 +9,9 @@ use std::hash::{Hash, Hasher};
 use stream::contents::{Contents, PlainPending, export};
 use xxhash_rust::xxh3::Xxh3;
 
+/// The compressed strings of a very large value may expand to so many times its size.
+const EXPANSION: usize = 8;
+
 /// A valid value.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Summary {
@@ -57,23 +60,13 @@ pub fn summarise(key_len: usize, body: &[u8], now: WallTime) -> Option<Summary> 
     Some(summary)
 }
 
-/// The body of a hash, after `change` has replaced the expiry of each field that has one.
-pub fn change_field_lifetimes(body: &[u8], change: impl Fn(u64) -> u64) -> Option<Vec<u8>> {
-    let old = open(body, WallTime(0)).filter(|old| old.kind() == ValueType::HASH)?;
-    let mut new = Collection::new(ValueType::HASH);
-    for hash::Field { name, value, expire_at } in hash::fields(&old, LogTime(0)) {
-        hash::insert(&mut new, name, value, if expire_at == 0 { 0 } else { change(expire_at) });
-    }
-    encode(&new, time(WallTime(0)), (LogVersion::NEWEST, Flavour::Redis), usize::MAX, &mut Work::new(usize::MAX))
-        .ok()?
-}
-
 pub(super) fn time(now: WallTime) -> EntryTime {
     EntryTime::new(LogTime(now.0), 0)
 }
 
 pub(super) fn open(body: &[u8], now: WallTime) -> Option<Collection> {
-    decode(body, time(now), LogVersion::NEWEST, crate::limits::MAX_REPLY_BYTES, &mut Work::new(usize::MAX)).ok()
+    let room = crate::limits::MAX_REPLY_BYTES.max(body.len().saturating_mul(EXPANSION));
+    decode(body, time(now), LogVersion::NEWEST, room, &mut Work::new(usize::MAX)).ok()
 }
 
 fn digest(of: impl Hash) -> u64 {

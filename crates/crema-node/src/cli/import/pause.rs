@@ -1,0 +1,63 @@
+//! Keeps keys and fields from expiring while commands are repeated. See `docs/design/import.md`.
+//!
+//! A command arrives later than it ran in Redis. If its key had expired here meanwhile, a renewed session would be lost.
+
+use super::client::Value;
+use super::cluster::Cluster;
+use super::{Done, failed};
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+/// Keys expire again so long after the import has died.
+const LEASE: Duration = Duration::from_secs(600);
+const RENEWAL_PERIOD: Duration = Duration::from_secs(10);
+
+/// A thread renews it. If it is dropped, the pause ends with its lease.
+pub(super) struct Pause {
+    stop: mpsc::Sender<()>,
+    thread: JoinHandle<Done<Cluster>>,
+}
+
+impl Pause {
+    /// The cluster must be empty.
+    pub(super) fn begin(mut cluster: Cluster) -> Done<Pause> {
+        set(&mut cluster, LEASE)?;
+        if !set(&mut cluster, LEASE)? {
+            return Err(failed("a client writes to the cluster: stop it, and repeat the import with --flush"));
+        }
+        let (stop, stopped) = mpsc::channel();
+        let thread = std::thread::spawn(move || {
+            loop {
+                let is_last = stopped.recv_timeout(RENEWAL_PERIOD) != Err(RecvTimeoutError::Timeout);
+                if !set(&mut cluster, LEASE)? {
+                    return Err(failed("keys may have expired too early, because the import stood still for too long"));
+                }
+                if is_last {
+                    return Ok(cluster);
+                }
+            }
+        });
+        Ok(Pause { stop, thread })
+    }
+
+    /// If so, [`Pause::end`] says why.
+    pub(super) fn has_failed(&self) -> bool {
+        self.thread.is_finished()
+    }
+
+    /// Fails unless the pause has lasted until now.
+    pub(super) fn end(self) -> Done {
+        drop(self.stop);
+        resume(&mut self.thread.join().expect("it does not panic")?)
+    }
+}
+
+pub(super) fn resume(cluster: &mut Cluster) -> Done {
+    set(cluster, Duration::ZERO).map(drop)
+}
+
+/// Returns whether expiry was paused in all shards.
+fn set(cluster: &mut Cluster, time: Duration) -> Done<bool> {
+    cluster.call(0, &[b"PAUSEEXPIRY", time.as_millis().to_string().as_bytes()], |reply| Ok(reply == Value::Int(0)))
+}
