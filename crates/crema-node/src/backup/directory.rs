@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! CLUSTER-NODE-YYYYMMDD-HHMMSS.rdb   a complete backup, with the time of its start in UTC
+//! CLUSTER-NODE-YYYYMMDD-HHMMSS-kept.rdb   the last one before the cluster lost its data. Only an operator deletes it.
 //! CLUSTER-NODE-empty.rdb             the last one without keys. It replaces no other, because all data may just be lost.
 //! CLUSTER-NODE-unfinished            is being written
 //! ```
@@ -10,7 +11,7 @@ use super::{Backups, Sink, Status};
 use crate::clock;
 use crate::disk::{create_dir, create_file, sync_dir};
 use crate::driver::client::Client;
-use crema_core::NodeId;
+use crema_core::{NodeId, WallTime};
 use std::fs::File;
 use std::io::{self, Write};
 use std::path::PathBuf;
@@ -68,7 +69,7 @@ impl Directory {
     }
 
     pub(super) fn new_file(&self) -> NewFile {
-        NewFile { directory: self.clone(), began_ms: clock::now().wall.0, file: None, unsynced: 0 }
+        NewFile { directory: self.clone(), began_ms: clock::now().wall.0, since_ms: 0, file: None, unsynced: 0 }
     }
 
     /// A clock that was set back must not stop the backups.
@@ -96,9 +97,17 @@ pub(crate) async fn schedule(backups: Arc<Backups>, driver: Client) {
     }
 }
 
+fn dated(ms: u64) -> io::Result<String> {
+    let at = time::OffsetDateTime::from_unix_timestamp((ms / 1000) as i64).map_err(io::Error::other)?;
+    let ((year, month, day), (hour, minute, second)) = (at.to_calendar_date(), at.to_hms());
+    Ok(format!("{year:04}{:02}{day:02}-{hour:02}{minute:02}{second:02}.rdb", u8::from(month)))
+}
+
 pub(super) struct NewFile {
     directory: Directory,
     began_ms: u64,
+    /// See [`Sink::begin`].
+    since_ms: u64,
     /// The thread of the backup creates it.
     file: Option<File>,
     unsynced: usize,
@@ -124,10 +133,15 @@ impl NewFile {
     }
 
     fn publish(&mut self, keys: u64) -> io::Result<()> {
-        let at = time::OffsetDateTime::from_unix_timestamp((self.began_ms / 1000) as i64).map_err(io::Error::other)?;
-        let ((year, month, day), (hour, minute, second)) = (at.to_calendar_date(), at.to_hms());
-        let dated = format!("{year:04}{:02}{day:02}-{hour:02}{minute:02}{second:02}.rdb", u8::from(month));
-        let path = self.directory.file(if keys == 0 { EMPTY } else { &dated });
+        let path = self.directory.file(&if keys == 0 { EMPTY.to_owned() } else { dated(self.began_ms)? });
+        // A cluster that has started again without its data would replace all good backups.
+        let first_own = self.directory.file(&dated(self.since_ms)?);
+        if let Some(last) = self.directory.list().pop().filter(|last| *last < first_own && keys > 0) {
+            std::fs::rename(
+                &last,
+                last.with_file_name(format!("{}-kept.rdb", last.file_stem().unwrap_or_default().display())),
+            )?;
+        }
         self.file.iter().try_for_each(File::sync_all)?;
         std::fs::rename(self.path(), &path)?;
         sync_dir(&self.directory.path)?;
@@ -142,6 +156,10 @@ impl NewFile {
 }
 
 impl Sink for NewFile {
+    fn begin(&mut self, since: WallTime) {
+        self.since_ms = since.0;
+    }
+
     fn write(&mut self, bytes: Vec<u8>) -> Result<(), String> {
         self.append(&bytes).map_err(|error| self.explain(error))
     }
@@ -195,6 +213,21 @@ mod tests {
         save(7, Some(1));
         assert_eq!(names(), "19700101-000007.rdb 20261227-043650.rdb empty.rdb");
         assert!(foreign.iter().all(|name| dir.path().join(name).exists()));
+    }
+
+    #[test]
+    fn the_last_backup_before_a_loss_of_data_stays() {
+        let dir = tempfile::tempdir().unwrap();
+        let directory = Directory::new(dir.path().into(), ("c", NodeId(1)), 1, 0);
+        for (since, seconds) in [(1, 2), (1, 3), (4, 5), (4, 6), (7, 8), (7, 9)] {
+            let mut file = directory.new_file();
+            file.began_ms = seconds * 1000;
+            file.begin(WallTime(since * 1000));
+            file.write(b"data".into()).and_then(|()| file.finish(1)).unwrap();
+        }
+        let mut names = Vec::from_iter(std::fs::read_dir(dir.path()).unwrap().map(|file| file.unwrap().file_name()));
+        names.sort();
+        assert_eq!(names, ["c-1-19700101-000003-kept.rdb", "c-1-19700101-000006-kept.rdb", "c-1-19700101-000009.rdb"]);
     }
 
     #[test]

@@ -9,6 +9,7 @@ pub(crate) mod directory;
 use crate::clock;
 use crate::driver::{Input, Inputs};
 use crate::users::Users;
+use crema_core::WallTime;
 use crema_core::log::export::Export;
 use crema_core::operation::rdb::file::{Flavour, USER_FIELD};
 use crema_shard::message::shared::Name;
@@ -34,6 +35,9 @@ const STOPPING: &str = "the node is stopping";
 
 /// Where a backup goes. An error says what is wrong.
 pub(crate) trait Sink: Send + 'static {
+    /// Its moment has passed. The cluster's data goes back to `since`.
+    fn begin(&mut self, _since: WallTime) {}
+
     /// Takes the next bytes of the file.
     fn write(&mut self, bytes: Vec<u8>) -> Result<(), String>;
 
@@ -171,7 +175,8 @@ impl Backups {
         let (running, mut export) = (Running { driver, number, events }, Export::new(flavour));
         loop {
             match running.events.recv_timeout(MAX_SILENCE).or(Err(STOPPING))? {
-                BackupEvent::Began { keys } => {
+                BackupEvent::Began { keys, since } => {
+                    sink.begin(since);
                     (0..WINDOW).try_for_each(|_| running.ask(BackupRequest::Next))?;
                     self.lock().keys_expected = keys;
                     export.file().field(b"ctime", (clock::now().wall.0 / 1000).to_string().as_bytes());

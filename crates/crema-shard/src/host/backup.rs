@@ -198,7 +198,8 @@ impl Host {
             if matches!(done.result, ClientResult::Reply(Reply::Ok) | ClientResult::Unknown) {
                 (own.stage, own.progress) = (Stage::Reading(0, now.mono), now.mono);
                 let keys = own.sources.iter().filter_map(|source| source.keys).sum();
-                self.out.backups.push((own.number, BackupEvent::Began { keys }));
+                let since = self.state.as_ref().map(|state| state.recovery.map_or(state.created_at, |last| last.at));
+                self.out.backups.push((own.number, BackupEvent::Began { keys, since: since.unwrap_or_default() }));
                 self.pull(now);
             } else {
                 self.fail_backup(

@@ -144,7 +144,7 @@ impl Host {
     /// The replies for other nodes share the memory of the backlog. The largest one does not count, so that it neither
     /// waits for ever, nor lets others wait.
     fn start_long_reads(&mut self) {
-        let most_running = if self.config.memory.max_memory > 0 { RUNNING_WITH_MEMORY_LIMIT } else { RUNNING };
+        let most_running = if self.replicas.max_memory() > 0 { RUNNING_WITH_MEMORY_LIMIT } else { RUNNING };
         for position in 0..self.long_reads.open.len() {
             let next = &self.long_reads.open[position];
             let running = || self.long_reads.open.iter().filter(|open| open.is_running());

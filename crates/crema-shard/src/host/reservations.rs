@@ -40,7 +40,7 @@ impl Host {
         let (least, most) = all.fold((0, 0), |sum, bytes| (sum.0 + bytes.0, sum.1 + bytes.1));
         // Only the shell sees what large collections really share. It lowers the share when memory is short.
         let bytes: u64 = if self.share < WHOLE_SHARE { most } else { least };
-        let limit = self.config.memory.max_memory;
+        let limit = self.replicas.max_memory();
         let is_short = limit != 0 && bytes > limit / MEMORY_PARTS;
         for (shard, _) in self.reservations.iter().filter(|(_, until)| is_short || now >= **until) {
             let why = if is_short { BackupEnd::Memory } else { BackupEnd::Lost };

@@ -37,6 +37,11 @@ impl Replicas {
         }
     }
 
+    /// The limit of this node, also after CONFIG SET. 0 if it has none.
+    pub fn max_memory(&self) -> u64 {
+        self.options.memory.max_memory
+    }
+
     /// Sets the usable part of a node's memory.
     pub fn set_share(&mut self, node: NodeId, share: u8) {
         match share {
