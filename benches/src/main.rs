@@ -34,6 +34,7 @@ mod shards;
 mod snapshot;
 mod soak;
 mod stats;
+mod switch;
 mod transfer;
 mod types;
 mod users;
@@ -104,6 +105,8 @@ enum Bench {
     Large(large::Args),
     /// `crema import` of an RDB file, beside Redis loading it, and `crema backup` beside writers.
     Import(import::Args),
+    /// The pause of a job queue that moves from Redis with `crema import --follow`.
+    Switch(switch::Args),
     /// Commands on 100 MB and on millions of elements next to Redis, and small requests meanwhile.
     Long(long::Args),
     /// Time from kill -9 until every shard accepts writes again.
@@ -142,6 +145,7 @@ fn main() -> ExitCode {
         Bench::Transfer(args) => transfer::run(args),
         Bench::Durable(args) => durable::run(args),
         Bench::Import(args) => import::run(args),
+        Bench::Switch(args) => switch::run(args),
         Bench::Large(args) => large::run(args),
         Bench::Long(args) => long::run(args),
         Bench::Restart(args) => restart::run(args),
