@@ -29,6 +29,8 @@ pub(super) const MARK_BYTES: usize = 40;
 const FIRST_VERSION_WITH_CHECKSUM: u16 = 5;
 /// The first byte of a string that is a number of 1, 2 or 4 bytes, or is compressed.
 const SPECIAL_STRINGS: std::ops::RangeInclusive<u8> = 0xc0..=0xc3;
+/// A buffer up to this size serves the next value, too, so that it need not grow again.
+const REUSED_BYTES: usize = 16 * 1024;
 const ID_BYTES: u64 = 16;
 const TIME_BYTES: u64 = 8;
 
@@ -307,7 +309,12 @@ impl<'a, R: BufRead> Reader<'a, R> {
 
     fn take_copy(&mut self) -> Vec<u8> {
         self.is_too_large = false;
-        std::mem::take(&mut self.copy)
+        if self.copy.capacity() > REUSED_BYTES {
+            return std::mem::take(&mut self.copy);
+        }
+        let copy = self.copy.clone();
+        self.copy.clear();
+        copy
     }
 
     /// The content of the next string. The copy must be empty, and is so afterwards.

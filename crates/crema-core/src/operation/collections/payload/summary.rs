@@ -7,7 +7,7 @@ use crate::store::record_bytes;
 use crate::time::WallTime;
 use std::hash::{Hash, Hasher};
 use stream::contents::{Contents, PlainPending, export};
-use xxhash_rust::xxh3::Xxh3;
+use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 /// The compressed strings of a very large value may expand to so many times its size.
 const EXPANSION: usize = 8;
@@ -33,7 +33,7 @@ pub fn summarise(key_len: usize, body: &[u8], now: WallTime) -> Option<Summary> 
             len @ ..=pages::MAX_FLAT_BYTES => record_bytes(key_len, len, false),
             len => record_bytes(key_len, 0, false) + pages::accounted_bytes(len),
         };
-        let digest = hyperloglog::registers(&string).map_or_else(|| digest(&string), digest);
+        let digest = hyperloglog::registers(&string).map_or_else(|| xxh3_64(&string), digest);
         return Some(Summary { bytes, digest, ..Summary::default() });
     }
     let (collection, mut summary) = (open(body, now)?, Summary::default());
