@@ -75,7 +75,7 @@ fn switch(keys: u32) -> Result<f64> {
             std::thread::sleep(RUN);
             let (began, mut addr) = (Instant::now(), server.write().expect("no panic while held"));
             import.signal(Signal::INT)?;
-            wait_for(&mut import, "Switch now")?;
+            wait_for(&mut import, "Switch now:")?;
             *addr = cluster.addr(2, Use::Redis);
             Ok(began.elapsed())
         };

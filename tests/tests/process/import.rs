@@ -239,7 +239,7 @@ fn following_applies_each_write_once_although_the_link_breaks_and_a_node_dies() 
         stops.store(true, SeqCst);
     });
     follow.signal(Signal::INT).unwrap();
-    ends(follow, 0, "Switch now");
+    ends(follow, 0, "Switch now:");
     let jobs = jobs.into_inner();
     expect(&mut c, "GET jobs", Value::bulk(jobs.to_string()));
     assert!(
