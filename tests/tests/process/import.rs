@@ -178,6 +178,7 @@ fn an_append_only_file_keeps_keys_whose_lifetimes_it_renews() {
     import(&cluster, &[copy.to_str().unwrap()], 1, "need an empty cluster, and it has 1 key and 0 libraries");
     import(&cluster, &[copy.to_str().unwrap(), "--flush", "--verify"], 0, "Repeated");
     dialogue(&mut c, "MGET session counter own -> [v nil nil]\nTTL session -> -1\nHGET fields a -> 1");
+    wait_until("the expired counter is removed", || c.call("DBSIZE").unwrap() == r.call("DBSIZE").unwrap());
     assert_same_data(&mut r, &mut c);
 }
 
@@ -268,6 +269,27 @@ fn following_starts_again_without_its_history_and_can_be_finished_after_a_crash(
     run_all(&mut c, "SET short v PX 1");
     wait_until("a key expires", || c.call("DBSIZE").unwrap() == r.call("DBSIZE").unwrap());
     assert_same_data(&mut r, &mut c);
+    import(&cluster, &["--finish"], 0, "No import was unfinished");
+    import(&cluster, &[&source, "--follow", "--check"], 1, "need an empty cluster");
+
+    run_all(&mut c, "FLUSHALL\nPAUSEEXPIRY 600000\nSET crema:import 00ff");
+    import(&cluster, &["--finish"], 1, "the release 1df3f03 has begun this import");
+    import(&cluster, &[&source, "--flush"], 0, "Imported");
+    run_all(&mut c, "SET short v PX 1");
+    wait_until("the pause has ended", || c.call("EXISTS short").unwrap() == Value::Int(0));
+}
+
+#[test]
+fn a_large_key_that_is_evicted_on_its_way_does_not_get_its_name() {
+    let _turn = turn().unwrap();
+    let Some((redis, mut r)) = start_redis(&["--rdbcompression", "no"]) else { return };
+    let cluster = Cluster::ready_keeping(Keeps::Memory, 1, 4, &["--max-memory=64mb"]).unwrap();
+    let (mut c, source) = (client(&cluster, 1), format!("redis://{}", redis.addr));
+    let script = "for i = 1, 2400 do redis.call('SADD', 'large', i .. string.rep('x', 10000)) end";
+    r.words(&["EVAL", script, "0"]).unwrap();
+    run_all(&mut c, "CONFIG SET maxmemory-policy allkeys-lru");
+    import(&cluster, &[&source], 1, "it was evicted before it was complete");
+    expect(&mut c, "EXISTS large", Value::Int(0));
 }
 
 #[test]

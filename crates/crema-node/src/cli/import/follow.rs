@@ -146,6 +146,7 @@ impl Following<'_> {
     /// Gives the cluster one batch. Returns how long its oldest command has waited.
     fn step(&mut self) -> Result<Duration, Break> {
         let (heads, batch) = self.shared.backlog.take(LOOK)?;
+        self.replay.check_pause()?;
         if batch.commands.len > 0 {
             self.replay.commit(&batch)?;
         }

@@ -66,7 +66,7 @@ pub struct ImportArgs {
     #[arg(value_name = "SOURCE", required_unless_present = "finish")]
     pub sources: Vec<PathBuf>,
     /// Only say what the source has, and what does not fit. Changes nothing.
-    #[arg(long, conflicts_with_all = ["verify", "follow"])]
+    #[arg(long, conflicts_with = "verify")]
     pub check: bool,
     /// Afterwards, compare each key of the source with the cluster.
     #[arg(long)]
@@ -141,9 +141,10 @@ pub(super) fn import(args: &ImportArgs) -> Done {
     let result = match server.map(|server| server.primaries()).transpose()? {
         None if is_format_2 => format_2::convert(&args.sources, args.partial).and_then(|part| import.run(&[part])),
         None => import.run(&parts),
-        Some(primaries) if args.follow => {
-            import.needs_empty_cluster().and_then(|()| follow::follow(&mut import, &primaries))
-        }
+        Some(primaries) if args.follow => import.needs_empty_cluster().and_then(|()| match args.check {
+            true => fetch_all(&primaries, false).and_then(|parts| import.run(&parts)),
+            false => follow::follow(&mut import, &primaries),
+        }),
         Some(primaries) => fetch_all(&primaries, args.scan).and_then(|parts| import.run(&parts)),
     };
     result.map_err(|error| match error {
@@ -153,8 +154,10 @@ pub(super) fn import(args: &ImportArgs) -> Done {
 }
 
 fn finish_interrupted(cluster: &mut Cluster) -> Done {
-    replay::finish(cluster)?;
-    say("Keys expire again. The cluster has what had arrived before the interruption.");
+    say(match replay::finish(cluster)? {
+        true => "Keys expire again. The cluster has what had arrived before the interruption.",
+        false => "No import was unfinished. Keys expire as usual.",
+    });
     Ok(())
 }
 
@@ -244,6 +247,10 @@ impl Import<'_> {
     }
 
     fn flush(&mut self) -> Done {
+        // An interrupted import may have left a pause. And a user who cannot pause must fail before keys are deleted.
+        if self.capacity.needs_version(PAUSE_VERSION).is_ok() {
+            pause::resume(&mut self.cluster)?;
+        }
         self.cluster.call(0, &[b"FLUSHALL"], |_| Ok(()))?;
         self.cluster.call(0, &[b"FUNCTION", b"FLUSH"], |_| Ok(()))
     }

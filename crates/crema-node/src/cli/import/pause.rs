@@ -12,6 +12,7 @@ use std::time::Duration;
 /// Keys expire again so long after the import has died.
 const LEASE: Duration = Duration::from_secs(600);
 const RENEWAL_PERIOD: Duration = Duration::from_secs(10);
+const HAS_ENDED: &str = "keys may have expired too early: another import has ended the pause of expiry, or this one stood still for too long";
 
 /// A thread renews it. If it is dropped, the pause ends with its lease.
 pub(super) struct Pause {
@@ -24,16 +25,19 @@ impl Pause {
     pub(super) fn begin(mut cluster: Cluster) -> Done<Pause> {
         set(&mut cluster, LEASE)?;
         if !set(&mut cluster, LEASE)? {
+            resume(&mut cluster)?;
             return Err(failed("a client writes to the cluster: stop it, and repeat the import with --flush"));
         }
         let (stop, stopped) = mpsc::channel();
         let thread = std::thread::spawn(move || {
             loop {
-                let is_last = stopped.recv_timeout(RENEWAL_PERIOD) != Err(RecvTimeoutError::Timeout);
-                if !set(&mut cluster, LEASE)? {
-                    return Err(failed("keys may have expired too early, because the import stood still for too long"));
+                let signal = stopped.recv_timeout(RENEWAL_PERIOD);
+                if signal != Err(RecvTimeoutError::Disconnected) && !set(&mut cluster, LEASE)? {
+                    // The renewal has paused the empty shards again.
+                    resume(&mut cluster)?;
+                    return Err(failed(HAS_ENDED));
                 }
-                if is_last {
+                if signal != Err(RecvTimeoutError::Timeout) {
                     return Ok(cluster);
                 }
             }
@@ -48,7 +52,7 @@ impl Pause {
 
     /// Fails unless the pause has lasted until now.
     pub(super) fn end(self) -> Done {
-        drop(self.stop);
+        _ = self.stop.send(());
         resume(&mut self.thread.join().expect("it does not panic")?)
     }
 }

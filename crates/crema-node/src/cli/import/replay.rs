@@ -16,6 +16,8 @@ use std::io;
 
 /// In database 0. It exists until the import is finished.
 const MARKER: &[u8] = b"crema:import";
+/// Of the marker's value. That of `1df3f03` has none.
+const PREFIX: &str = "paused ";
 /// A batch ends after so many bytes.
 const BATCH_BYTES: usize = 256 * 1024;
 
@@ -63,11 +65,16 @@ impl Replay {
     }
 
     fn marker(&self, number: u64) -> Value {
-        if number == 0 { Value::Nil } else { Value::Text(format!("{:016x} {number}", self.id).into()) }
+        if number == 0 { Value::Nil } else { Value::Text(format!("{PREFIX}{:016x} {number}", self.id).into()) }
+    }
+
+    /// Fails if expiry is no longer paused.
+    pub(super) fn check_pause(&mut self) -> Done {
+        self.pause.take_if(|pause| pause.has_failed()).map_or(Ok(()), Pause::end)
     }
 
     pub(super) fn commit(&mut self, batch: &Batch) -> Done {
-        self.pause.take_if(|pause| pause.has_failed()).map_or(Ok(()), Pause::end)?;
+        self.check_pause()?;
         let (before, after) = (self.marker(self.number), self.marker(self.number + 1));
         let mut watch = Pipeline::of(&[b"SELECT", b"0"]);
         watch.push(&[b"WATCH", MARKER]);
@@ -125,9 +132,13 @@ impl Outcome {
     }
 }
 
-/// For an import that was interrupted.
-pub(super) fn finish(cluster: &mut Cluster) -> Done {
-    pause::resume(cluster).and_then(|()| delete_marker(cluster))
+/// For an import that was interrupted. Returns whether there was one.
+pub(super) fn finish(cluster: &mut Cluster) -> Done<bool> {
+    let marker = cluster.call(0, &[b"GET", MARKER], Ok)?;
+    if matches!(&marker, Value::Text(text) if !text.starts_with(PREFIX.as_bytes())) {
+        return Err(failed("the release 1df3f03 has begun this import: use its program, or repeat it with --flush"));
+    }
+    pause::resume(cluster).and_then(|()| delete_marker(cluster)).map(|()| marker != Value::Nil)
 }
 
 fn delete_marker(cluster: &mut Cluster) -> Done {

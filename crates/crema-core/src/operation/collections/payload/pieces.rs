@@ -18,9 +18,8 @@ pub type Length = (&'static str, usize);
 pub fn as_commands(key: &[u8], body: &[u8], now: WallTime, show: &mut dyn FnMut(&[&[u8]])) -> Option<Length> {
     if body.first() == Some(&STRING) {
         let string = rdb::decode(body)?;
-        for (offset, piece) in (0..).step_by(STRING_PIECE_BYTES).zip(string.chunks(STRING_PIECE_BYTES)) {
-            show(&[b"SETRANGE", key, usize::to_string(&offset).as_bytes(), piece]);
-        }
+        // The length then shows a lost piece.
+        string.chunks(STRING_PIECE_BYTES).for_each(|piece| show(&[b"APPEND", key, piece]));
         return Some(("STRLEN", string.len()));
     }
     let collection = open(body, now)?;
