@@ -31,7 +31,7 @@ pub enum Rule {
 #[derive(Debug, Default)]
 pub struct Order {
     /// How many are open, and what they have had in common since none was. By [`Traits::group`].
-    groups: [(u32, Traits); 6],
+    groups: [(u32, Traits); 8],
     open: usize,
     /// Of the last request, as if it had gone to its own shard.
     last: Traits,
@@ -70,6 +70,8 @@ struct Traits {
     is_plain: bool,
     /// It can use the keys of a shard without following the other requests there.
     is_wide: bool,
+    /// It is ordered by the wide session, and not by the session of a shard.
+    is_in_wide_job: bool,
     /// It writes or publishes.
     changes: bool,
     /// `None` for several shards. A shard can have other slots in another epoch.
@@ -92,6 +94,7 @@ impl Traits {
         Traits {
             is_plain: load.class == Class::Plain && !is_wide,
             is_wide,
+            is_in_wide_job: place.is_some_and(|(shard, _)| shard == ShardId::WIDE),
             changes,
             place,
             call: call.filter(|_| !is_wide),
@@ -109,20 +112,16 @@ impl Traits {
     }
 
     #[inline]
-    fn is_in_wide_job(self) -> bool {
-        self.place.is_some_and(|(shard, _)| shard == ShardId::WIDE)
-    }
-
-    #[inline]
     fn group(self) -> usize {
-        usize::from(self.is_wide) * 4 + usize::from(self.is_plain) * 2 + usize::from(self.changes)
+        let kind = if self.is_in_wide_job { 3 } else { usize::from(self.is_wide) * 2 + usize::from(self.is_plain) };
+        kind * 2 + usize::from(self.changes)
     }
 
     #[inline]
     fn waits_for(self, earlier: Traits, rule: Rule) -> bool {
         let both_plain = self.is_plain && earlier.is_plain;
         // Otherwise two reads of one key could change their order when a connection begins to widen its requests.
-        let both_read = !self.changes && !earlier.changes && self.is_in_wide_job() == earlier.is_in_wide_job();
+        let both_read = !self.changes && !earlier.changes && self.is_in_wide_job == earlier.is_in_wide_job;
         let same_call = self.call.is_some() && self.call == earlier.call;
         let same_shard = self.place.is_some() && self.place == earlier.place;
         !same_shard

@@ -122,3 +122,12 @@ fn only_a_further_failure_extends_the_refusals() {
     order.end_refusals_at(20);
     assert_eq!(refused(&order), [true, true]);
 }
+
+#[test]
+fn a_read_waits_for_widened_reads_of_two_epochs() {
+    let widened = Load { widened_from: load("get a").shard, shard: Some(ShardId::WIDE), ..load("get a") };
+    let mut order = Order::default();
+    order.open(widened, EPOCH);
+    order.open(widened, Epoch(2));
+    assert_eq!(delays(&order, "get a"), [true; 3]);
+}
