@@ -13,6 +13,7 @@ use bytes::Bytes;
 use crema_core::command::List;
 use crema_core::extras::changes::{Change, ChangeBatch, ChangeKind, Event, EventBatch, KeyEvent, Position};
 use crema_core::extras::script_catalog::CatalogChange;
+use crema_core::extras::splits::Split;
 use crema_core::extras::watches::WatchId;
 use crema_core::log::codec::{EntryBody, encode_remove, encode_serve_waiters};
 use crema_core::log::commit::{Decision, Step, encode_reply};
@@ -26,6 +27,7 @@ use crema_core::reply::{Packed, decode_outcome, encode_outcome};
 use crema_core::script_job::{Held, Reserve};
 use crema_core::*;
 use crema_shard::cluster::table::{Departed, MetaCommand, Moving, Recreated, Recreation};
+use crema_shard::cluster::table::{Divided, Founders, Intent, Origin};
 use crema_shard::link::{self, Link, PART_BYTES};
 use crema_shard::members::{ConfChangeKind, ConfStep, Member, Members};
 use crema_shard::message::shared::{Edits, Name, Setting, Shared};
@@ -140,6 +142,8 @@ fn table() -> MetaState {
         replicas: vec![member(1)],
         recreated: recreated(1),
         moving: moving(),
+        origin: None,
+        splits: 0,
     };
     MetaState {
         uuid: ClusterUuid(0xfedc_ba98_7654_3210_fedc_ba98_7654_3210),
@@ -159,6 +163,7 @@ fn table() -> MetaState {
         meta_recreated: recreated(3),
         recovery: Some(Recovery { at: WallTime(1_700_000_000_000), all_data_lost: true, mark: 300 }),
         shared: Default::default(),
+        intent: None,
     }
 }
 
@@ -168,6 +173,21 @@ fn edits() -> Edits {
     let user = (Name::User("app".into()), Some("on nopass ~app:* resetchannels +@all".into()));
     let set = settings.map(|name| (name, Some("300".into())));
     Edits([user, (Name::User("old".into()), None)].into_iter().chain(set).collect())
+}
+
+fn divided() -> Divided {
+    let (first_replica, parents) = (member(1).id, vec![member(2)]);
+    let group = Founders { first_replica, term: Term(7), epoch: Epoch(5), parents }.encode();
+    let split = Split { number: 2, child: ShardId(300), range: SlotRange { start: 300, end: SLOT_COUNT }, group };
+    Divided { parent: SHARD, log_epoch: Epoch(5), birth: (split, LogIndex(300)) }
+}
+
+fn table_with_splits() -> MetaState {
+    let (mut table, first_replica, parent) = (table(), member(1).id, ShardId(0));
+    table.intent = Some(Intent { parent, at: crema_core::Slot(300), first_replica });
+    let origin = Origin { parent, index: LogIndex(300), term: Term(7), log_epoch: Epoch(5), first_replica };
+    table.shards.iter_mut().for_each(|shard| (shard.splits, shard.origin) = (2, Some(origin)));
+    table
 }
 
 fn table_with_users() -> MetaState {
@@ -232,6 +252,7 @@ fn entries() -> Vec<(&'static str, Bytes)> {
         ("Remove expired", encode_remove(at, &[victim], true).expect("a valid victim")),
         ("Evict", encode_evict(at, &[(victim, u64::MAX - 1)], 300).expect("a valid victim")),
         ("SetHeadroom", encode_set_headroom(at, 300)),
+        ("Split", divided().birth.0.encode(at)),
         ("Prepare", Step::Prepare(JOB, Effects(&effects())).encode(at, -300)),
         ("Decide", decide(at)),
         ("Finish", Step::Finish(JOB, true).encode(at, -300)),
@@ -266,6 +287,7 @@ fn entry_again(bytes: &Bytes) -> Result<Vec<u8>, Box<dyn Error>> {
         }
         EntryBody::OpenSession { gateway } => encode_open_session(at, gateway),
         EntryBody::Chunk(chunk) => chunk.encode(),
+        EntryBody::Split(split) => split.encode(at),
         EntryBody::Advance => encode_advance(at),
         EntryBody::ServeWaiters(ended) => encode_serve_waiters(at, ended),
         EntryBody::CheckDigest { index, digest } => encode_check_digest(at, index, digest),
@@ -352,6 +374,8 @@ fn meta_commands() -> impl IntoIterator<Item = (&'static str, MetaCommand)> {
         MetaCommand::Replace { node, incarnation, replicas: vec![member(1).id] },
         MetaCommand::Finalize { version: 2 },
         MetaCommand::Edit { revision: 300, edits: edits() },
+        MetaCommand::Split { parent: SHARD, at: crema_core::Slot(300) },
+        MetaCommand::Divided { 0: divided() },
     ]
 }
 
@@ -373,6 +397,7 @@ fn records() -> impl IntoIterator<Item = (&'static str, GroupRecord)> {
     each_variant![
         Start::NewShard { members: members(), range, epoch, secret: u64::MAX, log_time: LogTime(1_700_000_000_000) },
         Start::NewMeta { members: members(), state: vec![1, 2, 3] },
+        Start::Born { 0: Point { index: 300, term: 7, members: members() }, 1: ShardId(300) },
         Start::At { 0: Point { index: 300, term: 7, members: members() } },
     ]
     .map(|(name, start)| (name, GroupRecord { shard: SHARD, id: member(1).id, start }))
@@ -591,9 +616,12 @@ fn examples() -> Examples {
     let take = |m: &Mutex<Option<StateMachine>>| snapshot_of_machine(m.lock().unwrap().take().expect("encoded once"));
     all.add("snapshot", machines, take, snapshot_again);
     collections::add_codes(&mut all);
-    all.add("table", [("full", table()), ("with users", table_with_users())], MetaState::encode, |bytes| {
-        Ok(MetaState::decode(bytes)?.encode())
-    });
+    all.add(
+        "table",
+        [("full", table()), ("with users", table_with_users()), ("with splits", table_with_splits())],
+        MetaState::encode,
+        |bytes| Ok(MetaState::decode(bytes)?.encode()),
+    );
     all
 }
 

@@ -57,6 +57,8 @@ pub struct Pipelines {
     last_number: u64,
     /// Whether `pipeline_order` is `strict`. Otherwise it is `queues`.
     is_strict: bool,
+    /// Several tags may be in one shard, until it splits. Then only what holds for each placement is checked.
+    pub tags_may_meet: bool,
     history: Vec<Transaction>,
     violations: Vec<String>,
 }
@@ -139,6 +141,11 @@ impl Request {
         (is_strict || !are_independent) && self.only_shard().is_none_or(|shard| earlier.only_shard() != Some(shard))
     }
 
+    fn in_one_shard(&self, shard: usize) -> Request {
+        let accesses = self.accesses.iter().map(|access| Access { shard, ..access.clone() }).collect();
+        Request { accesses, ..*self }
+    }
+
     /// `None` if the reply does not fit the request.
     fn steps(&self, reply: &Value) -> Option<Vec<Step>> {
         let replies = match reply {
@@ -167,7 +174,17 @@ impl Pipelines {
     /// The keys contain `name`. Each of `tags` must belong to another shard.
     pub fn new(rng: Rng, name: &str, tags: Vec<String>, is_strict: bool) -> Pipelines {
         let (name, appends) = (name.to_owned(), vec![0; tags.len()]);
-        Pipelines { rng, name, tags, appends, last_number: 0, is_strict, history: Vec::new(), violations: Vec::new() }
+        Pipelines {
+            rng,
+            name,
+            tags,
+            appends,
+            last_number: 0,
+            is_strict,
+            tags_may_meet: false,
+            history: Vec::new(),
+            violations: Vec::new(),
+        }
     }
 
     /// The requests that a client sends together. Some clients only read, so that they do not wait for a failed write.
@@ -244,7 +261,8 @@ impl Pipelines {
             let ((outcome, steps), ret) = (self.outcome_of(request, end), end.as_ref().map_or(0, |(ret, _)| *ret));
             let is_before = |earlier: &usize| {
                 let earlier = &pipeline[*earlier];
-                request.waits_for(earlier, self.is_strict)
+                let waits_if_narrow = || request.in_one_shard(0).waits_for(&earlier.in_one_shard(1), self.is_strict);
+                request.waits_for(earlier, self.is_strict) && (!self.tags_may_meet || waits_if_narrow())
                     || request.only_shard().is_some() && request.only_shard() == earlier.only_shard()
             };
             let follows = (0..at).filter(is_before).map(|earlier| first + earlier).collect();
@@ -279,7 +297,7 @@ impl Pipelines {
         let mut wrong = None;
         if error_of(end).is_some_and(|text| text.starts_with(AFTER_FAILURE)) {
             wrong = (!may_be_refused || failed.next().is_none()).then_some("was refused without a reason");
-        } else if may_be_refused && outcome == Outcome::Ok {
+        } else if may_be_refused && outcome == Outcome::Ok && !self.tags_may_meet {
             for at in failed.filter(|at| request.waits_for(&earlier[*at], self.is_strict)) {
                 let failed = &mut self.history[first + at];
                 match failed.outcome {

@@ -50,6 +50,8 @@ mod replay;
 mod scripts;
 #[path = "process/settings.rs"]
 mod settings;
+#[path = "process/splits.rs"]
+mod splits;
 #[path = "process/starting.rs"]
 mod starting;
 #[path = "process/surface.rs"]

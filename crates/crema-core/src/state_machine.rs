@@ -40,6 +40,7 @@ mod long;
 mod memory;
 mod reads;
 mod requests;
+mod split;
 
 pub use long::Progress;
 use long::{Current, Unfinished, Wait};
@@ -112,6 +113,8 @@ pub struct StateMachine {
     extras: Extras,
     /// The entry after `applied`, while a worker has a part of it.
     unfinished: Option<Box<Unfinished>>,
+    /// See [`StateMachine::take_child`].
+    child: Option<Box<StateMachine>>,
 }
 
 impl StateMachine {
@@ -134,6 +137,7 @@ impl StateMachine {
             snapshot: None,
             extras: Extras::default(),
             unfinished: None,
+            child: None,
         }
     }
 
@@ -180,6 +184,7 @@ impl StateMachine {
             | EntryBody::UseVersion(_)
             | EntryBody::Remove { .. }
             | EntryBody::Evict { .. }
+            | EntryBody::Split(_)
                 if is_frozen => {}
             EntryBody::Batch(requests) => {
                 self.wall_offset = entry.wall_offset;
@@ -190,6 +195,7 @@ impl StateMachine {
                 result.outcomes.push(Outcome::Reply(Reply::Int(id.0 as i64)));
             }
             EntryBody::Advance | EntryBody::Chunk(_) => {}
+            EntryBody::Split(split) => self.apply_split(split, index),
             EntryBody::ServeWaiters(ended) => return Ok(self.serve_waiters(index, ended)),
             EntryBody::CheckDigest { index: at, digest } => {
                 // Ignores an index in the future, which would stop later comparisons.
@@ -254,7 +260,7 @@ impl StateMachine {
     }
 
     fn publish_cutoff(&self) {
-        self.published.set_log_time(self.time().cutoff());
+        self.published.set_cutoff(self.time().cutoff());
     }
 
     fn time(&self) -> EntryTime {
@@ -561,6 +567,7 @@ impl Restore {
             snapshot: None,
             extras,
             unfinished: None,
+            child: None,
         };
         machine.note_memory();
         if machine.digest() != head.digest {

@@ -41,7 +41,7 @@ macro_rules! settings { ($define:ident) => { $define! {
     /// Names are looked up again every 15 seconds.
     seeds: Vec<String> = [] { CLUSTER, env = "CREMA_SEEDS", flag = "HOST:PORT,…", split = ',' };
 
-    /// Number of shards, 1 to 16384. It counts when the cluster is created, and cannot change later.
+    /// Number of shards, 1 to 16384. It counts when the cluster is created. `crema shards split` adds further ones.
     shards: u32 = 16 { CLUSTER, env = "CREMA_SHARDS", flag = "N", between(1, 16_384) } => shards: u32;
 
     /// Number of replicas of each shard, 1 to 7. With fewer nodes, each node holds one.

@@ -338,6 +338,8 @@ pub struct HostWork {
     pub homes: Vec<ShardId>,
     /// Whether the table changed.
     pub meta_changed: bool,
+    /// A replica has applied a split.
+    pub(crate) has_split: bool,
 }
 
 /// Everything that a [`crate::Host`] wants done. Order matters only within a list. Effects that depend on a batch wait

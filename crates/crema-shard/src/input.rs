@@ -109,6 +109,9 @@ pub enum Input {
     TaskDone(JobId),
     /// Concerns the backup with this number of the caller. One runs at a time. See [`crate::Effects::backups`].
     Backup(u64, BackupRequest),
+    /// Asks the meta group to give the slots of a shard from this one on to a new shard. Repeat it until the view shows
+    /// the intent or the new shard.
+    Split(ShardId, Slot),
 }
 
 /// What the caller of a backup wants.
@@ -192,7 +195,13 @@ pub struct ClientRequest<To = Target> {
     pub room: u32,
     /// No attempt starts after this time, within a tick. The result is then `NotApplied` or `Unknown`.
     pub deadline: MonoTime,
+    /// The epoch of the view by which its keys are in one shard, or by which it may follow other requests without
+    /// waiting. [`ANY_EPOCH`] if it relies on no view.
+    pub planned_in: crema_core::Epoch,
 }
+
+/// See [`ClientRequest::planned_in`].
+pub const ANY_EPOCH: crema_core::Epoch = crema_core::Epoch(u64::MAX);
 
 /// Atomic operations for the shard that owns all their slots, or a request to [`ShardId::NODES`].
 pub type ShardRequest = ClientRequest<ShardId>;
@@ -200,8 +209,8 @@ pub type ShardRequest = ClientRequest<ShardId>;
 impl ClientRequest {
     #[inline]
     pub(crate) fn to_shard(&self, target: ShardId, token: Token) -> ShardRequest {
-        let ClientRequest { conn, write, level, room, deadline, .. } = *self;
-        ShardRequest { conn, token, target, write, level, ops: self.ops.clone(), room, deadline }
+        let ClientRequest { conn, write, level, room, deadline, planned_in, .. } = *self;
+        ShardRequest { conn, token, target, write, level, ops: self.ops.clone(), room, deadline, planned_in }
     }
 }
 

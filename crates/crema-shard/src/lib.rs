@@ -47,7 +47,8 @@ pub use effect::{
 };
 pub use host::{AutoVoters, Host, HostConfig, HostStatus, ShardStatus};
 pub use input::{
-    BackupRequest, ClientRequest, ConnId, Input, JobId, LeaderHint, ReadLevel, ShardRequest, Target, Token, WaitSignal,
+    ANY_EPOCH, BackupRequest, ClientRequest, ConnId, Input, JobId, LeaderHint, ReadLevel, ShardRequest, Target, Token,
+    WaitSignal,
 };
 pub use message::{Channel, NodeAddrs, NodeRequest};
 pub use operator::{RecoverRequest, RecoverResult, VoterError, VoterRequest, VoterResult};

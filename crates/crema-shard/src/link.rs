@@ -407,7 +407,7 @@ impl Link {
         let lane = &mut self.lanes[Order::Requests as usize];
         for message in &mut lane.waiting {
             let before = message.size();
-            if let Message::Request(Request { shard, id, body: RequestBody::Write { ops, .. } }) = message
+            if let Message::Request(Request { shard, id, body: RequestBody::Write { ops, .. }, .. }) = message
                 && let Some(new) = other(*shard, *id)
             {
                 *ops = new;
@@ -674,7 +674,7 @@ mod tests {
             seq: crema_core::Seq(id),
             low: crema_core::Seq(0),
         };
-        Message::Request(Request { shard: ShardId(shard), id, body: RequestBody::Write { tag, ops } })
+        Message::Request(Request { shard: ShardId(shard), id, body: RequestBody::Write { tag, ops }, splits: 0 })
     }
 
     /// Both ends of a link, and what arrived: (lane, shard, request id or log index).

@@ -451,17 +451,20 @@ mod tests {
         let del = encode_ops(&[Op::Del(Del { key })]).unwrap();
         let tag = SessionTag { session: SessionId(5), seq: Seq(6), low: Seq(1) };
         let requests = vec![
-            Request { shard: ShardId(1), id: 1, body: RequestBody::Write { tag, ops: del.clone() } },
-            Request { shard: ShardId(1), id: 2, body: RequestBody::Read { ops: get, room: 77 } },
-            Request { shard: ShardId(2), id: 3, body: RequestBody::OpenSession },
-            Request { shard: ShardId(2), id: 0, body: RequestBody::Cancel { ids: vec![1, u64::MAX] } },
+            Request { shard: ShardId(1), id: 1, body: RequestBody::Write { tag, ops: del.clone() }, splits: 0 },
+            Request { shard: ShardId(1), id: 2, body: RequestBody::Read { ops: get, room: 77 }, splits: 0 },
+            Request { shard: ShardId(2), id: 3, body: RequestBody::OpenSession, splits: 0 },
+            Request { shard: ShardId(2), id: 0, body: RequestBody::Cancel { ids: vec![1, u64::MAX] }, splits: 0 },
         ];
         let mut out = Vec::new();
         requests.iter().for_each(|r| encode_request(&mut out, r));
         assert_eq!(decode_requests(&out.into()).unwrap(), requests);
         // A write that is declared as a read would bypass the log.
         let mut out = Vec::new();
-        encode_request(&mut out, &Request { shard: ShardId(1), id: 4, body: RequestBody::Read { ops: del, room: 0 } });
+        encode_request(
+            &mut out,
+            &Request { shard: ShardId(1), id: 4, body: RequestBody::Read { ops: del, room: 0 }, splits: 0 },
+        );
         assert_eq!(decode_requests(&out.into()), Err(CodecError::Malformed));
 
         let answers = vec![

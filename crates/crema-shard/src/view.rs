@@ -41,6 +41,8 @@ pub struct RoutingView {
     pub common_version: u32,
     /// The recovery that created this generation, if any.
     pub recovery: Option<Recovery>,
+    /// The open split.
+    pub intent: Option<crate::cluster::table::Intent>,
     /// The users and settings of the table.
     pub shared: Arc<Shared>,
     /// Why this node is not ready, if so.
@@ -116,6 +118,8 @@ pub enum Outage {
 pub struct ShardRoute {
     /// The slots it owns.
     pub range: SlotRange,
+    /// Set if it is the child of a split.
+    pub origin: Option<crate::cluster::table::Origin>,
     /// The leader of the highest known term; `None` if its node is down.
     pub leader: Option<NodeId>,
     /// That term, even after the leader went down.

@@ -85,7 +85,7 @@ pub(super) fn requests() -> impl IntoIterator<Item = (&'static str, Request)> {
     ]
     .into_iter()
     .chain(steps.map(|(name, step)| (name, RequestBody::Wide(Box::new((JOB, step))))))
-    .map(|(name, body)| (name, Request { shard: SHARD, id: 300, body }))
+    .map(|(name, body)| (name, Request { shard: SHARD, id: 300, body, splits: 0 }))
 }
 
 /// Requests of clients to all nodes.
@@ -144,7 +144,7 @@ pub(super) fn answers() -> impl IntoIterator<Item = (String, Answer)> {
 /// Frames with the header of a link, and of the urgent channel.
 pub(super) fn frames() -> Vec<(&'static str, Bytes)> {
     let heartbeat = || link::Message::Raft(envelope(Body::Raft(raft_message(MessageType::MsgHeartbeat))));
-    let request = Request { shard: SHARD, id: 300, body: RequestBody::ReadIndex };
+    let request = Request { shard: SHARD, id: 300, body: RequestBody::ReadIndex, splits: 0 };
     let send = |messages: Vec<link::Message>| -> Vec<Bytes> {
         let (mut link, mut out) = (Link::new(300), Vec::new());
         messages.into_iter().for_each(|message| assert!(link.push(message)));
@@ -244,5 +244,7 @@ pub(super) fn controls() -> impl IntoIterator<Item = (&'static str, Control)> {
         Control::NodeReport { report: Bytes::from_static(b"report") },
         Control::BusyShards { shards: vec![ShardId(300)] },
         Control::LongWork { working: vec![ShardId(300)], waiting: vec![SHARD] },
+        Control::Split { parent: SHARD, at: crema_core::Slot(300) },
+        Control::Divided { 0: super::divided() },
     ]
 }

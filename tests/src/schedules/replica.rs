@@ -60,7 +60,7 @@ impl OurReplica {
         let ops = Wide::of(&encode(Op::Del(Del { key: key() }))).request().expect("a short request");
         let tag = SessionTag { session: SessionId(0), seq: Seq(1), low: Seq(0) };
         let (ticket, mut out) = (self.ticket(Asked::Write(0)), Effects::default());
-        self.replica.write(ticket, tag, ops, &mut out);
+        self.replica.write(ticket, (tag, 0), ops, crema_core::MonoTime(0), &mut out);
         out.host.answers.is_empty()
     }
 
@@ -79,7 +79,7 @@ impl OurReplica {
             let (cond, expire) = (SetCond::Always, SetExpire::Clear);
             let ops = encode(Op::Set(Set { key: key(), value: value.as_bytes(), cond, expire, get: false }));
             let ticket = self.ticket(Asked::Write(number));
-            self.replica.write(ticket, tag, ops, &mut self.out);
+            self.replica.write(ticket, (tag, 0), ops, crema_core::MonoTime(0), &mut self.out);
         }
     }
 
@@ -191,7 +191,14 @@ impl Member for OurReplica {
     fn read(&mut self, mark: u64) {
         let ticket = self.ticket(Asked::Read(mark));
         self.replica.read(
-            Read { ticket, ops: encode(Op::Get(Get { key: key() })), room: u32::MAX, is_long: false, estimate: None },
+            Read {
+                ticket,
+                ops: encode(Op::Get(Get { key: key() })),
+                room: u32::MAX,
+                is_long: false,
+                estimate: None,
+                splits: 0,
+            },
             &mut self.out,
         );
     }

@@ -108,7 +108,17 @@ impl Caches {
         let reads = encode_ops(&[Op::Get(Get { key: key_ref(key) })]).expect("a short key");
         let request = |token, target, ops| {
             let conn = client.conn;
-            ClientRequest { conn, token, target, write: false, level, ops, room, deadline }
+            ClientRequest {
+                conn,
+                token,
+                target,
+                write: false,
+                level,
+                ops,
+                room,
+                deadline,
+                planned_in: crema_shard::ANY_EPOCH,
+            }
         };
         world.report(client.node, request(Token(u64::MAX), Target::Nodes, reports));
         world.request(client.node, request(token, Target::Slot(key_ref(key).slot), reads));

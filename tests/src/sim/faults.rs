@@ -23,6 +23,8 @@ pub enum Fault {
     Lag,
     /// A leader receives late, and then cannot send. Only enabled by name: it finds some lease mutants much faster.
     Estrange,
+    /// Shards split, beside the other faults. Only enabled by name, and then in each seed.
+    Split,
     /// Connections break.
     Reset,
     /// A full queue drops frames.
@@ -111,6 +113,7 @@ impl Fault {
             Fault::OneWay => "oneway",
             Fault::Lag => "lag",
             Fault::Estrange => "estrange",
+            Fault::Split => "split",
             Fault::Reset => "reset",
             Fault::Full => "full",
             Fault::Pause => "pause",
@@ -154,10 +157,10 @@ impl Faults {
     /// A random subset, because some bugs show only without certain faults (swarm testing, Groce et al. 2012).
     pub fn swarm(&self, rng: &mut Rng) -> Faults {
         if rng.permille(100) {
-            return Faults::default();
+            return Faults(self.0.iter().copied().filter(|fault| *fault == Fault::Split).collect());
         }
         let part = rng.range(150, 700);
-        Faults(self.0.iter().copied().filter(|_| rng.permille(part)).collect())
+        Faults(self.0.iter().copied().filter(|fault| *fault == Fault::Split || rng.permille(part)).collect())
     }
 }
 
@@ -183,7 +186,11 @@ impl FromStr for Faults {
         }
         let mut set = Vec::new();
         for name in s.split(',') {
-            let mut named = Fault::ALL.into_iter().chain([Fault::Estrange]);
+            if name == "all" {
+                set.extend(Fault::ALL);
+                continue;
+            }
+            let mut named = Fault::ALL.into_iter().chain([Fault::Estrange, Fault::Split]);
             let Some(fault) = named.find(|f| f.name() == name) else {
                 let known: Vec<&str> = Fault::ALL.iter().map(|f| f.name()).collect();
                 return Err(format!("unknown fault {name:?}; use all, none, or any of {}", known.join(", ")));

@@ -30,7 +30,7 @@ const fn hunt(mutant: Mutant, name: &'static str, within: u64) -> Hunt {
 }
 
 /// The bounds are several times the observed numbers.
-pub const HUNTS: [Hunt; 65] = [
+pub const HUNTS: [Hunt; 72] = [
     hunt(Mutant::AckBeforeApply, "ack-before-apply", 20),
     Hunt {
         reads: Some(ReadMode::ReadIndex),
@@ -149,6 +149,43 @@ pub const HUNTS: [Hunt; 65] = [
     Hunt { load: Load::Pipelines, ..hunt(Mutant::LongReadOvertaken, "long-read-overtaken", 100) },
     Hunt { load: Load::Pipelines, ..hunt(Mutant::StagedWriteOvertaken, "staged-write-overtaken", 20) },
     hunt(Mutant::EntryBetweenChunks, "entry-between-chunks", 20),
+    Hunt {
+        faults: "split,delay,lag",
+        always: true,
+        load: Load::Pipelines,
+        ..hunt(Mutant::ChildForgetsTrackers, "child-forgets-trackers", 200)
+    },
+    Hunt {
+        faults: "split,drop,reset,delay",
+        always: true,
+        load: Load::Strings,
+        ..hunt(Mutant::RetryAtChild, "retry-at-child", 20)
+    },
+    Hunt {
+        faults: "split,lag,delay",
+        always: true,
+        load: Load::Pipelines,
+        ..hunt(Mutant::ParentServesStale, "parent-serves-stale", 200)
+    },
+    Hunt {
+        faults: "split,lag,delay",
+        always: true,
+        load: Load::Pipelines,
+        ..hunt(Mutant::NewRouteOvertakes, "new-route-overtakes", 100)
+    },
+    Hunt {
+        faults: "split,outage",
+        always: true,
+        load: Load::Strings,
+        ..hunt(Mutant::ParentCutEarly, "parent-cut-early", 50)
+    },
+    Hunt {
+        faults: "split,outage,kill",
+        always: true,
+        load: Load::Strings,
+        ..hunt(Mutant::ReplayResetsChild, "replay-resets-child", 50)
+    },
+    Hunt { faults: "split", always: true, load: Load::All, ..hunt(Mutant::ConfirmAtParent, "confirm-at-parent", 50) },
 ];
 
 /// Its command-line name.

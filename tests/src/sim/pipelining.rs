@@ -59,11 +59,16 @@ pub struct Pipelining {
 }
 
 impl Pipelining {
-    /// Starts the timers of the clients, from `first_timer` on.
-    pub fn new(world: &mut World, mut rng: Rng, first_timer: u64) -> Pipelining {
+    /// Starts the timers of the clients, from `first_timer` on. If shards split, keys begin together that can be separated.
+    pub fn new(world: &mut World, mut rng: Rng, first_timer: u64, splits: bool) -> Pipelining {
         let rule = if rng.permille(250) { Rule::Strict } else { Rule::Queues };
-        let tags = tag_per_shard(world.options().shards).into_iter().take(MOST_SHARDS).collect();
-        let pipelines = Pipelines::new(rng.fork(), "pipelines", tags, rule == Rule::Strict);
+        let tags_may_meet = splits && world.options().shards <= 2;
+        let tags = tag_per_shard(if tags_may_meet { 4 } else { world.options().shards })
+            .into_iter()
+            .take(MOST_SHARDS)
+            .collect();
+        let mut pipelines = Pipelines::new(rng.fork(), "pipelines", tags, rule == Rule::Strict);
+        pipelines.tags_may_meet = tags_may_meet;
         let mut clients = Vec::new();
         for timer in first_timer..first_timer + CLIENTS {
             world.remind(rng.below(50 * MS), timer);
@@ -141,9 +146,12 @@ impl Pipelining {
             client.ends.push(None);
             if is_refused {
                 client.end((at, load, planned.reply), self.time, &ClientResult::NotApplied(Refusal::AfterFailure));
-            } else if let Some(token) =
-                world.enter(client.node, client.conn, planned.request, ReadLevel::Linearizable, PATIENCE)
-            {
+            } else if let Some(token) = world.enter_planned(
+                (client.node, client.conn),
+                (planned.request, epoch),
+                ReadLevel::Linearizable,
+                PATIENCE,
+            ) {
                 client.open.insert(token, (at, load, planned.reply));
             }
         }

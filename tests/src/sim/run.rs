@@ -34,8 +34,10 @@ const ANSWERED_WITHIN: Duration = Duration::from_millis(5_500);
 const REFILLED_WITHIN: Duration = Duration::from_secs(20);
 /// Longer than the 5 s after which a sender looks for lost chunks.
 const CAUGHT_UP_WITHIN: Duration = Duration::from_secs(10);
-/// 40 quiet ticks, plus failed rounds.
 const STAGES_END_WITHIN: Duration = Duration::from_secs(20);
+/// A node writes few at once, and the chunks can be tiny.
+const CHECKPOINTS_END_WITHIN: Duration = Duration::from_secs(60);
+/// 40 quiet ticks, plus failed rounds.
 const ASLEEP_WITHIN: Duration = Duration::from_secs(12);
 /// For changes requested by an operator.
 const MOVED_WITHIN: Duration = Duration::from_secs(60);
@@ -137,6 +139,8 @@ pub struct Report {
     pub outcomes: [u64; 3],
     /// Reads answered without a driver.
     pub local_reads: u64,
+    /// Shards that splits have created.
+    pub children: usize,
     /// Reads from the caches of clients.
     pub cached_reads: u64,
     /// As JSON lines.
@@ -180,6 +184,7 @@ pub fn run_seed(plan: &Plan) -> Report {
             simulated: 0,
             ops: 0,
             outcomes: [0; 3],
+            children: 0,
             local_reads: 0,
             cached_reads: 0,
             history: Vec::new(),
@@ -269,7 +274,8 @@ impl<'a> Run<'a> {
         let load = Workload::new(&mut world, load_rng, faults.has(Fault::Clock), limits);
         let collections =
             has_collections.then(|| Collections::new(&mut world, rng.fork(), limits, !faults.has(Fault::Clock)));
-        let pipelining = (plan.load == Load::Pipelines).then(|| Pipelining::new(&mut world, rng.fork(), FIRST_TIMER));
+        let pipelining = (plan.load == Load::Pipelines)
+            .then(|| Pipelining::new(&mut world, rng.fork(), FIRST_TIMER, faults.has(Fault::Split)));
         let backups = (plan.load == Load::Backups).then(|| Backups::new(&mut world, rng.fork(), FIRST_TIMER));
         Run {
             plan,
@@ -319,6 +325,7 @@ impl<'a> Run<'a> {
             simulated: self.world.now(),
             ops: self.world.ledger.total(),
             outcomes,
+            children: self.world.shards().len() - self.world.options().shards as usize,
             local_reads: self.world.local_reads,
             cached_reads: self.load.cached_reads,
             history,
@@ -587,6 +594,12 @@ impl<'a> Run<'a> {
             let hosts = r.world.alive().into_iter().filter_map(|n| r.world.host(n));
             hosts.flat_map(|host| host.replicas().iter()).all(|replica| replica.staged_bytes() == 0)
         })?;
+        if self.world.has_split() {
+            self.reach(CHECKPOINTS_END_WITHIN, "both halves of each split have a checkpoint", |r| {
+                let hosts = r.world.alive().into_iter().filter_map(|n| r.world.host(n));
+                hosts.flat_map(|host| host.replicas().iter()).all(|replica| !replica.owes_checkpoint())
+            })?;
+        }
         self.reach(ASLEEP_WITHIN, "idle groups sleep", asleep)?;
         for shard in self.world.shards() {
             let replicas: Vec<_> = self

@@ -450,7 +450,7 @@ impl Workload {
                     return Err(format!("{} of {conn:?}: answered OOM, but there are keys to evict", record.key));
                 }
                 ClientResult::Reply(reply) => Ended::Replied(reply),
-                ClientResult::NotApplied(Refusal::WrongShard) => {
+                ClientResult::NotApplied(Refusal::WrongShard) if !world.has_split() => {
                     return Err(format!("{} of {conn:?}: answered `wrong shard`, but no slot has moved", record.key));
                 }
                 ClientResult::NotApplied(_) => Ended::NotApplied,

@@ -136,11 +136,25 @@ pub enum Mutant {
     StagedWriteOvertaken,
     /// A leader proposes other entries between the chunks of a job's entry.
     EntryBetweenChunks,
+    /// The child of a split does not wait for the caches of clients.
+    ChildForgetsTrackers,
+    /// After a split, a write that the parent has executed counts as refused.
+    RetryAtChild,
+    /// The parent of a split serves requests whose sender does not know the split.
+    ParentServesStale,
+    /// Requests that were planned for one shard go to its two halves at once.
+    NewRouteOvertakes,
+    /// The parent of a split writes a checkpoint, and its child does not.
+    ParentCutEarly,
+    /// Applying a split again after a restart creates its child anew.
+    ReplayResetsChild,
+    /// A waiter stays with the parent of a split, as its node sees it.
+    ConfirmAtParent,
 }
 
 impl Mutant {
     /// All faults.
-    pub const ALL: [Mutant; 65] = [
+    pub const ALL: [Mutant; 72] = [
         Mutant::AckBeforeApply,
         Mutant::ReusedReadContext,
         Mutant::PersistAfterSend,
@@ -206,6 +220,13 @@ impl Mutant {
         Mutant::LongReadOvertaken,
         Mutant::StagedWriteOvertaken,
         Mutant::EntryBetweenChunks,
+        Mutant::ChildForgetsTrackers,
+        Mutant::RetryAtChild,
+        Mutant::ParentServesStale,
+        Mutant::NewRouteOvertakes,
+        Mutant::ParentCutEarly,
+        Mutant::ReplayResetsChild,
+        Mutant::ConfirmAtParent,
     ];
 }
 

@@ -59,6 +59,16 @@ impl SlotRange {
     pub fn intersection(&self, other: SlotRange) -> SlotRange {
         SlotRange { start: self.start.max(other.start), end: self.end.min(other.end) }
     }
+    /// Whether both parts of a split at this slot would have slots.
+    pub fn can_split_at(&self, at: Slot) -> bool {
+        self.start < at.0 && at.0 < self.end
+    }
+
+    /// The slots before `at`, and the others.
+    pub fn split_at(&self, at: Slot) -> [SlotRange; 2] {
+        [SlotRange { end: at.0, ..*self }, SlotRange { start: at.0, ..*self }]
+    }
+
     /// Whether keys of a database can be in the range.
     pub fn has_database(&self, db: u8) -> bool {
         !self.intersection(slots_of(db)).is_empty()

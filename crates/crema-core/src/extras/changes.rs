@@ -340,6 +340,11 @@ impl Changes {
         self.until = self.until.max(until);
     }
 
+    /// For the child of a split. The changes so far stay with the parent.
+    pub(crate) fn continued(&self) -> Changes {
+        Changes { at: self.at, since: self.at, until: self.until, ..Changes::default() }
+    }
+
     /// Continues in a state that comes from a snapshot.
     pub(crate) fn restore(&mut self, trackers: &Trackers, applied: LogIndex) {
         if let Some(until) = trackers.until() {

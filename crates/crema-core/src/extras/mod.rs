@@ -9,6 +9,7 @@ pub(crate) mod part;
 pub mod script_catalog;
 pub mod session;
 mod shared_map;
+pub mod splits;
 pub mod stages;
 pub mod trackers;
 pub mod waiters;
@@ -153,4 +154,5 @@ extras! {
     changes: changes::Changes,
     commits: commits::Commits,
     stages: stages::Stages,
+    splits: splits::Splits,
 }

@@ -226,6 +226,15 @@ impl Sessions {
         Forecast(sessions)
     }
 
+    /// As [`Sessions::judge`], without a change. `None` if the write has not been executed.
+    pub(crate) fn outcome_of(&self, tag: SessionTag) -> Option<crate::Outcome> {
+        let Some(s) = self.by_id.get(&tag.session) else { return Some(crate::Outcome::NoSession) };
+        (tag.seq.0 <= s.last.max(s.low)).then(|| match s.kept.binary_search_by_key(&tag.seq.0, |kept| kept.seq) {
+            Ok(i) => crate::Outcome::Reply(s.kept[i].reply.clone()),
+            Err(_) => crate::Outcome::Unknown,
+        })
+    }
+
     /// Records the execution of a write.
     pub fn executed(&mut self, tag: SessionTag, slot: Option<Slot>, reply: &Reply) {
         let Some(s) = self.by_id.get_mut(&tag.session) else { return };

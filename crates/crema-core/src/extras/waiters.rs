@@ -7,6 +7,7 @@ use super::part::{ItemKind, Part, Saved};
 use crate::error::OpError;
 use crate::extras::changes::Position;
 use crate::limits::{DATABASES, MAX_JOB_REQUESTS};
+use crate::operation::blocking::Side;
 use crate::time::LogTime;
 use crate::wire::{put, take};
 use bytes::Bytes;
@@ -346,6 +347,23 @@ impl Waiters {
         self.held_bytes -= waiter.reply_bytes();
         self.waiters_digest ^= digest;
         Some(waiter)
+    }
+
+    /// Takes the waiters of the right side. Both sides have all leases, and the waiters keep their order.
+    pub(crate) fn split_off(&mut self, side_of: impl Fn(&Waiter) -> Side) -> Waiters {
+        let mut right = Waiters { leases: self.leases.clone(), last_order: self.last_order, ..Waiters::default() };
+        for (id, Stored { order, waiter, .. }) in self.by_id.clone().iter() {
+            let side = side_of(waiter);
+            if side != Side::Left
+                && let Some(waiter) = self.remove(*id).filter(|_| side == Side::Right)
+            {
+                right.put_at(*id, *order, waiter);
+            }
+        }
+        for Ready { db, key, .. } in &self.ready {
+            right.changed(*db, key);
+        }
+        right
     }
 
     /// Order, number and waiter of those that were served under this lease, after the order `after`.

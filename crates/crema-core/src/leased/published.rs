@@ -81,7 +81,7 @@ impl Published {
         }
     }
 
-    pub(crate) fn set_log_time(&self, time: LogTime) {
+    pub(crate) fn set_cutoff(&self, time: LogTime) {
         self.log_time.store(time.0, Ordering::Release);
     }
 
@@ -307,7 +307,7 @@ mod tests {
         assert_eq!(r.get("soon", at(100)), Some(Reply::Bulk("v".into())));
         assert_eq!(r.get("soon", at(101)), None);
         assert_eq!(r.get("soon", at(200)), None, "expired by the estimate, but not in the log");
-        r.p.set_log_time(LogTime(1_101));
+        r.p.set_cutoff(LogTime(1_101));
         assert_eq!(r.get("soon", at(200)), Some(Reply::Nil));
     }
 

@@ -28,6 +28,7 @@ use super::commit::{self, Step};
 use crate::error::CodecError;
 use crate::extras::commits::WideId;
 use crate::extras::session::SessionTag;
+use crate::extras::splits::Split;
 use crate::extras::waiters::EndedLeases;
 use crate::ids::{Incarnation, LogIndex};
 use crate::key::Victim;
@@ -56,6 +57,7 @@ const KIND_SERVE_WAITERS: u8 = 6;
 const KIND_USE_VERSION: u8 = 7;
 const KIND_EVICT: u8 = 8;
 const KIND_SET_HEADROOM: u8 = 9;
+const KIND_SPLIT: u8 = 14;
 const VICTIM_BYTES: usize = 10;
 const DIGEST_BYTES: usize = 8;
 
@@ -443,6 +445,8 @@ pub enum EntryBody<'a> {
     Commit(Step<'a>),
     /// A part of a large entry.
     Chunk(Chunk<'a>),
+    /// Gives slots to a new shard. Needs cluster version 14.
+    Split(Split),
 }
 
 /// The victims of an entry.
@@ -573,10 +577,23 @@ pub fn decode_entry(bytes: &[u8]) -> Result<EntryView<'_>, CodecError> {
             EntryBody::Evict { victims: take_victims(std::mem::take(&mut rest), VICTIM_BYTES + DIGEST_BYTES)?, above }
         }
         KIND_SET_HEADROOM => EntryBody::SetHeadroom(take(&mut rest)?),
+        KIND_SPLIT => EntryBody::Split(take(&mut rest)?),
         KIND_CHUNK => EntryBody::Chunk(Chunk::take(&mut rest)?),
         _ => EntryBody::Commit(commit::take_step(kind, &mut rest)?),
     };
     if rest.is_empty() { Ok(EntryView { stamp, wall_offset, body }) } else { Err(CodecError::Malformed) }
+}
+
+impl Split {
+    /// Encodes the entry.
+    pub fn encode(&self, stamp: LogTime) -> Bytes {
+        entry_with(stamp, KIND_SPLIT, self)
+    }
+
+    /// Whether this is such an entry. It reads only the head.
+    pub fn is_in(mut entry: &[u8]) -> bool {
+        take::<(u8, LogTime, i64, u8)>(&mut entry).is_ok_and(|(.., kind)| kind == KIND_SPLIT)
+    }
 }
 
 impl Chunk<'_> {

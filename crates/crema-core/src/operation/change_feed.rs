@@ -57,6 +57,7 @@ impl Changes<'_> {
         view.extras.changes.reaches(self.after, view.position)
             && !view.extras.changes.any(self.after.index, self.db, self.prefix)
             && view.extras.changes.may_wait(self.after)
+            && !has_split_since(view, self.after)
     }
 
     pub(super) fn check(&self) -> Result<usize, CodecError> {
@@ -119,5 +120,11 @@ impl Events {
     pub(crate) fn waits(&self, view: View<'_>) -> bool {
         view.extras.changes.reaches(self.after, view.position)
             && view.extras.changes.last().is_none_or(|last| last <= self.after.index)
+            && !has_split_since(view, self.after)
     }
+}
+
+/// The reader follows the child only after it has passed the split here.
+fn has_split_since(view: View<'_>, after: Position) -> bool {
+    view.extras.splits.births().last().is_some_and(|(_, index)| *index > after.index)
 }

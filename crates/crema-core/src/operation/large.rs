@@ -33,6 +33,13 @@ pub struct Stage<'a> {
 }
 
 impl<'a> Stage<'a> {
+    /// Whether a request has only this operation.
+    #[inline]
+    pub fn is_request(ops: &[u8]) -> bool {
+        // Its code in `op.rs`.
+        ops.starts_with(&[1, 69])
+    }
+
     pub(super) fn write(&self, state: &mut State<'_>, _: &mut Budget) -> Result<Reply, OpError> {
         if self.at == 0 {
             state.extras.stages.remove(self.id);

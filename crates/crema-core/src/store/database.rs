@@ -8,16 +8,53 @@ use crate::value::{TypeTotals, ValueType};
 use std::sync::RwLock;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-pub(super) struct Database {
-    pub(super) range: SlotRange,
-    pub(super) slots: Box<[RwLock<Directory>]>,
-    pub(super) keys: AtomicU64,
+#[derive(Default)]
+pub(super) struct Sizes {
     pub(super) bytes: AtomicU64,
-    pub(super) digest: AtomicU64,
     /// As in [`TypeTotals`].
     types: [(AtomicU64, AtomicU64); ValueType::ALL.len()],
     pub(super) expiring: AtomicU64,
     pub(super) expiring_bytes: AtomicU64,
+}
+
+impl Sizes {
+    fn change(&self, new: Sums, old: Sums) {
+        add(&self.bytes, new.bytes.wrapping_sub(old.bytes));
+        self.add_to_type(new.kind, 1, new.bytes);
+        self.add_to_type(old.kind, 1u64.wrapping_neg(), old.bytes.wrapping_neg());
+        if new.expires || old.expires {
+            let expiring = |sums: Sums| if sums.expires { (1, sums.bytes) } else { (0, 0) };
+            let ((new_keys, new_bytes), (old_keys, old_bytes)) = (expiring(new), expiring(old));
+            add(&self.expiring, u64::wrapping_sub(new_keys, old_keys));
+            add(&self.expiring_bytes, new_bytes.wrapping_sub(old_bytes));
+        }
+    }
+
+    fn add_to_type(&self, kind: Option<ValueType>, keys: u64, bytes: u64) {
+        if let Some((all_keys, all_bytes)) = kind.and_then(|kind| self.types.get(kind.position()?)) {
+            add(all_keys, keys);
+            add(all_bytes, bytes);
+        }
+    }
+
+    fn add_all(&self, other: &Sizes) {
+        self.counters().zip(other.counters()).for_each(|(own, other)| add(own, other.load(Relaxed)));
+    }
+
+    fn counters(&self) -> impl Iterator<Item = &AtomicU64> {
+        let types = self.types.iter().flat_map(|(keys, bytes)| [keys, bytes]);
+        [&self.bytes, &self.expiring, &self.expiring_bytes].into_iter().chain(types)
+    }
+}
+
+pub(super) struct Database {
+    pub(super) range: SlotRange,
+    pub(super) slots: Box<[RwLock<Directory>]>,
+    pub(super) keys: AtomicU64,
+    pub(super) digest: AtomicU64,
+    pub(super) sizes: Sizes,
+    /// The same for each slot, so that a split need not look at records. Lookups do not load them.
+    slot_sizes: Box<[Sizes]>,
     /// As [`Segment::earliest`].
     pub(super) earliest: AtomicU64,
     /// The same for records that [`super::TableWriter::expired`] has passed in this round, or that were written since
@@ -29,16 +66,29 @@ impl Database {
     pub(super) fn new(range: SlotRange) -> Self {
         Database {
             range,
-            slots: (0..range.len()).map(|_| RwLock::new(Directory::new())).collect(),
+            slots: (range.start..range.end).map(|slot| RwLock::new(Directory::new(slot))).collect(),
             keys: AtomicU64::new(0),
-            bytes: AtomicU64::new(0),
             digest: AtomicU64::new(0),
-            types: Default::default(),
-            expiring: AtomicU64::new(0),
-            expiring_bytes: AtomicU64::new(0),
+            sizes: Sizes::default(),
+            slot_sizes: (0..range.len()).map(|_| Sizes::default()).collect(),
             earliest: AtomicU64::new(u64::MAX),
             earliest_passed: AtomicU64::new(u64::MAX),
         }
+    }
+
+    /// Moves the records of these slots into a new database. The totals of this one are wrong afterwards.
+    pub(super) fn take_slots(&self, range: SlotRange) -> Database {
+        let (mut taken, first) = (Database::new(range), usize::from(range.start - self.range.start));
+        for (i, slot) in taken.slots.iter_mut().enumerate() {
+            let directory = slot.get_mut().unwrap_or_else(std::sync::PoisonError::into_inner);
+            std::mem::swap(directory, &mut *super::write(&self.slots[first + i]));
+            add(&taken.keys, directory.keys.load(Relaxed).into());
+            add(&taken.digest, directory.digest.load(Relaxed));
+            [&taken.sizes, &taken.slot_sizes[i]].into_iter().for_each(|to| to.add_all(&self.slot_sizes[first + i]));
+        }
+        // The next round of `expired` raises them.
+        let earliest = self.earliest.load(Relaxed);
+        Database { earliest: earliest.into(), earliest_passed: earliest.into(), ..taken }
     }
 
     pub(super) fn slot(&self, slot: Slot) -> Option<&RwLock<Directory>> {
@@ -75,31 +125,17 @@ impl Database {
         let old = goes.unwrap_or_default();
         let digest = new.digest.wrapping_sub(old.digest);
         add(&self.keys, keys);
-        add(&self.bytes, new.bytes.wrapping_sub(old.bytes));
         add(&self.digest, digest);
-        if (new.kind, new.bytes) != (old.kind, old.bytes) {
-            self.add_to_type(new.kind, 1, new.bytes);
-            self.add_to_type(old.kind, 1u64.wrapping_neg(), old.bytes.wrapping_neg());
+        if (new.kind, new.bytes, new.expires) != (old.kind, old.bytes, old.expires) {
+            self.sizes.change(new, old);
+            self.slot_sizes[usize::from(directory.slot - self.range.start)].change(new, old);
         }
-        if new.expires || old.expires {
-            let expiring = |sums: Sums| if sums.expires { (1, sums.bytes) } else { (0, 0) };
-            let ((new_keys, new_bytes), (old_keys, old_bytes)) = (expiring(new), expiring(old));
-            add(&self.expiring, u64::wrapping_sub(new_keys, old_keys));
-            add(&self.expiring_bytes, new_bytes.wrapping_sub(old_bytes));
-        }
-        add(&directory.keys, keys);
+        directory.keys.store(directory.keys.load(Relaxed).wrapping_add(keys as u32), Relaxed);
         add(&directory.digest, digest);
     }
 
-    fn add_to_type(&self, kind: Option<ValueType>, keys: u64, bytes: u64) {
-        if let Some((all_keys, all_bytes)) = kind.and_then(|kind| self.types.get(kind.position()?)) {
-            add(all_keys, keys);
-            add(all_bytes, bytes);
-        }
-    }
-
     pub(super) fn types(&self) -> TypeTotals {
-        TypeTotals(self.types.each_ref().map(|(keys, bytes)| (keys.load(Relaxed), bytes.load(Relaxed))))
+        TypeTotals(self.sizes.types.each_ref().map(|(keys, bytes)| (keys.load(Relaxed), bytes.load(Relaxed))))
     }
 }
 

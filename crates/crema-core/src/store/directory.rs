@@ -9,7 +9,7 @@
 
 use super::record::Record;
 use crate::store::packed::Packed;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
 use std::sync::{PoisonError, RwLock};
 
 /// A segment splits when it exceeds this many records.
@@ -23,8 +23,9 @@ pub(super) struct Directory {
     first: Segment,
     /// `None` in most slots.
     others: Option<Box<Others>>,
-    pub(super) keys: AtomicU64,
+    pub(super) keys: AtomicU32,
     pub(super) digest: AtomicU64,
+    pub(super) slot: u16,
 }
 
 /// The segments of a large slot, without the first.
@@ -37,11 +38,12 @@ struct Others {
 }
 
 impl Directory {
-    pub(super) fn new() -> Self {
+    pub(super) fn new(slot: u16) -> Self {
         Directory {
+            slot,
             first: Segment::new(0, u64::MAX, Packed::default()),
             others: None,
-            keys: AtomicU64::new(0),
+            keys: AtomicU32::new(0),
             digest: AtomicU64::new(0),
         }
     }
@@ -228,7 +230,7 @@ mod tests {
 
     #[test]
     fn equal_hashes_do_not_split_for_ever() {
-        let mut d = Directory::new();
+        let mut d = Directory::new(0);
         // All records have the same hash, so each split moves them to one side, down to the limit.
         let hash = 0xDEAD_BEEF_0000_0001;
         for i in 0..50u8 {

@@ -96,7 +96,7 @@ impl Table {
 
     /// [`Table::len`], and how many of these keys expire.
     pub(crate) fn count(&self, db: u8) -> (u64, u64) {
-        self.database(db).map_or((0, 0), |d| (d.keys.load(Relaxed), d.expiring.load(Relaxed)))
+        self.database(db).map_or((0, 0), |d| (d.keys.load(Relaxed), d.sizes.expiring.load(Relaxed)))
     }
 
     /// Number of keys of all databases.
@@ -106,7 +106,7 @@ impl Table {
 
     /// Accounted bytes of all keys.
     pub fn bytes(&self) -> u64 {
-        self.present().map(|d| d.bytes.load(Relaxed)).sum()
+        self.present().map(|d| d.sizes.bytes.load(Relaxed)).sum()
     }
 
     /// [`Table::keys`] and [`Table::bytes`] by type.
@@ -122,7 +122,7 @@ impl Table {
     /// Keys that expire, and their bytes.
     pub(crate) fn expiring(&self) -> (u64, u64) {
         self.present().fold((0u64, 0u64), |(keys, bytes), d| {
-            (keys + d.expiring.load(Relaxed), bytes + d.expiring_bytes.load(Relaxed))
+            (keys + d.sizes.expiring.load(Relaxed), bytes + d.sizes.expiring_bytes.load(Relaxed))
         })
     }
 
@@ -317,7 +317,7 @@ impl TableWriter {
             write(slot).split(hash, |r| t.hash_of(r));
         }
         if emptied {
-            *write(slot) = Directory::new();
+            *write(slot) = Directory::new(key.slot.0);
         }
         if created || begins_to_expire {
             self.entered(&key, hash, created, begins_to_expire);
@@ -360,6 +360,32 @@ impl TableWriter {
             Some(journal) => journal.flushed(old, replaced),
             None => self.release_flushed(old, replaced),
         }
+    }
+
+    /// Gives away the slots from `at` on, and abandons the walk. Its time depends only on the number of slots. Readers of
+    /// the old table find no keys afterwards.
+    pub(crate) fn split_off(&mut self, at: Slot) -> TableWriter {
+        self.abandon_walk();
+        let (old, walk) = (self.table.clone(), self.walk.take());
+        let [mut left, right] = old.range.split_at(at).map(|range| {
+            let databases = old.databases.each_ref().map(|database| {
+                let database = database.as_ref()?;
+                match database.range.intersection(range) {
+                    own if own.is_empty() => None,
+                    own if own == database.range => Some(database.clone()),
+                    own => Some(Arc::new(database.take_slots(own))),
+                }
+            });
+            let table = Arc::new(Table { range, databases, ..*old });
+            let (walk, mut versions) = (walk.as_ref().map(|walk| walk.rest_in(&table)), SlotVersions::new(range));
+            versions.begin_at(self.versions.at);
+            TableWriter { table, parity: self.parity, walk, versions, ..TableWriter::new(SlotRange::default(), 0) }
+        });
+        left.garbage = self.take_garbage();
+        left.garbage.push(Arc::new(std::sync::Mutex::new(self.queues.take())));
+        left.garbage.push(old);
+        *self = left;
+        right
     }
 
     /// `replaced` has a bit for each database of `old` that a flush has replaced.

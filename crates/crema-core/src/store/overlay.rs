@@ -184,7 +184,7 @@ impl TableWriter {
 impl Overlay {
     pub(crate) fn new(base: Arc<Table>) -> Self {
         let databases = std::array::from_fn(|db| {
-            let bytes = base.database(db as u8).map_or(0, |database| database.bytes.load(Relaxed));
+            let bytes = base.database(db as u8).map_or(0, |database| database.sizes.bytes.load(Relaxed));
             Layer { keys: base.len(db as u8), bytes, ..Layer::default() }
         });
         Overlay { base, databases, edits: 0, held: 0, new_pages: 0, misses: None }

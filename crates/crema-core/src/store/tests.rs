@@ -52,18 +52,18 @@ fn recount(t: &Table) {
             }
             let memory = d.segments().count() > 1 || d.segments().any(|s| read(&s.records).places() > 0);
             assert!(in_slot > 0 || !memory, "an empty slot keeps memory");
-            assert_eq!((d.keys.load(Relaxed), d.digest.load(Relaxed)), (in_slot, slot_digest));
+            assert_eq!((u64::from(d.keys.load(Relaxed)), d.digest.load(Relaxed)), (in_slot, slot_digest));
             digest = digest.wrapping_add(slot_digest);
             keys += in_slot;
         }
         assert_eq!(
-            (t.len(db as u8), database.bytes.load(Relaxed), database.digest.load(Relaxed)),
+            (t.len(db as u8), database.sizes.bytes.load(Relaxed), database.digest.load(Relaxed)),
             (keys, bytes, digest)
         );
-        assert_eq!((database.expiring.load(Relaxed), database.expiring_bytes.load(Relaxed)), expiring);
+        assert_eq!((database.sizes.expiring.load(Relaxed), database.sizes.expiring_bytes.load(Relaxed)), expiring);
     }
     let sum = |of: fn(&Database) -> &AtomicU64| t.present().fold(0u64, |a, d| a.wrapping_add(of(d).load(Relaxed)));
-    assert_eq!((t.keys(), t.bytes(), t.digest()), (sum(|d| &d.keys), sum(|d| &d.bytes), sum(|d| &d.digest)));
+    assert_eq!((t.keys(), t.bytes(), t.digest()), (sum(|d| &d.keys), sum(|d| &d.sizes.bytes), sum(|d| &d.digest)));
 }
 
 #[test]

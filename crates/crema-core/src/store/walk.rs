@@ -18,6 +18,8 @@ use std::sync::atomic::Ordering::Relaxed;
 
 /// Capacity that [`Walk::aside`] keeps when it is empty.
 const KEEP_ASIDE: usize = 64;
+/// For the records that are left after a split. The walk then goes to the last slot.
+const UNCOUNTED: u64 = 1 << 58;
 /// Most records that one step of a walk visits.
 pub(super) const WALK_VISITS: usize = 8192;
 
@@ -29,7 +31,7 @@ impl TableWriter {
         }
         let unwalked = |db| {
             let (at, database) = (self.table.begin(db)?, self.table.database(db)?);
-            let (left, left_bytes) = (database.keys.load(Relaxed), database.bytes.load(Relaxed));
+            let (left, left_bytes) = (database.keys.load(Relaxed), database.sizes.bytes.load(Relaxed));
             (left > 0).then_some(Unwalked { at, left, left_bytes, flushed: None })
         };
         let rest = (0..DATABASES).filter_map(unwalked).collect();
@@ -127,6 +129,16 @@ impl std::fmt::Debug for Walk {
 }
 
 impl Walk {
+    /// What an abandoned walk has still to invert in one half of its table.
+    pub(super) fn rest_in(&self, half: &Table) -> Walk {
+        let rest = self.rest.iter().filter_map(|unwalked| {
+            let range = half.database(unwalked.at.db).filter(|_| unwalked.left > 0)?.range;
+            let at = unwalked.at.max(Position { slot: range.start, hash: 0, ..unwalked.at });
+            (at.slot < range.end).then_some(Unwalked { at, left: UNCOUNTED, left_bytes: UNCOUNTED, flushed: None })
+        });
+        Walk { rest: rest.collect(), aside: VecDeque::new(), ..*self }
+    }
+
     pub(super) fn displaced(&mut self, record: Record) {
         let bytes = record.bytes();
         if let Some(unwalked) = self.rest.iter_mut().find(|u| u.at.db == record.db()) {
@@ -196,7 +208,7 @@ impl Walk {
             match next {
                 Some(next) => unwalked.at = next,
                 None => {
-                    debug_assert!(unwalked.left == 0, "records behind the walk");
+                    debug_assert!(unwalked.left == 0 || unwalked.left > UNCOUNTED / 2, "records behind the walk");
                     garbage.extend(self.rest.pop_front().and_then(|done| done.garbage()));
                 }
             }

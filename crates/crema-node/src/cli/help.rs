@@ -39,6 +39,7 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("All nodes, for a script", "crema members --json"),
     ("All shards", "crema shards"),
     ("Wait until all replicas have moved", "crema shards --watch"),
+    ("Split shard 3 in the middle", "crema shards split 3"),
     ("The nodes that hold a key", "crema where user:42"),
     ("A key of database 3, for a script", "crema where user:42 --db 3 --json"),
     ("Watch a cluster, also while one node is down", "crema top --http-addr a:8080,b:8080"),

@@ -35,6 +35,7 @@ mod parent;
 mod probe;
 pub(crate) mod recover;
 mod reload;
+mod shards;
 pub(crate) mod start;
 pub(crate) mod text;
 mod top;
@@ -227,7 +228,11 @@ pub struct AskArgs {
 
 /// Flags of `crema shards`.
 #[derive(Clone, Debug, Args)]
+#[command(args_conflicts_with_subcommands = true)]
 pub struct ShardsArgs {
+    /// Without it, the shards are shown.
+    #[command(subcommand)]
+    pub change: Option<shards::ShardsCommand>,
     /// Common flags.
     #[command(flatten)]
     pub ask: AskArgs,
@@ -329,6 +334,7 @@ pub fn run(cli: Cli) -> ExitCode {
         Command::Doctor(args) => start::block_on(doctor::doctor(&args)),
         Command::Probe(args) => probe::probe(&args),
         Command::Members(args) => ask(Ask::Members, &args),
+        Command::Shards(ShardsArgs { change: Some(change), .. }) => shards::change(&change),
         Command::Shards(args) if args.moves || args.watch => voters::show_moves(&args.ask, args.watch),
         Command::Shards(args) => ask(Ask::Shards, &args.ask),
         Command::Voters(command) => voters::voters(&command),

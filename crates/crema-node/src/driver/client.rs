@@ -232,7 +232,7 @@ impl Drop for OpenConn {
 /// The driver's interface for clients. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Client {
-    inputs: Inputs,
+    pub(super) inputs: Inputs,
     view: Arc<ArcSwap<RoutingView>>,
     next_conn: Arc<AtomicU64>,
     memory: Arc<ClientMemory>,

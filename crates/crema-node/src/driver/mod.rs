@@ -51,6 +51,7 @@ mod handle;
 pub mod host;
 mod led;
 pub mod recording;
+pub(crate) mod split;
 mod stats;
 pub mod storage;
 mod tasks;
@@ -119,6 +120,8 @@ pub enum Input {
     Drain,
     /// See [`HostInput::Finalize`].
     Finalize(u32),
+    /// See [`HostInput::Split`].
+    Split(ShardId, crema_core::Slot),
     /// See [`DriverHandle::status`].
     Status(oneshot::Sender<HostStatus>),
     /// See [`DriverHandle::recover`].
@@ -557,6 +560,7 @@ impl<E: HostInterface> Loop<E> {
             Input::NodeGone(node) => self.host.handle(now, HostInput::NodeGone(node)),
             Input::MemoryShare(share) => self.host.handle(now, HostInput::MemoryShare(share)),
             Input::Drain => self.host.handle(now, HostInput::Drain),
+            Input::Split(shard, at) => self.host.handle(now, HostInput::Split(shard, at)),
             Input::Finalize(version) => self.host.handle(now, HostInput::Finalize(version)),
             Input::Status(reply) => {
                 let _ = reply.send(self.host.status());

@@ -108,6 +108,7 @@ impl HostInterface for Fake {
             HostInput::ChangeVoters(request) => self.call("change_voters", format!("{request:?}")),
             HostInput::Backup(number, request) => self.call("backup", format!("{number} {request:?}")),
             HostInput::Drain => self.call("drain", String::new()),
+            HostInput::Split(shard, at) => self.call("split", format!("{shard} {}", at.0)),
             HostInput::Finalize(version) => self.call("finalize", version.to_string()),
             HostInput::JobDone(..)
             | HostInput::NodeReport(_)
@@ -173,6 +174,7 @@ fn request(conn: u64, token: u64) -> ClientRequest {
         ops: Bytes::new(),
         room: 1024,
         deadline: MonoTime(u64::MAX),
+        planned_in: crema_shard::ANY_EPOCH,
     }
 }
 

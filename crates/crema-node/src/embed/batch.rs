@@ -87,10 +87,11 @@ impl CacheClient {
     /// Executes operations on one key each. They are independent, and some may already have an error. The replies have
     /// their order.
     async fn execute_each(&self, ops: Vec<Result<Op<'_>>>) -> Vec<Result<Reply>> {
-        let starts = match self.first_slots().await {
+        let mut starts = match self.first_slots().await {
             Ok(slots) => slots,
             Err(error) => return ops.into_iter().map(|op| op.and_then(|_| Err(error.clone()))).collect(),
         };
+        starts.sort_unstable();
         // A queue for each shard, so that a shard without a leader delays only its own keys.
         let (mut replies, mut queues) = (Vec::with_capacity(ops.len()), BTreeMap::<_, Vec<_>>::new());
         for (i, op) in ops.into_iter().enumerate() {

@@ -243,7 +243,17 @@ impl CacheClient {
         let lane = &shared.lanes[shared.next.fetch_add(1, Ordering::Relaxed) % shared.lanes.len()];
         let is_blocking = matches!(target, Target::Slot(_)) && Block::of_request(&ops).is_some();
         let (conn, token) = (lane.conn, Token(0));
-        let request = ClientRequest { conn, token, target, write, level, ops, room: READ_ROOM, deadline };
+        let request = ClientRequest {
+            conn,
+            token,
+            target,
+            write,
+            level,
+            ops,
+            room: READ_ROOM,
+            deadline,
+            planned_in: crema_shard::ANY_EPOCH,
+        };
         if is_blocking {
             // The host limits waiting commands. They must not use up the budget of the others.
             drop(permit);
@@ -285,12 +295,25 @@ impl CacheClient {
         // Limited by the number of watches.
         let permit = shared.no_budget.clone().acquire_owned().await.map_err(|_| CacheError::Stopped)?;
         let (conn, deadline) = (shared.waiting.conn, self.mono().after(WAITING_DEADLINE));
-        let request =
-            ClientRequest { conn, token: Token(0), target, write: false, level, ops, room: WAITING_ROOM, deadline };
+        let request = ClientRequest {
+            conn,
+            token: Token(0),
+            target,
+            write: false,
+            level,
+            ops,
+            room: WAITING_ROOM,
+            deadline,
+            planned_in: crema_shard::ANY_EPOCH,
+        };
         reply_of(shared.waiting.execute(&shared.client, request, permit).await.ok_or(CacheError::Stopped)?, false)
     }
 
-    /// The first slot of each shard, ascending. Waits until this node knows the cluster.
+    pub(super) fn view(&self) -> Arc<crema_shard::RoutingView> {
+        self.shared.client.view().clone()
+    }
+
+    /// The first slot of each shard, by id. Waits until this node knows the cluster.
     pub(super) async fn first_slots(&self) -> Result<Vec<Slot>> {
         self.wait_for_shards(tokio::time::Instant::now() + self.shared.deadline).await?;
         Ok(self.shared.client.view().shards.iter().map(|shard| Slot(shard.range.start)).collect())

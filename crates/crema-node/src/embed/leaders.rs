@@ -3,7 +3,9 @@
 //! The routing view knows which nodes answer, and drops wrong claims. Gossip cannot do that: a wrong claim with a high
 //! term would hide the real leader. So gossip only adds leaders that the view does not know.
 
+use super::error::CacheError;
 use crate::driver::client::Client;
+use crate::driver::split::{Unsplit, split};
 use crate::embed::memberlist::ShardLeaderInfo;
 use crate::embed::{NodeId, ShardId};
 use crate::node::gossip::Membership;
@@ -49,6 +51,22 @@ impl Coordinator {
     /// Number of data shards. 0 until this node knows the cluster.
     pub fn num_shards(&self) -> u32 {
         self.tracker.client.view().shards.len() as u32
+    }
+
+    /// Gives the slots of a shard from `at` on to a new shard, and returns its id. Without `at`, the shard splits in the
+    /// middle. Clients can write meanwhile, and no data is copied.
+    ///
+    /// # Errors
+    /// [`CacheError::Invalid`] says why the split is impossible. After [`CacheError::OutcomeUnknown`] it may still happen.
+    pub async fn split_shard(&self, shard: ShardId, at: Option<u16>) -> Result<ShardId, CacheError> {
+        match split(&self.tracker.client, crema_core::ShardId(shard), at.map(crema_core::Slot)).await {
+            Ok(child) => Ok(child.0),
+            Err(Unsplit::Impossible(why)) => Err(CacheError::Invalid(why.to_string())),
+            Err(why @ (Unsplit::NotReady | Unsplit::Unanswered)) => {
+                Err(CacheError::NotReady { reason: why.to_string() })
+            }
+            Err(Unsplit::Undecided | Unsplit::Open) => Err(CacheError::OutcomeUnknown),
+        }
     }
 
     /// The shard of `key`. `None` until this node knows the cluster.

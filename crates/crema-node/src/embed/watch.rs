@@ -28,6 +28,8 @@ const RECORD_AGAIN: Duration = Duration::from_secs(30);
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 /// Batches of up to 64 KiB that wait for the program.
 const MAX_BATCHES: usize = 16;
+/// No log has this position, so a shard reports that changes are missing.
+const NOWHERE: Position = Position { epoch: Epoch(0), index: LogIndex(0) };
 
 /// What happened to a key. To get its value, read it: this returns the newest one.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -65,8 +67,47 @@ pub struct Watch {
     events: VecDeque<WatchEvent>,
     /// The position after `events`.
     next: Option<(usize, Position)>,
-    _tasks: JoinSet<()>,
+    watchers: Watchers,
     _place: OwnedSemaphorePermit,
+}
+
+/// One task for each shard.
+#[derive(Debug)]
+struct Watchers {
+    client: CacheClient,
+    prefix: Bytes,
+    /// It does not keep the stream open after the tasks have ended.
+    batches: mpsc::WeakSender<Batch>,
+    /// By shard.
+    has_started: Vec<bool>,
+    tasks: JoinSet<()>,
+    /// Programs can ask for the position on any thread.
+    runtime: tokio::runtime::Handle,
+}
+
+impl Watchers {
+    /// The child of a split starts when the program has its parent's earlier changes, so each key keeps its order.
+    fn start_due(&mut self, positions: &mut Vec<Position>) {
+        let view = self.client.view();
+        let is_complete = self.tasks.len() >= view.shards.len();
+        let Some(batches) = self.batches.upgrade().filter(|_| !is_complete) else { return };
+        self.has_started.resize(view.shards.len(), false);
+        for (shard, route) in view.shards.iter().enumerate() {
+            let born = route
+                .origin
+                .map(|origin| (origin.parent.0 as usize, Position { epoch: origin.log_epoch, index: origin.index }));
+            if shard == positions.len() {
+                positions.push(born.map_or(NOWHERE, |(_, at)| at));
+            }
+            let waits = |(parent, at)| positions[shard] == at && !(self.has_started[parent] && positions[parent] >= at);
+            if !self.has_started[shard] && !born.is_some_and(waits) {
+                self.has_started[shard] = true;
+                let (client, prefix, slot) = (self.client.clone(), self.prefix.clone(), Slot(route.range.start));
+                let watcher = Watcher { client, shard, slot, prefix, after: positions[shard] };
+                self.tasks.spawn_on(watcher.run(batches.clone()), &self.runtime);
+            }
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -139,9 +180,8 @@ impl DistributedCache {
         }
         let cluster = client.cluster();
         let mut shards = match position {
-            Some(position) if position.cluster == cluster && position.shards.len() == slots.len() => position.shards,
-            // No log has this position, so every shard reports that changes are missing.
-            Some(_) => vec![Position { epoch: Epoch(0), index: LogIndex(0) }; slots.len()],
+            Some(position) if position.cluster == cluster => position.shards,
+            Some(_) => vec![NOWHERE; slots.len()],
             None => Vec::new(),
         };
         let mut starts = vec![None; slots.len()];
@@ -153,13 +193,12 @@ impl DistributedCache {
             shards = starts.into_iter().flatten().collect();
         }
         let (sender, batches) = mpsc::channel(MAX_BATCHES);
-        let mut tasks = JoinSet::new();
-        for ((shard, slot), after) in slots.into_iter().enumerate().zip(shards.iter().copied()) {
-            let watcher = Watcher { client: client.clone(), shard, slot, prefix: prefix.clone(), after };
-            tasks.spawn(watcher.run(sender.clone()));
-        }
+        let (client, runtime) = (client.clone(), tokio::runtime::Handle::current());
+        let (has_started, tasks) = (Vec::new(), JoinSet::new());
+        let mut watchers = Watchers { client, prefix, batches: sender.downgrade(), has_started, tasks, runtime };
+        watchers.start_due(&mut shards);
         let position = WatchPosition { cluster, shards };
-        Ok(Watch { batches, position, events: VecDeque::new(), next: None, _tasks: tasks, _place: place })
+        Ok(Watch { batches, position, events: VecDeque::new(), next: None, watchers, _place: place })
     }
 }
 
@@ -188,6 +227,7 @@ impl Watch {
     fn pass(&mut self) {
         if let Some((shard, next)) = self.next.take() {
             self.position.shards[shard] = next;
+            self.watchers.start_due(&mut self.position.shards);
         }
     }
 }
@@ -210,7 +250,7 @@ struct Watcher {
 
 impl Watcher {
     async fn run(mut self, batches: mpsc::Sender<Batch>) {
-        let mut record_at = Instant::now() + RECORD_AGAIN;
+        let (mut record_at, mut shards) = (Instant::now() + RECORD_AGAIN, 0);
         loop {
             if Instant::now() >= record_at && record(&self.client, self.slot).await.is_ok() {
                 record_at = Instant::now() + RECORD_AGAIN;
@@ -223,7 +263,9 @@ impl Watcher {
                     continue;
                 }
             };
-            let moved = batch.next != self.after;
+            // After a split, the watch must look for the new shard.
+            let now = self.client.view().shards.len();
+            let moved = std::mem::replace(&mut shards, now) != now || batch.next != self.after;
             self.after = if batch.events.first() == Some(&WatchEvent::Missed) {
                 // Perhaps the shard no longer records changes.
                 let Ok(start) = record(&self.client, self.slot).await else {

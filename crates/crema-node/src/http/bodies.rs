@@ -91,6 +91,25 @@ pub struct ReplicationLine {
     pub wanted: u32,
 }
 
+/// `POST /v1/shards/split`.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct SplitRequestBody {
+    pub shard: u32,
+    /// The first slot of the new shard. The default is the middle.
+    pub at: Option<u16>,
+}
+
+/// Its answer.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct SplitBody {
+    pub shard: u32,
+    pub new_shard: u32,
+    /// Of the new shard, inclusive.
+    pub first_slot: u16,
+    pub last_slot: u16,
+}
+
 /// `POST /v1/upgrade`.
 #[derive(Debug, serde::Deserialize)]
 #[serde(deny_unknown_fields)]

@@ -69,7 +69,15 @@ impl Cluster {
         if is_new {
             let elections = self.elections().map(|text| (EventKind::Election, text));
             let nodes = node_changes(&old, &self.view).into_iter().map(|text| (EventKind::Node, text));
-            for (kind, text) in nodes.chain(elections) {
+            let born = self.view.shards.iter().enumerate().skip(old.shards.len()).filter(|_| !old.shards.is_empty());
+            let splits = born.filter_map(|(id, child)| {
+                let (parent, first, last) = (child.origin?.parent, child.range.start, child.range.end - 1);
+                Some((
+                    EventKind::Node,
+                    format!("Shard {parent} has given the slots {first} to {last} to the new shard {id}."),
+                ))
+            });
+            for (kind, text) in nodes.chain(splits).chain(elections) {
                 tracing::info!("{text}");
                 events.push(Event { at_ms: now.wall.0, kind, text });
             }

@@ -58,6 +58,7 @@ pub(crate) fn view_of(arcs: &[(u16, u16)]) -> RoutingView {
             own_term: Term(5),
             replicas: (1..=3).map(|n| (NodeId(n), ReplicaId::new(1, n as u32), crema_shard::Standing::Voter)).collect(),
             down: None,
+            origin: None,
         }
     });
     RoutingView {
@@ -156,7 +157,7 @@ impl Planner {
     /// What the shards get first.
     pub(crate) fn parts(&mut self, line: &str) -> Vec<ShardRequest> {
         let mut dispatcher = Dispatcher::default();
-        dispatcher.set_map(self.view.slots.clone());
+        dispatcher.set_map(self.view.slots.clone(), self.view.epoch);
         dispatcher.submit(self.planned(line).request.of(ConnId(1), Token(1), 0, MonoTime(1)));
         std::iter::from_fn(|| dispatcher.next_request()).collect()
     }
@@ -300,7 +301,7 @@ impl FakeDriver {
             false => view.shards.iter().map(|s| s.range).collect(),
         };
         let mut dispatcher = Dispatcher::default();
-        dispatcher.set_map(crema_shard::SlotMap::by_id(arcs.clone()));
+        dispatcher.set_map(crema_shard::SlotMap::by_id(arcs.clone()), Epoch(1));
         let shards: Vec<FakeShard> = arcs.into_iter().map(FakeShard::new).collect();
         if leased {
             let now = clock::now();

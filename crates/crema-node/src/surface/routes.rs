@@ -51,6 +51,7 @@ fn requests(route: &str) -> (Vec<String>, &'static [&'static str]) {
             (accepted::<RecoverRequestBody>(), &["{}", r#"{"stopped":[2]}"#, r#"{"accept_data_loss":true}"#])
         }
         "POST /v1/redis" => (Vec::new(), &[""]),
+        "POST /v1/shards/split" => (accepted::<SplitRequestBody>(), &[r#"{"shard":0}"#, r#"{"shard":0,"at":0}"#]),
         "POST /v1/upgrade" => (accepted::<FinalizeBody>(), &["{}"]),
         "POST /v1/voters" => (
             accepted::<ChangeBody>(),
@@ -83,6 +84,7 @@ fn response(route: &str, status: u16, body: &str) -> Vec<String> {
         "GET /v1/status" => returned::<StatusBody>(body),
         "GET /v1/upgrade" | "POST /v1/upgrade" => returned::<UpgradeBody>(body),
         "GET /v1/voters" => returned::<Vec<VoterBody>>(body),
+        "POST /v1/shards/split" => returned::<SplitBody>(body),
         "POST /v1/recover" => returned::<RecoverBody>(body),
         "POST /v1/voters" => returned::<ChangeBody>(body),
         _ => panic!("{route} is new: add the type of its response here"),

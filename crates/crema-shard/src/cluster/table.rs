@@ -23,11 +23,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 mod machine;
+mod split;
 
 pub use machine::{MetaCommand, MetaMachine};
+pub use split::{Divided, Founders, Intent, Origin, SplitError};
 
 /// Most bytes of an encoded table. The other limits here ensure it.
-pub const MAX_STATE_BYTES: usize = 8_704 * 1024;
+pub const MAX_STATE_BYTES: usize = 9_728 * 1024;
 /// Most departed nodes that stay fenced.
 const MAX_DEPARTED: usize = 1024;
 /// Incarnations that stay fenced of each.
@@ -41,6 +43,8 @@ const MAX_START: u64 = 1 << 60;
 const STATE_VERSION: u8 = 4;
 /// [`Shared`] follows the table. Only a cluster of version 12 has such a table.
 const STATE_VERSION_WITH_SHARED: u8 = 5;
+/// The intent and the splits of each shard follow those. Only a table that has had an intent has them.
+const STATE_VERSION_WITH_SPLITS: u8 = 6;
 
 /// The record of one node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -168,7 +172,18 @@ pub struct ShardPlacement {
     pub recreated: Option<Recreated>,
     /// Set until its members match `replicas`.
     pub moving: Option<Moving>,
+    /// How often it has given slots away.
+    #[serde(skip)]
+    pub splits: u32,
+    /// Set if it is the child of a split.
+    #[serde(skip)]
+    pub origin: Option<Origin>,
 }
+
+#[derive(Serialize, Deserialize)]
+struct AllSplits(
+    #[serde(deserialize_with = "bounded_vec::<_, _, { MAX_SHARDS as usize }>")] Vec<(u32, Option<Origin>)>,
+);
 
 /// The cluster's table.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -198,7 +213,7 @@ pub struct MetaState {
     /// Removed nodes.
     #[serde(deserialize_with = "bounded_map::<_, _, _, MAX_DEPARTED>")]
     pub departed: BTreeMap<NodeId, Departed>,
-    /// Data shards by id.
+    /// Data shards by id. Their slots can have another order.
     #[serde(deserialize_with = "bounded_vec::<_, _, { MAX_SHARDS as usize }>")]
     pub shards: Vec<ShardPlacement>,
     /// The meta group's replicas.
@@ -213,6 +228,9 @@ pub struct MetaState {
     /// Users and settings.
     #[serde(skip)]
     pub shared: Arc<Shared>,
+    /// The open split.
+    #[serde(skip)]
+    pub intent: Option<Intent>,
 }
 
 impl MetaState {
@@ -260,6 +278,8 @@ impl MetaState {
                 replicas: on.into_iter().map(&mut place).collect(),
                 recreated: None,
                 moving: None,
+                splits: 0,
+                origin: None,
             })
             .collect();
         MetaState {
@@ -280,6 +300,7 @@ impl MetaState {
             meta_recreated: None,
             recovery: None,
             shared: Arc::default(),
+            intent: None,
         }
     }
 
@@ -315,7 +336,9 @@ impl MetaState {
         })?;
         self.check_group("the meta group", &self.meta, self.meta_moving.as_ref(), &mut ids)?;
         let mut end = 0;
-        for (i, shard) in self.shards.iter().enumerate() {
+        let mut by_slot = Vec::from_iter(self.shards.iter().enumerate());
+        by_slot.sort_by_key(|(_, shard)| shard.range.start);
+        for (i, shard) in by_slot {
             ensure(shard.range.start == end && !shard.range.is_empty(), &|| {
                 format!(
                     "shard {i} owns slots {}..{} but the previous shard ends at {end}",
@@ -330,6 +353,7 @@ impl MetaState {
             self.check_start(&format!("shard {i}"), shard.recreated)?;
         }
         self.check_start("the meta group", self.meta_recreated)?;
+        self.check_splits()?;
         let moving = self.groups().filter(|s| self.moving(*s).is_some()).count();
         ensure(moving <= MAX_MOVING, &|| format!("{moving} groups move"))?;
         ensure(end == SLOT_COUNT, &|| format!("the shards end at slot {end} of {SLOT_COUNT}"))
@@ -394,6 +418,10 @@ impl MetaState {
     /// A version, then postcard. Equal tables have equal bytes.
     pub fn encode(&self) -> Vec<u8> {
         match self.shared.revision {
+            _ if self.intent.is_some() || self.shards.iter().any(|shard| shard.splits > 0) => {
+                let splits = AllSplits(self.shards.iter().map(|shard| (shard.splits, shard.origin)).collect());
+                encode_versioned(STATE_VERSION_WITH_SPLITS, &(self, &*self.shared, self.intent, splits))
+            }
             0 => encode_versioned(STATE_VERSION, self),
             _ => encode_versioned(STATE_VERSION_WITH_SHARED, &(self, &*self.shared)),
         }
@@ -403,6 +431,12 @@ impl MetaState {
     pub fn decode(bytes: &[u8]) -> Result<MetaState, CodecError> {
         if bytes.len() > MAX_STATE_BYTES {
             return Err(CodecError::TooLarge);
+        }
+        if bytes.first() == Some(&STATE_VERSION_WITH_SPLITS) {
+            let (mut state, shared, intent, AllSplits(all)): (MetaState, _, _, _) =
+                decode_versioned(STATE_VERSION_WITH_SPLITS, bytes)?;
+            state.shards.iter_mut().zip(all).for_each(|(shard, splits)| (shard.splits, shard.origin) = splits);
+            return Ok(MetaState { shared: Arc::new(shared), intent, ..state });
         }
         if bytes.first() != Some(&STATE_VERSION_WITH_SHARED) {
             return decode_versioned(STATE_VERSION, bytes);
@@ -433,7 +467,10 @@ impl MetaState {
         // Keep the order. Otherwise a node that re-creates many groups would lead them all.
         replicas.sort_by_key(|r| placed.iter().position(|n| *n == r.node));
         self.next_replica = after;
-        let recreated = Recreated::beyond(recreated_by, g.index, g.term, self.recreated(g.shard));
+        let origin = self.shard(g.shard).and_then(|shard| shard.origin);
+        let (index, term) = origin.map_or((g.index, g.term), |born| (born.index.max(g.index), born.term.max(g.term)));
+        let recreated = Recreated::beyond(recreated_by, index, term, self.recreated(g.shard));
+        self.renew_intent(g.shard);
         let epoch = self.epoch;
         match self.shards.get_mut(g.shard.0 as usize) {
             Some(shard) => {
@@ -484,18 +521,19 @@ impl MetaState {
         Ok(state)
     }
 
+    /// The placement of a data shard.
+    pub fn shard(&self, shard: ShardId) -> Option<&ShardPlacement> {
+        self.shards.get(shard.0 as usize)
+    }
+
     /// A group's replicas by placement.
     pub fn replicas(&self, shard: ShardId) -> &[Member] {
-        if shard.is_meta() { &self.meta } else { self.shards.get(shard.0 as usize).map_or(&[], |s| &s.replicas) }
+        if shard.is_meta() { &self.meta } else { self.shard(shard).map_or(&[], |s| &s.replicas) }
     }
 
     /// A group's move, if it moves.
     pub fn moving(&self, shard: ShardId) -> Option<&Moving> {
-        if shard.is_meta() {
-            self.meta_moving.as_ref()
-        } else {
-            self.shards.get(shard.0 as usize).and_then(|s| s.moving.as_ref())
-        }
+        if shard.is_meta() { self.meta_moving.as_ref() } else { self.shard(shard).and_then(|s| s.moving.as_ref()) }
     }
 
     /// The leaving replicas of a group.
@@ -541,7 +579,7 @@ impl MetaState {
 
     /// Where a group starts, if it was re-created.
     pub fn recreated(&self, shard: ShardId) -> Option<Recreated> {
-        if shard.is_meta() { self.meta_recreated } else { self.shards.get(shard.0 as usize).and_then(|s| s.recreated) }
+        if shard.is_meta() { self.meta_recreated } else { self.shard(shard).and_then(|s| s.recreated) }
     }
 
     /// The newest version that the programs of all nodes know. Nodes that were declared stopped do not count.
@@ -567,7 +605,7 @@ impl MetaState {
 
     /// Epoch of a group's last change.
     pub fn epoch_of(&self, shard: ShardId) -> Epoch {
-        self.shards.get(shard.0 as usize).map_or(self.epoch, |s| s.epoch)
+        self.shard(shard).map_or(self.epoch, |s| s.epoch)
     }
 
     /// Whether any node has a memory limit.

@@ -62,6 +62,7 @@ impl Flow {
             pace: Default::default(),
             postponed: Duration::ZERO,
             postponed_at: MonoTime(0),
+            splits: 0,
         }
     }
 
@@ -93,7 +94,7 @@ impl Flow {
         &mut self,
         last_id: &mut u64,
         room: &mut Room,
-        mut send: impl FnMut(u64, RequestBody),
+        mut send: impl FnMut(u64, RequestBody, u32),
     ) -> bool {
         // Large requests without room, and what follows them on their connections.
         let (mut aside, mut waiting) = (VecDeque::new(), BTreeSet::new());
@@ -109,7 +110,7 @@ impl Flow {
             *last_id += 1;
             let id = KIND_READ << KIND_SHIFT | *last_id;
             room.take(read.ops.len());
-            send(id, RequestBody::Read { ops: read.ops.clone(), room: read.room });
+            send(id, RequestBody::Read { ops: read.ops.clone(), room: read.room }, self.splits);
             self.reading.insert(id, read);
         }
         aside.append(&mut self.reads);
@@ -122,7 +123,7 @@ impl Flow {
         &mut self,
         last_id: &mut u64,
         room: &mut Room,
-        mut send: impl FnMut(u64, RequestBody),
+        mut send: impl FnMut(u64, RequestBody, u32),
     ) -> bool {
         if self.window.is_empty() {
             return false;
@@ -134,7 +135,7 @@ impl Flow {
                 *last_id += 1;
                 let id = KIND_OPEN << KIND_SHIFT | *last_id;
                 self.session = Session::Opening(id);
-                send(id, RequestBody::OpenSession);
+                send(id, RequestBody::OpenSession, 0);
                 return false;
             }
         };
@@ -153,7 +154,7 @@ impl Flow {
                 let id = KIND_WRITE << KIND_SHIFT | attempt << SEQ_BITS | (seq & SEQ_MASK);
                 room.take(w.ops.len());
                 self.unconfirmed_bytes = 0;
-                send(id, RequestBody::Write { tag, ops: w.ops.clone() });
+                send(id, RequestBody::Write { tag, ops: w.ops.clone() }, w.splits);
             }
             self.sent += 1;
             self.ever_sent = self.ever_sent.max(self.sent);

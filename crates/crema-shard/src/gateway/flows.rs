@@ -25,7 +25,7 @@ impl Default for Flows {
 
 impl Flows {
     pub(super) fn set_shards(&mut self, shards: usize) {
-        self.by_shard.resize_with(shards, Flow::new);
+        self.by_shard.resize_with(shards.max(self.by_shard.len()), Flow::new);
     }
 
     #[inline]
@@ -52,11 +52,11 @@ impl Flows {
 
 /// The request of a flow, for the shard that gets it.
 #[inline]
-pub(super) fn request(flow: ShardId, receiver: ShardId, id: u64, body: RequestBody) -> Request {
+pub(super) fn request((flow, shard): (ShardId, ShardId), id: u64, body: RequestBody, splits: u32) -> Request {
     match body {
-        _ if flow != ShardId::WIDE => Request { shard: receiver, id, body },
-        RequestBody::OpenSession => Request { shard: receiver, id: id | WIDE_BIT, body: RequestBody::OpenWideSession },
-        body => Request { shard: receiver, id: id | WIDE_BIT, body },
+        _ if flow != ShardId::WIDE => Request { shard, id, body, splits },
+        RequestBody::OpenSession => Request { shard, id: id | WIDE_BIT, body: RequestBody::OpenWideSession, splits },
+        body => Request { shard, id: id | WIDE_BIT, body, splits },
     }
 }
 

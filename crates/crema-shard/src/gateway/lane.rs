@@ -77,7 +77,17 @@ impl Gateway {
         for r in back.into_iter().rev() {
             let PendingRead { conn, token, ops, deadline, room, .. } = r;
             let level = ReadLevel::Linearizable;
-            lane.held.push_front(ShardRequest { conn, token, target: shard, write: false, level, ops, room, deadline });
+            lane.held.push_front(ShardRequest {
+                conn,
+                token,
+                target: shard,
+                write: false,
+                level,
+                ops,
+                room,
+                deadline,
+                planned_in: crate::ANY_EPOCH,
+            });
         }
         Some((conn, lane))
     }

@@ -111,7 +111,7 @@ impl Gateway {
                 }
             };
             let body = RequestBody::LongRead { ops: request.ops.clone(), room: request.room, most: most as u32 };
-            send.push((to.node, Request { shard, id, body }));
+            send.push((to.node, Request { shard, id, body, splits: self.flows[shard].splits }));
         }
     }
 

@@ -38,6 +38,7 @@ mod flow;
 mod flows;
 mod lane;
 mod long_reads;
+mod moved;
 pub mod relaxed;
 mod retries;
 pub mod router;
@@ -128,6 +129,8 @@ struct Flow {
     /// For how long its deadlines have moved since a write was finished or the long work began, and when they last did.
     postponed: Duration,
     postponed_at: MonoTime,
+    /// See [`Request::splits`].
+    splits: u32,
 }
 
 #[derive(Debug)]
@@ -144,6 +147,8 @@ struct Write {
     ops: Bytes,
     deadline: MonoTime,
     state: WriteState,
+    /// That of its flow when it was routed.
+    splits: u32,
 }
 
 /// A write stays in the window until all before it are finished.
@@ -152,7 +157,7 @@ enum WriteState {
     Waiting,
     /// Answered after apply, so every leader's log contains it.
     Answered,
-    /// Its deadline passed after it was sent. It is not sent again. Later writes wait until everything before it is
+    /// It has missed a split, or its deadline passed after it was sent. It is not sent again. Later writes wait until everything before it is
     /// finished: only then does the low watermark tell apply to skip it.
     Abandoned,
 }
@@ -224,9 +229,15 @@ impl Gateway {
         let flow = &mut self.flows[r.target];
         if r.write || lane.writes > 0 {
             lane.writes += 1;
-            let w =
-                Write { conn: r.conn, token: r.token, ops: r.ops, deadline: r.deadline, state: WriteState::Waiting };
-            flow.window.push_back(w);
+            let ShardRequest { conn, token, ops, deadline, .. } = r;
+            flow.window.push_back(Write {
+                conn,
+                token,
+                ops,
+                deadline,
+                state: WriteState::Waiting,
+                splits: flow.splits,
+            });
         } else {
             lane.reads += 1;
             lane.large += usize::from(is_large(r.room));
@@ -253,7 +264,7 @@ impl Gateway {
         for (node, shard, mut ids) in self.cancelled.drain(..) {
             while !ids.is_empty() {
                 let some = ids.split_off(ids.len().saturating_sub(CANCELLED_AT_ONCE));
-                send.push((node, Request { shard, id: 0, body: RequestBody::Cancel { ids: some } }));
+                send.push((node, Request { shard, id: 0, body: RequestBody::Cancel { ids: some }, splits: 0 }));
             }
         }
         if !self.waiting_for_memory.is_empty() {
@@ -275,7 +286,8 @@ impl Gateway {
             if flow.reading.is_empty() {
                 flow.reads_quiet_since = now;
             }
-            let mut send = |id, body| send.push((target.node, flows::request(shard, receiver, id, body)));
+            let mut send =
+                |id, body, splits| send.push((target.node, flows::request((shard, receiver), id, body, splits)));
             let reads_wait = flow.send_reads(&mut self.last_id, room, &mut send);
             if flow.send_writes(&mut self.last_id, room, &mut send) || reads_wait {
                 no_room.push(shard);
@@ -401,7 +413,9 @@ impl Gateway {
         let flow = &mut self.flows[shard];
         let Some(w) = position.and_then(|i| flow.window.get_mut(i)) else { return };
         let waiting = w.state == WriteState::Waiting;
-        w.state = WriteState::Answered;
+        // The shard has not used the number of a write that has missed a split.
+        let is_moved = result == ClientResult::NotApplied(Refusal::WrongShard);
+        w.state = if is_moved { WriteState::Abandoned } else { WriteState::Answered };
         w.ops = Bytes::new();
         if !waiting {
             // The caller already has an answer.

@@ -157,6 +157,7 @@ mod tests {
             ops: Bytes::new(),
             room: 1024,
             deadline: at(5_000),
+            planned_in: crate::ANY_EPOCH,
         }
     }
     fn tokens(list: &[ShardRequest]) -> Vec<u64> {

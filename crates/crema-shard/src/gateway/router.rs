@@ -52,7 +52,7 @@ impl Route {
 impl Router {
     /// Sets the number of data shards.
     pub fn set_shards(&mut self, shards: usize) {
-        self.data.resize_with(shards, Route::default);
+        self.data.resize_with(shards.max(self.data.len()), Route::default);
     }
 
     /// The claim for a group.

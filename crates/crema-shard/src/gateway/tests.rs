@@ -32,7 +32,20 @@ impl Rig {
     fn submit(&mut self, conn: u64, token: u64, write: bool) {
         let (deadline, ops) = (self.now.after(Duration::from_secs(5)), Bytes::from(token.to_string()));
         let (conn, token, level) = (ConnId(conn), Token(token), ReadLevel::Linearizable);
-        self.g.submit(ShardRequest { conn, token, target: S, write, level, ops, room: 1024, deadline }, &mut self.done);
+        self.g.submit(
+            ShardRequest {
+                conn,
+                token,
+                target: S,
+                write,
+                level,
+                ops,
+                room: 1024,
+                deadline,
+                planned_in: crate::ANY_EPOCH,
+            },
+            &mut self.done,
+        );
     }
     fn sent(&mut self) -> Vec<(NodeId, Request)> {
         let mut out = Vec::new();

@@ -170,7 +170,8 @@ impl Gateway {
         ops: Bytes,
         deadline: MonoTime,
     ) {
-        self.flows[shard].window.push_back(Write { conn, token, ops, deadline, state: WriteState::Waiting });
+        let flow = &mut self.flows[shard];
+        flow.window.push_back(Write { conn, token, ops, deadline, state: WriteState::Waiting, splits: flow.splits });
         self.in_flight += 1;
         self.pending.insert(shard);
         self.active.insert(shard);

@@ -12,6 +12,7 @@
 use crate::effect::{ClientResult, Completion, Effects, Refusal};
 use crate::input::{ConnId, ReadLevel, ShardRequest, Token, WaitSignal};
 use crate::link::SMALL_BYTES;
+use crate::slot_map::SlotMap;
 use bytes::Bytes;
 use crema_core::extras::changes::Position;
 use crema_core::extras::waiters::{LEASE_MS, MAX_WAITERS, WaiterId};
@@ -49,6 +50,20 @@ pub struct Waits {
     unsent: Vec<ShardRequest>,
     last_number: u64,
     last_token: u64,
+    map: SlotMap,
+    /// Waits whose last request has missed a split. They continue with the next map, or the next tick.
+    parked: BTreeSet<u64>,
+    /// See [`Waits::take_spread`].
+    spread: Vec<Spread>,
+}
+
+/// A waiting command whose keys are in several shards since a split. No shard has it any more.
+#[derive(Debug)]
+pub(super) struct Spread {
+    pub(super) caller: RequestId,
+    pub(super) command: Bytes,
+    pub(super) timeout: Option<MonoTime>,
+    pub(super) unserved: Reply,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -75,6 +90,12 @@ struct Wait {
     unserved: Option<Reply>,
     /// A reply that came too late, and its lease. A renewal shows whether that lease still holds.
     uncertain: Option<(Reply, Option<Position>)>,
+    /// Those of its keys, ascending. After a split, the shard of any of them can hold its reply.
+    slots: Vec<Slot>,
+    /// The shards that must be asked after `shard`. `None` while all keys are in one.
+    further: Option<Vec<ShardId>>,
+    /// The shards have changed since its last request.
+    has_moved: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -85,6 +106,8 @@ enum Phase {
     },
     Waiting,
     Cancelling,
+    /// As `Cancelling`, but then it goes on as a command over several shards.
+    Leaving,
     Answered,
     Confirming,
     GivingBack,
@@ -128,7 +151,7 @@ impl Waits {
         let Some(ops) = encode_ops(&[op]).ok().filter(|_| self.waits.len() < MAX_WAITERS) else {
             return complete(caller, ClientResult::Reply(Reply::Error(OpError::TooManyWaiters)), out);
         };
-        self.add(number, caller, (shard, op.slot().unwrap_or_default()), block.command, deadline, now);
+        self.add(number, caller, (shard, block.slots()), block.command, deadline, now);
         // On the caller's connection, so that it follows the earlier commands.
         self.open.insert(caller, (Purpose::Wait(number), now));
         self.unsent.push(ShardRequest { ops, ..*request });
@@ -142,7 +165,7 @@ impl Waits {
 
     /// Continues a command over several shards, whose reply this shard holds. It fetches the reply as a timeout would.
     pub(super) fn adopt(&mut self, caller: RequestId, block: Block<'_>, source: (ShardId, Slot), now: MonoTime) {
-        self.add(block.id.number, caller, source, block.command, now.after(DEADLINE), now);
+        self.add(block.id.number, caller, (source.0, vec![source.1]), block.command, now.after(DEADLINE), now);
         self.enter(block.id.number, Phase::Cancelling, now);
     }
 
@@ -159,13 +182,13 @@ impl Waits {
         &mut self,
         number: u64,
         caller: RequestId,
-        (shard, slot): (ShardId, Slot),
+        (shard, slots): (ShardId, Vec<Slot>),
         command: &[u8],
         deadline: MonoTime,
         now: MonoTime,
     ) {
         let of_shard = self.shards.entry(shard).or_default();
-        of_shard.slot = slot;
+        of_shard.slot = slots.first().copied().unwrap_or_default();
         of_shard.count += 1;
         let wait = Wait {
             caller,
@@ -178,9 +201,61 @@ impl Waits {
             deadline: Some(deadline),
             unserved: None,
             uncertain: None,
+            slots,
+            further: None,
+            has_moved: false,
         };
         self.waits.insert(number, wait);
         self.by_caller.insert(caller, number);
+    }
+
+    /// Follows the waiters that splits have moved. A child has the leases and the held replies of its parent.
+    pub fn set_map(&mut self, map: &SlotMap, now: MonoTime) {
+        self.map = map.clone();
+        for (shard, of_shard) in &mut self.shards {
+            let mut own = map.within(crema_core::SlotRange::ALL).iter().filter(|(_, id)| id == shard);
+            of_shard.slot = own.next().map_or(of_shard.slot, |(range, _)| Slot(range.start));
+        }
+        for number in
+            Vec::from_iter(self.waits.keys().copied()).into_iter().filter(|_| !planted(Mutant::ConfirmAtParent))
+        {
+            let Some(wait) = self.waits.get_mut(&number) else { continue };
+            let mut shards = Vec::from_iter(wait.slots.iter().filter_map(|slot| map.shard_of(*slot)));
+            shards.dedup();
+            let Some(first) = shards.pop().filter(|first| *first != wait.shard || !shards.is_empty()) else { continue };
+            (wait.further, wait.has_moved) = ((!shards.is_empty()).then_some(shards), true);
+            let is_waiting = wait.phase == Phase::Waiting;
+            self.move_to(number, first);
+            if is_waiting {
+                self.enter(number, Phase::Waiting, now);
+            }
+        }
+        self.continue_parked(now);
+    }
+
+    fn move_to(&mut self, number: u64, shard: ShardId) {
+        let Some(wait) = self.waits.get_mut(&number) else { return };
+        let slot = wait.slots.iter().copied().find(|slot| self.map.shard_of(*slot) == Some(shard)).unwrap_or_default();
+        let before = self.shards.entry(std::mem::replace(&mut wait.shard, shard)).or_default();
+        before.count -= 1;
+        before.waiting.remove(&number);
+        let ShardWaits { lease, renewed, fetched, .. } = *before;
+        let inherited = ShardWaits { slot, lease, renewed, fetched, ..ShardWaits::default() };
+        self.shards.entry(shard).or_insert(inherited).count += 1;
+    }
+
+    fn continue_parked(&mut self, now: MonoTime) {
+        for number in std::mem::take(&mut self.parked) {
+            // A signal of its caller may have sent a further request.
+            if let Some(wait) = self.waits.get(&number).filter(|wait| !self.open.contains_key(&wait.request)) {
+                self.enter(number, wait.phase, now);
+            }
+        }
+    }
+
+    /// The commands that [`super::wide_waits::WideWaits`] must continue.
+    pub(super) fn take_spread(&mut self) -> Vec<Spread> {
+        std::mem::take(&mut self.spread)
     }
 
     /// Takes a signal of the caller.
@@ -209,6 +284,7 @@ impl Waits {
             self.timeouts.pop_first();
             self.cancel(number, None, now);
         }
+        self.continue_parked(now);
         let used = self.shards.iter().filter(|(_, of_shard)| of_shard.count > 0);
         for shard in used.map(|(shard, _)| *shard).collect::<Vec<_>>() {
             self.renew(shard, now);
@@ -258,7 +334,11 @@ impl Waits {
 
     fn take_result(&mut self, number: u64, result: ClientResult, sent: MonoTime, now: MonoTime, out: &mut Effects) {
         let Some(report) = report_of(&result) else { return self.take_failure(number, result, now, out) };
-        let Wait { shard, phase, .. } = self.waits[&number];
+        let Wait { shard, phase, has_moved, .. } = self.waits[&number];
+        if has_moved {
+            // The report is that of another shard. Each request can be repeated.
+            return self.enter(number, phase, now);
+        }
         self.take_lease(shard, report.lease, sent, now);
         match self.waits.get_mut(&number).and_then(|wait| wait.uncertain.take()) {
             Some((reply, lease)) if lease.is_some() && lease == report.lease => {
@@ -266,6 +346,12 @@ impl Waits {
             }
             Some(_) => return self.enter(number, phase, now),
             None => {}
+        }
+        let is_elsewhere = report.state == WaiterState::Gone;
+        let further = self.waits.get_mut(&number).and_then(|wait| wait.further.as_mut());
+        if let Some(next) = further.filter(|_| is_elsewhere).and_then(Vec::pop) {
+            self.move_to(number, next);
+            return self.enter(number, phase, now);
         }
         match (phase, report.state) {
             (Phase::Confirming | Phase::GivingBack, _) => self.finish(number, None, out),
@@ -275,6 +361,14 @@ impl Waits {
                 self.enter(number, Phase::Waiting, now);
             }
             (_, WaiterState::Waiting { .. }) => self.enter(number, REGISTERING, now),
+            (Phase::Leaving, WaiterState::Gone) => {
+                let Wait { caller, ref command, timeout, ref unserved, .. } = self.waits[&number];
+                let spread =
+                    unserved.clone().map(|unserved| Spread { caller, command: command.clone(), timeout, unserved });
+                self.by_caller.remove(&caller);
+                self.finish(number, spread.is_none().then_some(ClientResult::NotApplied(Refusal::WrongShard)), out);
+                self.spread.extend(spread);
+            }
             (_, WaiterState::Gone) => {
                 let result = self.waits[&number].unserved.clone().map_or(ClientResult::Unknown, ClientResult::Reply);
                 self.finish(number, Some(result), out);
@@ -285,7 +379,7 @@ impl Waits {
     fn take_failure(&mut self, number: u64, result: ClientResult, now: MonoTime, out: &mut Effects) {
         let Wait { caller, request, shard, phase, deadline, .. } = self.waits[&number];
         let is_final = match result {
-            ClientResult::Reply(_) | ClientResult::NotApplied(Refusal::WrongShard) => true,
+            ClientResult::Reply(_) => true,
             ClientResult::NotApplied(_) => request == caller,
             ClientResult::Unknown | ClientResult::Mixed(_) => false,
         };
@@ -294,6 +388,8 @@ impl Waits {
             self.finish(number, caller_waits.then_some(result), out);
         } else if caller_waits && deadline.map_or(self.is_cut_off(shard, now), |deadline| deadline <= now) {
             self.give_up(number, now, out);
+        } else if result == ClientResult::NotApplied(Refusal::WrongShard) && !self.waits[&number].has_moved {
+            self.parked.insert(number);
         } else {
             self.enter(number, phase, now);
         }
@@ -365,7 +461,7 @@ impl Waits {
     /// Only a wait that was registered can be cancelled.
     fn cancel(&mut self, number: u64, error: Option<OpError>, now: MonoTime) {
         let Some(wait) = self.waits.get_mut(&number).filter(|wait| wait.unserved.is_some()) else { return };
-        if matches!(wait.phase, Phase::Registering { .. } | Phase::Waiting) {
+        if matches!(wait.phase, Phase::Registering { .. } | Phase::Waiting | Phase::Leaving) {
             wait.unserved = error.map(Reply::Error).or(wait.unserved.take());
             wait.deadline = Some(now.after(DEADLINE));
             self.enter(number, Phase::Cancelling, now);
@@ -375,7 +471,9 @@ impl Waits {
     /// Also sends the request of the phase.
     fn enter(&mut self, number: u64, phase: Phase, now: MonoTime) {
         let Some(wait) = self.waits.get_mut(&number) else { return };
-        wait.phase = phase;
+        let leaves = wait.further.is_some() && matches!(phase, Phase::Registering { .. } | Phase::Waiting);
+        let phase = if leaves { Phase::Leaving } else { phase };
+        (wait.phase, wait.has_moved) = (phase, false);
         let (shard, command) = (wait.shard, wait.command.clone());
         if matches!(phase, Phase::Confirming | Phase::GivingBack) {
             self.by_caller.remove(&wait.caller);
@@ -395,7 +493,7 @@ impl Waits {
                 self.shard(shard).waiting.insert(number);
                 return self.fetch(shard, now);
             }
-            Phase::Cancelling => change(WaiterChange::Cancel),
+            Phase::Cancelling | Phase::Leaving => change(WaiterChange::Cancel),
             Phase::Answered => return,
             Phase::Confirming => change(WaiterChange::Confirm),
             Phase::GivingBack => change(WaiterChange::GiveBack),
@@ -441,7 +539,17 @@ impl Waits {
         let (write, ops) = (op.is_write(), encode_ops(&[op]).expect("the command was checked when it arrived"));
         let (conn, token) = (if write { WRITES } else { READS }, Token(self.last_token));
         let (level, room, deadline) = (ReadLevel::Linearizable, SMALL_BYTES as u32, now.after(DEADLINE));
-        self.unsent.push(ShardRequest { conn, token, target: shard, write, level, ops, room, deadline });
+        self.unsent.push(ShardRequest {
+            conn,
+            token,
+            target: shard,
+            write,
+            level,
+            ops,
+            room,
+            deadline,
+            planned_in: crate::ANY_EPOCH,
+        });
         self.open.insert((conn, token), (purpose, now));
         (conn, token)
     }

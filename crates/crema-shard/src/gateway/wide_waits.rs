@@ -10,7 +10,7 @@
 //! if its key has elements. So no element is missed between a try and the next signal.
 
 use super::lane::empty_write;
-use super::waits::{DEADLINE, GIVE_UP_AFTER, RequestId, Waits, complete};
+use super::waits::{DEADLINE, GIVE_UP_AFTER, RequestId, Spread, Waits, complete};
 use crate::effect::{ClientResult, Completion, Effects};
 use crate::input::{ConnId, ReadLevel, ShardRequest, Token, WaitSignal};
 use crate::slot_map::SlotMap;
@@ -97,9 +97,9 @@ struct Signal {
 #[derive(Debug)]
 struct Cleanup {
     id: WaiterId,
-    /// The last one is next. It begins with [`ShardId::WIDE`]: after a later write of that session, the try has
-    /// executed or never will.
-    shards: Vec<(ShardId, Slot)>,
+    /// The slots of its keys; the last one is next. It begins with `None` for [`ShardId::WIDE`]: after a later write of
+    /// that session, the try has executed or never will.
+    slots: Vec<Option<Slot>>,
 }
 
 impl WideWaits {
@@ -119,18 +119,7 @@ impl WideWaits {
         if self.count() >= MAX_WAITERS {
             return complete(caller, ClientResult::Reply(Reply::Error(OpError::TooManyWaiters)), at.out);
         }
-        let wait = Wait {
-            id,
-            caller,
-            command: Bytes::copy_from_slice(block.command),
-            began: at.now,
-            timeout: None,
-            unserved: None,
-            signals: Vec::new(),
-            trying: Some((caller, None)),
-            is_cancelled: false,
-            failing_since: None,
-        };
+        let wait = Wait::new(id, caller, block.command, at.now);
         // On the caller's connection, so that it follows the earlier commands.
         self.unsent.push(ShardRequest { ops: wait.try_request(), ..*request });
         self.open.insert(caller, Purpose::Try(id.number));
@@ -166,11 +155,12 @@ impl WideWaits {
         }
         // The tries find out whether the shards are available, and end their commands if that takes too long.
         std::mem::take(&mut self.paused).into_iter().for_each(|signal| self.wake(&signal, usize::MAX, at));
-        std::mem::take(&mut self.postponed).into_iter().for_each(|cleanup| self.continue_cleanup(cleanup, at.now));
+        std::mem::take(&mut self.postponed).into_iter().for_each(|cleanup| self.continue_cleanup(cleanup, at));
     }
 
     /// Replaces the results of its own requests by results for callers.
     pub fn take_results(&mut self, at: &mut At<'_>) {
+        at.waits.take_spread().into_iter().for_each(|spread| self.adopt(spread, at));
         if self.last_token == 0 && self.open.is_empty() {
             return;
         }
@@ -181,13 +171,22 @@ impl WideWaits {
                 (Some(Purpose::Try(number)), result) => self.take_try(number, result, at),
                 (Some(Purpose::Signal(command)), result) => self.take_signal(command, result, at),
                 (Some(Purpose::Cleanup(mut cleanup)), ClientResult::Reply(_)) => {
-                    cleanup.shards.pop();
-                    self.continue_cleanup(cleanup, at.now);
+                    cleanup.slots.pop();
+                    self.continue_cleanup(cleanup, at);
                 }
                 (Some(Purpose::Cleanup(cleanup)), _) => self.postponed.push(cleanup),
                 (None, _) => {}
             }
         }
+    }
+
+    fn adopt(&mut self, Spread { caller, command, timeout, unserved }: Spread, at: &mut At<'_>) {
+        let id = at.waits.new_id();
+        self.by_caller.insert(caller, id.number);
+        self.waits.insert(id.number, Wait { trying: None, timeout, ..Wait::new(id, caller, &command, at.now) });
+        self.timeouts.extend(timeout.map(|timeout| (timeout, id.number)));
+        self.begin_waiting(id.number, command, 0, unserved);
+        self.go_on_waiting(id.number, at);
     }
 
     fn take_try(&mut self, number: u64, result: ClientResult, at: &mut At<'_>) {
@@ -198,7 +197,8 @@ impl WideWaits {
                 Tried::Empty { command, timeout_ms, unserved } => {
                     wait.failing_since = None;
                     if !has_waited {
-                        self.begin_waiting(number, command, timeout_ms, unserved, at);
+                        at.out.blocked.push(wait.caller);
+                        self.begin_waiting(number, command, timeout_ms, unserved);
                     }
                     return self.go_on_waiting(number, at);
                 }
@@ -224,7 +224,7 @@ impl WideWaits {
         complete(wait.caller, result, at.out);
     }
 
-    fn begin_waiting(&mut self, number: u64, command: Bytes, timeout_ms: u64, unserved: Reply, at: &mut At<'_>) {
+    fn begin_waiting(&mut self, number: u64, command: Bytes, timeout_ms: u64, unserved: Reply) {
         let Some(wait) = self.waits.get_mut(&number) else { return };
         for (slot, command) in Block::signals(&command) {
             let new = Signal { slot, waits: BTreeSet::new(), request: None, tries: 0 };
@@ -238,7 +238,6 @@ impl WideWaits {
             wait.timeout = Some(timeout);
             self.timeouts.insert((timeout, number));
         }
-        at.out.blocked.push(wait.caller);
     }
 
     /// Its try has changed nothing.
@@ -329,29 +328,45 @@ impl WideWaits {
     }
 
     fn clean_up(&mut self, wait: &Wait, at: &At<'_>) {
-        let sources =
-            Block::signals(&wait.command).into_iter().filter_map(|(slot, _)| Some((at.map.shard_of(slot)?, slot)));
-        let shards = BTreeMap::from_iter(sources).into_iter().chain([(ShardId::WIDE, Slot::FIRST)]).collect();
+        let sources = BTreeSet::from_iter(Block::signals(&wait.command).into_iter().map(|(slot, _)| Some(slot)));
         self.cleanups += 1;
-        self.continue_cleanup(Cleanup { id: wait.id, shards }, at.now);
+        self.continue_cleanup(Cleanup { id: wait.id, slots: sources.into_iter().chain([None]).collect() }, at);
     }
 
-    fn continue_cleanup(&mut self, cleanup: Cleanup, now: MonoTime) {
-        let (shard, ops) = match cleanup.shards.last() {
+    fn continue_cleanup(&mut self, cleanup: Cleanup, at: &At<'_>) {
+        let (shard, ops) = match cleanup.slots.last() {
             None => return self.cleanups -= 1,
-            Some((ShardId::WIDE, _)) => (ShardId::WIDE, empty_write(ShardId::WIDE)),
-            Some(&(shard, slot)) => {
+            Some(None) => (ShardId::WIDE, empty_write(ShardId::WIDE)),
+            Some(&Some(slot)) => {
                 let give_back = ChangeWaiter { slot, id: cleanup.id, change: WaiterChange::GiveBack };
-                (shard, encode_ops(&[give_back.into()]).expect("one small operation"))
+                (
+                    at.map.shard_of(slot).unwrap_or_default(),
+                    encode_ops(&[give_back.into()]).expect("one small operation"),
+                )
             }
         };
         self.last_token += 1;
         self.open.insert((OWN, Token(self.last_token)), Purpose::Cleanup(cleanup));
-        self.unsent.push(own_request(Token(self.last_token), shard, ops, now));
+        self.unsent.push(own_request(Token(self.last_token), shard, ops, at.now));
     }
 }
 
 impl Wait {
+    fn new(id: WaiterId, caller: RequestId, command: &[u8], began: MonoTime) -> Wait {
+        Wait {
+            id,
+            caller,
+            command: Bytes::copy_from_slice(command),
+            began,
+            timeout: None,
+            unserved: None,
+            signals: Vec::new(),
+            trying: Some((caller, None)),
+            is_cancelled: false,
+            failing_since: None,
+        }
+    }
+
     fn try_request(&self) -> Bytes {
         let signal = self.trying.as_ref().and_then(|(_, cause)| cause.as_ref());
         let for_one_key = signal.and_then(|signal| Block::after_signal(&self.command, signal));
@@ -362,5 +377,5 @@ impl Wait {
 
 fn own_request(token: Token, target: ShardId, ops: Bytes, now: MonoTime) -> ShardRequest {
     let (level, deadline) = (ReadLevel::Linearizable, now.after(DEADLINE));
-    ShardRequest { conn: OWN, token, target, write: true, level, ops, room: 0, deadline }
+    ShardRequest { conn: OWN, token, target, write: true, level, ops, room: 0, deadline, planned_in: crate::ANY_EPOCH }
 }

@@ -5,13 +5,14 @@
 //! ```
 
 use super::Host;
+use crate::cluster::table::ShardPlacement;
 use crate::effect::{BackupEvent, ClientResult, Send};
 use crate::input::{BackupRequest, ClientRequest, ConnId, ReadLevel, Target, Token};
 use crate::message::{BackupBody, BackupEnd, BackupMessage, BackupReport, BackupStep, Channel, encode_backup};
 use crema_core::operation::backup::Cut;
 use crema_core::operation::wide::Wide;
 use crema_core::version::BACKUP_VERSION;
-use crema_core::{MonoTime, NodeId, Now, Reply, ShardId, Slot, encode_ops};
+use crema_core::{MonoTime, NodeId, Now, Reply, Restore, ShardId, Slot, SlotRange, encode_ops};
 use std::collections::VecDeque;
 use std::time::Duration;
 
@@ -23,6 +24,7 @@ const REPEAT_AFTER: Duration = Duration::from_secs(1);
 const TURN: Duration = Duration::from_secs(3);
 /// A backup fails after so long without progress.
 const PATIENCE: Duration = Duration::from_secs(40);
+pub(super) const HAS_SPLIT: &str = "a shard has split meanwhile: try again";
 
 #[derive(Default)]
 pub(super) struct Backups {
@@ -57,6 +59,7 @@ enum Stage {
 
 struct Source {
     shard: ShardId,
+    range: SlotRange,
     /// `None` until one is asked.
     node: Option<NodeId>,
     /// How many replicas were asked, and when the next one is.
@@ -113,7 +116,15 @@ impl Host {
         }
         let mut shards = Vec::from_iter((0..).map(ShardId).zip(&state.shards));
         shards.sort_by_key(|(_, placement)| placement.range.start);
-        let new = |(shard, _)| Source { shard, node: None, tries: 0, turn_ends: now.mono, keys: None, refusal: None };
+        let new = |(shard, placement): (_, &ShardPlacement)| Source {
+            shard,
+            range: placement.range,
+            node: None,
+            tries: 0,
+            turn_ends: now.mono,
+            keys: None,
+            refusal: None,
+        };
         let sources = shards.into_iter().map(new).collect();
         self.backups.begun += 1;
         let (id, stage) = (self.config.entropy[0].wrapping_add(self.backups.begun), Stage::Reserving);
@@ -182,7 +193,20 @@ impl Host {
         let (ops, deadline) = (ops.expect("a cut is valid"), now.mono.after(PATIENCE / 2));
         let (token, target, level) = (Token(self.backups.begun), Target::Slot(Slot(0)), ReadLevel::Linearizable);
         self.backups.open_cuts += 1;
-        self.submit(now, ClientRequest { conn: CUT_CONN, token, target, write: true, level, ops, room: 0, deadline });
+        self.submit(
+            now,
+            ClientRequest {
+                conn: CUT_CONN,
+                token,
+                target,
+                write: true,
+                level,
+                ops,
+                room: 0,
+                deadline,
+                planned_in: crate::ANY_EPOCH,
+            },
+        );
     }
 
     /// Takes the results of cuts out of the completions.
@@ -253,6 +277,12 @@ impl Host {
             (BackupReport::NotYet, Stage::Reading(next, _)) if position == 0 => {
                 own.stage = Stage::Reading(next, now.mono)
             }
+            // The replica knows a split that the table here lacks.
+            (BackupReport::Chunk { number: 0, data, .. }, Stage::Reading(0, _))
+                if Restore::begin(&data).is_ok_and(|head| head.range() != source.range) =>
+            {
+                self.fail_backup(now, HAS_SPLIT.to_owned());
+            }
             (BackupReport::Chunk { number, data, is_last }, Stage::Reading(next, _))
                 if (position, number) == (0, next) =>
             {
@@ -271,7 +301,7 @@ impl Host {
         }
     }
 
-    fn fail_backup(&mut self, now: Now, why: String) {
+    pub(super) fn fail_backup(&mut self, now: Now, why: String) {
         let Some(Backup { number, id, sources, .. }) = self.backups.own.take() else { return };
         for Source { shard, node, .. } in sources {
             let release = BackupMessage { backup: id, shard, body: BackupBody::Step(BackupStep::Release) };

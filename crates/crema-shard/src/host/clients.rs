@@ -134,7 +134,13 @@ impl Host {
     fn settle_relaxed(&mut self, due: Due) {
         let Due { answer, mut linearizable } = due;
         for request in answer {
-            match self.replicas.get(request.target).and_then(|r| r.observe(&request.ops)) {
+            let splits = self.gateway.splits(request.target);
+            match self
+                .replicas
+                .get(request.target)
+                .filter(|r| !r.is_outdated(splits))
+                .and_then(|r| r.observe(&request.ops))
+            {
                 Some(reply) => {
                     let result = crate::gateway::result_of(reply);
                     self.out.completions.push(Completion::of(&request, result));
@@ -163,7 +169,9 @@ impl Host {
             let mark = KIND_INDEX | self.next_round;
             self.followers.began(shard, mark, now.mono);
             match self.router.claim(shard).leader {
-                Some(leader) => self.requests.push((leader, Request { shard, id: mark, body: RequestBody::ReadIndex })),
+                Some(leader) => {
+                    self.requests.push((leader, Request { shard, id: mark, body: RequestBody::ReadIndex, splits: 0 }))
+                }
                 None => self.followers.answered(shard, mark, None, &mut due),
             }
         }

@@ -86,7 +86,7 @@ impl Host {
         shard: ShardId,
         ticket: Ticket,
         ops: Bytes,
-        (room, most): (u32, u32),
+        (room, most, splits): (u32, u32, u32),
     ) {
         let is_on_link =
             self.peers.get(&ticket.origin).is_some_and(|peer| peer.link.bulky().any(|(_, id, _)| id == ticket.id));
@@ -113,7 +113,7 @@ impl Host {
                     asked,
                     stage,
                 });
-                let read = Read { ticket, ops, room, is_long: true, estimate: None };
+                let read = Read { ticket, ops, room, is_long: true, splits, estimate: None };
                 return self.replicas.request(shard, ticket, &mut self.out, |replica, out| replica.read(read, out));
             }
         };

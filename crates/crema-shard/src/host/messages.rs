@@ -75,10 +75,9 @@ impl Host {
     /// Follows the changes of all shards, if clients of this node need that.
     pub(super) fn feed_clients(&mut self, now: Now) {
         let Some(state) = &self.state else { return };
-        let ranges = state.shards.iter().map(|shard| shard.range);
         let (deliveries, completions) = (&mut self.out.deliveries, &mut self.out.completions);
         let tracker = self.config.process().tracker();
-        for request in self.pubsub.feed(tracker, ranges, now.mono, deliveries, completions) {
+        for request in self.pubsub.feed(tracker, &state.shards, now.mono, deliveries, completions) {
             self.gateway.submit(request, completions);
         }
     }

@@ -50,6 +50,7 @@ pub mod replicas;
 mod reservations;
 mod routes;
 mod scripts;
+mod splitting;
 mod table;
 mod tick;
 mod tracer;
@@ -287,6 +288,7 @@ impl Host {
                 self.replicas.checkpoint_written(shard, replica, file, seq, &mut self.out)
             }
             Input::Backup(number, request) => self.take_backup_request(now, number, request),
+            Input::Split(parent, at) => self.ask_for_split(parent, at, true),
             Input::Recover(request) => self.recover(now, request),
             Input::ChangeVoters(request) => self.change_voters(now, request),
             Input::Drain => {

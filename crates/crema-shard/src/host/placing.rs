@@ -102,11 +102,11 @@ impl Host {
         self.placing.next_check = now.mono;
     }
 
-    /// How many groups are not where they belong.
+    /// How many groups are not where they belong, or have still to split.
     pub fn moves_open(&self) -> usize {
         match (&self.state, &self.placing.plan) {
             (None, _) => 0,
-            (Some(state), Some(plan)) if plan.is_of(state) => plan.open(state),
+            (Some(state), Some(plan)) if plan.is_of(state) => plan.open(state) + usize::from(state.intent.is_some()),
             // A new plan follows soon.
             (Some(_), _) => 1,
         }

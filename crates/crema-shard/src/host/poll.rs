@@ -35,7 +35,12 @@ impl Host {
             let roles = std::mem::take(&mut self.out.host.roles);
             let mut answers = std::mem::replace(&mut self.out.host.answers, std::mem::take(&mut self.answers));
             quiet &= roles.is_empty() && answers.is_empty();
+            quiet &= !self.out.host.meta_changed;
             self.follow_meta_replica(now);
+            if std::mem::take(&mut self.out.host.has_split) {
+                self.advance_split(now);
+                quiet = false;
+            }
             self.take_long_reads(&answers);
             for shard in roles {
                 self.leadership_changed(shard, now);
@@ -112,9 +117,15 @@ impl Host {
         }
         self.observing.tracer.begin(Stage::Leader, r.shard, ticket, &r.body, now.mono);
         match r.body {
-            RequestBody::Write { tag, ops } => self.replicas.write(r.shard, ticket, tag, ops, &mut self.out),
-            RequestBody::Read { ops, room } => self.replicas.read(r.shard, ticket, ops, room, &mut self.out),
-            RequestBody::LongRead { ops, room, most } => self.serve_long_read(now, r.shard, ticket, ops, (room, most)),
+            RequestBody::Write { tag, ops } => {
+                self.replicas.write(r.shard, ticket, (tag, r.splits), ops, now, &mut self.out)
+            }
+            RequestBody::Read { ops, room } => {
+                self.replicas.read(r.shard, ticket, ops, (room, r.splits), &mut self.out)
+            }
+            RequestBody::LongRead { ops, room, most } => {
+                self.serve_long_read(now, r.shard, ticket, ops, (room, most, r.splits))
+            }
             RequestBody::OpenSession => self.replicas.open_session(r.shard, ticket, process.gateway(), &mut self.out),
             RequestBody::OpenWideSession => {
                 self.replicas.open_session(r.shard, ticket, process.wide_gateway(), &mut self.out);
@@ -124,7 +135,7 @@ impl Host {
                 self.replicas
                     .request(r.shard, ticket, &mut self.out, |r, out| r.wide_step(job, step, ticket, now, out));
             }
-            RequestBody::ReadIndex => self.replicas.read(r.shard, ticket, Bytes::new(), 0, &mut self.out),
+            RequestBody::ReadIndex => self.replicas.read(r.shard, ticket, Bytes::new(), (0, 0), &mut self.out),
             RequestBody::PubSub { request } => self.take_messages(now, Messages::OfNode(ticket, request)),
             RequestBody::Cancel { ids } => {
                 self.peers.get_mut(&origin).into_iter().for_each(|peer| peer.link.cancel(r.shard, &ids));

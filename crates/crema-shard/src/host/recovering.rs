@@ -362,8 +362,7 @@ impl Host {
         let decoded = report.state.take().and_then(|bytes| MetaState::decode(&bytes).ok());
         let fits = |s: &MetaState| {
             let uuid = self.state.as_ref().map(|s| s.uuid).or(self.config.uuid);
-            let shards = self.state.as_ref().is_none_or(|m| m.shards.len() == s.shards.len());
-            s.version() > version && uuid == Some(s.uuid) && shards && s.check().is_ok()
+            s.version() > version && uuid == Some(s.uuid) && s.check().is_ok()
         };
         if let Some(state) = decoded.filter(fits) {
             self.recovering.newer = Some(Arc::new(state));
@@ -424,8 +423,8 @@ impl Host {
                 state.generation
             ));
         }
-        if self.state.as_ref().is_some_and(|mine| mine.shards.len() != state.shards.len()) {
-            return Err("the number of shards differs".to_owned());
+        if self.state.as_ref().is_some_and(|mine| mine.shards.len() > state.shards.len()) {
+            return Err("the record lacks a shard that the node knows".to_owned());
         }
         if state.nodes.get(&self.config.node).map(|n| n.incarnation) != Some(self.config.incarnation) {
             return Err("the record does not name the present incarnation of the node".to_owned());

@@ -31,6 +31,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
+mod children;
 mod memory;
 
 const EXPIRY_CHECK_PERIOD: Duration = Duration::from_secs(1);
@@ -112,6 +113,9 @@ pub struct Replicas {
     /// Successors of retired replicas, and whether a leader has contacted them. They are created only then: until it
     /// has a leader, the group may need the retired one's data.
     successors: BTreeMap<ShardId, (ReplicaId, bool)>,
+    children: children::Children,
+    /// Whether the table must be applied again, because of a split.
+    is_delayed: bool,
 }
 
 impl Replicas {
@@ -140,6 +144,8 @@ impl Replicas {
             postponed: false,
             to_delete: Vec::new(),
             successors: BTreeMap::new(),
+            children: Default::default(),
+            is_delayed: false,
         }
     }
 
@@ -238,6 +244,11 @@ impl Replicas {
         }
     }
 
+    /// A child can exist before the table has it.
+    fn grow(&mut self, shards: usize) {
+        self.data.resize_with(shards.max(self.data.len()), || None);
+    }
+
     fn put(&mut self, shard: ShardId, replica: Replica) -> Result<(), String> {
         let slot = if shard.is_meta() { Some(&mut self.meta) } else { self.data.get_mut(shard.0 as usize) };
         *slot.ok_or("the table names a shard that it does not have")? = Some(Box::new(replica));
@@ -259,10 +270,10 @@ impl Replicas {
     /// `fresh` tables come from the meta group's leader or log. An older one may name a replica that re-creates a group
     /// which has moved away since. That would create a second group, so the replica waits.
     pub fn adopt(&mut self, state: &Arc<MetaState>, fresh: bool, now: Now, out: &mut Effects) -> Result<bool, String> {
-        self.postponed = false;
+        (self.postponed, self.is_delayed) = (false, false);
         self.present = state.nodes.iter().map(|(n, r)| (*n, r.incarnation)).collect();
-        self.data.resize_with(state.shards.len(), || None);
-        let mut changed = false;
+        self.grow(state.shards.len());
+        let (mut changed, mut unborn, mut spare) = (false, Vec::new(), children::Spare::default());
         // The meta group first: if it is re-created here, the others wait.
         for shard in std::iter::once(ShardId::META).chain(state.groups().filter(|s| !s.is_meta())) {
             let placed = state.replicas(shard);
@@ -285,16 +296,23 @@ impl Replicas {
                 self.successors.insert(shard, (own.id, false));
                 continue;
             }
-            if recreates && !(fresh && self.knows_table()) && self.get(shard).is_none() {
+            // A parent that has missed a split has the state of its child, so they are re-created together.
+            let has_spare = |old: &Replica| state.shard(shard).is_some_and(|placed| old.has_slots_beyond(placed.range));
+            if recreates && !(fresh && self.knows_table()) && self.get(shard).is_none_or(has_spare) {
                 self.postponed = true;
                 continue;
             }
-            if wanted.is_some() || replaced {
+            if wanted.is_some_and(|own| self.will_be_born(state, (shard, own.id), &unborn)) {
+                unborn.push(shard);
+                self.is_delayed = true;
+            } else if (wanted.is_some() || replaced) && self.must_stay(state, shard) {
+                self.is_delayed = true;
+            } else if wanted.is_some() || replaced {
                 let old = self.take(shard);
                 let old_ids = old.as_ref().map(|r| r.on_disk()).unwrap_or_default();
                 match (wanted, begins) {
                     (Some(own), Some(begins)) if begins.recreated_by == own.id => {
-                        self.recreate(state, shard, begins, old, now, out)?;
+                        self.recreate(state, (shard, begins), old, &mut spare, now, out)?;
                     }
                     (Some(own), _) => {
                         let took_over = |r: &Replica| r.has_no_state() && r.on_disk().len() > 1;
@@ -368,9 +386,9 @@ impl Replicas {
     fn recreate(
         &mut self,
         state: &Arc<MetaState>,
-        shard: ShardId,
-        begins: Recreated,
+        (shard, begins): (ShardId, Recreated),
         old: Option<Box<Replica>>,
+        spare: &mut children::Spare,
         now: Now,
         out: &mut Effects,
     ) -> Result<(), String> {
@@ -387,11 +405,16 @@ impl Replicas {
             replica.fail("panicked because of the log of the previous group".to_owned(), out);
             return self.put(shard, replica);
         };
-        let kept = legacy.is_some();
-        let (machine, clock) = match legacy {
-            Some((machine, clock)) => (Machine::Data(Box::new(machine)), Some(clock)),
-            None => (init.machine, None),
-        };
+        let (own_state, clock) = legacy.unzip();
+        let (range, splits) = state.shard(shard).map_or_else(Default::default, |placed| (placed.range, placed.splits));
+        let inherited = (own_state.is_none() && !range.is_empty()).then(|| spare.take(range)).flatten();
+        let (parent, inherited) = inherited.map(|(parent, data)| (parent, data.restarted(epoch, begins.index))).unzip();
+        let data = own_state.or(inherited).map(|data| spare.trim(parent.unwrap_or(shard), data, range));
+        let kept = data.is_some();
+        let mut machine = data.map_or(init.machine, |data| Machine::Data(Box::new(data)));
+        if let Machine::Data(data) = &mut machine {
+            data.raise_splits(splits);
+        }
         let (keys, log_time) = machine.data().map_or((0, init.log_time), |m| (m.keys(), m.log_time()));
         tracing::warn!(%shard, replica = %own.id, index = %begins.index, kept, keys, "this node re-creates the group");
         let members = Members { epoch, ..Members::default() };
@@ -403,6 +426,7 @@ impl Replicas {
         if self.options.checkpoint_log_bytes.is_some() {
             // Until the new replica is durable, a restart repeats this from the old one.
             replica.supersedes(was);
+            parent.into_iter().for_each(|parent| self.wait_for_heir(parent, &mut replica, out));
         }
         self.put(shard, replica)
     }
@@ -443,9 +467,10 @@ impl Replicas {
         ids
     }
 
-    /// Whether a leader has contacted the successor of a retired replica.
-    pub fn has_called_successors(&self) -> bool {
-        self.successors.values().any(|(_, called)| *called)
+    /// Whether the table must be applied again: after a split, or if a leader has contacted the successor of a retired
+    /// replica.
+    pub fn needs_table_again(&self) -> bool {
+        self.is_delayed || self.successors.values().any(|(_, called)| *called)
     }
 
     /// The table in this node's replica of the meta group.
@@ -540,6 +565,7 @@ impl Replicas {
                 if let Some((_, called)) = self.successors.get_mut(&shard).filter(|(id, _)| *id == to) {
                     *called |= e.is_from_leader();
                 }
+                self.keep_early(from, process, e);
                 continue;
             }
             // Without a connection to the leader, nothing would wake the replica again.
@@ -583,14 +609,22 @@ impl Replicas {
     }
 
     /// Takes a write, or answers `Busy` if too many are uncommitted.
-    pub fn write(&mut self, shard: ShardId, ticket: Ticket, tag: SessionTag, ops: Bytes, out: &mut Effects) {
+    pub fn write(
+        &mut self,
+        shard: ShardId,
+        ticket: Ticket,
+        tag: (SessionTag, u32),
+        ops: Bytes,
+        now: Now,
+        out: &mut Effects,
+    ) {
         // The last one may exceed the limit, so that small writes cannot keep a large one out for ever.
         if self.backlog >= self.max_backlog() {
             out.host.answers.push((shard, ticket, Answer::Busy));
             return;
         }
         self.backlog += ops.len();
-        self.request(shard, ticket, out, |r, out| r.write(ticket, tag, ops, out));
+        self.request(shard, ticket, out, |r, out| r.write(ticket, tag, ops, now.mono, out));
     }
 
     /// Takes the result of a job.
@@ -599,9 +633,9 @@ impl Replicas {
     }
 
     /// Takes a read.
-    pub fn read(&mut self, shard: ShardId, ticket: Ticket, ops: Bytes, room: u32, out: &mut Effects) {
+    pub fn read(&mut self, shard: ShardId, ticket: Ticket, ops: Bytes, (room, splits): (u32, u32), out: &mut Effects) {
         self.request(shard, ticket, out, |r, out| {
-            r.read(Read { ticket, ops, room, is_long: false, estimate: None }, out)
+            r.read(Read { ticket, ops, room, is_long: false, splits, estimate: None }, out)
         });
     }
 
@@ -707,6 +741,7 @@ impl Replicas {
     /// Ticks every replica that is awake.
     pub fn tick(&mut self, now: Now, out: &mut Effects) {
         self.wake_for_expiry(now, out);
+        self.tick_children(out);
         let awake: Vec<ShardId> = self.awake().map(Replica::shard).collect();
         if awake.is_empty() {
             return;
@@ -768,6 +803,7 @@ impl Replicas {
                 (r.has_work(), r.awaits_room())
             });
             let (again, crowded) = again.unwrap_or_default();
+            self.create_children(shard, now, out);
             if again {
                 self.dirty.insert(shard);
             }

@@ -113,7 +113,9 @@ impl Host {
             self.router.learn(shard, Some(self.config.node), l.term);
             let epoch =
                 self.state.as_ref().map_or(Epoch(0), |s| s.shards.get(shard.0 as usize).map_or(s.epoch, |p| p.epoch));
-            self.out.led.push(LedShard { shard, term: l.term, epoch });
+            // The table may not have the child of a split yet.
+            let is_known = shard.is_meta() || self.state.as_ref().is_none_or(|state| state.shard(shard).is_some());
+            self.out.led.extend(is_known.then_some(LedShard { shard, term: l.term, epoch }));
         } else {
             self.router.learn(shard, leader, l.term);
             self.router.disown(shard, self.config.node, l.term);

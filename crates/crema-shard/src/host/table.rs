@@ -7,7 +7,6 @@ use crate::effect::{Note, Send};
 use crate::limits::{MAX_NODES, WHOLE_SHARE};
 use crate::message::{Channel, Control, NodeAddrs, encode_control};
 use crate::operator::VoterError;
-use crate::slot_map::SlotMap;
 use crema_core::mutant::{Mutant, planted};
 use crema_core::version::LARGE_VERSION;
 use crema_core::{Epoch, Incarnation, MonoTime, NodeId, Now, ReplicaId, ShardId};
@@ -83,6 +82,8 @@ impl Host {
             Control::SetDraining { draining } => self.set_draining(from, incarnation, draining),
             Control::Finalize { version } => self.finalize(version, false),
             Control::Edit { revision, edits } => self.propose_edits(revision, edits),
+            Control::Split { parent, at } => self.ask_for_split(parent, at, false),
+            Control::Divided(report) => self.take_divided(report),
             Control::Replace { replicas } => self.replace(from, incarnation, replicas),
             Control::Approve { round, nodes, approved } => self.take_approve(from, round, &nodes, approved, now),
             Control::Approved { round } => self.take_approve_answer(round, Ok(())),
@@ -124,8 +125,6 @@ impl Host {
 
     /// For `fresh` see [`Replicas::adopt`].
     pub(super) fn join(&mut self, state: Arc<MetaState>, bootstrapped: bool, fresh: bool, now: Now) {
-        self.gateway.set_shards(state.shards.len());
-        self.router.set_shards(state.shards.len());
         // Nodes that only the table names could not be heard before.
         self.listens_since = now.mono;
         let all_data_lost = state.recovery.is_some_and(|r| r.all_data_lost);
@@ -170,7 +169,7 @@ impl Host {
         // Even with a replica of the meta group: a removed member gets no messages.
         let newer = later || state.version() > mine.version();
         let awaited = fresh && self.replicas.waits_for_table() && state.version() == mine.version();
-        if (newer || awaited) && state.shards.len() == mine.shards.len() && state.check().is_ok() {
+        if (newer || awaited) && state.check().is_ok() {
             self.adopt(Arc::new(state), fresh, now);
         }
     }
@@ -195,14 +194,14 @@ impl Host {
                 self.gateway.recreated(shard, &mut self.out.completions);
             }
         }
-        self.dispatcher.set_map(SlotMap::by_id(state.shards.iter().map(|shard| shard.range)));
         if state.cluster_version >= LARGE_VERSION {
             self.dispatcher.allow_large();
             self.gateway.allow_large(self.config.process().gateway());
         }
-        self.gateway.set_first_shard(self.dispatcher.map().shard_of(crema_core::Slot::FIRST).unwrap_or_default());
         self.heard.retain(|node, _| !state.departed.contains_key(node));
         self.state = Some(state);
+        self.follow_slots(now);
+        self.gateway.set_first_shard(self.dispatcher.map().shard_of(crema_core::Slot::FIRST).unwrap_or_default());
         self.view_stale = true;
         self.next_ask = now.mono;
     }

@@ -145,7 +145,17 @@ impl Net {
         let (conn, token, target) = (ConnId(node), Token(self.next_token), Target::Slot(op.slot().unwrap()));
         let (write, ops, deadline) =
             (op.is_write(), encode_ops(&[op]).unwrap(), self.now.mono.after(Duration::from_secs(5)));
-        let request = ClientRequest { conn, token, target, write, level, ops, room: 1024, deadline };
+        let request = ClientRequest {
+            conn,
+            token,
+            target,
+            write,
+            level,
+            ops,
+            room: 1024,
+            deadline,
+            planned_in: crate::ANY_EPOCH,
+        };
         self.hosts.get_mut(&NodeId(node)).unwrap().submit(self.now, request);
         (NodeId(node), token.0)
     }
@@ -433,7 +443,7 @@ fn a_refusal_never_names_the_leader_of_another_term() {
     encode_envelope(&mut fr, &Envelope { shard: sh, log_time: 0, floor: 0, body: Body::Raft(m) });
     h.take_frame(now, y, process(y.0), Channel::Urgent, &fr.into()).unwrap();
     let mut q = [&[KIND_REQUESTS][..], &[0; 12]].concat();
-    encode_request(&mut q, &Request { shard: sh, id: 5, body: RequestBody::OpenSession });
+    encode_request(&mut q, &Request { shard: sh, id: 5, body: RequestBody::OpenSession, splits: 0 });
     h.take_frame(now, y, process(y.0), Channel::Data, &q.into()).unwrap();
     let mut e = Effects::default();
     h.poll(now, &mut e);
@@ -489,7 +499,7 @@ fn a_misaddressed_request_does_not_harm_the_meta_group() {
     let l = *net.hosts.iter().find(|(_, h)| h.leads_meta()).unwrap().0;
     let from = *net.hosts.keys().find(|n| **n != l).unwrap();
     let mut q = [&[KIND_REQUESTS][..], &[0; 12]].concat();
-    encode_request(&mut q, &Request { shard: ShardId::META, id: 5, body: RequestBody::OpenSession });
+    encode_request(&mut q, &Request { shard: ShardId::META, id: 5, body: RequestBody::OpenSession, splits: 0 });
     let now = net.now;
     net.hosts.get_mut(&l).unwrap().take_frame(now, from, process(from.0), Channel::Data, &q.into()).unwrap();
     net.settle();

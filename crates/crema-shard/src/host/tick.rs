@@ -42,13 +42,14 @@ impl Host {
             self.watch_disk(now);
             let knows = self.replicas.keeps_meta() && self.replicas.knows_table();
             let awaited = self.replicas.waits_for_table() && knows;
-            if (awaited || self.replicas.has_called_successors())
+            if (awaited || self.replicas.needs_table_again())
                 && let Some(state) = self.state.clone()
             {
                 self.adopt(state, awaited, now);
             }
             self.tick_recovery(now);
             self.tick_placement(now);
+            self.advance_split(now);
             self.balance(now);
         }
         if now.mono >= self.next_heartbeat {

@@ -173,7 +173,7 @@ impl Host {
         view.generation = state.generation;
         view.cluster_version = state.cluster_version;
         view.common_version = state.common_version();
-        view.recovery = state.recovery;
+        (view.recovery, view.intent) = (state.recovery, state.intent);
         view.shared = state.shared.clone();
         view.slots = SlotMap::by_id(state.shards.iter().map(|shard| shard.range));
         view.shards = (0..state.shards.len() as u32)
@@ -183,6 +183,7 @@ impl Host {
                 let claim = self.router.claim(shard);
                 ShardRoute {
                     range: placement.range,
+                    origin: placement.origin,
                     leader: claim.leader,
                     term: claim.term,
                     published: self.replicas.get(shard).and_then(|r| r.published()).cloned(),

@@ -30,6 +30,11 @@ pub(super) struct Homes {
 }
 
 impl Homes {
+    /// Attempts that have met a split can continue.
+    pub(super) fn end_waits(&mut self) {
+        self.by_shard.values_mut().for_each(Home::end_wait);
+    }
+
     /// Each active home, with the other shards that it waits for.
     pub(super) fn awaited(&self) -> impl Iterator<Item = (ShardId, Vec<ShardId>)> {
         self.active.iter().filter_map(|shard| Some((*shard, self.by_shard.get(shard)?.awaited())))
@@ -108,7 +113,7 @@ impl Host {
     fn send_step(&mut self, shard: ShardId, job: WideId, step: WideStep) {
         if let Some(target) = self.target(shard) {
             let body = RequestBody::Wide(Box::new((job, step)));
-            self.requests.push((target.node, Request { shard, id: STEP_ID, body }));
+            self.requests.push((target.node, Request { shard, id: STEP_ID, body, splits: 0 }));
         }
     }
 

@@ -282,6 +282,15 @@ pub enum Control {
         #[serde(deserialize_with = "bounded_vec::<_, _, HELD_AT_ONCE>")]
         waiting: Vec<ShardId>,
     },
+    /// An operator splits a shard. Needs cluster version 14, like the next one.
+    Split {
+        /// As in [`crate::cluster::table::MetaCommand::Split`].
+        parent: ShardId,
+        /// The same.
+        at: crema_core::Slot,
+    },
+    /// A shard that the sender leads has split.
+    Divided(crate::cluster::table::Divided),
 }
 
 /// Limit of [`Control::NodeReport`]. Longer ones are ignored.

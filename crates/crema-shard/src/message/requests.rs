@@ -78,6 +78,8 @@ pub struct Request {
     pub id: u64,
     /// The body.
     pub body: RequestBody,
+    /// The shard's splits that the sender knows. The shard executes no read or write that has missed one.
+    pub splits: u32,
 }
 
 impl Request {
@@ -125,6 +127,8 @@ enum WireBody<'a> {
         #[serde(serialize_with = "as_bytes")]
         ops: &'a [u8],
     },
+    /// No request, but [`Request::splits`] of the next one, unless that is 0.
+    Splits(u32),
 }
 
 #[derive(Serialize, Deserialize)]
@@ -148,16 +152,23 @@ pub fn encode_request(out: &mut Vec<u8>, r: &Request) {
         RequestBody::OpenWideSession => WireBody::OpenWideSession,
         RequestBody::Wide(step) => WireBody::Wide(step.clone()),
     };
+    if r.splits > 0 {
+        put(out, &WireRequest { shard: ShardId(0), id: 0, body: WireBody::Splits(r.splits) });
+    }
     put(out, &WireRequest { shard: r.shard, id: r.id, body });
 }
 
 /// Decodes a frame without its kind byte, and checks the operations.
 pub fn decode_requests(frame: &Bytes) -> Result<Vec<Request>, CodecError> {
     let mut rest: &[u8] = frame;
-    let mut out = Vec::new();
+    let (mut out, mut splits) = (Vec::new(), 0);
     while !rest.is_empty() {
         let w: WireRequest<'_> = read(&mut rest)?;
         let body = match w.body {
+            WireBody::Splits(known) => {
+                splits = known;
+                continue;
+            }
             WireBody::Write { tag, ops } => {
                 crema_core::OpsRef::parse(ops)?;
                 RequestBody::Write { tag, ops: frame.slice_ref(ops) }
@@ -176,7 +187,7 @@ pub fn decode_requests(frame: &Bytes) -> Result<Vec<Request>, CodecError> {
             WireBody::OpenWideSession => RequestBody::OpenWideSession,
             WireBody::Wide(step) => step.1.check().map(|()| RequestBody::Wide(step))?,
         };
-        out.push(Request { shard: w.shard, id: w.id, body });
+        out.push(Request { shard: w.shard, id: w.id, body, splits: std::mem::take(&mut splits) });
     }
     Ok(out)
 }
@@ -191,7 +202,7 @@ pub fn decode_bulky_request(mut head: &[u8], payload: Bytes) -> Result<Request, 
         return Err(CodecError::Malformed);
     };
     *step.1.payload_mut().ok_or(CodecError::Malformed)? = payload;
-    step.1.check().map(|()| Request { shard, id, body: RequestBody::Wide(step) })
+    step.1.check().map(|()| Request { shard, id, body: RequestBody::Wide(step), splits: 0 })
 }
 
 /// A replica's answer to a request.

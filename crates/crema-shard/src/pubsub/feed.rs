@@ -7,8 +7,10 @@
 //!
 //! The feed sends its requests through the gateway, like a client.
 
+use crate::cluster::table::{Origin, ShardPlacement};
 use crate::input::{ConnId, ReadLevel, ShardRequest, Token};
 use crate::replica::TRACKER_LEASE;
+use crate::slot_map::SlotMap;
 use bytes::Bytes;
 use crema_core::extras::changes::{EventBatch, Position};
 use crema_core::operation::change_feed::{Events, Track, Watch};
@@ -47,8 +49,10 @@ pub(super) enum Need {
 #[derive(Debug, Default)]
 pub(super) struct Feed {
     need: Need,
-    /// By shard. Their slots ascend.
+    /// By shard.
     shards: Vec<Followed>,
+    /// The owners of the slots, as in `shards`.
+    map: SlotMap,
     last_token: u64,
     /// Requests without a result.
     open: usize,
@@ -68,6 +72,8 @@ struct Followed {
     tracked: (MonoTime, MonoTime),
     /// Until then, leaders wait for this node before they show a change.
     fresh_until: MonoTime,
+    /// For the child of a split, until the earlier changes of its keys are delivered.
+    waits_for: Option<Origin>,
 }
 
 impl Followed {
@@ -82,6 +88,7 @@ impl Followed {
             retry_at: never,
             tracked: (never, never),
             fresh_until: never,
+            waits_for: None,
         }
     }
 }
@@ -109,8 +116,8 @@ impl Feed {
 
     /// Whether the leader of this slot waits for this node before it shows a change.
     pub(super) fn is_fresh(&self, slot: Slot, now: MonoTime) -> bool {
-        let after = self.shards.partition_point(|shard| shard.range.start <= slot.0);
-        after > 0 && now < self.shards[after - 1].fresh_until
+        let shard = self.map.shard_of(slot).and_then(|shard| self.shards.get(shard.0 as usize));
+        shard.is_some_and(|shard| now < shard.fresh_until)
     }
 
     /// Whether a shard has just stopped to be fresh. Then all keys must leave the caches.
@@ -130,7 +137,7 @@ impl Feed {
         &mut self,
         need: Need,
         tracker: u64,
-        ranges: impl Iterator<Item = SlotRange>,
+        placed: &[ShardPlacement],
         now: MonoTime,
     ) -> Vec<ShardRequest> {
         let mut requests = Vec::new();
@@ -138,13 +145,13 @@ impl Feed {
         if need == Need::Nothing && before == Need::Nothing {
             return requests;
         }
-        if self.shards.is_empty() {
-            self.shards = ranges.map(|range| Followed::new(range, None)).collect();
+        if self.shards.len() < placed.len() {
+            self.add_shards(placed);
         }
         if before != need {
             for shard in &mut self.shards {
                 // The position stays, so no event is lost.
-                *shard = Followed::new(shard.range, shard.after);
+                *shard = Followed { waits_for: shard.waits_for, ..Followed::new(shard.range, shard.after) };
             }
         }
         if before == Need::Caches && need != before {
@@ -158,7 +165,11 @@ impl Feed {
             self.shards.clear();
         }
         for i in 0..self.shards.len() {
+            if self.shards[i].waits_for.is_some_and(|origin| !self.has_delivered(origin)) {
+                continue;
+            }
             let followed = &mut self.shards[i];
+            followed.waits_for = None;
             // Should not happen: the gateway answers every request.
             let lost = |open: &mut (Token, MonoTime)| now.since(open.1) > 2 * DEADLINE;
             followed.recording.take_if(lost);
@@ -188,6 +199,28 @@ impl Feed {
         requests
     }
 
+    /// A child continues where its parent's entry has split, and has its trackers.
+    fn add_shards(&mut self, placed: &[ShardPlacement]) {
+        for ShardPlacement { range, origin, .. } in &placed[self.shards.len()..] {
+            let parent = origin.and_then(|origin| self.shards.get(origin.parent.0 as usize));
+            let mut child = Followed::new(*range, None);
+            if let Some((origin, parent)) = origin.zip(parent.filter(|parent| parent.after.is_some())) {
+                child.after = Some(Position { epoch: origin.log_epoch, index: origin.index });
+                (child.tracked, child.fresh_until, child.waits_for) =
+                    (parent.tracked, parent.fresh_until, Some(origin));
+            }
+            self.shards.push(child);
+        }
+        // The parents have refused their requests, and the children wait for them.
+        self.shards.iter_mut().for_each(|shard| shard.retry_at = MonoTime(0));
+        self.map = SlotMap::by_id(placed.iter().map(|shard| shard.range));
+    }
+
+    fn has_delivered(&self, Origin { parent, log_epoch: epoch, index, .. }: Origin) -> bool {
+        let parent = &self.shards[parent.0 as usize];
+        parent.waits_for.is_none() && parent.after >= Some(Position { epoch, index })
+    }
+
     fn request(&mut self, shard: ShardId, op: Op<'_>, now: MonoTime) -> ShardRequest {
         self.last_token += 1;
         self.open += 1;
@@ -203,6 +236,7 @@ impl Feed {
             ops,
             room: BATCH_BYTES,
             deadline,
+            planned_in: crate::ANY_EPOCH,
         }
     }
 

@@ -17,7 +17,7 @@ use crate::message::{Answer, EventClasses, Kind, MAX_CHANNEL_BYTES, NodeRequest,
 use bytes::Bytes;
 use crema_core::extras::changes::{Event, EventBatch, KeyEvent};
 use crema_core::glob::glob_match;
-use crema_core::{IdMap, MonoTime, NodeId, OpError, Outcome, Reply, ShardId, SlotRange, slot_of};
+use crema_core::{IdMap, MonoTime, NodeId, OpError, Outcome, Reply, ShardId, slot_of};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -483,7 +483,7 @@ impl PubSub {
     pub fn feed(
         &mut self,
         tracker: u64,
-        ranges: impl Iterator<Item = SlotRange>,
+        placed: &[crate::cluster::table::ShardPlacement],
         now: MonoTime,
         deliveries: &mut Vec<Delivery>,
         done: &mut Vec<Completion>,
@@ -511,7 +511,7 @@ impl PubSub {
         if self.feed.take_stale(now) {
             self.invalidate_all(deliveries);
         }
-        let requests = self.feed.poll(need, tracker, ranges, now);
+        let requests = self.feed.poll(need, tracker, placed, now);
         let feed = &self.feed;
         let ready = self.waiting.extract_if(.., |(need, until, _)| feed.is_complete(*need, now) || now >= *until);
         done.extend(ready.map(|(.., done)| done));
@@ -555,7 +555,10 @@ impl PubSub {
                 && let Some((id, request)) = queue.pop_front()
             {
                 room.take(request.len());
-                send.push((*node, Request { shard: ShardId::NODES, id, body: RequestBody::PubSub { request } }));
+                send.push((
+                    *node,
+                    Request { shard: ShardId::NODES, id, body: RequestBody::PubSub { request }, splits: 0 },
+                ));
             }
         }
         self.queues.retain(|_, queue| !queue.is_empty());

@@ -175,6 +175,11 @@ impl Replica {
                     self.memory.delay(applied.need_memory);
                 }
                 self.take_cuts(&applied.cuts);
+                if let Machine::Data(machine) = &mut self.machine
+                    && let Some(child) = machine.take_child()
+                {
+                    self.take_child(child, now, out);
+                }
                 self.answer_entry(applied.outcomes, now, out);
             }
             Ok(Progress::Waits(runner)) => self.applying.task = Some((self.start_task(runner, out), false)),

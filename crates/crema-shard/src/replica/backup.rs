@@ -76,8 +76,9 @@ impl Replica {
     fn become_ready(&mut self, backup: u64) -> Option<BackupReport> {
         let machine = self.machine.data()?;
         let (keys, is_busy) = (machine.keys(), machine.has_snapshot() || self.checkpoints() || self.snapshots.reads());
+        let owes_checkpoint = self.is_checkpoint_overdue();
         if let stage @ Stage::Waiting = &mut self.source.as_mut()?.stage {
-            if is_busy {
+            if is_busy || owes_checkpoint {
                 return None;
             }
             *stage = Stage::Ready;
@@ -141,12 +142,13 @@ impl Replica {
         let Some(source) = &mut self.source else { return may };
         source.delayed_ticks += u32::from(learner_waits);
         let has_delayed_too_long = self.timing.tick * source.delayed_ticks > MAX_DELAY;
+        let has_begun = !matches!(source.stage, Stage::Waiting);
         if has_delayed_too_long || self.voter_awaits_snapshot(now) || self.snapshots.is_asked() {
             self.end_backup(BackupEnd::Snapshot);
-        } else if self.is_checkpoint_overdue() {
+        } else if self.is_checkpoint_overdue() && has_begun {
             self.end_backup(BackupEnd::Checkpoint);
         } else {
-            return MayBegin { snapshot: false, checkpoint: false };
+            return MayBegin { snapshot: false, checkpoint: may.checkpoint && self.is_checkpoint_overdue() };
         }
         may
     }

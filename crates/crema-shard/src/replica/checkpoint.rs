@@ -54,6 +54,10 @@ pub(super) struct Disk {
     members_at: Option<u64>,
     begins: bool,
     supersedes: Vec<ReplicaId>,
+    /// The index at which its record starts the log; 0 for the first record of a group.
+    pub(super) start: u64,
+    /// See [`Start::Born`].
+    pub(super) parent: Option<ShardId>,
 }
 
 impl Disk {
@@ -64,6 +68,10 @@ impl Disk {
     /// For a replica that re-creates its group.
     pub(super) fn beginning(limit: u64, index: u64) -> Self {
         Disk { log_bytes: DUE, members_at: Some(index), begins: true, ..Disk::new(limit) }
+    }
+
+    pub(super) fn owe_checkpoint(&mut self) {
+        self.log_bytes = self.log_bytes.max(DUE);
     }
 
     pub(super) fn next_file(&mut self) -> u64 {
@@ -104,8 +112,10 @@ impl Replica {
         self.disk.is_some()
     }
 
-    pub(super) fn recover_disk(&mut self, log_bytes: u64) {
+    pub(super) fn recover_disk(&mut self, record: &GroupRecord, log_bytes: u64) {
         if let Some(disk) = &mut self.disk {
+            disk.start = record.begins_at().index;
+            disk.parent = if let Start::Born(_, parent) = record.start { Some(parent) } else { None };
             disk.log_bytes = log_bytes;
             disk.state_bytes = self.machine.data().map_or(0, StateMachine::bytes);
         }
@@ -139,7 +149,7 @@ impl Replica {
         let Some(disk) = &mut self.disk else { return };
         let record = installed.map(|index| {
             let start = Start::At(Point { index, term, members: members.clone() });
-            disk.log_bytes = 0;
+            (disk.log_bytes, disk.start, disk.parent) = (0, index, None);
             disk.checkpoint = None;
             GroupRecord { shard: self.shard, id: self.id, start }.encode()
         });
@@ -168,9 +178,15 @@ impl Replica {
     pub(super) fn write_members(&mut self, index: u64, out: &mut Effects) {
         let Some(disk) = &mut self.disk else { return };
         disk.members_at = Some(index);
-        let hard = Some(self.raw.raft.hard_state());
-        out.host.writes.push(LogWrite { replica: self.id, hard, ..LogWrite::default() });
+        self.write_commit(out);
         out.host.members_written.push((self.shard, index));
+    }
+
+    /// Makes the commit of the applied entries durable. Later ones may be committed, but not written yet.
+    pub(super) fn write_commit(&self, out: &mut Effects) {
+        let (hard, log) = (self.raw.raft.hard_state(), &self.raw.raft.raft_log);
+        let hard = Some(HardState { commit: hard.commit.min(log.persisted), ..hard });
+        out.host.writes.push(LogWrite { replica: self.id, hard, ..LogWrite::default() });
     }
 
     /// The members at this index are durable.
@@ -191,6 +207,11 @@ impl Replica {
         self.disk.as_ref().is_some_and(|d| d.checkpoint.is_some())
     }
 
+    /// Whether a split or a recovery needs a checkpoint of it.
+    pub fn owes_checkpoint(&self) -> bool {
+        self.disk.as_ref().is_some_and(|disk| disk.log_bytes >= DUE)
+    }
+
     pub(super) fn is_checkpoint_overdue(&self) -> bool {
         self.disk.as_ref().is_some_and(|disk| disk.log_bytes / OVERDUE_FACTOR > disk.limit.max(disk.state_bytes))
             && !self.checkpoints()
@@ -205,7 +226,8 @@ impl Replica {
         let Some(disk) = self.disk.as_mut().filter(|d| d.checkpoint.is_none()) else { return };
         let due = disk.log_bytes > disk.limit.max(disk.state_bytes);
         let busy = self.snapshots.sends() || self.snapshots.installing() || self.snapshots.incoming();
-        if !due || empty || busy || !may.checkpoint {
+        let is_skipped = planted(Mutant::ParentCutEarly) && disk.parent.is_some();
+        if !due || empty || busy || !may.checkpoint || self.children.is_one_unsaved || is_skipped {
             return;
         }
         let Ok(term) = self.raw.raft.raft_log.term(applied.0) else { return };
@@ -294,7 +316,7 @@ impl Replica {
     /// The state at `point` is durable.
     pub(super) fn stands_on(&mut self, point: Point, bytes: u64, out: &mut Effects) {
         let Some(disk) = &mut self.disk else { return };
-        disk.state_bytes = bytes;
+        (disk.state_bytes, disk.start, disk.parent) = (bytes, point.index, None);
         // The log written in the meantime is small and not counted.
         disk.log_bytes = 0;
         if disk.begins {

@@ -62,6 +62,8 @@ pub enum Start {
     },
     /// A checkpoint.
     At(Point),
+    /// The child of a split of this shard, before its first checkpoint. The parent has its state.
+    Born(Point, ShardId),
 }
 
 impl GroupRecord {
@@ -84,7 +86,7 @@ impl GroupRecord {
         };
         match &self.start {
             Start::NewShard { members, .. } | Start::NewMeta { members, .. } => bootstrapped(members),
-            Start::At(point) => point.clone(),
+            Start::At(point) | Start::Born(point, _) => point.clone(),
         }
     }
 
@@ -138,6 +140,7 @@ fn machine_of(
             state.check()?;
             Ok(Machine::Meta(Box::new(MetaMachine::new(Arc::new(state), applied))))
         }
+        Start::Born(point, _) => Ok(Machine::Missing(LogIndex(point.index))),
         Start::At(point) => {
             let head = pieces.next().ok_or("no state")??;
             if postcard::from_bytes::<Point>(&head).ok().as_ref() != Some(point) {

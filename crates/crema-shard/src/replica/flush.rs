@@ -90,7 +90,7 @@ impl Replica {
         if self.propose_chunks(now, out) {
             return;
         }
-        if self.leader.holds.is_idle() && !self.is_prepared() {
+        if self.leader.holds.is_idle() && !self.is_prepared() && !self.is_splitting() {
             self.propose_writes(now, out);
         } else {
             self.propose_between_holds(now, out);

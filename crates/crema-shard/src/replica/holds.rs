@@ -168,7 +168,9 @@ impl Replica {
 
     /// Whether it proposes nothing until a job on another node goes on.
     pub(super) fn is_paused(&self) -> bool {
-        self.leader.holds.hold.is_some() || self.open_job().is_some() && !planted(Mutant::EvictWhilePrepared)
+        self.leader.holds.hold.is_some()
+            || self.is_splitting()
+            || self.open_job().is_some() && !planted(Mutant::EvictWhilePrepared)
     }
 
     /// Whether wide jobs keep the leader awake.
@@ -213,6 +215,12 @@ impl Replica {
             None => holds.waiting.push_back(asked),
         }
         None
+    }
+
+    /// A split waits among the jobs, under the name of the meta group.
+    pub(super) fn hold_for_split(&mut self, ticket: Ticket, now: Now) {
+        let job = WideId { home: ShardId::META, ..WideId::default() };
+        self.ask_for_hold(Asked { job, ticket, room: 0, until: now.mono.after(HOLD_TIMEOUT) });
     }
 
     fn end_hold_of(&mut self, job: WideId) {
@@ -287,6 +295,10 @@ impl Replica {
         let Some(machine) = self.machine.data().filter(|machine| machine.version().at_least(WIDE_VERSION)) else {
             return;
         };
+        if asked.job.home.is_meta() {
+            self.leader.holds.waiting.pop_front();
+            return self.propose_split(now, out);
+        }
         let (stamp, position, range) = (self.stamp(now), machine.position(), machine.table().range());
         let (wall_offset, used, limits) = (self.wall_offset(stamp, now), machine.used(), machine.limits());
         let held = Held { position, range, stamp, wall_offset, used, limits, reserve: self.memory.reserve() };

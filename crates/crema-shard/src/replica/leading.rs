@@ -31,6 +31,10 @@ pub(super) struct Leader {
     pub(super) lease: Lease,
     /// No member needs the entries up to this index.
     pub(super) floor: u64,
+    /// Until it has the hold for it.
+    pub(super) wanted_split: Option<(crate::cluster::table::Intent, crema_core::extras::splits::Split)>,
+    /// The last split in its log.
+    pub(super) split_at: crema_core::LogIndex,
 }
 
 impl Replica {
@@ -99,6 +103,7 @@ impl Replica {
             }
             self.counts.elections += 1;
             self.count_unapplied_entries();
+            self.find_unapplied_split();
             // The empty entry that starts a leadership counts as a proposal. None of its messages has left yet.
             self.leader.lease = Lease::default();
             self.leader.lease.proposed(self.raw.raft.raft_log.last_index(), now.mono);

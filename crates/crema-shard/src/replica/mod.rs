@@ -64,6 +64,7 @@ mod recreation;
 mod scripts;
 mod sleep;
 mod snapshots;
+mod split;
 mod succession;
 mod tracking;
 pub mod transfer;
@@ -85,6 +86,7 @@ use reading::Reading;
 use scripts::JobScheduler;
 use sleep::Sleep;
 use snapshots::Snapshots;
+pub(crate) use split::Newborn;
 use succession::Succession;
 pub(crate) use tracking::TRACKER_LEASE;
 use tracking::Tracking;
@@ -171,6 +173,7 @@ pub struct Replica {
     promise: Promise,
     succession: Option<Succession>,
     sleep: Sleep,
+    children: split::Children,
 
     // The work of a leader. Only `leader` ends as a whole with a leadership.
     leader: Leader,
@@ -269,7 +272,7 @@ impl Replica {
         replica.applied_term = Term(start.term);
         replica.promise = Promise::after_restart(now.mono, &timing);
         replica.clock.was_away();
-        replica.recover_disk(bytes);
+        replica.recover_disk(record, bytes);
         Ok(replica)
     }
 
@@ -326,6 +329,7 @@ impl Replica {
             promise: Promise::default(),
             succession: None,
             sleep: Sleep::default(),
+            children: Default::default(),
             leader: Leader::default(),
             reading: Reading::new(init.context_prefix),
             renewal: Renewal::new(init.read_mode),

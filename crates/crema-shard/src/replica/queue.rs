@@ -5,8 +5,9 @@ use crate::effect::Effects;
 use crate::message::{Answer, Ticket};
 use bytes::Bytes;
 use crema_core::limits::PLAIN_REQUEST_BYTES;
+use crema_core::operation::large::Stage;
 use crema_core::operation::wide::Wide;
-use crema_core::{Incarnation, Op, OpError, OpsRef, SessionTag};
+use crema_core::{Incarnation, MonoTime, Op, OpError, OpsRef, SessionTag};
 use std::time::Duration;
 
 const MAX_QUEUED_BYTES: usize = 4 * PLAIN_REQUEST_BYTES;
@@ -32,6 +33,8 @@ pub(super) struct QueuedWrite {
     pub(super) script: Option<QueuedScript>,
     /// The memory that is made free for it, before it is proposed.
     pub(super) room: u64,
+    /// See [`crate::message::Request::splits`].
+    splits: u32,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -106,6 +109,18 @@ impl Queue {
         std::mem::take(&mut self.items)
     }
 
+    /// Takes the writes that know fewer splits.
+    pub(super) fn take_outdated(&mut self, splits: u32) -> Vec<Queued> {
+        let is_outdated = |item: &mut Queued| item.write().is_some_and(|write| write.splits < splits);
+        let outdated = Vec::from_iter(self.items.extract_if(.., is_outdated));
+        for write in outdated.iter().filter_map(Queued::write) {
+            self.taken += 1;
+            self.bytes -= write.ops.len();
+            self.scripts -= usize::from(write.script.is_some());
+        }
+        outdated
+    }
+
     /// Takes the first `writes` writes, and with `others` all items that are no writes.
     pub(super) fn take(&mut self, mut writes: usize, others: bool) -> Vec<Queued> {
         let goes = |item: &mut Queued| match item {
@@ -130,7 +145,14 @@ fn is_for_stage(ops: &[u8]) -> bool {
 
 impl Replica {
     /// Takes a write of a session. A refused write is certainly not executed.
-    pub fn write(&mut self, ticket: Ticket, tag: SessionTag, ops: Bytes, out: &mut Effects) {
+    pub fn write(
+        &mut self,
+        ticket: Ticket,
+        (tag, splits): (SessionTag, u32),
+        ops: Bytes,
+        now: MonoTime,
+        out: &mut Effects,
+    ) {
         let has_script = OpsRef::trusted(&ops).is_ok_and(|ops| ops.has_script());
         let is_wide = has_script && Wide::uses_wide_session(&ops);
         let source = if is_wide { Source::Wide } else { Source::Shard };
@@ -138,13 +160,20 @@ impl Replica {
         let fits = self.has_room(source, ops.len()) || matches!(only_op(&ops), Some(Op::Track(_)));
         // The gateway's table may be newer than that of this node.
         let is_early = !self.versions.finalised.allows_large() && is_for_stage(&ops);
-        if self.admit_or_refuse(fits && !is_early, ticket, out) {
+        if !self.admit_or_refuse(fits && !is_early, ticket, out) {
+            return;
+        }
+        // These concern no slots of the shard.
+        let splits = if is_wide || Stage::is_request(&ops) { u32::MAX } else { splits };
+        if self.is_outdated(splits) {
+            self.answer_outdated(ticket, tag, now, out);
+        } else {
             let script = has_script.then(|| QueuedScript { since: self.scripts.clock(), refusal: None, is_wide });
             let room = if is_wide { 0 } else { self.room_for(tag, &ops) };
             let queue = self.queue_mut(source);
             queue.bytes += ops.len();
             queue.scripts += usize::from(has_script);
-            queue.items.push(Queued::Write(QueuedWrite { ticket, tag, ops, script, room }));
+            queue.items.push(Queued::Write(QueuedWrite { ticket, tag, ops, script, room, splits }));
         }
     }
 

@@ -76,6 +76,10 @@ impl Reading {
         self.rounds.confirmed(u64::from_le_bytes(context.get(8..16)?.try_into().ok()?), index)
     }
 
+    pub(super) fn restart_long_polls(&mut self) {
+        Vec::from_iter(self.long_polls.drain()).into_iter().for_each(|read| self.rounds.push(read));
+    }
+
     pub(super) fn advance_refused(&mut self) {
         self.advance_proposed = None;
     }
@@ -206,6 +210,10 @@ impl Replica {
                 continue;
             }
             debug_assert!(OpsRef::parse(&read.ops).is_ok_and(|ops| !ops.is_write()));
+            if self.is_outdated(read.splits) {
+                out.host.answers.push((self.shard, read.ticket, Replica::moved(machine)));
+                continue;
+            }
             // All reads behind a waiting one wait too.
             if !self.reading.awaiting_advance.is_empty() && !passes {
                 self.reading.awaiting_advance.push(read.waiting_for(estimate));

@@ -25,6 +25,8 @@ pub struct Read {
     pub room: u32,
     /// Whether it is a [`crate::message::RequestBody::LongRead`].
     pub is_long: bool,
+    /// See [`crate::message::Request::splits`].
+    pub splits: u32,
     /// The estimate of log time at which it reads, if an earlier attempt has fixed it.
     pub estimate: Option<LogTime>,
 }
@@ -166,7 +168,7 @@ mod tests {
 
     fn read(id: u64) -> Read {
         let ticket = Ticket { origin: NodeId(1), process: Process::default(), id };
-        Read { ticket, ops: Bytes::new(), room: 0, is_long: false, estimate: None }
+        Read { ticket, ops: Bytes::new(), room: 0, is_long: false, estimate: None, splits: 0 }
     }
     fn ids(reads: &[Read]) -> Vec<u64> {
         reads.iter().map(|r| r.ticket.id).collect()

@@ -7,6 +7,7 @@ use crate::cluster::table::Recreated;
 use crate::effect::Effects;
 use crate::members::{Member, Members};
 use crate::message::ReplicaReport;
+use crema_core::extras::splits::Split;
 use crema_core::{Epoch, LogIndex, Now, StateMachine, Term};
 use raft::GetEntriesContext;
 use raft::eraftpb::EntryType;
@@ -35,7 +36,8 @@ impl Replica {
     }
 
     /// Ends this replica and returns its state after the whole log, and its clock. The lost majority may have
-    /// acknowledged uncommitted entries, so they count. `None` without a trusted state.
+    /// acknowledged uncommitted entries, so they count. Splits do not: the table decides about the slots. `None` without a
+    /// trusted state.
     pub fn into_legacy(
         mut self,
         begins: Recreated,
@@ -55,7 +57,7 @@ impl Replica {
         let rest = self.raw.raft.raft_log.entries(from, None, GetEntriesContext::empty(false)).unwrap_or_default();
         let Machine::Data(mut machine) = self.machine else { return None };
         for e in rest {
-            let data = if e.entry_type == EntryType::EntryNormal { &e.data[..] } else { &[] };
+            let data = if e.entry_type == EntryType::EntryNormal && !Split::is_in(&e.data) { &e.data[..] } else { &[] };
             if let Err(corrupt) = machine.apply(LogIndex(e.index), data) {
                 tracing::error!(shard = %self.shard, %corrupt, "the rest of this log is lost");
                 break;

@@ -98,6 +98,7 @@ impl Replica {
             && self.reading.len() == 0
             && self.unpersisted.is_empty()
             && !self.lacks_state()
+            && !self.owes_checkpoint()
             && self.raw.raft.lead_transferee.is_none()
     }
 

@@ -13,7 +13,7 @@ use crate::message::{BackupEnd, Body, Chunk, ChunkAck, Envelope, Verdict, snapsh
 use bytes::Bytes;
 use crema_core::log::snapshot::SnapshotStep;
 use crema_core::mutant::{Mutant, planted};
-use crema_core::{MonoTime, NodeId, Now, ReplicaId, StateMachine, Term};
+use crema_core::{LogIndex, MonoTime, NodeId, Now, ReplicaId, StateMachine, Term};
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 use raft::{GetEntriesContext, ProgressState, SnapshotStatus, StateRole};
 use std::collections::{BTreeMap, BTreeSet};
@@ -105,6 +105,12 @@ impl Snapshots {
 
     pub(super) fn withhold(&mut self, index: u64) {
         self.withheld = index;
+    }
+
+    /// The missing state is here without a snapshot. Returns the last entry that has waited for it.
+    pub(super) fn end_wait(&mut self) -> u64 {
+        self.drop_incoming();
+        self.withheld
     }
 
     pub(super) fn incoming(&self) -> bool {
@@ -478,13 +484,19 @@ impl Replica {
         if self.members != point.members {
             return self.fail(format!("the snapshot at {index} and the log have different members"), out);
         }
-        tracing::info!(shard = %self.shard, index, "replaced the damaged checkpoint by a snapshot from another replica");
+        tracing::info!(shard = %self.shard, index, "got the missing state from another replica");
         out.host.meta_changed |= self.shard.is_meta();
         self.machine = machine;
         self.applied_term = Term(term);
         let bytes = self.machine.data().map_or(0, StateMachine::bytes);
+        self.pass_splits(LogIndex(from - 1), out);
         self.stands_on(point, bytes, out);
-        for e in behind {
+        self.apply_withheld(behind, now, out);
+    }
+
+    /// The committed entries after a state that was missing.
+    pub(super) fn apply_withheld(&mut self, entries: Vec<Entry>, now: Now, out: &mut Effects) {
+        for e in entries {
             if self.failed {
                 return;
             }
@@ -584,7 +596,9 @@ impl Replica {
     }
 
     pub(super) fn expire_incoming(&mut self, now: MonoTime) {
-        if !self.accepted_snapshot() && self.snapshots.incoming.is_some_and(|i| now.since(i.last_chunk) >= DROP_AFTER) {
+        let blocks_checkpoint = !self.has_no_state() && self.owes_checkpoint();
+        let patience = if blocks_checkpoint { DROP_AFTER / 10 } else { DROP_AFTER };
+        if !self.accepted_snapshot() && self.snapshots.incoming.is_some_and(|i| now.since(i.last_chunk) >= patience) {
             self.snapshots.drop_incoming();
         }
     }
@@ -672,6 +686,12 @@ impl Replica {
             }
             return None;
         }
+        let prepared = self.snapshots.prepared.as_ref().and_then(|prepared| prepared.machine.data());
+        let births = prepared.map_or_else(Vec::new, |data| data.splits().births().to_vec());
+        if !old && self.needs_own_log(&births) {
+            // The leader announces it again.
+            return None;
+        }
         if !old && !self.unpersisted.is_empty() {
             self.snapshots.held = Some(m);
             return None;
@@ -711,6 +731,7 @@ impl Replica {
         self.end_backup(BackupEnd::Lost);
         self.snapshots.installing = Some(ready);
         self.raw.mut_store().restore(index, term);
+        let before = if self.empty { LogIndex(index) } else { self.applied() };
         match (&mut self.machine, machine) {
             // Freeing a million keys takes longer than a round may.
             (Machine::Data(own), Machine::Data(new)) => out.garbage.push(own.install(*new)),
@@ -725,6 +746,7 @@ impl Replica {
             _ => return self.fail("the snapshot is of another kind of group".to_owned(), out),
         }
         self.empty = false;
+        self.pass_splits(before, out);
         self.applied_term = crema_core::Term(term);
         self.members = point.members;
         self.members_changed();

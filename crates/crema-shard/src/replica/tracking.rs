@@ -23,8 +23,9 @@ pub(crate) const TRACKER_LEASE: Duration = Duration::from_secs(1);
 #[derive(Debug, Default)]
 pub(super) struct Tracking {
     heard: BTreeMap<u64, Heard>,
-    /// Start and first entry of this leadership.
-    began: (MonoTime, LogIndex),
+    /// Start and first entry of this leadership. For the child of a split, the start is its first answer: its parent may
+    /// have heard a tracker until then.
+    began: (Option<MonoTime>, LogIndex),
     /// With the entry that all trackers must know. Ascending.
     held: VecDeque<(LogIndex, Ticket, Answer)>,
 }
@@ -50,7 +51,8 @@ impl Tracking {
 
 impl Replica {
     pub(super) fn tracking_begins(&mut self, now: MonoTime) {
-        let began = (now, LogIndex(self.raw.raft.raft_log.last_index()));
+        let is_used = self.machine.data().is_some_and(|machine| machine.has_sessions());
+        let began = (is_used.then_some(now), LogIndex(self.raw.raft.raft_log.last_index()));
         self.tracking = Tracking { began, ..Tracking::default() };
     }
 
@@ -100,13 +102,14 @@ impl Replica {
         let done = |(tracker, since): (u64, LogIndex)| match self.tracking.heard.get(&tracker) {
             Some(heard) => (!heard.ended && now.since(heard.at) < TRACKER_LEASE).then_some(heard.done),
             // An earlier leader may have heard it a moment ago.
-            None => (since < first && now.since(began) < TRACKER_LEASE).then_some(LogIndex(0)),
+            None => (since < first && now.since(began.unwrap_or(now)) < TRACKER_LEASE).then_some(LogIndex(0)),
         };
         machine.trackers().at(machine.log_time()).filter_map(done).min().unwrap_or(LogIndex(u64::MAX))
     }
 
     /// Answers now, or when all caches are invalidated.
     pub(super) fn answer(&mut self, ticket: Ticket, answer: Answer, now: MonoTime, out: &mut Effects) {
+        self.tracking.began.0.get_or_insert(now);
         if planted(Mutant::StaleCaches) || self.tracking.held.is_empty() && self.caches_are_current(now) {
             out.host.answers.push((self.shard, ticket, answer));
         } else if !self.leads() {

@@ -3,11 +3,12 @@
 //! ```text
 //!   submit --> route --ShardRequest--> gateway --result--> the request, or its whole, completes
 //!                ^                                 \--WrongShard--\
-//!                \---- in order, when nothing of the connection is open <-- held
+//!                \---- in order, when its other parts have ended <-- held
 //! ```
 //!
 //! **Order.** A shard executes the parts of a connection in order. When slots move, earlier parts may come back. So
 //! the connection's new requests are held until all open parts have a result, and then follow those that came back.
+//! Parts that were planned before the move go to one shard at a time, and become wide requests if they are atomic.
 
 use super::moment::{Moment, Next};
 use super::split::{self, Piece};
@@ -18,8 +19,10 @@ use crate::input::{ClientRequest, ConnId, ShardRequest, Target, Token};
 use crate::message::has_script_message;
 use crate::slot_map::SlotMap;
 use bytes::Bytes;
+use crema_core::mutant::{Mutant, planted};
+use crema_core::operation::blocking::Block;
 use crema_core::operation::wide::Wide;
-use crema_core::{IdMap, MonoTime, OpsRef, Reply, ShardId, Slot, SlotRange, encode_ops};
+use crema_core::{Epoch, IdMap, MonoTime, OpsRef, Reply, ShardId, Slot, SlotRange, encode_ops};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
@@ -27,6 +30,8 @@ use std::sync::Arc;
 #[derive(Debug, Default)]
 pub struct Dispatcher {
     map: SlotMap,
+    /// Requests that were planned before this epoch may rely on other slots.
+    changed_in: Epoch,
     /// Parts without a result. Only a request for one slot keeps the client's token.
     open: IdMap<(ConnId, Token), Part>,
     wholes: IdMap<(ConnId, Token), Whole>,
@@ -68,8 +73,9 @@ struct Held {
 
 impl Dispatcher {
     /// Sets the owners of the slots.
-    pub fn set_map(&mut self, map: SlotMap) {
+    pub fn set_map(&mut self, map: SlotMap, epoch: Epoch) {
         if map != self.map {
+            self.changed_in = if self.map == SlotMap::default() { Epoch(0) } else { epoch };
             self.map = map;
             self.open.keys().for_each(|(conn, _)| _ = self.held.entry(*conn).or_default());
             self.held.values_mut().for_each(|held| held.is_due = true);
@@ -84,6 +90,12 @@ impl Dispatcher {
         for ((conn, _), whole) in &mut self.wholes {
             if let Ok(position) = postponed.binary_search_by_key(conn, |(conn, _)| *conn) {
                 whole.postponed = postponed[position].1;
+            }
+        }
+        let held = self.held.values_mut().flat_map(|held| &mut held.parts);
+        for Part { request, .. } in self.open.values_mut().chain(held) {
+            if let Ok(position) = postponed.binary_search_by_key(&request.conn, |(conn, _)| *conn) {
+                request.deadline = request.deadline.max(postponed[position].1);
             }
         }
     }
@@ -107,6 +119,9 @@ impl Dispatcher {
         let part = Part { request, number: self.last_number, role: Role::Request };
         match self.held.get_mut(&part.request.conn) {
             Some(held) => held.parts.push(part),
+            None if part.request.planned_in < self.changed_in => {
+                self.held.insert(part.request.conn, Held { parts: vec![part], is_due: true });
+            }
             None => match part.request.target {
                 Target::Slot(slot) => self.send_to_slot(part, slot),
                 _ => self.route(part),
@@ -172,24 +187,40 @@ impl Dispatcher {
     }
 
     fn release_held(&mut self) {
-        let busy: BTreeSet<ConnId> = self.open.keys().map(|(conn, _)| *conn).collect();
-        let mut parts = Vec::new();
+        // A part waits for all open ones, except for later blocking commands: they may wait for its effect.
+        let mut first_open = BTreeMap::new();
+        for ((conn, _), part) in self.open.iter().filter(|((conn, _), _)| self.held.contains_key(conn)) {
+            let number = if Block::of_request(Wide::inner(&part.request.ops)).is_some() { part.number } else { 0 };
+            first_open.entry(*conn).and_modify(|first: &mut u64| *first = number.min(*first)).or_insert(number);
+        }
+        let (mut parts, mut stopped) = (Vec::new(), BTreeSet::new());
         self.held.retain(|conn, held| {
-            let stays = !held.is_due || busy.contains(conn);
-            if !stays {
-                parts.append(&mut held.parts);
+            let first = first_open.get(conn);
+            if held.is_due {
+                parts.extend(held.parts.extract_if(.., |part| first.is_none_or(|first| part.number < *first)));
             }
-            stays
+            !held.is_due || first.is_some()
         });
         parts.sort_by_key(|part| part.number);
-        for part in parts {
-            match part.request.target {
-                Target::Slot(slot) | Target::Transaction(Some(slot), _)
-                    if !split::is_together(&self.map, slot, &part.request.ops) =>
-                {
-                    self.refuse(part, Refusal::CrossSlot);
-                }
-                _ => self.route(part),
+        // By connection: the shard of its last outdated part, or `None` for several.
+        let mut last: BTreeMap<ConnId, Option<ShardId>> = BTreeMap::new();
+        for mut part in parts {
+            let (conn, is_outdated) = (part.request.conn, part.request.planned_in < self.changed_in);
+            if let Some(held) = self.held.get_mut(&conn).filter(|_| stopped.contains(&conn)) {
+                held.parts.push(part);
+                continue;
+            }
+            if !split::keep_together(&self.map, &mut part.request, is_outdated) {
+                self.refuse(part, Refusal::CrossSlot);
+                continue;
+            }
+            let shard = split::only_shard(&self.map, &part.request);
+            let before = is_outdated.then(|| last.insert(conn, shard)).flatten();
+            if before.is_some_and(|before| before.is_none() || before != shard) && !planted(Mutant::NewRouteOvertakes) {
+                stopped.insert(conn);
+                self.held.entry(conn).or_insert(Held { parts: Vec::new(), is_due: true }).parts.push(part);
+            } else {
+                self.route(part);
             }
         }
     }

@@ -53,7 +53,17 @@ impl Request {
         let Request { target, ops, load } = self;
         // Even a wide read needs the log of its home.
         let write = load.write || load.shard == Some(ShardId::WIDE);
-        ClientRequest { conn, token, target, write, level: ReadLevel::Linearizable, ops, room, deadline }
+        ClientRequest {
+            conn,
+            token,
+            target,
+            write,
+            level: ReadLevel::Linearizable,
+            ops,
+            room,
+            deadline,
+            planned_in: crate::ANY_EPOCH,
+        }
     }
 
     /// An encoded [`crate::NodeRequest`].

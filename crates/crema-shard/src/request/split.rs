@@ -1,11 +1,13 @@
 //! Cuts a request into one part for each shard.
 
 use crate::effect::Refusal;
+use crate::input::ClientRequest;
 use crate::input::Target;
 use crate::slot_map::SlotMap;
 use bytes::Bytes;
 use crema_core::limits::PLAIN_OPS;
-use crema_core::{Op, OpsRef, ShardId, Slot, SlotRange, join_ops};
+use crema_core::operation::wide::Wide;
+use crema_core::{Op, OpsRef, ShardId, SlotRange, join_ops};
 
 /// What one shard gets.
 pub(super) struct Piece {
@@ -19,7 +21,11 @@ pub(super) struct Piece {
 
 /// Operations of one shard keep their order. Too many become several pieces.
 pub(super) fn by_keys(map: &SlotMap, all: &Bytes) -> Result<Vec<Piece>, Refusal> {
-    let ops = OpsRef::trusted(all).map_err(|_| Refusal::TooLarge)?;
+    let ops = OpsRef::trusted(Wide::inner(all)).map_err(|_| Refusal::TooLarge)?;
+    if Wide::uses_wide_session(all) {
+        let positions = (0..ops.len() as u32).collect();
+        return Ok(vec![Piece { shard: ShardId::WIDE, target: Target::Keys, ops: all.clone(), positions }]);
+    }
     let mut placed = Vec::with_capacity(ops.len());
     for ((op, encoded), position) in ops.with_bytes().zip(0..) {
         placed.push((map.shard_of(op.slot().unwrap_or_default()).ok_or(Refusal::NotReady)?, position, encoded));
@@ -48,10 +54,48 @@ pub(super) fn by_ranges(map: &SlotMap, ranges: &[SlotRange]) -> Vec<(SlotRange, 
     shards
 }
 
-/// Whether the shard of `slot` has all keys of an atomic request.
-pub(super) fn is_together(map: &SlotMap, slot: Slot, ops: &[u8]) -> bool {
-    let Some(((range, _), ops)) = map.owner(slot).zip(OpsRef::trusted(ops).ok()) else { return true };
-    let slots =
-        |op: Op<'_>| op.slot().is_none_or(|slot| range.contains(slot)) && op.keys().all(|k| range.contains(k.slot));
-    ops.iter().all(slots)
+/// The shard that gets all of a request.
+pub(super) fn only_shard(map: &SlotMap, request: &ClientRequest) -> Option<ShardId> {
+    match request.target {
+        _ if Wide::uses_wide_session(&request.ops) => Some(ShardId::WIDE),
+        Target::Slot(slot) | Target::Transaction(Some(slot), _) => map.shard_of(slot),
+        _ => None,
+    }
+}
+
+/// Makes an atomic request wide, if a split has separated its keys. Returns `false` if that is not possible.
+///
+/// An outdated request for keys may have been atomic only because they were in one shard.
+pub(super) fn keep_together(map: &SlotMap, request: &mut ClientRequest, is_outdated: bool) -> bool {
+    let inner = Wide::inner(&request.ops);
+    let Some(ops) = OpsRef::trusted(inner).ok().filter(|_| !Wide::uses_wide_session(&request.ops)) else { return true };
+    let (slot, is_atomic) = match request.target {
+        Target::Slot(slot) | Target::Transaction(Some(slot), _) => (slot, true),
+        Target::Keys if is_outdated && ops.len() <= PLAIN_OPS => {
+            (ops.iter().find_map(|op| op.slot()).unwrap_or_default(), false)
+        }
+        Target::Ranges(ref ranges) if is_outdated && request.write && **ranges == [SlotRange::ALL] => {
+            (crema_core::Slot::FIRST, false)
+        }
+        _ => return true,
+    };
+    let range = map.owner(slot).map_or(SlotRange::ALL, |(range, _)| range);
+    // A step of a search asks one shard for its part of a database.
+    let is_step = |op: Op<'_>| matches!(op, Op::Scan(_)) && ops.len() == 1;
+    let is_here = |op: Op<'_>| {
+        is_step(op) || op.extent().all(|slots| range.covers(slots)) && !(is_outdated && op.has_undeclared_keys())
+    };
+    let home = match ops.iter().all(is_here) {
+        // In a cluster of one shard, a script has not needed the right to reach others.
+        true if is_outdated && ops.iter().any(|op| matches!(op, Op::RunScript(_))) => Some(slot),
+        true => return true,
+        false => None,
+    };
+    let wide = Wide { home, ..Wide::of(inner) }.request();
+    let Some(wide) = wide.ok().filter(|wide| OpsRef::parse(wide).is_ok()) else { return !is_atomic || home.is_some() };
+    (request.ops, request.write) = (wide, true);
+    if !is_atomic {
+        request.target = Target::Keys;
+    }
+    true
 }

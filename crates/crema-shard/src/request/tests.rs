@@ -43,10 +43,19 @@ impl Rig {
     fn place(&mut self, bounds: &[u16]) {
         let route = |ends: &[u16]| {
             let (range, term) = (SlotRange { start: ends[0], end: ends[1] }, Term(1));
-            ShardRoute { range, leader: None, term, published: None, own_term: term, replicas: Vec::new(), down: None }
+            ShardRoute {
+                range,
+                leader: None,
+                term,
+                published: None,
+                own_term: term,
+                replicas: Vec::new(),
+                down: None,
+                origin: None,
+            }
         };
         self.view = RoutingView::default().with_shards(bounds.windows(2).map(route).collect());
-        self.dispatcher.set_map(self.view.slots.clone());
+        self.dispatcher.set_map(self.view.slots.clone(), crema_core::Epoch(bounds.len() as u64));
     }
 
     /// Lines that are separated by `; ` are a transaction.
@@ -259,6 +268,25 @@ fn after_a_move_the_requests_of_a_connection_keep_their_order() {
 }
 
 #[test]
+fn a_refused_request_does_not_wait_for_later_ones_and_is_not_overtaken() {
+    let mut rig = Rig::new(&THREE);
+    let first = [rig.send("lpush a x"), rig.send("blpop b 0")].concat();
+    rig.answer(&first[0], WRONG_SHARD);
+    assert!(rig.send("get a").is_empty());
+    assert_eq!(described(&rig.tick(MonoTime(1))), ["2 a"]);
+}
+
+#[test]
+fn a_flush_of_the_only_shard_stays_atomic_after_its_split() {
+    let mut rig = Rig::new(&ONE);
+    let request = rig.plan("flushall").request.of(ConnId(1), Token(0), 0, DEADLINE);
+    rig.dispatcher.submit(crate::ClientRequest { planned_in: crema_core::Epoch(2), ..request });
+    let part = rig.poll(Vec::new()).remove(0);
+    rig.place(&THREE);
+    assert_eq!(Vec::from_iter(rig.answer(&part, WRONG_SHARD).iter().map(|part| part.target)), [ShardId::WIDE]);
+}
+
+#[test]
 fn a_part_that_is_split_again_keeps_its_positions() {
     let mut rig = Rig::new(&[0, 5462, 16384]);
     let parts = rig.send("mget a b c");
@@ -290,8 +318,8 @@ fn a_refused_request_is_repeated_until_its_deadline_and_never_split_if_it_is_ato
         let mut rig = Rig::new(&ONE);
         let part = rig.send(line).remove(0);
         rig.place(&THREE);
-        assert!(rig.answer(&part, WRONG_SHARD).is_empty());
-        assert_eq!(rig.text(), format!("-{CROSSSLOT}\r\n"));
+        let [wide] = &rig.answer(&part, WRONG_SHARD)[..] else { panic!("one part") };
+        assert!(wide.target == ShardId::WIDE && crema_core::operation::wide::Wide::inner(&wide.ops) == &part.ops[..]);
     }
 }
 

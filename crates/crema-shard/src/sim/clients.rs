@@ -62,11 +62,23 @@ impl World {
         level: ReadLevel,
         patience: Duration,
     ) -> Option<Token> {
+        let planned_in = self.host(node)?.view().epoch;
+        self.enter_planned((node, conn), (request, planned_in), level, patience)
+    }
+
+    /// The same for a request that was planned with the view of this epoch.
+    pub fn enter_planned(
+        &mut self,
+        (node, conn): (NodeId, ConnId),
+        (request, planned_in): (Request, crema_core::Epoch),
+        level: ReadLevel,
+        patience: Duration,
+    ) -> Option<Token> {
         self.host(node)?.view().shard_of(Slot(0))?;
         self.next_token += 1;
         let (token, write) = (Token(self.next_token), request.load.write);
         let deadline = self.clock(node).mono.after(patience);
-        let request = ClientRequest { level, ..request.of(conn, token, self.options.reply_room, deadline) };
+        let request = ClientRequest { level, planned_in, ..request.of(conn, token, self.options.reply_room, deadline) };
         self.ledger.submitted(node, conn, token);
         // After a write, the read may go through the log, which has another limit for replies.
         let shard = self.only_shard(node, &request);
@@ -154,6 +166,13 @@ impl World {
         self.trace.note(self.now, format!("{at:?} starts voter change {id}: {nodes:?}, approved: {approved}"));
         self.input(at, HostInput::ChangeVoters(VoterRequest { id, nodes: nodes.to_vec(), approved }));
         id
+    }
+
+    /// An operator asks this node once for a split.
+    pub fn split(&mut self, node: NodeId, shard: ShardId, at: Slot) {
+        self.trace.note(self.now, format!("{node:?} gets a request to split {shard:?} at {at:?}"));
+        self.has_split = true;
+        self.input(node, HostInput::Split(shard, at));
     }
 
     /// Nodes that start from now on know this cluster version.

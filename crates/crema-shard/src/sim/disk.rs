@@ -95,6 +95,8 @@ impl Log {
 #[derive(Default)]
 pub(super) struct Disk {
     logs: BTreeMap<ReplicaId, Log>,
+    /// The last votes of removed replicas, whose messages can still be on their way out.
+    removed: BTreeMap<ReplicaId, HardState>,
     /// Complete files, by replica and index.
     states: BTreeMap<(ReplicaId, u64), Vec<Bytes>>,
     /// Number and chunks.
@@ -173,7 +175,8 @@ impl Disk {
             if m.msg_type != MessageType::MsgRequestVoteResponse || m.reject {
                 continue;
             }
-            let kept = self.logs.get(&ReplicaId(m.from)).map(|log| (log.hard.term, log.hard.vote)).unwrap_or_default();
+            let hard = self.logs.get(&ReplicaId(m.from)).map(|log| &log.hard).or(self.removed.get(&ReplicaId(m.from)));
+            let kept = hard.map(|hard| (hard.term, hard.vote)).unwrap_or_default();
             // A later term must not contradict earlier votes.
             if kept.0 < m.term || kept.0 == m.term && kept.1 != m.to {
                 bad.push(format!(
@@ -186,13 +189,21 @@ impl Disk {
 
     fn apply(&mut self, w: LogWrite) {
         if w.remove {
-            self.logs.remove(&w.replica);
+            self.removed.extend(self.logs.remove(&w.replica).map(|log| (w.replica, w.hard.unwrap_or(log.hard))));
             self.states.retain(|(replica, _), _| *replica != w.replica);
             return;
         }
         let log = self.logs.entry(w.replica).or_default();
         if w.clear {
             *log = Log::default();
+        }
+        // The real log refuses it.
+        if let (Some(hard), Some((last, _)), []) = (&w.hard, log.entries.last_key_value(), &w.entries[..]) {
+            assert!(
+                hard.commit <= *last || w.record.is_some(),
+                "commit {} is beyond the last index {last}",
+                hard.commit
+            );
         }
         log.record = w.record.or(log.record.take());
         if let Some(first) = w.entries.first() {
@@ -375,7 +386,8 @@ impl Disk {
             let entries = log.entries.values().cloned().collect();
             let lost = log.retired.then(|| "a part of the log is lost".to_owned());
             let recovered = Recovered::new(record, log.hard.clone(), entries, chunks, lost);
-            let missing = matches!(recovered.machine, Machine::Missing(_));
+            // A child has no state of its own before its first checkpoint.
+            let missing = matches!(recovered.machine, Machine::Missing(_)) && recovered.record.point().is_some();
             match rotten {
                 Some(chunk) if !missing => {
                     return Err(format!("{shard:?}: a flipped bit in chunk {chunk} of a state was not found"));

@@ -14,7 +14,7 @@ use crate::{
 };
 use bytes::Bytes;
 use crema_core::script_job::{Job, JobResult, Shards, WithoutScripts};
-use crema_core::{ClusterUuid, Incarnation, MonoTime, NodeId, Now, Process, ShardId, Term, WallTime};
+use crema_core::{ClusterUuid, Incarnation, MonoTime, NodeId, Now, Process, ShardId, SlotRange, Term, WallTime};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
 use std::sync::Arc;
@@ -288,7 +288,8 @@ pub struct World {
     /// Requests that wait for a read of their connection.
     behind: BTreeMap<ConnId, VecDeque<ClientRequest>>,
     /// Open requests at drivers.
-    asked: BTreeMap<(ConnId, Token), Option<ShardId>>,
+    asked: BTreeMap<(ConnId, Token), Option<SlotRange>>,
+    has_split: bool,
     /// Reads answered without a driver.
     pub local_reads: u64,
     /// Keys that are always written together.
@@ -365,6 +366,7 @@ impl World {
             next_reader: 0,
             behind: BTreeMap::new(),
             asked: BTreeMap::new(),
+            has_split: false,
             local_reads: 0,
             #[cfg(feature = "mutants")]
             pairs: Vec::new(),

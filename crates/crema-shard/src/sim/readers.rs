@@ -4,7 +4,7 @@
 use super::{Event, Finished, MS, US, World};
 use crate::{ClientRequest, ClientResult, ConnId, Input as HostInput, ReadLevel, Target, Token};
 use crema_core::operation::wide::Wide;
-use crema_core::{Found, NodeId, OpsRef, Published, Reply, Seen, ShardId};
+use crema_core::{Found, NodeId, OpsRef, Published, Reply, Seen, SlotRange};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
@@ -63,16 +63,21 @@ impl World {
     }
 
     /// `None` unless the request is for one slot.
-    pub(super) fn only_shard(&self, node: NodeId, request: &ClientRequest) -> Option<ShardId> {
+    pub(super) fn only_shard(&self, node: NodeId, request: &ClientRequest) -> Option<SlotRange> {
         let Target::Slot(slot) = request.target else { return None };
-        self.host(node)?.view().shard_of(slot).filter(|_| !Wide::uses_wide_session(&request.ops))
+        self.host(node)?
+            .view()
+            .slots
+            .owner(slot)
+            .map(|(range, _)| range)
+            .filter(|_| !Wide::uses_wide_session(&request.ops))
     }
 
     /// Whether the driver may have a request of the connection for this shard.
-    pub(super) fn has_asked(&self, conn: ConnId, shard: Option<ShardId>) -> bool {
+    pub(super) fn has_asked(&self, conn: ConnId, shard: Option<SlotRange>) -> bool {
         self.asked
             .range((conn, Token(0))..=(conn, Token(u64::MAX)))
-            .any(|(_, asked)| asked.is_none() || *asked == shard)
+            .any(|(_, asked)| asked.is_none_or(|asked| shard.is_some_and(|shard| asked.covers(shard))))
     }
 
     /// `None`: only the driver may answer.
@@ -85,7 +90,7 @@ impl World {
         let single =
             OpsRef::parse(&request.ops).is_ok_and(|ops| ops.len() == 1 && ops.iter().all(|op| Published::answers(&op)));
         let view = self.host(node)?.view();
-        view.shard(shard)?.published.clone().filter(|_| single)
+        view.shard(view.shard_of(crema_core::Slot(shard.start))?)?.published.clone().filter(|_| single)
     }
 
     pub(super) fn reader_step(&mut self, id: u64) {

@@ -67,7 +67,9 @@ impl World {
 
     /// The data shards.
     pub fn shards(&self) -> Vec<ShardId> {
-        (0..self.options.shards).map(ShardId).collect()
+        (0..self.options.shards.max(self.newest_view().map_or(0, |view| view.shards.len() as u32)))
+            .map(ShardId)
+            .collect()
     }
 
     /// The leader with the highest term.
@@ -110,8 +112,18 @@ impl World {
 
     /// The shard of a key.
     pub fn shard_of(&self, key: &str) -> Option<ShardId> {
-        let view = |id: &NodeId| self.host(*id)?.view().shard_of(key_ref(key).slot);
-        self.alive().iter().find_map(view)
+        self.newest_view()?.shard_of(key_ref(key).slot)
+    }
+
+    /// Whether any split was requested.
+    pub fn has_split(&self) -> bool {
+        self.has_split
+    }
+
+    /// The view with the most shards.
+    pub fn newest_view(&self) -> Option<std::sync::Arc<crate::RoutingView>> {
+        let views = self.nodes.values().filter_map(|node| Some(node.host.as_ref()?.view()));
+        views.max_by_key(|view| view.shards.len())
     }
 
     /// A key of `shard`. Panics if no node knows the placement.

@@ -33,13 +33,30 @@ pub(super) enum Undo {
     Burden,
 }
 
+/// No shard splits beyond this number.
+const MAX_SHARDS: usize = 16;
+
 impl Run<'_> {
+    /// Large shards split more often, because they have more keys.
+    fn split(&mut self) {
+        let at = crema_core::Slot(self.rng.range(1, u64::from(crema_core::SLOT_COUNT) - 1) as u16);
+        let view = self.world.newest_view().filter(|view| view.shards.len() < MAX_SHARDS);
+        if let Some(shard) = view.and_then(|view| view.shard_of(at)) {
+            let node = *self.rng.pick(&self.world.alive());
+            self.world.split(node, shard, at);
+            self.injected(Fault::Split);
+        }
+    }
+
     pub(super) fn nemesis(&mut self) {
         if self.calm {
             return;
         }
         let pause = self.rng.range(50, 1_500) * MS;
         self.world.remind(pause, NEMESIS);
+        if self.faults.has(Fault::Split) && self.rng.permille(600) {
+            self.split();
+        }
         let named = Fault::ALL.into_iter().chain([Fault::Estrange]);
         let enabled: Vec<Fault> = named.filter(|f| self.faults.has(*f)).collect();
         if enabled.is_empty() {
@@ -230,6 +247,7 @@ impl Run<'_> {
             }
             Fault::Kill | Fault::Stop | Fault::Wipe | Fault::Outage => return,
             Fault::Enospc | Fault::Eio | Fault::BitFlip => return,
+            Fault::Split => return,
             Fault::Transfer => {
                 // A single transfer would end too quickly.
                 for shard in self.world.shards() {

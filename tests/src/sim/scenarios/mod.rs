@@ -22,6 +22,7 @@ mod scripts;
 mod settings;
 mod sleep;
 mod snapshot_transfers;
+mod splits;
 mod succession;
 mod tracking;
 mod versions;

@@ -20,11 +20,11 @@ fn fill(s: &mut Scenario, node: NodeId, keys: std::ops::Range<u32>) {
     }
 }
 
-fn all_ready(w: &World) -> bool {
+pub(super) fn all_ready(w: &World) -> bool {
     w.ids().into_iter().all(|n| w.whole(n) && w.host(n).is_some_and(|h| h.view().not_ready.is_none()))
 }
 
-fn says_lost(w: &World, node: NodeId, shard: ShardId) -> bool {
+pub(super) fn says_lost(w: &World, node: NodeId, shard: ShardId) -> bool {
     let Some(view) = w.host(node).map(|h| h.view()) else { return false };
     let down =
         if shard.is_meta() { &view.meta_down } else { &view.shards.get(shard.0 as usize).and_then(|s| s.down.clone()) };
@@ -40,7 +40,7 @@ fn recover(s: &mut Scenario, node: NodeId, accept: bool, stopped: &[NodeId]) -> 
 }
 
 #[track_caller]
-fn recovered(s: &mut Scenario, node: NodeId, stopped: &[NodeId]) -> Recovered {
+pub(super) fn recovered(s: &mut Scenario, node: NodeId, stopped: &[NodeId]) -> Recovered {
     let got = recover(s, node, true, stopped);
     let trace = s.world.trace.tail(80);
     got.unwrap_or_else(|why| panic!("{why}\n{trace}"))

@@ -354,6 +354,7 @@ impl State {
                     let host = self.world.host(node);
                     let _ = reply.send(host.map(|host| host.shards_at_risk()).unwrap_or_default());
                 }
+                Input::Split(shard, at) => self.world.split(node, shard, at),
                 Input::Drain => self.world.stop(node),
                 Input::Stop => stops = true,
                 // The embedding API sends no other inputs.

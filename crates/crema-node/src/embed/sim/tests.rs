@@ -36,6 +36,37 @@ fn failure_of(run: impl FnOnce()) -> String {
 }
 
 #[test]
+fn a_watch_has_each_change_in_order_through_splits_also_from_an_earlier_position() {
+    Simulation::new(1).shards(1).run(|cluster| async move {
+        let (cache, keys) = (cluster.cache(1), ["a", "b", "c", "d"]);
+        let (coordinator, mut watch) = (cache.multiraft_coordinator().unwrap(), cache.watch("").await.unwrap());
+        let earlier = watch.position();
+        for (child, parent) in (1..).zip([0, 1, 0]) {
+            let write = async {
+                for key in keys.into_iter().cycle().take(20) {
+                    cache.put(key, "v").await.unwrap();
+                    cache.delete(key).await.unwrap();
+                }
+            };
+            assert_eq!(tokio::join!(coordinator.split_shard(parent, None), write).0, Ok(child));
+        }
+        assert_eq!(keys.map(|key| coordinator.shard_of(key)), [2, 0, 3, 1].map(Some));
+        assert!(matches!(coordinator.split_shard(4, None).await, Err(CacheError::Invalid(_))));
+        for mut watch in [watch, cluster.cache(2).watch_from("", earlier).await.unwrap()] {
+            let mut present = std::collections::BTreeSet::new();
+            for _ in 0..120 {
+                match tokio::time::timeout(5 * SECOND, watch.recv()).await.unwrap().unwrap() {
+                    crate::WatchEvent::Set(key) => assert!(present.insert(key)),
+                    crate::WatchEvent::Deleted(key) => assert!(present.remove(&key)),
+                    other => panic!("{other:?}"),
+                }
+            }
+            assert!(present.is_empty());
+        }
+    });
+}
+
+#[test]
 fn a_shard_without_a_leader_delays_no_other_keys_of_a_batch() {
     Simulation::new(1).shards(3).replicas(1).run(|cluster| async move {
         let (cache, lost, last) = (cluster.cache(1), key_led_by(&cluster, 3), key_led_by(&cluster, 2));

@@ -70,7 +70,7 @@ impl Asked {
         self.reach += load.reach as usize;
         self.order.arrive(rule, load, epoch);
         self.waiting = Some(Waiting {
-            request: request.of(self.conn, Token(number), room, deadline),
+            request: ClientRequest { planned_in: epoch, ..request.of(self.conn, Token(number), room, deadline) },
             load,
             rule,
             epoch,

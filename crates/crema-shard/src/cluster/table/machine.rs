@@ -110,6 +110,15 @@ pub enum MetaCommand {
         /// Void if the result would be too large.
         edits: Edits,
     },
+    /// Decides a split. Void if [`MetaState::split_error`] has a reason, so a repeated command is harmless.
+    Split {
+        /// The shard that keeps the slots before `at`.
+        parent: ShardId,
+        /// The first slot of the new shard.
+        at: crema_core::Slot,
+    },
+    /// A shard has split. Void unless that is its next split.
+    Divided(super::Divided),
 }
 
 impl MetaCommand {
@@ -192,6 +201,8 @@ impl MetaMachine {
             Some(MetaCommand::Replace { node, incarnation, replicas }) => self.replace(node, incarnation, &replicas),
             Some(MetaCommand::Finalize { version }) => self.finalize(version),
             Some(MetaCommand::Edit { revision, edits }) => self.edit(revision, &edits),
+            Some(MetaCommand::Split { parent, at }) => self.begin_split(parent, at),
+            Some(MetaCommand::Divided(report)) => self.divide(report),
             None => false,
         };
         self.applied = index;
@@ -417,7 +428,7 @@ impl MetaMachine {
     }
 
     /// Raises the epoch and drops the digest.
-    fn change(&mut self) -> &mut MetaState {
+    pub(super) fn change(&mut self) -> &mut MetaState {
         self.digest = OnceLock::new();
         let state = Arc::make_mut(&mut self.state);
         state.epoch.0 += 1;

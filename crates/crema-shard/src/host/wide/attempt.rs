@@ -97,6 +97,10 @@ impl Home {
         Home { shard, attempt: None, patience: LEAST_PATIENCE, waits_for_tick: false, late, recent, singles: 0, needs }
     }
 
+    pub(super) fn end_wait(&mut self) {
+        self.waits_for_tick = false;
+    }
+
     pub(super) fn is_active(&self) -> bool {
         self.attempt.is_some() || self.waits_for_tick
     }
@@ -275,6 +279,9 @@ impl Home {
         }
         let home =
             host.replicas.get(self.shard).filter(|home| home.leads_job(job) && !attempt.has_failed).ok_or(Abort)?;
+        if matches!(attempt.phase, Phase::Late | Phase::Holding | Phase::Running(..)) && attempt.has_met_split(host) {
+            return Err(Abort);
+        }
         let needs_holds = matches!(attempt.phase, Phase::Late | Phase::Holding);
         let has_holds = needs_holds && attempt.is_ready(host, now);
         match &mut attempt.phase {
@@ -426,6 +433,12 @@ impl Attempt {
         for shard in self.members.keys().filter(|shard| !has_committed || **shard != self.job.home) {
             host.send_step(*shard, self.job, WideStep::Finish { has_committed });
         }
+    }
+
+    /// Whether a held shard has other slots than this node's table says. The job would not find their owner.
+    fn has_met_split(&self, host: &Host) -> bool {
+        let mut held = self.members.iter().filter_map(|(shard, member)| Some((member.held?.0.range, *shard)));
+        held.any(|(range, shard)| host.dispatcher.map().owner(Slot(range.start)) != Some((range, shard)))
     }
 
     /// Why the job must do without this shard.

@@ -24,6 +24,10 @@ impl Invariant for Durable {
             return;
         }
         let Some(replica) = host.replicas().get(envelope.shard).filter(|r| !r.cannot_serve()) else { return };
+        // The node may have replaced the sender since.
+        if m.from != replica.id().0 {
+            return;
+        }
         // Entries of an earlier term may have been overwritten. They are never committed: the later term is durable
         // before the message leaves.
         if m.term < replica.leadership().term.0 {

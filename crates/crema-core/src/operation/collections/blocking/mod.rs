@@ -25,7 +25,7 @@ use crate::operation::state::{Unread, View};
 use crate::operation::wide::Wide;
 use crate::reply::Reply;
 use crate::resp::read;
-use crate::slot::Slot;
+use crate::slot::{Slot, SlotRange};
 use crate::syntax::List;
 use crate::wire;
 use bytes::Bytes;
@@ -65,6 +65,12 @@ impl<'a> Block<'a> {
         wire::take(&mut ops.strip_prefix(&REQUEST_START)?).ok()
     }
 
+    /// Those of its keys, ascending.
+    pub fn slots(&self) -> Vec<Slot> {
+        let slots = std::collections::BTreeSet::from_iter(crate::Op::from(*self).keys().map(|key| key.slot));
+        slots.into_iter().collect()
+    }
+
     /// Whether a request waits, in one shard or in several.
     #[inline]
     pub fn is_in(ops: &[u8]) -> bool {
@@ -100,6 +106,32 @@ impl<'a> Block<'a> {
         let command = Command::decode(self.command).ok_or(CodecError::Malformed)?;
         command.scope().check().and_then(|_| command.check(command.is_write()))?;
         if self.command.len() <= MAX_COMMAND_BYTES { Ok(self.command.len()) } else { Err(CodecError::TooLarge) }
+    }
+}
+
+/// Where a waiter is after a split.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Side {
+    Left,
+    Right,
+    /// It waits for keys on both sides. Its node goes on as for any command over several shards.
+    Neither,
+}
+
+impl Side {
+    /// A held reply follows the key into which it would go back.
+    pub(crate) fn of(waiter: &Waiter, whole: SlotRange, at: Slot) -> Side {
+        let side = |slot: Slot| if slot < at { Side::Left } else { Side::Right };
+        let mut ranges = Vec::new();
+        let pattern = Command::decode(&waiter.command).and_then(|command| command.pattern(&mut ranges));
+        let undo = waiter.reply.as_ref().ok().filter(|_| !waiter.waits()).and_then(|reply| pattern?.undo(reply));
+        if let Some(source) = undo.and_then(|undo| KeyRef::new(waiter.db, undo.source)) {
+            return side(source.slot);
+        }
+        let slots = Block { id: WaiterId::default(), command: &waiter.command }.slots();
+        let mut sides = slots.into_iter().filter(|slot| whole.contains(*slot)).map(side);
+        let first = sides.next().unwrap_or(Side::Left);
+        if waiter.waits() && sides.any(|other| other != first) { Side::Neither } else { first }
     }
 }
 

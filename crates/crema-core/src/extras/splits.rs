@@ -1,0 +1,89 @@
+//! What a shard remembers of its splits. See `docs/design/split.md`.
+
+use super::part::{Part, Saved};
+use crate::error::CodecError;
+use crate::ids::{LogIndex, ShardId};
+use crate::slot::SlotRange;
+use crate::wire::{put, take};
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64;
+
+/// A replica that passes more splits with one snapshot gets the earlier children like a new member.
+const MAX_BIRTHS: usize = 64;
+/// The first version of snapshots that has them.
+const SNAPSHOT_VERSION: u8 = 10;
+
+/// The entry that gives the last slots of a shard to a new one.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Split {
+    /// Counts the splits of the parent from 1. Void unless it is the next.
+    pub number: u32,
+    /// The new shard.
+    pub child: ShardId,
+    /// Its slots. Void unless they are the last ones of the parent, and leave it some.
+    pub range: SlotRange,
+    /// Describes the child's group. Only `crema-shard` reads it.
+    pub group: Bytes,
+}
+
+/// A split that has happened, and the index of its entry. The child's log continues there.
+pub type Birth = (Split, LogIndex);
+
+/// See the module documentation.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Splits {
+    pub(crate) count: u32,
+    /// The oldest first.
+    last: Vec<Birth>,
+}
+
+impl Splits {
+    /// How often the shard has given slots away. Each request names the count that its sender knows.
+    #[inline]
+    pub fn count(&self) -> u32 {
+        self.count
+    }
+
+    /// The last ones, the oldest first.
+    pub fn births(&self) -> &[Birth] {
+        &self.last
+    }
+
+    pub(crate) fn add(&mut self, birth: Birth) {
+        self.count = birth.0.number;
+        self.last.push(birth);
+        self.last.drain(..self.last.len().saturating_sub(MAX_BIRTHS));
+    }
+}
+
+impl Part for Splits {
+    /// The cluster's table may not know the last one yet.
+    const SURVIVES_LOST_WRITES: bool = true;
+
+    fn added_digest(&self) -> u64 {
+        if self.count == 0 {
+            return 0;
+        }
+        let mut bytes = Vec::new();
+        put(&mut bytes, self);
+        xxh3_64(&bytes)
+    }
+
+    fn save(&self, to: &mut Saved) {
+        if to.version >= SNAPSHOT_VERSION {
+            put(&mut to.head, self);
+        }
+    }
+
+    fn snapshot_version(&self) -> u8 {
+        if self.count == 0 { 1 } else { SNAPSHOT_VERSION }
+    }
+
+    fn load_head(&mut self, version: u8, head: &mut &[u8]) -> Result<(), CodecError> {
+        if version >= SNAPSHOT_VERSION {
+            *self = take(head)?;
+        }
+        Ok(())
+    }
+}
