@@ -33,6 +33,7 @@ mod servers;
 mod shards;
 mod snapshot;
 mod soak;
+mod split;
 mod stats;
 mod switch;
 mod transfer;
@@ -107,6 +108,8 @@ enum Bench {
     Import(import::Args),
     /// The pause of a job queue that moves from Redis with `crema import --follow`.
     Switch(switch::Args),
+    /// How long requests wait while shards split.
+    Split(split::Args),
     /// Commands on 100 MB and on millions of elements next to Redis, and small requests meanwhile.
     Long(long::Args),
     /// Time from kill -9 until every shard accepts writes again.
@@ -145,6 +148,7 @@ fn main() -> ExitCode {
         Bench::Transfer(args) => transfer::run(args),
         Bench::Durable(args) => durable::run(args),
         Bench::Import(args) => import::run(args),
+        Bench::Split(args) => split::run(args),
         Bench::Switch(args) => switch::run(args),
         Bench::Large(args) => large::run(args),
         Bench::Long(args) => long::run(args),
