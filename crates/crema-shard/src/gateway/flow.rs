@@ -164,12 +164,16 @@ impl Flow {
 
     /// Sends everything again, from the first unfinished write on.
     pub(super) fn rewind(&mut self, now: MonoTime, wait: bool) {
+        self.rewind_reads();
+        self.rewind_writes(now, wait);
+    }
+
+    pub(super) fn rewind_writes(&mut self, now: MonoTime, wait: bool) {
         self.attempt += 1;
         self.sent = 0;
         if matches!(self.session, Session::Opening(_)) {
             self.session = Session::None;
         }
-        self.rewind_reads();
         if planted(Mutant::ReorderedRetry) {
             // Unsent writes have no sequence number yet.
             self.window.make_contiguous()[self.ever_sent..].reverse();

@@ -389,7 +389,6 @@ impl Gateway {
             Answer::Outcome(Outcome::Gap)
             | Answer::NotLeader { .. }
             | Answer::Lost
-            | Answer::Busy
             | Answer::Larger(_)
             | Answer::Long
             | Answer::Working
@@ -398,6 +397,13 @@ impl Gateway {
                 if current && position.is_some() {
                     self.retries += 1;
                     flow.rewind(now, true);
+                }
+            }
+            // The leader may be full because it waits for this node's tracker. So the answers to reads must still count.
+            Answer::Busy => {
+                if current && position.is_some() {
+                    self.retries += 1;
+                    flow.rewind_writes(now, true);
                 }
             }
         }
