@@ -27,7 +27,7 @@ use crema_core::reply::{Packed, decode_outcome, encode_outcome};
 use crema_core::script_job::{Held, Reserve};
 use crema_core::*;
 use crema_shard::cluster::table::{Departed, MetaCommand, Moving, Recreated, Recreation};
-use crema_shard::cluster::table::{Divided, Founders, Intent, Origin};
+use crema_shard::cluster::table::{Divided, InitialMembers, Intent, Origin};
 use crema_shard::link::{self, Link, PART_BYTES};
 use crema_shard::members::{ConfChangeKind, ConfStep, Member, Members};
 use crema_shard::message::shared::{Edits, Name, Setting, Shared};
@@ -177,7 +177,7 @@ fn edits() -> Edits {
 
 fn divided() -> Divided {
     let (first_replica, parents) = (member(1).id, vec![member(2)]);
-    let group = Founders { first_replica, term: Term(7), epoch: Epoch(5), parents }.encode();
+    let group = InitialMembers { first_replica, term: Term(7), epoch: Epoch(5), parents }.encode();
     let split = Split { number: 2, child: ShardId(300), range: SlotRange { start: 300, end: SLOT_COUNT }, group };
     Divided { parent: SHARD, log_epoch: Epoch(5), birth: (split, LogIndex(300)) }
 }

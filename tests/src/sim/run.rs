@@ -363,6 +363,11 @@ impl<'a> Run<'a> {
             r.world.ids().iter().all(|n| r.world.host(*n).is_some_and(|h| h.moves_open() == 0))
         })?;
         self.final_reads()?;
+        // A leader sends no snapshot while it writes a checkpoint.
+        self.reach(CHECKPOINTS_END_WITHIN, "the checkpoints that delay a replica end", |r| {
+            let hosts = r.world.alive().into_iter().filter_map(|n| r.world.host(n));
+            r.caught_up() || hosts.flat_map(|host| host.replicas().iter()).all(|replica| !replica.checkpoints())
+        })?;
         self.reach(CAUGHT_UP_WITHIN, "all replicas have caught up", |r| r.caught_up())?;
         self.final_backup()?;
         self.world.check_logs();

@@ -287,9 +287,20 @@ fn a_large_key_that_is_evicted_on_its_way_does_not_get_its_name() {
     let (mut c, source) = (client(&cluster, 1), format!("redis://{}", redis.addr));
     let script = "for i = 1, 2400 do redis.call('SADD', 'large', i .. string.rep('x', 10000)) end";
     r.words(&["EVAL", script, "0"]).unwrap();
-    run_all(&mut c, "CONFIG SET maxmemory-policy allkeys-lru");
-    import(&cluster, &[&source], 1, "it was evicted before it was complete");
+    let (interrupted, until) = (spawn_import(&cluster, &[&source]), std::time::Instant::now() + PATIENCE);
+    // The key needs a hundred round trips, so this loop meets it.
+    let name = loop {
+        match c.call("KEYS crema:import:*").unwrap() {
+            Value::Array(names) if !names.is_empty() => break shown(&names[0]),
+            _ => assert!(std::time::Instant::now() < until, "no unfinished key: {}", interrupted.stderr()),
+        }
+    };
+    expect(&mut c, &format!("DEL {name}"), Value::Int(1));
+    ends(interrupted, 1, "it was evicted before it was complete");
     expect(&mut c, "EXISTS large", Value::Int(0));
+
+    import(&cluster, &[&source], 0, "Imported 1 key");
+    dialogue(&mut c, "SCARD large -> 2400\nTTL large -> -1\nDBSIZE -> 1");
 }
 
 #[test]

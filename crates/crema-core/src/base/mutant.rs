@@ -146,7 +146,7 @@ pub enum Mutant {
     NewRouteOvertakes,
     /// The parent of a split writes a checkpoint, and its child does not.
     ParentCutEarly,
-    /// Applying a split again after a restart creates its child anew.
+    /// A restart creates the child of a split again, without its log.
     ReplayResetsChild,
     /// A waiter stays with the parent of a split, as its node sees it.
     ConfirmAtParent,

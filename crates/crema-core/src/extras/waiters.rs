@@ -7,7 +7,6 @@ use super::part::{ItemKind, Part, Saved};
 use crate::error::OpError;
 use crate::extras::changes::Position;
 use crate::limits::{DATABASES, MAX_JOB_REQUESTS};
-use crate::operation::blocking::Side;
 use crate::time::LogTime;
 use crate::wire::{put, take};
 use bytes::Bytes;
@@ -491,4 +490,13 @@ impl Part for Waiters {
             || self.leases.len() + MAX_JOB_REQUESTS > MAX_LEASES;
         Waiters { queues: self.queues.clone(), waiting: self.waiting, ready, is_nearly_full, ..Waiters::default() }
     }
+}
+
+/// Where a waiter is after a split.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Side {
+    Left,
+    Right,
+    /// It waits for keys on both sides. Its node goes on as for any command over several shards.
+    Neither,
 }

@@ -3,11 +3,11 @@
 use super::StateMachine;
 use crate::extras::Extras;
 use crate::extras::splits::{Split, Splits};
+use crate::extras::waiters::Side;
 use crate::ids::LogIndex;
 use crate::leased::published::Published;
 use crate::limits::MemoryLimits;
 use crate::mutant::{Mutant, planted};
-use crate::operation::blocking::Side;
 use crate::slot::Slot;
 use crate::version::SPLIT_VERSION;
 use std::sync::Arc;

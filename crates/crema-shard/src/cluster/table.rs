@@ -25,8 +25,9 @@ use std::sync::Arc;
 mod machine;
 mod split;
 
+pub use crate::message::Divided;
 pub use machine::{MetaCommand, MetaMachine};
-pub use split::{Divided, Founders, Intent, Origin, SplitError};
+pub use split::{InitialMembers, Intent, Origin, SplitError};
 
 /// Most bytes of an encoded table. The other limits here ensure it.
 pub const MAX_STATE_BYTES: usize = 9_728 * 1024;

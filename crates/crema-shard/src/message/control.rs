@@ -4,6 +4,7 @@ use super::shared::Edits;
 use super::{Health, KIND_CONTROL, NodeAddrs, Report, read};
 use crate::limits::{MAX_NODES, MAX_REPLICAS, MAX_SHARDS, bounded_vec};
 use bytes::Bytes;
+use crema_core::extras::splits::Birth;
 use crema_core::wire::put;
 use crema_core::{CodecError, Epoch, Incarnation, NodeId, ReplicaId, ShardId, Term};
 use serde::{Deserialize, Serialize};
@@ -290,7 +291,7 @@ pub enum Control {
         at: crema_core::Slot,
     },
     /// A shard that the sender leads has split.
-    Divided(crate::cluster::table::Divided),
+    Divided(Divided),
 }
 
 /// Limit of [`Control::NodeReport`]. Longer ones are ignored.
@@ -310,4 +311,15 @@ pub fn decode_control(frame: &[u8]) -> Result<Control, CodecError> {
     let mut rest = frame;
     let c = read(&mut rest)?;
     if rest.is_empty() { Ok(c) } else { Err(CodecError::Malformed) }
+}
+
+/// The report of a parent's leader on its split.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Divided {
+    /// The shard that has split.
+    pub parent: ShardId,
+    /// The epoch of its log.
+    pub log_epoch: Epoch,
+    /// The split.
+    pub birth: Birth,
 }

@@ -10,7 +10,7 @@ use super::log_store::MemLog;
 use super::queue::{Queued, QueuedWrite};
 use super::transfer::Point;
 use super::{GroupClock, Machine, Replica, ReplicaInit};
-use crate::cluster::table::{Divided, Founders, Intent, MetaState};
+use crate::cluster::table::{Divided, InitialMembers, Intent, MetaState};
 use crate::effect::{Effects, LogWrite};
 use crate::members::Members;
 use crate::message::{Answer, BackupEnd, Ticket};
@@ -60,7 +60,7 @@ impl Replica {
         let wanted = self.leader.wanted_split.take().filter(|_| self.is_settled());
         let Some((Intent { first_replica, .. }, split)) = wanted else { return };
         let (term, epoch, parents) = (self.term(), self.members.epoch, self.members.voters.clone());
-        let split = Split { group: Founders { first_replica, term, epoch, parents }.encode(), ..split };
+        let split = Split { group: InitialMembers { first_replica, term, epoch, parents }.encode(), ..split };
         if self.machine.data().is_some_and(|data| data.allows(&split)) {
             self.propose_entries(vec![(split.encode(self.stamp(now)), Vec::new())], now, out);
             self.leader.split_at = self.last_index();
@@ -162,7 +162,7 @@ impl Replica {
         let (applied, has_state) = (self.applied(), !self.has_no_state());
         let log = &mut self.raw.raft.raft_log;
         let is_here = |(split, index): &&Birth| {
-            *index > applied && Founders::of(split).is_some_and(|founders| log.match_term(index.0, founders.term.0))
+            *index > applied && InitialMembers::of(split).is_some_and(|initial| log.match_term(index.0, initial.term.0))
         };
         let unapplied = snapshot.iter().rfind(is_here).filter(|_| has_state).map(|(_, index)| index.0);
         unapplied.inspect(|index| log.commit_to(*index));
@@ -170,13 +170,13 @@ impl Replica {
     }
 
     fn bear(&mut self, (split, index): &Birth, machine: Option<Box<StateMachine>>, out: &mut Effects) {
-        let founders = Founders::of(split);
-        let own = founders.as_ref().and_then(|all| all.members().zip(&all.parents).find(|(_, of)| of.id == self.id));
-        let (Some((own, _)), Some(founders)) = (own, &founders) else {
+        let initial = InitialMembers::of(split);
+        let own = initial.as_ref().and_then(|all| all.members().zip(&all.parents).find(|(_, of)| of.id == self.id));
+        let (Some((own, _)), Some(initial)) = (own, &initial) else {
             return out.garbage.extend(machine.map(|machine| machine.table().clone() as _));
         };
-        let members = Members::bootstrapped(&Vec::from_iter(founders.members()), founders.epoch);
-        let point = Point { index: index.0, term: founders.term.0, members };
+        let members = Members::bootstrapped(&Vec::from_iter(initial.members()), initial.epoch);
+        let point = Point { index: index.0, term: initial.term.0, members };
         let (shard, parent, clock, campaigns) = (split.child, self.shard, self.clock, self.leads());
         self.children.newborn.push(Newborn { shard, id: own.id, point, machine, parent, clock, campaigns });
     }

@@ -7,7 +7,8 @@
 use super::{MetaMachine, MetaState, Moving, ShardPlacement};
 use crate::limits::{MAX_REPLICAS, MAX_SHARDS, bounded_vec};
 use crate::members::Member;
-use crema_core::extras::splits::{Birth, Split};
+use crate::message::Divided;
+use crema_core::extras::splits::Split;
 use crema_core::version::SPLIT_VERSION;
 use crema_core::{Epoch, LogIndex, ReplicaId, ShardId, Slot, SlotRange, Term};
 use serde::{Deserialize, Serialize};
@@ -25,7 +26,7 @@ pub struct Intent {
 
 /// The first members of a child: one for each voter of its parent, on the same node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Founders {
+pub struct InitialMembers {
     /// As in [`Intent`].
     pub first_replica: ReplicaId,
     /// Of the entry that splits.
@@ -37,13 +38,13 @@ pub struct Founders {
     pub parents: Vec<Member>,
 }
 
-impl Founders {
+impl InitialMembers {
     /// For [`Split::group`].
     pub fn encode(&self) -> bytes::Bytes {
         postcard::to_stdvec(self).expect("plain data always encodes").into()
     }
 
-    pub(crate) fn of(split: &Split) -> Option<Founders> {
+    pub(crate) fn of(split: &Split) -> Option<InitialMembers> {
         postcard::from_bytes(&split.group).ok()
     }
 
@@ -70,20 +71,9 @@ pub struct Origin {
 
 impl Origin {
     /// Whether only its parent creates this replica of the child.
-    pub fn has_founder(&self, id: ReplicaId) -> bool {
+    pub fn has_initial(&self, id: ReplicaId) -> bool {
         id.0.wrapping_sub(self.first_replica.0) < MAX_REPLICAS as u64
     }
-}
-
-/// The report of a parent's leader.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Divided {
-    /// The shard that has split.
-    pub parent: ShardId,
-    /// The epoch of its log.
-    pub log_epoch: Epoch,
-    /// The split.
-    pub birth: Birth,
 }
 
 /// Why a shard cannot split.
@@ -185,24 +175,25 @@ impl MetaMachine {
         true
     }
 
-    /// The child gets the nodes that its parent has now. Where it has no founder there, it gets a new replica.
+    /// The child gets the nodes that its parent has now. Where it has no initial member there, it gets a new replica.
     pub(super) fn divide(&mut self, Divided { parent, log_epoch, birth: (split, index) }: Divided) -> bool {
-        let is_given = |founders: &Founders| founders.members().all(|member| self.state.was_given(member.id));
-        let Some(founders) = Founders::of(&split).filter(is_given).filter(|_| self.state.lacks(parent, &split)) else {
+        let is_given = |initial: &InitialMembers| initial.members().all(|member| self.state.was_given(member.id));
+        let Some(initial) = InitialMembers::of(&split).filter(is_given).filter(|_| self.state.lacks(parent, &split))
+        else {
             return false;
         };
         let state = self.change();
         let Some(first_new) = state.reserve_replicas() else { return true };
         let place = |(placed, id): (&Member, u64)| {
-            let is_there = |founder: &Member| (founder.node, founder.incarnation) == (placed.node, placed.incarnation);
-            founders.members().find(is_there).unwrap_or(Member { id: ReplicaId(id), ..*placed })
+            let is_there = |member: &Member| (member.node, member.incarnation) == (placed.node, placed.incarnation);
+            initial.members().find(is_there).unwrap_or(Member { id: ReplicaId(id), ..*placed })
         };
         let replicas = Vec::from_iter(state.replicas(parent).iter().zip(first_new.0..).map(place));
-        let leaves = |founder: &Member| !replicas.contains(founder) && state.replica_is_present(founder);
-        let (leaving, epoch) = (founders.members().filter(leaves).collect(), state.epoch);
-        let is_settled = founders.parents.len() == replicas.len() && founders.members().all(|m| replicas.contains(&m));
+        let leaves = |member: &Member| !replicas.contains(member) && state.replica_is_present(member);
+        let (leaving, epoch) = (initial.members().filter(leaves).collect(), state.epoch);
+        let is_settled = initial.parents.len() == replicas.len() && initial.members().all(|m| replicas.contains(&m));
         let moving = (!is_settled).then_some(Moving { leaving, epoch });
-        let Founders { term, first_replica, .. } = founders;
+        let InitialMembers { term, first_replica, .. } = initial;
         let (range, origin) = (split.range, Some(Origin { parent, index, term, log_epoch, first_replica }));
         state.shards.push(ShardPlacement { range, epoch, replicas, recreated: None, moving, splits: 0, origin });
         let left = &mut state.shards[parent.0 as usize];

@@ -95,7 +95,7 @@ impl Replicas {
     pub(super) fn must_stay(&self, state: &MetaState, shard: ShardId) -> bool {
         let Some(replica) = self.get(shard) else { return false };
         let origin =
-            state.shard(shard).and_then(|shard| shard.origin).filter(|origin| origin.has_founder(replica.id()));
+            state.shard(shard).and_then(|shard| shard.origin).filter(|origin| origin.has_initial(replica.id()));
         replica.has_unsaved_child()
             || self.iter().any(|child| child.awaits(replica))
             || origin
@@ -109,7 +109,7 @@ impl Replicas {
         (shard, id): (ShardId, ReplicaId),
         unborn: &[ShardId],
     ) -> bool {
-        let origin = state.shard(shard).and_then(|shard| shard.origin).filter(|origin| origin.has_founder(id));
+        let origin = state.shard(shard).and_then(|shard| shard.origin).filter(|origin| origin.has_initial(id));
         origin.is_some_and(|origin| {
             unborn.contains(&origin.parent)
                 || self.get(origin.parent).is_some_and(|parent| parent.may_reach(origin.index))

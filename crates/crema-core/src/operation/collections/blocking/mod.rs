@@ -17,6 +17,7 @@ use super::logged::{Command, ReadCollections, WriteCollections};
 use super::*;
 use crate::error::CodecError;
 use crate::extras::changes::Position;
+use crate::extras::waiters::Side;
 use crate::extras::waiters::{Waiter, WaiterId, Waiters};
 use crate::key::KeyRef;
 use crate::mutant::{Mutant, planted};
@@ -107,15 +108,6 @@ impl<'a> Block<'a> {
         command.scope().check().and_then(|_| command.check(command.is_write()))?;
         if self.command.len() <= MAX_COMMAND_BYTES { Ok(self.command.len()) } else { Err(CodecError::TooLarge) }
     }
-}
-
-/// Where a waiter is after a split.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Side {
-    Left,
-    Right,
-    /// It waits for keys on both sides. Its node goes on as for any command over several shards.
-    Neither,
 }
 
 impl Side {
