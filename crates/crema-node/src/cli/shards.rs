@@ -8,8 +8,8 @@ use crate::http::client::http_request;
 use clap::{Args, Subcommand};
 use std::time::Duration;
 
-/// Longer than the timeout in the node.
-const TIMEOUT: Duration = Duration::from_secs(15);
+/// Longer than the two waits in the node: for all shards to answer, and for the split.
+const TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_ANSWER_BYTES: usize = 1 << 16;
 
 /// A change of the shards.
