@@ -413,6 +413,7 @@ impl Changes {
         if !self.reaches(after, present) {
             return Batch { next: present, missed: true, changes: Vec::new() };
         }
+        debug_assert!(self.last() <= Some(present.index), "the reader would get the changes of an open entry twice");
         let (mut changes, mut bytes, mut next) = (Vec::new(), BATCH_HEAD_BYTES, present);
         // The entry of the last change, and how many changes belong to earlier entries.
         let (mut entry, mut earlier) = (after.index, 0);

@@ -123,10 +123,8 @@ impl StateMachine {
     #[inline]
     pub fn hides_keys(&self) -> bool {
         // Watchers and caches learn of the entry's earlier changes only at its end.
-        let has_unreported =
-            |entry: &Unfinished| !entry.current.result.outcomes.is_empty() && self.extras.changes.recording();
         self.is_merging() && !planted(Mutant::ReadWhileMerging)
-            || self.unfinished.as_deref().is_some_and(has_unreported)
+            || self.is_applying() && self.extras.changes.unchanged_since() > self.applied
     }
 
     pub(super) fn is_merging(&self) -> bool {
