@@ -12,7 +12,7 @@ mod spread;
 use super::limits::Limits;
 use super::world::{Finished, MS, World};
 use accounts::{AccountCommand, Accounts};
-use brief::BriefCommand;
+use brief::{Brief, BriefCommand};
 use cache::{Cache, CacheCommand};
 use crema_core::{MonoTime, NodeId};
 use crema_shard::request::Pending;
@@ -93,6 +93,7 @@ pub struct Collections {
     accounts: Accounts,
     cache: Cache,
     spread: Spread,
+    brief: Brief,
     /// Of the open commands.
     replies: BTreeMap<ConnId, Pending>,
     /// The open reads at the end, by their connection.
@@ -137,6 +138,7 @@ impl Collections {
             accounts: Accounts::new(limits.keeps_keys()),
             cache: Cache::new(limits),
             spread: Spread::new(limits.keeps_keys(), is_wide),
+            brief: Brief::default(),
             replies: BTreeMap::new(),
             last_reads: BTreeMap::new(),
             outcomes: [0; 3],
@@ -166,7 +168,7 @@ impl Collections {
                 Role::Follower => Accounts::follow(),
                 Role::Filler => self.cache.next(&mut self.rng),
                 Role::Spreader => self.spread.next(&mut self.rng),
-                Role::Expirer => brief::begin(&mut self.rng, world.now()),
+                Role::Expirer => self.brief.begin(&mut self.rng, world.now()),
                 Role::Sleeper => ("blpop alarm bell clock 0".to_owned(), Command::Sleep),
                 Role::Waker => ("lpush alarm 1".to_owned(), Command::Wake),
             };
@@ -207,7 +209,7 @@ impl Collections {
             Some(Command::Account(command)) => self.accounts.ended(command, outcome).map(|()| None),
             Some(Command::Cache(command)) => self.cache.ended(command, outcome),
             Some(Command::Spread(command)) => self.spread.ended(command, outcome),
-            Some(Command::Brief(command)) => brief::ended(command, outcome, world.now()),
+            Some(Command::Brief(command)) => self.brief.ended(command, outcome, world.now()),
             Some(Command::Sleep | Command::Wake) => Ok(None),
         };
         match outcome {
