@@ -82,7 +82,7 @@ answers_ping() {
 }
 
 start_node() {
-  "$crema" start --node-id "$1" --initial-members 1,2,3 --seeds "$(addresses "$gossip" | tr ' ' ,)" \
+  "$crema" start --node-id "$1" --shards 16 --initial-members 1,2,3 --seeds "$(addresses "$gossip" | tr ' ' ,)" \
     --redis-addr "127.0.0.1:$((redis + $1))" --redis-cluster-addr "127.0.0.1:$((cluster + $1))" \
     --gossip-addr "127.0.0.1:$((gossip + $1))" --raft-addr "127.0.0.1:$((raft + $1))" \
     --http-addr "127.0.0.1:$((http + $1))" --sentinel-addr "127.0.0.1:$((sentinel + $1))" \

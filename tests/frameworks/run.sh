@@ -31,8 +31,8 @@ trap 'stop; rm -rf "$temp"' EXIT
 start_cluster() {
   # The loop below must not find the "ready" of the previous cluster.
   : >cluster.log
-  "$crema" dev --processes --nodes "$nodes" --redis-port "$port" --redis-cluster-port $((port + 10)) --gossip-port $((port + 20)) \
-    --raft-port $((port + 30)) --http-port $((port + 40)) >>cluster.log 2>&1 &
+  "$crema" dev --processes --shards 16 --nodes "$nodes" --redis-port "$port" --redis-cluster-port $((port + 10)) \
+    --gossip-port $((port + 20)) --raft-port $((port + 30)) --http-port $((port + 40)) >>cluster.log 2>&1 &
   until grep -q '^ready' cluster.log; do
     kill -0 $!
     sleep 0.1

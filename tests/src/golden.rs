@@ -13,7 +13,7 @@ use bytes::Bytes;
 use crema_core::command::List;
 use crema_core::extras::changes::{Change, ChangeBatch, ChangeKind, Event, EventBatch, KeyEvent, Position};
 use crema_core::extras::script_catalog::CatalogChange;
-use crema_core::extras::splits::Split;
+use crema_core::extras::splits::{Merge, Split};
 use crema_core::extras::watches::WatchId;
 use crema_core::log::codec::{EntryBody, encode_remove, encode_serve_waiters};
 use crema_core::log::commit::{Decision, Step, encode_reply};
@@ -26,15 +26,17 @@ use crema_core::operation::{
 use crema_core::reply::{Packed, decode_outcome, encode_outcome};
 use crema_core::script_job::{Held, Reserve};
 use crema_core::*;
-use crema_shard::cluster::table::{Departed, MetaCommand, Moving, Recreated, Recreation};
+use crema_shard::cluster::table::{Departed, End, MetaCommand, Moving, Recreated, Recreation, Shape};
 use crema_shard::cluster::table::{Divided, InitialMembers, Intent, Origin};
 use crema_shard::link::{self, Link, PART_BYTES};
 use crema_shard::members::{ConfChangeKind, ConfStep, Member, Members};
+use crema_shard::message::United;
 use crema_shard::message::shared::{Edits, Name, Setting, Shared};
 use crema_shard::message::*;
 use crema_shard::operator::Recovery;
 use crema_shard::replica::durable::{GroupRecord, Start};
 use crema_shard::replica::transfer::Point;
+use crema_shard::shape::{self, Goal, Reason};
 use crema_shard::{MetaState, NodeRecord, NodeRequest, ShardPlacement};
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 use std::collections::{BTreeMap, BTreeSet};
@@ -143,6 +145,7 @@ fn table() -> MetaState {
         recreated: recreated(1),
         moving: moving(),
         origin: None,
+        end: None,
         splits: 0,
     };
     MetaState {
@@ -163,7 +166,7 @@ fn table() -> MetaState {
         meta_recreated: recreated(3),
         recovery: Some(Recovery { at: WallTime(1_700_000_000_000), all_data_lost: true, mark: 300 }),
         shared: Default::default(),
-        intent: None,
+        shape: Default::default(),
     }
 }
 
@@ -182,11 +185,25 @@ fn divided() -> Divided {
     Divided { parent: SHARD, log_epoch: Epoch(5), birth: (split, LogIndex(300)) }
 }
 
+fn united() -> United {
+    let (at, range) = (Position { epoch: Epoch(5), index: LogIndex(300) }, SlotRange { start: 300, end: SLOT_COUNT });
+    let merge = Merge { number: 2, right: ShardId(300), range, job: JOB, seal: at, seal_term: Term(7) };
+    United { heir: SHARD, at, merge }
+}
+
+/// It has a shard for each reason.
 fn table_with_splits() -> MetaState {
+    use Reason::*;
     let (mut table, first_replica, parent) = (table(), member(1).id, ShardId(0));
-    table.intent = Some(Intent { parent, at: crema_core::Slot(300), first_replica });
-    let origin = Origin { parent, index: LogIndex(300), term: Term(7), log_epoch: Epoch(5), first_replica };
-    table.shards.iter_mut().for_each(|shard| (shard.splits, shard.origin) = (2, Some(origin)));
+    let (split, merge) = (Some(Intent { parent, at: crema_core::Slot(300), first_replica }), Some([SHARD, parent]));
+    let (split_at, merged_at) = (WallTime(300), WallTime(301));
+    table.shape = Shape { goal: Goal::Count(300), split, merge, reason: Count, split_at, merged_at };
+    let shard = |reason| {
+        let origin = Origin { parent, index: LogIndex(300), term: Term(7), log_epoch: Epoch(5), first_replica, reason };
+        let end = End { heir: parent, merge: united().at, seal: united().at, reason };
+        ShardPlacement { splits: 2, origin: Some(origin), end: Some(end), ..table.shards[0].clone() }
+    };
+    table.shards = [Operator, Count, Nodes, Size, Load, Idle, Wide].map(shard).into();
     table
 }
 
@@ -253,6 +270,8 @@ fn entries() -> Vec<(&'static str, Bytes)> {
         ("Evict", encode_evict(at, &[(victim, u64::MAX - 1)], 300).expect("a valid victim")),
         ("SetHeadroom", encode_set_headroom(at, 300)),
         ("Split", divided().birth.0.encode(at)),
+        ("Seal", Merge::encode_seal(JOB)),
+        ("Merge", united().merge.encode()),
         ("Prepare", Step::Prepare(JOB, Effects(&effects())).encode(at, -300)),
         ("Decide", decide(at)),
         ("Finish", Step::Finish(JOB, true).encode(at, -300)),
@@ -288,6 +307,8 @@ fn entry_again(bytes: &Bytes) -> Result<Vec<u8>, Box<dyn Error>> {
         EntryBody::OpenSession { gateway } => encode_open_session(at, gateway),
         EntryBody::Chunk(chunk) => chunk.encode(),
         EntryBody::Split(split) => split.encode(at),
+        EntryBody::Seal(job) => Merge::encode_seal(job),
+        EntryBody::Merge(merge) => merge.encode(),
         EntryBody::Advance => encode_advance(at),
         EntryBody::ServeWaiters(ended) => encode_serve_waiters(at, ended),
         EntryBody::CheckDigest { index, digest } => encode_check_digest(at, index, digest),
@@ -374,8 +395,14 @@ fn meta_commands() -> impl IntoIterator<Item = (&'static str, MetaCommand)> {
         MetaCommand::Replace { node, incarnation, replicas: vec![member(1).id] },
         MetaCommand::Finalize { version: 2 },
         MetaCommand::Edit { revision: 300, edits: edits() },
-        MetaCommand::Split { parent: SHARD, at: crema_core::Slot(300) },
+        MetaCommand::Reshape {
+            change: shape::Change::Split(SHARD, crema_core::Slot(300)),
+            reason: Reason::Size,
+            now: WallTime(300)
+        },
         MetaCommand::Divided { 0: divided() },
+        MetaCommand::United { 0: united() },
+        MetaCommand::CancelMerge { 0: [SHARD, ShardId(300)] },
     ]
 }
 

@@ -18,7 +18,7 @@ cluster=
 trap 'stop_cluster; rm -rf "$work"' EXIT
 
 start_cluster() {
-    "$crema" dev --nodes "$nodes" --redis-port "$port" --redis-cluster-port $((port + 10)) \
+    "$crema" dev --shards 16 --nodes "$nodes" --redis-port "$port" --redis-cluster-port $((port + 10)) \
         --gossip-port $((port + 20)) --raft-port $((port + 30)) --http-port $((port + 40)) >crema.log 2>&1 &
     cluster=$!
     for _ in $(seq 300); do

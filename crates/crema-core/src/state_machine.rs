@@ -20,6 +20,7 @@ use crate::ids::{Epoch, LogIndex};
 use crate::leased::published::Published;
 use crate::limits::{MemoryLimits, PLAIN_REPLY_BYTES};
 use crate::log::codec::{EntryBody, decode_entry};
+use crate::log::commit::Step;
 use crate::log::snapshot::{DIGESTS_KEPT, Head, Restore, Snapshot, SnapshotStep};
 use crate::mutant::{Mutant, planted};
 use crate::operation::Op;
@@ -38,6 +39,7 @@ mod commits;
 mod jobs;
 mod long;
 mod memory;
+mod merge;
 mod reads;
 mod requests;
 mod split;
@@ -113,8 +115,8 @@ pub struct StateMachine {
     extras: Extras,
     /// The entry after `applied`, while a worker has a part of it.
     unfinished: Option<Box<Unfinished>>,
-    /// See [`StateMachine::take_child`].
-    child: Option<Box<StateMachine>>,
+    /// See [`StateMachine::take_child`] and [`StateMachine::offer_right`].
+    neighbour: Option<Box<StateMachine>>,
 }
 
 impl StateMachine {
@@ -137,7 +139,7 @@ impl StateMachine {
             snapshot: None,
             extras: Extras::default(),
             unfinished: None,
-            child: None,
+            neighbour: None,
         }
     }
 
@@ -170,6 +172,10 @@ impl StateMachine {
         }
         let (index, payload) = (current.index, current.payload.clone());
         let entry = decode_entry(&payload)?;
+        if self.is_sealed() && !matches!(entry.body, EntryBody::Commit(Step::Finish(_, false))) {
+            current.result.outcomes = merge::outcomes_while_sealed(&entry.body);
+            return Ok(None);
+        }
         if let EntryBody::Chunk(chunk) = entry.body {
             return Ok(self.take_chunk(chunk));
         }
@@ -185,6 +191,8 @@ impl StateMachine {
             | EntryBody::Remove { .. }
             | EntryBody::Evict { .. }
             | EntryBody::Split(_)
+            | EntryBody::Seal(_)
+            | EntryBody::Merge(_)
                 if is_frozen => {}
             EntryBody::Batch(requests) => {
                 self.wall_offset = entry.wall_offset;
@@ -196,6 +204,8 @@ impl StateMachine {
             }
             EntryBody::Advance | EntryBody::Chunk(_) => {}
             EntryBody::Split(split) => self.apply_split(split, index),
+            EntryBody::Seal(job) => self.seal(job),
+            EntryBody::Merge(merge) => self.apply_merge(merge, index)?,
             EntryBody::ServeWaiters(ended) => return Ok(self.serve_waiters(index, ended)),
             EntryBody::CheckDigest { index: at, digest } => {
                 // Ignores an index in the future, which would stop later comparisons.
@@ -257,6 +267,9 @@ impl StateMachine {
         self.extras.changes.begin(index, self.log_time);
         self.extras.watches.remove_old(self.log_time);
         self.extras.stages.begin(before, self.log_time);
+        if self.extras.splits.inherited_until.take_if(|until| *until < self.log_time).is_some() {
+            self.extras.sessions.drop_inherited();
+        }
     }
 
     fn publish_cutoff(&self) {
@@ -567,7 +580,7 @@ impl Restore {
             snapshot: None,
             extras,
             unfinished: None,
-            child: None,
+            neighbour: None,
         };
         machine.note_memory();
         if machine.digest() != head.digest {

@@ -41,8 +41,14 @@ macro_rules! settings { ($define:ident) => { $define! {
     /// Names are looked up again every 15 seconds.
     seeds: Vec<String> = [] { CLUSTER, env = "CREMA_SEEDS", flag = "HOST:PORT,…", split = ',' };
 
-    /// Number of shards, 1 to 16384. It counts when the cluster is created. `crema shards split` adds further ones.
+    /// Number of shards of a new cluster, 1 to 16384. Without this setting, auto_shards decides, unless it is false.
+    /// `crema shards set-count` changes the number later.
     shards: u32 = 16 { CLUSTER, env = "CREMA_SHARDS", flag = "N", between(1, 16_384) } => shards: u32;
+
+    /// Whether a new cluster splits and merges its shards by itself. It does unless shards is set, and then starts with one
+    /// shard for each initial member.
+    auto_shards: Option<bool> { CLUSTER, env = "CREMA_AUTO_SHARDS", flag = "BOOL", alone = "true" }
+        => auto_shards: bool = auto_shards.unwrap_or(false);
 
     /// Number of replicas of each shard, 1 to 7. With fewer nodes, each node holds one.
     replicas: u32 = 3 { CLUSTER, env = "CREMA_REPLICAS", flag = "N", between(1, 7) } => replicas: u32;

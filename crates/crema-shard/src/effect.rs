@@ -338,7 +338,7 @@ pub struct HostWork {
     pub homes: Vec<ShardId>,
     /// Whether the table changed.
     pub meta_changed: bool,
-    /// A replica has applied a split.
+    /// A replica has applied a split or a merge, or can soon.
     pub(crate) has_split: bool,
 }
 

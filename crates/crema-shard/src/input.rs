@@ -109,9 +109,10 @@ pub enum Input {
     TaskDone(JobId),
     /// Concerns the backup with this number of the caller. One runs at a time. See [`crate::Effects::backups`].
     Backup(u64, BackupRequest),
-    /// Asks the meta group to give the slots of a shard from this one on to a new shard. Repeat it until the view shows
-    /// the intent or the new shard.
-    Split(ShardId, Slot),
+    /// Asks the meta group for a change of the shards. Repeat it until the view shows it, or its intent.
+    Reshape(crate::shape::Change),
+    /// The percentage of the last second for which the core thread has worked.
+    Busy(u8),
 }
 
 /// What the caller of a backup wants.

@@ -33,6 +33,7 @@ pub mod pubsub;
 pub mod recording;
 pub mod replica;
 pub mod request;
+pub mod shape;
 #[cfg(feature = "sim")]
 pub mod sim;
 pub mod slot_map;

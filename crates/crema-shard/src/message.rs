@@ -25,6 +25,7 @@ mod chunk;
 mod control;
 mod event_classes;
 mod health;
+mod load;
 mod nodes;
 mod requests;
 pub mod shared;
@@ -35,11 +36,13 @@ pub use backup::{BackupBody, BackupEnd, BackupMessage, BackupReport, BackupStep,
 pub use census::{GroupReport, ReplicaReport, Report};
 pub use chunk::{Chunk, ChunkAck, Verdict, decode_chunk, decode_chunk_ack, encode_chunk, encode_chunk_ack};
 pub use control::{
-    ASKED_AT_ONCE, Control, Divided, HELD_AT_ONCE, MAX_NODE_REPORT_BYTES, Need, Usage, decode_control, encode_control,
+    ASKED_AT_ONCE, Control, Divided, HELD_AT_ONCE, MAX_NODE_REPORT_BYTES, Need, United, Usage, decode_control,
+    encode_control,
 };
 pub use crema_core::command::Kind;
 pub use event_classes::EventClasses;
 pub use health::{Gaps, Health, MAX_GAPS, Relayed, decode_relayed, encode_relayed};
+pub use load::{Load, SAMPLES_AT_ONCE, Sample, Size};
 pub use nodes::{MAX_CHANNEL_BYTES, MAX_SCRIPT_MESSAGES, NodeRequest, put_script_message};
 pub(crate) use nodes::{has_script_message, take_script_message};
 pub use requests::{

@@ -19,8 +19,10 @@ pub struct RoutingView {
     pub uuid: Option<ClusterUuid>,
     /// Placement epoch.
     pub epoch: Epoch,
-    /// Data shards by id.
+    /// Data shards, ascending by id. After a merge, an id is no position in this list.
     pub shards: Vec<ShardRoute>,
+    /// Their splits and merges.
+    pub lineage: Arc<crate::cluster::table::Lineage>,
     /// The owners of the slots.
     pub slots: SlotMap,
     /// Nodes.
@@ -41,8 +43,8 @@ pub struct RoutingView {
     pub common_version: u32,
     /// The recovery that created this generation, if any.
     pub recovery: Option<Recovery>,
-    /// The open split.
-    pub intent: Option<crate::cluster::table::Intent>,
+    /// How the shards change.
+    pub shape: crate::cluster::table::Shape,
     /// The users and settings of the table.
     pub shared: Arc<Shared>,
     /// Why this node is not ready, if so.
@@ -60,8 +62,9 @@ impl RoutingView {
         self.slots.shard_of(slot)
     }
 
-    /// With these shards, and their slots.
-    pub fn with_shards(self, shards: Vec<ShardRoute>) -> RoutingView {
+    /// With these shards, and their slots. Their ids become their positions.
+    pub fn with_shards(self, mut shards: Vec<ShardRoute>) -> RoutingView {
+        shards.iter_mut().zip(0..).for_each(|(shard, id)| shard.id = ShardId(id));
         RoutingView { slots: SlotMap::by_id(shards.iter().map(|shard| shard.range)), shards, ..self }
     }
 
@@ -78,8 +81,22 @@ impl RoutingView {
     }
 
     /// The shard's route.
+    #[inline]
     pub fn shard(&self, shard: ShardId) -> Option<&ShardRoute> {
-        self.shards.get(shard.0 as usize)
+        let search = || self.shards.get(self.shards.binary_search_by_key(&shard, |route| route.id).ok()?);
+        self.shards.get(shard.0 as usize).filter(|route| route.id == shard).or_else(search)
+    }
+
+    /// The one with the lower slots first.
+    pub fn by_slot(&self, mut shards: [ShardId; 2]) -> [ShardId; 2] {
+        shards.sort_by_key(|shard| self.shard(*shard).map(|route| route.range.start));
+        shards
+    }
+
+    /// Whether it has the slots of a new cluster with so many shards.
+    pub fn has_even_shards(&self, count: u32) -> bool {
+        let ranges = || self.slots.within(SlotRange::ALL).iter().map(|(range, _)| *range);
+        self.shards.len() == count as usize && count > 0 && ranges().eq(crate::cluster::placement::arcs(count))
     }
 
     /// Why clients should use another node. One shard without a leader is no reason, because it is the same everywhere.
@@ -116,10 +133,10 @@ pub enum Outage {
 /// A shard as this node sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ShardRoute {
+    /// The shard.
+    pub id: ShardId,
     /// The slots it owns.
     pub range: SlotRange,
-    /// Set if it is the child of a split.
-    pub origin: Option<crate::cluster::table::Origin>,
     /// The leader of the highest known term; `None` if its node is down.
     pub leader: Option<NodeId>,
     /// That term, even after the leader went down.

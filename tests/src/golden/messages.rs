@@ -244,7 +244,18 @@ pub(super) fn controls() -> impl IntoIterator<Item = (&'static str, Control)> {
         Control::NodeReport { report: Bytes::from_static(b"report") },
         Control::BusyShards { shards: vec![ShardId(300)] },
         Control::LongWork { working: vec![ShardId(300)], waiting: vec![SHARD] },
-        Control::Split { parent: SHARD, at: crema_core::Slot(300) },
+        Control::Reshape { 0: crema_shard::shape::Change::Aim(crema_shard::shape::Goal::Rules) },
         Control::Divided { 0: super::divided() },
+        Control::United { 0: super::united() },
+        Control::Load { 0: load() },
+        Control::BacksUp { 0: true },
     ]
+}
+
+fn load() -> crema_shard::message::Load {
+    use crema_shard::message::{Load, Sample, Size};
+    let [first, last] = [300, 301].map(crema_core::Slot);
+    let (sample, size) =
+        (Sample { first, last, has_undeclared_keys: true }, Size { shard: SHARD, bytes: 300, middle: Some(last) });
+    Load { busy_percent: 85, requests: 300, wide: 200, samples: vec![sample], sizes: vec![size] }
 }

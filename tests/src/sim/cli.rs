@@ -137,6 +137,8 @@ struct Sum {
     outcomes: [u64; 3],
     local_reads: u64,
     cached_reads: u64,
+    /// Splits and merges.
+    changes: [usize; 2],
     injected: BTreeMap<Fault, u64>,
     trace: u64,
 }
@@ -164,6 +166,7 @@ fn run_seeds(args: &Arguments, out: &mut impl Write) -> io::Result<bool> {
         sum.ops += report.ops;
         sum.local_reads += report.local_reads;
         sum.cached_reads += report.cached_reads;
+        sum.changes = [sum.changes[0] + report.children, sum.changes[1] + report.absorbed];
         sum.trace = sum.trace.rotate_left(5) ^ report.trace;
         report.injected.iter().for_each(|(f, n)| *sum.injected.entry(*f).or_default() += n);
         (0..3).for_each(|i| sum.outcomes[i] += report.outcomes[i]);
@@ -228,6 +231,11 @@ fn summarize(sum: &Sum, took: Duration, out: &mut impl Write) -> io::Result<()> 
          {unknown} unknown",
         sum.ops, sum.local_reads, sum.cached_reads
     )?;
+    if let [splits, merges] = sum.changes
+        && splits + merges > 0
+    {
+        writeln!(out, "{splits} splits and {merges} merges")?;
+    }
     let mut line = String::from("faults injected:");
     for (fault, n) in &sum.injected {
         let _ = write!(line, " {} {n}", fault.name());

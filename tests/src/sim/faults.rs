@@ -25,6 +25,8 @@ pub enum Fault {
     Estrange,
     /// Shards split, beside the other faults. Only enabled by name, and then in each seed.
     Split,
+    /// The same for merges. Other faults often strike while a shard is sealed.
+    Merge,
     /// Connections break.
     Reset,
     /// A full queue drops frames.
@@ -114,6 +116,7 @@ impl Fault {
             Fault::Lag => "lag",
             Fault::Estrange => "estrange",
             Fault::Split => "split",
+            Fault::Merge => "merge",
             Fault::Reset => "reset",
             Fault::Full => "full",
             Fault::Pause => "pause",
@@ -156,11 +159,12 @@ impl Faults {
 
     /// A random subset, because some bugs show only without certain faults (swarm testing, Groce et al. 2012).
     pub fn swarm(&self, rng: &mut Rng) -> Faults {
+        let is_kept = |fault: &Fault| matches!(fault, Fault::Split | Fault::Merge);
         if rng.permille(100) {
-            return Faults(self.0.iter().copied().filter(|fault| *fault == Fault::Split).collect());
+            return Faults(self.0.iter().copied().filter(is_kept).collect());
         }
         let part = rng.range(150, 700);
-        Faults(self.0.iter().copied().filter(|fault| *fault == Fault::Split || rng.permille(part)).collect())
+        Faults(self.0.iter().copied().filter(|fault| is_kept(fault) || rng.permille(part)).collect())
     }
 }
 
@@ -190,7 +194,7 @@ impl FromStr for Faults {
                 set.extend(Fault::ALL);
                 continue;
             }
-            let mut named = Fault::ALL.into_iter().chain([Fault::Estrange, Fault::Split]);
+            let mut named = Fault::ALL.into_iter().chain([Fault::Estrange, Fault::Split, Fault::Merge]);
             let Some(fault) = named.find(|f| f.name() == name) else {
                 let known: Vec<&str> = Fault::ALL.iter().map(|f| f.name()).collect();
                 return Err(format!("unknown fault {name:?}; use all, none, or any of {}", known.join(", ")));

@@ -30,7 +30,7 @@ const fn hunt(mutant: Mutant, name: &'static str, within: u64) -> Hunt {
 }
 
 /// The bounds are several times the observed numbers.
-pub const HUNTS: [Hunt; 72] = [
+pub const HUNTS: [Hunt; 81] = [
     hunt(Mutant::AckBeforeApply, "ack-before-apply", 20),
     Hunt {
         reads: Some(ReadMode::ReadIndex),
@@ -186,6 +186,60 @@ pub const HUNTS: [Hunt; 72] = [
         ..hunt(Mutant::ReplayResetsChild, "replay-resets-child", 50)
     },
     Hunt { faults: "split", always: true, load: Load::All, ..hunt(Mutant::ConfirmAtParent, "confirm-at-parent", 50) },
+    Hunt {
+        faults: "merge,split,partition,pause,lag",
+        always: true,
+        load: Load::Strings,
+        ..hunt(Mutant::SealedShardReads, "sealed-shard-reads", 300)
+    },
+    Hunt {
+        faults: "merge,split,slowdisk,delay",
+        always: true,
+        load: Load::Strings,
+        ..hunt(Mutant::UnsealOnTimeout, "unseal-on-timeout", 100)
+    },
+    Hunt {
+        faults: "merge,split,partition,kill,lag",
+        always: true,
+        load: Load::Strings,
+        ..hunt(Mutant::AbsorbAfterMajority, "absorb-after-majority", 300)
+    },
+    Hunt {
+        faults: "merge,split,outage",
+        always: true,
+        load: Load::Strings,
+        ..hunt(Mutant::RightDeletedEarly, "right-deleted-early", 100)
+    },
+    Hunt {
+        faults: "merge,split",
+        always: true,
+        load: Load::All,
+        ..hunt(Mutant::MergeDropsSessions, "merge-drops-sessions", 100)
+    },
+    Hunt {
+        faults: "merge,split,drop,partition",
+        always: true,
+        load: Load::Collections,
+        ..hunt(Mutant::MergeDropsDecisions, "merge-drops-decisions", 300)
+    },
+    Hunt {
+        faults: "merge,split,delay,transfer",
+        always: true,
+        load: Load::Strings,
+        ..hunt(Mutant::MergeJumpsTime, "merge-jumps-time", 300)
+    },
+    Hunt {
+        faults: "merge,split",
+        always: true,
+        load: Load::Collections,
+        ..hunt(Mutant::MergeKeepsLeftToken, "merge-keeps-left-token", 100)
+    },
+    Hunt {
+        faults: "merge,split,lag,delay",
+        always: true,
+        load: Load::Collections,
+        ..hunt(Mutant::MergeCountsTwice, "merge-counts-twice", 100)
+    },
 ];
 
 /// Its command-line name.

@@ -20,6 +20,7 @@ use super::world::{DiskError, MS, Options, S, Step, World, checked};
 use crema_core::mutant::Mutant;
 use crema_core::{NodeId, ShardId};
 use crema_shard::ReadMode;
+use crema_shard::replica::Replica;
 use crema_shard::sim::rng::Rng;
 use nemesis::Undo;
 use std::collections::BTreeMap;
@@ -141,6 +142,8 @@ pub struct Report {
     pub local_reads: u64,
     /// Shards that splits have created.
     pub children: usize,
+    /// Shards that merges have ended.
+    pub absorbed: usize,
     /// Reads from the caches of clients.
     pub cached_reads: u64,
     /// As JSON lines.
@@ -185,6 +188,7 @@ pub fn run_seed(plan: &Plan) -> Report {
             ops: 0,
             outcomes: [0; 3],
             children: 0,
+            absorbed: 0,
             local_reads: 0,
             cached_reads: 0,
             history: Vec::new(),
@@ -209,6 +213,9 @@ struct Run<'a> {
     undo: Vec<Option<Undo>>,
     stopping: Option<NodeId>,
     calm: bool,
+    /// See [`Run::strike_merges`].
+    was_sealed: bool,
+    strike_at: Option<u64>,
     injected: BTreeMap<Fault, u64>,
     failures: Vec<String>,
 }
@@ -246,6 +253,7 @@ impl<'a> Run<'a> {
             zones: if moves { zones } else { 0 },
             auto_voters: crema_shard::AutoVoters::default(),
             shards: plan.shards.unwrap_or(shards),
+            has_rules: false,
             replication: if five && nodes >= 5 { 5 } else { 3 },
             drift_ppm: if faults.has(Fault::Clock) { drift_ppm } else { 0 },
             max_log_bytes,
@@ -272,8 +280,9 @@ impl<'a> Run<'a> {
         }
         let load_rng = rng.fork();
         let load = Workload::new(&mut world, load_rng, faults.has(Fault::Clock), limits);
-        let collections =
+        let mut collections =
             has_collections.then(|| Collections::new(&mut world, rng.fork(), limits, !faults.has(Fault::Clock)));
+        collections.iter_mut().filter(|_| faults.has(Fault::Merge)).for_each(|load| load.add_witness(&mut world));
         let pipelining = (plan.load == Load::Pipelines)
             .then(|| Pipelining::new(&mut world, rng.fork(), FIRST_TIMER, faults.has(Fault::Split)));
         let backups = (plan.load == Load::Backups).then(|| Backups::new(&mut world, rng.fork(), FIRST_TIMER));
@@ -290,6 +299,8 @@ impl<'a> Run<'a> {
             undo: Vec::new(),
             stopping: None,
             calm: false,
+            was_sealed: false,
+            strike_at: None,
             injected: BTreeMap::new(),
             failures: Vec::new(),
         }
@@ -319,13 +330,16 @@ impl<'a> Run<'a> {
         {
             self.failures.push(format!("the history cannot be written: {e}"));
         }
+        let ids =
+            self.world.newest_view().map_or(0, |view| view.lineage.ids()).max(self.world.options().shards) as usize;
         Report {
             plan: self.plan.clone(),
             faults: self.faults,
             simulated: self.world.now(),
             ops: self.world.ledger.total(),
             outcomes,
-            children: self.world.shards().len() - self.world.options().shards as usize,
+            children: ids - self.world.options().shards as usize,
+            absorbed: ids - self.world.shards().len(),
             local_reads: self.world.local_reads,
             cached_reads: self.load.cached_reads,
             history,
@@ -417,6 +431,9 @@ impl<'a> Run<'a> {
                 Step::User(_) if matches!(self.plan.load, Load::Collections | Load::Pipelines | Load::Backups) => {}
                 Step::User(client) => self.load.turn(&mut self.world, client),
             }
+            if self.faults.has(Fault::Merge) {
+                self.strike_merges();
+            }
             if !self.world.ended.is_empty() {
                 let ended = std::mem::take(&mut self.world.ended);
                 self.load.abandon(|k| ended.contains(k));
@@ -464,6 +481,7 @@ impl<'a> Run<'a> {
             if let Some(state) = host.meta_state().filter(|_| host.moves_open() > 0) {
                 let nodes: Vec<_> = state.nodes.iter().map(|(n, r)| (n.0, r.approved, r.draining)).collect();
                 out += &format!("    {} to move at epoch {}: nodes {nodes:?}\n", host.moves_open(), state.epoch);
+                out += &format!("    {:?}\n", state.shape);
                 for s in state.groups() {
                     let at = |of: &[crema_shard::members::Member]| {
                         of.iter().map(|r| (r.node.0, r.id.0 as u32)).collect::<Vec<_>>()
@@ -485,7 +503,13 @@ impl<'a> Run<'a> {
                     l.term,
                     l.leader,
                     if r.asleep() { " asleep" } else { "" },
-                    if r.cannot_serve() { " failed" } else { "" },
+                    match () {
+                        () if r.is_absorbed() => " absorbed",
+                        () if r.cannot_serve() => " failed",
+                        () if r.is_sealed() => " sealed",
+                        () if r.lacks_state() => " without a state",
+                        () => "",
+                    },
                     if r.checkpoints() { " writes a checkpoint" } else { "" },
                     r.reads_in_words(),
                     r.applied(),
@@ -513,6 +537,8 @@ impl<'a> Run<'a> {
             }
         }
         loop {
+            // An absorbed shard has no keys.
+            wanted.retain(|(_, shard), _| self.world.shards().contains(shard));
             for (&(node, shard), place) in &mut wanted {
                 if place.is_some_and(|p: usize| self.load.history()[p].ended.is_none()) {
                     continue;
@@ -600,10 +626,17 @@ impl<'a> Run<'a> {
             hosts.flat_map(|host| host.replicas().iter()).all(|replica| replica.staged_bytes() == 0)
         })?;
         if self.world.has_split() {
-            self.reach(CHECKPOINTS_END_WITHIN, "both halves of each split have a checkpoint", |r| {
-                let hosts = r.world.alive().into_iter().filter_map(|n| r.world.host(n));
-                hosts.flat_map(|host| host.replicas().iter()).all(|replica| !replica.owes_checkpoint())
-            })?;
+            self.reach(
+                CHECKPOINTS_END_WITHIN,
+                "changed shards have a checkpoint, and absorbed ones are deleted",
+                |r| {
+                    let hosts = r.world.alive().into_iter().filter_map(|n| r.world.host(n));
+                    let is_done = |replica: &Replica| {
+                        !replica.owes_checkpoint() && !replica.is_absorbed() && !replica.is_sealed()
+                    };
+                    hosts.flat_map(|host| host.replicas().iter()).all(is_done)
+                },
+            )?;
         }
         self.reach(ASLEEP_WITHIN, "idle groups sleep", asleep)?;
         for shard in self.world.shards() {

@@ -97,6 +97,8 @@ fn json_output(cluster: &Cluster) -> Vec<String> {
         // The other commands print the response of a route. `routes.txt` has its inner fields, which are not always there.
         let (arguments, depth) = match command {
             "where" => ("KEY", usize::MAX),
+            "shards merge" => ("1 2", 1),
+            "shards set-count" => ("auto", 1),
             "shards split" => ("0", 1),
             "doctor" => ("", usize::MAX),
             _ => ("", 1),

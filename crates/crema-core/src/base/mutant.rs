@@ -150,11 +150,29 @@ pub enum Mutant {
     ReplayResetsChild,
     /// A waiter stays with the parent of a split, as its node sees it.
     ConfirmAtParent,
+    /// A sealed shard answers reads.
+    SealedShardReads,
+    /// A sealed shard goes on if its merge takes long.
+    UnsealOnTimeout,
+    /// A merge does not wait until each replica has the seal.
+    AbsorbAfterMajority,
+    /// A node deletes an absorbed replica before its heir has a checkpoint.
+    RightDeletedEarly,
+    /// The heir of a shard lacks its sessions.
+    MergeDropsSessions,
+    /// The heir of a shard lacks its decisions.
+    MergeDropsDecisions,
+    /// A merge does not wait until both shards have the same time.
+    MergeJumpsTime,
+    /// The heir of a shard ignores its fencing tokens.
+    MergeKeepsLeftToken,
+    /// A read of several shards keeps its replies from before a merge.
+    MergeCountsTwice,
 }
 
 impl Mutant {
     /// All faults.
-    pub const ALL: [Mutant; 72] = [
+    pub const ALL: [Mutant; 81] = [
         Mutant::AckBeforeApply,
         Mutant::ReusedReadContext,
         Mutant::PersistAfterSend,
@@ -227,6 +245,15 @@ impl Mutant {
         Mutant::ParentCutEarly,
         Mutant::ReplayResetsChild,
         Mutant::ConfirmAtParent,
+        Mutant::SealedShardReads,
+        Mutant::UnsealOnTimeout,
+        Mutant::AbsorbAfterMajority,
+        Mutant::RightDeletedEarly,
+        Mutant::MergeDropsSessions,
+        Mutant::MergeDropsDecisions,
+        Mutant::MergeJumpsTime,
+        Mutant::MergeKeepsLeftToken,
+        Mutant::MergeCountsTwice,
     ];
 }
 

@@ -84,6 +84,16 @@ impl LogClock {
         LogTime(self.ahead.saturating_add(signed(mono.0)).max(0) as u64 / NANOS_PER_MILLI)
     }
 
+    /// By how much it is later than `other`, or zero.
+    pub fn lead_over(self, other: LogClock) -> Duration {
+        Duration::from_nanos(self.ahead.saturating_sub(other.ahead).max(0) as u64)
+    }
+
+    /// A clock that is so much earlier.
+    pub fn less(self, time: Duration) -> LogClock {
+        LogClock { ahead: self.ahead.saturating_sub(signed(time.as_nanos() as u64)) }
+    }
+
     pub(crate) fn to_bits(self) -> i64 {
         self.ahead
     }

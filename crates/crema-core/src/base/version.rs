@@ -20,7 +20,7 @@
 //! | 11 | requests over several shards |
 //! | 12 | users and settings in the cluster's table, scripts with the rights of a user, the replies and commands of Redis 8 |
 //! | 13 | staged requests, long requests, and values of 512 MiB |
-//! | 14 | a pause of expiry for imports, and the entry that splits a shard |
+//! | 14 | a pause of expiry for imports, and the entries that split and merge shards |
 
 use crate::limits::{MAX_ENCODED_BYTES, MAX_VALUE_BYTES, PLAIN_REQUEST_BYTES, PLAIN_VALUE_BYTES};
 use serde::Serialize;
@@ -41,7 +41,7 @@ pub const LARGE_VERSION: u32 = 13;
 pub const BACKUP_VERSION: u32 = 13;
 /// The first one in which expiry can pause.
 pub const PAUSE_VERSION: u32 = 14;
-/// The first one in which shards can split.
+/// The first one in which shards can split and merge.
 pub const SPLIT_VERSION: u32 = 14;
 
 /// For the tables of operations and commands, which do not compile with another number.

@@ -7,6 +7,7 @@ use super::part::{Part, Saved};
 use crate::error::CodecError;
 use crate::extras::trackers::Trackers;
 use crate::ids::{Epoch, LogIndex};
+use crate::slot::Slot;
 use crate::time::LogTime;
 use crate::wire::{self, put, take};
 use serde::{Deserialize, Serialize};
@@ -21,6 +22,9 @@ const BATCH_HEAD_BYTES: usize = 32;
 const CHANGE_HEAD_BYTES: usize = 4;
 /// A watcher that has skipped this many changes of other keys gets a new position.
 const MAX_SKIPPED: usize = 256;
+/// The changes of an absorbed shard stay for so many milliseconds, and those of at most so many shards.
+const ABSORBED_MS: u64 = 90_000;
+const MAX_ABSORBED: usize = 64;
 
 /// What happened to a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -320,6 +324,19 @@ pub(crate) struct Changes {
     since: LogIndex,
     list: VecDeque<Recorded>,
     bytes: usize,
+    /// The last entries that have absorbed a shard. A batch ends before each, because that shard's changes come first.
+    merges: VecDeque<LogIndex>,
+    /// The oldest first.
+    absorbed: VecDeque<Absorbed>,
+}
+
+/// The changes of a shard until its merge.
+#[derive(Debug)]
+struct Absorbed {
+    first_slot: Slot,
+    end: Position,
+    kept_until: u64,
+    changes: Changes,
 }
 
 impl Changes {
@@ -330,6 +347,30 @@ impl Changes {
         if self.until != 0 && now.0 > self.until {
             *self = Changes { at, ..Changes::default() };
         }
+        if self.absorbed.front().is_some_and(|oldest| oldest.kept_until < now.0) {
+            self.absorbed.pop_front();
+        }
+    }
+
+    /// The present entry absorbs the shard with this first slot, whose log ends at `end`.
+    pub(crate) fn absorb(&mut self, mut changes: Changes, (first_slot, end): (Slot, Position), now: LogTime) {
+        self.watch(changes.until);
+        self.absorbed.append(&mut changes.absorbed);
+        self.absorbed.push_back(Absorbed { first_slot, end, kept_until: now.0 + ABSORBED_MS, changes });
+        self.merges.push_back(self.at);
+        self.absorbed.drain(..self.absorbed.len().saturating_sub(MAX_ABSORBED));
+        self.merges.drain(..self.merges.len().saturating_sub(MAX_ABSORBED));
+    }
+
+    /// The changes of the last absorbed shard with this first slot, and where they end. `None` unless that is later.
+    pub(crate) fn of_absorbed(&self, first_slot: Slot, after: Position) -> Option<(&Changes, Position)> {
+        let absorbed = self.absorbed.iter().rfind(|absorbed| absorbed.first_slot == first_slot)?;
+        (after < absorbed.end).then_some((&absorbed.changes, absorbed.end))
+    }
+
+    /// Whether a later entry has absorbed a shard.
+    pub(crate) fn has_merge_after(&self, after: Position) -> bool {
+        self.merges.back().is_some_and(|merge| *merge > after.index)
     }
 
     /// Records changes until `until`.
@@ -414,10 +455,13 @@ impl Changes {
             return Batch { next: present, missed: true, changes: Vec::new() };
         }
         debug_assert!(self.last() <= Some(present.index), "the reader would get the changes of an open entry twice");
-        let (mut changes, mut bytes, mut next) = (Vec::new(), BATCH_HEAD_BYTES, present);
+        let before_merge = self.merges.iter().map(|merge| LogIndex(merge.0 - 1)).find(|before| *before > after.index);
+        let end = before_merge.unwrap_or(present.index);
+        let (mut changes, mut bytes, mut next) = (Vec::new(), BATCH_HEAD_BYTES, Position { index: end, ..present });
         // The entry of the last change, and how many changes belong to earlier entries.
         let (mut entry, mut earlier) = (after.index, 0);
-        for change in self.list.range(self.list.partition_point(|c| c.at <= after.index)..) {
+        let [first, last] = [after.index, end].map(|index| self.list.partition_point(|c| c.at <= index));
+        for change in self.list.range(first..last) {
             if change.at != entry {
                 if bytes > room {
                     next.index = entry;

@@ -7,13 +7,15 @@ use crate::slot::SLOT_COUNT;
 use crate::wire::{self, put, take};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 const ITEM: ItemKind = ItemKind { code: 9, cut_off: "a commit is cut off", malformed: "a commit is malformed" };
 /// A chain matters only until its connection has the refusal.
 const MAX_BROKEN_CHAINS: usize = 4096;
+/// Of [`Commits::inherited`].
+pub(crate) const MAX_INHERITED: usize = 256 * 1024;
 
 /// Names one attempt of a wide job. It is never used again. The later ids of a home are greater.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -34,6 +36,14 @@ pub(crate) struct Prepared {
     pub(crate) job: WideId,
     /// Encoded operations, one after the other. Empty if the job has only read the shard.
     pub(crate) effects: Bytes,
+    /// Whether the job is a merge that takes the whole shard.
+    pub(crate) is_seal: bool,
+}
+
+impl Prepared {
+    pub(crate) fn without_effects(job: WideId, is_seal: bool) -> Prepared {
+        Prepared { job, effects: Bytes::new(), is_seal }
+    }
 }
 
 #[derive(Debug, Default)]
@@ -43,6 +53,8 @@ pub(crate) struct Commits {
     /// As a home: the last committed job of each participant. A participant prepares no further job before it has
     /// finished this one, so it never needs an earlier outcome.
     pub(crate) decided: BTreeMap<ShardId, WideId>,
+    /// The same from the homes that it has absorbed.
+    pub(crate) inherited: BTreeSet<(ShardId, WideId)>,
     /// As a home: the last ones, see [`crate::operation::wide::Link`]. A job shares them.
     pub(crate) broken: Arc<VecDeque<Chain>>,
 }
@@ -57,11 +69,30 @@ enum Item<'a> {
     Effects(#[serde(serialize_with = "wire::bytes")] &'a [u8]),
     Decided(ShardId, WideId),
     Broken(Chain),
+    Sealed(WideId),
+    Inherited(ShardId, WideId),
 }
 
 impl Commits {
     fn is_empty(&self) -> bool {
-        self.prepared.is_none() && self.decided.is_empty() && self.broken.is_empty()
+        self.prepared.is_none() && self.decided.is_empty() && self.broken.is_empty() && !self.has_merges()
+    }
+
+    fn has_merges(&self) -> bool {
+        self.is_sealed() || !self.inherited.is_empty()
+    }
+
+    #[inline]
+    pub(crate) fn is_sealed(&self) -> bool {
+        self.prepared.as_ref().is_some_and(|prepared| prepared.is_seal)
+    }
+
+    /// A job of this home has committed.
+    pub(crate) fn record(&mut self, participant: ShardId, job: WideId) {
+        self.decided.insert(participant, job);
+        if !self.inherited.is_empty() {
+            self.inherited.retain(|(shard, _)| *shard != participant);
+        }
     }
 
     pub(crate) fn break_chain(&mut self, chain: Chain) {
@@ -82,15 +113,19 @@ impl Part for Commits {
         }
         let mut bytes = Vec::new();
         put(&mut bytes, &(self.prepared.as_ref().map(|prepared| prepared.job), &self.decided, &*self.broken));
+        if self.has_merges() {
+            put(&mut bytes, &(self.is_sealed(), &self.inherited));
+        }
         xxh3_64_with_seed(&bytes, self.prepared.as_ref().map_or(0, |prepared| wire::digest_of(&prepared.effects)))
     }
 
     fn save(&self, to: &mut Saved) {
-        if let Some(Prepared { job, effects }) = &self.prepared {
-            to.push(ITEM, &Item::Prepared(*job));
+        if let Some(Prepared { job, effects, is_seal }) = &self.prepared {
+            to.push(ITEM, &if *is_seal { Item::Sealed(*job) } else { Item::Prepared(*job) });
             to.push_pieces(ITEM, &Item::Effects(&[]), effects);
         }
         self.decided.iter().for_each(|(shard, job)| to.push(ITEM, &Item::Decided(*shard, *job)));
+        self.inherited.iter().for_each(|(shard, job)| to.push(ITEM, &Item::Inherited(*shard, *job)));
         self.broken.iter().for_each(|chain| to.push(ITEM, &Item::Broken(*chain)));
     }
 
@@ -101,7 +136,11 @@ impl Part for Commits {
     fn load_item(&mut self, _: u8, item: &Bytes) -> Option<()> {
         let mut item = &item[..];
         match (take(&mut item).ok()?, &mut self.prepared) {
-            (Item::Prepared(job), None) => self.prepared = Some(Prepared { job, effects: Bytes::new() }),
+            (Item::Prepared(job), None) => self.prepared = Some(Prepared::without_effects(job, false)),
+            (Item::Sealed(job), None) => self.prepared = Some(Prepared::without_effects(job, true)),
+            (Item::Inherited(shard, job), _) if self.inherited.len() < MAX_INHERITED => {
+                self.inherited.insert((shard, job));
+            }
             (Item::Effects(piece), Some(Prepared { effects, .. })) if effects.len() < MAX_STAGED_BYTES => {
                 // It has no other owner, so this copies nothing.
                 let mut all = Vec::from(std::mem::take(effects));

@@ -192,14 +192,38 @@ impl Catalog {
                     return Err(OpError::LibrariesTooLarge);
                 }
                 self.delete_library(&name);
-                self.library_bytes += library.bytes();
-                library.functions.iter().for_each(|function| self.functions.insert(function.clone(), name.clone()));
-                self.libraries.insert(name, library);
+                self.add_library(library);
             }
             CatalogChange::DeleteLibrary(name) => self.delete_library(name),
             CatalogChange::FlushLibraries => (self.libraries, self.functions, self.library_bytes) = Default::default(),
         }
         Ok(())
+    }
+
+    /// Adds what only the catalog of an absorbed shard has, within the limits. Only a recovery lets libraries differ.
+    pub(crate) fn unite(&mut self, other: &Catalog) {
+        let both =
+            [(&mut self.evaluated, &other.evaluated, MAX_EVALUATED), (&mut self.loaded, &other.loaded, MAX_LOADED)];
+        for (own, others, limits) in both {
+            others
+                .order
+                .iter()
+                .filter_map(|sha| Some((sha, others.get(sha)?)))
+                .for_each(|s| own.add(*s.0, s.1, limits));
+        }
+        for library in other.libraries() {
+            let is_new = self.library(&library.name).is_none()
+                && library.functions.iter().all(|function| self.library_of(function).is_none());
+            if is_new && self.library_bytes + library.bytes() <= MAX_TOTAL_LIBRARY_BYTES {
+                self.add_library(library.clone());
+            }
+        }
+    }
+
+    fn add_library(&mut self, library: Library) {
+        self.library_bytes += library.bytes();
+        library.functions.iter().for_each(|function| self.functions.insert(function.clone(), library.name.clone()));
+        self.libraries.insert(library.name.clone(), library);
     }
 
     fn delete_library(&mut self, name: &[u8]) {

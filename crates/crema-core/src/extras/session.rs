@@ -11,7 +11,7 @@
 //! next write waits.
 
 use super::part::{ItemKind, Part, Saved};
-use crate::ids::{Incarnation, LogIndex, Seq, SessionId};
+use crate::ids::{Incarnation, LogIndex, Seq, SessionId, ShardId};
 use crate::limits::{
     IDLE_SESSION_BYTES, MAX_SESSIONS, MAX_STAGED_BYTES, SESSION_REPLY_MS, SESSION_WINDOW, request_limits,
 };
@@ -28,6 +28,9 @@ use std::collections::{BTreeMap, VecDeque};
 /// The first entry in each period of so many milliseconds drops expired replies.
 const SWEEP_MS: u64 = 1000;
 
+/// In the id of a session that an absorbed shard has opened. No index of a log has this bit.
+const INHERITED: u64 = 1 << 63;
+
 const SESSION: ItemKind = ItemKind { code: 1, cut_off: "a session is cut off", malformed: "a session is malformed" };
 const REPLY: ItemKind = ItemKind { code: 8, cut_off: "a reply is cut off", malformed: "a reply is malformed" };
 
@@ -40,6 +43,12 @@ pub struct SessionTag {
     pub seq: Seq,
     /// The gateway has finished all writes up to this one and never sends them again.
     pub low: Seq,
+}
+
+/// The id of a session of `shard`, after another shard has absorbed that.
+pub(crate) fn inherited_id(shard: ShardId, id: SessionId) -> SessionId {
+    let hash = || INHERITED | xxhash_rust::xxh3::xxh3_64_with_seed(&id.0.to_le_bytes(), shard.0.into());
+    SessionId(if id.0 & INHERITED == 0 { hash() } else { id.0 })
 }
 
 /// What to do with a write.
@@ -173,6 +182,25 @@ impl Sessions {
         id
     }
 
+    /// Takes the sessions of an absorbed shard. They only answer copies of executed writes, and are the first to go.
+    pub(crate) fn inherit(&mut self, shard: ShardId, other: Sessions) {
+        if self.len() + other.len() > MAX_SESSIONS {
+            self.drop_inherited();
+        }
+        for (id, session) in other.by_id.into_iter().take(MAX_SESSIONS - self.len()) {
+            let (id, used) = (inherited_id(shard, id), LogIndex(0));
+            let gateway = Incarnation(id.0.into());
+            self.by_id.insert(id, Session { gateway, used, ..session });
+            self.by_gateway.insert(gateway, id);
+            self.by_use.insert((used, id), ());
+        }
+    }
+
+    pub(crate) fn drop_inherited(&mut self) {
+        let inherited = Vec::from_iter(self.by_id.range(SessionId(INHERITED)..).map(|(id, _)| *id));
+        inherited.into_iter().for_each(|id| self.drop_session(id));
+    }
+
     fn drop_session(&mut self, id: SessionId) {
         if let Some(s) = self.by_id.remove(&id) {
             self.by_use.remove(&(s.used, id));
@@ -301,7 +329,7 @@ impl Sessions {
             || self.by_id.contains_key(&id)
             || self.by_gateway.contains_key(&gateway)
             || count > SESSION_WINDOW as u64
-            || used.0 < id.0
+            || used.0 < id.0 && id.0 & INHERITED == 0
         {
             return None;
         }

@@ -1,9 +1,12 @@
-//! What a shard remembers of its splits. See `docs/design/split.md`.
+//! What a shard remembers of its splits and merges. See `docs/design/split.md` and `merge.md`.
 
+use super::changes::Position;
+use super::commits::WideId;
 use super::part::{Part, Saved};
 use crate::error::CodecError;
 use crate::ids::{LogIndex, ShardId};
 use crate::slot::SlotRange;
+use crate::time::LogTime;
 use crate::wire::{put, take};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -17,7 +20,7 @@ const SNAPSHOT_VERSION: u8 = 10;
 /// The entry that gives the last slots of a shard to a new one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Split {
-    /// Counts the splits of the parent from 1. Void unless it is the next.
+    /// Counts the splits and merges of the parent from 1. Void unless it is the next.
     pub number: u32,
     /// The new shard.
     pub child: ShardId,
@@ -30,16 +33,37 @@ pub struct Split {
 /// A split that has happened, and the index of its entry. The child's log continues there.
 pub type Birth = (Split, LogIndex);
 
+/// The entry with which a shard absorbs its right neighbour.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Merge {
+    /// As in [`Split`].
+    pub number: u32,
+    /// The neighbour.
+    pub right: ShardId,
+    /// Its slots. Void unless they follow those of this shard.
+    pub range: SlotRange,
+    /// The job for which it is sealed.
+    pub job: WideId,
+    /// The entry in its log that has sealed it.
+    pub seal: Position,
+    /// The term of that entry.
+    pub seal_term: crate::ids::Term,
+}
+
 /// See the module documentation.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Splits {
     pub(crate) count: u32,
     /// The oldest first.
     last: Vec<Birth>,
+    /// The same, with the index of each entry.
+    merges: Vec<(Merge, LogIndex)>,
+    /// Until then, it has the sessions of the shards that it has absorbed.
+    pub(crate) inherited_until: Option<LogTime>,
 }
 
 impl Splits {
-    /// How often the shard has given slots away. Each request names the count that its sender knows.
+    /// How often its slots have changed. Each request names the count that its sender knows.
     #[inline]
     pub fn count(&self) -> u32 {
         self.count
@@ -48,6 +72,17 @@ impl Splits {
     /// The last ones, the oldest first.
     pub fn births(&self) -> &[Birth] {
         &self.last
+    }
+
+    /// The last ones, the oldest first, with the index of each entry.
+    pub fn merges(&self) -> &[(Merge, LogIndex)] {
+        &self.merges
+    }
+
+    pub(crate) fn add_merge(&mut self, merge: Merge, index: LogIndex) {
+        self.count = merge.number;
+        self.merges.push((merge, index));
+        self.merges.drain(..self.merges.len().saturating_sub(MAX_BIRTHS));
     }
 
     pub(crate) fn add(&mut self, birth: Birth) {

@@ -46,6 +46,18 @@ impl Trackers {
         !is_full
     }
 
+    /// Takes those of an absorbed shard. Its leader may have heard them, so they count as older than any entry here.
+    pub(crate) fn unite(&mut self, other: Trackers) {
+        for (tracker, (until, _)) in other.list {
+            let own = self.list.entry(tracker).or_default();
+            *own = (until.max(own.0), LogIndex(0));
+        }
+    }
+
+    pub(crate) fn has_room_for(&self, other: &Trackers) -> bool {
+        self.list.len() + other.list.keys().filter(|tracker| !self.list.contains_key(tracker)).count() <= MAX_TRACKERS
+    }
+
     pub(crate) fn remove(&mut self, tracker: u64) {
         self.list.remove(&tracker);
     }

@@ -365,6 +365,23 @@ impl Waiters {
         right
     }
 
+    pub(crate) fn has_room_for(&self, other: &Waiters) -> bool {
+        let further = other.leases.keys().filter(|process| !self.has_lease(**process)).count();
+        self.by_id.len() + other.by_id.len() <= MAX_WAITERS && self.leases.len() + further <= MAX_LEASES
+    }
+
+    /// Takes those of an absorbed shard, in their order. A lease that is new here begins at `position`.
+    pub(crate) fn unite(&mut self, other: Waiters, position: Position) {
+        for (process, Lease { until, .. }) in other.leases {
+            let own = self.leases.entry(process).or_insert(Lease { since: position, until });
+            own.until = own.until.max(until);
+        }
+        let mut in_order = Vec::from_iter(other.by_id.iter());
+        in_order.sort_by_key(|(_, stored)| stored.order);
+        in_order.into_iter().for_each(|(id, stored)| self.put(*id, stored.waiter.clone()));
+        other.ready.iter().for_each(|Ready { db, key, .. }| self.changed(*db, key));
+    }
+
     /// Order, number and waiter of those that were served under this lease, after the order `after`.
     pub(crate) fn served(
         &self,

@@ -22,13 +22,15 @@
 //! | 9 set headroom | bytes |
 //! | 10 prepare, 11 decide, 12 finish | see [`super::commit`] |
 //! | 13 chunk | bytes of a large entry, bytes of its earlier chunks, then the chunk |
+//! | 14 split, 16 merge | a [`Split`], or a [`Merge`] |
+//! | 15 seal | job |
 
 use super::chunks::{Chunk, KIND_CHUNK, LargeEntry};
 use super::commit::{self, Step};
 use crate::error::CodecError;
 use crate::extras::commits::WideId;
 use crate::extras::session::SessionTag;
-use crate::extras::splits::Split;
+use crate::extras::splits::{Merge, Split};
 use crate::extras::waiters::EndedLeases;
 use crate::ids::{Incarnation, LogIndex};
 use crate::key::Victim;
@@ -58,6 +60,8 @@ const KIND_USE_VERSION: u8 = 7;
 const KIND_EVICT: u8 = 8;
 const KIND_SET_HEADROOM: u8 = 9;
 const KIND_SPLIT: u8 = 14;
+const KIND_SEAL: u8 = 15;
+const KIND_MERGE: u8 = 16;
 const VICTIM_BYTES: usize = 10;
 const DIGEST_BYTES: usize = 8;
 
@@ -447,6 +451,10 @@ pub enum EntryBody<'a> {
     Chunk(Chunk<'a>),
     /// Gives slots to a new shard. Needs cluster version 14.
     Split(Split),
+    /// Stops the shard until this merge has taken it, or is aborted. Needs cluster version 14, like the next one.
+    Seal(WideId),
+    /// Takes a sealed shard.
+    Merge(Merge),
 }
 
 /// The victims of an entry.
@@ -578,6 +586,8 @@ pub fn decode_entry(bytes: &[u8]) -> Result<EntryView<'_>, CodecError> {
         }
         KIND_SET_HEADROOM => EntryBody::SetHeadroom(take(&mut rest)?),
         KIND_SPLIT => EntryBody::Split(take(&mut rest)?),
+        KIND_SEAL => EntryBody::Seal(take(&mut rest)?),
+        KIND_MERGE => EntryBody::Merge(take(&mut rest)?),
         KIND_CHUNK => EntryBody::Chunk(Chunk::take(&mut rest)?),
         _ => EntryBody::Commit(commit::take_step(kind, &mut rest)?),
     };
@@ -591,9 +601,32 @@ impl Split {
     }
 
     /// Whether this is such an entry. It reads only the head.
-    pub fn is_in(mut entry: &[u8]) -> bool {
-        take::<(u8, LogTime, i64, u8)>(&mut entry).is_ok_and(|(.., kind)| kind == KIND_SPLIT)
+    pub fn is_in(entry: &[u8]) -> bool {
+        body_of(KIND_SPLIT, entry).is_some()
     }
+}
+
+impl Merge {
+    /// Encodes the entry. Like the seal, it does not move log time.
+    pub fn encode(&self) -> Bytes {
+        entry_with(LogTime(0), KIND_MERGE, self)
+    }
+
+    /// Encodes the entry of the right shard.
+    pub fn encode_seal(job: WideId) -> Bytes {
+        entry_with(LogTime(0), KIND_SEAL, &job)
+    }
+
+    /// `None` for any other entry, of which it reads only the head.
+    #[inline]
+    pub fn of(entry: &[u8]) -> Option<Merge> {
+        take(&mut body_of(KIND_MERGE, entry)?).ok()
+    }
+}
+
+#[inline]
+fn body_of(wanted: u8, mut entry: &[u8]) -> Option<&[u8]> {
+    take::<(u8, LogTime, i64, u8)>(&mut entry).is_ok_and(|(.., kind)| kind == wanted).then_some(entry)
 }
 
 impl Chunk<'_> {

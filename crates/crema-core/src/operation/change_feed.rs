@@ -2,7 +2,7 @@
 
 use super::state::{Budget, State, View};
 use super::*;
-use crate::extras::changes::{ChangeBatch, EventBatch, Position, Recorded};
+use crate::extras::changes::{Batch, ChangeBatch, EventBatch, Position, Recorded};
 use crate::limits::MAX_KEY_BYTES;
 use serde::{Deserialize, Serialize};
 
@@ -33,7 +33,7 @@ impl Watch {
 /// Replies with a [`ChangeBatch`] as `Bulk`. Without a change, the leader waits a moment for one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Changes<'a> {
-    /// Any slot of the shard.
+    /// The first slot of the shard. With any other one, it asks the heir for the last changes of an absorbed shard.
     pub slot: Slot,
     /// The database.
     pub db: u8,
@@ -47,7 +47,7 @@ pub struct Changes<'a> {
 impl Changes<'_> {
     pub(super) fn list<'s>(&self, view: View<'s>, budget: &mut Budget) -> Result<Reply, OpError> {
         let choose = |change: &'s Recorded| change.as_change(self.db, self.prefix);
-        let batch = view.extras.changes.batch(self.after, view.position, budget.room(), choose).encode();
+        let batch = batch(view, self.slot, self.after, budget.room(), choose).encode();
         budget.take_found(batch.len());
         Ok(Reply::Bulk(batch.into()))
     }
@@ -57,7 +57,7 @@ impl Changes<'_> {
         view.extras.changes.reaches(self.after, view.position)
             && !view.extras.changes.any(self.after.index, self.db, self.prefix)
             && view.extras.changes.may_wait(self.after)
-            && !has_split_since(view, self.after)
+            && !has_other_slots(view, self.slot, self.after)
     }
 
     pub(super) fn check(&self) -> Result<usize, CodecError> {
@@ -100,7 +100,7 @@ impl Track {
 /// Replies with an [`EventBatch`] as `Bulk`. Without an event, the leader waits a moment for one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Events {
-    /// Any slot of the shard.
+    /// As in [`Changes`].
     pub slot: Slot,
     /// `next` of the last batch. The node has handed everything before it to its clients.
     pub after: Position,
@@ -111,7 +111,7 @@ pub struct Events {
 impl Events {
     pub(super) fn list<'s>(&self, view: View<'s>, budget: &mut Budget) -> Result<Reply, OpError> {
         let choose = |change: &'s Recorded| Some(change.as_event());
-        let batch = view.extras.changes.batch(self.after, view.position, budget.room(), choose).encode();
+        let batch = batch(view, self.slot, self.after, budget.room(), choose).encode();
         budget.take_found(batch.len());
         Ok(Reply::Bulk(batch.into()))
     }
@@ -120,11 +120,30 @@ impl Events {
     pub(crate) fn waits(&self, view: View<'_>) -> bool {
         view.extras.changes.reaches(self.after, view.position)
             && view.extras.changes.last().is_none_or(|last| last <= self.after.index)
-            && !has_split_since(view, self.after)
+            && !has_other_slots(view, self.slot, self.after)
     }
 }
 
-/// The reader follows the child only after it has passed the split here.
-fn has_split_since(view: View<'_>, after: Position) -> bool {
-    view.extras.splits.births().last().is_some_and(|(_, index)| *index > after.index)
+fn is_first(view: View<'_>, slot: Slot) -> bool {
+    view.store.range().start == slot.0
+}
+
+fn batch<'s, T>(
+    view: View<'s>,
+    slot: Slot,
+    after: Position,
+    room: usize,
+    choose: impl Fn(&'s Recorded) -> Option<T>,
+) -> Batch<T> {
+    let own = &view.extras.changes;
+    match is_first(view, slot).then_some((own, view.position)).or_else(|| own.of_absorbed(slot, after)) {
+        Some((changes, present)) => changes.batch(after, present, room, choose),
+        None => Batch { next: after, missed: true, changes: Vec::new() },
+    }
+}
+
+/// The reader must pass a split or merge at once, because the changes of another shard wait for that.
+fn has_other_slots(view: View<'_>, slot: Slot, after: Position) -> bool {
+    let has_split = view.extras.splits.births().last().is_some_and(|(_, index)| *index > after.index);
+    has_split || view.extras.changes.has_merge_after(after) || !is_first(view, slot)
 }

@@ -35,13 +35,17 @@ impl StateMachine {
     /// Whether the keys may be outdated: a job that changes them may have committed.
     #[inline]
     pub fn has_prepared_effects(&self) -> bool {
-        self.extras.commits.prepared.as_ref().is_some_and(|prepared| !prepared.effects.is_empty())
-            && !planted(Mutant::ReadWhilePrepared)
+        self.extras.commits.prepared.as_ref().is_some_and(|prepared| match prepared.is_seal {
+            true => !planted(Mutant::SealedShardReads),
+            false => !prepared.effects.is_empty() && !planted(Mutant::ReadWhilePrepared),
+        })
     }
 
-    /// As a home: whether it has committed the job for which this participant is prepared.
+    /// As a home or its heir: whether it has committed the job for which this participant is prepared.
     pub fn has_committed(&self, job: WideId, participant: ShardId) -> bool {
         self.extras.commits.decided.get(&participant) == Some(&job)
+            || self.extras.commits.inherited.contains(&(participant, job))
+            || self.splits().merges().iter().any(|(merge, _)| merge.right == participant)
     }
 
     pub(super) fn apply_step(
@@ -109,7 +113,7 @@ impl StateMachine {
                 op.keys().for_each(|key| self.extras.changes.record(key.db, Event::Prepared, key.bytes));
             }
         }
-        self.extras.commits.prepared = Some(Prepared { job, effects });
+        self.extras.commits.prepared = Some(Prepared { job, effects, is_seal: false });
     }
 
     /// The effects are applied. Only now do participants learn of a decision, and reads of a prepared shard go on.
@@ -127,7 +131,7 @@ impl StateMachine {
 
     fn record_decision(&mut self, current: &mut Current, decision: Decision<'_>) -> Result<(), CodecError> {
         let Decision { job, participants, broken, replies, .. } = decision;
-        self.extras.commits.decided.extend(participants.into_iter().map(|shard| (shard, job)));
+        participants.into_iter().for_each(|shard| self.extras.commits.record(shard, job));
         broken.into_iter().for_each(|chain| self.extras.commits.break_chain(chain));
         for (tag, reply) in replies {
             // The job has checked that the session has room.

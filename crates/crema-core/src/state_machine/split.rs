@@ -30,12 +30,12 @@ impl StateMachine {
     /// The first state of the new shard, if the last entry was a split. Take it before the next entry.
     #[inline]
     pub fn take_child(&mut self) -> Option<Box<StateMachine>> {
-        self.child.take()
+        self.neighbour.take()
     }
 
     pub(super) fn apply_split(&mut self, split: Split, index: LogIndex) {
         if self.allows(&split) {
-            self.child = Some(Box::new(StateMachine { applied: index, ..self.split_off(Slot(split.range.start)) }));
+            self.neighbour = Some(Box::new(StateMachine { applied: index, ..self.split_off(Slot(split.range.start)) }));
             self.extras.splits.add((split, index));
         }
     }
@@ -78,7 +78,7 @@ impl StateMachine {
             snapshot: None,
             extras,
             unfinished: None,
-            child: None,
+            neighbour: None,
         };
         // Each half keeps what it uses, and gets half of the room. The leaders correct that soon.
         let room = self.limits.max_bytes.saturating_sub(used) / 2;

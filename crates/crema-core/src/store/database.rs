@@ -5,8 +5,8 @@ use super::read;
 use super::record::{Record, Sums};
 use crate::slot::{Slot, SlotRange};
 use crate::value::{TypeTotals, ValueType};
-use std::sync::RwLock;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, RwLock};
 
 #[derive(Default)]
 pub(super) struct Sizes {
@@ -76,19 +76,28 @@ impl Database {
         }
     }
 
-    /// Moves the records of these slots into a new database. The totals of this one are wrong afterwards.
-    pub(super) fn take_slots(&self, range: SlotRange) -> Database {
-        let (mut taken, first) = (Database::new(range), usize::from(range.start - self.range.start));
-        for (i, slot) in taken.slots.iter_mut().enumerate() {
-            let directory = slot.get_mut().unwrap_or_else(std::sync::PoisonError::into_inner);
-            std::mem::swap(directory, &mut *super::write(&self.slots[first + i]));
-            add(&taken.keys, directory.keys.load(Relaxed).into());
-            add(&taken.digest, directory.digest.load(Relaxed));
-            [&taken.sizes, &taken.slot_sizes[i]].into_iter().for_each(|to| to.add_all(&self.slot_sizes[first + i]));
+    /// Moves the records of these slots into a new database. The totals of the sources are wrong afterwards.
+    pub(super) fn gather(range: SlotRange, sources: &[&Arc<Database>]) -> Database {
+        let mut all = Database::new(range);
+        for source in sources {
+            let shared = source.range.intersection(range);
+            for slot in shared.start..shared.end {
+                let (to, from) = (usize::from(slot - range.start), usize::from(slot - source.range.start));
+                let directory = all.slots[to].get_mut().unwrap_or_else(std::sync::PoisonError::into_inner);
+                std::mem::swap(directory, &mut *super::write(&source.slots[from]));
+                add(&all.keys, directory.keys.load(Relaxed).into());
+                add(&all.digest, directory.digest.load(Relaxed));
+                [&all.sizes, &all.slot_sizes[to]].into_iter().for_each(|to| to.add_all(&source.slot_sizes[from]));
+            }
+            // The next round of `expired` raises them.
+            [&all.earliest, &all.earliest_passed].into_iter().for_each(|to| lower(to, source.earliest.load(Relaxed)));
         }
-        // The next round of `expired` raises them.
-        let earliest = self.earliest.load(Relaxed);
-        Database { earliest: earliest.into(), earliest_passed: earliest.into(), ..taken }
+        all
+    }
+
+    pub(super) fn slot_bytes(&self, slot: Slot) -> u64 {
+        let index = slot.0.checked_sub(self.range.start).map(usize::from);
+        index.and_then(|index| self.slot_sizes.get(index)).map_or(0, |sizes| sizes.bytes.load(Relaxed))
     }
 
     pub(super) fn slot(&self, slot: Slot) -> Option<&RwLock<Directory>> {

@@ -17,6 +17,7 @@
 //!
 //! `database`, `directory` and `record` are the levels above. `scan`, `walk` and `victims` pass over all records in
 //! small steps. `overlay` keeps the changes of scripts that are not committed yet. `journal` undoes a request.
+//! `reshape` divides and unites tables.
 
 use crate::collection::{Garbage, Tree};
 use crate::key::KeyRef;
@@ -43,6 +44,7 @@ mod journal;
 mod overlay;
 mod packed;
 mod record;
+mod reshape;
 mod scan;
 mod touch;
 mod versions;
@@ -360,32 +362,6 @@ impl TableWriter {
             Some(journal) => journal.flushed(old, replaced),
             None => self.release_flushed(old, replaced),
         }
-    }
-
-    /// Gives away the slots from `at` on, and abandons the walk. Its time depends only on the number of slots. Readers of
-    /// the old table find no keys afterwards.
-    pub(crate) fn split_off(&mut self, at: Slot) -> TableWriter {
-        self.abandon_walk();
-        let (old, walk) = (self.table.clone(), self.walk.take());
-        let [mut left, right] = old.range.split_at(at).map(|range| {
-            let databases = old.databases.each_ref().map(|database| {
-                let database = database.as_ref()?;
-                match database.range.intersection(range) {
-                    own if own.is_empty() => None,
-                    own if own == database.range => Some(database.clone()),
-                    own => Some(Arc::new(database.take_slots(own))),
-                }
-            });
-            let table = Arc::new(Table { range, databases, ..*old });
-            let (walk, mut versions) = (walk.as_ref().map(|walk| walk.rest_in(&table)), SlotVersions::new(range));
-            versions.begin_at(self.versions.at);
-            TableWriter { table, parity: self.parity, walk, versions, ..TableWriter::new(SlotRange::default(), 0) }
-        });
-        left.garbage = self.take_garbage();
-        left.garbage.push(Arc::new(std::sync::Mutex::new(self.queues.take())));
-        left.garbage.push(old);
-        *self = left;
-        right
     }
 
     /// `replaced` has a bit for each database of `old` that a flush has replaced.

@@ -18,7 +18,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 /// Capacity that [`Walk::aside`] keeps when it is empty.
 const KEEP_ASIDE: usize = 64;
-/// For the records that are left after a split. The walk then goes to the last slot.
+/// For the records that are left after a split or merge. The walk then goes to the last slot.
 const UNCOUNTED: u64 = 1 << 58;
 /// Most records that one step of a walk visits.
 pub(super) const WALK_VISITS: usize = 8192;
@@ -137,6 +137,14 @@ impl Walk {
             (at.slot < range.end).then_some(Unwalked { at, left: UNCOUNTED, left_bytes: UNCOUNTED, flushed: None })
         });
         Walk { rest: rest.collect(), aside: VecDeque::new(), ..*self }
+    }
+
+    /// An abandoned walk that gives all records this parity.
+    pub(super) fn towards(parity: u8, table: &Table) -> Walk {
+        let starts = (0..DATABASES).filter(|db| table.len(*db) > 0).filter_map(|db| table.begin(db));
+        let rest = starts.map(|at| Unwalked { at, left: UNCOUNTED, left_bytes: UNCOUNTED, flushed: None }).collect();
+        let parity = parity ^ Record::PARITY;
+        Walk { rest, abandoned: true, parity, aside: VecDeque::new(), aside_bytes: 0, tree_bytes: 0 }
     }
 
     pub(super) fn displaced(&mut self, record: Record) {

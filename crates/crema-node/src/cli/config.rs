@@ -147,6 +147,10 @@ impl Config {
         if let Some(path) = file {
             layer = layer.with_fallback(read_file(path)?);
         }
+        if layer.shards.is_none() && *layer.auto_shards.get_or_insert(true) {
+            let members = std::collections::BTreeSet::from_iter(layer.initial_members.iter().flatten());
+            layer.shards = Some(members.len().clamp(1, 16_384) as u32);
+        }
         let mut merged = layer.with_fallback(ConfigLayer::default_values());
         // A flag such as --seeds "a:1," has an empty item.
         [&mut merged.seeds, &mut merged.host_aliases]

@@ -109,7 +109,8 @@ fn plan(args: &DevArgs) -> Result<Vec<Config>, CliError> {
             cluster: Some("dev".to_owned()),
             initial_members: Some((1..=u64::from(args.nodes)).collect()),
             seeds: Some(seeds.clone()),
-            shards: Some(args.shards),
+            shards: Some(first_shards(args)),
+            auto_shards: Some(args.shards == 0),
             replicas: Some(u32::from(args.nodes.min(3))),
             reads: Some(args.reads),
             log: Some(args.log.clone()),
@@ -138,6 +139,7 @@ fn flags(c: &Config) -> Vec<String> {
         ("--initial-members", ids.join(",")),
         ("--seeds", c.seeds.join(",")),
         ("--shards", c.shards.to_string()),
+        ("--auto-shards", c.auto_shards.unwrap_or_default().to_string()),
         ("--replicas", c.replicas.to_string()),
         ("--reads", c.reads.to_string()),
         ("--log", c.log.clone()),
@@ -183,7 +185,7 @@ fn show(configs: &[Config], pids: &[u32]) -> String {
 fn say_ready(args: &DevArgs, begin: Instant) {
     let nodes = if args.nodes == 1 { "1 node".to_owned() } else { format!("{} nodes", args.nodes) };
     let seconds = begin.elapsed().as_secs_f64();
-    say(format!("ready: {nodes}, {} shards, in {seconds:.1} s (Ctrl-C stops the cluster)", args.shards));
+    say(format!("ready: {nodes}, {} shards, in {seconds:.1} s (Ctrl-C stops the cluster)", first_shards(args)));
 }
 
 /// The nodes share the open files of this process. Logs once for all of them.
@@ -352,6 +354,10 @@ fn spawn(config: &Config) -> Result<(Child, Arc<AtomicBool>), CliError> {
     // Another process may use the child's HTTP port, so we cannot ask there.
     reader.spawn(move || await_ready(output, &seen)).map_err(failed)?;
     Ok((child, ready))
+}
+
+fn first_shards(args: &DevArgs) -> u32 {
+    if args.shards == 0 { args.nodes.into() } else { args.shards }
 }
 
 /// Splits long lines.

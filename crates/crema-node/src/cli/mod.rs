@@ -130,8 +130,8 @@ pub struct DevArgs {
     /// Number of nodes.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=32))]
     pub nodes: u16,
-    /// Number of shards.
-    #[arg(long, default_value_t = 16, value_parser = clap::value_parser!(u32).range(1..=16_384))]
+    /// Number of shards. With "auto", there is one for each node at first, and they split and merge by themselves.
+    #[arg(long, default_value = "auto", value_parser = shards::count_or_auto)]
     pub shards: u32,
     /// How leaders confirm reads, see `crema start --help`.
     #[arg(long, value_name = "HOW", value_enum, default_value_t)]

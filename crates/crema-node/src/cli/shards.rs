@@ -1,14 +1,17 @@
 //! The subcommands of `crema shards`.
 
 use super::text::say;
-use super::voters::{read, show_moves};
+use super::voters::{read, watch};
 use super::{AskArgs, CliError};
-use crate::http::bodies::{SplitBody, SplitRequestBody};
+use crate::http::bodies::ShardBody;
 use crate::http::client::http_request;
+use crate::http::reshape::{CountBody, CountRequestBody, MergeBody, MergeRequestBody, SplitBody, SplitRequestBody};
 use clap::{Args, Subcommand};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use std::time::Duration;
 
-/// Longer than the two waits in the node: for all shards to answer, and for the split.
+/// Longer than the two waits in the node: for all shards to answer, and for the change.
 const TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_ANSWER_BYTES: usize = 1 << 16;
 
@@ -16,19 +19,44 @@ const MAX_ANSWER_BYTES: usize = 1 << 16;
 #[derive(Clone, Debug, Subcommand)]
 pub enum ShardsCommand {
     /// Give the last slots of a shard to a new one, while clients write. No data is copied.
-    Split(SplitArgs),
+    Split {
+        /// The shard.
+        #[arg(value_name = "ID")]
+        shard: u32,
+        /// The first slot of the new shard. The default is the middle of the shard.
+        #[arg(long, value_name = "SLOT")]
+        at: Option<u16>,
+        /// Common flags.
+        #[command(flatten)]
+        args: ChangeArgs,
+    },
+    /// Unite two shards with neighbouring slots, while clients write. The one with the lower slots keeps its id.
+    Merge {
+        /// One shard.
+        #[arg(value_name = "A")]
+        first: u32,
+        /// The other one.
+        #[arg(value_name = "B")]
+        second: u32,
+        /// Common flags.
+        #[command(flatten)]
+        args: ChangeArgs,
+    },
+    /// Split and merge until there are so many shards with equal slots. This turns the automatic rules off.
+    SetCount {
+        /// 1 to 16384, or "auto" to turn the rules on.
+        #[arg(value_name = "N", value_parser = count_or_auto)]
+        count: u32,
+        /// Common flags.
+        #[command(flatten)]
+        args: ChangeArgs,
+    },
 }
 
-/// Flags of `crema shards split`.
+/// Flags of each change.
 #[derive(Clone, Debug, Args)]
-pub struct SplitArgs {
-    /// The shard.
-    #[arg(value_name = "ID")]
-    pub shard: u32,
-    /// The first slot of the new shard. The default is the middle of the shard.
-    #[arg(long, value_name = "SLOT")]
-    pub at: Option<u16>,
-    /// Also wait until all replicas have moved to their nodes, and show the progress.
+pub struct ChangeArgs {
+    /// Wait until it has ended and all replicas are on their nodes, and show the progress.
     #[arg(long, conflicts_with = "json")]
     pub wait: bool,
     /// Common flags.
@@ -36,13 +64,77 @@ pub struct SplitArgs {
     pub ask: AskArgs,
 }
 
-pub(super) fn change(ShardsCommand::Split(args): &ShardsCommand) -> Result<(), CliError> {
-    let body = serde_json::to_string(&SplitRequestBody { shard: args.shard, at: args.at }).expect("plain data");
-    let answer = http_request(&args.ask.at.endpoint()?, "/v1/shards/split", Some(&body), MAX_ANSWER_BYTES, TIMEOUT)?;
-    let (SplitBody { shard, new_shard, first_slot, last_slot }, text) = read(&args.ask.at.http_addr, answer)?;
-    say(match args.ask.json {
-        true => text.trim_end().to_owned(),
-        false => format!("Shard {shard} has given the slots {first_slot} to {last_slot} to the new shard {new_shard}."),
-    });
-    if args.wait { show_moves(&args.ask, true) } else { Ok(()) }
+/// 0 stands for "auto".
+pub(super) fn count_or_auto(text: &str) -> Result<u32, String> {
+    let count = text.trim().parse().ok().filter(|count| (1..=16_384).contains(count));
+    let auto = text.trim().eq_ignore_ascii_case("auto").then_some(0);
+    count.or(auto).ok_or_else(|| "use a number from 1 to 16384, or auto".to_owned())
+}
+
+pub(super) fn change(command: &ShardsCommand) -> Result<(), CliError> {
+    match *command {
+        ShardsCommand::Split { shard, at, ref args } => args.post("split", SplitRequestBody { shard, at }, |body| {
+            let SplitBody { shard, new_shard, first_slot, last_slot, done } = body;
+            let verb = if done { "has given" } else { "will give" };
+            (format!("Shard {shard} {verb} the slots {first_slot} to {last_slot} to the new shard {new_shard}."), done)
+        }),
+        ShardsCommand::Merge { first, second, ref args } => {
+            args.post("merge", MergeRequestBody { shards: [first, second] }, |body| {
+                let MergeBody { shard, absorbed, first_slot, last_slot, done } = body;
+                let verb = if done { "has absorbed" } else { "will absorb" };
+                (
+                    format!(
+                        "Shard {shard} {verb} shard {absorbed}: the slots {first_slot} to {last_slot} are one shard."
+                    ),
+                    done,
+                )
+            })?;
+            args.check_merged([first, second])
+        }
+        ShardsCommand::SetCount { count, ref args } => {
+            args.post("count", CountRequestBody { count: Some(count).filter(|count| *count > 0) }, |body| match body {
+                CountBody { count: None, .. } => {
+                    ("The cluster splits and merges its shards by itself.".to_owned(), true)
+                }
+                CountBody { done: true, shards, .. } => (format!("The number of shards stays at {shards}."), true),
+                CountBody { shards, .. } => (format!("The number of shards goes from {shards} to {count}."), false),
+            })
+        }
+    }
+}
+
+impl ChangeArgs {
+    /// `explain` returns a sentence, and whether the change is done.
+    fn post<A: DeserializeOwned>(
+        &self,
+        route: &str,
+        request: impl Serialize,
+        explain: impl FnOnce(A) -> (String, bool),
+    ) -> Result<(), CliError> {
+        let (endpoint, request) = (self.ask.at.endpoint()?, serde_json::to_string(&request).expect("plain data"));
+        let answer =
+            http_request(&endpoint, &format!("/v1/shards/{route}"), Some(&request), MAX_ANSWER_BYTES, TIMEOUT)?;
+        let (body, json) = read(&self.ask.at.http_addr, answer)?;
+        say(match explain(body) {
+            _ if self.ask.json => json.trim_end().to_owned(),
+            (sentence, false) if !self.wait => format!("{sentence} `crema shards --watch` shows the progress."),
+            (sentence, _) => sentence,
+        });
+        if self.wait { watch(&endpoint) } else { Ok(()) }
+    }
+
+    /// The cluster cancels a merge when a node stays away.
+    fn check_merged(&self, pair: [u32; 2]) -> Result<(), CliError> {
+        if !self.wait {
+            return Ok(());
+        }
+        let shards = super::ask::fetch(&self.ask.at.endpoint()?, "/v1/shards")?;
+        let shards: Vec<ShardBody> = serde_json::from_str(&shards).map_err(|e| CliError::Failed(e.to_string()))?;
+        match pair.iter().all(|id| shards.iter().any(|shard| shard.shard == *id)) {
+            true => {
+                Err(CliError::Failed("the merge was cancelled, because a node was away: see `crema status`".into()))
+            }
+            false => Ok(()),
+        }
+    }
 }

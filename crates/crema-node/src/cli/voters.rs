@@ -63,7 +63,7 @@ pub struct RemoveArgs {
 }
 
 pub(crate) fn read<T: DeserializeOwned>(addr: &str, (code, text): (u16, String)) -> Result<(T, String), CliError> {
-    if code != 200 {
+    if !matches!(code, 200 | 202) {
         let reason = serde_json::from_str::<serde_json::Value>(&text).ok();
         let reason = reason.as_ref().and_then(|v| v["reason"].as_str()).unwrap_or("no reason given");
         return Err(CliError::Failed(plain(reason)));
@@ -181,8 +181,8 @@ pub fn show_moves(args: &AskArgs, follow: bool) -> Result<(), CliError> {
     Ok(())
 }
 
-fn watch(endpoint: &AdminEndpoint) -> Result<(), CliError> {
-    let style = indicatif::ProgressStyle::with_template("{bar:40} {pos}/{len} groups in place, {elapsed}  {msg}");
+pub(super) fn watch(endpoint: &AdminEndpoint) -> Result<(), CliError> {
+    let style = indicatif::ProgressStyle::with_template("{bar:40} {pos}/{len} steps done, {elapsed}  {msg}");
     let bar = indicatif::ProgressBar::new(0).with_style(style.map_err(|e| CliError::Failed(e.to_string()))?);
     let began = Instant::now();
     let (mut most, mut failures) = (0, 0);

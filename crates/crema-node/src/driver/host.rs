@@ -6,6 +6,7 @@ use crate::driver::recording::{RecordOptions, Recorder};
 use crema_core::{MonoTime, Now, ShardId};
 use crema_shard::recording::{self, Event};
 use crema_shard::replica::durable::Recovered;
+use crema_shard::shape::{Change, Objection};
 use crema_shard::{Account, ConnId, Effects, Host, HostConfig, HostStatus, Input, RoutingView};
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -70,6 +71,9 @@ impl HostInterface for NodeHost {
         if self.recorder.is_some() {
             self.record(&Event::Effects(recording::digest(effects)));
         }
+    }
+    fn objection_to(&self, change: Change, now: Now) -> Option<Objection> {
+        self.host.objection_to(change, now)
     }
     fn shards_at_risk(&self) -> Vec<ShardId> {
         self.host.shards_at_risk()

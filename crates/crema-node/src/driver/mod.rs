@@ -29,6 +29,7 @@ use crate::peers::{Inbox, PeerBatch, PeerEvent, PeerLink, PeersHandle, Refused, 
 use arc_swap::ArcSwap;
 use crema_core::script_job::{JobResult, Question};
 use crema_core::{ClusterUuid, IdMap, Incarnation, MonoTime, NodeId, Now, ReplicaId, ShardId};
+use crema_shard::shape::{Change, Objection};
 use crema_shard::{
     Account, BackupEvent, BackupRequest, BadFrame, Channel, ClientMemory, ClientResult, Completion, ConnId, Delivery,
     Effects, Grant, HostStatus, Input as HostInput, JobId, LeaderHint, Note, RecoverRequest, RecoverResult,
@@ -51,7 +52,7 @@ mod handle;
 pub mod host;
 mod led;
 pub mod recording;
-pub(crate) mod split;
+pub(crate) mod reshape;
 mod stats;
 pub mod storage;
 mod tasks;
@@ -120,8 +121,12 @@ pub enum Input {
     Drain,
     /// See [`HostInput::Finalize`].
     Finalize(u32),
-    /// See [`HostInput::Split`].
-    Split(ShardId, crema_core::Slot),
+    /// See [`HostInput::Reshape`].
+    Reshape(Change),
+    /// See [`crema_shard::Host::objection_to`].
+    ObjectionTo(Change, oneshot::Sender<Option<Objection>>),
+    /// See [`HostInput::Busy`].
+    Busy(u8),
     /// See [`DriverHandle::status`].
     Status(oneshot::Sender<HostStatus>),
     /// See [`DriverHandle::recover`].
@@ -323,6 +328,7 @@ trait HostInterface: std::marker::Send + 'static {
     fn tick_input(&self) -> HostInput;
     fn poll(&mut self, now: Now, effects: &mut Effects);
     fn shards_at_risk(&self) -> Vec<ShardId>;
+    fn objection_to(&self, change: Change, now: Now) -> Option<Objection>;
     fn status(&self) -> HostStatus;
 }
 
@@ -560,7 +566,9 @@ impl<E: HostInterface> Loop<E> {
             Input::NodeGone(node) => self.host.handle(now, HostInput::NodeGone(node)),
             Input::MemoryShare(share) => self.host.handle(now, HostInput::MemoryShare(share)),
             Input::Drain => self.host.handle(now, HostInput::Drain),
-            Input::Split(shard, at) => self.host.handle(now, HostInput::Split(shard, at)),
+            Input::Reshape(change) => self.host.handle(now, HostInput::Reshape(change)),
+            Input::ObjectionTo(change, reply) => _ = reply.send(self.host.objection_to(change, now)),
+            Input::Busy(percent) => self.host.handle(now, HostInput::Busy(percent)),
             Input::Finalize(version) => self.host.handle(now, HostInput::Finalize(version)),
             Input::Status(reply) => {
                 let _ = reply.send(self.host.status());

@@ -108,15 +108,19 @@ impl HostInterface for Fake {
             HostInput::ChangeVoters(request) => self.call("change_voters", format!("{request:?}")),
             HostInput::Backup(number, request) => self.call("backup", format!("{number} {request:?}")),
             HostInput::Drain => self.call("drain", String::new()),
-            HostInput::Split(shard, at) => self.call("split", format!("{shard} {}", at.0)),
+            HostInput::Reshape(change) => self.call("reshape", format!("{change:?}")),
             HostInput::Finalize(version) => self.call("finalize", version.to_string()),
             HostInput::JobDone(..)
             | HostInput::NodeReport(_)
+            | HostInput::Busy(_)
             | HostInput::TraceOneIn(_)
             | HostInput::TransferLeader { .. } => {
                 unreachable!("only the simulator uses this input")
             }
         }
+    }
+    fn objection_to(&self, _: Change, _: Now) -> Option<Objection> {
+        None
     }
     fn shards_at_risk(&self) -> Vec<ShardId> {
         vec![ShardId(7)]
@@ -611,6 +615,7 @@ fn real_node(node: u64, members: &[u64]) -> RealNode {
         boot: 0,
         cluster: "driver test".to_owned(),
         initial_members: members.iter().map(|m| NodeId(*m)).collect(),
+        has_rules: false,
         shards: 4,
         replication: 3,
         addrs: NodeAddrs { raft, ..NodeAddrs::default() },

@@ -313,7 +313,7 @@ impl CacheClient {
         self.shared.client.view().clone()
     }
 
-    /// The first slot of each shard, by id. Waits until this node knows the cluster.
+    /// The first slot of each shard. Waits until this node knows the cluster.
     pub(super) async fn first_slots(&self) -> Result<Vec<Slot>> {
         self.wait_for_shards(tokio::time::Instant::now() + self.shared.deadline).await?;
         Ok(self.shared.client.view().shards.iter().map(|shard| Slot(shard.range.start)).collect())

@@ -5,13 +5,14 @@
 
 use super::error::CacheError;
 use crate::driver::client::Client;
-use crate::driver::split::{Unsplit, split};
+use crate::driver::reshape::{Decided, Unchanged, child_at, middle, reshape};
 use crate::embed::memberlist::ShardLeaderInfo;
 use crate::embed::{NodeId, ShardId};
 use crate::node::gossip::Membership;
 use crema_core::Term;
 use crema_gossip::LeaderEntry;
 use crema_shard::RoutingView;
+use crema_shard::shape::{Change, Goal, Objection};
 use std::collections::BTreeMap;
 use std::sync::Weak;
 
@@ -48,7 +49,7 @@ impl Coordinator {
         self.tracker.clone()
     }
 
-    /// Number of data shards. 0 until this node knows the cluster.
+    /// Number of data shards. 0 until this node knows the cluster. After a merge, their ids have gaps.
     pub fn num_shards(&self) -> u32 {
         self.tracker.client.view().shards.len() as u32
     }
@@ -59,14 +60,47 @@ impl Coordinator {
     /// # Errors
     /// [`CacheError::Invalid`] says why the split is impossible. After [`CacheError::OutcomeUnknown`] it may still happen.
     pub async fn split_shard(&self, shard: ShardId, at: Option<u16>) -> Result<ShardId, CacheError> {
-        match split(&self.tracker.client, crema_core::ShardId(shard), at.map(crema_core::Slot)).await {
-            Ok(child) => Ok(child.0),
-            Err(Unsplit::Impossible(why)) => Err(CacheError::Invalid(why.to_string())),
-            Err(why @ (Unsplit::NotReady | Unsplit::Unanswered)) => {
-                Err(CacheError::NotReady { reason: why.to_string() })
-            }
-            Err(Unsplit::Undecided | Unsplit::Open) => Err(CacheError::OutcomeUnknown),
+        let (client, shard) = (&self.tracker.client, crema_core::ShardId(shard));
+        let at = at.map_or_else(|| middle(&client.view(), shard), crema_core::Slot);
+        self.change(Change::Split(shard, at)).await?;
+        child_at(&client.view(), at).map(|child| child.0).ok_or(CacheError::OutcomeUnknown)
+    }
+
+    /// Unites two shards with neighbouring slots. Returns the id of the one with the lower slots, which stays.
+    ///
+    /// # Errors
+    /// As [`Coordinator::split_shard`].
+    pub async fn merge_shards(&self, a: ShardId, b: ShardId) -> Result<ShardId, CacheError> {
+        let [left, right] = self.tracker.client.view().by_slot([a, b].map(crema_core::ShardId));
+        match self.change(Change::Merge(left, right)).await? {
+            Decided::Done => Ok(left.0),
+            Decided::Open => Err(CacheError::OutcomeUnknown),
         }
+    }
+
+    /// Lets the cluster split and merge until it has so many shards with equal slots. With `None`, it follows its
+    /// automatic rules. This returns when the cluster has taken the goal, and [`Coordinator::is_reshaping`] shows the end.
+    ///
+    /// # Errors
+    /// As [`Coordinator::split_shard`].
+    pub async fn set_shard_count(&self, count: Option<u32>) -> Result<(), CacheError> {
+        self.change(Change::Aim(count.map_or(Goal::Rules, Goal::Count))).await.map(drop)
+    }
+
+    /// Whether a split or merge is open, or the cluster is on its way to a number of shards.
+    pub fn is_reshaping(&self) -> bool {
+        let shape = self.tracker.client.view().shape;
+        shape.changing().is_some() || matches!(shape.goal, Goal::Count(_))
+    }
+
+    async fn change(&self, change: Change) -> Result<Decided, CacheError> {
+        reshape(&self.tracker.client, change).await.map_err(|why| match why {
+            Unchanged::Impossible(Objection::NotReady) | Unchanged::Unanswered => {
+                CacheError::NotReady { reason: why.to_string() }
+            }
+            Unchanged::Impossible(_) => CacheError::Invalid(why.to_string()),
+            Unchanged::Undecided => CacheError::OutcomeUnknown,
+        })
     }
 
     /// The shard of `key`. `None` until this node knows the cluster.
@@ -110,7 +144,7 @@ impl ShardLeaderTracker {
         if view.shards.is_empty() {
             return hint.keys().filter_map(|shard| info(shard.0)).collect();
         }
-        (0..view.shards.len() as u32).filter_map(info).collect()
+        view.shards.iter().filter_map(|shard| info(shard.id.0)).collect()
     }
 }
 

@@ -13,9 +13,11 @@ use crate::embed::error::{CacheError, Result};
 use bytes::Bytes;
 use crema_core::extras::changes::{ChangeBatch, ChangeKind, Position};
 use crema_core::operation::change_feed as op;
-use crema_core::{ClusterUuid, Epoch, LogIndex, Slot};
+use crema_core::{ClusterUuid, Epoch, LogIndex, ShardId, Slot};
+use crema_shard::cluster::table::Lineage;
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::task::JoinSet;
@@ -65,8 +67,8 @@ pub struct Watch {
     batches: mpsc::Receiver<Batch>,
     position: WatchPosition,
     events: VecDeque<WatchEvent>,
-    /// The position after `events`.
-    next: Option<(usize, Position)>,
+    /// The batch of `events`.
+    next: Option<Batch>,
     watchers: Watchers,
     _place: OwnedSemaphorePermit,
 }
@@ -79,42 +81,50 @@ struct Watchers {
     /// It does not keep the stream open after the tasks have ended.
     batches: mpsc::WeakSender<Batch>,
     /// By shard.
-    has_started: Vec<bool>,
+    is_running: Vec<bool>,
+    /// Set while no shard of it waits for a task.
+    covered: Option<Arc<Lineage>>,
     tasks: JoinSet<()>,
     /// Programs can ask for the position on any thread.
     runtime: tokio::runtime::Handle,
 }
 
 impl Watchers {
-    /// The child of a split starts when the program has its parent's earlier changes, so each key keeps its order.
+    /// After a split or merge, a shard's task starts when the program has the earlier changes of its keys.
     fn start_due(&mut self, positions: &mut Vec<Position>) {
-        let view = self.client.view();
-        let is_complete = self.tasks.len() >= view.shards.len();
-        let Some(batches) = self.batches.upgrade().filter(|_| !is_complete) else { return };
-        self.has_started.resize(view.shards.len(), false);
-        for (shard, route) in view.shards.iter().enumerate() {
-            let born = route
-                .origin
-                .map(|origin| (origin.parent.0 as usize, Position { epoch: origin.log_epoch, index: origin.index }));
-            if shard == positions.len() {
-                positions.push(born.map_or(NOWHERE, |(_, at)| at));
+        let lineage = self.client.view().lineage.clone();
+        let is_covered = self.covered.as_ref().is_some_and(|covered| Arc::ptr_eq(covered, &lineage));
+        let Some(batches) = self.batches.upgrade().filter(|_| !is_covered) else { return };
+        while self.tasks.try_join_next().is_some() {}
+        let birth = |shard| lineage.birth(ShardId(shard)).map_or(NOWHERE, |(_, at)| at);
+        positions.extend((positions.len() as u32..lineage.ids()).map(birth));
+        self.is_running.resize(positions.len(), false);
+        self.covered = Some(lineage.clone());
+        for (shard, &after) in (0..lineage.ids()).map(ShardId).zip(positions.iter()) {
+            if self.is_running[shard.0 as usize] || lineage.is_finished(shard, after) {
+                continue;
             }
-            let waits = |(parent, at)| positions[shard] == at && !(self.has_started[parent] && positions[parent] >= at);
-            if !self.has_started[shard] && !born.is_some_and(waits) {
-                self.has_started[shard] = true;
-                let (client, prefix, slot) = (self.client.clone(), self.prefix.clone(), Slot(route.range.start));
-                let watcher = Watcher { client, shard, slot, prefix, after: positions[shard] };
-                self.tasks.spawn_on(watcher.run(batches.clone()), &self.runtime);
+            let awaited = Vec::from_iter(lineage.awaited(shard, after));
+            if awaited.iter().any(|(other, at)| positions[other.0 as usize] < *at) {
+                self.covered = None;
+                continue;
             }
+            self.is_running[shard.0 as usize] = true;
+            let (client, prefix, slot) =
+                (self.client.clone(), self.prefix.clone(), lineage.name(shard).unwrap_or_default());
+            let watcher = Watcher { client, shard, slot, prefix, after, passed: awaited };
+            self.tasks.spawn_on(watcher.run(batches.clone()), &self.runtime);
         }
     }
 }
 
 #[derive(Debug)]
 struct Batch {
-    shard: usize,
+    shard: ShardId,
     next: Position,
     events: Vec<WatchEvent>,
+    /// Set if the task ends with it. It keeps the stream open for the next task.
+    last: Option<mpsc::Sender<Batch>>,
 }
 
 impl DistributedCache {
@@ -172,30 +182,18 @@ impl DistributedCache {
         key_ref(&prefix)?;
         let client = self.client();
         let place = self.local().place_for_watch()?;
-        let slots = client.first_slots().await?;
-        let mut starting = JoinSet::new();
-        for (shard, slot) in slots.iter().copied().enumerate() {
-            let client = client.clone();
-            starting.spawn(async move { (shard, record(&client, slot).await) });
-        }
-        let cluster = client.cluster();
+        let (lineage, starts) = record_all(client).await?;
+        let (cluster, ids) = (client.cluster(), (0..lineage.ids()).map(ShardId));
         let mut shards = match position {
             Some(position) if position.cluster == cluster => position.shards,
-            Some(_) => vec![NOWHERE; slots.len()],
-            None => Vec::new(),
+            Some(_) => ids.map(|shard| lineage.end(shard).map_or(NOWHERE, |end| end.seal)).collect(),
+            None => starts,
         };
-        let mut starts = vec![None; slots.len()];
-        while let Some(started) = starting.join_next().await {
-            let (shard, start) = started.map_err(|_| CacheError::Stopped)?;
-            starts[shard] = Some(start?);
-        }
-        if shards.is_empty() {
-            shards = starts.into_iter().flatten().collect();
-        }
         let (sender, batches) = mpsc::channel(MAX_BATCHES);
         let (client, runtime) = (client.clone(), tokio::runtime::Handle::current());
-        let (has_started, tasks) = (Vec::new(), JoinSet::new());
-        let mut watchers = Watchers { client, prefix, batches: sender.downgrade(), has_started, tasks, runtime };
+        let (is_running, covered, tasks) = (Vec::new(), None, JoinSet::new());
+        let mut watchers =
+            Watchers { client, prefix, batches: sender.downgrade(), is_running, covered, tasks, runtime };
         watchers.start_due(&mut shards);
         let position = WatchPosition { cluster, shards };
         Ok(Watch { batches, position, events: VecDeque::new(), next: None, watchers, _place: place })
@@ -210,9 +208,8 @@ impl Watch {
                 return Some(event);
             }
             self.pass();
-            let batch = self.batches.recv().await?;
-            self.next = Some((batch.shard, batch.next));
-            self.events = batch.events.into();
+            let batch = self.next.insert(self.batches.recv().await?);
+            self.events = std::mem::take(&mut batch.events).into();
         }
     }
 
@@ -225,9 +222,34 @@ impl Watch {
     }
 
     fn pass(&mut self) {
-        if let Some((shard, next)) = self.next.take() {
-            self.position.shards[shard] = next;
+        if let Some(Batch { shard: ShardId(shard), next, last, .. }) = self.next.take() {
+            self.position.shards[shard as usize] = next;
+            if last.is_some() {
+                (self.watchers.is_running[shard as usize], self.watchers.covered) = (false, None);
+            }
             self.watchers.start_due(&mut self.position.shards);
+        }
+    }
+}
+
+/// Lets all shards record changes. Returns where they begin, by id.
+async fn record_all(client: &CacheClient) -> Result<(Arc<Lineage>, Vec<Position>)> {
+    client.first_slots().await?;
+    loop {
+        let (view, mut starting) = (client.view(), JoinSet::new());
+        let seal = |shard| view.lineage.end(ShardId(shard)).map_or(NOWHERE, |end| end.seal);
+        let mut starts = Vec::from_iter((0..view.lineage.ids()).map(seal));
+        for (shard, slot) in view.shards.iter().map(|route| (route.id, Slot(route.range.start))) {
+            let client = client.clone();
+            starting.spawn(async move { (shard, record(&client, slot).await) });
+        }
+        while let Some(started) = starting.join_next().await {
+            let (shard, start) = started.map_err(|_| CacheError::Stopped)?;
+            starts[shard.0 as usize] = start?;
+        }
+        // Otherwise an heir may have answered for another shard.
+        if client.view().lineage == view.lineage {
+            return Ok((view.lineage.clone(), starts));
         }
     }
 }
@@ -242,15 +264,17 @@ async fn record(client: &CacheClient, slot: Slot) -> Result<Position> {
 /// Follows one shard.
 struct Watcher {
     client: CacheClient,
-    shard: usize,
+    shard: ShardId,
     slot: Slot,
     prefix: Bytes,
     after: Position,
+    /// The changes of other shards that the program had at the start. At any further ones, the task ends.
+    passed: Vec<(ShardId, Position)>,
 }
 
 impl Watcher {
     async fn run(mut self, batches: mpsc::Sender<Batch>) {
-        let (mut record_at, mut shards) = (Instant::now() + RECORD_AGAIN, 0);
+        let (mut record_at, mut ids) = (Instant::now() + RECORD_AGAIN, 0);
         loop {
             if Instant::now() >= record_at && record(&self.client, self.slot).await.is_ok() {
                 record_at = Instant::now() + RECORD_AGAIN;
@@ -263,15 +287,24 @@ impl Watcher {
                     continue;
                 }
             };
+            let lineage = self.client.view().lineage.clone();
+            let batch = self.checked(batch, &lineage, &batches);
+            if batch.last.is_some() {
+                _ = batches.send(batch).await;
+                return;
+            }
             // After a split, the watch must look for the new shard.
-            let now = self.client.view().shards.len();
-            let moved = std::mem::replace(&mut shards, now) != now || batch.next != self.after;
+            let moved = std::mem::replace(&mut ids, lineage.ids()) != ids || batch.next != self.after;
             self.after = if batch.events.first() == Some(&WatchEvent::Missed) {
                 // Perhaps the shard no longer records changes.
                 let Ok(start) = record(&self.client, self.slot).await else {
                     tokio::time::sleep(RETRY_AFTER).await;
                     continue;
                 };
+                // An heir may have answered.
+                if self.client.view().lineage.end(self.shard).is_some() {
+                    continue;
+                }
                 start
             } else {
                 batch.next
@@ -280,6 +313,20 @@ impl Watcher {
             if moved && batches.send(Batch { next: self.after, ..batch }).await.is_err() {
                 return;
             }
+        }
+    }
+
+    /// Makes it the last one if the shard has ended, or must wait for one that it has absorbed.
+    fn checked(&self, batch: Batch, lineage: &Lineage, batches: &mpsc::Sender<Batch>) -> Batch {
+        let last = |next, events| Batch { shard: self.shard, next, events, last: Some(batches.clone()) };
+        let has_missed = || lineage.name(self.shard).is_none() || batch.events.first() == Some(&WatchEvent::Missed);
+        match lineage.end(self.shard) {
+            _ if lineage.awaited(self.shard, self.after).any(|other| !self.passed.contains(&other)) => {
+                last(self.after, Vec::new())
+            }
+            Some(end) if has_missed() => last(end.seal, vec![WatchEvent::Missed]),
+            Some(end) if batch.next >= end.seal => last(end.seal, batch.events),
+            _ => batch,
         }
     }
 
@@ -300,6 +347,6 @@ impl Watcher {
         };
         let missed = batch.missed.then_some(WatchEvent::Missed);
         let events = missed.into_iter().chain(batch.changes.iter().map(event)).collect();
-        Ok(Batch { shard: self.shard, next: batch.next, events })
+        Ok(Batch { shard: self.shard, next: batch.next, events, last: None })
     }
 }

@@ -91,25 +91,6 @@ pub struct ReplicationLine {
     pub wanted: u32,
 }
 
-/// `POST /v1/shards/split`.
-#[derive(Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct SplitRequestBody {
-    pub shard: u32,
-    /// The first slot of the new shard. The default is the middle.
-    pub at: Option<u16>,
-}
-
-/// Its answer.
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct SplitBody {
-    pub shard: u32,
-    pub new_shard: u32,
-    /// Of the new shard, inclusive.
-    pub first_slot: u16,
-    pub last_slot: u16,
-}
-
 /// `POST /v1/upgrade`.
 #[derive(Debug, serde::Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -271,8 +252,7 @@ pub(crate) fn notice(view: &RoutingView) -> Option<String> {
 pub(crate) fn down(view: &RoutingView) -> Vec<DownBody> {
     let body = |shard, d: &Down| DownBody { shard, lost: d.lost, reason: d.reason.to_string() };
     let meta = view.meta_down.iter().map(|d| body(None, d));
-    let shards = view.shards.iter().enumerate();
-    meta.chain(shards.filter_map(|(i, s)| Some(body(Some(i as u32), s.down.as_ref()?)))).collect()
+    meta.chain(view.shards.iter().filter_map(|s| Some(body(Some(s.id.0), s.down.as_ref()?)))).collect()
 }
 
 pub(crate) fn shards_body(status: &HostStatus, view: &RoutingView) -> Vec<ShardBody> {

@@ -1,11 +1,9 @@
 //! Handlers of the HTTP API. Only the POST paths change something.
 
 use crate::driver::Recover;
-use crate::driver::split::Unsplit;
 use crate::http::auth::{self, Auth, Caller};
 use crate::http::bodies::{
-    ChangeBody, FinalizeBody, RecoverBody, RecoverRequestBody, SplitBody, SplitRequestBody, moves_body, shards_body,
-    upgrade_body, voters_body,
+    ChangeBody, FinalizeBody, RecoverBody, RecoverRequestBody, moves_body, shards_body, upgrade_body, voters_body,
 };
 use crate::http::metrics::Format;
 use crate::http::source::{AdminSource, Source, members_body, not_ready, status_body};
@@ -106,7 +104,9 @@ pub(crate) fn router(source: Arc<dyn AdminSource>, auth: Auth) -> Router {
         )
         .route("/v1/moves", get(moves))
         .route("/v1/shards", get(shards))
-        .route("/v1/shards/split", post(split).layer(DefaultBodyLimit::max(MAX_BODY_BYTES)))
+        .route("/v1/shards/split", post(super::reshape::split).layer(DefaultBodyLimit::max(MAX_BODY_BYTES)))
+        .route("/v1/shards/merge", post(super::reshape::merge).layer(DefaultBodyLimit::max(MAX_BODY_BYTES)))
+        .route("/v1/shards/count", post(super::reshape::set_count).layer(DefaultBodyLimit::max(MAX_BODY_BYTES)))
         .route("/v1/recover", post(recover).layer(DefaultBodyLimit::max(MAX_BODY_BYTES)))
         .route(tunnel::PATH, post(tunnel::open))
         .fallback(not_found)
@@ -147,24 +147,6 @@ pub(crate) async fn change(
         }
         Err(e @ (VoterError::NoLeader | VoterError::Stopped)) => refuse(StatusCode::SERVICE_UNAVAILABLE, e.to_string()),
         Err(e) => refuse(StatusCode::GATEWAY_TIMEOUT, e.to_string()),
-    }
-}
-
-async fn split(
-    State(source): Source,
-    Extension(caller): Extension<Caller>,
-    Json(SplitRequestBody { shard, at }): Json<SplitRequestBody>,
-) -> Response {
-    match source.split(crema_core::ShardId(shard), at.map(crema_core::Slot)).await {
-        Ok(child) => {
-            let range = source.view().shard(child).map(|route| route.range).unwrap_or_default();
-            source.operator_change(format!("An operator at {} split shard {shard}.", caller.ip));
-            let (first_slot, last_slot) = (range.start, range.end.saturating_sub(1));
-            Json(SplitBody { shard, new_shard: child.0, first_slot, last_slot }).into_response()
-        }
-        Err(why @ Unsplit::Impossible(_)) => refuse(StatusCode::CONFLICT, why.to_string()),
-        Err(why @ (Unsplit::NotReady | Unsplit::Unanswered)) => reason_503(why.to_string()),
-        Err(why) => refuse(StatusCode::GATEWAY_TIMEOUT, why.to_string()),
     }
 }
 

@@ -7,6 +7,7 @@ pub(crate) mod handlers;
 mod live;
 pub(crate) mod log_level;
 pub(crate) mod metrics;
+pub(crate) mod reshape;
 pub(crate) mod server;
 pub(crate) mod sites;
 pub(crate) mod source;

@@ -1,13 +1,12 @@
 //! What the HTTP API knows about its node.
 
 use crate::driver::Recover;
-use crate::driver::split::Unsplit;
+use crate::driver::reshape::{Decided, Unchanged};
 use crate::http::bodies::{GossipMember, MemberBody, StatusBody, away, down, moving, notice, replication};
 use crate::http::metrics::Format;
 use crate::observe::cluster::Cluster;
 use axum::extract::State;
 use crema_core::NodeId;
-use crema_core::{ShardId, Slot};
 use crema_shard::{HostStatus, RecoverResult, RoutingView, VoterResult};
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
@@ -42,9 +41,9 @@ pub trait AdminSource: Send + Sync + 'static {
     fn change_voters(&self, nodes: Vec<NodeId>, approved: bool) -> BoxFuture<'_, VoterResult>;
     /// Asks for a cluster version. The view shows the result.
     fn finalize(&self, version: u32) -> BoxFuture<'_, ()>;
-    /// Returns the new shard.
-    fn split(&self, _shard: ShardId, _at: Option<Slot>) -> BoxFuture<'_, Result<ShardId, Unsplit>> {
-        Box::pin(async { Err(Unsplit::NotReady) })
+    /// Asks for a split, a merge or a number of shards.
+    fn reshape(&self, _change: crema_shard::shape::Change) -> BoxFuture<'_, Result<Decided, Unchanged>> {
+        Box::pin(async { Err(crema_shard::shape::Objection::NotReady.into()) })
     }
     /// The outer error means that the node cannot do it now.
     fn recover(&self, what: Recover) -> BoxFuture<'_, Result<RecoverResult, String>>;

@@ -147,6 +147,7 @@ impl Membership {
             Some(route) => {
                 route.term > led.term || (route.term == led.term && route.leader.is_some_and(|leader| leader != this))
             }
+            None if view.lineage.end(led.shard).is_some() => true,
             None => led.shard.is_meta() && view.meta_leader.is_some_and(|leader| leader != this),
         };
         self.led.lock().expect("no panic while held").retain(|_, led| !is_over(led));

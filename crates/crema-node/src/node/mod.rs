@@ -221,6 +221,7 @@ impl Node {
             uuid: identity.as_ref().and_then(|i| i.uuid).map(ClusterUuid),
             generation: identity.as_ref().map_or(0, |i| i.generation),
             shards: config.shards,
+            has_rules: config.auto_shards,
             replication: config.replicas,
             addrs: addrs.clone(),
             entropy: [entropy()?, entropy()?, entropy()?],

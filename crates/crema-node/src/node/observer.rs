@@ -71,6 +71,7 @@ pub(super) async fn observe(
             let own = observer.report(status, &view, not_ready.as_deref(), now);
             // If the queue is full, the other nodes get the next one.
             let _ = watch.driver.inputs().try_send(Input::NodeReport(own.encode()));
+            let _ = watch.driver.inputs().try_send(Input::Busy(own.process.busy_percent));
             let others = Vec::from_iter(reports_of_others(status, &view, now));
             *observer.front.stats.data.keys_of_others.lock().expect("no panic while held") =
                 sum_of_counts(others.iter().map(|(_, report)| report.keys));

@@ -1,7 +1,7 @@
 //! The state of the node that the HTTP server and the background tasks read.
 
 use crate::driver::Input;
-use crate::driver::split::{Unsplit, split};
+use crate::driver::reshape::{Decided, Unchanged, reshape};
 use crate::driver::{DriverHandle, Recover};
 use crate::http::bodies::GossipMember;
 use crate::http::handlers::RECOVER_TIMEOUT;
@@ -13,7 +13,6 @@ use crate::observe::Telemetry;
 use crate::observe::cluster::Cluster;
 use crate::peers::PeersHandle;
 use crema_core::{Incarnation, NodeId};
-use crema_core::{ShardId, Slot};
 use crema_gossip::Member;
 use crema_shard::{HostStatus, RecoverResult, RoutingView, VoterResult};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -121,8 +120,8 @@ impl AdminSource for Watch {
     fn change_voters(&self, nodes: Vec<NodeId>, approved: bool) -> BoxFuture<'_, VoterResult> {
         Box::pin(self.driver.change_voters(nodes, approved))
     }
-    fn split(&self, shard: ShardId, at: Option<Slot>) -> BoxFuture<'_, Result<ShardId, Unsplit>> {
-        Box::pin(async move { split(&self.driver.client(), shard, at).await })
+    fn reshape(&self, change: crema_shard::shape::Change) -> BoxFuture<'_, Result<Decided, Unchanged>> {
+        Box::pin(async move { reshape(&self.driver.client(), change).await })
     }
     fn finalize(&self, version: u32) -> BoxFuture<'_, ()> {
         Box::pin(async move {

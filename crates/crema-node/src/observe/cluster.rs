@@ -3,7 +3,7 @@
 use super::overview::*;
 use super::problems::{self, CLOCK_SKEW, KINDS, NOT_READY, Problems, counted, is_live};
 use super::report::{Report, type_rows};
-use crema_core::{MonoTime, NodeId, Now};
+use crema_core::{MonoTime, NodeId, Now, ShardId};
 use crema_shard::histogram::Histogram;
 use crema_shard::{RoutingView, Standing};
 use std::cmp::Reverse;
@@ -28,11 +28,11 @@ pub struct Cluster {
     /// Why this node is not ready.
     not_ready: Option<String>,
     /// The last known leader of each shard.
-    leaders: Vec<Option<NodeId>>,
+    leaders: BTreeMap<ShardId, NodeId>,
     /// Only recent ones. Includes this node's own.
     reports: BTreeMap<NodeId, Report>,
     /// By shard. The size of a shard stays known while it has no leader.
-    loads: Vec<ShardLoad>,
+    loads: BTreeMap<ShardId, ShardLoad>,
     moves_open: u64,
     /// Those that this node sees in its view, and in the clocks of others.
     problems: Problems,
@@ -69,14 +69,7 @@ impl Cluster {
         if is_new {
             let elections = self.elections().map(|text| (EventKind::Election, text));
             let nodes = node_changes(&old, &self.view).into_iter().map(|text| (EventKind::Node, text));
-            let born = self.view.shards.iter().enumerate().skip(old.shards.len()).filter(|_| !old.shards.is_empty());
-            let splits = born.filter_map(|(id, child)| {
-                let (parent, first, last) = (child.origin?.parent, child.range.start, child.range.end - 1);
-                Some((
-                    EventKind::Node,
-                    format!("Shard {parent} has given the slots {first} to {last} to the new shard {id}."),
-                ))
-            });
+            let splits = shard_changes(&old, &self.view).into_iter().map(|text| (EventKind::Node, text));
             for (kind, text) in nodes.chain(splits).chain(elections) {
                 tracing::info!("{text}");
                 events.push(Event { at_ms: now.wall.0, kind, text });
@@ -88,11 +81,11 @@ impl Cluster {
 
     /// One sentence about all shards that have another leader than before.
     fn elections(&mut self) -> Option<String> {
-        self.leaders.resize(self.view.shards.len(), None);
+        self.leaders.retain(|shard, _| self.view.shard(*shard).is_some());
         let mut taken: BTreeMap<NodeId, usize> = BTreeMap::new();
-        for (known, shard) in self.leaders.iter_mut().zip(&self.view.shards) {
+        for shard in &self.view.shards {
             if let Some(leader) = shard.leader
-                && known.replace(leader).is_some_and(|before| before != leader)
+                && self.leaders.insert(shard.id, leader).is_some_and(|before| before != leader)
             {
                 *taken.entry(leader).or_default() += 1;
             }
@@ -104,15 +97,15 @@ impl Cluster {
 
     /// Call this once a second.
     pub(crate) fn set_reports(&mut self, reports: BTreeMap<NodeId, Report>, moves_open: u64, now: Now) {
-        self.loads.resize(self.view.shards.len(), ShardLoad::default());
-        self.loads.iter_mut().for_each(|load| (load.requests_per_s, load.lag_entries) = (0, 0));
+        self.loads.retain(|shard, _| self.view.shard(*shard).is_some());
+        self.loads.values_mut().for_each(|load| (load.requests_per_s, load.lag_entries) = (0, 0));
         let mut total = Point { at_ms: now.wall.0, data_limit_bytes: Some(0), ..Point::default() };
         let mut latency = Histogram::default();
         for (node, report) in &reports {
             for (shard, load) in &report.led {
                 // An earlier leader's report may be as recent.
-                if self.view.shards.get(*shard as usize).is_some_and(|route| route.leader == Some(*node)) {
-                    self.loads[*shard as usize] = *load;
+                if self.view.shard(ShardId(*shard)).is_some_and(|route| route.leader == Some(*node)) {
+                    self.loads.insert(ShardId(*shard), *load);
                 }
             }
             let holds_data = self.view.nodes.get(node).is_none_or(|route| route.approved);
@@ -241,7 +234,8 @@ impl Cluster {
 
     /// `moves` ascend by shard.
     fn shards(&self, moves: &[Move]) -> Vec<ShardRow> {
-        let row = |(shard, route): (u32, &crema_shard::ShardRoute)| {
+        let row = |route: &crema_shard::ShardRoute| {
+            let shard = route.id.0;
             let receivers = moves.binary_search_by_key(&shard, |one| one.shard).map_or(&[][..], |i| &moves[i].to);
             let has_data = |node: &NodeId| {
                 let votes = |standing| matches!(standing, Standing::Voter | Standing::Outgoing);
@@ -254,17 +248,17 @@ impl Cluster {
                 leader: route.leader.map(|node| node.0),
                 replicas: holders.iter().map(|node| node.0).collect(),
                 missing: holders.iter().filter(|node| !has_data(node)).map(|node| node.0).collect(),
-                load: self.loads.get(shard as usize).copied().unwrap_or_default(),
+                load: self.loads.get(&route.id).copied().unwrap_or_default(),
             }
         };
-        (0..).zip(&self.view.shards).map(row).collect()
+        self.view.shards.iter().map(row).collect()
     }
 
     fn moves(&self) -> Vec<Move> {
         let mut moves: BTreeMap<u32, Move> = BTreeMap::new();
         for (node, report) in &self.reports {
             for &(shard, percent) in &report.receiving {
-                let Some(route) = self.view.shards.get(shard as usize) else { continue };
+                let Some(route) = self.view.shard(ShardId(shard)) else { continue };
                 let leaving = route.replicas.iter().filter(|(.., standing)| *standing == Standing::Outgoing);
                 let from = leaving.map(|(node, ..)| node.0).collect();
                 let one = moves.entry(shard).or_insert(Move { shard, from, to: Vec::new(), percent });
@@ -329,6 +323,23 @@ fn holders(shard: &crema_shard::ShardRoute) -> Vec<NodeId> {
     nodes.sort_unstable();
     nodes.dedup();
     nodes
+}
+
+/// A sentence for each split and merge between two views. The first table of a node has none.
+fn shard_changes(old: &RoutingView, new: &RoutingView) -> Vec<String> {
+    let (before, after) = (&old.lineage, &new.lineage);
+    let ids = || (0..after.ids()).map(ShardId).filter(|_| before.ids() > 0 && !Arc::ptr_eq(before, after));
+    let split = |child: ShardId| {
+        let origin = after.origin(child).filter(|_| child.0 >= before.ids())?;
+        let slots = new.shard(child).map(|route| format!("the slots {} to {}", route.range.start, route.range.end - 1));
+        let (parent, slots, why) = (origin.parent, slots.unwrap_or_else(|| "slots".to_owned()), origin.reason);
+        Some(format!("Shard {parent} has given {slots} to the new shard {child}, because {why}."))
+    };
+    let merge = |right: ShardId| {
+        let end = after.end(right).filter(|_| before.end(right).is_none())?;
+        Some(format!("Shard {} has absorbed shard {right}, because {}.", end.heir, end.reason))
+    };
+    ids().filter_map(split).chain(ids().filter_map(merge)).collect()
 }
 
 fn node_changes(old: &RoutingView, new: &RoutingView) -> Vec<String> {

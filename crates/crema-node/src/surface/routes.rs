@@ -6,6 +6,7 @@ use crate::http::auth::{Auth, LoginBody};
 use crate::http::bodies::*;
 use crate::http::handlers::router;
 use crate::http::log_level::{LOG_LEVEL, LogBody, LogLevel, LogRequestBody};
+use crate::http::reshape::*;
 use crate::http::server::tests::{fake, request, serve};
 use crate::observe::overview::{Overview, Point};
 use std::collections::BTreeSet;
@@ -52,6 +53,8 @@ fn requests(route: &str) -> (Vec<String>, &'static [&'static str]) {
         }
         "POST /v1/redis" => (Vec::new(), &[""]),
         "POST /v1/shards/split" => (accepted::<SplitRequestBody>(), &[r#"{"shard":0}"#, r#"{"shard":0,"at":0}"#]),
+        "POST /v1/shards/merge" => (accepted::<MergeRequestBody>(), &[r#"{"shards":[0,1]}"#]),
+        "POST /v1/shards/count" => (accepted::<CountRequestBody>(), &[r#"{"count":3}"#, r#"{"count":null}"#]),
         "POST /v1/upgrade" => (accepted::<FinalizeBody>(), &["{}"]),
         "POST /v1/voters" => (
             accepted::<ChangeBody>(),
@@ -85,6 +88,8 @@ fn response(route: &str, status: u16, body: &str) -> Vec<String> {
         "GET /v1/upgrade" | "POST /v1/upgrade" => returned::<UpgradeBody>(body),
         "GET /v1/voters" => returned::<Vec<VoterBody>>(body),
         "POST /v1/shards/split" => returned::<SplitBody>(body),
+        "POST /v1/shards/merge" => returned::<MergeBody>(body),
+        "POST /v1/shards/count" => returned::<CountBody>(body),
         "POST /v1/recover" => returned::<RecoverBody>(body),
         "POST /v1/voters" => returned::<ChangeBody>(body),
         _ => panic!("{route} is new: add the type of its response here"),

@@ -37,6 +37,8 @@ pub struct BootstrapConfig {
     pub uuid: Option<ClusterUuid>,
     /// Shards of a new cluster.
     pub shards: u32,
+    /// Whether it splits and merges them by itself.
+    pub has_rules: bool,
     /// Replicas of each shard.
     pub replication: u32,
     /// Random bits for the uuid and the secret.
@@ -343,6 +345,7 @@ impl Bootstrap {
             .collect();
         let uuid = ClusterUuid(u128::from(c.entropy[0]) << 64 | u128::from(c.entropy[1]));
         let state = MetaState::bootstrap(uuid, c.cluster.clone(), c.entropy[2], now, &members, c.shards, c.replication);
+        let state = state.with_rules(c.has_rules);
         let record = state.encode();
         let hash = record_hash(&record);
         let others: Vec<NodeId> = c.members.iter().copied().filter(|m| *m != c.node).collect();
@@ -367,6 +370,7 @@ mod tests {
 
     fn config(node: u64, members: &[u64]) -> BootstrapConfig {
         BootstrapConfig {
+            has_rules: false,
             node: NodeId(node),
             incarnation: Incarnation(u128::from(node) * 100),
             addrs: NodeAddrs { raft: format!("127.0.0.1:{}", 9000 + node), ..NodeAddrs::default() },

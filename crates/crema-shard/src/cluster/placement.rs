@@ -11,7 +11,7 @@
 //! the load is even.
 
 use crate::limits::{MAX_REPLICAS, MAX_SHARDS};
-use crema_core::{NodeId, SlotRange};
+use crema_core::{NodeId, ShardId, SlotRange};
 use std::cmp::Reverse;
 use std::collections::VecDeque;
 
@@ -34,7 +34,12 @@ pub fn arcs(shards: u32) -> Vec<SlotRange> {
 ///
 /// The order of `nodes` does not matter. The time is about `shards` × nodes × `replication`.
 pub fn assign(shards: u32, replication: u32, nodes: &[(NodeId, Option<&str>)]) -> Vec<Vec<NodeId>> {
-    let candidates = Candidates::new(nodes);
+    assign_to((0..shards).map(ShardId).collect(), replication, nodes)
+}
+
+/// As [`assign`], for the shards with these ids.
+pub fn assign_to(ids: Vec<ShardId>, replication: u32, nodes: &[(NodeId, Option<&str>)]) -> Vec<Vec<NodeId>> {
+    let (shards, candidates) = (ids.len() as u32, Candidates::new(ids, nodes));
     let replication = candidates.ids.len().min(replication as usize);
     if replication == 0 {
         return vec![Vec::new(); shards as usize];
@@ -74,15 +79,16 @@ pub fn meta_nodes(present: &[NodeId], nodes: &[(NodeId, Option<&str>)]) -> Vec<N
     ids
 }
 
-/// The nodes to choose from. The code below uses their positions.
+/// The shards, and the nodes to choose from. The code below uses the positions of both.
 struct Candidates {
+    shards: Vec<ShardId>,
     ids: Vec<NodeId>,
     zone: Vec<usize>,
     zones: usize,
 }
 
 impl Candidates {
-    fn new(nodes: &[(NodeId, Option<&str>)]) -> Self {
+    fn new(shards: Vec<ShardId>, nodes: &[(NodeId, Option<&str>)]) -> Self {
         let mut nodes = nodes.to_vec();
         nodes.sort_by_key(|(id, _)| *id);
         nodes.dedup_by_key(|(id, _)| *id);
@@ -90,6 +96,7 @@ impl Candidates {
         names.sort_unstable();
         names.dedup();
         Candidates {
+            shards,
             ids: nodes.iter().map(|(id, _)| *id).collect(),
             zone: nodes.iter().map(|(_, zone)| names.partition_point(|n| n < zone)).collect(),
             zones: names.len(),
@@ -99,7 +106,7 @@ impl Candidates {
     /// This hash must never change: another one would move every replica.
     fn score(&self, shard: u32, node: usize) -> u64 {
         let mut pair = [0; 12];
-        pair[..4].copy_from_slice(&shard.to_le_bytes());
+        pair[..4].copy_from_slice(&self.shards[shard as usize].0.to_le_bytes());
         pair[4..].copy_from_slice(&self.ids[node].0.to_le_bytes());
         xxhash_rust::xxh3::xxh3_64(&pair)
     }
@@ -521,7 +528,12 @@ mod tests {
         let nodes: Vec<(NodeId, Option<&str>)> = (1..).map(NodeId).zip(zones.map(Some)).collect();
         let mut sets = vec![vec![0, 1]; 4];
         sets.extend(vec![vec![3, 4]; 3]);
-        let mut table = Table { candidates: Candidates::new(&nodes), sets, load: vec![4, 4, 0, 3, 3], bound: 3 };
+        let mut table = Table {
+            candidates: Candidates::new((0..7).map(ShardId).collect(), &nodes),
+            sets,
+            load: vec![4, 4, 0, 3, 3],
+            bound: 3,
+        };
         table.relieve();
         let mut load = vec![0; 5];
         for set in &table.sets {

@@ -1,8 +1,10 @@
 //! Decides which groups move next.
 
-use super::placement::{assign, meta_nodes};
+use super::placement::{assign_to, meta_nodes};
 use super::table::{MetaState, NO_INCARNATION};
+use crate::members::Member;
 use crema_core::{NodeId, ReplicaId, ShardId};
+use std::collections::BTreeMap;
 
 /// A change of one group's placement.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -22,7 +24,7 @@ pub struct Plan {
     approved: Vec<(NodeId, Option<String>)>,
     replication: u32,
     meta_before: Vec<NodeId>,
-    data: Vec<Vec<NodeId>>,
+    data: BTreeMap<ShardId, Vec<NodeId>>,
     meta: Vec<NodeId>,
 }
 
@@ -33,8 +35,9 @@ impl Plan {
         let mut nodes = state.approved();
         nodes.retain(|(id, _)| !without.contains(id));
         let present: Vec<NodeId> = state.meta.iter().map(|r| r.node).collect();
+        let ids = || state.live().map(|(id, _)| id);
         Plan {
-            data: assign(state.shards.len() as u32, state.replication, &nodes),
+            data: ids().zip(assign_to(ids().collect(), state.replication, &nodes)).collect(),
             meta: meta_nodes(&present, &nodes),
             approved: nodes.iter().map(|(id, zone)| (*id, zone.map(str::to_owned))).collect(),
             replication: state.replication,
@@ -47,24 +50,32 @@ impl Plan {
         let approved = self.approved.iter().map(|(id, zone)| (*id, zone.as_deref()));
         state.approved().into_iter().eq(approved)
             && self.replication == state.replication
-            && self.data.len() == state.shards.len()
+            && self.data.keys().copied().eq(state.live().map(|(id, _)| id))
             && state.meta.iter().map(|r| r.node).eq(self.meta_before.iter().copied())
     }
 
     /// A group's nodes, in the order in which they should lead.
     pub fn nodes(&self, shard: ShardId) -> &[NodeId] {
-        if shard.is_meta() { &self.meta } else { self.data.get(shard.0 as usize).map_or(&[], Vec::as_slice) }
+        if shard.is_meta() { &self.meta } else { self.data.get(&shard).map_or(&[], Vec::as_slice) }
     }
 
     /// How many groups move, or still have to.
     pub fn open(&self, state: &MetaState) -> usize {
-        state.groups().filter(|s| state.moving(*s).is_some() || self.differs(state, *s)).count()
+        state.groups().filter(|s| state.moving(*s).is_some() || differs(state.replicas(*s), self.nodes(*s))).count()
     }
 
-    fn differs(&self, state: &MetaState, shard: ShardId) -> bool {
-        let wanted = self.nodes(shard);
-        let present = state.replicas(shard);
-        present.len() != wanted.len() || present.iter().any(|r| !wanted.contains(&r.node))
+    /// While shards split or merge, the plan changes all the time. So only groups that need repair follow it, and the
+    /// right shard of a merge follows the left one.
+    fn wanted(&self, state: &MetaState, shard: ShardId) -> Vec<NodeId> {
+        let nodes = |shard| Vec::from_iter(state.replicas(shard).iter().map(|replica| replica.node));
+        let is_approved = |node: &NodeId| state.nodes.get(node).is_some_and(|record| record.approved);
+        let is_sound = |shard| nodes(shard).iter().all(is_approved) && nodes(shard).len() == self.nodes(shard).len();
+        match state.shape.merge {
+            _ if state.shape.changing().is_none() || shard.is_meta() => self.nodes(shard).to_vec(),
+            Some([left, right]) if right == shard && is_sound(left) => nodes(left),
+            _ if is_sound(shard) => nodes(shard),
+            _ => self.nodes(shard).to_vec(),
+        }
     }
 
     /// The next moves, so that at most `most` groups move at a time, and only to live nodes. A moving group keeps its
@@ -75,7 +86,7 @@ impl Plan {
         let (mut moves, mut reordered) = (Vec::new(), 0);
         // The meta group first: the others depend on it.
         for shard in std::iter::once(ShardId::META).chain(state.groups().filter(|s| !s.is_meta())) {
-            let (wanted, present) = (self.nodes(shard), state.replicas(shard));
+            let (wanted, present) = (self.wanted(state, shard), state.replicas(shard));
             if wanted.is_empty() || present.iter().map(|r| r.node).eq(wanted.iter().copied()) {
                 continue;
             }
@@ -85,7 +96,7 @@ impl Plan {
             }
             let arrives = wanted.iter().all(|n| present.iter().any(|r| r.node == *n) || live(*n));
             let approved = |n: NodeId| state.nodes.get(&n).is_some_and(|r| r.approved);
-            let due = if !self.differs(state, shard) {
+            let due = if !differs(present, &wanted) {
                 reordered += 1;
                 reordered <= most && state.moving(shard).is_none()
             } else if state.moving(shard).is_some() {
@@ -98,11 +109,15 @@ impl Plan {
             };
             if due {
                 let was = present.iter().map(|r| r.id).collect();
-                moves.push(Move { shard, was, nodes: wanted.to_vec() });
+                moves.push(Move { shard, was, nodes: wanted });
             }
         }
         moves
     }
+}
+
+fn differs(present: &[Member], wanted: &[NodeId]) -> bool {
+    present.len() != wanted.len() || present.iter().any(|r| !wanted.contains(&r.node))
 }
 
 #[cfg(test)]

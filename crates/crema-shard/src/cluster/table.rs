@@ -22,12 +22,16 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+mod lineage;
 mod machine;
+mod shape;
 mod split;
 
 pub use crate::message::Divided;
+pub use lineage::Lineage;
 pub use machine::{MetaCommand, MetaMachine};
-pub use split::{InitialMembers, Intent, Origin, SplitError};
+pub use shape::{End, Shape};
+pub use split::{InitialMembers, Intent, Origin};
 
 /// Most bytes of an encoded table. The other limits here ensure it.
 pub const MAX_STATE_BYTES: usize = 9_728 * 1024;
@@ -44,7 +48,7 @@ const MAX_START: u64 = 1 << 60;
 const STATE_VERSION: u8 = 4;
 /// [`Shared`] follows the table. Only a cluster of version 12 has such a table.
 const STATE_VERSION_WITH_SHARED: u8 = 5;
-/// The intent and the splits of each shard follow those. Only a table that has had an intent has them.
+/// The [`Shape`] and the history of each shard follow those. Only a cluster of version 14 has them.
 const STATE_VERSION_WITH_SPLITS: u8 = 6;
 
 /// The record of one node.
@@ -162,7 +166,7 @@ pub const MAX_MOVING: usize = 1024;
 /// The placement of one shard.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShardPlacement {
-    /// The slots it owns.
+    /// The slots it owns. After its end, the range is empty, and keeps its start.
     pub range: SlotRange,
     /// Epoch of its last change.
     pub epoch: Epoch,
@@ -173,17 +177,20 @@ pub struct ShardPlacement {
     pub recreated: Option<Recreated>,
     /// Set until its members match `replicas`.
     pub moving: Option<Moving>,
-    /// How often it has given slots away.
+    /// How often its slots have changed.
     #[serde(skip)]
     pub splits: u32,
     /// Set if it is the child of a split.
     #[serde(skip)]
     pub origin: Option<Origin>,
+    /// Set if another shard has absorbed it. Then it has no replicas.
+    #[serde(skip)]
+    pub end: Option<End>,
 }
 
 #[derive(Serialize, Deserialize)]
-struct AllSplits(
-    #[serde(deserialize_with = "bounded_vec::<_, _, { MAX_SHARDS as usize }>")] Vec<(u32, Option<Origin>)>,
+struct Histories(
+    #[serde(deserialize_with = "bounded_vec::<_, _, { MAX_SHARDS as usize }>")] Vec<(u32, Option<Origin>, Option<End>)>,
 );
 
 /// The cluster's table.
@@ -214,7 +221,7 @@ pub struct MetaState {
     /// Removed nodes.
     #[serde(deserialize_with = "bounded_map::<_, _, _, MAX_DEPARTED>")]
     pub departed: BTreeMap<NodeId, Departed>,
-    /// Data shards by id. Their slots can have another order.
+    /// Data shards by id, with those that have ended. Their slots can have another order.
     #[serde(deserialize_with = "bounded_vec::<_, _, { MAX_SHARDS as usize }>")]
     pub shards: Vec<ShardPlacement>,
     /// The meta group's replicas.
@@ -229,9 +236,9 @@ pub struct MetaState {
     /// Users and settings.
     #[serde(skip)]
     pub shared: Arc<Shared>,
-    /// The open split.
+    /// How its shards change.
     #[serde(skip)]
-    pub intent: Option<Intent>,
+    pub shape: Shape,
 }
 
 impl MetaState {
@@ -281,6 +288,7 @@ impl MetaState {
                 moving: None,
                 splits: 0,
                 origin: None,
+                end: None,
             })
             .collect();
         MetaState {
@@ -301,7 +309,7 @@ impl MetaState {
             meta_recreated: None,
             recovery: None,
             shared: Arc::default(),
-            intent: None,
+            shape: Shape::default(),
         }
     }
 
@@ -337,9 +345,7 @@ impl MetaState {
         })?;
         self.check_group("the meta group", &self.meta, self.meta_moving.as_ref(), &mut ids)?;
         let mut end = 0;
-        let mut by_slot = Vec::from_iter(self.shards.iter().enumerate());
-        by_slot.sort_by_key(|(_, shard)| shard.range.start);
-        for (i, shard) in by_slot {
+        for (ShardId(i), shard) in self.by_slot() {
             ensure(shard.range.start == end && !shard.range.is_empty(), &|| {
                 format!(
                     "shard {i} owns slots {}..{} but the previous shard ends at {end}",
@@ -354,7 +360,7 @@ impl MetaState {
             self.check_start(&format!("shard {i}"), shard.recreated)?;
         }
         self.check_start("the meta group", self.meta_recreated)?;
-        self.check_splits()?;
+        self.check_shape()?;
         let moving = self.groups().filter(|s| self.moving(*s).is_some()).count();
         ensure(moving <= MAX_MOVING, &|| format!("{moving} groups move"))?;
         ensure(end == SLOT_COUNT, &|| format!("the shards end at slot {end} of {SLOT_COUNT}"))
@@ -419,9 +425,9 @@ impl MetaState {
     /// A version, then postcard. Equal tables have equal bytes.
     pub fn encode(&self) -> Vec<u8> {
         match self.shared.revision {
-            _ if self.intent.is_some() || self.shards.iter().any(|shard| shard.splits > 0) => {
-                let splits = AllSplits(self.shards.iter().map(|shard| (shard.splits, shard.origin)).collect());
-                encode_versioned(STATE_VERSION_WITH_SPLITS, &(self, &*self.shared, self.intent, splits))
+            _ if self.shape != Shape::default() || self.shards.iter().any(|shard| shard.splits > 0) => {
+                let all = Histories(self.shards.iter().map(|shard| (shard.splits, shard.origin, shard.end)).collect());
+                encode_versioned(STATE_VERSION_WITH_SPLITS, &(self, &*self.shared, self.shape, all))
             }
             0 => encode_versioned(STATE_VERSION, self),
             _ => encode_versioned(STATE_VERSION_WITH_SHARED, &(self, &*self.shared)),
@@ -434,10 +440,10 @@ impl MetaState {
             return Err(CodecError::TooLarge);
         }
         if bytes.first() == Some(&STATE_VERSION_WITH_SPLITS) {
-            let (mut state, shared, intent, AllSplits(all)): (MetaState, _, _, _) =
+            let (mut state, shared, shape, Histories(all)): (MetaState, _, _, _) =
                 decode_versioned(STATE_VERSION_WITH_SPLITS, bytes)?;
-            state.shards.iter_mut().zip(all).for_each(|(shard, splits)| (shard.splits, shard.origin) = splits);
-            return Ok(MetaState { shared: Arc::new(shared), intent, ..state });
+            state.shards.iter_mut().zip(all).for_each(|(shard, past)| (shard.splits, shard.origin, shard.end) = past);
+            return Ok(MetaState { shared: Arc::new(shared), shape, ..state });
         }
         if bytes.first() != Some(&STATE_VERSION_WITH_SHARED) {
             return decode_versioned(STATE_VERSION, bytes);
@@ -511,7 +517,7 @@ impl MetaState {
         }
         // First indexes and terms grow with the generation too: an active table may be lost with its proposer.
         let before = u64::from(generation - 1);
-        for group in groups {
+        for group in groups.iter().filter(|group| self.end_of(group.shard).is_none()) {
             let index = group.index.max(LogIndex(before << 44));
             let term = group.term.max(Term(before << 20));
             if !state.recreate_group(&Recreation { index, term, ..*group }) {
@@ -522,9 +528,26 @@ impl MetaState {
         Ok(state)
     }
 
-    /// The placement of a data shard.
+    /// The placement of a data shard that has not ended.
     pub fn shard(&self, shard: ShardId) -> Option<&ShardPlacement> {
-        self.shards.get(shard.0 as usize)
+        self.shards.get(shard.0 as usize).filter(|shard| shard.end.is_none())
+    }
+
+    /// All of those, ascending.
+    pub fn live(&self) -> impl Iterator<Item = (ShardId, &ShardPlacement)> {
+        (0..).map(ShardId).zip(&self.shards).filter(|(_, shard)| shard.end.is_none())
+    }
+
+    /// The same, in the order of their slots.
+    pub fn by_slot(&self) -> Vec<(ShardId, &ShardPlacement)> {
+        let mut shards = Vec::from_iter(self.live());
+        shards.sort_by_key(|(_, shard)| shard.range.start);
+        shards
+    }
+
+    /// The owners of the slots.
+    pub fn slots(&self) -> crate::slot_map::SlotMap {
+        self.live().map(|(id, shard)| (shard.range, id)).collect()
     }
 
     /// A group's replicas by placement.
@@ -574,8 +597,8 @@ impl MetaState {
     }
 
     /// All groups, the meta group last.
-    pub fn groups(&self) -> impl Iterator<Item = ShardId> + use<> {
-        (0..self.shards.len() as u32).map(ShardId).chain([ShardId::META])
+    pub fn groups(&self) -> impl Iterator<Item = ShardId> {
+        self.live().map(|(id, _)| id).chain([ShardId::META])
     }
 
     /// Where a group starts, if it was re-created.

@@ -47,6 +47,7 @@ pub mod waits;
 pub mod wide_waits;
 
 pub(crate) use flow::{is_same_request, is_short_read};
+pub(crate) use moved::ENDED;
 
 /// It has no lane, so its writes get no completion.
 const CONFIRMS: ConnId = ConnId(u64::MAX - 4);
@@ -68,6 +69,8 @@ pub struct Gateway {
     flows: flows::Flows,
     pending: BTreeSet<ShardId>,
     active: BTreeSet<ShardId>,
+    /// See [`Gateway::ended`].
+    ended: Vec<ShardId>,
     lanes: IdMap<(ConnId, ShardId), Lane>,
     /// The longest waiting first.
     waiting_for_memory: VecDeque<(ConnId, ShardId)>,
@@ -200,10 +203,10 @@ impl Gateway {
         self.retries
     }
 
-    /// Takes a request. Refuses it if the shard does not exist.
+    /// Takes a request. Refuses it if the shard does not exist, or has ended.
     pub fn submit(&mut self, request: ShardRequest, done: &mut Vec<Completion>) {
         let (conn, shard) = (request.conn, request.target);
-        if self.flows.get(shard).is_none() {
+        if self.flows.get(shard).is_none_or(|flow| flow.splits == ENDED) {
             let result = ClientResult::NotApplied(Refusal::WrongShard);
             done.push(Completion::of(&request, result));
             return;

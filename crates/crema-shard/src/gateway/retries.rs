@@ -170,7 +170,10 @@ impl Gateway {
     /// Each write confirms the replies before it. An idle flow sends an empty one, so that the replicas can free them.
     fn confirm_large_replies(&mut self, shard: ShardId, now: MonoTime) {
         let flow = &mut self.flows[shard];
-        if flow.window.is_empty() && std::mem::take(&mut flow.unconfirmed_bytes) > IDLE_SESSION_BYTES {
+        if flow.window.is_empty()
+            && std::mem::take(&mut flow.unconfirmed_bytes) > IDLE_SESSION_BYTES
+            && flow.splits != super::ENDED
+        {
             self.push_own_write(shard, (CONFIRMS, Token(0)), empty_write(shard), now.after(4 * STALL));
         }
     }

@@ -210,11 +210,17 @@ impl Waits {
     }
 
     /// Follows the waiters that splits have moved. A child has the leases and the held replies of its parent.
-    pub fn set_map(&mut self, map: &SlotMap, now: MonoTime) {
+    ///
+    /// After a merge, the lease and the order of replies are those of the heir. So moved waiters register again. So do
+    /// those with several keys, because a split may have dropped them in between.
+    pub fn set_map(&mut self, map: &SlotMap, has_merged: bool, now: MonoTime) {
         self.map = map.clone();
         for (shard, of_shard) in &mut self.shards {
             let mut own = map.within(crema_core::SlotRange::ALL).iter().filter(|(_, id)| id == shard);
-            of_shard.slot = own.next().map_or(of_shard.slot, |(range, _)| Slot(range.start));
+            match own.next() {
+                Some((range, _)) => of_shard.slot = Slot(range.start),
+                None => (of_shard.lease, of_shard.fetching) = (None, None),
+            }
         }
         for number in
             Vec::from_iter(self.waits.keys().copied()).into_iter().filter(|_| !planted(Mutant::ConfirmAtParent))
@@ -222,12 +228,14 @@ impl Waits {
             let Some(wait) = self.waits.get_mut(&number) else { continue };
             let mut shards = Vec::from_iter(wait.slots.iter().filter_map(|slot| map.shard_of(*slot)));
             shards.dedup();
-            let Some(first) = shards.pop().filter(|first| *first != wait.shard || !shards.is_empty()) else { continue };
+            let is_touched = shards.len() > 1 || has_merged && wait.slots.len() > 1;
+            let Some(first) = shards.pop().filter(|first| *first != wait.shard || is_touched) else { continue };
+            wait.uncertain.take_if(|_| has_merged);
             (wait.further, wait.has_moved) = ((!shards.is_empty()).then_some(shards), true);
             let is_waiting = wait.phase == Phase::Waiting;
             self.move_to(number, first);
             if is_waiting {
-                self.enter(number, Phase::Waiting, now);
+                self.enter(number, if has_merged { REGISTERING } else { Phase::Waiting }, now);
             }
         }
         self.continue_parked(now);

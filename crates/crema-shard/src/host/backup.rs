@@ -8,23 +8,25 @@ use super::Host;
 use crate::cluster::table::ShardPlacement;
 use crate::effect::{BackupEvent, ClientResult, Send};
 use crate::input::{BackupRequest, ClientRequest, ConnId, ReadLevel, Target, Token};
-use crate::message::{BackupBody, BackupEnd, BackupMessage, BackupReport, BackupStep, Channel, encode_backup};
+use crate::message::{BackupBody, BackupEnd, BackupMessage, BackupReport, BackupStep, Channel, Control, encode_backup};
 use crema_core::operation::backup::Cut;
 use crema_core::operation::wide::Wide;
-use crema_core::version::BACKUP_VERSION;
+use crema_core::version::{BACKUP_VERSION, SPLIT_VERSION};
 use crema_core::{MonoTime, NodeId, Now, Reply, Restore, ShardId, Slot, SlotRange, encode_ops};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 /// Carries the cuts. No client has it.
 const CUT_CONN: ConnId = ConnId(u64::MAX - 9);
 /// For renewals, and for pulls without an answer.
 const REPEAT_AFTER: Duration = Duration::from_secs(1);
+/// After this time, another node's backup counts as ended.
+const SILENCE: Duration = Duration::from_secs(3);
 /// A replica that is not ready after this time gives its place to the next one.
 const TURN: Duration = Duration::from_secs(3);
 /// A backup fails after so long without progress.
 const PATIENCE: Duration = Duration::from_secs(40);
-pub(super) const HAS_SPLIT: &str = "a shard has split meanwhile: try again";
+const HAS_SPLIT: &str = "a shard has split or merged meanwhile: try again";
 
 #[derive(Default)]
 pub(super) struct Backups {
@@ -33,6 +35,8 @@ pub(super) struct Backups {
     begun: u64,
     /// Cuts without a result.
     open_cuts: usize,
+    /// The other nodes that make one, and when they have said so.
+    others: BTreeMap<NodeId, MonoTime>,
 }
 
 struct Backup {
@@ -114,8 +118,6 @@ impl Host {
                 "it needs cluster version {BACKUP_VERSION}: upgrade all nodes, and run `crema upgrade finalize`"
             ));
         }
-        let mut shards = Vec::from_iter((0..).map(ShardId).zip(&state.shards));
-        shards.sort_by_key(|(_, placement)| placement.range.start);
         let new = |(shard, placement): (_, &ShardPlacement)| Source {
             shard,
             range: placement.range,
@@ -125,13 +127,42 @@ impl Host {
             keys: None,
             refusal: None,
         };
-        let sources = shards.into_iter().map(new).collect();
+        let sources = state.by_slot().into_iter().map(new).collect();
         self.backups.begun += 1;
         let (id, stage) = (self.config.entropy[0].wrapping_add(self.backups.begun), Stage::Reserving);
         self.backups.own =
             Some(Backup { number, id, stage, sources, wanted: 0, progress: now.mono, renewed: now.mono });
+        self.announce_backup();
         self.reserve(now);
         Ok(())
+    }
+
+    fn announce_backup(&mut self) {
+        if self.state.as_ref().is_some_and(|state| state.cluster_version >= SPLIT_VERSION) {
+            self.control_to_all(&Control::BacksUp(self.backups.own.is_some()));
+        }
+    }
+
+    pub(super) fn note_backup(&mut self, from: NodeId, goes_on: bool, now: Now) {
+        self.backups.others.retain(|node, at| *node != from && now.mono.since(*at) < SILENCE);
+        self.backups.others.extend(goes_on.then_some((from, now.mono)));
+    }
+
+    /// Whether any node makes a backup. A split or merge would end it.
+    pub(super) fn waits_for_backup(&self, now: Now) -> bool {
+        self.backups.own.is_some() || self.backups.others.values().any(|at| now.mono.since(*at) < SILENCE)
+    }
+
+    /// The slots of a shard have changed just before it learned of the backup. The caller notices nothing, unless the
+    /// backup has its moment already.
+    pub(super) fn restart_backup(&mut self, now: Now) {
+        let Some(own) = self.backups.own.as_ref().filter(|own| !matches!(own.stage, Stage::Reading(..))) else {
+            return self.fail_backup(now, HAS_SPLIT.to_owned());
+        };
+        let (number, wanted) = (own.number, own.wanted);
+        self.release_backup(now);
+        self.take_backup_request(now, number, BackupRequest::Begin);
+        self.backups.own.iter_mut().for_each(|own| own.wanted = wanted);
     }
 
     pub(super) fn tick_backups(&mut self, now: Now) {
@@ -148,6 +179,7 @@ impl Host {
             own.renewed = now.mono;
             let reserved = own.sources.iter().filter(|source| source.keys.is_some());
             let steps = reserved.filter_map(|source| Some((source.node?, source.shard, BackupStep::Keep))).collect();
+            self.announce_backup();
             self.send_steps(now, steps);
         }
         self.reserve(now);
@@ -293,8 +325,10 @@ impl Host {
                     own.sources.pop_front();
                     self.send_steps(now, vec![(from, shard, BackupStep::Release)]);
                 }
-                let done = self.backups.own.take_if(|own| own.sources.is_empty());
-                self.out.backups.extend(done.map(|own| (own.number, BackupEvent::Done)));
+                if let Some(done) = self.backups.own.take_if(|own| own.sources.is_empty()) {
+                    self.out.backups.push((done.number, BackupEvent::Done));
+                    self.announce_backup();
+                }
                 self.pull(now);
             }
             _ => {}
@@ -302,12 +336,20 @@ impl Host {
     }
 
     pub(super) fn fail_backup(&mut self, now: Now, why: String) {
-        let Some(Backup { number, id, sources, .. }) = self.backups.own.take() else { return };
+        if let Some(number) = self.release_backup(now) {
+            self.out.backups.push((number, BackupEvent::Failed(why)));
+            self.announce_backup();
+        }
+    }
+
+    /// Returns its number.
+    fn release_backup(&mut self, now: Now) -> Option<u64> {
+        let Backup { number, id, sources, .. } = self.backups.own.take()?;
         for Source { shard, node, .. } in sources {
             let release = BackupMessage { backup: id, shard, body: BackupBody::Step(BackupStep::Release) };
             node.into_iter().for_each(|node| self.send_backup(now, node, release.clone()));
         }
-        self.out.backups.push((number, BackupEvent::Failed(why)));
+        Some(number)
     }
 
     /// A replica of this node answers at once, so the backup can end in between.

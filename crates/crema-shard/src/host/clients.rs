@@ -38,6 +38,7 @@ impl Host {
             let result = ClientResult::NotApplied(Refusal::NotReady);
             return self.out.completions.push(Completion::of(&request, result));
         }
+        self.shaping.sampler.count(&request);
         self.dispatcher.submit(request);
         self.send_parts(now);
     }
@@ -138,7 +139,7 @@ impl Host {
             match self
                 .replicas
                 .get(request.target)
-                .filter(|r| !r.is_outdated(splits))
+                .filter(|r| !r.is_outdated(splits) && !r.lacks_merge(splits))
                 .and_then(|r| r.observe(&request.ops))
             {
                 Some(reply) => {

@@ -26,6 +26,8 @@ pub struct HostConfig {
     pub generation: u32,
     /// Data shards of a new cluster, 1 to 16,384.
     pub shards: u32,
+    /// Whether a new cluster splits and merges them by itself.
+    pub has_rules: bool,
     /// Replicas of each shard, 1 to 7.
     pub replication: u32,
     /// Its addresses.

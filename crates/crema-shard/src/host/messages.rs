@@ -74,10 +74,12 @@ impl Host {
 
     /// Follows the changes of all shards, if clients of this node need that.
     pub(super) fn feed_clients(&mut self, now: Now) {
-        let Some(state) = &self.state else { return };
+        if self.state.is_none() {
+            return;
+        }
         let (deliveries, completions) = (&mut self.out.deliveries, &mut self.out.completions);
-        let tracker = self.config.process().tracker();
-        for request in self.pubsub.feed(tracker, &state.shards, now.mono, deliveries, completions) {
+        let (tracker, shards) = (self.config.process().tracker(), (self.dispatcher.map(), &*self.lineage));
+        for request in self.pubsub.feed(tracker, shards, now.mono, deliveries, completions) {
             self.gateway.submit(request, completions);
         }
     }

@@ -9,7 +9,7 @@
 //! while its heartbeats arrive. Only live nodes get requests and leaderships.
 
 use crate::cluster::bootstrap::{Bootstrap, BootstrapConfig};
-use crate::cluster::table::MetaState;
+use crate::cluster::table::{Lineage, MetaState};
 use crate::effect::{BadFrame, Effects, Send};
 use crate::gateway::Gateway;
 use crate::gateway::relaxed::RelaxedReads;
@@ -49,7 +49,9 @@ mod recovering;
 pub mod replicas;
 mod reservations;
 mod routes;
+mod sampler;
 mod scripts;
+mod shaping;
 mod splitting;
 mod table;
 mod tick;
@@ -89,6 +91,8 @@ pub struct Host {
     router: Router,
     bootstrap: Bootstrap,
     state: Option<Arc<MetaState>>,
+    /// Of `state`.
+    lineage: Arc<Lineage>,
     peers: BTreeMap<NodeId, Peer>,
     paths: Paths,
     /// Frames that already have their path: heartbeats, and the frames of other nodes.
@@ -128,6 +132,7 @@ pub struct Host {
     drained: bool,
     recovering: Recovering,
     placing: Placing,
+    shaping: shaping::Shaping,
     observing: Observing,
     busy_shards: BusyShards,
     backups: backup::Backups,
@@ -155,6 +160,7 @@ impl Host {
             members: if config.uuid.is_none() { config.initial_members.clone() } else { Vec::new() },
             uuid: config.uuid,
             shards: config.shards,
+            has_rules: config.has_rules,
             replication: config.replication,
             entropy: config.entropy,
         });
@@ -184,6 +190,7 @@ impl Host {
             router: Router::default(),
             bootstrap,
             state: None,
+            lineage: Arc::default(),
             peers: BTreeMap::new(),
             paths: Paths::new(config.node, config.timing.heartbeat_timeout),
             routed: Vec::new(),
@@ -219,6 +226,7 @@ impl Host {
             drained: false,
             recovering: Recovering::default(),
             placing: Placing::default(),
+            shaping: Default::default(),
             observing: Observing::default(),
             busy_shards: BusyShards::default(),
             backups: Default::default(),
@@ -288,7 +296,8 @@ impl Host {
                 self.replicas.checkpoint_written(shard, replica, file, seq, &mut self.out)
             }
             Input::Backup(number, request) => self.take_backup_request(now, number, request),
-            Input::Split(parent, at) => self.ask_for_split(parent, at, true),
+            Input::Reshape(change) => self.ask_for_change(change, true, now),
+            Input::Busy(percent) => self.shaping.busy_percent = percent,
             Input::Recover(request) => self.recover(now, request),
             Input::ChangeVoters(request) => self.change_voters(now, request),
             Input::Drain => {

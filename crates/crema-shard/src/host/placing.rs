@@ -102,11 +102,11 @@ impl Host {
         self.placing.next_check = now.mono;
     }
 
-    /// How many groups are not where they belong, or have still to split.
+    /// How many groups are not where they belong, and how many splits and merges are left.
     pub fn moves_open(&self) -> usize {
         match (&self.state, &self.placing.plan) {
             (None, _) => 0,
-            (Some(state), Some(plan)) if plan.is_of(state) => plan.open(state) + usize::from(state.intent.is_some()),
+            (Some(state), Some(plan)) if plan.is_of(state) => plan.open(state) + state.changes_open(),
             // A new plan follows soon.
             (Some(_), _) => 1,
         }
@@ -126,9 +126,13 @@ impl Host {
         self.report_settled();
         if self.decides() {
             self.placing.decides_since.get_or_insert(now.mono);
-            self.plan_moves(now);
+            // A change of the shards also changes the plan.
+            if !self.plan_changes(now) {
+                self.plan_moves(now);
+            }
             self.auto_voters(now);
         } else {
+            self.shaping.stop_deciding();
             self.placing.decides_since = None;
             self.placing.seen.clear();
         }

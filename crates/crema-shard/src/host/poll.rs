@@ -116,6 +116,10 @@ impl Host {
             return;
         }
         self.observing.tracer.begin(Stage::Leader, r.shard, ticket, &r.body, now.mono);
+        if self.lineage.end(r.shard).is_some() {
+            let answer = self.answer_for_absorbed(r.shard, r.body);
+            return self.out.host.answers.extend(answer.map(|answer| (r.shard, ticket, answer)));
+        }
         match r.body {
             RequestBody::Write { tag, ops } => {
                 self.replicas.write(r.shard, ticket, (tag, r.splits), ops, now, &mut self.out)

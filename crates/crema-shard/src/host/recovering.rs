@@ -423,8 +423,9 @@ impl Host {
                 state.generation
             ));
         }
-        if self.state.as_ref().is_some_and(|mine| mine.shards.len() > state.shards.len()) {
-            return Err("the record lacks a shard that the node knows".to_owned());
+        let has_ended = |mine: &MetaState| state.live().any(|(shard, _)| mine.end_of(shard).is_some());
+        if self.state.as_ref().is_some_and(|mine| mine.shards.len() > state.shards.len() || has_ended(mine)) {
+            return Err("the record lacks a split or merge that the node knows".to_owned());
         }
         if state.nodes.get(&self.config.node).map(|n| n.incarnation) != Some(self.config.incarnation) {
             return Err("the record does not name the present incarnation of the node".to_owned());
@@ -649,7 +650,11 @@ impl Host {
         if let Some(node) = here.first().filter(|_| !placed.contains(&self.config.node)) {
             return Err(format!("this node has no replica of the meta group: ask node {node} to recover it"));
         }
-        let base = MetaState { generation: base.generation.max(generation), ..base };
+        let mut base = MetaState { generation: base.generation.max(generation), ..base };
+        // The absorbed replicas are gone.
+        while let Some(report) = self.replicas.unreported_merge(&base) {
+            base.record_merge(report);
+        }
         self.propose(request, base, &nodes, &stopped_incarnations, &recreate, epoch, result, now)
     }
 
@@ -692,6 +697,7 @@ impl Host {
         let c = &self.config;
         let (secret, shards, replicas) = (c.entropy[2], c.shards, c.replication);
         let base = MetaState::bootstrap(uuid, c.cluster.clone(), secret, now.wall, &here, shards, replicas);
+        let base = base.with_rules(c.has_rules);
         let begin = |shard: ShardId| {
             let recreated_by =
                 if shard.is_meta() { Some(c.node) } else { base.replicas(shard).first().map(|r| r.node) };

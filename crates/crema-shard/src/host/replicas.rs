@@ -32,6 +32,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 mod children;
+mod heirs;
 mod memory;
 
 const EXPIRY_CHECK_PERIOD: Duration = Duration::from_secs(1);
@@ -83,6 +84,8 @@ struct Persisting {
 pub struct Replicas {
     options: ReplicaOptions,
     data: Vec<Option<Box<Replica>>>,
+    /// How many the table has.
+    shards: usize,
     meta: Option<Box<Replica>>,
     /// Which replicas in `data` do not sleep. A node can have thousands that do.
     awake: Vec<bool>,
@@ -114,7 +117,9 @@ pub struct Replicas {
     /// has a leader, the group may need the retired one's data.
     successors: BTreeMap<ShardId, (ReplicaId, bool)>,
     children: children::Children,
-    /// Whether the table must be applied again, because of a split.
+    /// The shards whose replicas wait for the state of their right neighbours.
+    absorbing: BTreeSet<ShardId>,
+    /// Whether the table must be applied again, because of a split or merge.
     is_delayed: bool,
 }
 
@@ -124,6 +129,7 @@ impl Replicas {
         Replicas {
             options,
             data: Vec::new(),
+            shards: 0,
             meta: None,
             awake: Vec::new(),
             dirty: BTreeSet::new(),
@@ -145,6 +151,7 @@ impl Replicas {
             to_delete: Vec::new(),
             successors: BTreeMap::new(),
             children: Default::default(),
+            absorbing: BTreeSet::new(),
             is_delayed: false,
         }
     }
@@ -154,6 +161,7 @@ impl Replicas {
     pub fn bootstrap(&mut self, state: &Arc<MetaState>, now: Now, out: &mut Effects) -> Result<(), String> {
         assert!(self.meta.is_none() && self.data.is_empty(), "a cluster is created only once");
         self.data.resize_with(state.shards.len(), || None);
+        self.shards = state.shards.len();
         for shard in state.groups() {
             let placed = state.replicas(shard);
             let any_incarnation = planted(Mutant::VoteAfterWipe);
@@ -178,8 +186,8 @@ impl Replicas {
     /// Restores replicas from disk.
     pub fn recover(&mut self, recovered: Vec<Recovered>, now: Now, out: &mut Effects) -> Result<(), String> {
         let groups = recovered.iter().filter(|r| !r.record.shard.is_meta()).map(|r| r.record.shard.0 + 1).max();
-        let groups = groups.unwrap_or(0) as usize;
-        self.data.resize_with(groups, || None);
+        self.data.resize_with(groups.unwrap_or(0) as usize, || None);
+        self.shards = recovered.len().saturating_sub(1);
         let mut recovered = recovered;
         recovered.sort_by_key(|r| r.record.id);
         for r in recovered {
@@ -193,7 +201,7 @@ impl Replicas {
                 self.meta_log_end = last.max(r.record.begins_at().index);
             }
             let members = r.record.begins_at().members;
-            let init = ReplicaInit { members, log_time, ..self.init(shard, id, r.machine, groups) };
+            let init = ReplicaInit { members, log_time, ..self.init(shard, id, r.machine) };
             let logger = self.logger.new(slog::o!("shard" => shard.0));
             let replica = Replica::recovered(init, &r.record, r.hard, r.entries, &logger, now);
             let mut replica = replica.map_err(|e| format!("the replica of shard {shard} cannot be restored: {e}"))?;
@@ -214,20 +222,20 @@ impl Replicas {
             }
             None => Machine::Meta(Box::new(MetaMachine::new(state.clone(), applied))),
         };
-        ReplicaInit { log_time, ..self.init(shard, id, machine, state.shards.len()) }
+        ReplicaInit { log_time, ..self.init(shard, id, machine) }
     }
 
-    /// For each replica of a cluster with so many shards.
-    fn max_log_bytes(&self, shards: usize) -> usize {
+    /// For each replica.
+    fn max_log_bytes(&self) -> usize {
         let o = &self.options;
         // An entry keeps the frame that it came in, which can be as large again.
         let most = if o.memory.max_memory == 0 { u64::MAX } else { o.memory.max_memory / 16 };
         let all = o.max_log_bytes.min(usize::try_from(most).unwrap_or(usize::MAX));
-        (all / (1 + shards)).max(MIN_LOG_BYTES.min(all))
+        (all / (1 + self.shards)).max(MIN_LOG_BYTES.min(all))
     }
 
-    fn init(&self, shard: ShardId, id: ReplicaId, machine: Machine, shards: usize) -> ReplicaInit {
-        let (o, groups) = (&self.options, 1 + shards as u64);
+    fn init(&self, shard: ShardId, id: ReplicaId, machine: Machine) -> ReplicaInit {
+        let (o, groups) = (&self.options, 1 + self.shards as u64);
         ReplicaInit {
             shard,
             id,
@@ -235,7 +243,7 @@ impl Replicas {
             machine,
             log_time: LogTime(0),
             timing: o.timing,
-            max_log_bytes: self.max_log_bytes(shards),
+            max_log_bytes: self.max_log_bytes(),
             context_prefix: o.unique,
             read_mode: o.read_mode,
             chunk_bytes: o.chunk_bytes,
@@ -273,6 +281,9 @@ impl Replicas {
         (self.postponed, self.is_delayed) = (false, false);
         self.present = state.nodes.iter().map(|(n, r)| (*n, r.incarnation)).collect();
         self.grow(state.shards.len());
+        if std::mem::replace(&mut self.shards, state.live().count()) != self.shards {
+            self.tune_replicas(out);
+        }
         let (mut changed, mut unborn, mut spare) = (false, Vec::new(), children::Spare::default());
         // The meta group first: if it is re-created here, the others wait.
         for shard in std::iter::once(ShardId::META).chain(state.groups().filter(|s| !s.is_meta())) {
@@ -342,6 +353,7 @@ impl Replicas {
                 self.dirty.insert(shard);
             }
         }
+        changed |= self.delete_absorbed(state, out);
         self.divide_memory(state, now, out);
         Ok(changed)
     }
@@ -397,7 +409,7 @@ impl Replicas {
         let logger = self.logger.new(slog::o!("shard" => shard.0));
         let was = old.as_ref().map(|r| r.on_disk()).unwrap_or_default();
         // The rest of its log may have caused an earlier panic.
-        let legacy = catch_unwind(AssertUnwindSafe(|| old.and_then(|old| old.into_legacy(begins, epoch, out))));
+        let legacy = catch_unwind(AssertUnwindSafe(|| old.and_then(|mut old| self.legacy_of(state, &mut old, out))));
         let init = self.blank(state, shard, own.id, begins.index);
         let Ok(legacy) = legacy else {
             // Another node has to re-create the group.
@@ -405,15 +417,23 @@ impl Replicas {
             replica.fail("panicked because of the log of the previous group".to_owned(), out);
             return self.put(shard, replica);
         };
-        let (own_state, clock) = legacy.unzip();
+        let (own_state, clock) = legacy.map(|(data, clock)| (data.restarted(epoch, begins.index), clock)).unzip();
         let (range, splits) = state.shard(shard).map_or_else(Default::default, |placed| (placed.range, placed.splits));
         let inherited = (own_state.is_none() && !range.is_empty()).then(|| spare.take(range)).flatten();
         let (parent, inherited) = inherited.map(|(parent, data)| (parent, data.restarted(epoch, begins.index))).unzip();
-        let data = own_state.or(inherited).map(|data| spare.trim(parent.unwrap_or(shard), data, range));
+        // A state that is ahead of the table reports its changes later.
+        let data = own_state.or(inherited).map(|data| match data.splits().count() > splits {
+            true => data,
+            false => spare.trim(parent.unwrap_or(shard), data, range),
+        });
         let kept = data.is_some();
         let mut machine = data.map_or(init.machine, |data| Machine::Data(Box::new(data)));
         if let Machine::Data(data) = &mut machine {
             data.raise_splits(splits);
+            // Its neighbour may have absorbed it.
+            if let Some([home, _]) = state.shape.merge.filter(|[_, right]| *right == shard) {
+                data.seal(crema_core::WideId { home, ..Default::default() });
+            }
         }
         let (keys, log_time) = machine.data().map_or((0, init.log_time), |m| (m.keys(), m.log_time()));
         tracing::warn!(%shard, replica = %own.id, index = %begins.index, kept, keys, "this node re-creates the group");
@@ -800,9 +820,10 @@ impl Replicas {
             let again = self.with(shard, out, |r, out| {
                 r.set_cluster_version(cluster_version);
                 r.flush(now, &mut rooms, out, |number| readies.push((shard, number)));
-                (r.has_work(), r.awaits_room())
+                (r.has_work(), r.awaits_room(), r.awaited_merge().is_some())
             });
-            let (again, crowded) = again.unwrap_or_default();
+            let (again, crowded, absorbs) = again.unwrap_or_default();
+            self.absorbing.extend(absorbs.then_some(shard));
             self.create_children(shard, now, out);
             if again {
                 self.dirty.insert(shard);
@@ -815,6 +836,7 @@ impl Replicas {
                 bytes => _ = self.backlogs.insert(shard, bytes),
             }
         }
+        self.hand_over_states(now, out);
         self.rooms = rooms;
         self.backlog = self.backlogs.values().sum();
         // Another incarnation no longer has the receiver.

@@ -21,17 +21,26 @@ impl Host {
                 self.replicas.wake(shard, &mut self.out);
             }
             self.gateway.set_target(shard, target, now.mono);
+            self.route_to_heirs(now);
+        }
+    }
+
+    /// For the open writes of absorbed shards. Their old leaders have refused them, so they need not wait any longer.
+    pub(super) fn route_to_heirs(&mut self, now: Now) {
+        for shard in self.gateway.ended() {
+            self.gateway.set_target(shard, None, now.mono);
+            self.gateway.set_target(shard, self.target(shard), now.mono);
         }
     }
 
     pub(super) fn retarget_all(&mut self, now: Now) {
-        for i in 0..self.state.as_ref().map_or(0, |s| s.shards.len() as u32) {
-            self.route_changed(ShardId(i), now);
-        }
+        let Some(state) = self.state.clone() else { return };
+        state.live().for_each(|(shard, _)| self.route_changed(shard, now));
     }
 
     /// Where to send a shard's requests. Without a known leader or a replica here, any replica: it names the leader.
     pub(super) fn target(&self, shard: ShardId) -> Option<Target> {
+        let shard = self.state.as_ref().map_or(shard, |state| state.heir_of(shard));
         let claim = self.router.claim(shard);
         if let Some(node) = claim.leader {
             return Some(Target { node, term: claim.term });

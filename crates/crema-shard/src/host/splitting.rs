@@ -1,33 +1,21 @@
-//! The steps of a split between the table and the parent's leader, and what a node does when slots have moved. See
-//! `docs/design/split.md`.
+//! The steps of splits and merges between the table and the shards, and what a node does when slots have moved. See
+//! `docs/design/split.md` and `merge.md`.
 
 use super::Host;
-use crate::cluster::table::{MetaCommand, MetaState};
-use crate::message::Control;
-use crate::slot_map::SlotMap;
+use crate::cluster::table::{Lineage, MetaCommand};
+use crate::gateway::ENDED;
+use crate::message::{Answer, Control, RequestBody, United, WideReport, WideStep};
+use crate::replica::Replica;
 use crema_core::version::SPLIT_VERSION;
-use crema_core::{Now, ShardId, Slot};
+use crema_core::{Now, ShardId};
+use std::sync::Arc;
 
 impl Host {
-    /// The meta group's leader proposes it. Other nodes `pass_on` an operator's request.
-    pub(super) fn ask_for_split(&mut self, parent: ShardId, at: Slot, pass_on: bool) {
-        // Earlier programs cannot decode these messages. Without a leader, a shard may have a child that the table lacks.
-        let is_possible = |state: &MetaState| {
-            state.split_error(parent, at).is_none() && state.groups().all(|id| self.router.claim(id).leader.is_some())
-        };
-        match self.state.as_deref().is_some_and(is_possible) {
-            true if self.leads_meta() => {
-                self.replicas.meta_command(MetaCommand::Split { parent, at }.encode().into(), &mut self.out);
-            }
-            true if pass_on => self.control_to_all(&Control::Split { parent, at }),
-            _ => {}
-        }
-    }
-
-    /// Call this with each tick, and when a table or a split has arrived. Each step is repeated until it shows.
+    /// Call this with each tick, and when a table, a split or a merge has arrived. Each step is repeated until it shows.
     pub(super) fn advance_split(&mut self, now: Now) {
         let Some(state) = self.state.clone().filter(|state| state.cluster_version >= SPLIT_VERSION) else { return };
-        if let Some(wanted) = state.wanted_split().filter(|(intent, _)| self.replicas.get(intent.parent).is_some()) {
+        let wanted = state.wanted_split().filter(|_| !self.waits_for_backup(now));
+        if let Some(wanted) = wanted.filter(|(intent, _)| self.replicas.get(intent.parent).is_some()) {
             let ticket = self.config.ticket(0);
             self.replicas.input(wanted.0.parent, &mut self.out, |parent, _| parent.want_split(wanted, ticket, now));
         }
@@ -37,6 +25,43 @@ impl Host {
                 true => self.take_divided(report),
                 false => self.control_to_all(&Control::Divided(report)),
             }
+        }
+        match self.replicas.unreported_merge(&state) {
+            Some(report) if self.leads_meta() => self.take_united(report),
+            Some(report) => self.control_to_all(&Control::United(report)),
+            None => {}
+        }
+    }
+
+    pub(super) fn take_united(&mut self, report: United) {
+        if self.leads_meta() && self.state.as_ref().is_some_and(|state| state.lacks_merge(&report)) {
+            self.replicas.meta_command(MetaCommand::United(report).encode().into(), &mut self.out);
+        }
+    }
+
+    /// Answers a request for a shard that has ended. Any replica of its heir can, because the answers never change.
+    pub(super) fn answer_for_absorbed(&self, shard: ShardId, request: RequestBody) -> Option<Answer> {
+        let state = self.state.as_ref()?;
+        let heir = state.heir_of(shard);
+        let data = self.replicas.get(heir).filter(|replica| !replica.cannot_serve() && !replica.has_no_state());
+        let data = data.and_then(|replica| replica.machine().data());
+        let splits = state.shard(heir)?.splits;
+        let data = data.filter(|data| data.splits().count() >= splits && !data.is_applying());
+        match (request, data) {
+            (RequestBody::Wide(step), data) => match *step {
+                (job, WideStep::Ask { participant }) => {
+                    let has_committed = data?.has_committed(job, participant);
+                    Some(Answer::Wide(Box::new((job, WideReport::Outcome { participant, has_committed }))))
+                }
+                // The new table ends the attempt.
+                _ => None,
+            },
+            (RequestBody::Cancel { .. }, _) => None,
+            (RequestBody::Write { tag, .. }, Some(data)) => {
+                Some(data.inherited_outcome(shard, tag).map_or_else(|| Replica::moved(data), Answer::Outcome))
+            }
+            (RequestBody::Read { .. }, Some(data)) => Some(Replica::moved(data)),
+            _ => Some(Answer::Busy),
         }
     }
 
@@ -49,27 +74,40 @@ impl Host {
     /// Routes by the slots of the present table.
     pub(super) fn follow_slots(&mut self, now: Now) {
         let Some(state) = self.state.clone() else { return };
-        let map = SlotMap::by_id(state.shards.iter().map(|shard| shard.range));
-        if state.intent.is_some() || map != *self.dispatcher.map() {
-            // Requests for the parent wait until all nodes have this table.
+        let (map, lineage) = (state.slots(), Lineage::of(&state));
+        let has_changed = map != *self.dispatcher.map() || lineage != *self.lineage;
+        if state.shape.changing().is_some() || has_changed {
+            // Requests for the changed shards wait until all nodes have this table.
             self.replicas.input(ShardId::META, &mut self.out, |meta, _| meta.announce_commit());
         }
-        if map == *self.dispatcher.map() {
+        if state.shape.merge.is_some() {
+            // The right shard must get the leader of the left one.
+            self.next_balance = now.mono;
+        }
+        if !has_changed {
             return self.advance_split(now);
         }
-        let known = self.dispatcher.map().within(crema_core::SlotRange::ALL).len() as u32;
+        let before = std::mem::replace(&mut self.lineage, Arc::new(lineage));
+        let (known, has_ended) = (before.ids(), |shard| state.end_of(shard).is_some());
+        let has_merged =
+            known > 0 && (0..self.lineage.ids()).map(ShardId).any(|id| has_ended(id) && before.end(id).is_none());
         self.gateway.set_shards(state.shards.len());
         self.router.set_shards(state.shards.len());
         self.dispatcher.set_map(map, state.epoch);
+        if has_merged {
+            self.dispatcher.note_merge(state.epoch);
+        }
         self.expire_rounds(now, std::time::Duration::ZERO);
         for (shard, placement) in (0..).map(ShardId).zip(&state.shards) {
-            self.gateway.set_splits(shard, placement.splits, &mut self.out.completions);
+            let splits = if has_ended(shard) { ENDED } else { placement.splits };
+            self.gateway.set_splits(shard, splits, &mut self.out.completions);
         }
-        self.waits.set_map(self.dispatcher.map(), now.mono);
+        self.route_to_heirs(now);
+        self.waits.set_map(self.dispatcher.map(), has_merged, now.mono);
         self.send_for_waits();
-        self.homes.end_waits();
-        self.fail_backup(now, super::backup::HAS_SPLIT.to_owned());
-        for child in (known..state.shards.len() as u32).map(ShardId).filter(|_| known > 0) {
+        self.homes.follow_slots(has_ended);
+        self.restart_backup(now);
+        for child in (known..state.shards.len() as u32).map(ShardId).filter(|id| known > 0 && !has_ended(*id)) {
             self.leadership_changed(child, now);
             // Its first leader is on the node of its parent's leader.
             let parent =

@@ -55,6 +55,7 @@ impl Net {
                     initial_members: (1..=nodes).map(NodeId).collect(),
                     uuid: None,
                     generation: 0,
+                    has_rules: false,
                     shards,
                     replication: 3,
                     addrs: NodeAddrs { raft: format!("127.0.0.1:{}", 9000 + n), ..NodeAddrs::default() },

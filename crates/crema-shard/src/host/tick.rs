@@ -50,6 +50,7 @@ impl Host {
             self.tick_recovery(now);
             self.tick_placement(now);
             self.advance_split(now);
+            self.report_load(now);
             self.balance(now);
         }
         if now.mono >= self.next_heartbeat {
@@ -112,6 +113,6 @@ impl Host {
     /// When [`Input::Tick`] is due.
     pub fn next_tick(&self) -> MonoTime {
         let due = self.next_raft_tick.min(self.next_heartbeat).min(self.next_ask);
-        self.gateway.next_due().map_or(due, |g| due.min(g))
+        self.gateway.next_due().into_iter().chain(self.homes.next_due()).fold(due, MonoTime::min)
     }
 }

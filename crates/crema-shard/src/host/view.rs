@@ -7,7 +7,6 @@ use crate::gateway::router::Claim;
 use crate::histogram::Histogram;
 use crate::members::Member;
 use crate::replica::Replica;
-use crate::slot_map::SlotMap;
 use crate::view::{NodeRoute, RoutingView, ShardRoute, Standing};
 use bytes::Bytes;
 use crema_core::mutant::{Mutant, planted};
@@ -173,17 +172,16 @@ impl Host {
         view.generation = state.generation;
         view.cluster_version = state.cluster_version;
         view.common_version = state.common_version();
-        (view.recovery, view.intent) = (state.recovery, state.intent);
+        (view.recovery, view.shape, view.lineage) = (state.recovery, state.shape, self.lineage.clone());
         view.shared = state.shared.clone();
-        view.slots = SlotMap::by_id(state.shards.iter().map(|shard| shard.range));
-        view.shards = (0..state.shards.len() as u32)
-            .map(ShardId)
-            .map(|shard| {
-                let placement = &state.shards[shard.0 as usize];
+        view.slots = self.dispatcher.map().clone();
+        view.shards = state
+            .live()
+            .map(|(shard, placement)| {
                 let claim = self.router.claim(shard);
                 ShardRoute {
+                    id: shard,
                     range: placement.range,
-                    origin: placement.origin,
                     leader: claim.leader,
                     term: claim.term,
                     published: self.replicas.get(shard).and_then(|r| r.published()).cloned(),
@@ -232,7 +230,7 @@ impl Host {
             // Until then its shards may exceed its memory limit, and other nodes may use its old addresses.
             return Some("joining: this node's addresses and memory are not registered yet".into());
         }
-        if let Some(r) = self.replicas.iter().find(|r| r.cannot_serve() && !r.is_retired()) {
+        if let Some(r) = self.replicas.iter().find(|r| r.cannot_serve() && !r.is_retired() && !r.is_absorbed()) {
             return Some(format!("the replica of shard {} failed", r.shard()));
         }
         if self.disks.is_slow() {
@@ -247,7 +245,7 @@ impl Host {
         }
         let leaderless = state.groups().filter(|s| self.router.claim(*s).leader.is_none()).count();
         if leaderless > 0 {
-            return Some(format!("{leaderless} of {} groups have no known leader", state.shards.len() + 1));
+            return Some(format!("{leaderless} of {} groups have no known leader", state.groups().count()));
         }
         None
     }
@@ -284,8 +282,7 @@ impl Host {
         };
         let state = self.state.as_ref();
         status.meta = state.map_or_else(Vec::new, |s| self.placed(s, ShardId::META));
-        for (i, state) in state.iter().flat_map(|s| (0..s.shards.len()).map(move |i| (i, s))) {
-            let shard = ShardId(i as u32);
+        for (shard, state) in state.iter().flat_map(|state| state.live().map(move |(shard, _)| (shard, state))) {
             let Claim { leader, term, .. } = self.router.claim(shard);
             let own = self.replicas.get(shard).map(|r| {
                 let sizes = r.machine().data().map(|m| (m.keys(), m.bytes(), m.table().types(), m.removed()));

@@ -3,6 +3,7 @@
 
 mod attempt;
 mod counts;
+mod merging;
 
 use super::Host;
 use super::clients::STEP_ID;
@@ -27,12 +28,18 @@ pub(super) struct Homes {
     /// Those with requests or an attempt.
     active: Vec<ShardId>,
     pub(super) counts: WideCounts,
+    merges: merging::Merges,
 }
 
 impl Homes {
-    /// Attempts that have met a split can continue.
-    pub(super) fn end_waits(&mut self) {
-        self.by_shard.values_mut().for_each(Home::end_wait);
+    /// Attempts that have met a split or merge can continue.
+    pub(super) fn follow_slots(&mut self, has_ended: impl Fn(ShardId) -> bool) {
+        self.by_shard.values_mut().for_each(|home| home.follow_slots(&has_ended));
+    }
+
+    /// When a merge waits for log time.
+    pub(super) fn next_due(&self) -> Option<crema_core::MonoTime> {
+        self.merges.next_due()
     }
 
     /// Each active home, with the other shards that it waits for.
@@ -49,14 +56,14 @@ impl Homes {
 impl Host {
     /// Lets each home go as far as it can. Returns whether any has new work for this node.
     pub(super) fn advance_wide_jobs(&mut self, now: Now) -> bool {
+        let mut has_moved = self.advance_merge(now);
         if self.homes.active.is_empty() && self.out.host.homes.is_empty() {
-            return false;
+            return has_moved;
         }
         let mut active = std::mem::take(&mut self.homes.active);
         active.append(&mut self.out.host.homes);
         active.sort_unstable();
         active.dedup();
-        let mut has_moved = false;
         active.retain(|shard| {
             self.with_home(*shard, |home, host| {
                 has_moved |= home.advance(host, now);
@@ -75,6 +82,7 @@ impl Host {
     }
 
     pub(super) fn tick_wide_jobs(&mut self, now: Now) {
+        self.tick_merge(now);
         for shard in self.homes.active.clone() {
             self.with_home(shard, |home, host| home.tick(host, now));
         }
@@ -103,6 +111,7 @@ impl Host {
                 self.replicas.input(participant, &mut self.out, |r, _| r.finish(job, has_committed));
             }
             (Some(home), report) => home.take_report(shard, report, now),
+            (None, WideReport::Turn) if self.homes.merges.take_turn(job) => {}
             // A late copy of `Turn` has got it again.
             (None, WideReport::Turn) => self.send_step(shard, job, WideStep::EndTurn),
             (None, _) => {}

@@ -4,7 +4,7 @@ use super::shared::Edits;
 use super::{Health, KIND_CONTROL, NodeAddrs, Report, read};
 use crate::limits::{MAX_NODES, MAX_REPLICAS, MAX_SHARDS, bounded_vec};
 use bytes::Bytes;
-use crema_core::extras::splits::Birth;
+use crema_core::extras::splits::{Birth, Merge};
 use crema_core::wire::put;
 use crema_core::{CodecError, Epoch, Incarnation, NodeId, ReplicaId, ShardId, Term};
 use serde::{Deserialize, Serialize};
@@ -283,15 +283,16 @@ pub enum Control {
         #[serde(deserialize_with = "bounded_vec::<_, _, HELD_AT_ONCE>")]
         waiting: Vec<ShardId>,
     },
-    /// An operator splits a shard. Needs cluster version 14, like the next one.
-    Split {
-        /// As in [`crate::cluster::table::MetaCommand::Split`].
-        parent: ShardId,
-        /// The same.
-        at: crema_core::Slot,
-    },
+    /// An operator changes the shards. Needs cluster version 14, like the next ones.
+    Reshape(crate::shape::Change),
     /// A shard that the sender leads has split.
     Divided(Divided),
+    /// A replica of the sender has absorbed a shard.
+    United(United),
+    /// For the rules that split and merge.
+    Load(super::Load),
+    /// Whether the sender makes a backup. It repeats this until the end. No shard splits or merges meanwhile.
+    BacksUp(bool),
 }
 
 /// Limit of [`Control::NodeReport`]. Longer ones are ignored.
@@ -322,4 +323,15 @@ pub struct Divided {
     pub log_epoch: Epoch,
     /// The split.
     pub birth: Birth,
+}
+
+/// The report of a replica on its merge.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct United {
+    /// The shard that has both ranges now.
+    pub heir: ShardId,
+    /// The entry in its log.
+    pub at: crema_core::extras::changes::Position,
+    /// The merge.
+    pub merge: Merge,
 }

@@ -7,14 +7,15 @@
 //!
 //! The feed sends its requests through the gateway, like a client.
 
-use crate::cluster::table::{Origin, ShardPlacement};
+use crate::cluster::table::Lineage;
 use crate::input::{ConnId, ReadLevel, ShardRequest, Token};
 use crate::replica::TRACKER_LEASE;
 use crate::slot_map::SlotMap;
 use bytes::Bytes;
 use crema_core::extras::changes::{EventBatch, Position};
 use crema_core::operation::change_feed::{Events, Track, Watch};
-use crema_core::{MonoTime, Op, Reply, ShardId, Slot, SlotRange, encode_ops};
+use crema_core::{MonoTime, Op, Reply, ShardId, Slot, encode_ops};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// The feed's connections. No client has these ids. On a single one, reads would wait for writes.
@@ -49,18 +50,20 @@ pub(super) enum Need {
 #[derive(Debug, Default)]
 pub(super) struct Feed {
     need: Need,
-    /// By shard.
-    shards: Vec<Followed>,
-    /// The owners of the slots, as in `shards`.
+    /// With absorbed shards, until their changes are delivered.
+    shards: BTreeMap<ShardId, Followed>,
+    /// The owners of the slots, and the id of the next new shard, as in `shards`.
     map: SlotMap,
+    ids: u32,
+    /// The changes of an absorbed shard are out of reach.
+    has_missed: bool,
     last_token: u64,
     /// Requests without a result.
     open: usize,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Followed {
-    range: SlotRange,
     /// Everything up to here is delivered. `None` until replicas record events.
     after: Option<Position>,
     /// The open requests, and when they were sent.
@@ -72,25 +75,7 @@ struct Followed {
     tracked: (MonoTime, MonoTime),
     /// Until then, leaders wait for this node before they show a change.
     fresh_until: MonoTime,
-    /// For the child of a split, until the earlier changes of its keys are delivered.
-    waits_for: Option<Origin>,
-}
-
-impl Followed {
-    fn new(range: SlotRange, after: Option<Position>) -> Followed {
-        let never = MonoTime(0);
-        Followed {
-            range,
-            after,
-            recording: None,
-            asking: None,
-            record_at: never,
-            retry_at: never,
-            tracked: (never, never),
-            fresh_until: never,
-            waits_for: None,
-        }
-    }
+    is_absorbed: bool,
 }
 
 /// The result of a request.
@@ -111,19 +96,22 @@ impl Feed {
     /// Whether all new events will be reported, and clients can cache values of all shards, if they need that.
     pub(super) fn is_complete(&self, need: Need, now: MonoTime) -> bool {
         let complete = |shard: &Followed| shard.after.is_some() && (need < Need::Caches || now < shard.fresh_until);
-        need == Need::Nothing || need <= self.need && !self.shards.is_empty() && self.shards.iter().all(complete)
+        need == Need::Nothing
+            || need <= self.need
+                && !self.shards.is_empty()
+                && self.shards.values().filter(|shard| !shard.is_absorbed).all(complete)
     }
 
     /// Whether the leader of this slot waits for this node before it shows a change.
     pub(super) fn is_fresh(&self, slot: Slot, now: MonoTime) -> bool {
-        let shard = self.map.shard_of(slot).and_then(|shard| self.shards.get(shard.0 as usize));
+        let shard = self.map.shard_of(slot).and_then(|shard| self.shards.get(&shard));
         shard.is_some_and(|shard| now < shard.fresh_until)
     }
 
     /// Whether a shard has just stopped to be fresh. Then all keys must leave the caches.
     pub(super) fn take_stale(&mut self, now: MonoTime) -> bool {
-        let mut stale = false;
-        for shard in &mut self.shards {
+        let mut stale = std::mem::take(&mut self.has_missed);
+        for shard in self.shards.values_mut() {
             if shard.fresh_until > MonoTime(0) && now >= shard.fresh_until {
                 shard.fresh_until = MonoTime(0);
                 stale = true;
@@ -137,7 +125,7 @@ impl Feed {
         &mut self,
         need: Need,
         tracker: u64,
-        placed: &[ShardPlacement],
+        (map, lineage): (&SlotMap, &Lineage),
         now: MonoTime,
     ) -> Vec<ShardRequest> {
         let mut requests = Vec::new();
@@ -145,80 +133,100 @@ impl Feed {
         if need == Need::Nothing && before == Need::Nothing {
             return requests;
         }
-        if self.shards.len() < placed.len() {
-            self.add_shards(placed);
+        if self.ids != lineage.ids() || self.map != *map {
+            self.follow(map, lineage, now);
         }
         if before != need {
-            for shard in &mut self.shards {
+            for shard in self.shards.values_mut() {
                 // The position stays, so no event is lost.
-                *shard = Followed { waits_for: shard.waits_for, ..Followed::new(shard.range, shard.after) };
+                *shard = Followed { after: shard.after, is_absorbed: shard.is_absorbed, ..Followed::default() };
             }
         }
         if before == Need::Caches && need != before {
             // Otherwise the next leaders would wait for this node.
-            for i in 0..self.shards.len() {
-                let end = Track { slot: Slot(self.shards[i].range.start), tracker, for_ms: 0 };
-                requests.push(self.request(ShardId(i as u32), end.into(), now));
+            for (range, shard) in map.within(crema_core::SlotRange::ALL) {
+                requests.push(self.request(*shard, Track { slot: Slot(range.start), tracker, for_ms: 0 }.into(), now));
             }
         }
         if need == Need::Nothing {
-            self.shards.clear();
+            (self.shards, self.ids) = Default::default();
         }
-        for i in 0..self.shards.len() {
-            if self.shards[i].waits_for.is_some_and(|origin| !self.has_delivered(origin)) {
-                continue;
-            }
-            let followed = &mut self.shards[i];
-            followed.waits_for = None;
-            // Should not happen: the gateway answers every request.
-            let lost = |open: &mut (Token, MonoTime)| now.since(open.1) > 2 * DEADLINE;
-            followed.recording.take_if(lost);
-            followed.asking.take_if(lost);
-            let (shard, slot) = (ShardId(i as u32), Slot(followed.range.start));
-            if now < followed.retry_at {
-                continue;
-            }
-            let for_ms = RECORD_FOR.as_millis() as u64;
-            let (records, after) = (followed.recording.is_none() && now >= followed.record_at, followed.after);
-            if records {
-                let op = match need {
-                    Need::Caches => Track { slot, tracker, for_ms }.into(),
-                    _ => Watch { slot, for_ms }.into(),
-                };
-                let request = self.request(shard, op, now);
-                self.shards[i].recording = Some((request.token, now));
-                requests.push(request);
-            }
-            if let Some(after) = after.filter(|_| self.shards[i].asking.is_none()) {
-                let tracker = if need == Need::Caches { tracker } else { 0 };
-                let request = self.request(shard, Events { slot, after, tracker }.into(), now);
-                self.shards[i].asking = Some((request.token, now));
-                requests.push(request);
-            }
+        self.shards.retain(|shard, followed| {
+            let is_finished = followed.after.is_none_or(|after| lineage.is_finished(*shard, after));
+            // Its freshness must still run out, if its heir is not fresh.
+            !(followed.is_absorbed && is_finished && followed.fresh_until == MonoTime(0))
+        });
+        let mut next = self.shards.keys().next().copied();
+        while let Some(shard) = next {
+            self.poll_shard(shard, tracker, lineage, now, &mut requests);
+            next = self.shards.range(ShardId(shard.0 + 1)..).next().map(|(shard, _)| *shard);
         }
         requests
     }
 
-    /// A child continues where its parent's entry has split, and has its trackers.
-    fn add_shards(&mut self, placed: &[ShardPlacement]) {
-        for ShardPlacement { range, origin, .. } in &placed[self.shards.len()..] {
-            let parent = origin.and_then(|origin| self.shards.get(origin.parent.0 as usize));
-            let mut child = Followed::new(*range, None);
-            if let Some((origin, parent)) = origin.zip(parent.filter(|parent| parent.after.is_some())) {
-                child.after = Some(Position { epoch: origin.log_epoch, index: origin.index });
-                (child.tracked, child.fresh_until, child.waits_for) =
-                    (parent.tracked, parent.fresh_until, Some(origin));
-            }
-            self.shards.push(child);
+    fn poll_shard(
+        &mut self,
+        shard: ShardId,
+        tracker: u64,
+        lineage: &Lineage,
+        now: MonoTime,
+        requests: &mut Vec<ShardRequest>,
+    ) {
+        let lags = |(other, at)| self.shards.get(&other).and_then(|other| other.after).is_some_and(|after| after < at);
+        let after = self.shards.get(&shard).and_then(|followed| followed.after);
+        let waits =
+            after.is_some_and(|after| lineage.awaited(shard, after).any(lags) || lineage.is_finished(shard, after));
+        let Some(followed) = self.shards.get_mut(&shard).filter(|_| !waits) else { return };
+        // Should not happen: the gateway answers every request.
+        let lost = |open: &mut (Token, MonoTime)| now.since(open.1) > 2 * DEADLINE;
+        followed.recording.take_if(lost);
+        followed.asking.take_if(lost);
+        let records = followed.recording.is_none() && now >= followed.record_at && !followed.is_absorbed;
+        let after = after.filter(|_| followed.asking.is_none());
+        if now < followed.retry_at || !records && after.is_none() {
+            return;
         }
-        // The parents have refused their requests, and the children wait for them.
-        self.shards.iter_mut().for_each(|shard| shard.retry_at = MonoTime(0));
-        self.map = SlotMap::by_id(placed.iter().map(|shard| shard.range));
+        let Some(slot) = lineage.name(shard) else {
+            (followed.after, self.has_missed) = (None, true);
+            return;
+        };
+        let (for_ms, caches) = (RECORD_FOR.as_millis() as u64, self.need == Need::Caches);
+        let record = if caches { Track { slot, tracker, for_ms }.into() } else { Watch { slot, for_ms }.into() };
+        let ask = after.map(|after| Op::from(Events { slot, after, tracker: if caches { tracker } else { 0 } }));
+        for op in records.then_some(record).into_iter().chain(ask) {
+            let request =
+                ShardRequest { target: self.map.shard_of(slot).unwrap_or(shard), ..self.request(shard, op, now) };
+            self.shards.entry(shard).and_modify(|followed| {
+                *if request.write { &mut followed.recording } else { &mut followed.asking } =
+                    Some((request.token, now));
+            });
+            requests.push(request);
+        }
     }
 
-    fn has_delivered(&self, Origin { parent, log_epoch: epoch, index, .. }: Origin) -> bool {
-        let parent = &self.shards[parent.0 as usize];
-        parent.waits_for.is_none() && parent.after >= Some(Position { epoch, index })
+    /// A child continues where its parent's entry has split, and has its trackers. An heir has those of both shards.
+    fn follow(&mut self, map: &SlotMap, lineage: &Lineage, now: MonoTime) {
+        for shard in (self.ids..lineage.ids()).map(ShardId) {
+            let born = lineage.birth(shard).and_then(|(parent, at)| Some((self.shards.get(&parent)?, at)));
+            let child = born.filter(|(parent, _)| parent.after.is_some()).map(|(parent, at)| Followed {
+                after: Some(at),
+                tracked: parent.tracked,
+                fresh_until: parent.fresh_until,
+                ..Followed::default()
+            });
+            self.shards.insert(shard, child.unwrap_or_default());
+        }
+        let is_live = |shard: ShardId| lineage.end(shard).is_none();
+        let are_fresh = self.shards.iter().all(|(shard, followed)| !is_live(*shard) || now < followed.fresh_until);
+        for (shard, followed) in &mut self.shards {
+            // The changed shards have refused their requests, and others wait for them.
+            followed.retry_at = MonoTime(0);
+            if !is_live(*shard) {
+                (followed.is_absorbed, followed.recording) = (true, None);
+                followed.fresh_until = if are_fresh { MonoTime(0) } else { followed.fresh_until };
+            }
+        }
+        (self.map, self.ids) = (map.clone(), lineage.ids());
     }
 
     fn request(&mut self, shard: ShardId, op: Op<'_>, now: MonoTime) -> ShardRequest {
@@ -243,7 +251,7 @@ impl Feed {
     /// Takes the result of a request; `None` if it failed.
     pub(super) fn completed(&mut self, token: Token, reply: Option<Reply>, now: MonoTime) -> FeedResult {
         self.open = self.open.saturating_sub(1);
-        let Some(shard) = self.shards.get_mut(token.0 as u32 as usize) else { return FeedResult::Nothing };
+        let Some(shard) = self.shards.get_mut(&ShardId(token.0 as u32)) else { return FeedResult::Nothing };
         let reply = if let Some(Reply::Bulk(reply)) = reply { Some(reply) } else { None };
         let batch = reply.as_ref().and_then(|reply| EventBatch::decode(reply).ok());
         if let Some((_, sent)) = shard.recording.take_if(|(open, _)| *open == token) {
@@ -263,6 +271,12 @@ impl Feed {
             shard.retry_at = now.after(RETRY_AFTER);
             return FeedResult::Nothing;
         };
+        let has_events = !batch.changes.is_empty();
+        let events = reply.clone().filter(|_| has_events).map_or(FeedResult::Nothing, FeedResult::Events);
+        if shard.is_absorbed {
+            shard.after = Some(batch.next).filter(|_| !batch.missed);
+            return if batch.missed { FeedResult::Missed } else { events };
+        }
         // The position stays in any case: the leader may hold the answer to `Track` until this node confirms it.
         shard.after = Some(batch.next);
         if batch.missed {
@@ -276,7 +290,6 @@ impl Feed {
             // Less than the leader waits, by more than the rates of two clocks may differ.
             shard.fresh_until = sent.after(TRACKER_LEASE * 85 / 100).min(until);
         }
-        let has_events = !batch.changes.is_empty();
-        reply.filter(|_| has_events).map_or(FeedResult::Nothing, FeedResult::Events)
+        events
     }
 }

@@ -483,7 +483,7 @@ impl PubSub {
     pub fn feed(
         &mut self,
         tracker: u64,
-        placed: &[crate::cluster::table::ShardPlacement],
+        shards: (&crate::slot_map::SlotMap, &crate::cluster::table::Lineage),
         now: MonoTime,
         deliveries: &mut Vec<Delivery>,
         done: &mut Vec<Completion>,
@@ -508,10 +508,10 @@ impl PubSub {
                 }
             }
         }
+        let requests = self.feed.poll(need, tracker, shards, now);
         if self.feed.take_stale(now) {
             self.invalidate_all(deliveries);
         }
-        let requests = self.feed.poll(need, tracker, placed, now);
         let feed = &self.feed;
         let ready = self.waiting.extract_if(.., |(need, until, _)| feed.is_complete(*need, now) || now >= *until);
         done.extend(ready.map(|(.., done)| done));

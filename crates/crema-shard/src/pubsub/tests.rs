@@ -244,30 +244,24 @@ fn other_nodes_cannot_subscribe_or_exceed_limits() {
 #[test]
 fn a_shard_is_fresh_only_after_it_knows_this_tracker() {
     let mut feed = Feed::default();
-    let (range, epoch, replicas) = (crema_core::SlotRange::ALL, crema_core::Epoch(1), Vec::new());
-    let all = [crate::cluster::table::ShardPlacement {
-        range,
-        epoch,
-        replicas,
-        recreated: None,
-        moving: None,
-        splits: 0,
-        origin: None,
-    }];
+    let member = [(NodeId(1), crema_core::Incarnation(1), Default::default())];
+    let table =
+        crate::MetaState::bootstrap(crema_core::ClusterUuid(1), "c".into(), 1, Default::default(), &member, 1, 1);
+    let all = (&table.slots(), &crate::cluster::table::Lineage::of(&table));
     let at = |index| {
         let next =
             crema_core::extras::changes::Position { epoch: crema_core::Epoch(0), index: crema_core::LogIndex(index) };
         Some(Reply::Bulk(EventBatch { next, missed: false, changes: Vec::new() }.encode().into()))
     };
-    let watch = feed.poll(Need::Notifications, 7, &all, MonoTime(1));
+    let watch = feed.poll(Need::Notifications, 7, all, MonoTime(1));
     feed.completed(watch[0].token, at(1), MonoTime(2));
     // The position is known, so the node asks for events before the shard has registered it.
-    let [track, events] = &feed.poll(Need::Caches, 7, &all, MonoTime(3))[..] else { panic!("two requests") };
+    let [track, events] = &feed.poll(Need::Caches, 7, all, MonoTime(3))[..] else { panic!("two requests") };
     feed.completed(events.token, at(1), MonoTime(4));
     assert!(!feed.is_fresh(slot_of(0, b"k"), MonoTime(5)), "no leader waits for it yet");
     feed.completed(track.token, at(2), MonoTime(6));
     assert!(!feed.is_fresh(slot_of(0, b"k"), MonoTime(7)), "it has not asked since");
-    let events = feed.poll(Need::Caches, 7, &all, MonoTime(8));
+    let events = feed.poll(Need::Caches, 7, all, MonoTime(8));
     feed.completed(events[0].token, at(2), MonoTime(9));
     assert!(feed.is_fresh(slot_of(0, b"k"), MonoTime(10)));
 }

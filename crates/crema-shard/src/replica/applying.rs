@@ -5,6 +5,7 @@ use super::proposals::Settled;
 use super::{Machine, Replica};
 use crate::message::Answer;
 use crate::{Effects, JobId, Note};
+use crema_core::extras::splits::Merge;
 use crema_core::task::Runner;
 use crema_core::{CorruptEntry, LogIndex, LogTime, Now, Outcome, Progress, StateMachine, Term};
 use raft::eraftpb::{Entry, EntryType};
@@ -31,11 +32,21 @@ pub(super) struct Applying {
     /// Ticks in a row that have found an unfinished entry.
     busy_ticks: u32,
     last_task_number: u64,
+    right: Right,
+}
+
+/// The state of the right shard, if the first waiting entry is a merge.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Right {
+    #[default]
+    NotNeeded,
+    Needed,
+    Offered,
 }
 
 impl Applying {
     fn may_begin(&self) -> bool {
-        self.task.is_none() && self.busy_ticks < MAX_BUSY_TICKS
+        self.task.is_none() && self.busy_ticks < MAX_BUSY_TICKS && self.right != Right::Needed
     }
 
     pub(super) fn has_work(&self) -> bool {
@@ -118,6 +129,34 @@ impl Replica {
         self.note_applied(now);
     }
 
+    /// The committed merge for which it needs the state of the right shard.
+    #[inline]
+    pub(crate) fn awaited_merge(&mut self) -> Option<Merge> {
+        if self.applying.right != Right::Needed {
+            return None;
+        }
+        // A snapshot may have passed it.
+        let entry = self.applying.waiting.front().filter(|entry| entry.index > self.applied().0 && !self.failed);
+        let merge = entry.and_then(|entry| Merge::of(&entry.data));
+        self.applying.right = if merge.is_some() { Right::Needed } else { Right::NotNeeded };
+        merge
+    }
+
+    /// Takes the state for [`Replica::awaited_merge`].
+    pub(crate) fn take_right(&mut self, right: Box<StateMachine>, now: Now, out: &mut Effects) {
+        if let Machine::Data(machine) = &mut self.machine {
+            machine.offer_right(right);
+            (self.applying.right, self.applying.busy_ticks) = (Right::Offered, 0);
+            self.continue_applying(now, out);
+        }
+    }
+
+    /// Drops the waiting entries, and returns the index of the last one.
+    pub(super) fn drop_waiting_entries(&mut self) -> u64 {
+        (self.applying.right, self.applying.waiting_bytes) = (Right::NotNeeded, 0);
+        std::mem::take(&mut self.applying.waiting).back().map_or(0, |entry| entry.index)
+    }
+
     pub(super) fn note_applied(&mut self, now: Now) {
         // raft-rs must not count more as applied than is durable.
         if !self.failed && !self.snapshots.installing() {
@@ -140,6 +179,14 @@ impl Replica {
         if e.index <= self.applied().0 {
             return;
         }
+        let is_merge = e.entry_type == EntryType::EntryNormal
+            && Merge::of(&e.data)
+                .is_some_and(|merge| self.machine.data().is_some_and(|data| data.allows_merge(&merge)));
+        if is_merge && std::mem::take(&mut self.applying.right) != Right::Offered {
+            (self.applying.right, self.applying.waiting_bytes) =
+                (Right::Needed, self.applying.waiting_bytes + weight(&e));
+            return self.applying.waiting.push_front(e);
+        }
         self.apply_by_own_clock(now);
         self.hide_changes();
         self.applied_term = Term(e.term);
@@ -153,6 +200,9 @@ impl Replica {
             Machine::Data(machine) => {
                 let progress = machine.begin(index, &data);
                 self.take_progress(progress, now, out);
+                if is_merge {
+                    self.has_merged(now, out);
+                }
             }
             Machine::Meta(machine) => match machine.apply(index, &data) {
                 Ok(changed) => {

@@ -14,11 +14,14 @@
 
 use crema_core::mutant::{Mutant, planted};
 use crema_core::{LogClock, LogTime, Now};
+use std::time::Duration;
 
 /// A replica's clock for log time.
 #[derive(Clone, Copy, Debug)]
 pub struct GroupClock {
     clock: LogClock,
+    /// A leader's estimate stands here until `clock` has reached it. See [`GroupClock::wait_for`].
+    floor: LogTime,
     /// Term and value of a leader's newest estimate.
     newest: (u64, u64),
     /// After a restart, until a leader reports the time: an upper limit, by the reports of others.
@@ -27,7 +30,7 @@ pub struct GroupClock {
 
 impl GroupClock {
     pub(super) fn new(log: LogTime, now: Now) -> Self {
-        GroupClock { clock: LogClock::new(log, now), newest: (0, 0), away: None }
+        GroupClock { clock: LogClock::new(log, now), floor: LogTime(0), newest: (0, 0), away: None }
     }
 
     pub(super) fn was_away(&mut self) {
@@ -44,7 +47,19 @@ impl GroupClock {
     }
 
     pub(super) fn estimate(&self, now: Now) -> LogTime {
-        self.clock.estimate(now)
+        self.clock.estimate(now).max(self.floor)
+    }
+
+    /// Stands still until it is no later than `other`, but for at most `most`. Unlike going back, this also works while
+    /// entries carry its estimates.
+    pub(super) fn wait_for(&mut self, other: LogClock, most: Duration, now: Now) {
+        self.floor = self.estimate(now);
+        self.clock = self.clock.less(self.clock.lead_over(other).min(most));
+    }
+
+    /// Whether it runs, and has reached this time.
+    pub(super) fn has_passed(&self, time: LogTime, now: Now) -> bool {
+        self.clock.estimate(now) >= self.floor.max(time)
     }
 
     /// 0 if unknown.
@@ -53,7 +68,9 @@ impl GroupClock {
     }
 
     pub(super) fn at_least(&mut self, applied: LogTime, now: Now) {
-        self.clock = self.clock.max(LogClock::new(applied, now));
+        if applied > self.floor {
+            self.clock = self.clock.max(LogClock::new(applied, now));
+        }
     }
 
     /// `own_log`: this replica's log is a part of the leader's.
@@ -61,7 +78,7 @@ impl GroupClock {
         if reported == 0 || (term, reported) < self.newest {
             return;
         }
-        self.newest = (term, reported);
+        (self.newest, self.floor) = ((term, reported), LogTime(0));
         let leader = LogClock::new(LogTime(reported), now);
         self.clock = match own_log {
             _ if planted(Mutant::ForwardClock) => self.clock.max(leader),
@@ -125,6 +142,17 @@ mod tests {
         c.hear_leader(2, 2_000, true, at(500));
         c.hear_leader(1, 9_000, true, at(500));
         assert_eq!(c.estimate(at(500)), LogTime(3_500));
+    }
+
+    #[test]
+    fn a_clock_that_waits_stands_still_also_while_its_stamps_are_applied() {
+        let mut c = GroupClock::new(LogTime(1_000), at(0));
+        c.wait_for(LogClock::new(LogTime(0), at(0)), Duration::from_millis(5), at(0));
+        let mut stamp = |ms| {
+            c.at_least(c.estimate(at(ms)), at(ms));
+            (c.estimate(at(ms)).0, c.has_passed(LogTime(0), at(ms)))
+        };
+        assert_eq!([0, 4, 5, 50].map(&mut stamp), [(1_000, false), (1_000, false), (1_000, true), (1_045, true)]);
     }
 
     #[test]

@@ -133,7 +133,9 @@ impl Replica {
             return;
         }
         self.end_hold_of(job);
-        if self.open_job().is_some_and(|open| open == job || planted(Mutant::FinishOtherJob)) {
+        // The heir takes a sealed state.
+        let is_over = !(has_committed && self.is_sealed());
+        if is_over && self.open_job().is_some_and(|open| open == job || planted(Mutant::FinishOtherJob)) {
             self.leader.holds.outcome = Some((job, has_committed));
         }
     }
@@ -167,7 +169,7 @@ impl Replica {
     }
 
     /// Whether it proposes nothing until a job on another node goes on.
-    pub(super) fn is_paused(&self) -> bool {
+    pub fn is_paused(&self) -> bool {
         self.leader.holds.hold.is_some()
             || self.is_splitting()
             || self.open_job().is_some() && !planted(Mutant::EvictWhilePrepared)
@@ -261,6 +263,10 @@ impl Replica {
         let (open, since) = (self.open_job(), &mut self.leader.holds.prepared_since);
         *since = open.map(|job| since.filter(|(known, _)| *known == job).unwrap_or((job, now.mono)));
         if let Some(job) = self.overdue_job(now.mono, HOLD_TIMEOUT).filter(|_| planted(Mutant::AbortOnTimeout)) {
+            self.finish(job, false);
+        }
+        let gives_up = planted(Mutant::UnsealOnTimeout) && self.is_sealed();
+        if let Some(job) = self.overdue_job(now.mono, Duration::ZERO).filter(|_| gives_up) {
             self.finish(job, false);
         }
     }

@@ -33,8 +33,10 @@ pub(super) struct Leader {
     pub(super) floor: u64,
     /// Until it has the hold for it.
     pub(super) wanted_split: Option<(crate::cluster::table::Intent, crema_core::extras::splits::Split)>,
-    /// The last split in its log.
+    /// The last split or merge in its log.
     pub(super) split_at: crema_core::LogIndex,
+    /// The last seal that it has proposed.
+    pub(super) seal_at: crema_core::LogIndex,
 }
 
 impl Replica {

@@ -94,6 +94,10 @@ impl Replica {
         if raft.has_pending_conf() || raft.lead_transferee.is_some() || !raft.commit_to_current_term() {
             return;
         }
+        // The merge needs a replica beside each one of the heir.
+        if self.is_sealed() || self.leader.holds.logging.is_some_and(|(_, index, _)| index == self.leader.seal_at) {
+            return;
+        }
         let Some(step) = self.next_step().filter(|s| self.members.objection(s).is_none()) else { return };
         self.sleep.postpone();
         // Refused while too much is uncommitted. The next tick tries again.

@@ -12,6 +12,7 @@
 //! - *retired*: its log may lack something. It only sends its state to others.
 //! - *asleep*: it does not tick. Any message wakes it.
 //! - *failed*: its state cannot be trusted. It does nothing.
+//! - *absorbed*: a merge has taken its state. It is like a failed one, and only keeps its files.
 //!
 //! Invariants:
 //!
@@ -55,6 +56,7 @@ mod long_polls;
 pub(crate) mod machine;
 mod membership;
 mod memory;
+mod merge;
 mod proposals;
 mod queue;
 pub mod raft_log;
@@ -81,6 +83,7 @@ pub use machine::{Machine, restore_machine};
 use membership::Expected;
 use memory::Memory;
 pub use memory::MemoryOptions;
+pub(crate) use merge::Handover;
 pub use reading::AnswerRooms;
 use reading::Reading;
 use scripts::JobScheduler;
@@ -151,6 +154,7 @@ pub struct Replica {
     empty: bool,
     retired: bool,
     failed: bool,
+    is_absorbed: bool,
     counts: ReplicaCounts,
 
     // The log, and what it defines.
@@ -312,6 +316,7 @@ impl Replica {
             empty: false,
             retired: false,
             failed: false,
+            is_absorbed: false,
             counts: ReplicaCounts::default(),
             raw,
             max_log_bytes: init.max_log_bytes,

@@ -200,7 +200,9 @@ impl Replica {
             // Long polls show no key. They must pass, because a job can wait for a tracker, and the others for the job.
             let is_held_back = machine.has_prepared_effects() || !self.reading.awaiting_advance.is_empty();
             let passes = is_held_back && only_op(&read.ops).is_some_and(|op| op.is_long_poll());
-            if machine.has_prepared_effects() && !passes || machine.hides_keys() {
+            // A sealed shard must renew no tracker's lease. And the table can have a merge before this replica.
+            let is_early = self.is_splitting() && self.lacks_merge(read.splits);
+            if machine.has_prepared_effects() && (!passes || machine.is_sealed()) || machine.hides_keys() || is_early {
                 self.reading.awaiting_room.push(read);
                 continue;
             }
@@ -238,9 +240,7 @@ impl Replica {
             };
             // Its request tells how far it is, so it must not wait for itself.
             let tracker = self.tracker_of(&read);
-            if let Some((tracker, after)) = tracker {
-                self.heard_tracker(tracker, after, now.mono);
-            }
+            tracker.into_iter().for_each(|events| self.heard_tracker(events, now.mono));
             let answer = match result {
                 ReadResult::Reply(reply) => Answer::Outcome(Outcome::Reply(reply)),
                 ReadResult::Larger(bytes) => Answer::Larger(bytes as u32),

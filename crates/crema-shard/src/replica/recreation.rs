@@ -2,13 +2,13 @@
 
 use super::checkpoint::Disk;
 use super::log_store::MemLog;
-use super::{GroupClock, Machine, Replica, ReplicaInit};
+use super::{GroupClock, Replica, ReplicaInit};
 use crate::cluster::table::Recreated;
 use crate::effect::Effects;
 use crate::members::{Member, Members};
 use crate::message::ReplicaReport;
-use crema_core::extras::splits::Split;
-use crema_core::{Epoch, LogIndex, Now, StateMachine, Term};
+use crema_core::extras::splits::{Merge, Split};
+use crema_core::{LogIndex, Now, StateMachine, Term};
 use raft::GetEntriesContext;
 use raft::eraftpb::EntryType;
 
@@ -36,34 +36,30 @@ impl Replica {
     }
 
     /// Ends this replica and returns its state after the whole log, and its clock. The lost majority may have
-    /// acknowledged uncommitted entries, so they count. Splits do not: the table decides about the slots. `None` without a
-    /// trusted state.
-    pub fn into_legacy(
-        mut self,
-        begins: Recreated,
-        epoch: Epoch,
+    /// acknowledged uncommitted entries, so they count. Splits and merges do not: the table decides about the slots, and
+    /// `absorb` follows it. `None` without a trusted state.
+    pub fn take_legacy(
+        &mut self,
         out: &mut Effects,
+        mut absorb: impl FnMut(&mut StateMachine, Merge, &mut Effects),
     ) -> Option<(StateMachine, GroupClock)> {
         let usable = !self.failed && !self.has_no_state();
         self.dissolve(out);
-        if !usable {
-            return None;
-        }
-        if let Machine::Data(machine) = &mut self.machine {
-            machine.complete().ok()?;
-            machine.published().retire();
-        }
-        let from = self.applied().0 + 1;
-        let rest = self.raw.raft.raft_log.entries(from, None, GetEntriesContext::empty(false)).unwrap_or_default();
-        let Machine::Data(mut machine) = self.machine else { return None };
-        for e in rest {
+        let mut machine = usable.then(|| self.take_state()).flatten()?;
+        machine.complete().ok()?;
+        let from = machine.applied().0 + 1;
+        for e in self.raw.raft.raft_log.entries(from, None, GetEntriesContext::empty(false)).unwrap_or_default() {
             let data = if e.entry_type == EntryType::EntryNormal && !Split::is_in(&e.data) { &e.data[..] } else { &[] };
+            let data = Merge::of(data).map_or(data, |merge| {
+                absorb(&mut machine, merge, out);
+                &[]
+            });
             if let Err(corrupt) = machine.apply(LogIndex(e.index), data) {
                 tracing::error!(shard = %self.shard, %corrupt, "the rest of this log is lost");
                 break;
             }
         }
-        Some((machine.restarted(epoch, begins.index), self.clock))
+        Some((*machine, self.clock))
     }
 
     /// Ends this replica and refuses waiting requests.

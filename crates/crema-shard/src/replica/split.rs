@@ -14,7 +14,7 @@ use crate::cluster::table::{Divided, InitialMembers, Intent, MetaState};
 use crate::effect::{Effects, LogWrite};
 use crate::members::Members;
 use crate::message::{Answer, BackupEnd, Ticket};
-use crema_core::extras::splits::{Birth, Split};
+use crema_core::extras::splits::{Birth, Merge, Split};
 use crema_core::mutant::{Mutant, planted};
 use crema_core::{
     LogIndex, MonoTime, Now, OpError, Outcome, ReplicaId, Reply, SessionTag, ShardId, SlotRange, StateMachine, Term,
@@ -67,7 +67,7 @@ impl Replica {
         }
     }
 
-    /// Whether its log has an unapplied split. It then proposes no request, because the request may miss that split.
+    /// Whether its log has an unapplied split or merge. It then proposes no request, because the request may miss that.
     #[inline]
     pub(super) fn is_splitting(&self) -> bool {
         self.leader.split_at > self.applied()
@@ -77,7 +77,8 @@ impl Replica {
     pub(super) fn find_unapplied_split(&mut self) {
         let (log, from) = (&self.raw.raft.raft_log, self.applied().0 + 1);
         let entries = log.entries(from, None, GetEntriesContext::empty(false)).unwrap_or_default();
-        let last = entries.iter().rfind(|entry| self.machine.data().is_some() && Split::is_in(&entry.data));
+        let changes_slots = |data: &[u8]| Split::is_in(data) || Merge::of(data).is_some();
+        let last = entries.iter().rfind(|entry| self.machine.data().is_some() && changes_slots(&entry.data));
         self.leader.split_at = LogIndex(last.map_or(0, |entry| entry.index));
     }
 
@@ -104,7 +105,7 @@ impl Replica {
     }
 
     /// For such a read, and for such a write that was not executed.
-    pub(super) fn moved(data: &StateMachine) -> Answer {
+    pub(crate) fn moved(data: &StateMachine) -> Answer {
         Answer::Outcome(Outcome::Reply(Reply::Error(OpError::WrongSlot { epoch: data.epoch() })))
     }
 
@@ -123,21 +124,30 @@ impl Replica {
 
     /// The last entry was a split.
     pub(super) fn take_child(&mut self, machine: Box<StateMachine>, now: Now, out: &mut Effects) {
-        // The split has ended the snapshot that they read.
+        if let Some(birth) = self.machine.data().and_then(|data| data.splits().births().last().cloned()) {
+            self.bear(&birth, Some(machine), out);
+        }
+        if self.is_durable() {
+            // A restart must reach the split without other nodes, because the child depends on it.
+            self.write_commit(out);
+            self.children.is_one_unsaved = true;
+        }
+        self.follow_slots(now, out);
+    }
+
+    /// Ends all that reads a snapshot of the state.
+    pub(super) fn stop_walks(&mut self) {
         self.end_backup(BackupEnd::Lost);
         self.stop_checkpoint();
         if self.snapshots.reads() {
             self.stop_snapshot();
         }
-        if let Some(birth) = self.machine.data().and_then(|data| data.splits().births().last().cloned()) {
-            self.bear(&birth, Some(machine), out);
-        }
-        if let Some(disk) = &mut self.disk {
-            disk.owe_checkpoint();
-            // A restart must reach the split without other nodes, because the child depends on it.
-            self.write_commit(out);
-            self.children.is_one_unsaved = true;
-        }
+    }
+
+    /// The last entry was a split or a merge.
+    pub(super) fn follow_slots(&mut self, now: Now, out: &mut Effects) {
+        self.stop_walks();
+        self.disk.iter_mut().for_each(|disk| disk.owe_checkpoint());
         let count = self.machine.data().map_or(0, |data| data.splits().count());
         for item in self.leader.queue.take_outdated(count) {
             if let Queued::Write(QueuedWrite { ticket, tag, .. }) = item {
@@ -186,7 +196,7 @@ impl Replica {
         self.children.newborn.pop()
     }
 
-    /// Whether it could create the child of the split at this index again, after a restart.
+    /// Whether it could apply the split or merge at this index again, after a restart.
     pub(crate) fn may_repeat(&self, split: LogIndex) -> bool {
         self.may_reach(split) || self.bears() && self.disk.as_ref().is_some_and(|disk| disk.start < split.0)
     }
@@ -261,9 +271,13 @@ impl Replica {
 
     /// After a restart: whether this replica is about to give it its state again.
     pub(crate) fn awaits(&self, parent: &Replica) -> bool {
-        let split =
-            self.disk.as_ref().filter(|disk| disk.parent == Some(parent.shard)).map(|disk| LogIndex(disk.start));
+        let split = self.unsaved_birth().filter(|(shard, _)| *shard == parent.shard).map(|(_, index)| index);
         split.is_some_and(|split| parent.may_reach(split) && parent.committed() >= split && !parent.has_no_state())
+    }
+
+    /// The parent that has its state, and the index of the split, until its first checkpoint.
+    pub(crate) fn unsaved_birth(&self) -> Option<(ShardId, LogIndex)> {
+        self.disk.as_ref().and_then(|disk| Some((disk.parent?, LogIndex(disk.start))))
     }
 
     /// Whether its state has slots that the table gives to later shards.

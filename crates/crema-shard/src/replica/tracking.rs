@@ -9,8 +9,8 @@ use super::reads::Read;
 use super::{Machine, Replica, only_op};
 use crate::effect::Effects;
 use crate::message::{Answer, Ticket};
-use crema_core::extras::changes::Position;
 use crema_core::mutant::{Mutant, planted};
+use crema_core::operation::change_feed::Events;
 use crema_core::{LogIndex, MonoTime, Op, Process};
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -56,18 +56,26 @@ impl Replica {
         self.tracking = Tracking { began, ..Tracking::default() };
     }
 
-    /// The sender of a read, if it is a tracker, and what it has invalidated.
-    pub(super) fn tracker_of(&self, read: &Read) -> Option<(u64, Position)> {
+    /// The last entry was a merge. The leader of the absorbed shard may have heard each tracker a moment ago.
+    pub(super) fn tracking_restarts(&mut self, now: MonoTime) {
+        self.tracking.heard.retain(|_, heard| heard.ended);
+        self.tracking.began = (Some(now), LogIndex(self.applied().0 + 1));
+    }
+
+    /// The request of a read, if its sender is a tracker.
+    pub(super) fn tracker_of(&self, read: &Read) -> Option<Events> {
         if !self.tracks() {
             return None;
         }
         let Some(Op::Events(events)) = only_op(&read.ops) else { return None };
-        (events.tracker != 0).then_some((events.tracker, events.after))
+        (events.tracker != 0).then_some(events)
     }
 
-    /// A tracker asks for the events after `after`.
-    pub(super) fn heard_tracker(&mut self, tracker: u64, after: Position, now: MonoTime) {
-        let Machine::Data(machine) = &self.machine else { return };
+    /// A tracker asks for events. Those of an absorbed shard say nothing about this one.
+    pub(super) fn heard_tracker(&mut self, Events { slot, after, tracker }: Events, now: MonoTime) {
+        let Some(machine) = self.machine.data().filter(|machine| machine.table().range().start == slot.0) else {
+            return;
+        };
         // A position of another log says nothing about this one.
         let done = if after.epoch == machine.epoch() { after.index } else { LogIndex(0) };
         self.tracking.heard.insert(tracker, Heard { done, at: now, ended: false });

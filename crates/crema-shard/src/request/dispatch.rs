@@ -75,11 +75,22 @@ impl Dispatcher {
     /// Sets the owners of the slots.
     pub fn set_map(&mut self, map: SlotMap, epoch: Epoch) {
         if map != self.map {
-            self.changed_in = if self.map == SlotMap::default() { Epoch(0) } else { epoch };
+            self.note_change(if self.map == SlotMap::default() { Epoch(0) } else { epoch });
             self.map = map;
-            self.open.keys().for_each(|(conn, _)| _ = self.held.entry(*conn).or_default());
-            self.held.values_mut().for_each(|held| held.is_due = true);
         }
+    }
+
+    /// Call this after [`Dispatcher::set_map`] if shards have merged. A split may have left the same map.
+    pub fn note_merge(&mut self, epoch: Epoch) {
+        self.note_change(epoch);
+        let reads = self.wholes.values_mut().filter(|whole| whole.read.is_some());
+        reads.for_each(|whole| whole.is_void = !planted(Mutant::MergeCountsTwice));
+    }
+
+    fn note_change(&mut self, epoch: Epoch) {
+        self.changed_in = epoch;
+        self.open.keys().for_each(|(conn, _)| _ = self.held.entry(*conn).or_default());
+        self.held.values_mut().for_each(|held| held.is_due = true);
     }
 
     /// Takes the new deadlines of connections that wait for long work, sorted by connection.
@@ -225,7 +236,18 @@ impl Dispatcher {
         }
     }
 
-    fn route(&mut self, mut part: Part) {
+    fn route(&mut self, part: Part) {
+        let Part { request: ClientRequest { target, write, ops, .. }, role, .. } = &part;
+        let is_spread = matches!(target, Target::Ranges(_) | Target::Search(_) | Target::Moment);
+        let read = (is_spread && !write && matches!(role, Role::Request)).then(|| (target.clone(), ops.clone()));
+        let id = part.id();
+        self.send_parts(part);
+        if let Some((read, whole)) = read.and_then(|read| Some((read, self.wholes.get_mut(&id)?))) {
+            whole.read = Some(read);
+        }
+    }
+
+    fn send_parts(&mut self, mut part: Part) {
         match std::mem::replace(&mut part.request.target, Target::Keys) {
             Target::Slot(slot) => self.send_to_slot(part, slot),
             Target::Keys => match split::by_keys(&self.map, &part.request.ops) {
@@ -396,6 +418,11 @@ impl Dispatcher {
         whole.open -= 1;
         if whole.open > 0 {
             return;
+        }
+        if let Some((target, ops)) = whole.read.take_if(|_| whole.is_void) {
+            self.wholes.remove(&(conn, token));
+            let held = self.held.entry(conn).or_insert(Held { parts: Vec::new(), is_due: true });
+            return held.parts.push(part.next(target, ops, Role::Request));
         }
         let next = match whole.next_of_moment() {
             Some(Next::Read(ops, count)) => {

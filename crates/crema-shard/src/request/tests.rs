@@ -51,7 +51,7 @@ impl Rig {
                 own_term: term,
                 replicas: Vec::new(),
                 down: None,
-                origin: None,
+                id: Default::default(),
             }
         };
         self.view = RoutingView::default().with_shards(bounds.windows(2).map(route).collect());

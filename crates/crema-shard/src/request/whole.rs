@@ -25,6 +25,10 @@ pub(super) struct Whole {
     pub grant: Option<Grant>,
     /// Its further parts have no earlier deadline, because it has waited for long work.
     pub postponed: crema_core::MonoTime,
+    /// The target and the operations of a read whose parts rely on the slots of their shards.
+    pub read: Option<(crate::input::Target, Bytes)>,
+    /// Shards have merged since that read began. Its parts could overlap, so it begins again.
+    pub is_void: bool,
 }
 
 #[derive(Debug)]
@@ -53,6 +57,8 @@ impl Whole {
             messages: Vec::new(),
             grant: None,
             postponed: Default::default(),
+            read: None,
+            is_void: false,
         }
     }
 
@@ -132,7 +138,9 @@ impl Whole {
         }
         match &mut next {
             Next::Read(_, count) => self.replies = vec![Reply::Nil; *count],
-            Next::Job(_) => (self.replies, self.kind) = (vec![Reply::Nil; moment.keys()], Kind::Transaction),
+            Next::Job(_) => {
+                (self.replies, self.kind, self.read) = (vec![Reply::Nil; moment.keys()], Kind::Transaction, None);
+            }
             Next::Done(replies) => (self.replies, self.kind) = (std::mem::take(replies), Kind::Each),
         }
         Some(next)

@@ -168,11 +168,11 @@ impl World {
         id
     }
 
-    /// An operator asks this node once for a split.
-    pub fn split(&mut self, node: NodeId, shard: ShardId, at: Slot) {
-        self.trace.note(self.now, format!("{node:?} gets a request to split {shard:?} at {at:?}"));
+    /// An operator asks this node once for a change of the shards.
+    pub fn reshape(&mut self, node: NodeId, change: crate::shape::Change) {
+        self.trace.note(self.now, format!("{node:?} gets the request {change:?}"));
         self.has_split = true;
-        self.input(node, HostInput::Split(shard, at));
+        self.input(node, HostInput::Reshape(change));
     }
 
     /// Nodes that start from now on know this cluster version.

@@ -20,6 +20,8 @@ pub struct Options {
     pub auto_voters: AutoVoters,
     /// Data shards.
     pub shards: u32,
+    /// Whether the cluster splits and merges them by itself.
+    pub has_rules: bool,
     /// Replicas of each shard.
     pub replication: u32,
     /// Largest clock error.
@@ -63,6 +65,7 @@ impl Default for Options {
             zones: 0,
             auto_voters: AutoVoters::default(),
             shards: 4,
+            has_rules: false,
             replication: 3,
             drift_ppm: 0,
             read_index: 0,

@@ -38,6 +38,7 @@ impl World {
             cluster: "sim".into(),
             initial_members: (1..=self.options.nodes).map(NodeId).collect(),
             shards: self.options.shards,
+            has_rules: self.options.has_rules,
             replication: self.options.replication,
             addrs: NodeAddrs {
                 raft: format!("node{id}:1"),

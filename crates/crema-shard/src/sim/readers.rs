@@ -75,9 +75,10 @@ impl World {
 
     /// Whether the driver may have a request of the connection for this shard.
     pub(super) fn has_asked(&self, conn: ConnId, shard: Option<SlotRange>) -> bool {
+        let overlap = |a: SlotRange, b: SlotRange| a.start < b.end && b.start < a.end;
         self.asked
             .range((conn, Token(0))..=(conn, Token(u64::MAX)))
-            .any(|(_, asked)| asked.is_none_or(|asked| shard.is_some_and(|shard| asked.covers(shard))))
+            .any(|(_, asked)| asked.is_none_or(|asked| shard.is_some_and(|shard| overlap(asked, shard))))
     }
 
     /// `None`: only the driver may answer.

@@ -67,9 +67,10 @@ impl World {
 
     /// The data shards.
     pub fn shards(&self) -> Vec<ShardId> {
-        (0..self.options.shards.max(self.newest_view().map_or(0, |view| view.shards.len() as u32)))
-            .map(ShardId)
-            .collect()
+        match self.newest_view().filter(|view| !view.shards.is_empty()) {
+            Some(view) => view.shards.iter().map(|shard| shard.id).collect(),
+            None => (0..self.options.shards).map(ShardId).collect(),
+        }
     }
 
     /// The leader with the highest term.
@@ -115,15 +116,15 @@ impl World {
         self.newest_view()?.shard_of(key_ref(key).slot)
     }
 
-    /// Whether any split was requested.
+    /// Whether any split or merge was requested.
     pub fn has_split(&self) -> bool {
-        self.has_split
+        self.has_split || self.options.has_rules
     }
 
-    /// The view with the most shards.
+    /// The view with the most splits and merges.
     pub fn newest_view(&self) -> Option<std::sync::Arc<crate::RoutingView>> {
         let views = self.nodes.values().filter_map(|node| Some(node.host.as_ref()?.view()));
-        views.max_by_key(|view| view.shards.len())
+        views.max_by_key(|view| 2 * view.lineage.ids() as usize - view.shards.len())
     }
 
     /// A key of `shard`. Panics if no node knows the placement.

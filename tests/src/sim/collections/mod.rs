@@ -8,6 +8,7 @@ mod jobs;
 mod members;
 pub(super) mod request;
 mod spread;
+mod witness;
 
 use super::limits::Limits;
 use super::world::{Finished, MS, World};
@@ -24,6 +25,7 @@ pub(super) use request::send;
 use request::{Outcome, PATIENCE, key_of, outcome_of, send_script, send_split};
 use spread::{Spread, SpreadCommand};
 use std::collections::BTreeMap;
+use witness::{Witness, WitnessCommand};
 
 /// The timer of the first client. The other workload has lower ones.
 pub(super) const FIRST_TIMER: u64 = 900;
@@ -53,6 +55,7 @@ enum Role {
     Sleeper,
     /// Wakes them. After the load, it goes on until all are awake.
     Waker,
+    Witness,
 }
 
 enum Command {
@@ -62,6 +65,7 @@ enum Command {
     Cache(CacheCommand),
     Spread(SpreadCommand),
     Brief(BriefCommand),
+    Witness(WitnessCommand),
     Sleep,
     Wake,
 }
@@ -94,6 +98,7 @@ pub struct Collections {
     cache: Cache,
     spread: Spread,
     brief: Brief,
+    witness: Witness,
     /// Of the open commands.
     replies: BTreeMap<ConnId, Pending>,
     /// The open reads at the end, by their connection.
@@ -139,9 +144,18 @@ impl Collections {
             cache: Cache::new(limits),
             spread: Spread::new(limits.keeps_keys(), is_wide),
             brief: Brief::default(),
+            witness: Witness::new(has_lifetimes),
             replies: BTreeMap::new(),
             last_reads: BTreeMap::new(),
             outcomes: [0; 3],
+        }
+    }
+
+    /// Adds the client that checks merges, unless memory is limited.
+    pub fn add_witness(&mut self, world: &mut World) {
+        if self.limits.memory.max_memory == 0 {
+            world.remind(MS, FIRST_TIMER + self.clients.len() as u64);
+            self.clients.push(Client::connect(world, Role::Witness, *self.rng.pick(&world.alive())));
         }
     }
 
@@ -152,6 +166,7 @@ impl Collections {
         let pause = match client.role {
             Role::Producer => self.producer_pause,
             Role::Follower => 1_000 * MS,
+            Role::Witness => 20 * MS,
             _ => 150 * MS,
         };
         world.remind(self.rng.range(MS, pause), timer);
@@ -169,6 +184,7 @@ impl Collections {
                 Role::Filler => self.cache.next(&mut self.rng),
                 Role::Spreader => self.spread.next(&mut self.rng),
                 Role::Expirer => self.brief.begin(&mut self.rng, world.now()),
+                Role::Witness => self.witness.next(&mut self.rng, world.now()),
                 Role::Sleeper => ("blpop alarm bell clock 0".to_owned(), Command::Sleep),
                 Role::Waker => ("lpush alarm 1".to_owned(), Command::Wake),
             };
@@ -210,6 +226,7 @@ impl Collections {
             Some(Command::Cache(command)) => self.cache.ended(command, outcome),
             Some(Command::Spread(command)) => self.spread.ended(command, outcome),
             Some(Command::Brief(command)) => self.brief.ended(command, outcome, world.now()),
+            Some(Command::Witness(command)) => self.witness.ended(command, outcome, world.now()).map(|()| None),
             Some(Command::Sleep | Command::Wake) => Ok(None),
         };
         match outcome {
@@ -313,7 +330,7 @@ impl Command {
 
     /// Whether one shard executes it at once.
     fn is_atomic(&self) -> bool {
-        !self.blocks() && !matches!(self, Command::Spread(_))
+        !self.blocks() && !matches!(self, Command::Spread(_) | Command::Witness(_))
     }
 }
 

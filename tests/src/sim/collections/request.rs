@@ -3,10 +3,12 @@
 use crate::sim::limits::Limits;
 use crate::sim::world::World;
 use bytes::BytesMut;
+use crema_core::command::Format;
 use crema_core::command::{Caller, OwnedArgs, prepare};
+use crema_core::operation::lock::Acquire;
 use crema_core::resp::read::{self, Item};
 use crema_core::{NodeId, OpError, Reply};
-use crema_shard::request::{Pending, Planned, Routing, Step, Transaction};
+use crema_shard::request::{Pending, Planned, Routing, Shape, Step, Transaction};
 use crema_shard::{ClientResult, ConnId, ReadLevel, Token};
 use std::time::Duration;
 
@@ -70,6 +72,12 @@ fn send_all(
 }
 
 pub(in crate::sim) fn plan(routing: Routing<'_>, lines: &[OwnedArgs]) -> Option<Planned> {
+    // `acquire KEY OWNER` takes a lock for a millisecond, as the Rust API does.
+    if let Some(args) = lines.first().map(OwnedArgs::args).filter(|args| args.get(0) == b"acquire") {
+        let (key, owner) = (crema_core::KeyRef::new(0, args.get(1))?, std::str::from_utf8(args.get(2)).ok()?);
+        let request = routing.atomic(&[Acquire { key, owner, most: 1, for_ms: 1 }.into()]).ok()?;
+        return Some(request.replying("acquire", Caller::default().proto, Shape::One(Format::Plain)));
+    }
     let commands = lines.iter().map(|line| prepare(line.args(), Caller::default()).ok()).collect::<Option<Vec<_>>>()?;
     if let [command] = commands[..] {
         let parsed = command.parse().ok()?;

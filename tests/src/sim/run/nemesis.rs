@@ -6,6 +6,7 @@ use crate::sim::model::Command;
 use crate::sim::world::{Conditions, DiskError, MS, S, US};
 use crema_core::{NodeId, Term};
 use crema_shard::LeaderHint;
+use crema_shard::shape::{Change, Goal};
 use std::time::Duration;
 
 /// 100 Mbit/s in bytes per second.
@@ -43,8 +44,34 @@ impl Run<'_> {
         let view = self.world.newest_view().filter(|view| view.shards.len() < MAX_SHARDS);
         if let Some(shard) = view.and_then(|view| view.shard_of(at)) {
             let node = *self.rng.pick(&self.world.alive());
-            self.world.split(node, shard, at);
+            self.world.reshape(node, Change::Split(shard, at));
             self.injected(Fault::Split);
+        }
+    }
+
+    fn merge(&mut self) {
+        let Some(view) = self.world.newest_view().filter(|view| view.shards.len() > 1) else { return };
+        let shards = view.slots.within(crema_core::SlotRange::ALL);
+        let right = self.rng.range(1, shards.len() as u64 - 1) as usize;
+        let change = match self.rng.permille(100) {
+            true => Change::Aim(Goal::Count(self.rng.range(1, 4) as u32)),
+            false => Change::Merge(shards[right - 1].1, shards[right].1),
+        };
+        let node = *self.rng.pick(&self.world.alive());
+        self.world.reshape(node, change);
+        self.injected(Fault::Merge);
+    }
+
+    /// A merge takes only milliseconds, so random times would seldom meet one.
+    pub(super) fn strike_merges(&mut self) {
+        let mut hosts = self.world.alive().into_iter().filter_map(|node| self.world.host(node));
+        let is_sealed = hosts.any(|host| host.replicas().iter().any(|replica| replica.is_sealed()));
+        if !std::mem::replace(&mut self.was_sealed, is_sealed) && is_sealed && self.rng.permille(500) {
+            let most = *self.rng.pick(&[2, 10, 100]) * MS;
+            self.strike_at = Some(self.world.now() + self.rng.below(most));
+        }
+        if self.strike_at.take_if(|at| *at <= self.world.now()).is_some() && !self.calm {
+            self.strike();
         }
     }
 
@@ -54,9 +81,18 @@ impl Run<'_> {
         }
         let pause = self.rng.range(50, 1_500) * MS;
         self.world.remind(pause, NEMESIS);
-        if self.faults.has(Fault::Split) && self.rng.permille(600) {
+        if self.faults.has(Fault::Merge) && self.rng.permille(500) {
+            self.merge();
+        } else if self.faults.has(Fault::Split) && self.rng.permille(600) {
             self.split();
         }
+        // A merge needs all its nodes.
+        if !self.faults.has(Fault::Merge) || self.rng.permille(300) {
+            self.strike();
+        }
+    }
+
+    fn strike(&mut self) {
         let named = Fault::ALL.into_iter().chain([Fault::Estrange]);
         let enabled: Vec<Fault> = named.filter(|f| self.faults.has(*f)).collect();
         if enabled.is_empty() {
@@ -247,7 +283,7 @@ impl Run<'_> {
             }
             Fault::Kill | Fault::Stop | Fault::Wipe | Fault::Outage => return,
             Fault::Enospc | Fault::Eio | Fault::BitFlip => return,
-            Fault::Split => return,
+            Fault::Split | Fault::Merge => return,
             Fault::Transfer => {
                 // A single transfer would end too quickly.
                 for shard in self.world.shards() {

@@ -59,17 +59,19 @@ fn each_backup_is_of_one_moment_on_three_and_six_nodes() {
 }
 
 #[test]
-fn shards_split_among_all_other_faults() {
+fn shards_split_and_merge_among_all_other_faults() {
     let load = |seed: u64| [Load::All, Load::All, Load::All, Load::Pipelines][seed as usize % 4];
-    let plans = (0..40).map(|seed| Plan { faults: "all,split".parse().unwrap(), load: load(seed), ..plan(seed) });
-    let (mut children, mut failed) = (0, None);
+    let faults = || "all,split,merge".parse().unwrap();
+    let plans = (0..40).map(|seed| Plan { faults: faults(), load: load(seed), ..plan(seed) });
+    let (mut children, mut absorbed, mut failed) = (0, 0, None);
     pool::run(plans, pool::default_jobs(), |report| {
         children += report.children;
+        absorbed += report.absorbed;
         failed = Some(report).filter(|r| !r.failures.is_empty());
         failed.is_none()
     });
     assert!(failed.is_none(), "{}", failed.map_or(String::new(), |r| r.describe()));
-    assert!(children > 80, "shards split: {children}");
+    assert!(children > 80 && absorbed > 40, "{children} splits and {absorbed} merges");
 }
 
 #[test]

@@ -4,6 +4,7 @@ use super::recovery::{all_ready, recovered, says_lost};
 use super::*;
 use crate::sim::scripts::run_job;
 use crema_core::Slot;
+use crema_shard::shape::Change;
 
 const CHILD: ShardId = ShardId(1);
 const MIDDLE: Slot = Slot(8_192);
@@ -20,7 +21,7 @@ fn has_child(world: &World, node: NodeId) -> bool {
 
 impl Scenario {
     fn split(&mut self) {
-        self.world.split(self.leader(), SHARD, MIDDLE);
+        self.world.reshape(self.leader(), Change::Split(SHARD, MIDDLE));
         self.wait(5_000, "the split ends", |w| has_child(w, w.leader(SHARD).unwrap()) && w.leader(CHILD).is_some());
     }
 }
@@ -40,7 +41,7 @@ fn requests_that_meet_a_split_keep_their_replies_and_wait_only_briefly() {
     for (step, (line, reply)) in (0..).zip(requests.into_iter().cycle().take(160)) {
         let mut s = filled(Options { seed: step, ..Options::default() });
         let node = s.others(s.leader())[0];
-        s.world.split(s.leader(), SHARD, MIDDLE);
+        s.world.reshape(s.leader(), Change::Split(SHARD, MIDDLE));
         s.world.run_for(Duration::from_micros(step * 50));
         let (began, sent) = (s.world.now(), s.begin(node, line));
         s.wait(1_000, "a reply", |w| w.unanswered() == 0);
@@ -91,7 +92,7 @@ fn an_element_that_was_popped_before_a_split_goes_back_to_the_child() {
 fn all_nodes_can_lose_their_power_at_any_moment_of_a_split() {
     for step in 0..60 {
         let mut s = filled(Options { durable: 1_000, seed: step, ..Options::default() });
-        s.world.split(s.leader(), SHARD, MIDDLE);
+        s.world.reshape(s.leader(), Change::Split(SHARD, MIDDLE));
         s.world.run_for(Duration::from_micros(step * step * 100));
         let is_written = step % 2 == 0 && s.reply_to(s.leader(), "incr a") == ":2";
         s.world.ids().into_iter().for_each(|node| drop(s.world.kill(node)));
@@ -128,7 +129,7 @@ fn a_recovery_keeps_the_keys_of_both_halves_whatever_the_survivor_knows() {
         let mut s = filled(Options { seed: step, durable, ..Options::default() });
         let survivor = NodeId(1 + step % 3);
         s.run(300);
-        s.world.split(s.leader(), SHARD, MIDDLE);
+        s.world.reshape(s.leader(), Change::Split(SHARD, MIDDLE));
         s.world.run_for(Duration::from_micros(step * 300));
         for node in s.others(survivor) {
             drop(s.world.kill(node));

@@ -74,7 +74,12 @@ impl<'a> Map<'a> {
         let mut notes = MEASURES.map(choice).to_vec();
         if hidden > 0 {
             let end = ((first + self.rows) * self.columns).min(shards.len());
-            notes.push(text(format!(" only {} to {} of {}", first * self.columns, end - 1, shards.len())));
+            notes.push(text(format!(
+                " only {} to {} of {}",
+                shards[first * self.columns].shard,
+                shards[end - 1].shard,
+                shards.len()
+            )));
         }
         let mut lines = vec![heading("Shards", notes, self.width)];
         for (y, row) in rows.enumerate().skip(first).take(self.rows) {

@@ -354,7 +354,10 @@ impl State {
                     let host = self.world.host(node);
                     let _ = reply.send(host.map(|host| host.shards_at_risk()).unwrap_or_default());
                 }
-                Input::Split(shard, at) => self.world.split(node, shard, at),
+                Input::Reshape(change) => self.world.reshape(node, change),
+                Input::ObjectionTo(change, reply) => {
+                    _ = self.world.host(node).map(|host| reply.send(host.objection_to(change, self.world.clock(node))));
+                }
                 Input::Drain => self.world.stop(node),
                 Input::Stop => stops = true,
                 // The embedding API sends no other inputs.

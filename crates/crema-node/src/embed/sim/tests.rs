@@ -36,25 +36,32 @@ fn failure_of(run: impl FnOnce()) -> String {
 }
 
 #[test]
-fn a_watch_has_each_change_in_order_through_splits_also_from_an_earlier_position() {
+fn a_watch_has_each_change_in_order_through_splits_and_merges_also_from_an_earlier_position() {
     Simulation::new(1).shards(1).run(|cluster| async move {
         let (cache, keys) = (cluster.cache(1), ["a", "b", "c", "d"]);
         let (coordinator, mut watch) = (cache.multiraft_coordinator().unwrap(), cache.watch("").await.unwrap());
         let earlier = watch.position();
+        let written = std::cell::Cell::new(0);
+        let write_until = async |count: u32| {
+            for key in keys.into_iter().cycle().take_while(|_| coordinator.num_shards() != count) {
+                cache.put(key, "v").await.unwrap();
+                cache.delete(key).await.unwrap();
+                written.set(written.get() + 2);
+            }
+        };
         for (child, parent) in (1..).zip([0, 1, 0]) {
-            let write = async {
-                for key in keys.into_iter().cycle().take(20) {
-                    cache.put(key, "v").await.unwrap();
-                    cache.delete(key).await.unwrap();
-                }
-            };
-            assert_eq!(tokio::join!(coordinator.split_shard(parent, None), write).0, Ok(child));
+            assert_eq!(tokio::join!(coordinator.split_shard(parent, None), write_until(child + 1)).0, Ok(child));
         }
         assert_eq!(keys.map(|key| coordinator.shard_of(key)), [2, 0, 3, 1].map(Some));
         assert!(matches!(coordinator.split_shard(4, None).await, Err(CacheError::Invalid(_))));
+        assert!(matches!(coordinator.merge_shards(0, 1).await, Err(CacheError::Invalid(_))));
+        assert_eq!(tokio::join!(coordinator.merge_shards(2, 1), write_until(3)).0, Ok(1));
+        assert_eq!(tokio::join!(coordinator.set_shard_count(Some(1)), write_until(1)).0, Ok(()));
+        assert_eq!((coordinator.is_reshaping(), keys.map(|key| coordinator.shard_of(key))), (false, [Some(0); 4]));
+        assert_eq!(Vec::from_iter(coordinator.shard_leader_tracker().all_leaders().into_keys()), [0]);
         for mut watch in [watch, cluster.cache(2).watch_from("", earlier).await.unwrap()] {
             let mut present = std::collections::BTreeSet::new();
-            for _ in 0..120 {
+            for _ in 0..written.get() {
                 match tokio::time::timeout(5 * SECOND, watch.recv()).await.unwrap().unwrap() {
                     crate::WatchEvent::Set(key) => assert!(present.insert(key)),
                     crate::WatchEvent::Deleted(key) => assert!(present.remove(&key)),

@@ -110,15 +110,21 @@ pub enum MetaCommand {
         /// Void if the result would be too large.
         edits: Edits,
     },
-    /// Decides a split. Void if [`MetaState::split_error`] has a reason, so a repeated command is harmless.
-    Split {
-        /// The shard that keeps the slots before `at`.
-        parent: ShardId,
-        /// The first slot of the new shard.
-        at: crema_core::Slot,
+    /// Void if the table has an [objection](MetaState::objection), so a repeated command is harmless.
+    Reshape {
+        /// What it decides.
+        change: crate::shape::Change,
+        /// For the event.
+        reason: crate::shape::Reason,
+        /// By the clock of the proposer.
+        now: crema_core::WallTime,
     },
     /// A shard has split. Void unless that is its next split.
     Divided(super::Divided),
+    /// A shard has absorbed its neighbour. Void unless that is its next change.
+    United(crate::message::United),
+    /// Void unless this merge is open.
+    CancelMerge([ShardId; 2]),
 }
 
 impl MetaCommand {
@@ -201,8 +207,10 @@ impl MetaMachine {
             Some(MetaCommand::Replace { node, incarnation, replicas }) => self.replace(node, incarnation, &replicas),
             Some(MetaCommand::Finalize { version }) => self.finalize(version),
             Some(MetaCommand::Edit { revision, edits }) => self.edit(revision, &edits),
-            Some(MetaCommand::Split { parent, at }) => self.begin_split(parent, at),
+            Some(MetaCommand::Reshape { change, reason, now }) => self.reshape(change, reason, now),
             Some(MetaCommand::Divided(report)) => self.divide(report),
+            Some(MetaCommand::United(report)) => self.unite(report),
+            Some(MetaCommand::CancelMerge(pair)) => self.cancel_merge(pair),
             None => false,
         };
         self.applied = index;
@@ -286,7 +294,7 @@ impl MetaMachine {
         let valid = |g: &&Recreation| {
             let runs = self.state.nodes.get(&g.recreated_by).is_some_and(|n| n.incarnation != NO_INCARNATION);
             let stops = stopped.iter().any(|(node, _)| *node == g.recreated_by);
-            let known = self.state.shards.get(g.shard.0 as usize);
+            let known = self.state.shard(g.shard);
             runs && !stops && known.is_some_and(|s| s.epoch == g.epoch)
         };
         let groups: Vec<Recreation> = groups.iter().filter(valid).copied().collect();

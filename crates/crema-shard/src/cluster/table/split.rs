@@ -1,15 +1,15 @@
 //! Splits in the cluster's table. See `docs/design/split.md`.
 //!
 //! ```text
-//!   MetaCommand::Split --> intent --> the parent's log executes it --MetaCommand::Divided--> the child has its slots
+//!   MetaCommand::Reshape --> intent --> the parent's log executes it --MetaCommand::Divided--> the child has its slots
 //! ```
 
 use super::{MetaMachine, MetaState, Moving, ShardPlacement};
 use crate::limits::{MAX_REPLICAS, MAX_SHARDS, bounded_vec};
 use crate::members::Member;
 use crate::message::Divided;
+use crate::shape::Reason;
 use crema_core::extras::splits::Split;
-use crema_core::version::SPLIT_VERSION;
 use crema_core::{Epoch, LogIndex, ReplicaId, ShardId, Slot, SlotRange, Term};
 use serde::{Deserialize, Serialize};
 
@@ -67,6 +67,8 @@ pub struct Origin {
     pub log_epoch: Epoch,
     /// As in [`Intent`].
     pub first_replica: ReplicaId,
+    /// Why the parent has split.
+    pub reason: Reason,
 }
 
 impl Origin {
@@ -76,53 +78,10 @@ impl Origin {
     }
 }
 
-/// Why a shard cannot split.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum SplitError {
-    /// The cluster's version is too old.
-    #[error("a split needs cluster version {SPLIT_VERSION}: upgrade all nodes, and run `crema upgrade finalize`")]
-    OldVersion,
-    /// No shard has this id.
-    #[error("there is no shard {0}")]
-    NoShard(ShardId),
-    /// It has a single slot.
-    #[error("shard {0} has only one slot")]
-    OneSlot(ShardId),
-    /// The slot is outside of these, which could be the first of the new shard.
-    #[error("the new shard must begin with one of the slots {0} to {1}")]
-    Outside(u16, u16),
-    /// One split runs at a time.
-    #[error("shard {0} is splitting: try again when it has ended")]
-    Busy(ShardId),
-}
-
-impl SplitError {
-    /// Why this split is impossible now. `range` has the slots of the shard, if that exists.
-    pub fn of(
-        (shard, at): (ShardId, Slot),
-        range: Option<SlotRange>,
-        version: u32,
-        open: Option<Intent>,
-    ) -> Option<Self> {
-        match range {
-            _ if version < SPLIT_VERSION => Some(SplitError::OldVersion),
-            None => Some(SplitError::NoShard(shard)),
-            Some(range) if range.len() == 1 => Some(SplitError::OneSlot(shard)),
-            Some(range) if !range.can_split_at(at) => Some(SplitError::Outside(range.start + 1, range.end - 1)),
-            Some(_) => open.map(|intent| SplitError::Busy(intent.parent)),
-        }
-    }
-}
-
 impl MetaState {
-    /// Why this split is impossible now.
-    pub fn split_error(&self, shard: ShardId, at: Slot) -> Option<SplitError> {
-        SplitError::of((shard, at), self.shard(shard).map(|shard| shard.range), self.cluster_version, self.intent)
-    }
-
     /// The entry for the open intent, without its group.
     pub(crate) fn wanted_split(&self) -> Option<(Intent, Split)> {
-        let (intent, child) = (self.intent?, ShardId(self.shards.len() as u32));
+        let (intent, child) = (self.shape.split?, ShardId(self.shards.len() as u32));
         let parent = self.shard(intent.parent)?;
         let range = parent.range.split_at(intent.at)[1];
         Some((intent, Split { number: parent.splits + 1, child, range, group: Default::default() }))
@@ -148,33 +107,13 @@ impl MetaState {
 
     /// A re-created parent may have lost its split, while replicas of the child exist. The next ones need other ids.
     pub(super) fn renew_intent(&mut self, recreated: ShardId) {
-        if let Some(intent) = self.intent.filter(|intent| intent.parent == recreated) {
-            self.intent = self.reserve_replicas().map(|first_replica| Intent { first_replica, ..intent });
+        if let Some(intent) = self.shape.split.filter(|intent| intent.parent == recreated) {
+            self.shape.split = self.reserve_replicas().map(|first_replica| Intent { first_replica, ..intent });
         }
-    }
-
-    pub(super) fn check_splits(&self) -> Result<(), String> {
-        let is_possible = |Intent { parent, at, first_replica }| {
-            self.shard(parent).is_some_and(|parent| parent.range.can_split_at(at)) && self.was_given(first_replica)
-        };
-        let is_sound = |(id, shard): (u32, &ShardPlacement)| {
-            shard.splits < MAX_SHARDS && shard.origin.is_none_or(|origin| origin.parent.0 < id)
-        };
-        let is_valid = self.intent.is_none_or(is_possible) && (0..).zip(&self.shards).all(is_sound);
-        is_valid.then_some(()).ok_or_else(|| "a split is not valid".to_owned())
     }
 }
 
 impl MetaMachine {
-    pub(super) fn begin_split(&mut self, parent: ShardId, at: Slot) -> bool {
-        if self.state.split_error(parent, at).is_some() {
-            return false;
-        }
-        let state = self.change();
-        state.intent = state.reserve_replicas().map(|first_replica| Intent { parent, at, first_replica });
-        true
-    }
-
     /// The child gets the nodes that its parent has now. Where it has no initial member there, it gets a new replica.
     pub(super) fn divide(&mut self, Divided { parent, log_epoch, birth: (split, index) }: Divided) -> bool {
         let is_given = |initial: &InitialMembers| initial.members().all(|member| self.state.was_given(member.id));
@@ -194,11 +133,13 @@ impl MetaMachine {
         let is_settled = initial.parents.len() == replicas.len() && initial.members().all(|m| replicas.contains(&m));
         let moving = (!is_settled).then_some(Moving { leaving, epoch });
         let InitialMembers { term, first_replica, .. } = initial;
-        let (range, origin) = (split.range, Some(Origin { parent, index, term, log_epoch, first_replica }));
-        state.shards.push(ShardPlacement { range, epoch, replicas, recreated: None, moving, splits: 0, origin });
+        let origin = Some(Origin { parent, index, term, log_epoch, first_replica, reason: state.shape.reason });
+        let (range, recreated, end) = (split.range, None, None);
+        state.shards.push(ShardPlacement { range, epoch, replicas, recreated, moving, splits: 0, origin, end });
         let left = &mut state.shards[parent.0 as usize];
         (left.range.end, left.splits, left.epoch) = (range.start, split.number, epoch);
-        state.intent = None;
+        state.shape.split = None;
+        state.note_arrival();
         true
     }
 }

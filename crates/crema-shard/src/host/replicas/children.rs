@@ -50,8 +50,7 @@ impl Replicas {
         }
         self.grow(shard.0 as usize + 1);
         let machine = machine.map_or(Machine::Missing(LogIndex(newborn.point.index)), Machine::Data);
-        let (init, logger) =
-            (self.init(shard, id, machine, self.data.len()), self.logger.new(slog::o!("shard" => shard.0)));
+        let (init, logger) = (self.init(shard, id, machine), self.logger.new(slog::o!("shard" => shard.0)));
         let born = Replica::born(init, newborn, &logger, now, out).map_err(|error| error.to_string());
         if let Err(why) = born.and_then(|child| self.put(shard, child)) {
             self.with(parent, out, |parent, out| parent.fail(format!("cannot create shard {shard}: {why}"), out));
@@ -94,8 +93,8 @@ impl Replicas {
     /// would have forgotten its votes.
     pub(super) fn must_stay(&self, state: &MetaState, shard: ShardId) -> bool {
         let Some(replica) = self.get(shard) else { return false };
-        let origin =
-            state.shard(shard).and_then(|shard| shard.origin).filter(|origin| origin.has_initial(replica.id()));
+        let origin = state.shards.get(shard.0 as usize).and_then(|shard| shard.origin);
+        let origin = origin.filter(|origin| origin.has_initial(replica.id()));
         replica.has_unsaved_child()
             || self.iter().any(|child| child.awaits(replica))
             || origin

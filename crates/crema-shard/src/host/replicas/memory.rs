@@ -1,7 +1,7 @@
 //! Collects what the shards use, and gives each replica of this node its [budget](crate::cluster::budget).
 
 use super::Replicas;
-use crate::cluster::budget::budgets;
+use crate::cluster::budget::{budgets, data_limit};
 use crate::cluster::table::MetaState;
 use crate::effect::Effects;
 use crate::limits::WHOLE_SHARE;
@@ -31,7 +31,11 @@ impl Replicas {
         let memory =
             MemoryOptions { max_memory: shared.node_memory(configured.max_memory), ..configured.overridden_by(shared) };
         (self.options.memory, self.options.timing.script_run_limit) = (memory, shared.script_limit());
-        let (timing, max_log_bytes) = (self.options.timing, self.max_log_bytes(self.data.len()));
+        self.tune_replicas(out);
+    }
+
+    pub(super) fn tune_replicas(&mut self, out: &mut Effects) {
+        let (timing, memory, max_log_bytes) = (self.options.timing, self.options.memory, self.max_log_bytes());
         for shard in (0..self.data.len() as u32).map(ShardId) {
             self.with(shard, out, |replica, _| replica.tune(timing, memory.eviction, max_log_bytes));
         }
@@ -80,6 +84,15 @@ impl Replicas {
         let Usage { fixed, evictable, .. } = self.get(shard).and_then(Replica::size).unwrap_or(reported);
         let of_leader = if now.mono.since(at) < REPORT_VALID { reported } else { Usage::default() };
         Usage { fixed, evictable, ..of_leader }
+    }
+
+    /// Whether the node could take one more shard, without the keys that it may evict.
+    pub fn has_room_for(&self, state: &MetaState, node: NodeId, shard: ShardId, now: Now) -> bool {
+        let limit = state.nodes.get(&node).map_or(0, |record| state.shared.node_memory(record.max_memory));
+        let is_there = |id: &ShardId| state.replicas(*id).iter().any(|replica| replica.node == node);
+        let held = state.live().map(|(id, _)| id).filter(|id| *id == shard || is_there(id));
+        let fixed = held.map(|id| self.usage_of(id, now).fixed).fold(0, u64::saturating_add);
+        limit == 0 || is_there(&shard) || fixed <= data_limit(limit)
     }
 
     /// Whether writes wait for memory.

@@ -97,8 +97,18 @@ impl Home {
         Home { shard, attempt: None, patience: LEAST_PATIENCE, waits_for_tick: false, late, recent, singles: 0, needs }
     }
 
-    pub(super) fn end_wait(&mut self) {
+    pub(super) fn follow_slots(&mut self, has_ended: impl Fn(ShardId) -> bool) {
         self.waits_for_tick = false;
+        [&mut self.late, &mut self.recent].into_iter().for_each(|shards| shards.retain(|shard| !has_ended(*shard)));
+        self.needs.retain(|shard, _| !has_ended(*shard));
+        // An absorbed shard has finished each job that it had prepared.
+        if let Some(attempt) = self.attempt.as_mut().filter(|attempt| !matches!(attempt.phase, Phase::Deciding)) {
+            attempt.has_failed |= attempt.members.keys().any(|shard| has_ended(*shard));
+        }
+    }
+
+    pub(super) fn has_attempt(&self) -> bool {
+        self.attempt.is_some()
     }
 
     pub(super) fn is_active(&self) -> bool {
@@ -237,7 +247,8 @@ impl Home {
     }
 
     fn begin(&mut self, host: &mut Host, now: Now) -> Option<Box<Attempt>> {
-        let batch = host.replicas.get(self.shard).filter(|_| !self.waits_for_tick)?.wide_batch(self.singles > 0)?;
+        let is_free = !self.waits_for_tick && !host.homes.merges.needs(self.shard);
+        let batch = host.replicas.get(self.shard).filter(|_| is_free)?.wide_batch(self.singles > 0)?;
         let job = host.replicas.with(self.shard, &mut host.out, |home, _| home.next_wide_id())??;
         let first = owners(host, SlotRange::only(Slot::FIRST)).next()?;
         let alone = match batch.is_refused {
@@ -409,7 +420,10 @@ impl Home {
 
     fn abort(&mut self, attempt: &mut Attempt, host: &mut Host) {
         host.homes.counts.aborts += 1;
-        self.waits_for_tick = true;
+        // The new table that ends the wait has come already.
+        let has_ended = |shard: &ShardId| host.state.as_ref().is_some_and(|state| state.end_of(*shard).is_some());
+        self.waits_for_tick = !attempt.members.keys().any(has_ended);
+        self.late.retain(|shard| !has_ended(shard));
         // A proposed `Decide` may still commit. The participants ask the next leader.
         if !matches!(attempt.phase, Phase::Deciding) {
             attempt.end(false, host);
@@ -449,7 +463,7 @@ impl Attempt {
     /// What the job can get of a shard now.
     fn opened(&self, shard: ShardId, host: &Host, now: Now) -> Option<Opened> {
         let Some((held, _)) = self.members.get(&shard).filter(|_| !self.lacks(shard, host, now))?.held else {
-            let range = host.state.as_ref()?.shards.get(shard.0 as usize)?.range;
+            let range = host.state.as_ref()?.shard(shard)?.range;
             return self.error_of(shard, host, now).map(|error| Opened::Unavailable(range, error));
         };
         Some(Opened::Held(shard, held, host.replicas.get(shard).and_then(|replica| replica.base_at(&held))))

@@ -1,5 +1,5 @@
 //! *Voters are kept*: a node removes a replica only if it is not among the newest members of its group, or if the group
-//! was re-created. Otherwise it could vote twice or lose a write.
+//! was re-created or absorbed. Otherwise it could vote twice or lose a write.
 
 use super::{Invariant, NodeStep};
 use crema_core::{Incarnation, NodeId, ReplicaId, ShardId};
@@ -40,15 +40,15 @@ impl Invariant for Gone {
             self.see(g.state.shard, g.state.applied, g.replica.members());
         }
         let mut held = self.held.remove(&(seen.node, seen.incarnation)).unwrap_or_default();
-        let recreated = |shard: ShardId, id: ReplicaId| {
+        let has_ended = |shard: ShardId, id: ReplicaId| {
             let Some(state) = seen.host.meta_state() else { return false };
             // A table of a later generation replaces this meta group.
             let superseded = shard.is_meta() && u64::from(state.generation) > id.0 >> 32;
-            superseded || state.recreated(shard).is_some_and(|b| id < b.recreated_by)
+            superseded || state.end_of(shard).is_some() || state.recreated(shard).is_some_and(|b| id < b.recreated_by)
         };
         held.retain(|shard, id| {
             let here = seen.host.replicas().get(*shard).is_some_and(|r| r.id() == *id);
-            if !here && !recreated(*shard, *id) {
+            if !here && !has_ended(*shard, *id) {
                 self.gave_up(seen.node, *shard, *id, bad);
             }
             here

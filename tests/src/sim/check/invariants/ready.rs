@@ -2,7 +2,6 @@
 //! and lose a majority.
 
 use super::{Invariant, NodeStep};
-use crema_core::ShardId;
 
 #[derive(Default)]
 pub(super) struct Ready;
@@ -11,7 +10,7 @@ impl Invariant for Ready {
     fn after_step(&mut self, seen: &NodeStep<'_>, bad: &mut Vec<String>) {
         let view = seen.host.view();
         let Some(state) = seen.host.meta_state().filter(|_| view.not_ready.is_none()) else { return };
-        for shard in (0..state.shards.len() as u32).map(ShardId).chain([ShardId::META]) {
+        for shard in state.groups() {
             for placed in state.replicas(shard).iter().filter(|r| r.node == seen.node) {
                 let held = seen.host.replicas().get(shard).is_some_and(|r| {
                     r.id() == placed.id && !r.cannot_serve() && !r.has_no_state() && r.members().is_voter(placed.id)

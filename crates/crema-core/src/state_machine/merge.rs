@@ -1,0 +1,142 @@
+//! Seals the state of a shard, and unites it with that of its left neighbour. See `docs/design/merge.md`.
+
+use super::{ShardInit, StateMachine};
+use crate::error::CodecError;
+use crate::extras::Extras;
+use crate::extras::changes::Position;
+use crate::extras::commits::{MAX_INHERITED, Prepared, WideId};
+use crate::extras::session::{SessionTag, inherited_id};
+use crate::extras::splits::Merge;
+use crate::ids::{LogIndex, ShardId};
+use crate::limits::SESSION_REPLY_MS;
+use crate::log::codec::EntryBody;
+use crate::log::commit::Step;
+use crate::mutant::{Mutant, planted};
+use crate::reply::Outcome;
+use crate::slot::{Slot, SlotRange};
+use crate::time::LogTime;
+use crate::version::SPLIT_VERSION;
+use std::sync::Arc;
+
+/// Replicas give their state away at different entries, so no entry may change a sealed one.
+pub(super) fn outcomes_while_sealed(entry: &EntryBody<'_>) -> Vec<Outcome> {
+    let requests = match entry {
+        EntryBody::Batch(requests) => requests.len(),
+        EntryBody::Commit(Step::Decide(decision)) => decision.replies.len(),
+        EntryBody::OpenSession { .. } => 1,
+        _ => 0,
+    };
+    vec![Outcome::Gap; requests]
+}
+
+impl StateMachine {
+    /// Whether it waits for the outcome of a merge that takes it. [`StateMachine::prepared`] has the job.
+    #[inline]
+    pub fn is_sealed(&self) -> bool {
+        self.extras.commits.is_sealed()
+    }
+
+    /// Does what the entry does. A recovery calls it for a shard that may have been absorbed.
+    pub fn seal(&mut self, job: WideId) {
+        self.extras.commits.prepared.get_or_insert(Prepared::without_effects(job, true));
+    }
+
+    /// Whether this merge would happen with the next entry.
+    pub fn allows_merge(&self, merge: &Merge) -> bool {
+        self.version().at_least(SPLIT_VERSION)
+            && self.prepared().is_none()
+            && Some(merge.number) == self.splits().count().checked_add(1)
+            && merge.range.start == self.range.end
+    }
+
+    /// Whether the united state would keep the limits of a snapshot.
+    pub fn has_room_for(&self, right: &StateMachine) -> bool {
+        let (own, other) = (&self.extras, &right.extras);
+        own.waiters.has_room_for(&other.waiters)
+            && own.trackers.has_room_for(&other.trackers)
+            && own.commits.inherited.len() + other.commits.inherited.len() + other.commits.decided.len()
+                <= MAX_INHERITED
+    }
+
+    /// Gives it the sealed state that its next entry absorbs.
+    pub fn offer_right(&mut self, right: Box<StateMachine>) {
+        self.neighbour = Some(right);
+    }
+
+    pub(super) fn apply_merge(&mut self, merge: Merge, index: LogIndex) -> Result<(), CodecError> {
+        if self.allows_merge(&merge) {
+            let right = self.neighbour.take().filter(|right| right.range == merge.range);
+            self.unite(*right.ok_or(CodecError::Malformed)?, merge.right, merge.seal);
+            self.extras.splits.add_merge(merge, index);
+        }
+        Ok(())
+    }
+
+    /// For a re-created group: takes the slots of `right`, also if it has missed the split that has created them.
+    pub fn take_over(&mut self, right: StateMachine, shard: ShardId) {
+        if self.range.can_split_at(Slot(right.range.start)) {
+            self.split_off(Slot(right.range.start));
+        }
+        if self.range.end <= right.range.start {
+            let end = right.position();
+            self.unite(right, shard, end);
+        }
+    }
+
+    /// For a re-created group: adds empty slots before `end`.
+    pub fn widen(&mut self, end: u16) {
+        if self.range.end < end {
+            let range = SlotRange { start: self.range.end, end };
+            self.take_slots(&mut StateMachine::new(ShardInit { range, ..self.init() }));
+        }
+    }
+
+    fn take_slots(&mut self, right: &mut StateMachine) {
+        [&mut *self, &mut *right].into_iter().for_each(StateMachine::abandon_snapshot);
+        right.published.retire();
+        let table = std::mem::replace(&mut right.table, crate::store::TableWriter::new(SlotRange::default(), 0));
+        self.together(true, |machine| {
+            machine.table.unite(table);
+            machine.publish_cutoff();
+        });
+        self.range.end = right.range.end;
+    }
+
+    fn unite(&mut self, mut right: StateMachine, shard: ShardId, end: Position) {
+        // Each choice lets no key expire early, and none return.
+        self.log_time = self.log_time.max(right.log_time);
+        self.wall_offset = self.wall_offset.max(right.wall_offset);
+        self.extras.paused_until = self.extras.paused_until.min(right.extras.paused_until);
+        self.take_slots(&mut right);
+        let position = Position { epoch: self.epoch, index: self.table.versions.at };
+        let Extras { last_token, headroom, sessions, trackers, catalog, waiters, changes, commits, .. } = right.extras;
+        let own = &mut self.extras;
+        if !planted(Mutant::MergeKeepsLeftToken) {
+            own.last_token = own.last_token.max(last_token);
+        }
+        if !planted(Mutant::MergeDropsSessions) {
+            own.sessions.inherit(shard, sessions);
+        }
+        if !planted(Mutant::MergeDropsDecisions) {
+            own.commits.inherited.extend(commits.decided.into_iter().chain(commits.inherited));
+        }
+        own.commits.decided.remove(&shard);
+        own.commits.inherited.retain(|(participant, _)| *participant != shard);
+        own.splits.inherited_until = Some(LogTime(self.log_time.0 + SESSION_REPLY_MS));
+        own.trackers.unite(trackers);
+        Arc::make_mut(&mut own.catalog).unite(&catalog);
+        own.waiters.unite(waiters, position);
+        own.changes.absorb(changes, (Slot(right.range.start), end), self.log_time);
+        // A watch counts its keys in each shard.
+        own.watches = Default::default();
+        own.headroom = own.headroom.max(headroom);
+        let limits = [self.limits.max_bytes, right.limits.max_bytes];
+        self.limits.max_bytes = if limits.contains(&0) { 0 } else { limits[0].saturating_add(limits[1]) };
+        self.note_memory();
+    }
+
+    /// As [`StateMachine::earlier_outcome`], for a write to a shard that it has absorbed.
+    pub fn inherited_outcome(&self, shard: ShardId, tag: SessionTag) -> Option<Outcome> {
+        self.earlier_outcome(SessionTag { session: inherited_id(shard, tag.session), ..tag })
+    }
+}

@@ -1,0 +1,71 @@
+//! Divides and unites tables. The time depends only on the number of slots. Readers of the old tables find no keys
+//! afterwards.
+
+use super::database::Database;
+use super::versions::SlotVersions;
+use super::walk::Walk;
+use super::{Table, TableWriter};
+use crate::slot::{Slot, SlotRange, slots_of};
+use std::sync::{Arc, Mutex};
+
+impl Table {
+    /// Takes the records of these slots. Slots that no source has are empty.
+    fn gather(range: SlotRange, sources: &[&TableWriter]) -> Table {
+        let databases = std::array::from_fn(|db| {
+            let own = Some(range.intersection(slots_of(db as u8))).filter(|own| !own.is_empty())?;
+            let parts = Vec::from_iter(sources.iter().filter_map(|source| source.table.database(db as u8)));
+            let whole = parts.iter().find(|part| part.range == own);
+            Some(whole.map_or_else(|| Arc::new(Database::gather(own, &parts)), |whole| Arc::clone(whole)))
+        });
+        Table { range, databases, seed: sources[0].table.seed }
+    }
+
+    /// The slot at which a split gives the most even bytes. `None` if one side would get less than a quarter.
+    pub fn middle(&self) -> Option<Slot> {
+        let (all, mut left) = (self.bytes(), 0);
+        let smaller_side = |at: u16| {
+            left += self.present().map(|database| database.slot_bytes(Slot(at - 1))).sum::<u64>();
+            (left.min(all.saturating_sub(left)), Slot(at))
+        };
+        let best = (self.range.start + 1..self.range.end).map(smaller_side).max();
+        best.filter(|(bytes, _)| *bytes > all / 4).map(|(_, at)| at)
+    }
+}
+
+impl TableWriter {
+    /// Gives away the slots from `at` on, and abandons the walk.
+    pub(crate) fn split_off(&mut self, at: Slot) -> TableWriter {
+        self.abandon_walk();
+        let [left, right] = self.table.range.split_at(at).map(|range| {
+            let table = Table::gather(range, &[self]);
+            let walk = self.walk.as_ref().map(|walk| walk.rest_in(&table));
+            self.successor(table, walk)
+        });
+        let before = std::mem::replace(self, left);
+        self.discard_writer(before);
+        right
+    }
+
+    /// Takes the keys of `right`, and all slots up to its last one. It abandons the walks.
+    pub(crate) fn unite(&mut self, mut right: TableWriter) {
+        self.abandon_walk();
+        right.abandon_walk();
+        let table = Table::gather(SlotRange { end: right.table.range.end, ..self.table.range }, &[self, &right]);
+        let is_mixed = self.parity != right.parity || self.walking() || right.walking();
+        let walk = is_mixed.then(|| Walk::towards(self.parity, &table));
+        let before = std::mem::replace(self, self.successor(table, walk));
+        [before, right].into_iter().for_each(|old| self.discard_writer(old));
+    }
+
+    fn successor(&self, table: Table, walk: Option<Walk>) -> TableWriter {
+        let (mut versions, table) = (SlotVersions::new(table.range), Arc::new(table));
+        versions.begin_at(self.versions.at);
+        TableWriter { table, parity: self.parity, walk, versions, ..TableWriter::new(SlotRange::default(), 0) }
+    }
+
+    fn discard_writer(&mut self, TableWriter { table, queues, garbage, .. }: TableWriter) {
+        self.garbage.extend(garbage);
+        self.garbage.push(Arc::new(Mutex::new(queues)));
+        self.garbage.push(table);
+    }
+}

@@ -1,0 +1,127 @@
+//! The routes that split and merge shards. Each answers 200 when the change is done, and 202 while it goes on.
+
+use super::auth::Caller;
+use super::source::Source;
+use super::{reason_503, refuse};
+use crate::driver::reshape::{Decided, Unchanged, child_at, middle};
+use axum::extract::State;
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use axum::{Extension, Json};
+use crema_core::{ShardId, Slot};
+use crema_shard::shape::{Change, Goal, Objection};
+use serde::{Deserialize, Serialize};
+
+/// `POST /v1/shards/split`.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct SplitRequestBody {
+    pub shard: u32,
+    /// The first slot of the new shard. The default is the middle.
+    pub at: Option<u16>,
+}
+
+/// Its answer.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct SplitBody {
+    pub shard: u32,
+    pub new_shard: u32,
+    /// Of the new shard, inclusive.
+    pub first_slot: u16,
+    pub last_slot: u16,
+    pub done: bool,
+}
+
+/// `POST /v1/shards/merge`. The shards can have any order.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct MergeRequestBody {
+    pub shards: [u32; 2],
+}
+
+/// Its answer.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct MergeBody {
+    /// The one with the lower slots. It stays.
+    pub shard: u32,
+    pub absorbed: u32,
+    /// Of both together, inclusive.
+    pub first_slot: u16,
+    pub last_slot: u16,
+    pub done: bool,
+}
+
+/// `POST /v1/shards/count`. `null` lets the automatic rules decide.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct CountRequestBody {
+    #[serde(deserialize_with = "Option::deserialize")]
+    pub count: Option<u32>,
+}
+
+/// Its answer.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct CountBody {
+    pub count: Option<u32>,
+    /// How many there are now.
+    pub shards: u32,
+    pub done: bool,
+}
+
+/// `what` follows "An operator". `body` gets whether the change is done.
+async fn ask<B: Serialize>(
+    State(source): &Source,
+    caller: &Caller,
+    (change, what): (Change, String),
+    body: impl FnOnce(bool) -> B,
+) -> Response {
+    match source.reshape(change).await {
+        Ok(decided) => {
+            source.operator_change(format!("An operator at {} {what}.", caller.ip));
+            let is_done = decided == Decided::Done;
+            (if is_done { StatusCode::OK } else { StatusCode::ACCEPTED }, Json(body(is_done))).into_response()
+        }
+        Err(why @ (Unchanged::Impossible(Objection::NotReady) | Unchanged::Unanswered)) => reason_503(why.to_string()),
+        Err(why @ Unchanged::Impossible(_)) => refuse(StatusCode::CONFLICT, why.to_string()),
+        Err(why @ Unchanged::Undecided) => refuse(StatusCode::GATEWAY_TIMEOUT, why.to_string()),
+    }
+}
+
+pub(super) async fn split(
+    source: Source,
+    Extension(caller): Extension<Caller>,
+    Json(SplitRequestBody { shard, at }): Json<SplitRequestBody>,
+) -> Response {
+    let view = source.view();
+    let at = at.map_or_else(|| middle(&view, ShardId(shard)), Slot);
+    let last_slot = view.shard(ShardId(shard)).map_or(0, |parent| parent.range.end - 1);
+    let body = |done| {
+        let view = source.view();
+        let new_shard = child_at(&view, at).map_or(view.lineage.ids(), |child| child.0);
+        SplitBody { shard, new_shard, first_slot: at.0, last_slot, done }
+    };
+    ask(&source, &caller, (Change::Split(ShardId(shard), at), format!("split shard {shard}")), body).await
+}
+
+pub(super) async fn merge(
+    source: Source,
+    Extension(caller): Extension<Caller>,
+    Json(MergeRequestBody { shards }): Json<MergeRequestBody>,
+) -> Response {
+    let view = source.view();
+    let [left, right] = view.by_slot(shards.map(ShardId));
+    let range = |shard| view.shard(shard).map(|route| route.range).unwrap_or_default();
+    let (first_slot, last_slot) = (range(left).start, range(right).end.saturating_sub(1));
+    let body = |done| MergeBody { shard: left.0, absorbed: right.0, first_slot, last_slot, done };
+    ask(&source, &caller, (Change::Merge(left, right), format!("merged the shards {left} and {right}")), body).await
+}
+
+pub(super) async fn set_count(
+    source: Source,
+    Extension(caller): Extension<Caller>,
+    Json(CountRequestBody { count }): Json<CountRequestBody>,
+) -> Response {
+    let what = format!("set the number of shards to {}", count.map_or("auto".to_owned(), |count| count.to_string()));
+    let body = |done| CountBody { count, shards: source.view().shards.len() as u32, done };
+    ask(&source, &caller, (Change::Aim(count.map_or(Goal::Rules, Goal::Count)), what), body).await
+}

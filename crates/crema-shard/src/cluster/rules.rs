@@ -1,0 +1,279 @@
+//! The rules by which a cluster splits and merges its shards. See `docs/design/shard-count.md`.
+//!
+//! ```text
+//!   Load of each node, each second --> the last 20 s --> split for size, nodes or load --else--> merge wide or idle ones
+//! ```
+
+use super::budget::data_limit;
+use super::table::{MetaState, ShardPlacement};
+use crate::limits::MAX_SHARDS;
+use crate::message::{Load, Sample, Size};
+use crate::shape::{Change, Reason};
+use crema_core::{MonoTime, NodeId, Now, ShardId, Slot, SlotRange, WallTime};
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+/// Between two reports of a node.
+pub const REPORT_PERIOD: Duration = Duration::from_secs(1);
+/// A load counts after it has lasted so long.
+const WINDOW: Duration = Duration::from_secs(20);
+const MAX_REPORTS: usize = 32;
+/// No change is reversed within this time. After each merge down for wide requests, the way back takes twice as long.
+const HOLD: Duration = Duration::from_secs(600);
+const MAX_DOUBLINGS: usize = 7;
+/// Fewer requests in a second are no load.
+const IDLE_PER_S: f64 = 100.0;
+/// Of the time of a node's core thread.
+const SATURATED_PERCENT: u8 = 85;
+const SPARE_PERCENT: u8 = 50;
+/// A split for speed may let this part of the requests become wide.
+const FEW_WIDE: f64 = 0.01;
+/// A node with more than this times its even share has too much.
+const UNEVEN_BYTES: f64 = 1.1;
+const UNEVEN_REQUESTS: f64 = 1.5;
+const MAX_SHARDS_PER_NODE: usize = 4;
+/// Two shards with fewer bytes are small.
+const SMALL_BYTES: u64 = 64 << 20;
+/// For a node without `max_memory`.
+const ASSUMED_MEMORY: u64 = 4 << 30;
+
+/// What the meta group's leader has heard.
+#[derive(Debug, Default)]
+pub struct Rules {
+    /// The oldest first.
+    reports: BTreeMap<NodeId, VecDeque<(MonoTime, Load)>>,
+    /// When it has first decided.
+    since: Option<MonoTime>,
+    /// When a split would last have made more than a few requests wide.
+    spread_at: MonoTime,
+}
+
+/// One look at the cluster.
+struct Seen<'a> {
+    state: &'a MetaState,
+    /// In the order of their slots.
+    shards: Vec<(ShardId, &'a ShardPlacement)>,
+    nodes: Vec<NodeId>,
+    sizes: BTreeMap<ShardId, Size>,
+    /// Each with the requests in a second for which it stands.
+    samples: Vec<(Sample, f64)>,
+    requests_per_s: f64,
+    wide_per_s: f64,
+    /// The least and the most of each node.
+    busy_percent: BTreeMap<NodeId, (u8, u8)>,
+    /// Merges for wide requests so far.
+    wide_merges: usize,
+}
+
+impl Rules {
+    /// Takes the report of a node.
+    pub fn hear(&mut self, node: NodeId, load: Load, now: MonoTime) {
+        let reports = self.reports.entry(node).or_default();
+        reports.push_back((now, load));
+        reports.drain(..reports.len().saturating_sub(MAX_REPORTS));
+    }
+
+    /// The next change, while none is open. `is_settled`: all replicas are where they belong.
+    pub fn decide(&mut self, state: &MetaState, is_settled: bool, now: Now) -> Option<(Change, Reason)> {
+        self.reports.retain(|_, reports| {
+            reports.retain(|(at, _)| now.mono.since(*at) < WINDOW);
+            !reports.is_empty()
+        });
+        let (seen, since) = (Seen::new(state, &self.reports), *self.since.get_or_insert(now.mono));
+        if seen.share(|sample| sample.first != sample.last) > FEW_WIDE {
+            self.spread_at = now.mono;
+        }
+        let age = |then: WallTime| Duration::from_millis(now.wall.0.abs_diff(then.0));
+        let (since_split, since_merge) = (age(state.shape.split_at), age(state.shape.merged_at));
+        let has_window = now.mono.since(since) >= WINDOW;
+        // The window must show the present shards.
+        let is_steady = is_settled && has_window && since_split.min(since_merge) >= WINDOW;
+
+        let doublings = seen.wide_merges.div_ceil(seen.nodes.len().saturating_sub(1).max(1));
+        let hold = HOLD * (1 << doublings.saturating_sub(1).min(MAX_DOUBLINGS));
+        let is_plain_again =
+            seen.requests_per_s >= IDLE_PER_S && since_merge.min(now.mono.since(self.spread_at.max(since))) >= hold;
+        let is_merged_down = state.shape.reason == Reason::Wide;
+        let wants_speed = !seen.is_mostly_wide() && (!is_merged_down || is_plain_again);
+
+        let for_size = seen.split_for_size().filter(|_| is_settled).map(|change| (change, Reason::Size));
+        let for_nodes = || seen.split_for_nodes().filter(|_| wants_speed).map(|change| (change, Reason::Nodes));
+        let for_load =
+            || seen.split_for_load().filter(|_| wants_speed && is_steady).map(|change| (change, Reason::Load));
+        if let Some(split) = for_nodes().or(for_size).or_else(for_load) {
+            return (since_merge >= HOLD).then_some(split);
+        }
+        // Ids are used once, and the rest is for splits.
+        let may_merge = has_window && since_split >= HOLD && state.shards.len() < MAX_SHARDS as usize / 2;
+        let for_wide = seen.merge_for_wide().map(|change| (change, Reason::Wide));
+        for_wide
+            .or_else(|| seen.merge_idle().filter(|_| is_settled).map(|change| (change, Reason::Idle)))
+            .filter(|_| may_merge)
+    }
+}
+
+impl<'a> Seen<'a> {
+    fn new(state: &'a MetaState, reports: &BTreeMap<NodeId, VecDeque<(MonoTime, Load)>>) -> Seen<'a> {
+        let all = || reports.values().flatten().map(|(_, load)| load);
+        let per_s = |count: u32| f64::from(count) / WINDOW.as_secs_f64();
+        let weighted = |load: &Load| {
+            let weight = per_s(load.requests) / load.samples.len() as f64;
+            Vec::from_iter(load.samples.iter().map(|sample| (*sample, weight)))
+        };
+        let extremes = |(node, reports): (&NodeId, &VecDeque<(MonoTime, Load)>)| {
+            let percents = || reports.iter().map(|(_, load)| load.busy_percent);
+            Some((*node, percents().min().zip(percents().max())?))
+        };
+        let newest = reports.values().filter_map(VecDeque::back).flat_map(|(_, load)| &load.sizes);
+        Seen {
+            state,
+            shards: state.by_slot(),
+            nodes: state.approved().into_iter().map(|(node, _)| node).collect(),
+            sizes: newest.map(|size| (size.shard, *size)).collect(),
+            samples: all().flat_map(weighted).collect(),
+            requests_per_s: all().map(|load| per_s(load.requests)).sum(),
+            wide_per_s: all().map(|load| per_s(load.wide)).sum(),
+            busy_percent: reports.iter().filter_map(extremes).collect(),
+            wide_merges: state
+                .shards
+                .iter()
+                .filter_map(|shard| shard.end)
+                .filter(|end| end.reason == Reason::Wide)
+                .count(),
+        }
+    }
+
+    fn rate(&self, is_counted: impl Fn(&Sample) -> bool) -> f64 {
+        self.samples.iter().filter(|(sample, _)| is_counted(sample)).map(|(_, weight)| weight).sum()
+    }
+
+    fn share(&self, is_counted: impl Fn(&Sample) -> bool) -> f64 {
+        self.rate(is_counted) / self.requests_per_s.max(IDLE_PER_S)
+    }
+
+    fn rate_in(&self, range: SlotRange) -> f64 {
+        self.rate(|sample| range.contains(sample.first))
+    }
+
+    fn is_mostly_wide(&self) -> bool {
+        self.wide_per_s >= IDLE_PER_S / 2.0 && self.wide_per_s > self.requests_per_s / 2.0
+    }
+
+    /// Only a job shows which keys a script uses. So scripts count as wide where requests have been wide before.
+    fn makes_few_wide(&self, at: Slot) -> bool {
+        let may_cross = |sample: &Sample| sample.has_undeclared_keys && self.wide_merges > 0;
+        self.share(|sample| sample.first < at && at <= sample.last || may_cross(sample)) <= FEW_WIDE
+    }
+
+    /// `None` unless each of them has reported.
+    fn bytes(&self, shards: impl IntoIterator<Item = ShardId>) -> Option<u64> {
+        shards.into_iter().try_fold(0u64, |sum, shard| Some(sum.saturating_add(self.sizes.get(&shard)?.bytes)))
+    }
+
+    fn all_bytes(&self) -> Option<u64> {
+        self.bytes(self.shards.iter().map(|(id, _)| *id))
+    }
+
+    fn shards_on(&self, node: NodeId) -> impl Iterator<Item = ShardId> {
+        let is_there = move |placed: &ShardPlacement| placed.replicas.iter().any(|replica| replica.node == node);
+        self.shards.iter().filter(move |(_, placed)| is_there(placed)).map(|(id, _)| *id)
+    }
+
+    fn memory(&self, node: NodeId) -> u64 {
+        let limit = self.state.nodes.get(&node).map_or(0, |record| self.state.shared.node_memory(record.max_memory));
+        data_limit(if limit == 0 { ASSUMED_MEMORY } else { limit })
+    }
+
+    /// Otherwise each node has all data, however many shards there are.
+    fn can_spread(&self) -> bool {
+        self.nodes.len() > self.state.replication as usize
+    }
+
+    fn has_most_shards(&self) -> bool {
+        self.shards.len() >= MAX_SHARDS_PER_NODE * self.nodes.len()
+    }
+
+    fn split_for_nodes(&self) -> Option<Change> {
+        let (shard, placed) = self.shards.iter().rev().max_by_key(|(_, placed)| placed.range.len())?;
+        let at = Slot(placed.range.start.midpoint(placed.range.end));
+        let is_wanted = self.shards.len() < self.nodes.len() && (self.wide_merges == 0 || self.makes_few_wide(at));
+        is_wanted.then_some(Change::Split(*shard, at))
+    }
+
+    /// The largest shard that a split would divide, of a node that is half full and has too much.
+    fn split_for_size(&self) -> Option<Change> {
+        let all = self.all_bytes().filter(|_| self.can_spread() && !self.has_most_shards())?;
+        let even = all as f64 * f64::from(self.state.replication) / self.nodes.len() as f64;
+        let has_too_much = |node: &&NodeId| {
+            let bytes = self.bytes(self.shards_on(**node)).unwrap_or(0);
+            bytes >= self.memory(**node) / 2 && bytes as f64 > even * UNEVEN_BYTES
+        };
+        let shards = self.nodes.iter().filter(has_too_much).flat_map(|node| self.shards_on(*node));
+        let (_, shard, at) =
+            shards.filter_map(|id| Some((self.sizes.get(&id)?.bytes, id, self.sizes[&id].middle?))).max()?;
+        Some(Change::Split(shard, at))
+    }
+
+    /// The busiest shard of a saturated node, where it divides the requests. No split divides those of one hot key.
+    fn split_for_load(&self) -> Option<Change> {
+        let percents = |node: &NodeId| self.busy_percent.get(node).copied();
+        self.nodes.iter().filter_map(percents).find(|(_, most)| *most < SPARE_PERCENT && !self.has_most_shards())?;
+        let led_by = |node: NodeId| {
+            let leads = move |placed: &ShardPlacement| placed.replicas.first().is_some_and(|first| first.node == node);
+            self.shards
+                .iter()
+                .filter(move |(_, placed)| leads(placed))
+                .map(|(id, placed)| (self.rate_in(placed.range), *id))
+        };
+        let even = self.rate(|_| true) / self.nodes.len() as f64;
+        let is_saturated = |node: &&NodeId| {
+            percents(node).is_some_and(|(least, _)| least >= SATURATED_PERCENT)
+                && led_by(**node).map(|(rate, _)| rate).sum::<f64>() > even * UNEVEN_REQUESTS
+        };
+        let busiest = self.nodes.iter().filter(is_saturated).flat_map(|node| led_by(*node));
+        let (rate, shard) = busiest.max_by(|a, b| a.0.total_cmp(&b.0))?;
+        let (range, mut by_slot) = (self.state.shard(shard)?.range, BTreeMap::new());
+        for (sample, weight) in self.samples.iter().filter(|(sample, _)| range.contains(sample.first)) {
+            *by_slot.entry(sample.first).or_insert(0.0) += weight;
+        }
+        let smaller_side = |left: &mut f64, (at, weight): (Slot, f64)| {
+            let before = std::mem::replace(left, *left + weight);
+            Some((before.min(rate - before), at))
+        };
+        let (smaller, at) = by_slot.into_iter().scan(0.0, smaller_side).max_by(|a, b| a.0.total_cmp(&b.0))?;
+        (smaller > rate / 3.0 && self.makes_few_wide(at)).then_some(Change::Split(shard, at))
+    }
+
+    /// Whether no rule would split for size afterwards, even with twice the data.
+    fn is_far_from_full(&self) -> bool {
+        let least = self.nodes.iter().map(|node| self.memory(*node)).min().unwrap_or(0);
+        !self.can_spread() || self.all_bytes().is_some_and(|bytes| bytes < least / 4)
+    }
+
+    /// The allowed pair of neighbours with the fewest slots.
+    fn smallest_pair(&self, allows: impl Fn([ShardId; 2], SlotRange) -> bool) -> Option<Change> {
+        let pairs = self.shards.iter().zip(&self.shards[1..]).map(|((left, first), (right, second))| {
+            ([*left, *right], SlotRange { start: first.range.start, end: second.range.end })
+        });
+        let allowed = pairs.filter(|(pair, range)| allows(*pair, *range));
+        allowed.min_by_key(|(_, range)| range.len()).map(|([left, right], _)| Change::Merge(left, right))
+    }
+
+    fn merge_for_wide(&self) -> Option<Change> {
+        (self.is_mostly_wide() && self.is_far_from_full()).then(|| self.smallest_pair(|_, _| true)).flatten()
+    }
+
+    /// What an operator has split stays apart.
+    fn merge_idle(&self) -> Option<Change> {
+        let is_idle = |pair: [ShardId; 2], range| {
+            let origin = self.state.shard(pair[1]).and_then(|right| right.origin);
+            origin.is_none_or(|origin| origin.reason != Reason::Operator)
+                && self.bytes(pair).is_some_and(|bytes| bytes < SMALL_BYTES)
+                && self.rate_in(range) < IDLE_PER_S
+        };
+        (self.shards.len() > self.nodes.len() && self.is_far_from_full()).then(|| self.smallest_pair(is_idle)).flatten()
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,177 @@
+use super::*;
+use crate::cluster::table::Origin;
+use crate::message::{NodeAddrs, United};
+use crema_core::extras::changes::Position;
+use crema_core::extras::splits::Merge;
+use crema_core::{ClusterUuid, Epoch, Incarnation, LogIndex, ReplicaId, Term, WideId};
+
+const START: u64 = 1_800_000_000_000;
+
+/// A table whose changes take no time.
+struct Cluster {
+    state: MetaState,
+    rules: Rules,
+    second: u64,
+    bytes_per_slot: u64,
+    changes: Vec<(u64, Change, Reason)>,
+}
+
+/// 1,000 requests to these slots.
+fn requests(slots: impl IntoIterator<Item = (u16, u16)>) -> Load {
+    let sample = |(first, last)| Sample { first: Slot(first), last: Slot(last), has_undeclared_keys: false };
+    Load { requests: 1_000, samples: slots.into_iter().map(sample).collect(), ..Load::default() }
+}
+
+fn plain() -> Load {
+    requests((0..64).map(|i| (i * 256, i * 256)))
+}
+
+fn wide() -> Load {
+    Load { wide: 900, ..requests([(10, 16_000)]) }
+}
+
+impl Cluster {
+    fn new(nodes: u64, shards: u32) -> Cluster {
+        let members = Vec::from_iter((1..=nodes).map(|n| (NodeId(n), Incarnation(n.into()), NodeAddrs::default())));
+        let state = MetaState::bootstrap(ClusterUuid(5), "test".into(), 6, WallTime(START), &members, shards, 3);
+        Cluster { state, rules: Rules::default(), second: 0, bytes_per_slot: 0, changes: Vec::new() }
+    }
+
+    /// Returns the number of shards afterwards.
+    fn run(&mut self, seconds: u64, load_at: impl Fn(NodeId) -> Load) -> usize {
+        for _ in 0..seconds {
+            self.second += 1;
+            let mono = MonoTime::default().after(Duration::from_secs(self.second));
+            let now = Now { mono, wall: WallTime(START + self.second * 1_000) };
+            let size = |(shard, placed): (ShardId, &ShardPlacement)| Size {
+                shard,
+                bytes: self.bytes_per_slot * placed.range.len() as u64,
+                middle: Some(Slot(placed.range.start.midpoint(placed.range.end))),
+            };
+            let sizes = Vec::from_iter(self.state.live().map(size));
+            for node in self.state.nodes.keys() {
+                self.rules.hear(*node, Load { sizes: sizes.clone(), ..load_at(*node) }, mono);
+            }
+            if let Some((change, reason)) = self.rules.decide(&self.state, true, now) {
+                assert_eq!(self.state.objection(change), None);
+                self.execute(change, reason, now.wall);
+            }
+        }
+        self.state.live().count()
+    }
+
+    fn execute(&mut self, change: Change, reason: Reason, now: WallTime) {
+        self.changes.push((self.second, change, reason));
+        let state = &mut self.state;
+        state.shape.reason = reason;
+        match change {
+            Change::Split(parent, at) => {
+                let (index, term, log_epoch, first_replica) = (LogIndex(1), Term(1), Epoch(1), ReplicaId(1));
+                let origin = Some(Origin { parent, index, term, log_epoch, first_replica, reason });
+                let mut child = ShardPlacement { origin, ..state.shards[parent.0 as usize].clone() };
+                [state.shards[parent.0 as usize].range, child.range] = child.range.split_at(at);
+                // As if the moves had ended.
+                let first = state.shards.len() as u64 * 3;
+                for (replica, n) in child.replicas.iter_mut().zip(first..) {
+                    replica.node = NodeId(1 + n % state.nodes.len() as u64);
+                }
+                state.shards.push(child);
+                state.shape.split_at = now;
+            }
+            Change::Merge(heir, right) => {
+                let (range, at) =
+                    (state.shards[right.0 as usize].range, Position { epoch: Epoch(1), index: LogIndex(1) });
+                let merge = Merge { number: 1, right, range, job: WideId::default(), seal: at, seal_term: Term(1) };
+                state.record_merge(United { heir, at, merge });
+                state.shape.merged_at = now;
+            }
+            Change::Aim(_) => unreachable!(),
+        }
+    }
+
+    fn reasons(&self) -> Vec<Reason> {
+        self.changes.iter().map(|(.., reason)| *reason).collect()
+    }
+}
+
+#[test]
+fn one_shard_for_each_node_stays_with_and_without_load() {
+    let mut cluster = Cluster::new(3, 3);
+    assert_eq!((cluster.run(2_000, |_| plain()), cluster.run(2_000, |_| Load::default())), (3, 3));
+    assert_eq!(cluster.changes, []);
+}
+
+#[test]
+fn new_nodes_get_shards_at_once() {
+    let mut cluster = Cluster::new(6, 3);
+    assert_eq!(cluster.run(3, |_| Load::default()), 6);
+    assert_eq!(cluster.reasons(), [Reason::Nodes; 3]);
+    assert!(cluster.state.live().all(|(_, placed)| placed.range.len().abs_diff(16_384 / 6) <= 1));
+}
+
+#[test]
+fn wide_requests_merge_all_shards_within_two_minutes_unless_the_data_needs_them() {
+    for (nodes, bytes_per_slot, after) in [(3, 200_000, 1), (5, 1_000, 1), (5, 100_000, 5)] {
+        let mut cluster = Cluster { bytes_per_slot, ..Cluster::new(nodes, nodes as u32) };
+        assert_eq!(cluster.run(120, |_| wide()), after, "{nodes} nodes");
+        assert_eq!(cluster.run(10_000, |_| wide()), after, "{nodes} nodes");
+    }
+}
+
+#[test]
+fn a_load_that_changes_back_and_forth_does_not_make_shards_flap() {
+    for (period, most) in [(5, 2), (60, 2), (500, 2), (900, 6), (3_000, 14)] {
+        let mut cluster = Cluster::new(3, 3);
+        for _ in 0..43_200 / period {
+            cluster.run(period, |_| wide());
+            cluster.run(period, |_| plain());
+        }
+        assert!(cluster.changes.len() <= most, "{period} s: {:?}", cluster.changes);
+    }
+}
+
+#[test]
+fn shards_return_when_the_wide_requests_have_ended() {
+    let mut cluster = Cluster::new(3, 3);
+    assert_eq!((cluster.run(60, |_| wide()), cluster.run(500, |_| plain())), (1, 1));
+    assert_eq!(cluster.run(200, |_| plain()), 3);
+}
+
+#[test]
+fn a_saturated_leader_splits_where_the_requests_divide_but_not_for_one_hot_key() {
+    let busy = |slots: &[u16], node: NodeId| Load {
+        busy_percent: if node == NodeId(1) { 95 } else { 20 },
+        ..requests(slots.iter().map(|slot| (*slot, *slot)))
+    };
+    let mut cluster = Cluster::new(3, 3);
+    let (shard, placed) = cluster.state.live().find(|(_, placed)| placed.replicas[0].node == NodeId(1)).unwrap();
+    let first = placed.range.start;
+    assert_eq!(cluster.run(2_000, |node| busy(&[first + 7, first + 7, first + 7, first + 90], node)), 3);
+    assert_eq!(cluster.run(30, |node| busy(&[first + 1, first + 2, first + 30, first + 40], node)), 4);
+    let Change::Split(parent, at) = cluster.changes[0].1 else { panic!() };
+    assert!(parent == shard && (first + 8..=first + 30).contains(&at.0), "{:?}", cluster.changes);
+    // The load has ended.
+    assert_eq!((cluster.run(500, |_| Load::default()), cluster.run(200, |_| Load::default())), (4, 3));
+    assert_eq!(cluster.reasons(), [Reason::Load, Reason::Idle]);
+}
+
+#[test]
+fn a_node_with_too_much_data_has_its_largest_shard_split() {
+    for (bytes_per_slot, reasons) in [(10_000, &[][..]), (300_000, &[Reason::Size])] {
+        let mut cluster = Cluster { bytes_per_slot, ..Cluster::new(6, 6) };
+        for (shard, start, end) in (0..6).map(|i| (i, if i == 0 { 0 } else { 10_384 + i * 1_000 }, 11_384 + i * 1_000))
+        {
+            cluster.state.shards[shard as usize].range = SlotRange { start, end };
+        }
+        cluster.run(1, |_| Load::default());
+        assert_eq!(cluster.reasons(), reasons);
+        assert!(cluster.changes.iter().all(|(_, change, _)| *change == Change::Split(ShardId(0), Slot(5_692))));
+    }
+}
+
+#[test]
+fn the_split_of_an_operator_stays() {
+    let mut cluster = Cluster::new(1, 1);
+    cluster.execute(Change::Split(ShardId(0), Slot(100)), Reason::Operator, WallTime(START));
+    assert_eq!(cluster.run(2_000, |_| Load::default()), 2);
+}

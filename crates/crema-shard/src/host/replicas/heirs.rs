@@ -1,0 +1,109 @@
+//! Gives the states of absorbed replicas to their heirs, and deletes what is left of them. See `docs/design/merge.md`.
+
+use super::Replicas;
+use crate::cluster::table::MetaState;
+use crate::effect::Effects;
+use crate::message::United;
+use crate::replica::{GroupClock, Handover, Replica};
+use crema_core::mutant::{Mutant, planted};
+use crema_core::{Now, ShardId, StateMachine};
+
+impl Replicas {
+    /// Call this after the flushes of each poll.
+    #[inline]
+    pub(super) fn hand_over_states(&mut self, now: Now, out: &mut Effects) {
+        if !self.absorbing.is_empty() {
+            let heirs = std::mem::take(&mut self.absorbing);
+            self.absorbing = heirs.into_iter().filter(|heir| !self.hand_over(*heir, now, out)).collect();
+        }
+    }
+
+    /// Returns whether the heir can go on.
+    fn hand_over(&mut self, heir: ShardId, now: Now, out: &mut Effects) -> bool {
+        let Some(merge) = self.with(heir, out, |left, _| left.awaited_merge()).flatten() else {
+            self.dirty.insert(heir);
+            return true;
+        };
+        let gets_state = self.gets_state(merge.right);
+        let handover = self.with(merge.right, out, |right, out| right.give_state(&merge, gets_state, out));
+        let goes_on = matches!(handover, Some(Handover::State(_) | Handover::Never) | None);
+        match handover.unwrap_or(Handover::Never) {
+            Handover::State(state) => self.input(heir, out, |left, out| left.take_right(state, now, out)),
+            Handover::Never => self.input(heir, out, |left, out| left.lose_state(out)),
+            Handover::Applies => _ = self.dirty.insert(merge.right),
+            Handover::Later => return false,
+        }
+        // The next entry may have been a split.
+        self.create_children(heir, now, out);
+        out.host.has_split = true;
+        goes_on
+    }
+
+    /// After a restart: whether its parent will give it its state again.
+    fn gets_state(&self, shard: ShardId) -> bool {
+        let birth = self.get(shard).and_then(Replica::unsaved_birth);
+        birth.and_then(|(parent, split)| Some((self.get(parent)?, split))).is_some_and(|(parent, split)| {
+            parent.may_reach(split) && (!parent.lacks_state() || self.gets_state(parent.shard()))
+        })
+    }
+
+    /// The files of an absorbed shard stay until its heir here cannot apply the merge any more. Returns whether any went.
+    pub(super) fn delete_absorbed(&mut self, state: &MetaState, out: &mut Effects) -> bool {
+        let ended = Vec::from_iter(self.iter().filter_map(|old| Some((old.shard(), state.end_of(old.shard())?))));
+        let mut has_deleted = false;
+        for (shard, end) in ended {
+            let is_needed = self.get(end.heir).is_some_and(|heir| match planted(Mutant::RightDeletedEarly) {
+                false => heir.may_repeat(end.merge.index),
+                true => heir.may_reach(end.merge.index),
+            });
+            if is_needed || self.must_stay(state, shard) {
+                self.is_delayed = true;
+            } else if let Some(mut old) = self.take(shard) {
+                old.dissolve(out);
+                self.delete_replicas(old.on_disk(), out);
+                out.garbage.extend(old.machine().data().map(|data| data.table().clone() as _));
+                has_deleted = true;
+            }
+        }
+        has_deleted
+    }
+
+    /// A merge here that this table lacks.
+    pub(crate) fn unreported_merge(&self, state: &MetaState) -> Option<United> {
+        self.iter().find_map(|replica| replica.unreported_merge(state))
+    }
+
+    /// As [`Replica::take_legacy`], with the shards here that the table has given to this one.
+    pub(super) fn legacy_of(
+        &mut self,
+        state: &MetaState,
+        old: &mut Replica,
+        out: &mut Effects,
+    ) -> Option<(StateMachine, GroupClock)> {
+        let (mut data, clock) = old.take_legacy(out, |data, merge, out| {
+            if state.end_of(merge.right).is_some() {
+                self.add_legacy(state, data, merge.right, out);
+                data.widen(merge.range.end);
+            }
+        })?;
+        // Its log may end before a merge.
+        let placed = state.shards.get(old.shard().0 as usize).filter(|placed| data.splits().count() < placed.splits);
+        if let Some(placed) = placed {
+            let ends = state.shards.iter().zip(0..).filter_map(|(right, id)| Some((right.end?, ShardId(id))));
+            let mut absorbed = Vec::from_iter(ends.filter(|(end, _)| end.heir == old.shard()));
+            absorbed.sort_by_key(|(end, _)| end.merge);
+            for (_, right) in absorbed.into_iter().filter(|(end, _)| end.merge.index > old.last_index()) {
+                self.add_legacy(state, &mut data, right, out);
+            }
+            data.widen(placed.range.end);
+        }
+        Some((data, clock))
+    }
+
+    fn add_legacy(&mut self, state: &MetaState, data: &mut StateMachine, shard: ShardId, out: &mut Effects) {
+        let Some(mut right) = self.take(shard) else { return };
+        self.legacy_of(state, &mut right, out).into_iter().for_each(|(legacy, _)| data.take_over(legacy, shard));
+        // Its files stay until the new group has a checkpoint.
+        self.data[shard.0 as usize] = Some(right);
+    }
+}

@@ -1,0 +1,53 @@
+//! Counts the requests of this node's clients, and keeps some, for the rules that split and merge shards.
+
+use crate::input::{ClientRequest, Target};
+use crate::message::{SAMPLES_AT_ONCE, Sample};
+use crema_core::operation::wide::Wide;
+use crema_core::{Op, OpsRef, Slot};
+
+/// A prime, so that the samples of a repeating pipeline differ.
+const ONE_IN: u32 = 61;
+/// Of a large request, it reads only so many operations.
+const MAX_OPS: usize = 16;
+
+#[derive(Default)]
+pub(super) struct Sampler {
+    pub(super) requests: u32,
+    /// The reads of several shards that have needed no wide job.
+    pub(super) moments: u32,
+    /// The last ones.
+    pub(super) samples: Vec<Sample>,
+    until_next: u32,
+}
+
+impl Sampler {
+    #[inline]
+    pub(super) fn count(&mut self, request: &ClientRequest) {
+        self.requests = self.requests.wrapping_add(1);
+        self.moments = self.moments.wrapping_add(matches!(request.target, Target::Moment).into());
+        self.until_next = self.until_next.checked_sub(1).unwrap_or_else(|| self.sample(request));
+    }
+
+    /// Begins to count again.
+    pub(super) fn take(&mut self) -> Sampler {
+        std::mem::replace(self, Sampler { until_next: self.until_next, ..Sampler::default() })
+    }
+
+    #[cold]
+    fn sample(&mut self, request: &ClientRequest) -> u32 {
+        let has_keys =
+            matches!(request.target, Target::Slot(_) | Target::Transaction(Some(_), _) | Target::Keys | Target::Moment);
+        let all = OpsRef::trusted(Wide::inner(&request.ops)).ok().filter(|_| has_keys);
+        let ops = || all.iter().flat_map(|ops| ops.iter().take(MAX_OPS));
+        let extents = || ops().flat_map(|op| op.extent().take(MAX_OPS));
+        if let Some((first, end)) = extents().map(|slots| slots.start).min().zip(extents().map(|slots| slots.end).max())
+        {
+            let has_undeclared_keys = ops().any(|op| matches!(op, Op::RunScript(_)) || op.has_undeclared_keys());
+            if self.samples.len() == SAMPLES_AT_ONCE {
+                self.samples.remove(0);
+            }
+            self.samples.push(Sample { first: Slot(first), last: Slot(end - 1), has_undeclared_keys });
+        }
+        ONE_IN - 1
+    }
+}

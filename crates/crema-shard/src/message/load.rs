@@ -1,0 +1,48 @@
+//! What a node tells the meta group's leader each second, for the rules that split and merge shards.
+
+use super::HELD_AT_ONCE;
+use crate::limits::bounded_vec;
+use crema_core::{ShardId, Slot};
+use serde::{Deserialize, Serialize};
+
+/// Most samples in a [`Load`].
+pub const SAMPLES_AT_ONCE: usize = 64;
+
+/// Since the sender's last one.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Load {
+    /// The part of the time for which its core thread has worked.
+    pub busy_percent: u8,
+    /// Of its clients.
+    pub requests: u32,
+    /// The requests that have used several shards, or have waited for their order in a wide job.
+    pub wide: u32,
+    /// Some of the requests.
+    #[serde(deserialize_with = "bounded_vec::<_, _, SAMPLES_AT_ONCE>")]
+    pub samples: Vec<Sample>,
+    /// Of the shards that it leads.
+    #[serde(deserialize_with = "bounded_vec::<_, _, HELD_AT_ONCE>")]
+    pub sizes: Vec<Size>,
+}
+
+/// A request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Sample {
+    /// The lowest slot that it names.
+    pub first: Slot,
+    /// The highest one.
+    pub last: Slot,
+    /// Whether it can use further slots, as a script does.
+    pub has_undeclared_keys: bool,
+}
+
+/// The data of a shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Size {
+    /// The shard.
+    pub shard: ShardId,
+    /// Of its keys and values.
+    pub bytes: u64,
+    /// See [`crema_core::store::Table::middle`].
+    pub middle: Option<Slot>,
+}
