@@ -68,6 +68,9 @@ impl Upgrade<'_> {
             }
             start(cluster, 3, new)
         })?;
+        self.step("a shard splits, and two merge", 1, |cluster| {
+            ["split 0", "merge 1 2"].into_iter().try_for_each(|words| cluster.reshape(1, words))
+        })?;
         if self.keeps == Keeps::Disk {
             self.cluster.kill_all()?;
             self.cluster.restart_all()?;
@@ -136,7 +139,8 @@ fn checkpoint(cluster: &Cluster) -> Result<()> {
     let (before, ballast) = (files()?, "b".repeat(256 * 1024));
     let mut client = connect(cluster.addr(1, Use::Redis))?;
     eventually("new checkpoints", WITHIN, || {
-        for tag in tag_per_shard(SHARDS) {
+        // Also in both halves of a split.
+        for tag in tag_per_shard(2 * SHARDS) {
             client.words(&["SET", &tag, &ballast]).context("ballast")?;
         }
         match files()?.iter().filter(|file| !before.contains(file)).count() as u64 {

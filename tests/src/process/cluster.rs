@@ -30,6 +30,9 @@ impl Place {
     }
 }
 
+/// As a number of shards: the default of the program, which follows the automatic rules.
+pub const AUTO_SHARDS: u32 = 0;
+
 /// Where the nodes keep their data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Keeps {
@@ -167,7 +170,9 @@ impl Cluster {
         flag("node-id", node.to_string());
         flag("initial-members", list(&|n| n.to_string()));
         flag("seeds", list(&|n| self.addr(n, Use::Gossip).to_string()));
-        flag("shards", self.shards.to_string());
+        if self.shards != AUTO_SHARDS {
+            flag("shards", self.shards.to_string());
+        }
         flag("gossip-addr", own(Use::Gossip).to_string());
         flag("raft-addr", own(Use::Raft).to_string());
         flag("redis-addr", own(Use::Redis).to_string());
@@ -401,6 +406,18 @@ impl Cluster {
             }
             Ok(())
         })
+    }
+
+    /// Runs `crema shards WORDS --wait` for `node`, and expects the resulting number of shards from then on.
+    pub fn reshape(&mut self, node: u64, words: &str) -> Result<()> {
+        let addr = self.addr(node, Use::Http);
+        let args = Vec::from_iter(format!("shards {words} --wait --http-addr {addr}").split(' ').map(String::from));
+        let mut process = Process::spawn(&words.replace(' ', "-"), &self.scratch, &args)?;
+        if !process.wait(Duration::from_secs(120))?.success() {
+            return Err(Failure::new(format!("crema shards {words}: {}{}", process.stdout(), process.stderr())));
+        }
+        self.shards = http::get_json(addr, "/v1/shards")?.as_array().context_none("no list of shards")?.len() as u32;
+        Ok(())
     }
 
     /// Runs a client command for `node`. Returns status, standard output and standard error.

@@ -78,8 +78,13 @@ pub struct Drill {
 impl Drill {
     /// `seed` chooses the victims and times of the kills.
     pub fn new(keeps: Keeps, seed: u64) -> Result<Drill> {
+        Drill::with_shards(keeps, SHARDS, seed)
+    }
+
+    /// The same with another number of shards at the start.
+    pub fn with_shards(keeps: Keeps, shards: u32, seed: u64) -> Result<Drill> {
         let flags = if keeps == Keeps::Disk { SMALL_LOGS_ON_DISK } else { SMALL_LOGS };
-        let cluster = Cluster::ready_keeping(keeps, NODES, SHARDS, flags)?;
+        let cluster = Cluster::ready_keeping(keeps, NODES, shards, flags)?;
         let (ledger, rng) = (Ledger::default(), Rng::new(seed));
         let ballast = Ballast::new(&tag_per_shard(SHARDS));
         Ok(Drill { cluster, keeps, ledger, ballast, rng, operations: 0, lost: 0, stale: 0 })

@@ -1,34 +1,129 @@
-//! `crema shards split` under load, in memory and on disk.
+//! Shards split and merge under load, in memory and on disk.
 
 use super::*;
+use crema_tests::process::kills::Drill;
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-fn split(cluster: &Cluster, words: &[&str]) -> (Option<i32>, String) {
-    let addr = cluster.addr(1, Use::Http).to_string();
-    let all =
-        Vec::from_iter(["shards", "split", "--http-addr", &addr].iter().chain(words).map(|word| word.to_string()));
-    let (status, stdout, stderr) =
-        crema_tests::process::cluster::run(&words.concat(), cluster.scratch(), &all).unwrap();
+const SCANNED_KEYS: usize = 100;
+
+fn shards(cluster: &Cluster, words: &str) -> (Option<i32>, String) {
+    let line = format!("shards {words} --http-addr {}", cluster.addr(1, Use::Http));
+    let args = Vec::from_iter(line.split(' ').map(String::from));
+    let (status, stdout, stderr) = cluster::run(&words.replace(' ', ""), cluster.scratch(), &args).unwrap();
     (status.code(), stdout + &stderr)
 }
 
+/// One round of a kind of client. It gets connections to two nodes, and the number of the round from 1 on.
+type Round = fn(&mut Client, &mut Client, u64);
+
+fn transaction(one: &mut Client, two: &mut Client, round: u64) {
+    dialogue(one, &format!("MULTI -> OK\nINCR a -> QUEUED\nDECR b -> QUEUED\nEXEC -> [{round} -{round}]"));
+    dialogue(two, &format!("MGET a b -> [{round} -{round}]"));
+}
+
+fn script(one: &mut Client, _: &mut Client, round: u64) {
+    dialogue(one, &format!("EVAL return·{{redis.call('incr','c'),redis.call('incr','d')}} 1 c -> [{round} {round}]"));
+}
+
+fn worker(one: &mut Client, two: &mut Client, round: u64) {
+    one.send(b"BLPOP jobs mails 0\r\n").unwrap();
+    let list = ["jobs", "mails"][round as usize % 2];
+    dialogue(two, &format!("RPUSH {list} {round} -> 1"));
+    assert_eq!(shown(&one.read().unwrap()), format!("[{list} {round}]"));
+}
+
+fn subscriber(one: &mut Client, two: &mut Client, round: u64) {
+    if round == 1 {
+        dialogue(one, "SUBSCRIBE news -> [subscribe");
+    }
+    two.call(&format!("PUBLISH news {round}")).unwrap();
+    assert_eq!(shown(&one.read().unwrap()), format!("[message news {round}]"));
+}
+
+fn scan(one: &mut Client, _: &mut Client, round: u64) {
+    if round == 1 {
+        dialogue(one, &format!("MSET{} -> OK", String::from_iter((0..SCANNED_KEYS).map(|i| format!(" old:{i} 1")))));
+    }
+    let (mut cursor, mut seen) = ("0".to_owned(), BTreeSet::new());
+    loop {
+        let reply = one.call(&format!("SCAN {cursor} MATCH old:* COUNT 100")).unwrap();
+        let Value::Array(parts) = &reply else { panic!("{reply:?}") };
+        let [next, Value::Array(keys)] = &parts[..] else { panic!("{reply:?}") };
+        seen.extend(keys.iter().map(shown));
+        cursor = shown(next);
+        if cursor == "0" {
+            return assert_eq!(seen.len(), SCANNED_KEYS);
+        }
+    }
+}
+
+/// Each change of a cached key sends an invalidation.
+fn cache([one, two]: [SocketAddr; 2], stops: &AtomicBool) {
+    let [mut listener, mut reader, mut writer] = [one, one, two].map(|addr| Client::connect(addr, REPLY).unwrap());
+    let id = shown(&listener.call("CLIENT ID").unwrap());
+    dialogue(&mut listener, "SUBSCRIBE __redis__:invalidate -> [subscribe");
+    dialogue(&mut reader, &format!("CLIENT TRACKING ON REDIRECT {id} -> OK"));
+    for key in (0..).map(|round| format!("cached:{round}")).take_while(|_| !stops.load(Relaxed)) {
+        dialogue(&mut reader, &format!("GET {key} -> nil"));
+        dialogue(&mut writer, &format!("INCR {key} -> 1"));
+        // `nil` stands for all keys.
+        let invalidates = |message: String| message.ends_with(" nil]") || message.contains(&format!("[{key}]"));
+        while !invalidates(shown(&listener.read().unwrap())) {}
+        std::thread::sleep(PERIOD);
+    }
+}
+
+/// Runs `change` while all kinds of clients work at the nodes 1 and 2.
+fn among_clients(cluster: &mut Cluster, change: impl FnOnce(&mut Cluster)) {
+    let (addrs, stops) = ([1, 2].map(|node| cluster.addr(node, Use::Redis)), AtomicBool::new(false));
+    let repeat = |round: Round| {
+        let [mut one, mut two] = addrs.map(|addr| Client::connect(addr, REPLY).unwrap());
+        for number in (1..).take_while(|_| !stops.load(Relaxed)) {
+            round(&mut one, &mut two, number);
+            std::thread::sleep(PERIOD);
+        }
+    };
+    std::thread::scope(|scope| {
+        for round in [transaction, script, worker, subscriber, scan] {
+            scope.spawn(move || repeat(round));
+        }
+        scope.spawn(|| cache(addrs, &stops));
+        let changed = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| change(cluster)));
+        stops.store(true, Relaxed);
+        changed.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+    });
+}
+
+fn wait_for_shards(cluster: &Cluster, is_enough: impl Fn(usize) -> bool) {
+    let count = || http::get_json(cluster.addr(1, Use::Http), "/v1/shards").map(|list| list.as_array().unwrap().len());
+    let check = || count().and_then(|count| is_enough(count).then_some(()).ok_or(Failure::new(count.to_string())));
+    eventually("the number of shards", Duration::from_secs(120), check).unwrap();
+}
+
 #[test]
-fn four_shards_become_sixteen_without_a_failed_request_although_a_node_is_killed() {
+fn four_shards_become_sixteen_and_three_without_a_failed_request_although_a_node_is_killed() {
     for keeps in [Keeps::Memory, Keeps::Disk] {
         let _turn = crema_tests::process::turn_alone().unwrap();
         let mut cluster = Cluster::ready_keeping(keeps, 3, 4, &[]).unwrap();
         let load = Load::start("split", &survivors(&cluster, 3), 16, PERIOD, MOST_BATCHES).unwrap();
-        let mut waiter = client(&cluster, 2);
-        waiter.send(b"BLPOP jobs 0\r\n").unwrap();
-        for (id, shard) in (4..).zip((0..4).chain(0..8)) {
-            load.wait_batches(3, Duration::from_secs(20)).unwrap();
-            if id == 10 {
-                cluster.kill(3).unwrap();
+        among_clients(&mut cluster, |cluster| {
+            for (id, shard) in (4..).zip((0..4).chain(0..8)) {
+                load.wait_batches(3, Duration::from_secs(20)).unwrap();
+                if id == 10 {
+                    cluster.kill(3).unwrap();
+                }
+                let (code, text) = shards(cluster, &format!("split {shard}"));
+                assert!(code == Some(0) && text.ends_with(&format!("to the new shard {id}.\n")), "{text}");
             }
-            let (code, text) = split(&cluster, &[&shard.to_string()]);
-            assert!(code == Some(0) && text.ends_with(&format!("to the new shard {id}.\n")), "{text}");
-        }
-        dialogue(&mut client(&cluster, 1), "RPUSH jobs first -> 1");
-        assert_eq!(shown(&waiter.read().unwrap()), "[jobs first]");
+            cluster.restart(3).unwrap();
+            assert_eq!(shards(cluster, "set-count 3").0, Some(0));
+            wait_for_shards(cluster, |count| count <= 12);
+            cluster.kill(3).unwrap();
+            load.wait_batches(3, Duration::from_secs(20)).unwrap();
+            cluster.restart(3).unwrap();
+            cluster.reshape(1, "set-count 3").unwrap();
+        });
         let reports = load.finish().unwrap();
         if keeps == Keeps::Disk {
             cluster.kill_all().unwrap();
@@ -36,22 +131,64 @@ fn four_shards_become_sixteen_without_a_failed_request_although_a_node_is_killed
         cluster.restart_all().unwrap();
         cluster.wait_ready(Duration::from_secs(60)).unwrap();
         expect_nothing_lost(&cluster, &reports);
-        assert!(shown(&client(&cluster, 3).call("CLUSTER SLOTS").unwrap()).contains("[1024 2047 "));
+        let slots = shown(&client(&cluster, 3).call("CLUSTER SLOTS").unwrap());
+        assert!(cluster.shards() == 3 && slots.contains("[5461 10921 "), "{slots}");
     }
 }
 
 #[test]
-fn an_impossible_split_says_why() {
+fn the_history_of_splits_and_merges_is_linearizable() {
+    let _turn = turn().unwrap();
+    let mut drill = Drill::with_shards(Keeps::Disk, 4, 1).unwrap();
+    for count in [16, 3] {
+        let round = drill.round(&format!("to{count}"), |cluster, _| {
+            assert_eq!(shards(cluster, &format!("set-count {count}")).0, Some(0));
+            wait_for_shards(cluster, |now| now.abs_diff(count) <= 8);
+            cluster.kill(2)?;
+            cluster.restart(2)?;
+            cluster.reshape(1, &format!("set-count {count}"))?;
+            Ok(format!("{count} shards"))
+        });
+        assert!(round.unwrap().total.answered > 0);
+    }
+    drill.settle().unwrap();
+}
+
+#[test]
+fn an_impossible_change_says_why() {
     let _turn = turn().unwrap();
     let cluster = Cluster::ready_keeping(Keeps::Memory, 1, 1, &[]).unwrap();
     for (words, code, text) in [
-        (&["7"][..], 1, "there is no shard 7"),
-        (&["0", "--at", "0"], 1, "one of the slots 1 to 16383"),
-        (&["0", "--at", "16383", "--json"], 0, r#""new_shard":1,"first_slot":16383,"last_slot":16383"#),
-        (&["1"], 1, "shard 1 has only one slot"),
-        (&["0", "--wait"], 0, "the slots 8191 to 16382 to the new shard 2"),
+        ("split 7", 1, "there is no shard 7"),
+        ("split 0 --at 0", 1, "one of the slots 1 to 16383"),
+        ("split 0 --at 16383 --json", 0, r#""new_shard":1,"first_slot":16383,"last_slot":16383"#),
+        ("split 1", 1, "shard 1 has only one slot"),
+        ("split 0 --wait", 0, "the slots 8191 to 16382 to the new shard 2"),
+        ("merge 0 1", 1, "the slots of shard 1 do not follow those of shard 0"),
+        ("merge 2 2", 1, "do not follow"),
+        ("merge 1 2 --wait", 0, "Shard 2 has absorbed shard 1: the slots 8191 to 16383"),
+        ("merge 2 1", 1, "there is no shard 1"),
+        ("set-count 0", 2, "use a number from 1 to 16384, or auto"),
+        ("set-count 16384", 1, "16381 are left"),
+        ("set-count 1 --wait", 0, "The number of shards "),
+        ("set-count 1", 0, "stays at 1"),
+        ("set-count auto", 0, "by itself"),
     ] {
-        let found = split(&cluster, words);
-        assert!(found.0 == Some(code) && found.1.contains(text), "{words:?}: {found:?}");
+        let found = shards(&cluster, words);
+        assert!(found.0 == Some(code) && found.1.contains(text), "{words}: {found:?}");
     }
+}
+
+#[test]
+fn a_new_cluster_has_one_shard_for_each_node() {
+    let _turn = turn().unwrap();
+    let cluster = Cluster::ready(3, cluster::AUTO_SHARDS).unwrap();
+    wait_for_shards(&cluster, |count| count == 3);
+    let own = ports::reserve().unwrap();
+    let args = [cluster.command_line(4, &own), vec!["--join".into()]].concat();
+    let _joined = Process::spawn("node-4", cluster.scratch(), &args).unwrap();
+    http::wait_ready(own.addr(4, Use::Http), REPLY).unwrap();
+    let add = ["voters", "add", "4", "--http-addr", &cluster.addr(1, Use::Http).to_string()].map(String::from);
+    assert!(cluster::run("add", cluster.scratch(), &add).unwrap().0.success());
+    wait_for_shards(&cluster, |count| count == 4);
 }
