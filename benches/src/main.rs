@@ -15,6 +15,7 @@ mod failover;
 mod fill;
 mod flush;
 mod gossip;
+mod grow;
 mod import;
 mod large;
 mod load;
@@ -108,8 +109,10 @@ enum Bench {
     Import(import::Args),
     /// The pause of a job queue that moves from Redis with `crema import --follow`.
     Switch(switch::Args),
-    /// How long requests wait while shards split.
+    /// How long requests wait while shards split and merge.
     Split(split::Args),
+    /// How many more keys a full cluster holds after it has grown from three to six nodes.
+    Grow(grow::Args),
     /// Commands on 100 MB and on millions of elements next to Redis, and small requests meanwhile.
     Long(long::Args),
     /// Time from kill -9 until every shard accepts writes again.
@@ -149,6 +152,7 @@ fn main() -> ExitCode {
         Bench::Durable(args) => durable::run(args),
         Bench::Import(args) => import::run(args),
         Bench::Split(args) => split::run(args),
+        Bench::Grow(args) => grow::run(args),
         Bench::Switch(args) => switch::run(args),
         Bench::Large(args) => large::run(args),
         Bench::Long(args) => long::run(args),

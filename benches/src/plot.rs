@@ -1,4 +1,4 @@
-//! Tables of bars as SVG files, readable on light and dark pages.
+//! Tables of bars, and curves over time, as SVG files, readable on light and dark pages.
 //!
 //! ```text
 //! Commands per second: longer bars are better
@@ -19,6 +19,7 @@ const VALUE: i32 = 62;
 const ROW: i32 = 24;
 const HEAD: i32 = 70;
 const LINE: i32 = 18;
+const CURVE: i32 = 90;
 /// A bar that is this many times longer than the longest highlighted one is cut, so that one slow system does not hide
 /// the differences between the others.
 const CUT: f64 = 4.0;
@@ -64,7 +65,9 @@ pub(crate) fn save(path: &Path, panels: &[Panel], caption: &str) -> Result<()> {
     std::fs::write(path, svg).context(format!("writing {}", path.display()))
 }
 
-fn draw(panels: &[Panel], caption: &str) -> std::result::Result<String, DrawingAreaErrorKind<std::io::Error>> {
+type Drawn = std::result::Result<String, DrawingAreaErrorKind<std::io::Error>>;
+
+fn draw(panels: &[Panel], caption: &str) -> Drawn {
     let rows: i32 = panels.iter().map(|panel| HEAD + ROW * panel.rows.len() as i32).sum();
     let height = rows + MARGIN * 2 + LINE * caption.lines().count() as i32;
     let longest = panels.iter().flat_map(|panel| &panel.rows).map(|(name, _)| name.chars().count()).max();
@@ -72,12 +75,7 @@ fn draw(panels: &[Panel], caption: &str) -> std::result::Result<String, DrawingA
     let mut svg = String::new();
     {
         let area = SVGBackend::with_string(&mut svg, (WIDTH as u32, height as u32)).into_drawing_area();
-        let text = |text: &str, at: (i32, i32), size: f64, color: Pair, bold: bool, side: HPos| {
-            let weight = if bold { FontStyle::Bold } else { FontStyle::Normal };
-            // plotters divides sizes by this number.
-            let font = ("sans-serif", size * 1.24, weight).into_font();
-            area.draw(&Text::new(text.to_owned(), at, font.color(&color.0).pos(Pos::new(side, VPos::Center))))
-        };
+        let text = |text: &str, at, size, color, bold, side| area.draw(&label(text, at, size, color, bold, side));
         area.fill(&PAGE.0)?;
         let mut y = 0;
         for panel in panels {
@@ -111,6 +109,53 @@ fn draw(panels: &[Panel], caption: &str) -> std::result::Result<String, DrawingA
             text(line, (MARGIN, y + LINE / 2), 11.0, QUIET, false, HPos::Left)?;
             y += LINE;
         }
+        area.present()?;
+    }
+    Ok(svg.replacen('>', &format!(">\n{}", dark_style()), 1))
+}
+
+fn label(text: &str, at: (i32, i32), size: f64, color: Pair, bold: bool, side: HPos) -> Text<'_, (i32, i32), &str> {
+    let weight = if bold { FontStyle::Bold } else { FontStyle::Normal };
+    // plotters divides sizes by this number.
+    let font = ("sans-serif", size * 1.24, weight).into_font();
+    Text::new(text, at, font.color(&color.0).pos(Pos::new(side, VPos::Center)))
+}
+
+/// Values at equal intervals.
+pub(crate) struct Curve {
+    pub title: String,
+    pub values: Vec<f64>,
+}
+
+/// Draws the curves below each other. Each mark has a name and the index of a value.
+pub(crate) fn save_curves(path: &Path, curves: &[Curve], marks: &[(&str, usize)], caption: &str) -> Result<()> {
+    let svg = draw_curves(curves, marks, caption).context(format!("drawing {}", path.display()))?;
+    std::fs::write(path, svg).context(format!("writing {}", path.display()))
+}
+
+fn draw_curves(curves: &[Curve], marks: &[(&str, usize)], caption: &str) -> Drawn {
+    let (mut svg, height) = (String::new(), (HEAD + CURVE) * curves.len() as i32 + MARGIN + LINE);
+    {
+        let area = SVGBackend::with_string(&mut svg, (WIDTH as u32, height as u32)).into_drawing_area();
+        let note = |text: &str, at, side| area.draw(&label(text, at, 11.0, QUIET, false, side));
+        area.fill(&PAGE.0)?;
+        for (row, Curve { title, values }) in (1..).zip(curves) {
+            let (left, bottom) = (MARGIN + VALUE, row * (HEAD + CURVE) - MARGIN);
+            let (top, most) = (bottom - CURVE, values.iter().copied().fold(f64::MIN_POSITIVE, f64::max));
+            let x = |i: usize| left + (WIDTH - MARGIN - left) * i as i32 / values.len().max(1) as i32;
+            area.draw(&label(title, (MARGIN, top - 32), 15.0, TEXT, true, HPos::Left))?;
+            note(&short(most), (left - 8, top), HPos::Right)?;
+            note("0", (left - 8, bottom), HPos::Right)?;
+            for (name, i) in marks {
+                note(name, (x(*i), top - 10), HPos::Center)?;
+                area.draw(&Rectangle::new([(x(*i), top), (x(*i) + 1, bottom + 5)], OTHERS.0.filled()))?;
+            }
+            let y = |value: f64| bottom - (f64::from(CURVE) * value / most) as i32;
+            let edge = values.iter().enumerate().flat_map(|(i, value)| [(x(i), y(*value)), (x(i + 1), y(*value))]);
+            let outline = Vec::from_iter(edge.chain([(x(values.len()), bottom), (left, bottom)]));
+            area.draw(&Polygon::new(outline, OURS.0.filled()))?;
+        }
+        note(caption, (MARGIN, height - MARGIN), HPos::Left)?;
         area.present()?;
     }
     Ok(svg.replacen('>', &format!(">\n{}", dark_style()), 1))
