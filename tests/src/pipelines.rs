@@ -57,7 +57,7 @@ pub struct Pipelines {
     last_number: u64,
     /// Whether `pipeline_order` is `strict`. Otherwise it is `queues`.
     is_strict: bool,
-    /// Several tags may be in one shard, until it splits. Then only what holds for each placement is checked.
+    /// Several tags may be in one shard for a while. Then only what holds for each placement is checked.
     pub tags_may_meet: bool,
     history: Vec<Transaction>,
     violations: Vec<String>,

@@ -41,12 +41,12 @@ macro_rules! settings { ($define:ident) => { $define! {
     /// Names are looked up again every 15 seconds.
     seeds: Vec<String> = [] { CLUSTER, env = "CREMA_SEEDS", flag = "HOST:PORT,…", split = ',' };
 
-    /// Number of shards of a new cluster, 1 to 16384. Without this setting, auto_shards decides, unless it is false.
-    /// `crema shards set-count` changes the number later.
+    /// Number of shards of a new cluster, 1 to 16384. Setting it turns auto_shards off. The default counts only with
+    /// auto_shards = false. `crema shards set-count` changes the number later.
     shards: u32 = 16 { CLUSTER, env = "CREMA_SHARDS", flag = "N", between(1, 16_384) } => shards: u32;
 
-    /// Whether a new cluster splits and merges its shards by itself. It does unless shards is set, and then starts with one
-    /// shard for each initial member.
+    /// Whether a new cluster starts with one shard for each initial member, and splits and merges them by itself. This is on
+    /// unless shards is set.
     auto_shards: Option<bool> { CLUSTER, env = "CREMA_AUTO_SHARDS", flag = "BOOL", alone = "true" }
         => auto_shards: bool = auto_shards.unwrap_or(false);
 

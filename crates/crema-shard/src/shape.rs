@@ -11,7 +11,7 @@ pub enum Change {
     Split(ShardId, Slot),
     /// The first shard absorbs its right neighbour.
     Merge(ShardId, ShardId),
-    /// Replaces the goal.
+    /// Replaces the goal. [`Goal::Stay`] also cancels the open merge.
     Aim(Goal),
 }
 
@@ -77,7 +77,7 @@ pub enum Objection {
     NoIds(usize),
     #[error("shard {0} is splitting or merging: try again when it has ended")]
     Busy(ShardId),
-    #[error("the cluster is on its way to {0} shards: try again when it has them")]
+    #[error("the cluster is on its way to {0} shards: try again when it has them, or run `crema shards set-count off`")]
     Counting(u32),
     #[error("a merge needs all replicas, but node {0} does not answer: start it, or remove it")]
     Down(NodeId),

@@ -30,7 +30,7 @@ const fn hunt(mutant: Mutant, name: &'static str, within: u64) -> Hunt {
 }
 
 /// The bounds are several times the observed numbers.
-pub const HUNTS: [Hunt; 81] = [
+pub const HUNTS: [Hunt; 76] = [
     hunt(Mutant::AckBeforeApply, "ack-before-apply", 20),
     Hunt {
         reads: Some(ReadMode::ReadIndex),
@@ -187,22 +187,10 @@ pub const HUNTS: [Hunt; 81] = [
     },
     Hunt { faults: "split", always: true, load: Load::All, ..hunt(Mutant::ConfirmAtParent, "confirm-at-parent", 50) },
     Hunt {
-        faults: "merge,split,partition,pause,lag",
-        always: true,
-        load: Load::Strings,
-        ..hunt(Mutant::SealedShardReads, "sealed-shard-reads", 300)
-    },
-    Hunt {
         faults: "merge,split,slowdisk,delay",
         always: true,
         load: Load::Strings,
         ..hunt(Mutant::UnsealOnTimeout, "unseal-on-timeout", 100)
-    },
-    Hunt {
-        faults: "merge,split,partition,kill,lag",
-        always: true,
-        load: Load::Strings,
-        ..hunt(Mutant::AbsorbAfterMajority, "absorb-after-majority", 300)
     },
     Hunt {
         faults: "merge,split,outage",
@@ -217,29 +205,20 @@ pub const HUNTS: [Hunt; 81] = [
         ..hunt(Mutant::MergeDropsSessions, "merge-drops-sessions", 100)
     },
     Hunt {
-        faults: "merge,split,drop,partition",
-        always: true,
-        load: Load::Collections,
-        ..hunt(Mutant::MergeDropsDecisions, "merge-drops-decisions", 300)
-    },
-    Hunt {
-        faults: "merge,split,delay,transfer",
-        always: true,
-        load: Load::Strings,
-        ..hunt(Mutant::MergeJumpsTime, "merge-jumps-time", 300)
-    },
-    Hunt {
-        faults: "merge,split",
-        always: true,
-        load: Load::Collections,
-        ..hunt(Mutant::MergeKeepsLeftToken, "merge-keeps-left-token", 100)
-    },
-    Hunt {
         faults: "merge,split,lag,delay",
         always: true,
         load: Load::Collections,
         ..hunt(Mutant::MergeCountsTwice, "merge-counts-twice", 100)
     },
+];
+
+/// Random faults seldom meet these. `scenarios/merge_mutants.rs` has a scenario that finds each.
+pub const IN_SCENARIOS: [Mutant; 5] = [
+    Mutant::SealedShardReads,
+    Mutant::AbsorbAfterMajority,
+    Mutant::MergeDropsDecisions,
+    Mutant::MergeJumpsTime,
+    Mutant::MergeKeepsLeftToken,
 ];
 
 /// Its command-line name.
@@ -301,7 +280,7 @@ mod tests {
 
     #[test]
     fn every_mutant_is_listed_once_with_its_own_name() {
-        for m in Mutant::ALL {
+        for m in Mutant::ALL.into_iter().filter(|m| !IN_SCENARIOS.contains(m)) {
             assert_eq!(HUNTS.iter().filter(|h| h.mutant == m).count(), 1, "{m:?}");
             assert_eq!(parse(name(m)), Ok(m));
         }

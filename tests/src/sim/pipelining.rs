@@ -3,6 +3,7 @@
 
 use super::caches::{Caches, Turn};
 use super::collections::request::{PATIENCE, bytes_of, plan};
+use super::faults::{Fault, Faults};
 use super::world::{Finished, MS, World};
 use crate::pipelines::{End, Pipelines, Request, all_answered};
 use crate::process::load::tag_per_shard;
@@ -60,15 +61,16 @@ pub struct Pipelining {
 
 impl Pipelining {
     /// Starts the timers of the clients, from `first_timer` on. If shards split, keys begin together that can be separated.
-    pub fn new(world: &mut World, mut rng: Rng, first_timer: u64, splits: bool) -> Pipelining {
+    /// If they merge, any keys can meet.
+    pub fn new(world: &mut World, mut rng: Rng, first_timer: u64, faults: &Faults) -> Pipelining {
         let rule = if rng.permille(250) { Rule::Strict } else { Rule::Queues };
-        let tags_may_meet = splits && world.options().shards <= 2;
-        let tags = tag_per_shard(if tags_may_meet { 4 } else { world.options().shards })
+        let begin_together = faults.has(Fault::Split) && world.options().shards <= 2;
+        let tags = tag_per_shard(if begin_together { 4 } else { world.options().shards })
             .into_iter()
             .take(MOST_SHARDS)
             .collect();
         let mut pipelines = Pipelines::new(rng.fork(), "pipelines", tags, rule == Rule::Strict);
-        pipelines.tags_may_meet = tags_may_meet;
+        pipelines.tags_may_meet = begin_together || faults.has(Fault::Merge);
         let mut clients = Vec::new();
         for timer in first_timer..first_timer + CLIENTS {
             world.remind(rng.below(50 * MS), timer);

@@ -283,8 +283,8 @@ impl<'a> Run<'a> {
         let mut collections =
             has_collections.then(|| Collections::new(&mut world, rng.fork(), limits, !faults.has(Fault::Clock)));
         collections.iter_mut().filter(|_| faults.has(Fault::Merge)).for_each(|load| load.add_witness(&mut world));
-        let pipelining = (plan.load == Load::Pipelines)
-            .then(|| Pipelining::new(&mut world, rng.fork(), FIRST_TIMER, faults.has(Fault::Split)));
+        let pipelining =
+            (plan.load == Load::Pipelines).then(|| Pipelining::new(&mut world, rng.fork(), FIRST_TIMER, &faults));
         let backups = (plan.load == Load::Backups).then(|| Backups::new(&mut world, rng.fork(), FIRST_TIMER));
         Run {
             plan,
@@ -373,6 +373,7 @@ impl<'a> Run<'a> {
         self.reach(REFILLED_WITHIN, "every node is ready", |r| {
             r.world.ids().iter().all(|n| r.world.host(*n).is_some_and(|h| h.view().not_ready.is_none()))
         })?;
+        self.cancel_slow_merges();
         self.reach(MOVED_WITHIN, "replicas are where they should be", |r| {
             r.world.ids().iter().all(|n| r.world.host(*n).is_some_and(|h| h.moves_open() == 0))
         })?;

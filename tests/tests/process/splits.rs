@@ -168,11 +168,12 @@ fn an_impossible_change_says_why() {
         ("merge 2 2", 1, "do not follow"),
         ("merge 1 2 --wait", 0, "Shard 2 has absorbed shard 1: the slots 8191 to 16383"),
         ("merge 2 1", 1, "there is no shard 1"),
-        ("set-count 0", 2, "use a number from 1 to 16384, or auto"),
+        ("set-count 0", 2, "use a number from 1 to 16384, auto, or off"),
         ("set-count 16384", 1, "16381 are left"),
         ("set-count 1 --wait", 0, "The number of shards "),
         ("set-count 1", 0, "stays at 1"),
         ("set-count auto", 0, "by itself"),
+        ("set-count OFF", 0, "stays at 1"),
     ] {
         let found = shards(&cluster, words);
         assert!(found.0 == Some(code) && found.1.contains(text), "{words}: {found:?}");

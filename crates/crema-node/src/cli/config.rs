@@ -138,6 +138,10 @@ pub struct Settings {
     pub warnings: Vec<String>,
 }
 
+fn one_shard_for_each(members: &[u64]) -> u32 {
+    std::collections::BTreeSet::from_iter(members).len().clamp(1, 16_384) as u32
+}
+
 impl Config {
     /// Merges flags, environment, file and defaults. The first one that has a setting wins.
     ///
@@ -148,8 +152,7 @@ impl Config {
             layer = layer.with_fallback(read_file(path)?);
         }
         if layer.shards.is_none() && *layer.auto_shards.get_or_insert(true) {
-            let members = std::collections::BTreeSet::from_iter(layer.initial_members.iter().flatten());
-            layer.shards = Some(members.len().clamp(1, 16_384) as u32);
+            layer.shards = Some(one_shard_for_each(layer.initial_members.as_deref().unwrap_or_default()));
         }
         let mut merged = layer.with_fallback(ConfigLayer::default_values());
         // A flag such as --seeds "a:1," has an empty item.
@@ -232,7 +235,11 @@ impl Config {
 
     /// The settings without their default, in TOML.
     pub(super) fn changed_values(&self) -> Vec<(String, String)> {
-        let defaults = Config::from_layer(ConfigLayer { node_id: Some(0), ..ConfigLayer::default_values() });
+        let mut defaults = ConfigLayer { node_id: Some(0), ..ConfigLayer::default_values() };
+        if self.auto_shards == Some(true) {
+            (defaults.auto_shards, defaults.shards) = (Some(true), Some(one_shard_for_each(&self.initial_members)));
+        }
+        let defaults = Config::from_layer(defaults);
         let defaults = defaults.expect("only node_id has no default").values();
         let toml = |value: &serde_json::Value| match value.as_object() {
             Some(table) => {

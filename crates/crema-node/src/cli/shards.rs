@@ -5,7 +5,9 @@ use super::voters::{read, watch};
 use super::{AskArgs, CliError};
 use crate::http::bodies::ShardBody;
 use crate::http::client::http_request;
-use crate::http::reshape::{CountBody, CountRequestBody, MergeBody, MergeRequestBody, SplitBody, SplitRequestBody};
+use crate::http::reshape::{
+    CountBody, CountRequestBody, MergeBody, MergeRequestBody, ShardCount, SplitBody, SplitRequestBody,
+};
 use clap::{Args, Subcommand};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -44,9 +46,9 @@ pub enum ShardsCommand {
     },
     /// Split and merge until there are so many shards with equal slots. This turns the automatic rules off.
     SetCount {
-        /// 1 to 16384, or "auto" to turn the rules on.
-        #[arg(value_name = "N", value_parser = count_or_auto)]
-        count: u32,
+        /// 1 to 16384. "auto" turns the rules on. "off" keeps the present shards, and cancels an open merge.
+        #[arg(value_name = "N", value_parser = count)]
+        count: ShardCount,
         /// Common flags.
         #[command(flatten)]
         args: ChangeArgs,
@@ -64,11 +66,22 @@ pub struct ChangeArgs {
     pub ask: AskArgs,
 }
 
-/// 0 stands for "auto".
-pub(super) fn count_or_auto(text: &str) -> Result<u32, String> {
-    let count = text.trim().parse().ok().filter(|count| (1..=16_384).contains(count));
-    let auto = text.trim().eq_ignore_ascii_case("auto").then_some(0);
-    count.or(auto).ok_or_else(|| "use a number from 1 to 16384, or auto".to_owned())
+fn count(text: &str) -> Result<ShardCount, String> {
+    match text.trim().to_ascii_lowercase().as_str() {
+        "auto" => Ok(ShardCount::Auto),
+        "off" => Ok(ShardCount::Off),
+        number => (number.parse().ok().filter(|count| (1..=16_384).contains(count)).map(ShardCount::Exactly))
+            .ok_or_else(|| "use a number from 1 to 16384, auto, or off".to_owned()),
+    }
+}
+
+/// For `DevArgs::shards`, in which 0 stands for "auto".
+pub(super) fn count_or_auto(text: &str) -> Result<u32, &'static str> {
+    match count(text) {
+        Ok(ShardCount::Exactly(count)) => Ok(count),
+        Ok(ShardCount::Auto) => Ok(0),
+        _ => Err("use a number from 1 to 16384, or auto"),
+    }
 }
 
 pub(super) fn change(command: &ShardsCommand) -> Result<(), CliError> {
@@ -92,12 +105,12 @@ pub(super) fn change(command: &ShardsCommand) -> Result<(), CliError> {
             args.check_merged([first, second])
         }
         ShardsCommand::SetCount { count, ref args } => {
-            args.post("count", CountRequestBody { count: Some(count).filter(|count| *count > 0) }, |body| match body {
-                CountBody { count: None, .. } => {
-                    ("The cluster splits and merges its shards by itself.".to_owned(), true)
+            args.post("count", CountRequestBody { count }, |CountBody { shards, done }| match count {
+                ShardCount::Auto => ("The cluster splits and merges its shards by itself.".to_owned(), true),
+                ShardCount::Exactly(count) if !done => {
+                    (format!("The number of shards goes from {shards} to {count}."), false)
                 }
-                CountBody { done: true, shards, .. } => (format!("The number of shards stays at {shards}."), true),
-                CountBody { shards, .. } => (format!("The number of shards goes from {shards} to {count}."), false),
+                _ => (format!("The number of shards stays at {shards}."), true),
             })
         }
     }
@@ -131,9 +144,7 @@ impl ChangeArgs {
         let shards = super::ask::fetch(&self.ask.at.endpoint()?, "/v1/shards")?;
         let shards: Vec<ShardBody> = serde_json::from_str(&shards).map_err(|e| CliError::Failed(e.to_string()))?;
         match pair.iter().all(|id| shards.iter().any(|shard| shard.shard == *id)) {
-            true => {
-                Err(CliError::Failed("the merge was cancelled, because a node was away: see `crema status`".into()))
-            }
+            true => Err(CliError::Failed("the merge was cancelled: see `crema status` for nodes that are away".into())),
             false => Ok(()),
         }
     }

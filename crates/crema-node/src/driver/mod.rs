@@ -16,7 +16,7 @@
 //! lease must also be checked after the read request has arrived.
 
 use crate::clock;
-use crate::driver::client::{Client, ClientInput, ClosedConns, Outbox, Stopped};
+use crate::driver::client::{Client, ClientInput, ClosedConns, Outbox};
 use crate::driver::core_thread::CoreThread;
 use crate::driver::garbage::Garbage;
 use crate::driver::host::NodeHost;
@@ -25,17 +25,15 @@ use crate::driver::storage::Storage;
 use crate::driver::workers::Workers;
 use crate::net::log_limit::LogLimit;
 use crate::observe::SPIKE_THRESHOLD;
-use crate::peers::{Inbox, PeerBatch, PeerEvent, PeerLink, PeersHandle, Refused, SendError, add};
+use crate::peers::{PeerEvent, PeerLink, PeersHandle, SendError, add};
 use arc_swap::ArcSwap;
-use crema_core::script_job::{JobResult, Question};
-use crema_core::{ClusterUuid, IdMap, Incarnation, MonoTime, NodeId, Now, ReplicaId, ShardId};
+use crema_core::{ClusterUuid, IdMap, Incarnation, MonoTime, NodeId, Now, ShardId};
 use crema_shard::shape::{Change, Objection};
 use crema_shard::{
-    Account, BackupEvent, BackupRequest, BadFrame, Channel, ClientMemory, ClientResult, Completion, ConnId, Delivery,
-    Effects, Grant, HostStatus, Input as HostInput, JobId, LeaderHint, Note, RecoverRequest, RecoverResult,
-    RoutingView, Token, VoterRequest, VoterResult,
+    Account, BackupEvent, BadFrame, Channel, ClientMemory, ClientResult, Completion, ConnId, Delivery, Effects, Grant,
+    HostStatus, Input as HostInput, Note, RecoverRequest, RecoverResult, RoutingView, Token, VoterRequest, VoterResult,
 };
-use crossbeam::channel::{Receiver, Sender, TryRecvError, TrySendError};
+use crossbeam::channel::{Receiver, Sender, TryRecvError};
 use std::collections::HashMap;
 use std::io;
 use std::pin::Pin;
@@ -50,7 +48,9 @@ pub mod core_thread;
 mod garbage;
 mod handle;
 pub mod host;
+mod inputs;
 mod led;
+mod outbox;
 pub mod recording;
 pub(crate) mod reshape;
 mod stats;
@@ -59,6 +59,7 @@ mod tasks;
 mod workers;
 
 pub use handle::DriverHandle;
+pub use inputs::{Input, Inputs, input_channel};
 pub use led::LedReceiver;
 pub use stats::DriverStats;
 pub use workers::NewEngine;
@@ -82,120 +83,6 @@ const MAX_SPANS: usize = 8192;
 /// A connection's messages that a round collects before it hands them over.
 const MAX_DELIVERIES_PER_CONNECTION: usize = 1024;
 
-/// An input of the driver.
-#[derive(Debug)]
-pub enum Input {
-    /// From clients.
-    Client(ClientInput),
-    /// From other nodes.
-    Peers(PeerBatch),
-    /// [`storage`] has new results, or has failed.
-    StorageUpdated,
-    /// A checkpoint chunk was written. After the last one, the file is durable.
-    CheckpointWritten {
-        /// The shard.
-        shard: ShardId,
-        /// The replica.
-        replica: ReplicaId,
-        /// The file.
-        file: u64,
-        /// The chunk.
-        seq: u32,
-    },
-    /// From a thread that runs scripts.
-    JobDone(JobId, Option<JobResult>),
-    JobAsks(JobId, Question),
-    /// See [`HostInput::TaskDone`].
-    TaskDone(JobId),
-    /// See [`HostInput::NodeReport`].
-    NodeReport(bytes::Bytes),
-    /// See [`HostInput::TraceOneIn`].
-    TraceOneIn(u32),
-    /// From gossip.
-    LeaderHints(Vec<LeaderHint>),
-    /// From gossip: the node is dead or has left.
-    NodeGone(NodeId),
-    /// See [`HostInput::MemoryShare`].
-    MemoryShare(u8),
-    /// See [`DriverHandle::drain`].
-    Drain,
-    /// See [`HostInput::Finalize`].
-    Finalize(u32),
-    /// See [`HostInput::Reshape`].
-    Reshape(Change),
-    /// See [`crema_shard::Host::objection_to`].
-    ObjectionTo(Change, oneshot::Sender<Option<Objection>>),
-    /// See [`HostInput::Busy`].
-    Busy(u8),
-    /// See [`DriverHandle::status`].
-    Status(oneshot::Sender<HostStatus>),
-    /// See [`DriverHandle::recover`].
-    Recover(Recover, oneshot::Sender<RecoverResult>),
-    /// See [`DriverHandle::change_voters`].
-    Voters(Vec<NodeId>, bool, oneshot::Sender<VoterResult>),
-    /// See [`HostInput::Backup`]. Its beginning says where the events go.
-    Backup(u64, BackupRequest, Option<Sender<BackupEvent>>),
-    /// See [`DriverHandle::shards_at_risk`].
-    ShardsAtRisk(oneshot::Sender<Vec<ShardId>>),
-    /// End the thread after this round.
-    Stop,
-}
-
-/// Sends inputs to the driver, and wakes it.
-#[derive(Clone, Debug)]
-pub struct Inputs {
-    queue: Sender<Input>,
-    wake: Arc<Notify>,
-}
-
-impl Inputs {
-    pub(crate) fn bounded(capacity: usize) -> (Inputs, Receiver<Input>) {
-        let (queue, inputs) = crossbeam::channel::bounded(capacity);
-        (Inputs { queue, wake: Arc::default() }, inputs)
-    }
-
-    /// Simulated nodes share `wake`.
-    #[cfg(feature = "sim")]
-    pub(crate) fn sharing(wake: Arc<Notify>) -> (Inputs, Receiver<Input>) {
-        let (inputs, receiver) = Inputs::bounded(INPUT_QUEUE);
-        (Inputs { wake, ..inputs }, receiver)
-    }
-
-    /// Fails if the queue is full or the driver has stopped.
-    pub fn try_send(&self, input: Input) -> Result<(), TrySendError<Input>> {
-        self.queue.try_send(input).inspect(|()| self.wake.notify_one())
-    }
-
-    /// For tasks. Waits while the queue is full.
-    async fn send_async(&self, mut input: Input) -> Result<(), Stopped> {
-        loop {
-            match self.try_send(input) {
-                Ok(()) => return Ok(()),
-                Err(TrySendError::Disconnected(_)) => return Err(Stopped),
-                // Rare, and a crossbeam channel has no async send.
-                Err(TrySendError::Full(back)) => {
-                    input = back;
-                    tokio::time::sleep(Duration::from_millis(1)).await;
-                }
-            }
-        }
-    }
-
-    /// Blocks while the queue is full. Not for tasks.
-    pub fn send(&self, input: Input) -> Result<(), crossbeam::channel::SendError<Input>> {
-        self.queue.send(input).inspect(|()| self.wake.notify_one())
-    }
-}
-
-impl Inbox for Inputs {
-    fn offer(&self, batch: PeerBatch) -> Result<(), Refused> {
-        self.try_send(Input::Peers(batch)).map_err(|e| match e {
-            TrySendError::Full(Input::Peers(batch)) => Refused::Full(batch),
-            _ => Refused::Stopped,
-        })
-    }
-}
-
 /// See [`DriverHandle::recover`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Recover {
@@ -203,11 +90,6 @@ pub struct Recover {
     pub accept_data_loss: bool,
     /// Their current incarnations must never return.
     pub stopped: Vec<NodeId>,
-}
-
-/// Creates the channel for `Peers::start` and [`Driver::start`].
-pub fn input_channel() -> (Inputs, Receiver<Input>) {
-    Inputs::bounded(INPUT_QUEUE)
 }
 
 /// An event for the node's tasks.

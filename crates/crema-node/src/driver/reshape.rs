@@ -69,7 +69,7 @@ fn is_done(view: &RoutingView, change: Change) -> bool {
         Change::Split(_, at) => child_at(view, at).is_some(),
         Change::Merge(_, right) => view.lineage.end(right).is_some(),
         Change::Aim(Goal::Count(count)) => view.shape.goal == Goal::Stay && view.has_even_shards(count),
-        Change::Aim(goal) => view.shape.goal == goal,
+        Change::Aim(_) => view.shape.intends(change),
     }
 }
 

@@ -1,9 +1,11 @@
 use super::*;
 use crate::driver::client::Stopped;
+use crate::peers::Inbox;
 use crate::peers::{PeerOptions, Peers, Reach};
 use bytes::Bytes;
 use crema_core::operation::string::{Get, Set};
 use crema_core::{CodecError, Epoch, KeyRef, Op, Process, Reply, Term, encode_ops};
+use crema_shard::LeaderHint;
 use crema_shard::{ClientRequest, HostConfig, LedShard, NodeAddrs, NodeRoute, PersistBatch, Timing};
 use std::collections::VecDeque;
 use std::sync::MutexGuard;

@@ -315,8 +315,13 @@ impl CacheClient {
 
     /// The first slot of each shard. Waits until this node knows the cluster.
     pub(super) async fn first_slots(&self) -> Result<Vec<Slot>> {
-        self.wait_for_shards(tokio::time::Instant::now() + self.shared.deadline).await?;
+        self.ready().await?;
         Ok(self.shared.client.view().shards.iter().map(|shard| Slot(shard.range.start)).collect())
+    }
+
+    /// Waits until this node knows the shards.
+    pub(super) async fn ready(&self) -> Result<()> {
+        self.wait_for_shards(tokio::time::Instant::now() + self.shared.deadline).await
     }
 
     async fn wait_for_shards(&self, until: tokio::time::Instant) -> Result<()> {

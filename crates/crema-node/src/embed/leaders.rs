@@ -78,13 +78,21 @@ impl Coordinator {
         }
     }
 
-    /// Lets the cluster split and merge until it has so many shards with equal slots. With `None`, it follows its
-    /// automatic rules. This returns when the cluster has taken the goal, and [`Coordinator::is_reshaping`] shows the end.
+    /// Lets the cluster split and merge until it has so many shards with equal slots, and turns its automatic rules off.
+    /// This returns when the cluster has taken the goal, and [`Coordinator::is_reshaping`] shows the end.
     ///
     /// # Errors
     /// As [`Coordinator::split_shard`].
-    pub async fn set_shard_count(&self, count: Option<u32>) -> Result<(), CacheError> {
-        self.change(Change::Aim(count.map_or(Goal::Rules, Goal::Count))).await.map(drop)
+    pub async fn set_shard_count(&self, count: u32) -> Result<(), CacheError> {
+        self.change(Change::Aim(Goal::Count(count))).await.map(drop)
+    }
+
+    /// Whether the cluster splits and merges its shards by its own rules. `false` also cancels an open merge.
+    ///
+    /// # Errors
+    /// As [`Coordinator::split_shard`].
+    pub async fn set_auto_shards(&self, is_on: bool) -> Result<(), CacheError> {
+        self.change(Change::Aim(if is_on { Goal::Rules } else { Goal::Stay })).await.map(drop)
     }
 
     /// Whether a split or merge is open, or the cluster is on its way to a number of shards.

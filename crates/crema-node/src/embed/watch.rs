@@ -234,7 +234,7 @@ impl Watch {
 
 /// Lets all shards record changes. Returns where they begin, by id.
 async fn record_all(client: &CacheClient) -> Result<(Arc<Lineage>, Vec<Position>)> {
-    client.first_slots().await?;
+    client.ready().await?;
     loop {
         let (view, mut starting) = (client.view(), JoinSet::new());
         let seal = |shard| view.lineage.end(ShardId(shard)).map_or(NOWHERE, |end| end.seal);

@@ -337,7 +337,7 @@ pub(crate) struct ChangeBody {
 /// `GET /v1/moves`, as the queried node sees it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MovesBody {
-    /// Groups that are moving or waiting to move.
+    /// Groups that are moving or waiting to move, and the splits and merges that are left.
     pub open: usize,
     /// The groups that are moving.
     pub moves: Vec<MoveBody>,

@@ -374,7 +374,11 @@ fn host_samples(status: &HostStatus, into: &mut Vec<Sample>) {
     let own = || status.shards.iter().filter_map(|s| s.own);
     let sum = |pick: fn(&crema_shard::host::OwnReplica) -> u64| own().map(|o| pick(&o)).sum::<u64>() as f64;
     into.push(gauge("replicas", "Replicas of data shards on this node", own().count() as f64));
-    into.push(gauge("moves_open", "Groups whose replicas are moving or have to move", status.moves_open as f64));
+    into.push(gauge(
+        "moves_open",
+        "Groups whose replicas have to move, and open splits and merges",
+        status.moves_open as f64,
+    ));
     into.push(gauge(
         "replicas_asleep",
         "Idle replicas that send no heartbeats",

@@ -51,18 +51,29 @@ pub(crate) struct MergeBody {
     pub done: bool,
 }
 
-/// `POST /v1/shards/count`. `null` lets the automatic rules decide.
+/// How many shards a cluster should have.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum ShardCount {
+    /// The automatic rules decide.
+    Auto,
+    /// Those that it has. This cancels an open merge.
+    Off,
+    /// With equal slots.
+    #[serde(untagged)]
+    Exactly(u32),
+}
+
+/// `POST /v1/shards/count`.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct CountRequestBody {
-    #[serde(deserialize_with = "Option::deserialize")]
-    pub count: Option<u32>,
+    pub count: ShardCount,
 }
 
 /// Its answer.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct CountBody {
-    pub count: Option<u32>,
     /// How many there are now.
     pub shards: u32,
     pub done: bool,
@@ -100,7 +111,7 @@ pub(super) async fn split(
         let new_shard = child_at(&view, at).map_or(view.lineage.ids(), |child| child.0);
         SplitBody { shard, new_shard, first_slot: at.0, last_slot, done }
     };
-    ask(&source, &caller, (Change::Split(ShardId(shard), at), format!("split shard {shard}")), body).await
+    ask(&source, &caller, (Change::Split(ShardId(shard), at), format!("asked to split shard {shard}")), body).await
 }
 
 pub(super) async fn merge(
@@ -113,7 +124,8 @@ pub(super) async fn merge(
     let range = |shard| view.shard(shard).map(|route| route.range).unwrap_or_default();
     let (first_slot, last_slot) = (range(left).start, range(right).end.saturating_sub(1));
     let body = |done| MergeBody { shard: left.0, absorbed: right.0, first_slot, last_slot, done };
-    ask(&source, &caller, (Change::Merge(left, right), format!("merged the shards {left} and {right}")), body).await
+    ask(&source, &caller, (Change::Merge(left, right), format!("asked to merge the shards {left} and {right}")), body)
+        .await
 }
 
 pub(super) async fn set_count(
@@ -121,7 +133,11 @@ pub(super) async fn set_count(
     Extension(caller): Extension<Caller>,
     Json(CountRequestBody { count }): Json<CountRequestBody>,
 ) -> Response {
-    let what = format!("set the number of shards to {}", count.map_or("auto".to_owned(), |count| count.to_string()));
-    let body = |done| CountBody { count, shards: source.view().shards.len() as u32, done };
-    ask(&source, &caller, (Change::Aim(count.map_or(Goal::Rules, Goal::Count)), what), body).await
+    let (goal, what) = match count {
+        ShardCount::Auto => (Goal::Rules, "turned the rules for shards on".to_owned()),
+        ShardCount::Off => (Goal::Stay, "turned the rules for shards off".to_owned()),
+        ShardCount::Exactly(count) => (Goal::Count(count), format!("set the number of shards to {count}")),
+    };
+    let body = |done| CountBody { shards: source.view().shards.len() as u32, done };
+    ask(&source, &caller, (Change::Aim(goal), what), body).await
 }

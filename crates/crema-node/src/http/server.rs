@@ -274,7 +274,7 @@ pub(crate) mod tests {
         };
         let shards = vec![
             route(0, 8192, Some(NodeId(1)), [Standing::Voter; 2]),
-            route(8192, 16384, None, [Standing::Lost, Standing::Learner]),
+            ShardRoute { id: ShardId(1), ..route(8192, 16384, None, [Standing::Lost, Standing::Learner]) },
         ];
         let own = OwnReplica {
             applied: LogIndex(812),

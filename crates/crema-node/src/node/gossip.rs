@@ -699,10 +699,8 @@ mod tests {
         };
         // Still led by us; outdated view; led by another node; no leader yet in a newer term.
         let shards = vec![route(Some(1), 5), route(Some(2), 4), route(Some(2), 6), route(None, 6)];
-        let view = |meta_leader: u64| RoutingView {
-            shards: shards.clone(),
-            meta_leader: Some(NodeId(meta_leader)),
-            ..RoutingView::default()
+        let view = |meta_leader: u64| {
+            RoutingView { meta_leader: Some(NodeId(meta_leader)), ..RoutingView::default() }.with_shards(shards.clone())
         };
         let kept = |ours: &Membership| ours.led.lock().unwrap().keys().copied().collect::<Vec<_>>();
         ours.forget_ended_leaderships(NodeId(1), &view(1));

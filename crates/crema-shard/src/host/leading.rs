@@ -27,7 +27,9 @@ impl Host {
             return;
         }
         if due {
-            self.next_balance = now.mono.after(BALANCE);
+            // raft-rs forgets which followers have answered once in each election time. With the same rhythm, each transfer
+            // could be refused.
+            self.next_balance = now.mono.after(BALANCE + self.config.timing.tick);
             self.router.forget_refuted();
         }
         let led: Vec<ShardId> = self.replicas.iter().filter(|r| r.leadership().leads).map(Replica::shard).collect();

@@ -104,9 +104,13 @@ impl Host {
 
     /// How many groups are not where they belong, and how many splits and merges are left.
     pub fn moves_open(&self) -> usize {
+        self.groups_to_move() + self.state.as_ref().map_or(0, |state| state.changes_open())
+    }
+
+    fn groups_to_move(&self) -> usize {
         match (&self.state, &self.placing.plan) {
             (None, _) => 0,
-            (Some(state), Some(plan)) if plan.is_of(state) => plan.open(state) + state.changes_open(),
+            (Some(state), Some(plan)) if plan.is_of(state) => plan.open(state),
             // A new plan follows soon.
             (Some(_), _) => 1,
         }
@@ -403,7 +407,7 @@ impl Host {
             }
         }
         // One at a time, and only when no group moves.
-        if self.moves_open() > 0 || self.approval_under_way(now) {
+        if self.groups_to_move() > 0 || self.approval_under_way(now) {
             return;
         }
         let lasts = |node: &NodeId, here: bool| {

@@ -5,7 +5,7 @@ use super::Host;
 use super::sampler::Sampler;
 use crate::cluster::rules::{REPORT_PERIOD, Rules};
 use crate::cluster::table::{MetaCommand, MetaState};
-use crate::message::{Control, HELD_AT_ONCE, Load, Size};
+use crate::message::{Control, Load, SIZES_AT_ONCE, Size};
 use crate::replica::Replica;
 use crate::shape::{Change, Goal, Objection, Reason};
 use crema_core::{Epoch, MonoTime, NodeId, Now, ShardId};
@@ -15,6 +15,8 @@ use std::time::Duration;
 const PROPOSED: Duration = Duration::from_secs(2);
 /// A merge is cancelled when a node with a replica has been away for so long.
 const CANCEL_AFTER: Duration = Duration::from_secs(10);
+/// The same if both shards are in their place, and something else keeps them apart.
+const CANCEL_AT_LATEST: Duration = Duration::from_secs(600);
 /// After a recovery, each shard has so long to report the splits that the table lacks.
 const REPORTS_WITHIN: Duration = Duration::from_secs(2);
 
@@ -30,15 +32,17 @@ pub(super) struct Shaping {
     /// When the rules were last asked, and when a change was proposed, with the epoch of the table.
     decided: Option<(Epoch, MonoTime)>,
     proposed: Option<(Epoch, MonoTime)>,
-    /// Since when the open merge lacks a node.
-    stuck_since: Option<MonoTime>,
+    /// The open merge, how long it may wait, and since when it does.
+    stuck: Option<([ShardId; 2], Duration, MonoTime)>,
+    /// Why the last wanted change was impossible.
+    obstacle: Option<Objection>,
     /// When it has first known all leaders.
     led_since: Option<MonoTime>,
 }
 
 impl Shaping {
     pub(super) fn stop_deciding(&mut self) {
-        (self.rules, self.decided, self.proposed, self.stuck_since, self.led_since) = Default::default();
+        (self.rules, self.decided, self.proposed, self.stuck, self.led_since) = Default::default();
     }
 }
 
@@ -114,22 +118,29 @@ impl Host {
                 self.shaping.rules.decide(&state, is_settled, now)
             }
         };
-        let next = next.filter(|(change, _)| self.obstacle(&state, *change, now).is_none());
-        if let Some((change, reason)) = next {
-            self.shaping.proposed = Some((state.epoch, now.mono));
-            self.propose_change(change, reason, now);
+        let Some((change, reason)) = next else { return false };
+        let obstacle = self.obstacle(&state, change, now);
+        match (obstacle, std::mem::replace(&mut self.shaping.obstacle, obstacle)) {
+            (None, _) => {
+                self.shaping.proposed = Some((state.epoch, now.mono));
+                self.propose_change(change, reason, now);
+            }
+            (Some(why), before) if before != obstacle => tracing::warn!(%why, "a change of the shards must wait"),
+            _ => {}
         }
-        next.is_some()
+        obstacle.is_none()
     }
 
     /// A merge that cannot go on must not keep splits and moves waiting.
     fn watch_merge(&mut self, state: &MetaState, now: Now) {
-        let Some(pair) = state.shape.merge.filter(|pair| self.missing_node(state, *pair).is_some()) else {
-            self.shaping.stuck_since = None;
-            return;
-        };
-        if now.mono.since(*self.shaping.stuck_since.get_or_insert(now.mono)) >= CANCEL_AFTER {
-            self.shaping.stuck_since = None;
+        let waiting = state.shape.merge.and_then(|pair| match self.missing_node(state, pair) {
+            Some(_) => Some((pair, CANCEL_AFTER)),
+            None => pair.iter().all(|shard| state.moving(*shard).is_none()).then_some((pair, CANCEL_AT_LATEST)),
+        });
+        self.shaping.stuck.take_if(|(pair, patience, _)| waiting != Some((*pair, *patience)));
+        let Some((pair, patience)) = waiting else { return };
+        if now.mono.since(self.shaping.stuck.get_or_insert((pair, patience, now.mono)).2) >= patience {
+            self.shaping.stuck = None;
             self.replicas.meta_command(MetaCommand::CancelMerge(pair).encode().into(), &mut self.out);
         }
     }
@@ -141,11 +152,11 @@ impl Host {
         }
         self.shaping.next_report = now.mono.after(REPORT_PERIOD);
         let Sampler { requests, moments, samples, .. } = self.shaping.sampler.take();
-        let has_rules = self.state.as_ref().is_some_and(|state| state.shape.goal == Goal::Rules);
-        let Some(leader) = self.router.claim(ShardId::META).leader.filter(|_| has_rules) else { return };
         let leased = self.replicas.iter().filter_map(Replica::published).map(|published| published.reads()).sum();
         let (wide_before, leased_before) =
             std::mem::replace(&mut self.shaping.totals, (self.homes.counts.requests, leased));
+        let has_rules = self.state.as_ref().is_some_and(|state| state.shape.goal == Goal::Rules);
+        let Some(leader) = self.router.claim(ShardId::META).leader.filter(|_| has_rules) else { return };
         let since = |total: u64, before: u64| u32::try_from(total.saturating_sub(before)).unwrap_or(u32::MAX);
         let size = |replica: &Replica| {
             let table = replica.machine().data().filter(|_| replica.leadership().leads)?.table();
@@ -156,7 +167,7 @@ impl Host {
             requests: requests.saturating_add(since(leased, leased_before)),
             wide: moments.saturating_add(since(self.homes.counts.requests, wide_before)),
             samples,
-            sizes: self.replicas.iter().filter_map(size).take(HELD_AT_ONCE).collect(),
+            sizes: self.replicas.iter().filter_map(size).take(SIZES_AT_ONCE).collect(),
         };
         match leader == self.config.node {
             true => self.shaping.rules.hear(leader, load, now.mono),

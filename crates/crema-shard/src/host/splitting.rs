@@ -50,7 +50,8 @@ impl Host {
         match (request, data) {
             (RequestBody::Wide(step), data) => match *step {
                 (job, WideStep::Ask { participant }) => {
-                    let has_committed = data?.has_committed(job, participant);
+                    // The heir does not know the merges of the shards that it has absorbed.
+                    let has_committed = state.end_of(participant).is_some() || data?.has_committed(job, participant);
                     Some(Answer::Wide(Box::new((job, WideReport::Outcome { participant, has_committed }))))
                 }
                 // The new table ends the attempt.

@@ -1,12 +1,13 @@
 //! What a node tells the meta group's leader each second, for the rules that split and merge shards.
 
-use super::HELD_AT_ONCE;
 use crate::limits::bounded_vec;
 use crema_core::{ShardId, Slot};
 use serde::{Deserialize, Serialize};
 
 /// Most samples in a [`Load`].
 pub const SAMPLES_AT_ONCE: usize = 64;
+/// Most sizes.
+pub const SIZES_AT_ONCE: usize = 256;
 
 /// Since the sender's last one.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,7 +22,7 @@ pub struct Load {
     #[serde(deserialize_with = "bounded_vec::<_, _, SAMPLES_AT_ONCE>")]
     pub samples: Vec<Sample>,
     /// Of the shards that it leads.
-    #[serde(deserialize_with = "bounded_vec::<_, _, HELD_AT_ONCE>")]
+    #[serde(deserialize_with = "bounded_vec::<_, _, SIZES_AT_ONCE>")]
     pub sizes: Vec<Size>,
 }
 

@@ -12,7 +12,7 @@ use crate::message::{Ticket, United};
 use crema_core::extras::changes::Position;
 use crema_core::extras::splits::Merge;
 use crema_core::mutant::{Mutant, planted};
-use crema_core::{LogClock, LogIndex, Now, StateMachine, WideId};
+use crema_core::{LogClock, LogIndex, Now, ReplicaId, StateMachine, WideId};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -33,8 +33,8 @@ pub(crate) enum Handover {
 impl Replica {
     // ---- both leaders ------------------------------------------------------------------------------------------
 
-    /// For [`Replica::slow_down`] of the other shard.
-    pub(crate) fn running_clock(&self) -> LogClock {
+    /// Its log time, without a wait for another shard.
+    pub fn running_clock(&self) -> LogClock {
         self.clock.running()
     }
 
@@ -49,20 +49,23 @@ impl Replica {
     /// Whether a merge of both would probably succeed at once.
     pub(crate) fn can_merge_with(&self, right: &Replica, state: &MetaState) -> bool {
         let (own, other) = (self.clock.running(), right.clock.running());
-        let is_known = |replica: &Replica| {
-            let splits = state.shard(replica.shard).map(|placed| placed.splits);
-            replica.machine.data().map(|data| data.splits().count()) == splits && !replica.is_splitting()
-        };
         (own.lead_over(other).max(other.lead_over(own)) <= MAX_TIME_APART || planted(Mutant::MergeJumpsTime))
             && self.leads_beside(right)
-            && [self, right].into_iter().all(is_known)
+            && [self, right].into_iter().all(|replica| replica.has_slots_of(state))
+            && self.machine.data().zip(right.machine.data()).is_some_and(|(own, other)| own.has_room_for(other))
             && right.members.voters.iter().all(|voter| right.is_close(voter.id))
             && right.unsaved_birth().is_none()
             && !right.is_sealed()
     }
 
-    fn is_close(&self, id: crema_core::ReplicaId) -> bool {
-        id == self.id || self.caught_up(id) || planted(Mutant::AbsorbAfterMajority)
+    /// Whether the table has all its splits and merges. No replica could report those after its end.
+    pub(crate) fn has_slots_of(&self, state: &MetaState) -> bool {
+        let splits = state.shard(self.shard).map(|placed| placed.splits);
+        self.machine.data().map(|data| data.splits().count()) == splits && !self.is_splitting()
+    }
+
+    fn is_close(&self, id: ReplicaId) -> bool {
+        id == self.id || self.caught_up(id) && !self.snapshots.lacks_state(id) || planted(Mutant::AbsorbAfterMajority)
     }
 
     /// Whether both lead, and have their members on the same nodes.
@@ -96,9 +99,11 @@ impl Replica {
         self.log_step(merge.job, (Merge::encode_seal(merge.job).into(), Vec::new()), ticket, now, out)
     }
 
-    /// Whether each replica of `right` has stored the seal, and the time here has reached that of both logs.
+    /// Whether each replica of `right` has its state and has stored the seal, and the time here has reached that of both logs.
     pub(crate) fn may_absorb(&self, right: &Replica, merge: &Merge, now: Now) -> bool {
-        let has_seal = |(_, progress): (_, &raft::Progress)| progress.matched >= merge.seal.index.0;
+        let has_seal = |(id, progress): (&u64, &raft::Progress)| {
+            progress.matched >= merge.seal.index.0 && !right.snapshots.lacks_state(ReplicaId(*id))
+        };
         right.sealed_for() == Some(merge.job)
             && right.term() == merge.seal_term
             && (right.raw.raft.prs().iter().all(has_seal) || planted(Mutant::AbsorbAfterMajority))

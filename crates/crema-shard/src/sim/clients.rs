@@ -85,7 +85,8 @@ impl World {
         let waits_for_shard = |r: &ClientRequest| self.only_shard(node, r).is_none_or(|other| Some(other) == shard);
         let behind = self.has_asked(conn, shard) || self.behind.get(&conn).into_iter().flatten().any(waits_for_shard);
         if !write && level == ReadLevel::Linearizable && shard.is_some() && !behind {
-            self.reads.insert((conn, token));
+            let has_others = self.has_asked(conn, Some(crema_core::SlotRange::ALL)) || self.behind.contains_key(&conn);
+            self.reads.insert((conn, token), has_others.then(|| self.merges_at(node)));
         }
         let n = self.nodes.get_mut(&node).expect("a known node");
         if !n.accounts.contains_key(&conn) {
@@ -173,6 +174,10 @@ impl World {
         self.trace.note(self.now, format!("{node:?} gets the request {change:?}"));
         self.has_split = true;
         self.input(node, HostInput::Reshape(change));
+    }
+
+    pub(super) fn merges_at(&self, node: NodeId) -> usize {
+        self.host(node).and_then(|host| host.meta_state()).map_or(0, |state| state.shards.len() - state.live().count())
     }
 
     /// Nodes that start from now on know this cluster version.

@@ -304,8 +304,9 @@ pub struct World {
     next_voter_request: u64,
     /// Events of backups, by their numbers.
     pub backups: Vec<(u64, crate::BackupEvent)>,
-    /// Linearizable reads without an earlier open request on their connection.
-    reads: BTreeSet<(ConnId, Token)>,
+    /// Linearizable reads without an earlier open request of their connection at their shard. If there is one at another
+    /// shard, a merge can join them. So such a read has the number of merges that its node knew.
+    reads: BTreeMap<(ConnId, Token), Option<usize>>,
     /// Nodes that have transferred their leaderships, if [`Options::end_when_drained`] is false.
     pub drained: Vec<NodeId>,
     /// Disk failures for the caller to count.
@@ -375,7 +376,7 @@ impl World {
             voters: Vec::new(),
             next_voter_request: 0,
             backups: Vec::new(),
-            reads: BTreeSet::new(),
+            reads: BTreeMap::new(),
             drained: Vec::new(),
             disk_failures: Vec::new(),
         };

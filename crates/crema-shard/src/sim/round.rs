@@ -271,7 +271,8 @@ impl World {
         let ClientResult::Reply(reply) = &c.result else { return };
         let room = u64::from(self.options.reply_room);
         let size = values_size(reply);
-        let reads = self.reads.remove(&(c.conn, c.token));
+        let known = self.reads.remove(&(c.conn, c.token));
+        let reads = known.is_some_and(|merges| merges.is_none_or(|merges| merges == self.merges_at(id)));
         let reserved = c.grant.as_ref().map_or(0, Grant::bytes);
         if reads && size > room.max(reserved) {
             self.violations

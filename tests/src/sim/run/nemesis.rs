@@ -62,6 +62,20 @@ impl Run<'_> {
         self.injected(Fault::Merge);
     }
 
+    /// After a jump of wall clocks and an outage, the times of two shards can be hours apart. A merge waits ten times as long.
+    pub(super) fn cancel_slow_merges(&mut self) {
+        let time_of = |shard| {
+            let node = self.world.leader(shard)?;
+            Some(self.world.host(node)?.replicas().get(shard)?.running_clock().estimate(self.world.clock(node)).0)
+        };
+        let shards = self.world.newest_view().map_or(Vec::new(), |view| view.shards.iter().map(|s| s.id).collect());
+        let times = Vec::from_iter(shards.into_iter().filter_map(time_of));
+        let apart_ms = times.iter().max().zip(times.iter().min()).map_or(0, |(most, least)| most - least);
+        if self.faults.has(Fault::Merge) && apart_ms > 2_000 {
+            self.world.ids().into_iter().for_each(|node| self.world.reshape(node, Change::Aim(Goal::Stay)));
+        }
+    }
+
     /// A merge takes only milliseconds, so random times would seldom meet one.
     pub(super) fn strike_merges(&mut self) {
         let mut hosts = self.world.alive().into_iter().filter_map(|node| self.world.host(node));

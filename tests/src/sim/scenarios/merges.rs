@@ -5,16 +5,16 @@ use super::*;
 use crate::sim::scripts::run_job;
 use crema_shard::shape::{Change, Goal, Objection, Reason};
 
-const RIGHT: ShardId = ShardId(1);
-const MERGE: Change = Change::Merge(SHARD, RIGHT);
+pub(super) const RIGHT: ShardId = ShardId(1);
+pub(super) const MERGE: Change = Change::Merge(SHARD, RIGHT);
 
-fn filled(options: Options) -> Scenario {
+pub(super) fn filled(options: Options) -> Scenario {
     let mut s = Scenario::with_shards(Options { shards: 2, ..options }, |world| world.worker = run_job);
     assert_eq!(s.reply_to(s.leader(), "mset a 1 b 2"), "+OK");
     s
 }
 
-fn has_shards(world: &World, count: usize) -> bool {
+pub(super) fn has_shards(world: &World, count: usize) -> bool {
     world.alive().into_iter().all(|node| world.host(node).is_some_and(|host| host.view().shards.len() == count))
 }
 
@@ -23,13 +23,13 @@ fn is_paused(world: &World) -> bool {
 }
 
 impl Scenario {
-    fn merge(&mut self) {
+    pub(super) fn merge(&mut self) {
         self.world.reshape(self.leader(), MERGE);
         self.wait(5_000, "the merge ends", |w| has_shards(w, 1));
     }
 
     /// Returns so long after both shards have paused.
-    fn begin_merge(&mut self, micros: u64) {
+    pub(super) fn begin_merge(&mut self, micros: u64) {
         self.run(100);
         self.world.reshape(self.leader(), MERGE);
         self.wait(5_000, "the shards pause", is_paused);
@@ -177,7 +177,12 @@ fn five_nodes_go_from_4_to_16_to_3_shards() {
         for count in [16, 3] {
             s.world.reshape(NodeId(2), Change::Aim(Goal::Count(count)));
             let is_there = |w: &World| w.newest_view().is_some_and(|view| view.has_even_shards(count));
-            s.wait(60_000, "the count", |w| is_there(w) && w.host(NodeId(1)).unwrap().moves_open() == 0);
+            let is_done = |w: &World| is_there(w) && w.host(NodeId(1)).unwrap().moves_open() == 0;
+            assert!(
+                s.world.run_until(Duration::from_secs(60), is_done),
+                "{:?}",
+                s.world.host(NodeId(1)).unwrap().meta_state()
+            );
             keys.iter().for_each(|key| s.expect(NodeId(5), key, Command::Get, bulk(key)));
         }
     }
@@ -205,4 +210,37 @@ fn the_rules_merge_down_when_most_requests_are_wide() {
         assert!(s.world.now() - began < 120_000 * MS, "{:?}", s.world.newest_view().unwrap().shape);
     }
     assert_eq!(s.world.newest_view().unwrap().shape.reason, Reason::Wide);
+}
+
+#[test]
+fn an_operator_cancels_a_merge() {
+    let mut s = filled(Options::default());
+    let (node, [_, away]) = (s.leader(), s.others(s.leader()));
+    s.world.isolate(away);
+    s.reply_to(node, "incr a");
+    s.world.reshape(node, MERGE);
+    let is_open = |w: &World| w.host(node).unwrap().view().shape.merge.is_some();
+    s.wait(3_000, "the intent", is_open);
+    s.world.reshape(node, Change::Aim(Goal::Stay));
+    s.wait(1_000, "the end of the intent", |w| !is_open(w));
+    s.world.heal_cuts();
+    s.run(5_000);
+    assert!(has_shards(&s.world, 2));
+    assert_eq!(s.reply_to(away, "incr a; incr b"), "*2 :3 :3");
+}
+
+#[test]
+fn a_chain_of_merges_costs_no_replica_its_state_although_checkpoints_are_slow() {
+    for seed in 0..12 {
+        let mut s = filled(Options { durable: 1_000, seed, ..Options::default() });
+        s.world.conditions.slow_checkpoints = Some((NodeId(1 + seed % 3), 3_000 * MS));
+        let lacks_state =
+            |w: &World| w.ids().into_iter().any(|node| replica(w, node).is_some_and(Replica::lacks_state));
+        for count in [4, 1] {
+            s.world.reshape(s.leader(), Change::Aim(Goal::Count(count)));
+            s.wait(60_000, "the count", |w| has_shards(w, count as usize) || lacks_state(w));
+        }
+        assert!(!s.world.run_until(Duration::from_secs(10), lacks_state), "seed {seed}");
+        assert_eq!(s.reply_to(s.leader(), "incr a; incr b"), "*2 :2 :3");
+    }
 }

@@ -14,6 +14,7 @@ mod long_reads;
 mod machines;
 mod majority;
 mod memory;
+mod merge_mutants;
 mod merges;
 mod partial_failures;
 mod pubsub;

@@ -48,6 +48,7 @@ fn the_sample_with_every_key_uncommented_loads_and_equals_the_defaults() {
             Some(key) if key.trim_end().ends_with('=') => assert!(
                 [
                     "advertise_host",
+                    "auto_shards",
                     "max_memory",
                     "data_dir",
                     "state_dir",

@@ -56,7 +56,7 @@ fn a_watch_has_each_change_in_order_through_splits_and_merges_also_from_an_earli
         assert!(matches!(coordinator.split_shard(4, None).await, Err(CacheError::Invalid(_))));
         assert!(matches!(coordinator.merge_shards(0, 1).await, Err(CacheError::Invalid(_))));
         assert_eq!(tokio::join!(coordinator.merge_shards(2, 1), write_until(3)).0, Ok(1));
-        assert_eq!(tokio::join!(coordinator.set_shard_count(Some(1)), write_until(1)).0, Ok(()));
+        assert_eq!(tokio::join!(coordinator.set_shard_count(1), write_until(1)).0, Ok(()));
         assert_eq!((coordinator.is_reshaping(), keys.map(|key| coordinator.shard_of(key))), (false, [Some(0); 4]));
         assert_eq!(Vec::from_iter(coordinator.shard_leader_tracker().all_leaders().into_keys()), [0]);
         for mut watch in [watch, cluster.cache(2).watch_from("", earlier).await.unwrap()] {

@@ -43,6 +43,7 @@ impl Shape {
         match change {
             Change::Split(shard, at) => self.split.is_some_and(|open| (open.parent, open.at) == (shard, at)),
             Change::Merge(left, right) => self.merge == Some([left, right]),
+            Change::Aim(Goal::Stay) => self.goal == Goal::Stay && self.merge.is_none(),
             Change::Aim(goal) => self.goal == goal,
         }
     }
@@ -135,22 +136,28 @@ impl MetaState {
         planned.max(self.shape.changing().into_iter().len())
     }
 
-    /// Whether this is the heir's next change. It needs no intent, because that may be cancelled.
+    /// Whether this is the heir's next change. It needs no intent, because that may be cancelled. A recovered table can
+    /// also lack merges of the right shard.
     pub(crate) fn lacks_merge(&self, United { heir, merge, .. }: &United) -> bool {
         let fits = |left: &ShardPlacement| merge.number == left.splits + 1 && left.range.end == merge.range.start;
-        self.shard(*heir).is_some_and(fits) && self.shard(merge.right).is_some_and(|right| right.range == merge.range)
+        self.shard(*heir).is_some_and(fits)
+            && self.shard(merge.right).is_some_and(|right| right.range.start == merge.range.start)
+            && self.live().any(|(_, last)| last.range.end == merge.range.end && merge.range.covers(last.range))
     }
 
     /// The table must lack it. The caller raises the epoch first.
     pub(crate) fn record_merge(&mut self, United { heir, at, merge }: United) {
         let (epoch, reason) = (self.epoch, self.shape.reason);
+        let absorbed = self.live().filter(|(_, right)| merge.range.covers(right.range));
+        for id in Vec::from_iter(absorbed.map(|(id, _)| id)) {
+            let right = &mut self.shards[id.0 as usize];
+            (right.range.end, right.epoch, right.replicas, right.moving) = (right.range.start, epoch, Vec::new(), None);
+            right.end = Some(End { heir, merge: at, seal: merge.seal, reason });
+            self.shape.merge.take_if(|pair| pair.contains(&id));
+            self.shape.split.take_if(|intent| intent.parent == id);
+        }
         let left = &mut self.shards[heir.0 as usize];
         (left.range.end, left.splits, left.epoch) = (merge.range.end, merge.number, epoch);
-        let right = &mut self.shards[merge.right.0 as usize];
-        (right.range.end, right.epoch, right.replicas, right.moving) = (right.range.start, epoch, Vec::new(), None);
-        right.end = Some(End { heir, merge: at, seal: merge.seal, reason });
-        self.shape.merge.take_if(|pair| pair.contains(&merge.right));
-        self.shape.split.take_if(|intent| intent.parent == merge.right);
         self.note_arrival();
     }
 
@@ -194,6 +201,7 @@ impl MetaMachine {
             Change::Merge(left, right) => {
                 state.shape = Shape { merge: Some([left, right]), reason, merged_at: now, ..state.shape };
             }
+            Change::Aim(Goal::Stay) => (state.shape.goal, state.shape.merge) = (Goal::Stay, None),
             Change::Aim(goal) => state.shape.goal = goal,
         }
         state.note_arrival();

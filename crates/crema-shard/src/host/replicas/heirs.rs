@@ -80,19 +80,23 @@ impl Replicas {
         old: &mut Replica,
         out: &mut Effects,
     ) -> Option<(StateMachine, GroupClock)> {
+        let (applied, mut added) = (old.applied(), Vec::new());
         let (mut data, clock) = old.take_legacy(out, |data, merge, out| {
             if state.end_of(merge.right).is_some() {
+                added.push(merge.right);
                 self.add_legacy(state, data, merge.right, out);
                 data.widen(merge.range.end);
             }
         })?;
-        // Its log may end before a merge.
+        // Its log may end before a merge, or have other entries there.
         let placed = state.shards.get(old.shard().0 as usize).filter(|placed| data.splits().count() < placed.splits);
         if let Some(placed) = placed {
             let ends = state.shards.iter().zip(0..).filter_map(|(right, id)| Some((right.end?, ShardId(id))));
             let mut absorbed = Vec::from_iter(ends.filter(|(end, _)| end.heir == old.shard()));
             absorbed.sort_by_key(|(end, _)| end.merge);
-            for (_, right) in absorbed.into_iter().filter(|(end, _)| end.merge.index > old.last_index()) {
+            for (_, right) in
+                absorbed.into_iter().filter(|(end, right)| end.merge.index > applied && !added.contains(right))
+            {
                 self.add_legacy(state, &mut data, right, out);
             }
             data.widen(placed.range.end);

@@ -6,6 +6,7 @@
 //!                         each of these --too slow, or another leader--> abort, and rest
 //! ```
 
+use crate::cluster::table::MetaState;
 use crate::host::Host;
 use crate::host::clients::STEP_ID;
 use crate::message::WideStep;
@@ -156,6 +157,8 @@ impl Host {
             }
             Phase::Holding => {
                 let Some(merge) = left.merge_with(right, job, now) else { return Ok(false) };
+                let is_wanted = |state: &&MetaState| state.shape.merge == Some(pair) && right.has_slots_of(state);
+                self.state.as_deref().filter(is_wanted).ok_or(Abort)?;
                 let clock = right.running_clock();
                 self.send_step(self.first_shard(), job, WideStep::EndTurn);
                 self.replicas.input(pair[0], &mut self.out, |left, _| left.slow_down(clock, Duration::MAX, now));

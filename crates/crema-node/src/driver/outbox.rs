@@ -1,0 +1,141 @@
+//! What the driver has for one connection.
+
+use crema_core::MonoTime;
+use crema_shard::{Account, ClientResult, Delivery, Grant, Token};
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use tokio::sync::Notify;
+
+/// Results for one connection.
+#[derive(Debug)]
+pub struct Outbox {
+    done: Mutex<Done>,
+    notify: Notify,
+    account: Arc<Account>,
+    closed: AtomicBool,
+    slow: AtomicBool,
+    /// See [`Outbox::postpone`].
+    postponed: AtomicU64,
+}
+
+#[derive(Debug, Default)]
+struct Done {
+    results: Vec<(Token, ClientResult)>,
+    /// Memory reserved for these results.
+    grants: Vec<Grant>,
+    messages: VecDeque<(Delivery, Grant)>,
+    /// Bytes of the messages.
+    message_bytes: usize,
+    /// The last request that has begun to wait for a key.
+    blocked: Option<Token>,
+}
+
+/// A subscriber with more waiting messages is disconnected. Redis has the same limit.
+const MAX_MESSAGE_BYTES: usize = 32 * 1024 * 1024;
+
+impl Outbox {
+    /// `account` counts the connection's memory.
+    pub fn new(account: Arc<Account>) -> Outbox {
+        let (closed, slow) = (AtomicBool::new(false), AtomicBool::new(false));
+        Outbox { done: Mutex::default(), notify: Notify::new(), account, closed, slow, postponed: AtomicU64::new(0) }
+    }
+
+    /// Its requests wait for long work, and now have deadlines up to this time.
+    pub fn postpone(&self, deadline: MonoTime) {
+        self.postponed.fetch_max(deadline.0, Ordering::Relaxed);
+    }
+
+    /// The driver answers a request by this time, even if its own deadline was earlier.
+    pub fn postponed(&self) -> MonoTime {
+        MonoTime(self.postponed.load(Ordering::Relaxed))
+    }
+    /// Counts the connection's memory.
+    pub fn account(&self) -> &Arc<Account> {
+        &self.account
+    }
+    /// Adds results and wakes the connection.
+    pub fn deliver(&self, results: impl IntoIterator<Item = (Token, ClientResult)>) {
+        self.deliver_reserved(results, &mut Vec::new());
+    }
+    /// The same, with the memory reserved for the results.
+    pub fn deliver_reserved(&self, results: impl IntoIterator<Item = (Token, ClientResult)>, grants: &mut Vec<Grant>) {
+        {
+            let mut done = self.done.lock().expect("no panic while held");
+            done.results.extend(results);
+            done.grants.append(grants);
+        }
+        self.notify.notify_one();
+    }
+    /// Moves all results into `into`, and returns whether it has any. Drop `grants` after the account counts them.
+    pub fn take(&self, into: &mut Vec<(Token, ClientResult)>, grants: &mut Vec<Grant>) -> bool {
+        let mut done = self.done.lock().expect("no panic while held");
+        into.append(&mut done.results);
+        grants.append(&mut done.grants);
+        !into.is_empty()
+    }
+    /// Reports that the request waits for a key, and wakes the connection.
+    pub fn report_blocked(&self, token: Token) {
+        self.done.lock().expect("no panic while held").blocked = Some(token);
+        self.notify.notify_one();
+    }
+    /// Whether this request is the last one that has begun to wait for a key.
+    pub fn has_blocked(&self, token: Token) -> bool {
+        self.done.lock().expect("no panic while held").blocked == Some(token)
+    }
+    /// Adds messages and wakes the connection. A subscriber that is too slow is marked instead.
+    pub fn deliver_messages(&self, deliveries: impl IntoIterator<Item = Delivery>) {
+        let mut done = self.done.lock().expect("no panic while held");
+        for delivery in deliveries {
+            if self.is_slow() {
+                break;
+            }
+            let size = delivery.size();
+            match self.account.reserve(size as u64) {
+                Some(grant) if done.message_bytes + size <= MAX_MESSAGE_BYTES => {
+                    done.message_bytes += size;
+                    done.messages.push_back((delivery, grant));
+                }
+                _ => {
+                    self.slow.store(true, Ordering::Release);
+                    done.messages = VecDeque::new();
+                }
+            }
+        }
+        drop(done);
+        self.notify.notify_one();
+    }
+    /// Takes the next message, perhaps only if it is for the client's cache. Drop the grant after the account counts the
+    /// message.
+    pub fn take_message(&self, only_for_cache: bool) -> Option<(Delivery, Grant)> {
+        let mut done = self.done.lock().expect("no panic while held");
+        if only_for_cache && !done.messages.front()?.0.content.is_for_cache() {
+            return None;
+        }
+        let (delivery, grant) = done.messages.pop_front()?;
+        done.message_bytes -= delivery.size();
+        Some((delivery, grant))
+    }
+    /// Drops waiting messages.
+    pub fn discard_messages(&self, drop_it: impl Fn(&Delivery) -> bool) {
+        let mut done = self.done.lock().expect("no panic while held");
+        done.messages.retain(|(delivery, _)| !drop_it(delivery));
+        done.message_bytes = done.messages.iter().map(|(delivery, _)| delivery.size()).sum();
+    }
+    /// Whether messages were dropped, because the client did not read them in time. Disconnect it.
+    pub fn is_slow(&self) -> bool {
+        self.slow.load(Ordering::Acquire)
+    }
+    /// Waits for a wake-up, possibly without results. Cancel-safe.
+    pub async fn ready(&self) {
+        self.notify.notified().await;
+    }
+    /// Whether the connection has ended.
+    pub fn is_closed(&self) -> bool {
+        self.closed.load(Ordering::Acquire)
+    }
+
+    pub(super) fn close(&self) {
+        self.closed.store(true, Ordering::Release);
+    }
+}
