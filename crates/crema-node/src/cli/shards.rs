@@ -5,9 +5,7 @@ use super::voters::{read, watch};
 use super::{AskArgs, CliError};
 use crate::http::bodies::ShardBody;
 use crate::http::client::http_request;
-use crate::http::reshape::{
-    CountBody, CountRequestBody, MergeBody, MergeRequestBody, ShardCount, SplitBody, SplitRequestBody,
-};
+use crate::http::reshape::{CountBody, CountRequestBody, MergeBody, MergeRequestBody, SplitBody, SplitRequestBody};
 use clap::{Args, Subcommand};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -53,6 +51,17 @@ pub enum ShardsCommand {
         #[command(flatten)]
         args: ChangeArgs,
     },
+}
+
+/// How many shards a cluster should have.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ShardCount {
+    /// The automatic rules decide.
+    Auto,
+    /// Those that it has.
+    Off,
+    /// With equal slots.
+    Exactly(u32),
 }
 
 /// Flags of each change.
@@ -105,7 +114,11 @@ pub(super) fn change(command: &ShardsCommand) -> Result<(), CliError> {
             args.check_merged([first, second])
         }
         ShardsCommand::SetCount { count, ref args } => {
-            args.post("count", CountRequestBody { count }, |CountBody { shards, done }| match count {
+            let request = match count {
+                ShardCount::Exactly(count) => CountRequestBody { count: Some(count), auto: None },
+                _ => CountRequestBody { count: None, auto: Some(count == ShardCount::Auto) },
+            };
+            args.post("count", request, |CountBody { shards, done }| match count {
                 ShardCount::Auto => ("The cluster splits and merges its shards by itself.".to_owned(), true),
                 ShardCount::Exactly(count) if !done => {
                     (format!("The number of shards goes from {shards} to {count}."), false)

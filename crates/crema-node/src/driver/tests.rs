@@ -1,6 +1,5 @@
 use super::*;
 use crate::driver::client::Stopped;
-use crate::peers::Inbox;
 use crate::peers::{PeerOptions, Peers, Reach};
 use bytes::Bytes;
 use crema_core::operation::string::{Get, Set};

@@ -51,24 +51,13 @@ pub(crate) struct MergeBody {
     pub done: bool,
 }
 
-/// How many shards a cluster should have.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum ShardCount {
-    /// The automatic rules decide.
-    Auto,
-    /// Those that it has. This cancels an open merge.
-    Off,
-    /// With equal slots.
-    #[serde(untagged)]
-    Exactly(u32),
-}
-
-/// `POST /v1/shards/count`.
+/// `POST /v1/shards/count`, with one of its fields.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct CountRequestBody {
-    pub count: ShardCount,
+    pub count: Option<u32>,
+    /// Whether the automatic rules decide. `false` keeps the present shards, and cancels an open merge.
+    pub auto: Option<bool>,
 }
 
 /// Its answer.
@@ -131,12 +120,13 @@ pub(super) async fn merge(
 pub(super) async fn set_count(
     source: Source,
     Extension(caller): Extension<Caller>,
-    Json(CountRequestBody { count }): Json<CountRequestBody>,
+    Json(CountRequestBody { count, auto }): Json<CountRequestBody>,
 ) -> Response {
-    let (goal, what) = match count {
-        ShardCount::Auto => (Goal::Rules, "turned the rules for shards on".to_owned()),
-        ShardCount::Off => (Goal::Stay, "turned the rules for shards off".to_owned()),
-        ShardCount::Exactly(count) => (Goal::Count(count), format!("set the number of shards to {count}")),
+    let (goal, what) = match (count, auto) {
+        (None, Some(true)) => (Goal::Rules, "turned the rules for shards on".to_owned()),
+        (None, Some(false)) => (Goal::Stay, "turned the rules for shards off".to_owned()),
+        (Some(count), None) => (Goal::Count(count), format!("set the number of shards to {count}")),
+        _ => return refuse(StatusCode::BAD_REQUEST, "send either `count` or `auto`".to_owned()),
     };
     let body = |done| CountBody { shards: source.view().shards.len() as u32, done };
     ask(&source, &caller, (Change::Aim(goal), what), body).await

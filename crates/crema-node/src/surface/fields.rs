@@ -94,6 +94,11 @@ impl<'de> Deserializer<'de> for Probe<'_> {
         visitor.visit_seq(SeqDeserializer::new(std::iter::once(self.inside("0"))))
     }
 
+    fn deserialize_tuple<V: Visitor<'de>>(self, len: usize, visitor: V) -> Result<V::Value, Error> {
+        self.record("list");
+        visitor.visit_seq(SeqDeserializer::new((0..len).map(|_| self.inside("0"))))
+    }
+
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         self.deserialize_struct("", &["*"], visitor)
     }
@@ -113,6 +118,6 @@ impl<'de> Deserializer<'de> for Probe<'_> {
     }
 
     serde::forward_to_deserialize_any! {
-        bytes byte_buf unit unit_struct newtype_struct tuple tuple_struct identifier ignored_any
+        bytes byte_buf unit unit_struct newtype_struct tuple_struct identifier ignored_any
     }
 }

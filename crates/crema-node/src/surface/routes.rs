@@ -54,9 +54,7 @@ fn requests(route: &str) -> (Vec<String>, &'static [&'static str]) {
         "POST /v1/redis" => (Vec::new(), &[""]),
         "POST /v1/shards/split" => (accepted::<SplitRequestBody>(), &[r#"{"shard":0}"#, r#"{"shard":0,"at":0}"#]),
         "POST /v1/shards/merge" => (accepted::<MergeRequestBody>(), &[r#"{"shards":[0,1]}"#]),
-        "POST /v1/shards/count" => {
-            (accepted::<CountRequestBody>(), &[r#"{"count":3}"#, r#"{"count":"auto"}"#, r#"{"count":"off"}"#])
-        }
+        "POST /v1/shards/count" => (accepted::<CountRequestBody>(), &[r#"{"count":3}"#, r#"{"auto":true}"#]),
         "POST /v1/upgrade" => (accepted::<FinalizeBody>(), &["{}"]),
         "POST /v1/voters" => (
             accepted::<ChangeBody>(),

@@ -147,7 +147,7 @@ fn a_saturated_leader_splits_where_the_requests_divide_but_not_for_one_hot_key()
     let (shard, placed) = cluster.state.live().find(|(_, placed)| placed.replicas[0].node == NodeId(1)).unwrap();
     let first = placed.range.start;
     assert_eq!(cluster.run(2_000, |node| busy(&[first + 7, first + 7, first + 7, first + 90], node)), 3);
-    assert_eq!(cluster.run(30, |node| busy(&[first + 1, first + 2, first + 30, first + 40], node)), 4);
+    assert_eq!(cluster.run(20, |node| busy(&[first + 1, first + 2, first + 30, first + 40], node)), 4);
     let Change::Split(parent, at) = cluster.changes[0].1 else { panic!() };
     assert!(parent == shard && (first + 8..=first + 30).contains(&at.0), "{:?}", cluster.changes);
     // The load has ended.

@@ -38,10 +38,10 @@ async fn fail_at_random(cluster: &Cluster, rng: &mut Rng, seconds: u64, spared: 
 
 type Holds = Arc<Mutex<Vec<(u64, Weak<LockGuard>)>>>;
 
-/// Takes the lock again and again.
-async fn work(cache: DistributedCache, holds: Holds, pauses: Vec<u64>) {
+/// Takes the lock again and again, until `is_wanted` is dropped.
+async fn work(cache: DistributedCache, holds: Holds, pauses: Vec<u64>, is_wanted: Weak<()>) {
     let lock = cache.lock("l").with_lease(2 * SECOND);
-    for pause in pauses.into_iter().cycle() {
+    for pause in pauses.into_iter().cycle().take_while(|_| is_wanted.strong_count() > 0) {
         let Ok(guard) = lock.acquire().await else { return };
         let guard = Arc::new(guard);
         if guard.is_held() {
@@ -69,15 +69,19 @@ fn a_lock_has_one_holder_while_nodes_fail() {
     for seed in 1..=12 {
         Simulation::new(seed).nodes(NODES).run(|cluster| async move {
             let mut rng = Rng::new(seed);
-            let holds = Holds::default();
+            let (holds, wanted) = (Holds::default(), Arc::new(()));
             for _ in 0..8 {
                 for node in 1..=NODES {
                     let pauses = (0..20).map(|_| rng.range(1, 1000)).collect();
-                    cluster.spawn(node, work(cluster.cache(node), holds.clone(), pauses));
+                    cluster.spawn(node, work(cluster.cache(node), holds.clone(), pauses, Arc::downgrade(&wanted)));
                 }
                 fail_at_random(&cluster, &mut rng, 2, None).await;
             }
             let before = holds.lock().unwrap().len();
+            tokio::time::sleep(20 * SECOND).await;
+            assert!(holds.lock().unwrap().len() > before + 15, "the workers go on");
+            // The lock is not fair between nodes.
+            drop(wanted);
             let lock = cluster.cache(1).lock("l");
             let guard = tokio::time::timeout(60 * SECOND, lock.acquire()).await.expect("the lock is free again");
             assert!(guard.unwrap().is_held() && before > 20, "only {before} holds");
