@@ -23,7 +23,9 @@ impl Host {
         // If our replica is about to leave, the move waits for another leader.
         let unwanted = |s: &ShardId| state.leaving(*s).iter().any(|r| r.node == self.config.node);
         let urgent = self.must_transfer_leaders();
-        if !due && !urgent && !state.groups().any(|s| unwanted(&s)) {
+        // A merge waits until both shards have the same leader.
+        let merges = |shard: ShardId| state.shape.merge.is_some_and(|pair| pair.contains(&shard));
+        if !due && !urgent && state.shape.merge.is_none() && !state.groups().any(|s| unwanted(&s)) {
             return;
         }
         if due {
@@ -37,7 +39,7 @@ impl Host {
         let mut stuck = false;
         for shard in led {
             // Clients of Redis Sentinel follow the meta group's leader, so it moves only if it must.
-            if (!due || shard.is_meta()) && !urgent && !unwanted(&shard) {
+            if (!due && !merges(shard) || shard.is_meta()) && !urgent && !unwanted(&shard) {
                 continue;
             }
             let mut better = self.better_leaders(&state, shard, self.draining || unwanted(&shard), now);

@@ -81,10 +81,6 @@ impl Host {
             // Requests for the changed shards wait until all nodes have this table.
             self.replicas.input(ShardId::META, &mut self.out, |meta, _| meta.announce_commit());
         }
-        if state.shape.merge.is_some() {
-            // The right shard must get the leader of the left one.
-            self.next_balance = now.mono;
-        }
         if !has_changed {
             return self.advance_split(now);
         }

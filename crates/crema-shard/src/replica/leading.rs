@@ -58,10 +58,9 @@ impl Replica {
         }
         let last = self.raw.raft.raft_log.last_index();
         let close = self.raw.raft.prs().get(to.0).is_some_and(|p| p.recent_active && p.matched + 1024 >= last);
-        // A sleeping leader would never hear of the follower again.
-        self.wake_if_asleep();
+        // Also for the next attempt: a sleeping leader does not hear of the follower.
+        self.wake();
         if close {
-            self.wake();
             // Before a TimeoutNow can leave: a forced vote ignores promises.
             if !planted(Mutant::TransferUnderLease) {
                 self.leader.lease.suspend(last);
