@@ -530,7 +530,8 @@ impl<'a> Run<'a> {
     // ---- after the faults --------------------------------------------------------------------------------------
 
     fn probe_all(&mut self, what: &str, within: u64) -> Result<(), ()> {
-        let until = self.world.now() + within;
+        let (mut until, mut excused) = (self.world.now() + within, 0);
+        let latest = self.world.now() + REFILLED_WITHIN.as_secs() * S;
         let mut wanted: BTreeMap<(NodeId, ShardId), Option<usize>> = BTreeMap::new();
         for node in self.world.alive() {
             for shard in self.world.shards() {
@@ -553,12 +554,26 @@ impl<'a> Run<'a> {
             if wanted.is_empty() {
                 return Ok(());
             }
+            if wanted.keys().any(|(_, shard)| self.receives_record_by_record(*shard)) {
+                excused += 50 * MS;
+            }
+            if self.world.now() >= until {
+                until = latest.min(until + std::mem::take(&mut excused));
+            }
             if self.world.now() >= until {
                 let left: Vec<_> = wanted.keys().collect();
                 let picture = self.picture();
                 return self.fail(format!("not {what} within {} s: (gateway, shard) {left:?}\n{picture}", within / S));
             }
         }
+    }
+
+    /// Such a snapshot has as many chunks as gigabytes have in production. A majority may need it.
+    fn receives_record_by_record(&self, shard: ShardId) -> bool {
+        let hosts = self.world.alive().into_iter().filter_map(|node| self.world.host(node));
+        let mut replicas = hosts.flat_map(|host| host.replicas().iter());
+        self.world.options().chunk_bytes == 1
+            && replicas.any(|r| r.shard() == shard && r.transfer_status().received_percent.is_some())
     }
 
     fn final_reads(&mut self) -> Result<(), ()> {
