@@ -55,6 +55,17 @@ fn requests_that_meet_a_split_keep_their_replies_and_wait_only_briefly() {
 }
 
 #[test]
+fn the_child_has_a_leader_at_once_even_if_the_table_or_a_tick_comes_before_its_birth() {
+    for seed in 0..200 {
+        let mut s = filled(Options { seed, ..Options::default() });
+        (s.world.conditions.spikes, s.world.conditions.spike) = (300, 10 * MS);
+        s.world.run_for(Duration::from_micros(seed * 250));
+        s.world.reshape(s.leader(), Change::Split(SHARD, MIDDLE));
+        s.wait(200, "the child has a leader", |w| w.leader(CHILD).is_some());
+    }
+}
+
+#[test]
 fn waiters_keep_their_order_and_those_on_both_sides_go_on() {
     let mut s = filled(Options::default());
     let [one, two] = s.others(s.leader());

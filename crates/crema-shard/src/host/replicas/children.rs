@@ -15,8 +15,10 @@ const MAX_EARLY: usize = 16;
 
 #[derive(Default)]
 pub(super) struct Children {
-    /// A request for a vote can arrive before the parent here has learned of the split. The last ones of this tick.
+    /// A request for a vote can arrive before the parent here has learned of the split.
     early: Vec<(NodeId, Process, Envelope)>,
+    /// The same from before the last tick.
+    earlier: Vec<(NodeId, Process, Envelope)>,
     /// The shards whose checkpoints wait for those of their children.
     waiting: BTreeSet<ShardId>,
 }
@@ -58,20 +60,24 @@ impl Replicas {
         // The table may know the child already.
         self.is_delayed = true;
         out.host.roles.push(shard);
-        for (from, process, envelope) in Vec::from_iter(self.children.early.extract_if(.., |(.., e)| e.to() == id)) {
+        let waiting = [&mut self.children.earlier, &mut self.children.early].into_iter();
+        let waiting = Vec::from_iter(waiting.flat_map(|all| all.extract_if(.., |(.., e)| e.to() == id)));
+        for (from, process, envelope) in waiting {
             self.step(from, process, vec![envelope], now, out);
         }
     }
 
     /// Takes a message without a receiver.
     pub(super) fn keep_early(&mut self, from: NodeId, process: Process, envelope: Envelope) {
-        if envelope.shard.0 as usize == self.data.len() && self.children.early.len() < MAX_EARLY {
+        // The table can have the child before the parent here has its split.
+        let is_newest = self.data.len().abs_diff(envelope.shard.0 as usize) <= 1;
+        if is_newest && self.children.early.len() < MAX_EARLY {
             self.children.early.push((from, process, envelope));
         }
     }
 
     pub(super) fn tick_children(&mut self, out: &mut Effects) {
-        self.children.early.clear();
+        self.children.earlier = std::mem::take(&mut self.children.early);
         if self.children.waiting.is_empty() {
             return;
         }
