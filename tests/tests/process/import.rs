@@ -376,6 +376,17 @@ fn the_directories_of_d3409eb_arrive_whole_with_any_majority() {
     };
     flip(Path::new(one).join("log/raft/0000000000000001.raftlog"), 5_000_000);
     arrive(&[one, two, three], "0000000000000001.raftlog is damaged at byte 4");
+    // As if the cluster had been recovered on the damaged node.
+    let path = Path::new(one).join("identity");
+    let original = std::fs::read(&path).unwrap();
+    let mut identity = original[..original.len() - 8].to_vec();
+    let generation_at =
+        identity.len() - postcard::take_from_bytes::<(u8, u64, String, Option<u128>)>(&identity).unwrap().1.len();
+    identity[generation_at] += 1;
+    identity.extend(xxhash_rust::xxh3::xxh3_64(&identity).to_le_bytes());
+    std::fs::write(&path, identity).unwrap();
+    import(&cluster, &[one, two, three], 1, "may be older than a recovery");
+    std::fs::write(&path, original).unwrap();
     std::fs::read_dir(Path::new(two).join("checkpoints")).unwrap().for_each(|file| flip(file.unwrap().path(), 50));
     import(&cluster, &[one, two, three], 1, "no majority of the replicas of shard");
 

@@ -47,7 +47,9 @@ struct Identity {
     _node: u64,
     _cluster: String,
     uuid: Option<u128>,
-    _generation_incarnation_boot: (u32, u128, u64),
+    /// Each recovery of the meta group raises it.
+    generation: u32,
+    _incarnation_boot: (u128, u64),
     mode: Mode,
 }
 
@@ -73,13 +75,19 @@ pub(super) fn is_directory(path: &Path) -> bool {
 /// With `is_partial`, a shard may lack its majority.
 pub(super) fn convert(dirs: &[PathBuf], is_partial: bool) -> Done<Part> {
     let logs = open_all(dirs)?;
+    let generation = |dir: &Path| Some(identity(dir).ok()??.generation);
+    let (newest_generation, mut is_one_left_out) =
+        (dirs.iter().filter_map(|dir| generation(dir)).max(), logs.len() < dirs.len());
     let mut shards: BTreeMap<ShardId, Vec<Candidate<'_>>> = BTreeMap::new();
     for (dir, log) in &logs {
         for stored in log.replicas.values().filter(|stored| !stored.record.is_empty()) {
             match Candidate::new(dir, log, stored) {
                 Ok(Some(candidate)) => shards.entry(candidate.record.shard).or_default().push(candidate),
                 Ok(None) => {}
-                Err(why) => say(format!("A replica in {} is left out: {why}.", dir.display())),
+                Err(why) => {
+                    is_one_left_out = true;
+                    say(format!("A replica in {} is left out: {why}.", dir.display()));
+                }
             }
         }
     }
@@ -96,7 +104,14 @@ pub(super) fn convert(dirs: &[PathBuf], is_partial: bool) -> Done<Part> {
     let (mut file, mut writer, mut slots) = (temporary()?, FileWriter::new(Flavour::Redis), 0);
     for (shard, mut candidates) in shards {
         candidates.sort_by_key(|candidate| (candidate.head.epoch, candidate.last));
+        let newest_epoch = candidates.last().map(|candidate| candidate.head.epoch);
         while let Some(best) = candidates.last() {
+            // The replicas from before a recovery can form a majority of their own.
+            if Some(best.head.epoch) < newest_epoch
+                || !candidates.iter().any(|candidate| generation(candidate.dir) == newest_generation) && is_one_left_out
+            {
+                lacks(format!("only replicas of shard {shard} that may be older than a recovery"))?;
+            }
             if !best.members.has_quorum(|voter| candidates.iter().any(|candidate| candidate.record.id == voter.id)) {
                 lacks(format!("no majority of the replicas of shard {shard}"))?;
             }
