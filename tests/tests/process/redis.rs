@@ -92,7 +92,7 @@ const DIFFERENT: [(&str, &str); 12] = [
 ];
 
 /// Why commands are missing, by the start of their names. The first match counts.
-const MISSING: [(&str, &str); 10] = [
+const MISSING: [(&str, &str); 11] = [
     ("ar", "arrays are no type of Crema"),
     ("v", "vector sets are no type of Crema"),
     ("module", "Crema has no modules"),
@@ -100,7 +100,8 @@ const MISSING: [(&str, &str); 10] = [
     ("psync restore-asking xidmprecord", "for the replication of Redis"),
     ("bgrewriteaof config|rewrite", "Crema stores each change itself"),
     ("save", "use `BGSAVE`"),
-    ("migrate swapdb", "not yet"),
+    ("migrate", "use `crema import`"),
+    ("swapdb", "not yet"),
     ("hotkeys|", "use `HOTKEYS`"),
     ("debug script|debug pfdebug pfselftest latency|graph lolwut memory|", "for the internals of Redis"),
 ];

@@ -151,7 +151,7 @@ fn status(node: &mut Client) -> Option<Vec<u8>> {
 }
 
 fn show_progress(node: &mut Client, ended: &mpsc::Receiver<()>) {
-    let style = ProgressStyle::with_template("backing up {bar:30} {human_pos} of {msg}, {eta} left");
+    let style = ProgressStyle::with_template("backing up {bar:30} {human_pos} of {human_len} keys, {eta} left");
     let bar = ProgressBar::with_draw_target(None, ProgressDrawTarget::stderr()).with_finish(ProgressFinish::AndClear);
     bar.set_style(style.expect("the template is valid"));
     while ended.recv_timeout(PROGRESS_PERIOD) == Err(mpsc::RecvTimeoutError::Timeout) {
@@ -161,7 +161,6 @@ fn show_progress(node: &mut Client, ended: &mpsc::Receiver<()>) {
         if total > 0 {
             bar.set_length(total.max(done));
             bar.set_position(done);
-            bar.set_message(counted(total.max(done), "key", "keys"));
         }
     }
 }

@@ -96,7 +96,10 @@ fn file_in(dir: &Path) -> Done<PathBuf> {
         [only] => Ok(only.clone()),
         several => {
             let names = Vec::from_iter(several.iter().map(|path| path.display().to_string())).join(", ");
-            Err(CliError::Usage(format!("name the file that Redis uses, by its setting appendonly: {names}")))
+            let are_all_rdb = several.iter().all(|path| path.extension().is_some_and(|end| end == "rdb"));
+            let which =
+                if are_all_rdb { "one of these files" } else { "the file that Redis uses, by its setting appendonly" };
+            Err(CliError::Usage(format!("name {which}: {names}")))
         }
     }
 }

@@ -195,6 +195,11 @@ impl Import<'_> {
             if self.args.verify {
                 self.verify(parts)?;
             }
+            if replay::has_marker(&mut self.cluster)? {
+                say(
+                    "The source was saved during an import, so it may lack keys. `crema import --finish` deletes its marker.",
+                );
+            }
             return if self.args.users { self.set_users() } else { Ok(()) };
         }
         let mut replay = self.begin_replay()?;
