@@ -1,4 +1,4 @@
-//! A full cluster with default settings grows from three to six nodes.
+//! A full cluster with default settings grows from three nodes to more.
 
 use crema_tests::process::cluster::{self, AUTO_SHARDS};
 use crema_tests::process::ports::{self, Use};
@@ -17,6 +17,9 @@ pub(crate) struct Args {
     /// `max_memory` of each node in MB.
     #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u64).range(32..=2_000))]
     megabytes: u64,
+    /// Nodes afterwards.
+    #[arg(long, default_value_t = 6, value_parser = clap::value_parser!(u64).range(4..=6))]
+    nodes: u64,
 }
 
 pub(crate) fn run(args: &Args) -> Result<()> {
@@ -25,7 +28,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     let (addr, mut nodes) = (cluster.addr(1, Use::Http), Vec::new());
     let mut client = Client::connect(cluster.addr(1, Use::Redis), PATIENCE).context("connecting")?;
     let before = fill(&mut client, 0)?;
-    for node in 4..=6 {
+    for node in 4..=args.nodes {
         let own = ports::reserve()?;
         let words = [cluster.command_line(node, &own), vec!["--join".into()]].concat();
         let process = Process::spawn(&format!("node-{node}"), cluster.scratch(), &words)?;
@@ -33,19 +36,25 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         nodes.push((process, own));
     }
     let began = Instant::now();
-    let words = ["voters", "add", "4", "5", "6", "--http-addr", &addr.to_string()].map(String::from);
+    let mut words = ["voters", "add", "--http-addr", &addr.to_string()].map(String::from).to_vec();
+    words.extend((4..=args.nodes).map(|node| node.to_string()));
     let (status, _, error) = cluster::run("add", cluster.scratch(), &words)?;
     if !status.success() {
         return Err(Failure::new(error));
     }
     let shards = || Ok::<_, Failure>(http::get_json(addr, "/v1/shards")?.as_array().map_or(0, Vec::len));
-    eventually("six shards in their places", PATIENCE, || match (shards()?, http::get_json(addr, "/v1/moves")?) {
-        (6.., moves) if moves["open"] == 0 => Ok(()),
+    eventually("the shards in their places", PATIENCE, || match (shards()?, http::get_json(addr, "/v1/moves")?) {
+        (count, moves) if count as u64 >= args.nodes && moves["open"] == 0 => Ok(()),
         (count, moves) => Err(Failure::new(format!("{count} shards, {moves}"))),
     })?;
     let (took, after) = (began.elapsed(), fill(&mut client, before)?);
     println!("3 nodes hold {before} keys. The replicas have moved after {took:.1?}.");
-    println!("6 nodes hold {after} keys in {} shards: {:.2} times as many.", shards()?, after as f64 / before as f64);
+    println!(
+        "{} nodes hold {after} keys in {} shards: {:.2} times as many.",
+        args.nodes,
+        shards()?,
+        after as f64 / before as f64
+    );
     Ok(())
 }
 

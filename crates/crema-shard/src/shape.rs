@@ -81,6 +81,6 @@ pub enum Objection {
     Counting(u32),
     #[error("a merge needs all replicas, but node {0} does not answer: start it, or remove it")]
     Down(NodeId),
-    #[error("node {0} lacks the memory for both shards")]
+    #[error("node {0} lacks the memory for the merged shards: keep more shards, or raise max_memory")]
     Full(NodeId),
 }

@@ -64,12 +64,17 @@ impl Plan {
         state.groups().filter(|s| state.moving(*s).is_some() || differs(state.replicas(*s), self.nodes(*s))).count()
     }
 
+    /// Whether a group needs no repair.
+    fn is_sound(&self, state: &MetaState, shard: ShardId) -> bool {
+        let is_approved = |replica: &Member| state.nodes.get(&replica.node).is_some_and(|record| record.approved);
+        state.replicas(shard).iter().all(is_approved) && state.replicas(shard).len() == self.nodes(shard).len()
+    }
+
     /// While shards split or merge, the plan changes all the time. So only groups that need repair follow it, and the
     /// right shard of a merge follows the left one.
     fn wanted(&self, state: &MetaState, shard: ShardId) -> Vec<NodeId> {
         let nodes = |shard| Vec::from_iter(state.replicas(shard).iter().map(|replica| replica.node));
-        let is_approved = |node: &NodeId| state.nodes.get(node).is_some_and(|record| record.approved);
-        let is_sound = |shard| nodes(shard).iter().all(is_approved) && nodes(shard).len() == self.nodes(shard).len();
+        let is_sound = |shard| self.is_sound(state, shard);
         match state.shape.merge {
             _ if state.shape.changing().is_none() || shard.is_meta() => self.nodes(shard).to_vec(),
             Some([left, right]) if right == shard && is_sound(left) => nodes(left),
@@ -80,10 +85,16 @@ impl Plan {
 
     /// The next moves, so that at most `most` groups move at a time, and only to live nodes. A moving group keeps its
     /// goal unless one of its nodes is no longer approved. Changes of the order alone have a separate limit of the same
-    /// size.
-    pub fn next(&self, state: &MetaState, live: impl Fn(NodeId) -> bool, most: usize) -> Vec<Move> {
+    /// size. A move that is no repair waits until each node `takes` the shards that arrive there.
+    pub fn next(
+        &self,
+        state: &MetaState,
+        live: impl Fn(NodeId) -> bool,
+        takes: impl Fn(NodeId, &[ShardId]) -> bool,
+        most: usize,
+    ) -> Vec<Move> {
         let mut under_way = state.groups().filter(|s| state.moving(*s).is_some()).count();
-        let (mut moves, mut reordered) = (Vec::new(), 0);
+        let (mut moves, mut reordered) = (Vec::<Move>::new(), 0);
         // The meta group first: the others depend on it.
         for shard in std::iter::once(ShardId::META).chain(state.groups().filter(|s| !s.is_meta())) {
             let (wanted, present) = (self.wanted(state, shard), state.replicas(shard));
@@ -96,12 +107,17 @@ impl Plan {
             }
             let arrives = wanted.iter().all(|n| present.iter().any(|r| r.node == *n) || live(*n));
             let approved = |n: NodeId| state.nodes.get(&n).is_some_and(|r| r.approved);
+            let is_taken_by = |node: &NodeId| {
+                let earlier = moves.iter().filter(|other| other.nodes.contains(node)).map(|other| other.shard);
+                present.iter().any(|r| r.node == *node) || takes(*node, &Vec::from_iter(earlier.chain([shard])))
+            };
+            let waits = || !shard.is_meta() && self.is_sound(state, shard) && !wanted.iter().all(is_taken_by);
             let due = if !differs(present, &wanted) {
                 reordered += 1;
                 reordered <= most && state.moving(shard).is_none()
             } else if state.moving(shard).is_some() {
                 arrives && present.iter().any(|r| !approved(r.node))
-            } else if arrives && under_way < most {
+            } else if arrives && under_way < most && !waits() {
                 under_way += 1;
                 true
             } else {
@@ -143,7 +159,7 @@ mod tests {
         let (mut moved, mut rounds) = (0, 0);
         loop {
             let plan = Plan::new(m.state(), &[]);
-            let moves = plan.next(m.state(), |_| true, most);
+            let moves = plan.next(m.state(), |_| true, |_, _| true, most);
             if moves.is_empty() {
                 assert_eq!(plan.open(m.state()), 0);
                 return moved;
@@ -200,19 +216,27 @@ mod tests {
         apply(&mut m, MetaCommand::Approve { nodes: vec![NodeId(4)], approved: true, operator: true });
         let plan = Plan::new(m.state(), &[]);
         let moves_to_4 = |moves: &[Move]| moves.iter().any(|m| m.nodes.contains(&NodeId(4)));
-        assert!(!moves_to_4(&plan.next(m.state(), |n| n != NodeId(4), 8)));
-        let moves = plan.next(m.state(), |_| true, 2);
+        assert!(!moves_to_4(&plan.next(m.state(), |n| n != NodeId(4), |_, _| true, 8)));
+        let moves = plan.next(m.state(), |_| true, |_, _| true, 2);
         assert!(moves_to_4(&moves) && moves.len() <= 4);
         for Move { shard, was, nodes } in moves {
             apply(&mut m, MetaCommand::Place { shard, was, nodes });
         }
+        let further = |most| {
+            plan.next(m.state(), |_| true, |_, shards| shards.len() <= most, 8)
+                .iter()
+                .filter(|m| m.nodes.contains(&NodeId(4)))
+                .count()
+        };
+        assert_eq!([0, 1, 2].map(further), [0, 1, 2], "a node gets only the shards that it takes");
         let under_way: Vec<ShardId> = m.state().groups().filter(|s| m.state().moving(*s).is_some()).collect();
         assert_eq!(under_way.len(), 2);
-        assert!(plan.next(m.state(), |_| true, 2).iter().all(|m| !m.nodes.contains(&NodeId(4))));
+        assert!(plan.next(m.state(), |_| true, |_, _| true, 2).iter().all(|m| !m.nodes.contains(&NodeId(4))));
         apply(&mut m, MetaCommand::Approve { nodes: vec![NodeId(4)], approved: false, operator: true });
         assert!(!plan.is_of(m.state()));
         let plan = Plan::new(m.state(), &[]);
-        let back: Vec<ShardId> = plan.next(m.state(), |n| n != NodeId(4), 2).iter().map(|m| m.shard).collect();
+        let back: Vec<ShardId> =
+            plan.next(m.state(), |n| n != NodeId(4), |_, _| true, 2).iter().map(|m| m.shard).collect();
         assert!(under_way.iter().all(|s| back.contains(s)), "{back:?} {under_way:?}");
     }
 }

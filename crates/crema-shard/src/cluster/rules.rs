@@ -5,6 +5,7 @@
 //! ```
 
 use super::budget::data_limit;
+use super::placement::assign_to;
 use super::table::{MetaState, ShardPlacement};
 use crate::limits::MAX_SHARDS;
 use crate::message::{Load, Sample, Size};
@@ -18,7 +19,10 @@ pub const REPORT_PERIOD: Duration = Duration::from_secs(1);
 /// A load counts after it has lasted so long.
 const WINDOW: Duration = Duration::from_secs(20);
 const MAX_REPORTS: usize = 32;
-/// No change is reversed within this time. After each merge down for wide requests, the way back takes twice as long.
+/// Wide requests in fewer reports of each node are a burst.
+const LASTING_REPORTS: usize = 15;
+/// Only a split for size reverses a change within this time. After each merge down for wide requests, the way back takes
+/// twice as long.
 const HOLD: Duration = Duration::from_secs(600);
 const MAX_DOUBLINGS: usize = 7;
 /// Fewer requests in a second are no load.
@@ -26,11 +30,15 @@ const IDLE_PER_S: f64 = 100.0;
 /// Of the time of a node's core thread.
 const SATURATED_PERCENT: u8 = 85;
 const SPARE_PERCENT: u8 = 50;
-/// A split for speed may let this part of the requests become wide.
+/// A split for load may let this part of the requests become wide.
 const FEW_WIDE: f64 = 0.01;
+/// Shards that have merged for wide requests return below this part.
+const SOME_WIDE: f64 = 0.25;
 /// A node with more than this times its even share has too much.
 const UNEVEN_BYTES: f64 = 1.1;
 const UNEVEN_REQUESTS: f64 = 1.5;
+/// Splitting a shard with a smaller part of a node's excess would not relieve the node.
+const PART_OF_EXCESS: f64 = 0.25;
 const MAX_SHARDS_PER_NODE: usize = 4;
 /// Two shards with fewer bytes are small.
 const SMALL_BYTES: u64 = 64 << 20;
@@ -44,7 +52,7 @@ pub struct Rules {
     reports: BTreeMap<NodeId, VecDeque<(MonoTime, Load)>>,
     /// When it has first decided.
     since: Option<MonoTime>,
-    /// When a split would last have made more than a few requests wide.
+    /// When a split would last have made many requests wide.
     spread_at: MonoTime,
 }
 
@@ -59,6 +67,7 @@ struct Seen<'a> {
     samples: Vec<(Sample, f64)>,
     requests_per_s: f64,
     wide_per_s: f64,
+    has_lasting_wide: bool,
     /// The least and the most of each node.
     busy_percent: BTreeMap<NodeId, (u8, u8)>,
     /// Merges for wide requests so far.
@@ -80,7 +89,7 @@ impl Rules {
             !reports.is_empty()
         });
         let (seen, since) = (Seen::new(state, &self.reports), *self.since.get_or_insert(now.mono));
-        if seen.share(|sample| sample.first != sample.last) > FEW_WIDE {
+        if seen.share(|sample| sample.first != sample.last) > SOME_WIDE {
             self.spread_at = now.mono;
         }
         let age = |then: WallTime| Duration::from_millis(now.wall.0.abs_diff(then.0));
@@ -94,14 +103,14 @@ impl Rules {
         let is_plain_again =
             seen.requests_per_s >= IDLE_PER_S && since_merge.min(now.mono.since(self.spread_at.max(since))) >= hold;
         let is_merged_down = state.shape.reason == Reason::Wide;
-        let wants_speed = !seen.is_mostly_wide() && (!is_merged_down || is_plain_again);
+        let wants_speed = since_merge >= HOLD && !seen.is_mostly_wide() && (!is_merged_down || is_plain_again);
 
-        let for_size = seen.split_for_size().filter(|_| is_settled).map(|change| (change, Reason::Size));
+        let for_size = seen.split_for_size().map(|change| (change, Reason::Size));
         let for_nodes = || seen.split_for_nodes().filter(|_| wants_speed).map(|change| (change, Reason::Nodes));
         let for_load =
             || seen.split_for_load().filter(|_| wants_speed && is_steady).map(|change| (change, Reason::Load));
         if let Some(split) = for_nodes().or(for_size).or_else(for_load) {
-            return (since_merge >= HOLD).then_some(split);
+            return Some(split);
         }
         // Ids are used once, and the rest is for splits.
         let may_merge = has_window && since_split >= HOLD && state.shards.len() < MAX_SHARDS as usize / 2;
@@ -133,6 +142,9 @@ impl<'a> Seen<'a> {
             samples: all().flat_map(weighted).collect(),
             requests_per_s: all().map(|load| per_s(load.requests)).sum(),
             wide_per_s: all().map(|load| per_s(load.wide)).sum(),
+            has_lasting_wide: reports
+                .values()
+                .any(|of_node| of_node.iter().filter(|(_, load)| load.wide > 0).count() >= LASTING_REPORTS),
             busy_percent: reports.iter().filter_map(extremes).collect(),
             wide_merges: state
                 .shards
@@ -174,11 +186,6 @@ impl<'a> Seen<'a> {
         self.bytes(self.shards.iter().map(|(id, _)| *id))
     }
 
-    fn shards_on(&self, node: NodeId) -> impl Iterator<Item = ShardId> {
-        let is_there = move |placed: &ShardPlacement| placed.replicas.iter().any(|replica| replica.node == node);
-        self.shards.iter().filter(move |(_, placed)| is_there(placed)).map(|(id, _)| *id)
-    }
-
     fn memory(&self, node: NodeId) -> u64 {
         let limit = self.state.nodes.get(&node).map_or(0, |record| self.state.shared.node_memory(record.max_memory));
         data_limit(if limit == 0 { ASSUMED_MEMORY } else { limit })
@@ -196,21 +203,25 @@ impl<'a> Seen<'a> {
     fn split_for_nodes(&self) -> Option<Change> {
         let (shard, placed) = self.shards.iter().rev().max_by_key(|(_, placed)| placed.range.len())?;
         let at = Slot(placed.range.start.midpoint(placed.range.end));
-        let is_wanted = self.shards.len() < self.nodes.len() && (self.wide_merges == 0 || self.makes_few_wide(at));
-        is_wanted.then_some(Change::Split(*shard, at))
+        (self.shards.len() < self.nodes.len()).then_some(Change::Split(*shard, at))
     }
 
-    /// The largest shard that a split would divide, of a node that is half full and has too much.
+    /// The largest shard that a split would divide, of a node that would be half full and have too much after all moves.
+    /// So the splits come before the moves, and data moves once.
     fn split_for_size(&self) -> Option<Change> {
         let all = self.all_bytes().filter(|_| self.can_spread() && !self.has_most_shards())?;
         let even = all as f64 * f64::from(self.state.replication) / self.nodes.len() as f64;
-        let has_too_much = |node: &&NodeId| {
-            let bytes = self.bytes(self.shards_on(**node)).unwrap_or(0);
-            bytes >= self.memory(**node) / 2 && bytes as f64 > even * UNEVEN_BYTES
+        let ids = Vec::from_iter(self.state.live().map(|(id, _)| id));
+        let places = assign_to(ids.clone(), self.state.replication, &self.state.approved());
+        let largest_on = |node: &NodeId| {
+            let sizes =
+                || ids.iter().zip(&places).filter(|(_, nodes)| nodes.contains(node)).map(|(id, _)| self.sizes[id]);
+            let bytes = self.bytes(sizes().map(|size| size.shard))?;
+            let has_too_much = bytes >= self.memory(*node) / 2 && bytes as f64 > even * UNEVEN_BYTES;
+            let helps = |size: &Size| has_too_much && size.bytes as f64 >= (bytes as f64 - even) * PART_OF_EXCESS;
+            sizes().filter(helps).filter_map(|size| Some((size.bytes, size.shard, size.middle?))).max()
         };
-        let shards = self.nodes.iter().filter(has_too_much).flat_map(|node| self.shards_on(*node));
-        let (_, shard, at) =
-            shards.filter_map(|id| Some((self.sizes.get(&id)?.bytes, id, self.sizes[&id].middle?))).max()?;
+        let (_, shard, at) = self.nodes.iter().filter_map(largest_on).max()?;
         Some(Change::Split(shard, at))
     }
 
@@ -260,7 +271,9 @@ impl<'a> Seen<'a> {
     }
 
     fn merge_for_wide(&self) -> Option<Change> {
-        (self.is_mostly_wide() && self.is_far_from_full()).then(|| self.smallest_pair(|_, _| true)).flatten()
+        (self.is_mostly_wide() && self.has_lasting_wide && self.is_far_from_full())
+            .then(|| self.smallest_pair(|_, _| true))
+            .flatten()
     }
 
     /// What an operator has split stays apart.

@@ -65,6 +65,11 @@ impl DiskWatch {
         self.others.get(&node).map_or(Duration::ZERO, |(wait, _)| *wait)
     }
 
+    /// Whether writes have lately waited long, here or on one of these nodes.
+    pub(super) fn has_waits(&self, mut nodes: impl Iterator<Item = NodeId>) -> bool {
+        !self.recent_wait().is_zero() || nodes.any(|node| !self.wait_of(node).is_zero())
+    }
+
     /// Whether a write has waited too long right now. An earlier wait does not count: nodes forget at different times.
     pub(super) fn is_slow(&self) -> bool {
         self.present_wait() >= SLOW

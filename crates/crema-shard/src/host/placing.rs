@@ -107,7 +107,7 @@ impl Host {
         self.groups_to_move() + self.state.as_ref().map_or(0, |state| state.changes_open())
     }
 
-    fn groups_to_move(&self) -> usize {
+    pub(super) fn groups_to_move(&self) -> usize {
         match (&self.state, &self.placing.plan) {
             (None, _) => 0,
             (Some(state), Some(plan)) if plan.is_of(state) => plan.open(state),
@@ -351,7 +351,13 @@ impl Host {
     fn plan_moves(&mut self, now: Now) {
         let (Some(state), Some(plan)) = (&self.state, &self.placing.plan) else { return };
         let usable = |n: NodeId| state.nodes.get(&n).is_some_and(|r| !r.draining && self.is_usable(n, r.incarnation));
-        let moves = plan.next(state, usable, MOVES_AT_ONCE);
+        let may_move = !self.shaping.may_split_again(now.mono);
+        let takes = |node, shards: &[ShardId]| may_move && self.replicas.has_room_for(state, node, shards, now);
+        let mut moves = plan.next(state, usable, takes, MOVES_AT_ONCE);
+        if moves.is_empty() && may_move {
+            // Full nodes that exchange shards would wait for each other. So their moves come last, one at a time.
+            moves = plan.next(state, usable, |_, _| true, 1);
+        }
         self.placing.proposed.retain(|_, at| now.mono.since(*at) < PROPOSED);
         for m in moves {
             // The proposal is applied, or void, before it is repeated.

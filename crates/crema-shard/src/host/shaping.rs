@@ -19,6 +19,8 @@ const CANCEL_AFTER: Duration = Duration::from_secs(10);
 const CANCEL_AT_LATEST: Duration = Duration::from_secs(600);
 /// After a recovery, each shard has so long to report the splits that the table lacks.
 const REPORTS_WITHIN: Duration = Duration::from_secs(2);
+/// After a split by the rules, they know the new sizes within this time.
+const SIZES_WITHIN: Duration = Duration::from_secs(3);
 
 #[derive(Default)]
 pub(super) struct Shaping {
@@ -38,9 +40,16 @@ pub(super) struct Shaping {
     obstacle: Option<Objection>,
     /// When it has first known all leaders.
     led_since: Option<MonoTime>,
+    /// When a split by the rules was last open.
+    splitting_at: Option<MonoTime>,
 }
 
 impl Shaping {
+    /// Each split changes where replicas belong, so moves wait for the last one.
+    pub(super) fn may_split_again(&self, now: MonoTime) -> bool {
+        self.splitting_at.is_some_and(|at| now.since(at) < SIZES_WITHIN)
+    }
+
     pub(super) fn stop_deciding(&mut self) {
         (self.rules, self.decided, self.proposed, self.stuck, self.led_since) = Default::default();
     }
@@ -59,11 +68,24 @@ impl Host {
 
     fn obstacle(&self, state: &MetaState, change: Change, now: Now) -> Option<Objection> {
         state.objection(change).or_else(|| {
-            let Change::Merge(left, right) = change else { return None };
+            let (left, right) = match change {
+                Change::Merge(left, right) => (left, right),
+                Change::Aim(Goal::Count(count)) if (count as usize) < state.live().count() => {
+                    return self.replicas.too_small_for(state, count, now).map(Objection::Full);
+                }
+                _ => return None,
+            };
             let mut nodes = state.replicas(left).iter().map(|replica| replica.node);
-            let full = || nodes.find(|node| !self.replicas.has_room_for(state, *node, right, now)).map(Objection::Full);
+            let full =
+                || nodes.find(|node| !self.replicas.has_room_for(state, *node, &[right], now)).map(Objection::Full);
             self.missing_node(state, [left, right]).map(Objection::Down).or_else(full)
         })
+    }
+
+    /// Both shards of a merge would pause for the slowest disk. Only an operator may want that.
+    pub(super) fn waits_for_disk(&self, state: &MetaState, pair: [ShardId; 2], reason: Reason) -> bool {
+        let nodes = pair.into_iter().flat_map(|shard| state.replicas(shard)).map(|replica| replica.node);
+        matches!(reason, Reason::Idle | Reason::Wide) && self.disks.has_waits(nodes)
     }
 
     fn missing_node(&self, state: &MetaState, pair: [ShardId; 2]) -> Option<NodeId> {
@@ -97,6 +119,9 @@ impl Host {
     pub(super) fn plan_changes(&mut self, now: Now) -> bool {
         let Some(state) = self.state.clone() else { return false };
         self.watch_merge(&state, now);
+        if state.shape.split.is_some() && state.shape.goal == Goal::Rules {
+            self.shaping.splitting_at = Some(now.mono);
+        }
         if state.shape.changing().is_some() || state.shape.goal == Goal::Stay {
             return false;
         }
@@ -119,11 +144,20 @@ impl Host {
             }
         };
         let Some((change, reason)) = next else { return false };
+        if matches!(change, Change::Merge(left, right) if self.waits_for_disk(&state, [left, right], reason)) {
+            return false;
+        }
         let obstacle = self.obstacle(&state, change, now);
         match (obstacle, std::mem::replace(&mut self.shaping.obstacle, obstacle)) {
             (None, _) => {
                 self.shaping.proposed = Some((state.epoch, now.mono));
+                self.shaping.splitting_at = matches!(reason, Reason::Nodes | Reason::Size).then_some(now.mono);
                 self.propose_change(change, reason, now);
+            }
+            // No move will make room any more.
+            (Some(why @ Objection::Full(_)), _) if reason == Reason::Count && self.groups_to_move() == 0 => {
+                tracing::warn!(%why, "the number of shards stays as it is");
+                self.propose_change(Change::Aim(Goal::Stay), reason, now);
             }
             (Some(why), before) if before != obstacle => tracing::warn!(%why, "a change of the shards must wait"),
             _ => {}
@@ -135,6 +169,7 @@ impl Host {
     fn watch_merge(&mut self, state: &MetaState, now: Now) {
         let waiting = state.shape.merge.and_then(|pair| match self.missing_node(state, pair) {
             Some(_) => Some((pair, CANCEL_AFTER)),
+            None if self.waits_for_disk(state, pair, state.shape.reason) => Some((pair, CANCEL_AFTER)),
             None => pair.iter().all(|shard| state.moving(*shard).is_none()).then_some((pair, CANCEL_AT_LATEST)),
         });
         self.shaping.stuck.take_if(|(pair, patience, _)| waiting != Some((*pair, *patience)));
@@ -151,7 +186,7 @@ impl Host {
             return;
         }
         self.shaping.next_report = now.mono.after(REPORT_PERIOD);
-        let Sampler { requests, moments, samples, .. } = self.shaping.sampler.take();
+        let Sampler { requests, moments, mut samples, .. } = self.shaping.sampler.take();
         let leased = self.replicas.iter().filter_map(Replica::published).map(|published| published.reads()).sum();
         let (wide_before, leased_before) =
             std::mem::replace(&mut self.shaping.totals, (self.homes.counts.requests, leased));
@@ -162,9 +197,15 @@ impl Host {
             let table = replica.machine().data().filter(|_| replica.leadership().leads)?.table();
             Some(Size { shard: replica.shard(), bytes: table.bytes(), middle: table.middle() })
         };
+        // Reads on other threads have one key, and no samples. Their part of the samples stands for them.
+        let all = requests.saturating_add(since(leased, leased_before));
+        let of_driver = (samples.len() as f64 * f64::from(requests) / f64::from(all.max(1))).round() as usize;
+        for sample in samples.iter_mut().skip(of_driver) {
+            (sample.last, sample.has_undeclared_keys) = (sample.first, false);
+        }
         let load = Load {
             busy_percent: self.shaping.busy_percent,
-            requests: requests.saturating_add(since(leased, leased_before)),
+            requests: all,
             wide: moments.saturating_add(since(self.homes.counts.requests, wide_before)),
             samples,
             sizes: self.replicas.iter().filter_map(size).take(SIZES_AT_ONCE).collect(),

@@ -199,6 +199,53 @@ fn the_rules_give_each_new_node_a_shard_to_lead() {
     assert_eq!(s.world.newest_view().unwrap().shape.reason, Reason::Nodes);
 }
 
+/// Nodes with room for about 480 of these keys.
+fn with_keys(options: Options, keys: u32) -> Scenario {
+    let memory = crema_shard::MemoryOptions { max_memory: 690_000, eviction: None };
+    let mut s = Scenario::with_shards(Options { memory, chunk_bytes: 16_384, ..options }, |_| {});
+    (0..keys).for_each(|i| s.expect(NodeId(1), &format!("key{i}"), set(&"v".repeat(1_000)), Reply::Ok));
+    s.run(1_500);
+    s
+}
+
+#[test]
+fn a_number_of_shards_that_does_not_fit_is_refused() {
+    let s = with_keys(Options { nodes: 6, shards: 6, ..Options::default() }, 600);
+    let (host, now) = (s.world.host(NodeId(2)).unwrap(), s.world.clock(NodeId(2)));
+    let objections = [1, 2].map(|count| host.objection_to(Change::Aim(Goal::Count(count)), now));
+    assert_eq!(objections, [Some(Objection::Full(NodeId(1))), None]);
+}
+
+#[test]
+fn a_full_cluster_splits_before_it_moves_data_to_new_nodes() {
+    for spares in [1, 2] {
+        let mut s = with_keys(Options { shards: 3, spares, has_rules: true, ..Options::default() }, 430);
+        s.world.change_voters(NodeId(1), &Vec::from_iter((4..4 + spares).map(NodeId)), true);
+        let keys_on = |w: &World, node| -> u64 {
+            w.host(node).unwrap().status().shards.iter().flat_map(|shard| &shard.own).map(|own| own.keys).sum()
+        };
+        s.wait(60_000, "the first move", |w| keys_on(w, NodeId(4)) > 0);
+        let shards = s.world.newest_view().unwrap().shards.len();
+        s.run(20_000);
+        assert!(has_shards(&s.world, shards) && s.world.host(NodeId(1)).unwrap().moves_open() == 0);
+        let most = s.world.ids().into_iter().map(|node| keys_on(&s.world, node)).max().unwrap();
+        assert!(most * (3 + spares) * 10 <= 430 * 3 * 12, "{most} keys on a node, in {shards} shards");
+    }
+}
+
+#[test]
+fn the_rules_begin_no_merge_while_a_disk_is_slow() {
+    let mut s = Scenario::with_shards(Options { shards: 4, has_rules: true, ..Options::default() }, |_| {});
+    (s.world.conditions.persist_at, s.world.conditions.persist) = (Some(NodeId(3)), Some((400 * MS, 450 * MS)));
+    for _ in 0..30 {
+        s.expect(NodeId(1), "k", set("v"), Reply::Ok);
+        s.run(1_000);
+        assert!(has_shards(&s.world, 4) && s.world.newest_view().unwrap().shape.merge.is_none());
+    }
+    s.world.conditions.persist = None;
+    s.wait(30_000, "the idle shards merge", |w| has_shards(w, 3));
+}
+
 #[test]
 fn the_rules_merge_down_when_most_requests_are_wide() {
     let options = Options { shards: 3, has_rules: true, ..Options::default() };

@@ -175,3 +175,40 @@ fn the_split_of_an_operator_stays() {
     cluster.execute(Change::Split(ShardId(0), Slot(100)), Reason::Operator, WallTime(START));
     assert_eq!(cluster.run(2_000, |_| Load::default()), 2);
 }
+
+#[test]
+fn data_that_grows_after_a_merge_splits_at_once() {
+    let mut cluster = Cluster::new(6, 6);
+    assert_eq!(cluster.run(60, |_| wide()), 1);
+    cluster.bytes_per_slot = 120_000;
+    assert_eq!(cluster.run(5, |_| wide()), 2);
+    assert_eq!(cluster.reasons().last(), Some(&Reason::Size));
+}
+
+#[test]
+fn a_burst_of_wide_requests_merges_nothing() {
+    let mut cluster = Cluster::new(3, 3);
+    cluster.run(60, |_| Load::default());
+    assert_eq!((cluster.run(5, |_| wide()), cluster.run(60, |_| Load::default())), (3, 3));
+}
+
+#[test]
+fn shards_return_although_some_requests_are_wide_and_others_are_scripts() {
+    let mut cluster = Cluster::new(3, 3);
+    let mut mixed = plain();
+    mixed.samples.iter_mut().for_each(|sample| sample.has_undeclared_keys = true);
+    mixed.samples[..6].iter_mut().for_each(|sample| sample.last = Slot(16_000));
+    assert_eq!((cluster.run(60, |_| wide()), cluster.run(700, |_| mixed.clone())), (1, 3));
+}
+
+#[test]
+fn small_shards_do_not_split_beside_a_large_slot() {
+    let Cluster { state, mut rules, .. } = Cluster::new(5, 5);
+    let size = |(shard, placed): (ShardId, &ShardPlacement)| match shard {
+        ShardId(0) => Size { shard, bytes: 2 << 30, middle: None },
+        _ => Size { shard, bytes: 1 << 20, middle: Some(Slot(placed.range.start + 1)) },
+    };
+    let now = Now { mono: MonoTime::default(), wall: WallTime(START) };
+    rules.hear(NodeId(1), Load { sizes: state.live().map(size).collect(), ..Load::default() }, now.mono);
+    assert_eq!(rules.decide(&state, true, now), None);
+}

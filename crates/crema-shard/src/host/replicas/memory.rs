@@ -86,13 +86,28 @@ impl Replicas {
         Usage { fixed, evictable, ..of_leader }
     }
 
-    /// Whether the node could take one more shard, without the keys that it may evict.
-    pub fn has_room_for(&self, state: &MetaState, node: NodeId, shard: ShardId, now: Now) -> bool {
-        let limit = state.nodes.get(&node).map_or(0, |record| state.shared.node_memory(record.max_memory));
-        let is_there = |id: &ShardId| state.replicas(*id).iter().any(|replica| replica.node == node);
-        let held = state.live().map(|(id, _)| id).filter(|id| *id == shard || is_there(id));
-        let fixed = held.map(|id| self.usage_of(id, now).fixed).fold(0, u64::saturating_add);
-        limit == 0 || is_there(&shard) || fixed <= data_limit(limit)
+    /// Whether the node could take these shards, too, without the keys that it may evict.
+    pub fn has_room_for(&self, state: &MetaState, node: NodeId, shards: &[ShardId], now: Now) -> bool {
+        let is_there =
+            |id: &ShardId| state.replicas(*id).iter().chain(state.leaving(*id)).any(|replica| replica.node == node);
+        let held = state.live().map(|(id, _)| id).filter(|id| shards.contains(id) || is_there(id));
+        shards.iter().all(is_there) || room_of(state, node).is_none_or(|room| self.fixed_bytes(held, now) <= room)
+    }
+
+    /// A node that could not hold its part of so many equal shards.
+    pub fn too_small_for(&self, state: &MetaState, count: u32, now: Now) -> Option<NodeId> {
+        let (voters, all) = (state.approved(), self.fixed_bytes(state.live().map(|(id, _)| id), now));
+        let on_a_node = (count * state.replication).div_ceil(voters.len().max(1) as u32).min(count);
+        let bytes = all / u64::from(count) * u64::from(on_a_node);
+        let can_spread = voters.len() > state.replication as usize;
+        voters
+            .iter()
+            .map(|(node, _)| *node)
+            .find(|node| can_spread && room_of(state, *node).is_some_and(|room| bytes > room))
+    }
+
+    fn fixed_bytes(&self, shards: impl Iterator<Item = ShardId>, now: Now) -> u64 {
+        shards.map(|id| self.usage_of(id, now).fixed).fold(0, u64::saturating_add)
     }
 
     /// Whether writes wait for memory.
@@ -105,4 +120,9 @@ impl Replicas {
         let known = groups.into_iter().filter(|(shard, _)| (shard.0 as usize) < self.data.len());
         self.memory.usage.extend(known.map(|(shard, usage)| (shard, (usage.into(), now.mono))));
     }
+}
+
+/// A node's bytes for data. `None` without a limit.
+fn room_of(state: &MetaState, node: NodeId) -> Option<u64> {
+    Some(state.shared.node_memory(state.nodes.get(&node)?.max_memory)).filter(|limit| *limit != 0).map(data_limit)
 }

@@ -109,6 +109,9 @@ impl Host {
         for (shard, other) in pair.into_iter().zip(clocks) {
             self.replicas.input(shard, &mut self.out, |replica, _| replica.slow_down(other, most, now));
         }
+        if self.waits_for_disk(&state, pair, state.shape.reason) {
+            return;
+        }
         if fits && now.mono >= self.homes.merges.rests_until && !self.waits_for_backup(now) {
             let (job, deadline) = (WideId::default(), now.mono.after(HOLD_TIMEOUT * 10));
             self.homes.merges.attempt = Some(Attempt { pair, job, phase: Phase::Idle, deadline });
