@@ -89,7 +89,7 @@ pub enum Command {
     Probe(probe::ProbeArgs),
     /// Show the nodes.
     Members(AskArgs),
-    /// Show the shards with their leaders and replicas, or only those whose replicas move.
+    /// Show the shards with their leaders and replicas, or split and merge them.
     Shards(ShardsArgs),
     /// Show the slot, the shard, the leader and the replicas of a key.
     Where(WhereArgs),

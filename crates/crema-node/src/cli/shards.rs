@@ -42,7 +42,7 @@ pub enum ShardsCommand {
         #[command(flatten)]
         args: ChangeArgs,
     },
-    /// Split and merge until there are so many shards with equal slots. This turns the automatic rules off.
+    /// Split and merge until there are N shards with equal slots. This turns the automatic rules off.
     SetCount {
         /// 1 to 16384. "auto" turns the rules on. "off" keeps the present shards, and cancels an open merge.
         #[arg(value_name = "N", value_parser = count)]
@@ -111,7 +111,9 @@ pub(super) fn change(command: &ShardsCommand) -> Result<(), CliError> {
                     done,
                 )
             })?;
-            args.check_merged([first, second])
+            let is_merged =
+                |shards: &[ShardBody]| ![first, second].iter().all(|id| shards.iter().any(|shard| shard.shard == *id));
+            args.check(is_merged, "the merge was cancelled: see `crema status` for nodes that are away")
         }
         ShardsCommand::SetCount { count, ref args } => {
             let request = match count {
@@ -121,10 +123,14 @@ pub(super) fn change(command: &ShardsCommand) -> Result<(), CliError> {
             args.post("count", request, |CountBody { shards, done }| match count {
                 ShardCount::Auto => ("The cluster splits and merges its shards by itself.".to_owned(), true),
                 ShardCount::Exactly(count) if !done => {
-                    (format!("The number of shards goes from {shards} to {count}."), false)
+                    (format!("The number of shards goes from {shards} to {count}. The automatic rules are off."), false)
                 }
-                _ => (format!("The number of shards stays at {shards}."), true),
-            })
+                _ => (format!("The number of shards stays at {shards}. The automatic rules are off."), true),
+            })?;
+            let ShardCount::Exactly(count) = count else { return Ok(()) };
+            let why = "the cluster has stopped at another number of shards: a node lacks the memory for a merge, or an operator \
+                       has changed the goal. See `crema shards`";
+            args.check(|shards| shards.len() == count as usize, why)
         }
     }
 }
@@ -149,16 +155,13 @@ impl ChangeArgs {
         if self.wait { watch(&endpoint) } else { Ok(()) }
     }
 
-    /// The cluster cancels a merge when a node stays away.
-    fn check_merged(&self, pair: [u32; 2]) -> Result<(), CliError> {
+    /// The cluster can cancel a change, so the end of the wait does not mean that it is done.
+    fn check(&self, is_done: impl FnOnce(&[ShardBody]) -> bool, failure: &str) -> Result<(), CliError> {
         if !self.wait {
             return Ok(());
         }
         let shards = super::ask::fetch(&self.ask.at.endpoint()?, "/v1/shards")?;
         let shards: Vec<ShardBody> = serde_json::from_str(&shards).map_err(|e| CliError::Failed(e.to_string()))?;
-        match pair.iter().all(|id| shards.iter().any(|shard| shard.shard == *id)) {
-            true => Err(CliError::Failed("the merge was cancelled: see `crema status` for nodes that are away".into())),
-            false => Ok(()),
-        }
+        if is_done(&shards) { Ok(()) } else { Err(CliError::Failed(failure.to_owned())) }
     }
 }

@@ -185,7 +185,7 @@ pub(super) fn watch(endpoint: &AdminEndpoint) -> Result<(), CliError> {
     let style = indicatif::ProgressStyle::with_template("{bar:40} {pos}/{len} steps done, {elapsed}  {msg}");
     let bar = indicatif::ProgressBar::new(0).with_style(style.map_err(|e| CliError::Failed(e.to_string()))?);
     let began = Instant::now();
-    let (mut most, mut failures) = (0, 0);
+    let (mut most, mut failures, mut was_away) = (0, 0, Vec::new());
     loop {
         let answer = http_get(endpoint, "/v1/moves", MAX_ANSWER_BYTES);
         let answer = answer.map_err(CliError::from).and_then(|answer| read::<MovesBody>(&endpoint.addr, answer));
@@ -202,6 +202,13 @@ pub(super) fn watch(endpoint: &AdminEndpoint) -> Result<(), CliError> {
                     say(format!("all replicas are in place, after {:.1} s", began.elapsed().as_secs_f64()));
                     return Ok(());
                 }
+                let away = voters_away(endpoint).unwrap_or_default();
+                for node in away.iter().filter(|node| !was_away.contains(*node)) {
+                    bar.suspend(|| {
+                        say(format!("Node {node} does not answer. Merges of its shards, and moves to it, wait."))
+                    });
+                }
+                was_away = away;
             }
             Err(e @ CliError::Usage(_)) => return Err(e),
             Err(e) => {
@@ -213,6 +220,12 @@ pub(super) fn watch(endpoint: &AdminEndpoint) -> Result<(), CliError> {
         }
         std::thread::sleep(POLL_INTERVAL);
     }
+}
+
+fn voters_away(endpoint: &AdminEndpoint) -> Option<Vec<u64>> {
+    let answer = http_get(endpoint, "/v1/voters", MAX_ANSWER_BYTES).ok()?;
+    let (voters, _) = read::<Vec<VoterBody>>(&endpoint.addr, answer).ok()?;
+    Some(voters.iter().filter(|voter| !voter.connected).map(|voter| voter.node_id).collect())
 }
 
 fn show_voters(voters: &[VoterBody]) -> String {

@@ -331,7 +331,7 @@ fn shard_changes(old: &RoutingView, new: &RoutingView) -> Vec<String> {
     let ids = || (0..after.ids()).map(ShardId).filter(|_| before.ids() > 0 && !Arc::ptr_eq(before, after));
     let split = |child: ShardId| {
         let origin = after.origin(child).filter(|_| child.0 >= before.ids())?;
-        let slots = new.shard(child).map(|route| format!("the slots {} to {}", route.range.start, route.range.end - 1));
+        let slots = new.shard(child).map(|route| format!("its slots from {} on", route.range.start));
         let (parent, slots, why) = (origin.parent, slots.unwrap_or_else(|| "slots".to_owned()), origin.reason);
         Some(format!("Shard {parent} has given {slots} to the new shard {child}, because {why}."))
     };
