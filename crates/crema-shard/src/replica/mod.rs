@@ -109,6 +109,8 @@ const MAX_COMMITTED_BYTES_PER_READY: u64 = 16 * 1024 * 1024;
 const LOG_MARGIN: u64 = 64;
 /// Least entries to truncate at once.
 const LOG_CUT: u64 = 256;
+/// A longer log keeps no entry that all members have.
+const SMALL_LOG_BYTES: usize = 32 * 1024;
 /// Freeing the log of a whole snapshot transfer at once takes up to 0.1 s.
 const MAX_LOG_CUT: u64 = 4096;
 /// Factor by which the log may grow during a snapshot transfer.
@@ -634,11 +636,11 @@ impl Replica {
         self.cut_log(self.leader.floor);
     }
 
-    /// Truncates rarely and with a margin while the log is small, at once when it is too large.
+    /// Truncates rarely and with a margin while the log is small, and otherwise at once.
     fn cut_log(&mut self, floor: u64) {
         let floor = floor.min(self.applied().0);
         let store = self.raw.store();
-        let over = store.bytes() > self.max_log_bytes;
+        let over = store.bytes() > self.max_log_bytes.min(SMALL_LOG_BYTES);
         let (to, least) = if over { (floor, 1) } else { (floor.saturating_sub(LOG_MARGIN), LOG_CUT) };
         if to >= store.truncated() + least {
             let to = to.min(store.truncated() + MAX_LOG_CUT);
