@@ -130,7 +130,6 @@ impl Kept {
 pub struct Sessions {
     by_id: BTreeMap<SessionId, Session>,
     by_gateway: BTreeMap<Incarnation, SessionId>,
-    by_use: BTreeMap<(LogIndex, SessionId), ()>,
     /// Of the entry that is being applied.
     now: LogTime,
     /// Whether its version drops no reply.
@@ -172,13 +171,12 @@ impl Sessions {
             self.drop_session(old);
         }
         while self.by_id.len() >= MAX_SESSIONS {
-            let Some(((_, oldest), ())) = self.by_use.pop_first() else { break };
+            let Some((_, oldest)) = self.by_id.iter().map(|(id, s)| (s.used, *id)).min() else { break };
             self.drop_session(oldest);
         }
         let id = SessionId(index.0);
         self.by_id.insert(id, Session::new(gateway, 0, 0, index));
         self.by_gateway.insert(gateway, id);
-        self.by_use.insert((index, id), ());
         id
     }
 
@@ -192,7 +190,6 @@ impl Sessions {
             let gateway = Incarnation(id.0.into());
             self.by_id.insert(id, Session { gateway, used, ..session });
             self.by_gateway.insert(gateway, id);
-            self.by_use.insert((used, id), ());
         }
     }
 
@@ -202,11 +199,10 @@ impl Sessions {
     }
 
     fn drop_session(&mut self, id: SessionId) {
-        if let Some(s) = self.by_id.remove(&id) {
-            self.by_use.remove(&(s.used, id));
-            if self.by_gateway.get(&s.gateway) == Some(&id) {
-                self.by_gateway.remove(&s.gateway);
-            }
+        if let Some(s) = self.by_id.remove(&id)
+            && self.by_gateway.get(&s.gateway) == Some(&id)
+        {
+            self.by_gateway.remove(&s.gateway);
         }
     }
 
@@ -214,9 +210,7 @@ impl Sessions {
     pub fn judge(&mut self, tag: SessionTag, index: LogIndex) -> Verdict {
         let Some(s) = self.by_id.get_mut(&tag.session) else { return Verdict::NoSession };
         if s.used != index {
-            self.by_use.remove(&(s.used, tag.session));
             (s.used, s.used_at) = (index, self.now);
-            self.by_use.insert((index, tag.session), ());
         }
         s.low = s.low.max(tag.low.0);
         while s.kept.front().is_some_and(|k| k.seq <= s.low) {
@@ -340,7 +334,6 @@ impl Sessions {
         }
         self.by_id.insert(id, s);
         self.by_gateway.insert(gateway, id);
-        self.by_use.insert((used, id), ());
         Some(())
     }
 }

@@ -66,6 +66,8 @@ const VICTIM_BYTES: usize = 10;
 const DIGEST_BYTES: usize = 8;
 
 const OP_OVERHEAD: usize = 48;
+/// With the length of the operations.
+const USUAL_TAG_BYTES: usize = 14;
 /// Tag, length, and number and code of operations.
 const LEAST_REQUEST_BYTES: usize = 3 + 1 + 2;
 
@@ -282,6 +284,11 @@ impl EntryBuilder {
         self.count += 1;
     }
 
+    /// Makes room for so many requests, whose operations have `bytes` together.
+    pub fn reserve(&mut self, requests: usize, bytes: usize) {
+        self.bytes.reserve_exact(requests * USUAL_TAG_BYTES + bytes);
+    }
+
     /// Number of requests.
     pub fn len(&self) -> usize {
         self.count as usize
@@ -300,7 +307,7 @@ impl EntryBuilder {
     /// The payload.
     pub fn finish(mut self) -> Bytes {
         self.bytes[self.count_at..self.count_at + 4].copy_from_slice(&self.count.to_le_bytes());
-        if self.bytes.capacity() > self.bytes.len() / 8 * 9 {
+        if self.bytes.capacity() > self.bytes.len() / 8 * 9 + OP_OVERHEAD {
             self.bytes.shrink_to_fit();
         }
         Bytes::from(self.bytes)

@@ -169,10 +169,12 @@ impl<'a> SetAbsent<'a> {
     }
 
     pub(super) fn write(&self, state: &mut State<'_>, _: &mut Budget) -> Result<Reply, OpError> {
-        if self.keys().iter().any(|key| state.exists(key)) {
+        let keys = Vec::from_iter(self.keys().iter());
+        state.store.reader().touch(keys.iter().copied());
+        if keys.iter().any(|key| state.exists(*key)) {
             return Ok(Reply::Int(0));
         }
-        for (key, value) in self.keys().iter().zip(self.pairs.iter().skip(1).step_by(2)) {
+        for (key, value) in keys.into_iter().zip(self.pairs.iter().skip(1).step_by(2)) {
             let edit = Edit::Put { value: Value::string(value), expire_at: 0 };
             if let Err(error) = state.try_edit(key, |_| Ok((Reply::Ok, edit))) {
                 // All or none, and there were none.

@@ -34,6 +34,12 @@ impl Reader<'_> {
         }
     }
 
+    pub(crate) fn touch<'a>(self, keys: impl Iterator<Item = KeyRef<'a>>) {
+        if let Reader::Table(table) = self {
+            table.touch(keys);
+        }
+    }
+
     pub(crate) fn len(self, db: u8) -> u64 {
         match self {
             Reader::Table(table) => table.len(db),

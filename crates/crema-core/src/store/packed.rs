@@ -79,9 +79,14 @@ impl<T: Default> Packed<T> {
 
     fn candidates(&self, hash: u64) -> impl Iterator<Item = usize> + '_ {
         let tag = Self::tag(hash);
-        let home = self.home(tag);
-        let probes = (home..self.tags.len()).chain(0..home);
-        probes.take_while(|p| self.tags[*p] != EMPTY).filter(move |p| self.tags[*p] == tag)
+        self.probes(tag).take_while(|p| self.tags[*p] != EMPTY).filter(move |p| self.tags[*p] == tag)
+    }
+
+    /// All places, from the tag's home on. A chain of two ranges would not be inlined.
+    #[inline]
+    fn probes(&self, tag: u16) -> impl Iterator<Item = usize> + use<T> {
+        let (home, places) = (self.home(tag), self.tags.len());
+        (home..home + places).map(move |p| if p < places { p } else { p - places })
     }
 
     pub(crate) fn find(&self, hash: u64, eq: impl Fn(&T) -> bool) -> Option<usize> {
@@ -113,9 +118,7 @@ impl<T: Default> Packed<T> {
 
     fn put(&mut self, tag: u16, item: T) -> usize {
         debug_assert!(!self.is_full(), "room is made before");
-        let home = self.home(tag);
-        let mut probes = (home..self.tags.len()).chain(0..home);
-        let index = probes.find(|p| self.tags[*p] < TAKEN).expect("an eighth of the places is free");
+        let index = self.probes(tag).find(|p| self.tags[*p] < TAKEN).expect("an eighth of the places is free");
         self.graves -= u32::from(self.tags[index] == GRAVE);
         self.tags[index] = tag;
         self.items[index] = item;

@@ -31,9 +31,12 @@ impl Table {
             for (records, hash) in segments.iter().flatten() {
                 records.table.touch(*hash, Record::flat_len);
             }
-            for (records, hash) in segments.iter().flatten() {
-                records.table.with_hash(*hash).for_each(Record::touch);
-            }
+            // A search has branches that the processor cannot predict. Between the loads, they would keep those apart.
+            let records = segments.each_ref().map(|segment| {
+                let (records, hash) = segment.as_ref()?;
+                records.table.find(*hash, |_| true).map(|index| records.table.item(index))
+            });
+            records.into_iter().flatten().for_each(Record::touch);
         }
     }
 }

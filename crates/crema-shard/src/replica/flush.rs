@@ -121,7 +121,9 @@ impl Replica {
         let wall_offset = self.wall_offset(stamp, now);
         let mut entries = Vec::new();
         let mut batch = EntryBuilder::new(stamp, wall_offset);
-        let mut batch_tickets = Vec::new();
+        let bytes: usize = queue.iter().filter_map(Queued::write).map(|write| write.ops.len()).sum();
+        batch.reserve(queue.len(), bytes.min(TARGET_ENTRY_BYTES));
+        let mut batch_tickets = Vec::with_capacity(queue.len());
         if planted(Mutant::AckBeforeApply) {
             Self::acknowledge_early(self.shard, &queue, out);
         }
