@@ -32,6 +32,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 mod children;
+mod deferrals;
 mod heirs;
 mod memory;
 
@@ -117,6 +118,7 @@ pub struct Replicas {
     /// has a leader, the group may need the retired one's data.
     successors: BTreeMap<ShardId, (ReplicaId, bool)>,
     children: children::Children,
+    deferrals: deferrals::Deferrals,
     /// The shards whose replicas wait for the state of their right neighbours.
     absorbing: BTreeSet<ShardId>,
     /// Whether the table must be applied again, because of a split or merge.
@@ -151,6 +153,7 @@ impl Replicas {
             to_delete: Vec::new(),
             successors: BTreeMap::new(),
             children: Default::default(),
+            deferrals: Default::default(),
             absorbing: BTreeSet::new(),
             is_delayed: false,
         }
@@ -813,13 +816,18 @@ impl Replicas {
 
     /// Flushes every dirty replica once.
     pub fn poll(&mut self, now: Now, cluster_version: u32, out: &mut Effects) {
+        self.send_due_entries(now.mono, out);
+        let mut deferrals = std::mem::take(&mut self.deferrals);
         let mut readies = Vec::new();
         let mut rooms = std::mem::take(&mut self.rooms);
         let (dirty, first) = (std::mem::take(&mut self.dirty), self.first_shard);
         for &shard in dirty.range(first..).chain(dirty.range(..first)) {
             let again = self.with(shard, out, |r, out| {
                 r.set_cluster_version(cluster_version);
+                r.set_node_busy(deferrals.is_busy());
+                let last = r.last_index();
                 r.flush(now, &mut rooms, out, |number| readies.push((shard, number)));
+                deferrals.note(shard, r.last_index() > last, r.has_deferred());
                 (r.has_work(), r.awaits_room(), r.awaited_merge().is_some())
             });
             let (again, crowded, absorbs) = again.unwrap_or_default();
@@ -837,7 +845,7 @@ impl Replicas {
             }
         }
         self.hand_over_states(now, out);
-        self.rooms = rooms;
+        (self.rooms, self.deferrals) = (rooms, deferrals);
         self.backlog = self.backlogs.values().sum();
         // Another incarnation no longer has the receiver.
         let any_incarnation = planted(Mutant::VoteAfterWipe);

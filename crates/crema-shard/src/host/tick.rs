@@ -113,6 +113,9 @@ impl Host {
     /// When [`Input::Tick`] is due.
     pub fn next_tick(&self) -> MonoTime {
         let due = self.next_raft_tick.min(self.next_heartbeat).min(self.next_ask);
-        self.gateway.next_due().into_iter().chain(self.homes.next_due()).fold(due, MonoTime::min)
+        [self.gateway.next_due(), self.homes.next_due(), self.replicas.next_due()]
+            .into_iter()
+            .flatten()
+            .fold(due, MonoTime::min)
     }
 }

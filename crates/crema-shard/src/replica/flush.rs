@@ -156,6 +156,7 @@ impl Replica {
     pub(super) fn propose_entries(&mut self, entries: Vec<(Bytes, Vec<Ticket>)>, now: Now, out: &mut Effects) {
         let (entries, tickets): (Vec<_>, Vec<_>) =
             entries.into_iter().map(|(data, tickets)| (Entry { data, ..Entry::default() }, tickets)).unzip();
+        self.pace(entries.iter().map(|entry| entry.data.len()).sum(), now.mono);
         let term = self.raw.raft.term;
         let first = self.raw.raft.raft_log.last_index() + 1;
         let mut m = Message { msg_type: MessageType::MsgPropose, from: self.id.0, ..Message::default() };
@@ -207,6 +208,9 @@ impl Replica {
             m.index = first.index - 1;
             let Ok(term) = self.raw.raft.raft_log.term(m.index) else { return };
             m.log_term = term;
+        }
+        if let Some(last) = m.entries.last() {
+            self.leader.pacing.sent(m.to, last.index, now.mono);
         }
         if m.msg_type == MessageType::MsgTimeoutNow {
             // The receiver checks it, see `Lease::suspend`.

@@ -116,6 +116,7 @@ impl Replica {
                 return self.grant_turn(granted, out);
             }
             WideStep::Hold { room, for_ms } => {
+                self.rest_from_deferring(now.mono);
                 let until = now.mono.after(Duration::from_millis(for_ms.into()).min(MAX_HOLD_TIMEOUT));
                 self.ask_for_hold(Asked { job, ticket, room, until })
             }
@@ -221,6 +222,7 @@ impl Replica {
 
     /// A split waits among the jobs, under the name of the meta group.
     pub(super) fn hold_for_split(&mut self, ticket: Ticket, now: Now) {
+        self.rest_from_deferring(now.mono);
         let job = WideId { home: ShardId::META, ..WideId::default() };
         self.ask_for_hold(Asked { job, ticket, room: 0, until: now.mono.after(HOLD_TIMEOUT) });
     }

@@ -29,6 +29,7 @@ pub(super) struct Leader {
     /// Ticks for which it has done long work without a break.
     pub(super) long_ticks: u32,
     pub(super) lease: Lease,
+    pub(super) pacing: super::pacing::Pacing,
     /// No member needs the entries up to this index.
     pub(super) floor: u64,
     /// Until it has the hold for it.
@@ -66,6 +67,7 @@ impl Replica {
                 self.leader.lease.suspend(last);
                 self.close_cell();
             }
+            self.send_deferred();
             self.raw.transfer_leader(to.0);
         }
         close
@@ -105,6 +107,7 @@ impl Replica {
                 self.clock.lead_after_absence(self.wall_clock(now));
             }
             self.counts.elections += 1;
+            self.list_followers();
             self.count_unapplied_entries();
             self.find_unapplied_split();
             // The empty entry that starts a leadership counts as a proposal. None of its messages has left yet.
@@ -143,6 +146,7 @@ impl Replica {
     }
 
     fn step_down(&mut self, out: &mut Effects) {
+        self.send_deferred();
         let Leader { mut queue, mut wide_queue, mut proposals, unproposed, .. } = std::mem::take(&mut self.leader);
         out.host.answers.extend(proposals.drain().into_iter().map(|ticket| (self.shard, ticket, Answer::Lost)));
         self.scripts.stop_job();

@@ -135,6 +135,7 @@ impl Replica {
 
     pub(super) fn members_changed(&mut self) {
         self.expected.senders.retain(|s| self.members.get(s.id).is_none());
+        self.list_followers();
         self.snapshots.keep_if(|to| self.members.get(to).is_some());
         self.fix_election_timeout();
     }

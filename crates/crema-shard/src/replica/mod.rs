@@ -57,6 +57,7 @@ pub(crate) mod machine;
 mod membership;
 mod memory;
 mod merge;
+mod pacing;
 mod proposals;
 mod queue;
 pub mod raft_log;
@@ -84,6 +85,7 @@ use membership::Expected;
 use memory::Memory;
 pub use memory::MemoryOptions;
 pub(crate) use merge::Handover;
+pub(crate) use pacing::DEFERRAL;
 pub use reading::AnswerRooms;
 use reading::Reading;
 use scripts::JobScheduler;
@@ -536,6 +538,13 @@ impl Replica {
                 if envelope.floor > 0 {
                     self.cut_log(envelope.floor);
                 }
+                if m.msg_type == MessageType::MsgAppendResponse
+                    && !m.reject
+                    && term == self.raw.raft.term
+                    && self.leads()
+                {
+                    self.leader.pacing.acknowledged(sender, m.index, now.mono);
+                }
                 // Errors concern unknown peers, or types that peers never send.
                 let _ = self.raw.step(m);
                 self.fix_election_timeout();
@@ -586,6 +595,7 @@ impl Replica {
         self.ask_for_state(now.mono, out);
         self.keep_snapshot(may.snapshot, now);
         if self.leads() {
+            self.leader.pacing.tick();
             self.keep_lease(now);
             self.tick_scripts();
             self.end_silent_holds(now, out);

@@ -16,6 +16,7 @@ mod majority;
 mod memory;
 mod merge_mutants;
 mod merges;
+mod pacing;
 mod partial_failures;
 mod pubsub;
 mod recovery;

@@ -1,0 +1,149 @@
+//! A busy leader sends new entries at once only to the followers that a majority needs. The others get them in larger
+//! messages, a little later. See `docs/design/consensus.md`.
+//!
+//! ```text
+//!   proposal --> the fastest followers
+//!            \-> deferred --the node's period ends, or enough bytes wait--> the others
+//! ```
+
+use super::{MAX_INFLIGHT_MESSAGES, Replica};
+use crema_core::MonoTime;
+use raft::ProgressState;
+use std::time::Duration;
+
+/// The longest time for which an entry is deferred.
+pub(crate) const DEFERRAL: Duration = Duration::from_millis(10);
+/// With more, a message would no longer be [small](crate::link::SMALL_BYTES).
+const MAX_DEFERRED_BYTES: usize = 8 * 1024;
+/// Of an entry in a message, beside its payload.
+const ENTRY_BYTES: usize = 32;
+/// Wide jobs read followers. So nothing is deferred for this time after a hold.
+const REST: Duration = Duration::from_secs(1);
+/// A longer sample raises a delay by this part of the difference.
+const RISE_PARTS: u32 = 8;
+/// A delay loses this part with each tick, because an idle shard has no samples.
+const DECAY_PARTS: u32 = 32;
+
+#[derive(Default)]
+pub(super) struct Pacing {
+    /// The other voters. The one on the next node comes first, so that all shards of a node prefer the same link.
+    followers: Vec<Follower>,
+    deferred_bytes: usize,
+    rests_until: MonoTime,
+    is_node_busy: bool,
+}
+
+#[derive(Default)]
+struct Follower {
+    id: u64,
+    is_deferred: bool,
+    /// From a message with entries to its acknowledgement.
+    delay: Duration,
+    /// The entry that measures the next delay, and when it was sent.
+    probe: Option<(u64, MonoTime)>,
+}
+
+impl Follower {
+    fn delay(&self, now: MonoTime) -> Duration {
+        let overdue = self.probe.map(|(_, sent)| now.since(sent)).filter(|age| *age >= DEFERRAL);
+        self.delay.max(overdue.unwrap_or_default())
+    }
+}
+
+impl Pacing {
+    pub(super) fn sent(&mut self, to: u64, last: u64, now: MonoTime) {
+        if let Some(follower) = self.followers.iter_mut().find(|follower| follower.id == to) {
+            follower.probe.get_or_insert((last, now));
+        }
+    }
+
+    pub(super) fn acknowledged(&mut self, from: u64, index: u64, now: MonoTime) {
+        if let Some(follower) = self.followers.iter_mut().find(|follower| follower.id == from)
+            && let Some((_, sent)) = follower.probe.take_if(|(probed, _)| *probed <= index)
+        {
+            let sample = now.since(sent);
+            follower.delay = sample.min(follower.delay + sample.saturating_sub(follower.delay) / RISE_PARTS);
+        }
+    }
+
+    pub(super) fn tick(&mut self) {
+        self.followers.iter_mut().for_each(|follower| follower.delay -= follower.delay / DECAY_PARTS);
+    }
+}
+
+impl Replica {
+    /// Call this when the members change, and when a leadership begins.
+    pub(super) fn list_followers(&mut self) {
+        self.send_deferred();
+        let own = self.node_of(self.id.0);
+        let mut others = Vec::from_iter(self.members.voters.iter().filter(|voter| voter.id != self.id));
+        others.sort_by_key(|voter| (Some(voter.node) < own, voter.node));
+        self.leader.pacing.followers =
+            others.iter().map(|voter| Follower { id: voter.id.0, ..Follower::default() }).collect();
+    }
+
+    /// Only a busy node defers entries. It must call [`Replica::send_deferred`] within [`DEFERRAL`].
+    pub(crate) fn set_node_busy(&mut self, is_busy: bool) {
+        self.leader.pacing.is_node_busy = is_busy;
+    }
+
+    pub(crate) fn has_deferred(&self) -> bool {
+        self.leader.pacing.deferred_bytes > 0
+    }
+
+    /// Call this before a proposal with so many bytes.
+    pub(super) fn pace(&mut self, bytes: usize, now: MonoTime) {
+        let pacing = &self.leader.pacing;
+        let bytes = pacing.deferred_bytes + bytes + ENTRY_BYTES;
+        let needs_all = now < pacing.rests_until || self.shard.is_meta() || self.members.is_joint();
+        if !pacing.is_node_busy || needs_all || bytes > MAX_DEFERRED_BYTES {
+            self.send_deferred();
+        } else if self.has_deferred() || self.defer_slowest(now) {
+            self.leader.pacing.deferred_bytes = bytes;
+        }
+    }
+
+    /// Returns whether it has found followers that a majority does not need.
+    fn defer_slowest(&mut self, now: MonoTime) -> bool {
+        let (followers, raft) = (&mut self.leader.pacing.followers, &mut self.raw.raft);
+        let keeps_up = |follower: &Follower| {
+            raft.prs().get(follower.id).is_some_and(|progress| {
+                progress.state == ProgressState::Replicate && progress.next_idx > raft.raft_log.last_index()
+            })
+        };
+        let (needed, spare) = (followers.len().div_ceil(2), followers.len() / 2);
+        if spare == 0 || !followers.iter().all(keeps_up) {
+            return false;
+        }
+        for _ in 0..spare {
+            // A preferred follower loses its place only to one that is twice as fast.
+            let cost = |place: usize, follower: &Follower| follower.delay(now) * if place < needed { 1 } else { 2 };
+            let others = followers.iter_mut().enumerate().filter(|(_, follower)| !follower.is_deferred);
+            if let Some((_, slowest)) = others.max_by_key(|(place, follower)| cost(*place, follower)) {
+                slowest.is_deferred = true;
+                raft.adjust_max_inflight_msgs(slowest.id, 0);
+            }
+        }
+        true
+    }
+
+    /// Lets raft-rs send to all followers again.
+    pub(crate) fn send_deferred(&mut self) {
+        if std::mem::take(&mut self.leader.pacing.deferred_bytes) == 0 {
+            return;
+        }
+        let (leads, raft) = (self.leads() && !self.failed, &mut self.raw.raft);
+        for follower in self.leader.pacing.followers.iter_mut().filter(|follower| follower.is_deferred) {
+            follower.is_deferred = false;
+            raft.adjust_max_inflight_msgs(follower.id, MAX_INFLIGHT_MESSAGES);
+            if leads && raft.prs().get(follower.id).is_some() {
+                raft.send_append(follower.id);
+            }
+        }
+    }
+
+    pub(super) fn rest_from_deferring(&mut self, now: MonoTime) {
+        self.leader.pacing.rests_until = now.after(REST);
+        self.send_deferred();
+    }
+}
