@@ -64,7 +64,7 @@ pub enum Input {
     MemoryShare(u8),
     /// Time has passed. Due at [`crate::Host::next_tick`]; several missed ticks count as one.
     Tick {
-        /// Shards whose leases were used by reads on other threads since the last tick.
+        /// Shards for which reads on other threads have used or wanted a lease since the last tick.
         leases_used: Vec<ShardId>,
     },
     /// The [`crate::PersistBatch`] with this number is durable.

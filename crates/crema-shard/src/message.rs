@@ -14,7 +14,7 @@ use crate::members::Members;
 use bytes::Bytes;
 use crema_core::limits::PLAIN_REQUEST_BYTES;
 use crema_core::wire::put;
-use crema_core::{CodecError, ReplicaId, ShardId, Term};
+use crema_core::{CodecError, MonoTime, ReplicaId, ShardId, Term};
 use raft::eraftpb::{Entry, EntryType, Message, MessageType, Snapshot};
 use serde::{Deserialize, Serialize};
 
@@ -99,6 +99,8 @@ pub const KIND_BACKUP: u8 = 11;
 pub const MSG_SLEEP: u8 = 200;
 /// The voter sleeps at (term, index).
 pub const MSG_SLEEP_OK: u8 = 201;
+/// A [`LeaseStep`], in the place of the context. Needs cluster version 15.
+pub const MSG_LEASE: u8 = 202;
 
 /// For a change of members, `data` is the entry's context. The receiver creates the protobuf data for raft-rs again.
 #[derive(Serialize, Deserialize)]
@@ -162,6 +164,30 @@ pub enum Body {
         /// Whether this is the answer.
         ok: bool,
     },
+    /// [`MSG_LEASE`].
+    Lease {
+        /// The sender.
+        from: ReplicaId,
+        /// The receiver.
+        to: ReplicaId,
+        /// The sender's term.
+        term: Term,
+        /// What it says.
+        step: LeaseStep,
+    },
+}
+
+/// A message about the lease of a follower. All times are of the follower's clock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LeaseStep {
+    /// The follower wants a lease from this time on.
+    Ask(MonoTime),
+    /// It gets the lease from this time on, if it has the entry with this index.
+    Grant(MonoTime, u64),
+    /// The leader asks for a release.
+    Revoke,
+    /// The follower uses no lease for which it has asked up to this time.
+    Release(MonoTime),
 }
 
 impl Envelope {
@@ -169,7 +195,7 @@ impl Envelope {
     pub fn to(&self) -> ReplicaId {
         match &self.body {
             Body::Raft(m) => ReplicaId(m.to),
-            Body::Sleep { to, .. } => *to,
+            Body::Sleep { to, .. } | Body::Lease { to, .. } => *to,
         }
     }
 
@@ -177,7 +203,7 @@ impl Envelope {
     pub fn size(&self) -> usize {
         match &self.body {
             Body::Raft(m) => 64 + m.entries.iter().map(|e| payload(e).len() + 32).sum::<usize>(),
-            Body::Sleep { .. } => 64,
+            Body::Sleep { .. } | Body::Lease { .. } => 64,
         }
     }
 
@@ -226,7 +252,12 @@ pub fn encode_envelope(out: &mut Vec<u8>, e: &Envelope) -> bool {
         floor: e.floor,
         entries: Vec::new(),
     };
+    let mut context = Vec::new();
     let wire = match &e.body {
+        Body::Lease { from, to, term, step } => {
+            put(&mut context, step);
+            WireMessage { to: *to, from: *from, kind: MSG_LEASE, term: term.0, context: &context, ..empty }
+        }
         Body::Raft(m) => {
             let Some(kind) = TYPES.iter().position(|t| *t == m.msg_type) else { return false };
             WireMessage {
@@ -317,6 +348,7 @@ pub fn decode_envelopes(frame: &Bytes) -> Result<Vec<Envelope>, CodecError> {
             MSG_SLEEP | MSG_SLEEP_OK => {
                 Body::Sleep { from: w.from, to: w.to, term: Term(w.term), index: w.index, ok: w.kind == MSG_SLEEP_OK }
             }
+            MSG_LEASE => Body::Lease { from: w.from, to: w.to, term: Term(w.term), step: read(&mut { w.context })? },
             kind => {
                 let Some(msg_type) = TYPES.get(usize::from(kind)) else { return Err(CodecError::Malformed) };
                 let mut m = Message {

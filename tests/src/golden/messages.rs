@@ -1,6 +1,7 @@
 //! Examples of the messages between nodes.
 
 use super::*;
+use crema_shard::message::LeaseStep;
 
 pub(super) fn raft_message(msg_type: MessageType) -> Message {
     Message { msg_type, to: 1 << 32 | 1, from: 1 << 32 | 2, term: 300, ..Message::default() }
@@ -51,6 +52,15 @@ pub(super) fn envelopes() -> Vec<(String, Envelope)> {
     for (name, ok) in [("Sleep", false), ("Sleep ok", true)] {
         let (from, to) = (member(1).id, member(2).id);
         all.push((text(name), envelope(Body::Sleep { from, to, term: Term(300), index: 7, ok })));
+    }
+    let at = crema_core::MonoTime(5_000);
+    for (name, step) in [
+        ("Lease ask", LeaseStep::Ask(at)),
+        ("Lease grant", LeaseStep::Grant(at, 7)),
+        ("Lease revoke", LeaseStep::Revoke),
+        ("Lease release", LeaseStep::Release(at)),
+    ] {
+        all.push((text(name), envelope(Body::Lease { from: member(1).id, to: member(2).id, term: Term(300), step })));
     }
     all
 }

@@ -95,7 +95,7 @@ pub(super) fn campaigns_after(id: Id, of: u64, term: u64) -> usize {
 fn message(e: &Envelope) -> &Message {
     match &e.body {
         Body::Raft(m) => m,
-        Body::Sleep { .. } => unreachable!("groups never sleep in a schedule"),
+        _ => unreachable!("a schedule has no sleep, and no leases of followers"),
     }
 }
 

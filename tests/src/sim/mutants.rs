@@ -30,7 +30,7 @@ const fn hunt(mutant: Mutant, name: &'static str, within: u64) -> Hunt {
 }
 
 /// The bounds are several times the observed numbers.
-pub const HUNTS: [Hunt; 76] = [
+pub const HUNTS: [Hunt; 83] = [
     hunt(Mutant::AckBeforeApply, "ack-before-apply", 20),
     Hunt {
         reads: Some(ReadMode::ReadIndex),
@@ -210,15 +210,24 @@ pub const HUNTS: [Hunt; 76] = [
         load: Load::Collections,
         ..hunt(Mutant::MergeCountsTwice, "merge-counts-twice", 100)
     },
+    hunt(Mutant::CommitWithoutHolder, "commit-without-holder", 20),
+    hunt(Mutant::ReadIgnoresTail, "read-ignores-tail", 20),
+    Hunt { load: Load::Pipelines, ..hunt(Mutant::TailMissesJobs, "tail-misses-jobs", 200) },
+    Hunt { faults: "slowdisk", always: true, ..hunt(Mutant::HolderAheadOfLeader, "holder-ahead-of-leader", 200) },
+    Hunt { faults: "transfer,lag", always: true, ..hunt(Mutant::TransferUnderGrant, "transfer-under-grant", 200) },
+    Hunt { faults: "lag,pause,partition", always: true, ..hunt(Mutant::GrantFromArrival, "grant-from-arrival", 200) },
+    Hunt { faults: "drop,reorder", always: true, ..hunt(Mutant::GrantBeforeCatchUp, "grant-before-catch-up", 200) },
 ];
 
-/// Random faults seldom meet these. `scenarios/merge_mutants.rs` has a scenario that finds each.
-pub const IN_SCENARIOS: [Mutant; 5] = [
+/// Random faults seldom meet these. A scenario finds each.
+pub const IN_SCENARIOS: [Mutant; 7] = [
     Mutant::SealedShardReads,
     Mutant::AbsorbAfterMajority,
     Mutant::MergeDropsDecisions,
     Mutant::MergeJumpsTime,
     Mutant::MergeKeepsLeftToken,
+    Mutant::HolderTrustsItsClock,
+    Mutant::VoteUnderGrant,
 ];
 
 /// Its command-line name.

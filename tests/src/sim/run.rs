@@ -357,6 +357,8 @@ impl<'a> Run<'a> {
             |r: &Self| r.world.ids().iter().all(|n| r.world.host(*n).is_some_and(|h| h.view().not_ready.is_none()));
         self.reach(Duration::from_secs(5), "the cluster is bootstrapped and ready", ready)?;
 
+        // These clients write too much for leases of followers.
+        self.world.conditions.wanted_leases = [0, 1_000, 0, 150][self.plan.seed as usize % 4];
         self.load.active = true;
         let length = self.rng.range(8, 18) * S;
         let first = self.rng.range(10, 500) * MS;

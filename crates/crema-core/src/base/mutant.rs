@@ -168,11 +168,29 @@ pub enum Mutant {
     MergeKeepsLeftToken,
     /// A read of several shards keeps its replies from before a merge.
     MergeCountsTwice,
+    /// A leader commits an entry that a follower with a lease lacks.
+    CommitWithoutHolder,
+    /// A follower reads a key that an unapplied entry writes.
+    ReadIgnoresTail,
+    /// A follower reads although an unapplied entry may change any key.
+    TailMissesJobs,
+    /// A follower with a lease applies an entry before its leader.
+    HolderAheadOfLeader,
+    /// A follower judges expiry only by its own estimate of log time.
+    HolderTrustsItsClock,
+    /// A leader hands over while a follower holds a lease.
+    TransferUnderGrant,
+    /// A deposed leader votes while a follower holds its lease.
+    VoteUnderGrant,
+    /// A follower's lease counts from the arrival of the grant.
+    GrantFromArrival,
+    /// A follower uses a lease although it lacks earlier entries.
+    GrantBeforeCatchUp,
 }
 
 impl Mutant {
     /// All faults.
-    pub const ALL: [Mutant; 81] = [
+    pub const ALL: [Mutant; 90] = [
         Mutant::AckBeforeApply,
         Mutant::ReusedReadContext,
         Mutant::PersistAfterSend,
@@ -254,6 +272,15 @@ impl Mutant {
         Mutant::MergeJumpsTime,
         Mutant::MergeKeepsLeftToken,
         Mutant::MergeCountsTwice,
+        Mutant::CommitWithoutHolder,
+        Mutant::ReadIgnoresTail,
+        Mutant::TailMissesJobs,
+        Mutant::HolderAheadOfLeader,
+        Mutant::HolderTrustsItsClock,
+        Mutant::TransferUnderGrant,
+        Mutant::VoteUnderGrant,
+        Mutant::GrantFromArrival,
+        Mutant::GrantBeforeCatchUp,
     ];
 }
 

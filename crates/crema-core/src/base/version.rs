@@ -21,13 +21,14 @@
 //! | 12 | users and settings in the cluster's table, scripts with the rights of a user, the replies and commands of Redis 8 |
 //! | 13 | staged requests, long requests, and values of 512 MiB |
 //! | 14 | a pause of expiry for imports, and the entries that split and merge shards |
+//! | 15 | leases of followers |
 
 use crate::limits::{MAX_ENCODED_BYTES, MAX_VALUE_BYTES, PLAIN_REQUEST_BYTES, PLAIN_VALUE_BYTES};
 use serde::Serialize;
 
 /// The newest cluster version that this program knows. Clients can use only what an operator has finalised. Raise it for
 /// a new operation, and for each change of what an entry does.
-pub const CLUSTER_VERSION: u32 = 14;
+pub const CLUSTER_VERSION: u32 = 15;
 /// The first cluster version with requests over several shards.
 pub const WIDE_VERSION: u32 = 11;
 /// The first cluster version with users and settings in the table.
@@ -43,6 +44,8 @@ pub const BACKUP_VERSION: u32 = 13;
 pub const PAUSE_VERSION: u32 = 14;
 /// The first one in which shards can split and merge.
 pub const SPLIT_VERSION: u32 = 14;
+/// The first one in which followers get leases.
+pub const FOLLOWER_LEASE_VERSION: u32 = 15;
 
 /// For the tables of operations and commands, which do not compile with another number.
 pub(crate) const fn known(version: u32) -> u32 {

@@ -3,3 +3,4 @@
 pub mod cell;
 pub mod published;
 mod sync;
+pub mod tail;

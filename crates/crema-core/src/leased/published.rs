@@ -1,7 +1,7 @@
 //! The part of a replica that readers outside of its driver share: cell, table and time.
 //!
 //! ```text
-//!   begin() -> Seen      look(op, f) -> Found { answer, expire_at }      clock      finish(Seen, expire_at, clock)
+//!   begin(op) -> Seen    look(op, f) -> Found { answer, expire_at }      clock      finish(Seen, expire_at, clock)
 //! ```
 //!
 //! A read has three calls, so that the simulator can run other events between them. It reads one key. Only the driver
@@ -9,6 +9,7 @@
 
 use crate::error::OpError;
 use crate::leased::cell::{ReadCell, Seen};
+use crate::leased::tail::Tail;
 use crate::limits::request_limits;
 use crate::mutant::{Mutant, planted};
 use crate::operation::Op;
@@ -22,6 +23,9 @@ use std::time::Duration;
 
 /// The driver answers longer reads, because it limits their share of the time.
 const MAX_SCANNED_BYTES: usize = 256 * 1024;
+/// A follower wants a lease if it has had so many more reads than writes. It remembers at most the second number.
+const LEAST_DEMAND: i64 = 32;
+const MOST_DEMAND: i64 = 256;
 
 /// A result that [`Published::finish`] must still confirm.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,6 +40,7 @@ pub struct Found<R> {
 #[derive(Debug)]
 pub struct Published {
     cell: ReadCell,
+    tail: Tail,
     table: ArcSwap<Table>,
     log_time: AtomicU64,
     /// The finalised cluster version.
@@ -43,6 +48,8 @@ pub struct Published {
     clock: AtomicI64,
     used: AtomicBool,
     reads: AtomicU64,
+    /// Recent reads, also those without a lease, less their cost.
+    demand: AtomicI64,
     fresh: AtomicU64,
 }
 
@@ -58,12 +65,14 @@ impl Published {
     pub fn new(table: Arc<Table>, log_time: LogTime) -> Self {
         Published {
             cell: ReadCell::default(),
+            tail: Tail::default(),
             table: ArcSwap::new(table),
             log_time: AtomicU64::new(log_time.0),
             version: AtomicU32::new(crate::version::CLUSTER_VERSION),
             clock: AtomicI64::new(0),
             used: AtomicBool::new(false),
             reads: AtomicU64::new(0),
+            demand: AtomicI64::new(0),
             fresh: AtomicU64::new(0),
         }
     }
@@ -73,6 +82,11 @@ impl Published {
     /// The cell, for its one writer.
     pub fn cell(&self) -> &ReadCell {
         &self.cell
+    }
+
+    /// The tail, for the same writer. It is empty unless a follower holds a lease.
+    pub fn tail(&self) -> &Tail {
+        &self.tail
     }
 
     pub(crate) fn set_table(&self, table: &Arc<Table>) {
@@ -110,14 +124,31 @@ impl Published {
         self.used.load(Ordering::Relaxed) && self.used.swap(false, Ordering::Relaxed)
     }
 
+    /// Whether a lease would save a follower more than it costs.
+    pub fn is_mostly_read(&self) -> bool {
+        let demand = self.demand.load(Ordering::Relaxed).clamp(-MOST_DEMAND, MOST_DEMAND);
+        self.demand.store(demand, Ordering::Relaxed);
+        demand >= LEAST_DEMAND
+    }
+
+    /// Counts writes, or messages for a lease, against the reads.
+    pub fn count_cost(&self, reads: usize) {
+        self.demand.fetch_sub(reads as i64, Ordering::Relaxed);
+    }
+
     // ---- the readers' side -------------------------------------------------------------------------------------
 
     /// Begins a read.
-    pub fn begin(&self) -> Option<Seen> {
+    pub fn begin(&self, op: &Op<'_>) -> Option<Seen> {
         if planted(Mutant::CellLoadedOnce) {
             return Some(Seen::default());
         }
-        self.cell.begin()
+        let Some(seen) = self.cell.begin() else {
+            self.used.store(true, Ordering::Relaxed);
+            self.demand.fetch_add(1, Ordering::Relaxed);
+            return None;
+        };
+        (!self.tail.may_write(op.key()?)).then_some(seen)
     }
 
     /// Whether readers can answer the operation: it reads one key, without regard to time.
@@ -169,7 +200,7 @@ impl Published {
     pub fn finish(&self, seen: Seen, expire_at: u64, clock: MonoTime) -> bool {
         if expire_at != 0 {
             let estimate = LogClock::from_bits(self.clock.load(Ordering::Acquire)).at(clock);
-            if has_expired(expire_at, estimate.0) {
+            if has_expired(expire_at, estimate.0) || self.tail.may_have_expired(expire_at) {
                 return false;
             }
         }
@@ -183,6 +214,7 @@ impl Published {
         // The clock chooses one read of 16, so that threads rarely write to the same cache line.
         if counts && clock.0.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 60 == 0 {
             self.reads.fetch_add(16, Ordering::Relaxed);
+            self.demand.fetch_add(16, Ordering::Relaxed);
         }
         counts
     }
@@ -211,7 +243,7 @@ impl Published {
 
     /// All three steps.
     pub fn read(&self, op: &Op<'_>, clock: impl FnOnce() -> MonoTime) -> Option<Reply> {
-        let seen = self.begin()?;
+        let seen = self.begin(op)?;
         let found = self.observe(op)?;
         self.finish(seen, found.expire_at, clock()).then_some(found.answer)
     }
@@ -275,24 +307,24 @@ mod tests {
         r.put("k", "v", 0);
         let c = r.p.cell();
         c.open(3, 1, at(10).0);
-        let seen = r.p.begin().unwrap();
+        let seen = r.p.cell().begin().unwrap();
         assert!(r.p.finish(seen, 0, at(1)));
         c.close();
         c.open(3, 1, at(10).0);
         assert!(!r.p.finish(seen, 0, at(1)), "closed and open again, even in the same term");
-        let seen = r.p.begin().unwrap();
+        let seen = r.p.cell().begin().unwrap();
         c.open(4, 1, at(10).0);
         assert!(!r.p.finish(seen, 0, at(1)), "another term");
-        let seen = r.p.begin().unwrap();
+        let seen = r.p.cell().begin().unwrap();
         c.open(4, 2, at(10).0);
         assert!(!r.p.finish(seen, 0, at(1)), "another epoch");
-        let seen = r.p.begin().unwrap();
+        let seen = r.p.cell().begin().unwrap();
         c.changing();
-        assert_eq!(r.p.begin(), None, "half of a change");
+        assert_eq!(r.p.cell().begin(), None, "half of a change");
         assert!(!r.p.finish(seen, 0, at(1)));
         c.changed();
         assert!(!r.p.finish(seen, 0, at(1)));
-        assert!(r.p.begin().is_some());
+        assert!(r.p.cell().begin().is_some());
     }
 
     #[test]
@@ -330,7 +362,7 @@ mod tests {
         r.p.retire();
         assert_eq!(r.p.read_relaxed(&op, None, at(50)), None);
         r.p.cell().open(1, 1, u64::MAX);
-        assert_eq!(r.p.begin(), None, "retired forever");
+        assert_eq!(r.p.cell().begin(), None, "retired forever");
     }
 
     #[test]

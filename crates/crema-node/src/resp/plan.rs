@@ -9,7 +9,7 @@
 //!
 //! Pure: no socket and no waiting, and the clock is an argument.
 //!
-//! **Reads of one key** are answered here if this node leads the shard and its lease holds. If the read must follow an
+//! **Reads of one key** are answered here if this node's replica of the shard holds a lease. If the read must follow an
 //! earlier request of the connection, it goes to the driver.
 //!
 //! **Listeners.** The proxying listener sends each command to all its shards. On the cluster listener, the keys of a
@@ -212,7 +212,7 @@ fn read_here(ctx: &Context<'_>, state: &mut ClientState, row: &Row, op: &Op<'_>,
     let shard = op.slot().and_then(|slot| ctx.view.shard_of(slot));
     let published = shard.and_then(|shard| ctx.view.shard(shard)?.published.as_deref());
     let Some(published) = published.filter(|_| ctx.may_read(shard)) else { return false };
-    let Some(seen) = published.begin() else { return false };
+    let Some(seen) = published.begin(op) else { return false };
     let (from, proto) = (out.len(), state.proto);
     // Copied only once, into the output, and removed if the read does not count.
     let (mut grant, mut fits) = (None, true);

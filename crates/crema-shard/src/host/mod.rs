@@ -302,6 +302,9 @@ impl Host {
             Input::ChangeVoters(request) => self.change_voters(now, request),
             Input::Drain => {
                 self.draining = true;
+                for shard in Vec::from_iter(self.replicas.iter().map(|replica| replica.shard())) {
+                    self.replicas.with(shard, &mut self.out, |replica, out| replica.release_lease_for_good(now, out));
+                }
                 self.next_ask = now.mono;
             }
             Input::TransferLeader { shard, to } => self.transfer_leader(shard, to),

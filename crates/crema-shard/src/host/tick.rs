@@ -106,7 +106,8 @@ impl Host {
 
     /// The next [`Input::Tick`].
     pub fn tick_input(&self) -> Input {
-        let used = |r: &&Replica| r.leadership().leads && r.published().is_some_and(|p| p.take_used());
+        let used =
+            |r: &&Replica| r.published().is_some_and(|p| p.take_used() && (r.leadership().leads || p.is_mostly_read()));
         Input::Tick { leases_used: self.replicas.awake().filter(used).map(Replica::shard).collect() }
     }
 

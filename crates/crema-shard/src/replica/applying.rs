@@ -224,6 +224,7 @@ impl Replica {
                 if self.leadership.leads {
                     self.memory.delay(applied.need_memory);
                 }
+                self.published().inspect(|published| published.count_cost(applied.outcomes.len()));
                 self.take_cuts(&applied.cuts);
                 if let Machine::Data(machine) = &mut self.machine
                     && let Some(child) = machine.take_child()

@@ -71,6 +71,7 @@ impl Replica {
         self.send_snapshot(now, out);
         self.checkpoint(out);
         self.sweep(out);
+        self.grant_leases(now, out);
         self.publish(now);
         self.discard(out);
     }
@@ -195,6 +196,16 @@ impl Replica {
 
     fn send(&mut self, mut m: Message, now: Now, out: &mut Effects) {
         let Some(voter) = self.member(m.to) else { return };
+        if self.grants.has_holders() {
+            if m.msg_type == MessageType::MsgTimeoutNow && !planted(Mutant::TransferUnderGrant) {
+                // A forced vote ignores promises. The end of the last grant repeats this message.
+                return self.revoke_grants(now, out);
+            }
+            if m.commit > self.applied().0 && !planted(Mutant::HolderAheadOfLeader) {
+                // A holder must not show a write before the leader does.
+                (m.commit, m.commit_term) = (self.applied().0, 0);
+            }
+        }
         if m.msg_type == MessageType::MsgSnapshot {
             let Some(members) = self.snapshots.announced(m.to, now) else { return };
             announce(&mut m, members);

@@ -108,6 +108,7 @@ impl Replica {
             }
             self.counts.elections += 1;
             self.list_followers();
+            self.grants = Default::default();
             self.count_unapplied_entries();
             self.find_unapplied_split();
             // The empty entry that starts a leadership counts as a proposal. None of its messages has left yet.

@@ -148,7 +148,7 @@ impl Promise {
     }
 }
 
-/// Decides whether a leader renews its lease.
+/// Decides whether a replica renews its lease.
 #[derive(Debug, Default)]
 pub(super) struct Renewal {
     mode: ReadMode,
@@ -162,6 +162,11 @@ impl Renewal {
     pub(super) fn new(mode: ReadMode) -> Self {
         Renewal { mode, ..Renewal::default() }
     }
+
+    /// Whether reads have wanted a lease since the last call.
+    pub(super) fn take_wanted(&mut self) -> bool {
+        std::mem::take(&mut self.used) && self.mode == ReadMode::Lease
+    }
 }
 
 impl Replica {
@@ -172,24 +177,26 @@ impl Replica {
 
     /// Whether it must not vote for another candidate.
     pub fn promised(&self, now: Now) -> bool {
-        self.promise.binds(now.mono) && !planted(Mutant::NoPromise)
+        self.promise.binds(now.mono) && !planted(Mutant::NoPromise) || self.grants.binds(now.mono) && !self.leads()
     }
 
     /// A leader must have applied everything that earlier leaders acknowledged.
-    fn may_lease(&self) -> bool {
+    pub(super) fn may_lease(&self) -> bool {
         self.renewal.mode == ReadMode::Lease
             && self.leads_with_all_applied()
             && self.leadership.term == self.term()
             && !self.asleep()
     }
 
-    pub(super) fn publish(&self, now: Now) {
+    pub(super) fn publish(&mut self, now: Now) {
+        let as_leader = (self.may_lease() && !self.leader.lease.suspended()).then(|| self.leader.lease.until());
+        let until = self.publish_tail(now.mono).or(as_leader);
         let Machine::Data(machine) = &self.machine else { return };
         let is_current = !machine.has_prepared_effects() && !machine.hides_keys() && self.caches_are_current(now.mono);
-        if self.may_lease() && !self.leader.lease.suspended() && is_current {
+        if let Some(until) = until.filter(|_| is_current) {
             let published = machine.published();
             published.set_clock(self.clock.running());
-            published.cell().open(self.raw.raft.term, machine.epoch().0, self.leader.lease.until().0);
+            published.cell().open(self.raw.raft.term, machine.epoch().0, until.0);
         } else {
             self.close_cell();
         }
@@ -213,7 +220,7 @@ impl Replica {
 
     /// Renews the lease while reads use it.
     pub(super) fn keep_lease(&mut self, now: Now) {
-        if std::mem::take(&mut self.renewal.used) && self.may_lease() {
+        if self.renewal.take_wanted() && self.may_lease() {
             self.renew_lease(now);
         }
         self.renewal.was_renewing = self.holds_lease(now) && self.reading.in_round();

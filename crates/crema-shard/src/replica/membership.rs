@@ -136,6 +136,8 @@ impl Replica {
     pub(super) fn members_changed(&mut self) {
         self.expected.senders.retain(|s| self.members.get(s.id).is_none());
         self.list_followers();
+        self.forget_lease();
+        self.forget_removed_holders();
         self.snapshots.keep_if(|to| self.members.get(to).is_some());
         self.fix_election_timeout();
     }

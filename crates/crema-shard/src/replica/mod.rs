@@ -47,6 +47,8 @@ mod chunks;
 mod clock;
 pub mod durable;
 mod flush;
+mod follower_lease;
+mod grants;
 mod holds;
 mod home;
 mod leading;
@@ -179,6 +181,8 @@ pub struct Replica {
     expected: Expected,
     leadership: Leadership,
     promise: Promise,
+    follower_lease: follower_lease::FollowerLease,
+    grants: grants::Grants,
     succession: Option<Succession>,
     sleep: Sleep,
     children: split::Children,
@@ -336,6 +340,8 @@ impl Replica {
             expected: Expected::default(),
             leadership: Leadership { term: Term(0), leader: None, leads: false },
             promise: Promise::default(),
+            follower_lease: Default::default(),
+            grants: Default::default(),
             succession: None,
             sleep: Sleep::default(),
             children: Default::default(),
@@ -480,7 +486,7 @@ impl Replica {
         }
         let sender = match &envelope.body {
             Body::Raft(m) => ReplicaId(m.from),
-            Body::Sleep { from, .. } => *from,
+            Body::Sleep { from, .. } | Body::Lease { from, .. } => *from,
         };
         let from_leader = envelope.is_from_leader();
         if self.empty && !from_leader {
@@ -493,6 +499,9 @@ impl Replica {
         match envelope.body {
             Body::Sleep { from, term, index, ok: false, .. } => self.asked_to_sleep(from, term, index, out),
             Body::Sleep { from, term, index, ok: true, .. } => self.sleeper_agreed(from, term, index),
+            Body::Lease { from, term, step, .. } => {
+                self.take_lease_step((from, process), term, step, envelope.log_time, now, out)
+            }
             Body::Raft(m) => {
                 let last = self.raw.raft.raft_log.last_index();
                 if m.msg_type == MessageType::MsgHeartbeat && m.term >= self.raw.raft.term && m.commit > last {
@@ -525,7 +534,7 @@ impl Replica {
                 } else if !from_leader {
                     self.clock.hear_voter(envelope.log_time, now);
                 }
-                let m = match m.msg_type {
+                let mut m = match m.msg_type {
                     MessageType::MsgSnapshot => match self.take_announcement(m, out) {
                         Some(m) => m,
                         None => return,
@@ -544,6 +553,7 @@ impl Replica {
                     && self.leads()
                 {
                     self.leader.pacing.acknowledged(sender, m.index, now.mono);
+                    m.index = self.limit_acknowledgement(sender, m.index);
                 }
                 // Errors concern unknown peers, or types that peers never send.
                 let _ = self.raw.step(m);
@@ -588,6 +598,7 @@ impl Replica {
         }
         self.continue_succession(now);
         self.count_lost_lease(now);
+        self.review_grants(now, out);
         self.expire_reads(now, out);
         self.release_answers(now.mono, out);
         self.expire_incoming(now.mono);
@@ -605,6 +616,8 @@ impl Replica {
             self.keep_waiters(now);
             self.propose_digest_check(now);
             self.maybe_invite_to_sleep(out);
+        } else {
+            self.keep_follower_lease(now, out);
         }
         self.discard(out);
     }

@@ -66,6 +66,13 @@ impl Pacing {
         }
     }
 
+    /// How much longer this follower needs than the fastest one.
+    pub(super) fn extra_delay(&self, id: u64, now: MonoTime) -> Duration {
+        let own = self.followers.iter().find(|follower| follower.id == id).map(|follower| follower.delay(now));
+        let least = self.followers.iter().map(|follower| follower.delay(now)).min();
+        own.zip(least).map_or(Duration::ZERO, |(own, least)| own - least)
+    }
+
     pub(super) fn tick(&mut self) {
         self.followers.iter_mut().for_each(|follower| follower.delay -= follower.delay / DECAY_PARTS);
     }
@@ -95,7 +102,8 @@ impl Replica {
     pub(super) fn pace(&mut self, bytes: usize, now: MonoTime) {
         let pacing = &self.leader.pacing;
         let bytes = pacing.deferred_bytes + bytes + ENTRY_BYTES;
-        let needs_all = now < pacing.rests_until || self.shard.is_meta() || self.members.is_joint();
+        let needs_all =
+            now < pacing.rests_until || self.shard.is_meta() || self.members.is_joint() || self.grants.has_holders();
         if !pacing.is_node_busy || needs_all || bytes > MAX_DEFERRED_BYTES {
             self.send_deferred();
         } else if self.has_deferred() || self.defer_slowest(now) {

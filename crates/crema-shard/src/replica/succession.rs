@@ -12,7 +12,7 @@
 
 use super::Replica;
 use crate::members::Member;
-use crema_core::{NodeId, Now, Process, ReplicaId};
+use crema_core::{MonoTime, NodeId, Now, Process, ReplicaId};
 use raft::{INVALID_ID, StateRole};
 
 /// How often each voter has its turn.
@@ -30,12 +30,13 @@ pub(super) struct Succession {
 }
 
 impl Replica {
-    /// A process has ended. If it led this group, ends the promise to it. Returns whether that is the case.
+    /// A process has ended. If it led this group, ends the promise to it. Returns whether it has led, or held a lease.
     pub fn process_ended(&mut self, node: NodeId, process: Process, now: Now) -> bool {
         self.tracker_ended(process);
         self.waiters_ended(process, now);
+        let was_holder = self.end_grants_to(process, MonoTime(u64::MAX));
         if self.cannot_serve() || !self.promise.end(node, process) {
-            return false;
+            return was_holder;
         }
         self.wake_if_asleep();
         if self.seek_successor(node) {

@@ -2,7 +2,7 @@
 
 use super::options::Block;
 use super::{BREAK_AFTER, Event, Input, Link, MS, S, World};
-use crate::message::{KIND_LOG, KIND_RAFT, KIND_RELAYED};
+use crate::message::{Envelope, KIND_LOG, KIND_RAFT, KIND_RELAYED, encode_envelope};
 use crate::{Channel, Input as HostInput, LeaderHint};
 use bytes::Bytes;
 use crema_core::NodeId;
@@ -164,6 +164,13 @@ impl World {
             let process = self.nodes[&hint.leader].process;
             self.at(at, Event::Hint { to: node, process, hint });
         }
+    }
+
+    /// Delivers a message of a group, as if `peer` had sent it.
+    pub fn hear_envelope(&mut self, to: NodeId, peer: NodeId, envelope: &Envelope) {
+        let (mut frame, process) = (vec![KIND_RAFT], self.identity(peer));
+        encode_envelope(&mut frame, envelope);
+        self.input(to, HostInput::Frame { peer, process, channel: Channel::Urgent, frame: frame.into() });
     }
 
     /// Sends false gossip about a leader.

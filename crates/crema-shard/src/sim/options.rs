@@ -122,6 +122,8 @@ pub struct Conditions {
     pub lags: BTreeMap<(NodeId, NodeId), u64>,
     /// Steps of connections that stall for up to 1.5 s.
     pub stalled: u64,
+    /// Ticks in which all replicas of a node want leases, whatever their clients do.
+    pub wanted_leases: u64,
     /// Delay of gossip. `None`: no gossip.
     pub gossip: Option<(u64, u64)>,
     /// Whether parent processes report the end of nodes.
@@ -148,6 +150,7 @@ impl Default for Conditions {
             stuck_disks: BTreeMap::new(),
             lags: BTreeMap::new(),
             stalled: 0,
+            wanted_leases: 0,
             gossip: Some((20 * MS, 400 * MS)),
             reports: true,
         }

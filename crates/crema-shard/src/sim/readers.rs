@@ -102,15 +102,14 @@ impl World {
             self.at(at, Event::Reader(id));
             return;
         }
+        let op = OpsRef::parse(&reader.request.ops).ok().and_then(|ops| ops.iter().next());
         let next = match std::mem::replace(&mut reader.stage, Stage::Begin) {
-            Stage::Begin => reader.published.begin().map(Stage::Value),
+            Stage::Begin => op.and_then(|op| reader.published.begin(&op)).map(Stage::Value),
             Stage::Value(seen) => {
-                let op = OpsRef::parse(&reader.request.ops).ok().and_then(|ops| ops.iter().next());
                 op.and_then(|op| reader.published.observe(&op)).map(|found| Stage::Finish(seen, found))
             }
             Stage::Relaxed(age) => {
                 let clock = self.nodes[&reader.node].clock.now(self.now).mono;
-                let op = OpsRef::parse(&reader.request.ops).ok().and_then(|ops| ops.iter().next());
                 if let Some(reply) = op.and_then(|op| reader.published.read_relaxed(&op, age, clock)) {
                     return self.read_done(&reader, reply);
                 }

@@ -67,7 +67,17 @@ impl World {
             self.give(id, &mut host, now, input);
         }
         if now.mono >= host.next_tick() {
-            let tick = host.tick_input();
+            let tick = match self.conditions.wanted_leases > 0 && self.rng.permille(self.conditions.wanted_leases) {
+                true => HostInput::Tick {
+                    leases_used: host
+                        .replicas()
+                        .awake()
+                        .map(|replica| replica.shard())
+                        .filter(|shard| !shard.is_meta())
+                        .collect(),
+                },
+                false => host.tick_input(),
+            };
             host.handle(now, tick);
         }
         let mut dropped: BTreeSet<(NodeId, Channel)> = BTreeSet::new();

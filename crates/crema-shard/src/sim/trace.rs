@@ -138,6 +138,7 @@ fn describe(out: &mut String, channel: Channel, frame: &Bytes) {
                         m.entries.len(),
                         if m.reject { " reject" } else { "" }
                     ),
+                    Body::Lease { term, step, .. } => write!(out, "[{:?} {step:?} t{term}] ", e.shard),
                     Body::Sleep { term, index, ok, .. } => {
                         write!(out, "[{:?} {} t{term} i{index}] ", e.shard, if *ok { "SleepOk" } else { "Sleep" })
                     }

@@ -29,7 +29,7 @@ fn readers_of_a_paused_leader_return_no_stale_values() {
     s.wait(5_000, "another leader", |w| w.leader(SHARD).is_some_and(|n| n != leader));
     s.expect(other, "k", set("new"), Reply::Ok);
     // Only the clock shows the end of the lease.
-    assert!(p.begin().is_some(), "the driver is paused");
+    assert!(p.cell().begin().is_some(), "the driver is paused");
     for r in held.iter().chain(&readers(&p)) {
         assert_eq!(finish(&s, leader, &p, r), None);
     }

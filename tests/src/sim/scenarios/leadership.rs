@@ -60,7 +60,7 @@ fn a_leader_in_a_minority_answers_only_until_its_lease_ends() {
     let mut s = Scenario::new();
     let leader = s.leader();
     s.expect(leader, "k", set("old"), Reply::Ok);
-    let lease = s.published(leader).begin().expect("the write renewed the lease").bound;
+    let lease = s.published(leader).cell().begin().expect("the write renewed the lease").bound;
     s.world.isolate(leader);
     let [other, _] = s.others(leader);
     let mut reads = Vec::new();

@@ -18,7 +18,7 @@ fn get() -> Op<'static> {
 
 /// One before and one after it read the value.
 pub(super) fn readers(p: &Published) -> [Reader; 2] {
-    let begin = || p.begin().expect("the cell is open");
+    let begin = || p.begin(&get()).expect("the cell is open");
     [Reader::Begun(begin()), Reader::Found(begin(), p.observe(&get()).expect("a key of the shard"))]
 }
 
@@ -51,7 +51,7 @@ fn readers_from_before_a_leader_transfer_return_no_values() {
     for r in &held {
         assert_eq!(finish(&s, leader, &p, r), None);
     }
-    assert!(p.begin().is_none());
+    assert!(p.begin(&get()).is_none());
     assert!(s.replica(leader).is_some_and(|r| r.leadership().leads), "it does not know yet that another leads");
     s.world.blocks.clear();
     s.expect(to, "k", set("new"), Reply::Ok);
@@ -59,7 +59,7 @@ fn readers_from_before_a_leader_transfer_return_no_values() {
     s.run(150);
     s.transfer_leadership(leader);
     s.expect(leader, "k", set("newer"), Reply::Ok);
-    assert!(p.begin().is_some());
+    assert!(p.begin(&get()).is_some());
     for r in &held {
         assert_eq!(finish(&s, leader, &p, r), None);
     }

@@ -12,7 +12,7 @@ use crema_shard::sim::key_ref;
 
 /// `holds` gets a seed.
 #[track_caller]
-fn finds(mutant: Mutant, holds: impl Fn(u64) -> bool) {
+pub(super) fn finds(mutant: Mutant, holds: impl Fn(u64) -> bool) {
     assert!(IN_SCENARIOS.contains(&mutant));
     assert!((1..=6).all(&holds), "without the mutant");
     plant(Some(mutant));

@@ -6,6 +6,7 @@ mod damage;
 mod disk;
 mod expiry;
 mod flow;
+mod follower_leases;
 mod large;
 mod leadership;
 mod leases;

@@ -322,7 +322,7 @@ fn installing_replaces_everything_but_what_readers_hold() {
     r.m.begin_snapshot().unwrap();
     let published = r.m.published().clone();
     published.cell().open(1, 1, u64::MAX);
-    let seen = published.begin().unwrap();
+    let seen = published.cell().begin().unwrap();
     let former = r.m.install(restore(&chunks).unwrap());
     assert_eq!(former.keys(), 1);
     assert!(Arc::ptr_eq(&published, r.m.published()));

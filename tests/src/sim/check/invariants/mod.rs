@@ -5,6 +5,7 @@
 mod committed;
 mod durable;
 mod election_safety;
+mod follower_lease;
 mod gone;
 mod lease;
 mod log_matching;
@@ -134,6 +135,7 @@ impl Default for Invariants {
                 Box::new(votes::Votes::default()),
                 Box::new(durable::Durable),
                 Box::new(lease::OneLease),
+                Box::new(follower_lease::FollowerLease),
                 Box::new(ready::Ready),
                 Box::new(membership::Membership::default()),
                 Box::new(gone::Gone::default()),

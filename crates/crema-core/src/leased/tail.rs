@@ -1,0 +1,88 @@
+//! The entries that a follower has, but has not applied. Other replicas may show their changes already. So readers must
+//! not use the keys that they write. See `docs/design/follower-leases.md`.
+
+use crate::key::KeyRef;
+use crate::log::codec::{EntryBody, decode_entry};
+use crate::mutant::{Mutant, planted};
+use crate::operation::{Effects, Op};
+use crate::time::{LogTime, has_expired};
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU64, Ordering::Acquire, Ordering::Release};
+use xxhash_rust::xxh3::xxh3_64;
+
+/// Keys with the same bucket hide each other.
+const BUCKETS: usize = 1024;
+
+/// One thread changes it.
+#[derive(Debug, Default)]
+pub struct Tail {
+    /// For each bucket, the last entry that writes one of its keys. Most replicas never need them.
+    written: OnceLock<Box<[AtomicU64; BUCKETS]>>,
+    applied: AtomicU64,
+    /// The leader's log time is not later.
+    horizon: AtomicU64,
+}
+
+impl Tail {
+    /// Takes the next entry. Returns `false` if it may change other keys than it names.
+    pub fn push(&self, index: u64, entry: &[u8]) -> bool {
+        let Ok(entry) = decode_entry(entry) else { return false };
+        self.raise_horizon(entry.stamp);
+        match entry.body {
+            EntryBody::Batch(requests) => {
+                requests.iter().all(|request| request.ops.iter().all(|op| self.mark(index, op)))
+            }
+            EntryBody::OpenSession { .. }
+            | EntryBody::Advance
+            | EntryBody::CheckDigest { .. }
+            | EntryBody::SetLimits(_)
+            | EntryBody::SetHeadroom(_)
+            | EntryBody::Remove { expired_only: true, .. } => true,
+            _ => planted(Mutant::TailMissesJobs),
+        }
+    }
+
+    fn mark(&self, index: u64, op: Op<'_>) -> bool {
+        match op {
+            Op::ScriptEffects(effects) => Effects(effects.writes).iter().all(|op| self.mark(index, op)),
+            _ if !op.is_write() || op.is_condition() => true,
+            _ if !op.runs_on_drafts() || op.depends_on_waiters() || op.keys().next().is_none() => false,
+            _ => {
+                let written = self.written.get_or_init(|| Box::new([const { AtomicU64::new(0) }; BUCKETS]));
+                op.keys().for_each(|key| written[bucket(key)].store(index, Release));
+                true
+            }
+        }
+    }
+
+    /// The entries up to this one have left the tail.
+    pub fn set_applied(&self, index: u64) {
+        self.applied.store(index, Release);
+    }
+
+    /// Keys that expire before this time may have expired at the leader.
+    pub fn raise_horizon(&self, time: LogTime) {
+        self.horizon.fetch_max(time.0, Release);
+    }
+
+    /// Close the cell first.
+    pub fn clear(&self) {
+        self.written.get().into_iter().flat_map(|all| all.iter()).for_each(|index| index.store(0, Release));
+        self.horizon.store(0, Release);
+    }
+
+    /// A reader asks this before it reads the value.
+    #[inline]
+    pub(super) fn may_write(&self, key: KeyRef<'_>) -> bool {
+        self.written.get().is_some_and(|all| all[bucket(key)].load(Acquire) > self.applied.load(Acquire))
+            && !planted(Mutant::ReadIgnoresTail)
+    }
+
+    pub(super) fn may_have_expired(&self, expire_at: u64) -> bool {
+        has_expired(expire_at, self.horizon.load(Acquire)) && !planted(Mutant::HolderTrustsItsClock)
+    }
+}
+
+fn bucket(key: KeyRef<'_>) -> usize {
+    xxh3_64(key.bytes) as usize % BUCKETS
+}
