@@ -1,7 +1,7 @@
 //! Examples of the messages between nodes.
 
 use super::*;
-use crema_shard::message::LeaseStep;
+use crema_shard::message::{InterestStep, LeaseStep};
 
 pub(super) fn raft_message(msg_type: MessageType) -> Message {
     Message { msg_type, to: 1 << 32 | 1, from: 1 << 32 | 2, term: 300, ..Message::default() }
@@ -259,6 +259,7 @@ pub(super) fn controls() -> impl IntoIterator<Item = (&'static str, Control)> {
         Control::United { 0: super::united() },
         Control::Load { 0: load() },
         Control::BacksUp { 0: true },
+        Control::Interest { 0: InterestStep::List(crema_core::MonoTime(5_000), vec![7, 300]) },
     ]
 }
 

@@ -220,7 +220,7 @@ pub const HUNTS: [Hunt; 83] = [
 ];
 
 /// Random faults seldom meet these. A scenario finds each.
-pub const IN_SCENARIOS: [Mutant; 7] = [
+pub const IN_SCENARIOS: [Mutant; 8] = [
     Mutant::SealedShardReads,
     Mutant::AbsorbAfterMajority,
     Mutant::MergeDropsDecisions,
@@ -228,6 +228,7 @@ pub const IN_SCENARIOS: [Mutant; 7] = [
     Mutant::MergeKeepsLeftToken,
     Mutant::HolderTrustsItsClock,
     Mutant::VoteUnderGrant,
+    Mutant::SubscribeUnderLease,
 ];
 
 /// Its command-line name.

@@ -186,11 +186,13 @@ pub enum Mutant {
     GrantFromArrival,
     /// A follower uses a lease although it lacks earlier entries.
     GrantBeforeCatchUp,
+    /// A client subscribes while other nodes use a list without its channel.
+    SubscribeUnderLease,
 }
 
 impl Mutant {
     /// All faults.
-    pub const ALL: [Mutant; 90] = [
+    pub const ALL: [Mutant; 91] = [
         Mutant::AckBeforeApply,
         Mutant::ReusedReadContext,
         Mutant::PersistAfterSend,
@@ -281,6 +283,7 @@ impl Mutant {
         Mutant::VoteUnderGrant,
         Mutant::GrantFromArrival,
         Mutant::GrantBeforeCatchUp,
+        Mutant::SubscribeUnderLease,
     ];
 }
 

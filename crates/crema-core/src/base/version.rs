@@ -21,7 +21,7 @@
 //! | 12 | users and settings in the cluster's table, scripts with the rights of a user, the replies and commands of Redis 8 |
 //! | 13 | staged requests, long requests, and values of 512 MiB |
 //! | 14 | a pause of expiry for imports, and the entries that split and merge shards |
-//! | 15 | leases of followers |
+//! | 15 | leases of followers, and lists of channels between nodes |
 
 use crate::limits::{MAX_ENCODED_BYTES, MAX_VALUE_BYTES, PLAIN_REQUEST_BYTES, PLAIN_VALUE_BYTES};
 use serde::Serialize;
@@ -46,6 +46,8 @@ pub const PAUSE_VERSION: u32 = 14;
 pub const SPLIT_VERSION: u32 = 14;
 /// The first one in which followers get leases.
 pub const FOLLOWER_LEASE_VERSION: u32 = 15;
+/// The first one in which nodes lend the lists of their channels.
+pub const INTEREST_VERSION: u32 = 15;
 
 /// For the tables of operations and commands, which do not compile with another number.
 pub(crate) const fn known(version: u32) -> u32 {

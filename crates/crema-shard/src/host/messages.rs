@@ -2,10 +2,12 @@
 
 use super::Host;
 use crate::input::ShardRequest;
-use crate::message::{Answer, NodeRequest, Ticket};
+use crate::message::{Answer, Control, InterestStep, NodeRequest, Ticket};
 use crate::pubsub;
+use crate::replica::ReadMode;
 use bytes::Bytes;
-use crema_core::{Now, Outcome, ShardId};
+use crema_core::version::INTEREST_VERSION;
+use crema_core::{NodeId, Now, Outcome, ShardId};
 
 /// A poll handles no further messages after so many deliveries.
 const MAX_DELIVERIES_PER_POLL: usize = 16 * 1024;
@@ -37,7 +39,31 @@ impl Host {
         }
     }
 
+    /// Lists of channels are lent by the clock.
+    fn uses_interests(&self) -> bool {
+        self.config.read_mode == ReadMode::Lease
+            && self.state.as_ref().is_some_and(|state| state.cluster_version >= INTEREST_VERSION)
+    }
+
+    pub(super) fn keep_interests(&mut self, now: Now) {
+        let may_ask = self.uses_interests();
+        let nodes = self.peers.iter().filter(|(_, peer)| may_ask && peer.live_since.is_some()).map(|(node, _)| *node);
+        self.pubsub.keep_interests(nodes, &self.config.timing, now.mono);
+    }
+
+    pub(super) fn take_interest(&mut self, from: NodeId, step: InterestStep, now: Now) {
+        if self.uses_interests() {
+            self.pubsub.take_interest(from, step, &self.config.timing, now.mono);
+        }
+    }
+
     pub(super) fn handle_delayed_messages(&mut self, now: Now) {
+        while let Some(request) = self.pubsub.next_subscription() {
+            self.submit_pubsub(now, request);
+        }
+        for (node, step) in self.pubsub.take_steps() {
+            self.control(node, &Control::Interest(step));
+        }
         while self.out.deliveries.len() < MAX_DELIVERIES_PER_POLL
             && let Some(request) = self.delayed.pop_front()
         {

@@ -269,6 +269,7 @@ impl Host {
 
     /// A node answers again: routes groups there if our replica follows it.
     fn node_back(&mut self, now: Now, node: NodeId) {
+        self.pubsub.node_back(node);
         let incarnation = self.peers.get(&node).map(|p| p.process.incarnation);
         let follow: Vec<(ShardId, Term)> = self
             .replicas

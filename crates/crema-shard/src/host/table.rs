@@ -86,6 +86,7 @@ impl Host {
             Control::Divided(report) => self.take_divided(report),
             Control::United(report) => self.take_united(report),
             Control::Load(load) => self.shaping.rules.hear(from, load, now.mono),
+            Control::Interest(step) => self.take_interest(from, step, now),
             Control::BacksUp(goes_on) => self.note_backup(from, goes_on, now),
             Control::Replace { replicas } => self.replace(from, incarnation, replicas),
             Control::Approve { round, nodes, approved } => self.take_approve(from, round, &nodes, approved, now),

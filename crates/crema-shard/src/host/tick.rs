@@ -37,6 +37,7 @@ impl Host {
             self.tick_backups(now);
             self.send_for_waits();
             self.pubsub.tick(now.mono, &mut self.out.completions);
+            self.keep_interests(now);
             self.expire_rounds(now, INDEX_TIMEOUT);
             self.check_heartbeats(now);
             self.watch_disk(now);

@@ -6,7 +6,7 @@ use crate::limits::{MAX_NODES, MAX_REPLICAS, MAX_SHARDS, bounded_vec};
 use bytes::Bytes;
 use crema_core::extras::splits::{Birth, Merge};
 use crema_core::wire::put;
-use crema_core::{CodecError, Epoch, Incarnation, NodeId, ReplicaId, ShardId, Term};
+use crema_core::{CodecError, Epoch, Incarnation, MonoTime, NodeId, ReplicaId, ShardId, Term};
 use serde::{Deserialize, Serialize};
 
 /// [`Usage`] before cluster version 8.
@@ -293,6 +293,24 @@ pub enum Control {
     Load(super::Load),
     /// Whether the sender makes a backup. It repeats this until the end. No shard splits or merges meanwhile.
     BacksUp(bool),
+    /// Needs cluster version 15.
+    Interest(InterestStep),
+}
+
+/// Limit of [`InterestStep::List`].
+pub const MAX_LISTED_CHANNELS: usize = 1024;
+
+/// A message about the list of a node's channels. Each answer repeats the time of its question.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum InterestStep {
+    /// Asks for the list.
+    Ask(MonoTime),
+    /// The hashes of the sender's channels. It has no patterns.
+    List(MonoTime, #[serde(deserialize_with = "bounded_vec::<_, _, MAX_LISTED_CHANNELS>")] Vec<u32>),
+    /// The list is about to change.
+    Revoke(MonoTime),
+    /// The sender uses it no more.
+    Release(MonoTime),
 }
 
 /// Limit of [`Control::NodeReport`]. Longer ones are ignored.

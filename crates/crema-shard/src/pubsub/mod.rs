@@ -1,19 +1,20 @@
 //! Messages between clients of any nodes. See `docs/design/pubsub.md`.
 //!
 //! ```text
-//!   PUBLISH --request to each live node--> Subscriptions of the node --> Delivery to each subscriber
+//!   PUBLISH --request to the other nodes--> Subscriptions of the node --> Delivery to each subscriber
 //!      ^---------- sum of the subscribers, when all nodes have answered ----/
 //! ```
 //!
 //! A message is delivered at most once: a node that is lost meanwhile does not get it again.
 //!
-//! Notifications and invalidations of caches come from the log, see `feed.rs`.
+//! `interests.rs` leaves out nodes without subscribers. Notifications and invalidations of caches come from the log, see `feed.rs`.
 
 use crate::client_memory::Account;
 use crate::effect::{ClientResult, Completion, Content, Delivery};
 use crate::input::{ConnId, ShardRequest, Token};
 use crate::link::Room;
-use crate::message::{Answer, EventClasses, Kind, MAX_CHANNEL_BYTES, NodeRequest, Request, RequestBody};
+use crate::message::{Answer, EventClasses, InterestStep, Kind, MAX_CHANNEL_BYTES, NodeRequest, Request, RequestBody};
+use crate::timing::Timing;
 use bytes::Bytes;
 use crema_core::extras::changes::{Event, EventBatch, KeyEvent};
 use crema_core::glob::glob_match;
@@ -23,6 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 mod feed;
+mod interests;
 mod subscriptions;
 #[cfg(test)]
 mod tests;
@@ -57,6 +59,9 @@ pub struct PubSub {
     /// large. The others wait here.
     waiting_lists: VecDeque<ShardRequest>,
     open_list_id: u64,
+    interests: interests::Interests,
+    /// They wait until no other node uses the list of channels.
+    waiting_subscriptions: VecDeque<ShardRequest>,
     feed: Feed,
     /// Clients that cache values.
     caching: IdMap<ConnId, Caching>,
@@ -178,6 +183,14 @@ impl PubSub {
         if self.take_report(conn, parsed, at, deliveries) {
             return;
         }
+        if let NodeRequest::Subscribe { kind, names } = parsed
+            && names.iter().any(|name| self.subscriptions.subscribers(kind, name) == 0)
+        {
+            self.interests.revoke(at.now);
+            if self.interests.has_lent() {
+                return self.waiting_subscriptions.push_back(request);
+            }
+        }
         if !parsed.is_for_all_nodes() {
             let reply = self.execute_here(conn, &parsed, at, deliveries);
             let need = self.need_of(&parsed);
@@ -240,7 +253,12 @@ impl PubSub {
         found.add(own);
         self.last_id += 1;
         let id = self.last_id;
-        let missing: BTreeSet<NodeId> = nodes.collect();
+        let missing: BTreeSet<NodeId> = match parsed {
+            NodeRequest::Publish { channel, .. } | NodeRequest::CountReceivers { channel, .. } => {
+                nodes.filter(self.interests.receivers(channel, at.now)).collect()
+            }
+            _ => nodes.collect(),
+        };
         for node in &missing {
             self.queues.entry(*node).or_default().push_back((id, ops.clone()));
         }
@@ -535,6 +553,7 @@ impl PubSub {
         }
         self.waiting.retain(|(.., done)| done.conn != conn);
         self.waiting_lists.retain(|request| request.conn != conn);
+        self.waiting_subscriptions.retain(|request| request.conn != conn);
         let open = self.open.len();
         self.open.retain(|_, open| open.conn != conn);
         if self.open.len() < open {
@@ -610,6 +629,34 @@ impl PubSub {
             }
             done.push(Completion { conn, token, result: ClientResult::Reply(reply), grant });
         }
+    }
+
+    /// Call this with each tick. `nodes` are the live ones that can lend their lists of channels.
+    pub fn keep_interests(&mut self, nodes: impl Iterator<Item = NodeId>, timing: &Timing, now: MonoTime) {
+        self.interests.tick(nodes, timing, now);
+    }
+
+    /// Takes a message about such a list.
+    pub fn take_interest(&mut self, from: NodeId, step: InterestStep, timing: &Timing, now: MonoTime) {
+        let names = |kind| self.subscriptions.names(kind).map(|name| &name[..]);
+        let may_lend = names(Kind::Pattern).len() == 0 && self.waiting_subscriptions.is_empty();
+        let channels = may_lend.then(|| names(Kind::Channel).chain(names(Kind::ShardChannel)));
+        self.interests.take(from, step, channels, timing, now);
+    }
+
+    /// The node answers again. Another process may have lent its list.
+    pub fn node_back(&mut self, node: NodeId) {
+        self.interests.forget(node);
+    }
+
+    /// Returns the messages about lists that must be sent.
+    pub fn take_steps(&mut self) -> Vec<(NodeId, InterestStep)> {
+        std::mem::take(&mut self.interests.steps)
+    }
+
+    /// Returns a subscription that need not wait any more.
+    pub fn next_subscription(&mut self) -> Option<ShardRequest> {
+        if self.interests.has_lent() { None } else { self.waiting_subscriptions.pop_front() }
     }
 
     /// Returns the next request that lists names, if none is open.

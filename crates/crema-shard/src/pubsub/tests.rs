@@ -294,3 +294,15 @@ fn cached_keys_beyond_the_limit_are_invalidated() {
     }
     assert!(matches!(&n.deliveries[..], [Delivery { conn: HERE, content: Content::Invalidate(key) }] if key == "a"));
 }
+
+#[test]
+fn no_list_is_lent_while_a_subscription_waits_however_long_the_node_has_paused() {
+    let (mut node, timing, names) = (Node::new(&[2]), Timing::default(), OwnedArgs::new([&b"news"[..]]));
+    node.pubsub.take_interest(NodeId(2), InterestStep::Ask(MonoTime(1)), &timing, MonoTime(1));
+    node.send(HERE, &NodeRequest::Subscribe { kind: Kind::Channel, names: List::Args(names.args(), 0) });
+    assert!(node.reply().is_none() && node.pubsub.next_subscription().is_none());
+    let later = MonoTime(1).after(Duration::from_secs(60));
+    node.pubsub.take_interest(NodeId(2), InterestStep::Ask(later), &timing, later);
+    node.pubsub.keep_interests(std::iter::empty(), &timing, later);
+    assert!(node.pubsub.next_subscription().is_some());
+}

@@ -1,7 +1,9 @@
 //! Messages between clients of different nodes.
 
+use super::merge_mutants::finds;
 use super::*;
 use crema_core::command::{List, OwnedArgs};
+use crema_core::mutant::Mutant;
 use crema_shard::message::Kind;
 use crema_shard::{Content, Delivery, NodeRequest};
 
@@ -55,4 +57,50 @@ fn a_dead_node_delays_publishers_until_its_heartbeats_are_missed() {
     s.run(10);
     assert_eq!(received(&mut s, subscriber), ["x"], "the others do not wait");
     assert_eq!(s.answer(asked, 2_000), Some(ClientResult::Reply(Reply::Int(1))));
+}
+
+/// Node 1 publishes for so many milliseconds. Returns the bytes that node 3 has sent meanwhile.
+fn keep_publishing(s: &mut Scenario, ms: u64) -> u64 {
+    let (publisher, before) = (s.world.connect(), s.world.sent_bytes(NodeId(3)));
+    for _ in 0..ms {
+        publish(s, NodeId(1), publisher, "x");
+        s.run(1);
+    }
+    s.world.sent_bytes(NodeId(3)) - before
+}
+
+#[test]
+fn a_busy_publisher_leaves_out_nodes_without_subscribers() {
+    for (knows_version, is_left_out) in [(14, false), (15, true)] {
+        let mut s = Scenario::with_options(Options { knows_version, ..Options::default() }, |_| {});
+        let subscriber = subscribe(&mut s, NodeId(2), "news");
+        subscribe(&mut s, NodeId(3), "other");
+        s.run(5_000);
+        keep_publishing(&mut s, 400);
+        assert_eq!(keep_publishing(&mut s, 1_000) < 1_000, is_left_out);
+        s.run(10);
+        assert_eq!(received(&mut s, subscriber).len(), 1_400);
+    }
+}
+
+#[test]
+fn a_new_subscriber_gets_the_next_message_also_if_the_revocation_is_late_or_lost() {
+    finds(Mutant::SubscribeUnderLease, |seed| {
+        let mut s = Scenario::with_options(Options { seed, ..Options::default() }, |_| {});
+        keep_publishing(&mut s, 400 + 50 * seed);
+        match seed % 3 {
+            0 => {}
+            1 => _ = s.world.conditions.lags.insert((NodeId(3), NodeId(1)), 100 * MS),
+            _ => s.world.blocks.push(Block {
+                from: Some(NodeId(3)),
+                to: Some(NodeId(1)),
+                kind: Some(crema_shard::message::KIND_CONTROL),
+            }),
+        }
+        let (began, subscriber, publisher) = (s.world.now(), subscribe(&mut s, NodeId(3), "news"), s.world.connect());
+        assert!(s.world.now() - began <= [10, 110, 560][seed as usize % 3] * MS);
+        publish(&mut s, NodeId(1), publisher, "next");
+        s.run(10);
+        received(&mut s, subscriber) == ["next"]
+    });
 }
