@@ -75,7 +75,9 @@ impl Gateway {
         lane.reads -= back.len();
         lane.large -= back.iter().filter(|r| is_large(r.room)).count();
         for r in back.into_iter().rev() {
-            let PendingRead { conn, token, ops, deadline, room, .. } = r;
+            let PendingRead { conn, token, ops, deadline, room, grant } = r;
+            // Its reservation ends here, and with it the room.
+            let room = if grant.is_some() { 0 } else { room };
             let level = ReadLevel::Linearizable;
             lane.held.push_front(ShardRequest {
                 conn,

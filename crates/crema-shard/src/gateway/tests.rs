@@ -333,6 +333,19 @@ fn a_large_reply_waits_for_memory_and_its_connection_keeps_its_order() {
 }
 
 #[test]
+fn a_read_that_loses_its_reservation_also_loses_its_room() {
+    let mut r = Rig::new();
+    r.g.connection_opened(ConnId(9), crate::ClientMemory::new(100_000_000).open());
+    (1..=2).for_each(|t| r.submit(9, t, false));
+    for (answer, count) in [(Answer::Larger(100_000), 2), (Answer::Long, 2), (int(1), 1)] {
+        let sent = r.sent();
+        assert_eq!(sent.len(), count);
+        r.answer(sent[0].1.id, answer);
+    }
+    assert_eq!(r.sent().iter().map(|(_, q)| room_of(q)).collect::<Vec<_>>(), [0]);
+}
+
+#[test]
 fn a_large_reply_waits_for_earlier_small_ones() {
     let mut r = Rig::new();
     (1..=2).for_each(|t| r.submit(9, t, false));
