@@ -77,7 +77,7 @@ impl ReadCell {
         fence(Release);
     }
 
-    /// For the writer: whether the cell is open.
+    /// Whether the cell is open. For a reader, this is only a hint.
     pub fn is_open(&self) -> bool {
         self.term.load(Relaxed) != 0
     }

@@ -8,6 +8,7 @@
 //! can read several keys at one moment. The functions return `None` if the driver must answer.
 
 use crate::error::OpError;
+use crate::key::KeyRef;
 use crate::leased::cell::{ReadCell, Seen};
 use crate::leased::tail::Tail;
 use crate::limits::request_limits;
@@ -149,6 +150,12 @@ impl Published {
             return None;
         };
         (!self.tail.may_write(op.key()?)).then_some(seen)
+    }
+
+    /// Makes the next reads of these keys faster, and changes nothing.
+    pub fn touch<const N: usize>(keys: [Option<(&Published, KeyRef<'_>)>; N]) {
+        let tables = keys.map(|key| key.filter(|(of, _)| of.cell.is_open()).map(|(of, key)| (of.table.load(), key)));
+        Table::touch_all(tables.iter().flatten().map(|(table, key)| (&***table, *key)));
     }
 
     /// Whether readers can answer the operation: it reads one key, without regard to time.

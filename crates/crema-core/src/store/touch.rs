@@ -15,7 +15,13 @@ const GROUP: usize = 16;
 impl Table {
     /// Makes the next lookups of these keys faster, and changes nothing.
     pub(crate) fn touch<'a>(&self, keys: impl Iterator<Item = KeyRef<'a>>) {
-        let slots = keys.filter_map(|key| Some((self.database(key.db)?.slot(key.slot)?, self.hash(key.db, key.bytes))));
+        Table::touch_all(keys.map(|key| (self, key)));
+    }
+
+    /// The same for keys of several tables.
+    pub(crate) fn touch_all<'t, 'a>(keys: impl Iterator<Item = (&'t Table, KeyRef<'a>)>) {
+        let slots = keys
+            .filter_map(|(table, key)| Some((table.database(key.db)?.slot(key.slot)?, table.hash(key.db, key.bytes))));
         let mut slots = slots.fuse().peekable();
         while slots.peek().is_some() {
             let group: [_; GROUP] = from_fn(|_| slots.next());

@@ -23,6 +23,7 @@ pub(super) mod decode;
 pub(super) mod inflight;
 mod messages;
 mod planning;
+mod prefetch;
 mod probe;
 mod read_ahead;
 mod resending;

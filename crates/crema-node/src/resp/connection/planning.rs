@@ -43,6 +43,7 @@ impl Connection {
 
     fn plan_each(&mut self, view: &RoutingView, now: Now) -> Pause {
         let limits = SizeLimits::of(view.cluster_version, &self.link.front.client_memory);
+        let mut prefetched = self.commands;
         loop {
             if matches!(self.phase, Phase::Closing | Phase::Dropped) {
                 return Pause::Ended;
@@ -94,6 +95,9 @@ impl Connection {
                 clock: clock::mono,
             };
             let is_followed = self.has_input_after(self.decoder.ready_bytes());
+            if is_followed && self.commands >= prefetched && self.state.authenticated {
+                prefetched = self.commands + prefetch::prefetch(&self.buf, self.state.db, view);
+            }
             let args = self.decoder.args(&self.buf);
             if let Some(error) = self.decoder.too_large() {
                 plan::refuse_too_large(&mut self.state, &error, &mut self.scratch);
