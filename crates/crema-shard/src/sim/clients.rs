@@ -18,6 +18,11 @@ pub fn key_ref(name: &str) -> KeyRef<'_> {
     KeyRef::new(said[..digits].parse().unwrap_or(0), name.as_bytes()).expect("a short key")
 }
 
+/// How many merges a node knows.
+pub(super) fn merges_at(host: &crate::Host) -> usize {
+    host.meta_state().map_or(0, |state| state.shards.len() - state.live().count())
+}
+
 impl World {
     /// Opens a client connection, for one node only.
     pub fn connect(&mut self) -> ConnId {
@@ -86,7 +91,7 @@ impl World {
         let behind = self.has_asked(conn, shard) || self.behind.get(&conn).into_iter().flatten().any(waits_for_shard);
         if !write && level == ReadLevel::Linearizable && shard.is_some() && !behind {
             let has_others = self.has_asked(conn, Some(crema_core::SlotRange::ALL)) || self.behind.contains_key(&conn);
-            self.reads.insert((conn, token), has_others.then(|| self.merges_at(node)));
+            self.reads.insert((conn, token), self.host(node).filter(|_| has_others).map(merges_at));
         }
         let n = self.nodes.get_mut(&node).expect("a known node");
         if !n.accounts.contains_key(&conn) {
@@ -174,10 +179,6 @@ impl World {
         self.trace.note(self.now, format!("{node:?} gets the request {change:?}"));
         self.has_split = true;
         self.input(node, HostInput::Reshape(change));
-    }
-
-    pub(super) fn merges_at(&self, node: NodeId) -> usize {
-        self.host(node).and_then(|host| host.meta_state()).map_or(0, |state| state.shards.len() - state.live().count())
     }
 
     /// Nodes that start from now on know this cluster version.

@@ -1,5 +1,6 @@
 //! One round of a node, as in the driver of crema-node: takes its inputs and performs the effects.
 
+use super::clients::merges_at;
 use super::disk::{DiskError, Written};
 use super::{Event, Finished, Input, LiveNode, MS, Stepped, US, World};
 use crate::message::decode_relayed;
@@ -232,7 +233,7 @@ impl World {
             if let Err(e) = self.ledger.completed(id, c.conn, c.token) {
                 self.violations.push(e);
             }
-            self.count_reply(id, &c);
+            self.count_reply(id, host, &c);
             if let Some(grant) = c.grant {
                 let taken = self.now + self.rng.range(10 * US, 20 * MS);
                 self.nodes.get_mut(&id).expect("nodes stay").untaken.push_back((taken, grant));
@@ -277,12 +278,12 @@ impl World {
     }
 
     /// Replies larger than the request's room need a reservation.
-    fn count_reply(&mut self, id: NodeId, c: &Completion) {
+    fn count_reply(&mut self, id: NodeId, host: &Host, c: &Completion) {
         let ClientResult::Reply(reply) = &c.result else { return };
         let room = u64::from(self.options.reply_room);
         let size = values_size(reply);
         let known = self.reads.remove(&(c.conn, c.token));
-        let reads = known.is_some_and(|merges| merges.is_none_or(|merges| merges == self.merges_at(id)));
+        let reads = known.is_some_and(|merges| merges.is_none_or(|merges| merges == merges_at(host)));
         let reserved = c.grant.as_ref().map_or(0, Grant::bytes);
         if reads && size > room.max(reserved) {
             self.violations
