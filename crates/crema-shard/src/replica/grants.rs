@@ -59,7 +59,7 @@ impl Grants {
         self.bans.insert(id, (now.after(length), length));
     }
 
-    pub(super) fn binds(&self, now: MonoTime) -> bool {
+    pub(super) fn forbids_vote(&self, now: MonoTime) -> bool {
         self.holders.iter().any(|holder| now < holder.until) && !planted(Mutant::VoteUnderGrant)
     }
 }
@@ -151,7 +151,8 @@ impl Replica {
             if self.acknowledged(id.0) < last {
                 self.leader.pacing.sent(id.0, last, now.mono);
             }
-            if self.is_slow(id, now.mono) && !self.grants.withheld.is_empty() && !self.grants.is_banned(id, now.mono) {
+            let delays_commit = self.grants.withheld.values().any(|index| *index > self.acknowledged(id.0));
+            if delays_commit && self.is_slow(id, now.mono) && !self.grants.is_banned(id, now.mono) {
                 self.grants.ban(id, now.mono);
             }
         }

@@ -177,7 +177,8 @@ impl Replica {
 
     /// Whether it must not vote for another candidate.
     pub fn promised(&self, now: Now) -> bool {
-        self.promise.binds(now.mono) && !planted(Mutant::NoPromise) || self.grants.binds(now.mono) && !self.leads()
+        self.promise.binds(now.mono) && !planted(Mutant::NoPromise)
+            || self.grants.forbids_vote(now.mono) && !self.leads()
     }
 
     /// A leader must have applied everything that earlier leaders acknowledged.
