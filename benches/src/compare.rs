@@ -6,6 +6,7 @@
 use crate::dev::Dev;
 use crate::load::{self, Measured, Operation, Plan, Target};
 use crate::plot::{Column, Panel};
+use crate::queues::{QUEUE_KEYS, QUEUE_SCRIPT, load_script};
 use crate::reads;
 use crate::servers::Servers;
 use crate::stats::{median, table, thousands};
@@ -67,6 +68,10 @@ pub(crate) enum Phase {
     /// With this number of requests in flight per connection.
     Set(u32),
     Get(u32),
+    /// 90 % of the requests are GET, and the others SET.
+    MostlyGet(u32),
+    /// A queue's script, one at a time on each connection.
+    Script,
     /// SET at this rate per second.
     SetAtRate(u32),
 }
@@ -114,7 +119,7 @@ impl Load {
         )
     }
 
-    fn plan(&self, targets: Vec<Target>, pipeline: u32, duration: Duration) -> Plan {
+    pub(crate) fn plan(&self, targets: Vec<Target>, pipeline: u32, duration: Duration) -> Plan {
         let (clients, keys, value_bytes) = (self.clients, self.keys, self.value_bytes);
         Plan { targets, clients, pipeline, keys, value_bytes, duration }
     }
@@ -136,16 +141,35 @@ impl Way {
 }
 
 impl Phase {
+    /// The operation, the requests in flight, and the rate.
+    pub(crate) fn load(self, targets: &[Target]) -> Result<(Operation, u32, Option<f64>)> {
+        Ok(match self {
+            Phase::Set(pipeline) => (Operation::Set, pipeline, None),
+            Phase::Get(pipeline) => (Operation::Get, pipeline, None),
+            Phase::MostlyGet(pipeline) => (Operation::MostlyGet, pipeline, None),
+            Phase::SetAtRate(rate) => (Operation::Set, 1, Some(f64::from(rate))),
+            Phase::Script => {
+                // A number would look like the reply of WAIT.
+                let script = format!("{} return redis.status_reply('OK')", QUEUE_SCRIPT.replace("return ", ""));
+                let command = format!("EVALSHA {} 8 {QUEUE_KEYS} KEY", load_script(targets[0].addr, &script)?);
+                (Operation::Commands(vec![&*command.leak()].leak()), 1, None)
+            }
+        })
+    }
+
     pub(crate) fn operation(self) -> &'static str {
         match self {
             Phase::Set(_) | Phase::SetAtRate(_) => "set",
             Phase::Get(_) => "get",
+            Phase::MostlyGet(_) => "90 % get",
+            Phase::Script => "script",
         }
     }
 
     pub(crate) fn mode(self) -> String {
         match self {
-            Phase::Set(pipeline) | Phase::Get(pipeline) => format!("pipeline-{pipeline}"),
+            Phase::Set(pipeline) | Phase::MostlyGet(pipeline) | Phase::Get(pipeline) => format!("pipeline-{pipeline}"),
+            Phase::Script => "pipeline-1".to_owned(),
             Phase::SetAtRate(rate) => format!("rate-{rate}"),
         }
     }
@@ -154,7 +178,10 @@ impl Phase {
     pub(crate) fn heading(self) -> String {
         let operation = self.operation().to_uppercase();
         match self {
-            Phase::Set(pipeline) | Phase::Get(pipeline) => format!("{operation}, {pipeline} in flight"),
+            Phase::Set(pipeline) | Phase::MostlyGet(pipeline) | Phase::Get(pipeline) => {
+                format!("{operation}, {pipeline} in flight")
+            }
+            Phase::Script => "A queue's script".to_owned(),
             Phase::SetAtRate(rate) => format!("{operation}, {} per second", thousands(rate.into())),
         }
     }
@@ -266,12 +293,14 @@ fn measure(
     phase: Phase,
     runtime: &tokio::runtime::Runtime,
 ) -> Result<Sample> {
-    let (operation, pipeline, rate) = match phase {
-        Phase::Set(pipeline) => (Operation::Set, pipeline, None),
-        Phase::Get(pipeline) => (Operation::Get, pipeline, None),
-        Phase::SetAtRate(rate) => (Operation::Set, 1, Some(f64::from(rate))),
+    let targets = match (phase, servers) {
+        // The script's keys have one leader.
+        (Phase::Script, Servers::Crema(dev)) if matches!(way.clients, Clients::AtLeaders) => {
+            vec![reads::leader_of(dev, QUEUE_KEYS)?]
+        }
+        _ => way.targets(servers, load.keys)?,
     };
-    let targets = way.targets(servers, load.keys)?;
+    let (operation, pipeline, rate) = phase.load(&targets)?;
     let run = |duration| {
         runtime
             .block_on(load::run_at(&load.plan(targets.clone(), pipeline, duration), operation, rate))
@@ -340,7 +369,7 @@ pub(crate) fn panels(phases: &[Phase], ways: &[Way], outcomes: &BTreeMap<(Phase,
         Panel { title: title.to_owned(), rows, columns }
     };
     let full = |pick: fn(&Outcome) -> f64| {
-        let full = phases.iter().filter(|phase| !matches!(phase, Phase::SetAtRate(_)));
+        let full = phases.iter().filter(|phase| matches!(phase, Phase::Set(_) | Phase::Get(_)));
         full.map(|phase| column(*phase, &phase.heading(), pick)).collect::<Vec<_>>()
     };
     let mut panels = vec![
@@ -350,6 +379,11 @@ pub(crate) fn panels(phases: &[Phase], ways: &[Way], outcomes: &BTreeMap<(Phase,
             full(|outcome| outcome.cpu_us),
         ),
     ];
+    let mixed = phases.iter().filter(|phase| matches!(phase, Phase::MostlyGet(_) | Phase::Script));
+    let mixed = Vec::from_iter(mixed.map(|phase| column(*phase, &phase.heading(), |outcome| outcome.per_second)));
+    if !mixed.is_empty() {
+        panels.insert(1, panel("Mixed commands and scripts per second: longer bars are better", mixed));
+    }
     for phase in phases {
         if let Phase::SetAtRate(rate) = phase {
             let title =

@@ -1,5 +1,6 @@
 //! A `crema dev` cluster in its own process.
 
+use crema_tests::process::cluster::AUTO_SHARDS;
 use crema_tests::process::ports::{self, Block, Use};
 use crema_tests::process::{Context, Failure, Process, Result, Scratch, binary, eventually, http};
 use rustix::process::Signal;
@@ -38,7 +39,8 @@ impl Dev {
             ("raft-port", Use::Raft),
             ("http-port", Use::Http),
         ];
-        let mut flags = vec!["dev".to_string(), format!("--nodes={nodes}"), format!("--shards={shards}")];
+        let mut flags = vec!["dev".to_string(), format!("--nodes={nodes}")];
+        flags.extend((shards != AUTO_SHARDS).then(|| format!("--shards={shards}")));
         flags.extend(bases.map(|(flag, purpose)| format!("--{flag}={}", block.port(1, purpose))));
         flags.extend(more.iter().map(|flag| flag.to_string()));
         let process = Process::spawn_program(&program, "dev", &scratch, &flags, None)?;

@@ -3,6 +3,7 @@
 
 use crate::stats::{median, table};
 use crema_tests::compare::{NO_MODEL, Redis};
+use crema_tests::process::cluster::AUTO_SHARDS;
 use crema_tests::process::ports::Use;
 use crema_tests::process::resp::{Client, Value, encode};
 use crema_tests::process::{Cluster, Context, Failure, Keeps, Process, Result};
@@ -10,7 +11,6 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-const SHARDS: u32 = 16;
 const PATIENCE: Duration = Duration::from_secs(1_800);
 /// The type, the lengths and the name of a key in the file.
 const KEY_BYTES: u64 = 15;
@@ -53,7 +53,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
             loads.push(began.elapsed().as_secs_f64());
             expect(&mut client, "DBSIZE", Value::Int(keys as i64))?;
             expect(&mut client, "FLUSHALL", Value::ok())?;
-            let cluster = Cluster::ready_keeping(Keeps::Memory, args.nodes, SHARDS, &[])?;
+            let cluster = Cluster::ready_keeping(Keeps::Memory, args.nodes, AUTO_SHARDS, &[])?;
             let (seconds, resident) = command(&cluster, "import", &redis.dir().join("dump.rdb"))?;
             let mut imported = Client::connect(cluster.addr(1, Use::Redis), PATIENCE).context("connecting")?;
             expect(&mut imported, "DBSIZE", Value::Int(keys as i64))?;
@@ -77,7 +77,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
                 .concat(),
         );
     }
-    println!("nodes in memory: {}, {SHARDS} shards, strings of {} bytes, medians", args.nodes, args.value_bytes);
+    println!("nodes in memory: {}, strings of {} bytes, medians", args.nodes, args.value_bytes);
     print!("{}", table(&["MB", "keys", "import s", "Redis loads s", "ratio", "MB of the command"], &rows));
     let header = ["MB", "backup s", "s beside writers", "their rate", "MB of the command"];
     print!("\n{}", table(&header, &backup_rows));

@@ -21,6 +21,8 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(15);
 pub(crate) enum Operation {
     Set,
     Get,
+    /// GET, and SET for a random tenth of the requests.
+    MostlyGet,
     /// SET of every key once.
     Fill,
     /// These Redis commands in turn, with the same key in place of `KEY`, and any key for `OTHER`. Each must return
@@ -42,11 +44,13 @@ pub(crate) struct Target {
     pub protocol: Protocol,
     /// The Redis database.
     pub db: u8,
+    /// An encoded AUTH.
+    pub login: Option<Arc<[u8]>>,
 }
 
 impl Target {
     pub(crate) fn anything(addr: SocketAddr) -> Target {
-        Target { addr, keys: None, protocol: Protocol::Redis, db: 0 }
+        Target { addr, keys: None, protocol: Protocol::Redis, db: 0, login: None }
     }
 }
 
@@ -104,11 +108,12 @@ pub(crate) async fn run_at(plan: &Plan, operation: Operation, per_second: Option
     let interval = per_second.map(|n| Duration::from_secs_f64(f64::from(plan.clients) * f64::from(plan.pipeline) / n));
     let mut streams = Vec::new();
     for i in 0..plan.clients {
-        let Target { addr, db, .. } = plan.targets[i as usize % plan.targets.len()];
+        let Target { addr, db, ref login, .. } = plan.targets[i as usize % plan.targets.len()];
         let mut stream = TcpStream::connect(addr).await?;
         stream.set_nodelay(true)?;
-        if db != 0 {
-            stream.write_all(format!("SELECT {db}\r\n").as_bytes()).await?;
+        let select = (db != 0).then(|| format!("SELECT {db}\r\n").into_bytes());
+        for command in login.as_deref().into_iter().chain(select.as_deref()) {
+            stream.write_all(command).await?;
             tokio::time::timeout(REPLY_TIMEOUT, stream.read_exact(&mut [0; b"+OK\r\n".len()])).await??;
         }
         streams.push(stream);
@@ -159,8 +164,14 @@ async fn client(
     let is_counted = matches!(operation, Operation::Counted { .. });
     let mut template = None;
     loop {
-        let mut sent = 0;
+        let (mut sent, mut reads) = (0, 0);
         while sent < plan.pipeline {
+            let operation = match operation {
+                Operation::MostlyGet if random.below(10) == 0 => Operation::Set,
+                Operation::MostlyGet => Operation::Get,
+                other => other,
+            };
+            reads += u32::from(operation == Operation::Get);
             let key = match operation {
                 Operation::Fill => fill.next(),
                 Operation::Commands(all) if turn % all.len() > 0 => Some(last_key),
@@ -174,7 +185,7 @@ async fn client(
             match operation {
                 Operation::Fill => fill_value(key, &mut value),
                 Operation::Set => random.fill(&mut value),
-                Operation::Get | Operation::Commands(_) | Operation::Counted { .. } => {}
+                _ => {}
             }
             match operation {
                 Operation::Commands(all) => {
@@ -196,7 +207,8 @@ async fn client(
         if sent == 0 || operation != Operation::Fill && !is_counted && Instant::now() >= end {
             return Ok(tally);
         }
-        protocol.end_batch(&mut requests, operation);
+        let has_writes = reads < sent;
+        protocol.end_batch(&mut requests, if has_writes { operation } else { Operation::Get });
         let mut began = Instant::now();
         if let (Some(at), Some(interval)) = (&mut due, interval) {
             if *at > began {
@@ -222,10 +234,10 @@ async fn client(
                 used += length;
                 let mut right = 1;
                 let wrong = match answer {
-                    Answer::Value(length) if operation == Operation::Get && length == value.len() => None,
+                    Answer::Value(length) if reads > 0 && length == value.len() => None,
                     Answer::Value(_) if is_counted => None,
                     Answer::Value(length) => Some(format!("a value of {length} bytes")),
-                    Answer::Done if operation != Operation::Get => None,
+                    Answer::Done if has_writes => None,
                     Answer::Done => Some("no value".to_owned()),
                     Answer::Local => {
                         local += 1;

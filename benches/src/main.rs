@@ -27,8 +27,10 @@ mod plot;
 mod protocol;
 mod queues;
 mod reads;
+mod remote;
 mod replies;
 mod restart;
+mod scale;
 mod scripts;
 mod servers;
 mod shards;
@@ -65,6 +67,10 @@ enum Bench {
     Shards(shards::Args),
     /// Crema next to what you would use instead: Redis or Valkey with replicas, etcd, NATS.
     Peers(peers::Args),
+    /// Throughput and latency of a cluster that runs elsewhere.
+    Remote(remote::Args),
+    /// The work of the busiest node in simulated clusters of 3 to 81 nodes.
+    Scale(scale::Args),
     /// Caches inside a Rust program: Crema, hiqlite, moka, and raft-rs alone.
     Embedded(embedded::Args),
     /// Linearizable GET with leases, with ReadIndex, and with Redis.
@@ -131,6 +137,8 @@ fn main() -> ExitCode {
     let result = match &args.bench {
         Bench::Shards(args) => shards::run(args),
         Bench::Peers(args) => peers::run(args),
+        Bench::Remote(args) => remote::run(args),
+        Bench::Scale(args) => scale::run(args),
         Bench::Embedded(args) => embedded::run(args),
         Bench::Reads(args) => reads::run(args),
         Bench::Failover(args) => failover::run(args),

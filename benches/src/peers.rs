@@ -6,6 +6,7 @@ use crate::load::Target;
 use crate::plot;
 use crate::protocol::{BUCKET, Protocol};
 use crate::servers::Servers;
+use crema_tests::process::cluster::AUTO_SHARDS;
 use crema_tests::process::ports::{self, Use};
 use crema_tests::process::resp::{Client, Value};
 use crema_tests::process::{Context, Failure, Process, Result, Scratch, binary, eventually};
@@ -26,9 +27,13 @@ const BASELINE: &str = "Baseline";
 pub(crate) struct Args {
     #[command(flatten)]
     load: Load,
-    /// Shards of Crema.
-    #[arg(long, default_value_t = 16, value_parser = clap::value_parser!(u32).range(1..=1_024))]
-    shards: u32,
+    /// Shards of Crema. By default, the cluster chooses their number.
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=1_024))]
+    shards: Option<u32>,
+    /// Crema keeps its data on disk, and Redis and Valkey use `appendfsync always`. Measures only writes. The files are
+    /// in TMPDIR.
+    #[arg(long)]
+    disk: bool,
     /// SET per second in the phase with a fixed rate, which shows the latency without full load.
     #[arg(long, default_value_t = 2_000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     rate: u32,
@@ -51,11 +56,13 @@ enum System {
     Nats,
 }
 
-type Start = fn(PathBuf, &mut Vec<Servers>, &mut Vec<Way>) -> Result<()>;
+type Start = fn(PathBuf, &Args, &mut Vec<Servers>, &mut Vec<Way>) -> Result<()>;
 
 const OTHERS: [(System, &str, Start); 4] = [
-    (System::Redis, "redis-server", |program, servers, ways| start_redis(program, "Redis", servers, ways)),
-    (System::Valkey, "valkey-server", |program, servers, ways| start_redis(program, "Valkey", servers, ways)),
+    (System::Redis, "redis-server", |program, args, servers, ways| start_redis(program, "Redis", args, servers, ways)),
+    (System::Valkey, "valkey-server", |program, args, servers, ways| {
+        start_redis(program, "Valkey", args, servers, ways)
+    }),
     (System::Etcd, "etcd", start_etcd),
     (System::Nats, "nats-server", start_nats),
 ];
@@ -67,12 +74,20 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         ways.iter_mut().for_each(|way| way.reference = Some(REFERENCE.to_owned()));
     }
     let mut phases = args.load.phases();
+    phases.extend(args.load.pipelines.iter().copied().map(Phase::MostlyGet));
+    let lacks_scripts = |way: &Way| matches!(&way.clients, Clients::Of(targets) if matches!(targets[0].protocol, Protocol::Etcd | Protocol::Nats));
+    match ways.iter().any(lacks_scripts) {
+        true => eprintln!("etcd and NATS have no scripts. To measure one, use --only crema,redis"),
+        false => phases.push(Phase::Script),
+    }
     phases.push(Phase::SetAtRate(args.rate));
+    phases.retain(|phase| !args.disk || matches!(phase, Phase::Set(_)));
     compare::fill(&args.load, &servers, &ways, &bar)?;
     let outcomes = compare::run(&args.load, &servers, &ways, &phases, &bar)?;
     bar.finish_and_clear();
 
-    let conditions = format!("{}\n{}", args.load.conditions(), versions(args));
+    let place = if args.disk { ". Data on disk, synced for each write" } else { "" };
+    let conditions = format!("{}\n{}{place}", args.load.conditions(), versions(args));
     let reference = if args.baseline.is_some() { "the baseline" } else { REFERENCE };
     println!("{conditions}\nCPU: processor time of all servers for each operation. ×: against {reference}\n");
     let mut rows = Vec::new();
@@ -91,11 +106,11 @@ fn start(args: &Args, bar: &ProgressBar) -> Result<(Vec<Servers>, Vec<Way>)> {
     if selected(System::Crema) {
         if let Some(baseline) = &args.baseline {
             bar.set_message("starting the baseline");
-            start_crema(baseline, BASELINE, args.shards, &mut servers, &mut ways)?;
+            start_crema(baseline, BASELINE, args, &mut servers, &mut ways)?;
         }
         bar.set_message("starting Crema");
         let before = ways.len();
-        start_crema(binary::crema()?, "Crema", args.shards, &mut servers, &mut ways)?;
+        start_crema(binary::crema()?, "Crema", args, &mut servers, &mut ways)?;
         for i in before..ways.len() {
             ways[i].ours = true;
             // The baseline has the same ways.
@@ -110,7 +125,7 @@ fn start(args: &Args, bar: &ProgressBar) -> Result<(Vec<Servers>, Vec<Way>)> {
         }
         bar.set_message(format!("starting {program}"));
         match installed(program) {
-            Some(path) => start(path, &mut servers, &mut ways)?,
+            Some(path) => start(path, args, &mut servers, &mut ways)?,
             None if args.only.is_empty() => eprintln!("{program} is not installed, so it is not measured"),
             None => return Err(Failure::new(format!("{program} is not on the PATH: install it, or change --only"))),
         }
@@ -134,8 +149,10 @@ fn installed(program: &str) -> Option<PathBuf> {
     std::env::split_paths(&path).map(|dir| dir.join(program)).find(|file| file.is_file())
 }
 
-fn start_crema(program: &Path, name: &str, shards: u32, servers: &mut Vec<Servers>, ways: &mut Vec<Way>) -> Result<()> {
-    let dev = Dev::start_program(program, NODES, shards, &["--processes"])?;
+fn start_crema(program: &Path, name: &str, args: &Args, servers: &mut Vec<Servers>, ways: &mut Vec<Way>) -> Result<()> {
+    // It runs in a temporary directory.
+    let flags: &[&str] = if args.disk { &["--processes", "--data-dir=data"] } else { &["--processes"] };
+    let dev = Dev::start_program(program, NODES, args.shards.unwrap_or(AUTO_SHARDS), flags)?;
     servers.push(Servers::Crema(dev));
     for (how, clients) in [("any node", Clients::AnyNode), ("cluster client", Clients::AtLeaders)] {
         ways.push(way(format!("{name}, {how}"), servers, clients));
@@ -148,8 +165,15 @@ fn way(name: String, servers: &[Servers], clients: Clients) -> Way {
     Way { name, servers: servers.len() - 1, clients, ours: false, reference: None }
 }
 
-fn start_redis(program: PathBuf, name: &str, servers: &mut Vec<Servers>, ways: &mut Vec<Way>) -> Result<()> {
-    let (redis, primary) = redis_with_replicas(&program, name, NODES - 1, &[])?;
+fn start_redis(
+    program: PathBuf,
+    name: &str,
+    args: &Args,
+    servers: &mut Vec<Servers>,
+    ways: &mut Vec<Way>,
+) -> Result<()> {
+    let flags: &[&str] = if args.disk { &["--appendonly", "yes", "--appendfsync", "always"] } else { &[] };
+    let (redis, primary) = redis_with_replicas(&program, name, NODES - 1, flags)?;
     servers.push(redis);
     for (how, protocol) in [("asynchronous", Protocol::Redis), ("WAIT 1", Protocol::RedisWait)] {
         let targets = vec![Target { protocol, ..Target::anything(primary) }];
@@ -193,7 +217,7 @@ pub(crate) fn redis_with_replicas(
     Ok((Servers::others(processes, block, scratch), primary))
 }
 
-fn start_etcd(program: PathBuf, servers: &mut Vec<Servers>, ways: &mut Vec<Way>) -> Result<()> {
+fn start_etcd(program: PathBuf, _: &Args, servers: &mut Vec<Servers>, ways: &mut Vec<Way>) -> Result<()> {
     let (scratch, block) = (Scratch::new()?, ports::reserve()?);
     let url = |node, purpose| format!("http://{}", block.addr(node, purpose));
     let members: Vec<String> = (1..=NODES).map(|node| format!("n{node}={}", url(node, Use::Raft))).collect();
@@ -224,7 +248,7 @@ fn start_etcd(program: PathBuf, servers: &mut Vec<Servers>, ways: &mut Vec<Way>)
     Ok(())
 }
 
-fn start_nats(program: PathBuf, servers: &mut Vec<Servers>, ways: &mut Vec<Way>) -> Result<()> {
+fn start_nats(program: PathBuf, _: &Args, servers: &mut Vec<Servers>, ways: &mut Vec<Way>) -> Result<()> {
     let (scratch, block) = (Scratch::new()?, ports::reserve()?);
     let routes: Vec<String> = (1..=NODES).map(|node| format!("nats://{}", block.addr(node, Use::Raft))).collect();
     let mut processes = Vec::new();

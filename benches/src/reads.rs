@@ -228,21 +228,32 @@ fn measure(
 
 /// The keys that each node leads, according to `CLUSTER SLOTS`.
 pub(crate) fn leaders(dev: &Dev, keys: u32) -> Result<Vec<Target>> {
-    let addrs = dev.addrs(Use::RedisCluster);
-    let mut client = Client::connect(addrs[0], ANSWER_WITHIN).context("connecting to the cluster port")?;
-    let slots = client.call("CLUSTER SLOTS").context("CLUSTER SLOTS")?;
-    let arcs = parse_slots(&slots).ok_or_else(|| Failure::new(format!("wrong answer to CLUSTER SLOTS: {slots:?}")))?;
+    let arcs = arcs(dev)?;
     let mut by_addr: BTreeMap<SocketAddr, Vec<u32>> = BTreeMap::new();
     for key in 0..keys {
-        let slot = slot_of(0, load::key_name(key).as_bytes()).0;
-        let arc = arcs.iter().find(|(start, end, _)| (*start..=*end).contains(&slot));
-        let (_, _, addr) = arc.ok_or_else(|| Failure::new(format!("slot {slot} has no leader")))?;
-        by_addr.entry(*addr).or_default().push(key);
+        by_addr.entry(owner(&arcs, &load::key_name(key))?).or_default().push(key);
     }
     Ok(by_addr
         .into_iter()
         .map(|(addr, keys)| Target { keys: Some(Arc::from(keys)), ..Target::anything(addr) })
         .collect())
+}
+
+pub(crate) fn leader_of(dev: &Dev, key: &str) -> Result<Target> {
+    owner(&arcs(dev)?, key).map(Target::anything)
+}
+
+fn arcs(dev: &Dev) -> Result<Vec<(u16, u16, SocketAddr)>> {
+    let addrs = dev.addrs(Use::RedisCluster);
+    let mut client = Client::connect(addrs[0], ANSWER_WITHIN).context("connecting to the cluster port")?;
+    let slots = client.call("CLUSTER SLOTS").context("CLUSTER SLOTS")?;
+    parse_slots(&slots).ok_or_else(|| Failure::new(format!("wrong answer to CLUSTER SLOTS: {slots:?}")))
+}
+
+fn owner(arcs: &[(u16, u16, SocketAddr)], key: &str) -> Result<SocketAddr> {
+    let slot = slot_of(0, key.as_bytes()).0;
+    let arc = arcs.iter().find(|(start, end, _)| (*start..=*end).contains(&slot));
+    arc.map(|(.., addr)| *addr).ok_or_else(|| Failure::new(format!("slot {slot} has no leader")))
 }
 
 fn parse_slots(answer: &Value) -> Option<Vec<(u16, u16, SocketAddr)>> {
