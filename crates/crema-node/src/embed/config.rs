@@ -102,7 +102,7 @@ impl CacheConfig {
         self.node.request_deadline = deadline;
         self
     }
-    /// How a leader confirms that a read is linearizable. Use the same mode on all nodes.
+    /// How a leader confirms that a read is linearizable. Nodes may use different modes.
     ///
     /// With [`ReadMode::Lease`], the default, most reads need no messages, but the nodes' clocks must differ in speed
     /// by less than 15 %. With [`ReadMode::ReadIndex`], the leader asks a majority, and clocks do not matter.
