@@ -98,7 +98,8 @@ fn an_evicting_node_refuses_only_what_can_never_fit_and_evicts_nothing_for_it() 
 #[test]
 fn a_long_pipeline_is_served_within_the_memory_of_clients_and_closed_beyond_it() {
     let _turn = turn().unwrap();
-    let (mut cluster, mut c) = one_node(&["--max-memory=32mb"]);
+    // The code of an unoptimised program counts, too. Clients get about 18 MB: for 12 MB of commands, but 42 MB of replies.
+    let (mut cluster, mut c) = one_node(&["--max-memory=48mb"]);
     let (key, value) = ("k".repeat(40), "v".repeat(200));
     expect(&mut c, &format!("SET {key} {value}"), Value::ok());
     let replies = pipeline(&mut c, vec![format!("GET {key}"); 200_000]);
