@@ -371,3 +371,15 @@ fn the_lowest_index_is_no_part_of_an_array() {
     let script = "local t, i = {1, 2, 3}, -2147483648 local before = t[i] t[i] = 7 return {before == nil, t[i], #t}";
     assert_eq!(eval(&mut lua(), script), "*3|:1|:7|:3|");
 }
+
+/// Keys with equal hashes would have the same order in both tables. See `build.rs`.
+#[test]
+fn long_strings_that_differ_only_in_an_id_have_different_hashes() {
+    let [one, other] = [1_000, 2_000].map(|first| {
+        let fill =
+            format!("local t, all = {{}}, {{}} for i = 1, 64 do t[({first} + i) .. string.rep('x', 446)] = i end");
+        eval(&mut lua(), &format!("{fill} for _, i in pairs(t) do all[#all + 1] = i end return all"))
+    });
+    assert!(one.starts_with("*64|"), "{one}");
+    assert_ne!(one, other);
+}
