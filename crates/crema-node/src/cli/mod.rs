@@ -19,6 +19,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
 
+mod allocator;
 mod ask;
 mod ca;
 pub mod config;
@@ -288,7 +289,11 @@ impl CliError {
 }
 
 /// Reads the arguments of this process. Prints help and errors itself, and then exits with 0 or 2.
+///
+/// Turns huge pages off for this process and its children, until a node is large.
 pub fn parse() -> Cli {
+    // Before the first large allocations.
+    allocator::allow_huge_pages(false);
     let words: Vec<OsString> = std::env::args_os().collect();
     let matches = without_empty_variables(help::command()).try_get_matches_from(&words);
     matches

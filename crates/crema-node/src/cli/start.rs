@@ -168,6 +168,7 @@ async fn run_in_child(config: &Config) -> Result<(), CliError> {
 pub fn block_on(main: impl Future<Output = Result<(), CliError>>) -> Result<(), CliError> {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let runtime = runtime.map_err(|e| CliError::Failed(format!("cannot start threads: {e}")))?;
+    runtime.spawn(super::allocator::use_huge_pages_when_large());
     let result = runtime.block_on(main);
     if matches!(result, Err(CliError::Interrupted)) {
         runtime.shutdown_background();
@@ -186,7 +187,7 @@ pub async fn run(args: &StartArgs) -> Result<(), CliError> {
     let mut settings = StartArgs::resolve(&config).map_err(|e| CliError::Usage(e.to_string()))?;
     settings.node.record = args.record.clone().map(|path| RecordOptions { path, limit: args.record_limit.0 });
     if settings.node.memory.max_memory > 0 {
-        tune_allocator();
+        super::allocator::tune_for_limit();
     }
     descriptors::claim_process(1);
     let parent = args.stop_with_stdin.then(Parent::of_this_process).transpose();
@@ -246,19 +247,5 @@ pub async fn run(args: &StartArgs) -> Result<(), CliError> {
         None => Ok(()),
         Some(failure) if failure.is_configuration => Err(CliError::Usage(failure.to_string())),
         Some(failure) => Err(CliError::Failed(failure.to_string())),
-    }
-}
-
-/// mimalloc with limited memory: return free memory after 10 ms, not 1 s, and use no 2 MiB pages.
-const ALLOCATOR: [(&str, &str); 2] = [("MIMALLOC_PURGE_DELAY", "10"), ("MIMALLOC_ALLOW_THP", "0")];
-
-/// Restarts the program with [`ALLOCATOR`] in the environment, because mimalloc reads it before `main`.
-fn tune_allocator() {
-    use std::os::unix::process::CommandExt;
-    let missing = || ALLOCATOR.into_iter().filter(|(name, _)| std::env::var_os(name).is_none());
-    let Ok(program) = std::env::current_exe() else { return };
-    if missing().next().is_some() {
-        // `exec` returns only on an error. The node then runs with the defaults, and has less memory for data.
-        let _ = std::process::Command::new(program).args(std::env::args_os().skip(1)).envs(missing()).exec();
     }
 }

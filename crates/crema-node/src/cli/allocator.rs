@@ -1,0 +1,42 @@
+//! How the program gets memory from the system.
+
+use crate::node::memory;
+use std::time::Duration;
+
+/// If it is set, mimalloc decides about pages of 2 MiB.
+const HUGE_PAGES_VARIABLE: &str = "MIMALLOC_ALLOW_THP";
+/// Huge pages make lookups in a large table faster, but a node leaves about 30 MB of them unused.
+const HUGE_PAGES_FROM_BYTES: u64 = 128 << 20;
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// mimalloc with limited memory: return free memory after 10 ms, not 1 s, and use no 2 MiB pages.
+const WITH_LIMIT: [(&str, &str); 2] = [("MIMALLOC_PURGE_DELAY", "10"), (HUGE_PAGES_VARIABLE, "0")];
+
+/// Restarts the program with [`WITH_LIMIT`] in the environment, because mimalloc reads it before `main`.
+pub(super) fn tune_for_limit() {
+    use std::os::unix::process::CommandExt;
+    let missing = || WITH_LIMIT.into_iter().filter(|(name, _)| std::env::var_os(name).is_none());
+    let Ok(program) = std::env::current_exe() else { return };
+    if missing().next().is_some() {
+        // `exec` returns only on an error. The node then runs with the defaults, and has less memory for data.
+        let _ = std::process::Command::new(program).args(std::env::args_os().skip(1)).envs(missing()).exec();
+    }
+}
+
+pub(super) async fn use_huge_pages_when_large() {
+    while memory::resident().is_some_and(|bytes| bytes < HUGE_PAGES_FROM_BYTES) {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+    }
+    allow_huge_pages(true);
+}
+
+#[cfg(target_os = "linux")]
+pub(super) fn allow_huge_pages(allow: bool) {
+    if std::env::var_os(HUGE_PAGES_VARIABLE).is_none() {
+        // After a refusal, the system's setting holds.
+        let _ = rustix::thread::disable_transparent_huge_pages(!allow);
+    }
+}
+
+#[cfg(not(target_os = "linux"))]
+pub(super) fn allow_huge_pages(_: bool) {}
