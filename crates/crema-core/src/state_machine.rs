@@ -78,6 +78,8 @@ pub struct ShardInit {
 pub struct Applied {
     /// An outcome for each request, in order, or for the opened session.
     pub outcomes: Vec<Outcome>,
+    /// How many of the requests are single reads. They follow writes of their connections.
+    pub reads: usize,
     /// Index at which this replica's digest differs from the leader's. The difference is logged and counted.
     pub digest_mismatch: Option<LogIndex>,
     /// Writes that were not executed yet, and the bytes of memory that the leader must get for each.
@@ -196,6 +198,7 @@ impl StateMachine {
                 if is_frozen => {}
             EntryBody::Batch(requests) => {
                 self.wall_offset = entry.wall_offset;
+                result.reads = requests.iter().filter(|request| request.ops.is_single_read()).count();
                 return Ok(self.apply_requests(current, &requests));
             }
             EntryBody::OpenSession { gateway } => {

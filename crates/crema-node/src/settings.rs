@@ -160,6 +160,7 @@ macro_rules! settings { ($define:ident) => { $define! {
 
     /// How a leader confirms that a read is linearizable: "lease" or "read_index". Nodes may use different values.
     /// lease: a majority promises to elect no other leader for a short time, so most reads need no messages.
+    /// In shards that are mostly read, followers get leases, too.
     /// The speed of the nodes' clocks must differ by less than 15 %. Their time of day does not matter.
     /// read_index: the leader asks a majority. Concurrent reads share one round of messages. Clocks do not matter.
     reads: Reads = "lease" { REQUESTS, env = "CREMA_READS", flag = "HOW" };

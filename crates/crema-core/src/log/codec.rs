@@ -540,6 +540,10 @@ impl<'a> Ops<'a> {
         if let Ops::Several(ops) = self { ops.condition() } else { None }
     }
 
+    pub(crate) fn is_single_read(&self) -> bool {
+        matches!(self, Ops::One(op) if !op.is_write())
+    }
+
     /// The key of the first operation that has exactly one.
     #[inline]
     pub(crate) fn first_key(&self) -> Option<crate::key::KeyRef<'a>> {

@@ -224,7 +224,9 @@ impl Replica {
                 if self.leadership.leads {
                     self.memory.delay(applied.need_memory);
                 }
-                self.published().inspect(|published| published.count_cost(applied.outcomes.len()));
+                // With a lease, most of these reads would not enter the log.
+                let writes = applied.outcomes.len().saturating_sub(applied.reads);
+                self.published().inspect(|published| published.count_cost(writes));
                 self.take_cuts(&applied.cuts);
                 if let Machine::Data(machine) = &mut self.machine
                     && let Some(child) = machine.take_child()

@@ -65,6 +65,21 @@ fn a_holder_does_not_miss_the_write_of_a_served_waiter() {
 }
 
 #[test]
+fn reads_that_follow_a_write_through_the_log_do_not_count_as_writes() {
+    let mut s = Scenario::new();
+    let (leader, [follower, _], conn) = (s.leader(), s.others(s.leader()), s.world.connect());
+    for _ in 0..100 {
+        s.ask(leader, conn, "k", &set("new"), PATIENCE);
+        for _ in 0..4 {
+            s.ask(leader, conn, "k", &Command::Get, PATIENCE);
+            s.read_at(follower, "other");
+        }
+        s.run(10);
+    }
+    assert_eq!(s.read_at(follower, "other"), Some(Reply::Nil));
+}
+
+#[test]
 fn a_shard_that_is_mostly_written_has_no_holder() {
     let mut s = Scenario::new();
     let [follower, _] = s.others(s.leader());
