@@ -15,11 +15,13 @@
 //! write cannot be refused after it was done, so few writes that return stored values are open at once.
 //!
 //! **Order.** A shard executes a connection's requests in order. The connection answers a read itself, under a lease,
-//! only while the shard owes it no answer. `waiting` keeps the order between shards.
+//! only while the shard owes it no answer. `delayed` has the reads that wait for that.
+//! `waiting` keeps the order between shards.
 
 mod asked;
 mod blocked;
 pub(super) mod decode;
+mod delayed;
 pub(super) mod inflight;
 mod messages;
 mod planning;
@@ -50,6 +52,7 @@ use crema_core::{MonoTime, Now, Reply};
 use crema_shard::request::{LARGE_VALUE, Planned, Step, result_size};
 use crema_shard::{ClientResult, Grant, Refusal, RoutingView, Token};
 use decode::Decoder;
+use delayed::DelayedRead;
 use inflight::{AnsweredBy, InFlight};
 use probe::Probe;
 use read_ahead::ReadAhead;
@@ -182,6 +185,8 @@ struct Connection {
     /// Commands in the queue that miss results.
     open: usize,
     asked: Asked,
+    /// In the order of their commands.
+    delayed: VecDeque<DelayedRead>,
     /// Bytes of requests and unwritten results in the queue.
     bytes: usize,
     window: usize,
@@ -307,6 +312,7 @@ impl Connection {
             first: 0,
             open: 0,
             asked: Asked::new(link.conn.id()),
+            delayed: VecDeque::new(),
             bytes: 0,
             window: FIRST_WINDOW,
             values_window: *VALUES.start(),
@@ -381,6 +387,7 @@ impl Connection {
             let view = client.view();
             self.follow_users(&view);
             self.collect();
+            self.answer_delayed(&view);
             let fresh = self.first + self.queue.len() as u64;
             let pause = self.heavy_pause.take().unwrap_or_else(|| self.plan_all(&view));
             drop(view);
@@ -546,7 +553,9 @@ impl Connection {
             self.link.info.command.store(command, Ordering::Relaxed);
         }
         self.probe.flush(&self.link.front);
-        let queue = self.queue.capacity() * size_of::<InFlight>() + self.probe.bytes();
+        let queue = self.queue.capacity() * size_of::<InFlight>()
+            + self.delayed.capacity() * size_of::<DelayedRead>()
+            + self.probe.bytes();
         let buffers = self.allocated.iter().sum::<usize>()
             + self.ahead.held()
             + self.urgent.len()
@@ -570,7 +579,7 @@ impl Connection {
         if self.buf.is_empty() {
             (self.buf, self.out, self.scratch) = Default::default();
             self.decoder = Decoder::default();
-            (self.queue, self.results) = Default::default();
+            (self.queue, self.delayed, self.results) = Default::default();
             self.probe.shrink();
             self.allocated = [0; 2];
             self.session = self.session.min(SESSION_BYTES);
@@ -618,7 +627,8 @@ impl Connection {
         let guard = (self.open > 0).then(|| now + GUARD_CHECK);
         let idle = (self.open == 0 && !self.parked && self.buf.is_empty()).then(|| now + IDLE);
         let stuck = self.next_look_at_stuck(now);
-        [again, auth_by, guard, idle, stuck, self.stalled(), self.idle_until()].into_iter().flatten().min()
+        let delayed = self.delay_left().map(|left| now + left);
+        [again, delayed, auth_by, guard, idle, stuck, self.stalled(), self.idle_until()].into_iter().flatten().min()
     }
 
     /// When the setting `timeout` closes it. Clients that wait for something are not idle.
@@ -792,6 +802,7 @@ impl Connection {
     /// Commands from `fresh` on never reached the driver. Earlier ones get no answer.
     fn driver_gone(&mut self, fresh: u64) {
         self.refuse_waiting(Refusal::ShuttingDown);
+        self.delayed.clear();
         for number in self.first..self.first + self.queue.len() as u64 {
             if !self.queue[(number - self.first) as usize].is_finished() {
                 self.blocked.iter_mut().for_each(|blocked| blocked.abandon(number));

@@ -10,7 +10,7 @@
 //! Pure: no socket and no waiting, and the clock is an argument.
 //!
 //! **Reads of one key** are answered here if this node's replica of the shard holds a lease. If the read must follow an
-//! earlier request of the connection, it goes to the driver.
+//! earlier request of the connection, it becomes a request, which the connection can delay.
 //!
 //! **Listeners.** The proxying listener sends each command to all its shards. On the cluster listener, the keys of a
 //! command must share a slot, and the client gets `MOVED` if another node leads it. Without a known leader, the command
@@ -211,8 +211,14 @@ fn read_here(ctx: &Context<'_>, state: &mut ClientState, row: &Row, op: &Op<'_>,
     }
     let shard = op.slot().and_then(|slot| ctx.view.shard_of(slot));
     let published = shard.and_then(|shard| ctx.view.shard(shard)?.published.as_deref());
-    let Some(published) = published.filter(|_| ctx.may_read(shard)) else { return false };
-    let Some(seen) = published.begin(op) else { return false };
+    // Without a lease, this counts the demand for one.
+    let Some((published, seen)) = published.and_then(|published| Some((published, published.begin(op)?))) else {
+        return false;
+    };
+    if !ctx.may_read(shard) {
+        state.may_delay = true;
+        return false;
+    }
     let (from, proto) = (out.len(), state.proto);
     // Copied only once, into the output, and removed if the read does not count.
     let (mut grant, mut fits) = (None, true);
@@ -280,6 +286,8 @@ fn for_shards(ctx: &Context<'_>, state: &mut ClientState, command: &Command<'_>,
                 return Plan::Replied;
             }
             out.truncate(from);
+            // A delayed read cannot wrap its reply in an array.
+            state.may_delay = false;
         }
         _ => {}
     }

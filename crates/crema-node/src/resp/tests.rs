@@ -15,6 +15,7 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
+mod delayed;
 mod diagnostics;
 mod pipelines;
 mod pubsub;
@@ -657,24 +658,6 @@ async fn a_conversation_under_a_lease_is_the_same() {
     let local = rig.front.stats.total().leased - before;
     // Six GET, and three of STRLEN and TYPE. Those in MULTI do not count.
     assert_eq!(local, 9, "answered without the driver");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_read_does_not_overtake_its_connections_writes() {
-    let rig = leased(|r| if r.write { Verdict::Keep } else { Verdict::Execute }).await;
-    let (mut busy, mut idle) = (rig.connect().await, rig.connect().await);
-    // a is on shard 2, b on shard 0. The read of b does not wait, but its reply does.
-    busy.write_all(&lines(&["SET a 1", "GET b", "GET a", "GET b"])).await.unwrap();
-    until(|| rig.driver.seen().len() == 2).await;
-    say(&mut idle, &lines(&["GET a", "GET b"]), "$-1\r\n$-1\r\n").await;
-    let seen: Vec<_> = rig.driver.seen().into_iter().map(|(_, shard, write)| (shard.0, write)).collect();
-    assert_eq!(seen, [(2, true), (2, false)], "only the read after the write goes to the driver");
-    rig.driver.release(|_| ClientResult::Reply(Reply::Ok));
-    hear(&mut busy, "+OK\r\n$-1\r\n$-1\r\n$-1\r\n").await;
-    say(&mut busy, &lines(&["GET a"]), "$-1\r\n").await;
-    assert_eq!(rig.driver.seen().len(), 2);
-    // A connection counts a command after it has sent the reply.
-    until(|| rig.front.stats.total().leased == 5).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -61,6 +61,8 @@ pub struct ClientState {
     pub(crate) read: Counts,
     /// Reserved for large replies of such reads, until the connection has counted the output.
     pub grants: Vec<Grant>,
+    /// The last command is a read under a lease that must follow open requests. The connection takes it.
+    pub(crate) may_delay: bool,
     /// The number of commands so far, for their seeds.
     pub parsed: u64,
 }
@@ -92,6 +94,7 @@ impl ClientState {
             backup: None,
             read: Counts::default(),
             grants: Vec::new(),
+            may_delay: false,
             parsed: 0,
         }
     }

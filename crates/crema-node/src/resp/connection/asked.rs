@@ -29,6 +29,8 @@ pub(super) struct Waiting {
     pub rule: Rule,
     pub epoch: Epoch,
     pub position: u64,
+    /// A read that this node could answer, if no earlier request were open at its shard.
+    pub may_delay: bool,
 }
 
 /// What the connection adds to a request.
@@ -43,6 +45,8 @@ pub(super) struct Sending {
     /// Where its command begins in the input.
     pub position: u64,
     pub watch: Option<Box<WatchGuard>>,
+    /// See [`Waiting::may_delay`].
+    pub may_delay: bool,
 }
 
 impl Asked {
@@ -53,7 +57,7 @@ impl Asked {
 
     /// Counts a request, and makes it the waiting one.
     pub(super) fn push(&mut self, Planned { request, reply }: Planned, sending: Sending) -> InFlight {
-        let Sending { number, room, began, deadline, rule, epoch, position, watch } = sending;
+        let Sending { number, room, began, deadline, rule, epoch, position, watch, may_delay } = sending;
         let answered_by = match request.target {
             Target::Nodes => AnsweredBy::Nodes,
             Target::Search(_) => AnsweredBy::Search,
@@ -75,6 +79,8 @@ impl Asked {
             rule,
             epoch,
             position,
+            // After a wait for other shards, no later result may come that would end the delay.
+            may_delay: may_delay && !self.order.delays(rule, load, epoch),
         });
         InFlight { reply, began, deadline, is_silent: false, load, room, answered_by, watch }
     }

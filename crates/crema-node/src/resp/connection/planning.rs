@@ -108,10 +108,15 @@ impl Connection {
                 self.commands += 1;
                 continue;
             }
+            if !self.queue.is_empty() && self.scratch.capacity() < MIN_READ / 8 {
+                // So queued replies share an allocation.
+                self.scratch.reserve(MIN_READ);
+            }
             // A reply with no command before it goes straight to the output.
             let out = if self.queue.is_empty() { &mut self.out } else { &mut self.scratch };
             let (written, replies) = (out.len(), self.state.replies);
             let (plan, command) = plan(&context, &mut self.state, args, out);
+            let may_delay = std::mem::take(&mut self.state.may_delay);
             let failed = self.link.front.stats.count_if_error(&out[written..]);
             if failed {
                 resending::prevent(out, written, &self.link.info, self.link.kind, is_followed);
@@ -148,7 +153,7 @@ impl Connection {
                     }
                     let deadline =
                         if may_run_script { deadline.after(self.link.front.time_for_scripts()) } else { deadline };
-                    self.send(planned, view, (since, deadline), replies != Replies::On);
+                    self.send(planned, view, (since, deadline), replies != Replies::On, may_delay);
                 }
                 Plan::Close => {
                     self.reply();
@@ -213,13 +218,21 @@ impl Connection {
     }
 
     /// Queues the reply. The request leaves at once, or after its wait.
-    fn send(&mut self, planned: Planned, view: &RoutingView, (began, deadline): (MonoTime, MonoTime), is_silent: bool) {
+    fn send(
+        &mut self,
+        planned: Planned,
+        view: &RoutingView,
+        (began, deadline): (MonoTime, MonoTime),
+        is_silent: bool,
+        may_delay: bool,
+    ) {
         let (number, room) = (self.first + self.queue.len() as u64, self.reply_room(planned.request.load.width));
         self.blocked = Blocked::by(&planned.request, number);
         let (position, watch) = (self.buffered - self.buf.len() as u64, self.state.executing.take());
         let (rule, epoch) = (self.link.front.pipeline_order.rule(self.link.kind, view), view.epoch);
-        let mut command =
-            self.asked.push(planned, Sending { number, room, began, deadline, rule, epoch, position, watch });
+        let mut command = self
+            .asked
+            .push(planned, Sending { number, room, began, deadline, rule, epoch, position, watch, may_delay });
         // The confirmations of subscriptions count as messages, not as replies.
         command.is_silent = is_silent && command.reply.format() != Some(Format::Subscriptions);
         // The next command may depend on the number of subscriptions, or on the users and settings.

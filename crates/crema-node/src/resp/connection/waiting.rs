@@ -5,19 +5,27 @@ use super::Connection;
 use super::asked::Waiting;
 use crate::clock;
 use crate::resp::stream::Reader;
+use crema_core::ShardId;
 use crema_core::command::{Cmd, Command};
 use crema_shard::{ClientResult, Refusal};
 
 impl Connection {
-    /// Sends or refuses the waiting request, unless it must wait longer. Returns whether it was sent.
+    /// Sends or refuses the waiting request, unless it must wait longer. Returns whether it was sent or delayed.
     #[inline]
     pub(super) fn try_send(&mut self) -> bool {
-        let Some(Waiting { load, rule, epoch, position, .. }) = self.asked.waiting else { return false };
+        let Some(Waiting { load, rule, epoch, position, may_delay, .. }) = self.asked.waiting else { return false };
         if self.asked.order.refuses(rule, load, position) {
             self.refuse_waiting(Refusal::AfterFailure);
-        } else if !self.asked.order.delays(rule, load, epoch) {
-            let request = self.asked.take_waiting();
-            self.asked.batch.extend(request);
+        } else if !self.asked.order.delays(rule, load, epoch)
+            && let Some(request) = self.asked.take_waiting()
+        {
+            match load.shard.filter(|shard| may_delay && *shard != ShardId::WIDE) {
+                Some(shard) => self.delay(shard, request),
+                None => {
+                    self.send_delayed_before(&request, load.shard);
+                    self.asked.batch.push(request);
+                }
+            }
             return true;
         }
         false
