@@ -257,6 +257,9 @@ impl Collection {
             let bytes = item::span(&self.flat, self.trailer.flat_len, old.clone());
             if self.flat.len() - bytes.len() + item.encoded_len() <= MAX_FLAT_BYTES {
                 self.trailer.flat_len += 1 - old.len();
+                if self.flat.capacity() == 0 {
+                    self.flat.reserve_exact(item.encoded_len() + SPARE_BYTES);
+                }
                 return item.write_over(&mut self.flat, bytes);
             }
             self.trailer.flat_len = 0;

@@ -35,8 +35,9 @@ impl StateMachine {
     pub(super) fn apply_requests(&mut self, current: &mut Current, requests: &[Request<'_>]) -> Option<Wait> {
         let (index, requests) = (current.index, &requests[current.result.outcomes.len()..]);
         current.result.outcomes.reserve_exact(requests.len());
+
         if requests.len() > 1 {
-            self.table.table().touch(requests.iter().filter_map(|request| request.ops.first_key()));
+            self.table.touch(requests.iter().filter_map(|request| request.ops.first_key()));
         }
         for &Request { tag, ops, bytes } in requests {
             let outcome = match self.extras.sessions.judge(tag, index) {

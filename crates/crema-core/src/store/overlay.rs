@@ -36,7 +36,7 @@ impl Reader<'_> {
 
     pub(crate) fn touch<'a>(self, keys: impl Iterator<Item = KeyRef<'a>>) {
         if let Reader::Table(table) = self {
-            table.touch(keys);
+            Table::touch_all(keys.map(|key| (table, key)));
         }
     }
 

@@ -3,22 +3,26 @@
 //! A lookup waits for memory three times in a row: for the slot, for its places, and for the record. Here each of these
 //! steps is done for a group of keys at once, so that their waits overlap.
 
-use super::Table;
 use super::record::Record;
+use super::{Table, TableWriter};
 use crate::key::KeyRef;
 use std::array::from_fn;
 use std::hint::black_box;
+use std::sync::atomic::Ordering::Relaxed;
 
 /// About as many loads as a processor keeps in flight.
 const GROUP: usize = 16;
 
+impl TableWriter {
+    /// Makes the next edits of these keys faster, and changes nothing.
+    pub(crate) fn touch<'a>(&self, keys: impl Iterator<Item = KeyRef<'a>>) {
+        let keys = keys.inspect(|key| _ = black_box(self.versions.of(key.slot)));
+        Table::touch_all(keys.map(|key| (&*self.table, key)));
+    }
+}
+
 impl Table {
     /// Makes the next lookups of these keys faster, and changes nothing.
-    pub(crate) fn touch<'a>(&self, keys: impl Iterator<Item = KeyRef<'a>>) {
-        Table::touch_all(keys.map(|key| (self, key)));
-    }
-
-    /// The same for keys of several tables.
     pub(crate) fn touch_all<'t, 'a>(keys: impl Iterator<Item = (&'t Table, KeyRef<'a>)>) {
         let slots = keys
             .filter_map(|(table, key)| Some((table.database(key.db)?.slot(key.slot)?, table.hash(key.db, key.bytes))));
@@ -32,6 +36,8 @@ impl Table {
             let directories = group.map(|slot| slot.and_then(|(slot, hash)| Some((slot.try_read().ok()?, hash))));
             let segments = directories.each_ref().map(|directory| {
                 let (directory, hash) = directory.as_ref()?;
+                // A write updates the digest, which can be in another cache line.
+                black_box(directory.digest.load(Relaxed));
                 Some((directory.segment(*hash).records.try_read().ok()?, *hash))
             });
             for (records, hash) in segments.iter().flatten() {

@@ -94,6 +94,7 @@ impl<'a> List<'a> {
         };
         let mut end = 0;
         ranges.clear();
+        ranges.reserve(self.len());
         for item in self.iter() {
             let start = end + 4;
             end = start + item.len() as u32;
