@@ -802,7 +802,9 @@ impl Replicas {
         while self.persisting.front().is_some_and(|p| p.number <= number) {
             let done = self.persisting.pop_front().expect("the batch was checked above");
             for (shard, ready) in done.readies {
-                self.input(shard, out, |r, out| r.persisted(ready, now, out));
+                if self.with(shard, out, |r, out| r.persisted(ready, now, out)) != Some(false) {
+                    self.dirty.insert(shard);
+                }
             }
             for (shard, index) in done.members {
                 self.with(shard, out, |r, out| {

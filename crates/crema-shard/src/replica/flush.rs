@@ -344,11 +344,13 @@ impl Replica {
         }
     }
 
-    /// Everything up to this Ready is durable: releases the messages that depend on it.
-    pub fn persisted(&mut self, number: u64, now: Now, out: &mut Effects) {
+    /// Everything up to this Ready is durable: releases the messages that depend on it. Returns whether the replica needs
+    /// a flush.
+    pub fn persisted(&mut self, number: u64, now: Now, out: &mut Effects) -> bool {
         if self.failed {
-            return;
+            return false;
         }
+        let awaits_snapshot = self.installs() || self.lacks_state();
         // A Ready without writes waits only for earlier ones.
         let upto = self.unpersisted.readys.iter().take_while(|u| u.number <= number || !u.writes).count();
         let released = self.unpersisted.readys[..upto].last().map_or(number, |u| u.number);
@@ -360,6 +362,7 @@ impl Replica {
         }
         self.installed(released);
         self.step_held_announcement(out);
+        awaits_snapshot || self.has_work()
     }
 
     /// Durable index. Until a snapshot is installed, that of the old log, which is still on disk.
