@@ -331,6 +331,13 @@ impl Link {
         self.lanes.iter().map(Lane::bytes).sum()
     }
 
+    /// Whether no message waits.
+    pub fn is_empty(&self) -> bool {
+        self.urgent.is_empty()
+            && self.bulk.is_empty()
+            && self.lanes.iter().all(|lane| lane.batches.is_empty() && lane.behind.is_empty())
+    }
+
     /// Whether requests may wait here. Then a missing answer does not mean a lost request.
     pub fn is_busy(&self) -> bool {
         self.lanes[Order::Requests as usize].bytes() > 0 || self.in_flight() >= self.window

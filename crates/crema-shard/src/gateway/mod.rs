@@ -69,6 +69,8 @@ pub struct Gateway {
     flows: flows::Flows,
     pending: BTreeSet<ShardId>,
     active: BTreeSet<ShardId>,
+    /// Flows that a poll has found in a back-off.
+    backing_off: BTreeSet<ShardId>,
     /// See [`Gateway::ended`].
     ended: Vec<ShardId>,
     lanes: IdMap<(ConnId, ShardId), Lane>,
@@ -275,8 +277,9 @@ impl Gateway {
         }
         self.refuse_dependent_writes(done);
         let mut no_room = Vec::new();
-        for shard in std::mem::take(&mut self.pending) {
+        while let Some(shard) = self.pending.pop_first() {
             let (receiver, flow) = (self.flows.receiver_of(shard), &mut self.flows[shard]);
+            self.backing_off.extend((flow.hold_until > MonoTime(0)).then_some(shard));
             let Some(target) = flow.target.filter(|_| now >= flow.hold_until) else {
                 // Continues when a leader is known, or at the next tick.
                 continue;

@@ -51,8 +51,9 @@ impl Gateway {
 
     /// When the next back-off ends.
     pub fn next_due(&self) -> Option<MonoTime> {
-        self.active
+        self.backing_off
             .iter()
+            .chain(&self.pending)
             .map(|s| &self.flows[*s])
             .filter(|f| f.target.is_some() && f.hold_until > MonoTime(0))
             .map(|f| f.hold_until)
@@ -61,13 +62,15 @@ impl Gateway {
 
     /// Continues flows whose back-off is over.
     pub fn retry_due(&mut self, now: MonoTime) {
-        for shard in &self.active {
+        self.backing_off.extend(&self.pending);
+        self.backing_off.retain(|shard| {
             let flow = &mut self.flows[*shard];
             if flow.hold_until > MonoTime(0) && flow.hold_until <= now {
                 flow.hold_until = MonoTime(0);
                 self.pending.insert(*shard);
             }
-        }
+            flow.hold_until > MonoTime(0)
+        });
     }
 
     /// Gives one more `tick` to the requests that wait for long work: for that of these shards, or for a long read or an

@@ -28,7 +28,7 @@ use crate::request::Dispatcher;
 use crate::view::RoutingView;
 use crema_core::{MonoTime, NodeId, Now, ShardId};
 use replicas::{ReplicaOptions, Replicas};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 mod backup;
@@ -114,6 +114,9 @@ pub struct Host {
     out: Effects,
     requests: Vec<(NodeId, Request)>,
     rooms: BTreeMap<NodeId, Room>,
+    /// The links that may have something to send, a report that is due, or another room. A poll looks only at these, so
+    /// that its work does not grow with the cluster.
+    used_links: BTreeSet<NodeId>,
     answers: Vec<(ShardId, Ticket, Answer)>,
     next_raft_tick: MonoTime,
     next_heartbeat: MonoTime,
@@ -211,6 +214,7 @@ impl Host {
             out: Effects::default(),
             requests: Vec::new(),
             rooms: BTreeMap::new(),
+            used_links: BTreeSet::new(),
             answers: Vec::new(),
             next_raft_tick: now.mono.after(config.timing.tick),
             next_heartbeat: now.mono,

@@ -83,6 +83,7 @@ impl Host {
         let link = Link::new(self.next_link);
         let live_since = Some(now.mono);
         self.peers.insert(peer, Peer { process, relay, last_heard: now.mono, live_since, epoch: Epoch(0), link });
+        self.used_links.insert(peer);
         self.replicas.set_connected(peer, Some(process.incarnation), &mut self.out);
         if self.state.is_none() {
             let sends = self.bootstrap.peer_up(peer, process.incarnation);
@@ -99,6 +100,7 @@ impl Host {
         }
         // Parts of a message whose rest may never arrive.
         self.incoming.remove(&peer);
+        self.rooms.remove(&peer);
         self.observing.reports.remove(&peer);
         self.bootstrap.peer_down(peer);
         self.replicas.set_connected(peer, None, &mut self.out);
@@ -188,6 +190,7 @@ impl Host {
     ) -> Result<(), CodecError> {
         let (process, incarnation) = (path.process, path.process.incarnation);
         let (kind, body) = if channel == Channel::Data {
+            self.used_links.insert(peer);
             match self.incoming.entry(peer).or_default().take(path, frame)? {
                 Some(Received::Messages(kind, body)) => (kind, body),
                 Some(Received::Bulky(KIND_REQUESTS, head, payload)) => {

@@ -4,7 +4,7 @@ use super::Host;
 use super::messages::Messages;
 use crate::effect::{Effects, Send, Stage};
 use crate::gateway::{is_same_request, is_short_read};
-use crate::link::{Message, Order, Room};
+use crate::link::{Incoming, Message, Order, Room};
 use crate::members::Member;
 use crate::message::{Answer, Channel, Control, MAX_FRAME_BYTES, Request, RequestBody, Ticket, encode_control};
 use bytes::Bytes;
@@ -77,8 +77,7 @@ impl Host {
     fn send_requests(&mut self, now: Now, lost: &mut BTreeSet<NodeId>) -> bool {
         let mut requests = std::mem::take(&mut self.requests);
         let mut rooms = std::mem::take(&mut self.rooms);
-        rooms.retain(|node, _| self.peers.contains_key(node));
-        for (node, peer) in &self.peers {
+        for (node, peer) in self.used_links.iter().filter_map(|node| self.peers.get_key_value(node)) {
             rooms.insert(*node, peer.link.room(Order::Requests));
             self.replicas.set_answer_room(*node, peer.link.room(Order::Answers));
         }
@@ -95,6 +94,7 @@ impl Host {
             if node == self.config.node {
                 self.serve(now, node, self.config.process(), request);
             } else if let Some(peer) = self.peers.get_mut(&node) {
+                self.used_links.insert(node);
                 self.observing.counters.requests_forwarded += u64::from(!matches!(request.body, RequestBody::Wide(_)));
                 match request.body {
                     RequestBody::Wide(_) if allows_large => peer.link.push_unordered(Message::Request(request)),
@@ -155,6 +155,7 @@ impl Host {
         let mut envelopes = std::mem::take(&mut self.out.host.envelopes);
         for (Member { node, .. }, envelope) in envelopes.drain(..) {
             let shard = envelope.shard;
+            self.used_links.insert(node);
             let taken = self.peers.get_mut(&node).is_some_and(|p| p.link.push(Message::Raft(envelope)));
             if !taken {
                 self.replicas.append_dropped(shard, node, &mut self.out);
@@ -194,6 +195,7 @@ impl Host {
         } else if let Some(peer) = self.peers.get_mut(&ticket.origin)
             && peer.process == ticket.process
         {
+            self.used_links.insert(ticket.origin);
             let is_on_link = || peer.link.bulky().any(|(of, id, _)| of == shard && is_same_request(id, ticket.id));
             match answer {
                 // A session answers each copy of a write.
@@ -213,16 +215,17 @@ impl Host {
     }
 
     fn send_on_links(&mut self, now: Now) {
-        for (node, incoming) in &mut self.incoming {
-            if self.peers.contains_key(node)
-                && let Some((link, taken)) = incoming.report()
-            {
+        self.used_links.retain(|node| {
+            let Some(peer) = self.peers.get_mut(node) else { return false };
+            if let Some((link, taken)) = self.incoming.get_mut(node).and_then(Incoming::report) {
                 let frame = encode_control(&Control::Credit { link, taken });
                 self.out.sends.push(Send { to: *node, channel: Channel::Urgent, frame });
             }
-        }
-        for (node, peer) in &mut self.peers {
+            // Sending makes room, which the next poll must see.
+            let stays = !peer.link.is_empty();
             peer.link.send(*node, now.mono, &mut self.out.sends);
-        }
+            stays
+        });
+        debug_assert!(self.peers.iter().all(|(node, peer)| self.used_links.contains(node) || peer.link.is_empty()));
     }
 }

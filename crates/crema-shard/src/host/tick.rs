@@ -13,16 +13,22 @@ use crema_core::{MonoTime, Now};
 impl Host {
     pub(super) fn tick(&mut self, now: Now) {
         let t = self.config.timing;
+        let mut horizon = now.mono;
         if now.mono >= self.next_raft_tick {
             self.notice_stall(now);
             // Never catch up on ticks: a burst of heartbeats would shorten the promises of voters.
             self.next_raft_tick = now.mono.after(t.tick);
+            // A tick also does the work that is due before the next one, which saves a wake-up. Adding half a tick
+            // rounds those periods to the nearest tick.
+            horizon = self.next_raft_tick;
             if self.replicas.waits_for_memory() {
                 self.divide_memory(now);
             }
             self.replicas.tick(now, &mut self.out);
             self.tick_long_work(now);
             self.peers.values_mut().for_each(|p| p.link.tick(now.mono));
+            // An answer can take room without reaching its link.
+            self.used_links.extend(self.peers.keys());
             self.refuse_waiting(now);
             let (peers, incoming) = (&self.peers, &self.incoming);
             let busy = |node| {
@@ -54,14 +60,14 @@ impl Host {
             self.report_load(now);
             self.balance(now);
         }
-        if now.mono >= self.next_heartbeat {
-            self.next_heartbeat = now.mono.after(t.heartbeat);
+        if horizon >= self.next_heartbeat {
+            self.next_heartbeat = now.mono.after(t.heartbeat + t.tick / 2);
             self.send_heartbeats(now);
             self.divide_memory(now);
             self.report_busy_shards(now);
         }
-        if now.mono >= self.next_ask {
-            self.next_ask = now.mono.after(t.ask_again);
+        if horizon >= self.next_ask {
+            self.next_ask = now.mono.after(t.ask_again + t.tick / 2);
             self.ask(now);
             self.observing.tracer.forget_old(now.mono);
         }
