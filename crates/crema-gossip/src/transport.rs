@@ -31,7 +31,7 @@ use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
-use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader, ReadHalf, WriteHalf};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::{Notify, Semaphore, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
@@ -520,7 +520,9 @@ impl Wire {
     /// Returns when the connection has ended.
     async fn run(&self, stream: Stream, peer: SocketAddr, frames: &mut mpsc::Receiver<Outgoing>, idle: Duration) {
         let proofs = [stream.proofs()];
-        let (mut from, mut to) = tokio::io::split(stream);
+        let (from, mut to) = tokio::io::split(stream);
+        // A frame then needs one system call, and not one for each field.
+        let mut from = BufReader::new(from);
         let (heard, hears) = mpsc::channel(1);
         let ended = tokio::select! {
             // A confirmation that has arrived counts, even if this process was too slow to read it.
@@ -536,7 +538,7 @@ impl Wire {
 
     async fn read_frames(
         &self,
-        from: &mut ReadHalf<Stream>,
+        from: &mut BufReader<ReadHalf<Stream>>,
         (peer, proofs): (SocketAddr, &Proofs),
         heard: mpsc::Sender<Heard>,
     ) -> io::Result<()> {

@@ -67,6 +67,8 @@ pub use workers::NewEngine;
 /// Senders wait while the driver's queue is full: the back-pressure of the whole node.
 pub const INPUT_QUEUE: usize = 16 * 1024;
 const ROUND_INPUTS: usize = 4096;
+/// After a round with so many inputs, the next one begins with a second look at the sockets.
+const BUSY_INPUTS: usize = 3;
 /// A round takes no further inputs after this time.
 const ROUND_TIME: Duration = Duration::from_millis(1);
 /// Remaining work starts the next round immediately.
@@ -321,13 +323,17 @@ impl<E: HostInterface> Loop<E> {
         // The host may already have effects.
         let mut more = self.finish_round();
         let mut timer = std::pin::pin!(tokio::time::sleep(Duration::ZERO));
-        let mut last_round = clock::mono();
+        let (mut last_round, mut taken) = (clock::mono(), 0);
         while !self.stopping {
             if more || !self.inputs.is_empty() {
                 // The connections run on this thread, too.
                 tokio::task::yield_now().await;
             } else {
                 self.wait(&wake, timer.as_mut()).await;
+                if taken >= BUSY_INPUTS {
+                    // More has probably arrived while the connections were reading. It can share this round's frames.
+                    tokio::task::yield_now().await;
+                }
             }
             let began = clock::mono();
             let gap = began.since(std::mem::replace(&mut last_round, began));
@@ -336,7 +342,7 @@ impl<E: HostInterface> Loop<E> {
             }
             // First, because the inputs may contain many of their requests.
             self.drop_closed();
-            self.take_inputs(began);
+            taken = self.take_inputs(began);
             more = self.finish_round();
             let nanos = clock::mono().since(began).as_nanos() as u64;
             self.stats.busy_nanos.fetch_add(nanos, Ordering::Relaxed);
@@ -372,7 +378,8 @@ impl<E: HostInterface> Loop<E> {
         }
     }
 
-    fn take_inputs(&mut self, began: MonoTime) {
+    /// Returns their number.
+    fn take_inputs(&mut self, began: MonoTime) -> usize {
         let mut taken = 0;
         loop {
             let input = match self.inputs.try_recv() {
@@ -393,6 +400,7 @@ impl<E: HostInterface> Loop<E> {
         }
         add(&self.stats.inputs, taken);
         self.stats.queued_inputs.store(self.inputs.len() as u64, Ordering::Relaxed);
+        taken
     }
 
     fn input(&mut self, now: Now, input: Input) {

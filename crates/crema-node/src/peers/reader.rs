@@ -14,10 +14,12 @@ use crema_core::{Incarnation, NodeId, Process};
 use crema_gossip::secure::Stream;
 use crema_shard::Channel;
 use crema_shard::message::MAX_FRAME_BYTES;
+use std::pin::Pin;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, Sleep, sleep};
 
 /// Size of a read buffer. A larger frame gets its own buffer.
 pub(super) const CHUNK_BYTES: usize = 64 * 1024;
@@ -142,24 +144,32 @@ pub(super) async fn read_frames(
         {
             reader.large = take_credit(&shared.large_frames, len).await;
         }
-        // A new timer for each read would cost more than the read's own work.
-        let since = Instant::now();
-        let read = loop {
-            tokio::select! {
-                biased;
-                read = from.read_buf(reader.buffer.room()) => break read,
-                () = silence.as_mut() => {
-                    if since.elapsed() >= shared.options.idle_timeout {
-                        return StreamEnd::Silent;
-                    }
-                    silence.as_mut().reset(since + shared.options.idle_timeout);
+        match timeout_with(shared.options.idle_timeout, silence.as_mut(), from.read_buf(reader.buffer.room())).await {
+            None => return StreamEnd::Silent,
+            Some(Ok(0)) => return StreamEnd::Closed,
+            Some(Ok(_)) => heard(),
+            Some(Err(e)) => return e.into(),
+        }
+    }
+}
+
+/// As `timeout`, but reuses `timer`, because a new one costs more than a read. It must end at most `limit` from now.
+pub(super) async fn timeout_with<T>(
+    limit: Duration,
+    mut timer: Pin<&mut Sleep>,
+    work: impl Future<Output = T>,
+) -> Option<T> {
+    let (end, mut work) = (Instant::now() + limit, std::pin::pin!(work));
+    loop {
+        tokio::select! {
+            biased;
+            result = work.as_mut() => return Some(result),
+            () = timer.as_mut() => {
+                if Instant::now() >= end {
+                    return None;
                 }
+                timer.as_mut().reset(end);
             }
-        };
-        match read {
-            Ok(0) => return StreamEnd::Closed,
-            Ok(_) => heard(),
-            Err(e) => return e.into(),
         }
     }
 }

@@ -3,7 +3,7 @@
 use super::link::{PeerLink, Queue, Taken};
 use super::pace::{Pace, Turn};
 use super::packing::pack;
-use super::reader::{CHUNK_BYTES, ID_IN_USE, StreamEnd};
+use super::reader::{CHUNK_BYTES, ID_IN_USE, StreamEnd, timeout_with};
 use super::stats::{PeerStats, add};
 use super::{PeerOptions, Shared};
 use crate::clock;
@@ -73,6 +73,7 @@ pub(super) async fn write_frames<W: AsyncWrite + Unpin>(
     let most_bytes = if pace.is_some() { SNAPSHOT_WRITE_BYTES } else { WRITE_BYTES };
     let mut frames = Vec::new();
     let mut out = Gathered { scratch: BytesMut::with_capacity(CHUNK_BYTES), chunks: VecDeque::new(), bytes: 0 };
+    let mut heartbeat = std::pin::pin!(sleep_until(Instant::now() + options.heartbeat_interval));
     loop {
         match queue.take(&mut frames, most_bytes) {
             Taken::Frames => {}
@@ -83,7 +84,7 @@ pub(super) async fn write_frames<W: AsyncWrite + Unpin>(
                 };
             }
             Taken::Nothing => {
-                if timeout(options.heartbeat_interval, queue.woken()).await.is_ok() {
+                if timeout_with(options.heartbeat_interval, heartbeat.as_mut(), queue.woken()).await.is_some() {
                     continue;
                 }
                 out.chunks.push_back(Bytes::from_static(&EMPTY_FRAME));
@@ -149,6 +150,16 @@ async fn wait_for_turn<W: AsyncWrite + Unpin>(
     }
 }
 
+async fn write_some<W: AsyncWrite + Unpin>(to: &mut W, chunks: &VecDeque<Bytes>) -> std::io::Result<usize> {
+    match chunks.len() {
+        // The system call for one buffer is cheaper.
+        1 => to.write(&chunks[0]).await,
+        _ => {
+            to.write_vectored(&Vec::from_iter(chunks.iter().take(WRITE_SLICES).map(|chunk| IoSlice::new(chunk)))).await
+        }
+    }
+}
+
 /// Fails if no byte is accepted within `limit`.
 async fn write_chunks<W: AsyncWrite + Unpin>(
     to: &mut W,
@@ -156,13 +167,7 @@ async fn write_chunks<W: AsyncWrite + Unpin>(
     limit: Duration,
 ) -> Result<(), StreamEnd> {
     while !chunks.is_empty() {
-        let mut slices = [IoSlice::new(&[]); WRITE_SLICES];
-        let mut used = 0;
-        for (slice, chunk) in slices.iter_mut().zip(chunks.iter()) {
-            *slice = IoSlice::new(chunk);
-            used += 1;
-        }
-        let mut written = match timeout(limit, to.write_vectored(&slices[..used])).await {
+        let mut written = match timeout(limit, write_some(to, chunks)).await {
             Err(_) => return Err(StreamEnd::Stuck),
             Ok(Ok(0)) => return Err(StreamEnd::Closed),
             Ok(result) => result?,
