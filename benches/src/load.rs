@@ -114,7 +114,11 @@ pub(crate) async fn run_at(plan: &Plan, operation: Operation, per_second: Option
         let select = (db != 0).then(|| format!("SELECT {db}\r\n").into_bytes());
         for command in login.as_deref().into_iter().chain(select.as_deref()) {
             stream.write_all(command).await?;
-            tokio::time::timeout(REPLY_TIMEOUT, stream.read_exact(&mut [0; b"+OK\r\n".len()])).await??;
+            let mut reply = [0; 5];
+            tokio::time::timeout(REPLY_TIMEOUT, stream.read_exact(&mut reply)).await??;
+            if reply != *b"+OK\r\n" {
+                return Err(io::Error::other(format!("{addr} refuses the login or the database")));
+            }
         }
         streams.push(stream);
     }

@@ -98,6 +98,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         return Err(Failure::new("the machine is too noisy for these costs: try again"));
     }
     let columns = args.nodes.iter().map(|nodes| simulate(*nodes, args.rate, costs)).collect::<Result<Vec<_>>>()?;
+    let (idle, columns): (Vec<f64>, Vec<_>) = columns.into_iter().unzip();
     let row = |(i, (name, ..)): (usize, (&str, Request, bool))| {
         let cells = columns.iter().map(|column| format!("{:.1} ({:.2})", column[i], columns[0][i] / column[i]));
         Vec::from_iter([name.to_owned()].into_iter().chain(cells))
@@ -105,7 +106,9 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     let names = Vec::from_iter(args.nodes.iter().map(|nodes| format!("{nodes} nodes")));
     let header = Vec::from_iter([""].into_iter().chain(names.iter().map(String::as_str)));
     println!("Simulated: µs of the busiest node for each request of its share, and the part of linear growth");
-    print!("{}", table(&header, &Vec::from_iter(LOADS.into_iter().enumerate().map(row))));
+    let idle =
+        ["idle, % of a core".to_owned()].into_iter().chain(idle.iter().map(|part| format!("{:.1}", part * 100.0)));
+    print!("{}", table(&header, &Vec::from_iter(LOADS.into_iter().enumerate().map(row).chain([idle.collect()]))));
     Ok(())
 }
 
@@ -141,8 +144,8 @@ fn measure_costs() -> Result<Costs> {
     })
 }
 
-/// Returns a figure for each of [`LOADS`].
-fn simulate(nodes: u64, rate: u32, costs: Costs) -> Result<Vec<f64>> {
+/// Returns the part of a core that the busiest node needs without requests, and a figure for each of [`LOADS`].
+fn simulate(nodes: u64, rate: u32, costs: Costs) -> Result<(f64, Vec<f64>)> {
     eprintln!("{nodes} nodes");
     let work = Work { costs, by_node: Arc::default() };
     let mut world =
@@ -156,13 +159,16 @@ fn simulate(nodes: u64, rate: u32, costs: Costs) -> Result<Vec<f64>> {
     }
     world.run_for(Duration::from_secs(4));
     world.finished.clear();
+    work.take_most();
+    world.run_for(Duration::from_secs(1));
+    let idle = work.take_most() / 1e6;
     let measure = |(_, request, at_leader)| {
         send(&mut world, &work, (request, at_leader), rate)?;
         work.take_most();
         send(&mut world, &work, (request, at_leader), rate)?;
         Ok(work.take_most() / (f64::from(rate) * SPAN.as_secs_f64()))
     };
-    LOADS.into_iter().map(measure).collect()
+    Ok((idle, LOADS.into_iter().map(measure).collect::<Result<_>>()?))
 }
 
 /// Sends requests for [`SPAN`].
