@@ -251,8 +251,9 @@ fn summarize(sum: &Sum, took: Duration, out: &mut impl Write) -> io::Result<()> 
 
 fn run_mutants(args: &Arguments, out: &mut impl Write) -> io::Result<bool> {
     let mut survivors = 0;
+    let hunts = Vec::from_iter(HUNTS.iter().filter(|hunt| args.mutant.is_none_or(|mutant| mutant == hunt.mutant)));
     writeln!(out, "{:<24} {:>9} {:>7}  caught by", "mutant", "at seed", "within")?;
-    for hunt in HUNTS.iter().filter(|h| args.mutant.is_none_or(|m| m == h.mutant)) {
+    for hunt in &hunts {
         match hunt.run(args.jobs) {
             Some(report) => {
                 let what: String = report.failures[0].lines().next().unwrap_or_default().chars().take(120).collect();
@@ -266,7 +267,7 @@ fn run_mutants(args: &Arguments, out: &mut impl Write) -> io::Result<bool> {
         out.flush()?;
     }
     let verdict = if survivors == 0 { "ok" } else { "FAILED" };
-    writeln!(out, "{verdict} mutants={} survivors={survivors}", HUNTS.len())?;
+    writeln!(out, "{verdict} mutants={} survivors={survivors}", hunts.len())?;
     Ok(survivors == 0)
 }
 
