@@ -740,8 +740,13 @@ impl Connection {
         }
         self.asked.answered(command, &result);
         let accepted = command.load.is_change.then_some(matches!(result, ClientResult::Reply(Reply::Ok)));
+        let is_unknown = command.load.write && matches!(result, ClientResult::Unknown | ClientResult::Mixed(_));
+        let shard = command.load.shard;
         command.complete(result, size);
         self.open -= 1;
+        if is_unknown {
+            self.refuse_delayed(shard);
+        }
         if let Some(accepted) = accepted {
             self.end_change(accepted);
         }

@@ -11,12 +11,15 @@ use super::Connection;
 use crate::clock;
 use crema_core::reply::ReplyRef;
 use crema_core::{OpsRef, Reply, ShardId};
-use crema_shard::{ClientRequest, ClientResult, RoutingView};
+use crema_shard::{ClientRequest, ClientResult, Refusal, RoutingView};
 use std::time::Duration;
 
-/// Reads wait only for commands that have used less than this part of their time. If the outcome of a write becomes
-/// unknown, only its session can keep it from taking effect after the read.
+/// Reads wait only for commands that have used less than this part of their time. So a slow shard does not use up the
+/// time of reads at other shards.
 const DEADLINE_PARTS: u32 = 8;
+
+/// They are answered without a yield.
+pub(super) const MAX_DELAYED: usize = 128;
 
 pub(super) struct DelayedRead {
     shard: ShardId,
@@ -68,6 +71,17 @@ impl Connection {
         }
         if self.delay_left() == Some(Duration::ZERO) {
             self.send_delayed(|_| true);
+        }
+    }
+
+    /// A write to `shard`, or with `None` to several, may still take effect. The reads behind it must not come first.
+    #[cold]
+    pub(super) fn refuse_delayed(&mut self, shard: Option<ShardId>) {
+        for read in std::mem::take(&mut self.delayed) {
+            match shard.is_none_or(|shard| shard == read.shard) {
+                true => self.complete(read.request.token.0, ClientResult::NotApplied(Refusal::Busy(read.shard))),
+                false => self.delayed.push_back(read),
+            }
         }
     }
 

@@ -3,6 +3,7 @@
 
 use super::Connection;
 use super::asked::Waiting;
+use super::delayed::MAX_DELAYED;
 use crate::clock;
 use crate::resp::stream::Reader;
 use crema_core::ShardId;
@@ -19,7 +20,7 @@ impl Connection {
         } else if !self.asked.order.delays(rule, load, epoch)
             && let Some(request) = self.asked.take_waiting()
         {
-            match load.shard.filter(|shard| may_delay && *shard != ShardId::WIDE) {
+            match load.shard.filter(|shard| may_delay && self.delayed.len() < MAX_DELAYED && *shard != ShardId::WIDE) {
                 Some(shard) => self.delay(shard, request),
                 None => {
                     self.send_delayed_before(&request, load.shard);

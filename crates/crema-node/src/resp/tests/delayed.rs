@@ -68,3 +68,13 @@ async fn a_read_follows_a_slow_write_to_the_driver() {
     stream.write_all(&lines(&["SET a 1", "GET a"])).await.unwrap();
     until(|| reads_at_driver(&rig) == 1).await;
 }
+
+#[tokio::test]
+async fn a_delayed_read_fails_behind_a_write_that_may_still_take_effect() {
+    let (rig, mut stream) = sending(&["SET foo 1", "GET a", "SET b 1", "STRLEN b", "QUIT"]).await;
+    rig.driver.release(|_| ClientResult::Unknown);
+    let mut replies = String::new();
+    in_time(stream.read_to_string(&mut replies)).await.unwrap();
+    let codes = Vec::from_iter(replies.lines().filter_map(|line| line.split(' ').next()));
+    assert_eq!(codes, ["-UNKNOWN", "-TRYAGAIN", "+OK", ":1", "+OK"]);
+}
