@@ -23,10 +23,10 @@ fn reads_at_driver(rig: &Rig) -> usize {
 
 #[tokio::test]
 async fn a_read_does_not_overtake_its_connections_writes() {
-    let (rig, mut stream) = sending(&["SET foo 1", "GET b", "GET a", "SET b 1", "STRLEN a", "HGET a f"]).await;
+    let (rig, mut stream) = sending(&["SET foo 1", "GET b", "GET a", "SET b 1", "STRLEN a", "TYPE a"]).await;
     assert_eq!(rig.says(&lines(&["SET a later"])).await, "+OK\r\n");
     finish_write(&rig);
-    hear(&mut stream, "+OK\r\n$-1\r\n$5\r\nlater\r\n+OK\r\n:5\r\n-WRONGTYPE").await;
+    hear(&mut stream, "+OK\r\n$-1\r\n$5\r\nlater\r\n+OK\r\n:5\r\n+string\r\n").await;
     assert_eq!(reads_at_driver(&rig), 0);
     // A connection counts a command after it has sent the reply.
     until(|| rig.front.stats.total().leased == 4).await;
@@ -76,5 +76,5 @@ async fn a_delayed_read_fails_behind_a_write_that_may_still_take_effect() {
     let mut replies = String::new();
     in_time(stream.read_to_string(&mut replies)).await.unwrap();
     let codes = Vec::from_iter(replies.lines().filter_map(|line| line.split(' ').next()));
-    assert_eq!(codes, ["-UNKNOWN", "-TRYAGAIN", "+OK", ":1", "+OK"]);
+    assert_eq!(codes, ["-UNKNOWN", "-NOTEXECUTED", "+OK", ":1", "+OK"]);
 }
