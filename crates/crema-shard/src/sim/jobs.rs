@@ -45,7 +45,7 @@ impl World {
 
     pub(super) fn start_job(&mut self, node: NodeId, id: JobId, job: Job) {
         // Some jobs outlast a leader transfer.
-        let longest = if self.rng.permille(10) { 300 * MS } else { MS };
+        let longest = if self.rng.permille(10) && !self.conditions.has_quick_jobs { 300 * MS } else { MS };
         self.schedule(node, id, Run { job, questions: Vec::new(), answers: Vec::new() }, longest);
     }
 

@@ -96,6 +96,8 @@ pub struct Conditions {
     pub slow_checkpoints: Option<(NodeId, u64)>,
     /// Least time of a task on a worker thread.
     pub task_time: u64,
+    /// No job takes long. Otherwise one of a hundred takes up to 300 ms.
+    pub has_quick_jobs: bool,
     /// Delay of a frame.
     pub delay: (u64, u64),
     /// Bytes per second that a node can send in total.
@@ -137,6 +139,7 @@ impl Default for Conditions {
             scripts_ignore_stop: false,
             slow_checkpoints: None,
             task_time: 0,
+            has_quick_jobs: false,
             delay: (100 * US, MS),
             bandwidth: None,
             spikes: 0,

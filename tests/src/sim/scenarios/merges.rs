@@ -52,6 +52,7 @@ fn requests_that_meet_a_merge_keep_their_replies_and_wait_only_briefly() {
     for (step, (line, reply)) in (0..).zip(requests.into_iter().cycle().take(160)) {
         let mut s = filled(Options { seed: step, ..Options::default() });
         let node = NodeId(1 + step % 3);
+        s.world.conditions.has_quick_jobs = true;
         s.begin_merge(step * 40);
         let (began, sent) = (s.world.now(), s.begin(node, line));
         s.wait(1_000, "a reply", |w| w.unanswered() == 0);

@@ -42,6 +42,7 @@ fn requests_that_meet_a_split_keep_their_replies_and_wait_only_briefly() {
         let mut s = filled(Options { seed: step, ..Options::default() });
         let node = s.others(s.leader())[0];
         s.world.reshape(s.leader(), Change::Split(SHARD, MIDDLE));
+        s.world.conditions.has_quick_jobs = true;
         s.world.run_for(Duration::from_micros(step * 50));
         let (began, sent) = (s.world.now(), s.begin(node, line));
         s.wait(1_000, "a reply", |w| w.unanswered() == 0);
