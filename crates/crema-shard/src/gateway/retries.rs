@@ -5,7 +5,7 @@ use super::lane::empty_write;
 use super::{CONFIRMS, Gateway, Long, Session, Target, UPLOADS, Write, WriteState};
 use crate::effect::{ClientResult, Completion, Refusal};
 use crate::input::{ConnId, Token};
-use bytes::Bytes;
+
 use crema_core::limits::IDLE_SESSION_BYTES;
 use crema_core::limits::{MAX_POSTPONED, PLAIN_REPLY_BYTES};
 use crema_core::{MonoTime, NodeId, ShardId};
@@ -188,11 +188,14 @@ impl Gateway {
             None => Refusal::NoLeader(receiver),
         };
         let mut over: Vec<(ConnId, Token, Option<u32>, ClientResult)> = Vec::new();
+        if shard == ShardId::WIDE {
+            flow.expire_dependent_writes(now);
+        }
         let ever_sent = flow.ever_sent;
         for w in flow.window.iter_mut().take(ever_sent).filter(|w| w.state == WriteState::Waiting && w.deadline <= now)
         {
             w.state = WriteState::Abandoned;
-            w.ops = Bytes::new();
+            self.chains.fail(w.conn, &std::mem::take(&mut w.ops));
             over.push((w.conn, w.token, None, ClientResult::Unknown));
         }
         let mut i = ever_sent;
@@ -272,6 +275,7 @@ impl Gateway {
         flow.sent = 0;
         flow.ever_sent = 0;
         for w in lost {
+            self.chains.fail(w.conn, &w.ops);
             let (conn, token, result) = (w.conn, w.token, ClientResult::Unknown);
             self.complete(shard, None, Completion { conn, token, result, grant: None }, done);
         }

@@ -4,6 +4,7 @@ use super::*;
 use crate::input::ReadLevel;
 use crate::link::SMALL_BYTES;
 use crema_core::limits::SESSION_WINDOW;
+use crema_core::operation::wide::{Link, Wide};
 
 const S: ShardId = ShardId(0);
 const L1: Target = Target { node: NodeId(1), term: Term(1) };
@@ -30,20 +31,16 @@ impl Rig {
         r
     }
     fn submit(&mut self, conn: u64, token: u64, write: bool) {
-        let (deadline, ops) = (self.now.after(Duration::from_secs(5)), Bytes::from(token.to_string()));
+        self.submit_to(S, conn, token, write, token.to_string().into());
+    }
+    fn submit_wide(&mut self, conn: u64, token: u64, link: Link) {
+        self.submit_to(ShardId::WIDE, conn, token, true, Wide { link, ..Wide::of(&empty_write(S)) }.request().unwrap());
+    }
+    fn submit_to(&mut self, target: ShardId, conn: u64, token: u64, write: bool, ops: Bytes) {
+        let deadline = self.now.after(Duration::from_secs(5));
         let (conn, token, level) = (ConnId(conn), Token(token), ReadLevel::Linearizable);
         self.g.submit(
-            ShardRequest {
-                conn,
-                token,
-                target: S,
-                write,
-                level,
-                ops,
-                room: 1024,
-                deadline,
-                planned_in: crate::ANY_EPOCH,
-            },
+            ShardRequest { conn, token, target, write, level, ops, room: 1024, deadline, planned_in: crate::ANY_EPOCH },
             &mut self.done,
         );
     }
@@ -62,7 +59,10 @@ impl Rig {
     }
     fn open(&mut self) {
         let sent = self.sent();
-        let open = sent.iter().find(|(_, r)| r.body == RequestBody::OpenSession).expect("the gateway opens a session");
+        let open = sent
+            .iter()
+            .find(|(_, r)| matches!(r.body, RequestBody::OpenSession | RequestBody::OpenWideSession))
+            .expect("the gateway opens a session");
         self.answer(open.1.id, int(77));
     }
     fn finished(&mut self) -> Vec<(u64, ClientResult)> {
@@ -445,4 +445,38 @@ fn requests_wait_while_the_link_has_no_room() {
     r.g.poll(r.now, &mut rooms, &mut out, &mut r.done);
     assert_eq!(out.len(), 1);
     assert_eq!(r.sent().len(), 2, "the others are sent when there is room");
+}
+
+#[test]
+fn no_write_runs_after_the_session_has_skipped_one_that_it_depends_on() {
+    let mut r = Rig::new();
+    r.submit_wide(9, 1, Link::Plain(90));
+    r.open();
+    r.later(1_000);
+    let later = [
+        (8, Link::Plain(80)),
+        (9, Link::Dependent(90)),
+        (8, Link::Dependent(80)),
+        (9, Link::Plain(90)),
+        (7, Link::Dependent(70)),
+    ];
+    later.into_iter().zip(2..).for_each(|((conn, link), token)| r.submit_wide(conn, token, link));
+    assert_eq!(r.sent().len(), 6);
+    r.submit_wide(9, 7, Link::Dependent(90));
+    r.later(4_000);
+    assert_eq!(r.finished(), [1, 2, 3, 4].map(|token| (token, ClientResult::Unknown)));
+    assert_eq!(tags(&r.sent()), [(1, 5, 4), (1, 6, 4)]);
+    assert_eq!(r.finished(), [(7, ClientResult::NotApplied(Refusal::AfterFailure))]);
+}
+
+#[test]
+fn a_new_session_does_not_continue_the_chain_of_an_unknown_write() {
+    let mut r = Rig::new();
+    r.submit_wide(9, 1, Link::Plain(90));
+    r.open();
+    let sent = r.sent();
+    r.submit_wide(9, 2, Link::Dependent(90));
+    r.answer(sent[0].1.id, Answer::Outcome(Outcome::NoSession));
+    assert!(r.sent().is_empty());
+    assert_eq!(r.finished(), [(1, ClientResult::Unknown), (2, ClientResult::NotApplied(Refusal::AfterFailure))]);
 }
