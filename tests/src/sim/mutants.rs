@@ -30,7 +30,7 @@ const fn hunt(mutant: Mutant, name: &'static str, within: u64) -> Hunt {
 }
 
 /// The bounds are several times the observed numbers.
-pub const HUNTS: [Hunt; 83] = [
+pub const HUNTS: [Hunt; 81] = [
     hunt(Mutant::AckBeforeApply, "ack-before-apply", 20),
     Hunt {
         reads: Some(ReadMode::ReadIndex),
@@ -123,12 +123,6 @@ pub const HUNTS: [Hunt; 83] = [
     Hunt { load: Load::Backups, ..hunt(Mutant::BackupWithoutCut, "backup-without-cut", 20) },
     Hunt { load: Load::Backups, ..hunt(Mutant::BackupDropsHeldPops, "backup-drops-held-pops", 20) },
     hunt(Mutant::InvalidateAtFinish, "invalidate-at-finish", 100),
-    Hunt {
-        load: Load::Pipelines,
-        faults: "lag",
-        always: true,
-        ..hunt(Mutant::FinishBeforeInvalidation, "finish-before-invalidation", 200)
-    },
     Hunt { load: Load::Pipelines, ..hunt(Mutant::AbortOnTimeout, "abort-on-timeout", 100) },
     Hunt {
         load: Load::Pipelines,
@@ -145,7 +139,6 @@ pub const HUNTS: [Hunt; 83] = [
     },
     Hunt { load: Load::Collections, ..hunt(Mutant::SignalNotPassedOn, "signal-not-passed-on", 100) },
     hunt(Mutant::StageOutlivesGateway, "stage-outlives-gateway", 100),
-    Hunt { load: Load::All, ..hunt(Mutant::ReadWhileMerging, "read-while-merging", 100) },
     Hunt { load: Load::Pipelines, ..hunt(Mutant::LongReadOvertaken, "long-read-overtaken", 100) },
     Hunt { load: Load::Pipelines, ..hunt(Mutant::StagedWriteOvertaken, "staged-write-overtaken", 20) },
     hunt(Mutant::EntryBetweenChunks, "entry-between-chunks", 20),
@@ -220,7 +213,9 @@ pub const HUNTS: [Hunt; 83] = [
 ];
 
 /// Random faults seldom meet these. A scenario finds each.
-pub const IN_SCENARIOS: [Mutant; 8] = [
+pub const IN_SCENARIOS: [Mutant; 10] = [
+    Mutant::FinishBeforeInvalidation,
+    Mutant::ReadWhileMerging,
     Mutant::SealedShardReads,
     Mutant::AbsorbAfterMajority,
     Mutant::MergeDropsDecisions,

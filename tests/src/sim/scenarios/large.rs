@@ -1,9 +1,11 @@
 //! Large values and long commands, with chunks of 64 bytes. Of four shards, b is in shard 0, c in 1, d in 2, and a in 3.
 
+use super::merge_mutants::finds;
 use super::wide::four_shards;
 use super::*;
 use crate::sim::world::S;
 use crema_core::limits::{Allowance, RequestLimits, set_request_limits};
+use crema_core::mutant::Mutant;
 
 fn with_small_chunks() -> Scenario {
     let short = Allowance { reply_bytes: 512, work: 500 };
@@ -159,4 +161,19 @@ fn a_waiter_gets_an_element_that_travels_longer_than_its_lease() {
     assert!(!s.answers.contains_key(&pop.1), "it is still on its way");
     assert!(s.text_of(pop) == expected);
     assert_eq!(s.reply_to(leader, "llen b"), ":0");
+}
+
+#[test]
+fn no_read_sees_a_part_of_a_long_write() {
+    finds(Mutant::ReadWhileMerging, |seed| {
+        let mut s = with_small_chunks();
+        s.world.conditions.task_time = seed * 5 * MS;
+        let (leader, pairs) = (s.leader(), String::from_iter((0..200).map(|i| format!(" {{b}}{i} value"))));
+        let (write, mut counts) = (s.begin(leader, &format!("mset{pairs}")), Vec::new());
+        while !s.answers.contains_key(&write.1) {
+            counts.push(s.reply_to(leader, "exists {b}0 {b}50 {b}100 {b}199"));
+        }
+        assert_eq!(s.text_of(write), "+OK");
+        counts.iter().all(|count| count == ":0" || count == ":4")
+    });
 }

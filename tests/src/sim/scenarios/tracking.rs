@@ -1,6 +1,9 @@
 //! Writes while clients of other nodes cache values.
 
+use super::merge_mutants::finds;
+use super::wide::four_shards;
 use super::*;
+use crema_core::mutant::Mutant;
 use crema_shard::NodeRequest;
 
 fn cache(s: &mut Scenario, node: NodeId) -> ConnId {
@@ -52,4 +55,23 @@ fn a_lost_node_with_caches_delays_writes_for_a_second_at_most() {
     let time = time_of_write(&mut s, leader, "1");
     assert!((100..1_200).contains(&time), "{time} ms");
     assert!(time_of_write(&mut s, leader, "2") < 20, "the leader does not wait for it any more");
+}
+
+#[test]
+fn no_shard_shows_a_wide_write_while_a_cache_may_have_an_old_value_of_its_home() {
+    finds(Mutant::FinishBeforeInvalidation, |seed| {
+        let mut s = four_shards(3, 3);
+        s.world.conditions.has_quick_jobs = true;
+        let [home, participant, caching] = [0, 1, 2].map(|shard| s.world.leader(ShardId(shard)).unwrap());
+        assert!(caching != home && caching != participant);
+        assert_eq!(s.reply_to(home, "mset b old c old"), "+OK");
+        cache(&mut s, caching);
+        s.world.conditions.lags.insert((home, caching), 300 * MS);
+        s.begin(home, "mset b new c new");
+        s.run(20 + seed * 10);
+        let read = s.begin(participant, "get c");
+        let waits = s.answer(read.1, 150).is_none();
+        assert_eq!(s.text_of(read), "$3 new");
+        waits
+    });
 }
