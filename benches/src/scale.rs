@@ -25,8 +25,9 @@ const KEYS: u32 = 100_000;
 const VALUE_BYTES: u32 = 128;
 /// Each has one subscriber.
 const CHANNELS_PER_NODE: u64 = 8;
-/// Of the warm-up, and of the count.
-const SPAN: Duration = Duration::from_millis(600);
+const WARM_UP: Duration = Duration::from_millis(600);
+/// Of a count. Each pair of nodes exchanges heartbeats in this time.
+const SPAN: Duration = Duration::from_secs(2);
 /// At its gateway, and at three replicas.
 const STEPS_PER_WRITE: f64 = 4.0;
 const COST_ROUNDS: usize = 5;
@@ -160,22 +161,29 @@ fn simulate(nodes: u64, rate: u32, costs: Costs) -> Result<(f64, Vec<f64>)> {
     world.run_for(Duration::from_secs(4));
     world.finished.clear();
     work.take_most();
-    world.run_for(Duration::from_secs(1));
-    let idle = work.take_most() / 1e6;
+    world.run_for(SPAN);
+    let idle = work.take_most() / 1e6 / SPAN.as_secs_f64();
     let measure = |(_, request, at_leader)| {
-        send(&mut world, &work, (request, at_leader), rate)?;
+        // Nodes still watch those that the last load has used.
+        world.run_for(Duration::from_secs(3));
+        send(&mut world, &work, (request, at_leader), rate, WARM_UP)?;
         work.take_most();
-        send(&mut world, &work, (request, at_leader), rate)?;
+        send(&mut world, &work, (request, at_leader), rate, SPAN)?;
         Ok(work.take_most() / (f64::from(rate) * SPAN.as_secs_f64()))
     };
     Ok((idle, LOADS.into_iter().map(measure).collect::<Result<_>>()?))
 }
 
-/// Sends requests for [`SPAN`].
-fn send(world: &mut World, work: &Work, (request, at_leader): (Request, bool), rate: u32) -> Result<()> {
+fn send(
+    world: &mut World,
+    work: &Work,
+    (request, at_leader): (Request, bool),
+    rate: u32,
+    span: Duration,
+) -> Result<()> {
     let (ids, mut random, value) = (world.ids(), Random::new(world.now()), vec![b'v'; VALUE_BYTES as usize]);
     let (view, pause) = (world.newest_view(), Duration::from_secs(1) / rate / ids.len() as u32);
-    for _ in 0..SPAN.as_nanos() / pause.as_nanos() {
+    for _ in 0..span.as_nanos() / pause.as_nanos() {
         let key = load::key_name(random.below(KEYS));
         let route = view.as_ref().and_then(|view| view.shard(view.shard_of(crema_core::slot_of(0, key.as_bytes()))?));
         let (leader, route) = route

@@ -94,6 +94,11 @@ impl Paths {
         Gaps { missed, missed_by }
     }
 
+    /// Whether another node misses any node. Call this after [`Paths::forget_old`].
+    pub fn has_reported_gaps(&self) -> bool {
+        self.nodes.values().any(|known| known.gaps.as_ref().is_some_and(|(gaps, _)| !gaps.missed.is_empty()))
+    }
+
     /// Whether two other nodes reach each other only through this one.
     pub fn is_only_relay(&self, now: MonoTime) -> bool {
         let neighbours = || self.nodes.keys().copied().filter(|node| self.works(*node, now));

@@ -36,6 +36,7 @@ mod changes;
 mod clients;
 mod config;
 mod disk_watch;
+mod heartbeats;
 mod leading;
 mod long_reads;
 mod long_work;
@@ -102,6 +103,8 @@ pub struct Host {
     disks: DiskWatch,
     /// Whether the last heartbeat needed no health report.
     was_well: bool,
+    /// See [`heartbeats::partners_of`].
+    partners: BTreeSet<NodeId>,
     next_link: u32,
     incoming: BTreeMap<NodeId, Incoming>,
     /// The latest processes of each node. This detects duplicate node ids, and late messages of ended processes.
@@ -195,6 +198,7 @@ impl Host {
             state: None,
             lineage: Arc::default(),
             peers: BTreeMap::new(),
+            partners: BTreeSet::new(),
             paths: Paths::new(config.node, config.timing.heartbeat_timeout),
             routed: Vec::new(),
             is_only_relay: false,

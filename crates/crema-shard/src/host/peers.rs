@@ -1,4 +1,4 @@
-//! The other nodes: their connections and paths, their heartbeats, and the frames that they send.
+//! The other nodes: their connections and paths, and the frames that they send.
 //!
 //! ```text
 //!   PeerUp, PeerDown, relayed frames --> Paths --> a Peer appears, changes its path, or disappears
@@ -7,31 +7,30 @@
 //! ```
 
 use super::Host;
+use super::heartbeats::Attention;
 use crate::effect::Send;
 use crate::limits::WHOLE_SHARE;
 use crate::link::{Link, Received};
 use crate::message::{
-    Channel, Control, Health, KIND_ANSWERS, KIND_BACKUP, KIND_CHUNK, KIND_CHUNK_ACK, KIND_CONTROL, KIND_LOG, KIND_RAFT,
+    Channel, Control, KIND_ANSWERS, KIND_BACKUP, KIND_CHUNK, KIND_CHUNK_ACK, KIND_CONTROL, KIND_LOG, KIND_RAFT,
     KIND_REQUESTS, Relayed, decode_answers, decode_backup, decode_bulky_answer, decode_bulky_request, decode_chunk,
-    decode_chunk_ack, decode_control, decode_envelopes, decode_relayed, decode_requests, encode_control,
+    decode_chunk_ack, decode_control, decode_envelopes, decode_relayed, decode_requests,
     encode_relayed,
 };
 use crate::paths::Path;
 use bytes::Bytes;
 use crema_core::{CodecError, Epoch, Incarnation, MonoTime, NodeId, Now, Process, ShardId, Term};
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// How many processes of a node are remembered.
 const PROCESSES_HEARD: usize = 4;
-/// The first cluster version whose nodes know health reports and relayed frames.
-const HEALTH_VERSION: u32 = 9;
 
 pub(super) struct Peer {
     pub(super) process: Process,
     /// The node that passes our frames on, if the direct path is broken.
     pub(super) relay: Option<NodeId>,
-    last_heard: MonoTime,
+    pub(super) last_heard: MonoTime,
+    pub(super) attention: Attention,
     pub(super) live_since: Option<MonoTime>,
     pub(super) epoch: Epoch,
     pub(super) link: Link,
@@ -62,7 +61,7 @@ impl Host {
         }
     }
 
-    fn choose_path(&mut self, now: Now, node: NodeId) {
+    pub(super) fn choose_path(&mut self, now: Now, node: NodeId) {
         let chosen = self.paths.choose(node, now.mono).filter(|path| !self.has_ended(node, path.process));
         match (self.peers.get_mut(&node), chosen) {
             (Some(peer), Some(path)) if peer.process == path.process => {
@@ -81,8 +80,9 @@ impl Host {
     fn peer_up(&mut self, now: Now, peer: NodeId, Path { process, relay }: Path) {
         self.next_link = self.next_link.wrapping_add(1);
         let link = Link::new(self.next_link);
-        let live_since = Some(now.mono);
-        self.peers.insert(peer, Peer { process, relay, last_heard: now.mono, live_since, epoch: Epoch(0), link });
+        let (live_since, attention) = (Some(now.mono), Attention::new(now.mono));
+        self.peers
+            .insert(peer, Peer { process, relay, last_heard: now.mono, attention, live_since, epoch: Epoch(0), link });
         self.used_links.insert(peer);
         self.replicas.set_connected(peer, Some(process.incarnation), &mut self.out);
         if self.state.is_none() {
@@ -126,7 +126,7 @@ impl Host {
     }
 
     /// A node does not answer.
-    fn node_lost(&mut self, now: Now, node: NodeId) {
+    pub(super) fn node_lost(&mut self, now: Now, node: NodeId) {
         self.replicas.node_down(node, &mut self.out);
         // If it is short of memory, it will report that again.
         self.replicas.set_share(node, WHOLE_SHARE);
@@ -245,7 +245,7 @@ impl Host {
     }
 
     /// Returns whether the frames of this process count.
-    fn record_contact(&mut self, now: Now, node: NodeId, path: Path) -> bool {
+    pub(super) fn record_contact(&mut self, now: Now, node: NodeId, path: Path) -> bool {
         let process = path.process;
         if node == self.config.node || self.is_fenced(node, process.incarnation) || self.has_ended(node, process) {
             return false;
@@ -311,56 +311,6 @@ impl Host {
             }
             Channel::Snapshot => self.replicas.snapshot_interrupted(peer, &mut self.out),
         }
-    }
-
-    pub(super) fn check_heartbeats(&mut self, now: Now) {
-        let timeout = self.config.timing.heartbeat_timeout;
-        let mut lost = Vec::new();
-        for (node, p) in &mut self.peers {
-            if p.live_since.is_some() && now.mono.since(p.last_heard) >= timeout {
-                p.live_since = None;
-                lost.push(*node);
-            }
-        }
-        for node in lost {
-            self.node_lost(now, node);
-        }
-    }
-
-    /// Sends a heartbeat to all nodes, with a health report while something is wrong, and chooses their paths.
-    pub(super) fn send_heartbeats(&mut self, now: Now) {
-        let mut nodes = BTreeSet::from_iter(self.paths.forget_old(now.mono));
-        nodes.iter().for_each(|node| self.choose_path(now, *node));
-        self.is_only_relay = self.paths.is_only_relay(now.mono);
-        self.view_stale |= self.is_only_relay != self.view.is_only_relay;
-        let mut frames = vec![encode_control(&Control::Heartbeat { epoch: self.announced_epoch(), share: self.share })];
-        let state = self.state.as_ref().filter(|state| state.cluster_version >= HEALTH_VERSION);
-        if let Some(state) = state {
-            nodes.extend(state.nodes.keys().filter(|node| **node != self.config.node));
-            let disk_wait_ms = u32::try_from(self.disks.recent_wait().as_millis()).unwrap_or(u32::MAX);
-            let health = Health { gaps: self.paths.gaps(nodes.iter().copied(), now.mono), disk_wait_ms };
-            let is_well = health == Health::default();
-            // One report says that the trouble is over.
-            if !std::mem::replace(&mut self.was_well, is_well) || !is_well {
-                frames.push(encode_control(&Control::Health(health)));
-            }
-        }
-        for node in nodes {
-            let relay = state.and_then(|_| self.paths.probe(node, now.mono));
-            let header = Relayed { from: self.config.node, sender: self.config.process(), to: node, receiver: None };
-            for frame in &frames {
-                let direct = self.paths.connection(node).map(|_| (node, frame.clone()));
-                let relayed = relay.map(|relay| (relay, encode_relayed(&header, frame)));
-                let sends = direct.into_iter().chain(relayed);
-                self.routed.extend(sends.map(|(to, frame)| Send { to, channel: Channel::Urgent, frame }));
-            }
-        }
-    }
-
-    pub(super) fn take_health(&mut self, now: Now, node: NodeId, health: Health) {
-        let until = now.mono.after(self.config.timing.heartbeat_timeout);
-        self.disks.reported(node, Duration::from_millis(health.disk_wait_ms.into()), until);
-        self.paths.reported(node, health.gaps, now.mono);
     }
 
     /// The last step of a poll: hands frames for nodes with a broken direct path to their relays.

@@ -95,6 +95,7 @@ impl Host {
                 self.serve(now, node, self.config.process(), request);
             } else if let Some(peer) = self.peers.get_mut(&node) {
                 self.used_links.insert(node);
+                peer.attention.watch(now.mono);
                 self.observing.counters.requests_forwarded += u64::from(!matches!(request.body, RequestBody::Wide(_)));
                 match request.body {
                     RequestBody::Wide(_) if allows_large => peer.link.push_unordered(Message::Request(request)),

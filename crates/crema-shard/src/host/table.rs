@@ -4,7 +4,7 @@ use super::Host;
 use crate::cluster::bootstrap::Decision;
 use crate::cluster::table::{MetaCommand, MetaState, NO_INCARNATION};
 use crate::effect::{Note, Send};
-use crate::limits::{MAX_NODES, WHOLE_SHARE};
+use crate::limits::MAX_NODES;
 use crate::message::{Channel, Control, NodeAddrs, encode_control};
 use crate::operator::VoterError;
 use crema_core::mutant::{Mutant, planted};
@@ -32,12 +32,7 @@ impl Host {
 
     pub(super) fn take_control(&mut self, now: Now, from: NodeId, incarnation: Incarnation, c: Control) {
         if let Control::Heartbeat { epoch, share } = c {
-            if let Some(p) = self.peers.get_mut(&from).filter(|p| p.process.incarnation == incarnation) {
-                p.epoch = epoch;
-                self.replicas.set_share(from, share.clamp(1, WHOLE_SHARE));
-            }
-            self.push_placement(from);
-            return;
+            return self.take_heartbeat(now, from, incarnation, epoch, share);
         }
         if let Control::Health(health) = c {
             return self.take_health(now, from, health);
@@ -203,6 +198,7 @@ impl Host {
             self.gateway.allow_large(self.config.process().gateway());
         }
         self.heard.retain(|node, _| !state.departed.contains_key(node));
+        self.partners = super::heartbeats::partners_of(self.config.node, &state);
         self.state = Some(state);
         self.follow_slots(now);
         self.gateway.set_first_shard(self.dispatcher.map().shard_of(crema_core::Slot::FIRST).unwrap_or_default());

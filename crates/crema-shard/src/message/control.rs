@@ -56,6 +56,7 @@ pub enum Control {
         /// Epoch of the sender's table, 0 for none.
         epoch: Epoch,
         /// The part of its registered memory that the sender can use for data now, of [`crate::limits::WHOLE_SHARE`].
+        /// 255 means all of it, and that the sender does not watch the receiver.
         share: u8,
     },
     /// Bootstrap: asks for a known cluster.

@@ -7,6 +7,7 @@ mod disk;
 mod expiry;
 mod flow;
 mod follower_leases;
+mod heartbeats;
 mod large;
 mod leadership;
 mod leases;
