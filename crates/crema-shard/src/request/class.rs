@@ -22,13 +22,17 @@ pub enum Class {
 }
 
 /// The commands of a request within one shard.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug)]
 pub(super) struct Calls {
     hash: u64,
     hands_over: bool,
 }
 
 impl Calls {
+    pub(super) const ALONE: Calls = Calls { hash: 0, hands_over: false };
+    /// A transaction with one command is another call than this command.
+    pub(super) const TRANSACTION: Calls = Calls { hash: u64::MAX, hands_over: false };
+
     #[inline]
     pub(super) fn and(self, command: &Command<'_>) -> Calls {
         let is_script = matches!(command.row.cmd, Cmd::Scripts(_));

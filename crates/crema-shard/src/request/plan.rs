@@ -259,7 +259,7 @@ impl<'v> Routing<'v> {
         let row = command.row;
         let (request, shape) = match parsed {
             Parsed::One(op) => {
-                let (place, class) = (self.place_of(command, &op), Calls::default().and(command).class());
+                let (place, class) = (self.place_of(command, &op), Calls::ALONE.and(command).class());
                 (self.one(op, place, class)?, Shape::One(op.format().unwrap_or(row.format)))
             }
             Parsed::Each(ops) => {

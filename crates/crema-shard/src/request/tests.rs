@@ -58,12 +58,15 @@ impl Rig {
         self.dispatcher.set_map(self.view.slots.clone(), crema_core::Epoch(bounds.len() as u64));
     }
 
-    /// Lines that are separated by `; ` are a transaction.
+    /// Lines that are separated or ended by `; ` are a transaction.
     fn plan(&self, text: &str) -> Planned {
-        let lines: Vec<_> = text.split("; ").map(|line| OwnedArgs::new(line.split(' ').map(str::as_bytes))).collect();
+        let lines: Vec<_> =
+            text.split_terminator("; ").map(|line| OwnedArgs::new(line.split(' ').map(str::as_bytes))).collect();
         let commands: Vec<_> = lines.iter().map(|line| prepare(line.args(), Caller::default()).unwrap()).collect();
         let routing = Routing::new(&self.view);
-        if let [command] = commands[..] {
+        if let [command] = commands[..]
+            && !text.ends_with("; ")
+        {
             routing.plan(&command, command.parse().unwrap()).unwrap()
         } else {
             let mut transaction =

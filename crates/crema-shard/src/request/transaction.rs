@@ -71,7 +71,7 @@ impl<'a> Transaction<'a> {
     pub fn new(place: Option<Place>, conditions: &[IfUnchanged]) -> Transaction<'a> {
         let ops: Vec<Op<'a>> = conditions.iter().copied().map(Op::from).collect();
         let list = List { skipped: ops.len(), ..List::default() };
-        Transaction { place, ops, scans: Vec::new(), messages: Vec::new(), changes: 0, list, calls: Calls::default() }
+        Transaction { place, ops, scans: Vec::new(), messages: Vec::new(), changes: 0, list, calls: Calls::TRANSACTION }
     }
 
     /// Adds the operations of a command, and returns whether it has any. Otherwise add its reply or its message.

@@ -62,6 +62,9 @@ fn each_rule_lets_its_requests_wait() {
         (&["lpush a x", "rpush a x"], "lpush b x", mostly),
         (&["eval x 1 a"], "eval x 1 b", if_strict),
         (&["eval x 1 a"], "eval y 1 b", mostly),
+        (&["eval x 1 a; "], "eval x 1 b", mostly),
+        (&["lpush a x"], "lpush b x; ", mostly),
+        (&["lpush a x; "], "lpush b x; ", if_strict),
         (&["zadd a 1 x; expire a 9"], "zadd b 1 x; expire b 9", if_strict),
         (&["hset a f v; lpush foo a"], "lpush b a", mostly),
         // Messages.
