@@ -273,6 +273,18 @@ async fn nodes_leave_without_failures_at_twenty_percent_loss() {
     assert!(confirmed >= 200, "{confirmed} confirmed, {unconfirmed} not");
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_goodbye_outlasts_a_short_loss_of_all_messages() {
+    let lost_until = Arc::new(Mutex::new(Instant::now()));
+    let until = lost_until.clone();
+    let a = Gossip::start(keyed(1, &[])).await.unwrap();
+    let b = start_with(keyed(2, &[a.addr()]), filter(move |_, _| Instant::now() >= *until.lock().unwrap())).await;
+    all_see(&[&a, &b], &[1, 2]).await;
+    *lost_until.lock().unwrap() = Instant::now() + Duration::from_millis(600);
+    b.leave().await;
+    assert_eq!(b.stats().goodbyes_confirmed, 1);
+}
+
 /// Other nodes still know the address of the first start, so the second one dials itself.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restarted_node_does_not_talk_to_itself() {

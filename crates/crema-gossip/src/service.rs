@@ -58,7 +58,10 @@ const GOODBYES_AT_ONCE: usize = 64;
 const GOODBYE_PAUSE: Duration = Duration::from_millis(20);
 /// Peers that get the goodbye as gossip, too. They tell nodes that this one cannot reach.
 const GOODBYE_SPREADERS: usize = 3;
+/// From the first confirmation on.
 const LEAVE_TIMEOUT: Duration = Duration::from_millis(500);
+/// For the first confirmation of a live peer. Without any, all nodes would report a failure.
+const FIRST_CONFIRMATION: Duration = Duration::from_millis(1500);
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Why an operation failed.
@@ -347,11 +350,12 @@ impl Gossip {
         }
     }
 
-    /// Says goodbye and stops, so that peers report this node as left, not as failed. Waits at most half a second for
-    /// confirmations.
+    /// Says goodbye and stops, so that peers report this node as left, not as failed. Waits at most two seconds for
+    /// confirmations, and half a second after the first one.
     pub async fn leave(&self) {
         // Covers a blocked chitchat, which `say_goodbye` does not.
-        if self.health() && timeout(2 * LEAVE_TIMEOUT, self.shared.say_goodbye()).await.is_err() {
+        let limit = FIRST_CONFIRMATION + 2 * LEAVE_TIMEOUT;
+        if self.health() && timeout(limit, self.shared.say_goodbye()).await.is_err() {
             tracing::warn!(node = %self.shared.this, "gossip: goodbye timed out; peers may report this node as failed");
         }
         self.shutdown().await;
@@ -465,7 +469,7 @@ impl Shared {
         for peer in order.iter().take(GOODBYE_SPREADERS) {
             let _ = self.handle.gossip(*peer);
         }
-        let deadline = Instant::now() + LEAVE_TIMEOUT;
+        let mut deadline = Instant::now() + if required.is_empty() { LEAVE_TIMEOUT } else { FIRST_CONFIRMATION };
         let (mut waiting, mut open, mut missing) = (order.into_iter(), JoinSet::new(), required.clone());
         loop {
             while open.len() < GOODBYES_AT_ONCE
@@ -480,7 +484,11 @@ impl Shared {
                 });
             }
             match timeout_at(deadline, open.join_next()).await {
-                Ok(Some(Ok(peer))) => _ = missing.remove(&peer),
+                Ok(Some(Ok(peer))) => {
+                    if missing.remove(&peer) && missing.len() + 1 == required.len() {
+                        deadline = Instant::now() + LEAVE_TIMEOUT;
+                    }
+                }
                 Ok(Some(Err(_))) => {}
                 Ok(None) | Err(_) => break,
             }
