@@ -24,7 +24,8 @@ use std::time::Duration;
 
 /// The driver answers longer reads, because it limits their share of the time.
 const MAX_SCANNED_BYTES: usize = 256 * 1024;
-/// A follower wants a lease if it has had so many more reads than writes. It remembers at most the second number.
+/// A follower wants a lease if it has had so many more reads than writes. It remembers at most so many
+/// writes, and the second number of reads.
 const LEAST_DEMAND: i64 = 32;
 const MOST_DEMAND: i64 = 256;
 
@@ -127,7 +128,7 @@ impl Published {
 
     /// Whether a lease would save a follower more than it costs.
     pub fn is_mostly_read(&self) -> bool {
-        let demand = self.demand.load(Ordering::Relaxed).clamp(-MOST_DEMAND, MOST_DEMAND);
+        let demand = self.demand.load(Ordering::Relaxed).clamp(-LEAST_DEMAND, MOST_DEMAND);
         self.demand.store(demand, Ordering::Relaxed);
         demand >= LEAST_DEMAND
     }
