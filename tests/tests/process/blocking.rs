@@ -52,7 +52,11 @@ fn waiters_are_served_in_order_also_after_disconnects_and_a_failover() {
     expect(&mut producer, "BLPOP q 0.01", Value::Nil);
 
     let (mut waiter, id) = blocked(&cluster, near, "BLPOP q 0");
-    expect(&mut producer, &format!("CLIENT UNBLOCK {id} ERROR"), Value::Int(1));
+    producer.call("CONFIG RESETSTAT").unwrap();
+    producer.send(format!("CLIENT UNBLOCK {id} ERROR\r\nINFO commandstats\r\n").as_bytes()).unwrap();
+    assert_eq!(producer.read().unwrap(), Value::Int(1));
+    let Value::Bulk(statistics) = producer.read().unwrap() else { panic!("a text") };
+    assert!(String::from_utf8_lossy(&statistics).contains("cmdstat_blpop:calls=1,"));
     assert!(matches!(waiter.read().unwrap(), Value::Error(e) if e.starts_with("UNBLOCKED")));
 
     let waiters = [far, near].map(|node| blocked(&cluster, node, "BLPOP q 0").0);

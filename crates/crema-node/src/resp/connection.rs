@@ -552,6 +552,9 @@ impl Connection {
         if let Some(command) = self.tally.flush(&self.link.front.stats) {
             self.link.info.command.store(command, Ordering::Relaxed);
         }
+        if self.blocked.is_none() {
+            self.link.info.is_unblocking.store(false, Ordering::Release);
+        }
         self.probe.flush(&self.link.front);
         let queue = self.queue.capacity() * size_of::<InFlight>()
             + self.delayed.capacity() * size_of::<DelayedRead>()
@@ -741,11 +744,11 @@ impl Connection {
         self.asked.answered(command, &result);
         let accepted = command.load.is_change.then_some(matches!(result, ClientResult::Reply(Reply::Ok)));
         let is_unknown = command.load.write && matches!(result, ClientResult::Unknown | ClientResult::Mixed(_));
-        let shard = command.load.shard;
+        let place = command.load.shard.map(|shard| (shard, command.epoch));
         command.complete(result, size);
         self.open -= 1;
         if is_unknown {
-            self.refuse_delayed(shard);
+            self.refuse_delayed(place);
         }
         if let Some(accepted) = accepted {
             self.end_change(accepted);

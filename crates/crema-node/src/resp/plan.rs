@@ -131,6 +131,7 @@ fn decide(ctx: &Context<'_>, state: &mut ClientState, command: &Command<'_>, out
         | Cmd::PubsubCount(_)
         | Cmd::PubsubCountPatterns => pubsub::plan(state, row, args, out),
         Cmd::ClientTracking => tracking::plan(ctx, state, args, out),
+        Cmd::Info if ctx.patient && clients::is_unblocking(state) => Plan::Hold,
         Cmd::Sync => backup::sync(state, args, out),
         Cmd::ClientKill => clients::kill(ctx, state, args, out),
         Cmd::Reset if state.subscribed != [0; 2] || state.tracking.is_some() => {

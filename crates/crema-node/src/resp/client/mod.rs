@@ -21,8 +21,8 @@ use crema_core::operation::rdb::file::Flavour;
 use crema_core::resp::encode::Proto;
 use crema_shard::Grant;
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 
 #[derive(Debug)]
 pub struct ClientState {
@@ -63,6 +63,8 @@ pub struct ClientState {
     pub grants: Vec<Grant>,
     /// The last command is a read under a lease that must follow open requests. The connection takes it.
     pub(crate) may_delay: bool,
+    /// The target of the last CLIENT UNBLOCK.
+    pub(crate) unblocked: Weak<ClientInfo>,
     /// The number of commands so far, for their seeds.
     pub parsed: u64,
 }
@@ -95,6 +97,7 @@ impl ClientState {
             read: Counts::default(),
             grants: Vec::new(),
             may_delay: false,
+            unblocked: Weak::new(),
             parsed: 0,
         }
     }

@@ -9,7 +9,8 @@ use crema_core::MonoTime;
 use crema_core::command::{Args, parse_i64, table};
 use crema_core::resp::encode;
 use crema_shard::WaitSignal;
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::{Acquire, Relaxed};
 use std::time::Duration;
 
 const MAX_NAME_BYTES: usize = 1024;
@@ -116,7 +117,7 @@ pub(crate) fn pause(ctx: &Context<'_>, args: Args<'_>, out: &mut BytesMut) {
 }
 
 /// CLIENT UNBLOCK. If the shard has served the client in the meantime, the client gets that reply.
-pub(crate) fn unblock(ctx: &Context<'_>, args: Args<'_>, out: &mut BytesMut) {
+pub(crate) fn unblock(ctx: &Context<'_>, state: &mut ClientState, args: Args<'_>, out: &mut BytesMut) {
     let signal = match (args.len(), args.get(3).to_ascii_lowercase().as_slice()) {
         (3, _) | (4, b"timeout") => WaitSignal::TimeOut,
         (4, b"error") => WaitSignal::Interrupt,
@@ -124,11 +125,18 @@ pub(crate) fn unblock(ctx: &Context<'_>, args: Args<'_>, out: &mut BytesMut) {
         _ => return encode::err(out, b"syntax error"),
     };
     let Some(id) = parse_i64(args.get(2)) else { return encode::err(out, b"value is not an integer or out of range") };
-    let wait = ctx.front.clients_by_id(&[id as u64]).first().and_then(|client| client.set_wait(None));
+    let wait = ctx.front.clients_by_id(&[id as u64]).pop().and_then(|client| Some((client.set_wait(None)?, client)));
     encode::int(out, wait.is_some().into());
-    if let Some(wait) = wait {
+    if let Some((wait, client)) = wait {
+        client.is_unblocking.store(true, Relaxed);
+        state.unblocked = Arc::downgrade(&client);
         wait.signal(signal);
     }
+}
+
+/// Whether the client's last CLIENT UNBLOCK has not taken effect yet. INFO must show that effect.
+pub(crate) fn is_unblocking(state: &ClientState) -> bool {
+    state.unblocked.upgrade().is_some_and(|client| client.is_unblocking.load(Acquire))
 }
 
 /// CLIENT KILL. Closes connections of this node.

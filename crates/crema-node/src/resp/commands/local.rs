@@ -98,7 +98,7 @@ pub(crate) fn run(
         Cmd::ClientGetredir => encode::int(out, state.redirect()),
         Cmd::ClientTrackinginfo => tracking::info(state, out),
         Cmd::ClientPause => clients::pause(ctx, args, out),
-        Cmd::ClientUnblock => clients::unblock(ctx, args, out),
+        Cmd::ClientUnblock => clients::unblock(ctx, state, args, out),
         Cmd::ClientUnpause => {
             ctx.front.pause.end();
             ok(out);

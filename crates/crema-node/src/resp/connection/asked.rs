@@ -82,7 +82,7 @@ impl Asked {
             // After a wait for other shards, no later result may come that would end the delay.
             may_delay: may_delay && !self.order.delays(rule, load, epoch),
         });
-        InFlight { reply, began, deadline, is_silent: false, load, room, answered_by, watch }
+        InFlight { reply, began, deadline, is_silent: false, load, epoch, room, answered_by, watch }
     }
 
     /// Ends the wait. The caller sends the request, or completes it.

@@ -10,7 +10,7 @@
 use super::Connection;
 use crate::clock;
 use crema_core::reply::ReplyRef;
-use crema_core::{OpsRef, Reply, ShardId};
+use crema_core::{Epoch, OpsRef, Reply, ShardId};
 use crema_shard::{ClientRequest, ClientResult, Refusal, RoutingView};
 use std::time::Duration;
 
@@ -74,11 +74,11 @@ impl Connection {
         }
     }
 
-    /// A write to `shard`, or with `None` to several, may still take effect. The reads behind it must not come first.
+    /// A write to a shard, or with `None` to several, may still take effect. The reads behind it must not come first.
     #[cold]
-    pub(super) fn refuse_delayed(&mut self, shard: Option<ShardId>) {
+    pub(super) fn refuse_delayed(&mut self, place: Option<(ShardId, Epoch)>) {
         for read in std::mem::take(&mut self.delayed) {
-            match shard.is_none_or(|shard| shard == read.shard) {
+            match place.is_none_or(|(shard, epoch)| shard == read.shard || epoch != read.request.planned_in) {
                 true => self.complete(read.request.token.0, ClientResult::NotApplied(Refusal::Busy(read.shard))),
                 false => self.delayed.push_back(read),
             }

@@ -3,7 +3,7 @@
 use crate::resp::shared::watches::WatchGuard;
 use bytes::{Bytes, BytesMut};
 use crema_core::command::Format;
-use crema_core::{MonoTime, Reply};
+use crema_core::{Epoch, MonoTime, Reply};
 use crema_shard::ClientResult;
 use crema_shard::request::{Load, Pending, Step};
 
@@ -16,6 +16,8 @@ pub struct InFlight {
     /// The client wants no reply.
     pub is_silent: bool,
     pub load: Load,
+    /// Of the view that it was planned with.
+    pub(crate) epoch: Epoch,
     /// See [`crema_shard::ClientRequest::room`].
     pub room: u32,
     pub(crate) answered_by: AnsweredBy,
@@ -34,8 +36,8 @@ pub(crate) enum AnsweredBy {
 impl InFlight {
     pub(crate) fn ready(reply: Bytes) -> InFlight {
         let (reply, load, answered_by) = (Pending::ready(reply), Load::default(), AnsweredBy::Nodes);
-        let (began, deadline) = Default::default();
-        InFlight { reply, began, deadline, is_silent: false, load, room: 0, answered_by, watch: None }
+        let (began, deadline, epoch) = Default::default();
+        InFlight { reply, began, deadline, is_silent: false, load, epoch, room: 0, answered_by, watch: None }
     }
 
     pub(crate) fn is_finished(&self) -> bool {

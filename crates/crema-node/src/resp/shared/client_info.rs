@@ -29,6 +29,8 @@ pub struct ClientInfo {
     pub redirect: AtomicI64,
     /// Its next command waits for the end of CLIENT PAUSE.
     pub is_paused: AtomicBool,
+    /// From CLIENT UNBLOCK until the statistics count the blocking command.
+    pub(crate) is_unblocking: AtomicBool,
     /// Its socket only waits for the other side to close.
     pub has_ended: AtomicBool,
     pub broadcasts: AtomicBool,
@@ -63,6 +65,7 @@ impl ClientInfo {
             queued: AtomicI64::new(-1),
             redirect: AtomicI64::new(-1),
             is_paused: AtomicBool::new(false),
+            is_unblocking: AtomicBool::new(false),
             has_ended: AtomicBool::new(false),
             broadcasts: AtomicBool::new(false),
             monitors: AtomicBool::new(false),

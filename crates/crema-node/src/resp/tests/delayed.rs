@@ -5,7 +5,8 @@ use super::*;
 /// Requests for foo wait for [`FakeDriver::release`]. Returns when the driver has the first one.
 async fn sending(pipeline: &[&str]) -> (Rig, TcpStream) {
     let script = |r: &ShardRequest| if key_of(r) == "foo" { Verdict::Keep } else { Verdict::Execute };
-    let driver = FakeDriver::leased(three_shards(), Box::new(script));
+    let view = RoutingView { cluster_version: crema_core::version::CLUSTER_VERSION, ..three_shards() };
+    let driver = FakeDriver::leased(view, Box::new(script));
     let rig = start(ListenerKind::Proxy, driver, |front| front.deadline = Duration::from_secs(600)).await;
     let mut stream = rig.connect().await;
     stream.write_all(&lines(pipeline)).await.unwrap();
@@ -77,4 +78,27 @@ async fn a_delayed_read_fails_behind_a_write_that_may_still_take_effect() {
     in_time(stream.read_to_string(&mut replies)).await.unwrap();
     let codes = Vec::from_iter(replies.lines().filter_map(|line| line.split(' ').next()));
     assert_eq!(codes, ["-UNKNOWN", "-NOTEXECUTED", "+OK", ":1", "+OK"]);
+}
+
+#[tokio::test]
+async fn a_delayed_read_fails_if_the_slots_may_have_moved_since_such_a_write() {
+    let (rig, mut stream) = sending(&["SET foo 1"]).await;
+    let view = RoutingView::clone(&rig.driver.view.load());
+    rig.driver.view.store(Arc::new(RoutingView { epoch: crema_core::Epoch(view.epoch.0 + 1), ..view }));
+    stream.write_all(&lines(&["GET b", "SET foo 2"])).await.unwrap();
+    until(|| rig.driver.kept() == 2).await;
+    rig.driver.release(|_| ClientResult::Unknown);
+    stream.shutdown().await.unwrap();
+    let mut replies = String::new();
+    in_time(stream.read_to_string(&mut replies)).await.unwrap();
+    assert!(replies.lines().nth(1).unwrap().starts_with("-NOTEXECUTED"), "{replies}");
+}
+
+#[tokio::test]
+async fn a_read_of_a_collection_is_delayed_too() {
+    let (rig, mut stream) = sending(&["SET foo 1", "HGET a f", "HLEN a"]).await;
+    assert_eq!(rig.says(&lines(&["HSET a f later"])).await, ":1\r\n");
+    finish_write(&rig);
+    hear(&mut stream, "+OK\r\n$5\r\nlater\r\n:1\r\n").await;
+    assert_eq!(reads_at_driver(&rig), 0);
 }
