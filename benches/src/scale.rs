@@ -27,7 +27,7 @@ const VALUE_BYTES: u32 = 128;
 const CHANNELS_PER_NODE: u64 = 8;
 const WARM_UP: Duration = Duration::from_millis(600);
 /// Of a count. Each pair of nodes exchanges heartbeats in this time.
-const SPAN: Duration = Duration::from_secs(2);
+const SPAN: Duration = Duration::from_millis(1500);
 /// At its gateway, and at three replicas.
 const STEPS_PER_WRITE: f64 = 4.0;
 const COST_ROUNDS: usize = 5;

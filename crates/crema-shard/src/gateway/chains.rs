@@ -1,4 +1,4 @@
-//! A wide write can fail in its gateway, where its home does not see it. Then the gateway refuses the writes that depend
+//! A wide write can fail in its own node, where its home does not see it. Then the node refuses the writes that depend
 //! on it. See `docs/design/pipelines.md`.
 
 use super::{Flow, Gateway, Write, WriteState};
@@ -9,21 +9,32 @@ use std::collections::BTreeMap;
 
 /// The newest broken chain of each connection.
 #[derive(Default)]
-pub(super) struct Chains(BTreeMap<ConnId, u64>);
+pub(crate) struct Chains(BTreeMap<ConnId, u64>);
 
 fn link_of(ops: &[u8]) -> Link {
     Wide::of_request(ops).map_or(Link::None, |wide| wide.link)
 }
 
+/// Whether a later write may depend on this one, or this one on an earlier one.
+pub(super) fn is_linked(ops: &[u8]) -> bool {
+    link_of(ops) != Link::None
+}
+
 impl Chains {
     /// Takes a request that ends without an answer of its home.
-    pub(super) fn fail(&mut self, conn: ConnId, ops: &[u8]) {
+    pub(crate) fn fail(&mut self, conn: ConnId, ops: &[u8]) {
         if let Link::Plain(chain) | Link::Dependent(chain) = link_of(ops) {
-            self.0.insert(conn, chain);
+            self.0.entry(conn).and_modify(|newest| *newest = chain.max(*newest)).or_insert(chain);
         }
     }
 
-    pub(super) fn connection_closed(&mut self, conn: ConnId) {
+    /// Whether a later request depends on a failed one.
+    #[inline]
+    pub(crate) fn refuses(&self, conn: ConnId, ops: &[u8]) -> bool {
+        self.0.get(&conn).is_some_and(|newest| matches!(link_of(ops), Link::Dependent(chain) if chain <= *newest))
+    }
+
+    pub(crate) fn connection_closed(&mut self, conn: ConnId) {
         self.0.remove(&conn);
     }
 }
@@ -37,13 +48,11 @@ impl Flow {
             if Some(at) <= last {
                 sent[at].deadline = now;
             }
-            if sent[at].deadline <= now
-                && let Link::Plain(chain) | Link::Dependent(chain) = link_of(&sent[at].ops)
-            {
+            if sent[at].deadline <= now && is_linked(&sent[at].ops) {
                 // An abandoned write has lost its link.
                 let depends = |write: &Write| {
                     write.conn == sent[at].conn
-                        && (write.state == WriteState::Abandoned || link_of(&write.ops) == Link::Dependent(chain))
+                        && (write.state == WriteState::Abandoned || matches!(link_of(&write.ops), Link::Dependent(_)))
                 };
                 last = last.max(sent.iter().rposition(depends));
             }
@@ -56,9 +65,9 @@ impl Gateway {
     #[inline]
     pub(super) fn refuse_dependent_writes(&mut self, done: &mut Vec<Completion>) {
         while !self.chains.0.is_empty() {
-            let (flow, broken) = (&mut self.flows[ShardId::WIDE], &self.chains.0);
-            let is_refused = |conn, ops| broken.get(&conn).is_some_and(|chain| link_of(ops) == Link::Dependent(*chain));
-            let position = flow.window.range(flow.ever_sent..).position(|write| is_refused(write.conn, &write.ops));
+            let flow = &mut self.flows[ShardId::WIDE];
+            let position =
+                flow.window.range(flow.ever_sent..).position(|write| self.chains.refuses(write.conn, &write.ops));
             let Some(write) = position.and_then(|position| flow.window.remove(flow.ever_sent + position)) else {
                 return;
             };

@@ -1,5 +1,6 @@
 //! Keeps the requests of a connection to one shard in order, also while a large reply waits for memory.
 
+use super::chains::is_linked;
 use super::{Gateway, Lane, Long, PendingRead, WriteState, flows};
 use crate::client_memory::Account;
 use crate::effect::{ClientResult, Completion};
@@ -170,7 +171,7 @@ impl Gateway {
     }
 
     /// Drops unsent requests, cancels sent reads, and empties writes with a sequence number, because the session needs
-    /// every number.
+    /// every number. Writes of a chain stay, because a late copy of one must not run without the others.
     pub fn connection_closed(&mut self, conn: ConnId) {
         self.accounts.remove(&conn);
         self.waiting_for_memory.retain(|(c, _)| *c != conn);
@@ -199,7 +200,11 @@ impl Gateway {
                 w.conn != conn || position <= flow.ever_sent
             });
             self.in_flight -= before - flow.reads.len() - flow.window.len();
-            for w in flow.window.iter_mut().filter(|w| w.conn == conn && w.state == WriteState::Waiting) {
+            for w in flow
+                .window
+                .iter_mut()
+                .filter(|w| w.conn == conn && w.state == WriteState::Waiting && !is_linked(&w.ops))
+            {
                 w.ops = empty_write(shard);
             }
             let gone: Vec<u64> = flow.reading.iter().filter(|(_, r)| r.conn == conn).map(|(id, _)| *id).collect();

@@ -46,6 +46,7 @@ mod uploads;
 pub mod waits;
 pub mod wide_waits;
 
+pub(crate) use chains::Chains;
 pub(crate) use flow::{is_same_request, is_short_read};
 pub(crate) use moved::ENDED;
 
@@ -82,7 +83,7 @@ pub struct Gateway {
     /// The lanes whose first held request is a long read, or a large write.
     long: BTreeSet<(ConnId, ShardId)>,
     uploads: uploads::Uploads,
-    chains: chains::Chains,
+    chains: Chains,
     last_id: u64,
     in_flight: usize,
     retries: u64,
@@ -447,7 +448,7 @@ impl Gateway {
             self.upload_write_ended(shard, &completion);
         }
         // A closed connection gets no answer.
-        let Some(lane) = self.lanes.get_mut(&(conn, shard)) else { return };
+        let Some(lane) = self.lanes.get_mut(&(conn, shard)) else { return self.chains.connection_closed(conn) };
         match read_room {
             None => lane.writes -= 1,
             Some(room) => {

@@ -31,18 +31,15 @@ impl Rig {
         r
     }
     fn submit(&mut self, conn: u64, token: u64, write: bool) {
-        self.submit_to(S, conn, token, write, token.to_string().into());
+        self.g.submit(self.request(S, conn, token, write, token.to_string().into()), &mut self.done);
     }
     fn submit_wide(&mut self, conn: u64, token: u64, link: Link) {
-        self.submit_to(ShardId::WIDE, conn, token, true, Wide { link, ..Wide::of(&empty_write(S)) }.request().unwrap());
+        self.g.submit(self.request(ShardId::WIDE, conn, token, true, wide(link)), &mut self.done);
     }
-    fn submit_to(&mut self, target: ShardId, conn: u64, token: u64, write: bool, ops: Bytes) {
+    fn request(&self, target: ShardId, conn: u64, token: u64, write: bool, ops: Bytes) -> ShardRequest {
         let deadline = self.now.after(Duration::from_secs(5));
         let (conn, token, level) = (ConnId(conn), Token(token), ReadLevel::Linearizable);
-        self.g.submit(
-            ShardRequest { conn, token, target, write, level, ops, room: 1024, deadline, planned_in: crate::ANY_EPOCH },
-            &mut self.done,
-        );
+        ShardRequest { conn, token, target, write, level, ops, room: 1024, deadline, planned_in: crate::ANY_EPOCH }
     }
     fn sent(&mut self) -> Vec<(NodeId, Request)> {
         let mut out = Vec::new();
@@ -70,6 +67,9 @@ impl Rig {
     }
 }
 
+fn wide(link: Link) -> Bytes {
+    Wide { link, ..Wide::of(&empty_write(S)) }.request().unwrap()
+}
 fn int(i: i64) -> Answer {
     Answer::Outcome(Outcome::Reply(Reply::Int(i)))
 }
@@ -479,4 +479,17 @@ fn a_new_session_does_not_continue_the_chain_of_an_unknown_write() {
     r.answer(sent[0].1.id, Answer::Outcome(Outcome::NoSession));
     assert!(r.sent().is_empty());
     assert_eq!(r.finished(), [(1, ClientResult::Unknown), (2, ClientResult::NotApplied(Refusal::AfterFailure))]);
+}
+
+#[test]
+fn the_sent_writes_of_a_chain_outlast_their_connection() {
+    let mut r = Rig::new();
+    r.submit_wide(9, 1, Link::Plain(90));
+    r.submit_wide(9, 2, Link::Dependent(90));
+    r.open();
+    let bodies = |r: &mut Rig| Vec::from_iter(r.sent().into_iter().map(|(_, request)| request.body));
+    let first = bodies(&mut r);
+    r.g.connection_closed(ConnId(9));
+    r.g.set_target(S, Some(L2), r.now);
+    assert_eq!((first.len(), bodies(&mut r)), (2, first));
 }

@@ -21,8 +21,8 @@ const HEALTH_VERSION: u32 = 9;
 /// The share in a heartbeat whose sender does not watch the receiver. Programs that watch all nodes read it as
 /// [`WHOLE_SHARE`], so it needs no cluster version.
 const RESTING_SHARE: u8 = u8::MAX;
-/// Between two heartbeats of a pair that rests.
-const REST: Duration = Duration::from_secs(2);
+/// Between two heartbeats of a pair that rests. With a longer one, a broken link could stop commands for three seconds.
+const REST: Duration = Duration::from_millis(1500);
 /// A node is watched for so long after the last reason. A gateway repeats an open request earlier.
 const WATCH: Duration = Duration::from_secs(2);
 
@@ -55,7 +55,20 @@ pub(super) fn partners_of(this: NodeId, state: &MetaState) -> BTreeSet<NodeId> {
 }
 
 impl Host {
+    /// Call this with each tick, before that of the gateway. A request can need each replica of its shard.
+    pub(super) fn watch_used_shards(&mut self, now: Now) {
+        let Some(state) = &self.state else { return };
+        for replica in self.gateway.waiting().into_iter().flat_map(|shard| state.replicas(shard)) {
+            self.peers.get_mut(&replica.node).into_iter().for_each(|peer| peer.attention.watch(now.mono));
+        }
+    }
+
     pub(super) fn check_heartbeats(&mut self, now: Now) {
+        // Silence counts only from the heartbeat that asks a node to answer.
+        let resting = self.peers.iter().filter(|(_, peer)| !peer.attention.watches && peer.live_since.is_some());
+        for (node, process) in Vec::from_iter(resting.map(|(node, peer)| (*node, peer.process))) {
+            self.record_contact(now, node, Path { process, relay: None });
+        }
         let timeout = self.config.timing.heartbeat_timeout;
         let mut lost = Vec::new();
         for (node, p) in &mut self.peers {
@@ -109,7 +122,8 @@ impl Host {
         let heartbeat = |share| encode_control(&Control::Heartbeat { epoch, share });
         let Some(peer) = self.peers.get_mut(&node) else { return Some(heartbeat(share)) };
         let (attention, is_live) = (&mut peer.attention, peer.live_since.is_some());
-        let is_late = now.mono.since(attention.arrived) >= REST + self.config.timing.heartbeat_timeout / 2;
+        let pause = if attention.is_watched { Duration::ZERO } else { REST };
+        let is_late = now.mono.since(attention.arrived) >= pause + self.config.timing.heartbeat_timeout / 2;
         if must_watch || is_late || !is_live || peer.epoch != epoch || self.partners.contains(&node) {
             attention.watch(now.mono);
         }
@@ -120,11 +134,6 @@ impl Host {
         let is_due = watches || has_watched || attention.is_watched || now.mono.since(attention.sent) >= REST;
         if is_due {
             attention.sent = now.mono;
-        }
-        // Its silence counts only from the heartbeat that asks it to answer.
-        if !has_watched && is_live {
-            let direct = Path { process: peer.process, relay: None };
-            self.record_contact(now, node, direct);
         }
         is_due.then(|| heartbeat(if watches { share } else { RESTING_SHARE }))
     }

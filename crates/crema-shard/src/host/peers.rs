@@ -14,8 +14,7 @@ use crate::link::{Link, Received};
 use crate::message::{
     Channel, Control, KIND_ANSWERS, KIND_BACKUP, KIND_CHUNK, KIND_CHUNK_ACK, KIND_CONTROL, KIND_LOG, KIND_RAFT,
     KIND_REQUESTS, Relayed, decode_answers, decode_backup, decode_bulky_answer, decode_bulky_request, decode_chunk,
-    decode_chunk_ack, decode_control, decode_envelopes, decode_relayed, decode_requests,
-    encode_relayed,
+    decode_chunk_ack, decode_control, decode_envelopes, decode_relayed, decode_requests, encode_relayed,
 };
 use crate::paths::Path;
 use bytes::Bytes;

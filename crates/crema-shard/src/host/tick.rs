@@ -29,13 +29,14 @@ impl Host {
             self.peers.values_mut().for_each(|p| p.link.tick(now.mono));
             // An answer can take room without reaching its link.
             self.used_links.extend(self.peers.keys());
+            self.watch_used_shards(now);
             self.refuse_waiting(now);
             let (peers, incoming) = (&self.peers, &self.incoming);
             let busy = |node| {
                 peers.get(&node).is_some_and(|p| p.link.is_busy()) || incoming.get(&node).is_some_and(|i| i.bytes() > 0)
             };
             self.gateway.tick(now.mono, busy, &mut self.out.completions);
-            self.dispatcher.tick(now.mono);
+            self.dispatcher.tick(now.mono).iter().for_each(|(conn, ops)| self.chains.fail(*conn, ops));
             self.waits.tick(now.mono);
             self.with_wide_waits(now, WideWaits::tick);
             self.tick_wide_jobs(now);

@@ -180,14 +180,16 @@ impl Dispatcher {
         move_all(&mut self.done, completions);
     }
 
-    /// Lets held parts try again, and refuses those whose deadline has passed.
-    pub fn tick(&mut self, now: MonoTime) {
+    /// Lets held parts try again, and refuses those whose deadline has passed. Returns their operations.
+    pub fn tick(&mut self, now: MonoTime) -> Vec<(ConnId, Bytes)> {
         let mut late = Vec::new();
         for held in self.held.values_mut() {
             held.is_due = true;
             late.extend(held.parts.extract_if(.., |part| part.request.deadline <= now));
         }
+        let refused = late.iter().map(|part| (part.request.conn, part.request.ops.clone())).collect();
         late.into_iter().for_each(|part| self.refuse(part, Refusal::WrongShard));
+        refused
     }
 
     /// Forgets the requests of the connection.

@@ -20,19 +20,19 @@ fn is_live(world: &World, at: NodeId, node: NodeId) -> bool {
     world.host(at).unwrap().view().nodes[&node].live
 }
 
-fn bytes_in_two_seconds(s: &mut Scenario) -> u64 {
+fn bytes_in_three_seconds(s: &mut Scenario) -> u64 {
     let before = s.world.sent_bytes(GATEWAY);
-    s.run(2_000);
+    s.run(3_000);
     s.world.sent_bytes(GATEWAY) - before
 }
 
 #[test]
 fn resting_nodes_send_little_and_stay_live_through_each_change() {
     let mut s = resting(1);
-    let few = bytes_in_two_seconds(&mut s);
+    let few = bytes_in_three_seconds(&mut s);
     // A node that is short of memory watches all others.
     s.world.memory_share(GATEWAY, 1);
-    let many = bytes_in_two_seconds(&mut s);
+    let many = bytes_in_three_seconds(&mut s);
     assert!(few > 0 && few * 10 < many, "{few} and {many} bytes");
     s.world.memory_share(GATEWAY, crema_shard::limits::WHOLE_SHARE);
     s.world.conditions.lost = 20;
@@ -62,11 +62,46 @@ fn a_request_after_a_rest_waits_only_for_the_failover_or_the_relay() {
 #[test]
 fn a_resting_node_notices_each_loss() {
     for seed in 1..=8 {
-        for (lost, within_ms) in [(NodeId(1), 1_500), (OTHER, 3_100)] {
+        for (lost, within_ms) in [(NodeId(1), 1_500), (OTHER, 2_600)] {
             let mut s = resting(seed);
             s.world.pause(lost);
             s.wait(within_ms, "the loss", |world| !is_live(world, GATEWAY, lost));
             assert!(!s.world.run_until(Duration::from_secs(3), |world| is_live(world, GATEWAY, lost)));
         }
+    }
+}
+
+#[test]
+fn a_link_that_breaks_in_one_direction_is_passed_although_only_one_side_watches() {
+    for seed in 1..=8 {
+        let mut s = resting(seed);
+        let (leader, conn) = (s.leader(), s.world.connect());
+        s.expect(GATEWAY, "k", set("v"), Reply::Ok);
+        s.run(300);
+        s.world.cut_one_way(GATEWAY, leader);
+        let asked = s.ask(GATEWAY, conn, "k", &set("v"), PATIENCE);
+        assert_eq!(s.answer(asked, 1_500), Some(ClientResult::Reply(Reply::Ok)), "seed {seed}");
+    }
+}
+
+#[test]
+fn a_resting_node_that_is_cut_off_refuses_a_read_after_about_a_second() {
+    for seed in 1..=8 {
+        let mut s = resting(seed);
+        s.world.isolate(GATEWAY);
+        let conn = s.world.connect();
+        let asked = s.ask(GATEWAY, conn, "k", &Command::Get, PATIENCE);
+        assert_eq!(s.answer(asked, 1_200), Some(ClientResult::NotApplied(crema_shard::Refusal::NoMajority(SHARD))));
+    }
+}
+
+#[test]
+fn a_short_pause_loses_no_resting_node() {
+    for seed in 1..=8 {
+        let mut s = resting(seed);
+        s.world.pause(GATEWAY);
+        s.run(700);
+        s.world.resume(GATEWAY);
+        assert!(!s.world.run_until(Duration::from_secs(1), |world| !is_live(world, GATEWAY, OTHER)));
     }
 }

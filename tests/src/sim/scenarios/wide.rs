@@ -3,9 +3,10 @@
 use super::*;
 use crate::sim::collections::request::{bytes_of, send};
 use crate::sim::scripts::run_job;
-use crema_shard::WaitSignal;
+use crema_core::operation::wide::{Link, Wide};
 use crema_shard::replica::Machine;
 use crema_shard::request::Pending;
+use crema_shard::{Refusal, WaitSignal};
 
 pub(super) type Sent = (NodeId, (ConnId, Token), Pending);
 
@@ -148,4 +149,23 @@ fn a_shard_that_waits_for_its_home_is_busy_until_the_home_returns() {
     let values = s.reply_to(participant, "mget a b");
     assert!(["*2 $1 1 $1 1", "*2 $-1 $-1"].contains(&&*values), "{values}");
     assert_eq!(s.reply_to(participant, "set a 2"), "+OK");
+}
+
+#[test]
+fn a_write_that_its_own_node_refuses_ends_only_the_rest_of_its_chain() {
+    let mut s = four_shards(3, 3);
+    let (conn, ops) = (s.world.connect(), Command::Incr.encode("b"));
+    let writes = [
+        (Link::Dependent(1), PATIENCE, ClientResult::Reply(Reply::Int(1))),
+        (Link::Plain(1), Duration::ZERO, ClientResult::NotApplied(Refusal::Busy(SHARD))),
+        (Link::Dependent(1), PATIENCE, ClientResult::NotApplied(Refusal::AfterFailure)),
+        (Link::Dependent(2), PATIENCE, ClientResult::Reply(Reply::Int(2))),
+    ];
+    let sent = writes.map(|(link, patience, expected)| {
+        let ops = Wide { link, ..Wide::of(&ops) }.request().unwrap();
+        (s.world.submit(NodeId(2), conn, "b", true, ops, patience).unwrap(), expected)
+    });
+    for (token, expected) in sent {
+        assert_eq!(s.answer((conn, token), 1_000), Some(expected));
+    }
 }
