@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use yaml_rust2::{Yaml, YamlLoader};
 
-/// Longest stop after the grace period: last answers (3 s), goodbye (2 s), closing.
+/// Longest stop after the grace period: last answers (3 s), goodbye (3.5 s), closing.
 const REST_S: u64 = 10;
 const MARGIN_S: u64 = 5;
 

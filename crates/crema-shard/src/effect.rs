@@ -11,7 +11,7 @@ use crema_core::collection::Garbage;
 use crema_core::script_job::{self, Job};
 use crema_core::task::Runner;
 use crema_core::{
-    ClusterUuid, CodecError, Epoch, Incarnation, MonoTime, NodeId, ReplicaId, Reply, ShardId, Term, WallTime,
+    ClusterUuid, CodecError, Epoch, Incarnation, MonoTime, NodeId, OpError, ReplicaId, Reply, ShardId, Term, WallTime,
 };
 use raft::eraftpb::{Entry, HardState};
 use std::sync::Arc;
@@ -27,6 +27,15 @@ pub enum ClientResult {
     Unknown,
     /// Some parts have failed. Each operation, or each shard of [`crate::Target::Ranges`], has its own result.
     Mixed(Box<[ClientResult]>),
+}
+
+impl ClientResult {
+    /// Whether the cluster was not available, or the outcome is unknown. After other errors, a pipeline continues.
+    #[inline]
+    pub(crate) fn is_failure(&self) -> bool {
+        let ClientResult::Reply(reply) = self else { return true };
+        matches!(reply, Reply::Error(OpError::ScriptsBusy | OpError::TooManyWaiters | OpError::Unstaged))
+    }
 }
 
 /// Why a request was not executed.

@@ -21,7 +21,8 @@ pub(super) fn is_linked(ops: &[u8]) -> bool {
 }
 
 impl Chains {
-    /// Takes a request that ends without an answer of its home.
+    /// Takes a request that ends without an answer of its home. Its result must be a failure for its connection,
+    /// which begins a new chain only then.
     pub(crate) fn fail(&mut self, conn: ConnId, ops: &[u8]) {
         if let Link::Plain(chain) | Link::Dependent(chain) = link_of(ops) {
             self.0.entry(conn).and_modify(|newest| *newest = chain.max(*newest)).or_insert(chain);

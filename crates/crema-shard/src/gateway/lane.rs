@@ -137,7 +137,9 @@ impl Gateway {
         let Some(lane) = self.lanes.get_mut(&(conn, shard)) else { return };
         let Some(first) = lane.held.pop_front() else { return };
         self.in_flight -= 1;
-        self.chains.fail(conn, &first.ops);
+        if result.is_failure() {
+            self.chains.fail(conn, &first.ops);
+        }
         done.push(Completion::of(&first, result));
         self.release_held(conn, shard);
     }

@@ -447,7 +447,7 @@ impl Gateway {
         if self.uploads.is_active() {
             self.upload_write_ended(shard, &completion);
         }
-        // A closed connection gets no answer.
+        // A closed connection gets no answer. Its write may have broken a chain since.
         let Some(lane) = self.lanes.get_mut(&(conn, shard)) else { return self.chains.connection_closed(conn) };
         match read_room {
             None => lane.writes -= 1,

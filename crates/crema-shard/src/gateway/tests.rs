@@ -493,3 +493,17 @@ fn the_sent_writes_of_a_chain_outlast_their_connection() {
     r.g.set_target(S, Some(L2), r.now);
     assert_eq!((first.len(), bodies(&mut r)), (2, first));
 }
+
+#[test]
+fn a_chain_continues_after_a_large_write_that_got_no_memory() {
+    let (mut r, large) = (Rig::new(), vec![0; 4 << 20]);
+    r.g.allow_large(crema_core::Incarnation(1));
+    let ops = Wide { link: Link::Plain(90), ..Wide::of(&large) }.request().unwrap();
+    r.g.submit(r.request(ShardId::WIDE, 9, 1, true, ops), &mut r.done);
+    r.submit_wide(9, 2, Link::Dependent(90));
+    r.open();
+    let (chunks, full) = (r.sent(), Reply::Error(OpError::OutOfMemory));
+    r.answer(chunks[0].1.id, Answer::Outcome(Outcome::Reply(full.clone())));
+    assert!(r.sent().iter().any(|(_, request)| request.body == RequestBody::OpenWideSession));
+    assert_eq!(r.finished(), [(1, ClientResult::Reply(full))]);
+}

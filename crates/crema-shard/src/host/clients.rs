@@ -74,7 +74,7 @@ impl Host {
             _ if request.ops.len() > PLAIN_OPS && !self.allows_large() && needs_large(&request.ops) => {
                 Some(Refusal::TooLarge)
             }
-            _ if self.chains.refuses(request.conn, &request.ops) => Some(Refusal::AfterFailure),
+            _ if self.broken_chains.refuses(request.conn, &request.ops) => Some(Refusal::AfterFailure),
             shard if request.deadline <= now.mono => Some(Refusal::Busy(shard)),
             shard if request.write && self.busy_shards.contains(shard, now.mono) => Some(Refusal::LongScript(shard)),
             shard if request.write || request.level == ReadLevel::Linearizable => self.refusal(shard, now),
@@ -84,7 +84,7 @@ impl Host {
         request.write |= Staged::is_needed(&request.ops, false);
         match refusal {
             Some(refusal) => {
-                self.chains.fail(request.conn, &request.ops);
+                self.broken_chains.fail(request.conn, &request.ops);
                 self.out.completions.push(Completion::of(&request, ClientResult::NotApplied(refusal)));
             }
             None => match request.level {
@@ -230,7 +230,7 @@ impl Host {
         self.dispatcher.connection_closed(conn);
         self.changes.retain(|change| change.conn != conn);
         self.gateway.connection_closed(conn);
-        self.chains.connection_closed(conn);
+        self.broken_chains.connection_closed(conn);
         self.waits.connection_closed(conn, now.mono);
         self.with_wide_waits(now, |waits, at| waits.connection_closed(conn, at));
         self.send_for_waits();

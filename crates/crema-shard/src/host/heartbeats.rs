@@ -33,13 +33,13 @@ pub(super) struct Attention {
     watches: bool,
     sent: MonoTime,
     /// The same for the last heartbeat from the peer.
-    is_watched: bool,
+    peer_watches: bool,
     arrived: MonoTime,
 }
 
 impl Attention {
     pub(super) fn new(now: MonoTime) -> Attention {
-        Attention { last_reason: now, watches: true, sent: now, is_watched: true, arrived: now }
+        Attention { last_reason: now, watches: true, sent: now, peer_watches: true, arrived: now }
     }
 
     /// This node depends on the peer.
@@ -55,7 +55,7 @@ pub(super) fn partners_of(this: NodeId, state: &MetaState) -> BTreeSet<NodeId> {
 }
 
 impl Host {
-    /// Call this with each tick, before that of the gateway. A request can need each replica of its shard.
+    /// A request can need each replica of its shard. Call this before the gateway's tick, which forgets idle flows.
     pub(super) fn watch_used_shards(&mut self, now: Now) {
         let Some(state) = &self.state else { return };
         for replica in self.gateway.waiting().into_iter().flat_map(|shard| state.replicas(shard)) {
@@ -64,7 +64,7 @@ impl Host {
     }
 
     pub(super) fn check_heartbeats(&mut self, now: Now) {
-        // Silence counts only from the heartbeat that asks a node to answer.
+        // A resting peer counts as heard, so its silence begins when this node watches it.
         let resting = self.peers.iter().filter(|(_, peer)| !peer.attention.watches && peer.live_since.is_some());
         for (node, process) in Vec::from_iter(resting.map(|(node, peer)| (*node, peer.process))) {
             self.record_contact(now, node, Path { process, relay: None });
@@ -122,7 +122,7 @@ impl Host {
         let heartbeat = |share| encode_control(&Control::Heartbeat { epoch, share });
         let Some(peer) = self.peers.get_mut(&node) else { return Some(heartbeat(share)) };
         let (attention, is_live) = (&mut peer.attention, peer.live_since.is_some());
-        let pause = if attention.is_watched { Duration::ZERO } else { REST };
+        let pause = if attention.peer_watches { Duration::ZERO } else { REST };
         let is_late = now.mono.since(attention.arrived) >= pause + self.config.timing.heartbeat_timeout / 2;
         if must_watch || is_late || !is_live || peer.epoch != epoch || self.partners.contains(&node) {
             attention.watch(now.mono);
@@ -131,7 +131,7 @@ impl Host {
         let is_silent = now.mono.since(peer.last_heard) >= 2 * self.config.timing.heartbeat;
         let watches = now.mono.since(attention.last_reason) < WATCH || attention.watches && is_silent;
         let has_watched = std::mem::replace(&mut attention.watches, watches);
-        let is_due = watches || has_watched || attention.is_watched || now.mono.since(attention.sent) >= REST;
+        let is_due = watches || has_watched || attention.peer_watches || now.mono.since(attention.sent) >= REST;
         if is_due {
             attention.sent = now.mono;
         }
@@ -141,7 +141,7 @@ impl Host {
     pub(super) fn take_heartbeat(&mut self, now: Now, from: NodeId, incarnation: Incarnation, epoch: Epoch, share: u8) {
         if let Some(peer) = self.peers.get_mut(&from).filter(|peer| peer.process.incarnation == incarnation) {
             peer.epoch = epoch;
-            (peer.attention.is_watched, peer.attention.arrived) = (share != RESTING_SHARE, now.mono);
+            (peer.attention.peer_watches, peer.attention.arrived) = (share != RESTING_SHARE, now.mono);
             self.replicas.set_share(from, share.clamp(1, WHOLE_SHARE));
         }
         self.push_placement(from);

@@ -103,8 +103,8 @@ pub struct Host {
     disks: DiskWatch,
     /// Whether the last heartbeat needed no health report.
     was_well: bool,
-    /// Those that broke before the gateway. The writes in the gateway are earlier ones, and go on.
-    chains: crate::gateway::Chains,
+    /// Chains with a write that failed before the gateway. The gateway's writes are earlier ones, so they continue.
+    broken_chains: crate::gateway::Chains,
     /// See [`heartbeats::partners_of`].
     partners: BTreeSet<NodeId>,
     next_link: u32,
@@ -206,7 +206,7 @@ impl Host {
             is_only_relay: false,
             disks: DiskWatch::default(),
             was_well: true,
-            chains: Default::default(),
+            broken_chains: Default::default(),
             next_link: config.entropy[0] as u32,
             incoming: BTreeMap::new(),
             heard: BTreeMap::new(),

@@ -36,7 +36,9 @@ impl Host {
                 peers.get(&node).is_some_and(|p| p.link.is_busy()) || incoming.get(&node).is_some_and(|i| i.bytes() > 0)
             };
             self.gateway.tick(now.mono, busy, &mut self.out.completions);
-            self.dispatcher.tick(now.mono).iter().for_each(|(conn, ops)| self.chains.fail(*conn, ops));
+            for (conn, ops) in self.dispatcher.tick(now.mono) {
+                self.broken_chains.fail(conn, &ops);
+            }
             self.waits.tick(now.mono);
             self.with_wide_waits(now, WideWaits::tick);
             self.tick_wide_jobs(now);

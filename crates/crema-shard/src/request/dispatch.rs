@@ -180,7 +180,7 @@ impl Dispatcher {
         move_all(&mut self.done, completions);
     }
 
-    /// Lets held parts try again, and refuses those whose deadline has passed. Returns their operations.
+    /// Lets held parts try again, and refuses those whose deadline has passed. Returns what it has refused.
     pub fn tick(&mut self, now: MonoTime) -> Vec<(ConnId, Bytes)> {
         let mut late = Vec::new();
         for held in self.held.values_mut() {

@@ -220,13 +220,10 @@ impl Pending {
     #[inline]
     pub(super) fn is_failure(&self, result: &ClientResult) -> bool {
         match (&self.state, result) {
-            (_, ClientResult::Reply(reply)) => {
-                matches!(reply, Reply::Error(OpError::ScriptsBusy | OpError::TooManyWaiters | OpError::Unstaged))
-            }
             (State::Open(shape, _), ClientResult::Mixed(results)) => {
                 self.decisive(shape, results).is_none_or(|decisive| self.is_failure(decisive))
             }
-            _ => true,
+            _ => result.is_failure(),
         }
     }
 

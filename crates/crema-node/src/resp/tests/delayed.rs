@@ -4,8 +4,11 @@ use super::*;
 
 /// Requests for foo wait for [`FakeDriver::release`]. Returns when the driver has the first one.
 async fn sending(pipeline: &[&str]) -> (Rig, TcpStream) {
+    sending_with(three_shards(), pipeline).await
+}
+
+async fn sending_with(view: RoutingView, pipeline: &[&str]) -> (Rig, TcpStream) {
     let script = |r: &ShardRequest| if key_of(r) == "foo" { Verdict::Keep } else { Verdict::Execute };
-    let view = RoutingView { cluster_version: crema_core::version::CLUSTER_VERSION, ..three_shards() };
     let driver = FakeDriver::leased(view, Box::new(script));
     let rig = start(ListenerKind::Proxy, driver, |front| front.deadline = Duration::from_secs(600)).await;
     let mut stream = rig.connect().await;
@@ -96,7 +99,8 @@ async fn a_delayed_read_fails_if_the_slots_may_have_moved_since_such_a_write() {
 
 #[tokio::test]
 async fn a_read_of_a_collection_is_delayed_too() {
-    let (rig, mut stream) = sending(&["SET foo 1", "HGET a f", "HLEN a"]).await;
+    let view = RoutingView { cluster_version: crema_core::version::CLUSTER_VERSION, ..three_shards() };
+    let (rig, mut stream) = sending_with(view, &["SET foo 1", "HGET a f", "HLEN a"]).await;
     assert_eq!(rig.says(&lines(&["HSET a f later"])).await, ":1\r\n");
     finish_write(&rig);
     hear(&mut stream, "+OK\r\n$5\r\nlater\r\n:1\r\n").await;
