@@ -151,7 +151,7 @@ pub(super) const SORTED_SETS: Family = Family {
         "zrange $ 0 -1; zrandmember $ RANK|",
         "zrange $ 0 -1 withscores; zrandmember $ RANK withscores",
         // In Redis, SORT changes the encoding of a sorted set.
-        "copy $ spare; sort spare alpha|by,nosort| desc| limit,RANK,RANK|; del spare",
+        "copy $ spare; sort_ro spare alpha limit 0 1; sort spare alpha|by,nosort| desc| limit,RANK,RANK|; del spare",
         "eval RESTORE 2 $ spare; object encoding spare; zrange spare 0 -1 withscores; del spare",
     ],
 };
