@@ -57,6 +57,8 @@ pub const LOG_BACKLOG_BYTES: usize = 32 * 1024 * 1024;
 /// After this time without a report, the bytes in flight no longer count. A lost report would otherwise block the link
 /// for ever.
 const LOST_AFTER: Duration = Duration::from_secs(1);
+/// The longest pause between the parts of a working link, in ticks. It includes [`LOST_AFTER`].
+const PAUSE_TICKS: u32 = 25;
 /// Allocated for a batch at first.
 const FIRST_BATCH_BYTES: usize = 1024;
 /// A batch of small messages is closed at this size.
@@ -566,6 +568,7 @@ pub struct Incoming {
     reported: u64,
     partial: [Option<Partial>; 3],
     bulk: bulk::Receiver,
+    ticks_since_part: u32,
 }
 
 /// What a frame has completed.
@@ -592,6 +595,9 @@ impl Incoming {
         }
         self.path = Some(path);
         self.taken = self.taken.max(position);
+        if matches!(frame[0], KIND_PART | KIND_BULK) {
+            self.ticks_since_part = 0;
+        }
         match frame[0] {
             KIND_PART => Ok(self.take_part(&body)?.map(|(kind, body)| Received::Messages(kind, body))),
             KIND_BULK => Ok(self.bulk.take(&body)?.map(|(kind, head, payload)| Received::Bulky(kind, head, payload))),
@@ -601,7 +607,13 @@ impl Incoming {
 
     /// Frees a large message whose rest is lost.
     pub fn tick(&mut self) {
+        self.ticks_since_part = self.ticks_since_part.saturating_add(1);
         self.bulk.tick();
+    }
+
+    /// Whether a large message is arriving. Answers may wait behind it.
+    pub fn is_busy(&self) -> bool {
+        self.bytes() > 0 && self.ticks_since_part <= PAUSE_TICKS
     }
 
     fn take_part(&mut self, body: &Bytes) -> Result<Option<(u8, Bytes)>, CodecError> {
@@ -769,6 +781,21 @@ mod tests {
         assert!(r.send().is_empty(), "nothing was reported as taken");
         r.push(request(3, 9, 100));
         assert_eq!(r.send().len(), 1, "small messages have their own window");
+    }
+
+    #[test]
+    fn a_message_whose_rest_is_lost_does_not_keep_the_link_busy() {
+        for push in [|link: &mut Link, message| assert!(link.push(message)), Link::push_unordered] {
+            let mut r = Rig::new();
+            push(&mut r.link, answer(1, 1, 8_000_000));
+            for part in r.send() {
+                r.take(&part.frame);
+                (0..PAUSE_TICKS).for_each(|_| r.incoming.tick());
+                assert!(r.incoming.is_busy());
+            }
+            r.incoming.tick();
+            assert!(!r.incoming.is_busy() && r.incoming.bytes() > 0);
+        }
     }
 
     #[test]

@@ -33,7 +33,7 @@ impl Host {
             self.refuse_waiting(now);
             let (peers, incoming) = (&self.peers, &self.incoming);
             let busy = |node| {
-                peers.get(&node).is_some_and(|p| p.link.is_busy()) || incoming.get(&node).is_some_and(|i| i.bytes() > 0)
+                peers.get(&node).is_some_and(|p| p.link.is_busy()) || incoming.get(&node).is_some_and(|i| i.is_busy())
             };
             self.gateway.tick(now.mono, busy, &mut self.out.completions);
             for (conn, ops) in self.dispatcher.tick(now.mono) {
