@@ -173,6 +173,9 @@ pub(crate) struct Snapshot {
     digest: u64,
 }
 
+/// A caller that asks for a chunk for each item must not get one for each byte of a large item.
+const MIN_PART_BYTES: usize = 64;
+
 /// The rest of a body with one large item.
 #[derive(Debug)]
 struct LargeBody {
@@ -194,7 +197,7 @@ impl LargeBody {
         let Some(part) = self.parts.front_mut() else { return };
         chunk.push(self.kind);
         chunk.extend_from_slice(&(self.len as u64).to_le_bytes());
-        chunk.extend_from_slice(&part.split_to(part.len().min(max_bytes.max(1))));
+        chunk.extend_from_slice(&part.split_to(part.len().min(max_bytes.max(MIN_PART_BYTES))));
         self.parts.retain(|part| !part.is_empty());
     }
 }
