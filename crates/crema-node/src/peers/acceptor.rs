@@ -175,7 +175,7 @@ async fn serve_incoming(
         () = fenced(&mut fences, peer, incarnation) => None,
         () = stopping(&mut shutdown) => None,
         () = shared.security.revoked(&proofs) => None,
-        () = send_heartbeats(&shared, &mut to, peer, incarnation) => None,
+        () = send_heartbeats(&shared, &mut to, peer, incarnation, channel) => None,
         end = read_frames(&shared, &mut from, peer, process, channel, heard) => Some(end),
     };
     match end {

@@ -273,9 +273,11 @@ pub(super) async fn send_heartbeats(
     to: &mut WriteHalf<Stream>,
     peer: NodeId,
     incarnation: Incarnation,
+    channel: Channel,
 ) {
+    let options = shared.options.for_stream(channel, shared.options.heartbeat_timeout);
     loop {
-        sleep(shared.options.heartbeat_interval).await;
+        sleep(options.heartbeat_interval).await;
         let heartbeat = if is_id_in_use(shared, (peer, incarnation)) { ID_IN_USE } else { HEARTBEAT };
         // The reader notices errors.
         let _ = to.write_all(&[heartbeat]).await;

@@ -205,8 +205,9 @@ async fn read_heartbeats(shared: &Shared, from: &mut ReadHalf<Stream>) -> Stream
 pub(super) async fn run_writer(shared: Arc<Shared>, stream: Stream, link: PeerLink, channel: Channel) -> StreamEnd {
     let (mut from, mut to) = tokio::io::split(stream);
     let pace = (channel == Channel::Snapshot).then_some(&*shared.pace);
+    let options = shared.options.for_stream(channel, shared.options.idle_timeout);
     let end = tokio::select! {
-        end = write_frames(&mut to, link.queue(channel), pace, &shared.options, link.stats()) => end,
+        end = write_frames(&mut to, link.queue(channel), pace, &options, link.stats()) => end,
         end = read_heartbeats(&shared, &mut from) => end,
     };
     if matches!(end, StreamEnd::Flushed) {
