@@ -57,8 +57,8 @@ pub const LOG_BACKLOG_BYTES: usize = 32 * 1024 * 1024;
 /// After this time without a report, the bytes in flight no longer count. A lost report would otherwise block the link
 /// for ever.
 const LOST_AFTER: Duration = Duration::from_secs(1);
-/// The longest pause between the parts of a working link, in ticks. It includes [`LOST_AFTER`].
-const PAUSE_TICKS: u32 = 25;
+/// A message counts as arriving for so many ticks after its last part. This is longer than [`LOST_AFTER`].
+const PAUSE_TICKS: u32 = 40;
 /// Allocated for a batch at first.
 const FIRST_BATCH_BYTES: usize = 1024;
 /// A batch of small messages is closed at this size.
@@ -556,6 +556,7 @@ struct Partial {
     number: u32,
     total: usize,
     body: Vec<u8>,
+    idle_ticks: u64,
 }
 
 /// The receiving side.
@@ -568,7 +569,6 @@ pub struct Incoming {
     reported: u64,
     partial: [Option<Partial>; 3],
     bulk: bulk::Receiver,
-    ticks_since_part: u32,
 }
 
 /// What a frame has completed.
@@ -595,9 +595,6 @@ impl Incoming {
         }
         self.path = Some(path);
         self.taken = self.taken.max(position);
-        if matches!(frame[0], KIND_PART | KIND_BULK) {
-            self.ticks_since_part = 0;
-        }
         match frame[0] {
             KIND_PART => Ok(self.take_part(&body)?.map(|(kind, body)| Received::Messages(kind, body))),
             KIND_BULK => Ok(self.bulk.take(&body)?.map(|(kind, head, payload)| Received::Bulky(kind, head, payload))),
@@ -605,15 +602,15 @@ impl Incoming {
         }
     }
 
-    /// Frees a large message whose rest is lost.
+    /// Ages the incomplete messages, and frees unordered ones whose rest is lost.
     pub fn tick(&mut self) {
-        self.ticks_since_part = self.ticks_since_part.saturating_add(1);
+        self.partial.iter_mut().flatten().for_each(|partial| partial.idle_ticks += 1);
         self.bulk.tick();
     }
 
     /// Whether a large message is arriving. Answers may wait behind it.
     pub fn is_busy(&self) -> bool {
-        self.bytes() > 0 && self.ticks_since_part <= PAUSE_TICKS
+        self.bulk.is_busy() || self.partial.iter().flatten().any(|partial| partial.idle_ticks <= u64::from(PAUSE_TICKS))
     }
 
     fn take_part(&mut self, body: &Bytes) -> Result<Option<(u8, Bytes)>, CodecError> {
@@ -631,13 +628,15 @@ impl Incoming {
             return Ok(None);
         }
         if offset == 0 {
-            *slot = Some(Partial { number: message, total, body: Vec::with_capacity(total.min(4 * PART_BYTES)) });
+            let body = Vec::with_capacity(total.min(4 * PART_BYTES));
+            *slot = Some(Partial { number: message, total, body, idle_ticks: 0 });
         }
         let Some(p) = slot.as_mut().filter(|p| (p.number, p.total, p.body.len()) == (message, total, offset)) else {
             *slot = None;
             return Ok(None);
         };
         p.body.extend_from_slice(part);
+        p.idle_ticks = 0;
         let whole = slot.take_if(|p| p.body.len() == p.total);
         Ok(whole.map(|p| (kind, p.body.into())))
     }
@@ -795,6 +794,10 @@ mod tests {
             }
             r.incoming.tick();
             assert!(!r.incoming.is_busy() && r.incoming.bytes() > 0);
+            r.link = Link::new(4);
+            r.push(append(2, 2, 100_000));
+            r.run();
+            assert!(r.seen.len() == 1 && !r.incoming.is_busy() && r.incoming.bytes() > 0);
         }
     }
 

@@ -173,7 +173,7 @@ pub(crate) struct Snapshot {
     digest: u64,
 }
 
-/// A caller that asks for a chunk for each item must not get one for each byte of a large item.
+/// With a `max_bytes` of 1, each item gets its own chunk. Each byte of a large item should not.
 const MIN_PART_BYTES: usize = 64;
 
 /// The rest of a body with one large item.

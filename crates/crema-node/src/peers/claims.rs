@@ -29,7 +29,7 @@ use tokio::sync::watch;
 pub(super) const MAX_INCARNATIONS: usize = 2048;
 /// An older connection could still complete its handshake, which takes seconds at most.
 pub(super) const FORGET_AFTER: Duration = Duration::from_secs(60);
-/// A connected process is heard more often, even if it is idle.
+/// A connected process is heard more often on its urgent stream, even if it is idle.
 const SILENT_AFTER: Duration = Duration::from_secs(2);
 
 pub(super) type IncarnationKey = (NodeId, Incarnation);

@@ -104,7 +104,7 @@ pub struct PeerOptions {
     pub write_timeout: Duration,
     /// How long the acceptor may receive no data.
     pub idle_timeout: Duration,
-    /// The acceptor sends a byte, an idle dialer an empty frame. See [`PeerOptions::for_stream`].
+    /// The acceptor sends a byte, an idle dialer an empty frame. Streams that are not urgent send fewer.
     pub heartbeat_interval: Duration,
     /// How long the dialer may receive no heartbeat.
     pub heartbeat_timeout: Duration,
@@ -116,8 +116,8 @@ pub struct PeerOptions {
 }
 
 impl PeerOptions {
-    /// Only the urgent stream shows that a process is alive. The others need just enough heartbeats for the `timeout` of
-    /// their other side, because each node has streams to all nodes.
+    /// The urgent stream is enough to show that a process is alive. The others send just enough heartbeats for `timeout`,
+    /// which all nodes must have in common.
     fn for_stream(self, channel: Channel, timeout: Duration) -> PeerOptions {
         if channel == Channel::Urgent { self } else { PeerOptions { heartbeat_interval: timeout / 3, ..self } }
     }

@@ -8,7 +8,7 @@
 //! | head: the message without its payload | only in the first part |
 //! | bytes of the payload | |
 
-use super::{Message, PART_BYTES};
+use super::{Message, PART_BYTES, PAUSE_TICKS};
 use crate::message::{Request, RequestBody};
 use bytes::Bytes;
 use crema_core::limits::{MAX_STAGED_BYTES, request_limits};
@@ -164,6 +164,10 @@ impl Receiver {
                 begun.idle_ticks > IDLE_TICKS
             });
         }
+    }
+
+    pub(super) fn is_busy(&self) -> bool {
+        self.places.iter().flatten().any(|begun| begun.idle_ticks <= PAUSE_TICKS)
     }
 
     pub(super) fn bytes(&self) -> usize {
