@@ -68,9 +68,12 @@ impl Upgrade<'_> {
             }
             start(cluster, 3, new)
         })?;
+        self.clients.iter_mut().for_each(|client| client.changing_shards = 0..3);
         self.step("a shard splits, and two merge", 1, |cluster| {
             ["split 0", "merge 1 2"].into_iter().try_for_each(|words| cluster.reshape(1, words))
         })?;
+        self.clients.iter_mut().for_each(|client| client.changing_shards = 0..0);
+        self.step("clients watch keys of the new shards", 1, |_| Ok(()))?;
         if self.keeps == Keeps::Disk {
             self.cluster.kill_all()?;
             self.cluster.restart_all()?;

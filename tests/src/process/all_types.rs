@@ -6,6 +6,7 @@ use super::load::{REPLY_TIMEOUT, tag_per_shard};
 use super::resp::{Client, Value};
 use super::{Context, Failure, Result};
 use std::net::SocketAddr;
+use std::ops::Range;
 
 /// Small collections become large ones after a few dozen rounds.
 const ELEMENT_BYTES: usize = 40;
@@ -17,6 +18,8 @@ pub struct AllTypes {
     /// One for each shard.
     prefixes: Vec<String>,
     rounds: i64,
+    /// The shards whose transactions have no WATCH, because a split or merge would end it.
+    pub changing_shards: Range<usize>,
 }
 
 /// Connects with enough patience for a change of leaders.
@@ -60,19 +63,21 @@ impl AllTypes {
         let prefixes: Vec<_> = tag_per_shard(shards).iter().map(|tag| format!("{{{tag}}}:{name}")).collect();
         let create = |p| (format!("XGROUP CREATE {p}:stream group 0 MKSTREAM"), Value::ok());
         expect(client, prefixes.iter().map(create).collect())?;
-        Ok(AllTypes { name: name.to_owned(), prefixes, rounds: 0 })
+        Ok(AllTypes { name: name.to_owned(), prefixes, rounds: 0, changing_shards: 0..0 })
     }
 
     /// Runs the next round. Returns the number of its commands.
     pub fn round(&mut self, client: &mut Client) -> Result<usize> {
         self.rounds += 1;
-        let commands: Vec<_> = self.prefixes.iter().flat_map(|prefix| self.writes(prefix)).collect();
+        let commands: Vec<_> = (0..self.prefixes.len()).flat_map(|shard| self.writes(shard)).collect();
         let count = commands.len();
         expect(client, commands).map(|()| count)
     }
 
-    fn writes(&self, p: &str) -> Vec<(String, Value)> {
+    fn writes(&self, shard: usize) -> Vec<(String, Value)> {
         use Value::{Array, Int};
+        let p = &self.prefixes[shard];
+        let watch = if self.changing_shards.contains(&shard) { "UNWATCH".into() } else { format!("WATCH {p}:count") };
         let (n, e, queued) = (self.rounds, element(self.rounds), Value::Simple("QUEUED".into()));
         let delivered = Array(vec![Value::bulk(format!("{p}:stream")), Array(vec![stream_entry(n)])]);
         vec![
@@ -89,7 +94,7 @@ impl AllTypes {
             (format!("XACK {p}:stream group {}", n - 1), Int((n > 1).into())),
             (format!("LPUSH {p}:queue {e}"), Int(1)),
             (format!("BLMOVE {p}:queue {p}:list RIGHT RIGHT 0"), Value::bulk(&e)),
-            (format!("WATCH {p}:count"), Value::ok()),
+            (watch, Value::ok()),
             ("MULTI".into(), Value::ok()),
             (format!("INCR {p}:count"), queued.clone()),
             (format!("LLEN {p}:list"), queued),
