@@ -180,6 +180,38 @@ fn an_impossible_change_says_why() {
     }
 }
 
+/// A node still counts the keys of two shards, while a WATCH reaches the merged one.
+#[test]
+fn a_change_of_a_watched_key_fails_the_transaction_through_merges_and_splits() {
+    let _turn = turn().unwrap();
+    let (mut cluster, stops) = (Cluster::ready(3, 2).unwrap(), AtomicBool::new(false));
+    let watch = |number: u64, addr| {
+        let mut client = Client::connect(addr, REPLY).unwrap();
+        let [changed, other] = ["b", "a"].map(|tag| format!("{{{tag}}}{number}"));
+        let write = ["INCR done", "EVAL return·redis.call('incr','done') 1 done"][usize::from(number % 4 == 1)];
+        let start = match number % 4 {
+            3 => format!("WATCH {other} {changed} -> OK\nSET {changed} 1 -> OK"),
+            _ => format!("WATCH {changed} -> OK\nSET {changed} 1 -> OK\nWATCH {other} -> OK"),
+        };
+        while !stops.load(Relaxed) {
+            dialogue(&mut client, &start);
+            dialogue(&mut client, &format!("MULTI -> OK\n{write} -> QUEUED\nEXEC -> nil"));
+        }
+    };
+    std::thread::scope(|scope| {
+        for number in 0..12 {
+            let addr = cluster.addr(number % 3 + 1, Use::Redis);
+            scope.spawn(move || watch(number, addr));
+        }
+        let mut changes = (1..=4).flat_map(|shard| [format!("merge 0 {shard}"), "split 0".into()]);
+        let changed = changes.try_for_each(|words| cluster.reshape(1, &words));
+        stops.store(true, Relaxed);
+        changed.unwrap();
+    });
+    let mut client = Client::connect(cluster.addr(1, Use::Redis), REPLY).unwrap();
+    dialogue(&mut client, "WATCH a b -> OK\nMULTI -> OK\nINCR done -> QUEUED\nEXEC -> [1]");
+}
+
 #[test]
 fn a_new_cluster_has_one_shard_for_each_node() {
     let _turn = turn().unwrap();

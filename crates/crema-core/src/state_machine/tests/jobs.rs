@@ -6,6 +6,7 @@ use crate::command::{Caller, List, OwnedArgs, Parsed, parse};
 use crate::extras::part::Part;
 use crate::extras::script_catalog::{CatalogChange, MAX_SOURCE_BYTES};
 use crate::operation::script::{ChangeCatalog, HasScript, RunScript};
+use crate::operation::wide::Wide;
 use crate::script_job::{Draft, Engine, Job, JobRequest, JobResult, OnlyHome, Reserve, Stop};
 use bytes::BytesMut;
 use std::rc::Rc;
@@ -239,6 +240,22 @@ fn no_script_sees_a_transaction_whose_watch_fails() {
         let mut outcomes = r.run(0, &requests);
         outcomes.extend(r.run(0, &requests[outcomes.len()..]));
         assert_eq!(outcomes[1..], [failed(OpError::WatchedKeyChanged), said("Nil;")]);
+    }
+}
+
+/// Such a request comes from a node that does not know yet that two shards have merged.
+#[test]
+fn a_watched_key_counts_for_only_one_condition_of_a_wide_request() {
+    for (conditions, written_keys) in [(1, 1), (2, 0)] {
+        let mut r = Rig::new();
+        r.op(watch(b"w"));
+        let mut ops = vec![if_unchanged(1); conditions];
+        ops.push(IncrBy { key: key(b"k"), by: 1 }.into());
+        let ops = Wide::of(&encode_ops(&ops).unwrap()).request().unwrap();
+        let request = JobRequest { tag: tag(r.session, r.seq + 1, r.seq), ops, refusal: None };
+        let job = r.m.wide_job(Default::default(), (LogTime(T), 0), vec![request], Reserve::default(), Vec::new());
+        r.commit(&job.run(&mut Lines, Rc::new(OnlyHome)));
+        assert_eq!(r.m.keys(), written_keys, "{conditions} conditions");
     }
 }
 

@@ -129,7 +129,7 @@ pub(crate) fn exec(ctx: &Context<'_>, state: &mut ClientState, out: &mut BytesMu
         state.multi = None;
         return abort("after WATCH, a transaction must end in the database in which it began", out);
     }
-    if multi.watch.as_ref().is_some_and(|watch| !watch.is_complete) {
+    if multi.watch.as_ref().is_some_and(|watch| !watch.can_be_checked(ctx.view)) {
         state.multi = None;
         encode::nil_array(out, state.proto);
         return Plan::Replied;

@@ -1,7 +1,7 @@
 use super::*;
 use crate::resp::ListenerKind;
 use crate::resp::commands::transaction::MAX_OWN_REPLY_BYTES;
-use crate::resp::testing::{Planner, three_shards};
+use crate::resp::testing::{Planner, three_shards, view_of};
 use bytes::Bytes;
 use crema_core::limits::{MAX_SCAN_COUNT, PLAIN_OPS};
 use crema_core::operation::keyspace::Scan;
@@ -474,6 +474,21 @@ fn a_watch_that_was_redirected_fails_its_transaction() {
     p.local("multi");
     p.local("set b 1");
     assert_eq!(p.local("exec"), "*-1\r\n");
+}
+
+#[test]
+fn a_transaction_fails_if_two_shards_of_its_watch_have_merged() {
+    for (watch, fails) in [("watch b c", true), ("watch a c b", true), ("watch a b", false), ("watch b bar", false)] {
+        let mut p = Planner::new(ListenerKind::Proxy, newest());
+        p.planned(watch);
+        p.view = RoutingView { cluster_version: p.view.cluster_version, ..view_of(&[(0, 10923), (10923, 16384)]) };
+        p.local("multi");
+        p.local("set b 1");
+        match fails {
+            true => assert_eq!(p.local("exec"), "*-1\r\n", "{watch}"),
+            false => assert!(p.planned("exec").request.load.write, "{watch}"),
+        }
+    }
 }
 
 #[test]

@@ -4,6 +4,8 @@ use crema_core::extras::watches::WatchId;
 use crema_core::limits::PLAIN_OPS;
 use crema_core::operation::watch::{IfUnchanged, Unwatch};
 use crema_core::{Slot, SlotRange};
+use crema_shard::RoutingView;
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use tokio::sync::Notify;
@@ -58,6 +60,13 @@ impl WatchGuard {
     /// A slot of each of its shards.
     pub(crate) fn slots(&self) -> impl Iterator<Item = Slot> + Clone {
         self.conditions.iter().map(|condition| condition.slot)
+    }
+
+    /// Whether shards can judge its transaction. They cannot if a key was not sent, or if two of its shards have
+    /// merged: `apply` obeys only the first condition, which could count the keys of the second.
+    pub(crate) fn can_be_checked(&self, view: &RoutingView) -> bool {
+        let mut shards = BTreeSet::new();
+        self.is_complete && self.slots().all(|slot| shards.insert(view.shard_of(slot)))
     }
 
     pub(crate) fn keys(&self) -> usize {
