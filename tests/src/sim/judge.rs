@@ -100,10 +100,16 @@ fn judge_key(
     if !(covered && without_search)
         && let Err(v) = linearizable::check(records)
     {
-        wrong.push(format!("{key} is not linearizable: {v:?}"));
+        wrong.push(match v {
+            linearizable::Violation::GaveUp => format!("{key} {UNDECIDED}"),
+            _ => format!("{key} is not linearizable: {v:?}"),
+        });
     }
     Ok(wrong)
 }
+
+/// Ends a failure that proves no violation.
+pub(super) const UNDECIDED: &str = "may or may not be linearizable: the search took too long";
 
 fn describe(records: &[&Record]) -> String {
     let mut out = String::new();

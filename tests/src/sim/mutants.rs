@@ -1,6 +1,7 @@
 //! Proves that the simulator finds every deliberate bug within a number of seeds.
 
 use super::faults::Faults;
+use super::judge::UNDECIDED;
 use super::pool;
 use super::run::{Load, Plan, Report};
 use crema_core::mutant::Mutant;
@@ -261,7 +262,7 @@ impl Hunt {
         let plans = (1..=self.within).map(|seed| self.plan(seed));
         let mut caught = None;
         pool::run(plans, jobs, |report| {
-            if !report.failures.is_empty() {
+            if report.failures.iter().any(|failure| !failure.contains(UNDECIDED)) {
                 caught = Some(report);
             }
             caught.is_none()

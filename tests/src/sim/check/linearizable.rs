@@ -2,7 +2,7 @@
 //! and Lowe (2017): depth first over all orders that respect real time, remembering failed states.
 //!
 //! A command with an unknown outcome takes effect at any time after its call, or never. The search tries such commands
-//! last, and of several equal ones only the earliest.
+//! last, only where they change the value, and of several equal ones only the earliest.
 //!
 //! Each value is written only once, so some branches end early:
 //! - All reads of a value come before its replacement.
@@ -153,7 +153,7 @@ pub fn check_within(history: &[&Record], max_steps: u64) -> Result<(), Violation
         top.tried += 1;
         let item = &items[i];
         let (value, reply) = item.command.apply(&top.value);
-        if item.reply.is_some_and(|r| *r != reply) {
+        if item.reply.map_or(value == top.value, |r| *r != reply) {
             continue;
         }
         if !returns && value != top.value && readers.waiting(&top.value) {
@@ -380,6 +380,16 @@ mod tests {
         assert_eq!(judge(&records), Ok(()));
         records.push(get("u59", 900, 901));
         assert!(wrong(&records), "a value comes back");
+    }
+
+    #[test]
+    fn many_unknown_writes_without_effect_are_checked_quickly() {
+        let unknown = |i| rec(Command::SetNx(format!("u{i}").into_bytes()), i, i, Ended::Unknown);
+        let mut records = Vec::from_iter((3..43).map(unknown));
+        records.extend([set("a", 1, 2), get("u7", 100, 101)]);
+        assert!(wrong(&records));
+        records.push(ok(Command::Del, 90, 91, Reply::Int(1)));
+        assert_eq!(judge(&records), Ok(()));
     }
 
     #[test]
