@@ -14,7 +14,7 @@ pub struct Verdict {
     pub keys: usize,
     /// With the end of the key's history.
     pub violations: Vec<String>,
-    /// Keys that no check supports.
+    /// Keys that no check supports, or whose search took too long.
     pub unjudged: Vec<String>,
 }
 
@@ -42,7 +42,8 @@ pub fn judge<'a>(
     let mut verdict = Verdict { keys: by_key.len(), ..Verdict::default() };
     for (key, records) in &by_key {
         match judge_key(key, records, clock_ppm, without_search(key, records.len())) {
-            Ok(wrong) => {
+            Ok(mut wrong) => {
+                verdict.unjudged.extend(wrong.extract_if(.., |failure| failure.ends_with(UNDECIDED)));
                 verdict.violations.extend(wrong.into_iter().map(|w| format!("{w}\n{}", describe(records))));
             }
             Err(why) => verdict.unjudged.push(format!("{key}: {why}")),

@@ -261,8 +261,9 @@ impl Hunt {
     pub fn run(&self, jobs: usize) -> Option<Report> {
         let plans = (1..=self.within).map(|seed| self.plan(seed));
         let mut caught = None;
-        pool::run(plans, jobs, |report| {
-            if report.failures.iter().any(|failure| !failure.contains(UNDECIDED)) {
+        pool::run(plans, jobs, |mut report| {
+            report.failures.retain(|failure| !failure.contains(UNDECIDED));
+            if !report.failures.is_empty() {
                 caught = Some(report);
             }
             caught.is_none()
