@@ -3,7 +3,7 @@
 use super::{REPLY, client, expect};
 use crema_tests::process::cluster::Cluster;
 use crema_tests::process::resp::{Client, Value};
-use crema_tests::process::{Failure, eventually, turn};
+use crema_tests::process::{Failure, eventually, turn_alone};
 
 fn wait_for_blocked(cluster: &Cluster, node: u64, count: usize) {
     let mut observer = client(cluster, node);
@@ -29,7 +29,7 @@ fn popped(job: &str) -> Value {
 
 #[test]
 fn waiters_are_served_in_order_also_after_disconnects_and_a_failover() {
-    let _turn = turn().unwrap();
+    let _turn = turn_alone().unwrap();
     let mut cluster = Cluster::ready(3, 1).unwrap();
     let leader = cluster.node_with_most_leaders().unwrap();
     let [near, far] = [leader % 3 + 1, (leader + 1) % 3 + 1];

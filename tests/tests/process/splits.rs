@@ -2,6 +2,7 @@
 
 use super::*;
 use crema_tests::process::kills::Drill;
+use crema_tests::process::turn_alone;
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
@@ -104,7 +105,7 @@ fn wait_for_shards(cluster: &Cluster, is_enough: impl Fn(usize) -> bool) {
 #[test]
 fn four_shards_become_sixteen_and_three_without_a_failed_request_although_a_node_is_killed() {
     for keeps in [Keeps::Memory, Keeps::Disk] {
-        let _turn = crema_tests::process::turn_alone().unwrap();
+        let _turn = turn_alone().unwrap();
         let mut cluster = Cluster::ready_keeping(keeps, 3, 4, &[]).unwrap();
         let load = Load::start("split", &survivors(&cluster, 3), 16, PERIOD, MOST_BATCHES).unwrap();
         among_clients(&mut cluster, |cluster| {
@@ -183,7 +184,7 @@ fn an_impossible_change_says_why() {
 /// A node still counts the keys of two shards, while a WATCH reaches the merged one.
 #[test]
 fn a_change_of_a_watched_key_fails_the_transaction_through_merges_and_splits() {
-    let _turn = turn().unwrap();
+    let _turn = turn_alone().unwrap();
     let (mut cluster, stops) = (Cluster::ready(3, 2).unwrap(), AtomicBool::new(false));
     let watch = |number: u64, addr| {
         let mut client = Client::connect(addr, REPLY).unwrap();
