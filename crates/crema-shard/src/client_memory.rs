@@ -132,14 +132,19 @@ impl Account {
 
     /// Sets the bytes in the buffers. Only the connection's task may call this.
     pub fn set_held(&self, bytes: u64) {
-        let before = self.held.swap(bytes, Ordering::Relaxed);
-        if before == bytes {
-            return;
-        }
-        if bytes > before {
-            self.memory.used.fetch_add(bytes - before, Ordering::Relaxed);
-        } else {
-            self.memory.used.fetch_sub(before - bytes, Ordering::Relaxed);
+        self.set_held_and_release(bytes, []);
+    }
+
+    /// The same for buffers that now hold what `grants` reserved. [`ClientMemory::used`] changes in one step, so it
+    /// counts those bytes exactly once at all times. Grants of other accounts are only dropped.
+    pub fn set_held_and_release(&self, bytes: u64, grants: impl IntoIterator<Item = Grant>) {
+        let own = grants.into_iter().filter(|grant| std::ptr::eq(&*grant.account, self));
+        let released: u64 = own.map(|mut grant| std::mem::take(&mut grant.bytes)).sum();
+        let before = self.held.swap(bytes, Ordering::Relaxed) + released;
+        self.reserved.fetch_sub(released, Ordering::Relaxed);
+        if before != bytes {
+            // Wraps around for a decrease.
+            self.memory.used.fetch_add(bytes.wrapping_sub(before), Ordering::Relaxed);
         }
         self.update_large_count();
     }
@@ -222,6 +227,9 @@ impl Grant {
 
 impl Drop for Grant {
     fn drop(&mut self) {
+        if self.bytes == 0 {
+            return;
+        }
         self.account.reserved.fetch_sub(self.bytes, Ordering::Relaxed);
         self.account.memory.used.fetch_sub(self.bytes, Ordering::Relaxed);
         self.account.update_large_count();
@@ -245,6 +253,17 @@ mod tests {
         drop(first);
         assert!(b.reserve(4 * MB).is_some(), "dropping the grant releases its bytes");
         assert_eq!(memory.used(), 3 * MB);
+    }
+
+    #[test]
+    fn held_bytes_replace_their_grants() {
+        let memory = ClientMemory::new(10 * MB);
+        let client = memory.open();
+        for held in [3 * MB, 5 * MB, MB] {
+            let grants = [(); 2].map(|()| client.reserve(MB).unwrap());
+            client.set_held_and_release(held, grants);
+            assert_eq!((memory.used(), client.bytes()), (held, held));
+        }
     }
 
     #[test]

@@ -67,7 +67,7 @@ impl Outbox {
         }
         self.notify.notify_one();
     }
-    /// Moves all results into `into`, and returns whether it has any. Drop `grants` after the account counts them.
+    /// Moves all results into `into`, and returns whether it has any. `grants` has their reservations.
     pub fn take(&self, into: &mut Vec<(Token, ClientResult)>, grants: &mut Vec<Grant>) -> bool {
         let mut done = self.done.lock().expect("no panic while held");
         into.append(&mut done.results);

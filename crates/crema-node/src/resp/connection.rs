@@ -10,6 +10,7 @@
 //!
 //! **Bounds.** `MAX_IN_FLIGHT`, `MAX_IN_FLIGHT_BYTES` and `MAX_OUTPUT_BYTES` limit what is in flight. Beyond
 //! them, nothing is planned, and only `read_ahead` reads. Missing results count as large as recent ones.
+//! While memory is short, `SHORT_BYTES` and `SHORT_QUEUE_BYTES` are the limits.
 //!
 //! **Memory.** Once a loop, the connection reports to its account what it holds, including the room for replies. A
 //! write cannot be refused after it was done, so few writes that return stored values are open at once.
@@ -49,6 +50,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use crema_core::command::Format;
 use crema_core::resp::encode;
 use crema_core::{MonoTime, Now, Reply};
+use crema_shard::client_memory::SMALL_CLIENT_BYTES;
 use crema_shard::request::{LARGE_VALUE, Planned, Step, result_size};
 use crema_shard::{ClientResult, Grant, Refusal, RoutingView, Token};
 use decode::Decoder;
@@ -72,6 +74,9 @@ const MAX_REACH_BYTES: usize = 4 * MAX_IN_FLIGHT_BYTES;
 pub(crate) const MAX_OUTPUT_BYTES: usize = 1024 * 1024;
 /// Replaces both limits while memory is short.
 const SHORT_BYTES: usize = 64 * 1024;
+/// Limit of the queue and of the room for its replies while memory is short. Nothing reserves these bytes. The rest of a
+/// small client is for its buffers and for spare capacity. The last command may exceed it.
+const SHORT_QUEUE_BYTES: usize = SMALL_CLIENT_BYTES as usize / 4;
 /// Room for a reply: twice the size of recent results, within these limits.
 const ROOM: std::ops::RangeInclusive<usize> = 256..=64 * 1024;
 const FIRST_SIZE: usize = 512;
@@ -547,7 +552,7 @@ impl Connection {
         has_left && (self.asked.waiting.is_some() || self.asked.order.has_writes() && self.blocked.is_none())
     }
 
-    /// Reports the held memory, and only then releases the reservations for it. Also adds to the statistics.
+    /// Reports the held memory in place of its reservations. Also adds to the statistics.
     fn count(&mut self) {
         if let Some(command) = self.tally.flush(&self.link.front.stats) {
             self.link.info.command.store(command, Ordering::Relaxed);
@@ -571,7 +576,8 @@ impl Connection {
                 as u64;
         if held > self.counted || self.counted - held > UNCOUNTED || self.parked && held != self.counted {
             self.counted = held;
-            self.link.conn.outbox().account().set_held(held);
+            let grants = self.grants.drain(..).chain(self.state.grants.drain(..));
+            self.link.conn.outbox().account().set_held_and_release(held, grants);
         }
         self.grants.clear();
         self.state.grants.clear();
@@ -704,6 +710,7 @@ impl Connection {
             || self.queue.len() >= self.window
             || self.asked.values >= self.values_window
             || self.asked.reach >= MAX_REACH_BYTES
+            || (self.short && self.queue.len() * size_of::<InFlight>() + self.asked.room >= SHORT_QUEUE_BYTES)
             || (self.bytes + self.open * self.large >= most_bytes && !self.queue.is_empty())
     }
 

@@ -95,8 +95,8 @@ struct Relief {
     freed: u64,
     /// The exempt client, and since when.
     exempt: Option<(u64, Instant)>,
-    /// Clients held far too much at the last check. One check is not enough: while a connection takes a reply, the
-    /// reply counts twice.
+    /// Clients held far too much at the last check. One check is not enough: while a connection takes a reply, its
+    /// account can show the reply twice.
     over: bool,
 }
 
