@@ -30,6 +30,8 @@ fn recover_restores_a_cluster_after_the_loss_of_a_majority_or_of_all_nodes() {
     let mut first = client(&cluster, 1);
     (0..KEYS).for_each(|i| expect(&mut first, &format!("SET key{i} {i}"), Value::ok()));
     let uuid = status(&cluster, 1)["uuid"].clone();
+    // An acknowledged write may be only on nodes 2 and 3 so far.
+    cluster.wait_equal_digests(Duration::from_secs(20)).unwrap();
 
     for node in [2, 3] {
         cluster.kill(node).unwrap();
