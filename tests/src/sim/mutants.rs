@@ -30,70 +30,110 @@ const fn hunt(mutant: Mutant, name: &'static str, within: u64) -> Hunt {
     Hunt { mutant, name, within, faults: "all", always: false, reads: None, load: Load::Strings }
 }
 
-/// The bounds are several times the observed numbers.
+/// The bounds are several times the observed numbers. A row without a comment is found by the checks of its `load`.
 pub const HUNTS: [Hunt; 81] = [
+    // Found by a client that reads its own write.
     hunt(Mutant::AckBeforeApply, "ack-before-apply", 20),
+    // Found by linearizability.
     Hunt {
         reads: Some(ReadMode::ReadIndex),
         faults: "estrange",
         always: true,
         ..hunt(Mutant::ReusedReadContext, "reused-read-context", 500)
     },
+    // Found by the invariant `Durable`.
     hunt(Mutant::PersistAfterSend, "persist-after-send", 20),
+    // Found by the invariant `ReplicaIds`.
     hunt(Mutant::VoteAfterWipe, "vote-after-wipe", 40),
+    // Found by the invariant `OneLease`.
     Hunt { faults: "estrange", always: true, ..hunt(Mutant::LeaseFromReply, "lease-from-reply", 300) },
+    // Found by the invariant `OneLease`.
     hunt(Mutant::TransferUnderLease, "transfer-under-lease", 200),
+    // Found by the invariant `OneLease`.
     Hunt {
         faults: "delay,reorder,duplicate,transfer",
         always: true,
         ..hunt(Mutant::LateTimeoutNow, "late-timeout-now", 8_000)
     },
+    // Found by the invariant `OneLease`.
     hunt(Mutant::NoPromise, "no-promise", 300),
+    // Found by linearizability.
     Hunt {
         faults: "stall,transfer,delay,lag",
         always: true,
         ..hunt(Mutant::CellLoadedOnce, "cell-loaded-once", 1_000)
     },
+    // Found by linearizability.
     hunt(Mutant::NoDedup, "no-dedup", 20),
+    // Found by equal digests.
     hunt(Mutant::LocalClockInApply, "local-clock-in-apply", 20),
+    // Found by the check of lifetimes.
     Hunt { faults: "clock,kill,transfer", always: true, ..hunt(Mutant::WallStamps, "wall-stamps", 100) },
+    // Found by the invariant `Ready`.
     hunt(Mutant::ReadyEarly, "ready-early", 40),
+    // Found by the order of a connection.
     hunt(Mutant::ReorderedRetry, "reordered-retry", 300),
+    // Found by readers between the keys.
     hunt(Mutant::HalfVisible, "half-visible", 40),
+    // Found by readiness, or two clusters.
     hunt(Mutant::FoundAlone, "found-alone", 100),
+    // Found by the invariant `Membership`.
     hunt(Mutant::IgnoredConfChange, "ignored-conf-change", 40),
+    // Found by a comparison of the vote sent with the disk.
     hunt(Mutant::ForgottenVote, "forgotten-vote", 40),
+    // Found by a node that cannot be recovered.
     hunt(Mutant::CutBeforeState, "cut-before-state", 300),
+    // Found by equal digests.
     hunt(Mutant::OwnExpiry, "own-expiry", 40),
+    // Found by the waiting time of urgent frames.
     Hunt { faults: "burden", always: true, ..hunt(Mutant::NoLinkWindow, "no-link-window", 20) },
+    // Found by the memory of clients.
     hunt(Mutant::UnreservedReplies, "unreserved-replies", 20),
+    // Found by the check of lifetimes.
     Hunt { faults: "clock,transfer,pause", always: true, ..hunt(Mutant::ForwardClock, "forward-clock", 500) },
+    // Found by the check of lifetimes.
     Hunt { faults: "none", ..hunt(Mutant::CutMillisecond, "cut-millisecond", 1_000) },
+    // Found by a reused replica id, or missing committed entries.
     Hunt { faults: "kill,bit-flip", always: true, ..hunt(Mutant::VoteAfterDamage, "vote-after-damage", 300) },
+    // Found by shards without a leader.
     Hunt { faults: "outage,bit-flip", always: true, ..hunt(Mutant::StatesFromLeaders, "states-from-leaders", 5_000) },
+    // Found by the invariant `OneLease`.
     Hunt { faults: "kill", always: true, ..hunt(Mutant::LateEndReport, "late-end-report", 1_000) },
+    // Found by linearizability.
     hunt(Mutant::StaleCaches, "stale-caches", 40),
+    // Found by the check of sets.
     Hunt { faults: "estrange", always: true, ..hunt(Mutant::ScriptOnDeposedLeader, "script-on-deposed-leader", 300) },
+    // Found by the check of sets.
     Hunt { faults: "duplicate,reset,full", always: true, ..hunt(Mutant::ScriptRunsTwice, "script-runs-twice", 40) },
+    // Found by linearizability.
     hunt(Mutant::HalfAScript, "half-a-script", 300),
+    // Found by the check of counters.
     hunt(Mutant::ScriptStartsEarly, "script-starts-early", 40),
+    // Found by the check of counters.
     hunt(Mutant::WatchMissesChange, "watch-misses-change", 40),
+    // Found by the check of jobs.
     Hunt { load: Load::Collections, ..hunt(Mutant::DisconnectLosesJob, "disconnect-loses-job", 20) },
+    // Found by the check of jobs.
     Hunt {
         load: Load::Collections,
         faults: "kill",
         always: true,
         ..hunt(Mutant::DeadNodeLosesJob, "dead-node-loses-job", 20)
     },
+    // Found by the check of jobs.
     Hunt { load: Load::Collections, ..hunt(Mutant::TimeoutLosesJob, "timeout-loses-job", 40) },
+    // Found by the checks of accounts and jobs.
     Hunt { load: Load::All, ..hunt(Mutant::HalfATransaction, "half-a-transaction", 40) },
+    // Found by the check of dropped replies.
     Hunt { load: Load::All, ..hunt(Mutant::DroppedReply, "dropped-reply", 40) },
+    // Found by the check of keys without an expiry.
     Hunt {
         load: Load::Collections,
         faults: "delay,lag,slowdisk",
         always: true,
         ..hunt(Mutant::BlindEviction, "blind-eviction", 600)
     },
+    // Found by the check of keys on all shards.
     Hunt {
         load: Load::Collections,
         faults: "partition",
@@ -116,13 +156,16 @@ pub const HUNTS: [Hunt; 81] = [
         ..hunt(Mutant::DecideIgnoresIndex, "decide-ignores-index", 100)
     },
     Hunt { load: Load::Pipelines, ..hunt(Mutant::ReaderReleasedEarly, "reader-released-early", 100) },
+    // Found by the check of short-lived keys.
     Hunt { load: Load::All, ..hunt(Mutant::EvictWhilePrepared, "evict-while-prepared", 100) },
+    // Found by the check of short-lived keys.
     Hunt { load: Load::Collections, faults: "none", ..hunt(Mutant::FinishAtNewTime, "finish-at-new-time", 100) },
     Hunt { load: Load::Pipelines, ..hunt(Mutant::FinishOtherJob, "finish-other-job", 100) },
     Hunt { load: Load::Pipelines, ..hunt(Mutant::ReadWhilePrepared, "read-while-prepared", 20) },
     Hunt { load: Load::Pipelines, ..hunt(Mutant::MgetReadsOnce, "mget-reads-once", 100) },
     Hunt { load: Load::Backups, ..hunt(Mutant::BackupWithoutCut, "backup-without-cut", 20) },
     Hunt { load: Load::Backups, ..hunt(Mutant::BackupDropsHeldPops, "backup-drops-held-pops", 20) },
+    // Found by linearizability.
     hunt(Mutant::InvalidateAtFinish, "invalidate-at-finish", 100),
     Hunt { load: Load::Pipelines, ..hunt(Mutant::AbortOnTimeout, "abort-on-timeout", 100) },
     Hunt {
@@ -131,17 +174,22 @@ pub const HUNTS: [Hunt; 81] = [
         always: true,
         ..hunt(Mutant::DeposedHomeAnswers, "deposed-home-answers", 500)
     },
+    // Found by the check of keys on all shards.
     Hunt { load: Load::Collections, ..hunt(Mutant::HalfADecision, "half-a-decision", 20) },
+    // Found by the check of short-lived keys.
     Hunt {
         load: Load::Collections,
         faults: "lag,slowdisk",
         always: true,
         ..hunt(Mutant::StampBeforeRequest, "stamp-before-request", 200)
     },
+    // Found by the check that blocked clients are served.
     Hunt { load: Load::Collections, ..hunt(Mutant::SignalNotPassedOn, "signal-not-passed-on", 100) },
+    // Found by the check that the stages of failed writes end.
     hunt(Mutant::StageOutlivesGateway, "stage-outlives-gateway", 100),
     Hunt { load: Load::Pipelines, ..hunt(Mutant::LongReadOvertaken, "long-read-overtaken", 100) },
     Hunt { load: Load::Pipelines, ..hunt(Mutant::StagedWriteOvertaken, "staged-write-overtaken", 20) },
+    // Found by an assertion of the replica.
     hunt(Mutant::EntryBetweenChunks, "entry-between-chunks", 20),
     Hunt {
         faults: "split,delay,lag",
@@ -149,6 +197,7 @@ pub const HUNTS: [Hunt; 81] = [
         load: Load::Pipelines,
         ..hunt(Mutant::ChildForgetsTrackers, "child-forgets-trackers", 200)
     },
+    // Found by the order of a connection.
     Hunt {
         faults: "split,drop,reset,delay",
         always: true,
@@ -167,49 +216,62 @@ pub const HUNTS: [Hunt; 81] = [
         load: Load::Pipelines,
         ..hunt(Mutant::NewRouteOvertakes, "new-route-overtakes", 100)
     },
+    // Found by a missing checkpoint.
     Hunt {
         faults: "split,outage",
         always: true,
         load: Load::Strings,
         ..hunt(Mutant::ParentCutEarly, "parent-cut-early", 50)
     },
+    // Found by the check of committed entries.
     Hunt {
         faults: "split,outage,kill",
         always: true,
         load: Load::Strings,
         ..hunt(Mutant::ReplayResetsChild, "replay-resets-child", 50)
     },
+    // Found by the check of jobs.
     Hunt { faults: "split", always: true, load: Load::All, ..hunt(Mutant::ConfirmAtParent, "confirm-at-parent", 50) },
+    // Found by shards that are not writable.
     Hunt {
         faults: "merge,split,slowdisk,delay",
         always: true,
         load: Load::Strings,
         ..hunt(Mutant::UnsealOnTimeout, "unseal-on-timeout", 100)
     },
+    // Found by a node that is never ready.
     Hunt {
         faults: "merge,split,outage",
         always: true,
         load: Load::Strings,
         ..hunt(Mutant::RightDeletedEarly, "right-deleted-early", 100)
     },
+    // Found by the check of dropped replies.
     Hunt {
         faults: "merge,split",
         always: true,
         load: Load::All,
         ..hunt(Mutant::MergeDropsSessions, "merge-drops-sessions", 100)
     },
+    // Found by the check that `KEYS` finds no key twice.
     Hunt {
         faults: "merge,split,lag,delay",
         always: true,
         load: Load::Collections,
         ..hunt(Mutant::MergeCountsTwice, "merge-counts-twice", 100)
     },
+    // Found by the invariant `FollowerLease`.
     hunt(Mutant::CommitWithoutHolder, "commit-without-holder", 20),
+    // Found by linearizability.
     hunt(Mutant::ReadIgnoresTail, "read-ignores-tail", 20),
     Hunt { load: Load::Pipelines, ..hunt(Mutant::TailMissesJobs, "tail-misses-jobs", 200) },
+    // Found by the invariant `FollowerLease`.
     Hunt { faults: "slowdisk", always: true, ..hunt(Mutant::HolderAheadOfLeader, "holder-ahead-of-leader", 200) },
+    // Found by the invariant `FollowerLease`.
     Hunt { faults: "transfer,lag", always: true, ..hunt(Mutant::TransferUnderGrant, "transfer-under-grant", 200) },
+    // Found by the invariant `FollowerLease`.
     Hunt { faults: "lag,pause,partition", always: true, ..hunt(Mutant::GrantFromArrival, "grant-from-arrival", 200) },
+    // Found by the invariant `FollowerLease`.
     Hunt { faults: "drop,reorder", always: true, ..hunt(Mutant::GrantBeforeCatchUp, "grant-before-catch-up", 200) },
 ];
 
