@@ -4,7 +4,7 @@ use super::{REPLY, client, dialogue, expect, noise, shown};
 use crema_tests::compare::{NO_MODEL, Redis};
 use crema_tests::process::ports::Use;
 use crema_tests::process::resp::{Client, Value};
-use crema_tests::process::{Cluster, Failure, Keeps, Process, eventually, turn, turn_alone};
+use crema_tests::process::{Cluster, Failure, Keeps, Process, eventually, turn};
 use crema_tests::skip::skip;
 use rustix::process::Signal;
 use std::path::Path;
@@ -206,7 +206,7 @@ fn a_server_that_accepts_no_replica_is_scanned_and_the_cluster_needs_an_operator
 
 #[test]
 fn following_applies_each_write_once_although_the_link_breaks_and_a_node_dies() {
-    let _turn = turn_alone().unwrap();
+    let _turn = turn().unwrap();
     let Some((redis, mut r)) = start_redis(&["--repl-backlog-size", "50mb"]) else { return };
     let mut cluster = Cluster::ready_keeping(Keeps::Memory, 3, 4, &[]).unwrap();
     let mut c = client(&cluster, 3);
@@ -273,7 +273,7 @@ fn following_starts_again_without_its_history_and_can_be_finished_after_a_crash(
     import(&cluster, &[&source, "--follow", "--check"], 1, "need an empty cluster");
 
     run_all(&mut c, "FLUSHALL\nPAUSEEXPIRY 600000\nSET crema:import 00ff");
-    import(&cluster, &["--finish"], 1, "the release 1df3f03 has begun this import");
+    import(&cluster, &["--finish"], 1, "the commit 1df3f03 has begun this import");
     import(&cluster, &[&source, "--flush"], 0, "Imported");
     run_all(&mut c, "SET short v PX 1");
     wait_until("the pause has ended", || c.call("EXISTS short").unwrap() == Value::Int(0));

@@ -36,7 +36,7 @@ pub(super) fn restore(cluster: &mut Cluster, key: &Key, cutoff: WallTime, replac
     // Not each piece can be repeated, so each attempt begins with an absent key.
     cluster.attempt(|client| {
         let mut send = |mut pipeline: Pipeline| {
-            pipeline.push(&[b"EXPIRE", &name[..], UNFINISHED_SECONDS]);
+            pipeline.push(&[&b"EXPIRE"[..], &name[..], UNFINISHED_SECONDS]);
             let replies = client.run(&[&pipeline])?;
             replies.iter().try_for_each(unless_temporary)?;
             replies.into_iter().try_for_each(|reply| reply.checked().map(drop))
@@ -66,7 +66,7 @@ pub(super) fn restore(cluster: &mut Cluster, key: &Key, cutoff: WallTime, replac
         }
         let mut last = Pipeline::of(&[b"MULTI"]);
         last.push(&[&b"PERSIST"[..], &name]);
-        key.expire_at.inspect(|at| last.push(&[b"PEXPIREAT", &name[..], at.to_string().as_bytes()]));
+        key.expire_at.inspect(|at| last.push(&[&b"PEXPIREAT"[..], &name[..], at.to_string().as_bytes()]));
         last.push(&[if replaces { &b"RENAME"[..] } else { b"RENAMENX" }, &name, &key.name]);
         last.push(&[&b"DEL"[..], &name]);
         last.push(&[b"EXEC"]);

@@ -77,10 +77,10 @@ impl Replay {
         self.check_pause()?;
         let (before, after) = (self.marker(self.number), self.marker(self.number + 1));
         let mut watch = Pipeline::of(&[b"SELECT", b"0"]);
-        watch.push(&[b"WATCH", MARKER]);
-        watch.push(&[b"GET", MARKER]);
+        watch.push(&[&b"WATCH"[..], MARKER]);
+        watch.push(&[&b"GET"[..], MARKER]);
         let (multi, mut exec) = (Pipeline::of(&[b"MULTI"]), Pipeline::of(&[b"SELECT", b"0"]));
-        exec.push(&[b"SET", MARKER, &after.clone().text().unwrap_or_default()]);
+        exec.push(&[&b"SET"[..], MARKER, &after.clone().text().unwrap_or_default()]);
         exec.push(&[b"EXEC"]);
         let outcome = self.cluster.attempt(|client| {
             let replies = client.run(&[&watch])?;
@@ -136,7 +136,7 @@ impl Outcome {
 pub(super) fn finish(cluster: &mut Cluster) -> Done<bool> {
     let marker = cluster.call(0, &[b"GET", MARKER], Ok)?;
     if matches!(&marker, Value::Text(text) if !text.starts_with(PREFIX.as_bytes())) {
-        return Err(failed("the release 1df3f03 has begun this import: use its program, or repeat it with --flush"));
+        return Err(failed("the commit 1df3f03 has begun this import: use its program, or repeat it with --flush"));
     }
     pause::resume(cluster).and_then(|()| delete_marker(cluster)).map(|()| marker != Value::Nil)
 }
