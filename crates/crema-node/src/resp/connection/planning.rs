@@ -1,6 +1,7 @@
 //! Plans the commands in the read buffer, and queues their replies and requests.
 
 use super::*;
+use crate::resp::commands::clients;
 use crate::resp::size_limits::SizeLimits;
 use crema_core::command::Cmd;
 
@@ -196,7 +197,8 @@ impl Connection {
     /// one.
     fn patience(&self, view: &RoutingView) -> Duration {
         let deadline = self.link.front.deadline;
-        if view.shards.is_empty() || view.is_behind && self.link.front.users.accounts().is_protected() {
+        let lacks_users = view.is_behind && self.link.front.users.accounts().is_protected();
+        if view.shards.is_empty() || lacks_users || clients::is_unblocking(&self.state) {
             deadline
         } else {
             MOVED_PATIENCE.min(deadline / 2)
