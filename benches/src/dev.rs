@@ -61,7 +61,7 @@ impl Dev {
     }
 
     fn last_lines(&self) -> String {
-        crema_tests::process::child::tail(&self.process.stderr(), 5)
+        crema_tests::process::scratch::tail(&self.process.stderr(), 5)
     }
 
     pub(crate) fn addrs(&self, purpose: Use) -> Vec<SocketAddr> {

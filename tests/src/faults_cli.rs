@@ -68,6 +68,7 @@ pub fn run(args: &Arguments, out: &mut (impl Write + Send)) -> io::Result<bool> 
         drop(turn);
         for failure in results.into_iter().filter_map(Result::err) {
             failed += 1;
+            failure.keep_logs();
             writeln!(out, "round {round} FAILED: {failure}")?;
         }
     }

@@ -1,7 +1,7 @@
 //! `crema-tests kills`: kills nodes of one cluster.
 
 use crate::process::kills::{Drill, Round};
-use crate::process::{Keeps, binary, turn_alone};
+use crate::process::{Failure, Keeps, binary, turn_alone};
 use std::io::{self, Write};
 use std::time::{Instant, SystemTime};
 
@@ -62,7 +62,7 @@ pub fn run(args: &Arguments, out: &mut impl Write) -> io::Result<bool> {
     // Held only during a round. An idle cluster does not disturb waiting tests.
     let in_turn = || turn_alone().map_err(io::Error::other);
     let held = in_turn()?;
-    let mut drill = Drill::new(args.keeps, seed).map_err(io::Error::other)?;
+    let mut drill = Drill::new(args.keeps, seed).inspect_err(Failure::keep_logs).map_err(io::Error::other)?;
     drop(held);
     let mut failure = None;
     for number in 1..=args.single + args.whole {

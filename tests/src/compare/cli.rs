@@ -33,8 +33,9 @@ pub fn run(args: &[String], out: &mut impl Write) -> Result<bool> {
         }
     }
     let redis = Redis::start_model()?.ok_or_else(|| Failure::new(format!("{NO_MODEL}. Run .ci/install")))?;
-    let cluster = Cluster::ready(3, 16)?;
-    let Comparison { differences: all, coverage } = compare(redis.addr, cluster.addr(1, Use::Redis), db, seed, count)?;
+    let cluster = Cluster::ready(3, 16).inspect_err(Failure::keep_logs)?;
+    let compared = compare(redis.addr, cluster.addr(1, Use::Redis), db, seed, count);
+    let Comparison { differences: all, coverage } = compared.inspect_err(Failure::keep_logs)?;
     let mut print = |text: String| writeln!(out, "{text}").map_err(|e| Failure::new(e.to_string()));
     for difference in all.iter().take(MOST_SHOWN) {
         difference.history.iter().rev().take(history).rev().try_for_each(|line| print(format!("    {line}")))?;

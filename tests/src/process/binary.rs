@@ -38,7 +38,7 @@ fn find() -> Result<PathBuf> {
         .context(format!("starting {}", cargo.display()))?;
     if !output.status.success() {
         let text = String::from_utf8_lossy(&output.stderr).into_owned();
-        return Err(Failure::new(format!("could not build crema:\n{}", super::child::tail(&text, 40))));
+        return Err(Failure::new(format!("could not build crema:\n{}", super::scratch::tail(&text, 40))));
     }
     executable_in(&String::from_utf8_lossy(&output.stdout))
         .ok_or_else(|| Failure::new("cargo built crema but did not report its path"))

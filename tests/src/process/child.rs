@@ -1,71 +1,13 @@
-//! A child process, and the directory with its output.
+//! A child process. Its output and its end are recorded in a [`Scratch`].
 
-use super::{Context, Failure, Result, binary, eventually};
+use super::{Context, Failure, Result, Scratch, binary, eventually};
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs::File;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
-
-const SHOWN_LINES: usize = 40;
-
-/// The directory of one test. Dropping it removes it, or after a failure prints and keeps the logs.
-#[derive(Debug)]
-pub struct Scratch {
-    path: PathBuf,
-    keep: AtomicBool,
-}
-
-impl Scratch {
-    /// Creates an empty temporary directory.
-    pub fn new() -> Result<Self> {
-        static COUNT: AtomicU32 = AtomicU32::new(0);
-        let name = format!("crema-process-{}-{}", std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
-        let path = std::env::temp_dir().join(name);
-        std::fs::create_dir_all(&path).context(format!("creating {}", path.display()))?;
-        Ok(Scratch { path, keep: AtomicBool::new(false) })
-    }
-
-    /// The path.
-    pub fn path(&self) -> &Path {
-        &self.path
-    }
-
-    /// Keeps the logs of a test that fails without a panic.
-    pub fn keep(&self) {
-        self.keep.store(true, Ordering::Relaxed);
-    }
-}
-
-impl Drop for Scratch {
-    fn drop(&mut self) {
-        if !std::thread::panicking() && !self.keep.load(Ordering::Relaxed) {
-            // An error does not matter: the system removes old temporary files.
-            let _ = std::fs::remove_dir_all(&self.path);
-            return;
-        }
-        eprintln!("logs kept in {}", self.path.display());
-        let mut files: Vec<PathBuf> =
-            std::fs::read_dir(&self.path).into_iter().flatten().flatten().map(|entry| entry.path()).collect();
-        files.sort();
-        let is_log = |f: &&PathBuf| f.is_file() && f.extension().is_some_and(|e| e == "out" || e == "err");
-        for file in files.iter().filter(is_log) {
-            let text = String::from_utf8_lossy(&std::fs::read(file).unwrap_or_default()).into_owned();
-            if !text.is_empty() {
-                eprintln!("---- {}, last lines ----\n{}", file.display(), tail(&text, SHOWN_LINES));
-            }
-        }
-    }
-}
-
-/// The last lines.
-pub fn tail(text: &str, lines: usize) -> String {
-    let skip = text.lines().count().saturating_sub(lines);
-    text.lines().skip(skip).collect::<Vec<_>>().join("\n")
-}
 
 /// A running `crema`. Dropping it kills the process.
 #[derive(Debug)]
@@ -74,6 +16,9 @@ pub struct Process {
     name: String,
     stdout: PathBuf,
     stderr: PathBuf,
+    scratch: Scratch,
+    /// What the test has sent to it, or to its child.
+    signals: Vec<Signal>,
     /// The other end is standard input of the process. Nodes with `--stop-with-stdin` end when it closes.
     _socket: UnixStream,
 }
@@ -113,7 +58,15 @@ impl Process {
         command.env("RUST_BACKTRACE", "1");
         command.envs(filter.map(|filter| ("CREMA_LOG", filter)));
         let child = command.spawn().context(format!("starting crema {}", args.join(" ")))?;
-        Ok(Process { child, name: name.into(), stdout, stderr, _socket: socket })
+        Ok(Process {
+            child,
+            name: name.into(),
+            stdout,
+            stderr,
+            scratch: scratch.clone(),
+            signals: Vec::new(),
+            _socket: socket,
+        })
     }
 
     /// The process id.
@@ -127,6 +80,7 @@ impl Process {
         if self.child.try_wait().context(&self.name)?.is_some() {
             return Ok(());
         }
+        self.signals.push(signal);
         kill_process(Pid::from_child(&self.child), signal).context(format!("signal to {}", self.name))
     }
 
@@ -136,13 +90,14 @@ impl Process {
         let children = std::fs::read_to_string(&path).context(&path)?;
         let node = children.split_whitespace().next().and_then(|pid| pid.parse().ok()).and_then(Pid::from_raw);
         let node = node.ok_or_else(|| Failure::new(format!("{} has no child process", self.name)))?;
+        self.signals.push(Signal::KILL);
         kill_process(node, Signal::KILL).context(format!("killing the node of {}", self.name))?;
         self.wait(Duration::from_secs(10))
     }
 
     /// Kills the process and waits for its end.
     pub fn kill(&mut self) -> Result<()> {
-        self.child.kill().context(format!("killing {}", self.name))?;
+        self.signal(Signal::KILL)?;
         self.child.wait().context(format!("end of {}", self.name)).map(drop)
     }
 
@@ -172,20 +127,50 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // Both fail if the process has ended.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        let end = match self.child.try_wait() {
+            Ok(Some(status)) if self.signals.is_empty() => format!("ended by itself with {status}"),
+            Ok(Some(status)) => format!("ended with {status}, after the test had sent {:?}", self.signals),
+            _ => {
+                let _ = self.kill();
+                "ran until the test dropped it".to_owned()
+            }
+        };
+        self.scratch.record_end(&format!("{} (process {}) {end}", self.name, self.pid()));
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::process::scratch::report;
+
+    fn shell(name: &str, scratch: &Scratch, script: &str) -> Process {
+        Process::spawn_program(Path::new("sh"), name, scratch, &["-c".into(), script.into()], None).unwrap()
+    }
+
+    /// As in `Cluster::ready`, the directory and the processes are dropped before the caller sees the failure.
+    fn fail(path: &mut PathBuf) -> Result<()> {
+        let scratch = Scratch::new()?;
+        *path = scratch.path().to_owned();
+        let _running = shell("running", &scratch, "read line");
+        shell("killed", &scratch, "read line").kill()?;
+        shell("broken", &scratch, "echo the cause >&2; exit 7").wait(Duration::from_secs(60))?;
+        Err(Failure::new("not ready"))
+    }
 
     #[test]
-    fn tail_returns_the_last_lines() {
-        assert_eq!(tail("a\nb\nc\n", 2), "b\nc");
-        assert_eq!(tail("a", 5), "a");
-        assert_eq!(tail("", 5), "");
+    fn a_failed_test_keeps_the_logs_and_the_exit_codes_of_its_processes() {
+        let mut path = PathBuf::new();
+        assert!(fail(&mut path).is_err());
+        assert!(!path.exists(), "a test may expect a failure");
+
+        std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| fail(&mut path).unwrap())).unwrap_err();
+        let text = report(&path);
+        std::fs::remove_dir_all(&path).expect("the directory is kept");
+        let end_of = |name| text.lines().find_map(|line| line.strip_prefix(name)?.split_once(") ")).expect(&text).1;
+        assert!(text.contains("broken.err, last lines ----\nthe cause\n"), "{text}");
+        assert_eq!(end_of("broken"), "ended by itself with exit status: 7");
+        assert!(end_of("killed").starts_with("ended with signal: 9 (SIGKILL), after the test had sent"), "{text}");
+        assert_eq!(end_of("running"), "ran until the test dropped it");
     }
 }

@@ -1,9 +1,9 @@
 //! A cluster of `crema start` processes on this machine.
 
-use super::child::{Process, Scratch};
+use super::child::Process;
 use super::netns::Network;
 use super::ports::{self, Block, MAX_NODES, Use};
-use super::{Context, Failure, Result, binary, eventually, http};
+use super::{Context, Failure, Result, Scratch, binary, eventually, http};
 use rustix::process::Signal;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

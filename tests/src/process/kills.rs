@@ -216,7 +216,7 @@ impl Drill {
     pub fn settle(&mut self) -> Result<()> {
         let result = self.cluster.wait_ready(READY).and_then(|()| self.cluster.wait_equal_digests(SOON));
         let result = result.and_then(|()| self.check_ledger()).and_then(|()| scenarios::healthy(&mut self.cluster));
-        scenarios::keep_failed(&mut self.cluster, result)
+        scenarios::keep_failed(&self.cluster, result)
     }
 
     fn check_ledger(&mut self) -> Result<()> {

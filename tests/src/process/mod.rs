@@ -20,40 +20,57 @@ pub mod ports;
 pub mod recorder;
 pub mod resp;
 pub mod scenarios;
+pub mod scratch;
 pub mod turn;
 
-pub use child::{Process, Scratch};
+pub use child::Process;
 pub use cluster::{Cluster, Keeps, WITH_PARENT};
 pub use load::{Load, WriterReport};
-pub use turn::{turn, turn_alone};
+pub use scratch::Scratch;
+pub use turn::{expect_no_election, turn, turn_alone};
 
 use std::fmt;
 use std::time::{Duration, Instant};
 
 /// An error for the reader of a test's output.
-pub struct Failure(String);
+pub struct Failure {
+    what: String,
+    /// So that they still exist if the failure causes a panic.
+    directories: Vec<Scratch>,
+}
 
 impl Failure {
     /// Creates a failure.
     pub fn new(what: impl Into<String>) -> Self {
-        Failure(what.into())
+        Failure { what: what.into(), directories: Scratch::of_thread() }
+    }
+
+    /// Keeps and prints the logs, for a command that reports the failure without a panic.
+    pub fn keep_logs(&self) {
+        self.directories.iter().for_each(Scratch::keep);
     }
 }
 
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
+        f.write_str(&self.what)
     }
 }
 
 // `unwrap` prints the text without quotes.
 impl fmt::Debug for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
+        f.write_str(&self.what)
     }
 }
 
 impl std::error::Error for Failure {}
+
+impl From<std::io::Error> for Failure {
+    fn from(error: std::io::Error) -> Self {
+        Failure::new(error.to_string())
+    }
+}
 
 /// A result of the harness.
 pub type Result<T> = std::result::Result<T, Failure>;
@@ -66,7 +83,7 @@ pub trait Context<T> {
 
 impl<T, E: fmt::Display> Context<T> for std::result::Result<T, E> {
     fn context(self, what: impl fmt::Display) -> Result<T> {
-        self.map_err(|e| Failure(format!("{what}: {e}")))
+        self.map_err(|e| Failure::new(format!("{what}: {e}")))
     }
 }
 
@@ -79,7 +96,7 @@ pub fn eventually<T>(what: &str, within: Duration, mut probe: impl FnMut() -> Re
         match probe() {
             Ok(value) => return Ok(value),
             Err(e) if Instant::now() >= deadline => {
-                return Err(Failure(format!("{what}: failed for {} s, last error: {e}", within.as_secs_f64())));
+                return Err(Failure::new(format!("{what}: failed for {} s, last error: {e}", within.as_secs_f64())));
             }
             Err(_) => std::thread::sleep(POLL),
         }

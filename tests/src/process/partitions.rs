@@ -78,7 +78,7 @@ pub fn drill(report: &mut (dyn FnMut(&Cut) + Send)) -> Result<()> {
     net.within(move || {
         let mut cluster = Cluster::ready_in(inside.clone(), NODES, SHARDS, &[])?;
         let result = cuts(&mut cluster, &inside, report);
-        keep_failed(&mut cluster, result)
+        keep_failed(&cluster, result)
     })?
 }
 

@@ -3,7 +3,6 @@
 //! The fault hits the node with the most leaders. Clients use shards that it leads, and one that it does not lead.
 //! Readers ask its gateway all the time, because a deposed leader could return stale values.
 
-use super::child::tail;
 use super::cluster::{Cluster, Keeps};
 use super::load::tag_per_shard;
 use super::netns::{Network, Traffic};
@@ -35,8 +34,6 @@ pub(super) const SHORT_TIMEOUT: Duration = Duration::from_millis(1_000);
 pub(super) const READ_TIMEOUT: Duration = Duration::from_millis(200);
 const READERS_AT_VICTIM: usize = 24;
 pub(super) const PROGRESS: u64 = 20;
-/// Enough for a panic with its backtrace.
-const LAST_LINES: usize = 40;
 
 /// Options of a run.
 #[derive(Clone, Debug, Default)]
@@ -92,7 +89,7 @@ pub fn on_loopback(options: &Options, report: &mut dyn FnMut(&Report)) -> Result
             run.fault("pause-10s", Requests::MayFail, |cluster, victim| pause(cluster, victim, Duration::from_secs(10)))
         })
         .and_then(|()| run.fault("kill", Requests::MayFail, Cluster::kill));
-    keep_failed(&mut cluster, result)
+    keep_failed(&cluster, result)
 }
 
 /// Runs the partitions. Check [`super::netns::available`] first.
@@ -105,7 +102,7 @@ pub fn in_namespaces(options: &Options, report: &mut (dyn FnMut(&Report) + Send)
         let mut cluster = Cluster::ready_in(inside.clone(), NODES, SHARDS, &FLAGS)?;
         let mut run = Run { cluster: &mut cluster, options, report };
         let result = partitions(&mut run, &inside);
-        keep_failed(&mut cluster, result)
+        keep_failed(&cluster, result)
     })?
 }
 
@@ -146,18 +143,9 @@ fn pause(cluster: &mut Cluster, victim: u64, time: Duration) -> Result<()> {
     cluster.process(victim).signal(Signal::CONT)
 }
 
-/// Keeps the logs of a failed run. A node that has ended by itself is the likely cause, so the error quotes its log.
-pub(super) fn keep_failed(cluster: &mut Cluster, result: Result<()>) -> Result<()> {
-    let Err(failure) = result else { return Ok(()) };
-    cluster.scratch().keep();
-    let mut text = failure.to_string();
-    for node in cluster.running() {
-        let process = cluster.process(node);
-        if let Some(status) = process.ended()? {
-            text += &format!("\nnode {node} has ended ({status}):\n{}", tail(&process.stderr(), LAST_LINES));
-        }
-    }
-    Err(Failure::new(text))
+/// Keeps the logs of a failed run.
+pub(super) fn keep_failed(cluster: &Cluster, result: Result<()>) -> Result<()> {
+    result.inspect_err(|_| cluster.scratch().keep())
 }
 
 struct Run<'a> {

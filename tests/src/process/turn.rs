@@ -19,9 +19,20 @@ pub fn turn() -> Result<Turn> {
     take(FlockOperation::NonBlockingLockShared)
 }
 
-/// For a test that overloads the machine, or that fails on an election or a late reply.
+/// For a test that overloads the machine.
 pub fn turn_alone() -> Result<Turn> {
     take(FlockOperation::NonBlockingLockExclusive)
+}
+
+/// Fails for an election that no fault explains, but only if the variable `CREMA_QUIET` promises an idle machine.
+///
+/// A node that gets no processor for half a second loses its shards. So the simulator checks such times in each test
+/// run, and `.ci/long timing` checks them for real processes.
+#[track_caller]
+pub fn expect_no_election(elections: usize) {
+    if std::env::var_os("CREMA_QUIET").is_some() {
+        assert_eq!(elections, 0, "shards that have had an election");
+    }
 }
 
 fn take(how: FlockOperation) -> Result<Turn> {
