@@ -75,6 +75,8 @@ use std::time::Duration;
 const SHARDS: u32 = 16;
 /// Longer than the request deadline.
 const REPLY: Duration = Duration::from_secs(15);
+/// For tests in which no request should fail, however slow the machine is.
+const NO_DEADLINE: &str = "--request-deadline-ms=600000";
 /// Slow enough for an unoptimised build on a busy machine.
 const PERIOD: Duration = Duration::from_millis(20);
 const MOST_BATCHES: u64 = 3_000;

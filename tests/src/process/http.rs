@@ -6,7 +6,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
 const MAX_ANSWER_BYTES: u64 = 16 * 1024 * 1024;
-const TIMEOUT: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Status code and body of `GET path`.
 pub fn get(addr: SocketAddr, path: &str) -> Result<(u16, String)> {

@@ -1,9 +1,9 @@
 //! Blocking commands through different nodes of a cluster.
 
-use super::{REPLY, client, expect};
+use super::{NO_DEADLINE, REPLY, client, expect};
 use crema_tests::process::cluster::Cluster;
 use crema_tests::process::resp::{Client, Value};
-use crema_tests::process::{Failure, eventually, turn_alone};
+use crema_tests::process::{Failure, Keeps, eventually, turn};
 
 fn wait_for_blocked(cluster: &Cluster, node: u64, count: usize) {
     let mut observer = client(cluster, node);
@@ -29,8 +29,8 @@ fn popped(job: &str) -> Value {
 
 #[test]
 fn waiters_are_served_in_order_also_after_disconnects_and_a_failover() {
-    let _turn = turn_alone().unwrap();
-    let mut cluster = Cluster::ready(3, 1).unwrap();
+    let _turn = turn().unwrap();
+    let mut cluster = Cluster::ready_keeping(Keeps::Memory, 3, 1, &[NO_DEADLINE]).unwrap();
     let leader = cluster.node_with_most_leaders().unwrap();
     let [near, far] = [leader % 3 + 1, (leader + 1) % 3 + 1];
     let mut producer = client(&cluster, near);

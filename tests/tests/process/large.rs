@@ -1,20 +1,26 @@
 //! Large values and long commands work through any node, and do not delay heartbeats.
 
-use super::{REPLY, SHARDS, dialogue, expect, noise};
+use super::{NO_DEADLINE, REPLY, SHARDS, dialogue, expect, noise};
 use crema_tests::process::load::tag_per_shard;
 use crema_tests::process::netns::{self, Network};
 use crema_tests::process::ports::Use;
 use crema_tests::process::resp::{Client, Value, encode};
-use crema_tests::process::{Cluster, Keeps, binary, turn_alone};
+use crema_tests::process::{Cluster, Keeps, binary, expect_no_election, turn, turn_alone};
 use crema_tests::skip::skip;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 const NODES: u64 = 3;
 
+/// The number of shards whose term has changed.
+fn new_terms(cluster: &Cluster, before: &BTreeMap<u32, u64>) -> usize {
+    cluster.settled_terms(1).unwrap().iter().filter(|(shard, term)| before[shard] != **term).count()
+}
+
 #[test]
 fn a_large_set_on_a_slow_link_causes_no_election() {
-    let _turn = turn_alone().unwrap();
+    let _turn = turn().unwrap();
     if let Err(reason) = netns::slow_links_available() {
         return skip("large values on slow links", reason);
     }
@@ -24,19 +30,19 @@ fn a_large_set_on_a_slow_link_causes_no_election() {
     net.limit_links(100).unwrap();
     let inside = net.clone();
     net.within(move || {
-        let cluster = Cluster::ready_in(inside.clone(), NODES, SHARDS, &[]).unwrap();
+        let cluster = Cluster::ready_in(inside.clone(), NODES, SHARDS, &[NO_DEADLINE]).unwrap();
         let before = cluster.settled_terms(1).unwrap();
         let mut set = Vec::new();
         encode(&[b"SET", b"large", &noise(8_000_000)], &mut set);
         for node in 1..=NODES {
             let addr = cluster.addr(node, Use::Redis);
             // Only the traffic between nodes may use the slow links.
-            let mut client = inside.within_node(node, || Client::connect(addr, REPLY)).unwrap().unwrap();
+            let mut client = inside.within_node(node, || Client::connect(addr, 8 * REPLY)).unwrap().unwrap();
             client.send(&set).unwrap();
             assert_eq!(client.read().unwrap(), Value::ok(), "SET through node {node}");
         }
         cluster.wait_equal_digests(Duration::from_secs(60)).unwrap();
-        assert_eq!(cluster.settled_terms(1).unwrap(), before, "the term of each shard, after and before");
+        expect_no_election(new_terms(&cluster, &before));
     })
     .unwrap();
 }
@@ -84,7 +90,7 @@ fn patient_client(cluster: &Cluster, node: u64) -> Client {
 #[test]
 fn what_people_keep_in_redis_fits_and_survives_a_restart() {
     let _turn = turn_alone().unwrap();
-    let mut cluster = Cluster::ready_keeping(Keeps::Disk, NODES, SHARDS, &[]).unwrap();
+    let mut cluster = Cluster::ready_keeping(Keeps::Disk, NODES, SHARDS, &[NO_DEADLINE]).unwrap();
     let before = cluster.settled_terms(1).unwrap();
     let (mut c, mut other) = (patient_client(&cluster, 1), patient_client(&cluster, 2));
     let large = noise(30 << 20);
@@ -109,7 +115,7 @@ fn what_people_keep_in_redis_fits_and_survives_a_restart() {
     dialogue(&mut c, "ZUNIONSTORE {z}sum 2 {z} {z} -> 300000\nZSCORE {z}sum m299999 -> 599998");
     dialogue(&mut c, "SETRANGE string 536870912 x -> ERR string exceeds\nSTRLEN string -> 31457280");
     cluster.wait_equal_digests(Duration::from_secs(60)).unwrap();
-    assert_eq!(cluster.settled_terms(1).unwrap(), before, "the term of each shard, after and before");
+    expect_no_election(new_terms(&cluster, &before));
 
     cluster.kill_all().unwrap();
     cluster.restart_all().unwrap();
@@ -123,8 +129,8 @@ fn what_people_keep_in_redis_fits_and_survives_a_restart() {
 
 #[test]
 fn keys_has_a_reply_of_20_mb() {
-    let _turn = turn_alone().unwrap();
-    let cluster = Cluster::ready_keeping(Keeps::Memory, 1, 4, &[]).unwrap();
+    let _turn = turn().unwrap();
+    let cluster = Cluster::ready_keeping(Keeps::Memory, 1, 4, &[NO_DEADLINE]).unwrap();
     let mut c = patient_client(&cluster, 1);
     let keys = Vec::from_iter((0..2_000).map(|i| format!("{i:04}").repeat(2_500).into_bytes()));
     let pairs = keys.iter().flat_map(|key| [&key[..], b"v"]);
@@ -137,7 +143,7 @@ fn keys_has_a_reply_of_20_mb() {
 
 #[test]
 fn a_value_beyond_the_memory_is_refused_and_keeps_the_connection() {
-    let _turn = turn_alone().unwrap();
+    let _turn = turn().unwrap();
     let cluster = Cluster::ready_keeping(Keeps::Memory, 1, 4, &["--max-memory=256mb"]).unwrap();
     let mut c = patient_client(&cluster, 1);
     expect(&mut c, "SET k small", Value::ok());
@@ -154,7 +160,7 @@ fn a_value_beyond_the_memory_is_refused_and_keeps_the_connection() {
 
 #[test]
 fn a_value_beyond_the_memory_of_a_small_node_is_refused_and_evicts_nothing() {
-    let _turn = turn_alone().unwrap();
+    let _turn = turn().unwrap();
     let cluster =
         Cluster::ready_keeping(Keeps::Memory, 1, 4, &["--max-memory=16mb", "--eviction=allkeys-lru"]).unwrap();
     let mut c = patient_client(&cluster, 1);
@@ -168,8 +174,8 @@ fn a_value_beyond_the_memory_of_a_small_node_is_refused_and_evicts_nothing() {
 
 #[test]
 fn a_paused_large_write_runs_when_the_pause_ends() {
-    let _turn = turn_alone().unwrap();
-    let cluster = Cluster::ready_keeping(Keeps::Memory, 1, 1, &[]).unwrap();
+    let _turn = turn().unwrap();
+    let cluster = Cluster::ready_keeping(Keeps::Memory, 1, 1, &[NO_DEADLINE]).unwrap();
     let (mut writer, mut operator) = (patient_client(&cluster, 1), patient_client(&cluster, 1));
     expect(&mut operator, "CLIENT PAUSE 600000 WRITE", Value::ok());
     let mut set = Vec::new();

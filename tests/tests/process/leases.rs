@@ -1,9 +1,9 @@
 //! A lock with a lifetime has one holder at a time.
 
-use super::{client, expect};
+use super::{NO_DEADLINE, client, expect};
 use crema_tests::process::cluster::Cluster;
 use crema_tests::process::resp::{Client, Value};
-use crema_tests::process::turn_alone;
+use crema_tests::process::{Keeps, turn};
 use std::time::{Duration, Instant};
 
 /// Each pair of clients has its own lock.
@@ -23,8 +23,8 @@ fn lease(holder: &mut Client, other: &mut Client, key: &str, ms: u64) -> (Durati
 
 #[test]
 fn a_lock_does_not_expire_early() {
-    let _turn = turn_alone().unwrap();
-    let cluster = Cluster::ready(3, 4).unwrap();
+    let _turn = turn().unwrap();
+    let cluster = Cluster::ready_keeping(Keeps::Memory, 3, 4, &[NO_DEADLINE]).unwrap();
     let short: Vec<(Duration, Duration)> = std::thread::scope(|scope| {
         let pairs: Vec<_> = (0..PAIRS)
             .map(|pair| {

@@ -2,7 +2,7 @@
 
 use crate::SHARDS;
 use crema_tests::process::greedy::{self, Greed, MOST_RESIDENT};
-use crema_tests::process::turn_alone;
+use crema_tests::process::{expect_no_election, turn_alone};
 use std::time::Duration;
 
 /// Enough time for a node without limits to use gigabytes.
@@ -18,7 +18,7 @@ fn expect_others_served_within_limit(greed: Greed) {
         assert!(node.most <= MOST_RESIDENT, "node {number} had {} MB resident\n{figures}", node.most >> 20);
     }
     assert!(figures.failed.is_empty(), "other clients were not served\n{figures}");
-    assert_eq!(figures.elections, 0, "{figures}");
+    expect_no_election(figures.elections);
 }
 
 #[test]

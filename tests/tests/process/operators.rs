@@ -1,6 +1,6 @@
 //! Mistakes of operators, and a cluster without a majority.
 
-use crate::{REPLY, client, expect, expect_exit};
+use crate::{NO_DEADLINE, REPLY, client, expect, expect_exit};
 use crema_tests::process::ports::Use;
 use crema_tests::process::resp::{Client, Value};
 use crema_tests::process::{Cluster, Failure, Keeps, Scratch, cluster, eventually, http, turn};
@@ -46,7 +46,7 @@ fn a_change_of_voters_applies_completely_or_not_at_all() {
 #[test]
 fn without_a_majority_commands_end_long_before_their_deadline() {
     let _turn = turn().unwrap();
-    let flags = ["--request-deadline-ms=600000", "--metadata=zone=a,rack=b"];
+    let flags = [NO_DEADLINE, "--metadata=zone=a,rack=b"];
     let mut cluster = Cluster::ready_keeping(Keeps::Disk, 3, 4, &flags).unwrap();
     let members = http::get_json(cluster.addr(1, Use::Http), "/v1/members").unwrap();
     assert_eq!(members[0]["metadata"], serde_json::json!({"zone": "a", "rack": "b"}));

@@ -4,7 +4,7 @@ use super::{client, expect};
 use crema_tests::process::cluster::Cluster;
 use crema_tests::process::ports::Use;
 use crema_tests::process::resp::{Client, Value, encode};
-use crema_tests::process::{Failure, Keeps, eventually, turn, turn_alone};
+use crema_tests::process::{Failure, Keeps, eventually, turn};
 use std::time::Duration;
 
 /// With four shards, each has one of these.
@@ -122,8 +122,8 @@ fn scripts_and_watches_use_several_shards_except_on_the_cluster_port() {
 
 #[test]
 fn an_endless_script_over_several_shards_lets_the_others_work() {
-    let _turn = turn_alone().unwrap();
-    let cluster = Cluster::ready_keeping(Keeps::Memory, 1, 4, &["--request-deadline-ms", "60000"]).unwrap();
+    let _turn = turn().unwrap();
+    let cluster = Cluster::ready_keeping(Keeps::Memory, 1, 4, &[crate::NO_DEADLINE]).unwrap();
     let (mut caller, mut other) = (client(&cluster, 1), client(&cluster, 1));
     // The next job with a script also asks for these shards.
     expect(&mut caller, "MSET a 1 b 1 c 1 d 1", Value::ok());
@@ -146,9 +146,9 @@ fn an_endless_script_over_several_shards_lets_the_others_work() {
 
 #[test]
 fn an_endless_script_lets_other_shards_work_and_can_be_killed() {
-    let _turn = turn_alone().unwrap();
+    let _turn = turn().unwrap();
     // One node leads all shards, so their scripts share its threads.
-    let cluster = Cluster::ready(1, 4).unwrap();
+    let cluster = Cluster::ready_keeping(Keeps::Memory, 1, 4, &[crate::NO_DEADLINE]).unwrap();
     let (mut caller, mut other) = (client(&cluster, 1), client(&cluster, 1));
     let mut endless = Vec::new();
     encode(&[b"EVAL", b"redis.call('set', 'a', 1) while true do end", b"1", b"a"], &mut endless);

@@ -195,3 +195,28 @@ fn a_local_read_of_a_large_value_needs_no_reservation_on_other_nodes() {
     let token = s.world.submit_read(leader, conn, "k", read, level, PATIENCE).expect("a placement");
     assert!(replied(&s.answer((conn, token), 500)));
 }
+
+#[test]
+fn clients_that_ask_for_more_memory_than_a_node_has_cause_no_election() {
+    let options = Options { shards: 4, client_memory: 8 << 20, ..Options::default() };
+    let mut s = Scenario::with_shards(options, |_| {});
+    s.run(3_000);
+    let keys = Vec::from_iter((0..4).map(|shard| s.world.key_of(ShardId(shard), "large")));
+    keys.iter().for_each(|key| s.expect(NodeId(1), key, large(MB), Reply::Ok));
+    s.world.conditions.bandwidth = Some(SLOW);
+    let terms = s.terms();
+    for (client, node) in s.world.ids().into_iter().cycle().take(15).enumerate() {
+        let conn = s.world.connect();
+        keys.iter().cycle().take(40).for_each(|key| _ = s.ask(node, conn, key, &Command::Get, PATIENCE));
+        if client % 2 == 0 {
+            s.world.close(node, conn);
+        }
+    }
+    for node in s.world.ids().into_iter().cycle().take(30) {
+        let took = s.timed(node, "small", &set("v"));
+        assert!(took < 250, "a small write took {took} ms");
+        s.run(100);
+        s.answers.clear();
+    }
+    assert_eq!(s.terms(), terms, "an election");
+}
