@@ -184,7 +184,9 @@ mod tests {
 
     #[test]
     fn every_command_on_keys_has_an_example_that_runs() {
-        let (mut machine, examples) = (filled(10, 100).unwrap(), examples().unwrap());
+        let (mut machine, mut examples) = (filled(10, 100).unwrap(), examples().unwrap());
+        // It works until it reaches its limit, which takes a minute here. The golden logs run it.
+        examples.retain(|example| example != "srandmember s -100000000");
         assert!(commands().map(|spec| worst(&mut machine, spec, &examples).unwrap()).count() > 150);
     }
 }

@@ -8,6 +8,10 @@ use crema_tests::{compare, faults_cli, kills_cli, replay_cli, surface, upgrade_c
 use std::io::Write;
 use std::process::ExitCode;
 
+// The simulator spends a tenth of its time in the system's allocator.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
     // Not locked, because a thread of `faults` writes too.

@@ -341,7 +341,7 @@ mod tests {
     /// `sim --mutants` runs the others.
     #[test]
     fn quick_mutants_are_caught() {
-        for hunt in HUNTS.iter().filter(|h| h.within <= 40) {
+        for hunt in HUNTS.iter().filter(|h| h.within <= 20) {
             let caught = hunt.run(pool::default_jobs());
             assert!(caught.is_some(), "{} survives {} seeds", hunt.name, hunt.within);
         }

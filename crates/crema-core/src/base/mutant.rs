@@ -1,4 +1,4 @@
-//! Planted faults. The simulator must find each within a stated number of seeds (`tests/README.md`).
+//! Planted faults. The simulator must find each within a stated number of seeds (`tests/src/sim/mutants.rs`).
 //!
 //! They exist only with the feature `mutants`, which only the test package enables. Without it, [`planted`] is always
 //! `false`. The feature also lets the simulator lower the limits of a request.

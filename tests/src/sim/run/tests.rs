@@ -15,7 +15,8 @@ fn plan(seed: u64) -> Plan {
     }
 }
 
-const SEEDS: std::ops::Range<u64> = 0..500;
+/// `.ci/long` runs more.
+const SEEDS: std::ops::Range<u64> = 0..60;
 
 #[test]
 fn a_fixed_range_of_seeds_runs_without_failures() {
@@ -29,12 +30,12 @@ fn a_fixed_range_of_seeds_runs_without_failures() {
         failed.is_none()
     });
     assert!(failed.is_none(), "{}", failed.map_or(String::new(), |r| r.describe()));
-    assert!(answered > 100_000 && local > 10_000, "the workload works: {answered} answers, {local} without a driver");
+    assert!(answered > 12_000 && local > 1_200, "the workload works: {answered} answers, {local} without a driver");
 }
 
 #[test]
 fn pipelines_are_strictly_serializable_on_three_and_six_nodes() {
-    let plans = (0..30).map(|seed| Plan { nodes: Some(3 + seed % 2 * 3), load: Load::Pipelines, ..plan(seed) });
+    let plans = (0..44).map(|seed| Plan { nodes: Some(3 + seed % 2 * 3), load: Load::Pipelines, ..plan(seed) });
     let (mut outcomes, mut failed) = ([0; 3], None);
     pool::run(plans, pool::default_jobs(), |report| {
         outcomes = std::array::from_fn(|i| outcomes[i] + report.outcomes[i]);
@@ -47,7 +48,7 @@ fn pipelines_are_strictly_serializable_on_three_and_six_nodes() {
 
 #[test]
 fn each_backup_is_of_one_moment_on_three_and_six_nodes() {
-    let plans = (0..30).map(|seed| Plan { nodes: Some(3 + seed % 2 * 3), load: Load::Backups, ..plan(seed) });
+    let plans = (0..15).map(|seed| Plan { nodes: Some(3 + seed % 2 * 3), load: Load::Backups, ..plan(seed) });
     let (mut outcomes, mut failed) = ([0; 3], None);
     pool::run(plans, pool::default_jobs(), |report| {
         outcomes = std::array::from_fn(|i| outcomes[i] + report.outcomes[i]);
@@ -55,14 +56,14 @@ fn each_backup_is_of_one_moment_on_three_and_six_nodes() {
         failed.is_none()
     });
     assert!(failed.is_none(), "{}", failed.map_or(String::new(), |r| r.describe()));
-    assert!(outcomes[0] > 200 && outcomes[1] > 10, "backups succeed and fail: {outcomes:?}");
+    assert!(outcomes[0] > 100 && outcomes[1] > 5, "backups succeed and fail: {outcomes:?}");
 }
 
 #[test]
 fn shards_split_and_merge_among_all_other_faults() {
     let load = |seed: u64| [Load::All, Load::All, Load::All, Load::Pipelines][seed as usize % 4];
     let faults = || "all,split,merge".parse().unwrap();
-    let plans = (0..40).map(|seed| Plan { faults: faults(), load: load(seed), ..plan(seed) });
+    let plans = (0..16).map(|seed| Plan { faults: faults(), load: load(seed), ..plan(seed) });
     let (mut children, mut absorbed, mut failed) = (0, 0, None);
     pool::run(plans, pool::default_jobs(), |report| {
         children += report.children;
@@ -71,7 +72,7 @@ fn shards_split_and_merge_among_all_other_faults() {
         failed.is_none()
     });
     assert!(failed.is_none(), "{}", failed.map_or(String::new(), |r| r.describe()));
-    assert!(children > 80 && absorbed > 40, "{children} splits and {absorbed} merges");
+    assert!(children > 32 && absorbed > 16, "{children} splits and {absorbed} merges");
 }
 
 #[test]

@@ -124,7 +124,8 @@ fn a_load_that_changes_back_and_forth_does_not_make_shards_flap() {
         let mut cluster = Cluster::new(3, 3);
         for _ in 0..43_200 / period {
             cluster.run(period, |_| wide());
-            cluster.run(period, |_| plain());
+            // Each sample costs time in each of the 432,000 seconds.
+            cluster.run(period, |_| requests([(100, 100), (8_000, 8_000), (16_000, 16_000)]));
         }
         assert!(cluster.changes.len() <= most, "{period} s: {:?}", cluster.changes);
     }
