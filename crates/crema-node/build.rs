@@ -1,4 +1,4 @@
-//! Finds the commit for `crema --version`, and passes it on as `CREMA_COMMIT`. Gives Lua a hash of whole strings.
+//! Finds the commit of the program, and passes it on as `CREMA_COMMIT`. Gives Lua a hash of whole strings.
 
 use std::path::Path;
 use std::process::Command;
@@ -7,15 +7,12 @@ const COMMIT_DIGITS: usize = 10;
 
 fn main() {
     #[cfg(feature = "scripts")]
-    if hash_whole_strings().is_none() {
-        println!(
-            "cargo::warning=cannot adapt lua-src from CARGO_HOME, so scripts are slow with many similar strings: build without vendored crates"
-        );
+    if std::env::args().any(|argument| argument == lua::COMPILE) {
+        return lua::compile();
+    } else if let Err(reason) = lua::hash_whole_strings() {
+        println!("cargo::error=cannot adapt Lua's hash of strings. Set CC to gcc or clang. The cause: {reason:?}");
     }
     println!("cargo::rerun-if-env-changed=CREMA_COMMIT");
-    if std::env::var_os("CARGO_FEATURE_CLI").is_none() {
-        return;
-    }
     let given = std::env::var("CREMA_COMMIT").ok().filter(|commit| !commit.is_empty());
     let commit = given.or_else(commit_of_package).or_else(commit_of_checkout);
     println!("cargo::rustc-env=CREMA_COMMIT={:.COMMIT_DIGITS$}", commit.as_deref().unwrap_or("unknown"));
@@ -23,20 +20,48 @@ fn main() {
 
 /// Lua 5.1 hashes at most 32 bytes of a string, so texts that differ only in an id can all collide. Neither Lua nor mlua
 /// has an option for this. So we compile `lstring.c` with a step of 1, and the linker uses it instead of mlua's.
+///
+/// The crate lua-src does not say where its sources are, and cargo may keep them anywhere. But it can compile them, and
+/// the compiler can keep the preprocessed files.
 #[cfg(feature = "scripts")]
-fn hash_whole_strings() -> Option<()> {
-    let children = |dir: &Path| dir.read_dir().into_iter().flatten().flatten().map(|entry| entry.path());
-    let is_lua_src = |dir: &Path| dir.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"lua-src-"));
-    let registries = children(&Path::new(&std::env::var_os("CARGO_HOME")?).join("registry/src"));
-    // Lua 5.1.5 no longer changes, so the version of the crate does not matter.
-    let mut versions = registries.flat_map(|registry| children(&registry)).filter(|dir| is_lua_src(dir));
-    let lua = versions.find_map(|dir| Some(dir.join("lua-5.1.5")).filter(|lua| lua.exists()))?;
-    let source = std::fs::read_to_string(lua.join("lstring.c")).ok()?;
-    let (before, after) = source.split_once("(l>>5)+1")?;
-    let file = Path::new(&std::env::var_os("OUT_DIR")?).join("lstring.c");
-    std::fs::write(&file, format!("{before}1{after}")).ok()?;
-    cc::Build::new().include(lua).file(file).link_lib_modifier("+whole-archive").compile("lua_strings");
-    Some(())
+mod lua {
+    use std::error::Error;
+    use std::path::{Path, PathBuf};
+    use std::process::Command;
+
+    /// With this argument, the build script only calls [`compile`].
+    pub(super) const COMPILE: &str = "--compile-lua";
+
+    pub(super) fn hash_whole_strings() -> Result<(), Box<dyn Error>> {
+        let out = PathBuf::from(std::env::var_os("OUT_DIR").ok_or("OUT_DIR is not set")?);
+        let (source, file) = (preprocessed(&out.join("lua"))?, out.join("lstring.i"));
+        let (before, after) = source.split_once("(l>>5)+1").ok_or("lstring.c has another hash")?;
+        std::fs::write(&file, format!("{before}1{after}"))?;
+        cc::Build::new().file(file).warnings(false).link_lib_modifier("+whole-archive").try_compile("lua_strings")?;
+        Ok(())
+    }
+
+    /// The text of `lstring.c`, with its headers.
+    fn preprocessed(dir: &Path) -> Result<String, Box<dyn Error>> {
+        // lua-src takes flags only from the environment, which a process cannot change for itself without `unsafe`.
+        let flags = std::env::var("CFLAGS").unwrap_or_default() + " -save-temps=obj";
+        let mut child = Command::new(std::env::current_exe()?);
+        // A compiler cache such as sccache would not restore the preprocessed files.
+        child.env_remove("RUSTC_WRAPPER");
+        let output = child.arg(COMPILE).env("CFLAGS", flags).env("OUT_DIR", dir).output()?;
+        if !output.status.success() {
+            return Err(String::from_utf8_lossy(&output.stderr).into());
+        }
+        let mut files = dir.join("lib").read_dir()?.flatten().map(|entry| entry.path());
+        let file = files.find(|file| file.to_string_lossy().ends_with("lstring.i"));
+        let text = std::fs::read_to_string(file.ok_or("the compiler has ignored -save-temps=obj")?)?;
+        std::fs::remove_dir_all(dir)?;
+        Ok(text)
+    }
+
+    pub(super) fn compile() {
+        lua_src::Build::new().opt_level("0").debug(false).build(lua_src::Lua51);
+    }
 }
 
 /// `cargo package` writes this file.
@@ -46,6 +71,10 @@ fn commit_of_package() -> Option<String> {
 }
 
 fn commit_of_checkout() -> Option<String> {
+    // After `cargo vendor`, the repository two levels up is that of the user.
+    if !Path::new("../../tests/golden/releases.txt").exists() {
+        return None;
+    }
     // The log changes with each commit. Cargo would build every time if a named file were missing.
     for name in ["HEAD", "logs/HEAD"] {
         if let Some(path) = rev_parse(&["--git-path", name]).filter(|path| Path::new(path).exists()) {
