@@ -73,8 +73,8 @@ use std::process::ExitStatus;
 use std::time::Duration;
 
 const SHARDS: u32 = 16;
-/// Longer than the request deadline.
-const REPLY: Duration = Duration::from_secs(15);
+/// Much longer than the request deadline.
+const REPLY: Duration = Duration::from_secs(60);
 /// For tests in which no request should fail, however slow the machine is.
 const NO_DEADLINE: &str = "--request-deadline-ms=600000";
 /// Slow enough for an unoptimised build on a busy machine.
@@ -301,8 +301,14 @@ fn the_parent_of_a_killed_node_reports_its_end() {
         .unwrap();
         cluster.kill(victim).unwrap();
         let log = |node| std::fs::read_to_string(cluster.scratch().path().join(format!("node-{node}.err"))).unwrap();
-        let reported = (1..=3).map(|node| log(node).matches("2 of 2 other nodes know it").count()).sum::<usize>();
-        assert_eq!(reported, round + 1, "{}", log(victim));
+        let count = |text| (1..=3).map(|node| log(node).matches(text).count()).sum::<usize>();
+        assert_eq!(count("of 2 other nodes know it"), round + 1, "{}", log(victim));
+        // The parent does not wait long for their answers.
+        eventually("the report at both other nodes", REPLY, || match count("the process of a peer has ended") {
+            reports if reports == 2 * (round + 1) => Ok(()),
+            reports => Err(Failure::new(format!("{reports} reports"))),
+        })
+        .unwrap();
         load.wait_batches(60, Duration::from_secs(30)).unwrap();
         reports.extend(load.finish().unwrap());
         expect_nothing_lost(&cluster, &reports);

@@ -80,6 +80,7 @@ impl Process {
         if self.child.try_wait().context(&self.name)?.is_some() {
             return Ok(());
         }
+        self.signals.retain(|earlier| *earlier != signal);
         self.signals.push(signal);
         kill_process(Pid::from_child(&self.child), signal).context(format!("signal to {}", self.name))
     }

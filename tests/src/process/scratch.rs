@@ -29,9 +29,16 @@ impl Scratch {
     /// Creates an empty temporary directory.
     pub fn new() -> io::Result<Self> {
         static COUNT: AtomicU32 = AtomicU32::new(0);
-        let name = format!("crema-process-{}-{}", std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
-        let path = std::env::temp_dir().join(name);
-        std::fs::create_dir_all(&path).map_err(|e| io::Error::other(format!("creating {}: {e}", path.display())))?;
+        let path = loop {
+            let name = format!("crema-process-{}-{}", std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
+            let path = std::env::temp_dir().join(name);
+            match std::fs::create_dir(&path) {
+                Ok(()) => break path,
+                // An earlier process with this id has kept it.
+                Err(e) if e.kind() == io::ErrorKind::AlreadyExists => {}
+                Err(e) => return Err(io::Error::other(format!("creating {}: {e}", path.display()))),
+            }
+        };
         let directory = Arc::new(Directory { path, keep: AtomicBool::new(false) });
         OF_THREAD.with_borrow_mut(|all| {
             all.retain(|other| other.strong_count() > 0);

@@ -158,20 +158,23 @@ fn a_watched_transaction_can_use_other_databases_if_it_returns() {
 #[test]
 fn an_append_only_file_keeps_keys_whose_lifetimes_it_renews() {
     let _turn = turn().unwrap();
-    let Some((redis, mut r)) = start_redis(&["--appendonly", "yes", "--appendfsync", "always"]) else { return };
+    let flags = ["--appendonly", "yes", "--appendfsync", "always", "--enable-debug-command", "yes"];
+    let Some((redis, mut r)) = start_redis(&flags) else { return };
     let cluster = Cluster::ready_keeping(Keeps::Memory, 1, 4, &[]).unwrap();
     let mut c = client(&cluster, 1);
     run_all(&mut r, "SET flushed v\nFLUSHALL");
     fill(&mut r);
+    // So the copy does not say that the counter has expired.
+    run_all(&mut r, "DEBUG SET-ACTIVE-EXPIRE 0");
     run_all(&mut r, "MULTI\nSET session v PX 50\nSET counter 5 PX 50\nINCR counter\nHSETEX fields PX 50 FIELDS 1 a 1");
     run_all(&mut r, "PERSIST session\nHPERSIST fields FIELDS 1 a\nEXEC");
-    // Unless this machine is very slow, the copy does not say that the counter has expired.
     let whole = redis.dir().join("appendonlydir");
     let copy = cluster.scratch().path().join("copy");
     std::fs::create_dir(&copy).unwrap();
     for file in std::fs::read_dir(&whole).unwrap().flatten() {
         std::fs::copy(file.path(), copy.join(file.file_name())).unwrap();
     }
+    run_all(&mut r, "DEBUG SET-ACTIVE-EXPIRE 1");
     wait_until("the counter expires", || r.call("EXISTS counter").unwrap() == Value::Int(0));
 
     run_all(&mut c, "SET own v");
@@ -287,15 +290,19 @@ fn a_large_key_that_is_evicted_on_its_way_does_not_get_its_name() {
     let (mut c, source) = (client(&cluster, 1), format!("redis://{}", redis.addr));
     let script = "for i = 1, 2400 do redis.call('SADD', 'large', i .. string.rep('x', 10000)) end";
     r.words(&["EVAL", script, "0"]).unwrap();
-    let (interrupted, until) = (spawn_import(&cluster, &[&source]), std::time::Instant::now() + PATIENCE);
-    // The key needs a hundred round trips, so this loop meets it.
+    let (mut interrupted, until) = (spawn_import(&cluster, &[&source]), std::time::Instant::now() + PATIENCE);
+    // The key needs a hundred round trips, and the import makes progress only between two looks.
     let name = loop {
+        interrupted.signal(Signal::STOP).unwrap();
         match c.call("KEYS crema:import:*").unwrap() {
             Value::Array(names) if !names.is_empty() => break shown(&names[0]),
             _ => assert!(std::time::Instant::now() < until, "no unfinished key: {}", interrupted.stderr()),
         }
+        interrupted.signal(Signal::CONT).unwrap();
+        std::thread::sleep(crate::PERIOD);
     };
     expect(&mut c, &format!("DEL {name}"), Value::Int(1));
+    interrupted.signal(Signal::CONT).unwrap();
     ends(interrupted, 1, "it was evicted before it was complete");
     expect(&mut c, "EXISTS large", Value::Int(0));
 

@@ -37,7 +37,7 @@ fn a_large_set_on_a_slow_link_causes_no_election() {
         for node in 1..=NODES {
             let addr = cluster.addr(node, Use::Redis);
             // Only the traffic between nodes may use the slow links.
-            let mut client = inside.within_node(node, || Client::connect(addr, 8 * REPLY)).unwrap().unwrap();
+            let mut client = inside.within_node(node, || Client::connect(addr, REPLY)).unwrap().unwrap();
             client.send(&set).unwrap();
             assert_eq!(client.read().unwrap(), Value::ok(), "SET through node {node}");
         }

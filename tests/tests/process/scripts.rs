@@ -120,6 +120,20 @@ fn scripts_and_watches_use_several_shards_except_on_the_cluster_port() {
     assert!(replies.contains("hash tag") && !replies.contains("OK"), "{replies}");
 }
 
+/// Until a script counts as long, a write waits for it. So each attempt gives up, and the next one waits longer.
+fn wait_until_busy(cluster: &Cluster, write: &str) {
+    let mut timeout = Duration::from_millis(100);
+    eventually("writes get BUSY", PATIENCE, || {
+        let reply = Client::connect(cluster.addr(1, Use::Redis), timeout)?.call(write);
+        timeout = timeout.mul_f64(if reply.is_err() { 1.5 } else { 1.0 });
+        match reply? {
+            Value::Error(text) if text.starts_with("BUSY") => Ok(()),
+            other => Err(Failure::new(format!("{other:?}"))),
+        }
+    })
+    .unwrap();
+}
+
 #[test]
 fn an_endless_script_over_several_shards_lets_the_others_work() {
     let _turn = turn().unwrap();
@@ -130,14 +144,7 @@ fn an_endless_script_over_several_shards_lets_the_others_work() {
     let mut endless = Vec::new();
     encode(&[b"EVAL", b"redis.call('set', 'a', 2) while true do end", b"2", b"a", b"b"], &mut endless);
     caller.send(&endless).unwrap();
-    eventually("writes get BUSY", PATIENCE, || {
-        let mut writer = Client::connect(cluster.addr(1, Use::Redis), Duration::from_millis(200));
-        match writer.as_mut().map(|writer| writer.call("DEL {b}x")) {
-            Ok(Ok(Value::Error(text))) if text.starts_with("BUSY") => Ok(()),
-            other => Err(Failure::new(format!("{other:?}"))),
-        }
-    })
-    .unwrap();
+    wait_until_busy(&cluster, "DEL {b}x");
     expect(&mut other, "INCR c", Value::Int(2));
     expect(&mut other, "SCRIPT KILL", Value::ok());
     assert!(matches!(caller.read().unwrap(), Value::Error(_)));
@@ -153,15 +160,7 @@ fn an_endless_script_lets_other_shards_work_and_can_be_killed() {
     let mut endless = Vec::new();
     encode(&[b"EVAL", b"redis.call('set', 'a', 1) while true do end", b"1", b"a"], &mut endless);
     caller.send(&endless).unwrap();
-    eventually("writes get BUSY", PATIENCE, || {
-        // Until then, they wait for the script.
-        let mut writer = Client::connect(cluster.addr(1, Use::Redis), Duration::from_millis(200));
-        match writer.as_mut().map(|writer| writer.call("DEL {a}x")) {
-            Ok(Ok(Value::Error(text))) if text.starts_with("BUSY") => Ok(()),
-            other => Err(Failure::new(format!("{other:?}"))),
-        }
-    })
-    .unwrap();
+    wait_until_busy(&cluster, "DEL {a}x");
     expect(&mut other, "EVAL return(redis.call('incr','b')) 1 b", Value::Int(1));
     text(other.call("SCRIPT LOAD return").unwrap());
     expect(&mut other, "GET a", Value::Nil);

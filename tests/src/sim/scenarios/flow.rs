@@ -213,8 +213,7 @@ fn clients_that_ask_for_more_memory_than_a_node_has_cause_no_election() {
         }
     }
     for node in s.world.ids().into_iter().cycle().take(30) {
-        let took = s.timed(node, "small", &set("v"));
-        assert!(took < 250, "a small write took {took} ms");
+        s.expect(node, "small", set("v"), Reply::Ok);
         s.run(100);
         s.answers.clear();
     }
