@@ -23,8 +23,8 @@ if [ -z "${CREMA_BIN:-}" ]; then
 fi
 strip "$work/crema"
 number=$("$work/crema" --version | cut -d' ' -f2)
-# The time lets dpkg order releases that have the same number.
-version=$number+$(TZ=UTC git log -1 --abbrev=10 --date=format-local:%Y%m%d%H%M%S --format=%cd.%h)
+# The time lets dpkg order programs that have the same number. With a tilde, 0.2.0~dev comes before 0.2.0.
+version=${number/-/\~}+$(TZ=UTC git log -1 --abbrev=10 --date=format-local:%Y%m%d%H%M%S --format=%cd.%h)
 git diff --quiet HEAD || version=$version.modified
 
 # pack NAME: makes an archive from this directory of $work.

@@ -64,6 +64,7 @@ mod observe;
 // Deprecated for other crates.
 #[doc(hidden)]
 pub mod peers;
+mod program;
 // Deprecated for other crates.
 #[doc(hidden)]
 pub mod resp;

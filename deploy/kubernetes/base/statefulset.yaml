@@ -58,7 +58,7 @@ spec:
               app: crema
       containers:
         - name: crema
-          image: crema:0.1.0
+          image: crema:0.2.0-dev
           args: ["start"]
           # Variables instead of flags, so that `kubectl exec crema-0 -- crema status` finds address and password.
           env:

@@ -1,6 +1,7 @@
 //! Opens data directories that earlier programs have written. `tests/golden/README.md` describes them.
 
 use crate::{client, expect, expect_exit};
+use crema_core::version::CLUSTER_VERSION;
 use crema_tests::process::cluster::{self, Cluster};
 use crema_tests::process::kills::READY;
 use crema_tests::process::ports::Use;
@@ -60,6 +61,27 @@ fn data_directories_of_earlier_programs_can_be_read() {
     }
 }
 
+#[test]
+fn a_directory_of_another_development_state_is_refused() {
+    let _turn = turn().unwrap();
+    let mut cluster = Cluster::ready_keeping(Keeps::Disk, 1, SHARDS, &[]).unwrap();
+    expect(&mut client(&cluster, 1), "SET k v", Value::ok());
+    cluster.kill(1).unwrap();
+    let file = cluster.data_dir(1).join("fingerprint");
+    let own = std::fs::read(&file).unwrap();
+    std::fs::write(&file, format!("{CLUSTER_VERSION} 0000000000000001 0.2.0-dev (0123456789)\n")).unwrap();
+    cluster.restart(1).unwrap();
+    let node = cluster.process(1);
+    expect_exit(node.wait(READY).unwrap(), 2, &node.stderr());
+    assert!(node.stderr().contains(r#"Crema "0.2.0-dev (0123456789)" has used"#), "{}", node.stderr());
+
+    cluster.kill(1).unwrap();
+    std::fs::write(&file, own).unwrap();
+    cluster.restart(1).unwrap();
+    cluster.wait_ready(READY).unwrap();
+    expect(&mut client(&cluster, 1), "GET k", Value::bulk("v"));
+}
+
 /// Commands that write keys of all kinds.
 fn writes(prefix: &str) -> Vec<String> {
     let texts = |db: u8, count: u8| {
@@ -110,7 +132,13 @@ fn reads(prefix: &str) -> Vec<String> {
     writes(prefix).into_iter().map(read).chain(bounds).collect()
 }
 
-/// Writes the next directory to `tests/golden`.
+fn is_of_unreleased_version(dir: &Path) -> bool {
+    let fingerprint = std::fs::read_to_string(dir.join("fingerprint")).unwrap_or_default();
+    let mut released = include_str!("../../golden/releases.txt").lines().filter_map(|line| line.split(' ').nth(1));
+    fingerprint.split_once(' ').is_some_and(|(version, _)| released.all(|released| released != version))
+}
+
+/// Writes the next directory to `tests/golden`, or replaces that of the unreleased version.
 fn write_a_data_directory() {
     let mut cluster = Cluster::ready_keeping(Keeps::Disk, 3, SHARDS, &[]).unwrap();
     let call = |cluster: &Cluster, commands: Vec<String>| -> Vec<String> {
@@ -132,7 +160,9 @@ fn write_a_data_directory() {
     let replies = call(&cluster, [reads("checkpoint"), reads("log")].concat());
     let status = cluster.terminate(1, Duration::from_secs(20)).unwrap();
     assert!(status.success(), "{status}");
-    let new = (1..).map(directory).find(|dir| !dir.exists()).expect("a free number");
+    let is_free = |dir: &PathBuf| !dir.exists() || is_of_unreleased_version(dir);
+    let new = (1..).map(directory).find(is_free).expect("a free number");
+    let _ = std::fs::remove_dir_all(&new);
     copy(&cluster.data_dir(1), &new);
     std::fs::write(new.with_extension("txt"), replies.concat()).unwrap();
 }

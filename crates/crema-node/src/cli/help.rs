@@ -5,6 +5,7 @@
 
 use crate::cli::Cli;
 use crate::cli::config::{Config, ROWS};
+use crate::program;
 use clap::{Arg, Command, CommandFactory};
 use clap_complete::Shell;
 use confique::Config as _;
@@ -13,10 +14,9 @@ use crema_core::version::CLUSTER_VERSION;
 use std::path::Path;
 use std::sync::LazyLock;
 
-/// The commit names a release. The cluster version says whether an upgrade must be finalised.
-pub(super) static VERSION: LazyLock<String> = LazyLock::new(|| {
-    format!("{} (commit {}, cluster version {CLUSTER_VERSION})", env!("CARGO_PKG_VERSION"), env!("CREMA_COMMIT"))
-});
+/// The cluster version says whether an upgrade must be finalised.
+pub(super) static VERSION: LazyLock<String> =
+    LazyLock::new(|| format!("{} (commit {}, cluster version {CLUSTER_VERSION})", program::VERSION, program::COMMIT));
 
 /// With clap's indentation, a line has 100 characters.
 const WIDTH: usize = 90;

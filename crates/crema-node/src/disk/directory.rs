@@ -11,6 +11,7 @@
 //!
 //! File `identity`: version 3 (u8) | postcard of `Stored` | xxh3 (u64 LE) of all before it.
 
+use super::fingerprint;
 use super::{LogEngine, create_dir, replace_file, sync_dir};
 use crema_core::ClusterUuid;
 use crema_shard::cluster::table::uuid_of_copy;
@@ -141,6 +142,20 @@ pub enum DirError {
         /// The file.
         path: PathBuf,
     },
+    /// A program with another development state of a cluster version has used it.
+    #[error(
+        "Crema {program:?} has used {path}, with another development state of cluster version {version}. This program \
+         could misread its data: start that program, run `crema backup`, and import the file into a new cluster. If \
+         `crema upgrade status` has never shown version {version} in use, you can delete the file `fingerprint` instead"
+    )]
+    OtherFingerprint {
+        /// The directory.
+        path: PathBuf,
+        /// The cluster version.
+        version: u32,
+        /// The version and commit of that program.
+        program: String,
+    },
     /// The cluster name is too long.
     #[error("the cluster name has {0} bytes: use at most {MAX_CLUSTER_NAME_BYTES}")]
     LongName(usize),
@@ -217,6 +232,7 @@ impl DataDir {
         };
         let mut dir = DataDir { path: path.into(), _lock: lock, stored: fresh };
         let continues = dir.stored.begun && dir.stored.mode == Mode::Durable && mode == Mode::Durable;
+        let fingerprints = if continues { check_fingerprints(path)? } else { Vec::new() };
         if !continues && (dir.stored.begun || dir.stored.mode != mode) {
             dir.stored.incarnation = random_incarnation(path)?;
             dir.stored.begun = false;
@@ -226,6 +242,9 @@ impl DataDir {
         dir.save()?;
         if !dir.stored.begun {
             dir.start_incarnation()?;
+        }
+        if mode == Mode::Durable {
+            fingerprint::add_own(path, fingerprints).map_err(io_error(path))?;
         }
         // If the directory is new, make its name durable too.
         if let Some(parent) = path.parent().filter(|p| !p.as_os_str().is_empty()) {
@@ -248,6 +267,7 @@ impl DataDir {
         }
         let lock = lock(path)?;
         let Some(stored) = read_identity(&file)?.filter(|stored| stored.cluster == from) else { return Ok(()) };
+        check_fingerprints(path)?;
         let uuid = stored.uuid.map(|uuid| uuid_of_copy(ClusterUuid(uuid), from, to).0);
         DataDir { path: path.into(), _lock: lock, stored: Stored { cluster: to.into(), uuid, ..stored } }.save()
     }
@@ -351,6 +371,18 @@ impl DataDir {
     }
 }
 
+/// Fails if this program could misread the log.
+fn check_fingerprints(path: &Path) -> Result<fingerprint::Stored, DirError> {
+    let file = path.join(fingerprint::NAME);
+    let stored = fingerprint::read(path).map_err(io_error(&file))?.ok_or(DirError::Damaged { path: file })?;
+    match stored.iter().find(|(fingerprint, _)| fingerprint.conflicts()) {
+        Some((other, program)) => {
+            Err(DirError::OtherFingerprint { path: path.into(), version: other.version, program: program.clone() })
+        }
+        None => Ok(stored),
+    }
+}
+
 fn lock(path: &Path) -> Result<File, DirError> {
     let file_path = path.join("lock");
     let open = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(&file_path);
@@ -409,6 +441,7 @@ mod tests {
     use super::super::testing::scratch;
     use super::super::{Batch, LogOptions, LogWrite};
     use super::*;
+    use crate::program::Fingerprint;
 
     #[test]
     fn a_start_of_an_incarnation_interrupted_by_a_crash_is_completed_at_the_next_opening() {
@@ -431,5 +464,47 @@ mod tests {
         let (dir, identity) = DataDir::open(path.path(), 1, "c", Mode::Durable).unwrap();
         assert_eq!(identity.incarnation, 9);
         assert_eq!(dir.lost().unwrap(), [1]);
+    }
+
+    #[test]
+    fn a_log_of_another_development_state_is_refused_and_stays_unchanged() {
+        let path = scratch();
+        let (file, identity) = (path.path().join(fingerprint::NAME), path.path().join("identity"));
+        let open = |mode| DataDir::open(path.path(), 1, "c", mode).map(drop);
+        let Fingerprint { version, hash } = Fingerprint::OWN;
+        open(Mode::Durable).unwrap();
+        let own = std::fs::read_to_string(&file).unwrap();
+        assert!(own.starts_with(&format!("{version} {hash:016x} {} (", crate::program::VERSION)), "{own}");
+
+        let before = std::fs::read(&identity).unwrap();
+        let other = format!("{version} {:016x} 0.2.0-dev (abc)\n", !hash);
+        for (content, error) in [(&other[..], "Crema \"0.2.0-dev (abc)\" has used"), ("", "fingerprint is damaged")] {
+            std::fs::write(&file, content).unwrap();
+            let text = open(Mode::Durable).unwrap_err().to_string();
+            assert!(text.contains(error), "{text}");
+            assert_eq!(DataDir::rename_cluster(path.path(), "c", "copy").unwrap_err().to_string(), text);
+            assert_eq!(std::fs::read_to_string(&file).unwrap(), content);
+            assert_eq!(std::fs::read(&identity).unwrap(), before);
+        }
+
+        // An empty log has no entry to misread.
+        open(Mode::IdentityOnly).unwrap();
+        open(Mode::Durable).unwrap();
+        assert_eq!(std::fs::read_to_string(&file).unwrap(), own);
+    }
+
+    #[test]
+    fn a_directory_has_the_fingerprint_of_each_version_that_has_used_it() {
+        let path = scratch();
+        let (file, own) = (path.path().join(fingerprint::NAME), Fingerprint::OWN);
+        let opened = || {
+            DataDir::open(path.path(), 1, "c", Mode::Durable).unwrap();
+            Vec::from_iter(fingerprint::read(path.path()).unwrap().unwrap().into_iter().map(|(stored, _)| stored))
+        };
+        assert_eq!([opened(), opened()], [[own], [own]]);
+        std::fs::remove_file(&file).unwrap();
+        assert_eq!(opened(), [own], "a directory of an earlier release");
+        std::fs::write(&file, format!("{} 7 later\n", own.version + 1)).unwrap();
+        assert_eq!(opened(), [Fingerprint { version: own.version + 1, hash: 7 }, own]);
     }
 }

@@ -4,6 +4,7 @@
 //! <data dir>/            mode 0700
 //!   lock                 held by the running process
 //!   identity             node id, cluster, incarnation; replaced atomically  directory.rs
+//!   fingerprint          of the cluster version that may be in the log       fingerprint.rs
 //!   log/synced           how far the log was synced, two slots               marker.rs
 //!   log/<number>.log     segments of the log of all replicas                 log_engine.rs, segment.rs
 //!   gossip               the last generation of gossip, written by `crema-gossip`
@@ -22,6 +23,7 @@
 
 pub mod checkpoint;
 pub mod directory;
+mod fingerprint;
 pub mod log_engine;
 pub mod log_writer;
 pub(crate) mod marker;

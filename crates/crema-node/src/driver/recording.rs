@@ -6,6 +6,7 @@
 //!
 //! The file contains all requests and replies, and the keys and values that the node had on disk.
 
+use crate::program::VERSION;
 use crema_shard::Input;
 use crema_shard::recording::Event;
 use std::fs::File;
@@ -14,7 +15,6 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 const MAGIC: &str = "crema recording 1, version ";
-const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// Where to record, and how much.
 #[derive(Clone, Debug, PartialEq, Eq)]

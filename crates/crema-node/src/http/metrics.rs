@@ -159,7 +159,7 @@ impl Metrics {
 
     fn samples(&self, host: Option<HostStatus>) -> Vec<Sample> {
         let build = gauge("build_info", "Always 1. The labels name this node and the version of its program", 1.0);
-        let mut samples = vec![build.with("version", env!("CARGO_PKG_VERSION")).with("node", self.node)];
+        let mut samples = vec![build.with("version", crate::program::VERSION).with("node", self.node)];
         host.inspect(|status| host_samples(status, &mut samples));
         self.sources.iter().for_each(|source| source(&mut samples));
         self.process.sample(&mut samples);

@@ -93,7 +93,8 @@ impl AdminSource for Watch {
     fn refusal(&self) -> Option<String> {
         // If this node is connected to its cluster, the other node has the wrong settings.
         let connected = self.view().nodes.iter().any(|(node, route)| *node != self.facts.node && route.live);
-        self.membership.as_ref().filter(|_| !connected)?.gossip().refusal()
+        let of_gossip = || self.membership.as_ref()?.gossip().refusal();
+        if connected { None } else { of_gossip().or_else(|| self.peers.version_refusal()) }
     }
     fn view(&self) -> Arc<RoutingView> {
         self.driver.view()

@@ -10,8 +10,8 @@ use super::claims::{Claim, is_copy};
 use super::reader::{StreamEnd, read_frames, send_heartbeats};
 use super::stats::add;
 use super::wire::{
-    Answer, ConnNumber, END_REPORT, HandshakeError, Hello, MAX_REASON_BYTES, Periods, Reject, VERSIONS, after_hello,
-    channel_from_code, cut, decode_handshake, read_handshake, send_handshake, within,
+    Answer, Appendix, ConnNumber, END_REPORT, HandshakeError, Hello, MAX_REASON_BYTES, Periods, Reject, VERSIONS,
+    after_hello, channel_from_code, cut, decode_handshake, read_handshake, send_handshake, within,
 };
 use super::{MAX_ADDRESS_BYTES, MAX_PEERS, PeerEvent, Shared, fenced, is_fenced, stopping};
 use crate::net::unauthenticated::{Replacement, UnauthenticatedLimit, UnauthenticatedSlot};
@@ -159,7 +159,7 @@ async fn serve_incoming(
     let limit = shared.options.handshake_timeout;
     let welcome = Answer::Welcome { node: shared.node, process: shared.process };
     if !matches!(
-        timeout(limit, send_handshake(&mut stream, &(welcome, CLUSTER_VERSION, shared.nonce))).await,
+        timeout(limit, send_handshake(&mut stream, &(welcome, CLUSTER_VERSION, Appendix::own(shared.nonce)))).await,
         Ok(Ok(()))
     ) {
         return;
@@ -221,7 +221,11 @@ async fn greet(shared: &Arc<Shared>, tcp: TcpStream, addr: SocketAddr, places: &
             tracing::info!(%peer, ?process, "the process of a peer has ended");
             if shared.push(vec![PeerEvent::Ended { peer, process }].into()).await.is_ok() {
                 let welcome = Answer::Welcome { node: shared.node, process: shared.process };
-                let _ = timeout(limit, send_handshake(&mut stream, &(welcome, CLUSTER_VERSION, shared.nonce))).await;
+                let _ = timeout(
+                    limit,
+                    send_handshake(&mut stream, &(welcome, CLUSTER_VERSION, Appendix::own(shared.nonce))),
+                )
+                .await;
             }
             None
         }
@@ -271,7 +275,7 @@ async fn accept_hello(
     if hello.addr.len() > MAX_ADDRESS_BYTES {
         return Err(HandshakeError::Garbage("overlong address"));
     }
-    let addr = hello.addr.to_owned();
+    let (addr, appendix) = (hello.addr.to_owned(), after_hello(&body));
     let is_fenced = is_fenced(&shared.fences.borrow(), hello.from, hello.incarnation);
     let refusal = if hello.cluster != shared.cluster {
         Some((Reject::Cluster, format!("this is cluster {:?}, not {:?}", shared.cluster, hello.cluster)))
@@ -283,6 +287,8 @@ async fn accept_hello(
         let version = shared.cluster_version.load(Ordering::Relaxed);
         let text = format!("the cluster uses version {version}, and this program knows version {}", hello.knows);
         Some((Reject::Version, text))
+    } else if let Err(conflict) = appendix.check() {
+        Some((Reject::Version, conflict.to_string()))
     } else if !hello.periods.fit(Periods::own()) {
         Some((Reject::Periods, format!("the lease and promise of the two programs do not fit: {:?}", Periods::own())))
     } else if (hello.from, hello.incarnation) == (shared.node, shared.process.incarnation) {
@@ -299,7 +305,7 @@ async fn accept_hello(
     }
     let ConnNumber { boot, counter } = hello.number;
     let Some(channel) = channel else {
-        if is_copy(shared, (hello.from, hello.incarnation), boot, after_hello(&body)) {
+        if is_copy(shared, (hello.from, hello.incarnation), boot, appendix.nonce) {
             return Ok(Err((Reject::Duplicate, format!("the process was a copy of node {}", hello.from))));
         }
         return Ok(Ok(Accepted::EndReport(hello.from, Process { incarnation: hello.incarnation, boot })));
@@ -308,7 +314,7 @@ async fn accept_hello(
         add(&shared.stats.over_limit, 1);
         return Ok(Err((Reject::Busy, "too many peer connections".to_owned())));
     };
-    let claim = Claim::stream(shared, (hello.from, hello.incarnation), channel, hello.number, after_hello(&body));
+    let claim = Claim::stream(shared, (hello.from, hello.incarnation), channel, hello.number, appendix.nonce);
     Ok(claim.map(|claim| Accepted::Stream { claim, channel, addr, place }).map_err(|reject| {
         let text = match reject {
             Reject::Stale => format!("connection {counter} of start {boot} is older than a known one"),

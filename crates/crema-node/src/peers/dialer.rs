@@ -9,7 +9,7 @@ use super::claims::Claim;
 use super::link::PeerLink;
 use super::stats::add;
 use super::wire::{
-    Answer, ConnNumber, HandshakeError, Hello, MAX_REASON_BYTES, Nonce, Periods, Reject, after_answer, cut,
+    Answer, Appendix, ConnNumber, HandshakeError, Hello, MAX_REASON_BYTES, Nonce, Periods, Reject, after_answer, cut,
     decode_handshake, read_handshake, send_handshake, within,
 };
 use super::writer::run_writer;
@@ -147,15 +147,15 @@ pub(super) async fn handshake(
 ) -> Result<(Stream, Answered), HandshakeError> {
     let mut stream = security.connect(tcp, Some(hello.to)).await?;
     match nonce {
-        Some(nonce) => send_handshake(&mut stream, &(hello, nonce)).await?,
+        Some(nonce) => send_handshake(&mut stream, &(hello, Appendix::own(nonce))).await?,
         None => send_handshake(&mut stream, hello).await?,
     }
     let body = read_handshake(&mut stream).await?;
-    let (knows, nonce) = after_answer(&body);
+    let (knows, appendix) = after_answer(&body);
     match decode_handshake(&body)? {
         Answer::Welcome { node, .. } if node != hello.to => Err(HandshakeError::WrongNode(node)),
         Answer::Welcome { .. } if knows < least_version => Err(HandshakeError::OldProgram(knows)),
-        Answer::Welcome { process, .. } => Ok((stream, (process, nonce))),
+        Answer::Welcome { process, .. } => appendix.check().map(|()| (stream, (process, appendix.nonce))),
         Answer::Reject { code, text } => Err(HandshakeError::Rejected {
             code: Reject::from_code(code),
             text: cut(text, MAX_REASON_BYTES).to_owned(),
@@ -208,6 +208,7 @@ pub(super) async fn run_peer(
         match dialed {
             Ok((address, streams, claim)) => {
                 add(&shared.stats.links_up, 1);
+                *shared.version_refusal.lock().expect("no panic while held") = None;
                 if had_link {
                     add(&shared.stats.reconnects, 1);
                 }
@@ -275,11 +276,16 @@ async fn dial_any(
                     }
                     _ => refusal,
                 };
+                if let Some(why) = error.about_versions() {
+                    let text = format!("node {peer} runs a program that does not fit this one: {why}");
+                    *shared.version_refusal.lock().expect("no panic while held") = Some(text);
+                }
                 if let HandshakeError::Rejected { .. }
                 | HandshakeError::Duplicate
                 | HandshakeError::WrongNode(_)
                 | HandshakeError::Version(_)
                 | HandshakeError::OldProgram(_)
+                | HandshakeError::OtherFingerprint(_)
                 | HandshakeError::Untrusted(_) = error
                 {
                     if let Some(left_out) = shared.dial_log.allow() {

@@ -251,6 +251,8 @@ struct Shared {
     handshakes: Handle,
     /// Programs that do not know this version of the cluster are refused.
     cluster_version: AtomicU32,
+    /// Why the program of a peer and this one do not fit, until the next link comes up.
+    version_refusal: std::sync::Mutex<Option<String>>,
     /// When a peer last said that another process uses this node's id, as [`MonoTime`].
     id_in_use: AtomicU64,
     options: PeerOptions,
@@ -326,6 +328,7 @@ impl Peers {
             security: config.security,
             handshakes: config.handshakes,
             cluster_version: AtomicU32::new(0),
+            version_refusal: Default::default(),
             id_in_use: AtomicU64::new(0),
             options: config.options,
             driver: Box::new(driver),
@@ -421,6 +424,11 @@ impl PeersHandle {
     /// For new connections.
     pub(crate) fn set_cluster_version(&self, version: u32) {
         self.inner.shared.cluster_version.store(version, Ordering::Relaxed);
+    }
+
+    /// A sentence, if a peer and this node have refused each other because of their programs.
+    pub(crate) fn version_refusal(&self) -> Option<String> {
+        self.inner.shared.version_refusal.lock().expect("no panic while held").clone()
     }
 
     pub fn stats(&self) -> &Arc<PeerStats> {

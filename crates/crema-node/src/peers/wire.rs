@@ -8,6 +8,7 @@
 //! The openings agree on a version. A parent process sends the same `Hello` for [`END_REPORT`] when the process that it
 //! describes has ended. The acceptor answers and closes the connection.
 
+use crate::program::Fingerprint;
 use crema_core::{Incarnation, NodeId, Process};
 use crema_gossip::secure::{ChannelError, OpeningError, Versions, read_opening, write_opening};
 use crema_shard::{Channel, Timing};
@@ -119,6 +120,8 @@ pub(super) enum HandshakeError {
     Rejected { code: Option<Reject>, text: String },
     #[error("its program knows version {0} of the cluster, which uses a newer one")]
     OldProgram(u32),
+    #[error("the two programs have different development states of cluster version {0}: run one program on all nodes")]
+    OtherFingerprint(u32),
     #[error("the address belongs to node {0}")]
     WrongNode(NodeId),
     #[error("the streams reached different processes")]
@@ -135,6 +138,19 @@ pub(super) enum HandshakeError {
     OwnSocket,
     #[error("the host name has no address")]
     NoAddress,
+}
+
+impl HandshakeError {
+    /// The reason, if only another program can help.
+    pub(super) fn about_versions(&self) -> Option<String> {
+        match self {
+            HandshakeError::Rejected { code: Some(Reject::Version), text } => Some(text.escape_debug().to_string()),
+            HandshakeError::Version(_) | HandshakeError::OldProgram(_) | HandshakeError::OtherFingerprint(_) => {
+                Some(self.to_string())
+            }
+            _ => None,
+        }
+    }
 }
 
 impl From<ChannelError> for HandshakeError {
@@ -171,16 +187,42 @@ pub(super) async fn read_handshake(from: &mut (impl AsyncRead + Unpin)) -> Resul
     }
 }
 
-/// Appended to [`Answer`]: the newest cluster version that the acceptor's program knows, and its nonce.
-pub(super) fn after_answer(answer: &[u8]) -> (u32, Option<Nonce>) {
+/// What follows a [`Hello`], or the version after an [`Answer`]. Earlier programs send only its beginning, or nothing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Appendix {
+    pub(super) nonce: Option<Nonce>,
+    pub(super) fingerprint: Option<Fingerprint>,
+}
+
+impl Appendix {
+    /// What this program sends.
+    pub(super) fn own(nonce: Nonce) -> impl Serialize {
+        (nonce, Fingerprint::OWN)
+    }
+
+    fn decode(bytes: &[u8]) -> Appendix {
+        let (nonce, rest) = postcard::take_from_bytes(bytes).ok().unzip();
+        Appendix { nonce, fingerprint: rest.and_then(|rest| postcard::from_bytes(rest).ok()) }
+    }
+
+    /// Fails if the two programs would apply the same entries differently.
+    pub(super) fn check(self) -> Result<(), HandshakeError> {
+        let conflict = self.fingerprint.filter(|theirs| theirs.conflicts());
+        conflict.map_or(Ok(()), |theirs| Err(HandshakeError::OtherFingerprint(theirs.version)))
+    }
+}
+
+/// Appended to [`Answer`]: the newest cluster version that the acceptor's program knows, and the appendix.
+pub(super) fn after_answer(answer: &[u8]) -> (u32, Appendix) {
     let rest = postcard::take_from_bytes::<Answer<'_>>(answer).map_or(&[][..], |(_, rest)| rest);
     // The first programs sent neither.
-    postcard::take_from_bytes(rest).map_or((1, None), |(version, rest)| (version, postcard::from_bytes(rest).ok()))
+    let (version, rest) = postcard::take_from_bytes(rest).unwrap_or((1, &[]));
+    (version, Appendix::decode(rest))
 }
 
 /// Appended to [`Hello`].
-pub(super) fn after_hello(hello: &[u8]) -> Option<Nonce> {
-    postcard::from_bytes::<(Hello<'_>, Nonce)>(hello).ok().map(|(_, nonce)| nonce)
+pub(super) fn after_hello(hello: &[u8]) -> Appendix {
+    Appendix::decode(postcard::take_from_bytes::<Hello<'_>>(hello).map_or(&[], |(_, rest)| rest))
 }
 
 pub(super) fn decode_handshake<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, HandshakeError> {

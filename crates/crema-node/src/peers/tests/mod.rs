@@ -4,6 +4,7 @@ mod auth;
 mod boots;
 mod claims;
 mod end_reports;
+mod fingerprints;
 mod flow;
 mod handshake;
 mod links;

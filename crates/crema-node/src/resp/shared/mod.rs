@@ -97,7 +97,7 @@ impl FrontConfig {
             auth_timeout: Duration::from_secs(10),
             node,
             cluster: cluster.into(),
-            version: env!("CARGO_PKG_VERSION").to_owned(),
+            version: crate::program::VERSION.to_owned(),
             started: clock::mono(),
             stats: FrontStats::default(),
             memory: MemoryOptions::default(),
