@@ -29,7 +29,7 @@ pub fn run(args: &[String], out: &mut impl Write) -> std::result::Result<bool, S
     let [old] = args else { return Err("upgrade needs the path of an older program".into()) };
     let old = Path::new(old).canonicalize().map_err(|e| format!("{old}: {e}"))?;
     let result = [Keeps::Memory, Keeps::Disk].into_iter().try_for_each(|keeps| upgrade(&old, keeps, out));
-    Ok(result.inspect_err(|error| _ = writeln!(out, "failed: {error}")).is_ok())
+    Ok(result.inspect_err(Failure::keep_logs).inspect_err(|error| _ = writeln!(out, "failed: {error}")).is_ok())
 }
 
 fn upgrade(old: &Path, keeps: Keeps, out: &mut dyn Write) -> Result<()> {
@@ -57,6 +57,9 @@ impl Upgrade<'_> {
             let name = format!("node {node} runs the {} program", if program == new { "new" } else { "old" });
             self.step(&name, node, |cluster| replace(cluster, node, program))?;
             wait_for_version(&self.cluster, old_version)?;
+            if old_version < CLUSTER_VERSION.into() {
+                expect_reminder(&self.cluster, if node == NODES { "can be used: run" } else { "when all nodes run" })?;
+            }
         }
         self.step(&format!("version {CLUSTER_VERSION} is finalised"), 1, finalize)?;
         let refuses_old = old_version < CLUSTER_VERSION.into();
@@ -173,7 +176,33 @@ fn finalize(cluster: &mut Cluster) -> Result<()> {
     if !status.success() || !text.contains(&format!("uses version {CLUSTER_VERSION}")) {
         return Err(Failure::new(format!("crema upgrade finalize: {status} {text} {error}")));
     }
-    wait_for_version(cluster, CLUSTER_VERSION.into())
+    wait_for_version(cluster, CLUSTER_VERSION.into())?;
+    let status = cluster.client_command("status", 1, &[])?.1;
+    if status.contains("finalize") { Err(Failure::new(format!("an outdated reminder: {status}"))) } else { Ok(()) }
+}
+
+/// Node 1 runs the new program. It must show the version that each node reports itself, and what to do next.
+fn expect_reminder(cluster: &Cluster, reminder: &str) -> Result<()> {
+    eventually("the versions of all nodes, and a reminder", WITHIN, || {
+        let get = |node, path| http::get_json(cluster.addr(node, Use::Http), path);
+        let members = get(1, "/v1/members")?;
+        for node in 1..=NODES {
+            let (own, listed) = (get(node, "/v1/status")?, &members[node as usize - 1]);
+            if ["version", "commit"].iter().any(|field| own[field] != listed[field]) {
+                return Err(Failure::new(format!("node {node} reports {own}, but is listed as {listed}")));
+            }
+        }
+        for command in ["status", "members"] {
+            let output = std::process::Command::new(binary::crema()?)
+                .args([command, "--http-addr", &cluster.addr(1, Use::Http).to_string()])
+                .output()?;
+            let text = String::from_utf8_lossy(&output.stdout);
+            if !text.contains(reminder) || !text.contains("`crema upgrade finalize`") {
+                return Err(Failure::new(format!("crema {command}: {text}")));
+            }
+        }
+        Ok(())
+    })
 }
 
 /// With a data directory, the old program ends. Without one, it only learns the reason from the other nodes.

@@ -43,7 +43,7 @@ pub mod memberlist {
 pub mod admin {
     pub use crate::http::MAX_REQUESTS;
     pub use crate::http::bodies::{
-        DownBody, MemberBody, ReplicaBody, ReplicationLine, ShardBody, StatusBody, VoterBody,
+        DownBody, MemberBody, ProgramBody, ReplicaBody, ReplicationLine, ShardBody, StatusBody, VoterBody,
     };
     pub use crate::http::server::{MAX_WAITING, MAX_WAITING_OF_ONE, REQUEST_TIMEOUT};
     #[doc(hidden)]

@@ -2,8 +2,9 @@
 
 use crate::cli::text::{or_dash, plain, say, table, table_text};
 use crate::cli::{AskArgs, CliError};
-use crate::http::bodies::{MemberBody, ReplicationLine, ShardBody, StatusBody};
+use crate::http::bodies::{MemberBody, ProgramBody, ReplicationLine, ShardBody, StatusBody};
 use crate::http::client::{AdminEndpoint, http_get};
+use crate::program::describe;
 use comfy_table::Cell;
 
 /// Limit for the groups without a leader in `crema status`.
@@ -14,7 +15,8 @@ pub(crate) const MAX_ANSWER_BYTES: usize = 64 * 1024 * 1024;
 
 /// Returns [`CliError::NotReady`] if `status` finds that the node is not ready.
 pub fn ask(command: Ask, args: &AskArgs) -> Result<(), CliError> {
-    let text = fetch(&args.at.endpoint()?, command.path())?;
+    let endpoint = args.at.endpoint()?;
+    let text = fetch(&endpoint, command.path())?;
     if args.json {
         say(text.trim_end());
     }
@@ -34,7 +36,12 @@ pub fn ask(command: Ask, args: &AskArgs) -> Result<(), CliError> {
             return if status.ready { Ok(()) } else { Err(CliError::NotReady) };
         }
         _ if args.json => return Ok(()),
-        Ask::Members => show_members(&serde_json::from_str::<Vec<MemberBody>>(&text).map_err(unreadable)?),
+        Ask::Members => {
+            let members = show_members(&serde_json::from_str::<Vec<MemberBody>>(&text).map_err(unreadable)?);
+            let status: StatusBody =
+                serde_json::from_str(&fetch(&endpoint, Ask::Status.path())?).map_err(unreadable)?;
+            status.upgrade.iter().fold(members, |members, reminder| format!("{members}\n{}", plain(reminder)))
+        }
         Ask::Shards => show_shards(&serde_json::from_str::<Vec<ShardBody>>(&text).map_err(unreadable)?),
     };
     say(table);
@@ -103,8 +110,14 @@ pub(crate) fn show_status(s: &StatusBody) -> String {
         ("replicas", if replication.is_empty() { "-".to_owned() } else { replication }),
         ("meta leader", s.meta_leader.map_or("none known".to_owned(), |n| format!("node {n}"))),
         ("placement epoch", s.epoch.to_string()),
-        ("version", plain(&s.version)),
+        ("version", plain(&describe(&s.version, s.commit.as_deref()))),
     ];
+    let programs = s.programs.iter().enumerate().map(|(i, ProgramBody { version, commit, nodes })| {
+        let (noun, ids) = (if nodes.len() == 1 { "node" } else { "nodes" }, nodes.iter().map(u64::to_string));
+        let line = format!("{} on {noun} {}", describe(version, commit.as_deref()), Vec::from_iter(ids).join(", "));
+        (if i == 0 { "programs" } else { "" }, plain(&line))
+    });
+    let upgrade = s.upgrade.iter().map(|text| ("upgrade", plain(text)));
     let away: Vec<String> = s.away.iter().map(u64::to_string).collect();
     let away = (!away.is_empty()).then(|| {
         let (nodes, them) = if away.len() == 1 { ("node", "it") } else { ("nodes", "them") };
@@ -118,6 +131,8 @@ pub(crate) fn show_status(s: &StatusBody) -> String {
     let more = (more > 0).then(|| ("", format!("and {more} more groups, see --json")));
     let hint = s.down.iter().any(|d| d.lost).then(|| ("", "`crema recover` shows what can be recovered".to_owned()));
     rows.into_iter()
+        .chain(programs)
+        .chain(upgrade)
         .chain(away)
         .chain(moving)
         .chain(notice)
@@ -130,8 +145,9 @@ pub(crate) fn show_status(s: &StatusBody) -> String {
 }
 
 pub(crate) fn show_members(members: &[MemberBody]) -> String {
-    let mut t =
-        table(&["node", "state", "voter", "connected", "raft", "redis", "redis cluster", "http", "metadata"], &[0]);
+    let header =
+        ["node", "state", "voter", "connected", "raft", "redis", "redis cluster", "http", "version", "metadata"];
+    let mut t = table(&header, &[0]);
     for m in members {
         let state = if m.draining { format!("{}, draining", m.state) } else { m.state.clone() };
         let metadata: Vec<_> = m.metadata.iter().map(|(k, v)| format!("{k}={v}")).collect();
@@ -145,6 +161,7 @@ pub(crate) fn show_members(members: &[MemberBody]) -> String {
             or_dash(m.redis_addr.as_ref()),
             or_dash(m.redis_cluster_addr.as_ref()),
             or_dash(m.http_addr.as_ref()),
+            or_dash(m.version.as_ref().map(|version| describe(version, m.commit.as_deref()))),
             metadata.join(" "),
         ];
         t.add_row(cells.iter().map(|text| Cell::new(plain(text))));

@@ -5,6 +5,7 @@ use crate::cli::voters::read;
 use crate::cli::{AskArgs, CliError};
 use crate::http::bodies::UpgradeBody;
 use crate::http::client::http_request;
+use crate::observe::upgrade::next_step;
 use clap::Subcommand;
 use comfy_table::Cell;
 use std::time::Duration;
@@ -42,12 +43,7 @@ fn show(upgrade: &UpgradeBody) -> String {
         t.add_row([&node.node_id.to_string(), &node.knows.to_string(), connected].map(Cell::new));
     }
     let newest = nodes.iter().map(|node| node.knows).max().unwrap_or(*cluster_version);
-    let next = if known_by_all > cluster_version {
-        format!("Version {known_by_all} can be used: run `crema upgrade finalize`. Until then, nodes can go back.")
-    } else if newest > *cluster_version {
-        format!("Version {newest} can be used when all nodes run a program that knows it.")
-    } else {
-        "There is nothing to finalise.".to_owned()
-    };
+    let next = next_step(*cluster_version, *known_by_all, newest);
+    let next = next.as_deref().unwrap_or("There is nothing to finalise.");
     format!("The cluster uses version {cluster_version}.\n{}\n{next}", table_text(&t))
 }

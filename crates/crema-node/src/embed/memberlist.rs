@@ -522,6 +522,8 @@ mod tests {
             redis_addr: None,
             redis_cluster_addr: None,
             http_addr: None,
+            version: None,
+            commit: None,
         }
     }
 

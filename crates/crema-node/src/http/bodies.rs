@@ -67,6 +67,26 @@ pub struct StatusBody {
     pub down: Vec<DownBody>,
     /// Of the program.
     pub version: String,
+    /// Of the program. Null before 0.2.0.
+    #[serde(default)]
+    pub commit: Option<String>,
+    /// The programs of all connected nodes, as far as they have reported them.
+    #[serde(default)]
+    pub programs: Vec<ProgramBody>,
+    /// What to do about an upgrade that is not finalised.
+    #[serde(default)]
+    pub upgrade: Option<String>,
+}
+
+/// The nodes that run one program.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ProgramBody {
+    /// Such as `0.2.0`.
+    pub version: String,
+    /// Null before 0.2.0.
+    pub commit: Option<String>,
+    /// Their ids.
+    pub nodes: Vec<u64>,
 }
 
 /// A group without a leader.
@@ -152,6 +172,12 @@ pub struct MemberBody {
     pub redis_cluster_addr: Option<String>,
     /// The address of its HTTP API.
     pub http_addr: Option<String>,
+    /// Of its program. Null without a recent report of the node.
+    #[serde(default)]
+    pub version: Option<String>,
+    /// Of its program. Also null before 0.2.0.
+    #[serde(default)]
+    pub commit: Option<String>,
 }
 
 /// An element of `GET /v1/shards`, as the queried node sees it.

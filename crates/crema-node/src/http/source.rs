@@ -2,9 +2,11 @@
 
 use crate::driver::Recover;
 use crate::driver::reshape::{Decided, Unchanged};
-use crate::http::bodies::{GossipMember, MemberBody, StatusBody, away, down, moving, notice, replication};
+use crate::http::bodies::{GossipMember, MemberBody, ProgramBody, StatusBody, away, down, moving, notice, replication};
 use crate::http::metrics::Format;
 use crate::observe::cluster::Cluster;
+use crate::observe::upgrade;
+use crate::program;
 use axum::extract::State;
 use crema_core::NodeId;
 use crema_shard::{HostStatus, RecoverResult, RoutingView, VoterResult};
@@ -101,15 +103,36 @@ pub(crate) fn status_body(source: &dyn AdminSource) -> StatusBody {
         notice: notice(&view),
         recovered_at_ms: view.recovery.map(|r| r.at.0),
         down: down(&view),
-        version: env!("CARGO_PKG_VERSION").to_owned(),
+        version: program::VERSION.to_owned(),
+        commit: Some(program::COMMIT.to_owned()),
+        programs: programs(source),
+        upgrade: upgrade::reminder(&view),
     }
 }
 
-pub(crate) fn members_body(source: &dyn AdminSource) -> Vec<MemberBody> {
-    list_members(&source.view(), source.facts(), source.members(), source.draining())
+fn programs(source: &dyn AdminSource) -> Vec<ProgramBody> {
+    let mut nodes: BTreeMap<_, Vec<u64>> = BTreeMap::new();
+    for MemberBody { node_id, version, commit, .. } in members_body(source) {
+        if let Some(version) = version {
+            nodes.entry((version, commit)).or_default().push(node_id);
+        }
+    }
+    nodes.into_iter().map(|((version, commit), nodes)| ProgramBody { version, commit, nodes }).collect()
 }
 
-/// `draining` is about this node.
+pub(crate) fn members_body(source: &dyn AdminSource) -> Vec<MemberBody> {
+    let mut members = list_members(&source.view(), source.facts(), source.members(), source.draining());
+    let cluster = source.cluster();
+    let cluster = cluster.borrow();
+    for member in &mut members {
+        if let Some((version, commit)) = cluster.program(NodeId(member.node_id)) {
+            (member.version, member.commit) = (Some(version.to_owned()), commit.map(str::to_owned));
+        }
+    }
+    members
+}
+
+/// `draining` is about this node. Only this node has a version and a commit.
 pub(crate) fn list_members(
     view: &RoutingView,
     facts: &Facts,
@@ -162,6 +185,8 @@ pub(crate) fn list_members(
                 .and_then(|m| m.redis_cluster_addr.clone())
                 .or_else(|| from_route(|a| &a.redis_cluster)),
             http_addr: known.and_then(|m| m.http_addr.clone()).or_else(|| from_route(|a| &a.http)),
+            version: this.then(|| program::VERSION.to_owned()),
+            commit: this.then(|| program::COMMIT.to_owned()),
         }
     };
     ids.into_iter().map(member).collect()

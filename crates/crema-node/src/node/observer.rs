@@ -252,6 +252,7 @@ impl Observer {
             scripts: status.wide.scripts.iter().map(row_of_script).collect(),
         };
         Report {
+            commit: Some(crate::program::COMMIT.to_owned()),
             wide,
             keys: count_keys(view, |shard| shard.leader == Some(view.this)),
             load: load.with_percentiles(&latency),

@@ -3,6 +3,7 @@
 use super::overview::*;
 use super::problems::{self, CLOCK_SKEW, KINDS, NOT_READY, Problems, counted, is_live};
 use super::report::{Report, type_rows};
+use super::upgrade;
 use crema_core::{MonoTime, NodeId, Now, ShardId};
 use crema_shard::histogram::Histogram;
 use crema_shard::{RoutingView, Standing};
@@ -138,6 +139,11 @@ impl Cluster {
         self.history.iter().copied().collect()
     }
 
+    /// The version and the commit of a node's program, if the node has reported them recently.
+    pub(crate) fn program(&self, node: NodeId) -> Option<(&str, Option<&str>)> {
+        self.reports.get(&node).map(|report| (report.process.version.as_str(), report.commit.as_deref()))
+    }
+
     /// The problems that this node has found, for its metrics.
     pub(crate) fn found_here(&self) -> Vec<Problem> {
         let own = self.reports.get(&self.view.this).into_iter().flat_map(|report| report.problems.clone());
@@ -167,6 +173,7 @@ impl Cluster {
             hot_keys: self.hot_keys(),
             wide: self.wide(),
             last_backup_ms: self.reports.values().filter_map(|report| report.last_backup_ms).max(),
+            upgrade: upgrade::reminder(&self.view),
             events: self.events.clone(),
         }
     }
@@ -216,6 +223,7 @@ impl Cluster {
                 load: report.map(|report| report.load),
                 process: report.map(|report| report.process.clone()),
                 blocked_clients: report.and_then(|report| Some(report.appendix?.blocked_clients)),
+                commit: report.and_then(|report| report.commit.clone()),
             };
             (node, row)
         };

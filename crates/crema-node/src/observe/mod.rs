@@ -16,6 +16,7 @@ pub(crate) mod report;
 pub(crate) mod stopping;
 #[cfg(test)]
 mod tests;
+pub(crate) mod upgrade;
 
 use crate::clock;
 use crema_shard::histogram::{BUCKETS, Histogram};

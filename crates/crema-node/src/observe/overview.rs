@@ -31,6 +31,9 @@ pub(crate) struct Overview {
     /// When the newest successful backup of the running nodes began. Null without one.
     #[serde(default)]
     pub last_backup_ms: Option<u64>,
+    /// What to do about an upgrade that is not finalised. Commands are in backticks.
+    #[serde(default)]
+    pub upgrade: Option<String>,
     /// The newest first.
     pub events: Vec<Event>,
 }
@@ -84,6 +87,9 @@ pub(crate) struct NodeRow {
     pub process: Option<Process>,
     /// Clients that wait in a command such as `BLPOP`. Also null if the node runs an older program.
     pub blocked_clients: Option<u64>,
+    /// Of its program. Also null before 0.2.0.
+    #[serde(default)]
+    pub commit: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

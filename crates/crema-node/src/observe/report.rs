@@ -39,6 +39,9 @@ pub(crate) struct Report {
     /// When its last successful backup began. It follows `keys`.
     #[serde(skip)]
     pub last_backup_ms: Option<u64>,
+    /// Of its program. It follows `last_backup_ms`.
+    #[serde(skip)]
+    pub commit: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
@@ -63,7 +66,7 @@ impl Report {
         let mut out = vec![VERSION];
         crema_core::wire::put(&mut out, self);
         self.appendix.iter().for_each(|appendix| {
-            crema_core::wire::put(&mut out, &(appendix, &self.wide, &self.keys, self.last_backup_ms))
+            crema_core::wire::put(&mut out, &(appendix, &self.wide, &self.keys, self.last_backup_ms, &self.commit))
         });
         out.into()
     }
@@ -73,7 +76,9 @@ impl Report {
         let (appendix, rest) = postcard::take_from_bytes(rest).ok().unzip();
         let (wide, rest) = rest.and_then(|rest| postcard::take_from_bytes(rest).ok()).unwrap_or_default();
         let (keys, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
-        Some(Report { appendix, wide, keys, last_backup_ms: postcard::from_bytes(rest).unwrap_or_default(), ..report })
+        let (last_backup_ms, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
+        let commit = postcard::from_bytes(rest).unwrap_or_default();
+        Some(Report { appendix, wide, keys, last_backup_ms, commit, ..report })
     }
 }
 

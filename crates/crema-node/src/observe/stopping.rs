@@ -55,6 +55,7 @@ mod tests {
     /// Asks node 1, in a cluster with one shard. Nodes that are down count as missing, too.
     fn reason(states: &[NodeState], replicas: &[u64], missing: &[u64]) -> Option<String> {
         let node = |(node_id, state): (u64, &NodeState)| NodeRow {
+            commit: None,
             node_id,
             state: *state,
             voter: true,

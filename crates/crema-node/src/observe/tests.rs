@@ -148,3 +148,27 @@ fn types_are_added_up_and_reports_of_older_programs_still_count() {
     assert_eq!(types[1], TypeRow { name: "list".into(), keys: 4, bytes: 200 });
     assert_eq!((nodes[1].blocked_clients, nodes[2].blocked_clients, nodes[2].load.is_some()), (Some(7), None, true));
 }
+
+#[test]
+fn the_overview_names_each_commit_and_reminds_of_an_open_upgrade() {
+    let reminder = |finalised, known: [u32; 3]| {
+        let common_version = known.into_iter().min().unwrap();
+        let mut view = RoutingView { cluster_version: finalised, common_version, ..three_shards() };
+        view.nodes.values_mut().zip(known).for_each(|(node, known)| node.addrs.version = known);
+        Cluster::new("test".into(), Arc::new(view)).overview().upgrade
+    };
+    assert_eq!(reminder(15, [15; 3]), None);
+    assert!(reminder(15, [15, 16, 15]).unwrap().starts_with("Version 16 can be used when all nodes run"));
+    assert!(reminder(15, [16; 3]).unwrap().starts_with("Version 16 can be used: run `crema upgrade finalize`"));
+    assert_eq!(reminder(16, [16; 3]), None);
+
+    let appendix = Some(Appendix { types: TypeTotals([(0, 0); 6]), blocked_clients: 0 });
+    let new = Report { appendix, last_backup_ms: Some(7), commit: Some("abc".into()), ..Report::default() }.encode();
+    // That of `b0eba44a` ends before the commit.
+    let reports = [&new[..], &new[..new.len() - 5]].map(|bytes| Report::decode(bytes).unwrap());
+    assert_eq!(reports[1].last_backup_ms, Some(7));
+    let mut cluster = healthy();
+    cluster.set_reports((1..).map(NodeId).zip(reports).collect(), 0, at(1000));
+    let commits = Vec::from_iter(cluster.overview().nodes.into_iter().map(|node| node.commit));
+    assert_eq!(commits, [Some("abc".to_owned()), None, None]);
+}

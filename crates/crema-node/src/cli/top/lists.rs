@@ -154,7 +154,7 @@ pub(super) fn processes(overview: &Overview, width: u16) -> Lines {
         let process = node.process.as_ref()?;
         Some([
             node_id(node.node_id),
-            text(&process.version),
+            text(crate::program::describe(&process.version, node.commit.as_deref())),
             text(seconds(process.uptime_s)),
             text(if node.voter { "yes" } else { "no" }),
             text(count(process.connections)),

@@ -28,6 +28,7 @@ pub(in crate::cli) fn example(shards: u32, n: u64, word: &str) -> Overview {
         replicas: shards,
         load: Some(total),
         blocked_clients: Some(n),
+        commit: Some(format!("abc{word}")),
         process: Some(Process { version: format!("9.8.7{word}"), ..Process::default() }),
     };
     let load = ShardLoad { keys: n, bytes: n, requests_per_s: n, lag_entries: n };
@@ -46,6 +47,7 @@ pub(in crate::cli) fn example(shards: u32, n: u64, word: &str) -> Overview {
         slow_commands: vec![SlowCommand { at_ms: 1, node_id: 1, duration_us: n, command, client: word.to_owned() }],
         wide: Default::default(),
         last_backup_ms: None,
+        upgrade: None,
         hot_keys: vec![HotKey { db: 0, key: format!("cart:7{word}"), slot: 1, commands_per_s: n }],
         events: vec![overview::Event { at_ms: 1, kind: EventKind::Node, text: format!("Node 3 has joined{word}") }],
     }

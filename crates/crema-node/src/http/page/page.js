@@ -160,13 +160,15 @@ function health() {
     return ["unknown", "Health unknown", reason(what, action, note)];
   }
   if (!overview) return ["unknown", "Connecting", html("li", {}, "Waiting for the first report of the node.")];
+  const upgrade = overview.upgrade && reason("An upgrade is not finalised.", overview.upgrade);
   if (overview.problems.length === 0) {
     if (overview.shards.length === 0) return ["unknown", "Starting", html("li", {}, "This node joins its cluster.")];
-    return ["good", "Healthy", html("li", {}, "No node reports a problem. There is nothing to do.")];
+    return ["good", "Healthy", upgrade || html("li", {}, "No node reports a problem. There is nothing to do.")];
   }
   const reasons = overview.problems.map(({ what, action, since_ms, kind }) =>
     reason(what, action, ["Since ", time(since_ms), ` · More in docs/troubleshooting/${kind}.md`]),
   );
+  reasons.push(upgrade);
   const critical = overview.problems.some((problem) => problem.critical);
   return critical ? ["critical", "Commands are failing", reasons] : ["warning", "Needs attention", reasons];
 }
@@ -393,6 +395,10 @@ function storageCell({ on_disk, sync_us }) {
   return [on_disk ? "Disk" : "Memory", sync_us !== null && small(`sync ${micros(sync_us)}`)];
 }
 
+function versionCell({ process, commit }) {
+  return [process.version, commit && small(commit), small(`up ${age(process.uptime_s)}`)];
+}
+
 function showNodes() {
   const ofLoad = (cell) => (node) => node.load && cell(node.load);
   const ofProcess = (cell) => (node) => node.process && cell(node.process);
@@ -402,7 +408,7 @@ function showNodes() {
     ["Node", "", (node) => [swatch(nodeColour(node.node_id)), bold(`Node ${node.node_id}`), small(node.redis_addr)]],
     ["State", "", (node) => badge(...(NODE_STATES[node.state] ?? ["unknown", node.state]))],
     ["Zone", "", (node) => node.zone],
-    ["Version", "", ofProcess(({ version, uptime_s }) => [version, small(`up ${age(uptime_s)}`)])],
+    ["Version", "", (node) => node.process && versionCell(node)],
     ["Storage", "", ofProcess(storageCell)],
     ["Leaders", "number", (node) => [whole(node.leaders), replicas(node)]],
     ["Commands/s", "number", ofLoad((load) => [whole(load.commands_per_s), small("errors: ", load.errors_per_s)])],
