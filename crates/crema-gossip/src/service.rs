@@ -37,7 +37,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::net::TcpListener;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, timeout, timeout_at};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, timeout};
 
 mod seeding;
 
@@ -62,6 +62,8 @@ const GOODBYE_SPREADERS: usize = 3;
 const LEAVE_TIMEOUT: Duration = Duration::from_millis(500);
 /// For the first confirmation of a live peer. Without any, all nodes would report a failure.
 const FIRST_CONFIRMATION: Duration = Duration::from_millis(1500);
+/// A stall during a goodbye uses up this much of its time.
+const GOODBYE_STEP: Duration = Duration::from_millis(100);
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Why an operation failed.
@@ -351,12 +353,19 @@ impl Gossip {
     }
 
     /// Says goodbye and stops, so that peers report this node as left, not as failed. Waits at most two seconds for
-    /// confirmations, and half a second after the first one.
+    /// confirmations, and half a second after the first one. A stall of this process does not count.
     pub async fn leave(&self) {
         // Covers a blocked chitchat, which `say_goodbye` does not.
         let limit = FIRST_CONFIRMATION + 2 * LEAVE_TIMEOUT;
-        if self.health() && timeout(limit, self.shared.say_goodbye()).await.is_err() {
-            tracing::warn!(node = %self.shared.this, "gossip: goodbye timed out; peers may report this node as failed");
+        if self.health() {
+            tokio::select! {
+                biased;
+                () = self.shared.say_goodbye() => {}
+                () = sleep_without_stalls(limit) => {
+                    let node = self.shared.this;
+                    tracing::warn!(%node, "gossip: goodbye timed out; peers may report this node as failed");
+                }
+            }
         }
         self.shutdown().await;
     }
@@ -469,7 +478,8 @@ impl Shared {
         for peer in order.iter().take(GOODBYE_SPREADERS) {
             let _ = self.handle.gossip(*peer);
         }
-        let mut deadline = Instant::now() + if required.is_empty() { LEAVE_TIMEOUT } else { FIRST_CONFIRMATION };
+        let limit = sleep_without_stalls(if required.is_empty() { LEAVE_TIMEOUT } else { FIRST_CONFIRMATION });
+        tokio::pin!(limit);
         let (mut waiting, mut open, mut missing) = (order.into_iter(), JoinSet::new(), required.clone());
         loop {
             while open.len() < GOODBYES_AT_ONCE
@@ -483,18 +493,20 @@ impl Shared {
                     peer
                 });
             }
-            match timeout_at(deadline, open.join_next()).await {
-                Ok(Some(Ok(peer))) => {
-                    if missing.remove(&peer) && missing.len() + 1 == required.len() {
-                        deadline = Instant::now() + LEAVE_TIMEOUT;
+            let all_confirmed = open.is_empty();
+            if all_confirmed && required.is_empty() {
+                break;
+            }
+            tokio::select! {
+                biased;
+                Some(confirmed) = open.join_next() => {
+                    if confirmed.is_ok_and(|peer| missing.remove(&peer)) && missing.len() + 1 == required.len() {
+                        limit.set(sleep_without_stalls(LEAVE_TIMEOUT));
                     }
                 }
-                Ok(Some(Err(_))) => {}
-                Ok(None) | Err(_) => break,
+                () = until(&mut spread, true), if all_confirmed => break,
+                () = &mut limit => break,
             }
-        }
-        if !required.is_empty() {
-            let _ = timeout_at(deadline, spread.wait_for(|spread| *spread)).await;
         }
         let missing = missing.len();
         self.goodbyes_confirmed.store((required.len() - missing) as u64, Ordering::Relaxed);
@@ -842,6 +854,13 @@ fn read_claims(state: &NodeState, upto: u64, counted_upto: u64) -> (Vec<LeaderCl
         }
     }
     (claims, malformed)
+}
+
+/// With a deadline, a node that stalls in its goodbye would stop without one, and peers would report it as failed.
+async fn sleep_without_stalls(time: Duration) {
+    for _ in 0..time.as_millis().div_ceil(GOODBYE_STEP.as_millis()) {
+        sleep(GOODBYE_STEP).await;
+    }
 }
 
 async fn until(watched: &mut watch::Receiver<bool>, value: bool) {
