@@ -6,19 +6,19 @@ use crate::inspect::tests::{any_message, messages_that_make_chitchat_panic};
 use crate::secure::keys::{ClusterKey, KeyRing};
 use crate::secure::{Credentials, Security};
 use crate::service::Gossip;
-use crate::testing::{FakeDns, Rng, TIMEOUT, all_see, config, eventually, start, state};
+use crate::testing::{FakeDns, PATIENCE, Rng, all_see, config, eventually, pace_clock, start, state};
 use crate::transport::{Filter, Hooks, RawPeer};
 use crate::view::{MemberEvent, MemberState};
 use crema_core::{Epoch, NodeId, ShardId, Term};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, advance, sleep, timeout};
 
 fn key(byte: u8) -> ClusterKey {
     let mut bytes = [byte; 32];
@@ -50,11 +50,12 @@ fn lossy(percent: u64) -> Hooks {
 }
 
 async fn start_with(config: GossipConfig, hooks: Hooks) -> Gossip {
-    timeout(TIMEOUT, Gossip::start_with(config, hooks)).await.expect("gossip starts").unwrap()
+    timeout(PATIENCE, Gossip::start_with(config, hooks)).await.expect("gossip starts").unwrap()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn nodes_with_keys_connect_and_leave() {
+    pace_clock();
     let mut zoned = keyed(1, &[]);
     zoned.metadata.insert("zone".into(), "a".into());
     let a = Gossip::start(zoned).await.unwrap();
@@ -72,8 +73,9 @@ async fn nodes_with_keys_connect_and_leave() {
     assert_eq!(a.members().len(), 3);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_goodbye_reaches_nodes_through_others() {
+    pace_clock();
     let a = start(1, &[]).await;
     let b = start(2, &[a.addr()]).await;
     let unreachable = b.addr();
@@ -84,8 +86,9 @@ async fn a_goodbye_reaches_nodes_through_others() {
     eventually("the node has left", || state(&b, 3) == Some(MemberState::Left)).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn nodes_of_other_clusters_or_keys_are_refused() {
+    pace_clock();
     let a = Gossip::start(keyed(1, &[])).await.unwrap();
     let open = start(5, &[]).await;
     let other_cluster = |node, seeds: &[SocketAddr]| GossipConfig { cluster: "other".into(), ..config(node, seeds) };
@@ -106,8 +109,9 @@ async fn nodes_of_other_clusters_or_keys_are_refused() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn refusals_are_counted_by_their_reason() {
+    pace_clock();
     let secure = Gossip::start(keyed(1, &[])).await.unwrap();
     let open = start(2, &[]).await;
     type Count = fn(crate::Refusals) -> u64;
@@ -147,7 +151,7 @@ async fn gossip_continues_after_invalid_connections() {
             bytes.extend((0..rng.below(300)).map(|_| rng.next() as u8));
             let _ = stream.write_all(&bytes).await;
             let _ = stream.shutdown().await;
-            let end = timeout(TIMEOUT, stream.read_to_end(&mut Vec::new())).await;
+            let end = timeout(PATIENCE, stream.read_to_end(&mut Vec::new())).await;
             end.expect("the connection is closed").ok();
         }
         b.publish_leaders(&[(ShardId(1), Term(1), Epoch(1))]);
@@ -156,8 +160,9 @@ async fn gossip_continues_after_invalid_connections() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn messages_that_make_chitchat_panic_are_rejected_and_counted() {
+    pace_clock();
     let a = start(1, &[]).await;
     let b = start(2, &[a.addr()]).await;
     all_see(&[&a, &b], &[1, 2]).await;
@@ -173,8 +178,9 @@ async fn messages_that_make_chitchat_panic_are_rejected_and_counted() {
 }
 
 /// Without inspection, each of these messages must cause a panic.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn gossip_reports_a_panic_of_chitchat_and_can_restart() {
+    pace_clock();
     let b = start(2, &[]).await;
     let mut restart_config = config(1, &[b.addr()]);
     for (what, message) in messages_that_make_chitchat_panic(&b) {
@@ -183,18 +189,19 @@ async fn gossip_reports_a_panic_of_chitchat_and_can_restart() {
         all_see(&[&a, &b], &[1, 2]).await;
         let (mut health, mut events) = (a.health_watch(), a.events());
         RawPeer::connect(a.addr(), &config(1, &[]).cluster).await.send(&message).await;
-        timeout(TIMEOUT, health.wait_for(|healthy| !healthy)).await.expect(what).unwrap();
+        timeout(PATIENCE, health.wait_for(|healthy| !healthy)).await.expect(what).unwrap();
         let end = async { while events.recv().await.is_some() {} };
-        timeout(TIMEOUT, end).await.expect("event receivers end");
-        timeout(TIMEOUT, a.shutdown()).await.expect("shutdown returns");
+        timeout(PATIENCE, end).await.expect("event receivers end");
+        timeout(PATIENCE, a.shutdown()).await.expect("shutdown returns");
     }
     let a = start_with(restart_config, Hooks::default()).await;
     all_see(&[&a, &b], &[1, 2]).await;
 }
 
 /// Such messages may contain false information, but must not stop gossip.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn gossip_continues_after_damaged_messages_without_keys() {
+    pace_clock();
     // Limited, because each message may add a generation to the digest.
     const DAMAGED: u32 = 3_000;
     let captured = Arc::new(Mutex::new(Vec::new()));
@@ -247,12 +254,13 @@ async fn gossip_continues_after_damaged_messages_without_keys() {
 }
 
 /// Old messages must not arrive in a burst when a stalled connection continues.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_peer_that_does_not_answer_gets_one_message_for_each_connection() {
+    pace_clock();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let a = start(1, &[listener.local_addr().unwrap()]).await;
     for _ in 0..2 {
-        let mut silent = timeout(TIMEOUT, RawPeer::accept(&listener)).await.expect("it is dialed");
+        let mut silent = timeout(PATIENCE, RawPeer::accept(&listener)).await.expect("it is dialed");
         let messages = async {
             let mut count = 0;
             while silent.read().await.is_some() {
@@ -260,21 +268,23 @@ async fn a_peer_that_does_not_answer_gets_one_message_for_each_connection() {
             }
             count
         };
-        assert_eq!(timeout(TIMEOUT, messages).await.expect("the connection is closed"), 1);
+        assert_eq!(timeout(PATIENCE, messages).await.expect("the connection is closed"), 1);
     }
     assert!(a.health());
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn nodes_leave_without_failures_at_twenty_percent_loss() {
+    pace_clock();
     let (confirmed, unconfirmed) = join_and_leave(25, 4, || lossy(20)).await;
     eprintln!("goodbyes: {confirmed} confirmed, {unconfirmed} not");
     // Peers that leave at the same time may stop before they confirm.
     assert!(confirmed >= 200, "{confirmed} confirmed, {unconfirmed} not");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_goodbye_outlasts_a_short_loss_of_all_messages() {
+    pace_clock();
     let lost_until = Arc::new(Mutex::new(Instant::now()));
     let until = lost_until.clone();
     let a = Gossip::start(keyed(1, &[])).await.unwrap();
@@ -285,9 +295,47 @@ async fn a_goodbye_outlasts_a_short_loss_of_all_messages() {
     assert_eq!(b.stats().goodbyes_confirmed, 1);
 }
 
+/// Two nodes that see each other. The flag makes the second one lose all that it sends.
+async fn pair_with_switch() -> (Gossip, Gossip, Arc<AtomicBool>) {
+    let is_cut = Arc::new(AtomicBool::new(false));
+    let cut = is_cut.clone();
+    let a = Gossip::start(keyed(1, &[])).await.unwrap();
+    let b = start_with(keyed(2, &[a.addr()]), filter(move |_, _| !cut.load(Ordering::Relaxed))).await;
+    all_see(&[&a, &b], &[1, 2]).await;
+    (a, b, is_cut)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_goodbye_outlasts_a_stall_of_the_process() {
+    pace_clock();
+    let (a, b, is_cut) = pair_with_switch().await;
+    is_cut.store(true, Ordering::Relaxed);
+    let stall = async {
+        sleep(Duration::from_millis(10)).await;
+        advance(Duration::from_secs(3)).await;
+        sleep(Duration::from_millis(10)).await;
+        is_cut.store(false, Ordering::Relaxed);
+    };
+    tokio::join!(b.leave(), stall);
+    assert_eq!(b.stats().goodbyes_confirmed, 1);
+    eventually("the node has left", || state(&a, 2) == Some(MemberState::Left)).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_goodbye_without_any_confirmation_ends_in_time() {
+    pace_clock();
+    let (_a, b, is_cut) = pair_with_switch().await;
+    is_cut.store(true, Ordering::Relaxed);
+    let began = Instant::now();
+    b.leave().await;
+    assert!((1_500..1_600).contains(&began.elapsed().as_millis()), "{:?}", began.elapsed());
+    assert_eq!((b.stats().goodbyes_confirmed, b.stats().goodbyes_unconfirmed), (0, 1));
+}
+
 /// Other nodes still know the address of the first start, so the second one dials itself.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_restarted_node_does_not_talk_to_itself() {
+    pace_clock();
     let first = Gossip::start(keyed(1, &[])).await.unwrap();
     let addr = first.addr();
     let other = Gossip::start(keyed(2, &[addr])).await.unwrap();
@@ -305,8 +353,9 @@ async fn a_restarted_node_does_not_talk_to_itself() {
     assert_eq!(second.stats().conflicts, 0);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_key_rotation_under_traffic_makes_no_node_suspect() {
+    pace_clock();
     let configs = [keyed(1, &[]), keyed(2, &[]), keyed(3, &[])];
     let security = configs.each_ref().map(|config| config.security.clone());
     let [one, two, three] = configs;
@@ -364,8 +413,9 @@ async fn a_new_node_gets_four_thousand_claims() {
     eventually("the new node has all claims", || c.tracker().entries().len() == SHARDS as usize).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn silent_connections_do_not_keep_nodes_out() {
+    pace_clock();
     let a = Gossip::start(keyed(1, &[])).await.unwrap();
     let mut silent = Vec::new();
     for _ in 0..200 {
@@ -374,7 +424,7 @@ async fn silent_connections_do_not_keep_nodes_out() {
     let b = Gossip::start(keyed(2, &[a.addr()])).await.unwrap();
     all_see(&[&a, &b], &[1, 2]).await;
     for mut stream in silent {
-        let end = timeout(TIMEOUT, stream.read(&mut [0; 1])).await.expect("the connection is closed");
+        let end = timeout(PATIENCE, stream.read(&mut [0; 1])).await.expect("the connection is closed");
         assert!(matches!(end, Ok(0) | Err(_)));
     }
     b.leave().await;
@@ -405,7 +455,7 @@ async fn join_and_leave(batches: u64, batch: u64, hooks: impl Fn() -> Hooks) -> 
             leaving.spawn(async move {
                 assert!(joiner.health(), "gossip of {id} has stopped");
                 let started = Instant::now();
-                timeout(TIMEOUT, joiner.leave()).await.expect("leave returns");
+                timeout(PATIENCE, joiner.leave()).await.expect("leave returns");
                 (joiner.stats(), format!("{id} left within {:?}: {:?}", started.elapsed(), joiner.stats()))
             });
         }
@@ -418,7 +468,7 @@ async fn join_and_leave(batches: u64, batch: u64, hooks: impl Fn() -> Hooks) -> 
         for events in &mut events {
             let mut missing: BTreeSet<NodeId> = ids.iter().map(|id| NodeId(*id)).collect();
             while !missing.is_empty() {
-                match timeout(TIMEOUT, events.recv()).await.expect("an event for each leave").unwrap() {
+                match timeout(PATIENCE, events.recv()).await.expect("an event for each leave").unwrap() {
                     MemberEvent::Leave { node } => drop(missing.remove(&node)),
                     MemberEvent::Failed { node } => {
                         let views = observers.map(|g| (state(g, node.0), g.stats()));
@@ -436,42 +486,46 @@ async fn join_and_leave(batches: u64, batch: u64, hooks: impl Fn() -> Hooks) -> 
     (confirmed, unconfirmed)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stalling_observer_reports_no_failures() {
+/// The observer has a runtime of its own. The runtimes take turns on one thread, and a stall is a series of lost turns.
+#[test]
+fn a_stalling_observer_reports_no_failures() {
     const STALLS: u32 = 6;
+    const TURN: Duration = Duration::from_millis(10);
     // A running node would report another as failed after about 0.9 s.
     const STALL: Duration = Duration::from_millis(1_200);
-    let quick = |node, seeds: &[SocketAddr]| GossipConfig { dead_ticks: 10, ..keyed(node, seeds) };
-    let a = start_with(quick(1, &[]), Hooks::default()).await;
-    let b = start_with(quick(2, &[a.addr()]), Hooks::default()).await;
-    let mut others = [a.events(), b.events()];
-    let config = quick(3, &[a.addr()]);
-    // If this thread sleeps, all tasks of the node stop.
-    let observer = std::thread::spawn(move || {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        runtime.block_on(async {
-            let observer = start_with(config, Hooks::default()).await;
-            let mut events = observer.events();
-            for _ in 0..STALLS {
-                all_see(&[&observer], &[1, 2]).await;
-                std::thread::sleep(STALL);
-                let received = observer.stats().received_messages;
-                eventually("the observer receives messages again", || {
-                    observer.stats().received_messages > received + 20
-                })
-                .await;
-            }
-            all_see(&[&observer], &[1, 2]).await;
-            std::iter::from_fn(|| events.try_recv()).collect::<Vec<_>>()
-        })
+    let [of_others, of_observer] = [(); 2].map(|()| {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
+        runtime.block_on(async { pace_clock() });
+        runtime
     });
-    let events = tokio::task::spawn_blocking(|| observer.join()).await.unwrap().unwrap();
+    let run_until = |runtimes: &[&tokio::runtime::Runtime], what: &str, holds: &dyn Fn(Duration) -> bool| {
+        let mut passed = Duration::ZERO;
+        while !holds(passed) {
+            assert!(passed < PATIENCE, "timed out: {what}");
+            runtimes.iter().for_each(|runtime| runtime.block_on(async { sleep(TURN).await }));
+            passed += TURN;
+        }
+        passed
+    };
+    let quick = |node, seeds: &[SocketAddr]| Gossip::start(GossipConfig { dead_ticks: 10, ..keyed(node, seeds) });
+    let a = of_others.block_on(quick(1, &[])).unwrap();
+    let b = of_others.block_on(quick(2, &[a.addr()])).unwrap();
+    let observer = of_observer.block_on(quick(3, &[a.addr()])).unwrap();
+    let mut events = observer.events();
+    let both = [&of_others, &of_observer];
+    let all_alive = |_| [&a, &b, &observer].iter().all(|g| (1..=3).all(|n| state(g, n) == Some(MemberState::Alive)));
+    run_until(&both, "all see each other alive", &all_alive);
+    for _ in 0..STALLS {
+        let is_long_enough = |passed| passed >= STALL && state(&a, 3) == Some(MemberState::Dead);
+        of_observer.block_on(advance(run_until(&[&of_others], "the observer is reported as failed", &is_long_enough)));
+        let received = || observer.stats().received_messages;
+        let before = received();
+        run_until(&both, "the observer receives messages again", &|_| received() > before + 20);
+        run_until(&both, "all see each other alive again", &all_alive);
+    }
+    let events: Vec<_> = std::iter::from_fn(|| events.try_recv()).collect();
     assert!(events.iter().all(|event| matches!(event, MemberEvent::Join { .. })), "{events:?}");
     assert_eq!(events.len(), 3, "{events:?}");
-    // The stall was long enough.
-    let failed = MemberEvent::Failed { node: NodeId(3) };
-    let events: Vec<_> = others.iter_mut().flat_map(|events| std::iter::from_fn(|| events.try_recv())).collect();
-    assert!(events.contains(&failed), "{events:?}");
 }
 
 #[tokio::test]
@@ -484,8 +538,9 @@ async fn an_error_names_a_port_in_use_for_tcp() {
     assert!(message.contains(&addr.to_string()) && message.contains("TCP"), "{message}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_new_node_finds_the_cluster_by_srv_records() {
+    pace_clock();
     const NAME: &str = "_crema._tcp.example";
     let dns = FakeDns::start().await;
     let hooks = || Hooks { dns: Some(dns.addr), resolve_period: Some(Duration::from_millis(100)), ..Hooks::default() };

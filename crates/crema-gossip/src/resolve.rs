@@ -200,7 +200,7 @@ async fn query(resolver: &StubResolver, name: &Name, rtype: Rtype) -> Result<Vec
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::FakeDns;
+    use crate::testing::{FakeDns, pace_clock};
 
     const NAME: &str = "_crema._tcp.example";
 
@@ -208,8 +208,9 @@ mod tests {
         texts.iter().map(|text| text.parse().unwrap()).collect()
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn resolves_targets_to_addresses_with_the_best_priority_first() {
+        pace_clock();
         let dns = FakeDns::start().await;
         let server = Some(dns.addr);
         dns.srv(
@@ -256,8 +257,9 @@ mod tests {
         assert_eq!(names("_c._tcp.x."), ["_c._tcp.x"]);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_lookup_leaves_no_tasks() {
+        pace_clock();
         let dns = FakeDns::start().await;
         dns.srv(NAME, &[(1, 9000, "one.example.")]);
         dns.host("one.example", &["10.0.0.1".parse().unwrap()]);
@@ -267,8 +269,9 @@ mod tests {
         crate::testing::eventually("the tasks of the lookup end", || tasks() == before).await;
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_name_without_addresses_is_an_error() {
+        pace_clock();
         let dns = FakeDns::start().await;
         let server = Some(dns.addr);
         assert!(matches!(lookup_srv(NAME, server).await, Err(ResolveError::Lookup { .. })));

@@ -1,5 +1,9 @@
 //! Helpers for tests. Set `CREMA_SEED` to repeat a run with the same random numbers.
 
+mod time;
+
+pub(crate) use time::{PATIENCE, eventually, in_time, pace_clock};
+
 use crate::config::GossipConfig;
 use crate::resolve::Record;
 use crate::rng::SplitMix;
@@ -18,7 +22,6 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::net::UdpSocket;
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep};
 
 pub(crate) struct Rng(SplitMix);
 
@@ -50,9 +53,6 @@ pub(crate) fn fuzz_count() -> u32 {
     std::env::var("CREMA_FUZZ").ok().and_then(|s| s.parse().ok()).unwrap_or(20_000)
 }
 
-/// Long, because the machine may be busy.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(15);
-
 /// Tests reuse ports, so each needs its own cluster name.
 fn cluster() -> String {
     let mut hasher = DefaultHasher::new();
@@ -72,14 +72,6 @@ pub(crate) fn config(node: u64, seeds: &[SocketAddr]) -> GossipConfig {
 
 pub(crate) async fn start(node: u64, seeds: &[SocketAddr]) -> Gossip {
     Gossip::start(config(node, seeds)).await.unwrap()
-}
-
-pub(crate) async fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
-    let deadline = Instant::now() + TIMEOUT;
-    while !holds() {
-        assert!(Instant::now() < deadline, "timed out: {what}");
-        sleep(Duration::from_millis(5)).await;
-    }
 }
 
 pub(crate) fn state(gossip: &Gossip, node: u64) -> Option<MemberState> {

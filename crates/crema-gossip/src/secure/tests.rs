@@ -1,5 +1,6 @@
 use super::*;
 use crate::secure::keys::{ClusterKey, KeyRing};
+use crate::testing::in_time;
 use crema_core::NodeId;
 use rcgen::{
     BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, date_time_ymd,
@@ -104,7 +105,7 @@ async fn removing_a_key_ends_the_connections_that_rest_on_it() {
     let soon = Duration::from_millis(20);
     assert!(timeout(soon, rotating.revoked(&proofs)).await.is_err(), "both keys are trusted");
     rotating.replace(Credentials::from_keys("c", TWO, &ring(&[2])).unwrap());
-    timeout(Duration::from_secs(10), rotating.revoked(&proofs)).await.unwrap();
+    in_time(rotating.revoked(&proofs)).await;
 }
 
 struct Pki {

@@ -3,25 +3,26 @@ use super::*;
 use crate::keys::encode_node;
 use crate::secure::Security;
 use crate::seed::SeedAddr;
-use crate::testing::{FakeDns, Logs, TIMEOUT, all_see, config, eventually, start, state};
+use crate::testing::{FakeDns, Logs, PATIENCE, all_see, config, eventually, pace_clock, start, state};
 use crate::view::MemberEvent;
 use tokio::net::UdpSocket;
 
 async fn next(events: &mut EventReceiver) -> MemberEvent {
-    timeout(TIMEOUT, events.recv()).await.expect("an event").expect("gossip runs")
+    timeout(PATIENCE, events.recv()).await.expect("an event").expect("gossip runs")
 }
 
 fn join(node: u64) -> MemberEvent {
     MemberEvent::Join { node: NodeId(node), raft_addr: format!("127.0.0.1:{}", 9000 + node) }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn nodes_report_joins_leaders_leaves_and_failures() {
+    pace_clock();
     let a = start(1, &[]).await;
     let mut events = a.events();
     let mut updates = a.leader_updates();
     assert_eq!(next(&mut events).await, join(1));
-    assert_eq!(timeout(TIMEOUT, updates.recv()).await.unwrap(), Some(GossipUpdate::Resync));
+    assert_eq!(timeout(PATIENCE, updates.recv()).await.unwrap(), Some(GossipUpdate::Resync));
     let b = start(2, &[a.addr()]).await;
     let c = start(3, &[a.addr()]).await;
     all_see(&[&a, &b, &c], &[1, 2, 3]).await;
@@ -42,7 +43,7 @@ async fn nodes_report_joins_leaders_leaves_and_failures() {
         assert_eq!(g.tracker().conflicts(), 0);
     }
     let claim = GossipUpdate::Leader { shard: t, leader: NodeId(3), term: Term(2), epoch: Epoch(1) };
-    while timeout(TIMEOUT, updates.recv()).await.expect("an update reports the claim").unwrap() != claim {}
+    while timeout(PATIENCE, updates.recv()).await.expect("an update reports the claim").unwrap() != claim {}
 
     c.leave().await;
     assert!(!c.health());
@@ -51,7 +52,7 @@ async fn nodes_report_joins_leaders_leaves_and_failures() {
         eventually("its claims are removed", || g.tracker().get_leader(t).is_none()).await;
     }
     assert_eq!(next(&mut events).await, MemberEvent::Leave { node: NodeId(3) });
-    while timeout(TIMEOUT, updates.recv()).await.expect("an update reports that the node is gone").unwrap()
+    while timeout(PATIENCE, updates.recv()).await.expect("an update reports that the node is gone").unwrap()
         != GossipUpdate::Gone(NodeId(3))
     {}
 
@@ -70,8 +71,9 @@ async fn nodes_report_joins_leaders_leaves_and_failures() {
     assert_eq!(events.recv().await, None);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_restart_at_another_address_is_one_update_and_removes_old_claims() {
+    pace_clock();
     let a = start(1, &[]).await;
     let b = start(2, &[a.addr()]).await;
     all_see(&[&a, &b], &[1, 2]).await;
@@ -93,28 +95,27 @@ async fn a_restart_at_another_address_is_one_update_and_removes_old_claims() {
     assert_eq!(events.try_recv(), None);
 }
 
-/// One thread, so that the test can advance the clock.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_dead_member_is_removed_after_its_grace_with_an_update() {
+    pace_clock();
     let a = start(1, &[]).await;
     let b = start(2, &[a.addr()]).await;
     all_see(&[&a, &b], &[1, 2]).await;
     let (mut updates, mut events) = (a.leader_updates(), a.events());
     drop(b);
-    let mut next = async || timeout(TIMEOUT, updates.recv()).await.expect("an update").expect("gossip runs");
+    let mut next = async || timeout(PATIENCE, updates.recv()).await.expect("an update").expect("gossip runs");
     while next().await != GossipUpdate::Gone(NodeId(2)) {}
     assert_eq!(state(&a, 2), Some(MemberState::Dead), "a dead member stays listed during its grace");
-    tokio::time::pause();
     tokio::time::advance(config(1, &[]).grace).await;
-    tokio::time::resume();
     while next().await != GossipUpdate::Forgotten(NodeId(2)) {}
     assert_eq!(state(&a, 2), None, "the member is removed before the update is sent");
     let reported: Vec<_> = std::iter::from_fn(|| events.try_recv()).collect();
     assert_eq!(reported, [join(1), join(2), MemberEvent::Failed { node: NodeId(2) }], "removal is not an event");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_false_claim_is_removed_with_its_node() {
+    pace_clock();
     let a = start(1, &[]).await;
     let b = start(2, &[a.addr()]).await;
     let false_claimant = start(3, &[a.addr()]).await;
@@ -126,7 +127,7 @@ async fn a_false_claim_is_removed_with_its_node() {
         eventually("the false claim arrives", || g.tracker().get_leader(s) == Some(NodeId(3))).await;
     }
     let mut updates = a.leader_updates();
-    assert_eq!(timeout(TIMEOUT, updates.recv()).await.unwrap(), Some(GossipUpdate::Resync));
+    assert_eq!(timeout(PATIENCE, updates.recv()).await.unwrap(), Some(GossipUpdate::Resync));
     let (led, claim) = (Epoch(2), |term| (s, Term(term), Epoch(2)));
     b.publish_leaders(&[claim(7)]);
     assert_eq!(b.tracker().get_leader(s), Some(NodeId(2)), "own leadership replaces the false claim");
@@ -134,14 +135,15 @@ async fn a_false_claim_is_removed_with_its_node() {
     eventually("the true claim replaces the false one", || a.tracker().get_leader(s) == Some(NodeId(2))).await;
     assert_eq!(a.tracker().entry(s).unwrap().term, Term(7));
     let expected_update = GossipUpdate::Leader { shard: s, leader: NodeId(2), term: Term(7), epoch: led };
-    while timeout(TIMEOUT, updates.recv()).await.expect("an update reports the claim").unwrap() != expected_update {}
+    while timeout(PATIENCE, updates.recv()).await.expect("an update reports the claim").unwrap() != expected_update {}
     b.publish_leaders(&[claim(8)]);
     eventually("later terms are accepted", || a.tracker().entry(s).unwrap().term == Term(8)).await;
     assert_eq!((a.tracker().conflicts(), b.tracker().conflicts()), (0, 0));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn two_processes_with_one_id_are_reported() {
+    pace_clock();
     let a = start(1, &[]).await;
     let lower = start(2, &[a.addr()]).await;
     let higher_incarnation = Incarnation(99);
@@ -162,8 +164,9 @@ async fn two_processes_with_one_id_are_reported() {
 }
 
 /// The clock was an hour fast at the first start.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_start_with_a_lower_generation_is_reported_and_a_higher_one_joins() {
+    pace_clock();
     let a = start(1, &[]).await;
     let hour_ns = 3_600_000_000_000;
     let fast = a.generation() + hour_ns;
@@ -218,8 +221,9 @@ async fn nodes_share_metadata_and_find_seeds_by_host_name() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_error_names_a_port_in_use_and_shutdown_frees_it() {
+    pace_clock();
     let first = start(1, &[]).await;
     let mut second = config(2, &[]);
     (second.bind, second.advertise) = (first.addr(), first.addr());
@@ -238,11 +242,12 @@ async fn a_cancelled_start_frees_its_port() {
     let mut config = config(1, &[]);
     (config.bind, config.advertise) = (probe.addr(), probe.addr());
     probe.shutdown().await;
+    let addr = probe.addr();
+    let free = || std::net::TcpListener::bind(addr).is_ok();
+    eventually("the port is free", free).await;
     let pause_start = Arc::new(Notify::new());
     let hooks = Hooks { pause_start: Some(pause_start.clone()), ..Hooks::default() };
     let mut start = Box::pin(Gossip::start_with(config, hooks));
-    let addr = probe.addr();
-    let free = || std::net::TcpListener::bind(addr).is_ok();
     tokio::select! {
         _ = &mut start => panic!("the start must wait"),
         () = pause_start.notified() => {}
@@ -266,17 +271,18 @@ async fn health_is_false_after_chitchat_has_stopped() {
     let (mut events, mut updates) = (a.events(), a.leader_updates());
     assert!(a.health());
     a.shared.handle.abort();
-    timeout(TIMEOUT, health.wait_for(|healthy| !healthy)).await.unwrap().unwrap();
+    timeout(PATIENCE, health.wait_for(|healthy| !healthy)).await.unwrap().unwrap();
     assert!(!a.health());
     assert_eq!(events.recv().await, Some(join(1)));
     assert_eq!(events.recv().await, None);
     assert_eq!(updates.recv().await, Some(GossipUpdate::Resync));
     assert_eq!(updates.recv().await, None);
-    timeout(TIMEOUT, a.leave()).await.expect("leave returns after chitchat has stopped");
+    timeout(PATIENCE, a.leave()).await.expect("leave returns after chitchat has stopped");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn nodes_ignore_other_clusters() {
+    pace_clock();
     let a = start(1, &[]).await;
     let b = start(2, &[a.addr()]).await;
     let mut other = config(3, &[a.addr(), b.addr()]);
@@ -289,8 +295,9 @@ async fn nodes_ignore_other_clusters() {
 }
 
 /// The peer speaks chitchat's protocol, but is not a Crema node.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn invalid_values_of_peers_are_ignored_and_counted() {
+    pace_clock();
     let a = start(1, &[]).await;
     let seeds = Seeds { addrs: vec![a.addr()], names: vec![] };
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -326,11 +333,12 @@ async fn invalid_values_of_peers_are_ignored_and_counted() {
     assert_eq!(a.members().len(), 2);
     unknown_peer.shutdown().await.unwrap();
     wire.close();
-    timeout(TIMEOUT, wire.closed()).await.expect("the sockets are closed");
+    timeout(PATIENCE, wire.closed()).await.expect("the sockets are closed");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn seed_names_are_resolved_again_and_keep_their_last_addresses() {
+    pace_clock();
     let dns = FakeDns::start().await;
     let seed: SeedAddr = "srv:_crema._tcp.example".parse().unwrap();
     let names = [seed.clone()];
@@ -358,8 +366,9 @@ async fn seed_names_are_resolved_again_and_keep_their_last_addresses() {
     assert_eq!(all(&known), addrs(&["10.0.0.2:9001"]));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn srv_targets_that_are_not_found_keep_their_addresses() {
+    pace_clock();
     let dns = FakeDns::start().await;
     let seed: SeedAddr = "srv:_crema._tcp.example".parse().unwrap();
     let mut names = ResolvedSeeds::default();
@@ -391,8 +400,9 @@ async fn srv_targets_that_are_not_found_keep_their_addresses() {
     assert_eq!(now().await, ["10.0.0.3:4"], "old targets stay while no new one is found");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_missing_seed_and_its_return_are_logged_once() {
+    pace_clock();
     let (logs, _guard) = Logs::start();
     let dns = FakeDns::start().await;
     let names: [SeedAddr; 1] = ["srv:_crema._tcp.example".parse().unwrap()];
