@@ -17,12 +17,20 @@ const MONOTONIC: ClockId = ClockId::Monotonic;
 
 /// A wall clock before 1970 counts as 1970.
 pub fn now() -> Now {
+    #[cfg(test)]
+    if let Some(now) = crate::testing::paced_now() {
+        return now;
+    }
     let wall = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |d| d.as_millis() as u64);
     Now { mono: mono(), wall: WallTime(wall) }
 }
 
 /// The monotonic clock.
 pub fn mono() -> MonoTime {
+    #[cfg(test)]
+    if let Some(now) = crate::testing::paced_now() {
+        return now.mono;
+    }
     let Timespec { tv_sec, tv_nsec } = clock_gettime(MONOTONIC);
     // Both values count from boot, so they are not negative.
     MonoTime((tv_sec as u64).saturating_mul(1_000_000_000).saturating_add(tv_nsec as u64))
@@ -58,16 +66,17 @@ mod tests {
 
     #[test]
     fn runs_forward_at_the_rate_of_the_system_clock() {
-        let (mono_before, system_before) = (now(), std::time::Instant::now());
+        // The system clock measures one span around that of our clock and one inside it, so a stall changes no result.
+        let (outer, mono_before, inner) = (std::time::Instant::now(), now(), std::time::Instant::now());
         assert!(mono_before.mono.0 > 0);
         let mut last = mono_before.mono;
-        while system_before.elapsed().as_millis() < 5 {
+        while inner.elapsed().as_millis() < 5 {
             let next = mono();
             assert!(next >= last);
             last = next;
         }
         let passed = mono().since(mono_before.mono);
-        let outer = system_before.elapsed() + std::time::Duration::from_millis(1);
+        let outer = outer.elapsed() + std::time::Duration::from_millis(1);
         assert!(passed.as_millis() >= 4 && passed <= outer, "{passed:?} of at most {outer:?}");
     }
 

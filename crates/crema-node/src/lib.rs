@@ -74,6 +74,8 @@ pub mod script;
 mod settings;
 #[cfg(all(test, feature = "cli"))]
 mod surface;
+#[cfg(test)]
+mod testing;
 mod users;
 
 pub use crema_core::EvictionPolicy;

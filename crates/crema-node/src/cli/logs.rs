@@ -253,11 +253,15 @@ mod tests {
         let (written, lines) = crossbeam::channel::unbounded();
         let logs = build("info", LogFormat::Json, BlockedWriter { open: opened, written, is_open: false }).unwrap().0;
         let queue = logs.queue.clone();
-        let begin = Instant::now();
-        for i in 0..QUEUE_LINES + 1000 {
+        let write = |i| {
+            let begin = Instant::now();
             queue.make_writer().write_all(format!("{i}\n").as_bytes()).unwrap();
-        }
-        assert!(begin.elapsed() < Duration::from_secs(5));
+            begin.elapsed()
+        };
+        let times: Vec<_> = (0..QUEUE_LINES + 1000).map(write).collect();
+        // A wait for room would delay each line that finds the queue full. A stall delays only one.
+        let slow = times.iter().filter(|time| **time >= Duration::from_millis(1)).count();
+        assert!(slow < 500, "{slow} lines have waited");
         open.send(()).unwrap();
         drop(logs);
         drop(queue);

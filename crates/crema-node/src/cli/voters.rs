@@ -268,6 +268,7 @@ mod tests {
     use crate::http::handlers::router;
     use crate::http::server::AdminServer;
     use crate::http::server::tests::fake;
+    use crate::testing::pace_clock;
     use crema_core::ReplicaId;
     use crema_shard::Standing;
     use std::sync::Arc;
@@ -305,8 +306,9 @@ mod tests {
         assert_eq!(describe_shortage(2, 2, 3), None, "the removal changes nothing");
     }
 
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[tokio::test(start_paused = true)]
     async fn a_removal_below_the_replication_factor_needs_confirmation() {
+        pace_clock();
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = listener.local_addr().unwrap().to_string();
         let router = router(Arc::new(fake()), Default::default());

@@ -22,6 +22,11 @@ impl CoreThread {
     /// # Errors
     /// The system cannot start a thread.
     pub fn start() -> io::Result<CoreThread> {
+        // Each runtime has a clock of its own, and the nodes of a test need the same one.
+        #[cfg(test)]
+        if let Some(handle) = crate::testing::paced_runtime() {
+            return Ok(CoreThread { handle, _running: Arc::new(oneshot::channel().0) });
+        }
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let handle = runtime.handle().clone();
         let (running, ended) = oneshot::channel::<()>();

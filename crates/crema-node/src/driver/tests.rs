@@ -1,6 +1,7 @@
 use super::*;
 use crate::driver::client::Stopped;
 use crate::peers::{PeerOptions, Peers, Reach};
+use crate::testing::{PATIENCE, pace_clock};
 use bytes::Bytes;
 use crema_core::operation::string::{Get, Set};
 use crema_core::{CodecError, Epoch, KeyRef, Op, Process, Reply, Term, encode_ops};
@@ -10,7 +11,6 @@ use std::collections::VecDeque;
 use std::sync::MutexGuard;
 use tokio::time::timeout;
 
-const TIMEOUT: Duration = Duration::from_secs(20);
 const PROCESS: Process = Process { incarnation: Incarnation(70), boot: 0 };
 
 /// Records its inputs and returns prepared effects.
@@ -191,7 +191,7 @@ struct Rig {
 }
 
 impl Rig {
-    /// All `inputs` are processed in one round.
+    /// On the paced clock, all `inputs` are processed in one round.
     fn start(script: Script, inputs: Vec<Input>) -> Rig {
         Rig::start_hooked(script, inputs, None)
     }
@@ -230,7 +230,7 @@ impl Rig {
                 self.handle.status().await.unwrap();
             }
         };
-        timeout(TIMEOUT, all).await.expect("a round in time");
+        timeout(PATIENCE, all).await.expect("a round in time");
     }
 }
 
@@ -262,8 +262,9 @@ fn up(peer: u64, options: &PeerOptions) -> (Input, PeerLink) {
     (Input::Peers(vec![event].into()), link)
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_round_wakes_each_connection_once_and_keeps_results_in_order() {
+    pace_clock();
     let outboxes = [(); 2].map(|()| Arc::new(Outbox::new(memory().open())));
     let open = |i: usize| Input::Client(ClientInput::Open(ConnId(i as u64), outboxes[i].clone()));
     let requests = (0..60).map(|t| request(t % 2, t)).collect();
@@ -272,7 +273,7 @@ async fn a_round_wakes_each_connection_once_and_keeps_results_in_order() {
     let mut rig =
         Rig::start(Script::default(), vec![open(0), open(1), Input::Client(ClientInput::Requests(requests)), stray]);
     for (i, outbox) in outboxes.iter().enumerate() {
-        timeout(TIMEOUT, outbox.ready()).await.unwrap();
+        timeout(PATIENCE, outbox.ready()).await.unwrap();
         let mut got = Vec::new();
         assert!(outbox.take(&mut got, &mut Vec::new()));
         // Each result came from a separate poll.
@@ -297,8 +298,9 @@ async fn a_round_wakes_each_connection_once_and_keeps_results_in_order() {
     assert_eq!(rig.outputs.led.recv().await.map(|l| l.len()), None);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn batches_are_persisted_in_order_and_their_effects_follow_in_the_same_round() {
+    pace_clock();
     let (up, link) = up(2, &PeerOptions::default());
     let mut script = Script::default();
     script.polls.push_back(effects(|e| {
@@ -329,8 +331,9 @@ async fn batches_are_persisted_in_order_and_their_effects_follow_in_the_same_rou
     assert_eq!(rig.fake.calls()[3..], ["gone 4", "persisted 3"]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn dropped_frames_are_reported_once_and_no_later_frame_is_sent() {
+    pace_clock();
     let tight = PeerOptions { queue_frames: 2, ..PeerOptions::default() };
     let (up, link) = up(2, &tight);
     let rig = Rig::start(Script::default(), vec![up]);
@@ -392,7 +395,7 @@ async fn the_clock_is_read_after_the_input_is_taken() {
             rig.settle().await;
         }
     };
-    timeout(TIMEOUT, all).await.expect("all hints in time");
+    timeout(PATIENCE, all).await.expect("all hints in time");
     rig.settle().await;
     assert_eq!(rig.fake.lock().stale_clocks, 0);
     let stats = rig.handle.stats();
@@ -402,20 +405,15 @@ async fn the_clock_is_read_after_the_input_is_taken() {
     rig.fake.lock().inputs = None;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn ticks_are_on_time_and_an_idle_driver_sleeps() {
+    pace_clock();
     let tick = Duration::from_millis(5);
     let rig = Rig::start(Script { tick_every: Some(tick), ..Script::default() }, Vec::new());
-    let began = clock::mono();
-    let all = async {
-        while rig.fake.lock().calls.iter().filter(|c| *c == "tick").count() < 20 {
-            tokio::time::sleep(tick).await;
-        }
-    };
-    timeout(TIMEOUT, all).await.expect("ticks without any input");
+    tokio::time::sleep(tick * 19 + tick / 2).await;
     let ticks = rig.fake.lock().calls.iter().filter(|c| *c == "tick").count() as u64;
     let rounds = rig.handle.stats().rounds.load(Ordering::Relaxed);
-    assert!(clock::mono().since(began) >= tick * 19);
+    assert_eq!(ticks, 20, "the first one is at the start");
     assert!(rounds <= 2 * ticks + 4, "{rounds} rounds for {ticks} ticks");
 }
 
@@ -424,7 +422,7 @@ async fn inputs_are_processed_although_the_host_always_has_effects() {
     let rig = Rig::start(Script { always_busy: true, ..Script::default() }, Vec::new());
     rig.settle().await;
     assert!(rig.handle.stats().long_polls.load(Ordering::Relaxed) > 0);
-    timeout(TIMEOUT, rig.handle.stop()).await.expect("it stops");
+    timeout(PATIENCE, rig.handle.stop()).await.expect("it stops");
 }
 
 #[tokio::test]
@@ -433,11 +431,11 @@ async fn a_panic_is_reported_and_closes_the_input_channel() {
     let client = rig.handle.client();
     assert!(client.open().await.is_ok());
     rig.handle.drain().await.unwrap();
-    assert_eq!(timeout(TIMEOUT, rig.outputs.events.recv()).await.unwrap(), Some(NodeEvent::DriverDied));
+    assert_eq!(timeout(PATIENCE, rig.outputs.events.recv()).await.unwrap(), Some(NodeEvent::DriverDied));
     // The channel closes before the event is sent.
     assert_eq!(client.open().await.err(), Some(Stopped));
     assert_eq!(rig.handle.status().await.err(), Some(Stopped));
-    assert!(timeout(TIMEOUT, rig.outputs.led.recv()).await.unwrap().is_none());
+    assert!(timeout(PATIENCE, rig.outputs.led.recv()).await.unwrap().is_none());
     rig.handle.stop().await;
     assert!(!rig.handle.is_running());
 }
@@ -446,8 +444,8 @@ async fn a_panic_is_reported_and_closes_the_input_channel() {
 async fn stop_ends_the_thread_and_wakes_waiting_connections() {
     let mut rig = Rig::start(Script::default(), Vec::new());
     let conn = rig.handle.client().open().await.unwrap();
-    timeout(TIMEOUT, rig.handle.stop()).await.expect("it stops");
-    timeout(TIMEOUT, conn.outbox().ready()).await.expect("a wake-up without results");
+    timeout(PATIENCE, rig.handle.stop()).await.expect("it stops");
+    timeout(PATIENCE, conn.outbox().ready()).await.expect("a wake-up without results");
     assert!(!conn.outbox().take(&mut Vec::new(), &mut Vec::new()));
     assert_eq!(rig.handle.shards_at_risk().await.err(), Some(Stopped));
     assert_eq!(rig.outputs.events.recv().await, None);
@@ -495,7 +493,7 @@ async fn reserved_memory_is_released_when_the_connection_drops_the_grant() {
     let done = Completion { grant, ..done(conn.id().0, 1) };
     rig.fake.lock().after.push(("gone", effects(|e| e.completions.push(done))));
     rig.handle.send(Input::NodeGone(NodeId(4))).await.unwrap();
-    timeout(TIMEOUT, conn.outbox().ready()).await.unwrap();
+    timeout(PATIENCE, conn.outbox().ready()).await.unwrap();
     let mut grants = Vec::new();
     assert!(conn.outbox().take(&mut Vec::new(), &mut grants));
     assert_eq!(client.memory().used(), 1 << 20);
@@ -503,8 +501,9 @@ async fn reserved_memory_is_released_when_the_connection_drops_the_grant() {
     assert_eq!(client.memory().used(), 0);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_invalid_frame_closes_only_its_stream() {
+    pace_clock();
     let frame = |body: &'static str| PeerEvent::Frame {
         peer: NodeId(2),
         process: PROCESS,
@@ -537,15 +536,16 @@ async fn a_new_view_is_visible_before_the_results_of_its_round() {
     let client = rig.handle.client();
     let conn = client.open().await.unwrap();
     client.submit(vec![request(conn.id().0, 1)]).await.unwrap();
-    timeout(TIMEOUT, conn.outbox().ready()).await.unwrap();
+    timeout(PATIENCE, conn.outbox().ready()).await.unwrap();
     assert_eq!(client.view().epoch, Epoch(9));
     assert_eq!(rig.handle.view().epoch, Epoch(9));
     assert_eq!(hook_saw.try_recv(), Ok(Epoch(9)));
     assert_eq!(*rig.peers.0.lock().unwrap(), ["fence 2 2"]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn events_are_kept_while_their_channel_is_full() {
+    pace_clock();
     let notes: Vec<u128> = (0..EVENT_QUEUE as u128 + 20).collect();
     let mut script = Script { tick_every: Some(Duration::from_millis(5)), ..Script::default() };
     script.polls.push_back(effects(|e| {
@@ -558,12 +558,12 @@ async fn events_are_kept_while_their_channel_is_full() {
     let mut rig = Rig::start(script, vec![Input::Peers(vec![fenced].into())]);
     rig.settle().await;
     for n in notes {
-        let event = timeout(TIMEOUT, rig.outputs.events.recv()).await.unwrap();
+        let event = timeout(PATIENCE, rig.outputs.events.recv()).await.unwrap();
         assert_eq!(event, Some(NodeEvent::IdInUse { by: Incarnation(n) }));
     }
     let expected = [(Some(Incarnation(1)), None), (None, Some(NodeId(3)))];
     for (by, reported_by) in expected {
-        let event = timeout(TIMEOUT, rig.outputs.events.recv()).await.unwrap();
+        let event = timeout(PATIENCE, rig.outputs.events.recv()).await.unwrap();
         assert_eq!(event, Some(NodeEvent::Fenced { by, reported_by }));
     }
 }
@@ -590,7 +590,7 @@ async fn a_newer_leader_report_replaces_one_that_was_not_received() {
         feed.publish(&mut vec![led(1, 2)]);
         feed.end();
     });
-    let (first, second, end) = timeout(TIMEOUT, late).await.unwrap().unwrap();
+    let (first, second, end) = timeout(PATIENCE, late).await.unwrap().unwrap();
     feed.await.unwrap();
     assert_eq!((first, second, end), (Some(vec![led(1, 1)]), Some(vec![led(1, 2)]), None));
 }
@@ -637,8 +637,9 @@ fn real_node(node: u64, members: &[u64]) -> RealNode {
     RealNode { peers, handle, outputs }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn three_nodes_bootstrap_a_cluster_and_answer_requests() {
+    pace_clock();
     let mut nodes = [1, 2, 3].map(|n| real_node(n, &[1, 2, 3]));
     for (i, one) in nodes.iter().enumerate() {
         for (j, other) in nodes.iter().enumerate().filter(|(j, _)| *j != i) {
@@ -647,7 +648,7 @@ async fn three_nodes_bootstrap_a_cluster_and_answer_requests() {
     }
     let mut uuids = Vec::new();
     for node in &mut nodes {
-        match timeout(TIMEOUT, node.outputs.events.recv()).await.expect("bootstrap in time") {
+        match timeout(PATIENCE, node.outputs.events.recv()).await.expect("bootstrap in time") {
             Some(NodeEvent::Joined { uuid, bootstrapped: true, .. }) => uuids.push(uuid),
             other => panic!("{other:?}"),
         }
@@ -663,14 +664,14 @@ async fn three_nodes_bootstrap_a_cluster_and_answer_requests() {
             let client = nodes[at].handle.client();
             let conn = client.open().await.unwrap();
             let (target, ops) = (crema_shard::Target::Slot(key.slot), encode_ops(&[op]).unwrap());
-            let (write, deadline) = (at == i, clock::mono().after(TIMEOUT));
+            let (write, deadline) = (at == i, clock::mono().after(PATIENCE));
             client
                 .submit(vec![ClientRequest { target, write, ops, deadline, ..request(conn.id().0, 1) }])
                 .await
                 .unwrap();
             let mut got = Vec::new();
             while !conn.outbox().take(&mut got, &mut Vec::new()) {
-                timeout(TIMEOUT, conn.outbox().ready()).await.expect("a result in time");
+                timeout(PATIENCE, conn.outbox().ready()).await.expect("a result in time");
             }
             assert_eq!(got, [(Token(1), ClientResult::Reply(expected))], "node {at}");
         }

@@ -527,7 +527,7 @@ mod tests {
         }
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn members_have_addresses_even_if_they_announce_names() {
         let soon = Instant::now() + LOOKUP_LIMIT;
         let member = Member::of(body(), soon).await;

@@ -121,6 +121,12 @@ fn block_on<T: Send>(request: impl Future<Output = Result<T, HttpError>> + Send)
     let cannot_start = |e| HttpError::Failed(format!("cannot start a request: {e}"));
     let run = || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(cannot_start)?;
+        // A stall must not end the request of a test.
+        #[cfg(test)]
+        runtime.block_on(async {
+            tokio::time::pause();
+            crate::testing::pace_clock();
+        });
         runtime.block_on(request)
     };
     std::thread::scope(|scope| {

@@ -180,6 +180,7 @@ pub(crate) mod tests {
     use crate::http::bodies::name_shards;
     use crate::http::handlers::router;
     use crate::http::source::{AdminSource, BoxFuture, Facts, members_body};
+    use crate::testing::{PATIENCE, pace_clock};
     use crema_core::NodeId;
     use crema_core::ShardId;
     use crema_core::{ClusterUuid, Epoch, Incarnation, LogIndex, ReplicaId, SlotRange, Term};
@@ -379,8 +380,9 @@ pub(crate) mod tests {
         (head[9..12].parse().unwrap(), body.to_owned())
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn only_health_checks_and_the_empty_page_work_without_the_password() {
+        pace_clock();
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = listener.local_addr().unwrap();
         let secret = crate::net::credentials::Secret::new("s3cret");
@@ -431,8 +433,9 @@ pub(crate) mod tests {
         assert_eq!(ask(None).await.unwrap(), 401);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn one_port_accepts_plain_and_tls_connections() {
+        pace_clock();
         use crate::http::client::{AdminEndpoint, http_get};
         use crate::net::tls::testing;
         let serve = async |tls: ClientTls| {
@@ -462,8 +465,9 @@ pub(crate) mod tests {
         assert!(error.contains("does not offer TLS"), "{error}");
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn json_fields_are_stable() {
+        pace_clock();
         let (_server, addr) = serve(fake()).await;
         let json = |text: String| serde_json::from_str::<serde_json::Value>(&text).unwrap();
 
@@ -537,8 +541,9 @@ pub(crate) mod tests {
         assert_eq!((&voters[2]["connected"], &voters[2]["replicas"]), (&false.into(), &2.into()));
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn voters_change_by_a_list_or_by_the_deprecated_node_id() {
+        pace_clock();
         let (_server, addr) = serve(fake()).await;
         let post = |body| request(addr, "POST /v1/voters", body);
         for body in [r#"{"node_id":2,"approved":true}"#, r#"{"nodes":[2,3],"approved":false}"#] {
@@ -551,8 +556,9 @@ pub(crate) mod tests {
         }
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn health_checks_return_the_reason() {
+        pace_clock();
         let (_server, addr) = serve(fake()).await;
         assert_eq!(get(addr, "/livez").await.0, 200);
         assert_eq!(get(addr, "/readyz").await.0, 200);
@@ -572,8 +578,9 @@ pub(crate) mod tests {
         assert_eq!(get(addr, "/readyz").await.0, 503);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn long_and_invalid_requests_are_refused() {
+        pace_clock();
         let (_server, addr) = serve(fake()).await;
         assert_eq!(get(addr, "/nowhere").await.0, 404);
         assert!(raw(addr, b"POST /v1/status HTTP/1.1\r\nHost: x\r\nContent-Length: 0\r\n\r\n").await.contains(" 405 "));
@@ -586,8 +593,6 @@ pub(crate) mod tests {
             raw(addr, b"GET /metrics HTTP/1.1\r\nHost: x\r\nAccept: application/openmetrics-text\r\n\r\n").await;
         assert!(metrics.contains("openmetrics-text") && metrics.ends_with("# EOF\n"), "{metrics}");
     }
-
-    const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
     /// Only newer connections replace waiting ones.
     async fn without_timeout(source: Arc<dyn AdminSource>) -> (AdminServer, std::net::SocketAddr) {
@@ -604,8 +609,9 @@ pub(crate) mod tests {
         )
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn idle_connections_do_not_block_new_ones() {
+        pace_clock();
         let requests = async {
             let (_server, addr) = without_timeout(Arc::new(fake())).await;
             let mut idle = Vec::new();
@@ -631,11 +637,12 @@ pub(crate) mod tests {
                 assert!(answer.is_empty());
             }
         };
-        tokio::time::timeout(TEST_TIMEOUT, requests).await.expect("answered, and closed");
+        tokio::time::timeout(PATIENCE, requests).await.expect("answered, and closed");
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn slow_requests_do_not_block_health_checks() {
+        pace_clock();
         let requests = async {
             let (_server, addr) = without_timeout(Arc::new(fake())).await;
             let head = "POST /v1/voters HTTP/1.1\r\nHost: x\r\nContent-Type: application/json\r\nContent-Length: 9\r\n\
@@ -658,14 +665,15 @@ pub(crate) mod tests {
             slow.pop();
             while get(addr, "/v1/status").await.0 != 200 {}
         };
-        tokio::time::timeout(TEST_TIMEOUT, requests).await.expect("answered");
+        tokio::time::timeout(PATIENCE, requests).await.expect("answered");
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn an_unread_request_body_does_not_keep_the_connection_open() {
+        pace_clock();
         let (_server, addr) = without_timeout(Arc::new(fake())).await;
         let answer = raw(addr, b"GET /livez HTTP/1.1\r\nHost: x\r\nContent-Length: 99\r\n\r\n");
-        let answer = tokio::time::timeout(TEST_TIMEOUT, answer).await.expect("closed");
+        let answer = tokio::time::timeout(PATIENCE, answer).await.expect("closed");
         assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
     }
 

@@ -101,7 +101,7 @@ mod tests {
         assert_eq!(errors.map(|e| is_wrong_setting(&reason(&e.into()))), [false, false, false, true, true]);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_name_that_cannot_be_resolved_is_no_wrong_setting() {
         // The resolver refuses such a long label without asking a server.
         let error = advertised_ip("0.0.0.0:8001".parse().unwrap(), Some(&"a".repeat(100))).await.unwrap_err();

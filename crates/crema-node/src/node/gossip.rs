@@ -385,6 +385,7 @@ mod tests {
     use crate::peers::MAX_GOSSIP_ONLY_PEERS;
     use crate::peers::MAX_UNKNOWN_CALLERS;
     use crate::peers::Reach;
+    use crate::testing::{PATIENCE, eventually, pace_clock};
     use crema_core::SlotRange;
     use crema_gossip::NodeMeta;
     use crema_shard::ShardRoute;
@@ -559,17 +560,9 @@ mod tests {
         config
     }
 
-    async fn until(what: &str, holds: &dyn Fn() -> bool) {
-        let heard = async {
-            while !holds() {
-                tokio::task::yield_now().await;
-            }
-        };
-        tokio::time::timeout(Duration::from_secs(20), heard).await.expect(what);
-    }
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[tokio::test(start_paused = true)]
     async fn subscribers_see_no_repeated_events_when_gossip_restarts() {
+        pace_clock();
         let ours = Membership::start(fast_config(1, 1)).await.unwrap();
         let mut other = fast_config(2, 1);
         other.seeds = vec![ours.gossip().addr().into()];
@@ -589,7 +582,7 @@ mod tests {
                     never = forward_events(gossip, run, hub, seen, |_| false) => match never {},
                 }
             };
-            tokio::time::timeout(Duration::from_secs(20), next).await.expect("an event")
+            tokio::time::timeout(PATIENCE, next).await.expect("an event")
         }
         let first = ours.gossip();
         let mut run = first.events();
@@ -601,7 +594,7 @@ mod tests {
         let third = Gossip::start(third).await.unwrap();
         let knows = async |state| {
             let known = || first.members().iter().any(|m| m.meta.node_id == NodeId(3) && m.state == state);
-            until("heard", &known).await;
+            eventually("heard", known).await;
         };
         knows(MemberState::Alive).await;
         assert_eq!(next((&first, &mut run), &hub, &mut seen, &mut events).await, Some(join(3)));
@@ -616,9 +609,7 @@ mod tests {
         let second = ours.gossip();
         let mut run = second.events();
         let heard = async {
-            while second.members().len() < 2 {
-                tokio::task::yield_now().await;
-            }
+            eventually("the new run knows the other node", || second.members().len() >= 2).await;
             other.leave().await;
         };
         let (event, ()) = tokio::join!(next((&second, &mut run), &hub, &mut seen, &mut events), heard);
@@ -626,9 +617,9 @@ mod tests {
         assert!(seen.missed.is_empty());
     }
 
-    /// The test advances the clock, so it needs a single thread.
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_member_that_gossip_forgets_is_no_longer_dialed() {
+        pace_clock();
         let ours = Gossip::start(fast_config(1, 1)).await.unwrap();
         let mut other = fast_config(2, 1);
         other.seeds = vec![ours.addr().into()];
@@ -650,15 +641,13 @@ mod tests {
         };
         let known = || book.lock().unwrap().gossiped.get(&NodeId(2)).map(|g| g.present);
         let seen = async {
-            until("the node is dialed", &|| known() == Some(true)).await;
+            eventually("the node is dialed", || known() == Some(true)).await;
             drop(other);
-            until("the node has failed and is still dialed", &|| known() == Some(false)).await;
+            eventually("the node has failed and is still dialed", || known() == Some(false)).await;
             let gone = |input| matches!(input, Input::NodeGone(NodeId(2)));
-            until("the driver gets NodeGone", &|| inputs.try_iter().any(gone)).await;
-            tokio::time::pause();
+            eventually("the driver gets NodeGone", || inputs.try_iter().any(gone)).await;
             tokio::time::advance(fast_config(1, 1).grace).await;
-            tokio::time::resume();
-            until("the node is forgotten", &|| known().is_none()).await;
+            eventually("the node is forgotten", || known().is_none()).await;
             assert!(!inputs.try_iter().any(gone), "NodeGone is sent once");
         };
         tokio::select! {
@@ -667,8 +656,9 @@ mod tests {
         }
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn leave_stops_a_run_whose_start_was_cancelled() {
+        pace_clock();
         let bind = "127.0.0.1:0".parse().unwrap();
         let config = GossipConfig::new(NodeId(1), Incarnation(1), "127.0.0.1:9001", "test", bind);
         let ours = Membership::start(config).await.unwrap();
@@ -711,8 +701,9 @@ mod tests {
         assert_eq!(kept(&ours), [ShardId(0), ShardId(1)]);
     }
 
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[tokio::test(start_paused = true)]
     async fn a_superseded_run_restarts_with_a_higher_generation() {
+        pace_clock();
         let ours = Membership::start(fast_config(1, 1)).await.unwrap();
         let led = LedShard { shard: ShardId(3), term: crema_core::Term(5), epoch: crema_core::Epoch(1) };
         ours.publish(&[led]);
@@ -730,7 +721,7 @@ mod tests {
                 }
             }
         };
-        let by = tokio::time::timeout(Duration::from_secs(20), seen).await.expect("the other process is noticed");
+        let by = tokio::time::timeout(PATIENCE, seen).await.expect("the other process is noticed");
         assert_eq!(by, rival.generation());
 
         first.shutdown().await;

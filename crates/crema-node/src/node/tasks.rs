@@ -16,8 +16,9 @@ use crema_shard::ClientMemory;
 use crema_shard::cluster::table::NO_INCARNATION;
 use crema_shard::limits::WHOLE_SHARE;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 
 /// This node ends after another process has used its id for this long.
 pub(super) const ID_IN_USE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -3,7 +3,9 @@ use super::*;
 use crate::net::credentials::SecretFiles;
 use crate::net::descriptors::OpenFileBudget;
 use crate::node::config::{BindAddrs, GossipTuning};
-use std::time::Instant;
+use crate::testing::{PATIENCE, eventually, in_time, pace_clock};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::time::Instant;
 
 #[test]
 fn advertised_addresses_are_reachable_by_other_nodes() {
@@ -90,8 +92,9 @@ async fn get(node: &Node, path: &'static str) -> (u16, String) {
     asked.await.unwrap().unwrap()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_node_that_has_not_joined_is_alive_but_not_ready_and_stops_at_once() {
+    pace_clock();
     let node = Node::start(joining()).await.unwrap();
     assert_eq!(get(&node, "/livez").await.0, 200);
     let (code, body) = get(&node, "/readyz").await;
@@ -116,7 +119,7 @@ async fn a_node_that_has_not_joined_is_alive_but_not_ready_and_stops_at_once() {
     let begin = Instant::now();
     let second = node.clone();
     tokio::join!(node.shutdown(), second.shutdown());
-    assert!(begin.elapsed() < Duration::from_secs(5), "no drain before joining");
+    assert!(begin.elapsed() < Duration::from_millis(100), "no drain before joining");
     assert_eq!(node.ready().await, Err(Stopped));
     assert_eq!(node.change_voters(NodeId(1), true).await, Err(crema_shard::VoterError::Stopped), "no request was sent");
     assert_eq!(node.failure(), None);
@@ -125,25 +128,45 @@ async fn a_node_that_has_not_joined_is_alive_but_not_ready_and_stops_at_once() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_node_is_not_ready_while_gossip_restarts() {
+    pace_clock();
     let node = Node::start(NodeConfig { initial_members: vec![NodeId(7)], replicas: 1, ..joining() }).await.unwrap();
-    let soon = Duration::from_secs(20);
-    tokio::time::timeout(soon, node.ready()).await.expect("a cluster of one").unwrap();
+    in_time(node.ready()).await.unwrap();
     let membership = node.inner.watch.membership.clone().unwrap();
     let ended = membership.gossip();
     ended.shutdown().await;
     assert_eq!(node.not_ready().as_deref(), Some("gossip has stopped"));
-    let again = async {
-        while node.not_ready().is_some() {
-            tokio::task::yield_now().await;
-        }
-    };
-    tokio::time::timeout(soon, again).await.expect("it is ready again");
+    eventually("it is ready again", || node.not_ready().is_none()).await;
     let gossip = membership.gossip();
     assert!(gossip.generation() > ended.generation() && gossip.health());
     assert_eq!(gossip.addr(), ended.addr());
     node.shutdown().await;
+}
+
+/// The connection holds `INFO` back only for a short time.
+#[tokio::test(start_paused = true)]
+async fn info_after_client_unblock_counts_the_unblocked_command() {
+    pace_clock();
+    let node = Node::start(NodeConfig { initial_members: vec![NodeId(7)], replicas: 1, ..joining() }).await.unwrap();
+    in_time(node.ready()).await.unwrap();
+    let redis = node.addresses().iter().find(|(key, _)| *key == "redis_addr").unwrap().1;
+    let send = async |commands: &str| {
+        let mut stream = tokio::net::TcpStream::connect(redis).await.unwrap();
+        stream.write_all(format!("{commands}\r\nQUIT\r\n").as_bytes()).await.unwrap();
+        stream
+    };
+    let replies = async |mut stream: tokio::net::TcpStream| {
+        let mut text = String::new();
+        in_time(stream.read_to_string(&mut text)).await.unwrap();
+        text
+    };
+    let waiter = send("BLPOP q 0").await;
+    in_time(async { while !replies(send("INFO clients").await).await.contains("blocked_clients:1") {} }).await;
+    let id = node.inner.front.clients()[0].id;
+    let text = replies(send(&format!("CLIENT UNBLOCK {id} ERROR\r\nINFO commandstats")).await).await;
+    assert!(text.starts_with(":1\r\n") && text.contains("cmdstat_blpop:calls=1,"), "{text}");
+    assert!(replies(waiter).await.starts_with("-UNBLOCKED"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -182,7 +205,7 @@ async fn changed_key_files_are_applied() {
     let accepted = async |n: u8| {
         let other = other(n);
         let meets = async { while !meet(&other).await {} };
-        tokio::time::timeout(Duration::from_secs(30), meets).await.expect("the key is accepted");
+        tokio::time::timeout(PATIENCE, meets).await.expect("the key is accepted");
     };
     accepted(1).await;
     write(&line(2));
@@ -197,8 +220,9 @@ async fn changed_key_files_are_applied() {
 }
 
 /// At its last start the node's clock was an hour fast. Peers would ignore a lower generation.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_node_with_a_directory_starts_gossip_with_a_higher_generation_than_before() {
+    pace_clock();
     let generation = |node: &Node| node.inner.watch.membership.as_ref().unwrap().gossip().generation();
     let node = Node::start(joining()).await.unwrap();
     let fast = generation(&node) + 3_600_000_000_000;
@@ -249,14 +273,14 @@ async fn a_directory_error_names_the_configuration_key() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn end_all_waits_for_running_tasks() {
     let (begin, begun) = tokio::sync::oneshot::channel();
     let (go_on, may_go_on) = std::sync::mpsc::channel();
     let done = Arc::new(AtomicBool::new(false));
     let seen = done.clone();
-    // This task cannot be aborted here, because it has no await point.
-    let task = tokio::spawn(async move {
+    // This task cannot be aborted, and the paused clock stands still while it runs.
+    let task = tokio::task::spawn_blocking(move || {
         let _ = begin.send(());
         let _ = may_go_on.recv();
         seen.store(true, Ordering::Relaxed);
@@ -275,16 +299,12 @@ async fn dropping_a_node_ends_its_driver() {
     let node = Node::start(joining()).await.unwrap();
     let driver = node.inner.watch.driver.clone();
     drop(node);
-    let ended = async {
-        while driver.is_running() {
-            tokio::task::yield_now().await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(10), ended).await.expect("the thread ends");
+    eventually("the thread ends", || !driver.is_running()).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_node_with_the_wrong_key_or_cluster_name_says_so() {
+    pace_clock();
     let dir = tempfile::tempdir().unwrap();
     let key = |last: u8| {
         let file = dir.path().join("key");
@@ -302,18 +322,14 @@ async fn a_node_with_the_wrong_key_or_cluster_name_says_so() {
         let addr = seed.addresses().iter().find(|(key, _)| *key == "gossip_addr").unwrap().1;
         let seeds = vec![crema_gossip::SeedAddr::Ip(addr)];
         let node = Node::start(NodeConfig { secret, seeds, cluster: cluster.to_owned(), ..joining() }).await.unwrap();
-        let mut checks = tokio::time::interval(Duration::from_millis(20));
-        let explained = async {
-            while !node.not_ready().is_some_and(|why| why.contains(expected) && why.contains(&addr.to_string())) {
-                checks.tick().await;
-            }
-        };
-        tokio::time::timeout(Duration::from_secs(30), explained).await.expect(expected);
+        let explains = |why: String| why.contains(expected) && why.contains(&addr.to_string());
+        eventually(expected, || node.not_ready().is_some_and(explains)).await;
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn only_a_cluster_with_keys_needs_a_name_that_is_valid_in_dns() {
+    pace_clock();
     for cluster in ["cache-".to_owned(), "a..b".to_owned(), "a".repeat(64)] {
         let config = NodeConfig { cluster: cluster.clone(), ..joining() };
         let node = Node::start(config.clone()).await.unwrap();

@@ -37,7 +37,7 @@ pub(super) type IncarnationKey = (NodeId, Incarnation);
 #[derive(Debug)]
 pub(super) struct Connections {
     state: watch::Sender<ConnectionsState>,
-    pub(super) idle_since: MonoTime,
+    idle_since: MonoTime,
     /// When this node last read from it, as [`MonoTime`].
     heard: Arc<AtomicU64>,
 }

@@ -318,7 +318,7 @@ impl FakeDriver {
         let (pubsub, requests, seen, outboxes) = Default::default();
         let kept = Arc::new(Mutex::new(Kept { dispatcher, shards, pubsub, script, requests, seen, outboxes }));
         let shared = kept.clone();
-        let thread = std::thread::spawn(move || {
+        let thread = crate::testing::spawn_thread(move || {
             while let Ok(input) = receiver.recv() {
                 let mut kept = shared.lock().unwrap();
                 match input {

@@ -6,6 +6,7 @@ use crate::resp::server::{Server, ServerHandle};
 use crate::resp::shared::{FrontConfig, ListenerKind};
 use crate::resp::shortage::relieve;
 use crate::resp::testing::{FakeDriver, Verdict, key_of, three_shards};
+use crate::testing::{PATIENCE, eventually, in_time, pace_clock};
 use crema_core::{NodeId, Reply, ShardId};
 use crema_shard::{ClientResult, Refusal, RoutingView, ShardRequest};
 use std::net::SocketAddr;
@@ -22,9 +23,6 @@ mod pipelines;
 mod pubsub;
 mod tls;
 
-/// Only a failure takes this long.
-const LIMIT: Duration = Duration::from_secs(20);
-
 const MB: u64 = 1024 * 1024;
 
 struct Rig {
@@ -39,6 +37,7 @@ async fn start(kind: ListenerKind, driver: FakeDriver, change: impl FnOnce(&mut 
     let addr = listener.local_addr().unwrap();
     let mut front = FrontConfig::new(NodeId(1), "test");
     front.client_memory = driver.client.memory().clone();
+    front.deadline = PATIENCE;
     change(&mut front);
     let front = Arc::new(front);
     let server = Server::start(listener, kind, driver.client.clone(), front.clone(), None);
@@ -59,17 +58,10 @@ async fn leased(script: impl FnMut(&ShardRequest) -> Verdict + Send + 'static) -
     start(ListenerKind::Proxy, FakeDriver::leased(three_shards(), Box::new(script)), |_| {}).await
 }
 
-async fn in_time<T>(what: impl Future<Output = T>) -> T {
-    tokio::time::timeout(LIMIT, what).await.expect("nothing hangs")
-}
-
-async fn until(holds: impl Fn() -> bool) {
-    in_time(async {
-        while !holds() {
-            tokio::task::yield_now().await;
-        }
-    })
-    .await;
+#[track_caller]
+fn until(holds: impl Fn() -> bool) -> impl Future<Output = ()> {
+    let caller = std::panic::Location::caller().to_string();
+    async move { eventually(&caller, holds).await }
 }
 
 impl Rig {
@@ -218,8 +210,9 @@ const CONVERSATION: &[(&str, &str)] = &[
     ("QUIT", "+OK\r\n"),
 ];
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_conversation_has_the_same_replies_as_in_redis() {
+    pace_clock();
     let rig = proxy().await;
     let wanted: String = CONVERSATION.iter().map(|(_, r)| *r).collect();
     let stream = lines(&CONVERSATION.iter().map(|(c, _)| *c).collect::<Vec<_>>());
@@ -290,8 +283,9 @@ async fn replies_keep_the_order_of_the_commands() {
     hear(&mut stream, "$1\r\na\r\n+PONG\r\n$1\r\nb\r\n$1\r\nx\r\n*2\r\n$1\r\nc\r\n$1\r\na\r\n$-1\r\n").await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn commands_wait_for_the_placement() {
+    pace_clock();
     let driver = FakeDriver::obedient(RoutingView::default());
     let rig = start(ListenerKind::Proxy, driver, |_| {}).await;
     let mut stream = rig.connect().await;
@@ -307,8 +301,9 @@ async fn commands_wait_for_the_placement() {
     assert_eq!(rig.says(&lines(&["SET a 1", "PING"])).await, format!("-NOTEXECUTED {loading}-{loading}"));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn the_cluster_listener_names_leaders_and_waits_for_them() {
+    pace_clock();
     let rig = start(ListenerKind::Cluster, FakeDriver::obedient(three_shards()), |_| {}).await;
     let mut stream = rig.connect().await;
     say(&mut stream, &lines(&["GET a", "SET b 1"]), "-MOVED 15495 10.0.0.3:7381\r\n+OK\r\n").await;
@@ -329,8 +324,9 @@ async fn the_cluster_listener_names_leaders_and_waits_for_them() {
     assert_eq!(rig.says(&lines(&["GET a"])).await, "$-1\r\n", "proxied in the end");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_protocol_error_ends_the_connection_after_what_came_before() {
+    pace_clock();
     let rig = proxy().await;
     let mut bytes = lines(&["SET a 1", "PING"]);
     bytes.extend_from_slice(b"*1\r\n#oops\r\n");
@@ -345,8 +341,9 @@ async fn a_protocol_error_ends_the_connection_after_what_came_before() {
     assert_eq!(rig.says(&lines(&["GET a"])).await, "$1\r\n1\r\n", "nothing of what followed was executed");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn passwords_and_their_time() {
+    pace_clock();
     let driver = FakeDriver::obedient(three_shards());
     let rig = start(ListenerKind::Proxy, driver, |f| {
         f.users.configure(Some(&Secret::new("secret")), &Default::default());
@@ -371,8 +368,9 @@ async fn passwords_and_their_time() {
     assert!(!format!("{:?}", rig.front).contains("secret"));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn clients_beyond_the_limit_get_an_error() {
+    pace_clock();
     let driver = FakeDriver::obedient(three_shards());
     let rig = start(ListenerKind::Proxy, driver, |f| f.max_clients = 2.into()).await;
     let (mut one, mut two) = (rig.connect().await, rig.connect().await);
@@ -389,14 +387,15 @@ async fn clients_beyond_the_limit_get_an_error() {
     assert_eq!(rig.says(&lines(&["PING"])).await, "+PONG\r\n");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_shutdown_lets_open_commands_finish() {
+    pace_clock();
     let rig = keeping().await;
     let (mut busy, mut idle) = (rig.connect().await, rig.connect().await);
     say(&mut idle, b"PING\r\n", "+PONG\r\n").await;
     busy.write_all(&lines(&["GET a"])).await.unwrap();
     until(|| rig.driver.kept() == 1).await;
-    let stop = rig.server.shutdown(LIMIT);
+    let stop = rig.server.shutdown(PATIENCE);
     let story = async {
         closed(&mut idle).await;
         rig.driver.release(|_| ClientResult::Reply(Reply::Nil));
@@ -405,12 +404,13 @@ async fn a_shutdown_lets_open_commands_finish() {
     };
     in_time(async { tokio::join!(stop, story) }).await;
     assert!(TcpStream::connect(rig.addr).await.is_err(), "the listener is closed");
-    in_time(rig.server.shutdown(LIMIT)).await;
+    in_time(rig.server.shutdown(PATIENCE)).await;
     until(|| rig.driver.open_connections() == 0).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_shutdown_closes_connections_that_never_finish() {
+    pace_clock();
     let rig = keeping().await;
     let mut busy = rig.connect().await;
     busy.write_all(&lines(&["GET a"])).await.unwrap();
@@ -421,8 +421,9 @@ async fn a_shutdown_closes_connections_that_never_finish() {
     assert_eq!(rig.front.stats.connected.load(Ordering::Relaxed), 0);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn open_commands_end_when_the_driver_stops() {
+    pace_clock();
     let mut rig = keeping().await;
     let (mut waiting, mut later) = (rig.connect().await, rig.connect().await);
     say(&mut later, b"PING\r\n", "+PONG\r\n").await;
@@ -435,8 +436,9 @@ async fn open_commands_end_when_the_driver_stops() {
     closed(&mut later).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_conversation_under_a_lease_is_the_same() {
+    pace_clock();
     let rig = leased(|_| Verdict::Execute).await;
     let wanted: String = CONVERSATION.iter().map(|(_, r)| *r).collect();
     let stream = lines(&CONVERSATION.iter().map(|(c, _)| *c).collect::<Vec<_>>());
@@ -468,8 +470,9 @@ async fn a_burst_of_reads_under_a_lease_is_answered_whole() {
     assert_eq!(rig.front.stats.total().leased, total as u64);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_flood_of_reads_does_not_block_other_tasks() {
+    pace_clock();
     let rig = leased(|_| Verdict::Execute).await;
     let mut stream = std::net::TcpStream::connect(rig.addr).unwrap();
     let mut replies = stream.try_clone().unwrap();
@@ -529,8 +532,9 @@ async fn refusals_reach_the_client() {
     assert_eq!(text, wanted);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn noise_on_the_wire_ends_in_a_reply_or_a_close() {
+    pace_clock();
     let rig = proxy().await;
     let mut seed: u64 = 0xcafe_f00d_dead_beef;
     eprintln!("seed {seed:#x}");
@@ -596,8 +600,9 @@ async fn noise_on_the_wire_ends_in_a_reply_or_a_close() {
     until(|| rig.front.stats.connected.load(Ordering::Relaxed) == 0).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_watch_that_no_transaction_uses_is_removed_from_its_shard() {
+    pace_clock();
     let ended = Arc::new(std::sync::Mutex::new(Vec::new()));
     let seen = ended.clone();
     let script = move |request: &ShardRequest| {

@@ -9,11 +9,13 @@ use crate::http::log_level::{LOG_LEVEL, LogBody, LogLevel, LogRequestBody};
 use crate::http::reshape::*;
 use crate::http::server::tests::{fake, request, serve};
 use crate::observe::overview::{Overview, Point};
+use crate::testing::pace_clock;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn routes_and_their_fields_only_grow() {
+    pace_clock();
     LOG_LEVEL.get_or_init(|| Arc::new(FixedLevel));
     let mut node = fake();
     (node.view.cluster_version, node.view.common_version) = (1, 1);

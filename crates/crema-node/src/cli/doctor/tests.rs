@@ -3,6 +3,7 @@ use super::*;
 use crate::cli::top::tests::example;
 use crate::cli::{Cli, Command};
 use crate::node::Node;
+use crate::testing::pace_clock;
 use clap::Parser;
 use std::os::unix::fs::PermissionsExt;
 
@@ -39,8 +40,9 @@ async fn start(flags: &str, key: &str) -> (Node, std::net::SocketAddr) {
     (node, addr)
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_seed_accepts_only_its_own_key() {
+    pace_clock();
     let directory = tempfile::tempdir().unwrap();
     let [right, wrong] = [1, 2].map(|first| key_file(&directory, first, 0o600));
     let (node, seed) = start(&right, "gossip_addr").await;
@@ -50,36 +52,48 @@ async fn a_seed_accepts_only_its_own_key() {
     node.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_seed_refuses_another_cluster_name() {
+    pace_clock();
     let (node, seed) = start("", "gossip_addr").await;
     expect(&format!("--node-id 2 --join --seeds {seed} --cluster shop"), "seeds", Failed, "\"shop\" differ").await;
     node.shutdown().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn silent_seeds_fail_only_a_node_that_joins() {
+    pace_clock();
     expect("--node-id 2 --seeds 127.0.0.1:1 --join", "seeds", Failed, "does not answer").await;
     expect("--node-id 2 --seeds 127.0.0.1:1 --initial-members 1,2", "seeds", Warning, "does not answer").await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_port_in_use_fails_unless_this_node_holds_it() {
+    pace_clock();
     let (node, http) = start("", "http_addr").await;
-    expect(&format!("--node-id 1 --http-addr {http}"), "ports", OK, "This node runs").await;
-    expect(&format!("--node-id 2 --http-addr {http}"), "ports", Failed, "is in use").await;
+    // The doctor blocks its thread while it asks the node, so it needs another one.
+    let checks = tokio::task::spawn_blocking(move || {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
+        runtime.block_on(async {
+            expect(&format!("--node-id 1 --http-addr {http}"), "ports", OK, "This node runs").await;
+            expect(&format!("--node-id 2 --http-addr {http}"), "ports", Failed, "is in use").await;
+        });
+    });
+    checks.await.unwrap();
     node.shutdown().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_secret_that_all_users_can_read_gets_a_warning() {
+    pace_clock();
     let directory = tempfile::tempdir().unwrap();
     expect(&format!("--node-id 1 {}", key_file(&directory, 1, 0o644)), "keys", Warning, "644").await;
     expect(&format!("--node-id 1 {}", key_file(&directory, 2, 0o440)), "keys", OK, "1 file").await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_disk_check_needs_a_directory_and_leaves_nothing_behind() {
+    pace_clock();
     let directory = tempfile::tempdir().unwrap();
     let checks = examine(&args(&format!("--node-id 1 --data-dir {}/new", directory.path().display()))).await;
     assert!(checks.iter().any(|check| check.what.starts_with("A sync takes")), "{checks:?}");

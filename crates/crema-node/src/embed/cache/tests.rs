@@ -8,6 +8,7 @@ use crate::embed::leaders::MultiRaftCacheConfig;
 use crate::embed::memberlist::{MemberlistConfig, MemberlistDiscovery, MemberlistEvent, PeerManagementConfig};
 use crate::node::StartError;
 use crate::node::config::{BindAddrs, GossipTuning};
+use crate::testing::{PATIENCE, in_time, pace_clock};
 use arc_swap::ArcSwap;
 use crema_core::operation::keys::{Exists, Pttl};
 use crema_core::operation::string::Get;
@@ -81,7 +82,7 @@ fn echo(request: &ClientRequest) -> Option<ClientResult> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn thousands_of_callers_get_their_own_answers() {
     let (client, driver) = fake_driver(Arc::new(ArcSwap::from_pointee(view(16))), echo);
-    let cache = CacheClient::open(client, Duration::from_secs(30)).await.unwrap();
+    let cache = CacheClient::open(client, PATIENCE).await.unwrap();
     let mut callers = tokio::task::JoinSet::new();
     for i in 0..4_000u32 {
         let cache = cache.clone();
@@ -113,7 +114,7 @@ async fn driver_results_become_the_right_errors() {
             _ => ClientResult::Reply(Reply::Error(OpError::NotInteger)),
         })
     });
-    let cache = CacheClient::open(client, Duration::from_secs(5)).await.unwrap();
+    let cache = CacheClient::open(client, PATIENCE).await.unwrap();
     let run = |ops: &'static [u8]| cache.execute_encoded(Slot(0), true, Bytes::from_static(ops));
     assert_eq!(run(b"unknown").await, Err(CacheError::OutcomeUnknown));
     let read = cache.execute_encoded(Slot(0), false, Bytes::from_static(b"unknown")).await;
@@ -147,7 +148,7 @@ async fn the_read_level_decides_whether_the_local_replica_answers() {
         seen.lock().unwrap().push((r.write, r.level));
         Some(ClientResult::Reply(Reply::Bulk("driver".into())))
     });
-    let cache = CacheClient::open(client, Duration::from_secs(30)).await.unwrap();
+    let cache = CacheClient::open(client, PATIENCE).await.unwrap();
     let key = KeyRef::new(0, b"k").unwrap();
     let (local, driver) = (Ok(Reply::Bulk("v".into())), Ok(Reply::Bulk("driver".into())));
     let age = ReadLevel::Bounded(Duration::from_secs(600));
@@ -180,7 +181,7 @@ async fn local_reads_let_other_tasks_run() {
     let (view, published, _table) = with_replica();
     published.cell().open(1, 1, u64::MAX);
     let (client, _driver) = fake_driver(Arc::new(ArcSwap::from_pointee(view)), |_| None);
-    let cache = CacheClient::open(client, Duration::from_secs(30)).await.unwrap();
+    let cache = CacheClient::open(client, PATIENCE).await.unwrap();
     let done = Arc::new(AtomicBool::new(false));
     let other = tokio::spawn({
         let done = done.clone();
@@ -194,15 +195,16 @@ async fn local_reads_let_other_tasks_run() {
     other.await.unwrap();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn without_a_placement_requests_wait_until_their_deadline() {
+    pace_clock();
     let empty = RoutingView { not_ready: Some("starting".into()), ..RoutingView::default() };
     let shared_view = Arc::new(ArcSwap::from_pointee(empty));
     let (client, _driver) = fake_driver(shared_view.clone(), echo);
     let short_deadline = CacheClient::open(client.clone(), Duration::from_millis(50)).await.unwrap();
     let error = short_deadline.execute_encoded(Slot(0), false, Bytes::new()).await.unwrap_err();
     assert_eq!(error, CacheError::NotApplied { reason: "starting".into() });
-    let long_deadline = CacheClient::open(client, Duration::from_secs(30)).await.unwrap();
+    let long_deadline = CacheClient::open(client, PATIENCE).await.unwrap();
     let request = long_deadline.execute_encoded(Slot(0), false, Bytes::new());
     // `join` polls in this order, so the request finds no placement at first.
     let placed = async { shared_view.store(Arc::new(view(1))) };
@@ -212,12 +214,12 @@ async fn without_a_placement_requests_wait_until_their_deadline() {
 #[tokio::test]
 async fn when_the_node_stops_writes_in_flight_are_unknown_and_reads_fail() {
     let (client, _driver) = fake_driver(Arc::new(ArcSwap::from_pointee(view(1))), |_| None);
-    let cache = CacheClient::open(client, Duration::from_secs(60)).await.unwrap();
+    let cache = CacheClient::open(client, PATIENCE).await.unwrap();
     let write = cache.execute_encoded(Slot(0), true, Bytes::new());
     let read = cache.execute_encoded(Slot(0), false, Bytes::new());
     let stop = async {
         while cache.shared.lanes.iter().map(|l| l.lock().waiting.len).sum::<usize>() < 2 {
-            tokio::task::yield_now().await;
+            tokio::time::sleep(Duration::from_millis(1)).await;
         }
         cache.close();
     };
@@ -245,10 +247,10 @@ fn callers_do_not_wait_for_a_dropped_runtime() {
         }
         let in_flight = || cache.shared.lanes.iter().map(|l| l.lock().waiting.len).sum::<usize>();
         while in_flight() < LANES * (MAX_DIRECT_REQUESTS + 1) {
-            tokio::task::yield_now().await;
+            tokio::time::sleep(Duration::from_millis(1)).await;
         }
         tokio::task::spawn_blocking(move || drop(made_in)).await.unwrap();
-        let all = tokio::time::timeout(Duration::from_secs(30), ends.join_all()).await.expect("they end");
+        let all = tokio::time::timeout(PATIENCE, ends.join_all()).await.expect("they end");
         let of = |error: CacheError| all.iter().filter(|end| **end == Err(error.clone())).count();
         assert_eq!(
             of(CacheError::Stopped),
@@ -266,11 +268,11 @@ fn callers_do_not_wait_for_a_dropped_runtime() {
 fn after_its_runtime_has_ended_a_cache_fails_and_can_be_shut_down() {
     let made_in = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     let gossip = MemberlistConfig { enabled: true, ..MemberlistConfig::default() };
-    let config = CacheConfig::new(1, addr("127.0.0.1:0"));
+    let config = CacheConfig::new(1, addr("127.0.0.1:0")).with_request_deadline(PATIENCE);
     let config = config.with_cluster_discovery(discovery(1, addr("127.0.0.1:0"), gossip));
     let (cache, mut events) = made_in.block_on(async {
         let cache = DistributedCache::new(config).await.unwrap();
-        cache.wait_until_ready(Duration::from_secs(30)).await.unwrap();
+        cache.wait_until_ready(PATIENCE).await.unwrap();
         cache.put("k", "v").await.unwrap();
         let events = cache.memberlist_events().await;
         (cache, events)
@@ -280,11 +282,11 @@ fn after_its_runtime_has_ended_a_cache_fails_and_can_be_shut_down() {
     let used = async {
         assert_eq!(cache.put("k", "w").await, Err(CacheError::Stopped));
         assert_eq!(cache.get("k").await, Err(CacheError::Stopped));
-        assert_eq!(cache.wait_until_ready(Duration::from_secs(30)).await, Err(CacheError::Stopped));
+        assert_eq!(cache.wait_until_ready(PATIENCE).await, Err(CacheError::Stopped));
         while events.recv().await.is_some() {}
         cache.shutdown().await.unwrap();
     };
-    used_in.block_on(async { tokio::time::timeout(Duration::from_secs(30), used).await.expect("nothing hangs") });
+    used_in.block_on(async { tokio::time::timeout(PATIENCE, used).await.expect("nothing hangs") });
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -308,46 +310,46 @@ async fn operations_in_flight_finish_before_the_client_closes() {
         assert_eq!(execute(write).await, Err(CacheError::Stopped));
     }
     resume.send(()).unwrap();
-    let (written, ()) = tokio::time::timeout(Duration::from_secs(30), async { tokio::join!(write, finish) })
+    let (written, ()) = tokio::time::timeout(PATIENCE, async { tokio::join!(write, finish) })
         .await
         .expect("the client closes after the write");
     assert_eq!(written, Ok(Reply::Bulk(Bytes::new())));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn operations_that_do_not_finish_in_time_are_unknown() {
+    pace_clock();
     let (client, _driver) = fake_driver(Arc::new(ArcSwap::from_pointee(view(1))), |_| None);
     let cache = CacheClient::open(client, Duration::from_secs(600)).await.unwrap();
     let write = cache.execute_encoded(Slot(0), true, Bytes::new());
     let both = async { tokio::join!(write, cache.finish(Duration::from_millis(1))) };
-    let (written, ()) = tokio::time::timeout(Duration::from_secs(30), both).await.expect("the wait is bounded");
+    let (written, ()) = tokio::time::timeout(PATIENCE, both).await.expect("the wait is bounded");
     assert_eq!(written, Err(CacheError::OutcomeUnknown));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_shutdown_does_not_fail_writes_in_flight() {
+    pace_clock();
     let nodes = three_nodes().await;
     for node in &nodes {
-        node.wait_until_ready(Duration::from_secs(30)).await.unwrap();
+        node.wait_until_ready(PATIENCE).await.unwrap();
     }
-    let written = Arc::new(AtomicUsize::new(0));
+    let written = Arc::new(Semaphore::new(0));
     let mut writers = tokio::task::JoinSet::new();
     for writer in 0..200 {
         let (node, written) = (nodes[0].clone(), written.clone());
         writers.spawn(async move {
             loop {
                 match node.put(format!("key {writer}"), "v").await {
-                    Ok(()) => _ = written.fetch_add(1, Ordering::Relaxed),
+                    Ok(()) => written.add_permits(1),
                     Err(error) => return error,
                 }
             }
         });
     }
-    while written.load(Ordering::Relaxed) < 1000 {
-        tokio::task::yield_now().await;
-    }
+    drop(in_time(written.acquire_many(1000)).await);
     nodes[0].shutdown().await.unwrap();
-    let ends = tokio::time::timeout(Duration::from_secs(30), writers.join_all()).await.expect("they end");
+    let ends = tokio::time::timeout(PATIENCE, writers.join_all()).await.expect("they end");
     assert!(ends.iter().all(|end| *end == CacheError::Stopped), "{ends:?}");
     assert_eq!(nodes[0].add_peer(2).await, Err(CacheError::Stopped));
     assert_eq!(nodes[0].remove_peer(2).await, Err(CacheError::Stopped));
@@ -364,14 +366,15 @@ async fn a_cancelled_shutdown_still_stops_the_node() {
     })
     .await;
     drop(shutdown);
-    let ended = tokio::time::timeout(Duration::from_secs(30), events.recv()).await;
+    let ended = tokio::time::timeout(PATIENCE, events.recv()).await;
     assert_eq!(ended.expect("it stops"), None);
     cache.shutdown().await.unwrap();
     assert_eq!(cache.put("k", "v").await, Err(CacheError::Stopped));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn requests_count_against_the_budget_after_their_callers_stop_waiting() {
+    pace_clock();
     let (client, _driver) = fake_driver(Arc::new(ArcSwap::from_pointee(view(1))), |_| None);
     let cache = CacheClient::open(client, Duration::from_millis(200)).await.unwrap();
     // Each request takes 512 units. The callers stop waiting.
@@ -432,7 +435,7 @@ async fn nodes_with<const N: usize>(
         let mut nodes = Vec::new();
         for (id, addr) in &all {
             let config = CacheConfig::new(*id, *addr).with_seed_nodes(all.clone()).with_stop_grace(Duration::ZERO);
-            match DistributedCache::new(change(*id, config)).await {
+            match DistributedCache::new(change(*id, config.with_request_deadline(PATIENCE))).await {
                 Ok(node) => nodes.push(node),
                 Err(CacheError::Start(StartError::Bind { .. })) => continue 'again,
                 Err(error) => panic!("{error}"),
@@ -442,11 +445,12 @@ async fn nodes_with<const N: usize>(
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn three_embedded_nodes_are_one_cache() {
+    pace_clock();
     let nodes = three_nodes().await;
     for node in &nodes {
-        node.wait_until_ready(Duration::from_secs(30)).await.unwrap();
+        node.wait_until_ready(PATIENCE).await.unwrap();
     }
     let [a, b, c] = &nodes[..] else { panic!("three") };
     for i in 0..64 {
@@ -454,7 +458,8 @@ async fn three_embedded_nodes_are_one_cache() {
         assert_eq!(a.get(&key).await, Ok(None));
         a.put(key.clone(), format!("value {i}")).await.unwrap();
         assert_eq!(b.get(&key).await, Ok(Some(format!("value {i}").into())));
-        // Each node has a replica of each shard.
+        // Each node has a replica of each shard. While the clock stands still, a state from before the write has age 0.
+        tokio::time::advance(Duration::from_micros(1)).await;
         let level = if i % 2 == 0 { ReadLevel::Bounded(Duration::ZERO) } else { ReadLevel::Linearizable };
         assert_eq!(c.get_with(&key, level).await, Ok(Some(format!("value {i}").into())), "{level:?}");
         assert_eq!((a.contains(&key).await, a.contains("no such key").await), (Ok(true), Ok(false)));
@@ -465,10 +470,10 @@ async fn three_embedded_nodes_are_one_cache() {
     for node in &nodes {
         let received = async {
             while node.get_with("local", ReadLevel::Local).await != Ok(Some("v".into())) {
-                tokio::task::yield_now().await;
+                tokio::time::sleep(Duration::from_millis(1)).await;
             }
         };
-        tokio::time::timeout(Duration::from_secs(30), received).await.expect("replicas follow");
+        tokio::time::timeout(PATIENCE, received).await.expect("replicas follow");
     }
     let long = vec![0; limits::MAX_KEY_BYTES + 1];
     assert!(matches!(a.get(&long).await, Err(CacheError::Invalid(_))));
@@ -482,11 +487,12 @@ async fn three_embedded_nodes_are_one_cache() {
 }
 
 /// With four nodes, no node has a replica of every shard, but each must know all leaders.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn without_gossip_all_leaders_are_known_and_a_further_node_joins() {
+    pace_clock();
     let (mut nodes, addrs) = nodes_with::<4>(|_, config| config).await;
     let is_complete = async |node: &DistributedCache| {
-        node.wait_until_ready(Duration::from_secs(30)).await.unwrap();
+        node.wait_until_ready(PATIENCE).await.unwrap();
         let coordinator = node.multiraft_coordinator().unwrap();
         assert_eq!(coordinator.shard_leader_tracker().all_leaders().len(), 16);
     };
@@ -504,20 +510,20 @@ async fn without_gossip_all_leaders_are_known_and_a_further_node_joins() {
     // `add_peer` waits for the new node only after its first connection attempt.
     let connects = async {
         while !nodes[0].inner.node.may_come(crema_core::NodeId(5)) {
-            tokio::task::yield_now().await;
+            tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(30), connects).await.expect("node 5 connects");
+    tokio::time::timeout(PATIENCE, connects).await.expect("node 5 connects");
     nodes[0].add_peer(5).await.unwrap();
     is_complete(&joined).await;
     joined.put("k", "v").await.unwrap();
     assert_eq!(nodes[0].get("k").await, Ok(Some("v".into())));
     let approved = async {
         while joined.voters() != [1, 2, 3, 4, 5] {
-            tokio::task::yield_now().await;
+            tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(30), approved).await.expect("node 5 learns that it is a voter");
+    tokio::time::timeout(PATIENCE, approved).await.expect("node 5 learns that it is a voter");
     nodes.push(joined);
     for node in &nodes {
         is_complete(node).await;
@@ -528,14 +534,15 @@ async fn without_gossip_all_leaders_are_known_and_a_further_node_joins() {
 }
 
 /// The table on the nodes' disks has the old addresses.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn all_nodes_can_change_their_addresses_at_once() {
+    pace_clock();
     let dirs = [(); 3].map(|()| tempfile::tempdir().unwrap());
     for round in 0..2 {
         let on_disk = |id: u64, config: CacheConfig| config.with_data_dir(dirs[id as usize - 1].path());
         let nodes = three_nodes_with(on_disk).await;
         for node in &nodes {
-            node.wait_until_ready(Duration::from_secs(30)).await.unwrap();
+            node.wait_until_ready(PATIENCE).await.unwrap();
         }
         assert_eq!(nodes[round].get("k").await, Ok((round > 0).then(|| "v".into())));
         nodes[round].put("k", "v").await.unwrap();
@@ -625,8 +632,9 @@ fn with_credentials_a_node_may_listen_on_the_network() {
     assert!(node.requirepass.unwrap().is(b"s3cret") && node.secret.is_some());
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn redis_and_http_need_the_password() {
+    pace_clock();
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     let any = addr("127.0.0.1:0");
     let config = CacheConfig::new(1, any).with_redis_addr(any).with_http_addr(any).with_requirepass("s3cret");
@@ -637,7 +645,7 @@ async fn redis_and_http_need_the_password() {
         stream.write_all(text.as_bytes()).await.unwrap();
         let mut answer = String::new();
         let read = stream.read_to_string(&mut answer);
-        tokio::time::timeout(Duration::from_secs(30), read).await.expect("an end").unwrap();
+        tokio::time::timeout(PATIENCE, read).await.expect("an end").unwrap();
         answer
     };
     let (redis, http) = (at("redis_addr"), at("http_addr"));
@@ -650,13 +658,14 @@ async fn redis_and_http_need_the_password() {
     cache.shutdown().await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn cluster_keys_can_change_while_a_node_runs() {
+    pace_clock();
     let gossip = || MemberlistConfig { enabled: true, bind_addr: Some(addr("127.0.0.1:0")), ..Default::default() };
     let config = CacheConfig::new(1, addr("127.0.0.1:0")).with_cluster_keys(keys(&[1]));
     let config = config.with_cluster_discovery(discovery(1, addr("127.0.0.1:0"), gossip()));
     let first = DistributedCache::new(config).await.unwrap();
-    first.wait_until_ready(Duration::from_secs(30)).await.unwrap();
+    first.wait_until_ready(PATIENCE).await.unwrap();
     for ring in [&[1, 2][..], &[2, 1], &[2]] {
         first.set_cluster_keys(keys(ring)).unwrap();
     }
@@ -665,7 +674,7 @@ async fn cluster_keys_can_change_while_a_node_runs() {
     let config = CacheConfig::new(2, addr("127.0.0.1:0")).with_cluster_keys(keys(&[2])).with_join(true);
     let found = discovery(2, addr("127.0.0.1:0"), gossip().with_seeds(vec![seed.into()]));
     let second = DistributedCache::new(config.with_cluster_discovery(found)).await.unwrap();
-    second.wait_until_ready(Duration::from_secs(30)).await.unwrap();
+    second.wait_until_ready(PATIENCE).await.unwrap();
     second.put("k", "v").await.unwrap();
     assert_eq!(first.get("k").await, Ok(Some("v".into())));
 
@@ -683,8 +692,9 @@ fn outside_a_runtime_the_error_says_what_to_do() {
 }
 
 /// Without HTTP, the second process must detect the conflict by itself.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_second_process_with_the_same_id_fails_and_the_first_one_continues() {
+    pace_clock();
     let gossiping = |node_id, config: CacheConfig| {
         let tuning = GossipTuning { interval: Duration::from_millis(50), ..GossipTuning::default() };
         let memberlist = MemberlistConfig { enabled: true, tuning, ..MemberlistConfig::default() };
@@ -693,7 +703,7 @@ async fn a_second_process_with_the_same_id_fails_and_the_first_one_continues() {
     };
     let nodes = three_nodes_with(gossiping).await;
     for node in &nodes {
-        node.wait_until_ready(Duration::from_secs(30)).await.unwrap();
+        node.wait_until_ready(PATIENCE).await.unwrap();
     }
     let others: Vec<_> = [0, 2].map(|i: usize| nodes[i].memberlist_metadata()).map(|m| (m.node_id, m.raft_addr)).into();
     let rival = loop {
@@ -715,10 +725,9 @@ async fn a_second_process_with_the_same_id_fails_and_the_first_one_continues() {
             }
         }
     };
-    tokio::time::timeout(Duration::from_secs(60), reported).await.expect("it reports why it is not ready");
+    tokio::time::timeout(PATIENCE, reported).await.expect("it reports why it is not ready");
     assert_eq!(rival.failure(), None, "it retries first");
-    let failure =
-        tokio::time::timeout(Duration::from_secs(60), rival.inner.node.real().failed()).await.expect("it ends");
+    let failure = tokio::time::timeout(PATIENCE, rival.inner.node.real().failed()).await.expect("it ends");
     assert!(names_rival(&failure.reason) && failure.is_configuration, "{failure}");
     for node in &nodes {
         assert_eq!((node.failure(), node.inner.node.not_ready()), (None, None));
@@ -836,20 +845,22 @@ fn the_last_setting_of_shards_counts() {
     assert!(base().with_multiraft_config(multiraft(true, 0)).resolve().is_err());
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn values_can_expire_be_incremented_and_be_compared() {
+    pace_clock();
     let config = CacheConfig::new(1, addr("127.0.0.1:0"))
+        .with_request_deadline(PATIENCE)
         .with_multiraft_config(MultiRaftCacheConfig { enabled: false, ..Default::default() });
     let cache = DistributedCache::new(config).await.unwrap();
-    cache.wait_until_ready(Duration::from_secs(30)).await.unwrap();
+    cache.wait_until_ready(PATIENCE).await.unwrap();
 
     cache.put_with_ttl("short", "v", Duration::from_nanos(1)).await.unwrap();
     let gone = async {
         while cache.get("short").await.unwrap().is_some() {
-            tokio::task::yield_now().await;
+            tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(30), gone).await.expect("it expires");
+    tokio::time::timeout(PATIENCE, gone).await.expect("it expires");
     cache.put_with_ttl("long", "v", Duration::from_secs(3600)).await.unwrap();
     assert_eq!(cache.get("long").await, Ok(Some("v".into())));
     for ttl in [Duration::ZERO, Duration::MAX, Duration::from_millis(u64::MAX)] {
@@ -907,20 +918,21 @@ async fn values_can_expire_be_incremented_and_be_compared() {
     assert_eq!(cache.increment("n", 1).await, Err(CacheError::Stopped));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn without_gossip_members_come_from_the_placement_table() {
+    pace_clock();
     let nodes = three_nodes().await;
     let members = nodes[0].memberlist_members().await;
     assert_eq!(members[0].node_id, 1, "a node knows itself first");
     for node in &nodes {
-        node.wait_until_ready(Duration::from_secs(30)).await.unwrap();
+        node.wait_until_ready(PATIENCE).await.unwrap();
     }
     let all_healthy = async {
         while nodes[0].memberlist_healthy_members().await.len() < 3 {
-            tokio::task::yield_now().await;
+            tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(30), all_healthy).await.expect("all are connected");
+    tokio::time::timeout(PATIENCE, all_healthy).await.expect("all are connected");
     let members = nodes[0].memberlist_members().await;
     assert!(members.iter().all(|m| m.voter && m.connected && m.gossip_addr.is_none()), "{members:?}");
 
@@ -971,10 +983,10 @@ async fn other_api_objects_do_not_keep_a_dropped_node_running() {
     let ended = async {
         assert_eq!(events.recv().await, None);
         while std::net::TcpListener::bind(gossip).is_err() {
-            tokio::task::yield_now().await;
+            tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(30), ended).await.expect("gossip ends");
+    tokio::time::timeout(PATIENCE, ended).await.expect("gossip ends");
     drop(coordinator);
 }
 
@@ -984,12 +996,12 @@ async fn start_again(config: CacheConfig) -> DistributedCache {
         loop {
             match DistributedCache::new(config.clone()).await {
                 Ok(node) => return node,
-                Err(CacheError::Start(StartError::Bind { .. })) => tokio::task::yield_now().await,
+                Err(CacheError::Start(StartError::Bind { .. })) => tokio::time::sleep(Duration::from_millis(1)).await,
                 Err(error) => panic!("{error}"),
             }
         }
     };
-    tokio::time::timeout(Duration::from_secs(30), started).await.expect("the address becomes free")
+    tokio::time::timeout(PATIENCE, started).await.expect("the address becomes free")
 }
 
 /// Retries until the cluster has noticed the failure.
@@ -997,17 +1009,19 @@ async fn remove_dropped(by: &DistributedCache, node: NodeId) {
     let removed = async {
         while let Err(error) = by.remove_peer(node).await {
             assert!(matches!(error, CacheError::NotApplied { .. }), "{error}");
+            tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(30), removed).await.expect("it is removed");
+    tokio::time::timeout(PATIENCE, removed).await.expect("it is removed");
 }
 
 /// The removed node is still registered when it returns, but does not answer yet.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_node_that_returns_is_added_as_soon_as_it_answers() {
+    pace_clock();
     let mut nodes = three_nodes().await;
     for node in &nodes {
-        node.wait_until_ready(Duration::from_secs(30)).await.unwrap();
+        node.wait_until_ready(PATIENCE).await.unwrap();
     }
     let raft = nodes.pop().unwrap().memberlist_metadata().raft_addr;
     remove_dropped(&nodes[0], 3).await;
@@ -1034,12 +1048,13 @@ async fn a_node_that_returns_is_added_as_soon_as_it_answers() {
     let config = CacheConfig::new(3, raft).with_seed_nodes(seeds).with_stop_grace(Duration::ZERO);
     let third = start_again(config).await;
     assert_eq!(adding.await.unwrap(), Ok(()));
-    third.wait_until_ready(Duration::from_secs(30)).await.unwrap();
+    third.wait_until_ready(PATIENCE).await.unwrap();
     assert_eq!(nodes[0].voters(), [1, 2, 3]);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_program_can_add_and_remove_voters_after_gossip_events() {
+    pace_clock();
     let with_gossip = |id, config: CacheConfig| {
         let tuning = GossipTuning { interval: Duration::from_millis(50), ..GossipTuning::default() };
         let gossip = MemberlistConfig { enabled: true, tuning, ..MemberlistConfig::default() };
@@ -1048,12 +1063,12 @@ async fn a_program_can_add_and_remove_voters_after_gossip_events() {
     };
     let mut nodes = three_nodes_with(with_gossip).await;
     for node in &nodes {
-        node.wait_until_ready(Duration::from_secs(30)).await.unwrap();
+        node.wait_until_ready(PATIENCE).await.unwrap();
     }
     let mut events = nodes[0].memberlist_events().await;
     let mut until = async |is: fn(&MemberlistEvent) -> bool| {
         let received = async { while !is(&events.recv().await.expect("the node runs")) {} };
-        tokio::time::timeout(Duration::from_secs(60), received).await.expect("gossip reports the event");
+        tokio::time::timeout(PATIENCE, received).await.expect("gossip reports the event");
     };
     let all: Vec<_> = (1..).zip(&nodes).map(|(id, node)| (id, node.memberlist_metadata().raft_addr)).collect();
     drop(nodes.pop());
@@ -1066,7 +1081,7 @@ async fn a_program_can_add_and_remove_voters_after_gossip_events() {
     let third = start_again(with_gossip(3, config)).await;
     until(|event| matches!(event, MemberlistEvent::NodeJoin { node_id: 3, .. })).await;
     assert_eq!(nodes[0].add_peer(3).await, Ok(()));
-    third.wait_until_ready(Duration::from_secs(30)).await.unwrap();
+    third.wait_until_ready(PATIENCE).await.unwrap();
     // `add_peer` does not wait for unknown nodes either.
     for (node, word) in [(0, "begin at 1"), (9, "never joined")] {
         for result in [nodes[0].add_peer(node).await, nodes[0].remove_peer(node).await] {
@@ -1075,11 +1090,12 @@ async fn a_program_can_add_and_remove_voters_after_gossip_events() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn writes_fail_with_memory_full_at_the_limit() {
+    pace_clock();
     let config = CacheConfig::new(1, addr("127.0.0.1:0")).with_max_memory(16 << 20).with_eviction(None).with_shards(1);
     let cache = DistributedCache::new(config).await.unwrap();
-    cache.wait_until_ready(Duration::from_secs(30)).await.unwrap();
+    cache.wait_until_ready(PATIENCE).await.unwrap();
     let filled = async {
         for i in 0..512 {
             if let Err(error) = cache.put(format!("{i}"), vec![1; 1 << 20]).await {
@@ -1088,7 +1104,7 @@ async fn writes_fail_with_memory_full_at_the_limit() {
         }
         panic!("there is no limit")
     };
-    let (at, error) = tokio::time::timeout(Duration::from_secs(30), filled).await.expect("writes end");
+    let (at, error) = tokio::time::timeout(PATIENCE, filled).await.expect("writes end");
     assert_eq!(error, CacheError::MemoryFull);
     assert!(error.to_string().contains("delete keys"));
     for i in 0..at {
@@ -1103,8 +1119,9 @@ fn error_messages_say_what_to_do() {
     assert!(CacheError::Stopped.to_string().contains("failure()"));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn the_results_of_a_batch_are_true_whichever_position_reaches_a_limit() {
+    pace_clock();
     let (mut nodes, _) = nodes_with::<1>(|_, config| config.with_max_memory(32 << 20).with_eviction(None)).await;
     let cache = nodes.remove(0);
     let half = vec![b'v'; 5 << 20];

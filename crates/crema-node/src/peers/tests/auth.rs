@@ -6,8 +6,9 @@ fn keyed(node: u64, life: u128, keys: &[u8]) -> Node {
     Node::start(PeersConfig { security: secured(node, keys), ..config(node, life, options()) })
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn nodes_with_a_common_key_talk() {
+    pace_clock();
     for (left, right) in [(&[1][..], &[1][..]), (&[1, 2], &[2, 1])] {
         let mut one = keyed(1, 11, left);
         let mut two = keyed(2, 22, right);
@@ -21,8 +22,9 @@ async fn nodes_with_a_common_key_talk() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn nodes_without_a_common_key_do_not_and_are_counted() {
+    pace_clock();
     for (left, right) in [(&[1][..], &[2][..]), (&[1], &[]), (&[], &[1])] {
         let mut one = keyed(1, 11, left);
         let mut two = keyed(2, 22, right);
@@ -34,8 +36,9 @@ async fn nodes_without_a_common_key_do_not_and_are_counted() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn keys_are_changed_while_nodes_talk() {
+    pace_clock();
     let mut one = keyed(1, 11, &[1]);
     let mut two = keyed(2, 22, &[1]);
     one.dial(2, &two);
@@ -62,8 +65,9 @@ async fn keys_are_changed_while_nodes_talk() {
     eventually("the old one is refused", || count(&two.peers.stats().unauthenticated) >= 1).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_node_with_the_certificate_of_another_is_refused() {
+    pace_clock();
     let two = keyed(2, 22, &[1]);
     let liar = Node::start(PeersConfig { security: secured(3, &[1]), ..config(1, 11, options()) });
     liar.dial(2, &two);
@@ -72,8 +76,9 @@ async fn a_node_with_the_certificate_of_another_is_refused() {
     eventually("not trusted", || count(&two.peers.stats().dials_failed) >= 1).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn processes_with_the_same_id_learn_of_each_other() {
+    pace_clock();
     let two = Node::new(2, 22);
     let (first, second) = (Node::new(1, 11), Node::new(1, 12));
     first.dial(2, &two);
@@ -84,17 +89,12 @@ async fn processes_with_the_same_id_learn_of_each_other() {
 }
 
 /// Any number of connections without a key.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn unauthenticated_connections_never_take_the_places_of_peers() {
+    pace_clock();
     let (many, of_one) = (300, 16);
-    let waits_for_ever = PeerOptions {
-        handshake_timeout: Duration::from_secs(86_400),
-        max_incoming: 8,
-        max_unproven: 64,
-        max_unproven_of_one: of_one,
-        ..options()
-    };
-    let mut node = Node::start(PeersConfig { security: secured(1, &[1]), ..config(1, 11, waits_for_ever) });
+    let few_places = PeerOptions { max_incoming: 8, max_unproven: 64, max_unproven_of_one: of_one, ..options() };
+    let mut node = Node::start(PeersConfig { security: secured(1, &[1]), ..config(1, 11, few_places) });
     let unproven = async || {
         let mut all = Vec::new();
         for i in 0..many {

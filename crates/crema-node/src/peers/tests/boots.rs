@@ -91,8 +91,9 @@ async fn up_as_successor(node: &mut Node) -> PeerLink {
     timeout(PATIENCE, admitted).await.expect("the refusals end")
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_restart_with_the_same_incarnation_is_reported_as_down_then_up() {
+    pace_clock();
     let mut one = Node::new(1, 11);
     let mut two = second(1, None);
     let addr = two.peers.local_addr();
@@ -123,8 +124,9 @@ async fn a_restart_with_the_same_incarnation_is_reported_as_down_then_up() {
     assert_eq!(count(&one.peers.stats().reconnects), 3);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_copy_is_refused_while_its_original_runs() {
+    pace_clock();
     // The original may have been restarted after the copy was made.
     for boot in [6, 7, 8] {
         let mut one = Node::new(1, 11);
@@ -155,8 +157,9 @@ async fn a_copy_is_refused_while_its_original_runs() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_later_start_replaces_a_process_whose_machine_has_vanished() {
+    pace_clock();
     let mut one = Node::new(1, 11);
     let hello = Hello { from: NodeId(2), incarnation: Incarnation(22), ..start(7, 1, Channel::Urgent) };
     let (mut silent, answer) = greet_with(&one, &(hello, Nonce(1))).await;
@@ -170,8 +173,9 @@ async fn a_later_start_replaces_a_process_whose_machine_has_vanished() {
     assert_eq!(one.frame().await.3, b"new"[..]);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_node_answers_only_to_its_own_id_incarnation_and_cluster() {
+    pace_clock();
     let (node, security) = (Node::new(1, 11), Security::new(None));
     for (cluster, id, incarnation, wanted) in
         [("test", 1, 11, true), ("test", 1, 12, false), ("test", 2, 11, false), ("copy", 1, 11, false)]
@@ -180,8 +184,9 @@ async fn a_node_answers_only_to_its_own_id_incarnation_and_cluster() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_copy_cannot_replace_or_end_a_process_in_other_ways() {
+    pace_clock();
     let node = Node::new(1, 11);
     let refused = Err(Reject::Duplicate as u8);
     let (_original, answer) = greet_with(&node, &(start(7, 1, Channel::Urgent), Nonce(1))).await;
@@ -197,8 +202,9 @@ async fn a_copy_cannot_replace_or_end_a_process_in_other_ways() {
     assert!(greet_with(&node, &(behind_a_relay(7), Nonce(3))).await.1.is_ok(), "its link is repaired");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_dialed_later_start_is_up_only_after_the_streams_of_the_earlier_one_have_ended() {
+    pace_clock();
     let mut node = Node::new(1, 11);
     let key = (NodeId(9), Incarnation(90));
     let (mut old, _) = greet(&node, &start(3, 1, Channel::Data)).await;
@@ -219,8 +225,9 @@ async fn a_dialed_later_start_is_up_only_after_the_streams_of_the_earlier_one_ha
     assert_eq!(node.up().await.0, NodeId(9));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_claim_waits_only_for_the_claims_that_it_ends() {
+    pace_clock();
     let node = Node::new(1, 11);
     let key = (NodeId(9), Incarnation(90));
     let shared = &node.peers.inner.shared;

@@ -27,8 +27,9 @@ async fn a_higher_connection_number_ends_the_lower_one_for_good() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_connection_is_accepted_only_after_the_older_reader_has_ended() {
+    pace_clock();
     let mut node = Node::new(1, 11);
     let (mut old, _) = greet(&node, &hello(1)).await;
     until_read(&mut old, &mut node).await;
@@ -51,8 +52,9 @@ async fn until_read(stream: &mut TcpStream, node: &mut Node) {
     assert_eq!(node.frame().await.3, b"here"[..]);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_connection_number_that_is_not_higher_is_rejected() {
+    pace_clock();
     let node = Node::new(1, 11);
     let (_held, answer) = greet(&node, &hello(7)).await;
     assert_eq!(answer, Ok(Incarnation(11)));
@@ -65,8 +67,9 @@ async fn a_connection_number_that_is_not_higher_is_rejected() {
     assert_eq!(count(&node.peers.stats().handshakes_rejected), 3);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn the_number_of_remembered_incarnations_is_limited() {
+    pace_clock();
     let node = Node::new(1, 11);
     let shared = &node.peers.inner.shared;
     let key = |n: usize| (NodeId(9), Incarnation(n as u128));
@@ -84,13 +87,10 @@ async fn the_number_of_remembered_incarnations_is_limited() {
         drop(Claim::link(shared, key(MAX_INCARNATIONS + n), 0, None).unwrap());
     }
     assert!(matches!(Claim::link(shared, key(fresh), 0, None), Err(Reject::Busy)));
-    for connections in shared.incarnations().values_mut() {
-        connections.idle_since = MonoTime(0);
-    }
-    // The clock starts at boot, so this only works some time after boot.
-    if clock::mono().0 > FORGET_AFTER.as_nanos() as u64 {
-        assert!(Claim::link(shared, key(fresh), 0, None).is_ok());
-        assert_eq!(shared.incarnations().len(), MAX_INCARNATIONS + MAX_PEERS);
-    }
+    tokio::time::advance(FORGET_AFTER - Duration::from_millis(1)).await;
+    assert!(matches!(Claim::link(shared, key(fresh), 0, None), Err(Reject::Busy)));
+    tokio::time::advance(Duration::from_millis(2)).await;
+    assert!(Claim::link(shared, key(fresh), 0, None).is_ok());
+    assert_eq!(shared.incarnations().len(), MAX_INCARNATIONS + MAX_PEERS);
     assert!(shared.incarnations().contains_key(&held.key()), "an incarnation in use is never forgotten");
 }

@@ -17,8 +17,9 @@ async fn connected(two: &Node) -> (Node, EndReport) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn the_connected_nodes_get_the_report() {
+    pace_clock();
     let mut two = Node::start(PeersConfig { security: secured(2, &[1]), ..config(2, 22, options()) });
     let (one, report) = connected(&two).await;
     drop(one);
@@ -28,8 +29,9 @@ async fn the_connected_nodes_get_the_report() {
     assert!(matches!(event, PeerEvent::Ended { peer: NodeId(1), process: ended } if ended == process), "{event:?}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_report_without_the_cluster_key_is_refused() {
+    pace_clock();
     let mut two = Node::start(PeersConfig { security: secured(2, &[1]), ..config(2, 22, options()) });
     let (_one, report) = connected(&two).await;
     for keys in [&[][..], &[2]] {

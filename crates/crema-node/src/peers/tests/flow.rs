@@ -73,8 +73,9 @@ async fn frames_arrive_in_order_on_all_channels() {
     assert!(count(&one.peers.stats().snapshot_wire_bytes_out) < count(of_snapshots) / 4, "they are compressed");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_full_queue_rejects_frames_and_delivers_all_accepted_ones() {
+    pace_clock();
     let small = PeerOptions { data_queue_bytes: 300_000, queue_frames: 1000, ..options() };
     let mut one = Node::start(config(1, 11, small));
     // The driver does not take events yet, and its queue is short.
@@ -109,8 +110,9 @@ async fn a_full_queue_rejects_frames_and_delivers_all_accepted_ones() {
     assert_eq!((next, heartbeats), (taken, 1));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn the_reader_stops_while_the_driver_keeps_its_batches() {
+    pace_clock();
     let (sender, inputs) = Inputs::bounded(1024);
     let node = Peers::start(config(1, 11, options()), listener(), sender).unwrap();
     let mut one = Node::start(config(2, 22, PeerOptions { data_queue_bytes: 64 << 20, ..options() }));
@@ -124,12 +126,13 @@ async fn the_reader_stops_while_the_driver_keeps_its_batches() {
     let mut kept = Vec::new();
     let mut got = 0;
     while got < CREDIT_BYTES - 500_000 {
-        let Input::Peers(batch) = inputs.recv_timeout(PATIENCE).unwrap() else { panic!("a batch") };
+        let Input::Peers(batch) = next_input(&inputs).await else { panic!("a batch") };
         got += batch.events.len() * 500_000;
         kept.push(batch);
     }
     // The driver's queue has room, but no further batch arrives.
-    assert!(inputs.recv_timeout(Duration::from_millis(300)).is_err());
+    sleep(Duration::from_millis(300)).await;
+    assert!(inputs.is_empty());
     assert!(got <= CREDIT_BYTES);
     drop(kept);
     let mut events = drain(inputs);
@@ -138,8 +141,9 @@ async fn the_reader_stops_while_the_driver_keeps_its_batches() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn an_oversize_frame_closes_the_stream() {
+    pace_clock();
     let mut node = Node::new(1, 11);
     let (mut stream, _) = greet(&node, &hello(1)).await;
     let mut bytes = framed(b"fine");
@@ -248,8 +252,9 @@ fn a_flush_wakes_the_writer_once() {
     assert_eq!(queue.take(&mut out, usize::MAX), Taken::End);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_snapshot_waits_for_the_driver_and_delays_no_other_channel() {
+    pace_clock();
     let (sender, inputs) = Inputs::bounded(1024);
     let two = Peers::start(config(2, 22, options()), listener(), sender).unwrap();
     let unlimited = PeerOptions { snapshot_bytes_per_second: 0, ..options() };
@@ -266,7 +271,7 @@ async fn a_snapshot_waits_for_the_driver_and_delays_no_other_channel() {
         for channel in [Channel::Urgent, Channel::Data] {
             link.send(channel, Bytes::copy_from_slice(&[i])).unwrap();
             link.flush(channel);
-            let Ok(Input::Peers(batch)) = inputs.recv_timeout(PATIENCE) else { panic!("a batch") };
+            let Input::Peers(batch) = next_input(&inputs).await else { panic!("a batch") };
             let [PeerEvent::Frame { channel: on, frame, .. }] = &batch.events[..] else { panic!("{batch:?}") };
             assert_eq!((*on, &frame[..]), (channel, &[i][..]));
         }
@@ -274,7 +279,10 @@ async fn a_snapshot_waits_for_the_driver_and_delays_no_other_channel() {
     let mut next = 0_u32;
     let mut batches = kept.into_iter();
     while next < taken {
-        let input = batches.next().unwrap_or_else(|| inputs.recv_timeout(PATIENCE).expect("a batch in time"));
+        let input = match batches.next() {
+            Some(kept) => kept,
+            None => next_input(&inputs).await,
+        };
         let Input::Peers(batch) = input else { panic!("a batch") };
         for event in &batch.events {
             let PeerEvent::Frame { channel: Channel::Snapshot, frame, .. } = event else { panic!("{event:?}") };
@@ -285,8 +293,9 @@ async fn a_snapshot_waits_for_the_driver_and_delays_no_other_channel() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn compressed_frames_count_with_their_unpacked_size() {
+    pace_clock();
     let (sender, inputs) = Inputs::bounded(1024);
     let node = Peers::start(config(1, 11, options()), listener(), sender).unwrap();
     let mut one = Node::new(2, 22);
@@ -300,8 +309,9 @@ async fn compressed_frames_count_with_their_unpacked_size() {
         }
         link.flush(Channel::Snapshot);
     }
-    let kept = [(); 2].map(|()| inputs.recv_timeout(PATIENCE).unwrap());
-    assert!(inputs.recv_timeout(Duration::from_millis(300)).is_err(), "no credit is left");
+    let kept = [next_input(&inputs).await, next_input(&inputs).await];
+    sleep(Duration::from_millis(300)).await;
+    assert!(inputs.is_empty(), "no credit is left");
     drop(kept);
     let mut events = drain(inputs);
     for _ in 2..frames {
@@ -311,8 +321,9 @@ async fn compressed_frames_count_with_their_unpacked_size() {
     assert!(count(&one.peers.stats().snapshot_wire_bytes_out) < 10_000 * frames as u64);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_frame_that_cannot_be_unpacked_closes_the_stream() {
+    pace_clock();
     let mut node = Node::new(1, 11);
     let lies = [
         // Five bytes that claim 16 MiB; more than the maximum frame; an unknown flag; an empty frame.
@@ -428,9 +439,10 @@ async fn closing_a_link_ends_a_writer_that_waits_for_the_rate_limit() {
     assert_eq!(pace.turn(1).at() - start, Duration::from_secs(300));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_shutdown_does_not_wait_for_snapshots() {
-    let slow = PeerOptions { snapshot_bytes_per_second: 1, flush_timeout: 10 * PATIENCE, ..options() };
+    pace_clock();
+    let slow = PeerOptions { snapshot_bytes_per_second: 1, flush_timeout: NEVER, ..options() };
     let (mut one, mut two) = (Node::start(config(1, 11, slow)), Node::new(2, 22));
     one.dial(2, &two);
     let (_, _, link) = one.up().await;

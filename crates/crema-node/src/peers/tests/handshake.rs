@@ -2,8 +2,9 @@
 
 use super::*;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn garbage_is_dropped_and_counted() {
+    pace_clock();
     let mut node = Node::start(config(1, 11, options()));
     let mut overlong = handshake_bytes(&hello(1))[..8].to_vec();
     overlong.extend_from_slice(&u16::MAX.to_le_bytes());
@@ -36,7 +37,7 @@ async fn garbage_is_dropped_and_counted() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn random_bytes_harm_nothing() {
     let mut random = Random::seeded("random_bytes_harm_nothing");
-    let node = Node::start(config(1, 11, PeerOptions { handshake_timeout: PATIENCE, ..options() }));
+    let node = Node::new(1, 11);
     for i in 0..100 {
         let mut bytes = handshake_bytes(&hello(i + 1));
         bytes.extend_from_slice(&framed(b"body"));
@@ -56,8 +57,9 @@ async fn random_bytes_harm_nothing() {
     assert_eq!(count(&node.peers.stats().handshakes_timed_out), 0);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn an_incomplete_handshake_times_out() {
+    pace_clock();
     let short = PeerOptions { handshake_timeout: Duration::from_millis(50), ..options() };
     let node = Node::start(config(1, 11, short));
     let whole = handshake_bytes(&hello(1));
@@ -70,8 +72,9 @@ async fn an_incomplete_handshake_times_out() {
     eventually("no connection left", || count(&node.peers.stats().incoming) == 0).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn invalid_peers_are_rejected_with_the_reason() {
+    pace_clock();
     let node = Node::new(1, 11);
     node.peers.set_cluster_version(CLUSTER_VERSION);
     let own = Periods::own();
@@ -102,8 +105,9 @@ async fn invalid_peers_are_rejected_with_the_reason() {
 }
 
 /// Its acceptor does not say what it knows.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn the_first_program_gets_a_link_until_a_later_version_is_finalised() {
+    pace_clock();
     let mut node = Node::new(1, 11);
     let (addr, _kept) = fake_acceptor(|_| (9, 90, 0));
     node.peers.set_reach(NodeId(9), Reach::at(addr.clone()));
@@ -116,8 +120,9 @@ async fn the_first_program_gets_a_link_until_a_later_version_is_finalised() {
     assert!(node.events.try_recv().is_err());
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_node_of_another_cluster_gets_no_link() {
+    pace_clock();
     let mut one = Node::new(1, 11);
     let two = Node::start(PeersConfig { cluster: "other".to_owned(), ..config(2, 22, options()) });
     one.dial(2, &two);
@@ -129,9 +134,10 @@ async fn a_node_of_another_cluster_gets_no_link() {
     assert!(one.events.try_recv().is_err());
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn incoming_connections_are_limited() {
-    let few = PeerOptions { max_incoming: 2, handshake_timeout: PATIENCE, ..options() };
+    pace_clock();
+    let few = PeerOptions { max_incoming: 2, ..options() };
     let node = Node::start(config(1, 11, few));
     let first = greet(&node, &hello(1)).await;
     let _second = greet(&node, &Hello { channel: 1, ..hello(1) }).await;

@@ -2,8 +2,9 @@
 
 use super::*;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn all_streams_must_reach_the_same_process_of_the_dialed_node() {
+    pace_clock();
     // The n-th connection is answered by incarnation n.
     let mut one = Node::new(1, 11);
     let (torn, mut kept) = fake_acceptor(|n| (2, u128::from(n), 0));
@@ -27,8 +28,9 @@ async fn all_streams_must_reach_the_same_process_of_the_dialed_node() {
     assert_eq!(count(&one.peers.stats().links_up), 0);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_peer_without_heartbeats_goes_down() {
+    pace_clock();
     let quick = PeerOptions { heartbeat_timeout: Duration::from_millis(100), ..options() };
     let mut one = Node::start(config(1, 11, quick));
     let (addr, mut kept) = fake_acceptor(|_| (2, 22, 0));
@@ -38,8 +40,9 @@ async fn a_peer_without_heartbeats_goes_down() {
     assert_eq!(one.down().await, NodeId(2));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_peer_that_accepts_no_data_goes_down() {
+    pace_clock();
     let quick = PeerOptions { write_timeout: Duration::from_millis(100), ..options() };
     let mut one = Node::start(config(1, 11, quick));
     let (addr, mut kept) = fake_acceptor(|_| (2, 22, 0));
@@ -66,8 +69,9 @@ async fn a_peer_that_accepts_no_data_goes_down() {
     assert_eq!(count(&one.peers.stats().drops), 5);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn an_incoming_stream_without_data_is_closed() {
+    pace_clock();
     let quick = PeerOptions { idle_timeout: Duration::from_millis(100), ..options() };
     let node = Node::start(config(1, 11, quick));
     let (mut stream, answer) = greet(&node, &hello(1)).await;
@@ -84,8 +88,9 @@ async fn an_incoming_stream_without_data_is_closed() {
     assert!(timeout(Duration::from_millis(1500), one.events.recv()).await.is_err(), "an idle link stays up");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_fenced_incarnation_is_rejected_and_notified() {
+    pace_clock();
     let (mut old, mut two) = (Node::new(1, 11), Node::new(2, 22));
     old.dial(2, &two);
     two.dial(1, &old);
@@ -116,8 +121,9 @@ async fn a_fenced_incarnation_is_rejected_and_notified() {
     assert_eq!(two.up().await.1, Incarnation(12));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_new_incarnation_of_a_peer_is_reported_as_down_then_up() {
+    pace_clock();
     let mut one = Node::new(1, 11);
     let two = Node::new(2, 22);
     let addr = two.peers.local_addr();
@@ -143,8 +149,9 @@ async fn a_new_incarnation_of_a_peer_is_reported_as_down_then_up() {
     assert_eq!(count(&one.peers.stats().links_up), 2);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_distrusted_stream_is_closed_and_can_reconnect() {
+    pace_clock();
     let (mut one, mut two) = (Node::new(1, 11), Node::new(2, 22));
     one.dial(2, &two);
     one.up().await;
@@ -157,8 +164,9 @@ async fn a_distrusted_stream_is_closed_and_can_reconnect() {
     assert_eq!(count(&two.peers.stats().distrusted), 1);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn addresses_can_change_and_be_removed() {
+    pace_clock();
     let mut one = Node::new(1, 11);
     let (first, second) = (Node::new(2, 21), Node::new(2, 22));
     one.dial(2, &first);
@@ -181,8 +189,9 @@ async fn addresses_can_change_and_be_removed() {
     assert!(one.events.try_recv().is_err());
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_link_stays_at_a_working_address_while_it_is_listed_or_registered() {
+    pace_clock();
     let mut one = Node::new(1, 11);
     let (mut first, second, third) = (Node::new(2, 21), Node::new(2, 22), Node::new(2, 23));
     let closed = listener().local_addr().unwrap().to_string();
@@ -214,8 +223,9 @@ async fn a_link_stays_at_a_working_address_while_it_is_listed_or_registered() {
     assert_eq!(one.up().await.1, Incarnation(21));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn removed_nodes_free_their_places() {
+    pace_clock();
     let mut one = Node::new(1, 11);
     for id in 2..MAX_PEERS as u64 * 3 {
         one.peers.set_reach(NodeId(id), Reach::at("127.0.0.1:1"));
@@ -229,8 +239,9 @@ async fn removed_nodes_free_their_places() {
     assert_eq!(one.up().await.1, Incarnation(22));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_shutdown_writes_queued_frames() {
+    pace_clock();
     let (mut one, mut two) = (Node::new(1, 11), Node::new(2, 22));
     one.dial(2, &two);
     let (_, _, link) = one.up().await;
@@ -249,8 +260,9 @@ async fn a_shutdown_writes_queued_frames() {
     eventually("closed", || count(&two.peers.stats().incoming) == 0).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn dropping_the_last_handle_closes_the_connections() {
+    pace_clock();
     let (mut one, two) = (Node::new(1, 11), Node::new(2, 22));
     one.dial(2, &two);
     one.up().await;

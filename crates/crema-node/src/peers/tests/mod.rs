@@ -18,9 +18,8 @@ use super::wire::{
 };
 use super::writer::{COPY_BELOW_BYTES, write_frames};
 use super::*;
-use crate::clock;
 use crate::driver::{Input, Inputs};
-use crema_core::MonoTime;
+use crate::testing::{PATIENCE, eventually, pace_clock};
 use crema_core::version::CLUSTER_VERSION;
 use crema_gossip::secure::{Credentials, MAX_OPENING_BYTES, Versions, encode_opening};
 use crema_gossip::{ClusterKey, KeyRing};
@@ -31,14 +30,18 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const NEVER: Duration = Duration::from_secs(86_400);
 
+/// No timeout ends a connection, unless the test sets it.
 fn options() -> PeerOptions {
     PeerOptions {
-        handshake_timeout: Duration::from_millis(1000),
+        handshake_timeout: NEVER,
+        write_timeout: NEVER,
+        idle_timeout: NEVER,
+        heartbeat_timeout: NEVER,
         backoff_min: Duration::from_millis(5),
         backoff_max: Duration::from_millis(20),
-        flush_timeout: Duration::from_secs(5),
+        flush_timeout: PATIENCE,
         ..PeerOptions::default()
     }
 }
@@ -124,14 +127,10 @@ fn drain(inputs: Receiver<Input>) -> mpsc::UnboundedReceiver<PeerEvent> {
     events
 }
 
-/// Counters cannot notify.
-async fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
-    let all = async {
-        while !holds() {
-            sleep(Duration::from_millis(1)).await;
-        }
-    };
-    timeout(PATIENCE, all).await.unwrap_or_else(|_| panic!("never: {what}"));
+/// Waits without blocking the runtime.
+async fn next_input(inputs: &Receiver<Input>) -> Input {
+    eventually("a batch", || !inputs.is_empty()).await;
+    inputs.try_recv().unwrap()
 }
 
 fn count(counter: &AtomicU64) -> u64 {

@@ -3,8 +3,9 @@
 use super::*;
 use crema_shard::client_memory::{ClientMemory, SMALL_CLIENT_BYTES};
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn commands_in_flight_are_bounded() {
+    pace_clock();
     let rig = keeping().await;
     let mut stream = rig.connect().await;
     let (mut rd, mut wr) = stream.split();
@@ -14,11 +15,12 @@ async fn commands_in_flight_are_bounded() {
     let mut out = Vec::new();
     let mut most = 0;
     let work = async {
+        until(|| driver.kept() > 100).await;
         while driver.seen().len() < total || driver.kept() > 0 {
             let kept = driver.kept();
             most = most.max(kept);
             driver.release(|_| ClientResult::Reply(Reply::Nil));
-            tokio::task::yield_now().await;
+            tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
     let send = async {
@@ -71,8 +73,9 @@ async fn bytes_in_flight_are_bounded() {
     drop(in_time(sender).await.unwrap());
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_client_that_does_not_read_is_not_read_from() {
+    pace_clock();
     let rig = proxy().await;
     let value = "v".repeat(256 * 1024);
     let mut stream = rig.connect().await;
@@ -94,8 +97,9 @@ async fn a_client_that_does_not_read_is_not_read_from() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn what_a_client_holds_is_counted_and_an_idle_one_holds_nothing() {
+    pace_clock();
     let rig = proxy().await;
     let memory = rig.front.client_memory.clone();
     let mut stream = rig.connect().await;
@@ -116,8 +120,9 @@ async fn what_a_client_holds_is_counted_and_an_idle_one_holds_nothing() {
     until(|| memory.used() == 0).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn large_replies_under_a_lease_are_copied_only_where_there_is_memory() {
+    pace_clock();
     // Without memory, the connection asks the driver, which has none either.
     let rig = leased(|r| if r.write { Verdict::Execute } else { Verdict::Keep }).await;
     let memory = rig.front.client_memory.clone();
@@ -147,8 +152,9 @@ async fn large_replies_under_a_lease_are_copied_only_where_there_is_memory() {
     until(|| memory.used() < MB / 2).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_pipeline_stays_small_while_memory_is_short() {
+    pace_clock();
     for command in ["GET a", "SET a 1"] {
         let rig = keeping().await;
         rig.front.client_memory.set_limit(8 * MB);
@@ -184,16 +190,18 @@ fn a_reply_counts_once_while_a_connection_takes_it() {
     connection.join().unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn large_requests_take_turns_where_there_is_no_memory_for_all() {
+    pace_clock();
     let rig = proxy().await;
     rig.front.client_memory.set_limit(4 * MB);
     let set = bytes_of(&["SET", "a", &"v".repeat(2 << 20)]);
     assert_eq!(futures_util::future::join_all((0..12).map(|_| rig.exchange(&set))).await, [b"+OK\r\n"; 12]);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn clients_that_never_finish_their_requests_make_room_for_others() {
+    pace_clock();
     let rig = proxy().await;
     rig.front.client_memory.set_limit(4 * MB);
     let relief = tokio::spawn(relieve(rig.front.clone()));
@@ -226,8 +234,9 @@ async fn clients_that_never_finish_their_requests_make_room_for_others() {
     relief.abort();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn writes_that_answer_values_are_few_until_their_size_is_known() {
+    pace_clock();
     let rig = keeping().await;
     let (mut rd, mut wr) = rig.connect().await.into_split();
     let reader = tokio::spawn(async move { tokio::io::copy(&mut rd, &mut tokio::io::sink()).await });

@@ -25,8 +25,9 @@ fn reads_at_driver(rig: &Rig) -> usize {
     rig.driver.seen().iter().filter(|(.., write)| !write).count()
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_read_does_not_overtake_its_connections_writes() {
+    pace_clock();
     let (rig, mut stream) = sending(&["SET foo 1", "GET b", "GET a", "SET b 1", "STRLEN a", "TYPE a"]).await;
     assert_eq!(rig.says(&lines(&["SET a later"])).await, "+OK\r\n");
     finish_write(&rig);
@@ -37,8 +38,9 @@ async fn a_read_does_not_overtake_its_connections_writes() {
     assert_eq!(rig.front.stats.total().hits, 1);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_write_does_not_overtake_a_delayed_read() {
+    pace_clock();
     for write in ["SET a new", "MSET a new b new"] {
         let (rig, mut stream) = sending(&["SET foo 1", "GET a", write, "GET a", "MGET a"]).await;
         finish_write(&rig);
@@ -46,8 +48,9 @@ async fn a_write_does_not_overtake_a_delayed_read() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn delayed_reads_go_to_the_driver_if_the_lease_ends() {
+    pace_clock();
     let (rig, mut stream) = sending(&["SET foo 1", "GET a", "STRLEN a"]).await;
     rig.driver.view.load().shards[2].published.as_ref().unwrap().cell().close();
     finish_write(&rig);
@@ -55,8 +58,9 @@ async fn delayed_reads_go_to_the_driver_if_the_lease_ends() {
     assert_eq!(reads_at_driver(&rig), 2);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_delayed_read_leaves_a_reply_beyond_its_room_to_the_driver() {
+    pace_clock();
     let ((rig, mut stream), value) = (sending(&["SET foo 1", "GET a"]).await, "v".repeat(5_000));
     assert_eq!(rig.says(&lines(&[&format!("SET a {value}")])).await, "+OK\r\n");
     finish_write(&rig);
@@ -64,8 +68,9 @@ async fn a_delayed_read_leaves_a_reply_beyond_its_room_to_the_driver() {
     assert_eq!(reads_at_driver(&rig), 1);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_read_follows_a_slow_write_to_the_driver() {
+    pace_clock();
     let driver = FakeDriver::leased(three_shards(), Box::new(|_| Verdict::Keep));
     let rig = start(ListenerKind::Proxy, driver, |front| front.deadline = Duration::from_millis(400)).await;
     let mut stream = rig.connect().await;
@@ -73,8 +78,9 @@ async fn a_read_follows_a_slow_write_to_the_driver() {
     until(|| reads_at_driver(&rig) == 1).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_delayed_read_fails_behind_a_write_that_may_still_take_effect() {
+    pace_clock();
     let (rig, mut stream) = sending(&["SET foo 1", "GET a", "SET b 1", "STRLEN b", "QUIT"]).await;
     rig.driver.release(|_| ClientResult::Unknown);
     let mut replies = String::new();
@@ -83,8 +89,9 @@ async fn a_delayed_read_fails_behind_a_write_that_may_still_take_effect() {
     assert_eq!(codes, ["-UNKNOWN", "-NOTEXECUTED", "+OK", ":1", "+OK"]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_delayed_read_fails_if_the_slots_may_have_moved_since_such_a_write() {
+    pace_clock();
     let (rig, mut stream) = sending(&["SET foo 1"]).await;
     let view = RoutingView::clone(&rig.driver.view.load());
     rig.driver.view.store(Arc::new(RoutingView { epoch: crema_core::Epoch(view.epoch.0 + 1), ..view }));
@@ -97,8 +104,9 @@ async fn a_delayed_read_fails_if_the_slots_may_have_moved_since_such_a_write() {
     assert!(replies.lines().nth(1).unwrap().starts_with("-NOTEXECUTED"), "{replies}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_read_of_a_collection_is_delayed_too() {
+    pace_clock();
     let view = RoutingView { cluster_version: crema_core::version::CLUSTER_VERSION, ..three_shards() };
     let (rig, mut stream) = sending_with(view, &["SET foo 1", "HGET a f", "HLEN a"]).await;
     assert_eq!(rig.says(&lines(&["HSET a f later"])).await, ":1\r\n");

@@ -5,8 +5,9 @@ use crate::resp::client::Plan;
 use crate::resp::testing::Planner;
 use tokio::io::{AsyncBufReadExt, BufReader};
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_slow_log_has_names_and_keys_but_no_secrets() {
+    pace_clock();
     let rig = leased(|_| Verdict::Execute).await;
     rig.says(&lines(&["CONFIG SET slowlog-log-slower-than 0 slowlog-max-len 6"])).await;
     rig.says(&lines(&["AUTH default secret", "MULTI", "INCR t", "EXEC", "SET a secret", "MSET b 1 c 2"])).await;
@@ -20,8 +21,9 @@ async fn the_slow_log_has_names_and_keys_but_no_secrets() {
     assert_eq!(rig.says(&lines(&["SLOWLOG LEN", "SLOWLOG RESET", "SLOWLOG GET"])).await, ":6\r\n+OK\r\n*0\r\n");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn each_command_counts_once_in_its_family_also_after_a_reset() {
+    pace_clock();
     let rig = leased(|_| Verdict::Execute).await;
     rig.says(&lines(&["GET a", "GET a", "SET a 1", "GET a", "SET b 1", "PING"]).repeat(50)).await;
     let histogram = lines(&["LATENCY HISTOGRAM set"]);
@@ -33,8 +35,9 @@ async fn each_command_counts_once_in_its_family_also_after_a_reset() {
     assert!(rig.says(&lines(&["HOTKEYS 1"])).await.starts_with("*1\r\n*8\r\n$3\r\nkey\r\n$1\r\na\r\n"));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_monitor_gets_commands_without_passwords_until_reset() {
+    pace_clock();
     let rig = proxy().await;
     let mut monitor = BufReader::new(rig.connect().await);
     say(monitor.get_mut(), b"MONITOR\r\n", "+OK\r\n").await;
@@ -50,8 +53,9 @@ async fn a_monitor_gets_commands_without_passwords_until_reset() {
     say(monitor.get_mut(), b"PING\r\n", "+PONG\r\n").await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_monitor_that_does_not_read_is_disconnected() {
+    pace_clock();
     let rig = proxy().await;
     let mut monitor = rig.connect().await;
     say(&mut monitor, b"MONITOR\r\n", "+OK\r\n").await;
@@ -64,8 +68,9 @@ async fn a_monitor_that_does_not_read_is_disconnected() {
     .await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn changes_are_logged_and_only_flushall_has_no_limit() {
+    pace_clock();
     let rig = proxy().await;
     let logged = async |commands: &[&str]| -> Vec<String> {
         rig.says(&lines(commands)).await;

@@ -29,8 +29,9 @@ fn waits(rig: &Rig) -> u64 {
     rig.front.stats.pipeline_waits.load(Ordering::Relaxed)
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_push_waits_for_its_job_and_later_commands_wait_for_the_push() {
+    pace_clock();
     let rig = for_queues().await;
     let mut stream = rig.connect().await;
     stream.write_all(&lines(&["HSET a f v", "LPUSH b a", "SET c 1"])).await.unwrap();
@@ -41,8 +42,9 @@ async fn a_push_waits_for_its_job_and_later_commands_wait_for_the_push() {
     assert_eq!(waits(&rig), 2);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_read_under_a_lease_does_not_overtake_a_push() {
+    pace_clock();
     let rig = for_queues().await;
     let mut stream = rig.connect().await;
     stream.write_all(&lines(&["LPUSH a job", "GET b"])).await.unwrap();
@@ -52,8 +54,9 @@ async fn a_read_under_a_lease_does_not_overtake_a_push() {
     hear(&mut stream, ":1\r\n$5\r\nlater\r\n").await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_read_that_may_wait_is_not_answered_under_a_lease() {
+    pace_clock();
     let rig = for_queues().await;
     let mut stream = rig.connect().await;
     say(&mut stream, &lines(&["XREAD STREAMS a $"]), "*-1\r\n").await;
@@ -61,8 +64,9 @@ async fn a_read_that_may_wait_is_not_answered_under_a_lease() {
     until(|| rig.driver.kept() == 1).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_error_under_a_lease_is_not_wrapped_in_an_array() {
+    pace_clock();
     let rig = for_queues().await;
     assert_eq!(rig.says(&lines(&["LPUSH b x"])).await, ":1\r\n");
     for line in ["BITFIELD b GET i32 129", "BITFIELD_RO b GET u8 0"] {
@@ -71,8 +75,9 @@ async fn an_error_under_a_lease_is_not_wrapped_in_an_array() {
     assert_eq!(rig.says(&lines(&["MGET b"])).await, "*1\r\n$-1\r\n");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_setting_and_the_port_choose_the_order() {
+    pace_clock();
     use {ListenerKind::*, PipelineOrder::*};
     for (kind, order, second, wanted) in [
         (Proxy, Auto, "LPUSH b x", 1),
@@ -91,8 +96,9 @@ async fn the_setting_and_the_port_choose_the_order() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn commands_run_although_their_client_has_left_without_its_replies() {
+    pace_clock();
     let rig = for_queues().await;
     let mut stream = rig.connect().await;
     stream.write_all(&lines(&["PING", "LPUSH a 1", "SET b 1", "LPUSH a 2", "SET c last"])).await.unwrap();
@@ -108,8 +114,9 @@ async fn commands_run_although_their_client_has_left_without_its_replies() {
     assert_eq!(rig.says(&lines(&["GET c"])).await, "$4\r\nlast\r\n");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn after_a_failed_write_the_pushes_behind_it_are_refused_and_later_ones_run() {
+    pace_clock();
     let rig = for_queues().await;
     let stream = rig.connect().await;
     stream.set_nodelay(true).unwrap();
@@ -137,8 +144,9 @@ async fn fail_and_repeat(rig: &Rig, mut stream: impl AsyncRead + AsyncWrite + Un
     say(&mut stream, &lines(&["LPUSH b again"]), ":2\r\n").await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_client_that_never_pauses_gets_no_refusals_for_later_commands() {
+    pace_clock();
     let rig = for_queues().await;
     let mut stream = rig.connect().await;
     let push = lines(&["LPUSH b a"]);
@@ -150,8 +158,9 @@ async fn a_client_that_never_pauses_gets_no_refusals_for_later_commands() {
     say(&mut stream, &[rest, &push].concat(), &format!("{REFUSED}:1\r\n")).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_push_is_refused_if_its_job_came_before_the_node_had_joined() {
+    pace_clock();
     let set = |front: &mut FrontConfig| {
         (front.pipeline_order, front.deadline) = (PipelineOrder::Queues, Duration::from_secs(1));
     };
@@ -163,8 +172,9 @@ async fn a_push_is_refused_if_its_job_came_before_the_node_had_joined() {
     hear(&mut stream, &format!("-NOTEXECUTED {}\r\n{REFUSED}", crema_shard::request::LOADING)).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_deadline_of_a_command_starts_after_its_wait() {
+    pace_clock();
     let rig = for_queues().await;
     let mut stream = rig.connect().await;
     stream.write_all(&lines(&["LPUSH a job", "DBSIZE"])).await.unwrap();
@@ -176,8 +186,9 @@ async fn the_deadline_of_a_command_starts_after_its_wait() {
     hear(&mut stream, ":1\r\n:1\r\n").await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_waiting_command_is_refused_when_the_driver_stops() {
+    pace_clock();
     let mut rig = slow_shard(ListenerKind::Proxy, PipelineOrder::Shard).await;
     let mut stream = rig.connect().await;
     stream.write_all(&lines(&["SET a 1", "PUBLISH b x"])).await.unwrap();

@@ -67,8 +67,9 @@ async fn hello(stream: &mut TcpStream) {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn messages_and_replies_are_those_of_redis() {
+    pace_clock();
     let rig = rig().await;
     for resp3 in [true, false] {
         let (mut a, mut b) = (rig.connect().await, rig.connect().await);
@@ -86,8 +87,9 @@ async fn messages_and_replies_are_those_of_redis() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_resp2_subscriber_can_only_change_its_subscriptions() {
+    pace_clock();
     let rig = rig().await;
     let mut a = rig.connect().await;
     // Sent together, so the second one must wait for the first.
@@ -101,8 +103,9 @@ async fn a_resp2_subscriber_can_only_change_its_subscriptions() {
     say(&mut a, &both, &replies).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_message_waits_for_earlier_writes_of_its_client() {
+    pace_clock();
     let view = RoutingView { cluster_version: 4, ..three_shards() };
     let driver = FakeDriver::new(view, Box::new(|r| if r.write { Verdict::Keep } else { Verdict::Execute }));
     let rig = start(ListenerKind::Proxy, driver, |_| {}).await;
@@ -118,8 +121,9 @@ async fn a_message_waits_for_earlier_writes_of_its_client() {
     hear(&mut a, "*3\r\n$7\r\nmessage\r\n$1\r\nx\r\n$1\r\nk\r\n").await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_subscriber_that_does_not_read_is_disconnected() {
+    pace_clock();
     let rig = rig().await;
     let (mut slow, mut b) = (rig.connect().await, rig.connect().await);
     say(&mut slow, &lines(&["SUBSCRIBE x"]), "*3\r\n$9\r\nsubscribe\r\n$1\r\nx\r\n:1\r\n").await;
@@ -143,8 +147,9 @@ async fn a_subscriber_that_does_not_read_is_disconnected() {
     say(&mut b, &lines(&["PUBLISH x m"]), ":0\r\n").await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn messages_need_a_finalised_cluster_version() {
+    pace_clock();
     let rig = proxy().await;
     assert!(rig.says(&lines(&["PUBLISH x m"])).await.starts_with("-ERR 'publish' needs version 4 of the cluster"));
 }

@@ -28,8 +28,9 @@ async fn received(mut stream: impl tokio::io::AsyncRead + Unpin) -> Vec<u8> {
     all
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn one_port_accepts_plain_and_tls_connections() {
+    pace_clock();
     let rig = secure(|_| {}).await;
     for version in [&rustls::version::TLS13, &rustls::version::TLS12] {
         let mut stream = handshake(&rig, trusting_with(1, version)).await.unwrap();
@@ -68,29 +69,32 @@ async fn large_requests_and_replies_arrive_completely() {
     assert!(got == format!("+OK\r\n{}", one.repeat(REPLIES)).as_bytes(), "{} bytes", got.len());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_handshake_that_stops_half_way_ends() {
-    let rig = secure(|front| front.auth_timeout = Duration::from_millis(1500)).await;
+    pace_clock();
+    let rig = secure(|front| front.auth_timeout = Duration::from_millis(150)).await;
     for hello in [&[0x16][..], &[0x16, 3, 1, 1, 0, 1, 0, 0, 0xfc]] {
         let mut stream = rig.connect().await;
         stream.write_all(hello).await.unwrap();
         assert_eq!(received(stream).await, b"");
     }
     let mut plain = rig.connect().await;
-    tokio::time::sleep(Duration::from_millis(1600)).await;
+    tokio::time::sleep(Duration::from_millis(160)).await;
     say(&mut plain, b"PING\r\n", "+PONG\r\n").await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn clients_refuse_a_certificate_of_another_authority() {
+    pace_clock();
     let rig = secure(|_| {}).await;
     let error = handshake(&rig, trusting(2)).await.unwrap_err().to_string();
     assert!(error.contains("UnknownIssuer") || error.contains("BadSignature"), "{error}");
     handshake(&rig, trusting(1)).await.unwrap();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn clients_that_do_not_fit_get_a_reason() {
+    pace_clock();
     let rig = secure(|front| front.tls.required = true).await;
     let mut plain = rig.connect().await;
     plain.write_all(b"PING\r\n").await.unwrap();
@@ -111,12 +115,17 @@ async fn clients_that_do_not_fit_get_a_reason() {
 }
 
 /// A session may hold decrypted bytes when the connection releases its buffers.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn idle_connections_continue() {
+    pace_clock();
     let rig = secure(|_| {}).await;
     let mut stream = handshake(&rig, trusting(1)).await.unwrap();
     for _ in 0..2 {
-        tokio::time::sleep(Duration::from_millis(2100)).await;
+        // The connection releases its buffers when it has been idle at two checks in a row.
+        for _ in 0..3 {
+            tokio::time::advance(Duration::from_secs(1)).await;
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
         stream.write_all(&b"PING\r\n".repeat(3000)).await.unwrap();
         let mut reply = vec![0; 3000 * 7];
         in_time(stream.read_exact(&mut reply)).await.unwrap();

@@ -9,7 +9,7 @@ async fn an_older_cluster_refuses_even_local_reads_of_collections() {
     published.cell().open(1, 1, u64::MAX);
     let view = Arc::new(ArcSwap::from_pointee(RoutingView { cluster_version: 5, ..view }));
     let (client, _driver) = fake_driver(view, |_| Some(ClientResult::Reply(Reply::Nil)));
-    let client = CacheClient::open(client, Duration::from_secs(30)).await.unwrap();
+    let client = CacheClient::open(client, PATIENCE).await.unwrap();
     for command in ["llen l", "lpush l a", "blpop l 0"] {
         let args = OwnedArgs::new(command.split(' ').map(str::as_bytes));
         let Ok(Parsed::One(op)) = parse(args.args(), Caller::default()) else { panic!("{command}") };
@@ -19,8 +19,9 @@ async fn an_older_cluster_refuses_even_local_reads_of_collections() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_waiting_worker_gets_each_element_once() {
+    pace_clock();
     let cache = DistributedCache::new(CacheConfig::new(1, "127.0.0.1:0".parse().unwrap())).await.unwrap();
     let list = cache.list::<String>("l");
     for len in [0, 1, 100_000, 2] {

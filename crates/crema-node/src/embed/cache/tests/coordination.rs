@@ -8,7 +8,7 @@ use std::future::pending;
 const TTL: Duration = Duration::from_secs(60);
 
 async fn within<T>(what: &str, future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(Duration::from_secs(30), future).await.unwrap_or_else(|_| panic!("{what} takes too long"))
+    tokio::time::timeout(PATIENCE, future).await.unwrap_or_else(|_| panic!("{what} takes too long"))
 }
 
 async fn stop(nodes: Vec<DistributedCache>) {
@@ -17,8 +17,9 @@ async fn stop(nodes: Vec<DistributedCache>) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn thousands_of_misses_on_three_nodes_run_one_loader() {
+    pace_clock();
     let nodes = three_nodes().await;
     let runs = Arc::new(AtomicUsize::new(0));
     let mut callers = tokio::task::JoinSet::new();
@@ -41,8 +42,9 @@ async fn thousands_of_misses_on_three_nodes_run_one_loader() {
     stop(nodes).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_failed_or_cancelled_loader_hands_over() {
+    pace_clock();
     let nodes = three_nodes().await;
     let failed = nodes[0].get_or_load("k", TTL, || async { Err::<Bytes, _>("no database") }).await;
     assert_eq!(failed, Err(LoadError::Loader("no database")));
@@ -72,8 +74,9 @@ async fn a_failed_or_cancelled_loader_hands_over() {
     stop(nodes).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn an_old_value_is_returned_while_one_loader_replaces_it() {
+    pace_clock();
     let nodes = three_nodes().await;
     let (fresh, stale) = (Duration::from_millis(300), Duration::from_secs(600));
     let get = async |node: &DistributedCache, value: &'static str| {
@@ -91,8 +94,9 @@ async fn an_old_value_is_returned_while_one_loader_replaces_it() {
     stop(nodes).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn an_action_with_an_idempotency_key_succeeds_once() {
+    pace_clock();
     let nodes = three_nodes().await;
     let runs = Arc::new(AtomicUsize::new(0));
     let run = async |node: &DistributedCache, fails: bool| {
@@ -111,8 +115,9 @@ async fn an_action_with_an_idempotency_key_succeeds_once() {
     stop(nodes).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_lock_has_one_holder_in_the_cluster() {
+    pace_clock();
     let nodes = three_nodes().await;
     let inside = Arc::new(AtomicUsize::new(0));
     let mut tasks = tokio::task::JoinSet::new();
@@ -136,8 +141,9 @@ async fn a_lock_has_one_holder_in_the_cluster() {
     stop(nodes).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_lock_is_free_after_its_guard_its_task_or_its_node_has_ended() {
+    pace_clock();
     let nodes = three_nodes().await;
     let lock = |node: usize| nodes[node].lock("l").with_lease(Duration::from_secs(2));
     let first = lock(0).acquire().await.unwrap();
@@ -159,8 +165,9 @@ async fn a_lock_is_free_after_its_guard_its_task_or_its_node_has_ended() {
     stop(nodes).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn locks_and_limits_refuse_impossible_settings() {
+    pace_clock();
     let cache = three_nodes().await;
     let refused = async |lock: Lock| matches!(lock.try_acquire().await, Err(CacheError::Invalid(_)));
     assert!(refused(cache[0].lock("l").with_lease(Duration::ZERO)).await);
@@ -175,8 +182,9 @@ async fn locks_and_limits_refuse_impossible_settings() {
     stop(cache).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn batches_return_a_result_for_each_key_in_order() {
+    pace_clock();
     let nodes = three_nodes().await;
     let keys: Vec<String> = (0..3_000).map(|i| format!("k{i}")).collect();
     let stored = nodes[0].put_many(keys.iter().map(|key| (key, key))).await;
@@ -201,8 +209,9 @@ async fn batches_return_a_result_for_each_key_in_order() {
     stop(nodes).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_value_of_a_changed_type_is_a_miss() {
+    pace_clock();
     let nodes = three_nodes().await;
     let (old, new) = (nodes[0].typed::<(u32, String)>("t"), nodes[1].typed::<(u64, String)>("t"));
     old.put(1, &(7, "seven".to_owned())).await.unwrap();
@@ -219,8 +228,9 @@ async fn a_value_of_a_changed_type_is_a_miss() {
     stop(nodes).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_watch_sees_all_changes_and_continues_after_a_failover() {
+    pace_clock();
     let nodes = three_nodes().await;
     let mut watch = nodes[0].watch("w:").await.unwrap();
     let numbered = |i: usize| format!("w:{i}");
@@ -290,8 +300,9 @@ async fn slow_load(
     (finish, load)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_loader_replaces_no_newer_value_and_returns_no_invalid_one() {
+    pace_clock();
     let nodes = three_nodes().await;
     let (finish, load) = slow_load(&nodes[0]).await;
     nodes[1].put("k", "newer").await.unwrap();
@@ -308,8 +319,9 @@ async fn a_loader_replaces_no_newer_value_and_returns_no_invalid_one() {
     stop(nodes).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn callers_that_wait_for_a_loader_get_its_error() {
+    pace_clock();
     let nodes = three_nodes().await;
     let (finish, load) = slow_load(&nodes[0]).await;
     let cache = nodes[0].clone();
@@ -318,7 +330,7 @@ async fn callers_that_wait_for_a_loader_get_its_error() {
     // It waits for the other loader when its first read has ended.
     within("the caller", async {
         while nodes[0].local().loads.waiting("k") == 0 {
-            tokio::task::yield_now().await;
+            tokio::time::sleep(Duration::from_millis(1)).await;
         }
     })
     .await;
@@ -329,8 +341,9 @@ async fn callers_that_wait_for_a_loader_get_its_error() {
     stop(nodes).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn impossible_lifetimes_are_refused_before_anything_runs() {
+    pace_clock();
     let nodes = three_nodes().await;
     let cache = &nodes[0];
     let never = || async { panic!("must not run") };
