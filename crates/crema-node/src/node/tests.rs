@@ -144,7 +144,6 @@ async fn a_node_is_not_ready_while_gossip_restarts() {
     node.shutdown().await;
 }
 
-/// The connection holds `INFO` back only for a short time.
 #[tokio::test(start_paused = true)]
 async fn info_after_client_unblock_counts_the_unblocked_command() {
     pace_clock();

@@ -370,6 +370,12 @@ impl FakeDriver {
         released
     }
 
+    /// Reports that the kept requests wait for a key.
+    pub(crate) fn report_blocked(&self) {
+        let kept = self.kept.lock().unwrap();
+        kept.requests.iter().for_each(|request| kept.outboxes[&request.conn].report_blocked(request.token));
+    }
+
     pub(crate) fn stop(&mut self) {
         let _ = self.inputs.send(Input::Stop);
         if let Some(thread) = self.thread.take() {
