@@ -6,7 +6,7 @@
 
 mod common;
 
-use common::{Outcome, cluster, others, stop, within};
+use common::{Outcome, cluster, others, stop, until_some, within};
 use crema_node::{CacheConfig, CacheError, DistributedCache, NodeId};
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -39,8 +39,14 @@ async fn main() -> Outcome {
         .map(|((node, _), cache)| tokio::spawn(schedule(*node, cache.clone(), report.clone())))
         .collect();
 
-    let (first, old_token) = within("a leader", runs.recv()).await.expect("the schedulers run");
-    assert_eq!(caches[0].election("scheduler").leader().await?, Some(first));
+    // All nodes know the leader. It changes if the machine stalls for longer than the lease.
+    let election = caches[0].election("scheduler");
+    let known_leader = async || {
+        let (node, token) = runs.recv().await.expect("the schedulers run");
+        (election.leader().await == Ok(Some(node))).then_some((node, token))
+    };
+    let (first, old_token) = until_some("a leader", known_leader).await;
+    drop(election);
 
     let dead = first as usize - 1;
     schedulers[dead].abort();

@@ -8,7 +8,7 @@
 
 mod common;
 
-use common::{Outcome, others, quick, stop, until};
+use common::{Outcome, decided, others, quick, stop, until};
 // Programs in the guide depend on `crema = { package = "crema-node", … }`.
 use crema_node as crema;
 
@@ -81,8 +81,8 @@ fn metadata(cache: &DistributedCache, bind_addr: SocketAddr) {
     assert_eq!(memberlist_config.metadata.len(), 2);
 }
 
-/// "Check Memberlist Status" and "Get Discovered Members".
-async fn members(cache: &DistributedCache) {
+/// "Check Memberlist Status" and "Get Discovered Members". Returns the numbers of all and of healthy members.
+async fn members(cache: &DistributedCache) -> (usize, usize) {
     // Check if memberlist is enabled
     if cache.memberlist_enabled() {
         println!("Memberlist is active");
@@ -97,7 +97,7 @@ async fn members(cache: &DistributedCache) {
     // Only healthy members
     let healthy = cache.memberlist_healthy_members().await;
     println!("Healthy nodes: {}", healthy.len());
-    assert_eq!((members.len(), healthy.len()), (3, 3));
+    (members.len(), healthy.len())
 }
 
 /// "Member States".
@@ -267,11 +267,12 @@ async fn main() -> Outcome {
     until("all nodes to be discovered", async || cache.memberlist_healthy_members().await.len() == 3).await;
     let listener = membership_events(&cache).await;
     metadata(&cache, bind_addr);
-    members(&cache).await;
+    // On a busy machine, a healthy node can be suspect for a moment, and a shard can be without a leader.
+    until("all members to be healthy", async || members(&cache).await == (3, 3)).await;
     until("the cluster to be created", async || cache.voters().len() == 3).await;
-    approval(cache.clone(), vec![2, 3]).await?;
+    decided(async || approval(cache.clone(), vec![2, 3]).await).await?;
     until("every shard to have a leader", async || shard_leader_tracker(&cache, 0) == 16).await;
-    assert_eq!(leader_information(&cache).len(), 16);
+    until("information about each leader", async || leader_information(&cache).len() == 16).await;
 
     graceful_shutdown(caches.pop().expect("node 3")).await?;
     until("node 3 to have left", async || {

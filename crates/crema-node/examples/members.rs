@@ -6,7 +6,7 @@
 
 mod common;
 
-use common::{Outcome, cluster, gossip_addr, others, quick, stop, until};
+use common::{Outcome, cluster, gossip_addr, others, quick, stop, until, until_some};
 use crema_node::{CacheConfig, DistributedCache, MemberState, MemberlistConfig, NodeId};
 use std::time::Duration;
 
@@ -47,7 +47,9 @@ async fn main() -> Outcome {
     wait_for(&cache, 4, MemberState::Suspect).await;
     wait_for(&cache, 4, MemberState::Dead).await;
     show(&cache).await;
-    let healthy = cache.memberlist_healthy_members().await;
+    // On a busy machine, a healthy node can be suspect for a moment.
+    let three = async || Some(cache.memberlist_healthy_members().await).filter(|healthy| healthy.len() >= 3);
+    let healthy = until_some("three healthy nodes", three).await;
     println!("Healthy nodes: {}", healthy.len());
     assert_eq!(healthy.iter().map(|member| member.node_id).collect::<Vec<_>>(), [1, 2, 3]);
     assert_eq!(cache.memberlist_members().await.len(), 5);

@@ -6,7 +6,7 @@
 
 mod common;
 
-use common::{Outcome, cluster, gossip_addr, others, quick, stop, until};
+use common::{Outcome, cluster, gossip_addr, others, quick, stop, until, until_some};
 use crema_node::cluster::memberlist_cluster::ShardLeaderInfo;
 use crema_node::{CacheConfig, MemberlistConfig, MultiRaftCacheConfig};
 use std::time::Duration;
@@ -33,7 +33,8 @@ async fn main() -> Outcome {
         println!("Shard {shard_id}: Leader {leader_id}");
     }
     let shard_id = coordinator.shard_of("some key").expect("the cluster is known");
-    let leader_id = tracker.get_leader(shard_id).expect("it has a leader");
+    // During an election, a shard has no leader.
+    let leader_id = until_some("a leader", async || tracker.get_leader(shard_id)).await;
     println!("\"some key\" is in shard {shard_id}, and node {leader_id} leads it");
 
     for other in &caches[1..] {
@@ -42,7 +43,8 @@ async fn main() -> Outcome {
     }
 
     // A leader stops, and other nodes lead its shards in a later term.
-    let before: ShardLeaderInfo = tracker.leader_info(0).expect("known");
+    let with_leader = async || tracker.leader_info(0).filter(|info| info.leader.is_some());
+    let before: ShardLeaderInfo = until_some("a leader", with_leader).await;
     let gone = before.leader.expect("it has a leader");
     let stopped = caches.remove(gone as usize - 1);
     stopped.shutdown().await?;

@@ -24,8 +24,8 @@ async fn time_to_failure(tuning: GossipTuning) -> Outcome<Duration> {
     let mut events = caches[0].memberlist_events().await;
     let event = next_event_of(&mut events, 3).await;
     assert!(matches!(event, MemberlistEvent::NodeJoin { .. }), "{event:?}");
-    drop(caches.pop());
     let begin = Instant::now();
+    drop(caches.pop());
     assert_eq!(next_event_of(&mut events, 3).await, MemberlistEvent::NodeFailed { node_id: 3 });
     let took = begin.elapsed();
     stop(caches).await?;

@@ -7,8 +7,8 @@
 
 mod common;
 
-use common::{Nodes, Outcome, cluster, gossip_addr, others, quick, start, stop, until};
-use crema_node::{CacheConfig, CacheError, DistributedCache, MemberlistConfig, PeerManagementConfig};
+use common::{Nodes, Outcome, cluster, decided, gossip_addr, others, quick, start, stop, until};
+use crema_node::{CacheConfig, CacheError, DistributedCache, MemberlistConfig, NodeId, PeerManagementConfig};
 use std::time::Duration;
 
 async fn initial_cluster(auto_add_peers: bool) -> Outcome<(Nodes, Vec<DistributedCache>)> {
@@ -43,6 +43,18 @@ async fn sees_fourth(cache: &DistributedCache) {
     .await;
 }
 
+async fn add(by: &DistributedCache, node: NodeId) -> Outcome {
+    decided(async || Ok(by.add_peer(node).await?)).await
+}
+
+async fn remove(by: &DistributedCache, node: NodeId) -> Outcome {
+    decided(async || Ok(by.remove_peer(node).await?)).await
+}
+
+fn is_invalid(result: &Outcome) -> bool {
+    matches!(result.as_ref().map_err(|error| error.downcast_ref()), Err(Some(CacheError::Invalid(_))))
+}
+
 #[tokio::main]
 async fn main() -> Outcome {
     let (nodes, mut caches) = initial_cluster(true).await?;
@@ -57,7 +69,7 @@ async fn main() -> Outcome {
     assert_eq!(voters, [1, 2, 3]);
 
     // Any node can add the new one.
-    caches[2].add_peer(4).await?;
+    add(&caches[2], 4).await?;
     until("node 4 to be a voter everywhere", async || caches.iter().all(|cache| cache.voters() == [1, 2, 3, 4])).await;
     until("node 4 to lead something", async || {
         let coordinator = fourth_cache.multiraft_coordinator().expect("many shards");
@@ -65,7 +77,7 @@ async fn main() -> Outcome {
     })
     .await;
     println!("add_peer(4): node 4 holds data, votes, and leads shards");
-    fourth_cache.remove_peer(4).await?;
+    remove(&fourth_cache, 4).await?;
     until("node 4 to lead nothing", async || {
         let coordinator = caches[0].multiraft_coordinator().expect("many shards");
         let leaders = coordinator.shard_leader_tracker().all_leaders();
@@ -73,12 +85,12 @@ async fn main() -> Outcome {
     })
     .await;
     assert_eq!(fourth_cache.get("key").await?.as_deref(), Some(&b"value"[..]), "it continues as a gateway");
-    let unknown = caches[0].add_peer(9).await;
+    let unknown = add(&caches[0], 9).await;
     println!("remove_peer(4): node 4 leads no shard any more; add_peer(9): {unknown:?}");
-    assert!(matches!(unknown, Err(CacheError::Invalid(_))));
-    let needed = [caches[0].remove_peer(1).await, caches[0].remove_peer(2).await, caches[0].remove_peer(3).await];
+    assert!(is_invalid(&unknown));
+    let needed = [remove(&caches[0], 1).await, remove(&caches[0], 2).await, remove(&caches[0], 3).await];
     println!("removing all three voters: {needed:?}");
-    assert!(matches!(needed.last(), Some(Err(CacheError::Invalid(_)))), "the last voter cannot be removed");
+    assert!(is_invalid(&needed[2]), "the last voter cannot be removed");
     caches.push(fourth_cache);
     stop(caches).await?;
 
@@ -97,7 +109,7 @@ async fn main() -> Outcome {
     caches[0].put("key", "value").await?;
     assert_eq!(caches[2].get("key").await?.as_deref(), Some(&b"value"[..]));
     // `add_peer` also connects the node.
-    caches[1].add_peer(4).await?;
+    add(&caches[1], 4).await?;
     fourth_cache.wait_until_ready(Duration::from_secs(60)).await?;
     println!("add_peer(4): node 4 is connected and votes");
     caches.push(fourth_cache);

@@ -89,12 +89,31 @@ pub(crate) fn others(nodes: &Nodes, id: NodeId) -> Nodes {
 }
 
 pub(crate) async fn until(what: &str, condition: impl AsyncFn() -> bool) {
-    let is_true = async {
-        while !condition().await {
-            tokio::time::sleep(Duration::from_millis(20)).await;
+    until_some(what, async || condition().await.then_some(())).await;
+}
+
+/// Waits until `find` returns a value.
+pub(crate) async fn until_some<T>(what: &str, mut find: impl AsyncFnMut() -> Option<T>) -> T {
+    let found = async {
+        loop {
+            match find().await {
+                Some(found) => return found,
+                None => tokio::time::sleep(Duration::from_millis(20)).await,
+            }
         }
     };
-    within(what, is_true).await;
+    within(what, found).await
+}
+
+/// Repeats a change of the voters until it succeeds or is invalid. It fails while the nodes elect a leader or do not
+/// answer, and a second call does no harm.
+pub(crate) async fn decided(change: impl AsyncFn() -> Outcome) -> Outcome {
+    until_some("a change of the voters", async || {
+        let result = change().await;
+        let error = result.as_ref().err().and_then(|error| error.downcast_ref());
+        (!matches!(error, Some(CacheError::NotApplied { .. } | CacheError::OutcomeUnknown))).then_some(result)
+    })
+    .await
 }
 
 pub(crate) async fn within<T>(what: &str, future: impl Future<Output = T>) -> T {
