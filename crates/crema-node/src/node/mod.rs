@@ -573,8 +573,9 @@ impl Node {
     pub(crate) fn may_come(&self, node: NodeId) -> bool {
         match self.membership() {
             Some(membership) => {
-                let is_alive = |m: &Member| m.meta.node_id == node && m.state == crema_gossip::MemberState::Alive;
-                membership.gossip().members().iter().any(is_alive)
+                // After a stall of this process, all other nodes are suspect for a moment.
+                let is_present = |m: &Member| m.meta.node_id == node && m.state.is_present();
+                membership.gossip().members().iter().any(is_present)
             }
             None => {
                 self.inner.watch.driver.view().nodes.contains_key(&node)

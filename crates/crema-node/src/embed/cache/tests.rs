@@ -8,7 +8,7 @@ use crate::embed::leaders::MultiRaftCacheConfig;
 use crate::embed::memberlist::{MemberlistConfig, MemberlistDiscovery, MemberlistEvent, PeerManagementConfig};
 use crate::node::StartError;
 use crate::node::config::{BindAddrs, GossipTuning};
-use crate::testing::{PATIENCE, in_time, pace_clock};
+use crate::testing::{PATIENCE, eventually, in_time, pace_clock};
 use arc_swap::ArcSwap;
 use crema_core::operation::keys::{Exists, Pttl};
 use crema_core::operation::string::Get;
@@ -1088,6 +1088,29 @@ async fn a_program_can_add_and_remove_voters_after_gossip_events() {
             assert!(matches!(&result, Err(CacheError::Invalid(text)) if text.contains(word)), "{result:?}");
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn add_peer_waits_for_a_discovered_node_that_is_suspect() {
+    pace_clock();
+    let start = async |id, seeds: Vec<crate::SeedAddr>| {
+        let any = addr("127.0.0.1:0");
+        let tuning = GossipTuning { interval: Duration::from_millis(50), ..GossipTuning::default() };
+        // The first node connects to the second one only after `add_peer`.
+        let peer_management = PeerManagementConfig { auto_add_peers: id > 1, ..PeerManagementConfig::default() };
+        let gossip = MemberlistConfig { tuning, peer_management, ..MemberlistConfig::new(any).with_seeds(seeds) };
+        DistributedCache::new(CacheConfig::new(id, any).with_join(id > 1).with_memberlist(gossip)).await.unwrap()
+    };
+    let first = start(1, Vec::new()).await;
+    first.wait_until_ready(PATIENCE).await.unwrap();
+    let seeds = vec![first.memberlist_members().await[0].gossip_addr.unwrap().into()];
+    let second = start(2, seeds.clone()).await;
+    let is = |state| first.inner.node.real().members().iter().any(|m| m.node_id == 2 && m.state == state);
+    eventually("node 2 is discovered", || is("alive")).await;
+    drop(second);
+    eventually("node 2 is suspect", || is("suspect")).await;
+    let (added, _second) = tokio::join!(first.add_peer(2), start(2, seeds));
+    assert_eq!(added, Ok(()));
 }
 
 #[tokio::test(start_paused = true)]
