@@ -3,15 +3,10 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::{PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 /// Long enough for an unoptimised build on a busy machine.
 const LIMIT: Duration = Duration::from_secs(180);
-/// These expect that gossip reports no healthy node as failed, which a busy machine does not promise.
-const RUN_ALONE: [&str; 5] = ["events", "graceful_shutdown", "members", "memberlist_document", "tuning"];
-
-static MACHINE: RwLock<()> = RwLock::new(());
 
 /// This test is `target/debug/deps/examples-…`, and the examples are in `target/debug/examples/`.
 fn binary(name: &str) -> PathBuf {
@@ -21,8 +16,6 @@ fn binary(name: &str) -> PathBuf {
 }
 
 fn run(name: &str) {
-    let alone = RUN_ALONE.contains(&name).then(|| MACHINE.write().unwrap_or_else(PoisonError::into_inner));
-    let _shared = alone.is_none().then(|| MACHINE.read().unwrap_or_else(PoisonError::into_inner));
     let path = binary(name);
     assert!(path.exists(), "{} is missing: run `cargo build -p crema-node --examples`", path.display());
     // Writes the output to files, because a full pipe would block the example.
