@@ -195,7 +195,8 @@ fn expect_reminder(cluster: &Cluster, reminder: &str) -> Result<()> {
         for command in ["status", "members"] {
             let output = std::process::Command::new(binary::crema()?)
                 .args([command, "--http-addr", &cluster.addr(1, Use::Http).to_string()])
-                .output()?;
+                .output()
+                .context(command)?;
             let text = String::from_utf8_lossy(&output.stdout);
             if !text.contains(reminder) || !text.contains("`crema upgrade finalize`") {
                 return Err(Failure::new(format!("crema {command}: {text}")));

@@ -66,12 +66,6 @@ impl fmt::Debug for Failure {
 
 impl std::error::Error for Failure {}
 
-impl From<std::io::Error> for Failure {
-    fn from(error: std::io::Error) -> Self {
-        Failure::new(error.to_string())
-    }
-}
-
 /// A result of the harness.
 pub type Result<T> = std::result::Result<T, Failure>;
 

@@ -1,8 +1,9 @@
 //! The directory of a test. After a failure, it is kept, and its logs and the ends of its processes are printed.
 //!
-//! A function that returns a [`Failure`](super::Failure) drops its cluster before its caller panics. So each failure
+//! A function that returns a [`Failure`] drops its cluster before its caller panics. So each failure
 //! shares the directories of its thread, and the last owner decides.
 
+use super::{Failure, Result};
 use std::cell::RefCell;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -27,7 +28,7 @@ struct Directory {
 
 impl Scratch {
     /// Creates an empty temporary directory.
-    pub fn new() -> io::Result<Self> {
+    pub fn new() -> Result<Self> {
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let path = loop {
             let name = format!("crema-process-{}-{}", std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
@@ -36,7 +37,7 @@ impl Scratch {
                 Ok(()) => break path,
                 // An earlier process with this id has kept it.
                 Err(e) if e.kind() == io::ErrorKind::AlreadyExists => {}
-                Err(e) => return Err(io::Error::other(format!("creating {}: {e}", path.display()))),
+                Err(e) => return Err(Failure::new(format!("creating {}: {e}", path.display()))),
             }
         };
         let directory = Arc::new(Directory { path, keep: AtomicBool::new(false) });

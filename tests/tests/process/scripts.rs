@@ -124,10 +124,10 @@ fn scripts_and_watches_use_several_shards_except_on_the_cluster_port() {
 fn wait_until_busy(cluster: &Cluster, write: &str) {
     let mut timeout = Duration::from_millis(100);
     eventually("writes get BUSY", PATIENCE, || {
-        let reply = Client::connect(cluster.addr(1, Use::Redis), timeout)?.call(write);
+        let reply = Client::connect(cluster.addr(1, Use::Redis), timeout).and_then(|mut c| c.call(write));
         timeout = timeout.mul_f64(if reply.is_err() { 1.5 } else { 1.0 });
-        match reply? {
-            Value::Error(text) if text.starts_with("BUSY") => Ok(()),
+        match reply {
+            Ok(Value::Error(text)) if text.starts_with("BUSY") => Ok(()),
             other => Err(Failure::new(format!("{other:?}"))),
         }
     })
