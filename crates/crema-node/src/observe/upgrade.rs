@@ -2,6 +2,8 @@
 
 use crema_shard::RoutingView;
 
+const DEVELOPMENT: &str = " This is a development version: after that step, later programs may refuse your data.";
+
 /// What an operator can do next, in sentences. `None` without an open upgrade.
 pub(crate) fn reminder(view: &RoutingView) -> Option<String> {
     // The table keeps nodes that have left.
@@ -12,9 +14,9 @@ pub(crate) fn reminder(view: &RoutingView) -> Option<String> {
 /// Takes three cluster versions: the finalised one, the newest that all nodes know, and the newest that any node knows.
 pub(crate) fn next_step(finalised: u32, known_by_all: u32, newest: u32) -> Option<String> {
     if known_by_all > finalised {
-        Some(format!(
-            "Version {known_by_all} can be used: run `crema upgrade finalize`. Until then, nodes can go back."
-        ))
+        let step = "run `crema upgrade finalize`. Until then, nodes can go back.";
+        let warning = if crate::program::VERSION.ends_with("-dev") { DEVELOPMENT } else { "" };
+        Some(format!("Version {known_by_all} can be used: {step}{warning}"))
     } else if newest > finalised {
         Some(format!(
             "Version {newest} can be used when all nodes run a program that knows it. Then run `crema upgrade finalize`."
