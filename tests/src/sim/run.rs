@@ -91,7 +91,9 @@ pub struct Plan {
 impl Plan {
     /// The command that repeats this seed.
     pub fn replay(&self) -> String {
-        let mut line = format!("cargo run -p crema-tests --release -- sim --seeds 1 --seed {}", self.seed);
+        // A seed that fails a debug assertion can pass in a release build.
+        let profile = if cfg!(debug_assertions) { "debug" } else { "release" };
+        let mut line = format!("target/{profile}/crema-tests sim --seeds 1 --seed {}", self.seed);
         if let Some(n) = self.nodes {
             line += &format!(" --nodes {n}");
         }
