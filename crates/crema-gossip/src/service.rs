@@ -353,7 +353,7 @@ impl Gossip {
     }
 
     /// Says goodbye and stops, so that peers report this node as left, not as failed. Waits at most two seconds for
-    /// confirmations, and half a second after the first one. A stall of this process does not count.
+    /// confirmations, and half a second after the first one. A stall of this process counts as 100 ms.
     pub async fn leave(&self) {
         // Covers a blocked chitchat, which `say_goodbye` does not.
         let limit = FIRST_CONFIRMATION + 2 * LEAVE_TIMEOUT;

@@ -75,7 +75,8 @@ fn replay(path: &Path, log: &str) -> Vec<Step> {
                     result.split('#').next() == recorded.split('#').next(),
                     "{}:{number}: this entry has another result now: {request}\n  recorded: {recorded}\n  \
                      now:      {result}\nReplicas with different programs would differ. Keep the old result for old \
-                     entries, see \"Change what a command does\" in CONTRIBUTING.md.",
+                     entries, see \"Change what a command does\" in CONTRIBUTING.md. If no release has this version, \
+                     delete the log and record it again.",
                     path.display()
                 );
                 steps.push(Step { request: request.to_owned(), entry: entry.clone(), outcomes });
@@ -108,7 +109,7 @@ fn logs_of_this_version_replay_the_same_and_have_every_command() {
         }
         let log = std::fs::read_to_string(&path).unwrap_or_else(|e| panic!("{}: {e}: {HOW_TO_RECORD}", path.display()));
         let recorded = log.lines().filter_map(|line| line.strip_prefix("> "));
-        assert!(recorded.eq(requests), "{} has other requests: put new ones into a new file", path.display());
+        assert!(recorded.eq(requests), "{} has other requests: delete it, and {HOW_TO_RECORD}", path.display());
     }
     let steps = replay_version(CLUSTER_VERSION);
     let missing = [missing_commands(&steps), missing_writes(&steps)].concat();
