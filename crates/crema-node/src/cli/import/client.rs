@@ -91,6 +91,36 @@ pub(super) trait Socket: Read + Write + Send {}
 
 impl<T: Read + Write + Send> Socket for T {}
 
+/// Repeats interrupted calls. On a socket with a timeout, even Ctrl-Z and `fg` interrupt one.
+struct Resuming(TcpStream);
+
+impl Resuming {
+    fn repeat(&mut self, mut call: impl FnMut(&mut TcpStream) -> io::Result<usize>) -> io::Result<usize> {
+        loop {
+            match call(&mut self.0) {
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                result => return result,
+            }
+        }
+    }
+}
+
+impl Read for Resuming {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.repeat(|tcp| tcp.read(buffer))
+    }
+}
+
+impl Write for Resuming {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.repeat(|tcp| tcp.write(bytes))
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.0.flush()
+    }
+}
+
 pub(super) struct Client {
     pub(super) input: Input<BufReader<Box<dyn Socket>>>,
     /// The same socket, for its options.
@@ -109,12 +139,12 @@ impl Client {
         tcp.set_write_timeout(Some(TIMEOUT))?;
         tcp.set_read_timeout(Some(TIMEOUT))?;
         let socket: Box<dyn Socket> = match tls {
-            None => Box::new(tcp.try_clone()?),
+            None => Box::new(Resuming(tcp.try_clone()?)),
             Some(config) => {
                 let host = addr.rsplit_once(':').map_or(addr, |(host, _)| host).trim_matches(['[', ']']);
                 let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
                 let session = ClientConnection::new(config.clone(), name).map_err(io::Error::other)?;
-                Box::new(StreamOwned::new(session, tcp.try_clone()?))
+                Box::new(StreamOwned::new(session, Resuming(tcp.try_clone()?)))
             }
         };
         Ok(Client { input: Input::new(BufReader::with_capacity(BUFFER_BYTES, socket)), tcp })

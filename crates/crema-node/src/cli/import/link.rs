@@ -171,7 +171,7 @@ impl Read for Feed<'_> {
                 self.client.write(&Pipeline::of(&[b"REPLCONF", b"ACK", offset.as_bytes()]).bytes)?;
             }
             match self.client.input.source.read(buffer) {
-                Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {}
+                Err(error) if error.kind() == ErrorKind::WouldBlock => {}
                 result => {
                     self.heard = clock::mono();
                     return result;
