@@ -92,7 +92,7 @@ fn decide(ctx: &Context<'_>, state: &mut ClientState, command: &Command<'_>, out
     if waits_for_version(ctx, row) && !matches!(row.cmd, Cmd::Watch) {
         return elsewhere(route(ctx, Slot(0)), Slot(0), out);
     }
-    if ctx.view.is_behind && !ctx.view.shards.is_empty() && needs_present_users(row) {
+    if ctx.view.is_behind && !ctx.view.shards.is_empty() && needs_present_table(row) {
         if ctx.front.users.accounts().is_protected() {
             return if ctx.patient { Plan::Hold } else { reject(state, args, LOADING.as_bytes(), out) };
         }
@@ -148,8 +148,8 @@ fn decide(ctx: &Context<'_>, state: &mut ClientState, command: &Command<'_>, out
     }
 }
 
-/// A node that has missed a change of the users must not let these commands pass with the old rights.
-fn needs_present_users(row: &Row) -> bool {
+/// A node that has missed a change must not let these commands pass with the old rights, or show the old settings.
+fn needs_present_table(row: &Row) -> bool {
     row.cmd.is_data()
         || matches!(
             row.cmd,
@@ -157,6 +157,7 @@ fn needs_present_users(row: &Row) -> bool {
                 | Cmd::Exec
                 | Cmd::Publish(_)
                 | Cmd::Acl(Acl::Setuser | Acl::Deluser | Acl::Unset)
+                | Cmd::ConfigGet
                 | Cmd::ConfigSet
                 | Cmd::ConfigUnset
         )

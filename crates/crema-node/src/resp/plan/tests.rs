@@ -188,6 +188,14 @@ fn commands_without_a_known_leader_are_held_then_proxied() {
 }
 
 #[test]
+fn a_restarted_node_shows_no_setting_before_it_has_the_present_table() {
+    let mut p = Planner::new(ListenerKind::Proxy, RoutingView { is_behind: true, ..three_shards() });
+    assert!(matches!(p.plan("config get maxmemory").0, Plan::Hold));
+    p.view.is_behind = false;
+    assert!(p.local("config get maxmemory").contains("maxmemory"));
+}
+
+#[test]
 fn before_the_placement_is_known_commands_are_held() {
     for kind in [ListenerKind::Proxy, ListenerKind::Cluster] {
         let mut p = Planner::new(kind, RoutingView::default());
