@@ -22,13 +22,13 @@
 //! | 13 | staged requests, long requests, and values of 512 MiB |
 //! | 14 | a pause of expiry for imports, and the entries that split and merge shards |
 //! | 15 | leases of followers, and lists of channels between nodes |
-//! | 16 | in development: all changes of the release 0.2.0 |
+//! | 16 | the changes in `tests/golden/version-16.txt` |
 
 use crate::limits::{MAX_ENCODED_BYTES, MAX_VALUE_BYTES, PLAIN_REQUEST_BYTES, PLAIN_VALUE_BYTES};
 use serde::Serialize;
 
-/// The newest cluster version that this program knows. Clients can use only what an operator has finalised. Raise it for
-/// a new operation, and for each change of what an entry does.
+/// The newest cluster version that this program knows. Clients can use only what an operator has finalised. Raise it once
+/// after each release: all changes until the next release share it.
 pub const CLUSTER_VERSION: u32 = 16;
 /// The first cluster version with requests over several shards.
 pub const WIDE_VERSION: u32 = 11;
