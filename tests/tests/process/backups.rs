@@ -150,7 +150,7 @@ fn a_failed_backup_leaves_the_earlier_file_and_frees_the_node() {
     let file = dir.join("b.rdb");
     let path = file.to_str().unwrap();
     let value = noise(1 << 20);
-    (0..40).for_each(|i| drop(c.words(&[b"SET", format!("k{i}").as_bytes(), &value]).unwrap()));
+    (0..40).for_each(|i| drop(c.words(&[&b"SET"[..], format!("k{i}").as_bytes(), &value]).unwrap()));
     ends(spawn(&cluster, "backup", &[path]), 0, "Wrote 40 MiB with 40 keys");
     let earlier = std::fs::read(&file).unwrap();
 

@@ -119,7 +119,7 @@ fn write_much(client: &mut Client) {
     };
     let value: Vec<u8> = (0..1 << 20).map(|_| noise()).collect();
     for _ in 0..20 {
-        assert_eq!(client.words(&[b"SET", &b"key"[..], &value]).unwrap(), Value::ok());
+        assert_eq!(client.words(&[&b"SET"[..], &b"key"[..], &value]).unwrap(), Value::ok());
     }
 }
 

@@ -209,7 +209,7 @@ fn a_script_that_writes_too_much_changes_nothing() {
     for lines in [script(&much_memory), script(&rewrites), script(&["incrbyfloat k 1e-4900"; 200])] {
         assert_eq!(r.run(0, &[lines]), [failed(OpError::ScriptWritesTooMuch)]);
     }
-    assert_eq!(r.run(0, &[script(&[&large, "get k", "get k"])]), [failed(OpError::ReplyTooLarge)]);
+    assert_eq!(r.run(0, &[script(&[&large[..], "get k", "get k"])]), [failed(OpError::ReplyTooLarge)]);
     assert_eq!(r.m.keys(), 0);
 }
 
