@@ -87,12 +87,18 @@ fn large_jobs_are_taken_completely_or_stay() {
 fn an_evicting_node_refuses_only_what_can_never_fit_and_evicts_nothing_for_it() {
     let _turn = turn().unwrap();
     let (_cluster, mut c) = one_node(&["--max-memory=16mb", "--eviction=allkeys-lru"]);
-    expect(&mut c, "SETBIT b 60000000 1", Value::Int(0));
+    // Data gets 12 MB. That falls to 6 MB at some moment if the program is unoptimised, because its code counts, too.
+    // One of these strings fits in both cases, and four in neither.
+    let writes = ["b", "c", "d", "e"].map(|key| format!("SETBIT {key} 30000000 1"));
+    let writes = writes.each_ref().map(String::as_str);
+    expect(&mut c, "SETBIT a 30000000 1", Value::Int(0));
     expect(&mut c, "SET small 1", Value::ok());
-    expect_error(transaction(&mut c, &["SETBIT c 60000000 1", "SETBIT d 60000000 1"]), &["OOM"]);
-    expect(&mut c, "EXISTS b small", Value::Int(2));
+    expect_error(transaction(&mut c, &writes), &["OOM"]);
+    expect(&mut c, "EXISTS a small", Value::Int(2));
     expect(&mut c, "SELECT 2", Value::ok());
-    expect(&mut c, "SETBIT b 60000000 1", Value::Int(0));
+    for write in writes {
+        expect(&mut c, write, Value::Int(0));
+    }
 }
 
 #[test]
