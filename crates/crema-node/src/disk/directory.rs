@@ -12,10 +12,10 @@
 //! File `identity`: version 3 (u8) | postcard of `Stored` | xxh3 (u64 LE) of all before it.
 
 use super::fingerprint;
+use super::locked::Locked;
 use super::{LogEngine, create_dir, replace_file, sync_dir};
 use crema_core::ClusterUuid;
 use crema_shard::cluster::table::uuid_of_copy;
-use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read};
@@ -191,7 +191,7 @@ struct Stored {
 #[derive(Debug)]
 pub struct DataDir {
     path: PathBuf,
-    _lock: File,
+    _lock: Locked,
     stored: Stored,
 }
 
@@ -383,15 +383,14 @@ fn check_fingerprints(path: &Path) -> Result<fingerprint::Stored, DirError> {
     }
 }
 
-fn lock(path: &Path) -> Result<File, DirError> {
+fn lock(path: &Path) -> Result<Locked, DirError> {
     let file_path = path.join("lock");
     let open = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(&file_path);
     let file = open.map_err(io_error(&file_path))?;
-    match flock(&file, FlockOperation::NonBlockingLockExclusive) {
-        Ok(()) => Ok(file),
-        Err(rustix::io::Errno::WOULDBLOCK) => Err(DirError::InUse { path: path.into() }),
-        Err(e) => Err(io_error(&file_path)(e.into())),
-    }
+    Locked::new(file).map_err(|error| match error.kind() {
+        io::ErrorKind::WouldBlock => DirError::InUse { path: path.into() },
+        _ => io_error(&file_path)(error),
+    })
 }
 
 fn random_incarnation(path: &Path) -> Result<u128, DirError> {

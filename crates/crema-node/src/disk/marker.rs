@@ -8,8 +8,8 @@
 //!
 //! Slot: magic (8 bytes) | sequence (u64 LE) | xxh3 of both (u64 LE).
 
-use rustix::fs::{FlockOperation, flock};
-use std::fs::{File, OpenOptions};
+use super::locked::Locked;
+use std::fs::OpenOptions;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -50,7 +50,7 @@ pub(super) enum Found {
 
 #[derive(Debug)]
 pub(super) struct Marker {
-    file: File,
+    file: Locked,
     /// The slot to write next: the older or damaged one.
     next: usize,
 }
@@ -70,7 +70,7 @@ impl Marker {
             Err(e) => return Err(e),
         };
         // Two writers would destroy the log.
-        flock(&file, FlockOperation::NonBlockingLockExclusive)?;
+        let file = Locked::new(file)?;
         let mut slots = [None; 2];
         for (i, slot) in slots.iter_mut().enumerate() {
             let mut bytes = [0; SLOT_BYTES];

@@ -24,6 +24,7 @@
 pub mod checkpoint;
 pub mod directory;
 mod fingerprint;
+mod locked;
 pub mod log_engine;
 pub mod log_writer;
 pub(crate) mod marker;
