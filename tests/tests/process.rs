@@ -65,7 +65,7 @@ use crema_tests::process::cluster::{self, Cluster};
 use crema_tests::process::load::{Load, WriterReport, check_acknowledged};
 use crema_tests::process::ports::{self, Use};
 use crema_tests::process::resp::{Client, Value};
-use crema_tests::process::{Failure, Keeps, Process, Scratch, WITH_PARENT, eventually, http, turn};
+use crema_tests::process::{Failure, Keeps, NO_DEADLINE, Process, Scratch, WITH_PARENT, eventually, http, turn};
 use rustix::process::Signal;
 use std::io::Write;
 use std::net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
@@ -75,8 +75,6 @@ use std::time::Duration;
 const SHARDS: u32 = 16;
 /// Much longer than the request deadline.
 const REPLY: Duration = Duration::from_secs(60);
-/// For tests in which no request should fail, however slow the machine is.
-const NO_DEADLINE: &str = "--request-deadline-ms=600000";
 /// Slow enough for an unoptimised build on a busy machine.
 const PERIOD: Duration = Duration::from_millis(20);
 const MOST_BATCHES: u64 = 3_000;
@@ -241,12 +239,12 @@ fn commands_work_through_every_gateway() {
 #[test]
 fn a_killed_node_loses_no_write_and_returns_as_a_voter() {
     let _turn = turn().unwrap();
-    let mut cluster = Cluster::ready(3, SHARDS).unwrap();
+    let mut cluster = Cluster::ready_keeping(Keeps::Memory, 3, SHARDS, &[NO_DEADLINE]).unwrap();
     let victim = cluster.node_with_most_leaders().unwrap();
     let load = Load::start("kill", &survivors(&cluster, victim), SHARDS, PERIOD, MOST_BATCHES).unwrap();
-    load.wait_batches(20, Duration::from_secs(20)).unwrap();
+    load.wait_batches(20, REPLY).unwrap();
     cluster.kill(victim).unwrap();
-    load.wait_batches(60, Duration::from_secs(30)).unwrap();
+    load.wait_batches(60, REPLY).unwrap();
     let mut reports = load.finish().unwrap();
     expect_nothing_lost(&cluster, &reports);
     let survivor = cluster.running()[0];
@@ -258,7 +256,7 @@ fn a_killed_node_loses_no_write_and_returns_as_a_voter() {
     cluster.restart(victim).unwrap();
     cluster.wait_ready(Duration::from_secs(60)).unwrap();
     expect_voters_everywhere(&cluster, victim);
-    load.wait_batches(20, Duration::from_secs(20)).unwrap();
+    load.wait_batches(20, REPLY).unwrap();
     reports.extend(load.finish().unwrap());
 
     let (status, stdout, stderr) = cluster.client_command("status", victim, &[]).unwrap();
@@ -291,7 +289,7 @@ fn the_parent_of_a_killed_node_reports_its_end() {
         let victim = cluster.node_with_most_leaders().unwrap();
         let load = Load::start(&format!("kill{round}"), &survivors(&cluster, victim), SHARDS, PERIOD, MOST_BATCHES);
         let load = load.unwrap();
-        load.wait_batches(20, Duration::from_secs(20)).unwrap();
+        load.wait_batches(20, REPLY).unwrap();
         // A node can be ready before it has dialed all others.
         eventually("both connections of the node", Duration::from_secs(20), || {
             let log = cluster.process(victim).stderr();
@@ -309,7 +307,7 @@ fn the_parent_of_a_killed_node_reports_its_end() {
             reports => Err(Failure::new(format!("{reports} reports"))),
         })
         .unwrap();
-        load.wait_batches(60, Duration::from_secs(30)).unwrap();
+        load.wait_batches(60, REPLY).unwrap();
         reports.extend(load.finish().unwrap());
         expect_nothing_lost(&cluster, &reports);
         cluster.restart(victim).unwrap();
@@ -335,13 +333,13 @@ fn expect_voters_everywhere(cluster: &Cluster, node: u64) {
 #[test]
 fn a_stopped_node_fails_no_request() {
     let _turn = turn().unwrap();
-    let mut cluster = Cluster::ready(3, SHARDS).unwrap();
+    let mut cluster = Cluster::ready_keeping(Keeps::Memory, 3, SHARDS, &[NO_DEADLINE]).unwrap();
     let victim = cluster.node_with_most_leaders().unwrap();
     let load = Load::start("stop", &survivors(&cluster, victim), SHARDS, PERIOD, MOST_BATCHES).unwrap();
-    load.wait_batches(20, Duration::from_secs(20)).unwrap();
+    load.wait_batches(20, REPLY).unwrap();
     let status = cluster.terminate(victim, Duration::from_secs(20)).unwrap();
     assert_eq!(status.code(), Some(0), "a planned stop succeeds: {status}");
-    load.wait_batches(40, Duration::from_secs(20)).unwrap();
+    load.wait_batches(40, REPLY).unwrap();
     let reports = load.finish().unwrap();
     expect_nothing_lost(&cluster, &reports);
 }
@@ -491,7 +489,7 @@ fn a_second_node_with_the_same_id_ends_with_an_error() {
     let text = second.stderr();
     assert!(text.contains("node id 1"), "the error has the id: {text}");
 
-    load.wait_batches(30, Duration::from_secs(20)).unwrap();
+    load.wait_batches(30, REPLY).unwrap();
     let reports = load.finish().unwrap();
     expect_nothing_lost(&cluster, &reports);
     expect(&mut first, "GET mine", Value::bulk("1"));

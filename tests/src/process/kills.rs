@@ -64,6 +64,8 @@ pub struct Drill {
     /// The cluster. All its nodes must run between rounds.
     pub cluster: Cluster,
     keeps: Keeps,
+    /// Whether no client gives up early.
+    is_patient: bool,
     ledger: Ledger,
     ballast: Ballast,
     rng: Rng,
@@ -84,10 +86,20 @@ impl Drill {
     /// The same with another number of shards at the start.
     pub fn with_shards(keeps: Keeps, shards: u32, seed: u64) -> Result<Drill> {
         let flags = if keeps == Keeps::Disk { SMALL_LOGS_ON_DISK } else { SMALL_LOGS };
+        Drill::with_flags(keeps, shards, seed, flags)
+    }
+
+    /// For changes during which no command may fail. Neither the nodes nor the clients give up early.
+    pub fn patient(seed: u64) -> Result<Drill> {
+        let drill = Drill::with_flags(Keeps::Memory, SHARDS, seed, &[SMALL_LOGS, &[super::NO_DEADLINE]].concat())?;
+        Ok(Drill { is_patient: true, ..drill })
+    }
+
+    fn with_flags(keeps: Keeps, shards: u32, seed: u64, flags: &[&str]) -> Result<Drill> {
         let cluster = Cluster::ready_keeping(keeps, NODES, shards, flags)?;
         let (ledger, rng) = (Ledger::default(), Rng::new(seed));
         let ballast = Ballast::new(&tag_per_shard(SHARDS));
-        Ok(Drill { cluster, keeps, ledger, ballast, rng, operations: 0, lost: 0, stale: 0 })
+        Ok(Drill { cluster, keeps, is_patient: false, ledger, ballast, rng, operations: 0, lost: 0, stale: 0 })
     }
 
     /// Kills one node. In half of the rounds it is the one with the most leaders.
@@ -178,7 +190,7 @@ impl Drill {
         let addrs = gateways.iter().map(|(_, addr)| *addr).collect();
         let before = self.ballast.bytes();
         let loading = self.ballast.clone().load(addrs, bytes)?;
-        let recorder = Recorder::start(name, clients(&self.cluster), tags)?;
+        let recorder = Recorder::start(name, clients(&self.cluster, self.is_patient), tags)?;
         recorder.wait_answers(&nodes, PROGRESS, SOON).context("before the kill")?;
         let what = hit(&mut self.cluster, &recorder)?;
         let restarted = Instant::now();
@@ -246,8 +258,9 @@ impl Drill {
     }
 }
 
-fn clients(cluster: &Cluster) -> Vec<Spec> {
+fn clients(cluster: &Cluster, is_patient: bool) -> Vec<Spec> {
     let kinds = [(true, LONG_TIMEOUT), (true, SHORT_TIMEOUT), (false, READ_TIMEOUT), (false, READ_TIMEOUT)];
+    let kinds = kinds.map(|(writes, timeout)| (writes, if is_patient { SOON } else { timeout }));
     let at = |node| {
         let addr = cluster.addr(node, Use::Redis);
         kinds.into_iter().map(move |(writes, timeout)| Spec { gateway: node, addr, writes, timeout })

@@ -81,6 +81,9 @@ impl<T, E: fmt::Display> Context<T> for std::result::Result<T, E> {
     }
 }
 
+/// For tests in which no request should fail, however slow the machine is.
+pub const NO_DEADLINE: &str = "--request-deadline-ms=600000";
+
 const POLL: Duration = Duration::from_millis(20);
 
 /// Calls `probe` until it succeeds, at least once. After `within`, returns its last error.

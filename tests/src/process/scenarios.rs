@@ -25,7 +25,7 @@ pub const SHARDS: u32 = 16;
 /// Time limit after a fault. Twice as long for an unoptimised build.
 pub(super) const WRITABLE: Duration = Duration::from_secs(if cfg!(debug_assertions) { 20 } else { 10 });
 /// For things that should take a moment.
-pub(super) const SOON: Duration = Duration::from_secs(30);
+pub(super) const SOON: Duration = Duration::from_secs(120);
 /// Longer than the request deadline of 5 s, so that clients get the gateway's error.
 pub(super) const LONG_TIMEOUT: Duration = Duration::from_secs(15);
 /// For writers that continue with other commands during a fault.

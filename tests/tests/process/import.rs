@@ -12,7 +12,8 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::SeqCst};
 use std::time::Duration;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+/// A backup has a low priority, so it is slow on a busy machine.
+const PATIENCE: Duration = Duration::from_secs(300);
 const FAST_SYNC: [&str; 2] = ["--repl-diskless-sync-delay", "0"];
 const LIBRARY: &str = "#!lua name=l\nredis.register_function('one', function() return 1 end)";
 

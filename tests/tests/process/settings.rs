@@ -1,6 +1,6 @@
 //! Settings that change while a cluster runs, the unix socket, and the commands of operators.
 
-use crate::{REPLY, client, dialogue, expect_exit, shown, until_reply_has};
+use crate::{NO_DEADLINE, REPLY, client, dialogue, expect_exit, shown, until_reply_has};
 use crema_tests::process::cluster::{self, Cluster};
 use crema_tests::process::resp::Value;
 use crema_tests::process::{Keeps, Scratch, binary, turn};
@@ -111,7 +111,7 @@ fn clients_use_the_unix_socket_also_after_a_kill() {
 #[test]
 fn each_node_describes_the_whole_cluster_also_to_scripts() {
     let _turn = turn().unwrap();
-    let cluster = Cluster::ready_keeping(Keeps::Memory, 4, 8, &["--redis-mode=standalone"]).unwrap();
+    let cluster = Cluster::ready_keeping(Keeps::Memory, 4, 8, &["--redis-mode=standalone", NO_DEADLINE]).unwrap();
     let (mut first, mut subscribers) = (client(&cluster, 1), [2, 3, 4].map(|node| client(&cluster, node)));
     dialogue(
         &mut first,

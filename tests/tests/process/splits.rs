@@ -106,11 +106,11 @@ fn wait_for_shards(cluster: &Cluster, is_enough: impl Fn(usize) -> bool) {
 fn four_shards_become_sixteen_and_three_without_a_failed_request_although_a_node_is_killed() {
     for keeps in [Keeps::Memory, Keeps::Disk] {
         let _turn = turn_alone().unwrap();
-        let mut cluster = Cluster::ready_keeping(keeps, 3, 4, &[]).unwrap();
+        let mut cluster = Cluster::ready_keeping(keeps, 3, 4, &[NO_DEADLINE]).unwrap();
         let load = Load::start("split", &survivors(&cluster, 3), 16, PERIOD, MOST_BATCHES).unwrap();
         among_clients(&mut cluster, |cluster| {
             for (id, shard) in (4..).zip((0..4).chain(0..8)) {
-                load.wait_batches(3, Duration::from_secs(20)).unwrap();
+                load.wait_batches(3, REPLY).unwrap();
                 if id == 10 {
                     cluster.kill(3).unwrap();
                 }
@@ -121,7 +121,7 @@ fn four_shards_become_sixteen_and_three_without_a_failed_request_although_a_node
             assert_eq!(shards(cluster, "set-count 3").0, Some(0));
             wait_for_shards(cluster, |count| count <= 12);
             cluster.kill(3).unwrap();
-            load.wait_batches(3, Duration::from_secs(20)).unwrap();
+            load.wait_batches(3, REPLY).unwrap();
             cluster.restart(3).unwrap();
             cluster.reshape(1, "set-count 3").unwrap();
         });

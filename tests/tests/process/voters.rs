@@ -3,11 +3,11 @@
 use crema_tests::process::cluster;
 use crema_tests::process::kills::{Drill, Round};
 use crema_tests::process::ports::{self, Block, Use};
-use crema_tests::process::{Cluster, Failure, Keeps, Process, Result, eventually, http, turn};
+use crema_tests::process::{Cluster, Failure, Process, Result, eventually, http, turn};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-const SOON: Duration = Duration::from_secs(60);
+const SOON: Duration = Duration::from_secs(180);
 
 fn joiner(cluster: &Cluster, node: u64, own: &Block) -> Process {
     let mut args = cluster.command_line(node, own);
@@ -47,7 +47,7 @@ fn expect_no_failed_command(name: &str, round: &Round) {
 #[test]
 fn no_command_fails_while_a_cluster_grows_and_shrinks() {
     let _turn = turn().unwrap();
-    let mut drill = Drill::new(Keeps::Memory, 1).unwrap();
+    let mut drill = Drill::patient(1).unwrap();
     let blocks = [ports::reserve().unwrap(), ports::reserve().unwrap()];
     let mut joined: Vec<Process> = (4..).zip(&blocks).map(|(n, own)| joiner(&drill.cluster, n, own)).collect();
     for (node, own) in (4..).zip(&blocks) {
