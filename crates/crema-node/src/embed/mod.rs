@@ -6,6 +6,7 @@ pub(crate) mod cache;
 pub(crate) mod client;
 pub(crate) mod collections;
 pub(crate) mod config;
+mod encoding;
 pub(crate) mod error;
 pub(crate) mod leaders;
 pub(crate) mod limit;
@@ -15,7 +16,6 @@ pub(crate) mod lock;
 pub(crate) mod memberlist;
 pub(crate) mod node;
 pub(crate) mod scan;
-mod shape;
 #[cfg(feature = "sim")]
 pub mod sim;
 #[cfg(feature = "sim")]

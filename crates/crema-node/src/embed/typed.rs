@@ -1,18 +1,15 @@
 //! Values of Rust types.
 
 use crate::embed::cache::DistributedCache;
+use crate::embed::encoding::Encoding;
 use crate::embed::error::{CacheError, Result};
 use crate::embed::load::LoadError;
-use crate::embed::shape::shape_of;
 use crema_shard::ReadLevel;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::fmt::Display;
 use std::marker::PhantomData;
 use std::time::Duration;
-
-/// Bytes of the type's shape, before the value.
-const SHAPE_BYTES: usize = 4;
 
 /// Values of one Rust type, stored by id. [`DistributedCache::typed`] creates it.
 ///
@@ -36,6 +33,10 @@ const SHAPE_BYTES: usize = 4;
 /// # }
 /// ```
 ///
+/// **Which types work.** A value comes back as it was put, also with `tag`, `untagged`, `flatten` and `skip_serializing_if`.
+/// `put` reads it back first, and fails with [`CacheError::Invalid`] if the result differs. It compares what `Serialize`
+/// shows. So it cannot see skipped fields, or tell two `untagged` variants apart that have the same content.
+///
 /// **Changed types.** A value also has a fingerprint of its type: the names of its fields, and their types. If you change
 /// the type, old values are misses, and not errors. While two versions of your program run, each replaces the values of
 /// the other one, and loads more often. Give the new type another name to avoid this.
@@ -44,16 +45,9 @@ const SHAPE_BYTES: usize = 4;
 pub struct Typed<T> {
     cache: DistributedCache,
     name: String,
-    format: Format,
+    encoding: Encoding,
     level: ReadLevel,
     value: PhantomData<fn() -> T>,
-}
-
-#[derive(Clone, Copy, Debug)]
-enum Format {
-    /// The shape of the type, and the value as postcard.
-    Postcard([u8; SHAPE_BYTES]),
-    Json,
 }
 
 impl<T> Clone for Typed<T> {
@@ -61,7 +55,7 @@ impl<T> Clone for Typed<T> {
         Typed {
             cache: self.cache.clone(),
             name: self.name.clone(),
-            format: self.format,
+            encoding: self.encoding,
             level: self.level,
             value: PhantomData,
         }
@@ -70,28 +64,30 @@ impl<T> Clone for Typed<T> {
 
 impl<T> std::fmt::Debug for Typed<T> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Typed").field("name", &self.name).field("format", &self.format).finish_non_exhaustive()
+        f.debug_struct("Typed").field("name", &self.name).field("encoding", &self.encoding).finish_non_exhaustive()
     }
 }
 
 impl DistributedCache {
     /// Values of type `T`. Their keys are `NAME:ID`. Create it once, and clone it.
     pub fn typed<T: Serialize + DeserializeOwned>(&self, name: impl Into<String>) -> Typed<T> {
-        let format = Format::Postcard(shape_of::<T>().to_le_bytes());
-        Typed { cache: self.clone(), name: name.into(), format, level: ReadLevel::Linearizable, value: PhantomData }
+        let encoding = Encoding::of::<T>();
+        Typed { cache: self.clone(), name: name.into(), encoding, level: ReadLevel::Linearizable, value: PhantomData }
     }
 }
 
 impl<T: Serialize + DeserializeOwned> Typed<T> {
     /// Stores values as JSON, which other programs can read and write, too. A value that does not fit the type is a miss.
     pub fn json(mut self) -> Self {
-        self.format = Format::Json;
+        self.encoding.is_json = true;
         self
     }
 
     /// Values of other versions are misses. By default 0.
+    ///
+    /// In JSON, the version is white space after the text. So other programs can read each version, but write only 0.
     pub fn with_version(mut self, version: u32) -> Self {
-        self.format = Format::Postcard(shape_of::<T>().wrapping_add(version).to_le_bytes());
+        self.encoding.version = version;
         self
     }
 
@@ -161,21 +157,11 @@ impl<T: Serialize + DeserializeOwned> Typed<T> {
     }
 
     fn encode(&self, value: &T) -> Result<Vec<u8>> {
-        let invalid = |error: String| CacheError::Invalid(format!("the value cannot be serialized: {error}"));
-        match self.format {
-            Format::Postcard(shape) => postcard::to_extend(value, shape.to_vec()).map_err(|e| invalid(e.to_string())),
-            Format::Json => serde_json::to_vec(value).map_err(|e| invalid(e.to_string())),
-        }
+        self.encoding.encode(value).map_err(|why| CacheError::Invalid(format!("the value cannot be stored: {why}")))
     }
 
     fn decode(&self, bytes: &[u8]) -> Option<T> {
-        match self.format {
-            Format::Postcard(shape) => {
-                let (value, rest) = postcard::take_from_bytes(bytes.strip_prefix(&shape)?).ok()?;
-                rest.is_empty().then_some(value)
-            }
-            Format::Json => serde_json::from_slice(bytes).ok(),
-        }
+        self.encoding.decode(bytes)
     }
 }
 

@@ -33,7 +33,8 @@ const PAGE_ELEMENTS: &[u8] = b"1000";
 /// A type that collections can hold: any type that works with serde.
 ///
 /// A `String` is stored as its text, and all other types as JSON. So Redis clients can share a collection with your
-/// program. Reading an element that does not fit the type fails with [`CacheError::Unreadable`].
+/// program. Reading an element that does not fit the type fails with [`CacheError::Unreadable`]. Writing one that
+/// would not come back from JSON, such as NaN, fails with [`CacheError::Invalid`].
 ///
 /// Members of sets and sorted sets are equal if their JSON is equal. So they must not contain a `HashMap` or a `HashSet`.
 pub trait Element: Serialize + DeserializeOwned + 'static {}
@@ -50,13 +51,13 @@ fn is_text<T: Element>() -> bool {
 }
 
 fn encode<T: Element>(element: &(impl AsElement<T> + ?Sized)) -> Result<Vec<u8>> {
-    let text = if is_text::<T>() {
-        serde_json::to_value(element).and_then(serde_json::from_value)
+    let bytes = if is_text::<T>() {
+        let text = serde_json::to_value(element).and_then(serde_json::from_value);
+        text.map(String::into_bytes).map_err(|error| error.to_string())
     } else {
-        serde_json::to_string(element)
+        super::encoding::to_json::<T>(element)
     };
-    text.map(String::into_bytes)
-        .map_err(|error| CacheError::Invalid(format!("the element cannot be serialized: {error}")))
+    bytes.map_err(|why| CacheError::Invalid(format!("the element cannot be stored: {why}")))
 }
 
 fn decode<T: Element>(bytes: Bytes) -> Result<T> {

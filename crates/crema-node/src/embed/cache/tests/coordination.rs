@@ -225,6 +225,11 @@ async fn a_value_of_a_changed_type_is_a_miss() {
     assert_eq!(json.get(1).await, Ok(Some(vec![1, 2])));
     json.put(2, &vec![3]).await.unwrap();
     assert_eq!(nodes[1].get("j:2").await.unwrap().unwrap(), "[3]");
+    let (one_way, other_way) = (json.clone().with_version(1), nodes[1].typed::<Vec<u8>>("j").with_version(1).json());
+    one_way.put(3, &vec![4]).await.unwrap();
+    assert_eq!(other_way.get_many([2, 3]).await, [Ok(None), Ok(Some(vec![4]))]);
+    assert_eq!(nodes[1].get("j:3").await.unwrap().unwrap().trim_ascii_end(), b"[4]");
+    assert!(matches!(nodes[0].list::<f64>("floats").push_back(&f64::NAN).await, Err(CacheError::Invalid(_))));
     stop(nodes).await;
 }
 
