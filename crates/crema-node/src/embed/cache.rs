@@ -424,7 +424,7 @@ impl DistributedCache {
         self.inner.coordinator.clone()
     }
 
-    /// Stops the node gracefully. First, it releases the locks of this program. Then it transfers its shard leaders and
+    /// Stops the node gracefully. First, it releases the locks of this program, and takes no others. Then it transfers its shard leaders and
     /// waits until other nodes can take over, for at most [`CacheConfig::with_stop_grace`]. Until then, it serves
     /// operations.
     ///

@@ -280,6 +280,10 @@ impl DistributedCache {
                 Ok(None) => {}
                 // The value cannot be stored either, but callers still need it.
                 Err(CacheError::MemoryFull) if load.lease == LOADER_LEASE => break None,
+                // A node that is about to stop takes no locks. Without one, `invalidate` could miss a stored value.
+                Err(CacheError::Stopped) if load.lease == LOADER_LEASE => {
+                    return run(key, loader).await.map_err(LoadError::Loader);
+                }
                 Err(error) => return Err(error.into()),
             }
             tokio::time::sleep(wait).await;

@@ -20,7 +20,7 @@ pub(super) struct Local {
     /// Begins the names of this cache's lock owners. Unique in the cluster.
     name: String,
     next_owner: AtomicU64,
-    /// Whether all locks of this program end. Every held lock has a receiver.
+    /// Whether all locks of this program end. Every lock that is held or being taken has a receiver.
     lock_releases: watch::Sender<bool>,
     watches: Arc<Semaphore>,
     /// Tasks that wait for a lock, by its key.

@@ -154,6 +154,11 @@ struct Hold {
 impl Hold {
     async fn begin(self) -> Result<Result<LockGuard, Duration>> {
         let client = self.lock.cache.client().clone();
+        let node_stops = self.lock.cache.local().lock_releases();
+        if *node_stops.borrow() {
+            // The node might end before it has released the lock.
+            return Err(CacheError::Stopped);
+        }
         let asked = client.mono();
         let mut answer = self.extend().await;
         if answer == Err(CacheError::OutcomeUnknown) {
@@ -164,7 +169,10 @@ impl Hold {
             Ok(token) => token,
             Err(error) => {
                 // The request may still take the lock later, although no task holds it.
-                tokio::spawn(async move { self.give_back().await });
+                tokio::spawn(async move {
+                    self.give_back().await;
+                    drop(node_stops);
+                });
                 return Err(error);
             }
         };
@@ -173,7 +181,7 @@ impl Hold {
         };
         let (until, seen) = watch::channel(asked.after(self.lock.certain()));
         let (release, released) = oneshot::channel();
-        let task = tokio::spawn(self.keep(token, until, released));
+        let task = tokio::spawn(self.keep(token, until, released, node_stops));
         Ok(Ok(LockGuard { client, token, until: seen, task, release }))
     }
 
@@ -203,9 +211,14 @@ impl Hold {
 
     /// Extends the hold until `release` is dropped, the node stops or the lock is lost. Then it releases the lock. Returns
     /// whether the lock was held until then.
-    async fn keep(self, token: u64, until: watch::Sender<MonoTime>, mut release: oneshot::Receiver<()>) -> bool {
+    async fn keep(
+        self,
+        token: u64,
+        until: watch::Sender<MonoTime>,
+        mut release: oneshot::Receiver<()>,
+        mut node_stops: watch::Receiver<bool>,
+    ) -> bool {
         let (client, lease) = (self.lock.cache.client().clone(), self.lock.lease);
-        let mut node_stops = self.lock.cache.local().lock_releases();
         let mut wait = lease / 3;
         let lost = loop {
             tokio::select! {

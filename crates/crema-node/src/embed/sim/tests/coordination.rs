@@ -172,3 +172,24 @@ fn a_copy_that_follows_a_watch_is_complete_although_nodes_fail() {
         });
     }
 }
+
+#[test]
+fn a_node_that_stops_wins_no_election_but_still_loads_values() {
+    for seed in 0..5 {
+        Simulation::new(seed).run(|cluster| async move {
+            let (stopping, other) = (cluster.cache(1), cluster.cache(2));
+            let first = stopping.election("e").campaign().await.unwrap();
+            let program = async {
+                first.lost().await;
+                let again = stopping.election("e").campaign().await.map(|guard| guard.token());
+                let loaded = stopping.get_or_load("k", SECOND, || async { Ok::<_, String>("v") }).await;
+                assert_eq!((again, loaded), (Err(CacheError::Stopped), Ok("v".into())));
+            };
+            let election = other.election("e");
+            let (stopped, (), next) =
+                tokio::join!(stopping.shutdown(), program, tokio::time::timeout(SECOND, election.campaign()));
+            assert_eq!(stopped, Ok(()));
+            assert!(next.is_ok_and(|guard| guard.is_ok_and(|guard| guard.token() > first.token())));
+        });
+    }
+}
