@@ -9,7 +9,7 @@
 
 use super::{Backups, Sink, Status};
 use crate::clock;
-use crate::disk::{create_dir, create_file, sync_dir};
+use crate::disk::{create_dir, create_file, sync_dir_if_supported};
 use crate::driver::client::Client;
 use crema_core::{NodeId, WallTime};
 use std::fs::File;
@@ -144,7 +144,8 @@ impl NewFile {
         }
         self.file.iter().try_for_each(File::sync_all)?;
         std::fs::rename(self.path(), &path)?;
-        sync_dir(&self.directory.path)?;
+        // The older ones stay after a failure, so each further attempt would add a file.
+        sync_dir_if_supported(&self.directory.path).inspect_err(|_| _ = std::fs::remove_file(&path))?;
         // After the clock was set back, the new one is not the last by its name.
         let others = self.directory.list().into_iter().filter(|other| *other != path && keys > 0);
         others.rev().skip(self.directory.keep.saturating_sub(1)).try_for_each(std::fs::remove_file)

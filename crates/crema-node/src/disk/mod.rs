@@ -69,6 +69,12 @@ pub(crate) fn sync_dir(dir: &Path) -> io::Result<()> {
     open::with_retry(|| File::open(dir))?.sync_all()
 }
 
+/// For backups, which often go to network file systems. Some of those cannot sync a directory.
+pub(crate) fn sync_dir_if_supported(dir: &Path) -> io::Result<()> {
+    use io::ErrorKind::{InvalidInput, Unsupported};
+    sync_dir(dir).or_else(|error| if matches!(error.kind(), InvalidInput | Unsupported) { Ok(()) } else { Err(error) })
+}
+
 /// Only the owner has access. An existing directory is not changed.
 pub(crate) fn create_dir(dir: &Path) -> io::Result<()> {
     DirBuilder::new().mode(0o700).recursive(true).create(dir)

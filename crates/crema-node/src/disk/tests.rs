@@ -1003,3 +1003,12 @@ fn damage_of_a_checkpoint_is_detected() {
     fs::write(&file, &whole).unwrap();
     assert_eq!(read_all(dir.path(), 3, 5).unwrap(), chunks);
 }
+
+#[test]
+#[cfg(target_os = "linux")]
+fn backups_accept_a_file_system_that_cannot_sync_directories() {
+    let proc = std::path::Path::new("/proc");
+    assert_eq!(super::sync_dir(proc).unwrap_err().kind(), std::io::ErrorKind::InvalidInput);
+    super::sync_dir_if_supported(proc).unwrap();
+    assert!(super::sync_dir_if_supported(&proc.join("missing")).is_err());
+}

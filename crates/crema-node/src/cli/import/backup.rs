@@ -5,7 +5,7 @@ use super::cluster::Cluster;
 use super::{Done, counted, failed, fetch};
 use crate::cli::text::{plain, say};
 use crate::cli::{CliError, HttpArgs, ask, config, units};
-use crate::disk::sync_dir;
+use crate::disk::sync_dir_if_supported;
 use crema_core::operation::rdb::crc64;
 use flate2::Compression;
 use flate2::write::GzEncoder;
@@ -95,7 +95,7 @@ pub(in crate::cli) fn backup(args: &BackupArgs) -> Done {
     };
     let publish = || {
         file.sync_all().and_then(|()| std::fs::rename(&unfinished, &path))?;
-        sync_dir(path.parent().filter(|dir| *dir != Path::new("")).unwrap_or(Path::new(".")))?;
+        sync_dir_if_supported(path.parent().filter(|dir| *dir != Path::new("")).unwrap_or(Path::new(".")))?;
         file.metadata().map(|found| found.len())
     };
     let result = received.and_then(|keys| Ok((keys, publish().map_err(unwritable).map_err(failed)?)));
