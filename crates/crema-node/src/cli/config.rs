@@ -186,6 +186,7 @@ impl Config {
         let acl = self.acl_file.as_deref().map(read_acl).transpose()?.unwrap_or_default();
         let has_password = acl.default_is_open().map_or(requirepass.is_some(), |is_open| !is_open);
         let mut warnings = self.check_exposure(secret.is_some(), has_password)?;
+        warnings.extend(self.metadata.keys().filter_map(|key| names::of_metadata(key)));
         if requirepass.is_some() && acl.default_is_open().is_some() {
             warnings.push("requirepass_file has no effect, because acl_file has the user default".to_owned());
         }

@@ -33,6 +33,12 @@ pub(super) fn of_variable(name: &str, value: &str) -> Option<String> {
     (meant != name).then(|| format!("the variable {name} is no setting, and has no effect: use {meant}"))
 }
 
+/// A warning if this key of `metadata` is the name of a setting. In TOML, all lines below `[metadata]` belong to it.
+pub(super) fn of_metadata(key: &str) -> Option<String> {
+    let row = ROWS.iter().find(|row| letters(row.name) == letters(key))?;
+    Some(format!("{key} is in metadata, so it does not set {}: in the file, move it above [metadata]", row.name))
+}
+
 /// What to write instead of an unknown flag of `crema start`.
 pub(in crate::cli) fn of_flag(flag: &str, value: &str) -> Option<String> {
     let (name, as_flag) = (flag.trim_start_matches('-'), |name: &str| format!("--{}", name.replace('_', "-")));

@@ -121,7 +121,10 @@ async fn examine_node(args: &DoctorArgs, config: &Config, settings: &Settings, s
 
     let valid = format!("The settings of node {} of cluster {} are valid.", config.node_id, config.cluster);
     let mut checks = vec![Check::ok("settings", valid)];
-    checks.extend(machine::keys(config, &settings.warnings));
+    let (exposed, others): (Vec<_>, Vec<_>) =
+        settings.warnings.iter().cloned().partition(|warning| warning.starts_with("insecure:"));
+    checks.extend(others.iter().map(|what| Check::warning("settings", what, "Correct the setting.")));
+    checks.extend(machine::keys(config, &exposed));
     if own.is_none() {
         // A running node reports this itself.
         checks.extend(certificates(node));

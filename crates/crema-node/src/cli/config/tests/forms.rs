@@ -189,3 +189,13 @@ fn a_password_file_admits_its_exact_line_and_the_typed_password() {
         assert_eq!(Vec::from_iter(read_password(file.path()).unwrap().forms()), ["s3 cret", exact]);
     }
 }
+
+#[test]
+fn a_setting_below_the_metadata_gets_a_warning_with_its_name() {
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("crema.toml");
+    std::fs::write(&file, "node_id = 1\n[metadata]\nzone = \"a\"\ndata_dir = \"/data\"\n").unwrap();
+    let config = Config::load(confique::Layer::empty(), Some(&file)).unwrap();
+    let expected = "data_dir is in metadata, so it does not set data_dir: in the file, move it above [metadata]";
+    assert_eq!(config.resolve().unwrap().warnings, [expected]);
+}
