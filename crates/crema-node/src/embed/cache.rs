@@ -426,7 +426,7 @@ impl DistributedCache {
 
     /// Stops the node gracefully. First, it releases the locks of this program, and takes no others. Then it transfers its shard leaders and
     /// waits until other nodes can take over, for at most [`CacheConfig::with_stop_grace`]. Until then, it serves
-    /// operations.
+    /// operations, except those that need a new lock, such as [`DistributedCache::run_once`].
     ///
     /// After that, new operations of all clones fail with [`CacheError::Stopped`]. Operations in flight get 3 s, and
     /// later writes end as [`CacheError::OutcomeUnknown`].

@@ -14,6 +14,9 @@ mod tagged;
 #[cfg(test)]
 mod tests;
 
+/// A `HashSet` of two items in one text has the other order by chance. So a difference counts only if it repeats so often.
+const READS: u32 = 32;
+
 /// The form of one type's values.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Encoding {
@@ -35,47 +38,66 @@ impl Encoding {
         if self.is_json {
             return Ok([to_json::<T>(value)?, json_version(self.version)].concat());
         }
-        let described = tagged::to_bytes(value)?;
-        if let Ok(compact) = postcard::to_extend(value, self.head().to_le_bytes().to_vec())
-            && expect_same(&described, self.decode::<T>(&compact).ok_or_else(String::new)).is_ok()
+        let described = tagged::describe(value)?;
+        // After a skipped field, postcard reads the rest as anything, also as a tree that overflows the stack.
+        if !described.has_skipped
+            && let Ok(compact) = postcard::to_extend(value, self.head().to_le_bytes().to_vec())
+            && read_back::<T>(&described.bytes, || self.compact(&compact).ok_or_else(String::new)).is_ok()
         {
             return Ok(compact);
         }
-        expect_same(&described, tagged::from_bytes::<T>(&described))?;
-        Ok([&(!self.head()).to_le_bytes(), &described[..]].concat())
+        read_back::<T>(&described.bytes, || tagged::from_bytes(&described.bytes))?;
+        Ok([&(!self.head()).to_le_bytes(), &described.bytes[..]].concat())
     }
 
     /// `None` for a value of another type or version.
-    pub(super) fn decode<T: DeserializeOwned>(self, bytes: &[u8]) -> Option<T> {
-        let compact = || {
-            let (value, rest) = postcard::take_from_bytes(bytes.strip_prefix(&self.head().to_le_bytes())?).ok()?;
-            rest.is_empty().then_some(value)
-        };
-        if !self.is_json {
-            return compact().or_else(|| tagged::from_bytes(bytes.strip_prefix(&(!self.head()).to_le_bytes())?).ok());
+    pub(super) fn decode<T: Serialize + DeserializeOwned>(self, bytes: &[u8]) -> Option<T> {
+        if self.is_json {
+            let json = (version_of_json(bytes) == self.version).then(|| serde_json::from_slice(bytes).ok());
+            // Earlier releases have written the compact form after `json().with_version(…)`.
+            return json.flatten().or_else(|| self.compact(bytes));
         }
-        let json = || serde_json::from_slice(bytes).ok().filter(|_| version_of_json(bytes) == self.version);
-        // Earlier releases have written the compact form after `json().with_version(…)`.
-        json().or_else(compact)
+        match bytes.strip_prefix(&(!self.head()).to_le_bytes()) {
+            // The shape cannot look into `tag`, `untagged` and `flatten`. So a changed type shows only here.
+            Some(described) => read_back(described, || tagged::from_bytes(described)).ok(),
+            None => self.compact(bytes),
+        }
+    }
+
+    fn compact<T: DeserializeOwned>(self, bytes: &[u8]) -> Option<T> {
+        let (value, rest) = postcard::take_from_bytes(bytes.strip_prefix(&self.head().to_le_bytes())?).ok()?;
+        rest.is_empty().then_some(value)
     }
 }
 
 /// `value` is a `T`, or its borrowed form.
 pub(super) fn to_json<T: Serialize + DeserializeOwned>(value: &(impl Serialize + ?Sized)) -> Result<Vec<u8>, String> {
     let text = serde_json::to_vec(value).map_err(|error| error.to_string())?;
-    let back = serde_json::from_slice::<T>(&text).map_err(|error| error.to_string());
-    expect_same(&tagged::to_bytes(value)?, back)
+    let described = tagged::describe(value)?.bytes;
+    read_back::<T>(&described, || serde_json::from_slice(&text).map_err(|error| error.to_string()))
         .map_err(|why| format!("{why}. JSON has no NaN, no infinity and no Some(None)"))?;
-    Ok(text)
+    match tagged::from_bytes::<T>(&described) {
+        Err(why) if why == tagged::SHORT_TUPLE => Err(why),
+        _ => Ok(text),
+    }
 }
 
-/// Types need not have `PartialEq`, so this compares what they serialize.
-fn expect_same<T: Serialize>(described: &[u8], back: Result<T, String>) -> Result<(), String> {
-    let back = back.map_err(|why| format!("its Deserialize refuses what its Serialize writes ({why})"))?;
-    match tagged::are_equal(described, &tagged::to_bytes(&back)?) {
-        true => Ok(()),
-        false => Err("it would be read back as another value".to_owned()),
+/// Returns the result of `read` if it is the described value. Types need not have `PartialEq`, so this compares what they
+/// serialize.
+fn read_back<T: Serialize>(described: &[u8], read: impl Fn() -> Result<T, String>) -> Result<T, String> {
+    let mut first = None;
+    for _ in 0..READS {
+        let back = read().map_err(|why| format!("its Deserialize refuses what its Serialize writes ({why})"))?;
+        let again = tagged::describe(&back)?.bytes;
+        // Some types never serialize alike, for example with a random nonce. Then nothing can be compared.
+        if tagged::are_equal(described, &again)
+            || first.as_deref().is_some_and(|first| !tagged::are_equal(first, &again))
+        {
+            return Ok(back);
+        }
+        first.get_or_insert(again);
     }
+    Err("it would be read back as another value".to_owned())
 }
 
 /// A last line with a space or a tab for each bit, so that each reader of JSON can read the value. Version 0 has none.

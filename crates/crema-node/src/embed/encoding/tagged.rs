@@ -8,10 +8,13 @@
 use serde::de::value::Error;
 use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Serialize};
+use writer::Writer;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 mod reader;
 mod writer;
+
+pub(super) const SHORT_TUPLE: &str = "a tuple has skipped a field, so the places of the others are unknown";
 
 /// The position is the stored code. Only append.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
@@ -45,10 +48,10 @@ fn first_token(bytes: &[u8]) -> Result<(Token<'_>, &[u8]), Error> {
     postcard::take_from_bytes(bytes).map_err(Error::custom)
 }
 
-pub(super) fn to_bytes(value: &(impl Serialize + ?Sized)) -> Result<Vec<u8>, String> {
-    let mut writer = writer::Writer::default();
+pub(super) fn describe(value: &(impl Serialize + ?Sized)) -> Result<Writer, String> {
+    let mut writer = Writer::default();
     value.serialize(&mut writer).map_err(|error| error.to_string())?;
-    Ok(writer.bytes)
+    Ok(writer)
 }
 
 pub(super) fn from_bytes<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
@@ -57,9 +60,10 @@ pub(super) fn from_bytes<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String>
     reader.is_at_end().then_some(value).ok_or_else(|| "bytes are left".to_owned())
 }
 
-/// Whether two results of [`to_bytes`] are equal but for the order of items. Each `HashMap` and `HashSet` has its own.
+/// Whether two values are equal but for the order of items, because each `HashMap` and `HashSet` has its own. Bytes equal
+/// a list of their numbers.
 pub(super) fn are_equal(one: &[u8], other: &[u8]) -> bool {
-    one == other || one.len() == other.len() && hash(one).is_some_and(|own| hash(other) == Some(own))
+    one == other || hash(one).is_some_and(|own| hash(other) == Some(own))
 }
 
 fn hash(mut bytes: &[u8]) -> Option<u64> {
@@ -80,6 +84,7 @@ fn hash(mut bytes: &[u8]) -> Option<u64> {
                 continue;
             }
             Token::End => xxh3_64(&open.pop()?.sum.to_le_bytes()),
+            Token::Bytes(numbers) => hash(&describe(numbers).ok()?.bytes)?,
             _ => own,
         };
         let Some(around) = open.last_mut() else { return Some(item) };

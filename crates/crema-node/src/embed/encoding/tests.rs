@@ -203,6 +203,14 @@ fn a_value_that_cannot_come_back_is_refused() {
     }
     assert!(refusal(Encoding::of::<Width>(), Width::Large(5)).contains("another value"));
     assert!(refusal(Encoding::of::<Incomplete>(), Incomplete { id: 1 }).contains("missing field `id`"));
+    #[derive(Serialize, Deserialize)]
+    struct Range(
+        #[serde(default, skip_serializing_if = "Option::is_none")] Option<u8>,
+        #[serde(default, skip_serializing_if = "Option::is_none")] Option<u8>,
+    );
+    for encoding in [Encoding::of::<Range>(), as_json::<Range>(0)] {
+        assert!(refusal(encoding, Range(None, Some(1))).contains("skipped a field"));
+    }
     assert!(refusal(as_json::<f64>(0), f64::NAN).contains("NaN"));
     assert!(refusal(as_json::<Option<f64>>(0), Some(f64::INFINITY)).contains("another value"));
     let deep = (0..300).fold(json!(1), |inner, _| json!([inner]));
@@ -236,4 +244,58 @@ fn cut_bytes_are_a_miss() {
     let encoding = Encoding::of::<Value>();
     let bytes = expect_back(encoding, json!({ "a": [1, "b", null] }));
     assert!((0..bytes.len()).all(|cut| encoding.decode::<Value>(&bytes[..cut]).is_none()));
+}
+
+#[test]
+fn a_long_text_behind_a_skipped_list_is_not_read_as_a_deep_tree() {
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    struct Tree {
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        children: Vec<Tree>,
+        text: String,
+    }
+    expect_back(Encoding::of::<Tree>(), Tree { children: Vec::new(), text: "\x01".repeat(1_000_000) });
+}
+
+#[test]
+fn a_change_inside_a_tagged_enum_is_a_miss() {
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    #[serde(tag = "t")]
+    enum Old {
+        Paid { discount: Option<u32> },
+    }
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    #[serde(tag = "t")]
+    enum New {
+        Paid { rebate: Option<u32> },
+    }
+    let bytes = expect_back(Encoding::of::<Old>(), Old::Paid { discount: Some(5) });
+    assert_eq!(Encoding::of::<New>().decode::<New>(&bytes), None);
+}
+
+#[test]
+fn a_type_that_never_serializes_alike_still_works() {
+    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+    #[serde(into = "String", from = "String")]
+    struct Letters(HashSet<char>);
+    impl From<Letters> for String {
+        fn from(letters: Letters) -> String {
+            letters.0.into_iter().collect()
+        }
+    }
+    impl From<String> for Letters {
+        fn from(text: String) -> Letters {
+            Letters(text.chars().collect())
+        }
+    }
+    for text in ["ab", "abcdefgh"] {
+        let letters = Letters::from(text.to_owned());
+        assert_eq!(read_by_release(&expect_back(Encoding::of::<Letters>(), letters.clone())), Some(letters));
+    }
+}
+
+#[test]
+fn an_element_can_be_given_in_its_borrowed_form() {
+    assert_eq!(to_json::<bytes::Bytes>(&[1_u8, 2][..]).unwrap(), b"[1,2]");
+    assert_eq!(to_json::<[u8; 2]>(&[1_u8, 2][..]).unwrap(), b"[1,2]");
 }

@@ -1,6 +1,6 @@
 //! Reads a value from tokens.
 
-use super::{Token, first_token};
+use super::{SHORT_TUPLE, Token, first_token};
 use serde::de::value::{BorrowedStrDeserializer, Error, MapAccessDeserializer};
 use serde::de::{DeserializeSeed, Deserializer, Error as _, MapAccess, SeqAccess, Visitor};
 
@@ -82,6 +82,18 @@ impl<'de> Deserializer<'de> for &mut Reader<'de> {
         visitor.visit_newtype_struct(self)
     }
 
+    fn deserialize_tuple<V: Visitor<'de>>(self, _: usize, visitor: V) -> Result<V::Value, Error> {
+        if !matches!(first_token(self.rest)?.0, Token::List) {
+            return self.deserialize_any(visitor);
+        }
+        self.next()?;
+        self.inside(|reader| visitor.visit_seq(Tuple(reader)))
+    }
+
+    fn deserialize_tuple_struct<V: Visitor<'de>>(self, _: &str, len: usize, visitor: V) -> Result<V::Value, Error> {
+        self.deserialize_tuple(len, visitor)
+    }
+
     fn deserialize_enum<V: Visitor<'de>>(self, _: &str, _: &[&str], visitor: V) -> Result<V::Value, Error> {
         match self.next()? {
             Token::Text(name) => visitor.visit_enum(BorrowedStrDeserializer::new(name)),
@@ -91,8 +103,8 @@ impl<'de> Deserializer<'de> for &mut Reader<'de> {
     }
 
     serde::forward_to_deserialize_any! {
-        bool i8 i16 i32 i64 i128 u8 u16 u32 u64 u128 f32 f64 char str string bytes byte_buf unit unit_struct seq tuple
-        tuple_struct map struct identifier ignored_any
+        bool i8 i16 i32 i64 i128 u8 u16 u32 u64 u128 f32 f64 char str string bytes byte_buf unit unit_struct seq
+        map struct identifier ignored_any
     }
 }
 
@@ -101,6 +113,17 @@ impl<'de> SeqAccess<'de> for Reader<'de> {
 
     fn next_element_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<Option<T::Value>, Error> {
         if matches!(first_token(self.rest)?.0, Token::End) { Ok(None) } else { seed.deserialize(self).map(Some) }
+    }
+}
+
+/// A list of which no item may be missing.
+struct Tuple<'r, 'de>(&'r mut Reader<'de>);
+
+impl<'de> SeqAccess<'de> for Tuple<'_, 'de> {
+    type Error = Error;
+
+    fn next_element_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<Option<T::Value>, Error> {
+        self.0.next_element_seed(seed)?.map(Some).ok_or_else(|| Error::custom(SHORT_TUPLE))
     }
 }
 

@@ -7,12 +7,14 @@ use serde::ser::{self, Serialize, Serializer};
 type Done = Result<(), Error>;
 
 #[derive(Default)]
-pub(super) struct Writer {
-    pub(super) bytes: Vec<u8>,
+pub(in crate::embed::encoding) struct Writer {
+    pub(in crate::embed::encoding) bytes: Vec<u8>,
+    /// Whether a struct has left out a field.
+    pub(in crate::embed::encoding) has_skipped: bool,
 }
 
 /// A list or a map that is being written.
-pub(super) struct Items<'w> {
+pub(in crate::embed::encoding) struct Items<'w> {
     writer: &'w mut Writer,
     /// The content of a variant also closes the map around it.
     ends: usize,
@@ -141,15 +143,13 @@ impl<'w> Serializer for &'w mut Writer {
     }
 }
 
-/// Each method adds its arguments as items.
-macro_rules! items {
-    ($($kind:ident { $($method:ident($($name:ident)?))* })*) => {
+macro_rules! unnamed_items {
+    ($($kind:ident { $($method:ident)* })*) => {
         $(impl ser::$kind for Items<'_> {
             type Ok = ();
             type Error = Error;
 
-            $(fn $method<T: Serialize + ?Sized>(&mut self, $($name: &'static str,)? item: &T) -> Done {
-                $(self.add($name)?;)?
+            $(fn $method<T: Serialize + ?Sized>(&mut self, item: &T) -> Done {
                 self.add(item)
             })*
 
@@ -160,12 +160,35 @@ macro_rules! items {
     };
 }
 
-items! {
-    SerializeSeq { serialize_element() }
-    SerializeTuple { serialize_element() }
-    SerializeTupleStruct { serialize_field() }
-    SerializeTupleVariant { serialize_field() }
-    SerializeMap { serialize_key() serialize_value() }
-    SerializeStruct { serialize_field(name) }
-    SerializeStructVariant { serialize_field(name) }
+unnamed_items! {
+    SerializeSeq { serialize_element }
+    SerializeTuple { serialize_element }
+    SerializeTupleStruct { serialize_field }
+    SerializeTupleVariant { serialize_field }
+    SerializeMap { serialize_key serialize_value }
 }
+
+macro_rules! named_items {
+    ($($kind:ident)*) => {
+        $(impl ser::$kind for Items<'_> {
+            type Ok = ();
+            type Error = Error;
+
+            fn serialize_field<T: Serialize + ?Sized>(&mut self, name: &'static str, item: &T) -> Done {
+                self.add(name)?;
+                self.add(item)
+            }
+
+            fn skip_field(&mut self, _: &'static str) -> Done {
+                self.writer.has_skipped = true;
+                Ok(())
+            }
+
+            fn end(self) -> Done {
+                self.close()
+            }
+        })*
+    };
+}
+
+named_items! { SerializeStruct SerializeStructVariant }
