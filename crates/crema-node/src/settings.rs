@@ -240,6 +240,9 @@ macro_rules! settings { ($define:ident) => { $define! {
     /// With it, a write is acknowledged when it is on the disks of a majority.
     data_dir: Option<PathBuf> { DISK, env = "CREMA_DATA_DIR", flag = "DIR" } => data_dir: Option<PathBuf>;
 
+    /// Without data_dir: says that the cluster may lose all data when all its nodes stop. Otherwise the node warns of that.
+    ephemeral: bool = false { DISK, env = "CREMA_EPHEMERAL", flag = "BOOL", alone = "true" } => ephemeral: bool;
+
     /// Without data_dir: directory for the identity of the cluster and this node, but no data.
     /// If all nodes lose their memory at once, they then do not create a new cluster, and clients get errors.
     /// `crema recover` continues the old cluster without its data.

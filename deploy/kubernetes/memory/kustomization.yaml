@@ -18,6 +18,8 @@ patches:
                 env:
                   - name: CREMA_DATA_DIR
                     $patch: delete
+                  - name: CREMA_EPHEMERAL
+                    value: "true"
                   - name: CREMA_STATE_DIR
                     value: /var/lib/crema/state
   - target:

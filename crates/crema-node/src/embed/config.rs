@@ -128,6 +128,12 @@ impl CacheConfig {
         self.node.data_dir = Some(dir.into());
         self
     }
+    /// Says that a cluster without [`CacheConfig::with_data_dir`] may lose all data when all its programs stop. Otherwise
+    /// the node logs a warning.
+    pub fn with_ephemeral(mut self, ephemeral: bool) -> Self {
+        self.node.ephemeral = ephemeral;
+        self
+    }
     /// When [`auto_add_voters`](crate::PeerManagementConfig::auto_add_voters) and
     /// [`auto_remove_voters`](crate::PeerManagementConfig::auto_remove_voters) act: after 5 s to one day, by default 5
     /// min.

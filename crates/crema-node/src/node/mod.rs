@@ -204,6 +204,12 @@ impl Node {
         copies::refuse(&config, &addrs.raft, &security).await?;
         let mut storage = open_storage(&config).await?;
         let state_dir = open_state(&config).await?;
+        if storage.is_none() && !config.ephemeral && config.initial_members.contains(&config.node_id) {
+            tracing::warn!(
+                "this node has no data_dir, so it forgets all data when it stops. Set data_dir, or set ephemeral if the \
+                 cluster may lose its data when all nodes stop"
+            );
+        }
         let entropy = || random().map(u64::from_le_bytes);
         let recovered = storage.as_mut().map(|s| std::mem::take(&mut s.recovered)).unwrap_or_default();
         let identity = storage.as_ref().map(Opened::identity).or(state_dir.as_ref().map(DataDir::identity));
@@ -340,7 +346,7 @@ impl Node {
             tunnels
         });
 
-        let (cluster, observed) = watch::channel(Cluster::new(config.cluster.clone(), driver.view()));
+        let (cluster, observed) = watch::channel(Cluster::new(config.cluster.clone(), config.ephemeral, driver.view()));
         let mut sources = metric_sources(&driver, &peers, membership.as_ref(), &front, log_stats.clone());
         sources.push(Box::new(move |into| metrics::problem_samples(&observed.borrow(), into)));
         let expiry = certificates.expiry.clone();

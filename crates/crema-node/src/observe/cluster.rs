@@ -24,6 +24,8 @@ pub(crate) const MAX_SKEW_MS: u64 = 1000;
 #[derive(Debug, Default)]
 pub struct Cluster {
     name: String,
+    /// This node's setting.
+    is_ephemeral: bool,
     view: Arc<RoutingView>,
     view_at: Option<MonoTime>,
     /// Why this node is not ready.
@@ -43,8 +45,8 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    pub(crate) fn new(name: String, view: Arc<RoutingView>) -> Cluster {
-        Cluster { name, view, ..Cluster::default() }
+    pub(crate) fn new(name: String, is_ephemeral: bool, view: Arc<RoutingView>) -> Cluster {
+        Cluster { name, is_ephemeral, view, ..Cluster::default() }
     }
 
     /// Call this several times a second. Returns whether the overview has changed.
@@ -65,6 +67,7 @@ impl Cluster {
         let is_voter = |node| self.view.nodes.get(node).is_some_and(|route| route.approved);
         let voters = self.reports.iter().filter(|(node, _)| is_voter(*node));
         let disks = voters.map(|(node, report)| (node.0, report.process.on_disk));
+        findings.extend(problems::no_disk(self.view.this, disks.clone()).filter(|_| !self.is_ephemeral));
         findings.extend(problems::without_disk(self.view.this, disks));
         let mut events = self.problems.update(findings, now);
         if is_new {

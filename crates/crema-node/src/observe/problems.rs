@@ -81,9 +81,15 @@ pub(crate) const VOTER_WITHOUT_DISK: Kind = state(
     0,
     "Restart each such node with `data_dir`, one at a time, or remove it with `crema voters remove`.",
 );
+/// The delay lets the reports of voters with a disk arrive.
+pub(crate) const NO_DISK: Kind = state(
+    "no-disk",
+    3000,
+    "Restart each node with `data_dir`, one at a time. If the loss is intended, set `ephemeral`.",
+);
 
 /// The worst first.
-pub(crate) const KINDS: [&Kind; 19] = [
+pub(crate) const KINDS: [&Kind; 20] = [
     &SHARDS_LOST,
     &NO_MAJORITY,
     &REPLICA_FAULT,
@@ -94,6 +100,7 @@ pub(crate) const KINDS: [&Kind; 19] = [
     &DUPLICATE_NODE,
     &NOT_READY,
     &VOTER_WITHOUT_DISK,
+    &NO_DISK,
     &BACKUP_FAILED,
     &SLOW_DISK,
     &NODE_PAUSED,
@@ -250,6 +257,12 @@ pub(crate) fn without_disk(this: NodeId, voters: impl Iterator<Item = (u64, bool
     };
     let what = format!("{subject} without a data directory, unlike others. A restart of all nodes can lose shards.");
     Some(VOTER_WITHOUT_DISK.found(this, what))
+}
+
+/// `voters` as in [`without_disk`].
+pub(crate) fn no_disk(this: NodeId, mut voters: impl Iterator<Item = (u64, bool)>) -> Option<Finding> {
+    let what = "No voter has a data directory. When all nodes stop, the cluster loses all data.";
+    (!voters.next()?.1 && voters.all(|(_, on_disk)| !on_disk)).then(|| NO_DISK.found(this, what.to_owned()))
 }
 
 /// A leader on another node may reach replicas that this node does not. While a shard moves, its voters are uncertain.

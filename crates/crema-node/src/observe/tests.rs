@@ -13,7 +13,7 @@ fn at(ms: u64) -> Now {
 }
 
 fn healthy() -> Cluster {
-    let mut cluster = Cluster::new("test".into(), Arc::default());
+    let mut cluster = Cluster::new("test".into(), true, Arc::default());
     cluster.set_view(Arc::new(three_shards()), None, at(0));
     cluster
 }
@@ -155,7 +155,7 @@ fn the_overview_names_each_commit_and_reminds_of_an_open_upgrade() {
         let common_version = known.into_iter().min().unwrap();
         let mut view = RoutingView { cluster_version: finalised, common_version, ..three_shards() };
         view.nodes.values_mut().zip(known).for_each(|(node, known)| node.addrs.version = known);
-        Cluster::new("test".into(), Arc::new(view)).overview().upgrade
+        Cluster::new("test".into(), true, Arc::new(view)).overview().upgrade
     };
     assert_eq!(reminder(15, [15; 3]), None);
     assert!(reminder(15, [15, 16, 15]).unwrap().starts_with("Version 16 can be used when all nodes run"));
@@ -171,4 +171,19 @@ fn the_overview_names_each_commit_and_reminds_of_an_open_upgrade() {
     cluster.set_reports((1..).map(NodeId).zip(reports).collect(), 0, at(1000));
     let commits = Vec::from_iter(cluster.overview().nodes.into_iter().map(|node| node.commit));
     assert_eq!(commits, [Some("abc".to_owned()), None, None]);
+}
+
+#[test]
+fn a_cluster_without_a_disk_is_a_problem_unless_that_is_intended() {
+    for (is_ephemeral, on_disk, expected) in [(false, false, &["no-disk"][..]), (true, false, &[]), (false, true, &[])]
+    {
+        let mut cluster = Cluster::new("test".into(), is_ephemeral, Arc::new(three_shards()));
+        let mut report = super::report::Report { ready: true, ..Default::default() };
+        report.process.on_disk = on_disk;
+        cluster.set_reports((1..=3).map(|node| (NodeId(node), report.clone())).collect(), 0, at(0));
+        for ms in [0, 3_000] {
+            cluster.set_view(Arc::new(three_shards()), None, at(ms));
+        }
+        assert_eq!(kinds(&cluster), expected);
+    }
 }

@@ -118,6 +118,13 @@ pub(super) fn memory(max_memory: Option<u64>, machine: Option<u64>) -> Check {
     }
 }
 
+/// A node that joins may only serve clients, and needs no disk then.
+pub(super) fn forgets(config: &Config) -> Option<Check> {
+    let what = "Without data_dir, the cluster loses all data when all nodes stop.";
+    let is_unintended = config.data_dir.is_none() && !config.ephemeral && !config.join;
+    is_unintended.then(|| Check::warning("data", what, "Set data_dir. If the loss is intended, set ephemeral."))
+}
+
 pub(super) async fn disk(config: &Config) -> Vec<Check> {
     let Some(named) = config.data_dir.as_ref().or(config.state_dir.as_ref()) else {
         return vec![Check::skipped("disk", "Without data_dir, the node keeps its data only in memory.")];

@@ -126,7 +126,8 @@ async fn examine_node(args: &DoctorArgs, config: &Config, settings: &Settings, s
     checks.extend(others.iter().map(|what| Check::warning("settings", what, "Correct the setting.")));
     checks.extend(machine::keys(config, &exposed));
     if own.is_none() {
-        // A running node reports this itself.
+        // A running node reports these itself.
+        checks.extend(machine::forgets(config));
         checks.extend(certificates(node));
     }
     checks.extend(machine::ports(&bound, own));

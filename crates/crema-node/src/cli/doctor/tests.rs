@@ -98,6 +98,8 @@ async fn the_disk_check_needs_a_directory_and_leaves_nothing_behind() {
     let checks = examine(&args(&format!("--node-id 1 --data-dir {}/new", directory.path().display()))).await;
     assert!(checks.iter().any(|check| check.what.starts_with("A sync takes")), "{checks:?}");
     assert_eq!(std::fs::read_dir(&directory).unwrap().count(), 0);
+    expect("--node-id 1", "data", Warning, "loses all data").await;
+    assert!(examine(&args("--node-id 1 --ephemeral")).await.iter().all(|check| check.name != "data"));
     expect("--node-id 1 --data-dir /dev/null/data", "disk", Failed, "Cannot write").await;
 }
 
