@@ -101,6 +101,7 @@ pub use embed::lock::{LeaderElection, Lock, LockGuard};
 pub use embed::memberlist::{
     EventReceiver, Member, MemberState, MemberlistConfig, MemberlistDiscovery, MemberlistEvent, PeerManagementConfig,
 };
+pub use embed::recovery::RecoveryReport;
 pub use embed::scan::Scan;
 #[cfg(feature = "sim")]
 pub use embed::sim;

@@ -272,6 +272,10 @@ impl DistributedCache {
         &self.inner.client
     }
 
+    pub(super) fn node(&self) -> &EmbeddedNode {
+        &self.inner.node
+    }
+
     pub(super) fn local(&self) -> &Local {
         &self.inner.local
     }

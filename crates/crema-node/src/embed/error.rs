@@ -66,7 +66,9 @@ pub(crate) fn refusal(refusal: Refusal) -> CacheError {
             )
         }
         Refusal::Lost(shard) => {
-            format!("shard {shard} has lost a majority of its replicas for good: see `crema recover`")
+            format!(
+                "shard {shard} has lost a majority of its replicas for good: see `plan_recovery`, or `crema recover`"
+            )
         }
         Refusal::LongScript(shard) => {
             format!("shard {shard} is running a long script of a Redis client, or waits for a shard without a majority")

@@ -15,6 +15,7 @@ mod local;
 pub(crate) mod lock;
 pub(crate) mod memberlist;
 pub(crate) mod node;
+pub(crate) mod recovery;
 pub(crate) mod scan;
 #[cfg(feature = "sim")]
 pub mod sim;

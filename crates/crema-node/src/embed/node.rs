@@ -1,5 +1,6 @@
 //! The node behind a [`DistributedCache`](crate::DistributedCache): a real one, or a simulated one in tests.
 
+use crate::driver::Recover;
 use crate::driver::client::Stopped;
 #[cfg(feature = "sim")]
 use crate::embed::simulated_node::SimulatedNode;
@@ -10,7 +11,7 @@ use crate::node::{Failure, Node};
 use crema_core::NodeId;
 use crema_gossip::KeyRing;
 use crema_gossip::events::EventReceiver;
-use crema_shard::VoterResult;
+use crema_shard::{RecoverResult, VoterResult};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -57,6 +58,9 @@ impl EmbeddedNode {
     }
     pub(crate) async fn change_voters(&self, id: NodeId, approved: bool) -> VoterResult {
         node!(self, node => node.change_voters(id, approved).await)
+    }
+    pub(crate) async fn recover(&self, what: Recover) -> Result<RecoverResult, Stopped> {
+        node!(self, node => node.recover(what).await)
     }
     pub(crate) fn may_come(&self, id: NodeId) -> bool {
         node!(self, node => node.may_come(id))

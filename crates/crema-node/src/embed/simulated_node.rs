@@ -1,7 +1,7 @@
 //! The part of a simulated node that its [`DistributedCache`](crate::DistributedCache) holds.
 
-use crate::driver::DriverHandle;
 use crate::driver::client::Stopped;
+use crate::driver::{DriverHandle, Recover};
 use crate::embed::VIEW_POLL_INTERVAL;
 use crate::http::bodies::MemberBody;
 use crate::http::metrics::Metric;
@@ -11,7 +11,7 @@ use crate::node::gossip::Membership;
 use crema_core::NodeId;
 use crema_gossip::KeyRing;
 use crema_gossip::events::{EventHub, EventReceiver};
-use crema_shard::VoterResult;
+use crema_shard::{RecoverResult, VoterResult};
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -90,6 +90,10 @@ impl SimulatedNode {
 
     pub(crate) async fn change_voters(&self, node: NodeId, approved: bool) -> VoterResult {
         self.driver.change_voters(vec![node], approved).await
+    }
+
+    pub(crate) async fn recover(&self, what: Recover) -> Result<RecoverResult, Stopped> {
+        self.driver.recover(what).await
     }
 
     pub(crate) fn may_come(&self, node: NodeId) -> bool {

@@ -21,7 +21,7 @@ use crate::driver::client::{Client, Stopped};
 use crate::driver::core_thread::CoreThread;
 use crate::driver::host::NodeHost;
 use crate::driver::storage::{Opened, Storage};
-use crate::driver::{Driver, DriverHandle, Input};
+use crate::driver::{Driver, DriverHandle, Input, Recover};
 use crate::http::auth::Auth;
 use crate::http::bodies::{MemberBody, name_shards};
 use crate::http::handlers::router;
@@ -61,7 +61,7 @@ use crema_gossip::events::EventHub;
 use crema_gossip::secure::Security;
 use crema_gossip::secure::clients::OwnCertificate;
 use crema_gossip::{EventReceiver, GossipConfig, GossipError, KeyRing, Member};
-use crema_shard::{ClientMemory, HostConfig, NodeAddrs, Timing, VoterResult};
+use crema_shard::{ClientMemory, HostConfig, NodeAddrs, RecoverResult, Timing, VoterResult};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::net::SocketAddr;
@@ -573,6 +573,10 @@ impl Node {
             update_addresses(&self.inner.book, &self.inner.peers, |book| book.admit(node));
         }
         self.inner.watch.driver.change_voters(vec![node], approved).await
+    }
+
+    pub(crate) async fn recover(&self, what: Recover) -> Result<RecoverResult, Stopped> {
+        self.inner.watch.driver.recover(what).await
     }
 
     /// Whether a node that has not joined may still join.

@@ -60,6 +60,8 @@ struct State {
     conns: BTreeMap<ConnId, Conn>,
     /// Waiting callers, with their nodes.
     voter_changes: BTreeMap<u64, (Id, oneshot::Sender<VoterResult>)>,
+    /// A node refuses a second recovery at once, so the next result is for its last caller.
+    recoveries: Vec<(Id, oneshot::Sender<crema_shard::RecoverResult>)>,
 }
 
 struct Conn {
@@ -93,6 +95,7 @@ impl Cluster {
             started: 0,
             conns: BTreeMap::new(),
             voter_changes: BTreeMap::new(),
+            recoveries: Vec::new(),
         };
         let cluster = Cluster { state: Arc::new(Mutex::new(state)), wake: Arc::default() };
         cluster.change(|state| state.world.ids().into_iter().for_each(|node| state.boot(node, &cluster.wake)));
@@ -302,6 +305,7 @@ impl State {
         process.events.close();
         self.conns.retain(|_, conn| conn.node != node);
         self.voter_changes.retain(|_, (asked, _)| *asked != node);
+        self.recoveries.retain(|(asked, _)| *asked != node);
         self.world.kill(node);
     }
 
@@ -350,6 +354,10 @@ impl State {
                     let request = self.world.change_voters(node, &nodes, approved);
                     self.voter_changes.insert(request, (node, reply));
                 }
+                Input::Recover(what, reply) => {
+                    self.world.recover(node, what.accept_data_loss, &what.stopped);
+                    self.recoveries.push((node, reply));
+                }
                 Input::ShardsAtRisk(reply) => {
                     let host = self.world.host(node);
                     let _ = reply.send(host.map(|host| host.shards_at_risk()).unwrap_or_default());
@@ -386,6 +394,11 @@ impl State {
         for finished in self.world.finished.drain(..) {
             if let Some(conn) = self.conns.get(&finished.conn) {
                 conn.outbox.deliver([(finished.token, finished.result)]);
+            }
+        }
+        for (node, result) in self.world.recoveries.drain(..) {
+            if let Some(last) = self.recoveries.iter().rposition(|(asked, _)| *asked == node) {
+                let _ = self.recoveries.remove(last).1.send(result);
             }
         }
         for (_, request, result) in self.world.voters.drain(..) {

@@ -368,3 +368,23 @@ fn any_order_of_faults_can_be_simulated() {
         });
     }
 }
+
+#[test]
+fn a_program_recovers_its_cluster_after_the_loss_of_a_majority() {
+    Simulation::new(1).shards(2).run(|cluster| async move {
+        let cache = cluster.cache(1);
+        cache.put("k", "v").await.unwrap();
+        assert_eq!(cache.recover_with_data_loss(&[]).await, Ok(crate::RecoveryReport::default()));
+        sleep(1).await;
+        [2, 3].into_iter().for_each(|node| cluster.kill(node));
+        sleep(5).await;
+        let plan = cache.plan_recovery(&[]).await.unwrap();
+        assert_eq!((plan.is_needed(), plan.missing_nodes), (false, vec![2, 3]));
+        assert!(matches!(cache.recover_with_data_loss(&[]).await, Err(CacheError::NotReady { .. })));
+        let plan = cache.plan_recovery(&[2, 3]).await.unwrap();
+        assert_eq!((plan.is_table_lost, &plan.continued[..], &plan.emptied[..]), (true, &[0, 1][..], &[][..]));
+        assert!(cache.get("k").await.is_err());
+        assert_eq!(cache.recover_with_data_loss(&[2, 3]).await, Ok(plan));
+        assert_eq!(value(&cache, "k").await.as_deref(), Some("v"));
+    });
+}
