@@ -41,6 +41,7 @@ async function startCluster(shards) {
       `--seeds=${nodes.map(({ ports }) => `127.0.0.1:${ports.gossip}`)}`,
       `--shards=${shards}`,
       `--metadata=zone=west-${"abc"[node.id - 1]}`,
+      "--ephemeral",
       "--max-memory=256mb",
       "--eviction=allkeys-lfu",
       `--requirepass-file=${passwordFile}`,

@@ -55,7 +55,8 @@ impl Process {
         for (key, _) in std::env::vars_os().filter(|(key, _)| key.to_string_lossy().starts_with("CREMA_")) {
             command.env_remove(key);
         }
-        command.env("RUST_BACKTRACE", "1");
+        // A variable, because earlier releases would refuse the flag.
+        command.env("RUST_BACKTRACE", "1").env("CREMA_EPHEMERAL", "true");
         command.envs(filter.map(|filter| ("CREMA_LOG", filter)));
         let child = command.spawn().context(format!("starting crema {}", args.join(" ")))?;
         Ok(Process {

@@ -183,7 +183,6 @@ impl Cluster {
             Keeps::Disk => flag("data-dir", self.data_dir(node).display().to_string()),
             Keeps::Identity => flag("state-dir", self.data_dir(node).display().to_string()),
         }
-        args.extend((self.keeps != Keeps::Disk).then(|| "--ephemeral".to_owned()));
         args.extend(self.flags.iter().map(|flag| flag.replace("{node}", &node.to_string())));
         args
     }
