@@ -61,7 +61,7 @@ fn written() -> Scratch {
             hard: Some(HardState { term: 1, vote: id, commit: STATE + 2, ..HardState::default() }),
             meta: Some(record.encode().to_vec()),
             compact_to: Some(STATE),
-            remove: false,
+            ..LogWrite::default()
         }
     };
     engine.write(&[Batch { number: 1, writes: REPLICAS.map(write).collect() }]).unwrap();

@@ -187,7 +187,7 @@ fn divided() -> Divided {
 
 fn united() -> United {
     let (at, range) = (Position { epoch: Epoch(5), index: LogIndex(300) }, SlotRange { start: 300, end: SLOT_COUNT });
-    let merge = Merge { number: 2, right: ShardId(300), range, job: JOB, seal: at, seal_term: Term(7) };
+    let merge = Merge { number: 2, right: ShardId(300), range, job: JOB, seal: at, seal_term: Term(7), shift_ms: 0 };
     United { heir: SHARD, at, merge }
 }
 
@@ -272,6 +272,7 @@ fn entries() -> Vec<(&'static str, Bytes)> {
         ("Split", divided().birth.0.encode(at)),
         ("Seal", Merge::encode_seal(JOB)),
         ("Merge", united().merge.encode()),
+        ("Merge with a shift", Merge { shift_ms: -120_000, ..united().merge }.encode()),
         ("Prepare", Step::Prepare(JOB, Effects(&effects())).encode(at, -300)),
         ("Decide", decide(at)),
         ("Finish", Step::Finish(JOB, true).encode(at, -300)),
@@ -414,6 +415,7 @@ fn changes() -> impl IntoIterator<Item = (&'static str, ConfStep)> {
         ConfChangeKind::Remove { 0: member(4).id },
         ConfChangeKind::Swap { promote: member(4).id, demote: member(1).id },
         ConfChangeKind::Leave {},
+        ConfChangeKind::Demote { 0: member(1).id },
     ]
     .map(|(name, change)| (name, ConfStep { change, epoch: Epoch(300) }))
 }

@@ -208,7 +208,7 @@ impl StateMachine {
             EntryBody::Advance | EntryBody::Chunk(_) => {}
             EntryBody::Split(split) => self.apply_split(split, index),
             EntryBody::Seal(job) => self.seal(job),
-            EntryBody::Merge(merge) => self.apply_merge(merge, index)?,
+            EntryBody::Merge(merge) => return self.apply_merge(merge, index),
             EntryBody::ServeWaiters(ended) => return Ok(self.serve_waiters(index, ended)),
             EntryBody::CheckDigest { index: at, digest } => {
                 // Ignores an index in the future, which would stop later comparisons.

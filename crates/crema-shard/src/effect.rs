@@ -187,6 +187,8 @@ pub struct LogWrite {
     pub compact_to: Option<u64>,
     /// Delete everything of this replica. Nothing else is set then.
     pub remove: bool,
+    /// The replica is retired, also after a restart. Nothing else is set then.
+    pub retire: bool,
     /// The record names the checkpoint of this index. Earlier ones may be deleted once the batch is durable.
     pub state: Option<u64>,
 }
@@ -223,6 +225,8 @@ pub enum BackupEvent {
     },
     /// For [`crema_core::log::export::Export`].
     Chunk(Bytes),
+    /// It begins again with a later moment, for this reason. All chunks so far are void, and `Began` comes again.
+    Again(String),
     /// All chunks have come.
     Done,
     /// The reason, and what to do.
@@ -304,6 +308,26 @@ pub enum Note {
         /// The reason.
         reason: String,
     },
+    /// A replica lacks entries that it has acknowledged. So this node's disk went back in time, and all replicas that it has
+    /// read from there are replaced.
+    ShortLog {
+        /// The group.
+        shard: ShardId,
+        /// The number of missing entries, at least.
+        missing: u64,
+    },
+    /// A replica on another node has other committed entries than ours. One side has lost acknowledged writes.
+    Fork {
+        /// The group.
+        shard: ShardId,
+        /// The other node.
+        node: NodeId,
+    },
+    /// A majority of the group lacks committed entries that this node has: stop, and keep the data.
+    Outvoted {
+        /// The group.
+        shard: ShardId,
+    },
     /// A shard's replicas differ.
     DigestMismatch {
         /// The shard.
@@ -316,7 +340,7 @@ pub enum Note {
         /// The node.
         node: NodeId,
     },
-    /// All leaderships are transferred, after [`crate::Input::Drain`].
+    /// After [`crate::Input::Drain`]: waiting longer helps no group. [`crate::Host::shards_at_risk`] has the result.
     Drained,
     /// No write to the log has finished for [`crate::host::DISK_TIMEOUT`]: stop.
     DiskStuck,
@@ -347,6 +371,8 @@ pub struct HostWork {
     pub homes: Vec<ShardId>,
     /// Whether the table changed.
     pub meta_changed: bool,
+    /// A replica has found its log too short.
+    pub(crate) has_short_log: bool,
     /// A replica has applied a split or a merge, or can soon.
     pub(crate) has_split: bool,
 }

@@ -16,6 +16,7 @@
 //! The driver of crema-node and the simulator both feed [`Host`] each [`Input`] and perform the [`Effects`]. There is
 //! no tokio, clock, socket, thread or randomness here: `Now` and the entropy in [`HostConfig`] are arguments.
 
+mod attendance;
 pub mod client_memory;
 pub mod cluster;
 pub mod effect;

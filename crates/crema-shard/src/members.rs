@@ -4,6 +4,7 @@
 //!   placement: intent --leader compares--> ConfStep --entry, one at a time--> applied: Members (fact)
 //!   a lost replica:      Remove(old)      ->  AddLearner(new)  ->  catch-up  ->  Promote(new)
 //!   a moving replica:    AddLearner(new)  ->  catch-up  ->  Swap(new, old), joint  ->  Leave  ->  Remove(old)
+//!   a needed voter stops:  Demote  ->  its node returns  ->  catch-up  ->  Promote
 //! ```
 //!
 //! A step changes one voter, so majorities before and after it overlap (Ongaro 2014, section 4.1). Or it enters a joint
@@ -65,6 +66,8 @@ pub enum ConfChangeKind {
     },
     /// Ends the joint configuration.
     Leave,
+    /// Makes a voter a learner. Needs cluster version 16.
+    Demote(ReplicaId),
 }
 
 /// A change of members in the log.
@@ -102,6 +105,7 @@ impl ConfStep {
                 vec![single(ConfChangeType::AddNode, promote), single(ConfChangeType::AddLearnerNode, demote)]
             }
             ConfChangeKind::Leave => Vec::new(),
+            ConfChangeKind::Demote(id) => vec![single(ConfChangeType::AddLearnerNode, id)],
         };
         let mut change = ConfChangeV2::default();
         if changes.len() > 1 {
@@ -168,14 +172,18 @@ impl Members {
             ConfChangeKind::Leave => None,
             _ if self.is_joint() => Some("joint"),
             ConfChangeKind::Swap { promote, .. } if !learner(promote) => Some("no learner"),
-            ConfChangeKind::Swap { demote, .. } if !self.is_voter(demote) => Some("no voter"),
+            ConfChangeKind::Swap { demote, .. } | ConfChangeKind::Demote(demote) if !self.is_voter(demote) => {
+                Some("no voter")
+            }
             ConfChangeKind::AddLearner(m) if self.get(m.id).is_some() => Some("the replica is already a member"),
             // Ids ascend: this replica was a member before, or was skipped, and must not return.
             ConfChangeKind::AddLearner(m) if self.all().any(|o| o.id >= m.id && o.node == m.node) => Some("an old id"),
             ConfChangeKind::AddLearner(_) if self.all().count() >= MAX_MEMBERS => Some("too many members"),
             ConfChangeKind::Promote(id) if !learner(id) => Some("no learner"),
             ConfChangeKind::Remove(id) if self.get(id).is_none() => Some("no member"),
-            ConfChangeKind::Remove(id) if self.voters.len() == 1 && self.is_voter(id) => Some("the last voter"),
+            ConfChangeKind::Remove(id) | ConfChangeKind::Demote(id) if self.voters.len() == 1 && self.is_voter(id) => {
+                Some("the last voter")
+            }
             _ => None,
         }
     }
@@ -208,6 +216,7 @@ impl Members {
                 self.learners.append(&mut demoted);
                 self.outgoing.clear();
             }
+            ConfChangeKind::Demote(id) => self.learners.extend(self.voters.extract_if(.., |voter| voter.id == id)),
         }
         self.voters.sort_by_key(|v| v.id);
         self.learners.sort_by_key(|l| l.id);

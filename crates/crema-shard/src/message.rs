@@ -101,6 +101,8 @@ pub const MSG_SLEEP: u8 = 200;
 pub const MSG_SLEEP_OK: u8 = 201;
 /// A [`LeaseStep`], in the place of the context. Needs cluster version 15.
 pub const MSG_LEASE: u8 = 202;
+/// A [`HistoryStep`], in the place of the context. Needs cluster version 16.
+pub const MSG_HISTORY: u8 = 203;
 
 /// For a change of members, `data` is the entry's context. The receiver creates the protobuf data for raft-rs again.
 #[derive(Serialize, Deserialize)]
@@ -175,6 +177,39 @@ pub enum Body {
         /// What it says.
         step: LeaseStep,
     },
+    /// [`MSG_HISTORY`].
+    History {
+        /// The sender.
+        from: ReplicaId,
+        /// The receiver.
+        to: ReplicaId,
+        /// The sender's term.
+        term: Term,
+        /// What it says.
+        step: HistoryStep,
+    },
+}
+
+/// A message with which two replicas find out whether they have committed the same entries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum HistoryStep {
+    /// The sender's last committed entry.
+    Tell(EntryId),
+    /// The same, and the sender wants that of the receiver.
+    Ask(EntryId),
+    /// The receiver's entry contradicts what the sender has committed.
+    Differs,
+}
+
+/// Identifies an entry, also if a lost vote has given a term two leaders.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EntryId {
+    /// Its index.
+    pub index: u64,
+    /// Its term.
+    pub term: u64,
+    /// Of its payload, while the log has that.
+    pub hash: Option<u64>,
 }
 
 /// A message about the lease of a follower. All times are of the follower's clock.
@@ -195,7 +230,7 @@ impl Envelope {
     pub fn to(&self) -> ReplicaId {
         match &self.body {
             Body::Raft(m) => ReplicaId(m.to),
-            Body::Sleep { to, .. } | Body::Lease { to, .. } => *to,
+            Body::Sleep { to, .. } | Body::Lease { to, .. } | Body::History { to, .. } => *to,
         }
     }
 
@@ -203,7 +238,7 @@ impl Envelope {
     pub fn size(&self) -> usize {
         match &self.body {
             Body::Raft(m) => 64 + m.entries.iter().map(|e| payload(e).len() + 32).sum::<usize>(),
-            Body::Sleep { .. } | Body::Lease { .. } => 64,
+            Body::Sleep { .. } | Body::Lease { .. } | Body::History { .. } => 64,
         }
     }
 
@@ -257,6 +292,10 @@ pub fn encode_envelope(out: &mut Vec<u8>, e: &Envelope) -> bool {
         Body::Lease { from, to, term, step } => {
             put(&mut context, step);
             WireMessage { to: *to, from: *from, kind: MSG_LEASE, term: term.0, context: &context, ..empty }
+        }
+        Body::History { from, to, term, step } => {
+            put(&mut context, step);
+            WireMessage { to: *to, from: *from, kind: MSG_HISTORY, term: term.0, context: &context, ..empty }
         }
         Body::Raft(m) => {
             let Some(kind) = TYPES.iter().position(|t| *t == m.msg_type) else { return false };
@@ -349,6 +388,9 @@ pub fn decode_envelopes(frame: &Bytes) -> Result<Vec<Envelope>, CodecError> {
                 Body::Sleep { from: w.from, to: w.to, term: Term(w.term), index: w.index, ok: w.kind == MSG_SLEEP_OK }
             }
             MSG_LEASE => Body::Lease { from: w.from, to: w.to, term: Term(w.term), step: read(&mut { w.context })? },
+            MSG_HISTORY => {
+                Body::History { from: w.from, to: w.to, term: Term(w.term), step: read(&mut { w.context })? }
+            }
             kind => {
                 let Some(msg_type) = TYPES.get(usize::from(kind)) else { return Err(CodecError::Malformed) };
                 let mut m = Message {

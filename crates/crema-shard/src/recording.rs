@@ -174,8 +174,8 @@ pub fn digest(effects: &Effects) -> u64 {
     for batch in &effects.persist {
         hash.add(&batch.number);
         for write in &batch.writes {
-            let LogWrite { replica, clear, record, entries, hard, compact_to, remove, state } = write;
-            hash.add(&(replica, clear, hard, compact_to, remove, state));
+            let LogWrite { replica, clear, record, entries, hard, compact_to, remove, retire, state } = write;
+            hash.add(&(replica, clear, hard, compact_to, remove, retire, state));
             hash.0.update(record.as_deref().unwrap_or_default());
             entries.iter().for_each(|e| hash.0.update(payload(e)));
         }

@@ -35,7 +35,7 @@ pub struct RoutingView {
     pub meta_down: Option<Down>,
     /// The table's generation.
     pub generation: u32,
-    /// Since its start, the node has not made sure that it has the cluster's present table.
+    /// The node has not made sure since its start that it has the cluster's present table, or cannot get it.
     pub is_behind: bool,
     /// The cluster version that an operator has finalised. Clients can use its operations.
     pub cluster_version: u32,

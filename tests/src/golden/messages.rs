@@ -1,7 +1,7 @@
 //! Examples of the messages between nodes.
 
 use super::*;
-use crema_shard::message::{InterestStep, LeaseStep};
+use crema_shard::message::{EntryId, HistoryStep, InterestStep, LeaseStep};
 
 pub(super) fn raft_message(msg_type: MessageType) -> Message {
     Message { msg_type, to: 1 << 32 | 1, from: 1 << 32 | 2, term: 300, ..Message::default() }
@@ -61,6 +61,14 @@ pub(super) fn envelopes() -> Vec<(String, Envelope)> {
         ("Lease release", LeaseStep::Release(at)),
     ] {
         all.push((text(name), envelope(Body::Lease { from: member(1).id, to: member(2).id, term: Term(300), step })));
+    }
+    let entry = EntryId { index: 7, term: 300, hash: Some(5) };
+    for (name, step) in [
+        ("History tell", HistoryStep::Tell(entry)),
+        ("History ask", HistoryStep::Ask(EntryId { hash: None, ..entry })),
+        ("History differs", HistoryStep::Differs),
+    ] {
+        all.push((text(name), envelope(Body::History { from: member(1).id, to: member(2).id, term: Term(300), step })));
     }
     all
 }

@@ -133,6 +133,10 @@ impl Backups {
             let Some(mut backup) = self.running.take_if(|_| number == self.number) else { continue };
             let further = match event {
                 BackupEvent::Began { .. } => self.rng.range(1, 3),
+                BackupEvent::Again(_) => {
+                    backup.export = Export::new(Flavour::Redis);
+                    0
+                }
                 BackupEvent::Chunk(chunk) => {
                     self.failures.extend(backup.export.take_chunk(&chunk).err().map(|error| error.to_string()));
                     1

@@ -276,7 +276,7 @@ pub const HUNTS: [Hunt; 81] = [
 ];
 
 /// Random faults seldom meet these. A scenario finds each.
-pub const IN_SCENARIOS: [Mutant; 10] = [
+pub const IN_SCENARIOS: [Mutant; 15] = [
     Mutant::FinishBeforeInvalidation,
     Mutant::ReadWhileMerging,
     Mutant::SealedShardReads,
@@ -287,6 +287,11 @@ pub const IN_SCENARIOS: [Mutant; 10] = [
     Mutant::HolderTrustsItsClock,
     Mutant::VoteUnderGrant,
     Mutant::SubscribeUnderLease,
+    Mutant::MergeWaitsForTime,
+    Mutant::OwnWallClock,
+    Mutant::ShortLogStays,
+    Mutant::ForkUnnoticed,
+    Mutant::StopKeepsVote,
 ];
 
 /// Its command-line name.

@@ -188,11 +188,21 @@ pub enum Mutant {
     GrantBeforeCatchUp,
     /// A client subscribes while other nodes use a list without its channel.
     SubscribeUnderLease,
+    /// A merge slows one shard down, however far their times are apart.
+    MergeWaitsForTime,
+    /// After a restart of all nodes, a leader trusts its wall clock alone.
+    OwnWallClock,
+    /// A replica whose log is too short stops, and is not replaced.
+    ShortLogStays,
+    /// Replicas do not compare their committed entries.
+    ForkUnnoticed,
+    /// A node that stops keeps its votes.
+    StopKeepsVote,
 }
 
 impl Mutant {
     /// All faults.
-    pub const ALL: [Mutant; 91] = [
+    pub const ALL: [Mutant; 96] = [
         Mutant::AckBeforeApply,
         Mutant::ReusedReadContext,
         Mutant::PersistAfterSend,
@@ -284,6 +294,11 @@ impl Mutant {
         Mutant::GrantFromArrival,
         Mutant::GrantBeforeCatchUp,
         Mutant::SubscribeUnderLease,
+        Mutant::MergeWaitsForTime,
+        Mutant::OwnWallClock,
+        Mutant::ShortLogStays,
+        Mutant::ForkUnnoticed,
+        Mutant::StopKeepsVote,
     ];
 }
 

@@ -27,6 +27,11 @@ pub struct WallTime(pub u64);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct LogTime(pub u64);
 
+/// A stored log time, so many milliseconds later. 0 means "none", and stays.
+pub(crate) fn shifted(at: u64, ms: i64) -> u64 {
+    if at == 0 { 0 } else { at.saturating_add_signed(ms).max(1) }
+}
+
 /// The time at which an operation reads a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EntryClock {

@@ -49,6 +49,12 @@ pub const SPLIT_VERSION: u32 = 14;
 pub const FOLLOWER_LEASE_VERSION: u32 = 15;
 /// The first one in which nodes lend the lists of their channels.
 pub const INTEREST_VERSION: u32 = 15;
+/// The first one in which a merge shifts times, and locks and rate limits follow the expiry of their keys.
+pub const SHIFT_VERSION: u32 = 16;
+/// The first one in which replicas compare their committed entries.
+pub const FORK_VERSION: u32 = 16;
+/// The first one in which nodes that stop give up their votes.
+pub const DEMOTE_VERSION: u32 = 16;
 
 /// For the tables of operations and commands, which do not compile with another number.
 pub(crate) const fn known(version: u32) -> u32 {

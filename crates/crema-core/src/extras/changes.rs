@@ -8,7 +8,7 @@ use crate::error::CodecError;
 use crate::extras::trackers::Trackers;
 use crate::ids::{Epoch, LogIndex};
 use crate::slot::Slot;
-use crate::time::LogTime;
+use crate::time::{LogTime, shifted};
 use crate::wire::{self, put, take};
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
@@ -350,6 +350,11 @@ impl Changes {
         if self.absorbed.front().is_some_and(|oldest| oldest.kept_until < now.0) {
             self.absorbed.pop_front();
         }
+    }
+
+    pub(crate) fn shift_times(&mut self, ms: i64) {
+        self.until = shifted(self.until, ms);
+        self.absorbed.iter_mut().for_each(|earlier| earlier.kept_until = shifted(earlier.kept_until, ms));
     }
 
     /// The present entry absorbs the shard with this first slot, whose log ends at `end`.

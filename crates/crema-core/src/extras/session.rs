@@ -18,7 +18,7 @@ use crate::limits::{
 use crate::mutant::{Mutant, planted};
 use crate::reply::{Outcome, Reply, decode_outcome, encode_outcome};
 use crate::slot::Slot;
-use crate::time::LogTime;
+use crate::time::{LogTime, shifted};
 use crate::version::LogVersion;
 use crate::wire::{detach, digest_of, put, set_last_length, take};
 use bytes::Bytes;
@@ -191,6 +191,10 @@ impl Sessions {
             self.by_id.insert(id, Session { gateway, used, ..session });
             self.by_gateway.insert(gateway, id);
         }
+    }
+
+    pub(crate) fn shift_times(&mut self, ms: i64) {
+        self.by_id.values_mut().for_each(|s| s.used_at.0 = shifted(s.used_at.0, ms));
     }
 
     pub(crate) fn drop_inherited(&mut self) {

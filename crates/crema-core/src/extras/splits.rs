@@ -48,6 +48,9 @@ pub struct Merge {
     pub seal: Position,
     /// The term of that entry.
     pub seal_term: crate::ids::Term,
+    /// Added to all log times in the neighbour's state. Only the entry has it, at its end, and only if it is not 0.
+    #[serde(skip)]
+    pub shift_ms: i64,
 }
 
 /// See the module documentation.
@@ -81,7 +84,7 @@ impl Splits {
 
     pub(crate) fn add_merge(&mut self, merge: Merge, index: LogIndex) {
         self.count = merge.number;
-        self.merges.push((merge, index));
+        self.merges.push((Merge { shift_ms: 0, ..merge }, index));
         self.merges.drain(..self.merges.len().saturating_sub(MAX_BIRTHS));
     }
 

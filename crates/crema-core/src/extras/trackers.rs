@@ -5,7 +5,7 @@
 use super::part::{Part, Saved};
 use crate::error::CodecError;
 use crate::ids::LogIndex;
-use crate::time::LogTime;
+use crate::time::{LogTime, shifted};
 use crate::wire::{put, take};
 use std::collections::BTreeMap;
 
@@ -44,6 +44,10 @@ impl Trackers {
             self.list.entry(tracker).or_insert((0, index)).0 = until;
         }
         !is_full
+    }
+
+    pub(crate) fn shift_times(&mut self, ms: i64) {
+        self.list.values_mut().for_each(|(until, _)| *until = shifted(*until, ms));
     }
 
     /// Takes those of an absorbed shard. Its leader may have heard them, so they count as older than any entry here.

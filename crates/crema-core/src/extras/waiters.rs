@@ -7,7 +7,7 @@ use super::part::{ItemKind, Part, Saved};
 use crate::error::OpError;
 use crate::extras::changes::Position;
 use crate::limits::{DATABASES, MAX_JOB_REQUESTS};
-use crate::time::LogTime;
+use crate::time::{LogTime, shifted};
 use crate::wire::{put, take};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -368,6 +368,10 @@ impl Waiters {
     pub(crate) fn has_room_for(&self, other: &Waiters) -> bool {
         let further = other.leases.keys().filter(|process| !self.has_lease(**process)).count();
         self.by_id.len() + other.by_id.len() <= MAX_WAITERS && self.leases.len() + further <= MAX_LEASES
+    }
+
+    pub(crate) fn shift_times(&mut self, ms: i64) {
+        self.leases.values_mut().for_each(|lease| lease.until.0 = shifted(lease.until.0, ms));
     }
 
     /// Takes those of an absorbed shard, in their order. A lease that is new here begins at `position`.

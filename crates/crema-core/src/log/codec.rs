@@ -598,7 +598,7 @@ pub fn decode_entry(bytes: &[u8]) -> Result<EntryView<'_>, CodecError> {
         KIND_SET_HEADROOM => EntryBody::SetHeadroom(take(&mut rest)?),
         KIND_SPLIT => EntryBody::Split(take(&mut rest)?),
         KIND_SEAL => EntryBody::Seal(take(&mut rest)?),
-        KIND_MERGE => EntryBody::Merge(take(&mut rest)?),
+        KIND_MERGE => EntryBody::Merge(Merge::take(&mut rest)?),
         KIND_CHUNK => EntryBody::Chunk(Chunk::take(&mut rest)?),
         _ => EntryBody::Commit(commit::take_step(kind, &mut rest)?),
     };
@@ -620,7 +620,16 @@ impl Split {
 impl Merge {
     /// Encodes the entry. Like the seal, it does not move log time.
     pub fn encode(&self) -> Bytes {
-        entry_with(LogTime(0), KIND_MERGE, self)
+        match self.shift_ms {
+            0 => entry_with(LogTime(0), KIND_MERGE, self),
+            ms => entry_with(LogTime(0), KIND_MERGE, &(self, ms)),
+        }
+    }
+
+    fn take(body: &mut &[u8]) -> Result<Merge, CodecError> {
+        let merge: Merge = take(body)?;
+        let shift_ms = if body.is_empty() { 0 } else { take::<std::num::NonZeroI64>(body)?.get() };
+        Ok(Merge { shift_ms, ..merge })
     }
 
     /// Encodes the entry of the right shard.
@@ -631,7 +640,7 @@ impl Merge {
     /// `None` for any other entry, of which it reads only the head.
     #[inline]
     pub fn of(entry: &[u8]) -> Option<Merge> {
-        take(&mut body_of(KIND_MERGE, entry)?).ok()
+        Merge::take(&mut body_of(KIND_MERGE, entry)?).ok()
     }
 }
 

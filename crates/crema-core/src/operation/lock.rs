@@ -6,6 +6,7 @@ use super::string::{digits_of, text_of};
 use super::*;
 use crate::time::has_expired;
 use crate::value::{Edit, Value};
+use crate::version::{LogVersion, SHIFT_VERSION};
 use serde::{Deserialize, Serialize};
 use std::io::Write as _;
 
@@ -58,9 +59,17 @@ fn lock_value(holders: &[Holder<'_>]) -> Vec<u8> {
     out
 }
 
-fn live_holders(value: Option<&[u8]>, now: u64) -> Result<Vec<Holder<'_>>, OpError> {
+/// The expiry of a key, if the times in its value follow it. A merge of shards or a restore moves only the expiry.
+fn anchor(entry: Option<Entry<'_>>, version: LogVersion) -> Option<u64> {
+    entry.map(|entry| entry.expire_at).filter(|at| *at != 0 && version.at_least(SHIFT_VERSION))
+}
+
+fn live_holders(value: Option<&[u8]>, anchor: Option<u64>, now: u64) -> Result<Vec<Holder<'_>>, OpError> {
     let Some(value) = value else { return Ok(Vec::new()) };
     let mut all = holders(value).ok_or(OpError::WrongType)?;
+    if let Some((expire_at, last)) = anchor.zip(all.iter().map(|holder| holder.until).max()) {
+        all.iter_mut().for_each(|holder| holder.until = expire_at.saturating_sub(last - holder.until).max(1));
+    }
     all.retain(|holder| !has_expired(holder.until, now));
     Ok(all)
 }
@@ -101,7 +110,7 @@ pub struct Acquire<'a> {
 
 impl Acquire<'_> {
     pub(super) fn write(&self, state: &mut State<'_>, budget: &mut Budget) -> Result<Reply, OpError> {
-        let now = state.time.log_time.0;
+        let (now, version) = (state.time.log_time.0, state.extras.version);
         let Expiry::At(until) = state.time.of_value(SetExpire::After(self.for_ms))? else {
             return Err(OpError::InvalidExpire);
         };
@@ -110,7 +119,7 @@ impl Acquire<'_> {
         let (text, new) = (&mut text, &mut is_new);
         let reply = state.try_edit(self.key, move |entry| {
             let value = value_of(entry, budget)?;
-            let mut holders = live_holders(value.as_deref(), now)?;
+            let mut holders = live_holders(value.as_deref(), anchor(entry, version), now)?;
             let token = if let Some(own) = holders.iter_mut().find(|holder| holder.owner == self.owner) {
                 own.until = until;
                 own.token
@@ -157,12 +166,12 @@ pub struct Release<'a> {
 
 impl Release<'_> {
     pub(super) fn write(&self, state: &mut State<'_>, budget: &mut Budget) -> Result<Reply, OpError> {
-        let now = state.time.log_time.0;
+        let (now, version) = (state.time.log_time.0, state.extras.version);
         let mut text = Vec::new();
         let text = &mut text;
         state.try_edit(self.key, move |entry| {
             let value = value_of(entry, budget)?;
-            let mut holders = live_holders(value.as_deref(), now)?;
+            let mut holders = live_holders(value.as_deref(), anchor(entry, version), now)?;
             let before = holders.len();
             holders.retain(|holder| holder.owner != self.owner);
             if holders.len() == before {
@@ -196,7 +205,7 @@ pub struct Throttle<'a> {
 
 impl Throttle<'_> {
     pub(super) fn write(&self, state: &mut State<'_>, _: &mut Budget) -> Result<Reply, OpError> {
-        let now = state.time.log_time.0.saturating_mul(1000);
+        let (now, version) = (state.time.log_time.0.saturating_mul(1000), state.extras.version);
         let burst = self.interval_us * u64::from(self.burst);
         let mut text = Vec::new();
         let text = &mut text;
@@ -205,8 +214,11 @@ impl Throttle<'_> {
                 None => now,
                 Some(_) => {
                     let value = parse_i64(digits_of(entry)?).and_then(|at| u64::try_from(at).ok());
+                    let value = value.ok_or(OpError::NotInteger)?;
+                    let moved =
+                        |expire_at: u64| expire_at.saturating_mul(1000) - (value.next_multiple_of(1000) - value);
                     // A limit that was made smaller counts at most as full.
-                    value.ok_or(OpError::NotInteger)?.clamp(now, now.saturating_add(burst))
+                    anchor(entry, version).map_or(value, moved).clamp(now, now.saturating_add(burst))
                 }
             };
             let next = unused_at.saturating_add(self.interval_us * u64::from(self.take));

@@ -13,6 +13,7 @@ use crate::extras::Extras;
 use crate::extras::changes::Events;
 use crate::extras::notices::Notice;
 use crate::extras::session::SessionTag;
+use crate::extras::splits::Merge;
 use crate::extras::stages::{Stage, StageId};
 use crate::extras::waiters::EndedLeases;
 use crate::extras::watches::WatchId;
@@ -79,6 +80,8 @@ pub(super) enum Wait {
     Running(Option<SessionTag>, Task<Ran>),
     /// The task does nothing. It lets other work pass between two portions.
     Merging(Option<SessionTag>, Box<Executed>, Task<()>),
+    /// The state of the shard that this one absorbs.
+    Shifting(Merge, Task<Box<StateMachine>>),
 }
 
 impl std::fmt::Debug for Wait {
@@ -147,6 +150,10 @@ impl StateMachine {
             }
             Wait::Running(tag, task) => self.take_draft(&mut current, tag, task.take().ok_or_else(panicked)?),
             Wait::Merging(tag, executed, _) => self.merge(&mut current, tag, executed),
+            Wait::Shifting(merge, task) => {
+                self.finish_merge(merge, *task.take().ok_or_else(panicked)?, current.index);
+                Ok(None)
+            }
         };
         self.conclude(current, next)
     }
@@ -186,6 +193,7 @@ impl StateMachine {
             Wait::Joining(task) => task.runner(),
             Wait::Running(_, task) => task.runner(),
             Wait::Merging(.., task) => task.runner(),
+            Wait::Shifting(_, task) => task.runner(),
         };
         self.unfinished = Some(Box::new(Unfinished { current, wait }));
         Ok(Progress::Waits(runner))

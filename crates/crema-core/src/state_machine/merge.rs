@@ -1,5 +1,6 @@
 //! Seals the state of a shard, and unites it with that of its left neighbour. See `docs/design/merge.md`.
 
+use super::long::Wait;
 use super::{ShardInit, StateMachine};
 use crate::error::CodecError;
 use crate::extras::Extras;
@@ -12,9 +13,11 @@ use crate::limits::SESSION_REPLY_MS;
 use crate::log::codec::EntryBody;
 use crate::log::commit::Step;
 use crate::mutant::{Mutant, planted};
+use crate::operation::collections;
 use crate::reply::Outcome;
 use crate::slot::{Slot, SlotRange};
-use crate::time::LogTime;
+use crate::task::Task;
+use crate::time::{LogTime, shifted};
 use crate::version::SPLIT_VERSION;
 use std::sync::Arc;
 
@@ -63,13 +66,43 @@ impl StateMachine {
         self.neighbour = Some(right);
     }
 
-    pub(super) fn apply_merge(&mut self, merge: Merge, index: LogIndex) -> Result<(), CodecError> {
-        if self.allows_merge(&merge) {
-            let right = self.neighbour.take().filter(|right| right.range == merge.range);
-            self.unite(*right.ok_or(CodecError::Malformed)?, merge.right, merge.seal);
-            self.extras.splits.add_merge(merge, index);
+    pub(super) fn apply_merge(&mut self, merge: Merge, index: LogIndex) -> Result<Option<Wait>, CodecError> {
+        if !self.allows_merge(&merge) {
+            return Ok(None);
         }
-        Ok(())
+        let mut right =
+            self.neighbour.take().filter(|right| right.range == merge.range).ok_or(CodecError::Malformed)?;
+        if merge.shift_ms == 0 {
+            self.finish_merge(merge, *right, index);
+            return Ok(None);
+        }
+        let shift = move || {
+            right.shift_times(merge.shift_ms);
+            right
+        };
+        Ok(Some(Wait::Shifting(merge, Task::new(shift))))
+    }
+
+    pub(super) fn finish_merge(&mut self, merge: Merge, right: StateMachine, index: LogIndex) {
+        self.unite(right, merge.right, merge.seal);
+        self.extras.splits.add_merge(merge, index);
+    }
+
+    /// For a shard that a merge is about to absorb: moves its log time and all stored times, so that each lifetime keeps
+    /// its rest. The time for that grows with the number of keys.
+    pub fn shift_times(&mut self, ms: i64) {
+        if ms == 0 {
+            return;
+        }
+        self.abandon_snapshot();
+        self.table.shift_times(ms, |collection| collections::shifted(collection, ms));
+        (self.log_time.0, self.wall_offset) = (shifted(self.log_time.0, ms), self.wall_offset.saturating_sub(ms));
+        let extras = &mut self.extras;
+        extras.paused_until.0 = shifted(extras.paused_until.0, ms);
+        extras.sessions.shift_times(ms);
+        extras.trackers.shift_times(ms);
+        extras.waiters.shift_times(ms);
+        extras.changes.shift_times(ms);
     }
 
     /// For a re-created group: takes the slots of `right`, also if it has missed the split that has created them.

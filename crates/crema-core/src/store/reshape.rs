@@ -1,11 +1,15 @@
-//! Divides and unites tables. The time depends only on the number of slots. Readers of the old tables find no keys
+//! Divides and unites tables. The time for that depends only on the number of slots. Readers of the old tables find no keys
 //! afterwards.
 
 use super::database::Database;
 use super::versions::SlotVersions;
 use super::walk::Walk;
-use super::{Table, TableWriter};
+use super::{Table, TableWriter, read};
+use crate::collection::Collection;
+use crate::key::KeyRef;
 use crate::slot::{Slot, SlotRange, slots_of};
+use crate::time::shifted;
+use crate::value::{Edit, Entry, ValueType};
 use std::sync::{Arc, Mutex};
 
 impl Table {
@@ -55,6 +59,33 @@ impl TableWriter {
         let walk = is_mixed.then(|| Walk::towards(self.parity, &table));
         let before = std::mem::replace(self, self.successor(table, walk));
         [before, right].into_iter().for_each(|old| self.discard_writer(old));
+    }
+
+    /// Moves the expiry of each key. `of_value` does the same for the times inside a collection. This looks at all keys.
+    pub(crate) fn shift_times(&mut self, ms: i64, of_value: impl Fn(&Collection) -> Option<Collection>) {
+        let table = self.table.clone();
+        let mut next = table.begin(0);
+        while let Some(at) = next {
+            let mut changes = Vec::new();
+            next = table.pass(at, |segment| {
+                for record in read(&segment.records).iter() {
+                    let Entry { value, expire_at } = record.entry();
+                    let has_times =
+                        value.kind == ValueType::STREAM || value.trailer().is_some_and(|t| t.next_expiry != 0);
+                    let new = has_times.then(|| Collection::open(value)).flatten().and_then(|old| of_value(&old));
+                    if new.is_some() || expire_at != 0 {
+                        changes.push((record.key().to_vec(), new, shifted(expire_at, ms)));
+                    }
+                }
+            });
+            for (bytes, new, expire_at) in changes {
+                let key = KeyRef { db: at.db, slot: Slot(at.slot), bytes: &bytes };
+                match new {
+                    Some(new) => new.close(|value| self.edit(key, |_| ((), Edit::Put { value, expire_at }))),
+                    None => self.edit(key, |_| ((), Edit::Expiry(expire_at))),
+                }
+            }
+        }
     }
 
     fn successor(&self, table: Table, walk: Option<Walk>) -> TableWriter {

@@ -165,6 +165,11 @@ impl Sink for NewFile {
         self.append(&bytes).map_err(|error| self.explain(error))
     }
 
+    fn restart(&mut self) -> bool {
+        self.file = None;
+        true
+    }
+
     fn finish(&mut self, keys: u64) -> Result<(), String> {
         self.publish(keys).map_err(|error| self.explain(error))
     }

@@ -31,7 +31,7 @@ const NICENESS: i32 = 10;
 /// that it causes on the core thread.
 const REST_FACTOR: u32 = 2;
 const MAX_REST: Duration = Duration::from_millis(50);
-const STOPPING: &str = "the node is stopping";
+pub(crate) const STOPPING: &str = "the node is stopping";
 
 /// Where a backup goes. An error says what is wrong.
 pub(crate) trait Sink: Send + 'static {
@@ -40,6 +40,11 @@ pub(crate) trait Sink: Send + 'static {
 
     /// Takes the next bytes of the file.
     fn write(&mut self, bytes: Vec<u8>) -> Result<(), String>;
+
+    /// Takes back all bytes so far. Returns whether that is possible.
+    fn restart(&mut self) -> bool {
+        false
+    }
 
     /// The file is complete, and has so many keys.
     fn finish(&mut self, keys: u64) -> Result<(), String>;
@@ -193,12 +198,17 @@ impl Backups {
                     std::thread::sleep((clock::mono().since(began) * REST_FACTOR).min(MAX_REST));
                     self.lock().keys_written = export.keys();
                 }
+                BackupEvent::Again(why) if sink.restart() => {
+                    tracing::info!("a backup begins again: {why}");
+                    export = Export::new(flavour);
+                    continue;
+                }
                 BackupEvent::Done => {
                     let keys = export.keys();
                     sink.write(export.finish().ok_or("a shard is missing: report a bug")?)?;
                     return sink.finish(keys).map(|()| keys);
                 }
-                BackupEvent::Failed(why) => return Err(why),
+                BackupEvent::Again(why) | BackupEvent::Failed(why) => return Err(why),
             }
             sink.write(export.file().take())?;
         }

@@ -278,6 +278,10 @@ impl DataDir {
         Identity { node_id, cluster, uuid, generation, incarnation, boot, mode }
     }
 
+    pub(crate) fn path(&self) -> &Path {
+        &self.path
+    }
+
     /// Stores the cluster's id, which can never change, and the highest generation of its table.
     pub fn set_cluster(&mut self, uuid: u128, generation: u32) -> Result<(), DirError> {
         let before = (self.stored.uuid, self.stored.generation);

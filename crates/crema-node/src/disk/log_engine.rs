@@ -50,6 +50,8 @@ pub struct LogWrite {
     pub compact_to: Option<u64>,
     /// Deletes the replica. All other fields must be empty.
     pub remove: bool,
+    /// Marks the replica as [retired](RecoveredReplica::retired).
+    pub retire: bool,
 }
 
 impl LogWrite {
@@ -394,6 +396,9 @@ impl LogEngine {
             replica.append(Place { first: first.index, segment, last_write, bytes }, last.index);
         }
         replica.compact(write.compact_to.unwrap_or(0));
+        if write.retire {
+            replica.state.retired.get_or_insert_with(|| "its disk went back in time".to_owned());
+        }
         if let Some(hard) = &write.hard {
             (replica.state.term, replica.state.vote, replica.state.commit) = (hard.term, hard.vote, hard.commit);
         }

@@ -9,6 +9,7 @@
 //!   log/<number>.log     segments of the log of all replicas                 log_engine.rs, segment.rs
 //!   gossip               the last generation of gossip, written by `crema-gossip`
 //!   address              where the node last ran, as text; optional
+//!   forked               why the node must not start again, as text; optional
 //!   checkpoints/         <replica>-<index>.ckpt                              checkpoint.rs
 //!   lost-<n>/            logs and checkpoints of earlier incarnations, for inspection
 //! ```
@@ -46,6 +47,16 @@ use std::path::Path;
 pub const GOSSIP: &str = "gossip";
 
 const ADDRESS: &str = "address";
+const FORKED: &str = "forked";
+
+/// Marks a directory that has committed entries which its cluster has lost. No leader may overwrite them.
+pub(crate) fn mark_as_forked(dir: &Path, reason: &str) -> io::Result<()> {
+    replace_file(&dir.join(FORKED), reason.as_bytes())
+}
+
+pub(crate) fn is_forked(dir: &Path) -> bool {
+    dir.join(FORKED).exists()
+}
 
 /// The Raft address at which the node of this directory last ran, if that is known.
 pub(crate) fn last_address(dir: &Path) -> Option<String> {

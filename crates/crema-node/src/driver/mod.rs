@@ -128,7 +128,9 @@ pub enum NodeEvent {
     Misfit(String),
     /// An operator wants to make this unregistered node a voter: connect to it.
     Admit(NodeId),
-    /// All leader transfers are complete.
+    /// A majority of this group lacks entries that this node has committed: stop the process, and keep its data.
+    Outvoted(ShardId),
+    /// See [`Note::Drained`].
     Drained,
     /// The disk failed: stop the process.
     DiskFailed(String),
@@ -730,6 +732,16 @@ impl<E: HostInterface> Loop<E> {
             Note::ReplicaFailed { shard, reason } => {
                 tracing::error!(%shard, ?reason, "a replica failed and stopped")
             }
+            Note::ShortLog { shard, missing } => tracing::error!(
+                %shard, missing,
+                "this node lacks entries that it has acknowledged, so its disk went back in time: the other nodes replace \
+                 its replicas"
+            ),
+            Note::Fork { shard, node } => tracing::error!(
+                %shard, %node,
+                "this node and the other one have different committed entries: a restored disk has lost acknowledged writes"
+            ),
+            Note::Outvoted { shard } => self.send_event(NodeEvent::Outvoted(shard)),
             Note::DigestMismatch { shard, index } => {
                 tracing::error!(%shard, index, "the replicas of a shard have different data")
             }

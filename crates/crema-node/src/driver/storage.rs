@@ -293,6 +293,7 @@ impl Storage {
                 // A leader's snapshot replaces the log. Later entries were never committed: see [`Recovered::new`].
                 compact_to: w.compact_to.max(w.state.filter(|_| w.clear)),
                 remove: w.remove,
+                retire: w.retire,
             });
             if w.remove {
                 self.removed_replicas.push_back((batch.number, replica));

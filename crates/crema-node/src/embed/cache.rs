@@ -100,10 +100,12 @@ impl Inner {
         self.shutdown().await;
     }
 
-    async fn shutdown(&self) {
+    /// Returns the groups that have no majority without this node.
+    async fn shutdown(&self) -> Vec<crema_core::ShardId> {
         let client = self.client.clone();
-        self.node.shutdown_with(async move { client.finish(FINISH_TIMEOUT).await }).await;
+        let at_risk = self.node.shutdown_with(async move { client.finish(FINISH_TIMEOUT).await }).await;
         self.client.close();
+        at_risk
     }
 }
 
@@ -435,11 +437,16 @@ impl DistributedCache {
     /// After that, new operations of all clones fail with [`CacheError::Stopped`]. Operations in flight get 3 s, and
     /// later writes end as [`CacheError::OutcomeUnknown`].
     ///
+    /// If the other nodes would be no majority, this one gives up its votes until it returns. Where that fails, the node
+    /// stops anyway, and the call fails with [`CacheError::StillNeeded`]. It succeeds if all nodes stop.
+    ///
     /// If the call is cancelled, the node stops anyway. Call it again to wait for the end.
     pub async fn shutdown(&self) -> Result<()> {
         self.inner.local.release_locks().await;
-        self.inner.shutdown().await;
-        Ok(())
+        match &self.inner.shutdown().await[..] {
+            [] => Ok(()),
+            at_risk => Err(CacheError::StillNeeded { shards: crate::http::bodies::name_shards(at_risk) }),
+        }
     }
 }
 

@@ -42,6 +42,17 @@ pub enum CacheError {
         /// The reason.
         reason: String,
     },
+    /// The node has stopped, but the other nodes have no majority without it. With a data directory, start it again.
+    /// Otherwise see [`crate::DistributedCache::plan_recovery`].
+    #[error(
+        "this node has stopped, and these shards have no majority without it: {shards}. Start it again with its data \
+         directory, or recover the cluster"
+    )]
+    #[non_exhaustive]
+    StillNeeded {
+        /// Their names, for people.
+        shards: String,
+    },
     /// This node has stopped, and nothing was executed. If you did not stop it, see
     /// [`crate::DistributedCache::failure`].
     #[error("this node has stopped, and nothing was executed: if you did not stop it, failure() returns the reason")]

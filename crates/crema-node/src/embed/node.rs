@@ -8,7 +8,7 @@ use crate::http::bodies::MemberBody;
 use crate::http::metrics::Metric;
 use crate::node::gossip::Membership;
 use crate::node::{Failure, Node};
-use crema_core::NodeId;
+use crema_core::{NodeId, ShardId};
 use crema_gossip::KeyRing;
 use crema_gossip::events::EventReceiver;
 use crema_shard::{RecoverResult, VoterResult};
@@ -86,7 +86,7 @@ impl EmbeddedNode {
     pub(crate) fn skip_drain(&self) {
         node!(self, node => node.skip_drain())
     }
-    pub(crate) async fn shutdown_with(&self, finish: impl Future<Output = ()> + Send + 'static) {
+    pub(crate) async fn shutdown_with(&self, finish: impl Future<Output = ()> + Send + 'static) -> Vec<ShardId> {
         node!(self, node => node.shutdown_with(finish).await)
     }
 }

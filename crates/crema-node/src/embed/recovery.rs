@@ -4,7 +4,7 @@ use crate::driver::Recover;
 use crate::embed::cache::DistributedCache;
 use crate::embed::error::{CacheError, Result};
 use crate::embed::{NodeId, ShardId};
-use crema_shard::Recovered;
+use crema_shard::operator::Recovered;
 
 /// What a recovery would do, or has done.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -8,7 +8,7 @@ use crate::http::metrics::Metric;
 use crate::http::source::{Facts, list_members};
 use crate::node::Failure;
 use crate::node::gossip::Membership;
-use crema_core::NodeId;
+use crema_core::{NodeId, ShardId};
 use crema_gossip::KeyRing;
 use crema_gossip::events::{EventHub, EventReceiver};
 use crema_shard::{RecoverResult, VoterResult};
@@ -20,13 +20,12 @@ use tokio::sync::{OnceCell, watch};
 
 /// As in [`crate::CacheConfig::with_stop_grace`].
 const STOP_GRACE: Duration = Duration::from_secs(10);
-const DRAIN_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The state of a process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Phase {
     Running,
-    /// Its leader transfers are complete.
+    /// See [`crema_shard::Note::Drained`].
     Drained,
     Stopped,
     Killed,
@@ -47,7 +46,7 @@ pub(crate) struct SimulatedNode {
     pub(super) driver: DriverHandle,
     pub(super) phase: watch::Receiver<Phase>,
     pub(super) events: Arc<EventHub>,
-    pub(super) stopped: Arc<OnceCell<()>>,
+    pub(super) stopped: Arc<OnceCell<Vec<ShardId>>>,
 }
 
 /// No one can connect to it.
@@ -132,26 +131,19 @@ impl SimulatedNode {
     pub(crate) fn skip_drain(&self) {}
 
     /// As for a real node: transfers the leaders, waits until no shard needs this node, and finishes the requests.
-    pub(crate) async fn shutdown_with(&self, finish: impl Future<Output = ()> + Send + 'static) {
+    pub(crate) async fn shutdown_with(&self, finish: impl Future<Output = ()> + Send + 'static) -> Vec<ShardId> {
         let (driver, mut phase, stopped) = (self.driver.clone(), self.phase.clone(), self.stopped.clone());
         let stop = async move {
-            let drain = async {
-                if driver.drain().await.is_err() || phase.wait_for(|phase| *phase != Phase::Running).await.is_err() {
-                    return;
-                }
-                while driver.shards_at_risk().await.is_ok_and(|shards| !shards.is_empty()) {
-                    tokio::time::sleep(DRAIN_CHECK_INTERVAL).await;
-                }
-            };
-            let _ = tokio::time::timeout(STOP_GRACE, drain).await;
+            if driver.drain().await.is_ok() {
+                let _ = tokio::time::timeout(STOP_GRACE, phase.wait_for(|phase| *phase != Phase::Running)).await;
+            }
+            let at_risk = driver.shards_at_risk().await.unwrap_or_default();
             finish.await;
             driver.stop().await;
             let _ = phase.wait_for(|phase| phase.has_ended()).await;
+            at_risk
         };
         // Continues if the caller is cancelled.
-        let stop = tokio::spawn(async move {
-            stopped.get_or_init(|| stop).await;
-        });
-        let _ = stop.await;
+        tokio::spawn(async move { stopped.get_or_init(|| stop).await.clone() }).await.unwrap_or_default()
     }
 }

@@ -40,7 +40,9 @@ pub(crate) async fn readyz(State(source): Source) -> Response {
 /// For load balancers. Unlike [`readyz`], it does not fail because of one shard.
 pub(crate) async fn servez(State(source): Source) -> Response {
     let stops = || source.draining().then(|| "this node is about to stop".to_owned());
-    match source.alive().err().or_else(stops).or_else(|| Some(source.view().outage()?.to_string())) {
+    let view = source.view();
+    let is_behind = || view.is_behind.then(|| "this node does not have the cluster's present table".to_owned());
+    match source.alive().err().or_else(stops).or_else(|| Some(view.outage()?.to_string())).or_else(is_behind) {
         None => (StatusCode::OK, "serving\n").into_response(),
         Some(reason) => reason_503(reason),
     }

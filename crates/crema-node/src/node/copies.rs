@@ -17,9 +17,20 @@ use std::sync::Arc;
 pub(super) const REMEDY: &str = "To start copies as a new cluster, give each of them a new name and the old one: \
                                  --cluster NEW --copy-of OLD. To move the node, stop the other process first";
 
+/// What an operator can do about a directory with writes that its cluster has lost.
+pub(super) const FORK_REMEDY: &str = "Move the data directory away, and start the node again. To read the lost writes, \
+                                      start the moved directory with --cluster NEW --copy-of OLD, see \
+                                      docs/troubleshooting/lost-writes.md";
+
 /// `address` is the Raft address of this process. Changes nothing in the directory.
 pub(super) async fn refuse(config: &NodeConfig, address: &str, security: &Security) -> Result<(), StartError> {
     let Some(dir) = &config.data_dir else { return Ok(()) };
+    if config.copy_of.is_none() && disk::is_forked(dir) {
+        return Err(StartError::Invalid(format!(
+            "{} has writes that its cluster has lost. {FORK_REMEDY}",
+            dir.display()
+        )));
+    }
     let path = dir.clone();
     if let Ok(Some((last, incarnation))) = tokio::task::spawn_blocking(move || last_process(&path)).await
         && last != address

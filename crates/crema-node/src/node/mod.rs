@@ -56,7 +56,7 @@ use crate::resp::shortage::relieve;
 use crate::resp::{FrontConfig, ListenerKind, Server, ServerHandle};
 use crate::users::{AclFile, Users};
 use crema_core::version::CLUSTER_VERSION;
-use crema_core::{ClusterUuid, Incarnation, NodeId, Process};
+use crema_core::{ClusterUuid, Incarnation, NodeId, Process, ShardId};
 use crema_gossip::events::EventHub;
 use crema_gossip::secure::Security;
 use crema_gossip::secure::clients::OwnCertificate;
@@ -162,7 +162,8 @@ struct Inner {
     /// The task that holds [`StopCore`].
     alive: AbortHandle,
     skip_drain: watch::Sender<bool>,
-    stopped: OnceCell<()>,
+    /// See [`Node::shutdown_with`].
+    stopped: OnceCell<Vec<ShardId>>,
 }
 
 impl fmt::Debug for Inner {
@@ -637,28 +638,27 @@ impl Node {
         self.shutdown_with(std::future::ready(())).await;
     }
 
-    /// The first call also runs `finish`, for the embedding program's requests.
-    pub(crate) async fn shutdown_with(&self, finish: impl Future<Output = ()> + Send + 'static) {
+    /// The first call also runs `finish`, for the embedding program's requests. Returns the groups that have no majority
+    /// without this node.
+    pub(crate) async fn shutdown_with(&self, finish: impl Future<Output = ()> + Send + 'static) -> Vec<ShardId> {
         let inner = self.inner.clone();
-        let stop = tokio::spawn(async move {
-            inner.stopped.get_or_init(|| inner.stop(finish)).await;
-        });
+        let stop = tokio::spawn(async move { inner.stopped.get_or_init(|| inner.stop(finish)).await.clone() });
         match stop.await {
             Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-            _ => {}
+            result => result.unwrap_or_default(),
         }
     }
 }
 
 impl Inner {
-    async fn stop(&self, finish: impl Future<Output = ()>) {
+    async fn stop(&self, finish: impl Future<Output = ()>) -> Vec<ShardId> {
         let watch = &self.watch;
         watch.draining.store(true, Ordering::Relaxed);
         let mut skip_drain = self.skip_drain.subscribe();
-        tokio::select! {
-            () = self.drain() => {}
-            _ = skip_drain.wait_for(|skip_drain| *skip_drain) => {}
-        }
+        let at_risk = tokio::select! {
+            at_risk = self.drain() => at_risk,
+            _ = skip_drain.wait_for(|skip_drain| *skip_drain) => Vec::new(),
+        };
         let servers = std::mem::take(&mut *self.servers.lock().expect("no panic while held"));
         let mut closing = tokio::task::JoinSet::new();
         for server in servers {
@@ -682,6 +682,7 @@ impl Inner {
             admin.stop().await;
         }
         tracing::info!("node {} has stopped", self.config.node_id);
+        at_risk
     }
 
     /// Without its confirmation, the element of a blocking pop would be delivered again.
@@ -691,40 +692,29 @@ impl Inner {
         }
     }
 
-    async fn drain(&self) {
-        let grace = self.config.stop_grace;
-        let driver = &self.watch.driver;
-        if grace.is_zero() || *self.skip_drain.borrow() {
-            return;
-        }
+    /// Returns the groups that have no majority without this node.
+    async fn drain(&self) -> Vec<ShardId> {
+        let (grace, driver) = (self.config.stop_grace, &self.watch.driver);
         let view = driver.view();
         // Without a cluster or other nodes, there is nothing to transfer.
-        if view.uuid.is_none() || view.nodes.keys().all(|node| *node == self.config.node_id) {
-            return;
+        let is_alone = view.uuid.is_none() || view.nodes.keys().all(|node| *node == self.config.node_id);
+        if grace.is_zero() || *self.skip_drain.borrow() || is_alone {
+            return Vec::new();
         }
         let waiting = async {
-            if driver.drain().await.is_err() {
-                return;
-            }
-            let mut drained = self.watch.drained.subscribe();
-            let _ = drained.wait_for(|drained| *drained).await;
-            while driver.shards_at_risk().await.is_ok_and(|shards| !shards.is_empty()) {
-                tokio::time::sleep(DRAIN_CHECK_INTERVAL).await;
+            if driver.drain().await.is_ok() {
+                let _ = self.watch.drained.subscribe().wait_for(|drained| *drained).await;
             }
         };
-        if tokio::time::timeout(grace, waiting).await.is_ok() {
-            return;
+        let is_late = tokio::time::timeout(grace, waiting).await.is_err();
+        let at_risk = tokio::time::timeout(DRIVER_ANSWER, driver.shards_at_risk()).await;
+        let at_risk = at_risk.ok().and_then(Result::ok).unwrap_or_default();
+        if !at_risk.is_empty() {
+            tracing::warn!("this node stops although these shards lose their quorum: {}", name_shards(&at_risk));
+        } else if is_late {
+            tracing::warn!("some leader transfers or snapshot transfers did not finish within {grace:?}");
         }
-        let shards_at_risk = tokio::time::timeout(DRIVER_ANSWER, driver.shards_at_risk()).await;
-        match shards_at_risk {
-            Ok(Ok(shards)) if !shards.is_empty() => tracing::warn!(
-                "this node is still needed after {grace:?} and stops anyway; these shards lose their quorum: {}",
-                name_shards(&shards)
-            ),
-            _ => tracing::warn!(
-                "some leader transfers did not finish within {grace:?}; these shards will elect new leaders"
-            ),
-        }
+        at_risk
     }
 }
 

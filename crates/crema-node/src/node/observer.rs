@@ -36,6 +36,8 @@ const REPEATED_EVENTS: usize = 20;
 const LONG_DELAY: Duration = Duration::from_secs(1);
 /// A replica lags if it lacks an entry that was committed so long ago.
 const LONG_LAG: Duration = Duration::from_secs(5);
+/// A move, split or merge is a problem after this time.
+const LONG_CHANGE: Duration = Duration::from_secs(30);
 /// This many wrong passwords are a problem. The count restarts after a minute without one.
 const MANY_FAILED_LOGINS: u64 = 5;
 
@@ -117,6 +119,10 @@ struct State {
     events: Vec<Event>,
     /// Recent wrong passwords, and the time of the last one.
     failed_logins: (u64, MonoTime),
+    /// Since when each change is open, by its name.
+    changes: BTreeMap<String, MonoTime>,
+    /// The counters `short_logs` and `forks`.
+    restores: [u64; 2],
 }
 
 /// Counters since the node's start.
@@ -141,6 +147,33 @@ struct ShardState {
     removed: Removed,
     /// An index that the slowest replica lacks, and since when it is committed.
     lacks: Option<(u64, MonoTime)>,
+}
+
+impl State {
+    fn of_restores(&mut self, status: &HostStatus, node: NodeId) -> Vec<Finding> {
+        let count = |wanted| status.counters.iter().find(|(name, ..)| *name == wanted).map_or(0, |(.., count)| *count);
+        let [short_logs, forks] = ["short_logs", "forks"].map(count);
+        let [short_before, forks_before] = std::mem::replace(&mut self.restores, [short_logs, forks]);
+        let mut findings = Vec::new();
+        if short_logs > short_before {
+            findings.push(problems::DISK_RESTORED.found(node, format!("The disk of node {node} went back in time.")));
+        }
+        if forks > forks_before {
+            let what =
+                format!("Node {node} has met a node with other committed entries. Acknowledged writes may be lost.");
+            findings.push(problems::LOST_WRITES.found(node, what));
+        }
+        findings
+    }
+
+    fn of_changes(&mut self, status: &HostStatus, node: NodeId, now: MonoTime) -> Option<Finding> {
+        let since = |name: &String| self.changes.get(name).copied().unwrap_or(now);
+        self.changes = status.open_changes.iter().map(|change| (change.name.clone(), since(&change.name))).collect();
+        let oldest = status.open_changes.iter().min_by_key(|change| self.changes[&change.name])?;
+        let age = now.since(self.changes[&oldest.name]);
+        let what = format!("{} is open for {} s. It waits for {}.", oldest.name, age.as_secs(), oldest.waits_for);
+        (age >= LONG_CHANGE).then(|| problems::CHANGE_WAITS.found(node, what))
+    }
 }
 
 impl ShardState {
@@ -183,6 +216,8 @@ impl Observer {
         findings.extend(self.expiry.findings(view.this, now.wall));
         findings.extend(self.of_backups(now));
         findings.extend(self.of_replicas(status, view, now.mono));
+        findings.extend(self.state.of_restores(status, view.this));
+        findings.extend(self.state.of_changes(status, view.this, now.mono));
         // Groups without a leader have a problem of their own.
         let is_explained = || self.watch.draining() || problems::in_view(view).iter().any(Finding::is_critical);
         if let Some(reason) = not_ready.filter(|_| !is_explained()) {
@@ -382,6 +417,18 @@ impl Observer {
 mod tests {
     use super::*;
     use crema_core::LogIndex;
+
+    #[test]
+    fn a_change_is_a_problem_when_the_same_one_is_open_for_long() {
+        let mut state = State::default();
+        let mut at = |second: u64, name: &str| {
+            let change = crema_shard::host::OpenChange { name: name.to_owned(), waits_for: "node 2".to_owned() };
+            let status = HostStatus { open_changes: vec![change], ..HostStatus::default() };
+            state.of_changes(&status, NodeId(1), MonoTime(second * 1_000_000_000)).map(|found| found.problem(0).what)
+        };
+        assert_eq!([at(0, "A"), at(29, "A"), at(31, "B"), at(60, "B")], [None, None, None, None]);
+        assert_eq!(at(61, "B").as_deref(), Some("B is open for 30 s. It waits for node 2."));
+    }
 
     #[test]
     fn a_replica_lags_by_the_age_of_what_it_lacks() {

@@ -1,11 +1,11 @@
 //! Background tasks of a node: incoming peers, files with keys, driver events, registration, settings and memory.
 
 use super::Watch;
-use crate::disk::DataDir;
+use crate::disk::{self, DataDir};
 use crate::driver::{DriverHandle, Input, NodeEvent};
 use crate::node::address_book::{AddressBook, update_addresses};
 use crate::node::config::GossipTuning;
-use crate::node::copies::REMEDY;
+use crate::node::copies::{FORK_REMEDY, REMEDY};
 use crate::node::gossip::Membership;
 use crate::node::memory;
 use crate::node::memory::Pressure;
@@ -15,7 +15,7 @@ use crate::resp::setting_names::OF_CLUSTER;
 use crema_shard::ClientMemory;
 use crema_shard::cluster::table::NO_INCARNATION;
 use crema_shard::limits::WHOLE_SHARE;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -65,7 +65,7 @@ pub(super) async fn follow_events(
                 tracing::debug!("node {node} has {how} cluster {} {uuid}", watch.facts.cluster);
                 if let Some(dir) = data_dir.clone() {
                     let kept = tokio::task::spawn_blocking(move || {
-                        dir.lock().unwrap_or_else(std::sync::PoisonError::into_inner).set_cluster(uuid.0, generation)
+                        dir.lock().unwrap_or_else(PoisonError::into_inner).set_cluster(uuid.0, generation)
                     });
                     match kept.await {
                         Ok(Ok(())) => {}
@@ -130,6 +130,22 @@ pub(super) async fn follow_events(
                     watch.fail(reason, true);
                 }
                 duplicate = Some(refused);
+            }
+            NodeEvent::Outvoted(shard) => {
+                let group = if shard.is_meta() { "the meta group".to_owned() } else { format!("shard {shard}") };
+                let reason = format!(
+                    "node {node} has committed entries of {group} that the other nodes lack, because a disk went back in \
+                     time. Acknowledged writes may be lost. This node stops, and keeps its data. {FORK_REMEDY}"
+                );
+                if let Some(dir) = data_dir.clone() {
+                    let text = reason.clone();
+                    let mark =
+                        move || disk::mark_as_forked(dir.lock().unwrap_or_else(PoisonError::into_inner).path(), &text);
+                    if let Ok(Err(error)) = tokio::task::spawn_blocking(mark).await {
+                        tracing::error!(%error, "cannot mark the data directory: copy it before the next start");
+                    }
+                }
+                watch.fail(reason, true);
             }
             NodeEvent::Drained => drop(watch.drained.send_replace(true)),
             NodeEvent::DiskFailed(why) => {

@@ -33,6 +33,11 @@ const fn incident(name: &'static str, action: &'static str) -> Kind {
     Kind { stays_for: Duration::from_secs(60), ..state(name, 0, action) }
 }
 
+/// For something that has happened, and that a person must not miss.
+const fn long_incident(name: &'static str, action: &'static str) -> Kind {
+    Kind { stays_for: Duration::from_secs(3600), ..state(name, 0, action) }
+}
+
 const fn critical(kind: Kind) -> Kind {
     Kind { critical: true, ..kind }
 }
@@ -46,6 +51,16 @@ pub(crate) const REPLICA_FAULT: Kind = critical(state(
     0,
     "Keep all logs and report a bug. Delete no data yet, because the leader may be the damaged replica.",
 ));
+pub(crate) const LOST_WRITES: Kind = critical(long_incident(
+    "lost-writes",
+    "The node that has them stops, and keeps its data directory. Read them from there before you replace it.",
+));
+pub(crate) const DISK_RESTORED: Kind = long_incident(
+    "disk-restored",
+    "The other nodes replace its replicas. Next time, start the node with an empty directory instead.",
+);
+pub(crate) const CHANGE_WAITS: Kind =
+    state("change-waits", 0, "Start the nodes that it waits for. `crema shards --moves` shows the progress.");
 pub(crate) const MEMORY_FULL: Kind =
     critical(state("memory-full", 900, "Delete keys, raise `max_memory`, or set `eviction`."));
 pub(crate) const LONG_SCRIPT: Kind =
@@ -89,9 +104,10 @@ pub(crate) const NO_DISK: Kind = state(
 );
 
 /// The worst first.
-pub(crate) const KINDS: [&Kind; 20] = [
+pub(crate) const KINDS: [&Kind; 23] = [
     &SHARDS_LOST,
     &NO_MAJORITY,
+    &LOST_WRITES,
     &REPLICA_FAULT,
     &MEMORY_FULL,
     &CERTIFICATE_EXPIRED,
@@ -99,6 +115,8 @@ pub(crate) const KINDS: [&Kind; 20] = [
     &BROKEN_LINK,
     &DUPLICATE_NODE,
     &NOT_READY,
+    &DISK_RESTORED,
+    &CHANGE_WAITS,
     &VOTER_WITHOUT_DISK,
     &NO_DISK,
     &BACKUP_FAILED,
@@ -268,8 +286,9 @@ pub(crate) fn no_disk(this: NodeId, mut voters: impl Iterator<Item = (u64, bool)
 /// A leader on another node may reach replicas that this node does not. While a shard moves, its voters are uncertain.
 fn has_majority(view: &RoutingView, shard: &ShardRoute) -> bool {
     let moves = shard.replicas.iter().any(|(.., standing)| matches!(standing, Standing::Incoming | Standing::Outgoing));
-    let live = shard.replicas.iter().filter(|(node, ..)| is_live(view, *node)).count();
-    shard.leader.is_some_and(|leader| leader != view.this) || moves || 2 * live > shard.replicas.len()
+    let voters = || shard.replicas.iter().filter(|(.., standing)| *standing != Standing::Learner);
+    let live = voters().filter(|(node, ..)| is_live(view, *node)).count();
+    shard.leader.is_some_and(|leader| leader != view.this) || moves || 2 * live > voters().count()
 }
 
 pub(crate) fn is_live(view: &RoutingView, node: NodeId) -> bool {

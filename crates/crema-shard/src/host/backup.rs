@@ -26,6 +26,10 @@ const SILENCE: Duration = Duration::from_secs(3);
 const TURN: Duration = Duration::from_secs(3);
 /// A backup fails after so long without progress.
 const PATIENCE: Duration = Duration::from_secs(40);
+/// A backup begins at most so often. One failed node can spoil two attempts: as a leader, and as a source.
+const MAX_ATTEMPTS: u32 = 4;
+/// Longer than an election.
+const BETWEEN_ATTEMPTS: Duration = Duration::from_secs(2);
 const HAS_SPLIT: &str = "a shard has split or merged meanwhile: try again";
 
 #[derive(Default)]
@@ -44,6 +48,8 @@ struct Backup {
     number: u64,
     /// Its name in the cluster.
     id: u64,
+    /// Counts from 1.
+    attempt: u32,
     stage: Stage,
     /// The unread shards, in the order of their slots.
     sources: VecDeque<Source>,
@@ -92,7 +98,7 @@ impl Host {
     pub(super) fn take_backup_request(&mut self, now: Now, number: u64, request: BackupRequest) {
         match (request, self.backups.own.as_mut().filter(|own| own.number == number)) {
             (BackupRequest::Begin, _) => {
-                if let Err(why) = self.begin_backup(now, number) {
+                if let Err(why) = self.begin_backup(now, number, 1, now.mono) {
                     self.out.backups.push((number, BackupEvent::Failed(why)));
                 }
             }
@@ -108,7 +114,8 @@ impl Host {
         }
     }
 
-    fn begin_backup(&mut self, now: Now, number: u64) -> Result<(), String> {
+    /// It asks no replica before `from`.
+    fn begin_backup(&mut self, now: Now, number: u64, attempt: u32, from: MonoTime) -> Result<(), String> {
         let state = self.state.as_ref().ok_or("this node has not joined its cluster: try again later")?;
         if self.backups.own.is_some() {
             return Err("this node makes another backup: wait for its end".to_owned());
@@ -123,7 +130,7 @@ impl Host {
             range: placement.range,
             node: None,
             tries: 0,
-            turn_ends: now.mono,
+            turn_ends: from,
             keys: None,
             refusal: None,
         };
@@ -131,7 +138,7 @@ impl Host {
         self.backups.begun += 1;
         let (id, stage) = (self.config.entropy[0].wrapping_add(self.backups.begun), Stage::Reserving);
         self.backups.own =
-            Some(Backup { number, id, stage, sources, wanted: 0, progress: now.mono, renewed: now.mono });
+            Some(Backup { number, id, attempt, stage, sources, wanted: 0, progress: now.mono, renewed: now.mono });
         self.announce_backup();
         self.reserve(now);
         Ok(())
@@ -144,28 +151,53 @@ impl Host {
     }
 
     pub(super) fn note_backup(&mut self, from: NodeId, goes_on: bool, now: Now) {
-        self.backups.others.retain(|node, at| *node != from && now.mono.since(*at) < SILENCE);
+        self.backups.others.remove(&from);
         self.backups.others.extend(goes_on.then_some((from, now.mono)));
     }
 
-    /// Whether any node makes a backup. A split or merge would end it.
-    pub(super) fn waits_for_backup(&self, now: Now) -> bool {
-        self.backups.own.is_some() || self.backups.others.values().any(|at| now.mono.since(*at) < SILENCE)
+    /// Whether any node makes a backup. A split or merge would spoil it.
+    pub(super) fn waits_for_backup(&self) -> bool {
+        self.backups.own.is_some() || !self.backups.others.is_empty()
     }
 
-    /// The slots of a shard have changed just before it learned of the backup. The caller notices nothing, unless the
-    /// backup has its moment already.
+    /// The slots of a shard have changed just before it learned of the backup.
     pub(super) fn restart_backup(&mut self, now: Now) {
-        let Some(own) = self.backups.own.as_ref().filter(|own| !matches!(own.stage, Stage::Reading(..))) else {
-            return self.fail_backup(now, HAS_SPLIT.to_owned());
+        match self.backups.own.as_ref().map(|own| (own.stage, own.attempt)) {
+            Some((Stage::Reading(..), _)) => self.retry_backup(now, HAS_SPLIT.to_owned()),
+            Some((_, attempt)) => self.begin_again(now, attempt, now.mono),
+            None => {}
+        }
+    }
+
+    /// After a failure that need not repeat.
+    fn retry_backup(&mut self, now: Now, why: String) {
+        let Some(own) = self.backups.own.as_ref().filter(|own| own.attempt < MAX_ATTEMPTS) else {
+            return self.fail_backup(now, why);
         };
-        let (number, wanted) = (own.number, own.wanted);
-        self.release_backup(now);
-        self.take_backup_request(now, number, BackupRequest::Begin);
-        self.backups.own.iter_mut().for_each(|own| own.wanted = wanted);
+        if matches!(own.stage, Stage::Reading(..)) {
+            self.out.backups.push((own.number, BackupEvent::Again(why)));
+        }
+        self.begin_again(now, own.attempt + 1, now.mono.after(BETWEEN_ATTEMPTS));
+    }
+
+    fn begin_again(&mut self, now: Now, attempt: u32, from: MonoTime) {
+        let Some(number) = self.release_backup(now) else { return };
+        if let Err(why) = self.begin_backup(now, number, attempt, from) {
+            self.out.backups.push((number, BackupEvent::Failed(why)));
+        }
+    }
+
+    /// The node of a reserved replica that does not answer.
+    fn lost_source(&self) -> Option<(ShardId, NodeId)> {
+        let reserved = self.backups.own.as_ref()?.sources.iter().filter(|source| source.keys.is_some());
+        reserved.filter_map(|source| Some((source.shard, source.node?))).find(|(_, node)| !self.is_live(*node))
     }
 
     pub(super) fn tick_backups(&mut self, now: Now) {
+        self.backups.others.retain(|_, at| now.mono.since(*at) < SILENCE);
+        if let Some((shard, node)) = self.lost_source() {
+            self.retry_backup(now, format!("the replica of shard {shard} on node {node} {}", explain(BackupEnd::Lost)));
+        }
         let Some(own) = &mut self.backups.own else { return };
         let waits = own.wanted > 0 || !matches!(own.stage, Stage::Reading(..));
         let unreserved = || own.sources.iter().filter(|source| source.keys.is_none());
@@ -258,7 +290,7 @@ impl Host {
                 self.out.backups.push((own.number, BackupEvent::Began { keys, since: since.unwrap_or_default() }));
                 self.pull(now);
             } else {
-                self.fail_backup(
+                self.retry_backup(
                     now,
                     "a shard takes no writes at present: see `crema status`, and try again".to_owned(),
                 );
@@ -304,7 +336,11 @@ impl Host {
                 }
             }
             (BackupReport::Ended(why), _) => {
-                self.fail_backup(now, format!("the replica of shard {shard} on node {from} {}", explain(why)));
+                let text = format!("the replica of shard {shard} on node {from} {}", explain(why));
+                match why {
+                    BackupEnd::Lost | BackupEnd::Snapshot => self.retry_backup(now, text),
+                    _ => self.fail_backup(now, text),
+                }
             }
             (BackupReport::NotYet, Stage::Reading(next, _)) if position == 0 => {
                 own.stage = Stage::Reading(next, now.mono)
@@ -313,7 +349,7 @@ impl Host {
             (BackupReport::Chunk { number: 0, data, .. }, Stage::Reading(0, _))
                 if Restore::begin(&data).is_ok_and(|head| head.range() != source.range) =>
             {
-                self.fail_backup(now, HAS_SPLIT.to_owned());
+                self.retry_backup(now, HAS_SPLIT.to_owned());
             }
             (BackupReport::Chunk { number, data, is_last }, Stage::Reading(next, _))
                 if (position, number) == (0, next) =>

@@ -16,8 +16,6 @@ use crema_core::{Epoch, MonoTime, Now, Reply, ShardId};
 use std::time::Duration;
 
 const PROPOSE_AGAIN: Duration = Duration::from_millis(200);
-/// After this time with one other node, a node expects no others.
-const WAIT_FOR_TABLES: Duration = Duration::from_secs(2);
 const CONFLICT: &str = "TRYAGAIN another command has changed this user at the same time; the command was not executed";
 
 pub(super) struct OpenChange {
@@ -132,28 +130,6 @@ impl Host {
         if self.leads_meta() && state.is_some_and(|state| state.shared.revision <= revision) {
             self.replicas.meta_command(MetaCommand::Edit { revision, edits }.encode().into(), &mut self.out);
         }
-    }
-
-    /// Ends [`crate::RoutingView::is_behind`].
-    pub(super) fn check_table(&mut self, now: MonoTime) {
-        if self.is_behind && self.has_present_table(now) {
-            (self.is_behind, self.view_stale) = (false, true);
-        }
-    }
-
-    /// Whether enough nodes have named their table, and no live node has a later one.
-    fn has_present_table(&self, now: MonoTime) -> bool {
-        let Some(state) = &self.state else { return false };
-        let live = || self.peers.iter().filter(|(_, peer)| peer.live_since.is_some());
-        let is_known = |node| node == self.config.node || live().any(|(id, peer)| *id == node && peer.epoch > Epoch(0));
-        let voters = || state.nodes.iter().filter(|(_, record)| record.approved).map(|(node, _)| *node);
-        let has_majority = 2 * voters().filter(|node| is_known(*node)).count() > voters().count();
-        let leader = self.router.claim(ShardId::META).leader.filter(|node| *node != self.config.node);
-        // Some shards can have a majority although the meta group has none.
-        let has_waited = live()
-            .any(|(id, peer)| is_known(*id) && peer.live_since.is_some_and(|at| now.since(at) >= WAIT_FOR_TABLES));
-        (has_majority || self.leads_meta() || leader.is_some_and(is_known) || has_waited)
-            && live().all(|(_, peer)| peer.epoch <= state.epoch)
     }
 
     /// Call this for each new table, before its replicas start.

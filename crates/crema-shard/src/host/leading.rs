@@ -2,7 +2,6 @@
 
 use super::Host;
 use crate::cluster::table::MetaState;
-use crate::effect::Note;
 use crate::members::Member;
 use crate::replica::Replica;
 use crema_core::{Incarnation, NodeId, Now, ReplicaId, ShardId};
@@ -16,7 +15,7 @@ const SETTLED: Duration = Duration::from_secs(2);
 
 impl Host {
     /// Transfers leaderships to the nodes that should have them: a few at a time, or all from a node that
-    /// drains or has a slow disk.
+    /// drains, has a slow disk, or has an outdated table.
     pub(super) fn balance(&mut self, now: Now) {
         let Some(state) = self.state.clone() else { return };
         let due = now.mono >= self.next_balance;
@@ -52,17 +51,13 @@ impl Host {
                 moves += usize::from(better.into_iter().any(|to| self.replicas.transfer(shard, to, &mut self.out)));
             }
         }
-        let announced =
-            state.nodes.get(&self.config.node).is_none_or(|r| r.draining || r.incarnation != self.config.incarnation);
-        let alone = self.peers.values().all(|p| p.live_since.is_none());
-        if self.draining && !self.drained && !stuck && (announced || alone) {
-            self.drained = true;
-            self.out.notes.push(Note::Drained);
+        if self.draining {
+            self.end_drain(&state, stuck);
         }
     }
 
     fn must_transfer_leaders(&self) -> bool {
-        self.draining || self.disks.is_slow()
+        self.draining || self.disks.is_slow() || self.currency.is_outdated
     }
 
     /// The replicas that should lead instead of ours, the best first. If ours `leaves`, a slow disk is better than none.
@@ -77,7 +72,8 @@ impl Host {
                 return !urgent;
             }
             let Some(p) = self.peers.get(&node) else { return false };
-            let settled = p.live_since.is_some_and(|t| urgent || now.mono.since(t) >= SETTLED);
+            let settled =
+                p.live_since.is_some_and(|t| urgent || now.mono.since(t) >= SETTLED && p.epoch >= state.epoch);
             settled && p.process.incarnation == incarnation && (leaves || self.disks.allows(node))
         };
         let Some(replica) = self.replicas.get(shard) else { return Vec::new() };

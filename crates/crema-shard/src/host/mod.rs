@@ -35,6 +35,7 @@ mod backup;
 mod changes;
 mod clients;
 mod config;
+mod currency;
 mod disk_watch;
 mod heartbeats;
 mod leading;
@@ -43,6 +44,7 @@ mod long_work;
 mod majority;
 mod messages;
 mod observing;
+mod open_changes;
 mod peers;
 mod placing;
 mod poll;
@@ -54,6 +56,7 @@ mod sampler;
 mod scripts;
 mod shaping;
 mod splitting;
+mod stopping;
 mod table;
 mod tick;
 mod tracer;
@@ -66,6 +69,7 @@ use disk_watch::DiskWatch;
 use leading::BALANCE;
 use messages::Messages;
 use observing::Observing;
+pub use open_changes::OpenChange;
 use peers::{Heard, Peer};
 pub use placing::AutoVoters;
 use placing::Placing;
@@ -113,8 +117,7 @@ pub struct Host {
     heard: BTreeMap<NodeId, Vec<Heard>>,
     view: Arc<RoutingView>,
     view_stale: bool,
-    /// See [`RoutingView::is_behind`].
-    is_behind: bool,
+    currency: currency::Currency,
     view_sent: bool,
     out: Effects,
     requests: Vec<(NodeId, Request)>,
@@ -137,7 +140,7 @@ pub struct Host {
     /// When this node last logged that it does not register a node.
     last_decline: Option<MonoTime>,
     draining: bool,
-    drained: bool,
+    stops: stopping::Stops,
     recovering: Recovering,
     placing: Placing,
     shaping: shaping::Shaping,
@@ -216,7 +219,7 @@ impl Host {
                 ..RoutingView::default()
             }),
             view_stale: true,
-            is_behind: true,
+            currency: Default::default(),
             view_sent: false,
             out: Effects::default(),
             requests: Vec::new(),
@@ -234,7 +237,7 @@ impl Host {
             register_declined: None,
             last_decline: None,
             draining: false,
-            drained: false,
+            stops: Default::default(),
             recovering: Recovering::default(),
             placing: Placing::default(),
             shaping: Default::default(),
@@ -316,7 +319,8 @@ impl Host {
                 for shard in Vec::from_iter(self.replicas.iter().map(|replica| replica.shard())) {
                     self.replicas.with(shard, &mut self.out, |replica, out| replica.release_lease_for_good(now, out));
                 }
-                self.next_ask = now.mono;
+                // Before `Drained`, which comes at once if the others stop, too.
+                self.ask(now);
             }
             Input::TransferLeader { shard, to } => self.transfer_leader(shard, to),
             Input::NodeReport(report) => self.send_node_report(report),

@@ -30,6 +30,8 @@ pub(super) struct Counters {
     pub(super) requests_forwarded: u64,
     digest_mismatches: u64,
     replicas_failed: u64,
+    short_logs: u64,
+    forks: u64,
 }
 
 impl Counters {
@@ -38,6 +40,8 @@ impl Counters {
             match note {
                 Note::DigestMismatch { .. } => self.digest_mismatches += 1,
                 Note::ReplicaFailed { .. } => self.replicas_failed += 1,
+                Note::ShortLog { .. } => self.short_logs += 1,
+                Note::Fork { .. } => self.forks += 1,
                 _ => {}
             }
         }
@@ -92,6 +96,8 @@ impl Host {
                 "Raft messages for replicas that this node does not have",
                 self.replicas.dropped(),
             ),
+            ("short_logs", "Replicas here that lacked entries which they had acknowledged", own.short_logs),
+            ("forks", "Times that a replica here has met one with other committed entries", own.forks),
             ("frames_refused", "Frames of other nodes that did not decode", own.frames_refused),
             ("frames_relayed", "Frames that this node passed on between two other nodes", own.frames_relayed),
             ("requests_forwarded", "Requests that this node sent to another node", own.requests_forwarded),

@@ -294,7 +294,10 @@ impl Host {
         let name = |s: ShardId| if s.is_meta() { "the meta group".to_owned() } else { format!("shard {s}") };
         for shard in state.groups().filter(|s| !is_untouched(state, &plan, *s, nodes)) {
             let present: Vec<NodeId> = state.replicas(shard).iter().map(|r| r.node).collect();
-            if let Some((living, all)) = short(&present) {
+            // Nodes that have stopped as planned may have given up their votes.
+            let has_stopped = |n: &NodeId| state.nodes.get(n).is_some_and(|r| r.draining);
+            let goes_on = present.iter().any(has_stopped) && self.down(shard).is_none() && !self.is_leaderless(shard);
+            if let Some((living, all)) = short(&present).filter(|_| !goes_on) {
                 return Some(VoterError::NotNow(format!(
                     "{} has {living} of {all} replicas on nodes that answer, which is no majority: \
                      start the other nodes first",

@@ -7,6 +7,7 @@
 //! If a replica panics or cannot be trusted, the others continue. A replica id is used only once: if placement assigns
 //! a new one, the old replica is deleted.
 
+use crate::attendance::Attendance;
 use crate::cluster::table::{MetaMachine, MetaState, Recreated};
 use crate::effect::{Effects, LogWrite, PersistBatch, Send};
 use crate::input::JobId;
@@ -99,6 +100,7 @@ pub struct Replicas {
     persist_number: u64,
     persisting: VecDeque<Persisting>,
     present: BTreeMap<NodeId, Incarnation>,
+    attendance: Attendance,
     connected: BTreeMap<NodeId, Incarnation>,
     memory: memory::Reports,
     logger: slog::Logger,
@@ -117,6 +119,8 @@ pub struct Replicas {
     /// Successors of retired replicas, and whether a leader has contacted them. They are created only then: until it
     /// has a leader, the group may need the retired one's data.
     successors: BTreeMap<ShardId, (ReplicaId, bool)>,
+    /// The replicas that this process has read from its disk.
+    restored: BTreeSet<ReplicaId>,
     children: children::Children,
     deferrals: deferrals::Deferrals,
     /// The shards whose replicas wait for the state of their right neighbours.
@@ -141,6 +145,7 @@ impl Replicas {
             persist_number: 0,
             persisting: VecDeque::new(),
             present: BTreeMap::new(),
+            attendance: Attendance::default(),
             connected: BTreeMap::new(),
             memory: memory::Reports::default(),
             logger: crate::replica::raft_log::logger(),
@@ -152,6 +157,7 @@ impl Replicas {
             postponed: false,
             to_delete: Vec::new(),
             successors: BTreeMap::new(),
+            restored: BTreeSet::new(),
             children: Default::default(),
             deferrals: Default::default(),
             absorbing: BTreeSet::new(),
@@ -211,6 +217,7 @@ impl Replicas {
             if r.retired && !planted(Mutant::VoteAfterDamage) {
                 replica.retire();
             }
+            self.restored.insert(id);
             self.put(shard, replica)?;
         }
         Ok(())
@@ -260,7 +267,8 @@ impl Replicas {
         self.data.resize_with(shards.max(self.data.len()), || None);
     }
 
-    fn put(&mut self, shard: ShardId, replica: Replica) -> Result<(), String> {
+    fn put(&mut self, shard: ShardId, mut replica: Replica) -> Result<(), String> {
+        replica.set_attendance(&self.attendance);
         let slot = if shard.is_meta() { Some(&mut self.meta) } else { self.data.get_mut(shard.0 as usize) };
         *slot.ok_or("the table names a shard that it does not have")? = Some(Box::new(replica));
         if !shard.is_meta() {
@@ -818,6 +826,9 @@ impl Replicas {
 
     /// Flushes every dirty replica once.
     pub fn poll(&mut self, now: Now, cluster_version: u32, out: &mut Effects) {
+        if std::mem::take(&mut out.host.has_short_log) {
+            self.retire_restored(now, out);
+        }
         self.send_due_entries(now.mono, out);
         let mut deferrals = std::mem::take(&mut self.deferrals);
         let mut readies = Vec::new();
@@ -869,15 +880,19 @@ impl Replicas {
         }
     }
 
-    /// Replicas that would lose their quorum if this node stopped.
-    pub fn shards_at_risk(&self, live: impl Fn(&Member) -> bool) -> Vec<ShardId> {
-        self.iter()
-            .filter(|r| r.members().is_voter(r.id()))
-            .filter(|r| {
-                let others = r.members().voting().any(|v| v.id != r.id());
-                others && !r.members().has_quorum(|v| v.id != r.id() && live(v))
-            })
-            .map(Replica::shard)
-            .collect()
+    /// All replicas share the disk. So if one lacks entries, each may lack entries and votes.
+    fn retire_restored(&mut self, now: Now, out: &mut Effects) {
+        let restored = std::mem::take(&mut self.restored);
+        for shard in Vec::from_iter(self.iter().filter(|r| restored.contains(&r.id())).map(Replica::shard)) {
+            self.input(shard, out, |r, out| r.retire_running(now, out));
+        }
+    }
+
+    /// Tells each replica which nodes stop.
+    pub(super) fn set_attendance(&mut self, attendance: Attendance, out: &mut Effects) {
+        if attendance != self.attendance {
+            self.with_all(out, |r| r.set_attendance(&attendance));
+            self.attendance = attendance;
+        }
     }
 }

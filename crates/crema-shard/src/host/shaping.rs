@@ -50,6 +50,10 @@ impl Shaping {
         self.splitting_at.is_some_and(|at| now.since(at) < SIZES_WITHIN)
     }
 
+    pub(super) fn obstacle_in_words(&self) -> Option<String> {
+        self.obstacle.map(|why| format!("the end of an obstacle: {why}"))
+    }
+
     pub(super) fn stop_deciding(&mut self) {
         (self.rules, self.decided, self.proposed, self.stuck, self.led_since) = Default::default();
     }

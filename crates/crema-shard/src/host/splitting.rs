@@ -14,7 +14,7 @@ impl Host {
     /// Call this with each tick, and when a table, a split or a merge has arrived. Each step is repeated until it shows.
     pub(super) fn advance_split(&mut self, now: Now) {
         let Some(state) = self.state.clone().filter(|state| state.cluster_version >= SPLIT_VERSION) else { return };
-        let wanted = state.wanted_split().filter(|_| !self.waits_for_backup(now));
+        let wanted = state.wanted_split().filter(|_| !self.waits_for_backup());
         if let Some(wanted) = wanted.filter(|(intent, _)| self.replicas.get(intent.parent).is_some()) {
             let ticket = self.config.ticket(0);
             self.replicas.input(wanted.0.parent, &mut self.out, |parent, _| parent.want_split(wanted, ticket, now));

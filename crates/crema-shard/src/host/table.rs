@@ -74,7 +74,10 @@ impl Host {
                 self.register_declined = Some(reason);
                 self.view_stale = true;
             }
-            Control::SetDraining { draining } => self.set_draining(from, incarnation, draining),
+            Control::SetDraining { draining } => {
+                self.hear_stop(from, draining);
+                self.set_draining(from, incarnation, draining);
+            }
             Control::Finalize { version } => self.finalize(version, false),
             Control::Edit { revision, edits } => self.propose_edits(revision, edits),
             Control::Reshape(change) => self.ask_for_change(change, false, now),
@@ -200,6 +203,7 @@ impl Host {
         self.heard.retain(|node, _| !state.departed.contains_key(node));
         self.partners = super::heartbeats::partners_of(self.config.node, &state);
         self.state = Some(state);
+        self.watch_stops();
         self.follow_slots(now);
         self.gateway.set_first_shard(self.dispatcher.map().shard_of(crema_core::Slot::FIRST).unwrap_or_default());
         self.view_stale = true;

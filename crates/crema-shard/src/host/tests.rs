@@ -305,13 +305,13 @@ fn writes_succeed_after_a_node_is_lost_and_after_a_drain() {
     net.run(1500);
     tokens.iter().for_each(|t| assert_eq!(net.done.get(t), Some(&OK)));
     net.hosts.get_mut(&NodeId(2)).unwrap().handle(net.now, Input::Drain);
-    net.run(200);
+    net.run(500);
     assert_eq!(net.leaders()[&NodeId(2)], 0, "other nodes lead all groups");
     assert!(net.notes.contains(&(NodeId(2), Note::Drained)));
     let t = net.set(2, b"k1", b"w");
     net.run(20);
     assert_eq!(net.done.get(&t), Some(&OK), "it still serves as a gateway");
-    assert!(!net.hosts[&NodeId(2)].shards_at_risk().is_empty(), "but its vote is needed");
+    assert_eq!(net.hosts[&NodeId(2)].shards_at_risk(), [], "it has given up its votes");
 }
 
 #[test]

@@ -50,6 +50,8 @@ impl Host {
             self.expire_rounds(now, INDEX_TIMEOUT);
             self.check_heartbeats(now);
             self.watch_disk(now);
+            self.watch_table(now.mono);
+            self.watch_stops();
             let knows = self.replicas.keeps_meta() && self.replicas.knows_table();
             let awaited = self.replicas.waits_for_table() && knows;
             if (awaited || self.replicas.needs_table_again())

@@ -85,6 +85,8 @@ pub struct HostStatus {
     pub meta: Vec<(NodeId, ReplicaId, Standing)>,
     /// Replicas that are not where they belong.
     pub moves_open: usize,
+    /// Only the meta group's leader reports them.
+    pub open_changes: Vec<super::OpenChange>,
     /// Names, help texts and values of counters.
     pub counters: Vec<(&'static str, &'static str, u64)>,
     /// From the proposal of an entry with requests until it is applied.
@@ -116,11 +118,6 @@ impl Host {
     /// Requests taken but not completed.
     pub fn in_flight(&self) -> usize {
         self.gateway.in_flight() + self.followers.in_flight()
-    }
-
-    /// Replicas that would lose their quorum if this node stopped.
-    pub fn shards_at_risk(&self) -> Vec<ShardId> {
-        self.replicas.shards_at_risk(|v| self.is_usable(v.node, v.incarnation))
     }
 
     fn placed(&self, state: &MetaState, shard: ShardId) -> Vec<(NodeId, ReplicaId, Standing)> {
@@ -160,7 +157,7 @@ impl Host {
             this: self.config.node,
             epoch: self.epoch(),
             not_ready: self.not_ready(),
-            is_behind: self.is_behind,
+            is_behind: self.currency.is_behind(),
             is_only_relay: self.is_only_relay,
             relayed: self.peers.iter().filter_map(|(node, peer)| peer.relay.and(Some((*node, peer.process)))).collect(),
             ..RoutingView::default()
@@ -247,7 +244,7 @@ impl Host {
         if leaderless > 0 {
             return Some(format!("{leaderless} of {} groups have no known leader", state.groups().count()));
         }
-        None
+        self.currency.is_behind().then(|| "this node does not have the cluster's present table".into())
     }
 
     /// Whether this node has the wanted voter of a group, and no other member of it.
@@ -274,6 +271,7 @@ impl Host {
             epoch: self.epoch(),
             meta_leader: self.router.claim(ShardId::META).leader,
             moves_open: self.moves_open(),
+            open_changes: self.open_changes(),
             counters: self.counters(),
             commit_times: self.observing.commit_times,
             in_flight: self.in_flight(),

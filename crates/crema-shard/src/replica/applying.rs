@@ -33,6 +33,8 @@ pub(super) struct Applying {
     busy_ticks: u32,
     last_task_number: u64,
     right: Right,
+    /// Whether the last entry that has begun is a merge.
+    is_merge: bool,
 }
 
 /// The state of the right shard, if the first waiting entry is a merge.
@@ -199,10 +201,8 @@ impl Replica {
         match &mut self.machine {
             Machine::Data(machine) => {
                 let progress = machine.begin(index, &data);
+                self.applying.is_merge = is_merge;
                 self.take_progress(progress, now, out);
-                if is_merge {
-                    self.has_merged(now, out);
-                }
             }
             Machine::Meta(machine) => match machine.apply(index, &data) {
                 Ok(changed) => {
@@ -234,6 +234,9 @@ impl Replica {
                     self.take_child(child, now, out);
                 }
                 self.answer_entry(applied.outcomes, now, out);
+                if self.applying.is_merge {
+                    self.has_merged(now, out);
+                }
             }
             Ok(Progress::Waits(runner)) => self.applying.task = Some((self.start_task(runner, out), false)),
             Err(corrupt) => self.fail(corrupt.to_string(), out),

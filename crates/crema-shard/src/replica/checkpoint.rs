@@ -166,6 +166,7 @@ impl Replica {
             }),
             compact_to: None,
             remove: false,
+            retire: false,
             state: installed,
         });
         if installed.is_some() {

@@ -34,6 +34,10 @@ impl Unpersisted {
         self.readys.is_empty()
     }
 
+    pub(super) fn drop_messages(&mut self) {
+        self.readys.iter_mut().for_each(|ready| ready.messages.clear());
+    }
+
     pub(super) fn clear(&mut self) {
         self.readys.clear();
     }
@@ -196,6 +200,7 @@ impl Replica {
 
     fn send(&mut self, mut m: Message, now: Now, out: &mut Effects) {
         let Some(voter) = self.member(m.to) else { return };
+        self.tell_before_request(&m, out);
         if self.grants.has_holders() {
             if m.msg_type == MessageType::MsgTimeoutNow && !planted(Mutant::TransferUnderGrant) {
                 // A forced vote ignores promises. The end of the last grant repeats this message.
@@ -231,7 +236,12 @@ impl Replica {
             matches!(m.msg_type, MessageType::MsgHeartbeat | MessageType::MsgAppend | MessageType::MsgSnapshot);
         // Voters send it too: a candidate may not know the log time after a restart.
         let votes = matches!(m.msg_type, MessageType::MsgRequestVoteResponse | MessageType::MsgRequestPreVoteResponse);
-        let log_time = if from_leader || votes { self.clock.estimate_to_send(now) } else { 0 };
+        let log_time = match votes {
+            // So one wall clock that is ahead cannot end lifetimes early.
+            true if self.clock.is_away() && !planted(Mutant::OwnWallClock) => self.time_by_wall_clock(now),
+            _ if from_leader || votes => self.clock.estimate_to_send(now),
+            _ => 0,
+        };
         let floor = if from_leader { self.leader.floor } else { 0 };
         let envelope = |m| Envelope { shard: self.shard, log_time, floor, body: Body::Raft(m) };
         // `batch_append` merges without a limit (raft-rs 0.7, raft.rs:744).

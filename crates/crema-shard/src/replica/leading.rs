@@ -120,6 +120,11 @@ impl Replica {
         self.publish(now);
     }
 
+    /// For a vote. 0 if unknown.
+    pub(super) fn time_by_wall_clock(&self, now: Now) -> u64 {
+        self.wall_clock(now).estimate(now).max(self.applied_time()).0
+    }
+
     /// The time of the last write in the log, plus the wall time since.
     fn wall_clock(&self, now: Now) -> LogClock {
         let Machine::Data(machine) = &self.machine else { return LogClock::new(LogTime(0), now) };

@@ -13,6 +13,9 @@ pub const BOOTSTRAP_INDEX: u64 = 1;
 /// Term of that state.
 pub const BOOTSTRAP_TERM: u64 = 1;
 
+/// See [`MemLog::earlier_term`].
+const MAX_EARLIER_TERMS: usize = 64;
+
 /// Bytes of an entry besides its payload.
 const ENTRY_OVERHEAD: usize = std::mem::size_of::<Entry>();
 
@@ -23,6 +26,8 @@ pub struct MemLog {
     /// Last dropped entry, or the first state.
     truncated: u64,
     truncated_term: u64,
+    /// The first known index of each term among the truncated entries, and the term.
+    earlier_terms: VecDeque<(u64, u64)>,
     hard: HardState,
     /// At the replica's creation. raft-rs reads it only then.
     conf: ConfState,
@@ -65,6 +70,7 @@ impl MemLog {
             entries: VecDeque::new(),
             truncated: 0,
             truncated_term: 0,
+            earlier_terms: VecDeque::new(),
             hard: HardState::default(),
             conf: ConfState::default(),
             bytes: 0,
@@ -79,6 +85,7 @@ impl MemLog {
         self.bytes = 0;
         self.truncated = index;
         self.truncated_term = term;
+        self.earlier_terms.clear();
     }
 
     /// Lets raft-rs announce a snapshot that `to` has received.
@@ -167,14 +174,26 @@ impl MemLog {
             return;
         }
         let count = (index - self.truncated) as usize;
-        self.truncated_term = self.entries[count - 1].term;
+        if self.earlier_terms.is_empty() {
+            self.earlier_terms.push_back((self.truncated, self.truncated_term));
+        }
         for dropped in self.entries.drain(..count) {
             self.bytes -= ENTRY_OVERHEAD + dropped.data.len();
+            if std::mem::replace(&mut self.truncated_term, dropped.term) != dropped.term {
+                self.earlier_terms.push_back((dropped.index, dropped.term));
+            }
         }
+        self.earlier_terms.drain(..self.earlier_terms.len().saturating_sub(MAX_EARLIER_TERMS));
         self.truncated = index;
         if self.entries.capacity() > 1024 && self.entries.len() < self.entries.capacity() / 4 {
             self.entries.shrink_to(self.entries.len() * 2);
         }
+    }
+
+    /// The term of a truncated entry, if this process has had it.
+    pub fn earlier_term(&self, index: u64) -> Option<u64> {
+        let start = self.earlier_terms.iter().rfind(|(first, _)| *first <= index).filter(|_| index <= self.truncated);
+        start.map(|(_, term)| *term)
     }
 
     /// Index of the last dropped entry.

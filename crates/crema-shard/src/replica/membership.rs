@@ -1,9 +1,11 @@
 //! Follows and changes the members of a group.
 
 use super::Replica;
+use crate::attendance::{Attendance, Presence};
 use crate::effect::Effects;
-use crate::members::{ConfStep, Member};
+use crate::members::{ConfChangeKind, ConfStep, Member};
 use crema_core::mutant::{Mutant, planted};
+use crema_core::version::DEMOTE_VERSION;
 use crema_core::{Epoch, NodeId, Now, ReplicaId};
 use raft::ProgressState;
 use raft::eraftpb::{Entry, EntryType};
@@ -20,6 +22,7 @@ pub(super) struct Expected {
     epoch: Epoch,
     /// Senders that the log does not name yet.
     senders: Vec<Member>,
+    attendance: Attendance,
 }
 
 impl Expected {
@@ -50,13 +53,33 @@ impl Replica {
         }
     }
 
+    pub(crate) fn set_attendance(&mut self, attendance: &Attendance) {
+        self.expected.attendance = attendance.clone();
+        if self.asleep() && self.wants_change() {
+            self.wake();
+        }
+    }
+
+    /// Whether its log has a change of members that it has not applied.
+    pub(crate) fn has_open_step(&self) -> bool {
+        let log = &self.raw.raft.raft_log;
+        let entries = log.entries(self.applied().0 + 1, None, raft::GetEntriesContext::empty(false));
+        entries.is_ok_and(|entries| entries.iter().any(|e| e.entry_type != EntryType::EntryNormal))
+    }
+
     pub(super) fn wants_change(&self) -> bool {
         self.leads() && self.next_step().is_some()
     }
 
     fn next_step(&self) -> Option<ConfStep> {
-        let Expected { wanted, epoch, .. } = &self.expected;
-        self.members.next_step(wanted, *epoch, self.id, |id| self.caught_up(id), |id| self.answers(id))
+        let Expected { wanted, epoch, attendance, .. } = &self.expected;
+        let stays = |id| self.members.get(id).is_some_and(|member| attendance.of(&member) == Presence::Stays);
+        let (caught_up, alive) = (|id| self.caught_up(id) && stays(id), |id| self.answers(id) && stays(id));
+        self.members.next_step(wanted, *epoch, self.id, caught_up, alive).or_else(|| {
+            let may_demote = self.versions.finalised.at_least(DEMOTE_VERSION) && !planted(Mutant::StopKeepsVote);
+            let id = attendance.to_demote(&self.members, self.id).filter(|_| may_demote)?;
+            Some(ConfStep { change: ConfChangeKind::Demote(id), epoch: self.members.epoch })
+        })
     }
 
     pub(super) fn caught_up(&self, id: ReplicaId) -> bool {

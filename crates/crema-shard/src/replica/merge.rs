@@ -12,12 +12,15 @@ use crate::message::{Ticket, United};
 use crema_core::extras::changes::Position;
 use crema_core::extras::splits::Merge;
 use crema_core::mutant::{Mutant, planted};
-use crema_core::{LogClock, LogIndex, Now, ReplicaId, StateMachine, WideId};
+use crema_core::version::SHIFT_VERSION;
+use crema_core::{LogClock, LogIndex, LogTime, Now, ReplicaId, StateMachine, WideId};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// Both shards pause for the rest of the difference between their times.
 const MAX_TIME_APART: Duration = Duration::from_millis(1);
+/// With a larger difference, the merge shifts the times of the right shard instead of waiting.
+const MAX_TIME_TO_WAIT: Duration = Duration::from_secs(1);
 
 /// The answer of a right replica to a committed merge.
 pub(crate) enum Handover {
@@ -46,10 +49,26 @@ impl Replica {
         }
     }
 
+    /// What the merge adds to the times of `right`. It is rounded up, so that no lifetime ends early.
+    pub(crate) fn shift_of(&self, right: &Replica) -> i64 {
+        let (own, other) = (self.clock.running(), right.clock.running());
+        let (ahead, behind) = (own.lead_over(other), other.lead_over(own));
+        let may_shift = self.versions.finalised.at_least(SHIFT_VERSION) && !planted(Mutant::MergeWaitsForTime);
+        if ahead.max(behind) <= MAX_TIME_TO_WAIT || !may_shift || planted(Mutant::MergeJumpsTime) {
+            return 0;
+        }
+        ahead.as_nanos().div_ceil(1_000_000) as i64 - behind.as_millis() as i64
+    }
+
+    /// How far their times are apart, unless the merge shifts them.
+    pub(crate) fn time_to_wait(&self, right: &Replica) -> Duration {
+        let (own, other) = (self.clock.running(), right.clock.running());
+        if self.shift_of(right) == 0 { own.lead_over(other).max(other.lead_over(own)) } else { Duration::ZERO }
+    }
+
     /// Whether a merge of both would probably succeed at once.
     pub(crate) fn can_merge_with(&self, right: &Replica, state: &MetaState) -> bool {
-        let (own, other) = (self.clock.running(), right.clock.running());
-        (own.lead_over(other).max(other.lead_over(own)) <= MAX_TIME_APART || planted(Mutant::MergeJumpsTime))
+        (self.time_to_wait(right) <= MAX_TIME_APART || planted(Mutant::MergeJumpsTime))
             && self.leads_beside(right)
             && [self, right].into_iter().all(|replica| replica.has_slots_of(state))
             && self.machine.data().zip(right.machine.data()).is_some_and(|(own, other)| own.has_room_for(other))
@@ -88,7 +107,8 @@ impl Replica {
         let (own, other) = self.machine.data().zip(right.machine.data())?;
         let seal = Position { index: LogIndex(right.last_index().0 + 1), epoch: other.epoch() };
         let (number, range) = (own.splits().count() + 1, other.table().range());
-        let merge = Merge { number, right: right.shard, range, job, seal, seal_term: right.term() };
+        let (seal_term, shift_ms) = (right.term(), self.shift_of(right));
+        let merge = Merge { number, right: right.shard, range, job, seal, seal_term, shift_ms };
         let is_ready = self.is_held_by(job) && right.is_held_by(job) && right.caches_are_current(now.mono);
         (is_ready && own.allows_merge(&merge) && own.has_room_for(other)).then_some(merge)
     }
@@ -104,10 +124,11 @@ impl Replica {
         let has_seal = |(id, progress): (&u64, &raft::Progress)| {
             progress.matched >= merge.seal.index.0 && !right.snapshots.lacks_state(ReplicaId(*id))
         };
+        let right_time = LogTime(right.applied_time().0.saturating_add_signed(merge.shift_ms));
         right.sealed_for() == Some(merge.job)
             && right.term() == merge.seal_term
             && (right.raw.raft.prs().iter().all(has_seal) || planted(Mutant::AbsorbAfterMajority))
-            && (self.clock.has_passed(right.applied_time(), now) || planted(Mutant::MergeJumpsTime))
+            && (self.clock.has_passed(right_time, now) || planted(Mutant::MergeJumpsTime))
     }
 
     /// As the left shard. If this returns `false`, the merge will never commit.
@@ -179,6 +200,7 @@ impl Replica {
     pub(super) fn has_merged(&mut self, now: Now, out: &mut Effects) {
         self.tracking_restarts(now.mono);
         self.follow_slots(now, out);
+        out.host.has_split = true;
     }
 
     /// The right state is not on this node. So it goes on like a replica with a damaged checkpoint.

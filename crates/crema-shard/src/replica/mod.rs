@@ -48,6 +48,7 @@ mod clock;
 pub mod durable;
 mod flush;
 mod follower_lease;
+mod forks;
 mod grants;
 mod holds;
 mod home;
@@ -179,6 +180,7 @@ pub struct Replica {
     // The group.
     members: Members,
     expected: Expected,
+    forks: forks::Forks,
     leadership: Leadership,
     promise: Promise,
     follower_lease: follower_lease::FollowerLease,
@@ -338,6 +340,7 @@ impl Replica {
             clock: GroupClock::new(init.log_time, now),
             members: init.members,
             expected: Expected::default(),
+            forks: Default::default(),
             leadership: Leadership { term: Term(0), leader: None, leads: false },
             promise: Promise::default(),
             follower_lease: Default::default(),
@@ -486,7 +489,7 @@ impl Replica {
         }
         let sender = match &envelope.body {
             Body::Raft(m) => ReplicaId(m.from),
-            Body::Sleep { from, .. } | Body::Lease { from, .. } => *from,
+            Body::Sleep { from, .. } | Body::Lease { from, .. } | Body::History { from, .. } => *from,
         };
         let from_leader = envelope.is_from_leader();
         if self.empty && !from_leader {
@@ -497,6 +500,8 @@ impl Replica {
             return;
         }
         match envelope.body {
+            Body::History { from, term, step, .. } => self.take_history(from, term, step, now.mono, out),
+            _ if self.forks.separate(sender) => {}
             Body::Sleep { from, term, index, ok: false, .. } => self.asked_to_sleep(from, term, index, out),
             Body::Sleep { from, term, index, ok: true, .. } => self.sleeper_agreed(from, term, index),
             Body::Lease { from, term, step, .. } => {
@@ -506,9 +511,9 @@ impl Replica {
                 let last = self.raw.raft.raft_log.last_index();
                 if m.msg_type == MessageType::MsgHeartbeat && m.term >= self.raw.raft.term && m.commit > last {
                     // Acknowledged entries are lost here. raft-rs would panic, and this replica must not vote.
-                    self.fail(format!("entries were lost: the log ends at {last} of {} committed", m.commit), out);
-                    return;
+                    return self.has_lost_entries(m.commit - last, now, out);
                 }
+                self.tell_before_answer(&m, out);
                 let late = last > m.index && !planted(Mutant::LateTimeoutNow);
                 let unable = self.lacks_state();
                 if m.msg_type == MessageType::MsgTimeoutNow && (self.raw.raft.leader_id != m.from || late || unable) {
@@ -597,6 +602,7 @@ impl Replica {
             self.fix_election_timeout();
         }
         self.continue_succession(now);
+        self.tick_forks(now.mono, out);
         self.count_lost_lease(now);
         self.review_grants(now, out);
         self.expire_reads(now, out);

@@ -1,13 +1,14 @@
-//! Re-creates a group that lost its majority, see [`crate::cluster::recovery`].
+//! Retires a replica, and re-creates a group that lost its majority, see [`crate::cluster::recovery`].
 
 use super::checkpoint::Disk;
 use super::log_store::MemLog;
 use super::{GroupClock, Replica, ReplicaInit};
 use crate::cluster::table::Recreated;
-use crate::effect::Effects;
+use crate::effect::{Effects, LogWrite, Note};
 use crate::members::{Member, Members};
 use crate::message::ReplicaReport;
 use crema_core::extras::splits::{Merge, Split};
+use crema_core::mutant::{Mutant, planted};
 use crema_core::{LogIndex, Now, StateMachine, Term};
 use raft::GetEntriesContext;
 use raft::eraftpb::EntryType;
@@ -72,6 +73,37 @@ impl Replica {
     /// It may have lost a vote or an acknowledged entry: it only keeps its state for others.
     pub fn retire(&mut self) {
         self.retired = true;
+    }
+
+    /// Retires a replica that has worked since its start.
+    pub(crate) fn retire_running(&mut self, now: Now, out: &mut Effects) {
+        if self.cannot_serve() {
+            return;
+        }
+        self.wake();
+        self.raw.raft.become_follower(self.raw.raft.term, 0);
+        self.fix_election_timeout();
+        self.note_leadership(now, out);
+        self.raw.raft.msgs.clear();
+        self.unpersisted.drop_messages();
+        self.published().inspect(|published| published.retire());
+        self.retire();
+        let reads = self.reading.end();
+        self.refuse(reads, out);
+        out.host.roles.push(self.shard);
+        if self.is_durable() && !self.empty {
+            out.host.writes.push(LogWrite { replica: self.id, retire: true, ..LogWrite::default() });
+        }
+    }
+
+    /// Its leader counts on entries that the log does not have.
+    pub(super) fn has_lost_entries(&mut self, missing: u64, now: Now, out: &mut Effects) {
+        out.notes.push(Note::ShortLog { shard: self.shard, missing });
+        if planted(Mutant::ShortLogStays) {
+            return self.end(out);
+        }
+        self.retire_running(now, out);
+        out.host.has_short_log = true;
     }
 
     /// Its report for a census; `None` if it cannot be trusted.

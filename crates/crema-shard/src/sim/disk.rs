@@ -92,7 +92,7 @@ impl Log {
     }
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Disk {
     logs: BTreeMap<ReplicaId, Log>,
     /// The last votes of removed replicas, whose messages can still be on their way out.
@@ -194,8 +194,9 @@ impl Disk {
             return;
         }
         let log = self.logs.entry(w.replica).or_default();
+        log.retired |= w.retire;
         if w.clear {
-            *log = Log::default();
+            *log = Log { retired: log.retired, ..Log::default() };
         }
         // The real log refuses it.
         if let (Some(hard), Some((last, _)), []) = (&w.hard, log.entries.last_key_value(), &w.entries[..]) {

@@ -44,6 +44,7 @@ pub use observer::{LiveNode, Observer, Stepped, raft_body};
 pub use options::{Block, Conditions, Options};
 #[cfg(feature = "mutants")]
 pub use pairs::Pair;
+pub use processes::DiskCopy;
 use rng::Rng;
 use trace::Trace;
 
@@ -311,6 +312,8 @@ pub struct World {
     pub drained: Vec<NodeId>,
     /// Disk failures for the caller to count.
     pub disk_failures: Vec<DiskError>,
+    /// What nodes have reported of restored disks. `None` before the first restore: such a report is a violation then.
+    pub restores: Option<Vec<(NodeId, crate::Note)>>,
 }
 
 impl World {
@@ -379,6 +382,7 @@ impl World {
             reads: BTreeMap::new(),
             drained: Vec::new(),
             disk_failures: Vec::new(),
+            restores: None,
         };
         for (id, clock) in ids.into_iter().zip(clocks) {
             let node = SimNode {

@@ -3,8 +3,17 @@
 use super::disk::{Damage, Disk, DiskError, Found};
 use super::{Event, MS, SimNode, US, World};
 use crate::{ConnId, Host, HostConfig, Input as HostInput, NodeAddrs, ReadMode, Timing, Token};
-use crema_core::{Incarnation, NodeId, Process, ShardId};
+use crema_core::{ClusterUuid, Incarnation, NodeId, Process, ShardId};
 use std::collections::BTreeSet;
+
+/// See [`World::copy_disk`].
+#[derive(Clone)]
+pub struct DiskCopy {
+    node: NodeId,
+    disk: Disk,
+    incarnation: Incarnation,
+    cluster: Option<(ClusterUuid, u32)>,
+}
 
 impl World {
     /// Starts a stopped node, in the incarnation on its disk if there is one.
@@ -194,6 +203,23 @@ impl World {
         let n = self.nodes.get_mut(&id).expect("a known node");
         assert!(n.host.is_none(), "wiped under a running process");
         n.disk = n.disk.is_some().then(Disk::default);
+    }
+
+    /// A snapshot of the node's disk, as after a crash at this moment.
+    pub fn copy_disk(&mut self, id: NodeId) -> DiskCopy {
+        let node = &self.nodes[&id];
+        let mut disk = node.disk.clone().expect("a node with a disk");
+        disk.crash(&mut self.rng);
+        DiskCopy { node: id, disk, incarnation: node.incarnation, cluster: node.cluster }
+    }
+
+    /// Gives a stopped node the copy of its disk.
+    pub fn restore_disk(&mut self, copy: &DiskCopy) {
+        self.trace.note(self.now, format!("the disk of {:?} goes back in time", copy.node));
+        let node = self.nodes.get_mut(&copy.node).expect("a known node");
+        assert!(node.host.is_none(), "restored under a running process");
+        (node.disk, node.incarnation, node.cluster) = (Some(copy.disk.clone()), copy.incarnation, copy.cluster);
+        self.restores.get_or_insert_default();
     }
 
     /// Makes the next write fail, or only the next write of a checkpoint.

@@ -271,6 +271,12 @@ impl World {
                     self.at(at, Event::Ends { node: id, process });
                 }
                 Note::DiskStuck => self.disk_failed(id, DiskError::Sync, "the log in time"),
+                Note::ShortLog { .. } | Note::Fork { .. } | Note::Outvoted { .. } if self.restores.is_some() => {
+                    if matches!(note, Note::Outvoted { .. }) {
+                        self.at(self.now + MS, Event::Ends { node: id, process: self.nodes[&id].process });
+                    }
+                    self.restores.get_or_insert_default().push((id, note));
+                }
                 // Only replaced nodes may be fenced, and those are dead here.
                 _ => self.violations.push(text),
             }

@@ -139,6 +139,7 @@ fn describe(out: &mut String, channel: Channel, frame: &Bytes) {
                         if m.reject { " reject" } else { "" }
                     ),
                     Body::Lease { term, step, .. } => write!(out, "[{:?} {step:?} t{term}] ", e.shard),
+                    Body::History { term, step, .. } => write!(out, "[{:?} {step:?} t{term}] ", e.shard),
                     Body::Sleep { term, index, ok, .. } => {
                         write!(out, "[{:?} {} t{term} i{index}] ", e.shard, if *ok { "SleepOk" } else { "Sleep" })
                     }

@@ -376,7 +376,9 @@ impl Run<'_> {
         self.stopping.is_none()
             && self.world.host(node).is_some()
             && self.world.states_elsewhere(node)
-            && if self.faults.has(Fault::Voters) { self.world.bears_loss(node) } else { others() }
+            // A node may not know yet that it has lost its vote during the stop of another one.
+            && self.world.bears_loss(node)
+            && (self.faults.has(Fault::Voters) || others())
     }
 
     /// All logs must be on disk, and at most one may be damaged.

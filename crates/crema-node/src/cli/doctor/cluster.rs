@@ -88,7 +88,10 @@ pub(super) fn majority(overview: &Overview, wanted: usize) -> Vec<Check> {
         // A shard that moves has an extra replica, which does not vote while it receives the data.
         let all = shard.replicas.len().min(wanted);
         let working = shard.replicas.len().saturating_sub(shard.missing.len()).min(all);
-        *groups.entry((working.checked_sub(all / 2 + 1), working, all)).or_insert(0) += 1;
+        // Nodes that have stopped as planned have given up their votes.
+        let goes_on = shard.leader.is_some() && !overview.problems.iter().any(|problem| problem.critical);
+        let spare = working.checked_sub(all / 2 + 1).or(goes_on.then_some(0));
+        *groups.entry((spare, working, all)).or_insert(0) += 1;
     }
     let checks = groups.into_iter().map(|((spare, working, all), shards)| {
         let state = format!("In {}, {working} of {all} replicas work", counted(shards, "shard"));

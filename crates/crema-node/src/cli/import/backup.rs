@@ -3,9 +3,13 @@
 use super::client::{Client, Value, field};
 use super::cluster::Cluster;
 use super::{Done, counted, failed, fetch};
+use crate::backup::STOPPING;
 use crate::cli::text::{plain, say};
 use crate::cli::{CliError, HttpArgs, ask, config, units};
 use crate::disk::sync_dir_if_supported;
+use crate::http::bodies::MemberBody;
+use crate::http::client::AdminEndpoint;
+use crate::net::address::is_loopback;
 use crema_core::operation::rdb::crc64;
 use flate2::Compression;
 use flate2::write::GzEncoder;
@@ -13,7 +17,8 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressFinish, ProgressStyle};
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 use std::fs::File;
-use std::io::{self, BufWriter, IsTerminal, Write};
+use std::io::ErrorKind::{BrokenPipe, ConnectionReset, TimedOut, UnexpectedEof, WouldBlock};
+use std::io::{self, BufWriter, IsTerminal, Seek, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc;
@@ -25,6 +30,10 @@ The file has all keys and functions as they were at one moment, and the users. C
 
 const PROGRESS_PERIOD: Duration = Duration::from_millis(200);
 const BUFFER_BYTES: usize = 256 * 1024;
+const ATTEMPTS: u32 = 3;
+/// Ends each reason of a node that need not repeat.
+const AGAIN: &str = ": try again";
+const NO_ANSWER: &str = "the node has stopped, or closed the connection";
 
 /// Flags of `crema backup`.
 #[derive(Clone, Debug, clap::Args)]
@@ -70,7 +79,7 @@ pub(in crate::cli) fn backup(args: &BackupArgs) -> Done {
         if io::stdout().is_terminal() {
             return Err(CliError::Usage("standard output is a terminal: name a file, or use a pipe".to_owned()));
         }
-        return receive(args, io::stdout().lock()).map(drop);
+        return Ok(receive(args, &checked_endpoint(args)?, io::stdout().lock()).map(drop)?);
     }
     match path.metadata() {
         Ok(found) if found.is_dir() => {
@@ -78,8 +87,8 @@ pub(in crate::cli) fn backup(args: &BackupArgs) -> Done {
         }
         // A pipe or a device must not be replaced.
         Ok(found) if !found.is_file() => {
-            return receive(args, File::options().write(true).open(path).map_err(unwritable).map_err(failed)?)
-                .map(drop);
+            let device = File::options().write(true).open(path).map_err(unwritable).map_err(failed)?;
+            return Ok(receive(args, &checked_endpoint(args)?, device).map(drop)?);
         }
         _ => {}
     }
@@ -87,12 +96,16 @@ pub(in crate::cli) fn backup(args: &BackupArgs) -> Done {
     let path = path.canonicalize().unwrap_or_else(|_| path.clone());
     let unfinished = PathBuf::from([path.as_os_str(), ".unfinished".as_ref()].join("".as_ref()));
     let file = create_alone(&unfinished).map_err(unwritable).map_err(CliError::Usage)?;
-    let received = if args.file.extension().is_some_and(|end| end == "gz") {
+    let attempt = |endpoint: &AdminEndpoint| {
+        let cannot_write = |error| Unfinished::Failed(failed(unwritable(error)));
+        file.set_len(0).and_then(|()| (&file).rewind()).map_err(cannot_write)?;
+        if args.file.extension().is_none_or(|end| end != "gz") {
+            return receive(args, endpoint, &file);
+        }
         let mut packer = GzEncoder::new(&file, Compression::fast());
-        receive(args, &mut packer).and_then(|keys| packer.finish().map(|_| keys).map_err(unwritable).map_err(failed))
-    } else {
-        receive(args, &file)
+        receive(args, endpoint, &mut packer).and_then(|keys| packer.finish().map(|_| keys).map_err(cannot_write))
     };
+    let received = checked_endpoint(args).and_then(|endpoint| with_failover(endpoint, attempt));
     let publish = || {
         file.sync_all().and_then(|()| std::fs::rename(&unfinished, &path))?;
         sync_dir_if_supported(path.parent().filter(|dir| *dir != Path::new("")).unwrap_or(Path::new(".")))?;
@@ -115,12 +128,57 @@ fn create_alone(path: &Path) -> io::Result<File> {
     file.set_len(0).map(|()| file)
 }
 
-/// Returns the number of keys, if the node says it.
-fn receive(args: &BackupArgs, to: impl Write) -> Done<Option<u64>> {
+/// Why an attempt has brought no file.
+enum Unfinished {
+    /// A node has failed or fallen behind. The text says which.
+    Interrupted(String),
+    Failed(CliError),
+}
+
+impl From<CliError> for Unfinished {
+    fn from(error: CliError) -> Self {
+        Unfinished::Failed(error)
+    }
+}
+
+impl From<Unfinished> for CliError {
+    fn from(unfinished: Unfinished) -> Self {
+        match unfinished {
+            Unfinished::Interrupted(why) => failed(format!("the backup has failed: {why}")),
+            Unfinished::Failed(error) => error,
+        }
+    }
+}
+
+/// Reports a wrong address or login at once.
+fn checked_endpoint(args: &BackupArgs) -> Done<AdminEndpoint> {
     let endpoint = args.at.endpoint()?;
-    // It reports a wrong address or login at once.
-    ask::fetch(&endpoint, "/v1/status")?;
-    let (mut client, node) = Cluster::new(&endpoint).connect()?;
+    ask::fetch(&endpoint, "/v1/status").map(|_| endpoint)
+}
+
+/// Repeats an interrupted attempt. If its node has stopped, the next one goes to another member.
+fn with_failover<T>(mut endpoint: AdminEndpoint, attempt: impl Fn(&AdminEndpoint) -> Result<T, Unfinished>) -> Done<T> {
+    let members = ask::fetch(&endpoint, "/v1/members").ok();
+    let members: Vec<MemberBody> = members.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default();
+    // On another machine, such an address could belong to another cluster.
+    let is_local = |addr: &str| addr.parse().is_ok_and(is_loopback);
+    let may_be_local = is_local(endpoint.current());
+    for addr in members.into_iter().filter_map(|member| member.http_addr).filter(|addr| may_be_local || !is_local(addr))
+    {
+        endpoint.addr = format!("{},{addr}", endpoint.addr);
+    }
+    for _ in 1..ATTEMPTS {
+        match attempt(&endpoint) {
+            Err(Unfinished::Interrupted(why)) => eprintln!("The backup begins again: {}", why.trim_end_matches(AGAIN)),
+            result => return Ok(result?),
+        }
+    }
+    Ok(attempt(&endpoint)?)
+}
+
+/// Returns the number of keys, if the node says it.
+fn receive(args: &BackupArgs, endpoint: &AdminEndpoint, to: impl Write) -> Result<Option<u64>, Unfinished> {
+    let (mut client, node) = Cluster::new(endpoint).connect()?;
     let (mut beside, _) = node.connect()?;
     let mut to = Checked { to: BufWriter::with_capacity(BUFFER_BYTES, to), len: 0, sum: 0, has_failed: false };
     let result = std::thread::scope(|scope| {
@@ -137,13 +195,16 @@ fn receive(args: &BackupArgs, to: impl Write) -> Done<Option<u64>> {
         }
         Ok(()) => "it was damaged on its way".to_owned(),
         Err(error) if to.has_failed => format!("cannot write {}: {error}", args.file.display()),
-        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
+        Err(error) if matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe | TimedOut | WouldBlock) => {
             let reason = status(&mut beside).and_then(|info| field(&info, "crema_last_backup_error").map(plain));
-            reason.filter(|why| !why.is_empty()).unwrap_or("the node has stopped, or closed the connection".to_owned())
+            match reason.filter(|why| !why.is_empty()) {
+                Some(why) if !why.ends_with(AGAIN) && why != STOPPING => why,
+                why => return Err(Unfinished::Interrupted(why.unwrap_or(NO_ANSWER.to_owned()))),
+            }
         }
         Err(error) => error.to_string(),
     };
-    Err(failed(format!("the backup has failed: {}", why.trim_start_matches("ERR "))))
+    Err(failed(format!("the backup has failed: {}", why.trim_start_matches("ERR "))).into())
 }
 
 fn status(node: &mut Client) -> Option<Vec<u8>> {

@@ -388,3 +388,18 @@ fn a_program_recovers_its_cluster_after_the_loss_of_a_majority() {
         assert_eq!(value(&cache, "k").await.as_deref(), Some("v"));
     });
 }
+
+#[test]
+fn shutdown_leaves_a_cluster_that_goes_on_or_says_that_it_does_not() {
+    Simulation::new(1).nodes(2).run(|cluster| async move {
+        cluster.cache(1).put("k", "v").await.unwrap();
+        for (node, other) in [(1, 2), (2, 1)] {
+            assert_eq!(cluster.cache(node).shutdown().await, Ok(()));
+            assert_eq!(value(&cluster.cache(other), "k").await.as_deref(), Some("v"));
+            cluster.restart(node);
+            cluster.cache(node).wait_until_ready(10 * SECOND).await.unwrap();
+        }
+        cluster.partition(&[1], &[2]);
+        assert!(matches!(cluster.cache(1).shutdown().await, Err(CacheError::StillNeeded { .. })));
+    });
+}

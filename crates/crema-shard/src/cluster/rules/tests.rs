@@ -81,7 +81,15 @@ impl Cluster {
             Change::Merge(heir, right) => {
                 let (range, at) =
                     (state.shards[right.0 as usize].range, Position { epoch: Epoch(1), index: LogIndex(1) });
-                let merge = Merge { number: 1, right, range, job: WideId::default(), seal: at, seal_term: Term(1) };
+                let merge = Merge {
+                    number: 1,
+                    right,
+                    range,
+                    job: WideId::default(),
+                    seal: at,
+                    seal_term: Term(1),
+                    shift_ms: 0,
+                };
                 state.record_merge(United { heir, at, merge });
                 state.shape.merged_at = now;
             }

@@ -84,7 +84,7 @@ impl Replicas {
         let (mut data, clock) = old.take_legacy(out, |data, merge, out| {
             if state.end_of(merge.right).is_some() {
                 added.push(merge.right);
-                self.add_legacy(state, data, merge.right, out);
+                self.add_legacy(state, data, (merge.right, merge.shift_ms), out);
                 data.widen(merge.range.end);
             }
         })?;
@@ -97,16 +97,25 @@ impl Replicas {
             for (_, right) in
                 absorbed.into_iter().filter(|(end, right)| end.merge.index > applied && !added.contains(right))
             {
-                self.add_legacy(state, &mut data, right, out);
+                self.add_legacy(state, &mut data, (right, 0), out);
             }
             data.widen(placed.range.end);
         }
         Some((data, clock))
     }
 
-    fn add_legacy(&mut self, state: &MetaState, data: &mut StateMachine, shard: ShardId, out: &mut Effects) {
+    fn add_legacy(
+        &mut self,
+        state: &MetaState,
+        data: &mut StateMachine,
+        (shard, shift_ms): (ShardId, i64),
+        out: &mut Effects,
+    ) {
         let Some(mut right) = self.take(shard) else { return };
-        self.legacy_of(state, &mut right, out).into_iter().for_each(|(legacy, _)| data.take_over(legacy, shard));
+        if let Some((mut legacy, _)) = self.legacy_of(state, &mut right, out) {
+            legacy.shift_times(shift_ms);
+            data.take_over(legacy, shard);
+        }
         // Its files stay until the new group has a checkpoint.
         self.data[shard.0 as usize] = Some(right);
     }

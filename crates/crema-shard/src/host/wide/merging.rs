@@ -105,14 +105,14 @@ impl Host {
         };
         let Some((left, right)) = self.leaders_of(pair) else { return };
         let (clocks, fits) = ([right.running_clock(), left.running_clock()], left.can_merge_with(right, &state));
-        let most = if fits { Duration::ZERO } else { self.config.timing.tick / SLOWER_BY };
+        let most = if fits || left.shift_of(right) != 0 { Duration::ZERO } else { self.config.timing.tick / SLOWER_BY };
         for (shard, other) in pair.into_iter().zip(clocks) {
             self.replicas.input(shard, &mut self.out, |replica, _| replica.slow_down(other, most, now));
         }
         if self.waits_for_disk(&state, pair, state.shape.reason) {
             return;
         }
-        if fits && now.mono >= self.homes.merges.rests_until && !self.waits_for_backup(now) {
+        if fits && now.mono >= self.homes.merges.rests_until && !self.waits_for_backup() {
             let (job, deadline) = (WideId::default(), now.mono.after(HOLD_TIMEOUT * 10));
             self.homes.merges.attempt = Some(Attempt { pair, job, phase: Phase::Idle, deadline });
         }
@@ -164,7 +164,8 @@ impl Host {
                 self.state.as_deref().filter(is_wanted).ok_or(Abort)?;
                 let clock = right.running_clock();
                 self.send_step(self.first_shard(), job, WideStep::EndTurn);
-                self.replicas.input(pair[0], &mut self.out, |left, _| left.slow_down(clock, Duration::MAX, now));
+                let most = if merge.shift_ms == 0 { Duration::MAX } else { Duration::ZERO };
+                self.replicas.input(pair[0], &mut self.out, |left, _| left.slow_down(clock, most, now));
                 self.replicas.input(pair[1], &mut self.out, |right, out| {
                     is_taken = right.propose_seal(&merge, ticket, now, out);
                 });

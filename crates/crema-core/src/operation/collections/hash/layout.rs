@@ -244,7 +244,7 @@ pub(crate) fn shifted(hash: &Collection, ms: i64) -> Option<Collection> {
     let mut copy = Collection::new(hash.kind());
     copy.restart(hash.encoding());
     for Field { name, value, expire_at } in fields(hash, BEGINNING) {
-        insert(&mut copy, name, value, if expire_at == 0 { 0 } else { expire_at.saturating_add_signed(ms).max(1) });
+        insert(&mut copy, name, value, crate::time::shifted(expire_at, ms));
     }
     Some(copy)
 }

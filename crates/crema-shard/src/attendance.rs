@@ -1,0 +1,98 @@
+//! Which nodes stop, and which votes a group must give up to go on without them. See "Planned stop" in
+//! `docs/design/membership.md`.
+
+use crate::members::{Member, Members};
+use crema_core::{Incarnation, NodeId, ReplicaId};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// What a group can expect of a member's node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Presence {
+    /// It answers, and does not plan to stop.
+    Stays,
+    /// It answers, but is about to stop.
+    Stops,
+    /// It has stopped as planned.
+    Stopped,
+    /// It does not answer, for another reason.
+    Silent,
+}
+
+/// The presence of each node's incarnation. It is empty, and all nodes count as staying, while no node stops.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Attendance(Option<Arc<BTreeMap<(NodeId, Incarnation), Presence>>>);
+
+impl FromIterator<((NodeId, Incarnation), Presence)> for Attendance {
+    fn from_iter<I: IntoIterator<Item = ((NodeId, Incarnation), Presence)>>(nodes: I) -> Self {
+        Attendance(Some(Arc::new(nodes.into_iter().collect())))
+    }
+}
+
+impl Attendance {
+    pub(crate) fn of(&self, member: &Member) -> Presence {
+        let Some(nodes) = &self.0 else { return Presence::Stays };
+        nodes.get(&(member.node, member.incarnation)).copied().unwrap_or(Presence::Silent)
+    }
+
+    /// The voter that must lose its vote next, so that those that stay are a majority. `own` leads.
+    pub(crate) fn to_demote(&self, members: &Members, own: ReplicaId) -> Option<ReplicaId> {
+        let stays = |member: &Member| self.of(member) == Presence::Stays;
+        let answers = |member: &Member| matches!(self.of(member), Presence::Stays | Presence::Stops);
+        // So one of the voters is about to stop.
+        let is_due = !members.has_quorum(stays) && members.has_quorum(answers);
+        if !is_due || members.is_joint() || !members.get(own).is_some_and(|own| stays(&own)) {
+            return None;
+        }
+        // Those that do not answer come first. So the others stay a majority after each step.
+        members
+            .voters
+            .iter()
+            .filter(|voter| !stays(voter))
+            .min_by_key(|voter| (answers(voter), voter.id))
+            .map(|voter| voter.id)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Presence::*;
+    use super::*;
+    use crate::members::{ConfChangeKind, ConfStep};
+    use crema_core::Epoch;
+
+    /// Replica 1 leads. Returns the demoted replicas in their order.
+    fn demoted(nodes: &[Presence]) -> Vec<u64> {
+        let all =
+            (1..=nodes.len() as u64).map(|n| Member { id: ReplicaId(n), node: NodeId(n), incarnation: Incarnation(1) });
+        let mut members = Members::bootstrapped(&Vec::from_iter(all), Epoch(1));
+        let attendance = members.all().zip(nodes).map(|(member, is)| ((member.node, member.incarnation), *is));
+        let attendance = Attendance::from_iter(attendance);
+        let next = || {
+            let id = attendance.to_demote(&members, ReplicaId(1))?;
+            let step = ConfStep { change: ConfChangeKind::Demote(id), epoch: Epoch(1) };
+            assert_eq!(members.objection(&step), None);
+            members.apply(&step);
+            assert!(members.has_quorum(|member| matches!(attendance.of(member), Stays | Stops)));
+            Some(id.0)
+        };
+        std::iter::from_fn(next).collect()
+    }
+
+    #[test]
+    fn a_group_gives_up_only_the_votes_that_would_cost_its_majority() {
+        for (nodes, expected) in [
+            (&[Stays, Stops][..], &[2][..]),
+            (&[Stays, Stays, Stops], &[]),
+            (&[Stays, Stops, Stops], &[2, 3]),
+            (&[Stays, Stops, Stopped], &[3, 2]),
+            (&[Stays, Stops, Silent], &[3, 2]),
+            (&[Stays, Silent, Silent], &[]),
+            (&[Stops, Stops, Stays], &[]),
+            (&[Stays, Stays, Stops, Stops, Stopped], &[5, 3]),
+            (&[Stays, Stops, Silent, Silent, Stopped], &[]),
+        ] {
+            assert_eq!(demoted(nodes), expected, "{nodes:?}");
+        }
+    }
+}

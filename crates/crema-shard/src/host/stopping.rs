@@ -1,0 +1,112 @@
+//! Planned stops: what the leaders here know of them, and when this node may end. See "Planned stop" in
+//! `docs/design/membership.md`.
+
+use super::Host;
+use crate::attendance::{Attendance, Presence};
+use crate::cluster::table::{MetaState, NodeRecord};
+use crate::effect::Note;
+use crate::members::Member;
+use crate::replica::Replica;
+use crema_core::{Epoch, NodeId, Process, ShardId};
+use std::collections::BTreeMap;
+
+#[derive(Default)]
+pub(super) struct Stops {
+    /// The processes that have announced their stop. If all nodes stop at once, no table records that.
+    announced: BTreeMap<NodeId, Process>,
+    /// Of the first table that has the stop of this node.
+    recorded_in: Option<Epoch>,
+    is_drained: bool,
+}
+
+impl Host {
+    pub(super) fn hear_stop(&mut self, node: NodeId, stops: bool) {
+        match self.peers.get(&node).filter(|_| stops) {
+            Some(peer) => self.stops.announced.insert(node, peer.process),
+            None => self.stops.announced.remove(&node),
+        };
+    }
+
+    /// Call this with each tick, and for each new table.
+    pub(super) fn watch_stops(&mut self) {
+        let Some(state) = &self.state else { return };
+        let is_last =
+            |node: &NodeId, process: &Process| self.peers.get(node).is_none_or(|peer| peer.process == *process);
+        self.stops.announced.retain(|node, process| state.nodes.contains_key(node) && is_last(node, process));
+        let presence = |(node, record): (&NodeId, &NodeRecord)| {
+            let presence = match (self.is_usable(*node, record.incarnation), record.draining) {
+                (true, false) => Presence::Stays,
+                (true, true) => Presence::Stops,
+                (false, true) => Presence::Stopped,
+                (false, false) => Presence::Silent,
+            };
+            ((*node, record.incarnation), presence)
+        };
+        let attendance = match state.nodes.values().any(|record| record.draining && record.approved) {
+            true => state.nodes.iter().map(presence).collect(),
+            false => Attendance::default(),
+        };
+        self.replicas.set_attendance(attendance, &mut self.out);
+    }
+
+    /// Whether the node has stopped or is about to, as planned. One that has started again without its log does not count.
+    fn leaves(&self, state: &MetaState, node: NodeId) -> bool {
+        let is_successor = |record: &NodeRecord| self.is_live(node) && !self.is_usable(node, record.incarnation);
+        let is_recorded = state.nodes.get(&node).is_some_and(|record| record.draining && !is_successor(record));
+        node == self.config.node || is_recorded || self.stops.announced.contains_key(&node)
+    }
+
+    fn stays(&self, state: &MetaState, member: &Member) -> bool {
+        !self.leaves(state, member.node) && self.is_usable(member.node, member.incarnation)
+    }
+
+    fn is_whole_stop(&self, state: &MetaState) -> bool {
+        state.approved().into_iter().all(|(node, _)| self.leaves(state, node))
+    }
+
+    fn needs_own_vote(&self, state: &MetaState, replica: &Replica) -> bool {
+        let members = replica.members();
+        members.is_voter(replica.id())
+            && !replica.cannot_serve()
+            && !members.has_quorum(|voter| self.stays(state, voter))
+    }
+
+    /// The groups that have no majority without this node. There are none if the whole cluster stops.
+    pub fn shards_at_risk(&self) -> Vec<ShardId> {
+        let Some(state) = self.state.as_deref().filter(|state| !self.is_whole_stop(state)) else { return Vec::new() };
+        self.replicas.iter().filter(|replica| self.needs_own_vote(state, replica)).map(Replica::shard).collect()
+    }
+
+    /// Whether the group gains from waiting. `is_known`: no leader will give this node a vote any more.
+    fn is_worth_waiting(&self, state: &MetaState, replica: &Replica, is_known: bool) -> bool {
+        let (members, placed) = (replica.members(), state.replicas(replica.shard()));
+        if replica.cannot_serve() || placed.iter().all(|member| self.leaves(state, member.node)) {
+            return false;
+        }
+        // A node that has just returned should have the data before another copy goes.
+        let voters = members.voters.iter().filter(|voter| self.stays(state, voter)).count();
+        let is_filling = |member: &Member| self.stays(state, member) && !members.is_voter(member.id);
+        let awaits_copy = voters <= placed.len() / 2 && !replica.has_no_state() && placed.iter().any(is_filling);
+        let may_get_vote = !members.is_voter(replica.id()) && (!is_known || replica.has_open_step());
+        self.needs_own_vote(state, replica) || awaits_copy || may_get_vote
+    }
+
+    /// Call this with each tick of a node that drains. `leads`: it has leaderships that others could take.
+    pub(super) fn end_drain(&mut self, state: &MetaState, leads: bool) {
+        if self.stops.is_drained {
+            return;
+        }
+        let own = state.nodes.get(&self.config.node);
+        if own.is_none_or(|record| record.draining || record.incarnation != self.config.incarnation) {
+            self.stops.recorded_in.get_or_insert(state.epoch);
+        }
+        let mut live = self.peers.values().filter(|peer| peer.live_since.is_some());
+        let is_announced = self.stops.recorded_in.is_some() || live.clone().next().is_none();
+        let is_known = live.all(|peer| self.stops.recorded_in.is_some_and(|epoch| peer.epoch >= epoch));
+        let waits = || self.replicas.iter().any(|replica| self.is_worth_waiting(state, replica, is_known));
+        if self.is_whole_stop(state) || is_announced && !leads && !waits() {
+            self.stops.is_drained = true;
+            self.out.notes.push(Note::Drained);
+        }
+    }
+}

@@ -1,0 +1,150 @@
+//! Finds members whose committed entries differ from ours. That happens when a restored disk has helped to elect a leader.
+//! See `docs/design/damage.md`.
+//!
+//! ```text
+//!   before a vote, or an answer that may move the leader's idea of our log: Tell(last committed entry)
+//!   it contradicts our committed entries --Differs--> both ignore each other, and Ask the other members
+//!   those that differ are a majority --> this replica is outvoted, and its node stops
+//! ```
+
+use super::Replica;
+use crate::effect::{Effects, Note};
+use crate::message::{Body, EntryId, Envelope, HistoryStep, payload};
+use crema_core::mutant::{Mutant, planted};
+use crema_core::version::FORK_VERSION;
+use crema_core::{MonoTime, ReplicaId, Term};
+use raft::GetEntriesContext;
+use raft::eraftpb::{Message, MessageType};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+const ASK_AGAIN: Duration = Duration::from_millis(200);
+/// A difference must be confirmed within this time, because the member may be replaced.
+const BELIEVED: Duration = Duration::from_secs(2);
+/// They contain the entry's time and its first request.
+const HASHED_BYTES: usize = 256;
+
+#[derive(Default)]
+pub(super) struct Forks {
+    /// The members that differ, and when that was last confirmed.
+    others: BTreeMap<ReplicaId, MonoTime>,
+    next_ask: MonoTime,
+    is_outvoted: bool,
+}
+
+impl Forks {
+    pub(super) fn separate(&self, member: ReplicaId) -> bool {
+        self.others.contains_key(&member)
+    }
+}
+
+/// Whether two entries with the same index are known to differ.
+fn differ(one: EntryId, other: EntryId) -> bool {
+    one.term != other.term || one.hash.zip(other.hash).is_some_and(|(one, other)| one != other)
+}
+
+impl Replica {
+    /// `None` if this replica does not know the entry's term.
+    fn entry_id(&self, index: u64) -> Option<EntryId> {
+        let log = &self.raw.raft.raft_log;
+        let term = log.term(index).ok().filter(|term| *term != 0).or_else(|| self.raw.store().earlier_term(index))?;
+        let is_kept = (log.first_index()..=log.last_index()).contains(&index);
+        let entry = is_kept.then(|| log.slice(index, index + 1, None, GetEntriesContext::empty(false)).ok()?.pop());
+        let hash = entry.flatten().map(|entry| {
+            let bytes = payload(&entry);
+            xxhash_rust::xxh3::xxh3_64_with_seed(&bytes[..bytes.len().min(HASHED_BYTES)], bytes.len() as u64)
+        });
+        Some(EntryId { index, term, hash })
+    }
+
+    fn send_history(&self, to: ReplicaId, step: impl FnOnce(EntryId) -> HistoryStep, out: &mut Effects) {
+        if self.versions.finalised.at_least(FORK_VERSION)
+            && !planted(Mutant::ForkUnnoticed)
+            && let Some((member, own)) = self.member(to.0).zip(self.entry_id(self.committed().0))
+        {
+            let body = Body::History { from: self.id, to, term: self.term(), step: step(own) };
+            out.host.envelopes.push((member, Envelope { shard: self.shard, log_time: 0, floor: 0, body }));
+        }
+    }
+
+    /// Call this before a message is stepped. An append that continues the log needs nothing.
+    pub(super) fn tell_before_answer(&self, m: &Message, out: &mut Effects) {
+        let log = &self.raw.raft.raft_log;
+        let is_due = match m.msg_type {
+            MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => true,
+            MessageType::MsgHeartbeat => m.term < self.raw.raft.term,
+            MessageType::MsgAppend | MessageType::MsgSnapshot => {
+                m.term < self.raw.raft.term || m.index < log.committed || !log.match_term(m.index, m.log_term)
+            }
+            _ => false,
+        };
+        if is_due {
+            self.send_history(ReplicaId(m.from), HistoryStep::Tell, out);
+        }
+    }
+
+    /// Call this before a message is sent.
+    pub(super) fn tell_before_request(&self, m: &Message, out: &mut Effects) {
+        if matches!(m.msg_type, MessageType::MsgRequestVote | MessageType::MsgRequestPreVote) {
+            self.send_history(ReplicaId(m.to), HistoryStep::Tell, out);
+        }
+    }
+
+    pub(super) fn take_history(
+        &mut self,
+        from: ReplicaId,
+        term: Term,
+        step: HistoryStep,
+        now: MonoTime,
+        out: &mut Effects,
+    ) {
+        let (HistoryStep::Tell(theirs) | HistoryStep::Ask(theirs)) = step else {
+            return self.note_fork(from, now, out);
+        };
+        if self.contradicts(theirs) {
+            self.send_history(from, |_| HistoryStep::Differs, out);
+            return self.note_fork(from, now, out);
+        }
+        if matches!(step, HistoryStep::Ask(_)) {
+            self.send_history(from, HistoryStep::Tell, out);
+        }
+        let lacks_it =
+            || theirs.index > self.last_index().0 || self.entry_id(theirs.index).is_some_and(|own| differ(own, theirs));
+        if self.leads() && term <= self.term() && lacks_it() {
+            // Nothing of ours contradicts it yet. So the member may still be elected, and then nothing is lost.
+            self.raw.raft.become_follower(self.raw.raft.term, 0);
+            self.fix_election_timeout();
+            self.wake();
+        }
+    }
+
+    /// Whether our committed entries exclude that this one is committed, too.
+    fn contradicts(&self, theirs: EntryId) -> bool {
+        let Some(last) = self.entry_id(self.committed().0) else { return false };
+        match theirs.index <= last.index {
+            true => self.entry_id(theirs.index).map_or(theirs.term > last.term, |own| differ(own, theirs)),
+            false => theirs.term < last.term,
+        }
+    }
+
+    fn note_fork(&mut self, member: ReplicaId, now: MonoTime, out: &mut Effects) {
+        self.wake();
+        if self.forks.others.insert(member, now).is_none() {
+            out.notes.extend(self.node_of(member.0).map(|node| Note::Fork { shard: self.shard, node }));
+        }
+        if !self.forks.is_outvoted && self.members.has_quorum(|voter| self.forks.separate(voter.id)) {
+            self.forks.is_outvoted = true;
+            out.notes.push(Note::Outvoted { shard: self.shard });
+        }
+    }
+
+    pub(super) fn tick_forks(&mut self, now: MonoTime, out: &mut Effects) {
+        self.forks.others.retain(|_, at| now.since(*at) < BELIEVED);
+        if !self.forks.others.is_empty() && now >= self.forks.next_ask {
+            self.forks.next_ask = now.after(ASK_AGAIN);
+            for member in self.members.all().filter(|member| member.id != self.id) {
+                self.send_history(member.id, HistoryStep::Ask, out);
+            }
+        }
+    }
+}

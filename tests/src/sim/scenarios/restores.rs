@@ -1,0 +1,116 @@
+//! A node returns with an older copy of its disk (`docs/design/damage.md`).
+
+use super::merge_mutants::finds;
+use super::merges::has_shards;
+use super::recovery::all_ready;
+use super::*;
+use crate::sim::scripts::run_job;
+use crema_core::Slot;
+use crema_core::mutant::Mutant;
+use crema_shard::Note;
+use crema_shard::shape::Change;
+
+/// Without the invariants of Raft, which a restore breaks.
+pub(super) fn on_disk(options: Options) -> Scenario {
+    let mut s = Scenario { world: World::new(Options { durable: 1_000, ..options }), answers: BTreeMap::new() };
+    s.world.worker = run_job;
+    s.wait(10_000, "ready", all_ready);
+    s
+}
+
+pub(super) fn reporters(world: &World, is: impl Fn(&Note) -> bool) -> Vec<NodeId> {
+    let all = world.restores.iter().flatten().filter(|(_, note)| is(note));
+    Vec::from_iter(std::collections::BTreeSet::from_iter(all.map(|(node, _)| *node)))
+}
+
+#[test]
+fn a_node_whose_disk_has_missed_a_split_is_replaced() {
+    finds(Mutant::ShortLogStays, |seed| {
+        let mut s = on_disk(Options { seed, shards: 2, ..Options::default() });
+        let node = s.leader();
+        let other = s.others(node)[0];
+        assert_eq!(s.reply_to(node, "mset a 1 b 2"), "+OK");
+        let copy = s.world.copy_disk(node);
+        s.world.reshape(node, Change::Split(SHARD, Slot(4_000)));
+        s.wait(5_000, "the split", |w| has_shards(w, 3));
+        assert_eq!(s.reply_to(node, "mset a 3 c 4"), "+OK");
+        s.run(3_000);
+        s.world.stop(node);
+        s.wait(5_000, "the stop", |w| w.host(node).is_none());
+        s.world.restore_disk(&copy);
+        s.world.start(node);
+        if !s.world.run_until(Duration::from_secs(15), |w| all_ready(w) && has_shards(w, 3)) {
+            return false;
+        }
+        s.run(5_000);
+        assert_eq!(reporters(&s.world, |note| matches!(note, Note::ShortLog { .. })), [node]);
+        assert_eq!(s.reply_to(other, "mset b 5 d 6"), "+OK");
+        s.world.kill(other);
+        s.run(2_000);
+        s.reply_to(node, "mget a b c d") == "*4 $1 3 $1 5 $1 4 $1 6"
+    });
+}
+
+#[test]
+fn a_restart_does_not_give_a_restored_replica_its_vote_back() {
+    let mut s = on_disk(Options { seed: 1, shards: 1, ..Options::default() });
+    let [node, other] = s.others(s.leader());
+    let copy = s.world.copy_disk(node);
+    assert_eq!(s.reply_to(node, "set a 1"), "+OK");
+    s.run(100);
+    s.world.kill(node);
+    s.world.restore_disk(&copy);
+    s.world.start(node);
+    s.wait(5_000, "it is found", |w| replica(w, node).is_some_and(Replica::is_retired));
+    s.world.isolate(node);
+    s.world.isolate(other);
+    s.run(200);
+    s.world.kill(node);
+    s.world.start(node);
+    assert!(s.replica(node).is_some_and(Replica::is_retired));
+}
+
+/// `away` is down while the others acknowledge writes. It then meets only the node that has forgotten them.
+fn is_fork_reported(seed: u64, later_writes: u32, options: Options) -> bool {
+    let mut s = on_disk(Options { seed, shards: 1, ..options });
+    let mut nodes = [NodeId(1), NodeId(2), NodeId(3)];
+    nodes.rotate_left(seed as usize % 3);
+    nodes.swap(0, seed as usize / 3 % 2);
+    let [witness, away, restored] = nodes;
+    assert_eq!(s.reply_to(witness, "set k 0"), "+OK");
+    let copy = s.world.copy_disk(restored);
+    s.world.kill(away);
+    s.run(2_000);
+    (0..20).for_each(|_| assert!(s.reply_to(witness, "incr k").starts_with(':')));
+    [witness, restored].into_iter().for_each(|node| drop(s.world.kill(node)));
+    s.world.restore_disk(&copy);
+    [away, restored].into_iter().for_each(|node| s.world.start(node));
+    s.run(4_000);
+    assert_eq!(s.reply_to(away, "get k"), "$1 0", "no protocol can prevent this");
+    (0..later_writes).for_each(|_| assert!(s.reply_to(away, "incr later").starts_with(':')));
+    s.world.start(witness);
+    s.run(8_000);
+    let outvoted = reporters(&s.world, |note| matches!(note, Note::Outvoted { .. }));
+    if outvoted.is_empty() {
+        // Without later writes, the witness may have been elected in time.
+        return later_writes == 0 && nodes.into_iter().all(|node| s.reply_to(node, "get k") == "$2 20");
+    }
+    assert_eq!(outvoted, [witness]);
+    assert!(reporters(&s.world, |note| matches!(note, Note::Fork { .. })).len() > 1, "a node that stays reports it");
+    s.reply_to(away, "incr later") == format!(":{}", later_writes + 1)
+}
+
+#[test]
+fn a_node_with_writes_that_the_others_have_lost_says_so_and_stops() {
+    finds(Mutant::ForkUnnoticed, |seed| {
+        [0, 3, 40].into_iter().all(|writes| is_fork_reported(seed, writes, Options::default()))
+    });
+}
+
+#[test]
+fn it_does_so_before_a_snapshot_replaces_them() {
+    let options = || Options { max_log_bytes: 2_000, checkpoint_log_bytes: 4_000, ..Options::default() };
+    for seed in 1..=6 {
+        assert!(is_fork_reported(seed, 200, options()), "seed {seed}");
+    }
+}
