@@ -415,7 +415,7 @@ fn changes() -> impl IntoIterator<Item = (&'static str, ConfStep)> {
         ConfChangeKind::Remove { 0: member(4).id },
         ConfChangeKind::Swap { promote: member(4).id, demote: member(1).id },
         ConfChangeKind::Leave {},
-        ConfChangeKind::Demote { 0: member(1).id },
+        ConfChangeKind::Demote { 0: std::array::from_fn(|i| (i < 2).then(|| member(i as u64 + 1).id)) },
     ]
     .map(|(name, change)| (name, ConfStep { change, epoch: Epoch(300) }))
 }

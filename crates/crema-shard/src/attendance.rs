@@ -1,7 +1,7 @@
 //! Which nodes stop, and which votes a group must give up to go on without them. See "Planned stop" in
 //! `docs/design/membership.md`.
 
-use crate::members::{Member, Members};
+use crate::members::{ConfChangeKind, Member, Members};
 use crema_core::{Incarnation, NodeId, ReplicaId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -35,8 +35,10 @@ impl Attendance {
         nodes.get(&(member.node, member.incarnation)).copied().unwrap_or(Presence::Silent)
     }
 
-    /// The voter that must lose its vote next, so that those that stay are a majority. `own` leads.
-    pub(crate) fn to_demote(&self, members: &Members, own: ReplicaId) -> Option<ReplicaId> {
+    /// The step that leaves the votes to those that stay, if they are no majority. `own` leads.
+    ///
+    /// It takes all others at once. One that still answers may have just ended, because the rest were a majority then.
+    pub(crate) fn demotion(&self, members: &Members, own: ReplicaId) -> Option<ConfChangeKind> {
         let stays = |member: &Member| self.of(member) == Presence::Stays;
         let answers = |member: &Member| matches!(self.of(member), Presence::Stays | Presence::Stops);
         // So one of the voters is about to stop.
@@ -44,13 +46,8 @@ impl Attendance {
         if !is_due || members.is_joint() || !members.get(own).is_some_and(|own| stays(&own)) {
             return None;
         }
-        // Those that do not answer come first. So the others stay a majority after each step.
-        members
-            .voters
-            .iter()
-            .filter(|voter| !stays(voter))
-            .min_by_key(|voter| (answers(voter), voter.id))
-            .map(|voter| voter.id)
+        let mut others = members.voters.iter().filter(|voter| !stays(voter)).map(|voter| voter.id);
+        Some(ConfChangeKind::Demote(std::array::from_fn(|_| others.next())))
     }
 }
 
@@ -58,38 +55,38 @@ impl Attendance {
 mod tests {
     use super::Presence::*;
     use super::*;
-    use crate::members::{ConfChangeKind, ConfStep};
+    use crate::members::ConfStep;
     use crema_core::Epoch;
 
-    /// Replica 1 leads. Returns the demoted replicas in their order.
+    /// Replica 1 leads. Returns the demoted replicas.
     fn demoted(nodes: &[Presence]) -> Vec<u64> {
         let all =
             (1..=nodes.len() as u64).map(|n| Member { id: ReplicaId(n), node: NodeId(n), incarnation: Incarnation(1) });
         let mut members = Members::bootstrapped(&Vec::from_iter(all), Epoch(1));
         let attendance = members.all().zip(nodes).map(|(member, is)| ((member.node, member.incarnation), *is));
         let attendance = Attendance::from_iter(attendance);
-        let next = || {
-            let id = attendance.to_demote(&members, ReplicaId(1))?;
-            let step = ConfStep { change: ConfChangeKind::Demote(id), epoch: Epoch(1) };
+        for change in
+            attendance.demotion(&members, ReplicaId(1)).into_iter().flat_map(|first| [first, ConfChangeKind::Leave])
+        {
+            let step = ConfStep { change, epoch: Epoch(1) };
             assert_eq!(members.objection(&step), None);
             members.apply(&step);
-            assert!(members.has_quorum(|member| matches!(attendance.of(member), Stays | Stops)));
-            Some(id.0)
-        };
-        std::iter::from_fn(next).collect()
+        }
+        assert_eq!(attendance.demotion(&members, ReplicaId(1)), None);
+        members.learners.iter().map(|learner| learner.id.0).collect()
     }
 
     #[test]
-    fn a_group_gives_up_only_the_votes_that_would_cost_its_majority() {
+    fn a_group_gives_up_votes_only_if_a_stop_would_cost_its_majority() {
         for (nodes, expected) in [
             (&[Stays, Stops][..], &[2][..]),
             (&[Stays, Stays, Stops], &[]),
             (&[Stays, Stops, Stops], &[2, 3]),
-            (&[Stays, Stops, Stopped], &[3, 2]),
-            (&[Stays, Stops, Silent], &[3, 2]),
+            (&[Stays, Stops, Stopped], &[2, 3]),
+            (&[Stays, Stops, Silent], &[2, 3]),
             (&[Stays, Silent, Silent], &[]),
             (&[Stops, Stops, Stays], &[]),
-            (&[Stays, Stays, Stops, Stops, Stopped], &[5, 3]),
+            (&[Stays, Stays, Stops, Stops, Stopped], &[3, 4, 5]),
             (&[Stays, Stops, Silent, Silent, Stopped], &[]),
         ] {
             assert_eq!(demoted(nodes), expected, "{nodes:?}");

@@ -4,7 +4,7 @@
 //!   placement: intent --leader compares--> ConfStep --entry, one at a time--> applied: Members (fact)
 //!   a lost replica:      Remove(old)      ->  AddLearner(new)  ->  catch-up  ->  Promote(new)
 //!   a moving replica:    AddLearner(new)  ->  catch-up  ->  Swap(new, old), joint  ->  Leave  ->  Remove(old)
-//!   a needed voter stops:  Demote  ->  its node returns  ->  catch-up  ->  Promote
+//!   needed voters stop:  Demote(all), joint  ->  Leave  ->  a node returns  ->  catch-up  ->  Promote
 //! ```
 //!
 //! A step changes one voter, so majorities before and after it overlap (Ongaro 2014, section 4.1). Or it enters a joint
@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 
 const VERSION: u8 = 2;
 /// Most voters, and most learners: two placements.
-pub(crate) const MAX_MEMBERS: usize = 2 * MAX_REPLICAS;
+pub const MAX_MEMBERS: usize = 2 * MAX_REPLICAS;
 
 /// A replica and its node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -66,8 +66,8 @@ pub enum ConfChangeKind {
     },
     /// Ends the joint configuration.
     Leave,
-    /// Makes a voter a learner. Needs cluster version 16.
-    Demote(ReplicaId),
+    /// Makes these voters learners, in a joint configuration. Needs cluster version 16.
+    Demote([Option<ReplicaId>; MAX_MEMBERS]),
 }
 
 /// A change of members in the log.
@@ -105,10 +105,12 @@ impl ConfStep {
                 vec![single(ConfChangeType::AddNode, promote), single(ConfChangeType::AddLearnerNode, demote)]
             }
             ConfChangeKind::Leave => Vec::new(),
-            ConfChangeKind::Demote(id) => vec![single(ConfChangeType::AddLearnerNode, id)],
+            ConfChangeKind::Demote(ids) => {
+                ids.into_iter().flatten().map(|id| single(ConfChangeType::AddLearnerNode, id)).collect()
+            }
         };
         let mut change = ConfChangeV2::default();
-        if changes.len() > 1 {
+        if matches!(self.change, ConfChangeKind::Swap { .. } | ConfChangeKind::Demote(_)) {
             // raft-rs would end the joint configuration by an entry without a step.
             change.set_transition(ConfChangeTransition::Explicit);
         }
@@ -172,18 +174,20 @@ impl Members {
             ConfChangeKind::Leave => None,
             _ if self.is_joint() => Some("joint"),
             ConfChangeKind::Swap { promote, .. } if !learner(promote) => Some("no learner"),
-            ConfChangeKind::Swap { demote, .. } | ConfChangeKind::Demote(demote) if !self.is_voter(demote) => {
+            ConfChangeKind::Demote(ids) if ids[0].is_none() || !ids.iter().flatten().all(|id| self.is_voter(*id)) => {
                 Some("no voter")
             }
+            ConfChangeKind::Demote(ids) if self.voters.iter().all(|v| ids.contains(&Some(v.id))) => {
+                Some("the last voter")
+            }
+            ConfChangeKind::Swap { demote, .. } if !self.is_voter(demote) => Some("no voter"),
             ConfChangeKind::AddLearner(m) if self.get(m.id).is_some() => Some("the replica is already a member"),
             // Ids ascend: this replica was a member before, or was skipped, and must not return.
             ConfChangeKind::AddLearner(m) if self.all().any(|o| o.id >= m.id && o.node == m.node) => Some("an old id"),
             ConfChangeKind::AddLearner(_) if self.all().count() >= MAX_MEMBERS => Some("too many members"),
             ConfChangeKind::Promote(id) if !learner(id) => Some("no learner"),
             ConfChangeKind::Remove(id) if self.get(id).is_none() => Some("no member"),
-            ConfChangeKind::Remove(id) | ConfChangeKind::Demote(id) if self.voters.len() == 1 && self.is_voter(id) => {
-                Some("the last voter")
-            }
+            ConfChangeKind::Remove(id) if self.voters.len() == 1 && self.is_voter(id) => Some("the last voter"),
             _ => None,
         }
     }
@@ -216,7 +220,10 @@ impl Members {
                 self.learners.append(&mut demoted);
                 self.outgoing.clear();
             }
-            ConfChangeKind::Demote(id) => self.learners.extend(self.voters.extract_if(.., |voter| voter.id == id)),
+            ConfChangeKind::Demote(ids) => {
+                self.outgoing.clone_from(&self.voters);
+                self.voters.retain(|v| !ids.contains(&Some(v.id)));
+            }
         }
         self.voters.sort_by_key(|v| v.id);
         self.learners.sort_by_key(|l| l.id);

@@ -21,18 +21,23 @@ pub(super) struct Stops {
 
 impl Host {
     pub(super) fn hear_stop(&mut self, node: NodeId, stops: bool) {
-        match self.peers.get(&node).filter(|_| stops) {
-            Some(peer) => self.stops.announced.insert(node, peer.process),
+        match self.newest_process(node).filter(|_| stops) {
+            Some(process) => self.stops.announced.insert(node, process),
             None => self.stops.announced.remove(&node),
         };
+    }
+
+    /// The one that has spoken last. A new process is heard before this node has dialled it.
+    fn newest_process(&self, node: NodeId) -> Option<Process> {
+        self.heard.get(&node)?.iter().max_by_key(|heard| heard.at).map(|heard| heard.process)
     }
 
     /// Call this with each tick, and for each new table.
     pub(super) fn watch_stops(&mut self) {
         let Some(state) = &self.state else { return };
-        let is_last =
-            |node: &NodeId, process: &Process| self.peers.get(node).is_none_or(|peer| peer.process == *process);
-        self.stops.announced.retain(|node, process| state.nodes.contains_key(node) && is_last(node, process));
+        let mut announced = std::mem::take(&mut self.stops.announced);
+        announced.retain(|node, process| self.newest_process(*node) == Some(*process));
+        self.stops.announced = announced;
         let presence = |(node, record): (&NodeId, &NodeRecord)| {
             let presence = match (self.is_usable(*node, record.incarnation), record.draining) {
                 (true, false) => Presence::Stays,
@@ -51,7 +56,8 @@ impl Host {
 
     /// Whether the node has stopped or is about to, as planned. One that has started again without its log does not count.
     fn leaves(&self, state: &MetaState, node: NodeId) -> bool {
-        let is_successor = |record: &NodeRecord| self.is_live(node) && !self.is_usable(node, record.incarnation);
+        let is_successor =
+            |record: &NodeRecord| self.newest_process(node).is_some_and(|p| p.incarnation != record.incarnation);
         let is_recorded = state.nodes.get(&node).is_some_and(|record| record.draining && !is_successor(record));
         node == self.config.node || is_recorded || self.stops.announced.contains_key(&node)
     }

@@ -72,8 +72,9 @@ impl Replica {
         let log = &self.raw.raft.raft_log;
         let is_due = match m.msg_type {
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => true,
-            MessageType::MsgHeartbeat => m.term < self.raw.raft.term,
-            MessageType::MsgAppend | MessageType::MsgSnapshot => {
+            // A leader that knows little of our log may send a snapshot next.
+            MessageType::MsgHeartbeat => m.term < self.raw.raft.term || m.commit < log.committed,
+            MessageType::MsgAppend => {
                 m.term < self.raw.raft.term || m.index < log.committed || !log.match_term(m.index, m.log_term)
             }
             _ => false,

@@ -3,7 +3,7 @@
 use super::Replica;
 use crate::attendance::{Attendance, Presence};
 use crate::effect::Effects;
-use crate::members::{ConfChangeKind, ConfStep, Member};
+use crate::members::{ConfStep, Member};
 use crema_core::mutant::{Mutant, planted};
 use crema_core::version::DEMOTE_VERSION;
 use crema_core::{Epoch, NodeId, Now, ReplicaId};
@@ -77,8 +77,8 @@ impl Replica {
         let (caught_up, alive) = (|id| self.caught_up(id) && stays(id), |id| self.answers(id) && stays(id));
         self.members.next_step(wanted, *epoch, self.id, caught_up, alive).or_else(|| {
             let may_demote = self.versions.finalised.at_least(DEMOTE_VERSION) && !planted(Mutant::StopKeepsVote);
-            let id = attendance.to_demote(&self.members, self.id).filter(|_| may_demote)?;
-            Some(ConfStep { change: ConfChangeKind::Demote(id), epoch: self.members.epoch })
+            let change = attendance.demotion(&self.members, self.id).filter(|_| may_demote)?;
+            Some(ConfStep { change, epoch: self.members.epoch })
         })
     }
 

@@ -114,7 +114,7 @@ fn limits_leave_room_for_the_node_itself() {
 fn shards_are_grouped_by_the_failures_that_they_tolerate() {
     let mut overview = example(16, 1, "");
     overview.shards[0].missing = vec![1];
-    overview.shards[1].missing = vec![1, 2];
+    (overview.shards[1].missing, overview.shards[1].leader) = (vec![1, 2], None);
     // This shard moves to node 4.
     (overview.shards[5].replicas, overview.shards[5].missing) = (vec![1, 2, 3, 4], vec![4]);
     let checks = cluster::majority(&overview, 3);
