@@ -44,6 +44,32 @@ groups:
         annotations:
           summary: Only some voters have a data directory, so a restart of all nodes can lose shards.
           runbook: docs/troubleshooting/voter-without-disk.md
+      - alert: CremaLostWrites
+        expr: max by (job, kind) (crema_problem{kind="lost-writes"}) == 1
+        labels: { severity: critical }
+        annotations:
+          summary: A restored disk may have lost acknowledged writes.
+          runbook: docs/troubleshooting/lost-writes.md
+      - alert: CremaDiskRestored
+        expr: max by (job, kind) (crema_problem{kind="disk-restored"}) == 1
+        labels: { severity: warning }
+        annotations:
+          summary: A node has started with an older copy of its data.
+          runbook: docs/troubleshooting/disk-restored.md
+      - alert: CremaChangeWaits
+        expr: max by (job, kind) (crema_problem{kind="change-waits"}) == 1
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: A move, split or merge does not end.
+          runbook: docs/troubleshooting/change-waits.md
+      - alert: CremaNoDisk
+        expr: max by (job, kind) (crema_problem{kind="no-disk"}) == 1
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: The cluster loses all data when all nodes stop.
+          runbook: docs/troubleshooting/no-disk.md
       - alert: CremaClockSkew
         expr: max by (job, kind) (crema_problem{kind="clock-skew"}) == 1
         for: 10m

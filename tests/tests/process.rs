@@ -46,6 +46,8 @@ mod recovery;
 mod redis;
 #[path = "process/replay.rs"]
 mod replay;
+#[path = "process/restores.rs"]
+mod restores;
 #[path = "process/scripts.rs"]
 mod scripts;
 #[path = "process/settings.rs"]

@@ -13,12 +13,12 @@ fn copy_of(cluster: &Cluster, node: u64) -> PathBuf {
     cluster.scratch().path().join(format!("copy-{node}"))
 }
 
-fn copy_directory(from: &Path, to: &Path) {
+pub(super) fn copy_directory(from: &Path, to: &Path) {
     assert!(std::process::Command::new("cp").arg("-a").args([from, to]).status().unwrap().success());
 }
 
 /// The command line of `node` on other ports, with the values of some flags replaced.
-fn command_line(cluster: &Cluster, node: u64, ports: &Block, replaced: &[(&str, String)]) -> Vec<String> {
+pub(super) fn command_line(cluster: &Cluster, node: u64, ports: &Block, replaced: &[(&str, String)]) -> Vec<String> {
     let mut args = cluster.command_line(node, ports);
     for (flag, value) in replaced {
         let at = args.iter().position(|arg| arg == flag).expect(flag);

@@ -1,5 +1,6 @@
 //! Scenarios with scripted faults and a known result, one file per topic.
 
+mod backups;
 mod blocking;
 mod clocks;
 mod damage;
