@@ -42,6 +42,10 @@ tests:
       - { series: 'crema_problem{job="crema",instance="a",kind="memory-full"}', values: 1x10 0 }
       - { series: 'crema_problem{job="crema",instance="a",kind="replica-lag"}', values: 1x10 0 }
       - { series: 'crema_problem{job="crema",instance="a",kind="voter-without-disk"}', values: 1x10 0 }
+      - { series: 'crema_problem{job="crema",instance="a",kind="lost-writes"}', values: 1x10 0 }
+      - { series: 'crema_problem{job="crema",instance="a",kind="disk-restored"}', values: 1x10 0 }
+      - { series: 'crema_problem{job="crema",instance="a",kind="change-waits"}', values: 1x10 0 }
+      - { series: 'crema_problem{job="crema",instance="a",kind="no-disk"}', values: 1x10 0 }
       - { series: 'crema_problem{job="crema",instance="a",kind="clock-skew"}', values: 1x10 0 }
       - { series: 'crema_problem{job="crema",instance="a",kind="broken-link"}', values: 1x10 0 }
       - { series: 'crema_problem{job="crema",instance="a",kind="replica-fault"}', values: 1x10 0 }
@@ -58,6 +62,10 @@ tests:
           - { labels: '{alertname="CremaMemoryFull"}', value: 1 }
           - { labels: '{alertname="CremaReplicaLag"}', value: 1 }
           - { labels: '{alertname="CremaVoterWithoutDisk"}', value: 1 }
+          - { labels: '{alertname="CremaLostWrites"}', value: 1 }
+          - { labels: '{alertname="CremaDiskRestored"}', value: 1 }
+          - { labels: '{alertname="CremaChangeWaits"}', value: 1 }
+          - { labels: '{alertname="CremaNoDisk"}', value: 1 }
           - { labels: '{alertname="CremaClockSkew"}', value: 1 }
           - { labels: '{alertname="CremaBrokenLink",instance="a"}', value: 1 }
           - { labels: '{alertname="CremaReplicaFault",instance="a"}', value: 1 }

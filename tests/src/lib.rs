@@ -19,6 +19,7 @@ pub mod process;
 pub mod replay_cli;
 #[cfg(test)]
 mod schedules;
+pub mod seeds;
 pub mod sim;
 pub mod skip;
 pub mod surface;

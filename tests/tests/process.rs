@@ -40,6 +40,8 @@ mod observing;
 mod operators;
 #[path = "process/partial_failures.rs"]
 mod partial_failures;
+#[path = "process/random_operator.rs"]
+mod random_operator;
 #[path = "process/recovery.rs"]
 mod recovery;
 #[path = "process/redis.rs"]

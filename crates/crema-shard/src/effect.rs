@@ -308,8 +308,8 @@ pub enum Note {
         /// The reason.
         reason: String,
     },
-    /// A replica lacks entries that it has acknowledged. So this node's disk went back in time, and all replicas that it has
-    /// read from there are replaced.
+    /// A replica lacks entries that it has acknowledged. So this node's disk went back in time, and all its replicas
+    /// are replaced.
     ShortLog {
         /// The group.
         shard: ShardId,

@@ -3,6 +3,7 @@
 use super::child::Process;
 use super::netns::Network;
 use super::ports::{self, Block, MAX_NODES, Use};
+use super::wrong_clock::WrongClock;
 use super::{Context, Failure, Result, Scratch, binary, eventually, http};
 use rustix::process::Signal;
 use std::collections::BTreeMap;
@@ -58,6 +59,7 @@ pub struct Cluster {
     flags: Vec<String>,
     /// `None`: the default.
     log: Option<String>,
+    clocks: BTreeMap<u64, WrongClock>,
 }
 
 impl Cluster {
@@ -77,9 +79,9 @@ impl Cluster {
         log: Option<&str>,
     ) -> Result<Cluster> {
         let flags = flags.iter().map(|flag| flag.to_string()).collect();
-        let log = log.map(str::to_string);
+        let (log, clocks) = (log.map(str::to_string), BTreeMap::new());
         let (nodes, scratch, program) = (BTreeMap::new(), Scratch::new()?, program.to_path_buf());
-        let mut cluster = Cluster { nodes, scratch, program, place, count, shards, keeps, flags, log };
+        let mut cluster = Cluster { nodes, scratch, program, place, count, shards, keeps, flags, log, clocks };
         for node in 1..=count {
             cluster.spawn(node)?;
         }
@@ -143,10 +145,19 @@ impl Cluster {
         self.program = program.to_path_buf();
     }
 
+    /// For later starts.
+    pub fn set_clock(&mut self, node: u64, clock: WrongClock) {
+        self.clocks.insert(node, clock);
+    }
+
     fn spawn(&mut self, node: u64) -> Result<()> {
         let args = self.args(node, &|purpose| self.addr(node, purpose));
+        let (program, args) = match self.clocks.get(&node) {
+            Some(clock) => clock.command(&self.program, args),
+            None => (self.program.as_path(), args),
+        };
         let name = format!("node-{node}");
-        let spawn = || Process::spawn_program(&self.program, &name, &self.scratch, &args, self.log.as_deref());
+        let spawn = || Process::spawn_program(program, &name, &self.scratch, &args, self.log.as_deref());
         let process = match &self.place {
             Place::Loopback(_) => spawn()?,
             Place::Network(net) => net.within_node(node, spawn)??,

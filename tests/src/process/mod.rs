@@ -22,6 +22,7 @@ pub mod resp;
 pub mod scenarios;
 pub mod scratch;
 pub mod turn;
+pub mod wrong_clock;
 
 pub use child::Process;
 pub use cluster::{Cluster, Keeps, WITH_PARENT};

@@ -4,7 +4,8 @@ use super::import::{assert_same_data, ends, fill, import, run_all, spawn, start_
 use super::{REPLY, client, dialogue, expect, noise, shown, until_reply_has};
 use crema_tests::process::ports::Use;
 use crema_tests::process::resp::Client;
-use crema_tests::process::{Cluster, Keeps, Scratch, http, turn};
+use crema_tests::process::{Cluster, Keeps, Process, Scratch, http, turn};
+use rustix::process::Signal;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::path::Path;
@@ -211,4 +212,21 @@ fn periodic_backups_keep_their_number_and_a_failure_is_a_problem() {
     let saved = c.call("LASTSAVE").unwrap();
     until_reply_has(&mut c, "BGSAVE", "Background saving started");
     wait_until("a later backup", || c.call("LASTSAVE").unwrap() != saved);
+}
+
+#[test]
+fn a_backup_goes_on_at_another_node_if_its_node_fails() {
+    let _turn = turn().unwrap();
+    let mut cluster = Cluster::ready_keeping(Keeps::Memory, 3, 2, &[]).unwrap();
+    let (mut c, file) = (client(&cluster, 1), cluster.scratch().path().join("dump.rdb").display().to_string());
+    run_all(&mut c, "MSET a 1 b 2");
+    // Without a majority, the backup finds no moment.
+    [2, 3].into_iter().for_each(|node| cluster.process(node).signal(Signal::STOP).unwrap());
+    let args = ["backup", &file, "--http-addr", &cluster.addr(1, Use::Http).to_string()].map(String::from);
+    let backup = Process::spawn("backup", cluster.scratch(), &args).unwrap();
+    until_reply_has(&mut c, "INFO persistence", "rdb_bgsave_in_progress:1");
+    cluster.kill(1).unwrap();
+    [2, 3].into_iter().for_each(|node| cluster.process(node).signal(Signal::CONT).unwrap());
+    ends(backup, 0, "The backup begins again");
+    import(&cluster, &[&file], 0, "Imported 0 keys. 2 were already there.");
 }

@@ -9,15 +9,16 @@ use rustix::process::Signal;
 use std::path::{Path, PathBuf};
 
 /// As a snapshot of its machine.
-fn snapshot(cluster: &mut Cluster, node: u64) -> PathBuf {
+pub(super) fn snapshot(cluster: &mut Cluster, node: u64) -> PathBuf {
     let copy = cluster.scratch().path().join(format!("snapshot-{node}"));
+    let _ = std::fs::remove_dir_all(&copy);
     cluster.process(node).signal(Signal::STOP).unwrap();
     copy_directory(&cluster.data_dir(node), &copy);
     cluster.process(node).signal(Signal::CONT).unwrap();
     copy
 }
 
-fn start_with(cluster: &mut Cluster, node: u64, copy: &Path) {
+pub(super) fn start_with(cluster: &mut Cluster, node: u64, copy: &Path) {
     std::fs::remove_dir_all(cluster.data_dir(node)).unwrap();
     copy_directory(copy, &cluster.data_dir(node));
     cluster.restart(node).unwrap();

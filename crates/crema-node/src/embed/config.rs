@@ -141,7 +141,8 @@ impl CacheConfig {
         self.node.auto_voters.after = after;
         self
     }
-    /// How long [`crate::DistributedCache::shutdown`] waits for other nodes, at most 10 min, by default 10 s.
+    /// How long [`crate::DistributedCache::shutdown`] waits for other nodes, at most 10 min, by default 10 s. With
+    /// zero, the node stops as in a crash, and does not check whether the others need it.
     pub fn with_stop_grace(mut self, grace: Duration) -> Self {
         self.node.stop_grace = grace;
         self

@@ -707,8 +707,12 @@ impl Inner {
             }
         };
         let is_late = tokio::time::timeout(grace, waiting).await.is_err();
-        let at_risk = tokio::time::timeout(DRIVER_ANSWER, driver.shards_at_risk()).await;
-        let at_risk = at_risk.ok().and_then(Result::ok).unwrap_or_default();
+        let at_risk = match tokio::time::timeout(DRIVER_ANSWER, driver.shards_at_risk()).await {
+            Ok(answer) => answer.unwrap_or_default(),
+            // The driver is stuck, so it has given up no vote.
+            Err(_) if is_late => driver.view().shards.iter().filter(|s| s.published.is_some()).map(|s| s.id).collect(),
+            Err(_) => Vec::new(),
+        };
         if !at_risk.is_empty() {
             tracing::warn!("this node stops although these shards lose their quorum: {}", name_shards(&at_risk));
         } else if is_late {

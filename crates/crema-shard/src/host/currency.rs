@@ -40,7 +40,8 @@ impl Host {
         }
     }
 
-    /// Whether enough nodes have named their table, and no live node has a later one.
+    /// Whether enough nodes have named their table, and the meta group's leader has no later one. While no other
+    /// node is known to lead, all live nodes count.
     fn has_present_table(&self, now: MonoTime) -> bool {
         let Some(state) = &self.state else { return false };
         let live = || self.peers.iter().filter(|(_, peer)| peer.live_since.is_some());
@@ -51,8 +52,10 @@ impl Host {
         // Some shards can have a majority although the meta group has none.
         let has_waited = live()
             .any(|(id, peer)| is_known(*id) && peer.live_since.is_some_and(|at| now.since(at) >= WAIT_FOR_TABLES));
-        (has_majority || self.leads_meta() || leader.is_some_and(is_known) || has_waited)
-            && live().all(|(_, peer)| peer.epoch <= state.epoch)
+        let leader = leader.filter(|node| is_known(*node));
+        let mut judges = live().filter(|(node, _)| leader.is_none_or(|leader| leader == **node));
+        (has_majority || self.leads_meta() || leader.is_some() || has_waited)
+            && judges.all(|(_, peer)| peer.epoch <= state.epoch)
     }
 
     /// Call this with each tick. Only the leader counts: the table of another node may not be durable.

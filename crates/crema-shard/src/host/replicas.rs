@@ -119,8 +119,8 @@ pub struct Replicas {
     /// Successors of retired replicas, and whether a leader has contacted them. They are created only then: until it
     /// has a leader, the group may need the retired one's data.
     successors: BTreeMap<ShardId, (ReplicaId, bool)>,
-    /// The replicas that this process has read from its disk.
-    restored: BTreeSet<ReplicaId>,
+    /// Whether this process has found that its disk went back in time.
+    is_restored: bool,
     children: children::Children,
     deferrals: deferrals::Deferrals,
     /// The shards whose replicas wait for the state of their right neighbours.
@@ -157,7 +157,7 @@ impl Replicas {
             postponed: false,
             to_delete: Vec::new(),
             successors: BTreeMap::new(),
-            restored: BTreeSet::new(),
+            is_restored: false,
             children: Default::default(),
             deferrals: Default::default(),
             absorbing: BTreeSet::new(),
@@ -217,7 +217,6 @@ impl Replicas {
             if r.retired && !planted(Mutant::VoteAfterDamage) {
                 replica.retire();
             }
-            self.restored.insert(id);
             self.put(shard, replica)?;
         }
         Ok(())
@@ -826,8 +825,8 @@ impl Replicas {
 
     /// Flushes every dirty replica once.
     pub fn poll(&mut self, now: Now, cluster_version: u32, out: &mut Effects) {
-        if std::mem::take(&mut out.host.has_short_log) {
-            self.retire_restored(now, out);
+        if std::mem::take(&mut out.host.has_short_log) && !std::mem::replace(&mut self.is_restored, true) {
+            self.retire_all(now, out);
         }
         self.send_due_entries(now.mono, out);
         let mut deferrals = std::mem::take(&mut self.deferrals);
@@ -880,10 +879,10 @@ impl Replicas {
         }
     }
 
-    /// All replicas share the disk. So if one lacks entries, each may lack entries and votes.
-    fn retire_restored(&mut self, now: Now, out: &mut Effects) {
-        let restored = std::mem::take(&mut self.restored);
-        for shard in Vec::from_iter(self.iter().filter(|r| restored.contains(&r.id())).map(Replica::shard)) {
+    /// All replicas share the disk. So if one lacks entries, each may lack entries and votes. That includes those which this
+    /// process has created, because it may have done so for the second time.
+    fn retire_all(&mut self, now: Now, out: &mut Effects) {
+        for shard in Vec::from_iter(self.iter().map(Replica::shard)) {
             self.input(shard, out, |r, out| r.retire_running(now, out));
         }
     }

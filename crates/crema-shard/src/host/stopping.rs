@@ -14,6 +14,8 @@ use std::collections::BTreeMap;
 pub(super) struct Stops {
     /// The processes that have announced their stop. If all nodes stop at once, no table records that.
     announced: BTreeMap<NodeId, Process>,
+    /// The nodes whose stop is in the table, and the processes that they had when this node saw it.
+    recorded: BTreeMap<NodeId, Option<Process>>,
     /// Of the first table that has the stop of this node.
     recorded_in: Option<Epoch>,
     is_drained: bool,
@@ -38,6 +40,9 @@ impl Host {
         let mut announced = std::mem::take(&mut self.stops.announced);
         announced.retain(|node, process| self.newest_process(*node) == Some(*process));
         self.stops.announced = announced;
+        let stopping = state.nodes.iter().filter(|(_, record)| record.draining).map(|(node, _)| *node);
+        let process = |node| self.stops.recorded.get(&node).copied().flatten().or_else(|| self.newest_process(node));
+        self.stops.recorded = stopping.map(|node| (node, process(node))).collect();
         let presence = |(node, record): (&NodeId, &NodeRecord)| {
             let presence = match (self.is_usable(*node, record.incarnation), record.draining) {
                 (true, false) => Presence::Stays,
@@ -54,11 +59,14 @@ impl Host {
         self.replicas.set_attendance(attendance, &mut self.out);
     }
 
-    /// Whether the node has stopped or is about to, as planned. One that has started again without its log does not count.
+    /// Whether the node has stopped or is about to, as planned. One that has started again does not count.
     fn leaves(&self, state: &MetaState, node: NodeId) -> bool {
-        let is_successor =
-            |record: &NodeRecord| self.newest_process(node).is_some_and(|p| p.incarnation != record.incarnation);
-        let is_recorded = state.nodes.get(&node).is_some_and(|record| record.draining && !is_successor(record));
+        let has_returned = |record: &NodeRecord| {
+            let stopped = self.stops.recorded.get(&node).copied().flatten();
+            self.newest_process(node)
+                .is_some_and(|p| p.incarnation != record.incarnation || Some(p) != stopped && self.is_live(node))
+        };
+        let is_recorded = state.nodes.get(&node).is_some_and(|record| record.draining && !has_returned(record));
         node == self.config.node || is_recorded || self.stops.announced.contains_key(&node)
     }
 
@@ -67,7 +75,8 @@ impl Host {
     }
 
     fn is_whole_stop(&self, state: &MetaState) -> bool {
-        state.approved().into_iter().all(|(node, _)| self.leaves(state, node))
+        let mut concerned = state.nodes.iter().filter(|(node, record)| record.approved || self.is_live(**node));
+        concerned.all(|(node, _)| self.leaves(state, *node))
     }
 
     fn needs_own_vote(&self, state: &MetaState, replica: &Replica) -> bool {

@@ -4,7 +4,7 @@
 //! ```text
 //!   before a vote, or an answer that may move the leader's idea of our log: Tell(last committed entry)
 //!   it contradicts our committed entries --Differs--> both ignore each other, and Ask the other members
-//!   those that differ are a majority --> this replica is outvoted, and its node stops
+//!   the rest have no quorum, or are the smaller side --> this replica is outvoted, and its node stops
 //! ```
 
 use super::Replica;
@@ -26,8 +26,8 @@ const HASHED_BYTES: usize = 256;
 
 #[derive(Default)]
 pub(super) struct Forks {
-    /// The members that differ, and when that was last confirmed.
-    others: BTreeMap<ReplicaId, MonoTime>,
+    /// The members that differ, with their terms, and when that was last confirmed.
+    others: BTreeMap<ReplicaId, (Term, MonoTime)>,
     next_ask: MonoTime,
     is_outvoted: bool,
 }
@@ -100,11 +100,11 @@ impl Replica {
         out: &mut Effects,
     ) {
         let (HistoryStep::Tell(theirs) | HistoryStep::Ask(theirs)) = step else {
-            return self.note_fork(from, now, out);
+            return self.note_fork(from, term, now, out);
         };
         if self.contradicts(theirs) {
             self.send_history(from, |_| HistoryStep::Differs, out);
-            return self.note_fork(from, now, out);
+            return self.note_fork(from, term, now, out);
         }
         if matches!(step, HistoryStep::Ask(_)) {
             self.send_history(from, HistoryStep::Tell, out);
@@ -128,19 +128,28 @@ impl Replica {
         }
     }
 
-    fn note_fork(&mut self, member: ReplicaId, now: MonoTime, out: &mut Effects) {
+    fn note_fork(&mut self, member: ReplicaId, term: Term, now: MonoTime, out: &mut Effects) {
         self.wake();
-        if self.forks.others.insert(member, now).is_none() {
+        if self.forks.others.insert(member, (term, now)).is_none() {
             out.notes.extend(self.node_of(member.0).map(|node| Note::Fork { shard: self.shard, node }));
         }
-        if !self.forks.is_outvoted && self.members.has_quorum(|voter| self.forks.separate(voter.id)) {
+        if !self.forks.is_outvoted && self.is_outvoted() {
             self.forks.is_outvoted = true;
             out.notes.push(Note::Outvoted { shard: self.shard });
         }
     }
 
+    /// After planned stops, each side can have a quorum of its own voters. So the placed replicas count, too, and then the term.
+    fn is_outvoted(&self) -> bool {
+        let placed = self.expected.wanted();
+        let others = Vec::from_iter(placed.iter().filter_map(|m| Some((self.forks.others.get(&m.id)?.0, m.id))));
+        let own_side = (placed.len() - others.len(), Some((self.term(), self.id)));
+        !self.members.has_quorum(|voter| !self.forks.separate(voter.id))
+            || own_side < (others.len(), others.into_iter().max())
+    }
+
     pub(super) fn tick_forks(&mut self, now: MonoTime, out: &mut Effects) {
-        self.forks.others.retain(|_, at| now.since(*at) < BELIEVED);
+        self.forks.others.retain(|_, (_, at)| now.since(*at) < BELIEVED);
         if !self.forks.others.is_empty() && now >= self.forks.next_ask {
             self.forks.next_ask = now.after(ASK_AGAIN);
             for member in self.members.all().filter(|member| member.id != self.id) {

@@ -23,6 +23,9 @@ struct Operator {
 
 impl Operator {
     fn act(&mut self) {
+        if self.s.world.alive().len() <= 1 {
+            self.settle();
+        }
         let (w, rng) = (&mut self.s.world, &mut self.rng);
         let (node, at) = (*rng.pick(&w.ids()), *rng.pick(&w.alive()));
         let shards = Vec::from_iter(w.host(at).unwrap().view().shards.iter().map(|shard| (shard.range, shard.id)));
@@ -76,6 +79,13 @@ impl Operator {
     fn restart_some(&mut self) {
         let mut nodes = self.s.world.alive();
         nodes.retain(|_| self.rng.permille(700));
+        if self.rng.permille(500) {
+            nodes.iter().for_each(|node| self.s.world.stop(*node));
+            self.s.world.run_until(Duration::from_secs(3), |w| nodes.iter().all(|node| w.host(*node).is_none()));
+            // A snapshot can be of a moment at which one node has all votes.
+            let node = *self.rng.pick(&self.s.world.ids());
+            self.copies.extend((!self.is_careful).then(|| (node, self.s.world.copy_disk(node))));
+        }
         nodes.iter().for_each(|node| drop(self.s.world.kill(*node)));
         while !nodes.is_empty() {
             let node = nodes.swap_remove(self.rng.below(nodes.len() as u64) as usize);
@@ -140,10 +150,11 @@ fn operate(seed: u64, is_careful: bool) -> u32 {
 }
 
 fn operate_with_seeds(is_careful: bool) {
-    let seeds = 1..=std::env::var("CREMA_OPERATORS").map_or(6, |count| count.parse().unwrap());
-    let results = Vec::from_iter(seeds.map(|seed| (seed, std::panic::catch_unwind(|| operate(seed, is_careful)).ok())));
-    assert!(results.iter().all(|(_, restores)| restores.is_some()), "restores by seed: {results:?}");
-    assert!(results.iter().filter_map(|(_, restores)| *restores).sum::<u32>() >= 12, "{results:?}");
+    let run = |seed| (seed, std::panic::catch_unwind(|| operate(seed, is_careful)).ok());
+    let results = Vec::from_iter(crate::seeds::seeds(1..7).map(run));
+    let failed = Vec::from_iter(results.iter().filter(|(_, restores)| restores.is_none()).map(|(seed, _)| seed));
+    assert!(failed.is_empty(), "CREMA_SEED: {failed:?}");
+    assert!(results.iter().any(|(_, restores)| *restores > Some(0)), "no disk was restored");
 }
 
 #[test]

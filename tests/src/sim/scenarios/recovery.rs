@@ -472,10 +472,7 @@ fn applied(w: &World, node: NodeId, key: &str) -> u64 {
 /// Lost shards are at least as new as any remaining replica. Other shards keep every acknowledged write.
 #[test]
 fn a_cluster_recovers_from_any_loss_of_a_majority() {
-    let first = std::env::var("CREMA_SEED").ok().and_then(|s| s.parse().ok());
-    let seeds = first
-        .map_or(0..60, |s: u64| s..s + std::env::var("CREMA_SEEDS").ok().and_then(|n| n.parse().ok()).unwrap_or(1));
-    for seed in seeds {
+    for seed in crate::seeds::seeds(0..60) {
         let result = std::panic::catch_unwind(|| lose_and_recover(seed));
         assert!(result.is_ok(), "CREMA_SEED={seed}");
     }

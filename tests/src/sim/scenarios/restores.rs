@@ -114,3 +114,31 @@ fn it_does_so_before_a_snapshot_replaces_them() {
         assert!(is_fork_reported(seed, 200, options()), "seed {seed}");
     }
 }
+
+/// The copy is of a moment at which its node was the only voter. So it needs no other node to lead again.
+#[test]
+fn a_restored_sole_voter_does_not_go_on_beside_the_others() {
+    for (seed, nodes) in (1..=4).zip([2, 3].into_iter().cycle()) {
+        let mut s = on_disk(Options { seed, nodes, shards: 1, ..Options::default() });
+        let (node, others) = (NodeId(1), s.world.ids().split_off(1));
+        let stop = |s: &mut Scenario, nodes: &[NodeId]| {
+            nodes.iter().for_each(|node| s.world.stop(*node));
+            s.wait(10_000, "the stop", |w| nodes.iter().all(|node| w.host(*node).is_none()));
+        };
+        stop(&mut s, &others);
+        let copy = s.world.copy_disk(node);
+        others.iter().for_each(|node| s.world.start(*node));
+        s.wait(15_000, "all are voters again", all_ready);
+        stop(&mut s, &[node]);
+        assert_eq!(s.reply_to(others[0], "set k others"), "+OK");
+        s.world.restore_disk(&copy);
+        s.world.isolate(node);
+        s.world.start(node);
+        s.run(3_000);
+        assert_eq!(s.reply_to(node, "set k restored"), "+OK", "no protocol can prevent this");
+        s.world.heal();
+        s.run(8_000);
+        assert_eq!(reporters(&s.world, |note| matches!(note, Note::Outvoted { .. })), [node], "seed {seed}");
+        assert_eq!(s.reply_to(others[0], "get k"), "$6 others");
+    }
+}

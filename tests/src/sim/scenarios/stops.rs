@@ -62,8 +62,8 @@ fn one_of_three_nodes_goes_on_when_the_others_stop_in_turn_or_at_once() {
 
 #[test]
 fn a_deploy_that_does_not_wait_for_the_new_program_loses_nothing() {
-    for seed in 1..=6 {
-        let mut s = cluster(seed, 2, false);
+    for seed in 1..=12 {
+        let mut s = cluster(seed, 2, seed > 6);
         assert!(stop(&mut s, &[NodeId(1)]));
         s.world.start(NodeId(1));
         s.run(100);
