@@ -8,8 +8,7 @@ x-node: &node
   pull_policy: never
   command: ["start"]
   restart: unless-stopped
-  # 10 s for CREMA_STOP_GRACE_MS, 10 s for last answers and closing connections, and 5 s of margin. When all nodes stop
-  # at once, each uses the whole time.
+  # 10 s for CREMA_STOP_GRACE_MS, 10 s for last answers and closing connections, and 5 s of margin.
   stop_grace_period: 25s
   read_only: true
   cap_drop: ["ALL"]

@@ -349,6 +349,24 @@ fn a_stopped_node_fails_no_request() {
 }
 
 #[test]
+fn one_node_goes_on_when_the_other_two_stop_and_warns_that_it_has_no_disk() {
+    let _turn = turn().unwrap();
+    let flags = [NO_DEADLINE, "--stop-grace-ms=50000", "--ephemeral=false"];
+    let mut cluster = Cluster::ready_keeping(Keeps::Memory, 3, 2, &flags).unwrap();
+    assert!(cluster.process(1).stderr().contains("this node has no data_dir"));
+    restores::expect_problem(&cluster, 1, "no-disk");
+    dialogue(&mut client(&cluster, 2), "MSET a 1 b 2 -> OK");
+    cluster.process(2).signal(Signal::TERM).unwrap();
+    assert!(cluster.terminate(3, REPLY).unwrap().success() && cluster.process(2).wait(REPLY).unwrap().success());
+    cluster.kill(2).unwrap();
+    dialogue(&mut client(&cluster, 1), "INCR a -> 2\nINCR b -> 3");
+    cluster.restart_all().unwrap();
+    cluster.wait_ready(REPLY).unwrap();
+    cluster.kill(1).unwrap();
+    dialogue(&mut client(&cluster, 2), "MGET a b -> [2 3]");
+}
+
+#[test]
 fn a_node_answers_bad_input_and_keeps_running() {
     let _turn = turn().unwrap();
     let mut cluster = Cluster::ready(3, SHARDS).unwrap();

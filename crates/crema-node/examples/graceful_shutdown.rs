@@ -41,6 +41,8 @@ async fn main() -> Outcome {
     // Three of five replicas are a majority.
     caches[1].put("key", "value").await?;
     assert_eq!(caches[2].get("key").await?.as_deref(), Some(&b"value"[..]));
-    // No other node can take over now, so the last nodes stop without a shutdown.
+    // The others would be no majority without this node. So it gives up its votes first.
+    caches.pop().expect("node 3").shutdown().await?;
+    caches[0].put("key", "another value").await?;
     Ok(())
 }

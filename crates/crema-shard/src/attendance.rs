@@ -41,7 +41,7 @@ impl Attendance {
     pub(crate) fn demotion(&self, members: &Members, own: ReplicaId) -> Option<ConfChangeKind> {
         let stays = |member: &Member| self.of(member) == Presence::Stays;
         let answers = |member: &Member| matches!(self.of(member), Presence::Stays | Presence::Stops);
-        // So one of the voters is about to stop.
+        // The group has a majority now, but not after the planned stops.
         let is_due = !members.has_quorum(stays) && members.has_quorum(answers);
         if !is_due || members.is_joint() || !members.get(own).is_some_and(|own| stays(&own)) {
             return None;

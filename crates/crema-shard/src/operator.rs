@@ -104,3 +104,8 @@ pub(crate) fn name_nodes(nodes: impl Iterator<Item = NodeId>) -> String {
     let names: Vec<String> = nodes.collect::<BTreeSet<_>>().iter().map(NodeId::to_string).collect();
     format!("node{} {}", if names.len() == 1 { "" } else { "s" }, names.join(", "))
 }
+
+/// "shard 3", or "the meta group".
+pub fn name_group(shard: crema_core::ShardId) -> String {
+    if shard.is_meta() { "the meta group".to_owned() } else { format!("shard {shard}") }
+}

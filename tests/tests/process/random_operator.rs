@@ -6,7 +6,7 @@ use crema_shard::sim::rng::Rng;
 use crema_tests::process::ports::Use;
 use crema_tests::process::resp::{Client, Value};
 use crema_tests::process::wrong_clock::WrongClock;
-use crema_tests::process::{Cluster, Failure, Keeps, Result, cluster, eventually, http, turn};
+use crema_tests::process::{Cluster, Context, Failure, Keeps, Result, cluster, eventually, http, turn};
 use crema_tests::seeds::seeds;
 use crema_tests::skip::skip;
 use rustix::process::Signal;
@@ -138,7 +138,8 @@ impl Operator {
             NODES.map(|node| self.follow_advice(node)).into_iter().collect::<Result<()>>()?;
             // It writes to each shard. A replica that lacks entries cannot follow.
             let all = Vec::from_iter((0..64).map(|key| format!("probe{key} {}", self.rng.next_u64()))).join(" ");
-            match Client::connect(self.cluster.addr(1, Use::Redis), REPLY)?.call(&format!("MSET {all}"))? {
+            let mut writer = Client::connect(self.cluster.addr(1, Use::Redis), REPLY).context("node 1")?;
+            match writer.call(&format!("MSET {all}")).context("MSET")? {
                 reply if reply == Value::ok() => eventually("equal replicas", GLANCE, || self.check()),
                 reply => Err(Failure::new(shown(&reply))),
             }

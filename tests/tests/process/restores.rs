@@ -24,7 +24,7 @@ pub(super) fn start_with(cluster: &mut Cluster, node: u64, copy: &Path) {
     cluster.restart(node).unwrap();
 }
 
-fn expect_problem(cluster: &Cluster, node: u64, kind: &str) {
+pub(super) fn expect_problem(cluster: &Cluster, node: u64, kind: &str) {
     eventually(kind, REPLY, || {
         let problems = http::get_json(cluster.addr(node, Use::Http), "/v1/overview")?["problems"].to_string();
         if problems.contains(kind) { Ok(()) } else { Err(Failure::new(problems)) }

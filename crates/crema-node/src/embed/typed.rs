@@ -35,7 +35,8 @@ use std::time::Duration;
 ///
 /// **Which types work.** A value comes back as it was put, also with `tag`, `untagged`, `flatten` and `skip_serializing_if`.
 /// `put` reads it back first, and fails with [`CacheError::Invalid`] if the result differs. It compares what `Serialize`
-/// shows. So it cannot see skipped fields, or tell two `untagged` variants apart that have the same content.
+/// shows. So it cannot see skipped fields, or tell two `untagged` variants apart that have the same content. A type
+/// that serializes differently each time is not compared.
 ///
 /// **Changed types.** A value also has a fingerprint of its type: the names of its fields, and their types. If you change
 /// the type, old values are misses, and not errors. While two versions of your program run, each replaces the values of

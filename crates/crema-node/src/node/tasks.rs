@@ -132,7 +132,7 @@ pub(super) async fn follow_events(
                 duplicate = Some(refused);
             }
             NodeEvent::Outvoted(shard) => {
-                let group = if shard.is_meta() { "the meta group".to_owned() } else { format!("shard {shard}") };
+                let group = crema_shard::operator::name_group(shard);
                 let reason = format!(
                     "node {node} has committed entries of {group} that the other nodes lack, because a disk went back in \
                      time. Acknowledged writes may be lost. This node stops, and keeps its data. {FORK_REMEDY}"

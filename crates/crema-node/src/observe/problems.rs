@@ -60,7 +60,7 @@ pub(crate) const DISK_RESTORED: Kind = long_incident(
     "The other nodes replace its replicas. Next time, start the node with an empty directory instead.",
 );
 pub(crate) const CHANGE_WAITS: Kind =
-    state("change-waits", 0, "Start the nodes that it waits for. `crema shards --moves` shows the progress.");
+    state("change-waits", 0, "If it waits for a node, start that node. `crema shards --moves` shows the progress.");
 pub(crate) const MEMORY_FULL: Kind =
     critical(state("memory-full", 900, "Delete keys, raise `max_memory`, or set `eviction`."));
 pub(crate) const LONG_SCRIPT: Kind =

@@ -180,6 +180,7 @@ impl Host {
         self.begin_again(now, own.attempt + 1, now.mono.after(BETWEEN_ATTEMPTS));
     }
 
+    /// Releases all sources, and keeps the caller's number.
     fn begin_again(&mut self, now: Now, attempt: u32, from: MonoTime) {
         let Some(number) = self.release_backup(now) else { return };
         if let Err(why) = self.begin_backup(now, number, attempt, from) {

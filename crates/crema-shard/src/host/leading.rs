@@ -35,7 +35,7 @@ impl Host {
         }
         let led: Vec<ShardId> = self.replicas.iter().filter(|r| r.leadership().leads).map(Replica::shard).collect();
         let mut moves = 0;
-        let mut stuck = false;
+        let mut has_leaders = false;
         for shard in led {
             // Clients of Redis Sentinel follow the meta group's leader, so it moves only if it must.
             if (!due && !merges(shard) || shard.is_meta()) && !urgent && !unwanted(&shard) {
@@ -46,18 +46,18 @@ impl Host {
                 // Not urgent: only the best replica, even if it has to catch up first.
                 better.truncate(1);
             }
-            stuck |= !better.is_empty();
+            has_leaders |= !better.is_empty();
             if urgent || moves < LEADERS_AT_ONCE {
                 moves += usize::from(better.into_iter().any(|to| self.replicas.transfer(shard, to, &mut self.out)));
             }
         }
         if self.draining {
-            self.end_drain(&state, stuck);
+            self.end_drain(&state, has_leaders);
         }
     }
 
     fn must_transfer_leaders(&self) -> bool {
-        self.draining || self.disks.is_slow() || self.currency.is_outdated
+        self.draining || self.disks.is_slow() || self.freshness.is_outdated
     }
 
     /// The replicas that should lead instead of ours, the best first. If ours `leaves`, a slow disk is better than none.

@@ -35,8 +35,8 @@ mod backup;
 mod changes;
 mod clients;
 mod config;
-mod currency;
 mod disk_watch;
+mod freshness;
 mod heartbeats;
 mod leading;
 mod long_reads;
@@ -117,7 +117,7 @@ pub struct Host {
     heard: BTreeMap<NodeId, Vec<Heard>>,
     view: Arc<RoutingView>,
     view_stale: bool,
-    currency: currency::Currency,
+    freshness: freshness::TableFreshness,
     view_sent: bool,
     out: Effects,
     requests: Vec<(NodeId, Request)>,
@@ -219,7 +219,7 @@ impl Host {
                 ..RoutingView::default()
             }),
             view_stale: true,
-            currency: Default::default(),
+            freshness: Default::default(),
             view_sent: false,
             out: Effects::default(),
             requests: Vec::new(),

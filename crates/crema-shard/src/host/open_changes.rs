@@ -3,7 +3,7 @@
 use super::Host;
 use crate::cluster::table::MetaState;
 use crate::members::Member;
-use crate::operator::name_nodes;
+use crate::operator::{name_group, name_nodes};
 use crema_core::ShardId;
 
 /// A change of the cluster that has not ended.
@@ -13,10 +13,6 @@ pub struct OpenChange {
     pub name: String,
     /// "an answer of node 2".
     pub waits_for: String,
-}
-
-fn name_group(shard: ShardId) -> String {
-    if shard.is_meta() { "the meta group".to_owned() } else { format!("shard {shard}") }
 }
 
 impl Host {

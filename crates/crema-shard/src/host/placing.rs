@@ -15,7 +15,7 @@ use crate::cluster::table::{MetaCommand, MetaState, NO_INCARNATION};
 use crate::effect::Note;
 use crate::limits::MAX_NODES;
 use crate::message::Control;
-use crate::operator::{VoterError, VoterRequest, VoterResult, name_nodes};
+use crate::operator::{VoterError, VoterRequest, VoterResult, name_group, name_nodes};
 use crema_core::{Epoch, Incarnation, MonoTime, NodeId, Now, ReplicaId, ShardId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -291,7 +291,6 @@ impl Host {
             let living = nodes.iter().filter(|n| answers(**n)).count();
             (living <= nodes.len() / 2).then_some((living, nodes.len()))
         };
-        let name = |s: ShardId| if s.is_meta() { "the meta group".to_owned() } else { format!("shard {s}") };
         for shard in state.groups().filter(|s| !is_untouched(state, &plan, *s, nodes)) {
             let present: Vec<NodeId> = state.replicas(shard).iter().map(|r| r.node).collect();
             // Nodes that have stopped as planned may have given up their votes.
@@ -301,7 +300,7 @@ impl Host {
                 return Some(VoterError::NotNow(format!(
                     "{} has {living} of {all} replicas on nodes that answer, which is no majority: \
                      start the other nodes first",
-                    name(shard)
+                    name_group(shard)
                 )));
             }
             if let Some((living, all)) = short(plan.nodes(shard)) {
@@ -309,7 +308,7 @@ impl Host {
                     "without {}, {} would have {living} of {all} replicas on nodes that answer, which is no majority: \
                      start the other nodes first",
                     name_nodes(nodes.iter().copied()),
-                    name(shard)
+                    name_group(shard)
                 )));
             }
         }

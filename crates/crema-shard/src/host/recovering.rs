@@ -18,7 +18,7 @@ use crate::cluster::recovery::{Census, Hope};
 use crate::cluster::table::{MetaCommand, MetaState, NO_INCARNATION, Recreation};
 use crate::effect::{Note, Refusal};
 use crate::message::{Control, GroupReport, Report};
-use crate::operator::{LostGroup, RecoverRequest, Recovered, Recovery};
+use crate::operator::{LostGroup, RecoverRequest, Recovered, Recovery, name_group};
 use crate::view::Down;
 use crema_core::{Epoch, Incarnation, MonoTime, NodeId, Now, ShardId, Term};
 use std::collections::{BTreeMap, BTreeSet};
@@ -194,7 +194,7 @@ impl Host {
                         if census.leads(shard).is_some() {
                             led.push(shard);
                         }
-                        if let Some(reason) = hope.in_words(&name(shard)) {
+                        if let Some(reason) = hope.in_words(&name_group(shard)) {
                             let lost = matches!(hope, Hope::Lost { .. });
                             down.insert(shard, Down { lost, reason: reason.into() });
                         }
@@ -379,7 +379,7 @@ impl Host {
             return Err(format!("node {node} answers, but was declared stopped: remove it from that list, or stop it"));
         }
         if let Some(group) = groups.iter().find(|g| self.leads(g.shard)) {
-            return Err(format!("{} has a leader: node {}", name(group.shard), self.config.node));
+            return Err(format!("{} has a leader: node {}", name_group(group.shard), self.config.node));
         }
         self.replicas.meta_command(MetaCommand::Recreate { groups, stopped }.encode().into(), &mut self.out);
         Ok(())
@@ -444,7 +444,7 @@ impl Host {
             begins.is_some() && begins != self.state.as_ref().and_then(|mine| mine.recreated(*s))
         };
         if let Some(led) = state.groups().filter(is_recreated).find(|s| self.leads(*s)) {
-            return Err(format!("{} has a leader: node {}", name(led), self.config.node));
+            return Err(format!("{} has a leader: node {}", name_group(led), self.config.node));
         }
         Ok(())
     }
@@ -597,14 +597,14 @@ impl Host {
                     Hope::Election => {}
                     ref hope @ Hope::Waiting { ref missing } => {
                         result.missing.extend(missing.iter().map(|(node, _)| *node));
-                        result.waiting.extend(hope.in_words(&name(shard)).map(|why| (shard, why)));
+                        result.waiting.extend(hope.in_words(&name_group(shard)).map(|why| (shard, why)));
                     }
                     ref hope @ Hope::Lost { best, .. } => {
                         // The proposer re-creates the meta group.
                         let recreation = census.recreation(shard, best);
                         let recreated_by =
                             if shard.is_meta() { Some(self.config.node) } else { recreation.map(|r| r.recreated_by) };
-                        let reason = hope.in_words(&name(shard)).unwrap_or_default();
+                        let reason = hope.in_words(&name_group(shard)).unwrap_or_default();
                         let keeps_data = shard.is_meta() || best.is_some();
                         result.lost.push(LostGroup { shard, reason, recreated_by, keeps_data });
                         meta_lost |= shard.is_meta();
@@ -776,8 +776,4 @@ impl Host {
             self.out.notes.push(Note::Joined { uuid, generation, bootstrapped: false, all_data_lost });
         }
     }
-}
-
-fn name(shard: ShardId) -> String {
-    if shard.is_meta() { "the meta group".to_owned() } else { format!("shard {shard}") }
 }

@@ -70,6 +70,7 @@ impl Host {
         node == self.config.node || is_recorded || self.stops.announced.contains_key(&node)
     }
 
+    /// Unlike [`Presence`], by which leaders change members, this also counts what the table does not have yet.
     fn stays(&self, state: &MetaState, member: &Member) -> bool {
         !self.leaves(state, member.node) && self.is_usable(member.node, member.incarnation)
     }
@@ -92,17 +93,17 @@ impl Host {
         self.replicas.iter().filter(|replica| self.needs_own_vote(state, replica)).map(Replica::shard).collect()
     }
 
-    /// Whether the group gains from waiting. `is_known`: no leader will give this node a vote any more.
-    fn is_worth_waiting(&self, state: &MetaState, replica: &Replica, is_known: bool) -> bool {
+    /// Whether the group gains from waiting. `all_know_stop`: no leader will give this node a vote any more.
+    fn is_worth_waiting(&self, state: &MetaState, replica: &Replica, all_know_stop: bool) -> bool {
         let (members, placed) = (replica.members(), state.replicas(replica.shard()));
         if replica.cannot_serve() || placed.iter().all(|member| self.leaves(state, member.node)) {
             return false;
         }
         // A node that has just returned should have the data before another copy goes.
         let voters = members.voters.iter().filter(|voter| self.stays(state, voter)).count();
-        let is_filling = |member: &Member| self.stays(state, member) && !members.is_voter(member.id);
-        let awaits_copy = voters <= placed.len() / 2 && !replica.has_no_state() && placed.iter().any(is_filling);
-        let may_get_vote = !members.is_voter(replica.id()) && (!is_known || replica.has_open_step());
+        let is_catching_up = |member: &Member| self.stays(state, member) && !members.is_voter(member.id);
+        let awaits_copy = voters <= placed.len() / 2 && !replica.has_no_state() && placed.iter().any(is_catching_up);
+        let may_get_vote = !members.is_voter(replica.id()) && (!all_know_stop || replica.has_open_step());
         self.needs_own_vote(state, replica) || awaits_copy || may_get_vote
     }
 
@@ -117,8 +118,8 @@ impl Host {
         }
         let mut live = self.peers.values().filter(|peer| peer.live_since.is_some());
         let is_announced = self.stops.recorded_in.is_some() || live.clone().next().is_none();
-        let is_known = live.all(|peer| self.stops.recorded_in.is_some_and(|epoch| peer.epoch >= epoch));
-        let waits = || self.replicas.iter().any(|replica| self.is_worth_waiting(state, replica, is_known));
+        let all_know_stop = live.all(|peer| self.stops.recorded_in.is_some_and(|epoch| peer.epoch >= epoch));
+        let waits = || self.replicas.iter().any(|replica| self.is_worth_waiting(state, replica, all_know_stop));
         if self.is_whole_stop(state) || is_announced && !leads && !waits() {
             self.stops.is_drained = true;
             self.out.notes.push(Note::Drained);

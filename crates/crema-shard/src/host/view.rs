@@ -157,7 +157,7 @@ impl Host {
             this: self.config.node,
             epoch: self.epoch(),
             not_ready: self.not_ready(),
-            is_behind: self.currency.is_behind(),
+            is_behind: self.freshness.is_behind(),
             is_only_relay: self.is_only_relay,
             relayed: self.peers.iter().filter_map(|(node, peer)| peer.relay.and(Some((*node, peer.process)))).collect(),
             ..RoutingView::default()
@@ -244,7 +244,7 @@ impl Host {
         if leaderless > 0 {
             return Some(format!("{leaderless} of {} groups have no known leader", state.groups().count()));
         }
-        self.currency.is_behind().then(|| "this node does not have the cluster's present table".into())
+        self.freshness.is_behind().then(|| "this node does not have the cluster's present table".into())
     }
 
     /// Whether this node has the wanted voter of a group, and no other member of it.

@@ -21,7 +21,7 @@ use std::time::Duration;
 const ASK_AGAIN: Duration = Duration::from_millis(200);
 /// A difference must be confirmed within this time, because the member may be replaced.
 const BELIEVED: Duration = Duration::from_secs(2);
-/// They contain the entry's time and its first request.
+/// Only the first bytes are hashed. They contain the entry's time and its first request.
 const HASHED_BYTES: usize = 256;
 
 #[derive(Default)]
@@ -33,7 +33,7 @@ pub(super) struct Forks {
 }
 
 impl Forks {
-    pub(super) fn separate(&self, member: ReplicaId) -> bool {
+    pub(super) fn differs_from(&self, member: ReplicaId) -> bool {
         self.others.contains_key(&member)
     }
 }
@@ -144,7 +144,7 @@ impl Replica {
         let placed = self.expected.wanted();
         let others = Vec::from_iter(placed.iter().filter_map(|m| Some((self.forks.others.get(&m.id)?.0, m.id))));
         let own_side = (placed.len() - others.len(), Some((self.term(), self.id)));
-        !self.members.has_quorum(|voter| !self.forks.separate(voter.id))
+        !self.members.has_quorum(|voter| !self.forks.differs_from(voter.id))
             || own_side < (others.len(), others.into_iter().max())
     }
 

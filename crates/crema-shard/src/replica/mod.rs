@@ -501,7 +501,7 @@ impl Replica {
         }
         match envelope.body {
             Body::History { from, term, step, .. } => self.take_history(from, term, step, now.mono, out),
-            _ if self.forks.separate(sender) => {}
+            _ if self.forks.differs_from(sender) => {}
             Body::Sleep { from, term, index, ok: false, .. } => self.asked_to_sleep(from, term, index, out),
             Body::Sleep { from, term, index, ok: true, .. } => self.sleeper_agreed(from, term, index),
             Body::Lease { from, term, step, .. } => {

@@ -136,9 +136,31 @@ fn a_restored_sole_voter_does_not_go_on_beside_the_others() {
         s.world.start(node);
         s.run(3_000);
         assert_eq!(s.reply_to(node, "set k restored"), "+OK", "no protocol can prevent this");
-        s.world.heal();
+        s.world.heal_cuts();
         s.run(8_000);
         assert_eq!(reporters(&s.world, |note| matches!(note, Note::Outvoted { .. })), [node], "seed {seed}");
         assert_eq!(s.reply_to(others[0], "get k"), "$6 others");
     }
+}
+
+#[test]
+fn a_node_that_cannot_get_the_present_table_neither_leads_nor_serves() {
+    let mut s = on_disk(Options { nodes: 5, shards: 5, ..Options::default() });
+    s.run(5_000);
+    let holders = s.world.holders(ShardId::META);
+    let leads = |w: &World, node| w.shards().into_iter().any(|shard| w.leader(shard) == Some(node));
+    let node = s.world.ids().into_iter().find(|node| !holders.contains(node) && leads(&s.world, *node)).unwrap();
+    let elsewhere = s.world.shards().into_iter().find(|shard| !s.world.holders(*shard).contains(&node)).unwrap();
+    let range = s.world.host(node).unwrap().view().shards.iter().find(|shard| shard.id == elsewhere).unwrap().range;
+    s.world.blocks.push(crema_shard::sim::Block {
+        to: Some(node),
+        kind: Some(crema_shard::message::KIND_CONTROL),
+        from: None,
+    });
+    s.world.reshape(holders[0], Change::Split(elsewhere, Slot(range.start.midpoint(range.end))));
+    let view = |w: &World| w.host(node).unwrap().view().clone();
+    s.wait(8_000, "it hands over", |w| view(w).is_behind && view(w).not_ready.is_some() && !leads(w, node));
+    assert!(!s.world.run_until(Duration::from_secs(5), |w| leads(w, node)), "it gets no leadership back");
+    s.world.blocks.clear();
+    s.wait(10_000, "it has the table", |w| !view(w).is_behind && leads(w, node));
 }

@@ -107,3 +107,17 @@ fn a_change_that_cannot_go_on_names_the_node_that_it_waits_for() {
     let change = changes.iter().find(|change| change.name == "The move of shard 0").expect("it is open");
     assert_eq!(change.waits_for, format!("an answer of node {silent}"));
 }
+
+#[test]
+fn a_merge_that_cannot_go_on_names_the_node_that_it_waits_for() {
+    let mut s = filled(Options::default());
+    let leader = s.world.leader(ShardId::META).unwrap();
+    let silent = s.others(leader)[0];
+    s.world.reshape(leader, MERGE);
+    s.wait(1_000, "the intent", |w| w.host(leader).unwrap().meta_state().unwrap().shape.merge.is_some());
+    s.world.kill(silent);
+    s.run(4_000);
+    let changes = s.world.host(leader).unwrap().status().open_changes;
+    let texts = Vec::from_iter(changes.iter().map(|change| format!("{}: {}", change.name, change.waits_for)));
+    assert_eq!(texts, [format!("The merge of shards 0 and 1: an answer of node {silent}")]);
+}

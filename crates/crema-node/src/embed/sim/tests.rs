@@ -403,3 +403,14 @@ fn shutdown_leaves_a_cluster_that_goes_on_or_says_that_it_does_not() {
         assert!(matches!(cluster.cache(1).shutdown().await, Err(CacheError::StillNeeded { .. })));
     });
 }
+
+#[test]
+fn two_of_three_programs_shut_down_at_the_same_moment() {
+    Simulation::new(1).run(|cluster| async move {
+        let [last, second, third] = [1, 2, 3].map(|node| cluster.cache(node));
+        last.put("k", "v").await.unwrap();
+        assert_eq!(tokio::join!(second.shutdown(), third.shutdown()), (Ok(()), Ok(())));
+        assert_eq!(value(&last, "k").await.as_deref(), Some("v"));
+        assert_eq!(last.put("k", "w").await, Ok(()));
+    });
+}

@@ -17,15 +17,21 @@ const ASK_AFTER: Duration = Duration::from_secs(1);
 const OUTDATED_AFTER: Duration = Duration::from_secs(3);
 
 #[derive(Default)]
-pub(super) struct Currency {
+pub(super) struct TableFreshness {
     /// Since the start.
     has_been_current: bool,
-    /// While the leader has a later table: our epoch, since when it stays, and when we ask next.
-    lag: Option<(Epoch, MonoTime, MonoTime)>,
+    lag: Option<Lag>,
     pub(super) is_outdated: bool,
 }
 
-impl Currency {
+/// The leader has a later table, and ours stays at this epoch.
+struct Lag {
+    epoch: Epoch,
+    since: MonoTime,
+    next_ask: MonoTime,
+}
+
+impl TableFreshness {
     /// See [`crate::RoutingView::is_behind`].
     pub(super) fn is_behind(&self) -> bool {
         !self.has_been_current || self.is_outdated
@@ -35,8 +41,8 @@ impl Currency {
 impl Host {
     /// Call this after each poll.
     pub(super) fn check_table(&mut self, now: MonoTime) {
-        if !self.currency.has_been_current && self.has_present_table(now) {
-            (self.currency.has_been_current, self.view_stale) = (true, true);
+        if !self.freshness.has_been_current && self.has_present_table(now) {
+            (self.freshness.has_been_current, self.view_stale) = (true, true);
         }
     }
 
@@ -63,16 +69,17 @@ impl Host {
         let (own, leader) = (self.epoch(), self.router.claim(ShardId::META).leader.filter(|_| self.state.is_some()));
         let ahead =
             leader.filter(|node| self.is_live(*node) && self.peers.get(node).is_some_and(|peer| peer.epoch > own));
-        self.currency.lag.take_if(|(epoch, ..)| *epoch != own || ahead.is_none());
+        self.freshness.lag.take_if(|lag| lag.epoch != own || ahead.is_none());
         let mut is_outdated = false;
         if let Some(leader) = ahead {
-            let (_, since, next_ask) = self.currency.lag.get_or_insert((own, now, now.after(ASK_AFTER)));
+            let Lag { since, next_ask, .. } =
+                self.freshness.lag.get_or_insert(Lag { epoch: own, since: now, next_ask: now.after(ASK_AFTER) });
             is_outdated = now.since(*since) >= OUTDATED_AFTER;
             if now >= *next_ask {
                 *next_ask = now.after(ASK_AFTER);
                 self.control(leader, &Control::Ask);
             }
         }
-        self.view_stale |= std::mem::replace(&mut self.currency.is_outdated, is_outdated) != is_outdated;
+        self.view_stale |= std::mem::replace(&mut self.freshness.is_outdated, is_outdated) != is_outdated;
     }
 }
