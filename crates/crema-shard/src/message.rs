@@ -198,7 +198,10 @@ pub enum HistoryStep {
     /// The same, and the sender wants that of the receiver.
     Ask(EntryId),
     /// The receiver's entry contradicts what the sender has committed.
-    Differs,
+    Differs {
+        /// Whether the voters that are not known to differ from the sender are a majority.
+        has_quorum: bool,
+    },
 }
 
 /// Identifies an entry, also if a lost vote has given a term two leaders.

@@ -66,7 +66,7 @@ pub(super) fn envelopes() -> Vec<(String, Envelope)> {
     for (name, step) in [
         ("History tell", HistoryStep::Tell(entry)),
         ("History ask", HistoryStep::Ask(EntryId { hash: None, ..entry })),
-        ("History differs", HistoryStep::Differs),
+        ("History differs", HistoryStep::Differs { has_quorum: true }),
     ] {
         all.push((text(name), envelope(Body::History { from: member(1).id, to: member(2).id, term: Term(300), step })));
     }
@@ -262,6 +262,8 @@ pub(super) fn controls() -> impl IntoIterator<Item = (&'static str, Control)> {
         Control::NodeReport { report: Bytes::from_static(b"report") },
         Control::BusyShards { shards: vec![ShardId(300)] },
         Control::LongWork { working: vec![ShardId(300)], waiting: vec![SHARD] },
+        Control::MayIGo {},
+        Control::Go {},
         Control::Reshape { 0: crema_shard::shape::Change::Aim(crema_shard::shape::Goal::Rules) },
         Control::Divided { 0: super::divided() },
         Control::United { 0: super::united() },

@@ -106,7 +106,12 @@ impl Census<'_> {
         let quorum = |r: &ReplicaReport| majority(&r.voters, r) && (r.outgoing.is_empty() || majority(&r.outgoing, r));
         // With a state, or with a snapshot from a replica whose log reaches the start of this one.
         let can_lead = |r: &ReplicaReport| r.has_state || logs().any(|(.., o)| o.has_state && o.last >= r.begins);
-        if logs().any(|(.., r)| r.votes && quorum(r) && can_lead(r)) {
+        // A learner never campaigns. It may not know of its promotion yet.
+        let campaigns = |r: &ReplicaReport| {
+            let names_it = |o: &ReplicaReport| o.voters.iter().chain(&o.outgoing).any(|voter| voter.id == r.id);
+            logs().any(|(.., o)| o.begins >= r.begins && names_it(o))
+        };
+        if logs().any(|(.., r)| r.votes && campaigns(r) && quorum(r) && can_lead(r)) {
             return Hope::Election;
         }
         // Leaving replicas may be the only ones with data.
@@ -157,9 +162,9 @@ impl Hope {
                 Some(format!("{what} has no majority without {nodes}: not answering, or failed"))
             }
             Hope::Lost { voters: 0, .. } => Some(format!("{what} lost every replica that had its data")),
-            Hope::Lost { lost, .. } if lost.is_empty() => {
-                Some(format!("{what} has its logs, but lost every checkpoint that they continue"))
-            }
+            Hope::Lost { lost, .. } if lost.is_empty() => Some(format!(
+                "{what} has its logs, but lost every checkpoint that they continue, or a disk went back in time"
+            )),
             Hope::Lost { lost, voters, .. } => {
                 let left = voters - lost.len();
                 Some(format!(

@@ -1,4 +1,4 @@
-//! Planned stops: what the leaders here know of them, and when this node may end. See "Planned stop" in
+//! Planned stops: what this node knows of them, and when it may end itself. See "Planned stop" in
 //! `docs/design/membership.md`.
 
 use super::Host;
@@ -6,9 +6,11 @@ use crate::attendance::{Attendance, Presence};
 use crate::cluster::table::{MetaState, NodeRecord};
 use crate::effect::Note;
 use crate::members::Member;
+use crate::message::Control;
 use crate::replica::Replica;
-use crema_core::{Epoch, NodeId, Process, ShardId};
-use std::collections::BTreeMap;
+use crema_core::version::DEMOTE_VERSION;
+use crema_core::{NodeId, Process, ShardId};
+use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Default)]
 pub(super) struct Stops {
@@ -16,8 +18,8 @@ pub(super) struct Stops {
     announced: BTreeMap<NodeId, Process>,
     /// The nodes whose stop is in the table, and the processes that they had when this node saw it.
     recorded: BTreeMap<NodeId, Option<Process>>,
-    /// Of the first table that has the stop of this node.
-    recorded_in: Option<Epoch>,
+    /// The nodes that have sent [`Control::Go`].
+    pub(super) let_go: BTreeSet<NodeId>,
     is_drained: bool,
 }
 
@@ -27,6 +29,7 @@ impl Host {
             Some(process) => self.stops.announced.insert(node, process),
             None => self.stops.announced.remove(&node),
         };
+        self.watch_stops();
     }
 
     /// The one that has spoken last. A new process is heard before this node has dialled it.
@@ -44,7 +47,7 @@ impl Host {
         let process = |node| self.stops.recorded.get(&node).copied().flatten().or_else(|| self.newest_process(node));
         self.stops.recorded = stopping.map(|node| (node, process(node))).collect();
         let presence = |(node, record): (&NodeId, &NodeRecord)| {
-            let presence = match (self.is_usable(*node, record.incarnation), record.draining) {
+            let presence = match (self.is_usable(*node, record.incarnation), self.leaves(state, *node)) {
                 (true, false) => Presence::Stays,
                 (true, true) => Presence::Stops,
                 (false, true) => Presence::Stopped,
@@ -52,7 +55,7 @@ impl Host {
             };
             ((*node, record.incarnation), presence)
         };
-        let attendance = match state.nodes.values().any(|record| record.draining && record.approved) {
+        let attendance = match state.nodes.iter().any(|(node, record)| record.approved && self.leaves(state, *node)) {
             true => state.nodes.iter().map(presence).collect(),
             false => Attendance::default(),
         };
@@ -61,16 +64,18 @@ impl Host {
 
     /// Whether the node has stopped or is about to, as planned. One that has started again does not count.
     fn leaves(&self, state: &MetaState, node: NodeId) -> bool {
+        if node == self.config.node {
+            return self.draining;
+        }
         let has_returned = |record: &NodeRecord| {
             let stopped = self.stops.recorded.get(&node).copied().flatten();
             self.newest_process(node)
                 .is_some_and(|p| p.incarnation != record.incarnation || Some(p) != stopped && self.is_live(node))
         };
-        let is_recorded = state.nodes.get(&node).is_some_and(|record| record.draining && !has_returned(record));
-        node == self.config.node || is_recorded || self.stops.announced.contains_key(&node)
+        self.stops.announced.contains_key(&node)
+            || state.nodes.get(&node).is_some_and(|record| record.draining && !has_returned(record))
     }
 
-    /// Unlike [`Presence`], by which leaders change members, this also counts what the table does not have yet.
     fn stays(&self, state: &MetaState, member: &Member) -> bool {
         !self.leaves(state, member.node) && self.is_usable(member.node, member.incarnation)
     }
@@ -80,49 +85,72 @@ impl Host {
         concerned.all(|(node, _)| self.leaves(state, *node))
     }
 
-    fn needs_own_vote(&self, state: &MetaState, replica: &Replica) -> bool {
+    /// Whether the group has no majority after the planned stops, and `node` is one of its voters.
+    fn needs_vote(&self, state: &MetaState, replica: &Replica, node: NodeId) -> bool {
         let members = replica.members();
-        members.is_voter(replica.id())
+        members.voting().any(|voter| voter.node == node)
             && !replica.cannot_serve()
-            && !members.has_quorum(|voter| self.stays(state, voter))
+            && !members.has_quorum(|voter| voter.node != node && self.stays(state, voter))
     }
 
     /// The groups that have no majority without this node. There are none if the whole cluster stops.
     pub fn shards_at_risk(&self) -> Vec<ShardId> {
         let Some(state) = self.state.as_deref().filter(|state| !self.is_whole_stop(state)) else { return Vec::new() };
-        self.replicas.iter().filter(|replica| self.needs_own_vote(state, replica)).map(Replica::shard).collect()
+        let at_risk = self.replicas.iter().filter(|replica| self.needs_vote(state, replica, self.config.node));
+        at_risk.map(Replica::shard).collect()
     }
 
-    /// Whether the group gains from waiting. `all_know_stop`: no leader will give this node a vote any more.
-    fn is_worth_waiting(&self, state: &MetaState, replica: &Replica, all_know_stop: bool) -> bool {
+    /// The replicas here whose groups have a node that does not stop. For the others, no waiting helps.
+    fn lasting_replicas(&self, state: &MetaState) -> impl Iterator<Item = &Replica> {
+        self.replicas.iter().filter(move |replica| {
+            // The table learns of a child after its birth.
+            let mut members = state.replicas(replica.shard()).iter().chain(replica.members().all());
+            let has_ended = state.end_of(replica.shard()).is_some();
+            !replica.cannot_serve() && !has_ended && members.any(|member| !self.leaves(state, member.node))
+        })
+    }
+
+    /// A node that has just returned should have the data before another copy goes.
+    fn awaits_copy(&self, state: &MetaState, replica: &Replica) -> bool {
         let (members, placed) = (replica.members(), state.replicas(replica.shard()));
-        if replica.cannot_serve() || placed.iter().all(|member| self.leaves(state, member.node)) {
-            return false;
-        }
-        // A node that has just returned should have the data before another copy goes.
         let voters = members.voters.iter().filter(|voter| self.stays(state, voter)).count();
         let is_catching_up = |member: &Member| self.stays(state, member) && !members.is_voter(member.id);
-        let awaits_copy = voters <= placed.len() / 2 && !replica.has_no_state() && placed.iter().any(is_catching_up);
-        let may_get_vote = !members.is_voter(replica.id()) && (!all_know_stop || replica.has_open_step());
-        self.needs_own_vote(state, replica) || awaits_copy || may_get_vote
+        voters <= placed.len() / 2 && !replica.has_no_state() && placed.iter().any(is_catching_up)
     }
 
-    /// Call this with each tick of a node that drains. `leads`: it has leaderships that others could take.
-    pub(super) fn end_drain(&mut self, state: &MetaState, leads: bool) {
-        if self.stops.is_drained {
-            return;
+    /// From now on, no replica here promotes the sender. The answer waits for the steps that are under way.
+    pub(super) fn answer_may_i_go(&mut self, state: &MetaState, from: NodeId) {
+        self.hear_stop(from, true);
+        let is_needed = |replica: &Replica| {
+            let is_member = replica.members().all().any(|member| member.node == from);
+            is_member && (replica.has_open_step() || self.needs_vote(state, replica, from))
+        };
+        if !self.lasting_replicas(state).any(is_needed) {
+            self.control(from, &Control::Go);
         }
-        let own = state.nodes.get(&self.config.node);
-        if own.is_none_or(|record| record.draining || record.incarnation != self.config.incarnation) {
-            self.stops.recorded_in.get_or_insert(state.epoch);
-        }
-        let mut live = self.peers.values().filter(|peer| peer.live_since.is_some());
-        let is_announced = self.stops.recorded_in.is_some() || live.clone().next().is_none();
-        let all_know_stop = live.all(|peer| self.stops.recorded_in.is_some_and(|epoch| peer.epoch >= epoch));
-        let waits = || self.replicas.iter().any(|replica| self.is_worth_waiting(state, replica, all_know_stop));
-        if self.is_whole_stop(state) || is_announced && !leads && !waits() {
+    }
+
+    /// Call this with each tick of a node that drains. `has_leaders`: it has leaderships that others could take.
+    pub(super) fn end_drain(&mut self, state: &MetaState, has_leaders: bool) {
+        if !self.stops.is_drained && (self.is_whole_stop(state) || !has_leaders && self.may_go(state)) {
             self.stops.is_drained = true;
             self.out.notes.push(Note::Drained);
         }
+    }
+
+    fn may_go(&mut self, state: &MetaState) -> bool {
+        let mut live = Vec::from_iter(self.peers.keys().copied().filter(|node| self.is_live(*node)));
+        let own = state.nodes.get(&self.config.node);
+        let is_recorded = own.is_none_or(|record| record.draining || record.incarnation != self.config.incarnation);
+        let is_needed = |r: &Replica| self.needs_vote(state, r, self.config.node) || self.awaits_copy(state, r);
+        if !is_recorded && !live.is_empty() || self.lasting_replicas(state).any(is_needed) {
+            return false;
+        }
+        // A leader may have given a vote to a learner that does not know it yet.
+        let has_learner = self.lasting_replicas(state).any(|replica| !replica.members().is_voter(replica.id()));
+        let asks = has_learner && state.cluster_version >= DEMOTE_VERSION;
+        live.retain(|node| asks && !self.stops.let_go.contains(node));
+        live.iter().for_each(|node| self.control(*node, &Control::MayIGo));
+        live.is_empty()
     }
 }

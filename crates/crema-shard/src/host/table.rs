@@ -78,6 +78,8 @@ impl Host {
                 self.hear_stop(from, draining);
                 self.set_draining(from, incarnation, draining);
             }
+            Control::MayIGo => self.answer_may_i_go(&state, from),
+            Control::Go => _ = self.stops.let_go.insert(from),
             Control::Finalize { version } => self.finalize(version, false),
             Control::Edit { revision, edits } => self.propose_edits(revision, edits),
             Control::Reshape(change) => self.ask_for_change(change, false, now),

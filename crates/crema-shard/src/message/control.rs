@@ -296,6 +296,10 @@ pub enum Control {
     BacksUp(bool),
     /// Needs cluster version 15.
     Interest(InterestStep),
+    /// The sender stops, and has learners. Needs cluster version 16, like the next one.
+    MayIGo,
+    /// No group of the sender needs a vote of the receiver, or will give it one.
+    Go,
 }
 
 /// Limit of [`InterestStep::List`].

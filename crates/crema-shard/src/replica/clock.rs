@@ -16,6 +16,9 @@ use crema_core::mutant::{Mutant, planted};
 use crema_core::{LogClock, LogTime, Now};
 use std::time::Duration;
 
+/// With a larger difference, a merge shifts the times of the right shard instead of waiting.
+const MAX_TIME_TO_WAIT: Duration = Duration::from_secs(1);
+
 /// A replica's clock for log time.
 #[derive(Clone, Copy, Debug)]
 pub struct GroupClock {
@@ -55,6 +58,16 @@ impl GroupClock {
     pub(super) fn wait_for(&mut self, other: LogClock, most: Duration, now: Now) {
         self.floor = self.estimate(now);
         self.clock = self.clock.less(self.clock.lead_over(other).min(most));
+    }
+
+    /// What makes the times of `other` ours, rounded up so that no lifetime ends early. 0 if a merge can wait for the
+    /// difference instead, or if a clock does not know its time.
+    pub(crate) fn shift_of(&self, other: &GroupClock) -> i64 {
+        let (ahead, behind) = (self.clock.lead_over(other.clock), other.clock.lead_over(self.clock));
+        if ahead.max(behind) <= MAX_TIME_TO_WAIT || self.is_away() || other.is_away() {
+            return 0;
+        }
+        ahead.as_nanos().div_ceil(1_000_000) as i64 - behind.as_millis() as i64
     }
 
     /// Whether it runs, and has reached this time.

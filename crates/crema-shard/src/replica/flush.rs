@@ -199,7 +199,7 @@ impl Replica {
     }
 
     fn send(&mut self, mut m: Message, now: Now, out: &mut Effects) {
-        let Some(voter) = self.member(m.to) else { return };
+        let Some(voter) = self.member(m.to).filter(|_| !self.retired) else { return };
         self.tell_before_request(&m, out);
         if self.grants.has_holders() {
             if m.msg_type == MessageType::MsgTimeoutNow && !planted(Mutant::TransferUnderGrant) {

@@ -26,10 +26,17 @@ const HASHED_BYTES: usize = 256;
 
 #[derive(Default)]
 pub(super) struct Forks {
-    /// The members that differ, with their terms, and when that was last confirmed.
-    others: BTreeMap<ReplicaId, (Term, MonoTime)>,
+    others: BTreeMap<ReplicaId, Other>,
     next_ask: MonoTime,
     is_outvoted: bool,
+}
+
+/// A member that differs.
+#[derive(Default)]
+struct Other {
+    confirmed: MonoTime,
+    /// Its term, if it has said that its side has a quorum.
+    goes_on_in: Option<Term>,
 }
 
 impl Forks {
@@ -99,12 +106,17 @@ impl Replica {
         now: MonoTime,
         out: &mut Effects,
     ) {
-        let (HistoryStep::Tell(theirs) | HistoryStep::Ask(theirs)) = step else {
-            return self.note_fork(from, term, now, out);
+        let theirs = match step {
+            HistoryStep::Tell(theirs) | HistoryStep::Ask(theirs) => theirs,
+            HistoryStep::Differs { has_quorum } => {
+                self.note_fork(from, now, out).goes_on_in = has_quorum.then_some(term);
+                return self.judge_fork(out);
+            }
         };
-        if self.contradicts(theirs) {
-            self.send_history(from, |_| HistoryStep::Differs, out);
-            return self.note_fork(from, term, now, out);
+        if self.forks.differs_from(from) || self.contradicts(theirs) {
+            self.note_fork(from, now, out);
+            self.send_history(from, |_| HistoryStep::Differs { has_quorum: self.side_has_quorum() }, out);
+            return self.judge_fork(out);
         }
         if matches!(step, HistoryStep::Ask(_)) {
             self.send_history(from, HistoryStep::Tell, out);
@@ -128,28 +140,33 @@ impl Replica {
         }
     }
 
-    fn note_fork(&mut self, member: ReplicaId, term: Term, now: MonoTime, out: &mut Effects) {
+    fn note_fork(&mut self, member: ReplicaId, now: MonoTime, out: &mut Effects) -> &mut Other {
         self.wake();
-        if self.forks.others.insert(member, (term, now)).is_none() {
+        if !self.forks.differs_from(member) {
             out.notes.extend(self.node_of(member.0).map(|node| Note::Fork { shard: self.shard, node }));
         }
-        if !self.forks.is_outvoted && self.is_outvoted() {
-            self.forks.is_outvoted = true;
+        let other = self.forks.others.entry(member).or_default();
+        other.confirmed = now;
+        other
+    }
+
+    fn side_has_quorum(&self) -> bool {
+        self.members.has_quorum(|voter| !self.forks.differs_from(voter.id))
+    }
+
+    /// After planned stops, each side can have a quorum of its own voters. Then the placed replicas count, and last the term.
+    fn judge_fork(&mut self, out: &mut Effects) {
+        let placed = || self.expected.wanted().iter().map(|member| member.id);
+        let rivals = || placed().filter_map(|id| Some((self.forks.others.get(&id)?.goes_on_in?, id)));
+        let own_side = (placed().filter(|id| !self.forks.differs_from(*id)).count(), Some((self.term(), self.id)));
+        let is_outvoted = !self.side_has_quorum() || own_side < (rivals().count(), rivals().max());
+        if is_outvoted && !std::mem::replace(&mut self.forks.is_outvoted, true) {
             out.notes.push(Note::Outvoted { shard: self.shard });
         }
     }
 
-    /// After planned stops, each side can have a quorum of its own voters. So the placed replicas count, too, and then the term.
-    fn is_outvoted(&self) -> bool {
-        let placed = self.expected.wanted();
-        let others = Vec::from_iter(placed.iter().filter_map(|m| Some((self.forks.others.get(&m.id)?.0, m.id))));
-        let own_side = (placed.len() - others.len(), Some((self.term(), self.id)));
-        !self.members.has_quorum(|voter| !self.forks.differs_from(voter.id))
-            || own_side < (others.len(), others.into_iter().max())
-    }
-
     pub(super) fn tick_forks(&mut self, now: MonoTime, out: &mut Effects) {
-        self.forks.others.retain(|_, (_, at)| now.since(*at) < BELIEVED);
+        self.forks.others.retain(|_, other| now.since(other.confirmed) < BELIEVED);
         if !self.forks.others.is_empty() && now >= self.forks.next_ask {
             self.forks.next_ask = now.after(ASK_AGAIN);
             for member in self.members.all().filter(|member| member.id != self.id) {

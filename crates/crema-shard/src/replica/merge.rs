@@ -19,8 +19,6 @@ use std::time::Duration;
 
 /// Both shards pause for the rest of the difference between their times.
 const MAX_TIME_APART: Duration = Duration::from_millis(1);
-/// With a larger difference, the merge shifts the times of the right shard instead of waiting.
-const MAX_TIME_TO_WAIT: Duration = Duration::from_secs(1);
 
 /// The answer of a right replica to a committed merge.
 pub(crate) enum Handover {
@@ -49,15 +47,10 @@ impl Replica {
         }
     }
 
-    /// What the merge adds to the times of `right`. It is rounded up, so that no lifetime ends early.
+    /// What the merge adds to the times of `right`.
     pub(crate) fn shift_of(&self, right: &Replica) -> i64 {
-        let (own, other) = (self.clock.running(), right.clock.running());
-        let (ahead, behind) = (own.lead_over(other), other.lead_over(own));
         let may_shift = self.versions.finalised.at_least(SHIFT_VERSION) && !planted(Mutant::MergeWaitsForTime);
-        if ahead.max(behind) <= MAX_TIME_TO_WAIT || !may_shift || planted(Mutant::MergeJumpsTime) {
-            return 0;
-        }
-        ahead.as_nanos().div_ceil(1_000_000) as i64 - behind.as_millis() as i64
+        if may_shift && !planted(Mutant::MergeJumpsTime) { self.clock.shift_of(&right.clock) } else { 0 }
     }
 
     /// How far their times are apart, unless the merge shifts them.

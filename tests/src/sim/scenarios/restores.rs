@@ -2,7 +2,7 @@
 
 use super::merge_mutants::finds;
 use super::merges::has_shards;
-use super::recovery::all_ready;
+use super::recovery::{all_ready, says_lost};
 use super::*;
 use crate::sim::scripts::run_job;
 use crema_core::Slot;
@@ -163,4 +163,21 @@ fn a_node_that_cannot_get_the_present_table_neither_leads_nor_serves() {
     assert!(!s.world.run_until(Duration::from_secs(5), |w| leads(w, node)), "it gets no leadership back");
     s.world.blocks.clear();
     s.wait(10_000, "it has the table", |w| !view(w).is_behind && leads(w, node));
+}
+
+#[test]
+fn learners_report_that_their_only_voter_went_back_in_time() {
+    let mut s = on_disk(Options { shards: 1, ..Options::default() });
+    let (copy, all) = (s.world.copy_disk(NodeId(3)), s.world.ids());
+    assert_eq!(s.reply_to(NodeId(1), "set k v"), "+OK");
+    for node in &all {
+        s.world.stop(*node);
+        s.wait(10_000, "the stop", |w| w.host(*node).is_none());
+    }
+    s.world.restore_disk(&copy);
+    all.iter().for_each(|node| s.world.start(*node));
+    s.wait(20_000, "the report", |w| says_lost(w, NodeId(1), SHARD));
+    s.world.recover(NodeId(1), true, &[]);
+    s.wait(20_000, "the recovery", all_ready);
+    assert_eq!(s.reply_to(NodeId(3), "get k"), "$1 v");
 }

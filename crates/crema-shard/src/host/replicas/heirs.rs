@@ -84,7 +84,7 @@ impl Replicas {
         let (mut data, clock) = old.take_legacy(out, |data, merge, out| {
             if state.end_of(merge.right).is_some() {
                 added.push(merge.right);
-                self.add_legacy(state, data, (merge.right, merge.shift_ms), out);
+                self.add_legacy(state, data, merge.right, |_| merge.shift_ms, out);
                 data.widen(merge.range.end);
             }
         })?;
@@ -97,7 +97,7 @@ impl Replicas {
             for (_, right) in
                 absorbed.into_iter().filter(|(end, right)| end.merge.index > applied && !added.contains(right))
             {
-                self.add_legacy(state, &mut data, (right, 0), out);
+                self.add_legacy(state, &mut data, right, |other| clock.shift_of(other), out);
             }
             data.widen(placed.range.end);
         }
@@ -108,12 +108,13 @@ impl Replicas {
         &mut self,
         state: &MetaState,
         data: &mut StateMachine,
-        (shard, shift_ms): (ShardId, i64),
+        shard: ShardId,
+        shift_ms: impl FnOnce(&GroupClock) -> i64,
         out: &mut Effects,
     ) {
         let Some(mut right) = self.take(shard) else { return };
-        if let Some((mut legacy, _)) = self.legacy_of(state, &mut right, out) {
-            legacy.shift_times(shift_ms);
+        if let Some((mut legacy, clock)) = self.legacy_of(state, &mut right, out) {
+            legacy.shift_times(shift_ms(&clock));
             data.take_over(legacy, shard);
         }
         // Its files stay until the new group has a checkpoint.
