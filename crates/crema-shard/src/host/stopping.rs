@@ -9,7 +9,7 @@ use crate::members::Member;
 use crate::message::Control;
 use crate::replica::Replica;
 use crema_core::version::DEMOTE_VERSION;
-use crema_core::{NodeId, Process, ShardId};
+use crema_core::{Incarnation, NodeId, Process, ShardId};
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Default)]
@@ -37,6 +37,11 @@ impl Host {
         self.heard.get(&node)?.iter().max_by_key(|heard| heard.at).map(|heard| heard.process)
     }
 
+    /// The connection to a process can seem alive while its successor speaks already.
+    fn runs(&self, node: NodeId, incarnation: Incarnation) -> bool {
+        self.is_usable(node, incarnation) && self.newest_process(node).is_none_or(|p| p.incarnation == incarnation)
+    }
+
     /// Call this with each tick, and for each new table.
     pub(super) fn watch_stops(&mut self) {
         let Some(state) = &self.state else { return };
@@ -47,7 +52,7 @@ impl Host {
         let process = |node| self.stops.recorded.get(&node).copied().flatten().or_else(|| self.newest_process(node));
         self.stops.recorded = stopping.map(|node| (node, process(node))).collect();
         let presence = |(node, record): (&NodeId, &NodeRecord)| {
-            let presence = match (self.is_usable(*node, record.incarnation), self.leaves(state, *node)) {
+            let presence = match (self.runs(*node, record.incarnation), self.leaves(state, *node)) {
                 (true, false) => Presence::Stays,
                 (true, true) => Presence::Stops,
                 (false, true) => Presence::Stopped,
@@ -55,7 +60,9 @@ impl Host {
             };
             ((*node, record.incarnation), presence)
         };
-        let attendance = match state.nodes.iter().any(|(node, record)| record.approved && self.leaves(state, *node)) {
+        let stops =
+            |(node, record): (&NodeId, &NodeRecord)| record.approved && (record.draining || self.leaves(state, *node));
+        let attendance = match state.nodes.iter().any(stops) {
             true => state.nodes.iter().map(presence).collect(),
             false => Attendance::default(),
         };
@@ -77,7 +84,7 @@ impl Host {
     }
 
     fn stays(&self, state: &MetaState, member: &Member) -> bool {
-        !self.leaves(state, member.node) && self.is_usable(member.node, member.incarnation)
+        !self.leaves(state, member.node) && self.runs(member.node, member.incarnation)
     }
 
     fn is_whole_stop(&self, state: &MetaState) -> bool {

@@ -131,6 +131,19 @@ impl Replica {
         }
     }
 
+    /// This replica has committed entries as the only voter, and the group's real leader counts on others.
+    pub(super) fn has_led_alone(&mut self, leader: ReplicaId, now: MonoTime, out: &mut Effects) {
+        self.note_fork(leader, now, out);
+        self.send_history(leader, |_| HistoryStep::Differs { has_quorum: false }, out);
+        self.give_up(out);
+    }
+
+    fn give_up(&mut self, out: &mut Effects) {
+        if !std::mem::replace(&mut self.forks.is_outvoted, true) {
+            out.notes.push(Note::Outvoted { shard: self.shard });
+        }
+    }
+
     /// Whether our committed entries exclude that this one is committed, too.
     fn contradicts(&self, theirs: EntryId) -> bool {
         let Some(last) = self.entry_id(self.committed().0) else { return false };
@@ -151,7 +164,7 @@ impl Replica {
     }
 
     fn side_has_quorum(&self) -> bool {
-        self.members.has_quorum(|voter| !self.forks.differs_from(voter.id))
+        !self.forks.is_outvoted && self.members.has_quorum(|voter| !self.forks.differs_from(voter.id))
     }
 
     /// After planned stops, each side can have a quorum of its own voters. Then the placed replicas count, and last the term.
@@ -159,9 +172,8 @@ impl Replica {
         let placed = || self.expected.wanted().iter().map(|member| member.id);
         let rivals = || placed().filter_map(|id| Some((self.forks.others.get(&id)?.goes_on_in?, id)));
         let own_side = (placed().filter(|id| !self.forks.differs_from(*id)).count(), Some((self.term(), self.id)));
-        let is_outvoted = !self.side_has_quorum() || own_side < (rivals().count(), rivals().max());
-        if is_outvoted && !std::mem::replace(&mut self.forks.is_outvoted, true) {
-            out.notes.push(Note::Outvoted { shard: self.shard });
+        if !self.side_has_quorum() || own_side < (rivals().count(), rivals().max()) {
+            self.give_up(out);
         }
     }
 

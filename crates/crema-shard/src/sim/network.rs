@@ -2,7 +2,7 @@
 
 use super::options::Block;
 use super::{BREAK_AFTER, Event, Input, Link, MS, S, World};
-use crate::message::{Envelope, KIND_LOG, KIND_RAFT, KIND_RELAYED, encode_envelope};
+use crate::message::{Envelope, KIND_RAFT, KIND_RELAYED, encode_envelope};
 use crate::{Channel, Input as HostInput, LeaderHint};
 use bytes::Bytes;
 use crema_core::NodeId;
@@ -17,12 +17,8 @@ impl World {
     }
 
     pub(super) fn send(&mut self, from: NodeId, to: NodeId, number: u64, channel: Channel, frame: Bytes) {
-        let fits = |b: &Block| {
-            b.from.is_none_or(|n| n == from)
-                && b.to.is_none_or(|n| n == to)
-                && b.kind
-                    .is_none_or(|k| frame.first().is_some_and(|kind| k == *kind || k == KIND_RAFT && *kind == KIND_LOG))
-        };
+        let fits =
+            |b: &Block| b.from.is_none_or(|n| n == from) && b.to.is_none_or(|n| n == to) && b.has_kind_of(&frame);
         let c = &self.conditions;
         let vanishes = !self.options.relays && frame.first() == Some(&KIND_RELAYED)
             || self.is_cut(from, to)

@@ -1,6 +1,7 @@
 //! The configuration of a cluster, and the conditions of its network and disks.
 
 use super::{MS, US};
+use crate::message::{Control, KIND_CONTROL, KIND_LOG, KIND_RAFT, decode_control};
 use crate::{AutoVoters, MemoryOptions};
 use crema_core::NodeId;
 use std::collections::BTreeMap;
@@ -169,4 +170,20 @@ pub struct Block {
     pub to: Option<NodeId>,
     /// `KIND_RAFT` matches all Raft messages.
     pub kind: Option<u8>,
+}
+
+impl Block {
+    /// As a kind: the control messages that contain the cluster's table.
+    pub const TABLES: u8 = u8::MAX;
+
+    pub(super) fn has_kind_of(&self, frame: &[u8]) -> bool {
+        match (self.kind, frame) {
+            (None, _) => true,
+            (Some(Block::TABLES), [KIND_CONTROL, rest @ ..]) => {
+                matches!(decode_control(rest), Ok(Control::Placement { .. } | Control::Answer { .. }))
+            }
+            (Some(KIND_RAFT), [KIND_LOG, ..]) => true,
+            (Some(kind), _) => frame.first() == Some(&kind),
+        }
+    }
 }

@@ -9,6 +9,7 @@ use crema_core::Slot;
 use crema_core::mutant::Mutant;
 use crema_shard::Note;
 use crema_shard::shape::Change;
+use crema_shard::sim::Block;
 
 /// Without the invariants of Raft, which a restore breaks.
 pub(super) fn on_disk(options: Options) -> Scenario {
@@ -145,18 +146,15 @@ fn a_restored_sole_voter_does_not_go_on_beside_the_others() {
 
 #[test]
 fn a_node_that_cannot_get_the_present_table_neither_leads_nor_serves() {
-    let mut s = on_disk(Options { nodes: 5, shards: 5, ..Options::default() });
+    // The meta group has five replicas.
+    let mut s = on_disk(Options { nodes: 6, shards: 6, ..Options::default() });
     s.run(5_000);
     let holders = s.world.holders(ShardId::META);
     let leads = |w: &World, node| w.shards().into_iter().any(|shard| w.leader(shard) == Some(node));
     let node = s.world.ids().into_iter().find(|node| !holders.contains(node) && leads(&s.world, *node)).unwrap();
     let elsewhere = s.world.shards().into_iter().find(|shard| !s.world.holders(*shard).contains(&node)).unwrap();
     let range = s.world.host(node).unwrap().view().shards.iter().find(|shard| shard.id == elsewhere).unwrap().range;
-    s.world.blocks.push(crema_shard::sim::Block {
-        to: Some(node),
-        kind: Some(crema_shard::message::KIND_CONTROL),
-        from: None,
-    });
+    s.world.blocks.push(Block { to: Some(node), kind: Some(Block::TABLES), from: None });
     s.world.reshape(holders[0], Change::Split(elsewhere, Slot(range.start.midpoint(range.end))));
     let view = |w: &World| w.host(node).unwrap().view().clone();
     s.wait(8_000, "it hands over", |w| view(w).is_behind && view(w).not_ready.is_some() && !leads(w, node));
@@ -170,9 +168,9 @@ fn learners_report_that_their_only_voter_went_back_in_time() {
     let mut s = on_disk(Options { shards: 1, ..Options::default() });
     let (copy, all) = (s.world.copy_disk(NodeId(3)), s.world.ids());
     assert_eq!(s.reply_to(NodeId(1), "set k v"), "+OK");
-    for node in &all {
-        s.world.stop(*node);
-        s.wait(10_000, "the stop", |w| w.host(*node).is_none());
+    for nodes in all.chunks(2) {
+        nodes.iter().for_each(|node| s.world.stop(*node));
+        s.wait(10_000, "the stop", |w| nodes.iter().all(|node| w.host(*node).is_none()));
     }
     s.world.restore_disk(&copy);
     all.iter().for_each(|node| s.world.start(*node));
