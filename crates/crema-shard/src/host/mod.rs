@@ -320,6 +320,7 @@ impl Host {
                     self.replicas.with(shard, &mut self.out, |replica, out| replica.release_lease_for_good(now, out));
                 }
                 // Before `Drained`, which comes at once if the others stop, too.
+                self.control_to_all(&crate::message::Control::SetDraining { draining: true });
                 self.ask(now);
             }
             Input::TransferLeader { shard, to } => self.transfer_leader(shard, to),

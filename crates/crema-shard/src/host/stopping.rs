@@ -39,7 +39,8 @@ impl Host {
 
     /// The connection to a process can seem alive while its successor speaks already.
     fn runs(&self, node: NodeId, incarnation: Incarnation) -> bool {
-        self.is_usable(node, incarnation) && self.newest_process(node).is_none_or(|p| p.incarnation == incarnation)
+        let is_dialled = |newest| self.peers.get(&node).is_some_and(|peer| peer.process == newest);
+        self.is_usable(node, incarnation) && self.newest_process(node).is_none_or(is_dialled)
     }
 
     /// Call this with each tick, and for each new table.
@@ -76,8 +77,7 @@ impl Host {
         }
         let has_returned = |record: &NodeRecord| {
             let stopped = self.stops.recorded.get(&node).copied().flatten();
-            self.newest_process(node)
-                .is_some_and(|p| p.incarnation != record.incarnation || Some(p) != stopped && self.is_live(node))
+            self.newest_process(node).is_some_and(|p| p.incarnation != record.incarnation || Some(p) != stopped)
         };
         self.stops.announced.contains_key(&node)
             || state.nodes.get(&node).is_some_and(|record| record.draining && !has_returned(record))

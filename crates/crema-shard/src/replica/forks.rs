@@ -131,11 +131,14 @@ impl Replica {
         }
     }
 
-    /// This replica has committed entries as the only voter, and the group's real leader counts on others.
-    pub(super) fn has_led_alone(&mut self, leader: ReplicaId, now: MonoTime, out: &mut Effects) {
-        self.note_fork(leader, now, out);
-        self.send_history(leader, |_| HistoryStep::Differs { has_quorum: false }, out);
-        self.give_up(out);
+    /// Call this on a disk that went back in time. The only voter of a group may have committed entries alone since.
+    pub(super) fn give_up_if_only_voter(&mut self, out: &mut Effects) {
+        if self.members.has_quorum(|voter| voter.id == self.id) && !self.members.learners.is_empty() {
+            for learner in &self.members.learners {
+                self.send_history(learner.id, |_| HistoryStep::Differs { has_quorum: false }, out);
+            }
+            self.give_up(out);
+        }
     }
 
     fn give_up(&mut self, out: &mut Effects) {

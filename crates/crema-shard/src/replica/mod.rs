@@ -511,9 +511,6 @@ impl Replica {
                 let last = self.raw.raft.raft_log.last_index();
                 if m.msg_type == MessageType::MsgHeartbeat && m.term >= self.raw.raft.term && m.commit > last {
                     // Acknowledged entries are lost here. raft-rs would panic, and this replica must not vote.
-                    if self.leads() && self.members.has_quorum(|voter| voter.id == self.id) {
-                        return self.has_led_alone(sender, now.mono, out);
-                    }
                     return self.has_lost_entries(m.commit - last, now, out);
                 }
                 self.tell_before_answer(&m, out);

@@ -80,6 +80,7 @@ impl Replica {
         if self.cannot_serve() {
             return;
         }
+        self.give_up_if_only_voter(out);
         self.wake();
         self.raw.raft.become_follower(self.raw.raft.term, 0);
         self.fix_election_timeout();
