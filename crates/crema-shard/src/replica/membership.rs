@@ -54,8 +54,14 @@ impl Replica {
     }
 
     pub(crate) fn set_attendance(&mut self, attendance: &Attendance) {
-        self.expected.attendance = attendance.clone();
-        if self.asleep() && self.wants_change() {
+        let before = std::mem::replace(&mut self.expected.attendance, attendance.clone());
+        let mut has_returned = false;
+        for learner in self.members.learners.iter().filter(|learner| before.of(learner) != Presence::Stays) {
+            // Only an answer of the new process counts for its promotion.
+            self.raw.raft.mut_prs().get_mut(learner.id.0).into_iter().for_each(|p| p.recent_active = false);
+            has_returned |= attendance.of(learner) == Presence::Stays;
+        }
+        if self.asleep() && (self.wants_change() || has_returned && self.leads()) {
             self.wake();
         }
     }

@@ -104,12 +104,12 @@ fn stopped_nodes_can_be_removed() {
 
 #[test]
 fn a_node_that_stops_again_while_it_regains_its_votes_leaves_a_cluster_that_goes_on() {
-    for seed in 1..=16 {
+    for seed in crate::seeds::seeds(1..17) {
         let mut s = cluster(seed, 2, seed % 2 == 0);
         assert!(stop(&mut s, &[NodeId(2)]));
         s.world.start(NodeId(2));
         s.wait(5_000, "it has joined", |w| w.host(NodeId(2)).unwrap().meta_state().is_some());
-        s.run(seed * seed * 3);
+        s.run(seed * seed * 3 % 1_500);
         assert!(stop(&mut s, &[NodeId(2)]), "seed {seed}");
         s.run(2_000);
         assert_eq!(s.reply_to(NodeId(1), "incr a; incr b"), "*2 :2 :3", "seed {seed}");
