@@ -2,9 +2,10 @@
 
 use super::import::{assert_same_data, ends, fill, import, run_all, spawn, start_redis, wait_until};
 use super::{REPLY, client, dialogue, expect, noise, shown, until_reply_has};
-use crema_tests::process::ports::Use;
+use crema_tests::process::ports::{self, Use};
 use crema_tests::process::resp::Client;
-use crema_tests::process::{Cluster, Keeps, Process, Scratch, http, turn};
+use crema_tests::process::{Cluster, Keeps, Process, Scratch, binary, http, turn};
+use crema_tests::skip::skip;
 use rustix::process::Signal;
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -229,4 +230,27 @@ fn a_backup_goes_on_at_another_node_if_its_node_fails() {
     [2, 3].into_iter().for_each(|node| cluster.process(node).signal(Signal::CONT).unwrap());
     ends(backup, 0, "The backup begins again");
     import(&cluster, &[&file], 0, "Imported 0 keys. 2 were already there.");
+}
+
+#[test]
+fn periodic_backups_work_where_a_directory_cannot_be_synced() {
+    let _turn = turn().unwrap();
+    let mut cluster = Cluster::ready_keeping(Keeps::Memory, 1, 1, &[]).unwrap();
+    cluster.kill(1).unwrap();
+    let (dir, own) = (cluster.scratch().path().join("backups"), ports::reserve().unwrap());
+    std::fs::create_dir(&dir).unwrap();
+    let (path, program) = (dir.to_str().unwrap(), binary::crema().unwrap().to_str().unwrap());
+    // With -D, the node is the child.
+    let strace =
+        ["-D", "-f", "--seccomp-bpf", "-P", path, "-e", "trace=fsync", "-e", "inject=fsync:error=EINVAL", program];
+    let flags = ["--backup-dir", path, "--backup-interval-s=1", "--backup-keep=2"];
+    let args = [&strace.map(String::from)[..], &cluster.command_line(1, &own), &flags.map(String::from)].concat();
+    let node = match Process::spawn_program(Path::new("strace"), "traced", cluster.scratch(), &args, None) {
+        Ok(node) => node,
+        Err(reason) => return skip("a directory that cannot be synced, which needs strace", reason),
+    };
+    wait_until("five backups", || node.stderr().matches("(INJECTED)").count() >= 5);
+    wait_until("two files are left", || names(&dir).len() == 2);
+    let mut c = Client::connect(own.addr(1, Use::Redis), REPLY).unwrap();
+    until_reply_has(&mut c, "INFO persistence", "rdb_last_bgsave_status:ok");
 }
