@@ -87,9 +87,12 @@ impl Host {
         !self.leaves(state, member.node) && self.runs(member.node, member.incarnation)
     }
 
+    /// Whether all nodes stop that answer. Those that do not must be a minority, or they might go on.
     fn is_whole_stop(&self, state: &MetaState) -> bool {
-        let mut concerned = state.nodes.iter().filter(|(node, record)| record.approved || self.is_live(**node));
-        concerned.all(|(node, _)| self.leaves(state, *node))
+        let voters = state.approved();
+        let leaving = voters.iter().filter(|(node, _)| self.leaves(state, *node)).count();
+        let runs = |node: NodeId| self.is_live(node) || self.stops.recorded.contains_key(&node);
+        2 * leaving > voters.len() && state.nodes.keys().all(|node| self.leaves(state, *node) || !runs(*node))
     }
 
     /// Whether the group has no majority after the planned stops, and `node` is one of its voters.

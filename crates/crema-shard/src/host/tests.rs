@@ -448,7 +448,7 @@ fn a_refusal_never_names_the_leader_of_another_term() {
     h.take_frame(now, y, process(y.0), Channel::Data, &q.into()).unwrap();
     let mut e = Effects::default();
     h.poll(now, &mut e);
-    let a = e.sends.iter().find(|s| s.channel == Channel::Data).unwrap();
+    let a = e.sends.iter().find(|s| s.frame.first() == Some(&crate::message::KIND_ANSWERS)).unwrap();
     let answers = decode_answers(&a.frame.slice(13..)).unwrap();
     assert_ne!(
         answers[0].2,

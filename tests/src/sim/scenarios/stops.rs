@@ -115,3 +115,11 @@ fn a_node_that_stops_again_while_it_regains_its_votes_leaves_a_cluster_that_goes
         assert_eq!(s.reply_to(NodeId(1), "incr a; incr b"), "*2 :2 :3", "seed {seed}");
     }
 }
+
+#[test]
+fn the_last_two_nodes_stop_together_after_a_crash_of_the_third() {
+    let mut s = cluster(1, 3, false);
+    s.world.kill(NodeId(1));
+    s.run(2_000);
+    assert!(stop(&mut s, &[NodeId(2), NodeId(3)]));
+}
