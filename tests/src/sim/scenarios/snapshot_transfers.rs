@@ -188,8 +188,10 @@ fn an_empty_replica_accepts_messages_of_leaders_only() {
     let leader = s.leader();
     fill(&mut s, leader, 0..10);
     let [lost, other] = s.others(leader);
-    // Keeps the replica empty.
-    s.world.blocks.push(Block { kind: Some(KIND_CHUNK), ..Block::default() });
+    // Keeps the replica empty. Chunks can also come through the third node.
+    for kind in [KIND_CHUNK, crema_shard::message::KIND_RELAYED] {
+        s.world.blocks.push(Block { kind: Some(kind), ..Block::default() });
+    }
     s.world.kill(lost);
     s.world.start(lost);
     s.wait(5_000, "an empty replica", |w| replica(w, lost).is_some_and(|r| r.has_no_state()));
