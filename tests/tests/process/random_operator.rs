@@ -100,7 +100,9 @@ impl Operator {
     fn follow_advice(&mut self, node: u64) -> Result<()> {
         if self.cluster.process(node).ended()?.is_some() {
             let log = self.cluster.process(node).stderr();
-            assert!(!self.is_careful && log.contains("Move the data directory away"), "node {node} has ended");
+            let says = |text| log.lines().last().is_some_and(|line| line.contains(text));
+            let is_outvoted = says("Move the data directory away") && !self.is_careful;
+            assert!(is_outvoted || says("move this directory away"), "node {node} has ended");
             println!("replace node {node}");
             self.copies.remove(&node);
             self.cluster.kill(node)?;
