@@ -199,8 +199,8 @@ pub enum HistoryStep {
     Ask(EntryId),
     /// The receiver's entry contradicts what the sender has committed.
     Differs {
-        /// Whether the voters that are not known to differ from the sender are a majority.
-        has_quorum: bool,
+        /// Whether the sender's side has a quorum and a leader.
+        goes_on: bool,
     },
 }
 

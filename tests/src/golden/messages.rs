@@ -66,7 +66,7 @@ pub(super) fn envelopes() -> Vec<(String, Envelope)> {
     for (name, step) in [
         ("History tell", HistoryStep::Tell(entry)),
         ("History ask", HistoryStep::Ask(EntryId { hash: None, ..entry })),
-        ("History differs", HistoryStep::Differs { has_quorum: true }),
+        ("History differs", HistoryStep::Differs { goes_on: true }),
     ] {
         all.push((text(name), envelope(Body::History { from: member(1).id, to: member(2).id, term: Term(300), step })));
     }

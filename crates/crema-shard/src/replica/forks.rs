@@ -4,7 +4,7 @@
 //! ```text
 //!   before a vote, or an answer that may move the leader's idea of our log: Tell(last committed entry)
 //!   it contradicts our committed entries --Differs--> both ignore each other, and Ask the other members
-//!   the rest have no quorum, or are the smaller side --> this replica is outvoted, and its node stops
+//!   only the other side goes on, or it is the larger one --> this replica is outvoted, and its node stops
 //! ```
 
 use super::Replica;
@@ -21,6 +21,8 @@ use std::time::Duration;
 const ASK_AGAIN: Duration = Duration::from_millis(200);
 /// A difference must be confirmed within this time, because the member may be replaced.
 const BELIEVED: Duration = Duration::from_secs(2);
+/// So long a side may need for its election, while another one goes on.
+const PATIENCE: Duration = Duration::from_secs(3);
 /// Only the first bytes are hashed. They contain the entry's time and its first request.
 const HASHED_BYTES: usize = 256;
 
@@ -28,6 +30,8 @@ const HASHED_BYTES: usize = 256;
 pub(super) struct Forks {
     others: BTreeMap<ReplicaId, Other>,
     next_ask: MonoTime,
+    /// Since when another side goes on, and this one does not.
+    left_behind: Option<MonoTime>,
     is_outvoted: bool,
 }
 
@@ -35,7 +39,7 @@ pub(super) struct Forks {
 #[derive(Default)]
 struct Other {
     confirmed: MonoTime,
-    /// Its term, if it has said that its side has a quorum.
+    /// Its term, if it has said that its side goes on.
     goes_on_in: Option<Term>,
 }
 
@@ -108,14 +112,15 @@ impl Replica {
     ) {
         let theirs = match step {
             HistoryStep::Tell(theirs) | HistoryStep::Ask(theirs) => theirs,
-            HistoryStep::Differs { has_quorum } => {
-                self.note_fork(from, now, out).goes_on_in = has_quorum.then_some(term);
+            HistoryStep::Differs { goes_on } => {
+                self.note_fork(from, now, out).goes_on_in = goes_on.then_some(term);
+                self.forks.left_behind = self.forks.left_behind.or(goes_on.then_some(now));
                 return self.judge_fork(out);
             }
         };
         if self.forks.differs_from(from) || self.contradicts(theirs) {
             self.note_fork(from, now, out);
-            self.send_history(from, |_| HistoryStep::Differs { has_quorum: self.side_has_quorum() }, out);
+            self.send_history(from, |_| HistoryStep::Differs { goes_on: self.side_goes_on() }, out);
             return self.judge_fork(out);
         }
         if matches!(step, HistoryStep::Ask(_)) {
@@ -135,7 +140,7 @@ impl Replica {
     pub(super) fn give_up_if_only_voter(&mut self, out: &mut Effects) {
         if self.members.has_quorum(|voter| voter.id == self.id) && !self.members.learners.is_empty() {
             for learner in &self.members.learners {
-                self.send_history(learner.id, |_| HistoryStep::Differs { has_quorum: false }, out);
+                self.send_history(learner.id, |_| HistoryStep::Differs { goes_on: false }, out);
             }
             self.give_up(out);
         }
@@ -170,6 +175,11 @@ impl Replica {
         !self.forks.is_outvoted && self.members.has_quorum(|voter| !self.forks.differs_from(voter.id))
     }
 
+    fn side_goes_on(&self) -> bool {
+        let leader = self.raw.raft.leader_id;
+        self.side_has_quorum() && leader != raft::INVALID_ID && !self.forks.differs_from(ReplicaId(leader))
+    }
+
     /// After planned stops, each side can have a quorum of its own voters. Then the placed replicas count, and last the term.
     fn judge_fork(&mut self, out: &mut Effects) {
         let placed = || self.expected.wanted().iter().map(|member| member.id);
@@ -181,6 +191,12 @@ impl Replica {
     }
 
     pub(super) fn tick_forks(&mut self, now: MonoTime, out: &mut Effects) {
+        // The members that have not answered may never do so.
+        match self.forks.left_behind {
+            Some(_) if self.side_goes_on() => self.forks.left_behind = None,
+            Some(since) if now.since(since) >= PATIENCE => self.give_up(out),
+            _ => {}
+        }
         self.forks.others.retain(|_, other| now.since(other.confirmed) < BELIEVED);
         if !self.forks.others.is_empty() && now >= self.forks.next_ask {
             self.forks.next_ask = now.after(ASK_AGAIN);

@@ -73,6 +73,7 @@ fn a_restart_does_not_give_a_restored_replica_its_vote_back() {
 
 /// `away` is down while the others acknowledge writes. It then meets only the node that has forgotten them.
 fn is_fork_reported(seed: u64, later_writes: u32, options: Options) -> bool {
+    let meets_all = options.relays;
     let mut s = on_disk(Options { seed, shards: 1, ..options });
     let mut nodes = [NodeId(1), NodeId(2), NodeId(3)];
     nodes.rotate_left(seed as usize % 3);
@@ -89,6 +90,10 @@ fn is_fork_reported(seed: u64, later_writes: u32, options: Options) -> bool {
     s.run(4_000);
     assert_eq!(s.reply_to(away, "get k"), "$1 0", "no protocol can prevent this");
     (0..later_writes).for_each(|_| assert!(s.reply_to(away, "incr later").starts_with(':')));
+    if !meets_all {
+        let follower = if s.leader() == away { restored } else { away };
+        s.world.cut(witness, follower);
+    }
     s.world.start(witness);
     s.run(8_000);
     let outvoted = reporters(&s.world, |note| matches!(note, Note::Outvoted { .. }));
@@ -106,6 +111,13 @@ fn a_node_with_writes_that_the_others_have_lost_says_so_and_stops() {
     finds(Mutant::ForkUnnoticed, |seed| {
         [0, 3, 40].into_iter().all(|writes| is_fork_reported(seed, writes, Options::default()))
     });
+}
+
+#[test]
+fn it_does_so_although_it_meets_only_one_of_them() {
+    for seed in 1..=6 {
+        assert!(is_fork_reported(seed, 3, Options { relays: false, ..Options::default() }), "seed {seed}");
+    }
 }
 
 #[test]
