@@ -1,5 +1,7 @@
 //! A random operator restores old directories, restarts nodes with wrong clocks, and changes shards and voters meanwhile.
 
+#![allow(clippy::print_stdout, reason = "a failed test shows the steps of the operator")]
+
 use crate::restores::{snapshot, start_with};
 use crate::{REPLY, client, dialogue, shown, until_reply_has};
 use crema_shard::sim::rng::Rng;
