@@ -41,6 +41,9 @@ impl Host {
             if (!due && !merges(shard) || shard.is_meta()) && !urgent && !unwanted(&shard) {
                 continue;
             }
+            if !urgent && self.replicas.get(shard).is_some_and(|replica| replica.awaits_trackers(now.mono)) {
+                continue;
+            }
             let mut better = self.better_leaders(&state, shard, self.draining || unwanted(&shard), now);
             if !urgent && !unwanted(&shard) {
                 // Not urgent: only the best replica, even if it has to catch up first.

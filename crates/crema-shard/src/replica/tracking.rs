@@ -98,6 +98,11 @@ impl Replica {
         !self.tracks() || self.leads() && self.needed() <= self.invalidated(now)
     }
 
+    /// Whether answers wait because this leadership is new. The next leader would let them wait again.
+    pub(crate) fn awaits_trackers(&self, now: MonoTime) -> bool {
+        !self.tracking.held.is_empty() && self.tracking.began.0.is_some_and(|at| now.since(at) <= TRACKER_LEASE)
+    }
+
     /// The entry that trackers must know before the state may be seen.
     fn needed(&self) -> LogIndex {
         if let Machine::Data(machine) = &self.machine { machine.unchanged_since() } else { LogIndex(0) }

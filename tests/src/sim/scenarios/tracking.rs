@@ -58,6 +58,25 @@ fn a_lost_node_with_caches_delays_writes_for_a_second_at_most() {
 }
 
 #[test]
+fn the_return_of_a_leadership_does_not_let_a_write_wait_for_a_lost_node_twice() {
+    for phase in [0, 250, 500, 750] {
+        let mut s = Scenario::new();
+        let leader = s.leader();
+        let [lost, other] = s.others(leader);
+        // It opens the session.
+        time_of_write(&mut s, other, "0");
+        cache(&mut s, lost);
+        s.run(3_000 + phase);
+        s.world.isolate(lost);
+        s.world.transfer(leader, SHARD, other);
+        s.wait(1_000, "the transfer", |w| w.leader(SHARD) == Some(other));
+        let time = time_of_write(&mut s, other, "1");
+        assert!((100..1_200).contains(&time), "{time} ms");
+        s.wait(5_000, "the return", |w| w.leader(SHARD) == Some(leader));
+    }
+}
+
+#[test]
 fn no_shard_shows_a_wide_write_while_a_cache_may_have_an_old_value_of_its_home() {
     finds(Mutant::FinishBeforeInvalidation, |seed| {
         let mut s = four_shards(3, 3);
