@@ -89,12 +89,18 @@ impl Host {
             return self.begin_change(&request, change, now);
         }
         let killed = kills_scripts(&request.ops).then(|| self.kill_scripts());
-        let nodes = self.peers.iter().filter(|(_, peer)| peer.live_since.is_some()).map(|(node, _)| *node);
+        // A new process can take our connection before it has opened its own.
+        let has_spoken =
+            |node, process| self.heard.get(&node).is_some_and(|all| all.iter().any(|h| h.process == process));
+        let peers = self.peers.iter().map(|(&node, peer)| pubsub::Peer {
+            node,
+            answers: peer.live_since.is_some() && has_spoken(node, peer.process),
+        });
         let at = pubsub::At { now: now.mono, account: self.gateway.account(request.conn) };
         let (deliveries, completions) = (&mut self.out.deliveries, &mut self.out.completions);
         match killed {
-            Some(own) => self.pubsub.ask_others(&request, &NodeRequest::KillScripts, own, at, nodes, completions),
-            None => self.pubsub.submit(request, at, nodes, deliveries, completions),
+            Some(own) => self.pubsub.ask_others(&request, &NodeRequest::KillScripts, own, at, peers, completions),
+            None => self.pubsub.submit(request, at, peers, deliveries, completions),
         }
     }
 

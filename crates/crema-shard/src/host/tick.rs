@@ -36,6 +36,7 @@ impl Host {
                 peers.get(&node).is_some_and(|p| p.link.is_busy()) || incoming.get(&node).is_some_and(|i| i.is_busy())
             };
             self.gateway.tick(now.mono, busy, &mut self.out.completions);
+            self.pubsub.tick(now.mono, busy, &mut self.out.completions);
             for (conn, ops) in self.dispatcher.tick(now.mono) {
                 self.broken_chains.fail(conn, &ops);
             }
@@ -45,7 +46,6 @@ impl Host {
             self.end_reservations(now.mono);
             self.tick_backups(now);
             self.send_for_waits();
-            self.pubsub.tick(now.mono, &mut self.out.completions);
             self.keep_interests(now);
             self.expire_rounds(now, INDEX_TIMEOUT);
             self.check_heartbeats(now);

@@ -5,7 +5,7 @@
 //!      ^---------- sum of the subscribers, when all nodes have answered ----/
 //! ```
 //!
-//! A message is delivered at most once: a node that is lost meanwhile does not get it again.
+//! A message is delivered at most once. A silent node still gets it while its link has room, but nobody waits for that.
 //!
 //! `interests.rs` leaves out nodes without subscribers. Notifications and invalidations of caches come from the log, see `feed.rs`.
 
@@ -46,6 +46,8 @@ const MAX_EVICTED_AT_ONCE: usize = 1000;
 const FEED_START_TIMEOUT: Duration = Duration::from_secs(1);
 /// The feed ends this long after the last client that needs it.
 const FEED_STOP_DELAY: Duration = Duration::from_secs(2);
+/// An answer counts as lost if it has been a node's next one for so long, and its link is not busy.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The subscriptions of this node's clients, and their unanswered requests to all nodes.
 #[derive(Debug, Default)]
@@ -55,6 +57,8 @@ pub struct PubSub {
     last_id: u64,
     /// Requests that wait for room on the link to a node.
     queues: BTreeMap<NodeId, VecDeque<(u64, Bytes)>>,
+    /// The id of the next answer of each node, and since when it is due.
+    due: BTreeMap<NodeId, (u64, MonoTime)>,
     /// Of the requests that [list names](NodeRequest::lists_names), only one is open at a time, because its replies can be
     /// large. The others wait here.
     waiting_lists: VecDeque<ShardRequest>,
@@ -90,6 +94,15 @@ pub struct At<'a> {
     pub now: MonoTime,
     /// Counts the memory of the client.
     pub account: Option<&'a Arc<Account>>,
+}
+
+/// Another node, to which this one has a path.
+#[derive(Clone, Copy, Debug)]
+pub struct Peer {
+    /// Its id.
+    pub node: NodeId,
+    /// False until its first frame has arrived, and while its heartbeats are missed.
+    pub answers: bool,
 }
 
 /// A request that misses the answers of some nodes.
@@ -162,12 +175,12 @@ fn bulk(bytes: &[u8]) -> Reply {
 }
 
 impl PubSub {
-    /// Takes a request of a client. `nodes` are the other live nodes.
+    /// Takes a request of a client.
     pub fn submit(
         &mut self,
         request: ShardRequest,
         at: At<'_>,
-        nodes: impl Iterator<Item = NodeId>,
+        peers: impl Iterator<Item = Peer>,
         deliveries: &mut Vec<Delivery>,
         done: &mut Vec<Completion>,
     ) {
@@ -209,7 +222,7 @@ impl PubSub {
             self.open_list_id = self.last_id + 1;
         }
         let own = self.execute(&parsed, deliveries);
-        self.ask_others(&request, &parsed, own, at, nodes, done);
+        self.ask_others(&request, &parsed, own, at, peers, done);
     }
 
     /// Executes a request that has no reply. Returns `false` for all others.
@@ -238,14 +251,14 @@ impl PubSub {
         true
     }
 
-    /// Sends a request to the other `nodes`, and combines their replies with this node's `own`.
+    /// Sends a request to `peers`, and combines their replies with this node's `own`.
     pub fn ask_others(
         &mut self,
         request: &ShardRequest,
         parsed: &NodeRequest<'_>,
         own: Reply,
         at: At<'_>,
-        nodes: impl Iterator<Item = NodeId>,
+        peers: impl Iterator<Item = Peer>,
         done: &mut Vec<Completion>,
     ) {
         let ShardRequest { conn, token, ref ops, deadline, .. } = *request;
@@ -253,15 +266,19 @@ impl PubSub {
         found.add(own);
         self.last_id += 1;
         let id = self.last_id;
-        let missing: BTreeSet<NodeId> = match parsed {
+        let receivers: Vec<Peer> = match parsed {
             NodeRequest::Publish { channel, .. } | NodeRequest::CountReceivers { channel, .. } => {
-                nodes.filter(self.interests.receivers(channel, at.now)).collect()
+                let may_subscribe = self.interests.receivers(channel, at.now);
+                peers.filter(|peer| may_subscribe(&peer.node)).collect()
             }
-            _ => nodes.collect(),
+            _ => peers.collect(),
         };
-        for node in &missing {
-            self.queues.entry(*node).or_default().push_back((id, ops.clone()));
+        // A node that only pauses keeps its subscribers, which would not learn of a gap.
+        let is_message = matches!(parsed, NodeRequest::Publish { .. });
+        for peer in receivers.iter().filter(|peer| peer.answers || is_message) {
+            self.queues.entry(peer.node).or_default().push_back((id, ops.clone()));
         }
+        let missing = receivers.iter().filter(|peer| peer.answers).map(|peer| peer.node).collect();
         let (account, request) = (at.account.cloned(), ops.clone());
         self.open.insert(id, Open { conn, token, account, request, deadline, missing, found });
         self.finish(id, false, done);
@@ -554,30 +571,31 @@ impl PubSub {
         self.waiting.retain(|(.., done)| done.conn != conn);
         self.waiting_lists.retain(|request| request.conn != conn);
         self.waiting_subscriptions.retain(|request| request.conn != conn);
-        let open = self.open.len();
-        self.open.retain(|_, open| open.conn != conn);
-        if self.open.len() < open {
-            self.drop_unsent();
+        let closed: Vec<u64> = self.open.iter().filter(|(_, open)| open.conn == conn).map(|(id, _)| *id).collect();
+        closed.iter().for_each(|id| _ = self.open.remove(id));
+        self.drop_unsent(&closed);
+    }
+
+    /// `ids` are sorted.
+    fn drop_unsent(&mut self, ids: &[u64]) {
+        if !ids.is_empty() {
+            self.queues.values_mut().for_each(|queue| queue.retain(|(id, _)| ids.binary_search(id).is_err()));
         }
     }
 
-    fn drop_unsent(&mut self) {
-        let open = &self.open;
-        self.queues.values_mut().for_each(|queue| queue.retain(|(id, _)| open.contains_key(id)));
-    }
-
-    /// Returns the requests to send now, within `rooms`, which it reduces.
+    /// Returns the requests to send now, within `rooms`, which it reduces. A request waits for room only while its
+    /// client waits for this node.
     pub fn poll(&mut self, rooms: &mut BTreeMap<NodeId, Room>, send: &mut Vec<(NodeId, Request)>) {
         for (node, queue) in &mut self.queues {
-            let Some(room) = rooms.get_mut(node) else { continue };
-            while queue.front().is_some_and(|(_, request)| room.has(request.len()))
-                && let Some((id, request)) = queue.pop_front()
-            {
-                room.take(request.len());
-                send.push((
-                    *node,
-                    Request { shard: ShardId::NODES, id, body: RequestBody::PubSub { request }, splits: 0 },
-                ));
+            while let Some((id, request)) = queue.pop_front() {
+                if let Some(room) = rooms.get_mut(node).filter(|room| room.has(request.len())) {
+                    room.take(request.len());
+                    let body = RequestBody::PubSub { request };
+                    send.push((*node, Request { shard: ShardId::NODES, id, body, splits: 0 }));
+                } else if self.open.get(&id).is_some_and(|open| open.missing.contains(node)) {
+                    queue.push_front((id, request));
+                    break;
+                }
             }
         }
         self.queues.retain(|_, queue| !queue.is_empty());
@@ -597,20 +615,28 @@ impl PubSub {
 
     /// A node does not answer, or frames to it were dropped.
     pub fn node_lost(&mut self, node: NodeId, done: &mut Vec<Completion>) {
-        self.queues.remove(&node);
         let waiting = self.open.iter_mut().filter_map(|(id, open)| open.missing.remove(&node).then_some(*id));
         for id in waiting.collect::<Vec<_>>() {
             self.finish(id, false, done);
         }
     }
 
-    /// Answers overdue requests with what is known.
-    pub fn tick(&mut self, now: MonoTime, done: &mut Vec<Completion>) {
-        let overdue: Vec<u64> = self.open.iter().filter(|(_, open)| open.deadline <= now).map(|(id, _)| *id).collect();
-        if !overdue.is_empty() {
-            overdue.into_iter().for_each(|id| self.finish(id, true, done));
-            self.drop_unsent();
+    /// Answers overdue requests with what is known. No request is repeated, so a lost answer never comes.
+    pub fn tick(&mut self, now: MonoTime, is_busy: impl Fn(NodeId) -> bool, done: &mut Vec<Completion>) {
+        let before = std::mem::take(&mut self.due);
+        for (id, open) in &self.open {
+            for node in open.missing.iter().filter(|node| !self.queues.contains_key(node) && !is_busy(**node)) {
+                let known = before.get(node).copied().filter(|(next, _)| next == id);
+                self.due.entry(*node).or_insert(known.unwrap_or((*id, now)));
+            }
         }
+        let lost = self.due.iter().filter(|(_, (_, since))| now.since(*since) >= ANSWER_TIMEOUT);
+        for node in Vec::from_iter(lost.map(|(node, _)| *node)) {
+            self.node_lost(node, done);
+        }
+        let overdue: Vec<u64> = self.open.iter().filter(|(_, open)| open.deadline <= now).map(|(id, _)| *id).collect();
+        overdue.iter().for_each(|id| self.finish(*id, true, done));
+        self.drop_unsent(&overdue);
     }
 
     /// Answers the client if no answer is missing, or with `now` in any case.

@@ -12,13 +12,14 @@ struct Node {
     done: Vec<Completion>,
     account: Arc<Account>,
     others: Vec<NodeId>,
+    silent: Option<NodeId>,
 }
 
 impl Node {
     fn new(others: &[u64]) -> Node {
         let account = ClientMemory::new(1 << 20).open();
         let others = others.iter().copied().map(NodeId).collect();
-        Node { pubsub: PubSub::default(), deliveries: Vec::new(), done: Vec::new(), account, others }
+        Node { pubsub: PubSub::default(), deliveries: Vec::new(), done: Vec::new(), account, others, silent: None }
     }
 
     fn send(&mut self, conn: ConnId, request: &NodeRequest<'_>) {
@@ -36,7 +37,8 @@ impl Node {
         };
         let (deliveries, done) = (&mut self.deliveries, &mut self.done);
         let at = At { now: MonoTime(1), account: Some(&self.account) };
-        self.pubsub.submit(request, at, self.others.iter().copied(), deliveries, done);
+        let peers = self.others.iter().map(|&node| Peer { node, answers: self.silent != Some(node) });
+        self.pubsub.submit(request, at, peers, deliveries, done);
     }
 
     fn ask(&mut self, conn: ConnId, request: &NodeRequest<'_>) -> Reply {
@@ -142,10 +144,23 @@ fn the_reply_is_the_sum_of_all_live_nodes() {
 fn a_silent_node_delays_the_reply_only_until_the_deadline() {
     let mut n = Node::new(&[2]);
     n.send(HERE, &publish("a", "x"));
-    n.pubsub.tick(MonoTime(8), &mut n.done);
+    n.pubsub.tick(MonoTime(8), |_| false, &mut n.done);
     assert_eq!(n.reply(), None);
-    n.pubsub.tick(MonoTime(9), &mut n.done);
+    n.pubsub.tick(MonoTime(9), |_| false, &mut n.done);
     assert_eq!((n.reply(), n.sent()), (Some(Reply::Int(0)), vec![]));
+}
+
+#[test]
+fn a_message_for_a_silent_node_is_sent_if_there_is_room_and_never_waits() {
+    let mut n = Node::new(&[2]);
+    n.silent = Some(NodeId(2));
+    assert_eq!(n.ask(HERE, &publish("a", "x")), Reply::Int(0));
+    assert_eq!(n.sent(), [(NodeId(2), 1)]);
+    n.ask(HERE, &publish("a", "y"));
+    n.pubsub.poll(&mut BTreeMap::from([(NodeId(2), Room::default())]), &mut Vec::new());
+    assert_eq!(n.sent(), []);
+    n.ask(HERE, &NodeRequest::CountPatterns);
+    assert_eq!(n.sent(), []);
 }
 
 #[test]

@@ -59,6 +59,56 @@ fn a_dead_node_delays_publishers_until_its_heartbeats_are_missed() {
     assert_eq!(s.answer(asked, 2_000), Some(ClientResult::Reply(Reply::Int(1))));
 }
 
+#[test]
+fn a_lost_answer_delays_publishers_for_one_second() {
+    let mut s = Scenario::new();
+    let (subscriber, publisher) = (subscribe(&mut s, NodeId(3), "news"), s.world.connect());
+    let kind = Some(crema_shard::message::KIND_ANSWERS);
+    s.world.blocks.push(Block { from: Some(NodeId(3)), to: Some(NodeId(2)), kind });
+    let asked = ["x", "y"].map(|payload| publish(&mut s, NodeId(2), publisher, payload));
+    assert_eq!(s.answer(asked[0], 900), None);
+    assert_eq!(s.answer(asked[1], 250), Some(ClientResult::Reply(Reply::Int(0))));
+    assert_eq!(received(&mut s, subscriber), ["x", "y"]);
+}
+
+#[test]
+fn publishers_do_not_wait_for_a_new_process_that_cannot_answer_yet() {
+    let mut s = Scenario::new();
+    s.world.kill(NodeId(3));
+    s.run(1_000);
+    s.world.blocks.push(Block { from: Some(NodeId(3)), to: None, kind: None });
+    s.world.start(NodeId(3));
+    let publisher = s.world.connect();
+    for _ in 0..50 {
+        s.run(10);
+        let asked = publish(&mut s, NodeId(2), publisher, "x");
+        assert_eq!(s.answer(asked, 10), Some(ClientResult::Reply(Reply::Int(0))));
+    }
+}
+
+#[test]
+fn the_subscribers_of_a_paused_node_miss_nothing_while_its_connections_last() {
+    for (seed, pause) in [(0, 300), (1, 700), (2, 1_500), (3, 2_500)] {
+        let mut s = Scenario::with_options(Options { seed, ..Options::default() }, |_| {});
+        let (subscriber, publisher) = (subscribe(&mut s, NodeId(3), "news"), s.world.connect());
+        let mut sent = Vec::new();
+        let mut publish_for = |s: &mut Scenario, ms: u64| {
+            for _ in 0..ms / 10 {
+                sent.push(sent.len().to_string());
+                publish(s, NodeId(1), publisher, sent.last().unwrap());
+                s.run(10);
+            }
+        };
+        publish_for(&mut s, 500);
+        s.world.pause(NodeId(3));
+        publish_for(&mut s, pause);
+        s.world.resume(NodeId(3));
+        publish_for(&mut s, 4_000);
+        let got = received(&mut s, subscriber);
+        assert!(got == sent, "{pause} ms: {:?}", Vec::from_iter(sent.iter().filter(|m| !got.contains(m))));
+    }
+}
+
 /// Node 1 publishes for so many milliseconds. Returns the bytes that node 3 has sent meanwhile.
 fn keep_publishing(s: &mut Scenario, ms: u64) -> u64 {
     let (publisher, before) = (s.world.connect(), s.world.sent_bytes(NodeId(3)));
