@@ -5,7 +5,7 @@
 //!      ^---------- sum of the subscribers, when all nodes have answered ----/
 //! ```
 //!
-//! A message is delivered at most once. A silent node still gets it while its link has room, but nobody waits for that.
+//! A message is delivered at most once. A silent node still gets it while its link has room, but no client waits for that.
 //!
 //! `interests.rs` leaves out nodes without subscribers. Notifications and invalidations of caches come from the log, see `feed.rs`.
 
