@@ -75,10 +75,14 @@ impl Replica {
         self.machine.data().map_or(0, StateMachine::staged_bytes)
     }
 
+    pub(super) fn next_job_id(&mut self) -> JobId {
+        self.applying.last_task_number += 1;
+        JobId { shard: self.shard, replica: self.id, number: self.applying.last_task_number }
+    }
+
     /// Gives the shell work for another thread.
     pub(super) fn start_task(&mut self, runner: Runner, out: &mut Effects) -> JobId {
-        self.applying.last_task_number += 1;
-        let id = JobId { shard: self.shard, replica: self.id, number: self.applying.last_task_number };
+        let id = self.next_job_id();
         out.tasks.push((id, runner));
         id
     }

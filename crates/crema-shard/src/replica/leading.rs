@@ -44,7 +44,7 @@ impl Replica {
     /// Transfers leadership to `to` if that voter is nearly up to date. Returns whether it has started.
     pub fn transfer(&mut self, to: ReplicaId) -> bool {
         // Excludes voters that leave in a joint configuration.
-        if !self.leads() || self.failed || to == self.id || !self.members.voters.iter().any(|v| v.id == to) {
+        if !self.is_leader() || to == self.id || !self.members.voters.iter().any(|v| v.id == to) {
             return false;
         }
         if self.snapshots.lacks_state(to) {
@@ -94,14 +94,12 @@ impl Replica {
         let present = Leadership { term: self.term(), leader, leads: self.leads() };
         let before = std::mem::replace(&mut self.leadership, present);
         if before == present {
-            self.turn_away(out);
             return;
         }
         out.host.roles.push(self.shard);
         if before.leads && (!present.leads || before.term != present.term) {
             self.step_down(out);
         }
-        self.turn_away(out);
         if present.leads && !(before.leads && before.term == present.term) {
             if self.clock.is_away() {
                 self.clock.lead_after_absence(self.wall_clock(now));
@@ -118,6 +116,11 @@ impl Replica {
             self.remove_dead_waiters(now);
         }
         self.publish(now);
+    }
+
+    /// Whether it leads, and has noted that.
+    pub(super) fn is_leader(&self) -> bool {
+        self.leads() && self.leadership.leads
     }
 
     /// For a vote. 0 if unknown.
@@ -140,17 +143,6 @@ impl Replica {
         LogClock::new(LogTime(u64::try_from(log_time.max(0)).unwrap_or(u64::MAX)), now)
     }
 
-    /// A replica that gained and lost the leadership between two rounds may hold requests.
-    fn turn_away(&mut self, out: &mut Effects) {
-        let taken = !self.leader.queue.is_empty()
-            || self.is_between_chunks()
-            || self.has_wide_work()
-            || self.reading.has_unconfirmed();
-        if taken && !self.leads() {
-            self.step_down(out);
-        }
-    }
-
     fn step_down(&mut self, out: &mut Effects) {
         self.send_deferred();
         let Leader { mut queue, mut wide_queue, mut proposals, unproposed, .. } = std::mem::take(&mut self.leader);
@@ -160,7 +152,9 @@ impl Replica {
             Queued::Write(QueuedWrite { ticket, .. }) | Queued::Open { ticket, .. } => Some(ticket),
             Queued::Command(_) => None,
         });
-        let reads = self.reading.step_down();
+        let reads = self.reading.take_all();
+        self.digest_proposed = crema_core::LogIndex(0);
+        self.waiter_leases.step_down();
         self.refuse(unproposed.into_iter().flat_map(|rest| rest.tickets).chain(queued).chain(reads), out);
         self.drop_held_answers(out);
         self.stop_snapshot();
@@ -183,9 +177,6 @@ impl Replica {
             published.retire();
         }
         self.step_down(out);
-        // Confirmed reads would wait for ever.
-        let reads = self.reading.end();
-        self.refuse(reads, out);
         self.unpersisted.clear();
     }
 }

@@ -451,8 +451,8 @@ impl Replica {
     }
 
     pub(super) fn forget_leader_memory(&mut self) {
-        let Memory { eviction, budget, used_then, effort, .. } = self.memory;
-        self.memory = Memory { eviction, budget, used_then, effort, ..Memory::default() };
+        let Memory { eviction, budget, used_then, .. } = self.memory;
+        self.memory = Memory { budget, used_then, ..Memory::new(eviction) };
         if let Machine::Data(m) = &mut self.machine {
             m.forget_victims();
         }

@@ -577,6 +577,7 @@ impl Replica {
                 }
             }
         }
+        self.note_leadership(now, out);
     }
 
     // ---- time --------------------------------------------------------------------------------------------------
@@ -603,6 +604,7 @@ impl Replica {
         }
         self.continue_succession(now);
         self.tick_forks(now.mono, out);
+        self.note_leadership(now, out);
         self.count_lost_lease(now);
         self.review_grants(now, out);
         self.expire_reads(now, out);

@@ -206,7 +206,7 @@ impl Replica {
 
     /// Whether the queue takes a request. If not, it is answered.
     pub(super) fn admit_or_refuse(&mut self, fits: bool, ticket: Ticket, out: &mut Effects) -> bool {
-        let refusal = if self.failed || !self.leads() {
+        let refusal = if !self.is_leader() {
             // The leader's replica may be gone while its node still runs. An awake replica finds out.
             self.wake_if_asleep();
             self.not_leader()
@@ -222,7 +222,7 @@ impl Replica {
 
     /// Proposes an entry without a client. Returns whether it was taken.
     pub fn command(&mut self, payload: Bytes) -> bool {
-        let takes = self.leads() && !self.failed && self.leader.queue.items.len() < MAX_QUEUED;
+        let takes = self.is_leader() && self.leader.queue.items.len() < MAX_QUEUED;
         if takes {
             self.wake();
             self.leader.queue.push_command(payload);

@@ -58,10 +58,6 @@ impl Reading {
         self.rounds.in_round()
     }
 
-    pub(super) fn has_unconfirmed(&self) -> bool {
-        self.rounds.unconfirmed()
-    }
-
     pub(super) fn has_work(&self) -> bool {
         let unadvanced = !self.awaiting_advance.is_empty() && self.advance_proposed.is_none();
         self.rounds.wants_round() || unadvanced || self.resumes
@@ -84,26 +80,20 @@ impl Reading {
         self.advance_proposed = None;
     }
 
-    /// Takes the reads that only a leader can answer. Confirmed reads that wait for their index stay.
-    pub(super) fn step_down(&mut self) -> impl Iterator<Item = Ticket> + use<> {
-        self.advance_proposed = None;
-        let mut reads = self.rounds.drain_unconfirmed();
+    pub(super) fn take_all(&mut self) -> impl Iterator<Item = Ticket> + use<> {
+        (self.advance_proposed, self.work, self.resumes) = Default::default();
+        let mut reads = self.rounds.drain();
         reads.append(&mut self.awaiting_room);
         reads.append(&mut self.awaiting_advance);
         reads.extend(self.long_polls.drain());
         reads.into_iter().map(|read| read.ticket)
-    }
-
-    /// Takes the reads that [`Reading::step_down`] has left.
-    pub(super) fn end(&mut self) -> impl Iterator<Item = Ticket> + use<> {
-        self.rounds.drain().into_iter().map(|read| read.ticket)
     }
 }
 
 impl Replica {
     /// Takes a linearizable read. Without operations it returns the applied index.
     pub fn read(&mut self, read: Read, out: &mut Effects) {
-        if self.failed || !self.leads() {
+        if !self.is_leader() {
             self.wake_if_asleep();
             out.host.answers.push((self.shard, read.ticket, self.not_leader()));
         } else if (self.reading.len() >= MAX_QUEUED || self.tracking.is_full()) && self.tracker_of(&read).is_none() {

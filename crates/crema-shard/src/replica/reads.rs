@@ -71,11 +71,6 @@ impl Reads {
         !self.queued.is_empty() && self.round.is_none()
     }
 
-    /// Whether any read is not confirmed yet.
-    pub fn unconfirmed(&self) -> bool {
-        !self.queued.is_empty() || self.round.as_ref().is_some_and(|r| !r.reads.is_empty())
-    }
-
     /// Whether a round is in flight.
     pub fn in_round(&self) -> bool {
         self.round.is_some()
@@ -125,18 +120,11 @@ impl Reads {
         }
     }
 
-    /// Takes all unconfirmed reads.
-    pub fn drain_unconfirmed(&mut self) -> Vec<Read> {
-        let mut all = self.round.take().map(|r| r.reads).unwrap_or_default();
-        all.append(&mut self.queued);
-        self.count -= all.len();
-        all
-    }
-
     /// Takes all reads.
     pub fn drain(&mut self) -> Vec<Read> {
         let mut all: Vec<Read> = self.waiting.drain(..).flat_map(|(_, reads)| reads).collect();
-        all.append(&mut self.drain_unconfirmed());
+        all.extend(self.round.take().into_iter().flat_map(|round| round.reads));
+        all.append(&mut self.queued);
         self.count = 0;
         all
     }
@@ -236,7 +224,7 @@ mod tests {
         let mut out = Vec::new();
         r.take_ready(100, &mut out);
         assert!(out.is_empty(), "the acknowledgement has the old context");
-        assert_eq!(ids(&r.drain_unconfirmed()), [1, 2]);
+        assert_eq!(ids(&r.drain()), [1, 2]);
         assert!(r.is_empty());
     }
 }

@@ -89,8 +89,6 @@ impl Replica {
         self.unpersisted.drop_messages();
         self.published().inspect(|published| published.retire());
         self.retire();
-        let reads = self.reading.end();
-        self.refuse(reads, out);
         out.host.roles.push(self.shard);
         if self.is_durable() && !self.empty {
             out.host.writes.push(LogWrite { replica: self.id, retire: true, ..LogWrite::default() });

@@ -33,7 +33,6 @@ const LONG_TICKS: u32 = 2;
 #[derive(Debug, Default)]
 pub(super) struct JobScheduler {
     job: Option<StartedJob>,
-    last_job_number: u64,
     /// The sum of this replica's ticks. It stands still while the process is paused.
     clock: Duration,
 }
@@ -241,8 +240,7 @@ impl Replica {
             false if allows_large => (Duration::MAX, true),
             _ => (deadline.saturating_add(Duration::from_secs(staged / STAGED_BYTES_PER_S)), staged > 0),
         };
-        self.scripts.last_job_number += 1;
-        let id = JobId { shard: self.shard, replica: self.id, number: self.scripts.last_job_number };
+        let id = self.next_job_id();
         self.scripts.job =
             Some(StartedJob { id, since, deadline, is_long, source, writes, stop, stopped: None, result: None });
         out.jobs.push((id, job));

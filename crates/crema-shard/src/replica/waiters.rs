@@ -23,6 +23,12 @@ pub(super) struct WaiterLeases {
     ended: Vec<u64>,
 }
 
+impl WaiterLeases {
+    pub(super) fn step_down(&mut self) {
+        (self.expired, self.spared) = (None, Duration::ZERO);
+    }
+}
+
 impl Replica {
     pub(super) fn has_waiters(&self) -> bool {
         matches!(&self.machine, Machine::Data(machine) if !machine.waiters().is_empty())
