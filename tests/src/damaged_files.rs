@@ -7,10 +7,10 @@ use crema_core::{
 };
 use crema_node::disk::{Batch, CheckpointId, CheckpointWriter, DataDir, LogEngine, LogOptions, LogWrite, Mode};
 use crema_node::driver::storage::Opened;
+use crema_shard::group::Machine;
+use crema_shard::group::durable::{GroupRecord, Recovered, Start};
+use crema_shard::group::transfer::Point;
 use crema_shard::members::{Member, Members};
-use crema_shard::replica::Machine;
-use crema_shard::replica::durable::{GroupRecord, Recovered, Start};
-use crema_shard::replica::transfer::Point;
 use raft::eraftpb::{Entry, HardState};
 use std::path::{Path, PathBuf};
 

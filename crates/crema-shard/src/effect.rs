@@ -175,9 +175,9 @@ pub struct LogWrite {
     /// The replica. Its id names its log.
     pub replica: ReplicaId,
     /// Voids all earlier writes of this replica. Entries after the checkpoint may stay, because none was committed
-    /// ([`crate::replica::durable::Recovered`]).
+    /// ([`crate::group::durable::Recovered`]).
     pub clear: bool,
-    /// The new start of the log: an encoded [`crate::replica::durable::GroupRecord`].
+    /// The new start of the log: an encoded [`crate::group::durable::GroupRecord`].
     pub record: Option<Bytes>,
     /// Entries to append. They replace all from the first index on.
     pub entries: Vec<Entry>,

@@ -21,6 +21,7 @@ pub mod client_memory;
 pub mod cluster;
 pub mod effect;
 pub mod gateway;
+pub mod group;
 pub mod histogram;
 pub mod host;
 pub mod input;

@@ -10,11 +10,11 @@
 
 use crate::client_memory::ClientMemory;
 use crate::effect::{BackupEvent, ClientResult, Effects, LogWrite};
+use crate::group::durable::{GroupRecord, Recovered};
+use crate::group::{Machine, restore_machine};
 use crate::host::{Host, HostConfig};
 use crate::input::{ConnId, Input};
 use crate::message::{entry_of, payload};
-use crate::replica::durable::{GroupRecord, Recovered};
-use crate::replica::{Machine, restore_machine};
 use bytes::Bytes;
 use crema_core::log::snapshot::SnapshotStep;
 use crema_core::{CodecError, LogIndex, Now, Reply, Term};

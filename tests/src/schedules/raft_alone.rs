@@ -74,7 +74,7 @@ impl Member for PlainRaft {
             read_only_option: ReadOnlyOption::LeaseBased,
             ..raft::Config::default()
         };
-        let raw = RawNode::new(&config, store.clone(), &crema_shard::replica::raft_log::logger())
+        let raw = RawNode::new(&config, store.clone(), &crema_shard::group::raft_log::logger())
             .expect("a valid configuration");
         let (proposed, ready) = (BTreeSet::new(), BTreeMap::new());
         let mut member = PlainRaft { id, of, raw, store, number: 0, applied: 0, proposed, ready };

@@ -9,9 +9,9 @@ use crema_core::{
     Epoch, Incarnation, KeyRef, LogIndex, LogTime, NodeId, Now, Op, Outcome, Process, ReplicaId, Reply, SLOT_COUNT,
     Seq, SessionId, SessionTag, SetCond, SetExpire, ShardId, ShardInit, SlotRange, StateMachine, encode_ops,
 };
+use crema_shard::group::log_store::BOOTSTRAP_INDEX;
 use crema_shard::members::{Member as Placed, Members};
 use crema_shard::message::{Envelope, Ticket};
-use crema_shard::replica::log_store::BOOTSTRAP_INDEX;
 use crema_shard::replica::reads::Read;
 use crema_shard::replica::{AnswerRooms, Machine, MayBegin, Replica, ReplicaInit};
 use crema_shard::{Effects, ReadMode, message};
@@ -131,7 +131,7 @@ impl Member for OurReplica {
             eviction: None,
         };
         let replica =
-            Replica::bootstrapped(init, first, &crema_shard::replica::raft_log::logger(), now).expect("a valid group");
+            Replica::bootstrapped(init, first, &crema_shard::group::raft_log::logger(), now).expect("a valid group");
         OurReplica {
             id,
             replica,

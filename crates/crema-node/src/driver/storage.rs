@@ -24,8 +24,8 @@ use crate::driver::{Input, Inputs};
 use bytes::Bytes;
 use crema_core::log::snapshot::OF_A_NEWER_PROGRAM;
 use crema_core::{NodeId, ReplicaId};
+use crema_shard::group::durable::{GroupRecord, Recovered};
 use crema_shard::host::DISK_TIMEOUT;
-use crema_shard::replica::durable::{GroupRecord, Recovered};
 use crema_shard::{CheckpointWrite, PersistBatch};
 use crossbeam::channel::{Receiver, Sender, unbounded};
 use std::cell::Cell;
@@ -440,7 +440,7 @@ mod tests {
 
     #[test]
     fn a_checkpoint_of_a_newer_program_stops_the_start_and_is_no_damage() {
-        use crema_shard::replica::{durable::Start, transfer::Point};
+        use crema_shard::group::{durable::Start, transfer::Point};
         let dir = tempfile::tempdir().unwrap();
         let point = Point { index: 9, term: 2, members: Default::default() };
         let recover_with = |id: u64, snapshot_version: u8| {

@@ -16,14 +16,14 @@ use crate::gateway::relaxed::RelaxedReads;
 use crate::gateway::router::Router;
 use crate::gateway::waits::Waits;
 use crate::gateway::wide_waits::WideWaits;
+use crate::group::Machine;
+use crate::group::durable::Recovered;
 use crate::input::Input;
 use crate::limits::WHOLE_SHARE;
 use crate::link::{Incoming, Room};
 use crate::message::{Answer, Request, Ticket};
 use crate::paths::Paths;
 use crate::pubsub::PubSub;
-use crate::replica::Machine;
-use crate::replica::durable::Recovered;
 use crate::request::Dispatcher;
 use crate::view::RoutingView;
 use crema_core::{MonoTime, NodeId, Now, ShardId};
@@ -254,7 +254,7 @@ impl Host {
         }
     }
 
-    /// A node that restarts with its data. Damage affects only the replicas concerned, see [`crate::replica::durable`].
+    /// A node that restarts with its data. Damage affects only the replicas concerned, see [`crate::group::durable`].
     ///
     /// # Errors
     /// The data cannot be used.

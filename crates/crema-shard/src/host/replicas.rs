@@ -10,11 +10,11 @@
 use crate::attendance::Attendance;
 use crate::cluster::table::{MetaMachine, MetaState, Recreated};
 use crate::effect::{Effects, LogWrite, PersistBatch, Send};
+use crate::group::durable::Recovered;
 use crate::input::JobId;
 use crate::link::Room;
 use crate::members::{Member, Members};
 use crate::message::{Answer, Body, Channel, Chunk, ChunkAck, Envelope, Ticket, encode_chunk, encode_chunk_ack};
-use crate::replica::durable::Recovered;
 use crate::replica::reads::Read;
 use crate::replica::{AnswerRooms, Machine, MayBegin, MemoryOptions, ReadMode, Replica, ReplicaCounts, ReplicaInit};
 use crate::timing::Timing;
@@ -148,7 +148,7 @@ impl Replicas {
             attendance: Attendance::default(),
             connected: BTreeMap::new(),
             memory: memory::Reports::default(),
-            logger: crate::replica::raft_log::logger(),
+            logger: crate::group::raft_log::logger(),
             dropped: 0,
             backlogs: BTreeMap::new(),
             backlog: 0,
@@ -180,7 +180,7 @@ impl Replicas {
             let members = Members::bootstrapped(placed, state.epoch_of(shard));
             let Some(own) = members.voters.iter().find(mine).copied() else { continue };
             let first = placed.first().is_some_and(|r| r.id == own.id);
-            let applied = LogIndex(crate::replica::log_store::BOOTSTRAP_INDEX);
+            let applied = LogIndex(crate::group::log_store::BOOTSTRAP_INDEX);
             let init = ReplicaInit { members, ..self.blank(state, shard, own.id, applied) };
             let logger = self.logger.new(slog::o!("shard" => shard.0));
             let replica = Replica::bootstrapped(init, first, &logger, now).map_err(|e| e.to_string())?;

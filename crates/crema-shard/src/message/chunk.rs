@@ -5,7 +5,7 @@ use bytes::Bytes;
 use crema_core::{CodecError, ReplicaId, ShardId};
 use serde::{Deserialize, Serialize};
 
-/// A chunk of a snapshot transfer. The first one is an encoded [`crate::replica::transfer::Point`], the others come
+/// A chunk of a snapshot transfer. The first one is an encoded [`crate::group::transfer::Point`], the others come
 /// from the state machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Chunk {

@@ -5,11 +5,11 @@
 //!   snapshot from a leader -------> pieces, acknowledged once written ------> durable: it may be installed
 //! ```
 
-use super::durable::{GroupRecord, Start};
-use super::log_store::BOOTSTRAP_INDEX;
-use super::transfer::Point;
 use super::{Machine, MayBegin, Replica};
 use crate::effect::{CheckpointWrite, Effects, LogWrite};
+use crate::group::durable::{GroupRecord, Start};
+use crate::group::log_store::BOOTSTRAP_INDEX;
+use crate::group::transfer::Point;
 use bytes::Bytes;
 use crema_core::log::snapshot::SnapshotStep;
 use crema_core::mutant::{Mutant, planted};

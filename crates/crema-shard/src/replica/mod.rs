@@ -22,6 +22,8 @@
 //! - The cell for readers outside of the driver closes before any effect of the lease's end leaves.
 
 use crate::effect::Effects;
+use crate::group::durable::GroupRecord;
+use crate::group::log_store::{BOOTSTRAP_INDEX, MemLog};
 use crate::limits::MAX_REPLICAS;
 use crate::members::{Member, Members};
 use crate::message::{Answer, Body, Envelope, Ticket, payload};
@@ -32,9 +34,7 @@ use crema_core::{
     EvictionPolicy, LogIndex, LogTime, NodeId, Now, Op, OpsRef, Process, Published, ReplicaId, ShardId, Term,
     encode_check_digest,
 };
-use durable::GroupRecord;
 use lease::{Promise, Renewal};
-use log_store::{BOOTSTRAP_INDEX, MemLog};
 use raft::eraftpb::{Entry, Message, MessageType};
 use raft::{RawNode, ReadOnlyOption, StateRole};
 use serde::{Deserialize, Serialize};
@@ -44,8 +44,6 @@ mod applying;
 mod backup;
 mod checkpoint;
 mod chunks;
-mod clock;
-pub mod durable;
 mod flush;
 mod follower_lease;
 mod forks;
@@ -54,16 +52,13 @@ mod holds;
 mod home;
 mod leading;
 pub mod lease;
-pub mod log_store;
 mod long_polls;
-pub(crate) mod machine;
 mod membership;
 mod memory;
 mod merge;
 mod pacing;
 mod proposals;
 mod queue;
-pub mod raft_log;
 mod reading;
 pub mod reads;
 mod recreation;
@@ -73,17 +68,16 @@ mod snapshots;
 mod split;
 mod succession;
 mod tracking;
-pub mod transfer;
 mod turns;
 mod version;
 mod waiters;
 
+pub use crate::group::Machine;
+pub use crate::group::clock::GroupClock;
 use checkpoint::Disk;
-pub use clock::GroupClock;
 use flush::Unpersisted;
 pub(crate) use home::{Batch, Progress};
 use leading::Leader;
-pub use machine::{Machine, restore_machine};
 use membership::Expected;
 use memory::Memory;
 pub use memory::MemoryOptions;

@@ -1,10 +1,10 @@
 //! Retires a replica, and re-creates a group that lost its majority, see [`crate::cluster::recovery`].
 
 use super::checkpoint::Disk;
-use super::log_store::MemLog;
 use super::{GroupClock, Replica, ReplicaInit};
 use crate::cluster::table::Recreated;
 use crate::effect::{Effects, LogWrite, Note};
+use crate::group::log_store::MemLog;
 use crate::members::{Member, Members};
 use crate::message::ReplicaReport;
 use crema_core::extras::splits::{Merge, Split};

@@ -1,13 +1,13 @@
-//! Snapshot transfers between replicas, see [`crate::replica::transfer`].
+//! Snapshot transfers between replicas, see [`crate::group::transfer`].
 //!
 //! A member with a damaged checkpoint but an intact log asks for a snapshot itself. Any replica can send it. raft-rs is
 //! not involved: the log continues the snapshot (`docs/design/damage.md`).
 
 use super::checkpoint::Disk;
-use super::machine::Restoring;
-use super::transfer::{Due, Incoming, Outgoing, Point};
 use super::{Machine, Replica, SNAPSHOT_LOG};
 use crate::effect::{CheckpointWrite, Effects};
+use crate::group::machine::Restoring;
+use crate::group::transfer::{Due, Incoming, Outgoing, Point};
 use crate::members::{ConfChangeKind, ConfStep, Member, Members};
 use crate::message::{BackupEnd, Body, Chunk, ChunkAck, Envelope, Verdict, snapshot_of};
 use bytes::Bytes;

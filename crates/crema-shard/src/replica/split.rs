@@ -5,13 +5,13 @@
 //!   each parent:      applies Split, or passes it by snapshot --Newborn--> the child's replica on the same node
 //! ```
 
-use super::durable::{GroupRecord, Start};
-use super::log_store::MemLog;
 use super::queue::{Queued, QueuedWrite};
-use super::transfer::Point;
 use super::{GroupClock, Machine, Replica, ReplicaInit};
 use crate::cluster::table::{Divided, InitialMembers, Intent, MetaState};
 use crate::effect::{Effects, LogWrite};
+use crate::group::durable::{GroupRecord, Start};
+use crate::group::log_store::MemLog;
+use crate::group::transfer::Point;
 use crate::members::Members;
 use crate::message::{Answer, BackupEnd, Ticket};
 use crema_core::extras::splits::{Birth, Merge, Split};

@@ -9,9 +9,9 @@
 
 use super::observer::raft_body;
 use super::rng::Rng;
+use crate::group::Machine;
+use crate::group::durable::{GroupRecord, Recovered};
 use crate::message::{Body, decode_envelopes};
-use crate::replica::Machine;
-use crate::replica::durable::{GroupRecord, Recovered};
 use crate::{CheckpointWrite, LogWrite, PersistBatch};
 use bytes::Bytes;
 use crema_core::{ReplicaId, ShardId};

@@ -4,8 +4,8 @@ use super::{SHARD, Scenario, replica, set};
 use crate::sim::model::Command;
 use crate::sim::world::{MS, Options, World};
 use crema_core::{EvictionPolicy, NodeId, OpError, Reply, ShardId};
+use crema_shard::group::Machine;
 use crema_shard::limits::WHOLE_SHARE;
-use crema_shard::replica::Machine;
 use crema_shard::{ClientResult, MemoryOptions};
 use std::time::Duration;
 

@@ -7,7 +7,7 @@ use crate::sim::scripts::run_job;
 use crema_core::encode_ops;
 use crema_core::mutant::{Mutant, plant};
 use crema_core::operation::lock::Acquire;
-use crema_shard::replica::Machine;
+use crema_shard::group::Machine;
 use crema_shard::sim::key_ref;
 
 /// `holds` gets a seed.

@@ -5,7 +5,7 @@ use crate::sim::scripts::{as_script, run_job};
 use crema_core::LogVersion;
 use crema_core::log::codec::{EntryBody, decode_entry};
 use crema_core::version::CLUSTER_VERSION;
-use crema_shard::replica::Machine;
+use crema_shard::group::Machine;
 
 /// All nodes know the newest version, and the cluster uses version 6.
 fn upgraded(durable: u64) -> Scenario {

@@ -4,7 +4,7 @@ use super::*;
 use crate::sim::collections::request::{bytes_of, send};
 use crate::sim::scripts::run_job;
 use crema_core::operation::wide::{Link, Wide};
-use crema_shard::replica::Machine;
+use crema_shard::group::Machine;
 use crema_shard::request::Pending;
 use crema_shard::{Refusal, WaitSignal};
 

@@ -80,7 +80,7 @@ fn take_at(r: &mut Replica, ms: u64, chunk: &Chunk) -> Vec<(u32, Verdict)> {
 
 #[test]
 fn a_replica_without_a_state_also_asks_members_that_joined_later() {
-    let machine = Machine::Data(Box::new(machine(crate::replica::log_store::BOOTSTRAP_INDEX)));
+    let machine = Machine::Data(Box::new(machine(crate::group::log_store::BOOTSTRAP_INDEX)));
     let bootstrapped = ReplicaInit { members: members(), machine, ..init(1, 0, false) };
     let mut r = Replica::bootstrapped(bootstrapped, true, &logger(), at(0)).unwrap();
     let log = &mut r.raw.raft.raft_log;
@@ -96,7 +96,7 @@ fn a_replica_without_a_state_also_asks_members_that_joined_later() {
 
 #[test]
 fn a_replica_that_needs_no_snapshot_reports_what_is_durable() {
-    let durable = crate::replica::log_store::BOOTSTRAP_INDEX;
+    let durable = crate::group::log_store::BOOTSTRAP_INDEX;
     let first_state = Machine::Data(Box::new(machine(durable)));
     let bootstrapped = ReplicaInit { members: members(), machine: first_state, ..init(2, 0, false) };
     let mut r = Replica::bootstrapped(bootstrapped, false, &logger(), at(0)).unwrap();
@@ -152,7 +152,7 @@ fn on_disk_a_gap_starts_after_the_last_received_chunk() {
 
 #[test]
 fn snapshots_to_a_refusing_member_start_with_growing_delays() {
-    let machine = Machine::Data(Box::new(machine(crate::replica::log_store::BOOTSTRAP_INDEX)));
+    let machine = Machine::Data(Box::new(machine(crate::group::log_store::BOOTSTRAP_INDEX)));
     let bootstrapped = ReplicaInit { members: members(), machine, ..init(1, 0, false) };
     let mut r = Replica::bootstrapped(bootstrapped, true, &logger(), at(0)).unwrap();
     let mut now = 0;

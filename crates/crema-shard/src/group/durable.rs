@@ -81,7 +81,7 @@ impl GroupRecord {
     pub fn begins_at(&self) -> Point {
         let bootstrapped = |members: &Members| Point {
             index: BOOTSTRAP_INDEX,
-            term: crate::replica::log_store::BOOTSTRAP_TERM,
+            term: crate::group::log_store::BOOTSTRAP_TERM,
             members: members.clone(),
         };
         match &self.start {
