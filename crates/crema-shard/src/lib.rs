@@ -25,6 +25,7 @@ pub mod group;
 pub mod histogram;
 pub mod host;
 pub mod input;
+pub mod leader;
 pub mod limits;
 pub mod link;
 pub mod members;
@@ -35,11 +36,13 @@ pub mod pubsub;
 pub mod recording;
 pub mod replica;
 pub mod request;
+mod reshape;
 pub mod shape;
 #[cfg(feature = "sim")]
 pub mod sim;
 pub mod slot_map;
 pub mod timing;
+mod txn;
 pub mod view;
 
 pub use client_memory::{Account, ClientMemory, Grant};
@@ -48,14 +51,15 @@ pub use effect::{
     BackupEvent, BadFrame, CheckpointWrite, ClientResult, Completion, Content, Delivery, Effects, LedShard, LogWrite,
     Note, PersistBatch, Refusal, Send,
 };
+pub use group::ReadMode;
 pub use host::{AutoVoters, Host, HostConfig, HostStatus, ShardStatus};
 pub use input::{
     ANY_EPOCH, BackupRequest, ClientRequest, ConnId, Input, JobId, LeaderHint, ReadLevel, ShardRequest, Target, Token,
     WaitSignal,
 };
+pub use leader::MemoryOptions;
 pub use message::{Channel, NodeAddrs, NodeRequest};
 pub use operator::{RecoverRequest, RecoverResult, VoterError, VoterRequest, VoterResult};
-pub use replica::{MemoryOptions, ReadMode};
 pub use slot_map::SlotMap;
 pub use timing::Timing;
 pub use view::{Down, NodeRoute, RoutingView, ShardRoute, Standing};

@@ -10,10 +10,12 @@ use crema_core::{
     Seq, SessionId, SessionTag, SetCond, SetExpire, ShardId, ShardInit, SlotRange, StateMachine, encode_ops,
 };
 use crema_shard::group::log_store::BOOTSTRAP_INDEX;
+use crema_shard::group::{Group, GroupInit, Machine, MayBegin};
+use crema_shard::leader::AnswerRooms;
+use crema_shard::leader::Read;
 use crema_shard::members::{Member as Placed, Members};
 use crema_shard::message::{Envelope, Ticket};
-use crema_shard::replica::reads::Read;
-use crema_shard::replica::{AnswerRooms, Machine, MayBegin, Replica, ReplicaInit};
+use crema_shard::replica::Replica;
 use crema_shard::{Effects, ReadMode, message};
 use std::collections::BTreeMap;
 
@@ -116,7 +118,7 @@ impl Member for OurReplica {
             log_time,
             applied: LogIndex(BOOTSTRAP_INDEX),
         });
-        let init = ReplicaInit {
+        let init = GroupInit {
             shard: ShardId(0),
             id: ReplicaId(id),
             members: Members { voters: (1..=of).map(voter).collect(), epoch: Epoch(1), ..Members::default() },
@@ -128,10 +130,8 @@ impl Member for OurReplica {
             read_mode: ReadMode::Lease,
             chunk_bytes: 64,
             checkpoint_log_bytes: None,
-            eviction: None,
         };
-        let replica =
-            Replica::bootstrapped(init, first, &crema_shard::group::raft_log::logger(), now).expect("a valid group");
+        let replica = Replica::new(Group::bootstrapped(init, first, now).expect("a valid group"), None);
         OurReplica {
             id,
             replica,

@@ -385,7 +385,8 @@ impl<'a> Run<'a> {
         // A leader sends no snapshot while it writes a checkpoint.
         self.reach(CHECKPOINTS_END_WITHIN, "the checkpoints that delay a replica end", |r| {
             let hosts = r.world.alive().into_iter().filter_map(|n| r.world.host(n));
-            r.caught_up() || hosts.flat_map(|host| host.replicas().iter()).all(|replica| !replica.checkpoints())
+            r.caught_up()
+                || hosts.flat_map(|host| host.replicas().iter()).all(|replica| !replica.group().disk().checkpoints())
         })?;
         self.reach(CAUGHT_UP_WITHIN, "all replicas have caught up", |r| r.caught_up())?;
         self.final_backup()?;
@@ -509,17 +510,17 @@ impl<'a> Run<'a> {
                     l.leader,
                     if r.asleep() { " asleep" } else { "" },
                     match () {
-                        () if r.is_absorbed() => " absorbed",
+                        () if r.group().raft().is_absorbed() => " absorbed",
                         () if r.cannot_serve() => " failed",
-                        () if r.is_sealed() => " sealed",
-                        () if r.lacks_state() => " without a state",
+                        () if r.group().state().is_sealed() => " sealed",
+                        () if r.group().state().lacks_state() => " without a state",
                         () => "",
                     },
-                    if r.checkpoints() { " writes a checkpoint" } else { "" },
+                    if r.group().disk().checkpoints() { " writes a checkpoint" } else { "" },
                     r.reads_in_words(),
                     r.applied(),
-                    r.committed(),
-                    r.last_index(),
+                    r.group().raft().committed(),
+                    r.group().raft().last_index(),
                 );
             }
         }
@@ -577,7 +578,7 @@ impl<'a> Run<'a> {
         let hosts = self.world.alive().into_iter().filter_map(|node| self.world.host(node));
         let mut replicas = hosts.flat_map(|host| host.replicas().iter());
         self.world.options().chunk_bytes == 1
-            && replicas.any(|r| r.shard() == shard && r.transfer_status().received_percent.is_some())
+            && replicas.any(|r| r.shard() == shard && r.group().transfer_status().received_percent.is_some())
     }
 
     fn final_reads(&mut self) -> Result<(), ()> {
@@ -611,7 +612,8 @@ impl<'a> Run<'a> {
         self.reach(BACKUP_ENDS_WITHIN, "a backup succeeds and frees all replicas", |r| {
             let mut replicas =
                 r.world.alive().into_iter().filter_map(|n| r.world.host(n)).flat_map(|host| host.replicas().iter());
-            r.backups.as_ref().is_some_and(|load| load.outcomes[0] > complete) && replicas.all(|r| r.backup().is_none())
+            r.backups.as_ref().is_some_and(|load| load.outcomes[0] > complete)
+                && replicas.all(|r| r.group().backup().is_none())
         })
     }
 
@@ -620,7 +622,7 @@ impl<'a> Run<'a> {
         groups.into_iter().all(|shard| {
             let states = self.world.holders(shard).into_iter().filter_map(|n| {
                 let r = self.world.host(n)?.replicas().get(shard)?;
-                Some((r.applied(), r.last_index(), r.committed()))
+                Some((r.applied(), r.group().raft().last_index(), r.group().raft().committed()))
             });
             let states: Vec<_> = states.collect();
             states.windows(2).all(|w| w[0].0 == w[1].0 && w[0].1 == w[1].1)
@@ -643,7 +645,7 @@ impl<'a> Run<'a> {
         };
         self.reach(STAGES_END_WITHIN, "the stages of failed writes end", |r| {
             let hosts = r.world.alive().into_iter().filter_map(|n| r.world.host(n));
-            hosts.flat_map(|host| host.replicas().iter()).all(|replica| replica.staged_bytes() == 0)
+            hosts.flat_map(|host| host.replicas().iter()).all(|replica| replica.group().state().staged_bytes() == 0)
         })?;
         if self.world.has_split() {
             self.reach(
@@ -652,7 +654,9 @@ impl<'a> Run<'a> {
                 |r| {
                     let hosts = r.world.alive().into_iter().filter_map(|n| r.world.host(n));
                     let is_done = |replica: &Replica| {
-                        !replica.owes_checkpoint() && !replica.is_absorbed() && !replica.is_sealed()
+                        !replica.group().disk().owes_checkpoint()
+                            && !replica.group().raft().is_absorbed()
+                            && !replica.group().state().is_sealed()
                     };
                     hosts.flat_map(|host| host.replicas().iter()).all(is_done)
                 },
@@ -666,7 +670,7 @@ impl<'a> Run<'a> {
                 .into_iter()
                 .filter_map(|n| {
                     let r = self.world.host(n)?.replicas().get(shard)?;
-                    Some((n, r.applied(), r.digest()))
+                    Some((n, r.applied(), r.group().state().digest()))
                 })
                 .collect();
             if replicas.windows(2).any(|w| (w[0].1, w[0].2) != (w[1].1, w[1].2)) {

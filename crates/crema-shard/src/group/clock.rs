@@ -32,30 +32,30 @@ pub struct GroupClock {
 }
 
 impl GroupClock {
-    pub(crate) fn new(log: LogTime, now: Now) -> Self {
+    pub(super) fn new(log: LogTime, now: Now) -> Self {
         GroupClock { clock: LogClock::new(log, now), floor: LogTime(0), newest: (0, 0), away: None }
     }
 
-    pub(crate) fn was_away(&mut self) {
+    pub(super) fn was_away(&mut self) {
         self.away = Some(LogClock::LATEST);
     }
 
-    pub(crate) fn is_away(&self) -> bool {
+    pub(super) fn is_away(&self) -> bool {
         self.away.is_some()
     }
 
     /// For readers outside of the driver.
-    pub(crate) fn running(&self) -> LogClock {
+    pub(super) fn running(&self) -> LogClock {
         self.clock
     }
 
-    pub(crate) fn estimate(&self, now: Now) -> LogTime {
+    pub(super) fn estimate(&self, now: Now) -> LogTime {
         self.clock.estimate(now).max(self.floor)
     }
 
     /// Stands still until it is no later than `other`, but for at most `most`. Unlike going back, this also works while
     /// entries carry its estimates.
-    pub(crate) fn wait_for(&mut self, other: LogClock, most: Duration, now: Now) {
+    pub(super) fn wait_for(&mut self, other: LogClock, most: Duration, now: Now) {
         self.floor = self.estimate(now);
         self.clock = self.clock.less(self.clock.lead_over(other).min(most));
     }
@@ -76,18 +76,18 @@ impl GroupClock {
     }
 
     /// 0 if unknown.
-    pub(crate) fn estimate_to_send(&self, now: Now) -> u64 {
+    pub(super) fn estimate_to_send(&self, now: Now) -> u64 {
         if self.is_away() { 0 } else { self.estimate(now).0 }
     }
 
-    pub(crate) fn at_least(&mut self, applied: LogTime, now: Now) {
+    pub(super) fn at_least(&mut self, applied: LogTime, now: Now) {
         if applied > self.floor {
             self.clock = self.clock.max(LogClock::new(applied, now));
         }
     }
 
     /// `own_log`: this replica's log is a part of the leader's.
-    pub(crate) fn hear_leader(&mut self, term: u64, reported: u64, own_log: bool, now: Now) {
+    pub(super) fn hear_leader(&mut self, term: u64, reported: u64, own_log: bool, now: Now) {
         if reported == 0 || (term, reported) < self.newest {
             return;
         }
@@ -106,14 +106,14 @@ impl GroupClock {
     }
 
     /// The voter may lack entries of this log, so its estimate is only an upper limit.
-    pub(crate) fn hear_voter(&mut self, reported: u64, now: Now) {
+    pub(super) fn hear_voter(&mut self, reported: u64, now: Now) {
         if let Some(most) = self.away.as_mut().filter(|_| reported != 0) {
             *most = LogClock::new(LogTime(reported), now).min(*most);
         }
     }
 
     /// This replica leads before any leader has reported the time.
-    pub(crate) fn lead_after_absence(&mut self, by_wall: LogClock) {
+    pub(super) fn lead_after_absence(&mut self, by_wall: LogClock) {
         if let Some(most) = self.away.take() {
             self.clock = self.clock.max(by_wall.min(most));
         }

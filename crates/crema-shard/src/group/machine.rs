@@ -25,7 +25,7 @@ impl Machine {
 
     /// Starts a snapshot or checkpoint. Returns the head of a shard, or else the whole table, for
     /// [`Machine::snapshot_step`]. `None` without a state, or while the state is still being read.
-    pub(crate) fn begin_snapshot(&mut self) -> Option<(Option<Bytes>, Bytes)> {
+    pub(super) fn begin_snapshot(&mut self) -> Option<(Option<Bytes>, Bytes)> {
         match self {
             Machine::Data(m) => Some((Some(m.begin_snapshot()?), Bytes::new())),
             Machine::Meta(m) => Some((None, m.state().encode().into())),
@@ -33,7 +33,7 @@ impl Machine {
         }
     }
 
-    pub(crate) fn snapshot_step(&mut self, meta_rest: &mut Bytes, chunk_bytes: usize) -> SnapshotStep {
+    pub(super) fn snapshot_step(&mut self, meta_rest: &mut Bytes, chunk_bytes: usize) -> SnapshotStep {
         match self {
             Machine::Data(m) => m.snapshot_step(chunk_bytes),
             Machine::Meta(_) if meta_rest.len() > chunk_bytes => SnapshotStep::Chunk(meta_rest.split_to(chunk_bytes)),
@@ -44,7 +44,7 @@ impl Machine {
 }
 
 /// A state machine whose chunks still arrive.
-pub(crate) enum Restoring {
+pub(super) enum Restoring {
     /// Only the point has arrived.
     DataHead,
     Data(Box<Restore>),
@@ -52,12 +52,12 @@ pub(crate) enum Restoring {
 }
 
 impl Restoring {
-    pub(crate) fn new(shard: ShardId) -> Self {
+    pub(super) fn new(shard: ShardId) -> Self {
         if shard.is_meta() { Restoring::Meta(Vec::new()) } else { Restoring::DataHead }
     }
 
     /// Returns whether the state may end with this chunk.
-    pub(crate) fn push(&mut self, point: &Point, chunk: &Bytes) -> Result<bool, String> {
+    pub(super) fn push(&mut self, point: &Point, chunk: &Bytes) -> Result<bool, String> {
         match self {
             Restoring::DataHead => {
                 let restore = Restore::begin(chunk).map_err(|e| e.to_string())?;
@@ -78,7 +78,7 @@ impl Restoring {
         }
     }
 
-    pub(crate) fn finish(self, point: &Point) -> Result<Machine, String> {
+    pub(super) fn finish(self, point: &Point) -> Result<Machine, String> {
         match self {
             Restoring::DataHead => Err("it is empty".to_owned()),
             Restoring::Data(restore) => Ok(Machine::Data(Box::new(restore.finish().map_err(|e| e.to_string())?))),

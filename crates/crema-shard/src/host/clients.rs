@@ -140,7 +140,7 @@ impl Host {
             match self
                 .replicas
                 .get(request.target)
-                .filter(|r| !r.is_outdated(splits) && !r.lacks_merge(splits))
+                .filter(|r| !r.group().state().is_outdated(splits) && !r.group().state().lacks_merge(splits))
                 .and_then(|r| r.observe(&request.ops))
             {
                 Some(reply) => {
@@ -161,7 +161,7 @@ impl Host {
         for shard in self.followers.confirmed() {
             let Some(replica) = self.replicas.get(shard) else { continue };
             if let Some(issued) = self.followers.applied(shard, replica.applied(), now.mono, &mut due)
-                && let Some(published) = replica.published()
+                && let Some(published) = replica.group().published()
             {
                 published.set_fresh(issued);
             }

@@ -1,8 +1,9 @@
 //! The configuration of a node.
 
 use super::placing::AutoVoters;
+use crate::group::ReadMode;
+use crate::leader::MemoryOptions;
 use crate::message::{NodeAddrs, Ticket};
-use crate::replica::{MemoryOptions, ReadMode};
 use crate::timing::Timing;
 use crema_core::{ClusterUuid, Incarnation, NodeId, Process};
 use serde::{Deserialize, Serialize};

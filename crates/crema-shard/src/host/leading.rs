@@ -41,7 +41,13 @@ impl Host {
             if (!due && !merges(shard) || shard.is_meta()) && !urgent && !unwanted(&shard) {
                 continue;
             }
-            if !urgent && self.replicas.get(shard).is_some_and(|replica| replica.awaits_trackers(now.mono)) {
+            if !urgent
+                && self
+                    .replicas
+                    .get(shard)
+                    .and_then(Replica::leader)
+                    .is_some_and(|leader| leader.awaits_trackers(now.mono))
+            {
                 continue;
             }
             let mut better = self.better_leaders(&state, shard, self.draining || unwanted(&shard), now);

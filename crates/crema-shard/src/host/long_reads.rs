@@ -7,8 +7,8 @@
 
 use super::Host;
 use crate::JobId;
+use crate::leader::Read;
 use crate::message::{Answer, Ticket};
-use crate::replica::reads::Read;
 use bytes::Bytes;
 use crema_core::limits::{PLAIN_REPLY_BYTES, request_limits};
 use crema_core::task::Task;

@@ -41,10 +41,7 @@ impl Host {
         let LongWork { working, waiting } = &self.long_work;
         let shards = BTreeSet::from_iter(working.all(now.mono).chain(waiting.all(now.mono)));
         for shard in &shards {
-            self.replicas.with(*shard, &mut self.out, |replica, _| {
-                replica.postpone_jobs();
-                replica.spare_leases();
-            });
+            self.replicas.with_leading(*shard, &mut self.out, |leading, group, _| leading.leader.postpone(group));
         }
         let earlier = self.out.postponed.len();
         self.gateway.postpone(&shards, self.config.timing.tick, now.mono, &mut self.out.postponed);
@@ -53,7 +50,7 @@ impl Host {
 
     fn report_long_work(&mut self, now: Now) {
         let (mut working, mut waiting) = (BTreeSet::new(), BTreeSet::new());
-        working.extend(self.replicas.awake().filter(|replica| replica.does_long_work()).map(|replica| replica.shard()));
+        working.extend(self.replicas.led().filter(|led| led.leader.does_long_work()).map(|led| led.group.shard()));
         working.extend(self.peers.values().flat_map(|peer| peer.link.bulky()).map(|(shard, ..)| shard));
         for (home, awaited) in self.homes.awaited() {
             if working.contains(&home)

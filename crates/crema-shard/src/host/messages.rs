@@ -1,10 +1,10 @@
 //! Requests that go to nodes and not to a shard, such as PUBLISH. See [`crate::pubsub`].
 
 use super::Host;
+use crate::group::ReadMode;
 use crate::input::ShardRequest;
 use crate::message::{Answer, Control, InterestStep, NodeRequest, Ticket};
 use crate::pubsub;
-use crate::replica::ReadMode;
 use bytes::Bytes;
 use crema_core::version::INTEREST_VERSION;
 use crema_core::{NodeId, Now, Outcome, ShardId};

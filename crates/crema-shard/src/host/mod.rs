@@ -317,7 +317,9 @@ impl Host {
             Input::Drain => {
                 self.draining = true;
                 for shard in Vec::from_iter(self.replicas.iter().map(|replica| replica.shard())) {
-                    self.replicas.with(shard, &mut self.out, |replica, out| replica.release_lease_for_good(now, out));
+                    self.replicas.with(shard, &mut self.out, |replica, out| {
+                        replica.group_mut().release_lease_for_good(now, out)
+                    });
                 }
                 // Before `Drained`, which comes at once if the others stop, too.
                 self.control_to_all(&crate::message::Control::SetDraining { draining: true });

@@ -143,7 +143,7 @@ impl Host {
     }
 
     fn decides(&self) -> bool {
-        self.replicas.get(ShardId::META).is_some_and(|r| r.leads_with_all_applied())
+        self.replicas.get(ShardId::META).is_some_and(|r| r.group().raft().leads_with_all_applied())
     }
 
     // ---- approval ----------------------------------------------------------------------------------------------
@@ -377,7 +377,7 @@ impl Host {
         for shard in state.groups() {
             let Some(moving) = state.moving(shard) else { continue };
             let Some(replica) = self.replicas.get(shard) else { continue };
-            if replica.leads_with_all_applied() && replica.is_settled() {
+            if replica.group().raft().leads_with_all_applied() && replica.group().is_settled() {
                 let members = replica.members().voters.iter().map(|v| v.id).collect();
                 arrived.push((shard, moving.epoch, members));
             }

@@ -136,9 +136,8 @@ impl Host {
                 self.replicas.open_session(r.shard, ticket, process.wide_gateway(), &mut self.out);
             }
             RequestBody::Wide(step) => {
-                let (job, step) = *step;
                 self.replicas
-                    .request(r.shard, ticket, &mut self.out, |r, out| r.wide_step(job, step, ticket, now, out));
+                    .request(r.shard, ticket, &mut self.out, |r, out| r.transaction_step(*step, ticket, now, out));
             }
             RequestBody::ReadIndex => self.replicas.read(r.shard, ticket, Bytes::new(), (0, 0), &mut self.out),
             RequestBody::PubSub { request } => self.take_messages(now, Messages::OfNode(ticket, request)),

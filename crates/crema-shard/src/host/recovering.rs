@@ -245,7 +245,7 @@ impl Host {
                 led: replica.is_some_and(|r| r.leadership().leads),
                 term: claim.term.max(replica.map_or(Term(0), |r| r.leadership().term)),
                 failed: replica.is_some_and(|r| r.cannot_serve() && !r.is_retired()),
-                replica: replica.and_then(|r| r.report()),
+                replica: replica.and_then(|r| r.group().report()),
             }
         };
         Report {
@@ -258,7 +258,7 @@ impl Host {
             max_memory: self.config.memory.max_memory,
             holds: match state {
                 Some(_) => 0,
-                None => self.replicas.iter().filter(|r| r.report().is_some_and(|r| r.has_state)).count() as u32,
+                None => self.replicas.iter().filter(|r| r.group().report().is_some_and(|r| r.has_state)).count() as u32,
             },
             groups: groups.iter().map(group).collect(),
         }

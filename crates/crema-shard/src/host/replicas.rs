@@ -11,13 +11,18 @@ use crate::attendance::Attendance;
 use crate::cluster::table::{MetaMachine, MetaState, Recreated};
 use crate::effect::{Effects, LogWrite, PersistBatch, Send};
 use crate::group::durable::Recovered;
+use crate::group::{Group, GroupInit, Machine, MayBegin, ReadMode, ReplicaCounts};
 use crate::input::JobId;
+use crate::leader::Leader;
+use crate::leader::Read;
+use crate::leader::{AnswerRooms, MemoryOptions};
 use crate::link::Room;
 use crate::members::{Member, Members};
 use crate::message::{Answer, Body, Channel, Chunk, ChunkAck, Envelope, Ticket, encode_chunk, encode_chunk_ack};
-use crate::replica::reads::Read;
-use crate::replica::{AnswerRooms, Machine, MayBegin, MemoryOptions, ReadMode, Replica, ReplicaCounts, ReplicaInit};
+use crate::replica::{Leading, Replica};
+use crate::reshape::split;
 use crate::timing::Timing;
+use crate::txn::Led;
 use bytes::Bytes;
 use crema_core::mutant::{Mutant, planted};
 use crema_core::script_job::JobResult;
@@ -103,7 +108,6 @@ pub struct Replicas {
     attendance: Attendance,
     connected: BTreeMap<NodeId, Incarnation>,
     memory: memory::Reports,
-    logger: slog::Logger,
     dropped: u64,
     /// Bytes of uncommitted writes by group, at the last poll.
     backlogs: BTreeMap<ShardId, usize>,
@@ -148,7 +152,6 @@ impl Replicas {
             attendance: Attendance::default(),
             connected: BTreeMap::new(),
             memory: memory::Reports::default(),
-            logger: crate::group::raft_log::logger(),
             dropped: 0,
             backlogs: BTreeMap::new(),
             backlog: 0,
@@ -181,13 +184,12 @@ impl Replicas {
             let Some(own) = members.voters.iter().find(mine).copied() else { continue };
             let first = placed.first().is_some_and(|r| r.id == own.id);
             let applied = LogIndex(crate::group::log_store::BOOTSTRAP_INDEX);
-            let init = ReplicaInit { members, ..self.blank(state, shard, own.id, applied) };
-            let logger = self.logger.new(slog::o!("shard" => shard.0));
-            let replica = Replica::bootstrapped(init, first, &logger, now).map_err(|e| e.to_string())?;
-            if replica.is_durable() {
-                out.host.writes.push(replica.bootstrap_write());
+            let init = GroupInit { members, ..self.blank(state, shard, own.id, applied) };
+            let group = Group::bootstrapped(init, first, now).map_err(|e| e.to_string())?;
+            if group.disk().is_durable() {
+                out.host.writes.push(group.bootstrap_write());
             }
-            self.put(shard, replica)?;
+            self.put(group)?;
         }
         Ok(())
     }
@@ -210,19 +212,18 @@ impl Replicas {
                 self.meta_log_end = last.max(r.record.begins_at().index);
             }
             let members = r.record.begins_at().members;
-            let init = ReplicaInit { members, log_time, ..self.init(shard, id, r.machine) };
-            let logger = self.logger.new(slog::o!("shard" => shard.0));
-            let replica = Replica::recovered(init, &r.record, r.hard, r.entries, &logger, now);
-            let mut replica = replica.map_err(|e| format!("the replica of shard {shard} cannot be restored: {e}"))?;
+            let init = GroupInit { members, log_time, ..self.init(shard, id, r.machine) };
+            let group = Group::recovered(init, &r.record, r.hard, r.entries, now);
+            let mut group = group.map_err(|e| format!("the replica of shard {shard} cannot be restored: {e}"))?;
             if r.retired && !planted(Mutant::VoteAfterDamage) {
-                replica.retire();
+                group.retire();
             }
-            self.put(shard, replica)?;
+            self.put(group)?;
         }
         Ok(())
     }
 
-    fn blank(&self, state: &Arc<MetaState>, shard: ShardId, id: ReplicaId, applied: LogIndex) -> ReplicaInit {
+    fn blank(&self, state: &Arc<MetaState>, shard: ShardId, id: ReplicaId, applied: LogIndex) -> GroupInit {
         let log_time = LogTime(state.created_at.0);
         let machine = match state.shards.get(shard.0 as usize) {
             Some(s) => {
@@ -231,7 +232,7 @@ impl Replicas {
             }
             None => Machine::Meta(Box::new(MetaMachine::new(state.clone(), applied))),
         };
-        ReplicaInit { log_time, ..self.init(shard, id, machine) }
+        GroupInit { log_time, ..self.init(shard, id, machine) }
     }
 
     /// For each replica.
@@ -243,9 +244,9 @@ impl Replicas {
         (all / (1 + self.shards)).max(MIN_LOG_BYTES.min(all))
     }
 
-    fn init(&self, shard: ShardId, id: ReplicaId, machine: Machine) -> ReplicaInit {
+    fn init(&self, shard: ShardId, id: ReplicaId, machine: Machine) -> GroupInit {
         let (o, groups) = (&self.options, 1 + self.shards as u64);
-        ReplicaInit {
+        GroupInit {
             shard,
             id,
             members: Members::default(),
@@ -256,7 +257,6 @@ impl Replicas {
             context_prefix: o.unique,
             read_mode: o.read_mode,
             chunk_bytes: o.chunk_bytes,
-            eviction: o.memory.eviction,
             checkpoint_log_bytes: o.checkpoint_log_bytes.map(|b| (b / groups).max(MIN_CHECKPOINT_BYTES.min(b))),
         }
     }
@@ -266,8 +266,9 @@ impl Replicas {
         self.data.resize_with(shards.max(self.data.len()), || None);
     }
 
-    fn put(&mut self, shard: ShardId, mut replica: Replica) -> Result<(), String> {
-        replica.set_attendance(&self.attendance);
+    fn put(&mut self, mut group: Group) -> Result<(), String> {
+        group.set_attendance(&self.attendance);
+        let (shard, replica) = (group.shard(), Replica::new(group, self.options.memory.eviction));
         let slot = if shard.is_meta() { Some(&mut self.meta) } else { self.data.get_mut(shard.0 as usize) };
         *slot.ok_or("the table names a shard that it does not have")? = Some(Box::new(replica));
         if !shard.is_meta() {
@@ -318,7 +319,9 @@ impl Replicas {
                 continue;
             }
             // A parent that has missed a split has the state of its child, so they are re-created together.
-            let has_spare = |old: &Replica| state.shard(shard).is_some_and(|placed| old.has_slots_beyond(placed.range));
+            let has_spare = |old: &Replica| {
+                state.shard(shard).is_some_and(|placed| split::has_slots_beyond(old.group(), placed.range))
+            };
             if recreates && !(fresh && self.knows_table()) && self.get(shard).is_none_or(has_spare) {
                 self.postponed = true;
                 continue;
@@ -340,14 +343,13 @@ impl Replicas {
                         let retired = old.as_deref().is_some_and(|r| r.is_retired() || took_over(r));
                         old.into_iter().for_each(|mut old| old.dissolve(out));
                         let init = self.blank(state, shard, own.id, LogIndex(0));
-                        let logger = self.logger.new(slog::o!("shard" => shard.0));
-                        let mut replica = Replica::empty(init, &logger, now).map_err(|e| e.to_string())?;
+                        let mut group = Group::blank(init, now).map_err(|e| e.to_string())?;
                         if retired {
                             // After a restart an older table may still name the old id.
-                            replica.supersedes(old_ids);
-                            self.put(shard, replica)?;
+                            group.disk_mut().supersedes(old_ids);
+                            self.put(group)?;
                         } else {
-                            self.put(shard, replica)?;
+                            self.put(group)?;
                             self.delete_replicas(old_ids, out);
                         }
                     }
@@ -359,7 +361,7 @@ impl Replicas {
                 changed = true;
             }
             let epoch = state.epoch_of(shard);
-            if self.with(shard, out, |r, _| r.set_intent(placed, epoch)).is_some() {
+            if self.with(shard, out, |r, _| r.group_mut().set_intent(placed, epoch)).is_some() {
                 self.dirty.insert(shard);
             }
         }
@@ -377,7 +379,7 @@ impl Replicas {
     pub fn knows_table(&self) -> bool {
         self.meta
             .as_deref()
-            .is_none_or(|r| r.has_no_state() || r.cannot_serve() || r.committed().0 >= self.meta_log_end)
+            .is_none_or(|r| r.has_no_state() || r.cannot_serve() || r.group().raft().committed().0 >= self.meta_log_end)
     }
 
     fn take(&mut self, shard: ShardId) -> Option<Box<Replica>> {
@@ -401,7 +403,7 @@ impl Replicas {
     /// Whether the table of a re-created meta group is not durable yet. Nothing that depends on it may become durable
     /// first: after a crash no node would know the table.
     fn table_waits(&self) -> bool {
-        self.meta.as_deref().is_some_and(Replica::begins)
+        self.meta.as_deref().is_some_and(|meta| meta.group().disk().begins())
     }
 
     /// Creates the replica that re-creates a group, with the data of `old`.
@@ -416,16 +418,15 @@ impl Replicas {
     ) -> Result<(), String> {
         let own = Member { id: begins.recreated_by, node: self.options.node, incarnation: self.options.incarnation };
         let epoch = state.epoch_of(shard);
-        let logger = self.logger.new(slog::o!("shard" => shard.0));
         let was = old.as_ref().map(|r| r.on_disk()).unwrap_or_default();
         // The rest of its log may have caused an earlier panic.
         let legacy = catch_unwind(AssertUnwindSafe(|| old.and_then(|mut old| self.legacy_of(state, &mut old, out))));
         let init = self.blank(state, shard, own.id, begins.index);
         let Ok(legacy) = legacy else {
             // Another node has to re-create the group.
-            let mut replica = Replica::empty(init, &logger, now).map_err(|e| e.to_string())?;
-            replica.fail("panicked because of the log of the previous group".to_owned(), out);
-            return self.put(shard, replica);
+            self.put(Group::blank(init, now).map_err(|e| e.to_string())?)?;
+            self.with(shard, out, |r, out| r.fail("panicked because of the log of the previous group".to_owned(), out));
+            return Ok(());
         };
         let (own_state, clock) = legacy.map(|(data, clock)| (data.restarted(epoch, begins.index), clock)).unzip();
         let (range, splits) = state.shard(shard).map_or_else(Default::default, |placed| (placed.range, placed.splits));
@@ -447,18 +448,15 @@ impl Replicas {
         }
         let (keys, log_time) = machine.data().map_or((0, init.log_time), |m| (m.keys(), m.log_time()));
         tracing::warn!(%shard, replica = %own.id, index = %begins.index, kept, keys, "this node re-creates the group");
-        let members = Members { epoch, ..Members::default() };
-        let init = ReplicaInit { members, machine, log_time, ..init };
-        let mut replica = Replica::recreated(init, own, begins, &logger, now).map_err(|e| e.to_string())?;
-        if let Some(clock) = clock {
-            replica.keep_time(clock, now);
-        }
+        let members = Members { voters: vec![own], epoch, ..Members::default() };
+        let init = GroupInit { members, machine, log_time, ..init };
+        let mut group = Group::recreated(init, (begins.index, begins.term), clock, now).map_err(|e| e.to_string())?;
         if self.options.checkpoint_log_bytes.is_some() {
             // Until the new replica is durable, a restart repeats this from the old one.
-            replica.supersedes(was);
-            parent.into_iter().for_each(|parent| self.wait_for_heir(parent, &mut replica, out));
+            group.disk_mut().supersedes(was);
+            parent.into_iter().for_each(|parent| self.wait_for_heir(parent, &mut group, out));
         }
-        self.put(shard, replica)
+        self.put(group)
     }
 
     /// The local replica of a group.
@@ -467,9 +465,9 @@ impl Replicas {
         slot.as_deref()
     }
 
-    /// See [`Replica::lease_used`].
+    /// A read has used the lease, perhaps on another thread.
     pub fn lease_used(&mut self, shard: ShardId, out: &mut Effects) {
-        self.with(shard, out, |r, _| r.lease_used());
+        self.with(shard, out, |r, _| r.group_mut().lease_used());
     }
 
     /// Local replicas that do not sleep, the meta group's last.
@@ -519,7 +517,7 @@ impl Replicas {
 
     /// The sums over all replicas.
     pub fn counts(&self) -> ReplicaCounts {
-        self.iter().map(Replica::counts).fold(ReplicaCounts::default(), |a, b| ReplicaCounts {
+        self.iter().map(|r| r.group().counts()).fold(ReplicaCounts::default(), |a, b| ReplicaCounts {
             leased: a.leased + b.leased,
             indexed: a.indexed + b.indexed,
             rounds: a.rounds + b.rounds,
@@ -562,6 +560,32 @@ impl Replicas {
     pub(super) fn input(&mut self, shard: ShardId, out: &mut Effects, f: impl FnOnce(&mut Replica, &mut Effects)) {
         self.with(shard, out, f);
         self.dirty.insert(shard);
+    }
+
+    /// As [`Replicas::with`], if the replica leads.
+    pub(super) fn with_leading<R>(
+        &mut self,
+        shard: ShardId,
+        out: &mut Effects,
+        f: impl FnOnce(&mut Leading, &mut Group, &mut Effects) -> R,
+    ) -> Option<R> {
+        self.with(shard, out, |r, out| r.led_mut().map(|(leading, group)| f(leading, group, out)))?
+    }
+
+    /// As [`Replicas::input`], if the replica leads.
+    pub(super) fn lead<R>(
+        &mut self,
+        shard: ShardId,
+        out: &mut Effects,
+        f: impl FnOnce(&mut Leading, &mut Group, &mut Effects) -> R,
+    ) -> Option<R> {
+        self.dirty.insert(shard);
+        self.with_leading(shard, out, f)
+    }
+
+    /// The shards that are led here, unless they sleep.
+    pub(super) fn led(&self) -> impl Iterator<Item = Led<'_>> {
+        self.awake().filter_map(Replica::led)
     }
 
     /// Without a replica here, the request is refused.
@@ -613,20 +637,20 @@ impl Replicas {
             return;
         }
         let sender = Member { id: chunk.from, node: from, incarnation };
-        self.input(chunk.shard, out, |r, out| r.take_chunk(sender, chunk, now.mono, out));
+        self.input(chunk.shard, out, |r, out| r.group_mut().take_chunk(sender, chunk, now.mono, out));
     }
 
     /// A part of a checkpoint is written.
     pub fn checkpoint_written(&mut self, shard: ShardId, replica: ReplicaId, file: u64, seq: u32, out: &mut Effects) {
         if self.get(shard).is_some_and(|r| r.id() == replica) {
-            self.input(shard, out, |r, out| r.checkpoint_written(file, seq, out));
+            self.input(shard, out, |r, out| r.group_mut().checkpoint_written(file, seq, out));
         }
     }
 
     /// Takes the acknowledgement of a chunk.
     pub fn chunk_acked(&mut self, from: NodeId, ack: ChunkAck, now: Now, out: &mut Effects) {
         if self.get(ack.shard).is_some_and(|r| r.id() == ack.to) {
-            self.input(ack.shard, out, |r, _| r.chunk_acked(from, ack, now));
+            self.input(ack.shard, out, |r, _| r.group_mut().chunk_acked(from, ack, now));
         }
     }
 
@@ -659,7 +683,7 @@ impl Replicas {
 
     /// Takes the result of a job.
     pub fn job_done(&mut self, id: JobId, result: Option<JobResult>, out: &mut Effects) {
-        self.input(id.shard, out, |r, _| r.job_done(id, result));
+        self.lead(id.shard, out, |leading, _, _| leading.leader.job_done(id, result));
     }
 
     /// Takes a read.
@@ -671,7 +695,7 @@ impl Replicas {
 
     /// Drops reads of closed clients.
     pub fn cancel(&mut self, shard: ShardId, gone: impl Fn(&Ticket) -> bool, out: &mut Effects) {
-        self.with(shard, out, |r, _| r.cancel(gone));
+        self.with_leading(shard, out, |leading, _, _| leading.leader.cancel(gone));
     }
 
     /// Sets the bytes of answers that a link can take.
@@ -702,7 +726,7 @@ impl Replicas {
     /// Starts a leadership transfer. Returns whether that is possible.
     pub fn transfer(&mut self, shard: ShardId, to: crema_core::ReplicaId, out: &mut Effects) -> bool {
         self.dirty.insert(shard);
-        self.with(shard, out, |r, _| r.transfer(to)).unwrap_or(false)
+        self.with(shard, out, |r, _| r.group_mut().transfer(to)).unwrap_or(false)
     }
 
     /// The node is connected in this incarnation, or disconnected.
@@ -724,23 +748,23 @@ impl Replicas {
 
     /// Messages to `node` were dropped.
     pub fn unreachable(&mut self, node: NodeId, out: &mut Effects) {
-        self.with_all(out, |r| r.unreachable(node));
+        self.with_all(out, |r| r.group_mut().raft_mut().unreachable(node));
     }
 
     /// Log entries of one group for `node` were dropped.
     pub fn append_dropped(&mut self, shard: ShardId, node: NodeId, out: &mut Effects) {
-        self.with(shard, out, |r, _| r.unreachable(node));
+        self.with(shard, out, |r, _| r.group_mut().raft_mut().unreachable(node));
     }
 
     /// Chunks to `node` were dropped.
     pub fn snapshot_interrupted(&mut self, node: NodeId, out: &mut Effects) {
-        self.with_all(out, |r| r.snapshot_interrupted(node));
+        self.with_all(out, |r| r.group_mut().snapshot_interrupted(node));
     }
 
     /// Wakes a sleeping replica.
     pub fn wake(&mut self, shard: ShardId, out: &mut Effects) {
         if self.get(shard).is_some_and(Replica::asleep) {
-            self.with(shard, out, |r, _| r.wake());
+            self.with(shard, out, |r, _| r.group_mut().raft_mut().wake());
         }
     }
 
@@ -764,7 +788,8 @@ impl Replicas {
             return;
         }
         self.next_expiry_check = now.mono.after(EXPIRY_CHECK_PERIOD);
-        let due: Vec<ShardId> = self.iter().filter(|r| r.asleep() && r.has_expired(now)).map(Replica::shard).collect();
+        let due: Vec<ShardId> =
+            self.iter().filter(|r| r.asleep() && Leader::has_expired(r.group(), now)).map(Replica::shard).collect();
         due.into_iter().for_each(|shard| self.wake(shard, out));
     }
 
@@ -777,19 +802,19 @@ impl Replicas {
             return;
         }
         let present = std::mem::take(&mut self.present);
-        let mut snapshots = self.iter().filter(|r| r.transfer_status().to.is_some()).count();
-        let mut checkpoints = self.iter().filter(|r| r.checkpoints()).count();
+        let mut snapshots = self.iter().filter(|r| r.group().transfer_status().to.is_some()).count();
+        let mut checkpoints = self.iter().filter(|r| r.group().disk().checkpoints()).count();
         let table_waits = self.table_waits();
         for shard in awake {
             let work = self.with(shard, out, |r, out| {
-                let before = (r.transfer_status().to.is_some(), r.checkpoints());
-                let waits = table_waits && r.begins();
-                let most = if r.begins() { BEGINNINGS_AT_ONCE } else { CHECKPOINTS_AT_ONCE };
+                let before = (r.group().transfer_status().to.is_some(), r.group().disk().checkpoints());
+                let waits = table_waits && r.group().disk().begins();
+                let most = if r.group().disk().begins() { BEGINNINGS_AT_ONCE } else { CHECKPOINTS_AT_ONCE };
                 let checkpoint = shard.is_meta() || (checkpoints < most && !waits);
                 let may = MayBegin { snapshot: snapshots < SNAPSHOTS_AT_ONCE, checkpoint };
                 r.tick(now, |v| present.get(&v.node) == Some(&v.incarnation), may, out);
-                snapshots += usize::from(!before.0 && r.transfer_status().to.is_some());
-                checkpoints += usize::from(!before.1 && r.checkpoints());
+                snapshots += usize::from(!before.0 && r.group().transfer_status().to.is_some());
+                checkpoints += usize::from(!before.1 && r.group().disk().checkpoints());
                 r.has_work()
             });
             if work == Some(true) {
@@ -815,7 +840,7 @@ impl Replicas {
             }
             for (shard, index) in done.members {
                 self.with(shard, out, |r, out| {
-                    r.members_durable(index);
+                    r.group_mut().disk_mut().members_durable(index);
                     out.host.roles.push(shard);
                 });
             }
@@ -835,12 +860,11 @@ impl Replicas {
         let (dirty, first) = (std::mem::take(&mut self.dirty), self.first_shard);
         for &shard in dirty.range(first..).chain(dirty.range(..first)) {
             let again = self.with(shard, out, |r, out| {
-                r.set_cluster_version(cluster_version);
-                r.set_node_busy(deferrals.is_busy());
-                let last = r.last_index();
+                r.group_mut().set_node(cluster_version, deferrals.is_busy());
+                let last = r.group().last_index();
                 r.flush(now, &mut rooms, out, |number| readies.push((shard, number)));
-                deferrals.note(shard, r.last_index() > last, r.has_deferred());
-                (r.has_work(), r.awaits_room(), r.awaited_merge().is_some())
+                deferrals.note(shard, r.group().last_index() > last, r.group().has_deferred());
+                (r.has_work(), r.leader().is_some_and(Leader::awaits_room), r.group_mut().awaited_merge().is_some())
             });
             let (again, crowded, absorbs) = again.unwrap_or_default();
             self.absorbing.extend(absorbs.then_some(shard));
@@ -851,7 +875,7 @@ impl Replicas {
             if crowded {
                 self.crowded.insert(shard);
             }
-            match self.get(shard).map_or(0, Replica::backlog) {
+            match self.get(shard).and_then(Replica::led).map_or(0, |led| led.leader.backlog(led.group)) {
                 0 => _ = self.backlogs.remove(&shard),
                 bytes => _ = self.backlogs.insert(shard, bytes),
             }
@@ -883,14 +907,14 @@ impl Replicas {
     /// process has created, because it may have done so for the second time.
     fn retire_all(&mut self, now: Now, out: &mut Effects) {
         for shard in Vec::from_iter(self.iter().map(Replica::shard)) {
-            self.input(shard, out, |r, out| r.retire_running(now, out));
+            self.input(shard, out, |r, out| r.retire(now, out));
         }
     }
 
     /// Tells each replica which nodes stop.
     pub(super) fn set_attendance(&mut self, attendance: Attendance, out: &mut Effects) {
         if attendance != self.attendance {
-            self.with_all(out, |r| r.set_attendance(&attendance));
+            self.with_all(out, |r| r.group_mut().set_attendance(&attendance));
             self.attendance = attendance;
         }
     }

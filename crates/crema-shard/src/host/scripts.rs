@@ -2,6 +2,7 @@
 
 use super::Host;
 use crate::message::{Control, HELD_AT_ONCE};
+use crate::txn::Led;
 use crema_core::{MonoTime, NodeId, Now, Reply, ShardId};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -36,14 +37,14 @@ impl Host {
     /// Sends nothing while no script is long, because nodes before cluster version 5 do not know the message.
     pub(super) fn report_busy_shards(&mut self, now: Now) {
         let mut shards = Vec::new();
-        for replica in self.replicas.awake() {
-            if replica.is_busy_with_script() {
-                shards.push(replica.shard());
-                shards.extend(self.homes.participants_of(replica.shard()));
-            } else if let Some(job) = replica.overdue_job(now.mono, STUCK)
+        for Led { group, leader, participant } in self.replicas.led() {
+            if leader.is_busy_with_script() {
+                shards.push(group.shard());
+                shards.extend(self.homes.participants_of(group.shard()));
+            } else if let Some(job) = participant.overdue_job(group, now.mono, STUCK)
                 && !self.long_work.delays(job.home, now.mono)
             {
-                shards.push(replica.shard());
+                shards.push(group.shard());
             }
         }
         shards.truncate(HELD_AT_ONCE);
@@ -57,6 +58,6 @@ impl Host {
     pub(super) fn kill_scripts(&mut self) -> Reply {
         // All other nodes stop theirs, too.
         self.busy_shards.0.clear();
-        Reply::Int(self.replicas.awake().filter(|replica| replica.kill_script()).count() as i64)
+        Reply::Int(self.replicas.led().filter(|led| led.leader.kill_script()).count() as i64)
     }
 }

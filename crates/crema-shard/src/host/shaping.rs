@@ -191,7 +191,8 @@ impl Host {
         }
         self.shaping.next_report = now.mono.after(REPORT_PERIOD);
         let Sampler { requests, moments, mut samples, .. } = self.shaping.sampler.take();
-        let leased = self.replicas.iter().filter_map(Replica::published).map(|published| published.reads()).sum();
+        let leased =
+            self.replicas.iter().filter_map(|r| r.group().published()).map(|published| published.reads()).sum();
         let (wide_before, leased_before) =
             std::mem::replace(&mut self.shaping.totals, (self.homes.counts.requests, leased));
         let has_rules = self.state.as_ref().is_some_and(|state| state.shape.goal == Goal::Rules);

@@ -5,7 +5,8 @@ use super::Host;
 use crate::cluster::table::{Lineage, MetaCommand};
 use crate::gateway::ENDED;
 use crate::message::{Answer, Control, RequestBody, United, WideReport, WideStep};
-use crate::replica::Replica;
+use crate::replica::Leading;
+use crate::reshape::split;
 use crema_core::version::SPLIT_VERSION;
 use crema_core::{Now, ShardId};
 use std::sync::Arc;
@@ -16,10 +17,15 @@ impl Host {
         let Some(state) = self.state.clone().filter(|state| state.cluster_version >= SPLIT_VERSION) else { return };
         let wanted = state.wanted_split().filter(|_| !self.waits_for_backup());
         if let Some(wanted) = wanted.filter(|(intent, _)| self.replicas.get(intent.parent).is_some()) {
-            let ticket = self.config.ticket(0);
-            self.replicas.input(wanted.0.parent, &mut self.out, |parent, _| parent.want_split(wanted, ticket, now));
+            self.replicas.lead(
+                wanted.0.parent,
+                &mut self.out,
+                |Leading { split, participant, leader, .. }, group, _| {
+                    split.want(participant, leader, group, wanted, now)
+                },
+            );
         }
-        let report = self.replicas.iter().find_map(|replica| replica.unreported_split(&state));
+        let report = self.replicas.iter().find_map(|replica| split::unreported(replica.group(), &state));
         if let Some(report) = report {
             match self.leads_meta() {
                 true => self.take_divided(report),
@@ -59,9 +65,9 @@ impl Host {
             },
             (RequestBody::Cancel { .. }, _) => None,
             (RequestBody::Write { tag, .. }, Some(data)) => {
-                Some(data.inherited_outcome(shard, tag).map_or_else(|| Replica::moved(data), Answer::Outcome))
+                Some(data.inherited_outcome(shard, tag).map_or_else(|| Answer::moved(data), Answer::Outcome))
             }
-            (RequestBody::Read { .. }, Some(data)) => Some(Replica::moved(data)),
+            (RequestBody::Read { .. }, Some(data)) => Some(Answer::moved(data)),
             _ => Some(Answer::Busy),
         }
     }
@@ -79,7 +85,7 @@ impl Host {
         let has_changed = map != *self.dispatcher.map() || lineage != *self.lineage;
         if state.shape.changing().is_some() || has_changed {
             // Requests for the changed shards wait until all nodes have this table.
-            self.replicas.input(ShardId::META, &mut self.out, |meta, _| meta.announce_commit());
+            self.replicas.input(ShardId::META, &mut self.out, |meta, _| meta.group_mut().raft_mut().announce_commit());
         }
         if !has_changed {
             return self.advance_split(now);

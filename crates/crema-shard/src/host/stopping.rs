@@ -133,7 +133,8 @@ impl Host {
         self.hear_stop(from, true);
         let is_needed = |replica: &Replica| {
             let is_member = replica.members().all().any(|member| member.node == from);
-            is_member && (replica.has_open_step() || self.needs_vote(state, replica, from))
+            is_member
+                && (replica.group().raft().has_change_after(replica.applied()) || self.needs_vote(state, replica, from))
         };
         if !self.lasting_replicas(state).any(is_needed) {
             self.control(from, &Control::Go);

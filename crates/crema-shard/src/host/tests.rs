@@ -1,12 +1,13 @@
 use super::*;
 use crate::effect::{ClientResult, Note};
+use crate::group::ReadMode;
 use crate::input::{ClientRequest, ConnId, ReadLevel, Target, Token};
+use crate::leader::MemoryOptions;
 use crate::message::{
     ASKED_AT_ONCE, Channel, Control, KIND_CONTROL, KIND_RAFT, KIND_REQUESTS, MAX_FRAME_BYTES, NodeAddrs, RequestBody,
     decode_answers, decode_control, encode_control, encode_request,
 };
 use crate::operator::{VoterError, VoterRequest};
-use crate::replica::{MemoryOptions, ReadMode};
 use crate::timing::Timing;
 use bytes::Bytes;
 use crema_core::operation::string::{Get, Set};

@@ -95,7 +95,10 @@ impl Host {
         self.divides_memory = self.divides_memory
             || self.config.memory.max_memory > 0
             || state.limits_memory()
-            || self.replicas.iter().any(|replica| replica.has_memory_limit());
+            || self
+                .replicas
+                .iter()
+                .any(|replica| replica.group().data().is_some_and(|data| data.limits().max_bytes > 0));
         if !self.divides_memory {
             return;
         }
@@ -118,8 +121,9 @@ impl Host {
 
     /// The next [`Input::Tick`].
     pub fn tick_input(&self) -> Input {
-        let used =
-            |r: &&Replica| r.published().is_some_and(|p| p.take_used() && (r.leadership().leads || p.is_mostly_read()));
+        let used = |r: &&Replica| {
+            r.group().published().is_some_and(|p| p.take_used() && (r.leadership().leads || p.is_mostly_read()))
+        };
         Input::Tick { leases_used: self.replicas.awake().filter(used).map(Replica::shard).collect() }
     }
 

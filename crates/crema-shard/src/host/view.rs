@@ -181,7 +181,7 @@ impl Host {
                     range: placement.range,
                     leader: claim.leader,
                     term: claim.term,
-                    published: self.replicas.get(shard).and_then(|r| r.published()).cloned(),
+                    published: self.replicas.get(shard).and_then(|r| r.group().published()).cloned(),
                     own_term: self.replicas.get(shard).map_or(Term(0), |r| r.leadership().term),
                     replicas: self.placed(state, shard),
                     down: self.down(shard).cloned(),
@@ -227,7 +227,9 @@ impl Host {
             // Until then its shards may exceed its memory limit, and other nodes may use its old addresses.
             return Some("joining: this node's addresses and memory are not registered yet".into());
         }
-        if let Some(r) = self.replicas.iter().find(|r| r.cannot_serve() && !r.is_retired() && !r.is_absorbed()) {
+        if let Some(r) =
+            self.replicas.iter().find(|r| r.cannot_serve() && !r.is_retired() && !r.group().raft().is_absorbed())
+        {
             return Some(format!("the replica of shard {} failed", r.shard()));
         }
         if self.disks.is_slow() {
@@ -252,7 +254,7 @@ impl Host {
         let Some(r) = self.replicas.get(shard).filter(|r| !r.cannot_serve() && !r.has_no_state()) else { return false };
         let placed = state.replicas(shard).iter().any(|p| p.id == r.id());
         let alone = r.members().all().all(|m| m.node != self.config.node || m.id == r.id());
-        placed && alone && r.members().is_voter(r.id()) && r.knows_members_for_good()
+        placed && alone && r.members().is_voter(r.id()) && r.group().disk().knows_members_for_good()
     }
 
     /// Replicas that lack this node's voter.
@@ -285,27 +287,30 @@ impl Host {
             let own = self.replicas.get(shard).map(|r| {
                 let sizes = r.machine().data().map(|m| (m.keys(), m.bytes(), m.table().types(), m.removed()));
                 let (keys, bytes, types, removed) = sizes.unwrap_or_default();
-                let counts = r.counts();
+                let counts = r.group().counts();
                 OwnReplica {
                     applied: r.applied(),
-                    digest: r.digest(),
+                    digest: r.group().state().digest(),
                     keys,
                     bytes,
                     types,
                     removed,
                     asleep: r.asleep(),
                     leads: r.leadership().leads,
-                    log_entries: r.log_entries() as u64,
-                    requests: counts.writes + counts.leased + counts.indexed + r.published().map_or(0, |p| p.reads()),
-                    lag: r.lag(),
-                    backlog_bytes: r.backlog() as u64,
-                    received_percent: r.transfer_status().received_percent,
-                    is_busy_with_script: r.is_busy_with_script(),
+                    log_entries: r.group().raft().log_entries() as u64,
+                    requests: counts.writes
+                        + counts.leased
+                        + counts.indexed
+                        + r.group().published().map_or(0, |p| p.reads()),
+                    lag: r.group().raft().lag(),
+                    backlog_bytes: r.led().map_or(0, |led| led.leader.backlog(led.group)) as u64,
+                    received_percent: r.group().transfer_status().received_percent,
+                    is_busy_with_script: r.leader().is_some_and(|leader| leader.is_busy_with_script()),
                     is_full: r.is_full(),
                 }
             });
             let replicas = self.placed(state, shard);
-            let fills = self.replicas.get(shard).map(Replica::transfer_status).filter(|t| t.to.is_some());
+            let fills = self.replicas.get(shard).map(|r| r.group().transfer_status()).filter(|t| t.to.is_some());
             let sent_bytes = fills.map(|t| t.sent_bytes);
             status.shards.push(ShardStatus { shard, leader, term, own, replicas, sent_bytes });
         }

@@ -86,7 +86,10 @@ impl Host {
         for shard in self.homes.active.clone() {
             self.with_home(shard, |home, host| home.tick(host, now));
         }
-        let overdue = self.replicas.awake().filter_map(|r| Some((r.overdue_job(now.mono, ASK_AFTER)?, r.shard())));
+        let overdue = self
+            .replicas
+            .led()
+            .filter_map(|led| Some((led.participant.overdue_job(led.group, now.mono, ASK_AFTER)?, led.group.shard())));
         for (job, participant) in overdue.collect::<Vec<_>>() {
             self.send_step(job.home, job, WideStep::Ask { participant });
         }
@@ -96,7 +99,8 @@ impl Host {
     #[cfg(feature = "sim")]
     pub(crate) fn end_all_holds(&mut self) {
         for shard in self.replicas.awake().map(|replica| replica.shard()).collect::<Vec<_>>() {
-            self.replicas.input(shard, &mut self.out, |replica, _| replica.end_all_holds());
+            self.replicas
+                .lead(shard, &mut self.out, |leading, _, _| leading.participant.end_all_locks(&mut leading.leader));
         }
     }
 
@@ -108,7 +112,9 @@ impl Host {
     pub(super) fn take_wide_report(&mut self, now: Now, shard: ShardId, job: WideId, report: WideReport) {
         match (self.homes.by_shard.get_mut(&job.home).filter(|home| home.runs(job)), report) {
             (_, WideReport::Outcome { participant, has_committed }) => {
-                self.replicas.input(participant, &mut self.out, |r, _| r.finish(job, has_committed));
+                self.replicas.lead(participant, &mut self.out, |leading, group, _| {
+                    leading.participant.finish(&mut leading.leader, group, job, has_committed)
+                });
             }
             (Some(home), report) => home.take_report(shard, report, now),
             (None, WideReport::Turn) if self.homes.merges.take_turn(job) => {}

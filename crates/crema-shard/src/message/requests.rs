@@ -233,7 +233,24 @@ pub enum Answer {
     NeedsLog,
 }
 
+/// The operation of a request that has only one.
+pub(crate) fn only_op(ops: &[u8]) -> Option<crema_core::Op<'_>> {
+    crema_core::OpsRef::trusted(ops).ok().filter(|ops| ops.len() == 1)?.iter().next()
+}
+
 impl Answer {
+    /// For a step of a cross-shard transaction.
+    pub(crate) fn report(job: crema_core::WideId, report: WideReport) -> Answer {
+        Answer::Wide(Box::new((job, report)))
+    }
+
+    /// For a read that was meant for other slots than the shard has, and for such a write that was not executed.
+    pub(crate) fn moved(data: &crema_core::StateMachine) -> Answer {
+        Answer::Outcome(Outcome::Reply(crema_core::Reply::Error(crema_core::OpError::WrongSlot {
+            epoch: data.epoch(),
+        })))
+    }
+
     /// The part that can be large.
     pub(crate) fn payload_mut(&mut self) -> Option<&mut Bytes> {
         match self {

@@ -9,7 +9,7 @@
 
 use crate::cluster::table::Lineage;
 use crate::input::{ConnId, ReadLevel, ShardRequest, Token};
-use crate::replica::TRACKER_LEASE;
+use crate::leader::TRACKER_LEASE;
 use crate::slot_map::SlotMap;
 use bytes::Bytes;
 use crema_core::extras::changes::{EventBatch, Position};

@@ -66,7 +66,17 @@ impl Run<'_> {
     pub(super) fn cancel_slow_merges(&mut self) {
         let time_of = |shard| {
             let node = self.world.leader(shard)?;
-            Some(self.world.host(node)?.replicas().get(shard)?.running_clock().estimate(self.world.clock(node)).0)
+            Some(
+                self.world
+                    .host(node)?
+                    .replicas()
+                    .get(shard)?
+                    .group()
+                    .state()
+                    .running_clock()
+                    .estimate(self.world.clock(node))
+                    .0,
+            )
         };
         let shards = self.world.newest_view().map_or(Vec::new(), |view| view.shards.iter().map(|s| s.id).collect());
         let times = Vec::from_iter(shards.into_iter().filter_map(time_of));
@@ -79,7 +89,7 @@ impl Run<'_> {
     /// A merge takes only milliseconds, so random times would seldom meet one.
     pub(super) fn strike_merges(&mut self) {
         let mut hosts = self.world.alive().into_iter().filter_map(|node| self.world.host(node));
-        let is_sealed = hosts.any(|host| host.replicas().iter().any(|replica| replica.is_sealed()));
+        let is_sealed = hosts.any(|host| host.replicas().iter().any(|replica| replica.group().state().is_sealed()));
         if !std::mem::replace(&mut self.was_sealed, is_sealed) && is_sealed && self.rng.permille(500) {
             let most = *self.rng.pick(&[2, 10, 100]) * MS;
             self.strike_at = Some(self.world.now() + self.rng.below(most));

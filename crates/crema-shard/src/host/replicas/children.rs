@@ -4,8 +4,10 @@
 use super::Replicas;
 use crate::cluster::table::MetaState;
 use crate::effect::Effects;
+use crate::group::{Group, Machine};
 use crate::message::Envelope;
-use crate::replica::{Machine, Newborn, Replica};
+use crate::reshape::split;
+use crate::reshape::split::Newborn;
 use crema_core::mutant::{Mutant, planted};
 use crema_core::{LogIndex, NodeId, Now, Process, ReplicaId, ShardId, Slot, SlotRange, StateMachine};
 use std::collections::BTreeSet;
@@ -27,7 +29,7 @@ impl Replicas {
     /// Call this after each flush of a replica.
     #[inline]
     pub(super) fn create_children(&mut self, parent: ShardId, now: Now, out: &mut Effects) {
-        while let Some(Some(newborn)) = self.with(parent, out, |parent, _| parent.take_newborn()) {
+        while let Some(Some(newborn)) = self.with(parent, out, |parent, _| parent.children_mut().take_newborn()) {
             self.create_child(parent, newborn, now, out);
         }
     }
@@ -35,8 +37,8 @@ impl Replicas {
     fn create_child(&mut self, parent: ShardId, mut newborn: Newborn, now: Now, out: &mut Effects) {
         let (shard, id, machine) = (newborn.shard, newborn.id, newborn.machine.take());
         self.children.waiting.insert(parent);
-        let present = self.get(shard).map(Replica::id).filter(|_| !planted(Mutant::ReplayResetsChild));
-        if present >= Some(id) || !self.get(parent).is_some_and(Replica::bears) {
+        let present = self.get(shard).map(|child| child.id()).filter(|_| !planted(Mutant::ReplayResetsChild));
+        if present >= Some(id) || !self.get(parent).is_some_and(|parent| split::bears(parent.group())) {
             match machine {
                 Some(machine) if present == Some(id) => {
                     self.input(shard, out, |r, out| r.regain_state(machine, now, out))
@@ -52,9 +54,8 @@ impl Replicas {
         }
         self.grow(shard.0 as usize + 1);
         let machine = machine.map_or(Machine::Missing(LogIndex(newborn.point.index)), Machine::Data);
-        let (init, logger) = (self.init(shard, id, machine), self.logger.new(slog::o!("shard" => shard.0)));
-        let born = Replica::born(init, newborn, &logger, now, out).map_err(|error| error.to_string());
-        if let Err(why) = born.and_then(|child| self.put(shard, child)) {
+        let born = newborn.into_group(self.init(shard, id, machine), now, out).map_err(|error| error.to_string());
+        if let Err(why) = born.and_then(|child| self.put(child)) {
             self.with(parent, out, |parent, out| parent.fail(format!("cannot create shard {shard}: {why}"), out));
         }
         // The table may know the child already.
@@ -81,18 +82,18 @@ impl Replicas {
         if self.children.waiting.is_empty() {
             return;
         }
-        let needed = BTreeSet::from_iter(self.iter().filter_map(Replica::depends_on));
+        let needed = BTreeSet::from_iter(self.iter().filter_map(|child| split::depends_on(child.group())));
         for parent in std::mem::take(&mut self.children.waiting).union(&needed) {
-            self.with(*parent, out, |replica, _| replica.set_unsaved_child(needed.contains(parent)));
+            self.with(*parent, out, |replica, _| replica.children_mut().is_one_unsaved = needed.contains(parent));
         }
         self.children.waiting = needed;
     }
 
     /// The re-created parent must keep its old files until its re-created child has a checkpoint.
-    pub(super) fn wait_for_heir(&mut self, parent: ShardId, child: &mut Replica, out: &mut Effects) {
-        child.inherit_from(parent);
+    pub(super) fn wait_for_heir(&mut self, parent: ShardId, child: &mut Group, out: &mut Effects) {
+        child.disk_mut().inherit_from(parent);
         self.children.waiting.insert(parent);
-        self.with(parent, out, |parent, _| parent.set_unsaved_child(true));
+        self.with(parent, out, |parent, _| parent.children_mut().is_one_unsaved = true);
     }
 
     /// Whether this shard's replica must stay for now, whatever the table says. A child that its parent creates again
@@ -102,9 +103,10 @@ impl Replicas {
         let origin = state.shards.get(shard.0 as usize).and_then(|shard| shard.origin);
         let origin = origin.filter(|origin| origin.has_initial(replica.id()));
         replica.has_unsaved_child()
-            || self.iter().any(|child| child.awaits(replica))
-            || origin
-                .is_some_and(|origin| self.get(origin.parent).is_some_and(|parent| parent.may_repeat(origin.index)))
+            || self.iter().any(|child| split::awaits(child.group(), replica.group()))
+            || origin.is_some_and(|origin| {
+                self.get(origin.parent).is_some_and(|parent| split::may_repeat(parent.group(), origin.index))
+            })
     }
 
     /// Whether a parent here will still create this replica. `unborn` are the shards with lower ids of which this holds.
@@ -117,7 +119,7 @@ impl Replicas {
         let origin = state.shard(shard).and_then(|shard| shard.origin).filter(|origin| origin.has_initial(id));
         origin.is_some_and(|origin| {
             unborn.contains(&origin.parent)
-                || self.get(origin.parent).is_some_and(|parent| parent.may_reach(origin.index))
+                || self.get(origin.parent).is_some_and(|parent| split::may_reach(parent.group(), origin.index))
         })
     }
 }

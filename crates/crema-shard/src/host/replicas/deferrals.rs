@@ -2,7 +2,7 @@
 
 use super::Replicas;
 use crate::effect::Effects;
-use crate::replica::DEFERRAL;
+use crate::group::DEFERRAL;
 use crema_core::{MonoTime, ShardId};
 
 /// A node is busy from so many proposals in one period on.
@@ -43,8 +43,8 @@ impl Replicas {
         *proposals = [if now.since(*period_ends) < DEFERRAL { proposals[1] } else { 0 }, 0];
         *period_ends = now.after(DEFERRAL);
         while let Some(shard) = self.deferrals.shards.pop() {
-            if self.get(shard).is_some_and(|replica| replica.has_deferred()) {
-                self.input(shard, out, |replica, _| replica.send_deferred());
+            if self.get(shard).is_some_and(|replica| replica.group().has_deferred()) {
+                self.input(shard, out, |replica, _| replica.group_mut().send_deferred());
             }
         }
     }

@@ -3,8 +3,11 @@
 use super::Replicas;
 use crate::cluster::table::MetaState;
 use crate::effect::Effects;
+use crate::group::GroupClock;
 use crate::message::United;
-use crate::replica::{GroupClock, Handover, Replica};
+use crate::replica::Replica;
+use crate::reshape::merge::Handover;
+use crate::reshape::{merge, split};
 use crema_core::mutant::{Mutant, planted};
 use crema_core::{Now, ShardId, StateMachine};
 
@@ -20,7 +23,7 @@ impl Replicas {
 
     /// Returns whether the heir can go on.
     fn hand_over(&mut self, heir: ShardId, now: Now, out: &mut Effects) -> bool {
-        let Some(merge) = self.with(heir, out, |left, _| left.awaited_merge()).flatten() else {
+        let Some(merge) = self.with(heir, out, |left, _| left.group_mut().awaited_merge()).flatten() else {
             self.dirty.insert(heir);
             return true;
         };
@@ -28,8 +31,8 @@ impl Replicas {
         let handover = self.with(merge.right, out, |right, out| right.give_state(&merge, gets_state, out));
         let goes_on = matches!(handover, Some(Handover::State(_) | Handover::Never) | None);
         match handover.unwrap_or(Handover::Never) {
-            Handover::State(state) => self.input(heir, out, |left, out| left.take_right(state, now, out)),
-            Handover::Never => self.input(heir, out, |left, out| left.lose_state(out)),
+            Handover::State(state) => self.input(heir, out, |left, out| left.absorb(state, now, out)),
+            Handover::Never => self.input(heir, out, |left, out| left.lose_state(now, out)),
             Handover::Applies => _ = self.dirty.insert(merge.right),
             Handover::Later => return false,
         }
@@ -41,9 +44,10 @@ impl Replicas {
 
     /// After a restart: whether its parent will give it its state again.
     fn gets_state(&self, shard: ShardId) -> bool {
-        let birth = self.get(shard).and_then(Replica::unsaved_birth);
+        let birth = self.get(shard).and_then(|child| child.group().disk().unsaved_birth());
         birth.and_then(|(parent, split)| Some((self.get(parent)?, split))).is_some_and(|(parent, split)| {
-            parent.may_reach(split) && (!parent.lacks_state() || self.gets_state(parent.shard()))
+            split::may_reach(parent.group(), split)
+                && (!parent.group().state().lacks_state() || self.gets_state(parent.shard()))
         })
     }
 
@@ -53,8 +57,8 @@ impl Replicas {
         let mut has_deleted = false;
         for (shard, end) in ended {
             let is_needed = self.get(end.heir).is_some_and(|heir| match planted(Mutant::RightDeletedEarly) {
-                false => heir.may_repeat(end.merge.index),
-                true => heir.may_reach(end.merge.index),
+                false => split::may_repeat(heir.group(), end.merge.index),
+                true => split::may_reach(heir.group(), end.merge.index),
             });
             if is_needed || self.must_stay(state, shard) {
                 self.is_delayed = true;
@@ -70,7 +74,7 @@ impl Replicas {
 
     /// A merge here that this table lacks.
     pub(crate) fn unreported_merge(&self, state: &MetaState) -> Option<United> {
-        self.iter().find_map(|replica| replica.unreported_merge(state))
+        self.iter().find_map(|replica| merge::unreported(replica.group(), state))
     }
 
     /// As [`Replica::take_legacy`], with the shards here that the table has given to this one.

@@ -4,10 +4,11 @@ use super::Replicas;
 use crate::cluster::budget::{budgets, data_limit};
 use crate::cluster::table::MetaState;
 use crate::effect::Effects;
+use crate::leader::MemoryOptions;
 use crate::limits::WHOLE_SHARE;
 use crate::message::shared::{Setting, Shared};
 use crate::message::{HELD_AT_ONCE, Usage};
-use crate::replica::{MemoryOptions, Replica};
+use crate::replica::Replica;
 use crema_core::{MonoTime, NodeId, Now, ShardId};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -57,7 +58,9 @@ impl Replicas {
     /// Sets the budgets of the replicas here. Returns the usage of some groups led here, in turn.
     pub fn divide_memory(&mut self, state: &MetaState, now: Now, out: &mut Effects) -> Vec<(ShardId, Usage)> {
         let led: Vec<ShardId> = self.iter().filter(|r| r.leadership().leads).map(Replica::shard).collect();
-        let measure = |shard| Some((shard, self.with(shard, out, |r, _| r.measure_usage(now))??));
+        let measure = |shard| {
+            Some((shard, self.with_leading(shard, out, |leading, group, _| leading.leader.measure_usage(group, now))??))
+        };
         let own: Vec<(ShardId, Usage)> = led.into_iter().filter_map(measure).collect();
         self.hear_usage(own.iter().copied(), now);
 
@@ -112,7 +115,7 @@ impl Replicas {
 
     /// Whether writes wait for memory.
     pub fn waits_for_memory(&self) -> bool {
-        self.awake().any(Replica::waits_for_memory)
+        self.led().any(|led| led.leader.waits_for_memory(led.group))
     }
 
     /// Takes the report of a leader.

@@ -10,8 +10,10 @@
 
 use crate::host::Host;
 use crate::input::JobId;
+use crate::leader::{Batch, Progress};
 use crate::message::{WideReport, WideStep};
-use crate::replica::{Batch, HOLD_TIMEOUT, Progress};
+use crate::txn::Led;
+use crate::txn::{LOCK_TIMEOUT, base_at, leads_transaction, will_reach};
 use crema_core::error::Unavailable;
 use crema_core::script_job::{Answer, Executed, Held, JobResult, Opened, Question};
 use crema_core::{MonoTime, Now, OpError, ShardId, Slot, SlotRange, WideId};
@@ -168,7 +170,7 @@ impl Home {
             attempt.has_failed = true;
         } else if matches!(attempt.phase, Phase::Running(..)) && attempt.slow_at.is_some_and(|at| at <= now.mono) {
             (self.singles, attempt.has_failed) = (attempt.batch.writes, true);
-        } else if is_waiting && host.replicas.get(self.shard).is_some_and(|home| home.is_overdue(attempt.batch)) {
+        } else if is_waiting && self.led(host).is_some_and(|own| own.leader.is_overdue(own.group, attempt.batch)) {
             attempt.has_failed = true;
         } else if !matches!(attempt.phase, Phase::Deciding) {
             attempt.turn_at.into_iter().for_each(|first| host.send_step(first, attempt.job, WideStep::Turn));
@@ -242,14 +244,20 @@ impl Home {
         self.attempt = Some(attempt);
     }
 
+    fn led<'a>(&self, host: &'a Host) -> Option<Led<'a>> {
+        host.replicas.get(self.shard)?.led()
+    }
+
     fn patience_for(&self, bytes: usize) -> Duration {
         self.patience + Duration::from_secs_f64(bytes as f64 / SLOWEST_BYTES_PER_S)
     }
 
     fn begin(&mut self, host: &mut Host, now: Now) -> Option<Box<Attempt>> {
         let is_free = !self.waits_for_tick && !host.homes.merges.needs(self.shard);
-        let batch = host.replicas.get(self.shard).filter(|_| is_free)?.wide_batch(self.singles > 0)?;
-        let job = host.replicas.with(self.shard, &mut host.out, |home, _| home.next_wide_id())??;
+        let own = self.led(host).filter(|_| is_free)?;
+        let batch = own.leader.next_batch(own.group, self.singles > 0)?;
+        let job =
+            host.replicas.with_leading(self.shard, &mut host.out, |own, group, _| own.participant.next_id(group))??;
         let first = owners(host, SlotRange::only(Slot::FIRST)).next()?;
         let alone = match batch.is_refused {
             true => Some(self.late_error()),
@@ -289,7 +297,7 @@ impl Home {
             return Ok(None);
         }
         let home =
-            host.replicas.get(self.shard).filter(|home| home.leads_job(job) && !attempt.has_failed).ok_or(Abort)?;
+            self.led(host).filter(|own| leads_transaction(own.group, job) && !attempt.has_failed).ok_or(Abort)?;
         if matches!(attempt.phase, Phase::Late | Phase::Holding | Phase::Running(..)) && attempt.has_met_split(host) {
             return Err(Abort);
         }
@@ -311,11 +319,11 @@ impl Home {
             Phase::Late if has_holds => {
                 // No stamp may be older than its request. So further requests join only before the first hold.
                 if attempt.members.is_empty() && attempt.alone.is_none() {
-                    attempt.batch = home.wide_batch(self.singles > 0).ok_or(Abort)?;
+                    attempt.batch = home.leader.next_batch(home.group, self.singles > 0).ok_or(Abort)?;
                 }
                 let mut awaited = BTreeSet::from([self.shard]);
                 let has_scripts = attempt.alone.is_none()
-                    && home.declared_slots(attempt.batch, |slots| awaited.extend(owners(host, slots)));
+                    && home.leader.declared_slots(attempt.batch, |slots| awaited.extend(owners(host, slots)));
                 let recent = self.recent.iter().copied().filter(|_| has_scripts && self.singles == 0);
                 self.hold_all(awaited.iter().copied().chain(recent).collect(), attempt, host, now);
                 // Its own hold is all that a job without the turn waits for.
@@ -325,9 +333,9 @@ impl Home {
             Phase::Holding if has_holds => {
                 let (others, batch, late) =
                     (attempt.take_opened(self.shard, host, now), attempt.batch, self.late_error());
-                let start = host
-                    .replicas
-                    .with(self.shard, &mut host.out, |home, out| home.start_wide_job(job, batch, others, late, out));
+                let start = host.replicas.with_leading(self.shard, &mut host.out, |own, group, out| {
+                    own.participant.start_job(&mut own.leader, group, job, (batch, late), others, out)
+                });
                 let is_shared = batch.writes > 1 || attempt.members.len() > attempt.awaited.len();
                 attempt.slow_at = is_shared.then(|| now.mono.after(SLOW_JOB));
                 (attempt.phase, attempt.deadline) =
@@ -337,7 +345,7 @@ impl Home {
                 let id = *id;
                 match host
                     .replicas
-                    .with(self.shard, &mut host.out, |home, _| home.wide_job_progress(id))
+                    .with_leading(self.shard, &mut host.out, |own, _, _| own.leader.job_progress(id))
                     .ok_or(Abort)?
                 {
                     Progress::Running => return Ok(Some(attempt.answer(id, self.shard, host, now))),
@@ -346,12 +354,12 @@ impl Home {
                 }
             }
             Phase::Preparing(result) if attempt.awaited.is_empty() => {
-                let (mut result, batch, mut is_proposed) = (std::mem::take(&mut **result), attempt.batch, false);
+                let (mut result, batch) = (std::mem::take(&mut **result), attempt.batch);
                 let wide = result.wide.take().unwrap_or_default();
-                host.replicas.input(self.shard, &mut host.out, |home, out| {
-                    is_proposed = home.decide(job, batch, result, now, out)
+                let is_proposed = host.replicas.lead(self.shard, &mut host.out, |own, group, out| {
+                    own.participant.decide(&mut own.leader, group, job, (batch, result), now, out)
                 });
-                if !is_proposed {
+                if is_proposed != Some(true) {
                     return Err(Abort);
                 }
                 host.homes.counts.add(*wide);
@@ -363,7 +371,7 @@ impl Home {
     }
 
     fn ask_for_hold(&self, job: WideId, shard: ShardId, extra: Duration, host: &mut Host) {
-        let for_ms = (HOLD_TIMEOUT.max(2 * self.patience) + extra).as_millis() as u32;
+        let for_ms = (LOCK_TIMEOUT.max(2 * self.patience) + extra).as_millis() as u32;
         host.send_step(shard, job, WideStep::Hold { room: self.needs.get(&shard).copied().unwrap_or(0), for_ms });
     }
 
@@ -407,7 +415,7 @@ impl Home {
         let patience = self.patience_for(shares.iter().map(|share| share.effects.len()).sum());
         for share in shares {
             let (held, _) = attempt.members.get(&share.shard).and_then(|member| member.held).ok_or(Abort)?;
-            if patience > HOLD_TIMEOUT / 2 {
+            if patience > LOCK_TIMEOUT / 2 {
                 // Renewals would wait behind the effects.
                 self.ask_for_hold(job, share.shard, patience, host);
             }
@@ -466,7 +474,7 @@ impl Attempt {
             let range = host.state.as_ref()?.shard(shard)?.range;
             return self.error_of(shard, host, now).map(|error| Opened::Unavailable(range, error));
         };
-        Some(Opened::Held(shard, held, host.replicas.get(shard).and_then(|replica| replica.base_at(&held))))
+        Some(Opened::Held(shard, held, host.replicas.get(shard).and_then(|replica| base_at(replica.group(), &held))))
     }
 
     fn lacks(&self, shard: ShardId, host: &Host, now: Now) -> bool {
@@ -474,7 +482,7 @@ impl Attempt {
             Some(Member { is_opened: true, .. }) => false,
             Some(Member { held: Some((held, since)), .. }) => {
                 now.mono.since(*since) < REPLICA_PATIENCE
-                    && host.replicas.get(shard).is_some_and(|r| r.will_reach(held))
+                    && host.replicas.get(shard).is_some_and(|r| will_reach(r.group(), held))
             }
             _ => self.error_of(shard, host, now).is_none(),
         }

@@ -10,7 +10,9 @@ use crate::cluster::table::MetaState;
 use crate::host::Host;
 use crate::host::clients::STEP_ID;
 use crate::message::WideStep;
-use crate::replica::{HOLD_TIMEOUT, Replica};
+use crate::replica::Leading;
+use crate::reshape::merge::{self, Pair};
+use crate::txn::LOCK_TIMEOUT;
 use crema_core::extras::splits::Merge;
 use crema_core::{MonoTime, Now, ShardId, Slot, WideId};
 use std::time::Duration;
@@ -82,8 +84,8 @@ impl Merges {
 }
 
 impl Host {
-    fn leaders_of(&self, [left, right]: [ShardId; 2]) -> Option<(&Replica, &Replica)> {
-        self.replicas.get(left).zip(self.replicas.get(right)).filter(|(left, right)| left.leads_beside(right))
+    fn leaders_of(&self, [left, right]: [ShardId; 2]) -> Option<Pair<'_>> {
+        Pair::new(self.replicas.get(left)?.led()?, self.replicas.get(right)?.led()?)
     }
 
     fn first_shard(&self) -> ShardId {
@@ -103,17 +105,18 @@ impl Host {
             self.homes.merges.aborts = 0;
             return;
         };
-        let Some((left, right)) = self.leaders_of(pair) else { return };
-        let (clocks, fits) = ([right.running_clock(), left.running_clock()], left.can_merge_with(right, &state));
-        let most = if fits || left.shift_of(right) != 0 { Duration::ZERO } else { self.config.timing.tick / SLOWER_BY };
+        let Some(leaders) = self.leaders_of(pair) else { return };
+        let clocks = [leaders.right, leaders.left].map(|side| side.group.state().running_clock());
+        let fits = leaders.can_merge(&state);
+        let most = if fits || leaders.shift_ms() != 0 { Duration::ZERO } else { self.config.timing.tick / SLOWER_BY };
         for (shard, other) in pair.into_iter().zip(clocks) {
-            self.replicas.input(shard, &mut self.out, |replica, _| replica.slow_down(other, most, now));
+            self.replicas.input(shard, &mut self.out, |replica, _| replica.group_mut().slow_down(other, most, now));
         }
         if self.waits_for_disk(&state, pair, state.shape.reason) {
             return;
         }
         if fits && now.mono >= self.homes.merges.rests_until && !self.waits_for_backup() {
-            let (job, deadline) = (WideId::default(), now.mono.after(HOLD_TIMEOUT * 10));
+            let (job, deadline) = (WideId::default(), now.mono.after(LOCK_TIMEOUT * 10));
             self.homes.merges.attempt = Some(Attempt { pair, job, phase: Phase::Idle, deadline });
         }
     }
@@ -143,39 +146,47 @@ impl Host {
     /// Returns whether the merge is proposed.
     fn merge_step(&mut self, attempt: &mut Attempt, now: Now) -> Result<bool, Abort> {
         let Attempt { pair, job, phase, deadline } = *attempt;
-        let (left, right) = self.leaders_of(pair).filter(|_| now.mono < deadline).ok_or(Abort)?;
-        let (ticket, mut is_taken) = (self.config.ticket(STEP_ID), false);
+        let leaders = self.leaders_of(pair).filter(|_| now.mono < deadline).ok_or(Abort)?;
+        let ticket = self.config.ticket(STEP_ID);
         match phase {
             Phase::Idle if !self.homes.by_shard.get(&pair[0]).is_some_and(|home| home.has_attempt()) => {
-                attempt.job =
-                    self.replicas.with(pair[0], &mut self.out, |left, _| left.next_wide_id()).flatten().ok_or(Abort)?;
+                attempt.job = self
+                    .replicas
+                    .with_leading(pair[0], &mut self.out, |left, group, _| left.participant.next_id(group))
+                    .flatten()
+                    .ok_or(Abort)?;
                 attempt.phase = Phase::Turn { is_granted: false };
                 self.send_step(self.first_shard(), attempt.job, WideStep::Turn);
             }
             Phase::Turn { is_granted: true } => {
                 let patience = self.homes.merges.patience();
-                let hold = WideStep::Hold { room: 0, for_ms: (HOLD_TIMEOUT + patience).as_millis() as u32 };
+                let hold = WideStep::Hold { room: 0, for_ms: (LOCK_TIMEOUT + patience).as_millis() as u32 };
                 pair.into_iter().for_each(|shard| self.send_step(shard, job, hold.clone()));
                 (attempt.phase, attempt.deadline) = (Phase::Holding, now.mono.after(patience));
             }
             Phase::Holding => {
-                let Some(merge) = left.merge_with(right, job, now) else { return Ok(false) };
-                let is_wanted = |state: &&MetaState| state.shape.merge == Some(pair) && right.has_slots_of(state);
+                let Some(merge) = leaders.entry(job, now) else { return Ok(false) };
+                let is_wanted =
+                    |state: &&MetaState| state.shape.merge == Some(pair) && leaders.right.has_slots_of(state);
                 self.state.as_deref().filter(is_wanted).ok_or(Abort)?;
-                let clock = right.running_clock();
+                let clock = leaders.right.group.state().running_clock();
                 self.send_step(self.first_shard(), job, WideStep::EndTurn);
                 let most = if merge.shift_ms == 0 { Duration::MAX } else { Duration::ZERO };
-                self.replicas.input(pair[0], &mut self.out, |left, _| left.slow_down(clock, most, now));
-                self.replicas.input(pair[1], &mut self.out, |right, out| {
-                    is_taken = right.propose_seal(&merge, ticket, now, out);
-                });
-                attempt.phase = is_taken.then_some(Phase::Sealing(merge)).ok_or(Abort)?;
+                self.replicas.input(pair[0], &mut self.out, |left, _| left.group_mut().slow_down(clock, most, now));
+                let is_taken = self.replicas.lead(
+                    pair[1],
+                    &mut self.out,
+                    |Leading { seal, participant, leader, .. }, group, out| {
+                        seal.propose(participant, leader, group, (&merge, ticket), now, out)
+                    },
+                );
+                attempt.phase = (is_taken == Some(true)).then_some(Phase::Sealing(merge)).ok_or(Abort)?;
             }
-            Phase::Sealing(merge) if left.may_absorb(right, &merge, now) => {
-                self.replicas.input(pair[0], &mut self.out, |left, out| {
-                    is_taken = left.propose_merge(&merge, ticket, now, out);
+            Phase::Sealing(merge) if leaders.may_absorb(&merge, now) => {
+                let is_taken = self.replicas.lead(pair[0], &mut self.out, |left, group, out| {
+                    merge::propose(&mut left.participant, &mut left.leader, group, (&merge, ticket), now, out)
                 });
-                return is_taken.then_some(true).ok_or(Abort);
+                return is_taken.filter(|is_taken| *is_taken).ok_or(Abort);
             }
             _ => {}
         }

@@ -78,7 +78,7 @@ impl Invariant for Committed {
                 let (shard, term, committed) = (state.shard, state.term, state.committed);
                 self.see(
                     Place { shard, node: seen.node, term, from, committed, elected },
-                    &replica.log_from(from),
+                    &replica.group().raft().log_from(from),
                     bad,
                 );
             }

@@ -33,7 +33,7 @@ impl Invariant for Durable {
         if m.term < replica.leadership().term.0 {
             return;
         }
-        let durable = replica.persisted_index().0;
+        let durable = replica.group().persisted_index().0;
         if m.index > durable {
             bad.push(format!(
                 "{:?}: {from:?} acknowledges entry {} but is durable up to {durable}",

@@ -12,13 +12,18 @@ impl Invariant for FollowerLease {
         for own in cluster {
             let answers = |r: &&Replica| {
                 !r.leadership().leads
-                    && r.published().and_then(|p| p.cell().begin()).is_some_and(|seen| own.now.mono.0 < seen.bound)
+                    && r.group()
+                        .published()
+                        .and_then(|p| p.cell().begin())
+                        .is_some_and(|seen| own.now.mono.0 < seen.bound)
             };
             for holder in own.host.replicas().awake().filter(answers) {
                 for other in cluster.iter().filter_map(|node| node.host.replicas().get(holder.shard())) {
                     let (term, led) = (holder.leadership().term, other.leadership());
                     let fault = match () {
-                        () if other.committed() > holder.last_index() => "it lacks a committed entry",
+                        () if other.group().raft().committed() > holder.group().raft().last_index() => {
+                            "it lacks a committed entry"
+                        }
                         () if led.leads && led.term > term => "another replica leads a later term",
                         () if led.leads && led.term == term && other.applied() < holder.applied() => {
                             "it is ahead of its leader"

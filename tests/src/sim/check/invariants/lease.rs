@@ -18,8 +18,12 @@ impl Invariant for OneLease {
                 };
                 let (mine, theirs) = (r.leadership().term, o.leadership().term);
                 let answers = |r: &Replica, now: Now| {
-                    let open = r.published().and_then(|p| p.cell().begin()).is_some_and(|seen| now.mono.0 < seen.bound);
-                    r.holds_lease(now) || open
+                    let open = r
+                        .group()
+                        .published()
+                        .and_then(|p| p.cell().begin())
+                        .is_some_and(|seen| now.mono.0 < seen.bound);
+                    r.group().holds_lease(now) || open
                 };
                 let (late, late_node, holds) = if mine < theirs {
                     (mine, stepped, answers(r, own.now))

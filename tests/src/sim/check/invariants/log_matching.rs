@@ -35,7 +35,9 @@ impl LogMatching {
 impl Invariant for LogMatching {
     fn after_step(&mut self, seen: &NodeStep<'_>, bad: &mut Vec<String>) {
         if seen.whole {
-            seen.replicas.iter().for_each(|g| self.see(g.state.shard, seen.node, &g.replica.log_from(0), bad));
+            seen.replicas
+                .iter()
+                .for_each(|g| self.see(g.state.shard, seen.node, &g.replica.group().raft().log_from(0), bad));
         }
     }
 }

@@ -45,7 +45,7 @@ pub struct State {
 impl State {
     fn of(r: &Replica) -> Self {
         let l = r.leadership();
-        let (applied, committed) = (r.applied().0, r.committed().0);
+        let (applied, committed) = (r.applied().0, r.group().raft().committed().0);
         State { shard: r.shard(), id: r.id(), term: l.term.0, leads: l.leads, applied, committed }
     }
 }

@@ -21,8 +21,10 @@ impl Invariant for StateMachineSafety {
     fn after_step(&mut self, seen: &NodeStep<'_>, bad: &mut Vec<String>) {
         for g in seen.replicas {
             // Only an entry may change the state.
-            if (seen.whole || g.before.is_none_or(|b| b.applied != g.state.applied)) && !g.replica.is_applying() {
-                self.see(g.state.shard, seen.node, g.state.applied, g.replica.digest(), bad);
+            if (seen.whole || g.before.is_none_or(|b| b.applied != g.state.applied))
+                && !g.replica.group().state().is_applying()
+            {
+                self.see(g.state.shard, seen.node, g.state.applied, g.replica.group().state().digest(), bad);
             }
         }
     }

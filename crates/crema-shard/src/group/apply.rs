@@ -1,0 +1,337 @@
+//! Everything that changes the state: committed entries, and states from elsewhere.
+
+use super::Group;
+use super::disk::Disk;
+use super::machine::Machine;
+use super::membership::Membership;
+use super::raft_node::Status;
+use super::snapshot_receiver::Prepared;
+use crate::effect::{Effects, Note};
+use crate::input::JobId;
+use crate::members::ConfStep;
+use crate::message::BackupEnd;
+use crema_core::extras::splits::Merge;
+use crema_core::{CorruptEntry, LogIndex, Now, Outcome, Progress, SessionTag, StateMachine, Term};
+use raft::eraftpb::{Entry, EntryType};
+use raft::{GetEntriesContext, StateRole};
+
+/// Why the state cannot be trusted any more.
+pub(crate) struct Failure(pub(crate) String);
+
+/// The result of the last applied entry.
+#[derive(Default)]
+pub(crate) struct AppliedEntry {
+    /// One for each request.
+    pub(crate) outcomes: Vec<Outcome>,
+    /// See [`crema_core::Applied::need_memory`].
+    pub(crate) need_memory: Vec<(SessionTag, u64)>,
+    /// The state that it has split off.
+    pub(crate) child: Option<Box<StateMachine>>,
+    /// Whether it has added the state of another shard.
+    pub(crate) is_merge: bool,
+}
+
+/// Gets each entry directly after it was applied.
+pub(crate) trait OnApplied: FnMut(&mut Group, AppliedEntry, &mut Effects) {}
+impl<F: FnMut(&mut Group, AppliedEntry, &mut Effects)> OnApplied for F {}
+
+impl Group {
+    /// Takes the committed entries of a Ready, or those that have waited for a missing state.
+    pub(crate) fn apply(
+        &mut self,
+        entries: Vec<Entry>,
+        mut on_applied: impl OnApplied,
+        now: Now,
+        out: &mut Effects,
+    ) -> Result<(), Failure> {
+        if let Some(leading) = self.leading.as_mut().filter(|_| self.raft.leads()) {
+            leading.lease.committed(self.raft.committed().0, &self.raft.timing);
+        }
+        for entry in entries {
+            if self.state.lacks_state() {
+                self.receiver.withhold(entry.index);
+            } else if let Some(entry) = self.applying.admit(entry) {
+                self.begin_entry(entry, &mut on_applied, now, out)?;
+            }
+        }
+        self.note_applied(now);
+        Ok(())
+    }
+
+    /// Goes on with the entries that have waited for a worker.
+    pub(crate) fn continue_applying(
+        &mut self,
+        mut on_applied: impl OnApplied,
+        now: Now,
+        out: &mut Effects,
+    ) -> Result<(), Failure> {
+        if !self.state.is_applying() {
+            // A snapshot may have replaced the state.
+            self.applying.forget_task();
+        }
+        if !self.applying.has_work() {
+            return Ok(());
+        }
+        if self.applying.forget_task() {
+            self.hide_changes();
+            let Some(progress) = self.data_mut().map(StateMachine::resume) else { return Ok(()) };
+            self.take_progress(progress, &mut on_applied, out)?;
+        }
+        let left = self.applying.left_after_round();
+        while let Some(entry) = self.applying.next(left) {
+            self.begin_entry(entry, &mut on_applied, now, out)?;
+        }
+        self.note_applied(now);
+        Ok(())
+    }
+
+    /// Returns whether an entry has waited for this task.
+    pub(crate) fn task_done(&mut self, id: JobId) -> bool {
+        self.applying.task_done(id)
+    }
+
+    fn note_applied(&mut self, now: Now) {
+        // raft-rs must not count more as applied than is durable.
+        if !self.receiver.installing() {
+            self.raft.raw.advance_apply_to(self.state.applied().0);
+        }
+        self.state.catch_up(now);
+    }
+
+    /// Other threads must not see a change before the caches are invalidated.
+    fn hide_changes(&self) {
+        if self.state.tracks() {
+            self.state.close_cell();
+        }
+    }
+
+    fn begin_entry(
+        &mut self,
+        mut entry: Entry,
+        on_applied: &mut impl OnApplied,
+        now: Now,
+        out: &mut Effects,
+    ) -> Result<(), Failure> {
+        // A received snapshot contains it.
+        if entry.index <= self.applied().0 {
+            return Ok(());
+        }
+        let is_normal = entry.entry_type == EntryType::EntryNormal;
+        let is_merge = is_normal
+            && Merge::of(&entry.data).is_some_and(|merge| self.data().is_some_and(|data| data.allows_merge(&merge)));
+        if is_merge {
+            let Some(ready) = self.applying.admit_merge(entry) else { return Ok(()) };
+            entry = ready;
+        }
+        self.apply_by_own_clock(now);
+        self.hide_changes();
+        self.raft.applied_term = Term(entry.term);
+        self.apply_members(&entry, out)?;
+        // The state machine sees a change of members as an empty entry.
+        let (index, data) = (LogIndex(entry.index), if is_normal { entry.data } else { Default::default() });
+        match &mut self.state.machine {
+            Machine::Data(machine) => {
+                let progress = machine.begin(index, &data);
+                self.is_merging = is_merge;
+                self.take_progress(progress, on_applied, out)
+            }
+            Machine::Meta(machine) => {
+                out.host.meta_changed |= machine.apply(index, &data).map_err(|corrupt| Failure(corrupt.to_string()))?;
+                on_applied(self, AppliedEntry::default(), out);
+                Ok(())
+            }
+            Machine::Missing(_) => Err(Failure("cannot apply an entry: the state before it is missing".to_owned())),
+        }
+    }
+
+    fn take_progress(
+        &mut self,
+        progress: Result<Progress, CorruptEntry>,
+        on_applied: &mut impl OnApplied,
+        out: &mut Effects,
+    ) -> Result<(), Failure> {
+        match progress.map_err(|corrupt| Failure(corrupt.to_string()))? {
+            Progress::Applied(applied) => {
+                out.notes.extend(
+                    applied.digest_mismatch.map(|at| Note::DigestMismatch { shard: self.shard(), index: at.0 }),
+                );
+                // With a lease, most of these reads would not enter the log.
+                let writes = applied.outcomes.len().saturating_sub(applied.reads);
+                self.published().inspect(|published| published.count_cost(writes));
+                self.source.take_cuts(&mut self.state, &applied.cuts);
+                let (child, is_merge) = (self.data_mut().and_then(StateMachine::take_child), self.is_merging);
+                on_applied(
+                    self,
+                    AppliedEntry { outcomes: applied.outcomes, need_memory: applied.need_memory, child, is_merge },
+                    out,
+                );
+            }
+            Progress::Waits(runner) => {
+                let id = self.start_task(runner, out);
+                self.applying.wait_for_task(id);
+            }
+        }
+        Ok(())
+    }
+
+    /// For [`crema_core::mutant::Mutant::LocalClockInApply`].
+    #[cfg(feature = "mutants")]
+    fn apply_by_own_clock(&mut self, now: Now) {
+        use crema_core::mutant::{Mutant, planted};
+        let time = self.state.clock.estimate(now);
+        self.data_mut()
+            .filter(|_| planted(Mutant::LocalClockInApply))
+            .into_iter()
+            .for_each(|data| data.set_log_time(time));
+    }
+
+    #[cfg(not(feature = "mutants"))]
+    fn apply_by_own_clock(&mut self, _: Now) {}
+
+    /// Applies the change of members in a committed entry, if it has one.
+    fn apply_members(&mut self, entry: &Entry, out: &mut Effects) -> Result<(), Failure> {
+        if entry.entry_type == EntryType::EntryNormal {
+            return Ok(());
+        }
+        let step = ConfStep::decode(&entry.context)
+            .map_err(|error| Failure(format!("entry {} changes members: {error}", entry.index)))?;
+        if Membership::apply(&mut self.raft, &step) {
+            self.members_changed();
+            if self.leads() && !self.raft.members.is_voter(self.raft.id) {
+                // Elected while a step that removes its vote was in flight (Ongaro 2014, section 4.2.2).
+                self.raft.become_follower();
+            }
+            self.disk.write_members(&self.raft, entry.index, out);
+            out.host.roles.push(self.shard());
+        }
+        Ok(())
+    }
+
+    fn members_changed(&mut self) {
+        let raft = &mut self.raft;
+        raft.unknown.retain(|sender| raft.members.get(sender.id).is_none());
+        self.leading.iter_mut().for_each(|leading| leading.pacing.list_followers(raft));
+        self.follower_lease.forget(&self.state);
+        self.grants.forget_removed_holders(raft);
+        self.sender.members_changed(&raft.members);
+        raft.fix_election_timeout();
+    }
+
+    /// Makes the commit of the applied entries durable.
+    pub(crate) fn write_commit(&self, out: &mut Effects) {
+        Disk::write_commit(&self.raft, out);
+    }
+
+    // ---- states from elsewhere ---------------------------------------------------------------------------------
+
+    /// The received snapshot replaces everything. Returns the index of the state before it.
+    pub(super) fn install(
+        &mut self,
+        index: u64,
+        term: u64,
+        ready: u64,
+        out: &mut Effects,
+    ) -> Result<LogIndex, Failure> {
+        let unknown = || Failure(format!("raft-rs accepted a snapshot at {index} that this replica does not have"));
+        let Prepared { point, machine } = self.receiver.take_accepted(index, term, ready).ok_or_else(unknown)?;
+        self.sender.forget_state();
+        self.end_backup(BackupEnd::Lost);
+        self.raft.raw.mut_store().restore(index, term);
+        let before = if self.state.is_blank { LogIndex(index) } else { self.applied() };
+        match (&mut self.state.machine, machine) {
+            // Freeing a million keys takes longer than a round may.
+            (Machine::Data(own), Machine::Data(new)) => out.garbage.push(own.install(*new)),
+            (Machine::Meta(own), Machine::Meta(new)) => {
+                *own = new;
+                out.host.meta_changed = true;
+            }
+            (own @ Machine::Missing(_), new) => {
+                out.host.meta_changed |= matches!(new, Machine::Meta(_));
+                *own = new;
+            }
+
+            _ => return Err(Failure("the snapshot is of another kind of group".to_owned())),
+        }
+        (self.state.is_blank, self.raft.applied_term, self.raft.members) = (false, Term(term), point.members);
+        self.members_changed();
+        out.host.roles.push(self.shard());
+        Ok(before)
+    }
+
+    /// Installs a requested snapshot once this log has its entry. Votes, entries and acknowledgements stay. Returns
+    /// the index of the missing state, and the entries for [`Group::apply`].
+    pub(crate) fn install_requested(&mut self, out: &mut Effects) -> Result<Option<(LogIndex, Vec<Entry>)>, Failure> {
+        let Some((Prepared { point, machine }, entries)) = self.receiver.take_requested(&mut self.raft, &self.state)
+        else {
+            return Ok(None);
+        };
+        let (missing, index) = (self.applied(), point.index);
+        let (before, behind): (Vec<_>, Vec<_>) = entries.into_iter().partition(|entry| entry.index <= index);
+        before.iter().try_for_each(|entry| self.apply_members(entry, out))?;
+        if self.raft.members != point.members {
+            return Err(Failure(format!("the snapshot at {index} and the log have different members")));
+        }
+        tracing::info!(shard = %self.shard(), index, "got the missing state from another replica");
+        out.host.meta_changed |= self.shard().is_meta();
+        (self.state.machine, self.raft.applied_term) = (machine, Term(point.term));
+        let bytes = self.data().map_or(0, StateMachine::bytes);
+        self.disk.stands_on(&self.raft, point, bytes, out);
+        out.host.roles.push(self.shard());
+        Ok(Some((missing, behind)))
+    }
+
+    /// Takes the missing state from another group on this node. Its log and its vote stay. Returns the entries for
+    /// [`Group::apply`].
+    pub(crate) fn regain_state(&mut self, machine: Box<StateMachine>, out: &mut Effects) -> Option<Vec<Entry>> {
+        let fits = self.state.lacks_state() && self.applied() == machine.applied();
+        if !fits || self.raft.has_failed() || self.receiver.installs(&self.raft) {
+            out.garbage.push(machine.table().clone());
+            return None;
+        }
+        let (from, to) = (self.applied().0 + 1, self.receiver.end_wait().max(self.applied().0) + 1);
+        let withheld = self.raft.raw.raft.raft_log.slice(from, to, None, GetEntriesContext::empty(false)).ok()?;
+        self.state.machine = Machine::Data(machine);
+        self.disk.owe_checkpoint();
+        out.host.roles.push(self.shard());
+        Some(withheld)
+    }
+
+    /// The committed merge for which it needs the state of another shard.
+    #[inline]
+    pub(crate) fn awaited_merge(&mut self) -> Option<Merge> {
+        self.applying.awaited_merge(self.state.applied()).filter(|_| !self.raft.has_failed())
+    }
+
+    /// Takes that state. [`Group::continue_applying`] uses it.
+    pub(crate) fn offer_state(&mut self, other: Box<StateMachine>) {
+        if let Some(machine) = self.data_mut() {
+            machine.offer_right(other);
+            self.applying.second_state_offered();
+        }
+    }
+
+    /// That state is not on this node. So it goes on like a member with a damaged checkpoint.
+    pub(crate) fn lose_state(&mut self, out: &mut Effects) {
+        tracing::warn!(shard = %self.shard(), "the shard that this replica must absorb is missing here");
+        self.stop_walks();
+        if self.raft.raw.raft.state != StateRole::Follower {
+            self.raft.become_follower();
+        }
+        self.receiver.withhold(self.applying.drop_waiting());
+        out.garbage.extend(self.take_state().map(|state| state.table().clone() as _));
+        out.host.roles.push(self.shard());
+    }
+
+    /// Gives its state to another group, after its end.
+    pub(crate) fn be_absorbed(&mut self) -> Option<Box<StateMachine>> {
+        self.raft.status = Status::Absorbed;
+        self.take_state()
+    }
+
+    /// Its readers end.
+    pub(crate) fn take_state(&mut self) -> Option<Box<StateMachine>> {
+        let missing = Machine::Missing(self.state.applied());
+        self.state.machine.data()?.published().retire();
+        if let Machine::Data(data) = std::mem::replace(&mut self.state.machine, missing) { Some(data) } else { None }
+    }
+}

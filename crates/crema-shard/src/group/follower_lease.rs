@@ -1,0 +1,154 @@
+//! A follower answers linearizable reads under a lease from its leader. See `docs/design/follower-leases.md`.
+//!
+//! ```text
+//!   mostly reads --Ask at t--> Grant --> lease until t + 0.85 E: all keys except those in the log's tail
+//! ```
+
+use super::grants::send_lease_step;
+use super::lease::Renewal;
+use super::raft_node::RaftNode;
+use super::state::AppliedState;
+use crate::effect::Effects;
+use crate::message::LeaseStep;
+use crema_core::mutant::{Mutant, planted};
+use crema_core::version::FOLLOWER_LEASE_VERSION;
+use crema_core::{LimitPolicy, LogTime, MonoTime, Now, ReplicaId, StateMachine, Term};
+use raft::eraftpb::EntryType;
+use raft::{GetEntriesContext, StateRole};
+
+/// The messages for a lease cost as much as so many reads at the leader.
+const COST_IN_READS: usize = 2;
+
+#[derive(Default)]
+pub(super) struct FollowerLease {
+    /// The time of the open ask.
+    asked: Option<MonoTime>,
+    next_ask: MonoTime,
+    held: Option<Held>,
+}
+
+#[derive(Clone, Copy)]
+struct Held {
+    term: Term,
+    until: MonoTime,
+    /// The published tail has the entries up to this one.
+    last: u64,
+    /// The last one of them that may change any key.
+    last_unknown: u64,
+}
+
+/// Only the leader knows when the caches of clients are invalidated. And it must see the reads to choose its victims.
+fn needs_leader(machine: &StateMachine) -> bool {
+    let limits = machine.limits();
+    !machine.trackers().is_empty() || limits.max_bytes != 0 && limits.policy == LimitPolicy::Evict
+}
+
+impl FollowerLease {
+    fn may_hold_lease(raft: &RaftNode, state: &AppliedState) -> bool {
+        raft.raw.raft.state == StateRole::Follower
+            && raft.version.at_least(FOLLOWER_LEASE_VERSION)
+            && !raft.cannot_serve()
+            && !raft.asleep()
+            && state.machine.data().is_some_and(|machine| !needs_leader(machine))
+            && raft.blocks_elections_with(ReplicaId(raft.raw.raft.leader_id))
+    }
+
+    /// Call this with each tick of a follower.
+    pub(super) fn tick(
+        &mut self,
+        raft: &RaftNode,
+        state: &AppliedState,
+        renewal: &mut Renewal,
+        now: Now,
+        out: &mut Effects,
+    ) {
+        self.end_if_invalid(raft, state, now.mono);
+        if now.mono >= self.next_ask && renewal.take_wanted() && Self::may_hold_lease(raft, state) {
+            self.asked = Some(now.mono);
+            self.postpone_ask(raft, now.mono);
+            state.machine.data().inspect(|data| data.published().count_cost(COST_IN_READS));
+            send_lease_step(raft, state, raft.raw.raft.leader_id, LeaseStep::Ask(now.mono), now, out);
+        }
+    }
+
+    /// A lease survives one lost ask.
+    fn postpone_ask(&mut self, raft: &RaftNode, now: MonoTime) {
+        self.next_ask = self.next_ask.max(now.after(raft.timing.lease() / 3));
+    }
+
+    pub(super) fn take_grant(
+        &mut self,
+        raft: &RaftNode,
+        state: &AppliedState,
+        asked: MonoTime,
+        index: u64,
+        log_time: u64,
+        now: MonoTime,
+    ) {
+        // After a gap, the new lease must not make a read valid that began without one.
+        self.end_if_invalid(raft, state, now);
+        let (term, log) = (raft.term(), &raft.raw.raft.raft_log);
+        let has_log = log.last_term() == term.0 && (log.last_index() >= index || planted(Mutant::GrantBeforeCatchUp));
+        if self.asked.take_if(|open| *open == asked).is_none() || !has_log {
+            return;
+        }
+        let until = if planted(Mutant::GrantFromArrival) { now } else { asked }.after(raft.timing.lease());
+        self.held.get_or_insert(Held { term, until, last: 0, last_unknown: 0 }).until = until;
+        let horizon = LogTime(log_time.saturating_add(raft.timing.promise().as_millis() as u64));
+        state.machine.data().inspect(|data| data.published().tail().raise_horizon(horizon));
+    }
+
+    /// The node stops soon, and writes must not wait for it.
+    pub(super) fn release_for_good(&mut self, raft: &RaftNode, state: &AppliedState, now: Now, out: &mut Effects) {
+        if self.held.is_some() || self.asked.is_some() {
+            self.release(raft, state, now, out);
+        }
+        self.next_ask = MonoTime(u64::MAX);
+    }
+
+    pub(super) fn release(&mut self, raft: &RaftNode, state: &AppliedState, now: Now, out: &mut Effects) {
+        self.forget(state);
+        // An ask with the same time would count as released.
+        self.postpone_ask(raft, now.mono);
+        send_lease_step(raft, state, raft.raw.raft.leader_id, LeaseStep::Release(now.mono), now, out);
+    }
+
+    /// Also the one that is on its way.
+    pub(super) fn forget(&mut self, state: &AppliedState) {
+        self.asked = None;
+        self.end(state);
+    }
+
+    fn end_if_invalid(&mut self, raft: &RaftNode, state: &AppliedState, now: MonoTime) {
+        if self
+            .held
+            .is_some_and(|held| held.until <= now || held.term != raft.term() || !Self::may_hold_lease(raft, state))
+        {
+            self.end(state);
+        }
+    }
+
+    fn end(&mut self, state: &AppliedState) {
+        if self.held.take().is_some() {
+            state.close_cell();
+            state.machine.data().inspect(|data| data.published().tail().clear());
+        }
+    }
+
+    /// Publishes the new entries, before their acknowledgement leaves. Returns until when readers may use the other keys.
+    pub(super) fn publish_tail(&mut self, raft: &RaftNode, state: &AppliedState, now: MonoTime) -> Option<MonoTime> {
+        self.end_if_invalid(raft, state, now);
+        let (held, machine) = self.held.as_mut().zip(state.machine.data())?;
+        let (log, tail, applied) = (&raft.raw.raft.raft_log, machine.published().tail(), machine.applied().0);
+        for entry in log.entries(held.last.max(applied) + 1, None, GetEntriesContext::empty(false)).ok()? {
+            if entry.entry_type != EntryType::EntryNormal || !tail.push(entry.index, &entry.data) {
+                held.last_unknown = entry.index;
+            }
+            held.last = entry.index;
+        }
+        tail.set_applied(applied);
+        // A served waiter can change a key that no entry names.
+        let needed = if machine.waiters().is_empty() { held.last_unknown } else { held.last };
+        (needed <= applied).then_some(held.until)
+    }
+}

@@ -1,0 +1,12 @@
+//! What a group's member has only while it leads.
+
+use super::lease::Lease;
+use super::pacing::Pacing;
+
+#[derive(Default)]
+pub(super) struct Leading {
+    pub(super) lease: Lease,
+    pub(super) pacing: Pacing,
+    /// No member needs the entries up to this index.
+    pub(super) floor: u64,
+}

@@ -1,0 +1,88 @@
+//! Changes the members of a group towards those that placement wants, one step at a time.
+
+use super::raft_node::RaftNode;
+use crate::attendance::{Attendance, Presence};
+use crate::members::{ConfStep, Member};
+use crema_core::mutant::{Mutant, planted};
+use crema_core::version::DEMOTE_VERSION;
+use crema_core::{Epoch, ReplicaId};
+
+/// What decides the next step, apart from the log.
+#[derive(Default)]
+pub(super) struct Membership {
+    /// Of the placement.
+    epoch: Epoch,
+    attendance: Attendance,
+}
+
+impl Membership {
+    /// Sets the members that placement wants. Ignores older epochs.
+    pub(super) fn set_intent(&mut self, raft: &mut RaftNode, wanted: &[Member], epoch: Epoch) {
+        if epoch < self.epoch || (epoch == self.epoch && raft.placed == wanted) {
+            return;
+        }
+        (raft.placed, self.epoch) = (wanted.to_vec(), epoch);
+        // A sleeping leader would never change the members.
+        if raft.asleep() && self.wants_change(raft) {
+            raft.wake();
+        }
+    }
+
+    pub(super) fn set_attendance(&mut self, raft: &mut RaftNode, attendance: &Attendance) {
+        let before = std::mem::replace(&mut self.attendance, attendance.clone());
+        let mut has_returned = false;
+        for learner in raft.members.learners.iter().filter(|learner| before.of(learner) != Presence::Stays) {
+            // Only an answer of the new process counts for its promotion.
+            raft.raw.raft.mut_prs().get_mut(learner.id.0).into_iter().for_each(|p| p.recent_active = false);
+            has_returned |= attendance.of(learner) == Presence::Stays;
+        }
+        if raft.asleep() && (self.wants_change(raft) || has_returned && raft.leads()) {
+            raft.wake();
+        }
+    }
+
+    pub(super) fn wants_change(&self, raft: &RaftNode) -> bool {
+        raft.leads() && self.next_step(raft).is_some()
+    }
+
+    fn next_step(&self, raft: &RaftNode) -> Option<ConfStep> {
+        let (wanted, Membership { epoch, attendance }) = (&raft.placed, self);
+        let stays = |id| raft.members.get(id).is_some_and(|member| attendance.of(&member) == Presence::Stays);
+        let (caught_up, alive) = (|id| raft.caught_up(id) && stays(id), |id| Self::answers(raft, id) && stays(id));
+        raft.members.next_step(wanted, *epoch, raft.id, caught_up, alive).or_else(|| {
+            let may_demote = raft.version.at_least(DEMOTE_VERSION) && !planted(Mutant::StopKeepsVote);
+            let change = attendance.demotion(&raft.members, raft.id).filter(|_| may_demote)?;
+            Some(ConfStep { change, epoch: raft.members.epoch })
+        })
+    }
+
+    /// raft-rs resets this once in each election time.
+    fn answers(raft: &RaftNode, id: ReplicaId) -> bool {
+        id == raft.id || raft.raw.raft.prs().get(id.0).is_some_and(|p| p.recent_active)
+    }
+
+    /// Returns whether it has proposed a step. Entries of earlier leaders must be applied first. Otherwise raft-rs
+    /// silently replaces the step by an empty entry.
+    pub(super) fn propose_step(&self, raft: &mut RaftNode) -> bool {
+        if raft.raw.raft.has_pending_conf() || raft.is_transferring() || !raft.has_committed_in_term() {
+            return false;
+        }
+        let Some(step) = self.next_step(raft).filter(|step| raft.members.objection(step).is_none()) else {
+            return false;
+        };
+        raft.postpone_sleep();
+        // Refused while too much is uncommitted. The next tick tries again.
+        raft.raw.propose_conf_change(step.encode(), step.to_raft()).is_ok()
+    }
+
+    /// Applies a committed step, or refuses it as all replicas do. Returns whether the members have changed.
+    pub(super) fn apply(raft: &mut RaftNode, step: &ConfStep) -> bool {
+        let is_ignored = planted(Mutant::IgnoredConfChange) && !raft.leads();
+        if is_ignored || raft.members.objection(step).is_some() || raft.raw.apply_conf_change(&step.to_raft()).is_err()
+        {
+            return false;
+        }
+        raft.members.apply(step);
+        true
+    }
+}

@@ -1,0 +1,402 @@
+//! Receives the state of another member, see [`super::transfer`].
+//!
+//! A member with a damaged checkpoint but an intact log asks for a snapshot itself. Any replica can send it. raft-rs is
+//! not involved: the log continues the snapshot (`docs/design/damage.md`).
+
+use super::disk::Disk;
+use super::machine::{Machine, Restoring};
+use super::raft_node::{RaftNode, SNAPSHOT_LOG};
+use super::snapshot_sender::{ASK_VALID_FOR, NO_TRANSFER};
+use super::state::AppliedState;
+use super::transfer::{Incoming, Point};
+use crate::effect::{CheckpointWrite, Effects};
+use crate::members::{ConfChangeKind, ConfStep, Member, Members};
+use crate::message::{Body, Chunk, ChunkAck, Envelope, Verdict};
+use crema_core::{MonoTime, StateMachine};
+use raft::GetEntriesContext;
+use raft::eraftpb::{Entry, EntryType, Message, MessageType};
+use std::time::Duration;
+
+/// Silence before an incomplete snapshot is dropped: twice as long as the sender tries.
+const DROP_AFTER: Duration = Duration::from_secs(60);
+const ASK_AGAIN: Duration = Duration::from_millis(500);
+
+/// Whether a snapshot with this state must wait, because another part needs the log that it would replace.
+pub(crate) type NeedsLog<'a> = &'a dyn Fn(&mut RaftNode, &AppliedState, Option<&StateMachine>) -> bool;
+
+/// A snapshot that has arrived.
+pub(super) struct Prepared {
+    pub(super) point: Point,
+    pub(super) machine: Machine,
+}
+
+#[derive(Default)]
+pub(super) struct SnapshotReceiver {
+    /// When this replica asks for a snapshot again, and how often it did.
+    next_ask: MonoTime,
+    asks: usize,
+    /// Members that the log adds after the missing state.
+    later_members: Option<Vec<Member>>,
+    /// The last committed entry that waits for the missing state.
+    withheld: u64,
+
+    incoming: Option<Incoming>,
+    restoring: Option<(Point, Restoring)>,
+    prepared: Option<Prepared>,
+    /// Waits for earlier writes.
+    held: Option<Message>,
+    /// Number of a Ready that is not durable yet.
+    installing: Option<u64>,
+}
+
+impl SnapshotReceiver {
+    pub(super) fn withhold(&mut self, index: u64) {
+        self.withheld = index;
+    }
+
+    /// The missing state is here without a snapshot. Returns the last entry that has waited for it.
+    pub(super) fn end_wait(&mut self) -> u64 {
+        self.drop_incoming();
+        self.withheld
+    }
+
+    pub(super) fn incoming(&self) -> bool {
+        self.incoming.is_some()
+    }
+
+    pub(super) fn installing(&self) -> bool {
+        self.installing.is_some()
+    }
+
+    fn drop_incoming(&mut self) {
+        (self.incoming, self.restoring, self.prepared, self.held) = (None, None, None, None);
+    }
+
+    /// The bytes of an incomplete snapshot, and their part of the whole in percent.
+    pub(super) fn progress(&self) -> Option<(u64, Option<u8>)> {
+        Some(match &self.restoring.as_ref()?.1 {
+            Restoring::Data(r) => (r.bytes(), Some((r.bytes() * 100 / r.total_bytes().max(1)).min(100) as u8)),
+            Restoring::Meta(bytes) => (bytes.len() as u64, None),
+            Restoring::DataHead => (0, None),
+        })
+    }
+
+    /// Reports the missing state to all members, and asks one for a snapshot. Each time another one, because some may
+    /// be down, or end before the start of this log.
+    pub(super) fn ask_for_state(&mut self, raft: &RaftNode, state: &AppliedState, now: MonoTime, out: &mut Effects) {
+        if !state.lacks_state() || now < self.next_ask {
+            return;
+        }
+        self.next_ask = now.after(ASK_AGAIN);
+        let index = state.applied().0;
+        let Ok(term) = raft.raw.raft.raft_log.term(index) else { return };
+        // Placement or the log may name members that joined after the missing state.
+        let placed = raft.placed.iter().copied();
+        let later = match self.later_members.take() {
+            Some(members) => members,
+            None => Self::members_added_since(raft, index),
+        };
+        let known = raft.members.all().copied().chain(placed).chain(later.iter().copied());
+        let mut members: Vec<Member> = known.filter(|m| m.id != raft.id).collect();
+        self.later_members = Some(later);
+        members.sort_by_key(|m| m.id);
+        members.dedup();
+        // Asks no member while a snapshot arrives.
+        let sends = |i: &Incoming| i.complete || now.since(i.last_chunk) < ASK_VALID_FOR;
+        let one = self.asks.checked_rem(members.len()).filter(|_| !self.incoming.as_ref().is_some_and(sends));
+        self.asks += 1;
+        for (i, to) in members.into_iter().enumerate() {
+            Self::acknowledge(raft, to, NO_TRANSFER, 0, Verdict::Lacking { index, term, send: one == Some(i) }, out);
+        }
+    }
+
+    fn members_added_since(raft: &RaftNode, index: u64) -> Vec<Member> {
+        let log = &raft.raw.raft.raft_log;
+        let entries = log.slice(index + 1, log.last_index() + 1, None, GetEntriesContext::empty(false));
+        let changes = entries.unwrap_or_default().into_iter().filter(|e| e.entry_type != EntryType::EntryNormal);
+        let added = |e: Entry| match ConfStep::decode(&e.context).ok()?.change {
+            ConfChangeKind::AddLearner(member) => Some(member),
+            _ => None,
+        };
+        changes.filter_map(added).collect()
+    }
+
+    /// Without a state, the log cannot be truncated.
+    pub(super) fn is_full_without_state(&self, raft: &RaftNode) -> bool {
+        self.prepared.is_none() && raft.raw.store().bytes() > SNAPSHOT_LOG * raft.max_log_bytes
+    }
+
+    /// Takes a requested snapshot once this log has its entry, with the committed entries after the missing state.
+    pub(super) fn take_requested(
+        &mut self,
+        raft: &mut RaftNode,
+        state: &AppliedState,
+    ) -> Option<(Prepared, Vec<Entry>)> {
+        if !state.lacks_state() || !self.is_stored() || Self::accepted_snapshot(raft) {
+            return None;
+        }
+        let Point { index, term, .. } = self.prepared.as_ref()?.point;
+        let (from, to) = (state.applied().0 + 1, index.max(self.withheld) + 1);
+        let log = &mut raft.raw.raft.raft_log;
+        // A different entry here has no majority. The leader will replace it.
+        if index > log.persisted || !log.match_term(index, term) {
+            return None;
+        }
+        // An entry applied by another replica is committed.
+        log.commit_to(index);
+        self.incoming = None;
+        self.prepared.take().zip(log.slice(from, to, None, GetEntriesContext::empty(false)).ok())
+    }
+
+    /// Takes the snapshot that raft-rs has accepted, and hands out with this Ready.
+    pub(super) fn take_accepted(&mut self, index: u64, term: u64, ready: u64) -> Option<Prepared> {
+        let prepared = self.prepared.take().filter(|p| (p.point.index, p.point.term) == (index, term))?;
+        (self.incoming, self.installing) = (None, Some(ready));
+        Some(prepared)
+    }
+
+    fn is_stored(&self) -> bool {
+        self.incoming.is_some_and(|incoming| incoming.acknowledged().1)
+    }
+
+    /// Takes a chunk of a snapshot.
+    pub(super) fn take_chunk(
+        &mut self,
+        raft: &mut RaftNode,
+        state: &mut AppliedState,
+        disk: &mut Disk,
+        sender: Member,
+        chunk: &Chunk,
+        now: MonoTime,
+        out: &mut Effects,
+    ) {
+        if raft.cannot_serve() || !raft.hears(sender) {
+            return;
+        }
+        let (lacks_state, accepted) = (state.lacks_state(), Self::accepted_snapshot(raft));
+        let known = self.incoming.as_ref().is_some_and(|i| i.from == chunk.from && i.transfer == chunk.transfer);
+        if let Some(incoming) = &mut self.incoming {
+            if lacks_state && !known && chunk.seq == 0 && now.since(incoming.last_chunk) < ASK_VALID_FOR {
+                // Another member already sends.
+                return Self::acknowledge(raft, sender, chunk.transfer, 0, Verdict::Busy, out);
+            }
+            if known {
+                incoming.last_chunk = now;
+            }
+        }
+        if !known {
+            if accepted {
+                // raft-rs has accepted the prepared snapshot. Nothing may replace it.
+                return;
+            }
+            if chunk.seq != 0 {
+                // The start of the transfer is missing here. The sender knows whether it ever arrived.
+                return Self::acknowledge(raft, sender, chunk.transfer, 0, Verdict::Gap, out);
+            }
+            self.drop_incoming();
+            let file = disk.next_file();
+            self.incoming = Some(Incoming {
+                sender,
+                from: chunk.from,
+                transfer: chunk.transfer,
+                next: 0,
+                complete: false,
+                file,
+                index: 0,
+                written: 0,
+                last_chunk: now,
+            });
+            // One file at a time. This snapshot is newer than any checkpoint here.
+            disk.stop_checkpoint(state);
+        }
+        let Some(incoming) = self.incoming.as_mut() else { return };
+        let mut verdict = Verdict::Going;
+        if chunk.seq == incoming.next && !incoming.complete {
+            match self.restore_chunk(raft, state, chunk) {
+                Ok(complete) => {
+                    let index = self.restoring.as_ref().map(|(p, _)| p.index);
+                    let index = index.or(self.prepared.as_ref().map(|p| p.point.index)).unwrap_or(0);
+                    if let Some(incoming) = &mut self.incoming {
+                        incoming.next += 1;
+                        incoming.complete = complete;
+                        incoming.index = index;
+                        if let Some(file) = incoming.file {
+                            // Acknowledged when it is written.
+                            let (shard, replica, seq, last) = (raft.shard, raft.id, chunk.seq, chunk.last);
+                            let chunk = chunk.data.clone();
+                            out.checkpoints.push(CheckpointWrite { shard, replica, file, index, seq, chunk, last });
+                            return;
+                        }
+                    }
+                }
+                Err(reason) => {
+                    tracing::warn!(shard = %raft.shard, from = %chunk.from, %reason, "rejected a snapshot");
+                    if chunk.seq == 0 {
+                        Self::report_applied(raft, state, sender, out);
+                    }
+                    self.restoring = None;
+                    self.incoming = None;
+                    verdict = Verdict::Refused;
+                }
+            }
+        }
+        if let Some(incoming) = self.incoming.filter(|i| chunk.seq > i.next) {
+            return Self::acknowledge(raft, sender, chunk.transfer, incoming.next, Verdict::Gap, out);
+        }
+        let (next, complete) = self.incoming.map_or((0, false), |i| i.acknowledged());
+        if complete {
+            verdict = Verdict::Complete;
+        }
+        Self::acknowledge(raft, sender, chunk.transfer, next, verdict, out);
+    }
+
+    fn acknowledge(raft: &RaftNode, to: Member, transfer: u64, next: u32, verdict: Verdict, out: &mut Effects) {
+        let ack = ChunkAck { shard: raft.shard, from: raft.id, to: to.id, transfer, next, verdict };
+        out.host.chunk_acks.push((to, ack));
+    }
+
+    pub(super) fn expire(&mut self, raft: &RaftNode, state: &AppliedState, disk: &Disk, now: MonoTime) {
+        let blocks_checkpoint = !state.has_no_state() && disk.owes_checkpoint();
+        let patience = if blocks_checkpoint { DROP_AFTER / 10 } else { DROP_AFTER };
+        if !Self::accepted_snapshot(raft) && self.incoming.is_some_and(|i| now.since(i.last_chunk) >= patience) {
+            self.drop_incoming();
+        }
+    }
+
+    /// Whether raft-rs has accepted a snapshot that no Ready has handed out yet.
+    fn accepted_snapshot(raft: &RaftNode) -> bool {
+        raft.raw.snap().is_some_and(|s| !s.is_empty())
+    }
+
+    /// Whether a snapshot is accepted, but not durable yet.
+    pub(super) fn installs(&self, raft: &RaftNode) -> bool {
+        self.installing() || Self::accepted_snapshot(raft)
+    }
+
+    pub(super) fn chunk_written(&mut self, raft: &RaftNode, file: u64, seq: u32, out: &mut Effects) {
+        let Some(incoming) = self.incoming.as_mut().filter(|i| i.file == Some(file)) else { return };
+        incoming.written = incoming.written.max(seq + 1);
+        let (sender, transfer) = (incoming.sender, incoming.transfer);
+        let (next, complete) = incoming.acknowledged();
+        let verdict = if complete { Verdict::Complete } else { Verdict::Going };
+        Self::acknowledge(raft, sender, transfer, next, verdict, out);
+    }
+
+    /// Answers like raft-rs to a snapshot that it does not need. The leader may have lost an earlier answer, and deleted
+    /// the entries that would bring a new one. Then it would offer snapshots for ever.
+    fn report_applied(raft: &RaftNode, state: &AppliedState, leader: Member, out: &mut Effects) {
+        if state.has_no_state() {
+            return;
+        }
+        let m = Message {
+            msg_type: MessageType::MsgAppendResponse,
+            to: leader.id.0,
+            from: raft.id.0,
+            term: raft.raw.raft.term,
+            // The state machine can be ahead: a snapshot that is being installed is not durable yet.
+            index: raft.raw.raft.raft_log.applied,
+            ..Message::default()
+        };
+        let envelope = Envelope { shard: raft.shard, log_time: 0, floor: 0, body: Body::Raft(m) };
+        out.host.envelopes.push((leader, envelope));
+    }
+
+    /// Returns whether the snapshot is complete.
+    fn restore_chunk(&mut self, raft: &RaftNode, state: &AppliedState, chunk: &Chunk) -> Result<bool, String> {
+        if chunk.seq == 0 {
+            let point: Point = postcard::from_bytes(&chunk.data).map_err(|e| e.to_string())?;
+            // Decoding checks the members.
+            let members = Members::decode(&point.members.encode()).map_err(|e| e.to_string())?;
+            let has = if state.lacks_state() { state.applied().0.saturating_sub(1) } else { state.applied().0 };
+            if members.get(raft.id).is_none() || point.index <= has || chunk.last {
+                return Err("it is for another replica, or older than this replica's state".to_owned());
+            }
+            self.restoring = Some((point, Restoring::new(raft.shard)));
+            return Ok(false);
+        }
+        let Some((point, mut restoring)) = self.restoring.take() else {
+            return Err("its first chunk is missing".to_owned());
+        };
+        let knows_its_end = matches!(restoring, Restoring::Data(_));
+        let may_end = restoring.push(&point, &chunk.data)?;
+        if knows_its_end && may_end != chunk.last {
+            return Err("it did not end with the chunk marked as the last".to_owned());
+        }
+        if !may_end || !chunk.last {
+            self.restoring = Some((point, restoring));
+            return Ok(false);
+        }
+        self.prepared = Some(Prepared { machine: restoring.finish(&point)?, point });
+        Ok(true)
+    }
+
+    /// raft-rs must not accept a MsgSnapshot before the snapshot has arrived, nor before earlier writes are durable,
+    /// because it forgets them at once.
+    pub(super) fn take_announcement(
+        &mut self,
+        raft: &mut RaftNode,
+        state: &AppliedState,
+        m: Message,
+        (needs_log, is_writing): (NeedsLog<'_>, bool),
+        out: &mut Effects,
+    ) -> Option<Message> {
+        let fits = |p: &Prepared| {
+            p.point.index == m.index && p.point.term == m.log_term && p.point.members.encode() == m.context[..]
+        };
+        // raft-rs answers an old one with the commit index.
+        let old = m.index <= raft.raw.raft.raft_log.committed;
+        let ready = self.is_stored() && self.prepared.as_ref().is_some_and(fits);
+        if !old && !ready {
+            if let Some(sender) = raft.member(m.from) {
+                Self::acknowledge(raft, sender, NO_TRANSFER, 0, Verdict::Refused, out);
+            }
+            return None;
+        }
+        let prepared = self.prepared.as_ref().and_then(|prepared| prepared.machine.data());
+        if !old && needs_log(raft, state, prepared) {
+            // The leader announces it again.
+            return None;
+        }
+        if !old && is_writing {
+            self.held = Some(m);
+            return None;
+        }
+        Some(m)
+    }
+
+    /// Call this when all earlier writes are durable.
+    pub(super) fn step_held_announcement(
+        &mut self,
+        raft: &mut RaftNode,
+        state: &AppliedState,
+        needs_log: NeedsLog<'_>,
+        out: &mut Effects,
+    ) {
+        if let Some(m) = self.held.take().and_then(|m| self.take_announcement(raft, state, m, (needs_log, false), out))
+        {
+            let _ = raft.raw.step(m);
+            raft.fix_election_timeout();
+            self.drop_outdated(raft, state);
+        }
+    }
+
+    pub(super) fn drop_outdated(&mut self, raft: &RaftNode, state: &AppliedState) {
+        let committed = raft.raw.raft.raft_log.committed;
+        // If the state is missing, `take_requested` needs it.
+        let unused = raft.raw.snap().is_none() && !matches!(state.machine, Machine::Missing(_));
+        if unused && self.prepared.as_ref().is_some_and(|p| p.point.index <= committed) {
+            self.prepared = None;
+            self.incoming = None;
+        }
+    }
+
+    pub(super) fn installed(&mut self, raft: &mut RaftNode, state: &AppliedState, number: u64) {
+        if self.installing.is_some_and(|n| n <= number) {
+            self.installing = None;
+            raft.raw.advance_apply_to(state.applied().0);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

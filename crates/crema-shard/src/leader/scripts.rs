@@ -1,0 +1,211 @@
+//! When the job with a leader's scripts must stop. See `docs/design/scripts.md`.
+//!
+//! The writes of a job stay in the queue until its entry is proposed. They are always the first writes there.
+
+use super::queue::{QueuedWrite, Queues, Source};
+use crate::effect::Effects;
+use crate::group::Group;
+use crate::input::JobId;
+use crate::timing::Timing;
+use crema_core::OpError;
+use crema_core::limits::MAX_JOB_REQUESTS;
+use crema_core::script_job::{Job, JobRequest, JobResult, Stop, StopSignal};
+use std::time::Duration;
+
+/// The leader waits so long for a stopped job. A single instruction of Lua on a huge string can take longer.
+const STOP_TIMEOUT: Duration = Duration::from_millis(300);
+/// After this time, a job starts no further script, and SCRIPT KILL can stop it.
+const YIELD_AGE: Duration = Duration::from_millis(100);
+/// After a job has run for this long, gateways refuse writes to its shard.
+const BUSY_AGE: Duration = Duration::from_secs(1);
+/// A job gets one more second for so many bytes of a staged request.
+const STAGED_BYTES_PER_S: u64 = 4 * 1024 * 1024;
+
+/// The job that runs the scripts in a leader's queue.
+#[derive(Debug, Default)]
+pub(super) struct JobScheduler {
+    job: Option<StartedJob>,
+    /// The sum of this replica's ticks. It stands still while the process is paused.
+    clock: Duration,
+}
+
+#[derive(Debug)]
+struct StartedJob {
+    id: JobId,
+    since: Duration,
+    /// When its first script reaches the time limit. Time in the queue counts.
+    deadline: Duration,
+    /// It has no script, or a staged request. So its time says nothing about a script.
+    is_long: bool,
+    source: Source,
+    writes: usize,
+    stop: StopSignal,
+    /// When a tick first saw that its script was stopped.
+    stopped: Option<Duration>,
+    result: Option<JobResult>,
+}
+
+impl StartedJob {
+    fn has_run_for(&self, least: Duration, clock: Duration) -> bool {
+        self.result.is_none() && clock - self.since >= least
+    }
+}
+
+impl Drop for StartedJob {
+    fn drop(&mut self) {
+        self.stop.send(Stop::Killed);
+    }
+}
+
+impl JobScheduler {
+    pub(super) fn clock(&self) -> Duration {
+        self.clock
+    }
+
+    pub(super) fn stop_job(&mut self) {
+        self.job = None;
+    }
+
+    pub(super) fn has_job(&self) -> bool {
+        self.job.is_some()
+    }
+
+    /// `None` if the job is gone, and `Some(None)` while it runs.
+    pub(super) fn take_result(&mut self, id: JobId) -> Option<Option<JobResult>> {
+        let result = self.job.as_mut().filter(|job| job.id == id)?.result.take();
+        self.job.take_if(|_| result.is_some());
+        Some(result)
+    }
+
+    fn running_for(&self, least: Duration) -> Option<&StartedJob> {
+        self.job.as_ref().filter(|job| job.has_run_for(least, self.clock))
+    }
+
+    /// Whether a job has no result yet.
+    pub(super) fn is_running(&self) -> bool {
+        self.job.as_ref().is_some_and(|job| job.result.is_none())
+    }
+
+    /// Ends the job if it has its result.
+    pub(super) fn take_finished(&mut self) -> Option<JobResult> {
+        self.job.take_if(|job| job.result.is_some())?.result.take()
+    }
+
+    /// Counts a tick. Returns whether a job works on large values.
+    pub(super) fn advance(&mut self, tick: Duration) -> bool {
+        self.clock += tick;
+        self.running_for(YIELD_AGE).is_some_and(|job| job.is_long)
+    }
+
+    /// Takes the result of a job. Ignores that of an earlier leadership.
+    pub(super) fn job_done(&mut self, queues: &mut Queues, id: JobId, result: Option<JobResult>) {
+        match self.job.as_mut().filter(|job| job.id == id) {
+            Some(job) if result.is_some() => job.result = result,
+            Some(_) => self.abandon_job(queues, OpError::EngineFailed),
+            None => {}
+        }
+    }
+
+    /// Continues without the job's result. All its scripts fail, because it is unknown which one is at fault.
+    fn abandon_job(&mut self, queues: &mut Queues, error: OpError) {
+        let Some((source, writes)) = self.job.take().map(|job| (job.source, job.writes)) else { return };
+        for script in queues[source].writes_mut().take(writes).filter_map(|write| write.script.as_mut()) {
+            script.refusal.get_or_insert(error);
+        }
+    }
+
+    /// Stops a long script. Returns whether there was one.
+    pub(super) fn kill(&self) -> bool {
+        self.running_for(YIELD_AGE)
+            .filter(|job| job.deadline != Duration::MAX)
+            .inspect(|job| job.stop.send(Stop::Killed))
+            .is_some()
+    }
+
+    /// Whether a script has run for so long that new writes should be refused.
+    pub(super) fn is_busy(&self) -> bool {
+        self.running_for(BUSY_AGE).is_some_and(|job| job.stop.get() != Some(Stop::Killed) && !job.is_long)
+    }
+
+    /// The queued scripts and cross-shard requests get one more tick.
+    pub(super) fn postpone(&self, group: &Group, queues: &mut Queues) {
+        let (tick, clock) = (group.raft().timing().tick, self.clock);
+        let all = queues.shard.writes_mut().chain(queues.cross_shard.writes_mut());
+        all.filter_map(|write| write.script.as_mut()).for_each(|script| script.since = clock.min(script.since + tick));
+    }
+
+    /// Stops a job that has run for too long.
+    pub(super) fn enforce_limits(&mut self, queues: &mut Queues) {
+        let clock = self.clock;
+        let Some(job) = self.job.as_mut().filter(|job| job.has_run_for(YIELD_AGE, clock)) else { return };
+        job.stop.send(if clock < job.deadline { Stop::AfterScript } else { Stop::TooSlow });
+        if let Some(error) = job.stop.get().and_then(Stop::error)
+            && clock - *job.stopped.get_or_insert(clock) >= STOP_TIMEOUT
+        {
+            self.abandon_job(queues, error);
+        }
+    }
+
+    /// The error for a write that must not run any more. `late` is for one that has waited too long.
+    pub(super) fn refusal_of(&self, group: &Group, write: &QueuedWrite, late: OpError) -> Option<OpError> {
+        let script = write.script?;
+        script.refusal.or((script.since + script_limit(group.raft().timing()) <= self.clock).then_some(late))
+    }
+
+    /// The first writes of a queue, for a job.
+    pub(super) fn job_requests(
+        &self,
+        group: &Group,
+        queues: &Queues,
+        source: Source,
+        writes: usize,
+        late: OpError,
+    ) -> Vec<JobRequest> {
+        let request = |write: &QueuedWrite| JobRequest {
+            tag: write.tag,
+            ops: write.ops.clone(),
+            refusal: self.refusal_of(group, write, late),
+        };
+        let mut requests: Vec<_> = queues[source].writes().map(request).take(writes.min(MAX_JOB_REQUESTS)).collect();
+        // Errors must not wait for a further script, which may be long, too.
+        if let Some(last) = requests.iter().rposition(|request| request.refusal.is_some()) {
+            requests.truncate(last + 1);
+        }
+        requests
+    }
+
+    /// Gives the shell a job with the first writes of a queue.
+    pub(super) fn hand_over(
+        &mut self,
+        group: &mut Group,
+        queues: &Queues,
+        job: Job,
+        source: Source,
+        writes: usize,
+        out: &mut Effects,
+    ) -> JobId {
+        let runs = |write: &&QueuedWrite| self.refusal_of(group, write, OpError::ScriptsBusy).is_none();
+        let first = queues[source].writes().take(writes).filter(runs).find_map(|write| write.script);
+        let (since, stop) = (self.clock, job.stop_signal());
+        let deadline = first.map_or(Duration::MAX, |script| match group.raft().timing().script_run_limit {
+            // The last script of a job can start late.
+            Some(limit) => since + YIELD_AGE + limit,
+            None => script.since + script_limit(group.raft().timing()),
+        });
+        let (allows_large, staged) = (job.allows_large(), job.staged_bytes());
+        let (deadline, is_long) = match job.runs_scripts() {
+            // Its work is limited.
+            false if allows_large => (Duration::MAX, true),
+            _ => (deadline.saturating_add(Duration::from_secs(staged / STAGED_BYTES_PER_S)), staged > 0),
+        };
+        let id = group.next_job_id();
+        self.job = Some(StartedJob { id, since, deadline, is_long, source, writes, stop, stopped: None, result: None });
+        out.jobs.push((id, job));
+        id
+    }
+}
+
+/// At least two ticks, because the first can come directly after the job starts.
+fn script_limit(timing: &Timing) -> Duration {
+    timing.script_limit.max(YIELD_AGE)
+}

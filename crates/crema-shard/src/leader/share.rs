@@ -1,0 +1,61 @@
+//! The part of a node's memory that one shard may use.
+
+use crate::cluster::budget::Budget;
+use crate::group::Group;
+use crate::message::Usage;
+use crate::message::shared::{Setting, Shared};
+use crema_core::EvictionPolicy;
+use serde::{Deserialize, Serialize};
+
+/// A shard is near its limit when less than this part is free.
+pub(super) const NEAR_PARTS: u64 = 16;
+
+/// Memory options of a node.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MemoryOptions {
+    /// Most bytes of memory for the node; 0 for no limit.
+    pub max_memory: u64,
+    /// Which keys to evict when a shard is full. `None`: it refuses writes.
+    pub eviction: Option<EvictionPolicy>,
+}
+
+impl MemoryOptions {
+    /// With the settings that commands have changed.
+    pub fn overridden_by(self, shared: &Shared) -> MemoryOptions {
+        let eviction = shared.text(Setting::Eviction).and_then(|name| EvictionPolicy::by_name(name).ok());
+        MemoryOptions {
+            max_memory: shared.number(Setting::MaxMemory).unwrap_or(self.max_memory),
+            eviction: eviction.unwrap_or(self.eviction),
+        }
+    }
+}
+
+/// Each replica has one, because it may be the next leader.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct MemoryShare {
+    pub(crate) eviction: Option<EvictionPolicy>,
+    /// `None` until placement is known.
+    pub(super) budget: Option<Budget>,
+    /// What the shard used when it got the budget.
+    pub(super) used_then: u64,
+}
+
+impl MemoryShare {
+    pub(crate) fn set_budget(&mut self, group: &Group, budget: Budget) {
+        self.budget = Some(budget);
+        self.used_then = self.size(group).map_or(0, |size| size.fixed + size.evictable);
+    }
+
+    /// The part of its usage that each replica knows, if it has a state.
+    pub(crate) fn size(&self, group: &Group) -> Option<Usage> {
+        let machine = group.data().filter(|_| !group.state().is_blank() && !group.raft().has_failed())?;
+        let fixed = machine.fixed(self.eviction);
+        Some(Usage { fixed, evictable: machine.used() - fixed, ..Usage::default() })
+    }
+
+    /// Whether the keys that cannot be evicted have nearly reached the budget.
+    pub(crate) fn is_full(&self, group: &Group) -> bool {
+        let budget = self.budget.unwrap_or_default().bytes;
+        budget > 0 && self.size(group).is_some_and(|size| size.fixed > budget - budget / NEAR_PARTS)
+    }
+}

@@ -1,0 +1,4 @@
+//! Splits and merges. See `docs/design/split.md` and `merge.md`.
+
+pub(crate) mod merge;
+pub(crate) mod split;

@@ -1,0 +1,87 @@
+//! The first shard lets one transaction at a time ask for shard locks, so that no two wait for each other.
+
+use crate::message::Ticket;
+use crema_core::{MonoTime, NodeId, WideId};
+use std::collections::VecDeque;
+use std::time::Duration;
+
+/// The global lock ends after this time without a renewal, and a shard lock no sooner.
+pub(crate) const LOCK_TIMEOUT: Duration = Duration::from_millis(600);
+
+/// The transactions that want it, in the order of their arrival. The first one has it. Each coordinator has at most one.
+#[derive(Debug, Default)]
+pub(super) struct GlobalLock(VecDeque<Place>);
+
+#[derive(Clone, Copy, Debug)]
+struct Place {
+    job: WideId,
+    ticket: Ticket,
+    renewed: MonoTime,
+}
+
+/// A transaction that has the lock, and must learn this.
+pub(super) type Owner = Option<(WideId, Ticket)>;
+
+impl GlobalLock {
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// A later transaction of a coordinator takes over the place of its earlier one.
+    pub(super) fn ask(&mut self, job: WideId, ticket: Ticket, now: MonoTime) -> Owner {
+        let place = Place { job, ticket, renewed: now };
+        match self.0.iter_mut().find(|other| other.job.home == job.home) {
+            Some(other) if other.job > job => {}
+            Some(other) => *other = place,
+            None => self.0.push_back(place),
+        }
+        self.first().filter(|(first, _)| *first == job)
+    }
+
+    pub(super) fn end(&mut self, job: WideId) -> Owner {
+        self.remove(|place| place.job == job)
+    }
+
+    pub(super) fn end_silent(&mut self, now: MonoTime) -> Owner {
+        self.remove(|place| now.since(place.renewed) >= LOCK_TIMEOUT)
+    }
+
+    /// The next owner learns of it when it asks again.
+    pub(super) fn end_of_node(&mut self, node: NodeId) {
+        self.remove(|place| place.ticket.origin == node);
+    }
+
+    fn remove(&mut self, ends: impl Fn(&Place) -> bool) -> Owner {
+        let before = self.first();
+        self.0.retain(|place| !ends(place));
+        self.first().filter(|first| Some(*first) != before)
+    }
+
+    fn first(&self) -> Owner {
+        self.0.front().map(|place| (place.job, place.ticket))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crema_core::{Process, ShardId};
+
+    fn ask(lock: &mut GlobalLock, (home, number): (u32, u64), ms: u64) -> Option<u64> {
+        let job = WideId { home: ShardId(home), number, ..WideId::default() };
+        let ticket = Ticket { origin: NodeId(home.into()), process: Process::default(), id: 0 };
+        lock.ask(job, ticket, MonoTime(ms * 1_000_000)).map(|(job, _)| job.number)
+    }
+
+    #[test]
+    fn the_lock_goes_to_the_next_coordinator_when_its_owner_is_silent() {
+        let mut lock = GlobalLock::default();
+        assert_eq!([ask(&mut lock, (1, 1), 0), ask(&mut lock, (2, 7), 100)], [Some(1), None]);
+        assert_eq!(ask(&mut lock, (1, 2), 0), Some(2), "a later transaction keeps the place");
+        assert_eq!(ask(&mut lock, (1, 1), 500), None, "a late copy renews nothing");
+        assert_eq!(lock.end_silent(MonoTime(599_000_000)), None);
+        assert_eq!(lock.end_silent(MonoTime(600_000_000)).map(|(job, _)| job.number), Some(7));
+        lock.end_of_node(NodeId(2));
+        assert!(lock.is_empty());
+    }
+}

@@ -1,0 +1,461 @@
+//! A shard's leader as a participant of two-phase commit.
+//!
+//! ```text
+//!   free --Lock--> one batch of writes --the log is applied--> locked --Prepare--> prepared --Finish--> free
+//!                                                                 \--Finish, or no renewal-------------/
+//! ```
+//!
+//! Safety does not depend on locks. A leader proposes `Prepare` only directly after the entry whose state the job has
+//! read, and Raft commits an entry only after those before it.
+
+use super::global_lock::{GlobalLock, LOCK_TIMEOUT, Owner};
+use super::remote_steps::RemoteSteps;
+use crate::effect::Effects;
+use crate::group::Group;
+use crate::input::JobId;
+use crate::leader::Leader;
+use crate::message::{Answer, Ticket, WideReport, WideStep};
+use bytes::Bytes;
+use crema_core::extras::changes::Position;
+use crema_core::log::commit::Step;
+use crema_core::mutant::{Mutant, planted};
+use crema_core::operation::large::Long;
+use crema_core::script_job::Held;
+use crema_core::version::WIDE_VERSION;
+use crema_core::{LargeEntry, LogIndex, MonoTime, NodeId, Now, ShardId, StateMachine, WideId};
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+/// The longest time for which a transaction can ask.
+const MAX_LOCK_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The locks of one shard, during one leadership.
+#[derive(Default)]
+pub(crate) struct Participant {
+    /// Only the first shard uses it.
+    global_lock: GlobalLock,
+    /// In the order of their arrival, at most one for each coordinator.
+    waiting: VecDeque<LockRequest>,
+    lock: Option<Lock>,
+    /// The last transaction of each coordinator whose lock has ended. None gets a second one.
+    ended: BTreeMap<ShardId, WideId>,
+    /// The next lock waits until the queue has given up more than so many writes, or has none to give.
+    batch_after: Option<u64>,
+    logging: Option<Logging>,
+    /// An outcome that is not proposed yet.
+    outcome: Option<(WideId, bool)>,
+    /// The index of the last `Finish` that this leader has proposed.
+    finish: LogIndex,
+    /// When it first saw that the shard is prepared for this transaction.
+    prepared_since: Option<(WideId, MonoTime)>,
+    /// Reaches the transactions that this shard coordinates.
+    pub(super) own_ticket: Option<Ticket>,
+    /// The number of the last one of them.
+    pub(super) last_number: u64,
+}
+
+#[derive(Clone, Copy)]
+struct LockRequest {
+    owner: LockOwner,
+    /// Bytes of memory that it needs.
+    room: u64,
+    until: MonoTime,
+}
+
+#[derive(Clone, Copy)]
+enum LockOwner {
+    Transaction(WideId, Ticket),
+    /// It needs the shard only while its entry is proposed.
+    Split,
+}
+
+impl LockRequest {
+    fn job(&self) -> Option<WideId> {
+        if let LockOwner::Transaction(job, _) = self.owner { Some(job) } else { None }
+    }
+}
+
+struct Lock {
+    job: WideId,
+    request: LockRequest,
+    held: Held,
+    steps: RemoteSteps,
+}
+
+/// An unapplied `Prepare` or `Decide`.
+#[derive(Clone, Copy)]
+struct Logging {
+    job: WideId,
+    /// `None` until the last chunk of a large entry is proposed.
+    index: Option<LogIndex>,
+    ticket: Ticket,
+}
+
+/// Who has got the shard.
+#[derive(PartialEq, Eq)]
+pub(crate) enum Granted {
+    NoOne,
+    Transaction,
+    /// The caller must propose it now.
+    Split,
+}
+
+impl Participant {
+    // ---- steps -------------------------------------------------------------------------------------------------
+
+    /// Takes a step of a transaction.
+    pub(crate) fn step(
+        &mut self,
+        leader: &mut Leader,
+        group: &mut Group,
+        (job, step): (WideId, WideStep),
+        ticket: Ticket,
+        now: Now,
+        out: &mut Effects,
+    ) {
+        group.raft_mut().wake();
+        let report = match step {
+            WideStep::Turn => return report_owner(group, self.global_lock.ask(job, ticket, now.mono), out),
+            WideStep::EndTurn => return report_owner(group, self.global_lock.end(job), out),
+            WideStep::Hold { room, for_ms } => {
+                group.rest_from_deferring(now.mono);
+                let until = now.mono.after(Duration::from_millis(for_ms.into()).min(MAX_LOCK_TIMEOUT));
+                self.ask_for_lock(
+                    leader,
+                    group,
+                    job,
+                    LockRequest { owner: LockOwner::Transaction(job, ticket), room, until },
+                )
+            }
+            WideStep::Execute { at, number, ops } => {
+                match self.lock.as_mut().filter(|lock| (lock.job, lock.held.position) == (job, at)) {
+                    Some(lock) => return lock.steps.execute(group, &lock.held, (number, ops), ticket, out),
+                    None => Some(WideReport::Failed),
+                }
+            }
+            WideStep::Prepare { at, effects } => self.prepare(leader, group, (job, ticket), (at, effects), now, out),
+            WideStep::Finish { has_committed } => return self.finish(leader, group, job, has_committed),
+            WideStep::Ask { participant } => {
+                let outcome = self.outcome_for(group, job, participant);
+                return outcome.into_iter().for_each(|answer| leader.answer(group, ticket, answer, now.mono, out));
+            }
+        };
+        out.host.answers.extend(report.map(|report| (group.shard(), ticket, Answer::report(job, report))));
+    }
+
+    /// Takes the outcome of a transaction. It ends its lock, and its prepared effects.
+    pub(crate) fn finish(&mut self, leader: &mut Leader, group: &Group, job: WideId, has_committed: bool) {
+        self.end_lock_of(leader, job);
+        // The target of a merge takes a sealed state.
+        let is_over = !(has_committed && group.state().is_sealed());
+        if is_over && self.open_job(group).is_some_and(|open| open == job || planted(Mutant::FinishOtherJob)) {
+            self.outcome = Some((job, has_committed));
+        }
+    }
+
+    /// Ignores a task whose result is no longer needed.
+    pub(crate) fn task_done(&mut self, leader: &mut Leader, group: &Group, id: JobId, out: &mut Effects) {
+        let done = self.lock.as_mut().and_then(|lock| Some((lock.job, lock.steps.task_done(id)?)));
+        let Some((job, (ticket, report))) = done else { return };
+        if matches!(report, WideReport::Failed) {
+            self.end_lock_of(leader, job);
+        }
+        out.host.answers.push((group.shard(), ticket, Answer::report(job, report)));
+    }
+
+    pub(crate) fn tick(&mut self, leader: &mut Leader, group: &Group, now: MonoTime, out: &mut Effects) {
+        report_owner(group, self.global_lock.end_silent(now), out);
+        self.end_locks(leader, |request| request.until <= now);
+        let known = |job| self.prepared_since.filter(|(known, _)| *known == job);
+        self.prepared_since = self.open_job(group).map(|job| known(job).unwrap_or((job, now)));
+        if let Some(job) = self.overdue_job(group, now, LOCK_TIMEOUT).filter(|_| planted(Mutant::AbortOnTimeout)) {
+            self.finish(leader, group, job, false);
+        }
+        let gives_up = planted(Mutant::UnsealOnTimeout) && group.state().is_sealed();
+        if let Some(job) = self.overdue_job(group, now, Duration::ZERO).filter(|_| gives_up) {
+            self.finish(leader, group, job, false);
+        }
+    }
+
+    // ---- its state ---------------------------------------------------------------------------------------------
+
+    /// Whether no transaction keeps the leader awake.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.waiting.is_empty()
+            && self.lock.is_none()
+            && self.logging.is_none()
+            && self.outcome.is_none()
+            && self.global_lock.is_empty()
+    }
+
+    pub(crate) fn has_work(&self) -> bool {
+        self.outcome.is_some() || self.lock.is_none() && !self.waiting.is_empty()
+    }
+
+    #[inline]
+    pub(crate) fn is_locked(&self) -> bool {
+        self.lock.is_some()
+    }
+
+    /// The state for which this transaction has the lock.
+    pub(crate) fn locked_by(&self, job: WideId) -> Option<Held> {
+        self.lock.as_ref().filter(|lock| lock.job == job).map(|lock| lock.held)
+    }
+
+    /// Whether the transaction has the lock, and the log ends at the state that it has read.
+    pub(crate) fn is_next(&self, group: &Group, job: WideId) -> bool {
+        self.locked_by(job).is_some_and(|held| held.position.index == group.last_index())
+    }
+
+    /// Whether a worker executes a step for the owner of the lock.
+    pub(crate) fn is_executing(&self) -> bool {
+        self.lock.as_ref().is_some_and(|lock| lock.steps.is_executing())
+    }
+
+    /// The transaction of an unapplied `Prepare` or `Decide`, and the index of that entry once it is known.
+    pub(crate) fn logging(&self) -> Option<(WideId, Option<LogIndex>)> {
+        self.logging.map(|logging| (logging.job, logging.index))
+    }
+
+    /// The transaction for which the end of the log is prepared. A new leader knows this only after it has applied its log.
+    #[inline]
+    pub(crate) fn open_job(&self, group: &Group) -> Option<WideId> {
+        let preparing = self.logging.map(|logging| logging.job).filter(|job| job.home != group.shard());
+        preparing.or(group.data().and_then(StateMachine::prepared)).filter(|_| self.finish <= group.applied())
+    }
+
+    /// The transaction whose coordinator this leader should ask for the outcome, because it has waited for `patience`.
+    pub(crate) fn overdue_job(&self, group: &Group, now: MonoTime, patience: Duration) -> Option<WideId> {
+        let (job, since) = self.prepared_since?;
+        (self.open_job(group) == Some(job) && now.since(since) >= patience).then_some(job)
+    }
+
+    // ---- locks -------------------------------------------------------------------------------------------------
+
+    fn ask_for_lock(
+        &mut self,
+        leader: &mut Leader,
+        group: &Group,
+        job: WideId,
+        request: LockRequest,
+    ) -> Option<WideReport> {
+        // The coordinator renews the lock until large effects have arrived.
+        if self.logging.is_some_and(|logging| logging.job == job && job.home != group.shard()) {
+            return None;
+        }
+        if self.ended.get(&job.home).is_some_and(|last| *last >= job) {
+            return Some(WideReport::Failed);
+        }
+        if let Some(lock) = self.lock.as_mut().filter(|lock| lock.job == job) {
+            lock.request.until = lock.request.until.max(request.until);
+            return Some(WideReport::Held(Box::new(lock.held)));
+        }
+        // The coordinator has given up its earlier transactions.
+        self.end_locks(leader, |other| other.job().is_some_and(|other| other.home == job.home && other < job));
+        self.enqueue(leader, request);
+        None
+    }
+
+    /// A split waits among the transactions.
+    pub(crate) fn ask_for_split(&mut self, leader: &mut Leader, group: &mut Group, now: MonoTime) {
+        group.rest_from_deferring(now);
+        leader.want_room(self.waiting.front().map_or(0, |request| request.room));
+        self.enqueue(leader, LockRequest { owner: LockOwner::Split, room: 0, until: now.after(LOCK_TIMEOUT) });
+    }
+
+    fn enqueue(&mut self, leader: &Leader, request: LockRequest) {
+        if self.waiting.is_empty() {
+            self.batch_after = Some(leader.writes_taken());
+        }
+        let coordinator = |request: &LockRequest| request.job().map(|job| job.home);
+        match self.waiting.iter_mut().find(|other| coordinator(other) == coordinator(&request)) {
+            Some(other) if other.job() == request.job() => *other = request,
+            Some(_) => {}
+            None => self.waiting.push_back(request),
+        }
+    }
+
+    fn end_lock_of(&mut self, leader: &mut Leader, job: WideId) {
+        self.end_locks(leader, |request| request.job() == Some(job));
+        // Its request may still arrive.
+        self.note_end(job);
+    }
+
+    fn note_end(&mut self, job: WideId) {
+        self.ended.entry(job.home).and_modify(|last| *last = job.max(*last)).or_insert(job);
+    }
+
+    /// Ends the lock and the requests that `ends` selects.
+    fn end_locks(&mut self, leader: &mut Leader, ends: impl Fn(&LockRequest) -> bool) {
+        self.waiting.retain(|request| !ends(request));
+        if let Some(lock) = self.lock.take_if(|lock| ends(&lock.request)) {
+            self.note_end(lock.job);
+            self.batch_after = Some(leader.writes_taken());
+            // Only the coordinator's own job runs during a lock.
+            leader.stop_job();
+        }
+        leader.want_room(self.waiting.front().map_or(0, |request| request.room));
+    }
+
+    /// The transactions of this node will not go on.
+    pub(crate) fn end_locks_of_node(&mut self, leader: &mut Leader, node: NodeId) {
+        self.end_locks(
+            leader,
+            |request| matches!(request.owner, LockOwner::Transaction(_, ticket) if ticket.origin == node),
+        );
+        self.global_lock.end_of_node(node);
+    }
+
+    /// As if all locks had timed out.
+    #[cfg(feature = "sim")]
+    pub(crate) fn end_all_locks(&mut self, leader: &mut Leader) {
+        self.end_locks(leader, |_| true);
+    }
+
+    /// Call this while nothing pauses the shard. Proposes the writes that may go first, and grants the next lock.
+    #[inline]
+    pub(crate) fn propose_or_grant(
+        &mut self,
+        leader: &mut Leader,
+        group: &mut Group,
+        now: Now,
+        out: &mut Effects,
+    ) -> Granted {
+        let Some(request) = self.waiting.front().copied() else {
+            leader.propose_writes(group, now, out);
+            return Granted::NoOne;
+        };
+        leader.want_room(request.room);
+        if self.batch_after.is_some() || !leader.has_wanted_room(group) || leader.has_job() {
+            // Effects do not pass the queue, so nothing else would make room for them in time.
+            leader.make_room(group, now);
+            leader.propose_writes(group, now, out);
+            if leader.is_between_chunks() {
+                return Granted::NoOne;
+            }
+            self.batch_after.take_if(|taken| leader.writes_taken() > *taken || !leader.has_scripts_to_run(group));
+        }
+        leader.propose_version(group, now, out);
+        let is_free = self.batch_after.is_none() && !leader.has_job() && leader.has_wanted_room(group);
+        let is_applied = group.applied() == group.last_index() && group.raft().leads_with_all_applied();
+        match is_free && is_applied && !group.state().is_prepared() {
+            true => self.grant(leader, group, request, now, out),
+            false => Granted::NoOne,
+        }
+    }
+
+    fn grant(
+        &mut self,
+        leader: &mut Leader,
+        group: &mut Group,
+        request: LockRequest,
+        now: Now,
+        out: &mut Effects,
+    ) -> Granted {
+        let Some(machine) = group.data().filter(|machine| machine.version().at_least(WIDE_VERSION)) else {
+            return Granted::NoOne;
+        };
+        self.waiting.pop_front();
+        let LockOwner::Transaction(job, ticket) = request.owner else { return Granted::Split };
+        let (stamp, position, range) = (group.stamp(now), machine.position(), machine.table().range());
+        let (wall_offset, used, limits) = (group.state().wall_offset(stamp, now), machine.used(), machine.limits());
+        let held = Held { position, range, stamp, wall_offset, used, limits, reserve: leader.take_room(request.room) };
+        if job.home == group.shard() {
+            self.own_ticket = Some(ticket);
+        }
+        self.lock = Some(Lock { job, request, held, steps: RemoteSteps::default() });
+        // The job reads the replica on its own node.
+        group.raft_mut().announce_commit_to(ticket.origin);
+        out.host.answers.push((group.shard(), ticket, Answer::report(job, WideReport::Held(Box::new(held)))));
+        Granted::Transaction
+    }
+
+    // ---- the log -----------------------------------------------------------------------------------------------
+
+    fn prepare(
+        &mut self,
+        leader: &mut Leader,
+        group: &mut Group,
+        (job, ticket): (WideId, Ticket),
+        (at, effects): (Position, Bytes),
+        now: Now,
+        out: &mut Effects,
+    ) -> Option<WideReport> {
+        if self.open_job(group) == Some(job) {
+            return None;
+        }
+        // The coordinator's table may be newer than that of this node.
+        if Long::of_effects(&effects).is_some() && !group.data().is_some_and(|data| data.version().allows_large()) {
+            return Some(WideReport::Failed);
+        }
+        let (stamp, wall_offset) = match self.locked_by(job) {
+            Some(held) if held.position == at && at.index == group.last_index() => (held.stamp, held.wall_offset),
+            _ if planted(Mutant::PrepareIgnoresIndex) && self.open_job(group).is_none() && !leader.has_job() => {
+                (group.stamp(now), group.state().wall_offset(group.stamp(now), now))
+            }
+            _ => return Some(WideReport::Failed),
+        };
+        let entry = Step::prepare(job, effects, stamp, wall_offset);
+        (!self.log_step(leader, group, (job, ticket), (entry, Vec::new()), now, out)).then_some(WideReport::Failed)
+    }
+
+    /// Ends the lock with `Prepare` or `Decide`, which answers these requests. Returns whether Raft has taken the entry.
+    pub(crate) fn log_step(
+        &mut self,
+        leader: &mut Leader,
+        group: &mut Group,
+        (job, ticket): (WideId, Ticket),
+        (entry, requests): (LargeEntry, Vec<Ticket>),
+        now: Now,
+        out: &mut Effects,
+    ) -> bool {
+        self.end_lock_of(leader, job);
+        let is_taken = leader.propose_job_entry(group, entry, requests, now, out);
+        if is_taken {
+            self.logging = Some(Logging { job, index: None, ticket });
+            self.note_chunks(leader, group);
+        }
+        is_taken
+    }
+
+    /// Call this directly after the leader has proposed chunks.
+    #[inline]
+    pub(crate) fn note_chunks(&mut self, leader: &Leader, group: &Group) {
+        if let Some(logging) = self.logging.as_mut().filter(|_| !leader.has_unproposed()) {
+            logging.index.get_or_insert(group.last_index());
+        }
+    }
+
+    /// Call this after each applied entry.
+    #[inline]
+    pub(crate) fn report_logged(&mut self, leader: &mut Leader, group: &Group, now: MonoTime, out: &mut Effects) {
+        let Some(Logging { job, ticket, .. }) = self.logging.take_if(|logging| logging.index == Some(group.applied()))
+        else {
+            return;
+        };
+        let answer = Answer::report(job, WideReport::Logged);
+        match job.home == group.shard() && planted(Mutant::FinishBeforeInvalidation) {
+            true => out.host.answers.push((group.shard(), ticket, answer)),
+            false => leader.answer(group, ticket, answer, now, out),
+        }
+    }
+
+    /// Proposes an outcome that has arrived.
+    #[inline]
+    pub(crate) fn propose_finish(&mut self, leader: &mut Leader, group: &mut Group, now: Now, out: &mut Effects) {
+        let Some((job, has_committed)) = self.outcome else { return };
+        let entry = Step::Finish(job, has_committed).encode(group.stamp(now), 0);
+        if leader.propose_entries(group, vec![(entry, Vec::new())], now, out) {
+            (self.outcome, self.finish) = (None, group.last_index());
+            // A prepared shard has ignored it.
+            leader.repeat_version();
+        }
+    }
+}
+
+fn report_owner(group: &Group, owner: Owner, out: &mut Effects) {
+    out.host.answers.extend(owner.map(|(job, ticket)| (group.shard(), ticket, Answer::report(job, WideReport::Turn))));
+}
+
+#[cfg(test)]
+mod tests;
