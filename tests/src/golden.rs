@@ -30,7 +30,7 @@ use crema_shard::cluster::table::{Departed, End, MetaCommand, Moving, Recreated,
 use crema_shard::cluster::table::{Divided, InitialMembers, Intent, Origin};
 use crema_shard::group::durable::{GroupRecord, Start};
 use crema_shard::group::transfer::Point;
-use crema_shard::link::{self, Link, PART_BYTES};
+use crema_shard::links::link::{self, Link, PART_BYTES};
 use crema_shard::members::{ConfChangeKind, ConfStep, Member, Members};
 use crema_shard::message::United;
 use crema_shard::message::shared::{Edits, Name, Setting, Shared};

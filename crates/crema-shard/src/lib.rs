@@ -17,26 +17,28 @@
 //! no tokio, clock, socket, thread or randomness here: `Now` and the entropy in [`HostConfig`] are arguments.
 
 mod attendance;
+pub mod client;
 pub mod client_memory;
 pub mod cluster;
+mod config;
+mod context;
 pub mod effect;
-pub mod gateway;
 pub mod group;
 pub mod histogram;
 pub mod host;
 pub mod input;
 pub mod leader;
 pub mod limits;
-pub mod link;
+pub mod links;
 pub mod members;
 pub mod message;
 pub mod operator;
-pub mod paths;
 pub mod pubsub;
 pub mod recording;
 pub mod replica;
-pub mod request;
+pub mod replicas;
 mod reshape;
+pub mod router;
 pub mod shape;
 #[cfg(feature = "sim")]
 pub mod sim;
@@ -47,12 +49,13 @@ pub mod view;
 
 pub use client_memory::{Account, ClientMemory, Grant};
 pub use cluster::table::{MetaState, NodeRecord, ShardPlacement};
+pub use config::{AutoVoters, HostConfig};
 pub use effect::{
     BackupEvent, BadFrame, CheckpointWrite, ClientResult, Completion, Content, Delivery, Effects, LedShard, LogWrite,
     Note, PersistBatch, Refusal, Send,
 };
 pub use group::ReadMode;
-pub use host::{AutoVoters, Host, HostConfig, HostStatus, ShardStatus};
+pub use host::{Host, HostStatus, ShardStatus};
 pub use input::{
     ANY_EPOCH, BackupRequest, ClientRequest, ConnId, Input, JobId, LeaderHint, ReadLevel, ShardRequest, Target, Token,
     WaitSignal,

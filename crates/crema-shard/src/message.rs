@@ -61,7 +61,7 @@ pub const MAX_FRAME_BYTES: usize = 2 * PLAIN_REQUEST_BYTES;
 pub enum Channel {
     /// Heartbeats, votes and control messages. No payload delays them.
     Urgent = 0,
-    /// Log entries, forwarded requests and answers, see [`crate::link`]. While it is calm, also Raft messages without
+    /// Log entries, forwarded requests and answers, see [`crate::links::link`]. While it is calm, also Raft messages without
     /// entries.
     Data = 1,
     /// Chunks of snapshot transfers and backups. The shell compresses them and limits their rate.
@@ -87,11 +87,11 @@ pub const KIND_CHUNK: u8 = 5;
 pub const KIND_CHUNK_ACK: u8 = 6;
 /// Data channel: Raft messages.
 pub const KIND_LOG: u8 = 7;
-/// Data channel: a part of a large message, see [`crate::link`].
+/// Data channel: a part of a large message, see [`crate::links::link`].
 pub const KIND_PART: u8 = 8;
 /// Any channel: a frame that passes a relay. Needs cluster version 9.
 pub const KIND_RELAYED: u8 = 9;
-/// Data channel: a part of a message of any size, see [`crate::link`]. Needs cluster version 13.
+/// Data channel: a part of a message of any size, see [`crate::links::link`]. Needs cluster version 13.
 pub const KIND_BULK: u8 = 10;
 /// Snapshot channel: one [`BackupMessage`]. Needs cluster version 13.
 pub const KIND_BACKUP: u8 = 11;

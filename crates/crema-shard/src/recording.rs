@@ -9,10 +9,11 @@
 //! [`Event::Effects`] show it.
 
 use crate::client_memory::ClientMemory;
+use crate::config::HostConfig;
 use crate::effect::{BackupEvent, ClientResult, Effects, LogWrite};
 use crate::group::durable::{GroupRecord, Recovered};
 use crate::group::{Machine, restore_machine};
-use crate::host::{Host, HostConfig};
+use crate::host::Host;
 use crate::input::{ConnId, Input};
 use crate::message::{entry_of, payload};
 use bytes::Bytes;

@@ -10,7 +10,7 @@ use crate::process::load::tag_per_shard;
 use crate::process::resp::{self, Value};
 use crema_core::command::OwnedArgs;
 use crema_core::{Epoch, NodeId};
-use crema_shard::request::{Load, Order, Pending, Planned, Routing, Rule};
+use crema_shard::client::request::{Load, Order, Pending, Planned, Routing, Rule};
 use crema_shard::sim::rng::Rng;
 use crema_shard::{ClientResult, ConnId, ReadLevel, Refusal, Token};
 use std::collections::BTreeMap;

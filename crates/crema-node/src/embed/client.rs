@@ -13,7 +13,7 @@ use crema_core::operation::blocking::Block;
 use crema_core::operation::large::Staged;
 use crema_core::version::WIDE_VERSION;
 use crema_core::{ClusterUuid, CodecError, MonoTime, Op, OpError, Reply, Slot, encode_ops, limits};
-use crema_shard::request::{Request, Routing};
+use crema_shard::client::request::{Request, Routing};
 use crema_shard::{ClientRequest, ClientResult, ReadLevel, Refusal, Target, Token, WaitSignal};
 use lane::Lane;
 use std::sync::Arc;

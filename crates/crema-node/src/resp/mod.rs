@@ -1,7 +1,7 @@
 //! The Redis listeners: sockets, the state of each client, the order of its replies, and the node's own commands.
 //!
 //! ```text
-//!   socket -> decode -> Args -> plan (commands, crema_shard::request) -> requests -> driver
+//!   socket -> decode -> Args -> plan (commands, crema_shard::client::request) -> requests -> driver
 //!     ^                              \-> reply at once, reads under a lease too        |
 //!     \--- encode <- in the order of the commands <- inflight <- results <-------------/
 //! ```
@@ -53,7 +53,7 @@ pub mod decode {
 }
 pub mod inflight {
     pub use crate::resp::connection::inflight::InFlight;
-    pub use crema_shard::request::Shape;
+    pub use crema_shard::client::request::Shape;
 }
 pub mod order {
     pub use crate::resp::client::unanswered::Unanswered;

@@ -3,7 +3,7 @@
 
 use crate::driver::client::Client;
 use crate::resp::shared::FrontConfig;
-use crema_shard::request::LOADING;
+use crema_shard::client::request::LOADING;
 use crema_shard::view::Outage;
 use std::sync::Arc;
 use std::time::Duration;

@@ -30,7 +30,7 @@ use crema_core::command::{
 use crema_core::reply::ReplyRef;
 use crema_core::resp::{encode, format};
 use crema_core::{Op, Published, Slot};
-use crema_shard::request::{LARGE_VALUE, LOADING, Request, Shape};
+use crema_shard::client::request::{LARGE_VALUE, LOADING, Request, Shape};
 use crema_shard::view::Outage;
 use std::sync::atomic::Ordering;
 

@@ -16,8 +16,8 @@ use crema_core::{
     Outcome, ReadResult, ReplicaId, Reply, Seq, SessionId, SessionTag, ShardId, ShardInit, SlotRange, StateMachine,
     Term, WallTime, encode_advance, encode_open_session,
 };
+use crema_shard::client::request::{Dispatcher, Order, Planned};
 use crema_shard::pubsub::{At, PubSub};
-use crema_shard::request::{Dispatcher, Order, Planned};
 use crema_shard::{
     ClientMemory, ClientResult, Completion, ConnId, NodeAddrs, NodeRoute, RoutingView, ShardRequest, ShardRoute, Token,
 };

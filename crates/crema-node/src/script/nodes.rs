@@ -4,7 +4,7 @@ use crate::clock;
 use crate::driver::client::Client;
 use bytes::Bytes;
 use crema_core::Reply;
-use crema_shard::request::Request;
+use crema_shard::client::request::Request;
 use crema_shard::{ClientResult, Token};
 use std::collections::HashMap;
 use std::pin::pin;

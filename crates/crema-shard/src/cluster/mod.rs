@@ -5,5 +5,4 @@ pub mod budget;
 pub mod placement;
 pub mod plan;
 pub mod recovery;
-pub mod rules;
 pub mod table;

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 /// The longest time for which an entry is deferred.
 pub(crate) const DEFERRAL: Duration = Duration::from_millis(10);
-/// With more, a message would no longer be [small](crate::link::SMALL_BYTES).
+/// With more, a message would no longer be [small](crate::links::link::SMALL_BYTES).
 const MAX_DEFERRED_BYTES: usize = 8 * 1024;
 /// Of an entry in a message, beside its payload.
 const ENTRY_BYTES: usize = 32;

@@ -9,10 +9,10 @@
 
 use super::Host;
 use super::messages::Messages;
+use crate::client::gateway::relaxed::Due;
+use crate::client::gateway::wide_waits::{At, WideWaits};
 use crate::client_memory::Account;
 use crate::effect::{ClientResult, Completion, Refusal, Stage};
-use crate::gateway::relaxed::Due;
-use crate::gateway::wide_waits::{At, WideWaits};
 use crate::input::{ClientRequest, ConnId, ReadLevel, ShardRequest};
 use crate::message::{Answer, Request, RequestBody};
 use crema_core::limits::{PLAIN_OPS, PLAIN_VALUE_BYTES};
@@ -27,7 +27,7 @@ use std::time::Duration;
 
 /// After this time without an answer, a bounded read asks the leader.
 pub(super) const INDEX_TIMEOUT: Duration = Duration::from_millis(500);
-/// Marks the ids of such rounds, next to those of [`crate::gateway`].
+/// Marks the ids of such rounds, next to those of [`crate::client::gateway`].
 const KIND_INDEX: u64 = 3 << 62;
 /// The request id of all steps of wide jobs. Their answers name their jobs.
 pub(super) const STEP_ID: u64 = KIND_INDEX | 1 << 61;
@@ -144,7 +144,7 @@ impl Host {
                 .and_then(|r| r.observe(&request.ops))
             {
                 Some(reply) => {
-                    let result = crate::gateway::result_of(reply);
+                    let result = crate::client::gateway::result_of(reply);
                     self.out.completions.push(Completion::of(&request, result));
                 }
                 None => linearizable.push(request),

@@ -8,34 +8,32 @@
 //! [`Host::handle`] takes inputs and marks work. [`Host::poll`] does the work and returns [`Effects`]. A peer is *live*
 //! while its heartbeats arrive. Only live nodes get requests and leaderships.
 
+use crate::client::gateway::Gateway;
+use crate::client::gateway::relaxed::RelaxedReads;
+use crate::client::gateway::waits::Waits;
+use crate::client::gateway::wide_waits::WideWaits;
+use crate::client::request::Dispatcher;
 use crate::cluster::bootstrap::{Bootstrap, BootstrapConfig};
 use crate::cluster::table::{Lineage, MetaState};
 use crate::effect::{BadFrame, Effects, Send};
-use crate::gateway::Gateway;
-use crate::gateway::relaxed::RelaxedReads;
-use crate::gateway::router::Router;
-use crate::gateway::waits::Waits;
-use crate::gateway::wide_waits::WideWaits;
 use crate::group::Machine;
 use crate::group::durable::Recovered;
 use crate::input::Input;
 use crate::limits::WHOLE_SHARE;
-use crate::link::{Incoming, Room};
+use crate::links::link::{Incoming, Room};
+use crate::links::paths::Paths;
 use crate::message::{Answer, Request, Ticket};
-use crate::paths::Paths;
 use crate::pubsub::PubSub;
-use crate::request::Dispatcher;
+use crate::replicas::{ReplicaOptions, Replicas};
+use crate::router::Router;
 use crate::view::RoutingView;
 use crema_core::{MonoTime, NodeId, Now, ShardId};
-use replicas::{ReplicaOptions, Replicas};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 mod backup;
 mod changes;
 mod clients;
-mod config;
-mod disk_watch;
 mod freshness;
 mod heartbeats;
 mod leading;
@@ -49,10 +47,8 @@ mod peers;
 mod placing;
 mod poll;
 mod recovering;
-pub mod replicas;
 mod reservations;
 mod routes;
-mod sampler;
 mod scripts;
 mod shaping;
 mod splitting;
@@ -63,15 +59,14 @@ mod tracer;
 mod view;
 mod wide;
 
-pub use config::HostConfig;
-pub use disk_watch::DISK_TIMEOUT;
-use disk_watch::DiskWatch;
+use crate::config::HostConfig;
+pub use crate::context::disk_watch::DISK_TIMEOUT;
+use crate::context::disk_watch::DiskWatch;
 use leading::BALANCE;
 use messages::Messages;
 use observing::Observing;
 pub use open_changes::OpenChange;
 use peers::{Heard, Peer};
-pub use placing::AutoVoters;
 use placing::Placing;
 use recovering::Recovering;
 use scripts::BusyShards;
@@ -108,7 +103,7 @@ pub struct Host {
     /// Whether the last heartbeat needed no health report.
     was_well: bool,
     /// Chains with a write that failed before the gateway. The gateway's writes are earlier ones, so they continue.
-    broken_chains: crate::gateway::Chains,
+    broken_chains: crate::client::gateway::Chains,
     /// See [`heartbeats::partners_of`].
     partners: BTreeSet<NodeId>,
     next_link: u32,

@@ -10,13 +10,13 @@ use super::Host;
 use super::heartbeats::Attention;
 use crate::effect::Send;
 use crate::limits::WHOLE_SHARE;
-use crate::link::{Link, Received};
+use crate::links::link::{Link, Received};
+use crate::links::paths::Path;
 use crate::message::{
     Channel, Control, KIND_ANSWERS, KIND_BACKUP, KIND_CHUNK, KIND_CHUNK_ACK, KIND_CONTROL, KIND_LOG, KIND_RAFT,
     KIND_REQUESTS, Relayed, decode_answers, decode_backup, decode_bulky_answer, decode_bulky_request, decode_chunk,
     decode_chunk_ack, decode_control, decode_envelopes, decode_relayed, decode_requests, encode_relayed,
 };
-use crate::paths::Path;
 use bytes::Bytes;
 use crema_core::{CodecError, Epoch, Incarnation, MonoTime, NodeId, Now, Process, ShardId, Term};
 use std::time::Duration;

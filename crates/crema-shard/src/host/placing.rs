@@ -17,7 +17,6 @@ use crate::limits::MAX_NODES;
 use crate::message::Control;
 use crate::operator::{VoterError, VoterRequest, VoterResult, name_group, name_nodes};
 use crema_core::{Epoch, Incarnation, MonoTime, NodeId, Now, ReplicaId, ShardId};
-use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::time::Duration;
@@ -35,24 +34,6 @@ const MAX_OPEN: usize = 64;
 const DEPARTED_AFTER: Duration = Duration::from_secs(600);
 /// Most nodes that are removed from the table at once.
 const FORGOTTEN_AT_ONCE: usize = 16;
-
-/// When voters change without an operator. The meta group's leader decides by its own connections, not by gossip.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AutoVoters {
-    /// Approves nodes that were present for `after`, unless an operator has removed them.
-    pub add: bool,
-    /// Removes nodes that were away for `after`: one at a time, and only while enough others can take over their
-    /// replicas.
-    pub remove: bool,
-    /// How long a node must be present or away.
-    pub after: Duration,
-}
-
-impl Default for AutoVoters {
-    fn default() -> Self {
-        AutoVoters { add: false, remove: false, after: Duration::from_secs(60) }
-    }
-}
 
 struct OpenRequest {
     request: VoterRequest,

@@ -2,9 +2,9 @@
 
 use super::Host;
 use super::messages::Messages;
+use crate::client::gateway::{is_same_request, is_short_read};
 use crate::effect::{Effects, Send, Stage};
-use crate::gateway::{is_same_request, is_short_read};
-use crate::link::{Incoming, Message, Order, Room};
+use crate::links::link::{Incoming, Message, Order, Room};
 use crate::members::Member;
 use crate::message::{Answer, Channel, Control, MAX_FRAME_BYTES, Request, RequestBody, Ticket, encode_control};
 use bytes::Bytes;

@@ -2,11 +2,11 @@
 
 use super::Host;
 use crate::effect::LedShard;
-use crate::gateway::Target;
 use crate::input::LeaderHint;
 use crate::members::Member;
 use crate::message::{ASKED_AT_ONCE, Control};
 use crate::replica::Replica;
+use crate::router::Target;
 use crema_core::{Epoch, Incarnation, NodeId, Now, ShardId, Term};
 use std::collections::BTreeMap;
 

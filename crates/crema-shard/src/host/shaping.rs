@@ -2,11 +2,11 @@
 //! `docs/design/shard-count.md`.
 
 use super::Host;
-use super::sampler::Sampler;
-use crate::cluster::rules::{REPORT_PERIOD, Rules};
 use crate::cluster::table::{MetaCommand, MetaState};
 use crate::message::{Control, Load, SIZES_AT_ONCE, Size};
 use crate::replica::Replica;
+use crate::reshape::rules::{REPORT_PERIOD, Rules};
+use crate::reshape::sampler::Sampler;
 use crate::shape::{Change, Goal, Objection, Reason};
 use crema_core::{Epoch, MonoTime, NodeId, Now, ShardId};
 use std::time::Duration;

@@ -2,8 +2,8 @@
 //! `docs/design/split.md` and `merge.md`.
 
 use super::Host;
+use crate::client::gateway::ENDED;
 use crate::cluster::table::{Lineage, MetaCommand};
-use crate::gateway::ENDED;
 use crate::message::{Answer, Control, RequestBody, United, WideReport, WideStep};
 use crate::replica::Leading;
 use crate::reshape::split;
@@ -115,7 +115,7 @@ impl Host {
             // Its first leader is on the node of its parent's leader.
             let parent =
                 state.shard(child).and_then(|child| child.origin).map(|origin| self.router.claim(origin.parent));
-            if let Some(crate::gateway::router::Claim { leader: Some(leader), term }) = parent {
+            if let Some(crate::router::Claim { leader: Some(leader), term }) = parent {
                 self.leader_hint(now, crate::input::LeaderHint { shard: child, leader, term });
             }
             self.route_changed(child, now);

@@ -2,8 +2,8 @@
 
 use super::Host;
 use super::clients::INDEX_TIMEOUT;
+use crate::client::gateway::wide_waits::WideWaits;
 use crate::effect::Note;
-use crate::gateway::wide_waits::WideWaits;
 use crate::input::Input;
 use crate::limits::WHOLE_SHARE;
 use crate::message::Control;

@@ -1,12 +1,12 @@
 //! What a node reports about itself.
 
 use super::Host;
-use super::replicas::Replicas;
 use crate::cluster::table::MetaState;
-use crate::gateway::router::Claim;
 use crate::histogram::Histogram;
 use crate::members::Member;
 use crate::replica::Replica;
+use crate::replicas::Replicas;
+use crate::router::Claim;
 use crate::view::{NodeRoute, RoutingView, ShardRoute, Standing};
 use bytes::Bytes;
 use crema_core::mutant::{Mutant, planted};

@@ -2,7 +2,6 @@
 //! their steps. See `docs/design/wide-jobs.md`.
 
 mod attempt;
-mod counts;
 mod merging;
 
 use super::Host;
@@ -10,8 +9,8 @@ use super::clients::STEP_ID;
 use crate::effect::Refusal;
 use crate::input::JobId;
 use crate::message::{Request, RequestBody, WideReport, WideStep};
+pub use crate::txn::WideCounts;
 use attempt::Home;
-pub use counts::WideCounts;
 use crema_core::error::Unavailable;
 use crema_core::script_job::Question;
 use crema_core::{Now, OpError, ShardId, WideId};

@@ -11,7 +11,7 @@ use super::rounds::{Read, Rounds};
 use super::tracking::Tracking;
 use crate::effect::Effects;
 use crate::group::Group;
-use crate::link::Room;
+use crate::links::link::Room;
 use crate::message::{Answer, Ticket, only_op};
 use crema_core::mutant::{Mutant, planted};
 use crema_core::state_machine::ReadWork;

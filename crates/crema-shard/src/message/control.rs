@@ -218,7 +218,7 @@ pub enum Control {
         /// The node.
         node: NodeId,
     },
-    /// Progress of the receiver's data channel, see [`crate::link`].
+    /// Progress of the receiver's data channel, see [`crate::links::link`].
     Credit {
         /// The receiver's link.
         link: u32,

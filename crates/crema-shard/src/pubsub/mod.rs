@@ -12,7 +12,7 @@
 use crate::client_memory::Account;
 use crate::effect::{ClientResult, Completion, Content, Delivery};
 use crate::input::{ConnId, ShardRequest, Token};
-use crate::link::Room;
+use crate::links::link::Room;
 use crate::message::{Answer, EventClasses, InterestStep, Kind, MAX_CHANNEL_BYTES, NodeRequest, Request, RequestBody};
 use crate::timing::Timing;
 use bytes::Bytes;

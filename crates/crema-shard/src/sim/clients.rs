@@ -1,7 +1,7 @@
 //! Requests of clients and operators.
 
 use super::{Input, World};
-use crate::request::{Load, Request};
+use crate::client::request::{Load, Request};
 use crate::{
     Account, ClientMemory, ClientRequest, ConnId, Input as HostInput, NodeRequest, ReadLevel, RecoverRequest, Target,
     Token, VoterError, VoterRequest, WaitSignal,

@@ -7,8 +7,8 @@ use crate::{Channel, Input as HostInput, LeaderHint};
 use bytes::Bytes;
 use crema_core::NodeId;
 
-/// Bytes per peer that a heartbeat or vote may wait for: the largest window of [`crate::link`] and one part.
-const URGENT_BEHIND: u64 = crate::link::MAX_LARGE_WINDOW + crate::link::PART_BYTES as u64;
+/// Bytes per peer that a heartbeat or vote may wait for: the largest window of [`crate::links::link`] and one part.
+const URGENT_BEHIND: u64 = crate::links::link::MAX_LARGE_WINDOW + crate::links::link::PART_BYTES as u64;
 const URGENT_WAIT: u64 = 50 * MS;
 
 impl World {

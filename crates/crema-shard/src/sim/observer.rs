@@ -1,7 +1,7 @@
 //! Checks that run with the world.
 
 use crate::Host;
-use crate::link::split_header;
+use crate::links::link::split_header;
 use crate::message::{KIND_LOG, KIND_RAFT};
 use bytes::Bytes;
 use crema_core::{Incarnation, NodeId, Now};

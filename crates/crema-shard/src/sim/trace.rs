@@ -1,7 +1,7 @@
 //! The event log of a run: a hash of all events, and the last ones.
 
 use crate::Channel;
-use crate::link::split_header;
+use crate::links::link::split_header;
 use crate::message::{
     BackupBody, BackupReport, Body, Control, KIND_ANSWERS, KIND_BACKUP, KIND_CHUNK, KIND_CHUNK_ACK, KIND_CONTROL,
     KIND_LOG, KIND_RAFT, KIND_REQUESTS, decode_answers, decode_backup, decode_chunk, decode_chunk_ack, decode_control,

@@ -5,11 +5,13 @@
 //!   participant:                   pauses its writes                       logs it                     logs it, goes on
 //! ```
 
+mod counts;
 mod decision;
 mod global_lock;
 mod participant;
 mod remote_steps;
 
+pub use counts::WideCounts;
 pub(crate) use decision::leads_transaction;
 pub(crate) use global_lock::LOCK_TIMEOUT;
 pub(crate) use participant::{Granted, Participant};

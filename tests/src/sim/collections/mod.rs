@@ -16,7 +16,7 @@ use accounts::{AccountCommand, Accounts};
 use brief::{Brief, BriefCommand};
 use cache::{Cache, CacheCommand};
 use crema_core::{MonoTime, NodeId};
-use crema_shard::request::Pending;
+use crema_shard::client::request::Pending;
 use crema_shard::sim::rng::Rng;
 use crema_shard::{ConnId, WaitSignal};
 use jobs::{JobCommand, Jobs};

@@ -8,7 +8,7 @@ use crema_core::command::{Caller, OwnedArgs, prepare};
 use crema_core::operation::lock::Acquire;
 use crema_core::resp::read::{self, Item};
 use crema_core::{NodeId, OpError, Reply};
-use crema_shard::request::{Pending, Planned, Routing, Shape, Step, Transaction};
+use crema_shard::client::request::{Pending, Planned, Routing, Shape, Step, Transaction};
 use crema_shard::{ClientResult, ConnId, ReadLevel, Token};
 use std::time::Duration;
 

@@ -4,8 +4,8 @@ use super::*;
 use crate::sim::collections::request::{bytes_of, send};
 use crate::sim::scripts::run_job;
 use crema_core::operation::wide::{Link, Wide};
+use crema_shard::client::request::Pending;
 use crema_shard::group::Machine;
-use crema_shard::request::Pending;
 use crema_shard::{Refusal, WaitSignal};
 
 pub(super) type Sent = (NodeId, (ConnId, Token), Pending);

@@ -8,7 +8,7 @@ use crema_core::command::{Acl, Cmd, Row};
 use crema_core::resp::encode;
 use crema_core::{MonoTime, Now, ShardId, Slot};
 use crema_shard::RoutingView;
-use crema_shard::request::{LOADING, Load, Order, Planned, Routing};
+use crema_shard::client::request::{LOADING, Load, Order, Planned, Routing};
 use std::net::SocketAddr;
 
 #[derive(Clone, Copy, Debug)]

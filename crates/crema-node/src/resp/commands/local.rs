@@ -14,7 +14,7 @@ use crema_core::resp::encode;
 use crema_core::{WallTime, slot_of};
 use crema_shard::RoutingView;
 
-/// Writes the reply. A command that changes the cluster returns its request for [`crema_shard::request::Request::change`]
+/// Writes the reply. A command that changes the cluster returns its request for [`crema_shard::client::request::Request::change`]
 /// instead.
 pub(crate) fn run(
     ctx: &Context<'_>,

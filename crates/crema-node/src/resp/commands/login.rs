@@ -9,7 +9,7 @@ use crate::users::user::hash;
 use bytes::BytesMut;
 use crema_core::command::{Args, parse_i64};
 use crema_core::resp::encode::{self, Proto};
-use crema_shard::request::LOADING;
+use crema_shard::client::request::LOADING;
 
 const WRONGPASS: &[u8] = b"WRONGPASS invalid username-password pair or user is disabled.";
 

@@ -6,7 +6,7 @@ use crate::resp::shared::scripts::parse_sha;
 use crema_core::command::{self, Command, Format, Parsed, Script as Cmd};
 use crema_core::extras::script_catalog::Scripts;
 use crema_shard::NodeRequest;
-use crema_shard::request::{Planned, Request, Shape};
+use crema_shard::client::request::{Planned, Request, Shape};
 
 /// With other arguments, the shards refuse SCRIPT FLUSH.
 fn has_only_a_mode(command: &Command<'_>) -> bool {

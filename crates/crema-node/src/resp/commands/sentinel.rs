@@ -11,7 +11,7 @@ use crate::resp::topology::{self, Endpoint};
 use bytes::BytesMut;
 use crema_core::NodeId;
 use crema_core::resp::encode::{self, Proto};
-use crema_shard::request::Request;
+use crema_shard::client::request::Request;
 use crema_shard::{NodeRequest, NodeRoute, RoutingView, Token};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;

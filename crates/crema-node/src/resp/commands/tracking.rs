@@ -9,7 +9,7 @@ use bytes::BytesMut;
 use crema_core::command::{Args, Cmd, Command, Format, List, OwnedArgs, WRITE, parse_i64};
 use crema_core::resp::encode::{self, Proto};
 use crema_shard::NodeRequest;
-use crema_shard::request::{Request, Shape};
+use crema_shard::client::request::{Request, Shape};
 use std::collections::BTreeSet;
 use std::ops::Bound;
 

@@ -13,7 +13,7 @@ use crema_core::command::{ADMIN, Caller, Cmd, Command, NO_MULTI, OwnedArgs, Pars
 use crema_core::resp::encode;
 use crema_core::syntax::Args;
 use crema_core::version::USERS_VERSION;
-use crema_shard::request::{CROSSSLOT, MAX_CHANGES, Place, Transaction, changes_catalog};
+use crema_shard::client::request::{CROSSSLOT, MAX_CHANGES, Place, Transaction, changes_catalog};
 
 /// Of the commands that the node answers itself.
 pub(crate) const MAX_OWN_REPLY_BYTES: usize = 8 * 1024 * 1024;

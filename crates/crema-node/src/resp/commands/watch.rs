@@ -17,7 +17,7 @@ use crema_core::limits::MAX_KEY_BYTES;
 use crema_core::operation::watch::WatchKey;
 use crema_core::{Op, SlotRange, slot_of};
 use crema_shard::Token;
-use crema_shard::request::{Request, Routing, Shape};
+use crema_shard::client::request::{Request, Routing, Shape};
 use std::sync::Arc;
 use std::time::Duration;
 

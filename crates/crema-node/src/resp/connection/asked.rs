@@ -5,7 +5,7 @@ use crate::resp::client::unanswered::Unanswered;
 use crate::resp::shared::watches::WatchGuard;
 use bytes::Bytes;
 use crema_core::{Epoch, MonoTime};
-use crema_shard::request::{Load, Order, Planned, Request, Rule};
+use crema_shard::client::request::{Load, Order, Planned, Request, Rule};
 use crema_shard::{ClientRequest, ClientResult, ConnId, Target, Token};
 
 pub(super) struct Asked {

@@ -4,7 +4,7 @@ use super::{Connection, Phase};
 use bytes::Bytes;
 use crema_core::operation::blocking::Block;
 use crema_core::{OpError, Reply};
-use crema_shard::request::{Pending, Request};
+use crema_shard::client::request::{Pending, Request};
 use crema_shard::{ClientResult, Token, WaitSignal};
 
 /// Most bytes of later commands that a blocked connection reads, to notice a disconnect.

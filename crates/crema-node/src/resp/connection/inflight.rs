@@ -5,7 +5,7 @@ use bytes::{Bytes, BytesMut};
 use crema_core::command::Format;
 use crema_core::{Epoch, MonoTime, Reply};
 use crema_shard::ClientResult;
-use crema_shard::request::{Load, Pending, Step};
+use crema_shard::client::request::{Load, Pending, Step};
 
 #[derive(Debug)]
 pub struct InFlight {

@@ -46,7 +46,7 @@ mod tests {
     use crema_core::resp::encode::Proto;
     use crema_core::resp::format;
     use crema_core::{MonoTime, OpError, Reply, ShardId};
-    use crema_shard::request::{Request, Shape};
+    use crema_shard::client::request::{Request, Shape};
     use crema_shard::view::Outage;
     use crema_shard::{ClientMemory, ClientResult, Refusal};
 

@@ -1,4 +1,4 @@
-//! Lets a request wait for the earlier ones at other shards, as [`crema_shard::request::Order`] decides. Meanwhile the
+//! Lets a request wait for the earlier ones at other shards, as [`crema_shard::client::request::Order`] decides. Meanwhile the
 //! connection plans nothing.
 
 use super::Connection;

@@ -8,7 +8,7 @@ use crema_core::operation::keyspace::Scan;
 use crema_core::store::{SCAN_SLOT_SHIFT, TableWriter};
 use crema_core::value::{Edit, Value};
 use crema_core::{KeyRef, LogClock, LogTime, MonoTime, NodeId, Now, OpsRef, Reply, ShardId, Term};
-use crema_shard::request::Planned;
+use crema_shard::client::request::Planned;
 use crema_shard::{ClientResult, RoutingView};
 use std::sync::Arc;
 

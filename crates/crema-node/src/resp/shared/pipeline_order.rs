@@ -3,7 +3,7 @@
 use super::mode::ListenerKind;
 use crema_core::version::WIDE_VERSION;
 use crema_shard::RoutingView;
-use crema_shard::request::Rule;
+use crema_shard::client::request::Rule;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 

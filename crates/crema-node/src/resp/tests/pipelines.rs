@@ -169,7 +169,7 @@ async fn a_push_is_refused_if_its_job_came_before_the_node_had_joined() {
     stream.write_all(&lines(&["HSET a f v", "LPUSH b a"])).await.unwrap();
     until(|| rig.front.stats.holds.load(Ordering::Relaxed) == 2).await;
     rig.driver.view.store(Arc::new(RoutingView { cluster_version: CLUSTER_VERSION, ..three_shards() }));
-    hear(&mut stream, &format!("-NOTEXECUTED {}\r\n{REFUSED}", crema_shard::request::LOADING)).await;
+    hear(&mut stream, &format!("-NOTEXECUTED {}\r\n{REFUSED}", crema_shard::client::request::LOADING)).await;
 }
 
 #[tokio::test(start_paused = true)]

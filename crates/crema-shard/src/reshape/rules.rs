@@ -4,9 +4,9 @@
 //!   Load of each node, each second --> the last 20 s --> split for nodes, size or load --else--> merge wide or idle ones
 //! ```
 
-use super::budget::data_limit;
-use super::placement::assign_to;
-use super::table::{MetaState, ShardPlacement};
+use crate::cluster::budget::data_limit;
+use crate::cluster::placement::assign_to;
+use crate::cluster::table::{MetaState, ShardPlacement};
 use crate::limits::MAX_SHARDS;
 use crate::message::{Load, Sample, Size};
 use crate::shape::{Change, Reason};
@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 /// Between two reports of a node.
-pub const REPORT_PERIOD: Duration = Duration::from_secs(1);
+pub(crate) const REPORT_PERIOD: Duration = Duration::from_secs(1);
 /// A load counts after it has lasted so long.
 const WINDOW: Duration = Duration::from_secs(20);
 const MAX_REPORTS: usize = 32;
@@ -47,7 +47,7 @@ const ASSUMED_MEMORY: u64 = 4 << 30;
 
 /// What the meta group's leader has heard.
 #[derive(Debug, Default)]
-pub struct Rules {
+pub(crate) struct Rules {
     /// The oldest first.
     reports: BTreeMap<NodeId, VecDeque<(MonoTime, Load)>>,
     /// When it has first decided.
@@ -76,14 +76,14 @@ struct Seen<'a> {
 
 impl Rules {
     /// Takes the report of a node.
-    pub fn hear(&mut self, node: NodeId, load: Load, now: MonoTime) {
+    pub(crate) fn hear(&mut self, node: NodeId, load: Load, now: MonoTime) {
         let reports = self.reports.entry(node).or_default();
         reports.push_back((now, load));
         reports.drain(..reports.len().saturating_sub(MAX_REPORTS));
     }
 
     /// The next change, while none is open. `is_settled`: all replicas are where they belong.
-    pub fn decide(&mut self, state: &MetaState, is_settled: bool, now: Now) -> Option<(Change, Reason)> {
+    pub(crate) fn decide(&mut self, state: &MetaState, is_settled: bool, now: Now) -> Option<(Change, Reason)> {
         self.reports.retain(|_, reports| {
             reports.retain(|(at, _)| now.mono.since(*at) < WINDOW);
             !reports.is_empty()

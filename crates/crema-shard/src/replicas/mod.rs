@@ -16,7 +16,7 @@ use crate::input::JobId;
 use crate::leader::Leader;
 use crate::leader::Read;
 use crate::leader::{AnswerRooms, MemoryOptions};
-use crate::link::Room;
+use crate::links::link::Room;
 use crate::members::{Member, Members};
 use crate::message::{Answer, Body, Channel, Chunk, ChunkAck, Envelope, Ticket, encode_chunk, encode_chunk_ack};
 use crate::replica::{Leading, Replica};
@@ -533,7 +533,7 @@ impl Replicas {
     }
 
     /// A panic in `f` sets only this replica aside.
-    pub(super) fn with<R>(
+    pub(crate) fn with<R>(
         &mut self,
         shard: ShardId,
         out: &mut Effects,
@@ -557,13 +557,13 @@ impl Replicas {
     }
 
     /// The same, and the next poll flushes the replica.
-    pub(super) fn input(&mut self, shard: ShardId, out: &mut Effects, f: impl FnOnce(&mut Replica, &mut Effects)) {
+    pub(crate) fn input(&mut self, shard: ShardId, out: &mut Effects, f: impl FnOnce(&mut Replica, &mut Effects)) {
         self.with(shard, out, f);
         self.dirty.insert(shard);
     }
 
     /// As [`Replicas::with`], if the replica leads.
-    pub(super) fn with_leading<R>(
+    pub(crate) fn with_leading<R>(
         &mut self,
         shard: ShardId,
         out: &mut Effects,
@@ -573,7 +573,7 @@ impl Replicas {
     }
 
     /// As [`Replicas::input`], if the replica leads.
-    pub(super) fn lead<R>(
+    pub(crate) fn lead<R>(
         &mut self,
         shard: ShardId,
         out: &mut Effects,
@@ -584,12 +584,12 @@ impl Replicas {
     }
 
     /// The shards that are led here, unless they sleep.
-    pub(super) fn led(&self) -> impl Iterator<Item = Led<'_>> {
+    pub(crate) fn led(&self) -> impl Iterator<Item = Led<'_>> {
         self.awake().filter_map(Replica::led)
     }
 
     /// Without a replica here, the request is refused.
-    pub(super) fn request(
+    pub(crate) fn request(
         &mut self,
         shard: ShardId,
         to: Ticket,
@@ -654,7 +654,7 @@ impl Replicas {
         }
     }
 
-    pub(super) fn max_backlog(&self) -> usize {
+    pub(crate) fn max_backlog(&self) -> usize {
         let limit = match self.options.memory.max_memory {
             0 => MAX_BACKLOG_BYTES,
             bytes => bytes / 16,
@@ -912,7 +912,7 @@ impl Replicas {
     }
 
     /// Tells each replica which nodes stop.
-    pub(super) fn set_attendance(&mut self, attendance: Attendance, out: &mut Effects) {
+    pub(crate) fn set_attendance(&mut self, attendance: Attendance, out: &mut Effects) {
         if attendance != self.attendance {
             self.with_all(out, |r| r.group_mut().set_attendance(&attendance));
             self.attendance = attendance;

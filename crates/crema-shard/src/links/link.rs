@@ -20,11 +20,11 @@
 //!   are refused, because Raft sends them again.
 
 use crate::effect::Send;
+use crate::links::paths::Path;
 use crate::message::{
     Answer, Body, Channel, Envelope, KIND_ANSWERS, KIND_BULK, KIND_LOG, KIND_PART, KIND_RAFT, KIND_REQUESTS,
     MAX_FRAME_BYTES, Request, RequestBody, encode_answer, encode_envelope, encode_request,
 };
-use crate::paths::Path;
 use bytes::Bytes;
 use crema_core::mutant::{Mutant, planted};
 use crema_core::{CodecError, MonoTime, NodeId, ReplicaId, ShardId};

@@ -2,7 +2,7 @@ use super::flow::{SEQ_MASK, STALL};
 use super::lane::empty_write;
 use super::*;
 use crate::input::ReadLevel;
-use crate::link::SMALL_BYTES;
+use crate::links::link::SMALL_BYTES;
 use crema_core::limits::SESSION_WINDOW;
 use crema_core::operation::wide::{Link, Wide};
 

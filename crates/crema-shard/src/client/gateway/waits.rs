@@ -11,7 +11,7 @@
 
 use crate::effect::{ClientResult, Completion, Effects, Refusal};
 use crate::input::{ConnId, ReadLevel, ShardRequest, Token, WaitSignal};
-use crate::link::SMALL_BYTES;
+use crate::links::link::SMALL_BYTES;
 use crate::slot_map::SlotMap;
 use bytes::Bytes;
 use crema_core::extras::changes::Position;

@@ -21,7 +21,7 @@ pub struct WideCounts {
 }
 
 impl WideCounts {
-    pub(super) fn add(&mut self, result: WideResult) {
+    pub(crate) fn add(&mut self, result: WideResult) {
         (self.jobs, self.requests) = (self.jobs + 1, self.requests + result.answered as u64);
         for script in result.scripts {
             if let Some(known) = self.scripts.iter_mut().find(|known| known.name == script.name) {

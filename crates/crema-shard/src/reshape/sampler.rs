@@ -11,25 +11,25 @@ const ONE_IN: u32 = 61;
 const MAX_OPS: usize = 16;
 
 #[derive(Default)]
-pub(super) struct Sampler {
-    pub(super) requests: u32,
+pub(crate) struct Sampler {
+    pub(crate) requests: u32,
     /// The reads of several shards that have needed no wide job.
-    pub(super) moments: u32,
+    pub(crate) moments: u32,
     /// The last ones.
-    pub(super) samples: Vec<Sample>,
+    pub(crate) samples: Vec<Sample>,
     until_next: u32,
 }
 
 impl Sampler {
     #[inline]
-    pub(super) fn count(&mut self, request: &ClientRequest) {
+    pub(crate) fn count(&mut self, request: &ClientRequest) {
         self.requests = self.requests.wrapping_add(1);
         self.moments = self.moments.wrapping_add(matches!(request.target, Target::Moment).into());
         self.until_next = self.until_next.checked_sub(1).unwrap_or_else(|| self.sample(request));
     }
 
     /// Begins to count again.
-    pub(super) fn take(&mut self) -> Sampler {
+    pub(crate) fn take(&mut self) -> Sampler {
         std::mem::replace(self, Sampler { until_next: self.until_next, ..Sampler::default() })
     }
 

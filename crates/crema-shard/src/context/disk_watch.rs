@@ -18,7 +18,7 @@ pub const DISK_TIMEOUT: Duration = Duration::from_secs(10);
 const WINDOW: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
-pub(super) struct DiskWatch {
+pub(crate) struct DiskWatch {
     /// The sum of all ticks.
     clock: Duration,
     /// The last batch that waited at a tick, and that tick. The oldest comes first.
@@ -34,7 +34,7 @@ pub(super) struct DiskWatch {
 
 impl DiskWatch {
     /// `batches` are not durable yet.
-    pub(super) fn tick(&mut self, length: Duration, batches: Option<RangeInclusive<u64>>, now: MonoTime) {
+    pub(crate) fn tick(&mut self, length: Duration, batches: Option<RangeInclusive<u64>>, now: MonoTime) {
         self.clock += length;
         self.others.retain(|_, (_, until)| now < *until);
         let first = batches.as_ref().map(|batches| *batches.start());
@@ -51,12 +51,12 @@ impl DiskWatch {
         self.longest[1] = self.longest[1].max(self.present_wait());
     }
 
-    pub(super) fn reported(&mut self, node: NodeId, wait: Duration, until: MonoTime) {
+    pub(crate) fn reported(&mut self, node: NodeId, wait: Duration, until: MonoTime) {
         self.others.insert(node, (wait, until));
     }
 
     /// For the health report. Short waits decide nothing, and count as none.
-    pub(super) fn recent_wait(&self) -> Duration {
+    pub(crate) fn recent_wait(&self) -> Duration {
         Some(self.longest[0].max(self.longest[1])).filter(|wait| *wait >= SLOW / FASTER).unwrap_or_default()
     }
 
@@ -66,17 +66,17 @@ impl DiskWatch {
     }
 
     /// Whether writes have lately waited long, here or on one of these nodes.
-    pub(super) fn has_waits(&self, mut nodes: impl Iterator<Item = NodeId>) -> bool {
+    pub(crate) fn has_waits(&self, mut nodes: impl Iterator<Item = NodeId>) -> bool {
         !self.recent_wait().is_zero() || nodes.any(|node| !self.wait_of(node).is_zero())
     }
 
     /// Whether a write has waited too long right now. An earlier wait does not count: nodes forget at different times.
-    pub(super) fn is_slow(&self) -> bool {
+    pub(crate) fn is_slow(&self) -> bool {
         self.present_wait() >= SLOW
     }
 
     /// Whether the disk of `node` is good enough to take a leadership from this node.
-    pub(super) fn allows(&self, node: NodeId) -> bool {
+    pub(crate) fn allows(&self, node: NodeId) -> bool {
         match self.is_slow() {
             true => self.wait_of(node) * FASTER <= self.present_wait(),
             false => self.wait_of(node) < SLOW / 2,
@@ -84,7 +84,7 @@ impl DiskWatch {
     }
 
     /// Whether no write has finished for [`DISK_TIMEOUT`].
-    pub(super) fn is_stuck(&self) -> bool {
+    pub(crate) fn is_stuck(&self) -> bool {
         self.oldest.is_some_and(|(_, since)| self.clock - since >= DISK_TIMEOUT)
     }
 

@@ -1,12 +1,12 @@
 //! The configuration of a node.
 
-use super::placing::AutoVoters;
 use crate::group::ReadMode;
 use crate::leader::MemoryOptions;
 use crate::message::{NodeAddrs, Ticket};
 use crate::timing::Timing;
 use crema_core::{ClusterUuid, Incarnation, NodeId, Process};
 use serde::{Deserialize, Serialize};
+use std::time::Duration;
 
 /// Configuration of a node.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -54,11 +54,29 @@ pub struct HostConfig {
 
 impl HostConfig {
     /// Of a request of this node.
-    pub(super) fn ticket(&self, id: u64) -> Ticket {
+    pub(crate) fn ticket(&self, id: u64) -> Ticket {
         Ticket { origin: self.node, process: self.process(), id }
     }
 
-    pub(super) fn process(&self) -> Process {
+    pub(crate) fn process(&self) -> Process {
         Process { incarnation: self.incarnation, boot: self.boot }
+    }
+}
+
+/// When voters change without an operator. The meta group's leader decides by its own connections, not by gossip.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AutoVoters {
+    /// Approves nodes that were present for `after`, unless an operator has removed them.
+    pub add: bool,
+    /// Removes nodes that were away for `after`: one at a time, and only while enough others can take over their
+    /// replicas.
+    pub remove: bool,
+    /// How long a node must be present or away.
+    pub after: Duration,
+}
+
+impl Default for AutoVoters {
+    fn default() -> Self {
+        AutoVoters { add: false, remove: false, after: Duration::from_secs(60) }
     }
 }

@@ -2,6 +2,15 @@
 
 use crema_core::{NodeId, ShardId, Term};
 
+/// The known leader of a shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Target {
+    /// Its node.
+    pub node: NodeId,
+    /// Its term.
+    pub term: Term,
+}
+
 /// The known leaders. The highest term wins.
 ///
 /// A leader reported by our own replica, or by a node that we asked, is *confirmed*. Gossip is a *hint*: we follow it

@@ -1,7 +1,7 @@
 //! The requests of this node to one shard: what to send next, and what to repeat.
 
 use super::{Flow, PendingRead, Session, WriteState};
-use crate::link::Room;
+use crate::links::link::Room;
 use crate::message::RequestBody;
 use crema_core::limits::SESSION_WINDOW;
 use crema_core::mutant::{Mutant, planted};

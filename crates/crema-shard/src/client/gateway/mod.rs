@@ -20,8 +20,9 @@
 use crate::client_memory::{Account, Grant};
 use crate::effect::{ClientResult, Completion, Refusal};
 use crate::input::{ConnId, ShardRequest, Token};
-use crate::link::Room;
+use crate::links::link::Room;
 use crate::message::{Answer, CANCELLED_AT_ONCE, Request, RequestBody};
+use crate::router::Target;
 use bytes::Bytes;
 use crema_core::error::Unavailable;
 use crema_core::limits::PLAIN_OPS;
@@ -41,7 +42,6 @@ mod long_reads;
 mod moved;
 pub mod relaxed;
 mod retries;
-pub mod router;
 mod uploads;
 pub mod waits;
 pub mod wide_waits;
@@ -54,15 +54,6 @@ pub(crate) use moved::ENDED;
 const CONFIRMS: ConnId = ConnId(u64::MAX - 4);
 /// Has the chunks of uploads. Their token is the number of their stage.
 const UPLOADS: ConnId = ConnId(u64::MAX - 8);
-
-/// The known leader of a shard.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Target {
-    /// Its node.
-    pub node: NodeId,
-    /// Its term.
-    pub term: Term,
-}
 
 /// Unanswered client requests of one node.
 #[derive(Default)]

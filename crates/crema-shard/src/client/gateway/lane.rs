@@ -5,7 +5,7 @@ use super::{Gateway, Lane, Long, PendingRead, WriteState, flows};
 use crate::client_memory::Account;
 use crate::effect::{ClientResult, Completion};
 use crate::input::{ConnId, ReadLevel, ShardRequest};
-use crate::link::SMALL_BYTES;
+use crate::links::link::SMALL_BYTES;
 use bytes::Bytes;
 use crema_core::operation::keys::Exists;
 use crema_core::operation::wide::Wide;

@@ -1,0 +1,4 @@
+//! The requests of this node's clients.
+
+pub mod gateway;
+pub mod request;

@@ -1,0 +1,4 @@
+//! The links to other nodes.
+
+pub mod link;
+pub mod paths;
