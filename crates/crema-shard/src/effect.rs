@@ -367,8 +367,8 @@ pub struct HostWork {
     pub members_written: Vec<(ShardId, u64)>,
     /// Groups whose leader, term, own role or members changed.
     pub roles: Vec<ShardId>,
-    /// Shards that are led here, and have requests for a wide job.
-    pub homes: Vec<ShardId>,
+    /// Shards that are led here, and have requests for a cross-shard transaction.
+    pub coordinators: Vec<ShardId>,
     /// Whether the table changed.
     pub meta_changed: bool,
     /// A replica has found its log too short.

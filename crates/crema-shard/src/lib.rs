@@ -17,11 +17,13 @@
 //! no tokio, clock, socket, thread or randomness here: `Now` and the entropy in [`HostConfig`] are arguments.
 
 mod attendance;
+mod backup;
 pub mod client;
 pub mod client_memory;
 pub mod cluster;
 mod config;
 mod context;
+mod control;
 pub mod effect;
 pub mod group;
 pub mod histogram;

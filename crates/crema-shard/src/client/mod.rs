@@ -1,4 +1,417 @@
-//! The requests of this node's clients.
+//! The requests of this node's clients, from their arrival to their answer. See `docs/design/requests.md`.
+//!
+//! ```text
+//!   submit --> Dispatcher --> each part --refused-------------------------> completion --> Dispatcher
+//!                                       --blocking command--> Waits ------> Gateway --> leader --> take_answer
+//!                                       --relaxed read------> own replica, or Gateway if the replica cannot answer
+//!                                       --any other-----------------------> Gateway
+//! ```
 
+mod changes;
 pub mod gateway;
+mod messages;
 pub mod request;
+mod routes;
+
+use crate::client_memory::Account;
+use crate::context::Context;
+use crate::effect::{ClientResult, Completion, Refusal};
+use crate::input::{ClientRequest, ConnId, ReadLevel, ShardRequest, Token, WaitSignal};
+use crate::links::link::Room;
+use crate::message::{Answer, Request, RequestBody};
+use crate::slot_map::SlotMap;
+use crema_core::limits::{PLAIN_OPS, PLAIN_VALUE_BYTES};
+use crema_core::log::large::is_plain;
+use crema_core::operation::blocking::Block;
+use crema_core::operation::large::Staged;
+use crema_core::operation::wide::Wide;
+use crema_core::version::LARGE_VERSION;
+use crema_core::{LogIndex, NodeId, Now, OpsRef, Outcome, Reply, ShardId, Term};
+
+use gateway::relaxed::{Due, RelaxedReads};
+use gateway::waits::Waits;
+use gateway::wide_waits::{At, WideWaits};
+use gateway::{Chains, Gateway};
+pub(crate) use messages::Messages;
+use messages::NodeMessage;
+use request::Dispatcher;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// After this time without an answer, a bounded read asks the leader.
+const INDEX_TIMEOUT: Duration = Duration::from_millis(500);
+/// Marks the ids of such rounds, next to those of [`gateway`].
+const KIND_INDEX: u64 = 3 << 62;
+/// The request id of all steps of cross-shard transactions. Their answers name their transactions.
+pub(crate) const STEP_ID: u64 = KIND_INDEX | 1 << 61;
+
+/// All open requests of this node's clients.
+pub(crate) struct Clients {
+    dispatcher: Dispatcher,
+    gateway: Gateway,
+    waits: Waits,
+    wide_waits: WideWaits,
+    followers: RelaxedReads,
+    next_round: u64,
+    /// Chains with a write that failed before the gateway. The gateway's writes are earlier ones, so they continue.
+    broken_chains: Chains,
+    /// For requests, on the link to each peer.
+    rooms: BTreeMap<NodeId, Room>,
+    messages: Messages,
+    /// Where to go on with the groups whose leaders are unknown.
+    next_asked: usize,
+}
+
+impl Clients {
+    pub(crate) fn new(cx: &Context) -> Clients {
+        Clients {
+            dispatcher: Dispatcher::default(),
+            gateway: Gateway::default(),
+            waits: Waits::new(cx.config.process().tracker()),
+            wide_waits: WideWaits::default(),
+            followers: RelaxedReads::default(),
+            next_round: 0,
+            broken_chains: Chains::default(),
+            rooms: BTreeMap::new(),
+            messages: Messages::default(),
+            next_asked: 0,
+        }
+    }
+
+    // ---- connections -------------------------------------------------------------------------------------------
+
+    pub(crate) fn connection_opened(&mut self, conn: ConnId, account: Arc<Account>) {
+        self.gateway.connection_opened(conn, account);
+    }
+
+    pub(crate) fn connection_closed(&mut self, cx: &mut Context, now: Now, conn: ConnId) {
+        self.dispatcher.connection_closed(conn);
+        self.gateway.connection_closed(conn);
+        self.broken_chains.connection_closed(conn);
+        self.waits.connection_closed(conn, now.mono);
+        self.with_wide_waits(cx, now, |waits, at| waits.connection_closed(conn, at));
+        self.send_for_waits(cx);
+        self.messages.connection_closed(cx, conn);
+        self.followers.connection_closed(conn);
+        cx.links.each_link().for_each(|link| link.replace_writes(|shard, id| self.gateway.replacement(shard, id)));
+    }
+
+    /// Takes a signal for a blocking command.
+    pub(crate) fn signal(&mut self, cx: &mut Context, now: Now, (conn, token): (ConnId, Token), signal: WaitSignal) {
+        self.waits.signal(conn, token, signal, now.mono);
+        self.with_wide_waits(cx, now, |waits, at| waits.signal((conn, token), signal, at));
+        self.send_for_waits(cx);
+    }
+
+    // ---- requests ----------------------------------------------------------------------------------------------
+
+    pub(crate) fn submit(&mut self, cx: &mut Context, now: Now, request: ClientRequest) {
+        if cx.state.is_none() {
+            let result = ClientResult::NotApplied(Refusal::NotReady);
+            return cx.out.completions.push(Completion::of(&request, result));
+        }
+        self.dispatcher.submit(request);
+        self.send_parts(cx, now);
+    }
+
+    /// Returns whether there were any.
+    fn send_parts(&mut self, cx: &mut Context, now: Now) -> bool {
+        let mut any = false;
+        while let Some(part) = self.dispatcher.next_request() {
+            self.submit_part(cx, now, part);
+            any = true;
+        }
+        any
+    }
+
+    /// Passes results up to the waits and the dispatcher. Returns whether they have caused new requests.
+    pub(super) fn take_results(&mut self, cx: &mut Context, now: Now) -> bool {
+        let mut any = false;
+        loop {
+            self.waits.take_results(now.mono, &mut cx.out);
+            self.with_wide_waits(cx, now, WideWaits::take_results);
+            any |= self.send_for_waits(cx);
+            self.dispatcher.take_results(&mut cx.out.completions, |conn| self.gateway.account(conn));
+            if !self.send_parts(cx, now) {
+                return any;
+            }
+            any = true;
+        }
+    }
+
+    fn submit_part(&mut self, cx: &mut Context, now: Now, mut request: ShardRequest) {
+        let refusal = match self.gateway.receiver_of(request.target) {
+            ShardId::NODES => return self.messages.take(cx, &self.gateway, now, NodeMessage::OfClient(request)),
+            _ if request.ops.len() > PLAIN_OPS && !cx.allows_large() && needs_large(&request.ops) => {
+                Some(Refusal::TooLarge)
+            }
+            _ if self.broken_chains.refuses(request.conn, &request.ops) => Some(Refusal::AfterFailure),
+            shard if request.deadline <= now.mono => Some(Refusal::Busy(shard)),
+            shard if request.write && cx.busy_shards.contains(shard, now.mono) => Some(Refusal::LongScript(shard)),
+            shard if request.write || request.level == ReadLevel::Linearizable => cx.refusal(shard, now),
+            _ => None,
+        };
+        // Only the log can take a request in chunks.
+        request.write |= Staged::is_needed(&request.ops, false);
+        match refusal {
+            Some(refusal) => {
+                self.broken_chains.fail(request.conn, &request.ops);
+                cx.out.completions.push(Completion::of(&request, ClientResult::NotApplied(refusal)));
+            }
+            None => match request.level {
+                _ if request.write => self.submit_write(cx, request, now),
+                ReadLevel::Linearizable => self.gateway.submit(request, &mut cx.out.completions),
+                level => self.submit_relaxed(cx, request, level, now),
+            },
+        }
+    }
+
+    fn submit_write(&mut self, cx: &mut Context, request: ShardRequest, now: Now) {
+        match Block::of_request(Wide::inner(&request.ops)) {
+            None => return self.gateway.submit(request, &mut cx.out.completions),
+            Some(block) if request.target == ShardId::WIDE => {
+                self.with_wide_waits(cx, now, |waits, at| waits.begin(&request, block, at));
+            }
+            Some(block) => self.waits.begin(&request, block, now.mono, &mut cx.out),
+        }
+        self.send_for_waits(cx);
+    }
+
+    /// Call [`Host::send_for_waits`] afterwards.
+    fn with_wide_waits(&mut self, cx: &mut Context, now: Now, act: impl FnOnce(&mut WideWaits, &mut At<'_>)) {
+        let (waits, map, out) = (&mut self.waits, self.dispatcher.map(), &mut cx.out);
+        act(&mut self.wide_waits, &mut At { now: now.mono, waits, map, out });
+    }
+
+    /// Call this at once, so that later commands of clients follow these requests. Returns whether there were any.
+    fn send_for_waits(&mut self, cx: &mut Context) -> bool {
+        let mut any = false;
+        for request in self.wide_waits.take_requests().chain(self.waits.take_requests()) {
+            self.gateway.submit(request, &mut cx.out.completions);
+            any = true;
+        }
+        any
+    }
+
+    fn submit_relaxed(&mut self, cx: &mut Context, request: ShardRequest, level: ReadLevel, now: Now) {
+        let mut due = Due::default();
+        let follows = cx.replicas.get(request.target).is_some_and(|r| !r.cannot_serve() && !r.leadership().leads);
+        match level {
+            ReadLevel::Local => due.answer.push(request),
+            ReadLevel::Bounded(max_age) if follows => self.followers.submit(request, max_age, now.mono, &mut due),
+            _ => due.linearizable.push(request),
+        }
+        self.settle_relaxed(cx, due);
+    }
+
+    fn settle_relaxed(&mut self, cx: &mut Context, due: Due) {
+        let Due { answer, mut linearizable } = due;
+        for request in answer {
+            let splits = self.gateway.splits(request.target);
+            match cx
+                .replicas
+                .get(request.target)
+                .filter(|r| !r.group().state().is_outdated(splits) && !r.group().state().lacks_merge(splits))
+                .and_then(|r| r.observe(&request.ops))
+            {
+                Some(reply) => {
+                    let result = gateway::result_of(reply);
+                    cx.out.completions.push(Completion::of(&request, result));
+                }
+                None => linearizable.push(request),
+            }
+        }
+        for request in linearizable {
+            self.gateway.submit(request, &mut cx.out.completions);
+        }
+    }
+
+    /// Starts rounds for bounded reads, and answers reads whose index is applied.
+    fn relaxed_reads(&mut self, cx: &mut Context, now: Now) {
+        let mut due = Due::default();
+        for shard in self.followers.confirmed() {
+            let Some(replica) = cx.replicas.get(shard) else { continue };
+            if let Some(issued) = self.followers.applied(shard, replica.applied(), now.mono, &mut due)
+                && let Some(published) = replica.group().published()
+            {
+                published.set_fresh(issued);
+            }
+        }
+        for shard in self.followers.wanting() {
+            self.next_round += 1;
+            let mark = KIND_INDEX | self.next_round;
+            self.followers.began(shard, mark, now.mono);
+            match cx.router.claim(shard).leader {
+                Some(leader) => {
+                    cx.requests.push((leader, Request { shard, id: mark, body: RequestBody::ReadIndex, splits: 0 }))
+                }
+                None => self.followers.answered(shard, mark, None, &mut due),
+            }
+        }
+        self.settle_relaxed(cx, due);
+    }
+
+    /// Gives up the rounds for bounded reads that are older than `timeout`.
+    fn expire_rounds(&mut self, cx: &mut Context, now: Now, timeout: Duration) {
+        let mut due = Due::default();
+        self.followers.expire(now.mono, timeout, &mut due);
+        self.settle_relaxed(cx, due);
+    }
+
+    // ---- a poll ------------------------------------------------------------------------------------------------
+
+    /// Once at the start of each poll.
+    pub(crate) fn begin_poll(&mut self, cx: &mut Context, now: Now) {
+        self.messages.take_delayed(cx, &self.gateway, now);
+    }
+
+    /// Adds the requests that may leave now to those of the context.
+    pub(crate) fn collect_requests(&mut self, cx: &mut Context, now: Now) {
+        self.relaxed_reads(cx, now);
+        for request in self.messages.feed(cx, self.dispatcher.map(), now) {
+            self.gateway.submit(request, &mut cx.out.completions);
+        }
+        for (node, requests, answers) in cx.links.rooms() {
+            self.rooms.insert(node, requests);
+            cx.replicas.set_answer_room(node, answers);
+        }
+        self.gateway.poll(now.mono, &mut self.rooms, &mut cx.requests, &mut cx.out.completions);
+        self.messages.collect_requests(cx, &self.gateway, &mut self.rooms, now);
+    }
+
+    /// Passes results on. Returns whether they have caused new work.
+    pub(crate) fn advance(&mut self, cx: &mut Context, now: Now) -> bool {
+        self.messages.advance_changes(cx, now) | self.take_results(cx, now)
+    }
+
+    /// Whether results wait for the next [`Clients::collect_requests`].
+    pub(crate) fn has_feed_results(&self, cx: &Context) -> bool {
+        self.messages.has_feed_results(cx)
+    }
+
+    /// Once at the end of each poll.
+    pub(crate) fn end_poll(&mut self, cx: &mut Context) {
+        self.dispatcher.take_done(&mut cx.out.completions);
+    }
+
+    /// Takes the answer of a shard. Returns what a refusal says about the leader.
+    pub(crate) fn take_answer(
+        &mut self,
+        cx: &mut Context,
+        now: Now,
+        shard: ShardId,
+        id: u64,
+        answer: Answer,
+    ) -> Option<(Option<NodeId>, Term)> {
+        match id & KIND_INDEX == KIND_INDEX {
+            true => self.take_index(cx, shard, id, answer),
+            false => self.gateway.answer(shard, id, answer, now.mono, &mut cx.out.completions),
+        }
+    }
+
+    /// Takes the answer to a round. Returns what a refusal says about the leader.
+    fn take_index(
+        &mut self,
+        cx: &mut Context,
+        shard: ShardId,
+        mark: u64,
+        answer: Answer,
+    ) -> Option<(Option<NodeId>, Term)> {
+        let mut due = Due::default();
+        let index = match answer {
+            Answer::Outcome(Outcome::Reply(Reply::Int(index))) => Some(LogIndex(index as u64)),
+            _ => None,
+        };
+        self.followers.answered(shard, mark, index, &mut due);
+        self.settle_relaxed(cx, due);
+        match answer {
+            Answer::NotLeader { leader, term } => Some((leader, term)),
+            _ => None,
+        }
+    }
+
+    /// Takes a request for this node, such as PUBLISH, of another node's client.
+    pub(crate) fn take_node_request(
+        &mut self,
+        cx: &mut Context,
+        now: Now,
+        ticket: crate::message::Ticket,
+        request: bytes::Bytes,
+    ) {
+        self.messages.take(cx, &self.gateway, now, NodeMessage::OfNode(ticket, request));
+    }
+
+    pub(crate) fn messages(&mut self) -> &mut Messages {
+        &mut self.messages
+    }
+
+    // ---- time --------------------------------------------------------------------------------------------------
+
+    /// These shards wait for long work, so their requests get one more tick. Call this before [`Clients::tick`].
+    pub(crate) fn postpone(&mut self, cx: &mut Context, shards: &std::collections::BTreeSet<ShardId>, now: Now) {
+        let earlier = cx.out.postponed.len();
+        self.gateway.postpone(shards, cx.config.timing.tick, now.mono, &mut cx.out.postponed);
+        self.dispatcher.postpone(&cx.out.postponed[earlier..]);
+    }
+
+    /// Checks the deadlines.
+    pub(crate) fn tick(&mut self, cx: &mut Context, now: Now) {
+        // Before the gateway's tick, which forgets idle flows.
+        for shard in self.gateway.waiting() {
+            // A request can need each replica of its shard.
+            cx.state
+                .iter()
+                .flat_map(|state| state.replicas(shard))
+                .for_each(|replica| cx.links.watch(replica.node, now.mono));
+            if let Some(refusal) = cx.refusal(shard, now) {
+                self.gateway.refuse_unsent(shard, refusal, &mut cx.out.completions);
+            }
+        }
+        self.gateway.tick(now.mono, |node| cx.links.is_busy(node), &mut cx.out.completions);
+        self.messages.tick(cx, now);
+        for (conn, ops) in self.dispatcher.tick(now.mono) {
+            self.broken_chains.fail(conn, &ops);
+        }
+        self.waits.tick(now.mono);
+        self.with_wide_waits(cx, now, WideWaits::tick);
+        self.send_for_waits(cx);
+        self.expire_rounds(cx, now, INDEX_TIMEOUT);
+    }
+
+    pub(crate) fn retry_due(&mut self, now: Now) {
+        self.gateway.retry_due(now.mono);
+    }
+
+    pub(crate) fn next_due(&self) -> Option<crema_core::MonoTime> {
+        self.gateway.next_due()
+    }
+
+    // ---- figures -----------------------------------------------------------------------------------------------
+
+    /// The owners of the slots.
+    pub(crate) fn slots(&self) -> &SlotMap {
+        self.dispatcher.map()
+    }
+
+    /// Requests taken but not completed.
+    pub(crate) fn in_flight(&self) -> usize {
+        self.gateway.in_flight() + self.followers.in_flight()
+    }
+
+    /// Blocking commands that a shard may still know.
+    pub(crate) fn open_waits(&self) -> usize {
+        self.waits.count() + self.wide_waits.count()
+    }
+
+    /// How often the open requests of a shard were sent again.
+    pub(crate) fn retries(&self) -> u64 {
+        self.gateway.retries()
+    }
+}
+
+/// Whether programs before cluster version 13 would refuse the request.
+fn needs_large(request: &[u8]) -> bool {
+    let is_large = |ops: OpsRef<'_>| ops.iter().any(|op| op.needs_version() >= LARGE_VERSION);
+    !is_plain(request) || request.len() > PLAIN_VALUE_BYTES && OpsRef::trusted(Wide::inner(request)).is_ok_and(is_large)
+}

@@ -7,7 +7,6 @@ use super::raft_node::MAX_MESSAGE_BYTES;
 use super::snapshot_receiver::NeedsLog;
 use super::unpersisted::WaitingReady;
 use crate::effect::Effects;
-use crate::members::Member;
 use crate::message::{Body, Envelope, announce};
 use bytes::Bytes;
 use crema_core::log::snapshot::SnapshotStep;

@@ -5,8 +5,8 @@
 //!   Confirming --the replica copies the keys--> Copied --caches are current--> Ready --> Running --> Sending
 //! ```
 
-use super::Host;
 use crate::JobId;
+use crate::context::Context;
 use crate::leader::Read;
 use crate::message::{Answer, Ticket};
 use bytes::Bytes;
@@ -76,23 +76,21 @@ impl LongReads {
     pub(super) fn tick(&mut self, now: MonoTime) {
         self.open.retain(|open| open.is_running() || now.since(open.asked) < LEASE);
     }
-}
 
-impl Host {
     /// Takes a new long read, or its repetition.
-    pub(super) fn serve_long_read(
+    pub(super) fn serve(
         &mut self,
+        cx: &mut Context,
         now: Now,
         shard: ShardId,
         ticket: Ticket,
         ops: Bytes,
         (room, most, splits): (u32, u32, u32),
     ) {
-        let is_on_link =
-            self.peers.get(&ticket.origin).is_some_and(|peer| peer.link.bulky().any(|(_, id, _)| id == ticket.id));
-        let copied: usize = self.long_reads.open.iter().map(Open::copied_bytes).sum();
-        let is_full = self.long_reads.open.len() >= MAX_OPEN || copied > PLAIN_REPLY_BYTES;
-        let answer = match self.long_reads.find(ticket) {
+        let is_on_link = cx.links.bulky().any(|(to, _, id, _)| (to, id) == (ticket.origin, ticket.id));
+        let copied: usize = self.open.iter().map(Open::copied_bytes).sum();
+        let is_full = self.open.len() >= MAX_OPEN || copied > PLAIN_REPLY_BYTES;
+        let answer = match self.find(ticket) {
             Some(open) => {
                 open.asked = now.mono;
                 match open.stage {
@@ -105,49 +103,42 @@ impl Host {
             None if is_full => Answer::Busy,
             None => {
                 let (asked, stage) = (now.mono, Stage::Confirming);
-                self.long_reads.open.push(Open {
-                    shard,
-                    ticket,
-                    room: room as usize,
-                    most: most as usize,
-                    asked,
-                    stage,
-                });
+                self.open.push(Open { shard, ticket, room: room as usize, most: most as usize, asked, stage });
                 let read = Read { ticket, ops, room, is_long: true, splits, estimate: None };
-                return self.replicas.request(shard, ticket, &mut self.out, |replica, out| replica.read(read, out));
+                return cx.replicas.request(shard, ticket, &mut cx.out, |replica, out| replica.read(read, out));
             }
         };
-        self.out.host.answers.push((shard, ticket, answer));
+        cx.out.host.answers.push((shard, ticket, answer));
     }
 
     /// Call this before the answers of the replicas are returned.
-    pub(super) fn take_long_reads(&mut self, answers: &[(ShardId, Ticket, Answer)]) {
-        for (ticket, read) in self.out.host.long_reads.drain(..) {
-            if let Some(open) = self.long_reads.find(ticket).filter(|open| matches!(open.stage, Stage::Confirming)) {
+    pub(super) fn take_confirmed(&mut self, cx: &mut Context, answers: &[(ShardId, Ticket, Answer)]) {
+        for (ticket, read) in cx.out.host.long_reads.drain(..) {
+            if let Some(open) = self.find(ticket).filter(|open| matches!(open.stage, Stage::Confirming)) {
                 open.stage = Stage::Copied(read);
             }
         }
-        if self.long_reads.open.is_empty() {
+        if self.open.is_empty() {
             return;
         }
         for (_, ticket, _) in answers.iter().filter(|(.., answer)| *answer == Answer::Working) {
-            if let Some(open) = self.long_reads.find(*ticket) {
+            if let Some(open) = self.find(*ticket) {
                 open.stage = match std::mem::replace(&mut open.stage, Stage::Sending) {
                     Stage::Copied(read) => Stage::Ready(read),
                     other => other,
                 };
             }
         }
-        self.start_long_reads();
+        self.start(cx);
     }
 
     /// The replies for other nodes share the memory of the backlog. The largest one does not count, so that it neither
     /// waits for ever, nor lets others wait.
-    fn start_long_reads(&mut self) {
-        let most_running = if self.replicas.max_memory() > 0 { RUNNING_WITH_MEMORY_LIMIT } else { RUNNING };
-        for position in 0..self.long_reads.open.len() {
-            let next = &self.long_reads.open[position];
-            let running = || self.long_reads.open.iter().filter(|open| open.is_running());
+    fn start(&mut self, cx: &mut Context) {
+        let most_running = if cx.replicas.max_memory() > 0 { RUNNING_WITH_MEMORY_LIMIT } else { RUNNING };
+        for position in 0..self.open.len() {
+            let next = &self.open[position];
+            let running = || self.open.iter().filter(|open| open.is_running());
             if !matches!(next.stage, Stage::Ready(_))
                 || running().count() >= most_running
                 || running().filter(|open| open.shard == next.shard).count() >= RUNNING_IN_SHARD
@@ -155,30 +146,30 @@ impl Host {
                 continue;
             }
             let rooms =
-                running().chain([next]).filter(|open| open.ticket.origin != self.config.node).map(|open| open.room);
-            let replies = rooms.chain(self.peers.values().flat_map(|peer| peer.link.bulky()).map(|(.., bytes)| bytes));
+                running().chain([next]).filter(|open| open.ticket.origin != cx.config.node).map(|open| open.room);
+            let replies = rooms.chain(cx.links.bulky().map(|(.., bytes)| bytes));
             let (sum, largest) = replies.fold((0, 0), |(sum, largest), bytes| (sum + bytes, bytes.max(largest)));
-            if next.ticket.origin != self.config.node
+            if next.ticket.origin != cx.config.node
                 && next.room > SMALL_ROOM
-                && sum - largest > self.replicas.max_backlog()
+                && sum - largest > cx.replicas.max_backlog()
             {
                 continue;
             }
-            self.long_reads.last_number += 1;
-            let id = JobId { shard: ShardId::NODES, replica: ReplicaId(0), number: self.long_reads.last_number };
-            let Open { room, most, stage, .. } = &mut self.long_reads.open[position];
+            self.last_number += 1;
+            let id = JobId { shard: ShardId::NODES, replica: ReplicaId(0), number: self.last_number };
+            let Open { room, most, stage, .. } = &mut self.open[position];
             let (room, most, Stage::Ready(read)) = (*room, *most, std::mem::replace(stage, Stage::Sending)) else {
                 continue;
             };
             let task = Task::new(move || read.run(room, most));
-            self.out.tasks.push((id, task.runner()));
+            cx.out.tasks.push((id, task.runner()));
             *stage = Stage::Running(id, task);
         }
     }
 
-    pub(super) fn long_read_done(&mut self, id: JobId) {
+    pub(super) fn task_done(&mut self, cx: &mut Context, id: JobId) {
         let is_awaited = |open: &&mut Open| matches!(open.stage, Stage::Running(running, _) if running == id);
-        let Some(open) = self.long_reads.open.iter_mut().find(is_awaited) else { return };
+        let Some(open) = self.open.iter_mut().find(is_awaited) else { return };
         let Stage::Running(_, task) = std::mem::replace(&mut open.stage, Stage::Sending) else { return };
         let answer = match task.take().unwrap_or(ReadResult::Reply(Reply::Error(OpError::EngineFailed))) {
             ReadResult::Reply(reply) => Answer::Outcome(Outcome::Reply(reply)),
@@ -186,10 +177,10 @@ impl Host {
             _ => Answer::NeedsLog,
         };
         let (ticket, is_cancelled) = (open.ticket, open.asked == MonoTime(0));
-        let is_over = is_cancelled || ticket.origin == self.config.node || !request_limits().is_large(answer.size());
+        let is_over = is_cancelled || ticket.origin == cx.config.node || !request_limits().is_large(answer.size());
         if !is_cancelled {
-            self.out.host.answers.push((open.shard, ticket, answer));
+            cx.out.host.answers.push((open.shard, ticket, answer));
         }
-        self.long_reads.open.retain(|open| !(is_over && open.ticket == ticket));
+        self.open.retain(|open| !(is_over && open.ticket == ticket));
     }
 }

@@ -1,156 +1,75 @@
-//! One node without I/O.
+//! One node without I/O. It passes each input on to the part that owns it.
 //!
 //! ```text
 //!   a node:  bootstrap --activate--> member --drain--> drained
 //!                   \--join--> gateway --Register committed--> registered (replicas of earlier incarnations stay lost)
 //! ```
 //!
-//! [`Host::handle`] takes inputs and marks work. [`Host::poll`] does the work and returns [`Effects`]. A peer is *live*
-//! while its heartbeats arrive. Only live nodes get requests and leaderships.
 
-use crate::client::gateway::Gateway;
-use crate::client::gateway::relaxed::RelaxedReads;
-use crate::client::gateway::waits::Waits;
-use crate::client::gateway::wide_waits::WideWaits;
-use crate::client::request::Dispatcher;
-use crate::cluster::bootstrap::{Bootstrap, BootstrapConfig};
-use crate::cluster::table::{Lineage, MetaState};
-use crate::effect::{BadFrame, Effects, Send};
+//! [`Host::handle`] takes inputs and marks work. [`Host::poll`] does the work and returns [`Effects`](crate::Effects).
+
+mod load;
+mod long_reads;
+mod observing;
+mod peers;
+mod poll;
+mod table;
+mod tracer;
+mod transactions;
+mod view;
+
+pub use crate::context::DISK_TIMEOUT;
+pub use crate::control::OpenChange;
+pub use crate::txn::WideCounts;
+pub use view::{HostStatus, OwnReplica, ShardStatus};
+
+use crate::backup::Backups;
+use crate::client::Clients;
+use crate::client_memory::Account;
+use crate::cluster::table::MetaState;
+use crate::config::HostConfig;
+use crate::context::Context;
+use crate::control::{self, ControlPlane, NewTable, RecoveryStep};
+use crate::effect::{BadFrame, Note};
 use crate::group::Machine;
 use crate::group::durable::Recovered;
-use crate::input::Input;
+use crate::input::{ClientRequest, ConnId, Input};
 use crate::limits::WHOLE_SHARE;
-use crate::links::link::{Incoming, Room};
-use crate::links::paths::Paths;
-use crate::message::{Answer, Request, Ticket};
-use crate::pubsub::PubSub;
-use crate::replicas::{ReplicaOptions, Replicas};
-use crate::router::Router;
+use crate::message::{Answer, Control, Ticket};
+use crate::replica::Replica;
+use crate::replicas::Replicas;
+use crate::shape::{Change, Objection};
 use crate::view::RoutingView;
 use crema_core::{MonoTime, NodeId, Now, ShardId};
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
+use transactions::Transactions;
 
-mod backup;
-mod changes;
-mod clients;
-mod freshness;
-mod heartbeats;
-mod leading;
-mod long_reads;
-mod long_work;
-mod majority;
-mod messages;
-mod observing;
-mod open_changes;
-mod peers;
-mod placing;
-mod poll;
-mod recovering;
-mod reservations;
-mod routes;
-mod scripts;
-mod shaping;
-mod splitting;
-mod stopping;
-mod table;
-mod tick;
-mod tracer;
-mod view;
-mod wide;
-
-use crate::config::HostConfig;
-pub use crate::context::disk_watch::DISK_TIMEOUT;
-use crate::context::disk_watch::DiskWatch;
-use leading::BALANCE;
-use messages::Messages;
-use observing::Observing;
-pub use open_changes::OpenChange;
-use peers::{Heard, Peer};
-use placing::Placing;
-use recovering::Recovering;
-use scripts::BusyShards;
-pub use view::{HostStatus, OwnReplica, ShardStatus};
-use wide::Homes;
-pub use wide::WideCounts;
+/// After a pause of this process, the other nodes had no chance to be heard.
+const STALL: Duration = Duration::from_millis(200);
 
 /// One node without its shell.
 pub struct Host {
-    config: HostConfig,
-    replicas: Replicas,
-    dispatcher: Dispatcher,
-    gateway: Gateway,
-    waits: Waits,
-    wide_waits: WideWaits,
-    homes: Homes,
-    pubsub: PubSub,
-    /// Messages that wait for the next poll.
-    delayed: VecDeque<Messages>,
-    followers: RelaxedReads,
-    next_round: u64,
-    router: Router,
-    bootstrap: Bootstrap,
-    state: Option<Arc<MetaState>>,
-    /// Of `state`.
-    lineage: Arc<Lineage>,
-    peers: BTreeMap<NodeId, Peer>,
-    paths: Paths,
-    /// Frames that already have their path: heartbeats, and the frames of other nodes.
-    routed: Vec<Send>,
-    /// At the last heartbeat.
-    is_only_relay: bool,
-    disks: DiskWatch,
-    /// Whether the last heartbeat needed no health report.
-    was_well: bool,
-    /// Chains with a write that failed before the gateway. The gateway's writes are earlier ones, so they continue.
-    broken_chains: crate::client::gateway::Chains,
-    /// See [`heartbeats::partners_of`].
-    partners: BTreeSet<NodeId>,
-    next_link: u32,
-    incoming: BTreeMap<NodeId, Incoming>,
-    /// The latest processes of each node. This detects duplicate node ids, and late messages of ended processes.
-    heard: BTreeMap<NodeId, Vec<Heard>>,
-    view: Arc<RoutingView>,
-    view_stale: bool,
-    freshness: freshness::TableFreshness,
-    view_sent: bool,
-    out: Effects,
-    requests: Vec<(NodeId, Request)>,
-    rooms: BTreeMap<NodeId, Room>,
-    /// The links that may have something to send, a report that is due, or another room. A poll looks only at these, so
-    /// that its work does not grow with the cluster.
-    used_links: BTreeSet<NodeId>,
-    answers: Vec<(ShardId, Ticket, Answer)>,
-    next_raft_tick: MonoTime,
-    next_heartbeat: MonoTime,
-    next_ask: MonoTime,
-    next_balance: MonoTime,
-    next_asked: usize,
-    last_id_note: Option<MonoTime>,
-    started: MonoTime,
-    /// Since when this node could hear the others without interruption.
-    listens_since: MonoTime,
-    /// Why the meta group's leader does not register this node.
-    register_declined: Option<String>,
-    /// When this node last logged that it does not register a node.
-    last_decline: Option<MonoTime>,
-    draining: bool,
-    stops: stopping::Stops,
-    recovering: Recovering,
-    placing: Placing,
-    shaping: shaping::Shaping,
-    observing: Observing,
-    busy_shards: BusyShards,
-    backups: backup::Backups,
-    /// When the replicas that backups have reserved are free again.
-    reservations: BTreeMap<ShardId, MonoTime>,
+    cx: Context,
+    clients: Clients,
+    control: ControlPlane,
+    transactions: Transactions,
+    backups: Backups,
     long_reads: long_reads::LongReads,
-    long_work: long_work::LongWork,
-    changes: Vec<changes::OpenChange>,
-    /// Whether any node has had a limit of memory. After the limit is removed, the shards must lose their budgets.
-    divides_memory: bool,
-    /// The usable part of this node's memory, of [`WHOLE_SHARE`].
-    share: u8,
+    load: load::LoadReporter,
+    observing: observing::Observing,
+    view: Arc<RoutingView>,
+    is_view_sent: bool,
+    due: Due,
+    /// Empty between polls. It keeps its capacity.
+    answers: Vec<(ShardId, Ticket, Answer)>,
+}
+
+/// The next times of the periodic work.
+struct Due {
+    tick: MonoTime,
+    heartbeat: MonoTime,
+    ask: MonoTime,
 }
 
 impl Host {
@@ -158,94 +77,24 @@ impl Host {
     pub fn new(mut config: HostConfig, now: Now) -> Host {
         config.initial_members.sort_unstable();
         config.initial_members.dedup();
-        let mut bootstrap = Bootstrap::new(BootstrapConfig {
-            node: config.node,
-            incarnation: config.incarnation,
-            addrs: config.addrs.clone(),
-            cluster: config.cluster.clone(),
-            members: if config.uuid.is_none() { config.initial_members.clone() } else { Vec::new() },
-            uuid: config.uuid,
-            shards: config.shards,
-            has_rules: config.has_rules,
-            replication: config.replication,
-            entropy: config.entropy,
-        });
-        bootstrap.set_only_listens(!config.timing.listen_first.is_zero());
-        let replicas = Replicas::new(ReplicaOptions {
-            node: config.node,
-            incarnation: config.incarnation,
-            timing: config.timing,
-            max_log_bytes: config.max_log_bytes,
-            read_mode: config.read_mode,
-            chunk_bytes: config.snapshot_chunk_bytes,
-            unique: config.entropy[0],
-            checkpoint_log_bytes: config.checkpoint_log_bytes,
-            memory: config.memory,
-        });
+        let cx = Context::new(config, now.mono);
         Host {
-            replicas,
-            dispatcher: Dispatcher::default(),
-            gateway: Gateway::default(),
-            waits: Waits::new(config.process().tracker()),
-            wide_waits: WideWaits::default(),
-            homes: Homes::default(),
-            pubsub: PubSub::default(),
-            delayed: VecDeque::new(),
-            followers: RelaxedReads::default(),
-            next_round: 0,
-            router: Router::default(),
-            bootstrap,
-            state: None,
-            lineage: Arc::default(),
-            peers: BTreeMap::new(),
-            partners: BTreeSet::new(),
-            paths: Paths::new(config.node, config.timing.heartbeat_timeout),
-            routed: Vec::new(),
-            is_only_relay: false,
-            disks: DiskWatch::default(),
-            was_well: true,
-            broken_chains: Default::default(),
-            next_link: config.entropy[0] as u32,
-            incoming: BTreeMap::new(),
-            heard: BTreeMap::new(),
+            clients: Clients::new(&cx),
+            control: ControlPlane::new(&cx.config, now.mono),
+            transactions: Transactions::default(),
+            backups: Backups::default(),
+            long_reads: Default::default(),
+            load: Default::default(),
+            observing: Default::default(),
             view: Arc::new(RoutingView {
-                this: config.node,
+                this: cx.config.node,
                 not_ready: Some("starting".into()),
                 ..RoutingView::default()
             }),
-            view_stale: true,
-            freshness: Default::default(),
-            view_sent: false,
-            out: Effects::default(),
-            requests: Vec::new(),
-            rooms: BTreeMap::new(),
-            used_links: BTreeSet::new(),
+            is_view_sent: false,
+            due: Due { tick: now.mono.after(cx.config.timing.tick), heartbeat: now.mono, ask: now.mono },
             answers: Vec::new(),
-            next_raft_tick: now.mono.after(config.timing.tick),
-            next_heartbeat: now.mono,
-            next_ask: now.mono,
-            next_balance: now.mono.after(BALANCE),
-            next_asked: 0,
-            last_id_note: None,
-            started: now.mono,
-            listens_since: now.mono,
-            register_declined: None,
-            last_decline: None,
-            draining: false,
-            stops: Default::default(),
-            recovering: Recovering::default(),
-            placing: Placing::default(),
-            shaping: Default::default(),
-            observing: Observing::default(),
-            busy_shards: BusyShards::default(),
-            backups: Default::default(),
-            reservations: BTreeMap::new(),
-            long_reads: Default::default(),
-            long_work: Default::default(),
-            changes: Vec::new(),
-            divides_memory: false,
-            share: WHOLE_SHARE,
-            config,
+            cx,
         }
     }
 
@@ -263,79 +112,298 @@ impl Host {
         // A former member creates no cluster, even if it stopped before it stored the cluster's identity.
         let members = if recovered.is_empty() { config.initial_members.clone() } else { Vec::new() };
         let mut host = Host::new(HostConfig { initial_members: members, ..config }, now);
-        host.replicas.recover(recovered, now, &mut host.out)?;
-        if let Some(state) = host.replicas.meta_state() {
+        host.cx.replicas.recover(recovered, now, &mut host.cx.out)?;
+        if let Some(state) = host.cx.replicas.meta_state() {
             state.refuses_program().map_or(Ok(()), Err)?;
-            host.join(state, false, false, now);
+            host.take_table(NewTable::of(state, false), now);
         }
         Ok(host)
     }
 
+    // ---- inputs ------------------------------------------------------------------------------------------------
+
     /// Takes one input. The next [`Host::poll`] returns the effects.
     pub fn handle(&mut self, now: Now, input: Input) {
+        let cx = &mut self.cx;
         match input {
+            // Clients.
             Input::Request(request) => self.submit(now, request),
-            Input::ConnectionClosed(conn) => self.connection_closed(now, conn),
-            Input::Wait(conn, token, signal) => {
-                self.waits.signal(conn, token, signal, now.mono);
-                self.with_wide_waits(now, |waits, at| waits.signal((conn, token), signal, at));
-                self.send_for_waits();
-            }
+            Input::ConnectionClosed(conn) => self.clients.connection_closed(cx, now, conn),
+            Input::Wait(conn, token, signal) => self.clients.signal(cx, now, (conn, token), signal),
+            // Other nodes.
             Input::PeerUp { peer, process } => self.set_connection(now, peer, Some(process)),
             Input::PeerDown { peer } => self.set_connection(now, peer, None),
-            Input::Finalize(version) => self.finalize(version, true),
             Input::ProcessEnded { peer, process } => self.process_ended(now, peer, process),
             Input::Frame { peer, process, channel, frame } => {
                 if let Err(error) = self.take_frame(now, peer, process, channel, &frame) {
                     self.observing.counters.frames_refused += 1;
-                    let incarnation = process.incarnation;
-                    self.out.bad_frames.push(BadFrame { peer, incarnation, channel, frame, error });
+                    self.cx.out.bad_frames.push(BadFrame {
+                        peer,
+                        incarnation: process.incarnation,
+                        channel,
+                        frame,
+                        error,
+                    });
                 }
             }
             Input::SendDropped { peer, channel } => self.send_dropped(now, peer, channel),
             Input::LeaderHint(hint) => self.leader_hint(now, hint),
             Input::NodeGone(node) => self.node_gone(now, node),
-            Input::MemoryShare(share) => self.set_memory_share(now, share),
+            // The shell.
             Input::Tick { leases_used } => {
-                leases_used.into_iter().for_each(|shard| self.replicas.lease_used(shard, &mut self.out));
+                leases_used.into_iter().for_each(|shard| cx.replicas.lease_used(shard, &mut cx.out));
                 self.tick(now);
             }
-            Input::Persisted(number) => self.replicas.persisted(number, now, &mut self.out),
+            Input::Persisted(number) => cx.replicas.persisted(number, now, &mut cx.out),
             Input::CheckpointWritten { shard, replica, file, seq } => {
-                self.replicas.checkpoint_written(shard, replica, file, seq, &mut self.out)
+                cx.replicas.checkpoint_written(shard, replica, file, seq, &mut cx.out)
             }
-            Input::Backup(number, request) => self.take_backup_request(now, number, request),
-            Input::Reshape(change) => self.ask_for_change(change, true, now),
-            Input::Busy(percent) => self.shaping.busy_percent = percent,
-            Input::Recover(request) => self.recover(now, request),
-            Input::ChangeVoters(request) => self.change_voters(now, request),
-            Input::Drain => {
-                self.draining = true;
-                for shard in Vec::from_iter(self.replicas.iter().map(|replica| replica.shard())) {
-                    self.replicas.with(shard, &mut self.out, |replica, out| {
-                        replica.group_mut().release_lease_for_good(now, out)
-                    });
-                }
-                // Before `Drained`, which comes at once if the others stop, too.
-                self.control_to_all(&crate::message::Control::SetDraining { draining: true });
-                self.ask(now);
+            Input::MemoryShare(share) => self.set_memory_share(now, share),
+            Input::Busy(percent) => self.load.busy_percent = percent,
+            Input::JobAsks(id, question) => {
+                self.transactions.take_question(cx, self.clients.slots(), now, id, question)
             }
-            Input::TransferLeader { shard, to } => self.transfer_leader(shard, to),
-            Input::NodeReport(report) => self.send_node_report(report),
-            Input::TraceOneIn(one_in) => self.observing.tracer.one_in = one_in,
-            Input::JobAsks(id, question) => self.take_question(now, id, question),
-            Input::TaskDone(id) if id.shard == ShardId::NODES => self.long_read_done(id),
-            Input::TaskDone(id) => {
-                self.replicas.input(id.shard, &mut self.out, |replica, out| replica.task_done(id, out))
-            }
+            Input::TaskDone(id) if id.shard == ShardId::NODES => self.long_reads.task_done(cx, id),
+            Input::TaskDone(id) => cx.replicas.input(id.shard, &mut cx.out, |replica, out| replica.task_done(id, out)),
             Input::JobDone(id, result) => {
-                self.replicas.job_done(id, result, &mut self.out);
-                if self.busy_shards.contains(id.shard, now.mono) {
+                cx.replicas.job_done(id, result, &mut cx.out);
+                if cx.busy_shards.contains(id.shard, now.mono) {
                     // Before the script's reply, because its client may write again at once.
-                    self.report_busy_shards(now);
+                    self.transactions.report_busy_shards(cx, now);
                 }
             }
+            // Operators.
+            Input::Finalize(version) => control::finalize(cx, version, true),
+            Input::Backup(number, request) => {
+                self.with_backups(now, |backups, cx| backups.take_request(cx, now, number, request))
+            }
+            Input::Reshape(change) => control::ask_for_change(cx, change, true, now),
+            Input::Recover(request) => self.control.recover(cx, now, request),
+            Input::ChangeVoters(request) => self.control.placing.change_voters(cx, now, request),
+            Input::Drain => self.drain(now),
+            Input::TransferLeader { shard, to } => self.transfer_leader(shard, to),
+            Input::NodeReport(report) => observing::Observing::send_node_report(cx, report),
+            Input::TraceOneIn(one_in) => self.observing.tracer.one_in = one_in,
         }
+    }
+
+    /// Reserves the memory of the connection's large replies with `account`. This is no `Input`: the connection's
+    /// task shares the account, so it cannot be recorded. Without an account, replies are not counted.
+    pub fn connection_opened(&mut self, conn: ConnId, account: Arc<Account>) {
+        self.clients.connection_opened(conn, account);
+    }
+
+    #[inline]
+    fn submit(&mut self, now: Now, request: ClientRequest) {
+        if self.cx.state.is_some() {
+            self.load.sampler.count(&request);
+        }
+        self.clients.submit(&mut self.cx, now, request);
+    }
+
+    fn with_backups(&mut self, now: Now, act: impl FnOnce(&mut Backups, &mut Context)) {
+        act(&mut self.backups, &mut self.cx);
+        self.backups.take_cut().into_iter().for_each(|cut| self.submit(now, cut));
+    }
+
+    fn drain(&mut self, now: Now) {
+        self.cx.draining = true;
+        self.cx.replicas.release_leases(now, &mut self.cx.out);
+        // Before `Drained`, which comes at once if the others stop, too.
+        self.cx.control_to_all(&Control::SetDraining { draining: true });
+        self.ask(now);
+    }
+
+    fn transfer_leader(&mut self, shard: ShardId, to: NodeId) {
+        let Some(replica) = self.cx.replicas.get(shard) else { return };
+        let Some(id) = replica.members().voting().find(|v| v.node == to).map(|v| v.id) else { return };
+        self.cx.replicas.transfer(shard, id, &mut self.cx.out);
+    }
+
+    fn set_memory_share(&mut self, now: Now, share: u8) {
+        self.cx.share = share.clamp(1, WHOLE_SHARE);
+        self.due.heartbeat = self.due.heartbeat.min(now.mono);
+        self.cx.replicas.set_share(self.cx.config.node, self.cx.share);
+    }
+
+    /// Safety must not depend on locks, so the simulator ends them at random.
+    #[cfg(feature = "sim")]
+    pub(crate) fn end_all_locks(&mut self) {
+        let Context { replicas, out, .. } = &mut self.cx;
+        for shard in Vec::from_iter(replicas.awake().map(Replica::shard)) {
+            replicas.lead(shard, out, |leading, _, _| leading.participant.end_all_locks(&mut leading.leader));
+        }
+    }
+
+    // ---- time --------------------------------------------------------------------------------------------------
+
+    /// The next [`Input::Tick`].
+    pub fn tick_input(&self) -> Input {
+        let used = |r: &&Replica| {
+            r.group().published().is_some_and(|p| p.take_used() && (r.leadership().leads || p.is_mostly_read()))
+        };
+        Input::Tick { leases_used: self.cx.replicas.awake().filter(used).map(Replica::shard).collect() }
+    }
+
+    /// When [`Input::Tick`] is due.
+    pub fn next_tick(&self) -> MonoTime {
+        let parts = [self.clients.next_due(), self.transactions.next_due(), self.cx.replicas.next_due()];
+        parts.into_iter().flatten().fold(self.due.tick.min(self.due.heartbeat).min(self.due.ask), MonoTime::min)
+    }
+
+    fn tick(&mut self, now: Now) {
+        let timing = self.cx.config.timing;
+        let mut horizon = now.mono;
+        if now.mono >= self.due.tick {
+            if now.mono.since(self.due.tick) >= STALL {
+                self.cx.links.listen_from(now.mono);
+            }
+            // Never catch up on ticks: a burst of heartbeats would shorten the promises of voters.
+            self.due.tick = now.mono.after(timing.tick);
+            // A tick also does the work that is due before the next one, which saves a wake-up. Adding half a tick
+            // rounds those periods to the nearest tick.
+            horizon = self.due.tick;
+            self.tick_requests(now);
+            self.check_heartbeats(now);
+            self.watch_disk(now);
+            self.tick_control(now);
+        }
+        if horizon >= self.due.heartbeat {
+            self.due.heartbeat = now.mono.after(timing.heartbeat + timing.tick / 2);
+            self.send_heartbeats(now);
+            self.divide_memory(now);
+            self.transactions.report_busy_shards(&mut self.cx, now);
+        }
+        if horizon >= self.due.ask {
+            self.due.ask = now.mono.after(timing.ask_again + timing.tick / 2);
+            self.ask(now);
+            self.observing.tracer.forget_old(now.mono);
+        }
+        self.clients.retry_due(now);
+    }
+
+    fn tick_requests(&mut self, now: Now) {
+        if self.cx.replicas.waits_for_memory() {
+            self.divide_memory(now);
+        }
+        let cx = &mut self.cx;
+        cx.replicas.tick(now, &mut cx.out);
+        self.long_reads.tick(now.mono);
+        // Before the deadlines are checked.
+        self.transactions.report_long_work(cx, now);
+        let delayed = cx.long_work.delayed(now.mono);
+        for shard in &delayed {
+            cx.replicas.with_leading(*shard, &mut cx.out, |leading, group, _| leading.leader.postpone(group));
+        }
+        self.clients.postpone(cx, &delayed, now);
+        cx.links.tick(now.mono);
+        self.clients.tick(cx, now);
+        self.transactions.tick(cx, self.clients.slots(), self.backups.is_any_running(), now);
+        self.with_backups(now, |backups, cx| backups.tick(cx, now));
+    }
+
+    fn tick_control(&mut self, now: Now) {
+        self.control.freshness.tick(&mut self.cx, now.mono);
+        self.control.stops.watch(&mut self.cx);
+        self.adopt_again(now);
+        match self.control.tick_recovery(&mut self.cx, now) {
+            Some(RecoveryStep::Ask) => self.due.ask = now.mono,
+            Some(RecoveryStep::Adopt(state)) => self.adopt_recovered(state, now),
+            None => {}
+        }
+        self.control.tick_placement(&mut self.cx, now);
+        self.advance_reshaping(now);
+        match self.load.report(&self.cx, self.transactions.counts().requests, now) {
+            Some((leader, load)) if leader == self.cx.config.node => self.control.shaping.hear(leader, load, now.mono),
+            Some((leader, load)) => self.cx.control(leader, &Control::Load(load)),
+            None => {}
+        }
+        self.control.tick_balance(&mut self.cx, now);
+    }
+
+    fn watch_disk(&mut self, now: Now) {
+        let (was_slow, was_stuck) = (self.cx.disks.is_slow(), self.cx.disks.is_stuck());
+        self.cx.disks.tick(self.cx.config.timing.tick, self.cx.replicas.waiting_batches(), now.mono);
+        self.cx.view_stale |= self.cx.disks.is_slow() != was_slow;
+        if self.cx.disks.is_stuck() && !was_stuck {
+            self.cx.out.notes.push(Note::DiskStuck);
+        }
+    }
+
+    /// Divides memory over the shards, and reports the needs of shards that are led here.
+    fn divide_memory(&mut self, now: Now) {
+        let cx = &mut self.cx;
+        let Some(state) = cx.state.as_ref().filter(|state| cx.replicas.has_had_limit(state, cx.config.memory)) else {
+            return;
+        };
+        let groups = cx.replicas.divide_memory(state, now, &mut cx.out);
+        match state.cluster_version {
+            _ if groups.is_empty() => {}
+            8.. => cx.control_to_all(&Control::Usage { groups }),
+            _ => cx.control_to_all(&Control::Held {
+                groups: groups.into_iter().map(|(shard, usage)| (shard, usage.into())).collect(),
+            }),
+        }
+    }
+
+    // ---- what it knows -----------------------------------------------------------------------------------------
+
+    /// The present routing view.
+    pub fn view(&self) -> Arc<RoutingView> {
+        self.view.clone()
+    }
+
+    /// The replicas here, for the simulator's invariants.
+    pub fn replicas(&self) -> &Replicas {
+        &self.cx.replicas
+    }
+
+    /// The table that this node knows.
+    pub fn meta_state(&self) -> Option<&Arc<MetaState>> {
+        self.cx.state.as_ref()
+    }
+
+    /// Requests taken but not completed.
+    pub fn in_flight(&self) -> usize {
+        self.clients.in_flight()
+    }
+
+    /// How many groups are not where they belong, and how many splits and merges are left.
+    pub fn moves_open(&self) -> usize {
+        self.control.moves_open(&self.cx)
+    }
+
+    /// The groups that have no majority without this node. There are none if the whole cluster stops.
+    pub fn shards_at_risk(&self) -> Vec<ShardId> {
+        self.control.stops.shards_at_risk(&self.cx)
+    }
+
+    /// Why an operator cannot have this change now.
+    pub fn objection_to(&self, change: Change, now: Now) -> Option<Objection> {
+        control::objection_to(&self.cx, change, now)
+    }
+
+    /// Replicas that lack this node's voter.
+    pub fn unfilled(&self) -> usize {
+        self.report().unfilled()
+    }
+
+    /// For the admin API.
+    pub fn status(&self) -> HostStatus {
+        HostStatus {
+            open_waits: self.clients.open_waits(),
+            wide: self.transactions.counts().clone(),
+            open_changes: self.control.open_changes(&self.cx, self.backups.is_any_running()),
+            counters: self.observing.counters(&self.cx, self.transactions.counts(), self.clients.retries()),
+            commit_times: self.observing.commit_times,
+            in_flight: self.in_flight(),
+            reports: self.observing.reports.clone(),
+            ..self.report().status()
+        }
+    }
+
+    fn report(&self) -> view::Report<'_> {
+        view::Report { cx: &self.cx, control: &self.control }
     }
 }
 

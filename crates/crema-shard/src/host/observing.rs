@@ -1,10 +1,11 @@
 //! What a node measures for operators, and the reports that nodes exchange. Nothing here affects a decision.
 
-use super::Host;
 use super::tracer::Tracer;
+use crate::context::Context;
 use crate::effect::Note;
 use crate::histogram::Histogram;
 use crate::message::{Control, MAX_NODE_REPORT_BYTES};
+use crate::txn::WideCounts;
 use bytes::Bytes;
 use crema_core::{NodeId, Now};
 use std::collections::BTreeMap;
@@ -48,39 +49,43 @@ impl Counters {
     }
 }
 
-impl Host {
-    pub(super) fn send_node_report(&mut self, report: Bytes) {
-        let all_know_it = self.state.as_ref().is_some_and(|state| state.cluster_version >= REPORTS_VERSION);
+impl Observing {
+    pub(super) fn send_node_report(cx: &mut Context, report: Bytes) {
+        let all_know_it = cx.state.as_ref().is_some_and(|state| state.cluster_version >= REPORTS_VERSION);
         if all_know_it && report.len() <= MAX_NODE_REPORT_BYTES {
             // Reports for a node that does not answer would only fill its queue.
-            let live = self.peers.keys().copied().filter(|node| self.is_live(*node));
-            self.control_all(live.map(|node| (node, Control::NodeReport { report: report.clone() })).collect());
+            let live = cx.links.peers().keys().copied().filter(|node| cx.links.is_live(*node));
+            cx.control_all(live.map(|node| (node, Control::NodeReport { report: report.clone() })).collect());
         }
     }
 
-    pub(super) fn receive_node_report(&mut self, from: NodeId, report: Bytes, now: Now) {
-        if self.peers.contains_key(&from) && report.len() <= MAX_NODE_REPORT_BYTES {
-            self.observing.reports.insert(from, (report, now));
+    pub(super) fn receive_node_report(&mut self, cx: &Context, from: NodeId, report: Bytes, now: Now) {
+        if cx.links.peer(from).is_some() && report.len() <= MAX_NODE_REPORT_BYTES {
+            self.reports.insert(from, (report, now));
         }
     }
 
     /// Call this before the answers of the replicas are handled.
-    pub(super) fn measure_commits(&mut self, now: Now) {
-        let Observing { tracer, commit_times, .. } = &mut self.observing;
-        for (shard, proposed, tickets) in self.out.host.committed.drain(..) {
+    pub(super) fn measure_commits(&mut self, cx: &mut Context, now: Now) {
+        let Observing { tracer, commit_times, .. } = self;
+        for (shard, proposed, tickets) in cx.out.host.committed.drain(..) {
             commit_times.add(now.mono.since(proposed).as_nanos() as u64);
             if tracer.one_in > 0 {
                 let spans =
                     tickets.into_iter().filter_map(|ticket| tracer.committed(shard, ticket, proposed, now.mono));
-                self.out.spans.extend(spans);
+                cx.out.spans.extend(spans);
             }
         }
     }
 
     /// Names, help texts and values for [`super::HostStatus::counters`].
-    pub(super) fn counters(&self) -> Vec<(&'static str, &'static str, u64)> {
-        let (own, counts, removed) = (&self.observing.counters, self.replicas.counts(), self.replicas.removed());
-        let wide = &self.homes.counts;
+    pub(super) fn counters(
+        &self,
+        cx: &Context,
+        wide: &WideCounts,
+        retries: u64,
+    ) -> Vec<(&'static str, &'static str, u64)> {
+        let (own, counts, removed) = (&self.counters, cx.replicas.counts(), cx.replicas.removed());
         vec![
             ("reads_leased", "Reads that the driver answered under a lease", counts.leased),
             ("reads_indexed", "Reads that had to wait until a majority confirmed the leader", counts.indexed),
@@ -91,21 +96,13 @@ impl Host {
                 "Times that a lease ran out while reads used it, because no majority answered in time",
                 counts.leases_lost,
             ),
-            (
-                "raft_messages_dropped",
-                "Raft messages for replicas that this node does not have",
-                self.replicas.dropped(),
-            ),
+            ("raft_messages_dropped", "Raft messages for replicas that this node does not have", cx.replicas.dropped()),
             ("short_logs", "Replicas here that lacked entries which they had acknowledged", own.short_logs),
             ("forks", "Times that a replica here has met one with other committed entries", own.forks),
             ("frames_refused", "Frames of other nodes that did not decode", own.frames_refused),
             ("frames_relayed", "Frames that this node passed on between two other nodes", own.frames_relayed),
             ("requests_forwarded", "Requests that this node sent to another node", own.requests_forwarded),
-            (
-                "requests_retried",
-                "Times that this node sent the open requests of a shard again",
-                self.gateway.retries(),
-            ),
+            ("requests_retried", "Times that this node sent the open requests of a shard again", retries),
             ("digest_mismatches", "Times that a replica of this node differed from its leader", own.digest_mismatches),
             ("replicas_failed", "Replicas of this node that stopped because of a fault", own.replicas_failed),
             ("keys_expired", "Expired keys that this node's replicas have removed", removed.expired),

@@ -1,142 +1,180 @@
-//! The other nodes: their connections and paths, and the frames that they send.
-//!
-//! ```text
-//!   PeerUp, PeerDown, relayed frames --> Paths --> a Peer appears, changes its path, or disappears
-//!   frame --for another node--> passed on
-//!         --for this node-----> replicas, gateway, table
-//! ```
+//! What other nodes do reaches each part of this one: their coming and going, and their frames.
 
 use super::Host;
-use super::heartbeats::Attention;
-use crate::effect::Send;
+use crate::control;
+use crate::input::LeaderHint;
 use crate::limits::WHOLE_SHARE;
-use crate::links::link::{Link, Received};
+use crate::links::link::Received;
 use crate::links::paths::Path;
+use crate::links::{Contact, Own, PathChange};
 use crate::message::{
     Channel, Control, KIND_ANSWERS, KIND_BACKUP, KIND_CHUNK, KIND_CHUNK_ACK, KIND_CONTROL, KIND_LOG, KIND_RAFT,
-    KIND_REQUESTS, Relayed, decode_answers, decode_backup, decode_bulky_answer, decode_bulky_request, decode_chunk,
-    decode_chunk_ack, decode_control, decode_envelopes, decode_relayed, decode_requests, encode_relayed,
+    KIND_REQUESTS, decode_answers, decode_backup, decode_bulky_answer, decode_bulky_request, decode_chunk,
+    decode_chunk_ack, decode_control, decode_envelopes, decode_relayed, decode_requests,
 };
 use bytes::Bytes;
-use crema_core::{CodecError, Epoch, Incarnation, MonoTime, NodeId, Now, Process, ShardId, Term};
+use crema_core::{CodecError, Incarnation, NodeId, Now, Process, ShardId, Term};
 use std::time::Duration;
 
-/// How many processes of a node are remembered.
-const PROCESSES_HEARD: usize = 4;
-
-pub(super) struct Peer {
-    pub(super) process: Process,
-    /// The node that passes our frames on, if the direct path is broken.
-    pub(super) relay: Option<NodeId>,
-    pub(super) last_heard: MonoTime,
-    pub(super) attention: Attention,
-    pub(super) live_since: Option<MonoTime>,
-    pub(super) epoch: Epoch,
-    pub(super) link: Link,
-}
-
-/// A process that has sent something.
-pub(super) struct Heard {
-    pub(super) process: Process,
-    /// When its last message arrived.
-    pub(super) at: MonoTime,
-    /// Whether its parent process has reported its end.
-    pub(super) ended: bool,
-}
+/// The first cluster version whose nodes know health reports and relayed frames.
+const HEALTH_VERSION: u32 = 9;
 
 impl Host {
+    // ---- nodes come and go ---------------------------------------------------------------------------------------
+
     /// The connection to a node is open, or with `None` closed.
     pub(super) fn set_connection(&mut self, now: Now, node: NodeId, process: Option<Process>) {
-        if node == self.config.node || process.is_some_and(|process| self.has_ended(node, process)) {
-            return;
-        }
-        self.paths.set_connection(node, process, now.mono);
-        match process {
-            // The frames of an earlier connection are lost.
-            Some(process) if self.peers.get(&node).is_none_or(|peer| peer.relay.is_none()) => {
-                self.peer_up(now, node, Path { process, relay: None });
-            }
-            _ => self.choose_path(now, node),
-        }
+        let change = self.cx.links.set_connection(node, process, now.mono);
+        self.follow_path(now, node, change);
     }
 
-    pub(super) fn choose_path(&mut self, now: Now, node: NodeId) {
-        let chosen = self.paths.choose(node, now.mono).filter(|path| !self.has_ended(node, path.process));
-        match (self.peers.get_mut(&node), chosen) {
-            (Some(peer), Some(path)) if peer.process == path.process => {
-                if std::mem::replace(&mut peer.relay, path.relay) != path.relay {
-                    Channel::ALL.into_iter().for_each(|channel| self.frames_lost(now, node, channel));
-                    self.view_stale = true;
-                }
-            }
-            _ => {
-                self.peer_down(now, node);
-                chosen.into_iter().for_each(|path| self.peer_up(now, node, path));
-            }
-        }
-    }
-
-    fn peer_up(&mut self, now: Now, peer: NodeId, Path { process, relay }: Path) {
-        self.next_link = self.next_link.wrapping_add(1);
-        let link = Link::new(self.next_link);
-        let (live_since, attention) = (Some(now.mono), Attention::new(now.mono));
-        self.peers
-            .insert(peer, Peer { process, relay, last_heard: now.mono, attention, live_since, epoch: Epoch(0), link });
-        self.used_links.insert(peer);
-        self.replicas.set_connected(peer, Some(process.incarnation), &mut self.out);
-        if self.state.is_none() {
-            let sends = self.bootstrap.peer_up(peer, process.incarnation);
-            self.control_all(sends);
-        }
-        let epoch = self.announced_epoch();
-        self.control(peer, &Control::Heartbeat { epoch, share: self.share });
-        self.node_back(now, peer);
-    }
-
-    fn peer_down(&mut self, now: Now, peer: NodeId) {
-        if self.peers.remove(&peer).is_none() {
-            return;
-        }
-        // Parts of a message whose rest may never arrive.
-        self.incoming.remove(&peer);
-        self.rooms.remove(&peer);
-        self.observing.reports.remove(&peer);
-        self.bootstrap.peer_down(peer);
-        self.replicas.set_connected(peer, None, &mut self.out);
-        self.node_lost(now, peer);
-    }
-
-    /// No thread of the process runs any more. Of a process that sent nothing, nothing needs to be forgotten.
     pub(super) fn process_ended(&mut self, now: Now, node: NodeId, process: Process) {
-        let heard = self.heard.get_mut(&node).and_then(|all| all.iter_mut().find(|h| h.process == process));
-        let Some(heard) = heard.filter(|h| !h.ended) else { return };
-        heard.ended = true;
-        if self.paths.connection(node) == Some(process) {
-            self.paths.set_connection(node, None, now.mono);
+        if let Some(change) = self.cx.links.process_ended(node, process, now.mono) {
+            self.follow_path(now, node, change);
+            self.cx.replicas.process_ended(node, process, now, &mut self.cx.out);
         }
-        if self.peers.get(&node).is_some_and(|p| p.process == process) {
-            self.peer_down(now, node);
-        }
-        self.replicas.process_ended(node, process, now, &mut self.out);
     }
 
-    fn has_ended(&self, node: NodeId, process: Process) -> bool {
-        self.heard.get(&node).is_some_and(|all| all.iter().any(|h| h.process == process && h.ended))
+    fn choose_path(&mut self, now: Now, node: NodeId) {
+        let change = self.cx.links.choose_path(node, now.mono);
+        self.follow_path(now, node, change);
+    }
+
+    fn follow_path(&mut self, now: Now, node: NodeId, change: PathChange) {
+        match change {
+            PathChange::None => {}
+            PathChange::Rerouted => {
+                Channel::ALL.into_iter().for_each(|channel| self.frames_lost(now, node, channel));
+                self.cx.view_stale = true;
+            }
+            PathChange::Reconnected(path) => self.peer_up(now, node, path),
+            PathChange::Replaced(path) => {
+                self.peer_down(now, node);
+                path.into_iter().for_each(|path| self.peer_up(now, node, path));
+            }
+        }
+    }
+
+    fn peer_up(&mut self, now: Now, node: NodeId, path: Path) {
+        let (cx, incarnation) = (&mut self.cx, path.process.incarnation);
+        cx.links.add(node, path, now.mono);
+        cx.replicas.set_connected(node, Some(incarnation), &mut cx.out);
+        if cx.state.is_none() {
+            cx.control_all(self.control.bootstrap.peer_up(node, incarnation));
+        }
+        cx.control(node, &Control::Heartbeat { epoch: cx.announced_epoch(), share: cx.share });
+        self.node_back(now, node);
+    }
+
+    fn peer_down(&mut self, now: Now, node: NodeId) {
+        if self.cx.links.remove(node) {
+            self.observing.reports.remove(&node);
+            self.control.bootstrap.peer_down(node);
+            self.cx.replicas.set_connected(node, None, &mut self.cx.out);
+            self.node_lost(now, node);
+        }
     }
 
     /// A node does not answer.
-    pub(super) fn node_lost(&mut self, now: Now, node: NodeId) {
-        self.replicas.node_down(node, &mut self.out);
+    fn node_lost(&mut self, now: Now, node: NodeId) {
+        let cx = &mut self.cx;
+        cx.replicas.node_down(node, &mut cx.out);
         // If it is short of memory, it will report that again.
-        self.replicas.set_share(node, WHOLE_SHARE);
-        self.router.node_gone(node);
-        self.gateway.peer_lost(node, now.mono);
-        self.pubsub.node_lost(node, &mut self.out.completions);
-        // Rounds at this node get no answer. Repeating the others costs little.
-        self.expire_rounds(now, Duration::ZERO);
-        self.retarget_all(now);
-        self.view_stale = true;
+        cx.replicas.set_share(node, WHOLE_SHARE);
+        cx.router.node_gone(node);
+        self.clients.node_lost(cx, node, now);
+        cx.view_stale = true;
     }
+
+    fn node_back(&mut self, now: Now, node: NodeId) {
+        self.cx.learn_return(node);
+        self.clients.node_back(&mut self.cx, node, now);
+        self.cx.view_stale = true;
+    }
+
+    /// Frames on the connection to a node were dropped, also those that it should pass on.
+    pub(super) fn send_dropped(&mut self, now: Now, node: NodeId, channel: Channel) {
+        self.cx.links.reached_through(node).into_iter().for_each(|node| self.frames_lost(now, node, channel));
+    }
+
+    fn frames_lost(&mut self, now: Now, node: NodeId, channel: Channel) {
+        let cx = &mut self.cx;
+        match channel {
+            Channel::Urgent => cx.replicas.unreachable(node, &mut cx.out),
+            Channel::Data => {
+                cx.links.dropped(node);
+                cx.replicas.unreachable(node, &mut cx.out);
+                self.clients.frames_lost(cx, node, now.mono);
+            }
+            Channel::Snapshot => cx.replicas.snapshot_interrupted(node, &mut cx.out),
+        }
+    }
+
+    pub(super) fn check_heartbeats(&mut self, now: Now) {
+        let is_fenced =
+            |node, incarnation| self.cx.state.as_ref().is_some_and(|state| state.is_fenced(node, incarnation));
+        self.cx.links.check_heartbeats(is_fenced, now.mono).into_iter().for_each(|node| self.node_lost(now, node));
+    }
+
+    /// Also chooses the paths.
+    pub(super) fn send_heartbeats(&mut self, now: Now) {
+        let mut nodes = self.cx.links.known_nodes(now.mono);
+        nodes.iter().for_each(|node| self.choose_path(now, *node));
+        let cx = &mut self.cx;
+        let state = cx.state.as_ref().filter(|state| state.cluster_version >= HEALTH_VERSION);
+        nodes.extend(state.iter().flat_map(|state| state.nodes.keys()).filter(|node| **node != cx.config.node));
+        let own =
+            Own { epoch: cx.announced_epoch(), share: cx.share, disk_wait: state.map(|_| cx.disks.recent_wait()) };
+        cx.links.send_heartbeats(&nodes, own, now.mono);
+        cx.view_stale |= cx.links.is_only_relay() != self.view.is_only_relay;
+    }
+
+    // ---- leaders -----------------------------------------------------------------------------------------------
+
+    pub(super) fn leadership_changed(&mut self, shard: ShardId, now: Now) {
+        if self.cx.learn_own_role(shard) {
+            self.clients.route_changed(&mut self.cx, shard, now);
+        }
+    }
+
+    pub(super) fn leader_hint(&mut self, now: Now, hint: LeaderHint) {
+        if self.cx.learn_hint(hint) {
+            self.clients.route_changed(&mut self.cx, hint.shard, now);
+        }
+    }
+
+    /// Gossip reports that a node is gone. Ignored while its heartbeats arrive.
+    pub(super) fn node_gone(&mut self, now: Now, node: NodeId) {
+        if !self.cx.links.is_live(node) {
+            for shard in self.cx.router.node_gone(node) {
+                self.clients.route_changed(&mut self.cx, shard, now);
+            }
+        }
+    }
+
+    fn report_leaderships(&mut self, to: NodeId, groups: &[ShardId]) {
+        let leads = |group: &ShardId| {
+            let leadership = self.cx.replicas.get(*group)?.leadership();
+            leadership.leads.then_some((*group, leadership.term))
+        };
+        let groups: Vec<(ShardId, Term)> = groups.iter().filter_map(leads).collect();
+        if !groups.is_empty() {
+            self.cx.control(to, &Control::Leads { groups });
+        }
+    }
+
+    fn take_leaders(&mut self, from: NodeId, incarnation: Incarnation, groups: Vec<(ShardId, Term)>, now: Now) {
+        if !self.cx.links.is_usable(from, incarnation) {
+            return;
+        }
+        for (group, term) in groups {
+            if self.cx.learn(group, Some(from), term) {
+                self.clients.route_changed(&mut self.cx, group, now);
+            }
+        }
+    }
+
+    // ---- frames ------------------------------------------------------------------------------------------------
 
     /// Takes a frame from the connection of `peer`.
     pub(super) fn take_frame(
@@ -151,32 +189,36 @@ impl Host {
         if !self.record_contact(now, peer, direct) {
             return Ok(());
         }
-        let Some((Relayed { from, sender, to, receiver }, inner)) = decode_relayed(frame)? else {
+        let Some((header, inner)) = decode_relayed(frame)? else {
             return self.take_own_frame(now, peer, direct, channel, frame);
         };
-        if to != self.config.node {
-            if (from, sender) != (peer, process) {
+        if header.to != self.cx.config.node {
+            if (header.from, header.sender) != (peer, process) {
                 return Err(CodecError::Malformed);
             }
-            if self.paths.connection(to).is_some() {
-                self.observing.counters.frames_relayed += 1;
-                self.routed.push(Send { to, channel, frame: frame.clone() });
-            }
+            self.observing.counters.frames_relayed += u64::from(self.cx.links.pass_on(header.to, channel, frame));
             return Ok(());
         }
-        // Drops frames of an earlier process of the sender, and for another process of this node. For direct frames, the
-        // shell does this.
-        let is_later = |h: &Heard| h.process.incarnation == sender.incarnation && h.process.boot > sender.boot;
-        let is_outdated = self.heard.get(&from).is_some_and(|all| all.iter().any(is_later));
-        let is_for_us = receiver.is_none_or(|receiver| receiver == self.config.process());
-        let path = Path { process: sender, relay: Some(peer) };
-        if is_outdated || !is_for_us || !self.record_contact(now, from, path) {
+        let path = Path { process: header.sender, relay: Some(peer) };
+        if !self.cx.links.accepts(&header) || !self.record_contact(now, header.from, path) {
             return Ok(());
         }
-        if self.peers.get(&from).is_none_or(|known| known.relay.is_none()) {
-            self.choose_path(now, from);
+        if self.cx.links.is_direct(header.from) {
+            self.choose_path(now, header.from);
         }
-        self.take_own_frame(now, from, path, channel, &inner)
+        self.take_own_frame(now, header.from, path, channel, &inner)
+    }
+
+    /// Returns whether the frames of this process count.
+    fn record_contact(&mut self, now: Now, node: NodeId, path: Path) -> bool {
+        if self.cx.is_fenced(node, path.process.incarnation) {
+            return false;
+        }
+        let contact = self.cx.links.record_contact(node, path, now.mono);
+        if contact == Contact::Back {
+            self.node_back(now, node);
+        }
+        contact != Contact::Ignored
     }
 
     fn take_own_frame(
@@ -189,8 +231,7 @@ impl Host {
     ) -> Result<(), CodecError> {
         let (process, incarnation) = (path.process, path.process.incarnation);
         let (kind, body) = if channel == Channel::Data {
-            self.used_links.insert(peer);
-            match self.incoming.entry(peer).or_default().take(path, frame)? {
+            match self.cx.links.take(peer, path, frame)? {
                 Some(Received::Messages(kind, body)) => (kind, body),
                 Some(Received::Bulky(KIND_REQUESTS, head, payload)) => {
                     self.serve(now, peer, process, decode_bulky_request(&head, payload)?);
@@ -207,13 +248,9 @@ impl Host {
             (frame.first().copied().ok_or(CodecError::Malformed)?, frame.slice(1..))
         };
         match (channel, kind) {
-            (Channel::Data, KIND_LOG) => {
+            (Channel::Data, KIND_LOG) | (Channel::Urgent, KIND_RAFT) => {
                 let envelopes = decode_envelopes(&body)?;
-                self.replicas.step(peer, process, envelopes, now, &mut self.out);
-            }
-            (Channel::Urgent, KIND_RAFT) => {
-                let envelopes = decode_envelopes(&body)?;
-                self.replicas.step(peer, process, envelopes, now, &mut self.out);
+                self.cx.replicas.step(peer, process, envelopes, now, &mut self.cx.out);
             }
             (Channel::Urgent, KIND_CONTROL) => {
                 let control = decode_control(&body)?;
@@ -221,13 +258,16 @@ impl Host {
             }
             (Channel::Snapshot, KIND_CHUNK) => {
                 let chunk = decode_chunk(&body)?;
-                self.replicas.take_chunk(peer, incarnation, &chunk, now, &mut self.out);
+                self.cx.replicas.take_chunk(peer, incarnation, &chunk, now, &mut self.cx.out);
             }
             (Channel::Snapshot, KIND_CHUNK_ACK) => {
                 let ack = decode_chunk_ack(&body)?;
-                self.replicas.chunk_acked(peer, ack, now, &mut self.out);
+                self.cx.replicas.chunk_acked(peer, ack, now, &mut self.cx.out);
             }
-            (Channel::Snapshot, KIND_BACKUP) => self.take_backup_message(now, peer, decode_backup(&body)?),
+            (Channel::Snapshot, KIND_BACKUP) => {
+                let message = decode_backup(&body)?;
+                self.with_backups(now, |backups, cx| backups.take_message(cx, now, peer, message));
+            }
             (Channel::Data, KIND_REQUESTS) => {
                 for r in decode_requests(&body)? {
                     self.serve(now, peer, process, r);
@@ -243,98 +283,45 @@ impl Host {
         Ok(())
     }
 
-    /// Returns whether the frames of this process count.
-    pub(super) fn record_contact(&mut self, now: Now, node: NodeId, path: Path) -> bool {
-        let process = path.process;
-        if node == self.config.node || self.is_fenced(node, process.incarnation) || self.has_ended(node, process) {
-            return false;
-        }
-        self.paths.heard(node, path, now.mono);
-        let heard = self.heard.entry(node).or_default();
-        match heard.iter_mut().find(|h| h.process == process) {
-            Some(h) => h.at = now.mono,
-            None => {
-                if heard.len() >= PROCESSES_HEARD {
-                    heard.remove(0);
+    fn take_control(&mut self, now: Now, from: NodeId, incarnation: Incarnation, message: Control) {
+        let cx = &mut self.cx;
+        match message {
+            Control::Heartbeat { epoch, share } => {
+                if let Some(share) = cx.links.take_heartbeat((from, incarnation), epoch, share, now.mono) {
+                    cx.replicas.set_share(from, share);
                 }
-                heard.push(Heard { process, at: now.mono, ended: false });
+                control::push_placement(cx, from);
+            }
+            Control::Health(health) => {
+                let until = now.mono.after(cx.config.timing.heartbeat_timeout);
+                cx.disks.reported(from, Duration::from_millis(health.disk_wait_ms.into()), until);
+                cx.links.take_gaps(from, health.gaps, now.mono);
+            }
+            Control::Credit { link, taken } => cx.links.credit(from, link, taken, now.mono),
+            message => {
+                let rest =
+                    if cx.state.is_some() { self.take_report(now, from, incarnation, message) } else { Some(message) };
+                let table = rest.and_then(|message| self.control.take(&mut self.cx, now, (from, incarnation), message));
+                table.into_iter().for_each(|table| self.take_table(table, now));
             }
         }
-        let Some(p) = self.peers.get_mut(&node).filter(|p| p.process == process) else { return true };
-        p.last_heard = now.mono;
-        if p.live_since.is_none() {
-            p.live_since = Some(now.mono);
-            self.node_back(now, node);
+    }
+
+    /// Takes what members tell each other about their work, and returns other messages.
+    fn take_report(&mut self, now: Now, from: NodeId, incarnation: Incarnation, message: Control) -> Option<Control> {
+        let cx = &mut self.cx;
+        match message {
+            Control::Interest(step) => self.clients.messages().take_interest(cx, from, step, now),
+            Control::BacksUp(goes_on) => self.backups.note(from, goes_on, now),
+            Control::AskLeaders { groups } => self.report_leaderships(from, &groups),
+            Control::Leads { groups } => self.take_leaders(from, incarnation, groups, now),
+            Control::BusyShards { shards } => cx.busy_shards.reported(from, shards, now.mono),
+            Control::LongWork { working, waiting } => cx.long_work.reported(from, working, waiting, now.mono),
+            Control::NodeReport { report } => self.observing.receive_node_report(cx, from, report, now),
+            Control::Held { groups } => cx.replicas.hear_usage(groups, now),
+            Control::Usage { groups } => cx.replicas.hear_usage(groups, now),
+            other => return Some(other),
         }
-        true
-    }
-
-    /// A node answers again: routes groups there if our replica follows it.
-    fn node_back(&mut self, now: Now, node: NodeId) {
-        self.pubsub.node_back(node);
-        let incarnation = self.peers.get(&node).map(|p| p.process.incarnation);
-        let follow: Vec<(ShardId, Term)> = self
-            .replicas
-            .iter()
-            .filter(|r| r.leadership().leader == Some(node))
-            // A new incarnation leads nothing that the earlier one led.
-            .filter(|r| r.members().all().any(|v| v.node == node && Some(v.incarnation) == incarnation))
-            .map(|r| (r.shard(), r.leadership().term))
-            .collect();
-        for (shard, term) in follow {
-            self.router.learn(shard, Some(node), term);
-        }
-        self.retarget_all(now);
-        self.view_stale = true;
-    }
-
-    /// Frames on the connection to a node were dropped, also those that it should pass on.
-    pub(super) fn send_dropped(&mut self, now: Now, node: NodeId, channel: Channel) {
-        let behind = self.peers.iter().filter(|(_, peer)| peer.relay == Some(node)).map(|(behind, _)| *behind);
-        let direct = self.peers.get(&node).is_none_or(|peer| peer.relay.is_none()).then_some(node);
-        for node in behind.chain(direct).collect::<Vec<NodeId>>() {
-            self.frames_lost(now, node, channel);
-        }
-    }
-
-    fn frames_lost(&mut self, now: Now, peer: NodeId, channel: Channel) {
-        match channel {
-            Channel::Urgent => self.replicas.unreachable(peer, &mut self.out),
-            Channel::Data => {
-                if let Some(p) = self.peers.get_mut(&peer) {
-                    p.link.dropped();
-                }
-                self.replicas.unreachable(peer, &mut self.out);
-                self.gateway.peer_lost(peer, now.mono);
-                self.pubsub.node_lost(peer, &mut self.out.completions);
-            }
-            Channel::Snapshot => self.replicas.snapshot_interrupted(peer, &mut self.out),
-        }
-    }
-
-    /// The last step of a poll: hands frames for nodes with a broken direct path to their relays.
-    pub(super) fn route_sends(&mut self) {
-        for send in &mut self.out.sends {
-            let Some(&Peer { process, relay: Some(relay), .. }) = self.peers.get(&send.to) else { continue };
-            let (from, sender) = (self.config.node, self.config.process());
-            send.frame = encode_relayed(&Relayed { from, sender, to: send.to, receiver: Some(process) }, &send.frame);
-            send.to = relay;
-        }
-        self.out.sends.append(&mut self.routed);
-    }
-
-    pub(super) fn is_live(&self, node: NodeId) -> bool {
-        node == self.config.node || self.peers.get(&node).is_some_and(|p| p.live_since.is_some())
-    }
-
-    pub(super) fn is_usable(&self, node: NodeId, incarnation: Incarnation) -> bool {
-        if node == self.config.node {
-            return incarnation == self.config.incarnation;
-        }
-        self.peers.get(&node).is_some_and(|p| p.live_since.is_some() && p.process.incarnation == incarnation)
-    }
-
-    pub(super) fn is_fenced(&self, node: NodeId, incarnation: Incarnation) -> bool {
-        self.state.as_ref().is_some_and(|s| s.is_fenced(node, incarnation))
+        None
     }
 }

@@ -1,8 +1,10 @@
 use super::*;
-use crate::effect::{ClientResult, Note};
+use crate::config::AutoVoters;
+use crate::effect::{ClientResult, Effects, Note, Send};
 use crate::group::ReadMode;
 use crate::input::{ClientRequest, ConnId, ReadLevel, Target, Token};
 use crate::leader::MemoryOptions;
+use crate::message::Request;
 use crate::message::{
     ASKED_AT_ONCE, Channel, Control, KIND_CONTROL, KIND_RAFT, KIND_REQUESTS, MAX_FRAME_BYTES, NodeAddrs, RequestBody,
     decode_answers, decode_control, encode_control, encode_request,
@@ -13,6 +15,7 @@ use bytes::Bytes;
 use crema_core::operation::string::{Get, Set};
 use crema_core::{ClusterUuid, Epoch, Incarnation, KeyRef, Op, Process, Reply, SetExpire, Term, WallTime, encode_ops};
 use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 const OK: ClientResult = ClientResult::Reply(Reply::Ok);
@@ -210,7 +213,7 @@ fn a_node_is_not_ready_before_its_memory_is_registered() {
     let limit = 64 << 20;
     let mut net = Net::with_memory(3, 4, MemoryOptions { max_memory: limit, eviction: None });
     net.settle();
-    let is_registered = |h: &Host| h.meta_state().is_some_and(|s| s.nodes[&h.config.node].max_memory == limit);
+    let is_registered = |h: &Host| h.meta_state().is_some_and(|s| s.nodes[&h.cx.config.node].max_memory == limit);
     while !net.hosts.values().all(|h| h.view().not_ready.is_none()) {
         assert!(net.hosts.values().all(|h| h.view().not_ready.is_some() || is_registered(h)));
         net.run(10);
@@ -225,7 +228,7 @@ fn writes_before_the_registration_stay_within_the_memory_limit() {
     let host = net.hosts.get_mut(&NodeId(1)).unwrap();
     host.tick(net.now);
     host.poll(net.now, &mut Effects::default());
-    assert!(host.meta_state().is_some() && !host.is_registered());
+    assert!(host.meta_state().is_some() && !host.cx.is_registered());
     let token = net.set(1, b"k", &vec![0; 2 << 20]);
     net.run(4_000);
     assert_eq!(net.done[&token], ClientResult::Reply(Reply::Error(crema_core::OpError::OutOfMemory)));
@@ -237,16 +240,16 @@ fn nodes_find_unknown_leaders_without_gossip() {
     let leaders_known = |net: &Net| {
         let led = |h: &Host| {
             let led = h.replicas().iter().map(|r| (r.shard(), r.leadership())).filter(|(_, l)| l.leads);
-            led.map(|(shard, l)| (shard, (h.config.node, l.term))).collect::<Vec<_>>()
+            led.map(|(shard, l)| (shard, (h.cx.config.node, l.term))).collect::<Vec<_>>()
         };
         let led: BTreeMap<ShardId, (NodeId, Term)> = net.hosts.values().flat_map(led).collect();
         for host in net.hosts.values() {
             let view = host.view();
-            assert_eq!(view.not_ready, None, "node {}", host.config.node);
+            assert_eq!(view.not_ready, None, "node {}", host.cx.config.node);
             assert_eq!(view.meta_leader, led.get(&ShardId::META).map(|(leader, _)| *leader));
             for (i, route) in view.shards.iter().enumerate() {
                 let known = route.leader.map(|leader| (leader, route.term));
-                assert_eq!(known, led.get(&ShardId(i as u32)).copied(), "node {}, shard {i}", host.config.node);
+                assert_eq!(known, led.get(&ShardId(i as u32)).copied(), "node {}, shard {i}", host.cx.config.node);
             }
         }
     };
@@ -466,18 +469,18 @@ fn late_messages_and_reports_of_an_ended_process_do_not_concern_its_successor() 
     let (first, second) = (process(2), Process { boot: 1, ..process(2) });
     let host = net.hosts.get_mut(&NodeId(1)).unwrap();
     let heartbeat = encode_control(&Control::Heartbeat { epoch: Epoch(0), share: WHOLE_SHARE });
-    assert!(host.is_live(other));
+    assert!(host.cx.links.is_live(other));
     host.handle(now, Input::ProcessEnded { peer: other, process: first });
-    assert!(!host.is_live(other));
+    assert!(!host.cx.links.is_live(other));
     host.take_frame(now, other, first, Channel::Urgent, &heartbeat).unwrap();
     host.set_connection(now, other, Some(first));
-    assert!(!host.is_live(other), "late messages");
+    assert!(!host.cx.links.is_live(other), "late messages");
     host.set_connection(now, other, Some(second));
     host.take_frame(now, other, second, Channel::Urgent, &heartbeat).unwrap();
     host.handle(now, Input::ProcessEnded { peer: other, process: first });
-    assert!(host.is_live(other), "a repeated report");
+    assert!(host.cx.links.is_live(other), "a repeated report");
     host.handle(now, Input::ProcessEnded { peer: other, process: second });
-    assert!(!host.is_live(other));
+    assert!(!host.cx.links.is_live(other));
 }
 
 #[test]
@@ -487,7 +490,7 @@ fn a_recovery_after_the_last_generation_returns_an_error() {
     let config = HostConfig { uuid: Some(ClusterUuid(5)), generation: u32::MAX, ..config };
     let mut host = Host::new(config, net.now);
     let request = crate::operator::RecoverRequest { id: 1, accept_data_loss: true, stopped: Vec::new() };
-    host.recover(net.now, request);
+    host.handle(net.now, Input::Recover(request));
     let now = Now { mono: net.now.mono.after(Duration::from_secs(1)), ..net.now };
     host.tick(now);
     let mut e = Effects::default();

@@ -1,12 +1,13 @@
 //! What a node reports about itself.
 
-use super::Host;
 use crate::cluster::table::MetaState;
+use crate::context::Context;
+use crate::control::{ControlPlane, OpenChange};
 use crate::histogram::Histogram;
 use crate::members::Member;
-use crate::replica::Replica;
-use crate::replicas::Replicas;
 use crate::router::Claim;
+use crate::slot_map::SlotMap;
+use crate::txn::WideCounts;
 use crate::view::{NodeRoute, RoutingView, ShardRoute, Standing};
 use bytes::Bytes;
 use crema_core::mutant::{Mutant, planted};
@@ -14,7 +15,6 @@ use crema_core::state_machine::Removed;
 use crema_core::value::TypeTotals;
 use crema_core::{ClusterUuid, Epoch, LogIndex, NodeId, Now, ReplicaId, ShardId, Term};
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 /// A shard, for the admin API.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -86,46 +86,94 @@ pub struct HostStatus {
     /// Replicas that are not where they belong.
     pub moves_open: usize,
     /// Only the meta group's leader reports them.
-    pub open_changes: Vec<super::OpenChange>,
+    pub open_changes: Vec<OpenChange>,
     /// Names, help texts and values of counters.
     pub counters: Vec<(&'static str, &'static str, u64)>,
     /// From the proposal of an entry with requests until it is applied.
     pub commit_times: Histogram,
     /// Of the homes that this node has led.
-    pub wide: super::WideCounts,
+    pub wide: WideCounts,
     /// See [`Host::in_flight`].
     pub in_flight: usize,
     /// The last [`crate::Input::NodeReport`] of each connected node, and when it arrived.
     pub reports: BTreeMap<NodeId, (Bytes, Now)>,
 }
 
-impl Host {
-    /// The present routing view.
-    pub fn view(&self) -> Arc<RoutingView> {
-        self.view.clone()
-    }
+/// Describes a node. It changes nothing.
+pub(super) struct Report<'a> {
+    pub(super) cx: &'a Context,
+    pub(super) control: &'a ControlPlane,
+}
 
-    /// The replicas here, for the simulator's invariants.
-    pub fn replicas(&self) -> &Replicas {
-        &self.replicas
-    }
-
-    /// The table that this node knows.
-    pub fn meta_state(&self) -> Option<&Arc<MetaState>> {
-        self.state.as_ref()
-    }
-
-    /// Requests taken but not completed.
-    pub fn in_flight(&self) -> usize {
-        self.gateway.in_flight() + self.followers.in_flight()
+impl Report<'_> {
+    pub(super) fn view(&self, slots: &SlotMap) -> RoutingView {
+        let mut view = RoutingView {
+            this: self.cx.config.node,
+            epoch: self.cx.epoch(),
+            not_ready: self.not_ready(),
+            is_behind: self.control.freshness.is_behind(),
+            is_only_relay: self.cx.links.is_only_relay(),
+            relayed: self
+                .cx
+                .links
+                .peers()
+                .iter()
+                .filter_map(|(node, peer)| peer.relay.and(Some((*node, peer.process))))
+                .collect(),
+            ..RoutingView::default()
+        };
+        let Some(state) = &self.cx.state else { return view };
+        view.uuid = Some(state.uuid);
+        view.meta_leader = self.cx.router.claim(ShardId::META).leader;
+        view.meta_down = self.cx.down(ShardId::META).cloned();
+        view.generation = state.generation;
+        view.cluster_version = state.cluster_version;
+        view.common_version = state.common_version();
+        (view.recovery, view.shape, view.lineage) = (state.recovery, state.shape, self.cx.lineage.clone());
+        view.shared = state.shared.clone();
+        view.slots = slots.clone();
+        view.shards = state
+            .live()
+            .map(|(shard, placement)| {
+                let claim = self.cx.router.claim(shard);
+                ShardRoute {
+                    id: shard,
+                    range: placement.range,
+                    leader: claim.leader,
+                    term: claim.term,
+                    published: self.cx.replicas.get(shard).and_then(|r| r.group().published()).cloned(),
+                    own_term: self.cx.replicas.get(shard).map_or(Term(0), |r| r.leadership().term),
+                    replicas: self.placed(state, shard),
+                    down: self.cx.down(shard).cloned(),
+                }
+            })
+            .collect();
+        view.nodes = state
+            .nodes
+            .iter()
+            .map(|(node, r)| {
+                let route = NodeRoute {
+                    incarnation: r.incarnation,
+                    fenced: r.past.clone(),
+                    addrs: r.addrs.clone(),
+                    live: self.cx.links.is_usable(*node, r.incarnation),
+                    relay: self.cx.links.peer(*node).and_then(|peer| peer.relay),
+                    draining: r.draining,
+                    approved: r.approved,
+                };
+                (*node, route)
+            })
+            .collect();
+        view.departed = state.departed.iter().map(|(node, d)| (*node, d.incarnations.clone())).collect();
+        view
     }
 
     fn placed(&self, state: &MetaState, shard: ShardId) -> Vec<(NodeId, ReplicaId, Standing)> {
-        let here = self.replicas.get(shard);
+        let here = self.cx.replicas.get(shard);
         let members = here.filter(|r| !r.has_no_state() && !r.is_retired()).map(|r| r.members());
         // It receives a snapshot, or waits to replace a retired replica.
         let own = |r: &Member| {
-            here.is_some_and(|o| r.node == self.config.node && (o.id() < r.id || o.has_no_state() || o.is_retired()))
+            here.is_some_and(|o| r.node == self.cx.config.node && (o.id() < r.id || o.has_no_state() || o.is_retired()))
         };
         let fills = if state.moving(shard).is_some() { Standing::Incoming } else { Standing::Learner };
         let standing = |r: &Member| match members {
@@ -139,100 +187,41 @@ impl Host {
         placed.chain(state.leaving(shard).iter().map(|r| (r.node, r.id, goes(r)))).collect()
     }
 
-    /// Puts the view into the effects if it has changed.
-    pub(super) fn publish_view(&mut self) {
-        if self.view_stale {
-            self.view_stale = false;
-            let view = self.build_view();
-            if view != *self.view || !self.view_sent {
-                self.view_sent = true;
-                self.view = Arc::new(view);
-                self.out.view = Some(self.view.clone());
-            }
-        }
-    }
-
-    fn build_view(&self) -> RoutingView {
-        let mut view = RoutingView {
-            this: self.config.node,
-            epoch: self.epoch(),
-            not_ready: self.not_ready(),
-            is_behind: self.freshness.is_behind(),
-            is_only_relay: self.is_only_relay,
-            relayed: self.peers.iter().filter_map(|(node, peer)| peer.relay.and(Some((*node, peer.process)))).collect(),
-            ..RoutingView::default()
-        };
-        let Some(state) = &self.state else { return view };
-        view.uuid = Some(state.uuid);
-        view.meta_leader = self.router.claim(ShardId::META).leader;
-        view.meta_down = self.down(ShardId::META).cloned();
-        view.generation = state.generation;
-        view.cluster_version = state.cluster_version;
-        view.common_version = state.common_version();
-        (view.recovery, view.shape, view.lineage) = (state.recovery, state.shape, self.lineage.clone());
-        view.shared = state.shared.clone();
-        view.slots = self.dispatcher.map().clone();
-        view.shards = state
-            .live()
-            .map(|(shard, placement)| {
-                let claim = self.router.claim(shard);
-                ShardRoute {
-                    id: shard,
-                    range: placement.range,
-                    leader: claim.leader,
-                    term: claim.term,
-                    published: self.replicas.get(shard).and_then(|r| r.group().published()).cloned(),
-                    own_term: self.replicas.get(shard).map_or(Term(0), |r| r.leadership().term),
-                    replicas: self.placed(state, shard),
-                    down: self.down(shard).cloned(),
-                }
-            })
-            .collect();
-        view.nodes = state
-            .nodes
-            .iter()
-            .map(|(node, r)| {
-                let route = NodeRoute {
-                    incarnation: r.incarnation,
-                    fenced: r.past.clone(),
-                    addrs: r.addrs.clone(),
-                    live: self.is_usable(*node, r.incarnation),
-                    relay: self.peers.get(node).and_then(|peer| peer.relay),
-                    draining: r.draining,
-                    approved: r.approved,
-                };
-                (*node, route)
-            })
-            .collect();
-        view.departed = state.departed.iter().map(|(node, d)| (*node, d.incarnations.clone())).collect();
-        view
+    /// A sentence about the groups without a leader.
+    fn down_in_words(&self) -> Option<String> {
+        let down = self.cx.all_down();
+        let worst = down.values().find(|d| d.lost).or_else(|| down.values().next())?;
+        let more = down.len() - 1;
+        let more = if more == 0 { String::new() } else { format!(" ({more} more groups have no leader)") };
+        let hint = if worst.lost { "; run `crema recover` to see what can be done" } else { "" };
+        Some(format!("{}{more}{hint}", worst.reason))
     }
 
     fn not_ready(&self) -> Option<String> {
-        let Some(state) = &self.state else { return Some(self.bootstrap.waiting_for()) };
-        let me = self.config.node;
-        if self.draining {
+        let Some(state) = &self.cx.state else { return Some(self.control.bootstrap.waiting_for()) };
+        let me = self.cx.config.node;
+        if self.cx.draining {
             return Some("draining: this node is about to stop".into());
         }
         if let Some(down) = self.down_in_words() {
             return Some(down);
         }
-        if let Some(reason) = self.register_declined.as_ref().filter(|_| !self.is_registered()) {
+        if let Some(reason) = self.control.registry.last_refusal().filter(|_| !self.cx.is_registered()) {
             return Some(format!("joining: the meta group's leader does not register this node: {reason}"));
         }
-        if state.nodes.get(&me).is_none_or(|r| r.incarnation != self.config.incarnation) {
+        if state.nodes.get(&me).is_none_or(|r| r.incarnation != self.cx.config.incarnation) {
             return Some("joining: this incarnation of the node is not registered yet".into());
         }
-        if !self.is_registered() {
+        if !self.cx.is_registered() {
             // Until then its shards may exceed its memory limit, and other nodes may use its old addresses.
             return Some("joining: this node's addresses and memory are not registered yet".into());
         }
         if let Some(r) =
-            self.replicas.iter().find(|r| r.cannot_serve() && !r.is_retired() && !r.group().raft().is_absorbed())
+            self.cx.replicas.iter().find(|r| r.cannot_serve() && !r.is_retired() && !r.group().raft().is_absorbed())
         {
             return Some(format!("the replica of shard {} failed", r.shard()));
         }
-        if self.disks.is_slow() {
+        if self.cx.disks.is_slow() {
             return Some("slow disk: a write has waited for more than a second".into());
         }
         let unfilled = self.unfilled();
@@ -242,49 +231,44 @@ impl Host {
                 "{unfilled} of this node's {all} replicas are not voters yet: they are receiving data"
             ));
         }
-        let leaderless = state.groups().filter(|s| self.router.claim(*s).leader.is_none()).count();
+        let leaderless = state.groups().filter(|s| self.cx.router.claim(*s).leader.is_none()).count();
         if leaderless > 0 {
             return Some(format!("{leaderless} of {} groups have no known leader", state.groups().count()));
         }
-        self.freshness.is_behind().then(|| "this node does not have the cluster's present table".into())
+        self.control.freshness.is_behind().then(|| "this node does not have the cluster's present table".into())
     }
 
     /// Whether this node has the wanted voter of a group, and no other member of it.
     fn has_ready_voter(&self, state: &MetaState, shard: ShardId) -> bool {
-        let Some(r) = self.replicas.get(shard).filter(|r| !r.cannot_serve() && !r.has_no_state()) else { return false };
+        let Some(r) = self.cx.replicas.get(shard).filter(|r| !r.cannot_serve() && !r.has_no_state()) else {
+            return false;
+        };
         let placed = state.replicas(shard).iter().any(|p| p.id == r.id());
-        let alone = r.members().all().all(|m| m.node != self.config.node || m.id == r.id());
+        let alone = r.members().all().all(|m| m.node != self.cx.config.node || m.id == r.id());
         placed && alone && r.members().is_voter(r.id()) && r.group().disk().knows_members_for_good()
     }
 
     /// Replicas that lack this node's voter.
-    pub fn unfilled(&self) -> usize {
-        let Some(state) = &self.state else { return 0 };
-        let mine = |s: &ShardId| state.replicas(*s).iter().any(|r| r.node == self.config.node);
+    pub(super) fn unfilled(&self) -> usize {
+        let Some(state) = &self.cx.state else { return 0 };
+        let mine = |s: &ShardId| state.replicas(*s).iter().any(|r| r.node == self.cx.config.node);
         state.groups().filter(mine).filter(|s| !self.has_ready_voter(state, *s)).count()
     }
 
     /// For the admin API.
-    pub fn status(&self) -> HostStatus {
+    pub(super) fn status(&self) -> HostStatus {
         let mut status = HostStatus {
-            open_waits: self.waits.count() + self.wide_waits.count(),
-            wide: self.homes.counts.clone(),
-            uuid: self.state.as_ref().map(|s| s.uuid),
-            epoch: self.epoch(),
-            meta_leader: self.router.claim(ShardId::META).leader,
-            moves_open: self.moves_open(),
-            open_changes: self.open_changes(),
-            counters: self.counters(),
-            commit_times: self.observing.commit_times,
-            in_flight: self.in_flight(),
-            reports: self.observing.reports.clone(),
+            uuid: self.cx.state.as_ref().map(|s| s.uuid),
+            epoch: self.cx.epoch(),
+            meta_leader: self.cx.router.claim(ShardId::META).leader,
+            moves_open: self.control.moves_open(self.cx),
             ..HostStatus::default()
         };
-        let state = self.state.as_ref();
+        let state = self.cx.state.as_ref();
         status.meta = state.map_or_else(Vec::new, |s| self.placed(s, ShardId::META));
         for (shard, state) in state.iter().flat_map(|state| state.live().map(move |(shard, _)| (shard, state))) {
-            let Claim { leader, term, .. } = self.router.claim(shard);
-            let own = self.replicas.get(shard).map(|r| {
+            let Claim { leader, term, .. } = self.cx.router.claim(shard);
+            let own = self.cx.replicas.get(shard).map(|r| {
                 let sizes = r.machine().data().map(|m| (m.keys(), m.bytes(), m.table().types(), m.removed()));
                 let (keys, bytes, types, removed) = sizes.unwrap_or_default();
                 let counts = r.group().counts();
@@ -310,7 +294,7 @@ impl Host {
                 }
             });
             let replicas = self.placed(state, shard);
-            let fills = self.replicas.get(shard).map(|r| r.group().transfer_status()).filter(|t| t.to.is_some());
+            let fills = self.cx.replicas.get(shard).map(|r| r.group().transfer_status()).filter(|t| t.to.is_some());
             let sent_bytes = fills.map(|t| t.sent_bytes);
             status.shards.push(ShardStatus { shard, leader, term, own, replicas, sent_bytes });
         }

@@ -45,7 +45,7 @@ impl Replica {
         }
         if let Some((Leading { leader, .. }, group)) = self.led_mut() {
             leader.release_answers(group, now.mono, out);
-            out.host.homes.extend(leader.has_cross_shard_requests().then(|| group.shard()));
+            out.host.coordinators.extend(leader.has_cross_shard_requests().then(|| group.shard()));
         }
         self.group.end_round(now, out);
         self.publish(now);

@@ -1,7 +1,5 @@
 //! The deferred entries of all shards leave together, so that they share one frame.
 
-use super::Replicas;
-use crate::effect::Effects;
 use crate::group::DEFERRAL;
 use crema_core::{MonoTime, ShardId};
 
@@ -27,25 +25,19 @@ impl Deferrals {
         self.proposals[1] += u32::from(has_proposed);
         self.shards.extend(has_deferred.then_some(shard));
     }
-}
 
-impl Replicas {
     /// When the next poll must send deferred entries.
-    pub fn next_due(&self) -> Option<MonoTime> {
-        (!self.deferrals.shards.is_empty()).then_some(self.deferrals.period_ends)
+    pub(super) fn next_due(&self) -> Option<MonoTime> {
+        (!self.shards.is_empty()).then_some(self.period_ends)
     }
 
-    pub(super) fn send_due_entries(&mut self, now: MonoTime, out: &mut Effects) {
-        let Deferrals { period_ends, proposals, .. } = &mut self.deferrals;
-        if now < *period_ends {
-            return;
+    /// The shards whose entries must leave now.
+    pub(super) fn take_due(&mut self, now: MonoTime) -> Vec<ShardId> {
+        if now < self.period_ends {
+            return Vec::new();
         }
-        *proposals = [if now.since(*period_ends) < DEFERRAL { proposals[1] } else { 0 }, 0];
-        *period_ends = now.after(DEFERRAL);
-        while let Some(shard) = self.deferrals.shards.pop() {
-            if self.get(shard).is_some_and(|replica| replica.group().has_deferred()) {
-                self.input(shard, out, |replica, _| replica.group_mut().send_deferred());
-            }
-        }
+        self.proposals = [if now.since(self.period_ends) < DEFERRAL { self.proposals[1] } else { 0 }, 0];
+        self.period_ends = now.after(DEFERRAL);
+        std::mem::take(&mut self.shards)
     }
 }

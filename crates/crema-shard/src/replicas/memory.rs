@@ -24,6 +24,7 @@ pub(super) struct Reports {
     usage: BTreeMap<ShardId, (Usage, MonoTime)>,
     /// The next group led here that is reported to other nodes.
     next: usize,
+    has_had_limit: bool,
 }
 
 impl Replicas {
@@ -53,6 +54,17 @@ impl Replicas {
             WHOLE_SHARE => _ = self.memory.shares.remove(&node),
             share => _ = self.memory.shares.insert(node, share),
         }
+    }
+
+    /// Whether any node has had a limit of memory. After the limit is removed, the shards must lose their budgets.
+    pub(crate) fn has_had_limit(&mut self, state: &MetaState, configured: MemoryOptions) -> bool {
+        // A log can still have a limit that was removed before this node started.
+        let has_limit = |replica: &Replica| replica.group().data().is_some_and(|data| data.limits().max_bytes > 0);
+        self.memory.has_had_limit = self.memory.has_had_limit
+            || configured.max_memory > 0
+            || state.limits_memory()
+            || self.iter().any(has_limit);
+        self.memory.has_had_limit
     }
 
     /// Sets the budgets of the replicas here. Returns the usage of some groups led here, in turn.

@@ -824,6 +824,18 @@ impl Replicas {
         self.present = present;
     }
 
+    /// When the next poll must send deferred entries.
+    pub fn next_due(&self) -> Option<MonoTime> {
+        self.deferrals.next_due()
+    }
+
+    /// The node stops soon, and writes must not wait for its followers.
+    pub(crate) fn release_leases(&mut self, now: Now, out: &mut Effects) {
+        for shard in Vec::from_iter(self.iter().map(Replica::shard)) {
+            self.with(shard, out, |replica, out| replica.group_mut().release_lease_for_good(now, out));
+        }
+    }
+
     /// The numbers of the batches that are not durable yet.
     pub fn waiting_batches(&self) -> Option<RangeInclusive<u64>> {
         Some(self.persisting.front()?.number..=self.persist_number)
@@ -853,7 +865,11 @@ impl Replicas {
         if std::mem::take(&mut out.host.has_short_log) && !std::mem::replace(&mut self.is_restored, true) {
             self.retire_all(now, out);
         }
-        self.send_due_entries(now.mono, out);
+        for shard in self.deferrals.take_due(now.mono) {
+            if self.get(shard).is_some_and(|replica| replica.group().has_deferred()) {
+                self.input(shard, out, |replica, _| replica.group_mut().send_deferred());
+            }
+        }
         let mut deferrals = std::mem::take(&mut self.deferrals);
         let mut readies = Vec::new();
         let mut rooms = std::mem::take(&mut self.rooms);

@@ -9,13 +9,13 @@ use crate::cluster::table::MetaState;
 use crate::effect::Effects;
 use crate::group::Group;
 use crate::leader::Leader;
-use crate::message::{Ticket, United};
+use crate::message::{Answer, RequestBody, Ticket, United, WideReport, WideStep};
 use crate::txn::{Led, Participant, leads_transaction};
 use crema_core::extras::changes::Position;
 use crema_core::extras::splits::{Merge, Split};
 use crema_core::mutant::{Mutant, planted};
 use crema_core::version::SHIFT_VERSION;
-use crema_core::{LogIndex, LogTime, Now, ReplicaId, StateMachine, WideId};
+use crema_core::{LogIndex, LogTime, Now, ReplicaId, ShardId, StateMachine, WideId};
 use raft::eraftpb::EntryType;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -198,6 +198,34 @@ pub(crate) fn unreported(left: &Group, state: &MetaState) -> Option<United> {
     let data = left.data().filter(|_| !left.raft().has_failed())?;
     let report = |&(merge, index)| United { heir: left.shard(), at: Position { epoch: data.epoch(), index }, merge };
     data.splits().merges().iter().map(report).find(|report| state.lacks_merge(report))
+}
+
+/// Answers a request for a shard that has ended. Any replica of its heir can, because the answers never change.
+pub(crate) fn answer_for_absorbed(
+    state: &MetaState,
+    heir: Option<&Group>,
+    shard: ShardId,
+    request: RequestBody,
+) -> Option<Answer> {
+    let splits = state.shard(state.heir_of(shard))?.splits;
+    let data = heir.filter(|heir| !heir.raft().cannot_serve() && !heir.state().has_no_state()).and_then(Group::data);
+    match (request, data.filter(|data| data.splits().count() >= splits && !data.is_applying())) {
+        (RequestBody::Wide(step), data) => match *step {
+            (job, WideStep::Ask { participant }) => {
+                // The heir does not know the merges of the shards that it has absorbed.
+                let has_committed = state.end_of(participant).is_some() || data?.has_committed(job, participant);
+                Some(Answer::report(job, WideReport::Outcome { participant, has_committed }))
+            }
+            // The new table ends the attempt.
+            _ => None,
+        },
+        (RequestBody::Cancel { .. }, _) => None,
+        (RequestBody::Write { tag, .. }, Some(data)) => {
+            Some(data.inherited_outcome(shard, tag).map_or_else(|| Answer::moved(data), Answer::Outcome))
+        }
+        (RequestBody::Read { .. }, Some(data)) => Some(Answer::moved(data)),
+        _ => Some(Answer::Busy),
+    }
 }
 
 /// The state of an ended replica after its whole log, for a re-created group. The lost majority may have acknowledged

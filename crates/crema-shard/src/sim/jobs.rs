@@ -40,7 +40,7 @@ impl World {
     /// Ends the holds of wide jobs at this node's leaders, and does not tell their homes.
     pub fn end_holds(&mut self, node: NodeId) {
         self.trace.note(self.now, format!("{node:?} ends its holds"));
-        self.nodes.get_mut(&node).and_then(|n| n.host.as_mut()).into_iter().for_each(|host| host.end_all_holds());
+        self.nodes.get_mut(&node).and_then(|n| n.host.as_mut()).into_iter().for_each(|host| host.end_all_locks());
     }
 
     pub(super) fn start_job(&mut self, node: NodeId, id: JobId, job: Job) {

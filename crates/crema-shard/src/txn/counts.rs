@@ -21,9 +21,19 @@ pub struct WideCounts {
 }
 
 impl WideCounts {
-    pub(crate) fn add(&mut self, result: WideResult) {
+    pub(super) fn add(&mut self, result: WideResult) {
         (self.jobs, self.requests) = (self.jobs + 1, self.requests + result.answered as u64);
-        for script in result.scripts {
+        self.add_scripts(result.scripts);
+    }
+
+    pub(super) fn add_all(&mut self, other: WideCounts) {
+        (self.jobs, self.requests) = (self.jobs + other.jobs, self.requests + other.requests);
+        (self.aborts, self.round_trips) = (self.aborts + other.aborts, self.round_trips + other.round_trips);
+        self.add_scripts(other.scripts);
+    }
+
+    fn add_scripts(&mut self, scripts: Vec<WideScript>) {
+        for script in scripts {
             if let Some(known) = self.scripts.iter_mut().find(|known| known.name == script.name) {
                 known.calls += script.calls;
             } else if self.scripts.len() < MAX_SCRIPTS {

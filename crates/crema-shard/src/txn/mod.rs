@@ -5,20 +5,58 @@
 //!   participant:                   pauses its writes                       logs it                     logs it, goes on
 //! ```
 
+mod coordinator;
+mod coordinators;
 mod counts;
 mod decision;
 mod global_lock;
 mod participant;
 mod remote_steps;
 
+pub(crate) use coordinators::Coordinators;
 pub use counts::WideCounts;
 pub(crate) use decision::leads_transaction;
 pub(crate) use global_lock::LOCK_TIMEOUT;
 pub(crate) use participant::{Granted, Participant};
-pub(crate) use remote_steps::{base_at, will_reach};
 
+use crate::cluster::table::MetaState;
+use crate::effect::Effects;
 use crate::group::Group;
 use crate::leader::Leader;
+use crate::message::WideStep;
+use crate::slot_map::SlotMap;
+use crema_core::{MonoTime, Now, OpError, ShardId, WideId};
+use std::sync::Arc;
+
+/// All that a coordinator knows of its node and of the other shards.
+pub(crate) trait Shards {
+    /// The owners of the slots.
+    fn slots(&self) -> &SlotMap;
+    fn table(&self) -> Option<&Arc<MetaState>>;
+    /// This node's replica of the shard.
+    fn group(&self, shard: ShardId) -> Option<&Group>;
+    /// The same, if it leads.
+    fn led(&self, shard: ShardId) -> Option<Led<'_>>;
+    /// Calls the parts of a replica that leads.
+    fn with<R>(
+        &mut self,
+        shard: ShardId,
+        act: impl FnOnce(&mut Participant, &mut Leader, &mut Group, &mut Effects) -> R,
+    ) -> Option<R>;
+    /// The same, and the replica has a round afterwards.
+    fn lead<R>(
+        &mut self,
+        shard: ShardId,
+        act: impl FnOnce(&mut Participant, &mut Leader, &mut Group, &mut Effects) -> R,
+    ) -> Option<R>;
+    /// Drops the step if no leader is known. Ticks repeat it, or end its attempt.
+    fn send(&mut self, shard: ShardId, job: WideId, step: WideStep);
+    /// The error for requests that need this shard, if waiting for it is pointless.
+    fn unavailability(&self, shard: ShardId, now: Now) -> Option<OpError>;
+    /// Whether it works on large values.
+    fn does_long_work(&self, shard: ShardId, now: MonoTime) -> bool;
+    fn out(&mut self) -> &mut Effects;
+}
 
 /// The parts of a replica that leads.
 #[derive(Clone, Copy)]

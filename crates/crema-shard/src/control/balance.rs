@@ -1,39 +1,47 @@
 //! The balance of leaderships over the nodes.
 
-use super::Host;
 use crate::cluster::table::MetaState;
+use crate::context::Context;
 use crate::members::Member;
 use crate::replica::Replica;
 use crema_core::{Incarnation, NodeId, Now, ReplicaId, ShardId};
 use std::time::Duration;
 
-pub(super) const BALANCE: Duration = Duration::from_secs(1);
+const BALANCE: Duration = Duration::from_secs(1);
 /// Most leadership transfers at a time for balance. A drain transfers all at once.
 const LEADERS_AT_ONCE: usize = 16;
 /// A node must be live this long before it gets leaderships back.
 const SETTLED: Duration = Duration::from_secs(2);
 
-impl Host {
+pub(super) struct Balance {
+    next_balance: crema_core::MonoTime,
+}
+
+impl Balance {
+    pub(super) fn new(now: crema_core::MonoTime) -> Balance {
+        Balance { next_balance: now.after(BALANCE) }
+    }
+
     /// Transfers leaderships to the nodes that should have them: a few at a time, or all from a node that
     /// drains, has a slow disk, or has an outdated table.
-    pub(super) fn balance(&mut self, now: Now) {
-        let Some(state) = self.state.clone() else { return };
+    pub(super) fn tick(&mut self, cx: &mut Context, is_outdated: bool, now: Now) -> bool {
+        let Some(state) = cx.state.clone() else { return false };
         let due = now.mono >= self.next_balance;
         // If our replica is about to leave, the move waits for another leader.
-        let unwanted = |s: &ShardId| state.leaving(*s).iter().any(|r| r.node == self.config.node);
-        let urgent = self.must_transfer_leaders();
+        let unwanted = |s: &ShardId| state.leaving(*s).iter().any(|r| r.node == cx.config.node);
+        let urgent = cx.draining || cx.disks.is_slow() || is_outdated;
         // A merge waits until both shards have the same leader.
         let merges = |shard: ShardId| state.shape.merge.is_some_and(|pair| pair.contains(&shard));
         if !due && !urgent && state.shape.merge.is_none() && !state.groups().any(|s| unwanted(&s)) {
-            return;
+            return false;
         }
         if due {
             // raft-rs forgets which followers have answered once in each election time. With the same rhythm, each transfer
             // could be refused.
-            self.next_balance = now.mono.after(BALANCE + self.config.timing.tick);
-            self.router.forget_refuted();
+            self.next_balance = now.mono.after(BALANCE + cx.config.timing.tick);
+            cx.router.forget_refuted();
         }
-        let led: Vec<ShardId> = self.replicas.iter().filter(|r| r.leadership().leads).map(Replica::shard).collect();
+        let led: Vec<ShardId> = cx.replicas.iter().filter(|r| r.leadership().leads).map(Replica::shard).collect();
         let mut moves = 0;
         let mut has_leaders = false;
         for shard in led {
@@ -42,7 +50,7 @@ impl Host {
                 continue;
             }
             if !urgent
-                && self
+                && cx
                     .replicas
                     .get(shard)
                     .and_then(Replica::leader)
@@ -50,52 +58,46 @@ impl Host {
             {
                 continue;
             }
-            let mut better = self.better_leaders(&state, shard, self.draining || unwanted(&shard), now);
+            let mut better = Self::better_leaders(cx, &state, shard, urgent, cx.draining || unwanted(&shard), now);
             if !urgent && !unwanted(&shard) {
                 // Not urgent: only the best replica, even if it has to catch up first.
                 better.truncate(1);
             }
             has_leaders |= !better.is_empty();
             if urgent || moves < LEADERS_AT_ONCE {
-                moves += usize::from(better.into_iter().any(|to| self.replicas.transfer(shard, to, &mut self.out)));
+                moves += usize::from(better.into_iter().any(|to| cx.replicas.transfer(shard, to, &mut cx.out)));
             }
         }
-        if self.draining {
-            self.end_drain(&state, has_leaders);
-        }
-    }
-
-    fn must_transfer_leaders(&self) -> bool {
-        self.draining || self.disks.is_slow() || self.freshness.is_outdated
+        has_leaders
     }
 
     /// The replicas that should lead instead of ours, the best first. If ours `leaves`, a slow disk is better than none.
-    fn better_leaders(&self, state: &MetaState, shard: ShardId, leaves: bool, now: Now) -> Vec<ReplicaId> {
-        let urgent = self.must_transfer_leaders();
+    fn better_leaders(
+        cx: &Context,
+        state: &MetaState,
+        shard: ShardId,
+        urgent: bool,
+        leaves: bool,
+        now: Now,
+    ) -> Vec<ReplicaId> {
         let usable = |node: NodeId, incarnation: Incarnation| {
             let record = state.nodes.get(&node);
             if record.is_none_or(|r| r.incarnation != incarnation || r.draining) {
                 return false;
             }
-            if node == self.config.node {
+            if node == cx.config.node {
                 return !urgent;
             }
-            let Some(p) = self.peers.get(&node) else { return false };
+            let Some(p) = cx.links.peer(node) else { return false };
             let settled =
                 p.live_since.is_some_and(|t| urgent || now.mono.since(t) >= SETTLED && p.epoch >= state.epoch);
-            settled && p.process.incarnation == incarnation && (leaves || self.disks.allows(node))
+            settled && p.process.incarnation == incarnation && (leaves || cx.disks.allows(node))
         };
-        let Some(replica) = self.replicas.get(shard) else { return Vec::new() };
+        let Some(replica) = cx.replicas.get(shard) else { return Vec::new() };
         let voters = state.replicas(shard).iter().filter(|r| replica.members().is_voter(r.id));
         let usable = voters.filter(|r| usable(r.node, r.incarnation));
-        let mut better: Vec<&Member> = usable.take_while(|r| r.node != self.config.node).collect();
-        better.sort_by_key(|r| !self.disks.allows(r.node));
+        let mut better: Vec<&Member> = usable.take_while(|r| r.node != cx.config.node).collect();
+        better.sort_by_key(|r| !cx.disks.allows(r.node));
         better.into_iter().map(|r| r.id).collect()
-    }
-
-    pub(super) fn transfer_leader(&mut self, shard: ShardId, to: NodeId) {
-        let Some(replica) = self.replicas.get(shard) else { return };
-        let Some(id) = replica.members().voting().find(|v| v.node == to).map(|v| v.id) else { return };
-        self.replicas.transfer(shard, id, &mut self.out);
     }
 }

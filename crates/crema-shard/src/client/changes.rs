@@ -5,12 +5,11 @@
 //!     ^------------------------------------------------------ has a later revision without them
 //! ```
 
-use super::Host;
-use crate::cluster::table::MetaCommand;
+use crate::context::Context;
 use crate::effect::{ClientResult, Completion, Refusal};
 use crate::input::{ConnId, ShardRequest, Token};
 use crate::message::Control;
-use crate::message::shared::{Change, Edits, MAX_SHARED_BYTES, MAX_SHARED_ENTRIES, Shared};
+use crate::message::shared::{Change, MAX_SHARED_BYTES, MAX_SHARED_ENTRIES, Shared};
 use crema_core::version::USERS_VERSION;
 use crema_core::{Epoch, MonoTime, Now, Reply, ShardId};
 use std::time::Duration;
@@ -18,8 +17,11 @@ use std::time::Duration;
 const PROPOSE_AGAIN: Duration = Duration::from_millis(200);
 const CONFLICT: &str = "TRYAGAIN another command has changed this user at the same time; the command was not executed";
 
-pub(super) struct OpenChange {
-    pub(super) conn: ConnId,
+#[derive(Default)]
+pub(super) struct Changes(Vec<OpenChange>);
+
+struct OpenChange {
+    conn: ConnId,
     token: Token,
     deadline: MonoTime,
     change: Change,
@@ -69,29 +71,29 @@ impl OpenChange {
     }
 }
 
-impl Host {
-    pub(super) fn begin_change(&mut self, request: &ShardRequest, change: &[u8], now: Now) {
+impl Changes {
+    pub(super) fn begin(&mut self, cx: &mut Context, request: &ShardRequest, change: &[u8], now: Now) {
         let ShardRequest { conn, token, deadline, .. } = *request;
-        let is_possible = self.state.as_ref().is_some_and(|state| state.cluster_version >= USERS_VERSION);
-        let refusal = match (postcard::from_bytes(change), self.refusal(ShardId::META, now)) {
+        let is_possible = cx.state.as_ref().is_some_and(|state| state.cluster_version >= USERS_VERSION);
+        let refusal = match (postcard::from_bytes(change), cx.refusal(ShardId::META, now)) {
             _ if !is_possible => Refusal::NotReady,
             (Err(_), _) => Refusal::TooLarge,
             (_, Some(refusal)) => refusal,
             (Ok(change), None) => {
                 let open =
                     OpenChange { conn, token, deadline, change, proposed: None, is_uncertain: false, done: None };
-                return self.changes.push(open);
+                return self.0.push(open);
             }
         };
-        self.out.completions.push(Completion::of(request, ClientResult::NotApplied(refusal)));
+        cx.out.completions.push(Completion::of(request, ClientResult::NotApplied(refusal)));
     }
 
     /// Returns whether any has moved on.
-    pub(super) fn advance_changes(&mut self, now: Now) -> bool {
-        let Some(state) = self.state.as_ref().filter(|_| !self.changes.is_empty()).cloned() else { return false };
-        let live = self.peers.values().filter(|peer| peer.live_since.is_some());
+    pub(super) fn advance(&mut self, cx: &mut Context, now: Now) -> bool {
+        let Some(state) = cx.state.as_ref().filter(|_| !self.0.is_empty()).cloned() else { return false };
+        let live = cx.links.peers().values().filter(|peer| peer.live_since.is_some());
         let oldest_epoch = live.map(|peer| peer.epoch).min().unwrap_or(state.epoch);
-        let (mut changes, mut has_moved) = (std::mem::take(&mut self.changes), false);
+        let (mut changes, mut has_moved) = (std::mem::take(&mut self.0), false);
         // A change of a transaction can build on the one before it.
         let mut busy = Vec::new();
         changes.retain_mut(|open| {
@@ -103,41 +105,27 @@ impl Host {
             has_moved |= !matches!(next, Next::Wait);
             match next {
                 Next::Wait => {}
-                Next::Propose if self.leads_meta() => {
-                    self.propose_edits(state.shared.revision, open.change.edits.clone())
-                }
+                Next::Propose if cx.leads_meta() => cx.propose_edits(state.shared.revision, open.change.edits.clone()),
                 // To all nodes, because the known leader may be only a hint.
                 Next::Propose => {
-                    self.control_to_all(&Control::Edit {
+                    cx.control_to_all(&Control::Edit {
                         revision: state.shared.revision,
                         edits: open.change.edits.clone(),
                     });
                 }
                 Next::End(result) => {
-                    self.out.completions.push(Completion { conn: open.conn, token: open.token, result, grant: None });
+                    cx.out.completions.push(Completion { conn: open.conn, token: open.token, result, grant: None });
                     return false;
                 }
             }
             busy.extend(open.done.is_none().then_some(open.conn));
             true
         });
-        self.changes = changes;
+        self.0 = changes;
         has_moved
     }
 
-    pub(super) fn propose_edits(&mut self, revision: u64, edits: Edits) {
-        let state = self.state.as_ref().filter(|state| state.cluster_version >= USERS_VERSION);
-        if self.leads_meta() && state.is_some_and(|state| state.shared.revision <= revision) {
-            self.replicas.meta_command(MetaCommand::Edit { revision, edits }.encode().into(), &mut self.out);
-        }
-    }
-
-    /// Call this for each new table, before its replicas start.
-    pub(super) fn follow_shared(&mut self, shared: &Shared, now: Now) {
-        if self.state.as_ref().map_or(shared.revision > 0, |before| *before.shared != *shared) {
-            self.replicas.tune(shared, self.config.memory, &mut self.out);
-            // The node of the change waits for it.
-            self.next_heartbeat = now.mono;
-        }
+    pub(super) fn connection_closed(&mut self, conn: ConnId) {
+        self.0.retain(|change| change.conn != conn);
     }
 }

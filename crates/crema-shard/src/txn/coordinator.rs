@@ -8,12 +8,14 @@
 //! **Slow shards.** An attempt that waits for one shard pauses all the others that it holds. So it gives up soon. The next
 //! attempt first waits for the shards that were *late*, and holds nothing else meanwhile.
 
-use crate::host::Host;
+use super::Shards;
+use super::counts::WideCounts;
+use super::decision::leads_transaction;
+use super::global_lock::LOCK_TIMEOUT;
+use super::remote_steps::{base_at, will_reach};
 use crate::input::JobId;
 use crate::leader::{Batch, Progress};
 use crate::message::{WideReport, WideStep};
-use crate::txn::Led;
-use crate::txn::{LOCK_TIMEOUT, base_at, leads_transaction, will_reach};
 use crema_core::error::Unavailable;
 use crema_core::script_job::{Answer, Executed, Held, JobResult, Opened, Question};
 use crema_core::{MonoTime, Now, OpError, ShardId, Slot, SlotRange, WideId};
@@ -31,7 +33,7 @@ const SLOW_JOB: Duration = Duration::from_millis(250);
 const SLOWEST_BYTES_PER_S: f64 = 4.0 * 1024.0 * 1024.0;
 
 /// What a home remembers from one attempt to the next.
-pub(super) struct Home {
+pub(super) struct Coordinator {
     shard: ShardId,
     attempt: Option<Box<Attempt>>,
     patience: Duration,
@@ -44,6 +46,8 @@ pub(super) struct Home {
     singles: usize,
     /// Bytes that the first request lacks.
     needs: BTreeMap<ShardId, u64>,
+    /// Since the last [`Coordinator::take_counts`].
+    counts: WideCounts,
 }
 
 struct Attempt {
@@ -93,10 +97,20 @@ struct Member {
 /// The attempt cannot commit.
 struct Abort;
 
-impl Home {
-    pub(super) fn new(shard: ShardId) -> Home {
-        let (late, recent, needs) = Default::default();
-        Home { shard, attempt: None, patience: LEAST_PATIENCE, waits_for_tick: false, late, recent, singles: 0, needs }
+impl Coordinator {
+    pub(super) fn new(shard: ShardId) -> Coordinator {
+        let (late, recent, needs, counts) = Default::default();
+        Coordinator {
+            shard,
+            attempt: None,
+            patience: LEAST_PATIENCE,
+            waits_for_tick: false,
+            late,
+            recent,
+            singles: 0,
+            needs,
+            counts,
+        }
     }
 
     pub(super) fn follow_slots(&mut self, has_ended: impl Fn(ShardId) -> bool) {
@@ -107,6 +121,10 @@ impl Home {
         if let Some(attempt) = self.attempt.as_mut().filter(|attempt| !matches!(attempt.phase, Phase::Deciding)) {
             attempt.has_failed |= attempt.members.keys().any(|shard| has_ended(*shard));
         }
+    }
+
+    pub(super) fn take_counts(&mut self) -> WideCounts {
+        std::mem::take(&mut self.counts)
     }
 
     pub(super) fn has_attempt(&self) -> bool {
@@ -132,19 +150,19 @@ impl Home {
     }
 
     /// Takes all steps that need no further answer. Returns whether there were any.
-    pub(super) fn advance(&mut self, host: &mut Host, now: Now) -> bool {
+    pub(super) fn advance(&mut self, node: &mut impl Shards, may_begin: bool, now: Now) -> bool {
         let mut has_moved = false;
         while let Some(mut attempt) =
-            self.attempt.take().or_else(|| self.begin(host, now).inspect(|_| has_moved = true))
+            self.attempt.take().or_else(|| self.begin(node, may_begin, now).inspect(|_| has_moved = true))
         {
-            match self.step(&mut attempt, host, now) {
+            match self.step(&mut attempt, node, now) {
                 Ok(Some(true)) => self.attempt = Some(attempt),
                 Ok(Some(false)) => {
                     self.attempt = Some(attempt);
                     break;
                 }
                 Ok(None) => {}
-                Err(Abort) => self.abort(&mut attempt, host),
+                Err(Abort) => self.abort(&mut attempt, node),
             }
             has_moved = true;
         }
@@ -152,11 +170,11 @@ impl Home {
     }
 
     /// Renews the turn and the holds. That also repeats them for a new leader.
-    pub(super) fn tick(&mut self, host: &mut Host, now: Now) {
+    pub(super) fn tick(&mut self, node: &mut impl Shards, now: Now) {
         self.waits_for_tick = false;
         let Some(mut attempt) = self.attempt.take() else { return };
         let is_waiting = matches!(attempt.phase, Phase::Turn | Phase::Late);
-        let works = |shard: &ShardId| host.long_work.working.contains(*shard, now.mono);
+        let works = |shard: &ShardId| node.does_long_work(*shard, now.mono);
         let is_slowed = matches!(attempt.phase, Phase::Preparing(_) | Phase::Running(_, Waiting::Execute(_)))
             && attempt.awaited.iter().any(works);
         if is_slowed {
@@ -164,16 +182,17 @@ impl Home {
         }
         if attempt.deadline.is_some_and(|deadline| deadline <= now.mono) {
             let is_opening = matches!(attempt.phase, Phase::Holding | Phase::Running(_, Waiting::Open));
-            let is_late = |shard: &ShardId| !is_opening || attempt.lacks(*shard, host, now);
+            let is_late = |shard: &ShardId| !is_opening || attempt.lacks(*shard, node, now);
             self.late = attempt.awaited.iter().copied().filter(is_late).collect();
             self.patience = (self.patience * 2).min(MOST_PATIENCE);
             attempt.has_failed = true;
         } else if matches!(attempt.phase, Phase::Running(..)) && attempt.slow_at.is_some_and(|at| at <= now.mono) {
             (self.singles, attempt.has_failed) = (attempt.batch.writes, true);
-        } else if is_waiting && self.led(host).is_some_and(|own| own.leader.is_overdue(own.group, attempt.batch)) {
+        } else if is_waiting && node.led(self.shard).is_some_and(|own| own.leader.is_overdue(own.group, attempt.batch))
+        {
             attempt.has_failed = true;
         } else if !matches!(attempt.phase, Phase::Deciding) {
-            attempt.turn_at.into_iter().for_each(|first| host.send_step(first, attempt.job, WideStep::Turn));
+            attempt.turn_at.into_iter().for_each(|first| node.send(first, attempt.job, WideStep::Turn));
             // The others have logged their `Prepare`, or will.
             let is_held = |shard: &&ShardId| {
                 **shard == self.shard
@@ -182,7 +201,7 @@ impl Home {
             };
             for shard in attempt.members.keys().filter(is_held).filter(|shard| !attempt.members[shard].is_unavailable())
             {
-                self.ask_for_hold(attempt.job, *shard, Duration::ZERO, host);
+                self.ask_for_hold(attempt.job, *shard, Duration::ZERO, node);
             }
         }
         self.attempt = Some(attempt);
@@ -214,18 +233,18 @@ impl Home {
         }
     }
 
-    pub(super) fn take_question(&mut self, id: JobId, question: Question, host: &mut Host, now: Now) {
+    pub(super) fn take_question(&mut self, id: JobId, question: Question, node: &mut impl Shards, now: Now) {
         let is_asking =
             |attempt: &mut Box<Attempt>| matches!(attempt.phase, Phase::Running(running, _) if running == id);
         let Some(mut attempt) = self.attempt.take_if(is_asking) else { return };
         let (waiting, bytes) = match question {
             Question::Open(slots) => {
-                attempt.awaited = slots.into_iter().flat_map(|slots| owners(host, slots)).collect();
-                self.hold_all(attempt.awaited.clone(), &mut attempt, host, now);
+                attempt.awaited = slots.into_iter().flat_map(|slots| owners(node, slots)).collect();
+                self.hold_all(attempt.awaited.clone(), &mut attempt, node, now);
                 (Waiting::Open, 0)
             }
             Question::Execute(blocks) => {
-                host.homes.counts.round_trips += 1;
+                self.counts.round_trips += 1;
                 attempt.awaited = blocks.iter().map(|(shard, _)| *shard).collect();
                 let (shards, bytes) =
                     (blocks.iter().map(|(shard, _)| (*shard, None)).collect(), blocks.iter().map(|b| b.1.len()).sum());
@@ -234,7 +253,7 @@ impl Home {
                         continue;
                     };
                     *steps += 1;
-                    host.send_step(shard, attempt.job, WideStep::Execute { at: held.position, number: *steps, ops });
+                    node.send(shard, attempt.job, WideStep::Execute { at: held.position, number: *steps, ops });
                 }
                 (Waiting::Execute(shards), bytes)
             }
@@ -244,27 +263,22 @@ impl Home {
         self.attempt = Some(attempt);
     }
 
-    fn led<'a>(&self, host: &'a Host) -> Option<Led<'a>> {
-        host.replicas.get(self.shard)?.led()
-    }
-
     fn patience_for(&self, bytes: usize) -> Duration {
         self.patience + Duration::from_secs_f64(bytes as f64 / SLOWEST_BYTES_PER_S)
     }
 
-    fn begin(&mut self, host: &mut Host, now: Now) -> Option<Box<Attempt>> {
-        let is_free = !self.waits_for_tick && !host.homes.merges.needs(self.shard);
-        let own = self.led(host).filter(|_| is_free)?;
+    fn begin(&mut self, node: &mut impl Shards, may_begin: bool, now: Now) -> Option<Box<Attempt>> {
+        let is_free = !self.waits_for_tick && may_begin;
+        let own = node.led(self.shard).filter(|_| is_free)?;
         let batch = own.leader.next_batch(own.group, self.singles > 0)?;
-        let job =
-            host.replicas.with_leading(self.shard, &mut host.out, |own, group, _| own.participant.next_id(group))??;
-        let first = owners(host, SlotRange::only(Slot::FIRST)).next()?;
+        let job = node.with(self.shard, |participant, _, group, _| participant.next_id(group))??;
+        let first = owners(node, SlotRange::only(Slot::FIRST)).next()?;
         let alone = match batch.is_refused {
             true => Some(self.late_error()),
-            false => host.unavailability(first, now).filter(|_| first != self.shard),
+            false => node.unavailability(first, now).filter(|_| first != self.shard),
         };
         let turn_at = alone.is_none().then_some(first);
-        turn_at.into_iter().for_each(|first| host.send_step(first, job, WideStep::Turn));
+        turn_at.into_iter().for_each(|first| node.send(first, job, WideStep::Turn));
         let (members, awaited) = (BTreeMap::new(), turn_at.into_iter().collect());
         let phase = Phase::Turn;
         Some(Box::new(Attempt {
@@ -287,32 +301,32 @@ impl Home {
     }
 
     /// Returns whether the attempt has moved on; `None` if it has committed.
-    fn step(&mut self, attempt: &mut Attempt, host: &mut Host, now: Now) -> Result<Option<bool>, Abort> {
+    fn step(&mut self, attempt: &mut Attempt, node: &mut impl Shards, now: Now) -> Result<Option<bool>, Abort> {
         let job = attempt.job;
         if let Phase::Deciding = attempt.phase
             && attempt.awaited.is_empty()
         {
-            attempt.end(true, host);
+            attempt.end(true, node);
             self.patience = (self.patience / 2).max(LEAST_PATIENCE);
             return Ok(None);
         }
         let home =
-            self.led(host).filter(|own| leads_transaction(own.group, job) && !attempt.has_failed).ok_or(Abort)?;
-        if matches!(attempt.phase, Phase::Late | Phase::Holding | Phase::Running(..)) && attempt.has_met_split(host) {
+            node.led(self.shard).filter(|own| leads_transaction(own.group, job) && !attempt.has_failed).ok_or(Abort)?;
+        if matches!(attempt.phase, Phase::Late | Phase::Holding | Phase::Running(..)) && attempt.has_met_split(node) {
             return Err(Abort);
         }
         let needs_holds = matches!(attempt.phase, Phase::Late | Phase::Holding);
-        let has_holds = needs_holds && attempt.is_ready(host, now);
+        let has_holds = needs_holds && attempt.is_ready(node, now);
         match &mut attempt.phase {
             Phase::Turn if attempt.awaited.is_empty() => {
                 attempt.awaited = if attempt.alone.is_none() { self.late.clone() } else { BTreeSet::new() };
-                self.hold_all(attempt.awaited.clone(), attempt, host, now);
+                self.hold_all(attempt.awaited.clone(), attempt, node, now);
                 attempt.phase = Phase::Late;
             }
             Phase::Turn
                 if attempt
                     .turn_at
-                    .is_some_and(|first| first != self.shard && host.unavailability(first, now).is_some()) =>
+                    .is_some_and(|first| first != self.shard && node.unavailability(first, now).is_some()) =>
             {
                 return Err(Abort);
             }
@@ -323,18 +337,18 @@ impl Home {
                 }
                 let mut awaited = BTreeSet::from([self.shard]);
                 let has_scripts = attempt.alone.is_none()
-                    && home.leader.declared_slots(attempt.batch, |slots| awaited.extend(owners(host, slots)));
+                    && home.leader.declared_slots(attempt.batch, |slots| awaited.extend(owners(node, slots)));
                 let recent = self.recent.iter().copied().filter(|_| has_scripts && self.singles == 0);
-                self.hold_all(awaited.iter().copied().chain(recent).collect(), attempt, host, now);
+                self.hold_all(awaited.iter().copied().chain(recent).collect(), attempt, node, now);
                 // Its own hold is all that a job without the turn waits for.
                 attempt.deadline = attempt.alone.is_none().then(|| now.mono.after(self.patience));
                 (attempt.phase, attempt.awaited) = (Phase::Holding, awaited);
             }
             Phase::Holding if has_holds => {
                 let (others, batch, late) =
-                    (attempt.take_opened(self.shard, host, now), attempt.batch, self.late_error());
-                let start = host.replicas.with_leading(self.shard, &mut host.out, |own, group, out| {
-                    own.participant.start_job(&mut own.leader, group, job, (batch, late), others, out)
+                    (attempt.take_opened(self.shard, node, now), attempt.batch, self.late_error());
+                let start = node.with(self.shard, |participant, leader, group, out| {
+                    participant.start_job(leader, group, job, (batch, late), others, out)
                 });
                 let is_shared = batch.writes > 1 || attempt.members.len() > attempt.awaited.len();
                 attempt.slow_at = is_shared.then(|| now.mono.after(SLOW_JOB));
@@ -343,26 +357,22 @@ impl Home {
             }
             Phase::Running(id, _) => {
                 let id = *id;
-                match host
-                    .replicas
-                    .with_leading(self.shard, &mut host.out, |own, _, _| own.leader.job_progress(id))
-                    .ok_or(Abort)?
-                {
-                    Progress::Running => return Ok(Some(attempt.answer(id, self.shard, host, now))),
-                    Progress::Done(result) => self.prepare(attempt, result, host, now)?,
+                match node.with(self.shard, |_, leader, _, _| leader.job_progress(id)).ok_or(Abort)? {
+                    Progress::Running => return Ok(Some(attempt.answer(id, self.shard, node, now))),
+                    Progress::Done(result) => self.prepare(attempt, result, node, now)?,
                     Progress::Gone => return Err(Abort),
                 }
             }
             Phase::Preparing(result) if attempt.awaited.is_empty() => {
                 let (mut result, batch) = (std::mem::take(&mut **result), attempt.batch);
                 let wide = result.wide.take().unwrap_or_default();
-                let is_proposed = host.replicas.lead(self.shard, &mut host.out, |own, group, out| {
-                    own.participant.decide(&mut own.leader, group, job, (batch, result), now, out)
+                let is_proposed = node.lead(self.shard, |participant, leader, group, out| {
+                    participant.decide(leader, group, job, (batch, result), now, out)
                 });
                 if is_proposed != Some(true) {
                     return Err(Abort);
                 }
-                host.homes.counts.add(*wide);
+                self.counts.add(*wide);
                 (attempt.phase, attempt.awaited, attempt.deadline) = (Phase::Deciding, [self.shard].into(), None);
             }
             _ => return Ok(Some(false)),
@@ -370,15 +380,15 @@ impl Home {
         Ok(Some(true))
     }
 
-    fn ask_for_hold(&self, job: WideId, shard: ShardId, extra: Duration, host: &mut Host) {
+    fn ask_for_hold(&self, job: WideId, shard: ShardId, extra: Duration, node: &mut impl Shards) {
         let for_ms = (LOCK_TIMEOUT.max(2 * self.patience) + extra).as_millis() as u32;
-        host.send_step(shard, job, WideStep::Hold { room: self.needs.get(&shard).copied().unwrap_or(0), for_ms });
+        node.send(shard, job, WideStep::Hold { room: self.needs.get(&shard).copied().unwrap_or(0), for_ms });
     }
 
-    fn hold_all(&self, shards: BTreeSet<ShardId>, attempt: &mut Attempt, host: &mut Host, now: Now) {
+    fn hold_all(&self, shards: BTreeSet<ShardId>, attempt: &mut Attempt, node: &mut impl Shards, now: Now) {
         for shard in shards.into_iter().filter(|shard| !attempt.members.contains_key(shard)).collect::<Vec<_>>() {
-            if attempt.error_of(shard, host, now).is_none() {
-                self.ask_for_hold(attempt.job, shard, Duration::ZERO, host);
+            if attempt.error_of(shard, node, now).is_none() {
+                self.ask_for_hold(attempt.job, shard, Duration::ZERO, node);
             }
             attempt.members.insert(shard, Member::default());
         }
@@ -388,7 +398,7 @@ impl Home {
         &mut self,
         attempt: &mut Attempt,
         mut result: JobResult,
-        host: &mut Host,
+        node: &mut impl Shards,
         now: Now,
     ) -> Result<(), Abort> {
         let (job, wide) = (attempt.job, result.wide.as_mut().ok_or(Abort)?);
@@ -404,11 +414,11 @@ impl Home {
         if result.requests == 0 {
             return Err(Abort);
         }
-        attempt.end_turn(host);
+        attempt.end_turn(node);
         attempt.members.retain(|shard, _| {
             let is_used = *shard == self.shard || self.recent.contains(shard);
             if !is_used {
-                host.send_step(*shard, job, WideStep::Finish { has_committed: false });
+                node.send(*shard, job, WideStep::Finish { has_committed: false });
             }
             is_used
         });
@@ -417,24 +427,24 @@ impl Home {
             let (held, _) = attempt.members.get(&share.shard).and_then(|member| member.held).ok_or(Abort)?;
             if patience > LOCK_TIMEOUT / 2 {
                 // Renewals would wait behind the effects.
-                self.ask_for_hold(job, share.shard, patience, host);
+                self.ask_for_hold(job, share.shard, patience, node);
             }
-            host.send_step(share.shard, job, WideStep::Prepare { at: held.position, effects: share.effects });
+            node.send(share.shard, job, WideStep::Prepare { at: held.position, effects: share.effects });
         }
         (attempt.awaited, attempt.deadline) = (self.recent.clone(), Some(now.mono.after(patience)));
         attempt.phase = Phase::Preparing(Box::new(result));
         Ok(())
     }
 
-    fn abort(&mut self, attempt: &mut Attempt, host: &mut Host) {
-        host.homes.counts.aborts += 1;
+    fn abort(&mut self, attempt: &mut Attempt, node: &mut impl Shards) {
+        self.counts.aborts += 1;
         // The new table that ends the wait has come already.
-        let has_ended = |shard: &ShardId| host.state.as_ref().is_some_and(|state| state.end_of(*shard).is_some());
+        let has_ended = |shard: &ShardId| node.table().is_some_and(|state| state.end_of(*shard).is_some());
         self.waits_for_tick = !attempt.members.keys().any(has_ended);
         self.late.retain(|shard| !has_ended(shard));
         // A proposed `Decide` may still commit. The participants ask the next leader.
         if !matches!(attempt.phase, Phase::Deciding) {
-            attempt.end(false, host);
+            attempt.end(false, node);
         }
     }
 }
@@ -446,57 +456,57 @@ impl Member {
 }
 
 impl Attempt {
-    fn end_turn(&mut self, host: &mut Host) {
-        self.turn_at.take().into_iter().for_each(|first| host.send_step(first, self.job, WideStep::EndTurn));
+    fn end_turn(&mut self, node: &mut impl Shards) {
+        self.turn_at.take().into_iter().for_each(|first| node.send(first, self.job, WideStep::EndTurn));
     }
 
-    fn end(&mut self, has_committed: bool, host: &mut Host) {
-        self.end_turn(host);
+    fn end(&mut self, has_committed: bool, node: &mut impl Shards) {
+        self.end_turn(node);
         for shard in self.members.keys().filter(|shard| !has_committed || **shard != self.job.home) {
-            host.send_step(*shard, self.job, WideStep::Finish { has_committed });
+            node.send(*shard, self.job, WideStep::Finish { has_committed });
         }
     }
 
     /// Whether a held shard has other slots than this node's table says. The job would not find their owner.
-    fn has_met_split(&self, host: &Host) -> bool {
+    fn has_met_split(&self, node: &impl Shards) -> bool {
         let mut held = self.members.iter().filter_map(|(shard, member)| Some((member.held?.0.range, *shard)));
-        held.any(|(range, shard)| host.dispatcher.map().owner(Slot(range.start)) != Some((range, shard)))
+        held.any(|(range, shard)| node.slots().owner(Slot(range.start)) != Some((range, shard)))
     }
 
     /// Why the job must do without this shard.
-    fn error_of(&self, shard: ShardId, host: &Host, now: Now) -> Option<OpError> {
-        if shard == self.job.home { None } else { self.alone.or_else(|| host.unavailability(shard, now)) }
+    fn error_of(&self, shard: ShardId, node: &impl Shards, now: Now) -> Option<OpError> {
+        if shard == self.job.home { None } else { self.alone.or_else(|| node.unavailability(shard, now)) }
     }
 
     /// What the job can get of a shard now.
-    fn opened(&self, shard: ShardId, host: &Host, now: Now) -> Option<Opened> {
-        let Some((held, _)) = self.members.get(&shard).filter(|_| !self.lacks(shard, host, now))?.held else {
-            let range = host.state.as_ref()?.shard(shard)?.range;
-            return self.error_of(shard, host, now).map(|error| Opened::Unavailable(range, error));
+    fn opened(&self, shard: ShardId, node: &impl Shards, now: Now) -> Option<Opened> {
+        let Some((held, _)) = self.members.get(&shard).filter(|_| !self.lacks(shard, node, now))?.held else {
+            let range = node.table()?.shard(shard)?.range;
+            return self.error_of(shard, node, now).map(|error| Opened::Unavailable(range, error));
         };
-        Some(Opened::Held(shard, held, host.replicas.get(shard).and_then(|replica| base_at(replica.group(), &held))))
+        Some(Opened::Held(shard, held, node.group(shard).and_then(|group| base_at(group, &held))))
     }
 
-    fn lacks(&self, shard: ShardId, host: &Host, now: Now) -> bool {
+    fn lacks(&self, shard: ShardId, node: &impl Shards, now: Now) -> bool {
         match self.members.get(&shard) {
             Some(Member { is_opened: true, .. }) => false,
             Some(Member { held: Some((held, since)), .. }) => {
                 now.mono.since(*since) < REPLICA_PATIENCE
-                    && host.replicas.get(shard).is_some_and(|r| will_reach(r.group(), held))
+                    && node.group(shard).is_some_and(|group| will_reach(group, held))
             }
-            _ => self.error_of(shard, host, now).is_none(),
+            _ => self.error_of(shard, node, now).is_none(),
         }
     }
 
     /// Whether the job can get all awaited shards.
-    fn is_ready(&self, host: &Host, now: Now) -> bool {
-        !self.awaited.iter().any(|shard| self.lacks(*shard, host, now))
+    fn is_ready(&self, node: &impl Shards, now: Now) -> bool {
+        !self.awaited.iter().any(|shard| self.lacks(*shard, node, now))
     }
 
     /// All shards that the job can get now, and does not have yet.
-    fn take_opened(&mut self, home: ShardId, host: &Host, now: Now) -> Vec<Opened> {
+    fn take_opened(&mut self, home: ShardId, node: &impl Shards, now: Now) -> Vec<Opened> {
         let new = self.members.iter().filter(|(shard, member)| **shard != home && !member.is_opened);
-        let opened: Vec<_> = new.filter_map(|(shard, _)| Some((*shard, self.opened(*shard, host, now)?))).collect();
+        let opened: Vec<_> = new.filter_map(|(shard, _)| Some((*shard, self.opened(*shard, node, now)?))).collect();
         let mark = |(shard, opened)| {
             self.members.entry(shard).or_default().is_opened = true;
             opened
@@ -505,23 +515,23 @@ impl Attempt {
     }
 
     /// Answers the job's question, if that is possible. Returns whether it was.
-    fn answer(&mut self, id: JobId, home: ShardId, host: &mut Host, now: Now) -> bool {
+    fn answer(&mut self, id: JobId, home: ShardId, node: &mut impl Shards, now: Now) -> bool {
         let answer = match &mut self.phase {
             Phase::Running(_, Waiting::Execute(all)) if self.awaited.is_empty() => {
                 Answer::Executed(all.drain(..).filter_map(|(_, executed)| executed).collect())
             }
-            Phase::Running(_, Waiting::Open) => match self.is_ready(host, now) {
-                true => Answer::Opened(self.take_opened(home, host, now)),
+            Phase::Running(_, Waiting::Open) => match self.is_ready(node, now) {
+                true => Answer::Opened(self.take_opened(home, node, now)),
                 false => return false,
             },
             _ => return false,
         };
-        host.out.job_answers.push((id, answer));
+        node.out().job_answers.push((id, answer));
         (self.phase, self.deadline) = (Phase::Running(id, Waiting::Nothing), None);
         true
     }
 }
 
-fn owners(host: &Host, slots: SlotRange) -> impl Iterator<Item = ShardId> {
-    host.dispatcher.map().within(slots).iter().map(|(_, shard)| *shard)
+fn owners(node: &impl Shards, slots: SlotRange) -> impl Iterator<Item = ShardId> {
+    node.slots().within(slots).iter().map(|(_, shard)| *shard)
 }

@@ -10,42 +10,24 @@
 //! A refusal means "not executed", so only requests that were never sent are refused. Others keep their deadline, and
 //! their outcome may be *unknown*.
 
-use super::Host;
+use super::Context;
 use crate::cluster::table::MetaState;
 use crate::effect::Refusal;
 use crate::members::Members;
-use crema_core::{Incarnation, MonoTime, NodeId, Now, ShardId};
+use crema_core::{Incarnation, NodeId, Now, ShardId};
 use std::time::Duration;
 
 /// A node that stops answering may return soon. It counts as present for this long.
 const PATIENCE: Duration = Duration::from_millis(400);
-/// After a pause of this process, the other nodes had no chance to be heard.
-const STALL: Duration = Duration::from_millis(200);
 
-impl Host {
+impl Context {
     /// Why a request that needs the shard's leader cannot be executed now.
-    pub(super) fn refusal(&self, shard: ShardId, now: Now) -> Option<Refusal> {
-        self.refusal_of_lost(shard).or_else(|| {
+    pub(crate) fn refusal(&self, shard: ShardId, now: Now) -> Option<Refusal> {
+        self.down(shard).filter(|down| down.lost).map(|_| Refusal::Lost(shard)).or_else(|| {
             let leads_elsewhere = !self.is_leaderless(shard) && !self.leads(shard);
             let may_go_on = leads_elsewhere || self.may_have_majority(shard, now);
             (!may_go_on).then_some(Refusal::NoMajority(shard))
         })
-    }
-
-    /// Refuses unsent requests for shards without a majority.
-    pub(super) fn refuse_waiting(&mut self, now: Now) {
-        for shard in self.gateway.waiting() {
-            if let Some(refusal) = self.refusal(shard, now) {
-                self.gateway.refuse_unsent(shard, refusal, &mut self.out.completions);
-            }
-        }
-    }
-
-    /// Call this before the time of the next tick is set.
-    pub(super) fn notice_stall(&mut self, now: Now) {
-        if now.mono.since(self.next_raft_tick) >= STALL {
-            self.listens_since = now.mono;
-        }
     }
 
     fn may_have_majority(&self, shard: ShardId, now: Now) -> bool {
@@ -53,17 +35,11 @@ impl Host {
         let own = self.replicas.get(shard).filter(|r| !r.has_no_state() && !r.cannot_serve());
         may_have_majority(state, shard, own.map(|r| r.members()), |node, incarnation| {
             // While the connection is up, only missing heartbeats show that a node is gone.
-            let stands = self.peers.get(&node).is_some_and(|p| p.process.incarnation == incarnation);
+            let stands = self.links.peer(node).is_some_and(|p| p.process.incarnation == incarnation);
             let noticed = if stands { self.config.timing.heartbeat_timeout } else { Duration::ZERO };
-            self.is_usable(node, incarnation)
-                || now.mono.since(self.last_contact(node, incarnation)) < noticed + PATIENCE
+            self.links.is_usable(node, incarnation)
+                || now.mono.since(self.links.last_contact(node, incarnation)) < noticed + PATIENCE
         })
-    }
-
-    /// When the node was last heard, or could first have been heard.
-    fn last_contact(&self, node: NodeId, incarnation: Incarnation) -> MonoTime {
-        let heard = self.heard.get(&node).into_iter().flatten().filter(|h| h.process.incarnation == incarnation);
-        heard.map(|h| h.at).fold(self.listens_since, MonoTime::max)
     }
 }
 

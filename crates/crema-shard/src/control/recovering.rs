@@ -12,11 +12,11 @@
 //! [`LOCK`], which is longer. It also excludes other records of that generation while the process runs. A node that was
 //! not reached is declared stopped, or holds nothing of the groups.
 
-use super::Host;
-use crate::cluster::bootstrap::record_hash;
+use super::RecoveryStep;
+use crate::cluster::bootstrap::{Bootstrap, record_hash};
 use crate::cluster::recovery::{Census, Hope};
 use crate::cluster::table::{MetaCommand, MetaState, NO_INCARNATION, Recreation};
-use crate::effect::{Note, Refusal};
+use crate::context::Context;
 use crate::message::{Control, GroupReport, Report};
 use crate::operator::{LostGroup, RecoverRequest, Recovered, Recovery, name_group};
 use crate::view::Down;
@@ -44,8 +44,7 @@ const SETTLE: Duration = Duration::from_secs(10);
 #[derive(Default)]
 pub(super) struct Recovering {
     next_check: MonoTime,
-    /// Hints that proved wrong, with their terms. They are ignored.
-    rejected_hints: BTreeMap<ShardId, Term>,
+
     /// Since when groups have no leader.
     since: BTreeMap<ShardId, MonoTime>,
     round: u64,
@@ -54,7 +53,7 @@ pub(super) struct Recovering {
     reports: BTreeMap<NodeId, (Incarnation, u64, Report)>,
     /// The newest table in those answers, if newer than this node's.
     newer: Option<Arc<MetaState>>,
-    down: BTreeMap<ShardId, Down>,
+
     task: Option<Task>,
     lock: Option<Lock>,
 }
@@ -91,104 +90,58 @@ enum Phase {
     Settling(Vec<ShardId>),
 }
 
-impl Host {
-    pub(super) fn recover(&mut self, now: Now, request: RecoverRequest) {
-        if self.recovering.task.is_some() {
-            return self
+impl Recovering {
+    pub(super) fn begin(&mut self, cx: &mut Context, bootstrap: &Bootstrap, now: Now, request: RecoverRequest) {
+        if self.task.is_some() {
+            return cx
                 .out
                 .recoveries
                 .push((request.id, Err("this node already runs a recovery: wait for its result".to_owned())));
         }
-        if self.state.is_none() && self.config.uuid.is_none() {
-            let why = format!("there is nothing to recover: {}", self.bootstrap.waiting_for());
-            return self.out.recoveries.push((request.id, Err(why)));
+        if cx.state.is_none() && cx.config.uuid.is_none() {
+            let why = format!("there is nothing to recover: {}", bootstrap.waiting_for());
+            return cx.out.recoveries.push((request.id, Err(why)));
         }
         // Gossip is not trusted here. The request also shows the peers that this node does not lead these groups.
-        let groups = self.state.iter().flat_map(|s| s.groups()).filter(|s| !self.leads(*s)).collect();
-        let round = self.take_census(groups);
+        let groups = cx.state.iter().flat_map(|s| s.groups()).filter(|s| !cx.leads(*s)).collect();
+        let round = self.take_census(cx, groups);
         let (since, phase) = (now.mono, Phase::Census(round));
-        self.recovering.task = Some(Task { request, since, phase, result: Recovered::default() });
+        self.task = Some(Task { request, since, phase, result: Recovered::default() });
     }
 
-    pub(super) fn refusal_of_lost(&self, shard: ShardId) -> Option<Refusal> {
-        self.recovering.down.get(&shard).filter(|d| d.lost).map(|_| Refusal::Lost(shard))
-    }
-
-    pub(super) fn clear_down(&mut self, shard: ShardId) {
-        if !self.is_leaderless(shard) {
-            self.recovering.down.remove(&shard);
-        }
-    }
-
-    /// A reliable source reports that the hinted leader does not lead.
-    pub(super) fn reject_hint(&mut self, shard: ShardId) {
-        let term = self.router.claim(shard).term;
-        self.recovering.rejected_hints.insert(shard, term);
-    }
-
-    pub(super) fn down(&self, shard: ShardId) -> Option<&Down> {
-        self.recovering.down.get(&shard)
-    }
-
-    /// A sentence about the groups without a leader.
-    pub(super) fn down_in_words(&self) -> Option<String> {
-        let down = &self.recovering.down;
-        let worst = down.values().find(|d| d.lost).or_else(|| down.values().next())?;
-        let more = down.len() - 1;
-        let more = if more == 0 { String::new() } else { format!(" ({more} more groups have no leader)") };
-        let hint = if worst.lost { "; run `crema recover` to see what can be done" } else { "" };
-        Some(format!("{}{more}{hint}", worst.reason))
-    }
-
-    pub(super) fn leads(&self, shard: ShardId) -> bool {
-        self.replicas.get(shard).is_some_and(|r| r.leadership().leads)
-    }
-
-    pub(super) fn is_leaderless(&self, shard: ShardId) -> bool {
-        let claim = self.router.claim(shard);
-        claim.leader.is_none() || self.recovering.rejected_hints.get(&shard).is_some_and(|at| *at >= claim.term)
-    }
-
-    fn leaderless(&self) -> Vec<ShardId> {
+    fn leaderless(cx: &Context) -> Vec<ShardId> {
         // The meta group's leader would have registered this incarnation.
         let unregistered =
-            |s: &MetaState| s.nodes.get(&self.config.node).is_none_or(|r| r.incarnation != self.config.incarnation);
-        let meta = self.state.as_ref().is_some_and(|s| unregistered(s));
-        let groups = self.state.iter().flat_map(|s| s.groups());
-        groups.filter(|s| self.is_leaderless(*s) || s.is_meta() && meta).collect()
+            |s: &MetaState| s.nodes.get(&cx.config.node).is_none_or(|r| r.incarnation != cx.config.incarnation);
+        let meta = cx.state.as_ref().is_some_and(|s| unregistered(s));
+        let groups = cx.state.iter().flat_map(|s| s.groups());
+        groups.filter(|s| cx.is_leaderless(*s) || s.is_meta() && meta).collect()
     }
 
-    pub(super) fn tick_recovery(&mut self, now: Now) {
-        if now.mono >= self.recovering.next_check {
-            self.recovering.next_check = now.mono.after(CHECK_PERIOD);
-            self.check_leaderless(now);
+    pub(super) fn tick(&mut self, cx: &mut Context, now: Now) -> Option<RecoveryStep> {
+        if now.mono >= self.next_check {
+            self.next_check = now.mono.after(CHECK_PERIOD);
+            self.check_leaderless(cx, now);
         }
-        if let Some(task) = self.recovering.task.take() {
-            self.advance(task, now);
-        }
+        let task = self.task.take()?;
+        self.advance(cx, task, now)
     }
 
-    fn check_leaderless(&mut self, now: Now) {
-        let leaderless = self.leaderless();
-        let before = std::mem::take(&mut self.recovering.since);
-        self.recovering.since = leaderless.iter().map(|s| (*s, before.get(s).copied().unwrap_or(now.mono))).collect();
-        let old: Vec<ShardId> = self
-            .recovering
-            .since
-            .iter()
-            .filter(|(_, at)| now.mono.since(**at) >= LEADERLESS)
-            .map(|(s, _)| *s)
-            .collect();
+    fn check_leaderless(&mut self, cx: &mut Context, now: Now) {
+        let leaderless = Self::leaderless(cx);
+        let before = std::mem::take(&mut self.since);
+        self.since = leaderless.iter().map(|s| (*s, before.get(s).copied().unwrap_or(now.mono))).collect();
+        let old: Vec<ShardId> =
+            self.since.iter().filter(|(_, at)| now.mono.since(**at) >= LEADERLESS).map(|(s, _)| *s).collect();
         let mut down = BTreeMap::new();
         if !old.is_empty() {
             // Evaluates the previous round.
-            let fresh = self.recovering.round;
-            let known: Vec<ShardId> =
-                old.iter().filter(|s| self.recovering.asked.binary_search(s).is_ok()).copied().collect();
+            let fresh = self.round;
+            let known: Vec<ShardId> = old.iter().filter(|s| self.asked.binary_search(s).is_ok()).copied().collect();
             if fresh > 0 && !known.is_empty() {
-                let own = self.report(&self.recovering.asked, (0, Epoch(0)));
+                let own = self.report(cx, &self.asked, (0, Epoch(0)));
                 let mut led = Vec::new();
-                self.with_census(own, fresh.saturating_sub(1), &BTreeSet::new(), |census| {
+                self.with_census(cx, own, fresh.saturating_sub(1), &BTreeSet::new(), |census| {
                     for shard in known {
                         let hope = census.hope(shard);
                         if census.leads(shard).is_some() {
@@ -201,45 +154,44 @@ impl Host {
                     }
                 });
                 for shard in led {
-                    self.recovering.rejected_hints.remove(&shard);
+                    cx.accept_hint(shard);
                 }
             }
             // The census of a recovery covers all groups. Answers about a few groups must not replace its answers.
-            if !matches!(&self.recovering.task, Some(t) if matches!(t.phase, Phase::Census(_))) {
-                self.take_census(leaderless);
+            if !matches!(&self.task, Some(t) if matches!(t.phase, Phase::Census(_))) {
+                self.take_census(cx, leaderless);
             }
-        } else if self.recovering.task.is_none() {
-            self.recovering.reports.clear();
-            self.recovering.newer = None;
+        } else if self.task.is_none() {
+            self.reports.clear();
+            self.newer = None;
         }
-        if down != self.recovering.down {
-            let news = || down.iter().filter(|(shard, d)| self.recovering.down.get(shard) != Some(*d));
+        if down != *cx.all_down() {
+            let news = || down.iter().filter(|(shard, d)| cx.all_down().get(shard) != Some(*d));
             for (_, d) in news().take(MOST_LOGGED) {
                 tracing::warn!(lost = d.lost, "{}", d.reason);
             }
             if let Some(more) = news().count().checked_sub(MOST_LOGGED).filter(|more| *more > 0) {
                 tracing::warn!("{more} more groups have no leader");
             }
-            self.recovering.down = down;
-            self.view_stale = true;
+            cx.set_down(down);
         }
     }
 
-    fn take_census(&mut self, groups: Vec<ShardId>) -> u64 {
-        self.recovering.round += 1;
-        let round = self.recovering.round;
-        self.recovering.asked.clone_from(&groups);
-        let version = self.state.as_ref().map_or((0, Epoch(0)), |s| s.version());
-        self.control_to_all(&Control::TakeCensus { round, version, groups });
+    fn take_census(&mut self, cx: &mut Context, groups: Vec<ShardId>) -> u64 {
+        self.round += 1;
+        let round = self.round;
+        self.asked.clone_from(&groups);
+        let version = cx.state.as_ref().map_or((0, Epoch(0)), |s| s.version());
+        cx.control_to_all(&Control::TakeCensus { round, version, groups });
         round
     }
 
     /// Includes the table only if it is newer than `version`.
-    fn report(&self, groups: &[ShardId], version: (u32, Epoch)) -> Report {
-        let state = self.state.as_ref();
+    fn report(&self, cx: &Context, groups: &[ShardId], version: (u32, Epoch)) -> Report {
+        let state = cx.state.as_ref();
         let group = |shard: &ShardId| {
-            let claim = self.router.claim(*shard);
-            let replica = self.replicas.get(*shard);
+            let claim = cx.router.claim(*shard);
+            let replica = cx.replicas.get(*shard);
             GroupReport {
                 shard: *shard,
                 led: replica.is_some_and(|r| r.leadership().leads),
@@ -249,49 +201,51 @@ impl Host {
             }
         };
         Report {
-            uuid: state.map(|s| s.uuid).or(self.config.uuid),
+            uuid: state.map(|s| s.uuid).or(cx.config.uuid),
             // An accepted record may be active on another node.
-            generation: self.known_generation().max(self.recovering.lock.as_ref().map_or(0, |l| l.generation)),
-            epoch: self.epoch(),
+            generation: Self::known_generation(cx).max(self.lock.as_ref().map_or(0, |l| l.generation)),
+            epoch: cx.epoch(),
             state: state.filter(|s| s.version() > version).map(|s| s.encode()),
-            addrs: self.config.addrs.clone(),
-            max_memory: self.config.memory.max_memory,
+            addrs: cx.config.addrs.clone(),
+            max_memory: cx.config.memory.max_memory,
             holds: match state {
                 Some(_) => 0,
-                None => self.replicas.iter().filter(|r| r.group().report().is_some_and(|r| r.has_state)).count() as u32,
+                None => cx.replicas.iter().filter(|r| r.group().report().is_some_and(|r| r.has_state)).count() as u32,
             },
             groups: groups.iter().map(group).collect(),
         }
     }
 
-    fn known_generation(&self) -> u32 {
-        self.state.as_ref().map_or(0, |s| s.generation).max(self.config.generation)
+    fn known_generation(cx: &Context) -> u32 {
+        cx.state.as_ref().map_or(0, |s| s.generation).max(cx.config.generation)
     }
 
     /// Evaluates this node's report, and those of live peers since round `since`.
     fn with_census<R>(
         &self,
+        cx: &Context,
         own: Report,
         since: u64,
         stopped: &BTreeSet<NodeId>,
         f: impl FnOnce(&Census<'_>) -> R,
     ) -> Option<R> {
-        let state = self.recovering.newer.as_ref().or(self.state.as_ref())?;
-        let fresh = self.recovering.reports.iter().filter(|(node, (incarnation, at, _))| {
-            let same = self.state.as_ref().is_none_or(|s| s.uuid == state.uuid);
-            same && *at >= since && self.is_usable(**node, *incarnation)
+        let state = self.newer.as_ref().or(cx.state.as_ref())?;
+        let fresh = self.reports.iter().filter(|(node, (incarnation, at, _))| {
+            let same = cx.state.as_ref().is_none_or(|s| s.uuid == state.uuid);
+            same && *at >= since && cx.links.is_usable(**node, *incarnation)
         });
         let mut reports: BTreeMap<NodeId, (Incarnation, &Report)> =
             fresh.map(|(node, (incarnation, _, report))| (*node, (*incarnation, report))).collect();
-        reports.insert(self.config.node, (self.config.incarnation, &own));
+        reports.insert(cx.config.node, (cx.config.incarnation, &own));
         Some(f(&Census { state, reports, stopped: stopped.clone() }))
     }
 
     // ---- peer messages -----------------------------------------------------------------------------------------
 
     /// Takes messages of census and recovery, and returns others.
-    pub(super) fn take_recovery(
+    pub(super) fn take(
         &mut self,
+        cx: &mut Context,
         now: Now,
         from: NodeId,
         incarnation: Incarnation,
@@ -301,37 +255,36 @@ impl Host {
             Control::TakeCensus { round, version, groups } => {
                 for shard in &groups {
                     // It no longer leads.
-                    if self.router.claim(*shard).leader == Some(from) {
-                        self.reject_hint(*shard);
+                    if cx.router.claim(*shard).leader == Some(from) {
+                        cx.reject_hint(*shard);
                     }
                 }
-                let report = Box::new(self.report(&groups, version));
-                self.control(from, &Control::Census { round, report });
+                let report = Box::new(self.report(cx, &groups, version));
+                cx.control(from, &Control::Census { round, report });
             }
-            Control::Census { round, report } => self.take_report(from, incarnation, round, *report),
+            Control::Census { round, report } => self.take_report(cx, from, incarnation, round, *report),
             Control::Recreate { command } => {
                 if let Ok(MetaCommand::Recreate { groups, stopped }) = MetaCommand::decode(&command)
-                    && let Err(reason) = self.recreate(groups, stopped)
+                    && let Err(reason) = Self::recreate(cx, groups, stopped)
                 {
-                    self.control(from, &Control::RecreateRefused { reason });
+                    cx.control(from, &Control::RecreateRefused { reason });
                 }
             }
             Control::RecreateRefused { reason } => {
-                if matches!(&self.recovering.task, Some(t) if matches!(t.phase, Phase::Commanding { .. })) {
-                    self.end_recovery(Err(format!("the leader of the meta group, node {from}, refused: {reason}")));
+                if matches!(&self.task, Some(t) if matches!(t.phase, Phase::Commanding { .. })) {
+                    self.end(cx, Err(format!("the leader of the meta group, node {from}, refused: {reason}")));
                 }
             }
             Control::ProposeRecovery { record } => {
                 let hash = record_hash(&record);
-                let answer = match self.consider_recovery((from, incarnation), &record, now) {
+                let answer = match self.consider_recovery(cx, (from, incarnation), &record, now) {
                     Ok(()) => Control::AcceptRecovery { hash },
                     Err(reason) => Control::RefuseRecovery { hash, reason },
                 };
-                self.control(from, &answer);
+                cx.control(from, &answer);
             }
             Control::AcceptRecovery { hash } => {
-                if let Some(Task { phase: Phase::Proposing { record, peers, accepted, .. }, .. }) =
-                    &mut self.recovering.task
+                if let Some(Task { phase: Phase::Proposing { record, peers, accepted, .. }, .. }) = &mut self.task
                     && record_hash(record) == hash
                     && peers.get(&from) == Some(&incarnation)
                 {
@@ -340,11 +293,11 @@ impl Host {
             }
             Control::RefuseRecovery { hash, reason } => {
                 let mine = matches!(
-                    &self.recovering.task,
+                    &self.task,
                     Some(Task { phase: Phase::Proposing { record, .. }, .. }) if record_hash(record) == hash
                 );
                 if mine {
-                    self.end_recovery(Err(format!("node {from} refused: {reason}")));
+                    self.end(cx, Err(format!("node {from} refused: {reason}")));
                 }
             }
             other => return Some(other),
@@ -352,70 +305,73 @@ impl Host {
         None
     }
 
-    fn take_report(&mut self, from: NodeId, incarnation: Incarnation, round: u64, mut report: Report) {
+    fn take_report(&mut self, cx: &Context, from: NodeId, incarnation: Incarnation, round: u64, mut report: Report) {
         let sorted = report.groups.windows(2).all(|w| w[0].shard < w[1].shard);
-        if !sorted || round > self.recovering.round || round == 0 {
+        if !sorted || round > self.round || round == 0 {
             return;
         }
-        let mine = self.recovering.newer.as_ref().or(self.state.as_ref());
+        let mine = self.newer.as_ref().or(cx.state.as_ref());
         let version = mine.map_or((0, Epoch(0)), |s| s.version());
         let decoded = report.state.take().and_then(|bytes| MetaState::decode(&bytes).ok());
         let fits = |s: &MetaState| {
-            let uuid = self.state.as_ref().map(|s| s.uuid).or(self.config.uuid);
+            let uuid = cx.state.as_ref().map(|s| s.uuid).or(cx.config.uuid);
             s.version() > version && uuid == Some(s.uuid) && s.check().is_ok()
         };
         if let Some(state) = decoded.filter(fits) {
-            self.recovering.newer = Some(Arc::new(state));
+            self.newer = Some(Arc::new(state));
         }
-        self.recovering.reports.insert(from, (incarnation, round, report));
+        self.reports.insert(from, (incarnation, round, report));
     }
 
-    fn recreate(&mut self, groups: Vec<Recreation>, stopped: Vec<(NodeId, Incarnation)>) -> Result<(), String> {
-        if !self.leads_meta() {
+    fn recreate(cx: &mut Context, groups: Vec<Recreation>, stopped: Vec<(NodeId, Incarnation)>) -> Result<(), String> {
+        if !cx.leads_meta() {
             // The actual leader gets the same request.
             return Ok(());
         }
-        if let Some((node, _)) = stopped.iter().find(|(node, _)| self.is_live(*node)) {
+        if let Some((node, _)) = stopped.iter().find(|(node, _)| cx.links.is_live(*node)) {
             return Err(format!("node {node} answers, but was declared stopped: remove it from that list, or stop it"));
         }
-        if let Some(group) = groups.iter().find(|g| self.leads(g.shard)) {
-            return Err(format!("{} has a leader: node {}", name_group(group.shard), self.config.node));
+        if let Some(group) = groups.iter().find(|g| cx.leads(g.shard)) {
+            return Err(format!("{} has a leader: node {}", name_group(group.shard), cx.config.node));
         }
-        self.replicas.meta_command(MetaCommand::Recreate { groups, stopped }.encode().into(), &mut self.out);
+        cx.propose(&MetaCommand::Recreate { groups, stopped });
         Ok(())
     }
 
-    fn consider_recovery(&mut self, proposer: (NodeId, Incarnation), record: &[u8], now: Now) -> Result<(), String> {
+    fn consider_recovery(
+        &mut self,
+        cx: &Context,
+        proposer: (NodeId, Incarnation),
+        record: &[u8],
+        now: Now,
+    ) -> Result<(), String> {
         let state = MetaState::decode(record).map_err(|e| format!("the record cannot be decoded: {e}"))?;
         state.check()?;
-        self.recovery_objection(proposer, &state, record_hash(record), now)?;
+        self.recovery_objection(cx, proposer, &state, record_hash(record), now)?;
         let (hash, generation) = (record_hash(record), state.generation);
-        self.recovering.lock = Some(Lock { hash, proposer, generation, until: now.mono.after(LOCK) });
+        self.lock = Some(Lock { hash, proposer, generation, until: now.mono.after(LOCK) });
         Ok(())
     }
 
     fn recovery_objection(
         &self,
+        cx: &Context,
         proposer: (NodeId, Incarnation),
         state: &MetaState,
         hash: u64,
         now: Now,
     ) -> Result<(), String> {
-        let uuid = self.state.as_ref().map(|s| s.uuid).or(self.config.uuid);
-        if uuid.is_some_and(|mine| mine != state.uuid) || state.cluster != self.config.cluster {
+        let uuid = cx.state.as_ref().map(|s| s.uuid).or(cx.config.uuid);
+        if uuid.is_some_and(|mine| mine != state.uuid) || state.cluster != cx.config.cluster {
             return Err("the record belongs to another cluster".to_owned());
         }
         // If the proposer is an initial member, our bootstrap cannot finish: the proposer accepts no other record.
-        let members = &self.config.initial_members;
-        if self.state.is_none()
-            && uuid.is_none()
-            && members.contains(&self.config.node)
-            && !members.contains(&proposer.0)
-        {
+        let members = &cx.config.initial_members;
+        if cx.state.is_none() && uuid.is_none() && members.contains(&cx.config.node) && !members.contains(&proposer.0) {
             return Err("the node is creating another cluster".to_owned());
         }
-        let known = self.known_generation();
-        let accepted = self.recovering.lock.as_ref().filter(|l| l.hash != hash).map_or(0, |l| l.generation);
+        let known = Self::known_generation(cx);
+        let accepted = self.lock.as_ref().filter(|l| l.hash != hash).map_or(0, |l| l.generation);
         let known = known.max(accepted);
         if state.generation <= known {
             return Err(format!(
@@ -424,64 +380,62 @@ impl Host {
             ));
         }
         let has_ended = |mine: &MetaState| state.live().any(|(shard, _)| mine.end_of(shard).is_some());
-        if self.state.as_ref().is_some_and(|mine| mine.shards.len() > state.shards.len() || has_ended(mine)) {
+        if cx.state.as_ref().is_some_and(|mine| mine.shards.len() > state.shards.len() || has_ended(mine)) {
             return Err("the record lacks a split or merge that the node knows".to_owned());
         }
-        if state.nodes.get(&self.config.node).map(|n| n.incarnation) != Some(self.config.incarnation) {
+        if state.nodes.get(&cx.config.node).map(|n| n.incarnation) != Some(cx.config.incarnation) {
             return Err("the record does not name the present incarnation of the node".to_owned());
         }
-        let settles = matches!(&self.recovering.task, Some(t) if matches!(t.phase, Phase::Settling(_)));
-        if settles && proposer.0 != self.config.node {
+        let settles = matches!(&self.task, Some(t) if matches!(t.phase, Phase::Settling(_)));
+        if settles && proposer.0 != cx.config.node {
             return Err("the node runs a recovery itself: try again in a moment".to_owned());
         }
-        let lock = self.recovering.lock.as_ref().filter(|l| l.until > now.mono);
+        let lock = self.lock.as_ref().filter(|l| l.until > now.mono);
         if let Some(lock) = lock.filter(|l| l.hash != hash && l.proposer != proposer) {
             let left = lock.until.since(now.mono).as_secs() + 1;
             return Err(format!("the node has accepted a record of node {}: try again in {left} s", lock.proposer.0));
         }
         let is_recreated = |s: &ShardId| {
             let begins = state.recreated(*s);
-            begins.is_some() && begins != self.state.as_ref().and_then(|mine| mine.recreated(*s))
+            begins.is_some() && begins != cx.state.as_ref().and_then(|mine| mine.recreated(*s))
         };
-        if let Some(led) = state.groups().filter(is_recreated).find(|s| self.leads(*s)) {
-            return Err(format!("{} has a leader: node {}", name_group(led), self.config.node));
+        if let Some(led) = state.groups().filter(is_recreated).find(|s| cx.leads(*s)) {
+            return Err(format!("{} has a leader: node {}", name_group(led), cx.config.node));
         }
         Ok(())
     }
 
     // ---- the recovery of this node -----------------------------------------------------------------------------
 
-    fn end_recovery(&mut self, result: Result<Recovered, String>) {
-        if let Some(task) = self.recovering.task.take() {
-            self.out.recoveries.push((task.request.id, result));
+    fn end(&mut self, cx: &mut Context, result: Result<Recovered, String>) {
+        if let Some(task) = self.task.take() {
+            cx.out.recoveries.push((task.request.id, result));
         }
     }
 
-    fn advance(&mut self, task: Task, now: Now) {
+    fn advance(&mut self, cx: &mut Context, task: Task, now: Now) -> Option<RecoveryStep> {
+        let mut step = None;
         let waited = now.mono.since(task.since);
         let id = task.request.id;
         let ended = match task.phase {
             Phase::Census(round) => {
-                let answered = |(node, p): (&NodeId, &super::Peer)| {
-                    self.recovering
-                        .reports
+                let answered = |(node, p): (&NodeId, &crate::links::Peer)| {
+                    self.reports
                         .get(node)
                         .is_some_and(|(incarnation, at, _)| *incarnation == p.process.incarnation && *at >= round)
                 };
-                let all = self.peers.iter().filter(|(_, p)| p.live_since.is_some()).all(answered);
+                let all = cx.links.peers().iter().filter(|(_, p)| p.live_since.is_some()).all(answered);
                 match all || waited >= ANSWERS {
                     true => {
-                        // Sends the requests of the new phase at once.
-                        self.next_ask = now.mono;
-                        self.plan(task.request, round, now)
+                        step = Some(RecoveryStep::Ask);
+                        self.plan(cx, task.request, round, now)
                     }
                     false => Ok(Some(task)),
                 }
             }
             Phase::Commanding { command, targets } => {
-                let changed = |(shard, epoch): &(ShardId, Epoch)| {
-                    self.state.as_ref().is_some_and(|s| s.epoch_of(*shard) != *epoch)
-                };
+                let changed =
+                    |(shard, epoch): &(ShardId, Epoch)| cx.state.as_ref().is_some_and(|s| s.epoch_of(*shard) != *epoch);
                 if targets.iter().all(changed) {
                     let groups = targets.iter().map(|(shard, _)| *shard).collect();
                     Ok(Some(Task { phase: Phase::Settling(groups), since: now.mono, ..task }))
@@ -493,8 +447,8 @@ impl Host {
                 }
             }
             Phase::Proposing { record, state, peers, accepted } => {
-                let gone = peers.iter().find(|(node, incarnation)| !self.is_usable(**node, **incarnation));
-                if state.generation <= self.known_generation() {
+                let gone = peers.iter().find(|(node, incarnation)| !cx.links.is_usable(**node, **incarnation));
+                if state.generation <= Self::known_generation(cx) {
                     Err("another node has recovered the cluster meanwhile: check the cluster".to_owned())
                 } else if let Some((node, _)) = gone {
                     Err(format!("the connection to node {node} was lost: nothing was changed, try again"))
@@ -505,16 +459,17 @@ impl Host {
                     Err(format!("node {silent} did not answer in time: nothing was changed, try again"))
                 } else if accepted.len() == peers.len() {
                     let groups: Vec<ShardId> = task.result.lost.iter().map(|l| l.shard).collect();
-                    self.adopt_recovered(Arc::new(*state), now);
+                    tracing::warn!(generation = state.generation, epoch = %state.epoch, "this node re-creates the meta group");
+                    step = Some(RecoveryStep::Adopt(Arc::new(*state)));
                     Ok(Some(Task { phase: Phase::Settling(groups), since: now.mono, ..task }))
                 } else {
                     Ok(Some(Task { phase: Phase::Proposing { record, state, peers, accepted }, ..task }))
                 }
             }
             Phase::Settling(groups) => {
-                let unfinished: Vec<ShardId> = groups.iter().filter(|s| self.is_leaderless(**s)).copied().collect();
+                let unfinished: Vec<ShardId> = groups.iter().filter(|s| cx.is_leaderless(**s)).copied().collect();
                 if unfinished.is_empty() || waited >= SETTLE {
-                    self.out.recoveries.push((id, Ok(Recovered { done: true, unfinished, ..task.result })));
+                    cx.out.recoveries.push((id, Ok(Recovered { done: true, unfinished, ..task.result })));
                     Ok(None)
                 } else {
                     Ok(Some(Task { phase: Phase::Settling(groups), ..task }))
@@ -522,59 +477,65 @@ impl Host {
             }
         };
         match ended {
-            Ok(task) => self.recovering.task = task,
-            Err(why) => self.out.recoveries.push((id, Err(why))),
+            Ok(task) => self.task = task,
+            Err(why) => cx.out.recoveries.push((id, Err(why))),
         }
+        step
     }
 
     /// Repeats messages that may be lost.
-    pub(super) fn repeat_recovery(&mut self) {
-        let Some(task) = &self.recovering.task else { return };
+    pub(super) fn repeat(&mut self, cx: &mut Context) {
+        let Some(task) = &self.task else { return };
         match &task.phase {
             Phase::Commanding { command, .. } => {
                 let command = command.encode();
-                if !self.leads_meta() {
+                if !cx.leads_meta() {
                     // To all nodes, because the known leader may be only a hint.
-                    self.control_to_all(&Control::Recreate { command });
+                    cx.control_to_all(&Control::Recreate { command });
                 } else if let Ok(MetaCommand::Recreate { groups, stopped }) = MetaCommand::decode(&command)
-                    && let Err(reason) = self.recreate(groups, stopped)
+                    && let Err(reason) = Self::recreate(cx, groups, stopped)
                 {
-                    self.end_recovery(Err(reason));
+                    self.end(cx, Err(reason));
                 }
             }
             Phase::Proposing { record, peers, accepted, .. } => {
                 let c = Control::ProposeRecovery { record: record.clone() };
                 let to: Vec<NodeId> = peers.keys().filter(|n| !accepted.contains(n)).copied().collect();
-                to.into_iter().for_each(|node| self.control(node, &c));
+                to.into_iter().for_each(|node| cx.control(node, &c));
             }
             Phase::Census(_) | Phase::Settling(_) => {}
         }
     }
 
-    fn plan(&mut self, request: RecoverRequest, round: u64, now: Now) -> Result<Option<Task>, String> {
-        let own = self.report(&self.recovering.asked, (0, Epoch(0)));
+    fn plan(
+        &mut self,
+        cx: &mut Context,
+        request: RecoverRequest,
+        round: u64,
+        now: Now,
+    ) -> Result<Option<Task>, String> {
+        let own = self.report(cx, &self.asked, (0, Epoch(0)));
         let uuid = own.uuid;
         let others = self
-            .recovering
             .reports
             .iter()
-            .filter(|(node, (incarnation, at, _))| *at >= round && self.is_usable(**node, *incarnation));
+            .filter(|(node, (incarnation, at, _))| *at >= round && cx.links.is_usable(**node, *incarnation));
         if let Some((node, _)) = others.clone().find(|(_, (.., r))| r.uuid.is_some() && r.uuid != uuid) {
             return Err(format!("node {node} belongs to another cluster"));
         }
         let generation = others.clone().map(|(_, (.., r))| r.generation).max().unwrap_or(0).max(own.generation);
         let epoch = others.clone().map(|(_, (.., r))| r.epoch).max().unwrap_or_default().max(own.epoch);
-        let me = (self.config.node, own.holds);
+        let me = (cx.config.node, own.holds);
         let holds = others.clone().map(|(node, (.., r))| (*node, r.holds)).chain([me]).find(|(_, holds)| *holds > 0);
         let mut nodes: Vec<_> =
             others.map(|(node, (incarnation, _, r))| (*node, *incarnation, r.addrs.clone(), r.max_memory)).collect();
-        nodes.push((self.config.node, self.config.incarnation, own.addrs.clone(), own.max_memory));
+        nodes.push((cx.config.node, cx.config.incarnation, own.addrs.clone(), own.max_memory));
         let stopped: BTreeSet<NodeId> = request.stopped.iter().copied().collect();
-        if let Some(node) = stopped.iter().find(|n| self.is_live(**n)) {
+        if let Some(node) = stopped.iter().find(|n| cx.links.is_live(**n)) {
             return Err(format!("node {node} answers, but was declared stopped: remove it from that list, or stop it"));
         }
-        if self.state.is_none() {
-            if self.recovering.newer.is_some() {
+        if cx.state.is_none() {
+            if self.newer.is_some() {
                 return Err("this node is joining: try again in a moment".to_owned());
             }
             // Creating the cluster again would destroy them.
@@ -585,10 +546,10 @@ impl Host {
                      restart it"
                 ));
             }
-            return self.plan_total_loss(request, &nodes, generation, epoch, now);
+            return self.plan_total_loss(cx, request, &nodes, generation, epoch, now);
         }
-        let groups = self.recovering.asked.clone();
-        let found = self.with_census(own, round, &stopped, |census| {
+        let groups = self.asked.clone();
+        let found = self.with_census(cx, own, round, &stopped, |census| {
             let mut result = Recovered::default();
             let mut recreate = Vec::new();
             let mut meta_lost = false;
@@ -603,7 +564,7 @@ impl Host {
                         // The proposer re-creates the meta group.
                         let recreation = census.recreation(shard, best);
                         let recreated_by =
-                            if shard.is_meta() { Some(self.config.node) } else { recreation.map(|r| r.recreated_by) };
+                            if shard.is_meta() { Some(cx.config.node) } else { recreation.map(|r| r.recreated_by) };
                         let reason = hope.in_words(&name_group(shard)).unwrap_or_default();
                         let keeps_data = shard.is_meta() || best.is_some();
                         result.lost.push(LostGroup { shard, reason, recreated_by, keeps_data });
@@ -629,11 +590,11 @@ impl Host {
             result.generation = Some(base.generation.max(generation).saturating_add(1));
         }
         if !request.accept_data_loss || recreate.is_empty() {
-            self.out.recoveries.push((request.id, Ok(result)));
+            cx.out.recoveries.push((request.id, Ok(result)));
             return Ok(None);
         }
         if !meta_lost {
-            if self.router.claim(ShardId::META).leader.is_none() {
+            if cx.router.claim(ShardId::META).leader.is_none() {
                 let why = result.waiting.iter().find(|(s, _)| s.is_meta()).map(|(_, why)| why.clone());
                 let why = why.unwrap_or_else(|| "the meta group is electing a leader: try again".to_owned());
                 return Err(format!("shards can be re-created only while the meta group has a leader: {why}"));
@@ -647,28 +608,29 @@ impl Host {
         // down, no other node would know whether its table is active.
         let placed: Vec<NodeId> = base.meta.iter().map(|r| r.node).collect();
         let here: Vec<NodeId> = placed.iter().copied().filter(|p| nodes.iter().any(|(n, ..)| n == p)).collect();
-        if let Some(node) = here.first().filter(|_| !placed.contains(&self.config.node)) {
+        if let Some(node) = here.first().filter(|_| !placed.contains(&cx.config.node)) {
             return Err(format!("this node has no replica of the meta group: ask node {node} to recover it"));
         }
         let mut base = MetaState { generation: base.generation.max(generation), ..base };
         // The absorbed replicas are gone.
-        while let Some(report) = self.replicas.unreported_merge(&base) {
+        while let Some(report) = cx.replicas.unreported_merge(&base) {
             base.record_merge(report);
         }
-        self.propose(request, base, &nodes, &stopped_incarnations, &recreate, epoch, result, now)
+        self.propose(cx, request, base, &nodes, &stopped_incarnations, &recreate, epoch, result, now)
     }
 
     /// No node knows a table. Creates the cluster again with its old identity.
     fn plan_total_loss(
         &mut self,
+        cx: &mut Context,
         request: RecoverRequest,
         nodes: &[(NodeId, Incarnation, crate::message::NodeAddrs, u64)],
         generation: u32,
         epoch: Epoch,
         now: Now,
     ) -> Result<Option<Task>, String> {
-        let Some(uuid) = self.config.uuid else { return Err("this node knows no cluster".to_owned()) };
-        let (members, stopped) = (&self.config.initial_members, &request.stopped);
+        let Some(uuid) = cx.config.uuid else { return Err("this node knows no cluster".to_owned()) };
+        let (members, stopped) = (&cx.config.initial_members, &request.stopped);
         let here: Vec<_> = nodes
             .iter()
             .filter(|(node, ..)| members.contains(node))
@@ -680,9 +642,9 @@ impl Host {
             .copied()
             .collect();
         let mut result = Recovered { all_data_lost: true, missing, ..Recovered::default() };
-        if !result.missing.is_empty() || !here.iter().any(|(node, ..)| *node == self.config.node) {
+        if !result.missing.is_empty() || !here.iter().any(|(node, ..)| *node == cx.config.node) {
             if !request.accept_data_loss {
-                self.out.recoveries.push((request.id, Ok(result)));
+                cx.out.recoveries.push((request.id, Ok(result)));
                 return Ok(None);
             }
             if result.missing.is_empty() {
@@ -694,7 +656,7 @@ impl Host {
                 missing.join(", ")
             ));
         }
-        let c = &self.config;
+        let c = &cx.config;
         let (secret, shards, replicas) = (c.entropy[2], c.shards, c.replication);
         let base = MetaState::bootstrap(uuid, c.cluster.clone(), secret, now.wall, &here, shards, replicas);
         let base = base.with_rules(c.has_rules);
@@ -706,7 +668,7 @@ impl Host {
                 epoch: Epoch(0),
                 recreated_by: recreated_by.unwrap_or(c.node),
                 index: Default::default(),
-                term: self.router.claim(shard).term,
+                term: cx.router.claim(shard).term,
             }
         };
         let recreate: Vec<Recreation> = base.groups().map(begin).collect();
@@ -723,15 +685,16 @@ impl Host {
         let base = MetaState { generation: generation.max(1), ..base };
         result.generation = Some(base.generation.saturating_add(1));
         if !request.accept_data_loss {
-            self.out.recoveries.push((request.id, Ok(result)));
+            cx.out.recoveries.push((request.id, Ok(result)));
             return Ok(None);
         }
-        self.propose(request, base, nodes, &[], &recreate, epoch, result, now)
+        self.propose(cx, request, base, nodes, &[], &recreate, epoch, result, now)
     }
 
     #[allow(clippy::too_many_arguments)]
     fn propose(
         &mut self,
+        cx: &Context,
         request: RecoverRequest,
         base: MetaState,
         nodes: &[(NodeId, Incarnation, crate::message::NodeAddrs, u64)],
@@ -741,15 +704,12 @@ impl Host {
         result: Recovered,
         now: Now,
     ) -> Result<Option<Task>, String> {
-        let recovery = Recovery {
-            at: now.wall,
-            all_data_lost: result.all_data_lost,
-            mark: self.config.entropy[0] ^ self.recovering.round,
-        };
+        let recovery =
+            Recovery { at: now.wall, all_data_lost: result.all_data_lost, mark: cx.config.entropy[0] ^ self.round };
         let state = base.recovered(nodes, stopped, groups, epoch, recovery)?;
-        let me = (self.config.node, self.config.incarnation);
+        let me = (cx.config.node, cx.config.incarnation);
         let record = state.encode();
-        self.consider_recovery(me, &record, now)?;
+        self.consider_recovery(cx, me, &record, now)?;
         let peers = nodes
             .iter()
             .filter(|(node, ..)| *node != me.0)
@@ -758,22 +718,5 @@ impl Host {
         let (state, accepted) = (Box::new(state), BTreeSet::new());
         let phase = Phase::Proposing { record, state, peers, accepted };
         Ok(Some(Task { request, since: now.mono, phase, result }))
-    }
-
-    fn adopt_recovered(&mut self, state: Arc<MetaState>, now: Now) {
-        tracing::warn!(generation = state.generation, epoch = %state.epoch, "this node re-creates the meta group");
-        if self.state.is_none() {
-            return self.join(state, false, true, now);
-        }
-        self.adopt(state, true, now);
-        self.retarget_all(now);
-    }
-
-    pub(super) fn note_generation(&mut self, before: &MetaState, state: &MetaState) {
-        if before.generation < state.generation {
-            let (uuid, generation) = (state.uuid, state.generation);
-            let all_data_lost = state.recovery.is_some_and(|r| r.all_data_lost);
-            self.out.notes.push(Note::Joined { uuid, generation, bootstrapped: false, all_data_lost });
-        }
     }
 }

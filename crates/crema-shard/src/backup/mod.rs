@@ -4,8 +4,10 @@
 //!   Reserving --a replica of each shard is ready--> Cutting --the wide request has ended--> Reading, shard by shard
 //! ```
 
-use super::Host;
+mod reservations;
+
 use crate::cluster::table::ShardPlacement;
+use crate::context::Context;
 use crate::effect::{BackupEvent, ClientResult, Send};
 use crate::input::{BackupRequest, ClientRequest, ConnId, ReadLevel, Target, Token};
 use crate::message::{BackupBody, BackupEnd, BackupMessage, BackupReport, BackupStep, Channel, Control, encode_backup};
@@ -13,6 +15,7 @@ use crema_core::operation::backup::Cut;
 use crema_core::operation::wide::Wide;
 use crema_core::version::{BACKUP_VERSION, SPLIT_VERSION};
 use crema_core::{MonoTime, NodeId, Now, Reply, Restore, ShardId, Slot, SlotRange, encode_ops};
+use reservations::Reservations;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
@@ -33,7 +36,11 @@ const BETWEEN_ATTEMPTS: Duration = Duration::from_secs(2);
 const HAS_SPLIT: &str = "a shard has split or merged meanwhile: try again";
 
 #[derive(Default)]
-pub(super) struct Backups {
+
+pub(crate) struct Backups {
+    reservations: Reservations,
+    /// A cut that the host must submit.
+    cut: Option<ClientRequest>,
     own: Option<Backup>,
     /// Counts them. It is the token of the last one's cut.
     begun: u64,
@@ -94,12 +101,17 @@ fn explain(why: BackupEnd) -> &'static str {
     }
 }
 
-impl Host {
-    pub(super) fn take_backup_request(&mut self, now: Now, number: u64, request: BackupRequest) {
-        match (request, self.backups.own.as_mut().filter(|own| own.number == number)) {
+impl Backups {
+    /// Call this after each input.
+    pub(crate) fn take_cut(&mut self) -> Option<ClientRequest> {
+        self.cut.take()
+    }
+
+    pub(crate) fn take_request(&mut self, cx: &mut Context, now: Now, number: u64, request: BackupRequest) {
+        match (request, self.own.as_mut().filter(|own| own.number == number)) {
             (BackupRequest::Begin, _) => {
-                if let Err(why) = self.begin_backup(now, number, 1, now.mono) {
-                    self.out.backups.push((number, BackupEvent::Failed(why)));
+                if let Err(why) = self.begin(cx, now, number, 1, now.mono) {
+                    cx.out.backups.push((number, BackupEvent::Failed(why)));
                 }
             }
             (BackupRequest::Next, Some(own)) => {
@@ -107,17 +119,17 @@ impl Host {
                     own.progress = now.mono;
                 }
                 own.wanted = own.wanted.saturating_add(1);
-                self.pull(now);
+                self.pull(cx, now);
             }
-            (BackupRequest::Cancel, Some(_)) => self.fail_backup(now, "it was cancelled".to_owned()),
+            (BackupRequest::Cancel, Some(_)) => self.fail(cx, now, "it was cancelled".to_owned()),
             (_, None) => {}
         }
     }
 
     /// It asks no replica before `from`.
-    fn begin_backup(&mut self, now: Now, number: u64, attempt: u32, from: MonoTime) -> Result<(), String> {
-        let state = self.state.as_ref().ok_or("this node has not joined its cluster: try again later")?;
-        if self.backups.own.is_some() {
+    fn begin(&mut self, cx: &mut Context, now: Now, number: u64, attempt: u32, from: MonoTime) -> Result<(), String> {
+        let state = cx.state.as_ref().ok_or("this node has not joined its cluster: try again later")?;
+        if self.own.is_some() {
             return Err("this node makes another backup: wait for its end".to_owned());
         }
         if state.cluster_version < BACKUP_VERSION {
@@ -135,102 +147,103 @@ impl Host {
             refusal: None,
         };
         let sources = state.by_slot().into_iter().map(new).collect();
-        self.backups.begun += 1;
-        let (id, stage) = (self.config.entropy[0].wrapping_add(self.backups.begun), Stage::Reserving);
-        self.backups.own =
+        self.begun += 1;
+        let (id, stage) = (cx.config.entropy[0].wrapping_add(self.begun), Stage::Reserving);
+        self.own =
             Some(Backup { number, id, attempt, stage, sources, wanted: 0, progress: now.mono, renewed: now.mono });
-        self.announce_backup();
-        self.reserve(now);
+        self.announce(cx);
+        self.reserve(cx, now);
         Ok(())
     }
 
-    fn announce_backup(&mut self) {
-        if self.state.as_ref().is_some_and(|state| state.cluster_version >= SPLIT_VERSION) {
-            self.control_to_all(&Control::BacksUp(self.backups.own.is_some()));
+    fn announce(&self, cx: &mut Context) {
+        if cx.state.as_ref().is_some_and(|state| state.cluster_version >= SPLIT_VERSION) {
+            cx.control_to_all(&Control::BacksUp(self.own.is_some()));
         }
     }
 
-    pub(super) fn note_backup(&mut self, from: NodeId, goes_on: bool, now: Now) {
-        self.backups.others.remove(&from);
-        self.backups.others.extend(goes_on.then_some((from, now.mono)));
+    pub(crate) fn note(&mut self, from: NodeId, goes_on: bool, now: Now) {
+        self.others.remove(&from);
+        self.others.extend(goes_on.then_some((from, now.mono)));
     }
 
     /// Whether any node makes a backup. A split or merge would spoil it.
-    pub(super) fn waits_for_backup(&self) -> bool {
-        self.backups.own.is_some() || !self.backups.others.is_empty()
+    pub(crate) fn is_any_running(&self) -> bool {
+        self.own.is_some() || !self.others.is_empty()
     }
 
     /// The slots of a shard have changed just before it learned of the backup.
-    pub(super) fn restart_backup(&mut self, now: Now) {
-        match self.backups.own.as_ref().map(|own| (own.stage, own.attempt)) {
-            Some((Stage::Reading(..), _)) => self.retry_backup(now, HAS_SPLIT.to_owned()),
-            Some((_, attempt)) => self.begin_again(now, attempt, now.mono),
+    pub(crate) fn slots_changed(&mut self, cx: &mut Context, now: Now) {
+        match self.own.as_ref().map(|own| (own.stage, own.attempt)) {
+            Some((Stage::Reading(..), _)) => self.retry(cx, now, HAS_SPLIT.to_owned()),
+            Some((_, attempt)) => self.begin_again(cx, now, attempt, now.mono),
             None => {}
         }
     }
 
     /// After a failure that need not repeat.
-    fn retry_backup(&mut self, now: Now, why: String) {
-        let Some(own) = self.backups.own.as_ref().filter(|own| own.attempt < MAX_ATTEMPTS) else {
-            return self.fail_backup(now, why);
+    fn retry(&mut self, cx: &mut Context, now: Now, why: String) {
+        let Some(own) = self.own.as_ref().filter(|own| own.attempt < MAX_ATTEMPTS) else {
+            return self.fail(cx, now, why);
         };
         if matches!(own.stage, Stage::Reading(..)) {
-            self.out.backups.push((own.number, BackupEvent::Again(why)));
+            cx.out.backups.push((own.number, BackupEvent::Again(why)));
         }
-        self.begin_again(now, own.attempt + 1, now.mono.after(BETWEEN_ATTEMPTS));
+        self.begin_again(cx, now, own.attempt + 1, now.mono.after(BETWEEN_ATTEMPTS));
     }
 
     /// Releases all sources, and keeps the caller's number.
-    fn begin_again(&mut self, now: Now, attempt: u32, from: MonoTime) {
-        let Some(number) = self.release_backup(now) else { return };
-        if let Err(why) = self.begin_backup(now, number, attempt, from) {
-            self.out.backups.push((number, BackupEvent::Failed(why)));
+    fn begin_again(&mut self, cx: &mut Context, now: Now, attempt: u32, from: MonoTime) {
+        let Some(number) = self.release(cx, now) else { return };
+        if let Err(why) = self.begin(cx, now, number, attempt, from) {
+            cx.out.backups.push((number, BackupEvent::Failed(why)));
         }
     }
 
     /// The node of a reserved replica that does not answer.
-    fn lost_source(&self) -> Option<(ShardId, NodeId)> {
-        let reserved = self.backups.own.as_ref()?.sources.iter().filter(|source| source.keys.is_some());
-        reserved.filter_map(|source| Some((source.shard, source.node?))).find(|(_, node)| !self.is_live(*node))
+    fn lost_source(&self, cx: &Context) -> Option<(ShardId, NodeId)> {
+        let reserved = self.own.as_ref()?.sources.iter().filter(|source| source.keys.is_some());
+        reserved.filter_map(|source| Some((source.shard, source.node?))).find(|(_, node)| !cx.links.is_live(*node))
     }
 
-    pub(super) fn tick_backups(&mut self, now: Now) {
-        self.backups.others.retain(|_, at| now.mono.since(*at) < SILENCE);
-        if let Some((shard, node)) = self.lost_source() {
-            self.retry_backup(now, format!("the replica of shard {shard} on node {node} {}", explain(BackupEnd::Lost)));
+    pub(crate) fn tick(&mut self, cx: &mut Context, now: Now) {
+        self.reservations.tick(cx, now.mono);
+        self.others.retain(|_, at| now.mono.since(*at) < SILENCE);
+        if let Some((shard, node)) = self.lost_source(cx) {
+            self.retry(cx, now, format!("the replica of shard {shard} on node {node} {}", explain(BackupEnd::Lost)));
         }
-        let Some(own) = &mut self.backups.own else { return };
+        let Some(own) = &mut self.own else { return };
         let waits = own.wanted > 0 || !matches!(own.stage, Stage::Reading(..));
         let unreserved = || own.sources.iter().filter(|source| source.keys.is_none());
         let late = unreserved().find(|source| source.refusal.is_some()).or(unreserved().next()).or(own.sources.front());
         if let Some(Source { shard, refusal, .. }) = late.filter(|_| waits && now.mono.since(own.progress) > PATIENCE) {
             let why = refusal.map_or("has not answered in time: see `crema status`", explain);
             let text = format!("the replica of shard {shard} {why}");
-            return self.fail_backup(now, text);
+            return self.fail(cx, now, text);
         }
         if now.mono.since(own.renewed) >= REPEAT_AFTER {
             own.renewed = now.mono;
             let reserved = own.sources.iter().filter(|source| source.keys.is_some());
             let steps = reserved.filter_map(|source| Some((source.node?, source.shard, BackupStep::Keep))).collect();
-            self.announce_backup();
-            self.send_steps(now, steps);
+            self.announce(cx);
+            self.send_steps(cx, now, steps);
         }
-        self.reserve(now);
-        self.pull(now);
+        self.reserve(cx, now);
+        self.pull(cx, now);
     }
 
     /// Asks the replicas that are not ready. That of this node comes first, because it needs no network.
-    fn reserve(&mut self, now: Now) {
-        let (Some(mut own), Some(state)) = (self.backups.own.take_if(|own| own.stage == Stage::Reserving), &self.state)
-        else {
+    fn reserve(&mut self, cx: &mut Context, now: Now) {
+        let (Some(mut own), Some(state)) = (self.own.take_if(|own| own.stage == Stage::Reserving), &cx.state) else {
             return;
         };
         let mut steps = Vec::new();
         for source in own.sources.iter_mut().filter(|source| source.keys.is_none()) {
             if now.mono >= source.turn_ends {
-                let usable = state.replicas(source.shard).iter().filter(|at| self.is_usable(at.node, at.incarnation));
+                let usable =
+                    state.replicas(source.shard).iter().filter(|at| cx.links.is_usable(at.node, at.incarnation));
                 let mut nodes = Vec::from_iter(usable.map(|replica| replica.node));
-                nodes.sort_by_key(|node| *node != self.config.node);
+                nodes.sort_by_key(|node| *node != cx.config.node);
                 let next = source.tries.checked_rem(nodes.len()).map(|position| nodes[position]);
                 let before = std::mem::replace(&mut source.node, next).filter(|before| Some(*before) != next);
                 steps.extend(before.map(|node| (node, source.shard, BackupStep::Release)));
@@ -238,82 +251,83 @@ impl Host {
             }
             steps.extend(source.node.map(|node| (node, source.shard, BackupStep::Reserve)));
         }
-        self.backups.own = Some(own);
-        self.send_steps(now, steps);
+        self.own = Some(own);
+        self.send_steps(cx, now, steps);
     }
 
     /// Backups of several nodes must not wait for each other's replicas. Each tries again after another time.
-    fn step_back(&mut self, now: Now) {
-        let Some(own) = &mut self.backups.own else { return };
+    fn step_back(&mut self, cx: &mut Context, now: Now) {
+        let Some(own) = &mut self.own else { return };
         let (again, mut steps) = (now.mono.after(TURN * (1 + (own.id % 16) as u32) / 16), Vec::new());
         for source in &mut own.sources {
             steps.extend(source.node.take().map(|node| (node, source.shard, BackupStep::Release)));
             (source.keys, source.turn_ends) = (None, again);
         }
-        self.send_steps(now, steps);
+        self.send_steps(cx, now, steps);
     }
 
     fn cut(&mut self, now: Now, backup: u64) {
         let ops = encode_ops(&[Cut { backup }.into()]).and_then(|ops| Wide::of(&ops).request());
         let (ops, deadline) = (ops.expect("a cut is valid"), now.mono.after(PATIENCE / 2));
-        let (token, target, level) = (Token(self.backups.begun), Target::Slot(Slot(0)), ReadLevel::Linearizable);
-        self.backups.open_cuts += 1;
-        self.submit(
-            now,
-            ClientRequest {
-                conn: CUT_CONN,
-                token,
-                target,
-                write: true,
-                level,
-                ops,
-                room: 0,
-                deadline,
-                planned_in: crate::ANY_EPOCH,
-            },
-        );
+        let (token, target, level) = (Token(self.begun), Target::Slot(Slot(0)), ReadLevel::Linearizable);
+        self.open_cuts += 1;
+        self.cut = Some(ClientRequest {
+            conn: CUT_CONN,
+            token,
+            target,
+            write: true,
+            level,
+            ops,
+            room: 0,
+            deadline,
+            planned_in: crate::ANY_EPOCH,
+        });
     }
 
     /// Takes the results of cuts out of the completions.
     #[inline]
-    pub(super) fn take_cut_results(&mut self, now: Now) {
-        while self.backups.open_cuts > 0
-            && let Some(position) = self.out.completions.iter().position(|done| done.conn == CUT_CONN)
+    pub(crate) fn take_cut_results(&mut self, cx: &mut Context, now: Now) {
+        while self.open_cuts > 0
+            && let Some(position) = cx.out.completions.iter().position(|done| done.conn == CUT_CONN)
         {
-            self.backups.open_cuts -= 1;
-            let done = self.out.completions.remove(position);
-            let Some(own) = self.backups.own.as_mut().filter(|_| done.token.0 == self.backups.begun) else { continue };
+            self.open_cuts -= 1;
+            let done = cx.out.completions.remove(position);
+            let Some(own) = self.own.as_mut().filter(|_| done.token.0 == self.begun) else { continue };
             // Without a result, the replicas show whether the cut has committed.
             if matches!(done.result, ClientResult::Reply(Reply::Ok) | ClientResult::Unknown) {
                 (own.stage, own.progress) = (Stage::Reading(0, now.mono), now.mono);
                 let keys = own.sources.iter().filter_map(|source| source.keys).sum();
-                let since = self.state.as_ref().map(|state| state.recovery.map_or(state.created_at, |last| last.at));
-                self.out.backups.push((own.number, BackupEvent::Began { keys, since: since.unwrap_or_default() }));
-                self.pull(now);
+                let since = cx.state.as_ref().map(|state| state.recovery.map_or(state.created_at, |last| last.at));
+                cx.out.backups.push((own.number, BackupEvent::Began { keys, since: since.unwrap_or_default() }));
+                self.pull(cx, now);
             } else {
-                self.retry_backup(
-                    now,
-                    "a shard takes no writes at present: see `crema status`, and try again".to_owned(),
-                );
+                self.retry(cx, now, "a shard takes no writes at present: see `crema status`, and try again".to_owned());
             }
         }
     }
 
     /// Asks for the next chunk, if it is due.
-    fn pull(&mut self, now: Now) {
-        if let Some(own) = self.backups.own.as_mut().filter(|own| own.wanted > 0)
+    fn pull(&mut self, cx: &mut Context, now: Now) {
+        if let Some(own) = self.own.as_mut().filter(|own| own.wanted > 0)
             && let (Stage::Reading(number, due), Some(&Source { shard, node: Some(node), .. })) =
                 (own.stage, own.sources.front())
             && now.mono >= due
         {
             // A large chunk on a slow link must not be requested many times.
             own.stage = Stage::Reading(number, now.mono.after(REPEAT_AFTER.max(now.mono.since(own.progress))));
-            self.send_steps(now, vec![(node, shard, BackupStep::Pull(number))]);
+            self.send_steps(cx, now, vec![(node, shard, BackupStep::Pull(number))]);
         }
     }
 
-    fn take_backup_report(&mut self, now: Now, from: NodeId, (backup, shard): (u64, ShardId), report: BackupReport) {
-        let Some(own) = self.backups.own.as_mut().filter(|own| own.id == backup) else { return };
+    fn take_report(
+        &mut self,
+        cx: &mut Context,
+        now: Now,
+        from: NodeId,
+        (backup, shard): (u64, ShardId),
+        report: BackupReport,
+    ) {
+        let Some(own) = self.own.as_mut().filter(|own| own.id == backup) else { return };
         let found =
             own.sources.iter_mut().enumerate().find(|(_, source)| (source.shard, source.node) == (shard, Some(from)));
         let Some((position, source)) = found else { return };
@@ -331,16 +345,16 @@ impl Host {
             }
             (BackupReport::Ended(why), Stage::Reserving) => {
                 (source.keys, source.refusal, source.turn_ends) = (None, Some(why), now.mono);
-                let replicas = self.state.as_ref().map_or(1, |state| state.replicas(shard).len());
+                let replicas = cx.state.as_ref().map_or(1, |state| state.replicas(shard).len());
                 if why == BackupEnd::Occupied && source.tries.is_multiple_of(replicas) {
-                    self.step_back(now);
+                    self.step_back(cx, now);
                 }
             }
             (BackupReport::Ended(why), _) => {
                 let text = format!("the replica of shard {shard} on node {from} {}", explain(why));
                 match why {
-                    BackupEnd::Lost | BackupEnd::Snapshot => self.retry_backup(now, text),
-                    _ => self.fail_backup(now, text),
+                    BackupEnd::Lost | BackupEnd::Snapshot => self.retry(cx, now, text),
+                    _ => self.fail(cx, now, text),
                 }
             }
             (BackupReport::NotYet, Stage::Reading(next, _)) if position == 0 => {
@@ -350,68 +364,68 @@ impl Host {
             (BackupReport::Chunk { number: 0, data, .. }, Stage::Reading(0, _))
                 if Restore::begin(&data).is_ok_and(|head| head.range() != source.range) =>
             {
-                self.retry_backup(now, HAS_SPLIT.to_owned());
+                self.retry(cx, now, HAS_SPLIT.to_owned());
             }
             (BackupReport::Chunk { number, data, is_last }, Stage::Reading(next, _))
                 if (position, number) == (0, next) =>
             {
                 (own.wanted, own.progress) = (own.wanted.saturating_sub(1), now.mono);
                 own.stage = Stage::Reading(if is_last { 0 } else { next.wrapping_add(1) }, now.mono);
-                self.out.backups.push((own.number, BackupEvent::Chunk(data)));
+                cx.out.backups.push((own.number, BackupEvent::Chunk(data)));
                 if is_last {
                     own.sources.pop_front();
-                    self.send_steps(now, vec![(from, shard, BackupStep::Release)]);
+                    self.send_steps(cx, now, vec![(from, shard, BackupStep::Release)]);
                 }
-                if let Some(done) = self.backups.own.take_if(|own| own.sources.is_empty()) {
-                    self.out.backups.push((done.number, BackupEvent::Done));
-                    self.announce_backup();
+                if let Some(done) = self.own.take_if(|own| own.sources.is_empty()) {
+                    cx.out.backups.push((done.number, BackupEvent::Done));
+                    self.announce(cx);
                 }
-                self.pull(now);
+                self.pull(cx, now);
             }
             _ => {}
         }
     }
 
-    pub(super) fn fail_backup(&mut self, now: Now, why: String) {
-        if let Some(number) = self.release_backup(now) {
-            self.out.backups.push((number, BackupEvent::Failed(why)));
-            self.announce_backup();
+    fn fail(&mut self, cx: &mut Context, now: Now, why: String) {
+        if let Some(number) = self.release(cx, now) {
+            cx.out.backups.push((number, BackupEvent::Failed(why)));
+            self.announce(cx);
         }
     }
 
     /// Returns its number.
-    fn release_backup(&mut self, now: Now) -> Option<u64> {
-        let Backup { number, id, sources, .. } = self.backups.own.take()?;
+    fn release(&mut self, cx: &mut Context, now: Now) -> Option<u64> {
+        let Backup { number, id, sources, .. } = self.own.take()?;
         for Source { shard, node, .. } in sources {
             let release = BackupMessage { backup: id, shard, body: BackupBody::Step(BackupStep::Release) };
-            node.into_iter().for_each(|node| self.send_backup(now, node, release.clone()));
+            node.into_iter().for_each(|node| self.send(cx, now, node, release.clone()));
         }
         Some(number)
     }
 
     /// A replica of this node answers at once, so the backup can end in between.
-    fn send_steps(&mut self, now: Now, steps: Vec<(NodeId, ShardId, BackupStep)>) {
+    fn send_steps(&mut self, cx: &mut Context, now: Now, steps: Vec<(NodeId, ShardId, BackupStep)>) {
         for (node, shard, step) in steps {
-            let Some(own) = &self.backups.own else { return };
-            self.send_backup(now, node, BackupMessage { backup: own.id, shard, body: BackupBody::Step(step) });
+            let Some(own) = &self.own else { return };
+            self.send(cx, now, node, BackupMessage { backup: own.id, shard, body: BackupBody::Step(step) });
         }
     }
 
-    fn send_backup(&mut self, now: Now, to: NodeId, message: BackupMessage) {
-        if to == self.config.node {
-            self.take_backup_message(now, to, message);
-        } else if self.peers.contains_key(&to) {
-            self.out.sends.push(Send { to, channel: Channel::Snapshot, frame: encode_backup(&message) });
+    fn send(&mut self, cx: &mut Context, now: Now, to: NodeId, message: BackupMessage) {
+        if to == cx.config.node {
+            self.take_message(cx, now, to, message);
+        } else if cx.links.peer(to).is_some() {
+            cx.out.sends.push(Send { to, channel: Channel::Snapshot, frame: encode_backup(&message) });
         }
     }
 
-    pub(super) fn take_backup_message(&mut self, now: Now, from: NodeId, message: BackupMessage) {
+    pub(crate) fn take_message(&mut self, cx: &mut Context, now: Now, from: NodeId, message: BackupMessage) {
         let BackupMessage { backup, shard, body } = message;
         match body {
-            BackupBody::Report(report) => self.take_backup_report(now, from, (backup, shard), report),
+            BackupBody::Report(report) => self.take_report(cx, now, from, (backup, shard), report),
             BackupBody::Step(step) => {
-                if let Some(report) = self.serve_backup(now.mono, backup, shard, step) {
-                    self.send_backup(now, from, BackupMessage { backup, shard, body: BackupBody::Report(report) });
+                if let Some(report) = self.reservations.serve(cx, now.mono, backup, shard, step) {
+                    self.send(cx, now, from, BackupMessage { backup, shard, body: BackupBody::Report(report) });
                 }
             }
         }

@@ -1,0 +1,179 @@
+//! Requests that go to nodes and not to a shard, such as PUBLISH. See [`crate::pubsub`].
+
+use super::changes::Changes;
+use super::gateway::Gateway;
+use crate::context::Context;
+use crate::group::ReadMode;
+use crate::input::{ConnId, ShardRequest};
+use crate::links::link::Room;
+use crate::message::{Answer, Control, InterestStep, NodeRequest, Ticket};
+use crate::pubsub::{self, PubSub};
+use crate::slot_map::SlotMap;
+use bytes::Bytes;
+use crema_core::version::INTEREST_VERSION;
+use crema_core::{NodeId, Now, Outcome, Reply, ShardId};
+use std::collections::{BTreeMap, VecDeque};
+
+/// A poll handles no further messages after so many deliveries.
+const MAX_DELIVERIES_PER_POLL: usize = 16 * 1024;
+
+/// The open requests to nodes.
+#[derive(Default)]
+pub(crate) struct Messages {
+    pubsub: PubSub,
+    /// They wait for the next poll.
+    delayed: VecDeque<NodeMessage>,
+    changes: Changes,
+}
+
+#[derive(Debug)]
+pub(super) enum NodeMessage {
+    OfClient(ShardRequest),
+    OfNode(Ticket, Bytes),
+}
+
+impl NodeMessage {
+    fn bytes(&self) -> &[u8] {
+        match self {
+            NodeMessage::OfClient(request) => &request.ops,
+            NodeMessage::OfNode(_, request) => request,
+        }
+    }
+}
+
+impl Messages {
+    /// A few messages can have many receivers, so further ones wait for the next poll.
+    pub(super) fn take(&mut self, cx: &mut Context, gateway: &Gateway, now: Now, request: NodeMessage) {
+        let is_full = !self.delayed.is_empty() || cx.out.deliveries.len() >= MAX_DELIVERIES_PER_POLL;
+        if is_full && matches!(NodeRequest::decode(request.bytes()), Ok(NodeRequest::Publish { .. })) {
+            self.delayed.push_back(request);
+        } else {
+            self.handle(cx, gateway, now, request);
+        }
+    }
+
+    pub(super) fn take_delayed(&mut self, cx: &mut Context, gateway: &Gateway, now: Now) {
+        while let Some(request) = self.pubsub.next_subscription() {
+            self.submit(cx, gateway, now, request);
+        }
+        for (node, step) in self.pubsub.take_steps() {
+            cx.control(node, &Control::Interest(step));
+        }
+        while cx.out.deliveries.len() < MAX_DELIVERIES_PER_POLL
+            && let Some(request) = self.delayed.pop_front()
+        {
+            self.handle(cx, gateway, now, request);
+        }
+    }
+
+    fn handle(&mut self, cx: &mut Context, gateway: &Gateway, now: Now, request: NodeMessage) {
+        match request {
+            NodeMessage::OfClient(request) => self.submit(cx, gateway, now, request),
+            NodeMessage::OfNode(ticket, request) => {
+                let reply = match kills_scripts(&request) {
+                    true => kill_scripts(cx),
+                    false => self.pubsub.serve(&request, &mut cx.out.deliveries),
+                };
+                cx.out.host.answers.push((ShardId::NODES, ticket, Answer::Outcome(Outcome::Reply(reply))));
+            }
+        }
+    }
+
+    fn submit(&mut self, cx: &mut Context, gateway: &Gateway, now: Now, request: ShardRequest) {
+        if let Ok(NodeRequest::Change(change)) = NodeRequest::decode(&request.ops) {
+            return self.changes.begin(cx, &request, change, now);
+        }
+        let killed = kills_scripts(&request.ops).then(|| kill_scripts(cx));
+        // A new process can take our connection before it has opened its own.
+        let has_spoken = |node, process| cx.links.heard(node).iter().any(|heard| heard.process == process);
+        let peers = cx.links.peers().iter().map(|(&node, peer)| pubsub::Peer {
+            node,
+            answers: peer.live_since.is_some() && has_spoken(node, peer.process),
+        });
+        let at = pubsub::At { now: now.mono, account: gateway.account(request.conn) };
+        let (deliveries, completions) = (&mut cx.out.deliveries, &mut cx.out.completions);
+        match killed {
+            Some(own) => self.pubsub.ask_others(&request, &NodeRequest::KillScripts, own, at, peers, completions),
+            None => self.pubsub.submit(request, at, peers, deliveries, completions),
+        }
+    }
+
+    /// Follows the changes of all shards, if clients of this node need that. Returns the requests for the gateway.
+    pub(super) fn feed(&mut self, cx: &mut Context, slots: &SlotMap, now: Now) -> Vec<ShardRequest> {
+        if cx.state.is_none() {
+            return Vec::new();
+        }
+        let (tracker, shards) = (cx.config.process().tracker(), (slots, &*cx.lineage));
+        self.pubsub.feed(tracker, shards, now.mono, &mut cx.out.deliveries, &mut cx.out.completions)
+    }
+
+    pub(super) fn has_feed_results(&self, cx: &Context) -> bool {
+        self.pubsub.has_feed_results(&cx.out.completions)
+    }
+
+    pub(super) fn collect_requests(
+        &mut self,
+        cx: &mut Context,
+        gateway: &Gateway,
+        rooms: &mut BTreeMap<NodeId, Room>,
+        now: Now,
+    ) {
+        if let Some(request) = self.pubsub.next_list() {
+            self.submit(cx, gateway, now, request);
+        }
+        self.pubsub.poll(rooms, &mut cx.requests);
+    }
+
+    /// Returns whether a change of users or settings has moved on.
+    pub(super) fn advance_changes(&mut self, cx: &mut Context, now: Now) -> bool {
+        self.changes.advance(cx, now)
+    }
+
+    pub(crate) fn take_answer(&mut self, cx: &mut Context, from: NodeId, id: u64, answer: Answer) {
+        self.pubsub.answered(from, id, answer, &mut cx.out.completions);
+    }
+
+    pub(crate) fn take_interest(&mut self, cx: &Context, from: NodeId, step: InterestStep, now: Now) {
+        if uses_interests(cx) {
+            self.pubsub.take_interest(from, step, &cx.config.timing, now.mono);
+        }
+    }
+
+    pub(super) fn tick(&mut self, cx: &mut Context, now: Now) {
+        self.pubsub.tick(now.mono, |node| cx.links.is_busy(node), &mut cx.out.completions);
+        let may_ask = uses_interests(cx);
+        let nodes = cx.links.peers().keys().copied().filter(|node| may_ask && cx.links.is_live(*node));
+        self.pubsub.keep_interests(nodes, &cx.config.timing, now.mono);
+    }
+
+    pub(super) fn node_lost(&mut self, cx: &mut Context, node: NodeId) {
+        self.pubsub.node_lost(node, &mut cx.out.completions);
+    }
+
+    pub(super) fn node_back(&mut self, node: NodeId) {
+        self.pubsub.node_back(node);
+    }
+
+    pub(super) fn connection_closed(&mut self, cx: &mut Context, conn: ConnId) {
+        self.changes.connection_closed(conn);
+        self.pubsub.connection_closed(conn, &mut cx.out.deliveries);
+        self.delayed.retain(|request| !matches!(request, NodeMessage::OfClient(request) if request.conn == conn));
+    }
+}
+
+/// Lists of channels are lent by the clock.
+fn uses_interests(cx: &Context) -> bool {
+    cx.config.read_mode == ReadMode::Lease && cx.has_version(INTEREST_VERSION)
+}
+
+/// This node's part of SCRIPT KILL. Returns how many scripts it has stopped.
+fn kill_scripts(cx: &mut Context) -> Reply {
+    // All other nodes stop theirs, too.
+    cx.busy_shards.clear();
+    Reply::Int(cx.replicas.led().filter(|led| led.leader.kill_script()).count() as i64)
+}
+
+/// The request has no arguments, so longer ones need not be decoded.
+fn kills_scripts(request: &[u8]) -> bool {
+    request.len() == 1 && NodeRequest::decode(request) == Ok(NodeRequest::KillScripts)
+}

@@ -1,0 +1,60 @@
+//! The shards that nodes report as slow: for a long script, or for work on large values. See
+//! `docs/design/scripts.md` and `large-values.md`.
+
+use crema_core::{MonoTime, NodeId, ShardId};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// A report holds for this long, in case the next one is lost.
+const REPORT_HOLDS: Duration = Duration::from_millis(300);
+
+/// Shards, by the nodes that have reported them, with the time of each report.
+#[derive(Debug, Default)]
+pub(crate) struct ReportedShards(BTreeMap<NodeId, (Vec<ShardId>, MonoTime)>);
+
+impl ReportedShards {
+    #[inline]
+    pub(crate) fn contains(&self, shard: ShardId, now: MonoTime) -> bool {
+        self.0.values().any(|(shards, at)| now.since(*at) < REPORT_HOLDS && shards.contains(&shard))
+    }
+
+    fn all(&self, now: MonoTime) -> impl Iterator<Item = ShardId> {
+        self.0.values().filter(move |(_, at)| now.since(*at) < REPORT_HOLDS).flat_map(|(shards, _)| shards).copied()
+    }
+
+    pub(crate) fn has_report_of(&self, node: NodeId) -> bool {
+        self.0.contains_key(&node)
+    }
+
+    pub(crate) fn reported(&mut self, node: NodeId, shards: Vec<ShardId>, now: MonoTime) {
+        self.0.insert(node, (shards, now));
+        self.0.retain(|_, (shards, at)| !shards.is_empty() && now.since(*at) < REPORT_HOLDS);
+    }
+
+    pub(crate) fn clear(&mut self) {
+        self.0.clear();
+    }
+}
+
+/// Work on large values can take longer than the deadlines of requests. So the requests that wait for it get more time.
+#[derive(Debug, Default)]
+pub(crate) struct LongWork {
+    pub(crate) working: ReportedShards,
+    /// A transaction connects them with a working one.
+    waiting: ReportedShards,
+}
+
+impl LongWork {
+    pub(crate) fn delays(&self, shard: ShardId, now: MonoTime) -> bool {
+        self.working.contains(shard, now) || self.waiting.contains(shard, now)
+    }
+
+    pub(crate) fn delayed(&self, now: MonoTime) -> BTreeSet<ShardId> {
+        self.working.all(now).chain(self.waiting.all(now)).collect()
+    }
+
+    pub(crate) fn reported(&mut self, node: NodeId, working: Vec<ShardId>, waiting: Vec<ShardId>, now: MonoTime) {
+        self.working.reported(node, working, now);
+        self.waiting.reported(node, waiting, now);
+    }
+}
