@@ -1,4 +1,6 @@
-//! Checks the source tree itself: its imports and its wording.
+//! Checks the source tree itself: its imports, the size of its types, and its wording.
+
+mod types;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -11,6 +13,8 @@ const PLAIN: &[&str] =
 const FIELDS: [&str; 2] = ["anew", "founder"];
 /// The files that define and document those fields, and this one.
 const FILES_WITH_FIELDS: [&str; 3] = ["crates/crema-node/src/http/bodies.rs", "docs/upgrading.md", file!()];
+
+const CRATES: [&str; 4] = ["crema-core", "crema-shard", "crema-gossip", "crema-node"];
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
@@ -26,6 +30,16 @@ fn files(path: &Path, ends: &[&str]) -> Vec<PathBuf> {
     found.retain(|file| ends.iter().any(|end| file.to_string_lossy().ends_with(end)));
     found.sort();
     found
+}
+
+/// The text of each file of a crate's library, without its tests.
+fn sources(name: &str) -> BTreeMap<String, String> {
+    let src = root().join("crates").join(name).join("src");
+    let read = |path: PathBuf| {
+        let file = path.strip_prefix(&src).unwrap().to_string_lossy().into_owned();
+        (!file.contains("test") && file != "main.rs").then(|| (file, std::fs::read_to_string(&path).unwrap()))
+    };
+    files(&src, &[".rs"]).into_iter().filter_map(read).collect()
 }
 
 /// Words, `::` and other signs, without comments, texts and the test module.
@@ -206,13 +220,8 @@ fn circles(imports: &BTreeMap<(String, String), String>) -> Vec<String> {
 #[test]
 fn modules_do_not_import_each_other_in_circles() {
     let mut found = Vec::new();
-    for name in ["crema-core", "crema-shard", "crema-gossip", "crema-node"] {
-        let src = root().join("crates").join(name).join("src");
-        let sources = files(&src, &[".rs"]).into_iter().filter_map(|path| {
-            let file = path.strip_prefix(&src).unwrap().to_string_lossy().into_owned();
-            (!file.contains("test") && file != "main.rs").then(|| (file, std::fs::read_to_string(&path).unwrap()))
-        });
-        let imports = imports(&sources.collect());
+    for name in CRATES {
+        let imports = imports(&sources(name));
         let in_folders = imports.keys().filter(|(from, _)| from.contains('/')).count();
         assert!(in_folders > 3 && imports.len() - in_folders > 5, "{name}: the imports are read");
         found.extend(circles(&imports).iter().map(|line| format!("{name}: {line}")));
