@@ -2,16 +2,24 @@
 //!
 //! ```text
 //!   sim/        a simulated cluster; only with the feature `sim`
-//!   host/       one node without its shell: takes inputs, drives the folders below, returns effects
-//!   request/    from a command to the requests of its shards, and from their results to its reply
+//!   host/       one node without its shell: passes inputs on, and returns effects
+//!   client/     the requests of this node's clients: order, dispatch, sessions, retries, blocking
+//!   control/    bootstrap, registration, placement, decisions about splits and merges, recovery, planned stops
+//!   backup/     one moment of all shards
+//!   context/    what these three work on: the table, the replicas, the links, the known leaders
+//!   replicas/   all replicas of one node
+//!   replica/    one copy of one shard: it runs the four folders below in order
+//!   reshape/    splits and merges
+//!   txn/        cross-shard transactions, by two-phase commit
+//!   leader/     what exists only while a replica leads: queues, reads, scripts, eviction
+//!   group/      one member of a Raft group: log, snapshots, members, leases
 //!   pubsub/     messages between clients, notifications, and the caches of clients
-//!   gateway/    this node's requests to single shards: sessions, retries, routes, relaxed reads
-//!   replica/    one member of a Raft group: log, lease, reads, snapshots, checkpoints
-//!   cluster/    the cluster's table: bootstrap, placement, memory budgets, recovery
-//!   *.rs        what several of them share: inputs, effects, messages, links, the routing view
+//!   links/      peers, paths, heartbeats and flow control
+//!   cluster/    the cluster's table, and pure functions of it
+//!   *.rs        what several of them share: inputs, effects, messages, the routing view
 //! ```
 //!
-//! A module imports only from its own line and from the lines below it.
+//! Imports form no circle: apart from `pubsub`, which knows the lease of trackers, they point down this list.
 //!
 //! The driver of crema-node and the simulator both feed [`Host`] each [`Input`] and perform the [`Effects`]. There is
 //! no tokio, clock, socket, thread or randomness here: `Now` and the entropy in [`HostConfig`] are arguments.
