@@ -351,7 +351,7 @@ impl Placing {
         for shard in state.groups() {
             let Some(moving) = state.moving(shard) else { continue };
             let Some(replica) = cx.replicas.get(shard) else { continue };
-            if replica.group().raft().leads_with_all_applied() && replica.group().is_settled() {
+            if replica.group().raft().leads_with_all_applied() && replica.group().raft().is_settled() {
                 let members = replica.members().voters.iter().map(|v| v.id).collect();
                 arrived.push((shard, moving.epoch, members));
             }

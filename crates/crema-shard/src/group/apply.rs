@@ -1,7 +1,6 @@
 //! Everything that changes the state: committed entries, and states from elsewhere.
 
 use super::Group;
-use super::disk::Disk;
 use super::machine::Machine;
 use super::membership::Membership;
 use super::raft_node::Status;
@@ -73,7 +72,7 @@ impl Group {
             return Ok(());
         }
         if self.applying.forget_task() {
-            self.hide_changes();
+            self.state.hide_changes();
             let Some(progress) = self.data_mut().map(StateMachine::resume) else { return Ok(()) };
             self.take_progress(progress, &mut on_applied, out)?;
         }
@@ -98,13 +97,6 @@ impl Group {
         self.state.catch_up(now);
     }
 
-    /// Other threads must not see a change before the caches are invalidated.
-    fn hide_changes(&self) {
-        if self.state.tracks() {
-            self.state.close_cell();
-        }
-    }
-
     fn begin_entry(
         &mut self,
         mut entry: Entry,
@@ -123,8 +115,8 @@ impl Group {
             let Some(ready) = self.applying.admit_merge(entry) else { return Ok(()) };
             entry = ready;
         }
-        self.apply_by_own_clock(now);
-        self.hide_changes();
+        self.state.apply_by_own_clock(now);
+        self.state.hide_changes();
         self.raft.applied_term = Term(entry.term);
         self.apply_members(&entry, out)?;
         // The state machine sees a change of members as an empty entry.
@@ -174,20 +166,6 @@ impl Group {
         Ok(())
     }
 
-    /// For [`crema_core::mutant::Mutant::LocalClockInApply`].
-    #[cfg(feature = "mutants")]
-    fn apply_by_own_clock(&mut self, now: Now) {
-        use crema_core::mutant::{Mutant, planted};
-        let time = self.state.clock.estimate(now);
-        self.data_mut()
-            .filter(|_| planted(Mutant::LocalClockInApply))
-            .into_iter()
-            .for_each(|data| data.set_log_time(time));
-    }
-
-    #[cfg(not(feature = "mutants"))]
-    fn apply_by_own_clock(&mut self, _: Now) {}
-
     /// Applies the change of members in a committed entry, if it has one.
     fn apply_members(&mut self, entry: &Entry, out: &mut Effects) -> Result<(), Failure> {
         if entry.entry_type == EntryType::EntryNormal {
@@ -215,11 +193,6 @@ impl Group {
         self.grants.forget_removed_holders(raft);
         self.sender.members_changed(&raft.members);
         raft.fix_election_timeout();
-    }
-
-    /// Makes the commit of the applied entries durable.
-    pub(crate) fn write_commit(&self, out: &mut Effects) {
-        Disk::write_commit(&self.raft, out);
     }
 
     // ---- states from elsewhere ---------------------------------------------------------------------------------

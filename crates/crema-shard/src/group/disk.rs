@@ -176,7 +176,7 @@ impl Disk {
     }
 
     /// The first record in a new cluster.
-    pub(super) fn bootstrap_write(raft: &RaftNode, state: &AppliedState) -> LogWrite {
+    pub(crate) fn bootstrap_write(raft: &RaftNode, state: &AppliedState) -> LogWrite {
         let members = raft.members.clone();
         let start = match &state.machine {
             Machine::Data(m) => {
@@ -238,7 +238,7 @@ impl Disk {
     }
 
     /// Makes the commit of the applied entries durable. Later ones may be committed, but not written yet.
-    pub(super) fn write_commit(raft: &RaftNode, out: &mut Effects) {
+    pub(crate) fn write_commit(raft: &RaftNode, out: &mut Effects) {
         let (hard, log) = (raft.raw.raft.hard_state(), &raft.raw.raft.raft_log);
         let hard = Some(HardState { commit: hard.commit.min(log.persisted), ..hard });
         out.host.writes.push(LogWrite { replica: raft.id, hard, ..LogWrite::default() });

@@ -38,7 +38,6 @@ pub mod raft_log;
 mod raft_node;
 mod ready;
 mod roles;
-mod sleep;
 mod snapshot_receiver;
 mod snapshot_sender;
 mod state;
@@ -60,7 +59,7 @@ pub(crate) use roles::{Activity, ShortLog};
 pub use state::AppliedState;
 
 use crate::attendance::Attendance;
-use crate::effect::{Effects, LogWrite};
+use crate::effect::Effects;
 use crate::input::JobId;
 use crate::members::{Member, Members};
 use crate::message::{BackupEnd, BackupReport, BackupStep, Chunk, ChunkAck, ReplicaReport};
@@ -231,7 +230,7 @@ impl Group {
         let log = MemLog::recreated(index.0, term.0, init.id.0);
         let mut group = Group::new(init, log, (index.0, term.0), now)?;
         match clock {
-            Some(clock) => group.continue_clock(clock, now),
+            Some(clock) => group.state.continue_clock(clock, now),
             // It sets the log time when it leads.
             None => group.state.clock.was_away(),
         }
@@ -255,7 +254,7 @@ impl Group {
         let log = MemLog::recovered(point.index, point.term, point.members.to_raft(), hard.clone(), Vec::new());
         let mut group =
             Group::new(GroupInit { members: point.members.clone(), ..init }, log, (point.index, point.term), now)?;
-        group.continue_clock(clock, now);
+        group.state.continue_clock(clock, now);
         group.disk.derive(&group.raft, point, parent, hard, out);
         if campaigns && !group.state.lacks_state() {
             group.raft.raw.campaign()?;
@@ -298,11 +297,6 @@ impl Group {
             is_merging: false,
             is_node_busy: false,
         })
-    }
-
-    fn continue_clock(&mut self, clock: GroupClock, now: Now) {
-        self.state.clock = clock;
-        self.state.catch_up(now);
     }
 
     // ---- its parts ---------------------------------------------------------------------------------------------
@@ -381,17 +375,6 @@ impl Group {
         }
     }
 
-    /// Whether the group has exactly the wanted members.
-    pub fn is_settled(&self) -> bool {
-        let m = &self.raft.members;
-        let wanted = |id: &ReplicaId| self.raft.placed.iter().any(|w| w.id == *id);
-        !self.state.is_blank
-            && !m.is_joint()
-            && m.learners.is_empty()
-            && m.voters.len() == self.raft.placed.len()
-            && m.voters.iter().all(|v| wanted(&v.id))
-    }
-
     /// A new name for work on another thread.
     pub(crate) fn next_job_id(&mut self) -> JobId {
         self.last_job_number += 1;
@@ -406,10 +389,6 @@ impl Group {
     }
 
     // ---- settings ----------------------------------------------------------------------------------------------
-
-    pub(crate) fn tune(&mut self, timing: Timing, max_log_bytes: usize) {
-        (self.raft.timing, self.raft.max_log_bytes) = (timing, max_log_bytes);
-    }
 
     /// Takes the version that the node's table names. Only a busy node defers entries. It must call
     /// [`Group::send_deferred`] within [`DEFERRAL`].
@@ -428,11 +407,6 @@ impl Group {
     }
 
     // ---- snapshots, checkpoints and backups ----------------------------------------------------------------------
-
-    /// The first record in a new cluster.
-    pub(crate) fn bootstrap_write(&self) -> LogWrite {
-        Disk::bootstrap_write(&self.raft, &self.state)
-    }
 
     /// The current transfers.
     pub fn transfer_status(&self) -> TransferStatus {

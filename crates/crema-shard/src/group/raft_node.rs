@@ -1,7 +1,8 @@
 //! raft-rs's node, with the members behind its ids. The other parts of a group work on this.
 
+mod sleep;
+
 use super::log_store::MemLog;
-use super::sleep::Sleep;
 use crate::effect::Effects;
 use crate::limits::MAX_REPLICAS;
 use crate::members::{Member, Members};
@@ -12,6 +13,7 @@ use crema_core::mutant::{Mutant, planted};
 use crema_core::{LogIndex, LogVersion, NodeId, ReplicaId, ShardId, Term};
 use raft::eraftpb::{Entry, EntryType};
 use raft::{GetEntriesContext, ProgressState, RawNode, ReadOnlyOption, StateRole};
+use sleep::Sleep;
 
 const MAX_UNCOMMITTED_BYTES: u64 = 64 * 1024 * 1024;
 /// Together 2 MiB, or a gigabit per second at a round trip of 16 ms. raft-rs sends the whole window in one step while a
@@ -160,6 +162,15 @@ impl RaftNode {
         self.has_failed() || self.is_retired
     }
 
+    /// It may have lost a vote or an acknowledged entry: it only keeps its state for others.
+    pub(crate) fn retire(&mut self) {
+        self.is_retired = true;
+    }
+
+    pub(crate) fn tune(&mut self, timing: Timing, max_log_bytes: usize) {
+        (self.timing, self.max_log_bytes) = (timing, max_log_bytes);
+    }
+
     // ---- its role ----------------------------------------------------------------------------------------------
 
     /// The leader as known here.
@@ -220,6 +231,17 @@ impl RaftNode {
     /// The members by the applied log.
     pub fn members(&self) -> &Members {
         &self.members
+    }
+
+    /// Whether the group has exactly the wanted members.
+    pub fn is_settled(&self) -> bool {
+        let m = &self.members;
+        let wanted = |id: &ReplicaId| self.placed.iter().any(|w| w.id == *id);
+        !m.voters.is_empty()
+            && !m.is_joint()
+            && m.learners.is_empty()
+            && m.voters.len() == self.placed.len()
+            && m.voters.iter().all(|v| wanted(&v.id))
     }
 
     pub(super) fn member(&self, id: u64) -> Option<Member> {

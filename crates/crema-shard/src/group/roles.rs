@@ -386,17 +386,12 @@ impl Group {
         self.raft.become_follower();
     }
 
-    /// It may have lost a vote or an acknowledged entry: it only keeps its state for others.
-    pub(crate) fn retire(&mut self) {
-        self.raft.is_retired = true;
-    }
-
     /// Retires a member that has worked since its start.
     pub(crate) fn retire_running(&mut self, out: &mut Effects) {
         self.raft.raw.raft.msgs.clear();
         self.unpersisted.drop_messages();
         self.published().inspect(|published| published.retire());
-        self.retire();
+        self.raft.retire();
         out.host.roles.push(self.shard());
         if self.disk.is_durable() && !self.state.is_blank {
             out.host.writes.push(LogWrite { replica: self.raft.id, retire: true, ..LogWrite::default() });
@@ -432,16 +427,12 @@ impl Group {
             && !self.raft.asleep()
     }
 
-    fn leased_until(&self) -> Option<MonoTime> {
-        self.leading
-            .as_ref()
-            .filter(|leading| self.may_lease() && !leading.lease.suspended())
-            .map(|leading| leading.lease.until())
-    }
-
     /// Opens the keys to readers on other threads while it has a lease, unless the caches of clients are behind.
     pub(crate) fn publish(&mut self, caches_are_current: bool, now: Now) {
-        let until = self.follower_lease.publish_tail(&self.raft, &self.state, now.mono).or(self.leased_until());
+        let own =
+            self.leading.as_ref().map(|leading| &leading.lease).filter(|lease| self.may_lease() && !lease.suspended());
+        let own = own.map(|lease| lease.until());
+        let until = self.follower_lease.publish_tail(&self.raft, &self.state, now.mono).or(own);
         let Some(machine) = self.data() else { return };
         match until.filter(|_| caches_are_current && !machine.has_prepared_effects() && !machine.hides_keys()) {
             Some(until) => {

@@ -98,6 +98,24 @@ impl AppliedState {
         self.machine.data().inspect(|data| data.published().cell().close());
     }
 
+    /// Other threads must not see a change before the caches are invalidated.
+    pub(super) fn hide_changes(&self) {
+        if self.tracks() {
+            self.close_cell();
+        }
+    }
+
+    /// For [`Mutant::LocalClockInApply`].
+    #[cfg(feature = "mutants")]
+    pub(super) fn apply_by_own_clock(&mut self, now: Now) {
+        if let (true, Machine::Data(data)) = (planted(Mutant::LocalClockInApply), &mut self.machine) {
+            data.set_log_time(self.clock.estimate(now));
+        }
+    }
+
+    #[cfg(not(feature = "mutants"))]
+    pub(super) fn apply_by_own_clock(&mut self, _: Now) {}
+
     // ---- time --------------------------------------------------------------------------------------------------
 
     pub(crate) fn clock(&self) -> GroupClock {
@@ -116,6 +134,12 @@ impl AppliedState {
     /// The time for an entry that is proposed now.
     pub(crate) fn stamp(&self, now: Now) -> LogTime {
         self.clock.estimate(now).max(self.applied_time())
+    }
+
+    /// Takes the clock of an earlier replica.
+    pub(super) fn continue_clock(&mut self, clock: GroupClock, now: Now) {
+        self.clock = clock;
+        self.catch_up(now);
     }
 
     /// The estimate must not be before an applied entry.

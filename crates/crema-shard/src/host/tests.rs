@@ -14,7 +14,6 @@ use crate::timing::Timing;
 use bytes::Bytes;
 use crema_core::operation::string::{Get, Set};
 use crema_core::{ClusterUuid, Epoch, Incarnation, KeyRef, Op, Process, Reply, SetExpire, Term, WallTime, encode_ops};
-use std::collections::VecDeque;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
@@ -192,10 +191,10 @@ fn of_two_clusters_with_one_name_only_the_smaller_stops() {
     let (mut large, mut small) = (Net::new(3, 4), Net::new(1, 4));
     large.run(2_000);
     small.run(2_000);
-    let mut table = MetaState::clone(small.hosts[&NodeId(1)].state.as_ref().unwrap());
+    let mut table = MetaState::clone(small.hosts[&NodeId(1)].cx.state.as_ref().unwrap());
     table.uuid.0 += 1;
     let placement = crate::message::encode_control(&Control::Placement { state: table.encode() });
-    small.hosts.get_mut(&NodeId(1)).unwrap().state = Some(Arc::new(table));
+    small.hosts.get_mut(&NodeId(1)).unwrap().cx.state = Some(Arc::new(table));
     let receive = |net: &mut Net, frame: &Bytes| {
         let (host, mut effects) = (net.hosts.get_mut(&NodeId(1)).unwrap(), Effects::default());
         host.take_frame(net.now, NodeId(2), process(2), Channel::Urgent, frame).unwrap();
@@ -486,7 +485,7 @@ fn late_messages_and_reports_of_an_ended_process_do_not_concern_its_successor() 
 #[test]
 fn a_recovery_after_the_last_generation_returns_an_error() {
     let net = Net::new(1, 1);
-    let config = net.hosts[&NodeId(1)].config.clone();
+    let config = net.hosts[&NodeId(1)].cx.config.clone();
     let config = HostConfig { uuid: Some(ClusterUuid(5)), generation: u32::MAX, ..config };
     let mut host = Host::new(config, net.now);
     let request = crate::operator::RecoverRequest { id: 1, accept_data_loss: true, stopped: Vec::new() };
@@ -501,7 +500,7 @@ fn a_recovery_after_the_last_generation_returns_an_error() {
 #[test]
 fn a_misaddressed_request_does_not_harm_the_meta_group() {
     let mut net = Net::started(3, 1);
-    let l = *net.hosts.iter().find(|(_, h)| h.leads_meta()).unwrap().0;
+    let l = *net.hosts.iter().find(|(_, h)| h.cx.leads_meta()).unwrap().0;
     let from = *net.hosts.keys().find(|n| **n != l).unwrap();
     let mut q = [&[KIND_REQUESTS][..], &[0; 12]].concat();
     encode_request(&mut q, &Request { shard: ShardId::META, id: 5, body: RequestBody::OpenSession, splits: 0 });
@@ -565,7 +564,7 @@ fn a_full_table_refuses_new_nodes_until_others_have_departed() {
     net.hosts
         .get_mut(&NodeId(1))
         .unwrap()
-        .change_voters(net.now, VoterRequest { id: 1, nodes: vec![late.0], approved: true });
+        .handle(net.now, Input::ChangeVoters(VoterRequest { id: 1, nodes: vec![late.0], approved: true }));
     let mut voters = Vec::new();
     let host = net.hosts.get_mut(&NodeId(1)).unwrap();
     for _ in 0..20 {
@@ -595,7 +594,7 @@ fn a_full_table_refuses_new_nodes_until_others_have_departed() {
 #[test]
 fn an_unregistered_node_reports_the_reason() {
     let mut net = Net::new(1, 1);
-    let mut config = net.hosts[&NodeId(1)].config.clone();
+    let mut config = net.hosts[&NodeId(1)].cx.config.clone();
     net.run(2_000);
     let state = net.hosts[&NodeId(1)].meta_state().unwrap().encode();
     (config.node, config.incarnation) = (NodeId(2), incarnation(2));

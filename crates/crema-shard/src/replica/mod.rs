@@ -355,7 +355,7 @@ impl Replica {
 
     /// Takes the settings that can change. The next [`Replica::set_budget`] puts a new policy into the log.
     pub fn tune(&mut self, timing: Timing, eviction: Option<EvictionPolicy>, max_log_bytes: usize) {
-        self.group.tune(timing, max_log_bytes);
+        self.group.raft_mut().tune(timing, max_log_bytes);
         self.share.eviction = eviction;
         self.leading.iter_mut().for_each(|leading| leading.leader.set_share(self.share));
     }

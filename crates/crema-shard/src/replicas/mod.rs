@@ -11,7 +11,7 @@ use crate::attendance::Attendance;
 use crate::cluster::table::{MetaMachine, MetaState, Recreated};
 use crate::effect::{Effects, LogWrite, PersistBatch, Send};
 use crate::group::durable::Recovered;
-use crate::group::{Group, GroupInit, Machine, MayBegin, ReadMode, ReplicaCounts};
+use crate::group::{Disk, Group, GroupInit, Machine, MayBegin, ReadMode, ReplicaCounts};
 use crate::input::JobId;
 use crate::leader::Leader;
 use crate::leader::Read;
@@ -187,7 +187,7 @@ impl Replicas {
             let init = GroupInit { members, ..self.blank(state, shard, own.id, applied) };
             let group = Group::bootstrapped(init, first, now).map_err(|e| e.to_string())?;
             if group.disk().is_durable() {
-                out.host.writes.push(group.bootstrap_write());
+                out.host.writes.push(Disk::bootstrap_write(group.raft(), group.state()));
             }
             self.put(group)?;
         }
@@ -216,7 +216,7 @@ impl Replicas {
             let group = Group::recovered(init, &r.record, r.hard, r.entries, now);
             let mut group = group.map_err(|e| format!("the replica of shard {shard} cannot be restored: {e}"))?;
             if r.retired && !planted(Mutant::VoteAfterDamage) {
-                group.retire();
+                group.raft_mut().retire();
             }
             self.put(group)?;
         }

@@ -23,19 +23,16 @@ use std::time::Duration;
 /// Both shards pause for the rest of the difference between their times.
 const MAX_TIME_APART: Duration = Duration::from_millis(1);
 
-impl Led<'_> {
-    /// Whether the table has all its splits and merges. No replica could report those after its end.
-    pub(crate) fn has_slots_of(&self, state: &MetaState) -> bool {
-        let splits = state.shard(self.group.shard()).map(|placed| placed.splits);
-        self.group.data().map(|data| data.splits().count()) == splits && !self.leader.is_reshaping(self.group)
-    }
+/// Whether the table has all splits and merges of the shard. No replica could report those after its end.
+pub(crate) fn has_slots_of(Led { group, leader, .. }: Led<'_>, state: &MetaState) -> bool {
+    let splits = state.shard(group.shard()).map(|placed| placed.splits);
+    group.data().map(|data| data.splits().count()) == splits && !leader.is_reshaping(group)
+}
 
-    fn is_close(&self, id: ReplicaId) -> bool {
-        let raft = self.group.raft();
-        id == raft.id()
-            || raft.caught_up(id) && !self.group.is_without_state(id)
-            || planted(Mutant::AbsorbAfterMajority)
-    }
+fn is_close(group: &Group, id: ReplicaId) -> bool {
+    id == group.raft().id()
+        || group.raft().caught_up(id) && !group.is_without_state(id)
+        || planted(Mutant::AbsorbAfterMajority)
 }
 
 /// Two neighbours that this node leads, with their members on the same nodes.
@@ -50,7 +47,7 @@ impl<'a> Pair<'a> {
         let nodes = |of: Led<'_>| {
             BTreeSet::from_iter(of.group.raft().members().all().map(|member| (member.node, member.incarnation)))
         };
-        let is_ready = |side: Led<'_>| side.group.raft().leads_with_all_applied() && side.group.is_settled();
+        let is_ready = |side: Led<'_>| side.group.raft().leads_with_all_applied() && side.group.raft().is_settled();
         (is_ready(left) && is_ready(right) && nodes(left) == nodes(right)).then_some(Pair { left, right })
     }
 
@@ -75,10 +72,10 @@ impl<'a> Pair<'a> {
     pub(crate) fn can_merge(&self, state: &MetaState) -> bool {
         let Pair { left, right } = self;
         (self.time_to_wait() <= MAX_TIME_APART || planted(Mutant::MergeJumpsTime))
-            && left.has_slots_of(state)
-            && right.has_slots_of(state)
+            && has_slots_of(*left, state)
+            && has_slots_of(*right, state)
             && left.group.data().zip(right.group.data()).is_some_and(|(own, other)| own.has_room_for(other))
-            && right.group.raft().members().voters.iter().all(|voter| right.is_close(voter.id))
+            && right.group.raft().members().voters.iter().all(|voter| is_close(right.group, voter.id))
             && right.group.disk().unsaved_birth().is_none()
             && !right.group.state().is_sealed()
     }

@@ -156,7 +156,7 @@ impl Merging {
             Phase::Holding => {
                 let Some(merge) = leaders.entry(job, now) else { return Ok(false) };
                 node.table()
-                    .filter(|state| state.shape.merge == Some(pair) && leaders.right.has_slots_of(state))
+                    .filter(|state| state.shape.merge == Some(pair) && merge::has_slots_of(leaders.right, state))
                     .ok_or(Abort)?;
                 let clock = leaders.right.group.state().running_clock();
                 send_to_first(node, job, WideStep::EndTurn);

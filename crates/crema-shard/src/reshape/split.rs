@@ -8,7 +8,7 @@
 use crate::cluster::table::{Divided, InitialMembers, Intent, MetaState};
 use crate::effect::Effects;
 use crate::group::transfer::Point;
-use crate::group::{AppliedState, Group, GroupClock, GroupInit, RaftNode};
+use crate::group::{AppliedState, Disk, Group, GroupClock, GroupInit, RaftNode};
 use crate::leader::Leader;
 use crate::members::Members;
 use crate::txn::Participant;
@@ -31,7 +31,8 @@ impl WantedSplit {
         now: Now,
     ) {
         let is_next = group.data().is_some_and(|data| data.splits().count() + 1 == wanted.1.number);
-        if is_next && group.raft().leads_with_all_applied() && group.is_settled() && !leader.is_reshaping(group) {
+        if is_next && group.raft().leads_with_all_applied() && group.raft().is_settled() && !leader.is_reshaping(group)
+        {
             group.raft_mut().wake();
             self.0 = Some(wanted);
             participant.ask_for_split(leader, group, now.mono);
@@ -40,7 +41,9 @@ impl WantedSplit {
 
     /// The whole log is applied, and no job runs.
     pub(crate) fn propose(&mut self, leader: &mut Leader, group: &mut Group, now: Now, out: &mut Effects) {
-        let Some((Intent { first_replica, .. }, split)) = self.0.take().filter(|_| group.is_settled()) else { return };
+        let Some((Intent { first_replica, .. }, split)) = self.0.take().filter(|_| group.raft().is_settled()) else {
+            return;
+        };
         let Members { epoch, voters: parents, .. } = group.raft().members().clone();
         let split =
             Split { group: InitialMembers { first_replica, term: group.term(), epoch, parents }.encode(), ..split };
@@ -93,7 +96,7 @@ impl Children {
         }
         if group.disk().is_durable() {
             // A restart must reach the split without other nodes, because the child depends on it.
-            group.write_commit(out);
+            Disk::write_commit(group.raft(), out);
             self.is_one_unsaved = true;
         }
     }

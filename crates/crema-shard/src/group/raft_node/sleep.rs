@@ -1,6 +1,6 @@
 //! Quiet groups sleep if all members agree. Then no member ticks, and any message wakes its receiver.
 
-use super::raft_node::RaftNode;
+use super::RaftNode;
 use crate::effect::Effects;
 use crate::message::Body;
 use crema_core::{NodeId, ReplicaId, Term};
@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 const SLEEP_ROUND_TICKS: usize = 4;
 
 #[derive(Default)]
-pub(super) struct Sleep {
+pub(in crate::group) struct Sleep {
     asleep: bool,
     quiet_ticks: usize,
     round: Option<SleepRound>,
@@ -23,7 +23,7 @@ struct SleepRound {
 
 impl Sleep {
     /// Counts a tick. Returns whether the leader still waits for the voters to agree.
-    pub(super) fn tick_round(&mut self) -> bool {
+    pub(in crate::group) fn tick_round(&mut self) -> bool {
         self.round.take_if(|round| {
             round.ticks_left -= 1;
             round.ticks_left == 0
@@ -62,7 +62,7 @@ impl RaftNode {
 
     /// Wakes the replica if a member was on the lost node. If that node led, the election timeout has already passed:
     /// during sleep, heartbeats between the nodes replace the leader's.
-    pub(super) fn wake_without(&mut self, node: NodeId) {
+    pub(in crate::group) fn wake_without(&mut self, node: NodeId) {
         if !self.members.all().any(|v| v.node == node) {
             return;
         }
@@ -73,7 +73,13 @@ impl RaftNode {
     }
 
     /// As a follower that is at rest. Returns whether it has fallen asleep.
-    pub(super) fn accept_sleep(&mut self, leader: ReplicaId, term: Term, index: u64, out: &mut Effects) -> bool {
+    pub(in crate::group) fn accept_sleep(
+        &mut self,
+        leader: ReplicaId,
+        term: Term,
+        index: u64,
+        out: &mut Effects,
+    ) -> bool {
         let agrees = self.term() == term
             && self.raw.raft.state == StateRole::Follower
             && self.raw.raft.leader_id == leader.0
@@ -87,7 +93,7 @@ impl RaftNode {
     }
 
     /// As the leader. Placement or memory may have changed since the invitation. Returns whether it has fallen asleep.
-    pub(super) fn count_sleeper(&mut self, from: ReplicaId, term: Term, index: u64, is_quiet: bool) -> bool {
+    pub(in crate::group) fn count_sleeper(&mut self, from: ReplicaId, term: Term, index: u64, is_quiet: bool) -> bool {
         let current = self.leads() && self.term() == term && self.last_index().0 == index;
         let Some(round) = self.sleep.round.as_mut().filter(|_| current) else { return false };
         round.waiting_for.remove(&from);
@@ -101,7 +107,7 @@ impl RaftNode {
 
     /// The leader sends nothing until all voters have agreed, since any message would wake them. If one refuses, the
     /// next heartbeat wakes the others. Returns whether it has fallen asleep.
-    pub(super) fn invite_to_sleep(&mut self, is_quiet: bool, out: &mut Effects) -> bool {
+    pub(in crate::group) fn invite_to_sleep(&mut self, is_quiet: bool, out: &mut Effects) -> bool {
         let last = self.last_index().0;
         let knows_all = |p: &raft::Progress| p.matched == last && p.committed_index >= last;
         if !is_quiet || !self.raw.raft.prs().iter().all(|(id, p)| *id == self.id.0 || knows_all(p)) {
