@@ -7,7 +7,7 @@ use super::stage::Schedule;
 const WIDTH: usize = 4 * 1024;
 
 fn log_bytes(s: &Schedule<OurReplica>, id: u64) -> usize {
-    s.member(id).replica().log_from(0).iter().map(|(_, _, data)| data.len()).sum()
+    s.member(id).replica().group().raft().log_from(0).iter().map(|(_, _, data)| data.len()).sum()
 }
 
 #[test]

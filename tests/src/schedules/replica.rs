@@ -204,7 +204,7 @@ impl Member for OurReplica {
     }
 
     fn transfer(&mut self, to: Id) {
-        assert!(self.replica.transfer(ReplicaId(to)), "the transfer begins");
+        assert!(self.replica.group_mut().transfer(ReplicaId(to)), "the transfer begins");
     }
 
     fn standing(&self) -> (u64, Id) {
@@ -212,9 +212,9 @@ impl Member for OurReplica {
         (l.term.0, l.leader.map_or(0, |n| n.0))
     }
     fn answers_alone(&self, now: Now) -> bool {
-        self.replica.holds_lease(now)
+        self.replica.group().holds_lease(now)
     }
     fn promised(&self, now: Now) -> bool {
-        self.replica.promised(now)
+        self.replica.group().promised(now)
     }
 }

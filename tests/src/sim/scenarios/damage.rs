@@ -105,7 +105,15 @@ fn a_follower_sends_its_state_to_replicas_with_newer_logs() {
             NODES[seed as usize % 3..].iter().chain(&NODES).find(|n| **n != behind).copied().expect("two other nodes");
         let late = s.world.key_of(shard, "late");
         s.expect(gateway, &late, set("acknowledged"), Reply::Ok);
-        let reaches = s.world.host(behind).and_then(|h| h.replicas().get(shard)).expect("a replica").last_index().0;
+        let reaches = s
+            .world
+            .host(behind)
+            .and_then(|h| h.replicas().get(shard))
+            .expect("a replica")
+            .group()
+            .raft()
+            .last_index()
+            .0;
         kill_all(&mut s);
         let newer: Vec<NodeId> = NODES.into_iter().filter(|n| *n != behind).collect();
         if newer.iter().any(|n| s.world.on_disk(*n, shard).is_none_or(|(state, _)| state > reaches)) {

@@ -30,7 +30,8 @@ fn outage(s: &mut Scenario) {
 }
 
 fn equal(w: &World) -> bool {
-    let states: Vec<_> = w.ids().iter().filter_map(|n| replica(w, *n)).map(|r| (r.applied(), r.digest())).collect();
+    let states: Vec<_> =
+        w.ids().iter().filter_map(|n| replica(w, *n)).map(|r| (r.applied(), r.group().state().digest())).collect();
     states.len() == 3 && states.windows(2).all(|p| p[0] == p[1])
 }
 

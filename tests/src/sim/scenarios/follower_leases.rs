@@ -161,7 +161,7 @@ fn a_deposed_leader_votes_only_after_its_grants_have_ended() {
         );
         s.wait(5, "it steps down", |w| !replica(w, leader).unwrap().leadership().leads);
         assert_eq!(s.read_at(holder, "k"), Some(bulk("old")));
-        s.wait(500, "it would vote", |w| !replica(w, leader).unwrap().promised(w.clock(leader)));
+        s.wait(500, "it would vote", |w| !replica(w, leader).unwrap().group().promised(w.clock(leader)));
         s.read_at(holder, "k").is_none()
     });
 }

@@ -20,7 +20,12 @@ fn value() -> String {
 }
 
 fn staged(world: &World) -> Vec<u64> {
-    world.alive().into_iter().filter_map(|node| replica(world, node)).map(Replica::staged_bytes).collect()
+    world
+        .alive()
+        .into_iter()
+        .filter_map(|node| replica(world, node))
+        .map(|r| r.group().state().staged_bytes())
+        .collect()
 }
 
 fn wait_for_chunks(s: &mut Scenario) {
@@ -67,7 +72,9 @@ fn a_long_write_delays_only_the_writes_of_its_shard_and_none_fails() {
     let term = s.replica(leader).unwrap().leadership().term;
     s.world.conditions.task_time = 4 * PATIENCE.as_secs() * S;
     let long = s.begin(gateway, &format!("sunionstore b{}", " {b}s".repeat(20)));
-    s.wait(1_000, "workers have it", |world| world.ids().iter().all(|n| replica(world, *n).unwrap().is_applying()));
+    s.wait(1_000, "workers have it", |world| {
+        world.ids().iter().all(|n| replica(world, *n).unwrap().group().state().is_applying())
+    });
     s.world.conditions.task_time = 0;
     let later = s.begin(other, "scard b; del b");
     s.run(15_000);
@@ -124,7 +131,7 @@ fn workers_move_the_large_elements_of_waiters_and_give_them_back() {
     s.world.conditions.task_time = 200 * MS;
     let at_once = s.begin(gateway, "blmove {b}1 {b}2 left left 0");
     for (source, next) in [("{b}1", at_once), ("{b}2", waiter)] {
-        s.wait(1_000, "a worker has it", |world| replica(world, leader).unwrap().is_applying());
+        s.wait(1_000, "a worker has it", |world| replica(world, leader).unwrap().group().state().is_applying());
         assert_eq!(s.reply_to(leader, &format!("llen {source}")), ":1");
         assert!(s.text_of(next) == bulk);
         // Only the next move takes long.

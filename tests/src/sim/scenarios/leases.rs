@@ -76,7 +76,10 @@ fn a_read_index_after_a_transfer_covers_all_acknowledged_writes() {
     // The next leader gets the entry, but does not learn that it is committed.
     s.world.blocks.push(Block { from: Some(leader), to: Some(third), kind: Some(KIND_RAFT) });
     s.expect(leader, "k", set("new"), Reply::Ok);
-    assert_eq!(s.replica(next).map(|r| r.committed()), s.replica(third).map(|r| r.committed()));
+    assert_eq!(
+        s.replica(next).map(|r| r.group().raft().committed()),
+        s.replica(third).map(|r| r.group().raft().committed())
+    );
     s.world.transfer(leader, SHARD, next);
     s.wait(100, "the transfer", |w| w.leader(SHARD) == Some(next));
     // Its commit index is still from the previous term.

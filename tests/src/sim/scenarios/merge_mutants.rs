@@ -30,7 +30,7 @@ fn sealed_without_one(seed: u64) -> Scenario {
     s.world.isolate(s.others(s.leader())[0]);
     let leader = s.leader();
     s.wait(50, "the seal", |w| {
-        w.host(leader).and_then(|host| host.replicas().get(RIGHT)).is_some_and(Replica::is_sealed)
+        w.host(leader).and_then(|host| host.replicas().get(RIGHT)).is_some_and(|r| r.group().state().is_sealed())
     });
     s
 }
@@ -52,7 +52,8 @@ fn a_replica_that_misses_the_seal_keeps_its_state() {
         let mut s = sealed_without_one(seed);
         s.run(4_000);
         s.world.heal_cuts();
-        let loses_state = s.world.run_until(Duration::from_secs(10), |w| any_replica(w, SHARD, Replica::lacks_state));
+        let loses_state =
+            s.world.run_until(Duration::from_secs(10), |w| any_replica(w, SHARD, |r| r.group().state().lacks_state()));
         assert!(has_shards(&s.world, 1) || loses_state);
         !loses_state
     });

@@ -3,6 +3,7 @@
 use super::recovery::{all_ready, recovered, says_lost};
 use super::*;
 use crate::sim::scripts::run_job;
+use crema_shard::replica::WriteGate;
 use crema_shard::shape::{Change, Goal, Objection, Reason};
 
 pub(super) const RIGHT: ShardId = ShardId(1);
@@ -19,7 +20,10 @@ pub(super) fn has_shards(world: &World, count: usize) -> bool {
 }
 
 fn is_paused(world: &World) -> bool {
-    world.alive().into_iter().any(|node| replica(world, node).is_some_and(Replica::is_paused))
+    world
+        .alive()
+        .into_iter()
+        .any(|node| replica(world, node).and_then(Replica::write_gate).is_some_and(WriteGate::pauses_all))
 }
 
 impl Scenario {
@@ -282,8 +286,9 @@ fn a_chain_of_merges_costs_no_replica_its_state_although_checkpoints_are_slow() 
     for seed in 0..12 {
         let mut s = filled(Options { durable: 1_000, seed, ..Options::default() });
         s.world.conditions.slow_checkpoints = Some((NodeId(1 + seed % 3), 3_000 * MS));
-        let lacks_state =
-            |w: &World| w.ids().into_iter().any(|node| replica(w, node).is_some_and(Replica::lacks_state));
+        let lacks_state = |w: &World| {
+            w.ids().into_iter().any(|node| replica(w, node).is_some_and(|r| r.group().state().lacks_state()))
+        };
         for count in [4, 1] {
             s.world.reshape(s.leader(), Change::Aim(Goal::Count(count)));
             s.wait(60_000, "the count", |w| has_shards(w, count as usize) || lacks_state(w));

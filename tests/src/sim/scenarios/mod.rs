@@ -132,7 +132,7 @@ impl Scenario {
     }
 
     fn published(&self, node: NodeId) -> Arc<Published> {
-        self.replica(node).and_then(|r| r.published()).expect("a data shard's replica").clone()
+        self.replica(node).and_then(|r| r.group().published()).expect("a data shard's replica").clone()
     }
 
     #[track_caller]
@@ -154,7 +154,7 @@ fn replica(world: &World, node: NodeId) -> Option<&Replica> {
     world.host(node)?.replicas().get(SHARD)
 }
 fn lease_holders(world: &World) -> Vec<NodeId> {
-    let holds = |n: &NodeId| replica(world, *n).is_some_and(|r| r.holds_lease(world.clock(*n)));
+    let holds = |n: &NodeId| replica(world, *n).is_some_and(|r| r.group().holds_lease(world.clock(*n)));
     world.alive().into_iter().filter(holds).collect()
 }
 fn set(v: &str) -> Command {

@@ -27,7 +27,7 @@ fn one_follower_gets_few_messages_and_has_all_entries_soon() {
     let [a, b] = [0, 1].map(|i| s.world.sent_bytes(followers[i]) - before[i]);
     assert!(a.min(b) * 4 < a.max(b), "{a} and {b} bytes of acknowledgements");
     s.run(12);
-    let last = |node| s.replica(node).unwrap().last_index();
+    let last = |node| s.replica(node).unwrap().group().raft().last_index();
     assert_eq!(followers.map(last), [last(s.leader()); 2]);
 }
 

@@ -112,8 +112,8 @@ fn a_recovery_keeps_writes_that_the_survivor_acknowledged() {
     let [survivor, other] = s.others(leader);
     s.world.isolate(other);
     s.expect(leader, "last", set("acknowledged"), Reply::Ok);
-    let knows = s.replica(survivor).expect("a voter").committed();
-    assert!(knows < s.replica(leader).expect("a leader").committed(), "before the next heartbeat");
+    let knows = s.replica(survivor).expect("a voter").group().raft().committed();
+    assert!(knows < s.replica(leader).expect("a leader").group().raft().committed(), "before the next heartbeat");
     kill_both(&mut s, [leader, other]);
     s.world.heal_cuts();
     for n in [leader, other] {

@@ -18,7 +18,8 @@ fn fill(s: &mut Scenario, node: NodeId, keys: std::ops::Range<u32>) {
 }
 
 fn equal(w: &World) -> bool {
-    let states: Vec<_> = w.ids().iter().filter_map(|n| replica(w, *n)).map(|r| (r.applied(), r.digest())).collect();
+    let states: Vec<_> =
+        w.ids().iter().filter_map(|n| replica(w, *n)).map(|r| (r.applied(), r.group().state().digest())).collect();
     states.len() == 3 && states.windows(2).all(|p| p[0] == p[1])
 }
 
@@ -36,7 +37,7 @@ fn a_follower_behind_the_kept_log_gets_a_snapshot() {
     s.world.isolate(behind);
     s.run(100);
     fill(&mut s, leader, 5..60);
-    let kept = s.replica(leader).expect("a leader").log_entries();
+    let kept = s.replica(leader).expect("a leader").group().raft().log_entries();
     assert!(kept < 40, "the log is bounded while a voter lags: {kept} entries");
     assert_eq!(chunks(&s), 0);
     s.world.heal_cuts();
@@ -75,7 +76,7 @@ fn a_replica_is_shown_as_a_learner_until_it_is_a_voter() {
     assert!([leader, other, lost].iter().all(|at| standing(&s.world, *at) == Some(Standing::Voter)));
     s.world.kill(lost);
     s.world.start(lost);
-    s.wait(5_000, "a transfer", |w| replica(w, lost).is_some_and(|r| r.transfer_status().held_bytes > 200));
+    s.wait(5_000, "a transfer", |w| replica(w, lost).is_some_and(|r| r.group().transfer_status().held_bytes > 200));
     for at in [leader, lost] {
         assert_eq!(standing(&s.world, at), Some(Standing::Learner), "on node {at}");
     }
@@ -94,7 +95,7 @@ fn a_snapshot_transfer_continues_after_its_connections_break() {
     s.world.kill(lost);
     s.world.start(lost);
     s.world.trace.keep_all();
-    s.wait(5_000, "a transfer", |w| replica(w, lost).is_some_and(|r| r.transfer_status().held_bytes > 500));
+    s.wait(5_000, "a transfer", |w| replica(w, lost).is_some_and(|r| r.group().transfer_status().held_bytes > 500));
     let before = chunks(&s);
     for (from, to) in [(leader, lost), (lost, leader)] {
         s.world.reset(from, to);
@@ -121,7 +122,7 @@ fn lost_chunks_and_acknowledgements_are_sent_again() {
         let [lost, _] = s.others(leader);
         s.world.kill(lost);
         s.world.start(lost);
-        s.wait(5_000, "a transfer", |w| replica(w, lost).is_some_and(|r| r.transfer_status().held_bytes > 200));
+        s.wait(5_000, "a transfer", |w| replica(w, lost).is_some_and(|r| r.group().transfer_status().held_bytes > 200));
         s.world.blocks.push(Block { kind: Some(kind), ..Block::default() });
         s.run(2_500);
         assert!(!s.world.whole(lost));
@@ -141,7 +142,7 @@ fn a_short_loss_delays_a_transfer_by_at_most_a_second() {
         let [lost, _] = s.others(leader);
         s.world.kill(lost);
         s.world.start(lost);
-        s.wait(5_000, "a transfer", |w| replica(w, lost).is_some_and(|r| r.transfer_status().held_bytes > 200));
+        s.wait(5_000, "a transfer", |w| replica(w, lost).is_some_and(|r| r.group().transfer_status().held_bytes > 200));
         s.world.blocks.push(Block { kind: Some(kind), ..Block::default() });
         s.run(5);
         s.world.blocks.clear();
@@ -253,7 +254,9 @@ fn a_database_can_be_flushed_during_a_snapshot_transfer() {
                 s.world.wipe(behind);
             }
             s.world.start(behind);
-            s.wait(8_000, "a transfer", |w| replica(w, leader).is_some_and(|r| r.transfer_status().sent_bytes > 500));
+            s.wait(8_000, "a transfer", |w| {
+                replica(w, leader).is_some_and(|r| r.group().transfer_status().sent_bytes > 500)
+            });
             s.expect(leader, &key(flushed, 0), Command::Flush, Reply::Ok);
             for i in 0..30 {
                 s.expect(leader, &key((i % 3) as u8, i + 90), set("after"), Reply::Ok);
@@ -281,15 +284,15 @@ fn a_checkpoint_gives_way_to_a_snapshot_that_the_majority_needs() {
     let [behind, other] = s.others(leader);
     s.world.isolate(behind);
     fill(&mut s, leader, 0..300);
-    s.wait(2_000, "no checkpoint runs", |w| !replica(w, leader).unwrap().checkpoints());
+    s.wait(2_000, "no checkpoint runs", |w| !replica(w, leader).unwrap().group().disk().checkpoints());
     s.world.conditions.slow_checkpoints = Some((leader, 2_000 * MS));
     for key in 300..600 {
         fill(&mut s, leader, key..key + 1);
-        if s.replica(leader).unwrap().checkpoints() {
+        if s.replica(leader).unwrap().group().disk().checkpoints() {
             break;
         }
     }
-    assert!(s.replica(leader).unwrap().checkpoints());
+    assert!(s.replica(leader).unwrap().group().disk().checkpoints());
     s.world.heal_cuts();
     s.run(200);
     s.world.kill(other);

@@ -42,7 +42,7 @@ fn entries(s: &Scenario) -> Vec<&'static str> {
         EntryBody::UseVersion(_) => Some("version"),
         _ => None,
     };
-    s.replica(s.leader()).unwrap().log_from(0).into_iter().filter_map(kind).collect()
+    s.replica(s.leader()).unwrap().group().raft().log_from(0).into_iter().filter_map(kind).collect()
 }
 
 #[test]
