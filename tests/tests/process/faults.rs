@@ -1,7 +1,9 @@
 //! Faults under recorded load. The history must be linearizable.
+//!
+//! After each fault, all shards must take writes within a fixed time. Beside other clusters under load, they cannot.
 
 use crema_tests::process::scenarios::{self, Options, Report};
-use crema_tests::process::{netns, partitions, turn};
+use crema_tests::process::{netns, partitions, turn, turn_alone};
 use crema_tests::skip::skip;
 
 fn print(report: &Report) {
@@ -10,13 +12,13 @@ fn print(report: &Report) {
 
 #[test]
 fn histories_stay_linearizable_when_leaders_pause_or_die() {
-    let _turn = turn().unwrap();
+    let _turn = turn_alone().unwrap();
     scenarios::on_loopback(&Options::default(), &mut print).unwrap();
 }
 
 #[test]
 fn histories_stay_linearizable_when_leaders_are_cut_off() {
-    let _turn = turn().unwrap();
+    let _turn = turn_alone().unwrap();
     if let Err(reason) = netns::available() {
         return skip("partitions of real processes", reason);
     }
