@@ -178,7 +178,7 @@ impl Clients {
         self.send_for_waits(cx);
     }
 
-    /// Call [`Host::send_for_waits`] afterwards.
+    /// Call [`Self::send_for_waits`] afterwards.
     fn with_wide_waits(&mut self, cx: &mut Context, now: Now, act: impl FnOnce(&mut WideWaits, &mut At<'_>)) {
         let (waits, map, out) = (&mut self.waits, self.dispatcher.map(), &mut cx.out);
         act(&mut self.wide_waits, &mut At { now: now.mono, waits, map, out });

@@ -427,7 +427,7 @@ impl Group {
     }
 
     pub(crate) fn take_chunk(&mut self, from: Member, chunk: &Chunk, now: MonoTime, out: &mut Effects) {
-        self.receiver.take_chunk(&mut self.raft, &mut self.state, &mut self.disk, from, chunk, now, out);
+        self.receiver.take_chunk(&mut self.raft, &mut self.state, &mut self.disk, (from, chunk), now, out);
     }
 
     pub(crate) fn chunk_acked(&mut self, from: NodeId, ack: ChunkAck, now: Now) {

@@ -165,8 +165,7 @@ impl SnapshotReceiver {
         raft: &mut RaftNode,
         state: &mut AppliedState,
         disk: &mut Disk,
-        sender: Member,
-        chunk: &Chunk,
+        (sender, chunk): (Member, &Chunk),
         now: MonoTime,
         out: &mut Effects,
     ) {

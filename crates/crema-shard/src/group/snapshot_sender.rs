@@ -240,8 +240,7 @@ impl SnapshotSender {
         &mut self,
         raft: &mut RaftNode,
         state: &AppliedState,
-        from: NodeId,
-        member: ReplicaId,
+        (from, member): (NodeId, ReplicaId),
         (index, term): (u64, u64),
         send: bool,
         now: Now,
@@ -276,7 +275,7 @@ impl SnapshotSender {
     ) {
         if let Verdict::Lacking { index, term, send } = ack.verdict {
             if !raft.has_failed() {
-                self.take_request(raft, state, from, ack.from, (index, term), send, now);
+                self.take_request(raft, state, (from, ack.from), (index, term), send, now);
             }
             return;
         }

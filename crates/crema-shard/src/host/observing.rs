@@ -23,7 +23,7 @@ pub(super) struct Observing {
     pub(super) reports: BTreeMap<NodeId, (Bytes, Now)>,
 }
 
-/// [`Host::counters`] describes them.
+/// `Observing::counters` describes them.
 #[derive(Debug, Default)]
 pub(super) struct Counters {
     pub(super) frames_refused: u64,

@@ -20,7 +20,6 @@ const OWN_ROOM: Room = Room { small: usize::MAX, large: 256 * 1024 };
 impl Host {
     /// Does the work that the inputs caused. `effects` must be empty. Call it after every round of inputs, and again
     /// after [`crate::Input::Persisted`], until `effects` stays empty.
-
     pub fn poll(&mut self, now: Now, effects: &mut Effects) {
         let (this, mut lost) = (self.cx.config.node, BTreeSet::new());
         self.clients.begin_poll(&mut self.cx, now);

@@ -56,13 +56,13 @@ pub struct OwnReplica {
     pub log_entries: u64,
     /// About how many requests it has answered as the leader.
     pub requests: u64,
-    /// See [`Replica::lag`].
+    /// As the leader: the voter with the shortest log, and how many committed entries it lacks.
     pub lag: Option<(NodeId, u64)>,
-    /// See [`Replica::backlog`].
+    /// As the leader: bytes of the writes that are not committed.
     pub backlog_bytes: u64,
     /// How much of a snapshot it has received, if one arrives.
     pub received_percent: Option<u8>,
-    /// See [`Replica::is_busy_with_script`].
+    /// Whether a script has run for so long that new writes are refused.
     pub is_busy_with_script: bool,
     /// Whether it has nearly reached its memory limit, and cannot evict enough keys.
     pub is_full: bool,
@@ -93,7 +93,7 @@ pub struct HostStatus {
     pub commit_times: Histogram,
     /// Of the homes that this node has led.
     pub wide: WideCounts,
-    /// See [`Host::in_flight`].
+    /// Requests taken but not completed.
     pub in_flight: usize,
     /// The last [`crate::Input::NodeReport`] of each connected node, and when it arrived.
     pub reports: BTreeMap<NodeId, (Bytes, Now)>,

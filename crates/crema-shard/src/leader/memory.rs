@@ -127,7 +127,7 @@ impl Memory {
         let (size, stamp, queued) = (self.share.size(group)?, group.stamp(now), queue.room());
         self.forget_applied_writes(group);
         let first = queue.first_room();
-        let Some(machine) = group.data_mut() else { return None };
+        let machine = group.data_mut()?;
         let age_ms = self.share.eviction.map_or(0, |policy| machine.victim_age_ms(policy, stamp));
         let grown = self.share.budget.map_or(0, |_| machine.used().saturating_sub(self.share.used_then));
         Some(Usage { next: self.in_flight_bytes + first, later: queued - first + grown, age_ms, ..size })
@@ -170,7 +170,7 @@ impl Memory {
     /// Budgets change often. So limits are written only if the shard is near the old or new ones after `coming` more
     /// bytes of writes.
     pub(super) fn wanted_limits(&self, group: &Group, coming: u64) -> Option<MemoryLimits> {
-        let Some(machine) = group.data() else { return None };
+        let machine = group.data()?;
         let (held, wanted) = (machine.limits(), self.limits());
         // Without a limit the policy has no effect.
         if self.share.budget.is_none() || held == wanted || (held.max_bytes, wanted.max_bytes) == (0, 0) {
@@ -330,7 +330,7 @@ impl Memory {
     /// Bytes of writes that may be proposed now; `None` for no limit. Further writes wait, because the budget is about
     /// to grow or keys are being removed.
     fn allowance(&self, group: &Group) -> Option<u64> {
-        let Some(machine) = group.data() else { return None };
+        let machine = group.data()?;
         let mut limits = machine.limits();
         if let Some((_, coming)) = self.limiting.filter(|(_, coming)| *coming > 0) {
             limits.max_bytes = if limits.max_bytes == 0 { coming } else { limits.max_bytes.min(coming) };

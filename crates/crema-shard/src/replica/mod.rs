@@ -338,7 +338,7 @@ impl Replica {
         self.follow_role(now, out);
     }
 
-    /// Ends this replica, and returns its [final state](merge::final_state) and its clock. `None` without a trusted state.
+    /// Ends this replica, and returns its final state and its clock. `None` without a trusted state.
     pub fn take_legacy(
         &mut self,
         out: &mut Effects,
