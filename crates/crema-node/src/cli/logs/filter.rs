@@ -6,15 +6,30 @@ use tracing_subscriber::EnvFilter;
 const MAX_BYTES: usize = 512;
 /// A word without a level names a module only if it starts like one of these crates, or contains `::`.
 const CRATES: [&str; 8] = ["crema", "raft", "chitchat", "axum", "hyper", "hickory", "rustls", "tokio"];
-/// Deprecated names of modules of `crema_node`, and the modules that write their lines.
-const MOVED: [(&str, &str); 7] = [
-    ("admin", "http"),
-    ("cache", "embed"),
-    ("dev", "cli::dev"),
-    ("membership", "node::gossip"),
-    ("node::following", "node::tasks"),
-    ("run", "cli::start"),
-    ("storage", "driver::storage"),
+/// Deprecated names of modules, each with a module that writes lines of it.
+const MOVED: [(&str, &str); 22] = [
+    ("crema_node::admin", "crema_node::http"),
+    ("crema_node::cache", "crema_node::embed"),
+    ("crema_node::dev", "crema_node::cli::dev"),
+    ("crema_node::membership", "crema_node::node::gossip"),
+    ("crema_node::node::following", "crema_node::node::tasks"),
+    ("crema_node::run", "crema_node::cli::start"),
+    ("crema_node::storage", "crema_node::driver::storage"),
+    ("crema_shard::host", "crema_shard::control"),
+    ("crema_shard::host", "crema_shard::replicas"),
+    ("crema_shard::host::placing", "crema_shard::control::placing"),
+    ("crema_shard::host::recovering", "crema_shard::control::recovering"),
+    ("crema_shard::host::replicas", "crema_shard::replicas"),
+    ("crema_shard::host::shaping", "crema_shard::control::shaping"),
+    ("crema_shard::host::table", "crema_shard::control::registry"),
+    ("crema_shard::replica", "crema_shard::group"),
+    ("crema_shard::replica", "crema_shard::reshape"),
+    ("crema_shard::replica::checkpoint", "crema_shard::group::disk"),
+    ("crema_shard::replica::merge", "crema_shard::group::apply"),
+    ("crema_shard::replica::raft_log", "crema_shard::group::raft_log"),
+    ("crema_shard::replica::recreation", "crema_shard::reshape::merge"),
+    ("crema_shard::replica::snapshots", "crema_shard::group::apply"),
+    ("crema_shard::replica::snapshots", "crema_shard::group::snapshot_receiver"),
 ];
 
 /// `EnvFilter` alone takes a misspelled level as the name of a module, and then logs nothing.
@@ -40,7 +55,7 @@ pub(crate) fn parse(filter: &str) -> Result<EnvFilter, String> {
     if !parts.iter().any(|part| is_level(part)) {
         parts.push("info");
     }
-    let parts: Vec<String> = parts.into_iter().map(|part| moved(part).unwrap_or_else(|| part.to_owned())).collect();
+    let parts: Vec<String> = parts.into_iter().flat_map(with_present_names).collect();
     // A short regular expression can need any amount of memory.
     EnvFilter::builder().with_regex(false).parse(parts.join(",")).map_err(|_| invalid(filter))
 }
@@ -60,9 +75,10 @@ fn split_module(part: &str) -> (&str, &str) {
     part.split_at(part.find(['=', '[']).unwrap_or(part.len()))
 }
 
-fn moved(part: &str) -> Option<String> {
-    let (module, rest) = split_module(part.strip_prefix("crema_node::")?);
-    MOVED.iter().find(|(old, _)| *old == module).map(|(_, present)| format!("crema_node::{present}{rest}"))
+fn with_present_names(part: &str) -> Vec<String> {
+    let (module, rest) = split_module(part);
+    let moved = MOVED.iter().filter(|(old, _)| *old == module).map(|(_, present)| format!("{present}{rest}"));
+    Some(Vec::from_iter(moved)).filter(|moved| !moved.is_empty()).unwrap_or_else(|| vec![part.to_owned()])
 }
 
 #[cfg(test)]
@@ -92,6 +108,7 @@ mod tests {
             ("[node]=debug", "[node]=debug,info"),
             ("crema_node::admin=debug", "crema_node::http=debug,info"),
             ("crema_node::storage", "crema_node::driver::storage=trace,info"),
+            ("crema_shard::replica=debug", "crema_shard::group=debug,crema_shard::reshape=debug,info"),
         ] {
             assert_eq!(parse(deprecated).unwrap().to_string(), EnvFilter::new(replacement).to_string());
         }
