@@ -8,7 +8,7 @@
 //!   backup/     one moment of all shards
 //!   context/    what these three work on: the table, the replicas, the links, the known leaders
 //!   replicas/   all replicas of one node
-//!   replica/    one copy of one shard: it runs the four folders below in order
+//!   replica/    one copy of one shard: it connects its parts from the four folders below
 //!   reshape/    splits and merges
 //!   txn/        cross-shard transactions, by two-phase commit
 //!   leader/     what exists only while a replica leads: queues, reads, scripts, eviction
@@ -19,7 +19,7 @@
 //!   *.rs        what several of them share: inputs, effects, messages, the routing view
 //! ```
 //!
-//! Imports form no circle: apart from `pubsub`, which knows the lease of trackers, they point down this list.
+//! Imports form no circle. Between folders they point down this list, except that `pubsub` uses `leader`.
 //!
 //! The driver of crema-node and the simulator both feed [`Host`] each [`Input`] and perform the [`Effects`]. There is
 //! no tokio, clock, socket, thread or randomness here: `Now` and the entropy in [`HostConfig`] are arguments.

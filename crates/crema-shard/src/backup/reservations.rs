@@ -38,7 +38,7 @@ impl Reservations {
         report.filter(|_| step != BackupStep::Release)
     }
 
-    /// Replicas that sleep do not tick, so the host does this.
+    /// Replicas that sleep do not tick, so `Backups` does this.
     pub(super) fn tick(&mut self, cx: &mut Context, now: MonoTime) {
         let replica = |shard: &ShardId| cx.replicas.get(*shard).filter(|replica| replica.group().backup().is_some());
         self.0.retain(|shard, _| replica(shard).is_some());

@@ -5,7 +5,6 @@
 //!                   \--join--> gateway --Register committed--> registered (replicas of earlier incarnations stay lost)
 //! ```
 //!
-
 //! [`Host::handle`] takes inputs and marks work. [`Host::poll`] does the work and returns [`Effects`](crate::Effects).
 
 mod load;

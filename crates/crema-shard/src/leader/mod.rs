@@ -6,7 +6,7 @@
 //!                                                       each answer waits until Tracking has invalidated the caches
 //! ```
 //!
-//! `Leader` connects the parts in this folder. It knows no locks: `txn` decides when it may propose.
+//! `Leader` connects the parts in this folder. It knows no locks: `replica::WriteGate` and `txn` decide when it may propose.
 //!
 //! Invariants:
 //!

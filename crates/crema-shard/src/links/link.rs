@@ -1,5 +1,5 @@
 //! Flow control for [`Channel::Data`] between two nodes: order, parts of large messages, and bytes in flight.
-//! [`crate::Host`] asks it for frames.
+//! `Links` asks it for frames.
 //!
 //! ```text
 //!   append, request, answer --push--> Lane: small messages, in batches --first--> frames, while in flight < WINDOW

@@ -27,7 +27,7 @@ pub enum WriteGate {
     Prepared,
     /// A job runs, or waits until the log is applied.
     Script,
-    /// Only memory and Raft can delay them.
+    /// Only memory, Raft, and a lock that is about to be granted can delay them.
     Open,
 }
 

@@ -777,7 +777,7 @@ impl Replicas {
         }
     }
 
-    /// Wakes groups with a voter on a lost node.
+    /// Ends the locks of a lost node, and wakes groups with a voter there.
     pub fn node_down(&mut self, node: NodeId, out: &mut Effects) {
         self.with_all(out, |r| r.node_down(node));
     }

@@ -1,7 +1,7 @@
 //! Cross-shard transactions, by two-phase commit. See `docs/design/wide-jobs.md`.
 //!
 //! ```text
-//!   coordinator:   global lock --> Lock to each shard --> runs the job --> Prepare --> logs Decide --> Finish
+//!   coordinator:   global lock --> Hold to each shard --> runs the job --> Prepare --> logs Decide --> Finish
 //!   participant:                   pauses its writes                       logs it                     logs it, goes on
 //! ```
 

@@ -1,7 +1,7 @@
 //! A shard's leader as a participant of two-phase commit.
 //!
 //! ```text
-//!   free --Lock--> one batch of writes --the log is applied--> locked --Prepare--> prepared --Finish--> free
+//!   free --Hold--> one batch of writes --the log is applied--> locked --Prepare--> prepared --Finish--> free
 //!                                                                 \--Finish, or no renewal-------------/
 //! ```
 //!

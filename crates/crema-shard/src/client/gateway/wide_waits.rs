@@ -25,7 +25,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// A connection id that no client has.
 const OWN: ConnId = ConnId(u64::MAX - 5);
 
-/// What [`WideWaits`] uses of its host.
+/// What [`WideWaits`] uses of the other parts of `client`.
 pub struct At<'h> {
     /// The present time.
     pub now: MonoTime,
