@@ -59,11 +59,11 @@ fn a_briefly_elected_leader_keeps_no_requests() {
     l.receive(vote, now);
     l.read(1);
     l.write(1);
-    assert!(l.replica().reads_in_words().starts_with("reads 1 + 0,"), "it leads and accepts reads");
+    assert_eq!(l.replica().reads_in_words(), "reads 1 + 0", "it leads and accepts reads");
     let (msg_type, term) = (MessageType::MsgHeartbeat, l.standing().0 + 2);
     let m = Message { msg_type, from: C, to: L, term, ..Message::default() };
     l.receive(Envelope { shard: ShardId(0), log_time: 0, floor: 0, body: Body::Raft(m) }, now);
     l.work(now);
-    assert!(l.replica().reads_in_words().starts_with("reads 0 + 0,"), "{}", l.replica().reads_in_words());
+    assert_eq!(l.replica().reads_in_words(), "no reads");
     assert!(!l.replica().has_work());
 }
