@@ -9,7 +9,7 @@
 //!
 //! A job never changes the state machine. Its entry is only correct as the next one that changes the state.
 //!
-//! A *wide* job has a draft for each shard that it uses, see `wide.rs` and `docs/design/wide-jobs.md`.
+//! A *wide* job has a draft for each shard that it uses, see `wide.rs` and `docs/design/transactions.md`.
 
 mod copies;
 mod draft;

@@ -1,4 +1,4 @@
-//! What a shard keeps of the commits over several shards. See `docs/design/wide-jobs.md`.
+//! What a shard keeps of the commits over several shards. See `docs/design/transactions.md`.
 
 use super::part::{ItemKind, Part, Saved};
 use crate::ids::{Epoch, SessionId, ShardId, Term};

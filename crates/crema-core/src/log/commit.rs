@@ -1,4 +1,4 @@
-//! The entries of a commit over several shards. They need cluster version 11. See `docs/design/wide-jobs.md`.
+//! The entries of a commit over several shards. They need cluster version 11. See `docs/design/transactions.md`.
 //!
 //! | kind | body |
 //! |---|---|

@@ -1,4 +1,4 @@
-//! Values that travel between shards, for commands such as RENAME and SINTERSTORE. See `docs/design/wide-jobs.md`.
+//! Values that travel between shards, for commands such as RENAME and SINTERSTORE. See `docs/design/transactions.md`.
 
 use super::state::{Budget, State, Unread, View};
 use super::*;

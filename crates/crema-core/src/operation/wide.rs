@@ -1,4 +1,4 @@
-//! The operations of requests over several shards. See `docs/design/wide-jobs.md`.
+//! The operations of requests over several shards. See `docs/design/transactions.md`.
 
 use super::state::{Budget, State, View};
 use super::*;

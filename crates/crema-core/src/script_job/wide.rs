@@ -1,4 +1,4 @@
-//! A job that uses several shards. See `docs/design/wide-jobs.md`.
+//! A job that uses several shards. See `docs/design/transactions.md`.
 //!
 //! It executes every operation of its requests on the drafts, and checks all limits. The logs get only the effects and
 //! the replies, so `apply` cannot refuse a part.

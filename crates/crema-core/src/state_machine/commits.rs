@@ -1,4 +1,4 @@
-//! Applies the entries of commits over several shards. See `docs/design/wide-jobs.md`.
+//! Applies the entries of commits over several shards. See `docs/design/transactions.md`.
 //!
 //! ```text
 //!   participant:  Prepare --> keys and log time stand still --Finish--> effects applied or dropped

@@ -1,5 +1,5 @@
 //! The last entry that may have changed each slot. A read over several shards compares them, see
-//! `docs/design/wide-jobs.md`.
+//! `docs/design/transactions.md`.
 //!
 //! They are not replicated. A replica that starts from a snapshot knows only an upper limit, which is safe: two equal
 //! versions still prove that the slot has not changed in between.

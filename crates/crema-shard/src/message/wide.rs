@@ -1,5 +1,5 @@
 //! Messages of wide jobs. They travel like requests and answers, but belong to no session, and wait for no other
-//! request. Each can be lost or repeated. They need cluster version 11. See `docs/design/wide-jobs.md`.
+//! request. Each can be lost or repeated. They need cluster version 11. See `docs/design/transactions.md`.
 
 use bytes::Bytes;
 use crema_core::extras::changes::Position;

@@ -1,4 +1,4 @@
-//! Cross-shard transactions, by two-phase commit. See `docs/design/wide-jobs.md`.
+//! Cross-shard transactions, by two-phase commit. See `docs/design/transactions.md`.
 //!
 //! ```text
 //!   coordinator:   global lock --> Hold to each shard --> runs the job --> Prepare --> logs Decide --> Finish

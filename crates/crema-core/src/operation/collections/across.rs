@@ -1,5 +1,5 @@
 //! Commands that change a few elements of keys in several shards. Each becomes commands on one key, so that no
-//! collection is copied. See `docs/design/wide-jobs.md`.
+//! collection is copied. See `docs/design/transactions.md`.
 
 use super::logged::Command;
 use super::*;

@@ -1,4 +1,4 @@
-//! Reads keys of several shards at one moment, without pausing any. See `docs/design/wide-jobs.md`.
+//! Reads keys of several shards at one moment, without pausing any. See `docs/design/transactions.md`.
 //!
 //! ```text
 //!   read versions and values --> read the versions again --equal--> done
