@@ -48,16 +48,17 @@ pub(crate) fn init(id: u64, applied: u64, durable: bool) -> GroupInit {
 
 /// A member of a new group with the voters 1 and 2.
 pub(crate) fn voter(id: u64) -> Group {
-    Group::bootstrapped(GroupInit { members: members(), ..init(id, BOOTSTRAP_INDEX, false) }, false, at(0)).unwrap()
+    Group::bootstrapped(GroupInit { members: members(), ..init(id, BOOTSTRAP_INDEX, false) }, false, at(0))
+        .expect("its Raft settings are fixed and valid")
 }
 
 /// The leader of a group with one voter. It has applied its first entry.
 pub(crate) fn sole_leader() -> Group {
     let members = Members { voters: vec![member(1)], ..members() };
-    let mut group =
-        Group::bootstrapped(GroupInit { members, ..init(1, BOOTSTRAP_INDEX, false) }, false, at(0)).unwrap();
+    let mut group = Group::bootstrapped(GroupInit { members, ..init(1, BOOTSTRAP_INDEX, false) }, false, at(0))
+        .expect("its Raft settings are fixed and valid");
     group.set_node(crema_core::version::WIDE_VERSION, false);
-    group.raft.raw.campaign().unwrap();
+    group.raft.raw.campaign().expect("a sole voter may campaign");
     let mut out = Effects::default();
     group.note_role(at(0), &mut out);
     commit(&mut group, |_: &mut Group, _, _: &mut Effects| {}, &mut out);
