@@ -42,6 +42,10 @@ impl Transactions {
     }
 
     pub(super) fn tick(&mut self, cx: &mut Context, slots: &SlotMap, is_backing_up: bool, now: Now) {
+        if cx.busy_shards.has_report_of(cx.config.node) {
+            // The next attempt of a long script must not find its shards busy with the last one.
+            self.report_busy_shards(cx, now);
+        }
         let shards = &mut OwnShards { cx, slots };
         self.merging.tick(shards, is_backing_up, now);
         self.coordinators.tick(shards, now);

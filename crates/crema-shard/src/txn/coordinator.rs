@@ -188,6 +188,8 @@ impl Coordinator {
             attempt.has_failed = true;
         } else if matches!(attempt.phase, Phase::Running(..)) && attempt.slow_at.is_some_and(|at| at <= now.mono) {
             (self.singles, attempt.has_failed) = (attempt.batch.writes, true);
+            // They have answered, and the slow request may not need them.
+            self.late.clear();
         } else if is_waiting && node.led(self.shard).is_some_and(|own| own.leader.is_overdue(own.group, attempt.batch))
         {
             attempt.has_failed = true;
@@ -351,7 +353,8 @@ impl Coordinator {
                     participant.start_job(leader, group, job, (batch, late), others, out)
                 });
                 let is_shared = batch.writes > 1 || attempt.members.len() > attempt.awaited.len();
-                attempt.slow_at = is_shared.then(|| now.mono.after(SLOW_JOB));
+                // The late shards of a single request are its own. A further attempt would be just as slow.
+                attempt.slow_at = (is_shared && self.singles == 0).then(|| now.mono.after(SLOW_JOB));
                 (attempt.phase, attempt.deadline) =
                     (Phase::Running(start.flatten().ok_or(Abort)?, Waiting::Nothing), None);
             }

@@ -132,6 +132,31 @@ fn a_long_script_makes_all_its_shards_busy() {
 }
 
 #[test]
+fn a_slow_script_ends_although_one_of_its_shards_was_late() {
+    for keys in ["1 b", "2 b a"] {
+        let mut s = four_shards(4, 1);
+        let (coordinator, participant) = (s.leader(), s.world.leader(ShardId(3)).unwrap());
+        s.world.conditions.lags.insert((participant, coordinator), 160 * MS);
+        let script = ["redis.call('incr','a')"; 3].join("+");
+        assert_eq!(s.reply_to(coordinator, &format!("eval return({script}) {keys}")), ":6", "{keys}");
+    }
+}
+
+#[test]
+fn a_long_script_that_is_repeated_does_not_find_its_own_shards_busy() {
+    for ms in [1_200, 1_250, 1_300, 1_350] {
+        let mut s = four_shards(3, 3);
+        (s.world.conditions.endless_scripts, s.world.conditions.scripts_ignore_stop) = (Some(ShardId(0)), true);
+        let script = s.begin(NodeId(1), "eval return(redis.call('incr','a')) 2 c a");
+        s.run(ms);
+        s.world.end_holds(s.world.leader(ShardId(3)).unwrap());
+        s.run(400);
+        s.world.conditions.endless_scripts = None;
+        assert_eq!(s.text_of(script), ":1", "after {ms} ms");
+    }
+}
+
+#[test]
 fn a_shard_that_waits_for_its_home_is_busy_until_the_home_returns() {
     let mut s = four_shards(4, 1);
     let (home, participant) = (s.leader(), s.world.leader(ShardId(3)).unwrap());
