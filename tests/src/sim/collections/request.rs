@@ -8,7 +8,7 @@ use crema_core::command::{Caller, OwnedArgs, prepare};
 use crema_core::operation::lock::Acquire;
 use crema_core::resp::read::{self, Item};
 use crema_core::{NodeId, OpError, Reply};
-use crema_shard::client::request::{Pending, Planned, Routing, Shape, Step, Transaction};
+use crema_shard::client::request::{MultiQueue, Pending, Planned, Routing, Shape, Step, Transaction};
 use crema_shard::{ClientResult, ConnId, ReadLevel, Token};
 use std::time::Duration;
 
@@ -84,6 +84,10 @@ pub(in crate::sim) fn plan(routing: Routing<'_>, lines: &[OwnedArgs]) -> Option<
         routing.check_keys(&command, &parsed).ok()?;
         return routing.plan(&command, parsed).ok();
     }
+    let mut queue = MultiQueue::new(0);
+    commands.iter().for_each(|command| queue.push(command, None));
+    let queued = queue.finish()?;
+    let commands = queued.iter().map(|queued| queued.prepare(Caller::default())).collect::<Option<Vec<_>>>()?;
     let mut transaction =
         Transaction::new(routing.check_keys_of_all(commands.iter().copied(), std::iter::empty()).ok()?, &[]);
     for command in &commands {
