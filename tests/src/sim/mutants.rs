@@ -31,7 +31,7 @@ const fn hunt(mutant: Mutant, name: &'static str, within: u64) -> Hunt {
 }
 
 /// The bounds are several times the observed numbers. A row without a comment is found by the checks of its `load`.
-pub const HUNTS: [Hunt; 81] = [
+pub const HUNTS: [Hunt; 84] = [
     // Found by a client that reads its own write.
     hunt(Mutant::AckBeforeApply, "ack-before-apply", 20),
     // Found by linearizability.
@@ -142,6 +142,9 @@ pub const HUNTS: [Hunt; 81] = [
     },
     Hunt { load: Load::Pipelines, ..hunt(Mutant::PushOvertakes, "push-overtakes", 20) },
     Hunt { load: Load::Pipelines, ..hunt(Mutant::PushAfterFailure, "push-after-failure", 40) },
+    Hunt { load: Load::Pipelines, ..hunt(Mutant::LeaseReadOvertakes, "lease-read-overtakes", 20) },
+    Hunt { load: Load::Pipelines, ..hunt(Mutant::DelayedReadEarly, "delayed-read-early", 20) },
+    Hunt { load: Load::Pipelines, ..hunt(Mutant::DelayedReadOvertaken, "delayed-read-overtaken", 20) },
     Hunt {
         load: Load::Pipelines,
         faults: "drop,full",

@@ -1,5 +1,5 @@
-//! Clients that send [`Pipelines`]. Each does what a Redis connection does: it plans its requests one after another, and
-//! asks the production [`Order`] when to send them.
+//! Clients that send [`Pipelines`]. Each does what a Redis connection does: it plans its requests one after another. The
+//! production [`Sequencer`] decides when they leave, and which reads the client answers under a lease.
 
 use super::caches::{Caches, Turn};
 use super::collections::request::{PATIENCE, bytes_of, plan};
@@ -8,11 +8,11 @@ use super::world::{Finished, MS, World};
 use crate::pipelines::{End, Pipelines, Request, all_answered};
 use crate::process::load::tag_per_shard;
 use crate::process::resp::{self, Value};
-use crema_core::command::OwnedArgs;
-use crema_core::{Epoch, NodeId};
-use crema_shard::client::request::{Load, Order, Pending, Planned, Routing, Rule};
+use crema_core::command::{Caller, OwnedArgs, Parsed, prepare};
+use crema_core::{MonoTime, NodeId, Published, Reply};
+use crema_shard::client::request::{Arrival, Pending, Planned, Routing, Rule, Sequencer};
 use crema_shard::sim::rng::Rng;
-use crema_shard::{ClientResult, ConnId, ReadLevel, Refusal, Token};
+use crema_shard::{ClientRequest, ClientResult, ConnId, RoutingView, Token};
 use std::collections::BTreeMap;
 
 const CLIENTS: u64 = 12;
@@ -26,17 +26,22 @@ struct Client {
     /// See [`World::process`].
     process: u64,
     conn: ConnId,
-    order: Order,
-    /// Requests of earlier pipelines.
+    sequencer: Sequencer,
+    /// Requests of earlier pipelines. A token, which is also a position, counts all requests.
     before: u64,
     call: u64,
     /// Empty between two pipelines.
     pipeline: Vec<Request>,
     /// Of the requests that have had their turn.
     ends: Vec<End>,
-    waiting: Option<(Planned, Epoch)>,
-    /// Each with its position in the pipeline.
-    open: BTreeMap<Token, (usize, Load, Pending)>,
+    open: BTreeMap<Token, Pending>,
+}
+
+/// What a lease can do for a request.
+enum Lease {
+    Answers(Reply),
+    /// After the open requests.
+    AnswersLater,
 }
 
 /// The clients, and their history.
@@ -109,10 +114,10 @@ impl Pipelining {
         }
         if !client.is_connected(world) || self.rng.permille(10) {
             self.reconnect(world, i);
-        } else if active
-            && client.pipeline.is_empty()
-            && world.host(client.node).is_some_and(|host| !host.view().shards.is_empty())
-        {
+        } else if !client.pipeline.is_empty() {
+            // Delayed reads may have waited long enough.
+            self.advance(world, i);
+        } else if active && world.host(client.node).is_some_and(|host| !host.view().shards.is_empty()) {
             self.time += 1;
             (client.call, client.pipeline) = (self.time, self.pipelines.draw());
             self.advance(world, i);
@@ -133,29 +138,27 @@ impl Pipelining {
         }
     }
 
-    /// Sends requests until one must wait. Records the pipeline if it has ended.
+    /// Plans requests until one must wait, and sends what may leave. Records the pipeline if it has ended.
     fn advance(&mut self, world: &mut World, i: usize) {
-        let client = &mut self.clients[i];
-        while let Some((planned, epoch)) = client.waiting.take().or_else(|| client.plan_next(world, self.rule)) {
-            let (at, load) = (client.ends.len(), planned.request.load);
-            let is_refused = client.order.refuses(self.rule, load, client.before + at as u64);
-            if !is_refused && client.order.delays(self.rule, load, epoch) {
-                assert!(!client.open.is_empty(), "{:?} waits for nothing", planned.request);
-                client.waiting = Some((planned, epoch));
-                break;
-            }
-            client.order.open(load, epoch);
-            client.ends.push(None);
-            if is_refused {
-                client.end((at, load, planned.reply), self.time, &ClientResult::NotApplied(Refusal::AfterFailure));
-            } else if let Some(token) = world.enter_planned(
-                (client.node, client.conn),
-                (planned.request, epoch),
-                ReadLevel::Linearizable,
-                PATIENCE,
-            ) {
-                client.open.insert(token, (at, load, planned.reply));
-            }
+        let (client, time) = (&mut self.clients[i], &mut self.time);
+        let Some(view) = world.host(client.node).map(|host| host.view()) else { return };
+        let now = world.clock(client.node).mono;
+        while !world.paused(client.node)
+            && let Some((token, reply)) = client.sequencer.next_read(&view, || now)
+        {
+            world.local_reads += 1;
+            client.close(token, time, &ClientResult::Reply(reply));
+        }
+        client.sequencer.resume(|| now);
+        client.close_refused(time);
+        while !client.sequencer.is_waiting() && client.ends.len() < client.pipeline.len() {
+            client.plan_next(world, &view, self.rule, time);
+            client.close_refused(time);
+        }
+        assert!(!client.sequencer.is_waiting() || client.open.len() > 1, "{:?} waits for nothing", client.conn);
+        for request in client.sequencer.take_outgoing() {
+            world.open_once(client.node, client.conn);
+            world.request(client.node, request);
         }
         if client.ends.len() == client.pipeline.len() && client.open.is_empty() {
             self.has_read_all = all_answered(&client.ends);
@@ -188,9 +191,8 @@ impl Pipelining {
             self.caches.iter_mut().for_each(|caches| caches.take(finished));
             let Some(i) = self.clients.iter().position(|client| client.conn == *conn) else { continue };
             let client = &mut self.clients[i];
-            let Some(request) = client.open.remove(token) else { continue };
-            self.time += 1;
-            client.end(request, self.time, result);
+            client.close(*token, &mut self.time, result);
+            client.close_refused(&mut self.time);
             if client.is_connected(world) {
                 self.advance(world, i);
             }
@@ -217,26 +219,64 @@ impl Pipelining {
 impl Client {
     fn connect(world: &mut World, node: NodeId) -> Client {
         let (process, conn) = (world.process(node), world.connect());
-        let (order, (pipeline, ends, open)) = (Order::new(conn), Default::default());
-        Client { node, process, conn, order, before: 0, call: 0, pipeline, ends, waiting: None, open }
+        let (sequencer, (pipeline, ends, open)) = (Sequencer::new(conn, PATIENCE), Default::default());
+        Client { node, process, conn, sequencer, before: 0, call: 0, pipeline, ends, open }
     }
 
     fn is_connected(&self, world: &World) -> bool {
         world.host(self.node).is_some() && world.process(self.node) == self.process
     }
 
-    fn plan_next(&mut self, world: &World, rule: Rule) -> Option<(Planned, Epoch)> {
-        let (commands, view) = (self.pipeline.get(self.ends.len())?.commands(), world.host(self.node)?.view());
+    fn plan_next(&mut self, world: &mut World, view: &RoutingView, rule: Rule, time: &mut u64) {
+        let (commands, token) =
+            (self.pipeline[self.ends.len()].commands(), Token(self.before + self.ends.len() as u64));
         let commands = Vec::from_iter(commands.iter().map(|words| OwnedArgs::new(words.iter().map(String::as_bytes))));
-        let routing = Routing { pipeline: self.order.pipeline(rule), ..Routing::new(&view) };
-        let planned = plan(routing, &commands).expect("a valid request");
-        self.order.arrive(rule, planned.request.load, view.epoch);
-        Some((planned, view.epoch))
+        let routing = Routing { pipeline: self.sequencer.pipeline(rule), ..Routing::new(view) };
+        let Planned { request, reply } = plan(routing, &commands).expect("a valid request");
+        self.ends.push(None);
+        let (began, reads) = (world.clock(self.node).mono, world.options().local_reads && !world.paused(self.node));
+        let may_delay = match reads.then(|| self.lease(view, rule, &commands, began)).flatten() {
+            Some(Lease::Answers(answer)) => {
+                world.local_reads += 1;
+                return self.end(token, reply, time, &ClientResult::Reply(answer));
+            }
+            Some(Lease::AnswersLater) => true,
+            None => false,
+        };
+        let (load, room) = (request.load, world.options().reply_room);
+        let request =
+            ClientRequest { planned_in: view.epoch, ..request.of(self.conn, token, room, began.after(PATIENCE)) };
+        self.sequencer.push(request, Arrival { load, rule, position: token.0, began, may_delay });
+        self.open.insert(token, reply);
     }
 
-    fn end(&mut self, (at, load, reply): (usize, Load, Pending), time: u64, result: &ClientResult) {
-        self.order.close(load, &reply, result);
-        self.order.end_refusals_at(self.before + self.pipeline.len() as u64);
-        self.ends[at] = Some((time, resp::decode(&mut &bytes_of(reply, result)[..], 0).expect("RESP")));
+    fn lease(&self, view: &RoutingView, rule: Rule, commands: &[OwnedArgs], now: MonoTime) -> Option<Lease> {
+        let [command] = commands else { return None };
+        let Ok(Parsed::One(op)) = prepare(command.args(), Caller::default()).ok()?.parse() else { return None };
+        let shard = view.shard_of(op.slot().filter(|_| Published::answers(&op))?)?;
+        let published = view.shard(shard)?.published.as_deref()?;
+        match self.sequencer.may_read(rule, Some(shard), view.epoch) {
+            true => published.read(&op, || now).map(Lease::Answers),
+            false => published.begin(&op).map(|_| Lease::AnswersLater),
+        }
+    }
+
+    fn close(&mut self, token: Token, time: &mut u64, result: &ClientResult) {
+        let reply = self.open.remove(&token).expect("one result for each request");
+        self.sequencer.close(token, &reply, result).expect("an open request");
+        self.end(token, reply, time, result);
+    }
+
+    fn close_refused(&mut self, time: &mut u64) {
+        while let Some((token, refusal)) = self.sequencer.next_refusal() {
+            self.close(token, time, &ClientResult::NotApplied(refusal));
+        }
+    }
+
+    fn end(&mut self, token: Token, reply: Pending, time: &mut u64, result: &ClientResult) {
+        self.sequencer.limit_refusals(0, || self.before + self.pipeline.len() as u64);
+        *time += 1;
+        let value = resp::decode(&mut &bytes_of(reply, result)[..], 0).expect("RESP");
+        self.ends[(token.0 - self.before) as usize] = Some((*time, value));
     }
 }

@@ -90,6 +90,12 @@ pub enum Mutant {
     PushOvertakes,
     /// A push runs although an earlier write of its pipeline has failed.
     PushAfterFailure,
+    /// A read under a lease ignores the open writes of its connection.
+    LeaseReadOvertakes,
+    /// A delayed read does not wait for the earlier requests of its connection.
+    DelayedReadEarly,
+    /// A later write of its connection overtakes a delayed read.
+    DelayedReadOvertaken,
     /// A read is answered although an earlier read of its connection is lost.
     ReadOvertakes,
     /// A shard prepares although its log has grown since the job read it.
@@ -202,7 +208,7 @@ pub enum Mutant {
 
 impl Mutant {
     /// All faults.
-    pub const ALL: [Mutant; 96] = [
+    pub const ALL: [Mutant; 99] = [
         Mutant::AckBeforeApply,
         Mutant::ReusedReadContext,
         Mutant::PersistAfterSend,
@@ -245,6 +251,9 @@ impl Mutant {
         Mutant::PartialAsRefused,
         Mutant::PushOvertakes,
         Mutant::PushAfterFailure,
+        Mutant::LeaseReadOvertakes,
+        Mutant::DelayedReadEarly,
+        Mutant::DelayedReadOvertaken,
         Mutant::ReadOvertakes,
         Mutant::PrepareIgnoresIndex,
         Mutant::DecideIgnoresIndex,

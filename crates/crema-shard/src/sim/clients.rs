@@ -68,17 +68,6 @@ impl World {
         patience: Duration,
     ) -> Option<Token> {
         let planned_in = self.host(node)?.view().epoch;
-        self.enter_planned((node, conn), (request, planned_in), level, patience)
-    }
-
-    /// The same for a request that was planned with the view of this epoch.
-    pub fn enter_planned(
-        &mut self,
-        (node, conn): (NodeId, ConnId),
-        (request, planned_in): (Request, crema_core::Epoch),
-        level: ReadLevel,
-        patience: Duration,
-    ) -> Option<Token> {
         self.host(node)?.view().shard_of(Slot(0))?;
         self.next_token += 1;
         let (token, write) = (Token(self.next_token), request.load.write);
@@ -93,15 +82,20 @@ impl World {
             let has_others = self.has_asked(conn, Some(crema_core::SlotRange::ALL)) || self.behind.contains_key(&conn);
             self.reads.insert((conn, token), self.host(node).filter(|_| has_others).map(merges_at));
         }
+        self.open_once(node, conn);
+        self.note_request(node, &request);
+        self.take_request(node, request);
+        Some(token)
+    }
+
+    /// Gives the connection an account at the node, unless it has one.
+    pub fn open_once(&mut self, node: NodeId, conn: ConnId) {
         let n = self.nodes.get_mut(&node).expect("a known node");
         if !n.accounts.contains_key(&conn) {
             let account = n.memory.open();
             n.accounts.insert(conn, account.clone());
             self.input(node, Input::Open(conn, account));
         }
-        self.note_request(node, &request);
-        self.take_request(node, request);
-        Some(token)
     }
 
     fn note_request(&mut self, node: NodeId, ClientRequest { conn, token, target, write, .. }: &ClientRequest) {

@@ -1,14 +1,15 @@
 //! The way of a command to its shards, and back. See `docs/design/requests.md`.
 //!
 //! ```text
-//!   in the client's task:  Command --plan, transaction--> Request --order--\          Pending --reply--> RESP
-//!                                                           /----------------/           ^
+//!   in the client's task:  Command --plan, transaction--> Request --sequencer--\      Pending --reply--> RESP
+//!                                                           /--------------------/       ^
 //!   in the host:                                  dispatch: ShardRequests --gateway--> whole: one ClientResult
 //! ```
 //!
 //! A request names keys and no shard. Only [`Dispatcher`] decides which shards get it.
 
 mod class;
+mod delayed;
 mod dispatch;
 mod load;
 mod moment;
@@ -16,10 +17,12 @@ mod multi;
 mod order;
 mod plan;
 mod reply;
+mod sequencer;
 mod split;
 #[cfg(test)]
 mod tests;
 mod transaction;
+mod unanswered;
 mod whole;
 mod widening;
 
@@ -30,4 +33,6 @@ pub use multi::{MultiQueue, Queued};
 pub use order::{Order, Pipeline, Rule};
 pub use plan::{Place, Planned, Request, Routing, too_large};
 pub use reply::{CROSSSLOT, LARGE_VALUE, LOADING, Pending, Shape, Step, result_size};
+pub use sequencer::{Arrival, Sequencer};
 pub use transaction::{MAX_CHANGES, Transaction, changes_catalog};
+pub use unanswered::Unanswered;

@@ -1,5 +1,6 @@
 //! From the words of a command to the bytes of its reply, with results that the test chooses.
 
+use super::order::Order;
 use super::*;
 use crate::message::put_script_message;
 use crate::{
@@ -12,6 +13,7 @@ use crema_core::{MonoTime, Op, OpError, OpsRef, Reply, ShardId, SlotRange, Term}
 use std::sync::Arc;
 
 mod order;
+mod sequencer;
 mod wide;
 
 /// Shard 0 has b and bar, shard 1 has c, and shard 2 has a and foo.

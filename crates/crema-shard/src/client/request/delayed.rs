@@ -1,0 +1,93 @@
+//! A read must not overtake the connection's earlier requests at its shard. If this node has a lease, the read waits here
+//! for their results. That costs no round trip, and much less than the way through the log.
+//!
+//! ```text
+//!   delayed --all earlier commands have their results--> read under the lease --it fails--> sent, with all others
+//!           --a later request must follow it----------------------------------------------> sent before that request
+//!           --an earlier command takes long-----------------------------------------------> sent, with all others
+//!           --an earlier write has an unknown outcome-------------------------------------> refused
+//! ```
+
+use crate::effect::Refusal;
+use crate::input::{ClientRequest, Token};
+use crate::view::RoutingView;
+use crema_core::mutant::{Mutant, planted};
+use crema_core::reply::ReplyRef;
+use crema_core::{Epoch, MonoTime, OpsRef, Reply, ShardId};
+use std::collections::VecDeque;
+
+/// The connection answers them without a yield.
+const MAX_DELAYED: usize = 128;
+
+/// In the order of their commands.
+#[derive(Debug, Default)]
+pub(super) struct DelayedReads(VecDeque<(ShardId, ClientRequest)>);
+
+impl DelayedReads {
+    #[inline]
+    pub(super) fn has_room(&self) -> bool {
+        self.0.len() < MAX_DELAYED
+    }
+
+    #[inline]
+    pub(super) fn first(&self) -> Option<Token> {
+        self.0.front().map(|(_, read)| read.token)
+    }
+
+    /// Bytes of memory.
+    pub(super) fn held(&self) -> usize {
+        self.0.capacity() * size_of::<(ShardId, ClientRequest)>()
+    }
+
+    pub(super) fn push(&mut self, shard: ShardId, read: ClientRequest) {
+        self.0.push_back((shard, read));
+    }
+
+    /// `None` if the host must answer. That includes replies beyond the reserved room.
+    pub(super) fn answer_first(&mut self, view: &RoutingView, clock: impl FnOnce() -> MonoTime) -> Option<Reply> {
+        let (shard, read) = self.0.front()?;
+        let published = view.shard(*shard)?.published.as_deref()?;
+        let op = OpsRef::trusted(&read.ops).ok()?.iter().next()?;
+        let (seen, room) = (published.begin(&op)?, read.room as usize);
+        let found = published.look(&op, |reply| match reply {
+            Ok(ReplyRef::Bulk(text)) if text.len() > room => None,
+            Ok(ReplyRef::Encoded(bytes)) if bytes.len() > room => None,
+            reply => Some(reply.map_or_else(Reply::Error, ReplyRef::to_reply)),
+        })?;
+        let reply = found.answer.filter(|_| published.finish(seen, found.expire_at, clock()))?;
+        self.0.pop_front();
+        Some(reply)
+    }
+
+    /// Sends the reads that a later request must not overtake. `shard` is its shard, or `None` for several.
+    #[inline]
+    pub(super) fn send_before(&mut self, shard: Option<ShardId>, epoch: Epoch, outgoing: &mut Vec<ClientRequest>) {
+        let Some((_, first)) = self.0.front().filter(|_| !planted(Mutant::DelayedReadOvertaken)) else { return };
+        // A shard can have other slots in another epoch.
+        let shard = shard.filter(|_| first.planned_in == epoch);
+        let must_leave = |at: ShardId| shard.is_none_or(|shard| shard == at);
+        outgoing.extend(self.0.iter().filter(|(at, _)| must_leave(*at)).map(|(_, read)| read.clone()));
+        self.0.retain(|(at, _)| !must_leave(*at));
+    }
+
+    pub(super) fn send_all(&mut self, outgoing: &mut Vec<ClientRequest>) {
+        outgoing.extend(self.0.drain(..).map(|(_, read)| read));
+    }
+
+    /// A write to a shard, or with `None` to several, may still take effect. The reads behind it must not come first.
+    #[cold]
+    pub(super) fn refuse_behind(
+        &mut self,
+        shard: Option<ShardId>,
+        epoch: Epoch,
+        refused: &mut VecDeque<(Token, Refusal)>,
+    ) {
+        self.0.retain(|(at, read)| {
+            let is_behind = shard.is_none_or(|shard| shard == *at || epoch != read.planned_in);
+            if is_behind {
+                refused.push_back((read.token, Refusal::Busy(*at)));
+            }
+            !is_behind
+        });
+    }
+}
