@@ -61,7 +61,7 @@ pub enum Refusal {
     TooLarge,
     /// The node is shutting down.
     ShuttingDown,
-    /// It may depend on an earlier write of its connection, which has failed. See [`crate::client::request::Order`].
+    /// It may depend on an earlier write of its connection, which has failed. See [`crate::client::request::Sequencer`].
     AfterFailure,
 }
 

@@ -16,7 +16,6 @@ const EXCEPTIONS: &[(&str, usize, usize)] = &[
     ("crema-core TableWriter", 40, 7),
     ("crema-shard Gateway", 51, 7),
     ("crema-shard World", 117, 9),
-    ("crema-node Connection", 59, 8),
     ("crema-node DistributedCache", 65, 10),
 ];
 

@@ -56,5 +56,5 @@ pub mod inflight {
     pub use crema_shard::client::request::Shape;
 }
 pub mod order {
-    pub use crate::resp::client::unanswered::Unanswered;
+    pub use crema_shard::client::request::Unanswered;
 }

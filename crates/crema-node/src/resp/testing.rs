@@ -4,7 +4,6 @@ use crate::clock;
 use crate::driver::client::{Client, ClientInput, Outbox};
 use crate::driver::{Input, Inputs, input_channel};
 use crate::net::credentials::Secret;
-use crate::resp::client::unanswered::Unanswered;
 use crate::resp::client::{ClientState, Context, Plan};
 use crate::resp::plan::plan;
 use crate::resp::shared::{ClientInfo, FrontConfig, ListenerKind};
@@ -16,10 +15,10 @@ use crema_core::{
     Outcome, ReadResult, ReplicaId, Reply, Seq, SessionId, SessionTag, ShardId, ShardInit, SlotRange, StateMachine,
     Term, WallTime, encode_advance, encode_open_session,
 };
-use crema_shard::client::request::{Dispatcher, Order, Planned};
+use crema_shard::client::request::{Arrival, Dispatcher, Planned, Rule, Sequencer};
 use crema_shard::pubsub::{At, PubSub};
 use crema_shard::{
-    ClientMemory, ClientResult, Completion, ConnId, NodeAddrs, NodeRoute, RoutingView, ShardRequest, ShardRoute, Token,
+    ClientMemory, ClientRequest, ClientResult, Completion, ConnId, NodeAddrs, NodeRoute, RoutingView, ShardRequest, ShardRoute, Token,
 };
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex};
@@ -88,7 +87,7 @@ pub(crate) struct Planner {
     pub(crate) front: FrontConfig,
     pub(crate) state: ClientState,
     pub(crate) patient: bool,
-    pub(crate) unanswered: Unanswered,
+    pub(crate) sequencer: Sequencer,
     pub(crate) clock: fn() -> MonoTime,
 }
 
@@ -98,7 +97,8 @@ impl Planner {
         let (peer, local) = ("192.0.2.1:5000".parse().unwrap(), "192.0.2.9:6379".parse().unwrap());
         let info = Arc::new(ClientInfo::new(1, peer, local, MonoTime(0), front.client_memory.open()));
         let state = ClientState::new(info, &front);
-        Planner { kind, view, front, state, patient: true, unanswered: Unanswered::default(), clock: || MonoTime(0) }
+        let sequencer = Sequencer::new(crema_shard::ConnId(1), front.deadline);
+        Planner { kind, view, front, state, patient: true, sequencer, clock: || MonoTime(0) }
     }
 
     /// On the plain port, with [`three_shards`].
@@ -121,13 +121,21 @@ impl Planner {
             now,
             local: self.state.info.local,
             patient: self.patient,
-            unanswered: &self.unanswered,
-            order: &Order::default(),
+            sequencer: &self.sequencer,
             clock: self.clock,
         };
         let mut out = BytesMut::new();
         let (plan, _) = plan(&context, &mut self.state, args.args(), &mut out);
         (plan, String::from_utf8(out.to_vec()).expect("text"))
+    }
+
+    /// Makes this command the only open request of the connection.
+    pub(crate) fn leave_open(&mut self, line: &str) {
+        let (Plan::Send(Planned { request, .. }), _) = self.plan(line) else { panic!("{line} needs no request") };
+        let (load, conn, began) = (request.load, crema_shard::ConnId(1), MonoTime(0));
+        let request = ClientRequest { planned_in: self.view.epoch, ..request.of(conn, Token(0), 0, began) };
+        self.sequencer = Sequencer::new(conn, self.front.deadline);
+        self.sequencer.push(request, Arrival { load, rule: Rule::Shard, position: 0, began, may_delay: false });
     }
 
     pub(crate) fn plan(&mut self, line: &str) -> (Plan, String) {

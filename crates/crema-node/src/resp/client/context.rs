@@ -1,6 +1,5 @@
 //! What a command sees of the node, where it must go, and the plan that results.
 
-use super::unanswered::Unanswered;
 use crate::resp::shared::{FrontConfig, ListenerKind};
 use crate::resp::topology;
 use bytes::BytesMut;
@@ -8,7 +7,7 @@ use crema_core::command::{Acl, Cmd, Row};
 use crema_core::resp::encode;
 use crema_core::{MonoTime, Now, ShardId, Slot};
 use crema_shard::RoutingView;
-use crema_shard::client::request::{LOADING, Load, Order, Planned, Routing};
+use crema_shard::client::request::{LOADING, Planned, Routing, Sequencer};
 use std::net::SocketAddr;
 
 #[derive(Clone, Copy, Debug)]
@@ -21,15 +20,14 @@ pub struct Context<'c> {
     pub local: SocketAddr,
     /// Whether the command can still be held.
     pub patient: bool,
-    pub unanswered: &'c Unanswered,
-    pub order: &'c Order,
+    pub sequencer: &'c Sequencer,
     /// Must be called after reading the value that the lease covers.
     pub clock: fn() -> MonoTime,
 }
 
 impl<'c> Context<'c> {
     pub(crate) fn routing(&self) -> Routing<'c> {
-        let pipeline = self.order.pipeline(self.front.pipeline_order.rule(self.kind, self.view));
+        let pipeline = self.sequencer.pipeline(self.front.pipeline_order.rule(self.kind, self.view));
         let (is_cluster_client, splits_commands) = (self.kind == ListenerKind::Cluster, self.front.split_commands);
         Routing { view: self.view, is_cluster_client, splits_commands, pipeline }
     }
@@ -37,8 +35,7 @@ impl<'c> Context<'c> {
     /// Whether the open requests of the connection allow it to answer a read of this shard itself.
     #[inline]
     pub(crate) fn may_read(&self, shard: Option<ShardId>) -> bool {
-        let (rule, epoch) = (self.front.pipeline_order.rule(self.kind, self.view), self.view.epoch);
-        self.unanswered.allows(shard, epoch) && !self.order.delays(rule, Load { shard, ..Load::default() }, epoch)
+        self.sequencer.may_read(self.front.pipeline_order.rule(self.kind, self.view), shard, self.view.epoch)
     }
 }
 

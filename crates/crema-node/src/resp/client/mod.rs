@@ -4,7 +4,6 @@ pub(crate) mod context;
 mod login;
 mod node_settings;
 mod sent_scripts;
-pub(crate) mod unanswered;
 
 pub use context::{Context, Plan};
 pub(crate) use login::{INVALIDATIONS, Identity};
@@ -16,10 +15,11 @@ use crate::resp::shared::stats::Counts;
 use crate::resp::shared::watches::WatchGuard;
 use crate::resp::shared::{ClientInfo, FrontConfig};
 use bytes::Bytes;
-use crema_core::command::{Caller, Command, Origin, OwnedArgs, Row, prepare};
+use crema_core::command::{Caller, Origin, Row};
 use crema_core::operation::rdb::file::Flavour;
 use crema_core::resp::encode::Proto;
 use crema_shard::Grant;
+use crema_shard::client::request::MultiQueue;
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
@@ -149,41 +149,21 @@ pub(crate) enum Replies {
 
 #[derive(Debug, Default)]
 pub struct Multi {
-    pub(crate) queued: Vec<Queued>,
-    /// The database of the next command.
-    pub db: u8,
-    pub bytes: usize,
-    pub arguments: usize,
-    /// A command was refused, so EXEC refuses the transaction.
-    pub dirty: bool,
+    pub(crate) queue: MultiQueue,
     pub(crate) watch: Option<WatchGuard>,
 }
 
 impl Multi {
     pub(crate) fn len(&self) -> usize {
-        self.queued.len()
+        self.queue.commands().len()
     }
 
     pub(crate) fn commands(&self) -> impl Iterator<Item = &'static Row> {
-        self.queued.iter().map(|queued| queued.row)
+        self.queue.commands().iter().map(|queued| queued.row)
     }
 
     pub(crate) fn bytes(&self) -> usize {
-        self.bytes + self.queued.capacity() * size_of::<Queued>() + self.watch.as_ref().map_or(0, WatchGuard::bytes)
-    }
-}
-
-#[derive(Debug)]
-pub(crate) struct Queued {
-    pub row: &'static Row,
-    pub args: OwnedArgs,
-    /// The database that is selected for it.
-    pub db: u8,
-}
-
-impl Queued {
-    pub(crate) fn prepare(&self, caller: Caller) -> Option<Command<'_>> {
-        prepare(self.args.args(), Caller { db: self.db, ..caller }).ok()
+        self.queue.held() + self.watch.as_ref().map_or(0, WatchGuard::bytes)
     }
 }
 

@@ -2,18 +2,18 @@
 //! and before cluster version 11 in one shard. That includes the keys of WATCH.
 
 use crate::resp::client::context::{Route, elsewhere, fail, refuse, route, waits_for_version};
-use crate::resp::client::{ClientState, Context, Multi, Plan, Queued};
+use crate::resp::client::{ClientState, Context, Multi, Plan};
 use crate::resp::commands::login::LoginDelayed;
 use crate::resp::commands::{acl, local, pubsub};
 use crate::resp::shared::ListenerKind;
 use crate::resp::size_limits::{Exceeded, SizeLimits};
 use bytes::BytesMut;
 use crema_core::Slot;
-use crema_core::command::{ADMIN, Caller, Cmd, Command, NO_MULTI, OwnedArgs, Parsed, Row, check_version, prepare};
+use crema_core::command::{ADMIN, Caller, Cmd, Command, NO_MULTI, Parsed, Row, check_version, prepare};
 use crema_core::resp::encode;
 use crema_core::syntax::Args;
 use crema_core::version::USERS_VERSION;
-use crema_shard::client::request::{CROSSSLOT, MAX_CHANGES, Place, Transaction, changes_catalog};
+use crema_shard::client::request::{CROSSSLOT, MAX_CHANGES, MultiQueue, Place, Transaction, changes_catalog};
 
 /// Of the commands that the node answers itself.
 pub(crate) const MAX_OWN_REPLY_BYTES: usize = 8 * 1024 * 1024;
@@ -25,7 +25,7 @@ pub(crate) fn begin(state: &mut ClientState, out: &mut BytesMut) -> Plan {
     match state.multi {
         Some(_) => encode::err(out, b"MULTI calls can not be nested"),
         None => {
-            state.multi = Some(Multi { db: state.db, watch: state.watch.take(), ..Multi::default() });
+            state.multi = Some(Multi { queue: MultiQueue::new(state.db), watch: state.watch.take() });
             encode::simple(out, "OK");
         }
     }
@@ -34,13 +34,13 @@ pub(crate) fn begin(state: &mut ClientState, out: &mut BytesMut) -> Plan {
 
 pub(crate) fn dirty(state: &mut ClientState) {
     if let Some(multi) = &mut state.multi {
-        multi.dirty = true;
+        multi.queue.spoil();
     }
 }
 
 pub(crate) fn queue(ctx: &Context<'_>, state: &mut ClientState, command: &Command<'_>, out: &mut BytesMut) -> Plan {
     let Command { row, args, .. } = *command;
-    let db = state.multi.as_ref().map_or(state.db, |multi| multi.db);
+    let db = state.multi.as_ref().map_or(state.db, |multi| multi.queue.db());
     let refusal: Option<&[u8]> = if row.has(NO_MULTI) && !fits_one_request(ctx, command, db) {
         Some(NOT_IN_MULTI)
     } else if state.multi.as_ref().is_some_and(|multi| multi.watch.is_some()) && changes_this_node(row) {
@@ -68,19 +68,12 @@ pub(crate) fn queue(ctx: &Context<'_>, state: &mut ClientState, command: &Comman
     let refusal = refusal.or(too_large.as_deref().map(str::as_bytes));
     match refusal {
         Some(text) => {
-            multi.dirty = true;
+            multi.queue.spoil();
             encode::error(out, text);
         }
-        // EXEC will refuse the transaction, so this command is not stored.
-        None if multi.dirty => encode::simple(out, "QUEUED"),
         None => {
-            let owned = OwnedArgs::new(args.from(0));
-            (multi.bytes, multi.arguments) =
-                (multi.bytes + owned.size() + size_of::<Queued>(), multi.arguments + args.len());
-            if let (Cmd::Select, Ok(selected)) = (row.cmd, local::selected(ctx, args.get(1))) {
-                multi.db = selected;
-            }
-            multi.queued.push(Queued { row, args: owned, db });
+            let selects = matches!(row.cmd, Cmd::Select).then(|| local::selected(ctx, args.get(1)).ok()).flatten();
+            multi.queue.push(command, selects);
             encode::simple(out, "QUEUED");
         }
     }
@@ -90,10 +83,10 @@ pub(crate) fn queue(ctx: &Context<'_>, state: &mut ClientState, command: &Comman
 /// Whether the transaction has room for a further command.
 fn check_size(ctx: &Context<'_>, multi: &Multi, args: Args<'_>) -> Result<(), String> {
     let limits = SizeLimits::of(ctx.view.cluster_version, &ctx.front.client_memory);
-    let bytes: usize = args.from(0).map(|a| a.len() + size_of::<(u32, u32)>()).sum();
-    if multi.bytes + bytes > limits.request_bytes {
+    let (bytes, arguments) = multi.queue.size_with(args);
+    if bytes > limits.request_bytes {
         Err(limits.error(Exceeded::Request, "transaction"))
-    } else if multi.arguments + args.len() > limits.queued_arguments() {
+    } else if arguments > limits.queued_arguments() {
         Err(limits.error(Exceeded::Arguments(limits.queued_arguments()), "transaction"))
     } else {
         Ok(())
@@ -120,12 +113,12 @@ pub(crate) fn exec(ctx: &Context<'_>, state: &mut ClientState, out: &mut BytesMu
     let Some(multi) = &state.multi else {
         return fail(b"EXEC without MULTI", out);
     };
-    if multi.dirty {
+    if multi.queue.is_spoiled() {
         state.multi = None;
         encode::error(out, b"EXECABORT Transaction discarded because of previous errors.");
         return Plan::Replied;
     }
-    if multi.watch.is_some() && multi.db != state.db {
+    if multi.watch.is_some() && multi.queue.db() != state.db {
         state.multi = None;
         return abort("after WATCH, a transaction must end in the database in which it began", out);
     }
@@ -135,7 +128,7 @@ pub(crate) fn exec(ctx: &Context<'_>, state: &mut ClientState, out: &mut BytesMu
         return Plan::Replied;
     }
     // First the route, so that the whole transaction can be held.
-    let commands = multi.queued.iter().filter_map(|queued| queued.prepare(Caller::default()));
+    let commands = multi.queue.commands().iter().filter_map(|queued| queued.prepare(Caller::default()));
     let needs_route = || multi.commands().any(|row| matches!(row.cmd, Cmd::Scripts(_)) || waits_for_version(ctx, row));
     let place = ctx.routing().check_keys_of_all(commands, multi.watch.iter().flat_map(|watch| watch.slots()));
     let place = place.map(|place| place.or_else(|| needs_route().then_some(Place::Shard(Slot(0)))));
@@ -151,7 +144,8 @@ pub(crate) fn exec(ctx: &Context<'_>, state: &mut ClientState, out: &mut BytesMu
 }
 
 fn execute(ctx: &Context<'_>, state: &mut ClientState, place: Option<Place>, out: &mut BytesMut) -> Plan {
-    let Some(Multi { mut queued, watch, .. }) = state.multi.take() else { return Plan::Replied };
+    let finished = state.multi.take().and_then(|multi| Some((multi.queue.finish()?, multi.watch)));
+    let Some((mut queued, watch)) = finished else { return Plan::Replied };
     for queued in queued.iter_mut().filter(|queued| matches!(queued.row.cmd, Cmd::Scripts(_))) {
         if let Some((slot, command)) = place.map(Place::slot).zip(queued.prepare(Caller::default()))
             && let Some(with_source) = state.sent_scripts.add_source(ctx, &command, slot)

@@ -1,23 +1,19 @@
 //! A command in the queue of a connection, from its request to its last written byte.
 
 use crate::resp::shared::watches::WatchGuard;
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use crema_core::command::Format;
-use crema_core::{Epoch, MonoTime, Reply};
-use crema_shard::ClientResult;
-use crema_shard::client::request::{Load, Pending, Step};
+use crema_core::{MonoTime, Reply};
+use crema_shard::client::request::Pending;
+use crema_shard::{ClientResult, Target};
 
 #[derive(Debug)]
 pub struct InFlight {
     pub reply: Pending,
     /// When the connection first tried to plan it.
     pub(crate) began: MonoTime,
-    pub deadline: MonoTime,
     /// The client wants no reply.
     pub is_silent: bool,
-    pub load: Load,
-    /// Of the view that it was planned with.
-    pub(crate) epoch: Epoch,
     /// See [`crema_shard::ClientRequest::room`].
     pub room: u32,
     pub(crate) answered_by: AnsweredBy,
@@ -33,11 +29,20 @@ pub(crate) enum AnsweredBy {
     Nodes,
 }
 
+impl AnsweredBy {
+    pub(crate) fn of(target: &Target) -> AnsweredBy {
+        match target {
+            Target::Nodes => AnsweredBy::Nodes,
+            Target::Search(_) => AnsweredBy::Search,
+            _ => AnsweredBy::Keys,
+        }
+    }
+}
+
 impl InFlight {
     pub(crate) fn ready(reply: Bytes) -> InFlight {
-        let (reply, load, answered_by) = (Pending::ready(reply), Load::default(), AnsweredBy::Nodes);
-        let (began, deadline, epoch) = Default::default();
-        InFlight { reply, began, deadline, is_silent: false, load, epoch, room: 0, answered_by, watch: None }
+        let (reply, began, answered_by) = (Pending::ready(reply), MonoTime::default(), AnsweredBy::Nodes);
+        InFlight { reply, began, is_silent: false, room: 0, answered_by, watch: None }
     }
 
     pub(crate) fn is_finished(&self) -> bool {
@@ -55,9 +60,5 @@ impl InFlight {
             watch.skip_unwatch();
         }
         self.reply.complete(result, size);
-    }
-
-    pub(crate) fn write(&mut self, out: &mut BytesMut, most: usize) -> Step {
-        if self.is_silent { Step::Done } else { self.reply.write(out, most) }
     }
 }

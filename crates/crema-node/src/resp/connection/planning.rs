@@ -1,28 +1,49 @@
-//! Plans the commands in the read buffer, and queues their replies and requests.
+//! Plans the commands of the input with the client's present rights, and queues their replies and requests.
 
-use super::*;
-use crate::resp::commands::clients;
+use super::blocked::Blocked;
+use super::inflight::{AnsweredBy, InFlight};
+use super::phase::{Pause, Phase};
+use super::{Connection, TURN, input, resending};
+use crate::clock;
+use crate::resp::client::{Context, Plan, Replies};
+use crate::resp::commands::{acl, clients};
+use crate::resp::plan::{self, plan};
+use crate::resp::shared::diagnostics::monitor::Monitor;
+use crate::resp::shared::stats::Counts;
 use crate::resp::size_limits::SizeLimits;
-use crema_core::command::Cmd;
+use bytes::{Bytes, BytesMut};
+use crema_core::command::{Caller, Cmd, Command, Format, prepare};
+use crema_core::resp::encode;
+use crema_core::{MonoTime, Now};
+use crema_shard::client::request::{Arrival, Planned, Request, Sequencer};
+use crema_shard::{ClientRequest, ConnId, RoutingView, Token};
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+/// The task also yields after this time. See [`TURN`].
+const TURN_TIME: Duration = Duration::from_micros(100);
+/// How long a command waits for a leader that MOVED can name. Together with the driver's decision this stays below 500
+/// ms.
+const MOVED_PATIENCE: Duration = Duration::from_millis(300);
 
 impl Connection {
     pub(super) fn plan_all(&mut self, view: &RoutingView) -> Pause {
-        self.short = self.link.front.client_memory.is_short();
-        self.end_wait();
+        self.window.set_memory_is_short(self.link.front.client_memory.is_short());
+        self.sequencer.resume(clock::mono);
+        self.complete_refused();
         if self.blocked.is_some() {
             self.permission.give_back();
             return Pause::Blocked;
         }
-        if self.buf.is_empty() && self.ahead.is_empty() && self.phase == Phase::Open {
+        if self.input.is_empty() && self.phase == Phase::Open {
             self.permission.give_back();
             return Pause::Starved;
         }
         let now = clock::now();
-        let only_request = self.queue.is_empty() && !self.has_output();
-        if self.permission.ask(self.link.conn.outbox().account(), only_request) {
-            self.waits = None;
-        } else if matches!(self.phase, Phase::Open | Phase::HalfClosed) {
-            self.waits.get_or_insert(now.mono);
+        if self.permission.ask(self.link.conn.outbox().account(), self.is_idle()) {
+            self.lacks_memory_since = None;
+        } else if self.phase.plans() {
+            self.lacks_memory_since.get_or_insert(now.mono);
             return Pause::Memory;
         }
         let before = self.commands;
@@ -35,10 +56,8 @@ impl Connection {
         if self.tally.is_open() {
             self.tally.settle(Some(clock::mono()), &self.link.front.stats);
         }
-        if self.buf.is_empty() && self.allocated[0] > KEPT_BUFFER {
-            (self.buf, self.allocated[0]) = (BytesMut::new(), 0);
-        }
-        self.allocated[1] = self.allocated[1].max(self.out.capacity());
+        self.input.trim();
+        self.output.measure();
         pause
     }
 
@@ -46,132 +65,152 @@ impl Connection {
         let limits = SizeLimits::of(view.cluster_version, &self.link.front.client_memory);
         let mut prefetched = self.commands;
         loop {
-            if matches!(self.phase, Phase::Closing | Phase::Dropped) {
-                return Pause::Ended;
-            }
-            if self.blocked.is_some() {
-                return Pause::Blocked;
-            }
-            if self.is_full() {
-                return Pause::Full;
-            }
-            // Each turn takes at least one command, also on a machine that pauses this thread all the time.
-            let checks = self.commands != self.turn && self.commands.is_multiple_of(16);
-            if checks && clock::mono().since(now.mono) >= TURN_TIME || self.commands - self.turn >= TURN {
-                return Pause::Turn;
-            }
-            match self.decoder.poll(&mut self.buf, self.state.authenticated, limits) {
-                Ok(true) => {}
-                Ok(false) if self.ahead.feed(&mut self.buf, &mut self.buffered) => {
-                    self.allocated[0] = self.allocated[0].max(self.buf.capacity());
-                    continue;
-                }
-                Ok(false) => return Pause::Starved,
-                Err(e) => {
-                    self.link.front.stats.protocol_errors.fetch_add(1, Ordering::Relaxed);
-                    encode::err(&mut self.scratch, &e.text());
-                    self.reply();
-                    self.phase = Phase::Closing;
-                    return Pause::Ended;
-                }
-            }
-            if !self.may_plan() {
-                return Pause::Barrier;
-            }
-            if !self.may_block && self.is_heavy() {
-                return Pause::Heavy;
+            if let Err(pause) = self.find_command(limits, now) {
+                return pause;
             }
             self.barrier = false;
-            let since = self.held.unwrap_or(now.mono);
-            let deadline = since.after(self.link.front.deadline);
-            let context = Context {
-                view,
-                kind: self.link.kind,
-                front: &self.link.front,
-                now,
-                local: self.link.info.local,
-                patient: now.mono < since.after(self.patience(view)),
-                unanswered: &self.asked.by_shard,
-                order: &self.asked.order,
-                clock: clock::mono,
-            };
-            let is_followed = self.has_input_after(self.decoder.ready_bytes());
-            if is_followed && self.commands >= prefetched && self.state.authenticated {
-                prefetched = self.commands + prefetch::prefetch(&self.buf, self.state.db, view);
+            if self.commands >= prefetched && self.state.authenticated && self.input.is_followed() {
+                prefetched = self.commands + self.input.prefetch(self.state.db, view);
             }
-            let args = self.decoder.args(&self.buf);
-            if let Some(error) = self.decoder.too_large() {
-                plan::refuse_too_large(&mut self.state, &error, &mut self.scratch);
+            if let Some(error) = self.input.too_large() {
+                self.queue.reply(&mut self.output, |out| plan::refuse_too_large(&mut self.state, &error, out));
                 let counts = Counts { rejected: 1, ..Counts::default() };
                 self.tally.replied("", &self.link.front.stats, now.mono, counts);
-                self.reply();
-                self.decoder.finish(&mut self.buf);
-                self.commands += 1;
-                continue;
+            } else if let Err(pause) = self.plan_command(view, now) {
+                return pause;
             }
-            if !self.queue.is_empty() && self.scratch.capacity() < MIN_READ / 8 {
-                // So queued replies share an allocation.
-                self.scratch.reserve(MIN_READ);
-            }
-            // A reply with no command before it goes straight to the output.
-            let out = if self.queue.is_empty() { &mut self.out } else { &mut self.scratch };
-            let (written, replies) = (out.len(), self.state.replies);
-            let (plan, command) = plan(&context, &mut self.state, args, out);
-            let may_delay = std::mem::take(&mut self.state.may_delay);
-            let failed = self.link.front.stats.count_if_error(&out[written..]);
-            if failed {
-                resending::prevent(out, written, &self.link.info, self.link.kind, is_followed);
-            }
-            if replies != Replies::On && matches!(plan, Plan::Replied) && self.state.replies != Replies::On {
-                out.truncate(written);
-            }
-            command.inspect(|command| self.probe.planned(&context, &self.state, command, &plan, since, failed));
-            if failed && view.shards.is_empty() && command.is_some_and(waiting::may_write) {
-                self.asked.order.fail();
-            }
-            let may_run_script = command.is_some_and(|command| matches!(command.row.cmd, Cmd::Scripts(_) | Cmd::Exec));
-            self.state.new_settings.drain(..).for_each(|setting| self.asked.report(setting, deadline));
-            if matches!(plan, Plan::Replied | Plan::Close) {
-                let mut counts = std::mem::take(&mut self.state.read);
-                if counts.rejected == 0 {
-                    (counts.calls, counts.failed) = (1, failed.into());
-                }
-                self.tally.replied(self.state.command, &self.link.front.stats, now.mono, counts);
-            }
-            match plan {
-                Plan::Paused => return Pause::Paused,
-                Plan::Hold => {
-                    if self.held.is_none() {
-                        self.link.front.stats.holds.fetch_add(1, Ordering::Relaxed);
-                    }
-                    self.held = Some(since);
-                    return Pause::Held;
-                }
-                Plan::Replied => self.reply(),
-                Plan::Send(planned) => {
-                    for ops in std::mem::take(&mut self.state.will_read) {
-                        self.asked.report(ops, deadline);
-                    }
-                    let deadline =
-                        if may_run_script { deadline.after(self.link.front.time_for_scripts()) } else { deadline };
-                    self.send(planned, view, (since, deadline), replies != Replies::On, may_delay);
-                }
-                Plan::Close => {
-                    self.reply();
-                    self.phase = Phase::Closing;
-                }
-                Plan::Drop => self.phase = Phase::Dropped,
-            }
-            if replies == Replies::SkipNext && self.state.replies == Replies::SkipNext {
-                self.state.replies = Replies::On;
-            }
-            self.held = None;
             self.commands += 1;
-            self.decoder.finish(&mut self.buf);
+            self.input.finish();
             if self.state.login.is_unchecked() {
                 self.follow_users(view);
             }
         }
+    }
+
+    /// Succeeds if the input begins with a whole command that may be planned now.
+    #[inline]
+    fn find_command(&mut self, limits: SizeLimits, now: Now) -> Result<(), Pause> {
+        if !self.phase.plans() {
+            return Err(Pause::Ended);
+        }
+        if self.blocked.is_some() {
+            return Err(Pause::Blocked);
+        }
+        if self.is_full() {
+            return Err(Pause::Full);
+        }
+        // Each turn takes at least one command, also on a machine that pauses this thread all the time.
+        let checks = self.commands != self.turn && self.commands.is_multiple_of(16);
+        if checks && clock::mono().since(now.mono) >= TURN_TIME || self.commands - self.turn >= TURN {
+            return Err(Pause::Turn);
+        }
+        match self.input.poll(self.state.authenticated, limits) {
+            Ok(false) => Err(Pause::Starved),
+            Ok(true) if !self.may_plan() => Err(Pause::Barrier),
+            Ok(true) if !self.may_block && self.is_heavy() => Err(Pause::Heavy),
+            Ok(true) => Ok(()),
+            Err(error) => {
+                self.link.front.stats.protocol_errors.fetch_add(1, Ordering::Relaxed);
+                self.queue.reply(&mut self.output, |out| encode::err(out, &error.text()));
+                self.phase = Phase::Closing;
+                Err(Pause::Ended)
+            }
+        }
+    }
+
+    /// Fails if the command must be planned again later.
+    #[inline]
+    fn plan_command(&mut self, view: &RoutingView, now: Now) -> Result<(), Pause> {
+        let (front, since) = (&self.link.front, self.held_since.unwrap_or(now.mono));
+        let context = Context {
+            view,
+            kind: self.link.kind,
+            front,
+            now,
+            local: self.link.info.local,
+            patient: now.mono < since.after(self.patience(view)),
+            sequencer: &self.sequencer,
+            clock: clock::mono,
+        };
+        let out = self.queue.begin_reply(&mut self.output);
+        let (written, replies) = (out.len(), self.state.replies);
+        let (plan, command) = plan(&context, &mut self.state, self.input.args(), out);
+        let may_delay = std::mem::take(&mut self.state.may_delay);
+        let failed = front.stats.count_if_error(&out[written..]);
+        if failed {
+            resending::prevent(out, written, &self.link.info, self.link.kind, self.input.is_followed());
+        }
+        if replies != Replies::On && matches!(plan, Plan::Replied) && self.state.replies != Replies::On {
+            out.truncate(written);
+        }
+        command.inspect(|command| self.probe.planned(&context, &self.state, command, &plan, since, failed));
+        if failed && view.shards.is_empty() && command.is_some_and(may_write) {
+            self.sequencer.fail();
+        }
+        let (conn, deadline) = (self.link.conn.id(), since.after(front.deadline));
+        report(&mut self.sequencer, conn, &mut self.state.new_settings, deadline);
+        if matches!(plan, Plan::Replied | Plan::Close) {
+            let mut counts = std::mem::take(&mut self.state.read);
+            if counts.rejected == 0 {
+                (counts.calls, counts.failed) = (1, failed.into());
+            }
+            self.tally.replied(self.state.command, &front.stats, now.mono, counts);
+            self.queue.end_reply();
+        }
+        match plan {
+            Plan::Paused => return Err(Pause::Paused),
+            Plan::Hold => {
+                if self.held_since.replace(since).is_none() {
+                    front.stats.holds.fetch_add(1, Ordering::Relaxed);
+                }
+                return Err(Pause::Held);
+            }
+            Plan::Replied => {}
+            Plan::Send(planned) => {
+                report(&mut self.sequencer, conn, &mut self.state.will_read, deadline);
+                let may_run_script =
+                    command.is_some_and(|command| matches!(command.row.cmd, Cmd::Scripts(_) | Cmd::Exec));
+                let deadline = if may_run_script { deadline.after(front.time_for_scripts()) } else { deadline };
+                self.send(planned, view, (since, deadline), replies != Replies::On, may_delay);
+            }
+            Plan::Close => self.phase = Phase::Closing,
+            Plan::Drop => self.phase = Phase::Dropped,
+        }
+        if replies == Replies::SkipNext && self.state.replies == Replies::SkipNext {
+            self.state.replies = Replies::On;
+        }
+        self.held_since = None;
+        Ok(())
+    }
+
+    /// Queues the reply. The sequencer decides when the request leaves.
+    fn send(
+        &mut self,
+        Planned { request, reply }: Planned,
+        view: &RoutingView,
+        (began, deadline): (MonoTime, MonoTime),
+        is_silent: bool,
+        may_delay: bool,
+    ) {
+        let (token, answered_by, mut load) = (self.queue.next_token(), AnsweredBy::of(&request.target), request.load);
+        let is_read = !load.write && answered_by != AnsweredBy::Nodes;
+        load.answers_values |= is_read && self.sequencer.follows_write(load.shard, view.epoch);
+        self.blocked = Blocked::by(&request, token);
+        // The confirmations of subscriptions count as messages, not as replies.
+        let is_silent = is_silent && reply.format() != Some(Format::Subscriptions);
+        let (room, watch) = (self.window.open(load), self.state.executing.take());
+        let command = InFlight { reply, began, is_silent, room, answered_by, watch };
+        // The next command may depend on the number of subscriptions, or on the users and settings.
+        self.barrier = command.changes_subscriptions() || load.is_change;
+        self.queue.push(command);
+        let request =
+            ClientRequest { planned_in: view.epoch, ..request.of(self.link.conn.id(), token, room, deadline) };
+        let (rule, position) = (self.link.front.pipeline_order.rule(self.link.kind, view), self.input.position());
+        self.sequencer.push(request, Arrival { load, rule, position, began, may_delay });
+        if self.sequencer.is_waiting() {
+            self.link.front.stats.pipeline_waits.fetch_add(1, Ordering::Relaxed);
+        }
+        self.complete_refused();
     }
 
     /// Applies the node's part of a CONFIG SET if the cluster has accepted the other part.
@@ -181,16 +220,16 @@ impl Connection {
         if accepted {
             settings.into_iter().for_each(|setting| setting.apply(&self.link.front, &mut self.state));
             let deadline = clock::mono().after(self.link.front.deadline);
-            self.state.new_settings.drain(..).for_each(|setting| self.asked.report(setting, deadline));
+            report(&mut self.sequencer, self.link.conn.id(), &mut self.state.new_settings, deadline);
         }
     }
 
     /// Whether planning the next command would delay the other tasks of this thread.
     #[inline]
     fn is_heavy(&self) -> bool {
-        let is_exec = || self.decoder.args(&self.buf).get(0).eq_ignore_ascii_case(b"exec");
-        self.decoder.ready_bytes() > HEAVY_BYTES
-            || self.state.multi.as_ref().is_some_and(|multi| multi.bytes > HEAVY_BYTES && is_exec())
+        let is_exec = || self.input.args().get(0).eq_ignore_ascii_case(b"exec");
+        self.input.is_heavy()
+            || self.state.multi.as_ref().is_some_and(|multi| multi.queue.bytes() > input::HEAVY_BYTES && is_exec())
     }
 
     /// How long a command may be held. Without a known leader, the driver gets it soon: it knows whether there can be
@@ -205,45 +244,63 @@ impl Connection {
         }
     }
 
-    /// Queues the reply in the scratch buffer behind earlier commands. Without any, sends it, unless it is already in
-    /// the output.
-    pub(super) fn reply(&mut self) {
-        if self.queue.is_empty() {
-            self.out.extend_from_slice(&self.scratch);
-            self.scratch.clear();
-        } else {
-            let reply: Bytes = self.scratch.split().freeze();
-            self.bytes += reply.len();
-            // `InFlight::ready` counts the same bytes in `held`.
-            self.queue.push_back(InFlight::ready(reply));
+    /// Starts the monitor after MONITOR, and ends it after RESET.
+    fn update_monitor(&mut self) {
+        if self.state.monitors != self.monitor.is_some() {
+            let link = &self.link;
+            let start = || Monitor::start(&link.front.diagnostics, link.info.clone(), link.conn.outbox().clone());
+            self.monitor = self.state.monitors.then(start);
         }
     }
 
-    /// Queues the reply. The request leaves at once, or after its wait.
-    fn send(
-        &mut self,
-        planned: Planned,
-        view: &RoutingView,
-        (began, deadline): (MonoTime, MonoTime),
-        is_silent: bool,
-        may_delay: bool,
-    ) {
-        let (number, room) = (self.first + self.queue.len() as u64, self.reply_room(planned.request.load.width));
-        self.blocked = Blocked::by(&planned.request, number);
-        let (position, watch) = (self.buffered - self.buf.len() as u64, self.state.executing.take());
-        let (rule, epoch) = (self.link.front.pipeline_order.rule(self.link.kind, view), view.epoch);
-        let mut command = self
-            .asked
-            .push(planned, Sending { number, room, began, deadline, rule, epoch, position, watch, may_delay });
-        // The confirmations of subscriptions count as messages, not as replies.
-        command.is_silent = is_silent && command.reply.format() != Some(Format::Subscriptions);
-        // The next command may depend on the number of subscriptions, or on the users and settings.
-        self.barrier = command.changes_subscriptions() || command.load.is_change;
-        self.bytes += command.reply.held;
-        self.open += 1;
-        self.queue.push_back(command);
-        if !self.try_send() && self.asked.waiting.is_some() {
-            self.link.front.stats.pipeline_waits.fetch_add(1, Ordering::Relaxed);
+    #[inline]
+    pub(super) fn has_old_rights(&self) -> bool {
+        self.state.login.revision != self.link.front.users.revision()
+    }
+
+    /// Applies changed users. Call this before commands are planned with this view. See `docs/design/users.md`.
+    #[inline]
+    pub(super) fn follow_users(&mut self, view: &RoutingView) {
+        if self.table_revision != view.shared.revision {
+            // The driver publishes a view before it takes its users.
+            self.link.front.follow(view);
+            self.table_revision = view.shared.revision;
+        }
+        if self.has_old_rights() {
+            self.take_rights();
         }
     }
+
+    #[cold]
+    fn take_rights(&mut self) {
+        let (accounts, state) = (self.link.front.users.accounts(), &mut self.state);
+        state.login.blocking.take_if(|_| self.blocked.is_none());
+        let may_stay = state.follow_users(&accounts);
+        state.login.revision = accounts.revision;
+        let user = &state.login.user;
+        let waiting = state.login.blocking.as_ref().and_then(|args| prepare(args.args(), Caller::default()).ok());
+        let error = waiting.and_then(|command| Some(acl::error(user, &command, user.check(&command).err()?)));
+        if let Some(blocked) = self.blocked.as_mut().filter(|_| !may_stay || error.is_some()) {
+            let mut reply = BytesMut::new();
+            error.filter(|_| may_stay).inspect(|error| encode::error(&mut reply, error.as_bytes()));
+            blocked.forbid(reply.freeze());
+        }
+        if !may_stay && self.phase != Phase::Dropped {
+            // Messages have no end, so they must stop now.
+            (self.phase, state.is_dismissed) = (Phase::Closing, true);
+        }
+    }
+}
+
+/// Sends requests to the host that have no result.
+#[inline]
+fn report(sequencer: &mut Sequencer, conn: ConnId, reports: &mut Vec<Bytes>, deadline: MonoTime) {
+    for ops in std::mem::take(reports) {
+        sequencer.report(Request::to_nodes(ops).of(conn, Token(u64::MAX), 0, deadline));
+    }
+}
+
+/// Whether `LOADING` as its reply counts as the failure of a write.
+fn may_write(command: Command<'_>) -> bool {
+    command.row.may_write() || matches!(command.row.cmd, Cmd::Exec)
 }

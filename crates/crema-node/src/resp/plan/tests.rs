@@ -106,10 +106,9 @@ fn a_read_that_may_not_be_answered_here_leaves_no_trace() {
     p.clock = || MonoTime(100);
     asks(&mut p, "the lease is over once the value is read");
     p.clock = || MonoTime(0);
-    p.unanswered.sent(Some(ShardId(2)), p.view.epoch);
+    p.leave_open("set foo 1");
     asks(&mut p, "it would overtake");
-    p.unanswered.answered(Some(ShardId(2)));
-    p.unanswered.sent(Some(ShardId(1)), p.view.epoch);
+    p.leave_open("set c 1");
     assert_eq!(p.local("get a"), "$1\r\n1\r\n", "another shard is not in the way");
     p.state.read = Default::default();
     published.cell().changing();

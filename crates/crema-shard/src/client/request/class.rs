@@ -1,4 +1,4 @@
-//! Sorts requests into the classes by which [`super::Order`] decides.
+//! Sorts requests into the classes by which `Order` decides.
 
 use crema_core::command::{Cmd, Command, HANDS_OVER};
 use xxhash_rust::xxh3::xxh3_64_with_seed;

@@ -30,7 +30,7 @@ pub use class::Class;
 pub use dispatch::Dispatcher;
 pub use load::Load;
 pub use multi::{MultiQueue, Queued};
-pub use order::{Order, Pipeline, Rule};
+pub use order::{Pipeline, Rule};
 pub use plan::{Place, Planned, Request, Routing, too_large};
 pub use reply::{CROSSSLOT, LARGE_VALUE, LOADING, Pending, Shape, Step, result_size};
 pub use sequencer::{Arrival, Sequencer};

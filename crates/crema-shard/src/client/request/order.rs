@@ -1,4 +1,4 @@
-//! Decides when a connection may send its next request. See `docs/design/pipelines.md`.
+//! The order of a connection between shards, for [`super::Sequencer`]. See `docs/design/pipelines.md`.
 //!
 //! A shard executes the requests of a connection in order. To keep the order between shards, a request waits for the
 //! results of the earlier ones. That costs a round trip, so [`Rule::Queues`] lets most requests go at once.
@@ -29,7 +29,7 @@ pub enum Rule {
 ///
 /// A *position* counts the input of the connection, in any unit.
 #[derive(Debug, Default)]
-pub struct Order {
+pub(super) struct Order {
     /// How many are open, and what they have had in common since none was. By [`Traits::group`].
     groups: [(u32, Traits); 8],
     open: usize,
@@ -135,14 +135,14 @@ impl Traits {
 
 impl Order {
     /// Without open requests.
-    pub fn new(conn: ConnId) -> Order {
+    pub(super) fn new(conn: ConnId) -> Order {
         Order { chain: conn.0 << 24, ..Order::default() }
     }
 
     /// Whether the request must wait for a further result. Later requests then wait, too. `epoch` is that of the view
     /// with which it was planned.
     #[inline]
-    pub fn delays(&self, rule: Rule, load: Load, epoch: Epoch) -> bool {
+    pub(super) fn delays(&self, rule: Rule, load: Load, epoch: Epoch) -> bool {
         match (rule, load.class) {
             (_, Class::Unordered) => false,
             _ if self.open == 0 => false,
@@ -157,19 +157,19 @@ impl Order {
 
     /// Whether the request that begins at `position` gets [`Refusal::AfterFailure`].
     #[inline]
-    pub fn refuses(&self, rule: Rule, load: Load, position: u64) -> bool {
+    pub(super) fn refuses(&self, rule: Rule, load: Load, position: u64) -> bool {
         position < self.refusals_end && !planted(Mutant::PushAfterFailure) && Traits::depends_on_failures(load, rule)
     }
 
     /// For the plan of the next request.
     #[inline]
-    pub fn pipeline(&self, rule: Rule) -> Pipeline {
+    pub(super) fn pipeline(&self, rule: Rule) -> Pipeline {
         Pipeline { widens: self.widening.is_on(), rule, chain: self.chain }
     }
 
     /// Call this once for each request, before its wait.
     #[inline]
-    pub fn arrive(&mut self, rule: Rule, load: Load, epoch: Epoch) {
+    pub(super) fn arrive(&mut self, rule: Rule, load: Load, epoch: Epoch) {
         if load.class != Class::Unordered {
             let narrow = Traits::of(load.as_narrow(), epoch);
             let last = std::mem::replace(&mut self.last, narrow);
@@ -181,7 +181,7 @@ impl Order {
 
     /// Counts a request when its wait ends, also if it is refused.
     #[inline]
-    pub fn open(&mut self, load: Load, epoch: Epoch) {
+    pub(super) fn open(&mut self, load: Load, epoch: Epoch) {
         if load.class == Class::Unordered {
             return;
         }
@@ -195,7 +195,7 @@ impl Order {
 
     /// Takes the result of an open request, before its `reply` gets it.
     #[inline]
-    pub fn close(&mut self, load: Load, reply: &Pending, result: &ClientResult) {
+    pub(super) fn close(&mut self, load: Load, reply: &Pending, result: &ClientResult) {
         if load.class == Class::Unordered {
             return;
         }
@@ -211,22 +211,22 @@ impl Order {
     }
 
     /// A write has failed. Call [`Order::end_refusals_at`] before its reply leaves.
-    pub fn fail(&mut self) {
+    pub(super) fn fail(&mut self) {
         (self.refusals_end, self.chain) = (u64::MAX, self.chain.wrapping_add(1));
     }
 
     /// The position from which no request is refused.
-    pub fn refusals_end(&self) -> u64 {
+    pub(super) fn refusals_end(&self) -> u64 {
         self.refusals_end
     }
 
     /// No input has arrived beyond this position. The client can know of the failures when it sends more.
-    pub fn end_refusals_at(&mut self, position: u64) {
+    pub(super) fn end_refusals_at(&mut self, position: u64) {
         self.refusals_end = self.refusals_end.min(position);
     }
 
     /// Whether any write is open.
-    pub fn has_writes(&self) -> bool {
+    pub(super) fn has_writes(&self) -> bool {
         self.writes > 0
     }
 }

@@ -119,7 +119,7 @@ pub struct Routing<'v> {
     pub is_cluster_client: bool,
     /// If so, commands such as MGET and MSET have an independent part for each shard.
     pub splits_commands: bool,
-    /// See [`super::Order::pipeline`].
+    /// See [`super::Sequencer::pipeline`].
     pub pipeline: Pipeline,
 }
 

@@ -1,0 +1,225 @@
+//! The bytes from the client, until their commands are planned.
+
+use super::decode::{Decoder, ProtocolError};
+use super::prefetch::prefetch;
+use super::read_ahead::ReadAhead;
+use crate::net::off_the_task;
+use crate::resp::size_limits::SizeLimits;
+use crate::resp::stream::Reader;
+use bytes::BytesMut;
+use crema_core::command::Args;
+use crema_shard::RoutingView;
+use std::io;
+
+/// The size of reads doubles while they fill the buffer.
+pub(super) const MIN_READ: usize = 4 * 1024;
+const MAX_READ: usize = super::read_ahead::PIECE_BYTES;
+/// A blocking thread plans a larger command, because copying and checking it takes a millisecond or more.
+pub(super) const HEAVY_BYTES: usize = 512 * 1024;
+/// The read buffer grows to at most so many times the bytes that have arrived.
+const TRUST_FACTOR: usize = 16;
+/// Larger buffers are released when they are empty.
+pub(super) const KEPT_BUFFER: usize = 256 * 1024;
+
+pub(super) struct Input {
+    decoder: Decoder,
+    buf: BytesMut,
+    /// Of `buf`, whose capacity shrinks as its bytes are used.
+    allocated: usize,
+    /// Bytes that `buf` has got so far.
+    buffered: u64,
+    ahead: ReadAhead,
+    read_size: usize,
+    /// The last read has filled `buf`, so the socket may have more.
+    was_filled: bool,
+    /// The buffers were released.
+    is_parked: bool,
+}
+
+/// Where the next bytes of the socket go.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Space {
+    Buffer,
+    Ahead,
+}
+
+impl Input {
+    pub(super) fn new() -> Input {
+        let (decoder, buf, ahead) = Default::default();
+        Input {
+            decoder,
+            buf,
+            allocated: 0,
+            buffered: 0,
+            ahead,
+            read_size: MIN_READ,
+            was_filled: false,
+            is_parked: false,
+        }
+    }
+
+    /// Whether a whole command is at the front. See [`Decoder::poll`].
+    #[inline]
+    pub(super) fn poll(&mut self, trusted: bool, limits: SizeLimits) -> Result<bool, ProtocolError> {
+        while !self.decoder.poll(&mut self.buf, trusted, limits)? {
+            if !self.ahead.feed(&mut self.buf, &mut self.buffered) {
+                return Ok(false);
+            }
+            self.allocated = self.allocated.max(self.buf.capacity());
+        }
+        Ok(true)
+    }
+
+    /// Of the command at the front.
+    #[inline]
+    pub(super) fn args(&self) -> Args<'_> {
+        self.decoder.args(&self.buf)
+    }
+
+    /// The error for the command at the front, if it is too large.
+    #[inline]
+    pub(super) fn too_large(&self) -> Option<String> {
+        self.decoder.too_large()
+    }
+
+    #[inline]
+    pub(super) fn is_heavy(&self) -> bool {
+        self.decoder.ready_bytes() > HEAVY_BYTES
+    }
+
+    /// Loads the records of the GETs at the front. Returns their number.
+    pub(super) fn prefetch(&self, db: u8, view: &RoutingView) -> u64 {
+        prefetch(&self.buf, db, view)
+    }
+
+    /// Drops the command at the front.
+    #[inline]
+    pub(super) fn finish(&mut self) {
+        self.decoder.finish(&mut self.buf);
+    }
+
+    /// Where the command at the front begins, in bytes since the start of the connection.
+    #[inline]
+    pub(super) fn position(&self) -> u64 {
+        self.buffered - self.buf.len() as u64
+    }
+
+    /// The position up to which the decoder has got the input.
+    pub(super) fn taken(&self) -> u64 {
+        self.buffered
+    }
+
+    /// The position at which the input ends now. With TLS, it can be too high while the socket has bytes.
+    pub(super) fn end(&self, socket: &Reader<'_>) -> u64 {
+        self.buffered + (self.ahead.len() + socket.unread()) as u64
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.buf.is_empty() && self.ahead.is_empty()
+    }
+
+    /// Whether the client may have sent anything that is not planned yet.
+    pub(super) fn may_have_more(&self) -> bool {
+        !self.is_empty() || self.was_filled
+    }
+
+    /// Whether the client may have sent anything after the command at the front.
+    #[inline]
+    pub(super) fn is_followed(&self) -> bool {
+        self.buf.len() > self.decoder.ready_bytes() || !self.ahead.is_empty() || self.was_filled
+    }
+
+    /// About how many bytes wait here.
+    pub(super) fn unplanned(&self) -> usize {
+        self.buf.len() + self.ahead.held()
+    }
+
+    /// Whether the client has written much that the connection only reads ahead.
+    pub(super) fn is_far_ahead(&self) -> bool {
+        self.ahead.has_full_piece()
+    }
+
+    /// Memory of the read buffer.
+    pub(super) fn allocated(&self) -> usize {
+        self.allocated
+    }
+
+    /// All its memory.
+    pub(super) fn held(&self) -> usize {
+        self.allocated + self.ahead.held() + self.decoder.held()
+    }
+
+    /// Releases a large buffer that is empty. The next one begins small.
+    pub(super) fn trim(&mut self) {
+        if self.buf.is_empty() && self.allocated > KEPT_BUFFER {
+            (self.buf, self.allocated, self.read_size) = (BytesMut::new(), 0, MIN_READ);
+        }
+    }
+
+    pub(super) fn is_parked(&self) -> bool {
+        self.is_parked
+    }
+
+    pub(super) fn can_park(&self) -> bool {
+        self.buf.is_empty()
+    }
+
+    /// Releases the buffer until the socket has bytes. Needs [`Input::can_park`].
+    pub(super) fn park(&mut self) {
+        (self.buf, self.decoder, self.allocated, self.is_parked) = (BytesMut::new(), Decoder::default(), 0, true);
+    }
+
+    /// Call this before [`Input::read`]. `is_wanted`: the connection can plan more, and does not only read ahead.
+    pub(super) async fn prepare(&mut self, is_wanted: bool) -> Space {
+        // Bytes must keep their order.
+        if !is_wanted || !self.ahead.is_empty() {
+            return Space::Ahead;
+        }
+        if !self.is_parked {
+            self.make_room().await;
+        }
+        Space::Buffer
+    }
+
+    /// Returns the number of bytes, or `None` if it has only ended its parking. It can be cancelled.
+    pub(super) async fn read(&mut self, socket: &mut Reader<'_>, space: Space) -> io::Result<Option<usize>> {
+        if self.is_parked {
+            socket.readable().await?;
+            (self.is_parked, self.read_size) = (false, MIN_READ);
+            return Ok(None);
+        }
+        let into_buf = space == Space::Buffer;
+        let n = socket.read_buf(if into_buf { &mut self.buf } else { self.ahead.tail() }).await?;
+        if n > 0 {
+            self.buffered += if into_buf { n as u64 } else { 0 };
+            self.was_filled = into_buf && self.buf.len() == self.buf.capacity();
+            self.read_size = if n >= self.read_size { (self.read_size * 2).min(MAX_READ) } else { self.read_size };
+        }
+        Ok(Some(n))
+    }
+
+    /// Makes room for about `read_size` bytes, or for the rest of the current argument. Grows only as bytes arrive.
+    async fn make_room(&mut self) {
+        let wanted = self.decoder.wanted(self.buf.len());
+        let hint = wanted.min(4 * MAX_READ);
+        let least = if self.buf.is_empty() { self.read_size } else { MIN_READ.max(hint.min(MAX_READ)) };
+        if self.buf.capacity() - self.buf.len() < least {
+            let is_in_reach = wanted > hint && wanted <= self.buf.len() * TRUST_FACTOR;
+            if is_in_reach || self.buf.len() > HEAVY_BYTES {
+                // With a part of a large argument here, allocate the rest, and the short arguments after it.
+                let (len, old) = (self.buf.len(), std::mem::take(&mut self.buf));
+                let more = if is_in_reach && wanted >= len / 2 { wanted + MIN_READ } else { len };
+                self.buf = off_the_task(len, old, move |old| {
+                    let mut exact = BytesMut::with_capacity(len + more);
+                    exact.extend_from_slice(&old);
+                    exact
+                })
+                .await;
+                self.allocated = 0;
+            } else {
+                self.buf.reserve(self.read_size.max(hint));
+            }
+        }
+        self.allocated = self.allocated.max(self.buf.capacity());
+    }
+}

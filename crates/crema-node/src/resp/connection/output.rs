@@ -1,0 +1,138 @@
+//! The bytes for the client, until its socket takes them.
+
+use super::input::{HEAVY_BYTES, KEPT_BUFFER};
+use crate::resp::stream::Writer;
+use bytes::{Buf, Bytes, BytesMut};
+use crema_shard::client::request::{Pending, Step};
+use std::io::{self, IoSlice};
+use tokio::time::Instant;
+
+pub(super) struct Output {
+    buf: BytesMut,
+    /// Of `buf`, whose capacity shrinks as its bytes are used.
+    allocated: usize,
+    /// Sent after `buf`, without copying it.
+    value: Bytes,
+    /// It ends with a part of a reply.
+    is_within_reply: bool,
+    /// Messages that the client gets before the next reply.
+    urgent: BytesMut,
+    /// When the socket last accepted bytes.
+    progress: Instant,
+}
+
+/// How far a reply has got.
+pub(super) enum Added {
+    Part,
+    /// With where it begins in [`Output::buf`], unless it had several parts.
+    Whole(Option<usize>),
+}
+
+impl Output {
+    pub(super) fn new() -> Output {
+        let (buf, value, urgent) = Default::default();
+        Output { buf, allocated: 0, value, is_within_reply: false, urgent, progress: Instant::now() }
+    }
+
+    /// To add whole replies and messages, while it is not full.
+    #[inline]
+    pub(super) fn buf(&mut self) -> &mut BytesMut {
+        &mut self.buf
+    }
+
+    /// To add messages that go before the replies in the queue.
+    pub(super) fn urgent(&mut self) -> &mut BytesMut {
+        &mut self.urgent
+    }
+
+    /// Does nothing within a reply.
+    #[inline]
+    pub(super) fn add_urgent(&mut self) {
+        if !self.is_within_reply && !self.urgent.is_empty() {
+            self.buf.extend_from_slice(&self.urgent);
+            self.urgent = BytesMut::new();
+        }
+    }
+
+    /// Adds a reply, or its next part, until it holds `most` bytes. `None` is a reply that the client does not want.
+    #[inline]
+    pub(super) fn add(&mut self, reply: Option<&mut Pending>, most: usize) -> Added {
+        let start = self.buf.len();
+        let step = reply.map_or(Step::Done, |reply| reply.write(&mut self.buf, most));
+        let had_parts = std::mem::replace(&mut self.is_within_reply, step != Step::Done);
+        match step {
+            Step::Done => return Added::Whole((!had_parts).then_some(start)),
+            Step::More => {}
+            Step::Value(value) => self.value = value,
+        }
+        Added::Part
+    }
+
+    /// Call this after adding.
+    pub(super) fn measure(&mut self) {
+        self.allocated = self.allocated.max(self.buf.capacity());
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.buf.len() + self.value.len()
+    }
+
+    #[inline]
+    pub(super) fn is_empty(&self) -> bool {
+        self.buf.is_empty() && self.value.is_empty()
+    }
+
+    #[inline]
+    pub(super) fn is_full(&self, most: usize) -> bool {
+        self.buf.len() >= most || !self.value.is_empty()
+    }
+
+    pub(super) fn progress(&self) -> Instant {
+        self.progress
+    }
+
+    /// Returns how many bytes the socket has taken, at least one.
+    pub(super) fn try_write(&mut self, socket: &Writer<'_>) -> io::Result<usize> {
+        let value = &self.value[..self.value.len().min(HEAVY_BYTES)];
+        let n = match value.is_empty() {
+            true => socket.try_write(&[IoSlice::new(&self.buf)])?,
+            false => socket.try_write(&[IoSlice::new(&self.buf), IoSlice::new(value)])?,
+        };
+        if n == 0 {
+            return Err(io::ErrorKind::WriteZero.into());
+        }
+        let of_value = n.saturating_sub(self.buf.len());
+        self.buf.advance(n - of_value);
+        if of_value > 0 {
+            self.value.advance(of_value);
+            if self.value.is_empty() {
+                self.value = Bytes::new();
+            }
+        }
+        self.progress = Instant::now();
+        if self.buf.is_empty() && self.allocated > KEPT_BUFFER {
+            self.discard_buf();
+        }
+        Ok(n)
+    }
+
+    /// Drops what the socket has not taken, and releases the memory.
+    pub(super) fn discard(&mut self) {
+        self.discard_buf();
+        self.value = Bytes::new();
+    }
+
+    fn discard_buf(&mut self) {
+        (self.buf, self.allocated) = (BytesMut::new(), 0);
+    }
+
+    /// Memory of its buffer.
+    pub(super) fn allocated(&self) -> usize {
+        self.allocated
+    }
+
+    /// All its memory.
+    pub(super) fn held(&self) -> usize {
+        self.allocated + self.urgent.len() + self.value.len()
+    }
+}

@@ -1,0 +1,179 @@
+//! Takes results and messages, and brings them to the socket in the order of the commands.
+
+use super::inflight::AnsweredBy;
+use super::phase::Phase;
+use super::queue::Answered;
+use super::window::MAX_OUTPUT_BYTES;
+use super::{Connection, resending};
+use crate::clock;
+use crate::resp::commands::pubsub;
+use crate::resp::stream::Writer;
+use crema_core::{MonoTime, Reply};
+use crema_shard::client::request::result_size;
+use crema_shard::{ClientResult, Content, Refusal, RoutingView, Token};
+use std::io;
+use std::sync::atomic::Ordering;
+
+impl Connection {
+    pub(super) fn collect(&mut self, view: &RoutingView) {
+        let mut results = std::mem::take(&mut self.results);
+        if self.link.conn.outbox().take(&mut results, &mut self.grants) {
+            for (token, result) in results.drain(..) {
+                self.complete(token, result);
+                self.complete_refused();
+            }
+            self.window.adapt();
+        }
+        self.results = results;
+        self.take_messages();
+        while let Some((token, reply)) = self.sequencer.next_read(view, clock::mono) {
+            let name = self.queue.get(token).map_or("", |command| command.reply.name);
+            self.tally.of(name, &self.link.front.stats).leased += 1;
+            self.complete(token, ClientResult::Reply(reply));
+        }
+    }
+
+    #[inline]
+    pub(super) fn complete_refused(&mut self) {
+        while let Some((token, refusal)) = self.sequencer.next_refusal() {
+            self.complete(token, ClientResult::NotApplied(refusal));
+        }
+    }
+
+    /// Ignores all but the first result of a request.
+    fn complete(&mut self, token: Token, result: ClientResult) {
+        let Some(command) = self.queue.get(token) else { return };
+        let Some(load) = self.sequencer.close(token, &command.reply, &result) else { return };
+        let (name, size) = (command.reply.name, result_size(&result));
+        self.window.close(load, command.room, size);
+        match (command.answered_by, &result) {
+            (AnsweredBy::Nodes, _) => self.state.subscriptions_changed(name, &result, self.link.conn.outbox()),
+            // GETEX, GETDEL and GETSET also read.
+            (AnsweredBy::Keys, ClientResult::Reply(reply)) if !load.write || name.starts_with("get") => {
+                self.tally.of(name, &self.link.front.stats).found(reply);
+            }
+            (_, ClientResult::Reply(_)) => {}
+            // The request may have carried the source of a script.
+            _ => self.state.sent_scripts = Default::default(),
+        }
+        let accepted = load.is_change.then_some(matches!(result, ClientResult::Reply(Reply::Ok)));
+        self.queue.complete(token, result, size);
+        if let Some(accepted) = accepted {
+            self.end_change(accepted);
+        }
+    }
+
+    /// Commands from `unsent` on never reached the driver. Earlier ones get no answer.
+    pub(super) fn driver_gone(&mut self, unsent: Option<Token>) {
+        self.sequencer.abandon();
+        self.complete_refused();
+        for (token, _) in Vec::from_iter(self.sequencer.deadlines()) {
+            self.blocked.iter_mut().for_each(|blocked| blocked.abandon(token));
+            match unsent.is_some_and(|unsent| token >= unsent) {
+                true => self.complete(token, ClientResult::NotApplied(Refusal::ShuttingDown)),
+                false => self.complete(token, ClientResult::Unknown),
+            }
+        }
+        self.phase = Phase::Closing;
+    }
+
+    /// Takes messages of channels, invalidations, and the lines of MONITOR. They follow the replies to all commands that
+    /// are open now. Invalidations also go before them: the client must not use an old value meanwhile, and an open read
+    /// may still return one.
+    fn take_messages(&mut self) {
+        self.messages_wait = false;
+        while !self.state.is_dismissed {
+            if !self.has_room_for_message() {
+                self.messages_wait = true;
+                return;
+            }
+            if let Some((line, grant)) = self.monitor.as_ref().and_then(|monitor| monitor.take()) {
+                self.queue.reply(&mut self.output, |out| out.extend_from_slice(&line));
+                self.grants.push(grant);
+                continue;
+            }
+            // The answer of UNSUBSCRIBE discards messages.
+            let only_for_cache = self.barrier && self.sequencer.open() > 0;
+            let Some((delivery, grant)) = self.link.conn.outbox().take_message(only_for_cache) else { return };
+            let only_waits = self.queue.len() == 1 && self.sequencer.open() == 1 && self.blocked.is_some();
+            let at_once = self.queue.is_empty() || only_waits;
+            if delivery.content.is_for_cache() && !at_once {
+                pubsub::message(self.output.urgent(), &self.state, &delivery);
+            }
+            if let Content::RedirectClosed(_) = delivery.content {
+                self.state.redirect_closed();
+            }
+            match at_once {
+                true => pubsub::message(self.output.buf(), &self.state, &delivery),
+                false => self.queue.reply(&mut self.output, |out| pubsub::message(out, &self.state, &delivery)),
+            }
+            self.grants.push(grant);
+        }
+    }
+
+    pub(super) fn has_room_for_message(&self) -> bool {
+        !self.output_is_full() && self.queue.bytes() < MAX_OUTPUT_BYTES
+    }
+
+    /// Writes until the socket is full or the first command waits for a result: both wake the task later. Stopping
+    /// earlier could leave finished commands without a wake-up.
+    pub(super) async fn write_all(&mut self, socket: &Writer<'_>) -> io::Result<()> {
+        loop {
+            self.fill_output();
+            if self.output.is_empty() {
+                return Ok(());
+            }
+            match self.output.try_write(socket) {
+                Ok(n) => {
+                    self.link.front.stats.bytes_out.fetch_add(n as u64, Ordering::Relaxed);
+                    self.blocked.take_if(|blocked| blocked.confirm(n, &self.link));
+                    self.share_thread(n).await;
+                }
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(()),
+                // As in Redis, the commands of a client that has left still run. An undelivered pop must go back.
+                Err(error) if self.outlives(&error) && self.blocked.is_none() => self.output.discard(),
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// Whether [`Connection::fill_output`] needs a blocking thread.
+    pub(super) fn has_heavy_reply(&self) -> bool {
+        !self.may_block && !self.output_is_full() && self.queue.first().is_some_and(|command| command.reply.is_packed())
+    }
+
+    /// Moves the replies of the finished commands at the front of the queue to the output.
+    pub(super) fn fill_output(&mut self) {
+        let mut now = None;
+        self.output.add_urgent();
+        while !self.output_is_full()
+            && !self.has_heavy_reply()
+            && self.queue.first().is_some_and(|command| command.is_finished())
+        {
+            let Some(answered) = self.queue.write_first(&mut self.output, self.window.most_output()) else { continue };
+            // Replies that were ready at once are counted already.
+            if !answered.name.is_empty() {
+                self.count_reply(&answered, *now.get_or_insert_with(clock::mono));
+            }
+            self.blocked.take_if(|blocked| {
+                blocked.is_in_output(answered.token, self.output.len());
+                blocked.confirm(0, &self.link)
+            });
+            self.output.add_urgent();
+        }
+        self.output.measure();
+    }
+
+    #[inline]
+    fn count_reply(&mut self, &Answered { token, name, began, start }: &Answered, now: MonoTime) {
+        let (link, out) = (&self.link, self.output.buf());
+        let error = start.filter(|start| link.front.stats.count_if_error(&out[*start..]));
+        if let Some(start) = error {
+            let is_followed = !self.queue.is_empty() || self.input.may_have_more();
+            resending::prevent(out, start, &link.info, link.kind, is_followed);
+        }
+        let began = if self.has_waited(token) { now } else { began };
+        self.tally.answered(name, &link.front.stats, now.0.saturating_sub(began.0), error.is_some());
+        self.probe.answered(&link.front, &link.info, name, began, now);
+    }
+}

@@ -1,0 +1,165 @@
+//! The timers of a connection, and the account of its memory.
+
+use super::Connection;
+use super::input::MIN_READ;
+use super::phase::{Pause, Phase};
+use crate::clock;
+use crate::resp::stream::{SESSION_BYTES, UNSENT_BYTES};
+use crema_core::MonoTime;
+use std::ops::RangeInclusive;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Smaller decreases are not reported to the account, because all connections write to one counter.
+const UNCOUNTED: u64 = 16 * 1024;
+/// Idle connections release their buffers after this time.
+const IDLE: Duration = Duration::from_secs(1);
+/// How often a held command is planned again: after a quarter of its waiting time, within these limits. Thousands of
+/// connections may wait at once.
+const HOLD_CHECK: RangeInclusive<Duration> = Duration::from_millis(5)..=Duration::from_millis(50);
+/// Period of checking for lost requests.
+const GUARD_CHECK: Duration = Duration::from_secs(1);
+/// A request without a result this long after its deadline is lost: the driver has died or is stuck.
+const LOST_AFTER: Duration = Duration::from_secs(5);
+/// A closing or blocked connection is dropped if its client reads nothing for this long.
+const STALLED: Duration = Duration::from_secs(10);
+/// A client that has taken no output for so long may be blocked in a write. Others keep the back-pressure of TCP.
+const STUCK: Duration = Duration::from_millis(10);
+
+/// What only this file uses.
+#[derive(Default)]
+pub(super) struct Upkeep {
+    /// Bytes last reported to the account.
+    counted: u64,
+    /// Since when every check has found overdue requests.
+    overdue_since: Option<Instant>,
+    /// The number of commands at the last check.
+    commands_at_check: u64,
+}
+
+impl Connection {
+    /// Reports the held memory in place of its reservations. Also adds to the statistics.
+    pub(super) fn count(&mut self) {
+        if let Some(command) = self.tally.flush(&self.link.front.stats) {
+            self.link.info.command.store(command, Ordering::Relaxed);
+        }
+        if self.blocked.is_none() {
+            self.link.info.is_unblocking.store(false, Ordering::Release);
+        }
+        self.probe.flush(&self.link.front);
+        let commands = self.queue.held() + self.sequencer.held() + self.probe.bytes() + self.state.queued_bytes();
+        let unsent = if self.tls_bytes > 0 && !self.output.is_empty() { UNSENT_BYTES } else { 0 };
+        let buffers = self.input.held() + self.output.held() + self.tls_bytes + unsent;
+        let (held, counted) = ((commands + buffers + self.window.room()) as u64, self.upkeep.counted);
+        if held > counted || counted - held > UNCOUNTED || self.input.is_parked() && held != counted {
+            self.upkeep.counted = held;
+            let grants = self.grants.drain(..).chain(self.state.grants.drain(..));
+            self.link.conn.outbox().account().set_held_and_release(held, grants);
+        }
+        self.grants.clear();
+        self.state.grants.clear();
+    }
+
+    pub(super) fn park_if_memory_is_short(&mut self) {
+        if self.window.memory_is_short() && self.input.allocated() + self.output.allocated() > 2 * MIN_READ {
+            self.park();
+        }
+    }
+
+    /// Releases all buffers, if nothing is in them.
+    fn park(&mut self) {
+        if self.is_idle() && self.input.can_park() {
+            self.input.park();
+            self.output.discard();
+            self.queue.shrink();
+            self.sequencer.shrink();
+            self.probe.shrink();
+            (self.results, self.tls_bytes) = (Vec::new(), self.tls_bytes.min(SESSION_BYTES));
+        }
+    }
+
+    /// When something can change without a result and without an event of the socket.
+    pub(super) fn next_wake(&self, pause: Pause) -> Option<Instant> {
+        let now = Instant::now();
+        let again = |since: MonoTime| (clock::mono().since(since) / 4).clamp(*HOLD_CHECK.start(), *HOLD_CHECK.end());
+        let plan = match pause {
+            Pause::Held => self.held_since.map(again),
+            Pause::Memory => self.lacks_memory_since.map(again),
+            Pause::Paused => Some(*HOLD_CHECK.end()),
+            _ => None,
+        };
+        let check = match self.sequencer.open() {
+            0 => (!self.input.is_parked() && self.input.can_park()).then_some(IDLE),
+            _ => Some(GUARD_CHECK),
+        };
+        let delayed = self.sequencer.delays_end().map(|end| end.since(clock::mono()));
+        let soon = [plan, check, delayed].into_iter().flatten().min().map(|time| now + time);
+        let stuck = self.stuck_at().and_then(|at| match at > now {
+            true => Some(at),
+            false => self.input.is_far_ahead().then(|| now + *HOLD_CHECK.end()),
+        });
+        [soon, stuck, self.stalled_at(), self.idle_until(), self.login_deadline].into_iter().flatten().min()
+    }
+
+    /// Call this with each timer.
+    pub(super) fn check(&mut self) {
+        self.give_up_lost(clock::mono());
+        if std::mem::replace(&mut self.upkeep.commands_at_check, self.commands) == self.commands {
+            self.park();
+        }
+    }
+
+    /// When the setting `timeout` closes it. Clients that wait for something are not idle.
+    pub(super) fn idle_until(&self) -> Option<Instant> {
+        let (seconds, state) = (self.link.front.idle_timeout_s(), &self.state);
+        if seconds == 0
+            || !self.queue.is_empty()
+            || self.held_since.or(self.lacks_memory_since).is_some()
+            || state.subscribed != [0; 2]
+            || state.monitors
+            || self.link.info.is_paused.load(Ordering::Relaxed)
+        {
+            return None;
+        }
+        let since_command = clock::mono().since(MonoTime(self.link.info.last_active.load(Ordering::Relaxed)));
+        let idle = since_command.min(self.output.progress().elapsed());
+        Some(Instant::now() + Duration::from_secs(seconds).saturating_sub(idle))
+    }
+
+    /// When to drop a closing or blocked connection whose client does not read.
+    pub(super) fn stalled_at(&self) -> Option<Instant> {
+        let must_end = self.phase == Phase::Closing || self.blocked.is_some();
+        (must_end && !self.output.is_empty()).then(|| self.output.progress() + STALLED)
+    }
+
+    /// From when on the client counts as blocked in a write, if its socket takes no output.
+    fn stuck_at(&self) -> Option<Instant> {
+        let may_send = self.phase == Phase::Open && self.state.authenticated && self.blocked.is_none();
+        (may_send && !self.output.is_empty()).then(|| self.output.progress() + STUCK)
+    }
+
+    /// Without memory for it, the client waits like any other, and the largest one is disconnected after a while.
+    pub(super) fn may_read_ahead(&mut self) -> bool {
+        if self.stuck_at().is_none_or(|at| Instant::now() < at) {
+            return false;
+        }
+        let must_wait = self.input.is_far_ahead() && self.link.conn.outbox().account().must_wait();
+        self.permission.set_waits(must_wait);
+        !must_wait
+    }
+
+    fn give_up_lost(&mut self, now: MonoTime) {
+        let postponed = self.link.conn.outbox().postponed();
+        let is_lost = |deadline: MonoTime| deadline.max(postponed).after(LOST_AFTER) < now;
+        let overdue = self.sequencer.deadlines().any(|(token, deadline)| is_lost(deadline) && !self.has_waited(token));
+        // Only requests that stay overdue are lost: after a pause of the whole process, the driver gets time to answer.
+        let since = overdue.then(|| self.upkeep.overdue_since.unwrap_or_else(Instant::now));
+        self.upkeep.overdue_since = since;
+        if since.is_none_or(|since| since.elapsed() < GUARD_CHECK) {
+            return;
+        }
+        tracing::error!(conn = self.link.conn.id().0, "the driver has not answered requests long past their deadline");
+        self.driver_gone(None);
+    }
+}
