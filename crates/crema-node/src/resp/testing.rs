@@ -18,7 +18,8 @@ use crema_core::{
 use crema_shard::client::request::{Arrival, Dispatcher, Planned, Rule, Sequencer};
 use crema_shard::pubsub::{At, PubSub};
 use crema_shard::{
-    ClientMemory, ClientRequest, ClientResult, Completion, ConnId, NodeAddrs, NodeRoute, RoutingView, ShardRequest, ShardRoute, Token,
+    ClientMemory, ClientRequest, ClientResult, Completion, ConnId, NodeAddrs, NodeRoute, RoutingView, ShardRequest,
+    ShardRoute, Token,
 };
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex};

@@ -7,9 +7,11 @@
 //!                                       --any other-----------------------> Gateway
 //! ```
 
+mod blocking;
 mod changes;
 pub mod gateway;
 mod messages;
+mod relaxed;
 pub mod request;
 mod routes;
 
@@ -28,12 +30,11 @@ use crema_core::operation::wide::Wide;
 use crema_core::version::LARGE_VERSION;
 use crema_core::{LogIndex, NodeId, Now, OpsRef, Outcome, Reply, ShardId, Term};
 
-use gateway::relaxed::{Due, RelaxedReads};
-use gateway::waits::Waits;
-use gateway::wide_waits::{At, WideWaits};
+use blocking::{At, Waits, WideWaits};
 use gateway::{Chains, Gateway};
 pub(crate) use messages::Messages;
 use messages::NodeMessage;
+use relaxed::{Due, RelaxedReads};
 use request::Dispatcher;
 use std::collections::BTreeMap;
 use std::sync::Arc;

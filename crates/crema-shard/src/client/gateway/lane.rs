@@ -242,7 +242,7 @@ pub(super) fn is_large(room: u32) -> bool {
 }
 
 /// Changes nothing, but uses a number of the session.
-pub(super) fn empty_write(flow: ShardId) -> Bytes {
+pub(crate) fn empty_write(flow: ShardId) -> Bytes {
     let key = KeyRef::new(0, b"").expect("an empty key is a key");
     let ops = encode_ops(&[Op::Exists(Exists { key })]).expect("one small operation");
     if flow == ShardId::WIDE { Wide::of(&ops).request().expect("one small operation") } else { ops }

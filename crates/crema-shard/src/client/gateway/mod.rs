@@ -40,14 +40,12 @@ mod flows;
 mod lane;
 mod long_reads;
 mod moved;
-pub mod relaxed;
 mod retries;
 mod uploads;
-pub mod waits;
-pub mod wide_waits;
 
 pub(crate) use chains::Chains;
 pub(crate) use flow::{is_same_request, is_short_read};
+pub(crate) use lane::empty_write;
 pub(crate) use moved::ENDED;
 
 /// It has no lane, so its writes get no completion.

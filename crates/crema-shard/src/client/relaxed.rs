@@ -36,27 +36,27 @@ struct Shard {
 
 /// Reads that no longer wait.
 #[derive(Debug, Default)]
-pub struct Due {
+pub(crate) struct Due {
     /// For the local replica.
-    pub answer: Vec<ShardRequest>,
+    pub(crate) answer: Vec<ShardRequest>,
     /// For the leader.
-    pub linearizable: Vec<ShardRequest>,
+    pub(crate) linearizable: Vec<ShardRequest>,
 }
 
 /// Bounded reads of one node, by shard.
 #[derive(Debug, Default)]
-pub struct RelaxedReads {
+pub(crate) struct RelaxedReads {
     shards: BTreeMap<crema_core::ShardId, Shard>,
 }
 
 impl RelaxedReads {
     /// Number of waiting reads.
-    pub fn in_flight(&self) -> usize {
+    pub(crate) fn in_flight(&self) -> usize {
         self.shards.values().map(|s| s.waiting.len()).sum()
     }
 
     /// Takes a read that may be `max_age` old.
-    pub fn submit(&mut self, request: ShardRequest, max_age: Duration, now: MonoTime, due: &mut Due) {
+    pub(crate) fn submit(&mut self, request: ShardRequest, max_age: Duration, now: MonoTime, due: &mut Due) {
         let s = self.shards.entry(request.target).or_default();
         if s.fresh.is_some_and(|f| now.since(f) <= max_age) {
             due.answer.push(request);
@@ -68,18 +68,18 @@ impl RelaxedReads {
     }
 
     /// Shards that need a round. Report it with [`RelaxedReads::began`].
-    pub fn wanting(&self) -> Vec<crema_core::ShardId> {
+    pub(crate) fn wanting(&self) -> Vec<crema_core::ShardId> {
         let wants = |s: &Shard| !s.waiting.is_empty() && s.round.is_none() && s.confirmed.is_none();
         self.shards.iter().filter(|(_, s)| wants(s)).map(|(id, _)| *id).collect()
     }
 
     /// A round was sent.
-    pub fn began(&mut self, shard: crema_core::ShardId, mark: u64, now: MonoTime) {
+    pub(crate) fn began(&mut self, shard: crema_core::ShardId, mark: u64, now: MonoTime) {
         self.shards.entry(shard).or_default().round = Some(Round { mark, issued: now });
     }
 
     /// Takes the leader's index, or `None` for a refusal.
-    pub fn answered(&mut self, shard: crema_core::ShardId, mark: u64, index: Option<LogIndex>, due: &mut Due) {
+    pub(crate) fn answered(&mut self, shard: crema_core::ShardId, mark: u64, index: Option<LogIndex>, due: &mut Due) {
         let Some(s) = self.shards.get_mut(&shard) else { return };
         let Some(round) = s.round.take_if(|r| r.mark == mark) else { return };
         match index {
@@ -89,7 +89,7 @@ impl RelaxedReads {
     }
 
     /// The local replica has applied up to `applied`. Returns the new time as of which its state is complete.
-    pub fn applied(
+    pub(crate) fn applied(
         &mut self,
         shard: crema_core::ShardId,
         applied: LogIndex,
@@ -113,12 +113,12 @@ impl RelaxedReads {
     }
 
     /// Shards that wait for an index to be applied.
-    pub fn confirmed(&self) -> Vec<crema_core::ShardId> {
+    pub(crate) fn confirmed(&self) -> Vec<crema_core::ShardId> {
         self.shards.iter().filter(|(_, s)| s.confirmed.is_some()).map(|(id, _)| *id).collect()
     }
 
     /// Gives up rounds older than `limit`. The leader answers their reads.
-    pub fn expire(&mut self, now: MonoTime, limit: Duration, due: &mut Due) {
+    pub(crate) fn expire(&mut self, now: MonoTime, limit: Duration, due: &mut Due) {
         for s in self.shards.values_mut() {
             let issued = s.round.map(|r| r.issued).or(s.confirmed.map(|(_, at)| at));
             if issued.is_some_and(|at| now.since(at) >= limit) {
@@ -129,7 +129,7 @@ impl RelaxedReads {
     }
 
     /// Drops the reads of a closed connection.
-    pub fn connection_closed(&mut self, conn: ConnId) {
+    pub(crate) fn connection_closed(&mut self, conn: ConnId) {
         self.shards.values_mut().for_each(|s| s.waiting.retain(|(r, ..)| r.conn != conn));
     }
 }

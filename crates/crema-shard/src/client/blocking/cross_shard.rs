@@ -1,4 +1,4 @@
-//! The blocking commands of this node's clients whose keys are in several shards. See `docs/design/blocking.md`.
+//! The blocking commands whose keys are in several shards. See `docs/design/blocking.md`.
 //!
 //! ```text
 //!   Trying --all keys are empty--> Idle --a signal--> Trying
@@ -9,8 +9,8 @@
 //! Commands that wait for the same thing share one *signal*: a blocking command that takes nothing. It returns at once
 //! if its key has elements. So no element is missed between a try and the next signal.
 
-use super::lane::empty_write;
-use super::waits::{DEADLINE, GIVE_UP_AFTER, RequestId, Spread, Waits, complete};
+use super::one_shard::{DEADLINE, GIVE_UP_AFTER, RequestId, Spread, Waits, complete};
+use crate::client::gateway::empty_write;
 use crate::effect::{ClientResult, Completion, Effects};
 use crate::input::{ConnId, ReadLevel, ShardRequest, Token, WaitSignal};
 use crate::slot_map::SlotMap;
@@ -26,20 +26,20 @@ use std::collections::{BTreeMap, BTreeSet};
 const OWN: ConnId = ConnId(u64::MAX - 5);
 
 /// What [`WideWaits`] uses of the other parts of `client`.
-pub struct At<'h> {
+pub(crate) struct At<'h> {
     /// The present time.
-    pub now: MonoTime,
+    pub(crate) now: MonoTime,
     /// It runs the signals, and delivers held replies.
-    pub waits: &'h mut Waits,
+    pub(crate) waits: &'h mut Waits,
     /// The owners of the slots.
-    pub map: &'h SlotMap,
+    pub(crate) map: &'h SlotMap,
     /// For results.
-    pub out: &'h mut Effects,
+    pub(crate) out: &'h mut Effects,
 }
 
 /// See the module documentation.
 #[derive(Debug, Default)]
-pub struct WideWaits {
+pub(crate) struct WideWaits {
     /// By number, so in the order of their arrival.
     waits: BTreeMap<u64, Wait>,
     by_caller: BTreeMap<RequestId, u64>,
@@ -104,17 +104,17 @@ struct Cleanup {
 
 impl WideWaits {
     /// The number of commands that a shard may still know.
-    pub fn count(&self) -> usize {
+    pub(crate) fn count(&self) -> usize {
         self.waits.len() + self.cleanups
     }
 
     /// The requests for the gateway. Take them after every call of another method.
-    pub fn take_requests(&mut self) -> impl Iterator<Item = ShardRequest> {
+    pub(crate) fn take_requests(&mut self) -> impl Iterator<Item = ShardRequest> {
         self.unsent.drain(..)
     }
 
     /// Takes a caller's request.
-    pub fn begin(&mut self, request: &ShardRequest, block: Block<'_>, at: &mut At<'_>) {
+    pub(crate) fn begin(&mut self, request: &ShardRequest, block: Block<'_>, at: &mut At<'_>) {
         let (id, caller) = (at.waits.new_id(), (request.conn, request.token));
         if self.count() >= MAX_WAITERS {
             return complete(caller, ClientResult::Reply(Reply::Error(OpError::TooManyWaiters)), at.out);
@@ -128,7 +128,7 @@ impl WideWaits {
     }
 
     /// Takes a signal of the caller.
-    pub fn signal(&mut self, caller: RequestId, signal: WaitSignal, at: &mut At<'_>) {
+    pub(crate) fn signal(&mut self, caller: RequestId, signal: WaitSignal, at: &mut At<'_>) {
         match (self.by_caller.get(&caller), signal) {
             (Some(&number), WaitSignal::TimeOut) => self.cancel(number, None, at),
             (Some(&number), WaitSignal::Interrupt) => self.cancel(number, Some(OpError::Unblocked), at),
@@ -137,7 +137,7 @@ impl WideWaits {
     }
 
     /// Ends the commands of the connection.
-    pub fn connection_closed(&mut self, conn: ConnId, at: &mut At<'_>) {
+    pub(crate) fn connection_closed(&mut self, conn: ConnId, at: &mut At<'_>) {
         while let Some((_, &number)) = self.by_caller.range((conn, Token(0))..=(conn, Token(u64::MAX))).next() {
             let has_open_try = self.waits[&number].trying.is_some();
             let wait = self.remove(number, at);
@@ -148,7 +148,7 @@ impl WideWaits {
     }
 
     /// Handles timeouts, and repeats what has failed.
-    pub fn tick(&mut self, at: &mut At<'_>) {
+    pub(crate) fn tick(&mut self, at: &mut At<'_>) {
         while let Some(&(_, number)) = self.timeouts.first().filter(|(due, _)| *due <= at.now) {
             self.timeouts.pop_first();
             self.cancel(number, None, at);
@@ -159,7 +159,7 @@ impl WideWaits {
     }
 
     /// Replaces the results of its own requests by results for callers.
-    pub fn take_results(&mut self, at: &mut At<'_>) {
+    pub(crate) fn take_results(&mut self, at: &mut At<'_>) {
         at.waits.take_spread().into_iter().for_each(|spread| self.adopt(spread, at));
         if self.last_token == 0 && self.open.is_empty() {
             return;

@@ -1,4 +1,4 @@
-//! The blocking commands of this node's clients. See `docs/design/blocking.md`.
+//! The blocking commands whose keys are in one shard. See `docs/design/blocking.md`.
 //!
 //! ```text
 //!   Registering <--> Waiting --timeout--> Cancelling
@@ -38,7 +38,7 @@ pub(super) type RequestId = (ConnId, Token);
 
 /// See the module documentation.
 #[derive(Debug, Default)]
-pub struct Waits {
+pub(crate) struct Waits {
     process: u64,
     /// By number.
     waits: BTreeMap<u64, Wait>,
@@ -134,17 +134,17 @@ struct ShardWaits {
 
 impl Waits {
     /// `process` must differ from that of all other nodes and starts.
-    pub fn new(process: u64) -> Waits {
+    pub(crate) fn new(process: u64) -> Waits {
         Waits { process, ..Waits::default() }
     }
 
     /// The number of waits, in all phases.
-    pub fn count(&self) -> usize {
+    pub(crate) fn count(&self) -> usize {
         self.waits.len()
     }
 
     /// Takes a caller's request with a [`Block`] operation.
-    pub fn begin(&mut self, request: &ShardRequest, block: Block<'_>, now: MonoTime, out: &mut Effects) {
+    pub(crate) fn begin(&mut self, request: &ShardRequest, block: Block<'_>, now: MonoTime, out: &mut Effects) {
         let ShardRequest { conn, token, target: shard, deadline, .. } = *request;
         let (id, caller) = (self.new_id(), (conn, token));
         let (number, op) = (id.number, Op::from(Block { id, ..block }));
@@ -213,7 +213,7 @@ impl Waits {
     ///
     /// After a merge, the lease and the order of replies are those of the heir. So moved waiters register again. So do
     /// those with several keys, because a split may have dropped them in between.
-    pub fn set_map(&mut self, map: &SlotMap, has_merged: bool, now: MonoTime) {
+    pub(crate) fn set_map(&mut self, map: &SlotMap, has_merged: bool, now: MonoTime) {
         self.map = map.clone();
         for (shard, of_shard) in &mut self.shards {
             let mut own = map.within(crema_core::SlotRange::ALL).iter().filter(|(_, id)| id == shard);
@@ -261,13 +261,13 @@ impl Waits {
         }
     }
 
-    /// The commands that [`super::wide_waits::WideWaits`] must continue.
+    /// The commands that [`super::WideWaits`] must continue.
     pub(super) fn take_spread(&mut self) -> Vec<Spread> {
         std::mem::take(&mut self.spread)
     }
 
     /// Takes a signal of the caller.
-    pub fn signal(&mut self, conn: ConnId, token: Token, signal: WaitSignal, now: MonoTime) {
+    pub(crate) fn signal(&mut self, conn: ConnId, token: Token, signal: WaitSignal, now: MonoTime) {
         let Some(&number) = self.by_caller.get(&(conn, token)) else { return };
         match signal {
             WaitSignal::Delivered if self.waits[&number].phase == Phase::Answered => {
@@ -280,14 +280,14 @@ impl Waits {
     }
 
     /// Gives back what the connection has not delivered.
-    pub fn connection_closed(&mut self, conn: ConnId, now: MonoTime) {
+    pub(crate) fn connection_closed(&mut self, conn: ConnId, now: MonoTime) {
         while let Some((&caller, _)) = self.by_caller.range((conn, Token(0))..=(conn, Token(u64::MAX))).next() {
             self.abandon(caller, now);
         }
     }
 
     /// Handles timeouts, and renews leases.
-    pub fn tick(&mut self, now: MonoTime) {
+    pub(crate) fn tick(&mut self, now: MonoTime) {
         while let Some(&(_, number)) = self.timeouts.first().filter(|(at, _)| *at <= now) {
             self.timeouts.pop_first();
             self.cancel(number, None, now);
@@ -301,12 +301,12 @@ impl Waits {
     }
 
     /// The requests for the gateway. Take them after every call of another method.
-    pub fn take_requests(&mut self) -> impl Iterator<Item = ShardRequest> {
+    pub(crate) fn take_requests(&mut self) -> impl Iterator<Item = ShardRequest> {
         self.unsent.drain(..)
     }
 
     /// Replaces the results of its own requests in `out` by results for callers.
-    pub fn take_results(&mut self, now: MonoTime, out: &mut Effects) {
+    pub(crate) fn take_results(&mut self, now: MonoTime, out: &mut Effects) {
         if self.open.is_empty() {
             return;
         }
