@@ -1,7 +1,11 @@
 //! The effects that a [`crate::Host`] returns.
 
+mod requests;
+
+pub use requests::{Destination, Requester, ShardRequest, ShardResult};
+
 use crate::client_memory::Grant;
-use crate::input::{ClientRequest, ConnId, JobId, Token};
+use crate::input::{ClientRequest, ConnId, JobId, TaskId, Token};
 use crate::members::Member;
 use crate::message::{Answer, Channel, Chunk, ChunkAck, Envelope, Kind, Ticket};
 use crate::operator::{RecoverResult, VoterResult};
@@ -80,7 +84,7 @@ pub struct Completion {
 
 impl Completion {
     /// Without reserved memory.
-    pub fn of<To>(request: &ClientRequest<To>, result: ClientResult) -> Completion {
+    pub fn of(request: &ClientRequest, result: ClientResult) -> Completion {
         Completion { conn: request.conn, token: request.token, result, grant: None }
     }
 }
@@ -346,7 +350,7 @@ pub enum Note {
     DiskStuck,
 }
 
-/// Work of replicas for the host.
+/// Work that stays in the host.
 #[derive(Default, Debug)]
 pub struct HostWork {
     /// Raft messages by receiver, in order.
@@ -357,6 +361,8 @@ pub struct HostWork {
     pub chunk_acks: Vec<(Member, ChunkAck)>,
     /// Answers for gateways, in order.
     pub answers: Vec<(ShardId, Ticket, Answer)>,
+    /// The results of the gateway's requests, until their requesters have taken them.
+    pub results: Vec<ShardResult>,
     /// Long reads that leaders have confirmed. Each may run when its [`Answer::Working`] is among the answers.
     pub long_reads: Vec<(Ticket, crema_core::LongRead)>,
     /// Applied entries of this node's leaders: when each was proposed, and its requests.
@@ -388,7 +394,7 @@ pub struct Effects {
     /// Jobs to run on other threads. Report each with [`crate::Input::JobDone`].
     pub jobs: Vec<(JobId, Job)>,
     /// Other work for such threads. Report each with [`crate::Input::TaskDone`].
-    pub tasks: Vec<(JobId, Runner)>,
+    pub tasks: Vec<(TaskId, Runner)>,
     /// The requests of these connections wait for long work. Their deadlines have moved, at most to these times.
     pub postponed: Vec<(ConnId, MonoTime)>,
     /// Answers to [`crate::Input::JobAsks`].

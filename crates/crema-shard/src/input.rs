@@ -106,7 +106,7 @@ pub enum Input {
     /// A running job waits for an entry of [`crate::Effects::job_answers`], or for its stop signal.
     JobAsks(JobId, Question),
     /// A runner of [`crate::Effects::tasks`] has returned, or panicked.
-    TaskDone(JobId),
+    TaskDone(TaskId),
     /// Concerns the backup with this number of the caller. One runs at a time. See [`crate::Effects::backups`].
     Backup(u64, BackupRequest),
     /// Asks the meta group for a change of the shards. Repeat it until the view shows it, or its intent.
@@ -148,6 +148,15 @@ pub struct JobId {
     pub number: u64,
 }
 
+/// Names a runner of [`crate::Effects::tasks`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum TaskId {
+    /// It works for a replica.
+    OfReplica(JobId),
+    /// Counts the long reads of the node. They can outlast their replica.
+    LongRead(u64),
+}
+
 /// A client connection or an embedded caller. Ids are unique within an incarnation. Requests of one connection take
 /// effect in order per shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -178,13 +187,13 @@ pub enum ReadLevel {
 
 /// A client's request. It names keys and no shard.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct ClientRequest<To = Target> {
+pub struct ClientRequest {
     /// The connection.
     pub conn: ConnId,
     /// The request's id.
     pub token: Token,
     /// Who executes it.
-    pub target: To,
+    pub target: Target,
     /// Whether any operation is a write.
     pub write: bool,
     /// Ignored for writes.
@@ -203,17 +212,6 @@ pub struct ClientRequest<To = Target> {
 
 /// See [`ClientRequest::planned_in`].
 pub const ANY_EPOCH: crema_core::Epoch = crema_core::Epoch(u64::MAX);
-
-/// Atomic operations for the shard that owns all their slots, or a request to [`ShardId::NODES`].
-pub type ShardRequest = ClientRequest<ShardId>;
-
-impl ClientRequest {
-    #[inline]
-    pub(crate) fn to_shard(&self, target: ShardId, token: Token) -> ShardRequest {
-        let ClientRequest { conn, write, level, room, deadline, planned_in, .. } = *self;
-        ShardRequest { conn, token, target, write, level, ops: self.ops.clone(), room, deadline, planned_in }
-    }
-}
 
 /// Who executes a [`ClientRequest`], and what its result is.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -61,13 +61,13 @@ pub use client_memory::{Account, ClientMemory, Grant};
 pub use cluster::table::{MetaState, NodeRecord, ShardPlacement};
 pub use config::{AutoVoters, HostConfig};
 pub use effect::{
-    BackupEvent, BadFrame, CheckpointWrite, ClientResult, Completion, Content, Delivery, Effects, LedShard, LogWrite,
-    Note, PersistBatch, Refusal, Send,
+    BackupEvent, BadFrame, CheckpointWrite, ClientResult, Completion, Content, Delivery, Destination, Effects,
+    LedShard, LogWrite, Note, PersistBatch, Refusal, Requester, Send, ShardRequest,
 };
 pub use group::ReadMode;
 pub use host::{Host, HostStatus, ShardStatus};
 pub use input::{
-    ANY_EPOCH, BackupRequest, ClientRequest, ConnId, Input, JobId, LeaderHint, ReadLevel, ShardRequest, Target, Token,
+    ANY_EPOCH, BackupRequest, ClientRequest, ConnId, Input, JobId, LeaderHint, ReadLevel, Target, TaskId, Token,
     WaitSignal,
 };
 pub use leader::MemoryOptions;

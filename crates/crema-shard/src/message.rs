@@ -45,6 +45,7 @@ pub use health::{Gaps, Health, MAX_GAPS, Relayed, decode_relayed, encode_relayed
 pub use load::{Load, SAMPLES_AT_ONCE, SIZES_AT_ONCE, Sample, Size};
 pub use nodes::{MAX_CHANNEL_BYTES, MAX_SCRIPT_MESSAGES, NodeRequest, put_script_message};
 pub(crate) use nodes::{has_script_message, take_script_message};
+pub(crate) use requests::NO_SHARD;
 pub(crate) use requests::only_op;
 pub use requests::{
     Answer, CANCELLED_AT_ONCE, Request, RequestBody, Ticket, decode_answers, decode_bulky_answer, decode_bulky_request,

@@ -86,12 +86,6 @@ impl ShardId {
     /// The meta group, which holds the cluster's table.
     pub const META: ShardId = ShardId(u32::MAX);
 
-    /// Requests to nodes instead of a shard have this id.
-    pub const NODES: ShardId = ShardId(u32::MAX - 1);
-
-    /// Requests that name several shards have this id in their gateway. The first shard gets them.
-    pub const WIDE: ShardId = ShardId(u32::MAX - 2);
-
     /// Whether this is the meta group.
     pub fn is_meta(self) -> bool {
         self == Self::META
@@ -125,7 +119,7 @@ impl Process {
         Incarnation(self.incarnation.0 ^ u128::from(self.boot).wrapping_mul(ODD))
     }
 
-    /// Names its second session in the first shard, that of [`ShardId::WIDE`].
+    /// Names its second session in the first shard, that of its cross-shard requests.
     pub fn wide_gateway(&self) -> Incarnation {
         Incarnation(!self.gateway().0)
     }

@@ -18,7 +18,7 @@ const HEAD_BYTES: usize = 32;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Wide<'a> {
     /// A slot of the shard whose session carries it: all declared keys are there, but its scripts may reach others.
-    /// `None` for the session of [`crate::ShardId::WIDE`].
+    /// `None` for the cross-shard session.
     pub home: Option<Slot>,
     /// Its place among the requests of its connection.
     pub link: Link,
@@ -41,7 +41,7 @@ pub enum Link {
 }
 
 impl<'a> Wide<'a> {
-    /// For the session of [`crate::ShardId::WIDE`], and independent of other requests.
+    /// For the cross-shard session, and independent of other requests.
     pub fn of(ops: &'a [u8]) -> Self {
         Wide { home: None, link: Link::None, ops }
     }
@@ -63,7 +63,7 @@ impl<'a> Wide<'a> {
         take(&mut ops.strip_prefix(&REQUEST_START)?).ok()
     }
 
-    /// Whether a request belongs to the session of [`crate::ShardId::WIDE`].
+    /// Whether a request belongs to the cross-shard session.
     #[inline]
     pub fn uses_wide_session(ops: &[u8]) -> bool {
         Wide::of_request(ops).is_some_and(|wide| wide.home.is_none())

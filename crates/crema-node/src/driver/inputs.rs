@@ -7,7 +7,8 @@ use crema_core::script_job::{JobResult, Question};
 use crema_core::{NodeId, ReplicaId, ShardId};
 use crema_shard::shape::{Change, Objection};
 use crema_shard::{
-    BackupEvent, BackupRequest, ClientRequest, ConnId, HostStatus, JobId, LeaderHint, RecoverResult, VoterResult,
+    BackupEvent, BackupRequest, ClientRequest, ConnId, HostStatus, JobId, LeaderHint, RecoverResult, TaskId,
+    VoterResult,
 };
 use crossbeam::channel::{Receiver, Sender, TrySendError};
 use std::sync::Arc;
@@ -38,7 +39,7 @@ pub enum Input {
     JobDone(JobId, Option<JobResult>),
     JobAsks(JobId, Question),
     /// See [`crema_shard::Input::TaskDone`].
-    TaskDone(JobId),
+    TaskDone(TaskId),
     /// See [`crema_shard::Input::NodeReport`].
     NodeReport(bytes::Bytes),
     /// See [`crema_shard::Input::TraceOneIn`].

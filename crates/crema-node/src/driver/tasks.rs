@@ -2,7 +2,7 @@
 
 use crate::driver::{Input, Inputs};
 use crema_core::task::Runner;
-use crema_shard::JobId;
+use crema_shard::TaskId;
 use crossbeam::channel::{Receiver, Sender, unbounded};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -14,7 +14,7 @@ const MAX_THREADS: usize = 64;
 #[cfg(target_os = "linux")]
 const NICENESS: i32 = 5;
 
-type Task = (JobId, Runner);
+type Task = (TaskId, Runner);
 
 /// A thread starts when all others are busy, and ends with the driver.
 pub(super) struct Tasks {

@@ -72,7 +72,7 @@ impl HostInterface for Fake {
                 self.call("submit", format!("{} {}", r.conn.0, r.token.0));
             }
             HostInput::ConnectionClosed(conn) => self.call("closed", conn.0.to_string()),
-            HostInput::TaskDone(id) => self.call("task", id.number.to_string()),
+            HostInput::TaskDone(id) => self.call("task", format!("{id:?}")),
             HostInput::Wait(conn, ..) => self.call("wait", conn.0.to_string()),
             HostInput::PeerUp { peer, process } => self.call("up", format!("{peer} {}", process.incarnation.0)),
             HostInput::PeerDown { peer } => self.call("down", peer.to_string()),

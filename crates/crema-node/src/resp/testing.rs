@@ -15,7 +15,7 @@ use crema_core::{
     Outcome, ReadResult, ReplicaId, Reply, Seq, SessionId, SessionTag, ShardId, ShardInit, SlotRange, StateMachine,
     Term, WallTime, encode_advance, encode_open_session,
 };
-use crema_shard::client::request::{Arrival, Dispatcher, Planned, Rule, Sequencer};
+use crema_shard::client::request::{Arrival, Dispatcher, Planned, Routed, Rule, Sequencer};
 use crema_shard::pubsub::{At, PubSub};
 use crema_shard::{
     ClientMemory, ClientRequest, ClientResult, Completion, ConnId, NodeAddrs, NodeRoute, RoutingView, ShardRequest,
@@ -165,10 +165,12 @@ impl Planner {
 
     /// What the shards get first.
     pub(crate) fn parts(&mut self, line: &str) -> Vec<ShardRequest> {
+        let to_shard =
+            |routed| if let Routed::ToShard(part) = routed { part } else { panic!("{line} is for the nodes") };
         let mut dispatcher = Dispatcher::default();
         dispatcher.set_map(self.view.slots.clone(), self.view.epoch);
         dispatcher.submit(self.planned(line).request.of(ConnId(1), Token(1), 0, MonoTime(1)));
-        std::iter::from_fn(|| dispatcher.next_request()).collect()
+        std::iter::from_fn(|| dispatcher.next_request()).map(to_shard).collect()
     }
 
     /// Returns for each part its shard, whether it writes, and the number of operations.
@@ -176,7 +178,7 @@ impl Planner {
         let describe = |part: &ShardRequest| {
             let ops = OpsRef::parse(&part.ops).expect("encoded by us");
             assert_eq!(ops.is_write(), part.write);
-            (part.target.0, part.write, ops.len())
+            (shard_of(part).0, part.write, ops.len())
         };
         self.parts(line).iter().map(describe).collect()
     }
@@ -244,8 +246,8 @@ struct Kept {
     pubsub: PubSub,
     script: Script,
     requests: Vec<ShardRequest>,
-    /// All requests: connection, shard, and whether they write.
-    seen: Vec<(u64, ShardId, bool)>,
+    /// All requests: their shard or `None` for the nodes, and whether they write.
+    seen: Vec<(Option<ShardId>, bool)>,
     outboxes: HashMap<ConnId, Arc<Outbox>>,
 }
 
@@ -256,23 +258,29 @@ impl Kept {
             self.dispatcher.take_results(&mut done, |_| None);
             self.dispatcher.tick(clock::mono());
             self.dispatcher.take_results(&mut done, |_| None);
-            let Some(request) = self.dispatcher.next_request() else { break };
-            self.seen.push((request.conn.0, request.target, request.write));
-            if request.target == ShardId::NODES {
-                let (at, mut deliveries) = (At { now: clock::mono(), account: None }, Vec::new());
-                self.pubsub.submit(request, at, std::iter::empty(), &mut deliveries, &mut done);
-                deliveries.into_iter().for_each(|delivery| self.outboxes[&delivery.conn].deliver_messages([delivery]));
-                continue;
-            }
+            let request = match self.dispatcher.next_request() {
+                None => break,
+                Some(Routed::ToShard(request)) => request,
+                Some(Routed::ToNodes(request)) => {
+                    self.seen.push((None, request.write));
+                    let (at, mut deliveries) = (At { now: clock::mono(), account: None }, Vec::new());
+                    self.pubsub.submit(request, at, std::iter::empty(), &mut deliveries, &mut done);
+                    deliveries
+                        .into_iter()
+                        .for_each(|delivery| self.outboxes[&delivery.conn].deliver_messages([delivery]));
+                    continue;
+                }
+            };
+            self.seen.push((Some(shard_of(&request)), request.write));
             let result = match (self.script)(&request) {
-                Verdict::Execute => self.shards[request.target.0 as usize].execute(&request),
+                Verdict::Execute => self.shards[shard_of(&request).0 as usize].execute(&request),
                 Verdict::Answer(result) => result,
                 Verdict::Keep => {
                     self.requests.push(request);
                     continue;
                 }
             };
-            done.push(Completion::of(&request, result));
+            done.push(completion(&request, result));
         }
         self.dispatcher.take_done(&mut done);
         for of_conn in done.chunk_by(|a, b| a.conn == b.conn) {
@@ -360,7 +368,7 @@ impl FakeDriver {
     }
 
     /// See [`Kept::seen`].
-    pub(crate) fn seen(&self) -> Vec<(u64, ShardId, bool)> {
+    pub(crate) fn seen(&self) -> Vec<(Option<ShardId>, bool)> {
         self.kept.lock().unwrap().seen.clone()
     }
 
@@ -374,7 +382,7 @@ impl FakeDriver {
         let requests = std::mem::take(&mut kept.requests);
         let released = requests.len();
         for request in requests.into_iter().rev() {
-            kept.run(vec![Completion::of(&request, result(&request))]);
+            kept.run(vec![completion(&request, result(&request))]);
         }
         released
     }
@@ -382,7 +390,7 @@ impl FakeDriver {
     /// Reports that the kept requests wait for a key.
     pub(crate) fn report_blocked(&self) {
         let kept = self.kept.lock().unwrap();
-        kept.requests.iter().for_each(|request| kept.outboxes[&request.conn].report_blocked(request.token));
+        kept.requests.iter().for_each(|request| kept.outboxes[&conn_of(request)].report_blocked(request.token));
     }
 
     pub(crate) fn stop(&mut self) {
@@ -397,6 +405,19 @@ impl Drop for FakeDriver {
     fn drop(&mut self) {
         let _ = self.inputs.send(Input::Stop);
     }
+}
+
+fn conn_of(request: &ShardRequest) -> ConnId {
+    request.requester.client().expect("the dispatcher has only clients")
+}
+
+fn completion(request: &ShardRequest, result: ClientResult) -> Completion {
+    Completion { conn: conn_of(request), token: request.token, result, grant: None }
+}
+
+/// The shard that gets it.
+pub(crate) fn shard_of(request: &ShardRequest) -> ShardId {
+    request.to.shard().unwrap_or_default()
 }
 
 pub(crate) fn key_of(request: &ShardRequest) -> String {

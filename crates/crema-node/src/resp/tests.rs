@@ -519,10 +519,10 @@ async fn a_lease_that_is_lost_leads_back_to_the_driver() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn refusals_reach_the_client() {
     let script = |r: &crema_shard::ShardRequest| {
-        Verdict::Answer(match r.target.0 {
-            0 => ClientResult::NotApplied(Refusal::NoLeader(r.target)),
+        Verdict::Answer(match super::testing::shard_of(r).0 {
+            0 => ClientResult::NotApplied(Refusal::NoLeader(super::testing::shard_of(r))),
             1 => ClientResult::Unknown,
-            _ => ClientResult::NotApplied(Refusal::Busy(r.target)),
+            _ => ClientResult::NotApplied(Refusal::Busy(super::testing::shard_of(r))),
         })
     };
     let rig = start(ListenerKind::Proxy, FakeDriver::new(three_shards(), Box::new(script)), |_| {}).await;

@@ -8,19 +8,17 @@ mod reservations;
 
 use crate::cluster::table::ShardPlacement;
 use crate::context::Context;
-use crate::effect::{BackupEvent, ClientResult, Send};
-use crate::input::{BackupRequest, ClientRequest, ConnId, ReadLevel, Target, Token};
+use crate::effect::{BackupEvent, ClientResult, Destination, Requester, Send, ShardRequest};
+use crate::input::{BackupRequest, Token};
 use crate::message::{BackupBody, BackupEnd, BackupMessage, BackupReport, BackupStep, Channel, Control, encode_backup};
 use crema_core::operation::backup::Cut;
 use crema_core::operation::wide::Wide;
 use crema_core::version::{BACKUP_VERSION, SPLIT_VERSION};
-use crema_core::{MonoTime, NodeId, Now, Reply, Restore, ShardId, Slot, SlotRange, encode_ops};
+use crema_core::{MonoTime, NodeId, Now, Reply, Restore, ShardId, SlotRange, encode_ops};
 use reservations::Reservations;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-/// Carries the cuts. No client has it.
-const CUT_CONN: ConnId = ConnId(u64::MAX - 9);
 /// For renewals, and for pulls without an answer.
 const REPEAT_AFTER: Duration = Duration::from_secs(1);
 /// After this time, another node's backup counts as ended.
@@ -40,7 +38,7 @@ const HAS_SPLIT: &str = "a shard has split or merged meanwhile: try again";
 pub(crate) struct Backups {
     reservations: Reservations,
     /// A cut that the host must submit.
-    cut: Option<ClientRequest>,
+    cut: Option<ShardRequest>,
     own: Option<Backup>,
     /// Counts them. It is the token of the last one's cut.
     begun: u64,
@@ -103,7 +101,7 @@ fn explain(why: BackupEnd) -> &'static str {
 
 impl Backups {
     /// Call this after each input.
-    pub(crate) fn take_cut(&mut self) -> Option<ClientRequest> {
+    pub(crate) fn take_cut(&mut self) -> Option<ShardRequest> {
         self.cut.take()
     }
 
@@ -269,29 +267,19 @@ impl Backups {
     fn cut(&mut self, now: Now, backup: u64) {
         let ops = encode_ops(&[Cut { backup }.into()]).and_then(|ops| Wide::of(&ops).request());
         let (ops, deadline) = (ops.expect("a cut is valid"), now.mono.after(PATIENCE / 2));
-        let (token, target, level) = (Token(self.begun), Target::Slot(Slot(0)), ReadLevel::Linearizable);
         self.open_cuts += 1;
-        self.cut = Some(ClientRequest {
-            conn: CUT_CONN,
-            token,
-            target,
-            write: true,
-            level,
-            ops,
-            room: 0,
-            deadline,
-            planned_in: crate::ANY_EPOCH,
-        });
+        self.cut =
+            Some(ShardRequest::write((Requester::Backup, Token(self.begun)), Destination::CrossShard, ops, deadline));
     }
 
-    /// Takes the results of cuts out of the completions.
+    /// Takes the results of cuts from the host.
     #[inline]
     pub(crate) fn take_cut_results(&mut self, cx: &mut Context, now: Now) {
         while self.open_cuts > 0
-            && let Some(position) = cx.out.completions.iter().position(|done| done.conn == CUT_CONN)
+            && let Some(position) = cx.out.host.results.iter().position(|done| done.requester == Requester::Backup)
         {
             self.open_cuts -= 1;
-            let done = cx.out.completions.remove(position);
+            let done = cx.out.host.results.remove(position);
             let Some(own) = self.own.as_mut().filter(|_| done.token.0 == self.begun) else { continue };
             // Without a result, the replicas show whether the cut has committed.
             if matches!(done.result, ClientResult::Reply(Reply::Ok) | ClientResult::Unknown) {

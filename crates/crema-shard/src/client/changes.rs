@@ -7,7 +7,7 @@
 
 use crate::context::Context;
 use crate::effect::{ClientResult, Completion, Refusal};
-use crate::input::{ConnId, ShardRequest, Token};
+use crate::input::{ClientRequest, ConnId, Token};
 use crate::message::Control;
 use crate::message::shared::{Change, MAX_SHARED_BYTES, MAX_SHARED_ENTRIES, Shared};
 use crema_core::version::USERS_VERSION;
@@ -72,8 +72,8 @@ impl OpenChange {
 }
 
 impl Changes {
-    pub(super) fn begin(&mut self, cx: &mut Context, request: &ShardRequest, change: &[u8], now: Now) {
-        let ShardRequest { conn, token, deadline, .. } = *request;
+    pub(super) fn begin(&mut self, cx: &mut Context, request: &ClientRequest, change: &[u8], now: Now) {
+        let ClientRequest { conn, token, deadline, .. } = *request;
         let is_possible = cx.state.as_ref().is_some_and(|state| state.cluster_version >= USERS_VERSION);
         let refusal = match (postcard::from_bytes(change), cx.refusal(ShardId::META, now)) {
             _ if !is_possible => Refusal::NotReady,

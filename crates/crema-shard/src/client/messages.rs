@@ -3,15 +3,16 @@
 use super::changes::Changes;
 use super::gateway::Gateway;
 use crate::context::Context;
+use crate::effect::ShardRequest;
 use crate::group::ReadMode;
-use crate::input::{ConnId, ShardRequest};
+use crate::input::{ClientRequest, ConnId};
 use crate::links::link::Room;
-use crate::message::{Answer, Control, InterestStep, NodeRequest, Ticket};
+use crate::message::{Answer, Control, InterestStep, NO_SHARD, NodeRequest, Ticket};
 use crate::pubsub::{self, PubSub};
 use crate::slot_map::SlotMap;
 use bytes::Bytes;
 use crema_core::version::INTEREST_VERSION;
-use crema_core::{NodeId, Now, Outcome, Reply, ShardId};
+use crema_core::{NodeId, Now, Outcome, Reply};
 use std::collections::{BTreeMap, VecDeque};
 
 /// A poll handles no further messages after so many deliveries.
@@ -28,7 +29,7 @@ pub(crate) struct Messages {
 
 #[derive(Debug)]
 pub(super) enum NodeMessage {
-    OfClient(ShardRequest),
+    OfClient(ClientRequest),
     OfNode(Ticket, Bytes),
 }
 
@@ -74,12 +75,12 @@ impl Messages {
                     true => kill_scripts(cx),
                     false => self.pubsub.serve(&request, &mut cx.out.deliveries),
                 };
-                cx.out.host.answers.push((ShardId::NODES, ticket, Answer::Outcome(Outcome::Reply(reply))));
+                cx.out.host.answers.push((NO_SHARD, ticket, Answer::Outcome(Outcome::Reply(reply))));
             }
         }
     }
 
-    fn submit(&mut self, cx: &mut Context, gateway: &Gateway, now: Now, request: ShardRequest) {
+    fn submit(&mut self, cx: &mut Context, gateway: &Gateway, now: Now, request: ClientRequest) {
         if let Ok(NodeRequest::Change(change)) = NodeRequest::decode(&request.ops) {
             return self.changes.begin(cx, &request, change, now);
         }
@@ -104,11 +105,12 @@ impl Messages {
             return Vec::new();
         }
         let (tracker, shards) = (cx.config.process().tracker(), (slots, &*cx.lineage));
-        self.pubsub.feed(tracker, shards, now.mono, &mut cx.out.deliveries, &mut cx.out.completions)
+        let out = &mut cx.out;
+        self.pubsub.feed(tracker, shards, now.mono, &mut out.deliveries, &mut out.host.results, &mut out.completions)
     }
 
     pub(super) fn has_feed_results(&self, cx: &Context) -> bool {
-        self.pubsub.has_feed_results(&cx.out.completions)
+        self.pubsub.has_feed_results(&cx.out.host.results)
     }
 
     pub(super) fn collect_requests(

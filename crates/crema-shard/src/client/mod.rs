@@ -9,7 +9,7 @@
 
 mod blocking;
 mod changes;
-pub mod gateway;
+pub(crate) mod gateway;
 mod messages;
 mod relaxed;
 pub mod request;
@@ -17,8 +17,8 @@ mod routes;
 
 use crate::client_memory::Account;
 use crate::context::Context;
-use crate::effect::{ClientResult, Completion, Refusal};
-use crate::input::{ClientRequest, ConnId, ReadLevel, ShardRequest, Token, WaitSignal};
+use crate::effect::{ClientResult, Completion, Destination, Refusal, Requester, ShardRequest, ShardResult};
+use crate::input::{ClientRequest, ConnId, ReadLevel, Token, WaitSignal};
 use crate::links::link::Room;
 use crate::message::{Answer, Request, RequestBody};
 use crate::slot_map::SlotMap;
@@ -35,7 +35,7 @@ use gateway::{Chains, Gateway};
 pub(crate) use messages::Messages;
 use messages::NodeMessage;
 use relaxed::{Due, RelaxedReads};
-use request::Dispatcher;
+use request::{Dispatcher, Routed};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -89,7 +89,7 @@ impl Clients {
     pub(crate) fn connection_closed(&mut self, cx: &mut Context, now: Now, conn: ConnId) {
         self.dispatcher.connection_closed(conn);
         self.gateway.connection_closed(conn);
-        self.broken_chains.connection_closed(conn);
+        self.broken_chains.forget(Requester::Client(conn));
         self.waits.connection_closed(conn, now.mono);
         self.with_wide_waits(cx, now, |waits, at| waits.connection_closed(conn, at));
         self.send_for_waits(cx);
@@ -100,8 +100,9 @@ impl Clients {
 
     /// Takes a signal for a blocking command.
     pub(crate) fn signal(&mut self, cx: &mut Context, now: Now, (conn, token): (ConnId, Token), signal: WaitSignal) {
-        self.waits.signal(conn, token, signal, now.mono);
-        self.with_wide_waits(cx, now, |waits, at| waits.signal((conn, token), signal, at));
+        let caller = (Requester::Client(conn), token);
+        self.waits.signal(caller, signal, now.mono);
+        self.with_wide_waits(cx, now, |waits, at| waits.signal(caller, signal, at));
         self.send_for_waits(cx);
     }
 
@@ -120,7 +121,10 @@ impl Clients {
     fn send_parts(&mut self, cx: &mut Context, now: Now) -> bool {
         let mut any = false;
         while let Some(part) = self.dispatcher.next_request() {
-            self.submit_part(cx, now, part);
+            match part {
+                Routed::ToShard(request) => self.submit_to_shard(cx, now, request),
+                Routed::ToNodes(request) => self.messages.take(cx, &self.gateway, now, NodeMessage::OfClient(request)),
+            }
             any = true;
         }
         any
@@ -133,6 +137,8 @@ impl Clients {
             self.waits.take_results(now.mono, &mut cx.out);
             self.with_wide_waits(cx, now, WideWaits::take_results);
             any |= self.send_for_waits(cx);
+            let of_clients = cx.out.host.results.extract_if(.., |result| result.requester.client().is_some());
+            cx.out.completions.extend(of_clients.filter_map(ShardResult::into_completion));
             self.dispatcher.take_results(&mut cx.out.completions, |conn| self.gateway.account(conn));
             if !self.send_parts(cx, now) {
                 return any;
@@ -141,13 +147,13 @@ impl Clients {
         }
     }
 
-    fn submit_part(&mut self, cx: &mut Context, now: Now, mut request: ShardRequest) {
-        let refusal = match self.gateway.receiver_of(request.target) {
-            ShardId::NODES => return self.messages.take(cx, &self.gateway, now, NodeMessage::OfClient(request)),
+    /// Takes a request that needs no dispatcher. Its result goes to [`crate::effect::HostWork::results`].
+    pub(crate) fn submit_to_shard(&mut self, cx: &mut Context, now: Now, mut request: ShardRequest) {
+        let refusal = match self.gateway.receiver_of(request.to) {
             _ if request.ops.len() > PLAIN_OPS && !cx.allows_large() && needs_large(&request.ops) => {
                 Some(Refusal::TooLarge)
             }
-            _ if self.broken_chains.refuses(request.conn, &request.ops) => Some(Refusal::AfterFailure),
+            _ if self.broken_chains.refuses(request.requester, &request.ops) => Some(Refusal::AfterFailure),
             shard if request.deadline <= now.mono => Some(Refusal::Busy(shard)),
             shard if request.write && cx.busy_shards.contains(shard, now.mono) => Some(Refusal::LongScript(shard)),
             shard if request.write || request.level == ReadLevel::Linearizable => cx.refusal(shard, now),
@@ -157,24 +163,24 @@ impl Clients {
         request.write |= Staged::is_needed(&request.ops, false);
         match refusal {
             Some(refusal) => {
-                self.broken_chains.fail(request.conn, &request.ops);
-                cx.out.completions.push(Completion::of(&request, ClientResult::NotApplied(refusal)));
+                self.broken_chains.fail(request.requester, &request.ops);
+                cx.out.host.results.push(ShardResult::new(request.id(), ClientResult::NotApplied(refusal)));
             }
             None => match request.level {
                 _ if request.write => self.submit_write(cx, request, now),
-                ReadLevel::Linearizable => self.gateway.submit(request, &mut cx.out.completions),
+                ReadLevel::Linearizable => self.gateway.submit(request, &mut cx.out.host.results),
                 level => self.submit_relaxed(cx, request, level, now),
             },
         }
     }
 
     fn submit_write(&mut self, cx: &mut Context, request: ShardRequest, now: Now) {
-        match Block::of_request(Wide::inner(&request.ops)) {
-            None => return self.gateway.submit(request, &mut cx.out.completions),
-            Some(block) if request.target == ShardId::WIDE => {
+        match (Block::of_request(Wide::inner(&request.ops)), request.to) {
+            (None, _) => return self.gateway.submit(request, &mut cx.out.host.results),
+            (Some(block), Destination::CrossShard) => {
                 self.with_wide_waits(cx, now, |waits, at| waits.begin(&request, block, at));
             }
-            Some(block) => self.waits.begin(&request, block, now.mono, &mut cx.out),
+            (Some(block), Destination::Shard(shard)) => self.waits.begin(&request, shard, block, now.mono, &mut cx.out),
         }
         self.send_for_waits(cx);
     }
@@ -189,18 +195,20 @@ impl Clients {
     fn send_for_waits(&mut self, cx: &mut Context) -> bool {
         let mut any = false;
         for request in self.wide_waits.take_requests().chain(self.waits.take_requests()) {
-            self.gateway.submit(request, &mut cx.out.completions);
+            self.gateway.submit(request, &mut cx.out.host.results);
             any = true;
         }
         any
     }
 
     fn submit_relaxed(&mut self, cx: &mut Context, request: ShardRequest, level: ReadLevel, now: Now) {
-        let mut due = Due::default();
-        let follows = cx.replicas.get(request.target).is_some_and(|r| !r.cannot_serve() && !r.leadership().leads);
+        let (mut due, shard) = (Due::default(), self.gateway.receiver_of(request.to));
+        let follows = cx.replicas.get(shard).is_some_and(|r| !r.cannot_serve() && !r.leadership().leads);
         match level {
             ReadLevel::Local => due.answer.push(request),
-            ReadLevel::Bounded(max_age) if follows => self.followers.submit(request, max_age, now.mono, &mut due),
+            ReadLevel::Bounded(max_age) if follows => {
+                self.followers.submit(shard, request, max_age, now.mono, &mut due)
+            }
             _ => due.linearizable.push(request),
         }
         self.settle_relaxed(cx, due);
@@ -209,22 +217,20 @@ impl Clients {
     fn settle_relaxed(&mut self, cx: &mut Context, due: Due) {
         let Due { answer, mut linearizable } = due;
         for request in answer {
-            let splits = self.gateway.splits(request.target);
+            let shard = self.gateway.receiver_of(request.to);
+            let splits = self.gateway.splits(shard);
             match cx
                 .replicas
-                .get(request.target)
+                .get(shard)
                 .filter(|r| !r.group().state().is_outdated(splits) && !r.group().state().lacks_merge(splits))
                 .and_then(|r| r.observe(&request.ops))
             {
-                Some(reply) => {
-                    let result = gateway::result_of(reply);
-                    cx.out.completions.push(Completion::of(&request, result));
-                }
+                Some(reply) => cx.out.host.results.push(ShardResult::new(request.id(), gateway::result_of(reply))),
                 None => linearizable.push(request),
             }
         }
         for request in linearizable {
-            self.gateway.submit(request, &mut cx.out.completions);
+            self.gateway.submit(request, &mut cx.out.host.results);
         }
     }
 
@@ -271,13 +277,13 @@ impl Clients {
     pub(crate) fn collect_requests(&mut self, cx: &mut Context, now: Now) {
         self.relaxed_reads(cx, now);
         for request in self.messages.feed(cx, self.dispatcher.map(), now) {
-            self.gateway.submit(request, &mut cx.out.completions);
+            self.gateway.submit(request, &mut cx.out.host.results);
         }
         for (node, requests, answers) in cx.links.rooms() {
             self.rooms.insert(node, requests);
             cx.replicas.set_answer_room(node, answers);
         }
-        self.gateway.poll(now.mono, &mut self.rooms, &mut cx.requests, &mut cx.out.completions);
+        self.gateway.poll(now.mono, &mut self.rooms, &mut cx.requests, &mut cx.out.host.results);
         self.messages.collect_requests(cx, &self.gateway, &mut self.rooms, now);
     }
 
@@ -307,7 +313,7 @@ impl Clients {
     ) -> Option<(Option<NodeId>, Term)> {
         match id & KIND_INDEX == KIND_INDEX {
             true => self.take_index(cx, shard, id, answer),
-            false => self.gateway.answer(shard, id, answer, now.mono, &mut cx.out.completions),
+            false => self.gateway.answer(shard, id, answer, now.mono, &mut cx.out.host.results),
         }
     }
 
@@ -366,13 +372,13 @@ impl Clients {
                 .flat_map(|state| state.replicas(shard))
                 .for_each(|replica| cx.links.watch(replica.node, now.mono));
             if let Some(refusal) = cx.refusal(shard, now) {
-                self.gateway.refuse_unsent(shard, refusal, &mut cx.out.completions);
+                self.gateway.refuse_unsent(shard, refusal, &mut cx.out.host.results);
             }
         }
-        self.gateway.tick(now.mono, |node| cx.links.is_busy(node), &mut cx.out.completions);
+        self.gateway.tick(now.mono, |node| cx.links.is_busy(node), &mut cx.out.host.results);
         self.messages.tick(cx, now);
         for (conn, ops) in self.dispatcher.tick(now.mono) {
-            self.broken_chains.fail(conn, &ops);
+            self.broken_chains.fail(Requester::Client(conn), &ops);
         }
         self.waits.tick(now.mono);
         self.with_wide_waits(cx, now, WideWaits::tick);

@@ -9,8 +9,9 @@
 //! The age counts from the *issue* of the newest round whose index is applied here: the state contains everything that
 //! was acknowledged before.
 
-use crate::input::{ConnId, ShardRequest};
-use crema_core::{LogIndex, MonoTime};
+use crate::effect::ShardRequest;
+use crate::input::ConnId;
+use crema_core::{LogIndex, MonoTime, ShardId};
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
@@ -46,7 +47,7 @@ pub(crate) struct Due {
 /// Bounded reads of one node, by shard.
 #[derive(Debug, Default)]
 pub(crate) struct RelaxedReads {
-    shards: BTreeMap<crema_core::ShardId, Shard>,
+    shards: BTreeMap<ShardId, Shard>,
 }
 
 impl RelaxedReads {
@@ -56,8 +57,15 @@ impl RelaxedReads {
     }
 
     /// Takes a read that may be `max_age` old.
-    pub(crate) fn submit(&mut self, request: ShardRequest, max_age: Duration, now: MonoTime, due: &mut Due) {
-        let s = self.shards.entry(request.target).or_default();
+    pub(crate) fn submit(
+        &mut self,
+        shard: ShardId,
+        request: ShardRequest,
+        max_age: Duration,
+        now: MonoTime,
+        due: &mut Due,
+    ) {
+        let s = self.shards.entry(shard).or_default();
         if s.fresh.is_some_and(|f| now.since(f) <= max_age) {
             due.answer.push(request);
         } else if s.waiting.len() >= MAX_WAITING {
@@ -68,18 +76,18 @@ impl RelaxedReads {
     }
 
     /// Shards that need a round. Report it with [`RelaxedReads::began`].
-    pub(crate) fn wanting(&self) -> Vec<crema_core::ShardId> {
+    pub(crate) fn wanting(&self) -> Vec<ShardId> {
         let wants = |s: &Shard| !s.waiting.is_empty() && s.round.is_none() && s.confirmed.is_none();
         self.shards.iter().filter(|(_, s)| wants(s)).map(|(id, _)| *id).collect()
     }
 
     /// A round was sent.
-    pub(crate) fn began(&mut self, shard: crema_core::ShardId, mark: u64, now: MonoTime) {
+    pub(crate) fn began(&mut self, shard: ShardId, mark: u64, now: MonoTime) {
         self.shards.entry(shard).or_default().round = Some(Round { mark, issued: now });
     }
 
     /// Takes the leader's index, or `None` for a refusal.
-    pub(crate) fn answered(&mut self, shard: crema_core::ShardId, mark: u64, index: Option<LogIndex>, due: &mut Due) {
+    pub(crate) fn answered(&mut self, shard: ShardId, mark: u64, index: Option<LogIndex>, due: &mut Due) {
         let Some(s) = self.shards.get_mut(&shard) else { return };
         let Some(round) = s.round.take_if(|r| r.mark == mark) else { return };
         match index {
@@ -91,7 +99,7 @@ impl RelaxedReads {
     /// The local replica has applied up to `applied`. Returns the new time as of which its state is complete.
     pub(crate) fn applied(
         &mut self,
-        shard: crema_core::ShardId,
+        shard: ShardId,
         applied: LogIndex,
         now: MonoTime,
         due: &mut Due,
@@ -113,7 +121,7 @@ impl RelaxedReads {
     }
 
     /// Shards that wait for an index to be applied.
-    pub(crate) fn confirmed(&self) -> Vec<crema_core::ShardId> {
+    pub(crate) fn confirmed(&self) -> Vec<ShardId> {
         self.shards.iter().filter(|(_, s)| s.confirmed.is_some()).map(|(id, _)| *id).collect()
     }
 
@@ -130,7 +138,7 @@ impl RelaxedReads {
 
     /// Drops the reads of a closed connection.
     pub(crate) fn connection_closed(&mut self, conn: ConnId) {
-        self.shards.values_mut().for_each(|s| s.waiting.retain(|(r, ..)| r.conn != conn));
+        self.shards.values_mut().for_each(|s| s.waiting.retain(|(r, ..)| r.requester.client() != Some(conn)));
     }
 }
 
@@ -139,7 +147,6 @@ mod tests {
     use super::*;
     use crate::input::{ReadLevel, Token};
     use bytes::Bytes;
-    use crema_core::ShardId;
 
     const S: ShardId = ShardId(0);
     const AGE: Duration = Duration::from_millis(100);
@@ -149,15 +156,14 @@ mod tests {
     }
     fn read(token: u64) -> ShardRequest {
         ShardRequest {
-            conn: ConnId(token % 2),
+            requester: crate::Requester::Client(ConnId(token % 2)),
             token: Token(token),
-            target: S,
+            to: S.into(),
             write: false,
             level: ReadLevel::Bounded(AGE),
             ops: Bytes::new(),
             room: 1024,
             deadline: at(5_000),
-            planned_in: crate::ANY_EPOCH,
         }
     }
     fn tokens(list: &[ShardRequest]) -> Vec<u64> {
@@ -167,30 +173,30 @@ mod tests {
     #[test]
     fn one_round_serves_all_reads_and_its_age_counts_from_its_issue() {
         let (mut f, mut due) = (RelaxedReads::default(), Due::default());
-        f.submit(read(1), AGE, at(0), &mut due);
+        f.submit(S, read(1), AGE, at(0), &mut due);
         assert_eq!(f.wanting(), [S]);
         f.began(S, 7, at(10));
-        f.submit(read(2), AGE, at(20), &mut due);
+        f.submit(S, read(2), AGE, at(20), &mut due);
         assert!(f.wanting().is_empty());
         f.answered(S, 6, Some(LogIndex(50)), &mut due);
         f.answered(S, 7, Some(LogIndex(50)), &mut due);
         assert_eq!(f.applied(S, LogIndex(49), at(30), &mut due), None);
         assert_eq!(f.applied(S, LogIndex(50), at(40), &mut due), Some(at(10)));
         assert_eq!(tokens(&due.answer), [1, 2]);
-        f.submit(read(3), AGE, at(110), &mut due);
+        f.submit(S, read(3), AGE, at(110), &mut due);
         assert_eq!(tokens(&due.answer), [1, 2, 3], "exactly as old as allowed");
-        f.submit(read(4), AGE, at(111), &mut due);
+        f.submit(S, read(4), AGE, at(111), &mut due);
         assert_eq!((due.answer.len(), f.in_flight()), (3, 1));
     }
 
     #[test]
     fn reads_go_to_the_leader_if_the_replica_cannot_keep_their_bound() {
         let (mut f, mut due) = (RelaxedReads::default(), Due::default());
-        f.submit(read(1), AGE, at(0), &mut due);
+        f.submit(S, read(1), AGE, at(0), &mut due);
         f.began(S, 1, at(0));
         f.answered(S, 1, None, &mut due);
         assert_eq!(tokens(&due.linearizable), [1], "refused");
-        f.submit(read(2), AGE, at(0), &mut due);
+        f.submit(S, read(2), AGE, at(0), &mut due);
         f.began(S, 2, at(0));
         f.expire(at(999), Duration::from_secs(1), &mut due);
         assert_eq!(f.in_flight(), 1);
@@ -198,7 +204,7 @@ mod tests {
         assert_eq!(tokens(&due.linearizable), [1, 2], "lost");
         f.answered(S, 2, Some(LogIndex(1)), &mut due);
         assert!(f.confirmed().is_empty(), "a late answer is ignored");
-        f.submit(read(3), AGE, at(2_000), &mut due);
+        f.submit(S, read(3), AGE, at(2_000), &mut due);
         for mark in [3, 4] {
             f.began(S, mark, at(2_000));
             f.answered(S, mark, Some(LogIndex(1)), &mut due);
@@ -206,7 +212,7 @@ mod tests {
         }
         assert_eq!(tokens(&due.linearizable), [1, 2, 3]);
         assert!(due.answer.is_empty());
-        f.submit(read(5), Duration::ZERO, at(3_000), &mut due);
+        f.submit(S, read(5), Duration::ZERO, at(3_000), &mut due);
         f.connection_closed(ConnId(1));
         assert_eq!(f.in_flight(), 0);
     }

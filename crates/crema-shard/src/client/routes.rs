@@ -13,7 +13,7 @@ use std::time::Duration;
 impl Clients {
     // ---- leaders -----------------------------------------------------------------------------------------------
 
-    pub(crate) fn route_changed(&mut self, cx: &mut Context, shard: ShardId, now: Now) {
+    pub(crate) fn route_changed(&mut self, cx: &mut Context, shard: ShardId) {
         cx.view_stale = true;
         cx.clear_down(shard);
         if !shard.is_meta() {
@@ -22,22 +22,22 @@ impl Clients {
                 // A sleeping replica would never learn the leader.
                 cx.replicas.wake(shard, &mut cx.out);
             }
-            self.gateway.set_target(shard, target, now.mono);
-            self.route_to_heirs(cx, now);
+            self.gateway.set_target(shard, target);
+            self.route_to_heirs(cx);
         }
     }
 
     /// For the open writes of absorbed shards. Their old leaders have refused them, so they need not wait any longer.
-    fn route_to_heirs(&mut self, cx: &Context, now: Now) {
+    fn route_to_heirs(&mut self, cx: &Context) {
         for shard in self.gateway.ended() {
-            self.gateway.set_target(shard, None, now.mono);
-            self.gateway.set_target(shard, cx.target(shard), now.mono);
+            self.gateway.set_target(shard, None);
+            self.gateway.set_target(shard, cx.target(shard));
         }
     }
 
-    pub(crate) fn retarget_all(&mut self, cx: &mut Context, now: Now) {
+    pub(crate) fn retarget_all(&mut self, cx: &mut Context) {
         let Some(state) = cx.state.clone() else { return };
-        state.live().for_each(|(shard, _)| self.route_changed(cx, shard, now));
+        state.live().for_each(|(shard, _)| self.route_changed(cx, shard));
     }
 
     /// Asks the holders of groups without a known leader. Requests are not enough: a correct guess is not refused, and
@@ -90,12 +90,12 @@ impl Clients {
         self.frames_lost(cx, node, now.mono);
         // Rounds at this node get no answer. Repeating the others costs little.
         self.expire_rounds(cx, now, Duration::ZERO);
-        self.retarget_all(cx, now);
+        self.retarget_all(cx);
     }
 
-    pub(crate) fn node_back(&mut self, cx: &mut Context, node: NodeId, now: Now) {
+    pub(crate) fn node_back(&mut self, cx: &mut Context, node: NodeId) {
         self.messages.node_back(node);
-        self.retarget_all(cx, now);
+        self.retarget_all(cx);
     }
 
     // ---- tables ------------------------------------------------------------------------------------------------
@@ -106,7 +106,7 @@ impl Clients {
             cx.state.as_ref().is_some_and(|before| state.recreated(*shard) != before.recreated(*shard))
         };
         for shard in state.groups().filter(is_recreated) {
-            self.gateway.recreated(shard, &mut cx.out.completions);
+            self.gateway.recreated(shard, &mut cx.out.host.results);
         }
         if state.cluster_version >= LARGE_VERSION {
             self.dispatcher.allow_large();
@@ -119,18 +119,17 @@ impl Clients {
         let has_ended = |shard| state.end_of(shard).is_some();
         let has_merged =
             before.ids() > 0 && (0..cx.lineage.ids()).map(ShardId).any(|id| has_ended(id) && before.end(id).is_none());
-        self.gateway.set_shards(state.shards.len());
         self.dispatcher.set_map(state.slots(), state.epoch);
-        self.gateway.set_first_shard(self.dispatcher.map().shard_of(Slot::FIRST).unwrap_or_default());
+        self.gateway.set_shards(state.shards.len(), self.dispatcher.map().shard_of(Slot::FIRST).unwrap_or_default());
         if has_merged {
             self.dispatcher.note_merge(state.epoch);
         }
         self.expire_rounds(cx, now, Duration::ZERO);
         for (shard, placement) in (0..).map(ShardId).zip(&state.shards) {
             let splits = if has_ended(shard) { ENDED } else { placement.splits };
-            self.gateway.set_splits(shard, splits, &mut cx.out.completions);
+            self.gateway.set_splits(shard, splits, &mut cx.out.host.results);
         }
-        self.route_to_heirs(cx, now);
+        self.route_to_heirs(cx);
         self.waits.set_map(self.dispatcher.map(), has_merged, now.mono);
         self.send_for_waits(cx);
     }

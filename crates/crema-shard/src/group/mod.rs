@@ -60,7 +60,7 @@ pub use state::AppliedState;
 
 use crate::attendance::Attendance;
 use crate::effect::Effects;
-use crate::input::JobId;
+use crate::input::{JobId, TaskId};
 use crate::members::{Member, Members};
 use crate::message::{BackupEnd, BackupReport, BackupStep, Chunk, ChunkAck, ReplicaReport};
 use crate::timing::Timing;
@@ -384,7 +384,7 @@ impl Group {
     /// Gives the shell work for another thread.
     pub(crate) fn start_task(&mut self, runner: Runner, out: &mut Effects) -> JobId {
         let id = self.next_job_id();
-        out.tasks.push((id, runner));
+        out.tasks.push((TaskId::OfReplica(id), runner));
         id
     }
 

@@ -5,14 +5,14 @@
 //!   Confirming --the replica copies the keys--> Copied --caches are current--> Ready --> Running --> Sending
 //! ```
 
-use crate::JobId;
+use crate::TaskId;
 use crate::context::Context;
 use crate::leader::Read;
 use crate::message::{Answer, Ticket};
 use bytes::Bytes;
 use crema_core::limits::{PLAIN_REPLY_BYTES, request_limits};
 use crema_core::task::Task;
-use crema_core::{LongRead, MonoTime, Now, OpError, Outcome, ReadResult, ReplicaId, Reply, ShardId};
+use crema_core::{LongRead, MonoTime, Now, OpError, Outcome, ReadResult, Reply, ShardId};
 use std::time::Duration;
 
 /// A read ends when its gateway has not repeated it for so long.
@@ -46,7 +46,7 @@ enum Stage {
     Confirming,
     Copied(LongRead),
     Ready(LongRead),
-    Running(JobId, Task<ReadResult>),
+    Running(u64, Task<ReadResult>),
     Sending,
 }
 
@@ -156,19 +156,18 @@ impl LongReads {
                 continue;
             }
             self.last_number += 1;
-            let id = JobId { shard: ShardId::NODES, replica: ReplicaId(0), number: self.last_number };
             let Open { room, most, stage, .. } = &mut self.open[position];
             let (room, most, Stage::Ready(read)) = (*room, *most, std::mem::replace(stage, Stage::Sending)) else {
                 continue;
             };
             let task = Task::new(move || read.run(room, most));
-            cx.out.tasks.push((id, task.runner()));
-            *stage = Stage::Running(id, task);
+            cx.out.tasks.push((TaskId::LongRead(self.last_number), task.runner()));
+            *stage = Stage::Running(self.last_number, task);
         }
     }
 
-    pub(super) fn task_done(&mut self, cx: &mut Context, id: JobId) {
-        let is_awaited = |open: &&mut Open| matches!(open.stage, Stage::Running(running, _) if running == id);
+    pub(super) fn task_done(&mut self, cx: &mut Context, number: u64) {
+        let is_awaited = |open: &&mut Open| matches!(open.stage, Stage::Running(running, _) if running == number);
         let Some(open) = self.open.iter_mut().find(is_awaited) else { return };
         let Stage::Running(_, task) = std::mem::replace(&mut open.stage, Stage::Sending) else { return };
         let answer = match task.take().unwrap_or(ReadResult::Reply(Reply::Error(OpError::EngineFailed))) {

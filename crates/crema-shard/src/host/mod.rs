@@ -32,7 +32,7 @@ use crate::control::{self, ControlPlane, NewTable, RecoveryStep};
 use crate::effect::{BadFrame, Note};
 use crate::group::Machine;
 use crate::group::durable::Recovered;
-use crate::input::{ClientRequest, ConnId, Input};
+use crate::input::{ClientRequest, ConnId, Input, TaskId};
 use crate::limits::WHOLE_SHARE;
 use crate::message::{Answer, Control, Ticket};
 use crate::replica::Replica;
@@ -146,8 +146,8 @@ impl Host {
                 }
             }
             Input::SendDropped { peer, channel } => self.send_dropped(now, peer, channel),
-            Input::LeaderHint(hint) => self.leader_hint(now, hint),
-            Input::NodeGone(node) => self.node_gone(now, node),
+            Input::LeaderHint(hint) => self.leader_hint(hint),
+            Input::NodeGone(node) => self.node_gone(node),
             // The shell.
             Input::Tick { leases_used } => {
                 leases_used.into_iter().for_each(|shard| cx.replicas.lease_used(shard, &mut cx.out));
@@ -162,8 +162,10 @@ impl Host {
             Input::JobAsks(id, question) => {
                 self.transactions.take_question(cx, self.clients.slots(), now, id, question)
             }
-            Input::TaskDone(id) if id.shard == ShardId::NODES => self.long_reads.task_done(cx, id),
-            Input::TaskDone(id) => cx.replicas.input(id.shard, &mut cx.out, |replica, out| replica.task_done(id, out)),
+            Input::TaskDone(TaskId::LongRead(number)) => self.long_reads.task_done(cx, number),
+            Input::TaskDone(TaskId::OfReplica(id)) => {
+                cx.replicas.input(id.shard, &mut cx.out, |replica, out| replica.task_done(id, out))
+            }
             Input::JobDone(id, result) => {
                 cx.replicas.job_done(id, result, &mut cx.out);
                 if cx.busy_shards.contains(id.shard, now.mono) {
@@ -202,7 +204,7 @@ impl Host {
 
     fn with_backups(&mut self, now: Now, act: impl FnOnce(&mut Backups, &mut Context)) {
         act(&mut self.backups, &mut self.cx);
-        self.backups.take_cut().into_iter().for_each(|cut| self.submit(now, cut));
+        self.backups.take_cut().into_iter().for_each(|cut| self.clients.submit_to_shard(&mut self.cx, now, cut));
     }
 
     fn drain(&mut self, now: Now) {

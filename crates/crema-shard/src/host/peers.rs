@@ -63,7 +63,7 @@ impl Host {
             cx.control_all(self.control.bootstrap.peer_up(node, incarnation));
         }
         cx.control(node, &Control::Heartbeat { epoch: cx.announced_epoch(), share: cx.share });
-        self.node_back(now, node);
+        self.node_back(node);
     }
 
     fn peer_down(&mut self, now: Now, node: NodeId) {
@@ -86,9 +86,9 @@ impl Host {
         cx.view_stale = true;
     }
 
-    fn node_back(&mut self, now: Now, node: NodeId) {
+    fn node_back(&mut self, node: NodeId) {
         self.cx.learn_return(node);
-        self.clients.node_back(&mut self.cx, node, now);
+        self.clients.node_back(&mut self.cx, node);
         self.cx.view_stale = true;
     }
 
@@ -131,23 +131,23 @@ impl Host {
 
     // ---- leaders -----------------------------------------------------------------------------------------------
 
-    pub(super) fn leadership_changed(&mut self, shard: ShardId, now: Now) {
+    pub(super) fn leadership_changed(&mut self, shard: ShardId) {
         if self.cx.learn_own_role(shard) {
-            self.clients.route_changed(&mut self.cx, shard, now);
+            self.clients.route_changed(&mut self.cx, shard);
         }
     }
 
-    pub(super) fn leader_hint(&mut self, now: Now, hint: LeaderHint) {
+    pub(super) fn leader_hint(&mut self, hint: LeaderHint) {
         if self.cx.learn_hint(hint) {
-            self.clients.route_changed(&mut self.cx, hint.shard, now);
+            self.clients.route_changed(&mut self.cx, hint.shard);
         }
     }
 
     /// Gossip reports that a node is gone. Ignored while its heartbeats arrive.
-    pub(super) fn node_gone(&mut self, now: Now, node: NodeId) {
+    pub(super) fn node_gone(&mut self, node: NodeId) {
         if !self.cx.links.is_live(node) {
             for shard in self.cx.router.node_gone(node) {
-                self.clients.route_changed(&mut self.cx, shard, now);
+                self.clients.route_changed(&mut self.cx, shard);
             }
         }
     }
@@ -163,13 +163,13 @@ impl Host {
         }
     }
 
-    fn take_leaders(&mut self, from: NodeId, incarnation: Incarnation, groups: Vec<(ShardId, Term)>, now: Now) {
+    fn take_leaders(&mut self, from: NodeId, incarnation: Incarnation, groups: Vec<(ShardId, Term)>) {
         if !self.cx.links.is_usable(from, incarnation) {
             return;
         }
         for (group, term) in groups {
             if self.cx.learn(group, Some(from), term) {
-                self.clients.route_changed(&mut self.cx, group, now);
+                self.clients.route_changed(&mut self.cx, group);
             }
         }
     }
@@ -216,7 +216,7 @@ impl Host {
         }
         let contact = self.cx.links.record_contact(node, path, now.mono);
         if contact == Contact::Back {
-            self.node_back(now, node);
+            self.node_back(node);
         }
         contact != Contact::Ignored
     }
@@ -314,7 +314,7 @@ impl Host {
             Control::Interest(step) => self.clients.messages().take_interest(cx, from, step, now),
             Control::BacksUp(goes_on) => self.backups.note(from, goes_on, now),
             Control::AskLeaders { groups } => self.report_leaderships(from, &groups),
-            Control::Leads { groups } => self.take_leaders(from, incarnation, groups, now),
+            Control::Leads { groups } => self.take_leaders(from, incarnation, groups),
             Control::BusyShards { shards } => cx.busy_shards.reported(from, shards, now.mono),
             Control::LongWork { working, waiting } => cx.long_work.reported(from, working, waiting, now.mono),
             Control::NodeReport { report } => self.observing.receive_node_report(cx, from, report, now),

@@ -6,7 +6,7 @@ use crate::client::gateway::{is_same_request, is_short_read};
 use crate::effect::{Effects, Stage};
 use crate::links::link::{Message, Room};
 use crate::members::Member;
-use crate::message::{Answer, MAX_FRAME_BYTES, Request, RequestBody, Ticket};
+use crate::message::{Answer, MAX_FRAME_BYTES, NO_SHARD, Request, RequestBody, Ticket};
 use crate::reshape::merge;
 use bytes::Bytes;
 use crema_core::limits::request_limits;
@@ -63,7 +63,7 @@ impl Host {
             has_moved = true;
         }
         self.long_reads.take_confirmed(&mut self.cx, &answers);
-        roles.into_iter().for_each(|shard| self.leadership_changed(shard, now));
+        roles.into_iter().for_each(|shard| self.leadership_changed(shard));
         answers.drain(..).for_each(|(shard, ticket, answer)| self.return_answer(now, shard, ticket, answer));
         self.answers = answers;
         has_moved |= self.clients.advance(&mut self.cx, now);
@@ -186,7 +186,7 @@ impl Host {
     /// Takes the answer to a request of this node.
     pub(super) fn take_answer(&mut self, now: Now, from: NodeId, shard: ShardId, id: u64, answer: Answer) {
         let cx = &mut self.cx;
-        if shard == ShardId::NODES {
+        if shard == NO_SHARD {
             return self.clients.messages().take_answer(cx, from, id, answer);
         }
         cx.out.spans.extend(self.observing.tracer.end(Stage::Gateway, shard, cx.config.ticket(id), &answer, now.mono));
@@ -199,7 +199,7 @@ impl Host {
             answer => self.clients.take_answer(cx, now, shard, id, answer),
         };
         if refusal.is_some_and(|(leader, term)| cx.learn_refusal(shard, from, leader, term)) {
-            self.clients.route_changed(cx, shard, now);
+            self.clients.route_changed(cx, shard);
         }
     }
 

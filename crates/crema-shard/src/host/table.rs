@@ -22,12 +22,12 @@ impl Host {
         self.cx.links.listen_from(now.mono);
         self.cx.out.notes.push(joined(&state, is_bootstrapped));
         self.adopt(state, is_fresh, now);
-        self.clients.retarget_all(&mut self.cx, now);
+        self.clients.retarget_all(&mut self.cx);
     }
 
     pub(super) fn adopt_recovered(&mut self, state: Arc<MetaState>, now: Now) {
         self.take_table(NewTable::of(state, true), now);
-        self.clients.retarget_all(&mut self.cx, now);
+        self.clients.retarget_all(&mut self.cx);
     }
 
     /// Takes the table of this node's replica of the meta group, if that has changed.
@@ -44,7 +44,7 @@ impl Host {
             self.take_table(NewTable::of(state, is_fresh), now);
             let peers = Vec::from_iter(self.cx.links.peers().keys().copied());
             peers.into_iter().for_each(|peer| control::push_placement(&mut self.cx, peer));
-            self.clients.retarget_all(&mut self.cx, now);
+            self.clients.retarget_all(&mut self.cx);
         }
     }
 
@@ -102,14 +102,14 @@ impl Host {
         self.transactions.follow_slots(has_ended);
         self.with_backups(now, |backups, cx| backups.slots_changed(cx, now));
         for child in (known..state.shards.len() as u32).map(ShardId).filter(|id| known > 0 && !has_ended(*id)) {
-            self.leadership_changed(child, now);
+            self.leadership_changed(child);
             // Its first leader is on the node of its parent's leader.
             let parent =
                 state.shard(child).and_then(|child| child.origin).map(|origin| self.cx.router.claim(origin.parent));
             if let Some(Claim { leader: Some(leader), term }) = parent {
-                self.leader_hint(now, LeaderHint { shard: child, leader, term });
+                self.leader_hint(LeaderHint { shard: child, leader, term });
             }
-            self.clients.route_changed(&mut self.cx, child, now);
+            self.clients.route_changed(&mut self.cx, child);
         }
     }
 

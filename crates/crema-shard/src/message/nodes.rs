@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 pub const MAX_CHANNEL_BYTES: usize = 1024;
 
 /// A request of a client to all nodes, or only to its own. It takes the place of the operations in a
-/// [`crate::ClientRequest`] to [`crema_core::ShardId::NODES`].
+/// [`crate::ClientRequest`] with [`crate::Target::Nodes`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NodeRequest<'a> {
     /// Replies with the number of subscribers that get the message.

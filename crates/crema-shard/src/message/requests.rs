@@ -8,6 +8,9 @@ use crema_core::wire::put;
 use crema_core::{CodecError, NodeId, Outcome, Process, SessionTag, ShardId, Term};
 use serde::{Deserialize, Serialize};
 
+/// Each request and answer on the wire has a field for its shard. This is its value for [`Request::to_node`].
+pub(crate) const NO_SHARD: ShardId = ShardId(u32::MAX - 1);
+
 /// A gateway's request to a shard's leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RequestBody {
@@ -39,7 +42,7 @@ pub enum RequestBody {
         /// An encoded [`crate::NodeRequest`].
         request: Bytes,
     },
-    /// Opens the sender's session for [`ShardId::WIDE`]. Needs cluster version 11.
+    /// Opens the sender's session for its cross-shard requests. Needs cluster version 11.
     OpenWideSession,
     /// A step of a wide job.
     Wide(OfJob<WideStep>),
@@ -83,6 +86,11 @@ pub struct Request {
 }
 
 impl Request {
+    /// An encoded [`NodeRequest`].
+    pub(crate) fn to_node(id: u64, request: Bytes) -> Request {
+        Request { shard: NO_SHARD, id, body: RequestBody::PubSub { request }, splits: 0 }
+    }
+
     /// Approximate size.
     pub fn size(&self) -> usize {
         32 + match &self.body {

@@ -8,7 +8,8 @@
 //! The feed sends its requests through the gateway, like a client.
 
 use crate::cluster::table::Lineage;
-use crate::input::{ConnId, ReadLevel, ShardRequest, Token};
+use crate::effect::{Requester, ShardRequest, ShardResult};
+use crate::input::Token;
 use crate::leader::TRACKER_LEASE;
 use crate::slot_map::SlotMap;
 use bytes::Bytes;
@@ -17,10 +18,6 @@ use crema_core::operation::change_feed::{Events, Track, Watch};
 use crema_core::{MonoTime, Op, Reply, ShardId, Slot, encode_ops};
 use std::collections::BTreeMap;
 use std::time::Duration;
-
-/// The feed's connections. No client has these ids. On a single one, reads would wait for writes.
-const ASKS: ConnId = ConnId(u64::MAX);
-const RECORDS: ConnId = ConnId(u64::MAX - 1);
 
 /// How long replicas record events, and after which time the feed asks again.
 const RECORD_FOR: Duration = Duration::from_secs(90);
@@ -33,8 +30,8 @@ const DEADLINE: Duration = Duration::from_secs(3);
 const BATCH_BYTES: u32 = 128 * 1024;
 
 /// Whether a result is for the feed.
-pub(super) fn is_of_feed(conn: ConnId) -> bool {
-    conn == ASKS || conn == RECORDS
+pub(super) fn is_of_feed(result: &ShardResult) -> bool {
+    matches!(result.requester, Requester::FeedReads | Requester::FeedWrites)
 }
 
 /// What clients of this node need.
@@ -195,7 +192,7 @@ impl Feed {
         let ask = after.map(|after| Op::from(Events { slot, after, tracker: if caches { tracker } else { 0 } }));
         for op in records.then_some(record).into_iter().chain(ask) {
             let request =
-                ShardRequest { target: self.map.shard_of(slot).unwrap_or(shard), ..self.request(shard, op, now) };
+                ShardRequest { to: self.map.shard_of(slot).unwrap_or(shard).into(), ..self.request(shard, op, now) };
             self.shards.entry(shard).and_modify(|followed| {
                 *if request.write { &mut followed.recording } else { &mut followed.asking } =
                     Some((request.token, now));
@@ -234,18 +231,9 @@ impl Feed {
         self.open += 1;
         let token = Token(self.last_token << 32 | u64::from(shard.0));
         let (write, ops) = (op.is_write(), encode_ops(&[op]).expect("a small operation"));
-        let (level, deadline) = (ReadLevel::Linearizable, now.after(DEADLINE));
-        ShardRequest {
-            conn: if write { RECORDS } else { ASKS },
-            token,
-            target: shard,
-            write,
-            level,
-            ops,
-            room: BATCH_BYTES,
-            deadline,
-            planned_in: crate::ANY_EPOCH,
-        }
+        let requester = if write { Requester::FeedWrites } else { Requester::FeedReads };
+        let request = ShardRequest::write((requester, token), shard.into(), ops, now.after(DEADLINE));
+        ShardRequest { write, room: BATCH_BYTES, ..request }
     }
 
     /// Takes the result of a request; `None` if it failed.

@@ -10,15 +10,15 @@
 //! `interests.rs` leaves out nodes without subscribers. Notifications and invalidations of caches come from the log, see `feed.rs`.
 
 use crate::client_memory::Account;
-use crate::effect::{ClientResult, Completion, Content, Delivery};
-use crate::input::{ConnId, ShardRequest, Token};
+use crate::effect::{ClientResult, Completion, Content, Delivery, ShardRequest, ShardResult};
+use crate::input::{ClientRequest, ConnId, Token};
 use crate::links::link::Room;
-use crate::message::{Answer, EventClasses, InterestStep, Kind, MAX_CHANNEL_BYTES, NodeRequest, Request, RequestBody};
+use crate::message::{Answer, EventClasses, InterestStep, Kind, MAX_CHANNEL_BYTES, NodeRequest, Request};
 use crate::timing::Timing;
 use bytes::Bytes;
 use crema_core::extras::changes::{Event, EventBatch, KeyEvent};
 use crema_core::glob::glob_match;
-use crema_core::{IdMap, MonoTime, NodeId, OpError, Outcome, Reply, ShardId, slot_of};
+use crema_core::{IdMap, MonoTime, NodeId, OpError, Outcome, Reply, slot_of};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -61,11 +61,11 @@ pub struct PubSub {
     due: BTreeMap<NodeId, (u64, MonoTime)>,
     /// Of the requests that [list names](NodeRequest::lists_names), only one is open at a time, because its replies can be
     /// large. The others wait here.
-    waiting_lists: VecDeque<ShardRequest>,
+    waiting_lists: VecDeque<ClientRequest>,
     open_list_id: u64,
     interests: interests::Interests,
     /// They wait until no other node uses the list of channels.
-    waiting_subscriptions: VecDeque<ShardRequest>,
+    waiting_subscriptions: VecDeque<ClientRequest>,
     feed: Feed,
     /// Clients that cache values.
     caching: IdMap<ConnId, Caching>,
@@ -178,13 +178,13 @@ impl PubSub {
     /// Takes a request of a client.
     pub fn submit(
         &mut self,
-        request: ShardRequest,
+        request: ClientRequest,
         at: At<'_>,
         peers: impl Iterator<Item = Peer>,
         deliveries: &mut Vec<Delivery>,
         done: &mut Vec<Completion>,
     ) {
-        let ShardRequest { conn, token, ops, .. } = &request;
+        let ClientRequest { conn, token, ops, .. } = &request;
         let (conn, token) = (*conn, *token);
         let mut finish = |reply| {
             done.push(Completion { conn, token, result: ClientResult::Reply(reply), grant: None });
@@ -254,14 +254,14 @@ impl PubSub {
     /// Sends a request to `peers`, and combines their replies with this node's `own`.
     pub fn ask_others(
         &mut self,
-        request: &ShardRequest,
+        request: &ClientRequest,
         parsed: &NodeRequest<'_>,
         own: Reply,
         at: At<'_>,
         peers: impl Iterator<Item = Peer>,
         done: &mut Vec<Completion>,
     ) {
-        let ShardRequest { conn, token, ref ops, deadline, .. } = *request;
+        let ClientRequest { conn, token, ref ops, deadline, .. } = *request;
         let mut found = Found::new(parsed);
         found.add(own);
         self.last_id += 1;
@@ -509,18 +509,19 @@ impl PubSub {
         }
     }
 
-    /// Whether `done` has results for [`PubSub::feed`].
-    pub fn has_feed_results(&self, done: &[Completion]) -> bool {
-        self.feed.is_on() && done.iter().any(|done| is_of_feed(done.conn))
+    /// Whether some of these are for [`PubSub::feed`].
+    pub fn has_feed_results(&self, results: &[ShardResult]) -> bool {
+        self.feed.is_on() && results.iter().any(is_of_feed)
     }
 
-    /// Takes the results of the feed's requests out of `done`, and returns its next requests for the gateway.
+    /// Takes the results of the feed's requests out of `results`, and returns its next requests for the gateway.
     pub fn feed(
         &mut self,
         tracker: u64,
         shards: (&crate::slot_map::SlotMap, &crate::cluster::table::Lineage),
         now: MonoTime,
         deliveries: &mut Vec<Delivery>,
+        results: &mut Vec<ShardResult>,
         done: &mut Vec<Completion>,
     ) -> Vec<ShardRequest> {
         let present = self.need();
@@ -531,7 +532,7 @@ impl PubSub {
             self.needed = (present, now.after(FEED_STOP_DELAY));
         }
         let need = self.needed.0;
-        for completion in done.extract_if(.., |done| is_of_feed(done.conn)).collect::<Vec<_>>() {
+        for completion in results.extract_if(.., |result| is_of_feed(result)).collect::<Vec<_>>() {
             let reply = if let ClientResult::Reply(reply) = completion.result { Some(reply) } else { None };
             match self.feed.completed(completion.token, reply, now) {
                 FeedResult::Nothing => {}
@@ -590,8 +591,7 @@ impl PubSub {
             while let Some((id, request)) = queue.pop_front() {
                 if let Some(room) = rooms.get_mut(node).filter(|room| room.has(request.len())) {
                     room.take(request.len());
-                    let body = RequestBody::PubSub { request };
-                    send.push((*node, Request { shard: ShardId::NODES, id, body, splits: 0 }));
+                    send.push((*node, Request::to_node(id, request)));
                 } else if self.open.get(&id).is_some_and(|open| open.missing.contains(node)) {
                     queue.push_front((id, request));
                     break;
@@ -681,12 +681,12 @@ impl PubSub {
     }
 
     /// Returns a subscription that need not wait any more.
-    pub fn next_subscription(&mut self) -> Option<ShardRequest> {
+    pub fn next_subscription(&mut self) -> Option<ClientRequest> {
         if self.interests.has_lent() { None } else { self.waiting_subscriptions.pop_front() }
     }
 
     /// Returns the next request that lists names, if none is open.
-    pub fn next_list(&mut self) -> Option<ShardRequest> {
+    pub fn next_list(&mut self) -> Option<ClientRequest> {
         if self.open.contains_key(&self.open_list_id) { None } else { self.waiting_lists.pop_front() }
     }
 }

@@ -23,11 +23,11 @@ impl Node {
     }
 
     fn send(&mut self, conn: ConnId, request: &NodeRequest<'_>) {
-        let (level, shard, ops) = (ReadLevel::Linearizable, ShardId::NODES, request.encode());
-        let request = ShardRequest {
+        let (level, target, ops) = (ReadLevel::Linearizable, crate::Target::Nodes, request.encode());
+        let request = ClientRequest {
             conn,
             token: Token(0),
-            target: shard,
+            target,
             write: false,
             level,
             ops,

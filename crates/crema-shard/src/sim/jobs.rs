@@ -4,7 +4,7 @@
 //! beginning with all answers so far.
 
 use super::{Event, MS, US, World};
-use crate::{Input as HostInput, JobId};
+use crate::{Input as HostInput, JobId, TaskId};
 use crema_core::NodeId;
 use crema_core::script_job::{Answer, Job, Question, Shards, Stop};
 use crema_core::task::Runner;
@@ -49,14 +49,14 @@ impl World {
         self.schedule(node, id, Run { job, questions: Vec::new(), answers: Vec::new() }, longest);
     }
 
-    pub(super) fn start_task(&mut self, node: NodeId, id: JobId, runner: Runner) {
+    pub(super) fn start_task(&mut self, node: NodeId, id: TaskId, runner: Runner) {
         // Some tasks outlast a leader transfer.
         let longest = if self.rng.permille(2) { 300 * MS } else { MS };
         let at = self.now + self.conditions.task_time + self.rng.range(10 * US, longest);
         self.at(at, Event::Task { node, process: self.nodes[&node].process, id, runner });
     }
 
-    pub(super) fn run_task(&mut self, node: NodeId, process: u64, id: JobId, runner: &Runner) {
+    pub(super) fn run_task(&mut self, node: NodeId, process: u64, id: TaskId, runner: &Runner) {
         if self.nodes[&node].process == process {
             runner.run();
             self.input(node, HostInput::TaskDone(id));

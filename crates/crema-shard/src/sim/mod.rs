@@ -10,7 +10,7 @@
 
 use crate::{
     Account, Channel, CheckpointWrite, ClientMemory, ClientRequest, ClientResult, ConnId, Delivery, Effects, Grant,
-    Host, Input as HostInput, JobId, LeaderHint, RecoverResult, Token, VoterResult,
+    Host, Input as HostInput, JobId, LeaderHint, RecoverResult, TaskId, Token, VoterResult,
 };
 use bytes::Bytes;
 use crema_core::script_job::{Job, JobResult, Shards, WithoutScripts};
@@ -114,7 +114,7 @@ enum Event {
     Task {
         node: NodeId,
         process: u64,
-        id: JobId,
+        id: TaskId,
         runner: crema_core::task::Runner,
     },
     Job {

@@ -194,7 +194,7 @@ impl Connection {
     ) {
         let (token, answered_by, mut load) = (self.queue.next_token(), AnsweredBy::of(&request.target), request.load);
         let is_read = !load.write && answered_by != AnsweredBy::Nodes;
-        load.answers_values |= is_read && self.sequencer.follows_write(load.shard, view.epoch);
+        load.answers_values |= is_read && self.sequencer.follows_write(load.to, view.epoch);
         self.blocked = Blocked::by(&request, token);
         // The confirmations of subscriptions count as messages, not as replies.
         let is_silent = is_silent && reply.format() != Some(Format::Subscriptions);

@@ -226,7 +226,7 @@ fn a_transaction_is_one_request() {
         assert_eq!(p.local(wanted), "+QUEUED\r\n");
     }
     let Planned { request: part, mut reply } = p.planned("exec");
-    assert_eq!((part.load.shard, part.load.write), (Some(ShardId(2)), true));
+    assert_eq!((part.load.to, part.load.write), (Some(ShardId(2).into()), true));
     let ops: Vec<_> = OpsRef::parse(&part.ops).unwrap().iter().map(|op| op.key().unwrap().db).collect();
     assert_eq!(ops, [0, 0, 0, 15, 15, 15, 15, 15], "SELECT works within the queue");
     assert_eq!(p.state.db, 15, "and beyond it");
@@ -364,7 +364,7 @@ fn scan_goes_from_shard_to_shard() {
         let part = p.parts(line).remove(0);
         let op = OpsRef::parse(&part.ops).unwrap().iter().next();
         let Some(Op::Scan(Scan { cursor, count, pattern, .. })) = op else { panic!() };
-        (part.target.0, cursor, count, pattern.map(|p| String::from_utf8(p.to_vec()).unwrap()))
+        (part.to.shard().unwrap().0, cursor, count, pattern.map(|p| String::from_utf8(p.to_vec()).unwrap()))
     };
     let slot = |s: u64| s << SCAN_SLOT_SHIFT;
     let mut p = proxy();

@@ -14,7 +14,7 @@ const REFUSED: &str =
 async fn slow_shard(kind: ListenerKind, order: PipelineOrder) -> Rig {
     let mut view = RoutingView { cluster_version: CLUSTER_VERSION, ..three_shards() };
     view.shards.iter_mut().for_each(|shard| shard.leader = Some(NodeId(1)));
-    let script = |r: &ShardRequest| if r.target == ShardId(2) { Verdict::Keep } else { Verdict::Execute };
+    let script = |r: &ShardRequest| if r.to == ShardId(2).into() { Verdict::Keep } else { Verdict::Execute };
     start(kind, FakeDriver::leased(view, Box::new(script)), |front| {
         (front.pipeline_order, front.tls) = (order, server(1, false))
     })

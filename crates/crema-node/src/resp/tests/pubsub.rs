@@ -114,7 +114,7 @@ async fn a_message_waits_for_earlier_writes_of_its_client() {
     b.write_all(&lines(&["SET k v", "PUBLISH x k", "PING"])).await.unwrap();
     until(|| rig.driver.kept() == 1).await;
     rig.pings().await;
-    let published = || rig.driver.seen().iter().filter(|(_, shard, _)| *shard == ShardId::NODES).count();
+    let published = || rig.driver.seen().iter().filter(|(shard, _)| shard.is_none()).count();
     assert_eq!(published(), 1, "only SUBSCRIBE");
     rig.driver.release(|_| ClientResult::Reply(Reply::Ok));
     hear(&mut b, "+OK\r\n:1\r\n+PONG\r\n").await;

@@ -9,21 +9,20 @@
 //! Commands that wait for the same thing share one *signal*: a blocking command that takes nothing. It returns at once
 //! if its key has elements. So no element is missed between a try and the next signal.
 
-use super::one_shard::{DEADLINE, GIVE_UP_AFTER, RequestId, Spread, Waits, complete};
+use super::one_shard::{DEADLINE, GIVE_UP_AFTER, RequestId, Spread, Waits, complete, report_blocked, requests_of};
 use crate::client::gateway::empty_write;
-use crate::effect::{ClientResult, Completion, Effects};
-use crate::input::{ConnId, ReadLevel, ShardRequest, Token, WaitSignal};
+use crate::effect::{ClientResult, Destination, Effects, Requester, ShardRequest, ShardResult};
+use crate::input::{ConnId, Token, WaitSignal};
 use crate::slot_map::SlotMap;
 use bytes::Bytes;
 use crema_core::extras::waiters::{MAX_WAITERS, WaiterId};
 use crema_core::mutant::{Mutant, planted};
 use crema_core::operation::blocking::{Block, ChangeWaiter, Tried, WaiterChange};
 use crema_core::operation::wide::Wide;
-use crema_core::{MonoTime, OpError, Reply, ShardId, Slot, encode_ops};
+use crema_core::{MonoTime, OpError, Reply, Slot, encode_ops};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A connection id that no client has.
-const OWN: ConnId = ConnId(u64::MAX - 5);
+const OWN: Requester = Requester::CrossShardWaits;
 
 /// What [`WideWaits`] uses of the other parts of `client`.
 pub(crate) struct At<'h> {
@@ -97,8 +96,8 @@ struct Signal {
 #[derive(Debug)]
 struct Cleanup {
     id: WaiterId,
-    /// The slots of its keys; the last one is next. It begins with `None` for [`ShardId::WIDE`]: after a later write of
-    /// that session, the try has executed or never will.
+    /// The slots of its keys; the last one is next. It begins with `None` for the cross-shard session: after a
+    /// later write of that session, the try has executed or never will.
     slots: Vec<Option<Slot>>,
 }
 
@@ -115,7 +114,7 @@ impl WideWaits {
 
     /// Takes a caller's request.
     pub(crate) fn begin(&mut self, request: &ShardRequest, block: Block<'_>, at: &mut At<'_>) {
-        let (id, caller) = (at.waits.new_id(), (request.conn, request.token));
+        let (id, caller) = (at.waits.new_id(), request.id());
         if self.count() >= MAX_WAITERS {
             return complete(caller, ClientResult::Reply(Reply::Error(OpError::TooManyWaiters)), at.out);
         }
@@ -138,7 +137,7 @@ impl WideWaits {
 
     /// Ends the commands of the connection.
     pub(crate) fn connection_closed(&mut self, conn: ConnId, at: &mut At<'_>) {
-        while let Some((_, &number)) = self.by_caller.range((conn, Token(0))..=(conn, Token(u64::MAX))).next() {
+        while let Some((_, &number)) = self.by_caller.range(requests_of(conn)).next() {
             let has_open_try = self.waits[&number].trying.is_some();
             let wait = self.remove(number, at);
             if has_open_try && !planted(Mutant::DisconnectLosesJob) {
@@ -164,10 +163,9 @@ impl WideWaits {
         if self.last_token == 0 && self.open.is_empty() {
             return;
         }
-        at.out.blocked.retain(|(conn, _)| *conn != OWN);
-        let is_own = |done: &mut Completion| done.conn == OWN || self.open.contains_key(&(done.conn, done.token));
-        for Completion { conn, token, result, .. } in at.out.completions.extract_if(.., is_own).collect::<Vec<_>>() {
-            match (self.open.remove(&(conn, token)), result) {
+        let is_own = |done: &mut ShardResult| done.requester == OWN || self.open.contains_key(&done.id());
+        for done in at.out.host.results.extract_if(.., is_own).collect::<Vec<_>>() {
+            match (self.open.remove(&done.id()), done.result) {
                 (Some(Purpose::Try(number)), result) => self.take_try(number, result, at),
                 (Some(Purpose::Signal(command)), result) => self.take_signal(command, result, at),
                 (Some(Purpose::Cleanup(mut cleanup)), ClientResult::Reply(_)) => {
@@ -197,7 +195,7 @@ impl WideWaits {
                 Tried::Empty { command, timeout_ms, unserved } => {
                     wait.failing_since = None;
                     if !has_waited {
-                        at.out.blocked.push(wait.caller);
+                        report_blocked(wait.caller, at.out);
                         self.begin_waiting(number, command, timeout_ms, unserved);
                     }
                     return self.go_on_waiting(number, at);
@@ -296,11 +294,11 @@ impl WideWaits {
         let has_idle = signal.waits.iter().any(|number| self.waits.get(number).is_some_and(|w| w.trying.is_none()));
         if signal.request.is_none() && signal.tries == 0 && has_idle && !self.paused.contains(command) {
             self.last_token += 1;
-            let target = at.map.shard_of(signal.slot).unwrap_or_default();
-            let request = own_request(Token(self.last_token), target, Bytes::new(), at.now);
+            let shard = at.map.shard_of(signal.slot).unwrap_or_default();
+            let request = own_request(Token(self.last_token), shard.into(), Bytes::new(), at.now);
             signal.request = Some((OWN, request.token));
             self.open.insert((OWN, request.token), Purpose::Signal(command.clone()));
-            at.waits.begin(&request, Block { id: WaiterId::default(), command }, at.now, at.out);
+            at.waits.begin(&request, shard, Block { id: WaiterId::default(), command }, at.now, at.out);
         }
     }
 
@@ -323,7 +321,7 @@ impl WideWaits {
             let token = Token(self.last_token);
             (wait.trying, signal.tries) = (Some(((OWN, token), Some(command.clone()))), signal.tries + 1);
             self.open.insert((OWN, token), Purpose::Try(number));
-            self.unsent.push(own_request(token, ShardId::WIDE, wait.try_request(), at.now));
+            self.unsent.push(own_request(token, Destination::CrossShard, wait.try_request(), at.now));
         }
     }
 
@@ -334,20 +332,20 @@ impl WideWaits {
     }
 
     fn continue_cleanup(&mut self, cleanup: Cleanup, at: &At<'_>) {
-        let (shard, ops) = match cleanup.slots.last() {
+        let (to, ops) = match cleanup.slots.last() {
             None => return self.cleanups -= 1,
-            Some(None) => (ShardId::WIDE, empty_write(ShardId::WIDE)),
+            Some(None) => (Destination::CrossShard, empty_write(Destination::CrossShard)),
             Some(&Some(slot)) => {
                 let give_back = ChangeWaiter { slot, id: cleanup.id, change: WaiterChange::GiveBack };
                 (
-                    at.map.shard_of(slot).unwrap_or_default(),
+                    at.map.shard_of(slot).unwrap_or_default().into(),
                     encode_ops(&[give_back.into()]).expect("one small operation"),
                 )
             }
         };
         self.last_token += 1;
         self.open.insert((OWN, Token(self.last_token)), Purpose::Cleanup(cleanup));
-        self.unsent.push(own_request(Token(self.last_token), shard, ops, at.now));
+        self.unsent.push(own_request(Token(self.last_token), to, ops, at.now));
     }
 }
 
@@ -375,7 +373,6 @@ impl Wait {
     }
 }
 
-fn own_request(token: Token, target: ShardId, ops: Bytes, now: MonoTime) -> ShardRequest {
-    let (level, deadline) = (ReadLevel::Linearizable, now.after(DEADLINE));
-    ShardRequest { conn: OWN, token, target, write: true, level, ops, room: 0, deadline, planned_in: crate::ANY_EPOCH }
+fn own_request(token: Token, to: Destination, ops: Bytes, now: MonoTime) -> ShardRequest {
+    ShardRequest::write((OWN, token), to, ops, now.after(DEADLINE))
 }

@@ -9,8 +9,8 @@
 //! The requests go through the gateway, like those of a client. So all writes are in one session: after a write has
 //! executed, no earlier one executes.
 
-use crate::effect::{ClientResult, Completion, Effects, Refusal};
-use crate::input::{ConnId, ReadLevel, ShardRequest, Token, WaitSignal};
+use crate::effect::{ClientResult, Effects, Refusal, Requester, ShardRequest, ShardResult};
+use crate::input::{ConnId, Token, WaitSignal};
 use crate::links::link::SMALL_BYTES;
 use crate::slot_map::SlotMap;
 use bytes::Bytes;
@@ -20,12 +20,8 @@ use crema_core::mutant::{Mutant, planted};
 use crema_core::operation::blocking::{Block, ChangeWaiter, Served, WaiterChange, WaiterReport, WaiterState};
 use crema_core::{MonoTime, Op, OpError, Reply, ShardId, Slot, encode_ops};
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use std::time::Duration;
-
-/// Connection ids that no client has. The feed of changes uses the two highest ids. Reads and writes need separate
-/// connections, because a write would wait for an earlier read.
-const READS: ConnId = ConnId(u64::MAX - 2);
-const WRITES: ConnId = ConnId(u64::MAX - 3);
 
 const RENEW_AFTER: Duration = Duration::from_secs(1);
 /// Shorter than the lease, by more than the rates of two clocks may differ.
@@ -34,7 +30,7 @@ const CERTAIN_FOR: Duration = Duration::from_millis(LEASE_MS * 85 / 100);
 pub(super) const GIVE_UP_AFTER: Duration = Duration::from_millis(3 * LEASE_MS);
 pub(super) const DEADLINE: Duration = Duration::from_secs(5);
 
-pub(super) type RequestId = (ConnId, Token);
+pub(super) type RequestId = (Requester, Token);
 
 /// See the module documentation.
 #[derive(Debug, Default)]
@@ -144,9 +140,15 @@ impl Waits {
     }
 
     /// Takes a caller's request with a [`Block`] operation.
-    pub(crate) fn begin(&mut self, request: &ShardRequest, block: Block<'_>, now: MonoTime, out: &mut Effects) {
-        let ShardRequest { conn, token, target: shard, deadline, .. } = *request;
-        let (id, caller) = (self.new_id(), (conn, token));
+    pub(crate) fn begin(
+        &mut self,
+        request: &ShardRequest,
+        shard: ShardId,
+        block: Block<'_>,
+        now: MonoTime,
+        out: &mut Effects,
+    ) {
+        let (id, caller, deadline) = (self.new_id(), request.id(), request.deadline);
         let (number, op) = (id.number, Op::from(Block { id, ..block }));
         let Some(ops) = encode_ops(&[op]).ok().filter(|_| self.waits.len() < MAX_WAITERS) else {
             return complete(caller, ClientResult::Reply(Reply::Error(OpError::TooManyWaiters)), out);
@@ -267,8 +269,8 @@ impl Waits {
     }
 
     /// Takes a signal of the caller.
-    pub(crate) fn signal(&mut self, conn: ConnId, token: Token, signal: WaitSignal, now: MonoTime) {
-        let Some(&number) = self.by_caller.get(&(conn, token)) else { return };
+    pub(crate) fn signal(&mut self, caller: RequestId, signal: WaitSignal, now: MonoTime) {
+        let Some(&number) = self.by_caller.get(&caller) else { return };
         match signal {
             WaitSignal::Delivered if self.waits[&number].phase == Phase::Answered => {
                 self.enter(number, Phase::Confirming, now);
@@ -281,7 +283,7 @@ impl Waits {
 
     /// Gives back what the connection has not delivered.
     pub(crate) fn connection_closed(&mut self, conn: ConnId, now: MonoTime) {
-        while let Some((&caller, _)) = self.by_caller.range((conn, Token(0))..=(conn, Token(u64::MAX))).next() {
+        while let Some((&caller, _)) = self.by_caller.range(requests_of(conn)).next() {
             self.abandon(caller, now);
         }
     }
@@ -310,11 +312,12 @@ impl Waits {
         if self.open.is_empty() {
             return;
         }
-        let own = out.completions.extract_if(.., |done| self.open.contains_key(&(done.conn, done.token)));
-        for Completion { conn, token, result, .. } in own.collect::<Vec<_>>() {
-            match self.open.remove(&(conn, token)) {
+        let own = out.host.results.extract_if(.., |done| self.open.contains_key(&done.id()));
+        for ShardResult { requester, token, result, .. } in own.collect::<Vec<_>>() {
+            let id = (requester, token);
+            match self.open.remove(&id) {
                 Some((Purpose::Wait(number), sent))
-                    if self.waits.get(&number).is_some_and(|wait| wait.request == (conn, token)) =>
+                    if self.waits.get(&number).is_some_and(|wait| wait.request == id) =>
                 {
                     self.take_result(number, result, sent, now, out);
                 }
@@ -328,7 +331,7 @@ impl Waits {
                         }
                     }
                 }
-                Some((Purpose::Fetch(shard), _)) if self.shard(shard).fetching == Some((conn, token)) => {
+                Some((Purpose::Fetch(shard), _)) if self.shard(shard).fetching == Some(id) => {
                     self.take_served(shard, result, now, out);
                 }
                 _ => {}
@@ -421,7 +424,7 @@ impl Waits {
             wait.timeout = Some(timeout);
             self.timeouts.insert((timeout, number));
         }
-        out.blocked.push(wait.caller);
+        report_blocked(wait.caller, out);
     }
 
     /// A request from the time `sent` has found this lease.
@@ -545,21 +548,11 @@ impl Waits {
     fn send(&mut self, shard: ShardId, op: Op<'_>, purpose: Purpose, now: MonoTime) -> RequestId {
         self.last_token += 1;
         let (write, ops) = (op.is_write(), encode_ops(&[op]).expect("the command was checked when it arrived"));
-        let (conn, token) = (if write { WRITES } else { READS }, Token(self.last_token));
-        let (level, room, deadline) = (ReadLevel::Linearizable, SMALL_BYTES as u32, now.after(DEADLINE));
-        self.unsent.push(ShardRequest {
-            conn,
-            token,
-            target: shard,
-            write,
-            level,
-            ops,
-            room,
-            deadline,
-            planned_in: crate::ANY_EPOCH,
-        });
-        self.open.insert((conn, token), (purpose, now));
-        (conn, token)
+        let id = (if write { Requester::WaitWrites } else { Requester::WaitReads }, Token(self.last_token));
+        let request = ShardRequest::write(id, shard.into(), ops, now.after(DEADLINE));
+        self.unsent.push(ShardRequest { write, room: SMALL_BYTES as u32, ..request });
+        self.open.insert(id, (purpose, now));
+        id
     }
 }
 
@@ -567,6 +560,15 @@ fn report_of(result: &ClientResult) -> Option<WaiterReport> {
     if let ClientResult::Reply(reply) = result { WaiterReport::decode(reply) } else { None }
 }
 
-pub(super) fn complete((conn, token): RequestId, result: ClientResult, out: &mut Effects) {
-    out.completions.push(Completion { conn, token, result, grant: None });
+pub(super) fn complete(caller: RequestId, result: ClientResult, out: &mut Effects) {
+    out.host.results.push(ShardResult::new(caller, result));
+}
+
+/// Tells a client that its command waits.
+pub(super) fn report_blocked((requester, token): RequestId, out: &mut Effects) {
+    out.blocked.extend(requester.client().map(|conn| (conn, token)));
+}
+
+pub(super) fn requests_of(conn: ConnId) -> RangeInclusive<RequestId> {
+    (Requester::Client(conn), Token(0))..=(Requester::Client(conn), Token(u64::MAX))
 }

@@ -1,15 +1,13 @@
-//! A wide write can fail in its own node, where its home does not see it. Then the node refuses the writes that depend
-//! on it. See `docs/design/pipelines.md`.
+//! A cross-shard write can fail in its own node, where its coordinator does not see it. Then the node refuses the writes
+//! that depend on it. See `docs/design/pipelines.md`.
 
-use super::{Flow, Gateway, Write, WriteState};
-use crate::{ClientResult, Completion, ConnId, Refusal};
+use crate::effect::Requester;
 use crema_core::operation::wide::{Link, Wide};
-use crema_core::{MonoTime, ShardId};
 use std::collections::BTreeMap;
 
-/// The newest broken chain of each connection.
+/// The newest broken chain of each requester.
 #[derive(Default)]
-pub(crate) struct Chains(BTreeMap<ConnId, u64>);
+pub(crate) struct Chains(BTreeMap<Requester, u64>);
 
 fn link_of(ops: &[u8]) -> Link {
     Wide::of_request(ops).map_or(Link::None, |wide| wide.link)
@@ -20,65 +18,32 @@ pub(super) fn is_linked(ops: &[u8]) -> bool {
     link_of(ops) != Link::None
 }
 
+/// Whether it must not run after an earlier write of its chain has failed.
+pub(super) fn is_dependent(ops: &[u8]) -> bool {
+    matches!(link_of(ops), Link::Dependent(_))
+}
+
 impl Chains {
-    /// Takes a request that ends without an answer of its home. Its result must be a failure for its connection,
+    /// Takes a request that ends without an answer of its coordinator. Its result must be a failure for its connection,
     /// which begins a new chain only then.
-    pub(crate) fn fail(&mut self, conn: ConnId, ops: &[u8]) {
+    pub(crate) fn fail(&mut self, requester: Requester, ops: &[u8]) {
         if let Link::Plain(chain) | Link::Dependent(chain) = link_of(ops) {
-            self.0.entry(conn).and_modify(|newest| *newest = chain.max(*newest)).or_insert(chain);
+            self.0.entry(requester).and_modify(|newest| *newest = chain.max(*newest)).or_insert(chain);
         }
     }
 
     /// Whether a later request depends on a failed one.
     #[inline]
-    pub(crate) fn refuses(&self, conn: ConnId, ops: &[u8]) -> bool {
-        self.0.get(&conn).is_some_and(|newest| matches!(link_of(ops), Link::Dependent(chain) if chain <= *newest))
+    pub(crate) fn refuses(&self, requester: Requester, ops: &[u8]) -> bool {
+        self.0.get(&requester).is_some_and(|newest| matches!(link_of(ops), Link::Dependent(chain) if chain <= *newest))
     }
 
-    pub(crate) fn connection_closed(&mut self, conn: ConnId) {
-        self.0.remove(&conn);
-    }
-}
-
-impl Flow {
-    /// Call this before sent writes end at their deadline. The low mark will skip them, and their dependent writes must not
-    /// run then, not even a late copy. So those end now, too, with all writes between: the mark passes them in one step.
-    pub(super) fn expire_dependent_writes(&mut self, now: MonoTime) {
-        let (sent, mut last) = (&mut self.window.make_contiguous()[..self.ever_sent], None);
-        for at in 0..sent.len() {
-            if Some(at) <= last {
-                sent[at].deadline = now;
-            }
-            if sent[at].deadline <= now && is_linked(&sent[at].ops) {
-                // An abandoned write has lost its link.
-                let depends = |write: &Write| {
-                    write.conn == sent[at].conn
-                        && (write.state == WriteState::Abandoned || matches!(link_of(&write.ops), Link::Dependent(_)))
-                };
-                last = last.max(sent.iter().rposition(depends));
-            }
-        }
-    }
-}
-
-impl Gateway {
-    /// Call this before writes are sent.
     #[inline]
-    pub(super) fn refuse_dependent_writes(&mut self, done: &mut Vec<Completion>) {
-        while !self.chains.0.is_empty() {
-            let flow = &mut self.flows[ShardId::WIDE];
-            let position =
-                flow.window.range(flow.ever_sent..).position(|write| self.chains.refuses(write.conn, &write.ops));
-            let Some(write) = position.and_then(|position| flow.window.remove(flow.ever_sent + position)) else {
-                return;
-            };
-            let result = ClientResult::NotApplied(Refusal::AfterFailure);
-            self.complete(
-                ShardId::WIDE,
-                None,
-                Completion { conn: write.conn, token: write.token, result, grant: None },
-                done,
-            );
-        }
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(crate) fn forget(&mut self, requester: Requester) {
+        self.0.remove(&requester);
     }
 }

@@ -1,16 +1,30 @@
-//! The requests of this node to one shard: what to send next, and what to repeat.
+//! The requests of this node to one destination: what to send next, what to repeat, and when each has ended.
 
-use super::{Flow, PendingRead, Session, WriteState};
+use super::chains::{is_dependent, is_linked};
+use super::ids::{self, Ids};
+use crate::client_memory::Grant;
+use crate::effect::{ClientResult, Destination, Refusal, Requester, ShardResult};
+use crate::input::Token;
 use crate::links::link::Room;
-use crate::message::RequestBody;
-use crema_core::limits::SESSION_WINDOW;
+use crate::message::{Answer, RequestBody};
+use crate::router::Target;
+use bytes::Bytes;
+use crema_core::error::Unavailable;
+use crema_core::limits::{IDLE_SESSION_BYTES, MAX_POSTPONED, PLAIN_OPS, PLAIN_REPLY_BYTES, SESSION_WINDOW};
 use crema_core::mutant::{Mutant, planted};
-use crema_core::{MonoTime, OpsRef, Seq, SessionTag};
+use crema_core::operation::keys::Exists;
+use crema_core::operation::wide::Wide;
+use crema_core::{KeyRef, MonoTime, Op, OpError, OpsRef, Outcome, Reply, Seq, SessionId, SessionTag, encode_ops};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
+/// The splits of a shard that another one has absorbed. Its flow takes no further request.
+pub(crate) const ENDED: u32 = u32::MAX;
+/// The result of a request that must be routed again.
+pub(super) const MOVED: ClientResult = ClientResult::NotApplied(Refusal::WrongShard);
+
 /// Doubles up to [`MAX_BACKOFF`].
-pub(super) const MIN_BACKOFF: Duration = Duration::from_millis(2);
+const MIN_BACKOFF: Duration = Duration::from_millis(2);
 const MAX_BACKOFF: Duration = Duration::from_millis(100);
 /// A flow without answers sends everything again after this time.
 pub(super) const STALL: Duration = Duration::from_millis(1500);
@@ -18,113 +32,173 @@ pub(super) const STALL: Duration = Duration::from_millis(1500);
 const SLOWEST: usize = 4 * 1024 * 1024;
 const READ_WINDOW: usize = 4096;
 
-/// Request ids: two bits of kind, one for `flows.rs`, then lower bits of attempt and sequence number, or a counter.
-pub(super) const KIND_SHIFT: u32 = 62;
-const KIND_WRITE: u64 = 0;
-pub(super) const KIND_READ: u64 = 1;
-pub(super) const KIND_OPEN: u64 = 2;
-/// Two attempts are confused only after two million rewinds while one message is in flight.
-const ATTEMPT_BITS: u32 = 21;
-const ATTEMPT_MASK: u64 = (1 << ATTEMPT_BITS) - 1;
-/// At most a window of sequence numbers is open.
-const SEQ_BITS: u32 = 40;
-pub(super) const SEQ_MASK: u64 = (1 << SEQ_BITS) - 1;
-/// In the id of a long read.
-pub(super) const LONG_BIT: u64 = 1 << 60;
-
-/// Whether a leader must answer the request with this id in the order of its other reads.
-pub(crate) fn is_short_read(id: u64) -> bool {
-    id >> KIND_SHIFT == KIND_READ && id & LONG_BIT == 0
+/// See the module documentation.
+#[derive(Default)]
+pub(super) struct Flow {
+    session: Session,
+    /// Writes up to this number are finished.
+    low: u64,
+    window: VecDeque<Write>,
+    /// Writes sent in this attempt.
+    sent: usize,
+    /// Writes sent in any attempt of this session. Their outcome may be unknown.
+    ever_sent: usize,
+    attempt: u64,
+    target: Option<Target>,
+    unsent_reads: VecDeque<Read>,
+    sent_reads: BTreeMap<u64, Read>,
+    /// The end of its back-off.
+    retry_at: Option<MonoTime>,
+    /// `None` until a refusal. It doubles with each further one.
+    backoff: Option<Duration>,
+    /// Since when no sent write has finished. Answers to reads do not count.
+    quiet_since: MonoTime,
+    /// The same for reads.
+    reads_quiet_since: MonoTime,
+    /// Bytes of the replies since the last write was sent. The session keeps them until the next one.
+    unconfirmed_bytes: usize,
+    /// For how long its deadlines have moved since a write was finished or the long work began, and when they last did.
+    postponed: Duration,
+    postponed_at: MonoTime,
+    /// See [`crate::message::Request::splits`].
+    splits: u32,
 }
 
-/// Whether an answer with one id also completes the request with the other.
-pub(crate) fn is_same_request(id: u64, other: u64) -> bool {
-    id == other || id >> KIND_SHIFT == KIND_WRITE && (id ^ other) & !(ATTEMPT_MASK << SEQ_BITS) == 0
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Session {
+    #[default]
+    None,
+    Opening(u64),
+    Open(SessionId),
+}
+
+#[derive(Debug)]
+struct Write {
+    requester: Requester,
+    token: Token,
+    ops: Bytes,
+    deadline: MonoTime,
+    state: WriteState,
+    /// That of its flow when it was routed.
+    splits: u32,
+}
+
+/// A write stays in the window until all before it are finished.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum WriteState {
+    Waiting,
+    /// Answered after apply, so every leader's log contains it.
+    Answered,
+    /// It has missed a split, or its deadline passed after it was sent. It is not sent again. Later writes wait until
+    /// everything before it is finished: only then does the low watermark tell apply to skip it.
+    Abandoned,
+}
+
+#[derive(Debug)]
+pub(super) struct Read {
+    pub(super) requester: Requester,
+    pub(super) token: Token,
+    pub(super) ops: Bytes,
+    pub(super) deadline: MonoTime,
+    pub(super) room: u32,
+    /// For a large reply.
+    pub(super) grant: Option<Grant>,
+}
+
+/// A request that has left its flow, with its result.
+pub(super) struct Ended(pub(super) ShardResult, pub(super) Kind);
+
+pub(super) enum Kind {
+    Read {
+        room: u32,
+    },
+    Write,
+    /// A write that fails without an answer of its shard, and its operations.
+    Unanswered(Bytes),
+}
+
+/// What an answer has caused.
+pub(super) enum Event {
+    Nothing,
+    /// The flow sends its requests again.
+    Repeats,
+    Ended(Ended),
+    /// These writes were sent in it.
+    SessionLost(Vec<Ended>),
+    /// The first read needs so many bytes. The others are the later reads of its requester. All have left the flow.
+    Larger(Vec<Read>, u32),
+    /// The same, but the first read takes long.
+    Long(Vec<Read>),
+}
+
+impl Write {
+    fn fail(&mut self, result: ClientResult) -> Ended {
+        Ended(ShardResult::new((self.requester, self.token), result), Kind::Unanswered(std::mem::take(&mut self.ops)))
+    }
+}
+
+impl Read {
+    fn fail(&self, result: ClientResult) -> Ended {
+        Ended(ShardResult::new((self.requester, self.token), result), Kind::Read { room: self.room })
+    }
 }
 
 impl Flow {
-    pub(super) fn new() -> Self {
-        Flow {
-            session: Session::None,
-            low: 0,
-            window: VecDeque::new(),
-            sent: 0,
-            ever_sent: 0,
-            attempt: 0,
-            target: None,
-            reads: VecDeque::new(),
-            reading: BTreeMap::new(),
-            hold_until: MonoTime(0),
-            backoff: MIN_BACKOFF,
-            quiet_since: MonoTime(0),
-            reads_quiet_since: MonoTime(0),
-            unconfirmed_bytes: 0,
-            pace: Default::default(),
-            postponed: Duration::ZERO,
-            postponed_at: MonoTime(0),
-            splits: 0,
-        }
+    // ---- sending -----------------------------------------------------------------------------------------------
+
+    #[inline]
+    pub(super) fn push_write(&mut self, (requester, token): (Requester, Token), ops: Bytes, deadline: MonoTime) {
+        let (state, splits) = (WriteState::Waiting, self.splits);
+        self.window.push_back(Write { requester, token, ops, deadline, state, splits });
     }
 
-    pub(super) fn idle(&self) -> bool {
-        self.window.is_empty() && self.reads.is_empty() && self.reading.is_empty()
+    #[inline]
+    pub(super) fn push_read(&mut self, read: Read) {
+        self.unsent_reads.push_back(read);
     }
 
-    pub(super) fn position(&self, id: u64) -> Option<usize> {
-        let from_first = (id & SEQ_MASK).wrapping_sub(self.low + 1) & SEQ_MASK;
-        usize::try_from(from_first).ok().filter(|i| *i < self.ever_sent)
-    }
-
-    /// Whether the id belongs to a write of the current attempt.
-    pub(super) fn is_current(&self, id: u64) -> bool {
-        id >> SEQ_BITS & ATTEMPT_MASK == self.attempt & ATTEMPT_MASK
-    }
-
-    pub(super) fn retry_after(&self) -> Duration {
-        let bytes: usize = self.window.iter().take(self.sent).map(|w| w.ops.len()).sum();
-        STALL + Duration::from_secs_f64(bytes as f64 / SLOWEST as f64)
-    }
-
-    pub(super) fn in_flight(&self) -> bool {
-        self.sent > 0 || !self.reading.is_empty() || matches!(self.session, Session::Opening(_))
-    }
-
-    /// Sends queued reads, as far as `room` allows. Returns whether others wait for room.
-    pub(super) fn send_reads(
+    /// Sends what `room` allows. Returns whether further requests wait for room.
+    #[inline]
+    pub(super) fn send(
         &mut self,
-        last_id: &mut u64,
+        ids: &mut Ids,
         room: &mut Room,
+        now: MonoTime,
         mut send: impl FnMut(u64, RequestBody, u32),
     ) -> bool {
-        // Large requests without room, and what follows them on their connections.
+        if self.sent == 0 && !self.is_opening() {
+            self.quiet_since = now;
+        }
+        if self.sent_reads.is_empty() {
+            self.reads_quiet_since = now;
+        }
+        self.send_reads(ids, room, &mut send) | self.send_writes(ids, room, &mut send)
+    }
+
+    fn send_reads(&mut self, ids: &mut Ids, room: &mut Room, mut send: impl FnMut(u64, RequestBody, u32)) -> bool {
+        // Large requests without room, and what follows them from their requesters.
         let (mut aside, mut waiting) = (VecDeque::new(), BTreeSet::new());
-        while self.reading.len() < READ_WINDOW
+        while self.sent_reads.len() < READ_WINDOW
             && room.small > 0
-            && let Some(read) = self.reads.pop_front()
+            && let Some(read) = self.unsent_reads.pop_front()
         {
-            if !room.has(read.ops.len()) || waiting.contains(&read.conn) {
-                waiting.insert(read.conn);
+            if !room.has(read.ops.len()) || waiting.contains(&read.requester) {
+                waiting.insert(read.requester);
                 aside.push_back(read);
                 continue;
             }
-            *last_id += 1;
-            let id = KIND_READ << KIND_SHIFT | *last_id;
+            let id = ids.read();
             room.take(read.ops.len());
             send(id, RequestBody::Read { ops: read.ops.clone(), room: read.room }, self.splits);
-            self.reading.insert(id, read);
+            self.sent_reads.insert(id, read);
         }
-        aside.append(&mut self.reads);
-        self.reads = aside;
-        !self.reads.is_empty() && self.reading.len() < READ_WINDOW
+        aside.append(&mut self.unsent_reads);
+        self.unsent_reads = aside;
+        !self.unsent_reads.is_empty() && self.sent_reads.len() < READ_WINDOW
     }
 
-    /// Sends writes that are not sent in this attempt, or first opens a session. Returns whether some wait for room.
-    pub(super) fn send_writes(
-        &mut self,
-        last_id: &mut u64,
-        room: &mut Room,
-        mut send: impl FnMut(u64, RequestBody, u32),
-    ) -> bool {
+    /// Sends writes that are not sent in this attempt, or first opens a session.
+    fn send_writes(&mut self, ids: &mut Ids, room: &mut Room, mut send: impl FnMut(u64, RequestBody, u32)) -> bool {
         if self.window.is_empty() {
             return false;
         }
@@ -132,29 +206,30 @@ impl Flow {
             Session::Open(id) => id,
             Session::Opening(_) => return false,
             Session::None => {
-                *last_id += 1;
-                let id = KIND_OPEN << KIND_SHIFT | *last_id;
+                let id = ids.open();
                 self.session = Session::Opening(id);
                 send(id, RequestBody::OpenSession, 0);
                 return false;
             }
         };
-        let attempt = self.attempt & ATTEMPT_MASK;
         while self.sent < self.window.len().min(SESSION_WINDOW) {
-            let w = &self.window[self.sent];
-            if !room.has(w.ops.len()) {
+            let write = &self.window[self.sent];
+            if !room.has(write.ops.len()) {
                 return true;
             }
-            if w.state == WriteState::Abandoned {
+            if write.state == WriteState::Abandoned {
                 break;
             }
             let seq = self.low + 1 + self.sent as u64;
-            if w.state == WriteState::Waiting {
+            if write.state == WriteState::Waiting {
                 let tag = SessionTag { session, seq: Seq(seq), low: Seq(self.low) };
-                let id = KIND_WRITE << KIND_SHIFT | attempt << SEQ_BITS | (seq & SEQ_MASK);
-                room.take(w.ops.len());
+                room.take(write.ops.len());
                 self.unconfirmed_bytes = 0;
-                send(id, RequestBody::Write { tag, ops: w.ops.clone() }, w.splits);
+                send(
+                    ids::of_write(self.attempt, seq),
+                    RequestBody::Write { tag, ops: write.ops.clone() },
+                    write.splits,
+                );
             }
             self.sent += 1;
             self.ever_sent = self.ever_sent.max(self.sent);
@@ -162,61 +237,436 @@ impl Flow {
         false
     }
 
-    /// Sends everything again, from the first unfinished write on.
-    pub(super) fn rewind(&mut self, now: MonoTime, wait: bool) {
-        self.rewind_reads();
-        self.rewind_writes(now, wait);
+    // ---- answers -----------------------------------------------------------------------------------------------
+
+    /// Takes the answer to a write, a short read or a request for a session. `None` if it awaits no such answer.
+    #[inline]
+    pub(super) fn answer(&mut self, id: u64, answer: Answer, now: MonoTime) -> Option<Event> {
+        let first_read = |flow: &Flow| flow.sent_reads.keys().next().copied();
+        let (writes_before, read_before) = ((self.attempt, self.low, self.is_opening()), first_read(self));
+        let event = if ids::is_short_read(id) {
+            self.sent_reads.contains_key(&id).then(|| self.take_read_answer(id, answer, now))?
+        } else if ids::is_open(id) {
+            (self.session == Session::Opening(id)).then(|| self.take_session(answer, now))?
+        } else {
+            self.take_write_answer(id, answer, now)
+        };
+        if writes_before != (self.attempt, self.low, self.is_opening()) {
+            self.quiet_since = now;
+        }
+        if read_before != first_read(self) {
+            self.reads_quiet_since = now;
+        }
+        Some(event)
     }
 
-    pub(super) fn rewind_writes(&mut self, now: MonoTime, wait: bool) {
-        self.attempt += 1;
-        self.sent = 0;
-        if matches!(self.session, Session::Opening(_)) {
-            self.session = Session::None;
-        }
-        if planted(Mutant::ReorderedRetry) {
-            // Unsent writes have no sequence number yet.
-            self.window.make_contiguous()[self.ever_sent..].reverse();
-        }
-        if wait {
-            self.wait(now);
-        }
+    fn take_session(&mut self, answer: Answer, now: MonoTime) -> Event {
+        let Answer::Outcome(Outcome::Reply(Reply::Int(session))) = answer else {
+            self.rewind();
+            return self.back_off(now);
+        };
+        (self.session, self.sent, self.ever_sent, self.backoff) =
+            (Session::Open(SessionId(session as u64)), 0, 0, None);
+        Event::Nothing
     }
 
-    /// Whether an earlier read of the same connection has no answer. A leader answers in order, so a message was lost.
-    pub(super) fn is_out_of_order(&self, id: u64) -> bool {
+    #[inline]
+    fn take_read_answer(&mut self, id: u64, answer: Answer, now: MonoTime) -> Event {
+        let reply = match answer {
+            Answer::Outcome(Outcome::Reply(reply)) if !self.is_out_of_order(id) => reply,
+            // Too large to send: asking again would not help.
+            Answer::Outcome(Outcome::Unknown) => Reply::Error(OpError::ReplyTooLarge),
+            Answer::Larger(bytes) => return Event::Larger(self.take_reads_from(id), bytes),
+            Answer::Long => return Event::Long(self.take_reads_from(id)),
+            // Reads can be repeated.
+            _ => {
+                self.rewind_reads();
+                return self.back_off(now);
+            }
+        };
+        self.backoff = None;
+        self.sent_reads.remove(&id).map_or(Event::Nothing, |Read { requester, token, room, grant, .. }| {
+            Event::Ended(Ended(ShardResult { requester, token, result: result_of(reply), grant }, Kind::Read { room }))
+        })
+    }
+
+    /// Whether an earlier read of the same requester has no answer. A leader answers in order, so a message was lost.
+    fn is_out_of_order(&self, id: u64) -> bool {
         let is_ordered =
-            |read: &PendingRead| OpsRef::trusted(&read.ops).is_ok_and(|ops| !ops.iter().any(|op| op.is_long_poll()));
-        let Some(read) = self.reading.get(&id).filter(|_| self.reading.keys().next() != Some(&id)) else {
+            |read: &Read| OpsRef::trusted(&read.ops).is_ok_and(|ops| !ops.iter().any(|op| op.is_long_poll()));
+        let Some(read) = self.sent_reads.get(&id).filter(|_| self.sent_reads.keys().next() != Some(&id)) else {
             return false;
         };
-        let mut earlier =
-            self.reading.range(..id).map(|(_, other)| other).filter(|other| other.conn == read.conn).peekable();
+        let earlier = self.sent_reads.range(..id).map(|(_, other)| other);
+        let mut earlier = earlier.filter(|other| other.requester == read.requester).peekable();
         earlier.peek().is_some() && is_ordered(read) && earlier.any(is_ordered) && !planted(Mutant::ReadOvertakes)
     }
 
-    /// Queues all sent reads again and ignores late answers. Otherwise a read could return an older state than an
-    /// earlier read of its connection.
-    pub(super) fn rewind_reads(&mut self) {
-        for (_, read) in std::mem::take(&mut self.reading).into_iter().rev() {
-            self.reads.push_front(read);
+    /// Removes a sent read, and the later reads of its requester.
+    fn take_reads_from(&mut self, id: u64) -> Vec<Read> {
+        let requester = self.sent_reads.get(&id).map(|read| read.requester);
+        let is_own = |read: &Read| Some(read.requester) == requester;
+        let later = Vec::from_iter(self.sent_reads.range(id..).filter(|(_, read)| is_own(read)).map(|(id, _)| *id));
+        let (own, others): (VecDeque<_>, _) = std::mem::take(&mut self.unsent_reads).into_iter().partition(is_own);
+        self.unsent_reads = others;
+        later.iter().filter_map(|id| self.sent_reads.remove(id)).chain(own).collect()
+    }
+
+    #[inline]
+    fn take_write_answer(&mut self, id: u64, answer: Answer, now: MonoTime) -> Event {
+        let position = self.position(id);
+        match answer {
+            Answer::Outcome(Outcome::Reply(reply)) => {
+                (self.backoff, self.unconfirmed_bytes) = (None, self.unconfirmed_bytes + reply.size());
+                self.finish_write(position, result_of(reply))
+            }
+            // The answer of an earlier copy is lost.
+            Answer::Outcome(Outcome::Unknown) => self.finish_write(position, ClientResult::Unknown),
+            _ if position.is_none() || !ids::is_of_attempt(id, self.attempt) => Event::Nothing,
+            Answer::Outcome(Outcome::NoSession) => Event::SessionLost(self.lose_session()),
+            // The leader may be full because it waits for this node's tracker. So the answers to reads must still count.
+            Answer::Busy => {
+                self.rewind_writes();
+                self.back_off(now)
+            }
+            Answer::Outcome(Outcome::Gap)
+            | Answer::NotLeader { .. }
+            | Answer::Lost
+            | Answer::Larger(_)
+            | Answer::Long
+            | Answer::Working
+            | Answer::NeedsLog
+            | Answer::Wide(_) => {
+                self.rewind();
+                self.back_off(now)
+            }
         }
     }
 
-    /// Refusals during a back-off do not extend it.
-    pub(super) fn wait(&mut self, now: MonoTime) {
-        if now >= self.hold_until {
-            self.hold_until = now.after(self.backoff);
-            self.backoff = (self.backoff * 2).min(MAX_BACKOFF);
-        }
+    /// In the window.
+    #[inline]
+    fn position(&self, write: u64) -> Option<usize> {
+        usize::try_from(ids::distance(write, self.low + 1)).ok().filter(|position| *position < self.ever_sent)
     }
 
-    pub(super) fn settle(&mut self) {
-        while self.window.front().is_some_and(|w| w.state != WriteState::Waiting) {
+    #[inline]
+    fn finish_write(&mut self, position: Option<usize>, result: ClientResult) -> Event {
+        let Some(write) = position.and_then(|position| self.window.get_mut(position)) else { return Event::Nothing };
+        // Otherwise its requester has a result already.
+        let is_awaited = write.state == WriteState::Waiting;
+        // The shard has not used the number of a write that has missed a split.
+        write.state = if result == MOVED { WriteState::Abandoned } else { WriteState::Answered };
+        write.ops = Bytes::new();
+        let id = (write.requester, write.token);
+        self.settle();
+        if is_awaited { Event::Ended(Ended(ShardResult::new(id, result), Kind::Write)) } else { Event::Nothing }
+    }
+
+    #[inline]
+    fn settle(&mut self) {
+        while self.window.front().is_some_and(|write| write.state != WriteState::Waiting) {
             self.window.pop_front();
             (self.low, self.postponed) = (self.low + 1, Duration::ZERO);
             self.sent = self.sent.saturating_sub(1);
             self.ever_sent = self.ever_sent.saturating_sub(1);
         }
     }
+
+    // ---- repeating ---------------------------------------------------------------------------------------------
+
+    /// Returns whether it sends requests again. `None` if the target is the same.
+    pub(super) fn set_target(&mut self, target: Option<Target>) -> Option<bool> {
+        let before = Some(std::mem::replace(&mut self.target, target)).filter(|before| *before != target)?;
+        let is_elsewhere = before.map(|t| t.node) != target.map(|t| t.node);
+        let is_later = before.is_some_and(|before| target.is_some_and(|new| new.term > before.term));
+        let repeats = (is_elsewhere || is_later) && self.has_sent();
+        if repeats {
+            self.rewind();
+        }
+        (self.retry_at, self.backoff) = (None, None);
+        Some(repeats)
+    }
+
+    /// Sends everything again, from the first unfinished write on.
+    pub(super) fn rewind(&mut self) {
+        self.rewind_reads();
+        self.rewind_writes();
+    }
+
+    fn rewind_writes(&mut self) {
+        (self.attempt, self.sent) = (self.attempt + 1, 0);
+        if self.is_opening() {
+            self.session = Session::None;
+        }
+        if planted(Mutant::ReorderedRetry) {
+            // Unsent writes have no sequence number yet.
+            self.window.make_contiguous()[self.ever_sent..].reverse();
+        }
+    }
+
+    /// Queues all sent reads again and ignores late answers. Otherwise a read could return an older state than an
+    /// earlier read of its requester.
+    fn rewind_reads(&mut self) {
+        for (_, read) in std::mem::take(&mut self.sent_reads).into_iter().rev() {
+            self.unsent_reads.push_front(read);
+        }
+    }
+
+    /// Refusals during a back-off do not extend it.
+    pub(super) fn back_off(&mut self, now: MonoTime) -> Event {
+        if self.retry_at <= Some(now) {
+            let backoff = self.backoff.unwrap_or(MIN_BACKOFF);
+            (self.retry_at, self.backoff) = (Some(now.after(backoff)), Some((backoff * 2).min(MAX_BACKOFF)));
+        }
+        Event::Repeats
+    }
+
+    /// When its back-off ends, until [`Flow::end_back_off`] has seen that.
+    #[inline]
+    pub(super) fn retry_at(&self) -> Option<MonoTime> {
+        self.retry_at
+    }
+
+    /// Returns whether it has just ended.
+    pub(super) fn end_back_off(&mut self, now: MonoTime) -> bool {
+        self.retry_at.take_if(|at| *at <= now).is_some()
+    }
+
+    /// Rewinds if answers are overdue, and returns whether it has. A link that `is_busy` gets more time.
+    pub(super) fn repeat_if_stalled(&mut self, is_busy: impl Fn(Target) -> bool, now: MonoTime) -> bool {
+        let is_late = |since: MonoTime, after: Duration| {
+            let silent = now.since(since);
+            silent >= after && (silent >= 4 * after || !self.target.is_some_and(&is_busy))
+        };
+        let for_bytes = || {
+            let bytes: usize = self.window.iter().take(self.sent).map(|write| write.ops.len()).sum();
+            Duration::from_secs_f64(bytes as f64 / SLOWEST as f64)
+        };
+        let has_late_writes = (self.sent > 0 || self.is_opening())
+            && is_late(self.quiet_since, STALL)
+            && is_late(self.quiet_since, STALL + for_bytes());
+        let is_stalled = has_late_writes || !self.sent_reads.is_empty() && is_late(self.reads_quiet_since, STALL);
+        if is_stalled {
+            (self.quiet_since, self.reads_quiet_since) = (now, now);
+            self.rewind();
+        }
+        is_stalled
+    }
+
+    /// Its shard waits for long work. Shows the deadlines that move by `tick`, and returns whether they still do.
+    pub(super) fn postpone(
+        &mut self,
+        tick: Duration,
+        now: MonoTime,
+        postpone: &mut impl FnMut(Requester, &mut MonoTime),
+    ) -> bool {
+        let is_new_work = now.since(std::mem::replace(&mut self.postponed_at, now)) >= STALL;
+        self.postponed = if self.is_idle() || is_new_work { Duration::ZERO } else { self.postponed + tick };
+        if self.postponed >= MAX_POSTPONED {
+            return false;
+        }
+        self.window.iter_mut().for_each(|write| postpone(write.requester, &mut write.deadline));
+        let reads = self.unsent_reads.iter_mut().chain(self.sent_reads.values_mut());
+        reads.for_each(|read| postpone(read.requester, &mut read.deadline));
+        // A lost request is still sent again, but less often.
+        self.quiet_since = self.quiet_since.after(tick * 3 / 4).min(now);
+        // The large reply of a read would begin again.
+        let awaits_large = self.sent_reads.values().any(|read| read.room as usize > PLAIN_REPLY_BYTES);
+        self.reads_quiet_since = self.reads_quiet_since.after(if awaits_large { tick } else { tick * 3 / 4 }).min(now);
+        true
+    }
+
+    // ---- ends without an answer ----------------------------------------------------------------------------------
+
+    /// Ends the requests whose deadline has passed. Those that were certainly not executed get `refusal`.
+    pub(super) fn expire(&mut self, refusal: Refusal, now: MonoTime) -> Vec<Ended> {
+        let (mut ended, refusal) = (Vec::new(), ClientResult::NotApplied(refusal));
+        let mut position = 0;
+        self.window.retain_mut(|write| {
+            position += 1;
+            let (is_late, is_sent) =
+                (write.state == WriteState::Waiting && write.deadline <= now, position <= self.ever_sent);
+            if is_late {
+                write.state = WriteState::Abandoned;
+                ended.push(write.fail(if is_sent { ClientResult::Unknown } else { refusal.clone() }));
+            }
+            is_sent || !is_late
+        });
+        self.settle();
+        let mut stays = |read: &Read| {
+            ended.extend((read.deadline <= now).then(|| read.fail(refusal.clone())));
+            read.deadline > now
+        };
+        self.sent_reads.retain(|_, read| stays(read));
+        self.unsent_reads.retain(|read| stays(read));
+        ended
+    }
+
+    /// Call this before sent writes end at their deadline. The low mark will skip them, and their dependent writes must not
+    /// run then, not even a late copy. So those end now, too, with all writes between: the mark passes them in one step.
+    pub(super) fn expire_dependent_writes(&mut self, now: MonoTime) {
+        let (sent, mut last) = (&mut self.window.make_contiguous()[..self.ever_sent], None);
+        for at in 0..sent.len() {
+            if Some(at) <= last {
+                sent[at].deadline = now;
+            }
+            if sent[at].deadline <= now && is_linked(&sent[at].ops) {
+                // An abandoned write has lost its link.
+                let depends = |write: &Write| {
+                    write.requester == sent[at].requester
+                        && (write.state == WriteState::Abandoned || is_dependent(&write.ops))
+                };
+                last = last.max(sent.iter().rposition(depends));
+            }
+        }
+    }
+
+    /// Ends all reads, and the writes that were never sent.
+    pub(super) fn refuse_unsent(&mut self, refusal: Refusal) -> Vec<Ended> {
+        let refusal = ClientResult::NotApplied(refusal);
+        let writes = self.window.drain(self.ever_sent..).map(|mut write| write.fail(refusal.clone()));
+        let reads = std::mem::take(&mut self.sent_reads).into_values().chain(self.unsent_reads.drain(..));
+        writes.chain(reads.map(|read| read.fail(refusal.clone()))).collect()
+    }
+
+    /// Ends the first write that was never sent and `depends` on a failed one.
+    pub(super) fn refuse_dependent(&mut self, depends: impl Fn(Requester, &[u8]) -> bool) -> Option<Ended> {
+        let position = self.window.range(self.ever_sent..).position(|write| depends(write.requester, &write.ops))?;
+        let Write { requester, token, .. } = self.window.remove(self.ever_sent + position)?;
+        Some(Ended(ShardResult::new((requester, token), ClientResult::NotApplied(Refusal::AfterFailure)), Kind::Write))
+    }
+
+    /// Its shard was re-created without its sessions. `None` if it had none.
+    pub(super) fn recreated(&mut self) -> Option<Vec<Ended>> {
+        (self.session != Session::None).then(|| {
+            self.rewind_reads();
+            self.lose_session()
+        })
+    }
+
+    /// Sent writes have an unknown outcome. The others continue.
+    fn lose_session(&mut self) -> Vec<Ended> {
+        let sent = self.window.drain(..self.ever_sent).filter(|write| write.state == WriteState::Waiting);
+        let lost = sent.map(|mut write| write.fail(ClientResult::Unknown)).collect();
+        // Numbers are never reused, not even in another session: a late answer must not match a new write. A session
+        // may start with any number.
+        self.low += self.ever_sent as u64;
+        (self.session, self.attempt, self.sent, self.ever_sent) = (Session::None, self.attempt + 1, 0, 0);
+        lost
+    }
+
+    /// Ends all reads and unsent writes with [`MOVED`]. `None` if it has this number already.
+    pub(super) fn set_splits(&mut self, splits: u32) -> Option<Vec<Ended>> {
+        if std::mem::replace(&mut self.splits, splits) == splits {
+            return None;
+        }
+        self.rewind_reads();
+        let unsent = self.window.split_off(self.ever_sent);
+        // Chunks concern no slots, and their request can belong to another flow.
+        let stays = |write: &Write| write.requester == Requester::Chunks && splits != ENDED;
+        let (chunks, writes): (Vec<_>, Vec<_>) = unsent.into_iter().partition(stays);
+        if splits == ENDED && self.window.is_empty() {
+            self.session = Session::None;
+        }
+        self.window.extend(chunks);
+        let moved = |write: Write| Ended(ShardResult::new((write.requester, write.token), MOVED), Kind::Write);
+        Some(self.unsent_reads.drain(..).map(|read| read.fail(MOVED)).chain(writes.into_iter().map(moved)).collect())
+    }
+
+    /// Drops the unsent requests and the sent reads of a requester. Returns their number, and the ids of those reads.
+    ///
+    /// Its sent writes become `empty`, because the session needs every number. Writes of a chain stay, because a late copy
+    /// of one must not run without the others.
+    pub(super) fn forget(&mut self, gone: Requester, empty: impl Fn() -> Bytes) -> (usize, Vec<u64>) {
+        let (before, mut position) = (self.len(), 0);
+        self.unsent_reads.retain(|read| read.requester != gone);
+        self.window.retain_mut(|write| {
+            position += 1;
+            let stays = write.requester != gone || position <= self.ever_sent;
+            if stays && write.requester == gone && write.state == WriteState::Waiting && !is_linked(&write.ops) {
+                write.ops = empty();
+            }
+            stays
+        });
+        let reads =
+            Vec::from_iter(self.sent_reads.iter().filter(|(_, read)| read.requester == gone).map(|(id, _)| *id));
+        reads.iter().for_each(|id| _ = self.sent_reads.remove(id));
+        (before - self.len(), reads)
+    }
+
+    // ---- its state ---------------------------------------------------------------------------------------------
+
+    #[inline]
+    pub(super) fn target(&self) -> Option<Target> {
+        self.target
+    }
+
+    #[inline]
+    pub(super) fn splits(&self) -> u32 {
+        self.splits
+    }
+
+    #[inline]
+    pub(super) fn is_idle(&self) -> bool {
+        self.window.is_empty() && self.unsent_reads.is_empty() && self.sent_reads.is_empty()
+    }
+
+    /// Whether it waits for an answer.
+    pub(super) fn has_sent(&self) -> bool {
+        self.sent > 0 || !self.sent_reads.is_empty() || self.is_opening()
+    }
+
+    /// Whether the session keeps large replies that no write will confirm. It says so once.
+    pub(super) fn needs_confirmation(&mut self) -> bool {
+        self.window.is_empty()
+            && std::mem::take(&mut self.unconfirmed_bytes) > IDLE_SESSION_BYTES
+            && self.splits != ENDED
+    }
+
+    /// The requester and the operations of a sent write without a result.
+    pub(super) fn waiting_write(&self, id: u64) -> Option<(Requester, &Bytes)> {
+        let write = self.window.get(self.position(id)?).filter(|write| write.state == WriteState::Waiting)?;
+        Some((write.requester, &write.ops))
+    }
+
+    #[inline]
+    fn is_opening(&self) -> bool {
+        matches!(self.session, Session::Opening(_))
+    }
+
+    fn len(&self) -> usize {
+        self.window.len() + self.unsent_reads.len() + self.sent_reads.len()
+    }
+
+    /// As if so many writes were finished.
+    #[cfg(test)]
+    pub(super) fn skip_to(&mut self, low: u64) {
+        self.low = low;
+    }
+}
+
+/// What the reply of a shard means for its requester.
+#[inline]
+pub(crate) fn result_of(reply: Reply) -> ClientResult {
+    match reply {
+        // Apply refused it, so nothing was written.
+        Reply::Error(OpError::WrongSlot { .. }) => MOVED,
+        Reply::Error(OpError::Unavailable { shard, why }) => ClientResult::NotApplied(match why {
+            Unavailable::Busy => Refusal::Busy(shard),
+            Unavailable::LongScript => Refusal::LongScript(shard),
+            Unavailable::NoMajority => Refusal::NoMajority(shard),
+            Unavailable::Lost => Refusal::Lost(shard),
+        }),
+        Reply::Error(OpError::AfterFailure) => ClientResult::NotApplied(Refusal::AfterFailure),
+        // The client's task unpacks more.
+        Reply::Packed(packed) if packed.len as usize <= PLAIN_OPS => ClientResult::Reply(packed.unpack()),
+        reply => ClientResult::Reply(reply),
+    }
+}
+
+/// Changes nothing, but uses a number of the session.
+pub(crate) fn empty_write(to: Destination) -> Bytes {
+    let key = KeyRef::new(0, b"").expect("an empty key is a key");
+    let ops = encode_ops(&[Op::Exists(Exists { key })]).expect("one small operation");
+    if to == Destination::CrossShard { Wide::of(&ops).request().expect("one small operation") } else { ops }
 }

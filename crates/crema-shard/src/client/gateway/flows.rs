@@ -1,83 +1,293 @@
-//! One flow for each shard, and one for [`ShardId::WIDE`].
-//!
-//! The first shard gets the requests of both its own flow and that one. They have separate sessions, so that a request
-//! that waits for other shards delays no ordinary write. A bit in their ids says where an answer belongs.
+//! One [`Flow`] for each destination, and which of them have something to do. They know nothing of the lanes.
 
-use super::Flow;
-use crate::message::{Request, RequestBody};
-use crema_core::ShardId;
-use std::ops::{Index, IndexMut};
+use super::flow::{ENDED, Ended, Event, Flow, Read, empty_write};
+use super::ids::{self, Ids};
+use crate::effect::{Destination, Refusal, Requester};
+use crate::input::Token;
+use crate::links::link::Room;
+use crate::message::{Answer, CANCELLED_AT_ONCE, Request, RequestBody};
+use crate::router::Target;
+use bytes::Bytes;
+use crema_core::{MonoTime, NodeId, ShardId};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
-/// The highest bit below the kind of an id.
-const WIDE_BIT: u64 = 1 << 61;
-
+#[derive(Default)]
 pub(super) struct Flows {
-    by_shard: Vec<Flow>,
-    wide: Flow,
-    pub(super) first: ShardId,
+    all: ByDestination,
+    /// The owner of the first slot.
+    first: ShardId,
+    /// Those that may have requests to send.
+    pending: BTreeSet<Destination>,
+    /// Those with requests. They get the ticks.
+    active: BTreeSet<Destination>,
+    /// Those that a poll has found in a back-off.
+    backing_off: BTreeSet<Destination>,
+    /// See [`Flows::ended`].
+    ended: Vec<ShardId>,
+    /// Reads to cancel at these nodes.
+    cancelled: Vec<(NodeId, ShardId, Vec<u64>)>,
+    ids: Ids,
+    retries: u64,
 }
 
-impl Default for Flows {
-    fn default() -> Flows {
-        Flows { by_shard: Vec::new(), wide: Flow::new(), first: ShardId(0) }
+#[derive(Default)]
+struct ByDestination {
+    by_shard: Vec<Flow>,
+    cross_shard: Flow,
+}
+
+impl ByDestination {
+    #[inline]
+    fn get(&self, to: Destination) -> Option<&Flow> {
+        to.shard().map_or(Some(&self.cross_shard), |shard| self.by_shard.get(shard.0 as usize))
+    }
+
+    #[inline]
+    fn get_mut(&mut self, to: Destination) -> Option<&mut Flow> {
+        to.shard().map_or(Some(&mut self.cross_shard), |shard| self.by_shard.get_mut(shard.0 as usize))
     }
 }
 
 impl Flows {
-    pub(super) fn set_shards(&mut self, shards: usize) {
-        self.by_shard.resize_with(shards.max(self.by_shard.len()), Flow::new);
+    // ---- requests and answers ------------------------------------------------------------------------------------
+
+    /// Check this before a push.
+    #[inline]
+    pub(super) fn takes_requests(&self, to: Destination) -> bool {
+        self.all.get(to).is_some_and(|flow| flow.splits() != ENDED)
     }
 
     #[inline]
-    pub(super) fn get(&self, shard: ShardId) -> Option<&Flow> {
-        self.by_shard.get(shard.0 as usize).or((shard == ShardId::WIDE).then_some(&self.wide))
+    pub(super) fn push_write(&mut self, to: Destination, id: (Requester, Token), ops: Bytes, deadline: MonoTime) {
+        if let Some(flow) = self.all.get_mut(to) {
+            flow.push_write(id, ops, deadline);
+        }
+        self.pending.insert(to);
+        self.active.insert(to);
     }
 
     #[inline]
-    pub(super) fn get_mut(&mut self, shard: ShardId) -> Option<&mut Flow> {
-        self.by_shard.get_mut(shard.0 as usize).or((shard == ShardId::WIDE).then_some(&mut self.wide))
+    pub(super) fn push_read(&mut self, to: Destination, read: Read) {
+        if let Some(flow) = self.all.get_mut(to) {
+            flow.push_read(read);
+        }
+        self.pending.insert(to);
+        self.active.insert(to);
     }
 
-    /// The shard that gets the requests of a flow.
+    /// Returns the requests to send now, within `rooms`, which it reduces.
+    pub(super) fn send(
+        &mut self,
+        now: MonoTime,
+        rooms: &mut BTreeMap<NodeId, Room>,
+        send: &mut Vec<(NodeId, Request)>,
+    ) {
+        let mut no_room = Vec::new();
+        while let Some(to) = self.pending.pop_first() {
+            let (receiver, Some(flow)) = (self.receiver_of(to), self.all.get_mut(to)) else { continue };
+            self.backing_off.extend(flow.retry_at().map(|_| to));
+            // Otherwise it continues when a leader is known, or with the next tick.
+            let Some(Target { node, .. }) = flow.target().filter(|_| flow.retry_at() <= Some(now)) else { continue };
+            let mut own = Room { small: usize::MAX, large: usize::MAX };
+            let send = |id, body, splits| send.push((node, ids::request((to, receiver), id, body, splits)));
+            if flow.send(&mut self.ids, rooms.get_mut(&node).unwrap_or(&mut own), now, send) {
+                no_room.push(to);
+            }
+        }
+        self.pending.extend(no_room);
+    }
+
+    /// `None` if there is no such shard.
     #[inline]
-    pub(super) fn receiver_of(&self, flow: ShardId) -> ShardId {
-        if flow == ShardId::WIDE { self.first } else { flow }
+    pub(super) fn answer(&mut self, to: Destination, id: u64, answer: Answer, now: MonoTime) -> Option<Event> {
+        let flow = self.all.get_mut(to)?;
+        let Some(event) = flow.answer(id, answer, now) else { return Some(Event::Nothing) };
+        self.retries += u64::from(matches!(event, Event::Repeats));
+        if !flow.is_idle() {
+            self.pending.insert(to);
+        }
+        Some(event)
     }
 
-    /// The flows whose requests a shard gets.
-    pub(super) fn to(&self, shard: ShardId) -> impl Iterator<Item = ShardId> + use<> {
-        [shard].into_iter().chain((shard == self.first).then_some(ShardId::WIDE))
+    pub(super) fn waiting_write(&self, to: Destination, id: u64) -> Option<(Requester, &Bytes)> {
+        self.all.get(to)?.waiting_write(id)
     }
-}
 
-/// The request of a flow, for the shard that gets it.
-#[inline]
-pub(super) fn request((flow, shard): (ShardId, ShardId), id: u64, body: RequestBody, splits: u32) -> Request {
-    match body {
-        _ if flow != ShardId::WIDE => Request { shard, id, body, splits },
-        RequestBody::OpenSession => Request { shard, id: id | WIDE_BIT, body: RequestBody::OpenWideSession, splits },
-        body => Request { shard, id: id | WIDE_BIT, body, splits },
+    // ---- reads that travel beside their flow ---------------------------------------------------------------------
+
+    pub(super) fn long_read_id(&mut self) -> u64 {
+        self.ids.long_read()
     }
-}
 
-/// The flow of such a request, and its id there.
-#[inline]
-pub(super) fn sender_of(receiver: ShardId, id: u64) -> (ShardId, u64) {
-    (if id & WIDE_BIT == 0 { receiver } else { ShardId::WIDE }, id & !WIDE_BIT)
-}
+    pub(super) fn count_retry(&mut self) {
+        self.retries += 1;
+    }
 
-impl Index<ShardId> for Flows {
-    type Output = Flow;
+    /// The answers to these reads are not needed any more.
+    pub(super) fn cancel(&mut self, node: NodeId, to: Destination, reads: Vec<u64>) {
+        self.cancelled.push((node, self.receiver_of(to), reads));
+    }
 
     #[inline]
-    fn index(&self, shard: ShardId) -> &Flow {
-        self.get(shard).expect("a shard with a flow")
+    pub(super) fn send_cancellations(&mut self, send: &mut Vec<(NodeId, Request)>) {
+        for (node, shard, mut ids) in self.cancelled.drain(..) {
+            while !ids.is_empty() {
+                let some = ids.split_off(ids.len().saturating_sub(CANCELLED_AT_ONCE));
+                send.push((node, Request { shard, id: 0, body: RequestBody::Cancel { ids: some }, splits: 0 }));
+            }
+        }
     }
-}
 
-impl IndexMut<ShardId> for Flows {
+    // ---- ends without an answer ----------------------------------------------------------------------------------
+
+    pub(super) fn expire(&mut self, to: Destination, now: MonoTime) -> Vec<Ended> {
+        let (receiver, Some(flow)) = (self.receiver_of(to), self.all.get_mut(to)) else { return Vec::new() };
+        if to == Destination::CrossShard {
+            flow.expire_dependent_writes(now);
+        }
+        flow.expire(if flow.target().is_some() { Refusal::Busy(receiver) } else { Refusal::NoLeader(receiver) }, now)
+    }
+
+    pub(super) fn refuse_unsent(&mut self, to: Destination, refusal: Refusal) -> Vec<Ended> {
+        self.all.get_mut(to).map_or_else(Vec::new, |flow| flow.refuse_unsent(refusal))
+    }
+
+    /// Only cross-shard writes depend on others.
+    pub(super) fn refuse_dependent(&mut self, depends: impl Fn(Requester, &[u8]) -> bool) -> Option<Ended> {
+        self.all.cross_shard.refuse_dependent(depends)
+    }
+
+    pub(super) fn recreated(&mut self, to: Destination) -> Vec<Ended> {
+        let lost = self.all.get_mut(to).and_then(Flow::recreated);
+        self.pending.extend(lost.is_some().then_some(to));
+        lost.unwrap_or_default()
+    }
+
+    /// See [`Flow::set_splits`].
+    pub(super) fn set_splits(&mut self, shard: ShardId, splits: u32) -> Option<Vec<Ended>> {
+        let moved = self.all.get_mut(shard.into())?.set_splits(splits)?;
+        self.ended.extend((splits == ENDED).then_some(shard));
+        Some(moved)
+    }
+
+    /// Returns how many requests it has dropped. See [`Flow::forget`].
+    pub(super) fn forget(&mut self, to: Destination, gone: Requester) -> usize {
+        let Some(flow) = self.all.get_mut(to) else { return 0 };
+        let (dropped, reads) = flow.forget(gone, || empty_write(to));
+        if let Some(target) = flow.target().filter(|_| !reads.is_empty()) {
+            self.cancel(target.node, to, reads);
+        }
+        dropped
+    }
+
+    // ---- shards and their leaders --------------------------------------------------------------------------------
+
+    pub(super) fn set_shards(&mut self, shards: usize, first: ShardId) {
+        self.all.by_shard.resize_with(shards.max(self.all.by_shard.len()), Flow::default);
+        self.first = first;
+    }
+
     #[inline]
-    fn index_mut(&mut self, shard: ShardId) -> &mut Flow {
-        self.get_mut(shard).expect("a shard with a flow")
+    pub(super) fn receiver_of(&self, to: Destination) -> ShardId {
+        to.shard().unwrap_or(self.first)
+    }
+
+    /// The destinations whose requests a shard gets.
+    pub(super) fn to(&self, shard: ShardId) -> impl Iterator<Item = Destination> + use<> {
+        [shard.into()].into_iter().chain((shard == self.first).then_some(Destination::CrossShard))
+    }
+
+    pub(super) fn target(&self, to: Destination) -> Option<Target> {
+        self.all.get(to)?.target()
+    }
+
+    pub(super) fn splits(&self, to: Destination) -> u32 {
+        self.all.get(to).map_or(0, Flow::splits)
+    }
+
+    /// The absorbed shards with open writes.
+    pub(super) fn ended(&mut self) -> Vec<ShardId> {
+        self.ended.retain(|shard| self.active.contains(&Destination::Shard(*shard)));
+        self.ended.clone()
+    }
+
+    pub(super) fn set_target(&mut self, shard: ShardId, target: Option<Target>) {
+        for to in self.to(shard) {
+            let Some(flow) = self.all.get_mut(to) else { continue };
+            let Some(repeats) = flow.set_target(target) else { continue };
+            self.retries += u64::from(repeats);
+            self.pending.extend((!flow.is_idle()).then_some(to));
+        }
+    }
+
+    pub(super) fn peer_lost(&mut self, node: NodeId, now: MonoTime) {
+        for to in &self.active {
+            let is_affected = |flow: &&mut Flow| flow.target().is_some_and(|t| t.node == node) && flow.has_sent();
+            let Some(flow) = self.all.get_mut(*to).filter(is_affected) else { continue };
+            flow.rewind();
+            flow.back_off(now);
+            self.retries += 1;
+            self.pending.insert(*to);
+        }
+    }
+
+    // ---- time --------------------------------------------------------------------------------------------------
+
+    pub(super) fn active(&self) -> impl Iterator<Item = Destination> {
+        self.active.iter().copied()
+    }
+
+    /// A request for it waits in a lane.
+    pub(super) fn activate(&mut self, to: Destination) {
+        self.active.insert(to);
+    }
+
+    pub(super) fn needs_confirmation(&mut self, to: Destination) -> bool {
+        self.all.get_mut(to).is_some_and(Flow::needs_confirmation)
+    }
+
+    /// The end of a tick for an active flow.
+    pub(super) fn repeat_stalled(&mut self, to: Destination, is_busy: impl Fn(NodeId) -> bool, now: MonoTime) {
+        let Some(flow) = self.all.get_mut(to) else { return };
+        self.retries += u64::from(flow.repeat_if_stalled(|target| is_busy(target.node), now));
+        // Held requests wait for an unfinished one, so an idle flow has none.
+        _ = if flow.is_idle() { self.active.remove(&to) } else { self.pending.insert(to) };
+    }
+
+    /// Returns the destinations whose deadlines have moved. See [`Flow::postpone`].
+    pub(super) fn postpone(
+        &mut self,
+        shards: &BTreeSet<ShardId>,
+        tick: Duration,
+        now: MonoTime,
+        postpone: &mut impl FnMut(Requester, &mut MonoTime),
+    ) -> BTreeSet<Destination> {
+        let mut delayed = BTreeSet::from_iter(shards.iter().flat_map(|shard| self.to(*shard)));
+        delayed.retain(|to| self.all.get_mut(*to).is_some_and(|flow| flow.postpone(tick, now, postpone)));
+        delayed
+    }
+
+    pub(super) fn next_due(&self) -> Option<MonoTime> {
+        let flows = self.backing_off.iter().chain(&self.pending).filter_map(|to| self.all.get(*to));
+        flows.filter(|flow| flow.target().is_some()).filter_map(Flow::retry_at).min()
+    }
+
+    pub(super) fn retry_due(&mut self, now: MonoTime) {
+        self.backing_off.extend(&self.pending);
+        self.backing_off.retain(|to| {
+            let Some(flow) = self.all.get_mut(*to) else { return false };
+            self.pending.extend(flow.end_back_off(now).then_some(*to));
+            flow.retry_at().is_some()
+        });
+    }
+
+    pub(super) fn retries(&self) -> u64 {
+        self.retries
+    }
+
+    #[cfg(test)]
+    pub(super) fn skip_to(&mut self, to: Destination, low: u64) {
+        self.all.get_mut(to).into_iter().for_each(|flow| flow.skip_to(low));
     }
 }

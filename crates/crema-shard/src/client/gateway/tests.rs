@@ -1,10 +1,13 @@
-use super::flow::{SEQ_MASK, STALL};
-use super::lane::empty_write;
+use super::flow::STALL;
+use super::ids::SEQ_MASK;
 use super::*;
-use crate::input::ReadLevel;
+use crate::client_memory::Grant;
+use crate::input::{ReadLevel, Token};
 use crate::links::link::SMALL_BYTES;
+use crate::message::RequestBody;
 use crema_core::limits::SESSION_WINDOW;
 use crema_core::operation::wide::{Link, Wide};
+use crema_core::{OpError, Outcome, Reply};
 
 const S: ShardId = ShardId(0);
 const L1: Target = Target { node: NodeId(1), term: Term(1) };
@@ -13,14 +16,14 @@ const L2: Target = Target { node: NodeId(2), term: Term(2) };
 struct Rig {
     g: Gateway,
     now: MonoTime,
-    done: Vec<Completion>,
+    done: Vec<ShardResult>,
 }
 
 impl Rig {
     fn new() -> Self {
         let mut g = Gateway::default();
-        g.set_shards(1);
-        g.set_target(S, Some(L1), MonoTime(1));
+        g.set_shards(1, S);
+        g.set_target(S, Some(L1));
         Rig { g, now: MonoTime(1), done: Vec::new() }
     }
     /// Connection 9 has so many unsent writes in an open session.
@@ -31,15 +34,15 @@ impl Rig {
         r
     }
     fn submit(&mut self, conn: u64, token: u64, write: bool) {
-        self.g.submit(self.request(S, conn, token, write, token.to_string().into()), &mut self.done);
+        self.g.submit(self.request(S.into(), conn, token, write, token.to_string().into()), &mut self.done);
     }
     fn submit_wide(&mut self, conn: u64, token: u64, link: Link) {
-        self.g.submit(self.request(ShardId::WIDE, conn, token, true, wide(link)), &mut self.done);
+        self.g.submit(self.request(Destination::CrossShard, conn, token, true, wide(link)), &mut self.done);
     }
-    fn request(&self, target: ShardId, conn: u64, token: u64, write: bool, ops: Bytes) -> ShardRequest {
+    fn request(&self, to: Destination, conn: u64, token: u64, write: bool, ops: Bytes) -> ShardRequest {
         let deadline = self.now.after(Duration::from_secs(5));
-        let (conn, token, level) = (ConnId(conn), Token(token), ReadLevel::Linearizable);
-        ShardRequest { conn, token, target, write, level, ops, room: 1024, deadline, planned_in: crate::ANY_EPOCH }
+        let (requester, token, level) = (Requester::Client(ConnId(conn)), Token(token), ReadLevel::Linearizable);
+        ShardRequest { requester, token, to, write, level, ops, room: 1024, deadline }
     }
     fn sent(&mut self) -> Vec<(NodeId, Request)> {
         let mut out = Vec::new();
@@ -68,7 +71,7 @@ impl Rig {
 }
 
 fn wide(link: Link) -> Bytes {
-    Wide { link, ..Wide::of(&empty_write(S)) }.request().unwrap()
+    Wide { link, ..Wide::of(&empty_write(S.into())) }.request().unwrap()
 }
 fn int(i: i64) -> Answer {
     Answer::Outcome(Outcome::Reply(Reply::Int(i)))
@@ -94,7 +97,7 @@ fn a_retried_write_keeps_its_number_and_order() {
     let sent = r.sent();
     assert_eq!(tags(&sent), [(1, 1, 0), (1, 2, 0), (1, 3, 0)]);
     r.answer(sent[0].1.id, int(10));
-    r.g.set_target(S, Some(L2), r.now);
+    r.g.set_target(S, Some(L2));
     let again = r.sent();
     assert_eq!(tags(&again), [(2, 2, 1), (2, 3, 1)]);
     // A late first answer counts, a second one does not.
@@ -175,10 +178,10 @@ fn a_read_is_repeated_if_the_answer_before_it_is_lost() {
 fn a_long_poll_delays_no_other_answer() {
     use crema_core::operation::change_feed::Events;
     let mut r = Rig::new();
-    (1..=2).for_each(|t| r.submit(9, t, false));
     let after = crema_core::extras::changes::Position { epoch: crema_core::Epoch(1), index: crema_core::LogIndex(1) };
-    r.g.flows[ShardId(0)].reads[0].ops =
-        crema_core::encode_ops(&[Events { slot: Default::default(), after, tracker: 0 }.into()]).unwrap();
+    let long_poll = crema_core::encode_ops(&[Events { slot: Default::default(), after, tracker: 0 }.into()]).unwrap();
+    r.g.submit(r.request(S.into(), 9, 1, false, long_poll), &mut r.done);
+    r.submit(9, 2, false);
     let sent = r.sent();
     r.answer(sent[1].1.id, int(5));
     assert_eq!(r.finished(), [ok(2, 5)]);
@@ -188,7 +191,7 @@ fn a_long_poll_delays_no_other_answer() {
 fn after_the_deadline_sent_writes_are_unknown_and_unsent_requests_refused() {
     let mut r = Rig::writing(1);
     assert_eq!(r.sent().len(), 1);
-    r.g.set_target(S, None, r.now);
+    r.g.set_target(S, None);
     r.submit(9, 2, true);
     r.submit(7, 3, false);
     r.later(5001);
@@ -196,7 +199,7 @@ fn after_the_deadline_sent_writes_are_unknown_and_unsent_requests_refused() {
     let finished = r.finished();
     assert_eq!(finished, [(1, ClientResult::Unknown), (2, refused.clone()), (3, refused)]);
     // The low watermark skips the number.
-    r.g.set_target(S, Some(L2), r.now);
+    r.g.set_target(S, Some(L2));
     r.submit(9, 4, true);
     assert_eq!(tags(&r.sent()), [(2, 2, 1)]);
 }
@@ -205,7 +208,7 @@ fn after_the_deadline_sent_writes_are_unknown_and_unsent_requests_refused() {
 fn without_a_majority_only_reads_and_unsent_writes_are_refused() {
     let mut r = Rig::writing(1);
     assert_eq!(tags(&r.sent()), [(1, 1, 0)]);
-    r.g.set_target(S, None, r.now);
+    r.g.set_target(S, None);
     r.submit(9, 2, true);
     r.submit(8, 3, false);
     r.submit(8, 4, true);
@@ -216,7 +219,7 @@ fn without_a_majority_only_reads_and_unsent_writes_are_refused() {
     r.g.refuse_unsent(S, refusal, &mut r.done);
     assert_eq!(r.finished(), [refused(4)]);
     // The first write may have been executed, so it is sent again. Refused writes used no numbers.
-    r.g.set_target(S, Some(L2), r.now);
+    r.g.set_target(S, Some(L2));
     r.submit(9, 5, true);
     let again = r.sent();
     assert_eq!(tags(&again), [(2, 1, 0), (2, 2, 0)]);
@@ -258,7 +261,7 @@ fn a_closed_connection_gets_no_answers_and_leaves_no_state() {
     r.answer(sent[0].1.id, int(1));
     assert!(r.finished().is_empty());
     assert_eq!(r.g.in_flight(), 0);
-    assert!(r.g.lanes.is_empty());
+    assert!(!r.g.lanes.has(Requester::Client(ConnId(9)), S.into()));
 }
 
 #[test]
@@ -266,7 +269,7 @@ fn a_late_answer_from_a_lost_session_is_ignored() {
     let mut r = Rig::writing(1);
     let old = r.sent();
     // The answer to `old` is in flight. The next leader does not know the session.
-    r.g.set_target(S, Some(L2), r.now);
+    r.g.set_target(S, Some(L2));
     let again = r.sent();
     r.answer(again[0].1.id, Answer::Outcome(Outcome::NoSession));
     assert_eq!(r.finished(), [(1, ClientResult::Unknown)]);
@@ -371,9 +374,9 @@ fn closing_a_connection_empties_its_writes_and_cancels_its_reads() {
     r.submit(7, 4, false);
     let read = r.sent().into_iter().find(|(_, q)| is_read(q)).expect("a read").1.id;
     // Number 3 was sent, number 4 is not.
-    r.g.set_target(S, None, r.now);
+    r.g.set_target(S, None);
     r.submit(9, 5, true);
-    r.g.set_target(S, Some(L1), r.now);
+    r.g.set_target(S, Some(L1));
     r.g.connection_closed(ConnId(9));
     r.g.connection_closed(ConnId(7));
     let again = r.sent();
@@ -382,7 +385,7 @@ fn closing_a_connection_empties_its_writes_and_cancels_its_reads() {
         other => panic!("{other:?}"),
     };
     assert_eq!(tags(&again), [(1, 1, 0), (1, 2, 0), (1, 3, 0)], "the same numbers as before");
-    assert_eq!((ops(0), ops(2)), (empty_write(ShardId(0)), empty_write(ShardId(0))));
+    assert_eq!((ops(0), ops(2)), (empty_write(S.into()), empty_write(S.into())));
     assert_eq!(ops(1), "2");
     assert!(!again.iter().any(|(_, q)| q.id == read || is_read(q)));
     again.iter().for_each(|(_, q)| r.answer(q.id, int(0)));
@@ -407,7 +410,7 @@ fn a_session_continues_when_sequence_numbers_exceed_the_request_id() {
     let mut r = Rig::writing(1);
     let first = r.sent();
     r.answer(first[0].1.id, int(1));
-    r.g.flows[ShardId(0)].low = SEQ_MASK - 1;
+    r.g.flows.skip_to(S.into(), SEQ_MASK - 1);
     for t in 2..6 {
         r.submit(9, t, true);
         let sent = r.sent();
@@ -421,8 +424,7 @@ fn a_session_continues_when_sequence_numbers_exceed_the_request_id() {
 fn a_large_request_without_room_delays_only_its_own_connection() {
     let mut r = Rig::new();
     let large = Bytes::from(vec![b'1'; SMALL_BYTES + 1]);
-    r.submit(9, 1, false);
-    r.g.flows[ShardId(0)].reads[0].ops = large;
+    r.g.submit(r.request(S.into(), 9, 1, false, large), &mut r.done);
     r.submit(9, 2, false);
     r.submit(8, 3, false);
     let mut rooms = BTreeMap::from([(NodeId(1), Room { small: 100, large: 0 })]);
@@ -490,7 +492,7 @@ fn the_sent_writes_of_a_chain_outlast_their_connection() {
     let bodies = |r: &mut Rig| Vec::from_iter(r.sent().into_iter().map(|(_, request)| request.body));
     let first = bodies(&mut r);
     r.g.connection_closed(ConnId(9));
-    r.g.set_target(S, Some(L2), r.now);
+    r.g.set_target(S, Some(L2));
     assert_eq!((first.len(), bodies(&mut r)), (2, first));
 }
 
@@ -499,7 +501,7 @@ fn a_chain_continues_after_a_large_write_that_got_no_memory() {
     let (mut r, large) = (Rig::new(), vec![0; 4 << 20]);
     r.g.allow_large(crema_core::Incarnation(1));
     let ops = Wide { link: Link::Plain(90), ..Wide::of(&large) }.request().unwrap();
-    r.g.submit(r.request(ShardId::WIDE, 9, 1, true, ops), &mut r.done);
+    r.g.submit(r.request(Destination::CrossShard, 9, 1, true, ops), &mut r.done);
     r.submit_wide(9, 2, Link::Dependent(90));
     r.open();
     let (chunks, full) = (r.sent(), Reply::Error(OpError::OutOfMemory));

@@ -1,4 +1,4 @@
-//! Sends a large write as many small writes of its session, so that the writes of other connections pass in between.
+//! Cuts a large write into many small writes of its session, so that the writes of other connections pass in between.
 //! See `docs/design/large-values.md`.
 //!
 //! ```text
@@ -7,32 +7,32 @@
 //!
 //! Chunks change no key. So an upload that fails is *not executed*, whatever has become of its chunks.
 
-use super::flow::STALL;
-use super::{CONFIRMS, Gateway, Long, UPLOADS, Write, WriteState};
-use crate::{ClientResult, Completion, ConnId, Refusal, ShardRequest, Token};
+use crate::effect::{ClientResult, Refusal, Requester, ShardRequest};
+use crate::input::Token;
 use bytes::Bytes;
 use crema_core::limits::request_limits;
 use crema_core::operation::large::{Stage, Staged};
 use crema_core::{Incarnation, MonoTime, Reply, ShardId, StageId};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-/// Chunks of one flow in flight. The writes of other connections wait behind them.
+/// Chunks in flight to one shard. The writes of other connections wait behind them.
 const WINDOW: RangeInclusive<usize> = 2..=32;
 /// The window shrinks if a chunk takes so much longer than the fastest one.
 const MAX_DELAY: Duration = Duration::from_millis(15);
 
+/// What the uploads of a node share.
 #[derive(Default)]
 pub(super) struct Uploads {
-    /// Names the stages. `None` before cluster version 13.
+    /// Names them. `None` before cluster version 13.
     owner: Option<Incarnation>,
     last_number: u64,
     last_turn: u64,
-    chunks_in_flight: usize,
+    paces: BTreeMap<ShardId, Pace>,
     /// The requests that follow their chunks, until they have a result.
-    sent: Vec<(ConnId, Token, ShardId, StageId)>,
-    /// Stages to drop.
+    sent: Vec<((Requester, Token), ShardId, StageId)>,
+    /// Uploads that the shards can drop.
     ended: Vec<(ShardId, StageId)>,
 }
 
@@ -47,9 +47,18 @@ pub(super) struct Upload {
     failure: Option<ClientResult>,
 }
 
-/// Adapts the window of a flow to its link and its disks.
+/// The next step of an upload.
+pub(super) enum Step {
+    /// A write of [`Requester::Chunks`].
+    Chunk(Token, Bytes),
+    /// All chunks are sent. These operations replace those of the request.
+    Request(Bytes),
+    Fail(ClientResult),
+}
+
+/// Adapts the window to the link and the disks of a shard.
 #[derive(Default)]
-pub(super) struct Pace {
+struct Pace {
     /// When each chunk in flight entered the flow. The first `finished` have a result.
     began: VecDeque<MonoTime>,
     finished: usize,
@@ -71,7 +80,25 @@ impl Pace {
     }
 }
 
+impl Upload {
+    /// Takes the result of any chunk for `shard`.
+    pub(super) fn chunk_ended(&mut self, shard: ShardId, token: Token, result: &ClientResult) {
+        if self.id.number == token.0 {
+            self.open -= 1;
+            self.failure = self.failure.take().or(match result {
+                ClientResult::Reply(Reply::Ok) => None,
+                ClientResult::Unknown => Some(ClientResult::NotApplied(Refusal::Busy(shard))),
+                failure => Some(failure.clone()),
+            });
+        }
+    }
+}
+
 impl Uploads {
+    pub(super) fn allow(&mut self, owner: Incarnation) {
+        self.owner = Some(owner);
+    }
+
     /// Whether the request needs one.
     #[inline]
     pub(super) fn is_for(&self, request: &ShardRequest) -> bool {
@@ -84,120 +111,64 @@ impl Uploads {
         Upload { id, sent: 0, open: 0, turn: 0, failure: None }
     }
 
-    #[inline]
-    pub(super) fn is_active(&self) -> bool {
-        self.chunks_in_flight > 0 || !self.sent.is_empty()
+    /// Its place among the uploads that can take a step now. `shard` gets the request.
+    pub(super) fn turn(
+        &mut self,
+        upload: &Upload,
+        request: &ShardRequest,
+        shard: ShardId,
+        now: MonoTime,
+    ) -> Option<u64> {
+        let can_step = match upload.sent {
+            _ if upload.failure.is_some() => true,
+            // The request of another session must not pass its chunks.
+            sent if sent == request.ops.len() => upload.open == 0 || request.to == shard.into(),
+            // The shard may refuse the first chunk for lack of memory.
+            sent if sent <= request_limits().chunk_bytes && upload.open > 0 => false,
+            _ => self.paces.entry(shard).or_default().has_room(now),
+        };
+        can_step.then_some(upload.turn)
     }
 
+    pub(super) fn step(&mut self, upload: &mut Upload, request: &ShardRequest, shard: ShardId, now: MonoTime) -> Step {
+        let (id, total, at) = (upload.id, request.ops.len(), upload.sent);
+        if let Some(failure) = upload.failure.take() {
+            return Step::Fail(failure);
+        }
+        if at == total {
+            self.sent.push((request.id(), shard, id));
+            return Step::Request(Staged::replace(&request.ops, id));
+        }
+        let bytes = &request.ops[at..total.min(at + request_limits().chunk_bytes)];
+        self.last_turn += 1;
+        (upload.sent, upload.open, upload.turn) = (at + bytes.len(), upload.open + 1, self.last_turn);
+        self.paces.entry(shard).or_default().began.push_back(now);
+        Step::Chunk(Token(id.number), Stage { id, total: total as u64, at: at as u64, bytes }.request())
+    }
+
+    pub(super) fn chunk_ended(&mut self, shard: ShardId) {
+        self.paces.entry(shard).or_default().finished += 1;
+    }
+
+    /// Call this for the requests that have a result, or whose requester is gone.
     #[inline]
-    pub(super) fn has_work(&self) -> bool {
-        !self.ended.is_empty()
+    pub(super) fn end_requests(&mut self, has_ended: impl Fn((Requester, Token)) -> bool) {
+        if !self.sent.is_empty() {
+            self.ended.extend(self.sent.extract_if(.., |sent| has_ended(sent.0)).map(|(_, shard, id)| (shard, id)));
+        }
     }
 
     pub(super) fn abandon(&mut self, shard: ShardId, upload: Upload) {
         self.ended.extend((upload.sent > 0).then_some((shard, upload.id)));
     }
 
-    pub(super) fn connection_closed(&mut self, conn: ConnId) {
-        self.ended.extend(self.sent.extract_if(.., |sent| sent.0 == conn).map(|(.., shard, id)| (shard, id)));
-    }
-}
-
-impl Gateway {
-    /// From now on, it stages large writes under this name.
-    pub fn allow_large(&mut self, owner: Incarnation) {
-        self.uploads.owner = Some(owner);
+    #[inline]
+    pub(super) fn has_ended(&self) -> bool {
+        !self.ended.is_empty()
     }
 
-    pub(super) fn poll_uploads(&mut self, now: MonoTime, done: &mut Vec<Completion>) {
-        while self.advance_upload(now, done) {}
-        for (shard, id) in std::mem::take(&mut self.uploads.ended) {
-            let ops = Stage { id, total: 0, at: 0, bytes: &[] }.request();
-            self.push_own_write(shard, (CONFIRMS, Token(0)), ops, now.after(4 * STALL));
-        }
-    }
-
-    /// Sends a chunk, or ends an upload. Returns whether it has.
-    fn advance_upload(&mut self, now: MonoTime, done: &mut Vec<Completion>) -> bool {
-        let can_advance = |key: &(ConnId, ShardId)| {
-            let lane = self.lanes.get(key)?;
-            let (Long::Upload(upload), len) = (lane.long.as_deref()?, lane.held.front()?.ops.len()) else {
-                return None;
-            };
-            let receiver = self.flows.receiver_of(key.1);
-            let can = match upload.sent {
-                _ if upload.failure.is_some() => true,
-                // The request of another session must not pass its chunks.
-                sent if sent == len => upload.open == 0 || receiver == key.1,
-                // The shard may refuse the first chunk for lack of memory.
-                sent if sent <= request_limits().chunk_bytes && upload.open > 0 => false,
-                _ => self.flows[receiver].pace.has_room(now),
-            };
-            can.then_some((upload.turn, *key, receiver))
-        };
-        let Some((_, key, receiver)) = self.long.iter().filter_map(can_advance).min() else { return false };
-        let Some(lane) = self.lanes.get_mut(&key) else { return false };
-        let (Some(Long::Upload(upload)), Some(request)) = (lane.long.as_deref_mut(), lane.held.front_mut()) else {
-            return false;
-        };
-        let (id, total, at) = (upload.id, request.ops.len(), upload.sent);
-        if let Some(failure) = upload.failure.take() {
-            self.end_long(key, failure, done);
-        } else if at == total {
-            let request = ShardRequest { ops: Staged::replace(&request.ops, id), ..request.clone() };
-            lane.held.pop_front();
-            lane.long = None;
-            self.uploads.sent.push((request.conn, request.token, receiver, id));
-            self.admit(request, None);
-            self.release_held(key.0, key.1);
-        } else {
-            let bytes = &request.ops[at..total.min(at + request_limits().chunk_bytes)];
-            let (ops, deadline) = (Stage { id, total: total as u64, at: at as u64, bytes }.request(), request.deadline);
-            self.uploads.last_turn += 1;
-            (upload.sent, upload.open, upload.turn) = (at + bytes.len(), upload.open + 1, self.uploads.last_turn);
-            self.uploads.chunks_in_flight += 1;
-            self.flows[receiver].pace.began.push_back(now);
-            self.push_own_write(receiver, (UPLOADS, Token(id.number)), ops, deadline);
-        }
-        true
-    }
-
-    /// A write without a lane.
-    pub(super) fn push_own_write(
-        &mut self,
-        shard: ShardId,
-        (conn, token): (ConnId, Token),
-        ops: Bytes,
-        deadline: MonoTime,
-    ) {
-        let flow = &mut self.flows[shard];
-        flow.window.push_back(Write { conn, token, ops, deadline, state: WriteState::Waiting, splits: flow.splits });
-        self.in_flight += 1;
-        self.pending.insert(shard);
-        self.active.insert(shard);
-    }
-
-    /// Takes the result of any request of the flow.
-    pub(super) fn upload_write_ended(&mut self, shard: ShardId, Completion { conn, token, result, .. }: &Completion) {
-        let Uploads { sent, ended, chunks_in_flight, .. } = &mut self.uploads;
-        if *conn != UPLOADS {
-            return ended.extend(
-                sent.extract_if(.., |sent| (sent.0, sent.1) == (*conn, *token)).map(|(.., shard, id)| (shard, id)),
-            );
-        }
-        *chunks_in_flight -= 1;
-        self.flows[shard].pace.finished += 1;
-        for key in &self.long {
-            if let Some(Long::Upload(upload)) = self.lanes.get_mut(key).and_then(|lane| lane.long.as_deref_mut())
-                && upload.id.number == token.0
-            {
-                upload.open -= 1;
-                upload.failure = upload.failure.take().or(match result {
-                    ClientResult::Reply(Reply::Ok) => None,
-                    ClientResult::Unknown => Some(ClientResult::NotApplied(Refusal::Busy(shard))),
-                    failure => Some(failure.clone()),
-                });
-            }
-        }
+    /// The writes that drop the chunks of ended uploads.
+    pub(super) fn take_ended(&mut self) -> Vec<(ShardId, Bytes)> {
+        self.ended.drain(..).map(|(shard, id)| (shard, Stage { id, total: 0, at: 0, bytes: &[] }.request())).collect()
     }
 }

@@ -8,7 +8,7 @@
 //!           --an earlier write has an unknown outcome-------------------------------------> refused
 //! ```
 
-use crate::effect::Refusal;
+use crate::effect::{Destination, Refusal};
 use crate::input::{ClientRequest, Token};
 use crate::view::RoutingView;
 use crema_core::mutant::{Mutant, planted};
@@ -59,13 +59,13 @@ impl DelayedReads {
         Some(reply)
     }
 
-    /// Sends the reads that a later request must not overtake. `shard` is its shard, or `None` for several.
+    /// Sends the reads that a later request must not overtake. `to` is `None` if that has several destinations.
     #[inline]
-    pub(super) fn send_before(&mut self, shard: Option<ShardId>, epoch: Epoch, outgoing: &mut Vec<ClientRequest>) {
+    pub(super) fn send_before(&mut self, to: Option<Destination>, epoch: Epoch, outgoing: &mut Vec<ClientRequest>) {
         let Some((_, first)) = self.0.front().filter(|_| !planted(Mutant::DelayedReadOvertaken)) else { return };
         // A shard can have other slots in another epoch.
-        let shard = shard.filter(|_| first.planned_in == epoch);
-        let must_leave = |at: ShardId| shard.is_none_or(|shard| shard == at);
+        let to = to.filter(|_| first.planned_in == epoch);
+        let must_leave = |at: ShardId| to.is_none_or(|to| to == at.into());
         outgoing.extend(self.0.iter().filter(|(at, _)| must_leave(*at)).map(|(_, read)| read.clone()));
         self.0.retain(|(at, _)| !must_leave(*at));
     }
@@ -78,12 +78,12 @@ impl DelayedReads {
     #[cold]
     pub(super) fn refuse_behind(
         &mut self,
-        shard: Option<ShardId>,
+        to: Option<Destination>,
         epoch: Epoch,
         refused: &mut VecDeque<(Token, Refusal)>,
     ) {
         self.0.retain(|(at, read)| {
-            let is_behind = shard.is_none_or(|shard| shard == *at || epoch != read.planned_in);
+            let is_behind = to.is_none_or(|to| to.shard() == Some(*at) || epoch != read.planned_in);
             if is_behind {
                 refused.push_back((read.token, Refusal::Busy(*at)));
             }

@@ -14,15 +14,15 @@ use super::moment::{Moment, Next};
 use super::split::{self, Piece};
 use super::whole::{Kind, Whole};
 use crate::client_memory::Account;
-use crate::effect::{ClientResult, Completion, Refusal};
-use crate::input::{ClientRequest, ConnId, ShardRequest, Target, Token};
+use crate::effect::{ClientResult, Completion, Destination, Refusal, ShardRequest};
+use crate::input::{ClientRequest, ConnId, Target, Token};
 use crate::message::has_script_message;
 use crate::slot_map::SlotMap;
 use bytes::Bytes;
 use crema_core::mutant::{Mutant, planted};
 use crema_core::operation::blocking::Block;
 use crema_core::operation::wide::Wide;
-use crema_core::{Epoch, IdMap, MonoTime, OpsRef, Reply, ShardId, Slot, SlotRange, encode_ops};
+use crema_core::{Epoch, IdMap, MonoTime, OpsRef, Reply, Slot, SlotRange, encode_ops};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
@@ -36,10 +36,19 @@ pub struct Dispatcher {
     open: IdMap<(ConnId, Token), Part>,
     wholes: IdMap<(ConnId, Token), Whole>,
     held: BTreeMap<ConnId, Held>,
-    unsent: VecDeque<ShardRequest>,
+    unsent: VecDeque<Routed>,
     done: Vec<Completion>,
     last_number: u64,
     allows_large: bool,
+}
+
+/// A request, or a part of it, on its way.
+#[derive(Clone, Debug)]
+pub enum Routed {
+    /// For the gateway.
+    ToShard(ShardRequest),
+    /// With [`Target::Nodes`].
+    ToNodes(ClientRequest),
 }
 
 /// A request, or a part of it, with the client's token.
@@ -124,7 +133,7 @@ impl Dispatcher {
     /// Takes a request. Afterwards, take [`Dispatcher::next_request`] until none is left.
     pub fn submit(&mut self, request: ClientRequest) {
         if let Target::Nodes = request.target {
-            return self.unsent.push_back(request.to_shard(ShardId::NODES, request.token));
+            return self.unsent.push_back(Routed::ToNodes(request));
         }
         self.last_number += 1;
         let part = Part { request, number: self.last_number, role: Role::Request };
@@ -141,7 +150,7 @@ impl Dispatcher {
     }
 
     /// The next request for the gateway, or for the nodes.
-    pub fn next_request(&mut self) -> Option<ShardRequest> {
+    pub fn next_request(&mut self) -> Option<Routed> {
         self.unsent.pop_front()
     }
 
@@ -216,7 +225,7 @@ impl Dispatcher {
         });
         parts.sort_by_key(|part| part.number);
         // By connection: the shard of its last outdated part, or `None` for several.
-        let mut last: BTreeMap<ConnId, Option<ShardId>> = BTreeMap::new();
+        let mut last: BTreeMap<ConnId, Option<Destination>> = BTreeMap::new();
         for mut part in parts {
             let (conn, is_outdated) = (part.request.conn, part.request.planned_in < self.changed_in);
             if let Some(held) = self.held.get_mut(&conn).filter(|_| stopped.contains(&conn)) {
@@ -259,7 +268,7 @@ impl Dispatcher {
             Target::Ranges(ranges) => {
                 let piece = |((range, shard), position)| {
                     let (target, ops) = (Target::Ranges([range].into()), part.request.ops.clone());
-                    Piece { shard, target, ops, positions: vec![position] }
+                    Piece { to: Destination::Shard(shard), target, ops, positions: vec![position] }
                 };
                 let pieces = split::by_ranges(&self.map, &ranges).into_iter().zip(0..).map(piece).collect();
                 self.send_pieces(part, pieces);
@@ -289,7 +298,7 @@ impl Dispatcher {
             }
             Target::Nodes => {
                 part.request.target = Target::Nodes;
-                self.send(part, ShardId::NODES);
+                self.send_to_nodes(part);
             }
         }
     }
@@ -307,21 +316,32 @@ impl Dispatcher {
         if let Role::Step(slots) = &mut part.role {
             *slots = range;
         }
-        let shard = if Wide::uses_wide_session(&part.request.ops) { ShardId::WIDE } else { shard };
-        self.send(part, shard);
+        let to = if Wide::uses_wide_session(&part.request.ops) { Destination::CrossShard } else { shard.into() };
+        self.send(part, to);
     }
 
     #[inline(always)]
-    fn send(&mut self, part: Part, shard: ShardId) {
-        let token = match part.role {
+    fn send(&mut self, part: Part, to: Destination) {
+        let token = self.token_for(&part);
+        self.unsent.push_back(Routed::ToShard(ShardRequest::of_client(&part.request, to, token)));
+        self.open.insert((part.request.conn, token), part);
+    }
+
+    fn send_to_nodes(&mut self, part: Part) {
+        let token = self.token_for(&part);
+        self.unsent.push_back(Routed::ToNodes(ClientRequest { token, ..part.request.clone() }));
+        self.open.insert((part.request.conn, token), part);
+    }
+
+    #[inline(always)]
+    fn token_for(&mut self, part: &Part) -> Token {
+        match part.role {
             Role::Request => part.request.token,
             _ => {
                 self.last_number += 1;
                 Token(Token::OF_HOST | self.last_number)
             }
-        };
-        self.unsent.push_back(part.request.to_shard(shard, token));
-        self.open.insert((part.request.conn, token), part);
+        }
     }
 
     /// Replaces the part by its pieces.
@@ -339,9 +359,9 @@ impl Dispatcher {
             whole.replies.extend(further.clone().map(|_| Reply::Nil));
             before = Some(positions.iter().copied().chain(further).collect::<Vec<u32>>());
         }
-        for Piece { shard, target, ops, mut positions } in pieces {
+        for Piece { to, target, ops, mut positions } in pieces {
             before.iter().for_each(|before| positions.iter_mut().for_each(|at| *at = before[*at as usize]));
-            self.send(part.next(target, ops, Role::Share(positions)), shard);
+            self.send(part.next(target, ops, Role::Share(positions)), to);
         }
         self.close(&part);
     }
@@ -447,7 +467,7 @@ impl Dispatcher {
         for (message, position) in messages {
             let mut part = part.next(Target::Nodes, message, Role::Share(position.into_iter().collect()));
             part.request.write = false;
-            self.send(part, ShardId::NODES);
+            self.send_to_nodes(part);
         }
     }
 }

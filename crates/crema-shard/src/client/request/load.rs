@@ -1,6 +1,7 @@
 //! What a connection must know of a request until its result arrives.
 
 use super::class::Class;
+use crate::effect::Destination;
 use crema_core::{Op, ShardId};
 
 /// What an open request means for the next ones of its connection.
@@ -14,15 +15,15 @@ pub struct Load {
     pub reach: u32,
     /// Most shards that get a part, by the client's view.
     pub width: u32,
-    /// The shard, if there is only one.
-    pub shard: Option<ShardId>,
+    /// Its destination, if there is only one.
+    pub to: Option<Destination>,
     /// Decides which requests wait for each other.
     pub class: Class,
     /// It changes users or settings, on which the next command can depend.
     pub is_change: bool,
     /// Whether its keys are in several shards, which execute it together.
     pub is_wide: bool,
-    /// The shard of its keys, if it goes to [`ShardId::WIDE`] only to keep the order of its connection.
+    /// The shard of its keys, if it is a cross-shard request only to keep the order of its connection.
     pub widened_from: Option<ShardId>,
 }
 
@@ -30,7 +31,7 @@ impl Load {
     /// As if it had not been widened.
     #[inline]
     pub(super) fn as_narrow(self) -> Load {
-        Load { shard: self.widened_from.or(self.shard), widened_from: None, ..self }
+        Load { to: self.widened_from.map(Destination::Shard).or(self.to), widened_from: None, ..self }
     }
 
     /// For the operations of a request to `shard`.
@@ -39,6 +40,6 @@ impl Load {
         let write = ops.iter().any(Op::is_write);
         let reach = ops.iter().filter_map(Op::reach).fold(0, |sum: u32, (_, bytes)| sum.saturating_add(bytes as u32));
         let answers_values = write && ops.iter().any(Op::returns_value);
-        Load { write, answers_values, reach, width: 1, shard, ..Load::default() }
+        Load { write, answers_values, reach, width: 1, to: shard.map(Destination::Shard), ..Load::default() }
     }
 }

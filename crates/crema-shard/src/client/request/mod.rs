@@ -27,7 +27,7 @@ mod whole;
 mod widening;
 
 pub use class::Class;
-pub use dispatch::Dispatcher;
+pub use dispatch::{Dispatcher, Routed};
 pub use load::Load;
 pub use multi::{MultiQueue, Queued};
 pub use order::{Pipeline, Rule};

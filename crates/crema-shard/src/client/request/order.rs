@@ -7,11 +7,11 @@ use super::class::Class;
 use super::load::Load;
 use super::reply::{LARGE_VALUE, Pending, result_size};
 use super::widening::Widening;
-use crate::effect::{ClientResult, Refusal};
+use crate::effect::{ClientResult, Destination, Refusal};
 use crate::input::ConnId;
+use crema_core::Epoch;
 use crema_core::mutant::{Mutant, planted};
 use crema_core::operation::wide::Link;
-use crema_core::{Epoch, ShardId};
 
 /// Which requests wait for the earlier ones at other shards.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -74,19 +74,28 @@ struct Traits {
     is_in_wide_job: bool,
     /// It writes or publishes.
     changes: bool,
-    /// `None` for several shards. A shard can have other slots in another epoch.
-    place: Option<(ShardId, Epoch)>,
+    /// `None` for several shards.
+    place: Option<Place>,
     /// See [`Class::Handover`]. `None` for other classes, and for different calls.
     call: Option<u32>,
+}
+
+/// What keeps requests in order without any wait.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Place {
+    /// A shard can have other slots in another epoch.
+    Session(Destination, Epoch),
+    /// The messages to all nodes.
+    Nodes,
 }
 
 impl Traits {
     #[inline]
     fn of(load: Load, epoch: Epoch) -> Traits {
-        let own = load.shard.map(|shard| (shard, epoch));
+        let own = load.to.map(|to| Place::Session(to, epoch));
         let (changes, place, call) = match load.class {
             Class::Handover(call) => (load.write, own, Some(call)),
-            Class::Message => (true, Some((ShardId::NODES, Epoch::default())), None),
+            Class::Message => (true, Some(Place::Nodes), None),
             Class::WithMessages => (true, None, None),
             Class::Plain | Class::WholeDatabase | Class::Unordered => (load.write, own, None),
         };
@@ -94,7 +103,7 @@ impl Traits {
         Traits {
             is_plain: load.class == Class::Plain && !is_wide,
             is_wide,
-            is_in_wide_job: place.is_some_and(|(shard, _)| shard == ShardId::WIDE),
+            is_in_wide_job: matches!(place, Some(Place::Session(Destination::CrossShard, _))),
             changes,
             place,
             call: call.filter(|_| !is_wide),
@@ -108,7 +117,7 @@ impl Traits {
 
     #[inline]
     fn can_be_wide(self) -> bool {
-        self.place.map_or(self.is_wide && !self.changes, |(shard, _)| shard != ShardId::NODES)
+        self.place.map_or(self.is_wide && !self.changes, |place| place != Place::Nodes)
     }
 
     #[inline]

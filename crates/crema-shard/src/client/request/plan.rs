@@ -4,6 +4,7 @@ use super::class::{Calls, Class};
 use super::load::Load;
 use super::order::Pipeline;
 use super::reply::{CROSSSLOT, Item, List, Pending, Shape, refusal_text};
+use crate::effect::Destination;
 use crate::effect::Refusal;
 use crate::input::{ClientRequest, ConnId, ReadLevel, Target, Token};
 use crate::view::RoutingView;
@@ -52,7 +53,7 @@ impl Request {
     pub fn of(self, conn: ConnId, token: Token, room: u32, deadline: MonoTime) -> ClientRequest {
         let Request { target, ops, load } = self;
         // Even a wide read needs the log of its home.
-        let write = load.write || load.shard == Some(ShardId::WIDE);
+        let write = load.write || load.to == Some(Destination::CrossShard);
         ClientRequest {
             conn,
             token,
@@ -200,7 +201,7 @@ impl<'v> Routing<'v> {
         let load = match home {
             // The reply of a read cannot be refused there.
             None => Load {
-                shard: Some(ShardId::WIDE),
+                to: Some(Destination::CrossShard),
                 width: 1,
                 answers_values: load.answers_values || !load.write,
                 ..load
@@ -370,7 +371,10 @@ impl<'v> Routing<'v> {
             _ => all.iter().filter(is_own).map(|(range, _)| range.intersection(wanted)).collect(),
         };
         let shard = if let [(_, only)] = all { Some(*only) } else { None };
-        (ranges, Load { width: all.len() as u32, shard, class: Class::WholeDatabase, ..load })
+        (
+            ranges,
+            Load { width: all.len() as u32, to: shard.map(Destination::Shard), class: Class::WholeDatabase, ..load },
+        )
     }
 
     /// SCRIPT EXISTS. A script exists if this node knows it, which `scripts` says, or each shard of the database.

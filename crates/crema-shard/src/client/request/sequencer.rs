@@ -13,7 +13,7 @@ use super::load::Load;
 use super::order::{Order, Pipeline, Rule};
 use super::reply::Pending;
 use super::unanswered::Unanswered;
-use crate::effect::{ClientResult, Refusal};
+use crate::effect::{ClientResult, Destination, Refusal};
 use crate::input::{ClientRequest, ConnId, Target, Token};
 use crate::view::RoutingView;
 use crema_core::mutant::{Mutant, planted};
@@ -89,14 +89,15 @@ impl Sequencer {
     /// Whether the connection may answer a read of this shard itself, now.
     #[inline]
     pub fn may_read(&self, rule: Rule, shard: Option<ShardId>, epoch: Epoch) -> bool {
-        (self.unanswered.allows(shard, epoch) || planted(Mutant::LeaseReadOvertakes))
-            && !self.between_shards.delays(rule, Load { shard, ..Load::default() }, epoch)
+        let to = shard.map(Destination::Shard);
+        (self.unanswered.allows(to, epoch) || planted(Mutant::LeaseReadOvertakes))
+            && !self.between_shards.delays(rule, Load { to, ..Load::default() }, epoch)
     }
 
-    /// Whether a read of this shard may follow a write of the connection through the log.
+    /// Whether a read for this destination may follow a write of the connection through the log.
     #[inline]
-    pub fn follows_write(&self, shard: Option<ShardId>, epoch: Epoch) -> bool {
-        self.has_writes() && !self.unanswered.allows(shard, epoch)
+    pub fn follows_write(&self, to: Option<Destination>, epoch: Epoch) -> bool {
+        self.has_writes() && !self.unanswered.allows(to, epoch)
     }
 
     /// Whether any write has left, and has no result yet.
@@ -130,7 +131,7 @@ impl Sequencer {
         let (token, deadline, is_for_shards) =
             (request.token, request.deadline, !matches!(request.target, Target::Nodes));
         if is_for_shards {
-            self.unanswered.sent(load.shard, epoch);
+            self.unanswered.sent(load.to, epoch);
         }
         self.between_shards.arrive(rule, load, epoch);
         self.requests.push_back(Open { token, load, epoch, began, deadline, is_for_shards, is_closed: false });
@@ -167,11 +168,11 @@ impl Sequencer {
         if self.between_shards.refuses(rule, load, position) {
             self.refused.push_back((request.token, Refusal::AfterFailure));
         } else if let Some(shard) =
-            load.shard.filter(|shard| may_delay && self.delayed.has_room() && *shard != ShardId::WIDE)
+            load.to.and_then(Destination::shard).filter(|_| may_delay && self.delayed.has_room())
         {
             self.delayed.push(shard, request);
         } else {
-            self.delayed.send_before(load.shard, request.planned_in, &mut self.outgoing);
+            self.delayed.send_before(load.to, request.planned_in, &mut self.outgoing);
             self.outgoing.push(request);
         }
     }
@@ -200,7 +201,7 @@ impl Sequencer {
         let (load, epoch) = (request.load, request.epoch);
         request.is_closed = true;
         if request.is_for_shards {
-            self.unanswered.answered(load.shard);
+            self.unanswered.answered(load.to);
         }
         self.open -= 1;
         self.between_shards.close(load, reply, result);
@@ -208,7 +209,7 @@ impl Sequencer {
             self.requests.pop_front();
         }
         if load.write && matches!(result, ClientResult::Unknown | ClientResult::Mixed(_)) {
-            self.delayed.refuse_behind(load.shard, epoch, &mut self.refused);
+            self.delayed.refuse_behind(load.to, epoch, &mut self.refused);
         }
         Some(load)
     }

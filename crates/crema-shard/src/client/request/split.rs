@@ -1,6 +1,6 @@
 //! Cuts a request into one part for each shard.
 
-use crate::effect::Refusal;
+use crate::effect::{Destination, Refusal};
 use crate::input::ClientRequest;
 use crate::input::Target;
 use crate::slot_map::SlotMap;
@@ -11,7 +11,7 @@ use crema_core::{Op, OpsRef, ShardId, SlotRange, join_ops};
 
 /// What one shard gets.
 pub(super) struct Piece {
-    pub shard: ShardId,
+    pub to: Destination,
     /// Routes the piece again if the shard refuses it.
     pub target: Target,
     pub ops: Bytes,
@@ -24,7 +24,7 @@ pub(super) fn by_keys(map: &SlotMap, all: &Bytes) -> Result<Vec<Piece>, Refusal>
     let ops = OpsRef::trusted(Wide::inner(all)).map_err(|_| Refusal::TooLarge)?;
     if Wide::uses_wide_session(all) {
         let positions = (0..ops.len() as u32).collect();
-        return Ok(vec![Piece { shard: ShardId::WIDE, target: Target::Keys, ops: all.clone(), positions }]);
+        return Ok(vec![Piece { to: Destination::CrossShard, target: Target::Keys, ops: all.clone(), positions }]);
     }
     let mut placed = Vec::with_capacity(ops.len());
     for ((op, encoded), position) in ops.with_bytes().zip(0..) {
@@ -38,7 +38,7 @@ pub(super) fn by_keys(map: &SlotMap, all: &Bytes) -> Result<Vec<Piece>, Refusal>
             false => join_ops(group.iter().map(|(.., encoded)| *encoded)).map_err(|_| Refusal::TooLarge)?,
         };
         let positions = group.iter().map(|(_, position, _)| *position).collect();
-        Ok(Piece { shard: group[0].0, target: Target::Keys, ops, positions })
+        Ok(Piece { to: group[0].0.into(), target: Target::Keys, ops, positions })
     };
     groups.map(piece).collect()
 }
@@ -55,10 +55,10 @@ pub(super) fn by_ranges(map: &SlotMap, ranges: &[SlotRange]) -> Vec<(SlotRange, 
 }
 
 /// The shard that gets all of a request.
-pub(super) fn only_shard(map: &SlotMap, request: &ClientRequest) -> Option<ShardId> {
+pub(super) fn only_shard(map: &SlotMap, request: &ClientRequest) -> Option<Destination> {
     match request.target {
-        _ if Wide::uses_wide_session(&request.ops) => Some(ShardId::WIDE),
-        Target::Slot(slot) | Target::Transaction(Some(slot), _) => map.shard_of(slot),
+        _ if Wide::uses_wide_session(&request.ops) => Some(Destination::CrossShard),
+        Target::Slot(slot) | Target::Transaction(Some(slot), _) => map.shard_of(slot).map(Destination::Shard),
         _ => None,
     }
 }

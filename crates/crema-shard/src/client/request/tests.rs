@@ -4,7 +4,7 @@ use super::order::Order;
 use super::*;
 use crate::message::put_script_message;
 use crate::{
-    ClientMemory, ClientResult, Completion, ConnId, Refusal, RoutingView, ShardRequest, ShardRoute, SlotMap, Token,
+    ClientMemory, ClientResult, Completion, ConnId, Destination, Refusal, RoutingView, ShardRoute, SlotMap, Token,
 };
 use bytes::{Bytes, BytesMut};
 use crema_core::command::{Caller, OwnedArgs, prepare};
@@ -24,6 +24,25 @@ const WRONG_SHARD: ClientResult = ClientResult::NotApplied(Refusal::WrongShard);
 const NO_LEADER: ClientResult = ClientResult::NotApplied(Refusal::NoLeader(ShardId(2)));
 const NO_LEADER_TEXT: &str = "-CLUSTERDOWN shard 2 has no leader; the command was not executed\r\n";
 const OK: ClientResult = ClientResult::Reply(Reply::Ok);
+
+/// What the dispatcher has sent.
+#[derive(Clone, Debug)]
+struct Part {
+    token: Token,
+    /// `None` for the nodes.
+    to: Option<Destination>,
+    write: bool,
+    ops: Bytes,
+}
+
+impl Part {
+    fn of(routed: Routed) -> Part {
+        match routed {
+            Routed::ToShard(r) => Part { token: r.token, to: Some(r.to), write: r.write, ops: r.ops },
+            Routed::ToNodes(r) => Part { token: r.token, to: None, write: r.write, ops: r.ops },
+        }
+    }
+}
 
 struct Rig {
     view: RoutingView,
@@ -84,23 +103,23 @@ impl Rig {
         }
     }
 
-    fn send(&mut self, text: &str) -> Vec<ShardRequest> {
+    fn send(&mut self, text: &str) -> Vec<Part> {
         let Planned { request, reply } = self.plan(text);
         self.dispatcher.submit(request.of(ConnId(1), Token(self.replies.len() as u64), 0, DEADLINE));
         self.replies.push(reply);
         self.poll(Vec::new())
     }
 
-    fn answer(&mut self, part: &ShardRequest, result: ClientResult) -> Vec<ShardRequest> {
-        self.poll(vec![Completion { conn: part.conn, token: part.token, result, grant: None }])
+    fn answer(&mut self, part: &Part, result: ClientResult) -> Vec<Part> {
+        self.poll(vec![Completion { conn: ConnId(1), token: part.token, result, grant: None }])
     }
 
-    fn tick(&mut self, now: MonoTime) -> Vec<ShardRequest> {
+    fn tick(&mut self, now: MonoTime) -> Vec<Part> {
         self.dispatcher.tick(now);
         self.poll(Vec::new())
     }
 
-    fn poll(&mut self, mut done: Vec<Completion>) -> Vec<ShardRequest> {
+    fn poll(&mut self, mut done: Vec<Completion>) -> Vec<Part> {
         self.dispatcher.take_results(&mut done, |_| Some(&self.account));
         self.dispatcher.take_done(&mut done);
         for Completion { token, result, grant, .. } in done {
@@ -109,7 +128,7 @@ impl Rig {
             reply.complete(result, size);
             self.grants.extend(grant);
         }
-        std::iter::from_fn(|| self.dispatcher.next_request()).collect()
+        std::iter::from_fn(|| self.dispatcher.next_request()).map(Part::of).collect()
     }
 
     /// Of the last request. Also returns the largest size of the buffer.
@@ -159,12 +178,12 @@ fn encoded(text: &'static str) -> ClientResult {
 }
 
 /// The shard and the keys of each part.
-fn described(parts: &[ShardRequest]) -> Vec<String> {
-    let keys = |part: &ShardRequest| -> String {
+fn described(parts: &[Part]) -> Vec<String> {
+    let keys = |part: &Part| -> String {
         let keys = OpsRef::parse(&part.ops).unwrap().iter().filter_map(|op| op.key());
         keys.map(|key| format!(" {}", key.bytes.escape_ascii())).collect()
     };
-    parts.iter().map(|part| format!("{}{}", part.target.0, keys(part))).collect()
+    parts.iter().map(|part| format!("{}{}", part.to.and_then(Destination::shard).unwrap().0, keys(part))).collect()
 }
 
 #[test]
@@ -239,7 +258,7 @@ fn the_places_of_replies_count_as_the_clients_memory() {
 fn the_result_of_a_part_is_dropped_after_its_connection_has_closed() {
     let mut rig = Rig::new(&THREE);
     let part = rig.send("del a b").remove(0);
-    rig.dispatcher.connection_closed(part.conn);
+    rig.dispatcher.connection_closed(ConnId(1));
     assert!(rig.answer(&part, OK).is_empty() && rig.replies[0].is_open());
 }
 
@@ -288,7 +307,10 @@ fn a_flush_of_the_only_shard_stays_atomic_after_its_split() {
     rig.dispatcher.submit(crate::ClientRequest { planned_in: crema_core::Epoch(2), ..request });
     let part = rig.poll(Vec::new()).remove(0);
     rig.place(&THREE);
-    assert_eq!(Vec::from_iter(rig.answer(&part, WRONG_SHARD).iter().map(|part| part.target)), [ShardId::WIDE]);
+    assert_eq!(
+        Vec::from_iter(rig.answer(&part, WRONG_SHARD).iter().map(|part| part.to)),
+        [Some(Destination::CrossShard)]
+    );
 }
 
 #[test]
@@ -324,7 +346,10 @@ fn a_refused_request_is_repeated_until_its_deadline_and_never_split_if_it_is_ato
         let part = rig.send(line).remove(0);
         rig.place(&THREE);
         let [wide] = &rig.answer(&part, WRONG_SHARD)[..] else { panic!("one part") };
-        assert!(wide.target == ShardId::WIDE && crema_core::operation::wide::Wide::inner(&wide.ops) == &part.ops[..]);
+        assert!(
+            wide.to == Some(Destination::CrossShard)
+                && crema_core::operation::wide::Wide::inner(&wide.ops) == &part.ops[..]
+        );
     }
 }
 

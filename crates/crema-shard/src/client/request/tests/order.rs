@@ -128,7 +128,7 @@ fn only_a_further_failure_extends_the_refusals() {
 
 #[test]
 fn a_read_waits_for_widened_reads_of_two_epochs() {
-    let widened = Load { widened_from: load("get a").shard, shard: Some(ShardId::WIDE), ..load("get a") };
+    let widened = Load { widened_from: Some(ShardId(2)), to: Some(Destination::CrossShard), ..load("get a") };
     let mut order = Order::default();
     order.open(widened, EPOCH);
     order.open(widened, Epoch(2));

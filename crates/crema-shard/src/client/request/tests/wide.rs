@@ -11,7 +11,7 @@ fn wide_rig() -> Rig {
 }
 
 /// The requests that follow if both keys of an MGET have this value, and change between its two rounds.
-fn after_a_change(rig: &mut Rig, value: &Bytes) -> Vec<ShardRequest> {
+fn after_a_change(rig: &mut Rig, value: &Bytes) -> Vec<Part> {
     let first = rig.send("mget a b");
     let found = || array([Reply::Int(1), Reply::Bulk(value.clone())]);
     let second = Vec::from_iter(first.iter().flat_map(|part| rig.answer(part, found())));

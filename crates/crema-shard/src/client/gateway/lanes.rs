@@ -1,0 +1,377 @@
+//! A *lane* keeps the requests of one requester to one destination in order. It holds a request back until its flow may
+//! have it: behind earlier reads, behind a reply that waits for memory, or behind a long read or an upload.
+
+mod long;
+
+use super::chains::Chains;
+use super::flow::{Ended, Kind, MOVED, Read, STALL};
+use super::flows::Flows;
+use super::long_reads::LongRead;
+use super::uploads::{Upload, Uploads};
+use crate::client_memory::{Account, Grant};
+use crate::effect::{ClientResult, Destination, Refusal, Requester, ShardRequest, ShardResult};
+use crate::input::{ConnId, ReadLevel, Token};
+use crate::links::link::SMALL_BYTES;
+use bytes::Bytes;
+use crema_core::mutant::{Mutant, planted};
+use crema_core::{IdMap, MonoTime, OpError, Reply};
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// A read with a larger reply waits for earlier writes of its lane: every replica computes the replies of logged reads.
+const LOGGED_READ_ROOM: u32 = 4 * 1024;
+
+type LaneId = (Requester, Destination);
+
+/// The lanes with requests.
+#[derive(Default)]
+pub(super) struct Lanes {
+    all: IdMap<LaneId, Lane>,
+    /// The longest waiting first.
+    waiting_for_memory: VecDeque<LaneId>,
+    /// Those whose first held request is a long read, or a large write.
+    long: BTreeSet<LaneId>,
+    accounts: IdMap<ConnId, Arc<Account>>,
+    uploads: Uploads,
+    chains: Chains,
+    /// Requests without a result, here or in a flow.
+    in_flight: usize,
+}
+
+#[derive(Default)]
+struct Lane {
+    open: InFlow,
+    held: VecDeque<ShardRequest>,
+    /// Bytes that the first held request waits for.
+    needs: Option<u32>,
+    /// What the first held request does meanwhile.
+    long: Option<Box<Long>>,
+}
+
+/// The requests of a lane that its flow has.
+#[derive(Clone, Copy, Default)]
+struct InFlow {
+    writes: usize,
+    reads: usize,
+    /// Reads that may wait at the leader for room. Smaller ones must not overtake them.
+    large_reads: usize,
+}
+
+/// Later requests of its lane wait for it, but those of other lanes pass.
+enum Long {
+    Read(LongRead),
+    Upload(Upload),
+}
+
+impl InFlow {
+    /// Writes wait for reads. Reads with a possibly large reply wait for writes. Other reads wait for reads with large
+    /// replies.
+    #[inline]
+    fn delays(self, next: &ShardRequest) -> bool {
+        match next.write {
+            true => self.reads > 0,
+            false => {
+                (self.writes > 0 && next.room > LOGGED_READ_ROOM) || (self.large_reads > 0 && !is_large(next.room))
+            }
+        }
+    }
+
+    /// Gives the flow a request. A read after writes of its lane is sent like a write.
+    #[inline]
+    fn admit(&mut self, flows: &mut Flows, request: ShardRequest, grant: Option<Grant>) {
+        let ShardRequest { requester, token, to, write, ops, room, deadline, .. } = request;
+        if write || self.writes > 0 {
+            self.writes += 1;
+            flows.push_write(to, (requester, token), ops, deadline);
+        } else {
+            (self.reads, self.large_reads) = (self.reads + 1, self.large_reads + usize::from(is_large(room)));
+            let room = grant.as_ref().map_or(room, |grant| grant.bytes() as u32);
+            flows.push_read(to, Read { requester, token, ops, deadline, room, grant });
+        }
+    }
+
+    #[inline]
+    fn end_read(&mut self, room: u32) {
+        (self.reads, self.large_reads) = (self.reads - 1, self.large_reads - usize::from(is_large(room)));
+    }
+}
+
+fn is_large(room: u32) -> bool {
+    room as usize > SMALL_BYTES
+}
+
+impl Lanes {
+    // ---- into the flows ------------------------------------------------------------------------------------------
+
+    #[inline]
+    pub(super) fn submit(&mut self, flows: &mut Flows, request: ShardRequest) {
+        let id = (request.requester, request.to);
+        self.in_flight += 1;
+        let lane = self.all.entry(id).or_default();
+        let overtakes = planted(Mutant::StagedWriteOvertaken) && matches!(lane.long.as_deref(), Some(Long::Upload(_)));
+        let is_large = self.uploads.is_for(&request);
+        if is_large || !lane.held.is_empty() && !overtakes || lane.open.delays(&request) {
+            flows.activate(request.to);
+            lane.held.push_back(request);
+            if is_large {
+                self.release_held(flows, id);
+            }
+        } else {
+            lane.open.admit(flows, request, None);
+        }
+    }
+
+    /// Removes the lane if it has no request.
+    #[inline]
+    fn release_held(&mut self, flows: &mut Flows, id: LaneId) {
+        let Some(lane) = self.all.get_mut(&id).filter(|lane| lane.needs.is_none() && lane.long.is_none()) else {
+            return;
+        };
+        while let Some(next) = lane.held.front().filter(|next| !lane.open.delays(next)) {
+            if self.uploads.is_for(next) {
+                lane.long = Some(Box::new(Long::Upload(self.uploads.begin())));
+                self.long.insert(id);
+                break;
+            }
+            lane.held.pop_front().into_iter().for_each(|next| lane.open.admit(flows, next, None));
+        }
+        if lane.open.writes == 0 && lane.open.reads == 0 && lane.held.is_empty() {
+            self.all.remove(&id);
+        }
+    }
+
+    /// Sends a write that has no lane, and whose result is not needed.
+    pub(super) fn send_cleanup(&mut self, flows: &mut Flows, to: Destination, ops: Bytes, now: MonoTime) {
+        self.in_flight += 1;
+        flows.push_write(to, (Requester::Cleanup, Token(0)), ops, now.after(4 * STALL));
+    }
+
+    /// Call this before the flows send.
+    #[inline]
+    pub(super) fn poll(&mut self, flows: &mut Flows, done: &mut Vec<ShardResult>) {
+        if !self.waiting_for_memory.is_empty() {
+            std::mem::take(&mut self.waiting_for_memory).into_iter().for_each(|id| self.reserve_reply(flows, id, done));
+        }
+        while !self.chains.is_empty()
+            && let Some(refused) = flows.refuse_dependent(|requester, ops| self.chains.refuses(requester, ops))
+        {
+            self.complete(flows, Destination::CrossShard, refused, done);
+        }
+    }
+
+    // ---- results -------------------------------------------------------------------------------------------------
+
+    /// Passes a result on, and releases the requests that have waited for it.
+    #[inline]
+    pub(super) fn complete(
+        &mut self,
+        flows: &mut Flows,
+        to: Destination,
+        Ended(result, kind): Ended,
+        done: &mut Vec<ShardResult>,
+    ) {
+        let requester = result.requester;
+        self.in_flight -= 1;
+        match requester {
+            Requester::Chunks => self.chunk_ended(flows.receiver_of(to), &result),
+            _ => self.uploads.end_requests(|id| id == result.id()),
+        }
+        // A closed connection gets no result. Its write may have broken a chain since.
+        let Some(lane) = self.all.get_mut(&(requester, to)) else { return self.chains.forget(requester) };
+        match kind {
+            Kind::Read { room } => lane.open.end_read(room),
+            Kind::Write => lane.open.writes -= 1,
+            Kind::Unanswered(ops) => {
+                lane.open.writes -= 1;
+                self.chains.fail(requester, &ops);
+            }
+        }
+        done.push(result);
+        self.release_held(flows, (requester, to));
+    }
+
+    pub(super) fn complete_all(
+        &mut self,
+        flows: &mut Flows,
+        to: Destination,
+        all: Vec<Ended>,
+        done: &mut Vec<ShardResult>,
+    ) {
+        all.into_iter().for_each(|ended| self.complete(flows, to, ended, done));
+    }
+
+    /// Ends the first held request of a lane.
+    fn end_held(
+        &mut self,
+        flows: &mut Flows,
+        id: LaneId,
+        (result, grant): (ClientResult, Option<Grant>),
+        done: &mut Vec<ShardResult>,
+    ) {
+        let Some(first) = self.all.get_mut(&id).and_then(|lane| lane.held.pop_front()) else { return };
+        self.in_flight -= 1;
+        if result.is_failure() {
+            self.chains.fail(first.requester, &first.ops);
+        }
+        done.push(ShardResult { grant, ..ShardResult::new(first.id(), result) });
+        self.release_held(flows, id);
+    }
+
+    /// The slots of a shard have changed. Its held requests end, and so do those that its flow has given up.
+    pub(super) fn return_moved(
+        &mut self,
+        flows: &mut Flows,
+        to: Destination,
+        unsent: Vec<Ended>,
+        done: &mut Vec<ShardResult>,
+    ) {
+        // The order must not depend on a hash table.
+        let ids = BTreeSet::from_iter(self.all.keys().copied().filter(|(_, of)| *of == to));
+        for id in &ids {
+            self.drop_long(flows, *id);
+            let Some(lane) = self.all.get_mut(id) else { continue };
+            (lane.needs, self.in_flight) = (None, self.in_flight - lane.held.len());
+            done.extend(lane.held.drain(..).map(|request| ShardResult::new(request.id(), MOVED)));
+        }
+        self.complete_all(flows, to, unsent, done);
+        ids.into_iter().for_each(|id| self.release_held(flows, id));
+    }
+
+    /// Drops its requests, as far as their sessions allow.
+    pub(super) fn connection_closed(&mut self, flows: &mut Flows, conn: ConnId) {
+        let gone = Requester::Client(conn);
+        self.accounts.remove(&conn);
+        self.waiting_for_memory.retain(|(requester, _)| *requester != gone);
+        for id in Vec::from_iter(self.long.iter().copied().filter(|(requester, _)| *requester == gone)) {
+            self.drop_long(flows, id);
+        }
+        self.uploads.end_requests(|(requester, _)| requester == gone);
+        self.chains.forget(gone);
+        // The order of messages must not depend on a hash table.
+        for id @ (_, to) in BTreeSet::from_iter(self.all.keys().copied().filter(|(requester, _)| *requester == gone)) {
+            self.in_flight -= self.all.remove(&id).map_or(0, |lane| lane.held.len()) + flows.forget(to, gone);
+        }
+    }
+
+    // ---- large replies -------------------------------------------------------------------------------------------
+
+    pub(super) fn set_account(&mut self, conn: ConnId, account: Arc<Account>) {
+        self.accounts.insert(conn, account);
+    }
+
+    pub(super) fn account(&self, requester: Requester) -> Option<&Arc<Account>> {
+        self.accounts.get(&requester.client()?)
+    }
+
+    /// The reply to the first read needs so many bytes. All wait until there is memory.
+    pub(super) fn wait_for_memory(&mut self, to: Destination, reads: Vec<Read>, bytes: u32) {
+        if let Some((id, lane)) = self.put_back(to, reads)
+            && lane.needs.replace(bytes).is_none()
+        {
+            self.waiting_for_memory.push_back(id);
+        }
+    }
+
+    /// Reads of one lane have left their flow. They become its first held requests again.
+    fn put_back(&mut self, to: Destination, reads: Vec<Read>) -> Option<(LaneId, &mut Lane)> {
+        let id = (reads.first()?.requester, to);
+        let Some(lane) = self.all.get_mut(&id) else {
+            self.in_flight -= reads.len();
+            return None;
+        };
+        // A later read of the lane may be long. It is not sent before this one is answered, and begins again.
+        lane.long = None;
+        for Read { requester, token, ops, deadline, room, grant } in reads.into_iter().rev() {
+            lane.open.end_read(room);
+            // Its reservation ends here, and with it the room.
+            let (room, level) = (if grant.is_some() { 0 } else { room }, ReadLevel::Linearizable);
+            lane.held.push_front(ShardRequest { requester, token, to, write: false, level, ops, room, deadline });
+        }
+        Some((id, lane))
+    }
+
+    /// Sends the first read of a lane if its reply gets the memory. Otherwise the lane waits on.
+    fn reserve_reply(&mut self, flows: &mut Flows, id: LaneId, done: &mut Vec<ShardResult>) {
+        let account = self.account(id.0).cloned();
+        let Some((needs, lane)) = self.all.get_mut(&id).and_then(|lane| Some((lane.needs?, lane))) else { return };
+        // Small and large replies can overtake each other.
+        if lane.open.reads > lane.open.large_reads {
+            return self.waiting_for_memory.push_back(id);
+        }
+        if account.as_ref().is_some_and(|account| u64::from(needs) > account.memory().limit()) {
+            // The reply can never fit.
+            lane.needs = None;
+            return self.end_held(flows, id, (ClientResult::Reply(Reply::Error(OpError::ReplyTooLarge)), None), done);
+        }
+        let mut grant = account.as_ref().and_then(|account| account.reserve(needs.into()));
+        if account.is_some() && grant.is_none() {
+            return self.waiting_for_memory.push_back(id);
+        }
+        lane.needs = None;
+        // The next replies probably have the same size. Reserves memory for them within a fair share.
+        while lane.held.front().is_some_and(|next| !next.write)
+            && let Some(read) = lane.held.pop_front()
+        {
+            lane.open.admit(flows, ShardRequest { room: needs, ..read }, grant.take());
+            let is_fair =
+                |account: &&Arc<Account>| account.bytes() + u64::from(needs) <= account.memory().fair_share() / 2;
+            grant = account.as_ref().filter(is_fair).and_then(|account| account.reserve(needs.into()));
+            if grant.is_none() {
+                break;
+            }
+        }
+        self.release_held(flows, id);
+    }
+
+    // ---- time --------------------------------------------------------------------------------------------------
+
+    /// Ends the first held requests whose deadline has passed. The others wait for one in a flow, which ends earlier.
+    pub(super) fn expire(&mut self, flows: &mut Flows, now: MonoTime, done: &mut Vec<ShardResult>) {
+        let is_late = |lane: &Lane| lane.held.front().is_some_and(|first| first.deadline <= now);
+        let busy =
+            |flows: &Flows, (_, to): LaneId| (ClientResult::NotApplied(Refusal::Busy(flows.receiver_of(to))), None);
+        for id in self.waiting_for_memory.clone() {
+            // The requests after it may need less memory.
+            if self.all.get_mut(&id).filter(|lane| is_late(lane)).is_some_and(|lane| lane.needs.take().is_some()) {
+                self.end_held(flows, id, busy(flows, id), done);
+            }
+        }
+        for id in self.long.clone() {
+            if self.all.get(&id).is_some_and(|lane| lane.long.is_some() && is_late(lane)) {
+                self.end_long(flows, id, busy(flows, id), done);
+            }
+        }
+    }
+
+    /// Shows the deadlines of the held requests that wait for long work: at a `delayed` destination, or in their lane.
+    pub(super) fn postpone(
+        &mut self,
+        delayed: &BTreeSet<Destination>,
+        tick: Duration,
+        now: MonoTime,
+        postpone: &mut impl FnMut(Requester, &mut MonoTime),
+    ) {
+        for ((requester, to), lane) in &mut self.all {
+            let goes_on = match lane.long.as_deref_mut() {
+                Some(Long::Read(read)) => read.goes_on(tick, now),
+                // Each chunk has a deadline.
+                Some(Long::Upload(_)) => true,
+                None => false,
+            };
+            if goes_on || delayed.contains(to) {
+                lane.held.iter_mut().for_each(|request| postpone(*requester, &mut request.deadline));
+            }
+        }
+    }
+
+    // ---- figures -----------------------------------------------------------------------------------------------
+
+    pub(super) fn has(&self, requester: Requester, to: Destination) -> bool {
+        self.all.contains_key(&(requester, to))
+    }
+
+    pub(super) fn in_flight(&self) -> usize {
+        self.in_flight
+    }
+}

@@ -1,0 +1,163 @@
+//! The lanes whose first held request is a long read or an upload. It stays there until it has ended, or may be sent.
+
+use super::{Lane, LaneId, Lanes, Long};
+use crate::client::gateway::flow::Read;
+use crate::client::gateway::flows::Flows;
+use crate::client::gateway::long_reads::{LongRead, Next};
+use crate::client::gateway::uploads::Step;
+use crate::client_memory::Grant;
+use crate::effect::{ClientResult, Destination, Refusal, Requester, ShardRequest, ShardResult};
+use crate::message::{Answer, Request};
+use crema_core::mutant::{Mutant, planted};
+use crema_core::{Incarnation, MonoTime, NodeId, Reply, ShardId};
+
+impl Lane {
+    /// Its first held request, and what that does.
+    fn long_mut(&mut self) -> Option<(&mut Long, &mut ShardRequest)> {
+        Some((self.long.as_deref_mut()?, self.held.front_mut()?))
+    }
+}
+
+impl Lanes {
+    #[inline]
+    pub(in crate::client::gateway) fn poll_long(
+        &mut self,
+        flows: &mut Flows,
+        now: MonoTime,
+        send: &mut Vec<(NodeId, Request)>,
+        done: &mut Vec<ShardResult>,
+    ) {
+        if self.long.is_empty() && !self.uploads.has_ended() {
+            return;
+        }
+        while self.advance_upload(flows, now, done).is_some() {}
+        for (shard, ops) in self.uploads.take_ended() {
+            self.send_cleanup(flows, shard.into(), ops, now);
+        }
+        self.long.retain(|id| self.all.get(id).is_some_and(|lane| lane.long.is_some()));
+        for id in self.long.clone() {
+            let account = self.account(id.0).cloned();
+            let first = self.all.get_mut(&id).filter(|lane| lane.open.reads == 0).and_then(Lane::long_mut);
+            let Some((Long::Read(read), request)) = first else { continue };
+            match read.poll(request, account.as_ref(), flows, now) {
+                Ok(request) => send.extend(request),
+                Err(error) => self.end_long(flows, id, (ClientResult::Reply(Reply::Error(error)), None), done),
+            }
+        }
+    }
+
+    pub(in crate::client::gateway) fn long_destinations(&self) -> impl Iterator<Item = Destination> {
+        self.long.iter().map(|(_, to)| *to)
+    }
+
+    pub(in crate::client::gateway) fn refuse_long(
+        &mut self,
+        flows: &mut Flows,
+        to: Destination,
+        refusal: Refusal,
+        done: &mut Vec<ShardResult>,
+    ) {
+        for id in Vec::from_iter(self.long.iter().copied().filter(|(_, of)| *of == to)) {
+            if self.all.get(&id).is_some_and(|lane| lane.long.is_some()) {
+                self.end_long(flows, id, (ClientResult::NotApplied(refusal), None), done);
+            }
+        }
+    }
+
+    /// Ends the long read or the upload of a lane. Its request stays the first held one.
+    pub(super) fn drop_long(&mut self, flows: &mut Flows, id @ (_, to): LaneId) {
+        self.long.remove(&id);
+        match self.all.get_mut(&id).and_then(|lane| lane.long.take()).map(|long| *long) {
+            Some(Long::Read(mut read)) => read.cancel(to, flows),
+            Some(Long::Upload(upload)) => self.uploads.abandon(flows.receiver_of(to), upload),
+            None => {}
+        }
+    }
+
+    /// The same, and its request gets this result.
+    pub(super) fn end_long(
+        &mut self,
+        flows: &mut Flows,
+        id: LaneId,
+        result: (ClientResult, Option<Grant>),
+        done: &mut Vec<ShardResult>,
+    ) {
+        self.drop_long(flows, id);
+        self.end_held(flows, id, result, done);
+    }
+
+    // ---- long reads ----------------------------------------------------------------------------------------------
+
+    /// The leader has answered the first read with [`Answer::Long`].
+    pub(in crate::client::gateway) fn begin_long_read(&mut self, flows: &mut Flows, to: Destination, reads: Vec<Read>) {
+        let Some((id, lane)) = self.put_back(to, reads) else { return };
+        if planted(Mutant::LongReadOvertaken) && lane.held.iter().any(|later| later.write) {
+            lane.held.rotate_left(1);
+            return self.release_held(flows, id);
+        }
+        (lane.needs, lane.long) = (None, Some(Box::new(Long::Read(LongRead::default()))));
+        self.long.insert(id);
+    }
+
+    pub(in crate::client::gateway) fn take_long_answer(
+        &mut self,
+        flows: &mut Flows,
+        answered: u64,
+        answer: Answer,
+        now: MonoTime,
+        done: &mut Vec<ShardResult>,
+    ) {
+        let awaits = |lane: &Lane| matches!(lane.long.as_deref(), Some(Long::Read(read)) if read.awaits(answered));
+        let Some(id) = self.long.iter().copied().find(|id| self.all.get(id).is_some_and(awaits)) else { return };
+        let Some((Long::Read(read), request)) = self.all.get_mut(&id).and_then(Lane::long_mut) else { return };
+        match read.take_answer(answer, flows, now) {
+            Next::Wait => {}
+            Next::End(result, grant) => self.end_long(flows, id, (result, grant), done),
+            Next::Write => {
+                request.write = true;
+                self.drop_long(flows, id);
+                self.release_held(flows, id);
+            }
+        }
+    }
+
+    // ---- uploads -------------------------------------------------------------------------------------------------
+
+    pub(in crate::client::gateway) fn allow_uploads(&mut self, owner: Incarnation) {
+        self.uploads.allow(owner);
+    }
+
+    /// Takes one step of the upload whose turn it is. `None` if all wait.
+    fn advance_upload(&mut self, flows: &mut Flows, now: MonoTime, done: &mut Vec<ShardResult>) -> Option<()> {
+        let turn = |id: &LaneId| {
+            let (Long::Upload(upload), request) = self.all.get_mut(id)?.long_mut()? else { return None };
+            Some((self.uploads.turn(upload, request, flows.receiver_of(id.1), now)?, *id))
+        };
+        let (_, id) = self.long.iter().filter_map(turn).min()?;
+        let (lane, shard) = (self.all.get_mut(&id)?, flows.receiver_of(id.1));
+        let (Long::Upload(upload), request) = lane.long_mut()? else { return None };
+        match self.uploads.step(upload, request, shard, now) {
+            Step::Chunk(token, ops) => {
+                self.in_flight += 1;
+                flows.push_write(shard.into(), (Requester::Chunks, token), ops, request.deadline);
+            }
+            Step::Request(ops) => {
+                let request = ShardRequest { ops, ..lane.held.pop_front()? };
+                lane.long = None;
+                lane.open.admit(flows, request, None);
+                self.release_held(flows, id);
+            }
+            Step::Fail(failure) => self.end_long(flows, id, (failure, None), done),
+        }
+        Some(())
+    }
+
+    pub(super) fn chunk_ended(&mut self, shard: ShardId, chunk: &ShardResult) {
+        self.uploads.chunk_ended(shard);
+        for id in &self.long {
+            if let Some((Long::Upload(upload), _)) = self.all.get_mut(id).and_then(Lane::long_mut) {
+                upload.chunk_ended(shard, chunk.token, &chunk.result);
+            }
+        }
+    }
+}

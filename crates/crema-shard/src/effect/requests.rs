@@ -1,0 +1,160 @@
+//! Requests on their way from a node to one shard, and their results.
+
+use crate::client_memory::Grant;
+use crate::effect::{ClientResult, Completion};
+use crate::input::{ClientRequest, ConnId, ReadLevel, Token};
+use bytes::Bytes;
+use crema_core::{MonoTime, ShardId};
+use std::hash::{Hash, Hasher};
+
+/// Who sends a request, and gets its result. The requests of each one keep their order at a [`Destination`].
+///
+/// A write waits for the earlier reads of its requester, and some reads wait for events. So a part that sends both is
+/// two requesters.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Requester {
+    /// A client.
+    Client(ConnId),
+    /// A backup marks its moment.
+    Backup,
+    /// The chunks of large writes. Their token is the number of their upload.
+    Chunks,
+    /// Blocking commands over several shards try again, or clean up.
+    CrossShardWaits,
+    /// The gateway lets a shard forget replies or chunks.
+    Cleanup,
+    /// Blocking commands register, renew and confirm.
+    WaitWrites,
+    /// They fetch their replies.
+    WaitReads,
+    /// The feed of changes asks the replicas to record events.
+    FeedWrites,
+    /// It fetches them.
+    FeedReads,
+}
+
+impl Requester {
+    /// The connection, if it is a client.
+    #[inline]
+    pub fn client(self) -> Option<ConnId> {
+        if let Requester::Client(conn) = self { Some(conn) } else { None }
+    }
+}
+
+/// One number, because each request is hashed several times. The few other requesters share it.
+impl Hash for Requester {
+    #[inline]
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        state.write_u64(self.client().map_or(0, |conn| conn.0));
+    }
+}
+
+/// Where a request goes. A node has one session for each.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Destination {
+    /// The shard that owns all its slots.
+    Shard(ShardId),
+    /// The first shard, as the coordinator of a cross-shard transaction. With a session of their own, such requests
+    /// delay no other write of that shard.
+    CrossShard,
+}
+
+impl Destination {
+    /// The shard, unless it is a cross-shard transaction.
+    #[inline]
+    pub fn shard(self) -> Option<ShardId> {
+        if let Destination::Shard(shard) = self { Some(shard) } else { None }
+    }
+}
+
+impl From<ShardId> for Destination {
+    #[inline]
+    fn from(shard: ShardId) -> Destination {
+        Destination::Shard(shard)
+    }
+}
+
+/// As for [`Requester`].
+impl Hash for Destination {
+    #[inline]
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        state.write_u32(self.shard().map_or(0, |shard| shard.0));
+    }
+}
+
+/// Atomic operations for one destination. The other fields are those of [`ClientRequest`].
+#[derive(Clone, Debug)]
+pub struct ShardRequest {
+    /// Who gets the result.
+    pub requester: Requester,
+    /// Unique for the requester.
+    pub token: Token,
+    /// Who executes it.
+    pub to: Destination,
+    /// Whether any operation is a write.
+    pub write: bool,
+    /// Ignored for writes.
+    pub level: ReadLevel,
+    /// Encoded operations.
+    pub ops: Bytes,
+    /// See [`ClientRequest::room`].
+    pub room: u32,
+    /// See [`ClientRequest::deadline`].
+    pub deadline: MonoTime,
+}
+
+impl ShardRequest {
+    /// A part of a client's request.
+    #[inline]
+    pub(crate) fn of_client(request: &ClientRequest, to: Destination, token: Token) -> ShardRequest {
+        let ClientRequest { conn, write, level, room, deadline, .. } = *request;
+        let (requester, ops) = (Requester::Client(conn), request.ops.clone());
+        ShardRequest { requester, token, to, write, level, ops, room, deadline }
+    }
+
+    /// A write of the node itself.
+    pub(crate) fn write(from: (Requester, Token), to: Destination, ops: Bytes, deadline: MonoTime) -> ShardRequest {
+        let ((requester, token), level) = (from, ReadLevel::Linearizable);
+        ShardRequest { requester, token, to, write: true, level, ops, room: 0, deadline }
+    }
+
+    /// Names it among all open requests.
+    #[inline]
+    pub fn id(&self) -> (Requester, Token) {
+        (self.requester, self.token)
+    }
+}
+
+/// The end of a [`ShardRequest`].
+#[derive(Debug)]
+pub struct ShardResult {
+    /// Of the request.
+    pub requester: Requester,
+    /// Of the request.
+    pub token: Token,
+    /// The result.
+    pub result: ClientResult,
+    /// See [`Completion::grant`].
+    pub grant: Option<Grant>,
+}
+
+impl ShardResult {
+    /// Without reserved memory.
+    #[inline]
+    pub fn new((requester, token): (Requester, Token), result: ClientResult) -> ShardResult {
+        ShardResult { requester, token, result, grant: None }
+    }
+
+    /// See [`ShardRequest::id`].
+    #[inline]
+    pub fn id(&self) -> (Requester, Token) {
+        (self.requester, self.token)
+    }
+
+    /// `None` unless it is for a client.
+    #[inline]
+    pub fn into_completion(self) -> Option<Completion> {
+        let ShardResult { requester, token, result, grant } = self;
+        Some(Completion { conn: requester.client()?, token, result, grant })
+    }
+}
