@@ -37,6 +37,7 @@ impl Leading {
     /// Proposes what the gate lets through.
     pub(super) fn propose(&mut self, group: &mut Group, now: Now, out: &mut Effects) {
         let Leading { leader, participant, split, .. } = self;
+        // Raft takes no entry then, not even a chunk or an outcome.
         if group.raft().is_transferring() {
             return;
         }
@@ -46,7 +47,7 @@ impl Leading {
             return;
         }
         participant.propose_finish(leader, group, now, out);
-        if !WriteGate::of(participant, leader, group).pauses_all()
+        if WriteGate::pause(participant, leader, group).is_none()
             && participant.propose_or_grant(leader, group, now, out) == Granted::Split
         {
             split.propose(leader, group, now, out);
@@ -70,7 +71,7 @@ impl Leading {
 
     /// Whether a round has something to do.
     pub(super) fn has_work(&self, group: &Group) -> bool {
-        self.leader.has_queued() && self.gate(group) == WriteGate::Open
+        self.leader.has_queued() && WriteGate::may_open_in_round(&self.participant, &self.leader, group)
             || self.participant.has_work()
             || self.leader.has_reads_to_do()
     }

@@ -197,6 +197,11 @@ impl Participant {
         self.lock.is_some()
     }
 
+    /// Whether the next lock waits only for the entries that are proposed already.
+    pub(crate) fn is_lock_pending(&self) -> bool {
+        !self.waiting.is_empty() && self.batch_after.is_none()
+    }
+
     /// The state for which this transaction has the lock.
     pub(crate) fn locked_by(&self, job: WideId) -> Option<Held> {
         self.lock.as_ref().filter(|lock| lock.job == job).map(|lock| lock.held)

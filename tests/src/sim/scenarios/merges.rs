@@ -20,10 +20,8 @@ pub(super) fn has_shards(world: &World, count: usize) -> bool {
 }
 
 fn is_paused(world: &World) -> bool {
-    world
-        .alive()
-        .into_iter()
-        .any(|node| replica(world, node).and_then(Replica::write_gate).is_some_and(WriteGate::pauses_all))
+    let pauses = |gate: WriteGate| gate.pauses_all() && gate != WriteGate::Transfer;
+    world.alive().into_iter().any(|node| replica(world, node).and_then(Replica::write_gate).is_some_and(pauses))
 }
 
 impl Scenario {
