@@ -11,7 +11,7 @@ use crate::leader::Leader;
 use crate::message::{Control, HELD_AT_ONCE, Request, RequestBody, Ticket, WideReport, WideStep};
 use crate::reshape::merging::{MergeShards, Merging};
 use crate::slot_map::SlotMap;
-use crate::txn::{Coordinators, Led, Participant, Shards, WideCounts};
+use crate::txn::{Coordinators, Led, Participant, Shards, WideCounts, outcomes};
 use crema_core::error::Unavailable;
 use crema_core::extras::splits::Merge;
 use crema_core::script_job::Question;
@@ -20,8 +20,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A prepared shard asks the coordinator with each tick after this time.
-const ASK_AFTER: Duration = Duration::from_millis(50);
 /// A shard that stays prepared for longer than a failover counts as busy. Its coordinator has probably lost its majority.
 const STUCK: Duration = Duration::from_secs(3);
 
@@ -49,11 +47,7 @@ impl Transactions {
         let shards = &mut OwnShards { cx, slots };
         self.merging.tick(shards, is_backing_up, now);
         self.coordinators.tick(shards, now);
-        let overdue =
-            |led: Led<'_>| Some((led.participant.overdue_job(led.group, now.mono, ASK_AFTER)?, led.group.shard()));
-        for (job, participant) in Vec::from_iter(shards.cx.replicas.led().filter_map(overdue)) {
-            shards.send(job.home, job, WideStep::Ask { participant });
-        }
+        outcomes::ask_coordinators(shards, now.mono);
     }
 
     pub(super) fn take_question(&mut self, cx: &mut Context, slots: &SlotMap, now: Now, id: JobId, question: Question) {
@@ -71,10 +65,8 @@ impl Transactions {
     ) {
         let shards = &mut OwnShards { cx, slots };
         match report {
-            WideReport::Outcome { participant: prepared, has_committed } => {
-                shards.lead(prepared, |participant, leader, group, _| {
-                    participant.finish(leader, group, job, has_committed)
-                });
+            WideReport::Outcome { participant, has_committed } => {
+                outcomes::take(shards, participant, job, has_committed)
             }
             report if self.coordinators.runs(job) => self.coordinators.take_report(job, shard, report, now),
             WideReport::Turn if self.merging.take_global_lock(job) => {}
@@ -157,6 +149,10 @@ impl Shards for OwnShards<'_> {
 
     fn led(&self, shard: ShardId) -> Option<Led<'_>> {
         self.cx.replicas.get(shard)?.led()
+    }
+
+    fn all_led(&self) -> impl Iterator<Item = Led<'_>> {
+        self.cx.replicas.led()
     }
 
     fn with<R>(

@@ -10,6 +10,7 @@ mod coordinators;
 mod counts;
 mod decision;
 mod global_lock;
+pub(crate) mod outcomes;
 mod participant;
 mod remote_steps;
 
@@ -37,6 +38,8 @@ pub(crate) trait Shards {
     fn group(&self, shard: ShardId) -> Option<&Group>;
     /// The same, if it leads.
     fn led(&self, shard: ShardId) -> Option<Led<'_>>;
+    /// All replicas that lead, unless they sleep.
+    fn all_led(&self) -> impl Iterator<Item = Led<'_>>;
     /// Calls the parts of a replica that leads.
     fn with<R>(
         &mut self,
