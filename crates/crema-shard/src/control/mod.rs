@@ -6,6 +6,7 @@
 //! ```
 
 mod balance;
+mod census;
 mod freshness;
 mod open_changes;
 mod placing;

@@ -1,8 +1,6 @@
-//! Finds out why groups have no leader, and re-creates lost groups for an operator: see [`crate::cluster::recovery`].
+//! Re-creates lost groups for an operator: see [`crate::cluster::recovery`].
 //!
 //! ```text
-//!   periodically: groups without a leader for LEADERLESS --TakeCensus--> live peers --Census--> Down, for the view
-//!
 //!   recover:  census --> commanding (meta group leads) --table changed------------------------> settling --> result
 //!                   \--> proposing (meta group lost)  --all accepted, all live, in time: adopt--/
 //! ```
@@ -13,23 +11,18 @@
 //! not reached is declared stopped, or holds nothing of the groups.
 
 use super::RecoveryStep;
+use super::census::{self, Censuses, known_generation};
 use crate::cluster::bootstrap::{Bootstrap, record_hash};
-use crate::cluster::recovery::{Census, Hope};
+use crate::cluster::recovery::Hope;
 use crate::cluster::table::{MetaCommand, MetaState, NO_INCARNATION, Recreation};
 use crate::context::Context;
-use crate::message::{Control, GroupReport, Report};
+use crate::message::Control;
 use crate::operator::{LostGroup, RecoverRequest, Recovered, Recovery, name_group};
-use crate::view::Down;
-use crema_core::{Epoch, Incarnation, MonoTime, NodeId, Now, ShardId, Term};
+use crema_core::{Epoch, Incarnation, MonoTime, NodeId, Now, ShardId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Most groups without a leader that one check logs.
-const MOST_LOGGED: usize = 4;
-const CHECK_PERIOD: Duration = Duration::from_secs(1);
-/// An election takes less time than this.
-const LEADERLESS: Duration = Duration::from_secs(2);
 /// How long a census waits for answers.
 const ANSWERS: Duration = Duration::from_secs(2);
 /// A record becomes active within this time, or never.
@@ -43,17 +36,7 @@ const SETTLE: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 pub(super) struct Recovering {
-    next_check: MonoTime,
-
-    /// Since when groups have no leader.
-    since: BTreeMap<ShardId, MonoTime>,
-    round: u64,
-    asked: Vec<ShardId>,
-    /// The last answer of each node: incarnation, round, report.
-    reports: BTreeMap<NodeId, (Incarnation, u64, Report)>,
-    /// The newest table in those answers, if newer than this node's.
-    newer: Option<Arc<MetaState>>,
-
+    censuses: Censuses,
     task: Option<Task>,
     lock: Option<Lock>,
 }
@@ -104,140 +87,21 @@ impl Recovering {
         }
         // Gossip is not trusted here. The request also shows the peers that this node does not lead these groups.
         let groups = cx.state.iter().flat_map(|s| s.groups()).filter(|s| !cx.leads(*s)).collect();
-        let round = self.take_census(cx, groups);
+        let round = self.censuses.begin(cx, groups);
         let (since, phase) = (now.mono, Phase::Census(round));
         self.task = Some(Task { request, since, phase, result: Recovered::default() });
     }
 
-    fn leaderless(cx: &Context) -> Vec<ShardId> {
-        // The meta group's leader would have registered this incarnation.
-        let unregistered =
-            |s: &MetaState| s.nodes.get(&cx.config.node).is_none_or(|r| r.incarnation != cx.config.incarnation);
-        let meta = cx.state.as_ref().is_some_and(|s| unregistered(s));
-        let groups = cx.state.iter().flat_map(|s| s.groups());
-        groups.filter(|s| cx.is_leaderless(*s) || s.is_meta() && meta).collect()
-    }
-
     pub(super) fn tick(&mut self, cx: &mut Context, now: Now) -> Option<RecoveryStep> {
-        if now.mono >= self.next_check {
-            self.next_check = now.mono.after(CHECK_PERIOD);
-            self.check_leaderless(cx, now);
-        }
+        let recovery = self.task.as_ref().map(|task| matches!(task.phase, Phase::Census(_)));
+        self.censuses.tick(cx, self.accepted_generation(), recovery, now.mono);
         let task = self.task.take()?;
         self.advance(cx, task, now)
     }
 
-    fn check_leaderless(&mut self, cx: &mut Context, now: Now) {
-        let leaderless = Self::leaderless(cx);
-        let before = std::mem::take(&mut self.since);
-        self.since = leaderless.iter().map(|s| (*s, before.get(s).copied().unwrap_or(now.mono))).collect();
-        let old: Vec<ShardId> =
-            self.since.iter().filter(|(_, at)| now.mono.since(**at) >= LEADERLESS).map(|(s, _)| *s).collect();
-        let mut down = BTreeMap::new();
-        if !old.is_empty() {
-            // Evaluates the previous round.
-            let fresh = self.round;
-            let known: Vec<ShardId> = old.iter().filter(|s| self.asked.binary_search(s).is_ok()).copied().collect();
-            if fresh > 0 && !known.is_empty() {
-                let own = self.report(cx, &self.asked, (0, Epoch(0)));
-                let mut led = Vec::new();
-                self.with_census(cx, own, fresh.saturating_sub(1), &BTreeSet::new(), |census| {
-                    for shard in known {
-                        let hope = census.hope(shard);
-                        if census.leads(shard).is_some() {
-                            led.push(shard);
-                        }
-                        if let Some(reason) = hope.in_words(&name_group(shard)) {
-                            let lost = matches!(hope, Hope::Lost { .. });
-                            down.insert(shard, Down { lost, reason: reason.into() });
-                        }
-                    }
-                });
-                for shard in led {
-                    cx.accept_hint(shard);
-                }
-            }
-            // The census of a recovery covers all groups. Answers about a few groups must not replace its answers.
-            if !matches!(&self.task, Some(t) if matches!(t.phase, Phase::Census(_))) {
-                self.take_census(cx, leaderless);
-            }
-        } else if self.task.is_none() {
-            self.reports.clear();
-            self.newer = None;
-        }
-        if down != *cx.all_down() {
-            let news = || down.iter().filter(|(shard, d)| cx.all_down().get(shard) != Some(*d));
-            for (_, d) in news().take(MOST_LOGGED) {
-                tracing::warn!(lost = d.lost, "{}", d.reason);
-            }
-            if let Some(more) = news().count().checked_sub(MOST_LOGGED).filter(|more| *more > 0) {
-                tracing::warn!("{more} more groups have no leader");
-            }
-            cx.set_down(down);
-        }
-    }
-
-    fn take_census(&mut self, cx: &mut Context, groups: Vec<ShardId>) -> u64 {
-        self.round += 1;
-        let round = self.round;
-        self.asked.clone_from(&groups);
-        let version = cx.state.as_ref().map_or((0, Epoch(0)), |s| s.version());
-        cx.control_to_all(&Control::TakeCensus { round, version, groups });
-        round
-    }
-
-    /// Includes the table only if it is newer than `version`.
-    fn report(&self, cx: &Context, groups: &[ShardId], version: (u32, Epoch)) -> Report {
-        let state = cx.state.as_ref();
-        let group = |shard: &ShardId| {
-            let claim = cx.router.claim(*shard);
-            let replica = cx.replicas.get(*shard);
-            GroupReport {
-                shard: *shard,
-                led: replica.is_some_and(|r| r.leadership().leads),
-                term: claim.term.max(replica.map_or(Term(0), |r| r.leadership().term)),
-                failed: replica.is_some_and(|r| r.cannot_serve() && !r.is_retired()),
-                replica: replica.and_then(|r| r.group().report()),
-            }
-        };
-        Report {
-            uuid: state.map(|s| s.uuid).or(cx.config.uuid),
-            // An accepted record may be active on another node.
-            generation: Self::known_generation(cx).max(self.lock.as_ref().map_or(0, |l| l.generation)),
-            epoch: cx.epoch(),
-            state: state.filter(|s| s.version() > version).map(|s| s.encode()),
-            addrs: cx.config.addrs.clone(),
-            max_memory: cx.config.memory.max_memory,
-            holds: match state {
-                Some(_) => 0,
-                None => cx.replicas.iter().filter(|r| r.group().report().is_some_and(|r| r.has_state)).count() as u32,
-            },
-            groups: groups.iter().map(group).collect(),
-        }
-    }
-
-    fn known_generation(cx: &Context) -> u32 {
-        cx.state.as_ref().map_or(0, |s| s.generation).max(cx.config.generation)
-    }
-
-    /// Evaluates this node's report, and those of live peers since round `since`.
-    fn with_census<R>(
-        &self,
-        cx: &Context,
-        own: Report,
-        since: u64,
-        stopped: &BTreeSet<NodeId>,
-        f: impl FnOnce(&Census<'_>) -> R,
-    ) -> Option<R> {
-        let state = self.newer.as_ref().or(cx.state.as_ref())?;
-        let fresh = self.reports.iter().filter(|(node, (incarnation, at, _))| {
-            let same = cx.state.as_ref().is_none_or(|s| s.uuid == state.uuid);
-            same && *at >= since && cx.links.is_usable(**node, *incarnation)
-        });
-        let mut reports: BTreeMap<NodeId, (Incarnation, &Report)> =
-            fresh.map(|(node, (incarnation, _, report))| (*node, (*incarnation, report))).collect();
-        reports.insert(cx.config.node, (cx.config.incarnation, &own));
-        Some(f(&Census { state, reports, stopped: stopped.clone() }))
+    /// An accepted record may be active on another node.
+    fn accepted_generation(&self) -> u32 {
+        self.lock.as_ref().map_or(0, |lock| lock.generation)
     }
 
     // ---- peer messages -----------------------------------------------------------------------------------------
@@ -253,16 +117,9 @@ impl Recovering {
     ) -> Option<Control> {
         match c {
             Control::TakeCensus { round, version, groups } => {
-                for shard in &groups {
-                    // It no longer leads.
-                    if cx.router.claim(*shard).leader == Some(from) {
-                        cx.reject_hint(*shard);
-                    }
-                }
-                let report = Box::new(self.report(cx, &groups, version));
-                cx.control(from, &Control::Census { round, report });
+                census::answer(cx, from, round, &groups, version, self.accepted_generation());
             }
-            Control::Census { round, report } => self.take_report(cx, from, incarnation, round, *report),
+            Control::Census { round, report } => self.censuses.take_report(cx, from, incarnation, round, *report),
             Control::Recreate { command } => {
                 if let Ok(MetaCommand::Recreate { groups, stopped }) = MetaCommand::decode(&command)
                     && let Err(reason) = Self::recreate(cx, groups, stopped)
@@ -303,24 +160,6 @@ impl Recovering {
             other => return Some(other),
         }
         None
-    }
-
-    fn take_report(&mut self, cx: &Context, from: NodeId, incarnation: Incarnation, round: u64, mut report: Report) {
-        let sorted = report.groups.windows(2).all(|w| w[0].shard < w[1].shard);
-        if !sorted || round > self.round || round == 0 {
-            return;
-        }
-        let mine = self.newer.as_ref().or(cx.state.as_ref());
-        let version = mine.map_or((0, Epoch(0)), |s| s.version());
-        let decoded = report.state.take().and_then(|bytes| MetaState::decode(&bytes).ok());
-        let fits = |s: &MetaState| {
-            let uuid = cx.state.as_ref().map(|s| s.uuid).or(cx.config.uuid);
-            s.version() > version && uuid == Some(s.uuid) && s.check().is_ok()
-        };
-        if let Some(state) = decoded.filter(fits) {
-            self.newer = Some(Arc::new(state));
-        }
-        self.reports.insert(from, (incarnation, round, report));
     }
 
     fn recreate(cx: &mut Context, groups: Vec<Recreation>, stopped: Vec<(NodeId, Incarnation)>) -> Result<(), String> {
@@ -370,7 +209,7 @@ impl Recovering {
         if cx.state.is_none() && uuid.is_none() && members.contains(&cx.config.node) && !members.contains(&proposer.0) {
             return Err("the node is creating another cluster".to_owned());
         }
-        let known = Self::known_generation(cx);
+        let known = known_generation(cx);
         let accepted = self.lock.as_ref().filter(|l| l.hash != hash).map_or(0, |l| l.generation);
         let known = known.max(accepted);
         if state.generation <= known {
@@ -418,21 +257,13 @@ impl Recovering {
         let waited = now.mono.since(task.since);
         let id = task.request.id;
         let ended = match task.phase {
-            Phase::Census(round) => {
-                let answered = |(node, p): (&NodeId, &crate::links::Peer)| {
-                    self.reports
-                        .get(node)
-                        .is_some_and(|(incarnation, at, _)| *incarnation == p.process.incarnation && *at >= round)
-                };
-                let all = cx.links.peers().iter().filter(|(_, p)| p.live_since.is_some()).all(answered);
-                match all || waited >= ANSWERS {
-                    true => {
-                        step = Some(RecoveryStep::Ask);
-                        self.plan(cx, task.request, round, now)
-                    }
-                    false => Ok(Some(task)),
+            Phase::Census(round) => match self.censuses.is_complete(cx, round) || waited >= ANSWERS {
+                true => {
+                    step = Some(RecoveryStep::Ask);
+                    self.plan(cx, task.request, round, now)
                 }
-            }
+                false => Ok(Some(task)),
+            },
             Phase::Commanding { command, targets } => {
                 let changed =
                     |(shard, epoch): &(ShardId, Epoch)| cx.state.as_ref().is_some_and(|s| s.epoch_of(*shard) != *epoch);
@@ -448,7 +279,7 @@ impl Recovering {
             }
             Phase::Proposing { record, state, peers, accepted } => {
                 let gone = peers.iter().find(|(node, incarnation)| !cx.links.is_usable(**node, **incarnation));
-                if state.generation <= Self::known_generation(cx) {
+                if state.generation <= known_generation(cx) {
                     Err("another node has recovered the cluster meanwhile: check the cluster".to_owned())
                 } else if let Some((node, _)) = gone {
                     Err(format!("the connection to node {node} was lost: nothing was changed, try again"))
@@ -514,28 +345,25 @@ impl Recovering {
         round: u64,
         now: Now,
     ) -> Result<Option<Task>, String> {
-        let own = self.report(cx, &self.asked, (0, Epoch(0)));
+        let own = self.censuses.own_report(cx, self.accepted_generation());
         let uuid = own.uuid;
-        let others = self
-            .reports
-            .iter()
-            .filter(|(node, (incarnation, at, _))| *at >= round && cx.links.is_usable(**node, *incarnation));
-        if let Some((node, _)) = others.clone().find(|(_, (.., r))| r.uuid.is_some() && r.uuid != uuid) {
+        let others = self.censuses.answers_since(cx, round);
+        if let Some((node, ..)) = others.clone().find(|(.., r)| r.uuid.is_some() && r.uuid != uuid) {
             return Err(format!("node {node} belongs to another cluster"));
         }
-        let generation = others.clone().map(|(_, (.., r))| r.generation).max().unwrap_or(0).max(own.generation);
-        let epoch = others.clone().map(|(_, (.., r))| r.epoch).max().unwrap_or_default().max(own.epoch);
+        let generation = others.clone().map(|(.., r)| r.generation).max().unwrap_or(0).max(own.generation);
+        let epoch = others.clone().map(|(.., r)| r.epoch).max().unwrap_or_default().max(own.epoch);
         let me = (cx.config.node, own.holds);
-        let holds = others.clone().map(|(node, (.., r))| (*node, r.holds)).chain([me]).find(|(_, holds)| *holds > 0);
+        let holds = others.clone().map(|(node, _, r)| (node, r.holds)).chain([me]).find(|(_, holds)| *holds > 0);
         let mut nodes: Vec<_> =
-            others.map(|(node, (incarnation, _, r))| (*node, *incarnation, r.addrs.clone(), r.max_memory)).collect();
+            others.map(|(node, incarnation, r)| (node, incarnation, r.addrs.clone(), r.max_memory)).collect();
         nodes.push((cx.config.node, cx.config.incarnation, own.addrs.clone(), own.max_memory));
         let stopped: BTreeSet<NodeId> = request.stopped.iter().copied().collect();
         if let Some(node) = stopped.iter().find(|n| cx.links.is_live(**n)) {
             return Err(format!("node {node} answers, but was declared stopped: remove it from that list, or stop it"));
         }
         if cx.state.is_none() {
-            if self.newer.is_some() {
+            if self.censuses.has_newer_table() {
                 return Err("this node is joining: try again in a moment".to_owned());
             }
             // Creating the cluster again would destroy them.
@@ -548,8 +376,8 @@ impl Recovering {
             }
             return self.plan_total_loss(cx, request, &nodes, generation, epoch, now);
         }
-        let groups = self.asked.clone();
-        let found = self.with_census(cx, own, round, &stopped, |census| {
+        let groups = self.censuses.asked().to_vec();
+        let found = self.censuses.evaluate(cx, own, round, &stopped, |census| {
             let mut result = Recovered::default();
             let mut recreate = Vec::new();
             let mut meta_lost = false;
@@ -704,8 +532,11 @@ impl Recovering {
         result: Recovered,
         now: Now,
     ) -> Result<Option<Task>, String> {
-        let recovery =
-            Recovery { at: now.wall, all_data_lost: result.all_data_lost, mark: cx.config.entropy[0] ^ self.round };
+        let recovery = Recovery {
+            at: now.wall,
+            all_data_lost: result.all_data_lost,
+            mark: cx.config.entropy[0] ^ self.censuses.round(),
+        };
         let state = base.recovered(nodes, stopped, groups, epoch, recovery)?;
         let me = (cx.config.node, cx.config.incarnation);
         let record = state.encode();

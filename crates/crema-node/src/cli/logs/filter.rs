@@ -7,7 +7,7 @@ const MAX_BYTES: usize = 512;
 /// A word without a level names a module only if it starts like one of these crates, or contains `::`.
 const CRATES: [&str; 8] = ["crema", "raft", "chitchat", "axum", "hyper", "hickory", "rustls", "tokio"];
 /// Deprecated names of modules, each with a module that writes lines of it.
-const MOVED: [(&str, &str); 22] = [
+const MOVED: [(&str, &str); 23] = [
     ("crema_node::admin", "crema_node::http"),
     ("crema_node::cache", "crema_node::embed"),
     ("crema_node::dev", "crema_node::cli::dev"),
@@ -18,6 +18,7 @@ const MOVED: [(&str, &str); 22] = [
     ("crema_shard::host", "crema_shard::control"),
     ("crema_shard::host", "crema_shard::replicas"),
     ("crema_shard::host::placing", "crema_shard::control::placing"),
+    ("crema_shard::host::recovering", "crema_shard::control::census"),
     ("crema_shard::host::recovering", "crema_shard::control::recovering"),
     ("crema_shard::host::replicas", "crema_shard::replicas"),
     ("crema_shard::host::shaping", "crema_shard::control::shaping"),
