@@ -10,7 +10,7 @@ use crate::resp::topology;
 use bytes::{Bytes, BytesMut};
 use crema_core::command::{Args, Cmd, Row, parse_i64, table, wrong_arity};
 use crema_core::limits::DATABASES;
-use crema_core::resp::encode;
+use crema_core::resp::encode::{self, Proto};
 use crema_core::{WallTime, slot_of};
 use crema_shard::RoutingView;
 
@@ -59,18 +59,7 @@ pub(crate) fn run(
         Cmd::Wait | Cmd::Waitaof => {
             wait(ctx.front, ctx.view, args, out).unwrap_or_else(|text| encode::err(out, text.as_bytes()))
         }
-        Cmd::Info => {
-            let (Context { front, view, now, .. }, appearance) = (*ctx, state.appearance(ctx));
-            let subject = info::Subject {
-                front,
-                view,
-                now,
-                port: ctx.local.port(),
-                appearance,
-                counts_all: ctx.kind != ListenerKind::Cluster,
-            };
-            encode::verbatim(out, proto, info::text(subject, args).as_bytes());
-        }
+        Cmd::Info => info(ctx, state, args, out),
         Cmd::Acl(cmd) => return Ok(acl::run(ctx, state, cmd, args, out)),
         Cmd::ConfigSet => return Ok(settings::set(ctx, state, args, out)),
         Cmd::ConfigUnset => return Ok(settings::unset(args, out)),
@@ -84,13 +73,7 @@ pub(crate) fn run(
             name if name.is_empty() => encode::nil(out, proto),
             name => encode::bulk(out, &name),
         },
-        Cmd::ClientSetname => match clients::check_name(args.get(2), "Client names") {
-            Ok(()) => {
-                state.info.set_name(args.get(2));
-                ok(out);
-            }
-            Err(text) => encode::err(out, text.as_bytes()),
-        },
+        Cmd::ClientSetname => set_name(state, args, out),
         Cmd::ClientSetinfo => clients::set_library(state, args, out),
         Cmd::ClientInfo => clients::own(ctx, state, out),
         Cmd::ClientList => clients::list(ctx, state, args, out),
@@ -103,23 +86,8 @@ pub(crate) fn run(
             ctx.front.pause.end();
             ok(out);
         }
-        Cmd::ClientReply => match args.get(2).to_ascii_lowercase().as_slice() {
-            b"on" => {
-                state.replies = Replies::On;
-                ok(out);
-            }
-            b"off" => state.replies = Replies::Off,
-            b"skip" if state.replies == Replies::On => state.replies = Replies::SkipNext,
-            b"skip" => {}
-            _ => encode::err(out, b"syntax error"),
-        },
-        Cmd::ClientNoEvict | Cmd::ClientNoTouch => {
-            let mode = args.get(2);
-            match mode.eq_ignore_ascii_case(b"on") || mode.eq_ignore_ascii_case(b"off") {
-                true => ok(out),
-                false => encode::err(out, b"syntax error"),
-            }
-        }
+        Cmd::ClientReply => set_replies(state, args, out),
+        Cmd::ClientNoEvict | Cmd::ClientNoTouch => ignore_switch(args, out),
         Cmd::ClusterSlots | Cmd::ClusterShards | Cmd::ClusterNodes | Cmd::ClusterInfo
             if state.appearance(ctx) != Appearance::Cluster =>
         {
@@ -132,26 +100,8 @@ pub(crate) fn run(
         Cmd::ClusterMyid => encode::bulk(out, topology::node_id(ctx.view, ctx.view.this).as_bytes()),
         Cmd::ClusterKeyslot => encode::int(out, i64::from(slot_of(0, args.get(2)).0)),
         Cmd::CommandCount => encode::int(out, table::commands().len() as i64),
-        Cmd::Command | Cmd::CommandInfo if args.len() <= 2 => {
-            encode::array(out, table::commands().len());
-            table::commands().iter().for_each(|c| describe::details(out, proto, c));
-        }
-        Cmd::Command | Cmd::CommandInfo => {
-            encode::array(out, args.len() - 2);
-            for name in args.from(2) {
-                match table::named(name) {
-                    Some(c) => describe::details(out, proto, c),
-                    None => encode::nil(out, proto),
-                }
-            }
-        }
-        Cmd::CommandDocs => {
-            let named: Vec<&Row> = args.from(2).filter_map(table::named).collect();
-            let all = || table::commands().iter().collect();
-            let chosen: Vec<&Row> = if args.len() == 2 { all() } else { named };
-            encode::map(out, proto, chosen.len());
-            chosen.into_iter().for_each(|c| describe::docs(out, proto, c));
-        }
+        Cmd::Command | Cmd::CommandInfo => command_info(proto, args, out),
+        Cmd::CommandDocs => command_docs(proto, args, out),
         Cmd::CommandList => describe::list(args, out),
         Cmd::CommandGetkeys => describe::getkeys(args, None, out),
         Cmd::CommandGetkeysandflags => describe::getkeys(args, Some(proto), out),
@@ -179,6 +129,73 @@ pub(crate) fn run(
         }
     }
     Ok(None)
+}
+
+fn info(ctx: &Context<'_>, state: &ClientState, args: Args<'_>, out: &mut BytesMut) {
+    let (Context { front, view, now, .. }, appearance) = (*ctx, state.appearance(ctx));
+    let subject = info::Subject {
+        front,
+        view,
+        now,
+        port: ctx.local.port(),
+        appearance,
+        counts_all: ctx.kind != ListenerKind::Cluster,
+    };
+    encode::verbatim(out, state.proto, info::text(subject, args).as_bytes());
+}
+
+fn set_name(state: &ClientState, args: Args<'_>, out: &mut BytesMut) {
+    match clients::check_name(args.get(2), "Client names") {
+        Ok(()) => {
+            state.info.set_name(args.get(2));
+            encode::simple(out, "OK");
+        }
+        Err(text) => encode::err(out, text.as_bytes()),
+    }
+}
+
+fn set_replies(state: &mut ClientState, args: Args<'_>, out: &mut BytesMut) {
+    match args.get(2).to_ascii_lowercase().as_slice() {
+        b"on" => {
+            state.replies = Replies::On;
+            encode::simple(out, "OK");
+        }
+        b"off" => state.replies = Replies::Off,
+        b"skip" if state.replies == Replies::On => state.replies = Replies::SkipNext,
+        b"skip" => {}
+        _ => encode::err(out, b"syntax error"),
+    }
+}
+
+/// For a switch of Redis that has no meaning here.
+fn ignore_switch(args: Args<'_>, out: &mut BytesMut) {
+    let mode = args.get(2);
+    match mode.eq_ignore_ascii_case(b"on") || mode.eq_ignore_ascii_case(b"off") {
+        true => encode::simple(out, "OK"),
+        false => encode::err(out, b"syntax error"),
+    }
+}
+
+fn command_docs(proto: Proto, args: Args<'_>, out: &mut BytesMut) {
+    let named: Vec<&Row> = args.from(2).filter_map(table::named).collect();
+    let all = || table::commands().iter().collect();
+    let chosen: Vec<&Row> = if args.len() == 2 { all() } else { named };
+    encode::map(out, proto, chosen.len());
+    chosen.into_iter().for_each(|c| describe::docs(out, proto, c));
+}
+
+fn command_info(proto: Proto, args: Args<'_>, out: &mut BytesMut) {
+    if args.len() <= 2 {
+        encode::array(out, table::commands().len());
+        return table::commands().iter().for_each(|c| describe::details(out, proto, c));
+    }
+    encode::array(out, args.len() - 2);
+    for name in args.from(2) {
+        match table::named(name) {
+            Some(c) => describe::details(out, proto, c),
+            None => encode::nil(out, proto),
+        }
+    }
 }
 
 pub(crate) fn ping(row: &Row, args: Args<'_>, out: &mut BytesMut) {
