@@ -279,7 +279,7 @@ pub const HUNTS: [Hunt; 84] = [
 ];
 
 /// Random faults seldom meet these. A scenario finds each.
-pub const IN_SCENARIOS: [Mutant; 15] = [
+pub const IN_SCENARIOS: [Mutant; 16] = [
     Mutant::FinishBeforeInvalidation,
     Mutant::ReadWhileMerging,
     Mutant::SealedShardReads,
@@ -295,6 +295,7 @@ pub const IN_SCENARIOS: [Mutant; 15] = [
     Mutant::ShortLogStays,
     Mutant::ForkUnnoticed,
     Mutant::StopKeepsVote,
+    Mutant::SlowJobRestarts,
 ];
 
 /// Its command-line name.

@@ -204,11 +204,13 @@ pub enum Mutant {
     ForkUnnoticed,
     /// A node that stops keeps its votes.
     StopKeepsVote,
+    /// Each attempt of a slow script counts its late shards as those of other requests, and is given up.
+    SlowJobRestarts,
 }
 
 impl Mutant {
     /// All faults.
-    pub const ALL: [Mutant; 99] = [
+    pub const ALL: [Mutant; 100] = [
         Mutant::AckBeforeApply,
         Mutant::ReusedReadContext,
         Mutant::PersistAfterSend,
@@ -308,6 +310,7 @@ impl Mutant {
         Mutant::ShortLogStays,
         Mutant::ForkUnnoticed,
         Mutant::StopKeepsVote,
+        Mutant::SlowJobRestarts,
     ];
 }
 

@@ -17,6 +17,7 @@ use crate::input::JobId;
 use crate::leader::{Batch, Progress};
 use crate::message::{WideReport, WideStep};
 use crema_core::error::Unavailable;
+use crema_core::mutant::{Mutant, planted};
 use crema_core::script_job::{Answer, Executed, Held, JobResult, Opened, Question};
 use crema_core::{MonoTime, Now, OpError, ShardId, Slot, SlotRange, WideId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -65,6 +66,8 @@ struct Attempt {
     deadline: Option<MonoTime>,
     /// From when its job counts as slow, if it holds shards that the slow request may not need.
     slow_at: Option<MonoTime>,
+    /// When its job began to run.
+    running_since: Option<MonoTime>,
     has_failed: bool,
 }
 
@@ -189,7 +192,7 @@ impl Coordinator {
         } else if matches!(attempt.phase, Phase::Running(..)) && attempt.slow_at.is_some_and(|at| at <= now.mono) {
             (self.singles, attempt.has_failed) = (attempt.batch.writes, true);
             // They have answered, and the slow request may not need them.
-            self.late.clear();
+            self.late.retain(|_| planted(Mutant::SlowJobRestarts));
         } else if is_waiting && node.led(self.shard).is_some_and(|own| own.leader.is_overdue(own.group, attempt.batch))
         {
             attempt.has_failed = true;
@@ -261,12 +264,14 @@ impl Coordinator {
             }
         };
         (attempt.phase, attempt.deadline) =
-            (Phase::Running(id, waiting), Some(now.mono.after(self.patience_for(bytes))));
+            (Phase::Running(id, waiting), Some(now.mono.after(self.patience_for(&attempt, bytes, now))));
         self.attempt = Some(attempt);
     }
 
-    fn patience_for(&self, bytes: usize) -> Duration {
-        self.patience + Duration::from_secs_f64(bytes as f64 / SLOWEST_BYTES_PER_S)
+    /// For a step with so many bytes. A further attempt would cost at least as much time as the job has run.
+    fn patience_for(&self, attempt: &Attempt, bytes: usize, now: Now) -> Duration {
+        let has_run_for = attempt.running_since.map_or(Duration::ZERO, |since| now.mono.since(since));
+        self.patience.max(has_run_for) + Duration::from_secs_f64(bytes as f64 / SLOWEST_BYTES_PER_S)
     }
 
     fn begin(&mut self, node: &mut impl Shards, may_begin: bool, now: Now) -> Option<Box<Attempt>> {
@@ -293,6 +298,7 @@ impl Coordinator {
             awaited,
             deadline: None,
             slow_at: None,
+            running_since: None,
             has_failed: false,
         }))
     }
@@ -354,7 +360,9 @@ impl Coordinator {
                 });
                 let is_shared = batch.writes > 1 || attempt.members.len() > attempt.awaited.len();
                 // The late shards of a single request are its own. A further attempt would be just as slow.
-                attempt.slow_at = (is_shared && self.singles == 0).then(|| now.mono.after(SLOW_JOB));
+                let has_limit = is_shared && (self.singles == 0 || planted(Mutant::SlowJobRestarts));
+                (attempt.slow_at, attempt.running_since) =
+                    (has_limit.then(|| now.mono.after(SLOW_JOB)), Some(now.mono));
                 (attempt.phase, attempt.deadline) =
                     (Phase::Running(start.flatten().ok_or(Abort)?, Waiting::Nothing), None);
             }
@@ -376,6 +384,7 @@ impl Coordinator {
                     return Err(Abort);
                 }
                 self.counts.add(*wide);
+                self.singles = self.singles.saturating_sub(1);
                 (attempt.phase, attempt.awaited, attempt.deadline) = (Phase::Deciding, [self.shard].into(), None);
             }
             _ => return Ok(Some(false)),
@@ -409,7 +418,6 @@ impl Coordinator {
         self.recent = shares.iter().map(|share| share.shard).collect();
         if result.requests > 0 {
             self.needs.clear();
-            self.singles = self.singles.saturating_sub(1);
         }
         self.needs.extend(wide.needs);
         // Making room takes some ticks.
@@ -425,7 +433,7 @@ impl Coordinator {
             }
             is_used
         });
-        let patience = self.patience_for(shares.iter().map(|share| share.effects.len()).sum());
+        let patience = self.patience_for(attempt, shares.iter().map(|share| share.effects.len()).sum(), now);
         for share in shares {
             let (held, _) = attempt.members.get(&share.shard).and_then(|member| member.held).ok_or(Abort)?;
             if patience > LOCK_TIMEOUT / 2 {

@@ -1,8 +1,10 @@
 //! Requests over several shards. Of four shards, b is in shard 0, c in 1, d in 2, and a in 3.
 
+use super::merge_mutants::finds;
 use super::*;
 use crate::sim::collections::request::{bytes_of, send};
 use crate::sim::scripts::run_job;
+use crema_core::mutant::Mutant;
 use crema_core::operation::wide::{Link, Wide};
 use crema_shard::client::request::Pending;
 use crema_shard::group::Machine;
@@ -133,13 +135,26 @@ fn a_long_script_makes_all_its_shards_busy() {
 
 #[test]
 fn a_slow_script_ends_although_one_of_its_shards_was_late() {
-    for keys in ["1 b", "2 b a"] {
-        let mut s = four_shards(4, 1);
+    finds(Mutant::SlowJobRestarts, |seed| {
+        let (mut s, keys) = (four_shards(4, 1), if seed % 2 == 0 { "1 b" } else { "2 b a" });
         let (coordinator, participant) = (s.leader(), s.world.leader(ShardId(3)).unwrap());
         s.world.conditions.lags.insert((participant, coordinator), 160 * MS);
         let script = ["redis.call('incr','a')"; 3].join("+");
-        assert_eq!(s.reply_to(coordinator, &format!("eval return({script}) {keys}")), ":6", "{keys}");
-    }
+        s.reply_to(coordinator, &format!("eval return({script}) {keys}")) == ":6"
+    });
+}
+
+#[test]
+fn a_long_script_is_not_repeated_for_a_participant_that_prepares_slowly() {
+    let mut s = four_shards(4, 1);
+    let (coordinator, participant) = (s.leader(), s.world.leader(ShardId(3)).unwrap());
+    s.world.conditions.endless_scripts = Some(ShardId(0));
+    let script = s.begin(coordinator, "eval return(redis.call('incr','a')) 2 b a");
+    s.run(2_500);
+    s.world.conditions.lags.insert((participant, coordinator), 250 * MS);
+    s.world.conditions.endless_scripts = None;
+    assert_eq!(s.text_of(script), ":1");
+    assert_eq!(s.world.host(coordinator).unwrap().status().wide.aborts, 0);
 }
 
 #[test]
