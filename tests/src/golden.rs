@@ -18,13 +18,13 @@ use crema_core::extras::watches::WatchId;
 use crema_core::log::codec::{EntryBody, encode_remove, encode_serve_waiters};
 use crema_core::log::commit::{Decision, Step, encode_reply};
 use crema_core::log::snapshot::{Restore, SnapshotStep};
-use crema_core::operation::wide::Link as Chained;
+use crema_core::operation::cross_shard::Link as Chained;
 use crema_core::operation::{
-    Effects, bits::*, change_feed::*, compare::*, copies, dump, dump::*, expiry::*, hyperloglog::*, inspect::*,
-    keys::*, keyspace::*, large, lock::*, number::*, rename::*, script, string::*, watch, wide,
+    Effects, bits::*, change_feed::*, compare::*, copies, cross_shard, dump, dump::*, expiry::*, hyperloglog::*,
+    inspect::*, keys::*, keyspace::*, large, lock::*, number::*, rename::*, script, string::*, watch,
 };
 use crema_core::reply::{Packed, decode_outcome, encode_outcome};
-use crema_core::script_job::{Held, Reserve};
+use crema_core::script_job::{LockedShard, Reserve};
 use crema_core::*;
 use crema_shard::cluster::table::{Departed, End, MetaCommand, Moving, Recreated, Recreation, Shape};
 use crema_shard::cluster::table::{Divided, InitialMembers, Intent, Origin};
@@ -76,7 +76,7 @@ impl Examples {
 macro_rules! each_variant {
     ($($type:ident::$variant:ident { $($fields:tt)* }),* $(,)?) => {{
         let _ = |value| match value { $($type::$variant { .. } => (),)* };
-        [$((stringify!($variant), $type::$variant { $($fields)* }),)*]
+        [$((recorded_name(stringify!($type), stringify!($variant)), $type::$variant { $($fields)* }),)*]
     }};
 }
 
@@ -93,7 +93,7 @@ const POSITION: Position = Position { epoch: Epoch(4), index: LogIndex(300) };
 const TAG: SessionTag = SessionTag { session: SessionId(300), seq: Seq(7), low: Seq(5) };
 const INCARNATION: Incarnation = Incarnation(0x0123_4567_89ab_cdef_0123_4567_89ab_cdef);
 
-const JOB: WideId = WideId { home: SHARD, epoch: Epoch(4), term: Term(5), number: 300 };
+const JOB: TxnId = TxnId { coordinator: SHARD, epoch: Epoch(4), term: Term(5), number: 300 };
 const STAGE: StageId = StageId { gateway: INCARNATION, number: 300 };
 const WATCH: WatchId = WatchId { process: 7, number: 300 };
 
@@ -203,7 +203,7 @@ fn table_with_splits() -> MetaState {
         let end = End { heir: parent, merge: united().at, seal: united().at, reason };
         ShardPlacement { splits: 2, origin: Some(origin), end: Some(end), ..table.shards[0].clone() }
     };
-    table.shards = [Operator, Count, Nodes, Size, Load, Idle, Wide].map(shard).into();
+    table.shards = [Operator, Count, Nodes, Size, Load, Idle, CrossShard].map(shard).into();
     table
 }
 
@@ -237,6 +237,19 @@ fn outcomes() -> Vec<(String, Outcome)> {
     ];
     let replies = replies.into_iter().map(|(name, reply)| (format!("Reply {name}"), Outcome::Reply(reply)));
     replies.chain(errors).chain(others.into_iter().map(|(name, outcome)| (text(name), outcome))).collect()
+}
+
+/// The golden files keep the name under which a variant was first recorded.
+fn recorded_name(of: &str, variant: &'static str) -> &'static str {
+    match (of, variant) {
+        ("TxnStep" | "TxnReport", "GlobalLock") => "Turn",
+        ("TxnStep", "ReleaseGlobalLock") => "EndTurn",
+        ("TxnStep", "Lock") => "Hold",
+        ("TxnReport", "Locked") => "Held",
+        ("RequestBody" | "Answer", "Txn") => "Wide",
+        ("RequestBody", "OpenCrossShardSession") => "OpenWideSession",
+        _ => variant,
+    }
 }
 
 fn first_word(value: &impl std::fmt::Debug) -> String {
@@ -280,7 +293,7 @@ fn entries() -> Vec<(&'static str, Bytes)> {
     ]
 }
 
-/// Of a wide job in one shard.
+/// Of a cross-shard transaction in one shard.
 fn effects() -> Bytes {
     // Without the number of operations.
     encode_ops(&[Op::Del(Del { key: key() })]).expect("a valid operation").slice(1..)
@@ -485,11 +498,11 @@ fn examples() -> Examples {
     // Every event that decodes.
     let event = |code: u8| Some(postcard::take_from_bytes::<Event>(&[code]).ok()?.0);
     let events = (0..).map_while(event).map(|event| KeyEvent { db: 3, event, key: b"key" });
-    let (of_wide_jobs, others) = events.partition(|event| event.event as u8 >= Event::Prepared as u8);
+    let (of_cross_shard_jobs, others) = events.partition(|event| event.event as u8 >= Event::Prepared as u8);
     let events = |changes| EventBatch { next: POSITION, missed: true, changes };
     all.add(
         "events",
-        [("every kind", events(others)), ("of wide jobs", events(of_wide_jobs))],
+        [("every kind", events(others)), ("of wide jobs", events(of_cross_shard_jobs))],
         EventBatch::encode,
         |bytes| Ok(EventBatch::decode(bytes)?.encode()),
     );

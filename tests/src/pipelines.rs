@@ -231,9 +231,9 @@ impl Pipelines {
             3 => (Form::Mget, count),
             _ => (Form::Alone, 1),
         };
-        let (first, is_wide) = (self.any_shard(), form == Form::Mget || self.rng.permille(600));
+        let (first, is_cross_shard) = (self.any_shard(), form == Form::Mget || self.rng.permille(600));
         let access = |_| {
-            let shard = if is_wide { self.any_shard() } else { first };
+            let shard = if is_cross_shard { self.any_shard() } else { first };
             let is_list = form != Form::Mget && self.rng.permille(500);
             self.access(shard, is_list, if form == Form::Mget { 0 } else { writes })
         };

@@ -31,7 +31,7 @@ mod tests;
 
 pub use base::{error, glob, ids, key, limits, mutant, shortest, slot, task, time, version, wire};
 pub use error::{CodecError, CorruptEntry, CorruptSnapshot, OpError};
-pub use extras::commits::WideId;
+pub use extras::commits::TxnId;
 pub use extras::session::SessionTag;
 pub use extras::stages::StageId;
 pub use extras::trackers::Trackers;

@@ -9,19 +9,19 @@
 //!
 //! A job never changes the state machine. Its entry is only correct as the next one that changes the state.
 //!
-//! A *wide* job has a draft for each shard that it uses, see `wide.rs` and `docs/design/transactions.md`.
+//! A *cross-shard* job has a draft for each shard that it uses, see `txn.rs` and `docs/design/transactions.md`.
 
 mod copies;
 mod draft;
 mod members;
 mod shard_draft;
-mod wide;
+mod txn;
 
 pub use draft::Draft;
-pub use members::{Answer, Held, OnlyHome, Opened, Question, Shards};
+pub use members::{Answer, LockedShard, OnlyOwnShard, Opened, Question, Shards};
 pub use shard_draft::{Base, Executed, ShardDraft};
-pub(crate) use wide::WideStart;
-pub use wide::{Share, WideResult, WideScript};
+pub(crate) use txn::TxnStart;
+pub use txn::{CrossShardScript, Share, TxnResult};
 
 use crate::error::OpError;
 use crate::extras::session::SessionTag;
@@ -29,9 +29,9 @@ use crate::extras::stages::Stage;
 use crate::limits::{MAX_KEY_BYTES, PLAIN_VALUE_BYTES, TARGET_ENTRY_BYTES};
 use crate::log::codec::{EntryBuilder, OpsRef};
 use crate::operation::Op;
+use crate::operation::cross_shard::CrossShard;
 use crate::operation::large::{Long, Staged};
 use crate::operation::script::{Refuse, RunScript, ScriptEffects};
-use crate::operation::wide::Wide;
 use crate::operation::work::Work;
 use crate::reply::Reply;
 use crate::slot::{Slot, SlotRange};
@@ -116,7 +116,7 @@ pub struct JobRequest {
 }
 
 impl JobRequest {
-    /// Whether it is wide, or has a script.
+    /// Whether it is cross-shard, or has a script.
     pub(crate) fn is_for_job(&self) -> bool {
         OpsRef::trusted(&self.ops).is_ok_and(|ops| ops.has_script())
     }
@@ -132,7 +132,7 @@ impl JobRequest {
     }
 
     fn runs_script(&self) -> bool {
-        self.refusal.is_none() && OpsRef::trusted(Wide::inner(&self.ops)).is_ok_and(|ops| ops.has_script())
+        self.refusal.is_none() && OpsRef::trusted(CrossShard::inner(&self.ops)).is_ok_and(|ops| ops.has_script())
     }
 }
 
@@ -152,7 +152,7 @@ pub struct Job {
     pub(crate) base: Base,
     pub(crate) reserve: Reserve,
     pub(crate) stop: StopSignal,
-    pub(crate) wide: Option<Box<WideStart>>,
+    pub(crate) cross_shard: Option<Box<TxnStart>>,
     /// The chunks of its only request.
     pub(crate) stage: Option<Stage>,
 }
@@ -168,10 +168,10 @@ pub struct JobResult {
     pub grows_bytes: u64,
     /// If not 0, the next request needs this much memory, and the shard has less.
     pub needs_bytes: u64,
-    /// Whether the next request has reached another shard. A wide job must repeat it.
+    /// Whether the next request has reached another shard. A cross-shard transaction must repeat it.
     pub needs_other_shards: bool,
-    /// Of a wide job.
-    pub wide: Option<Box<WideResult>>,
+    /// Of a cross-shard transaction.
+    pub cross_shard: Option<Box<TxnResult>>,
 }
 
 /// Why a request with scripts has no effects.
@@ -209,15 +209,15 @@ impl Job {
         self.requests.iter().any(JobRequest::runs_script)
     }
 
-    /// Executes the requests. This takes as long as their scripts do. Only a wide job asks `shards`.
+    /// Executes the requests. This takes as long as their scripts do. Only a cross-shard transaction asks `shards`.
     pub fn run(self, engine: &mut dyn Engine, shards: Rc<dyn Shards>) -> JobResult {
-        let Job { mut requests, base, reserve, stop, wide, stage } = self;
+        let Job { mut requests, base, reserve, stop, cross_shard, stage } = self;
         if let Some((request, stage)) = requests.first_mut().zip(stage) {
             request.unstage(stage);
         }
         let draft = Rc::new(Draft::new(base, reserve, stop, shards));
-        match wide {
-            Some(start) => wide::run(*start, &requests, engine, &draft),
+        match cross_shard {
+            Some(start) => txn::run(*start, &requests, engine, &draft),
             None => run_in_one_shard(&requests, engine, &draft, reserve),
         }
     }
@@ -230,26 +230,26 @@ fn run_in_one_shard(
     reserve: Reserve,
 ) -> JobResult {
     let mut runner = Runner { engine, draft, reserve, block: Vec::new(), reply: BytesMut::new() };
-    let (time, range, used) = (draft.time(), draft.home().range(), draft.home().used());
+    let (time, range, used) = (draft.time(), draft.own_shard().range(), draft.own_shard().used());
     let (mut entry, mut result) = (EntryBuilder::new(time.log_time, time.wall_offset), JobResult::default());
     let last_script = requests.iter().rposition(JobRequest::runs_script).unwrap_or(0);
     // Whether the draft is what `apply` will have at this point.
     let mut exact = true;
     for (i, request) in requests.iter().enumerate() {
-        let Ok(ops) = OpsRef::trusted(Wide::inner(&request.ops)) else { break };
+        let Ok(ops) = OpsRef::trusted(CrossShard::inner(&request.ops)) else { break };
         if entry.size() >= TARGET_ENTRY_BYTES {
             break;
         }
-        if let Some(error) = request.refusal.or_else(|| draft.home().lacks_slots_of(&request.ops)) {
+        if let Some(error) = request.refusal.or_else(|| draft.own_shard().lacks_slots_of(&request.ops)) {
             entry.push(request.tag, &refusal(range, &Reply::Error(error)));
             continue;
         }
         // `StateMachine::job` has checked the watch of the first request.
         exact &= i == 0 || ops.condition().is_none();
         // `apply` serves waiters after each request, but the draft does not.
-        exact &= i == 0 || !draft.home().has_ready_keys();
-        let is_wide = Wide::of_request(&request.ops).is_some();
-        if !ops.has_script() && !is_wide {
+        exact &= i == 0 || !draft.own_shard().has_ready_keys();
+        let is_cross_shard = CrossShard::of_request(&request.ops).is_some();
+        if !ops.has_script() && !is_cross_shard {
             exact = exact && i < last_script && draft.replay(ops);
             entry.push(request.tag, &request.ops);
             continue;
@@ -257,10 +257,10 @@ fn run_in_one_shard(
         if !exact || i > 0 && draft.has_done_enough() {
             break;
         }
-        match runner.run(ops, if is_wide { Reach::UntilOtherShard } else { Reach::Home }) {
+        match runner.run(ops, if is_cross_shard { Reach::UntilOtherShard } else { Reach::OwnShard }) {
             Ok(()) => {
                 entry.push(request.tag, &runner.block);
-                result.grows_bytes = draft.home().used().saturating_sub(used);
+                result.grows_bytes = draft.own_shard().used().saturating_sub(used);
             }
             Err(Unfinished::NeedsBytes(bytes)) => {
                 result.needs_bytes = bytes;
@@ -304,25 +304,25 @@ struct Runner<'j> {
 
 impl Runner<'_> {
     fn run(&mut self, ops: OpsRef<'_>, reach: Reach) -> Result<(), Unfinished> {
-        let (draft, limits) = (self.draft, self.draft.home().limits());
-        let is_elsewhere = |op: Op<'_>| !matches!(op, Op::RunScript(_)) && !op.lies_within(draft.home().range());
+        let (draft, limits) = (self.draft, self.draft.own_shard().limits());
+        let is_elsewhere = |op: Op<'_>| !matches!(op, Op::RunScript(_)) && !op.lies_within(draft.own_shard().range());
         if reach == Reach::UntilOtherShard && (!ops.has_script() || ops.iter().any(is_elsewhere)) {
             return Err(Unfinished::NeedsOtherShards);
         }
         self.block.clear();
         put_varint(&mut self.block, ops.len() as u64);
         draft.begin_request(reach);
-        let (used_at_start, mut budget, mut scans) = (draft.home().used(), draft.home().budget(), 0);
+        let (used_at_start, mut budget, mut scans) = (draft.own_shard().used(), draft.own_shard().budget(), 0);
         let mut may_overdraw = true;
         for op in ops.iter() {
             budget.check_work()?;
-            let used = draft.home().used();
+            let used = draft.own_shard().used();
             if let Op::RunScript(script) = op {
                 self.run_script(script)?;
                 budget.take_found(self.reply.len());
                 budget.add_reply(Reply::Ok.size() + self.reply.len())?;
-                if draft.home().used() > used {
-                    budget.peak = budget.peak.max(draft.home().used());
+                if draft.own_shard().used() > used {
+                    budget.peak = budget.peak.max(draft.own_shard().used());
                     may_overdraw &= draft.may_overdraw();
                 }
             } else {
@@ -359,9 +359,8 @@ impl Runner<'_> {
             return Err(Unfinished::NeedsOtherShards);
         }
         result.map_err(Unfinished::Failed)?;
-        let slot = script.slot.unwrap_or(Slot(self.draft.home().range().start));
-        Op::from(ScriptEffects { slot, writes: &self.draft.home_effects(), reply: &self.reply })
-            .encode(&mut self.block);
+        let slot = script.slot.unwrap_or(Slot(self.draft.own_shard().range().start));
+        Op::from(ScriptEffects { slot, writes: &self.draft.own_effects(), reply: &self.reply }).encode(&mut self.block);
         Ok(())
     }
 }

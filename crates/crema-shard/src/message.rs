@@ -29,7 +29,7 @@ mod load;
 mod nodes;
 mod requests;
 pub mod shared;
-mod wide;
+mod txn;
 
 pub use addrs::NodeAddrs;
 pub use backup::{BackupBody, BackupEnd, BackupMessage, BackupReport, BackupStep, decode_backup, encode_backup};
@@ -51,7 +51,7 @@ pub use requests::{
     Answer, CANCELLED_AT_ONCE, Request, RequestBody, Ticket, decode_answers, decode_bulky_answer, decode_bulky_request,
     decode_requests, encode_answer, encode_request,
 };
-pub use wide::{OfJob, WideReport, WideStep};
+pub use txn::{OfTxn, TxnReport, TxnStep};
 
 /// Longest frame body: enough for a few of the largest entries.
 pub const MAX_FRAME_BYTES: usize = 2 * PLAIN_REQUEST_BYTES;
@@ -62,8 +62,8 @@ pub const MAX_FRAME_BYTES: usize = 2 * PLAIN_REQUEST_BYTES;
 pub enum Channel {
     /// Heartbeats, votes and control messages. No payload delays them.
     Urgent = 0,
-    /// Log entries, forwarded requests and answers, see [`crate::links::link`]. While it is calm, also Raft messages without
-    /// entries.
+    /// Log entries, forwarded requests and answers, see [`crate::links::link`]. While it is calm, also Raft messages
+    /// without entries.
     Data = 1,
     /// Chunks of snapshot transfers and backups. The shell compresses them and limits their rate.
     Snapshot = 2,

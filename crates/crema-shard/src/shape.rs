@@ -38,7 +38,7 @@ pub enum Reason {
     Size,
     Load,
     Idle,
-    Wide,
+    CrossShard,
 }
 
 impl std::fmt::Display for Reason {
@@ -50,7 +50,7 @@ impl std::fmt::Display for Reason {
             Reason::Size => "one node held more than its share of the data",
             Reason::Load => "its leader's node was saturated",
             Reason::Idle => "both were small and idle",
-            Reason::Wide => "most requests used several shards",
+            Reason::CrossShard => "most requests used several shards",
         })
     }
 }

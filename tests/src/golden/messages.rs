@@ -82,13 +82,13 @@ pub(super) fn encode_envelopes(envelopes: &[Envelope]) -> Vec<u8> {
 pub(super) fn requests() -> impl IntoIterator<Item = (&'static str, Request)> {
     let encoded = |op: Op<'_>| encode_ops(&[op]).expect("a valid operation");
     let steps = each_variant![
-        WideStep::Turn {},
-        WideStep::EndTurn {},
-        WideStep::Hold { room: 300, for_ms: 600 },
-        WideStep::Execute { at: POSITION, number: 300, ops: encoded(Op::Get(Get { key: key() })) },
-        WideStep::Prepare { at: POSITION, effects: effects() },
-        WideStep::Finish { has_committed: true },
-        WideStep::Ask { participant: SHARD },
+        TxnStep::GlobalLock {},
+        TxnStep::ReleaseGlobalLock {},
+        TxnStep::Lock { room: 300, for_ms: 600 },
+        TxnStep::Execute { at: POSITION, number: 300, ops: encoded(Op::Get(Get { key: key() })) },
+        TxnStep::Prepare { at: POSITION, effects: effects() },
+        TxnStep::Finish { has_committed: true },
+        TxnStep::Ask { participant: SHARD },
     ];
     each_variant![
         RequestBody::Write { tag: TAG, ops: encoded(Op::Del(Del { key: key() })) },
@@ -98,11 +98,11 @@ pub(super) fn requests() -> impl IntoIterator<Item = (&'static str, Request)> {
         RequestBody::ReadIndex {},
         RequestBody::Cancel { ids: vec![7, 300] },
         RequestBody::PubSub { request: NodeRequest::CountPatterns.encode() },
-        RequestBody::OpenWideSession {},
-        RequestBody::Wide { 0: Box::new((JOB, WideStep::Turn)) },
+        RequestBody::OpenCrossShardSession {},
+        RequestBody::Txn { 0: Box::new((JOB, TxnStep::GlobalLock)) },
     ]
     .into_iter()
-    .chain(steps.map(|(name, step)| (name, RequestBody::Wide(Box::new((JOB, step))))))
+    .chain(steps.map(|(name, step)| (name, RequestBody::Txn(Box::new((JOB, step))))))
     .map(|(name, body)| (name, Request { shard: SHARD, id: 300, body, splits: 0 }))
 }
 
@@ -125,7 +125,7 @@ pub(super) fn pubsub_requests() -> impl IntoIterator<Item = (String, NodeRequest
 }
 
 pub(super) fn answers() -> impl IntoIterator<Item = (String, Answer)> {
-    let held = Held {
+    let held = LockedShard {
         position: POSITION,
         range: SlotRange::ALL,
         stamp: LogTime(300),
@@ -135,14 +135,14 @@ pub(super) fn answers() -> impl IntoIterator<Item = (String, Answer)> {
         reserve: Reserve { headroom: 300, ceiling: 1 << 30 },
     };
     let reports = each_variant![
-        WideReport::Turn {},
-        WideReport::Held { 0: Box::new(held) },
-        WideReport::Executed { number: 300, result: Bytes::from_static(b"result") },
-        WideReport::Logged {},
-        WideReport::Failed {},
-        WideReport::Outcome { participant: SHARD, has_committed: true },
+        TxnReport::GlobalLock {},
+        TxnReport::Locked { 0: Box::new(held) },
+        TxnReport::Executed { number: 300, result: Bytes::from_static(b"result") },
+        TxnReport::Logged {},
+        TxnReport::Failed {},
+        TxnReport::Outcome { participant: SHARD, has_committed: true },
     ];
-    let reports = reports.map(|(name, report)| (format!("Wide {name}"), Answer::Wide(Box::new((JOB, report)))));
+    let reports = reports.map(|(name, report)| (format!("Wide {name}"), Answer::Txn(Box::new((JOB, report)))));
     each_variant![
         Answer::Outcome { 0: Outcome::Reply(Reply::Bulk(Bytes::from_static(b"value"))) },
         Answer::NotLeader { leader: Some(NodeId(2)), term: Term(300) },
@@ -152,7 +152,7 @@ pub(super) fn answers() -> impl IntoIterator<Item = (String, Answer)> {
         Answer::Working {},
         Answer::NeedsLog {},
         Answer::Larger { 0: 9_000_000 },
-        Answer::Wide { 0: Box::new((JOB, WideReport::Turn)) },
+        Answer::Txn { 0: Box::new((JOB, TxnReport::GlobalLock)) },
     ]
     .map(|(name, answer)| (text(name), answer))
     .into_iter()
@@ -278,5 +278,5 @@ fn load() -> crema_shard::message::Load {
     let [first, last] = [300, 301].map(crema_core::Slot);
     let (sample, size) =
         (Sample { first, last, has_undeclared_keys: true }, Size { shard: SHARD, bytes: 300, middle: Some(last) });
-    Load { busy_percent: 85, requests: 300, wide: 200, samples: vec![sample], sizes: vec![size] }
+    Load { busy_percent: 85, requests: 300, cross_shard: 200, samples: vec![sample], sizes: vec![size] }
 }

@@ -70,7 +70,7 @@ pub(super) fn operations() -> Vec<(String, Op<'static>)> {
         Op::PfCount(PfCount { db: 3, keys: list }),
         Op::PfMerge(PfMerge { db: 3, keys: list }),
         Op::Dump(Dump { key }),
-        Op::Version(wide::Version { key }),
+        Op::Version(cross_shard::Version { key }),
         Op::Export(copies::Export { key, with_value: true }),
         Op::Import(copies::Import { key, event: Event::CopyTo, reports_expiry: true, record: b"\0\0\x01v\0" }),
         Op::Require(watch::Require { key, exists: true, value: Some(value) }),
@@ -141,7 +141,10 @@ pub(super) fn operations() -> Vec<(String, Op<'static>)> {
     }
     for (name, link) in each_variant![Chained::None {}, Chained::Plain { 0: 300 }, Chained::Dependent { 0: 300 }] {
         let ops = encode_ops(&[Op::Del(Del { key })]).expect("a valid operation").to_vec().leak();
-        add(format!("Wide {name}"), Op::Wide(wide::Wide { home: (name == "None").then_some(Slot(300)), link, ops }));
+        add(
+            format!("Wide {name}"),
+            Op::CrossShard(cross_shard::CrossShard { coordinator: (name == "None").then_some(Slot(300)), link, ops }),
+        );
     }
     let (sender, command) = (
         script::Sender::new(true, b"app ~app:* +@all"),

@@ -42,11 +42,11 @@ fn a_stuck_follower_does_not_exhaust_the_leaders_memory() {
 }
 
 #[test]
-fn waiting_wide_requests_are_bounded_and_leave_room_for_other_writes() {
+fn waiting_cross_shard_requests_are_bounded_and_leave_room_for_other_writes() {
     let mut s = l_leads::<OurReplica>();
     s.release();
     s.write(L, 2);
-    let taken = (0..100_000).take_while(|_| s.member_mut(L).offer_wide_request()).count();
+    let taken = (0..100_000).take_while(|_| s.member_mut(L).offer_cross_shard_request()).count();
     assert_eq!(taken, 16 * 1024);
     s.write(L, 3);
     assert_eq!(s.acknowledged, 3);

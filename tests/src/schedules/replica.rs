@@ -2,9 +2,9 @@
 
 use super::stage::{Answer, Id, Member, timing};
 use bytes::Bytes;
+use crema_core::operation::cross_shard::CrossShard;
 use crema_core::operation::keys::Del;
 use crema_core::operation::string::{Get, Set};
-use crema_core::operation::wide::Wide;
 use crema_core::{
     Epoch, Incarnation, KeyRef, LogIndex, LogTime, NodeId, Now, Op, Outcome, Process, ReplicaId, Reply, SLOT_COUNT,
     Seq, SessionId, SessionTag, SetCond, SetExpire, ShardId, ShardInit, SlotRange, StateMachine, encode_ops,
@@ -58,8 +58,8 @@ impl OurReplica {
     }
 
     /// Queues a request over several shards. No host runs it, so it stays. Returns whether the queue has taken it.
-    pub(super) fn offer_wide_request(&mut self) -> bool {
-        let ops = Wide::of(&encode(Op::Del(Del { key: key() }))).request().expect("a short request");
+    pub(super) fn offer_cross_shard_request(&mut self) -> bool {
+        let ops = CrossShard::of(&encode(Op::Del(Del { key: key() }))).request().expect("a short request");
         let tag = SessionTag { session: SessionId(0), seq: Seq(1), low: Seq(0) };
         let (ticket, mut out) = (self.ticket(Asked::Write(0)), Effects::default());
         self.replica.write(ticket, (tag, 0), ops, crema_core::MonoTime(0), &mut out);

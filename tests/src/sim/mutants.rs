@@ -175,7 +175,7 @@ pub const HUNTS: [Hunt; 84] = [
         load: Load::Pipelines,
         faults: "estrange",
         always: true,
-        ..hunt(Mutant::DeposedHomeAnswers, "deposed-home-answers", 500)
+        ..hunt(Mutant::DeposedCoordinatorAnswers, "deposed-home-answers", 500)
     },
     // Found by the check of keys on all shards.
     Hunt { load: Load::Collections, ..hunt(Mutant::HalfADecision, "half-a-decision", 20) },

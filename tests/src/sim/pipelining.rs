@@ -53,7 +53,7 @@ pub struct Pipelining {
     /// Each use of a cached value is a read in the history.
     caches: Option<Caches>,
     /// After how many turns of 1,000 a node forgets its holds.
-    lost_holds: u64,
+    lost_locks: u64,
     /// Most nanoseconds between two turns of a client. With few writes, values stay in the caches.
     pause: u64,
     /// Counts calls and results, which can have the same simulated time.
@@ -85,7 +85,7 @@ impl Pipelining {
         (0..CACHE_TIMERS)
             .filter(|_| caches.is_some())
             .for_each(|i| world.remind(rng.below(50 * MS), first_timer + CLIENTS + i));
-        let lost_holds = *rng.pick(&[0, 0, 30, 200]);
+        let lost_locks = *rng.pick(&[0, 0, 30, 200]);
         let pause = if caches.is_some() && rng.permille(500) { 600 * MS } else { 150 * MS };
         Pipelining {
             rng,
@@ -94,7 +94,7 @@ impl Pipelining {
             first_timer,
             clients,
             caches,
-            lost_holds,
+            lost_locks,
             time: 0,
             has_read_all: false,
             pipelines,
@@ -109,8 +109,8 @@ impl Pipelining {
         let i = (timer - self.first_timer) as usize;
         let Some(client) = self.clients.get_mut(i) else { return };
         world.remind(self.rng.range(MS, self.pause), timer);
-        if active && self.rng.permille(self.lost_holds) {
-            world.end_holds(client.node);
+        if active && self.rng.permille(self.lost_locks) {
+            world.end_locks(client.node);
         }
         if !client.is_connected(world) || self.rng.permille(10) {
             self.reconnect(world, i);

@@ -10,7 +10,7 @@ use super::model::{Command, Ended, Half, Record, Value};
 use super::scripts;
 use super::world::{Finished, MS, Pair, World};
 use crate::history::{self, Operation};
-use crema_core::operation::wide::Wide;
+use crema_core::operation::cross_shard::CrossShard;
 use crema_core::{NodeId, OpError, Reply, ShardId};
 use crema_shard::sim::rng::Rng;
 use crema_shard::{ClientResult, ConnId, ReadLevel, Refusal, Token};
@@ -74,8 +74,8 @@ pub struct Workload {
     caches: Option<Caches>,
     /// How many commands of 1,000 are scripts or use WATCH.
     scripts: u64,
-    /// How many commands of 1,000 run in wide jobs.
-    wide: u64,
+    /// How many commands of 1,000 run in cross-shard transactions.
+    cross_shard: u64,
     optimistic: BTreeMap<ConnId, Optimistic>,
     keys: Vec<(String, Kind)>,
     used: Vec<u32>,
@@ -147,7 +147,7 @@ impl Workload {
             limits,
             limited: BTreeSet::new(),
             scripts,
-            wide: *rng.pick(&[0, 0, 100, 500]),
+            cross_shard: *rng.pick(&[0, 0, 100, 500]),
             optimistic: BTreeMap::new(),
             rng,
             clients,
@@ -371,11 +371,13 @@ impl Workload {
                 let is_script = self.active && self.rng.permille(self.scripts);
                 let script = is_script.then(|| scripts::as_script(&command, key)).flatten();
                 let (write, ops) = script.map_or((command.is_write(), ops), |script| (true, script));
-                // Nothing here keeps wide requests in order with others.
-                let is_wide =
-                    self.active && !key.starts_with(OWN) && command != Command::Flush && self.rng.permille(self.wide);
-                let ops = if is_wide { Wide::of(&ops).request().expect("a short request") } else { ops };
-                world.submit(gateway, conn, key, write || is_wide, ops, patience)?
+                // Nothing here keeps cross-shard requests in order with others.
+                let is_cross_shard = self.active
+                    && !key.starts_with(OWN)
+                    && command != Command::Flush
+                    && self.rng.permille(self.cross_shard);
+                let ops = if is_cross_shard { CrossShard::of(&ops).request().expect("a short request") } else { ops };
+                world.submit(gateway, conn, key, write || is_cross_shard, ops, patience)?
             }
         };
         if let Command::SetPx { px, .. } = command
@@ -476,8 +478,11 @@ impl Workload {
                 let Some((number, ops)) = scripts::increment(conn, key, &reply) else {
                     return Some(ClientResult::Reply(reply));
                 };
-                let ops =
-                    if self.rng.permille(self.wide) { Wide::of(&ops).request().expect("a short request") } else { ops };
+                let ops = if self.rng.permille(self.cross_shard) {
+                    CrossShard::of(&ops).request().expect("a short request")
+                } else {
+                    ops
+                };
                 let Some(token) = world.submit(gateway, conn, key, true, ops, Duration::from_secs(1)) else {
                     return Some(ClientResult::Unknown);
                 };

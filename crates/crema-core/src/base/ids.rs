@@ -120,7 +120,7 @@ impl Process {
     }
 
     /// Names its second session in the first shard, that of its cross-shard requests.
-    pub fn wide_gateway(&self) -> Incarnation {
+    pub fn cross_shard_gateway(&self) -> Incarnation {
         Incarnation(!self.gateway().0)
     }
 

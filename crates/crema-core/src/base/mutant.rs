@@ -100,9 +100,9 @@ pub enum Mutant {
     ReadOvertakes,
     /// A shard prepares although its log has grown since the job read it.
     PrepareIgnoresIndex,
-    /// A home decides although its log has grown since the job read it.
+    /// A coordinator decides although its log has grown since the job read it.
     DecideIgnoresIndex,
-    /// A shard that a wide job has only read does not prepare.
+    /// A shard that a cross-shard transaction has only read does not prepare.
     ReaderReleasedEarly,
     /// A prepared shard proposes and applies other entries that change keys.
     EvictWhilePrepared,
@@ -120,15 +120,15 @@ pub enum Mutant {
     MgetReadsOnce,
     /// Caches are invalidated only when prepared effects are applied.
     InvalidateAtFinish,
-    /// Participants learn of a commit before the home has invalidated the caches.
+    /// Participants learn of a commit before the coordinator has invalidated the caches.
     FinishBeforeInvalidation,
-    /// A prepared shard aborts when its home does not answer.
+    /// A prepared shard aborts when its coordinator does not answer.
     AbortOnTimeout,
-    /// A home that no longer leads reports its open job as aborted.
-    DeposedHomeAnswers,
+    /// A coordinator that no longer leads reports its open job as aborted.
+    DeposedCoordinatorAnswers,
     /// `Decide` applies only the first of its effects.
     HalfADecision,
-    /// A wide job takes requests that arrived after its holds.
+    /// A cross-shard transaction takes requests that arrived after its holds.
     StampBeforeRequest,
     /// A key signals its node only once, although further commands wait for it.
     SignalNotPassedOn,
@@ -270,7 +270,7 @@ impl Mutant {
         Mutant::InvalidateAtFinish,
         Mutant::FinishBeforeInvalidation,
         Mutant::AbortOnTimeout,
-        Mutant::DeposedHomeAnswers,
+        Mutant::DeposedCoordinatorAnswers,
         Mutant::HalfADecision,
         Mutant::StampBeforeRequest,
         Mutant::SignalNotPassedOn,

@@ -18,7 +18,7 @@ pub const SLOT_COUNT: u16 = 16_384;
 pub struct Slot(pub u16);
 
 impl Slot {
-    /// Its owner is the *first shard*, which all wide jobs need.
+    /// Its owner is the *first shard*, which all cross-shard transactions need.
     pub const FIRST: Slot = Slot(0);
 }
 

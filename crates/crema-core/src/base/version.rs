@@ -31,7 +31,7 @@ use serde::Serialize;
 /// after each release: all changes until the next release share it.
 pub const CLUSTER_VERSION: u32 = 16;
 /// The first cluster version with requests over several shards.
-pub const WIDE_VERSION: u32 = 11;
+pub const CROSS_SHARD_VERSION: u32 = 11;
 /// The first cluster version with users and settings in the table.
 pub const USERS_VERSION: u32 = 12;
 /// The first cluster version that follows Redis 8.8. Earlier ones follow Redis 7.0.

@@ -17,14 +17,14 @@ const MAX_BROKEN_CHAINS: usize = 4096;
 /// Of [`Commits::inherited`].
 pub(crate) const MAX_INHERITED: usize = 256 * 1024;
 
-/// Names one attempt of a wide job. It is never used again. The later ids of a home are greater.
+/// Names one attempt of a cross-shard transaction. It is never used again. The later ids of a coordinator are greater.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct WideId {
+pub struct TxnId {
     /// The shard that decides.
-    pub home: ShardId,
-    /// Of the home's log.
+    pub coordinator: ShardId,
+    /// Of the coordinator's log.
     pub epoch: Epoch,
-    /// Of the home's leader.
+    /// Of the coordinator's leader.
     pub term: Term,
     /// Counts the attempts of this leader.
     pub number: u64,
@@ -33,7 +33,7 @@ pub struct WideId {
 /// A job whose outcome the shard does not know yet.
 #[derive(Debug)]
 pub(crate) struct Prepared {
-    pub(crate) job: WideId,
+    pub(crate) job: TxnId,
     /// Encoded operations, one after the other. Empty if the job has only read the shard.
     pub(crate) effects: Bytes,
     /// Whether the job is a merge that takes the whole shard.
@@ -41,7 +41,7 @@ pub(crate) struct Prepared {
 }
 
 impl Prepared {
-    pub(crate) fn without_effects(job: WideId, is_seal: bool) -> Prepared {
+    pub(crate) fn without_effects(job: TxnId, is_seal: bool) -> Prepared {
         Prepared { job, effects: Bytes::new(), is_seal }
     }
 }
@@ -50,12 +50,12 @@ impl Prepared {
 pub(crate) struct Commits {
     /// As a participant.
     pub(crate) prepared: Option<Prepared>,
-    /// As a home: the last committed job of each participant. A participant prepares no further job before it has
+    /// As a coordinator: the last committed job of each participant. A participant prepares no further job before it has
     /// finished this one, so it never needs an earlier outcome.
-    pub(crate) decided: BTreeMap<ShardId, WideId>,
-    /// The same from the homes that it has absorbed.
-    pub(crate) inherited: BTreeSet<(ShardId, WideId)>,
-    /// As a home: the last ones, see [`crate::operation::wide::Link`]. A job shares them.
+    pub(crate) decided: BTreeMap<ShardId, TxnId>,
+    /// The same from the coordinators that it has absorbed.
+    pub(crate) inherited: BTreeSet<(ShardId, TxnId)>,
+    /// As a coordinator: the last ones, see [`crate::operation::cross_shard::Link`]. A job shares them.
     pub(crate) broken: Arc<VecDeque<Chain>>,
 }
 
@@ -65,12 +65,12 @@ pub type Chain = (SessionId, u64);
 /// A part of a snapshot.
 #[derive(Serialize, Deserialize)]
 enum Item<'a> {
-    Prepared(WideId),
+    Prepared(TxnId),
     Effects(#[serde(serialize_with = "wire::bytes")] &'a [u8]),
-    Decided(ShardId, WideId),
+    Decided(ShardId, TxnId),
     Broken(Chain),
-    Sealed(WideId),
-    Inherited(ShardId, WideId),
+    Sealed(TxnId),
+    Inherited(ShardId, TxnId),
 }
 
 impl Commits {
@@ -87,8 +87,8 @@ impl Commits {
         self.prepared.as_ref().is_some_and(|prepared| prepared.is_seal)
     }
 
-    /// A job of this home has committed.
-    pub(crate) fn record(&mut self, participant: ShardId, job: WideId) {
+    /// A job of this coordinator has committed.
+    pub(crate) fn record(&mut self, participant: ShardId, job: TxnId) {
         self.decided.insert(participant, job);
         if !self.inherited.is_empty() {
             self.inherited.retain(|(shard, _)| *shard != participant);

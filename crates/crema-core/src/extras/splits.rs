@@ -1,7 +1,7 @@
 //! What a shard remembers of its splits and merges. See `docs/design/split.md` and `merge.md`.
 
 use super::changes::Position;
-use super::commits::WideId;
+use super::commits::TxnId;
 use super::part::{Part, Saved};
 use crate::error::CodecError;
 use crate::ids::{LogIndex, ShardId};
@@ -43,7 +43,7 @@ pub struct Merge {
     /// Its slots. Void unless they follow those of this shard.
     pub range: SlotRange,
     /// The job for which it is sealed.
-    pub job: WideId,
+    pub job: TxnId,
     /// The entry in its log that has sealed it.
     pub seal: Position,
     /// The term of that entry.

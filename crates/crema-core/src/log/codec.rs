@@ -28,15 +28,15 @@
 use super::chunks::{Chunk, KIND_CHUNK, LargeEntry};
 use super::commit::{self, Step};
 use crate::error::CodecError;
-use crate::extras::commits::WideId;
+use crate::extras::commits::TxnId;
 use crate::extras::session::SessionTag;
 use crate::extras::splits::{Merge, Split};
 use crate::extras::waiters::EndedLeases;
 use crate::ids::{Incarnation, LogIndex};
 use crate::key::Victim;
 use crate::limits::{MAX_ARGUMENTS, MAX_ENCODED_BYTES, MAX_STAGED_BYTES, MAX_VICTIMS, MemoryLimits};
+use crate::operation::cross_shard::CROSS_SHARD_CODE;
 use crate::operation::watch::IfUnchanged;
-use crate::operation::wide::WIDE_CODE;
 use crate::operation::{Effects, IF_UNCHANGED_CODE, Op, RUN_SCRIPT_CODE, large::Staged};
 use crate::slot::{SLOT_COUNT, Slot};
 use crate::time::LogTime;
@@ -163,7 +163,7 @@ impl<'a> OpsRef<'a> {
             let op = Op::decode(&mut rest)?;
             op.check()?;
             check_slow(&op, &mut slow)?;
-            if ops.count > 1 && matches!(op, Op::Wide(_) | Op::Stage(_) | Op::Staged(_) | Op::Long(_)) {
+            if ops.count > 1 && matches!(op, Op::CrossShard(_) | Op::Stage(_) | Op::Staged(_) | Op::Long(_)) {
                 return Err(CodecError::Malformed);
             }
             last = Some(op);
@@ -218,7 +218,7 @@ impl<'a> OpsRef<'a> {
     #[inline]
     pub fn has_script(&self) -> bool {
         // A leader asks this of each write, so a single operation is not decoded.
-        matches!(self.body.first(), Some(&(RUN_SCRIPT_CODE | WIDE_CODE)))
+        matches!(self.body.first(), Some(&(RUN_SCRIPT_CODE | CROSS_SHARD_CODE)))
             || self.body.starts_with(&Staged::FOR_JOB)
             || self.count > 1 && self.iter().any(|op| matches!(op, Op::RunScript(_)))
     }
@@ -238,7 +238,7 @@ impl Step<'_> {
     }
 
     /// The entry of a [`Step::Prepare`]. It shares the effects.
-    pub fn prepare(job: WideId, effects: Bytes, stamp: LogTime, wall_offset: i64) -> LargeEntry {
+    pub fn prepare(job: TxnId, effects: Bytes, stamp: LogTime, wall_offset: i64) -> LargeEntry {
         let mut head = Vec::from(Step::Prepare(job, Effects(&[])).encode(stamp, wall_offset));
         set_last_length(&mut head, effects.len());
         LargeEntry::new(head.into(), effects)
@@ -459,7 +459,7 @@ pub enum EntryBody<'a> {
     /// Gives slots to a new shard. Needs cluster version 14.
     Split(Split),
     /// Stops the shard until this merge has taken it, or is aborted. Needs cluster version 14, like the next one.
-    Seal(WideId),
+    Seal(TxnId),
     /// Takes a sealed shard.
     Merge(Merge),
 }
@@ -633,7 +633,7 @@ impl Merge {
     }
 
     /// Encodes the entry of the right shard.
-    pub fn encode_seal(job: WideId) -> Bytes {
+    pub fn encode_seal(job: TxnId) -> Bytes {
         entry_with(LogTime(0), KIND_SEAL, &job)
     }
 

@@ -7,7 +7,7 @@
 //! | 12 finish | job, whether it has committed |
 
 use crate::error::CodecError;
-use crate::extras::commits::{Chain, WideId};
+use crate::extras::commits::{Chain, TxnId};
 use crate::extras::session::SessionTag;
 use crate::ids::ShardId;
 use crate::limits::{MAX_JOB_REQUESTS, PLAIN_EFFECTS_BYTES};
@@ -26,23 +26,23 @@ const KIND_FINISH: u8 = 12;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step<'a> {
     /// A participant stores its effects. It must directly follow the entry whose state the job has read.
-    Prepare(WideId, Effects<'a>),
-    /// The home commits the job. It must directly follow that entry, too.
+    Prepare(TxnId, Effects<'a>),
+    /// The coordinator commits the job. It must directly follow that entry, too.
     Decide(Decision<'a>),
     /// A participant applies its effects if the job has committed, or else drops them.
-    Finish(WideId, bool),
+    Finish(TxnId, bool),
 }
 
 /// See [`Step::Decide`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Decision<'a> {
     /// The job.
-    pub job: WideId,
+    pub job: TxnId,
     /// The shards that are prepared.
     pub participants: Vec<ShardId>,
-    /// See [`crate::operation::wide::Link`].
+    /// See [`crate::operation::cross_shard::Link`].
     pub broken: Vec<Chain>,
-    /// Of the home.
+    /// Of the coordinator.
     pub effects: Effects<'a>,
     /// Each is empty, or an encoded outcome. A request without one was not executed. Its session answers it.
     pub replies: Vec<(SessionTag, &'a [u8])>,

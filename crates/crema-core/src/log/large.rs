@@ -4,16 +4,16 @@ use super::codec::{OpsRef, encode_ops};
 use crate::extras::stages::StageId;
 use crate::limits::{PLAIN_OPS, PLAIN_REQUEST_BYTES, request_limits};
 use crate::operation::Op;
+use crate::operation::cross_shard::CrossShard;
 use crate::operation::large::{Long, Stage, Staged};
 use crate::operation::script::ScriptEffects;
-use crate::operation::wide::Wide;
 use crate::slot::Slot;
 use bytes::Bytes;
 
 /// Whether a request fits into one message and one entry.
 pub fn is_plain(request: &[u8]) -> bool {
     request.len() <= PLAIN_REQUEST_BYTES
-        && OpsRef::trusted(Wide::inner(request)).is_ok_and(|ops| ops.len() <= PLAIN_OPS)
+        && OpsRef::trusted(CrossShard::inner(request)).is_ok_and(|ops| ops.len() <= PLAIN_OPS)
 }
 
 impl Stage<'_> {
@@ -35,10 +35,10 @@ impl Staged {
     pub fn replace(request: &[u8], id: StageId) -> Bytes {
         // A worker has the time to search many operations.
         let has_script = |ops: OpsRef<'_>| ops.len() > PLAIN_OPS || ops.has_script();
-        let may_have_scripts = OpsRef::trusted(Wide::inner(request)).is_ok_and(has_script);
+        let may_have_scripts = OpsRef::trusted(CrossShard::inner(request)).is_ok_and(has_script);
         let ops = Staged { may_have_scripts, id }.request();
-        match Wide::of_request(request) {
-            Some(wide) => Wide { ops: &ops, ..wide }.request().expect("one small operation"),
+        match CrossShard::of_request(request) {
+            Some(cross_shard) => CrossShard { ops: &ops, ..cross_shard }.request().expect("one small operation"),
             None => ops,
         }
     }

@@ -6,8 +6,8 @@
 //! ```
 
 use super::Scope;
+use super::cross_shard::CrossShard;
 use super::state::{Budget, State};
-use super::wide::Wide;
 use crate::error::{CodecError, OpError};
 use crate::extras::stages::StageId;
 use crate::limits::{MAX_ENCODED_BYTES, PLAIN_REQUEST_BYTES};
@@ -82,7 +82,7 @@ impl Staged {
     /// The operation of such a request.
     #[inline]
     pub fn of_request(request: &[u8]) -> Option<Staged> {
-        wire::take(&mut Wide::inner(request).strip_prefix(&[1, STAGED_CODE])?).ok()
+        wire::take(&mut CrossShard::inner(request).strip_prefix(&[1, STAGED_CODE])?).ok()
     }
 
     /// `apply` replaces it.

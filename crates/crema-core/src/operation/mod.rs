@@ -17,6 +17,7 @@ pub mod change_feed;
 pub mod collections;
 pub mod compare;
 pub mod copies;
+pub mod cross_shard;
 pub mod dump;
 mod effects;
 pub mod expiry;
@@ -36,7 +37,6 @@ pub mod script;
 pub(crate) mod state;
 pub mod string;
 pub mod watch;
-pub mod wide;
 pub(crate) mod work;
 
 pub use collections::blocking;

@@ -75,8 +75,8 @@ operations! {
     60 since 6 write Block(blocking::Block<'a>) on scope, checks content, returns value;
     61 since 6 write ChangeWaiter(blocking::ChangeWaiter) on slot, checks nothing, returns no_value;
     62 since 6 list Served(blocking::Served) on slot, checks nothing, returns no_value;
-    63 since 11 write Wide(wide::Wide<'a>) on scope, checks content, returns value;
-    64 since 11 list Version(wide::Version<'a>) on key, checks nothing, returns no_value;
+    63 since 11 write CrossShard(cross_shard::CrossShard<'a>) on scope, checks content, returns value;
+    64 since 11 list Version(cross_shard::Version<'a>) on key, checks nothing, returns no_value;
     65 since 11 list Export(copies::Export<'a>) on key, checks nothing, returns value;
     66 since 11 write Import(copies::Import<'a>) on key, checks content, returns no_value;
     67 since 11 write Take(blocking::Take<'a>) on scope, checks content, returns value;
@@ -215,7 +215,8 @@ impl<'a> Op<'a> {
     pub(crate) fn runs_on_drafts(&self) -> bool {
         use Op::*;
         let needs_shard = matches!(self, Block(_) | ChangeWaiter(_) | Track(_) | Watch(_) | Version(_));
-        let is_for_apply = matches!(self, Wide(_) | ScriptEffects(_) | Refuse(_) | Stage(_) | Staged(_) | Long(_));
+        let is_for_apply =
+            matches!(self, CrossShard(_) | ScriptEffects(_) | Refuse(_) | Stage(_) | Staged(_) | Long(_));
         !needs_shard && !self.is_long_poll() && !is_for_apply
     }
 

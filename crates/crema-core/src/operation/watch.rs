@@ -25,7 +25,7 @@ impl WatchKey<'_> {
 }
 
 /// A transaction after WATCH begins with one for each shard. It ends the watch, and replies with `Ok`. If it fails, the
-/// request ends, and the error is its whole reply. `apply` obeys only the first, so several need a wide request.
+/// request ends, and the error is its whole reply. `apply` obeys only the first, so several need a cross-shard request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IfUnchanged {
     /// The slot of a watched key.
@@ -39,7 +39,8 @@ pub struct IfUnchanged {
 impl IfUnchanged {
     pub(super) fn write(&self, state: &mut State<'_>, _: &mut Budget) -> Result<Reply, OpError> {
         let holds = state.extras.watches.holds(self.id, self.keys, state.time.log_time);
-        // In a wide job, a second condition for this shard must fail. Otherwise the end of the request removes it.
+        // In a cross-shard transaction, a second condition for this shard must fail. Otherwise the end of the request
+        // removes it.
         if state.extras.held_notices.is_none() || state.extras.is_draft {
             state.extras.watches.remove(self.id);
         }

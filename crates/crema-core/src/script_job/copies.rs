@@ -25,7 +25,7 @@ const COPIES_PER_EFFECT: usize = 4;
 /// Counted for each key.
 const KEY_OVERHEAD_BYTES: usize = 64;
 
-/// Values with the times of the home. An absent key has none.
+/// Values with the times of the job's own shard. An absent key has none.
 #[derive(Default)]
 struct Copies {
     by_name: BTreeMap<Name, Option<Copied>>,
@@ -51,7 +51,7 @@ impl Draft {
             Copies { max_bytes: self.max_effects_bytes().saturating_mul(COPIES_PER_EFFECT), ..Copies::default() };
         loop {
             self.export(wanted, &mut copies)?;
-            let mut draft = self.home().for_copies();
+            let mut draft = self.own_shard().for_copies();
             for (key, copy) in copies.by_name.iter().filter_map(|(name, copy)| Some((key_of(name)?, copy))) {
                 draft.overlay.put(key, copy.as_ref().map(Copied::entry));
             }
@@ -63,12 +63,12 @@ impl Draft {
         }
     }
 
-    /// By how many milliseconds the log time of the key's shard is ahead of the home's.
+    /// By how many milliseconds the log time of the key's shard is ahead of the job's own shard's.
     fn lead_of(&self, key: KeyRef<'_>) -> Result<(usize, i64), Reply> {
         let owner = self.owners(SlotRange::only(key.slot)).pop();
         self.check()?;
         let owner = owner.ok_or(Reply::Error(OpError::EngineFailed))?;
-        Ok((owner, self.members.borrow().all[owner].held.stamp.0 as i64 - self.time().log_time.0 as i64))
+        Ok((owner, self.members.borrow().all[owner].locked.stamp.0 as i64 - self.time().log_time.0 as i64))
     }
 
     /// Takes each key, and whether its value is needed.

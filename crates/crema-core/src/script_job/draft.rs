@@ -1,7 +1,7 @@
 //! What the requests and scripts of a job work on. It sends each operation to the draft of its shard, and counts their
 //! limits together.
 
-use super::members::{Answer, HOME, Member, Members, Question, Shards};
+use super::members::{Answer, Member, Members, OWN_SHARD, Question, Shards};
 use super::shard_draft::{Base, ShardDraft};
 use super::{Engine, Reserve, Stop, StopSignal, TARGET_WORK};
 use crate::error::OpError;
@@ -35,8 +35,8 @@ const ROUND_TRIP_BYTES: usize = 1024 * 1024;
 pub(super) enum Reach {
     /// Keys of other shards are an error.
     #[default]
-    Home,
-    /// A key of another shard ends the request, so that a wide job repeats it.
+    OwnShard,
+    /// A key of another shard ends the request, so that a cross-shard transaction repeats it.
     UntilOtherShard,
     All,
 }
@@ -50,7 +50,7 @@ pub struct Draft {
     exceeded: RefCell<Option<Reply>>,
     reach: Cell<Reach>,
     tally: RefCell<Tally>,
-    /// Of the home.
+    /// Of the job's own shard.
     pub(super) version: LogVersion,
     /// Most bytes of the replies of one request.
     pub(super) max_bytes: usize,
@@ -81,11 +81,13 @@ impl Draft {
         if op.check().is_err() {
             return self.refuse(Reply::Error(OpError::TooLong));
         }
-        let range = self.home().range();
+        let range = self.own_shard().range();
         match self.reach.get() {
-            Reach::Home if !op.belongs_to(self.home().overlay.base()) => Reply::Error(self.home().wrong_slot()),
-            Reach::Home => self.execute_here(HOME, op),
-            _ if op.lies_within(range) => self.execute_here(HOME, op),
+            Reach::OwnShard if !op.belongs_to(self.own_shard().overlay.base()) => {
+                Reply::Error(self.own_shard().wrong_slot())
+            }
+            Reach::OwnShard => self.execute_here(OWN_SHARD, op),
+            _ if op.lies_within(range) => self.execute_here(OWN_SHARD, op),
             Reach::UntilOtherShard => self.leave_shard(),
             Reach::All => self.execute_one(op),
         }
@@ -133,16 +135,16 @@ impl Draft {
 
     /// The loaded scripts and functions. Drop the result before the next operation.
     pub fn catalog(&self) -> Ref<'_, Catalog> {
-        Ref::map(self.home(), ShardDraft::catalog)
+        Ref::map(self.own_shard(), ShardDraft::catalog)
     }
 
-    /// Adds the script of EVAL to the home's catalog, if it is new and the shard has room.
+    /// Adds the script of EVAL to the job's own shard's catalog, if it is new and the shard has room.
     pub fn remember_script(&self, sha: Sha, source: &[u8]) {
         let growth = self.catalog().growth(source);
-        let fits = growth == 0 || self.home().used() + growth <= self.home().limits().most();
+        let fits = growth == 0 || self.own_shard().used() + growth <= self.own_shard().limits().most();
         let op = Op::from(ChangeCatalog(CatalogChange::AddScript { sha, source, loaded: false }));
         if self.catalog().script(&sha).is_none() && fits && op.check().is_ok() {
-            self.execute_here(HOME, op);
+            self.execute_here(OWN_SHARD, op);
         }
     }
 
@@ -155,20 +157,22 @@ impl Draft {
     pub fn random(&self) -> u64 {
         let random_calls = &mut self.tally.borrow_mut().random_calls;
         *random_calls += 1;
-        xxhash_rust::xxh3::xxh3_64_with_seed(&random_calls.to_le_bytes(), self.home().position.index.0)
+        xxhash_rust::xxh3::xxh3_64_with_seed(&random_calls.to_le_bytes(), self.own_shard().position.index.0)
     }
 
     /// The slots that the script may use.
     pub fn range(&self) -> SlotRange {
-        if self.reach.get() == Reach::Home { self.home().range() } else { SlotRange::ALL }
+        if self.reach.get() == Reach::OwnShard { self.own_shard().range() } else { SlotRange::ALL }
     }
 
     /// The slots of each shard that has some of these, ascending. Empty if the script must end.
     pub fn shards_of(&self, slots: SlotRange) -> Vec<SlotRange> {
-        let home = self.home().range();
+        let own_shard = self.own_shard().range();
         match self.reach.get() {
-            reach if reach == Reach::Home || home.covers(slots) => vec![home],
-            Reach::All => self.owners(slots).iter().map(|owner| self.members.borrow().all[*owner].held.range).collect(),
+            reach if reach == Reach::OwnShard || own_shard.covers(slots) => vec![own_shard],
+            Reach::All => {
+                self.owners(slots).iter().map(|owner| self.members.borrow().all[*owner].locked.range).collect()
+            }
             _ => {
                 self.leave_shard();
                 Vec::new()
@@ -184,22 +188,24 @@ impl Draft {
         Draft { members: Members::new(base, reserve).into(), shards, stop, exceeded, reach, tally, version, max_bytes }
     }
 
-    pub(super) fn home(&self) -> Ref<'_, ShardDraft> {
-        Ref::map(self.members.borrow(), |members| members.all[HOME].draft.as_ref().expect("the home is here"))
+    pub(super) fn own_shard(&self) -> Ref<'_, ShardDraft> {
+        Ref::map(self.members.borrow(), |members| {
+            members.all[OWN_SHARD].draft.as_ref().expect("a job runs at its own shard")
+        })
     }
 
-    pub(super) fn home_effects(&self) -> Ref<'_, [u8]> {
-        Ref::map(self.members.borrow(), |members| &members.all[HOME].effects[..])
+    pub(super) fn own_effects(&self) -> Ref<'_, [u8]> {
+        Ref::map(self.members.borrow(), |members| &members.all[OWN_SHARD].effects[..])
     }
 
     /// In one shard, each script has its own effects.
     pub(super) fn forget_effects(&self) {
-        self.members.borrow_mut().all[HOME].effects.clear();
+        self.members.borrow_mut().all[OWN_SHARD].effects.clear();
         self.tally.borrow_mut().effects_bytes = 0;
     }
 
     pub(super) fn time(&self) -> EntryTime {
-        self.home().time
+        self.own_shard().time
     }
 
     /// Fails with the reply of a request that must end.
@@ -264,7 +270,7 @@ impl Draft {
 
     fn leave_shard(&self) -> Reply {
         self.tally.borrow_mut().has_reached_other_shard = true;
-        let error = self.home().wrong_slot();
+        let error = self.own_shard().wrong_slot();
         self.refuse(Reply::Error(error))
     }
 
@@ -290,7 +296,7 @@ impl Draft {
             return true;
         }
         self.tally.borrow_mut().max_work = TARGET_WORK;
-        let (mut budget, limits) = (Budget::short(self.version, PLAIN_REPLY_BYTES), self.home().limits());
+        let (mut budget, limits) = (Budget::short(self.version, PLAIN_REPLY_BYTES), self.own_shard().limits());
         ops.iter().all(|op| {
             if op.depends_on_waiters() || matches!(op, Op::Stage(_) | Op::Staged(_)) || budget.check_work().is_err() {
                 return false;
@@ -303,10 +309,11 @@ impl Draft {
         })
     }
 
-    /// Executes an operation at the home that the log gets as it is.
+    /// Executes an operation at the job's own shard that the log gets as it is.
     pub(super) fn perform(&self, op: Op<'_>, limits: MemoryLimits, budget: &mut Budget) -> Reply {
         let members = &mut *self.members.borrow_mut();
-        let (reply, work) = members.all[HOME].draft.as_mut().expect("the home is here").perform(op, limits, budget);
+        let (reply, work) =
+            members.all[OWN_SHARD].draft.as_mut().expect("a job runs at its own shard").perform(op, limits, budget);
         self.count_change(work, 0);
         reply
     }
@@ -359,7 +366,7 @@ impl Draft {
         answer
     }
 
-    /// Holds the owners of all these slots. Returns whether the request may go on.
+    /// Locks the owners of all these slots. Returns whether the request may go on.
     pub(super) fn open(&self, slots: impl Iterator<Item = SlotRange>) -> bool {
         let is_missing = |slots: &SlotRange| self.members.borrow().within(*slots).any(|member| member.is_err());
         let mut missing: Vec<SlotRange> = slots.filter(is_missing).collect();
@@ -375,7 +382,7 @@ impl Draft {
     /// The members with these slots. Empty if the request must end, also because one of them is not available.
     pub(super) fn owners(&self, slots: SlotRange) -> Vec<usize> {
         self.open([slots].into_iter());
-        let wrong_slot = self.home().wrong_slot();
+        let wrong_slot = self.own_shard().wrong_slot();
         let owners = self.members.borrow().within(slots).map(|member| member.unwrap_or(Err(wrong_slot))).collect();
         Result::unwrap_or_else(owners, |error| {
             self.refuse(Reply::Error(error));
@@ -388,7 +395,7 @@ impl Draft {
         let members = self.members.borrow();
         let first = op.slot().or_else(|| op.extent().next().map(|slots| crate::slot::Slot(slots.start)))?;
         let owner = members.find(first)?.1.ok()?;
-        op.lies_within(members.all[owner].held.range).then_some(owner)
+        op.lies_within(members.all[owner].locked.range).then_some(owner)
     }
 
     /// Executes an operation that concerns several shards, or one that is not available.
@@ -474,7 +481,7 @@ impl Drafts for Draft {
     }
 
     fn without_keys(&self, op: Op<'_>) -> Reply {
-        let mut empty = self.home().for_copies();
+        let mut empty = self.own_shard().for_copies();
         empty.perform(op, MemoryLimits::default(), &mut empty.budget()).0
     }
 

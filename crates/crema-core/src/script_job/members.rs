@@ -1,7 +1,7 @@
-//! The shards of a job, and how it reaches them. A job in one shard has only its home.
+//! The shards of a job, and how it reaches them. A job in one shard has only its own shard.
 //!
 //! ```text
-//!   job --Question::Open-----> host: holds the shards --> Opened: with a Base if this node has the replica
+//!   job --Question::Open-----> host: locks the shards --> Opened: with a Base if this node has the replica
 //!       --Question::Execute--> host: the leaders' drafts --> Executed
 //! ```
 
@@ -17,7 +17,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// Reaches the host of a wide job.
+/// Reaches the host of a cross-shard transaction.
 pub trait Shards {
     /// Waits for the answer. `None` if the job was stopped.
     fn ask(&self, question: Question) -> Option<Answer>;
@@ -25,18 +25,18 @@ pub trait Shards {
 
 /// For a job that runs without a host.
 #[derive(Clone, Copy, Debug)]
-pub struct OnlyHome;
+pub struct OnlyOwnShard;
 
-impl Shards for OnlyHome {
+impl Shards for OnlyOwnShard {
     fn ask(&self, _: Question) -> Option<Answer> {
         None
     }
 }
 
-/// What a wide job needs from other shards.
+/// What a cross-shard transaction needs from other shards.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Question {
-    /// Hold the owners of these slots.
+    /// Lock the owners of these slots.
     Open(Vec<SlotRange>),
     /// Execute each ops block on the draft that the shard's leader keeps.
     Execute(Vec<(ShardId, Bytes)>),
@@ -53,7 +53,7 @@ pub enum Answer {
 
 /// What a leader reports when it has paused its writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Held {
+pub struct LockedShard {
     /// Its last entry, which is applied.
     pub position: Position,
     /// Its slots.
@@ -70,19 +70,19 @@ pub struct Held {
     pub reserve: Reserve,
 }
 
-/// A shard for a wide job.
+/// A shard for a cross-shard transaction.
 #[derive(Clone, Debug)]
 pub enum Opened {
-    /// It is held. Without a base, its leader keeps the draft.
-    Held(ShardId, Held, Option<Box<Base>>),
+    /// It is locked. Without a base, its leader keeps the draft.
+    Locked(ShardId, LockedShard, Option<Box<Base>>),
     /// A request that needs these slots gets this error.
     Unavailable(SlotRange, OpError),
 }
 
-/// A held shard.
+/// A locked shard.
 pub(super) struct Member {
     pub(super) shard: ShardId,
-    pub(super) held: Held,
+    pub(super) locked: LockedShard,
     /// `None` if its leader keeps the draft.
     pub(super) draft: Option<ShardDraft>,
     /// The encoded operations that have changed the draft.
@@ -98,14 +98,14 @@ pub(super) struct Member {
 }
 
 impl Member {
-    fn new(shard: ShardId, held: Held, draft: Option<ShardDraft>) -> Member {
+    fn new(shard: ShardId, locked: LockedShard, draft: Option<ShardDraft>) -> Member {
         Member {
             shard,
-            held,
+            locked,
             draft,
             effects: Vec::new(),
             work: 0,
-            used_elsewhere: held.used,
+            used_elsewhere: locked.used,
             is_used: false,
             before: None,
         }
@@ -116,8 +116,8 @@ impl Member {
     }
 }
 
-/// The number of the home. A member's number is its place in [`Members::all`].
-pub(super) const HOME: usize = 0;
+/// The number of the job's own shard. A member's number is its place in [`Members::all`].
+pub(super) const OWN_SHARD: usize = 0;
 
 pub(super) struct Members {
     pub(super) all: Vec<Member>,
@@ -130,21 +130,22 @@ pub(super) struct Members {
 
 impl Members {
     pub(super) fn new(base: Base, reserve: Reserve) -> Members {
-        let home = ShardDraft::new(base);
-        let (position, range, used, limits) = (home.position, home.range(), home.used(), home.limits());
-        let (stamp, wall_offset) = (home.time.log_time, home.time.wall_offset);
-        let held = Held { position, range, stamp, wall_offset, used, limits, reserve };
-        let by_slot = [(range.start, (range.end, Ok(HOME)))].into();
-        // Only the host needs the id of a home.
-        let all = vec![Member::new(ShardId::default(), held, Some(home))];
+        let own_shard = ShardDraft::new(base);
+        let (position, range, used, limits) =
+            (own_shard.position, own_shard.range(), own_shard.used(), own_shard.limits());
+        let (stamp, wall_offset) = (own_shard.time.log_time, own_shard.time.wall_offset);
+        let locked = LockedShard { position, range, stamp, wall_offset, used, limits, reserve };
+        let by_slot = [(range.start, (range.end, Ok(OWN_SHARD)))].into();
+        // Only the host needs the id of the job's own shard.
+        let all = vec![Member::new(ShardId::default(), locked, Some(own_shard))];
         Members { all, touched: Vec::new(), by_slot, has_unavailable: false }
     }
 
     pub(super) fn add(&mut self, opened: Opened) {
         let (range, member) = match opened {
-            Opened::Held(shard, held, base) => {
-                self.all.push(Member::new(shard, held, base.map(|base| ShardDraft::new(*base))));
-                (held.range, Ok(self.all.len() - 1))
+            Opened::Locked(shard, locked, base) => {
+                self.all.push(Member::new(shard, locked, base.map(|base| ShardDraft::new(*base))));
+                (locked.range, Ok(self.all.len() - 1))
             }
             Opened::Unavailable(range, error) => (range, Err(error)),
         };

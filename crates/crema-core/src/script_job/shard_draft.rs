@@ -30,7 +30,7 @@ const SPARE_BYTES: u64 = 64 * 1024 * 1024;
 #[derive(Debug)]
 pub struct Base {
     pub(crate) table: Arc<Table>,
-    /// Only what [`Extras::for_draft`] keeps, and in a wide job the watches.
+    /// Only what [`Extras::for_draft`] keeps, and in a cross-shard transaction the watches.
     pub(crate) extras: Extras,
     pub(crate) time: EntryTime,
     pub(crate) limits: MemoryLimits,

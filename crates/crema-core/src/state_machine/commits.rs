@@ -2,14 +2,14 @@
 //!
 //! ```text
 //!   participant:  Prepare --> keys and log time stand still --Finish--> effects applied or dropped
-//!   home:         Decide --> own effects, sessions, and the record that participants ask for
+//!   coordinator:  Decide --> own effects, sessions, and the record that participants ask for
 //! ```
 
 use super::StateMachine;
 use super::long::{Current, Source, Wait};
 use crate::error::CodecError;
 use crate::extras::changes::{Event, Events};
-use crate::extras::commits::{Prepared, WideId};
+use crate::extras::commits::{Prepared, TxnId};
 use crate::extras::session::Verdict;
 use crate::ids::ShardId;
 use crate::log::commit::{Decision, Step, decode_reply};
@@ -28,7 +28,7 @@ const MAX_LISTED_OPS: usize = 4096;
 impl StateMachine {
     /// The job whose outcome the shard waits for.
     #[inline]
-    pub fn prepared(&self) -> Option<WideId> {
+    pub fn prepared(&self) -> Option<TxnId> {
         self.extras.commits.prepared.as_ref().map(|prepared| prepared.job)
     }
 
@@ -41,8 +41,8 @@ impl StateMachine {
         })
     }
 
-    /// As a home or its heir: whether it has committed the job for which this participant is prepared.
-    pub fn has_committed(&self, job: WideId, participant: ShardId) -> bool {
+    /// As a coordinator or its heir: whether it has committed the job for which this participant is prepared.
+    pub fn has_committed(&self, job: TxnId, participant: ShardId) -> bool {
         self.extras.commits.decided.get(&participant) == Some(&job)
             || self.extras.commits.inherited.contains(&(participant, job))
             || self.splits().merges().iter().any(|(merge, _)| merge.right == participant)
@@ -98,7 +98,7 @@ impl StateMachine {
     }
 
     /// Another shard can show the job's changes before this one does. So the keys leave the caches of clients now.
-    fn prepare(&mut self, job: WideId, effects: Bytes) {
+    fn prepare(&mut self, job: TxnId, effects: Bytes) {
         if !self.extras.trackers.is_empty() && !planted(Mutant::InvalidateAtFinish) {
             let long = Long::of_effects(&effects);
             let all = Effects(long.map_or(&effects, Long::writes)).iter().filter(|op| !matches!(op, Op::WatchKey(_)));

@@ -3,13 +3,13 @@
 use super::StateMachine;
 use crate::error::OpError;
 use crate::extras::changes::Position;
-use crate::extras::commits::WideId;
+use crate::extras::commits::TxnId;
 use crate::extras::stages::Stage;
 use crate::log::codec::OpsRef;
+use crate::operation::cross_shard::CrossShard;
 use crate::operation::expiry::EntryTime;
 use crate::operation::large::Staged;
-use crate::operation::wide::Wide;
-use crate::script_job::{Base, Job, JobRequest, Opened, Reserve, StopSignal, WideStart};
+use crate::script_job::{Base, Job, JobRequest, Opened, Reserve, StopSignal, TxnStart};
 use crate::time::LogTime;
 
 impl StateMachine {
@@ -26,18 +26,19 @@ impl StateMachine {
             }
         }
         if let Some(first) = requests.first_mut()
-            && let Some(watch) = OpsRef::trusted(Wide::inner(&first.ops)).ok().and_then(|ops| ops.condition())
+            && let Some(watch) = OpsRef::trusted(CrossShard::inner(&first.ops)).ok().and_then(|ops| ops.condition())
             && !self.extras.watches.holds(watch.id, watch.keys, base.time.log_time)
         {
             first.refusal = Some(OpError::WatchedKeyChanged);
         }
-        Job { requests, base, reserve, stop: StopSignal::default(), wide: None, stage }
+        Job { requests, base, reserve, stop: StopSignal::default(), cross_shard: None, stage }
     }
 
-    /// As [`StateMachine::job`], for the home of a wide job. Its entry is a `Decide`. `others` are already held.
-    pub fn wide_job(
+    /// As [`StateMachine::job`], for the coordinator of a cross-shard transaction. Its entry is a `Decide`. `others` are
+    /// already held.
+    pub fn txn_job(
         &self,
-        id: WideId,
+        id: TxnId,
         (stamp, wall_offset): (LogTime, i64),
         mut requests: Vec<JobRequest>,
         reserve: Reserve,
@@ -45,8 +46,8 @@ impl StateMachine {
     ) -> Job {
         let stage = self.stage_of(&mut requests);
         let sessions = self.extras.sessions.forecast(requests.iter().map(|request| request.tag));
-        let wide = Some(Box::new(WideStart { id, sessions, others, broken: self.extras.commits.broken.clone() }));
-        Job { requests, base: self.base(stamp, wall_offset), reserve, stop: StopSignal::default(), wide, stage }
+        let cross_shard = Some(Box::new(TxnStart { id, sessions, others, broken: self.extras.commits.broken.clone() }));
+        Job { requests, base: self.base(stamp, wall_offset), reserve, stop: StopSignal::default(), cross_shard, stage }
     }
 
     /// A staged request that a job must look at gets a job for itself.
@@ -60,7 +61,7 @@ impl StateMachine {
         stage.cloned()
     }
 
-    /// The present state, for a draft of a wide job.
+    /// The present state, for a draft of a cross-shard transaction.
     pub fn base(&self, stamp: LogTime, wall_offset: i64) -> Base {
         let mut base = self.base_without_watches(stamp, wall_offset);
         base.extras.watches = self.extras.watches.clone();

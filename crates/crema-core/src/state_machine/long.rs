@@ -74,7 +74,7 @@ pub(super) struct Unfinished {
     wait: Wait,
 }
 
-/// What an entry waits for. A draft without a tag has the effects of a wide job, or serves waiters.
+/// What an entry waits for. A draft without a tag has the effects of a cross-shard transaction, or serves waiters.
 pub(super) enum Wait {
     Joining(Task<Bytes>),
     Running(Option<SessionTag>, Task<Ran>),

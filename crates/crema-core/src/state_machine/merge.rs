@@ -5,7 +5,7 @@ use super::{ShardInit, StateMachine};
 use crate::error::CodecError;
 use crate::extras::Extras;
 use crate::extras::changes::Position;
-use crate::extras::commits::{MAX_INHERITED, Prepared, WideId};
+use crate::extras::commits::{MAX_INHERITED, Prepared, TxnId};
 use crate::extras::session::{SessionTag, inherited_id};
 use crate::extras::splits::Merge;
 use crate::ids::{LogIndex, ShardId};
@@ -40,7 +40,7 @@ impl StateMachine {
     }
 
     /// Does what the entry does. A recovery calls it for a shard that may have been absorbed.
-    pub fn seal(&mut self, job: WideId) {
+    pub fn seal(&mut self, job: TxnId) {
         self.extras.commits.prepared.get_or_insert(Prepared::without_effects(job, true));
     }
 

@@ -2,7 +2,7 @@
 //!
 //! Waking a thread costs more than a short script. So one thread takes all jobs, and a further one wakes only when a job
 //! has waited for [`EXTRA_THREAD_DELAY`]. That is the delay which a long script causes for other shards. A thread whose
-//! wide job waits for other shards takes no jobs meanwhile, and they may need one.
+//! cross-shard transaction waits for other shards takes no jobs meanwhile, and they may need one.
 
 use crate::clock;
 use crate::driver::{Input, Inputs};

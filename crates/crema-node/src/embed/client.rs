@@ -11,7 +11,7 @@ use bytes::Bytes;
 use crema_core::command::check_version;
 use crema_core::operation::blocking::Block;
 use crema_core::operation::large::Staged;
-use crema_core::version::WIDE_VERSION;
+use crema_core::version::CROSS_SHARD_VERSION;
 use crema_core::{ClusterUuid, CodecError, MonoTime, Op, OpError, Reply, Slot, encode_ops, limits};
 use crema_shard::client::request::{Request, Routing};
 use crema_shard::{ClientRequest, ClientResult, ReadLevel, Refusal, Target, Token, WaitSignal};
@@ -171,7 +171,8 @@ impl CacheClient {
     pub(super) async fn execute_atomically(&self, ops: &[Op<'_>]) -> Result<Reply> {
         self.wait_for_shards(tokio::time::Instant::now() + self.shared.deadline).await?;
         let Request { target, ops, .. } = Routing::new(&self.shared.client.view()).atomic(ops).map_err(unencodable)?;
-        self.submit(OwnedRequest { write: true, needs_version: WIDE_VERSION, ..OwnedRequest::new(target, ops) }).await
+        self.submit(OwnedRequest { write: true, needs_version: CROSS_SHARD_VERSION, ..OwnedRequest::new(target, ops) })
+            .await
     }
 
     /// Executes a command that can wait for elements. If the caller drops the future, popped elements go back.

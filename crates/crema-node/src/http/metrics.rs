@@ -428,7 +428,7 @@ fn host_samples(status: &HostStatus, into: &mut Vec<Sample>) {
     for &(name, help, value) in &status.counters {
         into.push(counter(name, help, value));
     }
-    for script in &status.wide.scripts {
+    for script in &status.cross_shard.scripts {
         let help = "Calls of this script that have used several shards. A hash tag would speed them up";
         into.push(counter("wide_script_calls", help, script.calls).with("script", label_of(&script.name)));
     }

@@ -8,13 +8,13 @@ use crate::driver::Input;
 use crate::http::source::{AdminSource, not_ready};
 use crate::observe::expiry::CertificateExpiry;
 use crate::observe::key_counts::{count_keys, sum_of_counts};
-use crate::observe::overview::{Event, EventKind, Point, Process, ShardLoad, WideLoad, WideScriptRow};
+use crate::observe::overview::{CrossShardLoad, CrossShardScriptRow, Event, EventKind, Point, Process, ShardLoad};
 use crate::observe::problems::{self, Finding, Problems, counted, is_live};
 use crate::observe::report::{Appendix, Report, types_led};
 use crate::resp::FrontConfig;
 use crate::resp::shared::diagnostics::printable;
 use crate::resp::shared::stats::Counts;
-use crema_core::script_job::WideScript;
+use crema_core::script_job::CrossShardScript;
 use crema_core::state_machine::Removed;
 use crema_core::{MonoTime, NodeId, Now, ShardId};
 use crema_shard::cluster::budget::data_limit;
@@ -87,8 +87,8 @@ pub(super) async fn observe(
     }
 }
 
-fn row_of_script(WideScript { name, key, calls }: &WideScript) -> WideScriptRow {
-    WideScriptRow { script: printable(name, name.len()), key: printable(key, key.len()), calls: *calls }
+fn row_of_script(CrossShardScript { name, key, calls }: &CrossShardScript) -> CrossShardScriptRow {
+    CrossShardScriptRow { script: printable(name, name.len()), key: printable(key, key.len()), calls: *calls }
 }
 
 fn reports_of_others(status: &HostStatus, view: &RoutingView, now: Now) -> impl Iterator<Item = (NodeId, Report)> {
@@ -280,11 +280,12 @@ impl Observer {
         info.resident.store(process.resident_bytes, Relaxed);
         info.bytes.store(data_bytes, Relaxed);
         info.most_bytes.fetch_max(data_bytes, Relaxed);
-        let (requests_before, commits_before) = std::mem::replace(wide, (status.wide.requests, status.wide.jobs));
-        let wide = WideLoad {
+        let (requests_before, commits_before) =
+            std::mem::replace(wide, (status.cross_shard.requests, status.cross_shard.jobs));
+        let wide = CrossShardLoad {
             requests_per_s: per_second(wide.0.saturating_sub(requests_before)),
             commits_per_s: per_second(wide.1.saturating_sub(commits_before)),
-            scripts: status.wide.scripts.iter().map(row_of_script).collect(),
+            scripts: status.cross_shard.scripts.iter().map(row_of_script).collect(),
         };
         Report {
             commit: Some(crate::program::COMMIT.to_owned()),

@@ -292,8 +292,8 @@ impl Cluster {
         keys
     }
 
-    fn wide(&self) -> WideLoad {
-        let mut sum = WideLoad::default();
+    fn wide(&self) -> CrossShardLoad {
+        let mut sum = CrossShardLoad::default();
         for wide in self.reports.values().map(|report| &report.wide) {
             sum.requests_per_s = sum.requests_per_s.saturating_add(wide.requests_per_s);
             sum.commits_per_s = sum.commits_per_s.saturating_add(wide.commits_per_s);

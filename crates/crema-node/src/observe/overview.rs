@@ -27,7 +27,7 @@ pub(crate) struct Overview {
     /// The hottest first.
     pub hot_keys: Vec<HotKey>,
     #[serde(default)]
-    pub wide: WideLoad,
+    pub wide: CrossShardLoad,
     /// When the newest successful backup of the running nodes began. Null without one.
     #[serde(default)]
     pub last_backup_ms: Option<u64>,
@@ -184,18 +184,18 @@ pub(crate) struct HotKey {
 
 /// Requests over several shards.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct WideLoad {
+pub(crate) struct CrossShardLoad {
     /// They are a part of the requests of the shards.
     pub requests_per_s: u64,
     /// One commit covers all requests that have waited for it.
     pub commits_per_s: u64,
     /// The most frequent first.
-    pub scripts: Vec<WideScriptRow>,
+    pub scripts: Vec<CrossShardScriptRow>,
 }
 
 /// A script that has used several shards. With a common hash tag for its keys, it would be faster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct WideScriptRow {
+pub(crate) struct CrossShardScriptRow {
     /// The start of the source of `EVAL`, the SHA-1 of `EVALSHA`, or the name of a function.
     pub script: String,
     /// The first declared key of one call, or empty. Both texts have the form of [`HotKey::key`].

@@ -1,6 +1,6 @@
 //! What each node sends to all others, once a second.
 
-use super::overview::{Event, HotKey, Point, Problem, Process, ShardLoad, SlowCommand, TypeRow, WideLoad};
+use super::overview::{CrossShardLoad, Event, HotKey, Point, Problem, Process, ShardLoad, SlowCommand, TypeRow};
 use bytes::Bytes;
 use crema_core::value::{TypeTotals, ValueType};
 use crema_shard::HostStatus;
@@ -32,7 +32,7 @@ pub(crate) struct Report {
     pub appendix: Option<Appendix>,
     /// Follows the appendix in the same way.
     #[serde(skip)]
-    pub wide: WideLoad,
+    pub wide: CrossShardLoad,
     /// Of the shards that the node leads. It follows `wide`.
     #[serde(skip)]
     pub keys: crate::observe::key_counts::KeyCounts,

@@ -1,7 +1,7 @@
 //! Makes a backup: reads one replica of each shard, as it was at one moment. See `docs/design/backup.md`.
 //!
 //! ```text
-//!   Reserving --a replica of each shard is ready--> Cutting --the wide request has ended--> Reading, shard by shard
+//!   Reserving --a replica of each shard is ready--> Cutting --the cross-shard request has ended--> Reading, shard by shard
 //! ```
 
 mod reservations;
@@ -12,7 +12,7 @@ use crate::effect::{BackupEvent, ClientResult, Destination, Requester, Send, Sha
 use crate::input::{BackupRequest, Token};
 use crate::message::{BackupBody, BackupEnd, BackupMessage, BackupReport, BackupStep, Channel, Control, encode_backup};
 use crema_core::operation::backup::Cut;
-use crema_core::operation::wide::Wide;
+use crema_core::operation::cross_shard::CrossShard;
 use crema_core::version::{BACKUP_VERSION, SPLIT_VERSION};
 use crema_core::{MonoTime, NodeId, Now, Reply, Restore, ShardId, SlotRange, encode_ops};
 use reservations::Reservations;
@@ -265,7 +265,7 @@ impl Backups {
     }
 
     fn cut(&mut self, now: Now, backup: u64) {
-        let ops = encode_ops(&[Cut { backup }.into()]).and_then(|ops| Wide::of(&ops).request());
+        let ops = encode_ops(&[Cut { backup }.into()]).and_then(|ops| CrossShard::of(&ops).request());
         let (ops, deadline) = (ops.expect("a cut is valid"), now.mono.after(PATIENCE / 2));
         self.open_cuts += 1;
         self.cut =

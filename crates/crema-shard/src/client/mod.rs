@@ -25,12 +25,12 @@ use crate::slot_map::SlotMap;
 use crema_core::limits::{PLAIN_OPS, PLAIN_VALUE_BYTES};
 use crema_core::log::large::is_plain;
 use crema_core::operation::blocking::Block;
+use crema_core::operation::cross_shard::CrossShard;
 use crema_core::operation::large::Staged;
-use crema_core::operation::wide::Wide;
 use crema_core::version::LARGE_VERSION;
 use crema_core::{LogIndex, NodeId, Now, OpsRef, Outcome, Reply, ShardId, Term};
 
-use blocking::{At, Waits, WideWaits};
+use blocking::{At, CrossShardWaits, Waits};
 use gateway::{Chains, Gateway};
 pub(crate) use messages::Messages;
 use messages::NodeMessage;
@@ -52,7 +52,7 @@ pub(crate) struct Clients {
     dispatcher: Dispatcher,
     gateway: Gateway,
     waits: Waits,
-    wide_waits: WideWaits,
+    cross_shard_waits: CrossShardWaits,
     followers: RelaxedReads,
     next_round: u64,
     /// Chains with a write that failed before the gateway. The gateway's writes are earlier ones, so they continue.
@@ -70,7 +70,7 @@ impl Clients {
             dispatcher: Dispatcher::default(),
             gateway: Gateway::default(),
             waits: Waits::new(cx.config.process().tracker()),
-            wide_waits: WideWaits::default(),
+            cross_shard_waits: CrossShardWaits::default(),
             followers: RelaxedReads::default(),
             next_round: 0,
             broken_chains: Chains::default(),
@@ -91,7 +91,7 @@ impl Clients {
         self.gateway.connection_closed(conn);
         self.broken_chains.forget(Requester::Client(conn));
         self.waits.connection_closed(conn, now.mono);
-        self.with_wide_waits(cx, now, |waits, at| waits.connection_closed(conn, at));
+        self.with_cross_shard_waits(cx, now, |waits, at| waits.connection_closed(conn, at));
         self.send_for_waits(cx);
         self.messages.connection_closed(cx, conn);
         self.followers.connection_closed(conn);
@@ -102,7 +102,7 @@ impl Clients {
     pub(crate) fn signal(&mut self, cx: &mut Context, now: Now, (conn, token): (ConnId, Token), signal: WaitSignal) {
         let caller = (Requester::Client(conn), token);
         self.waits.signal(caller, signal, now.mono);
-        self.with_wide_waits(cx, now, |waits, at| waits.signal(caller, signal, at));
+        self.with_cross_shard_waits(cx, now, |waits, at| waits.signal(caller, signal, at));
         self.send_for_waits(cx);
     }
 
@@ -135,7 +135,7 @@ impl Clients {
         let mut any = false;
         loop {
             self.waits.take_results(now.mono, &mut cx.out);
-            self.with_wide_waits(cx, now, WideWaits::take_results);
+            self.with_cross_shard_waits(cx, now, CrossShardWaits::take_results);
             any |= self.send_for_waits(cx);
             let of_clients = cx.out.host.results.extract_if(.., |result| result.requester.client().is_some());
             cx.out.completions.extend(of_clients.filter_map(ShardResult::into_completion));
@@ -175,10 +175,10 @@ impl Clients {
     }
 
     fn submit_write(&mut self, cx: &mut Context, request: ShardRequest, now: Now) {
-        match (Block::of_request(Wide::inner(&request.ops)), request.to) {
+        match (Block::of_request(CrossShard::inner(&request.ops)), request.to) {
             (None, _) => return self.gateway.submit(request, &mut cx.out.host.results),
             (Some(block), Destination::CrossShard) => {
-                self.with_wide_waits(cx, now, |waits, at| waits.begin(&request, block, at));
+                self.with_cross_shard_waits(cx, now, |waits, at| waits.begin(&request, block, at));
             }
             (Some(block), Destination::Shard(shard)) => self.waits.begin(&request, shard, block, now.mono, &mut cx.out),
         }
@@ -186,15 +186,20 @@ impl Clients {
     }
 
     /// Call [`Self::send_for_waits`] afterwards.
-    fn with_wide_waits(&mut self, cx: &mut Context, now: Now, act: impl FnOnce(&mut WideWaits, &mut At<'_>)) {
+    fn with_cross_shard_waits(
+        &mut self,
+        cx: &mut Context,
+        now: Now,
+        act: impl FnOnce(&mut CrossShardWaits, &mut At<'_>),
+    ) {
         let (waits, map, out) = (&mut self.waits, self.dispatcher.map(), &mut cx.out);
-        act(&mut self.wide_waits, &mut At { now: now.mono, waits, map, out });
+        act(&mut self.cross_shard_waits, &mut At { now: now.mono, waits, map, out });
     }
 
     /// Call this at once, so that later commands of clients follow these requests. Returns whether there were any.
     fn send_for_waits(&mut self, cx: &mut Context) -> bool {
         let mut any = false;
-        for request in self.wide_waits.take_requests().chain(self.waits.take_requests()) {
+        for request in self.cross_shard_waits.take_requests().chain(self.waits.take_requests()) {
             self.gateway.submit(request, &mut cx.out.host.results);
             any = true;
         }
@@ -381,7 +386,7 @@ impl Clients {
             self.broken_chains.fail(Requester::Client(conn), &ops);
         }
         self.waits.tick(now.mono);
-        self.with_wide_waits(cx, now, WideWaits::tick);
+        self.with_cross_shard_waits(cx, now, CrossShardWaits::tick);
         self.send_for_waits(cx);
         self.expire_rounds(cx, now, INDEX_TIMEOUT);
     }
@@ -408,7 +413,7 @@ impl Clients {
 
     /// Blocking commands that a shard may still know.
     pub(crate) fn open_waits(&self) -> usize {
-        self.waits.count() + self.wide_waits.count()
+        self.waits.count() + self.cross_shard_waits.count()
     }
 
     /// How often the open requests of a shard were sent again.
@@ -420,5 +425,6 @@ impl Clients {
 /// Whether programs before cluster version 13 would refuse the request.
 fn needs_large(request: &[u8]) -> bool {
     let is_large = |ops: OpsRef<'_>| ops.iter().any(|op| op.needs_version() >= LARGE_VERSION);
-    !is_plain(request) || request.len() > PLAIN_VALUE_BYTES && OpsRef::trusted(Wide::inner(request)).is_ok_and(is_large)
+    !is_plain(request)
+        || request.len() > PLAIN_VALUE_BYTES && OpsRef::trusted(CrossShard::inner(request)).is_ok_and(is_large)
 }

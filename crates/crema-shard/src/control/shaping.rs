@@ -150,7 +150,7 @@ fn obstacle(cx: &Context, state: &MetaState, change: Change, now: Now) -> Option
 /// Both shards of a merge would pause for the slowest disk. Only an operator may want that.
 pub(crate) fn waits_for_disk(cx: &Context, state: &MetaState, pair: [ShardId; 2], reason: Reason) -> bool {
     let nodes = pair.into_iter().flat_map(|shard| state.replicas(shard)).map(|replica| replica.node);
-    matches!(reason, Reason::Idle | Reason::Wide) && cx.disks.has_waits(nodes)
+    matches!(reason, Reason::Idle | Reason::CrossShard) && cx.disks.has_waits(nodes)
 }
 
 fn missing_node(cx: &Context, state: &MetaState, pair: [ShardId; 2]) -> Option<NodeId> {

@@ -17,7 +17,7 @@ pub(crate) const DEFERRAL: Duration = Duration::from_millis(10);
 const MAX_DEFERRED_BYTES: usize = 8 * 1024;
 /// Of an entry in a message, beside its payload.
 const ENTRY_BYTES: usize = 32;
-/// Wide jobs read followers. So nothing is deferred for this time after a hold.
+/// Cross-shard transactions read followers. So nothing is deferred for this time after a lock.
 const REST: Duration = Duration::from_secs(1);
 /// A longer sample raises a delay by this part of the difference.
 const RISE_PARTS: u32 = 8;

@@ -57,7 +57,7 @@ pub(crate) fn sole_leader() -> Group {
     let members = Members { voters: vec![member(1)], ..members() };
     let mut group = Group::bootstrapped(GroupInit { members, ..init(1, BOOTSTRAP_INDEX, false) }, false, at(0))
         .expect("its Raft settings are fixed and valid");
-    group.set_node(crema_core::version::WIDE_VERSION, false);
+    group.set_node(crema_core::version::CROSS_SHARD_VERSION, false);
     group.raft.raw.campaign().expect("a sole voter may campaign");
     let mut out = Effects::default();
     group.note_role(at(0), &mut out);

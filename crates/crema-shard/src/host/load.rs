@@ -27,7 +27,7 @@ impl LoadReporter {
         self.next_report = now.mono.after(REPORT_PERIOD);
         let Sampler { requests, moments, mut samples, .. } = self.sampler.take();
         let leased = cx.replicas.iter().filter_map(|r| r.group().published()).map(|published| published.reads()).sum();
-        let (wide_before, leased_before) = std::mem::replace(&mut self.totals, (cross_shard, leased));
+        let (cross_shard_before, leased_before) = std::mem::replace(&mut self.totals, (cross_shard, leased));
         let has_rules = cx.state.as_ref().is_some_and(|state| state.shape.goal == Goal::Rules);
         let leader = cx.router.claim(ShardId::META).leader.filter(|_| has_rules)?;
         let since = |total: u64, before: u64| u32::try_from(total.saturating_sub(before)).unwrap_or(u32::MAX);
@@ -44,7 +44,7 @@ impl LoadReporter {
         let load = Load {
             busy_percent: self.busy_percent,
             requests: all,
-            wide: moments.saturating_add(since(cross_shard, wide_before)),
+            cross_shard: moments.saturating_add(since(cross_shard, cross_shard_before)),
             samples,
             sizes: cx.replicas.iter().filter_map(size).take(SIZES_AT_ONCE).collect(),
         };

@@ -19,7 +19,7 @@ mod view;
 
 pub use crate::context::DISK_TIMEOUT;
 pub use crate::control::OpenChange;
-pub use crate::txn::WideCounts;
+pub use crate::txn::TxnCounts;
 pub use view::{HostStatus, OwnReplica, ShardStatus};
 
 use crate::backup::Backups;
@@ -393,7 +393,7 @@ impl Host {
     pub fn status(&self) -> HostStatus {
         HostStatus {
             open_waits: self.clients.open_waits(),
-            wide: self.transactions.counts().clone(),
+            cross_shard: self.transactions.counts().clone(),
             open_changes: self.control.open_changes(&self.cx, self.backups.is_any_running()),
             counters: self.observing.counters(&self.cx, self.transactions.counts(), self.clients.retries()),
             commit_times: self.observing.commit_times,

@@ -5,7 +5,7 @@ use crate::context::Context;
 use crate::effect::Note;
 use crate::histogram::Histogram;
 use crate::message::{Control, MAX_NODE_REPORT_BYTES};
-use crate::txn::WideCounts;
+use crate::txn::TxnCounts;
 use bytes::Bytes;
 use crema_core::{NodeId, Now};
 use std::collections::BTreeMap;
@@ -82,7 +82,7 @@ impl Observing {
     pub(super) fn counters(
         &self,
         cx: &Context,
-        wide: &WideCounts,
+        cross_shard: &TxnCounts,
         retries: u64,
     ) -> Vec<(&'static str, &'static str, u64)> {
         let (own, counts, removed) = (&self.counters, cx.replicas.counts(), cx.replicas.removed());
@@ -107,17 +107,21 @@ impl Observing {
             ("replicas_failed", "Replicas of this node that stopped because of a fault", own.replicas_failed),
             ("keys_expired", "Expired keys that this node's replicas have removed", removed.expired),
             ("keys_evicted", "Keys that this node's replicas have removed to free memory", removed.evicted),
-            ("wide_requests", "Requests over several shards that this node has decided as their home", wide.requests),
+            (
+                "wide_requests",
+                "Requests over several shards that this node has decided as their home",
+                cross_shard.requests,
+            ),
             (
                 "wide_commits",
                 "Commits over several shards that this node has decided. One covers many requests",
-                wide.jobs,
+                cross_shard.jobs,
             ),
-            ("wide_aborts", "Attempts of such commits that this node has given up, and repeated", wide.aborts),
+            ("wide_aborts", "Attempts of such commits that this node has given up, and repeated", cross_shard.aborts),
             (
                 "wide_round_trips",
                 "Times that such a request has waited for a shard without a replica here",
-                wide.round_trips,
+                cross_shard.round_trips,
             ),
         ]
     }

@@ -76,7 +76,7 @@ impl Host {
         let mut requests = std::mem::take(&mut self.cx.requests);
         let (any, allows_large) = (!requests.is_empty(), self.cx.allows_large());
         for (node, request) in requests.drain(..) {
-            let (ticket, is_step) = (self.cx.config.ticket(request.id), matches!(request.body, RequestBody::Wide(_)));
+            let (ticket, is_step) = (self.cx.config.ticket(request.id), matches!(request.body, RequestBody::Txn(_)));
             self.observing.tracer.begin(Stage::Gateway, request.shard, ticket, &request.body, now.mono);
             if node == ticket.origin {
                 self.serve(now, node, ticket.process, request);
@@ -122,10 +122,10 @@ impl Host {
             RequestBody::OpenSession => {
                 self.cx.replicas.open_session(r.shard, ticket, process.gateway(), &mut self.cx.out)
             }
-            RequestBody::OpenWideSession => {
-                self.cx.replicas.open_session(r.shard, ticket, process.wide_gateway(), &mut self.cx.out);
+            RequestBody::OpenCrossShardSession => {
+                self.cx.replicas.open_session(r.shard, ticket, process.cross_shard_gateway(), &mut self.cx.out);
             }
-            RequestBody::Wide(step) => {
+            RequestBody::Txn(step) => {
                 self.cx
                     .replicas
                     .request(r.shard, ticket, &mut self.cx.out, |r, out| r.transaction_step(*step, ticket, now, out));
@@ -191,7 +191,7 @@ impl Host {
         }
         cx.out.spans.extend(self.observing.tracer.end(Stage::Gateway, shard, cx.config.ticket(id), &answer, now.mono));
         let refusal = match answer {
-            Answer::Wide(report) => {
+            Answer::Txn(report) => {
                 return self.transactions.take_report(cx, self.clients.slots(), now, shard, *report);
             }
             Answer::NotLeader { leader, term } if id == STEP_ID => Some((leader, term)),

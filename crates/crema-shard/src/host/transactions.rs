@@ -8,14 +8,14 @@ use crate::effect::{Effects, Refusal};
 use crate::group::Group;
 use crate::input::JobId;
 use crate::leader::Leader;
-use crate::message::{Control, HELD_AT_ONCE, Request, RequestBody, Ticket, WideReport, WideStep};
+use crate::message::{Control, HELD_AT_ONCE, Request, RequestBody, Ticket, TxnReport, TxnStep};
 use crate::reshape::merging::{MergeShards, Merging};
 use crate::slot_map::SlotMap;
-use crate::txn::{Coordinators, Led, Participant, Shards, WideCounts, outcomes};
+use crate::txn::{Coordinators, Led, Participant, Shards, TxnCounts, outcomes};
 use crema_core::error::Unavailable;
 use crema_core::extras::splits::Merge;
 use crema_core::script_job::Question;
-use crema_core::{LogClock, MonoTime, Now, OpError, ShardId, WideId};
+use crema_core::{LogClock, MonoTime, Now, OpError, ShardId, TxnId};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -61,17 +61,17 @@ impl Transactions {
         slots: &SlotMap,
         now: Now,
         shard: ShardId,
-        (job, report): (WideId, WideReport),
+        (job, report): (TxnId, TxnReport),
     ) {
         let shards = &mut OwnShards { cx, slots };
         match report {
-            WideReport::Outcome { participant, has_committed } => {
+            TxnReport::Outcome { participant, has_committed } => {
                 outcomes::take(shards, participant, job, has_committed)
             }
             report if self.coordinators.runs(job) => self.coordinators.take_report(job, shard, report, now),
-            WideReport::Turn if self.merging.take_global_lock(job) => {}
+            TxnReport::GlobalLock if self.merging.take_global_lock(job) => {}
             // A late copy of its request has got the lock again.
-            WideReport::Turn => shards.send(shard, job, WideStep::EndTurn),
+            TxnReport::GlobalLock => shards.send(shard, job, TxnStep::ReleaseGlobalLock),
             _ => {}
         }
     }
@@ -85,7 +85,7 @@ impl Transactions {
         self.merging.next_due()
     }
 
-    pub(super) fn counts(&self) -> &WideCounts {
+    pub(super) fn counts(&self) -> &TxnCounts {
         self.coordinators.counts()
     }
 
@@ -94,7 +94,7 @@ impl Transactions {
     pub(super) fn report_busy_shards(&self, cx: &mut Context, now: Now) {
         let mut shards = Vec::new();
         for Led { group, leader, participant } in cx.replicas.led() {
-            let is_stuck = |job: WideId| !cx.long_work.delays(job.home, now.mono);
+            let is_stuck = |job: TxnId| !cx.long_work.delays(job.coordinator, now.mono);
             if leader.is_busy_with_script() {
                 shards.push(group.shard());
                 shards.extend(self.coordinators.participants_of(group.shard()));
@@ -175,9 +175,9 @@ impl Shards for OwnShards<'_> {
             .lead(shard, &mut self.cx.out, |own, group, out| act(&mut own.participant, &mut own.leader, group, out))
     }
 
-    fn send(&mut self, shard: ShardId, job: WideId, step: WideStep) {
+    fn send(&mut self, shard: ShardId, job: TxnId, step: TxnStep) {
         if let Some(target) = self.cx.target(shard) {
-            let body = RequestBody::Wide(Box::new((job, step)));
+            let body = RequestBody::Txn(Box::new((job, step)));
             self.cx.requests.push((target.node, Request { shard, id: STEP_ID, body, splits: 0 }));
         }
     }

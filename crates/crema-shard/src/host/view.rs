@@ -7,7 +7,7 @@ use crate::histogram::Histogram;
 use crate::members::Member;
 use crate::router::Claim;
 use crate::slot_map::SlotMap;
-use crate::txn::WideCounts;
+use crate::txn::TxnCounts;
 use crate::view::{NodeRoute, RoutingView, ShardRoute, Standing};
 use bytes::Bytes;
 use crema_core::mutant::{Mutant, planted};
@@ -91,8 +91,8 @@ pub struct HostStatus {
     pub counters: Vec<(&'static str, &'static str, u64)>,
     /// From the proposal of an entry with requests until it is applied.
     pub commit_times: Histogram,
-    /// Of the homes that this node has led.
-    pub wide: WideCounts,
+    /// Of the coordinators that this node has led.
+    pub cross_shard: TxnCounts,
     /// Requests taken but not completed.
     pub in_flight: usize,
     /// The last [`crate::Input::NodeReport`] of each connected node, and when it arrived.

@@ -161,7 +161,7 @@ impl Leader {
         let first_is_refused = queue.writes().next().is_some_and(is_refused);
         let fits = |write: &&QueuedWrite| match first_is_refused {
             true => is_refused(write),
-            false => source == Source::CrossShard || JobRequest::fits_wide_job(&write.ops),
+            false => source == Source::CrossShard || JobRequest::fits_txn(&write.ops),
         };
         let writes = queue.writes().take(if only_one { 1 } else { MAX_JOB_REQUESTS }).take_while(fits).count();
         Some(Batch { source, taken: queue.taken, writes, is_refused: first_is_refused })

@@ -40,8 +40,8 @@ use crate::message::{Answer, Ticket, Usage, only_op};
 use bytes::Bytes;
 use crema_core::extras::splits::{Merge, Split};
 use crema_core::mutant::{Mutant, planted};
+use crema_core::operation::cross_shard::CrossShard;
 use crema_core::operation::large::Stage;
-use crema_core::operation::wide::Wide;
 use crema_core::{Incarnation, LogIndex, LogVersion, MonoTime, Now, Op, OpsRef, Outcome, Process, SessionTag};
 use memory::Memory;
 use proposals::{Proposals, Settled};
@@ -126,7 +126,7 @@ impl Leader {
         out: &mut Effects,
     ) {
         let has_script = OpsRef::trusted(&ops).is_ok_and(|ops| ops.has_script());
-        let is_cross_shard = has_script && Wide::uses_wide_session(&ops);
+        let is_cross_shard = has_script && CrossShard::uses_cross_shard_session(&ops);
         let source = if is_cross_shard { Source::CrossShard } else { Source::Shard };
         // A tracker must get through: others may wait for it.
         let fits = self.has_room(source, ops.len()) || matches!(only_op(&ops), Some(Op::Track(_)));
@@ -391,7 +391,7 @@ fn admit(group: &mut Group, fits: bool, ticket: Ticket, out: &mut Effects) -> bo
 
 /// Whether the request is a part of a large write.
 fn is_for_stage(ops: &[u8]) -> bool {
-    matches!(only_op(Wide::inner(ops)), Some(Op::Stage(_) | Op::Staged(_)))
+    matches!(only_op(CrossShard::inner(ops)), Some(Op::Stage(_) | Op::Staged(_)))
 }
 
 #[cfg(test)]

@@ -280,7 +280,7 @@ pub enum Control {
         /// The sender computes or sends something large for them.
         #[serde(deserialize_with = "bounded_vec::<_, _, HELD_AT_ONCE>")]
         working: Vec<ShardId>,
-        /// Wide jobs of the sender let them wait for such work.
+        /// Cross-shard transactions of the sender let them wait for such work.
         #[serde(deserialize_with = "bounded_vec::<_, _, HELD_AT_ONCE>")]
         waiting: Vec<ShardId>,
     },

@@ -16,8 +16,8 @@ pub struct Load {
     pub busy_percent: u8,
     /// Of its clients.
     pub requests: u32,
-    /// The requests that have used several shards, or have waited for their order in a wide job.
-    pub wide: u32,
+    /// The requests that have used several shards, or have waited for their order in a cross-shard transaction.
+    pub cross_shard: u32,
     /// Some of the requests.
     #[serde(deserialize_with = "bounded_vec::<_, _, SAMPLES_AT_ONCE>")]
     pub samples: Vec<Sample>,

@@ -1,6 +1,6 @@
 //! Requests of a gateway to a shard's leader, and their answers.
 
-use super::{NodeRequest, OfJob, WideReport, WideStep, as_bytes, read};
+use super::{NodeRequest, OfTxn, TxnReport, TxnStep, as_bytes, read};
 use crate::limits::bounded_vec;
 use bytes::Bytes;
 use crema_core::reply::{decode_outcome, encode_outcome};
@@ -43,9 +43,9 @@ pub enum RequestBody {
         request: Bytes,
     },
     /// Opens the sender's session for its cross-shard requests. Needs cluster version 11.
-    OpenWideSession,
-    /// A step of a wide job.
-    Wide(OfJob<WideStep>),
+    OpenCrossShardSession,
+    /// A step of a cross-shard transaction.
+    Txn(OfTxn<TxnStep>),
     /// A read that got [`Answer::Long`]. The gateway repeats it with the same id, until the reply has arrived. Needs
     /// cluster version 13.
     LongRead {
@@ -99,8 +99,8 @@ impl Request {
             }
             RequestBody::PubSub { request } => request.len(),
             RequestBody::Cancel { ids } => 10 * ids.len(),
-            RequestBody::Wide(step) => 48 + step.1.size(),
-            RequestBody::OpenSession | RequestBody::OpenWideSession | RequestBody::ReadIndex => 0,
+            RequestBody::Txn(step) => 48 + step.1.size(),
+            RequestBody::OpenSession | RequestBody::OpenCrossShardSession | RequestBody::ReadIndex => 0,
         }
     }
 }
@@ -127,8 +127,8 @@ enum WireBody<'a> {
         #[serde(serialize_with = "as_bytes")]
         request: &'a [u8],
     },
-    OpenWideSession,
-    Wide(OfJob<WideStep>),
+    OpenCrossShardSession,
+    Txn(OfTxn<TxnStep>),
     LongRead {
         room: u32,
         most: u32,
@@ -157,8 +157,8 @@ pub fn encode_request(out: &mut Vec<u8>, r: &Request) {
         RequestBody::ReadIndex => WireBody::ReadIndex,
         RequestBody::Cancel { ids } => WireBody::Cancel { ids: ids.clone() },
         RequestBody::PubSub { request } => WireBody::PubSub { request },
-        RequestBody::OpenWideSession => WireBody::OpenWideSession,
-        RequestBody::Wide(step) => WireBody::Wide(step.clone()),
+        RequestBody::OpenCrossShardSession => WireBody::OpenCrossShardSession,
+        RequestBody::Txn(step) => WireBody::Txn(step.clone()),
     };
     if r.splits > 0 {
         put(out, &WireRequest { shard: ShardId(0), id: 0, body: WireBody::Splits(r.splits) });
@@ -192,8 +192,8 @@ pub fn decode_requests(frame: &Bytes) -> Result<Vec<Request>, CodecError> {
                 NodeRequest::check_from_node(request)?;
                 RequestBody::PubSub { request: frame.slice_ref(request) }
             }
-            WireBody::OpenWideSession => RequestBody::OpenWideSession,
-            WireBody::Wide(step) => step.1.check().map(|()| RequestBody::Wide(step))?,
+            WireBody::OpenCrossShardSession => RequestBody::OpenCrossShardSession,
+            WireBody::Txn(step) => step.1.check().map(|()| RequestBody::Txn(step))?,
         };
         out.push(Request { shard: w.shard, id: w.id, body, splits: std::mem::take(&mut splits) });
     }
@@ -204,13 +204,13 @@ fn checked_read(frame: &Bytes, ops: &[u8]) -> Result<Bytes, CodecError> {
     if crema_core::OpsRef::parse(ops)?.is_write() { Err(CodecError::Malformed) } else { Ok(frame.slice_ref(ops)) }
 }
 
-/// Decodes a step of a wide job whose operations have travelled apart from it, and checks them.
+/// Decodes a step of a cross-shard transaction whose operations have travelled apart from it, and checks them.
 pub fn decode_bulky_request(mut head: &[u8], payload: Bytes) -> Result<Request, CodecError> {
-    let WireRequest { shard, id, body: WireBody::Wide(mut step) } = read(&mut head)? else {
+    let WireRequest { shard, id, body: WireBody::Txn(mut step) } = read(&mut head)? else {
         return Err(CodecError::Malformed);
     };
     *step.1.payload_mut().ok_or(CodecError::Malformed)? = payload;
-    step.1.check().map(|()| Request { shard, id, body: RequestBody::Wide(step), splits: 0 })
+    step.1.check().map(|()| Request { shard, id, body: RequestBody::Txn(step), splits: 0 })
 }
 
 /// A replica's answer to a request.
@@ -231,8 +231,8 @@ pub enum Answer {
     Busy,
     /// The reply is larger than allowed: this many bytes of values.
     Larger(u32),
-    /// Answers [`RequestBody::Wide`].
-    Wide(OfJob<WideReport>),
+    /// Answers [`RequestBody::Txn`].
+    Txn(OfTxn<TxnReport>),
     /// The read takes long. Send it as a [`RequestBody::LongRead`].
     Long,
     /// The leader has the long read, and will answer it.
@@ -248,8 +248,8 @@ pub(crate) fn only_op(ops: &[u8]) -> Option<crema_core::Op<'_>> {
 
 impl Answer {
     /// For a step of a cross-shard transaction.
-    pub(crate) fn report(job: crema_core::WideId, report: WideReport) -> Answer {
-        Answer::Wide(Box::new((job, report)))
+    pub(crate) fn report(job: crema_core::TxnId, report: TxnReport) -> Answer {
+        Answer::Txn(Box::new((job, report)))
     }
 
     /// For a read that was meant for other slots than the shard has, and for such a write that was not executed.
@@ -263,8 +263,8 @@ impl Answer {
     pub(crate) fn payload_mut(&mut self) -> Option<&mut Bytes> {
         match self {
             Answer::Outcome(Outcome::Reply(reply)) => reply.payload_mut(),
-            Answer::Wide(report) => {
-                if let WideReport::Executed { result, .. } = &mut report.1 {
+            Answer::Txn(report) => {
+                if let TxnReport::Executed { result, .. } = &mut report.1 {
                     Some(result)
                 } else {
                     None
@@ -278,8 +278,8 @@ impl Answer {
     pub fn size(&self) -> usize {
         match self {
             Answer::Outcome(Outcome::Reply(reply)) => 24 + reply.size(),
-            Answer::Wide(report) => {
-                128 + if let WideReport::Executed { result, .. } = &report.1 { result.len() } else { 0 }
+            Answer::Txn(report) => {
+                128 + if let TxnReport::Executed { result, .. } = &report.1 { result.len() } else { 0 }
             }
             _ => 24,
         }
@@ -293,7 +293,7 @@ enum WireAnswer {
     Lost,
     Busy,
     Larger(u32),
-    Wide(OfJob<WideReport>),
+    Txn(OfTxn<TxnReport>),
     Long,
     Working,
     NeedsLog,
@@ -310,7 +310,7 @@ pub fn encode_answer(out: &mut Vec<u8>, shard: ShardId, id: u64, answer: &Answer
         Answer::Working => WireAnswer::Working,
         Answer::NeedsLog => WireAnswer::NeedsLog,
         Answer::Larger(bytes) => WireAnswer::Larger(*bytes),
-        Answer::Wide(report) => WireAnswer::Wide(report.clone()),
+        Answer::Txn(report) => WireAnswer::Txn(report.clone()),
     };
     put(out, &(shard, id, wire));
     if let Answer::Outcome(o) = answer {
@@ -347,7 +347,7 @@ pub fn decode_answers(frame: &Bytes) -> Result<Vec<(ShardId, u64, Answer)>, Code
             WireAnswer::Working => Answer::Working,
             WireAnswer::NeedsLog => Answer::NeedsLog,
             WireAnswer::Larger(bytes) => Answer::Larger(bytes),
-            WireAnswer::Wide(report) => Answer::Wide(report),
+            WireAnswer::Txn(report) => Answer::Txn(report),
         };
         out.push((shard, id, answer));
     }

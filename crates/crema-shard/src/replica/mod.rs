@@ -19,7 +19,7 @@ use crate::group::{Activity, Group, GroupClock, Leadership, Machine, MayBegin, S
 use crate::input::JobId;
 use crate::leader::{EndedProcesses, Leader, MemoryShare, Read};
 use crate::members::{Member, Members};
-use crate::message::{Answer, Envelope, Ticket, Usage, WideStep};
+use crate::message::{Answer, Envelope, Ticket, TxnStep, Usage};
 use crate::reshape::merge::{self, Handover};
 use crate::reshape::split::Children;
 use crate::timing::Timing;
@@ -29,7 +29,7 @@ use crema_core::extras::splits::Merge;
 use crema_core::mutant::{Mutant, planted};
 use crema_core::{
     EvictionPolicy, Incarnation, LogIndex, LogTime, MonoTime, NodeId, Now, Process, ReadResult, ReplicaId, Reply,
-    SessionTag, ShardId, StateMachine, WideId,
+    SessionTag, ShardId, StateMachine, TxnId,
 };
 
 /// One copy of one shard, or of the cluster's table.
@@ -183,8 +183,9 @@ impl Replica {
     }
 
     /// Takes a step of a cross-shard transaction.
-    pub fn transaction_step(&mut self, (job, step): (WideId, WideStep), ticket: Ticket, now: Now, out: &mut Effects) {
-        if let (WideStep::Ask { participant }, true, None) = (&step, planted(Mutant::DeposedHomeAnswers), &self.leading)
+    pub fn transaction_step(&mut self, (job, step): (TxnId, TxnStep), ticket: Ticket, now: Now, out: &mut Effects) {
+        if let (TxnStep::Ask { participant }, true, None) =
+            (&step, planted(Mutant::DeposedCoordinatorAnswers), &self.leading)
         {
             let answer: Option<Answer> = Participant::default().outcome_for(&self.group, job, *participant);
             return out.host.answers.extend(answer.map(|answer| (self.shard(), ticket, answer)));

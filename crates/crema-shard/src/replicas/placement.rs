@@ -293,8 +293,8 @@ impl Replicas {
         if let Machine::Data(data) = &mut machine {
             data.raise_splits(splits);
             // Its neighbour may have absorbed it.
-            if let Some([home, _]) = state.shape.merge.filter(|[_, right]| *right == shard) {
-                data.seal(crema_core::WideId { home, ..Default::default() });
+            if let Some([coordinator, _]) = state.shape.merge.filter(|[_, right]| *right == shard) {
+                data.seal(crema_core::TxnId { coordinator, ..Default::default() });
             }
         }
         let (keys, log_time) = machine.data().map_or((0, init.log_time), |m| (m.keys(), m.log_time()));

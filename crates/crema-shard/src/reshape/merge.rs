@@ -1,7 +1,7 @@
 //! A replica as the left and as the right shard of a merge. See `docs/design/merge.md`.
 //!
 //! ```text
-//!   both leaders, on one node:  hold both --> the right one logs Seal --each replica has it--> the left one logs Merge
+//!   both leaders, on one node:  lock both --> the right one logs Seal --each replica has it--> the left one logs Merge
 //!   each left replica:          reaches Merge --Handover--> takes the state of the right replica on its node
 //! ```
 
@@ -9,13 +9,13 @@ use crate::cluster::table::MetaState;
 use crate::effect::Effects;
 use crate::group::Group;
 use crate::leader::Leader;
-use crate::message::{Answer, RequestBody, Ticket, United, WideReport, WideStep};
+use crate::message::{Answer, RequestBody, Ticket, TxnReport, TxnStep, United};
 use crate::txn::{Led, Participant, leads_transaction};
 use crema_core::extras::changes::Position;
 use crema_core::extras::splits::{Merge, Split};
 use crema_core::mutant::{Mutant, planted};
 use crema_core::version::SHIFT_VERSION;
-use crema_core::{LogIndex, LogTime, Now, ReplicaId, ShardId, StateMachine, WideId};
+use crema_core::{LogIndex, LogTime, Now, ReplicaId, ShardId, StateMachine, TxnId};
 use raft::eraftpb::EntryType;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -82,7 +82,7 @@ impl<'a> Pair<'a> {
 
     /// The entry for the left shard, if the transaction has both locks and the right shard can be sealed now. No tracker
     /// may lag, because the left shard answers for the writes of the right one without waiting.
-    pub(crate) fn entry(&self, job: WideId, now: Now) -> Option<Merge> {
+    pub(crate) fn entry(&self, job: TxnId, now: Now) -> Option<Merge> {
         let Pair { left, right } = self;
         let (own, other) = left.group.data().zip(right.group.data())?;
         let seal = Position { index: LogIndex(right.group.last_index().0 + 1), epoch: other.epoch() };
@@ -156,7 +156,7 @@ pub(crate) fn propose(
     is_taken
 }
 
-fn sealed_for(group: &Group) -> Option<WideId> {
+fn sealed_for(group: &Group) -> Option<TxnId> {
     group.data().filter(|data| data.is_sealed())?.prepared()
 }
 
@@ -207,11 +207,11 @@ pub(crate) fn answer_for_absorbed(
     let splits = state.shard(state.heir_of(shard))?.splits;
     let data = heir.filter(|heir| !heir.raft().cannot_serve() && !heir.state().has_no_state()).and_then(Group::data);
     match (request, data.filter(|data| data.splits().count() >= splits && !data.is_applying())) {
-        (RequestBody::Wide(step), data) => match *step {
-            (job, WideStep::Ask { participant }) => {
+        (RequestBody::Txn(step), data) => match *step {
+            (job, TxnStep::Ask { participant }) => {
                 // The heir does not know the merges of the shards that it has absorbed.
                 let has_committed = state.end_of(participant).is_some() || data?.has_committed(job, participant);
-                Some(Answer::report(job, WideReport::Outcome { participant, has_committed }))
+                Some(Answer::report(job, TxnReport::Outcome { participant, has_committed }))
             }
             // The new table ends the attempt.
             _ => None,

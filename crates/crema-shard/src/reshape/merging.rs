@@ -1,17 +1,17 @@
-//! The steps of a merge, on the node that leads both shards. It is a wide job of the left one. See
+//! The steps of a merge, on the node that leads both shards. It is a cross-shard transaction of the left one. See
 //! `docs/design/merge.md`.
 //!
 //! ```text
-//!   the times agree --> Idle --> Turn --> Holding --> Sealing --> the left shard logs Merge
+//!   the times agree --> Idle --> GlobalLock --> Locking --> Sealing --> the left shard logs Merge
 //!                         each of these --too slow, or another leader--> abort, and rest
 //! ```
 
 use super::merge::{self, Pair};
 use crate::cluster::table::MetaState;
-use crate::message::{Ticket, WideStep};
+use crate::message::{Ticket, TxnStep};
 use crate::txn::{LOCK_TIMEOUT, Shards};
 use crema_core::extras::splits::Merge;
-use crema_core::{LogClock, MonoTime, Now, ShardId, Slot, WideId};
+use crema_core::{LogClock, MonoTime, Now, ShardId, Slot, TxnId};
 use std::time::Duration;
 
 /// How long both shards may pause. It doubles with each abort, up to so many times.
@@ -50,19 +50,19 @@ pub(crate) struct Merging {
 #[derive(Clone, Copy)]
 struct Attempt {
     pair: [ShardId; 2],
-    job: WideId,
+    job: TxnId,
     phase: Phase,
     deadline: MonoTime,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Phase {
-    /// The left shard is the home of another job.
+    /// The left shard is the coordinator of another job.
     Idle,
-    Turn {
+    GlobalLock {
         is_granted: bool,
     },
-    Holding,
+    Locking,
     Sealing(Merge),
 }
 
@@ -76,11 +76,11 @@ impl Merging {
     }
 
     /// Returns whether the merge has waited for it.
-    pub(crate) fn take_global_lock(&mut self, job: WideId) -> bool {
+    pub(crate) fn take_global_lock(&mut self, job: TxnId) -> bool {
         let attempt = self.attempt.as_mut().filter(|attempt| attempt.job == job);
         match attempt.map(|attempt| &mut attempt.phase) {
-            Some(Phase::Turn { is_granted }) => *is_granted = true,
-            Some(Phase::Holding) => {}
+            Some(Phase::GlobalLock { is_granted }) => *is_granted = true,
+            Some(Phase::Locking) => {}
             _ => return false,
         }
         true
@@ -97,8 +97,8 @@ impl Merging {
     /// Brings the times of both shards together, and then begins an attempt.
     pub(crate) fn tick(&mut self, node: &mut impl MergeShards, is_backing_up: bool, now: Now) {
         if let Some(Attempt { job, phase, .. }) = self.attempt {
-            if matches!(phase, Phase::Turn { .. } | Phase::Holding) {
-                send_to_first(node, job, WideStep::Turn);
+            if matches!(phase, Phase::GlobalLock { .. } | Phase::Locking) {
+                send_to_first(node, job, TxnStep::GlobalLock);
             }
             return;
         }
@@ -112,7 +112,7 @@ impl Merging {
         let most = if fits || leaders.shift_ms() != 0 { Duration::ZERO } else { node.tick() / SLOWER_BY };
         pair.into_iter().zip(clocks).for_each(|(shard, other)| node.slow_down(shard, other, most, now));
         if fits && now.mono >= self.rests_until && !is_backing_up && !node.waits_for_disk(&state, pair) {
-            let (job, deadline) = (WideId::default(), now.mono.after(LOCK_TIMEOUT * 10));
+            let (job, deadline) = (TxnId::default(), now.mono.after(LOCK_TIMEOUT * 10));
             self.attempt = Some(Attempt { pair, job, phase: Phase::Idle, deadline });
         }
     }
@@ -128,8 +128,8 @@ impl Merging {
             self.rests_until = now.mono.after(self.patience() * REST_FACTOR);
             self.aborts += 1;
             if attempt.phase != Phase::Idle {
-                send_to_first(node, attempt.job, WideStep::EndTurn);
-                let finish = WideStep::Finish { has_committed: false };
+                send_to_first(node, attempt.job, TxnStep::ReleaseGlobalLock);
+                let finish = TxnStep::Finish { has_committed: false };
                 attempt.pair.into_iter().for_each(|shard| node.send(shard, attempt.job, finish.clone()));
             }
             node.out().host.coordinators.push(attempt.pair[0]);
@@ -145,21 +145,21 @@ impl Merging {
             Phase::Idle if !is_busy => {
                 attempt.job =
                     node.with(pair[0], |participant, _, group, _| participant.next_id(group)).flatten().ok_or(Abort)?;
-                attempt.phase = Phase::Turn { is_granted: false };
-                send_to_first(node, attempt.job, WideStep::Turn);
+                attempt.phase = Phase::GlobalLock { is_granted: false };
+                send_to_first(node, attempt.job, TxnStep::GlobalLock);
             }
-            Phase::Turn { is_granted: true } => {
-                let lock = WideStep::Hold { room: 0, for_ms: (LOCK_TIMEOUT + self.patience()).as_millis() as u32 };
+            Phase::GlobalLock { is_granted: true } => {
+                let lock = TxnStep::Lock { room: 0, for_ms: (LOCK_TIMEOUT + self.patience()).as_millis() as u32 };
                 pair.into_iter().for_each(|shard| node.send(shard, job, lock.clone()));
-                (attempt.phase, attempt.deadline) = (Phase::Holding, now.mono.after(self.patience()));
+                (attempt.phase, attempt.deadline) = (Phase::Locking, now.mono.after(self.patience()));
             }
-            Phase::Holding => {
+            Phase::Locking => {
                 let Some(merge) = leaders.entry(job, now) else { return Ok(false) };
                 node.table()
                     .filter(|state| state.shape.merge == Some(pair) && merge::has_slots_of(leaders.right, state))
                     .ok_or(Abort)?;
                 let clock = leaders.right.group.state().running_clock();
-                send_to_first(node, job, WideStep::EndTurn);
+                send_to_first(node, job, TxnStep::ReleaseGlobalLock);
                 node.slow_down(pair[0], clock, if merge.shift_ms == 0 { Duration::MAX } else { Duration::ZERO }, now);
                 attempt.phase = node.seal(&merge, now).then_some(Phase::Sealing(merge)).ok_or(Abort)?;
             }
@@ -181,6 +181,6 @@ fn leaders_of(node: &impl Shards, [left, right]: [ShardId; 2]) -> Option<Pair<'_
 }
 
 /// The first shard has the global lock.
-fn send_to_first(node: &mut impl Shards, job: WideId, step: WideStep) {
+fn send_to_first(node: &mut impl Shards, job: TxnId, step: TxnStep) {
     node.send(node.slots().shard_of(Slot::FIRST).unwrap_or_default(), job, step);
 }

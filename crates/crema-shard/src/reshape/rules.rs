@@ -1,7 +1,7 @@
 //! The rules by which a cluster splits and merges its shards. See `docs/design/shard-count.md`.
 //!
 //! ```text
-//!   Load of each node, each second --> the last 20 s --> split for nodes, size or load --else--> merge wide or idle ones
+//!   Load of each node, each second --> the last 20 s --> split for nodes, size or load --else--> merge cross-shard or idle ones
 //! ```
 
 use crate::cluster::budget::data_limit;
@@ -19,10 +19,10 @@ pub(crate) const REPORT_PERIOD: Duration = Duration::from_secs(1);
 /// A load counts after it has lasted so long.
 const WINDOW: Duration = Duration::from_secs(20);
 const MAX_REPORTS: usize = 32;
-/// Wide requests in fewer reports of each node are a burst.
+/// Cross-shard requests in fewer reports of each node are a burst.
 const LASTING_REPORTS: usize = 15;
-/// Only a split for size reverses a change within this time. After each merge down for wide requests, the way back takes
-/// twice as long.
+/// Only a split for size reverses a change within this time. After each merge down for cross-shard requests, the way
+/// back takes twice as long.
 const HOLD: Duration = Duration::from_secs(600);
 const MAX_DOUBLINGS: usize = 7;
 /// Fewer requests in a second are no load.
@@ -30,10 +30,10 @@ const IDLE_PER_S: f64 = 100.0;
 /// Of the time of a node's core thread.
 const SATURATED_PERCENT: u8 = 85;
 const SPARE_PERCENT: u8 = 50;
-/// A split for load may let this part of the requests become wide.
-const FEW_WIDE: f64 = 0.01;
-/// Shards that have merged for wide requests return below this part.
-const SOME_WIDE: f64 = 0.25;
+/// A split for load may let this part of the requests become cross-shard.
+const FEW_CROSS_SHARD: f64 = 0.01;
+/// Shards that have merged for cross-shard requests return below this part.
+const SOME_CROSS_SHARD: f64 = 0.25;
 /// A node with more than this times its even share has too much.
 const UNEVEN_BYTES: f64 = 1.1;
 const UNEVEN_REQUESTS: f64 = 1.5;
@@ -52,7 +52,7 @@ pub(crate) struct Rules {
     reports: BTreeMap<NodeId, VecDeque<(MonoTime, Load)>>,
     /// When it has first decided.
     since: Option<MonoTime>,
-    /// When a split would last have made many requests wide.
+    /// When a split would last have made many requests cross-shard.
     spread_at: MonoTime,
 }
 
@@ -66,12 +66,12 @@ struct Seen<'a> {
     /// Each with the requests in a second for which it stands.
     samples: Vec<(Sample, f64)>,
     requests_per_s: f64,
-    wide_per_s: f64,
-    has_lasting_wide: bool,
+    cross_shard_per_s: f64,
+    has_lasting_cross_shard: bool,
     /// The least and the most of each node.
     busy_percent: BTreeMap<NodeId, (u8, u8)>,
-    /// Merges for wide requests so far.
-    wide_merges: usize,
+    /// Merges for cross-shard requests so far.
+    cross_shard_merges: usize,
 }
 
 impl Rules {
@@ -89,7 +89,7 @@ impl Rules {
             !reports.is_empty()
         });
         let (seen, since) = (Seen::new(state, &self.reports), *self.since.get_or_insert(now.mono));
-        if seen.share(|sample| sample.first != sample.last) > SOME_WIDE {
+        if seen.share(|sample| sample.first != sample.last) > SOME_CROSS_SHARD {
             self.spread_at = now.mono;
         }
         let age = |then: WallTime| Duration::from_millis(now.wall.0.abs_diff(then.0));
@@ -98,12 +98,12 @@ impl Rules {
         // The window must show the present shards.
         let is_steady = is_settled && has_window && since_split.min(since_merge) >= WINDOW;
 
-        let doublings = seen.wide_merges.div_ceil(seen.nodes.len().saturating_sub(1).max(1));
+        let doublings = seen.cross_shard_merges.div_ceil(seen.nodes.len().saturating_sub(1).max(1));
         let hold = HOLD * (1 << doublings.saturating_sub(1).min(MAX_DOUBLINGS));
         let is_plain_again =
             seen.requests_per_s >= IDLE_PER_S && since_merge.min(now.mono.since(self.spread_at.max(since))) >= hold;
-        let is_merged_down = state.shape.reason == Reason::Wide;
-        let wants_speed = since_merge >= HOLD && !seen.is_mostly_wide() && (!is_merged_down || is_plain_again);
+        let is_merged_down = state.shape.reason == Reason::CrossShard;
+        let wants_speed = since_merge >= HOLD && !seen.is_mostly_cross_shard() && (!is_merged_down || is_plain_again);
 
         let for_size = seen.split_for_size().map(|change| (change, Reason::Size));
         let for_nodes = || seen.split_for_nodes().filter(|_| wants_speed).map(|change| (change, Reason::Nodes));
@@ -114,8 +114,8 @@ impl Rules {
         }
         // Ids are used once, and the rest is for splits.
         let may_merge = has_window && since_split >= HOLD && state.shards.len() < MAX_SHARDS as usize / 2;
-        let for_wide = seen.merge_for_wide().map(|change| (change, Reason::Wide));
-        for_wide
+        let for_cross_shard = seen.merge_for_cross_shard().map(|change| (change, Reason::CrossShard));
+        for_cross_shard
             .or_else(|| seen.merge_idle().filter(|_| is_settled).map(|change| (change, Reason::Idle)))
             .filter(|_| may_merge)
     }
@@ -141,16 +141,16 @@ impl<'a> Seen<'a> {
             sizes: newest.map(|size| (size.shard, *size)).collect(),
             samples: all().flat_map(weighted).collect(),
             requests_per_s: all().map(|load| per_s(load.requests)).sum(),
-            wide_per_s: all().map(|load| per_s(load.wide)).sum(),
-            has_lasting_wide: reports
+            cross_shard_per_s: all().map(|load| per_s(load.cross_shard)).sum(),
+            has_lasting_cross_shard: reports
                 .values()
-                .any(|of_node| of_node.iter().filter(|(_, load)| load.wide > 0).count() >= LASTING_REPORTS),
+                .any(|of_node| of_node.iter().filter(|(_, load)| load.cross_shard > 0).count() >= LASTING_REPORTS),
             busy_percent: reports.iter().filter_map(extremes).collect(),
-            wide_merges: state
+            cross_shard_merges: state
                 .shards
                 .iter()
                 .filter_map(|shard| shard.end)
-                .filter(|end| end.reason == Reason::Wide)
+                .filter(|end| end.reason == Reason::CrossShard)
                 .count(),
         }
     }
@@ -167,14 +167,15 @@ impl<'a> Seen<'a> {
         self.rate(|sample| range.contains(sample.first))
     }
 
-    fn is_mostly_wide(&self) -> bool {
-        self.wide_per_s >= IDLE_PER_S / 2.0 && self.wide_per_s > self.requests_per_s / 2.0
+    fn is_mostly_cross_shard(&self) -> bool {
+        self.cross_shard_per_s >= IDLE_PER_S / 2.0 && self.cross_shard_per_s > self.requests_per_s / 2.0
     }
 
-    /// Only a job shows which keys a script uses. So scripts count as wide where requests have been wide before.
-    fn makes_few_wide(&self, at: Slot) -> bool {
-        let may_cross = |sample: &Sample| sample.has_undeclared_keys && self.wide_merges > 0;
-        self.share(|sample| sample.first < at && at <= sample.last || may_cross(sample)) <= FEW_WIDE
+    /// Only a job shows which keys a script uses. So scripts count as cross-shard where requests have been cross-shard
+    /// before.
+    fn makes_few_cross_shard(&self, at: Slot) -> bool {
+        let may_cross = |sample: &Sample| sample.has_undeclared_keys && self.cross_shard_merges > 0;
+        self.share(|sample| sample.first < at && at <= sample.last || may_cross(sample)) <= FEW_CROSS_SHARD
     }
 
     /// `None` unless each of them has reported.
@@ -252,7 +253,7 @@ impl<'a> Seen<'a> {
             Some((before.min(rate - before), at))
         };
         let (smaller, at) = by_slot.into_iter().scan(0.0, smaller_side).max_by(|a, b| a.0.total_cmp(&b.0))?;
-        (smaller > rate / 3.0 && self.makes_few_wide(at)).then_some(Change::Split(shard, at))
+        (smaller > rate / 3.0 && self.makes_few_cross_shard(at)).then_some(Change::Split(shard, at))
     }
 
     /// Whether no rule would split for size afterwards, even with twice the data.
@@ -270,8 +271,8 @@ impl<'a> Seen<'a> {
         allowed.min_by_key(|(_, range)| range.len()).map(|([left, right], _)| Change::Merge(left, right))
     }
 
-    fn merge_for_wide(&self) -> Option<Change> {
-        (self.is_mostly_wide() && self.has_lasting_wide && self.is_far_from_full())
+    fn merge_for_cross_shard(&self) -> Option<Change> {
+        (self.is_mostly_cross_shard() && self.has_lasting_cross_shard && self.is_far_from_full())
             .then(|| self.smallest_pair(|_, _| true))
             .flatten()
     }

@@ -2,7 +2,7 @@
 
 use crate::input::{ClientRequest, Target};
 use crate::message::{SAMPLES_AT_ONCE, Sample};
-use crema_core::operation::wide::Wide;
+use crema_core::operation::cross_shard::CrossShard;
 use crema_core::{Op, OpsRef, Slot};
 
 /// A prime, so that the samples of a repeating pipeline differ.
@@ -13,7 +13,7 @@ const MAX_OPS: usize = 16;
 #[derive(Default)]
 pub(crate) struct Sampler {
     pub(crate) requests: u32,
-    /// The reads of several shards that have needed no wide job.
+    /// The reads of several shards that have needed no cross-shard transaction.
     pub(crate) moments: u32,
     /// The last ones.
     pub(crate) samples: Vec<Sample>,
@@ -37,7 +37,7 @@ impl Sampler {
     fn sample(&mut self, request: &ClientRequest) -> u32 {
         let has_keys =
             matches!(request.target, Target::Slot(_) | Target::Transaction(Some(_), _) | Target::Keys | Target::Moment);
-        let all = OpsRef::trusted(Wide::inner(&request.ops)).ok().filter(|_| has_keys);
+        let all = OpsRef::trusted(CrossShard::inner(&request.ops)).ok().filter(|_| has_keys);
         let ops = || all.iter().flat_map(|ops| ops.iter().take(MAX_OPS));
         let extents = || ops().flat_map(|op| op.extent().take(MAX_OPS));
         if let Some((first, end)) = extents().map(|slots| slots.start).min().zip(extents().map(|slots| slots.end).max())

@@ -276,7 +276,7 @@ pub struct World {
     pub worker: fn(Job, std::rc::Rc<dyn Shards>) -> JobResult,
     /// The connections whose requests have waited for long work, with the latest deadline in the time of their node.
     pub postponed: BTreeMap<crate::ConnId, crema_core::MonoTime>,
-    /// The jobs that wait for an answer, by node, process and home.
+    /// The jobs that wait for an answer, by node, process and coordinator.
     asking: BTreeMap<(NodeId, u64, ShardId), jobs::Run>,
     observer: Option<Box<dyn Observer>>,
     effects: Effects,

@@ -3,7 +3,7 @@
 
 use super::{Event, Finished, MS, US, World};
 use crate::{ClientRequest, ClientResult, ConnId, Input as HostInput, ReadLevel, Target, Token};
-use crema_core::operation::wide::Wide;
+use crema_core::operation::cross_shard::CrossShard;
 use crema_core::{Found, NodeId, OpsRef, Published, Reply, Seen, SlotRange};
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -70,7 +70,7 @@ impl World {
             .slots
             .owner(slot)
             .map(|(range, _)| range)
-            .filter(|_| !Wide::uses_wide_session(&request.ops))
+            .filter(|_| !CrossShard::uses_cross_shard_session(&request.ops))
     }
 
     /// Whether the driver may have a request of the connection for this shard.

@@ -162,8 +162,8 @@ fn describe(out: &mut String, channel: Channel, frame: &Bytes) {
                     crate::message::RequestBody::ReadIndex => "ReadIndex".to_owned(),
                     crate::message::RequestBody::Cancel { ids } => format!("Cancel {}", ids.len()),
                     crate::message::RequestBody::PubSub { .. } => "PubSub".to_owned(),
-                    crate::message::RequestBody::OpenWideSession => "OpenWideSession".to_owned(),
-                    crate::message::RequestBody::Wide(step) => format!("{step:?}").chars().take(200).collect(),
+                    crate::message::RequestBody::OpenCrossShardSession => "OpenWideSession".to_owned(),
+                    crate::message::RequestBody::Txn(step) => format!("{step:?}").chars().take(200).collect(),
                 };
                 let _ = write!(out, "[{:?} #{:x} {body}] ", r.shard, r.id);
             }

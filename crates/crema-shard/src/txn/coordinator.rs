@@ -1,25 +1,25 @@
-//! The steps of one home's wide jobs, one attempt at a time.
+//! The steps of one coordinator's cross-shard transactions, one attempt at a time.
 //!
 //! ```text
-//!   Turn --> Late --> Holding --> Running --> Preparing --> Deciding --> Finish to all
+//!   GlobalLock --> Late --> Locking --> Running --> Preparing --> Deciding --> Finish to all
 //!              each of these --a shard fails or is too slow--> abort, and try again with the next tick
 //! ```
 //!
-//! **Slow shards.** An attempt that waits for one shard pauses all the others that it holds. So it gives up soon. The next
-//! attempt first waits for the shards that were *late*, and holds nothing else meanwhile.
+//! **Slow shards.** An attempt that waits for one shard pauses all the others that it locks. So it gives up soon. The next
+//! attempt first waits for the shards that were *late*, and locks nothing else meanwhile.
 
 use super::Shards;
-use super::counts::WideCounts;
+use super::counts::TxnCounts;
 use super::decision::leads_transaction;
 use super::global_lock::LOCK_TIMEOUT;
 use super::remote_steps::{base_at, will_reach};
 use crate::input::JobId;
 use crate::leader::{Batch, Progress};
-use crate::message::{WideReport, WideStep};
+use crate::message::{TxnReport, TxnStep};
 use crema_core::error::Unavailable;
 use crema_core::mutant::{Mutant, planted};
-use crema_core::script_job::{Answer, Executed, Held, JobResult, Opened, Question};
-use crema_core::{MonoTime, Now, OpError, ShardId, Slot, SlotRange, WideId};
+use crema_core::script_job::{Answer, Executed, JobResult, LockedShard, Opened, Question};
+use crema_core::{MonoTime, Now, OpError, ShardId, Slot, SlotRange, TxnId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -33,7 +33,7 @@ const SLOW_JOB: Duration = Duration::from_millis(250);
 /// Large effects get more time, as on a link of this speed.
 const SLOWEST_BYTES_PER_S: f64 = 4.0 * 1024.0 * 1024.0;
 
-/// What a home remembers from one attempt to the next.
+/// What a coordinator remembers from one attempt to the next.
 pub(super) struct Coordinator {
     shard: ShardId,
     attempt: Option<Box<Attempt>>,
@@ -48,23 +48,23 @@ pub(super) struct Coordinator {
     /// Bytes that the first request lacks.
     needs: BTreeMap<ShardId, u64>,
     /// Since the last [`Coordinator::take_counts`].
-    counts: WideCounts,
+    counts: TxnCounts,
 }
 
 struct Attempt {
-    job: WideId,
+    job: TxnId,
     batch: Batch,
     phase: Phase,
-    /// The shard at which it has or wants the turn.
-    turn_at: Option<ShardId>,
-    /// Without the turn, it holds only its home, and all other shards have this error.
+    /// The shard at which it has or wants the global lock.
+    global_lock_at: Option<ShardId>,
+    /// Without the global lock, it locks only its coordinator, and all other shards have this error.
     alone: Option<OpError>,
     members: BTreeMap<ShardId, Member>,
     /// The shards whose answer the present step needs.
     awaited: BTreeSet<ShardId>,
     /// When the step is given up. `None` if it pauses no healthy shard.
     deadline: Option<MonoTime>,
-    /// From when its job counts as slow, if it holds shards that the slow request may not need.
+    /// From when its job counts as slow, if it locks shards that the slow request may not need.
     slow_at: Option<MonoTime>,
     /// When its job began to run.
     running_since: Option<MonoTime>,
@@ -72,9 +72,9 @@ struct Attempt {
 }
 
 enum Phase {
-    Turn,
+    GlobalLock,
     Late,
-    Holding,
+    Locking,
     Running(JobId, Waiting),
     Preparing(Box<JobResult>),
     Deciding,
@@ -90,10 +90,10 @@ enum Waiting {
 #[derive(Default)]
 struct Member {
     /// With the time of the answer.
-    held: Option<(Held, MonoTime)>,
-    /// Whether the job knows it, as held or as unavailable.
+    locked: Option<(LockedShard, MonoTime)>,
+    /// Whether the job knows it, as locked or as unavailable.
     is_opened: bool,
-    /// The number of the last [`WideStep::Execute`].
+    /// The number of the last [`TxnStep::Execute`].
     steps: u32,
 }
 
@@ -126,7 +126,7 @@ impl Coordinator {
         }
     }
 
-    pub(super) fn take_counts(&mut self) -> WideCounts {
+    pub(super) fn take_counts(&mut self) -> TxnCounts {
         std::mem::take(&mut self.counts)
     }
 
@@ -138,13 +138,13 @@ impl Coordinator {
         self.attempt.is_some() || self.waits_for_tick
     }
 
-    pub(super) fn runs(&self, job: WideId) -> bool {
+    pub(super) fn runs(&self, job: TxnId) -> bool {
         self.attempt.as_ref().is_some_and(|attempt| attempt.job == job)
     }
 
-    pub(super) fn held_shards(&self) -> impl Iterator<Item = ShardId> {
+    pub(super) fn locked_shards(&self) -> impl Iterator<Item = ShardId> {
         let members = self.attempt.iter().flat_map(|attempt| &attempt.members);
-        members.filter(|(_, member)| member.held.is_some()).map(|(shard, _)| *shard)
+        members.filter(|(_, member)| member.locked.is_some()).map(|(shard, _)| *shard)
     }
 
     pub(super) fn awaited(&self) -> Vec<ShardId> {
@@ -172,11 +172,11 @@ impl Coordinator {
         has_moved
     }
 
-    /// Renews the turn and the holds. That also repeats them for a new leader.
+    /// Renews the global lock and the locks. That also repeats them for a new leader.
     pub(super) fn tick(&mut self, node: &mut impl Shards, now: Now) {
         self.waits_for_tick = false;
         let Some(mut attempt) = self.attempt.take() else { return };
-        let is_waiting = matches!(attempt.phase, Phase::Turn | Phase::Late);
+        let is_waiting = matches!(attempt.phase, Phase::GlobalLock | Phase::Late);
         let works = |shard: &ShardId| node.does_long_work(*shard, now.mono);
         let is_slowed = matches!(attempt.phase, Phase::Preparing(_) | Phase::Running(_, Waiting::Execute(_)))
             && attempt.awaited.iter().any(works);
@@ -184,7 +184,7 @@ impl Coordinator {
             attempt.deadline = attempt.deadline.max(Some(now.mono.after(self.patience)));
         }
         if attempt.deadline.is_some_and(|deadline| deadline <= now.mono) {
-            let is_opening = matches!(attempt.phase, Phase::Holding | Phase::Running(_, Waiting::Open));
+            let is_opening = matches!(attempt.phase, Phase::Locking | Phase::Running(_, Waiting::Open));
             let is_late = |shard: &ShardId| !is_opening || attempt.lacks(*shard, node, now);
             self.late = attempt.awaited.iter().copied().filter(is_late).collect();
             self.patience = (self.patience * 2).min(MOST_PATIENCE);
@@ -197,37 +197,38 @@ impl Coordinator {
         {
             attempt.has_failed = true;
         } else if !matches!(attempt.phase, Phase::Deciding) {
-            attempt.turn_at.into_iter().for_each(|first| node.send(first, attempt.job, WideStep::Turn));
+            attempt.global_lock_at.into_iter().for_each(|first| node.send(first, attempt.job, TxnStep::GlobalLock));
             // The others have logged their `Prepare`, or will.
-            let is_held = |shard: &&ShardId| {
+            let is_locked = |shard: &&ShardId| {
                 **shard == self.shard
                     || !matches!(attempt.phase, Phase::Preparing(_))
                     || is_slowed && attempt.awaited.contains(shard)
             };
-            for shard in attempt.members.keys().filter(is_held).filter(|shard| !attempt.members[shard].is_unavailable())
+            for shard in
+                attempt.members.keys().filter(is_locked).filter(|shard| !attempt.members[shard].is_unavailable())
             {
-                self.ask_for_hold(attempt.job, *shard, Duration::ZERO, node);
+                self.ask_for_lock(attempt.job, *shard, Duration::ZERO, node);
             }
         }
         self.attempt = Some(attempt);
     }
 
-    pub(super) fn take_report(&mut self, shard: ShardId, report: WideReport, now: Now) {
+    pub(super) fn take_report(&mut self, shard: ShardId, report: TxnReport, now: Now) {
         let Some(attempt) = &mut self.attempt else { return };
         match (&mut attempt.phase, report, attempt.members.get_mut(&shard)) {
-            (Phase::Turn, WideReport::Turn, _) => attempt.awaited.clear(),
-            (Phase::Preparing(_), WideReport::Logged, _) => _ = attempt.awaited.remove(&shard),
-            (Phase::Deciding, WideReport::Logged, _) if shard == self.shard => attempt.awaited.clear(),
-            // These holds have ended as they should.
+            (Phase::GlobalLock, TxnReport::GlobalLock, _) => attempt.awaited.clear(),
+            (Phase::Preparing(_), TxnReport::Logged, _) => _ = attempt.awaited.remove(&shard),
+            (Phase::Deciding, TxnReport::Logged, _) if shard == self.shard => attempt.awaited.clear(),
+            // These locks have ended as they should.
             (Phase::Deciding, ..) => {}
-            (Phase::Preparing(_), WideReport::Failed, _)
-                if shard != self.shard && !attempt.awaited.contains(&shard) => {}
-            (_, WideReport::Failed, Some(_)) => attempt.has_failed = true,
-            (_, WideReport::Held(held), Some(member)) if !member.is_unavailable() => {
-                // A new leader holds another state.
-                attempt.has_failed |= member.held.get_or_insert((*held, now.mono)).0.position != held.position;
+            (Phase::Preparing(_), TxnReport::Failed, _) if shard != self.shard && !attempt.awaited.contains(&shard) => {
             }
-            (Phase::Running(_, Waiting::Execute(all)), WideReport::Executed { number, result }, Some(member))
+            (_, TxnReport::Failed, Some(_)) => attempt.has_failed = true,
+            (_, TxnReport::Locked(locked), Some(member)) if !member.is_unavailable() => {
+                // A new leader holds another state.
+                attempt.has_failed |= member.locked.get_or_insert((*locked, now.mono)).0.position != locked.position;
+            }
+            (Phase::Running(_, Waiting::Execute(all)), TxnReport::Executed { number, result }, Some(member))
                 if number == member.steps =>
             {
                 let executed = Executed::decode(&result).inspect_err(|_| attempt.has_failed = true).ok();
@@ -245,7 +246,7 @@ impl Coordinator {
         let (waiting, bytes) = match question {
             Question::Open(slots) => {
                 attempt.awaited = slots.into_iter().flat_map(|slots| owners(node, slots)).collect();
-                self.hold_all(attempt.awaited.clone(), &mut attempt, node, now);
+                self.lock_all(attempt.awaited.clone(), &mut attempt, node, now);
                 (Waiting::Open, 0)
             }
             Question::Execute(blocks) => {
@@ -254,11 +255,11 @@ impl Coordinator {
                 let (shards, bytes) =
                     (blocks.iter().map(|(shard, _)| (*shard, None)).collect(), blocks.iter().map(|b| b.1.len()).sum());
                 for (shard, ops) in blocks {
-                    let Some(Member { held: Some((held, _)), steps, .. }) = attempt.members.get_mut(&shard) else {
+                    let Some(Member { locked: Some((locked, _)), steps, .. }) = attempt.members.get_mut(&shard) else {
                         continue;
                     };
                     *steps += 1;
-                    node.send(shard, attempt.job, WideStep::Execute { at: held.position, number: *steps, ops });
+                    node.send(shard, attempt.job, TxnStep::Execute { at: locked.position, number: *steps, ops });
                 }
                 (Waiting::Execute(shards), bytes)
             }
@@ -284,15 +285,15 @@ impl Coordinator {
             true => Some(self.late_error()),
             false => node.unavailability(first, now).filter(|_| first != self.shard),
         };
-        let turn_at = alone.is_none().then_some(first);
-        turn_at.into_iter().for_each(|first| node.send(first, job, WideStep::Turn));
-        let (members, awaited) = (BTreeMap::new(), turn_at.into_iter().collect());
-        let phase = Phase::Turn;
+        let global_lock_at = alone.is_none().then_some(first);
+        global_lock_at.into_iter().for_each(|first| node.send(first, job, TxnStep::GlobalLock));
+        let (members, awaited) = (BTreeMap::new(), global_lock_at.into_iter().collect());
+        let phase = Phase::GlobalLock;
         Some(Box::new(Attempt {
             job,
             batch,
             phase,
-            turn_at,
+            global_lock_at,
             alone,
             members,
             awaited,
@@ -318,41 +319,41 @@ impl Coordinator {
             self.patience = (self.patience / 2).max(LEAST_PATIENCE);
             return Ok(None);
         }
-        let home =
+        let own =
             node.led(self.shard).filter(|own| leads_transaction(own.group, job) && !attempt.has_failed).ok_or(Abort)?;
-        if matches!(attempt.phase, Phase::Late | Phase::Holding | Phase::Running(..)) && attempt.has_met_split(node) {
+        if matches!(attempt.phase, Phase::Late | Phase::Locking | Phase::Running(..)) && attempt.has_met_split(node) {
             return Err(Abort);
         }
-        let needs_holds = matches!(attempt.phase, Phase::Late | Phase::Holding);
-        let has_holds = needs_holds && attempt.is_ready(node, now);
+        let needs_locks = matches!(attempt.phase, Phase::Late | Phase::Locking);
+        let has_locks = needs_locks && attempt.is_ready(node, now);
         match &mut attempt.phase {
-            Phase::Turn if attempt.awaited.is_empty() => {
+            Phase::GlobalLock if attempt.awaited.is_empty() => {
                 attempt.awaited = if attempt.alone.is_none() { self.late.clone() } else { BTreeSet::new() };
-                self.hold_all(attempt.awaited.clone(), attempt, node, now);
+                self.lock_all(attempt.awaited.clone(), attempt, node, now);
                 attempt.phase = Phase::Late;
             }
-            Phase::Turn
+            Phase::GlobalLock
                 if attempt
-                    .turn_at
+                    .global_lock_at
                     .is_some_and(|first| first != self.shard && node.unavailability(first, now).is_some()) =>
             {
                 return Err(Abort);
             }
-            Phase::Late if has_holds => {
-                // No stamp may be older than its request. So further requests join only before the first hold.
+            Phase::Late if has_locks => {
+                // No stamp may be older than its request. So further requests join only before the first lock.
                 if attempt.members.is_empty() && attempt.alone.is_none() {
-                    attempt.batch = home.leader.next_batch(home.group, self.singles > 0).ok_or(Abort)?;
+                    attempt.batch = own.leader.next_batch(own.group, self.singles > 0).ok_or(Abort)?;
                 }
                 let mut awaited = BTreeSet::from([self.shard]);
                 let has_scripts = attempt.alone.is_none()
-                    && home.leader.declared_slots(attempt.batch, |slots| awaited.extend(owners(node, slots)));
+                    && own.leader.declared_slots(attempt.batch, |slots| awaited.extend(owners(node, slots)));
                 let recent = self.recent.iter().copied().filter(|_| has_scripts && self.singles == 0);
-                self.hold_all(awaited.iter().copied().chain(recent).collect(), attempt, node, now);
-                // Its own hold is all that a job without the turn waits for.
+                self.lock_all(awaited.iter().copied().chain(recent).collect(), attempt, node, now);
+                // Its own lock is all that a job without the global lock waits for.
                 attempt.deadline = attempt.alone.is_none().then(|| now.mono.after(self.patience));
-                (attempt.phase, attempt.awaited) = (Phase::Holding, awaited);
+                (attempt.phase, attempt.awaited) = (Phase::Locking, awaited);
             }
-            Phase::Holding if has_holds => {
+            Phase::Locking if has_locks => {
                 let (others, batch, late) =
                     (attempt.take_opened(self.shard, node, now), attempt.batch, self.late_error());
                 let start = node.with(self.shard, |participant, leader, group, out| {
@@ -376,14 +377,14 @@ impl Coordinator {
             }
             Phase::Preparing(result) if attempt.awaited.is_empty() => {
                 let (mut result, batch) = (std::mem::take(&mut **result), attempt.batch);
-                let wide = result.wide.take().unwrap_or_default();
+                let cross_shard = result.cross_shard.take().unwrap_or_default();
                 let is_proposed = node.lead(self.shard, |participant, leader, group, out| {
                     participant.decide(leader, group, job, (batch, result), now, out)
                 });
                 if is_proposed != Some(true) {
                     return Err(Abort);
                 }
-                self.counts.add(*wide);
+                self.counts.add(*cross_shard);
                 self.singles = self.singles.saturating_sub(1);
                 (attempt.phase, attempt.awaited, attempt.deadline) = (Phase::Deciding, [self.shard].into(), None);
             }
@@ -392,15 +393,15 @@ impl Coordinator {
         Ok(Some(true))
     }
 
-    fn ask_for_hold(&self, job: WideId, shard: ShardId, extra: Duration, node: &mut impl Shards) {
+    fn ask_for_lock(&self, job: TxnId, shard: ShardId, extra: Duration, node: &mut impl Shards) {
         let for_ms = (LOCK_TIMEOUT.max(2 * self.patience) + extra).as_millis() as u32;
-        node.send(shard, job, WideStep::Hold { room: self.needs.get(&shard).copied().unwrap_or(0), for_ms });
+        node.send(shard, job, TxnStep::Lock { room: self.needs.get(&shard).copied().unwrap_or(0), for_ms });
     }
 
-    fn hold_all(&self, shards: BTreeSet<ShardId>, attempt: &mut Attempt, node: &mut impl Shards, now: Now) {
+    fn lock_all(&self, shards: BTreeSet<ShardId>, attempt: &mut Attempt, node: &mut impl Shards, now: Now) {
         for shard in shards.into_iter().filter(|shard| !attempt.members.contains_key(shard)).collect::<Vec<_>>() {
             if attempt.error_of(shard, node, now).is_none() {
-                self.ask_for_hold(attempt.job, shard, Duration::ZERO, node);
+                self.ask_for_lock(attempt.job, shard, Duration::ZERO, node);
             }
             attempt.members.insert(shard, Member::default());
         }
@@ -413,34 +414,34 @@ impl Coordinator {
         node: &mut impl Shards,
         now: Now,
     ) -> Result<(), Abort> {
-        let (job, wide) = (attempt.job, result.wide.as_mut().ok_or(Abort)?);
-        let shares = std::mem::take(&mut wide.shares);
+        let (job, cross_shard) = (attempt.job, result.cross_shard.as_mut().ok_or(Abort)?);
+        let shares = std::mem::take(&mut cross_shard.shares);
         self.recent = shares.iter().map(|share| share.shard).collect();
         if result.requests > 0 {
             self.needs.clear();
         }
-        self.needs.extend(wide.needs);
+        self.needs.extend(cross_shard.needs);
         // Making room takes some ticks.
         self.late = self.needs.keys().copied().collect();
         if result.requests == 0 {
             return Err(Abort);
         }
-        attempt.end_turn(node);
+        attempt.release_global_lock(node);
         attempt.members.retain(|shard, _| {
             let is_used = *shard == self.shard || self.recent.contains(shard);
             if !is_used {
-                node.send(*shard, job, WideStep::Finish { has_committed: false });
+                node.send(*shard, job, TxnStep::Finish { has_committed: false });
             }
             is_used
         });
         let patience = self.patience_for(attempt, shares.iter().map(|share| share.effects.len()).sum(), now);
         for share in shares {
-            let (held, _) = attempt.members.get(&share.shard).and_then(|member| member.held).ok_or(Abort)?;
+            let (locked, _) = attempt.members.get(&share.shard).and_then(|member| member.locked).ok_or(Abort)?;
             if patience > LOCK_TIMEOUT / 2 {
                 // Renewals would wait behind the effects.
-                self.ask_for_hold(job, share.shard, patience, node);
+                self.ask_for_lock(job, share.shard, patience, node);
             }
-            node.send(share.shard, job, WideStep::Prepare { at: held.position, effects: share.effects });
+            node.send(share.shard, job, TxnStep::Prepare { at: locked.position, effects: share.effects });
         }
         (attempt.awaited, attempt.deadline) = (self.recent.clone(), Some(now.mono.after(patience)));
         attempt.phase = Phase::Preparing(Box::new(result));
@@ -462,48 +463,48 @@ impl Coordinator {
 
 impl Member {
     fn is_unavailable(&self) -> bool {
-        self.is_opened && self.held.is_none()
+        self.is_opened && self.locked.is_none()
     }
 }
 
 impl Attempt {
-    fn end_turn(&mut self, node: &mut impl Shards) {
-        self.turn_at.take().into_iter().for_each(|first| node.send(first, self.job, WideStep::EndTurn));
+    fn release_global_lock(&mut self, node: &mut impl Shards) {
+        self.global_lock_at.take().into_iter().for_each(|first| node.send(first, self.job, TxnStep::ReleaseGlobalLock));
     }
 
     fn end(&mut self, has_committed: bool, node: &mut impl Shards) {
-        self.end_turn(node);
-        for shard in self.members.keys().filter(|shard| !has_committed || **shard != self.job.home) {
-            node.send(*shard, self.job, WideStep::Finish { has_committed });
+        self.release_global_lock(node);
+        for shard in self.members.keys().filter(|shard| !has_committed || **shard != self.job.coordinator) {
+            node.send(*shard, self.job, TxnStep::Finish { has_committed });
         }
     }
 
-    /// Whether a held shard has other slots than this node's table says. The job would not find their owner.
+    /// Whether a locked shard has other slots than this node's table says. The job would not find their owner.
     fn has_met_split(&self, node: &impl Shards) -> bool {
-        let mut held = self.members.iter().filter_map(|(shard, member)| Some((member.held?.0.range, *shard)));
-        held.any(|(range, shard)| node.slots().owner(Slot(range.start)) != Some((range, shard)))
+        let mut locked = self.members.iter().filter_map(|(shard, member)| Some((member.locked?.0.range, *shard)));
+        locked.any(|(range, shard)| node.slots().owner(Slot(range.start)) != Some((range, shard)))
     }
 
     /// Why the job must do without this shard.
     fn error_of(&self, shard: ShardId, node: &impl Shards, now: Now) -> Option<OpError> {
-        if shard == self.job.home { None } else { self.alone.or_else(|| node.unavailability(shard, now)) }
+        if shard == self.job.coordinator { None } else { self.alone.or_else(|| node.unavailability(shard, now)) }
     }
 
     /// What the job can get of a shard now.
     fn opened(&self, shard: ShardId, node: &impl Shards, now: Now) -> Option<Opened> {
-        let Some((held, _)) = self.members.get(&shard).filter(|_| !self.lacks(shard, node, now))?.held else {
+        let Some((locked, _)) = self.members.get(&shard).filter(|_| !self.lacks(shard, node, now))?.locked else {
             let range = node.table()?.shard(shard)?.range;
             return self.error_of(shard, node, now).map(|error| Opened::Unavailable(range, error));
         };
-        Some(Opened::Held(shard, held, node.group(shard).and_then(|group| base_at(group, &held))))
+        Some(Opened::Locked(shard, locked, node.group(shard).and_then(|group| base_at(group, &locked))))
     }
 
     fn lacks(&self, shard: ShardId, node: &impl Shards, now: Now) -> bool {
         match self.members.get(&shard) {
             Some(Member { is_opened: true, .. }) => false,
-            Some(Member { held: Some((held, since)), .. }) => {
+            Some(Member { locked: Some((locked, since)), .. }) => {
                 now.mono.since(*since) < REPLICA_PATIENCE
-                    && node.group(shard).is_some_and(|group| will_reach(group, held))
+                    && node.group(shard).is_some_and(|group| will_reach(group, locked))
             }
             _ => self.error_of(shard, node, now).is_none(),
         }
@@ -515,8 +516,8 @@ impl Attempt {
     }
 
     /// All shards that the job can get now, and does not have yet.
-    fn take_opened(&mut self, home: ShardId, node: &impl Shards, now: Now) -> Vec<Opened> {
-        let new = self.members.iter().filter(|(shard, member)| **shard != home && !member.is_opened);
+    fn take_opened(&mut self, coordinator: ShardId, node: &impl Shards, now: Now) -> Vec<Opened> {
+        let new = self.members.iter().filter(|(shard, member)| **shard != coordinator && !member.is_opened);
         let opened: Vec<_> = new.filter_map(|(shard, _)| Some((*shard, self.opened(*shard, node, now)?))).collect();
         let mark = |(shard, opened)| {
             self.members.entry(shard).or_default().is_opened = true;
@@ -526,13 +527,13 @@ impl Attempt {
     }
 
     /// Answers the job's question, if that is possible. Returns whether it was.
-    fn answer(&mut self, id: JobId, home: ShardId, node: &mut impl Shards, now: Now) -> bool {
+    fn answer(&mut self, id: JobId, coordinator: ShardId, node: &mut impl Shards, now: Now) -> bool {
         let answer = match &mut self.phase {
             Phase::Running(_, Waiting::Execute(all)) if self.awaited.is_empty() => {
                 Answer::Executed(all.drain(..).filter_map(|(_, executed)| executed).collect())
             }
             Phase::Running(_, Waiting::Open) => match self.is_ready(node, now) {
-                true => Answer::Opened(self.take_opened(home, node, now)),
+                true => Answer::Opened(self.take_opened(coordinator, node, now)),
                 false => return false,
             },
             _ => return false,

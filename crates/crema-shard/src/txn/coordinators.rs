@@ -2,11 +2,11 @@
 
 use super::Shards;
 use super::coordinator::Coordinator;
-use super::counts::WideCounts;
+use super::counts::TxnCounts;
 use crate::input::JobId;
-use crate::message::WideReport;
+use crate::message::TxnReport;
 use crema_core::script_job::Question;
-use crema_core::{Now, ShardId, WideId};
+use crema_core::{Now, ShardId, TxnId};
 use std::collections::BTreeMap;
 
 /// One for each shard that has coordinated a transaction here.
@@ -15,7 +15,7 @@ pub(crate) struct Coordinators {
     by_shard: BTreeMap<ShardId, Coordinator>,
     /// Those with requests or an attempt.
     active: Vec<ShardId>,
-    counts: WideCounts,
+    counts: TxnCounts,
 }
 
 impl Coordinators {
@@ -58,8 +58,8 @@ impl Coordinators {
     }
 
     /// Takes the answer of the leader of `shard`, for a transaction that [runs](Coordinators::runs).
-    pub(crate) fn take_report(&mut self, job: WideId, shard: ShardId, report: WideReport, now: Now) {
-        if let Some(coordinator) = self.by_shard.get_mut(&job.home) {
+    pub(crate) fn take_report(&mut self, job: TxnId, shard: ShardId, report: TxnReport, now: Now) {
+        if let Some(coordinator) = self.by_shard.get_mut(&job.coordinator) {
             coordinator.take_report(shard, report, now);
         }
     }
@@ -69,8 +69,8 @@ impl Coordinators {
         self.by_shard.values_mut().for_each(|coordinator| coordinator.follow_slots(&has_ended));
     }
 
-    pub(crate) fn runs(&self, job: WideId) -> bool {
-        self.by_shard.get(&job.home).is_some_and(|coordinator| coordinator.runs(job))
+    pub(crate) fn runs(&self, job: TxnId) -> bool {
+        self.by_shard.get(&job.coordinator).is_some_and(|coordinator| coordinator.runs(job))
     }
 
     pub(crate) fn has_attempt(&self, shard: ShardId) -> bool {
@@ -84,10 +84,10 @@ impl Coordinators {
 
     /// The other shards that the present transaction of this one has locked.
     pub(crate) fn participants_of(&self, own: ShardId) -> impl Iterator<Item = ShardId> {
-        self.by_shard.get(&own).into_iter().flat_map(Coordinator::held_shards).filter(move |shard| *shard != own)
+        self.by_shard.get(&own).into_iter().flat_map(Coordinator::locked_shards).filter(move |shard| *shard != own)
     }
 
-    pub(crate) fn counts(&self) -> &WideCounts {
+    pub(crate) fn counts(&self) -> &TxnCounts {
         &self.counts
     }
 }

@@ -1,13 +1,13 @@
-//! What operators see of the wide jobs of a node's homes.
+//! What operators see of the cross-shard transactions of a node's coordinators.
 
-use crema_core::script_job::{WideResult, WideScript};
+use crema_core::script_job::{CrossShardScript, TxnResult};
 
 /// Beyond so many scripts, a new one replaces the one with the fewest calls.
 const MAX_SCRIPTS: usize = 32;
 
 /// Since the start of the process.
 #[derive(Clone, Debug, Default)]
-pub struct WideCounts {
+pub struct TxnCounts {
     /// Jobs whose decision was proposed.
     pub jobs: u64,
     /// Their requests.
@@ -17,22 +17,22 @@ pub struct WideCounts {
     /// Round trips to drafts on other nodes.
     pub round_trips: u64,
     /// The scripts that have used several shards most often.
-    pub scripts: Vec<WideScript>,
+    pub scripts: Vec<CrossShardScript>,
 }
 
-impl WideCounts {
-    pub(super) fn add(&mut self, result: WideResult) {
+impl TxnCounts {
+    pub(super) fn add(&mut self, result: TxnResult) {
         (self.jobs, self.requests) = (self.jobs + 1, self.requests + result.answered as u64);
         self.add_scripts(result.scripts);
     }
 
-    pub(super) fn add_all(&mut self, other: WideCounts) {
+    pub(super) fn add_all(&mut self, other: TxnCounts) {
         (self.jobs, self.requests) = (self.jobs + other.jobs, self.requests + other.requests);
         (self.aborts, self.round_trips) = (self.aborts + other.aborts, self.round_trips + other.round_trips);
         self.add_scripts(other.scripts);
     }
 
-    fn add_scripts(&mut self, scripts: Vec<WideScript>) {
+    fn add_scripts(&mut self, scripts: Vec<CrossShardScript>) {
         for script in scripts {
             if let Some(known) = self.scripts.iter_mut().find(|known| known.name == script.name) {
                 known.calls += script.calls;

@@ -5,23 +5,23 @@ use crate::effect::Effects;
 use crate::group::Group;
 use crate::input::JobId;
 use crate::leader::{Batch, Leader};
-use crate::message::{Answer, WideReport};
+use crate::message::{Answer, TxnReport};
 use crema_core::mutant::{Mutant, planted};
 use crema_core::script_job::{JobResult, Opened};
-use crema_core::{Now, OpError, ShardId, WideId};
+use crema_core::{Now, OpError, ShardId, TxnId};
 
 /// Whether it is still the leader that has named the transaction.
-pub(crate) fn leads_transaction(group: &Group, job: WideId) -> bool {
+pub(crate) fn leads_transaction(group: &Group, job: TxnId) -> bool {
     let is_same_log = group.data().is_some_and(|machine| machine.epoch() == job.epoch);
     group.leads() && !group.raft().has_failed() && group.term() == job.term && is_same_log
 }
 
 impl Participant {
     /// Names a new attempt. `None` until the entries of earlier leaders are applied.
-    pub(crate) fn next_id(&mut self, group: &Group) -> Option<WideId> {
+    pub(crate) fn next_id(&mut self, group: &Group) -> Option<TxnId> {
         let epoch = group.data().filter(|_| group.raft().leads_with_all_applied())?.epoch();
         self.last_number += 1;
-        Some(WideId { home: group.shard(), epoch, term: group.term(), number: self.last_number })
+        Some(TxnId { coordinator: group.shard(), epoch, term: group.term(), number: self.last_number })
     }
 
     /// Starts the job, which must have the lock of this shard. A request that has waited too long gets the error.
@@ -29,15 +29,15 @@ impl Participant {
         &self,
         leader: &mut Leader,
         group: &mut Group,
-        job: WideId,
+        job: TxnId,
         batch: (Batch, OpError),
         others: Vec<Opened>,
         out: &mut Effects,
     ) -> Option<JobId> {
-        let held = self.locked_by(job)?;
+        let locked = self.locked_by(job)?;
         let make = |group: &Group, requests| {
-            let machine = group.data().filter(|machine| machine.position() == held.position)?;
-            Some(machine.wide_job(job, (held.stamp, held.wall_offset), requests, held.reserve, others))
+            let machine = group.data().filter(|machine| machine.position() == locked.position)?;
+            Some(machine.txn_job(job, (locked.stamp, locked.wall_offset), requests, locked.reserve, others))
         };
         leader.start_batch(group, batch, make, out)
     }
@@ -47,7 +47,7 @@ impl Participant {
         &mut self,
         leader: &mut Leader,
         group: &mut Group,
-        job: WideId,
+        job: TxnId,
         (batch, result): (Batch, JobResult),
         now: Now,
         out: &mut Effects,
@@ -60,13 +60,13 @@ impl Participant {
     }
 
     /// The answer for a prepared shard, unless the outcome is open or only a later leader can know it.
-    pub(crate) fn outcome_for(&self, group: &Group, job: WideId, participant: ShardId) -> Option<Answer> {
+    pub(crate) fn outcome_for(&self, group: &Group, job: TxnId, participant: ShardId) -> Option<Answer> {
         let machine = group.data()?;
         let is_open = self.locked_by(job).is_some() || self.logging().is_some_and(|(logging, _)| logging == job);
         // A `Decide` has the term of its transaction. So it comes before each entry of a later term, or never.
         let is_over = (machine.epoch(), group.raft().applied_term()) > (job.epoch, job.term)
-            || !is_open && (leads_transaction(group, job) || planted(Mutant::DeposedHomeAnswers));
+            || !is_open && (leads_transaction(group, job) || planted(Mutant::DeposedCoordinatorAnswers));
         let has_committed = machine.has_committed(job, participant);
-        (has_committed || is_over).then(|| Answer::report(job, WideReport::Outcome { participant, has_committed }))
+        (has_committed || is_over).then(|| Answer::report(job, TxnReport::Outcome { participant, has_committed }))
     }
 }

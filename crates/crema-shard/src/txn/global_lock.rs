@@ -1,7 +1,7 @@
 //! The first shard lets one transaction at a time ask for shard locks, so that no two wait for each other.
 
 use crate::message::Ticket;
-use crema_core::{MonoTime, NodeId, WideId};
+use crema_core::{MonoTime, NodeId, TxnId};
 use std::collections::VecDeque;
 use std::time::Duration;
 
@@ -14,13 +14,13 @@ pub(super) struct GlobalLock(VecDeque<Place>);
 
 #[derive(Clone, Copy, Debug)]
 struct Place {
-    job: WideId,
+    job: TxnId,
     ticket: Ticket,
     renewed: MonoTime,
 }
 
 /// A transaction that has the lock, and must learn this.
-pub(super) type Owner = Option<(WideId, Ticket)>;
+pub(super) type Owner = Option<(TxnId, Ticket)>;
 
 impl GlobalLock {
     pub(super) fn is_empty(&self) -> bool {
@@ -28,9 +28,9 @@ impl GlobalLock {
     }
 
     /// A later transaction of a coordinator takes over the place of its earlier one.
-    pub(super) fn ask(&mut self, job: WideId, ticket: Ticket, now: MonoTime) -> Owner {
+    pub(super) fn ask(&mut self, job: TxnId, ticket: Ticket, now: MonoTime) -> Owner {
         let place = Place { job, ticket, renewed: now };
-        match self.0.iter_mut().find(|other| other.job.home == job.home) {
+        match self.0.iter_mut().find(|other| other.job.coordinator == job.coordinator) {
             Some(other) if other.job > job => {}
             Some(other) => *other = place,
             None => self.0.push_back(place),
@@ -38,7 +38,7 @@ impl GlobalLock {
         self.first().filter(|(first, _)| *first == job)
     }
 
-    pub(super) fn end(&mut self, job: WideId) -> Owner {
+    pub(super) fn end(&mut self, job: TxnId) -> Owner {
         self.remove(|place| place.job == job)
     }
 
@@ -67,9 +67,9 @@ mod tests {
     use super::*;
     use crema_core::{Process, ShardId};
 
-    fn ask(lock: &mut GlobalLock, (home, number): (u32, u64), ms: u64) -> Option<u64> {
-        let job = WideId { home: ShardId(home), number, ..WideId::default() };
-        let ticket = Ticket { origin: NodeId(home.into()), process: Process::default(), id: 0 };
+    fn ask(lock: &mut GlobalLock, (coordinator, number): (u32, u64), ms: u64) -> Option<u64> {
+        let job = TxnId { coordinator: ShardId(coordinator), number, ..TxnId::default() };
+        let ticket = Ticket { origin: NodeId(coordinator.into()), process: Process::default(), id: 0 };
         lock.ask(job, ticket, MonoTime(ms * 1_000_000)).map(|(job, _)| job.number)
     }
 

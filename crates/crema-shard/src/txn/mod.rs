@@ -1,7 +1,7 @@
 //! Cross-shard transactions, by two-phase commit. See `docs/design/transactions.md`.
 //!
 //! ```text
-//!   coordinator:   global lock --> Hold to each shard --> runs the job --> Prepare --> logs Decide --> Finish
+//!   coordinator:   global lock --> Lock to each shard --> runs the job --> Prepare --> logs Decide --> Finish
 //!   participant:                   pauses its writes                       logs it                     logs it, goes on
 //! ```
 
@@ -15,7 +15,7 @@ mod participant;
 mod remote_steps;
 
 pub(crate) use coordinators::Coordinators;
-pub use counts::WideCounts;
+pub use counts::TxnCounts;
 pub(crate) use decision::leads_transaction;
 pub(crate) use global_lock::LOCK_TIMEOUT;
 pub(crate) use participant::{Granted, Participant};
@@ -24,9 +24,9 @@ use crate::cluster::table::MetaState;
 use crate::effect::Effects;
 use crate::group::Group;
 use crate::leader::Leader;
-use crate::message::WideStep;
+use crate::message::TxnStep;
 use crate::slot_map::SlotMap;
-use crema_core::{MonoTime, Now, OpError, ShardId, WideId};
+use crema_core::{MonoTime, Now, OpError, ShardId, TxnId};
 use std::sync::Arc;
 
 /// All that a coordinator knows of its node and of the other shards.
@@ -53,7 +53,7 @@ pub(crate) trait Shards {
         act: impl FnOnce(&mut Participant, &mut Leader, &mut Group, &mut Effects) -> R,
     ) -> Option<R>;
     /// Drops the step if no leader is known. Ticks repeat it, or end its attempt.
-    fn send(&mut self, shard: ShardId, job: WideId, step: WideStep);
+    fn send(&mut self, shard: ShardId, job: TxnId, step: TxnStep);
     /// The error for requests that need this shard, if waiting for it is pointless.
     fn unavailability(&self, shard: ShardId, now: Now) -> Option<OpError>;
     /// Whether it works on large values.

@@ -1,7 +1,7 @@
 //! A shard's leader as a participant of two-phase commit.
 //!
 //! ```text
-//!   free --Hold--> one batch of writes --the log is applied--> locked --Prepare--> prepared --Finish--> free
+//!   free --Lock--> one batch of writes --the log is applied--> locked --Prepare--> prepared --Finish--> free
 //!                                                                 \--Finish, or no renewal-------------/
 //! ```
 //!
@@ -14,15 +14,15 @@ use crate::effect::Effects;
 use crate::group::Group;
 use crate::input::JobId;
 use crate::leader::Leader;
-use crate::message::{Answer, Ticket, WideReport, WideStep};
+use crate::message::{Answer, Ticket, TxnReport, TxnStep};
 use bytes::Bytes;
 use crema_core::extras::changes::Position;
 use crema_core::log::commit::Step;
 use crema_core::mutant::{Mutant, planted};
 use crema_core::operation::large::Long;
-use crema_core::script_job::Held;
-use crema_core::version::WIDE_VERSION;
-use crema_core::{LargeEntry, LogIndex, MonoTime, NodeId, Now, ShardId, StateMachine, WideId};
+use crema_core::script_job::LockedShard;
+use crema_core::version::CROSS_SHARD_VERSION;
+use crema_core::{LargeEntry, LogIndex, MonoTime, NodeId, Now, ShardId, StateMachine, TxnId};
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
@@ -38,16 +38,16 @@ pub(crate) struct Participant {
     waiting: VecDeque<LockRequest>,
     lock: Option<Lock>,
     /// The last transaction of each coordinator whose lock has ended. None gets a second one.
-    ended: BTreeMap<ShardId, WideId>,
+    ended: BTreeMap<ShardId, TxnId>,
     /// The next lock waits until the queue has given up more than so many writes, or has none to give.
     batch_after: Option<u64>,
     logging: Option<Logging>,
     /// An outcome that is not proposed yet.
-    outcome: Option<(WideId, bool)>,
+    outcome: Option<(TxnId, bool)>,
     /// The index of the last `Finish` that this leader has proposed.
     finish: LogIndex,
     /// When it first saw that the shard is prepared for this transaction.
-    prepared_since: Option<(WideId, MonoTime)>,
+    prepared_since: Option<(TxnId, MonoTime)>,
     /// Reaches the transactions that this shard coordinates.
     pub(super) own_ticket: Option<Ticket>,
     /// The number of the last one of them.
@@ -64,28 +64,28 @@ struct LockRequest {
 
 #[derive(Clone, Copy)]
 enum LockOwner {
-    Transaction(WideId, Ticket),
+    Transaction(TxnId, Ticket),
     /// It needs the shard only while its entry is proposed.
     Split,
 }
 
 impl LockRequest {
-    fn job(&self) -> Option<WideId> {
+    fn job(&self) -> Option<TxnId> {
         if let LockOwner::Transaction(job, _) = self.owner { Some(job) } else { None }
     }
 }
 
 struct Lock {
-    job: WideId,
+    job: TxnId,
     request: LockRequest,
-    held: Held,
+    locked: LockedShard,
     steps: RemoteSteps,
 }
 
 /// An unapplied `Prepare` or `Decide`.
 #[derive(Clone, Copy)]
 struct Logging {
-    job: WideId,
+    job: TxnId,
     /// `None` until the last chunk of a large entry is proposed.
     index: Option<LogIndex>,
     ticket: Ticket,
@@ -108,16 +108,16 @@ impl Participant {
         &mut self,
         leader: &mut Leader,
         group: &mut Group,
-        (job, step): (WideId, WideStep),
+        (job, step): (TxnId, TxnStep),
         ticket: Ticket,
         now: Now,
         out: &mut Effects,
     ) {
         group.raft_mut().wake();
         let report = match step {
-            WideStep::Turn => return report_owner(group, self.global_lock.ask(job, ticket, now.mono), out),
-            WideStep::EndTurn => return report_owner(group, self.global_lock.end(job), out),
-            WideStep::Hold { room, for_ms } => {
+            TxnStep::GlobalLock => return report_owner(group, self.global_lock.ask(job, ticket, now.mono), out),
+            TxnStep::ReleaseGlobalLock => return report_owner(group, self.global_lock.end(job), out),
+            TxnStep::Lock { room, for_ms } => {
                 group.rest_from_deferring(now.mono);
                 let until = now.mono.after(Duration::from_millis(for_ms.into()).min(MAX_LOCK_TIMEOUT));
                 self.ask_for_lock(
@@ -127,15 +127,15 @@ impl Participant {
                     LockRequest { owner: LockOwner::Transaction(job, ticket), room, until },
                 )
             }
-            WideStep::Execute { at, number, ops } => {
-                match self.lock.as_mut().filter(|lock| (lock.job, lock.held.position) == (job, at)) {
-                    Some(lock) => return lock.steps.execute(group, &lock.held, (number, ops), ticket, out),
-                    None => Some(WideReport::Failed),
+            TxnStep::Execute { at, number, ops } => {
+                match self.lock.as_mut().filter(|lock| (lock.job, lock.locked.position) == (job, at)) {
+                    Some(lock) => return lock.steps.execute(group, &lock.locked, (number, ops), ticket, out),
+                    None => Some(TxnReport::Failed),
                 }
             }
-            WideStep::Prepare { at, effects } => self.prepare(leader, group, (job, ticket), (at, effects), now, out),
-            WideStep::Finish { has_committed } => return self.finish(leader, group, job, has_committed),
-            WideStep::Ask { participant } => {
+            TxnStep::Prepare { at, effects } => self.prepare(leader, group, (job, ticket), (at, effects), now, out),
+            TxnStep::Finish { has_committed } => return self.finish(leader, group, job, has_committed),
+            TxnStep::Ask { participant } => {
                 let outcome = self.outcome_for(group, job, participant);
                 return outcome.into_iter().for_each(|answer| leader.answer(group, ticket, answer, now.mono, out));
             }
@@ -144,7 +144,7 @@ impl Participant {
     }
 
     /// Takes the outcome of a transaction. It ends its lock, and its prepared effects.
-    pub(crate) fn finish(&mut self, leader: &mut Leader, group: &Group, job: WideId, has_committed: bool) {
+    pub(crate) fn finish(&mut self, leader: &mut Leader, group: &Group, job: TxnId, has_committed: bool) {
         self.end_lock_of(leader, job);
         // The target of a merge takes a sealed state.
         let is_over = !(has_committed && group.state().is_sealed());
@@ -157,7 +157,7 @@ impl Participant {
     pub(crate) fn task_done(&mut self, leader: &mut Leader, group: &Group, id: JobId, out: &mut Effects) {
         let done = self.lock.as_mut().and_then(|lock| Some((lock.job, lock.steps.task_done(id)?)));
         let Some((job, (ticket, report))) = done else { return };
-        if matches!(report, WideReport::Failed) {
+        if matches!(report, TxnReport::Failed) {
             self.end_lock_of(leader, job);
         }
         out.host.answers.push((group.shard(), ticket, Answer::report(job, report)));
@@ -203,13 +203,13 @@ impl Participant {
     }
 
     /// The state for which this transaction has the lock.
-    pub(crate) fn locked_by(&self, job: WideId) -> Option<Held> {
-        self.lock.as_ref().filter(|lock| lock.job == job).map(|lock| lock.held)
+    pub(crate) fn locked_by(&self, job: TxnId) -> Option<LockedShard> {
+        self.lock.as_ref().filter(|lock| lock.job == job).map(|lock| lock.locked)
     }
 
     /// Whether the transaction has the lock, and the log ends at the state that it has read.
-    pub(crate) fn is_next(&self, group: &Group, job: WideId) -> bool {
-        self.locked_by(job).is_some_and(|held| held.position.index == group.last_index())
+    pub(crate) fn is_next(&self, group: &Group, job: TxnId) -> bool {
+        self.locked_by(job).is_some_and(|locked| locked.position.index == group.last_index())
     }
 
     /// Whether a worker executes a step for the owner of the lock.
@@ -218,19 +218,19 @@ impl Participant {
     }
 
     /// The transaction of an unapplied `Prepare` or `Decide`, and the index of that entry once it is known.
-    pub(crate) fn logging(&self) -> Option<(WideId, Option<LogIndex>)> {
+    pub(crate) fn logging(&self) -> Option<(TxnId, Option<LogIndex>)> {
         self.logging.map(|logging| (logging.job, logging.index))
     }
 
     /// The transaction for which the end of the log is prepared. A new leader knows this only after it has applied its log.
     #[inline]
-    pub(crate) fn open_job(&self, group: &Group) -> Option<WideId> {
-        let preparing = self.logging.map(|logging| logging.job).filter(|job| job.home != group.shard());
+    pub(crate) fn open_job(&self, group: &Group) -> Option<TxnId> {
+        let preparing = self.logging.map(|logging| logging.job).filter(|job| job.coordinator != group.shard());
         preparing.or(group.data().and_then(StateMachine::prepared)).filter(|_| self.finish <= group.applied())
     }
 
     /// The transaction whose coordinator this leader should ask for the outcome, because it has waited for `patience`.
-    pub(crate) fn overdue_job(&self, group: &Group, now: MonoTime, patience: Duration) -> Option<WideId> {
+    pub(crate) fn overdue_job(&self, group: &Group, now: MonoTime, patience: Duration) -> Option<TxnId> {
         let (job, since) = self.prepared_since?;
         (self.open_job(group) == Some(job) && now.since(since) >= patience).then_some(job)
     }
@@ -241,22 +241,24 @@ impl Participant {
         &mut self,
         leader: &mut Leader,
         group: &Group,
-        job: WideId,
+        job: TxnId,
         request: LockRequest,
-    ) -> Option<WideReport> {
+    ) -> Option<TxnReport> {
         // The coordinator renews the lock until large effects have arrived.
-        if self.logging.is_some_and(|logging| logging.job == job && job.home != group.shard()) {
+        if self.logging.is_some_and(|logging| logging.job == job && job.coordinator != group.shard()) {
             return None;
         }
-        if self.ended.get(&job.home).is_some_and(|last| *last >= job) {
-            return Some(WideReport::Failed);
+        if self.ended.get(&job.coordinator).is_some_and(|last| *last >= job) {
+            return Some(TxnReport::Failed);
         }
         if let Some(lock) = self.lock.as_mut().filter(|lock| lock.job == job) {
             lock.request.until = lock.request.until.max(request.until);
-            return Some(WideReport::Held(Box::new(lock.held)));
+            return Some(TxnReport::Locked(Box::new(lock.locked)));
         }
         // The coordinator has given up its earlier transactions.
-        self.end_locks(leader, |other| other.job().is_some_and(|other| other.home == job.home && other < job));
+        self.end_locks(leader, |other| {
+            other.job().is_some_and(|other| other.coordinator == job.coordinator && other < job)
+        });
         self.enqueue(leader, request);
         None
     }
@@ -272,7 +274,7 @@ impl Participant {
         if self.waiting.is_empty() {
             self.batch_after = Some(leader.writes_taken());
         }
-        let coordinator = |request: &LockRequest| request.job().map(|job| job.home);
+        let coordinator = |request: &LockRequest| request.job().map(|job| job.coordinator);
         match self.waiting.iter_mut().find(|other| coordinator(other) == coordinator(&request)) {
             Some(other) if other.job() == request.job() => *other = request,
             Some(_) => {}
@@ -280,14 +282,14 @@ impl Participant {
         }
     }
 
-    fn end_lock_of(&mut self, leader: &mut Leader, job: WideId) {
+    fn end_lock_of(&mut self, leader: &mut Leader, job: TxnId) {
         self.end_locks(leader, |request| request.job() == Some(job));
         // Its request may still arrive.
         self.note_end(job);
     }
 
-    fn note_end(&mut self, job: WideId) {
-        self.ended.entry(job.home).and_modify(|last| *last = job.max(*last)).or_insert(job);
+    fn note_end(&mut self, job: TxnId) {
+        self.ended.entry(job.coordinator).and_modify(|last| *last = job.max(*last)).or_insert(job);
     }
 
     /// Ends the lock and the requests that `ends` selects.
@@ -357,21 +359,22 @@ impl Participant {
         now: Now,
         out: &mut Effects,
     ) -> Granted {
-        let Some(machine) = group.data().filter(|machine| machine.version().at_least(WIDE_VERSION)) else {
+        let Some(machine) = group.data().filter(|machine| machine.version().at_least(CROSS_SHARD_VERSION)) else {
             return Granted::NoOne;
         };
         self.waiting.pop_front();
         let LockOwner::Transaction(job, ticket) = request.owner else { return Granted::Split };
         let (stamp, position, range) = (group.stamp(now), machine.position(), machine.table().range());
         let (wall_offset, used, limits) = (group.state().wall_offset(stamp, now), machine.used(), machine.limits());
-        let held = Held { position, range, stamp, wall_offset, used, limits, reserve: leader.take_room(request.room) };
-        if job.home == group.shard() {
+        let locked =
+            LockedShard { position, range, stamp, wall_offset, used, limits, reserve: leader.take_room(request.room) };
+        if job.coordinator == group.shard() {
             self.own_ticket = Some(ticket);
         }
-        self.lock = Some(Lock { job, request, held, steps: RemoteSteps::default() });
+        self.lock = Some(Lock { job, request, locked, steps: RemoteSteps::default() });
         // The job reads the replica on its own node.
         group.raft_mut().announce_commit_to(ticket.origin);
-        out.host.answers.push((group.shard(), ticket, Answer::report(job, WideReport::Held(Box::new(held)))));
+        out.host.answers.push((group.shard(), ticket, Answer::report(job, TxnReport::Locked(Box::new(locked)))));
         Granted::Transaction
     }
 
@@ -381,27 +384,29 @@ impl Participant {
         &mut self,
         leader: &mut Leader,
         group: &mut Group,
-        (job, ticket): (WideId, Ticket),
+        (job, ticket): (TxnId, Ticket),
         (at, effects): (Position, Bytes),
         now: Now,
         out: &mut Effects,
-    ) -> Option<WideReport> {
+    ) -> Option<TxnReport> {
         if self.open_job(group) == Some(job) {
             return None;
         }
         // The coordinator's table may be newer than that of this node.
         if Long::of_effects(&effects).is_some() && !group.data().is_some_and(|data| data.version().allows_large()) {
-            return Some(WideReport::Failed);
+            return Some(TxnReport::Failed);
         }
         let (stamp, wall_offset) = match self.locked_by(job) {
-            Some(held) if held.position == at && at.index == group.last_index() => (held.stamp, held.wall_offset),
+            Some(locked) if locked.position == at && at.index == group.last_index() => {
+                (locked.stamp, locked.wall_offset)
+            }
             _ if planted(Mutant::PrepareIgnoresIndex) && self.open_job(group).is_none() && !leader.has_job() => {
                 (group.stamp(now), group.state().wall_offset(group.stamp(now), now))
             }
-            _ => return Some(WideReport::Failed),
+            _ => return Some(TxnReport::Failed),
         };
         let entry = Step::prepare(job, effects, stamp, wall_offset);
-        (!self.log_step(leader, group, (job, ticket), (entry, Vec::new()), now, out)).then_some(WideReport::Failed)
+        (!self.log_step(leader, group, (job, ticket), (entry, Vec::new()), now, out)).then_some(TxnReport::Failed)
     }
 
     /// Ends the lock with `Prepare` or `Decide`, which answers these requests. Returns whether Raft has taken the entry.
@@ -409,7 +414,7 @@ impl Participant {
         &mut self,
         leader: &mut Leader,
         group: &mut Group,
-        (job, ticket): (WideId, Ticket),
+        (job, ticket): (TxnId, Ticket),
         (entry, requests): (LargeEntry, Vec<Ticket>),
         now: Now,
         out: &mut Effects,
@@ -438,8 +443,8 @@ impl Participant {
         else {
             return;
         };
-        let answer = Answer::report(job, WideReport::Logged);
-        match job.home == group.shard() && planted(Mutant::FinishBeforeInvalidation) {
+        let answer = Answer::report(job, TxnReport::Logged);
+        match job.coordinator == group.shard() && planted(Mutant::FinishBeforeInvalidation) {
             true => out.host.answers.push((group.shard(), ticket, answer)),
             false => leader.answer(group, ticket, answer, now, out),
         }
@@ -459,7 +464,9 @@ impl Participant {
 }
 
 fn report_owner(group: &Group, owner: Owner, out: &mut Effects) {
-    out.host.answers.extend(owner.map(|(job, ticket)| (group.shard(), ticket, Answer::report(job, WideReport::Turn))));
+    out.host
+        .answers
+        .extend(owner.map(|(job, ticket)| (group.shard(), ticket, Answer::report(job, TxnReport::GlobalLock))));
 }
 
 #[cfg(test)]

@@ -3,20 +3,20 @@
 use crate::effect::Effects;
 use crate::group::Group;
 use crate::input::JobId;
-use crate::message::{Ticket, WideReport};
+use crate::message::{Ticket, TxnReport};
 use bytes::Bytes;
 use crema_core::StateMachine;
-use crema_core::script_job::{Base, Held, ShardDraft};
+use crema_core::script_job::{Base, LockedShard, ShardDraft};
 use crema_core::task::Task;
 
 /// The state of a locked shard, if this replica has exactly that. Another node can lead it.
-pub(crate) fn base_at(group: &Group, held: &Held) -> Option<Box<Base>> {
-    let machine = trusted(group).filter(|machine| machine.position() == held.position)?;
-    Some(Box::new(machine.base(held.stamp, held.wall_offset)))
+pub(crate) fn base_at(group: &Group, locked: &LockedShard) -> Option<Box<Base>> {
+    let machine = trusted(group).filter(|machine| machine.position() == locked.position)?;
+    Some(Box::new(machine.base(locked.stamp, locked.wall_offset)))
 }
 
 /// Whether it has the entries up to that state, and only needs to apply them.
-pub(crate) fn will_reach(group: &Group, Held { position, .. }: &Held) -> bool {
+pub(crate) fn will_reach(group: &Group, LockedShard { position, .. }: &LockedShard) -> bool {
     trusted(group).is_some_and(|machine| machine.epoch() == position.epoch)
         && group.applied() < position.index
         && position.index <= group.last_index()
@@ -52,7 +52,7 @@ impl RemoteSteps {
     pub(super) fn execute(
         &mut self,
         group: &mut Group,
-        held: &Held,
+        locked: &LockedShard,
         (number, ops): (u32, Bytes),
         ticket: Ticket,
         out: &mut Effects,
@@ -60,7 +60,7 @@ impl RemoteSteps {
         let Some(machine) = group.data().filter(|_| number == self.number + 1 && !self.is_executing()) else { return };
         let mut writes = match std::mem::take(&mut self.state) {
             State::Idle(writes) => writes,
-            _ => Box::new(ShardDraft::new(machine.base(held.stamp, held.wall_offset))),
+            _ => Box::new(ShardDraft::new(machine.base(locked.stamp, locked.wall_offset))),
         };
         let task = Task::new(move || {
             let result = writes.execute_all(&ops).encode();
@@ -70,13 +70,13 @@ impl RemoteSteps {
     }
 
     /// The report of the step, if this was its task.
-    pub(super) fn task_done(&mut self, id: JobId) -> Option<(Ticket, WideReport)> {
+    pub(super) fn task_done(&mut self, id: JobId) -> Option<(Ticket, TxnReport)> {
         let is_awaited = matches!(self.state, State::Executing(awaited, ..) if awaited == id);
         let State::Executing(_, ticket, task) = is_awaited.then(|| std::mem::take(&mut self.state))? else {
             return None;
         };
-        let Some((writes, result)) = task.take() else { return Some((ticket, WideReport::Failed)) };
+        let Some((writes, result)) = task.take() else { return Some((ticket, TxnReport::Failed)) };
         self.state = State::Idle(writes);
-        Some((ticket, WideReport::Executed { number: self.number, result }))
+        Some((ticket, TxnReport::Executed { number: self.number, result }))
     }
 }

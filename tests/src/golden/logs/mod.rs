@@ -146,7 +146,8 @@ fn missing_writes(steps: &[Step]) -> Vec<String> {
         logged.extend(ops.into_iter().map(|op| encode_ops(&[op]).unwrap()[1]));
     }
     // A job replaces the first two. The third one is only inside the effects of scripts.
-    let is_logged = |op: &Op<'_>| op.is_write() && !matches!(op, Op::RunScript(_) | Op::Wide(_) | Op::ChangeCatalog(_));
+    let is_logged =
+        |op: &Op<'_>| op.is_write() && !matches!(op, Op::RunScript(_) | Op::CrossShard(_) | Op::ChangeCatalog(_));
     let writes = super::operations().into_iter().filter(|(_, op)| is_logged(op));
     writes.filter(|(_, op)| !logged.contains(&encode_ops(&[*op]).unwrap()[1])).map(|(name, _)| name).collect()
 }

@@ -23,7 +23,7 @@ use crema_core::operation::script::{RunScript, Sender};
 use crema_core::operation::string::{CompareAndSet, IncrByFloat};
 use crema_core::operation::watch::{IfUnchanged, Require, Unwatch, WatchKey};
 use crema_core::resp::encode::Proto;
-use crema_core::script_job::{JobRequest, OnlyHome};
+use crema_core::script_job::{JobRequest, OnlyOwnShard};
 use crema_core::version::CLUSTER_VERSION;
 use crema_core::*;
 use std::fmt::Write;
@@ -75,8 +75,8 @@ fn stage_id(word: &str) -> StageId {
     StageId { gateway: Incarnation(1), number: number(word) }
 }
 
-fn job(word: &str) -> WideId {
-    WideId { number: number(word), ..WideId::default() }
+fn job(word: &str) -> TxnId {
+    TxnId { number: number(word), ..TxnId::default() }
 }
 
 impl Recorder {
@@ -129,7 +129,7 @@ impl Recorder {
                 let id = WaiterId { process: PROCESS, number: number(waiter) };
                 self.request(encode_ops(&[Block { id, ..Block::of_request(&request).unwrap() }.into()]).unwrap());
             }
-            // The commands are the effects of a wide job.
+            // The commands are the effects of a cross-shard transaction.
             ["!prepare", number, ref commands @ ..] => {
                 self.append(Step::Prepare(job(number), Effects(&self.encode(commands)[1..])).encode(now, WALL_OFFSET));
             }
@@ -270,7 +270,8 @@ impl Recorder {
         (self.tag.low, self.tag.seq) = (self.tag.seq, Seq(self.tag.seq.0 + 1));
         let request = JobRequest { tag: self.tag, ops, refusal: None };
         self.append(
-            run_job(self.shard.job(self.now, WALL_OFFSET, vec![request], Default::default()), Rc::new(OnlyHome)).entry,
+            run_job(self.shard.job(self.now, WALL_OFFSET, vec![request], Default::default()), Rc::new(OnlyOwnShard))
+                .entry,
         );
     }
 

@@ -41,7 +41,7 @@ struct Item<'a> {
     mark: u128,
 }
 
-fn wide(x: u64) -> u128 {
+fn cross_shard(x: u64) -> u128 {
     u128::from(split_mix(x)) << 64 | u128::from(split_mix(x ^ 0x5bd1_e995_0000_0001))
 }
 
@@ -114,7 +114,7 @@ pub fn check_within(history: &[&Record], max_steps: u64) -> Result<(), Violation
     items.sort_by_key(|i| i.call);
     drop_unread_sets(&mut items);
     for (n, item) in items.iter_mut().enumerate() {
-        item.mark = wide(n as u64);
+        item.mark = cross_shard(n as u64);
     }
     let longest = longest_read(&items);
     let returns = values_return(&items);

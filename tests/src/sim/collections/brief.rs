@@ -1,5 +1,5 @@
-//! One client whose keys expire while wide jobs use them. The checks: a job's effects apply to the keys that it has seen,
-//! and a lifetime does not begin before its command.
+//! One client whose keys expire while cross-shard transactions use them. The checks: a job's effects apply to the keys
+//! that it has seen, and a lifetime does not begin before its command.
 
 use super::{Command, Outcome};
 use crate::sim::world::MS;

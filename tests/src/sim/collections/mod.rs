@@ -88,7 +88,7 @@ pub struct Collections {
     /// How many commands of 1,000 are scripts.
     scripts: u64,
     /// Whether commands get the [`WIDENINGS`]. Otherwise MSET and MGET are split.
-    is_wide: bool,
+    is_cross_shard: bool,
     clients: Vec<Client>,
     /// Most nanoseconds between two jobs of a producer. It decides whether jobs or workers wait.
     producer_pause: u64,
@@ -110,9 +110,9 @@ pub struct Collections {
 impl Collections {
     /// Starts the timers of the clients. Without `has_lifetimes`, keys may expire early.
     pub fn new(world: &mut World, mut rng: Rng, limits: Limits, has_lifetimes: bool) -> Collections {
-        let (mut clients, is_wide) = (Vec::new(), rng.permille(600));
+        let (mut clients, is_cross_shard) = (Vec::new(), rng.permille(600));
         // Their checks need keys that stay, and writes that succeed.
-        let extra = u64::from(is_wide && limits.memory.max_memory == 0);
+        let extra = u64::from(is_cross_shard && limits.memory.max_memory == 0);
         for (role, count) in [
             (Role::Producer, 2),
             (Role::Worker, rng.range(4, 8)),
@@ -132,17 +132,17 @@ impl Collections {
         }
         let (producer_pause, members) = (*rng.pick(&[60, 200, 800]) * MS, Members::new(&mut rng));
         Collections {
-            is_wide,
+            is_cross_shard,
             scripts: *rng.pick(&[0, 100, 500]),
             rng,
             limits,
             clients,
             producer_pause,
-            jobs: Jobs::new(&limits, is_wide),
+            jobs: Jobs::new(&limits, is_cross_shard),
             members,
             accounts: Accounts::new(limits.keeps_keys()),
             cache: Cache::new(limits),
-            spread: Spread::new(limits.keeps_keys(), is_wide),
+            spread: Spread::new(limits.keeps_keys(), is_cross_shard),
             brief: Brief::default(),
             witness: Witness::new(has_lifetimes),
             replies: BTreeMap::new(),
@@ -198,7 +198,7 @@ impl Collections {
         (client.open, client.deadline) = (Some(command), world.clock(client.node).mono.after(PATIENCE));
         let send = if is_script {
             send_script
-        } else if self.is_wide {
+        } else if self.is_cross_shard {
             send
         } else {
             send_split
@@ -210,7 +210,7 @@ impl Collections {
     }
 
     fn widened(&self, line: &str) -> String {
-        let fitting = WIDENINGS.iter().filter(|(from, _)| self.is_wide && line.contains(from));
+        let fitting = WIDENINGS.iter().filter(|(from, _)| self.is_cross_shard && line.contains(from));
         fitting.fold(line.to_owned(), |line, (from, to)| line.replace(from, to))
     }
 

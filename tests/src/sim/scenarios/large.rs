@@ -1,7 +1,7 @@
 //! Large values and long commands, with chunks of 64 bytes. Of four shards, b is in shard 0, c in 1, d in 2, and a in 3.
 
+use super::cross_shard::four_shards;
 use super::merge_mutants::finds;
-use super::wide::four_shards;
 use super::*;
 use crate::sim::world::S;
 use crema_core::limits::{Allowance, RequestLimits, set_request_limits};

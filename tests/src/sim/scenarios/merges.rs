@@ -250,7 +250,7 @@ fn the_rules_begin_no_merge_while_a_disk_is_slow() {
 }
 
 #[test]
-fn the_rules_merge_down_when_most_requests_are_wide() {
+fn the_rules_merge_down_when_most_requests_are_cross_shard() {
     let options = Options { shards: 3, has_rules: true, ..Options::default() };
     let mut s = Scenario::with_shards(options, |world| world.worker = run_job);
     let (began, mut count) = (s.world.now(), 0);
@@ -259,7 +259,7 @@ fn the_rules_merge_down_when_most_requests_are_wide() {
         assert_eq!(s.reply_to(NodeId(1 + count % 3), "incr a; incr b"), format!("*2 :{count} :{count}"));
         assert!(s.world.now() - began < 120_000 * MS, "{:?}", s.world.newest_view().unwrap().shape);
     }
-    assert_eq!(s.world.newest_view().unwrap().shape.reason, Reason::Wide);
+    assert_eq!(s.world.newest_view().unwrap().shape.reason, Reason::CrossShard);
 }
 
 #[test]

@@ -3,6 +3,7 @@
 mod backups;
 mod blocking;
 mod clocks;
+mod cross_shard;
 mod damage;
 mod disk;
 mod expiry;
@@ -36,7 +37,6 @@ mod succession;
 mod tracking;
 mod versions;
 mod voters;
-mod wide;
 mod wrong_clocks;
 
 use super::model::Command;

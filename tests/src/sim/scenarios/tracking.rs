@@ -1,7 +1,7 @@
 //! Writes while clients of other nodes cache values.
 
+use super::cross_shard::four_shards;
 use super::merge_mutants::finds;
-use super::wide::four_shards;
 use super::*;
 use crema_core::mutant::Mutant;
 use crema_shard::NodeRequest;
@@ -77,16 +77,16 @@ fn the_return_of_a_leadership_does_not_let_a_write_wait_for_a_lost_node_twice() 
 }
 
 #[test]
-fn no_shard_shows_a_wide_write_while_a_cache_may_have_an_old_value_of_its_home() {
+fn no_shard_shows_a_cross_shard_write_while_a_cache_may_have_an_old_value_of_its_coordinator() {
     finds(Mutant::FinishBeforeInvalidation, |seed| {
         let mut s = four_shards(3, 3);
         s.world.conditions.has_quick_jobs = true;
-        let [home, participant, caching] = [0, 1, 2].map(|shard| s.world.leader(ShardId(shard)).unwrap());
-        assert!(caching != home && caching != participant);
-        assert_eq!(s.reply_to(home, "mset b old c old"), "+OK");
+        let [coordinator, participant, caching] = [0, 1, 2].map(|shard| s.world.leader(ShardId(shard)).unwrap());
+        assert!(caching != coordinator && caching != participant);
+        assert_eq!(s.reply_to(coordinator, "mset b old c old"), "+OK");
         cache(&mut s, caching);
-        s.world.conditions.lags.insert((home, caching), 300 * MS);
-        s.begin(home, "mset b new c new");
+        s.world.conditions.lags.insert((coordinator, caching), 300 * MS);
+        s.begin(coordinator, "mset b new c new");
         s.run(20 + seed * 10);
         let read = s.begin(participant, "get c");
         let waits = s.answer(read.1, 150).is_none();

@@ -18,7 +18,7 @@ const MAX_EARLIER_STREAMS_BYTES: usize = PLAIN_REPLY_BYTES / 32;
 /// An estimate for streams, with a margin.
 const REPLY_PER_STORED_BYTE: usize = 4;
 
-/// The drafts of a wide job. After a limit, each reply is an error.
+/// The drafts of a cross-shard transaction. After a limit, each reply is an error.
 pub(crate) trait Drafts {
     /// Executes operations that each lie in one shard.
     fn execute_all(&self, ops: &[Op<'_>]) -> Vec<Reply>;

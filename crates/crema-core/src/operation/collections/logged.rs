@@ -67,13 +67,14 @@ impl<'a> Command<'a> {
     #[inline]
     pub(crate) fn has_undeclared_keys(&self) -> bool {
         let is_open = |row: &Row| row.key_specs().any(|spec| matches!(spec.at, At::Undeclared));
-        let may_leave =
-            |arg: &[u8]| arg.iter().position(|byte| *byte == b'*').is_some_and(|star| !self.is_home_of(&arg[..star]));
+        let may_leave = |arg: &[u8]| {
+            arg.iter().position(|byte| *byte == b'*').is_some_and(|star| !self.is_coordinator_of(&arg[..star]))
+        };
         self.db == 0 && self.cmd.row().is_some_and(is_open) && self.args.iter().skip(2).any(may_leave)
     }
 
     /// Whether all its keys have the slot of each key with this prefix.
-    fn is_home_of(&self, prefix: &[u8]) -> bool {
+    fn is_coordinator_of(&self, prefix: &[u8]) -> bool {
         let Some(open) = prefix.iter().position(|byte| *byte == b'{') else { return false };
         let has_tag = prefix[open..].iter().position(|byte| *byte == b'}').is_some_and(|close| close > 1);
         has_tag && self.scope().keys().all(|key| key.slot == crate::slot_of(self.db, prefix))

@@ -5,9 +5,9 @@ use super::*;
 use crate::command::{Caller, List, OwnedArgs, Parsed, parse};
 use crate::extras::part::Part;
 use crate::extras::script_catalog::{CatalogChange, MAX_SOURCE_BYTES};
+use crate::operation::cross_shard::CrossShard;
 use crate::operation::script::{ChangeCatalog, HasScript, RunScript};
-use crate::operation::wide::Wide;
-use crate::script_job::{Draft, Engine, Job, JobRequest, JobResult, OnlyHome, Reserve, Stop};
+use crate::script_job::{Draft, Engine, Job, JobRequest, JobResult, OnlyOwnShard, Reserve, Stop};
 use bytes::BytesMut;
 use std::rc::Rc;
 
@@ -101,7 +101,7 @@ impl Rig {
 
     pub(super) fn run(&mut self, ms: u64, requests: &[Bytes]) -> Vec<Outcome> {
         let digest = self.m.digest();
-        let result = self.numbered_job(ms, (1..).zip(requests.to_vec()), 0).run(&mut Lines, Rc::new(OnlyHome));
+        let result = self.numbered_job(ms, (1..).zip(requests.to_vec()), 0).run(&mut Lines, Rc::new(OnlyOwnShard));
         assert_eq!(self.m.digest(), digest, "a job changes nothing");
         self.commit(&result)
     }
@@ -174,7 +174,7 @@ proptest! {
 fn copies_and_writes_after_a_gap_do_not_run() {
     let mut r = Rig::new();
     let requests = [1, 1, 3, 2].map(|n| (n, script(&["incr k"])));
-    let result = r.numbered_job(0, requests, 5_000).run(&mut Lines, Rc::new(OnlyHome));
+    let result = r.numbered_job(0, requests, 5_000).run(&mut Lines, Rc::new(OnlyOwnShard));
     assert_eq!(r.commit(&result), [said("Int(1);"), said("Int(1);"), Outcome::Gap, said("Int(2);")]);
 }
 
@@ -196,7 +196,7 @@ fn a_stopped_job_ends_with_its_present_script() {
         let mut r = Rig::new();
         let job = r.numbered_job(0, [1, 2].map(|n| (n, script(&["incr k"]))), 0);
         job.stop_signal().send(stop);
-        assert_eq!((r.commit(&job.run(&mut Lines, Rc::new(OnlyHome))), r.m.keys()), (vec![outcome], keys));
+        assert_eq!((r.commit(&job.run(&mut Lines, Rc::new(OnlyOwnShard))), r.m.keys()), (vec![outcome], keys));
     }
 }
 
@@ -219,7 +219,7 @@ fn a_script_without_room_asks_for_it_once() {
     r.run(0, &[plain("setrange old 5000 x"), plain("set lock 1")]);
     r.next(&encode_set_limits(LogTime(T), MemoryLimits { max_bytes: 1000, policy: LimitPolicy::Refuse }));
     let grows = script(&["del lock", "setrange k 2000 x"]);
-    let result = r.numbered_job(0, [(1, grows.clone())], 5_000).run(&mut Lines, Rc::new(OnlyHome));
+    let result = r.numbered_job(0, [(1, grows.clone())], 5_000).run(&mut Lines, Rc::new(OnlyOwnShard));
     assert!(result.requests == 0 && (1900..2500).contains(&result.needs_bytes), "{result:?}");
     assert_eq!(r.run(0, &[grows]), [failed(OpError::OutOfMemory)]);
     assert_eq!(r.run(0, &[script(&["set new 1", "del lock"])]), [said("Ok;Int(1);")], "it needs no more than before");
@@ -245,16 +245,16 @@ fn no_script_sees_a_transaction_whose_watch_fails() {
 
 /// Such a request comes from a node that does not know yet that two shards have merged.
 #[test]
-fn a_watched_key_counts_for_only_one_condition_of_a_wide_request() {
+fn a_watched_key_counts_for_only_one_condition_of_a_cross_shard_request() {
     for (conditions, written_keys) in [(1, 1), (2, 0)] {
         let mut r = Rig::new();
         r.op(watch(b"w"));
         let mut ops = vec![if_unchanged(1); conditions];
         ops.push(IncrBy { key: key(b"k"), by: 1 }.into());
-        let ops = Wide::of(&encode_ops(&ops).unwrap()).request().unwrap();
+        let ops = CrossShard::of(&encode_ops(&ops).unwrap()).request().unwrap();
         let request = JobRequest { tag: tag(r.session, r.seq + 1, r.seq), ops, refusal: None };
-        let job = r.m.wide_job(Default::default(), (LogTime(T), 0), vec![request], Reserve::default(), Vec::new());
-        r.commit(&job.run(&mut Lines, Rc::new(OnlyHome)));
+        let job = r.m.txn_job(Default::default(), (LogTime(T), 0), vec![request], Reserve::default(), Vec::new());
+        r.commit(&job.run(&mut Lines, Rc::new(OnlyOwnShard)));
         assert_eq!(r.m.keys(), written_keys, "{conditions} conditions");
     }
 }

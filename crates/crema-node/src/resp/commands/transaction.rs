@@ -102,11 +102,11 @@ fn changes_this_node(row: &Row) -> bool {
 /// Whether one request can use all keys or scripts that a command concerns.
 fn fits_one_request(ctx: &Context<'_>, command: &Command<'_>, db: u8) -> bool {
     if changes_catalog(command) {
-        return ctx.routing().allows_wide();
+        return ctx.routing().allows_cross_shard();
     }
     let command = prepare(command.args, Caller { db, ..command.caller });
     let slots = command.ok().and_then(|command| command.footprint().whole_databases());
-    slots.is_some_and(|slots| ctx.routing().allows_wide() || ctx.view.slots.within(slots).len() == 1)
+    slots.is_some_and(|slots| ctx.routing().allows_cross_shard() || ctx.view.slots.within(slots).len() == 1)
 }
 
 pub(crate) fn exec(ctx: &Context<'_>, state: &mut ClientState, out: &mut BytesMut) -> Plan {

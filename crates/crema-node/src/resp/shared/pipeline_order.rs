@@ -1,7 +1,7 @@
 //! The setting `pipeline_order`. See `docs/design/pipelines.md`.
 
 use super::mode::ListenerKind;
-use crema_core::version::WIDE_VERSION;
+use crema_core::version::CROSS_SHARD_VERSION;
 use crema_shard::RoutingView;
 use crema_shard::client::request::Rule;
 use serde::{Deserialize, Serialize};
@@ -30,8 +30,8 @@ impl PipelineOrder {
         match self {
             // Cluster clients divide their pipelines among the nodes.
             _ if kind == ListenerKind::Cluster => Rule::Shard,
-            // Without wide requests, a connection that many callers share would be slow.
-            PipelineOrder::Auto if view.cluster_version < WIDE_VERSION => Rule::Shard,
+            // Without cross-shard requests, a connection that many callers share would be slow.
+            PipelineOrder::Auto if view.cluster_version < CROSS_SHARD_VERSION => Rule::Shard,
             PipelineOrder::Shard => Rule::Shard,
             PipelineOrder::Auto | PipelineOrder::Queues => Rule::Queues,
             PipelineOrder::Strict => Rule::Strict,

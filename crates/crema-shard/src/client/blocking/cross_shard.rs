@@ -18,13 +18,13 @@ use bytes::Bytes;
 use crema_core::extras::waiters::{MAX_WAITERS, WaiterId};
 use crema_core::mutant::{Mutant, planted};
 use crema_core::operation::blocking::{Block, ChangeWaiter, Tried, WaiterChange};
-use crema_core::operation::wide::Wide;
+use crema_core::operation::cross_shard::CrossShard;
 use crema_core::{MonoTime, OpError, Reply, Slot, encode_ops};
 use std::collections::{BTreeMap, BTreeSet};
 
 const OWN: Requester = Requester::CrossShardWaits;
 
-/// What [`WideWaits`] uses of the other parts of `client`.
+/// What [`CrossShardWaits`] uses of the other parts of `client`.
 pub(crate) struct At<'h> {
     /// The present time.
     pub(crate) now: MonoTime,
@@ -38,7 +38,7 @@ pub(crate) struct At<'h> {
 
 /// See the module documentation.
 #[derive(Debug, Default)]
-pub(crate) struct WideWaits {
+pub(crate) struct CrossShardWaits {
     /// By number, so in the order of their arrival.
     waits: BTreeMap<u64, Wait>,
     by_caller: BTreeMap<RequestId, u64>,
@@ -101,7 +101,7 @@ struct Cleanup {
     slots: Vec<Option<Slot>>,
 }
 
-impl WideWaits {
+impl CrossShardWaits {
     /// The number of commands that a shard may still know.
     pub(crate) fn count(&self) -> usize {
         self.waits.len() + self.cleanups
@@ -369,7 +369,7 @@ impl Wait {
         let signal = self.trying.as_ref().and_then(|(_, cause)| cause.as_ref());
         let for_one_key = signal.and_then(|signal| Block::after_signal(&self.command, signal));
         let ops = encode_ops(&[Block { id: self.id, command: for_one_key.as_ref().unwrap_or(&self.command) }.into()]);
-        ops.and_then(|ops| Wide::of(&ops).request()).expect("the command was checked when it arrived")
+        ops.and_then(|ops| CrossShard::of(&ops).request()).expect("the command was checked when it arrived")
     }
 }
 

@@ -3,5 +3,5 @@
 mod cross_shard;
 mod one_shard;
 
-pub(super) use cross_shard::{At, WideWaits};
+pub(super) use cross_shard::{At, CrossShardWaits};
 pub(super) use one_shard::Waits;

@@ -263,7 +263,7 @@ impl Waits {
         }
     }
 
-    /// The commands that [`super::WideWaits`] must continue.
+    /// The commands that [`super::CrossShardWaits`] must continue.
     pub(super) fn take_spread(&mut self) -> Vec<Spread> {
         std::mem::take(&mut self.spread)
     }

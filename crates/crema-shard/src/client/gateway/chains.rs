@@ -2,7 +2,7 @@
 //! that depend on it. See `docs/design/pipelines.md`.
 
 use crate::effect::Requester;
-use crema_core::operation::wide::{Link, Wide};
+use crema_core::operation::cross_shard::{CrossShard, Link};
 use std::collections::BTreeMap;
 
 /// The newest broken chain of each requester.
@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 pub(crate) struct Chains(BTreeMap<Requester, u64>);
 
 fn link_of(ops: &[u8]) -> Link {
-    Wide::of_request(ops).map_or(Link::None, |wide| wide.link)
+    CrossShard::of_request(ops).map_or(Link::None, |cross_shard| cross_shard.link)
 }
 
 /// Whether a later write may depend on this one, or this one on an earlier one.

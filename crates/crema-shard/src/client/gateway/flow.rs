@@ -12,8 +12,8 @@ use bytes::Bytes;
 use crema_core::error::Unavailable;
 use crema_core::limits::{IDLE_SESSION_BYTES, MAX_POSTPONED, PLAIN_OPS, PLAIN_REPLY_BYTES, SESSION_WINDOW};
 use crema_core::mutant::{Mutant, planted};
+use crema_core::operation::cross_shard::CrossShard;
 use crema_core::operation::keys::Exists;
-use crema_core::operation::wide::Wide;
 use crema_core::{KeyRef, MonoTime, Op, OpError, OpsRef, Outcome, Reply, Seq, SessionId, SessionTag, encode_ops};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -336,7 +336,7 @@ impl Flow {
             | Answer::Long
             | Answer::Working
             | Answer::NeedsLog
-            | Answer::Wide(_) => {
+            | Answer::Txn(_) => {
                 self.rewind();
                 self.back_off(now)
             }
@@ -668,5 +668,5 @@ pub(crate) fn result_of(reply: Reply) -> ClientResult {
 pub(crate) fn empty_write(to: Destination) -> Bytes {
     let key = KeyRef::new(0, b"").expect("an empty key is a key");
     let ops = encode_ops(&[Op::Exists(Exists { key })]).expect("one small operation");
-    if to == Destination::CrossShard { Wide::of(&ops).request().expect("one small operation") } else { ops }
+    if to == Destination::CrossShard { CrossShard::of(&ops).request().expect("one small operation") } else { ops }
 }

@@ -90,7 +90,7 @@ pub(super) fn request((to, shard): (Destination, ShardId), id: u64, body: Reques
     match (to, body) {
         (Destination::Shard(_), body) => Request { shard, id, body, splits },
         (Destination::CrossShard, RequestBody::OpenSession) => {
-            Request { shard, id: id | CROSS_SHARD_BIT, body: RequestBody::OpenWideSession, splits }
+            Request { shard, id: id | CROSS_SHARD_BIT, body: RequestBody::OpenCrossShardSession, splits }
         }
         (Destination::CrossShard, body) => Request { shard, id: id | CROSS_SHARD_BIT, body, splits },
     }

@@ -6,7 +6,7 @@ use crate::input::{ReadLevel, Token};
 use crate::links::link::SMALL_BYTES;
 use crate::message::RequestBody;
 use crema_core::limits::SESSION_WINDOW;
-use crema_core::operation::wide::{Link, Wide};
+use crema_core::operation::cross_shard::{CrossShard, Link};
 use crema_core::{OpError, Outcome, Reply};
 
 const S: ShardId = ShardId(0);
@@ -36,8 +36,8 @@ impl Rig {
     fn submit(&mut self, conn: u64, token: u64, write: bool) {
         self.g.submit(self.request(S.into(), conn, token, write, token.to_string().into()), &mut self.done);
     }
-    fn submit_wide(&mut self, conn: u64, token: u64, link: Link) {
-        self.g.submit(self.request(Destination::CrossShard, conn, token, true, wide(link)), &mut self.done);
+    fn submit_cross_shard(&mut self, conn: u64, token: u64, link: Link) {
+        self.g.submit(self.request(Destination::CrossShard, conn, token, true, cross_shard(link)), &mut self.done);
     }
     fn request(&self, to: Destination, conn: u64, token: u64, write: bool, ops: Bytes) -> ShardRequest {
         let deadline = self.now.after(Duration::from_secs(5));
@@ -61,7 +61,7 @@ impl Rig {
         let sent = self.sent();
         let open = sent
             .iter()
-            .find(|(_, r)| matches!(r.body, RequestBody::OpenSession | RequestBody::OpenWideSession))
+            .find(|(_, r)| matches!(r.body, RequestBody::OpenSession | RequestBody::OpenCrossShardSession))
             .expect("the gateway opens a session");
         self.answer(open.1.id, int(77));
     }
@@ -70,8 +70,8 @@ impl Rig {
     }
 }
 
-fn wide(link: Link) -> Bytes {
-    Wide { link, ..Wide::of(&empty_write(S.into())) }.request().unwrap()
+fn cross_shard(link: Link) -> Bytes {
+    CrossShard { link, ..CrossShard::of(&empty_write(S.into())) }.request().unwrap()
 }
 fn int(i: i64) -> Answer {
     Answer::Outcome(Outcome::Reply(Reply::Int(i)))
@@ -452,7 +452,7 @@ fn requests_wait_while_the_link_has_no_room() {
 #[test]
 fn no_write_runs_after_the_session_has_skipped_one_that_it_depends_on() {
     let mut r = Rig::new();
-    r.submit_wide(9, 1, Link::Plain(90));
+    r.submit_cross_shard(9, 1, Link::Plain(90));
     r.open();
     r.later(1_000);
     let later = [
@@ -462,9 +462,9 @@ fn no_write_runs_after_the_session_has_skipped_one_that_it_depends_on() {
         (9, Link::Plain(90)),
         (7, Link::Dependent(70)),
     ];
-    later.into_iter().zip(2..).for_each(|((conn, link), token)| r.submit_wide(conn, token, link));
+    later.into_iter().zip(2..).for_each(|((conn, link), token)| r.submit_cross_shard(conn, token, link));
     assert_eq!(r.sent().len(), 6);
-    r.submit_wide(9, 7, Link::Dependent(90));
+    r.submit_cross_shard(9, 7, Link::Dependent(90));
     r.later(4_000);
     assert_eq!(r.finished(), [1, 2, 3, 4].map(|token| (token, ClientResult::Unknown)));
     assert_eq!(tags(&r.sent()), [(1, 5, 4), (1, 6, 4)]);
@@ -474,10 +474,10 @@ fn no_write_runs_after_the_session_has_skipped_one_that_it_depends_on() {
 #[test]
 fn a_new_session_does_not_continue_the_chain_of_an_unknown_write() {
     let mut r = Rig::new();
-    r.submit_wide(9, 1, Link::Plain(90));
+    r.submit_cross_shard(9, 1, Link::Plain(90));
     r.open();
     let sent = r.sent();
-    r.submit_wide(9, 2, Link::Dependent(90));
+    r.submit_cross_shard(9, 2, Link::Dependent(90));
     r.answer(sent[0].1.id, Answer::Outcome(Outcome::NoSession));
     assert!(r.sent().is_empty());
     assert_eq!(r.finished(), [(1, ClientResult::Unknown), (2, ClientResult::NotApplied(Refusal::AfterFailure))]);
@@ -486,8 +486,8 @@ fn a_new_session_does_not_continue_the_chain_of_an_unknown_write() {
 #[test]
 fn the_sent_writes_of_a_chain_outlast_their_connection() {
     let mut r = Rig::new();
-    r.submit_wide(9, 1, Link::Plain(90));
-    r.submit_wide(9, 2, Link::Dependent(90));
+    r.submit_cross_shard(9, 1, Link::Plain(90));
+    r.submit_cross_shard(9, 2, Link::Dependent(90));
     r.open();
     let bodies = |r: &mut Rig| Vec::from_iter(r.sent().into_iter().map(|(_, request)| request.body));
     let first = bodies(&mut r);
@@ -500,12 +500,12 @@ fn the_sent_writes_of_a_chain_outlast_their_connection() {
 fn a_chain_continues_after_a_large_write_that_got_no_memory() {
     let (mut r, large) = (Rig::new(), vec![0; 4 << 20]);
     r.g.allow_large(crema_core::Incarnation(1));
-    let ops = Wide { link: Link::Plain(90), ..Wide::of(&large) }.request().unwrap();
+    let ops = CrossShard { link: Link::Plain(90), ..CrossShard::of(&large) }.request().unwrap();
     r.g.submit(r.request(Destination::CrossShard, 9, 1, true, ops), &mut r.done);
-    r.submit_wide(9, 2, Link::Dependent(90));
+    r.submit_cross_shard(9, 2, Link::Dependent(90));
     r.open();
     let (chunks, full) = (r.sent(), Reply::Error(OpError::OutOfMemory));
     r.answer(chunks[0].1.id, Answer::Outcome(Outcome::Reply(full.clone())));
-    assert!(r.sent().iter().any(|(_, request)| request.body == RequestBody::OpenWideSession));
+    assert!(r.sent().iter().any(|(_, request)| request.body == RequestBody::OpenCrossShardSession));
     assert_eq!(r.finished(), [(1, ClientResult::Reply(full))]);
 }

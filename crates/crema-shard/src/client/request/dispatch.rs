@@ -8,7 +8,7 @@
 //!
 //! **Order.** A shard executes the parts of a connection in order. When slots move, earlier parts may come back. So
 //! the connection's new requests are held until all open parts have a result, and then follow those that came back.
-//! Parts that were planned before the move go to one shard at a time, and become wide requests if they are atomic.
+//! Parts that were planned before the move go to one shard at a time, and become cross-shard requests if they are atomic.
 
 use super::moment::{Moment, Next};
 use super::split::{self, Piece};
@@ -21,7 +21,7 @@ use crate::slot_map::SlotMap;
 use bytes::Bytes;
 use crema_core::mutant::{Mutant, planted};
 use crema_core::operation::blocking::Block;
-use crema_core::operation::wide::Wide;
+use crema_core::operation::cross_shard::CrossShard;
 use crema_core::{Epoch, IdMap, MonoTime, OpsRef, Reply, Slot, SlotRange, encode_ops};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -212,7 +212,8 @@ impl Dispatcher {
         // A part waits for all open ones, except for later blocking commands: they may wait for its effect.
         let mut first_open = BTreeMap::new();
         for ((conn, _), part) in self.open.iter().filter(|((conn, _), _)| self.held.contains_key(conn)) {
-            let number = if Block::of_request(Wide::inner(&part.request.ops)).is_some() { part.number } else { 0 };
+            let number =
+                if Block::of_request(CrossShard::inner(&part.request.ops)).is_some() { part.number } else { 0 };
             first_open.entry(*conn).and_modify(|first: &mut u64| *first = number.min(*first)).or_insert(number);
         }
         let (mut parts, mut stopped) = (Vec::new(), BTreeSet::new());
@@ -281,7 +282,8 @@ impl Dispatcher {
                 self.close(&part);
             }
             Target::Transaction(slot, messages) => {
-                let count = slot.and(OpsRef::trusted(Wide::inner(&part.request.ops)).ok()).map_or(0, |ops| ops.len());
+                let count =
+                    slot.and(OpsRef::trusted(CrossShard::inner(&part.request.ops)).ok()).map_or(0, |ops| ops.len());
                 let mut whole =
                     Whole::new(Kind::Transaction, if messages.is_empty() { 0 } else { count + messages.len() });
                 whole.messages = messages.into_iter().zip((count as u32..).map(Some)).collect();
@@ -316,7 +318,11 @@ impl Dispatcher {
         if let Role::Step(slots) = &mut part.role {
             *slots = range;
         }
-        let to = if Wide::uses_wide_session(&part.request.ops) { Destination::CrossShard } else { shard.into() };
+        let to = if CrossShard::uses_cross_shard_session(&part.request.ops) {
+            Destination::CrossShard
+        } else {
+            shard.into()
+        };
         self.send(part, to);
     }
 
@@ -419,7 +425,7 @@ impl Dispatcher {
         let Some(whole) = self.wholes.get_mut(&part.id()) else { return };
         whole.hold(done.grant);
         match (&part.role, done.result) {
-            (Role::Request | Role::Atomic, result) => whole.take_atomic(Wide::inner(ops), result),
+            (Role::Request | Role::Atomic, result) => whole.take_atomic(CrossShard::inner(ops), result),
             (Role::Share(positions), result) => whole.take(positions, write, result),
             (Role::Step(slots), ClientResult::Reply(Reply::Scan { next, keys })) => {
                 if let Kind::Search(walk) = &mut whole.kind
@@ -482,7 +488,7 @@ impl Part {
     fn is_ended_by(&self, result: &ClientResult) -> bool {
         match (&self.role, result) {
             (Role::Request, ClientResult::Reply(Reply::Encoded(reply))) if has_script_message(reply) => {
-                !OpsRef::trusted(Wide::inner(&self.request.ops)).is_ok_and(|ops| ops.has_script())
+                !OpsRef::trusted(CrossShard::inner(&self.request.ops)).is_ok_and(|ops| ops.has_script())
             }
             (Role::Request, result) => !matches!(result, ClientResult::NotApplied(Refusal::WrongShard)),
             _ => false,

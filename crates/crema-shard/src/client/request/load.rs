@@ -22,7 +22,7 @@ pub struct Load {
     /// It changes users or settings, on which the next command can depend.
     pub is_change: bool,
     /// Whether its keys are in several shards, which execute it together.
-    pub is_wide: bool,
+    pub is_cross_shard: bool,
     /// The shard of its keys, if it is a cross-shard request only to keep the order of its connection.
     pub widened_from: Option<ShardId>,
 }

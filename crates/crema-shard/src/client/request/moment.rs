@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   read versions and values --> read the versions again --equal--> done
-//!             ^-------------------- once more ------------/  \--they differ again--> a wide job
+//!             ^-------------------- once more ------------/  \--they differ again--> a cross-shard transaction
 //! ```
 //!
 //! The second round begins after the last answer of the first. If no version has changed, all values were current then.
@@ -10,17 +10,17 @@
 use bytes::Bytes;
 use crema_core::limits::PLAIN_REPLY_BYTES;
 use crema_core::mutant::{Mutant, planted};
-use crema_core::operation::wide::{Version, Wide};
+use crema_core::operation::cross_shard::{CrossShard, Version};
 use crema_core::{Op, OpsRef, Reply, encode_each};
 
-/// A wide job always succeeds, but pauses the writes of its shards.
+/// A cross-shard transaction always succeeds, but pauses the writes of its shards.
 const TRIES: u32 = 2;
 
 #[derive(Debug)]
 pub(super) struct Moment {
     /// Reads of one key each.
     ops: Bytes,
-    /// Whether a wide job can have a reply that is not plain.
+    /// Whether a cross-shard transaction can have a reply that is not plain.
     allows_large: bool,
     tries: u32,
     round: Round,
@@ -37,7 +37,7 @@ enum Round {
 pub(super) enum Next {
     /// Send so many operations to their shards.
     Read(Bytes, usize),
-    /// Send this wide request. It has the result.
+    /// Send this cross-shard request. It has the result.
     Job(Bytes),
     Done(Vec<Reply>),
 }
@@ -66,7 +66,7 @@ impl Moment {
             }
             Round::Second(mut first) => {
                 let is_same = |(before, after): (&Reply, &Reply)| before == after && matches!(after, Reply::Int(_));
-                // A wide job would refuse such a reply.
+                // A cross-shard transaction would refuse such a reply.
                 let is_split =
                     || !self.allows_large && first.iter().map(Reply::size).sum::<usize>() > PLAIN_REPLY_BYTES;
                 if first.iter().zip(&replies).all(is_same) || is_split() {
@@ -77,7 +77,7 @@ impl Moment {
         }
         self.tries += 1;
         if self.tries > TRIES {
-            return Next::Job(Wide::of(&self.ops).request().expect("its plan has checked the size"));
+            return Next::Job(CrossShard::of(&self.ops).request().expect("its plan has checked the size"));
         }
         self.round = Round::First;
         self.read(true)

@@ -11,7 +11,7 @@ use crate::effect::{ClientResult, Destination, Refusal};
 use crate::input::ConnId;
 use crema_core::Epoch;
 use crema_core::mutant::{Mutant, planted};
-use crema_core::operation::wide::Link;
+use crema_core::operation::cross_shard::Link;
 
 /// Which requests wait for the earlier ones at other shards.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -46,14 +46,14 @@ pub(super) struct Order {
 /// What the order of a connection means for the plan of its next request.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Pipeline {
-    /// Whether it should be a wide request, although its keys are in one shard.
+    /// Whether it should be a cross-shard request, although its keys are in one shard.
     pub(super) widens: bool,
     rule: Rule,
     chain: u64,
 }
 
 impl Pipeline {
-    /// For a wide request.
+    /// For a cross-shard request.
     pub(super) fn link(self, load: Load) -> Link {
         match self.rule {
             _ if !load.write => Link::None,
@@ -69,9 +69,9 @@ impl Pipeline {
 struct Traits {
     is_plain: bool,
     /// It can use the keys of a shard without following the other requests there.
-    is_wide: bool,
-    /// It is ordered by the wide session, and not by the session of a shard.
-    is_in_wide_job: bool,
+    is_cross_shard: bool,
+    /// It is ordered by the cross-shard session, and not by the session of a shard.
+    is_in_txn: bool,
     /// It writes or publishes.
     changes: bool,
     /// `None` for several shards.
@@ -99,14 +99,14 @@ impl Traits {
             Class::WithMessages => (true, None, None),
             Class::Plain | Class::WholeDatabase | Class::Unordered => (load.write, own, None),
         };
-        let is_wide = load.is_wide || load.widened_from.is_some();
+        let is_cross_shard = load.is_cross_shard || load.widened_from.is_some();
         Traits {
-            is_plain: load.class == Class::Plain && !is_wide,
-            is_wide,
-            is_in_wide_job: matches!(place, Some(Place::Session(Destination::CrossShard, _))),
+            is_plain: load.class == Class::Plain && !is_cross_shard,
+            is_cross_shard,
+            is_in_txn: matches!(place, Some(Place::Session(Destination::CrossShard, _))),
             changes,
             place,
-            call: call.filter(|_| !is_wide),
+            call: call.filter(|_| !is_cross_shard),
         }
     }
 
@@ -116,13 +116,13 @@ impl Traits {
     }
 
     #[inline]
-    fn can_be_wide(self) -> bool {
-        self.place.map_or(self.is_wide && !self.changes, |place| place != Place::Nodes)
+    fn can_join_txn(self) -> bool {
+        self.place.map_or(self.is_cross_shard && !self.changes, |place| place != Place::Nodes)
     }
 
     #[inline]
     fn group(self) -> usize {
-        let kind = if self.is_in_wide_job { 3 } else { usize::from(self.is_wide) * 2 + usize::from(self.is_plain) };
+        let kind = if self.is_in_txn { 3 } else { usize::from(self.is_cross_shard) * 2 + usize::from(self.is_plain) };
         kind * 2 + usize::from(self.changes)
     }
 
@@ -130,12 +130,12 @@ impl Traits {
     fn waits_for(self, earlier: Traits, rule: Rule) -> bool {
         let both_plain = self.is_plain && earlier.is_plain;
         // Otherwise two reads of one key could change their order when a connection begins to widen its requests.
-        let both_read = !self.changes && !earlier.changes && self.is_in_wide_job == earlier.is_in_wide_job;
+        let both_read = !self.changes && !earlier.changes && self.is_in_txn == earlier.is_in_txn;
         let same_call = self.call.is_some() && self.call == earlier.call;
         let same_shard = self.place.is_some() && self.place == earlier.place;
         !same_shard
             && match rule {
-                Rule::Shard => (self.is_wide || earlier.is_wide) && !both_read,
+                Rule::Shard => (self.is_cross_shard || earlier.is_cross_shard) && !both_read,
                 Rule::Queues => !(both_plain || both_read || same_call),
                 Rule::Strict => true,
             }
@@ -182,8 +182,8 @@ impl Order {
         if load.class != Class::Unordered {
             let narrow = Traits::of(load.as_narrow(), epoch);
             let last = std::mem::replace(&mut self.last, narrow);
-            // A message waits for a wide request, too.
-            let would_wait = narrow.waits_for(last, rule) && narrow.can_be_wide() && last.can_be_wide();
+            // A message waits for a cross-shard request, too.
+            let would_wait = narrow.waits_for(last, rule) && narrow.can_join_txn() && last.can_join_txn();
             self.widening.count(self.open == 0, would_wait);
         }
     }
@@ -211,7 +211,7 @@ impl Order {
         self.groups[Traits::of(load, Epoch::default()).group()].0 -= 1;
         (self.open, self.writes) = (self.open - 1, self.writes - usize::from(load.write));
         if load.widened_from.is_some() && (reply.is_failure(result) || result_size(result) >= LARGE_VALUE) {
-            // Its own shard may be available. And the replies of wide requests pass through a log.
+            // Its own shard may be available. And the replies of cross-shard requests pass through a log.
             self.widening = Widening::default();
         }
         if load.write && reply.is_failure(result) && *result != ClientResult::NotApplied(Refusal::AfterFailure) {

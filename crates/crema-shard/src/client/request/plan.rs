@@ -13,10 +13,10 @@ use crema_core::command::{BLOCKING, Cmd, Command, Format, Parsed, Script};
 use crema_core::extras::script_catalog::Sha;
 use crema_core::limits::{PLAIN_OPS, PLAIN_REQUEST_BYTES};
 use crema_core::log::large::is_plain;
+use crema_core::operation::cross_shard::{CrossShard, Link};
 use crema_core::operation::script::HasScript;
-use crema_core::operation::wide::{Link, Wide};
 use crema_core::resp::encode::Proto;
-use crema_core::version::{LARGE_VERSION, WIDE_VERSION};
+use crema_core::version::{CROSS_SHARD_VERSION, LARGE_VERSION};
 use crema_core::{
     CodecError, KeyRef, MonoTime, Op, OpsRef, Reply, ShardId, Slot, SlotRange, encode_each, encode_ops, slots_of,
 };
@@ -52,7 +52,7 @@ impl Request {
     /// A linearizable request of this connection.
     pub fn of(self, conn: ConnId, token: Token, room: u32, deadline: MonoTime) -> ClientRequest {
         let Request { target, ops, load } = self;
-        // Even a wide read needs the log of its home.
+        // Even a cross-shard read needs the log of its coordinator.
         let write = load.write || load.to == Some(Destination::CrossShard);
         ClientRequest {
             conn,
@@ -96,7 +96,8 @@ impl Request {
     #[inline]
     fn bytes(&self) -> usize {
         let places = || {
-            OpsRef::trusted(Wide::inner(&self.ops)).map_or(0, |ops| ops.len() * (size_of::<Reply>() + size_of::<u32>()))
+            OpsRef::trusted(CrossShard::inner(&self.ops))
+                .map_or(0, |ops| ops.len() * (size_of::<Reply>() + size_of::<u32>()))
         };
         match &self.target {
             // The parts are copies.
@@ -130,7 +131,7 @@ pub enum Place {
     /// To the shard of this slot.
     Shard(Slot),
     /// To the first shard, because they concern several.
-    Wide,
+    CrossShard,
     /// To the first shard, although the shard of this slot has all their keys.
     Widened(Slot),
 }
@@ -150,21 +151,21 @@ impl<'v> Routing<'v> {
 
     /// Whether one request may use several shards.
     #[inline]
-    pub fn allows_wide(&self) -> bool {
-        !self.is_cluster_client && self.view.cluster_version >= WIDE_VERSION && self.view.shards.len() > 1
+    pub fn allows_cross_shard(&self) -> bool {
+        !self.is_cluster_client && self.view.cluster_version >= CROSS_SHARD_VERSION && self.view.shards.len() > 1
     }
 
-    /// The place of a request with these slots. `None` without any. Unless wide requests are allowed, the first slot
+    /// The place of a request with these slots. `None` without any. Unless cross-shard requests are allowed, the first slot
     /// decides.
     #[inline]
     pub fn place(&self, mut slots: impl Iterator<Item = SlotRange>) -> Option<Place> {
         let first = slots.next()?;
         let mut is_together = || {
-            let home = self.view.slots.owner(Slot(first.start)).map_or(SlotRange::ALL, |(range, _)| range);
-            home.covers(first) && slots.all(|slots| home.covers(slots))
+            let owner = self.view.slots.owner(Slot(first.start)).map_or(SlotRange::ALL, |(range, _)| range);
+            owner.covers(first) && slots.all(|slots| owner.covers(slots))
         };
-        Some(match self.allows_wide() {
-            true if !is_together() => Place::Wide,
+        Some(match self.allows_cross_shard() {
+            true if !is_together() => Place::CrossShard,
             true if self.pipeline.widens => Place::Widened(Slot(first.start)),
             _ => Place::Shard(Slot(first.start)),
         })
@@ -175,7 +176,7 @@ impl<'v> Routing<'v> {
     pub fn place_of(&self, command: &Command<'_>, op: &Op<'_>) -> Place {
         let (footprint, slot) = (command.footprint(), op.slot().unwrap_or_default());
         let place = match footprint.only_key() {
-            _ if op.has_undeclared_keys() && self.allows_wide() => Place::Wide,
+            _ if op.has_undeclared_keys() && self.allows_cross_shard() => Place::CrossShard,
             Some(_) if !self.pipeline.widens => Place::Shard(slot),
             _ => self.place(footprint.keys().map(|key| SlotRange::only(key.slot))).unwrap_or(Place::Shard(slot)),
         };
@@ -192,13 +193,13 @@ impl<'v> Routing<'v> {
         has_script: bool,
         load: Load,
     ) -> Result<(Bytes, Load), CodecError> {
-        let (home, load) = match place {
-            Place::Shard(slot) if has_script && self.allows_wide() => (Some(slot), load),
+        let (coordinator, load) = match place {
+            Place::Shard(slot) if has_script && self.allows_cross_shard() => (Some(slot), load),
             Place::Shard(_) => return Ok((ops, load)),
-            Place::Wide => (None, Load { is_wide: true, ..load }),
+            Place::CrossShard => (None, Load { is_cross_shard: true, ..load }),
             Place::Widened(slot) => (None, Load { widened_from: self.view.shard_of(slot), ..load }),
         };
-        let load = match home {
+        let load = match coordinator {
             // The reply of a read cannot be refused there.
             None => Load {
                 to: Some(Destination::CrossShard),
@@ -208,8 +209,8 @@ impl<'v> Routing<'v> {
             },
             Some(_) => load,
         };
-        let link = if home.is_none() { self.pipeline.link(load) } else { Link::None };
-        Ok((Wide { home, link, ops: &ops }.request()?, load))
+        let link = if coordinator.is_none() { self.pipeline.link(load) } else { Link::None };
+        Ok((CrossShard { coordinator, link, ops: &ops }.request()?, load))
     }
 
     /// The slot of the first key, if there is one. Fails if the keys must be together, and are not.
@@ -230,10 +231,13 @@ impl<'v> Routing<'v> {
         keys: impl Iterator<Item = KeyRef<'k>>,
     ) -> Result<Option<Slot>, String> {
         let Some(first) = slots.next() else { return Ok(None) };
-        let home = self.view.slots.owner(first);
+        let owner = self.view.slots.owner(first);
         match self.is_cluster_client {
             true if slots.any(|slot| slot != first) => Err(CROSSSLOT.to_owned()),
-            false if !self.allows_wide() && home.is_some_and(|(range, _)| !slots.all(|slot| range.contains(slot))) => {
+            false
+                if !self.allows_cross_shard()
+                    && owner.is_some_and(|(range, _)| !slots.all(|slot| range.contains(slot))) =>
+            {
                 Err(self.advice(keys))
             }
             _ => Ok(Some(first)),
@@ -267,7 +271,7 @@ impl<'v> Routing<'v> {
                 (self.at_once(command, &ops).map_or_else(|| self.each(&ops), Ok)?, Shape::Each(row.format))
             }
             Parsed::Everywhere(op) if self.changes_all_at_once(command, &op) => {
-                (self.one(op, Place::Wide, Class::WholeDatabase)?, Shape::One(Format::Plain))
+                (self.one(op, Place::CrossShard, Class::WholeDatabase)?, Shape::One(Format::Plain))
             }
             Parsed::Everywhere(op) => {
                 let (ranges, load) = self.covered(command, Load { answers_values: false, ..Load::of(&[op], None) });
@@ -298,10 +302,10 @@ impl<'v> Routing<'v> {
         Ok(Request { target: Target::Slot(place.slot()), ops, load })
     }
 
-    /// Whether a command for all shards is one wide request. SCRIPT LOAD and SCRIPT FLUSH must work without a shard.
+    /// Whether a command for all shards is one cross-shard request. SCRIPT LOAD and SCRIPT FLUSH must work without a shard.
     fn changes_all_at_once(&self, command: &Command<'_>, op: &Op<'_>) -> bool {
         let is_for_cache = matches!(command.row.cmd, Cmd::Scripts(Script::ScriptLoad | Script::ScriptFlush));
-        op.is_write() && !is_for_cache && !self.splits_commands && self.place(op.extent()) == Some(Place::Wide)
+        op.is_write() && !is_for_cache && !self.splits_commands && self.place(op.extent()) == Some(Place::CrossShard)
     }
 
     /// The atomic request for a command such as MGET or MSET. `None` if each shard gets a part of its own.
@@ -312,7 +316,7 @@ impl<'v> Routing<'v> {
         let is_huge = allows_large && (ops.len() > MAX_SPLIT_OPS || bytes() > PLAIN_REQUEST_BYTES);
         let place = self.place(ops.iter().flat_map(Op::extent))?;
         let is_one_part = matches!(place, Place::Shard(_)) && (ops.len() <= PLAIN_OPS || !allows_large);
-        if !is_huge && (is_one_part || self.splits_commands && place == Place::Wide) {
+        if !is_huge && (is_one_part || self.splits_commands && place == Place::CrossShard) {
             return None;
         }
         let load = Load {
@@ -332,7 +336,7 @@ impl<'v> Routing<'v> {
             },
             false => {
                 let width = ops.len().min(self.view.shards.len()) as u32;
-                Request { target: Target::Moment, ops: block, load: Load { width, is_wide: true, ..load } }
+                Request { target: Target::Moment, ops: block, load: Load { width, is_cross_shard: true, ..load } }
             }
         })
     }
@@ -348,8 +352,8 @@ impl<'v> Routing<'v> {
     /// A request of operations that need not be together.
     pub fn each(&self, ops: &[Op<'_>]) -> Result<Request, String> {
         let mut slots = ops.iter().filter_map(Op::slot);
-        let home = slots.next().and_then(|first| self.view.slots.owner(first));
-        let shard = home.filter(|(range, _)| slots.all(|slot| range.contains(slot))).map(|(_, shard)| shard);
+        let owner = slots.next().and_then(|first| self.view.slots.owner(first));
+        let shard = owner.filter(|(range, _)| slots.all(|slot| range.contains(slot))).map(|(_, shard)| shard);
         let width = if shard.is_some() { 1 } else { ops.len().min(self.view.shards.len()) as u32 };
         let load = Load { width, answers_values: false, ..Load::of(ops, shard) };
         Ok(Request { target: Target::Keys, ops: encode_each(ops).map_err(too_large)?, load })

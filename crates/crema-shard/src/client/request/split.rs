@@ -6,7 +6,7 @@ use crate::input::Target;
 use crate::slot_map::SlotMap;
 use bytes::Bytes;
 use crema_core::limits::PLAIN_OPS;
-use crema_core::operation::wide::Wide;
+use crema_core::operation::cross_shard::CrossShard;
 use crema_core::{Op, OpsRef, ShardId, SlotRange, join_ops};
 
 /// What one shard gets.
@@ -21,8 +21,8 @@ pub(super) struct Piece {
 
 /// Operations of one shard keep their order. Too many become several pieces.
 pub(super) fn by_keys(map: &SlotMap, all: &Bytes) -> Result<Vec<Piece>, Refusal> {
-    let ops = OpsRef::trusted(Wide::inner(all)).map_err(|_| Refusal::TooLarge)?;
-    if Wide::uses_wide_session(all) {
+    let ops = OpsRef::trusted(CrossShard::inner(all)).map_err(|_| Refusal::TooLarge)?;
+    if CrossShard::uses_cross_shard_session(all) {
         let positions = (0..ops.len() as u32).collect();
         return Ok(vec![Piece { to: Destination::CrossShard, target: Target::Keys, ops: all.clone(), positions }]);
     }
@@ -57,18 +57,20 @@ pub(super) fn by_ranges(map: &SlotMap, ranges: &[SlotRange]) -> Vec<(SlotRange, 
 /// The shard that gets all of a request.
 pub(super) fn only_shard(map: &SlotMap, request: &ClientRequest) -> Option<Destination> {
     match request.target {
-        _ if Wide::uses_wide_session(&request.ops) => Some(Destination::CrossShard),
+        _ if CrossShard::uses_cross_shard_session(&request.ops) => Some(Destination::CrossShard),
         Target::Slot(slot) | Target::Transaction(Some(slot), _) => map.shard_of(slot).map(Destination::Shard),
         _ => None,
     }
 }
 
-/// Makes an atomic request wide, if a split has separated its keys. Returns `false` if that is not possible.
+/// Makes an atomic request cross-shard, if a split has separated its keys. Returns `false` if that is not possible.
 ///
 /// An outdated request for keys may have been atomic only because they were in one shard.
 pub(super) fn keep_together(map: &SlotMap, request: &mut ClientRequest, is_outdated: bool) -> bool {
-    let inner = Wide::inner(&request.ops);
-    let Some(ops) = OpsRef::trusted(inner).ok().filter(|_| !Wide::uses_wide_session(&request.ops)) else { return true };
+    let inner = CrossShard::inner(&request.ops);
+    let Some(ops) = OpsRef::trusted(inner).ok().filter(|_| !CrossShard::uses_cross_shard_session(&request.ops)) else {
+        return true;
+    };
     let (slot, is_atomic) = match request.target {
         Target::Slot(slot) | Target::Transaction(Some(slot), _) => (slot, true),
         Target::Keys if is_outdated && ops.len() <= PLAIN_OPS => {
@@ -85,15 +87,17 @@ pub(super) fn keep_together(map: &SlotMap, request: &mut ClientRequest, is_outda
     let is_here = |op: Op<'_>| {
         is_step(op) || op.extent().all(|slots| range.covers(slots)) && !(is_outdated && op.has_undeclared_keys())
     };
-    let home = match ops.iter().all(is_here) {
+    let coordinator = match ops.iter().all(is_here) {
         // In a cluster of one shard, a script has not needed the right to reach others.
         true if is_outdated && ops.iter().any(|op| matches!(op, Op::RunScript(_))) => Some(slot),
         true => return true,
         false => None,
     };
-    let wide = Wide { home, ..Wide::of(inner) }.request();
-    let Some(wide) = wide.ok().filter(|wide| OpsRef::parse(wide).is_ok()) else { return !is_atomic || home.is_some() };
-    (request.ops, request.write) = (wide, true);
+    let cross_shard = CrossShard { coordinator, ..CrossShard::of(inner) }.request();
+    let Some(cross_shard) = cross_shard.ok().filter(|cross_shard| OpsRef::parse(cross_shard).is_ok()) else {
+        return !is_atomic || coordinator.is_some();
+    };
+    (request.ops, request.write) = (cross_shard, true);
     if !is_atomic {
         request.target = Target::Keys;
     }

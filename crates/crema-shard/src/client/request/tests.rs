@@ -12,9 +12,9 @@ use crema_core::resp::encode::{self, Proto};
 use crema_core::{MonoTime, Op, OpError, OpsRef, Reply, ShardId, SlotRange, Term};
 use std::sync::Arc;
 
+mod cross_shard;
 mod order;
 mod sequencer;
-mod wide;
 
 /// Shard 0 has b and bar, shard 1 has c, and shard 2 has a and foo.
 const THREE: [u16; 4] = [0, 5462, 10923, 16384];
@@ -345,10 +345,10 @@ fn a_refused_request_is_repeated_until_its_deadline_and_never_split_if_it_is_ato
         let mut rig = Rig::new(&ONE);
         let part = rig.send(line).remove(0);
         rig.place(&THREE);
-        let [wide] = &rig.answer(&part, WRONG_SHARD)[..] else { panic!("one part") };
+        let [cross_shard] = &rig.answer(&part, WRONG_SHARD)[..] else { panic!("one part") };
         assert!(
-            wide.to == Some(Destination::CrossShard)
-                && crema_core::operation::wide::Wide::inner(&wide.ops) == &part.ops[..]
+            cross_shard.to == Some(Destination::CrossShard)
+                && crema_core::operation::cross_shard::CrossShard::inner(&cross_shard.ops) == &part.ops[..]
         );
     }
 }

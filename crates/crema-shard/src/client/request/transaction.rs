@@ -50,16 +50,16 @@ impl Routing<'_> {
             // A script without keys can run in any shard of database 0.
             let of_script = matches!(command.row.cmd, Cmd::Scripts(_)) && db != 0;
             let any_slot = (of_database || of_script).then(|| SlotRange::only(Slot(slots_of(db).start)));
-            // Without wide requests, a command on a whole database is here only if one shard has the database.
-            let whole = footprint.whole_databases().filter(|_| self.allows_wide());
+            // Without cross-shard requests, a command on a whole database is here only if one shard has the database.
+            let whole = footprint.whole_databases().filter(|_| self.allows_cross_shard());
             let whole = whole.or(changes_catalog(&command).then_some(SlotRange::ALL));
-            let is_open = command.row.cmd.is_data() && footprint.has_undeclared_keys() && self.allows_wide();
+            let is_open = command.row.cmd.is_data() && footprint.has_undeclared_keys() && self.allows_cross_shard();
             let is_open = is_open && matches!(command.parse(), Ok(Parsed::One(op)) if op.has_undeclared_keys());
             let keys = footprint.keys().map(|key| SlotRange::only(key.slot));
             keys.chain(whole.or(any_slot)).chain(is_open.then_some(SlotRange::ALL))
         });
         let slots = slots.chain(watched.map(SlotRange::only));
-        if !self.allows_wide() {
+        if !self.allows_cross_shard() {
             self.together(slots.clone().map(|slots| Slot(slots.start)), commands.flat_map(|c| c.footprint().keys()))?;
         }
         Ok(self.place(slots))
@@ -82,7 +82,7 @@ impl<'a> Transaction<'a> {
             Parsed::Search(search)
                 if matches!(search.wants, Wants::Page { .. } | Wants::ShortPage { .. })
                     && search.visible.is_none()
-                    && !(self.place == Some(Place::Wide) && search.db == 0) =>
+                    && !(self.place == Some(Place::CrossShard) && search.db == 0) =>
             {
                 let db = search.db;
                 let (walk, cursors) = search.begin([slots_of(db)].into_iter());

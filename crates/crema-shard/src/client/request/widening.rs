@@ -1,8 +1,8 @@
-//! Decides when a connection sends its requests as wide ones, so that they need not wait for each other. See
+//! Decides when a connection sends its requests as cross-shard ones, so that they need not wait for each other. See
 //! `docs/design/pipelines.md`.
 //!
-//! A wide job keeps the order of all its requests for the price of about three waits. But it pauses its shards. So only
-//! a connection that waits often uses it.
+//! A cross-shard transaction keeps the order of all its requests for the price of about three waits. But it pauses its
+//! shards. So only a connection that waits often uses it.
 
 /// A request that must wait adds this, and any other request subtracts 1.
 const WAIT: u32 = 8;

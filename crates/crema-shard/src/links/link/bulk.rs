@@ -1,5 +1,5 @@
-//! Messages of any size: large replies, and the operations of wide jobs. They have no order, and delay no other message.
-//! Several take turns, and the sender does not copy their payloads.
+//! Messages of any size: large replies, and the operations of cross-shard transactions. They have no order, and delay
+//! no other message. Several take turns, and the sender does not copy their payloads.
 //!
 //! | part | |
 //! |---|---|
@@ -45,14 +45,14 @@ impl Sender {
     pub(super) fn push(&mut self, mut message: Message) -> Option<Message> {
         let (id, payload) = match &mut message {
             Message::Answer { id, answer, .. } => (*id, answer.payload_mut()),
-            Message::Request(Request { id, body: RequestBody::Wide(step), .. }) => (*id, step.1.payload_mut()),
+            Message::Request(Request { id, body: RequestBody::Txn(step), .. }) => (*id, step.1.payload_mut()),
             _ => (0, None),
         };
         let Some(payload) = payload.filter(|payload| request_limits().is_large(payload.len())).map(std::mem::take)
         else {
             return Some(message);
         };
-        // A wide job repeats its steps, and all of them have one id.
+        // A cross-shard transaction repeats its steps, and all of them have one id.
         if self.all().all(|other| other.id != id || !std::ptr::eq(&other.payload[..], &payload[..])) {
             let (shard, kind, mut head) = (message.shard(), message.order().kind(), Vec::new());
             message.encode(&mut head);

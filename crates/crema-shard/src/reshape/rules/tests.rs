@@ -3,7 +3,7 @@ use crate::cluster::table::Origin;
 use crate::message::{NodeAddrs, United};
 use crema_core::extras::changes::Position;
 use crema_core::extras::splits::Merge;
-use crema_core::{ClusterUuid, Epoch, Incarnation, LogIndex, ReplicaId, Term, WideId};
+use crema_core::{ClusterUuid, Epoch, Incarnation, LogIndex, ReplicaId, Term, TxnId};
 
 const START: u64 = 1_800_000_000_000;
 
@@ -26,8 +26,8 @@ fn plain() -> Load {
     requests((0..64).map(|i| (i * 256, i * 256)))
 }
 
-fn wide() -> Load {
-    Load { wide: 900, ..requests([(10, 16_000)]) }
+fn cross_shard() -> Load {
+    Load { cross_shard: 900, ..requests([(10, 16_000)]) }
 }
 
 impl Cluster {
@@ -81,15 +81,8 @@ impl Cluster {
             Change::Merge(heir, right) => {
                 let (range, at) =
                     (state.shards[right.0 as usize].range, Position { epoch: Epoch(1), index: LogIndex(1) });
-                let merge = Merge {
-                    number: 1,
-                    right,
-                    range,
-                    job: WideId::default(),
-                    seal: at,
-                    seal_term: Term(1),
-                    shift_ms: 0,
-                };
+                let merge =
+                    Merge { number: 1, right, range, job: TxnId::default(), seal: at, seal_term: Term(1), shift_ms: 0 };
                 state.record_merge(United { heir, at, merge });
                 state.shape.merged_at = now;
             }
@@ -118,11 +111,11 @@ fn new_nodes_get_shards_at_once() {
 }
 
 #[test]
-fn wide_requests_merge_all_shards_within_two_minutes_unless_the_data_needs_them() {
+fn cross_shard_requests_merge_all_shards_within_two_minutes_unless_the_data_needs_them() {
     for (nodes, bytes_per_slot, after) in [(3, 200_000, 1), (5, 1_000, 1), (5, 100_000, 5)] {
         let mut cluster = Cluster { bytes_per_slot, ..Cluster::new(nodes, nodes as u32) };
-        assert_eq!(cluster.run(120, |_| wide()), after, "{nodes} nodes");
-        assert_eq!(cluster.run(10_000, |_| wide()), after, "{nodes} nodes");
+        assert_eq!(cluster.run(120, |_| cross_shard()), after, "{nodes} nodes");
+        assert_eq!(cluster.run(10_000, |_| cross_shard()), after, "{nodes} nodes");
     }
 }
 
@@ -131,7 +124,7 @@ fn a_load_that_changes_back_and_forth_does_not_make_shards_flap() {
     for (period, most) in [(5, 2), (60, 2), (500, 2), (900, 6), (3_000, 14)] {
         let mut cluster = Cluster::new(3, 3);
         for _ in 0..43_200 / period {
-            cluster.run(period, |_| wide());
+            cluster.run(period, |_| cross_shard());
             // Each sample costs time in each of the 432,000 seconds.
             cluster.run(period, |_| requests([(100, 100), (8_000, 8_000), (16_000, 16_000)]));
         }
@@ -140,9 +133,9 @@ fn a_load_that_changes_back_and_forth_does_not_make_shards_flap() {
 }
 
 #[test]
-fn shards_return_when_the_wide_requests_have_ended() {
+fn shards_return_when_the_cross_shard_requests_have_ended() {
     let mut cluster = Cluster::new(3, 3);
-    assert_eq!((cluster.run(60, |_| wide()), cluster.run(500, |_| plain())), (1, 1));
+    assert_eq!((cluster.run(60, |_| cross_shard()), cluster.run(500, |_| plain())), (1, 1));
     assert_eq!(cluster.run(200, |_| plain()), 3);
 }
 
@@ -188,26 +181,26 @@ fn the_split_of_an_operator_stays() {
 #[test]
 fn data_that_grows_after_a_merge_splits_at_once() {
     let mut cluster = Cluster::new(6, 6);
-    assert_eq!(cluster.run(60, |_| wide()), 1);
+    assert_eq!(cluster.run(60, |_| cross_shard()), 1);
     cluster.bytes_per_slot = 120_000;
-    assert_eq!(cluster.run(5, |_| wide()), 2);
+    assert_eq!(cluster.run(5, |_| cross_shard()), 2);
     assert_eq!(cluster.reasons().last(), Some(&Reason::Size));
 }
 
 #[test]
-fn a_burst_of_wide_requests_merges_nothing() {
+fn a_burst_of_cross_shard_requests_merges_nothing() {
     let mut cluster = Cluster::new(3, 3);
     cluster.run(60, |_| Load::default());
-    assert_eq!((cluster.run(5, |_| wide()), cluster.run(60, |_| Load::default())), (3, 3));
+    assert_eq!((cluster.run(5, |_| cross_shard()), cluster.run(60, |_| Load::default())), (3, 3));
 }
 
 #[test]
-fn shards_return_although_some_requests_are_wide_and_others_are_scripts() {
+fn shards_return_although_some_requests_are_cross_shard_and_others_are_scripts() {
     let mut cluster = Cluster::new(3, 3);
     let mut mixed = plain();
     mixed.samples.iter_mut().for_each(|sample| sample.has_undeclared_keys = true);
     mixed.samples[..6].iter_mut().for_each(|sample| sample.last = Slot(16_000));
-    assert_eq!((cluster.run(60, |_| wide()), cluster.run(700, |_| mixed.clone())), (1, 3));
+    assert_eq!((cluster.run(60, |_| cross_shard()), cluster.run(700, |_| mixed.clone())), (1, 3));
 }
 
 #[test]

@@ -6,16 +6,16 @@ use crate::leader::tests::{Rig, int, ticket};
 
 const STEPS: u64 = 99;
 
-fn job(coordinator: u32, number: u64) -> WideId {
-    WideId { home: ShardId(coordinator), number, ..WideId::default() }
+fn job(coordinator: u32, number: u64) -> TxnId {
+    TxnId { coordinator: ShardId(coordinator), number, ..TxnId::default() }
 }
 
-fn step(participant: &mut Participant, rig: &mut Rig, job: WideId, step: WideStep) {
+fn step(participant: &mut Participant, rig: &mut Rig, job: TxnId, step: TxnStep) {
     participant.step(&mut rig.leader, &mut rig.group, (job, step), ticket(STEPS), at(0), &mut rig.out);
 }
 
-fn lock(participant: &mut Participant, rig: &mut Rig, job: WideId) {
-    step(participant, rig, job, WideStep::Hold { room: 0, for_ms: 600 });
+fn lock(participant: &mut Participant, rig: &mut Rig, job: TxnId) {
+    step(participant, rig, job, TxnStep::Lock { room: 0, for_ms: 600 });
 }
 
 fn round(participant: &mut Participant, rig: &mut Rig) -> Granted {
@@ -45,7 +45,7 @@ fn a_transaction_whose_lock_has_timed_out_gets_no_second_one() {
     participant.tick(&mut rig.leader, &rig.group, at(600).mono, &mut rig.out);
     rig.answers();
     lock(&mut participant, &mut rig, job(7, 1));
-    assert_eq!(rig.answers(), [(STEPS, Answer::report(job(7, 1), WideReport::Failed))]);
+    assert_eq!(rig.answers(), [(STEPS, Answer::report(job(7, 1), TxnReport::Failed))]);
     assert!(participant.is_idle());
 }
 
@@ -56,7 +56,7 @@ fn a_split_waits_in_line_with_the_transactions() {
     participant.ask_for_split(&mut rig.leader, &mut rig.group, at(0).mono);
     lock(&mut participant, &mut rig, job(8, 1));
     assert!(round(&mut participant, &mut rig) == Granted::Transaction);
-    step(&mut participant, &mut rig, job(7, 1), WideStep::Finish { has_committed: false });
+    step(&mut participant, &mut rig, job(7, 1), TxnStep::Finish { has_committed: false });
     assert!(round(&mut participant, &mut rig) == Granted::Split);
     assert!(round(&mut participant, &mut rig) == Granted::Transaction);
     assert!(participant.locked_by(job(8, 1)).is_some());

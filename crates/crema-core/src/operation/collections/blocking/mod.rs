@@ -3,14 +3,14 @@
 //! The handlers of these commands never wait: they reply nil. `pattern` knows where a command waits, and how to
 //! undo it. `serving` executes the commands again.
 
+mod cross_shard;
 mod pattern;
 pub(crate) mod serving;
 #[cfg(test)]
 mod tests;
-mod wide;
 
-pub(crate) use wide::try_across;
-pub use wide::{Take, Tried};
+pub(crate) use cross_shard::try_across;
+pub use cross_shard::{Take, Tried};
 
 use super::across::is_nil;
 use super::logged::{Command, ReadCollections, WriteCollections};
@@ -21,9 +21,9 @@ use crate::extras::waiters::Side;
 use crate::extras::waiters::{Waiter, WaiterId, Waiters};
 use crate::key::KeyRef;
 use crate::mutant::{Mutant, planted};
+use crate::operation::cross_shard::CrossShard;
 use crate::operation::scope::Scope;
 use crate::operation::state::{Unread, View};
-use crate::operation::wide::Wide;
 use crate::reply::Reply;
 use crate::resp::read;
 use crate::slot::{Slot, SlotRange};
@@ -75,7 +75,7 @@ impl<'a> Block<'a> {
     /// Whether a request waits, in one shard or in several.
     #[inline]
     pub fn is_in(ops: &[u8]) -> bool {
-        Wide::inner(ops).starts_with(&REQUEST_START)
+        CrossShard::inner(ops).starts_with(&REQUEST_START)
     }
 
     /// Whether a [`Block::command`] with this reply has taken elements that can go back.

@@ -5,7 +5,7 @@ use super::*;
 use crate::sim::collections::request::{bytes_of, send};
 use crate::sim::scripts::run_job;
 use crema_core::mutant::Mutant;
-use crema_core::operation::wide::{Link, Wide};
+use crema_core::operation::cross_shard::{CrossShard, Link};
 use crema_shard::client::request::Pending;
 use crema_shard::group::Machine;
 use crema_shard::{Refusal, WaitSignal};
@@ -39,7 +39,7 @@ impl Scenario {
 }
 
 #[test]
-fn values_and_lifetimes_travel_with_and_without_a_replica_at_the_home() {
+fn values_and_lifetimes_travel_with_and_without_a_replica_at_the_coordinator() {
     for (nodes, replication) in [(3, 3), (4, 1)] {
         let mut s = four_shards(nodes, replication);
         for (line, reply) in [
@@ -66,16 +66,16 @@ fn values_and_lifetimes_travel_with_and_without_a_replica_at_the_home() {
 #[test]
 fn a_lost_shard_fails_only_the_requests_that_need_it() {
     let mut s = four_shards(4, 1);
-    let (home, lost) = (s.leader(), s.world.leader(ShardId(3)).unwrap());
+    let (coordinator, lost) = (s.leader(), s.world.leader(ShardId(3)).unwrap());
     s.world.kill(lost);
     let [first, script, last] =
         ["mset b 1 c 1 a 1", "eval redis.call('set','c',2)redis.pcall('get','a') 1 c", "incr b; incr d"]
-            .map(|line| s.begin(home, line));
+            .map(|line| s.begin(coordinator, line));
     for text in [s.text_of(first), s.text_of(script)] {
         assert!(text.starts_with('-') && text.contains("shard 3") && text.contains("not executed"), "{text}");
     }
     assert_eq!(s.text_of(last), "*2 :1 :1");
-    assert_eq!(s.reply_to(home, "mget b c d"), "*3 $1 1 $-1 $1 1");
+    assert_eq!(s.reply_to(coordinator, "mget b c d"), "*3 $1 1 $-1 $1 1");
 }
 
 #[test]
@@ -154,7 +154,7 @@ fn a_long_script_is_not_repeated_for_a_participant_that_prepares_slowly() {
     s.world.conditions.lags.insert((participant, coordinator), 250 * MS);
     s.world.conditions.endless_scripts = None;
     assert_eq!(s.text_of(script), ":1");
-    assert_eq!(s.world.host(coordinator).unwrap().status().wide.aborts, 0);
+    assert_eq!(s.world.host(coordinator).unwrap().status().cross_shard.aborts, 0);
 }
 
 #[test]
@@ -164,7 +164,7 @@ fn a_long_script_that_is_repeated_does_not_find_its_own_shards_busy() {
         (s.world.conditions.endless_scripts, s.world.conditions.scripts_ignore_stop) = (Some(ShardId(0)), true);
         let script = s.begin(NodeId(1), "eval return(redis.call('incr','a')) 2 c a");
         s.run(ms);
-        s.world.end_holds(s.world.leader(ShardId(3)).unwrap());
+        s.world.end_locks(s.world.leader(ShardId(3)).unwrap());
         s.run(400);
         s.world.conditions.endless_scripts = None;
         assert_eq!(s.text_of(script), ":1", "after {ms} ms");
@@ -172,15 +172,15 @@ fn a_long_script_that_is_repeated_does_not_find_its_own_shards_busy() {
 }
 
 #[test]
-fn a_shard_that_waits_for_its_home_is_busy_until_the_home_returns() {
+fn a_shard_that_waits_for_its_home_is_busy_until_the_coordinator_returns() {
     let mut s = four_shards(4, 1);
-    let (home, participant) = (s.leader(), s.world.leader(ShardId(3)).unwrap());
-    s.begin(home, "mset b 1 a 1");
+    let (coordinator, participant) = (s.leader(), s.world.leader(ShardId(3)).unwrap());
+    s.begin(coordinator, "mset b 1 a 1");
     s.wait(1_000, "the Prepare", |world| {
         let replica = world.host(participant).and_then(|host| host.replicas().get(ShardId(3)));
         replica.is_some_and(|replica| matches!(replica.machine(), Machine::Data(data) if data.prepared().is_some()))
     });
-    s.world.isolate(home);
+    s.world.isolate(coordinator);
     s.run(3_500);
     let refusal = s.reply_to(participant, "set a 2");
     assert!(refusal.starts_with("-BUSY shard 3 ") && refusal.contains("without a majority"), "{refusal}");
@@ -202,7 +202,7 @@ fn a_write_that_its_own_node_refuses_ends_only_the_rest_of_its_chain() {
         (Link::Dependent(2), PATIENCE, ClientResult::Reply(Reply::Int(2))),
     ];
     let sent = writes.map(|(link, patience, expected)| {
-        let ops = Wide { link, ..Wide::of(&ops) }.request().unwrap();
+        let ops = CrossShard { link, ..CrossShard::of(&ops) }.request().unwrap();
         (s.world.submit(NodeId(2), conn, "b", true, ops, patience).unwrap(), expected)
     });
     for (token, expected) in sent {

@@ -7,19 +7,19 @@ use crate::wire::take;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// The first byte of an encoded [`Wide`].
-pub(crate) const WIDE_CODE: u8 = 63;
-/// The number of operations in a request with a [`Wide`], and its code.
-const REQUEST_START: [u8; 2] = [1, WIDE_CODE];
-/// Most bytes of a request beside [`Wide::ops`].
+/// The first byte of an encoded [`CrossShard`].
+pub(crate) const CROSS_SHARD_CODE: u8 = 63;
+/// The number of operations in a request with a [`CrossShard`], and its code.
+const REQUEST_START: [u8; 2] = [1, CROSS_SHARD_CODE];
+/// Most bytes of a request beside [`CrossShard::ops`].
 const HEAD_BYTES: usize = 32;
 
 /// Atomic operations that may use any shard. It is the only operation of its request, and has their reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Wide<'a> {
+pub struct CrossShard<'a> {
     /// A slot of the shard whose session carries it: all declared keys are there, but its scripts may reach others.
     /// `None` for the cross-shard session.
-    pub home: Option<Slot>,
+    pub coordinator: Option<Slot>,
     /// Its place among the requests of its connection.
     pub link: Link,
     /// An ops block. A [`blocking::Block`] in it only tries its command, see [`blocking::Tried`].
@@ -27,8 +27,8 @@ pub struct Wide<'a> {
     pub ops: &'a [u8],
 }
 
-/// A connection sends wide requests without waiting for each other. If a shard is not available for one of its writes,
-/// the home must refuse those that depend on it. See `docs/design/pipelines.md`.
+/// A connection sends cross-shard requests without waiting for each other. If a shard is not available for one of its
+/// writes, the coordinator must refuse those that depend on it. See `docs/design/pipelines.md`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Link {
     /// Its failure concerns no other request.
@@ -40,10 +40,10 @@ pub enum Link {
     Dependent(u64),
 }
 
-impl<'a> Wide<'a> {
+impl<'a> CrossShard<'a> {
     /// For the cross-shard session, and independent of other requests.
     pub fn of(ops: &'a [u8]) -> Self {
-        Wide { home: None, link: Link::None, ops }
+        CrossShard { coordinator: None, link: Link::None, ops }
     }
 
     /// The request with this operation, for checked `ops`.
@@ -65,14 +65,14 @@ impl<'a> Wide<'a> {
 
     /// Whether a request belongs to the cross-shard session.
     #[inline]
-    pub fn uses_wide_session(ops: &[u8]) -> bool {
-        Wide::of_request(ops).is_some_and(|wide| wide.home.is_none())
+    pub fn uses_cross_shard_session(ops: &[u8]) -> bool {
+        CrossShard::of_request(ops).is_some_and(|cross_shard| cross_shard.coordinator.is_none())
     }
 
-    /// The operations of any request, without a [`Wide`] around them.
+    /// The operations of any request, without a [`CrossShard`] around them.
     #[inline]
     pub fn inner(ops: &'a [u8]) -> &'a [u8] {
-        Wide::of_request(ops).map_or(ops, |wide| wide.ops)
+        CrossShard::of_request(ops).map_or(ops, |cross_shard| cross_shard.ops)
     }
 
     /// No leader proposes this operation.
@@ -81,7 +81,7 @@ impl<'a> Wide<'a> {
     }
 
     pub(super) fn scope(&self) -> Scope<'a> {
-        Scope::Slot(self.home.unwrap_or_default())
+        Scope::Slot(self.coordinator.unwrap_or_default())
     }
 
     pub(super) fn check(&self) -> Result<usize, CodecError> {

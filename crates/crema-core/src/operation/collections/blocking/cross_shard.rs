@@ -1,5 +1,5 @@
-//! Blocking commands with keys in several shards. A wide job only tries them. Their node waits for signals, and then
-//! tries again. See `docs/design/blocking.md`.
+//! Blocking commands with keys in several shards. A cross-shard transaction only tries them. Their node waits for
+//! signals, and then tries again. See `docs/design/blocking.md`.
 
 use super::super::across::{self, Drafts};
 use super::*;
@@ -45,7 +45,7 @@ fn nil_of(command: Command<'_>) -> Reply {
     Reply::Encoded(nil.freeze())
 }
 
-/// The reply to a [`Block`] in a [`Wide`].
+/// The reply to a [`Block`] in a [`CrossShard`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Tried {
     /// The command has popped. The shard of this slot holds the reply.

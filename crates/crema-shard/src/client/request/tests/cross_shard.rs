@@ -2,11 +2,11 @@
 
 use super::*;
 use crema_core::limits::PLAIN_VALUE_BYTES;
-use crema_core::version::WIDE_VERSION;
+use crema_core::version::CROSS_SHARD_VERSION;
 
-fn wide_rig() -> Rig {
+fn cross_shard_rig() -> Rig {
     let mut rig = Rig::new(&THREE);
-    rig.view.cluster_version = WIDE_VERSION;
+    rig.view.cluster_version = CROSS_SHARD_VERSION;
     rig
 }
 
@@ -20,9 +20,9 @@ fn after_a_change(rig: &mut Rig, value: &Bytes) -> Vec<Part> {
 }
 
 #[test]
-fn mget_reads_again_after_a_change_unless_no_wide_job_could_return_its_values() {
-    assert_eq!(after_a_change(&mut wide_rig(), &"small".into()).len(), 2);
-    let (mut rig, large) = (wide_rig(), Bytes::from(vec![b'x'; PLAIN_VALUE_BYTES * 3 / 2]));
+fn mget_reads_again_after_a_change_unless_no_cross_shard_job_could_return_its_values() {
+    assert_eq!(after_a_change(&mut cross_shard_rig(), &"small".into()).len(), 2);
+    let (mut rig, large) = (cross_shard_rig(), Bytes::from(vec![b'x'; PLAIN_VALUE_BYTES * 3 / 2]));
     assert!(after_a_change(&mut rig, &large).is_empty());
     let element = [format!("${}\r\n", large.len()).as_bytes(), &large, b"\r\n"].concat();
     assert!(rig.in_steps(usize::MAX).0 == [b"*2\r\n", &element[..], &element].concat());
@@ -30,7 +30,7 @@ fn mget_reads_again_after_a_change_unless_no_wide_job_could_return_its_values() 
 
 #[test]
 fn a_large_reply_or_a_failure_ends_the_widening() {
-    let (rig, rule) = (wide_rig(), Rule::Queues);
+    let (rig, rule) = (cross_shard_rig(), Rule::Queues);
     let large = ClientResult::Reply(Reply::Bulk(vec![0; LARGE_VALUE].into()));
     for (result, goes_on) in [(ClientResult::Reply(bulk("small")), true), (large, false), (NO_LEADER, false)] {
         let mut order = Order::default();

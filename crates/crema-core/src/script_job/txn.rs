@@ -4,11 +4,11 @@
 //! the replies, so `apply` cannot refuse a part.
 
 use super::draft::{Draft, Reach};
-use super::members::{HOME, Opened};
+use super::members::{OWN_SHARD, Opened};
 use super::{Engine, JobRequest, JobResult, Unfinished};
 use crate::command::{Caller, Cmd, Script, prepare};
 use crate::error::{OpError, Unavailable};
-use crate::extras::commits::{Chain, WideId};
+use crate::extras::commits::{Chain, TxnId};
 use crate::extras::session::Forecast;
 use crate::ids::ShardId;
 use crate::limits::{MAX_STAGED_BYTES, PLAIN_EFFECTS_BYTES, TARGET_ENTRY_BYTES};
@@ -16,9 +16,9 @@ use crate::log::codec::OpsRef;
 use crate::log::commit::{Decision, Step, encode_reply};
 use crate::mutant::{Mutant, planted};
 use crate::operation::blocking::try_across;
+use crate::operation::cross_shard::{CrossShard, Link};
 use crate::operation::large::Long;
 use crate::operation::script::RunScript;
-use crate::operation::wide::{Link, Wide};
 use crate::operation::{Effects, Op};
 use crate::reply::Reply;
 use crate::slot::{Slot, SlotRange};
@@ -28,29 +28,29 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 use std::sync::Arc;
 
-/// Most bytes of a function's name, and of a key, in a [`WideScript`].
+/// Most bytes of a function's name, and of a key, in a [`CrossShardScript`].
 const SHOWN_BYTES: usize = 64;
 
-/// What a wide job has beside its requests.
+/// What a cross-shard transaction has beside its requests.
 #[derive(Clone, Debug)]
-pub(crate) struct WideStart {
-    pub(crate) id: WideId,
+pub(crate) struct TxnStart {
+    pub(crate) id: TxnId,
     pub(crate) sessions: Forecast,
     pub(crate) others: Vec<Opened>,
     pub(crate) broken: Arc<VecDeque<Chain>>,
 }
 
-/// What a wide job has done beside its `Decide`.
+/// What a cross-shard transaction has done beside its `Decide`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct WideResult {
+pub struct TxnResult {
     /// The shards that must prepare.
     pub shares: Vec<Share>,
-    /// A shard that lacks so many bytes for the next request. That can be the home.
+    /// A shard that lacks so many bytes for the next request. That can be the job's own shard.
     pub needs: Option<(ShardId, u64)>,
     /// How many requests were executed or refused now.
     pub answered: usize,
     /// The scripts that have used several shards.
-    pub scripts: Vec<WideScript>,
+    pub scripts: Vec<CrossShardScript>,
 }
 
 /// The part of one participant.
@@ -64,7 +64,7 @@ pub struct Share {
 
 /// A script that a hash tag would speed up.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct WideScript {
+pub struct CrossShardScript {
     /// The source of EVAL, the SHA-1 of EVALSHA, or the name of a function. It may be cut.
     pub name: Bytes,
     /// The first declared key of one call. It may be cut.
@@ -74,14 +74,17 @@ pub struct WideScript {
 }
 
 impl JobRequest {
-    /// Whether a wide job can execute it.
-    pub fn fits_wide_job(ops: &[u8]) -> bool {
-        OpsRef::trusted(ops).is_ok_and(|ops| ops.iter().all(|op| op.runs_on_drafts() || matches!(op, Op::Wide(_))))
+    /// Whether a cross-shard transaction can execute it.
+    pub fn fits_txn(ops: &[u8]) -> bool {
+        OpsRef::trusted(ops)
+            .is_ok_and(|ops| ops.iter().all(|op| op.runs_on_drafts() || matches!(op, Op::CrossShard(_))))
     }
 
-    /// Shows the slots that a wide request names. Returns whether it has scripts, which can use others.
+    /// Shows the slots that a cross-shard request names. Returns whether it has scripts, which can use others.
     pub fn declared_slots(ops: &[u8], mut show: impl FnMut(SlotRange)) -> bool {
-        let Some(Ok(ops)) = Wide::of_request(ops).map(|wide| OpsRef::trusted(wide.ops)) else { return false };
+        let Some(Ok(ops)) = CrossShard::of_request(ops).map(|cross_shard| OpsRef::trusted(cross_shard.ops)) else {
+            return false;
+        };
         let mut ranges = Vec::new();
         // The job finds the slots of a staged request.
         for op in ops.iter().filter(|op| !matches!(op, Op::Staged(_))) {
@@ -97,11 +100,17 @@ impl JobRequest {
     }
 }
 
-pub(super) fn run(start: WideStart, requests: &[JobRequest], engine: &mut dyn Engine, draft: &Rc<Draft>) -> JobResult {
-    let WideStart { id, mut sessions, others, broken: broken_before } = start;
+pub(super) fn run(start: TxnStart, requests: &[JobRequest], engine: &mut dyn Engine, draft: &Rc<Draft>) -> JobResult {
+    let TxnStart { id, mut sessions, others, broken: broken_before } = start;
     others.into_iter().for_each(|opened| draft.members.borrow_mut().add(opened));
-    let mut runner =
-        Runner { engine, draft, home: id.home, bytes: 0, has_run_script: false, result: WideResult::default() };
+    let mut runner = Runner {
+        engine,
+        draft,
+        own_shard: id.coordinator,
+        bytes: 0,
+        has_run_script: false,
+        result: TxnResult::default(),
+    };
     let (mut replies, mut broken) = (Vec::new(), Vec::new());
     for request in requests {
         if runner.bytes >= TARGET_ENTRY_BYTES || !replies.is_empty() && draft.has_done_enough() {
@@ -111,7 +120,7 @@ pub(super) fn run(start: WideStart, requests: &[JobRequest], engine: &mut dyn En
             replies.push((request.tag, Vec::new()));
             continue;
         }
-        let link = Wide::of_request(&request.ops).map_or(Link::None, |wide| wide.link);
+        let link = CrossShard::of_request(&request.ops).map_or(Link::None, |cross_shard| cross_shard.link);
         let chain = if let Link::Plain(number) | Link::Dependent(number) = link {
             Some((request.tag.session, number))
         } else {
@@ -145,41 +154,42 @@ pub(super) fn run(start: WideStart, requests: &[JobRequest], engine: &mut dyn En
     }
     let (time, mut result, members) = (draft.time(), runner.result, &mut *draft.members.borrow_mut());
     for member in members.all.iter_mut().filter(|member| draft.is_long(member.work, member.effects.len())) {
-        member.effects = Long::wrap_effects(&member.effects, Slot(member.held.range.start));
+        member.effects = Long::wrap_effects(&member.effects, Slot(member.locked.range.start));
     }
-    for member in members.all.iter_mut().skip(HOME + 1) {
+    for member in members.all.iter_mut().skip(OWN_SHARD + 1) {
         if member.is_used && !(member.effects.is_empty() && planted(Mutant::ReaderReleasedEarly)) {
             result.shares.push(Share { shard: member.shard, effects: std::mem::take(&mut member.effects).into() });
         }
     }
     let (participants, requests) = (result.shares.iter().map(|share| share.shard).collect(), replies.len());
     let replies = replies.iter().map(|(tag, reply)| (*tag, &reply[..])).collect();
-    let decision = Decision { job: id, participants, broken, effects: Effects(&members.all[HOME].effects), replies };
+    let decision =
+        Decision { job: id, participants, broken, effects: Effects(&members.all[OWN_SHARD].effects), replies };
     let entry = Step::Decide(decision).encode(time.log_time, time.wall_offset);
-    JobResult { entry, requests, wide: Some(Box::new(result)), ..JobResult::default() }
+    JobResult { entry, requests, cross_shard: Some(Box::new(result)), ..JobResult::default() }
 }
 
 struct Runner<'j> {
     engine: &'j mut dyn Engine,
     draft: &'j Rc<Draft>,
-    home: ShardId,
+    own_shard: ShardId,
     /// Of the effects and replies so far.
     bytes: usize,
     has_run_script: bool,
-    result: WideResult,
+    result: TxnResult,
 }
 
 impl Runner<'_> {
     fn run(&mut self, request: &JobRequest) -> Result<Reply, Unfinished> {
         let draft = self.draft;
-        draft.begin_request(if Wide::of_request(&request.ops).is_some() { Reach::All } else { Reach::Home });
-        request.refusal.or_else(|| draft.home().lacks_slots_of(&request.ops)).map_or(Ok(()), Err)?;
+        draft.begin_request(if CrossShard::of_request(&request.ops).is_some() { Reach::All } else { Reach::OwnShard });
+        request.refusal.or_else(|| draft.own_shard().lacks_slots_of(&request.ops)).map_or(Ok(()), Err)?;
         if draft.members.borrow().has_unavailable() {
             // Before any change, so that the job can continue with the next request.
             JobRequest::declared_slots(&request.ops, |slots| _ = draft.owners(slots));
             draft.check().map_err(Unfinished::Failed)?;
         }
-        let ops = OpsRef::trusted(Wide::inner(&request.ops)).map_err(|_| OpError::EngineFailed)?;
+        let ops = OpsRef::trusted(CrossShard::inner(&request.ops)).map_err(|_| OpError::EngineFailed)?;
         let ops = Vec::from_iter(ops.iter());
         let reply = match ops[..] {
             // It only moves elements, and workers must be able to empty a full shard.
@@ -208,7 +218,7 @@ impl Runner<'_> {
         if replies.iter().any(Reply::is_error) {
             return Ok(Reply::Error(OpError::WatchedKeyChanged));
         }
-        let (mut budget, mut may_overdraw) = (draft.home().budget(), true);
+        let (mut budget, mut may_overdraw) = (draft.own_shard().budget(), true);
         let is_script = |op: &Op<'_>| matches!(op, Op::RunScript(_));
         for group in rest.chunk_by(|a, b| !is_script(a) && !is_script(b)) {
             let (done, effects_bytes) = (replies.len(), draft.effects_bytes());
@@ -233,10 +243,10 @@ impl Runner<'_> {
         let members = self.draft.members.borrow();
         for (number, member) in members.touched.iter().map(|number| (*number, &members.all[*number])) {
             let (before, used) = (member.before.map_or(0, |(used, _)| used), member.used());
-            let most = member.held.limits.most().max(before);
-            member.held.reserve.check(before, used, most, may_overdraw).inspect_err(|unfinished| {
+            let most = member.locked.limits.most().max(before);
+            member.locked.reserve.check(before, used, most, may_overdraw).inspect_err(|unfinished| {
                 if let Unfinished::NeedsBytes(bytes) = unfinished {
-                    self.result.needs = Some((if number == HOME { self.home } else { member.shard }, *bytes));
+                    self.result.needs = Some((if number == OWN_SHARD { self.own_shard } else { member.shard }, *bytes));
                 }
             })?;
         }
@@ -255,8 +265,8 @@ impl Runner<'_> {
 
     /// The errors about scripts would mislead a client that has sent none.
     fn explain(&self, request: &JobRequest, error: Reply) -> Reply {
-        let has_script = OpsRef::trusted(Wide::inner(&request.ops)).is_ok_and(|ops| ops.has_script());
-        let late = OpError::Unavailable { shard: self.home, why: Unavailable::Busy };
+        let has_script = OpsRef::trusted(CrossShard::inner(&request.ops)).is_ok_and(|ops| ops.has_script());
+        let late = OpError::Unavailable { shard: self.own_shard, why: Unavailable::Busy };
         match error {
             Reply::Error(OpError::ScriptKilled | OpError::ScriptTooSlow) if !has_script => Reply::Error(late),
             Reply::Error(OpError::ScriptWritesTooMuch) if !has_script => Reply::Error(OpError::TooWide),
@@ -281,7 +291,7 @@ impl Runner<'_> {
             Some(known) => known.calls += 1,
             None => {
                 let [name, key] = [name, key].map(Bytes::copy_from_slice);
-                self.result.scripts.push(WideScript { name, key, calls: 1 });
+                self.result.scripts.push(CrossShardScript { name, key, calls: 1 });
             }
         }
     }

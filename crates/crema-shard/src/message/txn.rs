@@ -1,0 +1,102 @@
+//! Messages of cross-shard transactions. They travel like requests and answers, but belong to no session, and wait for
+//! no other request. Each can be lost or repeated. They need cluster version 11. See `docs/design/transactions.md`.
+
+use bytes::Bytes;
+use crema_core::extras::changes::Position;
+use crema_core::log::commit::checked_effects;
+use crema_core::script_job::LockedShard;
+use crema_core::{CodecError, OpsRef, ShardId, TxnId};
+use serde::{Deserialize, Serialize};
+
+/// What a shard's leader should do for a job.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum TxnStep {
+    /// To the first shard: answer when the job may ask for locks. A repetition keeps the place.
+    GlobalLock,
+    /// The job asks for no further locks.
+    ReleaseGlobalLock,
+    /// Pause the writes, and answer with [`TxnReport::Locked`]. A repetition renews the lock.
+    Lock {
+        /// Bytes of memory to make free first.
+        room: u64,
+        /// The lock ends after so many milliseconds without a renewal.
+        for_ms: u32,
+    },
+    /// Execute an ops block on the draft of the lock.
+    Execute {
+        /// As in [`TxnReport::Locked`].
+        at: Position,
+        /// Counts from 1.
+        number: u32,
+        /// The operations.
+        ops: Bytes,
+    },
+    /// Log the effects directly after this position.
+    Prepare {
+        /// As in [`TxnReport::Locked`].
+        at: Position,
+        /// See [`crema_core::operation::Effects`].
+        effects: Bytes,
+    },
+    /// The job has ended. Also ends its lock.
+    Finish {
+        /// Whether the prepared effects count.
+        has_committed: bool,
+    },
+    /// To the coordinator: a prepared shard asks for the outcome.
+    Ask {
+        /// The shard that asks.
+        participant: ShardId,
+    },
+}
+
+/// The answer to a [`TxnStep`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum TxnReport {
+    /// The job has the global lock.
+    GlobalLock,
+    /// The shard is locked.
+    Locked(Box<LockedShard>),
+    /// Answers [`TxnStep::Execute`].
+    Executed {
+        /// Of the step.
+        number: u32,
+        /// See [`crema_core::script_job::Executed::encode`].
+        result: Bytes,
+    },
+    /// `Prepare` or `Decide` is applied, and the caches of clients are invalidated.
+    Logged,
+    /// The lock has ended, so the job cannot commit.
+    Failed,
+    /// Answers [`TxnStep::Ask`].
+    Outcome {
+        /// The shard that has asked.
+        participant: ShardId,
+        /// As in [`TxnStep::Finish`].
+        has_committed: bool,
+    },
+}
+
+impl TxnStep {
+    /// Bytes of its operations.
+    pub(crate) fn size(&self) -> usize {
+        if let TxnStep::Execute { ops, .. } | TxnStep::Prepare { effects: ops, .. } = self { ops.len() } else { 0 }
+    }
+
+    /// Its operations.
+    pub(crate) fn payload_mut(&mut self) -> Option<&mut Bytes> {
+        if let TxnStep::Execute { ops, .. } | TxnStep::Prepare { effects: ops, .. } = self { Some(ops) } else { None }
+    }
+
+    /// Each replica would stop at effects that it cannot decode.
+    pub(super) fn check(&self) -> Result<(), CodecError> {
+        match self {
+            TxnStep::Execute { ops, .. } => OpsRef::parse(ops).map(drop),
+            TxnStep::Prepare { effects, .. } => checked_effects(effects).map(drop),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// A step or a report, with its job.
+pub type OfTxn<T> = Box<(TxnId, T)>;
