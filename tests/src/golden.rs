@@ -94,7 +94,7 @@ const TAG: SessionTag = SessionTag { session: SessionId(300), seq: Seq(7), low: 
 const INCARNATION: Incarnation = Incarnation(0x0123_4567_89ab_cdef_0123_4567_89ab_cdef);
 
 const JOB: TxnId = TxnId { coordinator: SHARD, epoch: Epoch(4), term: Term(5), number: 300 };
-const STAGE: StageId = StageId { gateway: INCARNATION, number: 300 };
+const UPLOAD: UploadId = UploadId { gateway: INCARNATION, number: 300 };
 const WATCH: WatchId = WatchId { process: 7, number: 300 };
 
 fn key() -> KeyRef<'static> {
@@ -188,7 +188,7 @@ fn divided() -> Divided {
 fn united() -> United {
     let (at, range) = (Position { epoch: Epoch(5), index: LogIndex(300) }, SlotRange { start: 300, end: SLOT_COUNT });
     let merge = Merge { number: 2, right: ShardId(300), range, job: JOB, seal: at, seal_term: Term(7), shift_ms: 0 };
-    United { heir: SHARD, at, merge }
+    United { merge_target: SHARD, at, merge }
 }
 
 /// It has a shard for each reason.
@@ -200,7 +200,7 @@ fn table_with_splits() -> MetaState {
     table.shape = Shape { goal: Goal::Count(300), split, merge, reason: Count, split_at, merged_at };
     let shard = |reason| {
         let origin = Origin { parent, index: LogIndex(300), term: Term(7), log_epoch: Epoch(5), first_replica, reason };
-        let end = End { heir: parent, merge: united().at, seal: united().at, reason };
+        let end = End { merge_target: parent, merge: united().at, seal: united().at, reason };
         ShardPlacement { splits: 2, origin: Some(origin), end: Some(end), ..table.shards[0].clone() }
     };
     table.shards = [Operator, Count, Nodes, Size, Load, Idle, CrossShard].map(shard).into();
@@ -634,16 +634,16 @@ fn examples() -> Examples {
     for entry in entries {
         with_replies.apply(LogIndex(with_replies.applied().0 + 1), &entry).expect("a valid entry");
     }
-    let mut with_stage = machine();
-    let stage = large::Stage { id: STAGE, total: 300, at: 0, bytes: b"chunk" };
+    let mut with_upload = machine();
+    let upload = large::UploadChunk { id: UPLOAD, total: 300, at: 0, bytes: b"chunk" };
     for (index, entry) in
-        (304..).zip([encode_use_version(LogTime(0), LogVersion::for_cluster(13)), batch(&[(tag, &[stage.into()])])])
+        (304..).zip([encode_use_version(LogTime(0), LogVersion::for_cluster(13)), batch(&[(tag, &[upload.into()])])])
     {
-        with_stage.apply(LogIndex(index), &entry).expect("a valid entry");
+        with_upload.apply(LogIndex(index), &entry).expect("a valid entry");
     }
-    assert_eq!(with_stage.staged_bytes(), 300);
+    assert_eq!(with_upload.uploaded_bytes(), 300);
     let machines = [
-        ("with a stage", with_stage),
+        ("with a stage", with_upload),
         ("with replies and headroom", with_replies),
         ("with a version", with_version),
         ("chunks", machine()),

@@ -33,8 +33,8 @@ pub use base::{error, glob, ids, key, limits, mutant, shortest, slot, task, time
 pub use error::{CodecError, CorruptEntry, CorruptSnapshot, OpError};
 pub use extras::commits::TxnId;
 pub use extras::session::SessionTag;
-pub use extras::stages::StageId;
 pub use extras::trackers::Trackers;
+pub use extras::uploads::UploadId;
 pub use ids::{
     ClusterUuid, Epoch, IdMap, Incarnation, LogIndex, NodeId, Process, ReplicaId, Seq, SessionId, ShardId, Term,
 };

@@ -2,7 +2,7 @@
 
 use crate::collection::Text;
 use crate::error::{CodecError, OpError};
-use crate::limits::{MAX_ARGUMENTS, MAX_KEY_BYTES, MAX_REPLY_BYTES, MAX_SCAN_COUNT, MAX_STAGED_BYTES, request_limits};
+use crate::limits::{MAX_ARGUMENTS, MAX_KEY_BYTES, MAX_REPLY_BYTES, MAX_SCAN_COUNT, MAX_UPLOAD_BYTES, request_limits};
 use crate::value::ValueType;
 use crate::wire::{put, put_bytes, put_varint, take, take_count, take_slice};
 use bytes::Bytes;
@@ -286,7 +286,7 @@ fn take_reply(input: &Bytes, code: u8, rest: &mut &[u8]) -> Result<Reply, CodecE
         REPLY_ENCODED => Reply::Encoded(take_slice(input, rest, MAX_REPLY_BYTES)?),
         REPLY_PACKED => {
             let (len, has_scripts) = take(rest)?;
-            Reply::Packed(Packed { len, has_scripts, bytes: take_slice(input, rest, MAX_STAGED_BYTES)? }.into())
+            Reply::Packed(Packed { len, has_scripts, bytes: take_slice(input, rest, MAX_UPLOAD_BYTES)? }.into())
         }
         REPLY_TYPE => Reply::Type(take::<ValueType>(rest)?),
         REPLY_SCAN => {

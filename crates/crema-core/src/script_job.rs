@@ -4,33 +4,33 @@
 //!   StateMachine::job --> Job --another thread--> Job::run --> JobResult: the entry
 //!                                                  |    ^
 //!                                        RunScript v    | reply
-//!                                                  Engine <--operations--> Draft
+//!                                                  Engine <--operations--> Write set
 //! ```
 //!
 //! A job never changes the state machine. Its entry is only correct as the next one that changes the state.
 //!
-//! A *cross-shard* job has a draft for each shard that it uses, see `txn.rs` and `docs/design/transactions.md`.
+//! A *cross-shard* job has a write set for each shard that it uses, see `txn.rs` and `docs/design/transactions.md`.
 
 mod copies;
-mod draft;
 mod members;
-mod shard_draft;
+mod shard_write_set;
 mod txn;
+mod write_set;
 
-pub use draft::Draft;
 pub use members::{Answer, LockedShard, OnlyOwnShard, Opened, Question, Shards};
-pub use shard_draft::{Base, Executed, ShardDraft};
+pub use shard_write_set::{Base, Executed, ShardWriteSet};
 pub(crate) use txn::TxnStart;
 pub use txn::{CrossShardScript, Share, TxnResult};
+pub use write_set::WriteSet;
 
 use crate::error::OpError;
 use crate::extras::session::SessionTag;
-use crate::extras::stages::Stage;
+use crate::extras::uploads::Upload;
 use crate::limits::{MAX_KEY_BYTES, PLAIN_VALUE_BYTES, TARGET_ENTRY_BYTES};
 use crate::log::codec::{EntryBuilder, OpsRef};
 use crate::operation::Op;
 use crate::operation::cross_shard::CrossShard;
-use crate::operation::large::{Long, Staged};
+use crate::operation::large::{Long, Uploaded};
 use crate::operation::script::{Refuse, RunScript, ScriptEffects};
 use crate::operation::work::Work;
 use crate::reply::Reply;
@@ -38,22 +38,22 @@ use crate::slot::{Slot, SlotRange};
 use crate::store::SCAN_BYTES;
 use crate::wire::put_varint;
 use bytes::{Bytes, BytesMut};
-use draft::Reach;
 use serde::{Deserialize, Serialize};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering::Relaxed};
+use write_set::Reach;
 
 /// A job starts no further script after this work.
 const TARGET_WORK: usize = Work::MAX / 16;
 
 /// Runs scripts. The shell has the implementation, because it needs Lua.
 pub trait Engine {
-    /// Runs a command on `draft`, and appends its reply. A mistake in the script is a reply, too.
+    /// Runs a command on `write_set`, and appends its reply. A mistake in the script is a reply, too.
     ///
     /// # Errors
     /// The script did not finish. Its request changes nothing.
-    fn run(&mut self, script: RunScript<'_>, draft: &Rc<Draft>, reply: &mut BytesMut) -> Result<(), OpError>;
+    fn run(&mut self, script: RunScript<'_>, write_set: &Rc<WriteSet>, reply: &mut BytesMut) -> Result<(), OpError>;
 }
 
 /// An engine that refuses each script.
@@ -61,7 +61,7 @@ pub trait Engine {
 pub struct WithoutScripts;
 
 impl Engine for WithoutScripts {
-    fn run(&mut self, _: RunScript<'_>, _: &Rc<Draft>, _: &mut BytesMut) -> Result<(), OpError> {
+    fn run(&mut self, _: RunScript<'_>, _: &Rc<WriteSet>, _: &mut BytesMut) -> Result<(), OpError> {
         Err(OpError::EngineFailed)
     }
 }
@@ -121,12 +121,12 @@ impl JobRequest {
         OpsRef::trusted(&self.ops).is_ok_and(|ops| ops.has_script())
     }
 
-    /// Replaces a [`Staged`] by the request in its stage, if that needs a job.
-    fn unstage(&mut self, mut stage: Stage) {
-        let (ops, staged) = (stage.join(), Staged::of_request(&self.ops));
-        match OpsRef::parse(&ops).ok().zip(staged) {
+    /// Replaces a [`Uploaded`] by the request in its upload, if that needs a job.
+    fn take_upload(&mut self, mut upload: Upload) {
+        let (ops, uploaded) = (upload.join(), Uploaded::of_request(&self.ops));
+        match OpsRef::parse(&ops).ok().zip(uploaded) {
             Some((parsed, _)) if parsed.has_script() => self.ops = ops,
-            Some((_, staged)) => self.ops = Staged { may_have_scripts: false, ..staged }.request(),
+            Some((_, uploaded)) => self.ops = Uploaded { may_have_scripts: false, ..uploaded }.request(),
             None => self.refusal = Some(OpError::EngineFailed),
         }
     }
@@ -141,7 +141,7 @@ impl JobRequest {
 pub struct Reserve {
     /// What the leader can get for one request. A request that needs no more waits for it.
     pub headroom: u64,
-    /// Otherwise a script may let the shard grow to this size, after [`Draft::allow_overdraft`].
+    /// Otherwise a script may let the shard grow to this size, after [`WriteSet::allow_overdraft`].
     pub ceiling: u64,
 }
 
@@ -154,7 +154,7 @@ pub struct Job {
     pub(crate) stop: StopSignal,
     pub(crate) cross_shard: Option<Box<TxnStart>>,
     /// The chunks of its only request.
-    pub(crate) stage: Option<Stage>,
+    pub(crate) upload: Option<Upload>,
 }
 
 /// What a job has done.
@@ -199,9 +199,9 @@ impl Job {
         self.base.extras.version.allows_large()
     }
 
-    /// Of its request; 0 unless that is staged.
-    pub fn staged_bytes(&self) -> u64 {
-        self.stage.as_ref().map_or(0, Stage::len)
+    /// Of its request; 0 unless that is uploaded.
+    pub fn uploaded_bytes(&self) -> u64 {
+        self.upload.as_ref().map_or(0, Upload::len)
     }
 
     /// Whether it may need the engine.
@@ -211,14 +211,14 @@ impl Job {
 
     /// Executes the requests. This takes as long as their scripts do. Only a cross-shard transaction asks `shards`.
     pub fn run(self, engine: &mut dyn Engine, shards: Rc<dyn Shards>) -> JobResult {
-        let Job { mut requests, base, reserve, stop, cross_shard, stage } = self;
-        if let Some((request, stage)) = requests.first_mut().zip(stage) {
-            request.unstage(stage);
+        let Job { mut requests, base, reserve, stop, cross_shard, upload } = self;
+        if let Some((request, upload)) = requests.first_mut().zip(upload) {
+            request.take_upload(upload);
         }
-        let draft = Rc::new(Draft::new(base, reserve, stop, shards));
+        let write_set = Rc::new(WriteSet::new(base, reserve, stop, shards));
         match cross_shard {
-            Some(start) => txn::run(*start, &requests, engine, &draft),
-            None => run_in_one_shard(&requests, engine, &draft, reserve),
+            Some(start) => txn::run(*start, &requests, engine, &write_set),
+            None => run_in_one_shard(&requests, engine, &write_set, reserve),
         }
     }
 }
@@ -226,41 +226,41 @@ impl Job {
 fn run_in_one_shard(
     requests: &[JobRequest],
     engine: &mut dyn Engine,
-    draft: &Rc<Draft>,
+    write_set: &Rc<WriteSet>,
     reserve: Reserve,
 ) -> JobResult {
-    let mut runner = Runner { engine, draft, reserve, block: Vec::new(), reply: BytesMut::new() };
-    let (time, range, used) = (draft.time(), draft.own_shard().range(), draft.own_shard().used());
+    let mut runner = Runner { engine, write_set, reserve, block: Vec::new(), reply: BytesMut::new() };
+    let (time, range, used) = (write_set.time(), write_set.own_shard().range(), write_set.own_shard().used());
     let (mut entry, mut result) = (EntryBuilder::new(time.log_time, time.wall_offset), JobResult::default());
     let last_script = requests.iter().rposition(JobRequest::runs_script).unwrap_or(0);
-    // Whether the draft is what `apply` will have at this point.
+    // Whether the write set is what `apply` will have at this point.
     let mut exact = true;
     for (i, request) in requests.iter().enumerate() {
         let Ok(ops) = OpsRef::trusted(CrossShard::inner(&request.ops)) else { break };
         if entry.size() >= TARGET_ENTRY_BYTES {
             break;
         }
-        if let Some(error) = request.refusal.or_else(|| draft.own_shard().lacks_slots_of(&request.ops)) {
+        if let Some(error) = request.refusal.or_else(|| write_set.own_shard().lacks_slots_of(&request.ops)) {
             entry.push(request.tag, &refusal(range, &Reply::Error(error)));
             continue;
         }
         // `StateMachine::job` has checked the watch of the first request.
         exact &= i == 0 || ops.condition().is_none();
-        // `apply` serves waiters after each request, but the draft does not.
-        exact &= i == 0 || !draft.own_shard().has_ready_keys();
+        // `apply` serves waiters after each request, but the write set does not.
+        exact &= i == 0 || !write_set.own_shard().has_ready_keys();
         let is_cross_shard = CrossShard::of_request(&request.ops).is_some();
         if !ops.has_script() && !is_cross_shard {
-            exact = exact && i < last_script && draft.replay(ops);
+            exact = exact && i < last_script && write_set.replay(ops);
             entry.push(request.tag, &request.ops);
             continue;
         }
-        if !exact || i > 0 && draft.has_done_enough() {
+        if !exact || i > 0 && write_set.has_done_enough() {
             break;
         }
         match runner.run(ops, if is_cross_shard { Reach::UntilOtherShard } else { Reach::OwnShard }) {
             Ok(()) => {
                 entry.push(request.tag, &runner.block);
-                result.grows_bytes = draft.own_shard().used().saturating_sub(used);
+                result.grows_bytes = write_set.own_shard().used().saturating_sub(used);
             }
             Err(Unfinished::NeedsBytes(bytes)) => {
                 result.needs_bytes = bytes;
@@ -295,7 +295,7 @@ fn refusal(range: SlotRange, error: &Reply) -> Vec<u8> {
 /// Executes the requests that have scripts.
 struct Runner<'j> {
     engine: &'j mut dyn Engine,
-    draft: &'j Rc<Draft>,
+    write_set: &'j Rc<WriteSet>,
     reserve: Reserve,
     /// The ops block for the log.
     block: Vec<u8>,
@@ -304,31 +304,32 @@ struct Runner<'j> {
 
 impl Runner<'_> {
     fn run(&mut self, ops: OpsRef<'_>, reach: Reach) -> Result<(), Unfinished> {
-        let (draft, limits) = (self.draft, self.draft.own_shard().limits());
-        let is_elsewhere = |op: Op<'_>| !matches!(op, Op::RunScript(_)) && !op.lies_within(draft.own_shard().range());
+        let (write_set, limits) = (self.write_set, self.write_set.own_shard().limits());
+        let is_elsewhere =
+            |op: Op<'_>| !matches!(op, Op::RunScript(_)) && !op.lies_within(write_set.own_shard().range());
         if reach == Reach::UntilOtherShard && (!ops.has_script() || ops.iter().any(is_elsewhere)) {
             return Err(Unfinished::NeedsOtherShards);
         }
         self.block.clear();
         put_varint(&mut self.block, ops.len() as u64);
-        draft.begin_request(reach);
-        let (used_at_start, mut budget, mut scans) = (draft.own_shard().used(), draft.own_shard().budget(), 0);
+        write_set.begin_request(reach);
+        let (used_at_start, mut budget, mut scans) = (write_set.own_shard().used(), write_set.own_shard().budget(), 0);
         let mut may_overdraw = true;
         for op in ops.iter() {
             budget.check_work()?;
-            let used = draft.own_shard().used();
+            let used = write_set.own_shard().used();
             if let Op::RunScript(script) = op {
                 self.run_script(script)?;
                 budget.take_found(self.reply.len());
                 budget.add_reply(Reply::Ok.size() + self.reply.len())?;
-                if draft.own_shard().used() > used {
-                    budget.peak = budget.peak.max(draft.own_shard().used());
-                    may_overdraw &= draft.may_overdraw();
+                if write_set.own_shard().used() > used {
+                    budget.peak = budget.peak.max(write_set.own_shard().used());
+                    may_overdraw &= write_set.may_overdraw();
                 }
             } else {
                 scans += usize::from(matches!(op, Op::Scan(_) | Op::ScanType(_)));
                 let peak = std::mem::take(&mut budget.peak);
-                let reply = draft.perform(op, limits.raised_to(u64::MAX / 2), &mut budget);
+                let reply = write_set.perform(op, limits.raised_to(u64::MAX / 2), &mut budget);
                 // `apply` checks the limit for this operation.
                 may_overdraw &= budget.peak <= limits.most();
                 budget.peak = budget.peak.max(peak);
@@ -339,13 +340,15 @@ impl Runner<'_> {
             if scans > 0 && budget.left() < PLAIN_VALUE_BYTES + scans * (SCAN_BYTES + MAX_KEY_BYTES) {
                 return Err(OpError::ReplyTooLarge.into());
             }
-            if self.block.len() > draft.max_effects_bytes() {
+            if self.block.len() > write_set.max_effects_bytes() {
                 return Err(OpError::ScriptWritesTooMuch.into());
             }
-            draft.check().map_err(Unfinished::Failed)?;
+            write_set.check().map_err(Unfinished::Failed)?;
         }
         self.reserve.check(used_at_start, budget.peak, limits.most(), may_overdraw)?;
-        if draft.is_long(draft.request_work(), self.block.len()) || draft.allows_large() && budget.exceeds_short() {
+        if write_set.is_long(write_set.request_work(), self.block.len())
+            || write_set.allows_large() && budget.exceeds_short()
+        {
             let ops = std::mem::replace(&mut self.block, vec![1]);
             Op::from(Long { ops: &ops }).encode(&mut self.block);
         }
@@ -353,14 +356,15 @@ impl Runner<'_> {
     }
 
     fn run_script(&mut self, script: RunScript<'_>) -> Result<(), Unfinished> {
-        self.draft.forget_effects();
-        let result = self.draft.run_script(self.engine, script, &mut self.reply);
-        if self.draft.has_reached_other_shard() {
+        self.write_set.forget_effects();
+        let result = self.write_set.run_script(self.engine, script, &mut self.reply);
+        if self.write_set.has_reached_other_shard() {
             return Err(Unfinished::NeedsOtherShards);
         }
         result.map_err(Unfinished::Failed)?;
-        let slot = script.slot.unwrap_or(Slot(self.draft.own_shard().range().start));
-        Op::from(ScriptEffects { slot, writes: &self.draft.own_effects(), reply: &self.reply }).encode(&mut self.block);
+        let slot = script.slot.unwrap_or(Slot(self.write_set.own_shard().range().start));
+        Op::from(ScriptEffects { slot, writes: &self.write_set.own_effects(), reply: &self.reply })
+            .encode(&mut self.block);
         Ok(())
     }
 }

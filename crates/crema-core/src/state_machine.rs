@@ -269,7 +269,7 @@ impl StateMachine {
         self.publish_cutoff();
         self.extras.changes.begin(index, self.log_time);
         self.extras.watches.remove_old(self.log_time);
-        self.extras.stages.begin(before, self.log_time);
+        self.extras.uploads.begin(before, self.log_time);
         if self.extras.splits.inherited_until.take_if(|until| *until < self.log_time).is_some() {
             self.extras.sessions.drop_inherited();
         }
@@ -532,12 +532,12 @@ impl StateMachine {
 
     /// An entry after this time helps to free the replies and the chunks of a gateway that has died.
     pub fn leftovers_expire_at(&self) -> Option<LogTime> {
-        self.extras.sessions.next_expiry().into_iter().chain(self.extras.stages.next_period(self.log_time)).min()
+        self.extras.sessions.next_expiry().into_iter().chain(self.extras.uploads.next_period(self.log_time)).min()
     }
 
     /// Bytes of the large requests whose chunks it has begun to take.
-    pub fn staged_bytes(&self) -> u64 {
-        crate::extras::part::Part::used(&self.extras.stages)
+    pub fn uploaded_bytes(&self) -> u64 {
+        crate::extras::part::Part::used(&self.extras.uploads)
     }
 
     /// As if the log had started with this program's version.

@@ -231,7 +231,7 @@ pub enum Target {
     /// In place of operations, it has an encoded [`crate::NodeRequest`].
     Nodes,
     /// As [`Target::Keys`], for reads of one key each. They see all shards at one moment. Needs cluster version 11.
-    Moment,
+    ValidatedRead,
 }
 
 /// A leader named by gossip. The highest term wins.

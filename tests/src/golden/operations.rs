@@ -154,8 +154,8 @@ pub(super) fn operations() -> Vec<(String, Op<'static>)> {
         "RunScript of a user".to_owned(),
         Op::RunScript(script::RunScript { slot: None, db: 3, sender, version: 12, command }),
     );
-    add("Stage".to_owned(), large::Stage { id: STAGE, total: 600, at: 300, bytes: b"chunk" }.into());
-    add("Staged".to_owned(), large::Staged { may_have_scripts: true, id: STAGE }.into());
+    add("Stage".to_owned(), large::UploadChunk { id: UPLOAD, total: 600, at: 300, bytes: b"chunk" }.into());
+    add("Staged".to_owned(), large::Uploaded { may_have_scripts: true, id: UPLOAD }.into());
     let ops = encode_ops(&[Op::Del(Del { key })]).expect("a valid operation").to_vec().leak();
     add("Long".to_owned(), large::Long { ops }.into());
     add("Cut".to_owned(), crema_core::operation::backup::Cut { backup: 300 }.into());

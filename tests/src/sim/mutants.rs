@@ -188,10 +188,10 @@ pub const HUNTS: [Hunt; 84] = [
     },
     // Found by the check that blocked clients are served.
     Hunt { load: Load::Collections, ..hunt(Mutant::SignalNotPassedOn, "signal-not-passed-on", 100) },
-    // Found by the check that the stages of failed writes end.
-    hunt(Mutant::StageOutlivesGateway, "stage-outlives-gateway", 100),
+    // Found by the check that the uploads of failed writes end.
+    hunt(Mutant::UploadOutlivesGateway, "stage-outlives-gateway", 100),
     Hunt { load: Load::Pipelines, ..hunt(Mutant::LongReadOvertaken, "long-read-overtaken", 100) },
-    Hunt { load: Load::Pipelines, ..hunt(Mutant::StagedWriteOvertaken, "staged-write-overtaken", 20) },
+    Hunt { load: Load::Pipelines, ..hunt(Mutant::UploadOvertaken, "staged-write-overtaken", 20) },
     // Found by an assertion of the replica.
     hunt(Mutant::EntryBetweenChunks, "entry-between-chunks", 20),
     Hunt {

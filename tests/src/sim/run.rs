@@ -35,7 +35,7 @@ const ANSWERED_WITHIN: Duration = Duration::from_millis(5_500);
 const REFILLED_WITHIN: Duration = Duration::from_secs(20);
 /// Longer than the 5 s after which a sender looks for lost chunks.
 const CAUGHT_UP_WITHIN: Duration = Duration::from_secs(10);
-const STAGES_END_WITHIN: Duration = Duration::from_secs(20);
+const UPLOADS_END_WITHIN: Duration = Duration::from_secs(20);
 /// A node writes few at once, and the chunks can be tiny.
 const CHECKPOINTS_END_WITHIN: Duration = Duration::from_secs(60);
 /// 40 quiet ticks, plus failed rounds.
@@ -643,9 +643,9 @@ impl<'a> Run<'a> {
                 }
             })
         };
-        self.reach(STAGES_END_WITHIN, "the stages of failed writes end", |r| {
+        self.reach(UPLOADS_END_WITHIN, "the stages of failed writes end", |r| {
             let hosts = r.world.alive().into_iter().filter_map(|n| r.world.host(n));
-            hosts.flat_map(|host| host.replicas().iter()).all(|replica| replica.group().state().staged_bytes() == 0)
+            hosts.flat_map(|host| host.replicas().iter()).all(|replica| replica.group().state().uploaded_bytes() == 0)
         })?;
         if self.world.has_split() {
             self.reach(

@@ -15,8 +15,8 @@ pub const MAX_ARGUMENTS: usize = 10 * 1024 * 1024;
 pub const MAX_ENCODED_BYTES: usize = 2 * MAX_REQUEST_BYTES;
 /// Most bytes of the replies of one request, which may name a large value thousands of times.
 pub const MAX_REPLY_BYTES: usize = 3 * MAX_REQUEST_BYTES;
-/// Most bytes of the effects and replies of a job, in one staged entry.
-pub const MAX_STAGED_BYTES: usize = MAX_REPLY_BYTES + MAX_REQUEST_BYTES / 2;
+/// Most bytes of the effects and replies of a job, in one uploaded entry.
+pub const MAX_UPLOAD_BYTES: usize = MAX_REPLY_BYTES + MAX_REQUEST_BYTES / 2;
 /// Databases that `SELECT` can choose.
 pub const DATABASES: u8 = 16;
 

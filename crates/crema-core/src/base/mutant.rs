@@ -133,13 +133,13 @@ pub enum Mutant {
     /// A key signals its node only once, although further commands wait for it.
     SignalNotPassedOn,
     /// The chunks of a gateway that has died stay for ever.
-    StageOutlivesGateway,
+    UploadOutlivesGateway,
     /// A shard answers reads while it takes over the changes of a long request.
     ReadWhileMerging,
     /// Later requests of a connection pass its long read.
     LongReadOvertaken,
     /// Later requests of a connection pass its large write.
-    StagedWriteOvertaken,
+    UploadOvertaken,
     /// A leader proposes other entries between the chunks of a job's entry.
     EntryBetweenChunks,
     /// The child of a split does not wait for the caches of clients.
@@ -162,15 +162,15 @@ pub enum Mutant {
     UnsealOnTimeout,
     /// A merge does not wait until each replica has the seal.
     AbsorbAfterMajority,
-    /// A node deletes an absorbed replica before its heir has a checkpoint.
+    /// A node deletes an absorbed replica before its merge target has a checkpoint.
     RightDeletedEarly,
-    /// The heir of a shard lacks its sessions.
+    /// The merge target of a shard lacks its sessions.
     MergeDropsSessions,
-    /// The heir of a shard lacks its decisions.
+    /// The merge target of a shard lacks its decisions.
     MergeDropsDecisions,
     /// A merge does not wait until both shards have the same time.
     MergeJumpsTime,
-    /// The heir of a shard ignores its fencing tokens.
+    /// The merge target of a shard ignores its fencing tokens.
     MergeKeepsLeftToken,
     /// A read of several shards keeps its replies from before a merge.
     MergeCountsTwice,
@@ -274,10 +274,10 @@ impl Mutant {
         Mutant::HalfADecision,
         Mutant::StampBeforeRequest,
         Mutant::SignalNotPassedOn,
-        Mutant::StageOutlivesGateway,
+        Mutant::UploadOutlivesGateway,
         Mutant::ReadWhileMerging,
         Mutant::LongReadOvertaken,
-        Mutant::StagedWriteOvertaken,
+        Mutant::UploadOvertaken,
         Mutant::EntryBetweenChunks,
         Mutant::ChildForgetsTrackers,
         Mutant::RetryAtChild,

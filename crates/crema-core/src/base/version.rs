@@ -19,7 +19,7 @@
 //! | 10 | MSETEX |
 //! | 11 | requests over several shards |
 //! | 12 | users and settings in the cluster's table, scripts with the rights of a user, the replies and commands of Redis 8 |
-//! | 13 | staged requests, long requests, and values of 512 MiB |
+//! | 13 | uploaded requests, long requests, and values of 512 MiB |
 //! | 14 | a pause of expiry for imports, and the entries that split and merge shards |
 //! | 15 | leases of followers, and lists of channels between nodes |
 //! | 16 | the changes in `tests/golden/version-16.txt` |
@@ -64,7 +64,7 @@ pub(crate) const fn known(version: u32) -> u32 {
 
 /// The cluster version under which the entries of a shard are written. It never falls, and this program knows it.
 ///
-/// It is in `extras.version`, both in `apply` and in the draft of a script. See "Change what a command does" in
+/// It is in `extras.version`, both in `apply` and in the write set of a script. See "Change what a command does" in
 /// `CONTRIBUTING.md`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub struct LogVersion(u32);

@@ -2,7 +2,7 @@
 
 use super::part::{ItemKind, Part, Saved};
 use crate::ids::{Epoch, SessionId, ShardId, Term};
-use crate::limits::MAX_STAGED_BYTES;
+use crate::limits::MAX_UPLOAD_BYTES;
 use crate::slot::SLOT_COUNT;
 use crate::wire::{self, put, take};
 use bytes::Bytes;
@@ -141,7 +141,7 @@ impl Part for Commits {
             (Item::Inherited(shard, job), _) if self.inherited.len() < MAX_INHERITED => {
                 self.inherited.insert((shard, job));
             }
-            (Item::Effects(piece), Some(Prepared { effects, .. })) if effects.len() < MAX_STAGED_BYTES => {
+            (Item::Effects(piece), Some(Prepared { effects, .. })) if effects.len() < MAX_UPLOAD_BYTES => {
                 // It has no other owner, so this copies nothing.
                 let mut all = Vec::from(std::mem::take(effects));
                 all.extend_from_slice(piece);

@@ -10,8 +10,8 @@ pub mod script_catalog;
 pub mod session;
 mod shared_map;
 pub mod splits;
-pub mod stages;
 pub mod trackers;
+pub mod uploads;
 pub mod waiters;
 pub mod watches;
 
@@ -44,7 +44,7 @@ macro_rules! extras {
             /// The most that the shard can get, if memory is limited. It follows from the limits and the headroom.
             pub(crate) memory: Option<u64>,
             /// Of a long request. It has its own watches and waiters, so a flush reaches them at once.
-            pub(crate) is_draft: bool,
+            pub(crate) is_write_set: bool,
             /// Until the end of their entry. See [`crate::Applied::cuts`].
             pub(crate) cuts: Vec<u64>,
             /// While the request may be undone.
@@ -71,9 +71,9 @@ macro_rules! extras {
                 self.version.digest() ^ self.headroom ^ self.paused_until.0.rotate_left(32) $(^ self.$part.added_digest())*
             }
 
-            pub(crate) fn for_draft(&self) -> Extras {
+            pub(crate) fn for_write_set(&self) -> Extras {
                 let Extras { version, last_token, paused_until, memory, .. } = *self;
-                Extras { version, last_token, paused_until, memory, $($part: self.$part.for_draft(),)* ..Extras::default() }
+                Extras { version, last_token, paused_until, memory, $($part: self.$part.for_write_set(),)* ..Extras::default() }
             }
 
             /// Keeps only what a re-created group may keep.
@@ -153,6 +153,6 @@ extras! {
     waiters: waiters::Waiters,
     changes: changes::Changes,
     commits: commits::Commits,
-    stages: stages::Stages,
+    uploads: uploads::Uploads,
     splits: splits::Splits,
 }

@@ -21,10 +21,10 @@ impl Extras {
     pub(crate) fn notify(&mut self, notice: Notice<'_>) {
         let Some(held) = &mut self.held_notices else { return self.deliver(notice) };
         held.extend(match notice {
-            Notice::EndWatches(hash) if self.is_draft => return self.watches.changed(hash),
+            Notice::EndWatches(hash) if self.is_write_set => return self.watches.changed(hash),
             Notice::EndWatches(hash) => Some(Notice::EndWatches(hash)),
-            // It must not reach the watches and pops that follow it in the draft.
-            Notice::Flushed(db) if self.is_draft => return self.flushed(db),
+            // It must not reach the watches and pops that follow it in the write set.
+            Notice::Flushed(db) if self.is_write_set => return self.flushed(db),
             Notice::Flushed(db) => Some(Notice::Flushed(db)),
             Notice::WakeWaiters(db, key) => {
                 self.waiters.wait_for(db, &key).then(|| Notice::WakeWaiters(db, key.into_owned().into()))

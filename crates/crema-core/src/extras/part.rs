@@ -37,8 +37,8 @@ pub(crate) trait Part: Default {
         None
     }
 
-    /// What the draft of a script job sees of it. This must be cheap.
-    fn for_draft(&self) -> Self {
+    /// What the write set of a script job sees of it. This must be cheap.
+    fn for_write_set(&self) -> Self {
         Self::default()
     }
 

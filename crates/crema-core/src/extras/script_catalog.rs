@@ -284,7 +284,7 @@ impl Part for Arc<Catalog> {
         Arc::make_mut(self).change(change).ok()
     }
 
-    fn for_draft(&self) -> Self {
+    fn for_write_set(&self) -> Self {
         self.clone()
     }
 

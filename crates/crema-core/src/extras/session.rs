@@ -13,7 +13,7 @@
 use super::part::{ItemKind, Part, Saved};
 use crate::ids::{Incarnation, LogIndex, Seq, SessionId, ShardId};
 use crate::limits::{
-    IDLE_SESSION_BYTES, MAX_SESSIONS, MAX_STAGED_BYTES, SESSION_REPLY_MS, SESSION_WINDOW, request_limits,
+    IDLE_SESSION_BYTES, MAX_SESSIONS, MAX_UPLOAD_BYTES, SESSION_REPLY_MS, SESSION_WINDOW, request_limits,
 };
 use crate::mutant::{Mutant, planted};
 use crate::reply::{Outcome, Reply, decode_outcome, encode_outcome};
@@ -315,7 +315,7 @@ impl Sessions {
         let (id, used_at): (SessionId, LogTime) = take(&mut bytes).ok()?;
         let s = self.by_id.get_mut(&id)?;
         s.used_at = used_at;
-        s.restore_reply(item, &mut bytes, MAX_STAGED_BYTES).filter(|()| bytes.is_empty())
+        s.restore_reply(item, &mut bytes, MAX_UPLOAD_BYTES).filter(|()| bytes.is_empty())
     }
 
     /// `None`, and nothing changes, if the session is malformed or contradicts another one.

@@ -171,7 +171,7 @@ impl Item {
 pub struct Waiters {
     /// By process.
     leases: BTreeMap<u64, Lease>,
-    /// The draft of a long request shares them, and `served`.
+    /// The write set of a long request shares them, and `served`.
     by_id: Arc<BTreeMap<WaiterId, Stored>>,
     ready: VecDeque<Ready>,
     last_order: u64,
@@ -244,7 +244,7 @@ impl Waiters {
             || self.held_bytes >= MAX_HELD_BYTES
     }
 
-    /// Effects cannot fail in `apply`, so the draft checks the limits for a whole job.
+    /// Effects cannot fail in `apply`, so the write set checks the limits for a whole job.
     pub(crate) fn admit_to_job(&self) -> Result<(), OpError> {
         if self.is_nearly_full { Err(OpError::TooManyWaiters) } else { Ok(()) }
     }
@@ -503,8 +503,8 @@ impl Part for Waiters {
         item.is_empty().then_some(())
     }
 
-    /// A draft only knows whether keys are ready, and whether there is room.
-    fn for_draft(&self) -> Self {
+    /// A write set only knows whether keys are ready, and whether there is room.
+    fn for_write_set(&self) -> Self {
         let ready = self.ready.front().cloned().into_iter().collect();
         let is_nearly_full = self.is_nearly_full
             || self.lacks_room(MAX_JOB_REQUESTS)

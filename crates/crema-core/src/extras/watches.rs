@@ -38,7 +38,7 @@ struct Watch {
     hashes: Vec<u64>,
 }
 
-/// The watches of one shard whose keys have not changed. A clone is cheap, for the drafts of cross-shard transactions.
+/// The watches of one shard whose keys have not changed. A clone is cheap, for the write sets of cross-shard transactions.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Watches {
     by_id: Arc<BTreeMap<WatchId, Watch>>,

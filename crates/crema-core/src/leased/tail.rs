@@ -46,7 +46,7 @@ impl Tail {
         match op {
             Op::ScriptEffects(effects) => Effects(effects.writes).iter().all(|op| self.mark(index, op)),
             _ if !op.is_write() || op.is_condition() => true,
-            _ if !op.runs_on_drafts() || op.depends_on_waiters() || op.keys().next().is_none() => false,
+            _ if !op.runs_on_write_sets() || op.depends_on_waiters() || op.keys().next().is_none() => false,
             _ => {
                 let written = self.written.get_or_init(|| Box::new([const { AtomicU64::new(0) }; BUCKETS]));
                 op.keys().for_each(|key| written[bucket(key)].store(index, Release));

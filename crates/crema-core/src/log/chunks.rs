@@ -2,7 +2,7 @@
 //! version 13. See `docs/design/large-values.md`.
 
 use crate::error::CodecError;
-use crate::limits::{MAX_STAGED_BYTES, request_limits};
+use crate::limits::{MAX_UPLOAD_BYTES, request_limits};
 use crate::wire::take;
 use bytes::Bytes;
 
@@ -23,7 +23,7 @@ impl<'a> Chunk<'a> {
     pub(super) fn take(rest: &mut &'a [u8]) -> Result<Self, CodecError> {
         let (total, at) = take(rest)?;
         let bytes = std::mem::take(rest);
-        let fits = total <= MAX_STAGED_BYTES as u64 && at < total;
+        let fits = total <= MAX_UPLOAD_BYTES as u64 && at < total;
         if fits { Ok(Chunk { total, at, bytes }) } else { Err(CodecError::Malformed) }
     }
 }

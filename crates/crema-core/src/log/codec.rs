@@ -34,10 +34,10 @@ use crate::extras::splits::{Merge, Split};
 use crate::extras::waiters::EndedLeases;
 use crate::ids::{Incarnation, LogIndex};
 use crate::key::Victim;
-use crate::limits::{MAX_ARGUMENTS, MAX_ENCODED_BYTES, MAX_STAGED_BYTES, MAX_VICTIMS, MemoryLimits};
+use crate::limits::{MAX_ARGUMENTS, MAX_ENCODED_BYTES, MAX_UPLOAD_BYTES, MAX_VICTIMS, MemoryLimits};
 use crate::operation::cross_shard::CROSS_SHARD_CODE;
 use crate::operation::watch::IfUnchanged;
-use crate::operation::{Effects, IF_UNCHANGED_CODE, Op, RUN_SCRIPT_CODE, large::Staged};
+use crate::operation::{Effects, IF_UNCHANGED_CODE, Op, RUN_SCRIPT_CODE, large::Uploaded};
 use crate::slot::{SLOT_COUNT, Slot};
 use crate::time::LogTime;
 use crate::version::LogVersion;
@@ -153,7 +153,7 @@ impl<'a> OpsRef<'a> {
 
     /// Also returns the last operation.
     fn parse_last(bytes: &'a [u8]) -> Result<(Self, Op<'a>), CodecError> {
-        if bytes.len() > MAX_STAGED_BYTES {
+        if bytes.len() > MAX_UPLOAD_BYTES {
             return Err(CodecError::TooLarge);
         }
         let ops = Self::trusted(bytes)?;
@@ -163,7 +163,7 @@ impl<'a> OpsRef<'a> {
             let op = Op::decode(&mut rest)?;
             op.check()?;
             check_slow(&op, &mut slow)?;
-            if ops.count > 1 && matches!(op, Op::CrossShard(_) | Op::Stage(_) | Op::Staged(_) | Op::Long(_)) {
+            if ops.count > 1 && matches!(op, Op::CrossShard(_) | Op::UploadChunk(_) | Op::Uploaded(_) | Op::Long(_)) {
                 return Err(CodecError::Malformed);
             }
             last = Some(op);
@@ -219,7 +219,7 @@ impl<'a> OpsRef<'a> {
     pub fn has_script(&self) -> bool {
         // A leader asks this of each write, so a single operation is not decoded.
         matches!(self.body.first(), Some(&(RUN_SCRIPT_CODE | CROSS_SHARD_CODE)))
-            || self.body.starts_with(&Staged::FOR_JOB)
+            || self.body.starts_with(&Uploaded::FOR_JOB)
             || self.count > 1 && self.iter().any(|op| matches!(op, Op::RunScript(_)))
     }
 

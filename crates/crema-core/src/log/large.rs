@@ -1,11 +1,11 @@
 //! The requests and effects with the operations of [`crate::operation::large`].
 
 use super::codec::{OpsRef, encode_ops};
-use crate::extras::stages::StageId;
+use crate::extras::uploads::UploadId;
 use crate::limits::{PLAIN_OPS, PLAIN_REQUEST_BYTES, request_limits};
 use crate::operation::Op;
 use crate::operation::cross_shard::CrossShard;
-use crate::operation::large::{Long, Stage, Staged};
+use crate::operation::large::{Long, UploadChunk, Uploaded};
 use crate::operation::script::ScriptEffects;
 use crate::slot::Slot;
 use bytes::Bytes;
@@ -16,14 +16,14 @@ pub fn is_plain(request: &[u8]) -> bool {
         && OpsRef::trusted(CrossShard::inner(request)).is_ok_and(|ops| ops.len() <= PLAIN_OPS)
 }
 
-impl Stage<'_> {
+impl UploadChunk<'_> {
     /// The request with this operation.
     pub fn request(self) -> Bytes {
         encode_ops(&[self.into()]).expect("a chunk is small")
     }
 }
 
-impl Staged {
+impl Uploaded {
     /// Whether a request is too large for one entry. A write of more than a few chunks is, because it would delay others.
     #[inline]
     pub fn is_needed(request: &[u8], is_write: bool) -> bool {
@@ -31,12 +31,12 @@ impl Staged {
         request.len() > PLAIN_OPS.min(request_limits().chunk_bytes) && (is_large() || !is_plain(request))
     }
 
-    /// The request that replaces `request` when all its chunks are in the stage `id`.
-    pub fn replace(request: &[u8], id: StageId) -> Bytes {
+    /// The request that replaces `request` when all its chunks are in the upload `id`.
+    pub fn replace(request: &[u8], id: UploadId) -> Bytes {
         // A worker has the time to search many operations.
         let has_script = |ops: OpsRef<'_>| ops.len() > PLAIN_OPS || ops.has_script();
         let may_have_scripts = OpsRef::trusted(CrossShard::inner(request)).is_ok_and(has_script);
-        let ops = Staged { may_have_scripts, id }.request();
+        let ops = Uploaded { may_have_scripts, id }.request();
         match CrossShard::of_request(request) {
             Some(cross_shard) => CrossShard { ops: &ops, ..cross_shard }.request().expect("one small operation"),
             None => ops,

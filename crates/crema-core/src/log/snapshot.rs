@@ -22,7 +22,7 @@
 //! | 7 waiters | from version 5 on: leases, ready keys and waiters, each `u32` length and bytes (`Waiters::save`) |
 //! | 8 replies | from version 7 on: the replies of sessions, each `u32` length and bytes (`Sessions::save`) |
 //! | 9 commits | from version 8 on: the prepared job and the decisions, each `u32` length and bytes (`Commits::save`) |
-//! | 10 stages | from version 9 on: the chunks of large requests, each `u32` length and bytes (`Stages::save`) |
+//! | 10 uploads | from version 9 on: the chunks of large requests, each `u32` length and bytes (`Uploads::save`) |
 //! | 11 part | from version 9 on: a kind, the length of a large body of that kind (`u64`), and the next bytes of this body |
 
 use crate::collection::{Garbage, Run, Tree};
@@ -30,7 +30,7 @@ use crate::error::{CodecError, CorruptSnapshot};
 use crate::extras::Extras;
 use crate::extras::part::{ItemKind, Saved, SavedItem};
 use crate::ids::{Epoch, LogIndex};
-use crate::limits::{MAX_STAGED_BYTES, MemoryLimits, request_limits};
+use crate::limits::{MAX_UPLOAD_BYTES, MemoryLimits, request_limits};
 use crate::slot::{SLOT_COUNT, SlotRange};
 use crate::store::{RecordBytes, RecordView, TableWriter};
 use crate::time::LogTime;
@@ -483,7 +483,7 @@ impl Restore {
         let ([kind, len @ ..], bytes) = part.split_first_chunk::<9>().ok_or("a part is cut off")?;
         let len = usize::try_from(u64::from_le_bytes(*len)).unwrap_or(usize::MAX);
         let missing =
-            len.checked_sub(self.large.len()).filter(|missing| *missing >= bytes.len() && len <= MAX_STAGED_BYTES);
+            len.checked_sub(self.large.len()).filter(|missing| *missing >= bytes.len() && len <= MAX_UPLOAD_BYTES);
         self.large
             .try_reserve_exact(missing.ok_or("a part is malformed")?)
             .or(Err("an item is too large for this node"))?;

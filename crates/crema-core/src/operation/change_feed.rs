@@ -33,7 +33,7 @@ impl Watch {
 /// Replies with a [`ChangeBatch`] as `Bulk`. Without a change, the leader waits a moment for one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Changes<'a> {
-    /// The first slot of the shard. With any other one, it asks the heir for the last changes of an absorbed shard.
+    /// The first slot of the shard. With any other one, it asks the merge target for the last changes of an absorbed shard.
     pub slot: Slot,
     /// The database.
     pub db: u8,

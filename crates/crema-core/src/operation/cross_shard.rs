@@ -89,7 +89,9 @@ impl<'a> CrossShard<'a> {
         let count = wire::take_count(&mut rest, MAX_ARGUMENTS)?;
         for _ in 0..count {
             match Op::decode(&mut rest)? {
-                op if op.runs_on_drafts() || count == 1 && matches!(op, Op::Block(_) | Op::Staged(_)) => op.check()?,
+                op if op.runs_on_write_sets() || count == 1 && matches!(op, Op::Block(_) | Op::Uploaded(_)) => {
+                    op.check()?
+                }
                 _ => return Err(CodecError::Malformed),
             };
         }

@@ -1,4 +1,4 @@
-//! The operations with which a job has changed a draft.
+//! The operations with which a job has changed a write set.
 
 use super::Op;
 use super::state::{Budget, State};
@@ -31,7 +31,7 @@ impl<'a> Effects<'a> {
         std::iter::from_fn(move || if rest.is_empty() { None } else { Op::decode(&mut rest).ok() })
     }
 
-    /// The state must be that with which the draft began.
+    /// The state must be that with which the write set began.
     pub(crate) fn apply(self, state: &mut State<'_>) {
         self.iter().for_each(|op| repeat(op, state));
     }

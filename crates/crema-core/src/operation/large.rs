@@ -1,7 +1,7 @@
 //! The operations of large and long requests. See `docs/design/large-values.md`.
 //!
 //! ```text
-//!   gateway:  Stage  Stage  ..  Stage  Staged      other writes pass in between
+//!   gateway:  UploadChunk  ..  UploadChunk  Uploaded      other writes pass in between
 //!   job:      Long                                 its effects take too long for the core thread
 //! ```
 
@@ -9,20 +9,20 @@ use super::Scope;
 use super::cross_shard::CrossShard;
 use super::state::{Budget, State};
 use crate::error::{CodecError, OpError};
-use crate::extras::stages::StageId;
+use crate::extras::uploads::UploadId;
 use crate::limits::{MAX_ENCODED_BYTES, PLAIN_REQUEST_BYTES};
 use crate::reply::Reply;
 use crate::wire;
 use serde::{Deserialize, Serialize};
 
-pub(super) const STAGED_CODE: u8 = 70;
+pub(super) const UPLOADED_CODE: u8 = 70;
 pub(super) const LONG_CODE: u8 = 71;
 
-/// Adds a chunk to a stage. The first chunk creates the stage, and an empty one drops it. Replies with `Ok`.
+/// Adds a chunk to an upload. The first chunk creates the upload, and an empty one drops it. Replies with `Ok`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Stage<'a> {
-    /// The stage.
-    pub id: StageId,
+pub struct UploadChunk<'a> {
+    /// The upload.
+    pub id: UploadId,
     /// Bytes of all its chunks.
     pub total: u64,
     /// Bytes of the earlier chunks.
@@ -32,7 +32,7 @@ pub struct Stage<'a> {
     pub bytes: &'a [u8],
 }
 
-impl<'a> Stage<'a> {
+impl<'a> UploadChunk<'a> {
     /// Whether a request has only this operation.
     #[inline]
     pub fn is_request(ops: &[u8]) -> bool {
@@ -42,7 +42,7 @@ impl<'a> Stage<'a> {
 
     pub(super) fn write(&self, state: &mut State<'_>, _: &mut Budget) -> Result<Reply, OpError> {
         if self.at == 0 {
-            state.extras.stages.remove(self.id);
+            state.extras.uploads.remove(self.id);
         }
         if self.bytes.is_empty() {
             return Ok(Reply::Ok);
@@ -52,7 +52,7 @@ impl<'a> Stage<'a> {
         if self.at == 0 && (self.total > PLAIN_REQUEST_BYTES as u64 || never_fits) {
             state.reserve(|| 2 * self.total)?;
         }
-        let is_next = state.extras.stages.add(self.id, self.total, self.at, self.bytes);
+        let is_next = state.extras.uploads.add(self.id, self.total, self.at, self.bytes);
         if is_next { Ok(Reply::Ok) } else { Err(OpError::Unstaged) }
     }
 
@@ -61,28 +61,28 @@ impl<'a> Stage<'a> {
     }
 
     pub(super) fn check(&self) -> Result<usize, CodecError> {
-        let fits = self.total <= MAX_ENCODED_BYTES as u64 && self.id != StageId::ENTRY;
+        let fits = self.total <= MAX_ENCODED_BYTES as u64 && self.id != UploadId::ENTRY;
         if fits { Ok(self.bytes.len()) } else { Err(CodecError::Malformed) }
     }
 }
 
-/// Stands for the request in a stage, and has its reply. It is the only operation of its request.
+/// Stands for the request in an upload, and has its reply. It is the only operation of its request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Staged {
+pub struct Uploaded {
     /// Whether a job must look at it.
     pub may_have_scripts: bool,
-    /// The stage.
-    pub id: StageId,
+    /// The upload.
+    pub id: UploadId,
 }
 
-impl Staged {
+impl Uploaded {
     /// The start of its encoding, if it needs a job.
-    pub(crate) const FOR_JOB: [u8; 2] = [STAGED_CODE, 1];
+    pub(crate) const FOR_JOB: [u8; 2] = [UPLOADED_CODE, 1];
 
     /// The operation of such a request.
     #[inline]
-    pub fn of_request(request: &[u8]) -> Option<Staged> {
-        wire::take(&mut CrossShard::inner(request).strip_prefix(&[1, STAGED_CODE])?).ok()
+    pub fn of_request(request: &[u8]) -> Option<Uploaded> {
+        wire::take(&mut CrossShard::inner(request).strip_prefix(&[1, UPLOADED_CODE])?).ok()
     }
 
     /// `apply` replaces it.

@@ -81,8 +81,8 @@ operations! {
     66 since 11 write Import(copies::Import<'a>) on key, checks content, returns no_value;
     67 since 11 write Take(blocking::Take<'a>) on scope, checks content, returns value;
     68 since 11 read Require(watch::Require<'a>) on key, checks content, returns no_value;
-    69 since 13 write Stage(large::Stage<'a>) on scope, checks content, returns no_value;
-    70 since 13 write Staged(large::Staged) on scope, checks nothing, returns value;
+    69 since 13 write UploadChunk(large::UploadChunk<'a>) on scope, checks content, returns no_value;
+    70 since 13 write Uploaded(large::Uploaded) on scope, checks nothing, returns value;
     71 since 13 write Long(large::Long<'a>) on scope, checks content, returns value;
     72 since 13 write Cut(backup::Cut) on scope, checks nothing, returns no_value;
     73 since 13 write RaiseToken(backup::RaiseToken) on scope, checks content, returns no_value;
@@ -211,18 +211,18 @@ impl<'a> Op<'a> {
         matches!(self, Op::IfUnchanged(_) | Op::Require(_))
     }
 
-    /// Whether a draft gives the same result as `apply`. A draft lacks waiters, trackers and recorded changes.
-    pub(crate) fn runs_on_drafts(&self) -> bool {
+    /// Whether a write set gives the same result as `apply`. A write set lacks waiters, trackers and recorded changes.
+    pub(crate) fn runs_on_write_sets(&self) -> bool {
         use Op::*;
         let needs_shard = matches!(self, Block(_) | ChangeWaiter(_) | Track(_) | Watch(_) | Version(_));
         let is_for_apply =
-            matches!(self, CrossShard(_) | ScriptEffects(_) | Refuse(_) | Stage(_) | Staged(_) | Long(_));
+            matches!(self, CrossShard(_) | ScriptEffects(_) | Refuse(_) | UploadChunk(_) | Uploaded(_) | Long(_));
         !needs_shard && !self.is_long_poll() && !is_for_apply
     }
 
     /// Whether `apply` may execute it on another thread.
     pub(crate) fn may_be_long(&self) -> bool {
-        self.runs_on_drafts() || self.depends_on_waiters() || matches!(self, Op::ScriptEffects(_) | Op::Version(_))
+        self.runs_on_write_sets() || self.depends_on_waiters() || matches!(self, Op::ScriptEffects(_) | Op::Version(_))
     }
 
     /// Whether it changes the table in several steps, which readers must not see.
@@ -230,7 +230,7 @@ impl<'a> Op<'a> {
         match self {
             Op::ScriptEffects(effects) => !effects.writes.is_empty(),
             Op::WriteCollections(_) => true,
-            Op::Stage(_) => false,
+            Op::UploadChunk(_) => false,
             _ if self.depends_on_waiters() => true,
             _ => self.is_write() && matches!(self.scope(), Scope::Keys(_) | Scope::Database(_) | Scope::Everything),
         }

@@ -41,7 +41,7 @@ impl IfUnchanged {
         let holds = state.extras.watches.holds(self.id, self.keys, state.time.log_time);
         // In a cross-shard transaction, a second condition for this shard must fail. Otherwise the end of the request
         // removes it.
-        if state.extras.held_notices.is_none() || state.extras.is_draft {
+        if state.extras.held_notices.is_none() || state.extras.is_write_set {
             state.extras.watches.remove(self.id);
         }
         if holds { Ok(Reply::Ok) } else { Err(OpError::WatchedKeyChanged) }

@@ -5,13 +5,13 @@
 //!                                                    --otherwise--> Import each changed key into its shard
 //! ```
 
-use super::draft::Draft;
-use super::shard_draft::ShardDraft;
+use super::shard_write_set::ShardWriteSet;
+use super::write_set::WriteSet;
 use crate::error::OpError;
 use crate::extras::changes::Event;
 use crate::extras::notices::Notice;
 use crate::key::KeyRef;
-use crate::operation::collections::across::Drafts;
+use crate::operation::collections::across::WriteSets;
 use crate::operation::copies::{Copied, Export, Import};
 use crate::operation::{Op, rename};
 use crate::reply::Reply;
@@ -37,7 +37,7 @@ fn key_of((db, bytes): &Name) -> Option<KeyRef<'_>> {
     KeyRef::new(*db, bytes)
 }
 
-impl Draft {
+impl WriteSet {
     pub(super) fn on_copies(&self, op: Op<'_>) -> Reply {
         self.try_on_copies(op).unwrap_or_else(|error| self.refuse(error))
     }
@@ -51,14 +51,14 @@ impl Draft {
             Copies { max_bytes: self.max_effects_bytes().saturating_mul(COPIES_PER_EFFECT), ..Copies::default() };
         loop {
             self.export(wanted, &mut copies)?;
-            let mut draft = self.own_shard().for_copies();
+            let mut write_set = self.own_shard().for_copies();
             for (key, copy) in copies.by_name.iter().filter_map(|(name, copy)| Some((key_of(name)?, copy))) {
-                draft.overlay.put(key, copy.as_ref().map(Copied::entry));
+                write_set.overlay.put(key, copy.as_ref().map(Copied::entry));
             }
-            let (reply, _) = draft.execute(op, &mut draft.budget());
-            wanted = draft.overlay.take_misses().into_iter().map(|name| (name, true)).collect();
+            let (reply, _) = write_set.execute(op, &mut write_set.budget());
+            wanted = write_set.overlay.take_misses().into_iter().map(|name| (name, true)).collect();
             if wanted.is_empty() {
-                return reply.and_then(|reply| self.import(draft).map(|()| reply));
+                return reply.and_then(|reply| self.import(write_set).map(|()| reply));
             }
         }
     }
@@ -79,7 +79,8 @@ impl Draft {
         let mut elsewhere = Vec::new();
         for export in exports {
             let (owner, lead) = self.lead_of(export.key)?;
-            let here = self.members.borrow_mut().touch(owner).draft.as_mut().map(|draft| draft.export(export));
+            let here =
+                self.members.borrow_mut().touch(owner).write_set.as_mut().map(|write_set| write_set.export(export));
             match here {
                 Some(copy) => {
                     let bytes = copy.as_ref().map_or(0, Copied::own_bytes);
@@ -104,9 +105,9 @@ impl Draft {
         Ok(())
     }
 
-    fn import(&self, mut draft: ShardDraft) -> Result<(), Reply> {
+    fn import(&self, mut write_set: ShardWriteSet) -> Result<(), Reply> {
         let (mut changes, mut expiring, mut seen) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
-        for notice in draft.extras.held_notices.take().unwrap_or_default() {
+        for notice in write_set.extras.held_notices.take().unwrap_or_default() {
             match notice {
                 Notice::Record(Event::SetWithExpiry, db, key) => _ = expiring.insert((db, key.into_owned())),
                 Notice::Record(event, db, key) if seen.insert((db, key.to_vec())) => {
@@ -118,7 +119,7 @@ impl Draft {
         let (mut records, mut bytes) = (Vec::new(), 0);
         for key in changes.iter().filter_map(|(name, _)| key_of(name)) {
             let (_, lead) = self.lead_of(key)?;
-            let copy = draft.export(Export { key, with_value: true }).map(|copy| copy.shifted(lead));
+            let copy = write_set.export(Export { key, with_value: true }).map(|copy| copy.shifted(lead));
             let record = copy.map_or(Ok(Vec::new()), |copy| copy.encode(self.version)).map_err(Reply::Error)?;
             bytes += record.len();
             if bytes > self.max_effects_bytes() {

@@ -2,11 +2,11 @@
 //!
 //! ```text
 //!   job --Question::Open-----> host: locks the shards --> Opened: with a Base if this node has the replica
-//!       --Question::Execute--> host: the leaders' drafts --> Executed
+//!       --Question::Execute--> host: the leaders' write sets --> Executed
 //! ```
 
 use super::Reserve;
-use super::shard_draft::{Base, Executed, ShardDraft};
+use super::shard_write_set::{Base, Executed, ShardWriteSet};
 use crate::error::OpError;
 use crate::extras::changes::Position;
 use crate::ids::ShardId;
@@ -38,7 +38,7 @@ impl Shards for OnlyOwnShard {
 pub enum Question {
     /// Lock the owners of these slots.
     Open(Vec<SlotRange>),
-    /// Execute each ops block on the draft that the shard's leader keeps.
+    /// Execute each ops block on the write set that the shard's leader keeps.
     Execute(Vec<(ShardId, Bytes)>),
 }
 
@@ -73,7 +73,7 @@ pub struct LockedShard {
 /// A shard for a cross-shard transaction.
 #[derive(Clone, Debug)]
 pub enum Opened {
-    /// It is locked. Without a base, its leader keeps the draft.
+    /// It is locked. Without a base, its leader keeps the write set.
     Locked(ShardId, LockedShard, Option<Box<Base>>),
     /// A request that needs these slots gets this error.
     Unavailable(SlotRange, OpError),
@@ -83,13 +83,13 @@ pub enum Opened {
 pub(super) struct Member {
     pub(super) shard: ShardId,
     pub(super) locked: LockedShard,
-    /// `None` if its leader keeps the draft.
-    pub(super) draft: Option<ShardDraft>,
-    /// The encoded operations that have changed the draft.
+    /// `None` if its leader keeps the write set.
+    pub(super) write_set: Option<ShardWriteSet>,
+    /// The encoded operations that have changed the write set.
     pub(super) effects: Vec<u8>,
     /// What they have taken.
     pub(super) work: usize,
-    /// Bytes of a draft on another node.
+    /// Bytes of a write set on another node.
     pub(super) used_elsewhere: u64,
     /// Whether the job has read or written it.
     pub(super) is_used: bool,
@@ -98,11 +98,11 @@ pub(super) struct Member {
 }
 
 impl Member {
-    fn new(shard: ShardId, locked: LockedShard, draft: Option<ShardDraft>) -> Member {
+    fn new(shard: ShardId, locked: LockedShard, write_set: Option<ShardWriteSet>) -> Member {
         Member {
             shard,
             locked,
-            draft,
+            write_set,
             effects: Vec::new(),
             work: 0,
             used_elsewhere: locked.used,
@@ -112,7 +112,7 @@ impl Member {
     }
 
     pub(super) fn used(&self) -> u64 {
-        self.draft.as_ref().map_or(self.used_elsewhere, ShardDraft::used)
+        self.write_set.as_ref().map_or(self.used_elsewhere, ShardWriteSet::used)
     }
 }
 
@@ -130,7 +130,7 @@ pub(super) struct Members {
 
 impl Members {
     pub(super) fn new(base: Base, reserve: Reserve) -> Members {
-        let own_shard = ShardDraft::new(base);
+        let own_shard = ShardWriteSet::new(base);
         let (position, range, used, limits) =
             (own_shard.position, own_shard.range(), own_shard.used(), own_shard.limits());
         let (stamp, wall_offset) = (own_shard.time.log_time, own_shard.time.wall_offset);
@@ -144,7 +144,7 @@ impl Members {
     pub(super) fn add(&mut self, opened: Opened) {
         let (range, member) = match opened {
             Opened::Locked(shard, locked, base) => {
-                self.all.push(Member::new(shard, locked, base.map(|base| ShardDraft::new(*base))));
+                self.all.push(Member::new(shard, locked, base.map(|base| ShardWriteSet::new(*base))));
                 (locked.range, Ok(self.all.len() - 1))
             }
             Opened::Unavailable(range, error) => (range, Err(error)),

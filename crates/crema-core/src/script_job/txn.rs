@@ -1,17 +1,17 @@
 //! A job that uses several shards. See `docs/design/transactions.md`.
 //!
-//! It executes every operation of its requests on the drafts, and checks all limits. The logs get only the effects and
+//! It executes every operation of its requests on the write sets, and checks all limits. The logs get only the effects and
 //! the replies, so `apply` cannot refuse a part.
 
-use super::draft::{Draft, Reach};
 use super::members::{OWN_SHARD, Opened};
+use super::write_set::{Reach, WriteSet};
 use super::{Engine, JobRequest, JobResult, Unfinished};
 use crate::command::{Caller, Cmd, Script, prepare};
 use crate::error::{OpError, Unavailable};
 use crate::extras::commits::{Chain, TxnId};
 use crate::extras::session::Forecast;
 use crate::ids::ShardId;
-use crate::limits::{MAX_STAGED_BYTES, PLAIN_EFFECTS_BYTES, TARGET_ENTRY_BYTES};
+use crate::limits::{MAX_UPLOAD_BYTES, PLAIN_EFFECTS_BYTES, TARGET_ENTRY_BYTES};
 use crate::log::codec::OpsRef;
 use crate::log::commit::{Decision, Step, encode_reply};
 use crate::mutant::{Mutant, planted};
@@ -77,7 +77,7 @@ impl JobRequest {
     /// Whether a cross-shard transaction can execute it.
     pub fn fits_txn(ops: &[u8]) -> bool {
         OpsRef::trusted(ops)
-            .is_ok_and(|ops| ops.iter().all(|op| op.runs_on_drafts() || matches!(op, Op::CrossShard(_))))
+            .is_ok_and(|ops| ops.iter().all(|op| op.runs_on_write_sets() || matches!(op, Op::CrossShard(_))))
     }
 
     /// Shows the slots that a cross-shard request names. Returns whether it has scripts, which can use others.
@@ -86,8 +86,8 @@ impl JobRequest {
             return false;
         };
         let mut ranges = Vec::new();
-        // The job finds the slots of a staged request.
-        for op in ops.iter().filter(|op| !matches!(op, Op::Staged(_))) {
+        // The job finds the slots of an uploaded request.
+        for op in ops.iter().filter(|op| !matches!(op, Op::Uploaded(_))) {
             let Op::RunScript(RunScript { command, db, .. }) = op else {
                 op.extent().for_each(&mut show);
                 continue;
@@ -100,12 +100,17 @@ impl JobRequest {
     }
 }
 
-pub(super) fn run(start: TxnStart, requests: &[JobRequest], engine: &mut dyn Engine, draft: &Rc<Draft>) -> JobResult {
+pub(super) fn run(
+    start: TxnStart,
+    requests: &[JobRequest],
+    engine: &mut dyn Engine,
+    write_set: &Rc<WriteSet>,
+) -> JobResult {
     let TxnStart { id, mut sessions, others, broken: broken_before } = start;
-    others.into_iter().for_each(|opened| draft.members.borrow_mut().add(opened));
+    others.into_iter().for_each(|opened| write_set.members.borrow_mut().add(opened));
     let mut runner = Runner {
         engine,
-        draft,
+        write_set,
         own_shard: id.coordinator,
         bytes: 0,
         has_run_script: false,
@@ -113,7 +118,7 @@ pub(super) fn run(start: TxnStart, requests: &[JobRequest], engine: &mut dyn Eng
     };
     let (mut replies, mut broken) = (Vec::new(), Vec::new());
     for request in requests {
-        if runner.bytes >= TARGET_ENTRY_BYTES || !replies.is_empty() && draft.has_done_enough() {
+        if runner.bytes >= TARGET_ENTRY_BYTES || !replies.is_empty() && write_set.has_done_enough() {
             break;
         }
         if !sessions.is_next(request.tag) || sessions.is_full(request.tag) {
@@ -131,7 +136,7 @@ pub(super) fn run(start: TxnStart, requests: &[JobRequest], engine: &mut dyn Eng
         let (reply, is_exact) =
             match if is_refused { Ok(Reply::Error(OpError::AfterFailure)) } else { runner.run(request) } {
                 Ok(reply) => (reply, true),
-                // The drafts have no undo.
+                // The write sets have no undo.
                 Err(Unfinished::Failed(error)) => (runner.explain(request, error), !runner.drop_effects()),
                 Err(Unfinished::NeedsBytes(_) | Unfinished::NeedsOtherShards) => {
                     runner.drop_effects();
@@ -143,7 +148,7 @@ pub(super) fn run(start: TxnStart, requests: &[JobRequest], engine: &mut dyn Eng
                 !is_broken && matches!(reply, Reply::Error(OpError::Unavailable { .. } | OpError::Unstaged))
             }),
         );
-        let reply = if draft.allows_large() { reply.packed(runner.has_run_script) } else { reply };
+        let reply = if write_set.allows_large() { reply.packed(runner.has_run_script) } else { reply };
         runner.bytes += reply.size();
         runner.result.answered += 1;
         sessions.executed(request.tag, reply.size());
@@ -152,8 +157,8 @@ pub(super) fn run(start: TxnStart, requests: &[JobRequest], engine: &mut dyn Eng
             break;
         }
     }
-    let (time, mut result, members) = (draft.time(), runner.result, &mut *draft.members.borrow_mut());
-    for member in members.all.iter_mut().filter(|member| draft.is_long(member.work, member.effects.len())) {
+    let (time, mut result, members) = (write_set.time(), runner.result, &mut *write_set.members.borrow_mut());
+    for member in members.all.iter_mut().filter(|member| write_set.is_long(member.work, member.effects.len())) {
         member.effects = Long::wrap_effects(&member.effects, Slot(member.locked.range.start));
     }
     for member in members.all.iter_mut().skip(OWN_SHARD + 1) {
@@ -171,7 +176,7 @@ pub(super) fn run(start: TxnStart, requests: &[JobRequest], engine: &mut dyn Eng
 
 struct Runner<'j> {
     engine: &'j mut dyn Engine,
-    draft: &'j Rc<Draft>,
+    write_set: &'j Rc<WriteSet>,
     own_shard: ShardId,
     /// Of the effects and replies so far.
     bytes: usize,
@@ -181,58 +186,63 @@ struct Runner<'j> {
 
 impl Runner<'_> {
     fn run(&mut self, request: &JobRequest) -> Result<Reply, Unfinished> {
-        let draft = self.draft;
-        draft.begin_request(if CrossShard::of_request(&request.ops).is_some() { Reach::All } else { Reach::OwnShard });
-        request.refusal.or_else(|| draft.own_shard().lacks_slots_of(&request.ops)).map_or(Ok(()), Err)?;
-        if draft.members.borrow().has_unavailable() {
+        let write_set = self.write_set;
+        write_set.begin_request(if CrossShard::of_request(&request.ops).is_some() {
+            Reach::All
+        } else {
+            Reach::OwnShard
+        });
+        request.refusal.or_else(|| write_set.own_shard().lacks_slots_of(&request.ops)).map_or(Ok(()), Err)?;
+        if write_set.members.borrow().has_unavailable() {
             // Before any change, so that the job can continue with the next request.
-            JobRequest::declared_slots(&request.ops, |slots| _ = draft.owners(slots));
-            draft.check().map_err(Unfinished::Failed)?;
+            JobRequest::declared_slots(&request.ops, |slots| _ = write_set.owners(slots));
+            write_set.check().map_err(Unfinished::Failed)?;
         }
         let ops = OpsRef::trusted(CrossShard::inner(&request.ops)).map_err(|_| OpError::EngineFailed)?;
         let ops = Vec::from_iter(ops.iter());
         let reply = match ops[..] {
             // It only moves elements, and workers must be able to empty a full shard.
             [Op::Block(block)] => {
-                let (reply, held_bytes) = try_across(block, &**draft, |op| draft.execute(op));
-                draft.check().map_err(Unfinished::Failed)?;
+                let (reply, held_bytes) = try_across(block, &**write_set, |op| write_set.execute(op));
+                write_set.check().map_err(Unfinished::Failed)?;
                 self.bytes += held_bytes;
                 reply
             }
             _ => self.execute(&ops)?,
         };
         // `Decide` has the replies, and perhaps all effects.
-        let most = if draft.allows_large() { MAX_STAGED_BYTES - PLAIN_EFFECTS_BYTES } else { PLAIN_EFFECTS_BYTES };
-        if draft.effects_bytes() + reply.size() > most {
+        let most = if write_set.allows_large() { MAX_UPLOAD_BYTES - PLAIN_EFFECTS_BYTES } else { PLAIN_EFFECTS_BYTES };
+        if write_set.effects_bytes() + reply.size() > most {
             return Err(OpError::ScriptWritesTooMuch.into());
         }
-        self.bytes += draft.effects_bytes();
+        self.bytes += write_set.effects_bytes();
         Ok(reply)
     }
 
     fn execute(&mut self, ops: &[Op<'_>]) -> Result<Reply, Unfinished> {
-        let draft = self.draft;
+        let write_set = self.write_set;
         let (conditions, rest) = ops.split_at(ops.iter().take_while(|op| op.is_condition()).count());
-        let mut replies = draft.execute_each(conditions);
-        draft.check().map_err(Unfinished::Failed)?;
+        let mut replies = write_set.execute_each(conditions);
+        write_set.check().map_err(Unfinished::Failed)?;
         if replies.iter().any(Reply::is_error) {
             return Ok(Reply::Error(OpError::WatchedKeyChanged));
         }
-        let (mut budget, mut may_overdraw) = (draft.own_shard().budget(), true);
+        let (mut budget, mut may_overdraw) = (write_set.own_shard().budget(), true);
         let is_script = |op: &Op<'_>| matches!(op, Op::RunScript(_));
         for group in rest.chunk_by(|a, b| !is_script(a) && !is_script(b)) {
-            let (done, effects_bytes) = (replies.len(), draft.effects_bytes());
+            let (done, effects_bytes) = (replies.len(), write_set.effects_bytes());
             if let [Op::RunScript(script)] = group {
                 let mut reply = BytesMut::new();
-                draft.run_script(self.engine, *script, &mut reply).map_err(Unfinished::Failed)?;
+                write_set.run_script(self.engine, *script, &mut reply).map_err(Unfinished::Failed)?;
                 replies.push(Reply::Encoded(reply.freeze()));
                 self.has_run_script = true;
                 self.count_script(*script);
             } else {
-                replies.append(&mut draft.execute_each(group));
-                draft.check().map_err(Unfinished::Failed)?;
+                replies.append(&mut write_set.execute_each(group));
+                write_set.check().map_err(Unfinished::Failed)?;
             }
-            may_overdraw &= draft.effects_bytes() == effects_bytes || is_script(&group[0]) && draft.may_overdraw();
+            may_overdraw &=
+                write_set.effects_bytes() == effects_bytes || is_script(&group[0]) && write_set.may_overdraw();
             replies[done..].iter().try_for_each(|reply| budget.add_reply(reply.size()))?;
         }
         self.check_memory(may_overdraw)?;
@@ -240,7 +250,7 @@ impl Runner<'_> {
     }
 
     fn check_memory(&mut self, may_overdraw: bool) -> Result<(), Unfinished> {
-        let members = self.draft.members.borrow();
+        let members = self.write_set.members.borrow();
         for (number, member) in members.touched.iter().map(|number| (*number, &members.all[*number])) {
             let (before, used) = (member.before.map_or(0, |(used, _)| used), member.used());
             let most = member.locked.limits.most().max(before);
@@ -255,12 +265,12 @@ impl Runner<'_> {
 
     /// Removes the effects of the present request. Returns whether there were any.
     fn drop_effects(&self) -> bool {
-        let members = &mut *self.draft.members.borrow_mut();
+        let members = &mut *self.write_set.members.borrow_mut();
         for number in &members.touched {
             let member = &mut members.all[*number];
             member.effects.truncate(member.before.map_or(0, |(_, len)| len));
         }
-        self.draft.effects_bytes() > 0
+        self.write_set.effects_bytes() > 0
     }
 
     /// The errors about scripts would mislead a client that has sent none.
@@ -275,7 +285,7 @@ impl Runner<'_> {
     }
 
     fn count_script(&mut self, script: RunScript<'_>) {
-        let members = self.draft.members.borrow();
+        let members = self.write_set.members.borrow();
         if members.touched.len() < 2 {
             return;
         }

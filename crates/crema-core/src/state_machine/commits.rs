@@ -41,7 +41,7 @@ impl StateMachine {
         })
     }
 
-    /// As a coordinator or its heir: whether it has committed the job for which this participant is prepared.
+    /// As a coordinator or its merge target: whether it has committed the job for which this participant is prepared.
     pub fn has_committed(&self, job: TxnId, participant: ShardId) -> bool {
         self.extras.commits.decided.get(&participant) == Some(&job)
             || self.extras.commits.inherited.contains(&(participant, job))

@@ -1,14 +1,14 @@
-//! Gives jobs their requests, and the state for their drafts. See [`crate::script_job`].
+//! Gives jobs their requests, and the state for their write sets. See [`crate::script_job`].
 
 use super::StateMachine;
 use crate::error::OpError;
 use crate::extras::changes::Position;
 use crate::extras::commits::TxnId;
-use crate::extras::stages::Stage;
+use crate::extras::uploads::Upload;
 use crate::log::codec::OpsRef;
 use crate::operation::cross_shard::CrossShard;
 use crate::operation::expiry::EntryTime;
-use crate::operation::large::Staged;
+use crate::operation::large::Uploaded;
 use crate::script_job::{Base, Job, JobRequest, Opened, Reserve, StopSignal, TxnStart};
 use crate::time::LogTime;
 
@@ -16,7 +16,7 @@ impl StateMachine {
     /// Prepares the next entry from requests with scripts. Until the job has ended, no entry may change this state.
     /// `stamp` and `wall_offset` are those of [`crate::EntryBuilder::new`].
     pub fn job(&self, stamp: LogTime, wall_offset: i64, mut requests: Vec<JobRequest>, reserve: Reserve) -> Job {
-        let (base, stage) = (self.base_without_watches(stamp, wall_offset), self.stage_of(&mut requests));
+        let (base, upload) = (self.base_without_watches(stamp, wall_offset), self.upload_of(&mut requests));
         let mut sessions = self.extras.sessions.forecast(requests.iter().map(|request| request.tag));
         for request in &mut requests {
             match sessions.is_next(request.tag) {
@@ -31,7 +31,7 @@ impl StateMachine {
         {
             first.refusal = Some(OpError::WatchedKeyChanged);
         }
-        Job { requests, base, reserve, stop: StopSignal::default(), cross_shard: None, stage }
+        Job { requests, base, reserve, stop: StopSignal::default(), cross_shard: None, upload }
     }
 
     /// As [`StateMachine::job`], for the coordinator of a cross-shard transaction. Its entry is a `Decide`. `others` are
@@ -44,24 +44,24 @@ impl StateMachine {
         reserve: Reserve,
         others: Vec<Opened>,
     ) -> Job {
-        let stage = self.stage_of(&mut requests);
+        let upload = self.upload_of(&mut requests);
         let sessions = self.extras.sessions.forecast(requests.iter().map(|request| request.tag));
         let cross_shard = Some(Box::new(TxnStart { id, sessions, others, broken: self.extras.commits.broken.clone() }));
-        Job { requests, base: self.base(stamp, wall_offset), reserve, stop: StopSignal::default(), cross_shard, stage }
+        Job { requests, base: self.base(stamp, wall_offset), reserve, stop: StopSignal::default(), cross_shard, upload }
     }
 
-    /// A staged request that a job must look at gets a job for itself.
-    fn stage_of(&self, requests: &mut Vec<JobRequest>) -> Option<Stage> {
-        let staged = |request: &JobRequest| Staged::of_request(&request.ops).filter(|_| request.is_for_job());
-        let position = requests.iter().position(|request| staged(request).is_some())?;
+    /// An uploaded request that a job must look at gets a job for itself.
+    fn upload_of(&self, requests: &mut Vec<JobRequest>) -> Option<Upload> {
+        let uploaded = |request: &JobRequest| Uploaded::of_request(&request.ops).filter(|_| request.is_for_job());
+        let position = requests.iter().position(|request| uploaded(request).is_some())?;
         requests.truncate(position.max(1));
         let first = &mut requests[0];
-        let stage = self.extras.stages.get(staged(first)?.id).filter(|stage| stage.is_complete());
-        first.refusal = first.refusal.or(stage.is_none().then_some(OpError::Unstaged));
-        stage.cloned()
+        let upload = self.extras.uploads.get(uploaded(first)?.id).filter(|upload| upload.is_complete());
+        first.refusal = first.refusal.or(upload.is_none().then_some(OpError::Unstaged));
+        upload.cloned()
     }
 
-    /// The present state, for a draft of a cross-shard transaction.
+    /// The present state, for a write set of a cross-shard transaction.
     pub fn base(&self, stamp: LogTime, wall_offset: i64) -> Base {
         let mut base = self.base_without_watches(stamp, wall_offset);
         base.extras.watches = self.extras.watches.clone();
@@ -70,7 +70,7 @@ impl StateMachine {
 
     fn base_without_watches(&self, stamp: LogTime, wall_offset: i64) -> Base {
         let time = EntryTime::new(self.log_time.max(stamp), wall_offset);
-        let (table, extras) = (self.table().clone(), self.extras.for_draft());
+        let (table, extras) = (self.table().clone(), self.extras.for_write_set());
         Base { table, extras, time, limits: self.limits, position: self.position() }
     }
 

@@ -2,10 +2,10 @@
 //!
 //! ```text
 //!   last chunk of an entry --> a worker joins the chunks --> the entry is applied as usual
-//!   long request or effects --> a worker runs them on a draft --> the changes are merged in portions --> the entry goes on
+//!   long request or effects --> a worker runs them on a write set --> the changes are merged in portions --> the entry goes on
 //! ```
 //!
-//! The entry counts as applied only at its end. No other entry begins before, so the draft's base does not change.
+//! The entry counts as applied only at its end. No other entry begins before, so the write set's base does not change.
 
 use super::{Applied, ENTRY_REPLY_BYTES, NeedsMemory, StateMachine};
 use crate::error::{CodecError, CorruptEntry, OpError};
@@ -14,7 +14,7 @@ use crate::extras::changes::Events;
 use crate::extras::notices::Notice;
 use crate::extras::session::SessionTag;
 use crate::extras::splits::Merge;
-use crate::extras::stages::{Stage, StageId};
+use crate::extras::uploads::{Upload, UploadId};
 use crate::extras::waiters::EndedLeases;
 use crate::extras::watches::WatchId;
 use crate::ids::LogIndex;
@@ -74,7 +74,7 @@ pub(super) struct Unfinished {
     wait: Wait,
 }
 
-/// What an entry waits for. A draft without a tag has the effects of a cross-shard transaction, or serves waiters.
+/// What an entry waits for. A write set without a tag has the effects of a cross-shard transaction, or serves waiters.
 pub(super) enum Wait {
     Joining(Task<Bytes>),
     Running(Option<SessionTag>, Task<Ran>),
@@ -93,14 +93,14 @@ impl std::fmt::Debug for Wait {
 /// Where the ops block of a long request is.
 pub(super) enum Source {
     Block(Bytes),
-    Stage(StageId, Stage),
+    Upload(UploadId, Upload),
 }
 
 /// The result of a worker.
 pub(super) struct Ran {
-    /// A request that waits for memory needs its stage again.
+    /// A request that waits for memory needs its upload again.
     source: Source,
-    /// `None` if the request needs more of the shard than a draft has.
+    /// `None` if the request needs more of the shard than a write set has.
     executed: Option<Box<Executed>>,
 }
 
@@ -111,7 +111,7 @@ pub(super) struct Executed {
     work: usize,
     portions: VecDeque<Portion>,
     notices: std::vec::IntoIter<Notice<'static>>,
-    /// Of the draft, if the request takes effect.
+    /// Of the write set, if the request takes effect.
     extras: Option<Extras>,
 }
 
@@ -148,7 +148,7 @@ impl StateMachine {
                 current.payload = task.take().ok_or_else(panicked)?;
                 self.apply_payload(&mut current)
             }
-            Wait::Running(tag, task) => self.take_draft(&mut current, tag, task.take().ok_or_else(panicked)?),
+            Wait::Running(tag, task) => self.take_write_set(&mut current, tag, task.take().ok_or_else(panicked)?),
             Wait::Merging(tag, executed, _) => self.merge(&mut current, tag, executed),
             Wait::Shifting(merge, task) => {
                 self.finish_merge(merge, *task.take().ok_or_else(panicked)?, current.index);
@@ -201,17 +201,17 @@ impl StateMachine {
 
     /// A chunk whose predecessor is missing belongs to an entry that no leader completes.
     pub(super) fn take_chunk(&mut self, Chunk { total, at, bytes }: Chunk<'_>) -> Option<Wait> {
-        let stages = &mut self.extras.stages;
-        stages.add(StageId::ENTRY, total, at, bytes);
-        stages.get(StageId::ENTRY).filter(|stage| stage.is_complete())?;
-        let mut stage = stages.remove(StageId::ENTRY)?;
-        Some(Wait::Joining(Task::new(move || stage.join())))
+        let uploads = &mut self.extras.uploads;
+        uploads.add(UploadId::ENTRY, total, at, bytes);
+        uploads.get(UploadId::ENTRY).filter(|upload| upload.is_complete())?;
+        let mut upload = uploads.remove(UploadId::ENTRY)?;
+        Some(Wait::Joining(Task::new(move || upload.join())))
     }
 
     /// Unlike the base of a job, it has the waiters.
     fn base_for_worker(&self, index: LogIndex) -> Base {
         let mut base = self.base(self.log_time, self.wall_offset);
-        (base.position.index, base.extras.is_draft) = (index, true);
+        (base.position.index, base.extras.is_write_set) = (index, true);
         (base.extras.waiters, base.extras.held_notices) = (self.extras.waiters.clone(), Some(Vec::new()));
         if self.extras.changes.recording() {
             base.extras.changes.watch(u64::MAX);
@@ -245,14 +245,14 @@ impl StateMachine {
         let run = move || {
             let (ops, freed) = match &mut source {
                 Source::Block(ops) => (ops.clone(), 0),
-                Source::Stage(_, stage) => (stage.join(), stage.len()),
+                Source::Upload(_, upload) => (upload.join(), upload.len()),
             };
             Ran { executed: execute(base, &ops, headroom, freed), source }
         };
         Wait::Running(tag, Task::new(run))
     }
 
-    fn take_draft(
+    fn take_write_set(
         &mut self,
         current: &mut Current,
         tag: Option<SessionTag>,
@@ -264,7 +264,7 @@ impl StateMachine {
             None => {
                 let ops = match &mut source {
                     Source::Block(ops) => ops.clone(),
-                    Source::Stage(_, stage) => stage.join(),
+                    Source::Upload(_, upload) => upload.join(),
                 };
                 match Ops::parse(&ops) {
                     Ok(ops) => Executed::new(self.execute(current, ops, self.whole_budget()), None),
@@ -274,8 +274,8 @@ impl StateMachine {
                 }
             }
         };
-        if let (Source::Stage(id, stage), Err(NeedsMemory(_))) = (source, &executed.reply) {
-            self.extras.stages.put(id, stage);
+        if let (Source::Upload(id, upload), Err(NeedsMemory(_))) = (source, &executed.reply) {
+            self.extras.uploads.put(id, upload);
         }
         self.published.cell().changing();
         self.merge(current, tag, executed)
@@ -345,7 +345,7 @@ fn portion_bytes() -> usize {
     PORTION_CHUNKS * request_limits().chunk_bytes
 }
 
-/// Runs on a worker. The request's stage had `freed` bytes, which the leader counts until the request has succeeded.
+/// Runs on a worker. The request's upload had `freed` bytes, which the leader counts until the request has succeeded.
 fn execute(base: Base, ops: &[u8], headroom: u64, freed: u64) -> Option<Box<Executed>> {
     let Base { table, mut extras, time, limits, position } = base;
     let ops = Ops::parse(ops).ok().filter(|ops| ops.iter().all(|op| op.may_be_long() && op.belongs_to(&table)))?;

@@ -18,7 +18,7 @@ use crate::log::codec::{Ops, Request};
 use crate::mutant::{self, Mutant, planted};
 use crate::operation::Op;
 use crate::operation::blocking::serving;
-use crate::operation::large::Staged;
+use crate::operation::large::Uploaded;
 use crate::operation::state::{Budget, State};
 use crate::operation::work::Work;
 use crate::reply::{Outcome, Reply};
@@ -96,14 +96,15 @@ impl StateMachine {
     ) -> Result<Result<Reply, NeedsMemory>, Source> {
         let budget = match ops {
             Ops::One(Op::Long(long)) => return Err(Source::Block(current.payload.slice_ref(long.ops))),
-            Ops::One(Op::Staged(Staged { id, .. })) => {
-                let stage = self.extras.stages.remove(id).filter(|stage| stage.is_complete());
-                return stage.map_or(Ok(Ok(Reply::Error(OpError::Unstaged))), |stage| Err(Source::Stage(id, stage)));
+            Ops::One(Op::Uploaded(Uploaded { id, .. })) => {
+                let upload = self.extras.uploads.remove(id).filter(|upload| upload.is_complete());
+                return upload
+                    .map_or(Ok(Ok(Reply::Error(OpError::Unstaged))), |upload| Err(Source::Upload(id, upload)));
             }
             Ops::One(op) if op.depends_on_waiters() && self.version().allows_large() => {
                 self.whole_budget().for_waiter()
             }
-            Ops::One(op) if !op.runs_on_drafts() => self.whole_budget(),
+            Ops::One(op) if !op.runs_on_write_sets() => self.whole_budget(),
             _ => Budget::short(self.version(), PLAIN_REPLY_BYTES),
         };
         let (is_short, room) = (budget.is_short, current.room);

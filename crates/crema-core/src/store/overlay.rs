@@ -1,4 +1,4 @@
-//! Private changes on top of a table, for the draft of a [`crate::script_job`]. The table must not change meanwhile.
+//! Private changes on top of a table, for the write set of a [`crate::script_job`]. The table must not change meanwhile.
 //!
 //! Operations use [`Reader`] and [`Writer`], so they work alike on a table and on an overlay.
 

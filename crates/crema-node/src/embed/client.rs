@@ -10,7 +10,7 @@ use crate::embed::error::{CacheError, Result, refusal};
 use bytes::Bytes;
 use crema_core::command::check_version;
 use crema_core::operation::blocking::Block;
-use crema_core::operation::large::Staged;
+use crema_core::operation::large::Uploaded;
 use crema_core::version::CROSS_SHARD_VERSION;
 use crema_core::{ClusterUuid, CodecError, MonoTime, Op, OpError, Reply, Slot, encode_ops, limits};
 use crema_shard::client::request::{Request, Routing};
@@ -261,7 +261,7 @@ impl CacheClient {
             return Box::pin(self.execute_blocking(request)).await.map_err(|Stopped| CacheError::Stopped);
         }
         // Later requests of a connection wait for a large write.
-        let result = match Staged::is_needed(&request.ops, write) {
+        let result = match Uploaded::is_needed(&request.ops, write) {
             true => Box::pin(self.execute_alone(request, permit)).await,
             false => lane.execute(&shared.client, request, permit).await,
         };

@@ -247,7 +247,7 @@ async fn record_all(client: &CacheClient) -> Result<(Arc<Lineage>, Vec<Position>
             let (shard, start) = started.map_err(|_| CacheError::Stopped)?;
             starts[shard.0 as usize] = start?;
         }
-        // Otherwise an heir may have answered for another shard.
+        // Otherwise a merge target may have answered for another shard.
         if client.view().lineage == view.lineage {
             return Ok((view.lineage.clone(), starts));
         }
@@ -301,7 +301,7 @@ impl Watcher {
                     tokio::time::sleep(RETRY_AFTER).await;
                     continue;
                 };
-                // An heir may have answered.
+                // A merge target may have answered.
                 if self.client.view().lineage.end(self.shard).is_some() {
                     continue;
                 }

@@ -348,7 +348,7 @@ fn shard_changes(old: &RoutingView, new: &RoutingView) -> Vec<String> {
     };
     let merge = |right: ShardId| {
         let end = after.end(right).filter(|_| before.end(right).is_none())?;
-        Some(format!("Shard {} has absorbed shard {right}, because {}.", end.heir, end.reason))
+        Some(format!("Shard {} has absorbed shard {right}, because {}.", end.merge_target, end.reason))
     };
     ids().filter_map(split).chain(ids().filter_map(merge)).collect()
 }

@@ -1,4 +1,4 @@
-//! `redis.call`: executes the commands of one script on the draft. Parsing and replies are those of a connection.
+//! `redis.call`: executes the commands of one script on the write set. Parsing and replies are those of a connection.
 
 use super::lua::Server;
 use super::nodes;
@@ -16,7 +16,7 @@ use crema_core::limits::PLAIN_VALUE_BYTES;
 use crema_core::operation::script::RunScript;
 use crema_core::resp::encode::{self, Proto};
 use crema_core::resp::format;
-use crema_core::script_job::Draft;
+use crema_core::script_job::WriteSet;
 use crema_core::version::REDIS_8_VERSION;
 use crema_core::{Op, OpError, Reply, slots_of};
 use crema_shard::NodeRequest;
@@ -35,7 +35,7 @@ const NO_ANSWER: &str = "the node has not answered the script in time: try again
 
 /// Executes the commands of one script, and keeps its database and messages.
 pub(super) struct Commands {
-    draft: Rc<Draft>,
+    write_set: Rc<WriteSet>,
     db: Cell<u8>,
     version: u32,
     /// `None` if it has all rights.
@@ -53,9 +53,9 @@ pub(super) struct Commands {
 
 impl Server for Commands {
     fn call(&self, args: Args<'_>, proto: Proto, out: &mut BytesMut) {
-        let Commands { draft, db, version, origin, .. } = self;
-        let (db, now, version, origin) = (db.get(), draft.wall_time(), *version, *origin);
-        let command = match prepare(args, Caller { db, now, proto, seed: draft.random(), version, origin }) {
+        let Commands { write_set, db, version, origin, .. } = self;
+        let (db, now, version, origin) = (db.get(), write_set.wall_time(), *version, *origin);
+        let command = match prepare(args, Caller { db, now, proto, seed: write_set.random(), version, origin }) {
             Ok(command) => command,
             Err(rejected) => return encode::err(out, &rejected.text),
         };
@@ -71,7 +71,7 @@ impl Server for Commands {
         if let Err(text) = self.execute(&command, out) {
             encode::err(out, text.as_bytes());
             if text.is_limit() {
-                draft.refuse(Reply::Encoded(out[start..].to_vec().into()));
+                write_set.refuse(Reply::Encoded(out[start..].to_vec().into()));
             }
         }
         self.front.iter().for_each(|front| front.script_called(&command, out[start..].starts_with(b"-")));
@@ -86,13 +86,13 @@ impl Server for Commands {
     }
 
     fn must_stop(&self) -> bool {
-        self.draft.must_stop()
+        self.write_set.must_stop()
     }
 }
 
 impl Commands {
     pub(super) fn new(
-        draft: &Rc<Draft>,
+        write_set: &Rc<WriteSet>,
         script: &RunScript<'_>,
         user: Option<Rc<User>>,
         origin: Origin,
@@ -100,7 +100,7 @@ impl Commands {
     ) -> Commands {
         let (db, version) = (Cell::new(script.db), script.version);
         Commands {
-            draft: Rc::clone(draft),
+            write_set: Rc::clone(write_set),
             user,
             db,
             version,
@@ -130,13 +130,13 @@ impl Commands {
         let (row, proto) = (command.row, command.caller.proto);
         // As in Redis, the first write decides whether a script may run while the memory is full.
         if row.has(WRITE) && !self.has_written.replace(true) && !row.has(DENYOOM) {
-            self.draft.allow_overdraft();
+            self.write_set.allow_overdraft();
         }
         let parsed = self.user.as_ref().map_or_else(|| command.parse(), |user| user.parse(command))?;
         self.check_slots(command)?;
         match parsed {
             Parsed::One(op) => {
-                format::reply(out, proto, &self.draft.execute(op), op.format().unwrap_or(row.format), row.name)
+                format::reply(out, proto, &self.write_set.execute(op), op.format().unwrap_or(row.format), row.name)
             }
             Parsed::Each(ops) => self.combine(command, &ops, out),
             Parsed::Everywhere(op) => self.combine(command, &[op], out),
@@ -147,7 +147,7 @@ impl Commands {
     }
 
     fn check_slots(&self, command: &Command<'_>) -> Result<(), Refused> {
-        let (footprint, range) = (command.footprint(), self.draft.range());
+        let (footprint, range) = (command.footprint(), self.write_set.range());
         let is_here = |key: crema_core::KeyRef<'_>| range.contains(key.slot);
         if !footprint.only_key().map_or_else(|| footprint.keys().all(is_here), is_here) {
             return Err(Refused::limit(OTHER_SHARD));
@@ -161,7 +161,7 @@ impl Commands {
         match row.cmd {
             Cmd::Ping => local::ping(row, args, out),
             Cmd::Echo => encode::bulk(out, args.get(1)),
-            Cmd::Time => local::time(self.draft.wall_time(), out),
+            Cmd::Time => local::time(self.write_set.wall_time(), out),
             Cmd::Select => {
                 self.db.set(local::database(args.get(1))?);
                 encode::simple(out, "OK");
@@ -178,10 +178,10 @@ impl Commands {
             Cmd::Publish(kind) => {
                 let (request, _) = pubsub::request(row, args).map_err(Refused::limit)?;
                 let messages = &mut *self.messages.borrow_mut();
-                if self.draft.count_message() > MAX_SCRIPT_MESSAGES
+                if self.write_set.count_message() > MAX_SCRIPT_MESSAGES
                     || messages.len() + request.len() > PLAIN_VALUE_BYTES
                 {
-                    self.draft.exceed_limit();
+                    self.write_set.exceed_limit();
                 }
                 put_script_message(messages, &request);
                 // The message leaves after the commit, so this is the number of those who would get it now.
@@ -201,7 +201,7 @@ impl Commands {
     }
 
     fn ask(&self, request: bytes::Bytes) -> Option<Reply> {
-        self.questions.borrow_mut().ask(self.node().ok()?.1, request, || self.draft.must_stop())
+        self.questions.borrow_mut().ask(self.node().ok()?.1, request, || self.write_set.must_stop())
     }
 
     /// The node that runs the script, its driver and its port. A simulated one has none.
@@ -212,19 +212,19 @@ impl Commands {
 
     fn combine(&self, command: &Command<'_>, ops: &[Op<'_>], out: &mut BytesMut) {
         let (row, proto) = (command.row, command.caller.proto);
-        let replies = self.draft.execute_each(ops);
+        let replies = self.write_set.execute_each(ops);
         if format::combine(out, proto, &replies, row.format, row.name) {
             replies.iter().for_each(|reply| format::reply(out, proto, reply, Format::Plain, row.name));
         }
     }
 
     fn search(&self, search: Search) -> Result<Reply, Refused> {
-        let shards = self.draft.shards_of(slots_of(search.db));
+        let shards = self.write_set.shards_of(slots_of(search.db));
         let (mut walk, mut cursors) = search.begin(shards.iter().copied());
         while let Some(cursor) = cursors.pop() {
             let step = walk.step(cursor);
             let shard = step.slot().and_then(|slot| shards.iter().find(|range| range.contains(slot)));
-            let (Some(shard), Reply::Scan { next, keys }) = (shard, self.draft.execute(step)) else { break };
+            let (Some(shard), Reply::Scan { next, keys }) = (shard, self.write_set.execute(step)) else { break };
             cursors.extend(walk.take(*shard, next, keys));
         }
         walk.finish().map_err(too_large)

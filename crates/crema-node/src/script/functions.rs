@@ -14,7 +14,7 @@ const NOT_FOUND: &str = "ERR Function not found";
 
 /// Compiles the library of a function. Returns its SHA-1, and the function's position and flags.
 pub(super) fn find(request: &mut Request<'_>, name: &[u8]) -> Result<(Sha, usize, Flags), Failure> {
-    let catalog = request.draft.catalog();
+    let catalog = request.write_set.catalog();
     let stored = catalog.library_of(&name.to_ascii_lowercase()).ok_or(NOT_FOUND)?;
     let library = request.load_library(&stored.sha, &stored.source)?;
     let position = library.functions.iter().position(|f| f.name.eq_ignore_ascii_case(name)).ok_or(NOT_FOUND)?;
@@ -60,11 +60,11 @@ fn check<'s>(
 }
 
 pub(super) fn load(mut request: Request<'_>) -> Result<(), Failure> {
-    let (args, draft) = (request.args, request.draft);
+    let (args, write_set) = (request.args, request.write_set);
     if let Some(option) = args.from(2).take(args.len() - 3).find(|option| !option.eq_ignore_ascii_case(b"replace")) {
         return Err([b"ERR Unknown option given: ", option].concat().into());
     }
-    let library = check(&mut request, &draft.catalog(), args.get(args.len() - 1), args.len() > 3)?;
+    let library = check(&mut request, &write_set.catalog(), args.get(args.len() - 1), args.len() > 3)?;
     request.change(library.change())?;
     encode::bulk(request.out, library.names.args().get(0));
     Ok(())
@@ -77,7 +77,7 @@ pub(super) fn too_many_arguments(request: &Request<'_>) -> Failure {
 
 pub(super) fn delete(request: Request<'_>) -> Result<(), Failure> {
     let name = request.args.get(2);
-    request.draft.catalog().library(name).ok_or("ERR Library not found")?;
+    request.write_set.catalog().library(name).ok_or("ERR Library not found")?;
     request.change(CatalogChange::DeleteLibrary(name))?;
     encode::simple(request.out, "OK");
     Ok(())
@@ -97,7 +97,7 @@ pub(super) fn list(mut request: Request<'_>) -> Result<(), Failure> {
     if pattern.as_ref().is_some_and(|pattern| pattern.len() > MAX_PATTERN_BYTES) {
         return Err("ERR the pattern is too long".into());
     }
-    let catalog = request.draft.catalog();
+    let catalog = request.write_set.catalog();
     let matches = |name: &[u8]| pattern.as_ref().is_none_or(|pattern| glob_match(pattern, &name.to_ascii_lowercase()));
     let chosen: Vec<_> = catalog.libraries().filter(|library| matches(&library.name)).collect();
     encode::array(request.out, chosen.len());
@@ -135,7 +135,7 @@ pub(super) fn list(mut request: Request<'_>) -> Result<(), Failure> {
 
 /// It runs like a script, so no other one runs in its shard.
 pub(super) fn stats(mut request: Request<'_>) -> Result<(), Failure> {
-    let (catalog, mut functions) = (request.draft.catalog(), 0);
+    let (catalog, mut functions) = (request.write_set.catalog(), 0);
     for stored in catalog.libraries() {
         functions += request.load_library(&stored.sha, &stored.source)?.functions.len();
     }
@@ -155,7 +155,7 @@ pub(super) fn stats(mut request: Request<'_>) -> Result<(), Failure> {
 }
 
 pub(super) fn dump(request: Request<'_>) -> Result<(), Failure> {
-    let catalog = request.draft.catalog();
+    let catalog = request.write_set.catalog();
     encode::bulk(request.out, &rdb::encode_libraries(catalog.libraries().map(|library| &library.source[..])));
     Ok(())
 }
@@ -170,7 +170,7 @@ pub(super) fn restore(mut request: Request<'_>) -> Result<(), Failure> {
     };
     let sources = rdb::decode_libraries(request.args.get(2)).ok_or("ERR DUMP payload version or checksum are wrong")?;
     // First on a copy, so that an error changes nothing.
-    let mut copy = if flush { Catalog::default() } else { request.draft.catalog().clone() };
+    let mut copy = if flush { Catalog::default() } else { request.write_set.catalog().clone() };
     let mut libraries = Vec::new();
     for source in &sources {
         let library = check(&mut request, &copy, source, replace)?;

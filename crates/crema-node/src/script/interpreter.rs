@@ -13,7 +13,7 @@ use crema_core::extras::script_catalog::CatalogChange;
 use crema_core::limits::PLAIN_VALUE_BYTES;
 use crema_core::operation::script::RunScript;
 use crema_core::resp::encode::{self, Proto};
-use crema_core::script_job::{Draft, Engine};
+use crema_core::script_job::{Engine, WriteSet};
 use std::collections::HashMap;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -44,12 +44,12 @@ struct Interpreter {
 }
 
 impl Engine for Interpreter {
-    fn run(&mut self, script: RunScript<'_>, draft: &Rc<Draft>, reply: &mut BytesMut) -> Result<(), OpError> {
+    fn run(&mut self, script: RunScript<'_>, write_set: &Rc<WriteSet>, reply: &mut BytesMut) -> Result<(), OpError> {
         let mut lua = self.lua.take().map_or_else(|| self.new_lua(), Ok)?;
         let user = script.sender.user().map(|text| self.user(text));
         let args = script.command.as_args(&mut self.ranges);
         let (proto, front) = (Proto::resp3_if(script.sender.resp3()), &self.front);
-        let result = Request { lua: &mut lua, draft, script, args, proto, user, front, out: reply }.execute();
+        let result = Request { lua: &mut lua, write_set, script, args, proto, user, front, out: reply }.execute();
         self.lua = Some(lua).filter(|lua| !lua.needs_replacement());
         match result {
             Ok(()) => {}
@@ -101,7 +101,7 @@ impl Request<'_> {
             Cmd::ScriptLoad => self.load_script(),
             Cmd::ScriptShow => {
                 let sha = parse_sha(self.args.get(2)).ok_or(NOSCRIPT)?;
-                encode::bulk(self.out, self.draft.catalog().script(&sha).ok_or(NOSCRIPT)?);
+                encode::bulk(self.out, self.write_set.catalog().script(&sha).ok_or(NOSCRIPT)?);
                 Ok(())
             }
             Cmd::ScriptFlush => {
@@ -128,13 +128,13 @@ impl Request<'_> {
             Cmd::Eval => {
                 let (keys, sha) = (self.key_count(cmd)?, sha1(name));
                 let flags = self.lua.compile(&sha, checked_source(name)?)?;
-                self.draft.remember_script(sha, name);
+                self.write_set.remember_script(sha, name);
                 (sha, None, flags, keys)
             }
             Cmd::Evalsha => {
                 let sha = parse_sha(name).ok_or(NOSCRIPT)?;
                 let keys = self.key_count(cmd)?;
-                let flags = self.lua.compile(&sha, self.draft.catalog().script(&sha).ok_or(NOSCRIPT)?)?;
+                let flags = self.lua.compile(&sha, self.write_set.catalog().script(&sha).ok_or(NOSCRIPT)?)?;
                 (sha, None, flags, keys)
             }
             _ => {
@@ -147,7 +147,7 @@ impl Request<'_> {
         }
         let read_only = row.has(READONLY) || flags.is_some_and(|flags| flags.no_writes);
         if flags.is_some_and(|flags| flags.allow_oom) {
-            self.draft.allow_overdraft();
+            self.write_set.allow_overdraft();
         }
         let origin = if read_only { Origin::ReadOnlyScript } else { Origin::Script };
         let commands = Rc::new(self.commands(origin, self.front.clone()).counting(self.lua.may_use_count(&sha)));
@@ -177,7 +177,7 @@ impl Request<'_> {
     fn load_script(&mut self) -> Result<(), Failure> {
         let source = checked_source(self.args.get(2))?;
         let sha = sha1(source);
-        if !self.draft.catalog().is_loaded(&sha) {
+        if !self.write_set.catalog().is_loaded(&sha) {
             self.lua.compile(&sha, source)?;
             self.change(CatalogChange::AddScript { sha, source, loaded: true })?;
         }

@@ -1,7 +1,7 @@
 //! Executes the commands on scripts for a shard's leader. See `docs/design/scripts.md`.
 //!
 //! ```text
-//!   job --RunScript--> interpreter --EVAL, FCALL--> lua --redis.call--> commands --operations--> draft
+//!   job --RunScript--> interpreter --EVAL, FCALL--> lua --redis.call--> commands --operations--> write set
 //!                           \--FUNCTION--> functions --changes of the catalog------------------->/
 //! ```
 //!
@@ -47,13 +47,13 @@ mod without_lua {
         fn run(
             &mut self,
             script: crema_core::operation::script::RunScript<'_>,
-            draft: &std::rc::Rc<crema_core::script_job::Draft>,
+            write_set: &std::rc::Rc<crema_core::script_job::WriteSet>,
             reply: &mut bytes::BytesMut,
         ) -> Result<(), crema_core::OpError> {
             static LOGGED: std::sync::Once = std::sync::Once::new();
             let text = "a Redis client has sent a script: build this program with the feature `scripts` of crema-node";
             LOGGED.call_once(|| tracing::error!("{text}"));
-            WithoutScripts.run(script, draft, reply)
+            WithoutScripts.run(script, write_set, reply)
         }
     }
 }

@@ -9,7 +9,7 @@ use crema_core::command::{Args, Origin};
 use crema_core::extras::script_catalog::{CatalogChange, MAX_SOURCE_BYTES, Sha};
 use crema_core::operation::script::{ChangeCatalog, RunScript};
 use crema_core::resp::encode::Proto;
-use crema_core::script_job::Draft;
+use crema_core::script_job::WriteSet;
 use crema_core::{OpError, Reply};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use std::sync::Arc;
 /// One command of a client.
 pub(super) struct Request<'r> {
     pub lua: &'r mut Lua,
-    pub draft: &'r Rc<Draft>,
+    pub write_set: &'r Rc<WriteSet>,
     pub script: RunScript<'r>,
     pub args: Args<'r>,
     pub proto: Proto,
@@ -29,12 +29,12 @@ pub(super) struct Request<'r> {
 
 impl Request<'_> {
     pub(super) fn commands(&self, origin: Origin, front: Option<Arc<FrontConfig>>) -> Commands {
-        Commands::new(self.draft, &self.script, self.user.clone(), origin, front)
+        Commands::new(self.write_set, &self.script, self.user.clone(), origin, front)
     }
 
     pub(super) fn load_library(&mut self, sha: &Sha, source: &[u8]) -> Result<Rc<Library>, Failure> {
         // A command can load many.
-        if self.draft.must_stop() {
+        if self.write_set.must_stop() {
             return Err(Abort::Stopped.into());
         }
         let commands = Rc::new(self.commands(Origin::ReadOnlyScript, None));
@@ -42,7 +42,7 @@ impl Request<'_> {
     }
 
     pub(super) fn change(&self, change: CatalogChange<'_>) -> Result<(), Failure> {
-        match self.draft.execute(ChangeCatalog(change).into()) {
+        match self.write_set.execute(ChangeCatalog(change).into()) {
             Reply::Error(error) => Err(Failure::Unfinished(error)),
             _ => Ok(()),
         }

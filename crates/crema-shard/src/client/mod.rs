@@ -26,7 +26,7 @@ use crema_core::limits::{PLAIN_OPS, PLAIN_VALUE_BYTES};
 use crema_core::log::large::is_plain;
 use crema_core::operation::blocking::Block;
 use crema_core::operation::cross_shard::CrossShard;
-use crema_core::operation::large::Staged;
+use crema_core::operation::large::Uploaded;
 use crema_core::version::LARGE_VERSION;
 use crema_core::{LogIndex, NodeId, Now, OpsRef, Outcome, Reply, ShardId, Term};
 
@@ -160,7 +160,7 @@ impl Clients {
             _ => None,
         };
         // Only the log can take a request in chunks.
-        request.write |= Staged::is_needed(&request.ops, false);
+        request.write |= Uploaded::is_needed(&request.ops, false);
         match refusal {
             Some(refusal) => {
                 self.broken_chains.fail(request.requester, &request.ops);

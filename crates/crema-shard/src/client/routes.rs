@@ -23,12 +23,12 @@ impl Clients {
                 cx.replicas.wake(shard, &mut cx.out);
             }
             self.gateway.set_target(shard, target);
-            self.route_to_heirs(cx);
+            self.route_to_merge_targets(cx);
         }
     }
 
     /// For the open writes of absorbed shards. Their old leaders have refused them, so they need not wait any longer.
-    fn route_to_heirs(&mut self, cx: &Context) {
+    fn route_to_merge_targets(&mut self, cx: &Context) {
         for shard in self.gateway.ended() {
             self.gateway.set_target(shard, None);
             self.gateway.set_target(shard, cx.target(shard));
@@ -129,7 +129,7 @@ impl Clients {
             let splits = if has_ended(shard) { ENDED } else { placement.splits };
             self.gateway.set_splits(shard, splits, &mut cx.out.host.results);
         }
-        self.route_to_heirs(cx);
+        self.route_to_merge_targets(cx);
         self.waits.set_map(self.dispatcher.map(), has_merged, now.mono);
         self.send_for_waits(cx);
     }

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 impl Context {
     /// Where to send a shard's requests. Without a known leader or a replica here, any replica: it names the leader.
     pub(crate) fn target(&self, shard: ShardId) -> Option<Target> {
-        let shard = self.state.as_ref().map_or(shard, |state| state.heir_of(shard));
+        let shard = self.state.as_ref().map_or(shard, |state| state.merge_target_of(shard));
         let claim = self.router.claim(shard);
         if let Some(node) = claim.leader {
             return Some(Target { node, term: claim.term });

@@ -5,7 +5,7 @@
 //!                \--it is slow, or a transfer begins--> Revoke --Release, end report, or E--> no holder
 //! ```
 
-use super::leading::Leading;
+use super::leader_state::LeaderState;
 use super::raft_node::RaftNode;
 use super::state::AppliedState;
 use crate::effect::Effects;
@@ -85,7 +85,7 @@ impl Grants {
         &mut self,
         raft: &mut RaftNode,
         state: &AppliedState,
-        leading: &mut Leading,
+        leading: &mut LeaderState,
         now: Now,
         out: &mut Effects,
     ) {
@@ -110,7 +110,7 @@ impl Grants {
         &self,
         raft: &RaftNode,
         state: &AppliedState,
-        leading: &Leading,
+        leading: &LeaderState,
         id: ReplicaId,
         now: MonoTime,
     ) -> bool {
@@ -125,11 +125,11 @@ impl Grants {
             && raft.raw.raft.prs().get(id.0).is_some_and(keeps_up)
     }
 
-    fn must_revoke(&self, leading: &Leading, id: ReplicaId, now: MonoTime) -> bool {
+    fn must_revoke(&self, leading: &LeaderState, id: ReplicaId, now: MonoTime) -> bool {
         leading.lease.suspended() || self.is_banned(id, now)
     }
 
-    fn is_slow(leading: &Leading, id: ReplicaId, now: MonoTime) -> bool {
+    fn is_slow(leading: &LeaderState, id: ReplicaId, now: MonoTime) -> bool {
         leading.pacing.extra_delay(id.0, now) > MAX_EXTRA_DELAY
     }
 
@@ -143,7 +143,7 @@ impl Grants {
         &mut self,
         raft: &RaftNode,
         state: &AppliedState,
-        leading: &mut Leading,
+        leading: &mut LeaderState,
         now: Now,
         out: &mut Effects,
     ) {
@@ -161,7 +161,14 @@ impl Grants {
         self.revoke(raft, state, leading, now, out);
     }
 
-    pub(super) fn revoke(&self, raft: &RaftNode, state: &AppliedState, leading: &Leading, now: Now, out: &mut Effects) {
+    pub(super) fn revoke(
+        &self,
+        raft: &RaftNode,
+        state: &AppliedState,
+        leading: &LeaderState,
+        now: Now,
+        out: &mut Effects,
+    ) {
         for holder in
             self.holders.iter().filter(|holder| raft.leads() && self.must_revoke(leading, holder.id, now.mono))
         {

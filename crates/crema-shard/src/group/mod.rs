@@ -28,7 +28,7 @@ pub mod durable;
 mod follower_lease;
 mod forks;
 mod grants;
-mod leading;
+mod leader_state;
 mod lease;
 pub mod log_store;
 mod machine;
@@ -78,7 +78,7 @@ use transfer::{Outgoing, Point};
 pub struct Group {
     raft: RaftNode,
     state: AppliedState,
-    leading: Option<leading::Leading>,
+    leading: Option<leader_state::LeaderState>,
     counts: ReplicaCounts,
 
     // The way of entries and states.

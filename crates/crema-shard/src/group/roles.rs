@@ -3,7 +3,7 @@
 use super::Group;
 use super::backup::MayBegin;
 use super::forks::Forks;
-use super::leading::Leading;
+use super::leader_state::LeaderState;
 use super::raft_node::{Leadership, Status};
 use super::snapshot_receiver::NeedsLog;
 use crate::effect::{Effects, LogWrite};
@@ -325,7 +325,7 @@ impl Group {
         }
         self.counts.elections += 1;
         self.grants = Default::default();
-        let leading = self.leading.insert(Leading::default());
+        let leading = self.leading.insert(LeaderState::default());
         leading.pacing.list_followers(&mut self.raft);
         // The empty entry that starts a leadership counts as a proposal. None of its messages has left yet.
         leading.lease.proposed(self.raft.last_index().0, now.mono);

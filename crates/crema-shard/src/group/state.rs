@@ -62,8 +62,8 @@ impl AppliedState {
     }
 
     /// Bytes of the large requests whose chunks are arriving.
-    pub fn staged_bytes(&self) -> u64 {
-        self.machine.data().map_or(0, StateMachine::staged_bytes)
+    pub fn uploaded_bytes(&self) -> u64 {
+        self.machine.data().map_or(0, StateMachine::uploaded_bytes)
     }
 
     #[inline]

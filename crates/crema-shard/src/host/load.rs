@@ -25,7 +25,7 @@ impl LoadReporter {
             return None;
         }
         self.next_report = now.mono.after(REPORT_PERIOD);
-        let Sampler { requests, moments, mut samples, .. } = self.sampler.take();
+        let Sampler { requests, validated_reads, mut samples, .. } = self.sampler.take();
         let leased = cx.replicas.iter().filter_map(|r| r.group().published()).map(|published| published.reads()).sum();
         let (cross_shard_before, leased_before) = std::mem::replace(&mut self.totals, (cross_shard, leased));
         let has_rules = cx.state.as_ref().is_some_and(|state| state.shape.goal == Goal::Rules);
@@ -44,7 +44,7 @@ impl LoadReporter {
         let load = Load {
             busy_percent: self.busy_percent,
             requests: all,
-            cross_shard: moments.saturating_add(since(cross_shard, cross_shard_before)),
+            cross_shard: validated_reads.saturating_add(since(cross_shard, cross_shard_before)),
             samples,
             sizes: cx.replicas.iter().filter_map(size).take(SIZES_AT_ONCE).collect(),
         };

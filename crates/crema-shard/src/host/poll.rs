@@ -104,8 +104,9 @@ impl Host {
         self.observing.tracer.begin(Stage::Leader, r.shard, ticket, &r.body, now.mono);
         if self.cx.lineage.end(r.shard).is_some() {
             let answer = self.cx.state.as_ref().and_then(|state| {
-                let heir = self.cx.replicas.get(state.heir_of(r.shard)).map(|heir| heir.group());
-                merge::answer_for_absorbed(state, heir, r.shard, r.body)
+                let merge_target =
+                    self.cx.replicas.get(state.merge_target_of(r.shard)).map(|merge_target| merge_target.group());
+                merge::answer_for_absorbed(state, merge_target, r.shard, r.body)
             });
             return self.cx.out.host.answers.extend(answer.map(|answer| (r.shard, ticket, answer)));
         }

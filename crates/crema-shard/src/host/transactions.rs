@@ -9,7 +9,7 @@ use crate::group::Group;
 use crate::input::JobId;
 use crate::leader::Leader;
 use crate::message::{Control, HELD_AT_ONCE, Request, RequestBody, Ticket, TxnReport, TxnStep};
-use crate::reshape::merging::{MergeShards, Merging};
+use crate::reshape::merge_coordinator::{MergeCoordinator, MergeShards};
 use crate::slot_map::SlotMap;
 use crate::txn::{Coordinators, Led, Participant, Shards, TxnCounts, outcomes};
 use crema_core::error::Unavailable;
@@ -26,7 +26,7 @@ const STUCK: Duration = Duration::from_secs(3);
 #[derive(Default)]
 pub(super) struct Transactions {
     coordinators: Coordinators,
-    merging: Merging,
+    merging: MergeCoordinator,
 }
 
 impl Transactions {

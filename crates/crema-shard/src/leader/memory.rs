@@ -145,7 +145,7 @@ impl Memory {
             None if budget.bytes > 0 => {
                 match parsed.iter().next() {
                     // The first chunk takes the memory of all. A string in pages needs a little more.
-                    Some(Op::Stage(chunk)) => u64::from(chunk.at == 0) * (chunk.total + chunk.total / 8),
+                    Some(Op::UploadChunk(chunk)) => u64::from(chunk.at == 0) * (chunk.total + chunk.total / 8),
                     _ => ops.len() as u64 * 3 / 2 + parsed.len() as u64 * KEY_OVERHEAD + machine.extra_growth(parsed),
                 }
             }

@@ -41,7 +41,7 @@ use bytes::Bytes;
 use crema_core::extras::splits::{Merge, Split};
 use crema_core::mutant::{Mutant, planted};
 use crema_core::operation::cross_shard::CrossShard;
-use crema_core::operation::large::Stage;
+use crema_core::operation::large::UploadChunk;
 use crema_core::{Incarnation, LogIndex, LogVersion, MonoTime, Now, Op, OpsRef, Outcome, Process, SessionTag};
 use memory::Memory;
 use proposals::{Proposals, Settled};
@@ -131,12 +131,12 @@ impl Leader {
         // A tracker must get through: others may wait for it.
         let fits = self.has_room(source, ops.len()) || matches!(only_op(&ops), Some(Op::Track(_)));
         // The gateway's table may be newer than that of this node.
-        let is_early = !group.raft().version().allows_large() && is_for_stage(&ops);
+        let is_early = !group.raft().version().allows_large() && is_for_upload(&ops);
         if !admit(group, fits && !is_early, ticket, out) {
             return;
         }
         // These concern no slots of the shard.
-        let splits = if is_cross_shard || Stage::is_request(&ops) { u32::MAX } else { splits };
+        let splits = if is_cross_shard || UploadChunk::is_request(&ops) { u32::MAX } else { splits };
         if group.state().is_outdated(splits) {
             return self.answer_outdated(group, ticket, tag, now, out);
         }
@@ -390,8 +390,8 @@ fn admit(group: &mut Group, fits: bool, ticket: Ticket, out: &mut Effects) -> bo
 }
 
 /// Whether the request is a part of a large write.
-fn is_for_stage(ops: &[u8]) -> bool {
-    matches!(only_op(CrossShard::inner(ops)), Some(Op::Stage(_) | Op::Staged(_)))
+fn is_for_upload(ops: &[u8]) -> bool {
+    matches!(only_op(CrossShard::inner(ops)), Some(Op::UploadChunk(_) | Op::Uploaded(_)))
 }
 
 #[cfg(test)]

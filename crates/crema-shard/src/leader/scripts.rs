@@ -18,8 +18,8 @@ const STOP_TIMEOUT: Duration = Duration::from_millis(300);
 const YIELD_AGE: Duration = Duration::from_millis(100);
 /// After a job has run for this long, gateways refuse writes to its shard.
 const BUSY_AGE: Duration = Duration::from_secs(1);
-/// A job gets one more second for so many bytes of a staged request.
-const STAGED_BYTES_PER_S: u64 = 4 * 1024 * 1024;
+/// A job gets one more second for so many bytes of an uploaded request.
+const UPLOADED_BYTES_PER_S: u64 = 4 * 1024 * 1024;
 
 /// The job that runs the scripts in a leader's queue.
 #[derive(Debug, Default)]
@@ -35,7 +35,7 @@ struct StartedJob {
     since: Duration,
     /// When its first script reaches the time limit. Time in the queue counts.
     deadline: Duration,
-    /// It has no script, or a staged request. So its time says nothing about a script.
+    /// It has no script, or an uploaded request. So its time says nothing about a script.
     is_long: bool,
     source: Source,
     writes: usize,
@@ -192,11 +192,11 @@ impl JobScheduler {
             Some(limit) => since + YIELD_AGE + limit,
             None => script.since + script_limit(group.raft().timing()),
         });
-        let (allows_large, staged) = (job.allows_large(), job.staged_bytes());
+        let (allows_large, uploaded) = (job.allows_large(), job.uploaded_bytes());
         let (deadline, is_long) = match job.runs_scripts() {
             // Its work is limited.
             false if allows_large => (Duration::MAX, true),
-            _ => (deadline.saturating_add(Duration::from_secs(staged / STAGED_BYTES_PER_S)), staged > 0),
+            _ => (deadline.saturating_add(Duration::from_secs(uploaded / UPLOADED_BYTES_PER_S)), uploaded > 0),
         };
         let id = group.next_job_id();
         self.job = Some(StartedJob { id, since, deadline, is_long, source, writes, stop, stopped: None, result: None });

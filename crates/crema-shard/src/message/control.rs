@@ -352,7 +352,7 @@ pub struct Divided {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct United {
     /// The shard that has both ranges now.
-    pub heir: ShardId,
+    pub merge_target: ShardId,
     /// The entry in its log.
     pub at: crema_core::extras::changes::Position,
     /// The merge.

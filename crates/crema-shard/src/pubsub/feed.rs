@@ -150,7 +150,7 @@ impl Feed {
         }
         self.shards.retain(|shard, followed| {
             let is_finished = followed.after.is_none_or(|after| lineage.is_finished(*shard, after));
-            // Its freshness must still run out, if its heir is not fresh.
+            // Its freshness must still run out, if its merge target is not fresh.
             !(followed.is_absorbed && is_finished && followed.fresh_until == MonoTime(0))
         });
         let mut next = self.shards.keys().next().copied();
@@ -201,7 +201,7 @@ impl Feed {
         }
     }
 
-    /// A child continues where its parent's entry has split, and has its trackers. An heir has those of both shards.
+    /// A child continues where its parent's entry has split, and has its trackers. A merge target has those of both shards.
     fn follow(&mut self, map: &SlotMap, lineage: &Lineage, now: MonoTime) {
         for shard in (self.ids..lineage.ids()).map(ShardId) {
             let born = lineage.birth(shard).and_then(|(parent, at)| Some((self.shards.get(&parent)?, at)));

@@ -305,7 +305,7 @@ impl Replicas {
         if self.options.checkpoint_log_bytes.is_some() {
             // Until the new replica is durable, a restart repeats this from the old one.
             group.disk_mut().supersedes(was);
-            parent.into_iter().for_each(|parent| self.wait_for_heir(parent, &mut group, out));
+            parent.into_iter().for_each(|parent| self.wait_for_merge_target(parent, &mut group, out));
         }
         self.put(group)
     }

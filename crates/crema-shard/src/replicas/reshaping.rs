@@ -94,7 +94,7 @@ impl Replicas {
     }
 
     /// The re-created parent must keep its old files until its re-created child has a checkpoint.
-    pub(super) fn wait_for_heir(&mut self, parent: ShardId, child: &mut Group, out: &mut Effects) {
+    pub(super) fn wait_for_merge_target(&mut self, parent: ShardId, child: &mut Group, out: &mut Effects) {
         child.disk_mut().inherit_from(parent);
         self.children.waiting.insert(parent);
         self.with(parent, out, |parent, _| parent.children_mut().is_one_unsaved = true);
@@ -157,28 +157,29 @@ impl Replicas {
     #[inline]
     pub(super) fn hand_over_states(&mut self, now: Now, out: &mut Effects) {
         if !self.absorbing.is_empty() {
-            let heirs = std::mem::take(&mut self.absorbing);
-            self.absorbing = heirs.into_iter().filter(|heir| !self.hand_over(*heir, now, out)).collect();
+            let merge_targets = std::mem::take(&mut self.absorbing);
+            self.absorbing =
+                merge_targets.into_iter().filter(|merge_target| !self.hand_over(*merge_target, now, out)).collect();
         }
     }
 
-    /// Returns whether the heir can go on.
-    fn hand_over(&mut self, heir: ShardId, now: Now, out: &mut Effects) -> bool {
-        let Some(merge) = self.with(heir, out, |left, _| left.group_mut().awaited_merge()).flatten() else {
-            self.dirty.insert(heir);
+    /// Returns whether the merge target can go on.
+    fn hand_over(&mut self, merge_target: ShardId, now: Now, out: &mut Effects) -> bool {
+        let Some(merge) = self.with(merge_target, out, |left, _| left.group_mut().awaited_merge()).flatten() else {
+            self.dirty.insert(merge_target);
             return true;
         };
         let gets_state = self.gets_state(merge.right);
         let handover = self.with(merge.right, out, |right, out| right.give_state(&merge, gets_state, out));
         let goes_on = matches!(handover, Some(Handover::State(_) | Handover::Never) | None);
         match handover.unwrap_or(Handover::Never) {
-            Handover::State(state) => self.input(heir, out, |left, out| left.absorb(state, now, out)),
-            Handover::Never => self.input(heir, out, |left, out| left.lose_state(now, out)),
+            Handover::State(state) => self.input(merge_target, out, |left, out| left.absorb(state, now, out)),
+            Handover::Never => self.input(merge_target, out, |left, out| left.lose_state(now, out)),
             Handover::Applies => _ = self.dirty.insert(merge.right),
             Handover::Later => return false,
         }
         // The next entry may have been a split.
-        self.create_children(heir, now, out);
+        self.create_children(merge_target, now, out);
         out.host.has_split = true;
         goes_on
     }
@@ -192,15 +193,17 @@ impl Replicas {
         })
     }
 
-    /// The files of an absorbed shard stay until its heir here cannot apply the merge any more. Returns whether any went.
+    /// The files of an absorbed shard stay until its merge target here cannot apply the merge any more. Returns whether
+    /// any went.
     pub(super) fn delete_absorbed(&mut self, state: &MetaState, out: &mut Effects) -> bool {
         let ended = Vec::from_iter(self.iter().filter_map(|old| Some((old.shard(), state.end_of(old.shard())?))));
         let mut has_deleted = false;
         for (shard, end) in ended {
-            let is_needed = self.get(end.heir).is_some_and(|heir| match planted(Mutant::RightDeletedEarly) {
-                false => split::may_repeat(heir.group(), end.merge.index),
-                true => split::may_reach(heir.group(), end.merge.index),
-            });
+            let is_needed =
+                self.get(end.merge_target).is_some_and(|merge_target| match planted(Mutant::RightDeletedEarly) {
+                    false => split::may_repeat(merge_target.group(), end.merge.index),
+                    true => split::may_reach(merge_target.group(), end.merge.index),
+                });
             if is_needed || self.must_stay(state, shard) {
                 self.is_delayed = true;
             } else if let Some(mut old) = self.take(shard) {
@@ -237,7 +240,7 @@ impl Replicas {
         let placed = state.shards.get(old.shard().0 as usize).filter(|placed| data.splits().count() < placed.splits);
         if let Some(placed) = placed {
             let ends = state.shards.iter().zip(0..).filter_map(|(right, id)| Some((right.end?, ShardId(id))));
-            let mut absorbed = Vec::from_iter(ends.filter(|(end, _)| end.heir == old.shard()));
+            let mut absorbed = Vec::from_iter(ends.filter(|(end, _)| end.merge_target == old.shard()));
             absorbed.sort_by_key(|(end, _)| end.merge);
             for (_, right) in
                 absorbed.into_iter().filter(|(end, right)| end.merge.index > applied && !added.contains(right))

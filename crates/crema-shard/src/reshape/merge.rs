@@ -193,23 +193,26 @@ pub(crate) fn begin_handover(right: &mut Group, merge: &Merge, gets_state: bool)
 /// Its merge that this table should get next. A follower reports it, too, because its right replica has ended.
 pub(crate) fn unreported(left: &Group, state: &MetaState) -> Option<United> {
     let data = left.data().filter(|_| !left.raft().has_failed())?;
-    let report = |&(merge, index)| United { heir: left.shard(), at: Position { epoch: data.epoch(), index }, merge };
+    let report =
+        |&(merge, index)| United { merge_target: left.shard(), at: Position { epoch: data.epoch(), index }, merge };
     data.splits().merges().iter().map(report).find(|report| state.lacks_merge(report))
 }
 
-/// Answers a request for a shard that has ended. Any replica of its heir can, because the answers never change.
+/// Answers a request for a shard that has ended. Any replica of its merge target can, because the answers never change.
 pub(crate) fn answer_for_absorbed(
     state: &MetaState,
-    heir: Option<&Group>,
+    merge_target: Option<&Group>,
     shard: ShardId,
     request: RequestBody,
 ) -> Option<Answer> {
-    let splits = state.shard(state.heir_of(shard))?.splits;
-    let data = heir.filter(|heir| !heir.raft().cannot_serve() && !heir.state().has_no_state()).and_then(Group::data);
+    let splits = state.shard(state.merge_target_of(shard))?.splits;
+    let data = merge_target
+        .filter(|merge_target| !merge_target.raft().cannot_serve() && !merge_target.state().has_no_state())
+        .and_then(Group::data);
     match (request, data.filter(|data| data.splits().count() >= splits && !data.is_applying())) {
         (RequestBody::Txn(step), data) => match *step {
             (job, TxnStep::Ask { participant }) => {
-                // The heir does not know the merges of the shards that it has absorbed.
+                // The merge target does not know the merges of the shards that it has absorbed.
                 let has_committed = state.end_of(participant).is_some() || data?.has_committed(job, participant);
                 Some(Answer::report(job, TxnReport::Outcome { participant, has_committed }))
             }

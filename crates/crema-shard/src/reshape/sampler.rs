@@ -14,7 +14,7 @@ const MAX_OPS: usize = 16;
 pub(crate) struct Sampler {
     pub(crate) requests: u32,
     /// The reads of several shards that have needed no cross-shard transaction.
-    pub(crate) moments: u32,
+    pub(crate) validated_reads: u32,
     /// The last ones.
     pub(crate) samples: Vec<Sample>,
     until_next: u32,
@@ -24,7 +24,8 @@ impl Sampler {
     #[inline]
     pub(crate) fn count(&mut self, request: &ClientRequest) {
         self.requests = self.requests.wrapping_add(1);
-        self.moments = self.moments.wrapping_add(matches!(request.target, Target::Moment).into());
+        self.validated_reads =
+            self.validated_reads.wrapping_add(matches!(request.target, Target::ValidatedRead).into());
         self.until_next = self.until_next.checked_sub(1).unwrap_or_else(|| self.sample(request));
     }
 
@@ -35,8 +36,10 @@ impl Sampler {
 
     #[cold]
     fn sample(&mut self, request: &ClientRequest) -> u32 {
-        let has_keys =
-            matches!(request.target, Target::Slot(_) | Target::Transaction(Some(_), _) | Target::Keys | Target::Moment);
+        let has_keys = matches!(
+            request.target,
+            Target::Slot(_) | Target::Transaction(Some(_), _) | Target::Keys | Target::ValidatedRead
+        );
         let all = OpsRef::trusted(CrossShard::inner(&request.ops)).ok().filter(|_| has_keys);
         let ops = || all.iter().flat_map(|ops| ops.iter().take(MAX_OPS));
         let extents = || ops().flat_map(|op| op.extent().take(MAX_OPS));

@@ -26,7 +26,7 @@ use std::time::Duration;
 /// How long an attempt waits for a shard. It doubles with each abort.
 const LEAST_PATIENCE: Duration = Duration::from_millis(100);
 const MOST_PATIENCE: Duration = Duration::from_secs(2);
-/// After this time, a job does not wait for the replica on its node, and uses the leader's draft.
+/// After this time, a job does not wait for the replica on its node, and uses the leader's write set.
 const REPLICA_PATIENCE: Duration = Duration::from_millis(20);
 /// A job that runs for longer may only pause the shards of its own request.
 const SLOW_JOB: Duration = Duration::from_millis(250);

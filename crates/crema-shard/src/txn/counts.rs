@@ -14,7 +14,7 @@ pub struct TxnCounts {
     pub requests: u64,
     /// Attempts that were given up.
     pub aborts: u64,
-    /// Round trips to drafts on other nodes.
+    /// Round trips to write sets on other nodes.
     pub round_trips: u64,
     /// The scripts that have used several shards most often.
     pub scripts: Vec<CrossShardScript>,

@@ -6,7 +6,7 @@ use crate::input::JobId;
 use crate::message::{Ticket, TxnReport};
 use bytes::Bytes;
 use crema_core::StateMachine;
-use crema_core::script_job::{Base, LockedShard, ShardDraft};
+use crema_core::script_job::{Base, LockedShard, ShardWriteSet};
 use crema_core::task::Task;
 
 /// The state of a locked shard, if this replica has exactly that. Another node can lead it.
@@ -38,9 +38,9 @@ pub(super) struct RemoteSteps {
 enum State {
     #[default]
     Unused,
-    Idle(Box<ShardDraft>),
+    Idle(Box<ShardWriteSet>),
     /// A worker executes the last step. The ticket gets its result.
-    Executing(JobId, Ticket, Task<(Box<ShardDraft>, Bytes)>),
+    Executing(JobId, Ticket, Task<(Box<ShardWriteSet>, Bytes)>),
 }
 
 impl RemoteSteps {
@@ -60,7 +60,7 @@ impl RemoteSteps {
         let Some(machine) = group.data().filter(|_| number == self.number + 1 && !self.is_executing()) else { return };
         let mut writes = match std::mem::take(&mut self.state) {
             State::Idle(writes) => writes,
-            _ => Box::new(ShardDraft::new(machine.base(locked.stamp, locked.wall_offset))),
+            _ => Box::new(ShardWriteSet::new(machine.base(locked.stamp, locked.wall_offset))),
         };
         let task = Task::new(move || {
             let result = writes.execute_all(&ops).encode();

@@ -17,7 +17,7 @@ use crema_core::operation::Effects;
 use crema_core::operation::blocking::{Block, ChangeWaiter, Take, WaiterChange};
 use crema_core::operation::change_feed::{Track, Watch};
 use crema_core::operation::copies::{Export, Import};
-use crema_core::operation::large::{Long, Stage, Staged};
+use crema_core::operation::large::{Long, UploadChunk, Uploaded};
 use crema_core::operation::lock::{Acquire, Release, Throttle};
 use crema_core::operation::script::{RunScript, Sender};
 use crema_core::operation::string::{CompareAndSet, IncrByFloat};
@@ -71,8 +71,8 @@ fn number<N: std::str::FromStr>(word: &str) -> N {
     word.parse().unwrap_or_else(|_| panic!("{word:?} is not a number"))
 }
 
-fn stage_id(word: &str) -> StageId {
-    StageId { gateway: Incarnation(1), number: number(word) }
+fn upload_id(word: &str) -> UploadId {
+    UploadId { gateway: Incarnation(1), number: number(word) }
 }
 
 fn job(word: &str) -> TxnId {
@@ -146,15 +146,17 @@ impl Recorder {
                 self.append(Step::Decide(decision).encode(now, WALL_OFFSET));
             }
             // Chunks of 16 bytes, from the first of these numbers to the second.
-            ["!stage", stage, from, to, ref request @ ..] => {
+            ["!stage", upload, from, to, ref request @ ..] => {
                 let ops = self.encode(request);
                 for (i, bytes) in (0..number(to)).zip(ops.chunks(16)).skip(number(from)) {
-                    let stage = Stage { id: stage_id(stage), total: ops.len() as u64, at: i * 16, bytes };
-                    self.batch(&stage.request(), 1);
+                    let upload = UploadChunk { id: upload_id(upload), total: ops.len() as u64, at: i * 16, bytes };
+                    self.batch(&upload.request(), 1);
                 }
             }
-            ["!staged", stage] => self.batch(&Staged::replace(&self.encode(&["get", "k"]), stage_id(stage)), 1),
-            ["!unstage", stage] => self.batch(&Stage { id: stage_id(stage), total: 0, at: 0, bytes: &[] }.request(), 1),
+            ["!staged", upload] => self.batch(&Uploaded::replace(&self.encode(&["get", "k"]), upload_id(upload)), 1),
+            ["!unstage", upload] => {
+                self.batch(&UploadChunk { id: upload_id(upload), total: 0, at: 0, bytes: &[] }.request(), 1)
+            }
             ["!long", ref request @ ..] => {
                 self.batch(&encode_ops(&[Long { ops: &self.encode(request) }.into()]).unwrap(), 1);
             }

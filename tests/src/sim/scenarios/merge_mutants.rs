@@ -60,7 +60,7 @@ fn a_replica_that_misses_the_seal_keeps_its_state() {
 }
 
 #[test]
-fn a_participant_learns_the_outcome_from_the_heir_of_its_coordinator() {
+fn a_participant_learns_the_outcome_from_the_merge_target_of_its_coordinator() {
     finds(Mutant::MergeDropsDecisions, |seed| {
         let options = Options { seed, shards: 3, replication: 1, ..Options::default() };
         let mut s = Scenario::with_shards(options, |world| world.worker = run_job);

@@ -88,7 +88,7 @@ fn waiters_of_both_shards_go_on_in_their_order() {
 }
 
 #[test]
-fn an_element_that_was_popped_before_a_merge_goes_back_to_the_heir() {
+fn an_element_that_was_popped_before_a_merge_goes_back_to_the_merge_target() {
     let mut s = filled(Options::default());
     let node = s.leader();
     s.reply_to(node, "rpush d x");

@@ -305,7 +305,7 @@ fn limits_are_inclusive_and_requests_have_their_own() {
     let one = encode_ops(&[set]).unwrap();
     assert!(OpsRef::parse(&one).is_ok());
     assert_eq!(encode_ops(&[set; MAX_ENCODED_BYTES / PLAIN_VALUE_BYTES]).map(drop), Err(CodecError::TooLarge));
-    assert_eq!(OpsRef::parse(&vec![0; MAX_STAGED_BYTES + 1]).unwrap_err(), CodecError::TooLarge);
+    assert_eq!(OpsRef::parse(&vec![0; MAX_UPLOAD_BYTES + 1]).unwrap_err(), CodecError::TooLarge);
     // A wrong count must not reserve memory.
     assert!(OpsRef::parse(&[0xff, 0xff, 0xff, 0xff, 0x0f]).is_err());
     let mut lying = entry_head(LogTime(1), 0, KIND_BATCH);

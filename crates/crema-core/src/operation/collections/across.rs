@@ -18,8 +18,8 @@ const MAX_EARLIER_STREAMS_BYTES: usize = PLAIN_REPLY_BYTES / 32;
 /// An estimate for streams, with a margin.
 const REPLY_PER_STORED_BYTE: usize = 4;
 
-/// The drafts of a cross-shard transaction. After a limit, each reply is an error.
-pub(crate) trait Drafts {
+/// The write sets of a cross-shard transaction. After a limit, each reply is an error.
+pub(crate) trait WriteSets {
     /// Executes operations that each lie in one shard.
     fn execute_all(&self, ops: &[Op<'_>]) -> Vec<Reply>;
 
@@ -32,15 +32,15 @@ pub(crate) trait Drafts {
 }
 
 /// `None` if the command has no such form, and must run on copies of its values.
-pub(crate) fn execute(command: Command<'_>, drafts: &dyn Drafts) -> Option<Reply> {
+pub(crate) fn execute(command: Command<'_>, write_sets: &dyn WriteSets) -> Option<Reply> {
     let (name, mut ranges) = (command.cmd.row()?.name, Vec::new());
     let args = command.args.as_args(&mut ranges);
     let reply = match name {
-        "lmove" | "blmove" => move_element(command, args, [args.get(3), args.get(4)], drafts),
-        "rpoplpush" | "brpoplpush" => move_element(command, args, [b"right", b"left"], drafts),
-        "smove" => move_member(command, args, drafts),
-        "xread" | "xreadgroup" => read_streams(command, drafts),
-        _ => return pop_first(command, drafts, |only| drafts.execute_one(only.into())),
+        "lmove" | "blmove" => move_element(command, args, [args.get(3), args.get(4)], write_sets),
+        "rpoplpush" | "brpoplpush" => move_element(command, args, [b"right", b"left"], write_sets),
+        "smove" => move_member(command, args, write_sets),
+        "xread" | "xreadgroup" => read_streams(command, write_sets),
+        _ => return pop_first(command, write_sets, |only| write_sets.execute_one(only.into())),
     };
     Some(reply.unwrap_or_else(|early| early))
 }
@@ -48,7 +48,7 @@ pub(crate) fn execute(command: Command<'_>, drafts: &dyn Drafts) -> Option<Reply
 /// Gives `pop` the command for one source after the other, until its reply is not nil. `None` if it pops nothing.
 pub(super) fn pop_first(
     command: Command<'_>,
-    drafts: &dyn Drafts,
+    write_sets: &dyn WriteSets,
     mut pop: impl FnMut(Command<'_>) -> Reply,
 ) -> Option<Reply> {
     let mut ranges = Vec::new();
@@ -64,7 +64,7 @@ pub(super) fn pop_first(
     }
     // One round trip finds the others, however many are empty.
     let others: Vec<Op<'_>> = keys.map(|key| Exists { key }.into()).collect();
-    let found = others.iter().zip(drafts.execute_all(&others)).find(|(_, exists)| *exists != Reply::Int(0));
+    let found = others.iter().zip(write_sets.execute_all(&others)).find(|(_, exists)| *exists != Reply::Int(0));
     Some(found.and_then(|(op, _)| op.key()).map_or(first, pop_from))
 }
 
@@ -76,58 +76,58 @@ fn checked(reply: Reply) -> Moved {
 }
 
 /// Ends the command unless its source has this type, and its destination can get an element.
-fn check_types(command: Command<'_>, kind: ValueType, drafts: &dyn Drafts) -> Result<(), Reply> {
-    let without_source = checked(drafts.without_keys(command.into()))?;
+fn check_types(command: Command<'_>, kind: ValueType, write_sets: &dyn WriteSets) -> Result<(), Reply> {
+    let without_source = checked(write_sets.without_keys(command.into()))?;
     let types: Vec<Op<'_>> = command.scope().keys().map(|key| Type { key }.into()).collect();
     let (absent, fitting) = (Reply::Type(ValueType::NONE), Reply::Type(kind));
-    match &drafts.execute_all(&types)[..] {
+    match &write_sets.execute_all(&types)[..] {
         [source, _] if *source == absent => Err(without_source),
         [source, target] if *source == fitting && (*target == fitting || *target == absent) => Ok(()),
         _ => Err(Reply::Error(OpError::WrongType)),
     }
 }
 
-fn call(like: Command<'_>, words: &[&[u8]], drafts: &dyn Drafts) -> Moved {
-    checked(drafts.execute_one(like.other(&OwnedArgs::new(words.iter().copied())).into()))
+fn call(like: Command<'_>, words: &[&[u8]], write_sets: &dyn WriteSets) -> Moved {
+    checked(write_sets.execute_one(like.other(&OwnedArgs::new(words.iter().copied())).into()))
 }
 
-fn move_element(command: Command<'_>, args: Args<'_>, ends: [&[u8]; 2], drafts: &dyn Drafts) -> Moved {
-    check_types(command, ValueType::LIST, drafts)?;
+fn move_element(command: Command<'_>, args: Args<'_>, ends: [&[u8]; 2], write_sets: &dyn WriteSets) -> Moved {
+    check_types(command, ValueType::LIST, write_sets)?;
     let [from_right, to_right] = ends.map(|end| end.eq_ignore_ascii_case(b"right"));
-    let popped = call(command, &[if from_right { b"rpop" } else { b"lpop" }, args.get(1)], drafts)?;
+    let popped = call(command, &[if from_right { b"rpop" } else { b"lpop" }, args.get(1)], write_sets)?;
     if let Reply::Encoded(reply) = &popped
         && let Some(read::Item::Bulk(element)) = read::first(reply)
     {
-        call(command, &[if to_right { b"rpush" } else { b"lpush" }, args.get(2), element], drafts)?;
+        call(command, &[if to_right { b"rpush" } else { b"lpush" }, args.get(2), element], write_sets)?;
     }
     Ok(popped)
 }
 
-fn move_member(command: Command<'_>, args: Args<'_>, drafts: &dyn Drafts) -> Moved {
-    check_types(command, ValueType::SET, drafts)?;
-    let removed = call(command, &[b"srem", args.get(1), args.get(3)], drafts)?;
+fn move_member(command: Command<'_>, args: Args<'_>, write_sets: &dyn WriteSets) -> Moved {
+    check_types(command, ValueType::SET, write_sets)?;
+    let removed = call(command, &[b"srem", args.get(1), args.get(3)], write_sets)?;
     if removed == Reply::Int(1) {
-        call(command, &[b"sadd", args.get(2), args.get(3)], drafts)?;
+        call(command, &[b"sadd", args.get(2), args.get(3)], write_sets)?;
     }
     Ok(removed)
 }
 
-fn read_streams(command: Command<'_>, drafts: &dyn Drafts) -> Moved {
+fn read_streams(command: Command<'_>, write_sets: &dyn WriteSets) -> Moved {
     let mut ranges = Vec::new();
-    let pattern = command.pattern(&mut ranges).ok_or_else(|| drafts.without_keys(command.into()))?;
+    let pattern = command.pattern(&mut ranges).ok_or_else(|| write_sets.without_keys(command.into()))?;
     if pattern.reads_for_group() {
         // An error in a later stream must come before any delivery.
         let checks = Vec::from_iter(pattern.signals());
         let checks = Vec::from_iter(checks.iter().map(|args| Op::from(command.other(args))));
-        drafts.execute_all(&checks).into_iter().try_for_each(|reply| checked(reply).map(drop))?;
+        write_sets.execute_all(&checks).into_iter().try_for_each(|reply| checked(reply).map(drop))?;
     }
     let (mut pairs, mut count, mut nothing) = (Vec::new(), 0, Reply::Nil);
     for (args, position) in pattern.for_each_stream() {
         let only = command.with_args(&args, position);
-        if !has_room(pairs.len(), only, drafts) {
+        if !has_room(pairs.len(), only, write_sets) {
             continue;
         }
-        match checked(drafts.execute_one(only.into()))? {
+        match checked(write_sets.execute_one(only.into()))? {
             reply if is_nil(&reply) => nothing = reply,
             Reply::Encoded(reply) => {
                 let mut pair = &reply[..];
@@ -149,8 +149,8 @@ fn read_streams(command: Command<'_>, drafts: &dyn Drafts) -> Moved {
 }
 
 /// Whether the read of a stream fits behind so many bytes. A delivery to a group cannot be undone.
-fn has_room(earlier: usize, read: Command<'_>, drafts: &dyn Drafts) -> bool {
-    let size = |key| drafts.execute_one(Inspect { key, what: Property::Bytes }.into());
+fn has_room(earlier: usize, read: Command<'_>, write_sets: &dyn WriteSets) -> bool {
+    let size = |key| write_sets.execute_one(Inspect { key, what: Property::Bytes }.into());
     let fits = |size| !matches!(size, Reply::Int(bytes) if earlier + REPLY_PER_STORED_BYTE * bytes as usize > PLAIN_REPLY_BYTES);
     earlier < MAX_EARLIER_STREAMS_BYTES || read.scope().keys().map(size).all(fits)
 }

@@ -7,7 +7,7 @@ use crate::extras::part::Part;
 use crate::extras::script_catalog::{CatalogChange, MAX_SOURCE_BYTES};
 use crate::operation::cross_shard::CrossShard;
 use crate::operation::script::{ChangeCatalog, HasScript, RunScript};
-use crate::script_job::{Draft, Engine, Job, JobRequest, JobResult, OnlyOwnShard, Reserve, Stop};
+use crate::script_job::{Engine, Job, JobRequest, JobResult, OnlyOwnShard, Reserve, Stop, WriteSet};
 use bytes::BytesMut;
 use std::rc::Rc;
 
@@ -42,12 +42,12 @@ fn answer(line: &str, mut execute: impl FnMut(Op<'_>) -> Reply) -> String {
 pub(super) struct Lines;
 
 impl Engine for Lines {
-    fn run(&mut self, script: RunScript<'_>, draft: &Rc<Draft>, reply: &mut BytesMut) -> Result<(), OpError> {
+    fn run(&mut self, script: RunScript<'_>, write_set: &Rc<WriteSet>, reply: &mut BytesMut) -> Result<(), OpError> {
         for line in script.command.iter().map(|line| std::str::from_utf8(line).unwrap()) {
             if line == "fail" {
                 return Err(OpError::ScriptOutOfMemory);
             }
-            reply.extend_from_slice(answer(line, |op| draft.execute(op)).as_bytes());
+            reply.extend_from_slice(answer(line, |op| write_set.execute(op)).as_bytes());
         }
         Ok(())
     }

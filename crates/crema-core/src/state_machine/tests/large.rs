@@ -1,33 +1,33 @@
-//! Stages and long requests.
+//! Uploads and long requests.
 
 use super::events::restored;
 use super::jobs::plain;
 use super::*;
-use crate::extras::stages::StageId;
+use crate::extras::uploads::UploadId;
 use crate::extras::waiters::WaiterId;
 use crate::limits::MAX_VALUE_BYTES;
 use crate::log::codec::OpsRef;
 use crate::operation::blocking::{Block, ChangeWaiter, Take, WaiterChange};
-use crate::operation::large::{Long, Stage, Staged};
+use crate::operation::large::{Long, UploadChunk, Uploaded};
 
-const ID: StageId = StageId { gateway: Incarnation(1), number: 1 };
+const ID: UploadId = UploadId { gateway: Incarnation(1), number: 1 };
 
 #[test]
-fn a_snapshot_has_the_chunks_of_a_stage_and_large_elements() {
+fn a_snapshot_has_the_chunks_of_a_upload_and_large_elements() {
     let mut r = Rig::new();
     let request = plain(&format!("rpush k {}", "x".repeat(20 << 20)));
     let (first, second) = request.split_at(19 << 20);
-    let chunk = |at: usize, bytes| Stage { id: ID, total: request.len() as u64, at: at as u64, bytes }.into();
+    let chunk = |at: usize, bytes| UploadChunk { id: ID, total: request.len() as u64, at: at as u64, bytes }.into();
     let before = r.m.used();
     assert_eq!(r.op(chunk(0, first)), Reply::Ok);
-    assert_eq!((r.m.keys(), r.m.staged_bytes()), (0, request.len() as u64));
+    assert_eq!((r.m.keys(), r.m.uploaded_bytes()), (0, request.len() as u64));
     assert!(r.m.used() >= before + request.len() as u64);
     r.m = restored(&mut r.m);
     assert_eq!(r.op(chunk(first.len(), second)), Reply::Ok);
-    assert_eq!(r.op(Staged { may_have_scripts: false, id: ID }.into()), Reply::Int(1));
+    assert_eq!(r.op(Uploaded { may_have_scripts: false, id: ID }.into()), Reply::Int(1));
     let copy = restored(&mut r.m);
-    assert_eq!((copy.keys(), copy.staged_bytes(), copy.digest(), copy.used()), (1, 0, r.m.digest(), r.m.used()));
-    assert_eq!(r.op(Staged { may_have_scripts: false, id: ID }.into()), Reply::Error(OpError::Unstaged));
+    assert_eq!((copy.keys(), copy.uploaded_bytes(), copy.digest(), copy.used()), (1, 0, r.m.digest(), r.m.used()));
+    assert_eq!(r.op(Uploaded { may_have_scripts: false, id: ID }.into()), Reply::Error(OpError::Unstaged));
 }
 
 #[test]

@@ -213,8 +213,8 @@ impl Waits {
 
     /// Follows the waiters that splits have moved. A child has the leases and the held replies of its parent.
     ///
-    /// After a merge, the lease and the order of replies are those of the heir. So moved waiters register again. So do
-    /// those with several keys, because a split may have dropped them in between.
+    /// After a merge, the lease and the order of replies are those of the merge target. So moved waiters register
+    /// again. So do those with several keys, because a split may have dropped them in between.
     pub(crate) fn set_map(&mut self, map: &SlotMap, has_merged: bool, now: MonoTime) {
         self.map = map.clone();
         for (shard, of_shard) in &mut self.shards {

@@ -109,7 +109,7 @@ impl Lanes {
         let id = (request.requester, request.to);
         self.in_flight += 1;
         let lane = self.all.entry(id).or_default();
-        let overtakes = planted(Mutant::StagedWriteOvertaken) && matches!(lane.long.as_deref(), Some(Long::Upload(_)));
+        let overtakes = planted(Mutant::UploadOvertaken) && matches!(lane.long.as_deref(), Some(Long::Upload(_)));
         let is_large = self.uploads.is_for(&request);
         if is_large || !lane.held.is_empty() && !overtakes || lane.open.delays(&request) {
             flows.activate(request.to);

@@ -2,7 +2,7 @@
 //! See `docs/design/large-values.md`.
 //!
 //! ```text
-//!   Stage, Stage, .. Stage --> Staged: has the result of the request --> an empty Stage, if the chunks are still there
+//!   UploadChunk .. UploadChunk --> Uploaded: has the result of the request --> an empty chunk, if the chunks are still there
 //! ```
 //!
 //! Chunks change no key. So an upload that fails is *not executed*, whatever has become of its chunks.
@@ -11,8 +11,8 @@ use crate::effect::{ClientResult, Refusal, Requester, ShardRequest};
 use crate::input::Token;
 use bytes::Bytes;
 use crema_core::limits::request_limits;
-use crema_core::operation::large::{Stage, Staged};
-use crema_core::{Incarnation, MonoTime, Reply, ShardId, StageId};
+use crema_core::operation::large::{UploadChunk, Uploaded};
+use crema_core::{Incarnation, MonoTime, Reply, ShardId, UploadId};
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -31,13 +31,13 @@ pub(super) struct Uploads {
     last_turn: u64,
     paces: BTreeMap<ShardId, Pace>,
     /// The requests that follow their chunks, until they have a result.
-    sent: Vec<((Requester, Token), ShardId, StageId)>,
+    sent: Vec<((Requester, Token), ShardId, UploadId)>,
     /// Uploads that the shards can drop.
-    ended: Vec<(ShardId, StageId)>,
+    ended: Vec<(ShardId, UploadId)>,
 }
 
 pub(super) struct Upload {
-    id: StageId,
+    id: UploadId,
     /// Bytes in the flow.
     sent: usize,
     /// Chunks without a result.
@@ -102,12 +102,12 @@ impl Uploads {
     /// Whether the request needs one.
     #[inline]
     pub(super) fn is_for(&self, request: &ShardRequest) -> bool {
-        request.write && Staged::is_needed(&request.ops, true) && self.owner.is_some()
+        request.write && Uploaded::is_needed(&request.ops, true) && self.owner.is_some()
     }
 
     pub(super) fn begin(&mut self) -> Upload {
         self.last_number += 1;
-        let id = StageId { gateway: self.owner.unwrap_or(Incarnation(0)), number: self.last_number };
+        let id = UploadId { gateway: self.owner.unwrap_or(Incarnation(0)), number: self.last_number };
         Upload { id, sent: 0, open: 0, turn: 0, failure: None }
     }
 
@@ -137,13 +137,13 @@ impl Uploads {
         }
         if at == total {
             self.sent.push((request.id(), shard, id));
-            return Step::Request(Staged::replace(&request.ops, id));
+            return Step::Request(Uploaded::replace(&request.ops, id));
         }
         let bytes = &request.ops[at..total.min(at + request_limits().chunk_bytes)];
         self.last_turn += 1;
         (upload.sent, upload.open, upload.turn) = (at + bytes.len(), upload.open + 1, self.last_turn);
         self.paces.entry(shard).or_default().began.push_back(now);
-        Step::Chunk(Token(id.number), Stage { id, total: total as u64, at: at as u64, bytes }.request())
+        Step::Chunk(Token(id.number), UploadChunk { id, total: total as u64, at: at as u64, bytes }.request())
     }
 
     pub(super) fn chunk_ended(&mut self, shard: ShardId) {
@@ -169,6 +169,9 @@ impl Uploads {
 
     /// The writes that drop the chunks of ended uploads.
     pub(super) fn take_ended(&mut self) -> Vec<(ShardId, Bytes)> {
-        self.ended.drain(..).map(|(shard, id)| (shard, Stage { id, total: 0, at: 0, bytes: &[] }.request())).collect()
+        self.ended
+            .drain(..)
+            .map(|(shard, id)| (shard, UploadChunk { id, total: 0, at: 0, bytes: &[] }.request()))
+            .collect()
     }
 }

@@ -10,8 +10,8 @@
 //! the connection's new requests are held until all open parts have a result, and then follow those that came back.
 //! Parts that were planned before the move go to one shard at a time, and become cross-shard requests if they are atomic.
 
-use super::moment::{Moment, Next};
 use super::split::{self, Piece};
+use super::validated_read::{Next, ValidatedRead};
 use super::whole::{Kind, Whole};
 use crate::client_memory::Account;
 use crate::effect::{ClientResult, Completion, Destination, Refusal, ShardRequest};
@@ -250,7 +250,7 @@ impl Dispatcher {
 
     fn route(&mut self, part: Part) {
         let Part { request: ClientRequest { target, write, ops, .. }, role, .. } = &part;
-        let is_spread = matches!(target, Target::Ranges(_) | Target::Search(_) | Target::Moment);
+        let is_spread = matches!(target, Target::Ranges(_) | Target::Search(_) | Target::ValidatedRead);
         let read = (is_spread && !write && matches!(role, Role::Request)).then(|| (target.clone(), ops.clone()));
         let id = part.id();
         self.send_parts(part);
@@ -293,9 +293,9 @@ impl Dispatcher {
                     None => self.close(&part),
                 }
             }
-            Target::Moment => {
-                let moment = Moment::new(part.request.ops.clone(), self.allows_large);
-                self.begin(&part, Whole::new(Kind::Moment(Box::new(moment)), 0));
+            Target::ValidatedRead => {
+                let validated_read = ValidatedRead::new(part.request.ops.clone(), self.allows_large);
+                self.begin(&part, Whole::new(Kind::ValidatedRead(Box::new(validated_read)), 0));
                 self.close(&part);
             }
             Target::Nodes => {
@@ -452,7 +452,7 @@ impl Dispatcher {
             let held = self.held.entry(conn).or_insert(Held { parts: Vec::new(), is_due: true });
             return held.parts.push(part.next(target, ops, Role::Request));
         }
-        let next = match whole.next_of_moment() {
+        let next = match whole.next_of_validated_read() {
             Some(Next::Read(ops, count)) => {
                 Some(part.next(Target::Keys, ops, Role::Share((0..count as u32).collect())))
             }

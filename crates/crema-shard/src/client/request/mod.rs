@@ -12,7 +12,6 @@ mod class;
 mod delayed;
 mod dispatch;
 mod load;
-mod moment;
 mod multi;
 mod order;
 mod plan;
@@ -23,6 +22,7 @@ mod split;
 mod tests;
 mod transaction;
 mod unanswered;
+mod validated_read;
 mod whole;
 mod widening;
 

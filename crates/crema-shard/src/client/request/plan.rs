@@ -103,7 +103,7 @@ impl Request {
             // The parts are copies.
             Target::Keys => 2 * self.ops.len() + places(),
             // Each key also has a version.
-            Target::Moment => 5 * self.ops.len() + 3 * places(),
+            Target::ValidatedRead => 5 * self.ops.len() + 3 * places(),
             Target::Transaction(_, messages) => {
                 self.ops.len() + places() + messages.iter().map(Bytes::len).sum::<usize>()
             }
@@ -336,7 +336,11 @@ impl<'v> Routing<'v> {
             },
             false => {
                 let width = ops.len().min(self.view.shards.len()) as u32;
-                Request { target: Target::Moment, ops: block, load: Load { width, is_cross_shard: true, ..load } }
+                Request {
+                    target: Target::ValidatedRead,
+                    ops: block,
+                    load: Load { width, is_cross_shard: true, ..load },
+                }
             }
         })
     }

@@ -1,6 +1,6 @@
 //! Collects the results of a request's parts.
 
-use super::moment::{Moment, Next};
+use super::validated_read::{Next, ValidatedRead};
 use crate::client_memory::Grant;
 use crate::effect::ClientResult;
 use crate::message::{MAX_SCRIPT_MESSAGES, take_script_message};
@@ -41,7 +41,7 @@ pub(super) enum Kind {
     Script,
     Search(Box<Walk>),
     /// Its rounds have the parts of [`Kind::Each`].
-    Moment(Box<Moment>),
+    ValidatedRead(Box<ValidatedRead>),
     /// A part has decided the result.
     Ended(ClientResult),
 }
@@ -125,21 +125,22 @@ impl Whole {
         }
     }
 
-    /// When no part is open: what a [`Kind::Moment`] does next. Makes it ready for that.
-    pub(super) fn next_of_moment(&mut self) -> Option<Next> {
-        let Kind::Moment(moment) = &mut self.kind else { return None };
+    /// When no part is open: what a [`Kind::ValidatedRead`] does next. Makes it ready for that.
+    pub(super) fn next_of_validated_read(&mut self) -> Option<Next> {
+        let Kind::ValidatedRead(validated_read) = &mut self.kind else { return None };
         if let Some((_, failure)) = self.failed.pop() {
             self.end(failure);
             return None;
         }
-        let mut next = moment.take(std::mem::take(&mut self.replies));
-        if !moment.has_values() {
+        let mut next = validated_read.take(std::mem::take(&mut self.replies));
+        if !validated_read.has_values() {
             self.grant = None;
         }
         match &mut next {
             Next::Read(_, count) => self.replies = vec![Reply::Nil; *count],
             Next::Job(_) => {
-                (self.replies, self.kind, self.read) = (vec![Reply::Nil; moment.keys()], Kind::Transaction, None);
+                (self.replies, self.kind, self.read) =
+                    (vec![Reply::Nil; validated_read.keys()], Kind::Transaction, None);
             }
             Next::Done(replies) => (self.replies, self.kind) = (std::mem::take(replies), Kind::Each),
         }
@@ -151,7 +152,7 @@ impl Whole {
         let result = match self.kind {
             Kind::Ended(result) => result,
             Kind::Search(walk) => ClientResult::Reply(walk.finish().unwrap_or_else(Reply::Error)),
-            Kind::Moment(_) => ClientResult::Unknown,
+            Kind::ValidatedRead(_) => ClientResult::Unknown,
             Kind::Script => ClientResult::Reply(self.replies.swap_remove(0)),
             Kind::Each | Kind::Transaction if self.failed.is_empty() => ClientResult::Reply(Reply::Array(self.replies)),
             Kind::Each | Kind::Transaction => {

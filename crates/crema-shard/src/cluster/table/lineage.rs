@@ -1,7 +1,7 @@
 //! The order in which a reader takes the changes of shards that have split and merged. So each key keeps its order.
 //!
 //! ```text
-//!   parent ----split----------------------merge----> heir      A batch of the heir ends before each merge.
+//!   parent ----split----------------------merge----> merge target      A batch of the merge target ends before each merge.
 //!                \-- child ------- seal ---/
 //! ```
 
@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 pub struct Lineage {
     /// By id.
     shards: Vec<(Slot, Option<Origin>, Option<End>)>,
-    /// By heir, and by its position before the merge: the absorbed shard with its seal.
+    /// By merge target, and by its position before the merge: the absorbed shard with its seal.
     merges: BTreeMap<(ShardId, Position), (ShardId, Position)>,
 }
 
@@ -24,8 +24,11 @@ impl Lineage {
         let shards =
             Vec::from_iter(state.shards.iter().map(|shard| (Slot(shard.range.start), shard.origin, shard.end)));
         let merge = |(id, (.., end)): (u32, &(_, _, Option<End>))| {
-            let End { heir, merge, seal, .. } = (*end)?;
-            Some(((heir, Position { index: LogIndex(merge.index.0.saturating_sub(1)), ..merge }), (ShardId(id), seal)))
+            let End { merge_target, merge, seal, .. } = (*end)?;
+            Some((
+                (merge_target, Position { index: LogIndex(merge.index.0.saturating_sub(1)), ..merge }),
+                (ShardId(id), seal),
+            ))
         };
         Lineage { merges: (0..).zip(&shards).filter_map(merge).collect(), shards }
     }

@@ -53,8 +53,8 @@ impl Shape {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct End {
     /// The shard that has absorbed it.
-    pub heir: ShardId,
-    /// The merge in the heir's log.
+    pub merge_target: ShardId,
+    /// The merge in the merge target's log.
     pub merge: Position,
     /// The seal in its own log.
     pub seal: Position,
@@ -78,9 +78,9 @@ impl MetaState {
     }
 
     /// The shard that has its sessions and decisions: itself, until it ends.
-    pub fn heir_of(&self, mut shard: ShardId) -> ShardId {
+    pub fn merge_target_of(&self, mut shard: ShardId) -> ShardId {
         while let Some(end) = self.end_of(shard) {
-            shard = end.heir;
+            shard = end.merge_target;
         }
         shard
     }
@@ -136,27 +136,27 @@ impl MetaState {
         planned.max(self.shape.changing().into_iter().len())
     }
 
-    /// Whether this is the heir's next change. It needs no intent, because that may be cancelled. A recovered table can
-    /// also lack merges of the right shard.
-    pub(crate) fn lacks_merge(&self, United { heir, merge, .. }: &United) -> bool {
+    /// Whether this is the merge target's next change. It needs no intent, because that may be cancelled. A recovered
+    /// table can also lack merges of the right shard.
+    pub(crate) fn lacks_merge(&self, United { merge_target, merge, .. }: &United) -> bool {
         let fits = |left: &ShardPlacement| merge.number == left.splits + 1 && left.range.end == merge.range.start;
-        self.shard(*heir).is_some_and(fits)
+        self.shard(*merge_target).is_some_and(fits)
             && self.shard(merge.right).is_some_and(|right| right.range.start == merge.range.start)
             && self.live().any(|(_, last)| last.range.end == merge.range.end && merge.range.covers(last.range))
     }
 
     /// The table must lack it. The caller raises the epoch first.
-    pub(crate) fn record_merge(&mut self, United { heir, at, merge }: United) {
+    pub(crate) fn record_merge(&mut self, United { merge_target, at, merge }: United) {
         let (epoch, reason) = (self.epoch, self.shape.reason);
         let absorbed = self.live().filter(|(_, right)| merge.range.covers(right.range));
         for id in Vec::from_iter(absorbed.map(|(id, _)| id)) {
             let right = &mut self.shards[id.0 as usize];
             (right.range.end, right.epoch, right.replicas, right.moving) = (right.range.start, epoch, Vec::new(), None);
-            right.end = Some(End { heir, merge: at, seal: merge.seal, reason });
+            right.end = Some(End { merge_target, merge: at, seal: merge.seal, reason });
             self.shape.merge.take_if(|pair| pair.contains(&id));
             self.shape.split.take_if(|intent| intent.parent == id);
         }
-        let left = &mut self.shards[heir.0 as usize];
+        let left = &mut self.shards[merge_target.0 as usize];
         (left.range.end, left.splits, left.epoch) = (merge.range.end, merge.number, epoch);
         self.note_arrival();
     }
@@ -171,9 +171,11 @@ impl MetaState {
         let can_split = |Intent { parent, at, first_replica }| {
             self.shard(parent).is_some_and(|parent| parent.range.can_split_at(at)) && self.was_given(first_replica)
         };
-        // So each chain of heirs ends.
-        let is_left = |shard: &ShardPlacement, End { heir, .. }| {
-            self.shards.get(heir.0 as usize).is_some_and(|heir| heir.range.start < shard.range.start)
+        // So each chain of merge targets ends.
+        let is_left = |shard: &ShardPlacement, End { merge_target, .. }| {
+            self.shards
+                .get(merge_target.0 as usize)
+                .is_some_and(|merge_target| merge_target.range.start < shard.range.start)
         };
         let is_sound = |(id, shard): (u32, &ShardPlacement)| {
             shard.splits < 2 * MAX_SHARDS

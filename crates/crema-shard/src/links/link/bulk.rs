@@ -11,7 +11,7 @@
 use super::{Message, PART_BYTES, PAUSE_TICKS};
 use crate::message::{Request, RequestBody};
 use bytes::Bytes;
-use crema_core::limits::{MAX_STAGED_BYTES, request_limits};
+use crema_core::limits::{MAX_UPLOAD_BYTES, request_limits};
 use crema_core::{CodecError, ShardId};
 
 /// So many messages travel at once. Each has a *place* at both nodes.
@@ -139,7 +139,7 @@ impl Receiver {
         let [number, total, offset, head] = std::array::from_fn(|i| u32::from_le_bytes(numbers.as_chunks().0[i]));
         let (head, part) = rest.split_at_checked(head as usize).ok_or(CodecError::Malformed)?;
         let (total, offset) = (total as usize, offset as usize);
-        let fits = total <= MAX_STAGED_BYTES && !part.is_empty() && offset + part.len() <= total;
+        let fits = total <= MAX_UPLOAD_BYTES && !part.is_empty() && offset + part.len() <= total;
         let place = self.places.get_mut(usize::from(*place)).filter(|_| fits).ok_or(CodecError::Malformed)?;
         if place.as_ref().is_some_and(|begun| begun.number == number && offset < begun.payload.len()) {
             return Ok(None);

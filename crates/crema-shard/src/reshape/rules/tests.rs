@@ -78,12 +78,12 @@ impl Cluster {
                 state.shards.push(child);
                 state.shape.split_at = now;
             }
-            Change::Merge(heir, right) => {
+            Change::Merge(merge_target, right) => {
                 let (range, at) =
                     (state.shards[right.0 as usize].range, Position { epoch: Epoch(1), index: LogIndex(1) });
                 let merge =
                     Merge { number: 1, right, range, job: TxnId::default(), seal: at, seal_term: Term(1), shift_ms: 0 };
-                state.record_merge(United { heir, at, merge });
+                state.record_merge(United { merge_target, at, merge });
                 state.shape.merged_at = now;
             }
             Change::Aim(_) => unreachable!(),

@@ -1,7 +1,7 @@
 //! Blocking commands with keys in several shards. A cross-shard transaction only tries them. Their node waits for
 //! signals, and then tries again. See `docs/design/blocking.md`.
 
-use super::super::across::{self, Drafts};
+use super::super::across::{self, WriteSets};
 use super::*;
 use crate::operation::Op;
 use crate::resp::encode::{self, Proto};
@@ -83,7 +83,11 @@ impl Tried {
 }
 
 /// Returns the reply for [`Tried::decode`], and the size of the held reply. `execute` takes operations on any keys.
-pub(crate) fn try_across(block: Block<'_>, drafts: &dyn Drafts, execute: impl Fn(Op<'_>) -> Reply) -> (Reply, usize) {
+pub(crate) fn try_across(
+    block: Block<'_>,
+    write_sets: &dyn WriteSets,
+    execute: impl Fn(Op<'_>) -> Reply,
+) -> (Reply, usize) {
     let (command, mut ranges) = (Command::decode(block.command), Vec::new());
     let Some((command, pattern)) = command.and_then(|command| Some((command, command.pattern(&mut ranges)?))) else {
         return (Reply::Error(OpError::EngineFailed), 0);
@@ -91,15 +95,15 @@ pub(crate) fn try_across(block: Block<'_>, drafts: &dyn Drafts, execute: impl Fn
     let mut source = command.slot;
     let take = |only: Command<'_>| {
         source = only.slot;
-        drafts.execute_one(Take(Block { command: &only.encode(), ..block }).into())
+        write_sets.execute_one(Take(Block { command: &only.encode(), ..block }).into())
     };
-    let popped = if pattern.can_give_back() { across::pop_first(command, drafts, take) } else { None };
+    let popped = if pattern.can_give_back() { across::pop_first(command, write_sets, take) } else { None };
     match popped.unwrap_or_else(|| execute(command.into())) {
         Reply::Int(size) => (Reply::Array(vec![Reply::Int(source.0.into())]), size as usize),
         reply if is_nil(&reply) => {
             let resolved = pattern.resolved(|probes| {
                 let probes = Vec::from_iter(probes.iter().map(|args| Op::from(command.other(args))));
-                drafts.execute_all(&probes).iter().map(bulk_of).collect()
+                write_sets.execute_all(&probes).iter().map(bulk_of).collect()
             });
             let again =
                 resolved.as_ref().map_or(command, |args| Command { args: List::Args(args.args(), 0), ..command });

@@ -2,7 +2,7 @@
 
 use super::part::{ItemKind, Part, Saved};
 use crate::ids::Incarnation;
-use crate::limits::MAX_STAGED_BYTES;
+use crate::limits::MAX_UPLOAD_BYTES;
 use crate::mutant::{Mutant, planted};
 use crate::time::LogTime;
 use crate::wire::{self, put, take};
@@ -13,31 +13,31 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 const ITEM: ItemKind = ItemKind { code: 10, cut_off: "a stage is cut off", malformed: "a stage is malformed" };
-/// The first entry in each period of so many milliseconds makes the stages older.
+/// The first entry in each period of so many milliseconds makes the uploads older.
 const PERIOD_MS: u64 = 1000;
-/// A stage without a new chunk ends after so many periods. One entry counts as one at most, so that a long pause of
-/// the shard ends no stage.
+/// An upload without a new chunk ends after so many periods. One entry counts as one at most, so that a long pause of
+/// the shard ends no upload.
 const MAX_IDLE_PERIODS: u32 = 15;
-/// Most stages of a shard.
-const MAX_STAGES: usize = 16 * 1024;
+/// Most uploads of a shard.
+const MAX_UPLOADS: usize = 16 * 1024;
 
-/// Names a stage. It is never used again.
+/// Names an upload. It is never used again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct StageId {
+pub struct UploadId {
     /// See [`crate::Process::gateway`].
     pub gateway: Incarnation,
-    /// Counts the stages of this gateway, from 1.
+    /// Counts the uploads of this gateway, from 1.
     pub number: u64,
 }
 
-impl StageId {
+impl UploadId {
     /// Has the chunks of a leader's large entry.
-    pub(crate) const ENTRY: StageId = StageId { gateway: Incarnation(0), number: 0 };
+    pub(crate) const ENTRY: UploadId = UploadId { gateway: Incarnation(0), number: 0 };
 }
 
 /// The chunks of one request or entry.
 #[derive(Debug, Default)]
-pub(crate) struct Stage {
+pub(crate) struct Upload {
     head: Head,
     /// The mutex lets `save` and `clone` freeze the buffer through `&self`, without a copy.
     content: Box<Mutex<Content>>,
@@ -52,10 +52,10 @@ struct Content {
     open: BytesMut,
 }
 
-impl Clone for Stage {
-    fn clone(&self) -> Stage {
+impl Clone for Upload {
+    fn clone(&self) -> Upload {
         let content = Content { shared: self.pieces(), open: BytesMut::new() };
-        Stage { head: self.head, content: Box::new(content.into()), len: self.len }
+        Upload { head: self.head, content: Box::new(content.into()), len: self.len }
     }
 }
 
@@ -67,7 +67,7 @@ struct Head {
     digest: u64,
 }
 
-impl Stage {
+impl Upload {
     pub(crate) fn is_complete(&self) -> bool {
         self.len == self.head.total
     }
@@ -98,54 +98,54 @@ impl Stage {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Stages {
-    by_id: BTreeMap<StageId, Stage>,
-    /// The sum of their totals. A draft has only this.
+pub(crate) struct Uploads {
+    by_id: BTreeMap<UploadId, Upload>,
+    /// The sum of their totals. A write set has only this.
     bytes: u64,
 }
 
 /// A part of a snapshot.
 #[derive(Serialize, Deserialize)]
 enum Item<'a> {
-    Head(StageId, Head),
-    Chunk(StageId, #[serde(serialize_with = "wire::bytes")] &'a [u8]),
+    Head(UploadId, Head),
+    Chunk(UploadId, #[serde(serialize_with = "wire::bytes")] &'a [u8]),
 }
 
-impl Stages {
+impl Uploads {
     #[inline]
     pub(crate) fn is_empty(&self) -> bool {
         self.by_id.is_empty()
     }
 
-    /// Returns whether the chunk continues its stage, or begins one.
-    pub(crate) fn add(&mut self, id: StageId, total: u64, at: u64, chunk: &[u8]) -> bool {
-        if at == 0 && (self.by_id.len() < MAX_STAGES || id == StageId::ENTRY) {
-            self.put(id, Stage { head: Head { total, ..Head::default() }, ..Stage::default() });
+    /// Returns whether the chunk continues its upload, or begins one.
+    pub(crate) fn add(&mut self, id: UploadId, total: u64, at: u64, chunk: &[u8]) -> bool {
+        if at == 0 && (self.by_id.len() < MAX_UPLOADS || id == UploadId::ENTRY) {
+            self.put(id, Upload { head: Head { total, ..Head::default() }, ..Upload::default() });
         }
         let continues =
-            |stage: &&mut Stage| (stage.head.total, stage.len) == (total, at) && at + chunk.len() as u64 <= total;
-        let Some(stage) = self.by_id.get_mut(&id).filter(continues) else { return false };
-        stage.head = Head { total, idle_periods: 0, digest: xxh3_64_with_seed(chunk, stage.head.digest) };
-        stage.len += chunk.len() as u64;
-        let open = &mut stage.content().open;
+            |upload: &&mut Upload| (upload.head.total, upload.len) == (total, at) && at + chunk.len() as u64 <= total;
+        let Some(upload) = self.by_id.get_mut(&id).filter(continues) else { return false };
+        upload.head = Head { total, idle_periods: 0, digest: xxh3_64_with_seed(chunk, upload.head.digest) };
+        upload.len += chunk.len() as u64;
+        let open = &mut upload.content().open;
         open.reserve((total - at) as usize);
         open.extend_from_slice(chunk);
         true
     }
 
-    pub(crate) fn get(&self, id: StageId) -> Option<&Stage> {
+    pub(crate) fn get(&self, id: UploadId) -> Option<&Upload> {
         self.by_id.get(&id)
     }
 
-    pub(crate) fn put(&mut self, id: StageId, mut stage: Stage) {
+    pub(crate) fn put(&mut self, id: UploadId, mut upload: Upload) {
         self.remove(id);
-        stage.head.idle_periods = 0;
-        self.bytes += stage.head.total;
-        self.by_id.insert(id, stage);
+        upload.head.idle_periods = 0;
+        self.bytes += upload.head.total;
+        self.by_id.insert(id, upload);
     }
 
-    pub(crate) fn remove(&mut self, id: StageId) -> Option<Stage> {
-        self.by_id.remove(&id).inspect(|stage| self.bytes -= stage.head.total)
+    pub(crate) fn remove(&mut self, id: UploadId) -> Option<Upload> {
+        self.by_id.remove(&id).inspect(|upload| self.bytes -= upload.head.total)
     }
 
     /// An entry that is no chunk raises log time from `before` to `now`.
@@ -155,38 +155,38 @@ impl Stages {
             return;
         }
         // Its leader would have continued it first.
-        self.remove(StageId::ENTRY);
-        if before.0 / PERIOD_MS != now.0 / PERIOD_MS && !planted(Mutant::StageOutlivesGateway) {
-            self.by_id.values_mut().for_each(|stage| stage.head.idle_periods += 1);
-            self.by_id.retain(|_, stage| stage.head.idle_periods <= MAX_IDLE_PERIODS);
-            self.bytes = self.by_id.values().map(|stage| stage.head.total).sum();
+        self.remove(UploadId::ENTRY);
+        if before.0 / PERIOD_MS != now.0 / PERIOD_MS && !planted(Mutant::UploadOutlivesGateway) {
+            self.by_id.values_mut().for_each(|upload| upload.head.idle_periods += 1);
+            self.by_id.retain(|_, upload| upload.head.idle_periods <= MAX_IDLE_PERIODS);
+            self.bytes = self.by_id.values().map(|upload| upload.head.total).sum();
         }
     }
 
-    /// An entry after this time makes the stages older.
+    /// An entry after this time makes the uploads older.
     pub(crate) fn next_period(&self, now: LogTime) -> Option<LogTime> {
         (!self.is_empty()).then(|| LogTime((now.0 / PERIOD_MS + 1) * PERIOD_MS))
     }
 }
 
-impl Part for Stages {
+impl Part for Uploads {
     /// Their sessions end.
     const SURVIVES_LOST_WRITES: bool = false;
     const KINDS: &[ItemKind] = &[ITEM];
 
     fn added_digest(&self) -> u64 {
         let mut bytes = Vec::new();
-        self.by_id.iter().fold(0, |digest, (id, stage)| {
+        self.by_id.iter().fold(0, |digest, (id, upload)| {
             bytes.clear();
-            put(&mut bytes, &(id, stage.head, stage.len));
+            put(&mut bytes, &(id, upload.head, upload.len));
             xxh3_64_with_seed(&bytes, digest)
         })
     }
 
     fn save(&self, to: &mut Saved) {
-        for (id, stage) in &self.by_id {
-            to.push(ITEM, &Item::Head(*id, stage.head));
-            stage.pieces().iter().for_each(|piece| to.push_pieces(ITEM, &Item::Chunk(*id, &[]), piece));
+        for (id, upload) in &self.by_id {
+            to.push(ITEM, &Item::Head(*id, upload.head));
+            upload.pieces().iter().for_each(|piece| to.push_pieces(ITEM, &Item::Chunk(*id, &[]), piece));
         }
     }
 
@@ -197,23 +197,23 @@ impl Part for Stages {
     fn load_item(&mut self, _: u8, item: &Bytes) -> Option<()> {
         let mut rest = &item[..];
         match take(&mut rest).ok()? {
-            Item::Head(id, head) if head.total <= MAX_STAGED_BYTES as u64 && self.by_id.len() <= MAX_STAGES => {
+            Item::Head(id, head) if head.total <= MAX_UPLOAD_BYTES as u64 && self.by_id.len() <= MAX_UPLOADS => {
                 self.bytes += head.total;
-                self.by_id.insert(id, Stage { head, ..Stage::default() }).is_none().then_some(())?;
+                self.by_id.insert(id, Upload { head, ..Upload::default() }).is_none().then_some(())?;
             }
             Item::Chunk(id, chunk) => {
-                let stage =
-                    self.by_id.get_mut(&id).filter(|stage| stage.len + chunk.len() as u64 <= stage.head.total)?;
-                stage.len += chunk.len() as u64;
-                stage.content().shared.push(item.slice_ref(chunk));
+                let upload =
+                    self.by_id.get_mut(&id).filter(|upload| upload.len + chunk.len() as u64 <= upload.head.total)?;
+                upload.len += chunk.len() as u64;
+                upload.content().shared.push(item.slice_ref(chunk));
             }
             Item::Head(..) => return None,
         }
         rest.is_empty().then_some(())
     }
 
-    fn for_draft(&self) -> Self {
-        Stages { by_id: BTreeMap::new(), bytes: self.bytes }
+    fn for_write_set(&self) -> Self {
+        Uploads { by_id: BTreeMap::new(), bytes: self.bytes }
     }
 
     fn used(&self) -> u64 {

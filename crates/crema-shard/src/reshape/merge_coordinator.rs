@@ -40,7 +40,7 @@ pub(crate) trait MergeShards: Shards {
 
 /// The merge of this node, if there is one.
 #[derive(Default)]
-pub(crate) struct Merging {
+pub(crate) struct MergeCoordinator {
     attempt: Option<Attempt>,
     aborts: u32,
     rests_until: MonoTime,
@@ -69,7 +69,7 @@ enum Phase {
 /// The attempt cannot commit.
 struct Abort;
 
-impl Merging {
+impl MergeCoordinator {
     /// The shard that must begin no other transaction.
     pub(crate) fn coordinator(&self) -> Option<ShardId> {
         self.attempt.map(|attempt| attempt.pair[0])

@@ -1,15 +1,15 @@
-//! What the requests and scripts of a job work on. It sends each operation to the draft of its shard, and counts their
+//! What the requests and scripts of a job work on. It sends each operation to the write set of its shard, and counts their
 //! limits together.
 
 use super::members::{Answer, Member, Members, OWN_SHARD, Question, Shards};
-use super::shard_draft::{Base, ShardDraft};
+use super::shard_write_set::{Base, ShardWriteSet};
 use super::{Engine, Reserve, Stop, StopSignal, TARGET_WORK};
 use crate::error::OpError;
 use crate::extras::script_catalog::{Catalog, CatalogChange, Sha};
 use crate::limits::{MemoryLimits, PLAIN_OPS, PLAIN_REPLY_BYTES, PLAIN_VALUE_BYTES, RequestLimits, request_limits};
 use crate::log::codec::{MAX_SHARD_WIDE_OPS, OpsRef, encode_each};
 use crate::mutant::{Mutant, planted};
-use crate::operation::collections::across::{self, Drafts};
+use crate::operation::collections::across::{self, WriteSets};
 use crate::operation::expiry::EntryTime;
 use crate::operation::script::{ChangeCatalog, RunScript};
 use crate::operation::state::Budget;
@@ -24,7 +24,7 @@ use std::cell::{Cell, Ref, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-/// A job starts no further request after so many round trips to drafts on other nodes. Its shards take no other writes
+/// A job starts no further request after so many round trips to write sets on other nodes. Its shards take no other writes
 /// meanwhile.
 const TARGET_ROUND_TRIPS: usize = 128;
 /// One round trip carries about so many bytes of operations, or a single larger one.
@@ -42,11 +42,11 @@ pub(super) enum Reach {
 }
 
 /// The state that the scripts of a job work on.
-pub struct Draft {
+pub struct WriteSet {
     pub(super) members: RefCell<Members>,
     shards: Rc<dyn Shards>,
     stop: StopSignal,
-    /// The error of the limit that a request has reached. Its changes make the draft useless from then on.
+    /// The error of the limit that a request has reached. Its changes make the write set useless from then on.
     exceeded: RefCell<Option<Reply>>,
     reach: Cell<Reach>,
     tally: RefCell<Tally>,
@@ -71,7 +71,7 @@ struct Tally {
     may_overdraw: bool,
 }
 
-impl Draft {
+impl WriteSet {
     /// Executes an operation of a script. A limit ends the script.
     pub fn execute(&self, op: Op<'_>) -> Reply {
         if let Err(error) = self.check() {
@@ -93,7 +93,7 @@ impl Draft {
         }
     }
 
-    /// As [`Draft::execute`] for each. Operations for other nodes travel together. After a limit, replies are missing.
+    /// As [`WriteSet::execute`] for each. Operations for other nodes travel together. After a limit, replies are missing.
     pub fn execute_each(&self, ops: &[Op<'_>]) -> Vec<Reply> {
         if self.reach.get() == Reach::All && ops.iter().all(|op| op.check().is_ok()) {
             return self.execute_all(ops);
@@ -135,7 +135,7 @@ impl Draft {
 
     /// The loaded scripts and functions. Drop the result before the next operation.
     pub fn catalog(&self) -> Ref<'_, Catalog> {
-        Ref::map(self.own_shard(), ShardDraft::catalog)
+        Ref::map(self.own_shard(), ShardWriteSet::catalog)
     }
 
     /// Adds the script of EVAL to the job's own shard's catalog, if it is new and the shard has room.
@@ -181,16 +181,25 @@ impl Draft {
     }
 }
 
-impl Draft {
-    pub(super) fn new(base: Base, reserve: Reserve, stop: StopSignal, shards: Rc<dyn Shards>) -> Draft {
+impl WriteSet {
+    pub(super) fn new(base: Base, reserve: Reserve, stop: StopSignal, shards: Rc<dyn Shards>) -> WriteSet {
         let (exceeded, reach, tally) = Default::default();
         let (version, max_bytes) = (base.extras.version, base.extras.max_reply_bytes());
-        Draft { members: Members::new(base, reserve).into(), shards, stop, exceeded, reach, tally, version, max_bytes }
+        WriteSet {
+            members: Members::new(base, reserve).into(),
+            shards,
+            stop,
+            exceeded,
+            reach,
+            tally,
+            version,
+            max_bytes,
+        }
     }
 
-    pub(super) fn own_shard(&self) -> Ref<'_, ShardDraft> {
+    pub(super) fn own_shard(&self) -> Ref<'_, ShardWriteSet> {
         Ref::map(self.members.borrow(), |members| {
-            members.all[OWN_SHARD].draft.as_ref().expect("a job runs at its own shard")
+            members.all[OWN_SHARD].write_set.as_ref().expect("a job runs at its own shard")
         })
     }
 
@@ -290,7 +299,7 @@ impl Draft {
         result.and(if reply.len() <= most { Ok(()) } else { Err(OpError::ReplyTooLarge) }).map_err(Reply::Error)
     }
 
-    /// Executes a request without scripts, as `apply` will. Returns whether the draft is still exact.
+    /// Executes a request without scripts, as `apply` will. Returns whether the write set is still exact.
     pub(super) fn replay(&self, ops: OpsRef<'_>) -> bool {
         if !ops.is_write() {
             return true;
@@ -298,12 +307,15 @@ impl Draft {
         self.tally.borrow_mut().max_work = TARGET_WORK;
         let (mut budget, limits) = (Budget::short(self.version, PLAIN_REPLY_BYTES), self.own_shard().limits());
         ops.iter().all(|op| {
-            if op.depends_on_waiters() || matches!(op, Op::Stage(_) | Op::Staged(_)) || budget.check_work().is_err() {
+            if op.depends_on_waiters()
+                || matches!(op, Op::UploadChunk(_) | Op::Uploaded(_))
+                || budget.check_work().is_err()
+            {
                 return false;
             }
             let reply = self.perform(op, limits, &mut budget);
             let goes_on = !matches!(op, Op::Require(_)) || !reply.is_error();
-            // The draft cannot undo a request.
+            // The write set cannot undo a request.
             let is_complete = budget.within_limits(&op, reply).is_ok() && self.exceeded.borrow().is_none();
             goes_on && is_complete && !matches!(op, Op::Scan(_) | Op::ScanType(_))
         })
@@ -313,18 +325,18 @@ impl Draft {
     pub(super) fn perform(&self, op: Op<'_>, limits: MemoryLimits, budget: &mut Budget) -> Reply {
         let members = &mut *self.members.borrow_mut();
         let (reply, work) =
-            members.all[OWN_SHARD].draft.as_mut().expect("a job runs at its own shard").perform(op, limits, budget);
+            members.all[OWN_SHARD].write_set.as_mut().expect("a job runs at its own shard").perform(op, limits, budget);
         self.count_change(work, 0);
         reply
     }
 
-    /// For a member whose draft is on this node.
+    /// For a member whose write set is on this node.
     fn execute_here(&self, owner: usize, op: Op<'_>) -> Reply {
         let members = &mut *self.members.borrow_mut();
         let member = members.touch(owner);
         let is_hidden = planted(Mutant::HalfAScript) && matches!(op, Op::Set(_)) && self.effects_bytes() > 0;
-        let (reply, work) = match &mut member.draft {
-            Some(draft) if !is_hidden => draft.execute(op, &mut draft.budget()),
+        let (reply, work) = match &mut member.write_set {
+            Some(write_set) if !is_hidden => write_set.execute(op, &mut write_set.budget()),
             _ => (Ok(Reply::Ok), 1),
         };
         self.record(member, op, work);
@@ -433,7 +445,9 @@ impl Draft {
             let reply = match (self.check(), owner) {
                 (Err(error), _) => error,
                 (_, None) => self.execute_across(op),
-                (_, Some(owner)) if self.members.borrow().all[owner].draft.is_some() => self.execute_here(owner, op),
+                (_, Some(owner)) if self.members.borrow().all[owner].write_set.is_some() => {
+                    self.execute_here(owner, op)
+                }
                 (_, Some(owner)) => {
                     parcels.push(owner, replies.len(), op);
                     Reply::Error(OpError::ScriptKilled)
@@ -446,7 +460,7 @@ impl Draft {
         replies
     }
 
-    /// One round trip to drafts on other nodes.
+    /// One round trip to write sets on other nodes.
     fn send(&self, parcels: Parcels<'_>, replies: &mut [Reply], reply_bytes: &mut usize) {
         if parcels.by_member.is_empty() {
             return;
@@ -474,7 +488,7 @@ impl Draft {
     }
 }
 
-impl Drafts for Draft {
+impl WriteSets for WriteSet {
     fn execute_all(&self, ops: &[Op<'_>]) -> Vec<Reply> {
         self.open(ops.iter().flat_map(Op::extent));
         self.execute_at(ops.iter().map(|op| (self.only_owner(op), *op)))
@@ -487,14 +501,14 @@ impl Drafts for Draft {
 
     #[inline]
     fn execute_one(&self, op: Op<'_>) -> Reply {
-        match self.only_owner(&op).filter(|owner| self.members.borrow().all[*owner].draft.is_some()) {
+        match self.only_owner(&op).filter(|owner| self.members.borrow().all[*owner].write_set.is_some()) {
             Some(owner) if !self.must_stop() => self.execute_here(owner, op),
             _ => self.execute_all(&[op]).pop().unwrap_or(Reply::Nil),
         }
     }
 }
 
-/// Operations for drafts on other nodes, each with the place of its reply.
+/// Operations for write sets on other nodes, each with the place of its reply.
 #[derive(Default)]
 struct Parcels<'o> {
     by_member: BTreeMap<usize, Vec<(usize, Op<'o>)>>,

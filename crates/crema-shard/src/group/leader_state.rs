@@ -4,7 +4,7 @@ use super::lease::Lease;
 use super::pacing::Pacing;
 
 #[derive(Default)]
-pub(super) struct Leading {
+pub(super) struct LeaderState {
     pub(super) lease: Lease,
     pub(super) pacing: Pacing,
     /// No member needs the entries up to this index.

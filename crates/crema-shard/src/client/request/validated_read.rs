@@ -17,7 +17,7 @@ use crema_core::{Op, OpsRef, Reply, encode_each};
 const TRIES: u32 = 2;
 
 #[derive(Debug)]
-pub(super) struct Moment {
+pub(super) struct ValidatedRead {
     /// Reads of one key each.
     ops: Bytes,
     /// Whether a cross-shard transaction can have a reply that is not plain.
@@ -42,9 +42,9 @@ pub(super) enum Next {
     Done(Vec<Reply>),
 }
 
-impl Moment {
-    pub(super) fn new(ops: Bytes, allows_large: bool) -> Moment {
-        Moment { ops, allows_large, tries: 0, round: Round::None }
+impl ValidatedRead {
+    pub(super) fn new(ops: Bytes, allows_large: bool) -> ValidatedRead {
+        ValidatedRead { ops, allows_large, tries: 0, round: Round::None }
     }
 
     pub(super) fn keys(&self) -> usize {

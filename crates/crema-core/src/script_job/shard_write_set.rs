@@ -1,4 +1,4 @@
-//! The draft of one shard: its applied state, and the changes of a job.
+//! The write set of one shard: its applied state, and the changes of a job.
 
 use crate::error::{CodecError, OpError};
 use crate::extras::Extras;
@@ -18,19 +18,19 @@ use crate::wire::{put, take, take_count};
 use bytes::Bytes;
 use std::sync::Arc;
 
-/// [`Work`] limits both the time that replicas need to apply writes, and the memory of the draft. Each write counts at
+/// [`Work`] limits both the time that replicas need to apply writes, and the memory of the write set. Each write counts at
 /// least this.
 const WRITE_WORK: usize = 16;
-/// Keeping so many bytes in the draft counts as one unit.
+/// Keeping so many bytes in the write set counts as one unit.
 const HELD_BYTES_PER_WORK: u64 = 8;
-/// A draft may grow by so much more than its shard can get. The rest of a request may free it again.
+/// A write set may grow by so much more than its shard can get. The rest of a request may free it again.
 const SPARE_BYTES: u64 = 64 * 1024 * 1024;
 
-/// The state with which a draft begins. It shares the keys with its replica, so the replica must not change them.
+/// The state with which a write set begins. It shares the keys with its replica, so the replica must not change them.
 #[derive(Debug)]
 pub struct Base {
     pub(crate) table: Arc<Table>,
-    /// Only what [`Extras::for_draft`] keeps, and in a cross-shard transaction the watches.
+    /// Only what [`Extras::for_write_set`] keeps, and in a cross-shard transaction the watches.
     pub(crate) extras: Extras,
     pub(crate) time: EntryTime,
     pub(crate) limits: MemoryLimits,
@@ -39,13 +39,13 @@ pub struct Base {
 
 impl Clone for Base {
     fn clone(&self) -> Base {
-        let extras = Extras { watches: self.extras.watches.clone(), ..self.extras.for_draft() };
+        let extras = Extras { watches: self.extras.watches.clone(), ..self.extras.for_write_set() };
         Base { table: self.table.clone(), extras, ..*self }
     }
 }
 
 /// See the module documentation.
-pub struct ShardDraft {
+pub struct ShardWriteSet {
     pub(super) overlay: Overlay,
     pub(super) extras: Extras,
     pub(super) time: EntryTime,
@@ -54,7 +54,7 @@ pub struct ShardDraft {
     used_at_start: u64,
 }
 
-/// What a draft on another node has done with some operations.
+/// What a write set on another node has done with some operations.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Executed {
     /// Each reply with the work of its change, which is 0 if nothing has changed.
@@ -65,15 +65,15 @@ pub struct Executed {
     pub(super) used: u64,
 }
 
-impl ShardDraft {
-    /// A draft without changes.
-    pub fn new(Base { table, extras, time, limits, position }: Base) -> ShardDraft {
+impl ShardWriteSet {
+    /// A write set without changes.
+    pub fn new(Base { table, extras, time, limits, position }: Base) -> ShardWriteSet {
         let used_at_start = extras.used(Reader::Table(&table), limits);
-        ShardDraft { overlay: Overlay::new(table), extras, time, limits, position, used_at_start }
+        ShardWriteSet { overlay: Overlay::new(table), extras, time, limits, position, used_at_start }
     }
 
-    /// An empty draft with this one's time, for keys of any shard. It holds the notices of its changes.
-    pub(super) fn for_copies(&self) -> ShardDraft {
+    /// An empty write set with this one's time, for keys of any shard. It holds the notices of its changes.
+    pub(super) fn for_copies(&self) -> ShardWriteSet {
         let mut extras = Extras {
             version: self.extras.version,
             memory: self.extras.memory,
@@ -82,7 +82,7 @@ impl ShardDraft {
             ..Extras::default()
         };
         extras.changes.watch(u64::MAX);
-        ShardDraft { overlay: Overlay::for_copies(), extras, limits: MemoryLimits::default(), ..*self }
+        ShardWriteSet { overlay: Overlay::for_copies(), extras, limits: MemoryLimits::default(), ..*self }
     }
 
     /// Executes a checked ops block for a job on another node. It takes as long as a long request.
@@ -91,7 +91,7 @@ impl ShardDraft {
         let max_work = Work::MAX.max(self.budget().work.left());
         for op in OpsRef::trusted(ops).iter().flat_map(OpsRef::iter) {
             let mut budget = self.budget();
-            let (reply, change) = match op.belongs_to(self.overlay.base()) && op.runs_on_drafts() {
+            let (reply, change) = match op.belongs_to(self.overlay.base()) && op.runs_on_write_sets() {
                 true if work <= max_work => self.execute(op, &mut budget),
                 true => (Err(Reply::Error(OpError::TooMuchWork)), 0),
                 false => (Err(Reply::Error(self.wrong_slot())), 0),
@@ -113,7 +113,7 @@ impl ShardDraft {
     /// its change.
     #[inline]
     pub(super) fn execute(&mut self, op: Op<'_>, budget: &mut Budget) -> (Result<Reply, Reply>, usize) {
-        // The job checks the memory of a request at its end. This only keeps the draft from filling the node.
+        // The job checks the memory of a request at its end. This only keeps the write set from filling the node.
         let most = self.extras.memory.filter(|_| self.extras.version.allows_large());
         let limits =
             most.map_or(MemoryLimits::default(), |most| self.limits.raised_to(self.used_at_start + most + SPARE_BYTES));
