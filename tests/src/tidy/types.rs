@@ -14,7 +14,6 @@ const EXCEPTIONS: &[(&str, usize, usize)] = &[
     ("crema-core StateMachine", 127, 9),
     ("crema-core Table", 31, 5),
     ("crema-core TableWriter", 40, 7),
-    ("crema-shard Gateway", 51, 7),
     ("crema-shard World", 117, 9),
     ("crema-node DistributedCache", 65, 10),
 ];
