@@ -53,6 +53,32 @@ pub struct HostConfig {
 }
 
 impl HostConfig {
+    /// Node `n` of a new cluster in memory.
+    #[cfg(test)]
+    pub(crate) fn for_tests(n: u64, incarnation: Incarnation, nodes: u64, shards: u32) -> HostConfig {
+        HostConfig {
+            node: NodeId(n),
+            incarnation,
+            boot: 0,
+            cluster: "t".into(),
+            initial_members: (1..=nodes).map(NodeId).collect(),
+            uuid: None,
+            generation: 0,
+            has_rules: false,
+            shards,
+            replication: 3,
+            addrs: NodeAddrs { raft: format!("127.0.0.1:{}", 9000 + n), ..NodeAddrs::default() },
+            entropy: [n, 2, 3],
+            timing: Timing::default(),
+            max_log_bytes: 1 << 20,
+            read_mode: ReadMode::Lease,
+            snapshot_chunk_bytes: 256,
+            checkpoint_log_bytes: None,
+            memory: MemoryOptions::default(),
+            auto_voters: AutoVoters::default(),
+        }
+    }
+
     /// Of a request of this node.
     pub(crate) fn ticket(&self, id: u64) -> Ticket {
         Ticket { origin: self.node, process: self.process(), id }

@@ -245,3 +245,27 @@ fn report(cx: &Context, groups: &[ShardId], version: (u32, Epoch), accepted_gene
 pub(super) fn known_generation(cx: &Context) -> u32 {
     cx.state.as_ref().map_or(0, |s| s.generation).max(cx.config.generation)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::HostConfig;
+    use crema_core::{ClusterUuid, WallTime};
+
+    /// Node 1 has no table yet. Node 2 answers with that of this cluster.
+    fn adopts(uuid: u128, round: u64) -> bool {
+        let config = HostConfig { uuid: Some(ClusterUuid(5)), ..HostConfig::for_tests(1, Incarnation(1), 2, 1) };
+        let (mut cx, mut censuses) = (Context::new(config, MonoTime(0)), Censuses::default());
+        assert_eq!(censuses.begin(&mut cx, vec![ShardId(0)]), 1);
+        let members = [(NodeId(2), Incarnation(2), cx.config.addrs.clone())];
+        let table = MetaState::bootstrap(ClusterUuid(uuid), "t".into(), 0, WallTime(1), &members, 1, 1);
+        let report = Report { state: Some(table.encode()), ..censuses.own_report(&cx, 0) };
+        censuses.take_report(&cx, NodeId(2), Incarnation(2), round, report);
+        censuses.has_newer_table()
+    }
+
+    #[test]
+    fn a_table_counts_only_from_this_cluster_and_as_the_answer_to_a_question() {
+        assert_eq!([adopts(5, 1), adopts(6, 1), adopts(5, 2), adopts(5, 0)], [true, false, false, false]);
+    }
+}

@@ -1,7 +1,5 @@
 use super::*;
-use crate::config::AutoVoters;
 use crate::effect::{ClientResult, Effects, Note, Send};
-use crate::group::ReadMode;
 use crate::input::{ClientRequest, ConnId, ReadLevel, Target, Token};
 use crate::leader::MemoryOptions;
 use crate::message::Request;
@@ -10,7 +8,6 @@ use crate::message::{
     decode_answers, decode_control, encode_control, encode_request,
 };
 use crate::operator::{VoterError, VoterRequest};
-use crate::timing::Timing;
 use bytes::Bytes;
 use crema_core::operation::string::{Get, Set};
 use crema_core::{ClusterUuid, Epoch, Incarnation, KeyRef, Op, Process, Reply, SetExpire, Term, WallTime, encode_ops};
@@ -50,27 +47,7 @@ impl Net {
         let now = Now { mono: MonoTime(1_000_000_000), wall: WallTime(1_700_000_000_000) };
         let hosts = (1..=nodes)
             .map(|n| {
-                let config = HostConfig {
-                    node: NodeId(n),
-                    incarnation: incarnation(n),
-                    boot: 0,
-                    cluster: "t".into(),
-                    initial_members: (1..=nodes).map(NodeId).collect(),
-                    uuid: None,
-                    generation: 0,
-                    has_rules: false,
-                    shards,
-                    replication: 3,
-                    addrs: NodeAddrs { raft: format!("127.0.0.1:{}", 9000 + n), ..NodeAddrs::default() },
-                    entropy: [n, 2, 3],
-                    timing: Timing::default(),
-                    max_log_bytes: 1 << 20,
-                    read_mode: ReadMode::Lease,
-                    snapshot_chunk_bytes: 256,
-                    checkpoint_log_bytes: None,
-                    memory,
-                    auto_voters: AutoVoters::default(),
-                };
+                let config = HostConfig { memory, ..HostConfig::for_tests(n, incarnation(n), nodes, shards) };
                 (NodeId(n), Host::new(config, now))
             })
             .collect();
