@@ -4,7 +4,7 @@
 //!   StateMachine::job --> Job --another thread--> Job::run --> JobResult: the entry
 //!                                                  |    ^
 //!                                        RunScript v    | reply
-//!                                                  Engine <--operations--> Write set
+//!                                                  Engine <--operations--> WriteSet
 //! ```
 //!
 //! A job never changes the state machine. Its entry is only correct as the next one that changes the state.
@@ -121,7 +121,7 @@ impl JobRequest {
         OpsRef::trusted(&self.ops).is_ok_and(|ops| ops.has_script())
     }
 
-    /// Replaces a [`Uploaded`] by the request in its upload, if that needs a job.
+    /// Replaces an [`Uploaded`] by the request in its upload, if that needs a job.
     fn take_upload(&mut self, mut upload: Upload) {
         let (ops, uploaded) = (upload.join(), Uploaded::of_request(&self.ops));
         match OpsRef::parse(&ops).ok().zip(uploaded) {

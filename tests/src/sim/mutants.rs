@@ -175,7 +175,7 @@ pub const HUNTS: [Hunt; 84] = [
         load: Load::Pipelines,
         faults: "estrange",
         always: true,
-        ..hunt(Mutant::DeposedCoordinatorAnswers, "deposed-home-answers", 500)
+        ..hunt(Mutant::DeposedCoordinatorAnswers, "deposed-coordinator-answers", 500)
     },
     // Found by the check of keys on all shards.
     Hunt { load: Load::Collections, ..hunt(Mutant::HalfADecision, "half-a-decision", 20) },
@@ -189,9 +189,9 @@ pub const HUNTS: [Hunt; 84] = [
     // Found by the check that blocked clients are served.
     Hunt { load: Load::Collections, ..hunt(Mutant::SignalNotPassedOn, "signal-not-passed-on", 100) },
     // Found by the check that the uploads of failed writes end.
-    hunt(Mutant::UploadOutlivesGateway, "stage-outlives-gateway", 100),
+    hunt(Mutant::UploadOutlivesGateway, "upload-outlives-gateway", 100),
     Hunt { load: Load::Pipelines, ..hunt(Mutant::LongReadOvertaken, "long-read-overtaken", 100) },
-    Hunt { load: Load::Pipelines, ..hunt(Mutant::UploadOvertaken, "staged-write-overtaken", 20) },
+    Hunt { load: Load::Pipelines, ..hunt(Mutant::UploadOvertaken, "upload-overtaken", 20) },
     // Found by an assertion of the replica.
     hunt(Mutant::EntryBetweenChunks, "entry-between-chunks", 20),
     Hunt {

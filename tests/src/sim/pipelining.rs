@@ -52,7 +52,7 @@ pub struct Pipelining {
     clients: Vec<Client>,
     /// Each use of a cached value is a read in the history.
     caches: Option<Caches>,
-    /// After how many turns of 1,000 a node forgets its holds.
+    /// After how many turns of 1,000 a node forgets its locks.
     lost_locks: u64,
     /// Most nanoseconds between two turns of a client. With few writes, values stay in the caches.
     pause: u64,

@@ -128,7 +128,7 @@ pub enum Mutant {
     DeposedCoordinatorAnswers,
     /// `Decide` applies only the first of its effects.
     HalfADecision,
-    /// A cross-shard transaction takes requests that arrived after its holds.
+    /// A cross-shard transaction takes requests that arrived after its locks.
     StampBeforeRequest,
     /// A key signals its node only once, although further commands wait for it.
     SignalNotPassedOn,

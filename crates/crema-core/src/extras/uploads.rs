@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-const ITEM: ItemKind = ItemKind { code: 10, cut_off: "a stage is cut off", malformed: "a stage is malformed" };
+const ITEM: ItemKind = ItemKind { code: 10, cut_off: "an upload is cut off", malformed: "an upload is malformed" };
 /// The first entry in each period of so many milliseconds makes the uploads older.
 const PERIOD_MS: u64 = 1000;
 /// An upload without a new chunk ends after so many periods. One entry counts as one at most, so that a long pause of

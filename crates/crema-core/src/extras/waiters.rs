@@ -188,7 +188,7 @@ pub struct Waiters {
     commands_bytes: usize,
     held_bytes: usize,
     waiters_digest: u64,
-    /// Only in a draft: whether the held replies of its job might not fit.
+    /// Only in a write set: whether the held replies of its job might not fit.
     is_nearly_full: bool,
 }
 

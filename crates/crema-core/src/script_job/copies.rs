@@ -63,7 +63,7 @@ impl WriteSet {
         }
     }
 
-    /// By how many milliseconds the log time of the key's shard is ahead of the job's own shard's.
+    /// By how many milliseconds the log time of the key's shard is ahead of that of the job's own shard.
     fn lead_of(&self, key: KeyRef<'_>) -> Result<(usize, i64), Reply> {
         let owner = self.owners(SlotRange::only(key.slot)).pop();
         self.check()?;

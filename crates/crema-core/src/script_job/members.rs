@@ -1,4 +1,4 @@
-//! The shards of a job, and how it reaches them. A job in one shard has only its own shard.
+//! The shards of a job, and how it reaches them. Only a cross-shard transaction has more than its own.
 //!
 //! ```text
 //!   job --Question::Open-----> host: locks the shards --> Opened: with a Base if this node has the replica

@@ -138,7 +138,7 @@ impl WriteSet {
         Ref::map(self.own_shard(), ShardWriteSet::catalog)
     }
 
-    /// Adds the script of EVAL to the job's own shard's catalog, if it is new and the shard has room.
+    /// Adds the script of EVAL to the catalog of the job's own shard, if it is new and the shard has room.
     pub fn remember_script(&self, sha: Sha, source: &[u8]) {
         let growth = self.catalog().growth(source);
         let fits = growth == 0 || self.own_shard().used() + growth <= self.own_shard().limits().most();

@@ -35,7 +35,7 @@ impl StateMachine {
     }
 
     /// As [`StateMachine::job`], for the coordinator of a cross-shard transaction. Its entry is a `Decide`. `others` are
-    /// already held.
+    /// already locked.
     pub fn txn_job(
         &self,
         id: TxnId,

@@ -109,7 +109,7 @@ impl Observing {
             ("keys_evicted", "Keys that this node's replicas have removed to free memory", removed.evicted),
             (
                 "wide_requests",
-                "Requests over several shards that this node has decided as their home",
+                "Requests over several shards that this node has decided as their coordinator",
                 cross_shard.requests,
             ),
             (

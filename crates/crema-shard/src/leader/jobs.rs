@@ -33,7 +33,7 @@ pub(crate) struct Batch {
 pub(crate) enum Progress {
     Running,
     Done(JobResult),
-    /// Its hold has ended, or it was abandoned.
+    /// Its lock has ended, or it was abandoned.
     Gone,
 }
 

@@ -22,7 +22,7 @@ pub enum TxnStep {
         /// The lock ends after so many milliseconds without a renewal.
         for_ms: u32,
     },
-    /// Execute an ops block on the write set of the lock.
+    /// Execute an ops block on the write set that the locked shard's leader keeps.
     Execute {
         /// As in [`TxnReport::Locked`].
         at: Position,

@@ -1,7 +1,7 @@
 //! The rules by which a cluster splits and merges its shards. See `docs/design/shard-count.md`.
 //!
 //! ```text
-//!   Load of each node, each second --> the last 20 s --> split for nodes, size or load --else--> merge cross-shard or idle ones
+//!   Load of each node, each second --> the last 20 s --> split for nodes, size or load --else--> merge
 //! ```
 
 use crate::cluster::budget::data_limit;

@@ -37,7 +37,7 @@ impl Shards for Recorded {
 }
 
 impl World {
-    /// Ends the holds of cross-shard transactions at this node's leaders, and does not tell their coordinators.
+    /// Ends the locks of cross-shard transactions at this node's leaders, and does not tell their coordinators.
     pub fn end_locks(&mut self, node: NodeId) {
         self.trace.note(self.now, format!("{node:?} ends its holds"));
         self.nodes.get_mut(&node).and_then(|n| n.host.as_mut()).into_iter().for_each(|host| host.end_all_locks());

@@ -57,7 +57,7 @@ struct Attempt {
     phase: Phase,
     /// The shard at which it has or wants the global lock.
     global_lock_at: Option<ShardId>,
-    /// Without the global lock, it locks only its coordinator, and all other shards have this error.
+    /// Without the global lock, it locks only its own shard, and all other shards have this error.
     alone: Option<OpError>,
     members: BTreeMap<ShardId, Member>,
     /// The shards whose answer the present step needs.
@@ -172,7 +172,7 @@ impl Coordinator {
         has_moved
     }
 
-    /// Renews the global lock and the locks. That also repeats them for a new leader.
+    /// Renews the global lock and the shard locks. That also repeats them for a new leader.
     pub(super) fn tick(&mut self, node: &mut impl Shards, now: Now) {
         self.waits_for_tick = false;
         let Some(mut attempt) = self.attempt.take() else { return };

@@ -44,7 +44,7 @@ fn other_writes_pass_between_chunks_which_survive_their_leader() {
     s.world.kill(leader);
     assert_eq!(s.text_of(set), "+OK");
     assert!(s.reply_to(other, "get b") == format!("${} {value}", value.len()));
-    s.wait(1_000, "the stage has ended", |world| uploaded(world) == [0, 0]);
+    s.wait(1_000, "the upload has ended", |world| uploaded(world) == [0, 0]);
 }
 
 #[test]
@@ -54,11 +54,11 @@ fn chunks_disappear_with_their_connection_and_with_their_gateway() {
     let (_, (conn, _), _) = s.begin(gateway, &format!("set b {}", value()));
     wait_for_chunks(&mut s);
     s.world.close(gateway, conn);
-    s.wait(200, "the gateway drops its stage", |world| uploaded(world) == [0, 0, 0]);
+    s.wait(200, "the gateway drops its upload", |world| uploaded(world) == [0, 0, 0]);
     s.begin(gateway, &format!("set b {}", value()));
     wait_for_chunks(&mut s);
     s.world.kill(gateway);
-    s.wait(20_000, "the stage expires", |world| uploaded(world) == [0, 0]);
+    s.wait(20_000, "the upload expires", |world| uploaded(world) == [0, 0]);
     assert_eq!(s.reply_to(other, "get b"), "$3 old");
 }
 

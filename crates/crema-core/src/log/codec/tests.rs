@@ -289,12 +289,12 @@ fn both_sides_refuse_impossible_operations() {
     let mut many = Vec::new();
     put(&mut many, &(MAX_ARGUMENTS as u64 + 1));
     assert_eq!(OpsRef::parse(&many).unwrap_err(), TooLarge);
-    let cross_shard = vec![Op::Flush(Flush { db: None }); MAX_SHARD_WIDE_OPS + 1];
-    for (ops, why) in [(&[][..], Malformed), (&cross_shard, TooLarge)] {
+    let shard_wide = vec![Op::Flush(Flush { db: None }); MAX_SHARD_WIDE_OPS + 1];
+    for (ops, why) in [(&[][..], Malformed), (&shard_wide, TooLarge)] {
         assert_eq!(encode_ops(ops).unwrap_err(), why);
         assert_eq!(OpsRef::parse(&block_of(ops, 0)).unwrap_err(), why);
     }
-    assert!(encode_ops(&cross_shard[1..]).is_ok());
+    assert!(encode_ops(&shard_wide[1..]).is_ok());
 }
 
 #[test]

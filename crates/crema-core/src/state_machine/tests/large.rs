@@ -13,7 +13,7 @@ use crate::operation::large::{Long, UploadChunk, Uploaded};
 const ID: UploadId = UploadId { gateway: Incarnation(1), number: 1 };
 
 #[test]
-fn a_snapshot_has_the_chunks_of_a_upload_and_large_elements() {
+fn a_snapshot_has_the_chunks_of_an_upload_and_large_elements() {
     let mut r = Rig::new();
     let request = plain(&format!("rpush k {}", "x".repeat(20 << 20)));
     let (first, second) = request.split_at(19 << 20);
