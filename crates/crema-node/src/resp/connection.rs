@@ -209,6 +209,7 @@ impl Connection {
         self.follow_users(&view);
         self.heavy_pause = Some(self.plan_all(&view)).filter(|pause| matches!(pause, Pause::Paused | Pause::Held));
         self.fill_output();
+        self.input.reset_read_size();
         self.may_block = false;
         self
     }

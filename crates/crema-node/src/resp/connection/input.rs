@@ -149,11 +149,16 @@ impl Input {
         self.allocated + self.ahead.held() + self.decoder.held()
     }
 
-    /// Releases a large buffer that is empty. The next one begins small.
+    /// Releases a large buffer that is empty.
     pub(super) fn trim(&mut self) {
         if self.buf.is_empty() && self.allocated > KEPT_BUFFER {
-            (self.buf, self.allocated, self.read_size) = (BytesMut::new(), 0, MIN_READ);
+            (self.buf, self.allocated) = (BytesMut::new(), 0);
         }
+    }
+
+    /// The next buffer begins small.
+    pub(super) fn reset_read_size(&mut self) {
+        self.read_size = MIN_READ;
     }
 
     pub(super) fn is_parked(&self) -> bool {
