@@ -6,8 +6,8 @@
 //!   socket <-- Output <---------/
 //! ```
 //!
-//! Each part owns its state, and knows no [`Connection`]. The [`Sequencer`] keeps the order of the requests, and
-//! [`Window`] limits what is in flight. Beyond that, nothing is planned, and only `read_ahead` reads.
+//! Each part owns its state, and knows no `Connection`. The [`Sequencer`] keeps the order of the requests, and
+//! `Window` limits what is in flight. Beyond that, nothing is planned, and only `read_ahead` reads.
 //!
 //! Once a loop, `upkeep` reports to the client's account what the connection holds, including the room for replies.
 
