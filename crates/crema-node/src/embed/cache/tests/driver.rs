@@ -130,9 +130,8 @@ async fn when_the_node_stops_writes_in_flight_are_unknown_and_reads_fail() {
     let write = cache.execute_encoded(Slot(0), true, Bytes::new());
     let read = cache.execute_encoded(Slot(0), false, Bytes::new());
     let stop = async {
-        while cache.shared.lanes.iter().map(|l| l.lock().waiting.len).sum::<usize>() < 2 {
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
+        let in_flight = || cache.shared.lanes.iter().map(|l| l.lock().waiting.len).sum::<usize>();
+        eventually("both requests are in flight", || in_flight() >= 2).await;
         cache.close();
     };
     let (write, read, ()) = tokio::join!(write, read, stop);
@@ -158,9 +157,7 @@ fn callers_do_not_wait_for_a_dropped_runtime() {
             ends.spawn(execute(i >= LANES * MAX_DIRECT_REQUESTS / 2));
         }
         let in_flight = || cache.shared.lanes.iter().map(|l| l.lock().waiting.len).sum::<usize>();
-        while in_flight() < LANES * (MAX_DIRECT_REQUESTS + 1) {
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
+        eventually("all requests are in flight", || in_flight() >= LANES * (MAX_DIRECT_REQUESTS + 1)).await;
         tokio::task::spawn_blocking(move || drop(made_in)).await.unwrap();
         let all = tokio::time::timeout(PATIENCE, ends.join_all()).await.expect("they end");
         let of = |error: CacheError| all.iter().filter(|end| **end == Err(error.clone())).count();
