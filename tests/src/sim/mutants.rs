@@ -31,7 +31,7 @@ const fn hunt(mutant: Mutant, name: &'static str, within: u64) -> Hunt {
 }
 
 /// The bounds are several times the observed numbers. A row without a comment is found by the checks of its `load`.
-pub const HUNTS: [Hunt; 84] = [
+pub const HUNTS: [Hunt; 83] = [
     // Found by a client that reads its own write.
     hunt(Mutant::AckBeforeApply, "ack-before-apply", 20),
     // Found by linearizability.
@@ -49,12 +49,6 @@ pub const HUNTS: [Hunt; 84] = [
     Hunt { faults: "estrange", always: true, ..hunt(Mutant::LeaseFromReply, "lease-from-reply", 300) },
     // Found by the invariant `OneLease`.
     hunt(Mutant::TransferUnderLease, "transfer-under-lease", 200),
-    // Found by the invariant `OneLease`.
-    Hunt {
-        faults: "delay,reorder,duplicate,transfer",
-        always: true,
-        ..hunt(Mutant::LateTimeoutNow, "late-timeout-now", 8_000)
-    },
     // Found by the invariant `OneLease`.
     hunt(Mutant::NoPromise, "no-promise", 300),
     // Found by linearizability.
@@ -278,8 +272,9 @@ pub const HUNTS: [Hunt; 84] = [
     Hunt { faults: "drop,reorder", always: true, ..hunt(Mutant::GrantBeforeCatchUp, "grant-before-catch-up", 200) },
 ];
 
-/// Random faults seldom meet these. A scenario finds each.
-pub const IN_SCENARIOS: [Mutant; 16] = [
+/// Random faults seldom meet these. A scenario or a schedule finds each.
+pub const IN_SCENARIOS: [Mutant; 17] = [
+    Mutant::LateTimeoutNow,
     Mutant::FinishBeforeInvalidation,
     Mutant::ReadWhileMerging,
     Mutant::SealedShardReads,
