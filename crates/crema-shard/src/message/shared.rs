@@ -13,6 +13,8 @@ pub const MAX_SHARED_ENTRIES: usize = 8192;
 pub const MAX_SHARED_BYTES: usize = 1024 * 1024;
 /// A lower limit of memory concerns only keys and values. Logs and clients need this much.
 pub const LEAST_NODE_MEMORY: u64 = 16 << 20;
+/// Redis stops no script, so its users set low values only to get `BUSY` sooner.
+const LEAST_SCRIPT_LIMIT: Duration = Duration::from_secs(1);
 
 /// See the module documentation.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -97,7 +99,7 @@ impl Shared {
 
     /// See [`crate::Timing::script_run_limit`].
     pub fn script_limit(&self) -> Option<Duration> {
-        self.number(Setting::ScriptLimit).map(Duration::from_millis)
+        self.number(Setting::ScriptLimit).map(|ms| Duration::from_millis(ms).max(LEAST_SCRIPT_LIMIT))
     }
 }
 

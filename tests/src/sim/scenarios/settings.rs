@@ -132,13 +132,15 @@ fn a_memory_limit_and_its_policy_begin_and_end_while_the_cluster_runs() {
 }
 
 #[test]
-fn the_time_limit_of_scripts_changes() {
-    let mut s = Scenario::with_options(Options::default(), |world| world.worker = run_job);
-    configure(&mut s, Setting::ScriptLimit, "300");
-    s.world.conditions.endless_scripts = Some(SHARD);
-    let (conn, ops) = (s.world.connect(), for_leader("k", &[b"eval", b"return 1", b"1", b"k"]));
-    let asked = (conn, s.world.submit(NodeId(1), conn, "k", true, ops, PATIENCE).unwrap());
-    assert_eq!(s.answer(asked, 200), None);
-    let Some(ClientResult::Reply(reply)) = s.answer(asked, 400) else { panic!("{}", s.world.trace.tail(40)) };
-    assert_eq!(as_plain(reply), Reply::Error(OpError::ScriptTooSlow));
+fn the_time_limit_of_scripts_changes_but_is_at_least_a_second() {
+    for (setting, limit_ms) in [("1500", 1_500), ("10", 1_000)] {
+        let mut s = Scenario::with_options(Options::default(), |world| world.worker = run_job);
+        configure(&mut s, Setting::ScriptLimit, setting);
+        s.world.conditions.endless_scripts = Some(SHARD);
+        let (conn, ops) = (s.world.connect(), for_leader("k", &[b"eval", b"return 1", b"1", b"k"]));
+        let asked = (conn, s.world.submit(NodeId(1), conn, "k", true, ops, PATIENCE).unwrap());
+        assert_eq!(s.answer(asked, limit_ms - 100), None);
+        let Some(ClientResult::Reply(reply)) = s.answer(asked, 400) else { panic!("{}", s.world.trace.tail(40)) };
+        assert_eq!(as_plain(reply), Reply::Error(OpError::ScriptTooSlow));
+    }
 }
