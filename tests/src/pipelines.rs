@@ -262,7 +262,8 @@ impl Pipelines {
             let is_before = |earlier: &usize| {
                 let earlier = &pipeline[*earlier];
                 let waits_if_narrow = || request.in_one_shard(0).waits_for(&earlier.in_one_shard(1), self.is_strict);
-                request.waits_for(earlier, self.is_strict) && (!self.tags_may_meet || waits_if_narrow())
+                self.is_strict
+                    || request.waits_for(earlier, self.is_strict) && (!self.tags_may_meet || waits_if_narrow())
                     || request.only_shard().is_some() && request.only_shard() == earlier.only_shard()
             };
             let follows = (0..at).filter(is_before).map(|earlier| first + earlier).collect();

@@ -166,7 +166,7 @@ macro_rules! settings { ($define:ident) => { $define! {
     reads: Reads = "lease" { REQUESTS, env = "CREMA_READS", flag = "HOW" };
 
     /// Which commands of a connection to redis_addr wait for its earlier commands at other shards. Each wait costs a round trip.
-    /// shard: only PUBLISH waits. auto: queues from cluster version 11, and shard before.
+    /// auto: strict from cluster version 16, queues from version 11, and shard before. shard: only PUBLISH waits.
     /// queues: pushes, ZADD, XADD, scripts, PUBLISH and commands on whole databases wait, and later commands wait for them.
     /// strict: all commands wait.
     /// With queues and strict, such writes get NOTEXECUTED if an earlier write of their pipeline has failed.

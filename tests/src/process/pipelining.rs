@@ -1,4 +1,4 @@
-//! Clients that send [`Pipelines`] to real nodes.
+//! Clients that send [`Pipelines`] to real nodes with the default order.
 
 use super::resp::{self, Client};
 use super::{Context, Failure, Result, eventually};
@@ -10,8 +10,6 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// The nodes must have this order.
-pub const FLAGS: [&str; 2] = ["--pipeline-order", "queues"];
 /// Between two pipelines of a client. Slow enough for an unoptimised build.
 const PACE: Duration = Duration::from_millis(20);
 const MOST_PIPELINES: usize = 10_000;
@@ -33,7 +31,7 @@ pub struct Pipelining {
 impl Pipelining {
     /// Starts a client for each address, with its timeout. See [`Pipelines::new`] for `name` and `tags`.
     pub fn start(name: &str, clients: Vec<(SocketAddr, Duration)>, tags: Vec<String>) -> Result<Pipelining> {
-        let pipelines = Mutex::new(Pipelines::new(Rng::new(1), name, tags, false));
+        let pipelines = Mutex::new(Pipelines::new(Rng::new(1), name, tags, true));
         let shared = Arc::new(Shared { pipelines, start: Instant::now(), stop: AtomicBool::new(false) });
         let mut all = Pipelining { shared, threads: Vec::new(), answered: Vec::new() };
         for (addr, timeout) in clients {

@@ -6,7 +6,7 @@
 use super::cluster::{Cluster, Keeps};
 use super::load::tag_per_shard;
 use super::netns::{Network, Traffic};
-use super::pipelining::{FLAGS, Pipelining};
+use super::pipelining::Pipelining;
 use super::ports::Use;
 use super::recorder::{Outcomes, Recorder, Spec};
 use super::resp::{Client, Value};
@@ -81,7 +81,7 @@ enum Requests {
 
 /// Pauses a node for 1 s and 10 s, then kills it.
 pub fn on_loopback(options: &Options, report: &mut dyn FnMut(&Report)) -> Result<()> {
-    let mut cluster = Cluster::ready_keeping(Keeps::Memory, NODES, SHARDS, &FLAGS)?;
+    let mut cluster = Cluster::ready_keeping(Keeps::Memory, NODES, SHARDS, &[])?;
     let mut run = Run { cluster: &mut cluster, options, report };
     let result = run
         .fault("pause-1s", Requests::MayFail, |cluster, victim| pause(cluster, victim, Duration::from_secs(1)))
@@ -99,7 +99,7 @@ pub fn in_namespaces(options: &Options, report: &mut (dyn FnMut(&Report) + Send)
     let net = Arc::new(Network::new(NODES)?);
     let inside = net.clone();
     net.within(move || {
-        let mut cluster = Cluster::ready_in(inside.clone(), NODES, SHARDS, &FLAGS)?;
+        let mut cluster = Cluster::ready_in(inside.clone(), NODES, SHARDS, &[])?;
         let mut run = Run { cluster: &mut cluster, options, report };
         let result = partitions(&mut run, &inside);
         keep_failed(&cluster, result)

@@ -68,7 +68,7 @@ impl Pipelining {
     /// Starts the timers of the clients, from `first_timer` on. If shards split, keys begin together that can be separated.
     /// If they merge, any keys can meet.
     pub fn new(world: &mut World, mut rng: Rng, first_timer: u64, faults: &Faults) -> Pipelining {
-        let rule = if rng.permille(250) { Rule::Strict } else { Rule::Queues };
+        let rule = if rng.permille(700) { Rule::Strict } else { Rule::Queues };
         let begin_together = faults.has(Fault::Split) && world.options().shards <= 2;
         let tags = tag_per_shard(if begin_together { 4 } else { world.options().shards })
             .into_iter()

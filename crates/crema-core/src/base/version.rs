@@ -55,6 +55,8 @@ pub const SHIFT_VERSION: u32 = 16;
 pub const FORK_VERSION: u32 = 16;
 /// The first one in which nodes that stop give up their votes.
 pub const DEMOTE_VERSION: u32 = 16;
+/// The first one in which all commands of a connection keep their order by default.
+pub const STRICT_ORDER_VERSION: u32 = 16;
 
 /// For the tables of operations and commands, which do not compile with another number.
 pub(crate) const fn known(version: u32) -> u32 {

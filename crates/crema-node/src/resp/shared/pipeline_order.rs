@@ -1,7 +1,7 @@
 //! The setting `pipeline_order`. See `docs/design/pipelines.md`.
 
 use super::mode::ListenerKind;
-use crema_core::version::CROSS_SHARD_VERSION;
+use crema_core::version::{CROSS_SHARD_VERSION, STRICT_ORDER_VERSION};
 use crema_shard::RoutingView;
 use crema_shard::client::request::Rule;
 use serde::{Deserialize, Serialize};
@@ -14,7 +14,7 @@ use std::fmt;
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum PipelineOrder {
-    /// `queues` from cluster version 11 on, and before that `shard`.
+    /// `strict` from cluster version 16 on, `queues` from version 11 on, and before that `shard`.
     #[default]
     Auto,
     /// Only PUBLISH and requests over several shards wait.
@@ -32,9 +32,10 @@ impl PipelineOrder {
             _ if kind == ListenerKind::Cluster => Rule::Shard,
             // Without cross-shard requests, a connection that many callers share would be slow.
             PipelineOrder::Auto if view.cluster_version < CROSS_SHARD_VERSION => Rule::Shard,
+            PipelineOrder::Auto if view.cluster_version < STRICT_ORDER_VERSION => Rule::Queues,
             PipelineOrder::Shard => Rule::Shard,
-            PipelineOrder::Auto | PipelineOrder::Queues => Rule::Queues,
-            PipelineOrder::Strict => Rule::Strict,
+            PipelineOrder::Queues => Rule::Queues,
+            PipelineOrder::Auto | PipelineOrder::Strict => Rule::Strict,
         }
     }
 }

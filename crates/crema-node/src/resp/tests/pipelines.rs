@@ -82,6 +82,7 @@ async fn the_setting_and_the_port_choose_the_order() {
     for (kind, order, second, wanted) in [
         (Proxy, Auto, "LPUSH b x", 1),
         (Proxy, Auto, "PUBLISH b x", 1),
+        (Proxy, Auto, "INCR b", 1),
         (Proxy, Queues, "LPUSH b x", 1),
         (Proxy, Queues, "INCR b", 0),
         (Proxy, Shard, "LPUSH b x", 0),
