@@ -25,12 +25,13 @@ use crate::resp::outage;
 use crate::resp::shared::stats::Counts;
 use bytes::BytesMut;
 use crema_core::command::{
-    Acl, Args, BLOCKING, Cmd, Command, Format, NO_AUTH, OwnedArgs, Parsed, Rejected, Row, UNQUEUED, prepare, table,
+    ADMIN, Acl, Args, BLOCKING, Cmd, Command, Format, NO_AUTH, OwnedArgs, Parsed, Rejected, Row, UNQUEUED, prepare,
+    table,
 };
 use crema_core::reply::ReplyRef;
 use crema_core::resp::{encode, format};
 use crema_core::{Op, Published, Slot};
-use crema_shard::client::request::{LARGE_VALUE, LOADING, Request, Shape};
+use crema_shard::client::request::{LARGE_VALUE, LOADING, Request, Rule, Shape};
 use crema_shard::view::Outage;
 use std::sync::atomic::Ordering;
 
@@ -62,7 +63,7 @@ pub(crate) fn plan<'a>(
         }
         Ok(command) => (decide(ctx, state, &command, out), Some(command)),
     };
-    if !matches!(plan, Plan::Hold | Plan::Paused) {
+    if !matches!(plan, Plan::Hold | Plan::Barrier | Plan::Paused) {
         state.command_ended();
     }
     (plan, accepted)
@@ -121,6 +122,7 @@ fn decide(ctx: &Context<'_>, state: &mut ClientState, command: &Command<'_>, out
             Plan::Close
         }
         Cmd::Typed(_) | Cmd::Logged(_) | Cmd::Scripts(_) => for_shards(ctx, state, command, out),
+        _ if concerns_node(row) && ctx.sequencer.open() > 0 && ctx.rule() == Rule::Strict => Plan::Barrier,
         _ if row.version > 1 && command.parse().inspect_err(|text| encode::err(out, text.as_bytes())).is_err() => {
             Plan::Replied
         }
@@ -146,6 +148,11 @@ fn decide(ctx: &Context<'_>, state: &mut ClientState, command: &Command<'_>, out
             Err(LoginDelayed) => Plan::Paused,
         },
     }
+}
+
+/// Whether the command shows or changes more than its connection.
+fn concerns_node(row: &Row) -> bool {
+    row.has(ADMIN) || matches!(row.cmd, Cmd::Time | Cmd::Info | Cmd::Lastsave)
 }
 
 /// A node that has missed a change must not let these commands pass with the old rights, or show the old settings.

@@ -7,7 +7,7 @@ use crema_core::command::{Acl, Cmd, Row};
 use crema_core::resp::encode;
 use crema_core::{MonoTime, Now, ShardId, Slot};
 use crema_shard::RoutingView;
-use crema_shard::client::request::{LOADING, Planned, Routing, Sequencer};
+use crema_shard::client::request::{LOADING, Planned, Routing, Rule, Sequencer};
 use std::net::SocketAddr;
 
 #[derive(Clone, Copy, Debug)]
@@ -27,7 +27,7 @@ pub struct Context<'c> {
 
 impl<'c> Context<'c> {
     pub(crate) fn routing(&self) -> Routing<'c> {
-        let pipeline = self.sequencer.pipeline(self.front.pipeline_order.rule(self.kind, self.view));
+        let pipeline = self.sequencer.pipeline(self.rule());
         let (is_cluster_client, splits_commands) = (self.kind == ListenerKind::Cluster, self.front.split_commands);
         Routing { view: self.view, is_cluster_client, splits_commands, pipeline }
     }
@@ -35,7 +35,12 @@ impl<'c> Context<'c> {
     /// Whether the open requests of the connection allow it to answer a read of this shard itself.
     #[inline]
     pub(crate) fn may_read(&self, shard: Option<ShardId>) -> bool {
-        self.sequencer.may_read(self.front.pipeline_order.rule(self.kind, self.view), shard, self.view.epoch)
+        self.sequencer.may_read(self.rule(), shard, self.view.epoch)
+    }
+
+    #[inline]
+    pub(crate) fn rule(&self) -> Rule {
+        self.front.pipeline_order.rule(self.kind, self.view)
     }
 }
 
@@ -45,6 +50,8 @@ pub enum Plan {
     Send(Planned),
     /// Plan it again soon, before the commands after it.
     Hold,
+    /// Plan it again when all earlier commands have their results.
+    Barrier,
     /// Plan it again when CLIENT PAUSE ends, or the delay after wrong passwords.
     Paused,
     /// The reply was written. Close the connection when all commands are answered.

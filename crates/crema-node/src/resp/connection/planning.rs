@@ -159,6 +159,10 @@ impl Connection {
         }
         match plan {
             Plan::Paused => return Err(Pause::Paused),
+            Plan::Barrier => {
+                self.barrier = true;
+                return Err(Pause::Barrier);
+            }
             Plan::Hold => {
                 if self.held_since.replace(since).is_none() {
                     front.stats.holds.fetch_add(1, Ordering::Relaxed);

@@ -98,6 +98,20 @@ async fn the_setting_and_the_port_choose_the_order() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_command_of_the_node_follows_the_earlier_writes_of_its_connection() {
+    pace_clock();
+    let rig = slow_shard(ListenerKind::Proxy, PipelineOrder::Auto).await;
+    let mut stream = rig.connect().await;
+    stream.write_all(&lines(&["SET a 1", "CLIENT PAUSE 100000"])).await.unwrap();
+    until(|| rig.driver.kept() == 1).await;
+    let ping = crema_core::command::table::command(b"ping").unwrap();
+    let is_paused = || rig.front.pause.holds(crate::clock::mono(), ping, std::iter::empty());
+    assert!(!is_paused());
+    rig.driver.release(|_| ClientResult::Reply(Reply::Ok));
+    until(is_paused).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn commands_run_although_their_client_has_left_without_its_replies() {
     pace_clock();
     let rig = for_queues().await;

@@ -17,7 +17,7 @@ pub enum Class {
     Message,
     /// A transaction with messages.
     WithMessages,
-    /// It concerns no keys, so it never waits and nothing waits for it.
+    /// It concerns no keys, so nothing waits for it. It waits only under [`super::Rule::Strict`].
     Unordered,
 }
 

@@ -153,7 +153,7 @@ impl Order {
     #[inline]
     pub(super) fn delays(&self, rule: Rule, load: Load, epoch: Epoch) -> bool {
         match (rule, load.class) {
-            (_, Class::Unordered) => false,
+            (_, Class::Unordered) => rule == Rule::Strict && self.open > 0,
             _ if self.open == 0 => false,
             (Rule::Shard, Class::Message | Class::WithMessages) if self.has_writes() => true,
             (_, Class::Handover(_)) if planted(Mutant::PushOvertakes) => false,

@@ -281,7 +281,8 @@ impl<'v> Routing<'v> {
             Parsed::Search(search) => {
                 let (ranges, load) = self.covered(command, Load::default());
                 let target = Target::Search(Box::new((*search, ranges)));
-                (Request { target, ops: Bytes::new(), load }, Shape::Each(Format::Plain))
+                // Also in one shard, a later request could come between two of its steps.
+                (Request { target, ops: Bytes::new(), load: Load { to: None, ..load } }, Shape::Each(Format::Plain))
             }
             Parsed::ForNode => return Err(format!("ERR '{}' is not for shards", row.name)),
         };

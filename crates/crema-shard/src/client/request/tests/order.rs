@@ -73,7 +73,8 @@ fn each_rule_lets_its_requests_wait() {
         (&["get a"], "publish", mostly),
         (&["publish"], "set a 1", mostly),
         (&["publish"], "publish", never),
-        (&["lpush a x"], "subscribe", never),
+        (&["lpush a x"], "subscribe", if_strict),
+        (&["publish"], "subscribe", if_strict),
         (&["subscribe"], "lpush a x", never),
     ] {
         let mut order = with_open(earlier);
@@ -81,6 +82,14 @@ fn each_rule_lets_its_requests_wait() {
         earlier.iter().for_each(|text| order.close(load(text), &Pending::ready(Bytes::new()), &OK));
         assert_eq!(delays(&order, next), never, "{next} after the results of {earlier:?}");
     }
+}
+
+#[test]
+fn no_write_comes_between_the_steps_of_a_search_in_one_shard() {
+    let [search, write] = ["keys *", "set a 1"].map(|text| Rig::new(&[0, 16384]).plan(text).request.load);
+    let mut order = Order::default();
+    order.open(search, EPOCH);
+    assert!(order.delays(Rule::Strict, write, EPOCH));
 }
 
 #[test]
