@@ -113,6 +113,8 @@ pub enum Input {
     Reshape(crate::shape::Change),
     /// The percentage of the last second for which the core thread has worked.
     Busy(u8),
+    /// So many more requests have waited for earlier ones of their connections at other shards.
+    Waited(u32),
 }
 
 /// What the caller of a backup wants.

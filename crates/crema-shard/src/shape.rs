@@ -27,6 +27,11 @@ pub enum Goal {
     Rules,
 }
 
+/// Whether a cluster that has used so many shard ids should keep the rest for splits. The rules then merge no more.
+pub fn has_few_ids(used: usize) -> bool {
+    used >= crate::limits::MAX_SHARDS as usize / 2
+}
+
 /// Why a shard has split or merged. It displays as the end of a sentence.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the texts below explain them")]
@@ -50,7 +55,7 @@ impl std::fmt::Display for Reason {
             Reason::Size => "one node held more than its share of the data",
             Reason::Load => "its leader's node was saturated",
             Reason::Idle => "both were small and idle",
-            Reason::CrossShard => "most requests used several shards",
+            Reason::CrossShard => "many requests used several shards, or waited for other ones",
         })
     }
 }

@@ -60,6 +60,8 @@ pub enum Input {
     ObjectionTo(Change, oneshot::Sender<Option<Objection>>),
     /// See [`crema_shard::Input::Busy`].
     Busy(u8),
+    /// See [`crema_shard::Input::Waited`].
+    Waited(u32),
     /// See [`super::DriverHandle::status`].
     Status(oneshot::Sender<HostStatus>),
     /// See [`super::DriverHandle::recover`].

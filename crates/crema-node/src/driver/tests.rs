@@ -114,6 +114,7 @@ impl HostInterface for Fake {
             HostInput::JobDone(..)
             | HostInput::NodeReport(_)
             | HostInput::Busy(_)
+            | HostInput::Waited(_)
             | HostInput::TraceOneIn(_)
             | HostInput::TransferLeader { .. } => {
                 unreachable!("only the simulator uses this input")

@@ -74,6 +74,7 @@ pub(super) async fn observe(
             // If the queue is full, the other nodes get the next one.
             let _ = watch.driver.inputs().try_send(Input::NodeReport(own.encode()));
             let _ = watch.driver.inputs().try_send(Input::Busy(own.process.busy_percent));
+            let _ = watch.driver.inputs().try_send(Input::Waited(observer.take_waits()));
             let others = Vec::from_iter(reports_of_others(status, &view, now));
             *observer.front.stats.data.keys_of_others.lock().expect("no panic while held") =
                 sum_of_counts(others.iter().map(|(_, report)| report.keys));
@@ -123,6 +124,7 @@ struct State {
     changes: BTreeMap<String, MonoTime>,
     /// The counters `short_logs` and `forks`.
     restores: [u64; 2],
+    pipeline_waits: u64,
 }
 
 /// Counters since the node's start.
@@ -188,6 +190,13 @@ impl ShardState {
 }
 
 impl Observer {
+    /// Since the last call.
+    fn take_waits(&mut self) -> u32 {
+        let total = self.front.stats.pipeline_waits.load(Relaxed);
+        let waits = total.saturating_sub(std::mem::replace(&mut self.state.pipeline_waits, total));
+        waits.try_into().unwrap_or(u32::MAX)
+    }
+
     fn totals(&self, at: MonoTime) -> Totals {
         let stats = &self.front.stats;
         Totals {

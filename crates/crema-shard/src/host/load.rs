@@ -12,6 +12,10 @@ use crema_core::{MonoTime, NodeId, Now, ShardId};
 pub(super) struct LoadReporter {
     pub(super) sampler: Sampler,
     pub(super) busy_percent: u8,
+    /// See [`crate::Input::Waited`].
+    pub(super) waited: u32,
+    /// In the period before.
+    waited_before: u32,
     next_report: MonoTime,
     /// Cross-shard requests and reads on other threads, at the last report.
     totals: (u64, u64),
@@ -26,6 +30,9 @@ impl LoadReporter {
         }
         self.next_report = now.mono.after(REPORT_PERIOD);
         let Sampler { requests, validated_reads, mut samples, .. } = self.sampler.take();
+        let waited = std::mem::take(&mut self.waited);
+        // The shell has a period of its own, so one report can get none of its numbers.
+        let waited = Some(waited).filter(|now| *now > 0).unwrap_or(std::mem::replace(&mut self.waited_before, waited));
         let leased = cx.replicas.iter().filter_map(|r| r.group().published()).map(|published| published.reads()).sum();
         let (cross_shard_before, leased_before) = std::mem::replace(&mut self.totals, (cross_shard, leased));
         let has_rules = cx.state.as_ref().is_some_and(|state| state.shape.goal == Goal::Rules);
@@ -44,7 +51,7 @@ impl LoadReporter {
         let load = Load {
             busy_percent: self.busy_percent,
             requests: all,
-            cross_shard: validated_reads.saturating_add(since(cross_shard, cross_shard_before)),
+            cross_shard: validated_reads.saturating_add(since(cross_shard, cross_shard_before)).saturating_add(waited),
             samples,
             sizes: cx.replicas.iter().filter_map(size).take(SIZES_AT_ONCE).collect(),
         };

@@ -159,6 +159,7 @@ impl Host {
             }
             Input::MemoryShare(share) => self.set_memory_share(now, share),
             Input::Busy(percent) => self.load.busy_percent = percent,
+            Input::Waited(requests) => self.load.waited = self.load.waited.saturating_add(requests),
             Input::JobAsks(id, question) => {
                 self.transactions.take_question(cx, self.clients.slots(), now, id, question)
             }

@@ -16,7 +16,7 @@ pub struct Load {
     pub busy_percent: u8,
     /// Of its clients.
     pub requests: u32,
-    /// The requests that have used several shards, or have waited for their order in a cross-shard transaction.
+    /// The requests that have used several shards, or have waited for their order.
     pub cross_shard: u32,
     /// Some of the requests.
     #[serde(deserialize_with = "bounded_vec::<_, _, SAMPLES_AT_ONCE>")]

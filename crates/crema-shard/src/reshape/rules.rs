@@ -7,9 +7,8 @@
 use crate::cluster::budget::data_limit;
 use crate::cluster::placement::assign_to;
 use crate::cluster::table::{MetaState, ShardPlacement};
-use crate::limits::MAX_SHARDS;
 use crate::message::{Load, Sample, Size};
-use crate::shape::{Change, Reason};
+use crate::shape::{Change, Reason, has_few_ids};
 use crema_core::{MonoTime, NodeId, Now, ShardId, Slot, SlotRange, WallTime};
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -19,8 +18,10 @@ pub(crate) const REPORT_PERIOD: Duration = Duration::from_secs(1);
 /// A load counts after it has lasted so long.
 const WINDOW: Duration = Duration::from_secs(20);
 const MAX_REPORTS: usize = 32;
-/// Cross-shard requests in fewer reports of each node are a burst.
-const LASTING_REPORTS: usize = 15;
+/// Cross-shard requests in fewer of a node's last reports are a burst.
+const LASTING_REPORTS: usize = 4;
+/// The age of the oldest of them.
+const RECENT: Duration = Duration::from_secs(5);
 /// Only a split for size reverses a change within this time. After each merge down for cross-shard requests, the way
 /// back takes twice as long.
 const HOLD: Duration = Duration::from_secs(600);
@@ -32,8 +33,10 @@ const SATURATED_PERCENT: u8 = 85;
 const SPARE_PERCENT: u8 = 50;
 /// A split for load may let this part of the requests become cross-shard.
 const FEW_CROSS_SHARD: f64 = 0.01;
+/// With this part of cross-shard requests and waits for order, one shard is faster. See the design page.
+const COSTLY_CROSS_SHARD: f64 = 0.2;
 /// Shards that have merged for cross-shard requests return below this part.
-const SOME_CROSS_SHARD: f64 = 0.25;
+const SOME_CROSS_SHARD: f64 = COSTLY_CROSS_SHARD / 2.0;
 /// A node with more than this times its even share has too much.
 const UNEVEN_BYTES: f64 = 1.1;
 const UNEVEN_REQUESTS: f64 = 1.5;
@@ -67,6 +70,7 @@ struct Seen<'a> {
     samples: Vec<(Sample, f64)>,
     requests_per_s: f64,
     cross_shard_per_s: f64,
+    /// The last reports of a node all have some, and they are costly now.
     has_lasting_cross_shard: bool,
     /// The least and the most of each node.
     busy_percent: BTreeMap<NodeId, (u8, u8)>,
@@ -88,7 +92,7 @@ impl Rules {
             reports.retain(|(at, _)| now.mono.since(*at) < WINDOW);
             !reports.is_empty()
         });
-        let (seen, since) = (Seen::new(state, &self.reports), *self.since.get_or_insert(now.mono));
+        let (seen, since) = (Seen::new(state, &self.reports, now.mono), *self.since.get_or_insert(now.mono));
         if seen.share(|sample| sample.first != sample.last) > SOME_CROSS_SHARD {
             self.spread_at = now.mono;
         }
@@ -103,7 +107,7 @@ impl Rules {
         let is_plain_again =
             seen.requests_per_s >= IDLE_PER_S && since_merge.min(now.mono.since(self.spread_at.max(since))) >= hold;
         let is_merged_down = state.shape.reason == Reason::CrossShard;
-        let wants_speed = since_merge >= HOLD && !seen.is_mostly_cross_shard() && (!is_merged_down || is_plain_again);
+        let wants_speed = since_merge >= HOLD && !seen.has_costly_cross_shard() && (!is_merged_down || is_plain_again);
 
         let for_size = seen.split_for_size().map(|change| (change, Reason::Size));
         let for_nodes = || seen.split_for_nodes().filter(|_| wants_speed).map(|change| (change, Reason::Nodes));
@@ -112,17 +116,19 @@ impl Rules {
         if let Some(split) = for_nodes().or(for_size).or_else(for_load) {
             return Some(split);
         }
-        // Ids are used once, and the rest is for splits.
-        let may_merge = has_window && since_split >= HOLD && state.shards.len() < MAX_SHARDS as usize / 2;
-        let for_cross_shard = seen.merge_for_cross_shard().map(|change| (change, Reason::CrossShard));
-        for_cross_shard
-            .or_else(|| seen.merge_idle().filter(|_| is_settled).map(|change| (change, Reason::Idle)))
-            .filter(|_| may_merge)
+        if has_few_ids(state.shards.len()) {
+            return None;
+        }
+        // A split for nodes had no load as its reason. The hold after the merge keeps it from being repeated.
+        let may_reverse = since_split >= HOLD || matches!(state.shape.reason, Reason::Nodes | Reason::CrossShard);
+        let for_cross_shard = seen.merge_for_cross_shard().filter(|_| may_reverse);
+        let for_idle = || seen.merge_idle().filter(|_| is_settled && has_window && since_split >= HOLD);
+        for_cross_shard.map(|change| (change, Reason::CrossShard)).or_else(|| Some((for_idle()?, Reason::Idle)))
     }
 }
 
 impl<'a> Seen<'a> {
-    fn new(state: &'a MetaState, reports: &BTreeMap<NodeId, VecDeque<(MonoTime, Load)>>) -> Seen<'a> {
+    fn new(state: &'a MetaState, reports: &BTreeMap<NodeId, VecDeque<(MonoTime, Load)>>, now: MonoTime) -> Seen<'a> {
         let all = || reports.values().flatten().map(|(_, load)| load);
         let per_s = |count: u32| f64::from(count) / WINDOW.as_secs_f64();
         let weighted = |load: &Load| {
@@ -142,9 +148,7 @@ impl<'a> Seen<'a> {
             samples: all().flat_map(weighted).collect(),
             requests_per_s: all().map(|load| per_s(load.requests)).sum(),
             cross_shard_per_s: all().map(|load| per_s(load.cross_shard)).sum(),
-            has_lasting_cross_shard: reports
-                .values()
-                .any(|of_node| of_node.iter().filter(|(_, load)| load.cross_shard > 0).count() >= LASTING_REPORTS),
+            has_lasting_cross_shard: has_lasting_cross_shard(reports, now),
             busy_percent: reports.iter().filter_map(extremes).collect(),
             cross_shard_merges: state
                 .shards
@@ -167,8 +171,8 @@ impl<'a> Seen<'a> {
         self.rate(|sample| range.contains(sample.first))
     }
 
-    fn is_mostly_cross_shard(&self) -> bool {
-        self.cross_shard_per_s >= IDLE_PER_S / 2.0 && self.cross_shard_per_s > self.requests_per_s / 2.0
+    fn has_costly_cross_shard(&self) -> bool {
+        self.has_lasting_cross_shard || is_costly(self.cross_shard_per_s, self.requests_per_s)
     }
 
     /// Only a job shows which keys a script uses. So scripts count as cross-shard where requests have been cross-shard
@@ -272,9 +276,7 @@ impl<'a> Seen<'a> {
     }
 
     fn merge_for_cross_shard(&self) -> Option<Change> {
-        (self.is_mostly_cross_shard() && self.has_lasting_cross_shard && self.is_far_from_full())
-            .then(|| self.smallest_pair(|_, _| true))
-            .flatten()
+        (self.has_lasting_cross_shard && self.is_far_from_full()).then(|| self.smallest_pair(|_, _| true)).flatten()
     }
 
     /// What an operator has split stays apart.
@@ -287,6 +289,23 @@ impl<'a> Seen<'a> {
         };
         (self.shards.len() > self.nodes.len() && self.is_far_from_full()).then(|| self.smallest_pair(is_idle)).flatten()
     }
+}
+
+fn is_costly(cross_shard_per_s: f64, requests_per_s: f64) -> bool {
+    cross_shard_per_s >= IDLE_PER_S / 2.0 && cross_shard_per_s > requests_per_s * COSTLY_CROSS_SHARD
+}
+
+fn has_lasting_cross_shard(reports: &BTreeMap<NodeId, VecDeque<(MonoTime, Load)>>, now: MonoTime) -> bool {
+    let (mut cross_shard, mut requests, mut has_lasted) = (0.0, 0.0, false);
+    for of_node in reports.values() {
+        let last = of_node.iter().rev().take(LASTING_REPORTS).filter(|(at, _)| now.since(*at) < RECENT);
+        has_lasted |= last.clone().filter(|(_, load)| load.cross_shard > 0).count() == LASTING_REPORTS;
+        for (_, load) in last {
+            cross_shard += f64::from(load.cross_shard) / LASTING_REPORTS as f64;
+            requests += f64::from(load.requests) / LASTING_REPORTS as f64;
+        }
+    }
+    has_lasted && is_costly(cross_shard, requests)
 }
 
 #[cfg(test)]

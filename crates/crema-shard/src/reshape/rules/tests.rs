@@ -111,10 +111,10 @@ fn new_nodes_get_shards_at_once() {
 }
 
 #[test]
-fn cross_shard_requests_merge_all_shards_within_two_minutes_unless_the_data_needs_them() {
+fn cross_shard_requests_merge_all_shards_within_ten_seconds_unless_the_data_needs_them() {
     for (nodes, bytes_per_slot, after) in [(3, 200_000, 1), (5, 1_000, 1), (5, 100_000, 5)] {
         let mut cluster = Cluster { bytes_per_slot, ..Cluster::new(nodes, nodes as u32) };
-        assert_eq!(cluster.run(120, |_| cross_shard()), after, "{nodes} nodes");
+        assert_eq!(cluster.run(8, |_| cross_shard()), after, "{nodes} nodes");
         assert_eq!(cluster.run(10_000, |_| cross_shard()), after, "{nodes} nodes");
     }
 }
@@ -191,7 +191,7 @@ fn data_that_grows_after_a_merge_splits_at_once() {
 fn a_burst_of_cross_shard_requests_merges_nothing() {
     let mut cluster = Cluster::new(3, 3);
     cluster.run(60, |_| Load::default());
-    assert_eq!((cluster.run(5, |_| cross_shard()), cluster.run(60, |_| Load::default())), (3, 3));
+    assert_eq!((cluster.run(3, |_| cross_shard()), cluster.run(60, |_| Load::default())), (3, 3));
 }
 
 #[test]
@@ -199,7 +199,7 @@ fn shards_return_although_some_requests_are_cross_shard_and_others_are_scripts()
     let mut cluster = Cluster::new(3, 3);
     let mut mixed = plain();
     mixed.samples.iter_mut().for_each(|sample| sample.has_undeclared_keys = true);
-    mixed.samples[..6].iter_mut().for_each(|sample| sample.last = Slot(16_000));
+    mixed.samples[..3].iter_mut().for_each(|sample| sample.last = Slot(16_000));
     assert_eq!((cluster.run(60, |_| cross_shard()), cluster.run(700, |_| mixed.clone())), (1, 3));
 }
 
@@ -213,4 +213,13 @@ fn small_shards_do_not_split_beside_a_large_slot() {
     let now = Now { mono: MonoTime::default(), wall: WallTime(START) };
     rules.hear(NodeId(1), Load { sizes: state.live().map(size).collect(), ..Load::default() }, now.mono);
     assert_eq!(rules.decide(&state, true, now), None);
+}
+
+#[test]
+fn shards_merge_from_the_part_at_which_that_pays_also_after_other_load_and_new_nodes() {
+    for (cross_shard, after) in [(190, 5), (210, 1)] {
+        let mut cluster = Cluster::new(5, 3);
+        assert_eq!(cluster.run(30, |_| Load { requests: 100_000, ..plain() }), 5);
+        assert_eq!(cluster.run(8, |_| Load { cross_shard, ..plain() }), after);
+    }
 }
