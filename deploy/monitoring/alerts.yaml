@@ -63,6 +63,13 @@ groups:
         annotations:
           summary: A move, split or merge does not end.
           runbook: docs/troubleshooting/change-waits.md
+      - alert: CremaFewShardIds
+        expr: max by (job, kind) (crema_problem{kind="few-shard-ids"}) == 1
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: The cluster runs short of shard ids.
+          runbook: docs/troubleshooting/few-shard-ids.md
       - alert: CremaNoDisk
         expr: max by (job, kind) (crema_problem{kind="no-disk"}) == 1
         for: 10m

@@ -6,6 +6,8 @@
 
 use super::overview::{Event, EventKind, Problem};
 use crema_core::{MonoTime, NodeId, Now};
+use crema_shard::limits::MAX_SHARDS;
+use crema_shard::shape::{Goal, has_few_ids};
 use crema_shard::{RoutingView, ShardRoute, Standing};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -61,6 +63,8 @@ pub(crate) const DISK_RESTORED: Kind = long_incident(
 );
 pub(crate) const CHANGE_WAITS: Kind =
     state("change-waits", 0, "If it waits for a node, start that node. `crema shards --moves` shows the progress.");
+pub(crate) const FEW_SHARD_IDS: Kind =
+    state("few-shard-ids", 0, "Choose a number of shards that stays: `crema shards set-count N`.");
 pub(crate) const MEMORY_FULL: Kind =
     critical(state("memory-full", 900, "Delete keys, raise `max_memory`, or set `eviction`."));
 pub(crate) const LONG_SCRIPT: Kind =
@@ -104,7 +108,7 @@ pub(crate) const NO_DISK: Kind = state(
 );
 
 /// The worst first.
-pub(crate) const KINDS: [&Kind; 23] = [
+pub(crate) const KINDS: [&Kind; 24] = [
     &SHARDS_LOST,
     &NO_MAJORITY,
     &LOST_WRITES,
@@ -128,6 +132,7 @@ pub(crate) const KINDS: [&Kind; 23] = [
     &FAILED_LOGINS,
     &CERTIFICATE_EXPIRES,
     &CLOCK_SKEW,
+    &FEW_SHARD_IDS,
 ];
 
 /// What is wrong at this moment.
@@ -260,7 +265,15 @@ pub(crate) fn in_view(view: &RoutingView) -> Vec<Finding> {
         let what = format!("Node {node} {how}, so a replica is missing in {}.", counted(shards, "shard"));
         findings.push(NODE_DOWN.found(*node, what));
     }
+    findings.extend(few_shard_ids(view.this, view.lineage.ids(), view.shape.goal));
     findings
+}
+
+/// For a cluster that has used so many ids.
+pub(crate) fn few_shard_ids(this: NodeId, used: u32, goal: Goal) -> Option<Finding> {
+    let left = MAX_SHARDS.saturating_sub(used);
+    let what = || format!("The cluster can create only {left} further shards, so the rules merge none any more.");
+    (goal == Goal::Rules && has_few_ids(used as usize)).then(|| FEW_SHARD_IDS.found(this, what()))
 }
 
 /// `voters` says for each voter whether it has a data directory. It is fine if all have one, or none.

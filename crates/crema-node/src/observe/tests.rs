@@ -187,3 +187,11 @@ fn a_cluster_without_a_disk_is_a_problem_unless_that_is_intended() {
         assert_eq!(kinds(&cluster), expected);
     }
 }
+
+#[test]
+fn rules_that_run_short_of_shard_ids_are_a_problem() {
+    use crema_shard::shape::Goal;
+    let what = |used, goal| Some(super::problems::few_shard_ids(NodeId(1), used, goal)?.problem(0).what);
+    assert_eq!([what(8_191, Goal::Rules), what(9_000, Goal::Stay)], [None, None]);
+    assert!(what(9_000, Goal::Rules).unwrap().contains("only 7384 further shards"));
+}
