@@ -31,7 +31,7 @@ const fn hunt(mutant: Mutant, name: &'static str, within: u64) -> Hunt {
 }
 
 /// The bounds are several times the observed numbers. A row without a comment is found by the checks of its `load`.
-pub const HUNTS: [Hunt; 83] = [
+pub const HUNTS: [Hunt; 82] = [
     // Found by a client that reads its own write.
     hunt(Mutant::AckBeforeApply, "ack-before-apply", 20),
     // Found by linearizability.
@@ -85,8 +85,6 @@ pub const HUNTS: [Hunt; 83] = [
     hunt(Mutant::UnreservedReplies, "unreserved-replies", 20),
     // Found by the check of lifetimes.
     Hunt { faults: "clock,transfer,pause", always: true, ..hunt(Mutant::ForwardClock, "forward-clock", 500) },
-    // Found by the check of lifetimes.
-    Hunt { faults: "none", ..hunt(Mutant::CutMillisecond, "cut-millisecond", 1_000) },
     // Found by a reused replica id, or missing committed entries.
     Hunt { faults: "kill,bit-flip", always: true, ..hunt(Mutant::VoteAfterDamage, "vote-after-damage", 300) },
     // Found by shards without a leader.
@@ -273,7 +271,8 @@ pub const HUNTS: [Hunt; 83] = [
 ];
 
 /// Random faults seldom meet these. A scenario or a schedule finds each.
-pub const IN_SCENARIOS: [Mutant; 17] = [
+pub const IN_SCENARIOS: [Mutant; 18] = [
+    Mutant::CutMillisecond,
     Mutant::LateTimeoutNow,
     Mutant::FinishBeforeInvalidation,
     Mutant::ReadWhileMerging,
