@@ -245,7 +245,7 @@ fn run_in_one_shard(
             continue;
         }
         // `StateMachine::job` has checked the watch of the first request.
-        exact &= i == 0 || ops.condition().is_none();
+        exact &= i == 0 || ops.conditions().next().is_none();
         // `apply` serves waiters after each request, but the write set does not.
         exact &= i == 0 || !write_set.own_shard().has_ready_keys();
         let is_cross_shard = CrossShard::of_request(&request.ops).is_some();

@@ -3,7 +3,8 @@
 //! A change of a key removes its watches, and a transaction without its watch fails. So it is always safe to remove one.
 
 use super::part::{ItemKind, Part, Saved};
-use crate::time::{LogTime, has_expired};
+use crate::slot::Slot;
+use crate::time::{LogTime, has_expired, shifted};
 use crate::wire::{put, take};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,8 +17,10 @@ pub(crate) const MAX_WATCHED_KEYS: usize = 64 * 1024;
 pub(crate) const MAX_AGE_MS: u64 = 3_600_000;
 
 const ITEM: ItemKind = ItemKind { code: 5, cut_off: "a watch is cut off", malformed: "a watch is malformed" };
+const ITEM_WITH_SLOT: ItemKind = ItemKind { code: 12, ..ITEM };
 
-/// Names the keys that one connection watches for one transaction. It is never used again.
+/// Names the keys that one connection watches for one transaction: from cluster version 16 on, those of one slot. It is
+/// never used again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct WatchId {
     /// A random number of the client's node, new with each start.
@@ -36,6 +39,9 @@ struct Watch {
     databases: u16,
     /// The hashes of its keys. A collision is safe: at worst, a transaction fails.
     hashes: Vec<u64>,
+    /// Of all its keys. Without one, it ends with a split or a merge.
+    #[serde(skip)]
+    slot: Option<Slot>,
 }
 
 /// The watches of one shard whose keys have not changed. A clone is cheap, for the write sets of cross-shard transactions.
@@ -54,10 +60,11 @@ impl Watches {
     }
 
     /// Adds a key to a watch. `found` has its database and expiry, if it exists.
-    pub(crate) fn add(&mut self, id: WatchId, hash: u64, found: Option<(u8, u64)>, now: LogTime) {
-        let new = Watch { since: now.0, expire_at: 0, databases: 0, hashes: Vec::new() };
+    pub(crate) fn add(&mut self, id: WatchId, hash: u64, slot: Option<Slot>, found: Option<(u8, u64)>, now: LogTime) {
+        let new = Watch { since: now.0, expire_at: 0, databases: 0, hashes: Vec::new(), slot };
         let watch = Arc::make_mut(&mut self.by_id).entry(id).or_insert(new);
         watch.hashes.push(hash);
+        watch.slot.take_if(|known| Some(*known) != slot);
         if let Some((db, expire_at)) = found {
             watch.databases |= 1 << db;
             watch.expire_at = [watch.expire_at, expire_at].into_iter().filter(|at| *at != 0).min().unwrap_or(0);
@@ -66,6 +73,46 @@ impl Watches {
         Arc::make_mut(&mut self.by_hash).insert((hash, id));
         self.keys += 1;
         self.remove_old(now);
+    }
+
+    fn insert(&mut self, id: WatchId, watch: Watch) {
+        self.keys += watch.hashes.len();
+        Arc::make_mut(&mut self.by_age).insert((watch.since, id));
+        Arc::make_mut(&mut self.by_hash).extend(watch.hashes.iter().map(|hash| (*hash, id)));
+        Arc::make_mut(&mut self.by_id).insert(id, watch);
+    }
+
+    /// Removes all, and returns those with a slot.
+    fn take_movable(&mut self) -> impl Iterator<Item = (WatchId, Watch)> + use<> {
+        Arc::unwrap_or_clone(std::mem::take(self).by_id).into_iter().filter(|(_, watch)| watch.slot.is_some())
+    }
+
+    /// Gives away the watches of the slots from `at` on.
+    pub(crate) fn split_off(&mut self, at: Slot) -> Watches {
+        let mut right = Watches::default();
+        for (id, watch) in self.take_movable() {
+            if watch.slot < Some(at) { self.insert(id, watch) } else { right.insert(id, watch) }
+        }
+        right
+    }
+
+    /// Takes those of a shard with the same log time.
+    pub(crate) fn unite(&mut self, mut right: Watches, now: LogTime) {
+        for (id, watch) in self.take_movable().chain(right.take_movable()) {
+            // Before cluster version 16, a node has one id for several shards. The keys of one must not count for the other.
+            if self.by_id.contains_key(&id) { self.remove(id) } else { self.insert(id, watch) }
+        }
+        self.remove_old(now);
+    }
+
+    /// Before a merge.
+    pub(crate) fn shift_times(&mut self, ms: i64) {
+        for (id, watch) in self.take_movable() {
+            self.insert(
+                id,
+                Watch { since: shifted(watch.since, ms), expire_at: shifted(watch.expire_at, ms), ..watch },
+            );
+        }
     }
 
     /// Whether the watch has got all its `keys`, and none has changed or expired.
@@ -117,36 +164,39 @@ impl Watches {
 impl Part for Watches {
     /// A lost write may have changed a watched key.
     const SURVIVES_LOST_WRITES: bool = false;
-    const KINDS: &[ItemKind] = &[ITEM];
+    const KINDS: &[ItemKind] = &[ITEM, ITEM_WITH_SLOT];
 
     fn added_digest(&self) -> u64 {
         let mut bytes = Vec::new();
         self.by_id.iter().fold(0, |digest, watch| {
             bytes.clear();
             put(&mut bytes, &watch);
+            watch.1.slot.iter().for_each(|slot| put(&mut bytes, slot));
             xxh3_64_with_seed(&bytes, digest)
         })
     }
 
     fn save(&self, to: &mut Saved) {
-        self.by_id.iter().for_each(|watch| to.push(ITEM, &watch));
+        let all = self.by_id.iter();
+        all.clone().filter(|(_, watch)| watch.slot.is_none()).for_each(|watch| to.push(ITEM, &watch));
+        all.filter_map(|watch| Some((watch, watch.1.slot?))).for_each(|item| to.push(ITEM_WITH_SLOT, &item));
     }
 
     fn snapshot_version(&self) -> u8 {
-        if self.is_empty() { 1 } else { 4 }
+        self.by_id.values().map(|watch| if watch.slot.is_some() { 11 } else { 4 }).max().unwrap_or(1)
     }
 
-    fn load_item(&mut self, _: u8, item: &bytes::Bytes) -> Option<()> {
+    fn load_item(&mut self, kind: u8, item: &bytes::Bytes) -> Option<()> {
         let mut item = &item[..];
-        let (id, watch): (WatchId, Watch) = take(&mut item).ok()?;
+        let (id, mut watch): (WatchId, Watch) = take(&mut item).ok()?;
+        if kind == ITEM_WITH_SLOT.code {
+            watch.slot = Some(take(&mut item).ok()?);
+        }
         let fits = (1..=MAX_WATCHED_KEYS - self.keys).contains(&watch.hashes.len());
         if !item.is_empty() || !fits || self.by_id.contains_key(&id) {
             return None;
         }
-        self.keys += watch.hashes.len();
-        Arc::make_mut(&mut self.by_age).insert((watch.since, id));
-        Arc::make_mut(&mut self.by_hash).extend(watch.hashes.iter().map(|hash| (*hash, id)));
-        Arc::make_mut(&mut self.by_id).insert(id, watch);
+        self.insert(id, watch);
         Some(())
     }
 }

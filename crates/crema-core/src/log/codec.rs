@@ -36,7 +36,7 @@ use crate::ids::{Incarnation, LogIndex};
 use crate::key::Victim;
 use crate::limits::{MAX_ARGUMENTS, MAX_ENCODED_BYTES, MAX_UPLOAD_BYTES, MAX_VICTIMS, MemoryLimits};
 use crate::operation::cross_shard::CROSS_SHARD_CODE;
-use crate::operation::watch::IfUnchanged;
+use crate::operation::watch::{AndUnchanged, IfUnchanged};
 use crate::operation::{Effects, IF_UNCHANGED_CODE, Op, RUN_SCRIPT_CODE, large::Uploaded};
 use crate::slot::{SLOT_COUNT, Slot};
 use crate::time::LogTime;
@@ -223,10 +223,13 @@ impl<'a> OpsRef<'a> {
             || self.count > 1 && self.iter().any(|op| matches!(op, Op::RunScript(_)))
     }
 
-    /// The watch that the request depends on.
-    pub(crate) fn condition(&self) -> Option<IfUnchanged> {
-        let mut rest = self.body.strip_prefix(&[IF_UNCHANGED_CODE])?;
-        take(&mut rest).ok()
+    /// The watches that the request depends on.
+    pub(crate) fn conditions(self) -> impl Iterator<Item = IfUnchanged> {
+        let watch = |op| match op {
+            Op::IfUnchanged(watch) | Op::AndUnchanged(AndUnchanged(watch)) => Some(watch),
+            _ => None,
+        };
+        self.body.starts_with(&[IF_UNCHANGED_CODE]).then(|| self.iter().map_while(watch)).into_iter().flatten()
     }
 }
 
@@ -535,9 +538,11 @@ impl<'a> Ops<'a> {
         one.into_iter().chain(several.into_iter().flatten())
     }
 
-    /// The watch that the request depends on.
-    pub(crate) fn condition(&self) -> Option<IfUnchanged> {
-        if let Ops::Several(ops) = self { ops.condition() } else { None }
+    /// See [`OpsRef::conditions`].
+    #[inline]
+    pub(crate) fn conditions(self) -> impl Iterator<Item = IfUnchanged> {
+        let several = if let Ops::Several(ops) = self { Some(ops) } else { None };
+        several.into_iter().flat_map(OpsRef::conditions)
     }
 
     pub(crate) fn is_single_read(&self) -> bool {

@@ -24,6 +24,7 @@
 //! | 9 commits | from version 8 on: the prepared job and the decisions, each `u32` length and bytes (`Commits::save`) |
 //! | 10 uploads | from version 9 on: the chunks of large requests, each `u32` length and bytes (`Uploads::save`) |
 //! | 11 part | from version 9 on: a kind, the length of a large body of that kind (`u64`), and the next bytes of this body |
+//! | 12 watches of one slot | from version 11 on: as kind 5, and each with its slot |
 
 use crate::collection::{Garbage, Run, Tree};
 use crate::error::{CodecError, CorruptSnapshot};
@@ -43,7 +44,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 /// The newest version that this program reads. It writes the oldest one that has room for the state, so that earlier
 /// programs can read it.
-pub const SNAPSHOT_VERSION: u8 = 10;
+pub const SNAPSHOT_VERSION: u8 = 11;
 /// Bytes of a chunk before its body.
 pub const CHUNK_HEAD_BYTES: usize = 14;
 /// The [`CorruptSnapshot::reason`] that is no damage, if a checksum outside of the chunk is right.

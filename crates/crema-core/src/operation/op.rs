@@ -87,6 +87,7 @@ operations! {
     72 since 13 write Cut(backup::Cut) on scope, checks nothing, returns no_value;
     73 since 13 write RaiseToken(backup::RaiseToken) on scope, checks content, returns no_value;
     74 since 14 write PauseExpiry(backup::PauseExpiry) on scope, checks content, returns no_value;
+    75 since 16 write AndUnchanged(watch::AndUnchanged) on scope, checks nothing, returns no_value;
 }
 
 /// Wire codes from the list above.
@@ -208,7 +209,7 @@ impl<'a> Op<'a> {
 
     /// Whether its failure ends its request, with [`OpError::WatchedKeyChanged`].
     pub(crate) fn is_condition(&self) -> bool {
-        matches!(self, Op::IfUnchanged(_) | Op::Require(_))
+        matches!(self, Op::IfUnchanged(_) | Op::AndUnchanged(_) | Op::Require(_))
     }
 
     /// Whether a write set gives the same result as `apply`. A write set lacks waiters, trackers and recorded changes.

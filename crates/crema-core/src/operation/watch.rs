@@ -3,6 +3,7 @@
 use super::state::{Budget, State};
 use super::*;
 use crate::extras::watches::WatchId;
+use crate::version::SLOT_WATCH_VERSION;
 use serde::{Deserialize, Serialize};
 
 /// Adds a key to a watch. Replies with `Ok`.
@@ -19,13 +20,14 @@ impl WatchKey<'_> {
     pub(super) fn write(&self, state: &mut State<'_>, _: &mut Budget) -> Result<Reply, OpError> {
         let found = state.live(self.key, |entry| entry.map(|entry| (self.key.db, entry.expire_at)));
         let hash = state.store.reader().hash(self.key);
-        state.extras.watches.add(self.id, hash, found, state.time.log_time);
+        let slot = state.extras.version.at_least(SLOT_WATCH_VERSION).then_some(self.key.slot);
+        state.extras.watches.add(self.id, hash, slot, found, state.time.log_time);
         Ok(Reply::Ok)
     }
 }
 
-/// A transaction after WATCH begins with one for each shard. It ends the watch, and replies with `Ok`. If it fails, the
-/// request ends, and the error is its whole reply. `apply` obeys only the first, so several need a cross-shard request.
+/// A transaction after WATCH begins with it. It ends the watch, and replies with `Ok`. If it fails, the request ends, and
+/// the error is its whole reply. In one shard, `apply` obeys only the first, so further ones are [`AndUnchanged`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IfUnchanged {
     /// The slot of a watched key.
@@ -45,6 +47,20 @@ impl IfUnchanged {
             state.extras.watches.remove(self.id);
         }
         if holds { Ok(Reply::Ok) } else { Err(OpError::WatchedKeyChanged) }
+    }
+}
+
+/// A further condition after [`IfUnchanged`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AndUnchanged(pub IfUnchanged);
+
+impl AndUnchanged {
+    pub(super) fn write(&self, state: &mut State<'_>, budget: &mut Budget) -> Result<Reply, OpError> {
+        self.0.write(state, budget)
+    }
+
+    pub(super) fn scope(&self) -> Scope<'static> {
+        Scope::Slot(self.0.slot)
     }
 }
 

@@ -131,6 +131,7 @@ impl ShardWriteSet {
             Op::ChangeCatalog(_)
                 | Op::WatchKey(_)
                 | Op::IfUnchanged(_)
+                | Op::AndUnchanged(_)
                 | Op::Unwatch(_)
                 | Op::Cut(_)
                 | Op::RaiseToken(_)

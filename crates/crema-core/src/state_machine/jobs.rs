@@ -9,6 +9,7 @@ use crate::log::codec::OpsRef;
 use crate::operation::cross_shard::CrossShard;
 use crate::operation::expiry::EntryTime;
 use crate::operation::large::Uploaded;
+use crate::operation::watch::IfUnchanged;
 use crate::script_job::{Base, Job, JobRequest, Opened, Reserve, StopSignal, TxnStart};
 use crate::time::LogTime;
 
@@ -25,9 +26,12 @@ impl StateMachine {
                 false => request.refusal = Some(OpError::ScriptsBusy),
             }
         }
+        // The watch of another shard counts only in the cross-shard transaction that repeats the request.
+        let holds = |watch: IfUnchanged| {
+            !self.range.contains(watch.slot) || self.extras.watches.holds(watch.id, watch.keys, base.time.log_time)
+        };
         if let Some(first) = requests.first_mut()
-            && let Some(watch) = OpsRef::trusted(CrossShard::inner(&first.ops)).ok().and_then(|ops| ops.condition())
-            && !self.extras.watches.holds(watch.id, watch.keys, base.time.log_time)
+            && OpsRef::trusted(CrossShard::inner(&first.ops)).is_ok_and(|ops| !ops.conditions().all(holds))
         {
             first.refusal = Some(OpError::WatchedKeyChanged);
         }

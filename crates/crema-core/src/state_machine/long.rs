@@ -107,7 +107,7 @@ pub(super) struct Ran {
 pub(super) struct Executed {
     reply: Result<Reply, NeedsMemory>,
     first_slot: Option<Slot>,
-    condition: Option<WatchId>,
+    watches: Vec<WatchId>,
     work: usize,
     portions: VecDeque<Portion>,
     notices: std::vec::IntoIter<Notice<'static>>,
@@ -303,13 +303,13 @@ impl StateMachine {
         }
         let (index, payload) = (current.index, current.payload.clone());
         let entry = decode_entry(&payload)?;
-        let Executed { reply, first_slot, condition, work, .. } = *executed;
+        let Executed { reply, first_slot, watches, work, .. } = *executed;
         current.result.work += work;
         let requests = match (tag, entry.body) {
             (Some(tag), EntryBody::Batch(requests)) => {
                 serving::serve(&mut self.state(index, self.time(), Events::default()), &mut current.serving, true);
                 if let Ok(reply) = &reply {
-                    condition.into_iter().for_each(|id| self.extras.watches.remove(id));
+                    watches.into_iter().for_each(|id| self.extras.watches.remove(id));
                     current.room = current.room.saturating_sub(reply.size());
                 }
                 self.end_request(current, tag, first_slot, reply);
@@ -329,9 +329,9 @@ impl Executed {
     /// Without changes.
     fn new(reply: Result<Reply, NeedsMemory>, ops: Option<Ops<'_>>) -> Box<Executed> {
         let first_slot = ops.and_then(|ops| ops.first_key()).map(|key| key.slot);
-        let condition = ops.and_then(|ops| ops.condition()).map(|watch| watch.id);
+        let watches = ops.into_iter().flat_map(Ops::conditions).map(|watch| watch.id).collect();
         let (portions, notices) = Default::default();
-        Box::new(Executed { reply, first_slot, condition, work: 0, portions, notices, extras: None })
+        Box::new(Executed { reply, first_slot, watches, work: 0, portions, notices, extras: None })
     }
 
     fn with_changes(mut self: Box<Self>, overlay: Overlay, mut extras: Extras) -> Box<Executed> {

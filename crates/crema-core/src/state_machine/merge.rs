@@ -101,6 +101,7 @@ impl StateMachine {
         extras.paused_until.0 = shifted(extras.paused_until.0, ms);
         extras.sessions.shift_times(ms);
         extras.trackers.shift_times(ms);
+        extras.watches.shift_times(ms);
         extras.waiters.shift_times(ms);
         extras.changes.shift_times(ms);
     }
@@ -113,6 +114,8 @@ impl StateMachine {
         if self.range.end <= right.range.start {
             let end = right.position();
             self.unite(right, shard, end);
+            // A lost write may have changed a watched key.
+            self.extras.watches = Default::default();
         }
     }
 
@@ -135,14 +138,15 @@ impl StateMachine {
         self.range.end = right.range.end;
     }
 
-    fn unite(&mut self, mut right: StateMachine, shard: ShardId, end: Position) {
+    pub(super) fn unite(&mut self, mut right: StateMachine, shard: ShardId, end: Position) {
         // Each choice lets no key expire early, and none return.
         self.log_time = self.log_time.max(right.log_time);
         self.wall_offset = self.wall_offset.max(right.wall_offset);
         self.extras.paused_until = self.extras.paused_until.min(right.extras.paused_until);
         self.take_slots(&mut right);
         let position = Position { epoch: self.epoch, index: self.table.versions.at };
-        let Extras { last_token, headroom, sessions, trackers, catalog, waiters, changes, commits, .. } = right.extras;
+        let Extras { last_token, headroom, sessions, trackers, catalog, watches, waiters, changes, commits, .. } =
+            right.extras;
         let own = &mut self.extras;
         if !planted(Mutant::MergeKeepsLeftToken) {
             own.last_token = own.last_token.max(last_token);
@@ -160,8 +164,7 @@ impl StateMachine {
         Arc::make_mut(&mut own.catalog).unite(&catalog);
         own.waiters.unite(waiters, position);
         own.changes.absorb(changes, (Slot(right.range.start), end), self.log_time);
-        // A watch counts its keys in each shard.
-        own.watches = Default::default();
+        own.watches.unite(watches, self.log_time);
         own.headroom = own.headroom.max(headroom);
         let limits = [self.limits.max_bytes, right.limits.max_bytes];
         self.limits.max_bytes = if limits.contains(&0) { 0 } else { limits[0].saturating_add(limits[1]) };

@@ -173,8 +173,8 @@ impl StateMachine {
         }
         // A request that waits, or that a worker repeats, needs its watch again.
         let is_repeated = budget.is_short && matches!(reply, Reply::Error(error) if error.makes_long());
-        if let Some(condition) = ops.condition().filter(|_| !is_repeated) {
-            self.extras.watches.remove(condition.id);
+        if !is_repeated && !self.extras.watches.is_empty() {
+            ops.conditions().for_each(|condition| self.extras.watches.remove(condition.id));
         }
         Ok(reply)
     }
@@ -227,7 +227,8 @@ impl State<'_> {
                 budget.check_work().map_err(Reply::Error)?;
             }
             let mut reply = self.one(op, budget);
-            if (replies.is_empty() || matches!(op, Op::Require(_))) && reply == Reply::Error(OpError::WatchedKeyChanged)
+            if (replies.is_empty() || matches!(op, Op::AndUnchanged(_) | Op::Require(_)))
+                && reply == Reply::Error(OpError::WatchedKeyChanged)
             {
                 return Err(reply);
             }

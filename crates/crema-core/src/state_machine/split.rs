@@ -53,11 +53,10 @@ impl StateMachine {
         let table = self.together(true, |machine| machine.table.split_off(at));
         let [left, range] = whole.split_at(at);
         self.range = left;
-        // A watch does not know the slots of its keys.
-        self.extras.watches = Default::default();
         let Extras { version, last_token, paused_until, headroom, .. } = self.extras;
         let mut extras = Extras { version, last_token, paused_until, headroom, ..Extras::default() };
         extras.catalog = self.extras.catalog.clone();
+        extras.watches = self.extras.watches.split_off(at);
         extras.changes = self.extras.changes.continued();
         extras.waiters = self.extras.waiters.split_off(|waiter| Side::of(waiter, whole, at));
         if !planted(Mutant::ChildForgetsTrackers) {

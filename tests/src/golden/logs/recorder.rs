@@ -21,7 +21,7 @@ use crema_core::operation::large::{Long, UploadChunk, Uploaded};
 use crema_core::operation::lock::{Acquire, Release, Throttle};
 use crema_core::operation::script::{RunScript, Sender};
 use crema_core::operation::string::{CompareAndSet, IncrByFloat};
-use crema_core::operation::watch::{IfUnchanged, Require, Unwatch, WatchKey};
+use crema_core::operation::watch::{AndUnchanged, IfUnchanged, Require, Unwatch, WatchKey};
 use crema_core::resp::encode::Proto;
 use crema_core::script_job::{JobRequest, OnlyOwnShard};
 use crema_core::version::CLUSTER_VERSION;
@@ -237,6 +237,9 @@ impl Recorder {
             ["!track", tracker, ms] => Track { slot, tracker: number(tracker), for_ms: number(ms) }.into(),
             ["!watch", _, id] => WatchKey { key, id: watch(id) }.into(),
             ["!if-unchanged", id, keys] => IfUnchanged { slot, id: watch(id), keys: number(keys) }.into(),
+            ["!and-unchanged", id, keys] => {
+                AndUnchanged(IfUnchanged { slot, id: watch(id), keys: number(keys) }).into()
+            }
             ["!unwatch", id] => Unwatch { slot, id: watch(id) }.into(),
             ["!require", _, value] => Require {
                 key,

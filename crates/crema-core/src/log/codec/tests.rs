@@ -95,6 +95,7 @@ fn all_ops() -> Vec<Op<'static>> {
         Op::Lcs(Lcs { a: key, b: key, wants: Wants::Ranges { least: 1 << 40, with_len: true } }),
         Op::WatchKey(watch::WatchKey { key, id: WATCH }),
         Op::IfUnchanged(watch::IfUnchanged { slot: Slot(300), id: WATCH, keys: 2 }),
+        Op::AndUnchanged(watch::AndUnchanged(watch::IfUnchanged { slot: Slot(300), id: WATCH, keys: 2 })),
         Op::Unwatch(watch::Unwatch { slot: Slot(300), id: WATCH }),
         Op::RunScript(script::RunScript {
             slot: Some(Slot(300)),

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::extras::watches::{MAX_AGE_MS, MAX_WATCHED_KEYS, WatchId};
-use crate::operation::watch::{IfUnchanged, Unwatch, WatchKey};
+use crate::operation::watch::{AndUnchanged, IfUnchanged, Unwatch, WatchKey};
 
 const ID: WatchId = WatchId { process: 1, number: 1 };
 
@@ -86,4 +86,29 @@ fn a_recovered_shard_has_no_watches() {
     let mut r = Rig::new();
     r.op(watch(b"k"));
     assert!(r.m.restarted(Epoch(5), LogIndex(100)).extras.watches.is_empty());
+}
+
+#[test]
+fn watches_follow_their_keys_through_a_split_and_a_merge_with_another_log_time() {
+    let (low, high) = (key(b"b"), key(b"a"));
+    let ids = [ID, WatchId { number: 2, ..ID }];
+    for (changed, ms, expected) in
+        [(None, 100, true), (None, 101, false), (Some(b"a"), 0, false), (Some(b"b"), 0, false)]
+    {
+        let mut r = Rig::new();
+        r.set(b"a", b"old", SetExpire::After(100));
+        r.request_at(0, &[WatchKey { key: low, id: ids[0] }.into(), WatchKey { key: high, id: ids[1] }.into()]);
+        let mut right = r.m.split_off(Slot(8_192));
+        assert_eq!(ids.map(|id| right.extras.watches.holds(id, 1, LogTime(T))), [false, true]);
+        right.shift_times(7_200_000);
+        right.shift_times(-7_200_000);
+        r.m.unite(right, crate::ShardId(1), r.m.position());
+        r.m = super::events::restored(&mut r.m);
+        changed.into_iter().for_each(|name| r.set(name, b"new", SetExpire::Keep));
+        let [first, second] =
+            [(low, ids[0]), (high, ids[1])].map(|(key, id)| IfUnchanged { slot: key.slot, id, keys: 1 });
+        let reply = r.request_at(ms, &[first.into(), AndUnchanged(second).into(), IncrBy { key: low, by: 1 }.into()]);
+        assert_eq!(!reply.is_error(), expected, "{changed:?} after {ms} ms: {reply:?}");
+        assert!(r.m.extras.watches.is_empty());
+    }
 }
