@@ -183,7 +183,7 @@ fn an_impossible_change_says_why() {
 
 /// A node still counts the keys of two shards, while a WATCH reaches the merged one.
 #[test]
-fn a_change_of_a_watched_key_fails_the_transaction_through_merges_and_splits() {
+fn only_a_change_of_a_watched_key_fails_the_transaction_through_merges_and_splits() {
     let _turn = turn_alone().unwrap();
     let (mut cluster, stops) = (Cluster::ready(3, 2).unwrap(), AtomicBool::new(false));
     let watch = |number: u64, addr| {
@@ -197,20 +197,25 @@ fn a_change_of_a_watched_key_fails_the_transaction_through_merges_and_splits() {
         while !stops.load(Relaxed) {
             dialogue(&mut client, &start);
             dialogue(&mut client, &format!("MULTI -> OK\n{write} -> QUEUED\nEXEC -> nil"));
+            dialogue(
+                &mut client,
+                &format!("WATCH {changed} {other} -> OK\nMULTI -> OK\nSET {other} 1 -> QUEUED\nEXEC -> [OK]"),
+            );
         }
     };
+    let mut client = Client::connect(cluster.addr(1, Use::Redis), REPLY).unwrap();
     std::thread::scope(|scope| {
         for number in 0..12 {
             let addr = cluster.addr(number % 3 + 1, Use::Redis);
             scope.spawn(move || watch(number, addr));
         }
+        dialogue(&mut client, "WATCH a b -> OK");
         let mut changes = (1..=4).flat_map(|shard| [format!("merge 0 {shard}"), "split 0".into()]);
         let changed = changes.try_for_each(|words| cluster.reshape(1, &words));
         stops.store(true, Relaxed);
         changed.unwrap();
     });
-    let mut client = Client::connect(cluster.addr(1, Use::Redis), REPLY).unwrap();
-    dialogue(&mut client, "WATCH a b -> OK\nMULTI -> OK\nINCR done -> QUEUED\nEXEC -> [1]");
+    dialogue(&mut client, "MULTI -> OK\nINCR done -> QUEUED\nEXEC -> [1]");
 }
 
 #[test]

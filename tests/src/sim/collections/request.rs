@@ -89,7 +89,7 @@ pub(in crate::sim) fn plan(routing: Routing<'_>, lines: &[OwnedArgs]) -> Option<
     let queued = queue.finish()?;
     let commands = queued.iter().map(|queued| queued.prepare(Caller::default())).collect::<Option<Vec<_>>>()?;
     let mut transaction =
-        Transaction::new(routing.check_keys_of_all(commands.iter().copied(), std::iter::empty()).ok()?, &[]);
+        Transaction::new(routing.check_keys_of_all(commands.iter().copied(), std::iter::empty()).ok()?, []);
     for command in &commands {
         transaction.add(command, command.parse().ok()?);
     }

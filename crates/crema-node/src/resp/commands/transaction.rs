@@ -161,7 +161,7 @@ fn execute(ctx: &Context<'_>, state: &mut ClientState, place: Option<Place>, out
         encode::aborted(out, refusal[1..].trim_ascii_end());
         return Plan::Replied;
     }
-    let mut transaction = Transaction::new(place, watch.as_ref().map_or(&[], |watch| &watch.conditions));
+    let mut transaction = Transaction::new(place, watch.iter().flat_map(|watch| watch.conditions()));
     let (mut reply, mut replied) = (BytesMut::new(), 0);
     state.login.planned = None;
     for queued in &queued {

@@ -15,7 +15,7 @@ use bytes::BytesMut;
 use crema_core::command::{Command, Format};
 use crema_core::limits::MAX_KEY_BYTES;
 use crema_core::operation::watch::WatchKey;
-use crema_core::{Op, SlotRange, slot_of};
+use crema_core::{Op, slot_of};
 use crema_shard::Token;
 use crema_shard::client::request::{Request, Routing, Shape};
 use std::sync::Arc;
@@ -37,7 +37,7 @@ pub(crate) fn plan(ctx: &Context<'_>, state: &mut ClientState, command: &Command
     if matches!(route, Route::Hold) {
         return Plan::Hold;
     }
-    let watch = state.watch.get_or_insert_with(|| WatchGuard::new(&ctx.front.watches));
+    let watch = state.watch.get_or_insert_with(|| WatchGuard::new(&ctx.front.watches, ctx.view));
     // Until the request is sent. So EXEC fails, even for a client that ignores an error.
     let was_complete = std::mem::replace(&mut watch.is_complete, false);
     let Route::Here = route else { return elsewhere(route, slot, out) };
@@ -57,9 +57,8 @@ fn request(ctx: &Context<'_>, watch: &mut WatchGuard, command: &Command<'_>) -> 
     if keys.clone().any(|key| key.bytes.len() > MAX_KEY_BYTES) {
         return Err(format!("ERR key is longer than {MAX_KEY_BYTES} bytes"));
     }
-    let ops: Vec<Op<'_>> = keys.clone().map(|key| WatchKey { key, id: watch.id }.into()).collect();
-    ctx.routing().together(watch.slots().chain(ops.iter().filter_map(Op::slot)), keys.clone())?;
-    keys.for_each(|key| watch.add(key.slot, ctx.view.slots.owner(key.slot).map_or(SlotRange::ALL, |(range, _)| range)));
+    ctx.routing().together(watch.slots().chain(keys.clone().map(|key| key.slot)), keys.clone())?;
+    let ops: Vec<Op<'_>> = keys.map(|key| WatchKey { key, id: watch.add(key.slot, ctx.view) }.into()).collect();
     ctx.routing().each(&ops)
 }
 

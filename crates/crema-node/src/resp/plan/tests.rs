@@ -484,9 +484,15 @@ fn a_watch_that_was_redirected_fails_its_transaction() {
 }
 
 #[test]
-fn a_transaction_fails_if_two_shards_of_its_watch_have_merged() {
-    for (watch, fails) in [("watch b c", true), ("watch a c b", true), ("watch a b", false), ("watch b bar", false)] {
-        let mut p = Planner::new(ListenerKind::Proxy, newest());
+fn before_version_16_a_transaction_fails_if_two_shards_of_its_watch_have_merged() {
+    for (cluster_version, watch, fails) in [
+        (15, "watch b c", true),
+        (15, "watch a c b", true),
+        (15, "watch a b", false),
+        (15, "watch b bar", false),
+        (16, "watch a c b", false),
+    ] {
+        let mut p = Planner::new(ListenerKind::Proxy, RoutingView { cluster_version, ..newest() });
         p.planned(watch);
         p.view = RoutingView { cluster_version: p.view.cluster_version, ..view_of(&[(0, 10923), (10923, 16384)]) };
         p.local("multi");

@@ -91,7 +91,7 @@ impl Rig {
             routing.plan(&command, command.parse().unwrap()).unwrap()
         } else {
             let mut transaction =
-                Transaction::new(routing.check_keys_of_all(commands.iter().copied(), std::iter::empty()).unwrap(), &[]);
+                Transaction::new(routing.check_keys_of_all(commands.iter().copied(), std::iter::empty()).unwrap(), []);
             for command in &commands {
                 match transaction.add(command, command.parse().unwrap()) {
                     true => {}

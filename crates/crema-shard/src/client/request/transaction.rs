@@ -10,7 +10,6 @@ use crema_core::command::search::{Walk, Wants};
 use crema_core::command::{Cmd, Command, Parsed};
 use crema_core::operation::keyspace::DbSize;
 use crema_core::operation::script::HasScript;
-use crema_core::operation::watch::IfUnchanged;
 use crema_core::resp::encode::{self, Proto};
 use crema_core::{Op, Slot, SlotRange, encode_ops, slots_of};
 
@@ -67,9 +66,9 @@ impl Routing<'_> {
 }
 
 impl<'a> Transaction<'a> {
-    /// Only commands of the node need no place. There is one condition for each shard with watched keys.
-    pub fn new(place: Option<Place>, conditions: &[IfUnchanged]) -> Transaction<'a> {
-        let ops: Vec<Op<'a>> = conditions.iter().copied().map(Op::from).collect();
+    /// Only commands of the node need no place. `conditions` are those of the watched keys.
+    pub fn new(place: Option<Place>, conditions: impl IntoIterator<Item = Op<'a>>) -> Transaction<'a> {
+        let ops = Vec::from_iter(conditions);
         let list = List { skipped: ops.len(), ..List::default() };
         Transaction { place, ops, scans: Vec::new(), messages: Vec::new(), changes: 0, list, calls: Calls::TRANSACTION }
     }
