@@ -17,7 +17,7 @@ mod shard_write_set;
 mod txn;
 mod write_set;
 
-pub use members::{Answer, LockedShard, OnlyOwnShard, Opened, Question, Shards};
+pub use members::{Answer, LockTimes, LockedShard, OnlyOwnShard, Opened, Question, Shards};
 pub use shard_write_set::{Base, Executed, ShardWriteSet};
 pub(crate) use txn::TxnStart;
 pub use txn::{CrossShardScript, Share, TxnResult};

@@ -271,7 +271,7 @@ pub const HUNTS: [Hunt; 82] = [
 ];
 
 /// Random faults seldom meet these. A scenario or a schedule finds each.
-pub const IN_SCENARIOS: [Mutant; 18] = [
+pub const IN_SCENARIOS: [Mutant; 19] = [
     Mutant::CutMillisecond,
     Mutant::LateTimeoutNow,
     Mutant::FinishBeforeInvalidation,
@@ -290,6 +290,7 @@ pub const IN_SCENARIOS: [Mutant; 18] = [
     Mutant::ForkUnnoticed,
     Mutant::StopKeepsVote,
     Mutant::SlowJobRestarts,
+    Mutant::CopyIgnoresLag,
 ];
 
 /// Its command-line name.

@@ -206,11 +206,13 @@ pub enum Mutant {
     StopKeepsVote,
     /// Each attempt of a slow script counts its late shards as those of other requests, and is given up.
     SlowJobRestarts,
+    /// A lifetime that moves to another shard counts from that shard's stamp, even if this is the earlier one.
+    CopyIgnoresLag,
 }
 
 impl Mutant {
     /// All faults.
-    pub const ALL: [Mutant; 100] = [
+    pub const ALL: [Mutant; 101] = [
         Mutant::AckBeforeApply,
         Mutant::ReusedReadContext,
         Mutant::PersistAfterSend,
@@ -311,6 +313,7 @@ impl Mutant {
         Mutant::ForkUnnoticed,
         Mutant::StopKeepsVote,
         Mutant::SlowJobRestarts,
+        Mutant::CopyIgnoresLag,
     ];
 }
 

@@ -11,6 +11,7 @@ use crate::error::OpError;
 use crate::extras::changes::Event;
 use crate::extras::notices::Notice;
 use crate::key::KeyRef;
+use crate::mutant::{Mutant, planted};
 use crate::operation::collections::across::WriteSets;
 use crate::operation::copies::{Copied, Export, Import};
 use crate::operation::{Op, rename};
@@ -24,6 +25,7 @@ use std::collections::{BTreeMap, BTreeSet};
 const COPIES_PER_EFFECT: usize = 4;
 /// Counted for each key.
 const KEY_OVERHEAD_BYTES: usize = 64;
+const NANOS_PER_MS: i64 = 1_000_000;
 
 /// Values with the times of the job's own shard. An absent key has none.
 #[derive(Default)]
@@ -58,17 +60,31 @@ impl WriteSet {
             let (reply, _) = write_set.execute(op, &mut write_set.budget());
             wanted = write_set.overlay.take_misses().into_iter().map(|name| (name, true)).collect();
             if wanted.is_empty() {
-                return reply.and_then(|reply| self.import(write_set).map(|()| reply));
+                return reply.and_then(|reply| self.import(op, write_set).map(|()| reply));
             }
         }
     }
 
-    /// By how many milliseconds the log time of the key's shard is ahead of that of the job's own shard.
+    /// By how many milliseconds the stamp of the key's shard is ahead of that of the job's own shard.
     fn lead_of(&self, key: KeyRef<'_>) -> Result<(usize, i64), Reply> {
         let owner = self.owners(SlotRange::only(key.slot)).pop();
         self.check()?;
         let owner = owner.ok_or(Reply::Error(OpError::EngineFailed))?;
         Ok((owner, self.members.borrow().all[owner].locked.stamp.0 as i64 - self.time().log_time.0 as i64))
+    }
+
+    /// Milliseconds by which the operation must lengthen the lifetimes that it takes to this member.
+    ///
+    /// They count from the stamp of the source, and will count from that of the member. If that is the earlier one, they
+    /// would end early.
+    fn lag_of(&self, op: Op<'_>, to: usize) -> Result<i64, Reply> {
+        let Some(source) = op.source() else { return Ok(0) };
+        let (from, _) = self.lead_of(source)?;
+        let members = &self.members.borrow().all;
+        // A stamp leaves out the last part of a millisecond.
+        let nanos = members[from].times.answered.0 as i64 - members[to].times.asked.0 as i64 + NANOS_PER_MS;
+        let is_needed = from != to && !planted(Mutant::CopyIgnoresLag);
+        Ok(if is_needed { (nanos.max(0) + NANOS_PER_MS - 1) / NANOS_PER_MS } else { 0 })
     }
 
     /// Takes each key, and whether its value is needed.
@@ -105,7 +121,7 @@ impl WriteSet {
         Ok(())
     }
 
-    fn import(&self, mut write_set: ShardWriteSet) -> Result<(), Reply> {
+    fn import(&self, op: Op<'_>, mut write_set: ShardWriteSet) -> Result<(), Reply> {
         let (mut changes, mut expiring, mut seen) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
         for notice in write_set.extras.held_notices.take().unwrap_or_default() {
             match notice {
@@ -118,8 +134,9 @@ impl WriteSet {
         }
         let (mut records, mut bytes) = (Vec::new(), 0);
         for key in changes.iter().filter_map(|(name, _)| key_of(name)) {
-            let (_, lead) = self.lead_of(key)?;
-            let copy = write_set.export(Export { key, with_value: true }).map(|copy| copy.shifted(lead));
+            let (owner, lead) = self.lead_of(key)?;
+            let shift = lead + self.lag_of(op, owner)?;
+            let copy = write_set.export(Export { key, with_value: true }).map(|copy| copy.shifted(shift));
             let record = copy.map_or(Ok(Vec::new()), |copy| copy.encode(self.version)).map_err(Reply::Error)?;
             bytes += record.len();
             if bytes > self.max_effects_bytes() {
@@ -144,10 +161,18 @@ impl Copies {
 }
 
 impl<'a> Op<'a> {
+    /// The key whose value and lifetimes it gives to another key.
+    fn source(&self) -> Option<KeyRef<'a>> {
+        match self {
+            Op::Rename(rename::Rename { from, .. }) | Op::Copy(rename::CopyKey { from, .. }) => Some(*from),
+            _ => None,
+        }
+    }
+
     /// The keys whose values it reads. It looks at its other keys only to see whether they exist, and when they expire.
     fn read_keys(&self) -> Vec<KeyRef<'a>> {
         match (self, self.command()) {
-            (Op::Rename(rename::Rename { from, .. }) | Op::Copy(rename::CopyKey { from, .. }), _) => vec![*from],
+            (Op::Rename(_) | Op::Copy(_), _) => self.source().into_iter().collect(),
             (Op::BitOp(_), _) => self.keys().skip(1).collect(),
             (Op::SetAbsent(_), _) => Vec::new(),
             (_, Some(command)) if !command.has_undeclared_keys() => command.read_keys(),

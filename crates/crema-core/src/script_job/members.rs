@@ -12,7 +12,7 @@ use crate::extras::changes::Position;
 use crate::ids::ShardId;
 use crate::limits::MemoryLimits;
 use crate::slot::{Slot, SlotRange};
-use crate::time::LogTime;
+use crate::time::{LogTime, MonoTime};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -70,11 +70,20 @@ pub struct LockedShard {
     pub reserve: Reserve,
 }
 
+/// What a coordinator knows about the times of a locked shard.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct LockTimes {
+    /// When it has first asked for the lock, by its own clock. The shard has taken its stamp after that.
+    pub asked: MonoTime,
+    /// When it had the answer.
+    pub answered: MonoTime,
+}
+
 /// A shard for a cross-shard transaction.
 #[derive(Clone, Debug)]
 pub enum Opened {
     /// It is locked. Without a base, its leader keeps the write set.
-    Locked(ShardId, LockedShard, Option<Box<Base>>),
+    Locked(ShardId, LockedShard, LockTimes, Option<Box<Base>>),
     /// A request that needs these slots gets this error.
     Unavailable(SlotRange, OpError),
 }
@@ -83,6 +92,7 @@ pub enum Opened {
 pub(super) struct Member {
     pub(super) shard: ShardId,
     pub(super) locked: LockedShard,
+    pub(super) times: LockTimes,
     /// `None` if its leader keeps the write set.
     pub(super) write_set: Option<ShardWriteSet>,
     /// The encoded operations that have changed the write set.
@@ -98,10 +108,11 @@ pub(super) struct Member {
 }
 
 impl Member {
-    fn new(shard: ShardId, locked: LockedShard, write_set: Option<ShardWriteSet>) -> Member {
+    fn new(shard: ShardId, locked: LockedShard, times: LockTimes, write_set: Option<ShardWriteSet>) -> Member {
         Member {
             shard,
             locked,
+            times,
             write_set,
             effects: Vec::new(),
             work: 0,
@@ -137,14 +148,14 @@ impl Members {
         let locked = LockedShard { position, range, stamp, wall_offset, used, limits, reserve };
         let by_slot = [(range.start, (range.end, Ok(OWN_SHARD)))].into();
         // Only the host needs the id of the job's own shard.
-        let all = vec![Member::new(ShardId::default(), locked, Some(own_shard))];
+        let all = vec![Member::new(ShardId::default(), locked, LockTimes::default(), Some(own_shard))];
         Members { all, touched: Vec::new(), by_slot, has_unavailable: false }
     }
 
     pub(super) fn add(&mut self, opened: Opened) {
         let (range, member) = match opened {
-            Opened::Locked(shard, locked, base) => {
-                self.all.push(Member::new(shard, locked, base.map(|base| ShardWriteSet::new(*base))));
+            Opened::Locked(shard, locked, times, base) => {
+                self.all.push(Member::new(shard, locked, times, base.map(|base| ShardWriteSet::new(*base))));
                 (locked.range, Ok(self.all.len() - 1))
             }
             Opened::Unavailable(range, error) => (range, Err(error)),

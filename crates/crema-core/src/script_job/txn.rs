@@ -3,7 +3,7 @@
 //! It executes every operation of its requests on the write sets, and checks all limits. The logs get only the effects and
 //! the replies, so `apply` cannot refuse a part.
 
-use super::members::{OWN_SHARD, Opened};
+use super::members::{LockTimes, OWN_SHARD, Opened};
 use super::write_set::{Reach, WriteSet};
 use super::{Engine, JobRequest, JobResult, Unfinished};
 use crate::command::{Caller, Cmd, Script, prepare};
@@ -36,6 +36,7 @@ const SHOWN_BYTES: usize = 64;
 pub(crate) struct TxnStart {
     pub(crate) id: TxnId,
     pub(crate) sessions: Forecast,
+    pub(crate) own_times: LockTimes,
     pub(crate) others: Vec<Opened>,
     pub(crate) broken: Arc<VecDeque<Chain>>,
 }
@@ -106,7 +107,8 @@ pub(super) fn run(
     engine: &mut dyn Engine,
     write_set: &Rc<WriteSet>,
 ) -> JobResult {
-    let TxnStart { id, mut sessions, others, broken: broken_before } = start;
+    let TxnStart { id, mut sessions, own_times, others, broken: broken_before } = start;
+    write_set.members.borrow_mut().all[OWN_SHARD].times = own_times;
     others.into_iter().for_each(|opened| write_set.members.borrow_mut().add(opened));
     let mut runner = Runner {
         engine,

@@ -10,7 +10,7 @@ use crate::operation::cross_shard::CrossShard;
 use crate::operation::expiry::EntryTime;
 use crate::operation::large::Uploaded;
 use crate::operation::watch::IfUnchanged;
-use crate::script_job::{Base, Job, JobRequest, Opened, Reserve, StopSignal, TxnStart};
+use crate::script_job::{Base, Job, JobRequest, LockTimes, Opened, Reserve, StopSignal, TxnStart};
 use crate::time::LogTime;
 
 impl StateMachine {
@@ -46,11 +46,12 @@ impl StateMachine {
         (stamp, wall_offset): (LogTime, i64),
         mut requests: Vec<JobRequest>,
         reserve: Reserve,
-        others: Vec<Opened>,
+        (own_times, others): (LockTimes, Vec<Opened>),
     ) -> Job {
         let upload = self.upload_of(&mut requests);
         let sessions = self.extras.sessions.forecast(requests.iter().map(|request| request.tag));
-        let cross_shard = Some(Box::new(TxnStart { id, sessions, others, broken: self.extras.commits.broken.clone() }));
+        let broken = self.extras.commits.broken.clone();
+        let cross_shard = Some(Box::new(TxnStart { id, sessions, own_times, others, broken }));
         Job { requests, base: self.base(stamp, wall_offset), reserve, stop: StopSignal::default(), cross_shard, upload }
     }
 

@@ -18,7 +18,7 @@ use crate::leader::{Batch, Progress};
 use crate::message::{TxnReport, TxnStep};
 use crema_core::error::Unavailable;
 use crema_core::mutant::{Mutant, planted};
-use crema_core::script_job::{Answer, Executed, JobResult, LockedShard, Opened, Question};
+use crema_core::script_job::{Answer, Executed, JobResult, LockTimes, LockedShard, Opened, Question};
 use crema_core::{MonoTime, Now, OpError, ShardId, Slot, SlotRange, TxnId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -89,8 +89,8 @@ enum Waiting {
 
 #[derive(Default)]
 struct Member {
-    /// With the time of the answer.
-    locked: Option<(LockedShard, MonoTime)>,
+    locked: Option<LockedShard>,
+    times: LockTimes,
     /// Whether the job knows it, as locked or as unavailable.
     is_opened: bool,
     /// The number of the last [`TxnStep::Execute`].
@@ -225,8 +225,11 @@ impl Coordinator {
             }
             (_, TxnReport::Failed, Some(_)) => attempt.has_failed = true,
             (_, TxnReport::Locked(locked), Some(member)) if !member.is_unavailable() => {
+                if member.locked.is_none() {
+                    (member.locked, member.times.answered) = (Some(*locked), now.mono);
+                }
                 // A new leader holds another state.
-                attempt.has_failed |= member.locked.get_or_insert((*locked, now.mono)).0.position != locked.position;
+                attempt.has_failed |= member.locked.is_some_and(|first| first.position != locked.position);
             }
             (Phase::Running(_, Waiting::Execute(all)), TxnReport::Executed { number, result }, Some(member))
                 if number == member.steps =>
@@ -255,7 +258,7 @@ impl Coordinator {
                 let (shards, bytes) =
                     (blocks.iter().map(|(shard, _)| (*shard, None)).collect(), blocks.iter().map(|b| b.1.len()).sum());
                 for (shard, ops) in blocks {
-                    let Some(Member { locked: Some((locked, _)), steps, .. }) = attempt.members.get_mut(&shard) else {
+                    let Some(Member { locked: Some(locked), steps, .. }) = attempt.members.get_mut(&shard) else {
                         continue;
                     };
                     *steps += 1;
@@ -354,10 +357,11 @@ impl Coordinator {
                 (attempt.phase, attempt.awaited) = (Phase::Locking, awaited);
             }
             Phase::Locking if has_locks => {
-                let (others, batch, late) =
-                    (attempt.take_opened(self.shard, node, now), attempt.batch, self.late_error());
+                let own_times = attempt.members.get(&self.shard).ok_or(Abort)?.times;
+                let (locks, batch, late) =
+                    ((own_times, attempt.take_opened(self.shard, node, now)), attempt.batch, self.late_error());
                 let start = node.with(self.shard, |participant, leader, group, out| {
-                    participant.start_job(leader, group, job, (batch, late), others, out)
+                    participant.start_job(leader, group, job, (batch, late), locks, out)
                 });
                 let is_shared = batch.writes > 1 || attempt.members.len() > attempt.awaited.len();
                 // The late shards of a single request are its own. A further attempt would be just as slow.
@@ -403,7 +407,8 @@ impl Coordinator {
             if attempt.error_of(shard, node, now).is_none() {
                 self.ask_for_lock(attempt.job, shard, Duration::ZERO, node);
             }
-            attempt.members.insert(shard, Member::default());
+            let times = LockTimes { asked: now.mono, ..LockTimes::default() };
+            attempt.members.insert(shard, Member { times, ..Member::default() });
         }
     }
 
@@ -436,7 +441,7 @@ impl Coordinator {
         });
         let patience = self.patience_for(attempt, shares.iter().map(|share| share.effects.len()).sum(), now);
         for share in shares {
-            let (locked, _) = attempt.members.get(&share.shard).and_then(|member| member.locked).ok_or(Abort)?;
+            let locked = attempt.members.get(&share.shard).and_then(|member| member.locked).ok_or(Abort)?;
             if patience > LOCK_TIMEOUT / 2 {
                 // Renewals would wait behind the effects.
                 self.ask_for_lock(job, share.shard, patience, node);
@@ -481,7 +486,7 @@ impl Attempt {
 
     /// Whether a locked shard has other slots than this node's table says. The job would not find their owner.
     fn has_met_split(&self, node: &impl Shards) -> bool {
-        let mut locked = self.members.iter().filter_map(|(shard, member)| Some((member.locked?.0.range, *shard)));
+        let mut locked = self.members.iter().filter_map(|(shard, member)| Some((member.locked?.range, *shard)));
         locked.any(|(range, shard)| node.slots().owner(Slot(range.start)) != Some((range, shard)))
     }
 
@@ -492,18 +497,19 @@ impl Attempt {
 
     /// What the job can get of a shard now.
     fn opened(&self, shard: ShardId, node: &impl Shards, now: Now) -> Option<Opened> {
-        let Some((locked, _)) = self.members.get(&shard).filter(|_| !self.lacks(shard, node, now))?.locked else {
+        let member = self.members.get(&shard).filter(|_| !self.lacks(shard, node, now))?;
+        let Some(locked) = member.locked else {
             let range = node.table()?.shard(shard)?.range;
             return self.error_of(shard, node, now).map(|error| Opened::Unavailable(range, error));
         };
-        Some(Opened::Locked(shard, locked, node.group(shard).and_then(|group| base_at(group, &locked))))
+        Some(Opened::Locked(shard, locked, member.times, node.group(shard).and_then(|group| base_at(group, &locked))))
     }
 
     fn lacks(&self, shard: ShardId, node: &impl Shards, now: Now) -> bool {
         match self.members.get(&shard) {
             Some(Member { is_opened: true, .. }) => false,
-            Some(Member { locked: Some((locked, since)), .. }) => {
-                now.mono.since(*since) < REPLICA_PATIENCE
+            Some(Member { locked: Some(locked), times, .. }) => {
+                now.mono.since(times.answered) < REPLICA_PATIENCE
                     && node.group(shard).is_some_and(|group| will_reach(group, locked))
             }
             _ => self.error_of(shard, node, now).is_none(),

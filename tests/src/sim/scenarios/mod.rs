@@ -34,6 +34,7 @@ mod snapshot_transfers;
 mod splits;
 mod stops;
 mod succession;
+mod times;
 mod tracking;
 mod versions;
 mod voters;

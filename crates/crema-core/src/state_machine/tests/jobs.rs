@@ -253,7 +253,8 @@ fn a_watched_key_counts_for_only_one_condition_of_a_cross_shard_request() {
         ops.push(IncrBy { key: key(b"k"), by: 1 }.into());
         let ops = CrossShard::of(&encode_ops(&ops).unwrap()).request().unwrap();
         let request = JobRequest { tag: tag(r.session, r.seq + 1, r.seq), ops, refusal: None };
-        let job = r.m.txn_job(Default::default(), (LogTime(T), 0), vec![request], Reserve::default(), Vec::new());
+        let job =
+            r.m.txn_job(Default::default(), (LogTime(T), 0), vec![request], Reserve::default(), Default::default());
         r.commit(&job.run(&mut Lines, Rc::new(OnlyOwnShard)));
         assert_eq!(r.m.keys(), written_keys, "{conditions} conditions");
     }
