@@ -11,6 +11,7 @@
 //!
 //! A *cross-shard* job has a write set for each shard that it uses, see `txn.rs` and `docs/design/transactions.md`.
 
+mod clock;
 mod copies;
 mod members;
 mod shard_write_set;

@@ -25,6 +25,11 @@ pub fn now() -> Now {
     Now { mono: mono(), wall: WallTime(wall) }
 }
 
+/// The wall clock in microseconds, for TIME.
+pub(crate) fn wall_micros() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |d| d.as_micros() as u64)
+}
+
 /// The monotonic clock.
 pub fn mono() -> MonoTime {
     #[cfg(test)]

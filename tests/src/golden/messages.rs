@@ -141,6 +141,7 @@ pub(super) fn answers() -> impl IntoIterator<Item = (String, Answer)> {
         TxnReport::Logged {},
         TxnReport::Failed {},
         TxnReport::Outcome { participant: SHARD, has_committed: true },
+        TxnReport::LockedAfter { 0: Box::new(held), 1: crema_core::extras::script_clock::ScriptClock(1 << 50) },
     ];
     let reports = reports.map(|(name, report)| (format!("Wide {name}"), Answer::Txn(Box::new((JOB, report)))));
     each_variant![

@@ -163,6 +163,8 @@ pub(super) fn operations() -> Vec<(String, Op<'static>)> {
     add("PauseExpiry".to_owned(), crema_core::operation::backup::PauseExpiry { ms: 300 }.into());
     let condition = watch::IfUnchanged { slot: Slot(300), id: WATCH, keys: 2 };
     add("AndUnchanged".to_owned(), watch::AndUnchanged(condition).into());
+    let time = crema_core::extras::script_clock::ScriptClock(1 << 50);
+    add("UseTime".to_owned(), script::UseTime { slot: Slot(300), time }.into());
     all.extend(collections::operations());
     all
 }

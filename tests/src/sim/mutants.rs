@@ -271,7 +271,7 @@ pub const HUNTS: [Hunt; 82] = [
 ];
 
 /// Random faults seldom meet these. A scenario or a schedule finds each.
-pub const IN_SCENARIOS: [Mutant; 19] = [
+pub const IN_SCENARIOS: [Mutant; 20] = [
     Mutant::CutMillisecond,
     Mutant::LateTimeoutNow,
     Mutant::FinishBeforeInvalidation,
@@ -291,6 +291,7 @@ pub const IN_SCENARIOS: [Mutant; 19] = [
     Mutant::StopKeepsVote,
     Mutant::SlowJobRestarts,
     Mutant::CopyIgnoresLag,
+    Mutant::ScriptsShareTime,
 ];
 
 /// Its command-line name.

@@ -208,11 +208,13 @@ pub enum Mutant {
     SlowJobRestarts,
     /// A lifetime that moves to another shard counts from that shard's stamp, even if this is the earlier one.
     CopyIgnoresLag,
+    /// All scripts of a millisecond get the same time.
+    ScriptsShareTime,
 }
 
 impl Mutant {
     /// All faults.
-    pub const ALL: [Mutant; 101] = [
+    pub const ALL: [Mutant; 102] = [
         Mutant::AckBeforeApply,
         Mutant::ReusedReadContext,
         Mutant::PersistAfterSend,
@@ -314,6 +316,7 @@ impl Mutant {
         Mutant::StopKeepsVote,
         Mutant::SlowJobRestarts,
         Mutant::CopyIgnoresLag,
+        Mutant::ScriptsShareTime,
     ];
 }
 

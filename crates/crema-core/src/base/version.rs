@@ -59,6 +59,8 @@ pub const DEMOTE_VERSION: u32 = 16;
 pub const STRICT_ORDER_VERSION: u32 = 16;
 /// The first one in which a watch has one slot, and follows it through splits and merges.
 pub const SLOT_WATCH_VERSION: u32 = 16;
+/// The first one in which each script of a shard gets a time of its own.
+pub const SCRIPT_CLOCK_VERSION: u32 = 16;
 
 /// For the tables of operations and commands, which do not compile with another number.
 pub(crate) const fn known(version: u32) -> u32 {

@@ -7,6 +7,7 @@ pub mod commits;
 pub(crate) mod notices;
 pub(crate) mod part;
 pub mod script_catalog;
+pub mod script_clock;
 pub mod session;
 mod shared_map;
 pub mod splits;
@@ -155,4 +156,5 @@ extras! {
     commits: commits::Commits,
     uploads: uploads::Uploads,
     splits: splits::Splits,
+    script_clock: script_clock::ScriptClock,
 }

@@ -5,6 +5,7 @@
 use super::state::{Budget, State, View};
 use super::*;
 use crate::extras::script_catalog::{CatalogChange, Sha};
+use crate::extras::script_clock::ScriptClock;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -107,6 +108,22 @@ pub struct Refuse {
 impl Refuse {
     pub(super) fn write(&self, _: &mut State<'_>, _: &mut Budget) -> Result<Reply, OpError> {
         Err(self.error)
+    }
+}
+
+/// An effect of a script that has used TIME. Later scripts of the shard get later times. Replies with `Ok`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UseTime {
+    /// Any slot of the shard.
+    pub slot: Slot,
+    /// What the script has got.
+    pub time: ScriptClock,
+}
+
+impl UseTime {
+    pub(super) fn write(&self, state: &mut State<'_>, _: &mut Budget) -> Result<Reply, OpError> {
+        state.extras.script_clock = self.time;
+        Ok(Reply::Ok)
     }
 }
 

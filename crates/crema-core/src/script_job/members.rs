@@ -9,6 +9,7 @@ use super::Reserve;
 use super::shard_write_set::{Base, Executed, ShardWriteSet};
 use crate::error::OpError;
 use crate::extras::changes::Position;
+use crate::extras::script_clock::ScriptClock;
 use crate::ids::ShardId;
 use crate::limits::MemoryLimits;
 use crate::slot::{Slot, SlotRange};
@@ -36,7 +37,7 @@ impl Shards for OnlyOwnShard {
 /// What a cross-shard transaction needs from other shards.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Question {
-    /// Lock the owners of these slots.
+    /// Lock the owners of these slots. Without any, wait for the locks that the coordinator has asked for.
     Open(Vec<SlotRange>),
     /// Execute each ops block on the write set that the shard's leader keeps.
     Execute(Vec<(ShardId, Bytes)>),
@@ -77,6 +78,8 @@ pub struct LockTimes {
     pub asked: MonoTime,
     /// When it had the answer.
     pub answered: MonoTime,
+    /// The time of the shard's last script.
+    pub script_clock: ScriptClock,
 }
 
 /// A shard for a cross-shard transaction.
@@ -147,8 +150,9 @@ impl Members {
         let (stamp, wall_offset) = (own_shard.time.log_time, own_shard.time.wall_offset);
         let locked = LockedShard { position, range, stamp, wall_offset, used, limits, reserve };
         let by_slot = [(range.start, (range.end, Ok(OWN_SHARD)))].into();
+        let times = LockTimes { script_clock: own_shard.extras.script_clock, ..LockTimes::default() };
         // Only the host needs the id of the job's own shard.
-        let all = vec![Member::new(ShardId::default(), locked, LockTimes::default(), Some(own_shard))];
+        let all = vec![Member::new(ShardId::default(), locked, times, Some(own_shard))];
         Members { all, touched: Vec::new(), by_slot, has_unavailable: false }
     }
 

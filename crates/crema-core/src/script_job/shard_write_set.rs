@@ -133,6 +133,7 @@ impl ShardWriteSet {
                 | Op::IfUnchanged(_)
                 | Op::AndUnchanged(_)
                 | Op::Unwatch(_)
+                | Op::UseTime(_)
                 | Op::Cut(_)
                 | Op::RaiseToken(_)
                 | Op::PauseExpiry(_)

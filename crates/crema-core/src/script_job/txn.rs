@@ -46,7 +46,8 @@ pub(crate) struct TxnStart {
 pub struct TxnResult {
     /// The shards that must prepare.
     pub shares: Vec<Share>,
-    /// A shard that lacks so many bytes for the next request. That can be the job's own shard.
+    /// A shard that lacks so many bytes for the next request. That can be the job's own shard. With 0, the request only
+    /// needs the shard from its start.
     pub needs: Option<(ShardId, u64)>,
     /// How many requests were executed or refused now.
     pub answered: usize,
@@ -235,7 +236,13 @@ impl Runner<'_> {
             let (done, effects_bytes) = (replies.len(), write_set.effects_bytes());
             if let [Op::RunScript(script)] = group {
                 let mut reply = BytesMut::new();
-                write_set.run_script(self.engine, *script, &mut reply).map_err(Unfinished::Failed)?;
+                let result = write_set.run_script(self.engine, *script, &mut reply);
+                if let Some(number) = write_set.script_times.passed_by.take().filter(|_| result.is_ok()) {
+                    // The next attempt locks this shard first.
+                    self.result.needs = Some((write_set.members.borrow().all[number].shard, 0));
+                    return Err(Unfinished::NeedsOtherShards);
+                }
+                result.map_err(Unfinished::Failed)?;
                 replies.push(Reply::Encoded(reply.freeze()));
                 self.has_run_script = true;
                 self.count_script(*script);

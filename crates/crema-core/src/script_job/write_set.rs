@@ -1,6 +1,7 @@
 //! What the requests and scripts of a job work on. It sends each operation to the write set of its shard, and counts their
 //! limits together.
 
+use super::clock::ScriptTimes;
 use super::members::{Answer, Member, Members, OWN_SHARD, Question, Shards};
 use super::shard_write_set::{Base, ShardWriteSet};
 use super::{Engine, Reserve, Stop, StopSignal, TARGET_WORK};
@@ -50,6 +51,7 @@ pub struct WriteSet {
     exceeded: RefCell<Option<Reply>>,
     reach: Cell<Reach>,
     tally: RefCell<Tally>,
+    pub(super) script_times: ScriptTimes,
     /// Of the job's own shard.
     pub(super) version: LogVersion,
     /// Most bytes of the replies of one request.
@@ -183,7 +185,7 @@ impl WriteSet {
 
 impl WriteSet {
     pub(super) fn new(base: Base, reserve: Reserve, stop: StopSignal, shards: Rc<dyn Shards>) -> WriteSet {
-        let (exceeded, reach, tally) = Default::default();
+        let (exceeded, reach, tally, script_times) = Default::default();
         let (version, max_bytes) = (base.extras.version, base.extras.max_reply_bytes());
         WriteSet {
             members: Members::new(base, reserve).into(),
@@ -192,6 +194,7 @@ impl WriteSet {
             exceeded,
             reach,
             tally,
+            script_times,
             version,
             max_bytes,
         }
@@ -231,6 +234,10 @@ impl WriteSet {
         let work = if self.allows_large() { RequestLimits::REAL.long.work } else { Work::MAX };
         (tally.max_work, tally.work_before) = (tally.work.saturating_add(work), tally.work);
         (tally.messages, tally.effects_bytes) = (0, 0);
+    }
+
+    pub(super) fn reach(&self) -> Reach {
+        self.reach.get()
     }
 
     pub(super) fn allows_large(&self) -> bool {
@@ -293,6 +300,7 @@ impl WriteSet {
         reply.clear();
         self.tally.borrow_mut().may_overdraw = false;
         let result = engine.run(script, self, reply);
+        self.record_time(script);
         // The engine does not know why it had to stop.
         self.check()?;
         let most = if self.allows_large() { self.max_bytes } else { PLAIN_VALUE_BYTES };
@@ -383,12 +391,21 @@ impl WriteSet {
         let is_missing = |slots: &SlotRange| self.members.borrow().within(*slots).any(|member| member.is_err());
         let mut missing: Vec<SlotRange> = slots.filter(is_missing).collect();
         missing.dedup();
-        if !missing.is_empty()
-            && let Some(Answer::Opened(opened)) = self.ask(Question::Open(missing))
-        {
-            opened.into_iter().for_each(|opened| self.members.borrow_mut().add(opened));
+        if !missing.is_empty() {
+            self.ask_to_open(missing);
         }
         !self.must_stop()
+    }
+
+    /// Waits for the shards that the coordinator has begun to lock.
+    pub(super) fn open_asked(&self) {
+        self.ask_to_open(Vec::new());
+    }
+
+    fn ask_to_open(&self, slots: Vec<SlotRange>) {
+        if let Some(Answer::Opened(opened)) = self.ask(Question::Open(slots)) {
+            opened.into_iter().for_each(|opened| self.members.borrow_mut().add(opened));
+        }
     }
 
     /// The members with these slots. Empty if the request must end, also because one of them is not available.

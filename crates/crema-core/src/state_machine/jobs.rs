@@ -4,6 +4,7 @@ use super::StateMachine;
 use crate::error::OpError;
 use crate::extras::changes::Position;
 use crate::extras::commits::TxnId;
+use crate::extras::script_clock::ScriptClock;
 use crate::extras::uploads::Upload;
 use crate::log::codec::OpsRef;
 use crate::operation::cross_shard::CrossShard;
@@ -77,6 +78,11 @@ impl StateMachine {
         let time = EntryTime::new(self.log_time.max(stamp), wall_offset);
         let (table, extras) = (self.table().clone(), self.extras.for_write_set());
         Base { table, extras, time, limits: self.limits, position: self.position() }
+    }
+
+    /// The time of its last script that has asked for one.
+    pub fn script_clock(&self) -> ScriptClock {
+        self.extras.script_clock
     }
 
     /// The last applied entry.

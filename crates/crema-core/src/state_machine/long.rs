@@ -288,7 +288,9 @@ impl StateMachine {
         tag: Option<SessionTag>,
         mut executed: Box<Executed>,
     ) -> Result<Option<Wait>, CodecError> {
-        if let Some(Extras { watches, catalog, last_token, paused_until, waiters, cuts, .. }) = executed.extras.take() {
+        if let Some(extras) = executed.extras.take() {
+            let Extras { watches, catalog, last_token, paused_until, waiters, cuts, script_clock, .. } = extras;
+            self.extras.script_clock = script_clock;
             self.extras.cuts.extend(cuts);
             (self.extras.waiters, self.extras.paused_until) = (waiters, paused_until);
             (self.extras.watches, self.extras.catalog, self.extras.last_token) = (watches, catalog, last_token);

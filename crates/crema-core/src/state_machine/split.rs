@@ -53,8 +53,8 @@ impl StateMachine {
         let table = self.together(true, |machine| machine.table.split_off(at));
         let [left, range] = whole.split_at(at);
         self.range = left;
-        let Extras { version, last_token, paused_until, headroom, .. } = self.extras;
-        let mut extras = Extras { version, last_token, paused_until, headroom, ..Extras::default() };
+        let Extras { version, last_token, paused_until, headroom, script_clock, .. } = self.extras;
+        let mut extras = Extras { version, last_token, paused_until, headroom, script_clock, ..Extras::default() };
         extras.catalog = self.extras.catalog.clone();
         extras.watches = self.extras.watches.split_off(at);
         extras.changes = self.extras.changes.continued();

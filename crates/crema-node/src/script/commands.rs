@@ -161,7 +161,7 @@ impl Commands {
         match row.cmd {
             Cmd::Ping => local::ping(row, args, out),
             Cmd::Echo => encode::bulk(out, args.get(1)),
-            Cmd::Time => local::time(self.write_set.wall_time(), out),
+            Cmd::Time => local::time(self.write_set.script_time(), out),
             Cmd::Select => {
                 self.db.set(local::database(args.get(1))?);
                 encode::simple(out, "OK");

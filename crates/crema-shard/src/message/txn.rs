@@ -3,6 +3,7 @@
 
 use bytes::Bytes;
 use crema_core::extras::changes::Position;
+use crema_core::extras::script_clock::ScriptClock;
 use crema_core::log::commit::checked_effects;
 use crema_core::script_job::LockedShard;
 use crema_core::{CodecError, OpsRef, ShardId, TxnId};
@@ -75,6 +76,18 @@ pub enum TxnReport {
         /// As in [`TxnStep::Finish`].
         has_committed: bool,
     },
+    /// As [`TxnReport::Locked`], from a shard whose scripts have used TIME. Needs cluster version 16.
+    LockedAfter(Box<LockedShard>, ScriptClock),
+}
+
+impl TxnReport {
+    /// Reports a lock.
+    pub(crate) fn locked(locked: LockedShard, clock: ScriptClock) -> TxnReport {
+        match clock == ScriptClock::default() {
+            true => TxnReport::Locked(Box::new(locked)),
+            false => TxnReport::LockedAfter(Box::new(locked), clock),
+        }
+    }
 }
 
 impl TxnStep {

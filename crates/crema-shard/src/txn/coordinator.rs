@@ -17,6 +17,7 @@ use crate::input::JobId;
 use crate::leader::{Batch, Progress};
 use crate::message::{TxnReport, TxnStep};
 use crema_core::error::Unavailable;
+use crema_core::extras::script_clock::ScriptClock;
 use crema_core::mutant::{Mutant, planted};
 use crema_core::script_job::{Answer, Executed, JobResult, LockTimes, LockedShard, Opened, Question};
 use crema_core::{MonoTime, Now, OpError, ShardId, Slot, SlotRange, TxnId};
@@ -224,12 +225,11 @@ impl Coordinator {
             (Phase::Preparing(_), TxnReport::Failed, _) if shard != self.shard && !attempt.awaited.contains(&shard) => {
             }
             (_, TxnReport::Failed, Some(_)) => attempt.has_failed = true,
-            (_, TxnReport::Locked(locked), Some(member)) if !member.is_unavailable() => {
-                if member.locked.is_none() {
-                    (member.locked, member.times.answered) = (Some(*locked), now.mono);
-                }
-                // A new leader holds another state.
-                attempt.has_failed |= member.locked.is_some_and(|first| first.position != locked.position);
+            (_, TxnReport::Locked(locked), Some(member)) => {
+                attempt.has_failed |= !member.take_lock(*locked, ScriptClock::default(), now.mono);
+            }
+            (_, TxnReport::LockedAfter(locked, clock), Some(member)) => {
+                attempt.has_failed |= !member.take_lock(*locked, clock, now.mono);
             }
             (Phase::Running(_, Waiting::Execute(all)), TxnReport::Executed { number, result }, Some(member))
                 if number == member.steps =>
@@ -247,6 +247,10 @@ impl Coordinator {
             |attempt: &mut Box<Attempt>| matches!(attempt.phase, Phase::Running(running, _) if running == id);
         let Some(mut attempt) = self.attempt.take_if(is_asking) else { return };
         let (waiting, bytes) = match question {
+            Question::Open(slots) if slots.is_empty() => {
+                attempt.awaited = attempt.members.keys().copied().filter(|shard| *shard != self.shard).collect();
+                (Waiting::Open, 0)
+            }
             Question::Open(slots) => {
                 attempt.awaited = slots.into_iter().flat_map(|slots| owners(node, slots)).collect();
                 self.lock_all(attempt.awaited.clone(), &mut attempt, node, now);
@@ -467,6 +471,14 @@ impl Coordinator {
 }
 
 impl Member {
+    /// Returns `false` if a new leader holds another state.
+    fn take_lock(&mut self, locked: LockedShard, script_clock: ScriptClock, answered: MonoTime) -> bool {
+        if self.locked.is_none() && !self.is_opened {
+            (self.locked, self.times) = (Some(locked), LockTimes { answered, script_clock, ..self.times });
+        }
+        self.locked.is_none_or(|first| first.position == locked.position)
+    }
+
     fn is_unavailable(&self) -> bool {
         self.is_opened && self.locked.is_none()
     }

@@ -253,7 +253,7 @@ impl Participant {
         }
         if let Some(lock) = self.lock.as_mut().filter(|lock| lock.job == job) {
             lock.request.until = lock.request.until.max(request.until);
-            return Some(TxnReport::Locked(Box::new(lock.locked)));
+            return group.data().map(|machine| TxnReport::locked(lock.locked, machine.script_clock()));
         }
         // The coordinator has given up its earlier transactions.
         self.end_locks(leader, |other| {
@@ -368,13 +368,14 @@ impl Participant {
         let (wall_offset, used, limits) = (group.state().wall_offset(stamp, now), machine.used(), machine.limits());
         let locked =
             LockedShard { position, range, stamp, wall_offset, used, limits, reserve: leader.take_room(request.room) };
+        let report = TxnReport::locked(locked, machine.script_clock());
         if job.coordinator == group.shard() {
             self.own_ticket = Some(ticket);
         }
         self.lock = Some(Lock { job, request, locked, steps: RemoteSteps::default() });
         // The job reads the replica on its own node.
         group.raft_mut().announce_commit_to(ticket.origin);
-        out.host.answers.push((group.shard(), ticket, Answer::report(job, TxnReport::Locked(Box::new(locked)))));
+        out.host.answers.push((group.shard(), ticket, Answer::report(job, report)));
         Granted::Transaction
     }
 

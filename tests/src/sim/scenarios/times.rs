@@ -21,3 +21,25 @@ fn a_lifetime_that_moves_to_a_shard_with_an_earlier_lock_does_not_end_early() {
         is_alive
     });
 }
+
+#[test]
+fn each_script_of_a_shard_gets_a_later_time_whichever_shard_runs_it() {
+    const PUSH: &str = "eval t=redis.call('time')return(redis.call('rpush','d',t[1]*1000000+t[2]-1.7e15))";
+    finds(Mutant::ScriptsShareTime, |seed| {
+        let mut s = if seed % 2 == 0 { four_shards(3, 3) } else { four_shards(4, 1) };
+        // The other shards have clocks that are behind.
+        s.world.jump_wall(s.world.leader(ShardId(2)).unwrap(), 300);
+        let script = PUSH.replace("t=", "local\tt=");
+        for _ in 0..3 {
+            let lines = ["1 d", "1 d", "1 c", "2 a d", "1 a", "1 d"].map(|keys| format!("{script} {keys}"));
+            for sent in lines.map(|line| s.begin(NodeId(1 + seed % 3), &line)) {
+                let reply = s.text_of(sent);
+                assert!(reply.starts_with(':'), "{reply}");
+            }
+        }
+        let list = s.reply_to(NodeId(1), "lrange d 0 -1");
+        let times = Vec::from_iter(list.split(' ').filter_map(|word| word.parse::<f64>().ok()));
+        assert_eq!(times.len(), 18, "{list}");
+        times.is_sorted_by(|a, b| a < b)
+    });
+}

@@ -1,5 +1,6 @@
 //! Commands that a connection answers by itself, such as CLIENT, CLUSTER, COMMAND and INFO.
 
+use crate::clock;
 use crate::resp::client::{ClientState, Context, Replies};
 use crate::resp::commands::login::{LoginDelayed, auth, hello};
 use crate::resp::commands::sentinel::Sentinel;
@@ -11,7 +12,7 @@ use bytes::{Bytes, BytesMut};
 use crema_core::command::{Args, Cmd, Row, parse_i64, table, wrong_arity};
 use crema_core::limits::DATABASES;
 use crema_core::resp::encode::{self, Proto};
-use crema_core::{WallTime, slot_of};
+use crema_core::slot_of;
 use crema_shard::RoutingView;
 
 /// Writes the reply. A command that changes the cluster returns its request for [`crema_shard::client::request::Request::change`]
@@ -42,7 +43,7 @@ pub(crate) fn run(
         }
         Cmd::Select => select(ctx, state, args.get(1), out),
         Cmd::Readonly | Cmd::Readwrite | Cmd::Asking => ok(out),
-        Cmd::Time => time(ctx.now.wall, out),
+        Cmd::Time => time(clock::wall_micros(), out),
         Cmd::Bgsave => backup::save(ctx, args, out),
         Cmd::Lastsave => encode::int(out, backup::last_save(ctx.front, ctx.now) as i64),
         Cmd::Replconf => backup::configure(state, args, out),
@@ -252,10 +253,10 @@ fn role(ctx: &Context<'_>, out: &mut BytesMut) {
     }
 }
 
-pub(crate) fn time(WallTime(ms): WallTime, out: &mut BytesMut) {
+pub(crate) fn time(micros: u64, out: &mut BytesMut) {
     encode::array(out, 2);
-    encode::bulk(out, (ms / 1000).to_string().as_bytes());
-    encode::bulk(out, (ms % 1000 * 1000).to_string().as_bytes());
+    encode::bulk(out, (micros / 1_000_000).to_string().as_bytes());
+    encode::bulk(out, (micros % 1_000_000).to_string().as_bytes());
 }
 
 /// Back to the state of a new connection, except for the subscriptions.
