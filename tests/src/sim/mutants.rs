@@ -31,7 +31,7 @@ const fn hunt(mutant: Mutant, name: &'static str, within: u64) -> Hunt {
 }
 
 /// The bounds are several times the observed numbers. A row without a comment is found by the checks of its `load`.
-pub const HUNTS: [Hunt; 82] = [
+pub const HUNTS: [Hunt; 81] = [
     // Found by a client that reads its own write.
     hunt(Mutant::AckBeforeApply, "ack-before-apply", 20),
     // Found by linearizability.
@@ -87,8 +87,6 @@ pub const HUNTS: [Hunt; 82] = [
     Hunt { faults: "clock,transfer,pause", always: true, ..hunt(Mutant::ForwardClock, "forward-clock", 500) },
     // Found by a reused replica id, or missing committed entries.
     Hunt { faults: "kill,bit-flip", always: true, ..hunt(Mutant::VoteAfterDamage, "vote-after-damage", 300) },
-    // Found by shards without a leader.
-    Hunt { faults: "outage,bit-flip", always: true, ..hunt(Mutant::StatesFromLeaders, "states-from-leaders", 5_000) },
     // Found by the invariant `OneLease`.
     Hunt { faults: "kill", always: true, ..hunt(Mutant::LateEndReport, "late-end-report", 1_000) },
     // Found by linearizability.
@@ -271,7 +269,8 @@ pub const HUNTS: [Hunt; 82] = [
 ];
 
 /// Random faults seldom meet these. A scenario or a schedule finds each.
-pub const IN_SCENARIOS: [Mutant; 20] = [
+pub const IN_SCENARIOS: [Mutant; 21] = [
+    Mutant::StatesFromLeaders,
     Mutant::CutMillisecond,
     Mutant::LateTimeoutNow,
     Mutant::FinishBeforeInvalidation,
