@@ -88,6 +88,8 @@ pub struct Applied {
     pub work: usize,
     /// The backups whose moment is the end of this entry.
     pub cuts: Vec<u64>,
+    /// What its scripts and transactions have published, in their order.
+    pub messages: Vec<Bytes>,
 }
 
 /// Records that this replica has removed since its start. Not replicated.

@@ -165,6 +165,7 @@ pub(super) fn operations() -> Vec<(String, Op<'static>)> {
     add("AndUnchanged".to_owned(), watch::AndUnchanged(condition).into());
     let time = crema_core::extras::script_clock::ScriptClock(1 << 50);
     add("UseTime".to_owned(), script::UseTime { slot: Slot(300), time }.into());
+    add("Message".to_owned(), crema_core::operation::message::Message { slot: Slot(300), request: b"news" }.into());
     all.extend(collections::operations());
     all
 }

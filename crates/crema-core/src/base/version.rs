@@ -61,6 +61,8 @@ pub const STRICT_ORDER_VERSION: u32 = 16;
 pub const SLOT_WATCH_VERSION: u32 = 16;
 /// The first one in which each script of a shard gets a time of its own.
 pub const SCRIPT_CLOCK_VERSION: u32 = 16;
+/// The first one in which messages have one order, and those of scripts and transactions are in the log.
+pub const MESSAGE_ORDER_VERSION: u32 = 16;
 
 /// For the tables of operations and commands, which do not compile with another number.
 pub(crate) const fn known(version: u32) -> u32 {

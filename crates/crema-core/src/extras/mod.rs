@@ -48,6 +48,8 @@ macro_rules! extras {
             pub(crate) is_write_set: bool,
             /// Until the end of their entry. See [`crate::Applied::cuts`].
             pub(crate) cuts: Vec<u64>,
+            /// The same for [`crate::Applied::messages`].
+            pub(crate) messages: Vec<bytes::Bytes>,
             /// While the request may be undone.
             pub(crate) held_notices: Option<Vec<Notice<'static>>>,
             $(pub(crate) $part: $type,)*

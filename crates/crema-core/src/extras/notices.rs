@@ -14,6 +14,8 @@ pub(crate) enum Notice<'k> {
     Record(Event, u8, Cow<'k, [u8]>),
     /// `None` for all databases.
     Flushed(Option<u8>),
+    /// For [`Extras::messages`].
+    Message(Cow<'k, [u8]>),
 }
 
 impl Extras {
@@ -26,6 +28,7 @@ impl Extras {
             // It must not reach the watches and pops that follow it in the write set.
             Notice::Flushed(db) if self.is_write_set => return self.flushed(db),
             Notice::Flushed(db) => Some(Notice::Flushed(db)),
+            Notice::Message(request) => Some(Notice::Message(request.into_owned().into())),
             Notice::WakeWaiters(db, key) => {
                 self.waiters.wait_for(db, &key).then(|| Notice::WakeWaiters(db, key.into_owned().into()))
             }
@@ -42,6 +45,7 @@ impl Extras {
             Notice::WakeWaiters(db, key) => self.waiters.changed(db, &key),
             Notice::Record(event, db, key) => self.changes.record(db, event, &key),
             Notice::Flushed(db) => self.flushed(db),
+            Notice::Message(request) => self.messages.push(request.into_owned().into()),
         }
     }
 

@@ -45,7 +45,7 @@ impl Tail {
     fn mark(&self, index: u64, op: Op<'_>) -> bool {
         match op {
             Op::ScriptEffects(effects) => Effects(effects.writes).iter().all(|op| self.mark(index, op)),
-            Op::UseTime(_) => true,
+            Op::UseTime(_) | Op::Message(_) => true,
             _ if !op.is_write() || op.is_condition() => true,
             _ if !op.runs_on_write_sets() || op.depends_on_waiters() || op.keys().next().is_none() => false,
             _ => {

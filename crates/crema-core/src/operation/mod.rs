@@ -28,6 +28,7 @@ pub mod keys;
 pub mod keyspace;
 pub mod large;
 pub mod lock;
+pub mod message;
 pub mod number;
 mod op;
 pub mod rdb;

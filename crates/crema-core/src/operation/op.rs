@@ -89,6 +89,7 @@ operations! {
     74 since 14 write PauseExpiry(backup::PauseExpiry) on scope, checks content, returns no_value;
     75 since 16 write AndUnchanged(watch::AndUnchanged) on scope, checks nothing, returns no_value;
     76 since 16 write UseTime(script::UseTime) on slot, checks nothing, returns no_value;
+    77 since 16 write Message(message::Message<'a>) on slot, checks content, returns no_value;
 }
 
 /// Wire codes from the list above.

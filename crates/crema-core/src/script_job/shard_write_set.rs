@@ -134,6 +134,7 @@ impl ShardWriteSet {
                 | Op::AndUnchanged(_)
                 | Op::Unwatch(_)
                 | Op::UseTime(_)
+                | Op::Message(_)
                 | Op::Cut(_)
                 | Op::RaiseToken(_)
                 | Op::PauseExpiry(_)

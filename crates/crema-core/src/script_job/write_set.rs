@@ -12,6 +12,7 @@ use crate::log::codec::{MAX_SHARD_WIDE_OPS, OpsRef, encode_each};
 use crate::mutant::{Mutant, planted};
 use crate::operation::collections::across::{self, WriteSets};
 use crate::operation::expiry::EntryTime;
+use crate::operation::message::Message;
 use crate::operation::script::{ChangeCatalog, RunScript};
 use crate::operation::state::Budget;
 use crate::operation::work::Work;
@@ -116,6 +117,12 @@ impl WriteSet {
     /// Ends the script because it writes or publishes too much.
     pub fn exceed_limit(&self) {
         self.refuse(Reply::Error(OpError::ScriptWritesTooMuch));
+    }
+
+    /// Adds a [`Message`] to the effects.
+    pub fn publish(&self, request: &[u8]) {
+        let slot = crate::slot::Slot(self.own_shard().range().start);
+        self.execute(Message { slot, request }.into());
     }
 
     /// Counts a published message. Returns how many the scripts of its request have published.
@@ -421,6 +428,9 @@ impl WriteSet {
 
     /// The member that has all that the operation concerns. The job has opened its slots.
     pub(super) fn only_owner(&self, op: &Op<'_>) -> Option<usize> {
+        if let Op::Message(_) = op {
+            return Some(OWN_SHARD);
+        }
         let members = self.members.borrow();
         let first = op.slot().or_else(|| op.extent().next().map(|slots| crate::slot::Slot(slots.start)))?;
         let owner = members.find(first)?.1.ok()?;

@@ -187,7 +187,8 @@ impl StateMachine {
         let Some(wait) = next.map_err(|error| CorruptEntry { index: current.index.0, reason: error.to_string() })?
         else {
             self.end_entry(current.index);
-            return Ok(Progress::Applied(Applied { cuts: std::mem::take(&mut self.extras.cuts), ..current.result }));
+            let (cuts, messages) = (std::mem::take(&mut self.extras.cuts), std::mem::take(&mut self.extras.messages));
+            return Ok(Progress::Applied(Applied { cuts, messages, ..current.result }));
         };
         let runner = match &wait {
             Wait::Joining(task) => task.runner(),

@@ -107,6 +107,7 @@ fn all_ops() -> Vec<Op<'static>> {
         Op::ScriptEffects(script::ScriptEffects { slot: Slot(300), writes: &[16, 0], reply: b"+OK\r\n" }),
         Op::Refuse(script::Refuse { slot: Slot(300), error: crate::OpError::ScriptKilled }),
         Op::UseTime(script::UseTime { slot: Slot(300), time: Default::default() }),
+        Op::Message(crate::operation::message::Message { slot: Slot(300), request: b"news" }),
         Op::HasScript(script::HasScript { slot: Slot(300), sha: [7; 20] }),
         Op::ChangeCatalog(script::ChangeCatalog(crate::extras::script_catalog::CatalogChange::AddScript {
             sha: [7; 20],

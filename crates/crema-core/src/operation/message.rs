@@ -1,0 +1,28 @@
+//! PUBLISH in a script or transaction. See `docs/design/pubsub.md`.
+
+use super::state::{Budget, State};
+use super::*;
+use crate::extras::notices::Notice;
+use crate::limits::{MAX_KEY_BYTES, PLAIN_VALUE_BYTES};
+use serde::{Deserialize, Serialize};
+
+/// Changes no state. If its request takes effect, it appears in [`crate::Applied::messages`]. Replies with `Ok`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Message<'a> {
+    /// A slot of its request. In a cross-shard transaction, the coordinator logs it.
+    pub slot: Slot,
+    /// The channel and the message. Only the leader's node reads them.
+    #[serde(borrow, serialize_with = "wire::bytes")]
+    pub request: &'a [u8],
+}
+
+impl Message<'_> {
+    pub(super) fn write(&self, state: &mut State<'_>, _: &mut Budget) -> Result<Reply, OpError> {
+        state.extras.notify(Notice::Message(self.request.into()));
+        Ok(Reply::Ok)
+    }
+
+    pub(super) fn check(&self) -> Result<usize, CodecError> {
+        Some(self.request.len()).filter(|len| *len <= PLAIN_VALUE_BYTES + MAX_KEY_BYTES).ok_or(CodecError::TooLarge)
+    }
+}
