@@ -15,7 +15,8 @@ use crema_core::collection::Garbage;
 use crema_core::script_job::{self, Job};
 use crema_core::task::Runner;
 use crema_core::{
-    ClusterUuid, CodecError, Epoch, Incarnation, MonoTime, NodeId, OpError, ReplicaId, Reply, ShardId, Term, WallTime,
+    ClusterUuid, CodecError, Epoch, Incarnation, LogIndex, MonoTime, NodeId, OpError, ReplicaId, Reply, ShardId, Term,
+    WallTime,
 };
 use raft::eraftpb::{Entry, HardState};
 use std::sync::Arc;
@@ -118,12 +119,14 @@ pub enum Content {
     InvalidateAll,
     /// This connection, which got the client's invalidations, has closed.
     RedirectClosed(ConnId),
+    /// The client has missed a message. Close its connection, because no other event says that.
+    Missed,
 }
 
 impl Content {
     /// Whether it concerns the client's cache.
     pub fn is_for_cache(&self) -> bool {
-        !matches!(self, Content::Message { .. })
+        !matches!(self, Content::Message { .. } | Content::Missed)
     }
 }
 
@@ -133,7 +136,7 @@ impl Delivery {
         100 + match &self.content {
             Content::Message { pattern, channel, payload, .. } => pattern.len() + channel.len() + payload.len(),
             Content::Invalidate(key) => key.len(),
-            Content::InvalidateAll | Content::RedirectClosed(_) => 0,
+            Content::InvalidateAll | Content::RedirectClosed(_) | Content::Missed => 0,
         }
     }
 }
@@ -367,6 +370,8 @@ pub struct HostWork {
     pub long_reads: Vec<(Ticket, crema_core::LongRead)>,
     /// Applied entries of this node's leaders: when each was proposed, and its requests.
     pub committed: Vec<(ShardId, MonoTime, Vec<Ticket>)>,
+    /// The messages of such entries, in their order: each with its shard, term and index.
+    pub(crate) messages: Vec<(ShardId, Term, LogIndex, Bytes)>,
     /// For the next batch.
     pub writes: Vec<LogWrite>,
     /// Groups whose members at an index become durable with that batch.

@@ -1,7 +1,7 @@
 //! Examples of the messages between nodes.
 
 use super::*;
-use crema_shard::message::{EntryId, HistoryStep, InterestStep, LeaseStep};
+use crema_shard::message::{EntryId, HistoryStep, InterestStep, LeaseStep, Offer};
 
 pub(super) fn raft_message(msg_type: MessageType) -> Message {
     Message { msg_type, to: 1 << 32 | 1, from: 1 << 32 | 2, term: 300, ..Message::default() }
@@ -120,6 +120,8 @@ pub(super) fn pubsub_requests() -> impl IntoIterator<Item = (String, NodeRequest
         NodeRequest::CountPatterns,
         NodeRequest::KillScripts,
         NodeRequest::CountReceivers { kind, channel: b"news" },
+        NodeRequest::Offer(Offer { is_alone: true, leader: Some((SHARD, Term(300))), kind, channel, payload }),
+        NodeRequest::Stamp { last: 300, stamp: 1 << 50 },
     ];
     lists.into_iter().chain(others.map(|request| (first_word(&request), request)))
 }

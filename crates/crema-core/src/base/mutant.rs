@@ -210,11 +210,19 @@ pub enum Mutant {
     CopyIgnoresLag,
     /// All scripts of a millisecond get the same time.
     ScriptsShareTime,
+    /// Each node delivers messages in the order of their arrival.
+    MessagesWithoutStamps,
+    /// The message of a script is delivered after those of a later leader.
+    DeposedLeaderPublishes,
+    /// A leader hands its shard over while its messages are on their way.
+    TransferOvertakesMessages,
+    /// A leader grants a lock while its messages are on their way.
+    LockOvertakesMessages,
 }
 
 impl Mutant {
     /// All faults.
-    pub const ALL: [Mutant; 102] = [
+    pub const ALL: [Mutant; 106] = [
         Mutant::AckBeforeApply,
         Mutant::ReusedReadContext,
         Mutant::PersistAfterSend,
@@ -317,6 +325,10 @@ impl Mutant {
         Mutant::SlowJobRestarts,
         Mutant::CopyIgnoresLag,
         Mutant::ScriptsShareTime,
+        Mutant::MessagesWithoutStamps,
+        Mutant::DeposedLeaderPublishes,
+        Mutant::TransferOvertakesMessages,
+        Mutant::LockOvertakesMessages,
     ];
 }
 

@@ -17,7 +17,7 @@ use crema_core::operation::script::RunScript;
 use crema_core::resp::encode::{self, Proto};
 use crema_core::resp::format;
 use crema_core::script_job::WriteSet;
-use crema_core::version::REDIS_8_VERSION;
+use crema_core::version::{MESSAGE_ORDER_VERSION, REDIS_8_VERSION};
 use crema_core::{Op, OpError, Reply, slots_of};
 use crema_shard::NodeRequest;
 use crema_shard::message::{MAX_SCRIPT_MESSAGES, put_script_message};
@@ -47,7 +47,7 @@ pub(super) struct Commands {
     counts_receivers: bool,
     questions: RefCell<nodes::Questions>,
     has_written: Cell<bool>,
-    /// The published messages.
+    /// The published messages, before cluster version 16.
     messages: RefCell<BytesMut>,
 }
 
@@ -177,13 +177,7 @@ impl Commands {
             }
             Cmd::Publish(kind) => {
                 let (request, _) = pubsub::request(row, args).map_err(Refused::limit)?;
-                let messages = &mut *self.messages.borrow_mut();
-                if self.write_set.count_message() > MAX_SCRIPT_MESSAGES
-                    || messages.len() + request.len() > PLAIN_VALUE_BYTES
-                {
-                    self.write_set.exceed_limit();
-                }
-                put_script_message(messages, &request);
+                self.publish(&request);
                 // The message leaves after the commit, so this is the number of those who would get it now.
                 let is_wanted = self.counts_receivers && self.version >= REDIS_8_VERSION;
                 let question = NodeRequest::CountReceivers { kind, channel: args.get(1) };
@@ -198,6 +192,17 @@ impl Commands {
             }
         }
         Ok(())
+    }
+
+    fn publish(&self, request: &[u8]) {
+        let messages = &mut *self.messages.borrow_mut();
+        if self.write_set.count_message() > MAX_SCRIPT_MESSAGES || messages.len() + request.len() > PLAIN_VALUE_BYTES {
+            self.write_set.exceed_limit();
+        }
+        match self.version >= MESSAGE_ORDER_VERSION {
+            true => self.write_set.publish(request),
+            false => put_script_message(messages, request),
+        }
     }
 
     fn ask(&self, request: bytes::Bytes) -> Option<Reply> {

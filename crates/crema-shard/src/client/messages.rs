@@ -1,6 +1,7 @@
 //! Requests that go to nodes and not to a shard, such as PUBLISH. See [`crate::pubsub`].
 
 use super::changes::Changes;
+use super::channels::{Channels, MAX_DELIVERIES_PER_POLL, all_nodes};
 use super::gateway::Gateway;
 use crate::context::Context;
 use crate::effect::ShardRequest;
@@ -8,20 +9,19 @@ use crate::group::ReadMode;
 use crate::input::{ClientRequest, ConnId};
 use crate::links::link::Room;
 use crate::message::{Answer, Control, InterestStep, NO_SHARD, NodeRequest, Ticket};
+use crate::pubsub::sender::{OF_SENDER, Publisher};
 use crate::pubsub::{self, PubSub};
 use crate::slot_map::SlotMap;
 use bytes::Bytes;
-use crema_core::version::INTEREST_VERSION;
+use crema_core::version::{INTEREST_VERSION, MESSAGE_ORDER_VERSION};
 use crema_core::{NodeId, Now, Outcome, Reply};
 use std::collections::{BTreeMap, VecDeque};
-
-/// A poll handles no further messages after so many deliveries.
-const MAX_DELIVERIES_PER_POLL: usize = 16 * 1024;
 
 /// The open requests to nodes.
 #[derive(Default)]
 pub(crate) struct Messages {
     pubsub: PubSub,
+    channels: Channels,
     /// They wait for the next poll.
     delayed: VecDeque<NodeMessage>,
     changes: Changes,
@@ -54,6 +54,7 @@ impl Messages {
     }
 
     pub(super) fn take_delayed(&mut self, cx: &mut Context, gateway: &Gateway, now: Now) {
+        self.channels.deliver(cx, &self.pubsub, now);
         while let Some(request) = self.pubsub.next_subscription() {
             self.submit(cx, gateway, now, request);
         }
@@ -70,6 +71,7 @@ impl Messages {
     fn handle(&mut self, cx: &mut Context, gateway: &Gateway, now: Now, request: NodeMessage) {
         match request {
             NodeMessage::OfClient(request) => self.submit(cx, gateway, now, request),
+            NodeMessage::OfNode(ticket, request) if self.channels.serve(cx, &self.pubsub, ticket, &request, now) => {}
             NodeMessage::OfNode(ticket, request) => {
                 let reply = match kills_scripts(&request) {
                     true => kill_scripts(cx),
@@ -81,16 +83,18 @@ impl Messages {
     }
 
     fn submit(&mut self, cx: &mut Context, gateway: &Gateway, now: Now, request: ClientRequest) {
-        if let Ok(NodeRequest::Change(change)) = NodeRequest::decode(&request.ops) {
-            return self.changes.begin(cx, &request, change, now);
+        match NodeRequest::decode(&request.ops) {
+            Ok(NodeRequest::Change(change)) => return self.changes.begin(cx, &request, change, now),
+            Ok(NodeRequest::Publish { .. }) if cx.has_version(MESSAGE_ORDER_VERSION) => {
+                let publisher = Publisher::Client(request.conn, request.token, request.deadline);
+                return self.channels.publish(cx, &mut self.pubsub, publisher, &request.ops, now);
+            }
+            _ => {}
         }
         let killed = kills_scripts(&request.ops).then(|| kill_scripts(cx));
-        // A new process can take our connection before it has opened its own.
-        let has_spoken = |node, process| cx.links.heard(node).iter().any(|heard| heard.process == process);
-        let peers = cx.links.peers().iter().map(|(&node, peer)| pubsub::Peer {
-            node,
-            answers: peer.live_since.is_some() && has_spoken(node, peer.process),
-        });
+        let peers = all_nodes(cx).filter(|other| other.node != cx.config.node && other.process.is_some());
+        let peers =
+            Vec::from_iter(peers.map(|other| pubsub::Peer { node: other.node, answers: other.answers })).into_iter();
         let at = pubsub::At { now: now.mono, account: gateway.account(request.conn) };
         let (deliveries, completions) = (&mut cx.out.deliveries, &mut cx.out.completions);
         match killed {
@@ -124,6 +128,7 @@ impl Messages {
             self.submit(cx, gateway, now, request);
         }
         self.pubsub.poll(rooms, &mut cx.requests);
+        self.channels.collect_requests(cx, &mut self.pubsub, rooms, now);
     }
 
     /// Returns whether a change of users or settings has moved on.
@@ -132,7 +137,12 @@ impl Messages {
     }
 
     pub(crate) fn take_answer(&mut self, cx: &mut Context, from: NodeId, id: u64, answer: Answer) {
-        self.pubsub.answered(from, id, answer, &mut cx.out.completions);
+        match answer {
+            Answer::Outcome(Outcome::Reply(reply)) if id & OF_SENDER != 0 => {
+                self.channels.sender.answered(from, id, &reply);
+            }
+            answer => self.pubsub.answered(from, id, answer, &mut cx.out.completions),
+        }
     }
 
     pub(crate) fn take_interest(&mut self, cx: &Context, from: NodeId, step: InterestStep, now: Now) {
@@ -143,6 +153,7 @@ impl Messages {
 
     pub(super) fn tick(&mut self, cx: &mut Context, now: Now) {
         self.pubsub.tick(now.mono, |node| cx.links.is_busy(node), &mut cx.out.completions);
+        self.channels.tick(cx, now);
         let may_ask = uses_interests(cx);
         let nodes = cx.links.peers().keys().copied().filter(|node| may_ask && cx.links.is_live(*node));
         self.pubsub.keep_interests(nodes, &cx.config.timing, now.mono);
@@ -150,6 +161,7 @@ impl Messages {
 
     pub(super) fn node_lost(&mut self, cx: &mut Context, node: NodeId) {
         self.pubsub.node_lost(node, &mut cx.out.completions);
+        self.channels.node_lost(cx, node);
     }
 
     pub(super) fn node_back(&mut self, node: NodeId) {
@@ -158,6 +170,7 @@ impl Messages {
 
     pub(super) fn connection_closed(&mut self, cx: &mut Context, conn: ConnId) {
         self.changes.connection_closed(conn);
+        self.channels.sender.connection_closed(conn);
         self.pubsub.connection_closed(conn, &mut cx.out.deliveries);
         self.delayed.retain(|request| !matches!(request, NodeMessage::OfClient(request) if request.conn == conn));
     }

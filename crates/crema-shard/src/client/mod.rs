@@ -9,6 +9,7 @@
 
 mod blocking;
 mod changes;
+mod channels;
 pub(crate) mod gateway;
 mod messages;
 mod relaxed;
@@ -297,9 +298,9 @@ impl Clients {
         self.messages.advance_changes(cx, now) | self.take_results(cx, now)
     }
 
-    /// Whether results wait for the next [`Clients::collect_requests`].
-    pub(crate) fn has_feed_results(&self, cx: &Context) -> bool {
-        self.messages.has_feed_results(cx)
+    /// Whether results or messages wait for the next [`Clients::collect_requests`].
+    pub(crate) fn has_more_to_send(&self, cx: &Context) -> bool {
+        self.messages.has_feed_results(cx) || !cx.out.host.messages.is_empty()
     }
 
     /// Once at the end of each poll.

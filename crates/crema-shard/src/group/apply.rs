@@ -22,6 +22,8 @@ pub(crate) struct Failure(pub(crate) String);
 pub(crate) struct AppliedEntry {
     /// One for each request.
     pub(crate) outcomes: Vec<Outcome>,
+    /// See [`crema_core::Applied::messages`].
+    pub(crate) messages: Vec<bytes::Bytes>,
     /// See [`crema_core::Applied::need_memory`].
     pub(crate) need_memory: Vec<(SessionTag, u64)>,
     /// The state that it has split off.
@@ -154,7 +156,13 @@ impl Group {
                 let (child, is_merge) = (self.data_mut().and_then(StateMachine::take_child), self.is_merging);
                 on_applied(
                     self,
-                    AppliedEntry { outcomes: applied.outcomes, need_memory: applied.need_memory, child, is_merge },
+                    AppliedEntry {
+                        outcomes: applied.outcomes,
+                        messages: applied.messages,
+                        need_memory: applied.need_memory,
+                        child,
+                        is_merge,
+                    },
                     out,
                 );
             }

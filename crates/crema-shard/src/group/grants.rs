@@ -195,9 +195,7 @@ impl Grants {
         if has_ended && raft.leads_with_all_applied() {
             self.pass_acknowledgements(raft);
             // `send` has dropped its TimeoutNow.
-            if let Some(to) = raft.raw.raft.lead_transferee.filter(|to| raft.matched(*to) == raft.last_index().0) {
-                raft.raw.raft.send_timeout_now(to);
-            }
+            raft.repeat_timeout_now();
         }
         has_ended
     }

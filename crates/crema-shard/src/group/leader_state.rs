@@ -9,4 +9,6 @@ pub(super) struct LeaderState {
     pub(super) pacing: Pacing,
     /// No member needs the entries up to this index.
     pub(super) floor: u64,
+    /// See [`super::Group::hold_transfer`].
+    pub(super) is_transfer_held: bool,
 }

@@ -196,6 +196,13 @@ impl RaftNode {
         self.raw.raft.lead_transferee.is_some()
     }
 
+    /// Goes on with a transfer whose TimeoutNow was held back.
+    pub(super) fn repeat_timeout_now(&mut self) {
+        if let Some(to) = self.raw.raft.lead_transferee.filter(|to| self.matched(*to) == self.last_index().0) {
+            self.raw.raft.send_timeout_now(to);
+        }
+    }
+
     /// Whether an entry of its term is committed.
     pub(crate) fn has_committed_in_term(&self) -> bool {
         self.raw.raft.commit_to_current_term()

@@ -185,6 +185,9 @@ impl Group {
                 (m.commit, m.commit_term) = (self.applied().0, 0);
             }
         }
+        if m.msg_type == MessageType::MsgTimeoutNow && self.leading.as_ref().is_some_and(|l| l.is_transfer_held) {
+            return;
+        }
         if m.msg_type == MessageType::MsgSnapshot {
             let Some(members) = self.sender.announced(m.to, now) else { return };
             announce(&mut m, members);

@@ -369,6 +369,15 @@ impl Group {
         is_close
     }
 
+    /// Call this during a transfer, before each Ready. While it is held, the other voter does not campaign.
+    pub(crate) fn hold_transfer(&mut self, is_held: bool) {
+        let Group { raft, leading: Some(leading), .. } = self else { return };
+        let was_held = std::mem::replace(&mut leading.is_transfer_held, is_held);
+        if was_held && !is_held {
+            raft.repeat_timeout_now();
+        }
+    }
+
     /// Stops for good.
     pub(crate) fn end(&mut self, out: &mut Effects) {
         self.raft.status = Status::Ended;

@@ -27,7 +27,7 @@ impl Host {
         // Requests of this node to itself stay inside. Work that a group cannot finish waits for a message, so the loop
         // ends; the bound is a safety net.
         for _ in 0..64 {
-            if !self.turn(now, &mut lost) && !self.clients.has_feed_results(&self.cx) {
+            if !self.turn(now, &mut lost) && !self.clients.has_more_to_send(&self.cx) {
                 break;
             }
         }

@@ -3,7 +3,8 @@
 //! ```text
 //!   write --> Queue --Memory has room, a job has run its scripts--> Group::propose --> Proposals --applied--> answer
 //!   read ---> Reading --the lease or a round confirms it--------------------------------------------------> answer
-//!                                                       each answer waits until Tracking has invalidated the caches
+//!                                                       each answer waits until Tracking has invalidated the caches,
+//!                                                       and that of a write until Publishing has no earlier message
 //! ```
 //!
 //! `Leader` connects the parts in this folder. It knows no locks: `replica::WriteGate` and `txn` decide when it may propose.
@@ -18,6 +19,7 @@ mod long_polls;
 mod memory;
 mod proposals;
 mod proposing;
+mod publishing;
 mod queue;
 mod reading;
 mod rounds;
@@ -42,9 +44,10 @@ use crema_core::extras::splits::{Merge, Split};
 use crema_core::mutant::{Mutant, planted};
 use crema_core::operation::cross_shard::CrossShard;
 use crema_core::operation::large::UploadChunk;
-use crema_core::{Incarnation, LogIndex, LogVersion, MonoTime, Now, Op, OpsRef, Outcome, Process, SessionTag};
+use crema_core::{Incarnation, LogIndex, LogVersion, MonoTime, Now, Op, OpsRef, Outcome, Process, SessionTag, Term};
 use memory::Memory;
 use proposals::{Proposals, Settled};
+use publishing::Publishing;
 use queue::{MAX_QUEUED, Queued, QueuedScript, QueuedWrite, Queues, Source};
 use reading::{Answering, Reading};
 use tracking::Tracking;
@@ -61,6 +64,7 @@ pub(crate) struct Leader {
     reading: Reading,
     scripts: scripts::JobScheduler,
     memory: Memory,
+    publishing: Publishing,
     tracking: Tracking,
     waiters: waiters::WaiterLeases,
     /// The last split or merge in its log.
@@ -84,6 +88,7 @@ impl Leader {
             reading: Reading::default(),
             scripts: Default::default(),
             memory: Memory::new(group, share),
+            publishing: Publishing::default(),
             tracking: Tracking::new(group, now.mono),
             waiters: Default::default(),
             slots_change_at: LogIndex(
@@ -110,6 +115,7 @@ impl Leader {
             self.unproposed.into_iter().flat_map(|rest| rest.tickets).chain(queued).chain(self.reading.into_tickets());
         out.host.answers.extend(refused.map(|ticket| (shard, ticket, refusal.clone())));
         self.tracking.drop_held_answers(group, out);
+        out.host.answers.extend(self.publishing.into_tickets().map(|ticket| (shard, ticket, Answer::Lost)));
     }
 
     // ---- requests ----------------------------------------------------------------------------------------------
@@ -125,7 +131,8 @@ impl Leader {
         now: MonoTime,
         out: &mut Effects,
     ) {
-        let has_script = OpsRef::trusted(&ops).is_ok_and(|ops| ops.has_script());
+        let (has_script, count) = OpsRef::trusted(&ops).map_or((false, 0), |ops| (ops.has_script(), ops.len()));
+        self.publishing.is_possible |= has_script || count > 1;
         let is_cross_shard = has_script && CrossShard::uses_cross_shard_session(&ops);
         let source = if is_cross_shard { Source::CrossShard } else { Source::Shard };
         // A tracker must get through: others may wait for it.
@@ -172,14 +179,34 @@ impl Leader {
     }
 
     fn has_room(&self, source: Source, bytes: usize) -> bool {
-        self.queues[source].has_room(bytes, self.proposals.len()) && !self.tracking.is_full()
+        self.queues[source].has_room(bytes, self.proposals.len())
+            && !self.tracking.is_full()
+            && !self.publishing.is_full()
     }
 
     // ---- answers -----------------------------------------------------------------------------------------------
 
-    /// Answers now, or when all caches are invalidated.
+    /// Answers now, or when all messages are delivered and all caches are invalidated.
+    #[inline]
     pub(crate) fn answer(&mut self, group: &Group, ticket: Ticket, answer: Answer, now: MonoTime, out: &mut Effects) {
-        self.tracking.answer(group, ticket, answer, now, out);
+        if let Some(answer) = self.publishing.pass(ticket, answer) {
+            self.tracking.answer(group, ticket, answer, now, out);
+        }
+    }
+
+    /// One message of the entry with this term and index is delivered.
+    pub(crate) fn message_delivered(
+        &mut self,
+        group: &Group,
+        (term, index): (Term, LogIndex),
+        now: MonoTime,
+        out: &mut Effects,
+    ) {
+        if term == group.term() {
+            for (ticket, answer) in self.publishing.delivered(index) {
+                self.tracking.answer(group, ticket, answer, now, out);
+            }
+        }
     }
 
     pub(crate) fn release_answers(&mut self, group: &Group, now: MonoTime, out: &mut Effects) {
@@ -205,7 +232,7 @@ impl Leader {
     pub(crate) fn settle(
         &mut self,
         group: &mut Group,
-        outcomes: Vec<Outcome>,
+        (outcomes, messages): (Vec<Outcome>, Vec<Bytes>),
         need_memory: Vec<(SessionTag, u64)>,
         now: MonoTime,
         out: &mut Effects,
@@ -215,8 +242,11 @@ impl Leader {
             Settled::NoRequest => {}
             Settled::Ours(tickets, proposed) => {
                 debug_assert_eq!(tickets.len(), outcomes.len());
+                let (shard, term, index) = (group.shard(), group.term(), group.applied());
+                self.publishing.begin(index, &messages);
+                out.host.messages.extend(messages.into_iter().map(|message| (shard, term, index, message)));
                 for (ticket, outcome) in tickets.iter().zip(outcomes) {
-                    self.tracking.answer(group, *ticket, Answer::Outcome(outcome), now, out);
+                    self.answer(group, *ticket, Answer::Outcome(outcome), now, out);
                 }
                 group.counts_mut().writes += tickets.len() as u64;
                 out.host.committed.push((group.shard(), proposed, tickets));
@@ -259,7 +289,7 @@ impl Leader {
         match data.earlier_outcome(tag).filter(|_| !planted(Mutant::RetryAtChild)) {
             // A later leader may have opened its session.
             _ if tag.session.0 > group.applied().0 => out.host.answers.push((group.shard(), ticket, Answer::Busy)),
-            Some(outcome) => self.tracking.answer(group, ticket, Answer::Outcome(outcome), now, out),
+            Some(outcome) => self.answer(group, ticket, Answer::Outcome(outcome), now, out),
             None => out.host.answers.push((group.shard(), ticket, Answer::moved(data))),
         }
     }
@@ -274,6 +304,7 @@ impl Leader {
     /// The work of a tick for its requests. `is_executing`: whether a worker executes a step of a transaction.
     pub(crate) fn tick(&mut self, group: &mut Group, is_executing: bool, now: Now, out: &mut Effects) {
         self.reading.expire(group, now, out);
+        self.publishing.tick(group.raft().is_transferring());
         self.tracking.release_answers(group, now.mono, out);
         self.reading.renew_lease(group, &mut self.queues.shard, now);
         let has_long_job = self.scripts.advance(group.raft().timing().tick);
@@ -317,6 +348,7 @@ impl Leader {
         !self.has_queued()
             && self.queues.cross_shard.is_empty()
             && self.proposals.is_empty()
+            && self.publishing.is_idle()
             && !self.is_between_chunks()
             && self.reading.len() == 0
             && group.data().is_none_or(|data| data.waiters().is_empty())
@@ -360,6 +392,16 @@ impl Leader {
     /// Whether it has worked on large values for some ticks. Its requests then get more time.
     pub(crate) fn does_long_work(&self) -> bool {
         self.long_ticks >= LONG_TICKS
+    }
+
+    /// Whether messages of its entries are on their way.
+    pub(crate) fn is_publishing(&self) -> bool {
+        !self.publishing.is_idle() && !planted(Mutant::LockOvertakesMessages)
+    }
+
+    /// Whether the next leader must wait for such messages.
+    pub(crate) fn holds_transfer(&self) -> bool {
+        self.publishing.holds_transfer(!self.proposals.is_empty()) && !planted(Mutant::TransferOvertakesMessages)
     }
 
     /// Whether all caches of clients are as new as the state.

@@ -59,7 +59,7 @@ impl Rig {
 
     pub(crate) fn commit(&mut self) {
         let settle = |group: &mut Group, entry: AppliedEntry, out: &mut Effects| {
-            self.leader.settle(group, entry.outcomes, entry.need_memory, at(0).mono, out);
+            self.leader.settle(group, (entry.outcomes, entry.messages), entry.need_memory, at(0).mono, out);
         };
         commit(&mut self.group, settle, &mut self.out);
     }

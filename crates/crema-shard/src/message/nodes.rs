@@ -2,11 +2,11 @@
 
 use super::{EventClasses, as_bytes};
 use bytes::{BufMut, Bytes, BytesMut};
-use crema_core::CodecError;
 use crema_core::command::{Kind, List};
 use crema_core::glob::MAX_PATTERN_BYTES;
 use crema_core::limits::{MAX_KEY_BYTES, PLAIN_VALUE_BYTES};
 use crema_core::wire::put;
+use crema_core::{CodecError, ShardId, Term};
 use serde::{Deserialize, Serialize};
 
 /// Longest name of a channel. It limits the time of a comparison with a pattern.
@@ -107,6 +107,33 @@ pub enum NodeRequest<'a> {
         #[serde(borrow, serialize_with = "as_bytes")]
         channel: &'a [u8],
     },
+    /// Between nodes only, from cluster version 16 on. A message that waits for its [`NodeRequest::Stamp`]. Replies with
+    /// the number of subscribers and the proposed stamp, or with `Nil` if the node has no subscriber.
+    Offer(#[serde(borrow)] Offer<'a>),
+    /// The same. Gives the sender's waiting messages their place. Replies when they are delivered.
+    Stamp {
+        /// The number of the last one.
+        last: u64,
+        /// At least as high as each proposal that the sender has got for them.
+        stamp: u64,
+    },
+}
+
+/// A message on its way to a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Offer<'a> {
+    /// No other node gets it, so it needs no stamp. The reply is then the number of subscribers, after its delivery.
+    pub is_alone: bool,
+    /// The shard that has committed it, and the term of its leader.
+    pub leader: Option<(ShardId, Term)>,
+    /// Not [`Kind::Pattern`].
+    pub kind: Kind,
+    /// The channel.
+    #[serde(borrow, serialize_with = "as_bytes")]
+    pub channel: &'a [u8],
+    /// The message.
+    #[serde(borrow, serialize_with = "as_bytes")]
+    pub payload: &'a [u8],
 }
 
 impl<'a> NodeRequest<'a> {
@@ -127,7 +154,9 @@ impl<'a> NodeRequest<'a> {
             return Err(CodecError::Malformed);
         }
         let (names, longest) = match request {
-            NodeRequest::Publish { channel, payload, .. } | NodeRequest::PublishHere { channel, payload } => {
+            NodeRequest::Publish { channel, payload, .. }
+            | NodeRequest::PublishHere { channel, payload }
+            | NodeRequest::Offer(Offer { channel, payload, .. }) => {
                 let fits = channel.len() <= MAX_CHANNEL_BYTES && payload.len() <= PLAIN_VALUE_BYTES;
                 return if fits { Ok(request) } else { Err(CodecError::TooLarge) };
             }
@@ -147,6 +176,7 @@ impl<'a> NodeRequest<'a> {
             | NodeRequest::Notify(_)
             | NodeRequest::LimitCachedKeys(_)
             | NodeRequest::Change(_)
+            | NodeRequest::Stamp { .. }
             | NodeRequest::KillScripts => (None, 0),
         };
         if let Some(names) = names {
@@ -167,9 +197,11 @@ impl<'a> NodeRequest<'a> {
         let (NodeRequest::Publish { kind, .. }
         | NodeRequest::List { kind, .. }
         | NodeRequest::Count { kind, .. }
-        | NodeRequest::CountReceivers { kind, .. }) = request
+        | NodeRequest::CountReceivers { kind, .. }
+        | NodeRequest::Offer(Offer { kind, .. })) = request
         else {
-            return if request.is_for_all_nodes() { Ok(()) } else { Err(CodecError::Malformed) };
+            let is_stamp = matches!(request, NodeRequest::Stamp { .. });
+            return if request.is_for_all_nodes() || is_stamp { Ok(()) } else { Err(CodecError::Malformed) };
         };
         // The keys in caches do not concern other nodes.
         if matches!(kind, Kind::Key | Kind::KeyPrefix) { Err(CodecError::Malformed) } else { Ok(()) }
@@ -199,7 +231,7 @@ pub const MAX_SCRIPT_MESSAGES: usize = 16 * 1024;
 /// Begins a message before the reply of a script. No reply of RESP begins with it.
 const MESSAGE_MARK: u8 = 0;
 
-/// Appends a request that a script has published. The script's reply follows all its messages. The client's node sends
+/// Before cluster version 16: appends a request that a script has published. The script's reply follows all its messages. The client's node sends
 /// them when the reply arrives, so subscribers only hear of committed scripts.
 pub fn put_script_message(out: &mut BytesMut, request: &[u8]) {
     out.put_u8(MESSAGE_MARK);

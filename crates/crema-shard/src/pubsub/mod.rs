@@ -1,11 +1,7 @@
 //! Messages between clients of any nodes. See `docs/design/pubsub.md`.
 //!
-//! ```text
-//!   PUBLISH --request to the other nodes--> Subscriptions of the node --> Delivery to each subscriber
-//!      ^---------- sum of the subscribers, when all nodes have answered ----/
-//! ```
-//!
-//! A message is delivered at most once. A silent node still gets it while its link has room, but no client waits for that.
+//! `PubSub` has the subscriptions, and asks all nodes about theirs. `sender.rs` and `inbox.rs` bring messages to the nodes in
+//! one order. Before cluster version 16, a message is just such a question.
 //!
 //! `interests.rs` leaves out nodes without subscribers. Notifications and invalidations of caches come from the log, see `feed.rs`.
 
@@ -24,7 +20,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 mod feed;
+pub(crate) mod inbox;
 mod interests;
+pub(crate) mod sender;
 mod subscriptions;
 #[cfg(test)]
 mod tests;
@@ -38,7 +36,9 @@ const MAX_LIST_BYTES: usize = 1024 * 1024;
 const SMALL_REPLY_BYTES: usize = 4096;
 /// Channels of notifications begin with this.
 const NOTIFICATIONS: &[u8] = b"__key";
-/// Patterns that match them by default. Most subscribers of `*` do not expect notifications.
+/// The channels on which only the node itself publishes begin with these.
+const OWN_CHANNELS: [&[u8]; 3] = [NOTIFICATIONS, b"__redis__:", b"+switch-master"];
+/// Patterns that match notifications by default. Most subscribers of `*` do not expect notifications.
 const NOTIFICATION_PATTERNS: &[u8] = b"__";
 /// After the limit of cached keys was lowered, each read invalidates at most this many further keys.
 const MAX_EVICTED_AT_ONCE: usize = 1000;
@@ -292,15 +292,13 @@ impl PubSub {
     fn execute(&self, request: &NodeRequest<'_>, deliveries: &mut Vec<Delivery>) -> Reply {
         match request {
             NodeRequest::Publish { kind, channel, payload } => {
-                Reply::Int(self.subscriptions.publish(*kind, channel, payload, b"", deliveries) as i64)
+                Reply::Int(self.deliver(*kind, channel, payload, deliveries) as i64)
             }
             NodeRequest::List { kind, pattern } => {
                 let pattern = pattern.and_then(|p| p.iter().next());
                 self.list(*kind, |name| pattern.is_none_or(|pattern| glob_match(pattern, name)))
             }
-            NodeRequest::CountReceivers { kind, channel } => Reply::Int(
-                self.subscriptions.receivers(*kind, channel, b"").map(|(conns, _)| conns.len()).sum::<usize>() as i64,
-            ),
+            NodeRequest::CountReceivers { kind, channel } => Reply::Int(self.subscribers(*kind, channel) as i64),
             NodeRequest::CountPatterns => self.list(Kind::Pattern, |_| true),
             NodeRequest::Count { kind, channels } => {
                 let count = |name| Reply::Int(self.subscriptions.subscribers(*kind, name) as i64);
@@ -308,6 +306,32 @@ impl PubSub {
             }
             _ => Reply::Nil,
         }
+    }
+
+    /// Gives a message to the subscribers of this node. Returns their number.
+    pub(crate) fn deliver(&self, kind: Kind, channel: &[u8], payload: &[u8], deliveries: &mut Vec<Delivery>) -> usize {
+        self.subscriptions.publish(kind, channel, payload, b"", deliveries)
+    }
+
+    /// The number of those that would get a message.
+    pub(crate) fn subscribers(&self, kind: Kind, channel: &[u8]) -> usize {
+        self.subscriptions.receivers(kind, channel, b"").map(|(conns, _)| conns.len()).sum()
+    }
+
+    /// Counts a message. Returns whether another node may have a subscriber.
+    pub(crate) fn may_subscribe(&mut self, channel: &[u8], now: MonoTime) -> impl Fn(&NodeId) -> bool {
+        self.interests.receivers(channel, now)
+    }
+
+    /// Reports a lost message to its subscribers. Without its channel, it concerns all that expect messages of clients.
+    pub(crate) fn report_loss(&self, of: Option<(Kind, &[u8])>, deliveries: &mut Vec<Delivery>) {
+        let conns: BTreeSet<ConnId> = match of {
+            Some((kind, channel)) => {
+                self.subscriptions.receivers(kind, channel, b"").flat_map(|(conns, _)| conns).copied().collect()
+            }
+            None => self.subscriptions.listeners(|name| !OWN_CHANNELS.iter().any(|own| name.starts_with(own))),
+        };
+        deliveries.extend(conns.into_iter().map(|conn| Delivery { conn, content: Content::Missed }));
     }
 
     fn list(&self, kind: Kind, fits: impl Fn(&[u8]) -> bool) -> Reply {
@@ -396,6 +420,8 @@ impl PubSub {
             | NodeRequest::PublishHere { .. }
             | NodeRequest::LimitCachedKeys(_)
             | NodeRequest::Change(_)
+            | NodeRequest::Offer(_)
+            | NodeRequest::Stamp { .. }
             | NodeRequest::WillRead { .. } => return Reply::Nil,
         }
         Reply::Array(replies)

@@ -161,6 +161,12 @@ impl Subscriptions {
         of_channel.into_iter().chain(matching.map(|(pattern, conns)| (conns, Some(pattern))))
     }
 
+    /// The clients with such a channel or pattern.
+    pub(super) fn listeners(&self, fits: impl Fn(&[u8]) -> bool) -> BTreeSet<ConnId> {
+        let all = [Kind::Channel, Kind::Pattern, Kind::ShardChannel].map(|kind| &self.subscribers[kind as usize]);
+        all.into_iter().flatten().filter(|(name, _)| fits(name)).flat_map(|(_, conns)| conns).copied().collect()
+    }
+
     /// Whether a client has subscribed to such a name.
     pub(super) fn has_prefix(&self, kind: Kind, prefix: &[u8]) -> bool {
         self.beginning_with(kind, prefix).next().is_some()

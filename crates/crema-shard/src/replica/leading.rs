@@ -39,6 +39,7 @@ impl Leading {
         let Leading { leader, participant, split, .. } = self;
         // Raft takes no entry then, not even a chunk or an outcome.
         if group.raft().is_transferring() {
+            group.hold_transfer(leader.holds_transfer());
             return;
         }
         leader.propose_chunks(group, now, out);

@@ -135,13 +135,13 @@ impl Replica {
 }
 
 fn on_applied<'a>(leading: &'a mut Option<Box<Leading>>, children: &'a mut Children, now: Now) -> impl OnApplied + 'a {
-    move |group: &mut Group, AppliedEntry { outcomes, need_memory, child, is_merge }, out: &mut Effects| {
+    move |group: &mut Group, AppliedEntry { outcomes, messages, need_memory, child, is_merge }, out: &mut Effects| {
         if let Some(child) = child {
             children.add(group, child, out);
             follow_slots(leading, group, false, now, out);
         }
         if let Some(Leading { leader, participant, .. }) = leading.as_deref_mut() {
-            leader.settle(group, outcomes, need_memory, now.mono, out);
+            leader.settle(group, (outcomes, messages), need_memory, now.mono, out);
             participant.report_logged(leader, group, now.mono, out);
         }
         if is_merge {

@@ -343,7 +343,9 @@ impl Participant {
             self.batch_after.take_if(|taken| leader.writes_taken() > *taken || !leader.has_scripts_to_run(group));
         }
         leader.propose_version(group, now, out);
-        let is_free = self.batch_after.is_none() && !leader.has_job() && leader.has_wanted_room(group);
+        // The messages of this shard's own transactions leave from this node, so they keep their order.
+        let may_overtake = leader.is_publishing() && request.job().is_none_or(|job| job.coordinator != group.shard());
+        let is_free = self.batch_after.is_none() && !leader.has_job() && leader.has_wanted_room(group) && !may_overtake;
         let is_applied = group.applied() == group.last_index() && group.raft().leads_with_all_applied();
         match is_free && is_applied && !group.state().is_prepared() {
             true => self.grant(leader, group, request, now, out),

@@ -91,7 +91,12 @@ pub(in crate::sim) fn plan(routing: Routing<'_>, lines: &[OwnedArgs]) -> Option<
     let mut transaction =
         Transaction::new(routing.check_keys_of_all(commands.iter().copied(), std::iter::empty()).ok()?, []);
     for command in &commands {
-        transaction.add(command, command.parse().ok()?);
+        if !transaction.add(command, command.parse().ok()?) {
+            let (channel, payload) = (command.args.get(1), command.args.get(2));
+            let request =
+                crema_shard::NodeRequest::Publish { kind: crema_shard::message::Kind::Channel, channel, payload };
+            transaction.add_message(&routing, request.encode());
+        }
     }
     transaction.finish(&routing, Caller::default().proto, &mut BytesMut::new())
 }

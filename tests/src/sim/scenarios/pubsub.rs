@@ -7,6 +7,9 @@ use crema_core::mutant::Mutant;
 use crema_shard::message::Kind;
 use crema_shard::{Content, Delivery, NodeRequest};
 
+/// Stands for [`Content::Missed`] among the messages.
+pub(super) const MISSED: &str = "missed";
+
 pub(super) fn subscribe(s: &mut Scenario, node: NodeId, channel: &str) -> ConnId {
     let conn = s.world.connect();
     let names = OwnedArgs::new([channel.as_bytes()]);
@@ -25,6 +28,7 @@ pub(super) fn received(s: &mut Scenario, subscriber: ConnId) -> Vec<String> {
     let own = s.world.deliveries.iter().filter(|(_, delivery)| delivery.conn == subscriber);
     let payload = |delivery: &Delivery| match &delivery.content {
         Content::Message { payload, .. } => String::from_utf8(payload.to_vec()).unwrap(),
+        Content::Missed => MISSED.to_owned(),
         other => panic!("{other:?}"),
     };
     own.map(|(_, delivery)| payload(delivery)).collect()
@@ -47,21 +51,22 @@ fn subscribers_of_all_nodes_get_the_messages_of_a_client_in_order() {
 }
 
 #[test]
-fn a_dead_node_delays_publishers_until_its_heartbeats_are_missed() {
+fn a_dead_node_delays_messages_until_its_heartbeats_are_missed() {
     let mut s = Scenario::new();
     let subscriber = subscribe(&mut s, NodeId(1), "news");
     subscribe(&mut s, NodeId(3), "news");
     let publisher = s.world.connect();
     s.world.isolate(NodeId(3));
     let asked = publish(&mut s, NodeId(2), publisher, "x");
-    s.run(10);
-    assert_eq!(received(&mut s, subscriber), ["x"], "the others do not wait");
-    assert_eq!(s.answer(asked, 2_000), Some(ClientResult::Reply(Reply::Int(1))));
+    assert_eq!(s.answer(asked, 1_100), Some(ClientResult::Reply(Reply::Int(1))));
+    assert_eq!(received(&mut s, subscriber), ["x"]);
+    let asked = publish(&mut s, NodeId(2), publisher, "y");
+    assert_eq!(s.answer(asked, 10), Some(ClientResult::Reply(Reply::Int(1))));
 }
 
 #[test]
-fn a_lost_answer_delays_publishers_for_one_second() {
-    let mut s = Scenario::new();
+fn before_version_16_a_lost_answer_delays_publishers_for_one_second() {
+    let mut s = Scenario::with_options(Options { knows_version: 15, ..Options::default() }, |_| {});
     let (subscriber, publisher) = (subscribe(&mut s, NodeId(3), "news"), s.world.connect());
     let kind = Some(crema_shard::message::KIND_ANSWERS);
     s.world.blocks.push(Block { from: Some(NodeId(3)), to: Some(NodeId(2)), kind });

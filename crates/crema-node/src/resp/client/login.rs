@@ -87,7 +87,7 @@ impl Identity {
             Content::Message { channel, .. } => {
                 channel.strip_prefix(b"__keyspace@").and_then(|rest| rest.splitn(2, |byte| *byte == b':').nth(1))
             }
-            Content::InvalidateAll | Content::RedirectClosed(_) => None,
+            Content::InvalidateAll | Content::RedirectClosed(_) | Content::Missed => None,
         };
         key.is_none_or(|key| self.user.sees_key(key))
     }

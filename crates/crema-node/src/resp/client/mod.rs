@@ -31,7 +31,7 @@ pub struct ClientState {
     pub proto: Proto,
     pub authenticated: bool,
     pub(crate) login: Identity,
-    /// It has lost a right that it was using, and gets no further messages.
+    /// It has missed a message, or lost a right that it was using. It gets no further messages.
     pub(crate) is_dismissed: bool,
     pub multi: Option<Multi>,
     /// MULTI takes it.

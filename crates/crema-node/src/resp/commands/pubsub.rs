@@ -138,6 +138,7 @@ pub(crate) fn message(out: &mut BytesMut, state: &ClientState, delivery: &Delive
     out.reserve(delivery.size());
     let (kind, pattern, channel, payload) = match &delivery.content {
         Content::Message { kind, pattern, channel, payload } => (kind, pattern, channel, payload),
+        Content::Missed => return,
         Content::RedirectClosed(conn) => {
             if proto == Proto::Resp3 {
                 encode::push(out, proto, 2);

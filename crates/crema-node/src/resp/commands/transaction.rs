@@ -184,7 +184,7 @@ fn execute(ctx: &Context<'_>, state: &mut ClientState, place: Option<Place>, out
             Err(text) => encode::err(&mut reply, text.as_bytes()),
             Ok(false) if matches!(row.cmd, Cmd::Publish(_)) => match pubsub::request(row, args) {
                 Ok((request, _)) => {
-                    transaction.add_message(request);
+                    transaction.add_message(&ctx.routing(), request);
                     continue;
                 }
                 Err(text) => return abort(&text, out),

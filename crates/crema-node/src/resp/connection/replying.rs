@@ -100,14 +100,26 @@ impl Connection {
             if delivery.content.is_for_cache() && !at_once {
                 pubsub::message(self.output.urgent(), &self.state, &delivery);
             }
-            if let Content::RedirectClosed(_) = delivery.content {
-                self.state.redirect_closed();
+            match delivery.content {
+                Content::RedirectClosed(_) => self.state.redirect_closed(),
+                Content::Missed => self.dismiss_subscriber(),
+                _ => {}
             }
             match at_once {
                 true => pubsub::message(self.output.buf(), &self.state, &delivery),
                 false => self.queue.reply(&mut self.output, |out| pubsub::message(out, &self.state, &delivery)),
             }
             self.grants.push(grant);
+        }
+    }
+
+    /// The client gets the earlier messages, and then the end of its connection.
+    #[cold]
+    fn dismiss_subscriber(&mut self) {
+        tracing::warn!(client = %self.link.info.peer, "disconnecting a subscriber, because it has missed messages");
+        self.state.is_dismissed = true;
+        if self.phase != Phase::Dropped {
+            self.phase = Phase::Closing;
         }
     }
 

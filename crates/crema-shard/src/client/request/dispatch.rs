@@ -16,7 +16,7 @@ use super::whole::{Kind, Whole};
 use crate::client_memory::Account;
 use crate::effect::{ClientResult, Completion, Destination, Refusal, ShardRequest};
 use crate::input::{ClientRequest, ConnId, Target, Token};
-use crate::message::has_script_message;
+use crate::message::{NodeRequest, has_script_message};
 use crate::slot_map::SlotMap;
 use bytes::Bytes;
 use crema_core::mutant::{Mutant, planted};
@@ -286,8 +286,15 @@ impl Dispatcher {
                     slot.and(OpsRef::trusted(CrossShard::inner(&part.request.ops)).ok()).map_or(0, |ops| ops.len());
                 let mut whole =
                     Whole::new(Kind::Transaction, if messages.is_empty() { 0 } else { count + messages.len() });
-                whole.messages = messages.into_iter().zip((count as u32..).map(Some)).collect();
+                // A subscriber may leave as soon as it has the message, so the count does not wait for the commit.
+                let is_count = |(request, _): &(Bytes, _)| {
+                    matches!(NodeRequest::decode(request), Ok(NodeRequest::CountReceivers { .. }))
+                };
+                let counts: Vec<_>;
+                whole.has_messages = !messages.is_empty();
+                (counts, whole.messages) = messages.into_iter().zip((count as u32..).map(Some)).partition(is_count);
                 self.begin(&part, whole);
+                self.send_messages(&part, counts);
                 match slot {
                     Some(slot) => self.send_to_slot(Part { role: Role::Atomic, ..part }, slot),
                     None => self.close(&part),
@@ -464,12 +471,17 @@ impl Dispatcher {
             return self.route(next);
         }
         let messages = std::mem::take(&mut whole.messages);
-        whole.open = messages.len();
         if messages.is_empty()
             && let Some((result, grant)) = self.wholes.remove(&(conn, token)).map(Whole::finish)
         {
             self.done.push(Completion { conn, token, result, grant });
         }
+        self.send_messages(part, messages);
+    }
+
+    /// Only those with a position have a reply.
+    fn send_messages(&mut self, part: &Part, messages: Vec<(Bytes, Option<u32>)>) {
+        self.wholes.entry(part.id()).and_modify(|whole| whole.open += messages.len());
         for (message, position) in messages {
             let mut part = part.next(Target::Nodes, message, Role::Share(position.into_iter().collect()));
             part.request.write = false;

@@ -46,6 +46,8 @@ pub struct List {
 pub(super) enum Item {
     Ready(Bytes),
     Message,
+    /// The same, and its operation has a reply that says nothing.
+    LoggedMessage,
     /// The next reply, or with `each` so many combined.
     Replies {
         each: Option<usize>,
@@ -267,6 +269,7 @@ impl Writer {
         match self.items.next()? {
             Item::Ready(reply) => out.extend_from_slice(&reply),
             Item::Message => return Some((self.messages.next()?, Format::Plain)),
+            Item::LoggedMessage => return Some((self.replies.next().and(self.messages.next())?, Format::Plain)),
             Item::Replies { each, format, name, proto } => {
                 (self.name, self.proto) = (name, proto);
                 let Some(count) = each else { return Some((self.replies.next()?, format)) };

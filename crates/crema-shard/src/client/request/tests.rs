@@ -95,7 +95,7 @@ impl Rig {
             for command in &commands {
                 match transaction.add(command, command.parse().unwrap()) {
                     true => {}
-                    false if command.row.name == "publish" => transaction.add_message("message".into()),
+                    false if command.row.name == "publish" => transaction.add_message(&routing, "message".into()),
                     false => transaction.add_reply("+PONG\r\n".into()),
                 }
             }

@@ -5,12 +5,15 @@ use super::load::Load;
 use super::plan::{Place, Planned, Request, Routing, too_large};
 use super::reply::{Item, List, Shape};
 use crate::input::Target;
+use crate::message::NodeRequest;
 use bytes::{Bytes, BytesMut};
 use crema_core::command::search::{Walk, Wants};
 use crema_core::command::{Cmd, Command, Parsed};
 use crema_core::operation::keyspace::DbSize;
+use crema_core::operation::message::Message;
 use crema_core::operation::script::HasScript;
 use crema_core::resp::encode::{self, Proto};
+use crema_core::version::MESSAGE_ORDER_VERSION;
 use crema_core::{Op, Slot, SlotRange, encode_ops, slots_of};
 
 /// Changes of users and settings in one transaction. Each needs a round of the meta group within the one deadline.
@@ -25,6 +28,8 @@ pub struct Transaction<'a> {
     /// Each SCAN with its cursor, and the position of its operation.
     scans: Vec<(Walk, u64, usize)>,
     messages: Vec<Bytes>,
+    /// Each message for the log, with the position of its operation.
+    logged: Vec<(Bytes, usize)>,
     /// So many of the messages change users or settings.
     changes: usize,
     list: List,
@@ -70,7 +75,8 @@ impl<'a> Transaction<'a> {
     pub fn new(place: Option<Place>, conditions: impl IntoIterator<Item = Op<'a>>) -> Transaction<'a> {
         let ops = Vec::from_iter(conditions);
         let list = List { skipped: ops.len(), ..List::default() };
-        Transaction { place, ops, scans: Vec::new(), messages: Vec::new(), changes: 0, list, calls: Calls::TRANSACTION }
+        let (scans, messages, logged) = Default::default();
+        Transaction { place, ops, scans, messages, logged, changes: 0, list, calls: Calls::TRANSACTION }
     }
 
     /// Adds the operations of a command, and returns whether it has any. Otherwise add its reply or its message.
@@ -122,17 +128,32 @@ impl<'a> Transaction<'a> {
         self.list.items.push(Item::Ready(reply));
     }
 
-    /// Adds an encoded [`crate::NodeRequest`], which is sent after the operations have succeeded.
-    pub fn add_message(&mut self, request: Bytes) {
-        self.messages.push(request);
-        self.list.messages += 1;
-        self.list.items.push(Item::Message);
+    /// Adds an encoded [`NodeRequest::Publish`]. The leader sends it after the commit, and this node counts its subscribers
+    /// meanwhile. Without keys, and before cluster version 16, this node sends it.
+    pub fn add_message(&mut self, routing: &Routing<'_>, request: Bytes) {
+        match (NodeRequest::decode(&request), self.place) {
+            (Ok(NodeRequest::Publish { kind, channel, .. }), Some(place))
+                if routing.view.cluster_version >= MESSAGE_ORDER_VERSION =>
+            {
+                self.add_for_nodes(NodeRequest::CountReceivers { kind, channel }.encode(), Item::LoggedMessage);
+                // As with SCAN, the operation gets its bytes at the end.
+                self.logged.push((request, self.ops.len()));
+                self.ops.push(Message { slot: place.slot(), request: &[] }.into());
+            }
+            _ => self.add_for_nodes(request, Item::Message),
+        }
     }
 
-    /// As [`Transaction::add_message`], for a change of users or settings. False beyond [`MAX_CHANGES`].
+    fn add_for_nodes(&mut self, request: Bytes, item: Item) {
+        self.messages.push(request);
+        self.list.messages += 1;
+        self.list.items.push(item);
+    }
+
+    /// Adds a change of users or settings, which is sent after the operations have succeeded. False beyond [`MAX_CHANGES`].
     #[must_use]
     pub fn add_change(&mut self, request: Bytes) -> bool {
-        self.add_message(request);
+        self.add_for_nodes(request, Item::Message);
         self.changes += 1;
         self.changes <= MAX_CHANGES
     }
@@ -156,6 +177,9 @@ impl<'a> Transaction<'a> {
         }
         let mut all = self.ops;
         self.scans.iter().for_each(|(walk, cursor, at)| all[*at] = walk.step(*cursor));
+        for (request, at) in &self.logged {
+            all[*at] = Message { slot: slot.unwrap_or_default(), request }.into();
+        }
         let class = if self.messages.is_empty() { self.calls.class() } else { Class::WithMessages };
         let load = Load { class, ..Load::of(&all, slot.and_then(|slot| routing.view.shard_of(slot))) };
         let has_script = all.iter().any(|op| matches!(op, Op::RunScript(_)));

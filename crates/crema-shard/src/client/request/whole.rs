@@ -21,6 +21,8 @@ pub(super) struct Whole {
     failed: Vec<(u32, ClientResult)>,
     /// To publish if the other parts succeed. Only those with a position have a reply.
     pub messages: Vec<(Bytes, Option<u32>)>,
+    /// Whether some of the replies are those of messages.
+    pub has_messages: bool,
     /// The memory of the replies.
     pub grant: Option<Grant>,
     /// Its further parts have no earlier deadline, because it has waited for long work.
@@ -55,6 +57,7 @@ impl Whole {
             replies,
             failed: Vec::new(),
             messages: Vec::new(),
+            has_messages: false,
             grant: None,
             postponed: Default::default(),
             read: None,
@@ -92,7 +95,7 @@ impl Whole {
     pub(super) fn take_atomic(&mut self, ops: &[u8], result: ClientResult) {
         let Ok(ops) = OpsRef::trusted(ops) else { return self.end(result) };
         let result = match result {
-            ClientResult::Reply(Reply::Packed(packed)) if packed.has_scripts || !self.messages.is_empty() => {
+            ClientResult::Reply(Reply::Packed(packed)) if packed.has_scripts || self.has_messages => {
                 ClientResult::Reply(packed.unpack())
             }
             ClientResult::Reply(Reply::Packed(_)) => return self.end(result),

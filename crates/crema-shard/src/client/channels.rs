@@ -1,0 +1,155 @@
+//! Connects the two parts of the order of messages with the links, leaders and subscribers of this node.
+
+use crate::context::Context;
+use crate::effect::{ClientResult, Completion};
+use crate::links::link::Room;
+use crate::message::{Answer, NO_SHARD, NodeRequest, Offer, Ticket};
+use crate::pubsub::PubSub;
+use crate::pubsub::inbox::{Due, Inbox};
+use crate::pubsub::sender::{Publisher, Receiver, Sender};
+use bytes::Bytes;
+use crema_core::{NodeId, Now, Outcome, Reply};
+use std::collections::BTreeMap;
+
+/// A poll handles no further messages after so many deliveries.
+pub(super) const MAX_DELIVERIES_PER_POLL: usize = 16 * 1024;
+
+/// The messages on their way from and to this node.
+#[derive(Default)]
+pub(super) struct Channels {
+    pub(super) sender: Sender,
+    inbox: Inbox,
+}
+
+impl Channels {
+    /// Takes an encoded [`NodeRequest::Publish`].
+    pub(super) fn publish(
+        &mut self,
+        cx: &Context,
+        pubsub: &mut PubSub,
+        publisher: Publisher,
+        request: &[u8],
+        now: Now,
+    ) {
+        let leader = if let Publisher::Leader(shard, term, _) = publisher { Some((shard, term)) } else { None };
+        let Ok(NodeRequest::Publish { kind, channel, payload }) = NodeRequest::decode(request) else {
+            // No node logs such a message. Its publisher must still go on.
+            let offer =
+                Offer { is_alone: true, leader, kind: crate::message::Kind::Channel, channel: b"", payload: b"" };
+            return self.sender.publish(publisher, offer, &[]);
+        };
+        let has_own = pubsub.subscribers(kind, channel) > 0;
+        let may_subscribe = pubsub.may_subscribe(channel, now.mono);
+        let gets_it =
+            |Receiver { node, .. }: &Receiver| if *node == cx.config.node { has_own } else { may_subscribe(node) };
+        let receivers = Vec::from_iter(all_nodes(cx).filter(gets_it));
+        self.sender.publish(publisher, Offer { is_alone: false, leader, kind, channel, payload }, &receivers);
+    }
+
+    /// Takes a request of a sender. Returns `false` for any other request.
+    pub(super) fn serve(
+        &mut self,
+        cx: &mut Context,
+        pubsub: &PubSub,
+        ticket: Ticket,
+        request: &Bytes,
+        now: Now,
+    ) -> bool {
+        let reply = match NodeRequest::decode(request) {
+            Ok(NodeRequest::Offer(offer)) => {
+                self.inbox.offer(ticket, (offer, request), pubsub.subscribers(offer.kind, offer.channel), now)
+            }
+            Ok(NodeRequest::Stamp { last, stamp }) => self.inbox.stamp(ticket, last, stamp, now.mono),
+            _ => return false,
+        };
+        reply.into_iter().for_each(|reply| answer(cx, ticket, reply));
+        if self.inbox.take_gap() {
+            pubsub.report_loss(None, &mut cx.out.deliveries);
+        }
+        self.deliver(cx, pubsub, now);
+        true
+    }
+
+    /// Delivers the messages whose turn has come.
+    pub(super) fn deliver(&mut self, cx: &mut Context, pubsub: &PubSub, now: Now) {
+        while cx.out.deliveries.len() < MAX_DELIVERIES_PER_POLL {
+            let Some(Due { request, is_late, confirms }) =
+                self.inbox.next(|shard| cx.router.claim(shard).term, now.mono)
+            else {
+                return;
+            };
+            let Ok(NodeRequest::Offer(Offer { is_alone, kind, channel, payload, .. })) = NodeRequest::decode(&request)
+            else {
+                continue;
+            };
+            let mut subscribers = 0;
+            match is_late {
+                true => pubsub.report_loss(Some((kind, channel)), &mut cx.out.deliveries),
+                false => subscribers = pubsub.deliver(kind, channel, payload, &mut cx.out.deliveries),
+            }
+            let reply = if is_alone { Reply::Int(subscribers as i64) } else { Reply::Ok };
+            confirms.into_iter().for_each(|ticket| answer(cx, ticket, reply.clone()));
+        }
+        cx.out.has_more = true;
+    }
+
+    /// Adds the requests that may leave now to those of the context.
+    pub(super) fn collect_requests(
+        &mut self,
+        cx: &mut Context,
+        pubsub: &mut PubSub,
+        rooms: &mut BTreeMap<NodeId, Room>,
+        now: Now,
+    ) {
+        for (shard, term, index, request) in std::mem::take(&mut cx.out.host.messages) {
+            self.publish(cx, pubsub, Publisher::Leader(shard, term, index), &request, now);
+        }
+        self.sender.poll(cx.config.node, rooms, now, &mut cx.requests);
+        for (publisher, subscribers) in self.sender.take_finished() {
+            match publisher {
+                Publisher::Client(conn, token, _) => {
+                    let result = ClientResult::Reply(Reply::Int(subscribers));
+                    cx.out.completions.push(Completion { conn, token, result, grant: None });
+                }
+                Publisher::Leader(shard, term, index) => {
+                    cx.replicas.lead(shard, &mut cx.out, |leading, group, out| {
+                        leading.leader.message_delivered(group, (term, index), now.mono, out);
+                    });
+                }
+            }
+        }
+    }
+
+    pub(super) fn tick(&mut self, cx: &Context, now: Now) {
+        let nodes = Vec::from_iter(all_nodes(cx));
+        self.sender.tick(&nodes, |node| cx.links.is_busy(node), now.mono);
+        self.inbox.tick(|node| nodes.iter().any(|receiver| receiver.node == node), now.mono);
+    }
+
+    /// Frames to the node were dropped. If it is gone, it sends no stamps, either.
+    pub(super) fn node_lost(&mut self, cx: &Context, node: NodeId) {
+        self.sender.node_lost(node);
+        if !cx.links.is_live(node) {
+            self.inbox.node_lost(node);
+        }
+    }
+}
+
+fn answer(cx: &mut Context, ticket: Ticket, reply: Reply) {
+    cx.out.host.answers.push((NO_SHARD, ticket, Answer::Outcome(Outcome::Reply(reply))));
+}
+
+/// This node, those to which it has a path, and the other ones of the table.
+pub(super) fn all_nodes(cx: &Context) -> impl Iterator<Item = Receiver> {
+    let this = Receiver { node: cx.config.node, process: Some(cx.config.process()), answers: true };
+    // A new process can take our connection before it has opened its own.
+    let has_spoken = |node, process| cx.links.heard(node).iter().any(|heard| heard.process == process);
+    let peers = cx.links.peers().iter().map(move |(&node, peer)| Receiver {
+        node,
+        process: Some(peer.process),
+        answers: peer.live_since.is_some() && has_spoken(node, peer.process),
+    });
+    let is_away = |node: &&NodeId| **node != cx.config.node && cx.links.peer(**node).is_none();
+    let away = cx.state.iter().flat_map(|state| state.nodes.keys()).filter(is_away);
+    [this].into_iter().chain(peers).chain(away.map(|&node| Receiver { node, process: None, answers: false }))
+}

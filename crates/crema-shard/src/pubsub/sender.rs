@@ -1,0 +1,256 @@
+//! The sender's part of the order of messages, by Skeen's algorithm. See `docs/design/pubsub.md`.
+//!
+//! ```text
+//!   publish --Offer to each node--> all proposals --Stamp--> all confirmations --> finished
+//!          \--Offer to the only node-------------------------/
+//! ```
+//!
+//! The requests to a node have numbers without gaps, so that it notices a loss. No request is repeated.
+
+use crate::input::{ConnId, Token};
+use crate::links::link::Room;
+use crate::message::{NodeRequest, Offer, Request};
+use bytes::Bytes;
+use crema_core::mutant::{Mutant, planted};
+use crema_core::{LogIndex, MonoTime, NodeId, Now, Process, Reply, ShardId, Term};
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+/// Marks the id of a request. The other bits are its number.
+pub(crate) const OF_SENDER: u64 = 1 << 61;
+/// A node's next answer counts as lost after this time, or after the longer one if its link is busy.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Who waits until a message is delivered.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Publisher {
+    /// With its deadline.
+    Client(ConnId, Token, MonoTime),
+    /// With the entry that has the message.
+    Leader(ShardId, Term, LogIndex),
+}
+
+/// A node that may have subscribers. It can be this one.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Receiver {
+    pub(crate) node: NodeId,
+    /// `None` without a path to it.
+    pub(crate) process: Option<Process>,
+    /// Otherwise it gets the message, but no one waits for it.
+    pub(crate) answers: bool,
+}
+
+/// The messages that this node has not finished.
+#[derive(Debug, Default)]
+pub(crate) struct Sender {
+    open: BTreeMap<u64, Open>,
+    last_id: u64,
+    /// The ids of those that need a stamp, ascending.
+    unstamped: VecDeque<u64>,
+    /// The highest proposal or stamp so far.
+    clock: u64,
+    streams: BTreeMap<NodeId, Stream>,
+    /// With the number of subscribers.
+    finished: Vec<(Publisher, i64)>,
+}
+
+#[derive(Debug)]
+struct Open {
+    /// `None` if no one waits any more.
+    publisher: Option<Publisher>,
+    subscribers: i64,
+    /// Proposals before its stamp, and confirmations after it.
+    missing: usize,
+    needs_stamp: bool,
+}
+
+/// The requests to one process.
+#[derive(Debug, Default)]
+struct Stream {
+    process: Process,
+    answers: bool,
+    last_number: u64,
+    unsent: VecDeque<(u64, Bytes)>,
+    /// The ids of the messages that wait for each request.
+    awaited: BTreeMap<u64, Vec<u64>>,
+    /// Since when it has not answered, while requests are awaited.
+    silent_since: Option<MonoTime>,
+    /// The number of the offer of each message that the node may hold.
+    unstamped: BTreeMap<u64, u64>,
+    /// The last request may be lost. Only a further one would show that.
+    needs_probe: bool,
+}
+
+impl Stream {
+    /// Returns the number of the request. `ids` wait for its answer, if the node answers.
+    fn push(&mut self, request: Bytes, ids: Vec<u64>, open: &mut BTreeMap<u64, Open>) -> u64 {
+        self.last_number += 1;
+        self.unsent.push_back((self.last_number, request));
+        if self.answers && !ids.is_empty() {
+            ids.iter().for_each(|id| _ = open.entry(*id).and_modify(|message| message.missing += 1));
+            self.awaited.insert(self.last_number, ids);
+        }
+        self.last_number
+    }
+}
+
+impl Sender {
+    /// Sends a message to these nodes.
+    pub(crate) fn publish(&mut self, publisher: Publisher, offer: Offer<'_>, receivers: &[Receiver]) {
+        self.last_id += 1;
+        let (id, is_alone) = (self.last_id, receivers.len() <= 1 || planted(Mutant::MessagesWithoutStamps));
+        self.open.insert(id, Open { publisher: Some(publisher), subscribers: 0, missing: 1, needs_stamp: !is_alone });
+        self.unstamped.extend((!is_alone).then_some(id));
+        let request = NodeRequest::Offer(Offer { is_alone, ..offer }).encode();
+        for receiver in receivers {
+            if !self.follow(*receiver) {
+                continue;
+            }
+            let Some(stream) = self.streams.get_mut(&receiver.node) else { continue };
+            let number = stream.push(request.clone(), vec![id], &mut self.open);
+            stream.unstamped.extend((!is_alone).then_some((id, number)));
+        }
+        self.count_answer(id);
+    }
+
+    /// Returns whether the node can get a request. Otherwise it will see a gap, if it returns.
+    fn follow(&mut self, Receiver { node, process, answers }: Receiver) -> bool {
+        let Some(process) = process else {
+            self.streams.entry(node).and_modify(|stream| stream.last_number += 1);
+            return false;
+        };
+        if self.streams.get(&node).is_none_or(|stream| stream.process != process) {
+            self.node_lost(node);
+            self.streams.insert(node, Stream { process, ..Stream::default() });
+        }
+        self.streams.entry(node).and_modify(|stream| stream.answers = answers);
+        true
+    }
+
+    fn count_answer(&mut self, id: u64) {
+        self.open.entry(id).and_modify(|message| message.missing -= 1);
+        if self.open.get(&id).is_some_and(|message| message.missing == 0 && !message.needs_stamp)
+            && let Some(Open { publisher: Some(publisher), subscribers, .. }) = self.open.remove(&id)
+        {
+            self.finished.push((publisher, subscribers));
+        }
+    }
+
+    /// Takes a node's answer to the request with this id.
+    pub(crate) fn answered(&mut self, from: NodeId, id: u64, reply: &Reply) {
+        let Some(stream) = self.streams.get_mut(&from) else { return };
+        let Some(ids) = stream.awaited.remove(&(id & !OF_SENDER)) else { return };
+        stream.silent_since = None;
+        let subscribers = match reply {
+            Reply::Int(subscribers) => *subscribers,
+            Reply::Array(pair) => match pair[..] {
+                [Reply::Int(subscribers), Reply::Int(proposal)] => {
+                    self.clock = self.clock.max(proposal as u64);
+                    subscribers
+                }
+                _ => 0,
+            },
+            _ => 0,
+        };
+        if *reply == Reply::Nil {
+            ids.iter().for_each(|id| _ = stream.unstamped.remove(id));
+        }
+        for id in ids {
+            self.open.entry(id).and_modify(|message| message.subscribers += subscribers);
+            self.count_answer(id);
+        }
+    }
+
+    /// Gives one stamp to the first messages that have all their proposals.
+    fn stamp(&mut self, now: Now) {
+        let is_ready = |id: &&u64| self.open.get(id).is_some_and(|message| message.missing == 0);
+        let count = self.unstamped.iter().take_while(is_ready).count();
+        let ids = Vec::from_iter(self.unstamped.drain(..count));
+        let Some(&last_id) = ids.last() else { return };
+        // With the wall time, a node that has paused need not learn what the others have delivered meanwhile.
+        self.clock = (self.clock + 1).max(now.wall.0.saturating_mul(1_000));
+        ids.iter().for_each(|id| _ = self.open.entry(*id).and_modify(|m| (m.missing, m.needs_stamp) = (1, false)));
+        for stream in self.streams.values_mut() {
+            let later = stream.unstamped.split_off(&(last_id + 1));
+            let held = std::mem::replace(&mut stream.unstamped, later);
+            if let Some(&last) = held.values().next_back() {
+                let request = NodeRequest::Stamp { last, stamp: self.clock }.encode();
+                stream.push(request, held.into_keys().collect(), &mut self.open);
+            }
+        }
+        ids.into_iter().for_each(|id| self.count_answer(id));
+    }
+
+    /// Returns the requests to send now, within `rooms`, which it reduces. This node has no room, and needs none. A request
+    /// waits for room only while it is awaited.
+    pub(crate) fn poll(
+        &mut self,
+        this: NodeId,
+        rooms: &mut BTreeMap<NodeId, Room>,
+        now: Now,
+        send: &mut Vec<(NodeId, Request)>,
+    ) {
+        self.stamp(now);
+        for (node, stream) in &mut self.streams {
+            while let Some((number, request)) = stream.unsent.pop_front() {
+                let room = rooms.get_mut(node).filter(|room| room.has(request.len()));
+                if room.map(|room| room.take(request.len())).is_some() || *node == this {
+                    send.push((*node, Request::to_node(OF_SENDER | number, request)));
+                } else if stream.awaited.contains_key(&number) {
+                    stream.unsent.push_front((number, request));
+                    break;
+                } else {
+                    stream.needs_probe = true;
+                }
+            }
+        }
+    }
+
+    /// A node does not answer, or frames to it were dropped. No message waits for it any more.
+    pub(crate) fn node_lost(&mut self, node: NodeId) {
+        let Some(stream) = self.streams.get_mut(&node) else { return };
+        (stream.answers, stream.silent_since, stream.needs_probe) = (false, None, true);
+        std::mem::take(&mut stream.awaited).into_values().flatten().for_each(|id| self.count_answer(id));
+    }
+
+    /// `nodes` are all nodes of the cluster.
+    pub(crate) fn tick(&mut self, nodes: &[Receiver], is_busy: impl Fn(NodeId) -> bool, now: MonoTime) {
+        for node in Vec::from_iter(self.streams.keys().copied()) {
+            let (receiver, stream) = (nodes.iter().find(|receiver| receiver.node == node), &self.streams[&node]);
+            let timeout = if is_busy(node) { BUSY_TIMEOUT } else { ANSWER_TIMEOUT };
+            if receiver.is_none() || stream.silent_since.is_some_and(|since| now.since(since) >= timeout) {
+                self.node_lost(node);
+            }
+            match receiver {
+                None => _ = self.streams.remove(&node),
+                Some(receiver) if receiver.answers && self.follow(*receiver) => self.watch(node, now),
+                Some(_) => {}
+            }
+        }
+        for message in self.open.values_mut() {
+            let is_overdue = |publisher: &mut Publisher| matches!(publisher, Publisher::Client(.., at) if *at <= now);
+            self.finished.extend(message.publisher.take_if(is_overdue).map(|client| (client, message.subscribers)));
+        }
+    }
+
+    fn watch(&mut self, node: NodeId, now: MonoTime) {
+        let Some(stream) = self.streams.get_mut(&node) else { return };
+        stream.silent_since = stream.silent_since.or(Some(now)).filter(|_| !stream.awaited.is_empty());
+        if std::mem::take(&mut stream.needs_probe) {
+            stream.push(NodeRequest::Stamp { last: 0, stamp: 0 }.encode(), Vec::new(), &mut self.open);
+        }
+    }
+
+    /// The messages of the connection still reach their subscribers.
+    pub(crate) fn connection_closed(&mut self, conn: ConnId) {
+        let is_its = |publisher: &mut Publisher| matches!(publisher, Publisher::Client(of, ..) if *of == conn);
+        self.open.values_mut().for_each(|message| _ = message.publisher.take_if(is_its));
+        self.finished.retain_mut(|(publisher, _)| !is_its(publisher));
+    }
+
+    /// Returns the publishers of the delivered messages, each with the number of subscribers.
+    pub(crate) fn take_finished(&mut self) -> Vec<(Publisher, i64)> {
+        std::mem::take(&mut self.finished)
+    }
+}
