@@ -269,7 +269,7 @@ pub const HUNTS: [Hunt; 81] = [
 ];
 
 /// Random faults seldom meet these. A scenario or a schedule finds each.
-pub const IN_SCENARIOS: [Mutant; 21] = [
+pub const IN_SCENARIOS: [Mutant; 25] = [
     Mutant::StatesFromLeaders,
     Mutant::CutMillisecond,
     Mutant::LateTimeoutNow,
@@ -291,6 +291,10 @@ pub const IN_SCENARIOS: [Mutant; 21] = [
     Mutant::SlowJobRestarts,
     Mutant::CopyIgnoresLag,
     Mutant::ScriptsShareTime,
+    Mutant::MessagesWithoutStamps,
+    Mutant::DeposedLeaderPublishes,
+    Mutant::TransferOvertakesMessages,
+    Mutant::LockOvertakesMessages,
 ];
 
 /// Its command-line name.

@@ -20,6 +20,7 @@ mod majority;
 mod memory;
 mod merge_mutants;
 mod merges;
+mod message_order;
 mod operator;
 mod pacing;
 mod partial_failures;

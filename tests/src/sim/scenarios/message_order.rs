@@ -1,0 +1,166 @@
+//! All subscribers see one order, and that of scripts and transactions is the order of their commits.
+
+use super::cross_shard::four_shards;
+use super::merge_mutants::finds;
+use super::pubsub::{MISSED, publish, received, subscribe};
+use super::*;
+use crema_core::Slot;
+use crema_core::mutant::Mutant;
+use crema_shard::shape::Change;
+use crema_shard::sim::rng::Rng;
+
+const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
+/// Has the key d.
+const COUNTING: ShardId = ShardId(2);
+/// Counts in d, and publishes the number. The number of keys follows.
+const COUNT: &str = "eval redis.call('publish','news',redis.call('incr','d'))";
+
+fn subscribe_all(s: &mut Scenario) -> Vec<ConnId> {
+    s.world.ids().into_iter().map(|node| subscribe(s, node, "news")).collect()
+}
+
+/// Each link gets another delay of up to so many milliseconds.
+fn delay_links(s: &mut Scenario, rng: &mut Rng, most_ms: u64) {
+    for from in s.world.ids() {
+        for to in s.world.ids() {
+            s.world.conditions.lags.insert((from, to), rng.below(most_ms * MS));
+        }
+    }
+}
+
+fn numbers(s: &mut Scenario, subscriber: ConnId) -> Vec<u64> {
+    received(s, subscriber).iter().take_while(|text| *text != MISSED).map(|text| text.parse().unwrap()).collect()
+}
+
+/// Nodes 1 and 2 publish each 10 ms. Returns the number of messages.
+fn publish_at_two_nodes(s: &mut Scenario, publishers: [ConnId; 2], ms: u64) -> usize {
+    for _ in 0..ms / 10 {
+        for (node, publisher) in NODES.into_iter().zip(publishers) {
+            publish(s, node, publisher, &format!("{node} {:020}", s.world.now()));
+        }
+        s.run(10);
+    }
+    2 * (ms / 10) as usize
+}
+
+#[test]
+fn all_subscribers_see_one_order_whatever_the_links_and_clocks_do() {
+    finds(Mutant::MessagesWithoutStamps, |seed| {
+        let (mut s, mut rng) = (Scenario::with_options(Options { seed, ..Options::default() }, |_| {}), Rng::new(seed));
+        let (subscribers, publishers) = (subscribe_all(&mut s), [s.world.connect(), s.world.connect()]);
+        s.world.jump_wall(*rng.pick(&NODES), *rng.pick(&[-3_600_000, 0, 20, 3_600_000]));
+        delay_links(&mut s, &mut rng, 30);
+        let sent = publish_at_two_nodes(&mut s, publishers, 1_000);
+        s.run(300);
+        let first = received(&mut s, subscribers[0]);
+        assert_eq!(first.len(), sent);
+        assert!(["1 ", "2 "].iter().all(|node| first.iter().filter(|text| text.starts_with(node)).is_sorted()));
+        subscribers.iter().all(|subscriber| received(&mut s, *subscriber) == first)
+    });
+}
+
+#[test]
+fn the_subscriber_of_a_paused_node_gets_the_same_order_or_learns_of_a_gap() {
+    for (pause, has_gap) in [(300, false), (1_500, false), (2_500, false), (5_000, true)] {
+        let mut s = Scenario::new();
+        let (subscribers, publishers) = (subscribe_all(&mut s), [s.world.connect(), s.world.connect()]);
+        publish_at_two_nodes(&mut s, publishers, 100);
+        s.world.pause(NodeId(3));
+        publish_at_two_nodes(&mut s, publishers, pause);
+        s.world.resume(NodeId(3));
+        s.run(3_000);
+        let [all, got] = [0, 2].map(|i| received(&mut s, subscribers[i]));
+        let before_gap = got.split(|text| text == MISSED).next().unwrap();
+        match has_gap {
+            true => assert!(before_gap.len() < got.len() && all.starts_with(before_gap), "{pause} ms: {got:?}"),
+            false => assert_eq!(got, all, "{pause} ms"),
+        }
+    }
+}
+
+/// Clients of all nodes count with these endings of the script, and `between` runs after each round. Returns whether all
+/// subscribers have got each number in its order.
+fn counts_in_order(s: &mut Scenario, endings: &[&str], mut between: impl FnMut(&mut Scenario, usize)) -> bool {
+    let (subscribers, nodes, mut sent) = (subscribe_all(s), s.world.ids(), Vec::new());
+    // The first subscriber gets the messages of the counting shard late.
+    let slow =
+        (s.world.leader(COUNTING).unwrap(), *nodes.iter().rfind(|n| Some(**n) != s.world.leader(COUNTING)).unwrap());
+    s.world.conditions.lags.insert(slow, 40 * MS);
+    for round in 0..60 {
+        sent.push(s.begin(nodes[round % nodes.len()], &format!("{COUNT} {}", endings[round % endings.len()])));
+        s.run(3);
+        between(s, round);
+    }
+    sent.into_iter().for_each(|sent| assert_eq!(s.text_of(sent), "$-1"));
+    subscribers.into_iter().all(|subscriber| numbers(s, subscriber) == Vec::from_iter(1..=60))
+}
+
+#[test]
+fn messages_follow_their_commits_whichever_shard_coordinates() {
+    finds(Mutant::LockOvertakesMessages, |seed| {
+        let endings = [&["1 d", "1 d", "2 a d"][..], &["1 d", "1 c", "1 d", "1 a"]][seed as usize % 2];
+        counts_in_order(&mut four_shards(4, [1, 3, 3][seed as usize % 3]), endings, |_, _| {})
+    });
+}
+
+#[test]
+fn messages_follow_their_commits_through_leader_transfers() {
+    finds(Mutant::TransferOvertakesMessages, |seed| {
+        counts_in_order(&mut four_shards(3, 3), &["1 d"], |s, round| {
+            if let Some(from) = s.world.leader(COUNTING).filter(|_| round as u64 % 20 == seed) {
+                s.world.transfer(from, COUNTING, s.others(from)[0]);
+            }
+        })
+    });
+}
+
+#[test]
+fn messages_follow_their_commits_through_a_split_and_a_merge() {
+    for change in [Change::Split(COUNTING, Slot(9_000)), Change::Merge(ShardId(1), COUNTING)] {
+        let mut s = four_shards(3, 3);
+        let is_in_order = counts_in_order(&mut s, &["1 d"], |s, round| {
+            s.world.reshape(NODES[round % 3], change);
+            s.run(30);
+        });
+        assert!(is_in_order && s.world.shards().len() != 4, "{change:?}");
+    }
+}
+
+#[test]
+fn the_late_message_of_a_deposed_leader_does_not_follow_those_of_the_next_one() {
+    finds(Mutant::DeposedLeaderPublishes, |seed| {
+        let mut s = four_shards(3, 3);
+        let old = s.world.leader(COUNTING).unwrap();
+        let [other, _] = s.others(old);
+        let subscriber = subscribe(&mut s, other, "news");
+        assert_eq!(s.reply_to(old, &format!("{COUNT} 1 d")), "$-1");
+        // The followers get the entry, and the leader learns of that after its pause.
+        s.others(old).into_iter().for_each(|from| _ = s.world.conditions.lags.insert((from, old), 5 * MS));
+        s.begin(old, &format!("{COUNT} 1 d"));
+        s.run(3);
+        s.world.pause(old);
+        s.run(1_000 + 100 * seed);
+        assert_eq!(s.reply_to(other, &format!("{COUNT} 1 d")), "$-1");
+        s.world.resume(old);
+        s.run(2_000);
+        numbers(&mut s, subscriber) == [1, 3]
+    });
+}
+
+#[test]
+fn a_transaction_publishes_once_in_its_order_also_after_its_client_has_left() {
+    let mut s = four_shards(3, 3);
+    let subscriber = subscribe(&mut s, NodeId(3), "news");
+    for (keys, replies) in [("d", ":1 :1 $-1 :1"), ("a", ":1 :1 $-1 :1")] {
+        let line = format!("publish news first; incr {keys}2; {COUNT} 1 d; publish news last");
+        assert_eq!(s.reply_to(NodeId(1), &line), format!("*4 {replies}"));
+    }
+    let leader = s.world.leader(COUNTING).unwrap();
+    s.others(leader).into_iter().for_each(|to| _ = s.world.conditions.lags.insert((leader, to), 20 * MS));
+    assert_eq!(s.reply_to(leader, "incr d"), ":3");
+    let (_, (conn, _), _) = s.begin(leader, "incr d; publish news left");
+    s.run(5);
+    s.world.close(leader, conn);
+    s.run(200);
+    assert_eq!(received(&mut s, subscriber), ["first", "1", "last", "first", "2", "last", "left"]);
+}
