@@ -13,10 +13,14 @@ use crate::wire::{self, put, take};
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 
-/// Most recorded changes of a shard.
-const MAX_CHANGES: usize = 16 * 1024;
-/// Most bytes of their keys.
-const MAX_CHANGES_BYTES: usize = 1024 * 1024;
+/// So many bytes of changes stay at any age.
+const KEPT_BYTES: usize = 2 * 1024 * 1024;
+/// Further changes stay for so many milliseconds, so that watchers can fetch those of a large request.
+const YOUNG_MS: u64 = 2_000;
+/// Most bytes of all changes. With a memory limit, they get at most an eighth of it beyond [`KEPT_BYTES`].
+const MAX_BYTES: usize = 32 * 1024 * 1024;
+/// The memory of a change besides its key.
+const CHANGE_BYTES: usize = 64;
 /// Most bytes of a batch without changes, and of a change without its key.
 const BATCH_HEAD_BYTES: usize = 32;
 const CHANGE_HEAD_BYTES: usize = 4;
@@ -292,6 +296,7 @@ impl<'a, T: Serialize + Deserialize<'a>> Batch<T> {
 #[derive(Debug)]
 pub(crate) struct Recorded {
     at: LogIndex,
+    time: LogTime,
     db: u8,
     event: Event,
     key: Box<[u8]>,
@@ -318,6 +323,9 @@ impl Recorded {
 pub(crate) struct Changes {
     /// The entry that is being applied.
     at: LogIndex,
+    now: LogTime,
+    /// The shard's memory limit.
+    memory: Option<u64>,
     /// Log time until which changes are recorded; 0 if nothing is.
     until: u64,
     /// All changes after this entry are here.
@@ -342,14 +350,34 @@ struct Absorbed {
 impl Changes {
     /// The entry at `at` is being applied.
     #[inline]
-    pub(crate) fn begin(&mut self, at: LogIndex, now: LogTime) {
-        self.at = at;
-        if self.until != 0 && now.0 > self.until {
-            *self = Changes { at, ..Changes::default() };
+    pub(crate) fn begin(&mut self, at: LogIndex, now: LogTime, memory: Option<u64>) {
+        if self.recording() {
+            self.trim(now);
         }
+        (self.at, self.now, self.memory) = (at, now, memory);
         if self.absorbed.front().is_some_and(|oldest| oldest.kept_until < now.0) {
             self.absorbed.pop_front();
         }
+    }
+
+    fn trim(&mut self, now: LogTime) {
+        if now.0 > self.until {
+            *self = Changes::default();
+        }
+        // A merge can shift the time in both directions.
+        while self.bytes > KEPT_BYTES && self.list.front().is_some_and(|c| c.time.0.abs_diff(now.0) > YOUNG_MS) {
+            self.drop_oldest_entry();
+        }
+        if self.list.capacity() > 4 * self.list.len().max(KEPT_BYTES / CHANGE_BYTES) {
+            self.list.shrink_to_fit();
+        }
+    }
+
+    /// A part of an entry's changes would look complete.
+    fn drop_oldest_entry(&mut self) {
+        self.since = self.list.front().map_or(self.since, |oldest| oldest.at);
+        let count = self.list.partition_point(|c| c.at <= self.since);
+        self.bytes -= self.list.drain(..count).map(|dropped| CHANGE_BYTES + dropped.key.len()).sum::<usize>();
     }
 
     pub(crate) fn shift_times(&mut self, ms: i64) {
@@ -406,12 +434,12 @@ impl Changes {
     #[inline]
     pub(crate) fn record(&mut self, db: u8, event: Event, key: &[u8]) {
         if self.recording() {
-            self.push(Recorded { at: self.at, db, event, key: key.into() });
+            self.push(Recorded { at: self.at, time: self.now, db, event, key: key.into() });
         }
     }
 
     fn push(&mut self, change: Recorded) {
-        self.bytes += change.key.len();
+        self.bytes += CHANGE_BYTES + change.key.len();
         // The new name can be in another shard.
         let has_new_name =
             |last: &Recorded| last.at == change.at && matches!(last.event, Event::RenameTo | Event::MoveTo);
@@ -422,13 +450,9 @@ impl Changes {
             // Redis reports the old name first.
             self.list.swap(self.list.len() - 2, self.list.len() - 1);
         }
-        while self.list.len() > MAX_CHANGES || self.bytes > MAX_CHANGES_BYTES {
-            // A part of an entry's changes would look complete.
-            let Some(oldest) = self.list.front().map(|c| c.at) else { break };
-            while self.list.front().is_some_and(|c| c.at == oldest) {
-                self.bytes -= self.list.pop_front().map_or(0, |dropped| dropped.key.len());
-            }
-            self.since = oldest;
+        let most = self.memory.map_or(MAX_BYTES, |memory| (KEPT_BYTES + (memory / 8) as usize).min(MAX_BYTES));
+        while self.bytes > most {
+            self.drop_oldest_entry();
         }
     }
 

@@ -168,11 +168,13 @@ fn a_watcher_learns_that_it_missed_changes() {
     assert_eq!(seen(&r, b"", &mut Position { index: LogIndex(start.index.0 - 1), ..start }), None, "before the start");
     assert_eq!(seen(&r, b"", &mut Position { epoch: Epoch(3), ..start }), None, "of another log");
     assert_eq!(seen(&r, b"", &mut Position { index: LogIndex(start.index.0 + 1), ..start }), None, "in the future");
-    for _ in 0..20_000 {
+    for _ in 0..40_000 {
         r.set(b"k", b"v", CLEAR);
     }
+    assert!(seen(&r, b"", &mut start.clone()).is_some(), "young changes stay");
+    r.at(5_000, Op::Set(Set::plain(key(b"k"), b"w")));
     let mut at = start;
-    assert_eq!(seen(&r, b"", &mut at), None, "too many changes");
+    assert_eq!(seen(&r, b"", &mut at), None, "too many old changes");
     assert_eq!(seen(&r, b"", &mut at).unwrap(), []);
     assert!(r.m.last_change().is_some());
     r.at(20_000, Op::Del(Del { key: key(b"k") }));
