@@ -3,7 +3,7 @@
 use super::call::{Row, *};
 use super::search::{Search, Wants, long_cursor};
 use crate::glob::MAX_PATTERN_BYTES;
-use crate::limits::{MAX_KEY_BYTES, MAX_SCAN_COUNT};
+use crate::limits::MAX_KEY_BYTES;
 use crate::operation::backup::{MAX_PAUSE_MS, MAX_RAISED_TOKEN, PauseExpiry, RaiseToken};
 use crate::operation::keyspace::{DbSize, Flush, parse_cursor};
 use crate::slot::{SLOT_COUNT, Slot};
@@ -86,7 +86,7 @@ fn scan<'a>(call: &Command<'a>) -> Parsing<'a> {
             if n < 1 {
                 return Err(SYNTAX);
             }
-            count = n.min(i64::from(MAX_SCAN_COUNT)) as u32;
+            count = u32::try_from(n).unwrap_or(u32::MAX);
         } else if option.eq_ignore_ascii_case(b"match") {
             if value.len() > MAX_KEY_BYTES {
                 return Err(Refused::limit("the pattern is longer than a key may be"));

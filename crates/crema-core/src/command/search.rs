@@ -4,7 +4,7 @@
 
 use crate::error::OpError;
 use crate::glob::glob_match;
-use crate::limits::PLAIN_REPLY_BYTES;
+use crate::limits::{MAX_SCAN_COUNT, PLAIN_REPLY_BYTES};
 use crate::operation::Op;
 use crate::operation::keyspace::Scan;
 use crate::reply::{Packer, Reply};
@@ -14,16 +14,16 @@ use crate::value::ValueType;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// A page looks at no further shard after this many bytes of keys, or this many shards.
-const MAX_PAGE_BYTES: usize = 1024 * 1024;
-const MAX_PAGE_SHARDS: usize = 64;
+/// A page ends after this many bytes of keys, or this many steps.
+const MAX_PAGE_BYTES: usize = PLAIN_REPLY_BYTES / 2;
+const MAX_PAGE_STEPS: usize = 1024;
 
 /// What a command looks for.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Search {
     /// The database.
     pub db: u8,
-    /// About how many keys one step looks at.
+    /// About how many keys a page looks at. For other searches, those of one step.
     pub count: u32,
     /// Glob that the keys must match.
     pub pattern: Option<Bytes>,
@@ -116,7 +116,8 @@ pub(super) fn long_cursor(cursor: u64) -> u64 {
 impl Search {
     /// The operation of a step.
     pub fn step(&self, cursor: u64) -> Op<'_> {
-        Scan { db: self.db, cursor, count: self.count, pattern: self.pattern.as_deref() }.of_type(self.kind)
+        let count = self.count.min(MAX_SCAN_COUNT);
+        Scan { db: self.db, cursor, count, pattern: self.pattern.as_deref() }.of_type(self.kind)
     }
 
     /// Searches the shards with these ascending slots. Also returns the cursors of the first steps, which can run at
@@ -195,11 +196,12 @@ impl Walk {
             }),
             Wants::Page { .. } | Wants::ShortPage { .. } => {
                 self.next = next.or(after.map(|range| cursor_of(range.start.max(shard.end))));
-                self.search.count = self.search.count.saturating_sub(found);
+                // A step that ends within a slot has looked at all the keys that it may. Others can end much earlier.
+                let is_spent = next.is_some_and(|next| next % cursor_of(1) != 0);
+                self.search.count = self.search.count.saturating_sub(if is_spent { MAX_SCAN_COUNT } else { found });
                 self.ends.push(shard.end);
-                let is_full =
-                    self.search.count == 0 || self.bytes > MAX_PAGE_BYTES || self.ends.len() > MAX_PAGE_SHARDS;
-                self.next.filter(|_| next.is_none() && !is_full)
+                let is_full = self.search.count == 0 || self.bytes > MAX_PAGE_BYTES || self.ends.len() > MAX_PAGE_STEPS;
+                self.next.filter(|_| !is_full)
             }
         }
     }
