@@ -63,6 +63,14 @@ pub const SLOT_WATCH_VERSION: u32 = 16;
 pub const SCRIPT_CLOCK_VERSION: u32 = 16;
 /// The first one in which messages have one order, and those of scripts and transactions are in the log.
 pub const MESSAGE_ORDER_VERSION: u32 = 16;
+/// The first one in which commands reach the connections of other nodes.
+pub const CLIENT_CALL_VERSION: u32 = 16;
+/// The first one in which SCAN takes several steps in a transaction, too.
+pub const WHOLE_PAGE_VERSION: u32 = 16;
+/// The first one in which DBSIZE counts all shards at one moment.
+pub const ATOMIC_COUNT_VERSION: u32 = 16;
+/// The first one in which `notify-keyspace-events` holds for all nodes.
+pub const NOTIFY_VERSION: u32 = 16;
 
 /// For the tables of operations and commands, which do not compile with another number.
 pub(crate) const fn known(version: u32) -> u32 {

@@ -16,7 +16,7 @@ use crema_core::log::large::is_plain;
 use crema_core::operation::cross_shard::{CrossShard, Link};
 use crema_core::operation::script::HasScript;
 use crema_core::resp::encode::Proto;
-use crema_core::version::{CROSS_SHARD_VERSION, LARGE_VERSION};
+use crema_core::version::{ATOMIC_COUNT_VERSION, CROSS_SHARD_VERSION, LARGE_VERSION};
 use crema_core::{
     CodecError, KeyRef, MonoTime, Op, OpsRef, Reply, ShardId, Slot, SlotRange, encode_each, encode_ops, slots_of,
 };
@@ -270,7 +270,7 @@ impl<'v> Routing<'v> {
             Parsed::Each(ops) => {
                 (self.at_once(command, &ops).map_or_else(|| self.each(&ops), Ok)?, Shape::Each(row.format))
             }
-            Parsed::Everywhere(op) if self.changes_all_at_once(command, &op) => {
+            Parsed::Everywhere(op) if self.is_for_all_at_once(command, &op) => {
                 (self.one(op, Place::CrossShard, Class::WholeDatabase)?, Shape::One(Format::Plain))
             }
             Parsed::Everywhere(op) => {
@@ -304,9 +304,12 @@ impl<'v> Routing<'v> {
     }
 
     /// Whether a command for all shards is one cross-shard request. SCRIPT LOAD and SCRIPT FLUSH must work without a shard.
-    fn changes_all_at_once(&self, command: &Command<'_>, op: &Op<'_>) -> bool {
+    fn is_for_all_at_once(&self, command: &Command<'_>, op: &Op<'_>) -> bool {
         let is_for_cache = matches!(command.row.cmd, Cmd::Scripts(Script::ScriptLoad | Script::ScriptFlush));
-        op.is_write() && !is_for_cache && !self.splits_commands && self.place(op.extent()) == Some(Place::CrossShard)
+        let is_count = matches!(op, Op::DbSize(_)) && self.view.cluster_version >= ATOMIC_COUNT_VERSION;
+        (op.is_write() && !is_for_cache || is_count)
+            && !self.splits_commands
+            && self.place(op.extent()) == Some(Place::CrossShard)
     }
 
     /// The atomic request for a command such as MGET or MSET. `None` if each shard gets a part of its own.

@@ -13,7 +13,7 @@ use crema_core::operation::keyspace::DbSize;
 use crema_core::operation::message::Message;
 use crema_core::operation::script::HasScript;
 use crema_core::resp::encode::{self, Proto};
-use crema_core::version::MESSAGE_ORDER_VERSION;
+use crema_core::version::{MESSAGE_ORDER_VERSION, WHOLE_PAGE_VERSION};
 use crema_core::{Op, Slot, SlotRange, encode_ops, slots_of};
 
 /// Changes of users and settings in one transaction. Each needs a round of the meta group within the one deadline.
@@ -86,6 +86,7 @@ impl<'a> Transaction<'a> {
             Parsed::ForNode => return false,
             Parsed::Search(search)
                 if matches!(search.wants, Wants::Page { .. } | Wants::ShortPage { .. })
+                    && command.caller.version < WHOLE_PAGE_VERSION
                     && search.visible.is_none()
                     && !(self.place == Some(Place::CrossShard) && search.db == 0) =>
             {
