@@ -20,6 +20,7 @@ pub fn reply(out: &mut BytesMut, proto: Proto, reply: &Reply, format: Format, na
             }
             return;
         }
+        Reply::Bulk(text) if format == Format::Verbatim => return verbatim(out, proto, text),
         Reply::Scan { next, keys } => {
             array(out, 2);
             bulk(out, next.unwrap_or(0).to_string().as_bytes());

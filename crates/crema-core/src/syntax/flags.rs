@@ -102,4 +102,6 @@ pub enum Format {
     Killed,
     /// This number instead of any other.
     Number(u8),
+    /// A string is text for people.
+    Verbatim,
 }
