@@ -111,7 +111,7 @@ pub use embed::{NodeId, ShardId};
 pub use http::metrics::Metric;
 #[doc(inline)]
 pub use node::StartError;
-pub use node::config::{GossipTuning, PipelineOrder, RedisMode};
+pub use node::config::{ClusterNotifications, GossipTuning, PipelineOrder, RedisMode};
 
 /// Metadata that nodes exchange.
 pub mod cluster {

@@ -80,8 +80,13 @@ macro_rules! settings { ($define:ident) => { $define! {
 
     /// What redis_addr claims to be in INFO, HELLO and CLUSTER: "auto", "standalone" or "cluster".
     /// auto: a single server for connections that have selected another database than 0, or whose library would switch
-    /// to cluster mode by itself, such as rueidis and StackExchange.Redis. A cluster for all others.
+    /// to cluster mode by itself, such as rueidis and StackExchange.Redis. A cluster for all others, except in HELLO.
+    /// Set standalone for a new cluster.
     redis_mode: RedisMode = "auto" { ADDRESSES, env = "CREMA_REDIS_MODE", flag = "MODE" } => redis_mode: RedisMode;
+
+    /// The keyspace notifications of a subscriber on redis_cluster_addr: "all" of the cluster, or "own" for those of the
+    /// slots that the node leads. Cluster clients subscribe at each node, and need "own".
+    cluster_notifications: ClusterNotifications = "all" { ADDRESSES, env = "CREMA_CLUSTER_NOTIFICATIONS", flag = "WHICH" } => cluster_notifications: ClusterNotifications;
 
     /// Address for HTTP: the live page, health, metrics and the admin API.
     http_addr: SocketAddr = "127.0.0.1:8080" { ADDRESSES, env = "CREMA_HTTP_ADDR", flag = "IP:PORT" };

@@ -117,16 +117,20 @@ pub enum Content {
     Invalidate(Bytes),
     /// The same for all keys.
     InvalidateAll,
-    /// This connection, which got the client's invalidations, has closed.
-    RedirectClosed(ConnId),
+    /// The connection that got the client's invalidations has closed.
+    RedirectClosed,
     /// The client has missed a message. Close its connection, because no other event says that.
     Missed,
+    /// Another node now leads the slot of this shard channel. End the subscription of the cluster client.
+    SlotLeft(Bytes),
+    /// For the agent: an encoded [`crate::NodeRequest::Call`].
+    Call(Box<crate::message::Ticket>, Bytes),
 }
 
 impl Content {
     /// Whether it concerns the client's cache.
     pub fn is_for_cache(&self) -> bool {
-        !matches!(self, Content::Message { .. } | Content::Missed)
+        matches!(self, Content::Invalidate(_) | Content::InvalidateAll | Content::RedirectClosed)
     }
 }
 
@@ -135,8 +139,8 @@ impl Delivery {
     pub fn size(&self) -> usize {
         100 + match &self.content {
             Content::Message { pattern, channel, payload, .. } => pattern.len() + channel.len() + payload.len(),
-            Content::Invalidate(key) => key.len(),
-            Content::InvalidateAll | Content::RedirectClosed(_) | Content::Missed => 0,
+            Content::Invalidate(bytes) | Content::SlotLeft(bytes) | Content::Call(_, bytes) => bytes.len(),
+            Content::InvalidateAll | Content::RedirectClosed | Content::Missed => 0,
         }
     }
 }

@@ -20,6 +20,7 @@ use serde::{Deserialize, Serialize};
 
 mod addrs;
 mod backup;
+mod calls;
 mod census;
 mod chunk;
 mod control;
@@ -33,6 +34,7 @@ mod txn;
 
 pub use addrs::NodeAddrs;
 pub use backup::{BackupBody, BackupEnd, BackupMessage, BackupReport, BackupStep, decode_backup, encode_backup};
+pub use calls::{Call, MAX_CLIENT_LIST_BYTES, NO_SUCH_REDIRECT, NODE_TAGS, REDIRECT_TO_OTHER_USER};
 pub use census::{GroupReport, ReplicaReport, Report};
 pub use chunk::{Chunk, ChunkAck, Verdict, decode_chunk, decode_chunk_ack, encode_chunk, encode_chunk_ack};
 pub use control::{
@@ -43,7 +45,7 @@ pub use crema_core::command::Kind;
 pub use event_classes::EventClasses;
 pub use health::{Gaps, Health, MAX_GAPS, Relayed, decode_relayed, encode_relayed};
 pub use load::{Load, SAMPLES_AT_ONCE, SIZES_AT_ONCE, Sample, Size};
-pub use nodes::{MAX_CHANNEL_BYTES, MAX_SCRIPT_MESSAGES, NodeRequest, Offer, put_script_message};
+pub use nodes::{MAX_CHANNEL_BYTES, MAX_SCRIPT_MESSAGES, NodeRequest, Offer, Redirect, put_script_message};
 pub(crate) use nodes::{has_script_message, take_script_message};
 pub(crate) use requests::NO_SHARD;
 pub(crate) use requests::only_op;

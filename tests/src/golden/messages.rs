@@ -123,7 +123,17 @@ pub(super) fn pubsub_requests() -> impl IntoIterator<Item = (String, NodeRequest
         NodeRequest::Offer(Offer { is_alone: true, leader: Some((SHARD, Term(300))), kind, channel, payload }),
         NodeRequest::Stamp { last: 300, stamp: 1 << 50 },
     ];
-    lists.into_iter().chain(others.map(|request| (first_word(&request), request)))
+    let calls = [
+        Call::List { caller: 1 << 50, filters: list },
+        Call::Kill { caller: 1 << 50, filters: list },
+        Call::Unblock { client: 1 << 50, with_error: true },
+        Call::Find { client: 1 << 50, user: b"default" },
+        Call::Invalidate { client: 1 << 50, keys: Some(list) },
+        Call::Pause { ms: 300, only_writes: true },
+        Call::Unpause,
+    ];
+    let calls = calls.map(|call| (format!("Call {}", first_word(&call)), NodeRequest::Call(call)));
+    lists.into_iter().chain(others.map(|request| (first_word(&request), request))).chain(calls)
 }
 
 pub(super) fn answers() -> impl IntoIterator<Item = (String, Answer)> {

@@ -74,6 +74,7 @@ pub enum Cmd {
     Exec,
     Hello,
     Info,
+    ModuleList,
     Multi,
     Ping,
     Publish(Kind),

@@ -21,7 +21,7 @@ use crate::net::text_file::read_capped;
 use crate::node::config::{
     AclFile, BindAddrs, ByteSize, ConfigError, MAX_NAMED_NODES, NodeConfig, TraceOptions, bad, check_metadata,
 };
-pub use crate::node::config::{PipelineOrder, RedisMode};
+pub use crate::node::config::{ClusterNotifications, PipelineOrder, RedisMode};
 use crate::settings::{literal, settings};
 use clap::ArgAction;
 use confique::{Config as _, Layer as _};

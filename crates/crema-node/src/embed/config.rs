@@ -7,6 +7,7 @@ use crate::embed::memberlist::{MemberlistConfig, MemberlistDiscovery};
 use crate::net::address::is_loopback;
 use crate::net::credentials::{ClusterSecret, Secret, check_password};
 use crate::node::config::{BindAddrs, MAX_NAMED_NODES, NodeConfig};
+use crate::resp::shared::cluster_port::ClusterNotifications;
 use crate::resp::shared::mode::RedisMode;
 use crate::resp::shared::pipeline_order::PipelineOrder;
 use crema_core::EvictionPolicy;
@@ -165,6 +166,11 @@ impl CacheConfig {
     /// Whether the address of [`with_redis_addr`](Self::with_redis_addr) claims to be a single server or a cluster.
     pub fn with_redis_mode(mut self, mode: RedisMode) -> Self {
         self.node.redis_mode = mode;
+        self
+    }
+    /// The keyspace notifications of a subscriber on the cluster port.
+    pub fn with_cluster_notifications(mut self, which: ClusterNotifications) -> Self {
+        self.node.cluster_notifications = which;
         self
     }
     /// Which commands of a Redis connection wait for its earlier commands at other shards.

@@ -6,6 +6,7 @@ pub use crate::config_error::ConfigError;
 pub(crate) use crate::config_error::bad;
 use crate::driver::recording::RecordOptions;
 use crate::net::credentials::{ClusterSecret, Secret, SecretFiles, TlsFiles};
+pub use crate::resp::shared::cluster_port::ClusterNotifications;
 pub use crate::resp::shared::mode::RedisMode;
 pub use crate::resp::shared::pipeline_order::PipelineOrder;
 use crate::settings::{literal, settings};

@@ -47,9 +47,10 @@ pub(super) fn view_hook(
     changes: watch::Sender<()>,
     reach: watch::Sender<()>,
 ) -> crate::driver::ViewHook {
-    let mut known = BTreeMap::new();
+    let (mut known, mut owners) = (BTreeMap::new(), Default::default());
     Box::new(move |view| {
         front.follow(view);
+        front.new_owners.follow(view, &mut owners);
         peers.set_cluster_version(view.cluster_version);
         peers.set_relayed(&view.relayed);
         let others = view.nodes.iter().filter(|(node, _)| **node != front.node);
@@ -78,6 +79,7 @@ pub(super) fn front_config(
     let mut front = FrontConfig::new(config.node_id, config.cluster.clone());
     front.tls = tls;
     front.mode = config.redis_mode;
+    front.cluster_notifications = config.cluster_notifications;
     front.pipeline_order = config.pipeline_order;
     front.split_commands = config.split_commands;
     front.logins = Arc::new(crate::net::login::Logins::new(config.login_delay));

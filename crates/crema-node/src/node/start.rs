@@ -347,6 +347,7 @@ impl Core {
         if config.bind.serves_redis() {
             tasks.push(tokio::spawn(relieve(front.clone())));
             tasks.push(tokio::spawn(end_watches(client(), front.clone())));
+            tasks.push(tokio::spawn(crate::resp::commands::agent::answer_calls(client(), front.clone())));
             tasks.push(tokio::spawn(close_subscribers(client(), front.clone())));
             tasks.push(tokio::spawn(announce_switches(client(), front.clone(), self.view_changed.clone())));
         }

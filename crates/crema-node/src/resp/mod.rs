@@ -13,7 +13,7 @@
 //! | `server` | Accepts connections. |
 //! | `connection` | The task of one client. |
 //! | `plan` | Decides about each command: answer it, send it to shards, redirect it, or hold it. |
-//! | `commands` | One file for each family of the node's own commands. `watch` and `sentinel` also have a task each. |
+//! | `commands` | One file for each family of the node's own commands. `agent`, `watch` and `sentinel` also have a task each. |
 //! | `client` | The state of one client, and the context of its commands. |
 //! | `outage`, `shortage` | Clients of a node that cannot serve, or that lacks memory. Each has a task. |
 //! | `shared` | The state that all connections share. |

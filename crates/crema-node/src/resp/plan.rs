@@ -22,6 +22,7 @@ use crate::resp::commands::login::LoginDelayed;
 use crate::resp::commands::transaction::{self, dirty, exec, queue};
 use crate::resp::commands::{acl, backup, clients, local, pubsub, scripts, tracking, watch};
 use crate::resp::outage;
+use crate::resp::shared::mode;
 use crate::resp::shared::stats::Counts;
 use bytes::BytesMut;
 use crema_core::command::{
@@ -34,6 +35,8 @@ use crema_core::{Op, Published, Slot};
 use crema_shard::client::request::{LARGE_VALUE, LOADING, Request, Rule, Shape};
 use crema_shard::view::Outage;
 use std::sync::atomic::Ordering;
+
+const NEW_OWNER: &str = "CLUSTERDOWN a further node has got slots. Load the slots again, and repeat the command";
 
 /// Appends a reply that is already known to `out`. Also returns the command, unless it is malformed, or lacks a login or a right.
 pub(crate) fn plan<'a>(
@@ -131,23 +134,44 @@ fn decide(ctx: &Context<'_>, state: &mut ClientState, command: &Command<'_>, out
         | Cmd::Unsubscribe(_)
         | Cmd::PubsubNames(_)
         | Cmd::PubsubCount(_)
-        | Cmd::PubsubCountPatterns => pubsub::plan(state, row, args, out),
+        | Cmd::PubsubCountPatterns => pubsub::plan(ctx, state, row, args, out),
         Cmd::ClientTracking => tracking::plan(ctx, state, args, out),
         Cmd::Info if ctx.patient && clients::is_unblocking(state) => Plan::Hold,
         Cmd::Sync => backup::sync(state, args, out),
-        Cmd::ClientKill => clients::kill(ctx, state, args, out),
+        Cmd::ClientKill => {
+            clients::plan_call(ctx, state, row, args).unwrap_or_else(|| clients::kill(ctx, state, args, out))
+        }
+        Cmd::ClientList | Cmd::ClientUnblock | Cmd::ClientPause | Cmd::ClientUnpause => {
+            clients::plan_call(ctx, state, row, args).unwrap_or_else(|| for_node(ctx, state, row, args, out))
+        }
+        Cmd::SentinelAddress | Cmd::SentinelMaster | Cmd::SentinelMasters
+            if mode::mistakes_for_sentinel(ctx.kind, &state.info) =>
+        {
+            fail(b"unknown command 'sentinel', with args beginning with: ", out)
+        }
         Cmd::Reset if state.subscribed != [0; 2] || state.tracking.is_some() => {
             local::reset(ctx, state);
             pubsub::reset(state)
         }
-        _ => match local::run(ctx, state, row, args, out) {
-            Ok(None) => Plan::Replied,
-            Ok(Some(change)) => {
-                Plan::Send(Request::change(change).replying(row.name, state.proto, Shape::One(Format::Plain)))
-            }
-            Err(LoginDelayed) => Plan::Paused,
-        },
+        _ => for_node(ctx, state, row, args, out),
     }
+}
+
+fn for_node(ctx: &Context<'_>, state: &mut ClientState, row: &'static Row, args: Args<'_>, out: &mut BytesMut) -> Plan {
+    match local::run(ctx, state, row, args, out) {
+        Ok(None) => Plan::Replied,
+        Ok(Some(change)) => {
+            Plan::Send(Request::change(change).replying(row.name, state.proto, Shape::One(Format::Plain)))
+        }
+        Err(LoginDelayed) => Plan::Paused,
+    }
+}
+
+/// Whether a cluster client may leave out a node that has a part of the keys. It learns that once.
+fn misses_owner(ctx: &Context<'_>, state: &mut ClientState, row: &Row) -> bool {
+    let present = ctx.front.new_owners.count();
+    matches!(row.name, "keys" | "scan" | "dbsize" | "flushdb" | "flushall")
+        && std::mem::replace(&mut state.known_owners, present) != present
 }
 
 /// Whether the command shows or changes more than its connection.
@@ -274,6 +298,9 @@ fn for_shards(ctx: &Context<'_>, state: &mut ClientState, command: &Command<'_>,
         Err(text) => return refuse(&text, out),
     }
     match (row.cmd, &parsed) {
+        _ if routing.is_cluster_client && !row.has_keys() && misses_owner(ctx, state, row) => {
+            return refuse(NEW_OWNER, out);
+        }
         (Cmd::Scripts(cmd), _) => return send(scripts::plan(ctx, state, cmd, command, parsed), out),
         (_, Parsed::One(op)) if matches!(row.format, Format::Number(_)) && row.short_name() == "freq" => {
             let hot_keys = &ctx.front.diagnostics.hot_keys;

@@ -3,11 +3,12 @@
 use crema_shard::message::shared::Setting;
 
 /// The settings that the cluster's table can override.
-pub(crate) const OF_CLUSTER: [(&str, Setting); 6] = [
+pub(crate) const OF_CLUSTER: [(&str, Setting); 7] = [
     ("busy-reply-threshold", Setting::ScriptLimit),
     ("lua-time-limit", Setting::ScriptLimit),
     ("maxmemory", Setting::MaxMemory),
     ("maxmemory-policy", Setting::Eviction),
+    ("notify-keyspace-events", Setting::Notifications),
     ("tcp-keepalive", Setting::Keepalive),
     ("timeout", Setting::IdleTimeout),
 ];

@@ -4,15 +4,12 @@ use crate::context::Context;
 use crate::effect::{ClientResult, Completion};
 use crate::links::link::Room;
 use crate::message::{Answer, NO_SHARD, NodeRequest, Offer, Ticket};
-use crate::pubsub::PubSub;
 use crate::pubsub::inbox::{Due, Inbox};
 use crate::pubsub::sender::{Publisher, Receiver, Sender};
+use crate::pubsub::{MAX_DELIVERIES_PER_POLL, PubSub};
 use bytes::Bytes;
 use crema_core::{NodeId, Now, Outcome, Reply};
 use std::collections::BTreeMap;
-
-/// A poll handles no further messages after so many deliveries.
-pub(super) const MAX_DELIVERIES_PER_POLL: usize = 16 * 1024;
 
 /// The messages on their way from and to this node.
 #[derive(Default)]
@@ -135,7 +132,7 @@ impl Channels {
     }
 }
 
-fn answer(cx: &mut Context, ticket: Ticket, reply: Reply) {
+pub(super) fn answer(cx: &mut Context, ticket: Ticket, reply: Reply) {
     cx.out.host.answers.push((NO_SHARD, ticket, Answer::Outcome(Outcome::Reply(reply))));
 }
 

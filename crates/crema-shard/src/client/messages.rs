@@ -1,20 +1,21 @@
 //! Requests that go to nodes and not to a shard, such as PUBLISH. See [`crate::pubsub`].
 
 use super::changes::Changes;
-use super::channels::{Channels, MAX_DELIVERIES_PER_POLL, all_nodes};
+use super::channels::{Channels, all_nodes, answer};
 use super::gateway::Gateway;
 use crate::context::Context;
-use crate::effect::ShardRequest;
+use crate::effect::{Content, Delivery, ShardRequest};
 use crate::group::ReadMode;
 use crate::input::{ClientRequest, ConnId};
 use crate::links::link::Room;
-use crate::message::{Answer, Control, InterestStep, NO_SHARD, NodeRequest, Ticket};
-use crate::pubsub::sender::{OF_SENDER, Publisher};
-use crate::pubsub::{self, PubSub};
+use crate::message::{Answer, Call, Control, InterestStep, NO_SHARD, NodeRequest, Ticket};
+use crate::pubsub::sender::{OF_SENDER, Publisher, Receiver};
+use crate::pubsub::{self, MAX_DELIVERIES_PER_POLL, Peer, PubSub, Shards};
 use crate::slot_map::SlotMap;
 use bytes::Bytes;
+use crema_core::reply::decode_outcome;
 use crema_core::version::{INTEREST_VERSION, MESSAGE_ORDER_VERSION};
-use crema_core::{NodeId, Now, Outcome, Reply};
+use crema_core::{NodeId, Now, Outcome, Reply, Slot, SlotRange};
 use std::collections::{BTreeMap, VecDeque};
 
 /// The open requests to nodes.
@@ -25,6 +26,8 @@ pub(crate) struct Messages {
     /// They wait for the next poll.
     delayed: VecDeque<NodeMessage>,
     changes: Changes,
+    /// The connection that answers each [`Call`]. A node without a Redis listener has none.
+    agent: Option<ConnId>,
 }
 
 #[derive(Debug)]
@@ -73,44 +76,59 @@ impl Messages {
             NodeMessage::OfClient(request) => self.submit(cx, gateway, now, request),
             NodeMessage::OfNode(ticket, request) if self.channels.serve(cx, &self.pubsub, ticket, &request, now) => {}
             NodeMessage::OfNode(ticket, request) => {
-                let reply = match kills_scripts(&request) {
-                    true => kill_scripts(cx),
-                    false => self.pubsub.serve(&request, &mut cx.out.deliveries),
+                let reply = match (NodeRequest::decode(&request), self.agent) {
+                    (Ok(NodeRequest::KillScripts), _) => kill_scripts(cx),
+                    (Ok(NodeRequest::Call(_)), None) => Reply::Int(Call::ABSENT),
+                    (Ok(NodeRequest::Call(_)), Some(conn)) => {
+                        let content = Content::Call(Box::new(ticket), request.clone());
+                        return cx.out.deliveries.push(Delivery { conn, content });
+                    }
+                    _ => self.pubsub.serve(&request, &mut cx.out.deliveries),
                 };
-                cx.out.host.answers.push((NO_SHARD, ticket, Answer::Outcome(Outcome::Reply(reply))));
+                answer(cx, ticket, reply);
             }
         }
     }
 
     fn submit(&mut self, cx: &mut Context, gateway: &Gateway, now: Now, request: ClientRequest) {
+        let (mut killed, mut is_call) = (None, false);
         match NodeRequest::decode(&request.ops) {
             Ok(NodeRequest::Change(change)) => return self.changes.begin(cx, &request, change, now),
             Ok(NodeRequest::Publish { .. }) if cx.has_version(MESSAGE_ORDER_VERSION) => {
                 let publisher = Publisher::Client(request.conn, request.token, request.deadline);
                 return self.channels.publish(cx, &mut self.pubsub, publisher, &request.ops, now);
             }
+            Ok(NodeRequest::Attend) => return self.agent = Some(request.conn),
+            Ok(NodeRequest::Return { ticket, outcome }) => {
+                let outcome = decode_outcome(&request.ops.slice_ref(outcome)).ok();
+                return cx
+                    .out
+                    .host
+                    .answers
+                    .extend(outcome.map(|(outcome, _)| (NO_SHARD, ticket, Answer::Outcome(outcome))));
+            }
+            Ok(NodeRequest::KillScripts) => killed = Some(kill_scripts(cx)),
+            Ok(NodeRequest::Call(_)) => is_call = true,
             _ => {}
         }
-        let killed = kills_scripts(&request.ops).then(|| kill_scripts(cx));
-        let peers = all_nodes(cx).filter(|other| other.node != cx.config.node && other.process.is_some());
-        let peers =
-            Vec::from_iter(peers.map(|other| pubsub::Peer { node: other.node, answers: other.answers })).into_iter();
+        let is_asked = |other: &Receiver| is_call || other.node != cx.config.node && other.process.is_some();
+        let peers = Vec::from_iter(all_nodes(cx).filter(is_asked).map(Peer::from)).into_iter();
         let at = pubsub::At { now: now.mono, account: gateway.account(request.conn) };
         let (deliveries, completions) = (&mut cx.out.deliveries, &mut cx.out.completions);
         match killed {
-            Some(own) => self.pubsub.ask_others(&request, &NodeRequest::KillScripts, own, at, peers, completions),
+            Some(own) => self.pubsub.ask_others(request, &NodeRequest::KillScripts, own, at, peers, completions),
             None => self.pubsub.submit(request, at, peers, deliveries, completions),
         }
     }
 
     /// Follows the changes of all shards, if clients of this node need that. Returns the requests for the gateway.
     pub(super) fn feed(&mut self, cx: &mut Context, slots: &SlotMap, now: Now) -> Vec<ShardRequest> {
-        if cx.state.is_none() {
-            return Vec::new();
-        }
-        let (tracker, shards) = (cx.config.process().tracker(), (slots, &*cx.lineage));
-        let out = &mut cx.out;
-        self.pubsub.feed(tracker, shards, now.mono, &mut out.deliveries, &mut out.host.results, &mut out.completions)
+        let Some(state) = &cx.state else { return Vec::new() };
+        self.pubsub.follow_settings(&state.shared);
+        let is_led = |shard| cx.router.claim(shard).leader == Some(cx.config.node);
+        let shards =
+            Shards { tracker: cx.config.process().tracker(), map: slots, lineage: &cx.lineage, is_led: &is_led };
+        self.pubsub.feed(&shards, now.mono, &mut cx.out)
     }
 
     pub(super) fn has_feed_results(&self, cx: &Context) -> bool {
@@ -124,10 +142,11 @@ impl Messages {
         rooms: &mut BTreeMap<NodeId, Room>,
         now: Now,
     ) {
-        if let Some(request) = self.pubsub.next_list() {
+        if let Some(request) = self.pubsub.questions.next_list() {
             self.submit(cx, gateway, now, request);
         }
-        self.pubsub.poll(rooms, &mut cx.requests);
+        self.pubsub.redirect(|| all_nodes(cx).map(Peer::from).collect(), now.mono);
+        self.pubsub.questions.poll(cx.config.node, rooms, &mut cx.requests);
         self.channels.collect_requests(cx, &mut self.pubsub, rooms, now);
     }
 
@@ -141,7 +160,7 @@ impl Messages {
             Answer::Outcome(Outcome::Reply(reply)) if id & OF_SENDER != 0 => {
                 self.channels.sender.answered(from, id, &reply);
             }
-            answer => self.pubsub.answered(from, id, answer, &mut cx.out.completions),
+            answer => self.pubsub.questions.answered(from, id, answer, &mut cx.out.completions),
         }
     }
 
@@ -151,8 +170,11 @@ impl Messages {
         }
     }
 
-    pub(super) fn tick(&mut self, cx: &mut Context, now: Now) {
-        self.pubsub.tick(now.mono, |node| cx.links.is_busy(node), &mut cx.out.completions);
+    pub(super) fn tick(&mut self, cx: &mut Context, slots: &SlotMap, now: Now) {
+        self.pubsub.questions.tick(now.mono, |node| cx.links.is_busy(node), &mut cx.out.completions);
+        let shards = slots.within(SlotRange::ALL).iter();
+        let leaders = shards.map(|(range, shard)| (Slot(range.start), cx.router.claim(*shard).leader));
+        self.pubsub.follow_leaders(cx.config.node, leaders, &mut cx.out.deliveries);
         self.channels.tick(cx, now);
         let may_ask = uses_interests(cx);
         let nodes = cx.links.peers().keys().copied().filter(|node| may_ask && cx.links.is_live(*node));
@@ -160,7 +182,7 @@ impl Messages {
     }
 
     pub(super) fn node_lost(&mut self, cx: &mut Context, node: NodeId) {
-        self.pubsub.node_lost(node, &mut cx.out.completions);
+        self.pubsub.questions.node_lost(node, &mut cx.out.completions);
         self.channels.node_lost(cx, node);
     }
 
@@ -188,7 +210,8 @@ fn kill_scripts(cx: &mut Context) -> Reply {
     Reply::Int(cx.replicas.led().filter(|led| led.leader.kill_script()).count() as i64)
 }
 
-/// The request has no arguments, so longer ones need not be decoded.
-fn kills_scripts(request: &[u8]) -> bool {
-    request.len() == 1 && NodeRequest::decode(request) == Ok(NodeRequest::KillScripts)
+impl From<Receiver> for Peer {
+    fn from(Receiver { node, answers, .. }: Receiver) -> Peer {
+        Peer { node, answers }
+    }
 }

@@ -382,7 +382,7 @@ impl Clients {
             }
         }
         self.gateway.tick(now.mono, |node| cx.links.is_busy(node), &mut cx.out.host.results);
-        self.messages.tick(cx, now);
+        self.messages.tick(cx, self.dispatcher.map(), now);
         for (conn, ops) in self.dispatcher.tick(now.mono) {
             self.broken_chains.fail(Requester::Client(conn), &ops);
         }

@@ -1,4 +1,4 @@
-//! The setting `notify-keyspace-events`: which keyspace notifications the subscribers of a node get.
+//! The setting `notify-keyspace-events`: which keyspace notifications subscribers get.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;

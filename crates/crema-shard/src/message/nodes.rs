@@ -1,6 +1,7 @@
-//! Requests to nodes instead of shards: messages between clients, tracked keys, SCRIPT KILL, users and settings.
+//! Requests to nodes instead of shards: messages between clients, tracked keys, connections, SCRIPT KILL, users and settings.
 
-use super::{EventClasses, as_bytes};
+use super::{Call, EventClasses, Ticket, as_bytes};
+use crate::input::ConnId;
 use bytes::{BufMut, Bytes, BytesMut};
 use crema_core::command::{Kind, List};
 use crema_core::glob::MAX_PATTERN_BYTES;
@@ -66,7 +67,8 @@ pub enum NodeRequest<'a> {
     /// Own node only. The connection's client starts to cache values.
     TrackingOn {
         /// The connection that gets the invalidations, if it is another one.
-        redirect: Option<u64>,
+        #[serde(borrow)]
+        redirect: Option<Redirect<'a>>,
         /// The client wants invalidations for all keys with these prefixes, instead of those that it reads. They
         /// are added to those of its earlier requests.
         #[serde(borrow)]
@@ -84,7 +86,7 @@ pub enum NodeRequest<'a> {
     },
     /// SCRIPT KILL, which also goes to all nodes. Replies with the number of stopped scripts.
     KillScripts,
-    /// Own node only, and without a reply. Chooses the keyspace notifications for all clients of the node.
+    /// Own node only, and without a reply. Before cluster version 16, it chooses the keyspace notifications of the node.
     Notify(EventClasses),
     /// Own node only, and without a reply. Limits the keys in the caches of the node's clients. 0 means no limit.
     LimitCachedKeys(u64),
@@ -116,6 +118,38 @@ pub enum NodeRequest<'a> {
         last: u64,
         /// At least as high as each proposal that the sender has got for them.
         stamp: u64,
+    },
+    /// From cluster version 16 on. It concerns the connections of nodes, so their agents answer it.
+    Call(#[serde(borrow)] Call<'a>),
+    /// Own node only, and without a reply. The connection is the node's agent: it gets each [`Call`] as a delivery.
+    Attend,
+    /// Own node only, and without a reply. The agent's reply to a [`Call`].
+    Return {
+        /// From the delivery.
+        ticket: Ticket,
+        /// An encoded outcome.
+        #[serde(borrow, serialize_with = "as_bytes")]
+        outcome: &'a [u8],
+    },
+    /// Own node only, and without a reply. The client knows the slots, and expects each node to speak for itself.
+    ClusterClient {
+        /// It gets notifications only of the shards that this node leads.
+        own_events: bool,
+    },
+}
+
+/// The connection that gets the invalidations of another one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Redirect<'a> {
+    /// One of this node.
+    Here(ConnId),
+    /// One of another node, if it exists.
+    Elsewhere {
+        /// The id of its client.
+        client: u64,
+        /// The user of the client with the cache.
+        #[serde(borrow, serialize_with = "as_bytes")]
+        user: &'a [u8],
     },
 }
 
@@ -170,7 +204,11 @@ impl<'a> NodeRequest<'a> {
             | NodeRequest::Unsubscribe { names, .. } => (Some(names), MAX_CHANNEL_BYTES),
             NodeRequest::TrackingOn { prefixes, .. } => (prefixes, MAX_KEY_BYTES),
             NodeRequest::WillRead { keys, .. } => (Some(keys), MAX_KEY_BYTES),
+            NodeRequest::Call(call) => (call.list(), MAX_KEY_BYTES),
             NodeRequest::CountPatterns
+            | NodeRequest::Attend
+            | NodeRequest::Return { .. }
+            | NodeRequest::ClusterClient { .. }
             | NodeRequest::UnsubscribeAll
             | NodeRequest::TrackingOff
             | NodeRequest::Notify(_)
@@ -217,12 +255,13 @@ impl<'a> NodeRequest<'a> {
                 | NodeRequest::CountPatterns
                 | NodeRequest::CountReceivers { .. }
                 | NodeRequest::KillScripts
+                | NodeRequest::Call(_)
         )
     }
 
     /// Whether the reply can be much larger than the request.
     pub fn lists_names(&self) -> bool {
-        matches!(self, NodeRequest::List { .. } | NodeRequest::CountPatterns)
+        matches!(self, NodeRequest::List { .. } | NodeRequest::CountPatterns | NodeRequest::Call(Call::List { .. }))
     }
 }
 

@@ -62,7 +62,7 @@ pub enum RequestBody {
 pub const CANCELLED_AT_ONCE: usize = 4096;
 
 /// The receiver of an answer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ticket {
     /// The gateway's node.
     pub origin: NodeId,

@@ -48,6 +48,8 @@ pub enum Setting {
     IdleTimeout,
     /// Seconds after which idle connections are probed; 0 for never.
     Keepalive,
+    /// The letters of [`super::EventClasses`]. It needs cluster version 16.
+    Notifications,
 }
 
 /// Sets or removes an entry.
@@ -95,6 +97,11 @@ impl Shared {
     pub fn node_memory(&self, configured: u64) -> u64 {
         self.number(Setting::MaxMemory)
             .map_or(configured, |bytes| if bytes == 0 { 0 } else { bytes.max(LEAST_NODE_MEMORY) })
+    }
+
+    /// The keyspace notifications, if a command has chosen them.
+    pub fn event_classes(&self) -> Option<super::EventClasses> {
+        super::EventClasses::parse(self.text(Setting::Notifications)?.as_bytes())
     }
 
     /// See [`crate::Timing::script_run_limit`].

@@ -105,9 +105,14 @@ impl Feed {
         shard.is_some_and(|shard| now < shard.fresh_until)
     }
 
+    /// Whether events have just turned out to be out of reach.
+    pub(super) fn take_missed(&mut self) -> bool {
+        std::mem::take(&mut self.has_missed)
+    }
+
     /// Whether a shard has just stopped to be fresh. Then all keys must leave the caches.
     pub(super) fn take_stale(&mut self, now: MonoTime) -> bool {
-        let mut stale = std::mem::take(&mut self.has_missed);
+        let mut stale = false;
         for shard in self.shards.values_mut() {
             if shard.fresh_until > MonoTime(0) && now >= shard.fresh_until {
                 shard.fresh_until = MonoTime(0);

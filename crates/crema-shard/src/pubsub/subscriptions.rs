@@ -162,9 +162,14 @@ impl Subscriptions {
     }
 
     /// The clients with such a channel or pattern.
-    pub(super) fn listeners(&self, fits: impl Fn(&[u8]) -> bool) -> BTreeSet<ConnId> {
-        let all = [Kind::Channel, Kind::Pattern, Kind::ShardChannel].map(|kind| &self.subscribers[kind as usize]);
-        all.into_iter().flatten().filter(|(name, _)| fits(name)).flat_map(|(_, conns)| conns).copied().collect()
+    pub(super) fn listeners(&self, fits: impl Fn(Kind, &[u8]) -> bool) -> BTreeSet<ConnId> {
+        let all = Kind::ALL.into_iter().flat_map(|kind| self.of_kind(kind).map(move |found| (kind, found)));
+        all.filter(|(kind, (name, _))| fits(*kind, name)).flat_map(|(_, (_, conns))| conns).copied().collect()
+    }
+
+    /// Each name with its subscribers.
+    pub(super) fn of_kind(&self, kind: Kind) -> impl Iterator<Item = (&Bytes, &BTreeSet<ConnId>)> {
+        self.subscribers[kind as usize].iter()
     }
 
     /// Whether a client has subscribed to such a name.

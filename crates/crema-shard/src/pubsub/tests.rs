@@ -1,8 +1,15 @@
+use super::feed::{Feed, Need};
 use super::*;
 use crate::client_memory::ClientMemory;
 use crate::input::ReadLevel;
+use crate::input::Token;
+use crate::links::link::Room;
 use crate::message::MAX_CHANNEL_BYTES;
+use crate::message::{Answer, EventClasses};
 use crema_core::command::{List, OwnedArgs};
+use crema_core::extras::changes::{Event, EventBatch, KeyEvent, Position};
+use crema_core::{Epoch, LogIndex, Outcome, ShardId, SlotRange, slot_of};
+use std::collections::BTreeMap;
 
 const HERE: ConnId = ConnId(1);
 
@@ -63,11 +70,32 @@ impl Node {
         self.deliveries.drain(..).map(message).collect()
     }
 
+    /// This node leads the lower half of the slots.
+    fn report(&mut self, changes: Vec<KeyEvent<'_>>) {
+        let next = Position { epoch: Epoch(0), index: LogIndex(1) };
+        let map = crate::SlotMap::by_id([0, 8192].map(|start| SlotRange { start, end: start + 8192 }));
+        let shards =
+            Shards { tracker: 7, map: &map, lineage: &Default::default(), is_led: &|shard| shard == ShardId(0) };
+        self.pubsub.events.take(&EventBatch { next, missed: false, changes }.encode().into(), &shards);
+        self.pubsub.events.report(&self.pubsub.subscriptions, &mut self.deliveries);
+    }
+
+    fn cache(&mut self, keys: &str) {
+        let at = At { now: MonoTime(1), account: None };
+        self.pubsub.events.caches.will_read(
+            HERE,
+            List::Args(names(keys).args(), 0),
+            |_| true,
+            at,
+            &mut self.deliveries,
+        );
+    }
+
     fn sent(&mut self) -> Vec<(NodeId, u64)> {
         let room = |node: &NodeId| (*node, Room { small: usize::MAX, large: usize::MAX });
         let mut rooms = self.others.iter().map(room).collect();
         let mut sent = Vec::new();
-        self.pubsub.poll(&mut rooms, &mut sent);
+        self.pubsub.questions.poll(NodeId(1), &mut rooms, &mut sent);
         sent.into_iter().map(|(node, request)| (node, request.id)).collect()
     }
 }
@@ -132,11 +160,11 @@ fn the_reply_is_the_sum_of_all_live_nodes() {
     assert_eq!(sent.iter().map(|(node, _)| node.0).collect::<Vec<_>>(), [2, 3, 4]);
     let id = sent[0].1;
     let five = || Answer::Outcome(Outcome::Reply(Reply::Int(5)));
-    n.pubsub.answered(NodeId(2), id, five(), &mut n.done);
-    n.pubsub.answered(NodeId(2), id, five(), &mut n.done);
-    n.pubsub.node_lost(NodeId(3), &mut n.done);
+    n.pubsub.questions.answered(NodeId(2), id, five(), &mut n.done);
+    n.pubsub.questions.answered(NodeId(2), id, five(), &mut n.done);
+    n.pubsub.questions.node_lost(NodeId(3), &mut n.done);
     assert_eq!(n.reply(), None, "node 4 has not answered");
-    n.pubsub.answered(NodeId(4), id, five(), &mut n.done);
+    n.pubsub.questions.answered(NodeId(4), id, five(), &mut n.done);
     assert_eq!(n.reply(), Some(Reply::Int(11)));
 }
 
@@ -144,9 +172,9 @@ fn the_reply_is_the_sum_of_all_live_nodes() {
 fn a_silent_node_delays_the_reply_only_until_the_deadline() {
     let mut n = Node::new(&[2]);
     n.send(HERE, &publish("a", "x"));
-    n.pubsub.tick(MonoTime(8), |_| false, &mut n.done);
+    n.pubsub.questions.tick(MonoTime(8), |_| false, &mut n.done);
     assert_eq!(n.reply(), None);
-    n.pubsub.tick(MonoTime(9), |_| false, &mut n.done);
+    n.pubsub.questions.tick(MonoTime(9), |_| false, &mut n.done);
     assert_eq!((n.reply(), n.sent()), (Some(Reply::Int(0)), vec![]));
 }
 
@@ -157,7 +185,7 @@ fn a_message_for_a_silent_node_is_sent_if_there_is_room_and_never_waits() {
     assert_eq!(n.ask(HERE, &publish("a", "x")), Reply::Int(0));
     assert_eq!(n.sent(), [(NodeId(2), 1)]);
     n.ask(HERE, &publish("a", "y"));
-    n.pubsub.poll(&mut BTreeMap::from([(NodeId(2), Room::default())]), &mut Vec::new());
+    n.pubsub.questions.poll(NodeId(1), &mut BTreeMap::from([(NodeId(2), Room::default())]), &mut Vec::new());
     assert_eq!(n.sent(), []);
     n.ask(HERE, &NodeRequest::CountPatterns);
     assert_eq!(n.sent(), []);
@@ -174,23 +202,22 @@ fn a_closed_client_leaves_nothing_behind() {
     n.send(HERE, &NodeRequest::CountPatterns);
     n.pubsub.connection_closed(HERE, &mut n.deliveries);
     assert_eq!((n.account.bytes(), n.sent()), (0, vec![]));
-    assert!(n.pubsub.next_list().is_none() && n.pubsub.open.is_empty());
+    assert!(n.pubsub.questions.is_empty());
 }
 
 #[test]
 fn a_second_call_of_tracking_forgets_no_key() {
     let mut n = Node::new(&[]);
     let (first, second) = (ConnId(5), ConnId(6));
-    n.send(HERE, &NodeRequest::TrackingOn { redirect: Some(first.0), prefixes: None });
-    n.pubsub.subscriptions.add(HERE, Kind::Key, b"k", None).unwrap();
-    n.send(HERE, &NodeRequest::TrackingOn { redirect: Some(second.0), prefixes: None });
+    n.send(HERE, &NodeRequest::TrackingOn { redirect: Some(Redirect::Here(first)), prefixes: None });
+    n.cache("k");
+    n.send(HERE, &NodeRequest::TrackingOn { redirect: Some(Redirect::Here(second)), prefixes: None });
     let changes = vec![KeyEvent { db: 0, event: Event::Set, key: b"k" }];
-    let next = crema_core::extras::changes::Position { epoch: crema_core::Epoch(0), index: crema_core::LogIndex(1) };
-    n.pubsub.report(&EventBatch { next, missed: false, changes }, &mut n.deliveries);
+    n.report(changes);
     let expected = Delivery { conn: second, content: Content::Invalidate(Bytes::from_static(b"k")) };
     assert_eq!(std::mem::take(&mut n.deliveries), [expected]);
     n.pubsub.connection_closed(second, &mut n.deliveries);
-    assert_eq!(n.deliveries, [Delivery { conn: HERE, content: Content::RedirectClosed(second) }]);
+    assert_eq!(n.deliveries, [Delivery { conn: HERE, content: Content::RedirectClosed }]);
 }
 
 #[test]
@@ -230,13 +257,13 @@ fn names_of_all_nodes_are_listed_once() {
     let list = NodeRequest::List { kind: Kind::Channel, pattern: Some(List::Args(pattern.args(), 0)) };
     n.send(HERE, &list);
     n.send(HERE, &NodeRequest::CountPatterns);
-    assert!(n.pubsub.next_list().is_none(), "one list at a time");
+    assert!(n.pubsub.questions.next_list().is_none(), "one list at a time");
     let id = n.sent()[0].1;
     let found = Reply::Array(vec![bulk(b"news:b"), bulk(b"news:c")]);
-    n.pubsub.answered(NodeId(2), id, Answer::Outcome(Outcome::Reply(found)), &mut n.done);
+    n.pubsub.questions.answered(NodeId(2), id, Answer::Outcome(Outcome::Reply(found)), &mut n.done);
     let all = ["news:a", "news:b", "news:c"].map(|name| bulk(name.as_bytes()));
     assert_eq!(n.reply(), Some(Reply::Array(all.to_vec())));
-    assert!(n.pubsub.next_list().is_some());
+    assert!(n.pubsub.questions.next_list().is_some());
     let channels = names("news:a x");
     let count = NodeRequest::Count { kind: Kind::Channel, channels: List::Args(channels.args(), 0) };
     n.others.clear();
@@ -285,14 +312,12 @@ fn a_shard_is_fresh_only_after_it_knows_this_tracker() {
 fn chosen_notifications_reach_all_patterns_and_others_are_left_out() {
     let mut n = Node::new(&[]);
     subscribe(&mut n, HERE, Kind::Pattern, "*");
-    let next = crema_core::extras::changes::Position { epoch: crema_core::Epoch(0), index: crema_core::LogIndex(1) };
     let changes = [Event::Set, Event::Deleted, Event::Expired].map(|event| KeyEvent { db: 0, event, key: b"k" });
-    let events = EventBatch { next, missed: false, changes: changes.to_vec() };
-    n.pubsub.report(&events, &mut n.deliveries);
+    n.report(changes.to_vec());
     assert_eq!(n.delivered(), []);
     for (letters, channel, payload) in [("Ex", "__keyevent@0__:expired", "k"), ("Kgs", "__keyspace@0__:k", "del")] {
         n.send(HERE, &NodeRequest::Notify(EventClasses::parse(letters.as_bytes()).unwrap()));
-        n.pubsub.report(&events, &mut n.deliveries);
+        n.report(changes.to_vec());
         assert_eq!(n.delivered(), [(HERE.0, channel.to_owned(), payload.to_owned())]);
     }
 }
@@ -301,9 +326,7 @@ fn chosen_notifications_reach_all_patterns_and_others_are_left_out() {
 fn cached_keys_beyond_the_limit_are_invalidated() {
     let mut n = Node::new(&[]);
     n.send(HERE, &NodeRequest::TrackingOn { redirect: None, prefixes: None });
-    for key in [b"a", b"b", b"c"] {
-        n.pubsub.subscriptions.add(HERE, Kind::Key, key, None).unwrap();
-    }
+    n.cache("a b c");
     for limit in [0, 3, 2] {
         n.send(HERE, &NodeRequest::LimitCachedKeys(limit));
     }
@@ -320,4 +343,63 @@ fn no_list_is_lent_while_a_subscription_waits_however_long_the_node_has_paused()
     node.pubsub.take_interest(NodeId(2), InterestStep::Ask(later), &timing, later);
     node.pubsub.keep_interests(std::iter::empty(), &timing, later);
     assert!(node.pubsub.next_subscription().is_some());
+}
+
+#[test]
+fn a_large_batch_of_events_takes_several_polls_and_loses_none() {
+    let mut n = Node::new(&[]);
+    subscribe(&mut n, HERE, Kind::Pattern, "__key*");
+    n.report(vec![KeyEvent { db: 0, event: Event::Deleted, key: b"k" }; 20_000]);
+    let mut counts = vec![n.delivered().len()];
+    for _ in 0..3 {
+        n.report(Vec::new());
+        counts.push(n.delivered().len());
+    }
+    assert_eq!(counts, [16_384, 16_384, 7_232, 0]);
+}
+
+#[test]
+fn missing_events_disconnect_only_the_subscribers_of_notifications() {
+    let mut n = Node::new(&[]);
+    let all = [(Kind::Pattern, "__key*"), (Kind::Channel, "__keyevent@0__:del"), (Kind::Pattern, "__redis__:*")];
+    for ((kind, name), conn) in all.into_iter().chain([(Kind::Pattern, "*"), (Kind::Channel, "news")]).zip(1..) {
+        n.send(ConnId(conn), &NodeRequest::Subscribe { kind, names: List::Args(names(name).args(), 0) });
+    }
+    n.pubsub.events.notifications.report_loss(&n.pubsub.subscriptions, &mut n.deliveries);
+    assert_eq!(n.deliveries, [1, 2].map(|conn| Delivery { conn: ConnId(conn), content: Content::Missed }));
+}
+
+#[test]
+fn a_cluster_client_gets_the_counts_and_events_of_this_node() {
+    let (mut n, channels) = (Node::new(&[2]), names("__keyevent@0__:set"));
+    let channels = List::Args(channels.args(), 0);
+    n.send(HERE, &NodeRequest::ClusterClient { own_events: true });
+    n.send(ConnId(2), &NodeRequest::ClusterClient { own_events: false });
+    for conn in [HERE, ConnId(2)] {
+        n.send(conn, &NodeRequest::Subscribe { kind: Kind::Channel, names: channels });
+    }
+    let count = NodeRequest::Count { kind: Kind::Channel, channels };
+    assert_eq!((n.ask(HERE, &count), n.sent()), (counted(&[("__keyevent@0__:set", 2)]), vec![]));
+    assert!(slot_of(0, b"b").0 < 8192 && slot_of(0, b"a").0 >= 8192);
+    n.report([b"a", b"b"].map(|key| KeyEvent { db: 0, event: Event::Set, key }).to_vec());
+    let got = Vec::from_iter(n.delivered().into_iter().map(|(conn, _, key)| format!("{conn} {key}")));
+    assert_eq!(got, ["2 a", "1 b", "2 b"]);
+}
+
+#[test]
+fn a_cluster_client_learns_when_the_slot_of_its_shard_channel_goes_to_another_node() {
+    let mut n = Node::new(&[]);
+    n.send(HERE, &NodeRequest::ClusterClient { own_events: false });
+    for conn in [HERE, ConnId(2)] {
+        subscribe(&mut n, conn, Kind::ShardChannel, "a b");
+    }
+    let mut left_with = |leaders: &[(u16, u64)]| {
+        let leaders = leaders.iter().map(|&(slot, node)| (Slot(slot), (node > 0).then_some(NodeId(node))));
+        n.pubsub.follow_leaders(NodeId(1), leaders, &mut n.deliveries);
+        std::mem::take(&mut n.deliveries)
+    };
+    assert_eq!(left_with(&[(0, 1)]), []);
+    assert_eq!(left_with(&[(0, 1), (8192, 0)]), [], "a split, and an election");
+    assert_eq!(left_with(&[(0, 1), (8192, 2)]), [Delivery { conn: HERE, content: Content::SlotLeft("a".into()) }]);
+    assert_eq!(left_with(&[(0, 1)]), [], "a slot that comes stays");
 }

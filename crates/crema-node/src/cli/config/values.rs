@@ -1,6 +1,6 @@
 //! Parses the value of a setting as people type it. Flags, variables and the file all come here.
 
-use super::{ByteSize, Eviction, LogFormat, PipelineOrder, Reads, RedisMode, key_values};
+use super::{ByteSize, ClusterNotifications, Eviction, LogFormat, PipelineOrder, Reads, RedisMode, key_values};
 use clap::ValueEnum;
 use clap::builder::{PossibleValue, TypedValueParser};
 use serde::Deserialize;
@@ -104,6 +104,7 @@ single!(
     Reads,
     LogFormat,
     RedisMode,
+    ClusterNotifications,
     PipelineOrder
 );
 
@@ -198,7 +199,7 @@ macro_rules! words {
         }
     )*};
 }
-words!(Reads, LogFormat, RedisMode, PipelineOrder);
+words!(Reads, LogFormat, RedisMode, ClusterNotifications, PipelineOrder);
 
 impl Item for Eviction {
     fn parse(text: &str) -> Result<Self, String> {

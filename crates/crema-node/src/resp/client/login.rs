@@ -87,7 +87,11 @@ impl Identity {
             Content::Message { channel, .. } => {
                 channel.strip_prefix(b"__keyspace@").and_then(|rest| rest.splitn(2, |byte| *byte == b':').nth(1))
             }
-            Content::InvalidateAll | Content::RedirectClosed(_) | Content::Missed => None,
+            Content::InvalidateAll
+            | Content::RedirectClosed
+            | Content::Missed
+            | Content::SlotLeft(_)
+            | Content::Call(..) => None,
         };
         key.is_none_or(|key| self.user.sees_key(key))
     }

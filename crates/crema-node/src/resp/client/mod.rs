@@ -44,8 +44,12 @@ pub struct ClientState {
     pub(crate) tracking: Option<TrackingOptions>,
     /// Reports about keys that the next requests read, for the host.
     pub will_read: Vec<Bytes>,
-    /// What CONFIG SET has changed, for the host.
+    /// Further reports for the host, such as what CONFIG SET has changed.
     pub new_settings: Vec<Bytes>,
+    /// Shard channels whose slots have left this node. The connection ends their subscriptions.
+    pub(crate) left_channels: BTreeSet<Bytes>,
+    /// What [`FrontConfig::new_owners`] showed when the client connected, loaded the slots, or was told to do so.
+    pub(crate) known_owners: u64,
     /// Of a CONFIG SET that waits for the cluster. The connection plans no other command meanwhile.
     pub(crate) unconfirmed_settings: Vec<NodeSetting>,
     pub(crate) replies: Replies,
@@ -88,6 +92,8 @@ impl ClientState {
             tracking: None,
             will_read: Vec::new(),
             new_settings: Vec::new(),
+            left_channels: BTreeSet::new(),
+            known_owners: front.new_owners.count(),
             unconfirmed_settings: Vec::new(),
             replies: Replies::On,
             command: "",

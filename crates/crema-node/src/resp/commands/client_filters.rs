@@ -1,9 +1,8 @@
 //! The filters of CLIENT LIST and CLIENT KILL, as in Valkey 9. A client must pass all. `NOT-` inverts a filter.
 
-use crate::resp::client::{ClientState, Context};
-use crate::resp::shared::ClientInfo;
+use crate::resp::shared::{ClientInfo, FrontConfig};
 use crema_core::MonoTime;
-use crema_core::command::{Args, parse_i64};
+use crema_core::command::{List, parse_i64};
 use crema_core::limits::DATABASES;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,14 +18,23 @@ const SHOWN_BYTES: usize = 128;
 
 type Filter<'a> = Box<dyn Fn(&ClientInfo) -> bool + 'a>;
 
-/// The error has no code. Without SKIPME, only a command that `kills` leaves out its own connection.
+/// The clients of this node that pass the filters.
+pub(super) struct Chosen {
+    pub(super) clients: Vec<Arc<ClientInfo>>,
+    /// An `ID` filter names a client that this node does not have.
+    pub(super) names_others: bool,
+}
+
+/// The error has no code. Without SKIPME, only a command that `kills` leaves out its `caller`.
 pub(super) fn choose(
-    ctx: &Context<'_>,
-    state: &ClientState,
-    args: Args<'_>,
+    front: &FrontConfig,
+    now: MonoTime,
+    caller: u64,
+    filters: List<'_>,
     kills: bool,
-) -> Result<Vec<Arc<ClientInfo>>, Vec<u8>> {
-    let (mut chosen, mut skips_own, mut words) = (ctx.front.clients(), kills, args.from(2).peekable());
+) -> Result<Chosen, Vec<u8>> {
+    let (mut chosen, mut skips_own, mut words) = (front.clients(), kills, filters.iter().peekable());
+    let mut names_others = false;
     while let Some(word) = words.next() {
         let (word, value) = (word.to_ascii_lowercase(), words.next().ok_or(SYNTAX)?);
         let (name, is_wanted) = word.strip_prefix(b"not-").map_or((&word[..], true), |name| (name, false));
@@ -40,19 +48,20 @@ pub(super) fn choose(
                 let ids = [value].into_iter().chain(further).map(|id| parse_i64(id).filter(|id| *id > 0));
                 let error = if kills { "client-id should be greater than 0" } else { "Invalid client ID" };
                 let ids: BTreeSet<i64> = ids.collect::<Option<_>>().ok_or(error)?;
+                names_others |= is_wanted && ids.iter().any(|id| front.client(*id as u64).is_none());
                 Box::new(move |client| ids.contains(&(client.id as i64)))
             }
             (b"maxage" | b"idle", false) => return Err(SYNTAX.into()),
-            _ => with_one_value(ctx, name, value)?,
+            _ => with_one_value(front, now, name, value)?,
         };
         chosen.retain(|client| filter(client) == is_wanted);
     }
-    chosen.retain(|client| client.id != state.info.id || !skips_own);
-    Ok(chosen)
+    chosen.retain(|client| client.id != caller || !skips_own);
+    Ok(Chosen { clients: chosen, names_others })
 }
 
-fn with_one_value<'a>(ctx: &Context<'_>, name: &[u8], value: &'a [u8]) -> Result<Filter<'a>, Vec<u8>> {
-    let (now, is) = (ctx.now.mono, move |text: String| text.as_bytes() == value);
+fn with_one_value<'a>(front: &FrontConfig, now: MonoTime, name: &[u8], value: &'a [u8]) -> Result<Filter<'a>, Vec<u8>> {
+    let is = move |text: String| text.as_bytes() == value;
     let error = |before: &str, after: &str| {
         [before.as_bytes(), &value[..value.len().min(SHOWN_BYTES)], after.as_bytes()].concat()
     };
@@ -68,7 +77,7 @@ fn with_one_value<'a>(ctx: &Context<'_>, name: &[u8], value: &'a [u8]) -> Result
         b"name" => Box::new(move |client| *client.name() == *value),
         b"lib-name" => Box::new(move |client| *client.library().0 == *value),
         b"lib-ver" => Box::new(move |client| *client.library().1 == *value),
-        b"user" if ctx.front.users.accounts().get(value).is_some() => Box::new(move |client| client.user() == value),
+        b"user" if front.users.accounts().get(value).is_some() => Box::new(move |client| client.user() == value),
         b"user" => return Err(error("No such user '", "'")),
         b"type" => {
             let kind = TYPES.into_iter().find(|kind| value.eq_ignore_ascii_case(kind.as_bytes()));

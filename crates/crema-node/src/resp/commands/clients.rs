@@ -1,14 +1,17 @@
-//! CLIENT LIST, KILL, PAUSE, UNBLOCK and SETINFO, which concern the connections of this node.
+//! CLIENT LIST, KILL, PAUSE, UNBLOCK and SETINFO, which concern connections. `agent.rs` does their part for other nodes.
 
 use crate::resp::client::context::fail;
 use crate::resp::client::{ClientState, Context, Plan};
-use crate::resp::commands::client_filters;
-use crate::resp::shared::ClientInfo;
+use crate::resp::commands::client_filters::{Chosen, choose};
+use crate::resp::shared::{ClientInfo, ListenerKind};
 use bytes::BytesMut;
 use crema_core::MonoTime;
-use crema_core::command::{Args, parse_i64, table};
+use crema_core::command::{Args, Cmd, Format, List, Row, parse_i64, table};
 use crema_core::resp::encode;
-use crema_shard::WaitSignal;
+use crema_core::version::CLIENT_CALL_VERSION;
+use crema_shard::client::request::{Request, Shape};
+use crema_shard::message::Call;
+use crema_shard::{NodeRequest, WaitSignal};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::{Acquire, Relaxed};
 use std::time::Duration;
@@ -59,7 +62,7 @@ fn show(state: &ClientState) {
 }
 
 /// A line of CLIENT LIST.
-fn line(client: &ClientInfo, now: MonoTime) -> Vec<u8> {
+pub(super) fn line(client: &ClientInfo, now: MonoTime) -> Vec<u8> {
     let show = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let (lib_name, lib_ver) = client.library();
     let last = MonoTime(client.last_active.load(Relaxed));
@@ -87,51 +90,102 @@ fn line(client: &ClientInfo, now: MonoTime) -> Vec<u8> {
     .into_bytes()
 }
 
+/// Whether a command that is not in a transaction can reach the connections of other nodes.
+pub(super) fn reaches_others(ctx: &Context<'_>) -> bool {
+    ctx.view.cluster_version >= CLIENT_CALL_VERSION && ctx.view.nodes.len() > 1
+}
+
+/// The plan of a command of this module, if it concerns other nodes and has valid arguments.
+pub(crate) fn plan_call(ctx: &Context<'_>, state: &ClientState, row: &'static Row, args: Args<'_>) -> Option<Plan> {
+    let (caller, filters) = (state.info.id, List::Args(args, 2));
+    let names_others = |kills| Some(choose(ctx.front, ctx.now.mono, caller, filters, kills).ok()?.names_others);
+    let (call, format) = match row.cmd {
+        _ if !reaches_others(ctx) => return None,
+        // A cluster client asks each node.
+        Cmd::ClientList if names_others(false)? || ctx.kind == ListenerKind::Proxy => {
+            show(state);
+            (Call::List { caller, filters }, Format::Verbatim)
+        }
+        Cmd::ClientPause if ctx.kind == ListenerKind::Proxy => {
+            let (ms, only_writes) = paused(args).ok()?;
+            (Call::Pause { ms, only_writes }, Format::Plain)
+        }
+        Cmd::ClientUnpause if ctx.kind == ListenerKind::Proxy => (Call::Unpause, Format::Plain),
+        Cmd::ClientKill if names_others(true)? => (Call::Kill { caller, filters }, Format::Plain),
+        Cmd::ClientUnblock => {
+            let (client, with_error) = unblocked(args).ok().filter(|(id, _)| ctx.front.client(*id).is_none())?;
+            (Call::Unblock { client, with_error }, Format::Plain)
+        }
+        _ => return None,
+    };
+    let request = Some(NodeRequest::Call(call).encode()).filter(|request| NodeRequest::decode(request).is_ok())?;
+    Some(Plan::Send(Request::to_nodes(request).replying(row.name, state.proto, Shape::One(format))))
+}
+
+/// CLIENT LIST for this node.
 pub(crate) fn list(ctx: &Context<'_>, state: &ClientState, args: Args<'_>, out: &mut BytesMut) {
     show(state);
-    match client_filters::choose(ctx, state, args, false) {
-        Ok(chosen) => {
-            let lines = chosen.iter().flat_map(|client| line(client, ctx.now.mono));
+    match choose(ctx.front, ctx.now.mono, state.info.id, List::Args(args, 2), false) {
+        Ok(Chosen { clients, .. }) => {
+            let lines = clients.iter().flat_map(|client| line(client, ctx.now.mono));
             encode::verbatim(out, state.proto, &Vec::from_iter(lines));
         }
         Err(text) => encode::err(out, &text),
     }
 }
 
-pub(crate) fn pause(ctx: &Context<'_>, args: Args<'_>, out: &mut BytesMut) {
-    let mode = args.get(3).to_ascii_lowercase();
-    let only_writes = match (args.len(), mode.as_slice()) {
+/// The milliseconds of CLIENT PAUSE, and whether reads go on.
+fn paused(args: Args<'_>) -> Result<(u64, bool), &'static str> {
+    let only_writes = match (args.len(), args.get(3).to_ascii_lowercase().as_slice()) {
         (3, _) | (4, b"all") => false,
         (4, b"write") => true,
-        (4, _) => return encode::err(out, b"CLIENT PAUSE mode must be WRITE or ALL"),
-        _ => return encode::err(out, b"syntax error"),
+        (4, _) => return Err("CLIENT PAUSE mode must be WRITE or ALL"),
+        _ => return Err("syntax error"),
     };
-    match parse_i64(args.get(2)).map(u64::try_from) {
-        None => encode::err(out, b"timeout is not an integer or out of range"),
-        Some(Err(_)) => encode::err(out, b"timeout is negative"),
-        Some(Ok(ms)) => {
+    let ms = parse_i64(args.get(2)).ok_or("timeout is not an integer or out of range")?;
+    Ok((u64::try_from(ms).map_err(|_| "timeout is negative")?, only_writes))
+}
+
+/// CLIENT PAUSE for this node.
+pub(crate) fn pause(ctx: &Context<'_>, args: Args<'_>, out: &mut BytesMut) {
+    match paused(args) {
+        Ok((ms, only_writes)) => {
             ctx.front.pause.begin(ctx.now.mono.after(Duration::from_millis(ms)), only_writes);
             encode::simple(out, "OK");
         }
+        Err(text) => encode::err(out, text.as_bytes()),
     }
 }
 
-/// CLIENT UNBLOCK. If the shard has served the client in the meantime, the client gets that reply.
-pub(crate) fn unblock(ctx: &Context<'_>, state: &mut ClientState, args: Args<'_>, out: &mut BytesMut) {
-    let signal = match (args.len(), args.get(3).to_ascii_lowercase().as_slice()) {
-        (3, _) | (4, b"timeout") => WaitSignal::TimeOut,
-        (4, b"error") => WaitSignal::Interrupt,
-        (4, _) => return encode::err(out, b"CLIENT UNBLOCK reason should be TIMEOUT or ERROR"),
-        _ => return encode::err(out, b"syntax error"),
+/// The client of CLIENT UNBLOCK, and whether it gets an error.
+fn unblocked(args: Args<'_>) -> Result<(u64, bool), &'static str> {
+    let with_error = match (args.len(), args.get(3).to_ascii_lowercase().as_slice()) {
+        (3, _) | (4, b"timeout") => false,
+        (4, b"error") => true,
+        (4, _) => return Err("CLIENT UNBLOCK reason should be TIMEOUT or ERROR"),
+        _ => return Err("syntax error"),
     };
-    let Some(id) = parse_i64(args.get(2)) else { return encode::err(out, b"value is not an integer or out of range") };
-    let wait = ctx.front.clients_by_id(&[id as u64]).pop().and_then(|client| Some((client.set_wait(None)?, client)));
-    encode::int(out, wait.is_some().into());
-    if let Some((wait, client)) = wait {
-        client.is_unblocking.store(true, Relaxed);
-        state.unblocked = Arc::downgrade(&client);
-        wait.signal(signal);
+    Ok((parse_i64(args.get(2)).ok_or("value is not an integer or out of range")? as u64, with_error))
+}
+
+/// CLIENT UNBLOCK for this node.
+pub(crate) fn unblock(ctx: &Context<'_>, state: &mut ClientState, args: Args<'_>, out: &mut BytesMut) {
+    match unblocked(args) {
+        Ok((id, with_error)) => {
+            let client = ctx.front.client(id).filter(|client| end_wait(client, with_error));
+            client.iter().for_each(|client| state.unblocked = Arc::downgrade(client));
+            encode::int(out, client.is_some().into());
+        }
+        Err(text) => encode::err(out, text.as_bytes()),
     }
+}
+
+/// Returns whether the client was waiting. If the shard has served it in the meantime, it gets that reply.
+pub(super) fn end_wait(client: &ClientInfo, with_error: bool) -> bool {
+    let Some(wait) = client.set_wait(None) else { return false };
+    client.is_unblocking.store(true, Relaxed);
+    wait.signal(if with_error { WaitSignal::Interrupt } else { WaitSignal::TimeOut });
+    true
 }
 
 /// Whether the client's last CLIENT UNBLOCK has not taken effect yet. INFO must show that effect.
@@ -139,12 +193,12 @@ pub(crate) fn is_unblocking(state: &ClientState) -> bool {
     state.unblocked.upgrade().is_some_and(|client| client.is_unblocking.load(Acquire))
 }
 
-/// CLIENT KILL. Closes connections of this node.
+/// CLIENT KILL for this node.
 pub(crate) fn kill(ctx: &Context<'_>, state: &ClientState, args: Args<'_>, out: &mut BytesMut) -> Plan {
     let by_address = args.len() == 3;
     let chosen = match by_address {
         true => Ok(ctx.front.clients().into_iter().filter(|c| c.peer.to_string().as_bytes() == args.get(2)).collect()),
-        false => client_filters::choose(ctx, state, args, true),
+        false => choose(ctx.front, ctx.now.mono, state.info.id, List::Args(args, 2), true).map(|chosen| chosen.clients),
     };
     let chosen = match chosen {
         Ok(chosen) => chosen,

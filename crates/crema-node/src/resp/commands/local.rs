@@ -27,6 +27,9 @@ pub(crate) fn run(
     let proto = state.proto;
     let ok = |out: &mut BytesMut| encode::simple(out, "OK");
     let sentinel = Sentinel { view: ctx.view, front: ctx.front, kind: ctx.kind, local: ctx.local, proto };
+    if matches!(row.cmd, Cmd::ClusterSlots | Cmd::ClusterShards | Cmd::ClusterNodes) {
+        state.known_owners = ctx.front.new_owners.count();
+    }
     match row.cmd {
         Cmd::Ping => ping(row, args, out),
         Cmd::Unwatch => {
@@ -52,7 +55,7 @@ pub(crate) fn run(
         Cmd::SentinelMaster => sentinel.master(args.get(2), out),
         Cmd::SentinelMasters => sentinel.masters(out),
         Cmd::SentinelSentinels => sentinel.others(out),
-        Cmd::SentinelReplicas => encode::array(out, 0),
+        Cmd::SentinelReplicas | Cmd::ModuleList => encode::array(out, 0),
         Cmd::Shutdown => encode::err(
             out,
             b"a client cannot stop a node of the cluster. Stop the node's service, or send SIGTERM to its process",
@@ -63,7 +66,7 @@ pub(crate) fn run(
         Cmd::Info => info(ctx, state, args, out),
         Cmd::Acl(cmd) => return Ok(acl::run(ctx, state, cmd, args, out)),
         Cmd::ConfigSet => return Ok(settings::set(ctx, state, args, out)),
-        Cmd::ConfigUnset => return Ok(settings::unset(args, out)),
+        Cmd::ConfigUnset => return Ok(settings::unset(ctx, args, out)),
         Cmd::ConfigResetstat => {
             ctx.front.stats.reset();
             ok(out);
@@ -383,6 +386,15 @@ mod tests {
     }
 
     #[test]
+    fn redis_insight_finds_no_sentinel_and_no_module() {
+        let mut p = Planner::proxy();
+        assert!(p.local("sentinel masters").starts_with('*'));
+        p.local("client setname redisinsight-common-1");
+        assert!(p.local("sentinel masters").starts_with("-ERR unknown command 'sentinel'"));
+        assert_eq!(p.local("module list"), "*0\r\n");
+    }
+
+    #[test]
     fn the_mode_follows_the_setting_the_database_and_the_library() {
         let cases = [
             (RedisMode::Auto, "client setinfo lib-name redis-py", true),
@@ -392,6 +404,7 @@ mod tests {
             (RedisMode::Auto, "client setinfo lib-name rueidis(rueidisotel_v1)", false),
             (RedisMode::Auto, "client setinfo lib-name SE.Redis", false),
             (RedisMode::Auto, "client setname web-1(SE.Redis-v2.6.122)", false),
+            (RedisMode::Auto, "client setname redisinsight-common-1", false),
             (RedisMode::Standalone, "select 0", false),
             (RedisMode::Cluster, "client setinfo lib-name rueidis", true),
         ];
@@ -403,6 +416,7 @@ mod tests {
             let info = p.local("info");
             assert!(info.contains(&format!("redis_mode:{name}\r\n")), "{greeting}");
             assert!(info.contains(&format!("cluster_enabled:{}\r\n", u8::from(is_cluster))), "{greeting}");
+            let name = if mode == RedisMode::Cluster { "cluster" } else { "standalone" };
             assert!(p.local("hello").contains(&format!("mode\r\n${}\r\n{name}\r\n", name.len())), "{greeting}");
             for question in ["cluster slots", "cluster shards", "cluster nodes", "cluster info"] {
                 let is_refused = p.local(question).starts_with("-ERR This instance has cluster support disabled");

@@ -148,7 +148,7 @@ pub(crate) fn hello(
     };
     text("server", "redis");
     text("version", info::redis_version(ctx.view));
-    text("mode", state.appearance(ctx).name());
+    text("mode", state.appearance(ctx).in_hello(ctx.kind, ctx.front.mode).name());
     text("role", if ctx.view.outage().is_some() { "replica" } else { "master" });
     encode::bulk(out, b"proto");
     encode::int(out, if proto == Proto::Resp3 { 3 } else { 2 });

@@ -1,6 +1,7 @@
 //! The commands that need the node or the client's state. `crema_core::command` defines the commands on data.
 
 pub(crate) mod acl;
+pub(crate) mod agent;
 pub(crate) mod backup;
 mod client_filters;
 pub(crate) mod clients;

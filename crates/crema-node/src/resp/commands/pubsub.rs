@@ -5,26 +5,45 @@
 
 use crate::driver::client::Outbox;
 use crate::resp::client::context::fail;
-use crate::resp::client::{ClientState, INVALIDATIONS, Plan};
+use crate::resp::client::{ClientState, Context, INVALIDATIONS, Plan};
+use crate::resp::shared::ListenerKind;
+use crate::resp::shared::cluster_port::ClusterNotifications;
 use bytes::{Bytes, BytesMut};
 use crema_core::Reply;
-use crema_core::command::{Args, Cmd, Format, List, Row};
+use crema_core::command::{Args, Cmd, Format, List, OwnedArgs, Row};
 use crema_core::glob::MAX_PATTERN_BYTES;
 use crema_core::limits::PLAIN_VALUE_BYTES;
 use crema_core::resp::encode::{self, Proto};
-use crema_shard::client::request::{Request, Shape};
+use crema_shard::client::request::{Planned, Request, Shape};
 use crema_shard::message::{Kind, MAX_CHANNEL_BYTES};
 use crema_shard::{ClientResult, Content, Delivery, NodeRequest};
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
 /// Plans a command of this module.
-pub(crate) fn plan(state: &ClientState, row: &'static Row, args: Args<'_>, out: &mut BytesMut) -> Plan {
+pub(crate) fn plan(
+    ctx: &Context<'_>,
+    state: &mut ClientState,
+    row: &'static Row,
+    args: Args<'_>,
+    out: &mut BytesMut,
+) -> Plan {
+    if ctx.kind == ListenerKind::Cluster && !matches!(row.cmd, Cmd::Publish(_) | Cmd::Unsubscribe(_)) {
+        let own_events = ctx.front.cluster_notifications == ClusterNotifications::Own;
+        state.new_settings.push(NodeRequest::ClusterClient { own_events }.encode());
+    }
     let to_request = if matches!(row.cmd, Cmd::Publish(_)) { Request::message } else { Request::to_nodes };
     match request(row, args) {
         Ok((ops, format)) => Plan::Send(to_request(ops).replying(row.name, state.proto, Shape::One(format))),
         Err(text) => fail(text.as_bytes(), out),
     }
+}
+
+/// The SUNSUBSCRIBE for the channels whose slots have left. A cluster client then subscribes at their new node.
+pub(crate) fn leave_channels(state: &mut ClientState) -> Planned {
+    let names = OwnedArgs::new(std::mem::take(&mut state.left_channels).iter().map(|name| &name[..]));
+    let request = NodeRequest::Unsubscribe { kind: Kind::ShardChannel, names: List::Args(names.args(), 0) };
+    Request::to_nodes(request.encode()).replying("sunsubscribe", state.proto, Shape::One(Format::Subscriptions))
 }
 
 /// Ends all subscriptions for RESET.
@@ -98,14 +117,17 @@ impl ClientState {
                 .iter()
                 .filter_map(|name| if let Reply::Bulk(name) = name { Some(&name[..]) } else { None })
                 .collect();
+            let has_ended = |channel: &[u8]| kind == Kind::ShardChannel && names.contains(channel);
             let ended = |delivery: &Delivery| match &delivery.content {
                 Content::Message { kind: of, pattern, channel, .. } if *of == kind => {
                     let source = if kind == Kind::Pattern { pattern } else { channel };
                     names.contains(&source[..])
                 }
+                Content::SlotLeft(channel) => has_ended(channel),
                 _ => false,
             };
             outbox.discard_messages(ended);
+            self.left_channels.retain(|channel| !has_ended(channel));
         }
     }
 
@@ -138,12 +160,12 @@ pub(crate) fn message(out: &mut BytesMut, state: &ClientState, delivery: &Delive
     out.reserve(delivery.size());
     let (kind, pattern, channel, payload) = match &delivery.content {
         Content::Message { kind, pattern, channel, payload } => (kind, pattern, channel, payload),
-        Content::Missed => return,
-        Content::RedirectClosed(conn) => {
+        Content::Missed | Content::SlotLeft(_) | Content::Call(..) => return,
+        Content::RedirectClosed => {
             if proto == Proto::Resp3 {
                 encode::push(out, proto, 2);
                 encode::bulk(out, b"tracking-redir-broken");
-                encode::int(out, conn.0 as i64);
+                encode::int(out, state.redirect());
             }
             return;
         }

@@ -14,7 +14,7 @@ use crema_core::command::{Args, check_version, parse_i64};
 use crema_core::glob::glob_match;
 use crema_core::limits::DATABASES;
 use crema_core::resp::encode;
-use crema_core::version::{LogVersion, USERS_VERSION};
+use crema_core::version::{LogVersion, NOTIFY_VERSION, USERS_VERSION};
 use crema_shard::message::EventClasses;
 use crema_shard::message::shared::{Change, Edits, Name, Setting};
 use std::ops::RangeInclusive;
@@ -45,7 +45,10 @@ fn settings(ctx: &Context<'_>) -> Vec<(&'static str, String)> {
         ("maxmemory-clients", front.client_memory.limit().to_string()),
         ("maxmemory-policy", EvictionPolicy::redis_name(memory.eviction).into()),
         // On by default, without any cost while no client has subscribed.
-        ("notify-keyspace-events", host.classes.map_or("AKE".into(), |classes| classes.to_string())),
+        (
+            "notify-keyspace-events",
+            front.live.table().event_classes().or(host.classes).map_or("AKE".into(), |classes| classes.to_string()),
+        ),
         ("port", ctx.local.port().to_string()),
         ("proto-max-bulk-len", LogVersion::for_cluster(ctx.view.cluster_version).max_value_bytes().to_string()),
         ("replica-read-only", "no".into()),
@@ -93,7 +96,7 @@ pub(crate) fn set(ctx: &Context<'_>, state: &mut ClientState, args: Args<'_>, ou
 }
 
 /// CONFIG UNSET.
-pub(crate) fn unset(args: Args<'_>, out: &mut BytesMut) -> Option<Bytes> {
+pub(crate) fn unset(ctx: &Context<'_>, args: Args<'_>, out: &mut BytesMut) -> Option<Bytes> {
     let is_named = |name: &str| args.from(2).any(|arg| arg.eq_ignore_ascii_case(name.as_bytes()));
     let named = Vec::from_iter(OF_CLUSTER.iter().filter(|(name, _)| is_named(name)));
     if named.len() < args.len() - 2 {
@@ -101,7 +104,14 @@ pub(crate) fn unset(args: Args<'_>, out: &mut BytesMut) -> Option<Bytes> {
         encode::err(out, format!("CONFIG UNSET takes each of these once: {names}").as_bytes());
         return None;
     }
-    let edits = Edits(named.iter().map(|(_, setting)| (Name::Setting(*setting), None)).collect());
+    let is_known = |setting| setting != Setting::Notifications || ctx.view.cluster_version >= NOTIFY_VERSION;
+    let edits = Edits(
+        named
+            .iter()
+            .filter(|(_, setting)| is_known(*setting))
+            .map(|(_, setting)| (Name::Setting(*setting), None))
+            .collect(),
+    );
     Some(Change { edits, ..Default::default() }.request())
 }
 
@@ -176,6 +186,14 @@ impl Assignment {
             || text.parse::<ByteSize>().map(|size| size.0).map_err(|_| "argument must be a memory value".to_owned());
         if let Some((_, setting)) = OF_CLUSTER.into_iter().find(|(known, _)| *known == name) {
             let value = match setting {
+                Setting::Notifications => {
+                    let classes =
+                        EventClasses::parse(value).ok_or("Invalid event class character. Use 'Ag$lshzxeKEtmdn'.")?;
+                    if version < NOTIFY_VERSION {
+                        return Ok(Assignment::Node(NodeSetting::Notify(classes)));
+                    }
+                    classes.to_string()
+                }
                 Setting::MaxMemory => size()?.min(*MAX_MEMORY.end()).to_string(),
                 Setting::Eviction => {
                     let name = text.to_ascii_lowercase();
@@ -204,9 +222,6 @@ impl Assignment {
             }
             "latency-monitor-threshold" => NodeSetting::LatencyThreshold(number(0..=i64::MAX)? as u64),
             "maxclients" => NodeSetting::MaxClients(number(1..=u32::MAX.into())? as usize),
-            "notify-keyspace-events" => NodeSetting::Notify(
-                EventClasses::parse(value).ok_or("Invalid event class character. Use 'Ag$lshzxeKEtmdn'.")?,
-            ),
             "slowlog-log-slower-than" => NodeSetting::SlowerThan(number(-1..=i64::MAX)?),
             "slowlog-max-len" => NodeSetting::SlowLogLen(number(0..=slow_log::MAX_LEN)? as usize),
             "tracking-table-max-keys" => NodeSetting::MaxCachedKeys(number(0..=i64::MAX)? as u64),

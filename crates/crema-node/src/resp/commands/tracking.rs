@@ -5,11 +5,14 @@
 
 use crate::resp::client::context::fail;
 use crate::resp::client::{ClientState, Context, Plan, TrackingOptions};
+use crate::resp::commands::clients;
+use crate::resp::shared::{ClientInfo, FrontConfig};
 use bytes::BytesMut;
 use crema_core::command::{Args, Cmd, Command, Format, List, OwnedArgs, WRITE, parse_i64};
 use crema_core::resp::encode::{self, Proto};
 use crema_shard::NodeRequest;
 use crema_shard::client::request::{Request, Shape};
+use crema_shard::message::{NO_SUCH_REDIRECT, REDIRECT_TO_OTHER_USER, Redirect};
 use std::collections::BTreeSet;
 use std::ops::Bound;
 
@@ -31,7 +34,11 @@ pub(crate) fn plan(ctx: &Context<'_>, state: &mut ClientState, args: Args<'_>, o
             let prefixes = OwnedArgs::new(new.iter().map(|prefix| &prefix[..]).chain(all));
             tracking.prefixes.extend(new);
             let prefixes = tracking.broadcasts.then(|| List::Args(prefixes.args(), 0));
-            NodeRequest::TrackingOn { redirect: tracking.redirect, prefixes }.encode()
+            let redirect = tracking.redirect.map(|client| match ctx.front.client(client) {
+                Some(target) => Redirect::Here(target.conn),
+                None => Redirect::Elsewhere { client, user: &state.login.user.name },
+            });
+            NodeRequest::TrackingOn { redirect, prefixes }.encode()
         }
         None => NodeRequest::TrackingOff.encode(),
     };
@@ -49,15 +56,13 @@ fn options(ctx: &Context<'_>, state: &ClientState, args: Args<'_>) -> Result<Opt
             () if is(i, "redirect") && i + 1 < args.len() => {
                 i += 1;
                 let id = parse_i64(args.get(i)).ok_or("value is not an integer or out of range")?;
-                let target = ctx.front.clients_by_id(&[id as u64]).pop();
-                let target = target.ok_or("The client ID you want redirect to does not exist")?;
-                // That connection gets only the invalidations of keys that its user may use.
-                let (accounts, user) = (ctx.front.users.accounts(), target.user());
-                if user != state.login.user.name && accounts.get(&user).is_none_or(|a| a.user.visible_keys().is_some())
-                {
-                    return Err("The client you want to redirect to has another user, with fewer keys".into());
+                match ctx.front.client(id as u64) {
+                    Some(target) if sees_keys_of(ctx.front, &target, &state.login.user.name) => {}
+                    Some(_) => return Err(REDIRECT_TO_OTHER_USER.into()),
+                    None if id > 0 && clients::reaches_others(ctx) => {}
+                    None => return Err(NO_SUCH_REDIRECT.into()),
                 }
-                new.redirect = Some(target.id);
+                new.redirect = Some(id as u64);
             }
             () if is(i, "prefix") && i + 1 < args.len() => {
                 i += 1;
@@ -111,6 +116,12 @@ fn options(ctx: &Context<'_>, state: &ClientState, args: Args<'_>) -> Result<Opt
         ));
     }
     Ok(Some(new))
+}
+
+/// A connection gets only the invalidations of keys that its user may use.
+pub(super) fn sees_keys_of(front: &FrontConfig, target: &ClientInfo, user: &[u8]) -> bool {
+    let own = target.user();
+    own == user || front.users.accounts().get(&own).is_some_and(|account| account.user.visible_keys().is_none())
 }
 
 /// If any of the prefixes overlaps, a neighbour does.

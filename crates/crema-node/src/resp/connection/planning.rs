@@ -6,7 +6,7 @@ use super::phase::{Pause, Phase};
 use super::{Connection, TURN, input, resending};
 use crate::clock;
 use crate::resp::client::{Context, Plan, Replies};
-use crate::resp::commands::{acl, clients};
+use crate::resp::commands::{acl, clients, pubsub};
 use crate::resp::plan::{self, plan};
 use crate::resp::shared::diagnostics::monitor::Monitor;
 use crate::resp::shared::stats::Counts;
@@ -34,6 +34,10 @@ impl Connection {
         if self.blocked.is_some() {
             self.permission.give_back();
             return Pause::Blocked;
+        }
+        if !self.state.left_channels.is_empty() && self.phase.plans() && self.may_plan() {
+            let (planned, now) = (pubsub::leave_channels(&mut self.state), clock::mono());
+            self.send(planned, view, (now, now.after(self.link.front.deadline)), false, false);
         }
         if self.input.is_empty() && self.phase == Phase::Open {
             self.permission.give_back();
@@ -204,8 +208,9 @@ impl Connection {
         let is_silent = is_silent && reply.format() != Some(Format::Subscriptions);
         let (room, watch) = (self.window.open(load), self.state.executing.take());
         let command = InFlight { reply, began, is_silent, room, answered_by, watch };
-        // The next command may depend on the number of subscriptions, or on the users and settings.
-        self.barrier = command.changes_subscriptions() || load.is_change;
+        // The next command may depend on the number of subscriptions, on the users and settings, or on other connections.
+        let is_call = answered_by == AnsweredBy::Nodes && command.reply.name.starts_with("client|");
+        self.barrier = command.changes_subscriptions() || load.is_change || is_call;
         self.queue.push(command);
         let request =
             ClientRequest { planned_in: view.epoch, ..request.of(self.link.conn.id(), token, room, deadline) };

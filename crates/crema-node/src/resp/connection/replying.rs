@@ -100,8 +100,9 @@ impl Connection {
             if delivery.content.is_for_cache() && !at_once {
                 pubsub::message(self.output.urgent(), &self.state, &delivery);
             }
-            match delivery.content {
-                Content::RedirectClosed(_) => self.state.redirect_closed(),
+            match &delivery.content {
+                Content::RedirectClosed => self.state.redirect_closed(),
+                Content::SlotLeft(channel) => _ = self.state.left_channels.insert(channel.clone()),
                 Content::Missed => self.dismiss_subscriber(),
                 _ => {}
             }

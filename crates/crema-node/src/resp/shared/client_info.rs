@@ -3,7 +3,7 @@
 use crate::driver::client::{Outbox, WaitHandle};
 use bytes::Bytes;
 use crema_core::MonoTime;
-use crema_shard::Account;
+use crema_shard::{Account, ConnId};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -11,8 +11,10 @@ use tokio::task::AbortHandle;
 
 #[derive(Debug)]
 pub struct ClientInfo {
-    /// Never used twice while the node runs.
+    /// No other client of the cluster has it.
     pub id: u64,
+    /// What the host calls its connection.
+    pub(crate) conn: ConnId,
     pub peer: SocketAddr,
     /// The node's address as the client reached it.
     pub local: SocketAddr,
@@ -55,6 +57,7 @@ impl ClientInfo {
     ) -> ClientInfo {
         ClientInfo {
             id,
+            conn: ConnId(id),
             peer,
             local,
             since: now,

@@ -1,6 +1,8 @@
 //! The state that the connections of a node share. [`FrontConfig`] holds all of it.
 
+mod client_ids;
 mod client_info;
+pub(crate) mod cluster_port;
 pub(crate) mod diagnostics;
 pub(crate) mod live;
 pub(crate) mod mode;
@@ -19,6 +21,7 @@ use crate::net::tls::ClientTls;
 use crate::observe::Telemetry;
 use crate::observe::overview::SlowCommand;
 use crate::users::Users;
+use cluster_port::{ClusterNotifications, NewOwners};
 use crema_core::command::{Cmd, Command, Row};
 use crema_core::{MonoTime, NodeId};
 use crema_shard::message::EventClasses;
@@ -42,6 +45,8 @@ pub struct FrontConfig {
     pub(crate) live: LiveSettings,
     pub(crate) tls: ClientTls,
     pub(crate) mode: RedisMode,
+    pub(crate) cluster_notifications: ClusterNotifications,
+    pub(crate) new_owners: NewOwners,
     pub(crate) pipeline_order: PipelineOrder,
     pub(crate) split_commands: bool,
     /// The Sentinel listeners of all nodes, if this node has one.
@@ -77,6 +82,7 @@ pub struct FrontConfig {
     /// For scripts that ask about nodes, with the port of the plain listener.
     pub(crate) driver: OnceLock<(crate::driver::client::Client, u16)>,
     pub(crate) clients: Mutex<BTreeMap<u64, Arc<ClientInfo>>>,
+    pub(crate) client_ids: client_ids::ClientIds,
 }
 
 impl FrontConfig {
@@ -86,6 +92,8 @@ impl FrontConfig {
             live: LiveSettings::default(),
             tls: ClientTls::default(),
             mode: RedisMode::default(),
+            cluster_notifications: ClusterNotifications::default(),
+            new_owners: NewOwners::default(),
             pipeline_order: PipelineOrder::default(),
             split_commands: false,
             sentinel_addrs: Mutex::default(),
@@ -114,6 +122,7 @@ impl FrontConfig {
             backups: Arc::default(),
             driver: OnceLock::new(),
             clients: Mutex::default(),
+            client_ids: Default::default(),
         }
     }
 
@@ -167,9 +176,8 @@ impl FrontConfig {
         clients.values().filter(|c| c.account.bytes() >= least).cloned().collect()
     }
 
-    pub(crate) fn clients_by_id(&self, ids: &[u64]) -> Vec<Arc<ClientInfo>> {
-        let clients = self.clients.lock().expect("no panic while held");
-        ids.iter().filter_map(|id| clients.get(id).cloned()).collect()
+    pub(crate) fn client(&self, id: u64) -> Option<Arc<ClientInfo>> {
+        self.clients.lock().expect("no panic while held").get(&id).cloned()
     }
 }
 

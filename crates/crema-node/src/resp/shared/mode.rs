@@ -14,6 +14,8 @@ pub(crate) const NO_CLUSTER: &[u8] =
 const CHOOSING_LIBRARIES: [&str; 3] = ["rueidis", "valkey", "SE.Redis"];
 /// Versions of StackExchange.Redis that name no library have this in the name of the connection.
 const CHOOSING_NAME: &[u8] = b"(SE.Redis-v";
+/// The connections of Redis Insight begin with this.
+const INSIGHT_NAME: &[u8] = b"redisinsight-";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ListenerKind {
@@ -69,6 +71,11 @@ impl Appearance {
         }
     }
 
+    /// What `HELLO` says. It comes before a library has named itself, and cluster clients do not look at it.
+    pub(crate) fn in_hello(self, kind: ListenerKind, mode: RedisMode) -> Appearance {
+        if (kind, mode) == (ListenerKind::Proxy, RedisMode::Auto) { Appearance::Standalone } else { self }
+    }
+
     /// As in `INFO` and `HELLO`.
     pub(crate) fn name(self) -> &'static str {
         match self {
@@ -81,5 +88,11 @@ impl Appearance {
 
 fn chooses_by_itself(client: &ClientInfo) -> bool {
     client.uses_one_of(&CHOOSING_LIBRARIES)
+        || client.name().starts_with(INSIGHT_NAME)
         || client.name().windows(CHOOSING_NAME.len()).any(|part| part == CHOOSING_NAME)
+}
+
+/// Whether the client takes each server for a Sentinel that answers `SENTINEL`, although this listener is none.
+pub(crate) fn mistakes_for_sentinel(kind: ListenerKind, client: &ClientInfo) -> bool {
+    kind != ListenerKind::Sentinel && client.name().starts_with(INSIGHT_NAME)
 }
