@@ -34,6 +34,8 @@ x-environment: &environment
   CREMA_RAFT_ADDR: "0.0.0.0:9001"
   CREMA_REDIS_ADDR: "0.0.0.0:6379"
   CREMA_REDIS_CLUSTER_ADDR: "0.0.0.0:7379"
+  CREMA_REDIS_MODE: standalone
+  CREMA_CLUSTER_NOTIFICATIONS: own
   CREMA_HTTP_ADDR: "0.0.0.0:8080"
   CREMA_CLUSTER_KEY_FILE: /run/secrets/cluster-key
   CREMA_REQUIREPASS_FILE: /run/secrets/password

@@ -95,6 +95,10 @@ spec:
               value: "0.0.0.0:6379"
             - name: CREMA_REDIS_CLUSTER_ADDR
               value: "0.0.0.0:7379"
+            - name: CREMA_REDIS_MODE
+              value: standalone
+            - name: CREMA_CLUSTER_NOTIFICATIONS
+              value: own
             - name: CREMA_HTTP_ADDR
               value: "0.0.0.0:8080"
             - name: CREMA_CLUSTER_KEY_FILE

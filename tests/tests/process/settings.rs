@@ -85,7 +85,10 @@ fn a_file_of_redis_becomes_settings_that_pass_the_check() {
     };
     let (exit, text) = check(&[]);
     expect_exit(exit, 0, &text);
-    assert!(["127.0.0.1:7001", "max_memory", "CREMA_MAXMEMORY"].iter().all(|part| text.contains(part)), "{text}");
+    assert!(
+        ["127.0.0.1:7001", "standalone", "max_memory", "CREMA_MAXMEMORY"].iter().all(|part| text.contains(part)),
+        "{text}"
+    );
     let (exit, text) = check(&["--port", "7000"]);
     expect_exit(exit, 2, &text);
     assert!(text.contains("--redis-addr"), "{text}");

@@ -44,7 +44,7 @@ const LEFT_OUT: [(&[&str], &str); 16] = [
     (&["protected-mode"], "a node refuses to listen on the network without a password, unless insecure is set"),
     (&["databases"], "there are always 16 databases"),
     (&["busy-reply-threshold", "lua-time-limit"], "a script is stopped after 4 s by default, and changes nothing. CONFIG SET changes this limit"),
-    (&["notify-keyspace-events"], "notifications are on. CONFIG SET chooses some for a running node"),
+    (&["notify-keyspace-events"], "notifications are on. CONFIG SET chooses some for a running cluster"),
     (&["slowlog-", "latency-", "acllog-", "tracking-table"], "the file has no such setting. Some can be set with CONFIG SET"),
     (&["active", "lazyfree-", "io-threads", "hz", "dynamic-hz", "jemalloc", "oom-score", "disable-thp", "tcp-backlog", "lfu-",
         "maxmemory-", "client-", "locale-", "proto-"], "it tunes a part of Redis that Crema does not have"),
@@ -216,6 +216,8 @@ pub(in crate::cli) fn convert(text: &str) -> Result<String, String> {
     if conf.value("port") == Some("0") && conf.port("tls-port").is_some() {
         settings.push(("require_tls", "true".into()));
     }
+    // Clients find the single server that they have used so far.
+    settings.extend([("redis_mode", r#""standalone""#.into()), ("cluster_notifications", r#""own""#.into())]);
     let settings: String = settings.iter().map(|(name, value)| format!("{name} = {value}\n")).collect();
     let notes: String = conf.notes().iter().map(|note| format!("# {note}\n")).collect();
     let comments = if comments.is_empty() { comments } else { format!("# Left out:\n{comments}") };
