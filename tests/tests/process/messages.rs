@@ -3,7 +3,7 @@
 use super::{client, expect};
 use crema_tests::process::cluster::Cluster;
 use crema_tests::process::resp::{Client, Value};
-use crema_tests::process::turn;
+use crema_tests::process::{Keeps, NO_DEADLINE, turn};
 
 fn array(items: &[&str]) -> Value {
     Value::Array(items.iter().map(Value::bulk).collect())
@@ -56,4 +56,32 @@ fn clients_of_all_nodes_hear_of_messages_and_changes() {
     cluster.kill(2).unwrap();
     expect(&mut reader, "PUBLISH news again", Value::Int(1));
     hear(&mut news, array(&["message", "news", "again"]));
+}
+
+#[test]
+fn a_subscriber_gets_all_notifications_of_a_large_command() {
+    const KEYS: usize = 60_000;
+    let _turn = turn().unwrap();
+    let cluster = Cluster::ready_keeping(Keeps::Memory, 3, 1, &[NO_DEADLINE]).unwrap();
+    let (keys, mut writer) = (Vec::from_iter((0..KEYS).map(|i| format!("session:{i}"))), client(&cluster, 1));
+    expect(&mut writer, &format!("MSET {} 1", keys.join(" 1 ")), Value::ok());
+    let mut subscribers = [1, 2, 3].map(|node| client(&cluster, node));
+    subscribers.iter_mut().for_each(|subscriber| subscribe(subscriber, "subscribe", "__keyevent@0__:del"));
+    expect(&mut writer, &format!("DEL {}", keys.join(" ")), Value::Int(KEYS as i64));
+    for subscriber in &mut subscribers {
+        keys.iter().for_each(|key| hear(subscriber, array(&["message", "__keyevent@0__:del", key])));
+    }
+}
+
+#[test]
+fn the_choice_of_notifications_holds_at_all_nodes() {
+    let _turn = turn().unwrap();
+    let cluster = Cluster::ready(3, 3).unwrap();
+    let (mut admin, mut subscriber) = (client(&cluster, 1), client(&cluster, 2));
+    expect(&mut admin, "CONFIG SET notify-keyspace-events Kg", Value::ok());
+    expect(&mut subscriber, "CONFIG GET notify-keyspace-events", array(&["notify-keyspace-events", "gK"]));
+    subscribe(&mut subscriber, "psubscribe", "*");
+    expect(&mut admin, "SET k 1", Value::ok());
+    expect(&mut admin, "DEL k", Value::Int(1));
+    hear(&mut subscriber, array(&["pmessage", "*", "__keyspace@0__:k", "del"]));
 }
