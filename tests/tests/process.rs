@@ -8,6 +8,8 @@ mod backups;
 mod blocking;
 #[path = "process/choosing.rs"]
 mod choosing;
+#[path = "process/connections.rs"]
+mod connections;
 #[path = "process/copies.rs"]
 mod copies;
 #[path = "process/damage.rs"]
@@ -40,6 +42,8 @@ mod observing;
 mod operators;
 #[path = "process/partial_failures.rs"]
 mod partial_failures;
+#[path = "process/patterns.rs"]
+mod patterns;
 #[path = "process/random_operator.rs"]
 mod random_operator;
 #[path = "process/recovery.rs"]
