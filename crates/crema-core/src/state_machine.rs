@@ -269,7 +269,7 @@ impl StateMachine {
         self.table.versions.at = index;
         self.extras.sessions.begin(self.version(), before, self.log_time);
         self.publish_cutoff();
-        self.extras.changes.begin(index, self.log_time, self.extras.memory);
+        self.extras.changes.begin(index, self.log_time, self.version(), self.extras.memory);
         self.extras.watches.remove_old(self.log_time);
         self.extras.uploads.begin(before, self.log_time);
         if self.extras.splits.inherited_until.take_if(|until| *until < self.log_time).is_some() {

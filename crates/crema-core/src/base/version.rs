@@ -69,7 +69,7 @@ pub const CLIENT_CALL_VERSION: u32 = 16;
 pub const WHOLE_PAGE_VERSION: u32 = 16;
 /// The first one in which DBSIZE counts all shards at one moment.
 pub const ATOMIC_COUNT_VERSION: u32 = 16;
-/// The first one in which `notify-keyspace-events` holds for all nodes.
+/// The first one in which `notify-keyspace-events` holds for all nodes, and snapshots say that a shard records changes.
 pub const NOTIFY_VERSION: u32 = 16;
 
 /// For the tables of operations and commands, which do not compile with another number.
@@ -104,6 +104,11 @@ impl LogVersion {
     /// See [`REDIS_8_VERSION`].
     pub(crate) fn follows_redis_8(self) -> bool {
         self.at_least(REDIS_8_VERSION)
+    }
+
+    /// See [`NOTIFY_VERSION`].
+    pub fn saves_recording(self) -> bool {
+        self.at_least(NOTIFY_VERSION)
     }
 
     /// See [`LARGE_VERSION`].

@@ -1,7 +1,7 @@
 //! Recent changes of a shard's keys, for clients that watch them. See `docs/design/coordination.md`.
 //!
-//! The list is not part of the replicated state: no digest covers it, and no snapshot contains it. A replica records only
-//! while [`crate::operation::change_feed::Watch`] asks for it, and says when changes are missing.
+//! The list is not part of the replicated state: no digest covers it, and a snapshot says only how long to record. A replica
+//! records only while [`crate::operation::change_feed::Watch`] asks for it, and says when changes are missing.
 
 use super::part::{Part, Saved};
 use crate::error::CodecError;
@@ -9,6 +9,7 @@ use crate::extras::trackers::Trackers;
 use crate::ids::{Epoch, LogIndex};
 use crate::slot::Slot;
 use crate::time::{LogTime, shifted};
+use crate::version::LogVersion;
 use crate::wire::{self, put, take};
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
@@ -29,6 +30,7 @@ const MAX_SKIPPED: usize = 256;
 /// The changes of an absorbed shard stay for so many milliseconds, and those of at most so many shards.
 const ABSORBED_MS: u64 = 90_000;
 const MAX_ABSORBED: usize = 64;
+const SNAPSHOT_VERSION: u8 = 11;
 
 /// What happened to a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -324,6 +326,8 @@ pub(crate) struct Changes {
     /// The entry that is being applied.
     at: LogIndex,
     now: LogTime,
+    /// Snapshots say that it records.
+    is_saved: bool,
     /// The shard's memory limit.
     memory: Option<u64>,
     /// Log time until which changes are recorded; 0 if nothing is.
@@ -350,11 +354,12 @@ struct Absorbed {
 impl Changes {
     /// The entry at `at` is being applied.
     #[inline]
-    pub(crate) fn begin(&mut self, at: LogIndex, now: LogTime, memory: Option<u64>) {
+    pub(crate) fn begin(&mut self, at: LogIndex, now: LogTime, version: LogVersion, memory: Option<u64>) {
         if self.recording() {
             self.trim(now);
         }
         (self.at, self.now, self.memory) = (at, now, memory);
+        self.is_saved = version.saves_recording();
         if self.absorbed.front().is_some_and(|oldest| oldest.kept_until < now.0) {
             self.absorbed.pop_front();
         }
@@ -416,12 +421,12 @@ impl Changes {
 
     /// For the child of a split. The changes so far stay with the parent.
     pub(crate) fn continued(&self) -> Changes {
-        Changes { at: self.at, since: self.at, until: self.until, ..Changes::default() }
+        Changes { at: self.at, since: self.at, until: self.until, is_saved: self.is_saved, ..Changes::default() }
     }
 
     /// Continues in a state that comes from a snapshot.
     pub(crate) fn restore(&mut self, trackers: &Trackers, applied: LogIndex) {
-        if let Some(until) = trackers.until() {
+        if let Some(until) = trackers.until().filter(|_| !self.recording()) {
             *self = Changes { at: applied, since: applied, until, ..Changes::default() };
         }
     }
@@ -524,7 +529,7 @@ impl Changes {
     }
 }
 
-/// They are not replicated.
+/// They are not replicated. A replica that comes from a snapshot serves the watchers that know all earlier changes.
 impl Part for Changes {
     const SURVIVES_LOST_WRITES: bool = false;
 
@@ -532,5 +537,22 @@ impl Part for Changes {
         0
     }
 
-    fn save(&self, _: &mut Saved) {}
+    fn save(&self, to: &mut Saved) {
+        if to.version >= SNAPSHOT_VERSION {
+            let since = self.merges.back().copied().unwrap_or_default().max(self.unchanged_since());
+            put(&mut to.head, &self.recording().then_some((self.until, since)));
+        }
+    }
+
+    fn snapshot_version(&self) -> u8 {
+        if self.recording() && self.is_saved { SNAPSHOT_VERSION } else { 1 }
+    }
+
+    fn load_head(&mut self, version: u8, head: &mut &[u8]) -> Result<(), CodecError> {
+        if version >= SNAPSHOT_VERSION {
+            let saved: Option<(u64, LogIndex)> = take(head)?;
+            ((self.until, self.since), self.is_saved) = (saved.unwrap_or_default(), true);
+        }
+        Ok(())
+    }
 }

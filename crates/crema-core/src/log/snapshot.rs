@@ -12,7 +12,7 @@
 //!
 //! | kind | body |
 //! |---|---|
-//! | 0 head | `Head`, postcard; from version 2 on, the last fencing token; from version 3 on, the [`crate::Trackers`]; from version 6 on, the [`crate::LogVersion`]; from version 7 on, the headroom; from version 10 on, the splits and the end of the pause of expiry; from version 11 on, the time of the last script |
+//! | 0 head | `Head`, postcard; from version 2 on, the last fencing token; from version 3 on, the [`crate::Trackers`]; from version 6 on, the [`crate::LogVersion`]; from version 7 on, the headroom; from version 10 on, the splits and the end of the pause of expiry; from version 11 on, the recording of changes and the time of the last script |
 //! | 1 sessions | sessions, each `u32` length and bytes (`Sessions::encode`) |
 //! | 2 records | records, each `u32` length and bytes (`RecordBytes`), in no order |
 //! | 3 trailer | chunks (`u32`, this one included), records (`u64`), digest of the state (`u64`) |

@@ -171,7 +171,7 @@ fn a_watcher_learns_that_it_missed_changes() {
     for _ in 0..40_000 {
         r.set(b"k", b"v", CLEAR);
     }
-    assert!(seen(&r, b"", &mut start.clone()).is_some(), "young changes stay");
+    assert!(seen(&r, b"", &mut Position { ..start }).is_some(), "young changes stay");
     r.at(5_000, Op::Set(Set::plain(key(b"k"), b"w")));
     let mut at = start;
     assert_eq!(seen(&r, b"", &mut at), None, "too many old changes");
@@ -180,6 +180,20 @@ fn a_watcher_learns_that_it_missed_changes() {
     r.at(20_000, Op::Del(Del { key: key(b"k") }));
     assert_eq!(r.m.last_change(), None, "the recording has ended, and its memory is free");
     assert_eq!(seen(&r, b"", &mut at), None);
+}
+
+#[test]
+fn a_replica_from_a_snapshot_serves_the_watchers_that_know_all_changes() {
+    let mut r = Rig::new();
+    let start = watch(&mut r);
+    r.set(b"a", b"v", CLEAR);
+    let mut at = start;
+    assert_eq!(seen(&r, b"", &mut at).map(|changes| changes.len()), Some(1));
+    r.op(Op::Del(Del { key: key(b"absent") }));
+    r.m = super::events::restored(&mut r.m);
+    r.set(b"b", b"v", CLEAR);
+    assert_eq!(seen(&r, b"", &mut at), Some(vec![(ChangeKind::Set, "b".to_owned())]));
+    assert_eq!(seen(&r, b"", &mut Position { ..start }), None);
 }
 
 #[test]
