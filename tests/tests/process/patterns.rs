@@ -169,6 +169,9 @@ fn election(run: &Run<'_>) {
 fn clearing_with_one_scan(run: &Run<'_>) {
     let mut conn = run.connect(0);
     conn.call(&format!("MSET{}", String::from_iter((0..300).map(|i| format!(" page:#:{i} 1")))));
+    conn.call(&format!("MSET{}", String::from_iter((0..2_000).map(|i| format!(" {{long:#}}{i:0600} 1")))));
+    assert_eq!(conn.call("SCAN 0 COUNT 1000000").matches(&format!("{{long:{}}}", run.number)).count(), 2_000);
+    conn.call(&format!("DEL{}", String::from_iter((0..2_000).map(|i| format!(" {{long:#}}{i:0600}")))));
     let scan = "SCAN 0 MATCH page:#:* COUNT 100000";
     for reply in [conn.call(scan), conn.call(&format!("MULTI; {scan}; EXEC"))] {
         assert!(reply.trim_start_matches('[').starts_with("0 ["), "{reply}");

@@ -9,7 +9,7 @@ use crate::operation::Op;
 use crate::operation::keyspace::Scan;
 use crate::reply::{Packer, Reply};
 use crate::slot::{Slot, SlotRange, slot_of, slots_of};
-use crate::store::{ROUND_CURSOR_BITS, SCAN_SLOT_SHIFT};
+use crate::store::{ROUND_CURSOR_BITS, SCAN_BYTES, SCAN_COMPARISONS, SCAN_SLOT_SHIFT};
 use crate::value::ValueType;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -17,6 +17,8 @@ use serde::{Deserialize, Serialize};
 /// A page ends after this many bytes of keys, or this many steps.
 const MAX_PAGE_BYTES: usize = PLAIN_REPLY_BYTES / 2;
 const MAX_PAGE_STEPS: usize = 1024;
+/// With longer keys and a pattern, a page can look at fewer keys than it should.
+const LONG_KEY_BYTES: usize = 256;
 
 /// What a command looks for.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -120,6 +122,16 @@ impl Search {
         Scan { db: self.db, cursor, count, pattern: self.pattern.as_deref() }.of_type(self.kind)
     }
 
+    /// How many keys a step has looked at, at least. One that ends within a slot has reached a limit.
+    fn looked_at(&self, next: Option<u64>, found: &[Bytes]) -> u32 {
+        let is_in_slot = next.is_some_and(|next| next % cursor_of(1) != 0);
+        if !is_in_slot || found.iter().map(Bytes::len).sum::<usize>() >= SCAN_BYTES {
+            return found.len() as u32;
+        }
+        let compared = SCAN_COMPARISONS / (LONG_KEY_BYTES * self.pattern.as_ref().map_or(0, Bytes::len)).max(1);
+        self.count.min(MAX_SCAN_COUNT).min(compared as u32).max(found.len() as u32)
+    }
+
     /// Searches the shards with these ascending slots. Also returns the cursors of the first steps, which can run at
     /// the same time.
     pub fn begin(mut self, shards: impl Iterator<Item = SlotRange>) -> (Walk, Vec<u64>) {
@@ -162,7 +174,7 @@ impl Walk {
 
     /// Takes the reply of a step in the shard with these slots. Returns the cursor of its next step.
     pub fn take(&mut self, shard: SlotRange, next: Option<u64>, mut keys: Vec<Bytes>) -> Option<u64> {
-        let found = keys.len() as u32;
+        let looked_at = self.search.looked_at(next, &keys);
         if let Some(visible) = &self.search.visible {
             keys.retain(|key| visible.iter().any(|pattern| glob_match(pattern, key)));
         }
@@ -196,9 +208,7 @@ impl Walk {
             }),
             Wants::Page { .. } | Wants::ShortPage { .. } => {
                 self.next = next.or(after.map(|range| cursor_of(range.start.max(shard.end))));
-                // A step that ends within a slot has looked at all the keys that it may. Others can end much earlier.
-                let is_spent = next.is_some_and(|next| next % cursor_of(1) != 0);
-                self.search.count = self.search.count.saturating_sub(if is_spent { MAX_SCAN_COUNT } else { found });
+                self.search.count = self.search.count.saturating_sub(looked_at);
                 self.ends.push(shard.end);
                 let is_full = self.search.count == 0 || self.bytes > MAX_PAGE_BYTES || self.ends.len() > MAX_PAGE_STEPS;
                 self.next.filter(|_| !is_full)

@@ -54,6 +54,7 @@ mod walk;
 pub(crate) use overlay::{Name, Overlay, Portion, Reader, Writer};
 pub use record::record_bytes;
 pub(crate) use record::{RecordBytes, RecordView, entry_bytes};
+pub(crate) use scan::SCAN_COMPARISONS;
 pub use scan::{ROUND_CURSOR_BITS, SCAN_BYTES, SCAN_SLOT_SHIFT, ScanQuery, ScanStep};
 
 /// The keys and values of one shard, for readers.

@@ -18,7 +18,7 @@ pub(super) const SCAN_VISITS: usize = 4096;
 /// A SCAN step ends after this many bytes of found keys.
 pub const SCAN_BYTES: usize = 1024 * 1024;
 /// A SCAN step ends after this many comparisons of bytes.
-pub(super) const SCAN_COMPARISONS: usize = 8 * 1024 * 1024;
+pub(crate) const SCAN_COMPARISONS: usize = 8 * 1024 * 1024;
 const CURSOR_HASH: u64 = (1 << SCAN_SLOT_SHIFT) - 1;
 
 /// One step of a scan.
