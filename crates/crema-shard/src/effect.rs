@@ -125,6 +125,8 @@ pub enum Content {
     SlotLeft(Bytes),
     /// For the agent: an encoded [`crate::NodeRequest::Call`].
     Call(Box<crate::message::Ticket>, Bytes),
+    /// For the agent: this node may have had invalidations for clients, and does not answer any more.
+    NodeLost(NodeId),
 }
 
 impl Content {
@@ -140,7 +142,7 @@ impl Delivery {
         100 + match &self.content {
             Content::Message { pattern, channel, payload, .. } => pattern.len() + channel.len() + payload.len(),
             Content::Invalidate(bytes) | Content::SlotLeft(bytes) | Content::Call(_, bytes) => bytes.len(),
-            Content::InvalidateAll | Content::RedirectClosed | Content::Missed => 0,
+            Content::InvalidateAll | Content::RedirectClosed | Content::Missed | Content::NodeLost(_) => 0,
         }
     }
 }

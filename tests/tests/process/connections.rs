@@ -49,10 +49,16 @@ fn an_id_names_one_connection_at_all_nodes() {
     dialogue(&mut other, "ACL SETUSER few on nopass ~few:* +@all -> OK\nAUTH few x -> OK");
     dialogue(&mut admin, &format!("CLIENT TRACKING ON REDIRECT {third} -> ERR The client you want to redirect to has"));
 
+    dialogue(&mut admin, &format!("CLIENT TRACKING ON -> OK\nCLIENT TRACKING ON REDIRECT {blocked} -> ERR"));
+    dialogue(&mut admin, "CLIENT GETREDIR -> 0\nCLIENT TRACKING OFF -> OK");
+
     // A restart reuses no id, and ends the tracking for the lost connection.
     let (_listener, lost) = named(&cluster, 3, "listener");
     dialogue(&mut admin, &format!("CLIENT TRACKING ON REDIRECT {lost} BCAST -> OK"));
+    let (mut orphan, id) = named(&cluster, 2, "orphan");
+    dialogue(&mut client(&cluster, 3), &format!("CLIENT TRACKING ON REDIRECT {id} -> OK"));
     cluster.kill(3).unwrap();
+    assert!(orphan.closes(), "its tracker is lost");
     dialogue(&mut admin, "SET k 1 -> OK");
     cluster.restart(3).unwrap();
     until_reply_has(&mut admin, "CLIENT TRACKINGINFO", "broken_redirect");
@@ -102,5 +108,7 @@ fn on_the_cluster_port_each_node_speaks_for_itself() {
     is_balanced(&cluster);
     let left = shown(&subscriber.read().unwrap());
     assert!(left.starts_with("[sunsubscribe {"), "{left}");
-    dialogue(&mut scanner, "FLUSHALL -> CLUSTERDOWN a further node\nDBSIZE -> 2");
+    for conn in [&mut cluster_client(&cluster, heir), &mut scanner] {
+        dialogue(conn, "FLUSHALL -> CLUSTERDOWN a further node\nDBSIZE -> 2");
+    }
 }

@@ -168,10 +168,11 @@ fn for_node(ctx: &Context<'_>, state: &mut ClientState, row: &'static Row, args:
 }
 
 /// Whether a cluster client may leave out a node that has a part of the keys. It learns that once.
-fn misses_owner(ctx: &Context<'_>, state: &mut ClientState, row: &Row) -> bool {
-    let present = ctx.front.new_owners.count();
-    matches!(row.name, "keys" | "scan" | "dbsize" | "flushdb" | "flushall")
-        && std::mem::replace(&mut state.known_owners, present) != present
+fn misses_owner(ctx: &Context<'_>, state: &mut ClientState, Command { row, args, .. }: &Command<'_>) -> bool {
+    // A scan that has begun cannot take a further node.
+    let begins =
+        matches!(row.name, "keys" | "dbsize" | "flushdb" | "flushall") || row.name == "scan" && args.get(1) == b"0";
+    begins && ctx.front.new_owners.update(state.info.peer.ip(), &mut state.known_owners, false)
 }
 
 /// Whether the command shows or changes more than its connection.
@@ -298,7 +299,7 @@ fn for_shards(ctx: &Context<'_>, state: &mut ClientState, command: &Command<'_>,
         Err(text) => return refuse(&text, out),
     }
     match (row.cmd, &parsed) {
-        _ if routing.is_cluster_client && !row.has_keys() && misses_owner(ctx, state, row) => {
+        _ if routing.is_cluster_client && !row.has_keys() && misses_owner(ctx, state, command) => {
             return refuse(NEW_OWNER, out);
         }
         (Cmd::Scripts(cmd), _) => return send(scripts::plan(ctx, state, cmd, command, parsed), out),

@@ -224,9 +224,7 @@ impl Acceptor {
         let conn = self.client.open().await?;
         let outbox = conn.outbox().clone();
         let id = self.front.client_ids.next(self.front.node, clock::now().wall.0);
-        let mut info = ClientInfo::new(id, peer, local, clock::mono(), outbox.account().clone());
-        info.conn = conn.id();
-        let info = Arc::new(info);
+        let info = Arc::new(ClientInfo::new((id, conn.id()), peer, local, clock::mono(), outbox.account().clone()));
         let _ = info.outbox.set(outbox.clone());
         place.register(info.clone());
         let link = Link {

@@ -23,6 +23,10 @@ impl EventClasses {
         self.has(channel) && self.has(class_of(event))
     }
 
+    pub(crate) fn allows_any(self) -> bool {
+        (self.has(b'K') || self.has(b'E')) && self.0 & ALL != 0
+    }
+
     fn has(self, letter: u8) -> bool {
         bits(letter).is_some_and(|bits| self.0 & bits == bits)
     }

@@ -62,7 +62,8 @@ impl Caches {
         }
         for prefix in prefixes.iter().flat_map(|prefixes| prefixes.iter()) {
             if let Err(e) = self.cached.add(conn, Kind::KeyPrefix, prefix, at.account) {
-                self.abandon(conn, out);
+                self.invalidate([conn], None, false, out);
+                self.stop(conn);
                 return Reply::Error(e);
             }
         }
@@ -73,12 +74,6 @@ impl Caches {
         self.clients.remove(&conn);
         self.cached.remove_kind(conn, Kind::Key);
         self.cached.remove_kind(conn, Kind::KeyPrefix);
-    }
-
-    /// Stops for a client that has not asked for that, so it must empty its cache.
-    pub(super) fn abandon(&mut self, conn: ConnId, out: &mut Vec<Delivery>) {
-        self.invalidate([conn], None, false, out);
-        self.stop(conn);
     }
 
     /// Ends the tracking of all clients whose invalidations went there.

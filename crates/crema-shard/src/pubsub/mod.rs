@@ -332,7 +332,8 @@ impl PubSub {
         self.events.has_results(results)
     }
 
-    /// Takes the results of the feed's requests out of `out`, and returns its next requests for the gateway.
+    /// Takes the results of the feed's requests out of `out`, and returns its next requests for the gateway. The feed
+    /// can wait for the answers about redirects, so it first takes those.
     pub(crate) fn feed(&mut self, shards: &Shards<'_>, now: MonoTime, out: &mut Effects) -> Vec<ShardRequest> {
         for (asker, reply) in self.questions.take_replies() {
             let caches = &mut self.events.caches;
@@ -359,7 +360,6 @@ impl PubSub {
             (Reply::Int(_), _) => NO_SUCH_REDIRECT,
             _ => "The node of the client that you want to redirect to does not answer",
         };
-        self.events.caches.abandon(request.conn, &mut out.deliveries);
         let reply = Reply::Encoded(format!("-ERR {error}\r\n").into());
         out.completions.push(Completion::of(request, ClientResult::Reply(reply)));
     }

@@ -30,7 +30,7 @@ impl Notifications {
     fn starts(&self, kind: Kind) -> &'static [&'static [u8]] {
         match kind {
             Kind::Channel => &[CHANNELS],
-            Kind::Pattern if self.classes().is_some() => &[b"_", b"*", b"?", b"[", b"\\"],
+            Kind::Pattern if self.classes().is_some_and(EventClasses::allows_any) => &[b"_", b"*", b"?", b"[", b"\\"],
             Kind::Pattern => &[PATTERNS],
             _ => &[],
         }

@@ -91,7 +91,8 @@ impl Identity {
             | Content::RedirectClosed
             | Content::Missed
             | Content::SlotLeft(_)
-            | Content::Call(..) => None,
+            | Content::Call(..)
+            | Content::NodeLost(_) => None,
         };
         key.is_none_or(|key| self.user.sees_key(key))
     }

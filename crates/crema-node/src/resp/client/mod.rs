@@ -42,10 +42,12 @@ pub struct ClientState {
     /// Channels with patterns, and shard channels.
     pub subscribed: [i64; 2],
     pub(crate) tracking: Option<TrackingOptions>,
+    /// It holds again if another node refuses the open REDIRECT.
+    pub(crate) earlier_tracking: Option<Box<TrackingOptions>>,
     /// Reports about keys that the next requests read, for the host.
     pub will_read: Vec<Bytes>,
     /// Further reports for the host, such as what CONFIG SET has changed.
-    pub new_settings: Vec<Bytes>,
+    pub reports: Vec<Bytes>,
     /// Shard channels whose slots have left this node. The connection ends their subscriptions.
     pub(crate) left_channels: BTreeSet<Bytes>,
     /// What [`FrontConfig::new_owners`] showed when the client connected, loaded the slots, or was told to do so.
@@ -90,8 +92,9 @@ impl ClientState {
             sent_scripts: SentScripts::default(),
             subscribed: [0; 2],
             tracking: None,
+            earlier_tracking: None,
             will_read: Vec::new(),
-            new_settings: Vec::new(),
+            reports: Vec::new(),
             left_channels: BTreeSet::new(),
             known_owners: front.new_owners.count(),
             unconfirmed_settings: Vec::new(),

@@ -7,7 +7,7 @@ use crate::resp::commands::{clients, tracking};
 use crate::resp::shared::FrontConfig;
 use bytes::Bytes;
 use crema_core::reply::encode_outcome;
-use crema_core::{OpError, Outcome, Reply};
+use crema_core::{NodeId, OpError, Outcome, Reply};
 use crema_shard::client::request::Request;
 use crema_shard::message::{Call, MAX_CLIENT_LIST_BYTES};
 use crema_shard::{Content, Delivery, NodeRequest, Token};
@@ -28,8 +28,12 @@ async fn attend(client: &Client, front: &FrontConfig) -> Result<(), Stopped> {
             Some((Delivery { content: Content::Call(ticket, request), .. }, _memory)) => {
                 let Ok(NodeRequest::Call(call)) = NodeRequest::decode(&request) else { continue };
                 let mut outcome = Vec::new();
-                encode_outcome(&Outcome::Reply(execute(front, call)), &mut outcome);
+                encode_outcome(&Outcome::Reply(execute(front, call, ticket.origin)), &mut outcome);
                 report(client, &conn, NodeRequest::Return { ticket: *ticket, outcome: &outcome }.encode()).await?;
+            }
+            // Their caches would become outdated without a word.
+            Some((Delivery { content: Content::NodeLost(node), .. }, _)) => {
+                front.clients().iter().filter(|client| client.has_tracker(node)).for_each(|client| client.disconnect());
             }
             Some(_) => {}
             None => conn.outbox().ready().await,
@@ -42,7 +46,7 @@ async fn report(client: &Client, conn: &OpenConn, request: Bytes) -> Result<(), 
     client.submit(vec![Request::to_nodes(request).of(conn.id(), Token(0), 0, clock::mono())]).await
 }
 
-fn execute(front: &FrontConfig, call: Call<'_>) -> Reply {
+fn execute(front: &FrontConfig, call: Call<'_>, origin: NodeId) -> Reply {
     let now = clock::mono();
     // The caller's node has checked the filters. A user can still be unknown here.
     let chosen = |caller, filters, kills| choose(front, now, caller, filters, kills).map_or(Vec::new(), |c| c.clients);
@@ -71,7 +75,10 @@ fn execute(front: &FrontConfig, call: Call<'_>) -> Reply {
             return Reply::Ok;
         }
         Call::Find { client, user } => match present(client) {
-            Some(target) if tracking::sees_keys_of(front, &target, user) => Call::PRESENT,
+            Some(target) if tracking::sees_keys_of(front, &target, user) => {
+                target.add_tracker(origin);
+                Call::PRESENT
+            }
             Some(_) => Call::OTHER_USER,
             None => Call::ABSENT,
         },

@@ -30,7 +30,7 @@ pub(crate) fn plan(
 ) -> Plan {
     if ctx.kind == ListenerKind::Cluster && !matches!(row.cmd, Cmd::Publish(_) | Cmd::Unsubscribe(_)) {
         let own_events = ctx.front.cluster_notifications == ClusterNotifications::Own;
-        state.new_settings.push(NodeRequest::ClusterClient { own_events }.encode());
+        state.reports.push(NodeRequest::ClusterClient { own_events }.encode());
     }
     let to_request = if matches!(row.cmd, Cmd::Publish(_)) { Request::message } else { Request::to_nodes };
     match request(row, args) {
@@ -94,8 +94,11 @@ impl ClientState {
                 return outbox.discard_messages(|_| true);
             }
             "client|tracking" => {
-                if !matches!(result, ClientResult::Reply(Reply::Ok)) {
-                    self.tracking = None;
+                let earlier = self.earlier_tracking.take().map(|earlier| *earlier);
+                match result {
+                    ClientResult::Reply(Reply::Ok) => {}
+                    ClientResult::Reply(Reply::Encoded(_)) => self.tracking = earlier,
+                    _ => self.tracking = None,
                 }
                 return;
             }
@@ -160,7 +163,7 @@ pub(crate) fn message(out: &mut BytesMut, state: &ClientState, delivery: &Delive
     out.reserve(delivery.size());
     let (kind, pattern, channel, payload) = match &delivery.content {
         Content::Message { kind, pattern, channel, payload } => (kind, pattern, channel, payload),
-        Content::Missed | Content::SlotLeft(_) | Content::Call(..) => return,
+        Content::Missed | Content::SlotLeft(_) | Content::Call(..) | Content::NodeLost(_) => return,
         Content::RedirectClosed => {
             if proto == Proto::Resp3 {
                 encode::push(out, proto, 2);

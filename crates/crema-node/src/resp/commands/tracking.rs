@@ -24,6 +24,10 @@ pub(crate) fn plan(ctx: &Context<'_>, state: &mut ClientState, args: Args<'_>, o
         Ok(wanted) => wanted,
         Err(text) => return fail(text.as_bytes(), out),
     };
+    // Only the node of the other connection can say whether it exists.
+    let may_be_refused =
+        wanted.as_ref().and_then(|wanted| wanted.redirect).is_some_and(|id| ctx.front.client(id).is_none());
+    state.earlier_tracking = state.tracking.as_ref().filter(|_| may_be_refused).cloned().map(Box::new);
     let request = match &mut wanted {
         Some(tracking) => {
             // Prefixes are added to those of earlier calls. The host gets only the new ones.

@@ -2,8 +2,9 @@
 
 use crate::driver::client::{Outbox, WaitHandle};
 use bytes::Bytes;
-use crema_core::MonoTime;
+use crema_core::{MonoTime, NodeId};
 use crema_shard::{Account, ConnId};
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -45,11 +46,13 @@ pub struct ClientInfo {
     /// Its blocking command, while that waits for a key.
     wait: Mutex<Option<WaitHandle>>,
     names: Mutex<Names>,
+    /// The other nodes from which it gets invalidations.
+    trackers: Mutex<BTreeSet<NodeId>>,
 }
 
 impl ClientInfo {
     pub(crate) fn new(
-        id: u64,
+        (id, conn): (u64, ConnId),
         peer: SocketAddr,
         local: SocketAddr,
         now: MonoTime,
@@ -57,7 +60,7 @@ impl ClientInfo {
     ) -> ClientInfo {
         ClientInfo {
             id,
-            conn: ConnId(id),
+            conn,
             peer,
             local,
             since: now,
@@ -78,6 +81,7 @@ impl ClientInfo {
             outbox: OnceLock::new(),
             wait: Mutex::default(),
             names: Mutex::default(),
+            trackers: Mutex::default(),
         }
     }
 
@@ -109,6 +113,14 @@ impl ClientInfo {
 
     pub(crate) fn is_blocked(&self) -> bool {
         self.wait.lock().expect("no panic while held").is_some()
+    }
+
+    pub(crate) fn add_tracker(&self, node: NodeId) {
+        self.trackers.lock().expect("no panic while held").insert(node);
+    }
+
+    pub(crate) fn has_tracker(&self, node: NodeId) -> bool {
+        self.trackers.lock().expect("no panic while held").contains(&node)
     }
 
     pub(crate) fn disconnect(&self) {
