@@ -120,7 +120,14 @@ pub(super) fn pubsub_requests() -> impl IntoIterator<Item = (String, NodeRequest
         NodeRequest::CountPatterns,
         NodeRequest::KillScripts,
         NodeRequest::CountReceivers { kind, channel: b"news" },
-        NodeRequest::Offer(Offer { is_alone: true, leader: Some((SHARD, Term(300))), kind, channel, payload }),
+        NodeRequest::Offer(Offer {
+            is_alone: true,
+            sent: crema_core::WallTime(1 << 40),
+            leader: Some((SHARD, Term(300))),
+            kind,
+            channel,
+            payload,
+        }),
         NodeRequest::Stamp { last: 300, stamp: 1 << 50 },
     ];
     let calls = [

@@ -1,7 +1,8 @@
 //! Connects the two parts of the order of messages with the links, leaders and subscribers of this node.
 
 use crate::context::Context;
-use crate::effect::{ClientResult, Completion};
+use crate::effect::{ClientResult, Completion, Refusal};
+use crate::input::ConnId;
 use crate::links::link::Room;
 use crate::message::{Answer, NO_SHARD, NodeRequest, Offer, Ticket};
 use crate::pubsub::inbox::{Due, Inbox};
@@ -9,30 +10,35 @@ use crate::pubsub::sender::{Publisher, Receiver, Sender};
 use crate::pubsub::{MAX_DELIVERIES_PER_POLL, PubSub};
 use bytes::Bytes;
 use crema_core::{NodeId, Now, Outcome, Reply};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 /// The messages on their way from and to this node.
 #[derive(Default)]
 pub(super) struct Channels {
     pub(super) sender: Sender,
     inbox: Inbox,
+    /// They wait until the sender has room.
+    waiting: VecDeque<(Publisher, Bytes)>,
 }
 
 impl Channels {
     /// Takes an encoded [`NodeRequest::Publish`].
-    pub(super) fn publish(
-        &mut self,
-        cx: &Context,
-        pubsub: &mut PubSub,
-        publisher: Publisher,
-        request: &[u8],
-        now: Now,
-    ) {
+    pub(super) fn publish(&mut self, publisher: Publisher, request: Bytes) {
+        self.waiting.push_back((publisher, request));
+    }
+
+    fn offer(&mut self, cx: &Context, pubsub: &mut PubSub, publisher: Publisher, request: &[u8], now: Now) {
         let leader = if let Publisher::Leader(shard, term, _) = publisher { Some((shard, term)) } else { None };
         let Ok(NodeRequest::Publish { kind, channel, payload }) = NodeRequest::decode(request) else {
             // No node logs such a message. Its publisher must still go on.
-            let offer =
-                Offer { is_alone: true, leader, kind: crate::message::Kind::Channel, channel: b"", payload: b"" };
+            let offer = Offer {
+                is_alone: true,
+                sent: now.wall,
+                leader,
+                kind: crate::message::Kind::Channel,
+                channel: b"",
+                payload: b"",
+            };
             return self.sender.publish(publisher, offer, &[]);
         };
         let has_own = pubsub.subscribers(kind, channel) > 0;
@@ -40,7 +46,11 @@ impl Channels {
         let gets_it =
             |Receiver { node, .. }: &Receiver| if *node == cx.config.node { has_own } else { may_subscribe(node) };
         let receivers = Vec::from_iter(all_nodes(cx).filter(gets_it));
-        self.sender.publish(publisher, Offer { is_alone: false, leader, kind, channel, payload }, &receivers);
+        self.sender.publish(
+            publisher,
+            Offer { is_alone: false, sent: now.wall, leader, kind, channel, payload },
+            &receivers,
+        );
     }
 
     /// Takes a request of a sender. Returns `false` for any other request.
@@ -99,15 +109,22 @@ impl Channels {
         now: Now,
     ) {
         for (shard, term, index, request) in std::mem::take(&mut cx.out.host.messages) {
-            self.publish(cx, pubsub, Publisher::Leader(shard, term, index), &request, now);
+            self.publish(Publisher::Leader(shard, term, index), request);
+        }
+        while !self.sender.is_full()
+            && let Some((publisher, request)) = self.waiting.pop_front()
+        {
+            self.offer(cx, pubsub, publisher, &request, now);
         }
         self.sender.poll(cx.config.node, rooms, now, &mut cx.requests);
+        cx.out.has_more |= !self.waiting.is_empty() && !self.sender.is_full();
         for (publisher, subscribers) in self.sender.take_finished() {
             match publisher {
                 Publisher::Client(conn, token, _) => {
                     let result = ClientResult::Reply(Reply::Int(subscribers));
                     cx.out.completions.push(Completion { conn, token, result, grant: None });
                 }
+                Publisher::Gone(_) => {}
                 Publisher::Leader(shard, term, index) => {
                     cx.replicas.lead(shard, &mut cx.out, |leading, group, out| {
                         leading.leader.message_delivered(group, (term, index), now.mono, out);
@@ -117,10 +134,31 @@ impl Channels {
         }
     }
 
-    pub(super) fn tick(&mut self, cx: &Context, now: Now) {
+    pub(super) fn tick(&mut self, cx: &mut Context, now: Now) {
+        self.waiting.retain(|(publisher, _)| match *publisher {
+            Publisher::Client(conn, token, deadline) if deadline <= now.mono => {
+                let result = ClientResult::NotApplied(Refusal::Busy(NO_SHARD));
+                cx.out.completions.push(Completion { conn, token, result, grant: None });
+                false
+            }
+            Publisher::Gone(deadline) => now.mono < deadline,
+            _ => true,
+        });
         let nodes = Vec::from_iter(all_nodes(cx));
         self.sender.tick(&nodes, |node| cx.links.is_busy(node), now.mono);
         self.inbox.tick(|node| nodes.iter().any(|receiver| receiver.node == node), now.mono);
+    }
+
+    /// The messages of the connection still reach their subscribers.
+    pub(super) fn connection_closed(&mut self, conn: ConnId) {
+        self.sender.connection_closed(conn);
+        for (publisher, _) in &mut self.waiting {
+            if let Publisher::Client(of, _, deadline) = *publisher
+                && of == conn
+            {
+                *publisher = Publisher::Gone(deadline);
+            }
+        }
     }
 
     /// Frames to the node were dropped. If it is gone, it sends no stamps, either.

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use crema_core::reply::decode_outcome;
 use crema_core::version::{INTEREST_VERSION, MESSAGE_ORDER_VERSION};
 use crema_core::{NodeId, Now, Outcome, Reply, Slot, SlotRange};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// The open requests to nodes.
 #[derive(Default)]
@@ -28,6 +28,8 @@ pub(crate) struct Messages {
     changes: Changes,
     /// The connection that answers each [`Call`]. A node without a Redis listener has none.
     agent: Option<ConnId>,
+    /// The nodes that may send invalidations for clients of this one.
+    trackers: BTreeSet<NodeId>,
 }
 
 #[derive(Debug)]
@@ -79,7 +81,8 @@ impl Messages {
                 let reply = match (NodeRequest::decode(&request), self.agent) {
                     (Ok(NodeRequest::KillScripts), _) => kill_scripts(cx),
                     (Ok(NodeRequest::Call(_)), None) => Reply::Int(Call::ABSENT),
-                    (Ok(NodeRequest::Call(_)), Some(conn)) => {
+                    (Ok(NodeRequest::Call(call)), Some(conn)) => {
+                        self.trackers.extend(matches!(call, Call::Find { .. }).then_some(ticket.origin));
                         let content = Content::Call(Box::new(ticket), request.clone());
                         return cx.out.deliveries.push(Delivery { conn, content });
                     }
@@ -96,7 +99,7 @@ impl Messages {
             Ok(NodeRequest::Change(change)) => return self.changes.begin(cx, &request, change, now),
             Ok(NodeRequest::Publish { .. }) if cx.has_version(MESSAGE_ORDER_VERSION) => {
                 let publisher = Publisher::Client(request.conn, request.token, request.deadline);
-                return self.channels.publish(cx, &mut self.pubsub, publisher, &request.ops, now);
+                return self.channels.publish(publisher, request.ops);
             }
             Ok(NodeRequest::Attend) => return self.agent = Some(request.conn),
             Ok(NodeRequest::Return { ticket, outcome }) => {
@@ -176,9 +179,21 @@ impl Messages {
         let leaders = shards.map(|(range, shard)| (Slot(range.start), cx.router.claim(*shard).leader));
         self.pubsub.follow_leaders(cx.config.node, leaders, &mut cx.out.deliveries);
         self.channels.tick(cx, now);
+        self.watch_trackers(cx, now);
         let may_ask = uses_interests(cx);
         let nodes = cx.links.peers().keys().copied().filter(|node| may_ask && cx.links.is_live(*node));
         self.pubsub.keep_interests(nodes, &cx.config.timing, now.mono);
+    }
+
+    /// A tracker's heartbeats are missed before its lease ends, and writers go on without it.
+    fn watch_trackers(&mut self, cx: &mut Context, now: Now) {
+        self.trackers.retain(|node| {
+            cx.links.watch(*node, now.mono);
+            let is_live = cx.links.is_live(*node);
+            let lost = self.agent.filter(|_| !is_live).map(|conn| Delivery { conn, content: Content::NodeLost(*node) });
+            cx.out.deliveries.extend(lost);
+            is_live
+        });
     }
 
     pub(super) fn node_lost(&mut self, cx: &mut Context, node: NodeId) {
@@ -192,7 +207,7 @@ impl Messages {
 
     pub(super) fn connection_closed(&mut self, cx: &mut Context, conn: ConnId) {
         self.changes.connection_closed(conn);
-        self.channels.sender.connection_closed(conn);
+        self.channels.connection_closed(conn);
         self.pubsub.connection_closed(conn, &mut cx.out.deliveries);
         self.delayed.retain(|request| !matches!(request, NodeMessage::OfClient(request) if request.conn == conn));
     }

@@ -61,6 +61,7 @@ pub(crate) struct Clients {
     /// For requests, on the link to each peer.
     rooms: BTreeMap<NodeId, Room>,
     messages: Messages,
+    messages_first: bool,
     /// Where to go on with the groups whose leaders are unknown.
     next_asked: usize,
 }
@@ -77,6 +78,7 @@ impl Clients {
             broken_chains: Chains::default(),
             rooms: BTreeMap::new(),
             messages: Messages::default(),
+            messages_first: false,
             next_asked: 0,
         }
     }
@@ -276,6 +278,7 @@ impl Clients {
 
     /// Once at the start of each poll.
     pub(crate) fn begin_poll(&mut self, cx: &mut Context, now: Now) {
+        self.messages_first = !self.messages_first;
         self.messages.take_delayed(cx, &self.gateway, now);
     }
 
@@ -289,8 +292,14 @@ impl Clients {
             self.rooms.insert(node, requests);
             cx.replicas.set_answer_room(node, answers);
         }
+        // Either can use all room, so they take turns at being the first.
+        if self.messages_first {
+            self.messages.collect_requests(cx, &self.gateway, &mut self.rooms, now);
+        }
         self.gateway.poll(now.mono, &mut self.rooms, &mut cx.requests, &mut cx.out.host.results);
-        self.messages.collect_requests(cx, &self.gateway, &mut self.rooms, now);
+        if !self.messages_first {
+            self.messages.collect_requests(cx, &self.gateway, &mut self.rooms, now);
+        }
     }
 
     /// Passes results on. Returns whether they have caused new work.

@@ -7,7 +7,7 @@ use crema_core::command::{Kind, List};
 use crema_core::glob::MAX_PATTERN_BYTES;
 use crema_core::limits::{MAX_KEY_BYTES, PLAIN_VALUE_BYTES};
 use crema_core::wire::put;
-use crema_core::{CodecError, ShardId, Term};
+use crema_core::{CodecError, ShardId, Term, WallTime};
 use serde::{Deserialize, Serialize};
 
 /// Longest name of a channel. It limits the time of a comparison with a pattern.
@@ -158,6 +158,8 @@ pub enum Redirect<'a> {
 pub struct Offer<'a> {
     /// No other node gets it, so it needs no stamp. The reply is then the number of subscribers, after its delivery.
     pub is_alone: bool,
+    /// By the sender's clock. It orders such messages at a node that has paused.
+    pub sent: WallTime,
     /// The shard that has committed it, and the term of its leader.
     pub leader: Option<(ShardId, Term)>,
     /// Not [`Kind::Pattern`].

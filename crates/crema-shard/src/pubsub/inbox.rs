@@ -20,6 +20,8 @@ const BLOCKS_FOR: Duration = Duration::from_millis(1_500);
 const KEPT_FOR: Duration = Duration::from_secs(10);
 /// After a pause, this node reads the backlog of all senders within this time.
 const CATCH_UP: Duration = Duration::from_millis(100);
+/// Without a tick for so long, senders may have stopped to wait for this node.
+const PAUSE: Duration = Duration::from_millis(400);
 /// Channels with the same hash share their last place.
 const CHANNEL_HASHES: u64 = 4096;
 
@@ -37,6 +39,9 @@ pub(crate) struct Inbox {
     /// The highest term in the recent messages of each shard.
     terms: BTreeMap<ShardId, (Term, MonoTime)>,
     has_gap: bool,
+    /// When it last ran, and until when it reads the backlog of a pause.
+    ran_at: Option<MonoTime>,
+    catches_up_until: MonoTime,
 }
 
 #[derive(Debug, Default)]
@@ -58,9 +63,20 @@ struct Waiting {
 
 #[derive(Clone, Copy, Debug)]
 enum State {
-    Alone,
-    Proposed { proposal: u64, at: MonoTime, blocks_until: MonoTime },
-    Stamped { stamp: u64, not_before: MonoTime },
+    /// The place is 0, unless this node catches up.
+    Alone {
+        place: u64,
+        not_before: MonoTime,
+    },
+    Proposed {
+        proposal: u64,
+        at: MonoTime,
+        blocks_until: MonoTime,
+    },
+    Stamped {
+        stamp: u64,
+        not_before: MonoTime,
+    },
 }
 
 /// A message whose turn has come.
@@ -79,6 +95,14 @@ impl Queue {
 }
 
 impl Inbox {
+    /// Returns until when this node catches up after its last pause.
+    fn note_time(&mut self, now: MonoTime) -> MonoTime {
+        if self.ran_at.replace(now).is_some_and(|before| now.since(before) >= PAUSE) {
+            self.catches_up_until = now.after(CATCH_UP);
+        }
+        self.catches_up_until
+    }
+
     /// The queue for the next request of a sender. `None` for one that comes again or too late.
     fn queue(&mut self, Ticket { origin, process, id }: Ticket) -> Option<&mut Queue> {
         let (queue, number) = (self.senders.entry(origin).or_default(), id & !OF_SENDER);
@@ -110,10 +134,12 @@ impl Inbox {
         }
         self.clock = (self.clock + 1).max(now.wall.0.saturating_mul(1_000));
         let (proposal, at) = (self.clock, now.mono);
+        let not_before = self.note_time(now.mono);
+        let place = if now.mono < not_before { offer.sent.0.saturating_mul(1_000) } else { 0 };
         let queue = self.queue(ticket)?;
         let (state, reply) = match (subscribers, offer.is_alone) {
             (0, _) => return Some(Reply::Nil),
-            (_, true) => (State::Alone, None),
+            (_, true) => (State::Alone { place, not_before }, None),
             (_, false) => {
                 let reply = Reply::Array([subscribers as i64, proposal as i64].map(Reply::Int).into());
                 (State::Proposed { proposal, at, blocks_until: at.after(BLOCKS_FOR) }, Some(reply))
@@ -144,7 +170,7 @@ impl Inbox {
     /// The next message to deliver. `term_of` returns the highest term of a shard that this node knows.
     pub(crate) fn next(&mut self, term_of: impl Fn(ShardId) -> Term, now: MonoTime) -> Option<Due> {
         let first = |(node, queue): (&NodeId, &Queue)| match queue.messages.front()?.state {
-            State::Alone => Some(((0, *node), true)),
+            State::Alone { place, not_before } => Some(((place, *node), not_before <= now)),
             State::Proposed { proposal, blocks_until, .. } => {
                 (now < blocks_until).then_some(((proposal, *node), false))
             }
@@ -180,6 +206,7 @@ impl Inbox {
 
     /// Forgets what is old, and the senders that have left the cluster.
     pub(crate) fn tick(&mut self, is_member: impl Fn(NodeId) -> bool, now: MonoTime) {
+        self.note_time(now);
         self.terms.retain(|_, (_, at)| now.since(*at) < KEPT_FOR);
         self.senders.retain(|node, queue| {
             let count = queue.messages.len();

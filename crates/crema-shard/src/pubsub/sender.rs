@@ -21,12 +21,16 @@ pub(crate) const OF_SENDER: u64 = 1 << 61;
 /// A node's next answer counts as lost after this time, or after the longer one if its link is busy.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
+/// With more unsent bytes for a node, further messages wait. A stamp must not stand behind many offers.
+const MAX_UNSENT_BYTES: usize = 256 * 1024;
 
 /// Who waits until a message is delivered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Publisher {
     /// With its deadline.
     Client(ConnId, Token, MonoTime),
+    /// A client that has left, with its deadline.
+    Gone(MonoTime),
     /// With the entry that has the message.
     Leader(ShardId, Term, LogIndex),
 }
@@ -72,6 +76,7 @@ struct Stream {
     answers: bool,
     last_number: u64,
     unsent: VecDeque<(u64, Bytes)>,
+    unsent_bytes: usize,
     /// The ids of the messages that wait for each request.
     awaited: BTreeMap<u64, Vec<u64>>,
     /// Since when it has not answered, while requests are awaited.
@@ -86,6 +91,7 @@ impl Stream {
     /// Returns the number of the request. `ids` wait for its answer, if the node answers.
     fn push(&mut self, request: Bytes, ids: Vec<u64>, open: &mut BTreeMap<u64, Open>) -> u64 {
         self.last_number += 1;
+        self.unsent_bytes += request.len();
         self.unsent.push_back((self.last_number, request));
         if self.answers && !ids.is_empty() {
             ids.iter().for_each(|id| _ = open.entry(*id).and_modify(|message| message.missing += 1));
@@ -96,10 +102,17 @@ impl Stream {
 }
 
 impl Sender {
+    /// Whether further messages must wait.
+    pub(crate) fn is_full(&self) -> bool {
+        self.streams.values().any(|stream| stream.unsent_bytes > MAX_UNSENT_BYTES)
+    }
+
     /// Sends a message to these nodes.
     pub(crate) fn publish(&mut self, publisher: Publisher, offer: Offer<'_>, receivers: &[Receiver]) {
         self.last_id += 1;
-        let (id, is_alone) = (self.last_id, receivers.len() <= 1 || planted(Mutant::MessagesWithoutStamps));
+        // Only the wait for its delivery keeps a message without a stamp in its place.
+        let is_awaited_alone = matches!(receivers, [] | [Receiver { answers: true, .. }]);
+        let (id, is_alone) = (self.last_id, is_awaited_alone || planted(Mutant::MessagesWithoutStamps));
         self.open.insert(id, Open { publisher: Some(publisher), subscribers: 0, missing: 1, needs_stamp: !is_alone });
         self.unstamped.extend((!is_alone).then_some(id));
         let request = NodeRequest::Offer(Offer { is_alone, ..offer }).encode();
@@ -194,10 +207,12 @@ impl Sender {
         self.stamp(now);
         for (node, stream) in &mut self.streams {
             while let Some((number, request)) = stream.unsent.pop_front() {
+                stream.unsent_bytes -= request.len();
                 let room = rooms.get_mut(node).filter(|room| room.has(request.len()));
                 if room.map(|room| room.take(request.len())).is_some() || *node == this {
                     send.push((*node, Request::to_node(OF_SENDER | number, request)));
                 } else if stream.awaited.contains_key(&number) {
+                    stream.unsent_bytes += request.len();
                     stream.unsent.push_front((number, request));
                     break;
                 } else {

@@ -78,6 +78,42 @@ fn the_subscriber_of_a_paused_node_gets_the_same_order_or_learns_of_a_gap() {
     }
 }
 
+#[test]
+fn the_only_subscriber_gets_messages_in_order_although_its_node_has_paused() {
+    for (first, second) in [(0, 1), (1, 0)] {
+        let mut s = Scenario::new();
+        let (subscriber, publishers) = (subscribe(&mut s, NodeId(3), "news"), [s.world.connect(), s.world.connect()]);
+        // The publishers' nodes learn that no other node has a subscriber.
+        publish_at_two_nodes(&mut s, publishers, 8_000);
+        s.world.pause(NodeId(3));
+        for (i, payload) in [(first, "1"), (second, "2")] {
+            let asked = publish(&mut s, NODES[i], publishers[i], payload);
+            assert!(replied(&s.answer(asked, 1_500)));
+        }
+        s.world.resume(NodeId(3));
+        s.run(1_000);
+        assert!(received(&mut s, subscriber).ends_with(&["1", "2"].map(String::from)));
+    }
+}
+
+#[test]
+fn a_burst_on_a_slow_link_disconnects_no_subscriber_and_sends_nothing_that_has_failed() {
+    let mut s = Scenario::new();
+    let (subscribers, [large, small]) = (subscribe_all(&mut s), [s.world.connect(), s.world.connect()]);
+    s.world.conditions.bandwidth = Some(4_000_000);
+    // They would take 10 s.
+    let burst = Vec::from_iter((0..200).map(|i| publish(&mut s, NodeId(1), large, &format!("{i:100}").repeat(1_000))));
+    for i in 0..80 {
+        publish(&mut s, NodeId(2), small, &i.to_string());
+        s.run(100);
+    }
+    let sent = burst.into_iter().filter(|asked| replied(&s.answer(*asked, 1_000))).count();
+    assert!((50..200).contains(&sent), "{sent}");
+    let all = received(&mut s, subscribers[0]);
+    assert_eq!(all.len(), sent + 80);
+    assert!(subscribers[1..].iter().all(|subscriber| received(&mut s, *subscriber) == all));
+}
+
 /// Clients of all nodes count with these endings of the script, and `between` runs after each round. Returns whether all
 /// subscribers have got each number in its order.
 fn counts_in_order(s: &mut Scenario, endings: &[&str], mut between: impl FnMut(&mut Scenario, usize)) -> bool {

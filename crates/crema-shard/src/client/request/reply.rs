@@ -4,6 +4,7 @@
 //! refused if a part was executed.
 
 use crate::effect::{ClientResult, Refusal};
+use crate::message::NO_SHARD;
 use bytes::{Bytes, BytesMut};
 use crema_core::command::Format;
 use crema_core::limits::{PLAIN_OPS, PLAIN_REQUEST_BYTES};
@@ -314,6 +315,7 @@ pub(super) fn refusal_text(refusal: Refusal) -> String {
         Refusal::Lost(shard) => format!(
             "CLUSTERDOWN shard {shard} has lost the majority of its replicas for good, see `crema recover`; {NO_EFFECT}"
         ),
+        Refusal::Busy(NO_SHARD) => "TRYAGAIN the nodes did not take the message in time; it was not sent".to_owned(),
         Refusal::Busy(shard) => format!("TRYAGAIN shard {shard} did not take the command in time; it was not executed"),
         Refusal::LongScript(shard) => {
             format!(
