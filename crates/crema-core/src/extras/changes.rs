@@ -18,6 +18,9 @@ use std::collections::VecDeque;
 const KEPT_BYTES: usize = 2 * 1024 * 1024;
 /// Further changes stay for so many milliseconds, so that watchers can fetch those of a large request.
 const YOUNG_MS: u64 = 2_000;
+/// A large entry takes long to apply. All changes stay one more millisecond for so many of its changes.
+const CHANGES_PER_MS: usize = 2;
+const LARGE_ENTRY_CHANGES: usize = 4096;
 /// Most bytes of all changes. With a memory limit, they get at most an eighth of it beyond [`KEPT_BYTES`].
 const MAX_BYTES: usize = 32 * 1024 * 1024;
 /// The memory of a change besides its key.
@@ -326,6 +329,8 @@ pub(crate) struct Changes {
     /// The entry that is being applied.
     at: LogIndex,
     now: LogTime,
+    /// Until this log time, the age of a change does not count.
+    kept_until: u64,
     /// Snapshots say that it records.
     is_saved: bool,
     /// The shard's memory limit.
@@ -369,8 +374,18 @@ impl Changes {
         if now.0 > self.until {
             *self = Changes::default();
         }
+        if self.bytes <= KEPT_BYTES {
+            return;
+        }
+        let of_last_entry = self.list.len() - self.list.partition_point(|c| c.at < self.at);
+        if of_last_entry >= LARGE_ENTRY_CHANGES {
+            self.kept_until = self.kept_until.max(now.0 + (of_last_entry / CHANGES_PER_MS) as u64 + YOUNG_MS);
+        }
         // A merge can shift the time in both directions.
-        while self.bytes > KEPT_BYTES && self.list.front().is_some_and(|c| c.time.0.abs_diff(now.0) > YOUNG_MS) {
+        while now.0 >= self.kept_until
+            && self.bytes > KEPT_BYTES
+            && self.list.front().is_some_and(|c| c.time.0.abs_diff(now.0) > YOUNG_MS)
+        {
             self.drop_oldest_entry();
         }
         if self.list.capacity() > 4 * self.list.len().max(KEPT_BYTES / CHANGE_BYTES) {
@@ -386,7 +401,7 @@ impl Changes {
     }
 
     pub(crate) fn shift_times(&mut self, ms: i64) {
-        self.until = shifted(self.until, ms);
+        (self.until, self.kept_until) = (shifted(self.until, ms), shifted(self.kept_until, ms));
         self.absorbed.iter_mut().for_each(|earlier| earlier.kept_until = shifted(earlier.kept_until, ms));
     }
 

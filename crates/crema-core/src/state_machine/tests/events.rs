@@ -72,7 +72,7 @@ fn trackers_are_part_of_the_state() {
     assert_eq!((at(&r.m, 0), at(&r.m, 200)), (vec![7, 8], vec![7]));
     let copy = restored(&mut r.m);
     assert_eq!((copy.digest(), at(&copy, 0)), (r.m.digest(), vec![7, 8]));
-    assert_eq!(copy.unchanged_since(), copy.applied(), "nothing is known of earlier changes");
+    assert_eq!(copy.unchanged_since(), r.m.unchanged_since());
     track(&mut r, 7, 0);
     track(&mut r, 8, 0);
     assert!(r.m.trackers().is_empty());

@@ -183,6 +183,18 @@ fn a_watcher_learns_that_it_missed_changes() {
 }
 
 #[test]
+fn the_changes_of_a_large_entry_outlast_its_slow_application() {
+    let mut r = Rig::new();
+    let mut at = watch(&mut r);
+    let keys = Vec::from_iter((0..10_000).map(|i| format!("{i:0200}")));
+    r.request_at(0, &Vec::from_iter(keys.iter().map(|k| Op::Set(Set::plain(key(k.as_bytes()), b"")))));
+    for ms in [1, 5_000] {
+        r.at(ms, Op::Del(Del { key: key(b"absent") }));
+    }
+    assert_eq!(seen(&r, b"", &mut at).map(|changes| changes.len()), Some(10_000));
+}
+
+#[test]
 fn a_replica_from_a_snapshot_serves_the_watchers_that_know_all_changes() {
     let mut r = Rig::new();
     let start = watch(&mut r);
