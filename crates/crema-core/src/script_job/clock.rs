@@ -8,18 +8,6 @@ use crate::operation::collections::across::WriteSets;
 use crate::operation::script::{RunScript, UseTime};
 use crate::slot::Slot;
 use crate::version::SCRIPT_CLOCK_VERSION;
-use std::cell::Cell;
-
-/// What a job knows about the times of its scripts.
-#[derive(Default)]
-pub(super) struct ScriptTimes {
-    /// Of the present script, once it has asked.
-    present: Cell<Option<ScriptClock>>,
-    /// The job has the shards that its scripts will probably use.
-    has_all_locks: Cell<bool>,
-    /// A member that the present script has reached too late: its last script had a later time.
-    pub(super) passed_by: Cell<Option<usize>>,
-}
 
 impl WriteSet {
     /// What TIME returns, in microseconds. As in Redis, it stands still during a script.

@@ -16,6 +16,7 @@ use crate::slot::{Slot, SlotRange};
 use crate::time::{LogTime, MonoTime};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use std::cell::Cell;
 use std::collections::BTreeMap;
 
 /// Reaches the host of a cross-shard transaction.
@@ -69,6 +70,17 @@ pub struct LockedShard {
     pub limits: MemoryLimits,
     /// What it can get beyond them.
     pub reserve: Reserve,
+}
+
+/// What a job knows about the times of its scripts.
+#[derive(Default)]
+pub(super) struct ScriptTimes {
+    /// Of the present script, once it has asked.
+    pub(super) present: Cell<Option<ScriptClock>>,
+    /// The job has the shards that its scripts will probably use.
+    pub(super) has_all_locks: Cell<bool>,
+    /// A member that the present script has reached too late: its last script had a later time.
+    pub(super) passed_by: Cell<Option<usize>>,
 }
 
 /// What a coordinator knows about the times of a locked shard.

@@ -1,8 +1,7 @@
 //! What the requests and scripts of a job work on. It sends each operation to the write set of its shard, and counts their
 //! limits together.
 
-use super::clock::ScriptTimes;
-use super::members::{Answer, Member, Members, OWN_SHARD, Question, Shards};
+use super::members::{Answer, Member, Members, OWN_SHARD, Question, ScriptTimes, Shards};
 use super::shard_write_set::{Base, ShardWriteSet};
 use super::{Engine, Reserve, Stop, StopSignal, TARGET_WORK};
 use crate::error::OpError;

@@ -5,7 +5,7 @@ use crate::error::OpError;
 use crate::extras::changes::Position;
 use crate::extras::commits::TxnId;
 use crate::extras::script_clock::ScriptClock;
-use crate::extras::uploads::Upload;
+use crate::extras::uploads::{Upload, Uploads};
 use crate::log::codec::OpsRef;
 use crate::operation::cross_shard::CrossShard;
 use crate::operation::expiry::EntryTime;
@@ -18,7 +18,8 @@ impl StateMachine {
     /// Prepares the next entry from requests with scripts. Until the job has ended, no entry may change this state.
     /// `stamp` and `wall_offset` are those of [`crate::EntryBuilder::new`].
     pub fn job(&self, stamp: LogTime, wall_offset: i64, mut requests: Vec<JobRequest>, reserve: Reserve) -> Job {
-        let (base, upload) = (self.base_without_watches(stamp, wall_offset), self.upload_of(&mut requests));
+        let (base, upload) =
+            (self.base_without_watches(stamp, wall_offset), upload_of(&self.extras.uploads, &mut requests));
         let mut sessions = self.extras.sessions.forecast(requests.iter().map(|request| request.tag));
         for request in &mut requests {
             match sessions.is_next(request.tag) {
@@ -49,22 +50,11 @@ impl StateMachine {
         reserve: Reserve,
         (own_times, others): (LockTimes, Vec<Opened>),
     ) -> Job {
-        let upload = self.upload_of(&mut requests);
+        let upload = upload_of(&self.extras.uploads, &mut requests);
         let sessions = self.extras.sessions.forecast(requests.iter().map(|request| request.tag));
         let broken = self.extras.commits.broken.clone();
         let cross_shard = Some(Box::new(TxnStart { id, sessions, own_times, others, broken }));
         Job { requests, base: self.base(stamp, wall_offset), reserve, stop: StopSignal::default(), cross_shard, upload }
-    }
-
-    /// An uploaded request that a job must look at gets a job for itself.
-    fn upload_of(&self, requests: &mut Vec<JobRequest>) -> Option<Upload> {
-        let uploaded = |request: &JobRequest| Uploaded::of_request(&request.ops).filter(|_| request.is_for_job());
-        let position = requests.iter().position(|request| uploaded(request).is_some())?;
-        requests.truncate(position.max(1));
-        let first = &mut requests[0];
-        let upload = self.extras.uploads.get(uploaded(first)?.id).filter(|upload| upload.is_complete());
-        first.refusal = first.refusal.or(upload.is_none().then_some(OpError::Unstaged));
-        upload.cloned()
     }
 
     /// The present state, for a write set of a cross-shard transaction.
@@ -89,4 +79,15 @@ impl StateMachine {
     pub fn position(&self) -> Position {
         Position { epoch: self.epoch, index: self.applied }
     }
+}
+
+/// An uploaded request that a job must look at gets a job for itself.
+fn upload_of(uploads: &Uploads, requests: &mut Vec<JobRequest>) -> Option<Upload> {
+    let uploaded = |request: &JobRequest| Uploaded::of_request(&request.ops).filter(|_| request.is_for_job());
+    let position = requests.iter().position(|request| uploaded(request).is_some())?;
+    requests.truncate(position.max(1));
+    let first = &mut requests[0];
+    let upload = uploads.get(uploaded(first)?.id).filter(|upload| upload.is_complete());
+    first.refusal = first.refusal.or(upload.is_none().then_some(OpError::Unstaged));
+    upload.cloned()
 }
