@@ -19,9 +19,9 @@ mod routes;
 use crate::client_memory::Account;
 use crate::context::Context;
 use crate::effect::{ClientResult, Completion, Destination, Refusal, Requester, ShardRequest, ShardResult};
-use crate::input::{ClientRequest, ConnId, ReadLevel, Token, WaitSignal};
+use crate::input::{ClientRequest, ConnId, ReadLevel, Target, Token, WaitSignal};
 use crate::links::link::Room;
-use crate::message::{Answer, Request, RequestBody};
+use crate::message::{Answer, NodeRequest, Request, RequestBody};
 use crate::slot_map::SlotMap;
 use crema_core::limits::{PLAIN_OPS, PLAIN_VALUE_BYTES};
 use crema_core::log::large::is_plain;
@@ -112,7 +112,10 @@ impl Clients {
     // ---- requests ----------------------------------------------------------------------------------------------
 
     pub(crate) fn submit(&mut self, cx: &mut Context, now: Now, request: ClientRequest) {
-        if cx.state.is_none() {
+        // The agent starts before the node has joined.
+        let is_agent =
+            || matches!(request.target, Target::Nodes) && NodeRequest::decode(&request.ops) == Ok(NodeRequest::Attend);
+        if cx.state.is_none() && !is_agent() {
             let result = ClientResult::NotApplied(Refusal::NotReady);
             return cx.out.completions.push(Completion::of(&request, result));
         }
