@@ -30,6 +30,7 @@ mod load;
 mod nodes;
 mod requests;
 pub mod shared;
+mod ticket;
 mod txn;
 
 pub use addrs::NodeAddrs;
@@ -50,9 +51,10 @@ pub(crate) use nodes::{has_script_message, take_script_message};
 pub(crate) use requests::NO_SHARD;
 pub(crate) use requests::only_op;
 pub use requests::{
-    Answer, CANCELLED_AT_ONCE, Request, RequestBody, Ticket, decode_answers, decode_bulky_answer, decode_bulky_request,
+    Answer, CANCELLED_AT_ONCE, Request, RequestBody, decode_answers, decode_bulky_answer, decode_bulky_request,
     decode_requests, encode_answer, encode_request,
 };
+pub use ticket::Ticket;
 pub use txn::{OfTxn, TxnReport, TxnStep};
 
 /// Longest frame body: enough for a few of the largest entries.

@@ -1,7 +1,6 @@
 //! Requests to nodes instead of shards: messages between clients, tracked keys, connections, SCRIPT KILL, users and settings.
 
 use super::{Call, EventClasses, Ticket, as_bytes};
-use crate::input::ConnId;
 use bytes::{BufMut, Bytes, BytesMut};
 use crema_core::command::{Kind, List};
 use crema_core::glob::MAX_PATTERN_BYTES;
@@ -141,8 +140,8 @@ pub enum NodeRequest<'a> {
 /// The connection that gets the invalidations of another one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Redirect<'a> {
-    /// One of this node.
-    Here(ConnId),
+    /// The number of one of this node.
+    Here(u64),
     /// One of another node, if it exists.
     Elsewhere {
         /// The id of its client.

@@ -5,7 +5,7 @@ use crate::limits::bounded_vec;
 use bytes::Bytes;
 use crema_core::reply::{decode_outcome, encode_outcome};
 use crema_core::wire::put;
-use crema_core::{CodecError, NodeId, Outcome, Process, SessionTag, ShardId, Term};
+use crema_core::{CodecError, NodeId, Outcome, SessionTag, ShardId, Term};
 use serde::{Deserialize, Serialize};
 
 /// Each request and answer on the wire has a field for its shard. This is its value for [`Request::to_node`].
@@ -60,17 +60,6 @@ pub enum RequestBody {
 
 /// Limit of [`RequestBody::Cancel`].
 pub const CANCELLED_AT_ONCE: usize = 4096;
-
-/// The receiver of an answer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Ticket {
-    /// The gateway's node.
-    pub origin: NodeId,
-    /// The gateway's process. A restarted one does not know earlier requests.
-    pub process: Process,
-    /// The request's id at the gateway.
-    pub id: u64,
-}
 
 /// A request to a shard's leader. Other nodes do not forward it: they refuse it and name the leader.
 #[derive(Clone, Debug, PartialEq, Eq)]

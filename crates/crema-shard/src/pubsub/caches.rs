@@ -52,8 +52,8 @@ impl Caches {
         at: At<'_>,
         out: &mut Vec<Delivery>,
     ) -> Reply {
-        let to = match redirect.unwrap_or(Redirect::Here(conn)) {
-            Redirect::Here(conn) => Target::Here(conn),
+        let to = match redirect.unwrap_or(Redirect::Here(conn.0)) {
+            Redirect::Here(conn) => Target::Here(ConnId(conn)),
             Redirect::Elsewhere { client, .. } => Target::Elsewhere(client),
         };
         self.clients.insert(conn, Caching { to, by_prefix: prefixes.is_some() });

@@ -209,9 +209,9 @@ fn a_closed_client_leaves_nothing_behind() {
 fn a_second_call_of_tracking_forgets_no_key() {
     let mut n = Node::new(&[]);
     let (first, second) = (ConnId(5), ConnId(6));
-    n.send(HERE, &NodeRequest::TrackingOn { redirect: Some(Redirect::Here(first)), prefixes: None });
+    n.send(HERE, &NodeRequest::TrackingOn { redirect: Some(Redirect::Here(first.0)), prefixes: None });
     n.cache("k");
-    n.send(HERE, &NodeRequest::TrackingOn { redirect: Some(Redirect::Here(second)), prefixes: None });
+    n.send(HERE, &NodeRequest::TrackingOn { redirect: Some(Redirect::Here(second.0)), prefixes: None });
     let changes = vec![KeyEvent { db: 0, event: Event::Set, key: b"k" }];
     n.report(changes);
     let expected = Delivery { conn: second, content: Content::Invalidate(Bytes::from_static(b"k")) };
@@ -348,7 +348,7 @@ fn no_list_is_lent_while_a_subscription_waits_however_long_the_node_has_paused()
 #[test]
 fn a_large_batch_of_events_takes_several_polls_and_loses_none() {
     let mut n = Node::new(&[]);
-    subscribe(&mut n, HERE, Kind::Pattern, "__key*");
+    n.send(HERE, &NodeRequest::Subscribe { kind: Kind::Pattern, names: List::Args(names("__key*").args(), 0) });
     n.report(vec![KeyEvent { db: 0, event: Event::Deleted, key: b"k" }; 20_000]);
     let mut counts = vec![n.delivered().len()];
     for _ in 0..3 {

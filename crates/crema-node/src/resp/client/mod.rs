@@ -50,7 +50,7 @@ pub struct ClientState {
     pub reports: Vec<Bytes>,
     /// Shard channels whose slots have left this node. The connection ends their subscriptions.
     pub(crate) left_channels: BTreeSet<Bytes>,
-    /// What [`FrontConfig::new_owners`] showed when the client connected, loaded the slots, or was told to do so.
+    /// What [`FrontConfig::new_owners`] showed when the client connected, loaded the slots, or got the error about them.
     pub(crate) known_owners: u64,
     /// Of a CONFIG SET that waits for the cluster. The connection plans no other command meanwhile.
     pub(crate) unconfirmed_settings: Vec<NodeSetting>,

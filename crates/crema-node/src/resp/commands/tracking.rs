@@ -39,7 +39,7 @@ pub(crate) fn plan(ctx: &Context<'_>, state: &mut ClientState, args: Args<'_>, o
             tracking.prefixes.extend(new);
             let prefixes = tracking.broadcasts.then(|| List::Args(prefixes.args(), 0));
             let redirect = tracking.redirect.map(|client| match ctx.front.client(client) {
-                Some(target) => Redirect::Here(target.conn),
+                Some(target) => Redirect::Here(target.conn.0),
                 None => Redirect::Elsewhere { client, user: &state.login.user.name },
             });
             NodeRequest::TrackingOn { redirect, prefixes }.encode()

@@ -37,7 +37,7 @@ impl fmt::Display for ClusterNotifications {
 #[derive(Debug, Default)]
 pub(crate) struct NewOwners {
     count: AtomicU64,
-    /// The count when each host last loaded the slots here, or was told to. A pool opens its connections much later.
+    /// The count when each host last loaded the slots here, or got that error. A pool opens its connections much later.
     by_host: Mutex<BTreeMap<IpAddr, u64>>,
 }
 
@@ -46,7 +46,7 @@ impl NewOwners {
         self.count.load(Relaxed)
     }
 
-    /// Notes that a client knows the present owners, or is told to load them. `known` is the count of its connection. Returns whether it was behind.
+    /// Notes that a client knows the present owners, or gets an error that asks it to load them. `known` is the count of its connection. Returns whether it was behind.
     pub(crate) fn update(&self, host: IpAddr, known: &mut u64, loads_slots: bool) -> bool {
         let (count, mut by_host) = (self.count(), self.by_host.lock().expect("no panic while held"));
         if by_host.len() >= MAX_HOSTS && !by_host.contains_key(&host) {

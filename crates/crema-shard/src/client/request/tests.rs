@@ -51,12 +51,13 @@ struct Rig {
     /// By token.
     replies: Vec<Pending>,
     grants: Vec<crate::Grant>,
+    caller: Caller,
 }
 
 impl Rig {
     fn new(bounds: &[u16]) -> Rig {
-        let (view, dispatcher, replies, grants) = Default::default();
-        let mut rig = Rig { view, dispatcher, account: ClientMemory::new(1 << 20).open(), replies, grants };
+        let (view, dispatcher, replies, grants, caller) = Default::default();
+        let mut rig = Rig { view, dispatcher, account: ClientMemory::new(1 << 20).open(), replies, grants, caller };
         rig.place(bounds);
         rig
     }
@@ -83,7 +84,7 @@ impl Rig {
     fn plan(&self, text: &str) -> Planned {
         let lines: Vec<_> =
             text.split_terminator("; ").map(|line| OwnedArgs::new(line.split(' ').map(str::as_bytes))).collect();
-        let commands: Vec<_> = lines.iter().map(|line| prepare(line.args(), Caller::default()).unwrap()).collect();
+        let commands: Vec<_> = lines.iter().map(|line| prepare(line.args(), self.caller).unwrap()).collect();
         let routing = Routing::new(&self.view);
         if let [command] = commands[..]
             && !text.ends_with("; ")
@@ -239,8 +240,11 @@ fn a_transaction_is_an_array_or_refused_as_a_whole() {
 }
 
 #[test]
-fn a_scan_in_a_transaction_is_a_read() {
+fn a_scan_in_a_transaction_is_one_step_only_before_version_16() {
+    let part = Rig::new(&ONE).send("scan 0; ").remove(0);
+    assert!(matches!(OpsRef::parse(&part.ops).unwrap().iter().next(), Some(Op::RunScript(_))));
     let mut rig = Rig::new(&ONE);
+    rig.caller.version = 15;
     let part = rig.send(&format!("scan 0 match a*; scan {}", u64::MAX)).remove(0);
     assert!(!part.write && matches!(OpsRef::parse(&part.ops).unwrap().iter().next(), Some(Op::Scan(_))));
     rig.answer(&part, ClientResult::Reply(Reply::Scan { next: Some(7), keys: Vec::new() }));
