@@ -13,7 +13,7 @@ const ABSENT: &str = "\
     cluster|meet cluster|migration cluster|myshardid cluster|replicas cluster|replicate cluster|reset \
     cluster|saveconfig cluster|set-config-epoch cluster|setslot cluster|slaves cluster|slot-stats cluster|syncslots \
     commandlog config|rewrite debug failover hotkeys|get hotkeys|reset hotkeys|start \
-    hotkeys|stop latency|graph lolwut memory|malloc-stats memory|purge migrate module \
+    hotkeys|stop latency|graph lolwut memory|malloc-stats memory|purge migrate \
     pfdebug pfselftest psync replicaof restore-asking save script|debug slaveof \
     swapdb trimslots vadd vcard vdim vemb vgetattr vinfo vismember vlinks vrandmember vrange vrem vsetattr vsim \
     xidmprecord";
@@ -21,7 +21,10 @@ const ABSENT: &str = "\
 /// `name` is in lower case. It can have a subcommand or a first argument. The commands of modules have a dot.
 pub(super) fn is_absent(name: &[u8]) -> bool {
     let command = name.split(|byte| *byte == b'|').next().unwrap_or_default();
-    command.contains(&b'.') || ABSENT.split(' ').any(|absent| [name, command].contains(&absent.as_bytes()))
+    // Stored rules can name any subcommand of MODULE.
+    command.contains(&b'.')
+        || command == b"module"
+        || ABSENT.split(' ').any(|absent| [name, command].contains(&absent.as_bytes()))
 }
 
 #[cfg(test)]
