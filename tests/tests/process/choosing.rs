@@ -169,7 +169,9 @@ fn a_shard_without_a_leader_makes_no_client_repeat_a_pipeline_or_leave_the_node(
     .unwrap();
     let mut here = client(&cluster, 1);
     let replies = pipeline(&mut here, &[&down, &up]);
-    assert!(text(&replies[0]).starts_with("NOTEXECUTED CLUSTERDOWN ") && replies[1] == Value::Int(1), "{replies:?}");
+    assert!(text(&replies[0]).starts_with("NOTEXECUTED CLUSTERDOWN "), "{replies:?}");
+    assert!(text(&replies[1]).starts_with("NOTEXECUTED an earlier write"), "{replies:?}");
+    expect(&mut here, &up, Value::Int(1));
     assert!(text(&here.call(&down).unwrap()).starts_with("CLUSTERDOWN "), "a single command may be repeated");
     expect(&mut here, "PING", Value::Simple("PONG".into()));
     assert_eq!(http::get(cluster.addr(1, Use::Http), "/servez").unwrap().0, 200);

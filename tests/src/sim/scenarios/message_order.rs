@@ -121,21 +121,41 @@ fn counts_in_order(s: &mut Scenario, endings: &[&str], mut between: impl FnMut(&
     // The first subscriber gets the messages of the counting shard late.
     let slow =
         (s.world.leader(COUNTING).unwrap(), *nodes.iter().rfind(|n| Some(**n) != s.world.leader(COUNTING)).unwrap());
-    s.world.conditions.lags.insert(slow, 40 * MS);
+    s.world.conditions.lags.insert(slow, 15 * MS);
     for round in 0..60 {
         sent.push(s.begin(nodes[round % nodes.len()], &format!("{COUNT} {}", endings[round % endings.len()])));
         s.run(3);
         between(s, round);
     }
-    sent.into_iter().for_each(|sent| assert_eq!(s.text_of(sent), "$-1"));
+    sent.into_iter().for_each(|sent| {
+        assert_eq!(s.text_of(sent), "$-1", "{:?}\n{}", numbers(s, subscribers[0]), s.world.trace.tail(60))
+    });
     subscribers.into_iter().all(|subscriber| numbers(s, subscriber) == Vec::from_iter(1..=60))
 }
 
 #[test]
 fn messages_follow_their_commits_whichever_shard_coordinates() {
+    for replicas in [1, 3] {
+        for endings in [&["1 d", "1 d", "2 a d"][..], &["1 d", "1 c", "1 d", "1 a"]] {
+            assert!(counts_in_order(&mut four_shards(4, replicas), endings, |_, _| {}), "{replicas} {endings:?}");
+        }
+    }
+}
+
+#[test]
+fn a_cross_shard_script_does_not_overtake_a_slow_message_of_its_participant() {
     finds(Mutant::LockOvertakesMessages, |seed| {
-        let endings = [&["1 d", "1 d", "2 a d"][..], &["1 d", "1 c", "1 d", "1 a"]][seed as usize % 2];
-        counts_in_order(&mut four_shards(4, [1, 3, 3][seed as usize % 3]), endings, |_, _| {})
+        let mut s = four_shards(4, if seed <= 3 { 1 } else { 3 });
+        let (subscribers, leader) = (subscribe_all(&mut s), s.world.leader(COUNTING).unwrap());
+        // The first write of a node opens its session.
+        ["1 d", "2 a d"].iter().for_each(|keys| assert_eq!(s.reply_to(leader, &format!("{COUNT} {keys}")), "$-1"));
+        let slow = s.world.ids().into_iter().filter(|node| *node != leader).nth(seed as usize % 3).unwrap();
+        s.world.conditions.lags.insert((leader, slow), 300 * MS);
+        s.begin(leader, &format!("{COUNT} 1 d"));
+        s.run(30);
+        s.begin(leader, &format!("{COUNT} 2 a d"));
+        s.run(4_000);
+        subscribers.into_iter().all(|subscriber| numbers(&mut s, subscriber) == [1, 2, 3, 4])
     });
 }
 
@@ -167,19 +187,19 @@ fn the_late_message_of_a_deposed_leader_does_not_follow_those_of_the_next_one() 
     finds(Mutant::DeposedLeaderPublishes, |seed| {
         let mut s = four_shards(3, 3);
         let old = s.world.leader(COUNTING).unwrap();
-        let [other, _] = s.others(old);
+        let [other, heir] = s.others(old);
         let subscriber = subscribe(&mut s, other, "news");
         assert_eq!(s.reply_to(old, &format!("{COUNT} 1 d")), "$-1");
-        // The followers get the entry, and the leader learns of that after its pause.
-        s.others(old).into_iter().for_each(|from| _ = s.world.conditions.lags.insert((from, old), 5 * MS));
+        // The offer takes longer than a transfer waits for it.
+        s.world.conditions.lags.insert((old, other), (380 + 60 * seed) * MS);
         s.begin(old, &format!("{COUNT} 1 d"));
-        s.run(3);
-        s.world.pause(old);
-        s.run(1_000 + 100 * seed);
-        assert_eq!(s.reply_to(other, &format!("{COUNT} 1 d")), "$-1");
-        s.world.resume(old);
-        s.run(2_000);
-        numbers(&mut s, subscriber) == [1, 3]
+        s.run(30);
+        s.world.transfer(old, COUNTING, heir);
+        s.run(350);
+        assert_eq!(s.reply_to(heir, &format!("{COUNT} 1 d")), "$-1");
+        s.run(3_000);
+        let numbers = numbers(&mut s, subscriber);
+        numbers.len() >= 2 && numbers.is_sorted()
     });
 }
 

@@ -1,6 +1,6 @@
 //! Nodes that still run, but have a broken link or a stuck disk.
 
-use super::pubsub::{publish, received, subscribe};
+use super::pubsub::{MISSED, publish, received, subscribe};
 use super::*;
 use crate::sim::world::S;
 use crema_shard::view::Outage;
@@ -90,9 +90,12 @@ fn messages_pass_a_broken_link_and_keep_their_order_when_the_path_changes() {
         s.run(10);
     }
     assert_eq!(relay(&s.world, ONE, TWO), None);
-    let numbers: Vec<u32> = received(&mut s, subscriber).iter().map(|text| text.parse().unwrap()).collect();
+    let got = received(&mut s, subscriber);
+    let numbers: Vec<u32> = got.iter().filter(|text| *text != MISSED).map(|text| text.parse().unwrap()).collect();
     assert!(numbers.is_sorted() && numbers.len() > 380, "{numbers:?}");
-    assert_eq!(numbers[..100], (0..100).collect::<Vec<u32>>());
+    // The subscriber learns of the first gap.
+    let before_gap = got.iter().take_while(|text| *text != MISSED).count();
+    assert!(before_gap >= 100 && numbers[..before_gap] == Vec::from_iter(0..before_gap as u32), "{got:?}");
 }
 
 #[test]

@@ -102,13 +102,12 @@ async fn a_command_of_the_node_follows_the_earlier_writes_of_its_connection() {
     pace_clock();
     let rig = slow_shard(ListenerKind::Proxy, PipelineOrder::Auto).await;
     let mut stream = rig.connect().await;
-    stream.write_all(&lines(&["SET a 1", "CLIENT PAUSE 100000"])).await.unwrap();
+    stream.write_all(&lines(&["SET a 1", "CONFIG SET maxclients 7"])).await.unwrap();
     until(|| rig.driver.kept() == 1).await;
-    let ping = crema_core::command::table::command(b"ping").unwrap();
-    let is_paused = || rig.front.pause.holds(crate::clock::mono(), ping, std::iter::empty());
-    assert!(!is_paused());
+    let is_set = || rig.front.max_clients.load(std::sync::atomic::Ordering::Relaxed) == 7;
+    assert!(!is_set());
     rig.driver.release(|_| ClientResult::Reply(Reply::Ok));
-    until(is_paused).await;
+    until(is_set).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -191,6 +190,8 @@ async fn a_push_is_refused_if_its_job_came_before_the_node_had_joined() {
 async fn the_deadline_of_a_command_starts_after_its_wait() {
     pace_clock();
     let rig = for_queues().await;
+    // In this version, DBSIZE reads each shard.
+    rig.driver.view.rcu(|view| RoutingView { cluster_version: 15, ..RoutingView::clone(view) });
     let mut stream = rig.connect().await;
     stream.write_all(&lines(&["LPUSH a job", "DBSIZE"])).await.unwrap();
     until(|| waits(&rig) == 1 && rig.driver.kept() == 1).await;

@@ -163,7 +163,8 @@ fn a_file_of_redis_becomes_a_valid_file_that_explains_the_rest() {
         unixsocket /run/r.sock\nunixsocketperm 770\nhash-max-listpack-entries 9\nrename-command FLUSHALL s3cret\nnew-thing 1\n";
     let file = redis::convert(conf).unwrap();
     let flags = "--node-id=1|--redis-addr=127.0.0.1:6400|--max-memory=2000000000|--eviction=allkeys-lfu|--idle-timeout-s=30|\
-        --data-dir=/var/lib/my redis/crema|--log=warn|--unix-socket=/run/r.sock|--unix-socket-mode=770";
+        --data-dir=/var/lib/my redis/crema|--log=warn|--unix-socket=/run/r.sock|--unix-socket-mode=770|\
+        --redis-mode=standalone|--cluster-notifications=own";
     let layer = ConfigLayer { node_id: Some(1), ..toml::from_str(&file).unwrap() };
     let converted = Config::from_layer(layer.with_fallback(ConfigLayer::default_values())).unwrap();
     assert_eq!(converted.values(), config(&Vec::from_iter(flags.split('|'))).values());
