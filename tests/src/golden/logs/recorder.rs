@@ -9,6 +9,7 @@ use bytes::Bytes;
 use crema_core::command::search::Wants;
 use crema_core::command::{Args, Caller, List, OwnedArgs, Parsed, parse};
 use crema_core::extras::changes::Event;
+use crema_core::extras::script_clock::ScriptClock;
 use crema_core::extras::waiters::{EndedLeases, WaiterId};
 use crema_core::extras::watches::WatchId;
 use crema_core::log::codec::encode_serve_waiters;
@@ -19,7 +20,8 @@ use crema_core::operation::change_feed::{Track, Watch};
 use crema_core::operation::copies::{Export, Import};
 use crema_core::operation::large::{Long, UploadChunk, Uploaded};
 use crema_core::operation::lock::{Acquire, Release, Throttle};
-use crema_core::operation::script::{RunScript, Sender};
+use crema_core::operation::message::Message;
+use crema_core::operation::script::{RunScript, Sender, UseTime};
 use crema_core::operation::string::{CompareAndSet, IncrByFloat};
 use crema_core::operation::watch::{AndUnchanged, IfUnchanged, Require, Unwatch, WatchKey};
 use crema_core::resp::encode::Proto;
@@ -240,6 +242,8 @@ impl Recorder {
             ["!and-unchanged", id, keys] => {
                 AndUnchanged(IfUnchanged { slot, id: watch(id), keys: number(keys) }).into()
             }
+            ["!use-time", micros] => UseTime { slot, time: ScriptClock(number(micros)) }.into(),
+            ["!message", request] => Message { slot, request: request.as_bytes() }.into(),
             ["!unwatch", id] => Unwatch { slot, id: watch(id) }.into(),
             ["!require", _, value] => Require {
                 key,
