@@ -19,6 +19,19 @@ fn subscribe_all(s: &mut Scenario) -> Vec<ConnId> {
     s.world.ids().into_iter().map(|node| subscribe(s, node, "news")).collect()
 }
 
+fn has_replica(s: &Scenario, node: NodeId) -> bool {
+    s.world.host(node).is_some_and(|host| host.replicas().get(COUNTING).is_some())
+}
+
+/// A slow link to it delays no commit of the counting shard.
+fn without_replica(s: &Scenario) -> NodeId {
+    s.world.ids().into_iter().find(|node| !has_replica(s, *node)).unwrap()
+}
+
+fn heir_of(s: &Scenario, leader: NodeId) -> NodeId {
+    s.world.ids().into_iter().find(|node| *node != leader && has_replica(s, *node)).unwrap()
+}
+
 /// Each link gets another delay of up to so many milliseconds.
 fn delay_links(s: &mut Scenario, rng: &mut Rng, most_ms: u64) {
     for from in s.world.ids() {
@@ -143,19 +156,35 @@ fn messages_follow_their_commits_whichever_shard_coordinates() {
 }
 
 #[test]
-fn a_cross_shard_script_does_not_overtake_a_slow_message_of_its_participant() {
+fn the_next_owner_of_a_key_does_not_overtake_a_slow_message() {
     finds(Mutant::LockOvertakesMessages, |seed| {
-        let mut s = four_shards(4, if seed <= 3 { 1 } else { 3 });
-        let (subscribers, leader) = (subscribe_all(&mut s), s.world.leader(COUNTING).unwrap());
-        // The first write of a node opens its session.
-        ["1 d", "2 a d"].iter().for_each(|keys| assert_eq!(s.reply_to(leader, &format!("{COUNT} {keys}")), "$-1"));
-        let slow = s.world.ids().into_iter().filter(|node| *node != leader).nth(seed as usize % 3).unwrap();
-        s.world.conditions.lags.insert((leader, slow), 300 * MS);
-        s.begin(leader, &format!("{COUNT} 1 d"));
-        s.run(30);
-        s.begin(leader, &format!("{COUNT} 2 a d"));
-        s.run(4_000);
-        subscribers.into_iter().all(|subscriber| numbers(&mut s, subscriber) == [1, 2, 3, 4])
+        let mut s = four_shards(4, 3);
+        let (old, outsider) = (s.world.leader(COUNTING).unwrap(), without_replica(&s));
+        let subscriber = subscribe(&mut s, outsider, "news");
+        assert_eq!(s.reply_to(old, &format!("{COUNT} 1 d")), "$-1");
+        s.world.conditions.lags.insert((old, outsider), 450 * MS);
+        // The new shard gets d, and then another leader.
+        let (child, heir) = (ShardId(4), heir_of(&s, old));
+        for step in 0..300 {
+            if step == [0, 1, 2, 4, 8, 16][seed as usize - 1] {
+                s.begin(old, &format!("{COUNT} 1 d"));
+            }
+            match s.world.leader(child) {
+                Some(leader) if leader != old && step > 16 => break,
+                Some(leader) if leader != old => {}
+                Some(_) => s.world.transfer(old, child, heir),
+                None => s
+                    .world
+                    .ids()
+                    .into_iter()
+                    .for_each(|node| s.world.reshape(node, Change::Split(COUNTING, Slot(9_000)))),
+            }
+            s.run(10);
+        }
+        assert_eq!(s.reply_to(heir, &format!("{COUNT} 1 d")), "$-1");
+        s.run(3_000);
+        let got = received(&mut s, subscriber);
+        got.len() >= 3 && got.iter().filter(|text| *text != MISSED).is_sorted()
     });
 }
 
@@ -185,9 +214,9 @@ fn messages_follow_their_commits_through_a_split_and_a_merge() {
 #[test]
 fn the_late_message_of_a_deposed_leader_does_not_follow_those_of_the_next_one() {
     finds(Mutant::DeposedLeaderPublishes, |seed| {
-        let mut s = four_shards(3, 3);
+        let mut s = four_shards(4, 3);
         let old = s.world.leader(COUNTING).unwrap();
-        let [other, heir] = s.others(old);
+        let (other, heir) = (without_replica(&s), heir_of(&s, old));
         let subscriber = subscribe(&mut s, other, "news");
         assert_eq!(s.reply_to(old, &format!("{COUNT} 1 d")), "$-1");
         // The offer takes longer than a transfer waits for it.
