@@ -328,7 +328,7 @@ impl PubSub {
     }
 
     /// Whether some of these are for [`PubSub::feed`].
-    pub fn has_feed_results(&self, results: &[ShardResult]) -> bool {
+    pub(crate) fn has_feed_results(&self, results: &[ShardResult]) -> bool {
         self.events.has_results(results)
     }
 
