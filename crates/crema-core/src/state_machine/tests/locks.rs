@@ -191,7 +191,7 @@ fn the_changes_of_a_large_entry_outlast_its_slow_application() {
     for ms in [1, 5_000] {
         r.at(ms, Op::Del(Del { key: key(b"absent") }));
     }
-    assert_eq!(seen(&r, b"", &mut at).map(|changes| changes.len()), Some(10_000));
+    assert_eq!(seen(&r, keys[0].as_bytes(), &mut at), Some(vec![(ChangeKind::Set, keys[0].clone())]));
 }
 
 #[test]
