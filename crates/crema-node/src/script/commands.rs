@@ -49,6 +49,8 @@ pub(super) struct Commands {
     has_written: Cell<bool>,
     /// The published messages, before cluster version 16.
     messages: RefCell<BytesMut>,
+    /// Of the published messages, in any version.
+    message_bytes: Cell<usize>,
 }
 
 impl Server for Commands {
@@ -109,6 +111,7 @@ impl Commands {
             counts_receivers: false,
             questions: RefCell::default(),
             has_written: Cell::new(false),
+            message_bytes: Cell::new(0),
             messages: RefCell::default(),
         }
     }
@@ -195,13 +198,13 @@ impl Commands {
     }
 
     fn publish(&self, request: &[u8]) {
-        let messages = &mut *self.messages.borrow_mut();
-        if self.write_set.count_message() > MAX_SCRIPT_MESSAGES || messages.len() + request.len() > PLAIN_VALUE_BYTES {
+        self.message_bytes.set(self.message_bytes.get() + request.len());
+        if self.write_set.count_message() > MAX_SCRIPT_MESSAGES || self.message_bytes.get() > PLAIN_VALUE_BYTES {
             self.write_set.exceed_limit();
         }
         match self.version >= MESSAGE_ORDER_VERSION {
             true => self.write_set.publish(request),
-            false => put_script_message(messages, request),
+            false => put_script_message(&mut self.messages.borrow_mut(), request),
         }
     }
 
