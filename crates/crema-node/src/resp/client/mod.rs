@@ -47,7 +47,7 @@ pub struct ClientState {
     /// Reports about keys that the next requests read, for the host.
     pub will_read: Vec<Bytes>,
     /// Further reports for the host, such as what CONFIG SET has changed.
-    pub reports: Vec<Bytes>,
+    pub new_settings: Vec<Bytes>,
     /// Shard channels whose slots have left this node. The connection ends their subscriptions.
     pub(crate) left_channels: BTreeSet<Bytes>,
     /// What [`FrontConfig::new_owners`] showed when the client connected, loaded the slots, or got the error about them.
@@ -94,7 +94,7 @@ impl ClientState {
             tracking: None,
             earlier_tracking: None,
             will_read: Vec::new(),
-            reports: Vec::new(),
+            new_settings: Vec::new(),
             left_channels: BTreeSet::new(),
             known_owners: front.new_owners.count(),
             unconfirmed_settings: Vec::new(),
