@@ -31,7 +31,7 @@ const fn hunt(mutant: Mutant, name: &'static str, within: u64) -> Hunt {
 }
 
 /// The bounds are several times the observed numbers. A row without a comment is found by the checks of its `load`.
-pub const HUNTS: [Hunt; 81] = [
+pub const HUNTS: [Hunt; 80] = [
     // Found by a client that reads its own write.
     hunt(Mutant::AckBeforeApply, "ack-before-apply", 20),
     // Found by linearizability.
@@ -135,12 +135,6 @@ pub const HUNTS: [Hunt; 81] = [
     Hunt { load: Load::Pipelines, ..hunt(Mutant::LeaseReadOvertakes, "lease-read-overtakes", 20) },
     Hunt { load: Load::Pipelines, ..hunt(Mutant::DelayedReadEarly, "delayed-read-early", 20) },
     Hunt { load: Load::Pipelines, ..hunt(Mutant::DelayedReadOvertaken, "delayed-read-overtaken", 20) },
-    Hunt {
-        load: Load::Pipelines,
-        faults: "drop,full",
-        always: true,
-        ..hunt(Mutant::ReadOvertakes, "read-overtakes", 100)
-    },
     Hunt { load: Load::Pipelines, ..hunt(Mutant::PrepareIgnoresIndex, "prepare-ignores-index", 100) },
     Hunt {
         load: Load::Pipelines,
@@ -269,7 +263,8 @@ pub const HUNTS: [Hunt; 81] = [
 ];
 
 /// Random faults seldom meet these. A scenario or a schedule finds each.
-pub const IN_SCENARIOS: [Mutant; 25] = [
+pub const IN_SCENARIOS: [Mutant; 26] = [
+    Mutant::ReadOvertakes,
     Mutant::StatesFromLeaders,
     Mutant::CutMillisecond,
     Mutant::LateTimeoutNow,

@@ -134,7 +134,7 @@ fn counts_in_order(s: &mut Scenario, endings: &[&str], mut between: impl FnMut(&
     // The first subscriber gets the messages of the counting shard late.
     let slow =
         (s.world.leader(COUNTING).unwrap(), *nodes.iter().rfind(|n| Some(**n) != s.world.leader(COUNTING)).unwrap());
-    s.world.conditions.lags.insert(slow, 15 * MS);
+    s.world.conditions.lags.insert(slow, 40 * MS);
     for round in 0..60 {
         sent.push(s.begin(nodes[round % nodes.len()], &format!("{COUNT} {}", endings[round % endings.len()])));
         s.run(3);

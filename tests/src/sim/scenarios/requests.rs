@@ -1,6 +1,8 @@
 //! Requests take effect once, and in the order of their connection.
 
+use super::merge_mutants::finds;
 use super::*;
+use crema_core::mutant::Mutant;
 
 #[test]
 fn a_retried_increment_applies_once() {
@@ -53,4 +55,24 @@ fn a_connection_keeps_its_order_when_the_leader_changes() {
     }
     assert_ne!(s.leader(), leader);
     s.expect(gateway, "k", Command::Get, bulk("20"));
+}
+
+#[test]
+fn a_read_returns_nothing_older_than_the_lost_read_before_it() {
+    finds(Mutant::ReadOvertakes, |seed| {
+        let mut s = Scenario::with_options(Options { seed, ..Options::default() }, |_| {});
+        let leader = s.leader();
+        let ([gateway, _], conn) = (s.others(leader), s.world.connect());
+        s.expect(gateway, "k", set("old"), Reply::Ok);
+        s.world.blocks.push(Block { from: Some(gateway), to: Some(leader), kind: Some(KIND_REQUESTS) });
+        let first = s.ask(gateway, conn, "k", &Command::Get, PATIENCE);
+        s.run(10);
+        s.world.blocks.clear();
+        let second = s.ask(gateway, conn, "k", &Command::Get, PATIENCE);
+        s.run(50);
+        s.expect(leader, "k", set("new"), Reply::Ok);
+        let [first, second] = [first, second].map(|asked| s.answer(asked, 5_000));
+        assert!(replied(&first) && replied(&second));
+        first == second || first == Some(ClientResult::Reply(bulk("old")))
+    });
 }
