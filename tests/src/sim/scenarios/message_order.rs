@@ -150,7 +150,9 @@ fn counts_in_order(s: &mut Scenario, endings: &[&str], mut between: impl FnMut(&
 fn messages_follow_their_commits_whichever_shard_coordinates() {
     for replicas in [1, 3] {
         for endings in [&["1 d", "1 d", "2 a d"][..], &["1 d", "1 c", "1 d", "1 a"]] {
-            assert!(counts_in_order(&mut four_shards(4, replicas), endings, |_, _| {}), "{replicas} {endings:?}");
+            // Without a replica at the coordinator, each command of a script crosses the slow link. More would miss their deadline.
+            let pause = |s: &mut Scenario, _| s.run(if replicas == 1 { 60 } else { 0 });
+            assert!(counts_in_order(&mut four_shards(4, replicas), endings, pause), "{replicas} {endings:?}");
         }
     }
 }
@@ -227,8 +229,8 @@ fn the_late_message_of_a_deposed_leader_does_not_follow_those_of_the_next_one() 
         s.run(350);
         assert_eq!(s.reply_to(heir, &format!("{COUNT} 1 d")), "$-1");
         s.run(3_000);
-        let numbers = numbers(&mut s, subscriber);
-        numbers.len() >= 2 && numbers.is_sorted()
+        let got = received(&mut s, subscriber);
+        got == ["1", "3", MISSED] || got == ["1", "2", "3"]
     });
 }
 
