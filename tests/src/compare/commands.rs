@@ -42,6 +42,7 @@ const TEMPLATES: &[&str] = &[
     "bitfield K set T O N",
     "bitfield K overflow sat incrby T O N get T O",
     "bitfield K incrby T O N set T O N",
+    "bitfield K overflow fail incrby T O N set T O N",
     "bitfield_ro K get T O get T O",
     "bitop and K K+",
     "bitop or K K+",

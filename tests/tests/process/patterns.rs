@@ -189,7 +189,31 @@ fn counting_keys_that_move(run: &Run<'_>) {
     run.rounds(|conn, round| {
         let next = if (round + 1) % ROUNDS == 0 { TOTAL + round } else { round + 1 };
         assert_eq!(conn.number(&format!("RENAME token:#:{round} token:#:{next}; DBSIZE")), keys);
+        assert_eq!(conn.call("KEYS token:#:*").matches("token").count(), CLIENTS);
     });
+}
+
+/// A worker takes a short reply for the end of its work.
+fn draining_a_backlog(run: &Run<'_>) {
+    let (mut conn, count) = (run.connect(0), 40_000);
+    let elements = |before: &str| String::from_iter((0..count).map(|i| format!(" {before}e{i}")));
+    let found = |reply: String| reply.matches('e').count();
+    conn.call(&format!("RPUSH a{}; ZADD b{}; SADD c{}", elements(""), elements("1 "), elements("")));
+    for scan in ["ZSCAN b 0 COUNT 100000", "SSCAN c 0 COUNT 100000"] {
+        assert_eq!(found(conn.call(scan)), count, "{scan}");
+    }
+    assert_eq!(found(conn.call("BLMPOP 0 2 d a LEFT COUNT 100000")), count);
+    assert_eq!(found(conn.call("BZMPOP 0 1 b MIN COUNT 100000")), count);
+
+    conn.call(&format!("MSET{}", String::from_iter((0..count).map(|i| format!(" e_{i} 1")))));
+    assert_eq!(found(conn.call("KEYS e_*")), count);
+
+    let value = "v".repeat(1 << 20);
+    (0..18).for_each(|_| _ = conn.call(&format!("XADD a * e {value}")));
+    (0..5).for_each(|_| _ = conn.call(&format!("XADD b * e {value}")));
+    assert_eq!(found(conn.call("XREAD STREAMS a 0")), 18);
+    conn.call("XGROUP CREATE a g 0; XGROUP CREATE b g 0");
+    assert_eq!(found(conn.call("XREADGROUP GROUP g w STREAMS a b > >")), 23);
 }
 
 fn run_all(addrs: &[SocketAddr], number: usize) {
@@ -205,6 +229,7 @@ fn they_work_with_redis() {
     let _turn = turn().unwrap();
     let Some(redis) = Redis::start_model().unwrap() else { return skip("the patterns with Redis", NO_MODEL) };
     run_all(&[redis.addr], 0);
+    draining_a_backlog(&Run { addrs: &[redis.addr], number: 0 });
 }
 
 #[test]
@@ -213,6 +238,7 @@ fn they_work_with_any_number_of_nodes_and_shards() {
         let _turn = turn().unwrap();
         let cluster = Cluster::ready_keeping(Keeps::Memory, nodes, shards, &[NO_DEADLINE]).unwrap();
         run_all(&addrs(&cluster), 0);
+        draining_a_backlog(&Run { addrs: &addrs(&cluster), number: 0 });
     }
 }
 

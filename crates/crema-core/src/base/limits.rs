@@ -51,6 +51,8 @@ pub const MAX_POSTPONED: Duration = Duration::from_secs(5 * 60);
 pub const MAX_SESSIONS: usize = 1024;
 /// Most keys that one SCAN step returns.
 pub const MAX_SCAN_COUNT: u32 = 10_000;
+/// A page of SCAN, HSCAN, SSCAN or ZSCAN ends after so many bytes, whatever its COUNT.
+pub(crate) const MAX_PAGE_BYTES: usize = PLAIN_REPLY_BYTES / 2;
 /// Most records that one entry removes.
 pub const MAX_VICTIMS: usize = 4096;
 

@@ -71,6 +71,10 @@ pub const WHOLE_PAGE_VERSION: u32 = 16;
 pub const ATOMIC_COUNT_VERSION: u32 = 16;
 /// The first one in which `notify-keyspace-events` holds for all nodes, and snapshots say that a shard records changes.
 pub const NOTIFY_VERSION: u32 = 16;
+/// The first one in which KEYS sees one moment, and pops, scans and reads of collections return all that they are asked for.
+pub const FULL_REPLY_VERSION: u32 = 16;
+/// The first one in which BITFIELD lengthens a value also if OVERFLOW FAIL refuses the change.
+pub const FIELD_GROWTH_VERSION: u32 = 16;
 
 /// For the tables of operations and commands, which do not compile with another number.
 pub(crate) const fn known(version: u32) -> u32 {
@@ -109,6 +113,11 @@ impl LogVersion {
     /// See [`NOTIFY_VERSION`].
     pub fn saves_recording(self) -> bool {
         self.at_least(NOTIFY_VERSION)
+    }
+
+    /// See [`FULL_REPLY_VERSION`].
+    pub(crate) fn has_full_replies(self) -> bool {
+        self.at_least(FULL_REPLY_VERSION)
     }
 
     /// See [`LARGE_VERSION`].

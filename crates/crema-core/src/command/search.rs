@@ -4,7 +4,7 @@
 
 use crate::error::OpError;
 use crate::glob::glob_match;
-use crate::limits::{MAX_SCAN_COUNT, PLAIN_REPLY_BYTES};
+use crate::limits::{MAX_PAGE_BYTES, MAX_SCAN_COUNT, PLAIN_REPLY_BYTES};
 use crate::operation::Op;
 use crate::operation::keyspace::Scan;
 use crate::reply::{Packer, Reply};
@@ -14,8 +14,7 @@ use crate::value::ValueType;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// A page ends after this many bytes of keys, or this many steps.
-const MAX_PAGE_BYTES: usize = PLAIN_REPLY_BYTES / 2;
+/// A page ends after this many steps.
 const MAX_PAGE_STEPS: usize = 1024;
 /// With longer keys and a pattern, a page can look at fewer keys than it should.
 const LONG_KEY_BYTES: usize = 256;

@@ -7,6 +7,7 @@ use crate::collection::Text;
 use crate::limits::PLAIN_REPLY_BYTES;
 use crate::reply::ReplyRef;
 use crate::value::{Edit, Value};
+use crate::version::FIELD_GROWTH_VERSION;
 use serde::{Deserialize, Serialize};
 
 /// BITOP takes as long for a byte as copying so many.
@@ -27,18 +28,22 @@ fn change(
     change: impl FnOnce(u64) -> Option<(u64, i64)>,
 ) -> Result<Reply, OpError> {
     let (first, end) = ((at / 8) as usize, (at + u64::from(width)).div_ceil(8) as usize);
-    let window = &mut [0; 16];
+    let (window, always_grows) = (&mut [0; 16], state.extras.version.at_least(FIELD_GROWTH_VERSION));
     state.try_edit(key, move |entry| {
         let text = text_of(entry)?;
         let old = get(text, at, width);
-        let Some((new, reply)) = change(old) else { return Ok((Reply::Nil, Edit::Keep)) };
+        let (new, reply) = match change(old) {
+            Some((new, reply)) => (new, Reply::Int(reply)),
+            None if always_grows => (old, Reply::Nil),
+            None => return Ok((Reply::Nil, Edit::Keep)),
+        };
         let flipped = u128::from(old ^ new) << (128 - width) >> (at % 8);
         // As in Redis, this is no change for WATCH and notifications.
         if flipped == 0 && end <= text.len() {
-            return Ok((Reply::Int(reply), Edit::Keep));
+            return Ok((reply, Edit::Keep));
         }
         *window = (u128::from_be_bytes(text.window(first)) ^ flipped).to_be_bytes();
-        Ok((Reply::Int(reply), Edit::Write { at: first, bytes: &window[..end - first] }))
+        Ok((reply, Edit::Write { at: first, bytes: &window[..end - first] }))
     })
 }
 

@@ -1,12 +1,16 @@
 //! Commands on whole databases, such as SCAN, DBSIZE and FLUSHDB.
 
 use super::state::{Budget, State, View};
+use super::work::Work;
 use super::*;
 use crate::extras::notices::Notice;
-use crate::glob::MAX_PATTERN_BYTES;
+use crate::glob::{MAX_PATTERN_BYTES, glob_match};
 use crate::limits::MAX_SCAN_COUNT;
-use crate::store::{SCAN_BYTES, ScanQuery};
-use bytes::Bytes;
+use crate::resp::{encode, read};
+use crate::slot::slots_of;
+use crate::store::{SCAN_BYTES, SCAN_SLOT_SHIFT, ScanQuery};
+use crate::syntax::List;
+use bytes::{Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 
 /// Units of work.
@@ -37,6 +41,80 @@ impl DbSize {
     pub(super) fn scope(&self) -> Scope<'static> {
         Scope::Database(self.db)
     }
+}
+
+/// All keys of this shard that match. Replies with an encoded array.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AllKeys<'a> {
+    /// The database.
+    pub db: u8,
+    /// Glob that the keys must match.
+    #[serde(borrow, serialize_with = "wire::bytes")]
+    pub pattern: &'a [u8],
+    /// They must also match one of these. They are the keys that a user may use.
+    #[serde(borrow)]
+    pub visible: List<'a>,
+}
+
+impl<'a> AllKeys<'a> {
+    pub(super) fn list(&self, view: View<'_>, budget: &mut Budget) -> Result<Reply, OpError> {
+        let AllKeys { db, pattern, visible } = *self;
+        budget.spend(view.store.len(db) as usize * SCANNED_KEY_WORK);
+        let now = view.time.cutoff_at(view.now).0;
+        let query = ScanQuery { db, count: MAX_SCAN_COUNT, now, pattern: None, kind: None, is_round: false };
+        let first = view.store.range().intersection(slots_of(db)).start;
+        let (mut next, mut items, mut count) = (Some(u64::from(first) << SCAN_SLOT_SHIFT), BytesMut::new(), 0);
+        while let Some(cursor) = next {
+            budget.check_work()?;
+            let step = view.store.scan(cursor, query);
+            for key in step.keys {
+                let mut matches = |glob: &[u8]| {
+                    budget.spend(key.len() * glob.len() / Work::BYTES_PER_UNIT);
+                    budget.check_work().is_ok() && glob_match(glob, &key)
+                };
+                if matches(pattern) && visible.iter().any(matches) {
+                    let before = items.len();
+                    encode::bulk(&mut items, &key);
+                    budget.take(items.len() - before)?;
+                    count += 1;
+                }
+            }
+            next = step.next;
+        }
+        budget.check_work()?;
+        Ok(array(count, &[&items]))
+    }
+
+    /// The reply for several shards, from those of each.
+    pub(crate) fn unite(replies: &[Reply]) -> Reply {
+        let (mut count, mut parts) = (0, Vec::new());
+        for reply in replies {
+            let Reply::Encoded(resp) = reply else { return reply.clone() };
+            let mut items = &resp[..];
+            let Some(read::Item::Array(len)) = read::take(&mut items) else { return reply.clone() };
+            count += len;
+            parts.push(items);
+        }
+        array(count, &parts)
+    }
+
+    pub(super) fn scope(&self) -> Scope<'a> {
+        Scope::Database(self.db)
+    }
+
+    pub(super) fn check(&self) -> Result<usize, CodecError> {
+        let fits = self.pattern.len() <= MAX_PATTERN_BYTES;
+        if fits { Ok(self.pattern.len() + self.visible.check()?) } else { Err(CodecError::TooLarge) }
+    }
+}
+
+/// `parts` have `count` encoded items together.
+fn array(count: usize, parts: &[&[u8]]) -> Reply {
+    let mut out = BytesMut::new();
+    encode::array(&mut out, count);
+    out.reserve(parts.iter().map(|part| part.len()).sum());
+    parts.iter().for_each(|part| out.extend_from_slice(part));
+    Reply::Encoded(out.freeze())
 }
 
 /// One step through this shard's keys. Replies with `Scan`.

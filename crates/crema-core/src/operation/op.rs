@@ -90,6 +90,7 @@ operations! {
     75 since 16 write AndUnchanged(watch::AndUnchanged) on scope, checks nothing, returns no_value;
     76 since 16 write UseTime(script::UseTime) on slot, checks nothing, returns no_value;
     77 since 16 write Message(message::Message<'a>) on slot, checks content, returns no_value;
+    78 since 16 list AllKeys(keyspace::AllKeys<'a>) on scope, checks content, returns value;
 }
 
 /// Wire codes from the list above.

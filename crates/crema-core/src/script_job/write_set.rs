@@ -11,6 +11,7 @@ use crate::log::codec::{MAX_SHARD_WIDE_OPS, OpsRef, encode_each};
 use crate::mutant::{Mutant, planted};
 use crate::operation::collections::across::{self, WriteSets};
 use crate::operation::expiry::EntryTime;
+use crate::operation::keyspace::AllKeys;
 use crate::operation::message::Message;
 use crate::operation::script::{ChangeCatalog, RunScript};
 use crate::operation::state::Budget;
@@ -449,6 +450,9 @@ impl WriteSet {
                 .unwrap_or_else(|| self.on_copies(op));
         }
         let replies = self.execute_at(owners.into_iter().map(|owner| (Some(owner), op)));
+        if let Op::AllKeys(_) = op {
+            return self.check().map_or_else(|error| error, |()| AllKeys::unite(&replies));
+        }
         let add = |all, reply| match (all, reply) {
             (Reply::Int(sum), Reply::Int(count)) => Reply::Int(sum + count),
             // The other shards have changed.
@@ -523,6 +527,10 @@ impl WriteSets for WriteSet {
     fn without_keys(&self, op: Op<'_>) -> Reply {
         let mut empty = self.own_shard().for_copies();
         empty.perform(op, MemoryLimits::default(), &mut empty.budget()).0
+    }
+
+    fn version(&self) -> LogVersion {
+        self.version
     }
 
     #[inline]

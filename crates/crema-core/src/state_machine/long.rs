@@ -227,7 +227,7 @@ impl StateMachine {
             ended.into_iter().for_each(|leases| serving::end_leases(leases, state, &mut work));
             serving::serve(state, &mut work, is_short) && ended.is_none()
         };
-        let may_give_back_much = ended.is_some() && self.waiters().held_bytes() > serving::short_bytes();
+        let may_give_back_much = ended.is_some() && serving::may_give_back_much(self.waiters());
         let is_long = may_give_back_much && self.version().allows_large()
             || self.together(true, |m| serve(&mut m.state(index, m.time(), Events::default()), true));
         let Base { table, mut extras, time, limits, position } = is_long.then(|| self.base_for_worker(index))?;

@@ -123,7 +123,9 @@ impl StateMachine {
         let first = ops.iter().next();
         let mut budget = match first {
             _ if !view.version.allows_large() => Budget::with(RequestLimits::REAL.plain, room),
-            Some(op) if ops.len() > 1 || op.keys().next().is_some() => Budget::short(view.version, room),
+            Some(op) if ops.len() > 1 || op.keys().next().is_some() || matches!(op, Op::AllKeys(_)) => {
+                Budget::short(view.version, room)
+            }
             // Such a read limits itself, but a waiter can get a large element.
             _ => Budget::with(Allowance { work: Work::MAX, ..RequestLimits::REAL.long }, room),
         };

@@ -55,6 +55,11 @@ fn all_ops() -> Vec<Op<'static>> {
         Op::Pttl(Pttl { key }),
         Op::Type(Type { key }),
         Op::DbSize(DbSize { db: 3 }),
+        Op::AllKeys(crate::operation::keyspace::AllKeys {
+            db: 3,
+            pattern: b"k*",
+            visible: List::Bytes(b"\x01\0\0\0*"),
+        }),
         Op::Scan(Scan { db: 1, cursor: u64::MAX, count: 10, pattern: Some(b"*") }),
         Op::Scan(Scan { db: 1, cursor: 0, count: MAX_SCAN_COUNT, pattern: None }),
         Op::Flush(Flush { db: None }),

@@ -11,6 +11,7 @@ use crate::operation::keys::{Exists, Type};
 use crate::reply::Reply;
 use crate::resp::{encode, read};
 use crate::syntax::OwnedArgs;
+use crate::version::LogVersion;
 use bytes::BytesMut;
 
 /// The reply of one stream always leaves this much room for others.
@@ -25,6 +26,8 @@ pub(crate) trait WriteSets {
 
     /// The reply if all keys were absent. It shows the errors of arguments.
     fn without_keys(&self, op: Op<'_>) -> Reply;
+
+    fn version(&self) -> LogVersion;
 
     fn execute_one(&self, op: Op<'_>) -> Reply {
         self.execute_all(&[op]).pop().unwrap_or(Reply::Nil)
@@ -122,9 +125,10 @@ fn read_streams(command: Command<'_>, write_sets: &dyn WriteSets) -> Moved {
         write_sets.execute_all(&checks).into_iter().try_for_each(|reply| checked(reply).map(drop))?;
     }
     let (mut pairs, mut count, mut nothing) = (Vec::new(), 0, Reply::Nil);
+    let takes_all = write_sets.version().has_full_replies() && !pattern.waits();
     for (args, position) in pattern.for_each_stream() {
         let only = command.with_args(&args, position);
-        if !has_room(pairs.len(), only, write_sets) {
+        if !takes_all && !has_room(pairs.len(), only, write_sets) {
             continue;
         }
         match checked(write_sets.execute_one(only.into()))? {

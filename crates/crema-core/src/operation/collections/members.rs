@@ -7,7 +7,7 @@
 use super::*;
 use crate::collection::TreeBuilder;
 use crate::glob::glob_match;
-use crate::limits::MAX_SCAN_COUNT;
+use crate::limits::{MAX_PAGE_BYTES, MAX_SCAN_COUNT};
 use crate::operation::keyspace::parse_cursor;
 use crate::store::SCAN_BYTES;
 use std::collections::BTreeMap;
@@ -69,6 +69,8 @@ fn head(index: u8, hash: u32) -> [u8; HEAD_BYTES] {
 pub(super) struct Scan<'a> {
     cursor: u64,
     count: usize,
+    /// A step ends after so many bytes.
+    bytes: usize,
     pattern: Option<&'a [u8]>,
     /// NOVALUES or NOSCORES.
     pub(super) only_members: bool,
@@ -79,12 +81,17 @@ impl<'a> Scan<'a> {
     pub(super) fn parse(call: &Call<'a>, db: &Reading<'_>, kind: ValueType) -> Done<(Scan<'a>, Collection)> {
         let cursor = parse_cursor(call.arg(2)).ok_or("invalid cursor")?;
         let collection = db.get(call.arg(1), kind)?;
-        let mut scan = Scan { cursor, count: SCAN_COUNT, pattern: None, only_members: false };
+        let (most, bytes) = if db.version.has_full_replies() {
+            (i64::MAX, MAX_PAGE_BYTES)
+        } else {
+            (MAX_SCAN_COUNT.into(), SCAN_BYTES)
+        };
+        let mut scan = Scan { cursor, count: SCAN_COUNT, bytes, pattern: None, only_members: false };
         let mut positions = 3..if collection.is_empty() { 0 } else { call.args.len() };
         while let Some(i) = positions.next() {
             if call.is(i, "count") {
                 let count = Some(call.integer(positions.next().ok_or(SYNTAX)?)?).filter(|count| *count > 0);
-                scan.count = count.ok_or(SYNTAX)?.min(MAX_SCAN_COUNT.into()) as usize;
+                scan.count = count.ok_or(SYNTAX)?.min(most) as usize;
             } else if call.is(i, "match") {
                 scan.pattern = Some(call.arg(positions.next().ok_or(SYNTAX)?)).filter(|pattern| pattern != b"*");
             } else if kind == ValueType::HASH && call.is(i, "novalues")
@@ -127,7 +134,7 @@ impl<'a> Scan<'a> {
             let Some(&[a, b, c, d, ..]) = item.key.strip_prefix(&[index]) else { break };
             let hash = u32::from_be_bytes([a, b, c, d]);
             // No cursor separates members with equal hashes.
-            if hash != last_hash && (ranks.len() >= self.count || bytes >= SCAN_BYTES) {
+            if hash != last_hash && (ranks.len() >= self.count || bytes >= self.bytes) {
                 return (ranks, hash);
             }
             (ranks.end, bytes, last_hash) = (ranks.end + 1, bytes + item.encoded_len(), hash);

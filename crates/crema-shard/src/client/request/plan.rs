@@ -9,14 +9,17 @@ use crate::effect::Refusal;
 use crate::input::{ClientRequest, ConnId, ReadLevel, Target, Token};
 use crate::view::RoutingView;
 use bytes::Bytes;
+use crema_core::command::search::{Search, Wants};
 use crema_core::command::{BLOCKING, Cmd, Command, Format, Parsed, Script};
 use crema_core::extras::script_catalog::Sha;
 use crema_core::limits::{PLAIN_OPS, PLAIN_REQUEST_BYTES};
 use crema_core::log::large::is_plain;
 use crema_core::operation::cross_shard::{CrossShard, Link};
+use crema_core::operation::keyspace::AllKeys;
 use crema_core::operation::script::HasScript;
 use crema_core::resp::encode::Proto;
-use crema_core::version::{ATOMIC_COUNT_VERSION, CROSS_SHARD_VERSION, LARGE_VERSION};
+use crema_core::syntax::{self, OwnedArgs};
+use crema_core::version::{ATOMIC_COUNT_VERSION, CROSS_SHARD_VERSION, FULL_REPLY_VERSION, LARGE_VERSION};
 use crema_core::{
     CodecError, KeyRef, MonoTime, Op, OpsRef, Reply, ShardId, Slot, SlotRange, encode_each, encode_ops, slots_of,
 };
@@ -278,6 +281,9 @@ impl<'v> Routing<'v> {
                 let ops = encode_ops(&[op]).map_err(too_large)?;
                 (Request { target: Target::Ranges(ranges), ops, load }, Shape::Each(row.format))
             }
+            Parsed::Search(search) if search.wants == Wants::All && self.finds_keys_at_once() => {
+                (self.all_keys(&search)?, Shape::One(Format::Plain))
+            }
             Parsed::Search(search) => {
                 let (ranges, load) = self.covered(command, Load::default());
                 let target = Target::Search(Box::new((*search, ranges)));
@@ -310,6 +316,19 @@ impl<'v> Routing<'v> {
         (op.is_write() && !is_for_cache || is_count)
             && !self.splits_commands
             && self.place(op.extent()) == Some(Place::CrossShard)
+    }
+
+    /// Otherwise KEYS searches each shard in steps.
+    fn finds_keys_at_once(&self) -> bool {
+        self.view.cluster_version >= FULL_REPLY_VERSION && !self.is_cluster_client && !self.splits_commands
+    }
+
+    fn all_keys(&self, Search { db, pattern, visible, .. }: &Search) -> Result<Request, String> {
+        let all = [Bytes::from_static(b"*")];
+        let visible = OwnedArgs::new(visible.as_deref().unwrap_or(&all).iter().map(|glob| &glob[..]));
+        let (pattern, visible) = (pattern.as_ref().unwrap_or(&all[0]), syntax::List::Args(visible.args(), 0));
+        let op = Op::from(AllKeys { db: *db, pattern, visible });
+        self.one(op, self.place(op.extent()).unwrap_or(Place::CrossShard), Class::WholeDatabase)
     }
 
     /// The atomic request for a command such as MGET or MSET. `None` if each shard gets a part of its own.

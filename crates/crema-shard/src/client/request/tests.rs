@@ -365,8 +365,9 @@ fn a_search_goes_from_shard_to_shard_and_its_keys_count_as_the_clients_memory() 
     let wanted = format!("*2\r\n${}\r\n{cursor}\r\n*2\r\n$1\r\nb\r\n$1\r\nc\r\n", cursor.len());
     assert_eq!(reply_to("scan 0 count 2", [page(None, "b"), page(None, "c")]), wanted);
     assert_eq!(reply_to(&format!("scan {}", u64::MAX), []), "*2\r\n$1\r\n0\r\n*0\r\n");
-    assert_eq!(reply_to("keys *", [page(None, "b"), NO_LEADER, page(None, "a")]), NO_LEADER_TEXT);
+    assert_eq!(reply_to("randomkey", [page(None, "b"), NO_LEADER, page(None, "a")]), NO_LEADER_TEXT);
     let mut rig = Rig::new(&ONE);
+    rig.view.cluster_version = 15;
     let first = rig.send("keys *").remove(0);
     let second = rig.answer(&first, page(Some(7), "a")).remove(0);
     assert!(rig.account.bytes() > 0);

@@ -154,7 +154,7 @@ pub enum WaiterChange {
 impl ChangeWaiter {
     pub(crate) fn write(&self, state: &mut State<'_>, budget: &mut Budget) -> Result<Reply, OpError> {
         let waiters = &mut state.extras.waiters;
-        let is_large = || waiters.get(self.id).is_some_and(|waiter| waiter.reply_bytes() > serving::short_bytes());
+        let is_large = || waiters.get(self.id).is_some_and(serving::holds_much);
         if self.change == WaiterChange::GiveBack && budget.is_short && is_large() {
             return Err(OpError::TooMuchWork);
         }

@@ -4,7 +4,8 @@ use super::*;
 use crate::extras::waiters::{Place, Queue};
 use crate::syntax::{OwnedArgs, parse_i64};
 
-/// Most elements of a held pop. Giving so many members back takes about [`serving::ENTRY_WORK`].
+/// Most elements of a held pop that the core thread gives back. That takes about [`serving::ENTRY_WORK`]. Before cluster
+/// version 16, no pop takes more.
 pub(super) const MAX_POPPED: i64 = 8192;
 
 /// A blocking command with valid arguments.
@@ -38,6 +39,11 @@ impl<'a> Command<'a> {
         self.sources(&mut Vec::new()).is_some()
     }
 
+    /// Whether it can pop more than [`MAX_POPPED`] elements.
+    pub(super) fn pops_many(self) -> bool {
+        self.sources(&mut Vec::new()).is_some_and(|sources| sources.asks_for_many())
+    }
+
     /// `None` if the command pops nothing.
     pub(in super::super) fn sources(self, ranges: &'a mut Vec<(u32, u32)>) -> Option<Sources<'a>> {
         let (spec, args) = (self.cmd.row()?.key_specs().find(|spec| spec.access == TAKES)?, self.args.as_args(ranges));
@@ -51,13 +57,17 @@ impl<'a> Sources<'a> {
         self.keys.start > 1
     }
 
+    /// Whether its count is above [`MAX_POPPED`].
+    fn asks_for_many(&self) -> bool {
+        let count = self.keys.end + 2;
+        self.is_multi_pop() && self.args.len() == count + 1 && parse_i64(self.args.get(count)) > Some(MAX_POPPED)
+    }
+
     /// The arguments with a count of [`MAX_POPPED`]. `None` unless the command asks for more.
     pub(super) fn with_limited_count(&self) -> Option<OwnedArgs> {
-        let count = self.keys.end + 2;
-        let has_count = self.is_multi_pop() && self.args.len() == count + 1;
-        (has_count && parse_i64(self.args.get(count))? > MAX_POPPED).then(|| {
+        self.asks_for_many().then(|| {
             let limit = MAX_POPPED.to_string();
-            OwnedArgs::new((0..=count).map(|i| if i == count { limit.as_bytes() } else { self.args.get(i) }))
+            OwnedArgs::new(self.args.from(0).take(self.args.len() - 1).chain([limit.as_bytes()]))
         })
     }
 
@@ -110,6 +120,11 @@ impl<'a> Pattern<'a> {
     /// Whether the shard holds its reply for a request over several shards. A moved element stays in its destination.
     pub(super) fn can_give_back(&self) -> bool {
         matches!(self.wait.effect, Effect::PopList { .. } | Effect::PopSortedSet { .. })
+    }
+
+    /// Otherwise it is a read of streams without BLOCK.
+    pub(in super::super) fn waits(&self) -> bool {
+        self.wait.timeout_ms.is_some()
     }
 
     pub(in super::super) fn reads_for_group(&self) -> bool {

@@ -16,6 +16,7 @@ const MAX_HELD_REPLY_BYTES: usize = PLAIN_REPLY_BYTES - MAX_COMMAND_BYTES;
 const TRY_WORK: usize = 128;
 /// The [`Work`] of decoding an argument, and of leaving its queue.
 const ARGUMENT_WORK: usize = 16;
+const EMPTY_ELEMENT: &[u8] = b"$0\r\n\r\n";
 pub(super) const TOO_LARGE: &[u8] = b"-ERR the command is too large to wait: wait for fewer keys\r\n";
 /// One entry starts no further try after this work.
 pub(crate) const ENTRY_WORK: usize = 4096 * TRY_WORK;
@@ -30,13 +31,29 @@ pub(crate) fn short_bytes() -> usize {
     MAX_HELD_REPLY_BYTES / MAX_COMMAND_BYTES * request_limits().short.reply_bytes
 }
 
+/// Whether only a worker may give back what the waiter holds.
+pub(super) fn holds_much(waiter: &Waiter) -> bool {
+    let may_have_many = waiter.reply_bytes() > pattern::MAX_POPPED as usize * EMPTY_ELEMENT.len();
+    waiter.reply_bytes() > short_bytes()
+        || may_have_many && Command::decode(&waiter.command).is_some_and(Command::pops_many)
+}
+
+/// Whether only a worker may end leases.
+pub(crate) fn may_give_back_much(waiters: &Waiters) -> bool {
+    waiters.held_bytes() > short_bytes() || waiters.held().any(holds_much)
+}
+
+fn with_limited_count(command: Command<'_>, state: &State<'_>) -> Option<OwnedArgs> {
+    if state.extras.version.has_full_replies() { None } else { command.sources(&mut Vec::new())?.with_limited_count() }
+}
+
 /// Executes a new command. Returns its waiter, which waits or is served.
 pub(super) fn begin(command: Command<'_>, state: &mut State<'_>, budget: &mut Budget) -> Result<Waiter, NeedsWorker> {
     if state.extras.version.at_least(8) {
         // It only moves elements, and workers must be able to empty a full shard.
         state.limits = MemoryLimits::default();
     }
-    let limited = command.sources(&mut Vec::new()).and_then(|sources| sources.with_limited_count());
+    let limited = with_limited_count(command, state);
     let command = limited.as_ref().map_or(command, |args| Command { args: List::Args(args.args(), 0), ..command });
     if let Some(served) = try_command(command, false, state, &mut budget.work, budget.is_short)? {
         return Ok(served);
@@ -64,7 +81,7 @@ pub(super) fn begin(command: Command<'_>, state: &mut State<'_>, budget: &mut Bu
 
 /// Executes a pop without waiting. Returns a served waiter, unless the reply is nil.
 pub(super) fn take(command: Command<'_>, state: &mut State<'_>, budget: &mut Budget) -> Option<Waiter> {
-    let limited = command.sources(&mut Vec::new()).and_then(|sources| sources.with_limited_count());
+    let limited = with_limited_count(command, state);
     let command = limited.as_ref().map_or(command, |args| Command { args: List::Args(args.args(), 0), ..command });
     try_command(command, false, state, &mut budget.work, false).ok()?
 }
@@ -101,7 +118,9 @@ fn execute(
     is_short: bool,
 ) -> Result<Result<Reply, OpError>, NeedsWorker> {
     let allows_large = state.extras.version.allows_large();
-    let mut budget = Budget::limited(if allows_large { short_bytes() } else { MAX_HELD_REPLY_BYTES }, Work::MAX);
+    let may_be_long = state.extras.version.has_full_replies() && command.pops_many();
+    let most_work = if may_be_long { request_limits().short.work } else { Work::MAX };
+    let mut budget = Budget::limited(if allows_large { short_bytes() } else { MAX_HELD_REPLY_BYTES }, most_work);
     let mut result = command.execute(state, &mut budget);
     if allows_large && result.as_ref().is_err_and(|error| error.makes_long()) {
         if is_short {

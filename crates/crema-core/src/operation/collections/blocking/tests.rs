@@ -194,14 +194,15 @@ fn a_waiter_pops_only_from_the_ready_key() {
 }
 
 #[test]
-fn large_pops_are_limited_and_go_back_in_several_entries() {
+fn large_pops_take_all_and_go_back_in_several_entries() {
     let mut shard = Shard::new();
     let members: String = (0..pattern::MAX_POPPED + 2).map(|n| format!(" {n} {n}")).collect();
     shard.run(&format!("zadd z{members}"));
     shard.with_waiters(["blpop q 0"]);
     shard.block(2, "bzpopmin z 0");
     shard.block(4, "bzmpop 0 1 z min count 1000000");
-    shard.expect("zcard z -> 1");
+    shard.expect("zcard z -> 0");
+    assert!(serving::may_give_back_much(shard.machine.waiters()), "the core thread would stall");
     shard.now += LEASE_MS + 1;
     shard.serve_waiters();
     shard.restore_from_snapshot();

@@ -44,7 +44,7 @@ pub(super) fn xrange(call: &mut Call<'_>, db: &Reading<'_>, reverse: bool) -> Do
 
 pub(super) fn xread(call: &mut Call<'_>, db: &Reading<'_>) -> Done {
     let (request, mut reply) = (Request::parse(call, db.time, false)?, StreamsReply::default());
-    let mut room = Room::of(call, db);
+    let mut room = Room::of_read(call, db, request.timeout_ms.is_some());
     for (key, id) in request.streams(call.args) {
         call.work.add(SEARCH_WORK)?;
         let stream = db.get(key, STREAM)?;
@@ -143,7 +143,7 @@ fn plan_group_reads<'a>(
     reply: &mut StreamsReply,
 ) -> Done<Vec<Plan<'a>>> {
     let (name, consumer) = request.group_and_consumer.ok_or("Missing GROUP option for XREADGROUP")?;
-    let (mut plans, mut room): (Vec<Plan<'a>>, _) = (Vec::new(), Room::of(call, db));
+    let (mut plans, mut room): (Vec<Plan<'a>>, _) = (Vec::new(), Room::of_read(call, db, request.timeout_ms.is_some()));
     // A key can appear again. That read must see the last plan for the key, so it applies the plan to a copy.
     let mut copies: BTreeMap<&[u8], (Collection, usize)> = BTreeMap::new();
     for (key, id) in request.streams(call.args) {

@@ -16,13 +16,20 @@ pub(super) struct Room {
 }
 
 impl Room {
+    const UNLIMITED: Room = Room { bytes: usize::MAX, work: usize::MAX, is_first: true };
+
     /// Leaves a part for other commands of a transaction. Before cluster version 8, a long reply is an error.
     pub(super) fn of(call: &Call<'_>, db: &Reading<'_>) -> Room {
         let (bytes, work) = (call.out.room().min(PLAIN_REPLY_BYTES), call.work.left().min(PLAIN_WORK));
         match db.version.at_least(8) && !db.is_short && !call.is_short {
             true => Room { bytes: bytes / 16 * 15, work: work / 2, is_first: true },
-            false => Room { bytes: usize::MAX, work: usize::MAX, is_first: true },
+            false => Room::UNLIMITED,
         }
+    }
+
+    /// For XREAD and XREADGROUP. Only a consumer that waits for further entries will ask again in any case.
+    pub(super) fn of_read(call: &Call<'_>, db: &Reading<'_>, waits: bool) -> Room {
+        if db.version.has_full_replies() && !waits { Room::UNLIMITED } else { Room::of(call, db) }
     }
 
     pub(super) fn is_limited(&self) -> bool {

@@ -63,7 +63,7 @@ fn xread_with_plus_returns_the_newest_entry_that_exists() {
 }
 
 #[test]
-fn a_read_delivers_what_fits_and_a_claim_that_is_too_large_nothing() {
+fn only_a_read_that_waits_delivers_a_part_of_what_is_too_large() {
     crate::limits::lower_for_test();
     let (mut shard, value) = (Shard::new(), vec![b'x'; 6 << 20]);
     let mut add = |key: &str, fields: usize| {
@@ -76,9 +76,10 @@ fn a_read_delivers_what_fits_and_a_claim_that_is_too_large_nothing() {
         "xgroup create a g 0 -> OK
          xgroup create b g 0 -> OK
          xclaim a g ann 0 1 1 1 force lastid 5 -> ReplyTooLarge
+         xreadgroup group g ann streams a b > > -> ReplyTooLarge
          xinfo groups a -> [[name g consumers 0 pending 0 last-delivered-id 0-0 entries-read nil lag 1]]",
     );
-    let mut read = || shard.run("xreadgroup group g ann streams a b > >").replace('x', "");
+    let mut read = || shard.run("xreadgroup group g ann block 0 streams a b > >").replace('x', "");
     assert_eq!([read(), read(), read()], ["[[a [[1-0 [f ]]]] [b [[1-0 [f ]]]]]", "[[b [[1-1 [f ]]]]]", "nil"]);
 }
 

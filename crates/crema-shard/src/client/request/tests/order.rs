@@ -86,7 +86,7 @@ fn each_rule_lets_its_requests_wait() {
 
 #[test]
 fn no_write_comes_between_the_steps_of_a_search_in_one_shard() {
-    let [search, write] = ["keys *", "set a 1"].map(|text| Rig::new(&[0, 16384]).plan(text).request.load);
+    let [search, write] = ["scan 0", "set a 1"].map(|text| Rig::new(&[0, 16384]).plan(text).request.load);
     let mut order = Order::default();
     order.open(search, EPOCH);
     assert!(order.delays(Rule::Strict, write, EPOCH));
