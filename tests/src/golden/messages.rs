@@ -122,6 +122,7 @@ pub(super) fn pubsub_requests() -> impl IntoIterator<Item = (String, NodeRequest
         NodeRequest::CountReceivers { kind, channel: b"news" },
         NodeRequest::Offer(Offer {
             is_alone: true,
+            is_lost: false,
             sent: crema_core::WallTime(1 << 40),
             leader: Some((SHARD, Term(300))),
             kind,

@@ -4,13 +4,13 @@ use crate::context::Context;
 use crate::effect::{ClientResult, Completion, Refusal};
 use crate::input::ConnId;
 use crate::links::link::Room;
-use crate::message::{Answer, NO_SHARD, NodeRequest, Offer, Ticket};
+use crate::message::{Answer, Kind, NO_SHARD, NodeRequest, Offer, Ticket};
 use crate::pubsub::inbox::{Due, Inbox};
 use crate::pubsub::sender::{Publisher, Receiver, Sender};
 use crate::pubsub::{MAX_DELIVERIES_PER_POLL, PubSub};
 use bytes::Bytes;
 use crema_core::{NodeId, Now, Outcome, Reply};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// The messages on their way from and to this node.
 #[derive(Default)]
@@ -29,28 +29,20 @@ impl Channels {
 
     fn offer(&mut self, cx: &Context, pubsub: &mut PubSub, publisher: Publisher, request: &[u8], now: Now) {
         let leader = if let Publisher::Leader(shard, term, _) = publisher { Some((shard, term)) } else { None };
+        let is_lost = matches!(publisher, Publisher::Gone(deadline) if deadline <= now.mono);
+        let empty =
+            Offer { is_alone: false, is_lost, sent: now.wall, leader, kind: Kind::Channel, channel: b"", payload: b"" };
         let Ok(NodeRequest::Publish { kind, channel, payload }) = NodeRequest::decode(request) else {
             // No node logs such a message. Its publisher must still go on.
-            let offer = Offer {
-                is_alone: true,
-                sent: now.wall,
-                leader,
-                kind: crate::message::Kind::Channel,
-                channel: b"",
-                payload: b"",
-            };
-            return self.sender.publish(publisher, offer, &[]);
+            return self.sender.publish(publisher, empty, &[]);
         };
         let has_own = pubsub.subscribers(kind, channel) > 0;
         let may_subscribe = pubsub.may_subscribe(channel, now.mono);
         let gets_it =
             |Receiver { node, .. }: &Receiver| if *node == cx.config.node { has_own } else { may_subscribe(node) };
         let receivers = Vec::from_iter(all_nodes(cx).filter(gets_it));
-        self.sender.publish(
-            publisher,
-            Offer { is_alone: false, sent: now.wall, leader, kind, channel, payload },
-            &receivers,
-        );
+        let payload = if is_lost { b"" } else { payload };
+        self.sender.publish(publisher, Offer { kind, channel, payload, ..empty }, &receivers);
     }
 
     /// Takes a request of a sender. Returns `false` for any other request.
@@ -80,7 +72,7 @@ impl Channels {
     /// Delivers the messages whose turn has come.
     pub(super) fn deliver(&mut self, cx: &mut Context, pubsub: &PubSub, now: Now) {
         while cx.out.deliveries.len() < MAX_DELIVERIES_PER_POLL {
-            let Some(Due { request, is_late, confirms }) =
+            let Some(Due { request, is_missed, confirms }) =
                 self.inbox.next(|shard| cx.router.claim(shard).term, now.mono)
             else {
                 return;
@@ -90,7 +82,7 @@ impl Channels {
                 continue;
             };
             let mut subscribers = 0;
-            match is_late {
+            match is_missed {
                 true => pubsub.report_loss(Some((kind, channel)), &mut cx.out.deliveries),
                 false => subscribers = pubsub.deliver(kind, channel, payload, &mut cx.out.deliveries),
             }
@@ -134,16 +126,29 @@ impl Channels {
         }
     }
 
-    pub(super) fn tick(&mut self, cx: &mut Context, now: Now) {
-        self.waiting.retain(|(publisher, _)| match *publisher {
+    pub(super) fn tick(&mut self, cx: &mut Context, pubsub: &mut PubSub, now: Now) {
+        let mut dropped = Vec::new();
+        self.waiting.retain(|(publisher, request)| match *publisher {
             Publisher::Client(conn, token, deadline) if deadline <= now.mono => {
                 let result = ClientResult::NotApplied(Refusal::Busy(NO_SHARD));
                 cx.out.completions.push(Completion { conn, token, result, grant: None });
                 false
             }
-            Publisher::Gone(deadline) => now.mono < deadline,
+            Publisher::Gone(deadline) if deadline <= now.mono => {
+                dropped.push((*publisher, request.clone()));
+                false
+            }
             _ => true,
         });
+        // Their publishers cannot get an error any more.
+        let mut channels = BTreeSet::new();
+        for (publisher, request) in &dropped {
+            if let Ok(NodeRequest::Publish { kind, channel, .. }) = NodeRequest::decode(request)
+                && channels.insert((kind as u8, channel))
+            {
+                self.offer(cx, pubsub, *publisher, request, now);
+            }
+        }
         let nodes = Vec::from_iter(all_nodes(cx));
         self.sender.tick(&nodes, |node| cx.links.is_busy(node), now.mono);
         self.inbox.tick(|node| nodes.iter().any(|receiver| receiver.node == node), now.mono);

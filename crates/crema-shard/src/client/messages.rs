@@ -178,7 +178,7 @@ impl Messages {
         let shards = slots.within(SlotRange::ALL).iter();
         let leaders = shards.map(|(range, shard)| (Slot(range.start), cx.router.claim(*shard).leader));
         self.pubsub.follow_leaders(cx.config.node, leaders, &mut cx.out.deliveries);
-        self.channels.tick(cx, now);
+        self.channels.tick(cx, &mut self.pubsub, now);
         self.watch_trackers(cx, now);
         let may_ask = uses_interests(cx);
         let nodes = cx.links.peers().keys().copied().filter(|node| may_ask && cx.links.is_live(*node));

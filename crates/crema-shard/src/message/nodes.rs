@@ -157,6 +157,8 @@ pub enum Redirect<'a> {
 pub struct Offer<'a> {
     /// No other node gets it, so it needs no stamp. The reply is then the number of subscribers, after its delivery.
     pub is_alone: bool,
+    /// The sender had no room for the message, so its subscribers only learn of the gap.
+    pub is_lost: bool,
     /// By the sender's clock. It orders such messages at a node that has paused.
     pub sent: WallTime,
     /// The shard that has committed it, and the term of its leader.

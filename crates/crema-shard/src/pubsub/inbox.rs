@@ -83,8 +83,8 @@ enum State {
 pub(crate) struct Due {
     /// An encoded [`NodeRequest::Offer`].
     pub(crate) request: Bytes,
-    /// Later messages of its channel may have been delivered. So its subscribers must miss it.
-    pub(crate) is_late: bool,
+    /// Its subscribers must miss it: it is lost, or later messages of its channel may have been delivered.
+    pub(crate) is_missed: bool,
     pub(crate) confirms: Option<Ticket>,
 }
 
@@ -178,7 +178,9 @@ impl Inbox {
         };
         let (place, _) = self.senders.iter().filter_map(first).min().filter(|(_, is_ready)| *is_ready)?;
         let Waiting { request, state, confirms, .. } = self.senders.get_mut(&place.1)?.messages.pop_front()?;
-        let Ok(NodeRequest::Offer(Offer { leader, channel, .. })) = NodeRequest::decode(&request) else { return None };
+        let Ok(NodeRequest::Offer(Offer { leader, channel, is_lost, .. })) = NodeRequest::decode(&request) else {
+            return None;
+        };
         let known = |shard| self.terms.get(&shard).map_or(Term(0), |(term, _)| *term).max(term_of(shard));
         let mut is_late =
             leader.is_some_and(|(shard, term)| term < known(shard)) && !planted(Mutant::DeposedLeaderPublishes);
@@ -187,7 +189,7 @@ impl Inbox {
             is_late |= place < *last;
             *last = place.max(*last);
         }
-        Some(Due { request, is_late, confirms })
+        Some(Due { request, is_missed: is_late || is_lost, confirms })
     }
 
     /// Whether requests were lost since the last call. Their channels are unknown.

@@ -251,3 +251,37 @@ fn a_transaction_publishes_once_in_its_order_also_after_its_client_has_left() {
     s.run(200);
     assert_eq!(received(&mut s, subscriber), ["first", "1", "last", "first", "2", "last", "left"]);
 }
+
+#[test]
+fn subscribers_learn_of_the_dropped_messages_of_a_client_that_has_left() {
+    let mut s = Scenario::new();
+    let (subscribers, publisher) = (subscribe_all(&mut s), s.world.connect());
+    let bystander = subscribe(&mut s, NodeId(2), "sports");
+    s.world.conditions.bandwidth = Some(4_000_000);
+    // They would take 10 s.
+    (0..200).for_each(|i| _ = publish(&mut s, NodeId(1), publisher, &format!("{i:100}").repeat(1_000)));
+    s.run(10);
+    s.world.close(NodeId(1), publisher);
+    s.run(8_000);
+    for subscriber in subscribers {
+        let got = received(&mut s, subscriber);
+        assert!((50..200).contains(&got.len()) && got.last().unwrap() == MISSED, "{}", got.len());
+    }
+    assert!(received(&mut s, bystander).is_empty());
+}
+
+#[test]
+fn large_writes_on_a_slow_link_do_not_starve_a_message() {
+    let mut s = Scenario::new();
+    let (leader, writer, publisher) = (s.leader(), s.world.connect(), s.world.connect());
+    let gateway = s.others(leader)[0];
+    let subscriber = subscribe(&mut s, leader, "news");
+    s.world.conditions.bandwidth = Some(4_000_000);
+    let (write, payload) = (set(&"v".repeat(100_000)), "m".repeat(100_000));
+    // They take 4 s.
+    let writes = Vec::from_iter((0..160).map(|_| s.ask(gateway, writer, "k", &write, PATIENCE)));
+    s.run(200);
+    let asked = publish(&mut s, gateway, publisher, &payload);
+    assert_eq!(s.answer(asked, 1_500), Some(ClientResult::Reply(Reply::Int(1))));
+    assert!(received(&mut s, subscriber) == [payload] && !s.answers.contains_key(&writes[159]));
+}
