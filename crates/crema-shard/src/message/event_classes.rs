@@ -18,6 +18,11 @@ impl EventClasses {
         letters.iter().try_fold(0, |set, letter| Some(set | bits(*letter)?)).map(EventClasses)
     }
 
+    /// Whether it asks for the events `new` or `keymiss`, which Crema never sends.
+    pub fn has_unknown_events(self) -> bool {
+        self.has(b'n') || self.has(b'm')
+    }
+
     /// `channel` is `K` for the channel of the key, or `E` for the channel of the event.
     pub(crate) fn allows(self, channel: u8, event: &str) -> bool {
         self.has(channel) && self.has(class_of(event))

@@ -3,7 +3,7 @@
 use super::subscriptions::Subscriptions;
 use crate::effect::{Content, Delivery};
 use crate::input::ConnId;
-use crate::message::{EventClasses, Kind, MAX_CHANNEL_BYTES};
+use crate::message::{EventClasses, Kind};
 use crema_core::extras::changes::KeyEvent;
 use std::collections::BTreeSet;
 
@@ -58,8 +58,12 @@ impl Notifications {
         let keyevent = format!("__keyevent@{db}__:{name}");
         let (patterns, before) = (if self.classes().is_some() { b"" } else { PATTERNS }, out.len());
         for (letter, channel, payload) in [(b'K', &keyspace[..], name.as_bytes()), (b'E', keyevent.as_bytes(), key)] {
-            if channel.len() <= MAX_CHANNEL_BYTES && self.classes().is_none_or(|set| set.allows(letter, name)) {
-                subscriptions.publish(Kind::Channel, channel, payload, patterns, out);
+            match self.classes().is_none_or(|set| set.allows(letter, name)) {
+                true if subscriptions.can_compare(channel) => {
+                    subscriptions.publish(Kind::Channel, channel, payload, patterns, out);
+                }
+                true => self.report_loss_to(|kind| kind == Kind::Pattern, subscriptions, out),
+                false => {}
             }
         }
         if !is_own {
@@ -69,11 +73,15 @@ impl Notifications {
 
     /// Events are missing. Their keys are unknown, so that concerns all subscribers.
     pub(super) fn report_loss(&self, subscriptions: &Subscriptions, out: &mut Vec<Delivery>) {
+        self.report_loss_to(|_| true, subscriptions, out);
+    }
+
+    fn report_loss_to(&self, fits: impl Fn(Kind) -> bool, subscriptions: &Subscriptions, out: &mut Vec<Delivery>) {
         // Other names with these beginnings are common, as `*:news` or `__redis__:invalidate`.
         let expects_them = |kind, name: &[u8]| {
             self.can_match(kind, name) && (name.starts_with(CHANNELS) || name.iter().all(|byte| b"_*".contains(byte)))
         };
-        let conns = subscriptions.listeners(expects_them);
+        let conns = subscriptions.listeners(|kind, name| fits(kind) && expects_them(kind, name));
         out.extend(conns.into_iter().map(|conn| Delivery { conn, content: Content::Missed }));
     }
 }

@@ -3,7 +3,7 @@
 use crate::client_memory::{Account, Grant};
 use crate::effect::{Content, Delivery};
 use crate::input::ConnId;
-use crate::message::Kind;
+use crate::message::{Kind, MAX_CHANNEL_BYTES};
 use bytes::Bytes;
 use crema_core::glob::glob_match;
 use crema_core::{IdMap, OpError};
@@ -159,6 +159,11 @@ impl Subscriptions {
         let matching = of_patterns.filter(|(pattern, _)| glob_match(pattern, channel));
         let of_channel = self.subscribers[kind as usize].get(channel).map(|conns| (conns, None));
         of_channel.into_iter().chain(matching.map(|(pattern, conns)| (conns, Some(pattern))))
+    }
+
+    /// Whether comparing this channel with all patterns takes no longer than for any message of a client.
+    pub(super) fn can_compare(&self, channel: &[u8]) -> bool {
+        self.slow_bytes * channel.len() <= MAX_SLOW_BYTES * MAX_CHANNEL_BYTES
     }
 
     /// The clients with such a channel or pattern.

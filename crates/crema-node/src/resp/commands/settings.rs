@@ -189,6 +189,9 @@ impl Assignment {
                 Setting::Notifications => {
                     let classes =
                         EventClasses::parse(value).ok_or("Invalid event class character. Use 'Ag$lshzxeKEtmdn'.")?;
+                    if classes.has_unknown_events() {
+                        return Err("Crema has no events 'new' and 'keymiss'. Leave out 'n' and 'm'.".into());
+                    }
                     if version < NOTIFY_VERSION {
                         return Ok(Assignment::Node(NodeSetting::Notify(classes)));
                     }
