@@ -32,6 +32,12 @@ fn an_id_names_one_connection_at_all_nodes() {
     assert_eq!(names(&mut cluster_client(&cluster, 1), "CLIENT LIST"), ["admin"]);
     assert_eq!(names(&mut cluster_client(&cluster, 1), &format!("CLIENT LIST ID {own} {third}")), ["admin", "other"]);
 
+    let (mut victim, id) = named(&cluster, 3, "victim");
+    dialogue(&mut admin, &format!("MULTI -> OK\nINCR n -> QUEUED\nCLIENT KILL ID {id} -> QUEUED\nEXEC -> [1 1]"));
+    assert!(victim.closes());
+    dialogue(&mut admin, "MULTI -> OK\nCLIENT LIST NAME worker -> QUEUED");
+    assert_eq!(names(&mut admin, "EXEC"), ["worker"]);
+
     worker.send(b"BLPOP jobs 0\r\n").unwrap();
     until_reply_has(&mut admin, &format!("CLIENT LIST ID {blocked}"), "flags=b");
     dialogue(&mut admin, &format!("CLIENT UNBLOCK {third} -> 0\nCLIENT UNBLOCK {blocked} ERROR -> 1"));

@@ -20,6 +20,7 @@ use std::time::Duration;
 const SMALL_REPLY_BYTES: usize = 4096;
 /// An answer counts as lost if it has been a node's next one for so long, and its link is not busy.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+const PARTIAL_PAUSE: &[u8] = b"-UNKNOWN outcome partial: a node has not confirmed the pause. Repeat the command\r\n";
 
 /// The unanswered requests.
 #[derive(Debug, Default)]
@@ -80,6 +81,8 @@ enum Found {
     Counts(Vec<i64>),
     Names(BTreeSet<Bytes>),
     Text(Vec<u8>),
+    /// So many nodes that seem to run have not confirmed a pause.
+    Unconfirmed(usize),
     Nothing,
     /// The highest reply about one client. It is absent only if all nodes say so, and otherwise the reply is nil.
     Client {
@@ -90,15 +93,18 @@ enum Found {
 }
 
 impl Found {
-    fn new(request: &NodeRequest<'_>, asked: usize) -> Found {
+    fn new(request: &NodeRequest<'_>, asked: &[Peer]) -> Found {
         match request {
             NodeRequest::List { .. } | NodeRequest::CountPatterns => Found::Names(BTreeSet::new()),
             NodeRequest::Count { channels, .. } => Found::Counts(vec![0; channels.len()]),
             NodeRequest::Call(Call::List { .. }) => Found::Text(Vec::new()),
             NodeRequest::Call(Call::Find { .. } | Call::Invalidate { .. }) => {
-                Found::Client { presence: Call::ABSENT, unanswered: asked }
+                Found::Client { presence: Call::ABSENT, unanswered: asked.len() }
             }
-            NodeRequest::Call(Call::Pause { .. } | Call::Unpause) => Found::Nothing,
+            NodeRequest::Call(Call::Pause { .. }) => {
+                Found::Unconfirmed(asked.iter().filter(|peer| peer.answers).count())
+            }
+            NodeRequest::Call(Call::Unpause) => Found::Nothing,
             _ => Found::Sum(0),
         }
     }
@@ -121,6 +127,8 @@ impl Found {
             (Found::Client { presence, unanswered }, Reply::Int(found)) => {
                 (*presence, *unanswered) = (found.max(*presence), unanswered.saturating_sub(1));
             }
+            // A node without an agent has no clients.
+            (Found::Unconfirmed(nodes), Reply::Ok | Reply::Int(Call::ABSENT)) => *nodes = nodes.saturating_sub(1),
             (found, Reply::Error(e)) => *found = Found::Failed(e),
             _ => {}
         }
@@ -140,7 +148,8 @@ impl Found {
             (Found::Text(text), _) => Reply::Bulk(text.into()),
             (Found::Client { presence: Call::ABSENT, unanswered: 1.. }, _) => Reply::Nil,
             (Found::Client { presence, .. }, _) => Reply::Int(presence),
-            (Found::Nothing, _) => Reply::Ok,
+            (Found::Unconfirmed(1..), _) => Reply::Encoded(Bytes::from_static(PARTIAL_PAUSE)),
+            (Found::Unconfirmed(0) | Found::Nothing, _) => Reply::Ok,
             (Found::Failed(e), _) => Reply::Error(e),
         }
     }
@@ -167,8 +176,7 @@ impl Questions {
         done: &mut Vec<Completion>,
     ) {
         let parsed = NodeRequest::decode(&request);
-        let mut found =
-            parsed.as_ref().map_or(Found::Failed(OpError::TooLong), |parsed| Found::new(parsed, peers.len()));
+        let mut found = parsed.as_ref().map_or(Found::Failed(OpError::TooLong), |parsed| Found::new(parsed, peers));
         found.add(own);
         self.last_id += 1;
         let id = self.last_id;

@@ -323,6 +323,33 @@ fn chosen_notifications_reach_all_patterns_and_others_are_left_out() {
 }
 
 #[test]
+fn the_notification_of_a_long_key_arrives_or_is_reported_as_missed() {
+    let (mut n, key) = (Node::new(&[]), [b'k'; 60_000]);
+    n.send(
+        HERE,
+        &NodeRequest::Subscribe { kind: Kind::Pattern, names: List::Args(names("__keyspace@*__:*").args(), 0) },
+    );
+    let changes = vec![KeyEvent { db: 0, event: Event::Set, key: &key }];
+    n.report(changes.clone());
+    assert_eq!(n.delivered().len(), 1);
+    subscribe(&mut n, ConnId(2), Kind::Pattern, &"*x".repeat(200));
+    n.report(changes);
+    assert_eq!(n.deliveries, [Delivery { conn: HERE, content: Content::Missed }]);
+}
+
+#[test]
+fn a_pause_fails_if_a_live_node_does_not_confirm_it() {
+    for (silent, is_ok) in [(None, false), (Some(NodeId(3)), true)] {
+        let mut n = Node { silent, ..Node::new(&[2, 3]) };
+        n.send(HERE, &NodeRequest::Call(Call::Pause { ms: 1_000, only_writes: true }));
+        let (_, id) = n.sent()[0];
+        n.pubsub.questions.answered(NodeId(2), id, Answer::Outcome(Outcome::Reply(Reply::Ok)), &mut n.done);
+        n.pubsub.questions.node_lost(NodeId(3), &mut n.done);
+        assert_eq!(n.reply().unwrap() == Reply::Ok, is_ok);
+    }
+}
+
+#[test]
 fn cached_keys_beyond_the_limit_are_invalidated() {
     let mut n = Node::new(&[]);
     n.send(HERE, &NodeRequest::TrackingOn { redirect: None, prefixes: None });

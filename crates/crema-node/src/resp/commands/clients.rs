@@ -4,7 +4,7 @@ use crate::resp::client::context::fail;
 use crate::resp::client::{ClientState, Context, Plan};
 use crate::resp::commands::client_filters::{Chosen, choose};
 use crate::resp::shared::{ClientInfo, ListenerKind};
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use crema_core::MonoTime;
 use crema_core::command::{Args, Cmd, Format, List, Row, parse_i64, table};
 use crema_core::resp::encode;
@@ -90,13 +90,19 @@ pub(super) fn line(client: &ClientInfo, now: MonoTime) -> Vec<u8> {
     .into_bytes()
 }
 
-/// Whether a command that is not in a transaction can reach the connections of other nodes.
+/// Whether a command can reach the connections of other nodes.
 pub(super) fn reaches_others(ctx: &Context<'_>) -> bool {
     ctx.view.cluster_version >= CLIENT_CALL_VERSION && ctx.view.nodes.len() > 1
 }
 
-/// The plan of a command of this module, if it concerns other nodes and has valid arguments.
+/// The plan of a command that has a [`call`].
 pub(crate) fn plan_call(ctx: &Context<'_>, state: &ClientState, row: &'static Row, args: Args<'_>) -> Option<Plan> {
+    let (request, format) = call(ctx, state, row, args)?;
+    Some(Plan::Send(Request::to_nodes(request).replying(row.name, state.proto, Shape::One(format))))
+}
+
+/// The encoded request of a command of this module, if it concerns other nodes and has valid arguments.
+pub(super) fn call(ctx: &Context<'_>, state: &ClientState, row: &Row, args: Args<'_>) -> Option<(Bytes, Format)> {
     let (caller, filters) = (state.info.id, List::Args(args, 2));
     let names_others = |kills| Some(choose(ctx.front, ctx.now.mono, caller, filters, kills).ok()?.names_others);
     let (call, format) = match row.cmd {
@@ -118,8 +124,8 @@ pub(crate) fn plan_call(ctx: &Context<'_>, state: &ClientState, row: &'static Ro
         }
         _ => return None,
     };
-    let request = Some(NodeRequest::Call(call).encode()).filter(|request| NodeRequest::decode(request).is_ok())?;
-    Some(Plan::Send(Request::to_nodes(request).replying(row.name, state.proto, Shape::One(format))))
+    let request = NodeRequest::Call(call).encode();
+    NodeRequest::decode(&request).is_ok().then_some((request, format))
 }
 
 /// CLIENT LIST for this node.

@@ -4,7 +4,7 @@
 use crate::resp::client::context::{Route, elsewhere, fail, refuse, route, waits_for_version};
 use crate::resp::client::{ClientState, Context, Multi, Plan};
 use crate::resp::commands::login::LoginDelayed;
-use crate::resp::commands::{acl, local, pubsub};
+use crate::resp::commands::{acl, clients, local, pubsub};
 use crate::resp::shared::ListenerKind;
 use crate::resp::size_limits::{Exceeded, SizeLimits};
 use bytes::BytesMut;
@@ -175,6 +175,13 @@ fn execute(ctx: &Context<'_>, state: &mut ClientState, place: Option<Place>, out
             }
             _ => Ok(parsed),
         };
+        if let Some((request, format)) = clients::call(ctx, state, row, args) {
+            if !transaction.add_call(request, format, state.proto) {
+                return abort(&format!("a transaction can have {MAX_CHANGES} commands for all nodes"), out);
+            }
+            ctx.front.log_change(Some(&state.info), &command);
+            continue;
+        }
         match user.parse(&command).and_then(has_version).map(|parsed| transaction.add(&command, parsed)) {
             Ok(true) => {
                 ctx.front.log_change(Some(&state.info), &command);

@@ -49,6 +49,8 @@ pub(super) enum Item {
     Message,
     /// The same, and its operation has a reply that says nothing.
     LoggedMessage,
+    /// Its reply is among those of the messages.
+    Call(Format, Proto),
     /// The next reply, or with `each` so many combined.
     Replies {
         each: Option<usize>,
@@ -271,6 +273,10 @@ impl Writer {
             Item::Ready(reply) => out.extend_from_slice(&reply),
             Item::Message => return Some((self.messages.next()?, Format::Plain)),
             Item::LoggedMessage => return Some((self.replies.next().and(self.messages.next())?, Format::Plain)),
+            Item::Call(format, proto) => {
+                self.proto = proto;
+                return Some((self.messages.next()?, format));
+            }
             Item::Replies { each, format, name, proto } => {
                 (self.name, self.proto) = (name, proto);
                 let Some(count) = each else { return Some((self.replies.next()?, format)) };

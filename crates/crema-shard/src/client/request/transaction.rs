@@ -8,7 +8,7 @@ use crate::input::Target;
 use crate::message::NodeRequest;
 use bytes::{Bytes, BytesMut};
 use crema_core::command::search::{Walk, Wants};
-use crema_core::command::{Cmd, Command, Parsed};
+use crema_core::command::{Cmd, Command, Format, Parsed};
 use crema_core::operation::keyspace::DbSize;
 use crema_core::operation::message::Message;
 use crema_core::operation::script::HasScript;
@@ -32,6 +32,8 @@ pub struct Transaction<'a> {
     logged: Vec<(Bytes, usize)>,
     /// So many of the messages change users or settings.
     changes: usize,
+    /// So many concern the connections of other nodes.
+    node_calls: usize,
     list: List,
     calls: Calls,
 }
@@ -76,7 +78,7 @@ impl<'a> Transaction<'a> {
         let ops = Vec::from_iter(conditions);
         let list = List { skipped: ops.len(), ..List::default() };
         let (scans, messages, logged) = Default::default();
-        Transaction { place, ops, scans, messages, logged, changes: 0, list, calls: Calls::TRANSACTION }
+        Transaction { place, ops, scans, messages, logged, changes: 0, node_calls: 0, list, calls: Calls::TRANSACTION }
     }
 
     /// Adds the operations of a command, and returns whether it has any. Otherwise add its reply or its message.
@@ -157,6 +159,14 @@ impl<'a> Transaction<'a> {
         self.add_for_nodes(request, Item::Message);
         self.changes += 1;
         self.changes <= MAX_CHANGES
+    }
+
+    /// Adds an encoded [`NodeRequest::Call`], which is sent after the operations have succeeded. False beyond [`MAX_CHANGES`].
+    #[must_use]
+    pub fn add_call(&mut self, request: Bytes, format: Format, proto: Proto) -> bool {
+        self.add_for_nodes(request, Item::Call(format, proto));
+        self.node_calls += 1;
+        self.node_calls <= MAX_CHANGES
     }
 
     /// Returns the request, or writes the reply of EXEC.
