@@ -78,10 +78,21 @@ fn the_choice_of_notifications_holds_at_all_nodes() {
     let _turn = turn().unwrap();
     let cluster = Cluster::ready(3, 3).unwrap();
     let (mut admin, mut subscriber) = (client(&cluster, 1), client(&cluster, 2));
+    super::dialogue(&mut admin, "CONFIG SET notify-keyspace-events KEm -> ERR CONFIG SET failed");
     expect(&mut admin, "CONFIG SET notify-keyspace-events Kg", Value::ok());
     expect(&mut subscriber, "CONFIG GET notify-keyspace-events", array(&["notify-keyspace-events", "gK"]));
     subscribe(&mut subscriber, "psubscribe", "*");
     expect(&mut admin, "SET k 1", Value::ok());
     expect(&mut admin, "DEL k", Value::Int(1));
     hear(&mut subscriber, array(&["pmessage", "*", "__keyspace@0__:k", "del"]));
+}
+
+#[test]
+fn each_of_many_messages_of_a_script_counts_its_subscribers() {
+    let _turn = turn().unwrap();
+    let cluster = Cluster::ready_keeping(Keeps::Memory, 3, 1, &[NO_DEADLINE]).unwrap();
+    let mut subscribers = [1, 2, 3].map(|node| client(&cluster, node));
+    subscribers.iter_mut().for_each(|subscriber| subscribe(subscriber, "psubscribe", "user:*"));
+    let script = "local n = 0 for i = 1, 1500 do n = n + redis.call('publish', 'user:' .. i, 'hi') end return n";
+    assert_eq!(client(&cluster, 1).words(&["EVAL", script, "0"]).unwrap(), Value::Int(4_500));
 }

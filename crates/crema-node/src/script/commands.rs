@@ -182,15 +182,15 @@ impl Commands {
                 let (request, _) = pubsub::request(row, args).map_err(Refused::limit)?;
                 self.publish(&request);
                 // The message leaves after the commit, so this is the number of those who would get it now.
-                let is_wanted = self.counts_receivers && self.version >= REDIS_8_VERSION;
+                let is_wanted = self.counts_receivers && self.version >= REDIS_8_VERSION && self.node().is_ok();
                 let question = NodeRequest::CountReceivers { kind, channel: args.get(1) };
-                let count = is_wanted.then(|| self.ask(question.encode())).flatten();
+                let count = is_wanted.then(|| self.ask(question.encode())).transpose()?;
                 encode::int(out, if let Some(Reply::Int(count)) = count { count } else { 0 });
             }
             // PUBSUB. `prepare` has refused all others.
             _ => {
                 let (request, format) = pubsub::request(row, args).map_err(Refused::limit)?;
-                let reply = self.ask(request).ok_or(Refused::limit(NO_ANSWER))?;
+                let reply = self.ask(request)?;
                 format::reply(out, command.caller.proto, &reply, format, row.name);
             }
         }
@@ -208,8 +208,9 @@ impl Commands {
         }
     }
 
-    fn ask(&self, request: bytes::Bytes) -> Option<Reply> {
-        self.questions.borrow_mut().ask(self.node().ok()?.1, request, || self.write_set.must_stop())
+    fn ask(&self, request: bytes::Bytes) -> Result<Reply, Refused> {
+        let reply = self.questions.borrow_mut().ask(self.node()?.1, request, || self.write_set.must_stop());
+        reply.ok_or(Refused::limit(NO_ANSWER))
     }
 
     /// The node that runs the script, its driver and its port. A simulated one has none.

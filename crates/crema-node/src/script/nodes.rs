@@ -13,8 +13,8 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::thread::{self, Thread};
 use std::time::{Duration, Instant};
 
-/// For all questions of one script. A node that has not answered by then counts as one without subscribers.
-const PATIENCE: Duration = Duration::from_millis(250);
+/// For each question. By then, the heartbeats of a lost node are missed. Its shard does not count as busy yet.
+const PATIENCE: Duration = Duration::from_millis(750);
 /// The driver needs a tick to notice that the time is over.
 const DRIVER_DELAY: Duration = Duration::from_millis(250);
 /// How often a waiting script looks whether it must stop.
@@ -23,20 +23,16 @@ const STOP_CHECK: Duration = Duration::from_millis(20);
 /// The questions of one script.
 #[derive(Default)]
 pub(super) struct Questions {
-    waited: Duration,
     answers: HashMap<Bytes, Reply>,
 }
 
 impl Questions {
-    /// Sends an encoded [`crema_shard::NodeRequest`], but each only once. `None` if the script has waited too long.
+    /// Sends an encoded [`crema_shard::NodeRequest`], but each only once. `None` if this node does not answer in time.
     pub(super) fn ask(&mut self, driver: &Client, request: Bytes, must_stop: impl Fn() -> bool) -> Option<Reply> {
         if let Some(reply) = self.answers.get(&request) {
             return Some(reply.clone());
         }
-        let (start, patience) = (Instant::now(), PATIENCE.checked_sub(self.waited)?);
-        let reply = within(patience + DRIVER_DELAY, must_stop, answer(driver, request.clone(), patience));
-        self.waited += start.elapsed();
-        let reply = reply??;
+        let reply = within(PATIENCE + DRIVER_DELAY, must_stop, answer(driver, request.clone()))??;
         // A list can be long.
         if matches!(reply, Reply::Int(_)) && request.len() <= 1024 {
             self.answers.insert(request, reply.clone());
@@ -45,9 +41,9 @@ impl Questions {
     }
 }
 
-async fn answer(driver: &Client, request: Bytes, patience: Duration) -> Option<Reply> {
+async fn answer(driver: &Client, request: Bytes) -> Option<Reply> {
     let conn = driver.open().await.ok()?;
-    let request = Request::to_nodes(request).of(conn.id(), Token(0), 0, clock::mono().after(patience));
+    let request = Request::to_nodes(request).of(conn.id(), Token(0), 0, clock::mono().after(PATIENCE));
     driver.submit(vec![request]).await.ok()?;
     let (mut results, mut grants) = (Vec::new(), Vec::new());
     while !conn.outbox().take(&mut results, &mut grants) {
