@@ -195,6 +195,11 @@ impl Job {
         self.stop.clone()
     }
 
+    /// A copy that only this signal stops. The simulator repeats jobs with it.
+    pub fn with_stop_signal(&self, stop: StopSignal) -> Job {
+        Job { stop, ..self.clone() }
+    }
+
     /// See [`crate::version::LARGE_VERSION`].
     pub fn allows_large(&self) -> bool {
         self.base.extras.version.allows_large()

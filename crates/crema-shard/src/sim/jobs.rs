@@ -1,12 +1,12 @@
 //! Runs jobs, as the worker threads of a node would.
 //!
 //! A real worker blocks while its job waits for an answer. Here the run ends instead, and starts again from the
-//! beginning with all answers so far.
+//! beginning with all answers so far. A request to stop after the present script takes effect where it first did.
 
 use super::{Event, MS, US, World};
 use crate::{Input as HostInput, JobId, TaskId};
 use crema_core::NodeId;
-use crema_core::script_job::{Answer, Job, Question, Shards, Stop};
+use crema_core::script_job::{Answer, Job, Question, Shards, Stop, StopSignal};
 use crema_core::task::Runner;
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -17,6 +17,8 @@ pub(super) struct Run {
     job: Job,
     questions: Vec<Question>,
     answers: Vec<Answer>,
+    /// How many answers it had when it was first asked to stop.
+    stopped_after: Option<usize>,
 }
 
 /// Gives a run its recorded answers.
@@ -24,11 +26,22 @@ struct Recorded {
     answered: RefCell<std::vec::IntoIter<(Question, Answer)>>,
     /// The first question without an answer, and whether it differs from the recorded one.
     open: RefCell<Option<(Question, bool)>>,
+    /// The run gets the signal when only so many answers are left.
+    stop: Option<(usize, StopSignal)>,
+}
+
+impl Recorded {
+    fn stop_if_due(&self) {
+        let due = self.stop.iter().filter(|(left, _)| self.answered.borrow().len() <= *left);
+        due.for_each(|(_, signal)| signal.send(Stop::AfterScript));
+    }
 }
 
 impl Shards for Recorded {
     fn ask(&self, question: Question) -> Option<Answer> {
-        match self.answered.borrow_mut().next() {
+        let next = self.answered.borrow_mut().next();
+        self.stop_if_due();
+        match next {
             Some((recorded, answer)) if recorded == question => return Some(answer),
             recorded => self.open.borrow_mut().get_or_insert((question, recorded.is_some())),
         };
@@ -46,7 +59,7 @@ impl World {
     pub(super) fn start_job(&mut self, node: NodeId, id: JobId, job: Job) {
         // Some jobs outlast a leader transfer.
         let longest = if self.rng.permille(10) && !self.conditions.has_quick_jobs { 300 * MS } else { MS };
-        self.schedule(node, id, Run { job, questions: Vec::new(), answers: Vec::new() }, longest);
+        self.schedule(node, id, Run { job, questions: Vec::new(), answers: Vec::new(), stopped_after: None }, longest);
     }
 
     pub(super) fn start_task(&mut self, node: NodeId, id: TaskId, runner: Runner) {
@@ -86,8 +99,12 @@ impl World {
             return self.at(self.now + MS, Event::Job { node, process, id, run });
         }
         let answered = Vec::from_iter(run.questions.iter().cloned().zip(run.answers.iter().cloned()));
-        let shards = Rc::new(Recorded { answered: answered.into_iter().into(), open: RefCell::default() });
-        let result = (self.worker)(run.job.clone(), shards.clone());
+        run.stopped_after = run.stopped_after.or(run.job.stop_signal().get().map(|_| answered.len()));
+        let signal = if is_stopped { run.job.stop_signal() } else { StopSignal::default() };
+        let stop = run.stopped_after.map(|after| (answered.len() - after, signal.clone()));
+        let shards = Rc::new(Recorded { answered: answered.into_iter().into(), open: RefCell::default(), stop });
+        shards.stop_if_due();
+        let result = (self.worker)(run.job.with_stop_signal(signal), shards.clone());
         match shards.open.take() {
             None => self.input(node, HostInput::JobDone(id, Some(result))),
             Some((question, false)) => {
