@@ -34,7 +34,7 @@ const SPARE_PERCENT: u8 = 50;
 /// A split for load may let this part of the requests become cross-shard.
 const FEW_CROSS_SHARD: f64 = 0.01;
 /// With this part of cross-shard requests and waits for order, one shard is faster. See the design page.
-const COSTLY_CROSS_SHARD: f64 = 0.2;
+const COSTLY_CROSS_SHARD: f64 = 0.05;
 /// Shards that have merged for cross-shard requests return below this part.
 const SOME_CROSS_SHARD: f64 = COSTLY_CROSS_SHARD / 2.0;
 /// A node with more than this times its even share has too much.

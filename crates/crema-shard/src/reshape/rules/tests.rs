@@ -199,7 +199,7 @@ fn shards_return_although_some_requests_are_cross_shard_and_others_are_scripts()
     let mut cluster = Cluster::new(3, 3);
     let mut mixed = plain();
     mixed.samples.iter_mut().for_each(|sample| sample.has_undeclared_keys = true);
-    mixed.samples[..3].iter_mut().for_each(|sample| sample.last = Slot(16_000));
+    mixed.samples[0].last = Slot(16_000);
     assert_eq!((cluster.run(60, |_| cross_shard()), cluster.run(700, |_| mixed.clone())), (1, 3));
 }
 
@@ -217,7 +217,7 @@ fn small_shards_do_not_split_beside_a_large_slot() {
 
 #[test]
 fn shards_merge_from_the_part_at_which_that_pays_also_after_other_load_and_new_nodes() {
-    for (cross_shard, after) in [(190, 5), (210, 1)] {
+    for (cross_shard, after) in [(45, 5), (55, 1)] {
         let mut cluster = Cluster::new(5, 3);
         assert_eq!(cluster.run(30, |_| Load { requests: 100_000, ..plain() }), 5);
         assert_eq!(cluster.run(8, |_| Load { cross_shard, ..plain() }), after);
