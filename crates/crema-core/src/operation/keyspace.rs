@@ -59,7 +59,12 @@ pub struct AllKeys<'a> {
 impl<'a> AllKeys<'a> {
     pub(super) fn list(&self, view: View<'_>, budget: &mut Budget) -> Result<Reply, OpError> {
         let AllKeys { db, pattern, visible } = *self;
-        budget.spend(view.store.len(db) as usize * SCANNED_KEY_WORK);
+        let work = view.store.len(db) as usize * SCANNED_KEY_WORK;
+        // Spent work delays the next reads of the shard, so it fails before that.
+        if work > budget.work.left() {
+            return Err(OpError::TooMuchWork);
+        }
+        budget.spend(work);
         let now = view.time.cutoff_at(view.now).0;
         let query = ScanQuery { db, count: MAX_SCAN_COUNT, now, pattern: None, kind: None, is_round: false };
         let first = view.store.range().intersection(slots_of(db)).start;

@@ -318,7 +318,7 @@ impl<'v> Routing<'v> {
             && self.place(op.extent()) == Some(Place::CrossShard)
     }
 
-    /// Otherwise KEYS searches each shard in steps.
+    /// Whether KEYS is one atomic request, and not a search in steps.
     fn finds_keys_at_once(&self) -> bool {
         self.view.cluster_version >= FULL_REPLY_VERSION && !self.is_cluster_client && !self.splits_commands
     }
