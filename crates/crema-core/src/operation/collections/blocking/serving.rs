@@ -124,9 +124,12 @@ fn execute(
     let mut result = command.execute(state, &mut budget);
     if allows_large && result.as_ref().is_err_and(|error| error.makes_long()) {
         if is_short {
+            // Each later request of the entry would repeat this try.
+            work.add_done(if may_be_long { ENTRY_WORK } else { 0 });
             return Err(NeedsWorker);
         }
-        budget = Budget::limited(MAX_ENCODED_BYTES, MAX_ENCODED_BYTES / Work::BYTES_PER_UNIT);
+        let most = if may_be_long { state.extras.max_reply_bytes() } else { MAX_ENCODED_BYTES };
+        budget = Budget::limited(most.min(MAX_ENCODED_BYTES), MAX_ENCODED_BYTES / Work::BYTES_PER_UNIT);
         result = command.execute(state, &mut budget);
     }
     work.add_done(budget.work.used());

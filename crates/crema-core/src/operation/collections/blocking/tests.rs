@@ -194,6 +194,19 @@ fn a_waiter_pops_only_from_the_ready_key() {
 }
 
 #[test]
+fn a_worker_serves_a_large_pop_that_has_waited() {
+    let mut shard = Shard::new();
+    shard.with_waiters(["bzmpop 0 1 z min count 1000000"]);
+    shard.run(&format!("zadd z{}", String::from_iter((0..100_000).map(|n| format!(" {n} {n}")))));
+    shard.expect("zcard z -> 100000");
+    shard.serve_waiters();
+    shard.restore_from_snapshot();
+    shard.expect("zcard z -> 0");
+    shard.change(0, GiveBack);
+    shard.expect("zcard z -> 100000");
+}
+
+#[test]
 fn large_pops_take_all_and_go_back_in_several_entries() {
     let mut shard = Shard::new();
     let members: String = (0..pattern::MAX_POPPED + 2).map(|n| format!(" {n} {n}")).collect();
