@@ -71,7 +71,7 @@ pub const WHOLE_PAGE_VERSION: u32 = 16;
 pub const ATOMIC_COUNT_VERSION: u32 = 16;
 /// The first one in which `notify-keyspace-events` holds for all nodes, and snapshots say that a shard records changes.
 pub const NOTIFY_VERSION: u32 = 16;
-/// The first one in which KEYS sees one moment, and pops, scans and reads of collections return all that they are asked for.
+/// The first one in which KEYS sees one moment, and commands on collections leave no part of their work to later ones.
 pub const FULL_REPLY_VERSION: u32 = 16;
 /// The first one in which BITFIELD lengthens a value also if OVERFLOW FAIL refuses the change.
 pub const FIELD_GROWTH_VERSION: u32 = 16;

@@ -533,6 +533,10 @@ impl WriteSets for WriteSet {
         self.version
     }
 
+    fn max_reply_bytes(&self) -> usize {
+        self.max_bytes
+    }
+
     #[inline]
     fn execute_one(&self, op: Op<'_>) -> Reply {
         match self.only_owner(&op).filter(|owner| self.members.borrow().all[*owner].write_set.is_some()) {

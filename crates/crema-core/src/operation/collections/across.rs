@@ -29,6 +29,9 @@ pub(crate) trait WriteSets {
 
     fn version(&self) -> LogVersion;
 
+    /// A larger reply refuses the request.
+    fn max_reply_bytes(&self) -> usize;
+
     fn execute_one(&self, op: Op<'_>) -> Reply {
         self.execute_all(&[op]).pop().unwrap_or(Reply::Nil)
     }
@@ -125,8 +128,11 @@ fn read_streams(command: Command<'_>, write_sets: &dyn WriteSets) -> Moved {
         write_sets.execute_all(&checks).into_iter().try_for_each(|reply| checked(reply).map(drop))?;
     }
     let (mut pairs, mut count, mut nothing) = (Vec::new(), 0, Reply::Nil);
-    let takes_all = write_sets.version().has_full_replies() && !pattern.waits();
+    let takes_all = write_sets.version().has_full_replies() && !pattern.can_wait();
     for (args, position) in pattern.for_each_stream() {
+        if takes_all && pairs.len() > write_sets.max_reply_bytes() {
+            break;
+        }
         let only = command.with_args(&args, position);
         if !takes_all && !has_room(pairs.len(), only, write_sets) {
             continue;

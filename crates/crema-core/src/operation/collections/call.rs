@@ -19,6 +19,8 @@ pub(crate) struct Call<'a> {
     pub(crate) work: Work,
     /// See [`crate::version::REDIS_8_VERSION`].
     pub(crate) follows_redis_8: bool,
+    /// See [`crate::version::FULL_REPLY_VERSION`].
+    pub(super) does_all: bool,
     /// See [`crate::operation::state::Budget::is_short`].
     pub(super) is_short: bool,
     pub(super) seed: u64,

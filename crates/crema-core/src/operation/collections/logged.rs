@@ -112,6 +112,7 @@ impl<'a> Command<'a> {
             out,
             work,
             follows_redis_8: true,
+            does_all: true,
             is_short: false,
             seed: self.seed,
             blocks: row.cmd.blocks,
@@ -156,6 +157,7 @@ impl<'a> Command<'a> {
         let mut ranges = Vec::new();
         let mut call = self.call(row, self.args.as_args(&mut ranges), budget.left(), budget.work);
         (call.follows_redis_8, call.is_short) = (version.follows_redis_8(), budget.is_short);
+        call.does_all = version.has_full_replies();
         call.out.keep_only(budget.room().saturating_sub(budget.used()));
         let result = call.work.lookups(call.args.len() - 1).and_then(|()| handle(row, &mut call));
         budget.work = call.work;

@@ -122,9 +122,9 @@ impl<'a> Pattern<'a> {
         matches!(self.wait.effect, Effect::PopList { .. } | Effect::PopSortedSet { .. })
     }
 
-    /// Otherwise it is a read of streams without BLOCK.
-    pub(in super::super) fn waits(&self) -> bool {
-        self.wait.timeout_ms.is_some()
+    /// False for reads of streams without BLOCK, and for those of a consumer's pending entries.
+    pub(in super::super) fn can_wait(&self) -> bool {
+        self.wait.timeout_ms.is_some() && (!self.reads_for_group() || self.keys_and_ids().all(|(_, id)| id == b">"))
     }
 
     pub(in super::super) fn reads_for_group(&self) -> bool {

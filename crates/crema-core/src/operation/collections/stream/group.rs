@@ -20,7 +20,7 @@ const PENDING: u8 = 3;
 const OWNED: u8 = 4;
 const BY_TIME: u8 = 5;
 
-/// One command adds at most so many earlier entries to the index by time.
+/// Before cluster version 16, one command adds at most so many earlier entries to the index by time.
 const INDEXED_AT_ONCE: usize = 4096;
 /// Released entries count as delivered so long ago, in milliseconds. So they come first, in the order of their release.
 const RELEASED_AGO: i64 = 1 << 62;
@@ -254,11 +254,14 @@ impl<'a> Group<'a> {
     }
 
     /// Begins or continues the index.
-    pub(super) fn extend_index(mut self, stream: &mut Collection, work: &mut Work) -> Done {
+    pub(super) fn extend_index(mut self, stream: &mut Collection, call: &mut Call<'_>) -> Done {
+        let work = &mut call.work;
+        // Any more would exceed the work, and the command then fails or becomes a long one.
+        let most = if call.does_all { work.left() / (2 * Work::LOOKUP) } else { INDEXED_AT_ONCE };
         let rest = Interval { first: self.indexed_to.unwrap_or_default(), last: Id::MAX };
-        let mut entries = Vec::from_iter(self.pending_entries(stream, None, rest).take(INDEXED_AT_ONCE + 1));
+        let mut entries = Vec::from_iter(self.pending_entries(stream, None, rest).take(most + 1));
         work.lookups(2 * entries.len())?;
-        let next = if entries.len() > INDEXED_AT_ONCE { entries.pop() } else { None };
+        let next = if entries.len() > most { entries.pop() } else { None };
         for (id, pending) in entries {
             stream.set(&self.time_key(pending.delivery.at, id), &[]);
         }

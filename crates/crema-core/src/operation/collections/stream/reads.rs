@@ -120,7 +120,7 @@ pub(super) fn xreadgroup(call: &mut Call<'_>, db: &mut Writing<'_, '_>) -> Done 
         for (key, _) in request.streams(call.args) {
             let group = group_to_read(&db.read().get(key, STREAM)?, key, name)?;
             if !group.has_whole_index() {
-                db.update(key, STREAM, None, |stream| group.extend_index(stream, &mut call.work))?;
+                db.update(key, STREAM, None, |stream| group.extend_index(stream, call))?;
             }
         }
     }
@@ -143,7 +143,8 @@ fn plan_group_reads<'a>(
     reply: &mut StreamsReply,
 ) -> Done<Vec<Plan<'a>>> {
     let (name, consumer) = request.group_and_consumer.ok_or("Missing GROUP option for XREADGROUP")?;
-    let (mut plans, mut room): (Vec<Plan<'a>>, _) = (Vec::new(), Room::of_read(call, db, request.timeout_ms.is_some()));
+    let waits = request.timeout_ms.is_some() && request.streams(call.args).all(|(_, id)| id == b">");
+    let (mut plans, mut room): (Vec<Plan<'a>>, _) = (Vec::new(), Room::of_read(call, db, waits));
     // A key can appear again. That read must see the last plan for the key, so it applies the plan to a copy.
     let mut copies: BTreeMap<&[u8], (Collection, usize)> = BTreeMap::new();
     for (key, id) in request.streams(call.args) {

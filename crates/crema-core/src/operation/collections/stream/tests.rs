@@ -81,6 +81,7 @@ fn only_a_read_that_waits_delivers_a_part_of_what_is_too_large() {
     );
     let mut read = || shard.run("xreadgroup group g ann block 0 streams a b > >").replace('x', "");
     assert_eq!([read(), read(), read()], ["[[a [[1-0 [f ]]]] [b [[1-0 [f ]]]]]", "[[b [[1-1 [f ]]]]]", "nil"]);
+    shard.expect("xreadgroup group g ann block 0 streams a b 0 0 -> ReplyTooLarge");
 }
 
 const TIME: EntryTime = EntryTime::new(LogTime(1000), 5000);
@@ -188,6 +189,13 @@ fn claim_reaches_each_of_many_entries_that_were_pending_before_its_first_use() {
 }
 
 #[test]
+fn the_first_claim_finds_an_idle_entry_behind_many_others() {
+    let mut shard = with_pending(5_000);
+    shard.run("xclaim s g ann 0 5000 idle 900");
+    shard.expect("xreadgroup group g bob claim 500 streams s > -> [[s [[5000-0 [f v] 900 2]]]]");
+}
+
+#[test]
 fn a_producer_s_names_end_with_their_time_or_their_number_and_leave_no_items() {
     let mut shard = Shard::new();
     shard.expect(
@@ -225,6 +233,5 @@ fn producers_go_on_while_many_groups_lag() {
     let mut shard = with_pending(6_000);
     (0..40).for_each(|group| _ = shard.run(&format!("xgroup create s other{group} $")));
     shard.expect("xadd s acked maxlen 10 7000 f v -> 7000-0\nxtrim s maxlen ~ 10 acked -> 0\nxlen s -> 6001");
-    (7_001..7_010).for_each(|id| shard.expect(&format!("xadd s delref maxlen 10 {id} f v -> {id}-0")));
-    shard.expect("xlen s -> 10");
+    shard.expect("xadd s delref maxlen 10 7001 f v -> 7001-0\nxlen s -> 10");
 }

@@ -46,25 +46,24 @@ impl Planned {
 impl Trim {
     /// `len` includes the entry `new`, which is added before the trim.
     pub(super) fn plan(self, stream: &Collection, len: usize, new: Option<Id>, call: &mut Call<'_>) -> Done<Planned> {
-        let (is_short, work) = (call.is_short, &mut call.work);
+        // A short request is repeated instead, so that it removes the same entries as in a job.
+        let may_stop = (self.only_whole_blocks || new.is_some() && !call.does_all) && !call.is_short;
+        let work = &mut call.work;
         match self.references {
             References::Keep => work.add(self.work(stream, len)).map(|()| Planned::Oldest(self)),
-            references => Ok(Planned::Chosen(self.choose(stream, (len, new), is_short, work)?, references)),
+            references => Ok(Planned::Chosen(self.choose(stream, (len, new), may_stop, work)?, references)),
         }
     }
 
-    /// XADD and a trim with `~` leave the rest to the next command if it takes long. Producers must not fail because
-    /// consumers lag.
+    /// A trim with `~` leaves the rest to the next command if it takes long. Before cluster version 16, so does each XADD.
     fn choose(
         self,
         stream: &Collection,
         (len, new): (usize, Option<Id>),
-        is_short: bool,
+        may_stop: bool,
         work: &mut Work,
     ) -> Done<Vec<Id>> {
         let (groups, mut chosen) = (Groups::of(stream, work)?, Vec::new());
-        // A short request is repeated instead, so that it removes the same entries as in a job.
-        let may_stop = (new.is_some() || self.only_whole_blocks) && !is_short;
         let reserve = if may_stop { work.left() - work.left().min(Work::MAX).div_ceil(2) } else { 0 };
         let is_old = |id, removed: usize| match self.keep {
             Keep::Newest(kept) => len - removed > kept,
