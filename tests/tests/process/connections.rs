@@ -32,8 +32,17 @@ fn an_id_names_one_connection_at_all_nodes() {
     assert_eq!(names(&mut cluster_client(&cluster, 1), "CLIENT LIST"), ["admin"]);
     assert_eq!(names(&mut cluster_client(&cluster, 1), &format!("CLIENT LIST ID {own} {third}")), ["admin", "other"]);
 
-    let (mut victim, id) = named(&cluster, 3, "victim");
-    dialogue(&mut admin, &format!("MULTI -> OK\nINCR n -> QUEUED\nCLIENT KILL ID {id} -> QUEUED\nEXEC -> [1 1]"));
+    for (node, count) in [(3, 1), (1, 2)] {
+        let (mut victim, id) = named(&cluster, node, "victim");
+        let kill = format!("MULTI -> OK\nINCR n -> QUEUED\nCLIENT KILL ID {id} -> QUEUED\nEXEC -> [{count} 1]");
+        dialogue(&mut admin, &kill);
+        assert!(victim.closes());
+    }
+    let (mut victim, id) = named(&cluster, 1, "victim");
+    dialogue(
+        &mut victim,
+        &format!("MULTI -> OK\nCLIENT KILL ID {id} SKIPME no -> QUEUED\nINCR n -> QUEUED\nEXEC -> [1 3]"),
+    );
     assert!(victim.closes());
     dialogue(&mut admin, "MULTI -> OK\nCLIENT LIST NAME worker -> QUEUED");
     assert_eq!(names(&mut admin, "EXEC"), ["worker"]);
@@ -43,11 +52,14 @@ fn an_id_names_one_connection_at_all_nodes() {
     dialogue(&mut admin, &format!("CLIENT UNBLOCK {third} -> 0\nCLIENT UNBLOCK {blocked} ERROR -> 1"));
     assert!(shown(&worker.read().unwrap()).starts_with("UNBLOCKED"));
 
-    dialogue(&mut admin, "CLIENT PAUSE 600000 WRITE -> OK");
+    admin.send(b"MULTI\r\nCLIENT PAUSE 600000 WRITE\r\nEXEC\r\nPUBLISH news 1\r\n").unwrap();
+    assert_eq!([0; 3].map(|_| shown(&admin.read().unwrap())), ["OK", "QUEUED", "[OK]"]);
     worker.send(b"SET paused 1\r\n").unwrap();
-    until_reply_has(&mut client(&cluster, 2), "INFO clients", "blocked_clients:1");
+    [1, 2]
+        .into_iter()
+        .for_each(|node| until_reply_has(&mut client(&cluster, node), "INFO clients", "blocked_clients:1"));
     dialogue(&mut other, "GET paused -> nil\nCLIENT UNPAUSE -> OK");
-    assert_eq!(worker.read().unwrap(), Value::ok());
+    assert_eq!((worker.read().unwrap(), admin.read().unwrap()), (Value::ok(), Value::Int(0)));
 
     dialogue(&mut admin, &format!("CLIENT KILL NAME worker -> 0\nCLIENT KILL ID {blocked} -> 1"));
     assert!(worker.closes());

@@ -81,7 +81,7 @@ enum Found {
     Counts(Vec<i64>),
     Names(BTreeSet<Bytes>),
     Text(Vec<u8>),
-    /// So many nodes that seem to run have not confirmed a pause.
+    /// The number of live nodes that have not confirmed a pause.
     Unconfirmed(usize),
     Nothing,
     /// The highest reply about one client. It is absent only if all nodes say so, and otherwise the reply is nil.

@@ -38,6 +38,8 @@ pub struct ClientState {
     pub(crate) watch: Option<WatchGuard>,
     /// The watch of the EXEC that was planned last. The connection takes it.
     pub(crate) executing: Option<Box<WatchGuard>>,
+    /// By a CLIENT KILL in the last transaction. The connection closes after its reply.
+    pub(crate) has_killed_itself: bool,
     pub(crate) sent_scripts: SentScripts,
     /// Channels with patterns, and shard channels.
     pub subscribed: [i64; 2],
@@ -89,6 +91,7 @@ impl ClientState {
             multi: None,
             watch: None,
             executing: None,
+            has_killed_itself: false,
             sent_scripts: SentScripts::default(),
             subscribed: [0; 2],
             tracking: None,

@@ -196,6 +196,10 @@ fn execute(ctx: &Context<'_>, state: &mut ClientState, place: Option<Place>, out
                 }
                 Err(text) => return abort(&text, out),
             },
+            Ok(false) if matches!(row.cmd, Cmd::ClientKill) => {
+                state.has_killed_itself |= matches!(clients::kill(ctx, state, args, &mut reply), Plan::Close);
+                ctx.front.log_change(Some(&state.info), &command);
+            }
             // A few bytes can request a long list.
             Ok(false) if replied > MAX_OWN_REPLY_BYTES => {
                 return abort("the replies of the transaction are too large", out);

@@ -184,6 +184,9 @@ impl Connection {
             Plan::Close => self.phase = Phase::Closing,
             Plan::Drop => self.phase = Phase::Dropped,
         }
+        if std::mem::take(&mut self.state.has_killed_itself) {
+            self.phase = Phase::Closing;
+        }
         if replies == Replies::SkipNext && self.state.replies == Replies::SkipNext {
             self.state.replies = Replies::On;
         }
@@ -210,7 +213,7 @@ impl Connection {
         let command = InFlight { reply, began, is_silent, room, answered_by, watch };
         // The next command may depend on the number of subscriptions, on the users and settings, or on other connections.
         let is_call = answered_by == AnsweredBy::Nodes && command.reply.name.starts_with("client|");
-        self.barrier = command.changes_subscriptions() || load.is_change || is_call;
+        self.barrier = command.changes_subscriptions() || load.is_change || load.has_calls || is_call;
         self.queue.push(command);
         let request =
             ClientRequest { planned_in: view.epoch, ..request.of(self.link.conn.id(), token, room, deadline) };

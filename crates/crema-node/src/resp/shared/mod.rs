@@ -210,9 +210,10 @@ impl ClientPause {
         if self.writes_until.load(Ordering::Relaxed) <= now.0 || row.name.starts_with("client|") {
             return false;
         }
+        let has_effect = |row: &Row| row.may_write() || matches!(row.cmd, Cmd::Publish(_));
         self.all_until.load(Ordering::Relaxed) > now.0
-            || row.may_write()
-            || matches!(row.cmd, Cmd::Exec) && queued.any(Row::may_write)
+            || has_effect(row)
+            || matches!(row.cmd, Cmd::Exec) && queued.any(has_effect)
     }
 }
 

@@ -32,7 +32,7 @@ pub struct Transaction<'a> {
     logged: Vec<(Bytes, usize)>,
     /// So many of the messages change users or settings.
     changes: usize,
-    /// So many concern the connections of other nodes.
+    /// The number of messages that concern the connections of other nodes.
     node_calls: usize,
     list: List,
     calls: Calls,
@@ -192,7 +192,8 @@ impl<'a> Transaction<'a> {
             all[*at] = Message { slot: slot.unwrap_or_default(), request }.into();
         }
         let class = if self.messages.is_empty() { self.calls.class() } else { Class::WithMessages };
-        let load = Load { class, ..Load::of(&all, slot.and_then(|slot| routing.view.shard_of(slot))) };
+        let has_calls = self.node_calls > 0;
+        let load = Load { class, has_calls, ..Load::of(&all, slot.and_then(|slot| routing.view.shard_of(slot))) };
         let has_script = all.iter().any(|op| matches!(op, Op::RunScript(_)));
         let placed =
             place.map_or(Ok((Bytes::new(), load)), |place| routing.placed(place, encode_ops(&all)?, has_script, load));
