@@ -166,6 +166,7 @@ impl KeyEvents {
     pub(super) fn connection_closed(&mut self, conn: ConnId) {
         self.caches.stop(conn);
         self.notifications.only_own.remove(&conn);
+        self.notifications.receivers.remove(&conn);
         self.waiting.retain(|(.., done)| done.conn != conn);
     }
 }

@@ -19,6 +19,8 @@ pub(super) struct Notifications {
     pub(super) of_node: Option<EventClasses>,
     /// They get only the events of the shards that this node leads.
     pub(super) only_own: BTreeSet<ConnId>,
+    /// Those that have got a notification, whatever their patterns are.
+    pub(super) receivers: BTreeSet<ConnId>,
 }
 
 impl Notifications {
@@ -47,7 +49,7 @@ impl Notifications {
 
     /// `is_own`: whether this node leads the key's shard.
     pub(super) fn publish(
-        &self,
+        &mut self,
         subscriptions: &Subscriptions,
         KeyEvent { db, event, key }: KeyEvent<'_>,
         is_own: bool,
@@ -66,6 +68,7 @@ impl Notifications {
                 false => {}
             }
         }
+        self.receivers.extend(out[before..].iter().map(|delivery| delivery.conn));
         if !is_own {
             out.extract_if(before.., |delivery| self.only_own.contains(&delivery.conn)).for_each(drop);
         }
@@ -78,10 +81,12 @@ impl Notifications {
 
     fn report_loss_to(&self, fits: impl Fn(Kind) -> bool, subscriptions: &Subscriptions, out: &mut Vec<Delivery>) {
         // Other names with these beginnings are common, as `*:news` or `__redis__:invalidate`.
-        let expects_them = |kind, name: &[u8]| {
-            self.can_match(kind, name) && (name.starts_with(CHANNELS) || name.iter().all(|byte| b"_*".contains(byte)))
+        let is_for_them = |name: &[u8]| {
+            name.starts_with(CHANNELS) || name.starts_with(b"__*") || name.iter().all(|byte| b"_*".contains(byte))
         };
-        let conns = subscriptions.listeners(|kind, name| fits(kind) && expects_them(kind, name));
+        let can_match = |kind, name: &[u8]| fits(kind) && self.can_match(kind, name);
+        let mut conns = subscriptions.listeners(|kind, name| can_match(kind, name) && is_for_them(name));
+        conns.extend(subscriptions.listeners(can_match).intersection(&self.receivers));
         out.extend(conns.into_iter().map(|conn| Delivery { conn, content: Content::Missed }));
     }
 }

@@ -397,6 +397,19 @@ fn missing_events_disconnect_only_the_subscribers_of_notifications() {
 }
 
 #[test]
+fn missing_events_also_disconnect_other_patterns_that_have_matched_one() {
+    let mut n = Node::new(&[]);
+    n.send(HERE, &NodeRequest::Notify(EventClasses::parse(b"Ex").unwrap()));
+    for (name, conn) in ["*:expired", "*:news", "__*__:del"].into_iter().zip(1..) {
+        n.send(ConnId(conn), &NodeRequest::Subscribe { kind: Kind::Pattern, names: List::Args(names(name).args(), 0) });
+    }
+    n.report(vec![KeyEvent { db: 0, event: Event::Expired, key: b"k" }]);
+    assert_eq!(n.delivered().len(), 1);
+    n.pubsub.events.notifications.report_loss(&n.pubsub.subscriptions, &mut n.deliveries);
+    assert_eq!(n.deliveries, [1, 3].map(|conn| Delivery { conn: ConnId(conn), content: Content::Missed }));
+}
+
+#[test]
 fn a_cluster_client_gets_the_counts_and_events_of_this_node() {
     let (mut n, channels) = (Node::new(&[2]), names("__keyevent@0__:set"));
     let channels = List::Args(channels.args(), 0);
