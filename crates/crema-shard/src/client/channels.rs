@@ -5,7 +5,7 @@ use crate::effect::{ClientResult, Completion, Refusal};
 use crate::input::ConnId;
 use crate::links::link::Room;
 use crate::message::{Answer, Kind, NO_SHARD, NodeRequest, Offer, Ticket};
-use crate::pubsub::inbox::{Due, Inbox};
+use crate::pubsub::inbox::Inbox;
 use crate::pubsub::sender::{Publisher, Receiver, Sender};
 use crate::pubsub::{MAX_DELIVERIES_PER_POLL, PubSub};
 use bytes::Bytes;
@@ -72,22 +72,16 @@ impl Channels {
     /// Delivers the messages whose turn has come.
     pub(super) fn deliver(&mut self, cx: &mut Context, pubsub: &PubSub, now: Now) {
         while cx.out.deliveries.len() < MAX_DELIVERIES_PER_POLL {
-            let Some(Due { request, is_missed, confirms }) =
-                self.inbox.next(|shard| cx.router.claim(shard).term, now.mono)
-            else {
-                return;
-            };
-            let Ok(NodeRequest::Offer(Offer { is_alone, kind, channel, payload, .. })) = NodeRequest::decode(&request)
-            else {
+            let Some(due) = self.inbox.next(|shard| cx.router.claim(shard).term, now.mono) else { return };
+            let Ok(NodeRequest::Offer(Offer { kind, channel, payload, .. })) = NodeRequest::decode(&due.request) else {
                 continue;
             };
             let mut subscribers = 0;
-            match is_missed {
+            match due.is_missed {
                 true => pubsub.report_loss(Some((kind, channel)), &mut cx.out.deliveries),
                 false => subscribers = pubsub.deliver(kind, channel, payload, &mut cx.out.deliveries),
             }
-            let reply = if is_alone { Reply::Int(subscribers as i64) } else { Reply::Ok };
-            confirms.into_iter().for_each(|ticket| answer(cx, ticket, reply.clone()));
+            self.inbox.delivered(&due, subscribers).into_iter().for_each(|(ticket, reply)| answer(cx, ticket, reply));
         }
         cx.out.has_more = true;
     }

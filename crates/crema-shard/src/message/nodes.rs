@@ -157,7 +157,7 @@ pub enum Redirect<'a> {
 pub struct Offer<'a> {
     /// No other node gets it, so it needs no stamp. The reply is then the number of subscribers, after its delivery.
     pub is_alone: bool,
-    /// The sender had no room for the message, so its subscribers only learn of the gap.
+    /// The sender has dropped the message. Its subscribers get a report of the gap instead.
     pub is_lost: bool,
     /// By the sender's clock. It orders such messages at a node that has paused.
     pub sent: WallTime,

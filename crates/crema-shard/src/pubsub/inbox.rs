@@ -49,6 +49,8 @@ struct Queue {
     process: Process,
     last_number: u64,
     messages: VecDeque<Waiting>,
+    /// For each delivered message of the present stamp: its subscribers, minus those that the proposal has reported.
+    corrections: Vec<i64>,
 }
 
 #[derive(Debug)]
@@ -57,6 +59,8 @@ struct Waiting {
     /// An encoded [`NodeRequest::Offer`].
     request: Bytes,
     state: State,
+    /// When it arrived.
+    subscribers: usize,
     /// The request that its delivery answers.
     confirms: Option<Ticket>,
 }
@@ -85,7 +89,10 @@ pub(crate) struct Due {
     pub(crate) request: Bytes,
     /// Its subscribers must miss it: it is lost, or later messages of its channel may have been delivered.
     pub(crate) is_missed: bool,
-    pub(crate) confirms: Option<Ticket>,
+    sender: NodeId,
+    /// The subscribers that the sender knows of. `None` for a message without a stamp.
+    reported: Option<usize>,
+    confirms: Option<Ticket>,
 }
 
 impl Queue {
@@ -146,7 +153,7 @@ impl Inbox {
             }
         };
         let (number, confirms) = (queue.last_number, reply.is_none().then_some(ticket));
-        queue.messages.push_back(Waiting { number, request: request.clone(), state, confirms });
+        queue.messages.push_back(Waiting { number, request: request.clone(), state, subscribers, confirms });
         reply
     }
 
@@ -177,7 +184,8 @@ impl Inbox {
             State::Stamped { stamp, not_before } => Some(((stamp, *node), not_before <= now)),
         };
         let (place, _) = self.senders.iter().filter_map(first).min().filter(|(_, is_ready)| *is_ready)?;
-        let Waiting { request, state, confirms, .. } = self.senders.get_mut(&place.1)?.messages.pop_front()?;
+        let Waiting { request, state, subscribers, confirms, .. } =
+            self.senders.get_mut(&place.1)?.messages.pop_front()?;
         let Ok(NodeRequest::Offer(Offer { leader, channel, is_lost, .. })) = NodeRequest::decode(&request) else {
             return None;
         };
@@ -189,7 +197,19 @@ impl Inbox {
             is_late |= place < *last;
             *last = place.max(*last);
         }
-        Some(Due { request, is_missed: is_late || is_lost, confirms })
+        let reported = matches!(state, State::Stamped { .. }).then_some(subscribers);
+        Some(Due { request, is_missed: is_late || is_lost, sender: place.1, reported, confirms })
+    }
+
+    /// Call this with the number of those that have got the message. Returns the reply that is due now.
+    pub(crate) fn delivered(&mut self, due: &Due, subscribers: usize) -> Option<(Ticket, Reply)> {
+        let Some(reported) = due.reported else { return Some((due.confirms?, Reply::Int(subscribers as i64))) };
+        let corrections = &mut self.senders.get_mut(&due.sender)?.corrections;
+        corrections.push(subscribers as i64 - reported as i64);
+        let (ticket, all) = (due.confirms?, std::mem::take(corrections));
+        let has_changed = all.iter().any(|correction| *correction != 0);
+        let encoded = || all.iter().flat_map(|correction| (*correction as i32).to_le_bytes()).collect();
+        Some((ticket, if has_changed { Reply::Bulk(encoded()) } else { Reply::Ok }))
     }
 
     /// Whether requests were lost since the last call. Their channels are unknown.

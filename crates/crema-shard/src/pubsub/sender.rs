@@ -169,8 +169,14 @@ impl Sender {
         if *reply == Reply::Nil {
             ids.iter().for_each(|id| _ = stream.unstamped.remove(id));
         }
-        for id in ids {
-            self.open.entry(id).and_modify(|message| message.subscribers += subscribers);
+        // Clients have come or gone between the proposals and the delivery.
+        let corrections = match reply {
+            Reply::Bulk(all) if all.len() == ids.len() * size_of::<i32>() => all.as_chunks().0,
+            _ => &[],
+        };
+        for (i, id) in ids.into_iter().enumerate() {
+            let correction = corrections.get(i).map_or(0, |bytes| i32::from_le_bytes(*bytes));
+            self.open.entry(id).and_modify(|message| message.subscribers += subscribers + i64::from(correction));
             self.count_answer(id);
         }
     }

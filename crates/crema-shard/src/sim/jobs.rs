@@ -26,7 +26,7 @@ struct Recorded {
     answered: RefCell<std::vec::IntoIter<(Question, Answer)>>,
     /// The first question without an answer, and whether it differs from the recorded one.
     open: RefCell<Option<(Question, bool)>>,
-    /// The run gets the signal when only so many answers are left.
+    /// The signal of the run, and how many answers are left when it gets it.
     stop: Option<(usize, StopSignal)>,
 }
 

@@ -285,3 +285,14 @@ fn large_writes_on_a_slow_link_do_not_starve_a_message() {
     assert_eq!(s.answer(asked, 1_500), Some(ClientResult::Reply(Reply::Int(1))));
     assert!(received(&mut s, subscriber) == [payload] && !s.answers.contains_key(&writes[159]));
 }
+
+#[test]
+fn a_subscriber_that_leaves_before_the_delivery_does_not_count() {
+    let mut s = Scenario::new();
+    let (subscribers, publisher) = (subscribe_all(&mut s), s.world.connect());
+    s.world.conditions.lags.insert((NodeId(3), NodeId(1)), 100 * MS);
+    let sent = ["1", "2"].map(|payload| publish(&mut s, NodeId(1), publisher, payload));
+    s.run(50);
+    s.world.close(NodeId(2), subscribers[1]);
+    assert_eq!(sent.map(|asked| s.answer(asked, 1_000)), [2, 2].map(|n| Some(ClientResult::Reply(Reply::Int(n)))));
+}
