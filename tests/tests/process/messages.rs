@@ -93,6 +93,8 @@ fn each_of_many_messages_of_a_script_counts_its_subscribers() {
     let cluster = Cluster::ready_keeping(Keeps::Memory, 3, 1, &[NO_DEADLINE]).unwrap();
     let mut subscribers = [1, 2, 3].map(|node| client(&cluster, node));
     subscribers.iter_mut().for_each(|subscriber| subscribe(subscriber, "psubscribe", "user:*"));
+    let mut single = client(&cluster, 2);
+    subscribe(&mut single, "subscribe", "user:1000");
     let script = "local n = 0 for i = 1, 1500 do n = n + redis.call('publish', 'user:' .. i, 'hi') end return n";
-    assert_eq!(client(&cluster, 1).words(&["EVAL", script, "0"]).unwrap(), Value::Int(4_500));
+    assert_eq!(client(&cluster, 1).words(&["EVAL", script, "0"]).unwrap(), Value::Int(4_501));
 }

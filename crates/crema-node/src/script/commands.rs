@@ -19,8 +19,7 @@ use crema_core::resp::format;
 use crema_core::script_job::WriteSet;
 use crema_core::version::{MESSAGE_ORDER_VERSION, REDIS_8_VERSION};
 use crema_core::{Op, OpError, Reply, slots_of};
-use crema_shard::NodeRequest;
-use crema_shard::message::{MAX_SCRIPT_MESSAGES, put_script_message};
+use crema_shard::message::{Kind, MAX_SCRIPT_MESSAGES, put_script_message};
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -183,9 +182,7 @@ impl Commands {
                 self.publish(&request);
                 // The message leaves after the commit, so this is the number of those who would get it now.
                 let is_wanted = self.counts_receivers && self.version >= REDIS_8_VERSION && self.node().is_ok();
-                let question = NodeRequest::CountReceivers { kind, channel: args.get(1) };
-                let count = is_wanted.then(|| self.ask(question.encode())).transpose()?;
-                encode::int(out, if let Some(Reply::Int(count)) = count { count } else { 0 });
+                encode::int(out, if is_wanted { self.receivers(kind, args.get(1))? } else { 0 });
             }
             // PUBSUB. `prepare` has refused all others.
             _ => {
@@ -206,6 +203,11 @@ impl Commands {
             true => self.write_set.publish(request),
             false => put_script_message(&mut self.messages.borrow_mut(), request),
         }
+    }
+
+    fn receivers(&self, kind: Kind, channel: &[u8]) -> Result<i64, Refused> {
+        let count = self.questions.borrow_mut().receivers(self.node()?.1, (kind, channel), || self.must_stop());
+        count.ok_or(Refused::limit(NO_ANSWER))
     }
 
     fn ask(&self, request: bytes::Bytes) -> Result<Reply, Refused> {
