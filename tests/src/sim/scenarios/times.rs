@@ -43,3 +43,18 @@ fn each_script_of_a_shard_gets_a_later_time_whichever_shard_runs_it() {
         times.is_sorted_by(|a, b| a < b)
     });
 }
+
+#[test]
+fn the_keys_of_one_request_expire_within_its_duration_of_each_other() {
+    let mut s = four_shards(4, 1);
+    let (coordinator, other) = (s.leader(), s.world.leader(ShardId(3)).unwrap());
+    s.world.conditions.lags.insert((coordinator, other), 30 * MS);
+    let began = s.world.now();
+    assert_eq!(s.reply_to(coordinator, "msetex 2 a 1 b 1 px 1000"), ":1");
+    let took = (s.world.now() - began) / MS;
+    s.run(980 - took);
+    let before = [(other, "exists a"), (coordinator, "exists b")].map(|(node, line)| s.reply_to(node, line));
+    s.run(1_001 + took - (s.world.now() - began) / MS);
+    let after = [(other, "exists a"), (coordinator, "exists b")].map(|(node, line)| s.reply_to(node, line));
+    assert_eq!((before, after), ([":1", ":1"].map(String::from), [":0", ":0"].map(String::from)));
+}
