@@ -82,8 +82,8 @@ fn bits_are_read_changed_and_combined() {
         ("bitfield f overflow sat incrby i4 #1 9", ints(&[7])),
         ("bitfield f overflow fail incrby i4 #1 1", Reply::Array(vec![Reply::Nil])),
         ("bitfield_ro f get i4 4", ints(&[7])),
-        ("bitfield f overflow fail incrby u8 #4 256", Reply::Array(vec![Reply::Nil])),
-        ("strlen f", Reply::Int(5)),
+        ("bitfield short overflow fail incrby u8 #4 256", Reply::Array(vec![Reply::Nil])),
+        ("strlen short", Reply::Int(5)),
     ]);
 }
 
