@@ -47,10 +47,10 @@ pub(super) fn view_hook(
     changes: watch::Sender<()>,
     reach: watch::Sender<()>,
 ) -> crate::driver::ViewHook {
-    let (mut known, mut owners) = (BTreeMap::new(), Default::default());
+    let mut known = BTreeMap::new();
     Box::new(move |view| {
         front.follow(view);
-        front.new_owners.follow(view, &mut owners);
+        front.new_owners.follow(view);
         peers.set_cluster_version(view.cluster_version);
         peers.set_relayed(&view.relayed);
         let others = view.nodes.iter().filter(|(node, _)| **node != front.node);

@@ -172,7 +172,7 @@ fn misses_owner(ctx: &Context<'_>, state: &mut ClientState, Command { row, args,
     // A scan that has begun cannot take a further node.
     let begins =
         matches!(row.name, "keys" | "dbsize" | "flushdb" | "flushall") || row.name == "scan" && args.get(1) == b"0";
-    begins && ctx.front.new_owners.update(state.info.peer.ip(), &mut state.known_owners, false)
+    begins && ctx.front.new_owners.refuses(state.info.peer.ip(), &mut state.known_owners, ctx.now.mono)
 }
 
 /// Whether the command shows or changes more than its connection.

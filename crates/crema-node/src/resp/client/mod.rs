@@ -10,6 +10,7 @@ pub(crate) use login::{INVALIDATIONS, Identity};
 pub(crate) use node_settings::NodeSetting;
 pub(crate) use sent_scripts::SentScripts;
 
+use crate::resp::shared::cluster_port::KnownOwners;
 use crate::resp::shared::mode::Appearance;
 use crate::resp::shared::stats::Counts;
 use crate::resp::shared::watches::WatchGuard;
@@ -52,8 +53,7 @@ pub struct ClientState {
     pub new_settings: Vec<Bytes>,
     /// Shard channels whose slots have left this node. The connection ends their subscriptions.
     pub(crate) left_channels: BTreeSet<Bytes>,
-    /// What [`FrontConfig::new_owners`] showed when the client connected, loaded the slots, or got the error about them.
-    pub(crate) known_owners: u64,
+    pub(crate) known_owners: KnownOwners,
     /// Of a CONFIG SET that waits for the cluster. The connection plans no other command meanwhile.
     pub(crate) unconfirmed_settings: Vec<NodeSetting>,
     pub(crate) replies: Replies,
@@ -99,7 +99,7 @@ impl ClientState {
             will_read: Vec::new(),
             new_settings: Vec::new(),
             left_channels: BTreeSet::new(),
-            known_owners: front.new_owners.count(),
+            known_owners: front.new_owners.connect(),
             unconfirmed_settings: Vec::new(),
             replies: Replies::On,
             command: "",

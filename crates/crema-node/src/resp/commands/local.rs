@@ -28,7 +28,7 @@ pub(crate) fn run(
     let ok = |out: &mut BytesMut| encode::simple(out, "OK");
     let sentinel = Sentinel { view: ctx.view, front: ctx.front, kind: ctx.kind, local: ctx.local, proto };
     if matches!(row.cmd, Cmd::ClusterSlots | Cmd::ClusterShards | Cmd::ClusterNodes) {
-        ctx.front.new_owners.update(state.info.peer.ip(), &mut state.known_owners, true);
+        ctx.front.new_owners.load(state.info.peer.ip(), &mut state.known_owners);
     }
     match row.cmd {
         Cmd::Ping => ping(row, args, out),
