@@ -74,6 +74,7 @@ proc runner::clean_up {newest resp3 raw deferred} {
     if {[catch {r ping} reply] || $reply ne "PONG"} {disconnect $main}
     r unwatch
     r client unpause
+    catch {r script kill}
     catch {r config unset maxmemory maxmemory-policy lua-time-limit}
     after 100
     r select 9
