@@ -12,6 +12,7 @@ use crema_shard::{
 };
 use crossbeam::channel::{Receiver, Sender, TrySendError};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::{Notify, oneshot};
 
@@ -97,12 +98,14 @@ pub struct Stopped;
 pub struct Inputs {
     queue: Sender<Input>,
     pub(super) wake: Arc<Notify>,
+    /// Whether a running driver is at the other end.
+    pub(super) reads_streams: Arc<AtomicBool>,
 }
 
 impl Inputs {
     pub(crate) fn bounded(capacity: usize) -> (Inputs, Receiver<Input>) {
         let (queue, inputs) = crossbeam::channel::bounded(capacity);
-        (Inputs { queue, wake: Arc::default() }, inputs)
+        (Inputs { queue, wake: Arc::default(), reads_streams: Arc::default() }, inputs)
     }
 
     /// Simulated nodes share `wake`.
@@ -144,6 +147,10 @@ impl Inbox for Inputs {
             TrySendError::Full(Input::Peers(batch)) => Refused::Full(batch),
             _ => Refused::Stopped,
         })
+    }
+
+    fn takes_loans(&self) -> bool {
+        self.reads_streams.load(Ordering::Relaxed)
     }
 }
 

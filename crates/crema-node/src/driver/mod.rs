@@ -11,9 +11,9 @@
 //!        routing view, fences, new leaders, notes
 //! ```
 //!
-//! **The loop reads the clock after it takes an input from the channel, never before.** A follower's promise to its
-//! leader starts when it processes the message. With an older clock, the promise could end before the leader's lease. A
-//! lease must also be checked after the read request has arrived.
+//! **The loop reads the clock after it takes an input from the channel or a socket, never before.** A follower's promise
+//! to its leader starts when it processes the message. With an older clock, the promise could end before the leader's
+//! lease. A lease must also be checked after the read request has arrived.
 
 use crate::clock;
 use crate::driver::client::{Client, ClientInput, ClosedConns, Outbox};
@@ -25,7 +25,7 @@ use crate::driver::storage::Storage;
 use crate::driver::workers::Workers;
 use crate::net::log_limit::LogLimit;
 use crate::observe::SPIKE_THRESHOLD;
-use crate::peers::{PeerEvent, PeerLink, PeersHandle, SendError, add};
+use crate::peers::{Loans, PeerEvent, PeerLink, PeersHandle, SendError, add};
 use arc_swap::ArcSwap;
 use crema_core::{ClusterUuid, IdMap, Incarnation, MonoTime, NodeId, Now, ShardId};
 use crema_shard::shape::{Change, Objection};
@@ -270,6 +270,9 @@ struct Loop<E> {
     /// Connections with messages of this round.
     with_messages: Vec<ConnId>,
     peer_connections: IdMap<NodeId, PeerConnection>,
+    /// The incoming streams that it reads itself, and their new frames.
+    loans: Loans,
+    frames: Vec<PeerEvent>,
     /// Channels that dropped a frame in this round.
     dropped: Vec<(NodeId, Channel)>,
     effects: Effects,
@@ -291,7 +294,10 @@ impl<E: HostInterface> Loop<E> {
         events: mpsc::Sender<NodeEvent>,
         new_engine: NewEngine,
     ) -> io::Result<Self> {
+        sender.reads_streams.store(true, Ordering::Relaxed);
         Ok(Loop {
+            loans: Loans::new(sender.wake.clone()),
+            frames: Vec::new(),
             host,
             peers,
             inputs,
@@ -327,7 +333,7 @@ impl<E: HostInterface> Loop<E> {
         let mut timer = std::pin::pin!(tokio::time::sleep(Duration::ZERO));
         let (mut last_round, mut taken) = (clock::mono(), 0);
         while !self.stopping {
-            if more || !self.inputs.is_empty() {
+            if more || self.has_input() {
                 // The connections run on this thread, too.
                 tokio::task::yield_now().await;
             } else {
@@ -344,7 +350,7 @@ impl<E: HostInterface> Loop<E> {
             }
             // First, because the inputs may contain many of their requests.
             self.drop_closed();
-            taken = self.take_inputs(began);
+            taken = self.take_inputs(began) + self.take_frames();
             more = self.finish_round();
             let nanos = clock::mono().since(began).as_nanos() as u64;
             self.stats.busy_nanos.fetch_add(nanos, Ordering::Relaxed);
@@ -356,6 +362,11 @@ impl<E: HostInterface> Loop<E> {
         }
         // This frees all data and waits for the disk threads, while the peers still get the last frames.
         let _ = tokio::task::spawn_blocking(move || drop(self)).await;
+    }
+
+    #[inline]
+    fn has_input(&self) -> bool {
+        !self.inputs.is_empty() || self.loans.are_readable()
     }
 
     /// Waits for an input or the next tick.
@@ -371,7 +382,7 @@ impl<E: HostInterface> Loop<E> {
             timer.as_mut().reset(until);
         }
         // A wake-up can belong to an input of the last round.
-        while self.inputs.is_empty() {
+        while !self.has_input() {
             tokio::select! {
                 biased;
                 () = wake.notified() => {}
@@ -403,6 +414,22 @@ impl<E: HostInterface> Loop<E> {
         add(&self.stats.inputs, taken);
         self.stats.queued_inputs.store(self.inputs.len() as u64, Ordering::Relaxed);
         taken
+    }
+
+    /// Reads the sockets of its peers. Returns the number of frames.
+    fn take_frames(&mut self) -> usize {
+        let mut frames = std::mem::take(&mut self.frames);
+        self.loans.read(&mut frames);
+        let count = frames.len();
+        if count > 0 {
+            // Never before reading them: see the module documentation.
+            let now = clock::now();
+            frames.drain(..).for_each(|frame| self.peer_event(now, frame));
+            add(&self.stats.inputs, 1);
+        }
+        frames.shrink_to(KEPT_RESULTS);
+        self.frames = frames;
+        count
     }
 
     fn input(&mut self, now: Now, input: Input) {
@@ -513,6 +540,7 @@ impl<E: HostInterface> Loop<E> {
                 self.peer_connections.remove(&peer);
                 self.host.handle(now, HostInput::PeerDown { peer });
             }
+            PeerEvent::Lent(loan) => self.loans.add(loan),
             PeerEvent::Ended { peer, process } => self.host.handle(now, HostInput::ProcessEnded { peer, process }),
             PeerEvent::Frame { peer, process, channel, frame } => {
                 add(&self.stats.frames, 1);

@@ -168,7 +168,7 @@ async fn serve_incoming(
     let _caller = (channel == Channel::Urgent).then(|| Caller::new(shared.clone(), peer, &reached_at));
     let heard = claim.heard();
     let proofs = [stream.proofs()];
-    let (mut from, mut to) = tokio::io::split(stream);
+    let (from, mut to) = tokio::io::split(stream);
     let end = tokio::select! {
         biased;
         () = claim.ended() => None,
@@ -176,7 +176,7 @@ async fn serve_incoming(
         () = stopping(&mut shutdown) => None,
         () = shared.security.revoked(&proofs) => None,
         () = send_heartbeats(&shared, &mut to, peer, incarnation, channel) => None,
-        end = read_frames(&shared, &mut from, peer, process, channel, heard) => Some(end),
+        end = read_frames(&shared, from, peer, process, channel, heard) => Some(end),
     };
     match end {
         Some(StreamEnd::Oversize(_)) => add(&shared.stats.oversize, 1),

@@ -1,11 +1,13 @@
 //! The driver's link to a peer, with one bounded queue per stream.
 //!
 //! ```text
-//!  driver -- send --> queue --(wake once per driver round)--> take -- writer task -- written
+//!  driver -- send --> queue --flush, once per round--> the socket, if the writer task has lent it
+//!                       |                          \--> take -- writer task -- written
 //!                       `-- close: drops queued frames; drain: accepts no more, writes the rest
 //! ```
 
 use super::PeerOptions;
+use super::direct::Outgoing;
 use super::stats::{PeerStats, add};
 use bytes::Bytes;
 use crema_core::{Incarnation, NodeId};
@@ -19,6 +21,9 @@ const WRITE_FRAMES: usize = 1024;
 
 /// This many queued bytes wake the writer without a flush.
 const WAKE_BYTES: usize = 256 * 1024;
+
+/// The driver writes at most so many bytes itself. The task copies less.
+const DIRECT_BYTES: usize = 64 * 1024;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
@@ -51,6 +56,21 @@ pub(super) struct QueueInner {
     /// Bytes since the writer was last woken.
     pub(super) unflushed: usize,
     state: QueueState,
+    /// While the writer task waits.
+    socket: Option<Outgoing>,
+    /// Frames with their headers, for that socket.
+    scratch: Vec<u8>,
+    /// What the socket has not taken of them. The task writes it first.
+    rest: Option<Bytes>,
+}
+
+/// The driver may use the socket until this is dropped.
+pub(super) struct LentSocket<'a>(&'a Queue);
+
+impl Drop for LentSocket<'_> {
+    fn drop(&mut self) {
+        self.0.lock().socket = None;
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,7 +90,9 @@ pub(super) struct Queue {
 
 impl Queue {
     pub(super) fn new(max_bytes: usize, max_frames: usize) -> Queue {
-        let inner = QueueInner { frames: VecDeque::new(), bytes: 0, count: 0, unflushed: 0, state: QueueState::Open };
+        let (frames, socket, scratch, rest) = Default::default();
+        let inner =
+            QueueInner { frames, bytes: 0, count: 0, unflushed: 0, state: QueueState::Open, socket, scratch, rest };
         Queue { inner: Mutex::new(inner), wake: Notify::new(), max_bytes, max_frames }
     }
 
@@ -102,13 +124,38 @@ impl Queue {
         Ok(())
     }
 
-    pub(super) fn flush(&self) {
-        let mut q = self.lock();
-        if q.unflushed > 0 {
-            q.unflushed = 0;
-            drop(q);
-            self.wake.notify_one();
+    /// Writes the queued frames, or wakes the task for them.
+    pub(super) fn flush(&self, stats: &PeerStats) {
+        let mut guard = self.lock();
+        let q = &mut *guard;
+        if std::mem::take(&mut q.unflushed) == 0 {
+            return;
         }
+        if let Some(socket) = q.socket.as_ref().filter(|_| q.rest.is_none() && (1..=DIRECT_BYTES).contains(&q.bytes)) {
+            q.scratch.clear();
+            for frame in q.frames.drain(..) {
+                q.scratch.extend_from_slice(&(frame.len() as u32).to_le_bytes());
+                q.scratch.extend_from_slice(&frame);
+            }
+            add(&stats.frames_out, std::mem::take(&mut q.count));
+            add(&stats.bytes_out, std::mem::take(&mut q.bytes));
+            q.rest = socket.write_now(&q.scratch).err();
+            if q.rest.is_none() {
+                return;
+            }
+        }
+        drop(guard);
+        self.wake.notify_one();
+    }
+
+    /// For a task that has written all frames that it has taken. Call [`Queue::take_rest`] afterwards.
+    pub(super) fn lend(&self, socket: &Outgoing) -> LentSocket<'_> {
+        self.lock().socket = Some(socket.clone());
+        LentSocket(self)
+    }
+
+    pub(super) fn take_rest(&self) -> Option<Bytes> {
+        self.lock().rest.take()
     }
 
     /// Takes up to about `most_bytes`. The frames count as queued until [`Queue::written`].
@@ -241,9 +288,9 @@ impl PeerLink {
         self.queue(channel).push(frame).inspect_err(|_| add(&self.inner.stats.drops, 1))
     }
 
-    /// Wakes the writer. Call it once per driver round: waking a task costs more than queuing a hundred frames.
+    /// Call it once per driver round: a write costs more than queuing a hundred frames.
     pub fn flush(&self, channel: Channel) {
-        self.queue(channel).flush();
+        self.queue(channel).flush(&self.inner.stats);
     }
 
     /// Drops snapshot frames: their rate is limited, so they would delay the shutdown.

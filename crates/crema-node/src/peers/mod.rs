@@ -11,6 +11,8 @@
 //! Node A dials node B for the messages from A to B. There is one stream per [`Channel`], so that a heartbeat never
 //! waits behind a value, or a value behind a snapshot.
 //!
+//! For small frames, the driver uses the sockets itself, see `direct`.
+//!
 //! The *peer task* gives the driver a [`PeerLink`] when all streams are connected. If one breaks, it closes the whole
 //! link. The link's queued frames are dropped, so they cannot reach a later incarnation.
 //!
@@ -33,6 +35,7 @@
 mod acceptor;
 mod claims;
 mod dialer;
+mod direct;
 pub(crate) mod end_report;
 mod link;
 mod pace;
@@ -45,6 +48,8 @@ mod wire;
 mod writer;
 
 pub(crate) use dialer::answers_as;
+pub use direct::Loan;
+pub(crate) use direct::Loans;
 pub use link::{PeerLink, SendError};
 pub use stats::PeerStats;
 pub(crate) use stats::add;
@@ -186,6 +191,8 @@ pub enum PeerEvent {
     Down { peer: NodeId },
     /// Frames of one (peer, incarnation, channel) are in order. They may arrive before `Up`.
     Frame { peer: NodeId, process: Process, channel: Channel, frame: Bytes },
+    /// The next frames of a stream are in its socket. The driver reads them itself.
+    Lent(Loan),
     /// This process of `peer` has ended, as its parent process reports.
     Ended { peer: NodeId, process: Process },
     /// The peer rejects this process, because a newer incarnation of this node is registered. Sent after each attempt.
@@ -228,6 +235,11 @@ async fn stopping(shutdown: &mut watch::Receiver<bool>) {
 
 pub(crate) trait Inbox: std::fmt::Debug + Send + Sync {
     fn offer(&self, batch: PeerBatch) -> Result<(), Refused>;
+
+    /// Whether it handles [`PeerEvent::Lent`].
+    fn takes_loans(&self) -> bool {
+        false
+    }
 }
 
 #[derive(Debug)]

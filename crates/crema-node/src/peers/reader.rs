@@ -6,6 +6,7 @@
 //! ```
 
 use super::claims::is_id_in_use;
+use super::direct::{Incoming, Lender};
 use super::packing::{MAX_PACKED_BYTES, is_compressed, unpack, unpacked_len};
 use super::stats::add;
 use super::{DriverGone, PeerBatch, PeerEvent, Shared};
@@ -74,6 +75,11 @@ impl FrameBuffer {
         self.buf.first_chunk().map(|header| u32::from_le_bytes(*header) as usize)
     }
 
+    /// Whether the next frame needs no buffer of its own, as far as that is known.
+    pub(super) fn awaits_small_frame(&self) -> bool {
+        4 + self.declared().unwrap_or(0) <= CHUNK_BYTES
+    }
+
     pub(super) fn next(&mut self) -> Result<Option<Bytes>, StreamEnd> {
         while let Some(len) = self.declared() {
             if len > self.most_bytes {
@@ -109,11 +115,11 @@ impl FrameBuffer {
 
 pub(super) async fn read_frames(
     shared: &Shared,
-    from: &mut ReadHalf<Stream>,
+    socket: ReadHalf<Stream>,
     peer: NodeId,
     process: Process,
     channel: Channel,
-    heard: impl Fn(),
+    heard: impl Fn() + Send + Sync + 'static,
 ) -> StreamEnd {
     let (credit_bytes, most_bytes) = match channel {
         Channel::Urgent | Channel::Data => (CREDIT_BYTES, MAX_FRAME_BYTES),
@@ -126,28 +132,38 @@ pub(super) async fn read_frames(
         channel,
         credit: Arc::new(Semaphore::new(credit_bytes)),
         credit_bytes,
-        buffer: FrameBuffer::new(most_bytes),
         large: None,
     };
-    let mut silence = std::pin::pin!(sleep(shared.options.idle_timeout));
+    let (buffer, idle_timeout) = (FrameBuffer::new(most_bytes), shared.options.idle_timeout);
+    let mut from = Incoming { socket, buffer, heard: Box::new(heard), last_read: Instant::now() };
+    let mut silence = std::pin::pin!(sleep(idle_timeout));
     loop {
         let handed_over = match channel {
-            Channel::Urgent | Channel::Data => reader.hand_over().await,
-            Channel::Snapshot => reader.hand_over_unpacked().await,
+            Channel::Urgent | Channel::Data => reader.hand_over(&mut from.buffer).await,
+            Channel::Snapshot => reader.hand_over_unpacked(&mut from.buffer).await,
         };
         if let Err(end) = handed_over {
             return end;
         }
-        if let Some(len) = reader.buffer.declared()
+        let mut patience = idle_timeout;
+        if channel != Channel::Snapshot && from.buffer.awaits_small_frame() && shared.driver.takes_loans() {
+            from = match reader.lend(from).await {
+                Ok(returned) => returned,
+                Err(end) => return end,
+            };
+            patience = patience.saturating_sub(from.last_read.elapsed());
+            silence.as_mut().reset(Instant::now() + patience);
+        }
+        if let Some(len) = from.buffer.declared()
             && len >= LARGE_FRAME_BYTES
             && reader.large.is_none()
         {
             reader.large = take_credit(&shared.large_frames, len).await;
         }
-        match timeout_with(shared.options.idle_timeout, silence.as_mut(), from.read_buf(reader.buffer.room())).await {
+        match timeout_with(patience, silence.as_mut(), from.socket.read_buf(from.buffer.room())).await {
             None => return StreamEnd::Silent,
             Some(Ok(0)) => return StreamEnd::Closed,
-            Some(Ok(_)) => heard(),
+            Some(Ok(_)) => (from.heard)(),
             Some(Err(e)) => return e.into(),
         }
     }
@@ -181,18 +197,28 @@ struct Reader<'a> {
     channel: Channel,
     credit: Arc<Semaphore>,
     credit_bytes: usize,
-    buffer: FrameBuffer,
     /// Held while a large frame arrives.
     large: Option<OwnedSemaphorePermit>,
 }
 
 impl Reader<'_> {
-    async fn hand_over(&mut self) -> Result<(), StreamEnd> {
+    /// Lets the driver read, for as long as it can. The loan follows the frames that are on their way to it.
+    async fn lend(&mut self, from: Incoming) -> Result<Incoming, StreamEnd> {
+        let from = Incoming { last_read: Instant::now(), ..from };
+        let lender = Lender::new(from, (self.peer, self.process, self.channel), self.shared.stats.clone());
+        let loan = PeerBatch::from(vec![PeerEvent::Lent(lender.0.clone())]);
+        self.shared.push(loan).await.map_err(|DriverGone| StreamEnd::DriverGone)?;
+        let mut from = lender.end(self.shared.options.idle_timeout).await.ok_or(StreamEnd::Closed)?;
+        // The driver may have found a frame that is too large.
+        self.hand_over(&mut from.buffer).await.map(|()| from)
+    }
+
+    async fn hand_over(&mut self, buffer: &mut FrameBuffer) -> Result<(), StreamEnd> {
         loop {
             let mut events = Vec::new();
             let mut bytes = 0;
             let failed = loop {
-                match self.buffer.next() {
+                match buffer.next() {
                     Ok(Some(frame)) => {
                         bytes += frame.len();
                         events.push(self.event(frame));
@@ -220,8 +246,8 @@ impl Reader<'_> {
     }
 
     /// Takes the budget for each frame before unpacking it.
-    async fn hand_over_unpacked(&mut self) -> Result<(), StreamEnd> {
-        while let Some(packed) = self.buffer.next()? {
+    async fn hand_over_unpacked(&mut self, buffer: &mut FrameBuffer) -> Result<(), StreamEnd> {
+        while let Some(packed) = buffer.next()? {
             let mut large = self.large.take();
             let len = unpacked_len(&packed).ok_or(StreamEnd::Unpackable)?;
             let own = self.take_own_credit(len).await;

@@ -1,5 +1,6 @@
 //! The sending side of a stream: writes queued frames and receives the peer's heartbeats.
 
+use super::direct::Outgoing;
 use super::link::{PeerLink, Queue, Taken};
 use super::pace::{Pace, Turn};
 use super::packing::pack;
@@ -62,14 +63,26 @@ impl Gathered {
     }
 }
 
-/// With `pace`, packs the frames and limits their rate.
+/// How the frames of a stream reach its socket.
+#[derive(Clone, Copy)]
+pub(super) enum Way<'a> {
+    /// They are packed, and their rate is limited.
+    Paced(&'a Pace),
+    /// The driver can write to the same socket, while the task is idle.
+    Direct(&'a Outgoing),
+}
+
 pub(super) async fn write_frames<W: AsyncWrite + Unpin>(
     to: &mut W,
     queue: &Queue,
-    pace: Option<&Pace>,
+    way: Way<'_>,
     options: &PeerOptions,
     stats: &PeerStats,
 ) -> StreamEnd {
+    let (pace, socket) = match way {
+        Way::Paced(pace) => (Some(pace), None),
+        Way::Direct(socket) => (None, Some(socket)),
+    };
     let most_bytes = if pace.is_some() { SNAPSHOT_WRITE_BYTES } else { WRITE_BYTES };
     let mut frames = Vec::new();
     let mut out = Gathered { scratch: BytesMut::with_capacity(CHUNK_BYTES), chunks: VecDeque::new(), bytes: 0 };
@@ -84,10 +97,14 @@ pub(super) async fn write_frames<W: AsyncWrite + Unpin>(
                 };
             }
             Taken::Nothing => {
-                if timeout_with(options.heartbeat_interval, heartbeat.as_mut(), queue.woken()).await.is_some() {
-                    continue;
+                let loan = socket.map(|socket| queue.lend(socket));
+                let woken = timeout_with(options.heartbeat_interval, heartbeat.as_mut(), queue.woken()).await;
+                drop(loan);
+                match (queue.take_rest(), woken) {
+                    (Some(rest), _) => out.chunks.extend((!rest.is_empty()).then_some(rest)),
+                    (None, Some(())) => continue,
+                    (None, None) => out.chunks.push_back(Bytes::from_static(&EMPTY_FRAME)),
                 }
-                out.chunks.push_back(Bytes::from_static(&EMPTY_FRAME));
             }
         }
         let bytes = frames.iter().map(Bytes::len).sum();
@@ -203,11 +220,13 @@ async fn read_heartbeats(shared: &Shared, from: &mut ReadHalf<Stream>) -> Stream
 }
 
 pub(super) async fn run_writer(shared: Arc<Shared>, stream: Stream, link: PeerLink, channel: Channel) -> StreamEnd {
-    let (mut from, mut to) = tokio::io::split(stream);
-    let pace = (channel == Channel::Snapshot).then_some(&*shared.pace);
+    let (mut from, to) = tokio::io::split(stream);
+    let socket = Outgoing::new(to);
+    let (mut to, way) =
+        (socket.clone(), if channel == Channel::Snapshot { Way::Paced(&shared.pace) } else { Way::Direct(&socket) });
     let options = shared.options.for_stream(channel, shared.options.idle_timeout);
     let end = tokio::select! {
-        end = write_frames(&mut to, link.queue(channel), pace, &options, link.stats()) => end,
+        end = write_frames(&mut to, link.queue(channel), way, &options, link.stats()) => end,
         end = read_heartbeats(&shared, &mut from) => end,
     };
     if matches!(end, StreamEnd::Flushed) {

@@ -233,7 +233,7 @@ fn a_flush_wakes_the_writer_once() {
     queue.push(Bytes::from_static(b"a")).unwrap();
     queue.push(Bytes::from_static(b"b")).unwrap();
     assert!(!wakes());
-    queue.flush();
+    queue.flush(&PeerStats::default());
     assert!(wakes());
     let mut out = Vec::new();
     assert_eq!(queue.take(&mut out, usize::MAX), Taken::Frames);
@@ -395,7 +395,7 @@ async fn snapshots_to_all_peers_share_one_rate_limit() {
         let (mut to, from) = tokio::io::duplex(1000);
         let (pace, stats, options) = (&pace, &stats, &options);
         async move {
-            let write = async { write_frames(&mut to, queue, Some(pace), options, stats).await };
+            let write = async { write_frames(&mut to, queue, Way::Paced(pace), options, stats).await };
             let (end, arrivals) = tokio::join!(write, arrivals(from, start));
             assert!(matches!(end, StreamEnd::Flushed), "{end}");
             arrivals
@@ -426,11 +426,11 @@ async fn closing_a_link_ends_a_writer_that_waits_for_the_rate_limit() {
         sleep(Duration::from_secs(2)).await;
         // New frames wake the writer, but it must keep waiting.
         queue.push(noise(100)).unwrap();
-        queue.flush();
+        queue.flush(&PeerStats::default());
         sleep(Duration::from_secs(1)).await;
         assert_eq!(queue.close(), 3);
     };
-    let write = async { write_frames(&mut to, &queue, Some(&pace), &options, &stats).await };
+    let write = async { write_frames(&mut to, &queue, Way::Paced(&pace), &options, &stats).await };
     let (end, arrivals, ()) = tokio::join!(write, arrivals(from, start), close);
     assert!(matches!(end, StreamEnd::Flushed), "{end}");
     assert_eq!(arrivals, [(0, 0)]);

@@ -3,6 +3,7 @@
 mod auth;
 mod boots;
 mod claims;
+mod direct;
 mod end_reports;
 mod fingerprints;
 mod flow;
@@ -16,7 +17,7 @@ use super::reader::{CHUNK_BYTES, CREDIT_BYTES, FrameBuffer, LARGE_FRAME_BYTES, S
 use super::wire::{
     Answer, ConnNumber, Hello, MAX_REASON_BYTES, Periods, Reject, VERSIONS, cut, decode_handshake, read_handshake,
 };
-use super::writer::{COPY_BELOW_BYTES, write_frames};
+use super::writer::{COPY_BELOW_BYTES, Way, write_frames};
 use super::*;
 use crate::driver::{Input, Inputs};
 use crate::testing::{PATIENCE, eventually, pace_clock};
