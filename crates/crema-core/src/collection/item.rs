@@ -76,9 +76,9 @@ impl<'a> Item<'a> {
 
 /// Iterates over the items of a run. It ends before malformed bytes.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Run<'a>(pub(crate) &'a [u8]);
+pub(crate) struct ItemRun<'a>(pub(crate) &'a [u8]);
 
-impl<'a> Iterator for Run<'a> {
+impl<'a> Iterator for ItemRun<'a> {
     type Item = Item<'a>;
 
     #[inline]
@@ -103,7 +103,7 @@ fn take_length(bytes: &[u8]) -> Option<(usize, &[u8])> {
 
 /// The run without its first items.
 pub(super) fn skip(run: &[u8], items: usize) -> &[u8] {
-    let mut rest = Run(run);
+    let mut rest = ItemRun(run);
     rest.by_ref().take(items).for_each(drop);
     rest.0
 }
@@ -118,7 +118,7 @@ pub(super) fn span(run: &[u8], len: usize, ranks: Range<usize>) -> Range<usize> 
 /// The number of items with smaller keys, and the value of the key itself.
 pub(super) fn search<'a>(run: &'a [u8], key: &[u8]) -> (usize, Option<&'a [u8]>) {
     let mut rank = 0;
-    for item in Run(run) {
+    for item in ItemRun(run) {
         match compare(item.key, key) {
             Ordering::Less => rank += 1,
             Ordering::Equal => return (rank, Some(item.value)),

@@ -12,7 +12,7 @@ mod item;
 pub(crate) mod pages;
 mod tree;
 
-pub(crate) use item::{Item, Run};
+pub(crate) use item::{Item, ItemRun};
 pub use pages::Text;
 pub(crate) use tree::TreeBuilder;
 pub use tree::{Garbage, Tree};
@@ -96,7 +96,7 @@ impl Trailer {
 /// Checks a collection from a snapshot.
 pub(crate) fn is_well_formed(bytes: &[u8], tree: Option<&Tree>) -> bool {
     Trailer::parse(bytes).is_some_and(|(trailer, flat)| {
-        let mut run = Run(flat);
+        let mut run = ItemRun(flat);
         let is_whole = run.by_ref().count() == trailer.flat_len && run.0.is_empty();
         let in_one_place = tree.map_or(!flat.is_empty(), |tree| flat.is_empty() && tree.len() > 0);
         is_whole && in_one_place && flat.len() <= MAX_FLAT_BYTES
@@ -320,7 +320,7 @@ pub(crate) struct Iter<'a> {
     /// Of the remaining items.
     ranks: Range<usize>,
     /// The rest of the first leaf.
-    front: Run<'a>,
+    front: ItemRun<'a>,
     /// The rest of the last leaf. Runs cannot be read backwards.
     back: Vec<Item<'a>>,
 }
@@ -344,7 +344,7 @@ impl<'a> Iterator for Iter<'a> {
         let rank = self.ranks.next()?;
         if self.front.0.is_empty() {
             let (leaf, before) = self.leaf_at(rank);
-            self.front = Run(item::skip(leaf, before));
+            self.front = ItemRun(item::skip(leaf, before));
         }
         self.front.next()
     }
@@ -364,7 +364,7 @@ impl<'a> DoubleEndedIterator for Iter<'a> {
             let (leaf, before) = self.leaf_at(rank);
             let wanted_before = before.min(self.ranks.len());
             self.back.reserve(wanted_before + 1);
-            self.back.extend(Run(item::skip(leaf, before - wanted_before)).take(wanted_before + 1));
+            self.back.extend(ItemRun(item::skip(leaf, before - wanted_before)).take(wanted_before + 1));
         }
         self.back.pop()
     }

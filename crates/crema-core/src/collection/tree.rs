@@ -7,7 +7,7 @@
 //!
 //! A clone takes constant time. The shape of a tree differs between replicas, so no result may depend on it.
 
-use super::item::{self, Item, Run};
+use super::item::{self, Item, ItemRun};
 use bytes::Bytes;
 use std::any::Any;
 use std::ops::{Add, Range, RangeInclusive, Sub};
@@ -70,7 +70,7 @@ impl Totals {
     }
 
     fn of_run(run: &[u8]) -> Totals {
-        Run(run).map(Totals::of_item).fold(Totals::default(), Totals::add)
+        ItemRun(run).map(Totals::of_item).fold(Totals::default(), Totals::add)
     }
 
     fn of_trees(trees: &[Tree]) -> Totals {
@@ -102,7 +102,7 @@ impl Default for Tree {
 
 impl Tree {
     pub(super) fn leaf(run: Vec<u8>) -> Tree {
-        let prefix = Prefix::of(Run(&run).next().unwrap_or_default().key);
+        let prefix = Prefix::of(ItemRun(&run).next().unwrap_or_default().key);
         Tree { prefix, totals: Totals::of_run(&run), node: Node::Leaf(Arc::new(run)) }
     }
 
@@ -182,7 +182,7 @@ impl Tree {
     }
 
     fn first_key(&self) -> &[u8] {
-        Run(self.leaf_at(0).0).next().unwrap_or_default().key
+        ItemRun(self.leaf_at(0).0).next().unwrap_or_default().key
     }
 
     /// As [`item::search`].
@@ -226,7 +226,7 @@ impl Tree {
                 let run = Arc::make_mut(run);
                 let span = item::span(run, self.totals.len, rank..rank + 1);
                 let encoded = &mut run[span];
-                let old = Run(encoded).next().unwrap_or_default();
+                let old = ItemRun(encoded).next().unwrap_or_default();
                 let (before, start) = (Totals::of_item(old), encoded.len() - old.value.len() + at);
                 encoded[start..start + bytes.len()].copy_from_slice(bytes);
                 (before, Totals::of_run(encoded))

@@ -26,7 +26,7 @@
 //! | 11 part | from version 9 on: a kind, the length of a large body of that kind (`u64`), and the next bytes of this body |
 //! | 12 watches of one slot | from version 11 on: as kind 5, and each with its slot |
 
-use crate::collection::{Garbage, Run, Tree};
+use crate::collection::{Garbage, ItemRun, Tree};
 use crate::error::{CodecError, CorruptSnapshot};
 use crate::extras::Extras;
 use crate::extras::part::{ItemKind, Saved, SavedItem};
@@ -455,7 +455,7 @@ impl Restore {
                 while !body.is_empty() {
                     let (run, record) =
                         take_item(&mut body).zip(take_item(&mut body)).ok_or(corrupt("a tree is cut off"))?;
-                    self.items(Run(run), record, take).map_err(corrupt)?;
+                    self.items(ItemRun(run), record, take).map_err(corrupt)?;
                 }
             }
             KIND_TRAILER => {
@@ -492,7 +492,7 @@ impl Restore {
         Ok((self.large.len() == len).then(|| (*kind, std::mem::take(&mut self.large).into())))
     }
 
-    fn items(&mut self, mut run: Run<'_>, record: &[u8], take: Take<'_>) -> Result<(), &'static str> {
+    fn items(&mut self, mut run: ItemRun<'_>, record: &[u8], take: Take<'_>) -> Result<(), &'static str> {
         run.by_ref().for_each(|item| self.tree.push(item));
         if !run.0.is_empty() || self.bytes() > self.head.bytes {
             return Err("a tree is malformed");

@@ -2,7 +2,7 @@
 
 use super::state::{Budget, State, Unread, View};
 use super::*;
-use crate::collection::{self, Collection, Run, Tree, pages};
+use crate::collection::{self, Collection, ItemRun, Tree, pages};
 use crate::extras::changes::Event;
 use crate::limits::PLAIN_VALUE_BYTES;
 use crate::value::{Edit, Value};
@@ -82,7 +82,7 @@ impl Copied {
     /// `None` if the bytes are malformed.
     pub(crate) fn decode(mut record: &[u8]) -> Option<Copied> {
         let Record { kind, expire_at, bytes, items } = wire::take(&mut record).ok()?;
-        let (mut run, mut tree) = (Run(items), None);
+        let (mut run, mut tree) = (ItemRun(items), None);
         run.by_ref().for_each(|item| tree.get_or_insert_with(Tree::default).push(item));
         let copy = Copied { kind, bytes: bytes.to_vec(), tree, expire_at };
         let is_valid = match (kind, &copy.tree) {
