@@ -294,7 +294,8 @@ pub(super) struct Sums {
 pub fn record_bytes(key_len: usize, value_len: usize, expires: bool) -> u64 {
     let len = (Record::head_len(expires) + key_len + value_len) as u64;
     let granule = if len <= 64 { 16 } else { (len - 1).next_power_of_two() / 8 };
-    let class = len.next_multiple_of(granule);
+    // A division would take as long as the rest.
+    let class = (len + granule - 1) & !(granule - 1);
     let waste = match class {
         0..=8_192 => 0,
         8_193..=65_536 => class / 16,
