@@ -44,6 +44,7 @@ pub enum Reason {
     Load,
     Idle,
     CrossShard,
+    Home,
 }
 
 impl std::fmt::Display for Reason {
@@ -56,6 +57,7 @@ impl std::fmt::Display for Reason {
             Reason::Load => "its leader's node was saturated",
             Reason::Idle => "both were small and idle",
             Reason::CrossShard => "many requests used several shards, or waited for other ones",
+            Reason::Home => "most requests of both entered at the node that led them",
         })
     }
 }

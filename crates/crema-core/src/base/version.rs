@@ -75,6 +75,8 @@ pub const NOTIFY_VERSION: u32 = 16;
 pub const FULL_REPLY_VERSION: u32 = 16;
 /// The first one in which BITFIELD lengthens a value also if OVERFLOW FAIL refuses the change.
 pub const FIELD_GROWTH_VERSION: u32 = 16;
+/// The first one in which plain commands travel in runs.
+pub const RUN_VERSION: u32 = 16;
 
 /// For the tables of operations and commands, which do not compile with another number.
 pub(crate) const fn known(version: u32) -> u32 {

@@ -26,6 +26,7 @@ pub struct Plan {
     meta_before: Vec<NodeId>,
     data: BTreeMap<ShardId, Vec<NodeId>>,
     meta: Vec<NodeId>,
+    homes: BTreeMap<ShardId, NodeId>,
 }
 
 impl Plan {
@@ -42,6 +43,7 @@ impl Plan {
             approved: nodes.iter().map(|(id, zone)| (*id, zone.map(str::to_owned))).collect(),
             replication: state.replication,
             meta_before: present,
+            homes: BTreeMap::new(),
         }
     }
 
@@ -54,7 +56,12 @@ impl Plan {
             && state.meta.iter().map(|r| r.node).eq(self.meta_before.iter().copied())
     }
 
-    /// A group's nodes, in the order in which they should lead.
+    /// These shards should be led by these nodes, if those get a replica.
+    pub fn lead_at(&mut self, homes: &BTreeMap<ShardId, NodeId>) {
+        self.homes.clone_from(homes);
+    }
+
+    /// A group's nodes, in the order in which they should lead if it has no home.
     pub fn nodes(&self, shard: ShardId) -> &[NodeId] {
         if shard.is_meta() { &self.meta } else { self.data.get(&shard).map_or(&[], Vec::as_slice) }
     }
@@ -76,7 +83,11 @@ impl Plan {
         let nodes = |shard| Vec::from_iter(state.replicas(shard).iter().map(|replica| replica.node));
         let is_sound = |shard| self.is_sound(state, shard);
         match state.shape.merge {
-            _ if state.shape.changing().is_none() || shard.is_meta() => self.nodes(shard).to_vec(),
+            _ if state.shape.changing().is_none() || shard.is_meta() => {
+                let mut planned = self.nodes(shard).to_vec();
+                planned.sort_by_key(|node| Some(node) != self.homes.get(&shard));
+                planned
+            }
             Some([left, right]) if right == shard && is_sound(left) => nodes(left),
             _ if is_sound(shard) => nodes(shard),
             _ => self.nodes(shard).to_vec(),

@@ -186,6 +186,7 @@ impl ControlPlane {
     pub(crate) fn tick_placement(&mut self, cx: &mut Context, now: Now) {
         match self.placing.check(cx, now) {
             Some(true) => {
+                self.placing.lead_at(self.shaping.homes(cx, now));
                 // A change of the shards also changes the plan.
                 if !self.shaping.plan_changes(cx, self.placing.groups_to_move(cx), now) {
                     self.placing.plan_moves(cx, !self.shaping.may_split_again(now.mono), now);

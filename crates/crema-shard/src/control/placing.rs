@@ -324,6 +324,11 @@ impl Placing {
 
     // ---- moves -------------------------------------------------------------------------------------------------
 
+    /// See [`Plan::lead_at`].
+    pub(super) fn lead_at(&mut self, homes: &BTreeMap<ShardId, NodeId>) {
+        self.plan.iter_mut().for_each(|plan| plan.lead_at(homes));
+    }
+
     pub(super) fn plan_moves(&mut self, cx: &mut Context, may_move: bool, now: Now) {
         let (Some(state), Some(plan)) = (&cx.state, &self.plan) else { return };
         let usable =

@@ -8,6 +8,7 @@ use crate::reshape::rules::{REPORT_PERIOD, Rules};
 use crate::reshape::split;
 use crate::shape::{Change, Goal, Objection, Reason};
 use crema_core::{Epoch, MonoTime, NodeId, Now, ShardId};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// After this time, a proposal counts as lost.
@@ -50,6 +51,15 @@ impl Shaping {
 
     pub(super) fn stop_deciding(&mut self) {
         (self.rules, self.decided, self.proposed, self.stuck, self.led_since) = Default::default();
+    }
+
+    /// The nodes that should lead some shards, because their requests enter there.
+    pub(super) fn homes(&mut self, cx: &Context, now: Now) -> &BTreeMap<ShardId, NodeId> {
+        match cx.state.as_deref().filter(|state| state.shape.goal == Goal::Rules) {
+            Some(state) => self.rules.homes.adopt(state, now),
+            None => self.rules.homes = Default::default(),
+        }
+        self.rules.homes.nodes()
     }
 
     pub(crate) fn hear(&mut self, from: NodeId, load: Load, now: MonoTime) {
@@ -150,7 +160,7 @@ fn obstacle(cx: &Context, state: &MetaState, change: Change, now: Now) -> Option
 /// Both shards of a merge would pause for the slowest disk. Only an operator may want that.
 pub(crate) fn waits_for_disk(cx: &Context, state: &MetaState, pair: [ShardId; 2], reason: Reason) -> bool {
     let nodes = pair.into_iter().flat_map(|shard| state.replicas(shard)).map(|replica| replica.node);
-    matches!(reason, Reason::Idle | Reason::CrossShard) && cx.disks.has_waits(nodes)
+    matches!(reason, Reason::Idle | Reason::CrossShard | Reason::Home) && cx.disks.has_waits(nodes)
 }
 
 fn missing_node(cx: &Context, state: &MetaState, pair: [ShardId; 2]) -> Option<NodeId> {

@@ -4,11 +4,14 @@
 //!   Load of each node, each second --> the last 20 s --> split for nodes, size or load --else--> merge
 //! ```
 
+use super::homes::{self, Homes};
+use super::reports::{HOLD, IDLE_PER_S, LASTING_REPORTS, RECENT, Reports, SATURATED_PERCENT};
 use crate::cluster::budget::data_limit;
 use crate::cluster::placement::assign_to;
 use crate::cluster::table::{MetaState, ShardPlacement};
 use crate::message::{Load, Sample, Size};
 use crate::shape::{Change, Reason, has_few_ids};
+use crema_core::version::RUN_VERSION;
 use crema_core::{MonoTime, NodeId, Now, ShardId, Slot, SlotRange, WallTime};
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -18,18 +21,7 @@ pub(crate) const REPORT_PERIOD: Duration = Duration::from_secs(1);
 /// A load counts after it has lasted so long.
 const WINDOW: Duration = Duration::from_secs(20);
 const MAX_REPORTS: usize = 32;
-/// Cross-shard requests in fewer of a node's last reports are a burst.
-const LASTING_REPORTS: usize = 4;
-/// The age of the oldest of them.
-const RECENT: Duration = Duration::from_secs(5);
-/// Only a split for size reverses a change within this time. After each merge down for cross-shard requests, the way
-/// back takes twice as long.
-const HOLD: Duration = Duration::from_secs(600);
 const MAX_DOUBLINGS: usize = 7;
-/// Fewer requests in a second are no load.
-const IDLE_PER_S: f64 = 100.0;
-/// Of the time of a node's core thread.
-const SATURATED_PERCENT: u8 = 85;
 const SPARE_PERCENT: u8 = 50;
 /// A split for load may let this part of the requests become cross-shard.
 const FEW_CROSS_SHARD: f64 = 0.01;
@@ -51,8 +43,8 @@ const ASSUMED_MEMORY: u64 = 4 << 30;
 /// What the meta group's leader has heard.
 #[derive(Debug, Default)]
 pub(crate) struct Rules {
-    /// The oldest first.
-    reports: BTreeMap<NodeId, VecDeque<(MonoTime, Load)>>,
+    reports: Reports,
+    pub(crate) homes: Homes,
     /// When it has first decided.
     since: Option<MonoTime>,
     /// When a split would last have made many requests cross-shard.
@@ -92,6 +84,11 @@ impl Rules {
             reports.retain(|(at, _)| now.mono.since(*at) < WINDOW);
             !reports.is_empty()
         });
+        // Earlier programs know no homes, and would move the leaders back.
+        let has_homes = is_settled && state.cluster_version >= RUN_VERSION;
+        if has_homes {
+            self.homes.follow(state, &self.reports, now.mono);
+        }
         let (seen, since) = (Seen::new(state, &self.reports, now.mono), *self.since.get_or_insert(now.mono));
         if seen.share(|sample| sample.first != sample.last) > SOME_CROSS_SHARD {
             self.spread_at = now.mono;
@@ -110,9 +107,17 @@ impl Rules {
         let wants_speed = since_merge >= HOLD && !seen.has_costly_cross_shard() && (!is_merged_down || is_plain_again);
 
         let for_size = seen.split_for_size().map(|change| (change, Reason::Size));
-        let for_nodes = || seen.split_for_nodes().filter(|_| wants_speed).map(|change| (change, Reason::Nodes));
+        // More leaders would only move to the same home.
+        let has_one_home = || {
+            !self.homes.nodes().is_empty()
+                || state.shape.reason == Reason::Home && !homes::is_spread(state, &self.reports, now.mono)
+        };
+        let for_nodes =
+            || seen.split_for_nodes().filter(|_| wants_speed && !has_one_home()).map(|change| (change, Reason::Nodes));
+        // A burst at one node must not leave it overloaded for the whole hold.
+        let may_spread = wants_speed || state.shape.reason == Reason::Home && !seen.has_costly_cross_shard();
         let for_load =
-            || seen.split_for_load().filter(|_| wants_speed && is_steady).map(|change| (change, Reason::Load));
+            || seen.split_for_load().filter(|_| may_spread && is_steady).map(|change| (change, Reason::Load));
         if let Some(split) = for_nodes().or(for_size).or_else(for_load) {
             return Some(split);
         }
@@ -120,15 +125,25 @@ impl Rules {
             return None;
         }
         // A split for nodes had no load as its reason. The hold after the merge keeps it from being repeated.
-        let may_reverse = since_split >= HOLD || matches!(state.shape.reason, Reason::Nodes | Reason::CrossShard);
+        let may_reverse =
+            since_split >= HOLD || matches!(state.shape.reason, Reason::Nodes | Reason::CrossShard | Reason::Home);
         let for_cross_shard = seen.merge_for_cross_shard().filter(|_| may_reverse);
         let for_idle = || seen.merge_idle().filter(|_| is_settled && has_window && since_split >= HOLD);
-        for_cross_shard.map(|change| (change, Reason::CrossShard)).or_else(|| Some((for_idle()?, Reason::Idle)))
+        let merge =
+            for_cross_shard.map(|change| (change, Reason::CrossShard)).or_else(|| Some((for_idle()?, Reason::Idle)));
+        if merge.is_some() || !may_reverse || !has_homes {
+            return merge;
+        }
+        let at_home = seen.merge_at_home(|pair| self.homes.are_together(state, pair, &self.reports, now.mono))?;
+        if let Change::Merge(left, _) = at_home {
+            self.homes.keep(state, left);
+        }
+        Some((at_home, Reason::Home))
     }
 }
 
 impl<'a> Seen<'a> {
-    fn new(state: &'a MetaState, reports: &BTreeMap<NodeId, VecDeque<(MonoTime, Load)>>, now: MonoTime) -> Seen<'a> {
+    fn new(state: &'a MetaState, reports: &Reports, now: MonoTime) -> Seen<'a> {
         let all = || reports.values().flatten().map(|(_, load)| load);
         let per_s = |count: u32| f64::from(count) / WINDOW.as_secs_f64();
         let weighted = |load: &Load| {
@@ -279,6 +294,15 @@ impl<'a> Seen<'a> {
         (self.has_lasting_cross_shard && self.is_far_from_full()).then(|| self.smallest_pair(|_, _| true)).flatten()
     }
 
+    /// What has split for its size or its load, or for an operator, stays apart.
+    fn merge_at_home(&self, are_together: impl Fn([ShardId; 2]) -> bool) -> Option<Change> {
+        let allows = |pair: [ShardId; 2], _| {
+            let origin = self.state.shard(pair[1]).and_then(|right| right.origin);
+            origin.is_none_or(|origin| matches!(origin.reason, Reason::Nodes | Reason::Count)) && are_together(pair)
+        };
+        self.is_far_from_full().then(|| self.smallest_pair(allows)).flatten()
+    }
+
     /// What an operator has split stays apart.
     fn merge_idle(&self) -> Option<Change> {
         let is_idle = |pair: [ShardId; 2], range| {
@@ -295,7 +319,7 @@ fn is_costly(cross_shard_per_s: f64, requests_per_s: f64) -> bool {
     cross_shard_per_s >= IDLE_PER_S / 2.0 && cross_shard_per_s > requests_per_s * COSTLY_CROSS_SHARD
 }
 
-fn has_lasting_cross_shard(reports: &BTreeMap<NodeId, VecDeque<(MonoTime, Load)>>, now: MonoTime) -> bool {
+fn has_lasting_cross_shard(reports: &Reports, now: MonoTime) -> bool {
     let (mut cross_shard, mut requests, mut has_lasted) = (0.0, 0.0, false);
     for of_node in reports.values() {
         let last = of_node.iter().rev().take(LASTING_REPORTS).filter(|(at, _)| now.since(*at) < RECENT);

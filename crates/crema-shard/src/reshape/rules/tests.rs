@@ -14,6 +14,8 @@ struct Cluster {
     second: u64,
     bytes_per_slot: u64,
     changes: Vec<(u64, Change, Reason)>,
+    /// Of leaders to their homes.
+    moves: usize,
 }
 
 /// 1,000 requests to these slots.
@@ -34,7 +36,7 @@ impl Cluster {
     fn new(nodes: u64, shards: u32) -> Cluster {
         let members = Vec::from_iter((1..=nodes).map(|n| (NodeId(n), Incarnation(n.into()), NodeAddrs::default())));
         let state = MetaState::bootstrap(ClusterUuid(5), "test".into(), 6, WallTime(START), &members, shards, 3);
-        Cluster { state, rules: Rules::default(), second: 0, bytes_per_slot: 0, changes: Vec::new() }
+        Cluster { state, rules: Rules::default(), second: 0, bytes_per_slot: 0, changes: Vec::new(), moves: 0 }
     }
 
     /// Returns the number of shards afterwards.
@@ -50,14 +52,28 @@ impl Cluster {
             };
             let sizes = Vec::from_iter(self.state.live().map(size));
             for node in self.state.nodes.keys() {
-                self.rules.hear(*node, Load { sizes: sizes.clone(), ..load_at(*node) }, mono);
+                let leads = |size: &&Size| self.state.replicas(size.shard)[0].node == *node;
+                self.rules.hear(
+                    *node,
+                    Load { sizes: sizes.iter().filter(leads).copied().collect(), ..load_at(*node) },
+                    mono,
+                );
             }
+            self.move_leaders();
             if let Some((change, reason)) = self.rules.decide(&self.state, true, now) {
                 assert_eq!(self.state.objection(change), None);
                 self.execute(change, reason, now.wall);
             }
         }
         self.state.live().count()
+    }
+
+    fn move_leaders(&mut self) {
+        for (shard, home) in self.rules.homes.nodes() {
+            let replicas = &mut self.state.shards[shard.0 as usize].replicas;
+            self.moves += usize::from(replicas.first().is_some_and(|first| first.node != *home));
+            replicas.sort_by_key(|replica| replica.node != *home);
+        }
     }
 
     fn execute(&mut self, change: Change, reason: Reason, now: WallTime) {
@@ -221,5 +237,69 @@ fn shards_merge_from_the_part_at_which_that_pays_also_after_other_load_and_new_n
         let mut cluster = Cluster::new(5, 3);
         assert_eq!(cluster.run(30, |_| Load { requests: 100_000, ..plain() }), 5);
         assert_eq!(cluster.run(8, |_| Load { cross_shard, ..plain() }), after);
+    }
+}
+
+/// All requests enter at one node.
+fn only_at(entry: u64, load: Load) -> impl Fn(NodeId) -> Load {
+    move |node| if node == NodeId(entry) { load.clone() } else { Load::default() }
+}
+
+fn with_homes() -> Cluster {
+    let mut cluster = Cluster::new(3, 3);
+    cluster.state.cluster_version = RUN_VERSION;
+    cluster
+}
+
+#[test]
+fn shards_whose_requests_enter_at_one_node_are_led_there_and_merge() {
+    let mut cluster = with_homes();
+    assert_eq!(cluster.run(12, only_at(2, plain())), 1);
+    assert_eq!((cluster.reasons(), cluster.moves), (vec![Reason::Home; 2], 2));
+    assert_eq!((cluster.run(5_000, only_at(2, plain())), cluster.run(5_000, |_| Load::default())), (1, 1));
+    assert_eq!((cluster.state.replicas(ShardId(0))[0].node, cluster.moves), (NodeId(2), 2));
+    assert_eq!(cluster.run(100, |_| plain()), 3, "the requests enter everywhere again");
+}
+
+#[test]
+fn a_burst_a_small_load_and_a_saturated_node_move_no_leader() {
+    for (seconds, load) in
+        [(3, plain()), (100, Load { requests: 90, ..plain() }), (15, Load { busy_percent: 95, ..plain() })]
+    {
+        let mut cluster = with_homes();
+        cluster.run(seconds, only_at(2, load));
+        assert_eq!((cluster.run(30, |_| Load::default()), cluster.moves), (3, 0));
+    }
+}
+
+#[test]
+fn clients_that_change_their_node_do_not_make_leaders_flap() {
+    for period in [5, 60] {
+        let mut cluster = with_homes();
+        for turn in 0..3_600 / period {
+            cluster.run(period, only_at(1 + turn % 2, plain()));
+        }
+        assert!(cluster.moves <= 3 * 6 && cluster.changes.len() <= 2, "{}: {:?}", cluster.moves, cluster.changes);
+    }
+}
+
+#[test]
+fn the_home_follows_clients_that_have_moved_for_good() {
+    let mut cluster = with_homes();
+    cluster.run(700, only_at(2, plain()));
+    assert_eq!((cluster.run(6, only_at(3, plain())), cluster.state.replicas(ShardId(0))[0].node), (1, NodeId(3)));
+}
+
+#[test]
+fn a_new_leader_of_the_meta_group_keeps_a_home_only_if_requests_confirm_it() {
+    for (load, stays) in [(plain(), true), (Load::default(), false)] {
+        let mut cluster = with_homes();
+        cluster.run(60, only_at(2, plain()));
+        cluster.rules = Rules::default();
+        let now = Now { mono: MonoTime::default().after(Duration::from_secs(60)), wall: WallTime(START + 60_000) };
+        cluster.rules.homes.adopt(&cluster.state, now);
+        assert_eq!(Vec::from_iter(cluster.rules.homes.nodes().values()), [&NodeId(2)]);
+        cluster.run(700, only_at(2, load));
+        assert_eq!(!cluster.rules.homes.nodes().is_empty(), stays);
     }
 }

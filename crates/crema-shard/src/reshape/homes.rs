@@ -1,0 +1,159 @@
+//! The leader of a shard moves to the node at which its requests enter: its *home*. See `docs/design/shard-count.md`.
+//!
+//! Only the meta group's leader knows the homes. The table shows them as the order of each shard's replicas.
+
+use super::reports::{HOLD, IDLE_PER_S, LASTING_REPORTS, RECENT, Reports, SATURATED_PERCENT};
+use crate::cluster::placement::assign_to;
+use crate::cluster::table::{MetaState, ShardPlacement};
+use crate::message::Load;
+use crate::shape::Reason;
+use crema_core::{MonoTime, NodeId, Now, ShardId};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// A node with this part of a shard's requests becomes its home.
+const MOST: f64 = 0.75;
+/// It stays the home while it has this part.
+const MANY: f64 = 0.5;
+/// Fewer samples could be at one node by chance.
+const LEAST_SAMPLES: usize = 16;
+/// Neighbours merge after one of them has had its home for so long.
+const MERGE_AFTER: Duration = Duration::from_secs(3);
+
+#[derive(Debug, Default)]
+pub(crate) struct Homes {
+    nodes: BTreeMap<ShardId, NodeId>,
+    /// When each shard has last got a home.
+    changed: BTreeMap<ShardId, MonoTime>,
+    /// The homes that only the table has suggested, and since when. The order of replicas can have other reasons.
+    unconfirmed: BTreeMap<ShardId, MonoTime>,
+    has_adopted: bool,
+}
+
+/// The node at which the most requests for some slots have entered in the last seconds.
+struct Entry {
+    node: NodeId,
+    share: f64,
+    /// It has reported in each of these seconds, and was not saturated.
+    has_room: bool,
+    /// Cluster clients follow the leaders. So only requests at other nodes are a reason to move.
+    has_led: bool,
+}
+
+impl Entry {
+    /// `None` if there were too few requests to tell.
+    fn of(shard: ShardId, placed: &ShardPlacement, reports: &Reports, now: MonoTime) -> Option<Entry> {
+        let recent = |node: &NodeId| {
+            let last = reports[node].iter().rev().take(LASTING_REPORTS);
+            last.filter(move |(at, _)| now.since(*at) < RECENT).map(|(_, load)| load)
+        };
+        let samples = |load: &Load| load.samples.iter().filter(|sample| placed.range.contains(sample.first)).count();
+        let requests = |load: &Load| f64::from(load.requests) * samples(load) as f64 / load.samples.len().max(1) as f64;
+        let rates = Vec::from_iter(reports.keys().map(|node| (recent(node).map(requests).sum::<f64>(), node)));
+        let (all, (most, node)) =
+            (rates.iter().map(|(rate, _)| rate).sum::<f64>(), *rates.iter().max_by(|a, b| a.0.total_cmp(&b.0))?);
+        let is_enough = all >= IDLE_PER_S * LASTING_REPORTS as f64
+            && reports.keys().flat_map(recent).map(samples).sum::<usize>() >= LEAST_SAMPLES;
+        is_enough.then(|| Entry {
+            node: *node,
+            share: most / all,
+            has_room: recent(node).filter(|load| samples(load) > 0).count() == LASTING_REPORTS
+                && recent(node).all(|load| load.busy_percent < SATURATED_PERCENT),
+            has_led: recent(node).flat_map(|load| &load.sizes).any(|size| size.shard == shard),
+        })
+    }
+}
+
+impl Homes {
+    pub(crate) fn nodes(&self) -> &BTreeMap<ShardId, NodeId> {
+        &self.nodes
+    }
+
+    /// A new leader of the meta group takes the homes that the table shows. Call this before it moves anything.
+    pub(crate) fn adopt(&mut self, state: &MetaState, now: Now) {
+        let age = Duration::from_millis(now.wall.0.abs_diff(state.shape.split_at.0));
+        // A new shard has the order of its parent, until it is moved.
+        if std::mem::replace(&mut self.has_adopted, true) || age < RECENT || state.shape.changing().is_some() {
+            return;
+        }
+        let usual = assign_to(state.live().map(|(id, _)| id).collect(), state.replication, &state.approved());
+        for ((shard, placed), usual) in state.live().zip(usual) {
+            let is_placed =
+                placed.replicas.len() == usual.len() && placed.replicas.iter().all(|r| usual.contains(&r.node));
+            let first = leader_of(placed).filter(|first| is_placed && Some(first) != usual.first());
+            self.nodes.extend(first.map(|node| (shard, node)));
+            self.unconfirmed.extend(first.map(|_| (shard, now.mono)));
+        }
+    }
+
+    /// Gives and takes homes by the last reports.
+    pub(super) fn follow(&mut self, state: &MetaState, reports: &Reports, now: MonoTime) {
+        let has_replica = |shard, node| state.replicas(shard).iter().any(|replica| replica.node == node);
+        let is_stale = |shard| self.unconfirmed.get(&shard).is_some_and(|since| now.since(*since) >= HOLD);
+        self.nodes.retain(|shard, home| has_replica(*shard, *home) && !is_stale(*shard) && !is_for_load(state, *shard));
+        self.unconfirmed.retain(|shard, _| self.nodes.contains_key(shard));
+        self.changed.retain(|_, at| now.since(*at) < HOLD);
+        for (shard, placed) in state.live() {
+            let Some(Entry { node, share, has_room, has_led }) = Entry::of(shard, placed, reports, now) else {
+                continue;
+            };
+            let home = self.nodes.get(&shard).copied();
+            // If the home has stopped, its clients may have gone to the node that leads now.
+            let would_move = leader_of(placed) != Some(node) && (!has_led || home.is_some());
+            let may_move = has_replica(shard, node) && !self.changed.contains_key(&shard) && !is_for_load(state, shard);
+            if share < MANY {
+                self.nodes.remove(&shard);
+            } else if home == Some(node) {
+                self.unconfirmed.remove(&shard);
+            } else if share >= MOST && has_room && would_move && may_move {
+                tracing::info!(%shard, %node, "most requests of a shard enter at one node, so its leader moves there");
+                self.nodes.insert(shard, node);
+                self.changed.insert(shard, now);
+                self.unconfirmed.remove(&shard);
+            }
+        }
+    }
+
+    /// Whether two neighbours gain nothing from being two: their requests enter at their common home.
+    pub(super) fn are_together(&self, state: &MetaState, pair: [ShardId; 2], reports: &Reports, now: MonoTime) -> bool {
+        let [Some(left), Some(right)] = pair.map(|shard| state.shard(shard)) else { return false };
+        let is_home = |shard: &ShardId| {
+            self.nodes.get(shard).copied() == leader_of(left)
+                && self.changed.get(shard).is_none_or(|at| now.since(*at) >= MERGE_AFTER)
+        };
+        let enters_there = |(shard, placed)| {
+            Entry::of(shard, placed, reports, now)
+                .map(|entry| Some(entry.node) == leader_of(left) && entry.share >= MOST && entry.has_room)
+        };
+        let verdicts = [(pair[0], left), (pair[1], right)].map(enters_there);
+        leader_of(left) == leader_of(right)
+            && left.replicas.len() == right.replicas.len()
+            && left.replicas.iter().all(|own| right.replicas.iter().any(|other| other.node == own.node))
+            && pair.iter().any(is_home)
+            && verdicts.contains(&Some(true))
+            && !verdicts.contains(&Some(false))
+    }
+
+    /// The shard is about to absorb its neighbour. Afterwards its usual leader can be another one.
+    pub(super) fn keep(&mut self, state: &MetaState, shard: ShardId) {
+        self.nodes.extend(state.shard(shard).and_then(leader_of).map(|node| (shard, node)));
+    }
+}
+
+/// Whether many requests enter at other nodes than that with the most, for some shard.
+pub(super) fn is_spread(state: &MetaState, reports: &Reports, now: MonoTime) -> bool {
+    state.live().any(|(shard, placed)| Entry::of(shard, placed, reports, now).is_some_and(|entry| entry.share < MANY))
+}
+
+/// Whether it is a half of a split for load, whose leaders should differ.
+fn is_for_load(state: &MetaState, shard: ShardId) -> bool {
+    let origins = state.live().filter_map(|(child, placed)| Some((child, placed.origin?)));
+    origins
+        .filter(|(_, origin)| origin.reason == Reason::Load)
+        .any(|(child, origin)| [child, origin.parent].contains(&shard))
+}
+
+/// The node that should lead.
+fn leader_of(placed: &ShardPlacement) -> Option<NodeId> {
+    placed.replicas.first().map(|replica| replica.node)
+}
