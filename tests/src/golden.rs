@@ -207,6 +207,11 @@ fn table_with_splits() -> MetaState {
     table
 }
 
+fn table_with_home() -> MetaState {
+    let table = table_with_splits();
+    MetaState { shape: Shape { reason: Reason::Home, ..table.shape }, ..table }
+}
+
 fn table_with_users() -> MetaState {
     MetaState { shared: Shared::default().edited(&edits()).expect("it is small").into(), ..table() }
 }
@@ -225,6 +230,8 @@ fn outcomes() -> Vec<(String, Outcome)> {
         Reply::Array { 0: vec![Reply::Int(1), Reply::Nil] },
         Reply::Encoded { 0: bulk("+OK\r\n") },
         Reply::Packed { 0: Packed::new(&[Reply::Int(1), Reply::Nil], true).into() },
+        Reply::Run { 0: [Reply::Int(1), Reply::Nil].into_iter().collect() },
+        Reply::Receivers { index: LogIndex(300), position: 2 },
     ];
     // Every error that decodes.
     let error = |code: u8| Some(postcard::take_from_bytes::<OpError>(&[code, 5]).ok()?.0);
@@ -660,7 +667,12 @@ fn examples() -> Examples {
     collections::add_codes(&mut all);
     all.add(
         "table",
-        [("full", table()), ("with users", table_with_users()), ("with splits", table_with_splits())],
+        [
+            ("full", table()),
+            ("with users", table_with_users()),
+            ("with splits", table_with_splits()),
+            ("with a home", table_with_home()),
+        ],
         MetaState::encode,
         |bytes| Ok(MetaState::decode(bytes)?.encode()),
     );

@@ -99,9 +99,11 @@ impl From<&Reply> for Answer {
             Reply::Array(all) => Answer::Array(all.iter().map(Answer::from).collect()),
             Reply::Packed(packed) => Answer::from(&packed.unpack()),
             // No operation of a history returns this.
-            other @ (Reply::Type(_) | Reply::Encoded(_) | Reply::Scan { .. }) => {
-                Answer::Error(format!("unexpected answer {other:?}"))
-            }
+            other @ (Reply::Type(_)
+            | Reply::Encoded(_)
+            | Reply::Scan { .. }
+            | Reply::Run(_)
+            | Reply::Receivers { .. }) => Answer::Error(format!("unexpected answer {other:?}")),
         }
     }
 }

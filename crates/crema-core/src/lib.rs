@@ -49,8 +49,8 @@ pub use log::codec::{
     encode_use_version, join_ops,
 };
 pub use log::snapshot::{Restore, SnapshotStep};
-pub use operation::{Op, expiry::SetExpire, keys::ExpireCond, string::SetCond};
-pub use reply::{Outcome, Reply};
+pub use operation::{Op, expiry::SetExpire, keys::ExpireCond, run::Run, string::SetCond};
+pub use reply::{Outcome, Reply, RunReplies};
 pub use slot::{SLOT_COUNT, Slot, SlotRange, slot_of, slots_of};
 pub use state_machine::{Applied, LongRead, Progress, ReadResult, ShardInit, StateMachine};
 pub use store::eviction::EvictionPolicy;

@@ -1,8 +1,16 @@
 //! Replies of operations, outcomes of requests, and their bytes.
 
+mod run;
+
+pub use run::RunReplies;
+pub(crate) use run::RunRepliesBuilder;
+
 use crate::collection::Text;
 use crate::error::{CodecError, OpError};
-use crate::limits::{MAX_ARGUMENTS, MAX_KEY_BYTES, MAX_REPLY_BYTES, MAX_SCAN_COUNT, MAX_UPLOAD_BYTES, request_limits};
+use crate::ids::LogIndex;
+use crate::limits::{
+    MAX_ARGUMENTS, MAX_KEY_BYTES, MAX_REPLY_BYTES, MAX_RUN_COMMANDS, MAX_SCAN_COUNT, MAX_UPLOAD_BYTES, request_limits,
+};
 use crate::value::ValueType;
 use crate::wire::{put, put_bytes, put_varint, take, take_count, take_slice};
 use bytes::Bytes;
@@ -36,6 +44,15 @@ pub enum Reply {
     Encoded(Bytes),
     /// A large `Array`, on its way from a worker to the client's task.
     Packed(Box<Packed>),
+    /// The replies of the first commands of a [`crate::Run`].
+    Run(RunReplies),
+    /// Stands for the number of subscribers of a message in a run. Only the leader that delivers it can replace this.
+    Receivers {
+        /// The entry with the message.
+        index: LogIndex,
+        /// In [`crate::Applied::messages`].
+        position: u32,
+    },
 }
 
 /// An encoded array of replies. It passes the core threads in constant time.
@@ -118,11 +135,17 @@ impl Reply {
     /// The part that can be large. It is the end of the encoded reply.
     pub fn payload_mut(&mut self) -> Option<&mut Bytes> {
         match self {
-            Reply::Bulk(bytes) | Reply::Encoded(bytes) => Some(bytes),
+            Reply::Bulk(bytes) | Reply::Encoded(bytes) | Reply::Run(RunReplies { bytes, .. }) => Some(bytes),
             Reply::Packed(packed) => Some(&mut packed.bytes),
             Reply::Array(replies) => replies.last_mut()?.payload_mut(),
             _ => None,
         }
+    }
+
+    /// For how many commands it stands.
+    #[inline]
+    pub fn commands(&self) -> u32 {
+        if let Reply::Run(replies) = self { replies.count } else { 1 }
     }
 
     /// Whether a client gets an error.
@@ -133,7 +156,7 @@ impl Reply {
     /// Accounted bytes, equal on all replicas, because sessions keep replies.
     pub fn size(&self) -> usize {
         16 + match self {
-            Reply::Bulk(b) | Reply::Encoded(b) => b.len(),
+            Reply::Bulk(b) | Reply::Encoded(b) | Reply::Run(RunReplies { bytes: b, .. }) => b.len(),
             Reply::Packed(packed) => packed.bytes.len(),
             Reply::Scan { keys, .. } => keys.iter().map(|k| k.len() + 16).sum(),
             Reply::Array(items) => items.iter().map(Reply::size).sum(),
@@ -203,6 +226,8 @@ const REPLY_ERROR: u8 = 6;
 const REPLY_ARRAY: u8 = 7;
 const REPLY_ENCODED: u8 = 8;
 const REPLY_PACKED: u8 = 9;
+const REPLY_RUN: u8 = 10;
+const REPLY_RECEIVERS: u8 = 11;
 
 /// Appends an outcome. Arrays do not nest.
 pub fn encode_outcome(outcome: &Outcome, out: &mut Vec<u8>) {
@@ -234,6 +259,11 @@ fn put_reply(out: &mut Vec<u8>, reply: &Reply) {
             put(out, &(REPLY_PACKED, packed.len, packed.has_scripts));
             put_bytes(out, &packed.bytes);
         }
+        Reply::Run(replies) => {
+            put(out, &(REPLY_RUN, replies.count));
+            put_bytes(out, &replies.bytes);
+        }
+        Reply::Receivers { index, position } => put(out, &(REPLY_RECEIVERS, index, position)),
         Reply::Type(t) => put(out, &(REPLY_TYPE, t)),
         Reply::Scan { next, keys } => {
             put(out, &(REPLY_SCAN, next));
@@ -288,6 +318,14 @@ fn take_reply(input: &Bytes, code: u8, rest: &mut &[u8]) -> Result<Reply, CodecE
             let (len, has_scripts) = take(rest)?;
             Reply::Packed(Packed { len, has_scripts, bytes: take_slice(input, rest, MAX_UPLOAD_BYTES)? }.into())
         }
+        REPLY_RUN => {
+            let count = Some(take_count(rest, MAX_RUN_COMMANDS as usize)? as u32).filter(|count| *count > 0);
+            Reply::Run(RunReplies {
+                count: count.ok_or(CodecError::Malformed)?,
+                bytes: take_slice(input, rest, MAX_REPLY_BYTES)?,
+            })
+        }
+        REPLY_RECEIVERS => Reply::Receivers { index: take(rest)?, position: take(rest)? },
         REPLY_TYPE => Reply::Type(take::<ValueType>(rest)?),
         REPLY_SCAN => {
             let next = take(rest)?;
@@ -320,8 +358,10 @@ pub(crate) mod tests {
             Reply::Scan { next: None, keys: vec![] },
             Reply::Error(OpError::WrongSlot { epoch: Epoch(300) }),
             Reply::Error(OpError::TooLong),
+            Reply::Receivers { index: LogIndex(300), position: 2 },
         ];
         let mut all: Vec<_> = leaves.iter().cloned().map(Outcome::Reply).collect();
+        all.push(Outcome::Reply(Reply::Run(leaves.iter().cloned().collect())));
         all.push(Outcome::Reply(Reply::Array(leaves)));
         all.push(Outcome::Reply(Reply::Array(vec![])));
         all.extend([Outcome::Gap, Outcome::Unknown, Outcome::NoSession]);

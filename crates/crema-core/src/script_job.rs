@@ -13,11 +13,13 @@
 
 mod clock;
 mod copies;
+mod handover;
 mod members;
 mod shard_write_set;
 mod txn;
 mod write_set;
 
+pub use handover::{Handover, Predecessor};
 pub use members::{Answer, LockTimes, LockedShard, OnlyOwnShard, Opened, Question, Shards};
 pub use shard_write_set::{Base, Executed, ShardWriteSet};
 pub(crate) use txn::TxnStart;
@@ -39,6 +41,7 @@ use crate::slot::{Slot, SlotRange};
 use crate::store::SCAN_BYTES;
 use crate::wire::put_varint;
 use bytes::{Bytes, BytesMut};
+use members::OWN_SHARD;
 use serde::{Deserialize, Serialize};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -156,6 +159,9 @@ pub struct Job {
     pub(crate) cross_shard: Option<Box<TxnStart>>,
     /// The chunks of its only request.
     pub(crate) upload: Option<Upload>,
+    /// The write set of its predecessor. It replaces the keys of `base`.
+    pub(crate) inherited: Option<Handover>,
+    pub(crate) handover: Handover,
 }
 
 /// What a job has done.
@@ -171,6 +177,8 @@ pub struct JobResult {
     pub needs_bytes: u64,
     /// Whether the next request has reached another shard. A cross-shard transaction must repeat it.
     pub needs_other_shards: bool,
+    /// Whether its write set is the state after its entry, and waits in [`Job::handover`].
+    pub can_be_followed: bool,
     /// Of a cross-shard transaction.
     pub cross_shard: Option<Box<TxnResult>>,
 }
@@ -195,6 +203,11 @@ impl Job {
         self.stop.clone()
     }
 
+    /// Where it leaves its write set.
+    pub fn handover(&self) -> Handover {
+        self.handover.clone()
+    }
+
     /// A copy that only this signal stops. The simulator repeats jobs with it.
     pub fn with_stop_signal(&self, stop: StopSignal) -> Job {
         Job { stop, ..self.clone() }
@@ -217,15 +230,23 @@ impl Job {
 
     /// Executes the requests. This takes as long as their scripts do. Only a cross-shard transaction asks `shards`.
     pub fn run(self, engine: &mut dyn Engine, shards: Rc<dyn Shards>) -> JobResult {
-        let Job { mut requests, base, reserve, stop, cross_shard, upload } = self;
+        let Job { mut requests, base, reserve, stop, cross_shard, upload, inherited, handover } = self;
         if let Some((request, upload)) = requests.first_mut().zip(upload) {
             request.take_upload(upload);
         }
-        let write_set = Rc::new(WriteSet::new(base, reserve, stop, shards));
-        match cross_shard {
-            Some(start) => txn::run(*start, &requests, engine, &write_set),
-            None => run_in_one_shard(&requests, engine, &write_set, reserve),
+        let own_shard = match inherited.map(|inherited| inherited.take()) {
+            None => ShardWriteSet::new(base),
+            Some(Some(write_set)) => write_set.continued(&base),
+            // Without requests, the leader starts another job.
+            Some(None) => return JobResult::default(),
+        };
+        let write_set = Rc::new(WriteSet::new(own_shard, reserve, stop, shards));
+        if let Some(start) = cross_shard {
+            return txn::run(*start, &requests, engine, &write_set);
         }
+        let result = run_in_one_shard(&requests, engine, &write_set, reserve);
+        let exact = write_set.members.borrow_mut().all[OWN_SHARD].write_set.take().filter(|_| result.can_be_followed);
+        JobResult { can_be_followed: exact.is_some_and(|exact| handover.put(exact, write_set.work())), ..result }
     }
 }
 
@@ -238,7 +259,6 @@ fn run_in_one_shard(
     let mut runner = Runner { engine, write_set, reserve, block: Vec::new(), reply: BytesMut::new() };
     let (time, range, used) = (write_set.time(), write_set.own_shard().range(), write_set.own_shard().used());
     let (mut entry, mut result) = (EntryBuilder::new(time.log_time, time.wall_offset), JobResult::default());
-    let last_script = requests.iter().rposition(JobRequest::runs_script).unwrap_or(0);
     // Whether the write set is what `apply` will have at this point.
     let mut exact = true;
     for (i, request) in requests.iter().enumerate() {
@@ -251,12 +271,12 @@ fn run_in_one_shard(
             continue;
         }
         // `StateMachine::job` has checked the watch of the first request.
-        exact &= i == 0 || ops.conditions().next().is_none();
+        let is_known = i == 0 || ops.conditions().next().is_none();
         // `apply` serves waiters after each request, but the write set does not.
-        exact &= i == 0 || !write_set.own_shard().has_ready_keys();
+        exact &= is_known && (i == 0 || !write_set.own_shard().has_ready_keys());
         let is_cross_shard = CrossShard::of_request(&request.ops).is_some();
         if !ops.has_script() && !is_cross_shard {
-            exact = exact && i < last_script && write_set.replay(ops);
+            exact = exact && write_set.replay(ops);
             entry.push(request.tag, &request.ops);
             continue;
         }
@@ -269,11 +289,11 @@ fn run_in_one_shard(
                 result.grows_bytes = write_set.own_shard().used().saturating_sub(used);
             }
             Err(Unfinished::NeedsBytes(bytes)) => {
-                result.needs_bytes = bytes;
+                (result.needs_bytes, exact) = (bytes, false);
                 break;
             }
             Err(Unfinished::NeedsOtherShards) => {
-                result.needs_other_shards = true;
+                (result.needs_other_shards, exact) = (true, false);
                 break;
             }
             Err(Unfinished::Failed(error)) => {
@@ -282,7 +302,7 @@ fn run_in_one_shard(
             }
         }
     }
-    JobResult { requests: entry.len(), entry: entry.finish(), ..result }
+    JobResult { requests: entry.len(), entry: entry.finish(), can_be_followed: exact, ..result }
 }
 
 /// The ops block of a request that fails.

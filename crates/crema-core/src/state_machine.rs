@@ -42,6 +42,7 @@ mod memory;
 mod merge;
 mod reads;
 mod requests;
+mod runs;
 mod split;
 
 pub use long::Progress;
@@ -78,7 +79,9 @@ pub struct ShardInit {
 pub struct Applied {
     /// An outcome for each request, in order, or for the opened session.
     pub outcomes: Vec<Outcome>,
-    /// How many of the requests are single reads. They follow writes of their connections.
+    /// The executed commands of its runs, without the first one of each.
+    pub further_commands: usize,
+    /// How many of the commands are single reads. They follow writes of their connections.
     pub reads: usize,
     /// Index at which this replica's digest differs from the leader's. The difference is logged and counted.
     pub digest_mismatch: Option<LogIndex>,

@@ -21,6 +21,19 @@ use crema_core::{
 use raft::eraftpb::{Entry, HardState};
 use std::sync::Arc;
 
+/// Names a message that a leader delivers for its log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LoggedMessage {
+    /// The shard.
+    pub shard: ShardId,
+    /// Of the leader.
+    pub term: Term,
+    /// The entry.
+    pub index: LogIndex,
+    /// Among the messages of the entry.
+    pub position: u32,
+}
+
 /// How a request ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ClientResult {
@@ -376,8 +389,8 @@ pub struct HostWork {
     pub long_reads: Vec<(Ticket, crema_core::LongRead)>,
     /// Applied entries of this node's leaders: when each was proposed, and its requests.
     pub committed: Vec<(ShardId, MonoTime, Vec<Ticket>)>,
-    /// The messages of such entries, in their order: each with its shard, term and index.
-    pub(crate) messages: Vec<(ShardId, Term, LogIndex, Bytes)>,
+    /// The messages of such entries, in their order.
+    pub(crate) messages: Vec<(LoggedMessage, Bytes)>,
     /// For the next batch.
     pub writes: Vec<LogWrite>,
     /// Groups whose members at an index become durable with that batch.

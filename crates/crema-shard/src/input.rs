@@ -219,7 +219,10 @@ pub const ANY_EPOCH: crema_core::Epoch = crema_core::Epoch(u64::MAX);
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Target {
     /// The owner of this slot executes the operations of [`crema_core::encode_ops`] atomically. The replies of several
-    /// are an array. Inside of [`crema_core::operation::cross_shard::CrossShard`], they may use other shards, too.
+    /// are an array. A [`crema_core::Run`] of several commands gets [`crema_core::Reply::Run`], an array,
+    /// [`crate::ClientResult::Mixed`], or one failure for all.
+    ///
+    /// Operations inside of [`crema_core::operation::cross_shard::CrossShard`] may use other shards, too.
     Slot(Slot),
     /// Each operation of [`crema_core::encode_each`] goes to the owner of its slot. The replies are an array.
     Keys,

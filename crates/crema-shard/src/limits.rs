@@ -6,6 +6,8 @@ use serde::de::{Deserializer, Error as _, MapAccess, SeqAccess, Visitor};
 use std::collections::BTreeMap;
 use std::marker::PhantomData;
 
+/// A read with a larger reply waits for earlier writes of its lane: every replica computes the replies of logged reads.
+pub const LOGGED_READ_ROOM: u32 = 4 * 1024;
 /// Most nodes in the table.
 pub const MAX_NODES: usize = 1024;
 /// Most replicas of one group.

@@ -168,6 +168,8 @@ pub(super) fn operations() -> Vec<(String, Op<'static>)> {
     add("Message".to_owned(), crema_core::operation::message::Message { slot: Slot(300), request: b"news" }.into());
     let visible = List::Bytes(b"\x01\0\0\0*");
     add("AllKeys".to_owned(), crema_core::operation::keyspace::AllKeys { db: 3, pattern: b"k*", visible }.into());
+    let run = crema_core::Run { count: 2, growth: 300, has_messages: false, ops: [&ops[1..]; 2].concat().leak() };
+    add("Run".to_owned(), run.into());
     all.extend(collections::operations());
     all
 }

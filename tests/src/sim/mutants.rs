@@ -263,7 +263,7 @@ pub const HUNTS: [Hunt; 80] = [
 ];
 
 /// Random faults seldom meet these. A scenario or a schedule finds each.
-pub const IN_SCENARIOS: [Mutant; 26] = [
+pub const IN_SCENARIOS: [Mutant; 33] = [
     Mutant::ReadOvertakes,
     Mutant::StatesFromLeaders,
     Mutant::CutMillisecond,
@@ -290,6 +290,13 @@ pub const IN_SCENARIOS: [Mutant; 26] = [
     Mutant::DeposedLeaderPublishes,
     Mutant::TransferOvertakesMessages,
     Mutant::LockOvertakesMessages,
+    Mutant::ScriptBehindStoppedRun,
+    Mutant::TailMissesRuns,
+    Mutant::RunRepeatsPrefix,
+    Mutant::SplitRepeatsRun,
+    Mutant::ReadBeforeMessage,
+    Mutant::JobIgnoresPredecessor,
+    Mutant::MessageBeforeInvalidation,
 ];
 
 /// Its command-line name.

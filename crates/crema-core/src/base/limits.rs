@@ -33,6 +33,10 @@ pub const PLAIN_REPLY_BYTES: usize = PLAIN_REQUEST_BYTES;
 pub const TARGET_ENTRY_BYTES: usize = 256 * 1024;
 /// Most bytes of the effects in one entry: a full entry, and one plain request.
 pub const PLAIN_EFFECTS_BYTES: usize = TARGET_ENTRY_BYTES + PLAIN_REQUEST_BYTES;
+/// Most commands of a run.
+pub const MAX_RUN_COMMANDS: u32 = 512;
+/// Most bytes of their operations. With its head, a run is still a small message between nodes.
+pub const MAX_RUN_BYTES: usize = 15 * 1024;
 /// Most writes of one job. With more, gateways and followers would be idle while it runs.
 pub const MAX_JOB_REQUESTS: usize = 256;
 /// Most writes of one session without a known outcome. The gateway delays further ones.

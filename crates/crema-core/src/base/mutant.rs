@@ -218,11 +218,25 @@ pub enum Mutant {
     TransferOvertakesMessages,
     /// A leader grants a lock while its messages are on their way.
     LockOvertakesMessages,
+    /// A script takes effect although an earlier run of its job has stopped in the middle.
+    ScriptBehindStoppedRun,
+    /// A follower with a lease does not mark the keys of runs.
+    TailMissesRuns,
+    /// A gateway sends the executed commands of a stopped run again.
+    RunRepeatsPrefix,
+    /// After a split, a node routes the executed commands of a stopped run again.
+    SplitRepeatsRun,
+    /// A leader shows the writes of a run before its earlier messages are delivered.
+    ReadBeforeMessage,
+    /// A job that began on the write set of another one is logged, although that was not applied whole.
+    JobIgnoresPredecessor,
+    /// A leader sends the message of an entry before the caches of clients know of its writes.
+    MessageBeforeInvalidation,
 }
 
 impl Mutant {
     /// All faults.
-    pub const ALL: [Mutant; 106] = [
+    pub const ALL: [Mutant; 113] = [
         Mutant::AckBeforeApply,
         Mutant::ReusedReadContext,
         Mutant::PersistAfterSend,
@@ -329,6 +343,13 @@ impl Mutant {
         Mutant::DeposedLeaderPublishes,
         Mutant::TransferOvertakesMessages,
         Mutant::LockOvertakesMessages,
+        Mutant::ScriptBehindStoppedRun,
+        Mutant::TailMissesRuns,
+        Mutant::RunRepeatsPrefix,
+        Mutant::SplitRepeatsRun,
+        Mutant::ReadBeforeMessage,
+        Mutant::JobIgnoresPredecessor,
+        Mutant::MessageBeforeInvalidation,
     ];
 }
 

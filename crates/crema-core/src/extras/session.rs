@@ -8,7 +8,7 @@
 //! ```
 //!
 //! A session keeps each reply until its gateway has confirmed it with the low mark. While it keeps too many bytes, its
-//! next write waits.
+//! next write waits. A [run](crate::Run) uses a number for each command. Its replies are kept as one, under the first.
 
 use super::part::{ItemKind, Part, Saved};
 use crate::ids::{Incarnation, LogIndex, Seq, SessionId, ShardId};
@@ -43,6 +43,13 @@ pub struct SessionTag {
     pub seq: Seq,
     /// The gateway has finished all writes up to this one and never sends them again.
     pub low: Seq,
+}
+
+impl SessionTag {
+    /// That of a later command of the same run.
+    pub(crate) fn after(self, commands: u32) -> SessionTag {
+        SessionTag { seq: Seq(self.seq.0.saturating_add(commands.into())), ..self }
+    }
 }
 
 /// The id of a session of `shard`, after another shard has absorbed that.
@@ -261,10 +268,15 @@ impl Sessions {
         })
     }
 
-    /// Records the execution of a write.
+    /// Bytes of replies that the session can still keep.
+    pub(crate) fn room(&self, session: SessionId) -> usize {
+        self.by_id.get(&session).map_or(0, |s| request_limits().session_bytes.saturating_sub(s.bytes))
+    }
+
+    /// Records the execution of a write, or of the first commands of a run.
     pub fn executed(&mut self, tag: SessionTag, slot: Option<Slot>, reply: &Reply) {
         let Some(s) = self.by_id.get_mut(&tag.session) else { return };
-        s.last = tag.seq.0;
+        s.last = tag.after(reply.commands() - 1).seq.0;
         let most = IDLE_SESSION_BYTES.min(request_limits().session_bytes);
         // Without its reply, `last` still records the execution.
         if self.keeps_all || s.bytes + reply.size() <= most && s.kept.len() < SESSION_WINDOW {
@@ -417,9 +429,9 @@ fn reply_digest(reply: &Reply) -> u64 {
         Reply::Nil => 2,
         Reply::Int(n) => *n as u64,
         Reply::Bulk(bytes) | Reply::Encoded(bytes) => digest_of(bytes),
-        Reply::Packed(_) => reply.clone().payload_mut().map_or(0, |bytes| digest_of(bytes)),
+        Reply::Packed(_) | Reply::Run(_) => reply.clone().payload_mut().map_or(0, |bytes| digest_of(bytes)),
         Reply::Array(replies) => replies.iter().fold(3, |a, r| a.wrapping_mul(31).wrapping_add(reply_digest(r))),
-        Reply::Type(_) | Reply::Scan { .. } | Reply::Error(_) => {
+        Reply::Type(_) | Reply::Scan { .. } | Reply::Receivers { .. } | Reply::Error(_) => {
             let mut bytes = Vec::new();
             encode_outcome(&Outcome::Reply(reply.clone()), &mut bytes);
             xxhash_rust::xxh3::xxh3_64(&bytes)

@@ -17,7 +17,7 @@ use crate::operation::Op;
 use crate::reply::{Reply, ReplyRef};
 use crate::store::Table;
 use crate::time::{LogClock, LogTime, MonoTime, has_expired};
-use arc_swap::ArcSwap;
+use arc_swap::{ArcSwap, Guard};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
@@ -154,9 +154,16 @@ impl Published {
     }
 
     /// Makes the next reads of these keys faster, and changes nothing.
-    pub fn touch<const N: usize>(keys: [Option<(&Published, KeyRef<'_>)>; N]) {
-        let tables = keys.map(|key| key.filter(|(of, _)| of.cell.is_open()).map(|(of, key)| (of.table.load(), key)));
-        Table::touch_all(tables.iter().flatten().map(|(table, key)| (&***table, *key)));
+    pub fn touch<'a>(keys: impl Iterator<Item = (&'a Published, KeyRef<'a>)> + Clone) {
+        // `arc-swap` lends a thread so many tables without counting references.
+        let mut tables = [const { None::<(&Published, Guard<Arc<Table>>)> }; 8];
+        for (of, _) in keys.clone().filter(|(of, _)| of.cell.is_open()) {
+            if let Some(place) = tables.iter_mut().find(|place| place.as_ref().is_none_or(|(known, _)| *known == of)) {
+                place.get_or_insert_with(|| (of, of.table.load()));
+            }
+        }
+        let table_of = |of| tables.iter().flatten().find(|(known, _)| *known == of).map(|(_, table)| &***table);
+        Table::touch_all(keys.filter_map(|(of, key)| Some((table_of(of)?, key))));
     }
 
     /// Whether readers can answer the operation: it reads one key, without regard to time.

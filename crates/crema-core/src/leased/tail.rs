@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Acquire, Ordering::Release};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// Keys with the same bucket hide each other.
-const BUCKETS: usize = 1024;
+const BUCKETS: usize = 4096;
 
 /// One thread changes it.
 #[derive(Debug, Default)]
@@ -45,6 +45,10 @@ impl Tail {
     fn mark(&self, index: u64, op: Op<'_>) -> bool {
         match op {
             Op::ScriptEffects(effects) => Effects(effects.writes).iter().all(|op| self.mark(index, op)),
+            Op::Run(run) => {
+                planted(Mutant::TailMissesRuns)
+                    || run.commands().filter_map(|(op, _)| op).all(|op| self.mark(index, op))
+            }
             Op::UseTime(_) | Op::Message(_) => true,
             _ if !op.is_write() || op.is_condition() => true,
             _ if !op.runs_on_write_sets() || op.depends_on_waiters() || op.keys().next().is_none() => false,

@@ -163,7 +163,9 @@ impl<'a> OpsRef<'a> {
             let op = Op::decode(&mut rest)?;
             op.check()?;
             check_slow(&op, &mut slow)?;
-            if ops.count > 1 && matches!(op, Op::CrossShard(_) | Op::UploadChunk(_) | Op::Uploaded(_) | Op::Long(_)) {
+            if ops.count > 1
+                && matches!(op, Op::CrossShard(_) | Op::UploadChunk(_) | Op::Uploaded(_) | Op::Long(_) | Op::Run(_))
+            {
                 return Err(CodecError::Malformed);
             }
             last = Some(op);

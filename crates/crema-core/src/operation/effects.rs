@@ -18,7 +18,9 @@ impl<'a> Effects<'a> {
         let mut rest = self.0;
         while !rest.is_empty() {
             match Op::decode(&mut rest)? {
-                Op::ScriptEffects(_) | Op::CrossShard(_) | Op::Long(_) => return Err(CodecError::Malformed),
+                Op::ScriptEffects(_) | Op::CrossShard(_) | Op::Long(_) | Op::Run(_) => {
+                    return Err(CodecError::Malformed);
+                }
                 op => op.check()?,
             };
         }

@@ -1,4 +1,4 @@
-//! PUBLISH in a script or transaction. See `docs/design/pubsub.md`.
+//! PUBLISH in a script, a transaction or a run. See `docs/design/pubsub.md`.
 
 use super::state::{Budget, State};
 use super::*;
@@ -6,7 +6,8 @@ use crate::extras::notices::Notice;
 use crate::limits::{MAX_KEY_BYTES, PLAIN_VALUE_BYTES};
 use serde::{Deserialize, Serialize};
 
-/// Changes no state. If its request takes effect, it appears in [`crate::Applied::messages`]. Replies with `Ok`.
+/// Changes no state. If its request takes effect, it appears in [`crate::Applied::messages`]. Replies with `Ok`,
+/// and in a run with [`Reply::Receivers`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Message<'a> {
     /// A slot of its request. In a cross-shard transaction, the coordinator logs it.

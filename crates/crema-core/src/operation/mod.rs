@@ -33,6 +33,7 @@ pub mod number;
 mod op;
 pub mod rdb;
 pub mod rename;
+pub mod run;
 mod scope;
 pub mod script;
 pub(crate) mod state;

@@ -91,6 +91,7 @@ operations! {
     76 since 16 write UseTime(script::UseTime) on slot, checks nothing, returns no_value;
     77 since 16 write Message(message::Message<'a>) on slot, checks content, returns no_value;
     78 since 16 list AllKeys(keyspace::AllKeys<'a>) on scope, checks content, returns value;
+    79 since 16 write Run(run::Run<'a>) on scope, checks content, returns value;
 }
 
 /// Wire codes from the list above.
@@ -219,8 +220,10 @@ impl<'a> Op<'a> {
     pub(crate) fn runs_on_write_sets(&self) -> bool {
         use Op::*;
         let needs_shard = matches!(self, Block(_) | ChangeWaiter(_) | Track(_) | Watch(_) | Version(_));
-        let is_for_apply =
-            matches!(self, CrossShard(_) | ScriptEffects(_) | Refuse(_) | UploadChunk(_) | Uploaded(_) | Long(_));
+        let is_for_apply = matches!(
+            self,
+            CrossShard(_) | ScriptEffects(_) | Refuse(_) | UploadChunk(_) | Uploaded(_) | Long(_) | Run(_)
+        );
         !needs_shard && !self.is_long_poll() && !is_for_apply
     }
 

@@ -39,6 +39,10 @@ pub fn reply(out: &mut BytesMut, proto: Proto, reply: &Reply, format: Format, na
             return;
         }
         Reply::Packed(packed) => return self::reply(out, proto, &packed.unpack(), format, name),
+        Reply::Receivers { .. } => {
+            return error(out, b"UNKNOWN outcome unknown: the message may or may not have been sent");
+        }
+        Reply::Run(_) => return err(out, b"internal error: the replies of several commands"),
         Reply::Encoded(encoded) => Ok(ReplyRef::Encoded(encoded)),
         Reply::Nil => Ok(ReplyRef::Nil),
         Reply::Int(n) => Ok(ReplyRef::Int(*n)),

@@ -155,8 +155,7 @@ pub(super) struct Members {
 }
 
 impl Members {
-    pub(super) fn new(base: Base, reserve: Reserve) -> Members {
-        let own_shard = ShardWriteSet::new(base);
+    pub(super) fn new(own_shard: ShardWriteSet, reserve: Reserve) -> Members {
         let (position, range, used, limits) =
             (own_shard.position, own_shard.range(), own_shard.used(), own_shard.limits());
         let (stamp, wall_offset) = (own_shard.time.log_time, own_shard.time.wall_offset);

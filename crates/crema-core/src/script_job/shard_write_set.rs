@@ -52,6 +52,8 @@ pub struct ShardWriteSet {
     limits: MemoryLimits,
     pub(super) position: Position,
     used_at_start: u64,
+    /// Of the jobs that have handed it over.
+    pub(super) earlier_work: usize,
 }
 
 /// What a write set on another node has done with some operations.
@@ -69,7 +71,13 @@ impl ShardWriteSet {
     /// A write set without changes.
     pub fn new(Base { table, extras, time, limits, position }: Base) -> ShardWriteSet {
         let used_at_start = extras.used(Reader::Table(&table), limits);
-        ShardWriteSet { overlay: Overlay::new(table), extras, time, limits, position, used_at_start }
+        ShardWriteSet { overlay: Overlay::new(table), extras, time, limits, position, used_at_start, earlier_work: 0 }
+    }
+
+    /// For the next job, with the time and the position of its base.
+    pub(super) fn continued(mut self, base: &Base) -> ShardWriteSet {
+        self.extras.messages.clear();
+        ShardWriteSet { time: base.time, position: base.position, used_at_start: self.used(), ..self }
     }
 
     /// An empty write set with this one's time, for keys of any shard. It holds the notices of its changes.

@@ -18,9 +18,10 @@ use crate::mutant::{Mutant, planted};
 use crate::operation::blocking::try_across;
 use crate::operation::cross_shard::{CrossShard, Link};
 use crate::operation::large::Long;
+use crate::operation::run::Run;
 use crate::operation::script::RunScript;
 use crate::operation::{Effects, Op};
-use crate::reply::Reply;
+use crate::reply::{Reply, RunRepliesBuilder};
 use crate::slot::{Slot, SlotRange};
 use bytes::{Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
@@ -78,8 +79,11 @@ pub struct CrossShardScript {
 impl JobRequest {
     /// Whether a cross-shard transaction can execute it.
     pub fn fits_txn(ops: &[u8]) -> bool {
-        OpsRef::trusted(ops)
-            .is_ok_and(|ops| ops.iter().all(|op| op.runs_on_write_sets() || matches!(op, Op::CrossShard(_))))
+        let fits = |op: Op<'_>| match op {
+            Op::Run(run) => !run.has_messages,
+            op => op.runs_on_write_sets() || matches!(op, Op::CrossShard(_)),
+        };
+        OpsRef::trusted(ops).is_ok_and(|ops| ops.iter().all(fits))
     }
 
     /// Shows the slots that a cross-shard request names. Returns whether it has scripts, which can use others.
@@ -136,16 +140,20 @@ pub(super) fn run(
         };
         let is_broken = chain.is_some_and(|chain| broken.contains(&chain) || broken_before.contains(&chain));
         let is_refused = is_broken && matches!(link, Link::Dependent(_)) && !planted(Mutant::PushAfterFailure);
-        let (reply, is_exact) =
-            match if is_refused { Ok(Reply::Error(OpError::AfterFailure)) } else { runner.run(request) } {
-                Ok(reply) => (reply, true),
-                // The write sets have no undo.
-                Err(Unfinished::Failed(error)) => (runner.explain(request, error), !runner.drop_effects()),
-                Err(Unfinished::NeedsBytes(_) | Unfinished::NeedsOtherShards) => {
-                    runner.drop_effects();
-                    break;
-                }
-            };
+        let result = match Run::of_request(&request.ops) {
+            _ if is_refused => Ok((Reply::Error(OpError::AfterFailure), true)),
+            Some(run) => runner.run_commands(request, run),
+            None => runner.run(request).map(|reply| (reply, true)),
+        };
+        let (reply, is_exact) = match result {
+            Ok(done) => done,
+            // The write sets have no undo.
+            Err(Unfinished::Failed(error)) => (runner.explain(request, error), !runner.drop_effects()),
+            Err(Unfinished::NeedsBytes(_) | Unfinished::NeedsOtherShards) => {
+                runner.drop_effects();
+                break;
+            }
+        };
         broken.extend(
             chain.filter(|_| {
                 !is_broken && matches!(reply, Reply::Error(OpError::Unavailable { .. } | OpError::Unstaged))
@@ -154,7 +162,7 @@ pub(super) fn run(
         let reply = if write_set.allows_large() { reply.packed(runner.has_run_script) } else { reply };
         runner.bytes += reply.size();
         runner.result.answered += 1;
-        sessions.executed(request.tag, reply.size());
+        sessions.executed(request.tag.after(reply.commands() - 1), reply.size());
         replies.push((request.tag, encode_reply(reply)));
         if !is_exact {
             break;
@@ -188,6 +196,28 @@ struct Runner<'j> {
 }
 
 impl Runner<'_> {
+    /// Executes the first commands of a run, each as a request. Also returns whether the write sets are still exact.
+    fn run_commands(&mut self, request: &JobRequest, run: Run<'_>) -> Result<(Reply, bool), Unfinished> {
+        let mut replies = RunRepliesBuilder::new(run.count);
+        for (op, encoded) in run.commands() {
+            let is_enough = self.bytes + replies.size() >= TARGET_ENTRY_BYTES || self.write_set.has_done_enough();
+            if replies.count > 0 && is_enough {
+                break;
+            }
+            let refusal = request.refusal.or(op.is_none().then_some(OpError::EngineFailed));
+            match self.run(&JobRequest { tag: request.tag, ops: [&[1], encoded].concat().into(), refusal }) {
+                Ok(reply) => replies.push(&reply),
+                Err(unfinished) if replies.count == 0 => return Err(unfinished),
+                // The gateway sends it again, as the first command of a run.
+                Err(_) => {
+                    self.drop_effects();
+                    return Ok((replies.finish(), false));
+                }
+            }
+        }
+        Ok((replies.finish(), true))
+    }
+
     fn run(&mut self, request: &JobRequest) -> Result<Reply, Unfinished> {
         let write_set = self.write_set;
         write_set.begin_request(if CrossShard::of_request(&request.ops).is_some() {

@@ -2,7 +2,7 @@
 //! limits together.
 
 use super::members::{Answer, Member, Members, OWN_SHARD, Question, ScriptTimes, Shards};
-use super::shard_write_set::{Base, ShardWriteSet};
+use super::shard_write_set::ShardWriteSet;
 use super::{Engine, Reserve, Stop, StopSignal, TARGET_WORK};
 use crate::error::OpError;
 use crate::extras::script_catalog::{Catalog, CatalogChange, Sha};
@@ -191,11 +191,16 @@ impl WriteSet {
 }
 
 impl WriteSet {
-    pub(super) fn new(base: Base, reserve: Reserve, stop: StopSignal, shards: Rc<dyn Shards>) -> WriteSet {
+    pub(super) fn new(
+        own_shard: ShardWriteSet,
+        reserve: Reserve,
+        stop: StopSignal,
+        shards: Rc<dyn Shards>,
+    ) -> WriteSet {
         let (exceeded, reach, tally, script_times) = Default::default();
-        let (version, max_bytes) = (base.extras.version, base.extras.max_reply_bytes());
+        let (version, max_bytes) = (own_shard.extras.version, own_shard.extras.max_reply_bytes());
         WriteSet {
-            members: Members::new(base, reserve).into(),
+            members: Members::new(own_shard, reserve).into(),
             shards,
             stop,
             exceeded,
@@ -261,6 +266,11 @@ impl WriteSet {
     }
 
     /// Of the changes of the present request.
+    /// Of all requests.
+    pub(super) fn work(&self) -> usize {
+        self.tally.borrow().work
+    }
+
     pub(super) fn request_work(&self) -> usize {
         let tally = self.tally.borrow();
         tally.work - tally.work_before
@@ -316,13 +326,21 @@ impl WriteSet {
 
     /// Executes a request without scripts, as `apply` will. Returns whether the write set is still exact.
     pub(super) fn replay(&self, ops: OpsRef<'_>) -> bool {
-        if !ops.is_write() {
-            return true;
+        match ops.iter().next() {
+            Some(Op::Run(run)) => {
+                let mut writes = run.commands().filter_map(|(op, _)| op).filter(Op::is_write);
+                writes.all(|op| !self.own_shard().has_ready_keys() && self.replay_atomic([op].into_iter()))
+            }
+            _ => !ops.is_write() || self.replay_atomic(ops.iter()),
         }
+    }
+
+    fn replay_atomic<'o>(&self, mut ops: impl Iterator<Item = Op<'o>>) -> bool {
         self.tally.borrow_mut().max_work = TARGET_WORK;
         let (mut budget, limits) = (Budget::short(self.version, PLAIN_REPLY_BYTES), self.own_shard().limits());
-        ops.iter().all(|op| {
+        ops.all(|op| {
             if op.depends_on_waiters()
+                || !op.belongs_to(self.own_shard().overlay.base())
                 || matches!(op, Op::UploadChunk(_) | Op::Uploaded(_))
                 || budget.check_work().is_err()
             {

@@ -5,13 +5,15 @@ use crate::error::OpError;
 use crate::extras::changes::Position;
 use crate::extras::commits::TxnId;
 use crate::extras::script_clock::ScriptClock;
+use crate::extras::session::{SessionTag, Sessions};
 use crate::extras::uploads::{Upload, Uploads};
 use crate::log::codec::OpsRef;
 use crate::operation::cross_shard::CrossShard;
 use crate::operation::expiry::EntryTime;
 use crate::operation::large::Uploaded;
+use crate::operation::run::Run;
 use crate::operation::watch::IfUnchanged;
-use crate::script_job::{Base, Job, JobRequest, LockTimes, Opened, Reserve, StopSignal, TxnStart};
+use crate::script_job::{Base, Job, JobRequest, LockTimes, Opened, Predecessor, Reserve, TxnStart};
 use crate::time::LogTime;
 
 impl StateMachine {
@@ -20,14 +22,7 @@ impl StateMachine {
     pub fn job(&self, stamp: LogTime, wall_offset: i64, mut requests: Vec<JobRequest>, reserve: Reserve) -> Job {
         let (base, upload) =
             (self.base_without_watches(stamp, wall_offset), upload_of(&self.extras.uploads, &mut requests));
-        let mut sessions = self.extras.sessions.forecast(requests.iter().map(|request| request.tag));
-        for request in &mut requests {
-            match sessions.is_next(request.tag) {
-                true => sessions.executed(request.tag, 0),
-                // The session answers it, so no client gets this error.
-                false => request.refusal = Some(OpError::ScriptsBusy),
-            }
-        }
+        refuse_copies(&self.extras.sessions, &[], &mut requests);
         // The watch of another shard counts only in the cross-shard transaction that repeats the request.
         let holds = |watch: IfUnchanged| {
             !self.range.contains(watch.slot) || self.extras.watches.holds(watch.id, watch.keys, base.time.log_time)
@@ -37,7 +32,7 @@ impl StateMachine {
         {
             first.refusal = Some(OpError::WatchedKeyChanged);
         }
-        Job { requests, base, reserve, stop: StopSignal::default(), cross_shard: None, upload }
+        Job { upload, ..Job::new(requests, base, reserve) }
     }
 
     /// As [`StateMachine::job`], for the coordinator of a cross-shard transaction. Its entry is a `Decide`. `others` are
@@ -54,7 +49,7 @@ impl StateMachine {
         let sessions = self.extras.sessions.forecast(requests.iter().map(|request| request.tag));
         let broken = self.extras.commits.broken.clone();
         let cross_shard = Some(Box::new(TxnStart { id, sessions, own_times, others, broken }));
-        Job { requests, base: self.base(stamp, wall_offset), reserve, stop: StopSignal::default(), cross_shard, upload }
+        Job { cross_shard, upload, ..Job::new(requests, self.base(stamp, wall_offset), reserve) }
     }
 
     /// The present state, for a write set of a cross-shard transaction.
@@ -78,6 +73,54 @@ impl StateMachine {
     /// The last applied entry.
     pub fn position(&self) -> Position {
         Position { epoch: self.epoch, index: self.applied }
+    }
+}
+
+impl Job {
+    fn new(requests: Vec<JobRequest>, base: Base, reserve: Reserve) -> Job {
+        let (stop, cross_shard, upload, inherited, handover) = Default::default();
+        Job { requests, base, reserve, stop, cross_shard, upload, inherited, handover }
+    }
+
+    /// As [`StateMachine::job`], for the entry after that of `earlier`. Its result is only correct if `apply` executes
+    /// all of that entry. `None` if a request needs more than a write set has.
+    pub fn after(
+        earlier: Predecessor,
+        machine: &StateMachine,
+        (stamp, wall_offset): (LogTime, i64),
+        mut requests: Vec<JobRequest>,
+        reserve: Reserve,
+    ) -> Option<Job> {
+        let has_watch =
+            |ops| OpsRef::trusted(CrossShard::inner(ops)).is_ok_and(|ops| ops.conditions().next().is_some());
+        if has_watch(&requests.first()?.ops)
+            || requests.iter().any(|request| Uploaded::of_request(&request.ops).is_some())
+        {
+            return None;
+        }
+        refuse_copies(&machine.extras.sessions, &earlier.requests, &mut requests);
+        let mut base = machine.base_without_watches(stamp, wall_offset);
+        base.position.index.0 += 1;
+        Some(Job { inherited: Some(earlier.write_set), ..Job::new(requests, base, reserve) })
+    }
+}
+
+/// Marks the requests that `apply` will not execute, after it has applied the `earlier` ones.
+fn refuse_copies(sessions: &Sessions, earlier: &[(SessionTag, u32)], requests: &mut [JobRequest]) {
+    let mut sessions = sessions.forecast(requests.iter().map(|request| request.tag));
+    let mut executes = |tag: SessionTag, numbers: u32| {
+        let is_next = sessions.is_next(tag);
+        if is_next {
+            sessions.executed(tag.after(numbers - 1), 0);
+        }
+        is_next
+    };
+    earlier.iter().for_each(|(tag, numbers)| _ = executes(*tag, *numbers));
+    for request in requests {
+        if !executes(request.tag, Run::numbers_of(&request.ops)) {
+            // The session answers it, so no client gets this error.
+            request.refusal = Some(OpError::ScriptsBusy);
+        }
     }
 }
 

@@ -125,9 +125,9 @@ impl StateMachine {
     /// Whether reads must wait for the end of that entry. Otherwise they see the state before its long request.
     #[inline]
     pub fn hides_keys(&self) -> bool {
-        // Watchers and caches learn of the entry's earlier changes only at its end.
-        self.is_merging() && !planted(Mutant::ReadWhileMerging)
-            || self.is_applying() && self.extras.changes.unchanged_since() > self.applied
+        // Watchers, caches and subscribers learn of the entry's earlier changes and messages only at its end.
+        let has_news = || self.extras.changes.unchanged_since() > self.applied || !self.extras.messages.is_empty();
+        self.is_merging() && !planted(Mutant::ReadWhileMerging) || self.is_applying() && has_news()
     }
 
     pub(super) fn is_merging(&self) -> bool {

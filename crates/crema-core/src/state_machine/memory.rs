@@ -91,6 +91,7 @@ impl StateMachine {
     pub fn extra_growth(&self, ops: OpsRef<'_>) -> u64 {
         let growth = |op: Op<'_>| match op {
             Op::WriteCollections(write) => write.extra_growth(),
+            Op::Run(run) => run.growth.into(),
             Op::Copy(copy) if op.belongs_to(self.table()) => copy.extra_growth(self.table()),
             Op::Restore(restore) if !restore.is_string() => restore.payload.len() as u64 * GROWTH_PER_PAYLOAD_BYTE,
             _ => 0,

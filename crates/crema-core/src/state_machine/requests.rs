@@ -8,7 +8,7 @@
 //! ```
 
 use super::long::{Current, Source, Wait};
-use super::{NeedsMemory, StateMachine};
+use super::{NeedsMemory, StateMachine, runs};
 use crate::error::OpError;
 use crate::extras::changes::Events;
 use crate::extras::session::{SessionTag, Verdict};
@@ -48,9 +48,14 @@ impl StateMachine {
                     Outcome::Gap
                 }
                 Verdict::Execute => {
-                    match self.execute_short(current, ops, bytes) {
-                        Ok(reply) => self.end_request(current, tag, ops.first_key().map(|key| key.slot), reply),
-                        Err(source) => return Some(self.run_long(index, Some(tag), source)),
+                    let short = match ops {
+                        Ops::One(Op::Run(run)) => runs::apply(self, current, tag, run),
+                        _ => self
+                            .execute_short(current, ops, bytes)
+                            .map(|reply| self.end_request(current, tag, ops.first_key().map(|key| key.slot), reply)),
+                    };
+                    if let Err(source) = short {
+                        return Some(self.run_long(index, Some(tag), source));
                     }
                     continue;
                 }
@@ -165,7 +170,7 @@ impl StateMachine {
         let work = if self.version().at_least(8) { budget.all_work() } else { budget.work.used() };
         current.result.work += work;
         current.room = current.room.saturating_sub(budget.used() + work * REPLY_BYTES_PER_WORK);
-        if reply == Reply::Error(OpError::OutOfMemory) && budget.peak > self.most_used() {
+        if matches!(reply, Reply::Error(OpError::OutOfMemory)) && budget.peak > self.most_used() {
             let bytes = budget.peak - self.used();
             if bytes <= self.headroom() {
                 return Err(NeedsMemory(bytes));

@@ -110,6 +110,7 @@ mod large;
 mod limits;
 mod locks;
 mod model;
+mod runs;
 mod strings;
 mod versions;
 mod watches;

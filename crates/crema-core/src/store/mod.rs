@@ -56,6 +56,7 @@ pub use record::record_bytes;
 pub(crate) use record::{RecordBytes, RecordView, entry_bytes};
 pub(crate) use scan::SCAN_COMPARISONS;
 pub use scan::{ROUND_CURSOR_BITS, SCAN_BYTES, SCAN_SLOT_SHIFT, ScanQuery, ScanStep};
+pub use touch::TOUCHED_AT_ONCE;
 
 /// The keys and values of one shard, for readers.
 pub struct Table {

@@ -1,4 +1,5 @@
-//! Private changes on top of a table, for the write set of a [`crate::script_job`]. The table must not change meanwhile.
+//! Private changes on top of a table, for the write set of a [`crate::script_job`]. Meanwhile, the table may only
+//! get changes that the overlay has, too.
 //!
 //! Operations use [`Reader`] and [`Writer`], so they work alike on a table and on an overlay.
 
@@ -253,6 +254,10 @@ impl Overlay {
 
     pub(crate) fn held(&self) -> u64 {
         self.held
+    }
+
+    pub(crate) fn has_flushed(&self) -> bool {
+        self.databases.iter().any(|layer| layer.flushed)
     }
 
     fn cursor(&self, key: KeyRef<'_>) -> u64 {

@@ -5,13 +5,13 @@
 //! ```
 
 use crate::embed::cache::{DistributedCache, expire_after, found, integer, key_ref, set_op, stored};
-use crate::embed::client::{CacheClient, OwnedRequest, reply_of};
+use crate::embed::client::{CacheClient, reply_of};
 use crate::embed::error::{CacheError, Result};
 use bytes::Bytes;
 use crema_core::operation::keys::Del;
 use crema_core::operation::string::Get;
 use crema_core::{Op, OpError, Reply, SetExpire};
-use crema_shard::{ClientResult, ReadLevel, Target};
+use crema_shard::{ClientResult, ReadLevel};
 use futures_util::future::join_all;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -127,7 +127,7 @@ impl CacheClient {
     async fn execute_part(&self, part: &[(usize, Op<'_>)]) -> Vec<Result<Reply>> {
         let ops: Vec<Op<'_>> = part.iter().map(|(_, op)| *op).collect();
         let write = ops.iter().any(Op::is_write);
-        let result = async { self.result_of(OwnedRequest { target: Target::Keys, ..self.request_for(&ops)? }).await };
+        let result = async { self.result_of(self.request_for_each(&ops)?).await };
         match result.await {
             Ok(ClientResult::Reply(Reply::Array(replies))) => replies.into_iter().map(Ok).collect(),
             Ok(ClientResult::Mixed(results)) => results.into_iter().map(|result| reply_of(result, write)).collect(),

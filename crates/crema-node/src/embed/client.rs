@@ -12,7 +12,7 @@ use crema_core::command::check_version;
 use crema_core::operation::blocking::Block;
 use crema_core::operation::large::Uploaded;
 use crema_core::version::CROSS_SHARD_VERSION;
-use crema_core::{ClusterUuid, CodecError, MonoTime, Op, OpError, Reply, Slot, encode_ops, limits};
+use crema_core::{ClusterUuid, CodecError, MonoTime, Op, OpError, Reply, Slot, limits};
 use crema_shard::client::request::{Request, Routing};
 use crema_shard::{ClientRequest, ClientResult, ReadLevel, Refusal, Target, Token, WaitSignal};
 use lane::Lane;
@@ -85,6 +85,12 @@ impl OwnedRequest {
     /// A linearizable read that all cluster versions know.
     pub(super) fn new(target: Target, ops: Bytes) -> OwnedRequest {
         OwnedRequest { target, write: false, level: ReadLevel::Linearizable, needs_version: 1, ops }
+    }
+}
+
+impl From<Request> for OwnedRequest {
+    fn from(request: Request) -> OwnedRequest {
+        OwnedRequest { write: request.load.write, ..OwnedRequest::new(request.target, request.ops) }
     }
 }
 
@@ -213,9 +219,14 @@ impl CacheClient {
 
     /// All operations must belong to one shard.
     pub(super) fn request_for(&self, ops: &[Op<'_>]) -> Result<OwnedRequest> {
-        let request = OwnedRequest::new(Target::Slot(ops.first().and_then(Op::slot).unwrap_or_default()), encode(ops)?);
+        let routed = Routing::new(&self.shared.client.view()).in_one_shard(ops).map_err(unencodable)?;
         let needs_version = ops.iter().map(Op::needs_version).max().unwrap_or(1);
-        Ok(OwnedRequest { write: ops.iter().any(Op::is_write), needs_version, ..request })
+        Ok(OwnedRequest { needs_version, ..routed.into() })
+    }
+
+    /// For independent operations that all cluster versions know. The result has a reply for each.
+    pub(super) fn request_for_each(&self, ops: &[Op<'_>]) -> Result<OwnedRequest> {
+        Routing::new(&self.shared.client.view()).each(ops).map(OwnedRequest::from).map_err(CacheError::Invalid)
     }
 
     pub(super) async fn submit(&self, request: OwnedRequest) -> Result<Reply> {
@@ -370,10 +381,6 @@ pub(super) fn reply_of(result: ClientResult, write: bool) -> Result<Reply> {
 }
 
 /// A valid key and valid values can together be too long for one request.
-fn encode(ops: &[Op<'_>]) -> Result<Bytes> {
-    encode_ops(ops).map_err(unencodable)
-}
-
 fn unencodable(error: CodecError) -> CacheError {
     match error {
         CodecError::TooLarge => CacheError::Invalid(format!(

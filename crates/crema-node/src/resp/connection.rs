@@ -13,13 +13,13 @@
 
 mod blocked;
 pub(super) mod decode;
+mod gets;
 pub(super) mod inflight;
 mod input;
 mod link;
 mod output;
 mod phase;
 mod planning;
-mod prefetch;
 mod probe;
 mod queue;
 mod read_ahead;
@@ -303,7 +303,12 @@ impl Connection {
             tokio::task::yield_now().await;
             self.turn = self.commands;
         }
-        if pause == Pause::Turn || pause == Pause::Blocked && self.blocked.is_none() || self.has_old_rights() {
+        let has_ended = match pause {
+            Pause::Blocked => self.blocked.is_none(),
+            Pause::Gets => self.sequencer.open() == 0,
+            _ => pause == Pause::Turn,
+        };
+        if has_ended || self.has_old_rights() {
             return true;
         }
         // Writing has made room for commands that are already in the input, or for messages.
@@ -327,8 +332,8 @@ impl Connection {
         if let Some(at) = wake.filter(|at| timer.is_elapsed() || timer.deadline() > *at) {
             timer.as_mut().reset(at);
         }
-        let lacks_input =
-            pause == Pause::Starved || pause == Pause::Blocked && self.input.unplanned() < READ_AHEAD_BYTES;
+        let lacks_input = matches!(pause, Pause::Starved | Pause::Gets)
+            || pause == Pause::Blocked && self.input.unplanned() < READ_AHEAD_BYTES;
         let wants_input = self.phase == Phase::Open && lacks_input && !self.output_is_full();
         let reads = wants_input || self.may_read_ahead();
         let space = self.input.prepare(wants_input).await;
@@ -343,7 +348,7 @@ impl Connection {
                 Err(error) if self.outlives(&error) => self.phase = Phase::HalfClosed,
                 Err(error) => return Err(error),
             },
-            writable = wr.writable(), if !self.output.is_empty() => writable?,
+            writable = wr.writable(), if self.output.is_due() => writable?,
             () = timer, if wake.is_some() => return self.take_timer().await,
         }
         Ok(true)
@@ -406,7 +411,7 @@ impl Connection {
 
     #[inline]
     fn is_full(&self) -> bool {
-        self.output_is_full() || self.window.is_full(&self.queue, self.sequencer.open())
+        self.output_is_full() || self.window.is_full(&self.queue, &self.sequencer)
     }
 
     #[inline]

@@ -3,6 +3,7 @@
 //! ```text
 //!   Args + ClientState + Context (view, clock) --plan()--> Replied  the reply is written
 //!                                                          Send     a request, and its pending reply
+//!                                                          Join     a part of a run
 //!                                                          Hold     no decision yet: plan it again soon
 //!                                                          Close, Drop
 //! ```
@@ -10,14 +11,15 @@
 //! Pure: no socket and no waiting, and the clock is an argument.
 //!
 //! **Reads of one key** are answered here if this node's replica of the shard holds a lease. If the read must follow an
-//! earlier request of the connection, it becomes a request, which the connection can delay.
+//! earlier request of the connection, it stays in that run, or becomes a request that the connection can delay.
 //!
 //! **Listeners.** The proxying listener sends each command to all its shards. On the cluster listener, the keys of a
 //! command must share a slot, and the client gets `MOVED` if another node leads it. Without a known leader, the command
 //! is held and then proxied.
 
+use crate::resp::client::Replies;
 use crate::resp::client::context::{Route, elsewhere, fail, refuse, route, send, waits_for_version};
-pub use crate::resp::client::{ClientState, Context, Multi, Plan};
+pub use crate::resp::client::{ClientState, Context, Joins, Multi, Plan};
 use crate::resp::commands::login::LoginDelayed;
 use crate::resp::commands::transaction::{self, dirty, exec, queue};
 use crate::resp::commands::{acl, backup, clients, local, pubsub, scripts, tracking, watch};
@@ -31,7 +33,7 @@ use crema_core::command::{
 };
 use crema_core::reply::ReplyRef;
 use crema_core::resp::{encode, format};
-use crema_core::{Op, Published, Slot};
+use crema_core::{Op, Published, Run, Slot};
 use crema_shard::client::request::{LARGE_VALUE, LOADING, Request, Rule, Shape};
 use crema_shard::view::Outage;
 use std::sync::atomic::Ordering;
@@ -129,8 +131,10 @@ fn decide(ctx: &Context<'_>, state: &mut ClientState, command: &Command<'_>, out
         _ if row.version > 1 && command.parse().inspect_err(|text| encode::err(out, text.as_bytes())).is_err() => {
             Plan::Replied
         }
-        Cmd::Publish(_)
-        | Cmd::Subscribe(_)
+        Cmd::Publish(_) => {
+            join_message(ctx, state, command).unwrap_or_else(|| pubsub::plan(ctx, state, row, args, out))
+        }
+        Cmd::Subscribe(_)
         | Cmd::Unsubscribe(_)
         | Cmd::PubsubNames(_)
         | Cmd::PubsubCount(_)
@@ -328,10 +332,41 @@ fn for_shards(ctx: &Context<'_>, state: &mut ClientState, command: &Command<'_>,
         }
         _ => {}
     }
+    if may_join(ctx, state, &parsed)
+        && let Some(plain) = routing.plain(command, &parsed, &mut state.operation)
+    {
+        return Plan::Join(plain);
+    }
     if row.has(BLOCKING) {
         state.login.blocking = Some(OwnedArgs::new(command.args.from(0)));
     }
     send(routing.plan(command, parsed), out)
+}
+
+/// A read joins only the writes before it. The host must know of a tracked read before its request.
+#[inline]
+fn may_join(ctx: &Context<'_>, state: &ClientState, parsed: &Parsed<'_>) -> bool {
+    let op = match parsed {
+        Parsed::One(op) => op,
+        Parsed::Each(ops) if ops.len() == 1 => &ops[0],
+        _ => return false,
+    };
+    let follows_writes = || ctx.sequencer.run_takes_read(op.slot().and_then(|slot| ctx.view.shard_of(slot)));
+    let fits = if op.is_write() {
+        ctx.joins != Joins::Nothing
+    } else {
+        ctx.joins == Joins::WritesAndReads && follows_writes()
+    };
+    fits && state.replies == Replies::On && state.will_read.is_empty()
+}
+
+/// A message between writes stays in their run.
+fn join_message(ctx: &Context<'_>, state: &mut ClientState, command: &Command<'_>) -> Option<Plan> {
+    let is_small = Run::fits(1, command.args.get(1).len() + command.args.get(2).len());
+    let shard = ctx.sequencer.shard_for_message(ctx.rule(), ctx.is_followed, ctx.view.epoch);
+    let shard = shard.filter(|_| is_small && ctx.joins != Joins::Nothing && state.replies == Replies::On)?;
+    let (request, _) = pubsub::request(command.row, command.args).ok()?;
+    ctx.routing().plain_message(command, &request, shard, &mut state.operation).map(Plan::Join)
 }
 
 #[cfg(test)]

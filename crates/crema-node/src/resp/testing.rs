@@ -4,7 +4,7 @@ use crate::clock;
 use crate::driver::client::{Client, ClientInput, Outbox};
 use crate::driver::{Input, Inputs, input_channel};
 use crate::net::credentials::Secret;
-use crate::resp::client::{ClientState, Context, Plan};
+use crate::resp::client::{ClientState, Context, Joins, Plan};
 use crate::resp::plan::plan;
 use crate::resp::shared::{ClientInfo, FrontConfig, ListenerKind};
 use arc_swap::ArcSwap;
@@ -12,8 +12,8 @@ use bytes::BytesMut;
 use crema_core::command::OwnedArgs;
 use crema_core::{
     ClusterUuid, EntryBuilder, Epoch, Incarnation, LogClock, LogIndex, LogTime, MonoTime, NodeId, Now, Op, OpsRef,
-    Outcome, ReadResult, ReplicaId, Reply, Seq, SessionId, SessionTag, ShardId, ShardInit, SlotRange, StateMachine,
-    Term, WallTime, encode_advance, encode_open_session,
+    Outcome, ReadResult, ReplicaId, Reply, Run, Seq, SessionId, SessionTag, ShardId, ShardInit, SlotRange,
+    StateMachine, Term, WallTime, encode_advance, encode_open_session,
 };
 use crema_shard::client::request::{Arrival, Dispatcher, Planned, Routed, Rule, Sequencer};
 use crema_shard::pubsub::{At, PubSub};
@@ -129,6 +129,8 @@ impl Planner {
             local: self.state.info.local,
             patient: self.patient,
             sequencer: &self.sequencer,
+            joins: Joins::Nothing,
+            is_followed: false,
             clock: self.clock,
         };
         let mut out = BytesMut::new();
@@ -236,11 +238,15 @@ impl FakeShard {
                 }
             }
         }
-        self.seq += 1;
-        let mut entry = EntryBuilder::new(stamp, 0);
-        entry.push(SessionTag { session: self.session, seq: Seq(self.seq), low: Seq(self.seq - 1) }, &request.ops);
+        let tag = SessionTag { session: self.session, seq: Seq(self.seq + 1), low: Seq(self.seq) };
+        let (mut entry, commands) = (EntryBuilder::new(stamp, 0), Run::numbers_of(&request.ops));
+        entry.push(tag, &request.ops);
+        self.seq += u64::from(commands);
         match self.apply(&entry.finish()).pop() {
-            Some(Outcome::Reply(reply)) => ClientResult::Reply(reply),
+            Some(Outcome::Reply(Reply::Run(mut replies))) if commands == 1 => {
+                ClientResult::Reply(replies.next().unwrap())
+            }
+            Some(Outcome::Reply(reply)) if reply.commands() == commands => ClientResult::Reply(reply),
             other => panic!("{other:?}"),
         }
     }
@@ -427,6 +433,9 @@ pub(crate) fn shard_of(request: &ShardRequest) -> ShardId {
 }
 
 pub(crate) fn key_of(request: &ShardRequest) -> String {
-    let op: Option<Op<'_>> = OpsRef::parse(&request.ops).expect("encoded by us").iter().next();
+    let op = match OpsRef::parse(&request.ops).expect("encoded by us").iter().next() {
+        Some(Op::Run(run)) => run.commands().next().and_then(|(op, _)| op),
+        op => op,
+    };
     op.and_then(|op| op.key()).map(|k| String::from_utf8_lossy(k.bytes).into_owned()).unwrap_or_default()
 }

@@ -22,6 +22,7 @@ mod delayed;
 mod diagnostics;
 mod pipelines;
 mod pubsub;
+mod runs;
 mod tls;
 
 const MB: u64 = 1024 * 1024;

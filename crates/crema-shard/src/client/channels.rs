@@ -28,7 +28,8 @@ impl Channels {
     }
 
     fn offer(&mut self, cx: &Context, pubsub: &mut PubSub, publisher: Publisher, request: &[u8], now: Now) {
-        let leader = if let Publisher::Leader(shard, term, _) = publisher { Some((shard, term)) } else { None };
+        let leader =
+            if let Publisher::Leader(message) = publisher { Some((message.shard, message.term)) } else { None };
         let is_lost = matches!(publisher, Publisher::Gone(deadline) if deadline <= now.mono);
         let empty =
             Offer { is_alone: false, is_lost, sent: now.wall, leader, kind: Kind::Channel, channel: b"", payload: b"" };
@@ -94,8 +95,8 @@ impl Channels {
         rooms: &mut BTreeMap<NodeId, Room>,
         now: Now,
     ) {
-        for (shard, term, index, request) in std::mem::take(&mut cx.out.host.messages) {
-            self.publish(Publisher::Leader(shard, term, index), request);
+        for (message, request) in std::mem::take(&mut cx.out.host.messages) {
+            self.publish(Publisher::Leader(message), request);
         }
         while !self.sender.is_full()
             && let Some((publisher, request)) = self.waiting.pop_front()
@@ -111,9 +112,9 @@ impl Channels {
                     cx.out.completions.push(Completion { conn, token, result, grant: None });
                 }
                 Publisher::Gone(_) => {}
-                Publisher::Leader(shard, term, index) => {
-                    cx.replicas.lead(shard, &mut cx.out, |leading, group, out| {
-                        leading.leader.message_delivered(group, (term, index), now.mono, out);
+                Publisher::Leader(message) => {
+                    cx.replicas.lead(message.shard, &mut cx.out, |leading, group, out| {
+                        leading.leader.message_delivered(group, message, subscribers, now.mono, out);
                     });
                 }
             }

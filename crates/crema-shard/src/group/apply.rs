@@ -150,7 +150,7 @@ impl Group {
                     applied.digest_mismatch.map(|at| Note::DigestMismatch { shard: self.shard(), index: at.0 }),
                 );
                 // With a lease, most of these reads would not enter the log.
-                let writes = applied.outcomes.len().saturating_sub(applied.reads);
+                let writes = (applied.outcomes.len() + applied.further_commands).saturating_sub(applied.reads);
                 self.published().inspect(|published| published.count_cost(writes));
                 self.source.take_cuts(&mut self.state, &applied.cuts);
                 let (child, is_merge) = (self.data_mut().and_then(StateMachine::take_child), self.is_merging);

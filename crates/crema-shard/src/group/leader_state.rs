@@ -11,4 +11,6 @@ pub(super) struct LeaderState {
     pub(super) floor: u64,
     /// See [`super::Group::hold_transfer`].
     pub(super) is_transfer_held: bool,
+    /// See [`super::Group::show_until`].
+    pub(super) last_shown: Option<crema_core::LogIndex>,
 }

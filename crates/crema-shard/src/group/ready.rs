@@ -142,7 +142,7 @@ impl Group {
             out.has_more |= matches!(machine.snapshot_step(0), SnapshotStep::Sweeping);
         }
         if self.grants.has_asks() {
-            match (self.may_lease(), &mut self.leading) {
+            match (self.may_lease() && self.last_shown().is_none(), &mut self.leading) {
                 (true, Some(leading)) => self.grants.answer_asks(&mut self.raft, &self.state, leading, now, out),
                 _ => self.grants.refuse_asks(),
             }
@@ -180,9 +180,10 @@ impl Group {
                     .iter()
                     .for_each(|leading| self.grants.revoke(&self.raft, &self.state, leading, now, out));
             }
-            if m.commit > self.applied().0 && !planted(Mutant::HolderAheadOfLeader) {
+            let shown = self.last_shown().unwrap_or(self.applied()).0;
+            if m.commit > shown && !planted(Mutant::HolderAheadOfLeader) {
                 // A holder must not show a write before the leader does.
-                (m.commit, m.commit_term) = (self.applied().0, 0);
+                (m.commit, m.commit_term) = (shown, 0);
             }
         }
         if m.msg_type == MessageType::MsgTimeoutNow && self.leading.as_ref().is_some_and(|l| l.is_transfer_held) {

@@ -10,7 +10,7 @@ use crate::effect::{Effects, LogWrite};
 use crate::members::Member;
 use crate::message::{Body, Envelope, LeaseStep};
 use crema_core::mutant::{Mutant, planted};
-use crema_core::{LogClock, MonoTime, NodeId, Now, Process, ReplicaId, Term};
+use crema_core::{LogClock, LogIndex, MonoTime, NodeId, Now, Process, ReplicaId, Term};
 use raft::eraftpb::{Message, MessageType};
 use std::time::Duration;
 
@@ -440,7 +440,7 @@ impl Group {
     pub(crate) fn publish(&mut self, caches_are_current: bool, now: Now) {
         let own =
             self.leading.as_ref().map(|leading| &leading.lease).filter(|lease| self.may_lease() && !lease.suspended());
-        let own = own.map(|lease| lease.until());
+        let own = own.filter(|_| self.last_shown().is_none()).map(|lease| lease.until());
         let until = self.follower_lease.publish_tail(&self.raft, &self.state, now.mono).or(own);
         let Some(machine) = self.data() else { return };
         match until.filter(|_| caches_are_current && !machine.has_prepared_effects() && !machine.hides_keys()) {
@@ -450,6 +450,18 @@ impl Group {
             }
             None => self.state.close_cell(),
         }
+    }
+
+    /// While it has an index, reads under a lease must not see later entries.
+    pub(crate) fn show_until(&mut self, last: Option<LogIndex>) {
+        if let Some(leading) = &mut self.leading {
+            leading.last_shown = last;
+        }
+    }
+
+    /// What [`Group::show_until`] has set.
+    pub(super) fn last_shown(&self) -> Option<LogIndex> {
+        self.leading.as_ref()?.last_shown
     }
 
     /// A read has used the lease, perhaps on another thread.

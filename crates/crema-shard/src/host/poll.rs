@@ -10,7 +10,7 @@ use crate::message::{Answer, MAX_FRAME_BYTES, NO_SHARD, Request, RequestBody, Ti
 use crate::reshape::merge;
 use bytes::Bytes;
 use crema_core::limits::request_limits;
-use crema_core::{NodeId, Now, Outcome, Process, ShardId};
+use crema_core::{NodeId, Now, Outcome, Process, Run, ShardId};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -81,7 +81,10 @@ impl Host {
             if node == ticket.origin {
                 self.serve(now, node, ticket.process, request);
             } else if let Some(link) = self.cx.links.link_for_request(node, now.mono) {
-                self.observing.counters.requests_forwarded += u64::from(!is_step);
+                self.observing.counters.requests_forwarded += match &request.body {
+                    RequestBody::Write { ops, .. } => Run::numbers_of(ops).into(),
+                    _ => u64::from(!is_step),
+                };
                 match is_step && allows_large {
                     true => link.push_unordered(Message::Request(request)),
                     false => _ = link.push(Message::Request(request)),

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //!   queue with a script --the whole log is applied--> job for the shell --result--> the next entry
+//!                                                        ^-- its write set, while that entry commits --/
 //! ```
 //!
 //! A job over several shards needs their locks. So `txn` starts it, with a [`Batch`].
@@ -15,8 +16,8 @@ use crate::message::{Answer, Ticket};
 use crema_core::limits::MAX_JOB_REQUESTS;
 use crema_core::log::codec::{EntryBody, Ops};
 use crema_core::mutant::{Mutant, planted};
-use crema_core::script_job::{Job, JobRequest, JobResult, Reserve};
-use crema_core::{Now, Op, OpError, Outcome, Reply, SlotRange, decode_entry};
+use crema_core::script_job::{Job, JobRequest, JobResult, Predecessor, Reserve};
+use crema_core::{Now, Op, OpError, Outcome, Reply, Run, SessionTag, SlotRange, decode_entry};
 
 /// The first writes of a queue. They stay there until their `Decide` is proposed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -27,6 +28,15 @@ pub(crate) struct Batch {
     pub(crate) writes: usize,
     /// Whether the first one only gets an error. Then the job needs no other shard.
     pub(crate) is_refused: bool,
+}
+
+/// When the next job of the shard may begin.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum NextJob {
+    /// On the write set of the last one.
+    MayFollow,
+    /// When the log is applied. A lock gets its turn then.
+    Waits,
 }
 
 /// What has become of a started job.
@@ -72,13 +82,16 @@ impl Leader {
     }
 
     /// Proposes what may be proposed while scripts are queued, or starts a job.
-    pub(super) fn propose_with_scripts(&mut self, group: &mut Group, now: Now, out: &mut Effects) {
+    pub(super) fn propose_with_scripts(&mut self, group: &mut Group, next: NextJob, now: Now, out: &mut Effects) {
+        let mut earlier = None;
         if self.scripts.has_job() {
-            let Some(result) = self.scripts.take_finished() else { return };
-            self.propose_job(group, result, now, out);
+            let Some((result, write_set)) = self.scripts.take_finished() else { return };
+            let (may_follow, end) = (result.can_be_followed && next == NextJob::MayFollow, group.last_index());
+            let requests = self.propose_job(group, result, now, out);
             if self.is_between_chunks() {
                 return;
             }
+            earlier = (may_follow && group.last_index() > end).then_some(Predecessor { write_set, requests });
             self.propose_version(group, now, out);
             // Only now, so that a stream of such entries cannot keep scripts waiting for ever.
             self.propose_all_but_writes(group, now, out);
@@ -86,13 +99,14 @@ impl Leader {
         if self.queues.shard.begins_cross_shard() {
             return self.propose_all_but_writes(group, now, out);
         }
+        let earlier = earlier.filter(|_| group.applied().0 + 1 == group.last_index().0);
         let all_applied = group.applied() == group.last_index() || planted(Mutant::ScriptStartsEarly);
-        if !self.queues.shard.has_scripts() || !all_applied {
+        if !self.queues.shard.has_scripts() || !all_applied && earlier.is_none() {
             return;
         }
         self.memory.make_room(group, &mut self.queues.shard, now);
         match self.memory.writes_that_fit(group, &self.queues.shard) {
-            count if count > 0 && !self.memory.changes_room() => self.start_job(group, count, now, out),
+            count if count > 0 && !self.memory.changes_room() => self.start_job(group, count, earlier, now, out),
             _ => self.propose_all_but_writes(group, now, out),
         }
     }
@@ -102,18 +116,39 @@ impl Leader {
         self.propose_queued(group, others, now, out);
     }
 
-    fn start_job(&mut self, group: &mut Group, writes: usize, now: Now, out: &mut Effects) {
+    fn start_job(
+        &mut self,
+        group: &mut Group,
+        writes: usize,
+        earlier: Option<Predecessor>,
+        now: Now,
+        out: &mut Effects,
+    ) {
         let Some(machine) = group.data() else { return };
         let (requests, stamp) = (
             self.scripts.job_requests(group, &self.queues, Source::Shard, writes, OpError::ScriptsBusy),
             group.stamp(now),
         );
-        let writes = requests.len();
-        let job = machine.job(stamp, group.state().wall_offset(stamp, now), requests, self.memory.reserve());
+        let (writes, wall_offset, reserve) =
+            (requests.len(), group.state().wall_offset(stamp, now), self.memory.reserve());
+        let commands = earlier.as_ref().map(|earlier| earlier.requests.iter().map(|(_, numbers)| numbers).sum());
+        let job = match earlier {
+            Some(earlier) => Job::after(earlier, machine, (stamp, wall_offset), requests, reserve),
+            None => Some(machine.job(stamp, wall_offset, requests, reserve)),
+        };
+        let Some(job) = job else { return };
         self.scripts.hand_over(group, &self.queues, job, Source::Shard, writes, out);
+        commands.into_iter().for_each(|commands| self.scripts.follow(group.last_index(), commands));
     }
 
-    fn propose_job(&mut self, group: &mut Group, result: JobResult, now: Now, out: &mut Effects) {
+    /// Returns [`Predecessor::requests`].
+    fn propose_job(
+        &mut self,
+        group: &mut Group,
+        result: JobResult,
+        now: Now,
+        out: &mut Effects,
+    ) -> Vec<(SessionTag, u32)> {
         let taken = self.queues.shard.take(result.requests, false);
         let writes = || taken.iter().filter_map(Queued::write);
         let tickets: Vec<Ticket> = writes().map(|write| write.ticket).collect();
@@ -128,6 +163,7 @@ impl Leader {
             self.memory.will_propose(result.grows_bytes + writes().map(|write| write.room).sum::<u64>());
             self.propose_job_entry(group, result.entry.into(), tickets, now, out);
         }
+        writes().map(|write| (write.tag, Run::numbers_of(&write.ops))).collect()
     }
 
     /// For [`Mutant::ScriptOnDeposedLeader`].

@@ -146,7 +146,10 @@ impl Memory {
                 match parsed.iter().next() {
                     // The first chunk takes the memory of all. A string in pages needs a little more.
                     Some(Op::UploadChunk(chunk)) => u64::from(chunk.at == 0) * (chunk.total + chunk.total / 8),
-                    _ => ops.len() as u64 * 3 / 2 + parsed.len() as u64 * KEY_OVERHEAD + machine.extra_growth(parsed),
+                    first => {
+                        let keys = if let Some(Op::Run(run)) = first { run.count as usize } else { parsed.len() };
+                        ops.len() as u64 * 3 / 2 + keys as u64 * KEY_OVERHEAD + machine.extra_growth(parsed)
+                    }
                 }
             }
             None => 0,

@@ -28,7 +28,7 @@ mod share;
 mod tracking;
 mod waiters;
 
-pub(crate) use jobs::{Batch, Progress};
+pub(crate) use jobs::{Batch, NextJob, Progress};
 pub use reading::AnswerRooms;
 pub use rounds::Read;
 pub use share::MemoryOptions;
@@ -36,7 +36,7 @@ pub(crate) use share::MemoryShare;
 pub(crate) use tracking::TRACKER_LEASE;
 pub(crate) use waiters::EndedProcesses;
 
-use crate::effect::Effects;
+use crate::effect::{Effects, LoggedMessage};
 use crate::group::Group;
 use crate::message::{Answer, Ticket, Usage, only_op};
 use bytes::Bytes;
@@ -44,7 +44,8 @@ use crema_core::extras::splits::{Merge, Split};
 use crema_core::mutant::{Mutant, planted};
 use crema_core::operation::cross_shard::CrossShard;
 use crema_core::operation::large::UploadChunk;
-use crema_core::{Incarnation, LogIndex, LogVersion, MonoTime, Now, Op, OpsRef, Outcome, Process, SessionTag, Term};
+use crema_core::version::RUN_VERSION;
+use crema_core::{Incarnation, LogIndex, LogVersion, MonoTime, Now, Op, OpsRef, Outcome, Process, Run, SessionTag};
 use memory::Memory;
 use proposals::{Proposals, Settled};
 use publishing::Publishing;
@@ -132,13 +133,18 @@ impl Leader {
         out: &mut Effects,
     ) {
         let (has_script, count) = OpsRef::trusted(&ops).map_or((false, 0), |ops| (ops.has_script(), ops.len()));
-        self.publishing.is_possible |= has_script || count > 1;
+        let run = Run::of_request(&ops);
+        let has_messages = run.is_some_and(|run| run.has_messages);
+        self.publishing.is_possible |= has_script || count > 1 || has_messages;
+        self.publishing.expects_run |= has_messages;
         let is_cross_shard = has_script && CrossShard::uses_cross_shard_session(&ops);
         let source = if is_cross_shard { Source::CrossShard } else { Source::Shard };
         // A tracker must get through: others may wait for it.
         let fits = self.has_room(source, ops.len()) || matches!(only_op(&ops), Some(Op::Track(_)));
         // The gateway's table may be newer than that of this node.
-        let is_early = !group.raft().version().allows_large() && is_for_upload(&ops);
+        let version = group.raft().version();
+        let is_early =
+            !version.allows_large() && is_for_upload(&ops) || !version.at_least(RUN_VERSION) && run.is_some();
         if !admit(group, fits && !is_early, ticket, out) {
             return;
         }
@@ -167,7 +173,7 @@ impl Leader {
     /// Takes a linearizable read. Without operations it returns the applied index.
     #[inline]
     pub(crate) fn read(&mut self, group: &mut Group, read: Read, out: &mut Effects) {
-        let fits = self.reading.len() < MAX_QUEUED && !self.tracking.is_full();
+        let fits = self.reading.len() < MAX_QUEUED && !self.tracking.is_full() && !self.publishing.holds_much();
         if admit(group, fits || Tracking::tracker_of(group, &read).is_some(), read.ticket, out) {
             self.reading.push(read);
         }
@@ -194,18 +200,20 @@ impl Leader {
         }
     }
 
-    /// One message of the entry with this term and index is delivered.
+    /// A message of one of its entries has reached so many subscribers.
     pub(crate) fn message_delivered(
         &mut self,
-        group: &Group,
-        (term, index): (Term, LogIndex),
+        group: &mut Group,
+        message: LoggedMessage,
+        subscribers: i64,
         now: MonoTime,
         out: &mut Effects,
     ) {
-        if term == group.term() {
-            for (ticket, answer) in self.publishing.delivered(index) {
+        if message.term == group.term() {
+            for (ticket, answer) in self.publishing.delivered((message.index, message.position), subscribers) {
                 self.tracking.answer(group, ticket, answer, now, out);
             }
+            group.show_until(self.publishing.last_shown(group.applied()));
         }
     }
 
@@ -215,7 +223,9 @@ impl Leader {
 
     #[inline]
     pub(crate) fn answer_reads(&mut self, group: &mut Group, rooms: &mut AnswerRooms, now: Now, out: &mut Effects) {
-        let with = Answering { is_reshaping: self.is_reshaping(group), tracking: &mut self.tracking, rooms, now };
+        let is_reshaping = self.is_reshaping(group);
+        let with =
+            Answering { is_reshaping, publishing: &mut self.publishing, tracking: &mut self.tracking, rooms, now };
         self.reading.answer(group, &mut self.queues.shard, with, out);
     }
 
@@ -244,17 +254,23 @@ impl Leader {
                 debug_assert_eq!(tickets.len(), outcomes.len());
                 let (shard, term, index) = (group.shard(), group.term(), group.applied());
                 self.publishing.begin(index, &messages);
-                out.host.messages.extend(messages.into_iter().map(|message| (shard, term, index, message)));
+                let logged = (0..).map(|position| LoggedMessage { shard, term, index, position });
+                logged.zip(messages).for_each(|message| self.tracking.publish(group, message, now, out));
+                let executed =
+                    |outcome: &Outcome| if let Outcome::Reply(reply) = outcome { reply.commands() } else { 0 };
+                self.scripts.applied(index, outcomes.iter().map(executed).sum());
                 for (ticket, outcome) in tickets.iter().zip(outcomes) {
+                    let commands = if let Outcome::Reply(reply) = &outcome { reply.commands() } else { 1 };
+                    group.counts_mut().writes += u64::from(commands);
                     self.answer(group, *ticket, Answer::Outcome(outcome), now, out);
                 }
-                group.counts_mut().writes += tickets.len() as u64;
                 out.host.committed.push((group.shard(), proposed, tickets));
             }
             Settled::Lost(tickets) => {
                 out.host.answers.extend(tickets.into_iter().map(|ticket| (group.shard(), ticket, Answer::Lost)))
             }
         }
+        group.show_until(self.publishing.last_shown(group.applied()));
     }
 
     // ---- changes of its slots ------------------------------------------------------------------------------------

@@ -3,16 +3,16 @@
 //! A leader proposes the large entry of a job in chunks, a few at a time. It proposes nothing else in between, because
 //! the job's effects need the state that the job has read. See `docs/design/large-values.md`.
 
-use super::Leader;
 use super::queue::{Queued, QueuedWrite};
+use super::{Leader, NextJob};
 use crate::effect::Effects;
 use crate::group::Group;
-use crate::message::{Answer, Ticket};
+use crate::message::{Answer, Ticket, only_op};
 use bytes::Bytes;
 use crema_core::limits::{TARGET_ENTRY_BYTES, request_limits};
 use crema_core::mutant::{Mutant, planted};
 use crema_core::{
-    EntryBuilder, LargeEntry, Now, OpsRef, Outcome, Reply, ShardId, encode_check_digest, encode_open_session,
+    EntryBuilder, LargeEntry, Now, Outcome, Reply, Run, ShardId, encode_check_digest, encode_open_session,
     encode_use_version,
 };
 
@@ -26,13 +26,13 @@ pub(super) struct Unproposed {
 }
 
 impl Leader {
-    pub(crate) fn propose_writes(&mut self, group: &mut Group, now: Now, out: &mut Effects) {
+    pub(crate) fn propose_writes(&mut self, group: &mut Group, next: NextJob, now: Now, out: &mut Effects) {
         if self.queues.shard.is_empty() {
             return;
         }
         self.propose_version(group, now, out);
         if self.queues.shard.has_scripts() {
-            self.propose_with_scripts(group, now, out);
+            self.propose_with_scripts(group, next, now, out);
         }
         if !self.queues.shard.has_scripts() && !self.is_between_chunks() {
             self.memory.make_room(group, &mut self.queues.shard, now);
@@ -97,6 +97,10 @@ impl Leader {
             return false;
         };
         self.memory.proposed(group.last_index().0);
+        let has_messages = |write: &QueuedWrite| Run::of_request(&write.ops).is_some_and(|run| run.has_messages);
+        let has_more = || self.queues.shard.writes().any(has_messages);
+        self.publishing.proposed(group.last_index(), has_more);
+        group.show_until(self.publishing.last_shown(group.applied()));
         for (index, tickets) in (first..).zip(tickets).filter(|(_, tickets)| !tickets.is_empty()) {
             self.proposals.push(group.term().0, index, now.mono, tickets);
         }
@@ -166,6 +170,8 @@ impl Leader {
     /// Proposes the next chunks of a large entry.
     pub(crate) fn propose_chunks(&mut self, group: &mut Group, now: Now, out: &mut Effects) {
         let Some(mut rest) = self.unproposed.take() else { return };
+        // The entry may have a run with messages, which takes effect with its last chunk.
+        let expects_run = self.publishing.expects_run;
         let in_flight = group.raft().uncommitted_bytes() / request_limits().chunk_bytes;
         let before = rest.entry.clone();
         let chunks = rest.entry.by_ref().take(CHUNKS_IN_FLIGHT.saturating_sub(in_flight));
@@ -174,6 +180,7 @@ impl Leader {
             rest.entry = before;
         }
         if rest.entry.left() > 0 {
+            self.publishing.expects_run |= expects_run;
             self.unproposed = Some(rest);
         } else if !rest.tickets.is_empty() {
             self.proposals.push(group.term().0, group.last_index().0, now.mono, rest.tickets);
@@ -184,7 +191,8 @@ impl Leader {
     fn acknowledge_early(shard: ShardId, queue: &[Queued], out: &mut Effects) {
         for QueuedWrite { ticket, ops, .. } in queue.iter().filter_map(Queued::write) {
             let plain = |op: crema_core::Op<'_>| matches!(op, crema_core::Op::Set(set) if set.cond == crema_core::SetCond::Always && !set.get);
-            if OpsRef::parse(ops).is_ok_and(|ops| ops.len() == 1 && ops.iter().all(plain)) {
+            let only = Run::of_request(ops).filter(|run| run.count == 1).and_then(|run| run.commands().next()?.0);
+            if only.or_else(|| only_op(ops)).is_some_and(plain) {
                 out.host.answers.push((shard, *ticket, Answer::Outcome(Outcome::Reply(Reply::Ok))));
             }
         }

@@ -1,14 +1,17 @@
-//! The messages of scripts and transactions leave in the order of the log. See `docs/design/pubsub.md`.
+//! The messages of scripts, transactions and runs leave in the order of the log. See `docs/design/pubsub.md`.
 //!
 //! ```text
 //!   an entry with messages is applied --> answers of writes are held --all are delivered--> they leave
 //! ```
 //!
 //! Another node's messages could overtake them. So the shard gets no other writer meanwhile: no lock, and no leader.
+//!
+//! In a run, the writes behind a message must not be seen before it. So reads wait for such messages, too.
 
 use crate::message::{Answer, Ticket};
 use bytes::Bytes;
-use crema_core::LogIndex;
+use crema_core::mutant::{Mutant, planted};
+use crema_core::{LogIndex, Outcome, Reply};
 use std::collections::VecDeque;
 
 /// With more bytes on their way, the leader takes no further writes.
@@ -24,8 +27,13 @@ pub(super) struct Publishing {
     bytes: usize,
     /// With the last entry that they wait for.
     held: VecDeque<(LogIndex, Ticket, Answer)>,
+    held_bytes: usize,
     /// A write of this leadership could publish.
     pub(super) is_possible: bool,
+    /// A run with messages may wait in the queue.
+    pub(super) expects_run: bool,
+    /// No later entry has such a run.
+    last_run: LogIndex,
     transfer_ticks: u32,
 }
 
@@ -33,6 +41,8 @@ pub(super) struct Publishing {
 struct Entry {
     index: LogIndex,
     undelivered: usize,
+    /// Of each message.
+    subscribers: Vec<i64>,
     bytes: usize,
 }
 
@@ -41,7 +51,34 @@ impl Publishing {
     pub(super) fn begin(&mut self, index: LogIndex, messages: &[Bytes]) {
         let bytes = messages.iter().map(Bytes::len).sum();
         self.bytes += bytes;
-        self.entries.extend((!messages.is_empty()).then_some(Entry { index, undelivered: messages.len(), bytes }));
+        let (undelivered, subscribers) = (messages.len(), vec![0; messages.len()]);
+        self.entries.extend((undelivered > 0).then_some(Entry { index, undelivered, subscribers, bytes }));
+    }
+
+    /// The log ends at `last` now. `has_more`: whether a run with messages is still queued.
+    #[inline]
+    pub(super) fn proposed(&mut self, last: LogIndex, has_more: impl FnOnce() -> bool) {
+        if self.expects_run && !planted(Mutant::ReadBeforeMessage) {
+            (self.last_run, self.expects_run) = (last, has_more());
+        }
+    }
+
+    /// Whether the state has writes of runs that must not be seen yet.
+    #[inline]
+    pub(super) fn hides_writes(&self) -> bool {
+        self.entries.front().is_some_and(|first| first.index <= self.last_run)
+    }
+
+    /// The last entry that readers without the leader may see. `None` unless its log has such writes.
+    #[inline]
+    pub(super) fn last_shown(&self, applied: LogIndex) -> Option<LogIndex> {
+        let shown = self.entries.front().map_or(applied, |first| LogIndex(first.index.0 - 1));
+        Some(shown).filter(|shown| *shown < self.last_run)
+    }
+
+    /// Then the leader takes no further read.
+    pub(super) fn holds_much(&self) -> bool {
+        self.hides_writes() && self.held_bytes >= MAX_BYTES
     }
 
     pub(super) fn is_idle(&self) -> bool {
@@ -56,20 +93,25 @@ impl Publishing {
     #[inline]
     pub(super) fn pass(&mut self, ticket: Ticket, answer: Answer) -> Option<Answer> {
         let Some(last) = self.entries.back() else { return Some(answer) };
+        self.held_bytes += answer.size();
         self.held.push_back((last.index, ticket, answer));
         None
     }
 
-    /// One message of this entry is delivered. Returns the answers that need not wait any more.
-    pub(super) fn delivered(&mut self, index: LogIndex) -> Vec<(Ticket, Answer)> {
+    /// The message at this position of its entry has reached so many subscribers. Returns the answers that need not wait
+    /// any more.
+    pub(super) fn delivered(&mut self, (index, position): (LogIndex, u32), subscribers: i64) -> Vec<(Ticket, Answer)> {
         if let Ok(at) = self.entries.binary_search_by_key(&index, |entry| entry.index) {
             self.entries[at].undelivered -= 1;
+            self.entries[at].subscribers[position as usize] = subscribers;
         }
         let done = self.entries.iter().take_while(|entry| entry.undelivered == 0).count();
-        self.bytes -= self.entries.drain(..done).map(|entry| entry.bytes).sum::<usize>();
+        let done = Vec::from_iter(self.entries.drain(..done));
+        self.bytes -= done.iter().map(|entry| entry.bytes).sum::<usize>();
         let first = self.entries.front().map_or(LogIndex(u64::MAX), |entry| entry.index);
         let ready = self.held.partition_point(|(needed, ..)| *needed < first);
-        self.held.drain(..ready).map(|(_, ticket, answer)| (ticket, answer)).collect()
+        self.held_bytes -= self.held.range(..ready).map(|(.., answer)| answer.size()).sum::<usize>();
+        self.held.drain(..ready).map(|(_, ticket, answer)| (ticket, with_subscribers(answer, &done))).collect()
     }
 
     pub(super) fn tick(&mut self, is_transferring: bool) {
@@ -85,4 +127,15 @@ impl Publishing {
     pub(super) fn into_tickets(self) -> impl Iterator<Item = Ticket> {
         self.held.into_iter().map(|(_, ticket, _)| ticket)
     }
+}
+
+/// Puts the numbers of subscribers into the replies of a run.
+fn with_subscribers(answer: Answer, delivered: &[Entry]) -> Answer {
+    let Answer::Outcome(Outcome::Reply(Reply::Run(replies))) = answer else { return answer };
+    let count = |reply| {
+        let Reply::Receivers { index, position } = reply else { return reply };
+        let entry = delivered.iter().find(|entry| entry.index == index);
+        entry.and_then(|entry| entry.subscribers.get(position as usize)).map_or(reply, |count| Reply::Int(*count))
+    };
+    Answer::Outcome(Outcome::Reply(Reply::Run(replies.map(count).collect())))
 }

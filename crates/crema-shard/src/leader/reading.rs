@@ -6,6 +6,7 @@
 //! ```
 
 use super::long_polls::LongPolls;
+use super::publishing::Publishing;
 use super::queue::Queue;
 use super::rounds::{Read, Rounds};
 use super::tracking::Tracking;
@@ -42,6 +43,7 @@ pub(super) struct Reading {
 
 /// What the answers of one call need.
 pub(super) struct Answering<'a> {
+    pub(super) publishing: &'a mut Publishing,
     pub(super) tracking: &'a mut Tracking,
     pub(super) rooms: &'a mut AnswerRooms,
     /// Whether the log has an unapplied split or merge.
@@ -220,6 +222,8 @@ impl Reading {
         let result = match read.is_long.then(|| machine.long_read(&read.ops, at)) {
             None => machine.read_within(&read.ops, at, most, &mut self.work),
             Some(Err(result)) => result,
+            // Its answer could not wait for the messages.
+            Some(Ok(_)) if with.publishing.hides_writes() => ReadResult::NeedsLog,
             Some(Ok(copies)) => {
                 out.host.long_reads.push((read.ticket, copies));
                 return with.tracking.answer(group, read.ticket, Answer::Working, now, out);
@@ -239,6 +243,7 @@ impl Reading {
         room.into_iter().for_each(|room| room.take(answer.size()));
         match tracker {
             Some(_) => out.host.answers.push((shard, read.ticket, answer)),
+            None if with.publishing.hides_writes() => _ = with.publishing.pass(read.ticket, answer),
             None => with.tracking.answer(group, read.ticket, answer, now, out),
         }
     }

@@ -7,9 +7,10 @@ use crate::effect::Effects;
 use crate::group::Group;
 use crate::input::JobId;
 use crate::timing::Timing;
-use crema_core::OpError;
 use crema_core::limits::MAX_JOB_REQUESTS;
-use crema_core::script_job::{Job, JobRequest, JobResult, Stop, StopSignal};
+use crema_core::mutant::{Mutant, planted};
+use crema_core::script_job::{Handover, Job, JobRequest, JobResult, Stop, StopSignal};
+use crema_core::{LogIndex, OpError};
 use std::time::Duration;
 
 /// The leader waits so long for a stopped job. A single instruction of Lua on a huge string can take longer.
@@ -43,6 +44,9 @@ struct StartedJob {
     /// When a tick first saw that its script was stopped.
     stopped: Option<Duration>,
     result: Option<JobResult>,
+    handover: Handover,
+    /// The unapplied entry on whose write set it has begun, and the commands of that entry.
+    follows: Option<(LogIndex, u32)>,
 }
 
 impl StartedJob {
@@ -81,14 +85,29 @@ impl JobScheduler {
         self.job.as_ref().filter(|job| job.has_run_for(least, self.clock))
     }
 
-    /// Whether a job has no result yet.
+    /// Whether a job has no result yet, or its predecessor is not applied.
     pub(super) fn is_running(&self) -> bool {
-        self.job.as_ref().is_some_and(|job| job.result.is_none())
+        self.job.as_ref().is_some_and(|job| job.result.is_none() || job.follows.is_some())
     }
 
-    /// Ends the job if it has its result.
-    pub(super) fn take_finished(&mut self) -> Option<JobResult> {
-        self.job.take_if(|job| job.result.is_some())?.result.take()
+    /// Ends the job if its result can be proposed.
+    pub(super) fn take_finished(&mut self) -> Option<(JobResult, Handover)> {
+        let mut job = self.job.take_if(|job| job.result.is_some() && job.follows.is_none())?;
+        Some((job.result.take()?, std::mem::take(&mut job.handover)))
+    }
+
+    /// The new job has begun on the write set of this entry, which has so many commands.
+    pub(super) fn follow(&mut self, entry: LogIndex, commands: u32) {
+        self.job.iter_mut().for_each(|job| job.follows = Some((entry, commands)));
+    }
+
+    /// An entry has executed so many commands. Drops a job that has expected more of it, so its scripts run again.
+    #[inline]
+    pub(super) fn applied(&mut self, entry: LogIndex, executed: u32) {
+        let expected = self.job.as_mut().and_then(|job| job.follows.take_if(|(index, _)| *index == entry));
+        if expected.is_some_and(|(_, commands)| executed != commands) && !planted(Mutant::JobIgnoresPredecessor) {
+            self.job = None;
+        }
     }
 
     /// Counts a tick. Returns whether a job works on large values.
@@ -199,7 +218,9 @@ impl JobScheduler {
             _ => (deadline.saturating_add(Duration::from_secs(uploaded / UPLOADED_BYTES_PER_S)), uploaded > 0),
         };
         let id = group.next_job_id();
-        self.job = Some(StartedJob { id, since, deadline, is_long, source, writes, stop, stopped: None, result: None });
+        let (handover, (stopped, result, follows)) = (job.handover(), Default::default());
+        self.job =
+            Some(StartedJob { id, since, deadline, is_long, source, writes, stop, stopped, result, handover, follows });
         out.jobs.push((id, job));
         id
     }

@@ -54,7 +54,7 @@ impl Rig {
     }
 
     fn propose(&mut self) {
-        self.leader.propose_writes(&mut self.group, at(0), &mut self.out);
+        self.leader.propose_writes(&mut self.group, NextJob::MayFollow, at(0), &mut self.out);
     }
 
     pub(crate) fn commit(&mut self) {

@@ -1,4 +1,4 @@
-//! Answers wait until the caches of clients are invalidated. See `docs/design/tracking.md`.
+//! Answers and messages wait until the caches of clients are invalidated. See `docs/design/tracking.md`.
 //!
 //! ```text
 //!   entry changes a key --> its answers, and later reads, are held
@@ -6,9 +6,10 @@
 //! ```
 
 use super::rounds::Read;
-use crate::effect::Effects;
+use crate::effect::{Effects, LoggedMessage};
 use crate::group::Group;
 use crate::message::{Answer, Ticket, only_op};
+use bytes::Bytes;
 use crema_core::mutant::{Mutant, planted};
 use crema_core::operation::change_feed::Events;
 use crema_core::{LogIndex, MonoTime, Op, Process};
@@ -28,6 +29,8 @@ pub(super) struct Tracking {
     began: (Option<MonoTime>, LogIndex),
     /// With the entry that all trackers must know. Ascending.
     held: VecDeque<(LogIndex, Ticket, Answer)>,
+    /// The same for messages: a subscriber may read its cache next.
+    messages: VecDeque<(LogIndex, (LoggedMessage, Bytes))>,
 }
 
 /// Most held answers. Clients may send as much as usual while the leader waits for a tracker: refused requests would come
@@ -125,19 +128,31 @@ impl Tracking {
         }
     }
 
+    /// The same for a message of the last applied entry.
+    pub(super) fn publish(&mut self, group: &Group, message: (LoggedMessage, Bytes), now: MonoTime, out: &mut Effects) {
+        let is_free = self.messages.is_empty() && self.caches_are_current(group, now);
+        match is_free || planted(Mutant::MessageBeforeInvalidation) {
+            true => out.host.messages.push(message),
+            false => self.messages.push_back((Self::needed(group), message)),
+        }
+    }
+
     pub(super) fn release_answers(&mut self, group: &Group, now: MonoTime, out: &mut Effects) {
-        if self.held.is_empty() {
+        if self.held.is_empty() && self.messages.is_empty() {
             return;
         }
         let done = self.invalidated(group, now);
+        let ready = self.messages.partition_point(|(needed, _)| *needed <= done);
+        out.host.messages.extend(self.messages.drain(..ready).map(|(_, message)| message));
         let ready = self.held.partition_point(|(needed, ..)| *needed <= done);
         for (_, ticket, answer) in self.held.drain(..ready) {
             out.host.answers.push((group.shard(), ticket, answer));
         }
     }
 
-    /// The next leader answers instead: it waits for the trackers, too.
+    /// The next leader answers instead: it waits for the trackers, too. But no one else would send the messages.
     pub(super) fn drop_held_answers(&mut self, group: &Group, out: &mut Effects) {
+        out.host.messages.extend(self.messages.drain(..).map(|(_, message)| message));
         for (_, ticket, ..) in self.held.drain(..) {
             out.host.answers.push((group.shard(), ticket, Answer::Lost));
         }

@@ -7,12 +7,13 @@
 //!
 //! The requests to a node have numbers without gaps, so that it notices a loss. No request is repeated.
 
+use crate::effect::LoggedMessage;
 use crate::input::{ConnId, Token};
 use crate::links::link::Room;
 use crate::message::{NodeRequest, Offer, Request};
 use bytes::Bytes;
 use crema_core::mutant::{Mutant, planted};
-use crema_core::{LogIndex, MonoTime, NodeId, Now, Process, Reply, ShardId, Term};
+use crema_core::{MonoTime, NodeId, Now, Process, Reply};
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
@@ -31,8 +32,7 @@ pub(crate) enum Publisher {
     Client(ConnId, Token, MonoTime),
     /// A client that has left, with its deadline.
     Gone(MonoTime),
-    /// With the entry that has the message.
-    Leader(ShardId, Term, LogIndex),
+    Leader(LoggedMessage),
 }
 
 /// A node that may have subscribers. It can be this one.

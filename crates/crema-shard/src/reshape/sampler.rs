@@ -3,7 +3,7 @@
 use crate::input::{ClientRequest, Target};
 use crate::message::{SAMPLES_AT_ONCE, Sample};
 use crema_core::operation::cross_shard::CrossShard;
-use crema_core::{Op, OpsRef, Slot};
+use crema_core::{Op, OpsRef, Run, Slot};
 
 /// A prime, so that the samples of a repeating pipeline differ.
 const ONE_IN: u32 = 61;
@@ -23,10 +23,15 @@ pub(crate) struct Sampler {
 impl Sampler {
     #[inline]
     pub(crate) fn count(&mut self, request: &ClientRequest) {
-        self.requests = self.requests.wrapping_add(1);
+        let commands = if request.write { Run::numbers_of(&request.ops) } else { 1 };
+        self.requests = self.requests.wrapping_add(commands);
         self.validated_reads =
             self.validated_reads.wrapping_add(matches!(request.target, Target::ValidatedRead).into());
-        self.until_next = self.until_next.checked_sub(1).unwrap_or_else(|| self.sample(request));
+        while self.until_next < commands {
+            self.sample(request);
+            self.until_next += ONE_IN;
+        }
+        self.until_next -= commands;
     }
 
     /// Begins to count again.
@@ -35,13 +40,15 @@ impl Sampler {
     }
 
     #[cold]
-    fn sample(&mut self, request: &ClientRequest) -> u32 {
+    fn sample(&mut self, request: &ClientRequest) {
         let has_keys = matches!(
             request.target,
             Target::Slot(_) | Target::Transaction(Some(_), _) | Target::Keys | Target::ValidatedRead
         );
-        let all = OpsRef::trusted(CrossShard::inner(&request.ops)).ok().filter(|_| has_keys);
-        let ops = || all.iter().flat_map(|ops| ops.iter().take(MAX_OPS));
+        let run = Run::of_request(&request.ops).filter(|_| has_keys);
+        let command = run.and_then(|run| run.commands().nth(self.until_next as usize)?.0);
+        let all = OpsRef::trusted(CrossShard::inner(&request.ops)).ok().filter(|_| has_keys && run.is_none());
+        let ops = || all.iter().flat_map(|ops| ops.iter().take(MAX_OPS)).chain(command);
         let extents = || ops().flat_map(|op| op.extent().take(MAX_OPS));
         if let Some((first, end)) = extents().map(|slots| slots.start).min().zip(extents().map(|slots| slots.end).max())
         {
@@ -51,6 +58,5 @@ impl Sampler {
             }
             self.samples.push(Sample { first: Slot(first), last: Slot(end - 1), has_undeclared_keys });
         }
-        ONE_IN - 1
     }
 }

@@ -13,7 +13,7 @@ use super::remote_steps::RemoteSteps;
 use crate::effect::Effects;
 use crate::group::Group;
 use crate::input::JobId;
-use crate::leader::Leader;
+use crate::leader::{Leader, NextJob};
 use crate::message::{Answer, Ticket, TxnReport, TxnStep};
 use bytes::Bytes;
 use crema_core::extras::changes::Position;
@@ -329,14 +329,14 @@ impl Participant {
         out: &mut Effects,
     ) -> Granted {
         let Some(request) = self.waiting.front().copied() else {
-            leader.propose_writes(group, now, out);
+            leader.propose_writes(group, NextJob::MayFollow, now, out);
             return Granted::NoOne;
         };
         leader.want_room(request.room);
         if self.batch_after.is_some() || !leader.has_wanted_room(group) || leader.has_job() {
             // Effects do not pass the queue, so nothing else would make room for them in time.
             leader.make_room(group, now);
-            leader.propose_writes(group, now, out);
+            leader.propose_writes(group, NextJob::Waits, now, out);
             if leader.is_between_chunks() {
                 return Granted::NoOne;
             }

@@ -171,6 +171,12 @@ impl Recorder {
                 LargeEntry::new(entry.split_to(9), entry).take(number(count)).for_each(|chunk| self.append(chunk));
                 self.tag = if count == "2" { tag } else { self.tag };
             }
+            // The next request follows the last command that it has executed.
+            ["!run", ref commands @ ..] => {
+                let ops = self.encode(commands);
+                let (count, has_messages) = (ops[0].into(), commands.contains(&"!message"));
+                self.batch(&Run { count, growth: 0, has_messages, ops: &ops[1..] }.request(), 1);
+            }
             // One entry with the same request many times.
             ["!batch", count, ref request @ ..] => self.batch(&self.encode(request), number(count)),
             _ => self.request(self.encode(words)),
@@ -299,6 +305,9 @@ impl Recorder {
         writeln!(self.log, "entry {}\n= {result}", hex(&entry)).unwrap();
         if let [Outcome::Reply(Reply::Bulk(string) | Reply::Encoded(string))] = &outcomes[..] {
             self.last_string = string.clone();
+        }
+        if let ([Outcome::Reply(reply)], true) = (&outcomes[..], entry != self.last_request) {
+            self.tag.seq.0 += u64::from(reply.commands() - 1);
         }
         if !outcomes.is_empty() {
             self.last_request = entry.clone();

@@ -7,7 +7,7 @@ use crema_core::command::{Acl, Cmd, Row};
 use crema_core::resp::encode;
 use crema_core::{MonoTime, Now, ShardId, Slot};
 use crema_shard::RoutingView;
-use crema_shard::client::request::{LOADING, Planned, Routing, Rule, Sequencer};
+use crema_shard::client::request::{LOADING, Plain, Planned, Routing, Rule, Sequencer};
 use std::net::SocketAddr;
 
 #[derive(Clone, Copy, Debug)]
@@ -21,8 +21,19 @@ pub struct Context<'c> {
     /// Whether the command can still be held.
     pub patient: bool,
     pub sequencer: &'c Sequencer,
+    pub joins: Joins,
+    /// Whether the client may have sent further commands.
+    pub is_followed: bool,
     /// Must be called after reading the value that the lease covers.
     pub clock: fn() -> MonoTime,
+}
+
+/// The plain commands that the connection has the memory to collect in a run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Joins {
+    Nothing,
+    Writes,
+    WritesAndReads,
 }
 
 impl<'c> Context<'c> {
@@ -48,6 +59,8 @@ impl<'c> Context<'c> {
 pub enum Plan {
     Replied,
     Send(Planned),
+    /// It becomes a part of a run. Its operation is in [`super::ClientState::operation`].
+    Join(Plain),
     /// Plan it again soon, before the commands after it.
     Hold,
     /// Plan it again when all earlier commands have their results.

@@ -5,7 +5,7 @@ mod login;
 mod node_settings;
 mod sent_scripts;
 
-pub use context::{Context, Plan};
+pub use context::{Context, Joins, Plan};
 pub(crate) use login::{INVALIDATIONS, Identity};
 pub(crate) use node_settings::NodeSetting;
 pub(crate) use sent_scripts::SentScripts;
@@ -71,6 +71,8 @@ pub struct ClientState {
     pub grants: Vec<Grant>,
     /// The last command is a read under a lease that must follow open requests. The connection takes it.
     pub(crate) may_delay: bool,
+    /// Of the last plain command, encoded.
+    pub operation: Vec<u8>,
     /// The target of the last CLIENT UNBLOCK.
     pub(crate) unblocked: Weak<ClientInfo>,
     /// The number of commands so far, for their seeds.
@@ -109,6 +111,7 @@ impl ClientState {
             read: Counts::default(),
             grants: Vec::new(),
             may_delay: false,
+            operation: Vec::new(),
             unblocked: Weak::new(),
             parsed: 0,
         }
@@ -147,6 +150,7 @@ impl ClientState {
             + self.watch.as_ref().map_or(0, WatchGuard::bytes)
             + self.sent_scripts.bytes()
             + self.login.bytes()
+            + self.operation.capacity()
     }
 }
 

@@ -49,6 +49,15 @@ impl InFlight {
         !self.reply.is_open()
     }
 
+    /// The reply that counts as hits and misses, until it is written.
+    #[inline]
+    pub(crate) fn read(&self) -> Option<&Reply> {
+        // GETEX, GETDEL and GETSET also read.
+        let reads =
+            self.answered_by == AnsweredBy::Keys && (!self.reply.is_write() || self.reply.name.starts_with("get"));
+        if let (true, Some(ClientResult::Reply(reply))) = (reads, self.reply.result()) { Some(reply) } else { None }
+    }
+
     pub(crate) fn changes_subscriptions(&self) -> bool {
         matches!(self.reply.format(), Some(Format::Subscriptions | Format::Text(_)))
     }

@@ -1,14 +1,12 @@
 //! The bytes from the client, until their commands are planned.
 
 use super::decode::{Decoder, ProtocolError};
-use super::prefetch::prefetch;
 use super::read_ahead::ReadAhead;
 use crate::net::off_the_task;
 use crate::resp::size_limits::SizeLimits;
 use crate::resp::stream::Reader;
-use bytes::BytesMut;
+use bytes::{Buf, BytesMut};
 use crema_core::command::Args;
-use crema_shard::RoutingView;
 use std::io;
 
 /// The size of reads doubles while they fill the buffer.
@@ -87,9 +85,18 @@ impl Input {
         self.decoder.ready_bytes() > HEAVY_BYTES
     }
 
-    /// Loads the records of the GETs at the front. Returns their number.
-    pub(super) fn prefetch(&self, db: u8, view: &RoutingView) -> u64 {
-        prefetch(&self.buf, db, view)
+    /// The command at the front, and some of what follows it.
+    #[inline]
+    pub(super) fn bytes(&self) -> &[u8] {
+        &self.buf
+    }
+
+    /// Drops whole commands with so many bytes, at least the one at the front.
+    #[inline]
+    pub(super) fn finish_all(&mut self, bytes: usize) {
+        let later = bytes - self.decoder.ready_bytes();
+        self.finish();
+        self.buf.advance(later);
     }
 
     /// Drops the command at the front.

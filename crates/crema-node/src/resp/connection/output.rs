@@ -3,9 +3,16 @@
 use super::input::{HEAVY_BYTES, KEPT_BUFFER};
 use crate::resp::stream::Writer;
 use bytes::{Buf, Bytes, BytesMut};
+use crema_core::MonoTime;
 use crema_shard::client::request::{Pending, Step};
 use std::io::{self, IoSlice};
+use std::time::Duration;
 use tokio::time::Instant;
+
+/// A slow write delays the replies before it, and the plans of the GETs behind it, by at most so much.
+pub(super) const MAX_HOLD: Duration = Duration::from_millis(20);
+/// More bytes fill packets of their own.
+const MAX_HELD_BYTES: usize = 16 * 1024;
 
 pub(super) struct Output {
     buf: BytesMut,
@@ -19,6 +26,10 @@ pub(super) struct Output {
     urgent: BytesMut,
     /// When the socket last accepted bytes.
     progress: Instant,
+    /// When the command of its first reply was planned.
+    began: MonoTime,
+    /// It waits for further replies until then.
+    held_until: Option<MonoTime>,
 }
 
 /// How far a reply has got.
@@ -30,8 +41,37 @@ pub(super) enum Added {
 
 impl Output {
     pub(super) fn new() -> Output {
-        let (buf, value, urgent) = Default::default();
-        Output { buf, allocated: 0, value, is_within_reply: false, urgent, progress: Instant::now() }
+        let (buf, value, urgent, began, held_until) = Default::default();
+        Output { buf, allocated: 0, value, is_within_reply: false, urgent, progress: Instant::now(), began, held_until }
+    }
+
+    /// The next replies are those of commands that were planned at this time.
+    #[inline]
+    pub(super) fn begin_replies(&mut self, began: MonoTime) {
+        if self.is_empty() {
+            self.began = began;
+        }
+    }
+
+    /// Whether it has only a few replies, and their commands were planned at this time.
+    #[inline]
+    pub(super) fn has_first_replies_of(&self, began: MonoTime) -> bool {
+        self.began == began && (1..MAX_HELD_BYTES).contains(&self.buf.len()) && self.value.is_empty()
+    }
+
+    #[inline]
+    pub(super) fn hold_until(&mut self, end: Option<MonoTime>) {
+        self.held_until = end;
+    }
+
+    pub(super) fn held_until(&self) -> Option<MonoTime> {
+        self.held_until
+    }
+
+    /// Whether it has bytes that should leave now.
+    #[inline]
+    pub(super) fn is_due(&self) -> bool {
+        !self.is_empty() && self.held_until.is_none()
     }
 
     /// To add whole replies and messages, while it is not full.

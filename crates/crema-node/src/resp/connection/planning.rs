@@ -15,13 +15,15 @@ use bytes::{Bytes, BytesMut};
 use crema_core::command::{Caller, Cmd, Command, Format, prepare};
 use crema_core::resp::encode;
 use crema_core::{MonoTime, Now};
-use crema_shard::client::request::{Arrival, Planned, Request, Sequencer};
+use crema_shard::client::request::{Arrival, Load, Plain, Planned, Request, Sequencer};
 use crema_shard::{ClientRequest, ConnId, RoutingView, Token};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// The task also yields after this time. See [`TURN`].
 const TURN_TIME: Duration = Duration::from_micros(100);
+/// It reads the clock after so many commands. So a turn takes some, also if the machine pauses this thread all the time.
+const TIMED_COMMANDS: u64 = 16;
 /// How long a command waits for a leader that MOVED can name. Together with the driver's decision this stays below 500
 /// ms.
 const MOVED_PATIENCE: Duration = Duration::from_millis(300);
@@ -37,7 +39,8 @@ impl Connection {
         }
         if !self.state.left_channels.is_empty() && self.phase.plans() && self.may_plan() {
             let (planned, now) = (pubsub::leave_channels(&mut self.state), clock::mono());
-            self.send(planned, view, (now, now.after(self.link.front.deadline)), false, false);
+            let arrival = self.arrival(planned.request.load, view, now);
+            self.send(planned, view, arrival, now.after(self.link.front.deadline), false);
         }
         if self.input.is_empty() && self.phase == Phase::Open {
             self.permission.give_back();
@@ -51,7 +54,9 @@ impl Connection {
             return Pause::Memory;
         }
         let before = self.commands;
+        self.output.begin_replies(now.mono);
         let pause = self.plan_each(view, now);
+        self.end_run(view);
         if self.commands > before {
             self.link.info.last_active.store(now.mono.0, Ordering::Relaxed);
             self.state.show();
@@ -67,16 +72,30 @@ impl Connection {
 
     fn plan_each(&mut self, view: &RoutingView, now: Now) -> Pause {
         let limits = SizeLimits::of(view.cluster_version, &self.link.front.client_memory);
-        let mut prefetched = self.commands;
+        let (mut loaded, mut timed) = (self.commands, self.commands);
         loop {
-            if let Err(pause) = self.find_command(limits, now) {
+            if self.commands - timed >= TIMED_COMMANDS && !self.input.is_empty() {
+                timed = self.commands;
+                if clock::mono().since(now.mono) >= TURN_TIME {
+                    return Pause::Turn;
+                }
+            }
+            if let Err(pause) = self.find_command(limits, view) {
                 return pause;
             }
             self.barrier = false;
-            if self.commands >= prefetched && self.state.authenticated && self.input.is_followed() {
-                prefetched = self.commands + self.input.prefetch(self.state.db, view);
+            if self.commands >= loaded {
+                let gets = self.answer_gets(view, now.mono);
+                (loaded, self.commands) = (self.commands + gets.loaded, self.commands + gets.answered);
+                if gets.wait {
+                    return Pause::Gets;
+                }
+                if gets.answered > 0 {
+                    continue;
+                }
             }
             if let Some(error) = self.input.too_large() {
+                self.end_run(view);
                 self.queue.reply(&mut self.output, |out| plan::refuse_too_large(&mut self.state, &error, out));
                 let counts = Counts { rejected: 1, ..Counts::default() };
                 self.tally.replied("", &self.link.front.stats, now.mono, counts);
@@ -93,7 +112,7 @@ impl Connection {
 
     /// Succeeds if the input begins with a whole command that may be planned now.
     #[inline]
-    fn find_command(&mut self, limits: SizeLimits, now: Now) -> Result<(), Pause> {
+    fn find_command(&mut self, limits: SizeLimits, view: &RoutingView) -> Result<(), Pause> {
         if !self.phase.plans() {
             return Err(Pause::Ended);
         }
@@ -103,9 +122,7 @@ impl Connection {
         if self.is_full() {
             return Err(Pause::Full);
         }
-        // Each turn takes at least one command, also on a machine that pauses this thread all the time.
-        let checks = self.commands != self.turn && self.commands.is_multiple_of(16);
-        if checks && clock::mono().since(now.mono) >= TURN_TIME || self.commands - self.turn >= TURN {
+        if self.commands - self.turn >= TURN {
             return Err(Pause::Turn);
         }
         match self.input.poll(self.state.authenticated, limits) {
@@ -115,6 +132,7 @@ impl Connection {
             Ok(true) => Ok(()),
             Err(error) => {
                 self.link.front.stats.protocol_errors.fetch_add(1, Ordering::Relaxed);
+                self.end_run(view);
                 self.queue.reply(&mut self.output, |out| encode::err(out, &error.text()));
                 self.phase = Phase::Closing;
                 Err(Pause::Ended)
@@ -134,9 +152,11 @@ impl Connection {
             local: self.link.info.local,
             patient: now.mono < since.after(self.patience(view)),
             sequencer: &self.sequencer,
+            joins: self.window.joins(),
+            is_followed: self.input.is_followed(),
             clock: clock::mono,
         };
-        let out = self.queue.begin_reply(&mut self.output);
+        let out = self.queue.begin_reply(&mut self.output, self.sequencer.run().is_some());
         let (written, replies) = (out.len(), self.state.replies);
         let (plan, command) = plan(&context, &mut self.state, self.input.args(), out);
         let may_delay = std::mem::take(&mut self.state.may_delay);
@@ -151,6 +171,11 @@ impl Connection {
         if failed && view.shards.is_empty() && command.is_some_and(may_write) {
             self.sequencer.fail();
         }
+        let may_run_script = command.is_some_and(|command| matches!(command.row.cmd, Cmd::Scripts(_) | Cmd::Exec));
+        if !matches!(plan, Plan::Join(_)) {
+            self.end_run(view);
+        }
+        let front = &self.link.front;
         let (conn, deadline) = (self.link.conn.id(), since.after(front.deadline));
         report(&mut self.sequencer, conn, &mut self.state.new_settings, deadline);
         if matches!(plan, Plan::Replied | Plan::Close) {
@@ -176,11 +201,11 @@ impl Connection {
             Plan::Replied => {}
             Plan::Send(planned) => {
                 report(&mut self.sequencer, conn, &mut self.state.will_read, deadline);
-                let may_run_script =
-                    command.is_some_and(|command| matches!(command.row.cmd, Cmd::Scripts(_) | Cmd::Exec));
                 let deadline = if may_run_script { deadline.after(front.time_for_scripts()) } else { deadline };
-                self.send(planned, view, (since, deadline), replies != Replies::On, may_delay);
+                let arrival = Arrival { may_delay, ..self.arrival(planned.request.load, view, since) };
+                self.send(planned, view, arrival, deadline, replies != Replies::On);
             }
+            Plan::Join(plain) => self.join(&plain, view, since),
             Plan::Close => self.phase = Phase::Closing,
             Plan::Drop => self.phase = Phase::Dropped,
         }
@@ -194,14 +219,40 @@ impl Connection {
         Ok(())
     }
 
+    /// For the command at the front of the input.
+    #[inline]
+    fn arrival(&self, load: Load, view: &RoutingView, began: MonoTime) -> Arrival {
+        let rule = self.link.front.pipeline_order.rule(self.link.kind, view);
+        Arrival { load, rule, position: self.input.position(), began, may_delay: false }
+    }
+
+    #[inline]
+    fn join(&mut self, plain: &Plain, view: &RoutingView, began: MonoTime) {
+        let arrival = self.arrival(plain.load, view, began);
+        if !self.sequencer.fits_run(&arrival, self.state.operation.len(), view.epoch) {
+            self.end_run(view);
+        }
+        if !self.sequencer.join(plain, &self.state.operation, &arrival, view.epoch) {
+            self.end_run(view);
+        }
+    }
+
+    /// Call this before any other reply gets its place.
+    #[inline]
+    fn end_run(&mut self, view: &RoutingView) {
+        if let Some((planned, arrival)) = self.sequencer.take_run() {
+            self.send(planned, view, arrival, arrival.began.after(self.link.front.deadline), false);
+        }
+    }
+
     /// Queues the reply. The sequencer decides when the request leaves.
     fn send(
         &mut self,
         Planned { request, reply }: Planned,
         view: &RoutingView,
-        (began, deadline): (MonoTime, MonoTime),
+        arrival @ Arrival { began, .. }: Arrival,
+        deadline: MonoTime,
         is_silent: bool,
-        may_delay: bool,
     ) {
         let (token, answered_by, mut load) = (self.queue.next_token(), AnsweredBy::of(&request.target), request.load);
         let is_read = !load.write && answered_by != AnsweredBy::Nodes;
@@ -209,7 +260,7 @@ impl Connection {
         self.blocked = Blocked::by(&request, token);
         // The confirmations of subscriptions count as messages, not as replies.
         let is_silent = is_silent && reply.format() != Some(Format::Subscriptions);
-        let (room, watch) = (self.window.open(load), self.state.executing.take());
+        let (room, watch) = (self.window.open(load), self.state.executing.take_if(|_| load.run_commands == 0));
         let command = InFlight { reply, began, is_silent, room, answered_by, watch };
         // The next command may depend on the number of subscriptions, on the users and settings, or on other connections.
         let is_call = answered_by == AnsweredBy::Nodes && command.reply.name.starts_with("client|");
@@ -217,8 +268,7 @@ impl Connection {
         self.queue.push(command);
         let request =
             ClientRequest { planned_in: view.epoch, ..request.of(self.link.conn.id(), token, room, deadline) };
-        let (rule, position) = (self.link.front.pipeline_order.rule(self.link.kind, view), self.input.position());
-        self.sequencer.push(request, Arrival { load, rule, position, began, may_delay });
+        self.sequencer.push(request, Arrival { load, ..arrival });
         if self.sequencer.is_waiting() {
             self.link.front.stats.pipeline_waits.fetch_add(1, Ordering::Relaxed);
         }

@@ -4,8 +4,8 @@ use crate::resp::client::{ClientState, Context, Plan};
 use crate::resp::shared::diagnostics::hot_keys::Sampler;
 use crate::resp::shared::diagnostics::slow_log::{ShortKey, Summary};
 use crate::resp::shared::{ClientInfo, FrontConfig};
-use crema_core::MonoTime;
 use crema_core::command::{Cmd, Command, FAST, Format};
+use crema_core::{KeyRef, MonoTime};
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -37,7 +37,7 @@ impl Probe {
         since: MonoTime,
         failed: bool,
     ) {
-        let (row, Plan::Replied | Plan::Close | Plan::Send(_)) = (command.row, plan) else { return };
+        let (row, Plan::Replied | Plan::Close | Plan::Send(_) | Plan::Join(_)) = (command.row, plan) else { return };
         let shared = &ctx.front.diagnostics;
         if shared.monitors.exist() && !state.monitors {
             shared.monitors.show(command, &state.info.peer);
@@ -58,7 +58,7 @@ impl Probe {
         if !has_keys && !failed {
             ctx.front.log_change(Some(&state.info), command);
         }
-        if let Plan::Send(_) = plan {
+        if let Plan::Send(_) | Plan::Join(_) = plan {
             self.in_flight.push_back(self.summary(command));
         } else if !has_keys && !row.has(FAST) || since != ctx.now.mono || shared.slow_log.is_exact() {
             // A read under a lease waits for nothing, so it is usually not worth reading the clock.
@@ -66,6 +66,17 @@ impl Probe {
             self.measured_until = now;
             self.ended(ctx.front, &state.info, row.name, &self.summary(command), began, now);
         }
+    }
+
+    /// Whether [`Probe::read`] may replace [`Probe::planned`].
+    pub(crate) fn needs_only_keys(front: &FrontConfig) -> bool {
+        !front.diagnostics.monitors.exist() && !front.diagnostics.slow_log.is_exact()
+    }
+
+    /// For a GET that was answered at once.
+    #[inline]
+    pub(crate) fn read(&mut self, front: &FrontConfig, now: MonoTime, key: KeyRef<'_>) {
+        front.diagnostics.hot_keys.offer(&mut self.sampler, now, key.db, || [key.bytes].into_iter());
     }
 
     fn summary(&self, command: &Command<'_>) -> Summary {

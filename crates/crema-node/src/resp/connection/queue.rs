@@ -1,4 +1,5 @@
-//! The commands whose replies are not in the output yet, in their order. A command's token is its number.
+//! The commands whose replies are not in the output yet, in their order. A run has one place. A token is the number of a
+//! place.
 
 use super::inflight::InFlight;
 use super::input::MIN_READ;
@@ -82,10 +83,10 @@ impl Queue {
     }
 
     /// Where to write a reply that is known at once. Without a command before it, that is the output. Call
-    /// [`Queue::end_reply`] afterwards.
+    /// [`Queue::end_reply`] afterwards. A run that it follows must be pushed in between.
     #[inline]
-    pub(super) fn begin_reply<'a>(&'a mut self, output: &'a mut Output) -> &'a mut BytesMut {
-        if self.commands.is_empty() {
+    pub(super) fn begin_reply<'a>(&'a mut self, output: &'a mut Output, follows_run: bool) -> &'a mut BytesMut {
+        if self.commands.is_empty() && !follows_run {
             return output.buf();
         }
         if self.scratch.capacity() < MIN_READ / 8 {
@@ -105,7 +106,7 @@ impl Queue {
 
     /// Adds a reply or a message that is known at once.
     pub(super) fn reply(&mut self, output: &mut Output, write: impl FnOnce(&mut BytesMut)) {
-        write(self.begin_reply(output));
+        write(self.begin_reply(output, false));
         self.end_reply();
     }
 
@@ -150,6 +151,10 @@ impl Queue {
         };
         let answered =
             Answered { token: Token(self.first_number), name: command.reply.name, began: command.began, start };
+        if command.reply.advance() {
+            self.bytes -= before - command.reply.held;
+            return Some(answered);
+        }
         self.commands.pop_front();
         (self.first_number, self.bytes) = (self.first_number + 1, self.bytes - before);
         Some(answered)

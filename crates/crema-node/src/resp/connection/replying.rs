@@ -1,6 +1,7 @@
 //! Takes results and messages, and brings them to the socket in the order of the commands.
 
 use super::inflight::AnsweredBy;
+use super::output::MAX_HOLD;
 use super::phase::Phase;
 use super::queue::Answered;
 use super::window::MAX_OUTPUT_BYTES;
@@ -45,13 +46,14 @@ impl Connection {
         let Some(command) = self.queue.get(token) else { return };
         let Some(load) = self.sequencer.close(token, &command.reply, &result) else { return };
         let (name, size) = (command.reply.name, result_size(&result));
-        self.window.close(load, command.room, size);
+        let largest = match &result {
+            ClientResult::Reply(Reply::Run(replies)) if load.answers_values => Reply::Ok.size() + replies.largest(),
+            _ if load.answers_values => size,
+            _ => size.div_ceil(load.commands()).max(Reply::Ok.size()),
+        };
+        self.window.close(load, command.room, largest);
         match (command.answered_by, &result) {
             (AnsweredBy::Nodes, _) => self.state.subscriptions_changed(name, &result, self.link.conn.outbox()),
-            // GETEX, GETDEL and GETSET also read.
-            (AnsweredBy::Keys, ClientResult::Reply(reply)) if !load.write || name.starts_with("get") => {
-                self.tally.of(name, &self.link.front.stats).found(reply);
-            }
             (_, ClientResult::Reply(_)) => {}
             // The request may have carried the source of a script.
             _ => self.state.sent_scripts = Default::default(),
@@ -133,7 +135,8 @@ impl Connection {
     pub(super) async fn write_all(&mut self, socket: &Writer<'_>) -> io::Result<()> {
         loop {
             self.fill_output();
-            if self.output.is_empty() {
+            self.output.hold_until(self.end_of_hold());
+            if !self.output.is_due() {
                 return Ok(());
             }
             match self.output.try_write(socket) {
@@ -150,6 +153,15 @@ impl Connection {
         }
     }
 
+    /// The first replies of a pipeline wait for the others, because a packet costs more than many commands.
+    #[inline]
+    fn end_of_hold(&self) -> Option<MonoTime> {
+        let began =
+            self.queue.first().map(|next| next.began).filter(|began| self.output.has_first_replies_of(*began))?;
+        let gets_messages = self.state.subscribed != [0; 2] || self.state.tracking.is_some() || self.state.monitors;
+        Some(began.after(MAX_HOLD)).filter(|end| self.blocked.is_none() && !gets_messages && clock::mono() < *end)
+    }
+
     /// Whether [`Connection::fill_output`] needs a blocking thread.
     pub(super) fn has_heavy_reply(&self) -> bool {
         !self.may_block && !self.output_is_full() && self.queue.first().is_some_and(|command| command.reply.is_packed())
@@ -161,8 +173,12 @@ impl Connection {
         self.output.add_urgent();
         while !self.output_is_full()
             && !self.has_heavy_reply()
-            && self.queue.first().is_some_and(|command| command.is_finished())
+            && let Some(command) = self.queue.first().filter(|command| command.is_finished())
         {
+            if let Some(reply) = command.read() {
+                self.tally.of(command.reply.name, &self.link.front.stats).found(reply);
+            }
+            self.output.begin_replies(command.began);
             let Some(answered) = self.queue.write_first(&mut self.output, self.window.most_output()) else { continue };
             // Replies that were ready at once are counted already.
             if !answered.name.is_empty() {

@@ -75,6 +75,7 @@ impl Connection {
             self.queue.shrink();
             self.sequencer.shrink();
             self.probe.shrink();
+            self.state.operation = Vec::new();
             (self.results, self.tls_bytes) = (Vec::new(), self.tls_bytes.min(SESSION_BYTES));
         }
     }
@@ -86,6 +87,7 @@ impl Connection {
         let plan = match pause {
             Pause::Held => self.held_since.map(again),
             Pause::Memory => self.lacks_memory_since.map(again),
+            Pause::Gets => self.end_of_wait().map(|end| end.since(clock::mono())),
             Pause::Paused => Some(*HOLD_CHECK.end()),
             _ => None,
         };
@@ -93,7 +95,13 @@ impl Connection {
             0 => (!self.input.is_parked() && self.input.can_park()).then_some(IDLE),
             _ => Some(GUARD_CHECK),
         };
-        let delayed = self.sequencer.delays_end().map(|end| end.since(clock::mono()));
+        let delayed = self
+            .sequencer
+            .delays_end()
+            .into_iter()
+            .chain(self.output.held_until())
+            .min()
+            .map(|end| end.since(clock::mono()));
         let soon = [plan, check, delayed].into_iter().flatten().min().map(|time| now + time);
         let stuck = self.stuck_at().and_then(|at| match at > now {
             true => Some(at),
@@ -130,13 +138,13 @@ impl Connection {
     /// When to drop a closing or blocked connection whose client does not read.
     pub(super) fn stalled_at(&self) -> Option<Instant> {
         let must_end = self.phase == Phase::Closing || self.blocked.is_some();
-        (must_end && !self.output.is_empty()).then(|| self.output.progress() + STALLED)
+        (must_end && self.output.is_due()).then(|| self.output.progress() + STALLED)
     }
 
     /// From when on the client counts as blocked in a write, if its socket takes no output.
     fn stuck_at(&self) -> Option<Instant> {
         let may_send = self.phase == Phase::Open && self.state.authenticated && self.blocked.is_none();
-        (may_send && !self.output.is_empty()).then(|| self.output.progress() + STUCK)
+        (may_send && self.output.is_due()).then(|| self.output.progress() + STUCK)
     }
 
     /// Without memory for it, the client waits like any other, and the largest one is disconnected after a while.

@@ -5,8 +5,10 @@
 
 use super::inflight::InFlight;
 use super::queue::Queue;
+use crate::resp::client::Joins;
 use crema_shard::client::request::{Load, Sequencer};
 use crema_shard::client_memory::SMALL_CLIENT_BYTES;
+use crema_shard::limits::LOGGED_READ_ROOM;
 use std::ops::RangeInclusive;
 
 pub(crate) const MAX_IN_FLIGHT: usize = 1024;
@@ -37,6 +39,8 @@ pub(super) struct Window {
     recent_result_bytes: usize,
     /// Requests whose replies can hold values and cannot be refused: writes, and reads that follow writes in the log.
     values: usize,
+    /// The commands of open runs, without the first one of each.
+    further_commands: usize,
     /// For the replies of the open requests.
     room: usize,
     /// The sum of [`Load::reach`].
@@ -51,6 +55,7 @@ impl Window {
             most_values: *VALUES.start(),
             recent_result_bytes: FIRST_RESULT_BYTES,
             values: 0,
+            further_commands: 0,
             room: 0,
             reach: 0,
             memory_is_short: false,
@@ -75,37 +80,50 @@ impl Window {
         if self.memory_is_short { SHORT_BYTES } else { MAX_OUTPUT_BYTES }
     }
 
-    /// `open` commands of the queue miss their results.
     #[inline]
-    pub(super) fn is_full(&self, queue: &Queue, open: usize) -> bool {
-        let most_bytes = if self.memory_is_short { SHORT_BYTES } else { MAX_IN_FLIGHT_BYTES };
-        let command_bytes = size_of::<InFlight>() + Sequencer::REQUEST_BYTES;
-        queue.len() >= self.most_commands
-            || self.values >= self.most_values
-            || self.reach >= MAX_REACH_BYTES
-            || (self.memory_is_short && queue.len() * command_bytes + self.room >= SHORT_QUEUE_BYTES)
-            || (queue.bytes() + open * self.recent_result_bytes >= most_bytes && !queue.is_empty())
+    pub(super) fn joins(&self) -> Joins {
+        match self.memory_is_short {
+            true => Joins::Nothing,
+            false if 2 * self.recent_result_bytes > LOGGED_READ_ROOM as usize => Joins::Writes,
+            false => Joins::WritesAndReads,
+        }
     }
 
-    /// Counts a request. Returns the room for the reply of each of its shards.
+    #[inline]
+    pub(super) fn is_full(&self, queue: &Queue, sequencer: &Sequencer) -> bool {
+        let most_bytes = if self.memory_is_short { SHORT_BYTES } else { MAX_IN_FLIGHT_BYTES };
+        let command_bytes = size_of::<InFlight>() + Sequencer::REQUEST_BYTES;
+        let run = sequencer.run().unwrap_or_default();
+        let further = self.further_commands + usize::from(run.run_commands);
+        queue.len() + further >= self.most_commands
+            || self.values + usize::from(run.run_values) >= self.most_values
+            || self.reach + run.reach as usize >= MAX_REACH_BYTES
+            || (self.memory_is_short && queue.len() * command_bytes + self.room >= SHORT_QUEUE_BYTES)
+            || (queue.bytes() + (sequencer.open() + further) * self.recent_result_bytes >= most_bytes
+                && queue.len() + further > 0)
+    }
+
+    /// Counts a request. Returns the room for the reply of each of its shards, or of its commands.
     #[inline]
     pub(super) fn open(&mut self, load: Load) -> u32 {
         let shards = load.width.max(1) as usize;
         // Shards have unequal numbers of keys.
         let room = (2 * self.recent_result_bytes / shards.div_ceil(2)).clamp(*ROOM.start(), *ROOM.end());
         let room = if load.write && !load.answers_values { 0 } else { room };
-        self.values += usize::from(load.answers_values);
-        self.room += room * shards;
+        self.values += usize::from(load.answers_values) * load.values();
+        self.further_commands += load.commands() - 1;
+        self.room += room * shards * load.values();
         self.reach += load.reach as usize;
         room as u32
     }
 
-    /// Takes the result of a request that had this room.
+    /// Takes the result of a request that had this room. For a run, `result_bytes` are those of its largest reply.
     #[inline]
     pub(super) fn close(&mut self, load: Load, room: u32, result_bytes: usize) {
         self.recent_result_bytes = result_bytes.max(self.recent_result_bytes - self.recent_result_bytes / 16);
-        self.values -= usize::from(load.answers_values);
-        self.room -= room as usize * load.width.max(1) as usize;
+        self.values -= usize::from(load.answers_values) * load.values();
+        self.further_commands -= load.commands() - 1;
+        self.room -= room as usize * load.width.max(1) as usize * load.values();
         self.reach -= load.reach as usize;
     }
 

@@ -2,6 +2,7 @@
 
 use super::chains::{is_dependent, is_linked};
 use super::ids::{self, Ids};
+use super::write::{Ended, Kind, MOVED, Write, WriteState, result_of};
 use crate::client_memory::Grant;
 use crate::effect::{ClientResult, Destination, Refusal, Requester, ShardResult};
 use crate::input::Token;
@@ -9,8 +10,7 @@ use crate::links::link::Room;
 use crate::message::{Answer, RequestBody};
 use crate::router::Target;
 use bytes::Bytes;
-use crema_core::error::Unavailable;
-use crema_core::limits::{IDLE_SESSION_BYTES, MAX_POSTPONED, PLAIN_OPS, PLAIN_REPLY_BYTES, SESSION_WINDOW};
+use crema_core::limits::{IDLE_SESSION_BYTES, MAX_POSTPONED, PLAIN_REPLY_BYTES, SESSION_WINDOW};
 use crema_core::mutant::{Mutant, planted};
 use crema_core::operation::cross_shard::CrossShard;
 use crema_core::operation::keys::Exists;
@@ -20,8 +20,6 @@ use std::time::Duration;
 
 /// The splits of a shard that another one has absorbed. Its flow takes no further request.
 pub(crate) const ENDED: u32 = u32::MAX;
-/// The result of a request that must be routed again.
-pub(super) const MOVED: ClientResult = ClientResult::NotApplied(Refusal::WrongShard);
 
 /// Doubles up to [`MAX_BACKOFF`].
 const MIN_BACKOFF: Duration = Duration::from_millis(2);
@@ -36,8 +34,8 @@ const READ_WINDOW: usize = 4096;
 #[derive(Default)]
 pub(super) struct Flow {
     session: Session,
-    /// Writes up to this number are finished.
-    low: u64,
+    /// The last number that it has given to a write.
+    numbered: u64,
     window: VecDeque<Write>,
     /// Writes sent in this attempt.
     sent: usize,
@@ -73,28 +71,6 @@ enum Session {
 }
 
 #[derive(Debug)]
-struct Write {
-    requester: Requester,
-    token: Token,
-    ops: Bytes,
-    deadline: MonoTime,
-    state: WriteState,
-    /// That of its flow when it was routed.
-    splits: u32,
-}
-
-/// A write stays in the window until all before it are finished.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum WriteState {
-    Waiting,
-    /// Answered after apply, so every leader's log contains it.
-    Answered,
-    /// It has missed a split, or its deadline passed after it was sent. It is not sent again. Later writes wait until
-    /// everything before it is finished: only then does the low watermark tell apply to skip it.
-    Abandoned,
-}
-
-#[derive(Debug)]
 pub(super) struct Read {
     pub(super) requester: Requester,
     pub(super) token: Token,
@@ -105,36 +81,18 @@ pub(super) struct Read {
     pub(super) grant: Option<Grant>,
 }
 
-/// A request that has left its flow, with its result.
-pub(super) struct Ended(pub(super) ShardResult, pub(super) Kind);
-
-pub(super) enum Kind {
-    Read {
-        room: u32,
-    },
-    Write,
-    /// A write that fails without an answer of its shard, and its operations.
-    Unanswered(Bytes),
-}
-
 /// What an answer has caused.
 pub(super) enum Event {
     Nothing,
     /// The flow sends its requests again.
     Repeats,
     Ended(Ended),
-    /// These writes were sent in it.
-    SessionLost(Vec<Ended>),
+    /// The requests of a write, or of all writes of a lost session.
+    WritesEnded(Vec<Ended>),
     /// The first read needs so many bytes. The others are the later reads of its requester. All have left the flow.
     Larger(Vec<Read>, u32),
     /// The same, but the first read takes long.
     Long(Vec<Read>),
-}
-
-impl Write {
-    fn fail(&mut self, result: ClientResult) -> Ended {
-        Ended(ShardResult::new((self.requester, self.token), result), Kind::Unanswered(std::mem::take(&mut self.ops)))
-    }
 }
 
 impl Read {
@@ -147,9 +105,8 @@ impl Flow {
     // ---- sending -----------------------------------------------------------------------------------------------
 
     #[inline]
-    pub(super) fn push_write(&mut self, (requester, token): (Requester, Token), ops: Bytes, deadline: MonoTime) {
-        let (state, splits) = (WriteState::Waiting, self.splits);
-        self.window.push_back(Write { requester, token, ops, deadline, state, splits });
+    pub(super) fn push_write(&mut self, id: (Requester, Token), ops: Bytes, deadline: MonoTime) {
+        self.window.push_back(Write::new(id, ops, deadline, self.splits));
     }
 
     #[inline]
@@ -212,27 +169,28 @@ impl Flow {
                 return false;
             }
         };
+        let low = Seq(self.low());
         while self.sent < self.window.len().min(SESSION_WINDOW) {
-            let write = &self.window[self.sent];
-            if !room.has(write.ops.len()) {
+            if !room.has(self.window[self.sent].ops.len()) {
                 return true;
             }
+            if self.sent == self.ever_sent {
+                Write::join(&mut self.window, self.sent);
+                let new = &mut self.window[self.sent];
+                (new.seq, self.numbered) = (self.numbered + 1, self.numbered + u64::from(new.numbers));
+                self.ever_sent += 1;
+            }
+            let write = &self.window[self.sent];
             if write.state == WriteState::Abandoned {
                 break;
             }
-            let seq = self.low + 1 + self.sent as u64;
             if write.state == WriteState::Waiting {
-                let tag = SessionTag { session, seq: Seq(seq), low: Seq(self.low) };
-                room.take(write.ops.len());
+                let (tag, ops) = (SessionTag { session, seq: Seq(write.seq), low }, write.ops.clone());
+                room.take(ops.len());
                 self.unconfirmed_bytes = 0;
-                send(
-                    ids::of_write(self.attempt, seq),
-                    RequestBody::Write { tag, ops: write.ops.clone() },
-                    write.splits,
-                );
+                send(ids::of_write(self.attempt, write.seq), RequestBody::Write { tag, ops }, write.splits);
             }
             self.sent += 1;
-            self.ever_sent = self.ever_sent.max(self.sent);
         }
         false
     }
@@ -243,7 +201,7 @@ impl Flow {
     #[inline]
     pub(super) fn answer(&mut self, id: u64, answer: Answer, now: MonoTime) -> Option<Event> {
         let first_read = |flow: &Flow| flow.sent_reads.keys().next().copied();
-        let (writes_before, read_before) = ((self.attempt, self.low, self.is_opening()), first_read(self));
+        let (writes_before, read_before) = ((self.attempt, self.low(), self.is_opening()), first_read(self));
         let event = if ids::is_short_read(id) {
             self.sent_reads.contains_key(&id).then(|| self.take_read_answer(id, answer, now))?
         } else if ids::is_open(id) {
@@ -251,7 +209,7 @@ impl Flow {
         } else {
             self.take_write_answer(id, answer, now)
         };
-        if writes_before != (self.attempt, self.low, self.is_opening()) {
+        if writes_before != (self.attempt, self.low(), self.is_opening()) {
             self.quiet_since = now;
         }
         if read_before != first_read(self) {
@@ -318,12 +276,12 @@ impl Flow {
         match answer {
             Answer::Outcome(Outcome::Reply(reply)) => {
                 (self.backoff, self.unconfirmed_bytes) = (None, self.unconfirmed_bytes + reply.size());
-                self.finish_write(position, result_of(reply))
+                self.finish_write(position, Some(reply))
             }
             // The answer of an earlier copy is lost.
-            Answer::Outcome(Outcome::Unknown) => self.finish_write(position, ClientResult::Unknown),
+            Answer::Outcome(Outcome::Unknown) => self.finish_write(position, None),
             _ if position.is_none() || !ids::is_of_attempt(id, self.attempt) => Event::Nothing,
-            Answer::Outcome(Outcome::NoSession) => Event::SessionLost(self.lose_session()),
+            Answer::Outcome(Outcome::NoSession) => Event::WritesEnded(self.lose_session()),
             // The leader may be full because it waits for this node's tracker. So the answers to reads must still count.
             Answer::Busy => {
                 self.rewind_writes();
@@ -343,30 +301,41 @@ impl Flow {
         }
     }
 
+    /// Writes up to this number are finished.
+    #[inline]
+    fn low(&self) -> u64 {
+        self.window.front().filter(|_| self.ever_sent > 0).map_or(self.numbered, |first| first.seq - 1)
+    }
+
     /// In the window.
     #[inline]
     fn position(&self, write: u64) -> Option<usize> {
-        usize::try_from(ids::distance(write, self.low + 1)).ok().filter(|position| *position < self.ever_sent)
+        let first = self.low() + 1;
+        let seq = Some(first + ids::distance(write, first)).filter(|seq| *seq <= self.numbered)?;
+        let number = |write: &Write| if write.seq == 0 { u64::MAX } else { write.seq };
+        if seq == first { Some(0) } else { self.window.binary_search_by_key(&seq, number).ok() }
     }
 
+    /// `reply` is `None` if it is lost.
     #[inline]
-    fn finish_write(&mut self, position: Option<usize>, result: ClientResult) -> Event {
+    fn finish_write(&mut self, position: Option<usize>, reply: Option<Reply>) -> Event {
         let Some(write) = position.and_then(|position| self.window.get_mut(position)) else { return Event::Nothing };
-        // Otherwise its requester has a result already.
-        let is_awaited = write.state == WriteState::Waiting;
-        // The shard has not used the number of a write that has missed a split.
-        write.state = if result == MOVED { WriteState::Abandoned } else { WriteState::Answered };
-        write.ops = Bytes::new();
-        let id = (write.requester, write.token);
+        let mut ended = Vec::with_capacity(write.requesters().count());
+        match reply.map(|reply| write.take_reply(reply, &mut ended)) {
+            // The later writes have found a gap.
+            Some(true) => self.rewind_writes(),
+            Some(false) => {}
+            None => write.take_lost_reply(&mut ended),
+        }
         self.settle();
-        if is_awaited { Event::Ended(Ended(ShardResult::new(id, result), Kind::Write)) } else { Event::Nothing }
+        Event::WritesEnded(ended)
     }
 
     #[inline]
     fn settle(&mut self) {
         while self.window.front().is_some_and(|write| write.state != WriteState::Waiting) {
             self.window.pop_front();
-            (self.low, self.postponed) = (self.low + 1, Duration::ZERO);
+            self.postponed = Duration::ZERO;
             self.sent = self.sent.saturating_sub(1);
             self.ever_sent = self.ever_sent.saturating_sub(1);
         }
@@ -465,7 +434,10 @@ impl Flow {
         if self.postponed >= MAX_POSTPONED {
             return false;
         }
-        self.window.iter_mut().for_each(|write| postpone(write.requester, &mut write.deadline));
+        for write in &mut self.window {
+            write.requesters().skip(1).for_each(|requester| postpone(requester, &mut { write.deadline }));
+            postpone(write.requester(), &mut write.deadline);
+        }
         let reads = self.unsent_reads.iter_mut().chain(self.sent_reads.values_mut());
         reads.for_each(|read| postpone(read.requester, &mut read.deadline));
         // A lost request is still sent again, but less often.
@@ -487,8 +459,7 @@ impl Flow {
             let (is_late, is_sent) =
                 (write.state == WriteState::Waiting && write.deadline <= now, position <= self.ever_sent);
             if is_late {
-                write.state = WriteState::Abandoned;
-                ended.push(write.fail(if is_sent { ClientResult::Unknown } else { refusal.clone() }));
+                write.fail(if is_sent { ClientResult::Unknown } else { refusal.clone() }, &mut ended);
             }
             is_sent || !is_late
         });
@@ -513,7 +484,7 @@ impl Flow {
             if sent[at].deadline <= now && is_linked(&sent[at].ops) {
                 // An abandoned write has lost its link.
                 let depends = |write: &Write| {
-                    write.requester == sent[at].requester
+                    write.requester() == sent[at].requester()
                         && (write.state == WriteState::Abandoned || is_dependent(&write.ops))
                 };
                 last = last.max(sent.iter().rposition(depends));
@@ -523,17 +494,18 @@ impl Flow {
 
     /// Ends all reads, and the writes that were never sent.
     pub(super) fn refuse_unsent(&mut self, refusal: Refusal) -> Vec<Ended> {
-        let refusal = ClientResult::NotApplied(refusal);
-        let writes = self.window.drain(self.ever_sent..).map(|mut write| write.fail(refusal.clone()));
+        let (refusal, mut writes) = (ClientResult::NotApplied(refusal), Vec::new());
+        self.window.drain(self.ever_sent..).for_each(|mut write| write.fail(refusal.clone(), &mut writes));
         let reads = std::mem::take(&mut self.sent_reads).into_values().chain(self.unsent_reads.drain(..));
-        writes.chain(reads.map(|read| read.fail(refusal.clone()))).collect()
+        writes.into_iter().chain(reads.map(|read| read.fail(refusal.clone()))).collect()
     }
 
     /// Ends the first write that was never sent and `depends` on a failed one.
     pub(super) fn refuse_dependent(&mut self, depends: impl Fn(Requester, &[u8]) -> bool) -> Option<Ended> {
-        let position = self.window.range(self.ever_sent..).position(|write| depends(write.requester, &write.ops))?;
-        let Write { requester, token, .. } = self.window.remove(self.ever_sent + position)?;
-        Some(Ended(ShardResult::new((requester, token), ClientResult::NotApplied(Refusal::AfterFailure)), Kind::Write))
+        let position = self.window.range(self.ever_sent..).position(|write| depends(write.requester(), &write.ops))?;
+        let (refusal, mut ended) = (ClientResult::NotApplied(Refusal::AfterFailure), Vec::new());
+        self.window.remove(self.ever_sent + position)?.end(WriteState::Abandoned, refusal, &mut ended);
+        ended.pop()
     }
 
     /// Its shard was re-created without its sessions. `None` if it had none.
@@ -546,11 +518,10 @@ impl Flow {
 
     /// Sent writes have an unknown outcome. The others continue.
     fn lose_session(&mut self) -> Vec<Ended> {
-        let sent = self.window.drain(..self.ever_sent).filter(|write| write.state == WriteState::Waiting);
-        let lost = sent.map(|mut write| write.fail(ClientResult::Unknown)).collect();
+        let mut lost = Vec::new();
+        self.window.drain(..self.ever_sent).for_each(|mut write| write.fail(ClientResult::Unknown, &mut lost));
         // Numbers are never reused, not even in another session: a late answer must not match a new write. A session
         // may start with any number.
-        self.low += self.ever_sent as u64;
         (self.session, self.attempt, self.sent, self.ever_sent) = (Session::None, self.attempt + 1, 0, 0);
         lost
     }
@@ -563,30 +534,33 @@ impl Flow {
         self.rewind_reads();
         let unsent = self.window.split_off(self.ever_sent);
         // Chunks concern no slots, and their request can belong to another flow.
-        let stays = |write: &Write| write.requester == Requester::Chunks && splits != ENDED;
+        let stays = |write: &Write| write.requester() == Requester::Chunks && splits != ENDED;
         let (chunks, writes): (Vec<_>, Vec<_>) = unsent.into_iter().partition(stays);
         if splits == ENDED && self.window.is_empty() {
             self.session = Session::None;
         }
         self.window.extend(chunks);
-        let moved = |write: Write| Ended(ShardResult::new((write.requester, write.token), MOVED), Kind::Write);
-        Some(self.unsent_reads.drain(..).map(|read| read.fail(MOVED)).chain(writes.into_iter().map(moved)).collect())
+        let mut moved = Vec::from_iter(self.unsent_reads.drain(..).map(|read| read.fail(MOVED)));
+        writes.into_iter().for_each(|mut write| write.end(WriteState::Abandoned, MOVED, &mut moved));
+        Some(moved)
     }
 
     /// Drops the unsent requests and the sent reads of a requester. Returns their number, and the ids of those reads.
     ///
     /// Its sent writes become `empty`, because the session needs every number. Writes of a chain stay, because a late copy
-    /// of one must not run without the others.
+    /// of one must not run without the others. Runs stay, too, and so do the writes before them.
     pub(super) fn forget(&mut self, gone: Requester, empty: impl Fn() -> Bytes) -> (usize, Vec<u64>) {
         let (before, mut position) = (self.len(), 0);
         self.unsent_reads.retain(|read| read.requester != gone);
+        let is_own_run = |write: &Write| write.is_run() && write.requesters().any(|requester| requester == gone);
+        let kept = self.window.range(..self.ever_sent).rposition(is_own_run).map_or(0, |last| last + 1);
         self.window.retain_mut(|write| {
             position += 1;
-            let stays = write.requester != gone || position <= self.ever_sent;
-            if stays && write.requester == gone && write.state == WriteState::Waiting && !is_linked(&write.ops) {
+            let (is_own, is_sent) = (write.requester() == gone && position > kept, position <= self.ever_sent);
+            if is_own && is_sent && write.state == WriteState::Waiting && !is_linked(&write.ops) {
                 write.ops = empty();
             }
-            stays
+            !is_own || is_sent
         });
         let reads =
             Vec::from_iter(self.sent_reads.iter().filter(|(_, read)| read.requester == gone).map(|(id, _)| *id));
@@ -623,10 +597,10 @@ impl Flow {
             && self.splits != ENDED
     }
 
-    /// The requester and the operations of a sent write without a result.
+    /// The requester and the operations of a sent write without a result, unless it is a run.
     pub(super) fn waiting_write(&self, id: u64) -> Option<(Requester, &Bytes)> {
         let write = self.window.get(self.position(id)?).filter(|write| write.state == WriteState::Waiting)?;
-        Some((write.requester, &write.ops))
+        (!write.is_run()).then(|| (write.requester(), &write.ops))
     }
 
     #[inline]
@@ -641,26 +615,7 @@ impl Flow {
     /// As if so many writes were finished.
     #[cfg(test)]
     pub(super) fn skip_to(&mut self, low: u64) {
-        self.low = low;
-    }
-}
-
-/// What the reply of a shard means for its requester.
-#[inline]
-pub(crate) fn result_of(reply: Reply) -> ClientResult {
-    match reply {
-        // Apply refused it, so nothing was written.
-        Reply::Error(OpError::WrongSlot { .. }) => MOVED,
-        Reply::Error(OpError::Unavailable { shard, why }) => ClientResult::NotApplied(match why {
-            Unavailable::Busy => Refusal::Busy(shard),
-            Unavailable::LongScript => Refusal::LongScript(shard),
-            Unavailable::NoMajority => Refusal::NoMajority(shard),
-            Unavailable::Lost => Refusal::Lost(shard),
-        }),
-        Reply::Error(OpError::AfterFailure) => ClientResult::NotApplied(Refusal::AfterFailure),
-        // The client's task unpacks more.
-        Reply::Packed(packed) if packed.len as usize <= PLAIN_OPS => ClientResult::Reply(packed.unpack()),
-        reply => ClientResult::Reply(reply),
+        self.numbered = low;
     }
 }
 

@@ -1,7 +1,8 @@
 //! One [`Flow`] for each destination, and which of them have something to do. They know nothing of the lanes.
 
-use super::flow::{ENDED, Ended, Event, Flow, Read, empty_write};
+use super::flow::{ENDED, Event, Flow, Read, empty_write};
 use super::ids::{self, Ids};
+use super::write::Ended;
 use crate::effect::{Destination, Refusal, Requester};
 use crate::input::Token;
 use crate::links::link::Room;

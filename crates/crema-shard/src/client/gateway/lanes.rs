@@ -4,13 +4,15 @@
 mod long;
 
 use super::chains::Chains;
-use super::flow::{Ended, Kind, MOVED, Read, STALL};
+use super::flow::{Read, STALL};
 use super::flows::Flows;
 use super::long_reads::LongRead;
 use super::uploads::{Upload, Uploads};
+use super::write::{Ended, Kind, MOVED};
 use crate::client_memory::{Account, Grant};
 use crate::effect::{ClientResult, Destination, Refusal, Requester, ShardRequest, ShardResult};
 use crate::input::{ConnId, ReadLevel, Token};
+use crate::limits::LOGGED_READ_ROOM;
 use crate::links::link::SMALL_BYTES;
 use bytes::Bytes;
 use crema_core::mutant::{Mutant, planted};
@@ -18,9 +20,6 @@ use crema_core::{IdMap, MonoTime, OpError, Reply};
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
-
-/// A read with a larger reply waits for earlier writes of its lane: every replica computes the replies of logged reads.
-const LOGGED_READ_ROOM: u32 = 4 * 1024;
 
 type LaneId = (Requester, Destination);
 

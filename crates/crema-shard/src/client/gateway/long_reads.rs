@@ -5,8 +5,9 @@
 //!   Long --> LongRead with little room --Larger--> reserve the memory --> LongRead with this room --> the reply
 //! ```
 
-use super::flow::{STALL, result_of};
+use super::flow::STALL;
 use super::flows::Flows;
+use super::write::result_of;
 use crate::client_memory::{Account, Grant};
 use crate::effect::{ClientResult, Destination, ShardRequest};
 use crate::message::{Answer, Request, RequestBody};

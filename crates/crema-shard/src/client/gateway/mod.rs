@@ -8,6 +8,7 @@
 //!
 //! **Exactly once.** All writes of this node to one destination form one session. A write keeps its sequence number in
 //! all attempts, and apply executes each number once and in order. So a rewind may repeat everything unfinished.
+//! Runs that wait side by side leave as one batch.
 //!
 //! **Memory.** A read limits the bytes of its answer (`room`). For a larger reply the leader returns only the size.
 //! Then the read, and everything after it in its lane, waits until the client's account has room. A flow sends
@@ -22,10 +23,12 @@ mod ids;
 mod lanes;
 mod long_reads;
 mod uploads;
+mod write;
 
 pub(crate) use chains::Chains;
-pub(crate) use flow::{ENDED, empty_write, result_of};
+pub(crate) use flow::{ENDED, empty_write};
 pub(crate) use ids::{is_same_request, is_short_read};
+pub(crate) use write::result_of;
 
 use crate::client_memory::Account;
 use crate::effect::{ClientResult, Destination, Refusal, Requester, ShardRequest, ShardResult};
@@ -92,7 +95,7 @@ impl Gateway {
         match flows.answer(to, id, answer, now)? {
             Event::Nothing | Event::Repeats => {}
             Event::Ended(ended) => lanes.complete(flows, to, ended, done),
-            Event::SessionLost(lost) => lanes.complete_all(flows, to, lost, done),
+            Event::WritesEnded(all) => lanes.complete_all(flows, to, all, done),
             Event::Larger(reads, bytes) => lanes.wait_for_memory(to, reads, bytes),
             Event::Long(reads) => lanes.begin_long_read(flows, to, reads),
         }

@@ -9,6 +9,8 @@ use crema_core::limits::SESSION_WINDOW;
 use crema_core::operation::cross_shard::{CrossShard, Link};
 use crema_core::{OpError, Outcome, Reply};
 
+mod batches;
+
 const S: ShardId = ShardId(0);
 const L1: Target = Target { node: NodeId(1), term: Term(1) };
 const L2: Target = Target { node: NodeId(2), term: Term(2) };

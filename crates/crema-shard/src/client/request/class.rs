@@ -21,6 +21,11 @@ pub enum Class {
     Unordered,
 }
 
+impl Class {
+    /// Of a run with messages, or in which some commands hand work over and others differ. It equals no call.
+    pub(super) const SEVERAL_CALLS: Class = Class::Handover(0);
+}
+
 /// The commands of a request within one shard.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Calls {
@@ -44,6 +49,6 @@ impl Calls {
 
     #[inline]
     pub(super) fn class(self) -> Class {
-        if self.hands_over { Class::Handover((self.hash ^ self.hash >> 32) as u32) } else { Class::Plain }
+        if self.hands_over { Class::Handover(((self.hash ^ self.hash >> 32) as u32).max(1)) } else { Class::Plain }
     }
 }

@@ -9,6 +9,7 @@
 //! **Order.** A shard executes the parts of a connection in order. When slots move, earlier parts may come back. So
 //! the connection's new requests are held until all open parts have a result, and then follow those that came back.
 //! Parts that were planned before the move go to one shard at a time, and become cross-shard requests if they are atomic.
+//! A run that is held falls apart into its commands, because they may belong to different shards now.
 
 use super::split::{self, Piece};
 use super::validated_read::{Next, ValidatedRead};
@@ -22,7 +23,7 @@ use bytes::Bytes;
 use crema_core::mutant::{Mutant, planted};
 use crema_core::operation::blocking::Block;
 use crema_core::operation::cross_shard::CrossShard;
-use crema_core::{Epoch, IdMap, MonoTime, OpsRef, Reply, Slot, SlotRange, encode_ops};
+use crema_core::{Epoch, IdMap, MonoTime, Op, OpsRef, Reply, Run, Slot, SlotRange, encode_ops};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
@@ -135,12 +136,14 @@ impl Dispatcher {
         if let Target::Nodes = request.target {
             return self.unsent.push_back(Routed::ToNodes(request));
         }
-        self.last_number += 1;
-        let part = Part { request, number: self.last_number, role: Role::Request };
-        match self.held.get_mut(&part.request.conn) {
-            Some(held) => held.parts.push(part),
+        let number = self.last_number + 1;
+        self.last_number += u64::from(Run::numbers_of(&request.ops));
+        let part = Part { request, number, role: Role::Request };
+        match self.held.get(&part.request.conn) {
+            Some(_) => self.hold(part, Vec::new()),
             None if part.request.planned_in < self.changed_in => {
-                self.held.insert(part.request.conn, Held { parts: vec![part], is_due: true });
+                self.held.insert(part.request.conn, Held { parts: Vec::new(), is_due: true });
+                self.hold(part, Vec::new());
             }
             None => match part.request.target {
                 Target::Slot(slot) => self.send_to_slot(part, slot),
@@ -206,6 +209,34 @@ impl Dispatcher {
         self.open.retain(|(of, _), _| *of != conn);
         self.wholes.retain(|(of, _), _| *of != conn);
         self.held.remove(&conn);
+    }
+
+    /// Lets a part wait for its route. `executed` are the replies of the first commands of a run.
+    fn hold(&mut self, part: Part, mut executed: Vec<Reply>) {
+        let held = &mut self.held.entry(part.request.conn).or_default().parts;
+        let run = Run::of_request(&part.request.ops).filter(|_| matches!(part.role, Role::Request));
+        let Some(run) = run else { return held.push(part) };
+        if planted(Mutant::SplitRepeatsRun) {
+            executed.clear();
+        }
+        for ((op, encoded), position) in run.commands().zip(0..).skip(executed.len()) {
+            let slot = op.and_then(|op| op.slot()).unwrap_or_default();
+            let ops = match op {
+                Some(Op::Message(_)) => Run { count: 1, growth: 0, has_messages: true, ops: encoded }.request(),
+                _ => [&[1], encoded].concat().into(),
+            };
+            let role = if run.count == 1 { Role::Request } else { Role::Share(vec![position]) };
+            let mut command = part.next(Target::Slot(slot), ops, role);
+            (command.number, command.request.write) =
+                (part.number + u64::from(position), op.is_some_and(|op| op.is_write()));
+            held.push(command);
+        }
+        if run.count > 1 {
+            let mut whole = Whole::new(Kind::Run, run.count as usize);
+            whole.open = run.count as usize - executed.len();
+            whole.replies.splice(..executed.len(), executed);
+            self.wholes.insert(part.id(), whole);
+        }
     }
 
     fn release_held(&mut self) {
@@ -400,8 +431,12 @@ impl Dispatcher {
         account: impl Fn(ConnId) -> Option<&'a Arc<Account>>,
     ) {
         match (&part.role, &done.result) {
-            (_, ClientResult::NotApplied(Refusal::WrongShard)) => {
-                return self.held.entry(done.conn).or_default().parts.push(part);
+            (_, ClientResult::NotApplied(Refusal::WrongShard)) => return self.hold(part, Vec::new()),
+            (_, ClientResult::Mixed(results)) if has_moved(&done.result) => {
+                let reply = |result: &ClientResult| {
+                    if let ClientResult::Reply(reply) = result { Some(reply.clone()) } else { None }
+                };
+                return self.hold(part, results.iter().map_while(reply).collect());
             }
             // The client has counted the room of one step, but a search keeps the replies of many.
             (Role::Step(_), ClientResult::Reply(reply)) => {
@@ -490,6 +525,13 @@ impl Dispatcher {
     }
 }
 
+/// Whether a part must be routed again, or the rest of a run.
+#[inline]
+fn has_moved(result: &ClientResult) -> bool {
+    let last = if let ClientResult::Mixed(results) = result { results.last() } else { Some(result) };
+    matches!(last, Some(ClientResult::NotApplied(Refusal::WrongShard)))
+}
+
 fn move_all(from: &mut Vec<Completion>, to: &mut Vec<Completion>) {
     if to.is_empty() && !from.is_empty() { std::mem::swap(from, to) } else { to.append(from) }
 }
@@ -502,7 +544,7 @@ impl Part {
             (Role::Request, ClientResult::Reply(Reply::Encoded(reply))) if has_script_message(reply) => {
                 !OpsRef::trusted(CrossShard::inner(&self.request.ops)).is_ok_and(|ops| ops.has_script())
             }
-            (Role::Request, result) => !matches!(result, ClientResult::NotApplied(Refusal::WrongShard)),
+            (Role::Request, result) => !has_moved(result),
             _ => false,
         }
     }

@@ -27,9 +27,39 @@ pub struct Load {
     pub is_cross_shard: bool,
     /// The shard of its keys, if it is a cross-shard request only to keep the order of its connection.
     pub widened_from: Option<ShardId>,
+    /// The commands of a run; 0 for any other request.
+    pub run_commands: u8,
+    /// How many of them can return stored values.
+    pub run_values: u8,
 }
 
 impl Load {
+    /// For how many commands it stands.
+    #[inline]
+    pub fn commands(self) -> usize {
+        self.run_commands.max(1).into()
+    }
+
+    /// How many replies need room, if any does.
+    #[inline]
+    pub fn values(self) -> usize {
+        self.run_values.max(1).into()
+    }
+
+    /// Of a run, with one more command.
+    #[inline]
+    pub(super) fn and(self, next: Load) -> Load {
+        Load {
+            write: self.write || next.write,
+            answers_values: self.answers_values || next.answers_values,
+            reach: self.reach.saturating_add(next.reach),
+            class: if self.class == next.class { self.class } else { Class::SEVERAL_CALLS },
+            run_commands: self.run_commands + 1,
+            run_values: self.run_values + next.run_values,
+            ..self
+        }
+    }
+
     /// As if it had not been widened.
     #[inline]
     pub(super) fn as_narrow(self) -> Load {

@@ -16,6 +16,8 @@ mod multi;
 mod order;
 mod plan;
 mod reply;
+mod run;
+mod run_replies;
 mod sequencer;
 mod split;
 #[cfg(test)]
@@ -33,6 +35,7 @@ pub use multi::{MultiQueue, Queued};
 pub use order::{Pipeline, Rule};
 pub use plan::{Place, Planned, Request, Routing, too_large};
 pub use reply::{CROSSSLOT, LARGE_VALUE, LOADING, Pending, Shape, Step, result_size};
+pub use run::Plain;
 pub use sequencer::{Arrival, Sequencer};
 pub use transaction::{MAX_CHANGES, Transaction, changes_catalog};
 pub use unanswered::Unanswered;

@@ -94,6 +94,7 @@ impl Traits {
     fn of(load: Load, epoch: Epoch) -> Traits {
         let own = load.to.map(|to| Place::Session(to, epoch));
         let (changes, place, call) = match load.class {
+            Class::SEVERAL_CALLS => (load.write, own, None),
             Class::Handover(call) => (load.write, own, Some(call)),
             Class::Message => (true, Some(Place::Nodes), None),
             Class::WithMessages => (true, None, None),
@@ -164,6 +165,22 @@ impl Order {
         }
     }
 
+    /// Whether each open request is for this shard alone.
+    pub(super) fn is_only_at(&self, shard: Destination, epoch: Epoch) -> bool {
+        self.groups.iter().all(|(open, group)| *open == 0 || group.place == Some(Place::Session(shard, epoch)))
+    }
+
+    /// The destination of the last request, if it was a write and is still open.
+    pub(super) fn last_write(&self) -> Option<Destination> {
+        let Some(Place::Session(to, _)) = self.last.place else { return None };
+        (self.last.changes && self.has_writes()).then_some(to)
+    }
+
+    /// Whether a read of this shard would wait for a request that is not open yet.
+    pub(super) fn read_waits_for(earlier: Load, rule: Rule, to: Option<Destination>, epoch: Epoch) -> bool {
+        Traits::of(Load { to, ..Load::default() }, epoch).waits_for(Traits::of(earlier, epoch), rule)
+    }
+
     /// Whether the request that begins at `position` gets [`Refusal::AfterFailure`].
     #[inline]
     pub(super) fn refuses(&self, rule: Rule, load: Load, position: u64) -> bool {
@@ -184,7 +201,7 @@ impl Order {
             let last = std::mem::replace(&mut self.last, narrow);
             // A message waits for a cross-shard request, too.
             let would_wait = narrow.waits_for(last, rule) && narrow.can_join_txn() && last.can_join_txn();
-            self.widening.count(self.open == 0, would_wait);
+            self.widening.count(self.open == 0, would_wait, load.commands() as u32);
         }
     }
 

@@ -4,6 +4,8 @@ use super::class::{Calls, Class};
 use super::load::Load;
 use super::order::Pipeline;
 use super::reply::{CROSSSLOT, Item, List, Pending, Shape, refusal_text};
+use super::run::Plain;
+use super::run_replies::Call;
 use crate::effect::Destination;
 use crate::effect::Refusal;
 use crate::input::{ClientRequest, ConnId, ReadLevel, Target, Token};
@@ -16,12 +18,13 @@ use crema_core::limits::{PLAIN_OPS, PLAIN_REQUEST_BYTES};
 use crema_core::log::large::is_plain;
 use crema_core::operation::cross_shard::{CrossShard, Link};
 use crema_core::operation::keyspace::AllKeys;
+use crema_core::operation::message::Message;
 use crema_core::operation::script::HasScript;
 use crema_core::resp::encode::Proto;
 use crema_core::syntax::{self, OwnedArgs};
-use crema_core::version::{ATOMIC_COUNT_VERSION, CROSS_SHARD_VERSION, FULL_REPLY_VERSION, LARGE_VERSION};
+use crema_core::version::{ATOMIC_COUNT_VERSION, CROSS_SHARD_VERSION, FULL_REPLY_VERSION, LARGE_VERSION, RUN_VERSION};
 use crema_core::{
-    CodecError, KeyRef, MonoTime, Op, OpsRef, Reply, ShardId, Slot, SlotRange, encode_each, encode_ops, slots_of,
+    CodecError, KeyRef, MonoTime, Op, OpsRef, Reply, Run, ShardId, Slot, SlotRange, encode_each, encode_ops, slots_of,
 };
 
 /// Most bytes of a key that an error repeats.
@@ -55,8 +58,8 @@ impl Request {
     /// A linearizable request of this connection.
     pub fn of(self, conn: ConnId, token: Token, room: u32, deadline: MonoTime) -> ClientRequest {
         let Request { target, ops, load } = self;
-        // Even a cross-shard read needs the log of its coordinator.
-        let write = load.write || load.to == Some(Destination::CrossShard);
+        // Even a cross-shard read needs the log of its coordinator. Only `apply` executes runs.
+        let write = load.write || load.run_commands > 0 || load.to == Some(Destination::CrossShard);
         ClientRequest {
             conn,
             token,
@@ -295,10 +298,71 @@ impl<'v> Routing<'v> {
         Ok(request.replying(row.name, command.caller.proto, shape))
     }
 
+    /// The command as a part of a run, if it is plain. Writes its operation into `buffer`.
+    #[inline]
+    pub fn plain(&self, command: &Command<'_>, parsed: &Parsed<'_>, buffer: &mut Vec<u8>) -> Option<Plain> {
+        let row = command.row;
+        let (op, format) = match parsed {
+            Parsed::One(op) => (op, op.format().unwrap_or(row.format)),
+            // DEL or EXISTS with one key.
+            Parsed::Each(ops) if ops.len() == 1 && row.format == Format::Sum => (&ops[0], Format::Plain),
+            _ => return None,
+        };
+        let Place::Shard(slot) = self.place_of(command, op) else { return None };
+        let shard = self.view.shard_of(slot).filter(|_| self.allows_runs() && !row.has(BLOCKING))?;
+        let (growth, load) = (Run::of(op, buffer)?.growth, Load::of(std::slice::from_ref(op), Some(shard)));
+        let (class, answers_values) = (Calls::ALONE.and(command).class(), load.answers_values || !load.write);
+        let load = Load { class, answers_values, run_commands: 1, run_values: answers_values.into(), ..load };
+        let call = Call { name: row.name, format, is_write: load.write };
+        Some(Plain { load, slot, growth, has_messages: false, proto: command.caller.proto, call })
+    }
+
+    /// The same for an encoded [`crate::NodeRequest::Publish`] that follows writes to this shard. The leader sends it.
+    pub fn plain_message(
+        &self,
+        command: &Command<'_>,
+        request: &[u8],
+        shard: ShardId,
+        buffer: &mut Vec<u8>,
+    ) -> Option<Plain> {
+        let slot = Slot(self.view.shard(shard).filter(|_| self.allows_runs() && !self.pipeline.widens)?.range.start);
+        let op = Op::from(Message { slot, request });
+        let Run { growth, has_messages, .. } = Run::of(&op, buffer)?;
+        let load = Load { class: Class::SEVERAL_CALLS, run_commands: 1, ..Load::of(&[op], Some(shard)) };
+        let call = Call { name: command.row.name, format: Format::Plain, is_write: true };
+        Some(Plain { load, slot, growth, has_messages, proto: command.caller.proto, call })
+    }
+
+    #[inline]
+    fn allows_runs(&self) -> bool {
+        self.view.cluster_version >= RUN_VERSION
+    }
+
+    /// A plain write becomes a run, so that it can join those of other clients.
+    #[inline]
+    fn encode(&self, ops: &[Op<'_>]) -> Result<Bytes, CodecError> {
+        let run = match ops {
+            [op] if op.is_write() && self.allows_runs() => Run::of(op, &mut Vec::new()).map(Run::request),
+            _ => None,
+        };
+        run.map_or_else(|| encode_ops(ops), Ok)
+    }
+
+    /// The request for atomic operations whose keys are in one shard. The replies of several are an array.
+    pub fn in_one_shard(&self, ops: &[Op<'_>]) -> Result<Request, CodecError> {
+        let slot = ops.first().and_then(Op::slot).unwrap_or_default();
+        Ok(Request {
+            target: Target::Slot(slot),
+            ops: self.encode(ops)?,
+            load: Load::of(ops, self.view.shard_of(slot)),
+        })
+    }
+
     #[inline]
     fn one(&self, op: Op<'_>, place: Place, class: Class) -> Result<Request, String> {
         let mut load = Load { class, ..Load::of(&[op], self.view.shard_of(place.slot())) };
         let ops = match op.blocking_request() {
+            None if matches!(place, Place::Shard(_)) => self.encode(&[op]).map_err(too_large)?,
             None => encode_ops(&[op]).map_err(too_large)?,
             Some(request) => {
                 (load.write, load.answers_values) = (true, op.returns_value());

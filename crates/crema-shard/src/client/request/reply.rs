@@ -3,6 +3,7 @@
 //! The parts of a request can have different results. The reply reports the worst one. A write is never reported as
 //! refused if a part was executed.
 
+use super::run_replies::{Call, Later};
 use crate::effect::{ClientResult, Refusal};
 use crate::message::NO_SHARD;
 use bytes::{Bytes, BytesMut};
@@ -71,7 +72,7 @@ pub enum Step {
     Value(Bytes),
 }
 
-/// A reply that is not written yet.
+/// A reply that is not written yet. A run has one for each command, see [`Pending::advance`].
 #[derive(Debug)]
 pub struct Pending {
     /// Of the command; empty for a reply that was ready at once.
@@ -81,6 +82,7 @@ pub struct Pending {
     proto: Proto,
     is_write: bool,
     state: State,
+    later: Option<Box<Later>>,
 }
 
 #[derive(Debug)]
@@ -106,12 +108,40 @@ struct Writer {
 
 impl Pending {
     pub(super) fn new(name: &'static str, proto: Proto, is_write: bool, shape: Shape, held: usize) -> Pending {
-        Pending { name, held, proto, is_write, state: State::Open(shape, None) }
+        Pending { name, held, proto, is_write, state: State::Open(shape, None), later: None }
+    }
+
+    #[inline]
+    pub(super) fn of_run(first: Call, later: &[Call], proto: Proto, ops_bytes: usize) -> Pending {
+        let held = ops_bytes + size_of_val(later);
+        let later = (!later.is_empty()).then(|| Box::new(Later::new(later.to_vec())));
+        Pending { later, ..Pending::new(first.name, proto, first.is_write, Shape::One(first.format), held) }
     }
 
     /// A reply that needs no request.
     pub fn ready(reply: Bytes) -> Pending {
-        Pending { name: "", held: reply.len(), proto: Proto::Resp2, is_write: false, state: State::Ready(reply) }
+        Pending {
+            name: "",
+            held: reply.len(),
+            proto: Proto::Resp2,
+            is_write: false,
+            state: State::Ready(reply),
+            later: None,
+        }
+    }
+
+    /// Call this when a reply is complete. Returns whether it now stands for the next command of its run.
+    #[inline]
+    pub fn advance(&mut self) -> bool {
+        let Some((call, result)) = self.later.as_mut().and_then(|later| later.next()) else { return false };
+        (self.name, self.is_write) = (call.name, call.is_write);
+        self.state = State::Open(Shape::One(call.format), Some(result));
+        true
+    }
+
+    /// Whether its command can change keys.
+    pub fn is_write(&self) -> bool {
+        self.is_write
     }
 
     /// Whether it waits for its result.
@@ -137,7 +167,10 @@ impl Pending {
     /// Takes the result, with its [`result_size`]. A second one is ignored.
     pub fn complete(&mut self, result: ClientResult, size: usize) {
         if let State::Open(_, open @ None) = &mut self.state {
-            *open = Some(result);
+            *open = Some(match &mut self.later {
+                Some(later) => later.complete(result),
+                None => result,
+            });
             self.held += size;
         }
     }
@@ -225,7 +258,7 @@ impl Pending {
     #[inline]
     pub(super) fn is_failure(&self, result: &ClientResult) -> bool {
         match (&self.state, result) {
-            (State::Open(shape, _), ClientResult::Mixed(results)) => {
+            (State::Open(shape, _), ClientResult::Mixed(results)) if self.later.is_none() => {
                 self.decisive(shape, results).is_none_or(|decisive| self.is_failure(decisive))
             }
             _ => result.is_failure(),

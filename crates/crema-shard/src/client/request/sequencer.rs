@@ -1,6 +1,8 @@
 //! The one owner of a connection's order. See `docs/design/pipelines.md`.
 //!
 //! ```text
+//!   join --> run --take_run
+//!     /------------/
 //!   push --> waiting --`order` lets it go----+--> outgoing --> the host --> close
 //!               |                            \--> delayed --> outgoing, or next_read --> close
 //!               \--an earlier write has failed--> next_refusal --> close
@@ -11,7 +13,9 @@
 use super::delayed::DelayedReads;
 use super::load::Load;
 use super::order::{Order, Pipeline, Rule};
+use super::plan::Planned;
 use super::reply::Pending;
+use super::run::{Plain, RunBuilder};
 use super::unanswered::Unanswered;
 use crate::effect::{ClientResult, Destination, Refusal};
 use crate::input::{ClientRequest, ConnId, Target, Token};
@@ -62,6 +66,8 @@ pub struct Sequencer {
     /// Ascending by token. The first one is not closed.
     requests: VecDeque<Open>,
     open: usize,
+    /// The last commands, until they become a request.
+    run: RunBuilder,
     /// The last request, until `between_shards` lets it go.
     waiting: Option<(ClientRequest, Arrival)>,
     delayed: DelayedReads,
@@ -75,9 +81,20 @@ impl Sequencer {
 
     /// `patience` is the time of an ordinary request.
     pub fn new(conn: ConnId, patience: Duration) -> Sequencer {
-        let (unanswered, requests, delayed, outgoing, refused) = Default::default();
+        let (unanswered, requests, run, delayed, outgoing, refused) = Default::default();
         let between_shards = Order::new(conn);
-        Sequencer { patience, between_shards, unanswered, requests, open: 0, waiting: None, delayed, outgoing, refused }
+        Sequencer {
+            patience,
+            between_shards,
+            unanswered,
+            requests,
+            open: 0,
+            run,
+            waiting: None,
+            delayed,
+            outgoing,
+            refused,
+        }
     }
 
     /// For the plan of the next request.
@@ -92,6 +109,55 @@ impl Sequencer {
         let to = shard.map(Destination::Shard);
         (self.unanswered.allows(to, epoch) || planted(Mutant::LeaseReadOvertakes))
             && !self.between_shards.delays(rule, Load { to, ..Load::default() }, epoch)
+            && self.run.load().is_none_or(|run| run.to != to && !Order::read_waits_for(run, rule, to, epoch))
+    }
+
+    /// The load of the run that still takes commands. Call [`Self::take_run`] before anything else is planned.
+    #[inline]
+    pub fn run(&self) -> Option<Load> {
+        self.run.load()
+    }
+
+    /// Whether a read of this shard should stay in that run.
+    #[inline]
+    pub fn run_takes_read(&self, shard: Option<ShardId>) -> bool {
+        self.run.takes_reads() && self.run.load().is_some_and(|run| run.to == shard.map(Destination::Shard))
+    }
+
+    /// The shard whose log should order the next message between the connection's writes. Otherwise the message waits
+    /// for the earlier writes, and the later ones for the message. `is_followed`: whether more commands have arrived.
+    ///
+    /// Only under the strict rule does a later SUBSCRIBE wait for such a message.
+    pub fn shard_for_message(&self, rule: Rule, is_followed: bool, epoch: Epoch) -> Option<ShardId> {
+        let to = self.run.load().map_or_else(|| self.between_shards.last_write(), |run| run.to)?;
+        let may_join = rule == Rule::Strict && self.run.takes_message(is_followed);
+        to.shard().filter(|_| may_join && self.between_shards.is_only_at(to, epoch))
+    }
+
+    /// Whether that run can take a command with so many bytes. It must not make the run wait.
+    #[inline]
+    pub fn fits_run(&self, arrival: &Arrival, bytes: usize, epoch: Epoch) -> bool {
+        let delays = |load| self.between_shards.delays(arrival.rule, load, epoch);
+        self.run.has_room(arrival, bytes)
+            && (self.open == 0
+                || !delays(arrival.load) && self.run.load().is_some_and(|run| !delays(run.and(arrival.load))))
+    }
+
+    /// Adds a command to the run if it [fits](Self::fits_run), or begins a run. `op` is its encoded operation. Returns
+    /// whether the run can take further commands.
+    #[inline]
+    pub fn join(&mut self, plain: &Plain, op: &[u8], arrival: &Arrival, epoch: Epoch) -> bool {
+        let is_first = self.run.load().is_none();
+        self.run.push(plain, op, arrival);
+        !is_first
+            || arrival.position >= self.between_shards.refusals_end()
+                && !self.between_shards.delays(arrival.rule, arrival.load, epoch)
+    }
+
+    /// Ends the run. [Push](Self::push) its request next, with the view of its commands.
+    #[inline]
+    pub fn take_run(&mut self) -> Option<(Planned, Arrival)> {
+        self.run.finish()
     }
 
     /// Whether a read for this destination may follow a write of the connection through the log.
@@ -115,7 +181,7 @@ impl Sequencer {
     /// The number of requests without a result.
     #[inline]
     pub fn open(&self) -> usize {
-        self.open
+        self.open + usize::from(self.run.load().is_some())
     }
 
     /// The requests without a result, oldest first.
@@ -126,7 +192,7 @@ impl Sequencer {
     /// Takes the next request. Tokens must ascend, and `planned_in` must be the epoch of the plan's view.
     #[inline]
     pub fn push(&mut self, request: ClientRequest, arrival: Arrival) {
-        debug_assert!(!self.is_waiting());
+        debug_assert!(!self.is_waiting() && self.run.load().is_none());
         let (Arrival { load, rule, began, .. }, epoch) = (arrival, request.planned_in);
         let (token, deadline, is_for_shards) =
             (request.token, request.deadline, !matches!(request.target, Target::Nodes));
@@ -271,13 +337,13 @@ impl Sequencer {
     /// Bytes of memory.
     pub fn held(&self) -> usize {
         let refused = self.refused.capacity() * size_of::<(Token, Refusal)>();
-        self.requests.capacity() * Self::REQUEST_BYTES + self.delayed.held() + refused
+        self.requests.capacity() * Self::REQUEST_BYTES + self.run.held() + self.delayed.held() + refused
     }
 
     /// Releases its memory, if no request is open.
     pub fn shrink(&mut self) {
         if self.open == 0 {
-            (self.requests, self.delayed, self.refused) = Default::default();
+            (self.requests, self.run, self.delayed, self.refused) = Default::default();
         }
     }
 }

@@ -7,7 +7,7 @@ use crate::slot_map::SlotMap;
 use bytes::Bytes;
 use crema_core::limits::PLAIN_OPS;
 use crema_core::operation::cross_shard::CrossShard;
-use crema_core::{Op, OpsRef, ShardId, SlotRange, join_ops};
+use crema_core::{Op, OpsRef, Run, ShardId, SlotRange, join_ops};
 
 /// What one shard gets.
 pub(super) struct Piece {
@@ -67,6 +67,10 @@ pub(super) fn only_shard(map: &SlotMap, request: &ClientRequest) -> Option<Desti
 ///
 /// An outdated request for keys may have been atomic only because they were in one shard.
 pub(super) fn keep_together(map: &SlotMap, request: &mut ClientRequest, is_outdated: bool) -> bool {
+    // A held run has one command, without keys.
+    if Run::of_request(&request.ops).is_some() {
+        return true;
+    }
     let inner = CrossShard::inner(&request.ops);
     let Some(ops) = OpsRef::trusted(inner).ok().filter(|_| !CrossShard::uses_cross_shard_session(&request.ops)) else {
         return true;

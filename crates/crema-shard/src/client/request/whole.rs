@@ -37,6 +37,8 @@ pub(super) struct Whole {
 pub(super) enum Kind {
     /// The parts are independent.
     Each,
+    /// The commands of a run, each with a part of its own.
+    Run,
     /// All operations are in one part. The result is an array, unless the shard refuses them all.
     Transaction,
     /// One script that has published messages.
@@ -75,6 +77,7 @@ impl Whole {
     /// Takes the result of a part that stands alone, or of a message.
     pub(super) fn take(&mut self, positions: &[u32], is_write: bool, result: ClientResult) {
         match result {
+            ClientResult::Reply(reply) if matches!(self.kind, Kind::Run) => self.replies[positions[0] as usize] = reply,
             // The reply to a single operation is not an array.
             ClientResult::Reply(Reply::Array(replies)) if positions.len() > 1 && replies.len() == positions.len() => {
                 positions.iter().zip(replies).for_each(|(at, reply)| self.replies[*at as usize] = reply);
@@ -157,8 +160,10 @@ impl Whole {
             Kind::Search(walk) => ClientResult::Reply(walk.finish().unwrap_or_else(Reply::Error)),
             Kind::ValidatedRead(_) => ClientResult::Unknown,
             Kind::Script => ClientResult::Reply(self.replies.swap_remove(0)),
-            Kind::Each | Kind::Transaction if self.failed.is_empty() => ClientResult::Reply(Reply::Array(self.replies)),
-            Kind::Each | Kind::Transaction => {
+            Kind::Each | Kind::Run | Kind::Transaction if self.failed.is_empty() => {
+                ClientResult::Reply(Reply::Array(self.replies))
+            }
+            Kind::Each | Kind::Run | Kind::Transaction => {
                 let mut results: Vec<_> = self.replies.into_iter().map(ClientResult::Reply).collect();
                 self.failed.into_iter().for_each(|(at, failure)| results[at as usize] = failure);
                 ClientResult::Mixed(results.into())

@@ -4,7 +4,7 @@
 //! A cross-shard transaction keeps the order of all its requests for the price of about three waits. But it pauses its
 //! shards. So only a connection that waits often uses it.
 
-/// A request that must wait adds this, and any other request subtracts 1.
+/// A request that must wait adds this, and any other command subtracts 1.
 const WAIT: u32 = 8;
 /// The first request of each pipeline subtracts this.
 const PIPELINE: u32 = 3 * WAIT;
@@ -17,12 +17,13 @@ pub(super) struct Widening(u32);
 
 impl Widening {
     #[inline]
-    pub(super) fn count(&mut self, is_first: bool, would_wait: bool) {
-        self.0 = match (is_first, would_wait) {
+    pub(super) fn count(&mut self, is_first: bool, would_wait: bool, commands: u32) {
+        let after_first = match (is_first, would_wait) {
             (true, _) => self.0.saturating_sub(PIPELINE),
             (false, true) => MOST.min(self.0 + WAIT),
             (false, false) => self.0.saturating_sub(1),
         };
+        self.0 = after_first.saturating_sub(commands - 1);
     }
 
     #[inline]

@@ -1,0 +1,137 @@
+//! Plain commands that travel as one request. See `docs/design/runs.md`.
+//!
+//! ```text
+//!   request:  1 | code | count | growth | has messages | length | operation | operation | ...
+//! ```
+
+use super::state::{Budget, State};
+use super::{Op, Scope};
+use crate::error::{CodecError, OpError};
+use crate::limits::{MAX_RUN_BYTES, MAX_RUN_COMMANDS, request_limits};
+use crate::reply::Reply;
+use crate::wire;
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+/// One operation, and its code in `op.rs`.
+const PREFIX: [u8; 2] = [1, 79];
+const MOST_HEAD_BYTES: usize = 13;
+
+/// Each command is atomic by itself, has its own reply, and uses one number of the session. Only `apply` looks at them.
+/// It is the only operation of its request.
+///
+/// The reply is a [`Reply::Run`] for the first commands. Any other reply is that of the first command alone.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Run<'a> {
+    /// The number of commands.
+    pub count: u32,
+    /// The sum of [`crate::StateMachine::extra_growth`].
+    pub growth: u32,
+    /// Whether any command is a [`super::message::Message`].
+    pub has_messages: bool,
+    /// One encoded operation for each command.
+    #[serde(borrow, serialize_with = "wire::bytes")]
+    pub ops: &'a [u8],
+}
+
+impl<'a> Run<'a> {
+    /// The operation of such a request.
+    #[inline]
+    pub fn of_request(request: &'a [u8]) -> Option<Run<'a>> {
+        wire::take(&mut request.strip_prefix(&PREFIX)?).ok()
+    }
+
+    /// How many numbers of its session any request uses.
+    #[inline]
+    pub fn numbers_of(request: &[u8]) -> u32 {
+        Run::of_request(request).map_or(1, |run| run.count)
+    }
+
+    /// Encodes a run of one command into `buffer`. `None` if the operation is not plain, too long, or malformed.
+    #[inline]
+    pub fn of(op: &Op<'_>, buffer: &'a mut Vec<u8>) -> Option<Run<'a>> {
+        if !op.is_plain() || !Run::fits(2, 2 * op.check().ok()?) {
+            return None;
+        }
+        buffer.clear();
+        op.encode(buffer);
+        let growth = if let Op::WriteCollections(write) = op { write.extra_growth() } else { 0 };
+        let has_messages = matches!(op, Op::Message(_));
+        Run::fits(1, buffer.len()).then_some(Run { count: 1, growth: growth as u32, has_messages, ops: buffer })
+    }
+
+    /// Whether a run may have so many commands and bytes. It must never travel in chunks.
+    #[inline]
+    pub fn fits(count: u32, bytes: usize) -> bool {
+        count <= MAX_RUN_COMMANDS && bytes <= MAX_RUN_BYTES.min(4 * request_limits().chunk_bytes)
+    }
+
+    /// The request with this run.
+    pub fn request(self) -> Bytes {
+        Run::join([self].into_iter())
+    }
+
+    /// The request with the commands of all these runs. Together they must [fit](Run::fits).
+    pub fn join(runs: impl Iterator<Item = Run<'a>> + Clone) -> Bytes {
+        let add = |(count, growth, has_messages, len): (u32, u32, bool, usize), run: Run<'_>| {
+            (
+                count + run.count,
+                growth.saturating_add(run.growth),
+                has_messages || run.has_messages,
+                len + run.ops.len(),
+            )
+        };
+        let head @ (.., len) = runs.clone().fold(Default::default(), add);
+        let mut out = Vec::with_capacity(MOST_HEAD_BYTES + len);
+        out.extend_from_slice(&PREFIX);
+        wire::put(&mut out, &head);
+        runs.for_each(|run| out.extend_from_slice(run.ops));
+        out.into()
+    }
+
+    /// The run without its first commands.
+    pub fn skip(self, commands: u32) -> Run<'a> {
+        let bytes: usize = self.commands().take(commands as usize).map(|(_, encoded)| encoded.len()).sum();
+        Run { count: self.count - commands, ops: &self.ops[bytes..], ..self }
+    }
+
+    /// Each operation with its encoding. It is `None` unless it is plain and well-formed.
+    #[inline]
+    pub fn commands(self) -> impl Iterator<Item = (Option<Op<'a>>, &'a [u8])> {
+        let mut rest = self.ops;
+        (0..self.count).map(move |_| {
+            let start = rest;
+            let op = Op::decode(&mut rest).inspect_err(|_| rest = &[]).ok();
+            (op.filter(|op| op.is_plain() && op.check().is_ok()), &start[..start.len() - rest.len()])
+        })
+    }
+
+    /// `apply` replaces it.
+    pub(super) fn write(&self, _: &mut State<'_>, _: &mut Budget) -> Result<Reply, OpError> {
+        Err(OpError::EngineFailed)
+    }
+
+    pub(super) fn scope(&self) -> Scope<'a> {
+        Scope::Everything
+    }
+
+    pub(super) fn check(&self) -> Result<usize, CodecError> {
+        match self.count {
+            0 => Err(CodecError::Malformed),
+            1..=MAX_RUN_COMMANDS if self.ops.len() <= MAX_RUN_BYTES => Ok(self.ops.len()),
+            _ => Err(CodecError::TooLarge),
+        }
+    }
+}
+
+impl Op<'_> {
+    /// Whether a run can have it: it has keys or is a message, needs nothing else, and its size bounds its memory.
+    #[inline]
+    pub fn is_plain(&self) -> bool {
+        (matches!(self.scope(), Scope::Key(_) | Scope::Keys(_)) || matches!(self, Op::Message(_)))
+            && self.runs_on_write_sets()
+            && !self.depends_on_waiters()
+            && !self.is_condition()
+            && !matches!(self, Op::RunScript(_) | Op::Copy(_) | Op::Restore(_) | Op::Import(_))
+    }
+}

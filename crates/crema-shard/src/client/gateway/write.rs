@@ -1,0 +1,223 @@
+//! A write in the window of a flow. It can be a *batch*: the runs of several requests, joined into one.
+//!
+//! ```text
+//!   run, run, run --join--> batch --a block of replies--> a result for each run
+//!                                 --fewer replies-------> results for the first runs; the rest is sent again
+//! ```
+
+use crate::effect::{ClientResult, Refusal, Requester, ShardResult};
+use crate::input::Token;
+use bytes::Bytes;
+use crema_core::error::Unavailable;
+use crema_core::limits::PLAIN_OPS;
+use crema_core::mutant::{Mutant, planted};
+use crema_core::{MonoTime, OpError, Reply, Run};
+use std::collections::VecDeque;
+use std::time::Duration;
+
+/// The result of a request that must be routed again.
+pub(super) const MOVED: ClientResult = ClientResult::NotApplied(Refusal::WrongShard);
+/// A batch has the earliest deadline of its runs. They differ by at most so much.
+const DEADLINE_SPREAD: Duration = Duration::from_millis(20);
+
+#[derive(Debug)]
+pub(super) struct Write {
+    /// The first request without a result.
+    first: Member,
+    later: VecDeque<Member>,
+    /// Of the executed commands of `first`.
+    replies: Vec<Reply>,
+    pub(super) ops: Bytes,
+    is_run: bool,
+    /// Its first number in the session, once it was sent.
+    pub(super) seq: u64,
+    /// How many numbers it uses.
+    pub(super) numbers: u32,
+    pub(super) deadline: MonoTime,
+    pub(super) state: WriteState,
+    /// That of its flow when it was routed.
+    pub(super) splits: u32,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Member {
+    id: (Requester, Token),
+    /// Those without a reply.
+    commands: u32,
+}
+
+/// A write stays in the window until all before it are finished.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum WriteState {
+    Waiting,
+    /// Answered after apply, so every leader's log contains it.
+    Answered,
+    /// It has missed a split, or its deadline passed after it was sent. It is not sent again. Later writes wait until
+    /// everything before it is finished: only then does the low watermark tell apply to skip it.
+    Abandoned,
+}
+
+/// A request that has left its flow, with its result.
+pub(super) struct Ended(pub(super) ShardResult, pub(super) Kind);
+
+pub(super) enum Kind {
+    Read {
+        room: u32,
+    },
+    Write,
+    /// A write that fails without an answer of its shard, and its operations.
+    Unanswered(Bytes),
+}
+
+impl Write {
+    #[inline]
+    pub(super) fn new(id: (Requester, Token), ops: Bytes, deadline: MonoTime, splits: u32) -> Write {
+        let count = Run::of_request(&ops).map(|run| run.count);
+        let (numbers, (later, replies), state) = (count.unwrap_or(1), Default::default(), WriteState::Waiting);
+        let first = Member { id, commands: numbers };
+        Write { first, later, replies, ops, is_run: count.is_some(), seq: 0, numbers, deadline, state, splits }
+    }
+
+    /// The only one, unless it is a batch.
+    pub(super) fn requester(&self) -> Requester {
+        self.first.id.0
+    }
+
+    pub(super) fn requesters(&self) -> impl Iterator<Item = Requester> {
+        [&self.first].into_iter().chain(&self.later).map(|member| member.id.0)
+    }
+
+    pub(super) fn is_run(&self) -> bool {
+        self.is_run
+    }
+
+    /// Makes a batch of the write at this position and the runs behind it. None of them may have been sent.
+    pub(super) fn join(window: &mut VecDeque<Write>, at: usize) {
+        let (head, mut count, mut bytes) = (&window[at], 0, 0);
+        let deadlines = head.deadline..=head.deadline.after(DEADLINE_SPREAD);
+        let joins = |write: &&Write| {
+            (count, bytes) = (count + write.numbers, bytes + write.ops.len());
+            write.is_run
+                && write.splits == head.splits
+                && deadlines.contains(&write.deadline)
+                && Run::fits(count, bytes)
+        };
+        let end = at + window.range(at..).take_while(joins).count();
+        if end > at + 1 {
+            let ops = Run::join(window.range(at..end).filter_map(|write| Run::of_request(&write.ops)));
+            let later = VecDeque::from_iter(window.drain(at + 1..end).map(|write| write.first));
+            let batch = &mut window[at];
+            batch.numbers += later.iter().map(|member| member.commands).sum::<u32>();
+            (batch.ops, batch.later) = (ops, later);
+        }
+    }
+
+    /// Takes a reply of its shard. Returns whether commands are left, which it has under a later number now.
+    #[inline]
+    pub(super) fn take_reply(&mut self, reply: Reply, ended: &mut Vec<Ended>) -> bool {
+        let executed = reply.commands();
+        if matches!(reply, Reply::Error(OpError::WrongSlot { .. })) {
+            // The shard has not used the numbers of a write that has missed a split.
+            self.end(WriteState::Abandoned, MOVED, ended);
+            return false;
+        }
+        let is_awaited = self.state == WriteState::Waiting;
+        match reply {
+            // Its requesters have their results already.
+            _ if !is_awaited => {}
+            Reply::Run(mut replies) => {
+                while replies.len() > 0 && self.first.commands > 0 {
+                    let commands = self.first.commands;
+                    match commands > 1 && replies.len() >= commands as usize && self.replies.is_empty() {
+                        true => self.end_first(Reply::Run(replies.split_to(commands)), ended),
+                        false => replies.next().into_iter().for_each(|reply| self.take_one(reply, ended)),
+                    }
+                }
+            }
+            reply => self.take_one(reply, ended),
+        }
+        if executed >= self.numbers {
+            (self.state, self.ops) = (WriteState::Answered, Bytes::new());
+            return false;
+        }
+        if let Some(run) = Run::of_request(&self.ops).filter(|_| is_awaited) {
+            let rest = run.skip(executed);
+            self.ops =
+                Run { ops: if planted(Mutant::RunRepeatsPrefix) { run.ops } else { rest.ops }, ..rest }.request();
+            (self.seq, self.numbers) = (self.seq + u64::from(executed), self.numbers - executed);
+        }
+        is_awaited
+    }
+
+    /// Takes the reply of the next command.
+    #[inline]
+    fn take_one(&mut self, reply: Reply, ended: &mut Vec<Ended>) {
+        if self.first.commands == 1 && self.replies.is_empty() {
+            return self.end_first(reply, ended);
+        }
+        self.replies.push(reply);
+        self.first.commands -= 1;
+        if self.first.commands == 0 {
+            let replies = std::mem::take(&mut self.replies);
+            self.end_first(Reply::Array(replies), ended);
+        }
+    }
+
+    #[inline]
+    fn end_first(&mut self, reply: Reply, ended: &mut Vec<Ended>) {
+        ended.push(Ended(ShardResult::new(self.first.id, result_of(reply)), Kind::Write));
+        self.first = self.later.pop_front().unwrap_or(Member { commands: 0, ..self.first });
+    }
+
+    /// An earlier copy was executed, and its answer is lost. A run may have stopped before its last number.
+    pub(super) fn take_lost_reply(&mut self, ended: &mut Vec<Ended>) {
+        let state = if self.numbers > 1 { WriteState::Abandoned } else { WriteState::Answered };
+        self.end(state, ClientResult::Unknown, ended);
+    }
+
+    /// Gives this result to all commands without one. It comes from the shard, or from the table.
+    pub(super) fn end(&mut self, state: WriteState, result: ClientResult, ended: &mut Vec<Ended>) {
+        self.end_all(state, result, |_| Kind::Write, ended);
+    }
+
+    /// The same for a failure of which the shard does not know.
+    pub(super) fn fail(&mut self, result: ClientResult, ended: &mut Vec<Ended>) {
+        self.end_all(WriteState::Abandoned, result, Kind::Unanswered, ended);
+    }
+
+    fn end_all(&mut self, state: WriteState, result: ClientResult, kind: fn(Bytes) -> Kind, ended: &mut Vec<Ended>) {
+        let ops = std::mem::take(&mut self.ops);
+        if std::mem::replace(&mut self.state, state) != WriteState::Waiting {
+            return;
+        }
+        let executed = Vec::from_iter(self.replies.drain(..).map(ClientResult::Reply));
+        let first = match executed.is_empty() {
+            true => result.clone(),
+            false => {
+                ClientResult::Mixed([executed, vec![result.clone(); self.first.commands as usize]].concat().into())
+            }
+        };
+        let later = self.later.drain(..).map(|member| (member.id, result.clone()));
+        let all = [(self.first.id, first)].into_iter().chain(later);
+        ended.extend(all.map(|(id, result)| Ended(ShardResult::new(id, result), kind(ops.clone()))));
+    }
+}
+
+/// What the reply of a shard means for its requester.
+#[inline]
+pub(crate) fn result_of(reply: Reply) -> ClientResult {
+    match reply {
+        // Apply refused it, so nothing was written.
+        Reply::Error(OpError::WrongSlot { .. }) => MOVED,
+        Reply::Error(OpError::Unavailable { shard, why }) => ClientResult::NotApplied(match why {
+            Unavailable::Busy => Refusal::Busy(shard),
+            Unavailable::LongScript => Refusal::LongScript(shard),
+            Unavailable::NoMajority => Refusal::NoMajority(shard),
+            Unavailable::Lost => Refusal::Lost(shard),
+        }),
+        Reply::Error(OpError::AfterFailure) => ClientResult::NotApplied(Refusal::AfterFailure),
+        // The client's task unpacks more.
+        Reply::Packed(packed) if packed.len as usize <= PLAIN_OPS => ClientResult::Reply(packed.unpack()),
+        reply => ClientResult::Reply(reply),
+    }
+}

@@ -1,0 +1,111 @@
+//! The plain commands of a connection that follow each other at one shard become one request. See `docs/design/runs.md`.
+
+use super::load::Load;
+use super::plan::{Planned, Request};
+use super::reply::Pending;
+use super::run_replies::Call;
+use super::sequencer::Arrival;
+use crate::input::Target;
+use crema_core::resp::encode::Proto;
+use crema_core::{Run, Slot};
+
+/// More would delay the first replies of a long pipeline.
+const MOST_COMMANDS: u8 = 128;
+/// If a run stops after each large reply, the gateway keeps the replies until its end.
+const MOST_VALUES: u8 = 16;
+/// Each replica executes the reads of a run. After so many in a row, a lease is cheaper.
+const MOST_READS_IN_A_ROW: u8 = 15;
+/// A message in the log costs more than others. It pays only between writes.
+const MOST_MESSAGES_IN_A_ROW: u8 = 16;
+
+/// A command that a run can take. Its operation is in the buffer that [`super::Routing::plain`] has got.
+#[derive(Clone, Copy, Debug)]
+pub struct Plain {
+    /// As that of a run with only this command.
+    pub load: Load,
+    pub(super) slot: Slot,
+    pub(super) growth: u32,
+    pub(super) has_messages: bool,
+    pub(super) proto: Proto,
+    pub(super) call: Call,
+}
+
+/// The run that still takes commands.
+#[derive(Debug, Default)]
+pub(super) struct RunBuilder {
+    /// Of the first command, but with the load and the growth of all.
+    head: Option<(Plain, Arrival)>,
+    ops: Vec<u8>,
+    /// Without the first one.
+    later: Vec<Call>,
+    reads_in_a_row: u8,
+    /// Since the last plain write, also of earlier runs.
+    messages_in_a_row: u8,
+}
+
+impl RunBuilder {
+    /// `None` without a command.
+    #[inline]
+    pub(super) fn load(&self) -> Option<Load> {
+        self.head.as_ref().map(|(_, arrival)| arrival.load)
+    }
+
+    #[inline]
+    pub(super) fn takes_reads(&self) -> bool {
+        self.load().is_some_and(|load| load.write && load.run_values < MOST_VALUES)
+            && self.reads_in_a_row < MOST_READS_IN_A_ROW
+    }
+
+    /// `is_followed`: whether the client has sent more than this message.
+    #[inline]
+    pub(super) fn takes_message(&self, is_followed: bool) -> bool {
+        let has_messages = self.head.as_ref().is_some_and(|(head, _)| head.has_messages);
+        (is_followed || has_messages) && self.messages_in_a_row < MOST_MESSAGES_IN_A_ROW
+    }
+
+    /// Whether it has commands, and can take one more with so many bytes.
+    #[inline]
+    pub(super) fn has_room(&self, next: &Arrival, bytes: usize) -> bool {
+        self.head.as_ref().is_some_and(|(_, Arrival { load, rule, began, .. })| {
+            (load.to, *rule, *began) == (next.load.to, next.rule, next.began)
+                && load.run_commands < MOST_COMMANDS
+                && load.run_values + next.load.run_values <= MOST_VALUES
+                && Run::fits(u32::from(load.run_commands) + 1, self.ops.len() + bytes)
+        })
+    }
+
+    #[inline]
+    pub(super) fn push(&mut self, plain: &Plain, op: &[u8], arrival: &Arrival) {
+        self.ops.extend_from_slice(op);
+        self.reads_in_a_row = if plain.load.write { 0 } else { self.reads_in_a_row + 1 };
+        if plain.load.write {
+            self.messages_in_a_row = if plain.has_messages { self.messages_in_a_row + 1 } else { 0 };
+        }
+        match &mut self.head {
+            Some((head, Arrival { load, .. })) => {
+                (head.growth, *load) = (head.growth + plain.growth, load.and(plain.load));
+                head.has_messages |= plain.has_messages;
+                self.later.push(plain.call);
+            }
+            None => self.head = Some((*plain, Arrival { may_delay: false, ..*arrival })),
+        }
+    }
+
+    /// Afterwards it has no command.
+    #[inline]
+    pub(super) fn finish(&mut self) -> Option<(Planned, Arrival)> {
+        let (Plain { slot, growth, has_messages, proto, call, .. }, arrival @ Arrival { load, .. }) =
+            self.head.take()?;
+        let ops = Run { count: load.run_commands.into(), growth, has_messages, ops: &self.ops }.request();
+        let reply = Pending::of_run(call, &self.later, proto, ops.len());
+        self.ops.clear();
+        self.later.clear();
+        self.reads_in_a_row = 0;
+        Some((Planned { request: Request { target: Target::Slot(slot), ops, load }, reply }, arrival))
+    }
+
+    /// Bytes of memory.
+    pub(super) fn held(&self) -> usize {
+        self.ops.capacity() + self.later.capacity() * size_of::<Call>()
+    }
+}
