@@ -192,7 +192,18 @@ impl Pipelines {
         let writes = *self.rng.pick(&[0, 500, 800]);
         // Long pipelines let a connection widen its requests.
         let most = *self.rng.pick(&[6, 6, 6, 24]);
-        (0..self.rng.range(1, most)).map(|_| self.request(writes)).collect()
+        let (count, run_at) = (self.rng.range(1, most), self.rng.permille(150).then(|| self.any_shard()));
+        let next = |_| match run_at {
+            Some(shard) => self.plain_request(shard, writes),
+            None => self.request(writes),
+        };
+        (0..count).map(next).collect()
+    }
+
+    /// Several of them for one shard become a run.
+    fn plain_request(&mut self, shard: usize, writes: u64) -> Request {
+        let is_list = self.rng.permille(500);
+        Request { form: Form::Alone, accesses: vec![self.access(shard, is_list, writes)] }
     }
 
     /// A read of one string, and its key.

@@ -1,8 +1,9 @@
 //! Clients that send [`Pipelines`]. Each does what a Redis connection does: it plans its requests one after another. The
-//! production [`Sequencer`] decides when they leave, and which reads the client answers under a lease.
+//! production [`Sequencer`] decides which of them form a run, when they leave, and which reads the client answers under
+//! a lease.
 
 use super::caches::{Caches, Turn};
-use super::collections::request::{PATIENCE, bytes_of, plan};
+use super::collections::request::{PATIENCE, bytes_of, plain, plan};
 use super::faults::{Fault, Faults};
 use super::world::{Finished, MS, World};
 use crate::pipelines::{End, Pipelines, Request, all_answered};
@@ -10,9 +11,9 @@ use crate::process::load::tag_per_shard;
 use crate::process::resp::{self, Value};
 use crema_core::command::{Caller, OwnedArgs, Parsed, prepare};
 use crema_core::{MonoTime, NodeId, Published, Reply};
-use crema_shard::client::request::{Arrival, Pending, Planned, Routing, Rule, Sequencer};
+use crema_shard::client::request::{Arrival, Pending, Plain, Planned, Routing, Rule, Sequencer};
 use crema_shard::sim::rng::Rng;
-use crema_shard::{ClientRequest, ClientResult, ConnId, RoutingView, Token};
+use crema_shard::{ClientRequest, ClientResult, ConnId, Destination, RoutingView, Token};
 use std::collections::BTreeMap;
 
 const CLIENTS: u64 = 12;
@@ -155,6 +156,8 @@ impl Pipelining {
             client.plan_next(world, &view, self.rule, time);
             client.close_refused(time);
         }
+        client.end_run(world, &view);
+        client.close_refused(time);
         assert!(!client.sequencer.is_waiting() || client.open.len() > 1, "{:?} waits for nothing", client.conn);
         for request in client.sequencer.take_outgoing() {
             world.open_once(client.node, client.conn);
@@ -232,21 +235,50 @@ impl Client {
             (self.pipeline[self.ends.len()].commands(), Token(self.before + self.ends.len() as u64));
         let commands = Vec::from_iter(commands.iter().map(|words| OwnedArgs::new(words.iter().map(String::as_bytes))));
         let routing = Routing { pipeline: self.sequencer.pipeline(rule), ..Routing::new(view) };
-        let Planned { request, reply } = plan(routing, &commands).expect("a valid request");
+        let planned = plan(routing, &commands).expect("a valid request");
         self.ends.push(None);
         let (began, reads) = (world.clock(self.node).mono, world.options().local_reads && !world.paused(self.node));
-        let may_delay = match reads.then(|| self.lease(view, rule, &commands, began)).flatten() {
+        let lease = reads.then(|| self.lease(view, rule, &commands, began)).flatten();
+        let arrival = Arrival { load: planned.request.load, rule, position: token.0, began, may_delay: false };
+        let joins = |plain: &Plain| {
+            plain.load.write
+                || !matches!(lease, Some(Lease::Answers(_)))
+                    && self.sequencer.run_takes_read(plain.load.to.and_then(Destination::shard))
+        };
+        if let [command] = &commands[..]
+            && let Some((plain, op)) = plain(routing, command).filter(|(plain, _)| joins(plain))
+        {
+            return self.join(world, view, (&plain, &op), Arrival { load: plain.load, ..arrival });
+        }
+        self.end_run(world, view);
+        match lease {
             Some(Lease::Answers(answer)) => {
                 world.local_reads += 1;
-                return self.end(token, reply, time, &ClientResult::Reply(answer));
+                self.end(token, planned.reply, time, &ClientResult::Reply(answer));
             }
-            Some(Lease::AnswersLater) => true,
-            None => false,
-        };
-        let (load, room) = (request.load, world.options().reply_room);
-        let request =
-            ClientRequest { planned_in: view.epoch, ..request.of(self.conn, token, room, began.after(PATIENCE)) };
-        self.sequencer.push(request, Arrival { load, rule, position: token.0, began, may_delay });
+            _ => self.send(world, view, planned, Arrival { may_delay: lease.is_some(), ..arrival }),
+        }
+    }
+
+    fn join(&mut self, world: &World, view: &RoutingView, (plain, op): (&Plain, &[u8]), arrival: Arrival) {
+        if !self.sequencer.fits_run(&arrival, op.len(), view.epoch) {
+            self.end_run(world, view);
+        }
+        if !self.sequencer.join(plain, op, &arrival, view.epoch) {
+            self.end_run(world, view);
+        }
+    }
+
+    fn end_run(&mut self, world: &World, view: &RoutingView) {
+        if let Some((planned, arrival)) = self.sequencer.take_run() {
+            self.send(world, view, planned, arrival);
+        }
+    }
+
+    fn send(&mut self, world: &World, view: &RoutingView, Planned { request, reply }: Planned, arrival: Arrival) {
+        let token = Token(arrival.position);
+        let request = request.of(self.conn, token, world.options().reply_room, arrival.began.after(PATIENCE));
+        self.sequencer.push(ClientRequest { planned_in: view.epoch, ..request }, arrival);
         self.open.insert(token, reply);
     }
 
@@ -276,7 +308,13 @@ impl Client {
     fn end(&mut self, token: Token, reply: Pending, time: &mut u64, result: &ClientResult) {
         self.sequencer.limit_refusals(0, || self.before + self.pipeline.len() as u64);
         *time += 1;
-        let value = resp::decode(&mut &bytes_of(reply, result)[..], 0).expect("RESP");
-        self.ends[(token.0 - self.before) as usize] = Some((*time, value));
+        let (bytes, mut at) = (bytes_of(reply, result), (token.0 - self.before) as usize);
+        let mut rest = &bytes[..];
+        // A run has several replies.
+        while !rest.is_empty() {
+            let before = self.ends[at].replace((*time, resp::decode(&mut rest, 0).expect("RESP")));
+            assert!(before.is_none(), "one reply for each command");
+            at += 1;
+        }
     }
 }

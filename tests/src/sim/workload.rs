@@ -10,8 +10,10 @@ use super::model::{Command, Ended, Half, Record, Value};
 use super::scripts;
 use super::world::{Finished, MS, Pair, World};
 use crate::history::{self, Operation};
+use bytes::Bytes;
 use crema_core::operation::cross_shard::CrossShard;
-use crema_core::{NodeId, OpError, Reply, ShardId};
+use crema_core::{NodeId, OpError, OpsRef, Reply, Run, ShardId};
+use crema_shard::client::request::Routing;
 use crema_shard::sim::rng::Rng;
 use crema_shard::{ClientResult, ConnId, ReadLevel, Refusal, Token};
 use std::collections::{BTreeMap, BTreeSet};
@@ -376,7 +378,10 @@ impl Workload {
                     && !key.starts_with(OWN)
                     && command != Command::Flush
                     && self.rng.permille(self.cross_shard);
-                let ops = if is_cross_shard { CrossShard::of(&ops).request().expect("a short request") } else { ops };
+                let ops = match is_cross_shard {
+                    true => CrossShard::of(&ops).request().expect("a short request"),
+                    false => as_run(world, gateway, conn, &ops).unwrap_or(ops),
+                };
                 world.submit(gateway, conn, key, write || is_cross_shard, ops, patience)?
             }
         };
@@ -524,4 +529,11 @@ impl Workload {
             !hit
         });
     }
+}
+
+/// A plain write as the run that a connection makes of it. Half of the clients send the form of earlier versions.
+fn as_run(world: &World, gateway: NodeId, conn: ConnId, ops: &[u8]) -> Option<Bytes> {
+    let (view, ops) = (world.host(gateway)?.view(), Vec::from_iter(OpsRef::parse(ops).ok()?.iter()));
+    let request = Routing::new(&view).in_one_shard(&ops).ok()?;
+    Some(request.ops).filter(|ops| conn.0.is_multiple_of(2) && Run::of_request(ops).is_some())
 }

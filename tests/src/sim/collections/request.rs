@@ -8,7 +8,7 @@ use crema_core::command::{Caller, OwnedArgs, prepare};
 use crema_core::operation::lock::Acquire;
 use crema_core::resp::read::{self, Item};
 use crema_core::{NodeId, OpError, Reply};
-use crema_shard::client::request::{MultiQueue, Pending, Planned, Routing, Shape, Step, Transaction};
+use crema_shard::client::request::{MultiQueue, Pending, Plain, Planned, Routing, Shape, Step, Transaction};
 use crema_shard::{ClientResult, ConnId, ReadLevel, Token};
 use std::time::Duration;
 
@@ -101,14 +101,23 @@ pub(in crate::sim) fn plan(routing: Routing<'_>, lines: &[OwnedArgs]) -> Option<
     transaction.finish(&routing, Caller::default().proto, &mut BytesMut::new())
 }
 
+/// The command as a part of a run, with its encoded operation. `None` unless it is plain.
+pub(in crate::sim) fn plain(routing: Routing<'_>, line: &OwnedArgs) -> Option<(Plain, Vec<u8>)> {
+    let (command, mut op) = (prepare(line.args(), Caller::default()).ok()?, Vec::new());
+    Some((routing.plain(&command, &command.parse().ok()?, &mut op)?, op))
+}
+
 /// What the client reads.
 pub(in crate::sim) fn bytes_of(mut reply: Pending, result: &ClientResult) -> BytesMut {
     reply.complete(result.clone(), 0);
     let mut out = BytesMut::new();
-    while let Step::Value(value) = reply.write(&mut out, usize::MAX) {
-        out.extend_from_slice(&value);
+    loop {
+        match reply.write(&mut out, usize::MAX) {
+            Step::Value(value) => out.extend_from_slice(&value),
+            _ if reply.advance() => {}
+            _ => return out,
+        }
     }
-    out
 }
 
 /// Fails for an error that no limit explains.

@@ -12,7 +12,7 @@ use raft::eraftpb::{Message, MessageType};
 
 impl Scenario {
     /// As a connection does it, without the driver.
-    fn read_at(&self, node: NodeId, key: &str) -> Option<Reply> {
+    pub(super) fn read_at(&self, node: NodeId, key: &str) -> Option<Reply> {
         self.published(node).read(&Op::Get(Get { key: key_ref(key) }), || self.world.clock(node).mono)
     }
 
@@ -34,7 +34,7 @@ impl Scenario {
 }
 
 /// Also returns the leader, the holder and the third node.
-fn with_holder(seed: u64) -> (Scenario, [NodeId; 3]) {
+pub(super) fn with_holder(seed: u64) -> (Scenario, [NodeId; 3]) {
     let mut s = Scenario::with_options(Options { seed, ..Options::default() }, |_| {});
     let (leader, [holder, third]) = (s.leader(), s.others(s.leader()));
     s.expect(leader, "k", set("old"), Reply::Ok);

@@ -6,7 +6,7 @@ use super::*;
 use crema_core::mutant::Mutant;
 use crema_shard::NodeRequest;
 
-fn cache(s: &mut Scenario, node: NodeId) -> ConnId {
+pub(super) fn cache(s: &mut Scenario, node: NodeId) -> ConnId {
     let conn = s.world.connect();
     let request = NodeRequest::TrackingOn { redirect: None, prefixes: None };
     let token = s.world.pubsub(node, conn, &request, PATIENCE);
