@@ -19,6 +19,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 pub(crate) const NODES: u64 = 3;
+/// A load at one address for this time moves all leaders, and merges their shards.
+const SETTLING: Duration = Duration::from_secs(20);
 const WARM_UP: Duration = Duration::from_millis(500);
 /// Leaders can move during a phase. Then cluster clients get redirects, and NATS may lose requests. The phase is
 /// repeated.
@@ -59,6 +61,8 @@ pub(crate) enum Clients {
     Of(Vec<Target>),
     /// They use any node of Crema, which forwards their commands.
     AnyNode,
+    /// They all use one node of Crema. Such a way needs a cluster of its own, because the leaders move there.
+    OneAddress,
     /// They ask the leader of each key in Crema, as Redis Cluster clients do.
     AtLeaders,
 }
@@ -134,6 +138,7 @@ impl Way {
         match (&self.clients, servers) {
             (Clients::Of(targets), _) => Ok(targets.clone()),
             (Clients::AnyNode, Servers::Crema(dev)) => Ok(any_node(dev)),
+            (Clients::OneAddress, Servers::Crema(dev)) => Ok(any_node(dev).into_iter().take(1).collect()),
             (Clients::AtLeaders, Servers::Crema(dev)) => reads::leaders(dev, keys),
             (_, Servers::Others { .. }) => Err(Failure::new(format!("{} has no targets", self.name))),
         }
@@ -243,6 +248,10 @@ pub(crate) fn fill(load: &Load, servers: &[Servers], ways: &[Way], bar: &Progres
             wrong => Err(Failure::new(format!("{wrong} keys could not be set"))),
         })
         .context(format!("filling {}", way.name))?;
+        if let Clients::OneAddress = way.clients {
+            let plan = load.plan(way.targets(own, load.keys)?, 1, SETTLING);
+            runtime.block_on(load::run(&plan, Operation::Set)).context(format!("settling {}", way.name))?;
+        }
         bar.inc(1);
     }
     Ok(())

@@ -37,6 +37,7 @@ mod shards;
 mod snapshot;
 mod soak;
 mod split;
+mod stages;
 mod stats;
 mod switch;
 mod transfer;
@@ -67,6 +68,8 @@ enum Bench {
     Shards(shards::Args),
     /// Crema next to what you would use instead: Redis or Valkey with replicas, etcd, NATS.
     Peers(peers::Args),
+    /// Processor time of a pipelined write in each stage of its path, against the stage's budget.
+    Stages(stages::Args),
     /// Throughput and latency of a cluster that runs elsewhere.
     Remote(remote::Args),
     /// The work of the busiest node in simulated clusters of 3 to 81 nodes.
@@ -137,6 +140,7 @@ fn main() -> ExitCode {
     let result = match &args.bench {
         Bench::Shards(args) => shards::run(args),
         Bench::Peers(args) => peers::run(args),
+        Bench::Stages(args) => stages::run(args),
         Bench::Remote(args) => remote::run(args),
         Bench::Scale(args) => scale::run(args),
         Bench::Embedded(args) => embedded::run(args),

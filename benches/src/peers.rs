@@ -152,8 +152,10 @@ fn installed(program: &str) -> Option<PathBuf> {
 fn start_crema(program: &Path, name: &str, args: &Args, servers: &mut Vec<Servers>, ways: &mut Vec<Way>) -> Result<()> {
     // It runs in a temporary directory.
     let flags: &[&str] = if args.disk { &["--processes", "--data-dir=data"] } else { &["--processes"] };
-    let dev = Dev::start_program(program, NODES, args.shards.unwrap_or(AUTO_SHARDS), flags)?;
-    servers.push(Servers::Crema(dev));
+    let start = || Dev::start_program(program, NODES, args.shards.unwrap_or(AUTO_SHARDS), flags).map(Servers::Crema);
+    servers.push(start()?);
+    ways.push(way(format!("{name}, one address"), servers, Clients::OneAddress));
+    servers.push(start()?);
     for (how, clients) in [("any node", Clients::AnyNode), ("cluster client", Clients::AtLeaders)] {
         ways.push(way(format!("{name}, {how}"), servers, clients));
     }
