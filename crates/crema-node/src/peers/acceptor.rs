@@ -7,7 +7,8 @@
 //! Separate limits prevent unauthenticated connections from taking the place of a peer.
 
 use super::claims::{Claim, is_copy};
-use super::reader::{StreamEnd, read_frames, send_heartbeats};
+use super::frames::StreamEnd;
+use super::reader::{read_frames, send_heartbeats};
 use super::stats::add;
 use super::wire::{
     Answer, Appendix, ConnNumber, END_REPORT, HandshakeError, Hello, MAX_REASON_BYTES, Periods, Reject, VERSIONS,

@@ -8,7 +8,7 @@
 //! So the tasks keep all that waits: timeouts, heartbeats, budgets of memory, and the end of a connection.
 
 use super::PeerEvent;
-use super::reader::FrameBuffer;
+use super::frames::FrameBuffer;
 use super::stats::{PeerStats, add};
 use bytes::Bytes;
 use crema_core::{NodeId, Process};

@@ -37,6 +37,7 @@ mod claims;
 mod dialer;
 mod direct;
 pub(crate) mod end_report;
+mod frames;
 mod link;
 mod pace;
 mod packing;

@@ -1,10 +1,11 @@
 //! The sending side of a stream: writes queued frames and receives the peer's heartbeats.
 
 use super::direct::Outgoing;
+use super::frames::{CHUNK_BYTES, StreamEnd};
 use super::link::{PeerLink, Queue, Taken};
 use super::pace::{Pace, Turn};
 use super::packing::pack;
-use super::reader::{CHUNK_BYTES, ID_IN_USE, StreamEnd, timeout_with};
+use super::reader::{ID_IN_USE, timeout_with};
 use super::stats::{PeerStats, add};
 use super::{PeerOptions, Shared};
 use crate::clock;

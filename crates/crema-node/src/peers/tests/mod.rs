@@ -12,8 +12,9 @@ mod links;
 
 use super::claims::{Claim, FORGET_AFTER, MAX_INCARNATIONS};
 use super::dialer::jittered;
+use super::frames::{CHUNK_BYTES, FrameBuffer, StreamEnd};
 use super::link::{Queue, QueueInner, Taken};
-use super::reader::{CHUNK_BYTES, CREDIT_BYTES, FrameBuffer, LARGE_FRAME_BYTES, SNAPSHOT_CREDIT_BYTES, StreamEnd};
+use super::reader::{CREDIT_BYTES, LARGE_FRAME_BYTES, SNAPSHOT_CREDIT_BYTES};
 use super::wire::{
     Answer, ConnNumber, Hello, MAX_REASON_BYTES, Periods, Reject, VERSIONS, cut, decode_handshake, read_handshake,
 };
