@@ -2,16 +2,21 @@
 
 use crema_core::MonoTime;
 use crema_shard::{Account, ClientResult, Delivery, Grant, Token};
+use futures_util::task::AtomicWaker;
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
-use tokio::sync::Notify;
+use std::task::Poll;
 
 /// Results for one connection.
 #[derive(Debug)]
 pub struct Outbox {
     done: Mutex<Done>,
-    notify: Notify,
+    /// With `waker`, it does what a `Notify` does, for one task and without a lock.
+    is_woken: AtomicBool,
+    waker: AtomicWaker,
+    /// Set with the first message. Most connections never get one.
+    gets_messages: AtomicBool,
     account: Arc<Account>,
     closed: AtomicBool,
     slow: AtomicBool,
@@ -37,8 +42,13 @@ const MAX_MESSAGE_BYTES: usize = 32 * 1024 * 1024;
 impl Outbox {
     /// `account` counts the connection's memory.
     pub fn new(account: Arc<Account>) -> Outbox {
-        let (closed, slow) = (AtomicBool::new(false), AtomicBool::new(false));
-        Outbox { done: Mutex::default(), notify: Notify::new(), account, closed, slow, postponed: AtomicU64::new(0) }
+        let (done, is_woken, waker, gets_messages, closed, slow, postponed) = Default::default();
+        Outbox { done, is_woken, waker, gets_messages, account, closed, slow, postponed }
+    }
+
+    fn wake(&self) {
+        self.is_woken.store(true, Ordering::Release);
+        self.waker.wake();
     }
 
     /// Its requests wait for long work, and now have deadlines up to this time.
@@ -65,7 +75,7 @@ impl Outbox {
             done.results.extend(results);
             done.grants.append(grants);
         }
-        self.notify.notify_one();
+        self.wake();
     }
     /// Moves all results into `into`, and returns whether it has any. `grants` has their reservations.
     pub fn take(&self, into: &mut Vec<(Token, ClientResult)>, grants: &mut Vec<Grant>) -> bool {
@@ -77,7 +87,7 @@ impl Outbox {
     /// Reports that the request waits for a key, and wakes the connection.
     pub fn report_blocked(&self, token: Token) {
         self.done.lock().expect("no panic while held").blocked = Some(token);
-        self.notify.notify_one();
+        self.wake();
     }
     /// Whether this request is the last one that has begun to wait for a key.
     pub fn has_blocked(&self, token: Token) -> bool {
@@ -85,6 +95,7 @@ impl Outbox {
     }
     /// Adds messages and wakes the connection. A subscriber that is too slow is marked instead.
     pub fn deliver_messages(&self, deliveries: impl IntoIterator<Item = Delivery>) {
+        self.gets_messages.store(true, Ordering::Release);
         let mut done = self.done.lock().expect("no panic while held");
         for delivery in deliveries {
             if self.is_slow() {
@@ -103,11 +114,12 @@ impl Outbox {
             }
         }
         drop(done);
-        self.notify.notify_one();
+        self.wake();
     }
     /// Takes the next message, perhaps only if it is for the client's cache. Drop the grant after the account counts the
     /// message.
     pub fn take_message(&self, only_for_cache: bool) -> Option<(Delivery, Grant)> {
+        self.gets_messages.load(Ordering::Acquire).then_some(())?;
         let mut done = self.done.lock().expect("no panic while held");
         if only_for_cache && !done.messages.front()?.0.content.is_for_cache() {
             return None;
@@ -126,9 +138,17 @@ impl Outbox {
     pub fn is_slow(&self) -> bool {
         self.slow.load(Ordering::Acquire)
     }
-    /// Waits for a wake-up, possibly without results. Cancel-safe.
+    /// Waits for a wake-up, possibly without results. Cancel-safe. Only one task may wait.
     pub async fn ready(&self) {
-        self.notify.notified().await;
+        let take = || self.is_woken.load(Ordering::Relaxed) && self.is_woken.swap(false, Ordering::Acquire);
+        std::future::poll_fn(|cx| {
+            if take() {
+                return Poll::Ready(());
+            }
+            self.waker.register(cx.waker());
+            if take() { Poll::Ready(()) } else { Poll::Pending }
+        })
+        .await;
     }
     /// Whether the connection has ended.
     pub fn is_closed(&self) -> bool {

@@ -142,7 +142,11 @@ impl Output {
             return Err(io::ErrorKind::WriteZero.into());
         }
         let of_value = n.saturating_sub(self.buf.len());
-        self.buf.advance(n - of_value);
+        match n >= self.buf.len() {
+            // The next replies then use the same cache lines.
+            true => self.buf.clear(),
+            false => self.buf.advance(n),
+        }
         if of_value > 0 {
             self.value.advance(of_value);
             if self.value.is_empty() {
