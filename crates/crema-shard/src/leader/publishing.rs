@@ -27,7 +27,9 @@ pub(super) struct Publishing {
     bytes: usize,
     /// With the last entry that they wait for.
     held: VecDeque<(LogIndex, Ticket, Answer)>,
-    held_bytes: usize,
+    /// The same for the answers of reads, which wait only for entries with runs.
+    reads: VecDeque<(LogIndex, Ticket, Answer)>,
+    read_bytes: usize,
     /// A write of this leadership could publish.
     pub(super) is_possible: bool,
     /// A run with messages may wait in the queue.
@@ -78,7 +80,7 @@ impl Publishing {
 
     /// Then the leader takes no further read.
     pub(super) fn holds_much(&self) -> bool {
-        self.hides_writes() && self.held_bytes >= MAX_BYTES
+        self.read_bytes >= MAX_BYTES
     }
 
     pub(super) fn is_idle(&self) -> bool {
@@ -93,7 +95,6 @@ impl Publishing {
     #[inline]
     pub(super) fn pass(&mut self, ticket: Ticket, answer: Answer) -> Option<Answer> {
         let Some(last) = self.entries.back() else { return Some(answer) };
-        self.held_bytes += answer.size();
         self.held.push_back((last.index, ticket, answer));
         None
     }
@@ -109,9 +110,17 @@ impl Publishing {
         let done = Vec::from_iter(self.entries.drain(..done));
         self.bytes -= done.iter().map(|entry| entry.bytes).sum::<usize>();
         let first = self.entries.front().map_or(LogIndex(u64::MAX), |entry| entry.index);
-        let ready = self.held.partition_point(|(needed, ..)| *needed < first);
-        self.held_bytes -= self.held.range(..ready).map(|(.., answer)| answer.size()).sum::<usize>();
-        self.held.drain(..ready).map(|(_, ticket, answer)| (ticket, with_subscribers(answer, &done))).collect()
+        let [writes, reads] = [&self.held, &self.reads].map(|all| all.partition_point(|(needed, ..)| *needed < first));
+        self.read_bytes -= self.reads.range(..reads).map(|(.., answer)| answer.size()).sum::<usize>();
+        let ready = self.held.drain(..writes).chain(self.reads.drain(..reads));
+        ready.map(|(_, ticket, answer)| (ticket, with_subscribers(answer, &done))).collect()
+    }
+
+    /// Keeps the answer of a read. Call this only while it [hides writes](Self::hides_writes).
+    pub(super) fn hold_read(&mut self, ticket: Ticket, answer: Answer) {
+        let needed = self.entries.iter().map(|entry| entry.index).rfind(|index| *index <= self.last_run);
+        self.read_bytes += answer.size();
+        self.reads.push_back((needed.unwrap_or_default(), ticket, answer));
     }
 
     pub(super) fn tick(&mut self, is_transferring: bool) {
@@ -125,7 +134,7 @@ impl Publishing {
 
     /// The requests whose answers it holds.
     pub(super) fn into_tickets(self) -> impl Iterator<Item = Ticket> {
-        self.held.into_iter().map(|(_, ticket, _)| ticket)
+        self.held.into_iter().chain(self.reads).map(|(_, ticket, _)| ticket)
     }
 }
 

@@ -243,7 +243,7 @@ impl Reading {
         room.into_iter().for_each(|room| room.take(answer.size()));
         match tracker {
             Some(_) => out.host.answers.push((shard, read.ticket, answer)),
-            None if with.publishing.hides_writes() => _ = with.publishing.pass(read.ticket, answer),
+            None if with.publishing.hides_writes() => with.publishing.hold_read(read.ticket, answer),
             None => with.tracking.answer(group, read.ticket, answer, now, out),
         }
     }

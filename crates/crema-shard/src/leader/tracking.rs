@@ -95,7 +95,8 @@ impl Tracking {
 
     /// Whether answers wait because this leadership is new. The next leader would let them wait again.
     pub(super) fn awaits_trackers(&self, now: MonoTime) -> bool {
-        !self.held.is_empty() && self.began.0.is_some_and(|at| now.since(at) <= TRACKER_LEASE)
+        !(self.held.is_empty() && self.messages.is_empty())
+            && self.began.0.is_some_and(|at| now.since(at) <= TRACKER_LEASE)
     }
 
     /// The entry that trackers must know before the state may be seen.
