@@ -7,6 +7,7 @@ use crate::message::{Control, Load, United};
 use crate::reshape::rules::{REPORT_PERIOD, Rules};
 use crate::reshape::split;
 use crate::shape::{Change, Goal, Objection, Reason};
+use crema_core::version::RUN_VERSION;
 use crema_core::{Epoch, MonoTime, NodeId, Now, ShardId};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -55,7 +56,11 @@ impl Shaping {
 
     /// The nodes that should lead some shards, because their requests enter there.
     pub(super) fn homes(&mut self, cx: &Context, now: Now) -> &BTreeMap<ShardId, NodeId> {
-        match cx.state.as_deref().filter(|state| state.shape.goal == Goal::Rules) {
+        match cx
+            .state
+            .as_deref()
+            .filter(|state| state.shape.goal == Goal::Rules && state.cluster_version >= RUN_VERSION)
+        {
             Some(state) => self.rules.homes.adopt(state, now),
             None => self.rules.homes = Default::default(),
         }

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 /// A node with this part of a shard's requests becomes its home.
 const MOST: f64 = 0.75;
-/// It stays the home while it has this part.
+/// A home ends when no node has this part.
 const MANY: f64 = 0.5;
 /// Fewer samples could be at one node by chance.
 const LEAST_SAMPLES: usize = 16;
@@ -31,7 +31,7 @@ pub(crate) struct Homes {
 }
 
 /// The node at which the most requests for some slots have entered in the last seconds.
-struct Entry {
+struct BusiestNode {
     node: NodeId,
     share: f64,
     /// It has reported in each of these seconds, and was not saturated.
@@ -40,9 +40,9 @@ struct Entry {
     has_led: bool,
 }
 
-impl Entry {
+impl BusiestNode {
     /// `None` if there were too few requests to tell.
-    fn of(shard: ShardId, placed: &ShardPlacement, reports: &Reports, now: MonoTime) -> Option<Entry> {
+    fn of(shard: ShardId, placed: &ShardPlacement, reports: &Reports, now: MonoTime) -> Option<BusiestNode> {
         let recent = |node: &NodeId| {
             let last = reports[node].iter().rev().take(LASTING_REPORTS);
             last.filter(move |(at, _)| now.since(*at) < RECENT).map(|(_, load)| load)
@@ -54,7 +54,7 @@ impl Entry {
             (rates.iter().map(|(rate, _)| rate).sum::<f64>(), *rates.iter().max_by(|a, b| a.0.total_cmp(&b.0))?);
         let is_enough = all >= IDLE_PER_S * LASTING_REPORTS as f64
             && reports.keys().flat_map(recent).map(samples).sum::<usize>() >= LEAST_SAMPLES;
-        is_enough.then(|| Entry {
+        is_enough.then(|| BusiestNode {
             node: *node,
             share: most / all,
             has_room: recent(node).filter(|load| samples(load) > 0).count() == LASTING_REPORTS
@@ -80,7 +80,7 @@ impl Homes {
         for ((shard, placed), usual) in state.live().zip(usual) {
             let is_placed =
                 placed.replicas.len() == usual.len() && placed.replicas.iter().all(|r| usual.contains(&r.node));
-            let first = leader_of(placed).filter(|first| is_placed && Some(first) != usual.first());
+            let first = preferred_leader(placed).filter(|first| is_placed && Some(first) != usual.first());
             self.nodes.extend(first.map(|node| (shard, node)));
             self.unconfirmed.extend(first.map(|_| (shard, now.mono)));
         }
@@ -94,12 +94,13 @@ impl Homes {
         self.unconfirmed.retain(|shard, _| self.nodes.contains_key(shard));
         self.changed.retain(|_, at| now.since(*at) < HOLD);
         for (shard, placed) in state.live() {
-            let Some(Entry { node, share, has_room, has_led }) = Entry::of(shard, placed, reports, now) else {
+            let Some(BusiestNode { node, share, has_room, has_led }) = BusiestNode::of(shard, placed, reports, now)
+            else {
                 continue;
             };
             let home = self.nodes.get(&shard).copied();
             // If the home has stopped, its clients may have gone to the node that leads now.
-            let would_move = leader_of(placed) != Some(node) && (!has_led || home.is_some());
+            let would_move = preferred_leader(placed) != Some(node) && (!has_led || home.is_some());
             let may_move = has_replica(shard, node) && !self.changed.contains_key(&shard) && !is_for_load(state, shard);
             if share < MANY {
                 self.nodes.remove(&shard);
@@ -118,15 +119,16 @@ impl Homes {
     pub(super) fn are_together(&self, state: &MetaState, pair: [ShardId; 2], reports: &Reports, now: MonoTime) -> bool {
         let [Some(left), Some(right)] = pair.map(|shard| state.shard(shard)) else { return false };
         let is_home = |shard: &ShardId| {
-            self.nodes.get(shard).copied() == leader_of(left)
+            self.nodes.get(shard).copied() == preferred_leader(left)
                 && self.changed.get(shard).is_none_or(|at| now.since(*at) >= MERGE_AFTER)
         };
         let enters_there = |(shard, placed)| {
-            Entry::of(shard, placed, reports, now)
-                .map(|entry| Some(entry.node) == leader_of(left) && entry.share >= MOST && entry.has_room)
+            BusiestNode::of(shard, placed, reports, now).map(|busiest| {
+                Some(busiest.node) == preferred_leader(left) && busiest.share >= MOST && busiest.has_room
+            })
         };
         let verdicts = [(pair[0], left), (pair[1], right)].map(enters_there);
-        leader_of(left) == leader_of(right)
+        preferred_leader(left) == preferred_leader(right)
             && left.replicas.len() == right.replicas.len()
             && left.replicas.iter().all(|own| right.replicas.iter().any(|other| other.node == own.node))
             && pair.iter().any(is_home)
@@ -136,13 +138,15 @@ impl Homes {
 
     /// The shard is about to absorb its neighbour. Afterwards its usual leader can be another one.
     pub(super) fn keep(&mut self, state: &MetaState, shard: ShardId) {
-        self.nodes.extend(state.shard(shard).and_then(leader_of).map(|node| (shard, node)));
+        self.nodes.extend(state.shard(shard).and_then(preferred_leader).map(|node| (shard, node)));
     }
 }
 
 /// Whether many requests enter at other nodes than that with the most, for some shard.
 pub(super) fn is_spread(state: &MetaState, reports: &Reports, now: MonoTime) -> bool {
-    state.live().any(|(shard, placed)| Entry::of(shard, placed, reports, now).is_some_and(|entry| entry.share < MANY))
+    state
+        .live()
+        .any(|(shard, placed)| BusiestNode::of(shard, placed, reports, now).is_some_and(|busiest| busiest.share < MANY))
 }
 
 /// Whether it is a half of a split for load, whose leaders should differ.
@@ -154,6 +158,6 @@ fn is_for_load(state: &MetaState, shard: ShardId) -> bool {
 }
 
 /// The node that should lead.
-fn leader_of(placed: &ShardPlacement) -> Option<NodeId> {
+fn preferred_leader(placed: &ShardPlacement) -> Option<NodeId> {
     placed.replicas.first().map(|replica| replica.node)
 }

@@ -12,7 +12,7 @@ pub(super) type Reports = BTreeMap<NodeId, VecDeque<(MonoTime, Load)>>;
 pub(super) const LASTING_REPORTS: usize = 4;
 /// The age of the oldest of them.
 pub(super) const RECENT: Duration = Duration::from_secs(5);
-/// Only a split for size reverses a change within this time. After each merge down for cross-shard requests, the way
+/// Few reasons reverse a change within this time. After each merge down for cross-shard requests, the way
 /// back takes twice as long.
 pub(super) const HOLD: Duration = Duration::from_secs(600);
 /// Fewer requests in a second are no load.
