@@ -11,6 +11,7 @@
 //!
 //! A forced vote (leader transfer) ignores promises. So [`Lease::suspend`] comes before a TimeoutNow can leave.
 
+use super::raft_node::RaftNode;
 use crate::timing::Timing;
 use crema_core::mutant::{Mutant, planted};
 use crema_core::{MonoTime, NodeId, Process};
@@ -185,6 +186,11 @@ impl Renewal {
 
     pub(super) fn uses_leases(&self) -> bool {
         self.mode == ReadMode::Lease
+    }
+
+    /// A leader must have applied everything that earlier leaders acknowledged.
+    pub(super) fn allows_lease(&self, raft: &RaftNode) -> bool {
+        self.uses_leases() && raft.leads_with_all_applied() && raft.leadership.term == raft.term() && !raft.asleep()
     }
 
     pub(super) fn lease_used(&mut self) {

@@ -142,8 +142,10 @@ impl Group {
             out.has_more |= matches!(machine.snapshot_step(0), SnapshotStep::Sweeping);
         }
         if self.grants.has_asks() {
-            match (self.may_lease() && self.last_shown().is_none(), &mut self.leading) {
-                (true, Some(leading)) => self.grants.answer_asks(&mut self.raft, &self.state, leading, now, out),
+            match (self.renewal.allows_lease(&self.raft), &mut self.leading) {
+                (true, Some(leading)) if leading.last_shown.is_none() => {
+                    self.grants.answer_asks(&mut self.raft, &self.state, leading, now, out)
+                }
                 _ => self.grants.refuse_asks(),
             }
         }
@@ -180,7 +182,7 @@ impl Group {
                     .iter()
                     .for_each(|leading| self.grants.revoke(&self.raft, &self.state, leading, now, out));
             }
-            let shown = self.last_shown().unwrap_or(self.applied()).0;
+            let shown = self.leading.as_ref().and_then(|leading| leading.last_shown).unwrap_or(self.applied()).0;
             if m.commit > shown && !planted(Mutant::HolderAheadOfLeader) {
                 // A holder must not show a write before the leader does.
                 (m.commit, m.commit_term) = (shown, 0);

@@ -419,7 +419,8 @@ impl Group {
 
     /// Whether it can answer a linearizable read without messages.
     pub fn holds_lease(&self, now: Now) -> bool {
-        self.may_lease() && self.leading.as_ref().is_some_and(|leading| leading.lease.holds(now.mono))
+        self.renewal.allows_lease(&self.raft)
+            && self.leading.as_ref().is_some_and(|leading| leading.lease.holds(now.mono))
     }
 
     /// Whether it must not vote for another candidate.
@@ -428,19 +429,11 @@ impl Group {
             || self.grants.forbids_vote(now.mono) && !self.raft.leads()
     }
 
-    /// A leader must have applied everything that earlier leaders acknowledged.
-    pub(super) fn may_lease(&self) -> bool {
-        self.renewal.uses_leases()
-            && self.raft.leads_with_all_applied()
-            && self.raft.leadership.term == self.term()
-            && !self.raft.asleep()
-    }
-
     /// Opens the keys to readers on other threads while it has a lease, unless the caches of clients are behind.
     pub(crate) fn publish(&mut self, caches_are_current: bool, now: Now) {
+        let own = self.leading.as_ref().filter(|leading| leading.last_shown.is_none()).map(|leading| &leading.lease);
         let own =
-            self.leading.as_ref().map(|leading| &leading.lease).filter(|lease| self.may_lease() && !lease.suspended());
-        let own = own.filter(|_| self.last_shown().is_none()).map(|lease| lease.until());
+            own.filter(|lease| self.renewal.allows_lease(&self.raft) && !lease.suspended()).map(|lease| lease.until());
         let until = self.follower_lease.publish_tail(&self.raft, &self.state, now.mono).or(own);
         let Some(machine) = self.data() else { return };
         match until.filter(|_| caches_are_current && !machine.has_prepared_effects() && !machine.hides_keys()) {
@@ -459,11 +452,6 @@ impl Group {
         }
     }
 
-    /// What [`Group::show_until`] has set.
-    pub(super) fn last_shown(&self) -> Option<LogIndex> {
-        self.leading.as_ref()?.last_shown
-    }
-
     /// A read has used the lease, perhaps on another thread.
     pub(crate) fn lease_used(&mut self) {
         self.renewal.lease_used();
@@ -478,7 +466,7 @@ impl Group {
         now: Now,
     ) -> Option<u64> {
         let mut context = None;
-        if self.renewal.take_wanted() && self.may_lease() {
+        if self.renewal.take_wanted() && self.renewal.allows_lease(&self.raft) {
             self.raft.postpone_sleep();
             let (lease, early) = (&self.leading.as_ref()?.lease, self.raft.timing.lease() * 3 / 4);
             if !lease.suspended() {
