@@ -19,7 +19,7 @@ mod shard_write_set;
 mod txn;
 mod write_set;
 
-pub use handover::{Handover, Predecessor};
+pub use handover::{Predecessor, WriteSetSlot};
 pub use members::{Answer, LockTimes, LockedShard, OnlyOwnShard, Opened, Question, Shards};
 pub use shard_write_set::{Base, Executed, ShardWriteSet};
 pub(crate) use txn::TxnStart;
@@ -160,8 +160,8 @@ pub struct Job {
     /// The chunks of its only request.
     pub(crate) upload: Option<Upload>,
     /// The write set of its predecessor. It replaces the keys of `base`.
-    pub(crate) inherited: Option<Handover>,
-    pub(crate) handover: Handover,
+    pub(crate) inherited: Option<WriteSetSlot>,
+    pub(crate) handover: WriteSetSlot,
 }
 
 /// What a job has done.
@@ -204,7 +204,7 @@ impl Job {
     }
 
     /// Where it leaves its write set.
-    pub fn handover(&self) -> Handover {
+    pub fn handover(&self) -> WriteSetSlot {
         self.handover.clone()
     }
 

@@ -11,7 +11,7 @@ use crate::process::load::tag_per_shard;
 use crate::process::resp::{self, Value};
 use crema_core::command::{Caller, OwnedArgs, Parsed, prepare};
 use crema_core::{MonoTime, NodeId, Published, Reply};
-use crema_shard::client::request::{Arrival, Pending, Plain, Planned, Routing, Rule, Sequencer};
+use crema_shard::client::request::{Arrival, Pending, Planned, Routing, Rule, RunCommand, Sequencer};
 use crema_shard::sim::rng::Rng;
 use crema_shard::{ClientRequest, ClientResult, ConnId, Destination, RoutingView, Token};
 use std::collections::BTreeMap;
@@ -240,7 +240,7 @@ impl Client {
         let (began, reads) = (world.clock(self.node).mono, world.options().local_reads && !world.paused(self.node));
         let lease = reads.then(|| self.lease(view, rule, &commands, began)).flatten();
         let arrival = Arrival { load: planned.request.load, rule, position: token.0, began, may_delay: false };
-        let joins = |plain: &Plain| {
+        let joins = |plain: &RunCommand| {
             plain.load.write
                 || !matches!(lease, Some(Lease::Answers(_)))
                     && self.sequencer.run_takes_read(plain.load.to.and_then(Destination::shard))
@@ -260,7 +260,7 @@ impl Client {
         }
     }
 
-    fn join(&mut self, world: &World, view: &RoutingView, (plain, op): (&Plain, &[u8]), arrival: Arrival) {
+    fn join(&mut self, world: &World, view: &RoutingView, (plain, op): (&RunCommand, &[u8]), arrival: Arrival) {
         if !self.sequencer.fits_run(&arrival, op.len(), view.epoch) {
             self.end_run(world, view);
         }

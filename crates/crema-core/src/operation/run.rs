@@ -17,8 +17,8 @@ use serde::{Deserialize, Serialize};
 const PREFIX: [u8; 2] = [1, 79];
 const MOST_HEAD_BYTES: usize = 13;
 
-/// Each command is atomic by itself, has its own reply, and uses one number of the session. Only `apply` looks at them.
-/// It is the only operation of its request.
+/// Each command is atomic by itself, has its own reply, and uses one number of the session. Gateway, link and leader read
+/// only the head. It is the only operation of its request.
 ///
 /// The reply is a [`Reply::Run`] for the first commands. Any other reply is that of the first command alone.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

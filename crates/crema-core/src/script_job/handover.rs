@@ -11,15 +11,15 @@ const MAX_WORK: usize = 512 * 1024;
 
 /// The place where a job leaves its write set. It is empty unless [`super::JobResult::can_be_followed`].
 #[derive(Clone, Default)]
-pub struct Handover(Arc<Mutex<Option<ShardWriteSet>>>);
+pub struct WriteSetSlot(Arc<Mutex<Option<ShardWriteSet>>>);
 
-impl std::fmt::Debug for Handover {
+impl std::fmt::Debug for WriteSetSlot {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Handover")
+        f.write_str("WriteSetSlot")
     }
 }
 
-impl Handover {
+impl WriteSetSlot {
     /// Returns whether it has taken the write set, on which a job has done so much work.
     pub(super) fn put(&self, mut write_set: ShardWriteSet, work: usize) -> bool {
         write_set.earlier_work += work;
@@ -39,7 +39,7 @@ impl Handover {
 #[derive(Debug)]
 pub struct Predecessor {
     /// See [`super::Job::handover`].
-    pub write_set: Handover,
+    pub write_set: WriteSetSlot,
     /// Its requests, each with [the numbers that it uses](crate::Run::numbers_of).
     pub requests: Vec<(SessionTag, u32)>,
 }

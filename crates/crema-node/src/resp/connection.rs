@@ -303,12 +303,12 @@ impl Connection {
             tokio::task::yield_now().await;
             self.turn = self.commands;
         }
-        let has_ended = match pause {
+        let pause_is_over = match pause {
             Pause::Blocked => self.blocked.is_none(),
             Pause::Gets => self.sequencer.open() == 0,
             _ => pause == Pause::Turn,
         };
-        if has_ended || self.has_old_rights() {
+        if pause_is_over || self.has_old_rights() {
             return true;
         }
         // Writing has made room for commands that are already in the input, or for messages.

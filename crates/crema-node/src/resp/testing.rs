@@ -379,6 +379,10 @@ impl FakeDriver {
         self.kept.lock().unwrap().requests.len()
     }
 
+    pub(crate) fn kept_commands(&self) -> u32 {
+        self.kept.lock().unwrap().requests.iter().map(|request| Run::numbers_of(&request.ops)).sum()
+    }
+
     /// See [`Kept::seen`].
     pub(crate) fn seen(&self) -> Vec<(Option<ShardId>, bool)> {
         self.kept.lock().unwrap().seen.clone()

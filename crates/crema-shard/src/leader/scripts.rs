@@ -9,7 +9,7 @@ use crate::input::JobId;
 use crate::timing::Timing;
 use crema_core::limits::MAX_JOB_REQUESTS;
 use crema_core::mutant::{Mutant, planted};
-use crema_core::script_job::{Handover, Job, JobRequest, JobResult, Stop, StopSignal};
+use crema_core::script_job::{Job, JobRequest, JobResult, Stop, StopSignal, WriteSetSlot};
 use crema_core::{LogIndex, OpError};
 use std::time::Duration;
 
@@ -44,7 +44,7 @@ struct StartedJob {
     /// When a tick first saw that its script was stopped.
     stopped: Option<Duration>,
     result: Option<JobResult>,
-    handover: Handover,
+    handover: WriteSetSlot,
     /// The unapplied entry on whose write set it has begun, and the commands of that entry.
     follows: Option<(LogIndex, u32)>,
 }
@@ -91,7 +91,7 @@ impl JobScheduler {
     }
 
     /// Ends the job if its result can be proposed.
-    pub(super) fn take_finished(&mut self) -> Option<(JobResult, Handover)> {
+    pub(super) fn take_finished(&mut self) -> Option<(JobResult, WriteSetSlot)> {
         let mut job = self.job.take_if(|job| job.result.is_some() && job.follows.is_none())?;
         Some((job.result.take()?, std::mem::take(&mut job.handover)))
     }

@@ -8,7 +8,7 @@ use crema_core::command::{Caller, OwnedArgs, prepare};
 use crema_core::operation::lock::Acquire;
 use crema_core::resp::read::{self, Item};
 use crema_core::{NodeId, OpError, Reply};
-use crema_shard::client::request::{MultiQueue, Pending, Plain, Planned, Routing, Shape, Step, Transaction};
+use crema_shard::client::request::{MultiQueue, Pending, Planned, Routing, RunCommand, Shape, Step, Transaction};
 use crema_shard::{ClientResult, ConnId, ReadLevel, Token};
 use std::time::Duration;
 
@@ -102,7 +102,7 @@ pub(in crate::sim) fn plan(routing: Routing<'_>, lines: &[OwnedArgs]) -> Option<
 }
 
 /// The command as a part of a run, with its encoded operation. `None` unless it is plain.
-pub(in crate::sim) fn plain(routing: Routing<'_>, line: &OwnedArgs) -> Option<(Plain, Vec<u8>)> {
+pub(in crate::sim) fn plain(routing: Routing<'_>, line: &OwnedArgs) -> Option<(RunCommand, Vec<u8>)> {
     let (command, mut op) = (prepare(line.args(), Caller::default()).ok()?, Vec::new());
     Some((routing.plain(&command, &command.parse().ok()?, &mut op)?, op))
 }

@@ -7,7 +7,7 @@ use crema_core::command::{Acl, Cmd, Row};
 use crema_core::resp::encode;
 use crema_core::{MonoTime, Now, ShardId, Slot};
 use crema_shard::RoutingView;
-use crema_shard::client::request::{LOADING, Plain, Planned, Routing, Rule, Sequencer};
+use crema_shard::client::request::{LOADING, Planned, Routing, Rule, RunCommand, Sequencer};
 use std::net::SocketAddr;
 
 #[derive(Clone, Copy, Debug)]
@@ -60,7 +60,7 @@ pub enum Plan {
     Replied,
     Send(Planned),
     /// It becomes a part of a run. Its operation is in [`super::ClientState::operation`].
-    Join(Plain),
+    Join(RunCommand),
     /// Plan it again soon, before the commands after it.
     Hold,
     /// Plan it again when all earlier commands have their results.

@@ -5,14 +5,13 @@
 //!
 //! The GETs at the end of a pipeline wait briefly for its writes. In their run, each replica would execute them.
 
-use super::Connection;
-use super::output::MAX_HOLD;
-use super::phase::Phase;
+use super::input::Input;
+use super::link::Link;
 use super::probe::Probe;
 use crate::clock;
-use crate::resp::client::Replies;
+use crate::resp::client::{ClientState, Replies};
 use crate::resp::shared::ListenerKind;
-use crate::resp::shared::stats::Counts;
+use crate::resp::shared::stats::{Counts, Tally};
 use bytes::BytesMut;
 use crema_core::command::{Row, table};
 use crema_core::operation::string::Get;
@@ -50,63 +49,55 @@ struct Written {
 /// What has become of the GETs at the front of the input.
 #[derive(Default)]
 pub(super) struct Gets {
-    /// The records of so many are loaded.
-    pub(super) loaded: u64,
+    /// It has looked at so many.
+    pub(super) examined: u64,
     /// So many of them are answered, and have left the input.
     pub(super) answered: u64,
     /// They should be planned after the open writes have their results.
     pub(super) wait: bool,
 }
 
-impl Connection {
-    /// Call this when a whole command is at the front of the input.
-    #[inline]
-    pub(super) fn answer_gets(&mut self, view: &RoutingView, now: MonoTime) -> Gets {
-        let is_get = self.input.bytes().get(..HEAD.len()).is_some_and(|head| head.eq_ignore_ascii_case(HEAD));
-        if !is_get || !self.state.authenticated || self.input.too_large().is_some() {
-            return Gets::default();
-        }
-        let (has_run, open) = (self.sequencer.run().is_some(), self.sequencer.open());
-        // A client that sends without waiting would lose more than it gains.
-        let may_wait = if has_run { open == 1 } else { self.sequencer.has_writes() };
-        if may_wait && self.queue.first().is_none_or(|first| now < first.began.after(MAX_HOLD)) {
-            return self.wait_for_writes(view, now);
-        }
-        if open == 0 && !self.queue.is_empty() {
-            self.fill_output();
-        }
-        if has_run { Gets::default() } else { self.answer_group(view, now) }
-    }
+/// The parts of a connection that a group of GETs needs.
+pub(super) struct GetGroup<'c> {
+    pub(super) link: &'c Link,
+    pub(super) state: &'c mut ClientState,
+    pub(super) input: &'c mut Input,
+    pub(super) probe: &'c mut Probe,
+    pub(super) tally: &'c mut Tally,
+    pub(super) view: &'c RoutingView,
+    pub(super) now: MonoTime,
+}
 
-    /// When GETs stop waiting for the writes before them.
-    pub(super) fn end_of_wait(&self) -> Option<MonoTime> {
-        self.queue.first().map(|first| first.began.after(MAX_HOLD))
-    }
+#[inline]
+pub(super) fn begins_with_get(input: &Input) -> bool {
+    input.bytes().get(..HEAD.len()).is_some_and(|head| head.eq_ignore_ascii_case(HEAD)) && input.too_large().is_none()
+}
 
-    fn wait_for_writes(&self, view: &RoutingView, now: MonoTime) -> Gets {
+impl GetGroup<'_> {
+    /// Behind open writes. They wait if nothing follows them, and if this node has the leases.
+    pub(super) fn wait(self) -> Gets {
         let (input, mut rest) = (self.input.bytes(), self.input.bytes());
         let count = std::iter::from_fn(|| take_get(&mut rest)).take(TOUCHED_AT_ONCE).count();
         let wait = rest.is_empty()
-            && self.phase == Phase::Open
-            && view.cluster_version >= RUN_VERSION
-            && table::command(b"get").is_some_and(|row| self.needs_no_plan(row, view, now))
-            && find(input, self.state.db, self.link.kind, view)[count - 1].is_some();
-        Gets { loaded: count as u64, answered: 0, wait }
+            && self.view.cluster_version >= RUN_VERSION
+            && self.row().is_some()
+            && find(input, self.state.db, self.link.kind, self.view)[count - 1].is_some();
+        Gets { examined: count as u64, answered: 0, wait }
     }
 
-    fn answer_group(&mut self, view: &RoutingView, now: MonoTime) -> Gets {
-        let group = find(self.input.bytes(), self.state.db, self.link.kind, view);
+    /// Answers them into the output, until it has so many bytes. Without an output, it only loads their records.
+    pub(super) fn answer(self, output: Option<(&mut BytesMut, usize)>) -> Gets {
+        let group = find(self.input.bytes(), self.state.db, self.link.kind, self.view);
         let group = || group.iter().map_while(Option::as_ref);
-        let loaded = group().count() as u64;
-        if loaded > 1 {
+        let examined = group().count() as u64;
+        if examined > 1 {
             Published::touch(group().map(|wanted| (wanted.replica, wanted.key)));
         }
-        let is_next = loaded > 0 && self.queue.is_empty();
-        let Some(row) = table::command(b"get").filter(|row| is_next && self.needs_no_plan(row, view, now)) else {
-            return Gets { loaded, ..Gets::default() };
+        let Some(((out, most), row)) = output.filter(|_| examined > 0).and_then(|output| Some((output, self.row()?)))
+        else {
+            return Gets { examined, ..Gets::default() };
         };
-        let (out, most, proto) = (self.output.buf(), self.window.most_output(), self.state.proto);
-        let (mut written, mut count) = ([Written::default(); TOUCHED_AT_ONCE], 0);
+        let (mut written, mut count, proto) = ([Written::default(); TOUCHED_AT_ONCE], 0, self.state.proto);
         for wanted in group() {
             let Some(reply) = (out.len() < most).then(|| read(wanted, row, proto, out)).flatten() else { break };
             (written[count], count) = (reply, count + 1);
@@ -118,7 +109,7 @@ impl Connection {
                 out.truncate(*start);
                 break;
             }
-            self.probe.read(&self.link.front, now, wanted.key);
+            self.probe.read(&self.link.front, self.now, wanted.key);
             (counts.calls, counts.hits, end) = (counts.calls + 1, counts.hits + u64::from(*is_hit), wanted.end);
         }
         if counts.calls > 0 {
@@ -126,23 +117,22 @@ impl Connection {
             self.state.command = row.name;
             self.state.info.is_paused.store(false, Ordering::Relaxed);
             let counts = Counts { misses: counts.calls - counts.hits, leased: counts.calls, ..counts };
-            self.tally.replied(row.name, &self.link.front.stats, now, counts);
+            self.tally.replied(row.name, &self.link.front.stats, self.now, counts);
         }
-        Gets { loaded, answered: counts.calls, wait: false }
+        Gets { examined, answered: counts.calls, wait: false }
     }
 
-    /// Whether `plan` would only read under a lease, and do nothing else.
-    fn needs_no_plan(&self, row: &Row, view: &RoutingView, now: MonoTime) -> bool {
+    /// That of GET, if `plan` would only read under a lease, and do nothing else.
+    fn row(&self) -> Option<&'static Row> {
         let (state, front) = (&self.state, &self.link.front);
-        self.held_since.is_none()
-            && !view.is_behind
+        let needs_only_read = !self.view.is_behind
             && !state.login.user.is_restricted()
             && !state.only_listens()
             && state.multi.is_none()
             && state.tracking.is_none()
             && state.replies == Replies::On
-            && !front.pause.holds(now, row, std::iter::empty())
-            && Probe::needs_only_keys(front)
+            && Probe::needs_only_keys(front);
+        table::command(b"get").filter(|row| needs_only_read && !front.pause.holds(self.now, row, std::iter::empty()))
     }
 }
 

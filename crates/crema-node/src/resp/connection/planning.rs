@@ -1,7 +1,9 @@
 //! Plans the commands of the input with the client's present rights, and queues their replies and requests.
 
 use super::blocked::Blocked;
+use super::gets::{self, GetGroup, Gets};
 use super::inflight::{AnsweredBy, InFlight};
+use super::output::MAX_HOLD;
 use super::phase::{Pause, Phase};
 use super::{Connection, TURN, input, resending};
 use crate::clock;
@@ -15,7 +17,7 @@ use bytes::{Bytes, BytesMut};
 use crema_core::command::{Caller, Cmd, Command, Format, prepare};
 use crema_core::resp::encode;
 use crema_core::{MonoTime, Now};
-use crema_shard::client::request::{Arrival, Load, Plain, Planned, Request, Sequencer};
+use crema_shard::client::request::{Arrival, Load, Planned, Request, RunCommand, Sequencer};
 use crema_shard::{ClientRequest, ConnId, RoutingView, Token};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -72,7 +74,7 @@ impl Connection {
 
     fn plan_each(&mut self, view: &RoutingView, now: Now) -> Pause {
         let limits = SizeLimits::of(view.cluster_version, &self.link.front.client_memory);
-        let (mut loaded, mut timed) = (self.commands, self.commands);
+        let (mut examined_until, mut timed) = (self.commands, self.commands);
         loop {
             if self.commands - timed >= TIMED_COMMANDS && !self.input.is_empty() {
                 timed = self.commands;
@@ -84,9 +86,9 @@ impl Connection {
                 return pause;
             }
             self.barrier = false;
-            if self.commands >= loaded {
-                let gets = self.answer_gets(view, now.mono);
-                (loaded, self.commands) = (self.commands + gets.loaded, self.commands + gets.answered);
+            if self.commands >= examined_until && self.state.authenticated && gets::begins_with_get(&self.input) {
+                let gets = self.plan_gets(view, now.mono);
+                (examined_until, self.commands) = (self.commands + gets.examined, self.commands + gets.answered);
                 if gets.wait {
                     return Pause::Gets;
                 }
@@ -108,6 +110,32 @@ impl Connection {
                 self.follow_users(view);
             }
         }
+    }
+
+    /// For the GETs at the front of the input.
+    fn plan_gets(&mut self, view: &RoutingView, now: MonoTime) -> Gets {
+        let (has_run, open) = (self.sequencer.run().is_some(), self.sequencer.open());
+        // A client that sends without waiting would lose more than it gains.
+        let follows_writes = if has_run { open == 1 } else { self.sequencer.has_writes() };
+        let may_wait = follows_writes && self.phase == Phase::Open && self.end_of_wait().is_none_or(|end| now < end);
+        if self.held_since.is_some() || has_run && !may_wait {
+            return Gets::default();
+        }
+        if open == 0 && !self.queue.is_empty() {
+            self.fill_output();
+        }
+        let Connection { link, state, input, probe, tally, output, queue, window, .. } = self;
+        let group = GetGroup { link, state, input, probe, tally, view, now };
+        if may_wait {
+            group.wait()
+        } else {
+            group.answer(queue.is_empty().then(|| (output.buf(), window.most_output())))
+        }
+    }
+
+    /// When GETs stop waiting for the writes before them.
+    pub(super) fn end_of_wait(&self) -> Option<MonoTime> {
+        self.queue.first().map(|first| first.began.after(MAX_HOLD))
     }
 
     /// Succeeds if the input begins with a whole command that may be planned now.
@@ -227,7 +255,7 @@ impl Connection {
     }
 
     #[inline]
-    fn join(&mut self, plain: &Plain, view: &RoutingView, began: MonoTime) {
+    fn join(&mut self, plain: &RunCommand, view: &RoutingView, began: MonoTime) {
         let arrival = self.arrival(plain.load, view, began);
         if !self.sequencer.fits_run(&arrival, self.state.operation.len(), view.epoch) {
             self.end_run(view);

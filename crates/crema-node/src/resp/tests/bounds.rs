@@ -39,9 +39,9 @@ async fn few_writes_that_may_create_large_strings_are_open() {
     let rig = start(ListenerKind::Proxy, FakeDriver::new(view, Box::new(|_| Verdict::Keep)), |_| {}).await;
     let mut stream = rig.connect().await;
     stream.write_all("SETBIT a 60000000 1\r\n".repeat(100).as_bytes()).await.unwrap();
-    until(|| rig.driver.kept() >= 5).await;
+    until(|| rig.driver.kept_commands() >= 5).await;
     rig.pings().await;
-    assert_eq!(rig.driver.kept(), 5);
+    assert_eq!(rig.driver.kept_commands(), 5);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

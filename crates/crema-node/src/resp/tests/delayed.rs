@@ -108,7 +108,9 @@ async fn a_delayed_read_fails_if_the_slots_may_have_moved_since_such_a_write() {
 async fn a_read_of_a_collection_is_delayed_too() {
     pace_clock();
     let view = RoutingView { cluster_version: crema_core::version::CLUSTER_VERSION, ..three_shards() };
-    let (rig, mut stream) = sending_with(view, &["SET foo 1", "HGET a f", "HLEN a"]).await;
+    // It is too large for a run.
+    let write = format!("SET foo {}", "v".repeat(10_000));
+    let (rig, mut stream) = sending_with(view, &[&write, "HGET a f", "HLEN a"]).await;
     assert_eq!(rig.says(&lines(&["HSET a f later"])).await, ":1\r\n");
     finish_write(&rig);
     hear(&mut stream, "+OK\r\n$5\r\nlater\r\n:1\r\n").await;

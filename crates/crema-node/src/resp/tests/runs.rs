@@ -51,36 +51,41 @@ async fn gets_in_a_row_are_answered_in_order_whatever_stands_between_them() {
     pace_clock();
     let (rig, large) = (newest().await, "v".repeat(100_000));
     rig.says(&lines(&["SET a 1", "LPUSH b x", &format!("SET foo {large}")])).await;
-    let (requests, wrong) =
-        (rig.driver.seen().len(), "-WRONGTYPE Operation against a key holding the wrong kind of value");
+    let wrong = "-WRONGTYPE Operation against a key holding the wrong kind of value";
     let pipeline = lines(&["GET a", "get nosuch", "GET b", "GET a", "GET foo", "GET a"]).repeat(9);
     let replies = format!("$1\r\n1\r\n$-1\r\n{wrong}\r\n$1\r\n1\r\n$100000\r\n{large}\r\n$1\r\n1\r\n");
     assert!(rig.says(&pipeline).await == replies.repeat(9));
-    assert!(
-        rig.driver.seen().len() <= requests + 9 * 6 && rig.driver.seen()[requests..].iter().all(|(_, write)| !write)
-    );
+    let requests = rig.driver.seen().len();
+    let small = lines(&["GET a", "get nosuch", "GET b"]).repeat(20);
+    assert_eq!(rig.says(&small).await, format!("$1\r\n1\r\n$-1\r\n{wrong}\r\n").repeat(20));
+    assert_eq!(rig.driver.seen().len(), requests);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_slow_write_does_not_keep_the_replies_before_it() {
+async fn a_slow_write_keeps_the_replies_before_it_only_briefly() {
     pace_clock();
     let rig = with_version(CLUSTER_VERSION, || Verdict::Keep).await;
     let mut stream = rig.connect().await;
+    let began = tokio::time::Instant::now();
     say(&mut stream, &lines(&["GET a", "PING", "SET a 1"]), "$-1\r\n+PONG\r\n").await;
+    assert!(began.elapsed() >= Duration::from_millis(19), "they have waited for the same packet");
     until(|| rig.driver.kept() == 1).await;
     rig.driver.release(|_| ClientResult::Reply(Reply::Ok));
     hear(&mut stream, "+OK\r\n").await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn gets_at_the_end_see_the_writes_before_them_and_none_after_them() {
+async fn gets_at_the_end_use_the_lease_unless_a_further_write_arrives() {
     pace_clock();
-    let rig = newest().await;
+    let rig = with_version(CLUSTER_VERSION, || Verdict::Keep).await;
     let mut stream = rig.connect().await;
-    for round in 1..10 {
-        let replies = format!(":{round}\r\n$1\r\n{round}\r\n$-1\r\n");
-        say(&mut stream, &lines(&["INCR a", "GET a", "GET foo"]), &replies).await;
-    }
+    stream.write_all(&lines(&["SET a 1", "GET a", "GET foo"])).await.unwrap();
+    until(|| rig.driver.kept() == 1).await;
+    assert_eq!(rig.driver.kept_commands(), 1);
+    rig.driver.release(|_| ClientResult::Reply(Reply::Ok));
+    hear(&mut stream, "+OK\r\n$-1\r\n$-1\r\n").await;
+    assert_eq!(rig.driver.seen().len(), 1);
+
     let rig = with_version(CLUSTER_VERSION, || Verdict::Keep).await;
     let mut stream = rig.connect().await;
     stream.write_all(&lines(&["SET a 1", "GET a"])).await.unwrap();

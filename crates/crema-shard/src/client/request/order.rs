@@ -9,9 +9,9 @@ use super::reply::{LARGE_VALUE, Pending, result_size};
 use super::widening::Widening;
 use crate::effect::{ClientResult, Destination, Refusal};
 use crate::input::ConnId;
-use crema_core::Epoch;
 use crema_core::mutant::{Mutant, planted};
 use crema_core::operation::cross_shard::Link;
+use crema_core::{Epoch, MonoTime};
 
 /// Which requests wait for the earlier ones at other shards.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -141,6 +141,21 @@ impl Traits {
                 Rule::Strict => true,
             }
     }
+}
+
+/// What the order needs to know of a new request.
+#[derive(Clone, Copy, Debug)]
+pub struct Arrival {
+    /// As it was planned.
+    pub load: Load,
+    /// The connection's rule at this moment.
+    pub rule: Rule,
+    /// Where its command begins in the connection's input, in any unit.
+    pub position: u64,
+    /// When the connection first tried to plan it.
+    pub began: MonoTime,
+    /// A read of one key that this node could answer under a lease, if no earlier request were open at its shard.
+    pub may_delay: bool,
 }
 
 impl Order {

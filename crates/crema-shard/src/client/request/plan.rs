@@ -3,9 +3,8 @@
 use super::class::{Calls, Class};
 use super::load::Load;
 use super::order::Pipeline;
+use super::plain::{Call, RunCommand};
 use super::reply::{CROSSSLOT, Item, List, Pending, Shape, refusal_text};
-use super::run::Plain;
-use super::run_replies::Call;
 use crate::effect::Destination;
 use crate::effect::Refusal;
 use crate::input::{ClientRequest, ConnId, ReadLevel, Target, Token};
@@ -300,7 +299,7 @@ impl<'v> Routing<'v> {
 
     /// The command as a part of a run, if it is plain. Writes its operation into `buffer`.
     #[inline]
-    pub fn plain(&self, command: &Command<'_>, parsed: &Parsed<'_>, buffer: &mut Vec<u8>) -> Option<Plain> {
+    pub fn plain(&self, command: &Command<'_>, parsed: &Parsed<'_>, buffer: &mut Vec<u8>) -> Option<RunCommand> {
         let row = command.row;
         let (op, format) = match parsed {
             Parsed::One(op) => (op, op.format().unwrap_or(row.format)),
@@ -314,7 +313,7 @@ impl<'v> Routing<'v> {
         let (class, answers_values) = (Calls::ALONE.and(command).class(), load.answers_values || !load.write);
         let load = Load { class, answers_values, run_commands: 1, run_values: answers_values.into(), ..load };
         let call = Call { name: row.name, format, is_write: load.write };
-        Some(Plain { load, slot, growth, has_messages: false, proto: command.caller.proto, call })
+        Some(RunCommand { load, slot, growth, has_messages: false, proto: command.caller.proto, call })
     }
 
     /// The same for an encoded [`crate::NodeRequest::Publish`] that follows writes to this shard. The leader sends it.
@@ -324,13 +323,13 @@ impl<'v> Routing<'v> {
         request: &[u8],
         shard: ShardId,
         buffer: &mut Vec<u8>,
-    ) -> Option<Plain> {
+    ) -> Option<RunCommand> {
         let slot = Slot(self.view.shard(shard).filter(|_| self.allows_runs() && !self.pipeline.widens)?.range.start);
         let op = Op::from(Message { slot, request });
         let Run { growth, has_messages, .. } = Run::of(&op, buffer)?;
         let load = Load { class: Class::SEVERAL_CALLS, run_commands: 1, ..Load::of(&[op], Some(shard)) };
         let call = Call { name: command.row.name, format: Format::Plain, is_write: true };
-        Some(Plain { load, slot, growth, has_messages, proto: command.caller.proto, call })
+        Some(RunCommand { load, slot, growth, has_messages, proto: command.caller.proto, call })
     }
 
     #[inline]

@@ -3,7 +3,8 @@
 //! The parts of a request can have different results. The reply reports the worst one. A write is never reported as
 //! refused if a part was executed.
 
-use super::run_replies::{Call, Later};
+use super::plain::Call;
+use super::run_replies::Later;
 use crate::effect::{ClientResult, Refusal};
 use crate::message::NO_SHARD;
 use bytes::{Bytes, BytesMut};

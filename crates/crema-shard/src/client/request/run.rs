@@ -1,13 +1,12 @@
 //! The plain commands of a connection that follow each other at one shard become one request. See `docs/design/runs.md`.
 
 use super::load::Load;
+use super::order::Arrival;
+use super::plain::{Call, RunCommand};
 use super::plan::{Planned, Request};
 use super::reply::Pending;
-use super::run_replies::Call;
-use super::sequencer::Arrival;
 use crate::input::Target;
-use crema_core::resp::encode::Proto;
-use crema_core::{Run, Slot};
+use crema_core::Run;
 
 /// More would delay the first replies of a long pipeline.
 const MOST_COMMANDS: u8 = 128;
@@ -18,23 +17,11 @@ const MOST_READS_IN_A_ROW: u8 = 15;
 /// A message in the log costs more than others. It pays only between writes.
 const MOST_MESSAGES_IN_A_ROW: u8 = 16;
 
-/// A command that a run can take. Its operation is in the buffer that [`super::Routing::plain`] has got.
-#[derive(Clone, Copy, Debug)]
-pub struct Plain {
-    /// As that of a run with only this command.
-    pub load: Load,
-    pub(super) slot: Slot,
-    pub(super) growth: u32,
-    pub(super) has_messages: bool,
-    pub(super) proto: Proto,
-    pub(super) call: Call,
-}
-
 /// The run that still takes commands.
 #[derive(Debug, Default)]
 pub(super) struct RunBuilder {
     /// Of the first command, but with the load and the growth of all.
-    head: Option<(Plain, Arrival)>,
+    head: Option<(RunCommand, Arrival)>,
     ops: Vec<u8>,
     /// Without the first one.
     later: Vec<Call>,
@@ -75,7 +62,7 @@ impl RunBuilder {
     }
 
     #[inline]
-    pub(super) fn push(&mut self, plain: &Plain, op: &[u8], arrival: &Arrival) {
+    pub(super) fn push(&mut self, plain: &RunCommand, op: &[u8], arrival: &Arrival) {
         self.ops.extend_from_slice(op);
         self.reads_in_a_row = if plain.load.write { 0 } else { self.reads_in_a_row + 1 };
         if plain.load.write {
@@ -94,7 +81,7 @@ impl RunBuilder {
     /// Afterwards it has no command.
     #[inline]
     pub(super) fn finish(&mut self) -> Option<(Planned, Arrival)> {
-        let (Plain { slot, growth, has_messages, proto, call, .. }, arrival @ Arrival { load, .. }) =
+        let (RunCommand { slot, growth, has_messages, proto, call, .. }, arrival @ Arrival { load, .. }) =
             self.head.take()?;
         let ops = Run { count: load.run_commands.into(), growth, has_messages, ops: &self.ops }.request();
         let reply = Pending::of_run(call, &self.later, proto, ops.len());

@@ -1,17 +1,9 @@
 //! Gives each command of a run its part of the run's result.
 
+use super::plain::Call;
 use crate::effect::ClientResult;
-use crema_core::command::Format;
 use crema_core::{Reply, RunReplies};
 use std::vec::IntoIter;
-
-/// What the reply of a command in a run depends on.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Call {
-    pub(super) name: &'static str,
-    pub(super) format: Format,
-    pub(super) is_write: bool,
-}
 
 /// The commands of a run behind the one whose reply is written next.
 #[derive(Debug)]

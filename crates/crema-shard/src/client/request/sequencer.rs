@@ -12,10 +12,11 @@
 
 use super::delayed::DelayedReads;
 use super::load::Load;
-use super::order::{Order, Pipeline, Rule};
+use super::order::{Arrival, Order, Pipeline, Rule};
+use super::plain::RunCommand;
 use super::plan::Planned;
 use super::reply::Pending;
-use super::run::{Plain, RunBuilder};
+use super::run::RunBuilder;
 use super::unanswered::Unanswered;
 use crate::effect::{ClientResult, Destination, Refusal};
 use crate::input::{ClientRequest, ConnId, Target, Token};
@@ -28,21 +29,6 @@ use std::time::Duration;
 /// Reads wait only for commands that have used less than this part of their time. So a slow shard does not use up the
 /// time of reads at other shards.
 const DEADLINE_PARTS: u32 = 8;
-
-/// What the order needs to know of a new request.
-#[derive(Clone, Copy, Debug)]
-pub struct Arrival {
-    /// As it was planned.
-    pub load: Load,
-    /// The connection's rule at this moment.
-    pub rule: Rule,
-    /// Where its command begins in the connection's input, in any unit.
-    pub position: u64,
-    /// When the connection first tried to plan it.
-    pub began: MonoTime,
-    /// A read of one key that this node could answer under a lease, if no earlier request were open at its shard.
-    pub may_delay: bool,
-}
 
 #[derive(Debug)]
 struct Open {
@@ -146,7 +132,7 @@ impl Sequencer {
     /// Adds a command to the run if it [fits](Self::fits_run), or begins a run. `op` is its encoded operation. Returns
     /// whether the run can take further commands.
     #[inline]
-    pub fn join(&mut self, plain: &Plain, op: &[u8], arrival: &Arrival, epoch: Epoch) -> bool {
+    pub fn join(&mut self, plain: &RunCommand, op: &[u8], arrival: &Arrival, epoch: Epoch) -> bool {
         let is_first = self.run.load().is_none();
         self.run.push(plain, op, arrival);
         !is_first
