@@ -31,7 +31,7 @@ const fn hunt(mutant: Mutant, name: &'static str, within: u64) -> Hunt {
 }
 
 /// The bounds are several times the observed numbers. A row without a comment is found by the checks of its `load`.
-pub const HUNTS: [Hunt; 80] = [
+pub const HUNTS: [Hunt; 79] = [
     // Found by a client that reads its own write.
     hunt(Mutant::AckBeforeApply, "ack-before-apply", 20),
     // Found by linearizability.
@@ -83,8 +83,6 @@ pub const HUNTS: [Hunt; 80] = [
     Hunt { faults: "burden", always: true, ..hunt(Mutant::NoLinkWindow, "no-link-window", 20) },
     // Found by the memory of clients.
     hunt(Mutant::UnreservedReplies, "unreserved-replies", 20),
-    // Found by the check of lifetimes.
-    Hunt { faults: "clock,transfer,pause", always: true, ..hunt(Mutant::ForwardClock, "forward-clock", 500) },
     // Found by a reused replica id, or missing committed entries.
     Hunt { faults: "kill,bit-flip", always: true, ..hunt(Mutant::VoteAfterDamage, "vote-after-damage", 300) },
     // Found by the invariant `OneLease`.
@@ -263,7 +261,7 @@ pub const HUNTS: [Hunt; 80] = [
 ];
 
 /// Random faults seldom meet these. A scenario or a schedule finds each.
-pub const IN_SCENARIOS: [Mutant; 33] = [
+pub const IN_SCENARIOS: [Mutant; 34] = [
     Mutant::ReadOvertakes,
     Mutant::StatesFromLeaders,
     Mutant::CutMillisecond,
@@ -297,6 +295,7 @@ pub const IN_SCENARIOS: [Mutant; 33] = [
     Mutant::ReadBeforeMessage,
     Mutant::JobIgnoresPredecessor,
     Mutant::MessageBeforeInvalidation,
+    Mutant::ForwardClock,
 ];
 
 /// Its command-line name.

@@ -1,7 +1,9 @@
-//! Clocks that run while a process is paused.
+//! Clocks that run while a process is paused, or at different speeds.
 
 use super::leases::{finish, readers};
+use super::merge_mutants::finds;
 use super::*;
+use crema_core::mutant::Mutant;
 
 /// The leader's readers resume before its driver.
 #[test]
@@ -41,4 +43,26 @@ fn readers_of_a_paused_leader_return_no_stale_values() {
     for r in crowd {
         assert_eq!(s.answer(r, 5_000), Some(ClientResult::Reply(bulk("new"))));
     }
+}
+
+#[test]
+fn a_follower_with_a_fast_clock_lets_no_key_expire_early_when_it_leads() {
+    finds(Mutant::ForwardClock, |seed| {
+        let mut s = Scenario::with_options(Options { seed, drift_ppm: 50_000, ..Options::default() }, |_| {});
+        let began = BTreeMap::from_iter(s.world.ids().into_iter().map(|node| (node, s.world.clock(node).mono)));
+        for _ in 0..300 {
+            s.expect(NodeId(1), "awake", set("v"), Reply::Ok);
+            s.run(100);
+        }
+        let fastest =
+            s.world.ids().into_iter().max_by_key(|node| s.world.clock(*node).mono.since(began[node])).unwrap();
+        s.expect(s.leader(), "k", Command::SetPx { value: b"v".to_vec(), px: 500 }, Reply::Ok);
+        if fastest != s.leader() {
+            s.transfer_leadership(fastest);
+        }
+        s.run(200);
+        let conn = s.world.connect();
+        let asked = s.ask(fastest, conn, "k", &Command::Get, PATIENCE);
+        s.answer(asked, 1_000) == Some(ClientResult::Reply(bulk("v")))
+    });
 }
