@@ -31,7 +31,7 @@ const fn hunt(mutant: Mutant, name: &'static str, within: u64) -> Hunt {
 }
 
 /// The bounds are several times the observed numbers. A row without a comment is found by the checks of its `load`.
-pub const HUNTS: [Hunt; 79] = [
+pub const HUNTS: [Hunt; 78] = [
     // Found by a client that reads its own write.
     hunt(Mutant::AckBeforeApply, "ack-before-apply", 20),
     // Found by linearizability.
@@ -120,13 +120,6 @@ pub const HUNTS: [Hunt; 79] = [
         faults: "delay,lag,slowdisk",
         always: true,
         ..hunt(Mutant::BlindEviction, "blind-eviction", 600)
-    },
-    // Found by the check of keys on all shards.
-    Hunt {
-        load: Load::Collections,
-        faults: "partition",
-        always: true,
-        ..hunt(Mutant::PartialAsRefused, "partial-as-refused", 40)
     },
     Hunt { load: Load::Pipelines, ..hunt(Mutant::PushOvertakes, "push-overtakes", 20) },
     Hunt { load: Load::Pipelines, ..hunt(Mutant::PushAfterFailure, "push-after-failure", 40) },
@@ -261,7 +254,7 @@ pub const HUNTS: [Hunt; 79] = [
 ];
 
 /// Random faults seldom meet these. A scenario or a schedule finds each.
-pub const IN_SCENARIOS: [Mutant; 34] = [
+pub const IN_SCENARIOS: [Mutant; 35] = [
     Mutant::ReadOvertakes,
     Mutant::StatesFromLeaders,
     Mutant::CutMillisecond,
@@ -296,6 +289,7 @@ pub const IN_SCENARIOS: [Mutant; 34] = [
     Mutant::JobIgnoresPredecessor,
     Mutant::MessageBeforeInvalidation,
     Mutant::ForwardClock,
+    Mutant::PartialAsRefused,
 ];
 
 /// Its command-line name.

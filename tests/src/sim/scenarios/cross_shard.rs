@@ -2,7 +2,7 @@
 
 use super::merge_mutants::finds;
 use super::*;
-use crate::sim::collections::request::{bytes_of, send};
+use crate::sim::collections::request::{bytes_of, send, send_split};
 use crate::sim::scripts::run_job;
 use crema_core::mutant::Mutant;
 use crema_core::operation::cross_shard::{CrossShard, Link};
@@ -76,6 +76,19 @@ fn a_lost_shard_fails_only_the_requests_that_need_it() {
     }
     assert_eq!(s.text_of(last), "*2 :1 :1");
     assert_eq!(s.reply_to(coordinator, "mget b c d"), "*3 $1 1 $-1 $1 1");
+}
+
+#[test]
+fn a_split_write_of_which_one_part_is_refused_is_not_reported_as_refused() {
+    finds(Mutant::PartialAsRefused, |_| {
+        let mut s = four_shards(4, 1);
+        let (node, conn) = (s.leader(), s.world.connect());
+        s.world.kill(s.world.leader(ShardId(3)).unwrap());
+        let (token, reply) = send_split(&mut s.world, node, conn, "mset b 1 a 1").unwrap();
+        let text = s.text_of((node, (conn, token), reply));
+        assert_eq!(s.reply_to(node, "get b"), "$1 1");
+        text.starts_with("-UNKNOWN outcome partial")
+    });
 }
 
 #[test]
