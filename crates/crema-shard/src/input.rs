@@ -66,6 +66,8 @@ pub enum Input {
     Tick {
         /// Shards for which reads on other threads have used or wanted a lease since the last tick.
         leases_used: Vec<ShardId>,
+        /// The keys that reads have used since then, see [`crema_core::store::KeyUses::take`].
+        keys_used: Vec<(ShardId, Bytes)>,
     },
     /// The [`crate::PersistBatch`] with this number is durable.
     Persisted(u64),

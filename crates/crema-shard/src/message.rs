@@ -109,6 +109,8 @@ pub const MSG_SLEEP_OK: u8 = 201;
 pub const MSG_LEASE: u8 = 202;
 /// A [`HistoryStep`], in the place of the context. Needs cluster version 16.
 pub const MSG_HISTORY: u8 = 203;
+/// Keys that the sender has read, in the place of the context. Needs cluster version 16.
+pub const MSG_USES: u8 = 204;
 
 /// For a change of members, `data` is the entry's context. The receiver creates the protobuf data for raft-rs again.
 #[derive(Serialize, Deserialize)]
@@ -194,6 +196,15 @@ pub enum Body {
         /// What it says.
         step: HistoryStep,
     },
+    /// [`MSG_USES`].
+    Uses {
+        /// The sender.
+        from: ReplicaId,
+        /// The receiver.
+        to: ReplicaId,
+        /// From [`crema_core::store::KeyUses::take`].
+        keys: Bytes,
+    },
 }
 
 /// A message with which two replicas find out whether they have committed the same entries.
@@ -239,7 +250,7 @@ impl Envelope {
     pub fn to(&self) -> ReplicaId {
         match &self.body {
             Body::Raft(m) => ReplicaId(m.to),
-            Body::Sleep { to, .. } | Body::Lease { to, .. } | Body::History { to, .. } => *to,
+            Body::Sleep { to, .. } | Body::Lease { to, .. } | Body::History { to, .. } | Body::Uses { to, .. } => *to,
         }
     }
 
@@ -248,10 +259,16 @@ impl Envelope {
         match &self.body {
             Body::Raft(m) => 64 + m.entries.iter().map(|e| payload(e).len() + 32).sum::<usize>(),
             Body::Sleep { .. } | Body::Lease { .. } | Body::History { .. } => 64,
+            Body::Uses { keys, .. } => 64 + keys.len(),
         }
     }
 
-    /// Whether it carries log entries. Then it goes to the data channel; others are urgent.
+    /// Whether it has only some dozens of bytes. Others go to the data channel.
+    pub fn is_urgent(&self) -> bool {
+        !self.is_append() && !matches!(self.body, Body::Uses { .. })
+    }
+
+    /// Whether it carries log entries.
     pub fn is_append(&self) -> bool {
         matches!(&self.body, Body::Raft(m) if m.msg_type == MessageType::MsgAppend)
     }
@@ -306,6 +323,7 @@ pub fn encode_envelope(out: &mut Vec<u8>, e: &Envelope) -> bool {
             put(&mut context, step);
             WireMessage { to: *to, from: *from, kind: MSG_HISTORY, term: term.0, context: &context, ..empty }
         }
+        Body::Uses { from, to, keys } => WireMessage { to: *to, from: *from, kind: MSG_USES, context: keys, ..empty },
         Body::Raft(m) => {
             let Some(kind) = TYPES.iter().position(|t| *t == m.msg_type) else { return false };
             WireMessage {
@@ -400,6 +418,7 @@ pub fn decode_envelopes(frame: &Bytes) -> Result<Vec<Envelope>, CodecError> {
             MSG_HISTORY => {
                 Body::History { from: w.from, to: w.to, term: Term(w.term), step: read(&mut { w.context })? }
             }
+            MSG_USES => Body::Uses { from: w.from, to: w.to, keys: frame.slice_ref(w.context) },
             kind => {
                 let Some(msg_type) = TYPES.get(usize::from(kind)) else { return Err(CodecError::Malformed) };
                 let mut m = Message {

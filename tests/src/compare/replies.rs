@@ -136,7 +136,7 @@ impl Exchange<'_> {
 /// - `OBJECT ENCODING` of a string: Redis shows how it was written, and Crema what it contains. Lists and sets are
 ///   never a `listpack` here;
 /// - `GETEX` with a wrong time fails for each key, and in Redis only for a string;
-/// - `OBJECT IDLETIME` is always 0 here;
+/// - `OBJECT IDLETIME` depends on the moment;
 /// - `SORT` takes an empty element for 0, as Redis 7 does. Redis 8 refuses it;
 /// - Redis checks the name of a client only up to a zero byte;
 /// - Redis refuses its own `DUMP` of some streams;

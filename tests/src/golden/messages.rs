@@ -70,6 +70,8 @@ pub(super) fn envelopes() -> Vec<(String, Envelope)> {
     ] {
         all.push((text(name), envelope(Body::History { from: member(1).id, to: member(2).id, term: Term(300), step })));
     }
+    let keys = Bytes::from_static(b"1234567");
+    all.push((text("Uses"), envelope(Body::Uses { from: member(1).id, to: member(2).id, keys })));
     all
 }
 

@@ -254,7 +254,7 @@ pub const HUNTS: [Hunt; 78] = [
 ];
 
 /// Random faults seldom meet these. A scenario or a schedule finds each.
-pub const IN_SCENARIOS: [Mutant; 35] = [
+pub const IN_SCENARIOS: [Mutant; 36] = [
     Mutant::ReadOvertakes,
     Mutant::StatesFromLeaders,
     Mutant::CutMillisecond,
@@ -290,6 +290,7 @@ pub const IN_SCENARIOS: [Mutant; 35] = [
     Mutant::MessageBeforeInvalidation,
     Mutant::ForwardClock,
     Mutant::PartialAsRefused,
+    Mutant::UnreportedUses,
 ];
 
 /// Its command-line name.

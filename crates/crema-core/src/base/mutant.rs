@@ -232,11 +232,13 @@ pub enum Mutant {
     JobIgnoresPredecessor,
     /// A leader sends the message of an entry before the caches of clients know of its writes.
     MessageBeforeInvalidation,
+    /// A replica does not report its reads to the others.
+    UnreportedUses,
 }
 
 impl Mutant {
     /// All faults.
-    pub const ALL: [Mutant; 113] = [
+    pub const ALL: [Mutant; 114] = [
         Mutant::AckBeforeApply,
         Mutant::ReusedReadContext,
         Mutant::PersistAfterSend,
@@ -350,6 +352,7 @@ impl Mutant {
         Mutant::ReadBeforeMessage,
         Mutant::JobIgnoresPredecessor,
         Mutant::MessageBeforeInvalidation,
+        Mutant::UnreportedUses,
     ];
 }
 

@@ -4,12 +4,13 @@ use super::call::{Row, *};
 use crate::limits::{DATABASES, PLAIN_VALUE_BYTES};
 use crate::operation::dump::{Dump, Restore};
 use crate::operation::expiry::{SetExpire, Timing};
-use crate::operation::inspect::{ExpireTime, Inspect, Property};
+use crate::operation::inspect::{ExpireTime, IdleTime, Inspect, Property, Touch};
 use crate::operation::keys::*;
 use crate::operation::rdb::{MALFORMED, checked, declared_len, decode, types};
 use crate::operation::rename::{CopyKey, Rename, RenameMode};
 use crate::syntax::{access::*, *};
 use crate::time::WallTime;
+use crate::version::USES_VERSION;
 
 const BY_KEY: &[&str] = &[tip::BY_KEY, tip::SUM];
 const SAME: Refused = Refused::new("source and destination objects are the same");
@@ -31,7 +32,7 @@ pub(super) const ROWS: &[Row] = &[
         |c| expire(c, Timing::MillisAt)),
     row("pttl", 2, READONLY | FAST | READS, "2.6.0", "Milliseconds until a key expires",
         |c| one(Pttl { key: c.key(1)? })).tips(&[tip::VARYING]),
-    row("touch", -2, READONLY | FAST | PEEKS, "3.2.1", "Count the keys that exist", exists).at(At::from(1))
+    row("touch", -2, READONLY | FAST | PEEKS, "3.2.1", "Mark keys as used, and count those that exist", touch).at(At::from(1))
         .format(Format::Sum).tips(BY_KEY),
     row("ttl", 2, READONLY | FAST | READS, "1.0.0", "Seconds until a key expires", |c| one(Pttl { key: c.key(1)? }))
         .format(Format::Seconds).tips(&[tip::VARYING]),
@@ -58,15 +59,24 @@ pub(super) const ROWS: &[Row] = &[
         |c| inspect(c, Property::Encoding)).at(At::only(2)),
     row("object|freq", 3, READONLY | PEEKS, "4.0.0", "How often this node's clients have used a key lately",
         |c| inspect(c, Property::Exists)).at(At::only(2)).format(Format::Number(0)).tips(&[tip::VARYING]),
-    row("object|idletime", 3, READONLY | PEEKS, "2.2.3", "0 if the key exists: Crema keeps no time of its last use",
-        |c| inspect(c, Property::Exists)).at(At::only(2)).format(Format::Number(0)).tips(&[tip::VARYING]),
+    row("object|idletime", 3, READONLY | PEEKS, "2.2.3", "Seconds since the last use of a key", idle_time)
+        .at(At::only(2)).format(Format::Number(0)).tips(&[tip::VARYING]),
     row("object|refcount", 3, READONLY | PEEKS, "2.2.3", "1 if the key exists", |c| inspect(c, Property::Exists))
         .at(At::only(2)),
 ];
 
-/// Every read marks its keys as used, as Redis's TOUCH does.
 fn exists<'a>(call: &Command<'a>) -> Parsing<'a> {
     call.sum(|key| Exists { key })
+}
+
+fn touch<'a>(call: &Command<'a>) -> Parsing<'a> {
+    if call.caller.version >= USES_VERSION { call.sum(|key| Touch { key }) } else { exists(call) }
+}
+
+fn idle_time<'a>(call: &Command<'a>) -> Parsing<'a> {
+    let key = call.key(2)?;
+    // Earlier programs know no such time. The format of the row then makes the reply 0.
+    if call.caller.version >= USES_VERSION { one(IdleTime { key }) } else { inspect(call, Property::Exists) }
 }
 
 fn expire<'a>(call: &Command<'a>, timing: Timing) -> Parsing<'a> {

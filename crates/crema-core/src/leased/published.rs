@@ -15,7 +15,7 @@ use crate::limits::request_limits;
 use crate::mutant::{Mutant, planted};
 use crate::operation::Op;
 use crate::reply::{Reply, ReplyRef};
-use crate::store::Table;
+use crate::store::{Access, Table};
 use crate::time::{LogClock, LogTime, MonoTime, has_expired};
 use arc_swap::{ArcSwap, Guard};
 use std::sync::Arc;
@@ -180,8 +180,8 @@ impl Published {
         }
         // Loaded before the entry, because a later log time could make a new entry look expired.
         let log_time = self.log_time.load(Ordering::Acquire);
+        let version = crate::LogVersion::for_cluster(self.version.load(Ordering::Relaxed));
         if let Op::ReadCollections(read) = op {
-            let version = crate::LogVersion::for_cluster(self.version.load(Ordering::Relaxed));
             let (answer, expire_at) =
                 read.needs_only_its_key().then(|| read.read_short(&table, LogTime(log_time), version))??;
             let reply = match &answer {
@@ -192,7 +192,8 @@ impl Published {
             };
             return Some(Found { answer: f(reply), expire_at });
         }
-        table.get(key, |entry| {
+        let access = if op.only_peeks(version) { Access::Peek } else { Access::Local };
+        table.look(key, access, |entry| {
             let live = entry.filter(|e| !has_expired(e.expire_at, log_time));
             if op.scanned_bytes(live) > MAX_SCANNED_BYTES {
                 return None;

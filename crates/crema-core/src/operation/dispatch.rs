@@ -114,13 +114,13 @@ macro_rules! operations {
                 match self {
                     $(Op::$name(op) => by_kind!(
                         $kind,
-                        view.entry(op.key, |entry| {
+                        view.of(self).entry(op.key, |entry| {
                             let bytes = self.scanned_bytes(entry);
                             budget.check_short(bytes)?;
                             budget.touch(bytes);
                             budget.copy(op.read(entry)?)
                         }),
-                        view.entry(op.key, |entry| budget.copy(op.read(entry, view.clock())?)),
+                        view.of(self).entry(op.key, |entry| budget.copy(op.read(entry, view.clock())?)),
                         Ok(op.list(view, budget)?),
                         Err(Unread::Write)
                     ),)*

@@ -1,9 +1,10 @@
-//! Commands that describe a key: its expiry as a point in time, the form of its value, and its memory.
+//! Commands that describe a key: its expiry as a point in time, its last use, the form of its value, and its memory.
 
+use super::state::{Budget, Unread, View};
 use super::*;
 use crate::collection::Text;
 use crate::reply::ReplyRef;
-use crate::store::entry_bytes;
+use crate::store::{Access, entry_bytes};
 use crate::time::EntryClock;
 use serde::{Deserialize, Serialize};
 
@@ -25,6 +26,39 @@ impl ExpireTime<'_> {
             Some(0) => -1,
             Some(at) => (at as i64).saturating_add(clock.wall_offset).max(1),
         }))
+    }
+}
+
+/// Replies with the seconds since the last use of a key, or with `Nil`. Replicas differ in that, so `apply` replies with 0.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct IdleTime<'a> {
+    /// The key.
+    #[serde(borrow)]
+    pub key: KeyRef<'a>,
+}
+
+impl IdleTime<'_> {
+    pub(super) fn list(&self, view: View<'_>, _: &mut Budget) -> Result<Reply, Unread> {
+        let exists = view.of(&Op::from(*self)).entry(self.key, |entry| Ok(entry.is_some()))?;
+        Ok(match view.access {
+            _ if !exists => Reply::Nil,
+            Access::Local => Reply::Int(view.store.idle_seconds(self.key).into()),
+            Access::Logged | Access::Peek => Reply::Int(0),
+        })
+    }
+}
+
+/// Uses a key. Replies with 1 if it exists, and otherwise with 0.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Touch<'a> {
+    /// The key.
+    #[serde(borrow)]
+    pub key: KeyRef<'a>,
+}
+
+impl Touch<'_> {
+    pub(super) fn read<'e>(&self, entry: Option<Entry<'e>>) -> Result<ReplyRef<'e>, OpError> {
+        Ok(ReplyRef::Int(entry.is_some().into()))
     }
 }
 

@@ -92,6 +92,8 @@ operations! {
     77 since 16 write Message(message::Message<'a>) on slot, checks content, returns no_value;
     78 since 16 list AllKeys(keyspace::AllKeys<'a>) on scope, checks content, returns value;
     79 since 16 write Run(run::Run<'a>) on scope, checks content, returns value;
+    80 since 16 list IdleTime(inspect::IdleTime<'a>) on key, checks nothing, returns no_value;
+    81 since 16 read Touch(inspect::Touch<'a>) on key, checks nothing, returns no_value;
 }
 
 /// Wire codes from the list above.
@@ -134,8 +136,11 @@ impl<'a> Op<'a> {
 
     /// The form of the reply, if it depends on the options of the command.
     pub fn format(&self) -> Option<Format> {
-        let ranges = matches!(self, Op::Lcs(compare::Lcs { wants: compare::Wants::Ranges { .. }, .. }));
-        ranges.then_some(Format::Matches)
+        match self {
+            Op::Lcs(compare::Lcs { wants: compare::Wants::Ranges { .. }, .. }) => Some(Format::Matches),
+            Op::IdleTime(_) => Some(Format::Plain),
+            _ => None,
+        }
     }
 
     /// The key, for operations on one.
@@ -208,6 +213,17 @@ impl<'a> Op<'a> {
             Op::ReadCollections(collections::ReadCollections(command))
             | Op::WriteCollections(collections::WriteCollections(command)) => Some(*command),
             _ => None,
+        }
+    }
+
+    /// Whether it only describes its key. As in Redis, that is no use of the key.
+    #[inline]
+    pub(crate) fn only_peeks(&self, version: crate::LogVersion) -> bool {
+        match self {
+            Op::Type(_) | Op::Pttl(_) | Op::ExpireTime(_) | Op::Inspect(_) | Op::IdleTime(_) => true,
+            // Before, TOUCH has no operation of its own.
+            Op::Exists(_) => version.at_least(crate::version::USES_VERSION),
+            _ => false,
         }
     }
 

@@ -12,7 +12,7 @@ use crate::key::KeyRef;
 use crate::limits::MemoryLimits;
 use crate::mutant::{Mutant, planted};
 use crate::reply::Reply;
-use crate::store::{Reader, Writer, entry_bytes, record_bytes};
+use crate::store::{Access, Reader, Writer, entry_bytes, record_bytes};
 use crate::time::{EntryClock, LogTime, has_expired};
 use crate::value::{Edit, Entry, Value, ValueType};
 use crate::version::LogVersion;
@@ -23,6 +23,7 @@ const NEW_BYTE_WEIGHT: usize = 4;
 #[derive(Clone, Copy)]
 pub(crate) struct View<'s> {
     pub(crate) store: Reader<'s>,
+    pub(crate) access: Access,
     /// Its wall offset is that of the last write.
     pub(crate) time: EntryTime,
     /// Log time, or the leader's later estimate.
@@ -35,6 +36,12 @@ pub(crate) struct View<'s> {
 }
 
 impl View<'_> {
+    /// For the lookups of this operation.
+    #[inline]
+    pub(crate) fn of(self, op: &super::Op<'_>) -> Self {
+        View { access: if op.only_peeks(self.version) { Access::Peek } else { self.access }, ..self }
+    }
+
     pub(crate) fn clock(self) -> EntryClock {
         EntryClock { now: self.now, wall_offset: self.time.wall_offset }
     }
@@ -44,7 +51,7 @@ impl View<'_> {
         key: KeyRef<'_>,
         show: impl FnOnce(Option<Entry<'_>>) -> Result<R, OpError>,
     ) -> Result<R, Unread> {
-        self.store.get(key, |entry| {
+        self.store.look(key, self.access, |entry| {
             let live = entry.filter(|e| !has_expired(e.expire_at, self.time.cutoff_at(self.now).0));
             if live.is_none() && entry.is_some_and(|e| !has_expired(e.expire_at, self.time.cutoff().0)) {
                 return Err(Unread::Undecided);
@@ -106,6 +113,7 @@ impl<'s> State<'s> {
         View {
             version: self.extras.version,
             store: self.store.reader(),
+            access: self.store.access(),
             time: self.time,
             now: self.time.log_time,
             extras: self.extras,
@@ -116,7 +124,9 @@ impl<'s> State<'s> {
     /// Shows a key, or `None` if it is absent or has expired.
     pub(crate) fn live<R>(&self, key: KeyRef<'_>, show: impl FnOnce(Option<Entry<'_>>) -> R) -> R {
         let now = self.time.cutoff().0;
-        self.store.reader().get(key, |entry| show(entry.filter(|e| !has_expired(e.expire_at, now))))
+        self.store
+            .reader()
+            .look(key, self.store.access(), |entry| show(entry.filter(|e| !has_expired(e.expire_at, now))))
     }
 
     /// Larger than every token that was used. Log time is a lower limit, so that tokens also grow after the shard has

@@ -13,7 +13,7 @@ use crate::operation::state::{Budget, State};
 use crate::operation::work::Work;
 use crate::reply::{Outcome, Reply, decode_outcome, encode_outcome};
 use crate::slot::SlotRange;
-use crate::store::{Overlay, Reader, Table, Writer};
+use crate::store::{Access, Overlay, Reader, Table, Writer};
 use crate::wire::{put, take, take_count};
 use bytes::Bytes;
 use std::sync::Arc;
@@ -71,7 +71,8 @@ impl ShardWriteSet {
     /// A write set without changes.
     pub fn new(Base { table, extras, time, limits, position }: Base) -> ShardWriteSet {
         let used_at_start = extras.used(Reader::Table(&table), limits);
-        ShardWriteSet { overlay: Overlay::new(table), extras, time, limits, position, used_at_start, earlier_work: 0 }
+        let overlay = Overlay::new(table, Access::Local);
+        ShardWriteSet { overlay, extras, time, limits, position, used_at_start, earlier_work: 0 }
     }
 
     /// For the next job, with the time and the position of its base.

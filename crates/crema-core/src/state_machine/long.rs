@@ -28,7 +28,7 @@ use crate::operation::work::Work;
 use crate::reply::Reply;
 use crate::script_job::Base;
 use crate::slot::Slot;
-use crate::store::{Overlay, Portion, Reader, Writer};
+use crate::store::{Access, Overlay, Portion, Reader, Writer};
 use crate::task::{Runner, Task};
 use bytes::Bytes;
 use std::collections::VecDeque;
@@ -232,7 +232,7 @@ impl StateMachine {
             || self.together(true, |m| serve(&mut m.state(index, m.time(), Events::default()), true));
         let Base { table, mut extras, time, limits, position } = is_long.then(|| self.base_for_worker(index))?;
         let run = move || {
-            let mut overlay = Overlay::new(table);
+            let mut overlay = Overlay::new(table, Access::Logged);
             serve(&mut State::new(Writer::Overlay(&mut overlay), &mut extras, time, limits, position), false);
             let executed = Executed::new(Ok(Reply::Ok), None).with_changes(overlay, extras);
             Ran { source: Source::Block(Bytes::new()), executed: Some(executed) }
@@ -352,7 +352,7 @@ fn portion_bytes() -> usize {
 fn execute(base: Base, ops: &[u8], headroom: u64, freed: u64) -> Option<Box<Executed>> {
     let Base { table, mut extras, time, limits, position } = base;
     let ops = Ops::parse(ops).ok().filter(|ops| ops.iter().all(|op| op.may_be_long() && op.belongs_to(&table)))?;
-    let (mut overlay, mut budget) = (Overlay::new(table), Budget::long(&extras, usize::MAX));
+    let (mut overlay, mut budget) = (Overlay::new(table, Access::Logged), Budget::long(&extras, usize::MAX));
     let used = extras.used(Reader::Overlay(&overlay), limits);
     // The request continues beyond the limit, so that the leader learns what it needs.
     let (most, trial) =

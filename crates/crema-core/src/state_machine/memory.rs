@@ -148,7 +148,7 @@ impl StateMachine {
     /// Chooses records to evict: until they have `bytes` together, or are `max`. The
     /// replicated state does not change.
     ///
-    /// The first call starts to record the use of keys, so its choice is arbitrary. Each call looks at about 65,000
+    /// The first call starts the queues, and knows only which keys were used lately. Each call looks at about 65,000
     /// records and may find too few: call again. Ask only for what will be proposed, because a record is not chosen
     /// again soon.
     pub fn victims(&mut self, policy: EvictionPolicy, bytes: u64, max: usize) -> Vec<Victim> {

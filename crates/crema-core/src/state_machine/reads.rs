@@ -13,7 +13,7 @@ use crate::operation::expiry::EntryTime;
 use crate::operation::state::{Budget, Unread, View};
 use crate::operation::work::Work;
 use crate::reply::Reply;
-use crate::store::{Overlay, Reader};
+use crate::store::{Access, Overlay, Reader};
 use crate::time::{LogTime, has_expired};
 use crate::version::LogVersion;
 use bytes::Bytes;
@@ -86,7 +86,7 @@ impl LongRead {
         let LongRead { ops, mut copies, versions, time, now, version, position } = self;
         let Ok(ops) = OpsRef::trusted(&ops) else { return ReadResult::NeedsLog };
         let (store, extras, mut versions) = (Reader::Overlay(&copies), &Extras::default(), versions.into_iter());
-        let view = View { store, time, now, extras, version, position };
+        let view = View { store, access: Access::Peek, time, now, extras, version, position };
         let mut budget = Budget::long_read(room, most);
         let result = read_all(ops, view, &mut budget, |_| Ok(versions.next().unwrap_or(Reply::Nil)));
         match result {
@@ -171,7 +171,7 @@ impl StateMachine {
             }
             op.keys().next().ok_or(ReadResult::NeedsLog)?;
             for key in op.keys() {
-                let is_undecided = self.table().get(key, |entry| {
+                let is_undecided = self.table().look(key, view.of(&op).access, |entry| {
                     let live = entry.filter(|entry| !has_expired(entry.expire_at, view.time.cutoff().0));
                     copies.put(key, live);
                     let expires =
@@ -195,6 +195,7 @@ impl StateMachine {
     fn view(&self, estimate: LogTime, finalised: LogVersion) -> View<'_> {
         View {
             store: Reader::Table(self.table.table()),
+            access: Access::Local,
             time: self.time(),
             now: self.log_time.max(estimate),
             extras: &self.extras,
@@ -206,7 +207,7 @@ impl StateMachine {
     /// The reply of [`Version`]. It is `Nil` while the entry that has changed the key can change it again.
     fn version_of(&self, key: KeyRef<'_>, view: View<'_>) -> Result<Reply, Unread> {
         let changed = Some(self.table.versions.of(key.slot)).filter(|index| *index <= self.applied);
-        view.entry(key, |entry| {
+        View { access: Access::Peek, ..view }.entry(key, |entry| {
             Ok(changed.map_or(Reply::Nil, |index| Reply::Int((index.0 * 2 + u64::from(entry.is_some())) as i64)))
         })
     }

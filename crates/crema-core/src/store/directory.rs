@@ -8,9 +8,10 @@
 //! operation rebuilds a whole slot.
 
 use super::record::Record;
+use super::usage::Usage;
 use crate::store::packed::Packed;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
-use std::sync::{PoisonError, RwLock};
+use std::sync::{PoisonError, RwLock, RwLockReadGuard};
 
 /// A segment splits when it exceeds this many records.
 pub(super) const SEGMENT_RECORDS: usize = 1024;
@@ -18,7 +19,7 @@ pub(super) const SEGMENT_RECORDS: usize = 1024;
 const MAX_DEPTH: u32 = 20;
 const LEAST_SHRUNK: usize = 8;
 
-/// The segments of one slot. With its lock, it fills two cache lines.
+/// The segments of one slot. With its lock, it fits into two cache lines.
 pub(super) struct Directory {
     first: Segment,
     /// `None` in most slots.
@@ -41,7 +42,7 @@ impl Directory {
     pub(super) fn new(slot: u16) -> Self {
         Directory {
             slot,
-            first: Segment::new(0, u64::MAX, Packed::default()),
+            first: Segment::new(0, u64::MAX, Records::default()),
             others: None,
             keys: AtomicU32::new(0),
             digest: AtomicU64::new(0),
@@ -83,16 +84,17 @@ impl Directory {
         }
         let depth = depth + 1;
         let bit = 64 - depth;
-        let old = std::mem::take(&mut segment.records.get_mut().unwrap_or_else(PoisonError::into_inner).table);
+        let Records { table: old, base } =
+            std::mem::take(segment.records.get_mut().unwrap_or_else(PoisonError::into_inner));
         let (mut halves, bit_of) = ([Vec::new(), Vec::new()], |r: &Record| (hash_of(r) >> bit & 1) as usize);
         halves.iter_mut().for_each(|half| half.reserve_exact(old.len() / 2 + old.len() / 8));
-        old.into_items().for_each(|record| halves[bit_of(&record)].push(record));
+        old.into_items().for_each(|(record, usage)| halves[bit_of(&record)].push((record, usage)));
         let halves = halves.map(|half| {
             let mut table = Packed::with_capacity(half.len());
-            for record in half {
-                table.insert(hash_of(&record), record);
+            for (record, usage) in half {
+                table.insert(hash_of(&record), record, usage);
             }
-            table
+            Records { table, base }
         });
         let [low, high] = halves;
         *segment = Segment::new(depth, earliest, low);
@@ -113,8 +115,7 @@ pub(super) struct Segment {
 }
 
 impl Segment {
-    fn new(depth: u32, earliest: u64, records: Packed<Record>) -> Self {
-        let records = Records { table: records, hits: Box::default() };
+    fn new(depth: u32, earliest: u64, records: Records) -> Self {
         Segment { depth, earliest: AtomicU64::new(earliest), records: RwLock::new(records) }
     }
 
@@ -131,13 +132,25 @@ impl Segment {
         let width = 64 - self.depth;
         Some((hash >> width) + 1).filter(|next| next >> self.depth == 0).map(|next| next << width)
     }
+
+    /// Its records, for a reader that counts a use. It waits for no other reader: then the time has only its hour.
+    #[inline]
+    pub(super) fn records_at(&self, now: u32) -> RwLockReadGuard<'_, Records> {
+        let records = self.records.read().unwrap_or_else(PoisonError::into_inner);
+        if !records.has_old_base(now) {
+            return records;
+        }
+        drop(records);
+        self.records.try_write().into_iter().for_each(|mut records| records.keep_base(now));
+        self.records.read().unwrap_or_else(PoisonError::into_inner)
+    }
 }
 
 #[derive(Default)]
 pub(super) struct Records {
     pub(super) table: Packed<Record>,
-    /// Counts uses, in two bits for each place. Empty until victims are needed.
-    pub(super) hits: Box<[AtomicU64]>,
+    /// The second from which the recent times of its [`Usage`]s count.
+    pub(super) base: u32,
 }
 
 impl std::ops::Deref for Records {
@@ -148,44 +161,16 @@ impl std::ops::Deref for Records {
 }
 
 impl Records {
-    /// Places whose hits share a word.
-    const SHARE: usize = 32;
-
-    fn hit_words(places: usize) -> Box<[AtomicU64]> {
-        (0..places.div_ceil(Self::SHARE)).map(|_| AtomicU64::new(0)).collect()
-    }
-
-    pub(super) fn fit_hits(&mut self) {
-        if self.hits.is_empty() {
-            self.hits = Self::hit_words(self.table.places());
-        }
-    }
-
     /// The key must be absent.
-    pub(super) fn insert(&mut self, hash: u64, record: Record) {
+    pub(super) fn insert(&mut self, hash: u64, record: Record, now: u32) {
         if self.table.is_full() {
             self.refit(self.table.len() + 1);
         }
-        let index = self.table.insert(hash, record);
-        self.set_hits(index, |_| 0);
+        self.table.insert(hash, record, Usage::new(self.base, now));
     }
 
     fn refit(&mut self, records: usize) {
-        let mut moves = Vec::new();
-        let counting = !self.hits.is_empty();
-        let note = |from, to| {
-            if counting {
-                moves.push((from, to));
-            }
-        };
-        self.table = std::mem::take(&mut self.table).rebuilt(records, note);
-        if counting {
-            let hits = std::mem::replace(&mut self.hits, Self::hit_words(self.table.places()));
-            let old = Records { table: Packed::default(), hits };
-            for (from, to) in moves {
-                self.set_hits(to, |_| old.set_hits(from, |_| 0));
-            }
-        }
+        self.table = std::mem::take(&mut self.table).rebuilt(records);
     }
 
     pub(super) fn shrink(&mut self) {
@@ -195,23 +180,19 @@ impl Records {
         }
     }
 
-    /// Most uses find the count at its maximum and write nothing.
-    pub(super) fn hit(&self, index: usize) {
-        let Some(word) = self.hits.get(index / Self::SHARE) else { return };
-        let (now, shift) = (word.load(Relaxed), index % Self::SHARE * 2);
-        if now >> shift & 3 != 3 {
-            // If two readers change this word at the same time, only one use is counted.
-            let _ = word.compare_exchange(now, now + (1 << shift), Relaxed, Relaxed);
-        }
+    #[inline]
+    fn has_old_base(&self, now: u32) -> bool {
+        now.saturating_sub(self.base) > Usage::TIME.into()
     }
 
-    /// Returns the old number.
-    pub(super) fn set_hits(&self, index: usize, change: impl FnOnce(u8) -> u8) -> u8 {
-        let Some(word) = self.hits.get(index / Self::SHARE) else { return 0 };
-        let shift = index % Self::SHARE * 2;
-        let before = (word.fetch_and(!(3 << shift), Relaxed) >> shift & 3) as u8;
-        word.fetch_or(u64::from(change(before) & 3) << shift, Relaxed);
-        before
+    /// Makes room for the seconds from `now` on.
+    #[inline]
+    pub(super) fn keep_base(&mut self, now: u32) {
+        if self.has_old_base(now) {
+            let base = now - u32::from(Usage::TIME / 2);
+            self.table.with_usages().for_each(|(_, usage)| usage.move_base(self.base, base));
+            self.base = base;
+        }
     }
 }
 
@@ -224,8 +205,8 @@ mod tests {
 
     #[test]
     #[cfg(target_os = "linux")]
-    fn a_slot_fills_two_cache_lines() {
-        assert_eq!(size_of::<RwLock<Directory>>(), 128);
+    fn a_slot_fits_into_two_cache_lines() {
+        assert!(size_of::<RwLock<Directory>>() <= 128);
     }
 
     #[test]
@@ -236,7 +217,7 @@ mod tests {
         for i in 0..50u8 {
             let key = [i];
             let record = Record::created(0, &KeyRef::new(0, &key).unwrap(), Edit::Write { at: 0, bytes: b"" }).unwrap();
-            write(&d.first.records).insert(hash, record);
+            write(&d.first.records).insert(hash, record, 0);
         }
         for _ in 0..MAX_DEPTH + 5 {
             d.split(hash, |_| hash);

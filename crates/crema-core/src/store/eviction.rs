@@ -122,6 +122,14 @@ impl Name {
         Name([a, b, c, d, e, f, g])
     }
 
+    pub(super) fn to_bytes(self) -> [u8; 7] {
+        self.0
+    }
+
+    pub(super) fn from_bytes(bytes: &[u8]) -> Option<Name> {
+        bytes.try_into().ok().map(Name)
+    }
+
     pub(crate) fn slot(self) -> Slot {
         Slot(u16::from_le_bytes([self.0[0], self.0[1]]) & 0x3FFF)
     }
@@ -323,7 +331,7 @@ impl Queues {
 }
 
 /// Hits that move a name to S3-FIFO's main queue.
-const PROMOTION_HITS: u8 = 2;
+pub(super) const PROMOTION_HITS: u8 = 2;
 
 #[cfg(test)]
 mod tests {
@@ -685,9 +693,7 @@ mod tests {
         let q = r.m.queues().unwrap();
         let blocks = (q.new.blocks.len() + q.kept.blocks.len()) * BLOCK * size_of::<Name>();
         let ghost = size_of_val(&q.ghost.sets[..]);
-        let hits = r.m.table().hits_bytes();
-        let each = (blocks + ghost + hits) as f64 / 60_000.0;
-        // Hits take whole words, so a slot with few keys takes more.
-        assert!(each < EVICTION_BYTES_PER_KEY as f64 + 2.0, "{each}: {blocks} {ghost} {hits}");
+        let each = (blocks + ghost) as f64 / 60_000.0;
+        assert!(each < EVICTION_BYTES_PER_KEY as f64, "{each}: {blocks} {ghost}");
     }
 }

@@ -17,7 +17,7 @@
 //!
 //! `database`, `directory` and `record` are the levels above. `scan`, `walk` and `victims` pass over all records in
 //! small steps. `overlay` keeps the changes of scripts that are not committed yet. `journal` undoes a request.
-//! `reshape` divides and unites tables.
+//! `reshape` divides and unites tables. `uses` records when keys were used.
 
 use crate::collection::{Garbage, Tree};
 use crate::key::KeyRef;
@@ -32,6 +32,7 @@ use journal::Journal;
 use record::{Record, SPREAD};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use uses::Uses;
 use versions::SlotVersions;
 use walk::Walk;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -47,6 +48,8 @@ mod record;
 mod reshape;
 mod scan;
 mod touch;
+mod usage;
+mod uses;
 mod versions;
 mod victims;
 mod walk;
@@ -57,6 +60,8 @@ pub(crate) use record::{RecordBytes, RecordView, entry_bytes};
 pub(crate) use scan::SCAN_COMPARISONS;
 pub use scan::{ROUND_CURSOR_BITS, SCAN_BYTES, SCAN_SLOT_SHIFT, ScanQuery, ScanStep};
 pub use touch::TOUCHED_AT_ONCE;
+pub(crate) use uses::Access;
+pub use uses::{KeyUses, REPORTED_KEY_BYTES, Reporting};
 
 /// The keys and values of one shard, for readers.
 pub struct Table {
@@ -64,6 +69,7 @@ pub struct Table {
     seed: u64,
     /// `None` for databases that have no slot here.
     databases: [Option<Arc<Database>>; DATABASES as usize],
+    uses: Arc<Uses>,
 }
 
 impl std::fmt::Debug for Table {
@@ -76,21 +82,28 @@ impl Table {
     fn new(range: SlotRange, seed: u64) -> Self {
         let database = |db: usize| Some(range.intersection(slots_of(db as u8))).filter(|own| !own.is_empty());
         let databases = std::array::from_fn(|db| database(db).map(|own| Arc::new(Database::new(own))));
-        Table { range, seed, databases }
+        Table { range, seed, databases, uses: Arc::default() }
     }
 
-    /// Shows a key, even if it has expired. The value cannot change while `f` runs.
+    /// Shows a key, even if it has expired. The value cannot change while `f` runs. It counts as a use at this replica.
     pub fn get<R>(&self, key: KeyRef<'_>, f: impl FnOnce(Option<Entry<'_>>) -> R) -> R {
+        self.look(key, Access::Logged, f)
+    }
+
+    /// As [`Table::get`].
+    pub(crate) fn look<R>(&self, key: KeyRef<'_>, access: Access, f: impl FnOnce(Option<Entry<'_>>) -> R) -> R {
         let Some(slot) = self.database(key.db).and_then(|d| d.slot(key.slot)) else { return f(None) };
-        let hash = self.hash(key.db, key.bytes);
+        let (hash, now) = (self.hash(key.db, key.bytes), self.uses.now());
         let directory = read(slot);
-        let records = read(&directory.segment(hash).records);
-        if records.hits.is_empty() {
-            return f(records.find(hash, |r| r.is(&key)).map(|index| records.item(index).entry()));
+        let records = directory.segment(hash).records_at(now);
+        let Some(index) = records.find(hash, |r| r.is(&key)) else { return f(None) };
+        if access != Access::Peek {
+            let before = records.usage(index).count(records.base, now);
+            if access == Access::Local {
+                self.uses.report(before, || eviction::Name::new(key.slot, hash));
+            }
         }
-        let index = records.find(hash, |r| r.is(&key));
-        index.inspect(|index| records.hit(*index));
-        f(index.map(|index| records.item(index).entry()))
+        f(Some(records.item(index).entry()))
     }
 
     /// Number of keys of a database. Expired keys count until their records are removed.
@@ -145,12 +158,6 @@ impl Table {
         self.present().map(|d| d.earliest.load(Relaxed)).min().unwrap_or(u64::MAX)
     }
 
-    #[cfg(test)]
-    pub(crate) fn hits_bytes(&self) -> usize {
-        let of = |d: &Directory| d.segments().map(|s| size_of_val(&read(&s.records).hits[..])).sum::<usize>();
-        self.present().flat_map(|d| &d.slots).map(|s| of(&read(s))).sum()
-    }
-
     /// The cluster's secret, which seeds the key hash.
     pub(crate) fn seed(&self) -> u64 {
         self.seed
@@ -164,11 +171,11 @@ impl Table {
     /// A table with only one of the databases.
     fn alone(&self, db: u8) -> Table {
         let databases = std::array::from_fn(|i| self.databases[i].clone().filter(|_| i == usize::from(db)));
-        Table { databases, ..*self }
+        Table { databases, uses: self.uses.clone(), ..*self }
     }
 
     pub(crate) fn hash(&self, db: u8, key: &[u8]) -> u64 {
-        xxh3_64_with_seed(key, self.seed ^ (u64::from(db) + 1).wrapping_mul(SPREAD))
+        key_hash(self.seed, db, key)
     }
 
     fn hash_of(&self, r: &Record) -> u64 {
@@ -253,7 +260,8 @@ impl TableWriter {
         let hash = t.hash(key.db, key.bytes);
         let directory = read(slot);
         let segment = directory.segment(hash);
-        let mut records = write(&segment.records);
+        let (mut records, now) = (write(&segment.records), t.uses.now());
+        records.keep_base(now);
         let (mut overfull, mut emptied, mut created, mut begins_to_expire) = (false, false, false, false);
         let answer = match records.find(hash, |r| r.is(&key)) {
             Some(index) => {
@@ -293,7 +301,7 @@ impl TableWriter {
                     }
                 }
                 if edit != Edit::Delete {
-                    records.hit(index);
+                    records.usage(index).count(records.base, now);
                 }
                 answer
             }
@@ -305,11 +313,8 @@ impl TableWriter {
                     }
                     database.account(&directory, segment, Some((&record, hash)), None);
                     (created, begins_to_expire) = (true, record.expires());
-                    records.insert(hash, record);
+                    records.insert(hash, record, now);
                     overfull = segment.is_overfull(&records);
-                    if self.queues.is_some() {
-                        records.fit_hits();
-                    }
                 }
                 answer
             }
@@ -358,7 +363,7 @@ impl TableWriter {
             let database = t.databases[i].as_ref()?;
             Some(if goes(&(i as u8)) { Arc::new(Database::new(database.range)) } else { database.clone() })
         });
-        let table = Arc::new(Table { databases, ..*t });
+        let table = Arc::new(Table { databases, uses: t.uses.clone(), ..*t });
         let old = std::mem::replace(&mut self.table, table);
         match &mut self.journal {
             Some(journal) => journal.flushed(old, replaced),
@@ -383,6 +388,11 @@ impl TableWriter {
     pub(crate) fn discard(&mut self, garbage: impl IntoIterator<Item = Garbage>) {
         self.garbage.extend(garbage);
     }
+}
+
+#[inline]
+pub(crate) fn key_hash(seed: u64, db: u8, key: &[u8]) -> u64 {
+    xxh3_64_with_seed(key, seed ^ (u64::from(db) + 1).wrapping_mul(SPREAD))
 }
 
 /// If the writer panicked, its replica has stopped. Readers see the state as it is.

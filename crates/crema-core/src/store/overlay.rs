@@ -5,7 +5,7 @@
 
 use super::record::Record;
 use super::scan::SCAN_COMPARISONS;
-use super::{SCAN_SLOT_SHIFT, ScanQuery, ScanStep, Table, TableWriter};
+use super::{Access, KeyUses, SCAN_SLOT_SHIFT, ScanQuery, ScanStep, Table, TableWriter};
 use crate::collection::{Garbage, Tree};
 use crate::glob::glob_match;
 use crate::key::KeyRef;
@@ -28,10 +28,19 @@ pub(crate) enum Reader<'s> {
 /// Each method is that of [`Table`].
 impl Reader<'_> {
     #[inline]
-    pub(crate) fn get<R>(self, key: KeyRef<'_>, show: impl FnOnce(Option<Entry<'_>>) -> R) -> R {
+    pub(crate) fn look<R>(self, key: KeyRef<'_>, access: Access, show: impl FnOnce(Option<Entry<'_>>) -> R) -> R {
         match self {
-            Reader::Table(table) => table.get(key, show),
-            Reader::Overlay(overlay) => overlay.get(key, show),
+            Reader::Table(table) => table.look(key, access, show),
+            Reader::Overlay(overlay) => overlay.look(key, access, show),
+        }
+    }
+
+    pub(crate) fn idle_seconds(self, key: KeyRef<'_>) -> u32 {
+        match self {
+            Reader::Table(table) => KeyUses(table).idle_seconds(key),
+            Reader::Overlay(overlay) => {
+                overlay.changed(key).map_or_else(|| KeyUses(&overlay.base).idle_seconds(key), |_| 0)
+            }
         }
     }
 
@@ -94,6 +103,12 @@ impl Writer<'_> {
         }
     }
 
+    /// Of the lookups through [`Writer::reader`].
+    #[inline]
+    pub(crate) fn access(&self) -> Access {
+        if let Writer::Overlay(overlay) = self { overlay.access } else { Access::Logged }
+    }
+
     #[inline]
     pub(crate) fn edit<'v, R>(
         &mut self,
@@ -103,7 +118,7 @@ impl Writer<'_> {
         match self {
             Writer::Table(table) => table.edit(key, decide),
             Writer::Overlay(overlay) => {
-                let (answer, edit) = overlay.get(key, decide);
+                let (answer, edit) = overlay.look(key, overlay.access, decide);
                 overlay.edit(key, edit);
                 answer
             }
@@ -135,6 +150,7 @@ impl Writer<'_> {
 /// See the module documentation.
 pub(crate) struct Overlay {
     base: Arc<Table>,
+    access: Access,
     databases: [Layer; DATABASES as usize],
     /// The number of changes so far.
     edits: u64,
@@ -189,17 +205,20 @@ impl TableWriter {
 }
 
 impl Overlay {
-    pub(crate) fn new(base: Arc<Table>) -> Self {
+    pub(crate) fn new(base: Arc<Table>, access: Access) -> Self {
         let databases = std::array::from_fn(|db| {
             let bytes = base.database(db as u8).map_or(0, |database| database.sizes.bytes.load(Relaxed));
             Layer { keys: base.len(db as u8), bytes, ..Layer::default() }
         });
-        Overlay { base, databases, edits: 0, held: 0, new_pages: 0, misses: None }
+        Overlay { base, access, databases, edits: 0, held: 0, new_pages: 0, misses: None }
     }
 
     /// An overlay without a table, for keys of any slot. It knows only the keys of [`Overlay::put`].
     pub(crate) fn for_copies() -> Self {
-        Overlay { misses: Some(RefCell::default()), ..Overlay::new(Arc::new(Table::new(SlotRange::default(), 0))) }
+        Overlay {
+            misses: Some(RefCell::default()),
+            ..Overlay::new(Arc::new(Table::new(SlotRange::default(), 0)), Access::Peek)
+        }
     }
 
     /// Sets a key, or marks it as absent.
@@ -277,13 +296,13 @@ impl Overlay {
 
     /// Not inlined, to keep the code for tables small.
     #[inline(never)]
-    fn get<R>(&self, key: KeyRef<'_>, show: impl FnOnce(Option<Entry<'_>>) -> R) -> R {
+    fn look<R>(&self, key: KeyRef<'_>, access: Access, show: impl FnOnce(Option<Entry<'_>>) -> R) -> R {
         match self.changed(key) {
             Some(changed) => show((!changed.deleted).then(|| changed.record.entry())),
             None if self.databases[usize::from(key.db)].flushed => show(None),
             None => {
                 self.misses.iter().for_each(|misses| misses.borrow_mut().push((key.db, key.bytes.to_vec())));
-                self.base.get(key, show)
+                self.base.look(key, access, show)
             }
         }
     }
@@ -292,7 +311,7 @@ impl Overlay {
         if edit == Edit::Keep {
             return;
         }
-        let (old_bytes, new) = self.get(key, |old| {
+        let (old_bytes, new) = self.look(key, Access::Peek, |old| {
             let bytes = old.map(|old| super::entry_bytes(key, old));
             (bytes, Record::edited(0, &key, old, edit))
         });

@@ -8,6 +8,10 @@
 //! Open addressing with linear probing. The table grows by a seventh to a fourth, in sizes that the allocator serves
 //! without waste. With hashbrown, which doubles its tables, each of a million keys took 8 bytes more.
 //! Growing moves items by their tags alone.
+//!
+//! The [`Usage`] of an item lies beside its tag, because a lookup has loaded that cache line.
+
+use super::usage::Usage;
 
 /// A place that has been empty since the table was built.
 const EMPTY: u16 = 0;
@@ -16,10 +20,16 @@ const GRAVE: u16 = 1;
 /// The other fifteen bits of a tag are those of the hash.
 const TAKEN: u16 = 0x8000;
 
+#[derive(Debug, Default)]
+struct Head {
+    tag: u16,
+    usage: Usage,
+}
+
 /// Places without an item hold `T`'s default, which should not allocate.
 #[derive(Debug, Default)]
 pub(crate) struct Packed<T> {
-    tags: Box<[u16]>,
+    heads: Box<[Head]>,
     items: Box<[T]>,
     len: u32,
     graves: u32,
@@ -45,7 +55,7 @@ impl<T: Default> Packed<T> {
         }
         let places = places_for(items);
         Packed {
-            tags: vec![EMPTY; places].into(),
+            heads: (0..places).map(|_| Head::default()).collect(),
             items: (0..places).map(|_| T::default()).collect(),
             len: 0,
             graves: 0,
@@ -57,11 +67,11 @@ impl<T: Default> Packed<T> {
     }
 
     pub(crate) fn places(&self) -> usize {
-        self.tags.len()
+        self.heads.len()
     }
 
     pub(crate) fn capacity(&self) -> usize {
-        most(self.tags.len())
+        most(self.heads.len())
     }
 
     pub(crate) fn is_full(&self) -> bool {
@@ -74,18 +84,18 @@ impl<T: Default> Packed<T> {
     }
 
     fn home(&self, tag: u16) -> usize {
-        (usize::from(tag & !TAKEN) * self.tags.len()) >> 15
+        (usize::from(tag & !TAKEN) * self.heads.len()) >> 15
     }
 
     fn candidates(&self, hash: u64) -> impl Iterator<Item = usize> + '_ {
         let tag = Self::tag(hash);
-        self.probes(tag).take_while(|p| self.tags[*p] != EMPTY).filter(move |p| self.tags[*p] == tag)
+        self.probes(tag).take_while(|p| self.heads[*p].tag != EMPTY).filter(move |p| self.heads[*p].tag == tag)
     }
 
     /// All places, from the tag's home on. A chain of two ranges would not be inlined.
     #[inline]
     fn probes(&self, tag: u16) -> impl Iterator<Item = usize> + use<T> {
-        let (home, places) = (self.home(tag), self.tags.len());
+        let (home, places) = (self.home(tag), self.heads.len());
         (home..home + places).map(move |p| if p < places { p } else { p - places })
     }
 
@@ -100,7 +110,7 @@ impl<T: Default> Packed<T> {
     /// Loads the place where a search for `hash` begins. `load` reads something of an item.
     pub(crate) fn touch(&self, hash: u64, load: impl Fn(&T) -> usize) {
         let home = self.home(Self::tag(hash));
-        std::hint::black_box((self.tags.get(home).copied(), self.items.get(home).map(load)));
+        std::hint::black_box((self.heads.get(home).map(|head| head.tag), self.items.get(home).map(load)));
     }
 
     pub(crate) fn item(&self, index: usize) -> &T {
@@ -111,67 +121,77 @@ impl<T: Default> Packed<T> {
         &mut self.items[index]
     }
 
-    /// The item must be absent, and the table not full. Returns the item's index.
-    pub(crate) fn insert(&mut self, hash: u64, item: T) -> usize {
-        self.put(Self::tag(hash), item)
+    #[inline]
+    pub(super) fn usage(&self, index: usize) -> &Usage {
+        &self.heads[index].usage
     }
 
-    fn put(&mut self, tag: u16, item: T) -> usize {
+    /// The item must be absent, and the table not full. Returns the item's index.
+    pub(super) fn insert(&mut self, hash: u64, item: T, usage: Usage) -> usize {
+        self.put(Head { tag: Self::tag(hash), usage }, item)
+    }
+
+    fn put(&mut self, head: Head, item: T) -> usize {
         debug_assert!(!self.is_full(), "room is made before");
-        let index = self.probes(tag).find(|p| self.tags[*p] < TAKEN).expect("an eighth of the places is free");
-        self.graves -= u32::from(self.tags[index] == GRAVE);
-        self.tags[index] = tag;
+        let index =
+            self.probes(head.tag).find(|p| self.heads[*p].tag < TAKEN).expect("an eighth of the places is free");
+        self.graves -= u32::from(self.heads[index].tag == GRAVE);
+        self.heads[index] = head;
         self.items[index] = item;
         self.len += 1;
         index
     }
 
     pub(crate) fn remove(&mut self, index: usize) -> T {
-        debug_assert!(self.tags[index] >= TAKEN);
+        debug_assert!(self.heads[index].tag >= TAKEN);
         self.len -= 1;
-        let places = self.tags.len();
+        let places = self.heads.len();
         let next = if index + 1 == places { 0 } else { index + 1 };
-        if self.tags[next] == EMPTY {
+        if self.heads[next].tag == EMPTY {
             // No search continues beyond this place now, nor beyond graves before it.
-            self.tags[index] = EMPTY;
+            self.heads[index].tag = EMPTY;
             let mut before = index;
             loop {
                 before = if before == 0 { places - 1 } else { before - 1 };
-                if self.tags[before] != GRAVE {
+                if self.heads[before].tag != GRAVE {
                     break;
                 }
-                self.tags[before] = EMPTY;
+                self.heads[before].tag = EMPTY;
                 self.graves -= 1;
             }
         } else {
-            self.tags[index] = GRAVE;
+            self.heads[index].tag = GRAVE;
             self.graves += 1;
         }
         std::mem::take(&mut self.items[index])
     }
 
-    /// Moves the items to a table with room for `items`. Calls `moved` with the old and new index of each.
-    pub(crate) fn rebuilt(self, items: usize, mut moved: impl FnMut(usize, usize)) -> Packed<T> {
+    /// Moves the items to a table with room for `items`.
+    pub(crate) fn rebuilt(self, items: usize) -> Packed<T> {
         let mut table = Packed::with_capacity(items.max(self.len()));
-        for (from, (tag, item)) in self.tags.iter().zip(self.items).enumerate() {
-            if *tag >= TAKEN {
-                moved(from, table.put(*tag, item));
-            }
-        }
+        self.into_places().for_each(|(head, item)| _ = table.put(head, item));
         table
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &T> {
-        self.tags.iter().zip(&self.items).filter(|(tag, _)| **tag >= TAKEN).map(|(_, item)| item)
+        self.with_usages().map(|(item, _)| item)
+    }
+
+    pub(super) fn with_usages(&self) -> impl Iterator<Item = (&T, &Usage)> {
+        self.heads.iter().zip(&self.items).filter(|(head, _)| head.tag >= TAKEN).map(|(head, item)| (item, &head.usage))
     }
 
     /// The caller must not change the hashes of items.
     pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = &mut T> {
-        self.tags.iter().zip(&mut self.items).filter(|(tag, _)| **tag >= TAKEN).map(|(_, item)| item)
+        self.heads.iter().zip(&mut self.items).filter(|(head, _)| head.tag >= TAKEN).map(|(_, item)| item)
     }
 
-    pub(crate) fn into_items(self) -> impl Iterator<Item = T> {
-        self.tags.into_iter().zip(self.items).filter(|(tag, _)| *tag >= TAKEN).map(|(_, item)| item)
+    pub(super) fn into_items(self) -> impl Iterator<Item = (T, Usage)> {
+        self.into_places().map(|(head, item)| (item, head.usage))
+    }
+
+    fn into_places(self) -> impl Iterator<Item = (Head, T)> {
+        self.heads.into_iter().zip(self.items).filter(|(head, _)| head.tag >= TAKEN)
     }
 }
 
@@ -202,7 +222,7 @@ mod tests {
                         assert_eq!(Some(t.remove(index).1), model.remove(&key));
                         if t.len() < t.capacity() / 4 {
                             let len = t.len();
-                            t = t.rebuilt(len * 2, |_, _| {});
+                            t = t.rebuilt(len * 2);
                         }
                     }
                     Some(index) => {
@@ -213,15 +233,15 @@ mod tests {
                     None => {
                         if t.is_full() {
                             let len = t.len();
-                            t = t.rebuilt(len + 1, |_, _| {});
+                            t = t.rebuilt(len + 1);
                         }
-                        let index = t.insert(hash(key, spread), (key, step));
+                        let index = t.insert(hash(key, spread), (key, step), Usage::default());
                         assert_eq!(*t.item(index), (key, step));
                         model.insert(key, step);
                     }
                 }
                 assert_eq!(t.len(), model.len());
-                let count = |tag| t.tags.iter().filter(|t| **t == tag).count();
+                let count = |tag| t.heads.iter().filter(|head| head.tag == tag).count();
                 assert_eq!((t.graves as usize, count(EMPTY) > 0 || t.places() == 0), (count(GRAVE), true));
             }
             let mut items: Vec<_> = t.iter().copied().collect();
@@ -247,23 +267,11 @@ mod tests {
         let t = (0..1000u64).fold(Packed::<u64>::default(), |mut t, n| {
             if t.is_full() {
                 let len = t.len();
-                t = t.rebuilt(len + 1, |_, _| {});
+                t = t.rebuilt(len + 1);
             }
-            t.insert(hash(n, true), n);
+            t.insert(hash(n, true), n, Usage::default());
             t
         });
         assert!(t.places() <= 1280, "{}", t.places());
-    }
-
-    #[test]
-    fn rebuilding_reports_all_moves() {
-        let mut t = Packed::with_capacity(3);
-        for n in 0..3u64 {
-            t.insert(hash(n, true), Some(n));
-        }
-        let before: Vec<Option<u64>> = t.items.to_vec();
-        let mut moves = Vec::new();
-        let t = t.rebuilt(40, |from, to| moves.push((from, to)));
-        assert!(moves.len() == 3 && moves.iter().all(|(from, to)| before[*from] == *t.item(*to)));
     }
 }

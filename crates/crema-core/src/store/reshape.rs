@@ -2,6 +2,7 @@
 //! afterwards.
 
 use super::database::Database;
+use super::uses::Uses;
 use super::versions::SlotVersions;
 use super::walk::Walk;
 use super::{Table, TableWriter, read};
@@ -21,7 +22,8 @@ impl Table {
             let whole = parts.iter().find(|part| part.range == own);
             Some(whole.map_or_else(|| Arc::new(Database::gather(own, &parts)), |whole| Arc::clone(whole)))
         });
-        Table { range, databases, seed: sources[0].table.seed }
+        let uses = Arc::new(Uses::continued(sources.iter().map(|source| &*source.table.uses)));
+        Table { range, databases, seed: sources[0].table.seed, uses }
     }
 
     /// The slot at which a split gives the most even bytes. `None` if one side would get less than a quarter.

@@ -5,7 +5,7 @@
 use super::database::lower;
 use super::record::Record;
 use super::walk::WALK_VISITS;
-use super::{Position, Table, TableWriter, read, write};
+use super::{Position, Table, TableWriter, read};
 use crate::key::{KeyRef, Victim};
 use crate::limits::EVICTION_BYTES_PER_KEY;
 use crate::slot::Slot;
@@ -19,6 +19,8 @@ use std::sync::atomic::Ordering::Relaxed;
 const VICTIM_VISITS: usize = 65_536;
 /// The queues of victims are rebuilt only when more names than this are missing or stale.
 const STRAY_NAMES: usize = 4096;
+/// A key that enters new queues keeps one hit, if it was used within so many seconds.
+const RECENT_SECONDS: u32 = 60;
 /// Policies by expiry look at this many times as many records as needed. Redis uses five.
 const SAMPLE: usize = 10;
 
@@ -75,7 +77,7 @@ impl TableWriter {
         found
     }
 
-    /// How long the next victim has waited. The first call starts to record the use of keys.
+    /// How long the next victim has waited. The first call starts the queues.
     pub(crate) fn victim_age(&mut self, policy: EvictionPolicy, now: u64) -> u64 {
         if !matches!(policy.order(), Order::Random | Order::Soonest) {
             self.keep_queues(policy);
@@ -209,17 +211,20 @@ impl TableWriter {
 
     /// Adds a limited number of older records to the queues.
     fn adopt(&mut self, queues: &mut Queues) {
-        let (t, policy) = (&*self.table, queues.policy());
+        let (t, policy, now) = (&*self.table, queues.policy(), self.table.uses.now());
         let mut visits = VICTIM_VISITS;
         while let Some(at) = self.adopting
             && visits > 0
         {
             self.adopting = t.pass(at, |segment| {
-                let mut records = write(&segment.records);
-                records.fit_hits();
+                let records = read(&segment.records);
                 visits = visits.saturating_sub(records.len());
-                let names = records.iter().filter(|r| r.may_go(policy));
-                names.for_each(|r| queues.adopt(Name::new(Slot(at.slot), t.hash_of(r))));
+                for (record, usage) in records.with_usages().filter(|(record, _)| record.may_go(policy)) {
+                    // Only a leader lowers the hits, so those of a follower say little.
+                    let is_recent = now.saturating_sub(usage.last(records.base, now)) < RECENT_SECONDS;
+                    usage.change_hits(|hits| hits.min(is_recent.into()));
+                    queues.adopt(Name::new(Slot(at.slot), t.hash_of(record)));
+                }
             });
         }
     }
@@ -320,7 +325,7 @@ impl Table {
             let index = records.find(name.hash(), |r| name.is(self.hash_of(r)))?;
             let record = records.item(index);
             let expired = has_expired(record.expire_at(), now);
-            let used = Used { hits: records.set_hits(index, change), expired };
+            let used = Used { hits: records.usage(index).change_hits(change), expired };
             record.may_go(policy).then(|| (used, self.hash_of(record), record.bytes()))
         })
     }

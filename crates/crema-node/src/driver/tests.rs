@@ -128,7 +128,7 @@ impl HostInterface for Fake {
         vec![ShardId(7)]
     }
     fn tick_input(&self) -> HostInput {
-        HostInput::Tick { leases_used: Vec::new() }
+        HostInput::Tick { leases_used: Vec::new(), keys_used: Vec::new() }
     }
     fn next_tick(&self) -> MonoTime {
         self.lock().next_tick

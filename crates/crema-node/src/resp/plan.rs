@@ -316,6 +316,10 @@ fn for_shards(ctx: &Context<'_>, state: &mut ClientState, command: &Command<'_>,
                 out,
             );
         }
+        // Behind a write it would enter the log, and `apply` knows no idle times.
+        (_, Parsed::One(Op::IdleTime(_))) if ctx.sequencer.has_writes() || ctx.sequencer.run().is_some() => {
+            return Plan::Barrier;
+        }
         (_, Parsed::One(op)) if read_here(ctx, state, row, op, out) => return Plan::Replied,
         // MGET of one key, or BITFIELD. Several keys go to the host, so that they are read at one moment.
         (_, Parsed::Each(ops)) if ops.len() <= 1 && row.format == Format::Plain => {

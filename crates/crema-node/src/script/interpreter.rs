@@ -92,7 +92,7 @@ impl Request<'_> {
             .map_err(|rejected| [b"ERR ", &rejected.text[..]].concat())?
             .row;
         let command::Cmd::Scripts(cmd) = row.cmd else {
-            // KEYS or RANDOMKEY in a transaction.
+            // Such as KEYS in a transaction.
             self.commands(Origin::ReadOnlyScript, None).call(self.args, self.proto, self.out);
             return Ok(());
         };

@@ -10,6 +10,7 @@ use crate::effect::{Effects, LogWrite};
 use crate::members::Member;
 use crate::message::{Body, Envelope, LeaseStep};
 use crema_core::mutant::{Mutant, planted};
+use crema_core::store::KeyUses;
 use crema_core::{LogClock, LogIndex, MonoTime, NodeId, Now, Process, ReplicaId, Term};
 use raft::eraftpb::{Message, MessageType};
 use std::time::Duration;
@@ -42,7 +43,10 @@ impl Group {
     ) -> Result<(), ShortLog> {
         let id = match &envelope.body {
             Body::Raft(m) => ReplicaId(m.from),
-            Body::Sleep { from, .. } | Body::Lease { from, .. } | Body::History { from, .. } => *from,
+            Body::Sleep { from, .. }
+            | Body::Lease { from, .. }
+            | Body::History { from, .. }
+            | Body::Uses { from, .. } => *from,
         };
         let from_leader = envelope.is_from_leader();
         // A blank member has no vote, but raft-rs would grant one.
@@ -53,6 +57,7 @@ impl Group {
         match envelope.body {
             Body::History { term, step, .. } => self.forks.take_history(&mut self.raft, id, term, step, now.mono, out),
             _ if self.forks.differs_from(id) => {}
+            Body::Uses { keys, .. } => _ = self.data().inspect(|data| KeyUses(data.table()).count(&keys)),
             Body::Sleep { term, index, ok, .. } => {
                 let sleeps = match ok {
                     false => self.is_at_rest() && self.raft.accept_sleep(id, term, index, out),

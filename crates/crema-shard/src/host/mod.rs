@@ -37,6 +37,7 @@ use crate::limits::WHOLE_SHARE;
 use crate::message::{Answer, Control, Ticket};
 use crate::replica::Replica;
 use crate::replicas::Replicas;
+use crate::replicas::uses;
 use crate::shape::{Change, Objection};
 use crate::view::RoutingView;
 use crema_core::{MonoTime, NodeId, Now, ShardId};
@@ -149,7 +150,8 @@ impl Host {
             Input::LeaderHint(hint) => self.leader_hint(hint),
             Input::NodeGone(node) => self.node_gone(node),
             // The shell.
-            Input::Tick { leases_used } => {
+            Input::Tick { leases_used, keys_used } => {
+                keys_used.iter().for_each(|(shard, keys)| uses::report(&cx.replicas, *shard, keys, &mut cx.out));
                 leases_used.into_iter().for_each(|shard| cx.replicas.lease_used(shard, &mut cx.out));
                 self.tick(now);
             }
@@ -244,7 +246,8 @@ impl Host {
         let used = |r: &&Replica| {
             r.group().published().is_some_and(|p| p.take_used() && (r.leadership().leads || p.is_mostly_read()))
         };
-        Input::Tick { leases_used: self.cx.replicas.awake().filter(used).map(Replica::shard).collect() }
+        let leases_used = self.cx.replicas.awake().filter(used).map(Replica::shard).collect();
+        Input::Tick { leases_used, keys_used: uses::take(&self.cx.replicas) }
     }
 
     /// When [`Input::Tick`] is due.

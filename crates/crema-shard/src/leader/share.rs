@@ -53,6 +53,10 @@ impl MemoryShare {
         Some(Usage { fixed, evictable: machine.used() - fixed, ..Usage::default() })
     }
 
+    pub(crate) fn may_evict_soon(&self) -> bool {
+        self.eviction.is_some() && self.budget.is_some_and(|budget| (1..2 * self.used_then).contains(&budget.bytes))
+    }
+
     /// Whether the keys that cannot be evicted have nearly reached the budget.
     pub(crate) fn is_full(&self, group: &Group) -> bool {
         let budget = self.budget.unwrap_or_default().bytes;

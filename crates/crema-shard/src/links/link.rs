@@ -54,6 +54,7 @@ const LARGE_BACKLOG_BYTES: usize = 1024 * 1024;
 const SMALL_BACKLOG_BYTES: usize = 4 * 1024 * 1024;
 /// Most bytes of log entries that wait for one peer. The log shares their memory.
 pub const LOG_BACKLOG_BYTES: usize = 32 * 1024 * 1024;
+const USES_BACKLOG_BYTES: usize = 1024 * 1024;
 /// After this time without a report, the bytes in flight no longer count. A lost report would otherwise block the link
 /// for ever.
 const LOST_AFTER: Duration = Duration::from_secs(1);
@@ -362,11 +363,16 @@ impl Link {
 
     /// Queues a message. Returns `false` if too many log entries wait.
     pub fn push(&mut self, message: Message) -> bool {
+        // Reports of uses may be lost, and must not delay entries.
+        if matches!(&message, Message::Raft(Envelope { body: Body::Uses { .. }, .. }))
+            && self.waiting() > USES_BACKLOG_BYTES
+        {
+            return true;
+        }
         if let Message::Raft(envelope) = &message
-            && !envelope.is_append()
+            && envelope.is_urgent()
             && !self.is_calm()
         {
-            // Without log entries, a message has only some dozens of bytes.
             if self.urgent.is_empty() {
                 self.urgent.push(KIND_RAFT);
             }

@@ -377,6 +377,11 @@ impl Replica {
         self.share.size(&self.group)
     }
 
+    /// Whether it has a policy of eviction, and has used half of its budget.
+    pub(crate) fn may_evict_soon(&self) -> bool {
+        self.share.may_evict_soon()
+    }
+
     /// Whether the keys that cannot be evicted have nearly reached the budget.
     pub fn is_full(&self) -> bool {
         self.share.is_full(&self.group)

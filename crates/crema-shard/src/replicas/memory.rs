@@ -94,7 +94,7 @@ impl Replicas {
     }
 
     /// A replica here knows the size sooner than a report does.
-    fn usage_of(&self, shard: ShardId, now: Now) -> Usage {
+    pub(super) fn usage_of(&self, shard: ShardId, now: Now) -> Usage {
         let (reported, at) = self.memory.usage.get(&shard).copied().unwrap_or((Usage::default(), now.mono));
         let Usage { fixed, evictable, .. } = self.get(shard).and_then(Replica::size).unwrap_or(reported);
         let of_leader = if now.mono.since(at) < REPORT_VALID { reported } else { Usage::default() };

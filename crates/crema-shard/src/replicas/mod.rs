@@ -36,6 +36,7 @@ mod deferrals;
 mod memory;
 mod placement;
 mod reshaping;
+pub(crate) mod uses;
 
 const EXPIRY_CHECK_PERIOD: Duration = Duration::from_secs(1);
 const SNAPSHOTS_AT_ONCE: usize = 2;
@@ -99,6 +100,7 @@ pub struct Replicas {
     attendance: Attendance,
     connected: BTreeMap<NodeId, Incarnation>,
     memory: memory::Reports,
+    use_clock: uses::UseClock,
     dropped: u64,
     /// Bytes of uncommitted writes by group, at the last poll.
     backlogs: BTreeMap<ShardId, usize>,
@@ -143,6 +145,7 @@ impl Replicas {
             attendance: Attendance::default(),
             connected: BTreeMap::new(),
             memory: memory::Reports::default(),
+            use_clock: Default::default(),
             dropped: 0,
             backlogs: BTreeMap::new(),
             backlog: 0,
@@ -496,6 +499,8 @@ impl Replicas {
     /// Ticks every replica that is awake.
     pub fn tick(&mut self, now: Now, out: &mut Effects) {
         self.wake_for_expiry(now, out);
+        self.use_clock = self.use_clock.at(now);
+        uses::set_clocks(self, now);
         self.tick_children(out);
         let awake: Vec<ShardId> = self.awake().map(Replica::shard).collect();
         if awake.is_empty() {

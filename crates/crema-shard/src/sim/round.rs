@@ -76,6 +76,7 @@ impl World {
                         .map(|replica| replica.shard())
                         .filter(|shard| !shard.is_meta())
                         .collect(),
+                    keys_used: crate::replicas::uses::take(host.replicas()),
                 },
                 false => host.tick_input(),
             };

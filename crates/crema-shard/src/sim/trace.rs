@@ -140,6 +140,7 @@ fn describe(out: &mut String, channel: Channel, frame: &Bytes) {
                     ),
                     Body::Lease { term, step, .. } => write!(out, "[{:?} {step:?} t{term}] ", e.shard),
                     Body::History { term, step, .. } => write!(out, "[{:?} {step:?} t{term}] ", e.shard),
+                    Body::Uses { keys, .. } => write!(out, "[{:?} Uses of {} bytes] ", e.shard, keys.len()),
                     Body::Sleep { term, index, ok, .. } => {
                         write!(out, "[{:?} {} t{term} i{index}] ", e.shard, if *ok { "SleepOk" } else { "Sleep" })
                     }

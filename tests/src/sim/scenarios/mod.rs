@@ -39,6 +39,7 @@ mod stops;
 mod succession;
 mod times;
 mod tracking;
+mod uses;
 mod versions;
 mod voters;
 mod wrong_clocks;

@@ -54,6 +54,8 @@ fn all_ops() -> Vec<Op<'static>> {
         Op::Persist(Persist { key }),
         Op::Pttl(Pttl { key }),
         Op::Type(Type { key }),
+        Op::IdleTime(crate::operation::inspect::IdleTime { key }),
+        Op::Touch(crate::operation::inspect::Touch { key }),
         Op::DbSize(DbSize { db: 3 }),
         Op::AllKeys(crate::operation::keyspace::AllKeys {
             db: 3,

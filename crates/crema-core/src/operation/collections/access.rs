@@ -9,7 +9,7 @@ use crate::operation::expiry::EntryTime;
 use crate::operation::expiry::SetExpire;
 use crate::operation::failure::{Done, Failure};
 use crate::operation::state::{State, View};
-use crate::store::Reader;
+use crate::store::{Access, Reader};
 use crate::syntax::Refused;
 use crate::time::{LogTime, has_expired};
 use crate::value::Value;
@@ -24,6 +24,7 @@ type Declared<'d> = Option<&'d dyn Fn(&[u8]) -> bool>;
 /// Reads keys.
 pub(crate) struct Reading<'s> {
     store: Reader<'s>,
+    access: Access,
     db: u8,
     /// Its cutoff decides which fields have expired.
     pub(crate) time: EntryTime,
@@ -41,6 +42,7 @@ impl<'s> Reading<'s> {
     pub(crate) fn new(view: View<'s>, db: u8) -> Self {
         Reading {
             store: view.store,
+            access: view.access,
             db,
             time: view.time,
             now: view.now,
@@ -56,6 +58,7 @@ impl<'s> Reading<'s> {
         let time = EntryTime::new(log_time, 0);
         Reading {
             store,
+            access: Access::Local,
             db,
             time,
             now: log_time,
@@ -82,7 +85,7 @@ impl<'s> Reading<'s> {
 
     /// Calls `show` with a key of any type. This holds a lock, so `show` must be short and read no other key.
     pub(crate) fn entry<R>(&self, key: &[u8], show: impl FnOnce(Option<Entry<'_>>) -> Done<R>) -> Done<R> {
-        self.store.get(self.key(key)?, |entry| {
+        self.store.look(self.key(key)?, self.access, |entry| {
             let live = entry.filter(|entry| !has_expired(entry.expire_at, self.time.cutoff().0));
             if let Some(at) = live.and_then(Entry::first_expiry) {
                 if self.now > self.time.log_time && has_expired(at, self.time.cutoff_at(self.now).0) {

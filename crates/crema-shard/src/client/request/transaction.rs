@@ -103,8 +103,8 @@ impl<'a> Transaction<'a> {
                 self.ops.push(DbSize { db }.into());
                 (None, row.format)
             }
-            // Another search takes too long for the core thread, so it runs like a script.
-            Parsed::One(Op::RunScript(_)) | Parsed::Search(_) => {
+            // Another search takes too long for the core thread, and `apply` knows no idle times. So they run like scripts.
+            Parsed::One(Op::RunScript(_) | Op::IdleTime(_)) | Parsed::Search(_) => {
                 self.ops.push(command.for_leader(self.place.map(Place::slot)));
                 (None, row.format)
             }
