@@ -254,7 +254,7 @@ pub const HUNTS: [Hunt; 78] = [
 ];
 
 /// Random faults seldom meet these. A scenario or a schedule finds each.
-pub const IN_SCENARIOS: [Mutant; 36] = [
+pub const IN_SCENARIOS: [Mutant; 38] = [
     Mutant::ReadOvertakes,
     Mutant::StatesFromLeaders,
     Mutant::CutMillisecond,
@@ -291,6 +291,8 @@ pub const IN_SCENARIOS: [Mutant; 36] = [
     Mutant::ForwardClock,
     Mutant::PartialAsRefused,
     Mutant::UnreportedUses,
+    Mutant::TailMissesVictims,
+    Mutant::HolderAheadOfCaches,
 ];
 
 /// Its command-line name.

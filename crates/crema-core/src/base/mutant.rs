@@ -234,11 +234,15 @@ pub enum Mutant {
     MessageBeforeInvalidation,
     /// A replica does not report its reads to the others.
     UnreportedUses,
+    /// A holder answers for keys that an unapplied entry evicts.
+    TailMissesVictims,
+    /// A holder learns of a commit before the caches of clients are invalidated.
+    HolderAheadOfCaches,
 }
 
 impl Mutant {
     /// All faults.
-    pub const ALL: [Mutant; 114] = [
+    pub const ALL: [Mutant; 116] = [
         Mutant::AckBeforeApply,
         Mutant::ReusedReadContext,
         Mutant::PersistAfterSend,
@@ -353,6 +357,8 @@ impl Mutant {
         Mutant::JobIgnoresPredecessor,
         Mutant::MessageBeforeInvalidation,
         Mutant::UnreportedUses,
+        Mutant::TailMissesVictims,
+        Mutant::HolderAheadOfCaches,
     ];
 }
 

@@ -77,7 +77,7 @@ pub const FULL_REPLY_VERSION: u32 = 16;
 pub const FIELD_GROWTH_VERSION: u32 = 16;
 /// The first one in which plain commands travel in runs.
 pub const RUN_VERSION: u32 = 16;
-/// The first one in which replicas report the uses of keys to each other.
+/// The first one in which replicas report the uses of keys to each other, and keep their leases beside eviction and caches.
 pub const USES_VERSION: u32 = 16;
 
 /// For the tables of operations and commands, which do not compile with another number.

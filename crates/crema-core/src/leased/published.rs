@@ -65,9 +65,11 @@ impl Eq for Published {}
 impl Published {
     /// Readers cannot use it until the cell is opened.
     pub fn new(table: Arc<Table>, log_time: LogTime) -> Self {
+        let tail = Tail::default();
+        tail.set_seed(table.seed());
         Published {
             cell: ReadCell::default(),
-            tail: Tail::default(),
+            tail,
             table: ArcSwap::new(table),
             log_time: AtomicU64::new(log_time.0),
             version: AtomicU32::new(crate::version::CLUSTER_VERSION),
@@ -93,6 +95,7 @@ impl Published {
 
     pub(crate) fn set_table(&self, table: &Arc<Table>) {
         if !Arc::ptr_eq(&self.table.load(), table) {
+            self.tail.set_seed(table.seed());
             self.table.store(table.clone());
         }
     }

@@ -5,10 +5,10 @@ use crate::key::KeyRef;
 use crate::log::codec::{EntryBody, decode_entry};
 use crate::mutant::{Mutant, planted};
 use crate::operation::{Effects, Op};
+use crate::store::key_hash;
 use crate::time::{LogTime, has_expired};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering::Acquire, Ordering::Release};
-use xxhash_rust::xxh3::xxh3_64;
 
 /// Keys with the same bucket hide each other.
 const BUCKETS: usize = 4096;
@@ -18,12 +18,18 @@ const BUCKETS: usize = 4096;
 pub struct Tail {
     /// For each bucket, the last entry that writes one of its keys. Most replicas never need them.
     written: OnceLock<Box<[AtomicU64; BUCKETS]>>,
+    /// That of the table, because entries name their victims by its hash.
+    seed: AtomicU64,
     applied: AtomicU64,
     /// The leader's log time is not later.
     horizon: AtomicU64,
 }
 
 impl Tail {
+    pub(super) fn set_seed(&self, seed: u64) {
+        self.seed.store(seed, Release);
+    }
+
     /// Takes the next entry. Returns `false` if it may change other keys than it names.
     pub fn push(&self, index: u64, entry: &[u8]) -> bool {
         let Ok(entry) = decode_entry(entry) else { return false };
@@ -38,6 +44,11 @@ impl Tail {
             | EntryBody::SetLimits(_)
             | EntryBody::SetHeadroom(_)
             | EntryBody::Remove { expired_only: true, .. } => true,
+            EntryBody::Evict { victims, .. } => {
+                let victims = victims.iter().filter(|_| !planted(Mutant::TailMissesVictims));
+                victims.for_each(|victim| self.mark_hash(index, victim.hash));
+                true
+            }
             _ => planted(Mutant::TailMissesJobs),
         }
     }
@@ -53,11 +64,20 @@ impl Tail {
             _ if !op.is_write() || op.is_condition() => true,
             _ if !op.runs_on_write_sets() || op.depends_on_waiters() || op.keys().next().is_none() => false,
             _ => {
-                let written = self.written.get_or_init(|| Box::new([const { AtomicU64::new(0) }; BUCKETS]));
-                op.keys().for_each(|key| written[bucket(key)].store(index, Release));
+                op.keys().for_each(|key| self.mark_hash(index, self.hash(key)));
                 true
             }
         }
+    }
+
+    fn mark_hash(&self, index: u64, hash: u64) {
+        let written = self.written.get_or_init(|| Box::new([const { AtomicU64::new(0) }; BUCKETS]));
+        written[bucket(hash)].store(index, Release);
+    }
+
+    #[inline]
+    fn hash(&self, key: KeyRef<'_>) -> u64 {
+        key_hash(self.seed.load(Acquire), key.db, key.bytes)
     }
 
     /// The entries up to this one have left the tail.
@@ -79,7 +99,7 @@ impl Tail {
     /// A reader asks this before it reads the value.
     #[inline]
     pub(super) fn may_write(&self, key: KeyRef<'_>) -> bool {
-        self.written.get().is_some_and(|all| all[bucket(key)].load(Acquire) > self.applied.load(Acquire))
+        self.written.get().is_some_and(|all| all[bucket(self.hash(key))].load(Acquire) > self.applied.load(Acquire))
             && !planted(Mutant::ReadIgnoresTail)
     }
 
@@ -88,6 +108,6 @@ impl Tail {
     }
 }
 
-fn bucket(key: KeyRef<'_>) -> usize {
-    xxh3_64(key.bytes) as usize % BUCKETS
+fn bucket(hash: u64) -> usize {
+    hash as usize % BUCKETS
 }

@@ -74,7 +74,7 @@ impl Group {
             return Ok(());
         }
         if self.applying.forget_task() {
-            self.state.hide_changes();
+            self.state.hide_changes(self.raft.leads());
             let Some(progress) = self.data_mut().map(StateMachine::resume) else { return Ok(()) };
             self.take_progress(progress, &mut on_applied, out)?;
         }
@@ -118,7 +118,7 @@ impl Group {
             entry = ready;
         }
         self.state.apply_by_own_clock(now);
-        self.state.hide_changes();
+        self.state.hide_changes(self.raft.leads());
         self.raft.applied_term = Term(entry.term);
         self.apply_members(&entry, out)?;
         // The state machine sees a change of members as an empty entry.

@@ -11,7 +11,7 @@ use super::state::AppliedState;
 use crate::effect::Effects;
 use crate::message::LeaseStep;
 use crema_core::mutant::{Mutant, planted};
-use crema_core::version::FOLLOWER_LEASE_VERSION;
+use crema_core::version::{FOLLOWER_LEASE_VERSION, USES_VERSION};
 use crema_core::{LimitPolicy, LogTime, MonoTime, Now, ReplicaId, StateMachine, Term};
 use raft::eraftpb::EntryType;
 use raft::{GetEntriesContext, StateRole};
@@ -37,10 +37,11 @@ struct Held {
     last_unknown: u64,
 }
 
-/// Only the leader knows when the caches of clients are invalidated. And it must see the reads to choose its victims.
-fn needs_leader(machine: &StateMachine) -> bool {
+/// Leaders of earlier versions do not wait for the caches of clients before a holder applies, and do not hear of its reads.
+fn needs_leader(raft: &RaftNode, machine: &StateMachine) -> bool {
     let limits = machine.limits();
-    !machine.trackers().is_empty() || limits.max_bytes != 0 && limits.policy == LimitPolicy::Evict
+    !raft.version.at_least(USES_VERSION)
+        && (!machine.trackers().is_empty() || limits.max_bytes != 0 && limits.policy == LimitPolicy::Evict)
 }
 
 impl FollowerLease {
@@ -49,7 +50,7 @@ impl FollowerLease {
             && raft.version.at_least(FOLLOWER_LEASE_VERSION)
             && !raft.cannot_serve()
             && !raft.asleep()
-            && state.machine.data().is_some_and(|machine| !needs_leader(machine))
+            && state.machine.data().is_some_and(|machine| !needs_leader(raft, machine))
             && raft.blocks_elections_with(ReplicaId(raft.raw.raft.leader_id))
     }
 

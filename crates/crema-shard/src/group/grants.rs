@@ -11,7 +11,7 @@ use super::state::AppliedState;
 use crate::effect::Effects;
 use crate::message::{Body, LeaseStep};
 use crema_core::mutant::{Mutant, planted};
-use crema_core::{MonoTime, Now, Process, ReplicaId};
+use crema_core::{LogIndex, MonoTime, Now, Process, ReplicaId};
 use raft::ProgressState;
 use raft::eraftpb::{Message, MessageType};
 use std::collections::BTreeMap;
@@ -42,6 +42,8 @@ struct Holder {
     /// Its last ask, by its own clock.
     asked: MonoTime,
     until: MonoTime,
+    /// It may have learned of the commits up to this entry before it became a holder.
+    known_commit: LogIndex,
 }
 
 impl Grants {
@@ -80,7 +82,7 @@ impl Grants {
         self.asks.clear();
     }
 
-    /// A refused follower asks again.
+    /// A refused follower asks again. A new holder gets its grant when it may show all that it has applied.
     pub(super) fn answer_asks(
         &mut self,
         raft: &mut RaftNode,
@@ -89,15 +91,25 @@ impl Grants {
         now: Now,
         out: &mut Effects,
     ) {
-        while let Some((id, (process, asked))) = self.asks.pop_first() {
-            if !self.may_grant(raft, state, leading, id, now.mono) {
+        for (id, (process, asked)) in std::mem::take(&mut self.asks) {
+            if !self.may_grant(raft, leading, id, now.mono) {
                 continue;
             }
             leading.pacing.send_deferred(raft);
             let until = now.mono.after(raft.timing.promise());
-            match self.holders.iter_mut().find(|holder| (holder.id, holder.process) == (id, process)) {
-                Some(holder) => (holder.asked, holder.until) = (holder.asked.max(asked), until),
-                None => self.holders.push(Holder { id, process, asked, until }),
+            let place = self.holders.iter().position(|holder| (holder.id, holder.process) == (id, process));
+            let place = place.unwrap_or_else(|| {
+                self.holders.push(Holder { id, process, asked, until, known_commit: raft.committed() });
+                self.holders.len() - 1
+            });
+            let holder = &mut self.holders[place];
+            // A postponed ask must not prolong the wait for a lost holder.
+            if holder.asked < asked {
+                (holder.asked, holder.until) = (asked, until);
+            }
+            if leading.shown_to_holders(state.applied()) < holder.known_commit {
+                self.asks.insert(id, (process, asked));
+                continue;
             }
             // raft-rs can commit so far without a further acknowledgement.
             let others = raft.raw.raft.prs().iter().filter(|(other, _)| **other != raft.id.0);
@@ -106,20 +118,11 @@ impl Grants {
         }
     }
 
-    fn may_grant(
-        &self,
-        raft: &RaftNode,
-        state: &AppliedState,
-        leading: &LeaderState,
-        id: ReplicaId,
-        now: MonoTime,
-    ) -> bool {
+    fn may_grant(&self, raft: &RaftNode, leading: &LeaderState, id: ReplicaId, now: MonoTime) -> bool {
         let keeps_up = |progress: &raft::Progress| {
             progress.state == ProgressState::Replicate && progress.next_idx > raft.committed().0
         };
-        // Without holders, followers may have learned of commits that this replica has not applied.
-        (self.has_holders() || state.applied() == raft.committed())
-            && !self.must_revoke(leading, id, now)
+        !self.must_revoke(leading, id, now)
             && !Self::is_slow(leading, id, now)
             && raft.blocks_elections_with(id)
             && raft.raw.raft.prs().get(id.0).is_some_and(keeps_up)
@@ -135,7 +138,9 @@ impl Grants {
 
     /// Call this with each tick.
     pub(super) fn expire(&mut self, raft: &mut RaftNode, now: MonoTime) {
-        self.end_grants(raft, |holder| holder.until <= now);
+        for Holder { process, asked, .. } in self.holders.clone().into_iter().filter(|holder| holder.until <= now) {
+            self.end_grants_to(raft, process, asked);
+        }
     }
 
     /// Call this with each tick.

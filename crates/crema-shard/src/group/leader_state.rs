@@ -2,6 +2,8 @@
 
 use super::lease::Lease;
 use super::pacing::Pacing;
+use crema_core::LogIndex;
+use crema_core::mutant::{Mutant, planted};
 
 #[derive(Default)]
 pub(super) struct LeaderState {
@@ -12,5 +14,15 @@ pub(super) struct LeaderState {
     /// See [`super::Group::hold_transfer`].
     pub(super) is_transfer_held: bool,
     /// See [`super::Group::show_until`].
-    pub(super) last_shown: Option<crema_core::LogIndex>,
+    pub(super) last_shown: Option<LogIndex>,
+    /// See [`super::Group::show_until`].
+    pub(super) invalidated: Option<LogIndex>,
+}
+
+impl LeaderState {
+    /// The last entry that holders may apply.
+    pub(super) fn shown_to_holders(&self, applied: LogIndex) -> LogIndex {
+        let invalidated = self.invalidated.filter(|_| !planted(Mutant::HolderAheadOfCaches));
+        self.last_shown.into_iter().chain(invalidated).fold(applied, LogIndex::min)
+    }
 }

@@ -182,7 +182,8 @@ impl Group {
                     .iter()
                     .for_each(|leading| self.grants.revoke(&self.raft, &self.state, leading, now, out));
             }
-            let shown = self.leading.as_ref().and_then(|leading| leading.last_shown).unwrap_or(self.applied()).0;
+            let applied = self.applied();
+            let shown = self.leading.as_ref().map_or(applied, |leading| leading.shown_to_holders(applied)).0;
             if m.commit > shown && !planted(Mutant::HolderAheadOfLeader) {
                 // A holder must not show a write before the leader does.
                 (m.commit, m.commit_term) = (shown, 0);

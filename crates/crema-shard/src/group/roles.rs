@@ -434,7 +434,7 @@ impl Group {
             || self.grants.forbids_vote(now.mono) && !self.raft.leads()
     }
 
-    /// Opens the keys to readers on other threads while it has a lease, unless the caches of clients are behind.
+    /// Opens the keys to readers on other threads while it has a lease, unless it leads and the caches of clients are behind.
     pub(crate) fn publish(&mut self, caches_are_current: bool, now: Now) {
         let own = self.leading.as_ref().filter(|leading| leading.last_shown.is_none()).map(|leading| &leading.lease);
         let own =
@@ -450,10 +450,11 @@ impl Group {
         }
     }
 
-    /// While it has an index, reads under a lease must not see later entries.
-    pub(crate) fn show_until(&mut self, last: Option<LogIndex>) {
+    /// Reads under a lease must not see entries after these: `last` while messages are on their way, and `invalidated` while
+    /// the caches of clients are behind.
+    pub(crate) fn show_until(&mut self, last: Option<LogIndex>, invalidated: Option<LogIndex>) {
         if let Some(leading) = &mut self.leading {
-            leading.last_shown = last;
+            (leading.last_shown, leading.invalidated) = (last, invalidated);
         }
     }
 

@@ -98,9 +98,9 @@ impl AppliedState {
         self.machine.data().inspect(|data| data.published().cell().close());
     }
 
-    /// Other threads must not see a change before the caches are invalidated.
-    pub(super) fn hide_changes(&self) {
-        if self.tracks() {
+    /// Other threads must not see a change before the caches are invalidated. A holder applies it only then.
+    pub(super) fn hide_changes(&self, leads: bool) {
+        if leads && self.tracks() {
             self.close_cell();
         }
     }

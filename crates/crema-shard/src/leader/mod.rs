@@ -213,12 +213,18 @@ impl Leader {
             for (ticket, answer) in self.publishing.delivered((message.index, message.position), subscribers) {
                 self.tracking.answer(group, ticket, answer, now, out);
             }
-            group.show_until(self.publishing.last_shown(group.applied()));
+            self.limit_shown(group, now);
         }
     }
 
-    pub(crate) fn release_answers(&mut self, group: &Group, now: MonoTime, out: &mut Effects) {
+    #[inline]
+    fn limit_shown(&self, group: &mut Group, now: MonoTime) {
+        group.show_until(self.publishing.last_shown(group.applied()), self.tracking.behind_at(group, now));
+    }
+
+    pub(crate) fn release_answers(&mut self, group: &mut Group, now: MonoTime, out: &mut Effects) {
         self.tracking.release_answers(group, now, out);
+        self.limit_shown(group, now);
     }
 
     #[inline]
@@ -270,7 +276,7 @@ impl Leader {
                 out.host.answers.extend(tickets.into_iter().map(|ticket| (group.shard(), ticket, Answer::Lost)))
             }
         }
-        group.show_until(self.publishing.last_shown(group.applied()));
+        self.limit_shown(group, now);
     }
 
     // ---- changes of its slots ------------------------------------------------------------------------------------
@@ -321,7 +327,7 @@ impl Leader {
     pub(crate) fn tick(&mut self, group: &mut Group, is_executing: bool, now: Now, out: &mut Effects) {
         self.reading.expire(group, now, out);
         self.publishing.tick(group.raft().is_transferring());
-        self.tracking.release_answers(group, now.mono, out);
+        self.release_answers(group, now.mono, out);
         self.reading.renew_lease(group, &mut self.queues.shard, now);
         let has_long_job = self.scripts.advance(group.raft().timing().tick);
         let works = has_long_job || group.state().is_applying() || self.is_between_chunks() || is_executing;

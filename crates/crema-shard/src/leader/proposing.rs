@@ -100,7 +100,7 @@ impl Leader {
         let has_messages = |write: &QueuedWrite| Run::of_request(&write.ops).is_some_and(|run| run.has_messages);
         let has_more = || self.queues.shard.writes().any(has_messages);
         self.publishing.proposed(group.last_index(), has_more);
-        group.show_until(self.publishing.last_shown(group.applied()));
+        self.limit_shown(group, now.mono);
         for (index, tickets) in (first..).zip(tickets).filter(|(_, tickets)| !tickets.is_empty()) {
             self.proposals.push(group.term().0, index, now.mono, tickets);
         }

@@ -93,6 +93,12 @@ impl Tracking {
         !group.state().tracks() || group.leads() && Self::needed(group) <= self.invalidated(group, now)
     }
 
+    /// The last entry that all caches know, unless they are as new as the state.
+    #[inline]
+    pub(super) fn behind_at(&self, group: &Group, now: MonoTime) -> Option<LogIndex> {
+        group.state().tracks().then(|| self.invalidated(group, now)).filter(|done| *done < Self::needed(group))
+    }
+
     /// Whether answers wait because this leadership is new. The next leader would let them wait again.
     pub(super) fn awaits_trackers(&self, now: MonoTime) -> bool {
         !(self.held.is_empty() && self.messages.is_empty())

@@ -285,10 +285,8 @@ impl Replica {
     }
 
     fn publish(&mut self, now: Now) {
-        // Only a leader knows whether the caches of clients are invalidated.
-        let are_current = self
-            .leader()
-            .map_or(!self.group.state().tracks(), |leader| leader.caches_are_current(&self.group, now.mono));
+        // A holder learns of a commit only when the caches of clients are invalidated.
+        let are_current = self.leader().is_none_or(|leader| leader.caches_are_current(&self.group, now.mono));
         self.group.publish(are_current, now);
     }
 

@@ -17,7 +17,7 @@ impl Scenario {
     }
 
     /// Reads for half a second. Returns whether the node then answers by itself.
-    fn gets_lease(&mut self, node: NodeId) -> bool {
+    pub(super) fn gets_lease(&mut self, node: NodeId) -> bool {
         for _ in 0..500 {
             self.read_at(node, "other");
             self.run(1);
@@ -96,7 +96,7 @@ fn no_lease_is_granted_where_it_would_be_unsafe_or_hide_reads() {
         Options { knows_version: 14, ..Options::default() },
         Options { read_index: 1_000, ..Options::default() },
         Options { nodes: 5, replication: 5, ..Options::default() },
-        Options { memory, ..Options::default() },
+        Options { memory, knows_version: 15, ..Options::default() },
     ] {
         let mut s = Scenario::with_options(options.clone(), |_| {});
         s.time_write();
@@ -206,5 +206,48 @@ fn a_key_that_has_expired_at_the_leader_does_not_return_at_a_holder() {
         assert_eq!(s.read_at(holder, "k"), Some(bulk("v")));
         s.run(960);
         s.read_at(holder, "k") != Some(bulk("v"))
+    });
+}
+
+#[test]
+fn an_evicted_key_does_not_return_at_a_holder() {
+    finds(Mutant::TailMissesVictims, |seed| {
+        let mut s = super::uses::evicting(seed, 1, EvictionPolicy::Random);
+        let (leader, [holder, _]) = (s.leader(), s.others(s.leader()));
+        s.world.conditions.wanted_leases = 1_000;
+        let mut answered = 0;
+        let holds = (0..500).all(|written| {
+            s.expect(leader, &format!("key{written}"), set(&"x".repeat(150)), Reply::Ok);
+            (0..written).map(|i| format!("key{i}")).all(|key| {
+                let [first, second] = [leader, holder].map(|node| s.read_at(node, &key));
+                answered += usize::from(first == Some(Reply::Nil) && second.is_some());
+                first != Some(Reply::Nil) || second.is_none_or(|reply| reply == Reply::Nil)
+            })
+        });
+        holds && answered > 1_000
+    });
+}
+
+#[test]
+fn a_holder_shows_a_write_only_after_the_caches_are_invalidated() {
+    finds(Mutant::HolderAheadOfCaches, |seed| {
+        let (mut s, [leader, holder, caching]) = with_holder(seed);
+        super::tracking::cache(&mut s, caching);
+        // With half of the seeds, it becomes a holder only after the commit.
+        let is_late = seed % 2 == 0;
+        s.run(if is_late { 1_000 } else { 0 });
+        s.world.conditions.lags.insert((leader, caching), 700 * MS);
+        assert!(is_late || s.read_at(holder, "k") == Some(bulk("old")) || s.gets_lease(holder));
+        let conn = s.world.connect();
+        let write = s.ask(leader, conn, "k", &set("new"), PATIENCE);
+        s.run(if is_late { 120 } else { 0 });
+        let is_hidden = (0..400).all(|_| {
+            s.run(1);
+            s.read_at(holder, "k") != Some(bulk("new"))
+        });
+        assert!(!is_hidden || is_late || s.read_at(holder, "other").is_some(), "other keys stay local");
+        s.world.conditions.lags.clear();
+        assert!(replied(&s.answer(write, 2_000)) && s.gets_lease(holder));
+        is_hidden && s.read_at(holder, "k") == Some(bulk("new"))
     });
 }
