@@ -251,6 +251,7 @@ impl StateMachine {
     fn end_entry(&mut self, index: LogIndex) {
         self.applied = index;
         self.publish_cutoff();
+        self.published.end_entry();
         if index.0.is_multiple_of(DIGEST_EVERY) {
             if self.digests.len() >= DIGESTS_KEPT {
                 self.digests.pop_front();
@@ -267,6 +268,7 @@ impl StateMachine {
     }
 
     fn begin_entry(&mut self, index: LogIndex, stamp: LogTime) {
+        self.published.begin_entry();
         let before = self.log_time;
         self.log_time = before.max(stamp);
         self.table.versions.at = index;
@@ -404,6 +406,7 @@ impl StateMachine {
         self.published = published;
         self.published.set_table(self.table.table());
         self.publish_cutoff();
+        self.published.end_entry();
         self.published.cell().changed();
         former.abandon_snapshot();
         self.table.discard(former.take_garbage());

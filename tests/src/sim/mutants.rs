@@ -254,7 +254,7 @@ pub const HUNTS: [Hunt; 78] = [
 ];
 
 /// Random faults seldom meet these. A scenario or a schedule finds each.
-pub const IN_SCENARIOS: [Mutant; 38] = [
+pub const IN_SCENARIOS: [Mutant; 39] = [
     Mutant::ReadOvertakes,
     Mutant::StatesFromLeaders,
     Mutant::CutMillisecond,
@@ -293,6 +293,7 @@ pub const IN_SCENARIOS: [Mutant; 38] = [
     Mutant::UnreportedUses,
     Mutant::TailMissesVictims,
     Mutant::HolderAheadOfCaches,
+    Mutant::LeasedKeysReadOnce,
 ];
 
 /// Its command-line name.

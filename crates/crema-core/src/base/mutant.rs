@@ -238,11 +238,13 @@ pub enum Mutant {
     TailMissesVictims,
     /// A holder learns of a commit before the caches of clients are invalidated.
     HolderAheadOfCaches,
+    /// A read of several keys under leases does not check that the first ones are unchanged.
+    LeasedKeysReadOnce,
 }
 
 impl Mutant {
     /// All faults.
-    pub const ALL: [Mutant; 116] = [
+    pub const ALL: [Mutant; 117] = [
         Mutant::AckBeforeApply,
         Mutant::ReusedReadContext,
         Mutant::PersistAfterSend,
@@ -359,6 +361,7 @@ impl Mutant {
         Mutant::UnreportedUses,
         Mutant::TailMissesVictims,
         Mutant::HolderAheadOfCaches,
+        Mutant::LeasedKeysReadOnce,
     ];
 }
 

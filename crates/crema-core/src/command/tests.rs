@@ -182,7 +182,8 @@ fn commands_on_strings_refuse_other_types() {
         let words = words(line);
         let Ok(Parsed::One(op)) = parsed(&words, 0) else { panic!("{line}") };
         let published = Published::new(table.table().clone(), LogTime(1000));
-        let seen = Published::answers(&op).then(|| published.observe(&op).expect("a key of the shard").answer);
+        let seen = Published::answers(&op)
+            .then(|| published.observe(&op, crate::MonoTime::default).expect("a key of the shard").answer);
         let time = EntryTime::new(LogTime(1000), 0);
         let mut state = State {
             extras: &mut Default::default(),

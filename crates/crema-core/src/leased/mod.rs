@@ -4,3 +4,4 @@ pub mod cell;
 pub mod published;
 mod sync;
 pub mod tail;
+pub mod together;

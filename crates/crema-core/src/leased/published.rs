@@ -4,8 +4,8 @@
 //!   begin(op) -> Seen    look(op, f) -> Found { answer, expire_at }      clock      finish(Seen, expire_at, clock)
 //! ```
 //!
-//! A read has three calls, so that the simulator can run other events between them. It reads one key. Only the driver
-//! can read several keys at one moment. The functions return `None` if the driver must answer.
+//! A read has three calls, so that the simulator can run other events between them. The functions return `None` if the
+//! driver must answer. `super::together` reads several keys at one moment.
 
 use crate::error::OpError;
 use crate::key::KeyRef;
@@ -16,7 +16,7 @@ use crate::mutant::{Mutant, planted};
 use crate::operation::Op;
 use crate::reply::{Reply, ReplyRef};
 use crate::store::{Access, Table};
-use crate::time::{LogClock, LogTime, MonoTime, has_expired};
+use crate::time::{EntryClock, LogClock, LogTime, MonoTime, has_expired};
 use arc_swap::{ArcSwap, Guard};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicU64, Ordering};
@@ -42,7 +42,9 @@ pub struct Found<R> {
 #[derive(Debug)]
 pub struct Published {
     cell: ReadCell,
-    tail: Tail,
+    pub(super) tail: Tail,
+    /// Counts the beginnings and ends of entries. It is odd during one.
+    pub(super) entries: AtomicU64,
     table: ArcSwap<Table>,
     log_time: AtomicU64,
     /// The finalised cluster version.
@@ -70,6 +72,7 @@ impl Published {
         Published {
             cell: ReadCell::default(),
             tail,
+            entries: AtomicU64::new(0),
             table: ArcSwap::new(table),
             log_time: AtomicU64::new(log_time.0),
             version: AtomicU32::new(crate::version::CLUSTER_VERSION),
@@ -98,6 +101,14 @@ impl Published {
             self.tail.set_seed(table.seed());
             self.table.store(table.clone());
         }
+    }
+
+    pub(crate) fn begin_entry(&self) {
+        self.entries.store(self.entries.load(Ordering::Relaxed) | 1, Ordering::Release);
+    }
+
+    pub(crate) fn end_entry(&self) {
+        self.entries.store((self.entries.load(Ordering::Relaxed) | 1) + 1, Ordering::Release);
     }
 
     pub(crate) fn set_cutoff(&self, time: LogTime) {
@@ -169,13 +180,21 @@ impl Published {
         Table::touch_all(keys.filter_map(|(of, key)| Some((table_of(of)?, key))));
     }
 
-    /// Whether readers can answer the operation: it reads one key, without regard to time.
+    /// Whether readers can answer the operation: it reads one key, and needs no wall clock.
     pub fn answers(op: &Op<'_>) -> bool {
-        op.reads_entry() || matches!(op, Op::ReadCollections(read) if read.needs_only_its_key())
+        op.reads_entry()
+            || matches!(op, Op::Pttl(_))
+            || matches!(op, Op::ReadCollections(read) if read.needs_only_its_key())
     }
 
-    /// Shows the reply of an operation to `f`. A key that has expired by log time is absent.
-    pub fn look<R>(&self, op: &Op<'_>, f: impl FnOnce(Result<ReplyRef<'_>, OpError>) -> R) -> Option<Found<R>> {
+    /// Shows the reply of an operation to `f`. A key that has expired by log time is absent. Only a reply with a time
+    /// needs the `clock`.
+    pub fn look<R>(
+        &self,
+        op: &Op<'_>,
+        clock: impl FnOnce() -> MonoTime,
+        f: impl FnOnce(Result<ReplyRef<'_>, OpError>) -> R,
+    ) -> Option<Found<R>> {
         let key = op.key()?;
         let table = self.table.load();
         if !table.range().contains(key.slot) {
@@ -201,7 +220,12 @@ impl Published {
             if op.scanned_bytes(live) > MAX_SCANNED_BYTES {
                 return None;
             }
-            let reply = op.read_entry(live)?;
+            let reply = match op {
+                Op::Pttl(pttl) => {
+                    pttl.read(live, EntryClock { now: self.estimate(clock()).max(LogTime(log_time)), wall_offset: 0 })
+                }
+                _ => op.read_entry(live)?,
+            };
             if matches!(reply, Ok(ReplyRef::Bulk(value)) if value.len() > request_limits().short.reply_bytes) {
                 return None;
             }
@@ -210,18 +234,20 @@ impl Published {
     }
 
     /// The reply of an operation.
-    pub fn observe(&self, op: &Op<'_>) -> Option<Found<Reply>> {
-        self.look(op, |reply| reply.map_or_else(Reply::Error, ReplyRef::to_reply))
+    pub fn observe(&self, op: &Op<'_>, clock: impl FnOnce() -> MonoTime) -> Option<Found<Reply>> {
+        self.look(op, clock, |reply| reply.map_or_else(Reply::Error, ReplyRef::to_reply))
+    }
+
+    /// Of log time. It is valid only under a lease.
+    fn estimate(&self, clock: MonoTime) -> LogTime {
+        LogClock::from_bits(self.clock.load(Ordering::Acquire)).at(clock)
     }
 
     /// Whether the result of a read is valid. `clock` must be read after the value. If not, the lease has ended, or
     /// only the log can decide whether the key has expired.
     pub fn finish(&self, seen: Seen, expire_at: u64, clock: MonoTime) -> bool {
-        if expire_at != 0 {
-            let estimate = LogClock::from_bits(self.clock.load(Ordering::Acquire)).at(clock);
-            if has_expired(expire_at, estimate.0) || self.tail.may_have_expired(expire_at) {
-                return false;
-            }
+        if expire_at != 0 && (has_expired(expire_at, self.estimate(clock).0) || self.tail.may_have_expired(expire_at)) {
+            return false;
         }
         let counts = match planted(Mutant::CellLoadedOnce) {
             false => self.cell.still(seen, clock.0),
@@ -255,15 +281,15 @@ impl Published {
         if max_age.is_some_and(|most| fresh == 0 || now.since(MonoTime(fresh)) > most) {
             return None;
         }
-        let version = self.cell.whole()?;
-        let found = self.observe(op)?;
+        let version = self.cell.whole().filter(|_| !matches!(op, Op::Pttl(_)))?;
+        let found = self.observe(op, || now)?;
         self.cell.still_whole(version).then_some(found.answer)
     }
 
     /// All three steps.
-    pub fn read(&self, op: &Op<'_>, clock: impl FnOnce() -> MonoTime) -> Option<Reply> {
+    pub fn read(&self, op: &Op<'_>, clock: impl Fn() -> MonoTime) -> Option<Reply> {
         let seen = self.begin(op)?;
-        let found = self.observe(op)?;
+        let found = self.observe(op, &clock)?;
         self.finish(seen, found.expire_at, clock()).then_some(found.answer)
     }
 }
@@ -360,6 +386,17 @@ mod tests {
         assert_eq!(r.get("soon", at(200)), None, "expired by the estimate, but not in the log");
         r.p.set_cutoff(LogTime(1_101));
         assert_eq!(r.get("soon", at(200)), Some(Reply::Nil));
+    }
+
+    #[test]
+    fn a_lifetime_counts_from_the_estimate_of_log_time() {
+        let mut r = Rig::new();
+        r.p.cell().open(3, 1, u64::MAX);
+        r.p.set_clock(LogClock::new(LogTime(1_000), Now::default()));
+        r.put("k", "v", 1_500);
+        let op = Op::Pttl(crate::operation::keys::Pttl { key: KeyRef::new(0, b"k").unwrap() });
+        assert_eq!([200, 501].map(|ms| r.p.read(&op, || at(ms))), [Some(Reply::Int(300)), None]);
+        assert_eq!(r.p.read_relaxed(&op, None, at(200)), None, "only a lease keeps the estimate current");
     }
 
     #[test]

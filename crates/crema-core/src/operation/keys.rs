@@ -58,7 +58,7 @@ pub struct Pttl<'a> {
 }
 
 impl Pttl<'_> {
-    pub(super) fn read<'e>(&self, entry: Option<Entry<'e>>, clock: EntryClock) -> Result<ReplyRef<'e>, OpError> {
+    pub(crate) fn read<'e>(&self, entry: Option<Entry<'e>>, clock: EntryClock) -> Result<ReplyRef<'e>, OpError> {
         Ok(ReplyRef::Int(match entry.map(|e| e.expire_at) {
             None => -2,
             Some(0) => -1,

@@ -10,7 +10,7 @@
 //!
 //! Pure: no socket and no waiting, and the clock is an argument.
 //!
-//! **Reads of one key** are answered here if this node's replica of the shard holds a lease. If the read must follow an
+//! **Reads** are answered here if this node's replicas of their shards hold leases. If a read of one key must follow an
 //! earlier request of the connection, it stays in that run, or becomes a request that the connection can delay.
 //!
 //! **Listeners.** The proxying listener sends each command to all its shards. On the cluster listener, the keys of a
@@ -31,9 +31,10 @@ use crema_core::command::{
     ADMIN, Acl, Args, BLOCKING, Cmd, Command, Format, NO_AUTH, OwnedArgs, Parsed, Rejected, Row, UNQUEUED, prepare,
     table,
 };
+use crema_core::leased::together;
 use crema_core::reply::ReplyRef;
 use crema_core::resp::{encode, format};
-use crema_core::{Op, Published, Run, Slot};
+use crema_core::{Op, Published, Reply, Run, Slot};
 use crema_shard::client::request::{LARGE_VALUE, LOADING, Request, Rule, Shape};
 use crema_shard::view::Outage;
 use std::sync::atomic::Ordering;
@@ -261,7 +262,7 @@ fn read_here(ctx: &Context<'_>, state: &mut ClientState, row: &Row, op: &Op<'_>,
     // Copied only once, into the output, and removed if the read does not count.
     let (mut grant, mut fits) = (None, true);
     let mut read = Counts { leased: 1, ..Counts::default() };
-    let found = published.look(op, |reply| {
+    let found = published.look(op, ctx.clock, |reply| {
         if let Ok(ReplyRef::Bulk(value)) = reply
             && value.len() >= LARGE_VALUE
         {
@@ -286,6 +287,38 @@ fn read_here(ctx: &Context<'_>, state: &mut ClientState, row: &Row, op: &Op<'_>,
         out.truncate(from);
     }
     counts
+}
+
+/// The same for a command such as MGET or EXISTS, which has an operation for each key.
+fn read_together(
+    ctx: &Context<'_>,
+    state: &mut ClientState,
+    row: &Row,
+    ops: &[Op<'_>],
+    out: &mut BytesMut,
+) -> Option<()> {
+    if ops.len() > together::MAX_KEYS || !ops.iter().all(Published::answers) || !state.will_read.is_empty() {
+        return None;
+    }
+    let shard_of = |op: &Op<'_>| op.slot().and_then(|slot| ctx.view.shard_of(slot));
+    let shard = ops.first().and_then(shard_of);
+    // A request over several shards waits for all earlier ones.
+    let is_next = ctx.sequencer.open() == 0 && ctx.sequencer.run().is_none();
+    if !(is_next || ops.iter().all(|op| shard_of(op) == shard) && ctx.may_read(shard)) {
+        return None;
+    }
+    let reads = ops.iter().map(|op| Some((ctx.view.shard(shard_of(op)?)?.published.as_deref()?, op)));
+    let replies = together::read(&reads.collect::<Option<Vec<_>>>()?, ctx.clock)?;
+    let bytes: usize = replies.iter().map(Reply::size).sum();
+    if bytes >= LARGE_VALUE {
+        state.grants.push(state.info.account.reserve(bytes as u64)?);
+    }
+    if format::combine(out, state.proto, &replies, row.format, row.name) {
+        replies.iter().for_each(|reply| format::reply(out, state.proto, reply, Format::Plain, row.name));
+    }
+    state.read.leased += 1;
+    replies.iter().for_each(|reply| state.read.found(reply));
+    Some(())
 }
 
 /// Plans a command that has operations or a search.
@@ -321,19 +354,7 @@ fn for_shards(ctx: &Context<'_>, state: &mut ClientState, command: &Command<'_>,
             return Plan::Barrier;
         }
         (_, Parsed::One(op)) if read_here(ctx, state, row, op, out) => return Plan::Replied,
-        // MGET of one key, or BITFIELD. Several keys go to the host, so that they are read at one moment.
-        (_, Parsed::Each(ops)) if ops.len() <= 1 && row.format == Format::Plain => {
-            let from = out.len();
-            encode::array(out, ops.len());
-            let element = out.len();
-            // An error is the whole reply. The host's path knows that.
-            if ops.iter().all(|op| read_here(ctx, state, row, op, out)) && out.get(element) != Some(&b'-') {
-                return Plan::Replied;
-            }
-            out.truncate(from);
-            // A delayed read cannot wrap its reply in an array.
-            state.may_delay = false;
-        }
+        (_, Parsed::Each(ops)) if read_together(ctx, state, row, ops, out).is_some() => return Plan::Replied,
         _ => {}
     }
     if may_join(ctx, state, &parsed)

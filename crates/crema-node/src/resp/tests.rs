@@ -452,8 +452,8 @@ async fn a_conversation_under_a_lease_is_the_same() {
     }
     closed(&mut one).await;
     let local = rig.front.stats.total().leased - before;
-    // Six GET, and three of STRLEN and TYPE. Those in MULTI do not count.
-    assert_eq!(local, 9, "answered without the driver");
+    // Six GET, three of STRLEN and TYPE, six of TTL and PTTL, MGET, EXISTS and TOUCH. Those in MULTI do not count.
+    assert_eq!(local, 18, "answered without the driver");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

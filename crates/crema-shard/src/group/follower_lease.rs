@@ -12,7 +12,7 @@ use crate::effect::Effects;
 use crate::message::LeaseStep;
 use crema_core::mutant::{Mutant, planted};
 use crema_core::version::{FOLLOWER_LEASE_VERSION, USES_VERSION};
-use crema_core::{LimitPolicy, LogTime, MonoTime, Now, ReplicaId, StateMachine, Term};
+use crema_core::{LimitPolicy, LogClock, LogTime, MonoTime, Now, ReplicaId, StateMachine, Term};
 use raft::eraftpb::EntryType;
 use raft::{GetEntriesContext, StateRole};
 
@@ -31,6 +31,8 @@ pub(super) struct FollowerLease {
 struct Held {
     term: Term,
     until: MonoTime,
+    /// The leader's clock is no later than this one.
+    latest: LogClock,
     /// The published tail has the entries up to this one.
     last: u64,
     /// The last one of them that may change any key.
@@ -94,9 +96,17 @@ impl FollowerLease {
             return;
         }
         let until = if planted(Mutant::GrantFromArrival) { now } else { asked }.after(raft.timing.lease());
-        self.held.get_or_insert(Held { term, until, last: 0, last_unknown: 0 }).until = until;
+        // The leader has read its clock after the ask, and rounded it down.
+        let latest = LogClock::new(LogTime(log_time.saturating_add(1)), Now { mono: asked, ..Now::default() });
+        let held = self.held.get_or_insert(Held { term, until, latest, last: 0, last_unknown: 0 });
+        (held.until, held.latest) = (until, latest);
         let horizon = LogTime(log_time.saturating_add(raft.timing.promise().as_millis() as u64));
         state.machine.data().inspect(|data| data.published().tail().raise_horizon(horizon));
+    }
+
+    /// With it, a holder reports no lifetime that is too long.
+    pub(super) fn latest_clock(&self) -> Option<LogClock> {
+        self.held.map(|held| held.latest)
     }
 
     /// The node stops soon, and writes must not wait for it.

@@ -443,7 +443,8 @@ impl Group {
         let Some(machine) = self.data() else { return };
         match until.filter(|_| caches_are_current && !machine.has_prepared_effects() && !machine.hides_keys()) {
             Some(until) => {
-                machine.published().set_clock(self.state.clock.running());
+                let running = self.state.clock.running();
+                machine.published().set_clock(self.follower_lease.latest_clock().map_or(running, |at| at.max(running)));
                 machine.published().cell().open(self.term().0, machine.epoch().0, until.0);
             }
             None => self.state.close_cell(),

@@ -1,10 +1,11 @@
-//! Reads without the driver, as in the connection tasks of crema-node. Anything may happen between their three steps:
-//! begin, value and finish. Later requests of the connection wait.
+//! Reads without the driver, as in the connection tasks of crema-node. Anything may happen between their steps: begin,
+//! value and finish, for each key. Later requests of the connection wait.
 
 use super::{Event, Finished, MS, US, World};
 use crate::{ClientRequest, ClientResult, ConnId, Input as HostInput, ReadLevel, Target, Token};
+use crema_core::leased::together::Begun;
 use crema_core::operation::cross_shard::CrossShard;
-use crema_core::{Found, NodeId, OpsRef, Published, Reply, Seen, SlotRange};
+use crema_core::{Found, MonoTime, NodeId, Op, OpsRef, Published, Reply, Seen, SlotRange};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,13 +16,52 @@ enum Stage {
     Relaxed(Option<Duration>),
     Value(Seen),
     Finish(Seen, Found<Reply>),
+    /// Of several keys: those that were read so far.
+    Values(Vec<(Begun, Found<Reply>)>),
+    /// Of several keys: the moment, and how many have passed.
+    Checks(Vec<(Begun, Found<Reply>)>, MonoTime, usize),
+}
+
+enum Next {
+    Stage(Stage),
+    Done(Reply),
 }
 
 pub(super) struct Reader {
     node: NodeId,
-    published: Arc<Published>,
+    /// For each operation.
+    replicas: Vec<Arc<Published>>,
     request: ClientRequest,
     stage: Stage,
+}
+
+impl Reader {
+    /// `None` if the driver must answer.
+    fn step(&mut self, clock: MonoTime) -> Option<Next> {
+        let ops = Vec::from_iter(OpsRef::parse(&self.request.ops).ok()?.iter());
+        let (replica, op) = (self.replicas.first()?, ops.first()?);
+        Some(Next::Stage(match std::mem::replace(&mut self.stage, Stage::Begin) {
+            Stage::Begin => Stage::Value(replica.begin(op)?),
+            Stage::Value(seen) => Stage::Finish(seen, replica.observe(op, || clock)?),
+            Stage::Relaxed(age) => return replica.read_relaxed(op, age, clock).map(Next::Done),
+            Stage::Finish(seen, found) => {
+                return replica.finish(seen, found.expire_at, clock).then_some(Next::Done(found.answer));
+            }
+            Stage::Values(all) if all.len() == ops.len() => Stage::Checks(all, clock, 0),
+            Stage::Values(mut all) => {
+                let (replica, op) = (&self.replicas[all.len()], &ops[all.len()]);
+                all.push((replica.begin_among(op)?, replica.observe(op, || clock)?));
+                Stage::Values(all)
+            }
+            Stage::Checks(all, _, passed) if passed == ops.len() => {
+                return Some(Next::Done(Reply::Array(all.into_iter().map(|(_, found)| found.answer).collect())));
+            }
+            Stage::Checks(all, at, next) => {
+                let is_valid = self.replicas[next].finish_among(&ops[next], all[next].0, all[next].1.expire_at, at);
+                is_valid.then_some(Stage::Checks(all, at, next + 1))?
+            }
+        }))
+    }
 }
 
 impl World {
@@ -40,17 +80,17 @@ impl World {
             behind.push_back(request);
             return;
         }
-        let published = self.readable(node, &request);
-        match published {
-            Some(published) => {
+        match self.readable(node, &request) {
+            Some(replicas) => {
                 self.next_reader += 1;
                 let id = self.next_reader;
                 let stage = match request.level {
+                    _ if replicas.len() > 1 => Stage::Values(Vec::new()),
                     ReadLevel::Linearizable => Stage::Begin,
                     ReadLevel::Bounded(age) => Stage::Relaxed(Some(age)),
                     ReadLevel::Local => Stage::Relaxed(None),
                 };
-                self.readers.insert(id, Reader { node, published, request, stage });
+                self.readers.insert(id, Reader { node, replicas, request, stage });
                 self.behind.insert(conn, VecDeque::new());
                 let at = self.now + self.step_pause();
                 self.at(at, Event::Reader(id));
@@ -82,16 +122,21 @@ impl World {
     }
 
     /// `None`: only the driver may answer.
-    fn readable(&self, node: NodeId, request: &ClientRequest) -> Option<Arc<Published>> {
-        if request.write || !self.options.local_reads {
+    fn readable(&self, node: NodeId, request: &ClientRequest) -> Option<Vec<Arc<Published>>> {
+        let (shard, ops) = (self.only_shard(node, request), OpsRef::parse(&request.ops).ok()?);
+        let fits = match request.target {
+            Target::Keys | Target::ValidatedRead => ops.len() > 1 && request.level == ReadLevel::Linearizable,
+            _ => ops.len() == 1 && shard.is_some(),
+        };
+        // Commands of one connection take effect in order within a shard.
+        let is_next = !self.has_asked(request.conn, Some(shard.unwrap_or(SlotRange::ALL)));
+        if request.write || !self.options.local_reads || !fits || !is_next {
             return None;
         }
-        // Commands of one connection take effect in order within a shard.
-        let shard = self.only_shard(node, request).filter(|shard| !self.has_asked(request.conn, Some(*shard)))?;
-        let single =
-            OpsRef::parse(&request.ops).is_ok_and(|ops| ops.len() == 1 && ops.iter().all(|op| Published::answers(&op)));
         let view = self.host(node)?.view();
-        view.shard(view.shard_of(crema_core::Slot(shard.start))?)?.published.clone().filter(|_| single)
+        let replica =
+            |op: Op<'_>| view.shard(view.shard_of(op.slot()?)?)?.published.clone().filter(|_| Published::answers(&op));
+        ops.iter().map(replica).collect()
     }
 
     pub(super) fn reader_step(&mut self, id: u64) {
@@ -102,29 +147,9 @@ impl World {
             self.at(at, Event::Reader(id));
             return;
         }
-        let op = OpsRef::parse(&reader.request.ops).ok().and_then(|ops| ops.iter().next());
-        let next = match std::mem::replace(&mut reader.stage, Stage::Begin) {
-            Stage::Begin => op.and_then(|op| reader.published.begin(&op)).map(Stage::Value),
-            Stage::Value(seen) => {
-                op.and_then(|op| reader.published.observe(&op)).map(|found| Stage::Finish(seen, found))
-            }
-            Stage::Relaxed(age) => {
-                let clock = self.nodes[&reader.node].clock.now(self.now).mono;
-                if let Some(reply) = op.and_then(|op| reader.published.read_relaxed(&op, age, clock)) {
-                    return self.read_done(&reader, reply);
-                }
-                None
-            }
-            Stage::Finish(seen, found) => {
-                let clock = self.nodes[&reader.node].clock.now(self.now).mono;
-                if reader.published.finish(seen, found.expire_at, clock) {
-                    return self.read_done(&reader, found.answer);
-                }
-                None
-            }
-        };
-        match next {
-            Some(stage) => {
+        match reader.step(self.nodes[&reader.node].clock.now(self.now).mono) {
+            Some(Next::Done(reply)) => self.read_done(&reader, reply),
+            Some(Next::Stage(stage)) => {
                 reader.stage = stage;
                 self.readers.insert(id, reader);
                 let at = self.now + self.step_pause();

@@ -251,3 +251,23 @@ fn a_holder_shows_a_write_only_after_the_caches_are_invalidated() {
         is_hidden && s.read_at(holder, "k") == Some(bulk("new"))
     });
 }
+
+#[test]
+fn several_keys_under_leases_show_one_moment() {
+    finds(Mutant::LeasedKeysReadOnce, |seed| {
+        let (mut s, [leader, holder, _]) = with_holder(seed);
+        s.world.conditions.wanted_leases = 1_000;
+        let node = if seed % 2 == 0 { leader } else { holder };
+        let (replica, [first, second]) =
+            (s.published(node), ["k", "other"].map(|key| Op::Get(Get { key: key_ref(key) })));
+        s.run(200);
+        let both =
+            crema_core::leased::together::read(&[(&replica, &first), (&replica, &second)], || s.world.clock(node).mono);
+        assert_eq!(both, Some(vec![bulk("old"), Reply::Nil]));
+        let begun = replica.begin_among(&first).unwrap();
+        s.time_write();
+        // With half of the seeds, a holder still has the write in its tail.
+        s.run(if seed <= 3 { 0 } else { 110 });
+        !replica.finish_among(&first, begun, 0, s.world.clock(node).mono)
+    });
+}

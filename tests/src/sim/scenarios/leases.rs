@@ -19,12 +19,15 @@ fn get() -> Op<'static> {
 /// One before and one after it read the value.
 pub(super) fn readers(p: &Published) -> [Reader; 2] {
     let begin = || p.begin(&get()).expect("the cell is open");
-    [Reader::Begun(begin()), Reader::Found(begin(), p.observe(&get()).expect("a key of the shard"))]
+    [
+        Reader::Begun(begin()),
+        Reader::Found(begin(), p.observe(&get(), crema_core::MonoTime::default).expect("a key of the shard")),
+    ]
 }
 
 pub(super) fn finish(s: &Scenario, node: NodeId, p: &Published, reader: &Reader) -> Option<Reply> {
     let (seen, found) = match reader {
-        Reader::Begun(seen) => (*seen, p.observe(&get())?),
+        Reader::Begun(seen) => (*seen, p.observe(&get(), crema_core::MonoTime::default)?),
         Reader::Found(seen, found) => (*seen, found.clone()),
     };
     p.finish(seen, found.expire_at, s.world.clock(node).mono).then_some(found.answer)

@@ -129,7 +129,10 @@ fn readers_answer_only_short_reads_of_one_key() {
     shard.run("pexpire l 5");
     let observe = |line: &str| {
         let ops = shard.ops(line);
-        let found = shard.machine.published().observe(&OpsRef::parse(&ops).unwrap().iter().next().unwrap());
+        let found = shard
+            .machine
+            .published()
+            .observe(&OpsRef::parse(&ops).unwrap().iter().next().unwrap(), crate::MonoTime::default);
         found.map(|found| (text(&found.answer), found.expire_at))
     };
     assert_eq!(observe("lrange l 7 8"), Some(("[7 8]".to_owned(), shard.now + 5)));

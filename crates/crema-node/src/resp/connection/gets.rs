@@ -165,7 +165,7 @@ fn find<'a>(
 fn read(wanted: &Wanted<'_>, row: &Row, proto: Proto, out: &mut BytesMut) -> Option<Written> {
     let (op, start) = (Op::from(Get { key: wanted.key }), out.len());
     let seen = wanted.replica.begin(&op)?;
-    let found = wanted.replica.look(&op, |reply| {
+    let found = wanted.replica.look(&op, clock::mono, |reply| {
         let is_hit = match reply.ok()? {
             ReplyRef::Bulk(value) if value.len() >= LARGE_VALUE => return None,
             reply => reply != ReplyRef::Nil,

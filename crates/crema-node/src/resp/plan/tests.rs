@@ -55,7 +55,7 @@ fn leased() -> (RoutingView, TableWriter, Arc<Published>) {
 }
 
 #[test]
-fn reads_of_one_key_are_answered_under_a_lease() {
+fn short_reads_are_answered_under_a_lease() {
     for kind in [ListenerKind::Proxy, ListenerKind::Cluster] {
         let (mut view, _table, _) = leased();
         view.shards[2].leader = Some(view.this);
@@ -72,15 +72,16 @@ fn reads_of_one_key_are_answered_under_a_lease() {
             ("type somekey", "+none\r\n"),
             ("mget a", "*1\r\n$1\r\n1\r\n"),
             ("getex a", "$1\r\n1\r\n"),
+            ("mget a somekey a", "*3\r\n$1\r\n1\r\n$-1\r\n$1\r\n1\r\n"),
+            ("exists a somekey a", ":2\r\n"),
+            ("ttl somekey", ":-2\r\n"),
         ] {
             assert_eq!(p.local(line), reply, "{line}");
         }
-        assert_eq!(p.state.read.leased, 11);
+        assert_eq!(p.state.read.leased, 14);
         // Other commands and keys go to the driver.
         assert_eq!(p.sent("get b"), [(0, false, 1)]);
-        assert_eq!(p.sent("mget a a"), [(2, false, 2)]);
-        assert_eq!(p.sent("exists a a"), [(2, false, 2)]);
-        assert_eq!(p.sent("ttl a"), [(2, false, 1)]);
+        assert_eq!(p.sent("mget b b"), [(0, false, 2)]);
         assert_eq!(p.sent("getdel a"), [(2, true, 1)]);
         assert_eq!((p.local("multi"), p.local("get a")), ("+OK\r\n".into(), "+QUEUED\r\n".into()));
         assert_eq!(p.sent("exec"), [(2, false, 1)]);
@@ -88,7 +89,7 @@ fn reads_of_one_key_are_answered_under_a_lease() {
         assert_eq!(p.local("get somekey"), "_\r\n");
         p.state.db = 15;
         assert_eq!(p.local("get a"), "_\r\n", "another database of the same shard");
-        assert_eq!(p.state.read.leased, 13);
+        assert_eq!(p.state.read.leased, 16);
     }
 }
 

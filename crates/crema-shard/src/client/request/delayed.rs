@@ -44,12 +44,12 @@ impl DelayedReads {
     }
 
     /// `None` if the host must answer. That includes replies beyond the reserved room.
-    pub(super) fn answer_first(&mut self, view: &RoutingView, clock: impl FnOnce() -> MonoTime) -> Option<Reply> {
+    pub(super) fn answer_first(&mut self, view: &RoutingView, clock: impl Fn() -> MonoTime) -> Option<Reply> {
         let (shard, read) = self.0.front()?;
         let published = view.shard(*shard)?.published.as_deref()?;
         let op = OpsRef::trusted(&read.ops).ok()?.iter().next()?;
         let (seen, room) = (published.begin(&op)?, read.room as usize);
-        let found = published.look(&op, |reply| match reply {
+        let found = published.look(&op, &clock, |reply| match reply {
             Ok(ReplyRef::Bulk(text)) if text.len() > room => None,
             Ok(ReplyRef::Encoded(bytes)) if bytes.len() > room => None,
             reply => Some(reply.map_or_else(Reply::Error, ReplyRef::to_reply)),

@@ -76,8 +76,7 @@ async fn the_read_level_decides_whether_the_local_replica_answers() {
     assert_eq!(get(ReadLevel::Linearizable).await, local);
     assert_eq!(get(ReadLevel::Bounded(Duration::ZERO)).await, local, "under the lease");
     assert_eq!(cache.read(Op::Exists(Exists { key }), ReadLevel::Linearizable).await, Ok(Reply::Int(1)));
-    // The table cannot answer this operation.
-    assert_eq!(cache.read(Op::Pttl(Pttl { key }), ReadLevel::Linearizable).await, driver);
+    assert_eq!(cache.read(Op::Pttl(Pttl { key }), ReadLevel::Linearizable).await, Ok(Reply::Int(-1)));
     published.retire();
     assert_eq!(get(ReadLevel::Local).await, driver);
     let levels = [ReadLevel::Linearizable, age, ReadLevel::Linearizable, ReadLevel::Linearizable, ReadLevel::Local];
