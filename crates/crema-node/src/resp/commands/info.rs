@@ -118,6 +118,7 @@ pub(crate) fn text(subject: Subject<'_>, args: Args<'_>) -> String {
     page.line("server_time_usec", now.wall.0.saturating_mul(1000));
     page.line("uptime_in_seconds", uptime);
     page.line("uptime_in_days", uptime / 86_400);
+    page.line("availability_zone", one_line(front.zone.as_deref().unwrap_or_default()));
 
     if page.section("Clients") {
         let clients = front.clients();
@@ -289,6 +290,17 @@ mod tests {
         {
             assert!(all.contains(&format!("\r\n{name}:")), "{name} in {all}");
         }
+    }
+
+    #[test]
+    fn clients_learn_the_zone_as_from_valkey() {
+        let mut p = Planner::proxy();
+        assert!(p.local("info server").contains("\r\navailability_zone:\r\n") && !p.local("hello").contains("zone"));
+        p.front.zone = Some("eu-1a".into());
+        assert!(p.local("info server").contains("\r\navailability_zone:eu-1a\r\n"));
+        let hello = p.local("hello 3");
+        assert!(hello.starts_with("%8\r\n") && hello.ends_with("availability_zone\r\n$5\r\neu-1a\r\n"), "{hello}");
+        assert!(p.local("config get availability-zone").ends_with("eu-1a\r\n"));
     }
 
     #[test]

@@ -141,7 +141,7 @@ pub(crate) fn hello(
         state.info.set_name(name);
     }
     state.proto = proto;
-    encode::map(out, proto, 7);
+    encode::map(out, proto, 7 + usize::from(ctx.front.zone.is_some()));
     let mut text = |key: &str, value: &str| {
         encode::bulk(out, key.as_bytes());
         encode::bulk(out, value.as_bytes());
@@ -156,5 +156,9 @@ pub(crate) fn hello(
     encode::int(out, state.info.id as i64);
     encode::bulk(out, b"modules");
     encode::array(out, 0);
+    if let Some(zone) = &ctx.front.zone {
+        encode::bulk(out, b"availability_zone");
+        encode::bulk(out, zone.as_bytes());
+    }
     Ok(())
 }

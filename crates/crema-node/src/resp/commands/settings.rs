@@ -33,6 +33,7 @@ fn settings(ctx: &Context<'_>) -> Vec<(&'static str, String)> {
     let others = [
         ("acllog-max-len", front.users.refusals.lock().max_len.to_string()),
         ("appendonly", if front.durable { "yes" } else { "no" }.into()),
+        ("availability-zone", front.zone.clone().unwrap_or_default()),
         ("bind", ctx.local.ip().to_string()),
         ("busy-reply-threshold", script_limit.to_string()),
         ("cluster-enabled", "yes".into()),
