@@ -56,6 +56,16 @@ pub struct RoutingView {
 }
 
 impl RoutingView {
+    /// This node's replicas.
+    pub fn own_replicas(&self) -> impl Iterator<Item = &Arc<Published>> {
+        self.shards.iter().filter_map(|shard| shard.published.as_ref())
+    }
+
+    /// Their accounted bytes, at this moment.
+    pub fn data_bytes(&self) -> u64 {
+        self.own_replicas().map(|replica| replica.table().bytes()).sum()
+    }
+
     /// The owner of a slot; `None` before the placement is known.
     #[inline]
     pub fn shard_of(&self, slot: Slot) -> Option<ShardId> {

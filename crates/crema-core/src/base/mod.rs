@@ -1,6 +1,7 @@
 //! Types and helpers that all other folders use. The crate's root exports them.
 
 pub mod error;
+pub(crate) mod evacuation;
 pub(crate) mod float;
 pub mod glob;
 pub mod ids;

@@ -8,6 +8,7 @@
 //! A clone takes constant time. The shape of a tree differs between replicas, so no result may depend on it.
 
 use super::item::{self, Item, ItemRun};
+use crate::base::evacuation::{Evacuation, VISIT_WORK};
 use bytes::Bytes;
 use std::any::Any;
 use std::ops::{Add, Range, RangeInclusive, Sub};
@@ -145,6 +146,31 @@ impl Tree {
     /// Keeps the nodes in memory, if freeing them takes long.
     pub(crate) fn garbage(&self) -> Option<Garbage> {
         if let Node::Inner(children) = &self.node { Some(children.clone()) } else { None }
+    }
+
+    /// Moves the nodes from a rank on, except shared ones. Returns the rank at which the next step continues, if any.
+    pub(crate) fn evacuate(&mut self, evacuation: &mut Evacuation, from: usize) -> Option<usize> {
+        let children = match &mut self.node {
+            Node::Leaf(run) => {
+                evacuate_node(run, evacuation);
+                return None;
+            }
+            Node::Inner(children) => evacuate_node(children, evacuation)?,
+            Node::Lent => return None,
+        };
+        let mut first = 0;
+        for child in children {
+            if first + child.len() > from {
+                if first > from && evacuation.is_step_over() {
+                    return Some(first);
+                }
+                if let Some(rank) = child.evacuate(evacuation, from.saturating_sub(first)) {
+                    return Some(first + rank);
+                }
+            }
+            first += child.len();
+        }
+        None
     }
 
     fn has_keys(&self) -> bool {
@@ -419,6 +445,19 @@ impl TreeBuilder {
     }
 }
 
+/// Returns its content, unless it is shared.
+fn evacuate_node<'n, T: Send + 'static>(
+    node: &'n mut Arc<Vec<T>>,
+    evacuation: &mut Evacuation,
+) -> Option<&'n mut Vec<T>> {
+    evacuation.count_work(VISIT_WORK);
+    let content = Arc::get_mut(node)?;
+    if evacuation.move_vec(content) {
+        *node = Arc::new(std::mem::take(content));
+    }
+    Arc::get_mut(node)
+}
+
 /// The index of the child with the item at `rank`, and the rank of its first item. The children have `len` items.
 fn child_at(children: &[Tree], len: usize, rank: usize) -> (usize, usize) {
     // Queues mostly use the last child or the first.
@@ -464,6 +503,10 @@ fn shrink(run: &mut Vec<u8>) {
 
 #[cfg(test)]
 impl Tree {
+    pub(crate) fn leaves(&self) -> impl Iterator<Item = &[u8]> {
+        (0..self.len()).map(|rank| self.leaf_at(rank).0)
+    }
+
     /// Checks the totals and prefixes of all nodes. Returns the depth and the allocated bytes.
     pub(super) fn check(&self) -> (usize, usize) {
         assert_eq!(self.prefix, Prefix::of(self.first_key()));

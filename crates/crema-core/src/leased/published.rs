@@ -269,6 +269,11 @@ impl Published {
         self.reads.load(Ordering::Relaxed)
     }
 
+    /// The present table, for work that no client sees.
+    pub fn table(&self) -> Arc<Table> {
+        self.table.load_full()
+    }
+
     /// Keys of a database, and how many of them expire.
     pub fn count_keys(&self, db: u8) -> (u64, u64) {
         self.table.load().count(db)

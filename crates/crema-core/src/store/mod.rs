@@ -17,7 +17,7 @@
 //!
 //! `database`, `directory` and `record` are the levels above. `scan`, `walk` and `victims` pass over all records in
 //! small steps. `overlay` keeps the changes of scripts that are not committed yet. `journal` undoes a request.
-//! `reshape` divides and unites tables. `uses` records when keys were used.
+//! `reshape` divides and unites tables. `uses` records when keys were used. `compaction` moves records.
 
 use crate::collection::{Garbage, Tree};
 use crate::key::KeyRef;
@@ -38,6 +38,7 @@ use walk::Walk;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 mod ages;
+mod compaction;
 mod database;
 mod directory;
 pub mod eviction;
@@ -54,6 +55,7 @@ mod versions;
 mod victims;
 mod walk;
 
+pub use compaction::CompactionPass;
 pub(crate) use overlay::{Name, Overlay, Portion, Reader, Writer};
 pub use record::record_bytes;
 pub(crate) use record::{RecordBytes, RecordView, entry_bytes};

@@ -12,6 +12,7 @@
 //! The [`Usage`] of an item lies beside its tag, because a lookup has loaded that cache line.
 
 use super::usage::Usage;
+use crate::base::evacuation::Evacuation;
 
 /// A place that has been empty since the table was built.
 const EMPTY: u16 = 0;
@@ -171,6 +172,15 @@ impl<T: Default> Packed<T> {
         let mut table = Packed::with_capacity(items.max(self.len()));
         self.into_places().for_each(|(head, item)| _ = table.put(head, item));
         table
+    }
+
+    /// Moves its arrays, and not what its items own.
+    pub(super) fn evacuate(&mut self, evacuation: &mut Evacuation)
+    where
+        T: Send + 'static,
+    {
+        evacuation.move_slice(&mut self.heads);
+        evacuation.move_slice(&mut self.items);
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &T> {

@@ -1,5 +1,6 @@
 //! The bytes of a record, and the memory that it counts for.
 
+use crate::base::evacuation::Evacuation;
 use crate::collection::{self, Trailer, Tree, pages};
 use crate::key::KeyRef;
 use crate::limits::{DATABASES, PLAIN_VALUE_BYTES};
@@ -184,6 +185,20 @@ impl Record {
     pub(super) fn touch(&self) {
         let last = self.0.len().saturating_sub(1);
         std::hint::black_box([0, 64, 128, 192].map(|at| self.0.get(last.min(at)).copied()));
+    }
+
+    /// As [`Tree::evacuate`].
+    pub(super) fn evacuate(&mut self, evacuation: &mut Evacuation, from: usize) -> Option<usize> {
+        match &mut self.0 {
+            Body::Flat(bytes) => {
+                evacuation.move_slice(bytes);
+                None
+            }
+            Body::WithTree(both) => {
+                evacuation.move_slice(&mut both.0);
+                both.1.evacuate(evacuation, from)
+            }
+        }
     }
 
     /// Changes value or expiry.

@@ -16,7 +16,7 @@ pub struct DriverHandle {
     pub(super) stats: Arc<DriverStats>,
     pub(super) task: Arc<Mutex<Option<tokio::task::JoinHandle<()>>>>,
     /// Keeps the thread running. `None` in tests without a driver.
-    pub(super) _core: Option<CoreThread>,
+    pub(super) core: Option<CoreThread>,
 }
 
 impl DriverHandle {
@@ -28,6 +28,10 @@ impl DriverHandle {
     /// The routing view, without a lock.
     pub fn view(&self) -> Arc<RoutingView> {
         self.client.view().clone()
+    }
+
+    pub(crate) fn core(&self) -> Option<&CoreThread> {
+        self.core.as_ref()
     }
 
     /// The metrics.
@@ -102,7 +106,7 @@ impl DriverHandle {
 impl DriverHandle {
     /// For a simulated node. There is no task to wait for.
     pub(crate) fn simulated(inputs: Inputs, client: Client) -> DriverHandle {
-        DriverHandle { inputs, client, stats: Arc::default(), task: Arc::default(), _core: None }
+        DriverHandle { inputs, client, stats: Arc::default(), task: Arc::default(), core: None }
     }
 }
 
@@ -111,6 +115,6 @@ impl DriverHandle {
     pub(crate) fn played(inputs: Inputs, view: RoutingView) -> DriverHandle {
         let view = Arc::new(arc_swap::ArcSwap::from_pointee(view));
         let client = Client::new(inputs.clone(), view, crema_shard::ClientMemory::new(u64::MAX));
-        DriverHandle { inputs, client, stats: Arc::default(), task: Arc::default(), _core: None }
+        DriverHandle { inputs, client, stats: Arc::default(), task: Arc::default(), core: None }
     }
 }

@@ -201,7 +201,7 @@ impl Driver {
             feed.end();
         });
         let handle =
-            DriverHandle { inputs: sender, client, stats, task: Arc::new(Mutex::new(Some(task))), _core: Some(core) };
+            DriverHandle { inputs: sender, client, stats, task: Arc::new(Mutex::new(Some(task))), core: Some(core) };
         Ok((handle, DriverOutputs { events: event_receiver, led }))
     }
 }

@@ -71,6 +71,7 @@ use tokio::task::{AbortHandle, JoinHandle};
 mod address_book;
 pub(crate) mod bind;
 mod certificates;
+mod compaction;
 pub(crate) mod config;
 mod copies;
 pub(crate) mod directories;

@@ -335,6 +335,10 @@ impl Core {
             tokio::spawn(crate::backup::directory::schedule(front.backups.clone(), driver.client())),
             tokio::spawn(follow_shared(front.clone())),
         ];
+        if let Some(core) = driver.core().filter(|_| config.bound_resident) {
+            let compact = super::compaction::compact_when_wasteful(driver.client(), front.clone());
+            tasks.push(core.handle().spawn(async { _ = compact.await }));
+        }
         let export = |options| tokio::spawn(traces::export(driver.clone(), watch.facts.clone(), options));
         tasks.extend(config.traces.clone().map(export));
         tasks.extend(config.data_dir.clone().map(|dir| tokio::spawn(copies::store_address(watch.clone(), dir))));

@@ -247,6 +247,8 @@ pub(crate) struct DataStats {
     pub resident: AtomicU64,
     /// Memory of the machine.
     pub machine: AtomicU64,
+    /// Finished compactions.
+    pub compactions: AtomicU64,
     /// Keys that expired in shards that this node led.
     pub expired: AtomicU64,
     /// The same for evicted keys.

@@ -51,7 +51,7 @@ pub(super) fn memory(front: &FrontConfig) -> String {
     if resident > 2 * data + clients + USUAL_OVERHEAD {
         findings.push(format!(
             "The process needs more than twice the memory of this node's data, whose peak was {}. \
-             New data reuses freed memory. If other programs need it, restart one node at a time.",
+             The node compacts its keys by itself. If this lasts, restart one node at a time.",
             human(peak)
         ));
     }

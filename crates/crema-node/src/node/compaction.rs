@@ -1,0 +1,120 @@
+//! Decides when the node compacts its keys, and runs the steps. See `docs/design/memory.md`.
+
+use crate::driver::client::Client;
+use crate::node::memory::{self, BASE, CHECK_INTERVAL};
+use crate::resp::FrontConfig;
+use crema_core::store::CompactionPass;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Between two steps, while memory is not urgent.
+const PAUSE: Duration = Duration::from_millis(1);
+/// Unless the waste grows, a compaction is followed by so many times its duration without one.
+const REST: u32 = 20;
+/// Without a limit, less data counts as this much.
+const LEAST_SCALE: u64 = 256 << 20;
+/// The allocator serves this from its arena, and not from a page.
+const LARGE_ALLOCATION_BYTES: usize = 32 << 20;
+
+#[derive(Clone, Copy, Debug)]
+struct Measure {
+    data: u64,
+    /// Resident bytes that are no data, clients or program.
+    waste: u64,
+    /// The limit, or the data.
+    scale: u64,
+}
+
+impl Measure {
+    fn now(client: &Client, front: &FrontConfig) -> Option<Measure> {
+        let data = client.view().data_bytes();
+        let waste = memory::resident()?.saturating_sub(data + front.client_memory.used() + BASE);
+        let scale = Some(front.node_memory()).filter(|limit| *limit > 0).unwrap_or(data.max(LEAST_SCALE));
+        Some(Measure { data, waste, scale })
+    }
+
+    fn is_wasteful(&self) -> bool {
+        self.waste > self.scale / 8
+    }
+}
+
+/// What the last compaction has left. Some waste is not in the keys, such as the buffers of a backup.
+#[derive(Debug)]
+struct Left {
+    data: u64,
+    waste: u64,
+    rests_until: Instant,
+}
+
+impl Left {
+    fn is_due(&mut self, measure: Measure, now: Instant) -> bool {
+        self.waste = self.waste.min(measure.waste);
+        let has_grown = measure.waste > self.waste + measure.scale / 16;
+        measure.is_wasteful() && (has_grown || measure.data != self.data && now >= self.rests_until)
+    }
+}
+
+/// Must run on the core thread. It ends if the system does not report resident memory.
+pub(super) async fn compact_when_wasteful(client: Client, front: Arc<FrontConfig>) -> Option<()> {
+    let mut left = Left { data: 0, waste: 0, rests_until: Instant::now() };
+    loop {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        if Measure::now(&client, &front)?.is_wasteful() {
+            return_free_pages();
+        }
+        let (before, began) = (Measure::now(&client, &front)?, Instant::now());
+        if left.is_due(before, began) {
+            compact(&client, &front).await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            return_free_pages();
+            let (after, took) = (Measure::now(&client, &front)?, began.elapsed());
+            tracing::debug!(before = before.waste, after = after.waste, ?took, "compacted the keys");
+            front.stats.data.compactions.fetch_add(1, Relaxed);
+            // Keys that were removed meanwhile have left new holes.
+            let waste = after.waste.saturating_sub(before.data.saturating_sub(after.data));
+            left = Left { data: after.data, waste, rests_until: Instant::now() + took * REST };
+        }
+    }
+}
+
+async fn compact(client: &Client, front: &FrontConfig) {
+    for mut pass in CompactionPass::all() {
+        // Another thread must free a replica that is removed meanwhile.
+        let replicas = Vec::from_iter(client.view().own_replicas().map(Arc::downgrade));
+        let limit = front.node_memory();
+        let is_urgent = limit > 0 && memory::resident().is_some_and(|resident| resident > limit - limit / 8);
+        for replica in replicas {
+            while replica.upgrade().is_some_and(|replica| pass.step(&replica.table())) {
+                match is_urgent {
+                    true => tokio::task::yield_now().await,
+                    false => tokio::time::sleep(PAUSE).await,
+                }
+            }
+        }
+        drop(pass);
+        return_free_pages();
+    }
+}
+
+/// mimalloc returns free pages to the system only when it frees another one. These bytes never become resident.
+fn return_free_pages() {
+    drop(std::hint::black_box(Vec::<u8>::with_capacity(LARGE_ALLOCATION_BYTES)));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn waste_that_compaction_cannot_remove_costs_little_time() {
+        let (start, rest) = (Instant::now(), Duration::from_secs(10));
+        let mut left = Left { data: 100, waste: 40, rests_until: start + rest };
+        let mut is_due = |data, waste, now| left.is_due(Measure { data, waste, scale: 256 }, now);
+        assert!(!is_due(90, 50, start) && is_due(90, 57, start), "during the rest, it must grow");
+        assert!(!is_due(100, 50, start + rest) && is_due(90, 50, start + rest), "afterwards, the data must change");
+        assert!(!is_due(90, 32, start + rest), "an eighth is usual");
+        assert!(is_due(90, 50, start), "it grows from its lowest value");
+    }
+}
