@@ -12,9 +12,9 @@ use crate::node::memory::Pressure;
 use crate::peers::PeersHandle;
 use crate::resp::FrontConfig;
 use crate::resp::setting_names::OF_CLUSTER;
-use crema_shard::ClientMemory;
 use crema_shard::cluster::table::NO_INCARNATION;
 use crema_shard::limits::WHOLE_SHARE;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -276,7 +276,7 @@ pub(super) async fn follow_memory(driver: Option<DriverHandle>, front: Arc<Front
         has_changed = true;
         let follow = async {
             if limit > 0 {
-                follow_resident(driver.clone(), clients.clone(), limit, pressure).await;
+                follow_resident(driver.clone(), &front, limit, pressure).await;
             }
             std::future::pending().await
         };
@@ -287,6 +287,7 @@ pub(super) async fn follow_memory(driver: Option<DriverHandle>, front: Arc<Front
         if front.node_memory() == 0 {
             clients.set_limit(memory::for_clients_unlimited());
         }
+        front.stats.data.lost_share.store(0, Relaxed);
         if let Some(driver) = &driver {
             // It fails only if the node stops.
             let _ = driver.send(Input::MemoryShare(WHOLE_SHARE)).await;
@@ -295,7 +296,8 @@ pub(super) async fn follow_memory(driver: Option<DriverHandle>, front: Arc<Front
 }
 
 /// Limits the memory for clients and, with a `driver`, for data: see [`Pressure`].
-async fn follow_resident(driver: Option<DriverHandle>, clients: Arc<ClientMemory>, limit: u64, mut pressure: Pressure) {
+async fn follow_resident(driver: Option<DriverHandle>, front: &FrontConfig, limit: u64, mut pressure: Pressure) {
+    let clients = &front.client_memory;
     let mut look = tokio::time::interval(memory::CHECK_INTERVAL);
     look.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut sent = WHOLE_SHARE;
@@ -322,6 +324,7 @@ async fn follow_resident(driver: Option<DriverHandle>, clients: Arc<ClientMemory
                 return;
             }
             sent = share;
+            front.stats.data.lost_share.store((WHOLE_SHARE - share).into(), Relaxed);
         }
     }
 }

@@ -69,7 +69,10 @@ impl Capacity {
             let value = reply.array()?.pop().unwrap_or(Value::Nil).text()?;
             Ok(String::from_utf8_lossy(&value).parse().unwrap_or(u64::MAX))
         })?;
-        let (most_bytes, used_bytes) = (memory / 4 * 3, number("used_memory").unwrap_or(0));
+        // Earlier releases count only data in `used_memory`.
+        let data_field =
+            if field(&info, "used_memory_dataset").is_some() { "used_memory_dataset" } else { "used_memory" };
+        let (most_bytes, used_bytes) = (memory / 4 * 3, number(data_field).unwrap_or(0));
         let request_bytes = ClientMemory::new(for_clients).max_request_bytes();
         let when_full = ClientMemory::new(memory / CLIENT_PARTS).max_request_bytes();
         let whole_bytes = request_bytes.min(when_full) - COMMAND_BYTES;

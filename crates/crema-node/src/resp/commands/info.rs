@@ -10,6 +10,8 @@ use crate::resp::shared::{ClientInfo, FrontConfig};
 use crema_core::command::Args;
 use crema_core::version::REDIS_8_VERSION;
 use crema_core::{EvictionPolicy, Now};
+use crema_shard::cluster::budget::data_limit;
+use crema_shard::limits::WHOLE_SHARE;
 use crema_shard::view::{Outage, RoutingView};
 use std::fmt::{Display, Write as _};
 use std::sync::atomic::AtomicU64;
@@ -92,6 +94,13 @@ pub(crate) fn human(bytes: u64) -> String {
     }
 }
 
+/// Data may fill only a part of the limit. With its share of the rest, it reaches the limit when the node is full.
+fn with_reserve(data: u64, limit: u64, lost_share: u64) -> u64 {
+    let whole = u64::from(WHOLE_SHARE);
+    let room = data_limit(limit) / whole * whole.saturating_sub(lost_share);
+    (u128::from(data) * u128::from(limit)).checked_div(room.into()).map_or(data, |used| used as u64)
+}
+
 fn one_line(text: &str) -> String {
     text.replace(['\r', '\n'], " ")
 }
@@ -131,14 +140,17 @@ pub(crate) fn text(subject: Subject<'_>, args: Args<'_>) -> String {
     }
 
     if page.section("Memory") {
-        let (used, resident) = (get(&data.bytes), get(&data.resident));
+        let (dataset, resident, limit) = (view.data_bytes(), get(&data.resident), front.memory().max_memory);
+        let used = with_reserve(dataset, limit, get(&data.lost_share));
         page.bytes("used_memory", used);
         page.bytes("used_memory_rss", resident);
-        page.bytes("used_memory_peak", get(&data.most_bytes));
+        let peak = with_reserve(get(&data.most_bytes), limit, 0).max(used);
+        page.bytes("used_memory_peak", data.most_used.fetch_max(peak, Relaxed).max(peak));
+        page.line("used_memory_dataset", dataset);
         page.bytes("total_system_memory", get(&data.machine));
-        page.bytes("maxmemory", front.memory().max_memory);
+        page.bytes("maxmemory", limit);
         page.line("maxmemory_policy", EvictionPolicy::redis_name(front.memory().eviction));
-        let ratio = resident as f64 / used.max(LEAST_USED) as f64;
+        let ratio = resident as f64 / dataset.max(LEAST_USED) as f64;
         page.line("mem_fragmentation_ratio", format_args!("{ratio:.2}"));
         page.line("crema_compactions", get(&data.compactions));
         page.line("mem_clients_normal", front.client_memory.used());
@@ -249,6 +261,13 @@ mod tests {
 
     use crate::resp::shared::stats::{Counts, Tally};
     use crate::resp::testing::Planner;
+
+    #[test]
+    fn used_memory_reaches_the_limit_when_data_fills_its_room() {
+        const MB: u64 = 1 << 20;
+        assert_eq!([192, 96].map(|data| super::with_reserve(data * MB, 256 * MB, 0)), [256 * MB, 128 * MB]);
+        assert_eq!((super::with_reserve(96 * MB, 256 * MB, 32), super::with_reserve(5, 0, 0)), (256 * MB, 5));
+    }
 
     #[test]
     fn statistics_of_info_start_again() {

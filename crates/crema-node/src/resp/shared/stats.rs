@@ -247,6 +247,10 @@ pub(crate) struct DataStats {
     pub resident: AtomicU64,
     /// Memory of the machine.
     pub machine: AtomicU64,
+    /// The highest `used_memory` that INFO has reported.
+    pub most_used: AtomicU64,
+    /// The parts of [`crema_shard::limits::WHOLE_SHARE`] that data has lost, because resident memory is too high.
+    pub lost_share: AtomicU64,
     /// Finished compactions.
     pub compactions: AtomicU64,
     /// Keys that expired in shards that this node led.
