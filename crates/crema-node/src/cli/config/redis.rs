@@ -1,5 +1,6 @@
 //! Converts `redis.conf` into Crema's file.
 
+use crate::byte_size::{ByteSize, MAX_MEMORY};
 use crate::resp::setting_names::ENCODINGS;
 use std::fmt::Write;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -57,6 +58,9 @@ pub(super) fn why_left_out(name: &str) -> Option<&'static str> {
         .or(LEFT_OUT.iter().find(|(starts, _)| starts.iter().any(|start| name.starts_with(start))).map(|(_, why)| *why))
 }
 
+/// Data gets three quarters of `max_memory`, and some kinds of it take up to half as much again as in Redis.
+const MEMORY_FACTOR: u64 = 2;
+
 struct Line {
     number: usize,
     /// In lower case.
@@ -112,7 +116,13 @@ impl Conf {
                 return Err("Crema always listens on TCP: set a password, unless all local users may connect".into());
             }
             ("bind" | "port" | "tls-port", _) => self.address().to_string(),
-            ("maxmemory", "0") => return Err("there is no limit by default".into()),
+            ("maxmemory", _) if value.parse().is_ok_and(|ByteSize(bytes)| bytes == 0) => {
+                return Err("there is no limit by default".into());
+            }
+            ("maxmemory", _) => {
+                let ByteSize(bytes) = value.parse().map_err(|_| "it is not a size")?;
+                ByteSize(bytes.saturating_mul(MEMORY_FACTOR).clamp(*MAX_MEMORY.start(), *MAX_MEMORY.end())).to_string()
+            }
             ("loglevel", _) => match value.to_ascii_lowercase().as_str() {
                 "debug" | "verbose" => "debug",
                 "warning" => "warn",
@@ -147,6 +157,12 @@ impl Conf {
             (
                 tls_port.is_some_and(|port| port != address.port()),
                 format!("Clients with TLS use port {}, too.", address.port()),
+            ),
+            (
+                self.last("maxmemory").is_some_and(|line| self.convert(line).is_ok()),
+                "max_memory is twice maxmemory, so that the same data fits. It limits the whole process, with logs and\n\
+                 # clients: data gets three quarters of it. Some values also take more memory than in Redis."
+                    .into(),
             ),
             (
                 self.keeps_data() && self.last("dir").is_none(),

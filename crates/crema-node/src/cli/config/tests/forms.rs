@@ -162,7 +162,7 @@ fn a_file_of_redis_becomes_a_valid_file_that_explains_the_rest() {
         dir \"/var/lib/my redis\"\nsave 60 1\nrequirepass 's3cret'\nmasterauth s3cret\ntimeout 30\nloglevel warning\n\
         unixsocket /run/r.sock\nunixsocketperm 770\nhash-max-listpack-entries 9\nrename-command FLUSHALL s3cret\nnew-thing 1\n";
     let file = redis::convert(conf).unwrap();
-    let flags = "--node-id=1|--redis-addr=127.0.0.1:6400|--max-memory=2000000000|--eviction=allkeys-lfu|--idle-timeout-s=30|\
+    let flags = "--node-id=1|--redis-addr=127.0.0.1:6400|--max-memory=4000000000|--eviction=allkeys-lfu|--idle-timeout-s=30|\
         --data-dir=/var/lib/my redis/crema|--log=warn|--unix-socket=/run/r.sock|--unix-socket-mode=770|\
         --redis-mode=standalone|--cluster-notifications=own";
     let layer = ConfigLayer { node_id: Some(1), ..toml::from_str(&file).unwrap() };
@@ -171,6 +171,7 @@ fn a_file_of_redis_becomes_a_valid_file_that_explains_the_rest() {
     converted.resolve().unwrap();
     let explained = file.lines().filter_map(|line| line.strip_prefix("# Line ")?.split(',').next());
     assert_eq!(Vec::from_iter(explained), ["4", "8", "9", "10", "15", "16", "17"]);
+    assert!(file.contains("# max_memory is twice maxmemory"), "{file}");
     assert!(file.contains("NO PASSWORD") && !file.contains("s3cret"), "{file}");
 
     let in_memory = redis::convert("dir /data\nsave \"\"\nport 0\ntls-port 6380\nbind *").unwrap();
@@ -179,6 +180,7 @@ fn a_file_of_redis_becomes_a_valid_file_that_explains_the_rest() {
         "{in_memory}"
     );
     assert!(redis::convert("port 1\ndir \"open").unwrap_err().starts_with("line 2"));
+    assert!(!redis::convert("maxmemory 0mb").unwrap().contains("max_memory"));
     assert!(redis::convert("max_memory = \"1gb\"").is_err());
 }
 
