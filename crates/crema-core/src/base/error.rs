@@ -49,7 +49,10 @@ pub enum OpError {
     #[error("Target key name already exists.")]
     BusyKey,
     /// The node has no room for another pattern.
-    #[error("clients of this node are subscribed to too many different patterns")]
+    #[error(
+        "clients of this node are subscribed to too many different patterns: the limits are 10000 patterns, and 16384 \
+         parts between two stars. A part with ?, [ or \\ counts once for each byte"
+    )]
     TooManyPatterns,
     /// All replicas would be busy for too long.
     #[error("this takes too long: use shorter values, or fewer commands in a transaction")]

@@ -5,7 +5,7 @@ use crate::effect::{Content, Delivery};
 use crate::input::ConnId;
 use crate::message::{Kind, MAX_CHANNEL_BYTES};
 use bytes::Bytes;
-use crema_core::glob::glob_match;
+use crema_core::glob::{glob_match, steps_per_byte};
 use crema_core::{IdMap, OpError};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -13,9 +13,8 @@ use std::sync::Arc;
 
 /// Most different patterns. Each message is compared with all of them.
 const MAX_PATTERNS: usize = 10_000;
-/// Most bytes of all patterns that can need a step for each of their bytes and each byte of a channel. With the longest
-/// channel, a message takes up to 40 ms.
-const MAX_SLOW_BYTES: usize = 16 * 1024;
+/// Most [`steps_per_byte`] of all patterns. With the longest channel, a message takes up to 40 ms.
+const MAX_STEPS: usize = 16 * 1024;
 /// Memory of a subscription besides its name, which is stored once for each client.
 const SUBSCRIPTION_BYTES: usize = 200;
 
@@ -23,8 +22,8 @@ const SUBSCRIPTION_BYTES: usize = 200;
 pub(super) struct Subscriptions {
     /// By [`Kind`].
     subscribers: [BTreeMap<Bytes, BTreeSet<ConnId>>; 5],
-    /// See [`MAX_SLOW_BYTES`].
-    pub(super) slow_bytes: usize,
+    /// See [`MAX_STEPS`].
+    pub(super) steps: usize,
     conns: IdMap<ConnId, Names>,
 }
 
@@ -48,10 +47,8 @@ impl Subscriptions {
         }
         let subscribers = &mut self.subscribers[kind as usize];
         let is_new = !subscribers.contains_key(name);
-        let slow = if is_new { slow_bytes(kind, name) } else { 0 };
-        if is_new && kind == Kind::Pattern && subscribers.len() >= MAX_PATTERNS
-            || slow > 0 && self.slow_bytes + slow > MAX_SLOW_BYTES
-        {
+        let steps = if is_new { steps_of(kind, name) } else { 0 };
+        if is_new && kind == Kind::Pattern && subscribers.len() >= MAX_PATTERNS || self.steps + steps > MAX_STEPS {
             return Err(OpError::TooManyPatterns);
         }
         let bytes = (name.len() + SUBSCRIPTION_BYTES) as u64;
@@ -59,7 +56,7 @@ impl Subscriptions {
             Some(account) => Some(account.reserve(bytes).ok_or(OpError::OutOfMemory)?),
             None => None,
         };
-        self.slow_bytes += slow;
+        self.steps += steps;
         let name = Bytes::copy_from_slice(name);
         subscribers.entry(name.clone()).or_default().insert(conn);
         self.conns.entry(conn).or_default()[kind as usize].insert(name, grant);
@@ -89,7 +86,7 @@ impl Subscriptions {
             of_name.remove(&conn);
             if of_name.is_empty() {
                 subscribers.remove(name);
-                self.slow_bytes -= slow_bytes(kind, name);
+                self.steps -= steps_of(kind, name);
             }
         }
     }
@@ -163,7 +160,7 @@ impl Subscriptions {
 
     /// Whether comparing this channel with all patterns takes no longer than for any message of a client.
     pub(super) fn can_compare(&self, channel: &[u8]) -> bool {
-        self.slow_bytes * channel.len() <= MAX_SLOW_BYTES * MAX_CHANNEL_BYTES
+        self.steps * channel.len() <= MAX_STEPS * MAX_CHANNEL_BYTES
     }
 
     /// The clients with such a channel or pattern.
@@ -212,8 +209,6 @@ impl Subscriptions {
     }
 }
 
-/// The length of a pattern with a star before its end. Others are compared only once.
-fn slow_bytes(kind: Kind, name: &[u8]) -> usize {
-    let end = name.iter().rposition(|byte| *byte != b'*').unwrap_or(0);
-    if kind == Kind::Pattern && name[..end].contains(&b'*') { name.len() } else { 0 }
+fn steps_of(kind: Kind, name: &[u8]) -> usize {
+    if kind == Kind::Pattern { steps_per_byte(name) } else { 0 }
 }

@@ -225,14 +225,26 @@ fn patterns_that_take_long_are_limited() {
     let mut n = Node::new(&[]);
     let refused = Reply::Error(OpError::TooManyPatterns);
     for i in 0..16 {
-        assert_ne!(subscribe(&mut n, HERE, Kind::Pattern, &format!("*{i:01000}*b")), refused, "{i}");
+        assert_ne!(subscribe(&mut n, HERE, Kind::Pattern, &format!("*{i:01000}?*b")), refused, "{i}");
     }
-    let (slow, fast) = (format!("*{:01000}*b", 99), format!("{:01000}**", 99));
+    let (slow, fast) = (format!("*{:01000}?*b", 99), format!("*{:01000}*b", 99));
     assert_eq!(subscribe(&mut n, HERE, Kind::Pattern, &slow), refused);
     assert_ne!(subscribe(&mut n, HERE, Kind::Pattern, &fast), refused);
     n.ask(HERE, &NodeRequest::UnsubscribeAll);
-    assert_eq!(n.pubsub.subscriptions.slow_bytes, 0);
+    assert_eq!(n.pubsub.subscriptions.steps, 0);
     assert_ne!(subscribe(&mut n, HERE, Kind::Pattern, &slow), refused);
+}
+
+#[test]
+fn a_node_takes_ten_thousand_usual_patterns() {
+    let mut n = Node::new(&[]);
+    n.account = ClientMemory::new(16 << 20).open();
+    for i in 0..=10_000 {
+        let pattern = if i % 2 == 0 { format!("tenant:{i}:*:events") } else { format!("*:{i}:*") };
+        let error = Some(subscribe(&mut n, HERE, Kind::Pattern, &pattern)).filter(|r| matches!(r, Reply::Error(_)));
+        assert_eq!(error, (i == 10_000).then_some(Reply::Error(OpError::TooManyPatterns)), "{i}");
+    }
+    assert_eq!(n.ask(HERE, &publish("tenant:9998:x:events", "m")), Reply::Int(1));
 }
 
 #[test]
@@ -332,7 +344,7 @@ fn the_notification_of_a_long_key_arrives_or_is_reported_as_missed() {
     let changes = vec![KeyEvent { db: 0, event: Event::Set, key: &key }];
     n.report(changes.clone());
     assert_eq!(n.delivered().len(), 1);
-    subscribe(&mut n, ConnId(2), Kind::Pattern, &"*x".repeat(200));
+    subscribe(&mut n, ConnId(2), Kind::Pattern, &"*x?".repeat(200));
     n.report(changes);
     assert_eq!(n.deliveries, [Delivery { conn: HERE, content: Content::Missed }]);
 }
