@@ -9,19 +9,23 @@
 //! An account counts the buffers of its connection and the bytes that the gateway has reserved for large replies. For
 //! small replies the connection counts [`crate::ClientRequest::room`].
 //!
+//! Messages for subscribers count for the node, because their clients share them. An account knows how many bytes its
+//! client has not read, so that the slowest one can be disconnected.
+//!
 //! *Invariant:* a large reply is copied only after its bytes were reserved. So `used` exceeds the limit only by the
 //! bytes that connections add between two checks, and by one client within [`ClientMemory::max_client_bytes`].
 //!
 //! All types are thread-safe. The shell decides when to disconnect a client.
 
 use crema_core::limits::{MAX_REPLY_BYTES, MAX_REQUEST_BYTES, PLAIN_REQUEST_BYTES};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 /// The node always reads from clients below this.
 pub const SMALL_CLIENT_BYTES: u64 = 64 * 1024;
 /// For what does not grow with the limit: the memory of the program itself, and the buffers of a connection.
 const SPARE_BYTES: u64 = 6 * 1024 * 1024;
+const LEAST_MESSAGE_BYTES: u64 = 9 * 1024 * 1024;
 
 /// The budget of a node.
 #[derive(Debug)]
@@ -31,6 +35,8 @@ pub struct ClientMemory {
     /// Clients that hold more than [`SMALL_CLIENT_BYTES`].
     large: AtomicU64,
     refused: AtomicU64,
+    /// The part of `used` that waiting messages take.
+    messages: AtomicU64,
 }
 
 impl ClientMemory {
@@ -41,6 +47,7 @@ impl ClientMemory {
             used: AtomicU64::new(0),
             large: AtomicU64::new(0),
             refused: AtomicU64::new(0),
+            messages: AtomicU64::new(0),
         })
     }
 
@@ -76,6 +83,21 @@ impl ClientMemory {
         self.used.load(Ordering::Relaxed)
     }
 
+    /// The part of [`ClientMemory::used`] that waiting messages take.
+    pub fn messages(&self) -> u64 {
+        self.messages.load(Ordering::Relaxed)
+    }
+
+    /// Most bytes of waiting messages. The largest one always fits.
+    pub fn max_messages(&self) -> u64 {
+        self.limit().max(LEAST_MESSAGE_BYTES)
+    }
+
+    /// Wraps around for a decrease.
+    fn add_messages(&self, bytes: u64) {
+        [&self.used, &self.messages].into_iter().for_each(|sum| _ = sum.fetch_add(bytes, Ordering::Relaxed));
+    }
+
     /// Refused reservations. While the number grows, clients wait for memory.
     pub fn refused(&self) -> u64 {
         self.refused.load(Ordering::Relaxed)
@@ -103,6 +125,7 @@ impl ClientMemory {
             memory: self.clone(),
             held: AtomicU64::new(0),
             reserved: AtomicU64::new(0),
+            unread: AtomicU64::new(0),
             counts_as_large: AtomicBool::new(false),
         })
     }
@@ -116,6 +139,8 @@ pub struct Account {
     held: AtomicU64,
     /// Bytes of its grants.
     reserved: AtomicU64,
+    /// Bytes of the messages that wait for it.
+    unread: AtomicU64,
     counts_as_large: AtomicBool,
 }
 
@@ -128,6 +153,19 @@ impl Account {
     /// Bytes that the client holds or has reserved.
     pub fn bytes(&self) -> u64 {
         self.held.load(Ordering::Relaxed) + self.reserved.load(Ordering::Relaxed)
+    }
+
+    /// Bytes of the messages that wait for it. Other clients may share them, so they are not in [`Account::bytes`].
+    pub fn unread(&self) -> u64 {
+        self.unread.load(Ordering::Relaxed)
+    }
+
+    /// `own` of the bytes are not shared.
+    pub(crate) fn add_unread(self: &Arc<Self>, bytes: u64, own: u64) -> Unread {
+        let [bytes, own] = [bytes, own].map(|bytes| u32::try_from(bytes).unwrap_or(u32::MAX));
+        self.unread.fetch_add(bytes.into(), Ordering::Relaxed);
+        self.memory.add_messages(own.into());
+        Unread { account: self.clone(), bytes, own }
     }
 
     /// Sets the bytes in the buffers. Only the connection's task may call this.
@@ -233,6 +271,54 @@ impl Drop for Grant {
         self.account.reserved.fetch_sub(self.bytes, Ordering::Relaxed);
         self.account.memory.used.fetch_sub(self.bytes, Ordering::Relaxed);
         self.account.update_large_count();
+    }
+}
+
+/// A message that waits for one client. Dropping it releases its bytes.
+#[derive(Debug)]
+pub struct Unread {
+    account: Arc<Account>,
+    bytes: u32,
+    own: u32,
+}
+
+impl Drop for Unread {
+    fn drop(&mut self) {
+        self.account.unread.fetch_sub(self.bytes.into(), Ordering::Relaxed);
+        self.account.memory.add_messages(u64::from(self.own).wrapping_neg());
+    }
+}
+
+/// The bytes of a message that clients share. They count until it is dropped. All values are equal.
+#[derive(Default)]
+pub(crate) struct SharedBytes(OnceLock<(Arc<ClientMemory>, u64)>);
+
+impl SharedBytes {
+    pub(crate) fn count_once(&self, memory: &Arc<ClientMemory>, bytes: u64) {
+        self.0.get_or_init(|| {
+            memory.add_messages(bytes);
+            (memory.clone(), bytes)
+        });
+    }
+}
+
+impl Drop for SharedBytes {
+    fn drop(&mut self) {
+        self.0.get().inspect(|(memory, bytes)| memory.add_messages(bytes.wrapping_neg()));
+    }
+}
+
+impl PartialEq for SharedBytes {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for SharedBytes {}
+
+impl std::fmt::Debug for SharedBytes {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("SharedBytes")
     }
 }
 

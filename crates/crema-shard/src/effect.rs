@@ -4,7 +4,7 @@ mod requests;
 
 pub use requests::{Destination, Requester, ShardRequest, ShardResult};
 
-use crate::client_memory::Grant;
+use crate::client_memory::{Account, Grant, SharedBytes, Unread};
 use crate::input::{ClientRequest, ConnId, JobId, TaskId, Token};
 use crate::members::Member;
 use crate::message::{Answer, Channel, Chunk, ChunkAck, Envelope, Kind, Ticket};
@@ -103,6 +103,9 @@ impl Completion {
     }
 }
 
+/// Of a [`Delivery`] in the queue of its client.
+const DELIVERY_BYTES: usize = 80;
+
 /// A message for a client that answers none of its commands.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Delivery {
@@ -116,16 +119,7 @@ pub struct Delivery {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Content {
     /// A message of a channel.
-    Message {
-        /// What the client has subscribed to.
-        kind: Kind,
-        /// The pattern, for [`Kind::Pattern`].
-        pattern: Bytes,
-        /// The channel.
-        channel: Bytes,
-        /// The message.
-        payload: Bytes,
-    },
+    Message(Arc<Message>),
     /// The key may have changed. The client removes it from its cache.
     Invalidate(Bytes),
     /// The same for all keys.
@@ -142,6 +136,21 @@ pub enum Content {
     NodeLost(NodeId),
 }
 
+/// A message of a channel. All its subscribers on a node share it.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Message {
+    /// What they have subscribed to.
+    pub kind: Kind,
+    /// The pattern, for [`Kind::Pattern`].
+    pub pattern: Bytes,
+    /// The channel.
+    pub channel: Bytes,
+    /// The message.
+    pub payload: Bytes,
+    /// Shared with those of the other patterns.
+    pub(crate) memory: Arc<SharedBytes>,
+}
+
 impl Content {
     /// Whether it concerns the client's cache.
     pub fn is_for_cache(&self) -> bool {
@@ -152,11 +161,20 @@ impl Content {
 impl Delivery {
     /// Approximate bytes, in memory and on the wire.
     pub fn size(&self) -> usize {
-        100 + match &self.content {
-            Content::Message { pattern, channel, payload, .. } => pattern.len() + channel.len() + payload.len(),
-            Content::Invalidate(bytes) | Content::SlotLeft(bytes) | Content::Call(_, bytes) => bytes.len(),
-            Content::InvalidateAll | Content::RedirectClosed | Content::Missed | Content::NodeLost(_) => 0,
-        }
+        DELIVERY_BYTES
+            + match &self.content {
+                Content::Message(message) => message.pattern.len() + message.channel.len() + message.payload.len(),
+                Content::Invalidate(bytes) | Content::SlotLeft(bytes) | Content::Call(_, bytes) => bytes.len(),
+                Content::InvalidateAll | Content::RedirectClosed | Content::Missed | Content::NodeLost(_) => 0,
+            }
+    }
+
+    /// Counts it for its client. The bytes of a [`Message`] count once for the node.
+    pub fn count(&self, account: &Arc<Account>) -> Unread {
+        let size = self.size() as u64;
+        let Content::Message(message) = &self.content else { return account.add_unread(size, size) };
+        message.memory.count_once(account.memory(), size + size_of::<Message>() as u64);
+        account.add_unread(size, DELIVERY_BYTES as u64)
     }
 }
 

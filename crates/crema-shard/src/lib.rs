@@ -57,7 +57,7 @@ pub mod timing;
 mod txn;
 pub mod view;
 
-pub use client_memory::{Account, ClientMemory, Grant};
+pub use client_memory::{Account, ClientMemory, Grant, Unread};
 pub use cluster::table::{MetaState, NodeRecord, ShardPlacement};
 pub use config::{AutoVoters, HostConfig};
 pub use effect::{

@@ -269,6 +269,7 @@ struct Loop<E> {
     touched: Vec<ConnId>,
     /// Connections with messages of this round.
     with_messages: Vec<ConnId>,
+    has_too_many_messages: bool,
     peer_connections: IdMap<NodeId, PeerConnection>,
     /// The incoming streams that it reads itself, and their new frames.
     loans: Loans,
@@ -315,6 +316,7 @@ impl<E: HostInterface> Loop<E> {
             closed: Arc::default(),
             touched: Vec::new(),
             with_messages: Vec::new(),
+            has_too_many_messages: false,
             peer_connections: IdMap::default(),
             dropped: Vec::new(),
             effects: Effects::default(),
@@ -651,7 +653,7 @@ impl<E: HostInterface> Loop<E> {
                 open.deliveries.push(delivery);
                 if open.deliveries.len() >= MAX_DELIVERIES_PER_CONNECTION {
                     // Their memory counts from now on.
-                    open.outbox.deliver_messages(std::mem::take(&mut open.deliveries));
+                    self.has_too_many_messages |= open.outbox.deliver_messages(std::mem::take(&mut open.deliveries));
                 }
             }
         }
@@ -801,8 +803,18 @@ impl<E: HostInterface> Loop<E> {
         // UNSUBSCRIBE discards messages before it.
         for conn in self.with_messages.drain(..) {
             if let Some(open) = self.conns.get_mut(&conn).filter(|open| !open.deliveries.is_empty()) {
-                open.outbox.deliver_messages(std::mem::take(&mut open.deliveries));
+                self.has_too_many_messages |= open.outbox.deliver_messages(std::mem::take(&mut open.deliveries));
             }
+        }
+        if std::mem::take(&mut self.has_too_many_messages)
+            && let Some(limit) = outbox::dismiss_slowest(self.conns.values().map(|open| &*open.outbox))
+            && let Some(left_out) = self.log.allow()
+        {
+            tracing::warn!(
+                limit,
+                left_out,
+                "slow subscribers disconnected: unread messages fill the memory for clients"
+            );
         }
         for peer in self.peer_connections.values_mut() {
             for channel in Channel::ALL {

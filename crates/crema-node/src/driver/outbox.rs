@@ -1,7 +1,7 @@
 //! What the driver has for one connection.
 
 use crema_core::MonoTime;
-use crema_shard::{Account, ClientResult, Delivery, Grant, Token};
+use crema_shard::{Account, ClientResult, Delivery, Grant, Token, Unread};
 use futures_util::task::AtomicWaker;
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -29,15 +29,14 @@ struct Done {
     results: Vec<(Token, ClientResult)>,
     /// Memory reserved for these results.
     grants: Vec<Grant>,
-    messages: VecDeque<(Delivery, Grant)>,
-    /// Bytes of the messages.
-    message_bytes: usize,
+    messages: VecDeque<(Delivery, Unread)>,
     /// The last request that has begun to wait for a key.
     blocked: Option<Token>,
 }
 
 /// A subscriber with more waiting messages is disconnected. Redis has the same limit.
-const MAX_MESSAGE_BYTES: usize = 32 * 1024 * 1024;
+const MAX_UNREAD_BYTES: u64 = 32 * 1024 * 1024;
+const KEPT_MESSAGES: usize = 64;
 
 impl Outbox {
     /// `account` counts the connection's memory.
@@ -93,46 +92,44 @@ impl Outbox {
     pub fn has_blocked(&self, token: Token) -> bool {
         self.done.lock().expect("no panic while held").blocked == Some(token)
     }
-    /// Adds messages and wakes the connection. A subscriber that is too slow is marked instead.
-    pub fn deliver_messages(&self, deliveries: impl IntoIterator<Item = Delivery>) {
+    /// Adds messages and wakes the connection. A subscriber that is too slow is marked instead. Returns whether the
+    /// node needs [`dismiss_slowest`].
+    pub fn deliver_messages(&self, deliveries: impl IntoIterator<Item = Delivery>) -> bool {
         self.gets_messages.store(true, Ordering::Release);
         let mut done = self.done.lock().expect("no panic while held");
-        for delivery in deliveries {
-            if self.is_slow() {
-                break;
-            }
-            let size = delivery.size();
-            match self.account.reserve(size as u64) {
-                Some(grant) if done.message_bytes + size <= MAX_MESSAGE_BYTES => {
-                    done.message_bytes += size;
-                    done.messages.push_back((delivery, grant));
-                }
-                _ => {
-                    self.slow.store(true, Ordering::Release);
-                    done.messages = VecDeque::new();
-                }
-            }
+        for delivery in deliveries.into_iter().take_while(|_| !self.is_slow()) {
+            let unread = delivery.count(&self.account);
+            done.messages.push_back((delivery, unread));
         }
         drop(done);
+        if self.account.unread() > MAX_UNREAD_BYTES {
+            self.mark_slow();
+        }
+        self.wake();
+        self.account.memory().messages() > self.account.memory().max_messages()
+    }
+
+    fn mark_slow(&self) {
+        self.slow.store(true, Ordering::Release);
+        self.done.lock().expect("no panic while held").messages = VecDeque::new();
         self.wake();
     }
-    /// Takes the next message, perhaps only if it is for the client's cache. Drop the grant after the account counts the
-    /// message.
-    pub fn take_message(&self, only_for_cache: bool) -> Option<(Delivery, Grant)> {
+    /// Takes the next message, perhaps only if it is for the client's cache. It counts until both parts are dropped.
+    pub fn take_message(&self, only_for_cache: bool) -> Option<(Delivery, Unread)> {
         self.gets_messages.load(Ordering::Acquire).then_some(())?;
         let mut done = self.done.lock().expect("no panic while held");
-        if only_for_cache && !done.messages.front()?.0.content.is_for_cache() {
+        let Some((next, _)) = done.messages.front() else {
+            done.messages.shrink_to(KEPT_MESSAGES);
+            return None;
+        };
+        if only_for_cache && !next.content.is_for_cache() {
             return None;
         }
-        let (delivery, grant) = done.messages.pop_front()?;
-        done.message_bytes -= delivery.size();
-        Some((delivery, grant))
+        done.messages.pop_front()
     }
     /// Drops waiting messages.
     pub fn discard_messages(&self, drop_it: impl Fn(&Delivery) -> bool) {
-        let mut done = self.done.lock().expect("no panic while held");
-        done.messages.retain(|(delivery, _)| !drop_it(delivery));
-        done.message_bytes = done.messages.iter().map(|(delivery, _)| delivery.size()).sum();
+        self.done.lock().expect("no panic while held").messages.retain(|(delivery, _)| !drop_it(delivery));
     }
     /// Whether messages were dropped, because the client did not read them in time. Disconnect it.
     pub fn is_slow(&self) -> bool {
@@ -158,4 +155,25 @@ impl Outbox {
     pub(super) fn close(&self) {
         self.closed.store(true, Ordering::Release);
     }
+}
+
+/// Marks the subscribers with the most unread bytes as slow, until the messages of the others fit. Returns the limit, if
+/// it has marked any.
+pub(super) fn dismiss_slowest<'o>(all: impl Iterator<Item = &'o Outbox>) -> Option<u64> {
+    let mut behind = Vec::from_iter(all.filter(|outbox| outbox.account.unread() > 0));
+    behind.sort_by_cached_key(|outbox| (!outbox.is_slow(), std::cmp::Reverse(outbox.account.unread())));
+    // A connection holds the message that it is writing until it has ended.
+    let (mut leaving, mut reached) = (0, None);
+    for outbox in behind {
+        let memory = outbox.account.memory();
+        if memory.messages() <= memory.max_messages() + leaving {
+            break;
+        }
+        if !outbox.is_slow() {
+            outbox.mark_slow();
+            reached = Some(memory.max_messages());
+        }
+        leaving += outbox.account.unread();
+    }
+    reached
 }

@@ -200,7 +200,10 @@ pub(crate) async fn relieve(front: Arc<FrontConfig>) {
             continue;
         }
         let clients = front.clients_holding(if memory.is_over() { 1 } else { SMALL_CLIENT_BYTES });
-        let bytes: Vec<(u64, u64)> = clients.iter().map(|c| (c.id, c.account.bytes())).collect();
+        // Subscribers share their messages.
+        let unread: u64 = clients.iter().map(|c| c.account.unread()).sum();
+        let sharers = (unread / memory.messages().max(1)).max(1);
+        let bytes = Vec::from_iter(clients.iter().map(|c| (c.id, c.account.bytes() + c.account.unread() / sharers)));
         let waiting = front.waiting.count.load(Ordering::Relaxed);
         let now = Instant::now();
         relief.pass_on(now, &front.waiting);
@@ -214,7 +217,7 @@ pub(crate) async fn relieve(front: Arc<FrontConfig>) {
 }
 
 fn disconnect(front: &FrontConfig, client: &ClientInfo, log: &LogLimit) {
-    let bytes = client.account.bytes();
+    let bytes = client.account.bytes() + client.account.unread();
     client.disconnect();
     front.stats.clients_evicted.fetch_add(1, Ordering::Relaxed);
     if let Some(left_out) = log.allow() {

@@ -279,7 +279,7 @@ impl Kept {
                     self.pubsub.submit(request, at, std::iter::empty(), &mut deliveries, &mut done);
                     deliveries
                         .into_iter()
-                        .for_each(|delivery| self.outboxes[&delivery.conn].deliver_messages([delivery]));
+                        .for_each(|delivery| _ = self.outboxes[&delivery.conn].deliver_messages([delivery]));
                     continue;
                 }
             };

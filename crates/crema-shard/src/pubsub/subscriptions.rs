@@ -1,7 +1,7 @@
 //! What the clients of this node want messages about: channels, patterns, and the keys and prefixes in their caches.
 
-use crate::client_memory::{Account, Grant};
-use crate::effect::{Content, Delivery};
+use crate::client_memory::{Account, Grant, SharedBytes};
+use crate::effect::{Content, Delivery, Message};
 use crate::input::ConnId;
 use crate::message::{Kind, MAX_CHANNEL_BYTES};
 use bytes::Bytes;
@@ -127,19 +127,20 @@ impl Subscriptions {
         out: &mut Vec<Delivery>,
     ) -> usize {
         let before = out.len();
-        let mut copy: Option<(Bytes, Bytes)> = None;
+        let mut copy: Option<(Bytes, Bytes, Arc<SharedBytes>)> = None;
         for (conns, pattern) in self.receivers(kind, channel, patterns) {
             // The message may be a part of a large frame, which a slow subscriber would keep in memory.
-            let (channel, payload) = copy.get_or_insert_with(|| {
+            let (channel, payload, memory) = copy.get_or_insert_with(|| {
                 let both = Bytes::from([channel, payload].concat());
-                (both.slice(..channel.len()), both.slice(channel.len()..))
+                (both.slice(..channel.len()), both.slice(channel.len()..), Arc::default())
             });
-            let content = Content::Message {
+            let content = Content::Message(Arc::new(Message {
                 kind: if pattern.is_some() { Kind::Pattern } else { kind },
                 pattern: pattern.cloned().unwrap_or_default(),
                 channel: channel.clone(),
                 payload: payload.clone(),
-            };
+                memory: memory.clone(),
+            }));
             out.extend(conns.iter().map(|conn| Delivery { conn: *conn, content: content.clone() }));
         }
         out.len() - before

@@ -64,7 +64,7 @@ impl Node {
     fn delivered(&mut self) -> Vec<(u64, String, String)> {
         let text = |bytes: &Bytes| String::from_utf8(bytes.to_vec()).unwrap();
         let message = |Delivery { conn, content }| match content {
-            Content::Message { channel, payload, .. } => (conn.0, text(&channel), text(&payload)),
+            Content::Message(message) => (conn.0, text(&message.channel), text(&message.payload)),
             other => panic!("{other:?}"),
         };
         self.deliveries.drain(..).map(message).collect()
@@ -130,7 +130,7 @@ fn each_subscription_gets_the_message_once() {
     assert_eq!(subscribe(&mut n, ConnId(2), Kind::Channel, "a"), counted(&[("a", 1)]));
     assert_eq!(n.ask(HERE, &publish("a", "x")), Reply::Int(3));
     let a = |conn| (conn, "a".to_owned(), "x".to_owned());
-    let is_last = matches!(&n.deliveries[2].content, Content::Message { pattern, .. } if pattern == "a*");
+    let is_last = matches!(&n.deliveries[2].content, Content::Message(message) if message.pattern == "a*");
     assert!(is_last, "patterns come after channels");
     assert_eq!(n.delivered(), [a(1), a(2), a(1)]);
     let sharded = NodeRequest::Publish { kind: Kind::ShardChannel, channel: b"a", payload: b"y" };
@@ -245,6 +245,21 @@ fn a_node_takes_ten_thousand_usual_patterns() {
         assert_eq!(error, (i == 10_000).then_some(Reply::Error(OpError::TooManyPatterns)), "{i}");
     }
     assert_eq!(n.ask(HERE, &publish("tenant:9998:x:events", "m")), Reply::Int(1));
+}
+
+#[test]
+fn a_message_counts_once_until_its_last_subscriber_has_it() {
+    let mut n = Node::new(&[]);
+    (1..=20).for_each(|conn| _ = subscribe(&mut n, ConnId(conn), Kind::Pattern, "* a* *b"));
+    n.ask(HERE, &publish("ab", &"m".repeat(100_000)));
+    let (memory, deliveries) = (ClientMemory::new(1 << 20), std::mem::take(&mut n.deliveries));
+    let account = memory.open();
+    let mut unread = Vec::from_iter(deliveries.into_iter().map(|delivery| (delivery.count(&account), delivery)));
+    assert!((100_000..110_000).contains(&memory.used()) && account.unread() > 60 * 100_000, "{memory:?}");
+    unread.truncate(1);
+    assert!((100_000..101_000).contains(&memory.messages()));
+    unread.clear();
+    assert_eq!((memory.used(), memory.messages(), account.unread()), (0, 0, 0));
 }
 
 #[test]

@@ -27,7 +27,7 @@ pub(super) fn publish(s: &mut Scenario, node: NodeId, conn: ConnId, payload: &st
 pub(super) fn received(s: &mut Scenario, subscriber: ConnId) -> Vec<String> {
     let own = s.world.deliveries.iter().filter(|(_, delivery)| delivery.conn == subscriber);
     let payload = |delivery: &Delivery| match &delivery.content {
-        Content::Message { payload, .. } => String::from_utf8(payload.to_vec()).unwrap(),
+        Content::Message(message) => String::from_utf8(message.payload.to_vec()).unwrap(),
         Content::Missed => MISSED.to_owned(),
         other => panic!("{other:?}"),
     };

@@ -83,10 +83,11 @@ impl Identity {
         let key = match content {
             _ if !self.user.is_restricted() => None,
             Content::Invalidate(key) => Some(&key[..]),
-            Content::Message { channel, payload, .. } if channel.starts_with(b"__keyevent@") => Some(&payload[..]),
-            Content::Message { channel, .. } => {
-                channel.strip_prefix(b"__keyspace@").and_then(|rest| rest.splitn(2, |byte| *byte == b':').nth(1))
-            }
+            Content::Message(message) if message.channel.starts_with(b"__keyevent@") => Some(&message.payload[..]),
+            Content::Message(message) => message
+                .channel
+                .strip_prefix(b"__keyspace@")
+                .and_then(|rest| rest.splitn(2, |byte| *byte == b':').nth(1)),
             Content::InvalidateAll
             | Content::RedirectClosed
             | Content::Missed

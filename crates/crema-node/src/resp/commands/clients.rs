@@ -80,7 +80,7 @@ pub(super) fn line(client: &ClientInfo, now: MonoTime) -> Vec<u8> {
         now.since(last).as_secs(),
         client.flags(),
         client.db.load(Relaxed),
-        client.account.bytes(),
+        client.account.bytes() + client.account.unread(),
         table::rows().get(client.command.load(Relaxed)).map_or("NULL", |row| row.name),
         show(&client.user()),
         if client.resp3.load(Relaxed) { 3 } else { 2 },

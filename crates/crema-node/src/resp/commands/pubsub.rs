@@ -15,6 +15,7 @@ use crema_core::glob::MAX_PATTERN_BYTES;
 use crema_core::limits::PLAIN_VALUE_BYTES;
 use crema_core::resp::encode::{self, Proto};
 use crema_shard::client::request::{Planned, Request, Shape};
+use crema_shard::effect::Message;
 use crema_shard::message::{Kind, MAX_CHANNEL_BYTES};
 use crema_shard::{ClientResult, Content, Delivery, NodeRequest};
 use std::collections::BTreeSet;
@@ -122,8 +123,8 @@ impl ClientState {
                 .collect();
             let has_ended = |channel: &[u8]| kind == Kind::ShardChannel && names.contains(channel);
             let ended = |delivery: &Delivery| match &delivery.content {
-                Content::Message { kind: of, pattern, channel, .. } if *of == kind => {
-                    let source = if kind == Kind::Pattern { pattern } else { channel };
+                Content::Message(message) if message.kind == kind => {
+                    let source = if kind == Kind::Pattern { &message.pattern } else { &message.channel };
                     names.contains(&source[..])
                 }
                 Content::SlotLeft(channel) => has_ended(channel),
@@ -156,21 +157,25 @@ pub(crate) fn not_while_listening(row: &Row) -> String {
 }
 
 pub(crate) fn message(out: &mut BytesMut, state: &ClientState, delivery: &Delivery) {
+    begin_message(out, state, delivery).inspect(|payload| encode::bulk(out, payload));
+}
+
+/// Writes all of it, except the payload of a channel's message. Returns that.
+pub(crate) fn begin_message<'d>(out: &mut BytesMut, state: &ClientState, delivery: &'d Delivery) -> Option<&'d Bytes> {
     if !state.login.may_get(&delivery.content) {
-        return;
+        return None;
     }
     let proto = state.proto;
-    out.reserve(delivery.size());
-    let (kind, pattern, channel, payload) = match &delivery.content {
-        Content::Message { kind, pattern, channel, payload } => (kind, pattern, channel, payload),
-        Content::Missed | Content::SlotLeft(_) | Content::Call(..) | Content::NodeLost(_) => return,
+    let Message { kind, pattern, channel, payload, .. } = match &delivery.content {
+        Content::Message(message) => &**message,
+        Content::Missed | Content::SlotLeft(_) | Content::Call(..) | Content::NodeLost(_) => return None,
         Content::RedirectClosed => {
             if proto == Proto::Resp3 {
                 encode::push(out, proto, 2);
                 encode::bulk(out, b"tracking-redir-broken");
                 encode::int(out, state.redirect());
             }
-            return;
+            return None;
         }
         Content::Invalidate(_) | Content::InvalidateAll => {
             if proto == Proto::Resp3 {
@@ -182,7 +187,7 @@ pub(crate) fn message(out: &mut BytesMut, state: &ClientState, delivery: &Delive
                 encode::bulk(out, INVALIDATIONS);
             } else {
                 // The client would take it for a reply.
-                return;
+                return None;
             }
             if let Content::Invalidate(key) = &delivery.content {
                 encode::array(out, 1);
@@ -190,7 +195,7 @@ pub(crate) fn message(out: &mut BytesMut, state: &ClientState, delivery: &Delive
             } else {
                 encode::nil(out, proto);
             }
-            return;
+            return None;
         }
     };
     encode::push(out, proto, if *kind == Kind::Pattern { 4 } else { 3 });
@@ -206,5 +211,5 @@ pub(crate) fn message(out: &mut BytesMut, state: &ClientState, delivery: &Delive
         encode::bulk(out, pattern);
     }
     encode::bulk(out, channel);
-    encode::bulk(out, payload);
+    Some(payload)
 }

@@ -4,7 +4,9 @@ use super::input::{HEAVY_BYTES, KEPT_BUFFER};
 use crate::resp::stream::Writer;
 use bytes::{Buf, Bytes, BytesMut};
 use crema_core::MonoTime;
+use crema_core::resp::encode;
 use crema_shard::client::request::{Pending, Step};
+use crema_shard::{Delivery, Unread};
 use std::io::{self, IoSlice};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -20,6 +22,8 @@ pub(super) struct Output {
     allocated: usize,
     /// Sent after `buf`, without copying it.
     value: Bytes,
+    /// If `value` is a message, which counts for the node and not here.
+    message: Option<(Delivery, Unread)>,
     /// It ends with a part of a reply.
     is_within_reply: bool,
     /// Messages that the client gets before the next reply.
@@ -41,8 +45,18 @@ pub(super) enum Added {
 
 impl Output {
     pub(super) fn new() -> Output {
-        let (buf, value, urgent, began, held_until) = Default::default();
-        Output { buf, allocated: 0, value, is_within_reply: false, urgent, progress: Instant::now(), began, held_until }
+        let (buf, value, message, urgent, began, held_until) = Default::default();
+        Output {
+            buf,
+            allocated: 0,
+            value,
+            message,
+            is_within_reply: false,
+            urgent,
+            progress: Instant::now(),
+            began,
+            held_until,
+        }
     }
 
     /// The next replies are those of commands that were planned at this time.
@@ -77,7 +91,25 @@ impl Output {
     /// To add whole replies and messages, while it is not full.
     #[inline]
     pub(super) fn buf(&mut self) -> &mut BytesMut {
+        if self.message.is_some() {
+            // An error that ends the connection does not wait for room. Only then is the payload copied.
+            self.buf.extend_from_slice(&self.value);
+            self.end_value();
+        }
         &mut self.buf
+    }
+
+    /// Ends a message with its payload, which is not copied. It must not be full.
+    pub(super) fn add_payload(&mut self, payload: Bytes, message: (Delivery, Unread)) {
+        encode::bulk_head(&mut self.buf, payload.len());
+        (self.value, self.message) = (payload, Some(message));
+    }
+
+    fn end_value(&mut self) {
+        self.value = Bytes::new();
+        if self.message.take().is_some() {
+            self.buf.extend_from_slice(b"\r\n");
+        }
     }
 
     /// To add messages that go before the replies in the queue.
@@ -88,7 +120,7 @@ impl Output {
     /// Does nothing within a reply.
     #[inline]
     pub(super) fn add_urgent(&mut self) {
-        if !self.is_within_reply && !self.urgent.is_empty() {
+        if !self.urgent.is_empty() && !self.is_within_reply && self.message.is_none() {
             self.buf.extend_from_slice(&self.urgent);
             self.urgent = BytesMut::new();
         }
@@ -150,7 +182,7 @@ impl Output {
         if of_value > 0 {
             self.value.advance(of_value);
             if self.value.is_empty() {
-                self.value = Bytes::new();
+                self.end_value();
             }
         }
         self.progress = Instant::now();
@@ -162,8 +194,8 @@ impl Output {
 
     /// Drops what the socket has not taken, and releases the memory.
     pub(super) fn discard(&mut self) {
+        self.end_value();
         self.discard_buf();
-        self.value = Bytes::new();
     }
 
     fn discard_buf(&mut self) {
@@ -177,6 +209,6 @@ impl Output {
 
     /// All its memory.
     pub(super) fn held(&self) -> usize {
-        self.allocated + self.urgent.len() + self.value.len()
+        self.allocated + self.urgent.len() + if self.message.is_some() { 0 } else { self.value.len() }
     }
 }

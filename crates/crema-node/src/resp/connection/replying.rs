@@ -15,6 +15,10 @@ use crema_shard::{ClientResult, Content, Refusal, RoutingView, Token};
 use std::io;
 use std::sync::atomic::Ordering;
 
+/// A subscriber's output gets further messages only below this size, and larger ones are not copied into it. That
+/// keeps the memory of each subscriber small.
+const MESSAGE_BATCH_BYTES: usize = 16 * 1024;
+
 impl Connection {
     pub(super) fn collect(&mut self, view: &RoutingView) {
         let mut results = std::mem::take(&mut self.results);
@@ -96,7 +100,7 @@ impl Connection {
             }
             // The answer of UNSUBSCRIBE discards messages.
             let only_for_cache = self.barrier && self.sequencer.open() > 0;
-            let Some((delivery, grant)) = self.link.conn.outbox().take_message(only_for_cache) else { return };
+            let Some((delivery, unread)) = self.link.conn.outbox().take_message(only_for_cache) else { return };
             let only_waits = self.queue.len() == 1 && self.sequencer.open() == 1 && self.blocked.is_some();
             let at_once = self.queue.is_empty() || only_waits;
             if delivery.content.is_for_cache() && !at_once {
@@ -108,11 +112,13 @@ impl Connection {
                 Content::Missed => self.dismiss_subscriber(),
                 _ => {}
             }
-            match at_once {
-                true => pubsub::message(self.output.buf(), &self.state, &delivery),
-                false => self.queue.reply(&mut self.output, |out| pubsub::message(out, &self.state, &delivery)),
+            if !at_once {
+                self.queue.reply(&mut self.output, |out| pubsub::message(out, &self.state, &delivery));
+            } else if delivery.size() < MESSAGE_BATCH_BYTES {
+                pubsub::message(self.output.buf(), &self.state, &delivery);
+            } else if let Some(payload) = pubsub::begin_message(self.output.buf(), &self.state, &delivery).cloned() {
+                self.output.add_payload(payload, (delivery, unread));
             }
-            self.grants.push(grant);
         }
     }
 
@@ -127,13 +133,22 @@ impl Connection {
     }
 
     pub(super) fn has_room_for_message(&self) -> bool {
-        !self.output_is_full() && self.queue.bytes() < MAX_OUTPUT_BYTES
+        // The replies of new commands must not overtake messages, so these get all the room that planning has.
+        let most = if self.input.is_empty() { MESSAGE_BATCH_BYTES } else { self.window.most_output() };
+        !self.output.is_full(most) && self.queue.bytes() < MAX_OUTPUT_BYTES
     }
 
     /// Writes until the socket is full or the first command waits for a result: both wake the task later. Stopping
     /// earlier could leave finished commands without a wake-up.
     pub(super) async fn write_all(&mut self, socket: &Writer<'_>) -> io::Result<()> {
+        let mut written = 0;
         loop {
+            // After so many bytes, its commands get their turn.
+            if self.messages_wait && written < MAX_OUTPUT_BYTES {
+                self.take_messages();
+                // Planning ends those subscriptions.
+                self.messages_wait |= !self.state.left_channels.is_empty() && self.phase.plans() && self.may_plan();
+            }
             self.fill_output();
             self.output.hold_until(self.end_of_hold());
             if !self.output.is_due() {
@@ -141,6 +156,7 @@ impl Connection {
             }
             match self.output.try_write(socket) {
                 Ok(n) => {
+                    written += n;
                     self.link.front.stats.bytes_out.fetch_add(n as u64, Ordering::Relaxed);
                     self.blocked.take_if(|blocked| blocked.confirm(n, &self.link));
                     self.share_thread(n).await;

@@ -175,7 +175,7 @@ impl FrontConfig {
 
     pub(crate) fn clients_holding(&self, least: u64) -> Vec<Arc<ClientInfo>> {
         let clients = self.clients.lock().expect("no panic while held");
-        clients.values().filter(|c| c.account.bytes() >= least).cloned().collect()
+        clients.values().filter(|c| c.account.bytes() + c.account.unread() >= least).cloned().collect()
     }
 
     pub(crate) fn client(&self, id: u64) -> Option<Arc<ClientInfo>> {
