@@ -15,6 +15,7 @@ mod clock;
 mod copies;
 mod handover;
 mod members;
+mod progress;
 mod shard_write_set;
 mod txn;
 mod write_set;

@@ -163,6 +163,11 @@ macro_rules! settings { ($define:ident) => { $define! {
     request_deadline_ms: u64 = 5000 { REQUESTS, env = "CREMA_REQUEST_DEADLINE_MS", flag = "MS", between(10, 600_000) }
         => request_deadline: Duration = Duration::from_millis(request_deadline_ms);
 
+    /// A script that keeps working through keys may run for this many milliseconds, up to 240000. The writes of its
+    /// shards wait meanwhile. Other scripts get four fifths of request_deadline_ms.
+    long_script_limit_ms: u64 = 60000 { REQUESTS, env = "CREMA_LONG_SCRIPT_LIMIT_MS", flag = "MS", between(0, 240_000) }
+        => long_script_limit: Duration = Duration::from_millis(long_script_limit_ms);
+
     /// How a leader confirms that a read is linearizable: "lease" or "read_index". Nodes may use different values.
     /// lease: a majority promises to elect no other leader for a short time, so most reads need no messages.
     /// In shards that are mostly read, followers get leases, too.

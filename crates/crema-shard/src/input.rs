@@ -107,6 +107,8 @@ pub enum Input {
     Wait(ConnId, Token, WaitSignal),
     /// A running job waits for an entry of [`crate::Effects::job_answers`], or for its stop signal.
     JobAsks(JobId, Question),
+    /// A long script still works through data. It holds for half a second.
+    JobWorks(JobId),
     /// A runner of [`crate::Effects::tasks`] has returned, or panicked.
     TaskDone(TaskId),
     /// Concerns the backup with this number of the caller. One runs at a time. See [`crate::Effects::backups`].

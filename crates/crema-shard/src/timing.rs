@@ -29,6 +29,8 @@ pub struct Timing {
     pub script_limit: Duration,
     /// If set, a script that has started may run for this time instead.
     pub script_run_limit: Option<Duration>,
+    /// A script that keeps working through data may run for this time. Nodes may differ in it.
+    pub long_script_limit: Duration,
     /// A node creates no cluster in this time after its start, so that an existing one can connect. Nodes may differ in
     /// it.
     pub listen_first: Duration,
@@ -48,6 +50,7 @@ impl Default for Timing {
             ask_again: Duration::from_millis(100),
             script_limit: Duration::from_secs(4),
             script_run_limit: None,
+            long_script_limit: Duration::from_secs(60),
             listen_first: Duration::ZERO,
         }
     }

@@ -67,7 +67,10 @@ pub enum OpError {
     #[error("Script killed by user with SCRIPT KILL. It changed nothing")]
     ScriptKilled,
     /// The script has reached its limit of time or instructions.
-    #[error("the script ran for too long and changed nothing: let it do less, or raise request_deadline_ms")]
+    #[error(
+        "the script ran for too long and changed nothing: let it do less, or raise request_deadline_ms. If it \
+         works through many keys, raise long_script_limit_ms"
+    )]
     ScriptTooSlow,
     /// The script has reached its limit of memory.
     #[error("the script needed too much memory and changed nothing: let it keep less data at once")]

@@ -19,10 +19,13 @@ use serde::{Deserialize, Serialize};
 use std::cell::Cell;
 use std::collections::BTreeMap;
 
-/// Reaches the host of a cross-shard transaction.
+/// Reaches the host of a job, mostly for a cross-shard transaction.
 pub trait Shards {
     /// Waits for the answer. `None` if the job was stopped.
     fn ask(&self, question: Question) -> Option<Answer>;
+
+    /// A script that has got [`super::Stop::AfterScript`] still works through data. Must be cheap.
+    fn report_progress(&self) {}
 }
 
 /// For a job that runs without a host.

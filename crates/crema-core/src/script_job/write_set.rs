@@ -2,6 +2,7 @@
 //! limits together.
 
 use super::members::{Answer, Member, Members, OWN_SHARD, Question, ScriptTimes, Shards};
+use super::progress::Progress;
 use super::shard_write_set::ShardWriteSet;
 use super::{Engine, Reserve, Stop, StopSignal, TARGET_WORK};
 use crate::error::OpError;
@@ -65,6 +66,7 @@ struct Tally {
     max_work: usize,
     round_trips: usize,
     random_calls: u64,
+    progress: Progress,
     // Of the present request.
     work_before: usize,
     messages: usize,
@@ -80,6 +82,7 @@ impl WriteSet {
         if let Err(error) = self.check() {
             return error;
         }
+        self.report_progress(&op);
         // Each replica would stop at such an operation.
         if op.check().is_err() {
             return self.refuse(Reply::Error(OpError::TooLong));
@@ -99,6 +102,7 @@ impl WriteSet {
     /// As [`WriteSet::execute`] for each. Operations for other nodes travel together. After a limit, replies are missing.
     pub fn execute_each(&self, ops: &[Op<'_>]) -> Vec<Reply> {
         if self.reach.get() == Reach::All && ops.iter().all(|op| op.check().is_ok()) {
+            ops.first().inspect(|op| self.report_progress(op));
             return self.execute_all(ops);
         }
         let mut bytes = 0;
@@ -299,6 +303,14 @@ impl WriteSet {
     pub(super) fn replace_refusal(&self, error: OpError) -> Reply {
         self.exceeded.take();
         self.refuse(Reply::Error(error))
+    }
+
+    #[inline]
+    fn report_progress(&self, op: &Op<'_>) {
+        let bytes = || self.members.borrow().all.iter().map(Member::used).sum();
+        if self.stop.get().is_some() && self.tally.borrow_mut().progress.is_made_by(op, bytes()) {
+            self.shards.report_progress();
+        }
     }
 
     fn leave_shard(&self) -> Reply {

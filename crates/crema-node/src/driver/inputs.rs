@@ -39,6 +39,7 @@ pub enum Input {
     /// From a thread that runs scripts.
     JobDone(JobId, Option<JobResult>),
     JobAsks(JobId, Question),
+    JobWorks(JobId),
     /// See [`crema_shard::Input::TaskDone`].
     TaskDone(TaskId),
     /// See [`crema_shard::Input::NodeReport`].

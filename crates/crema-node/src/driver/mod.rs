@@ -480,6 +480,7 @@ impl<E: HostInterface> Loop<E> {
                 self.host.handle(now, HostInput::CheckpointWritten { shard, replica, file, seq });
             }
             Input::JobAsks(id, question) => self.host.handle(now, HostInput::JobAsks(id, question)),
+            Input::JobWorks(id) => self.host.handle(now, HostInput::JobWorks(id)),
             Input::JobDone(id, result) => self.host.handle(now, HostInput::JobDone(id, result)),
             Input::TaskDone(id) => self.host.handle(now, HostInput::TaskDone(id)),
             Input::NodeReport(report) => self.host.handle(now, HostInput::NodeReport(report)),

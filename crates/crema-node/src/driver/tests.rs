@@ -97,6 +97,7 @@ impl HostInterface for Fake {
             }
             HostInput::NodeGone(node) => self.call("gone", node.to_string()),
             HostInput::JobAsks(..) => self.call("asks", String::new()),
+            HostInput::JobWorks(_) => self.call("works", String::new()),
             HostInput::MemoryShare(share) => self.call("share", share.to_string()),
             HostInput::Tick { .. } => {
                 self.call("tick", String::new());

@@ -10,6 +10,7 @@ use crate::net::log_limit::LogLimit;
 use crema_core::MonoTime;
 use crema_core::script_job::{Answer, Engine, Job, Question, Shards, Stop, StopSignal};
 use crema_shard::JobId;
+use std::cell::Cell;
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
@@ -18,6 +19,7 @@ use std::time::Duration;
 
 /// So many long scripts at once delay all other scripts of the node.
 const MAX_THREADS: usize = 16;
+const PROGRESS_PERIOD: Duration = Duration::from_millis(100);
 /// Lua and its libraries recurse for nested calls and tables.
 const STACK_BYTES: usize = 16 * 1024 * 1024;
 pub(super) const EXTRA_THREAD_DELAY: Duration = Duration::from_millis(2);
@@ -141,7 +143,8 @@ impl Shared {
     fn work(self: Arc<Self>) {
         let mut engine = (self.new_engine)();
         while let Some((id, job)) = self.next_job() {
-            let host = Rc::new(HostOfJob { shared: self.clone(), id, stop: job.stop_signal() });
+            let host =
+                Rc::new(HostOfJob { shared: self.clone(), id, stop: job.stop_signal(), reported: Cell::default() });
             let result = catch_unwind(AssertUnwindSafe(|| job.run(engine.as_mut(), host))).ok();
             if result.is_none() {
                 tracing::error!(shard = %id.shard, "a script caused a panic and changed nothing: please report this bug");
@@ -169,9 +172,19 @@ struct HostOfJob {
     shared: Arc<Shared>,
     id: JobId,
     stop: StopSignal,
+    reported: Cell<MonoTime>,
 }
 
 impl Shards for HostOfJob {
+    fn report_progress(&self) {
+        let now = clock::mono();
+        if now.since(self.reported.get()) >= PROGRESS_PERIOD {
+            self.reported.set(now);
+            // It fails only if the node stops.
+            let _ = self.shared.results.send(Input::JobWorks(self.id));
+        }
+    }
+
     fn ask(&self, question: Question) -> Option<Answer> {
         self.shared.lock().asking.push((self.id, None));
         let is_sent = self.shared.results.send(Input::JobAsks(self.id, question)).is_ok();

@@ -10,6 +10,7 @@ pub(super) fn timing(config: &NodeConfig) -> Timing {
         if crate::net::address::is_loopback(config.bind.raft) { LISTEN_ON_LOOPBACK } else { LISTEN_ON_NETWORK };
     Timing {
         script_limit: crate::resp::shared::live::script_limit(config.request_deadline),
+        long_script_limit: config.long_script_limit,
         listen_first: if is_alone && config.may_replace_lost_node { listen } else { Duration::ZERO },
         ..Timing::default()
     }

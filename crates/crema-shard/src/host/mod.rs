@@ -169,6 +169,9 @@ impl Host {
             Input::TaskDone(TaskId::OfReplica(id)) => {
                 cx.replicas.input(id.shard, &mut cx.out, |replica, out| replica.task_done(id, out))
             }
+            Input::JobWorks(id) => {
+                cx.replicas.lead(id.shard, &mut cx.out, |leading, _, _| leading.leader.job_works(id));
+            }
             Input::JobDone(id, result) => {
                 cx.replicas.job_done(id, result, &mut cx.out);
                 if cx.busy_shards.contains(id.shard, now.mono) {

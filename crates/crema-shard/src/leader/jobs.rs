@@ -55,6 +55,10 @@ impl Leader {
         self.scripts.job_done(&mut self.queues, id, result);
     }
 
+    pub(crate) fn job_works(&mut self, id: JobId) {
+        self.scripts.job_works(id);
+    }
+
     /// Stops a long script. Returns whether there was one.
     pub(crate) fn kill_script(&self) -> bool {
         self.scripts.kill()

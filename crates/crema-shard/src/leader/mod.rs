@@ -329,7 +329,7 @@ impl Leader {
         self.publishing.tick(group.raft().is_transferring());
         self.release_answers(group, now.mono, out);
         self.reading.renew_lease(group, &mut self.queues.shard, now);
-        let has_long_job = self.scripts.advance(group.raft().timing().tick);
+        let has_long_job = self.scripts.advance(group.raft().timing());
         let works = has_long_job || group.state().is_applying() || self.is_between_chunks() || is_executing;
         self.long_ticks = if works { self.long_ticks.saturating_add(1) } else { 0 };
         self.scripts.enforce_limits(&mut self.queues);

@@ -19,6 +19,8 @@ const STOP_TIMEOUT: Duration = Duration::from_millis(300);
 const YIELD_AGE: Duration = Duration::from_millis(100);
 /// After a job has run for this long, gateways refuse writes to its shard.
 const BUSY_AGE: Duration = Duration::from_secs(1);
+/// A script counts as working for so long after a report of progress.
+const PROGRESS_HOLDS: Duration = Duration::from_millis(500);
 /// A job gets one more second for so many bytes of an uploaded request.
 const UPLOADED_BYTES_PER_S: u64 = 4 * 1024 * 1024;
 
@@ -38,6 +40,9 @@ struct StartedJob {
     deadline: Duration,
     /// It has no script, or an uploaded request. So its time says nothing about a script.
     is_long: bool,
+    /// Its script works through data until then. Only the other time counts for `deadline` and [`BUSY_AGE`].
+    works_until: Duration,
+    worked: Duration,
     source: Source,
     writes: usize,
     stop: StopSignal,
@@ -110,10 +115,25 @@ impl JobScheduler {
         }
     }
 
-    /// Counts a tick. Returns whether a job works on large values.
-    pub(super) fn advance(&mut self, tick: Duration) -> bool {
-        self.clock += tick;
-        self.running_for(YIELD_AGE).is_some_and(|job| job.is_long)
+    /// Counts a tick. Returns whether a job works on large values, or through many keys.
+    pub(super) fn advance(&mut self, timing: &Timing) -> bool {
+        self.clock += timing.tick;
+        let clock = self.clock;
+        let Some(job) = self.job.as_mut().filter(|job| job.has_run_for(YIELD_AGE, clock)) else { return false };
+        let latest = job.since + timing.long_script_limit;
+        job.works_until = job.works_until.min(latest);
+        let works = clock <= job.works_until;
+        if works {
+            let extension = timing.tick.min(latest.saturating_sub(job.deadline));
+            job.deadline += extension;
+            job.worked += timing.tick;
+        }
+        job.is_long || works
+    }
+
+    pub(super) fn job_works(&mut self, id: JobId) {
+        let until = self.clock + PROGRESS_HOLDS;
+        self.job.iter_mut().filter(|job| job.id == id).for_each(|job| job.works_until = until);
     }
 
     /// Takes the result of a job. Ignores that of an earlier leadership.
@@ -143,7 +163,9 @@ impl JobScheduler {
 
     /// Whether a script has run for so long that new writes should be refused.
     pub(super) fn is_busy(&self) -> bool {
-        self.running_for(BUSY_AGE).is_some_and(|job| job.stop.get() != Some(Stop::Killed) && !job.is_long)
+        let is_stuck =
+            |job: &&StartedJob| job.has_run_for(BUSY_AGE + job.worked, self.clock) && self.clock > job.works_until;
+        self.job.as_ref().filter(is_stuck).is_some_and(|job| job.stop.get() != Some(Stop::Killed) && !job.is_long)
     }
 
     /// The queued scripts and cross-shard requests get one more tick.
@@ -218,9 +240,22 @@ impl JobScheduler {
             _ => (deadline.saturating_add(Duration::from_secs(uploaded / UPLOADED_BYTES_PER_S)), uploaded > 0),
         };
         let id = group.next_job_id();
-        let (handover, (stopped, result, follows)) = (job.handover(), Default::default());
-        self.job =
-            Some(StartedJob { id, since, deadline, is_long, source, writes, stop, stopped, result, handover, follows });
+        let (handover, (stopped, result, follows, works_until, worked)) = (job.handover(), Default::default());
+        self.job = Some(StartedJob {
+            id,
+            since,
+            deadline,
+            is_long,
+            works_until,
+            worked,
+            source,
+            writes,
+            stop,
+            stopped,
+            result,
+            handover,
+            follows,
+        });
         out.jobs.push((id, job));
         id
     }

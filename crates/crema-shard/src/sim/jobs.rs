@@ -96,6 +96,9 @@ impl World {
         let is_stopped = run.job.stop_signal().get().and_then(Stop::error).is_some();
         let may_go_on = self.conditions.scripts_ignore_stop || !is_stopped;
         if self.conditions.endless_scripts == Some(id.shard) && may_go_on && run.job.runs_scripts() {
+            if self.conditions.scripts_work && run.job.stop_signal().get().is_some() {
+                self.input(node, HostInput::JobWorks(id));
+            }
             return self.at(self.now + MS, Event::Job { node, process, id, run });
         }
         let answered = Vec::from_iter(run.questions.iter().cloned().zip(run.answers.iter().cloned()));

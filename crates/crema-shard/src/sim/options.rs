@@ -91,6 +91,8 @@ impl Default for Options {
 pub struct Conditions {
     /// The scripts of this shard run until their leader stops them.
     pub endless_scripts: Option<crema_core::ShardId>,
+    /// Those scripts report progress.
+    pub scripts_work: bool,
     /// They even run after that.
     pub scripts_ignore_stop: bool,
     /// A node that needs so much more time for each chunk of a checkpoint.
@@ -137,6 +139,7 @@ impl Default for Conditions {
     fn default() -> Self {
         Conditions {
             endless_scripts: None,
+            scripts_work: false,
             scripts_ignore_stop: false,
             slow_checkpoints: None,
             task_time: 0,

@@ -76,6 +76,28 @@ fn endless_scripts_get_certain_errors_before_their_deadlines() {
 }
 
 #[test]
+fn a_script_that_works_through_keys_gets_a_minute_and_can_be_killed() {
+    let ends = [(20_000, None), (20_000, Some(OpError::ScriptKilled)), (59_000, Some(OpError::ScriptTooSlow))];
+    for (ms, error) in ends {
+        let mut s = start(Options { shards: 1, ..Options::default() });
+        let [a, b] = s.others(s.leader());
+        (s.world.conditions.endless_scripts, s.world.conditions.scripts_work) = (Some(SHARD), true);
+        let script = eval(&mut s, a, "k", INCR);
+        s.run(2_000);
+        let conn = s.world.connect();
+        let write = s.ask(b, conn, "k", &Command::Incr, PATIENCE);
+        assert_eq!((s.answer(script, ms - 2_000), s.answer(write, 0)), (None, None));
+        match error {
+            None => s.world.conditions.endless_scripts = None,
+            Some(OpError::ScriptKilled) => assert_eq!(kill(&mut s, b), Reply::Int(1)),
+            Some(_) => {}
+        }
+        assert_eq!(reply(&mut s, script, 2_000), error.map_or(Reply::Int(1), Reply::Error));
+        assert_eq!(reply(&mut s, write, 500), Reply::Int(1 + i64::from(error.is_none())));
+    }
+}
+
+#[test]
 fn a_script_whose_leader_is_deposed_takes_effect_once_on_the_new_state() {
     let mut s = start(Options { shards: 1, ..Options::default() });
     let old = s.leader();
