@@ -29,7 +29,7 @@ const PAIR_GET: &str = "return {redis.call('get', KEYS[1] .. 'a'), redis.call('g
 
 /// Runs a job with the engine of a real node.
 pub fn run_job(job: Job, shards: Rc<dyn Shards>) -> JobResult {
-    thread_local!(static ENGINE: RefCell<Box<dyn Engine>> = RefCell::new(crema_node::script::engine(0, 1, None)));
+    thread_local!(static ENGINE: RefCell<Box<dyn Engine>> = RefCell::new(crema_node::script::engine(1, None)));
     ENGINE.with_borrow_mut(|engine| job.run(engine.as_mut(), shards))
 }
 

@@ -73,7 +73,9 @@ pub enum OpError {
     )]
     ScriptTooSlow,
     /// The script has reached its limit of memory.
-    #[error("the script needed too much memory and changed nothing: let it keep less data at once")]
+    #[error(
+        "the script needed too much memory and changed nothing: let it keep less data at once, or raise max_memory"
+    )]
     ScriptOutOfMemory,
     /// The effects of the script are too many for one entry.
     #[error("the script wrote too much and changed nothing: divide its work into several calls")]

@@ -324,7 +324,7 @@ impl Overlay {
         // After its leader has stepped down, the table may change. Then the totals are wrong, but are not used.
         layer.keys = (layer.keys + u64::from(new.is_some())).saturating_sub(old_bytes.is_some().into());
         layer.bytes = (layer.bytes + new_bytes).saturating_sub(old_bytes.unwrap_or(0));
-        let same_cursor = layer.changed.entry(cursor).or_default();
+        let same_cursor = layer.changed.entry(cursor).or_insert_with(|| Vec::with_capacity(1));
         let new = Changed { deleted: new.is_none(), record: new.unwrap_or_else(|| Record::without_value(&key)) };
         let replaced = same_cursor.extract_if(.., |changed| changed.record.is(&key)).next();
         self.held = self.held + new.record.bytes_without_tree()

@@ -241,7 +241,7 @@ fn memory() -> Arc<ClientMemory> {
 }
 
 fn engine() -> NewEngine {
-    Arc::new(|| crate::script::engine(0, 1, None))
+    Arc::new(|| crate::script::engine(1, None))
 }
 
 fn batch(number: u64) -> PersistBatch {

@@ -21,7 +21,7 @@ const LARGE_ALLOCATION_BYTES: usize = 32 << 20;
 #[derive(Clone, Copy, Debug)]
 struct Measure {
     data: u64,
-    /// Resident bytes that are no data, clients or program.
+    /// Resident bytes that are no data, clients, scripts or program.
     waste: u64,
     /// The limit, or the data.
     scale: u64,
@@ -30,7 +30,8 @@ struct Measure {
 impl Measure {
     fn now(client: &Client, front: &FrontConfig) -> Option<Measure> {
         let data = client.view().data_bytes();
-        let waste = memory::resident()?.saturating_sub(data + front.client_memory.used() + BASE);
+        let others = front.client_memory.used() + front.lua_bytes.load(Relaxed) as u64 + BASE;
+        let waste = memory::resident()?.saturating_sub(data + others);
         let scale = Some(front.node_memory()).filter(|limit| *limit > 0).unwrap_or(data.max(LEAST_SCALE));
         Some(Measure { data, waste, scale })
     }

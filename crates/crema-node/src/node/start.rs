@@ -217,9 +217,8 @@ impl Core {
         let ((view_changes, view_changed), (reach, reach_changed)) = (watch::channel(()), watch::channel(()));
         let on_view = view_hook(front.clone(), book.clone(), peers.clone(), view_changes, reach);
         let (observer, seeds) = (front.clone(), AtomicU64::new(entropy()?));
-        let new_engine = Arc::new(move || {
-            crate::script::engine(observer.node_memory(), seeds.fetch_add(1, Ordering::Relaxed), Some(observer.clone()))
-        });
+        let new_engine =
+            Arc::new(move || crate::script::engine(seeds.fetch_add(1, Ordering::Relaxed), Some(observer.clone())));
         let started =
             Driver::start(thread.clone(), host, peers.clone(), inputs, storage, Some(on_view), (clients, new_engine));
         let (driver, outputs) = started.map_err(failed("cannot start the driver"))?;

@@ -17,24 +17,24 @@ use crema_core::script_job::{Engine, WriteSet};
 use std::collections::HashMap;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
-/// Memory of Lua in bytes: a sixteenth of the node's limit, within this range.
+/// Bytes of Lua that each script gets: a sixteenth of the node's limit, within this range.
 const MEMORY: std::ops::RangeInclusive<u64> = 8 * 1024 * 1024..=128 * 1024 * 1024;
+/// Beyond that, all scripts of a node share this part of its limit, or of its machine.
+const SHARED_PARTS: u64 = 5;
 /// About a minute. The time limit is usually reached first.
 const MAX_INSTRUCTIONS: u64 = 10_000_000_000;
 const MAX_CACHED_USERS: usize = 64;
 const NOSCRIPT: &str = "NOSCRIPT No matching script. Please use EVAL.";
 
-/// An engine for one thread. `max_memory` is the node's limit in bytes, or 0. `seed` starts `math.random`.
-pub fn engine(max_memory: u64, seed: u64, front: Option<Arc<FrontConfig>>) -> Box<dyn Engine> {
-    let share = if max_memory == 0 { u64::MAX } else { max_memory / 16 };
-    let memory_bytes = share.clamp(*MEMORY.start(), *MEMORY.end()) as usize;
-    Box::new(Interpreter { lua: None, memory_bytes, seed, front, ranges: Vec::new(), users: HashMap::new() })
+/// An engine for one thread. `seed` starts `math.random`.
+pub fn engine(seed: u64, front: Option<Arc<FrontConfig>>) -> Box<dyn Engine> {
+    Box::new(Interpreter { lua: None, seed, front, ranges: Vec::new(), users: HashMap::new() })
 }
 
 struct Interpreter {
     lua: Option<Lua>,
-    memory_bytes: usize,
     seed: u64,
     front: Option<Arc<FrontConfig>>,
     /// For the arguments of a command.
@@ -46,6 +46,7 @@ struct Interpreter {
 impl Engine for Interpreter {
     fn run(&mut self, script: RunScript<'_>, write_set: &Rc<WriteSet>, reply: &mut BytesMut) -> Result<(), OpError> {
         let mut lua = self.lua.take().map_or_else(|| self.new_lua(), Ok)?;
+        lua.limits = self.limits();
         let user = script.sender.user().map(|text| self.user(text));
         let args = script.command.as_args(&mut self.ranges);
         let (proto, front) = (Proto::resp3_if(script.sender.resp3()), &self.front);
@@ -74,12 +75,21 @@ impl Interpreter {
         self.users.entry(text.to_vec()).or_insert(Rc::new(User::of_script(text))).clone()
     }
 
+    fn limits(&self) -> Limits {
+        let front = self.front.as_deref();
+        let limit = front.map(FrontConfig::node_memory).filter(|limit| *limit > 0);
+        let memory_bytes = (limit.unwrap_or(u64::MAX) / 16).clamp(*MEMORY.start(), *MEMORY.end()) as usize;
+        let all = limit.or(front.map(|front| front.stats.data.machine.load(Relaxed))).unwrap_or(0);
+        let node_bytes = (all / SHARED_PARTS) as usize;
+        let reply_bytes = memory_bytes.max(node_bytes).max(PLAIN_VALUE_BYTES);
+        Limits { memory_bytes, node_bytes, instructions: MAX_INSTRUCTIONS, reply_bytes }
+    }
+
     fn new_lua(&mut self) -> Result<Lua, OpError> {
         // Each Lua must get other random numbers.
         self.seed = xxhash_rust::xxh3::xxh3_64(&self.seed.to_le_bytes());
-        let (memory_bytes, reply_bytes) = (self.memory_bytes, self.memory_bytes.max(PLAIN_VALUE_BYTES));
-        let limits = Limits { memory_bytes, instructions: MAX_INSTRUCTIONS, reply_bytes };
-        Lua::new(limits, self.seed).map_err(|error| {
+        let of_all = self.front.as_ref().map(|front| front.lua_bytes.clone()).unwrap_or_default();
+        Lua::new(self.limits(), self.seed, of_all).map_err(|error| {
             tracing::error!(%error, "cannot start Lua");
             OpError::EngineFailed
         })

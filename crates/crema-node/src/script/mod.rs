@@ -33,11 +33,7 @@ mod without_lua {
     use crema_core::script_job::{Engine, WithoutScripts};
 
     /// An engine that refuses each script.
-    pub fn engine(
-        _max_memory: u64,
-        _seed: u64,
-        _front: Option<std::sync::Arc<crate::resp::FrontConfig>>,
-    ) -> Box<dyn Engine> {
+    pub fn engine(_seed: u64, _front: Option<std::sync::Arc<crate::resp::FrontConfig>>) -> Box<dyn Engine> {
         Box::new(WithoutLua)
     }
 

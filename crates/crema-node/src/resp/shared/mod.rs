@@ -70,6 +70,8 @@ pub struct FrontConfig {
     /// As configured. CONFIG SET can override it.
     pub memory: MemoryOptions,
     pub client_memory: Arc<ClientMemory>,
+    /// Of the running scripts.
+    pub(crate) lua_bytes: Arc<AtomicUsize>,
     pub(crate) waiting: Waiting,
     pub(crate) pause: ClientPause,
     pub(crate) host_settings: HostSettings,
@@ -112,6 +114,7 @@ impl FrontConfig {
             stats: FrontStats::default(),
             memory: MemoryOptions::default(),
             client_memory: ClientMemory::new(u64::MAX),
+            lua_bytes: Arc::default(),
             waiting: Waiting::default(),
             pause: ClientPause::default(),
             host_settings: HostSettings::default(),

@@ -132,7 +132,7 @@ impl Command {
     }
 
     fn copy_arguments(&mut self, run: &Run, args: MultiValue) -> std::result::Result<(), &'static str> {
-        let max_bytes = run.max_memory_bytes.get().max(COMMAND_BYTES);
+        let max_bytes = run.memory.limit().max(COMMAND_BYTES);
         self.bytes.clear();
         self.ranges.clear();
         for arg in &args {

@@ -13,6 +13,7 @@ mod errors;
 mod header;
 mod library;
 mod libs;
+mod memory;
 mod run;
 mod sandbox;
 #[cfg(test)]
@@ -29,12 +30,13 @@ use run::Run;
 use sandbox::Sandbox;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
 
 const MAX_CACHED_SOURCES: usize = 2048;
 const MAX_CACHED_SOURCE_BYTES: usize = 4 << 20;
 /// The top level of a library only defines functions, and no client can stop it.
-const LOAD_INSTRUCTIONS: u64 = 100_000;
-const LOAD_MEMORY_BYTES: usize = 1 << 20;
+const LOAD_LIMITS: Limits = Limits { memory_bytes: 1 << 20, node_bytes: 0, instructions: 100_000, reply_bytes: 0 };
 
 /// What a running script can reach.
 pub(crate) trait Server {
@@ -51,8 +53,10 @@ pub(crate) trait Server {
 /// The limits of one run of a script.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Limits {
-    /// How much the interpreter may grow. Garbage counts until it is collected.
+    /// How much the interpreter may always grow.
     pub memory_bytes: usize,
+    /// It may grow further until all running scripts of the node have this much.
+    pub node_bytes: usize,
     pub instructions: u64,
     pub reply_bytes: usize,
 }
@@ -100,7 +104,7 @@ struct Cache {
 
 /// The interpreter of one worker thread.
 pub(crate) struct Lua {
-    limits: Limits,
+    pub limits: Limits,
     run: Rc<Run>,
     cache: Cache,
     sandbox: Sandbox,
@@ -110,10 +114,10 @@ pub(crate) struct Lua {
 }
 
 impl Lua {
-    /// `seed` is for `math.random`.
-    pub(crate) fn new(limits: Limits, seed: u64) -> Result<Lua, String> {
+    /// `seed` is for `math.random`. `of_all` counts the memory of the node's running scripts.
+    pub(crate) fn new(limits: Limits, seed: u64, of_all: Arc<AtomicUsize>) -> Result<Lua, String> {
         let create = || -> mlua::Result<Lua> {
-            let run = Rc::new(Run::new(seed));
+            let run = Rc::new(Run::new(seed, memory::Allowance::new(of_all)));
             let (lua, sandbox) = sandbox::create(&run)?;
             let fields = convert::Fields::new(&lua)?;
             Ok(Lua { limits, run, cache: Cache::default(), sandbox, fields, initial_bytes: lua.used_memory(), lua })
@@ -223,7 +227,7 @@ impl Lua {
     }
 
     fn register(&self, code: &RegistryKey, server: Rc<dyn Server>) -> Result<Vec<(Function, RegistryKey)>, Vec<u8>> {
-        self.run.start(&self.lua, Some(server), LOAD_INSTRUCTIONS, LOAD_MEMORY_BYTES);
+        self.run.start(&self.lua, Some(server), LOAD_LIMITS);
         self.run.registered.replace(Some(Vec::new()));
         let result = self.sandbox.while_loading(|| self.execute(code, ()));
         let registered = self.run.registered.take().unwrap_or_default();
@@ -245,7 +249,7 @@ impl Lua {
     ) -> Result<(), Abort> {
         let start = out.len();
         let max_len = start.saturating_add(self.limits.reply_bytes);
-        self.run.start(&self.lua, Some(call.server), self.limits.instructions, self.limits.memory_bytes);
+        self.run.start(&self.lua, Some(call.server), self.limits);
         let result = self.strings(call.keys).and_then(|keys| script(keys, self.strings(call.args)?));
         let mut writer = convert::Writer { run: &self.run, fields: &self.fields, proto: call.proto, out, max_len };
         let written = result.and_then(|result| match result {

@@ -1,6 +1,7 @@
 //! The state of the running script: its server, its settings and what is left of its limits.
 
-use super::{Abort, Function, Server};
+use super::memory::Allowance;
+use super::{Abort, Function, Limits, Server};
 use crema_core::resp::encode::Proto;
 use mlua::{Error, Lua, RegistryKey, Result};
 use std::cell::{Cell, RefCell};
@@ -23,19 +24,19 @@ pub(super) struct Run {
     /// Seeds `random` for each run, so that `math.randomseed` does not affect later scripts.
     seed: Cell<u64>,
     instructions_left: Cell<u64>,
-    pub max_memory_bytes: Cell<usize>,
+    pub memory: Allowance,
     abort: Cell<Option<Abort>>,
     was_ever_aborted: Cell<bool>,
     has_reached_limit: Cell<bool>,
 }
 
 impl Run {
-    pub(super) fn new(seed: u64) -> Run {
+    pub(super) fn new(seed: u64, memory: Allowance) -> Run {
         // The setup of the sandbox has no limit.
-        Run { seed: seed.into(), instructions_left: u64::MAX.into(), ..Run::default() }
+        Run { seed: seed.into(), instructions_left: u64::MAX.into(), memory, ..Run::default() }
     }
 
-    pub(super) fn start(&self, lua: &Lua, server: Option<Rc<dyn Server>>, instructions: u64, memory_bytes: usize) {
+    pub(super) fn start(&self, lua: &Lua, server: Option<Rc<dyn Server>>, limits: Limits) {
         self.server.replace(server);
         super::libs::reset(lua);
         self.proto.set(Proto::Resp2);
@@ -43,12 +44,13 @@ impl Run {
         self.error_position.set(None);
         self.seed.set(self.seed.get().wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1));
         self.random.set(self.seed.get() >> 16);
-        self.instructions_left.set(instructions);
-        self.max_memory_bytes.set(lua.used_memory().saturating_add(memory_bytes));
+        self.instructions_left.set(limits.instructions);
+        self.memory.start(lua, limits.memory_bytes, limits.node_bytes);
     }
 
     pub(super) fn finish(&self) -> std::result::Result<(), Abort> {
         self.server.take();
+        self.memory.end();
         self.abort.take().map_or(Ok(()), Err)
     }
 
@@ -64,15 +66,24 @@ impl Run {
 
     /// Checks the limits before we create a value while the allocator's limit is off.
     pub(super) fn charge_value(&self, lua: &Lua, bytes: usize) -> Result<()> {
-        if lua.used_memory().saturating_add(bytes) > self.max_memory_bytes.get() {
-            return Err(self.abort(Abort::Memory));
+        let (true, collected) = self.memory.make_room(lua, bytes) else { return Err(self.abort(Abort::Memory)) };
+        self.charge(1 + ((bytes + collected) / BYTES_PER_INSTRUCTION) as u64)
+    }
+
+    /// For the hook.
+    pub(super) fn charge_instructions(&self, lua: &Lua, instructions: u64) -> Result<()> {
+        // The setup of the sandbox has no limit.
+        if self.server.borrow().is_none() {
+            return self.charge(instructions);
         }
-        self.charge(1 + (bytes / BYTES_PER_INSTRUCTION) as u64)
+        let (_, collected) = self.memory.make_room(lua, 0);
+        self.limit_memory(lua, true)?;
+        self.charge(instructions + (collected / BYTES_PER_INSTRUCTION) as u64)
     }
 
     /// The allocator's limit must be on while Lua code runs. Without it, mlua creates values several times faster.
     pub(super) fn limit_memory(&self, lua: &Lua, on: bool) -> Result<()> {
-        lua.set_memory_limit(if on { self.max_memory_bytes.get() } else { 0 }).map(drop)
+        lua.set_memory_limit(if on { self.memory.limit() } else { 0 }).map(drop)
     }
 
     /// Returns the error that ends the script. The first reason counts.

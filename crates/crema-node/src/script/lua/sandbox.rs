@@ -55,8 +55,8 @@ pub(super) fn create(run: &Rc<Run>) -> Result<(Lua, Sandbox)> {
     let (environment, globals, loading_globals) = lua.load(SETUP).set_name("=library").call(helpers)?;
 
     // Coroutines inherit only the global hook.
-    lua.set_global_hook(HookTriggers::new().every_nth_instruction(HOOK_INSTRUCTIONS), move |_, _| {
-        for_hook.charge(HOOK_INSTRUCTIONS.into()).map(|()| VmState::Continue)
+    lua.set_global_hook(HookTriggers::new().every_nth_instruction(HOOK_INSTRUCTIONS), move |lua, _| {
+        for_hook.charge_instructions(lua, HOOK_INSTRUCTIONS.into()).map(|()| VmState::Continue)
     })?;
     let (keys_name, argv_name) = (lua.create_string("KEYS")?, lua.create_string("ARGV")?);
     Ok((lua, Sandbox { environment, globals, loading_globals, keys_name, argv_name, xpcall, locate }))

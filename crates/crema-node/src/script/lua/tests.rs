@@ -4,7 +4,7 @@ use super::*;
 use crate::script::{hex, sha1};
 use std::cell::Cell;
 
-const LIMITS: Limits = Limits { memory_bytes: 8 << 20, instructions: 2_000_000, reply_bytes: 64 << 10 };
+const LIMITS: Limits = Limits { memory_bytes: 8 << 20, node_bytes: 0, instructions: 2_000_000, reply_bytes: 64 << 10 };
 
 #[derive(Default)]
 struct FakeServer {
@@ -31,7 +31,7 @@ impl Server for FakeServer {
 }
 
 fn lua() -> Lua {
-    Lua::new(LIMITS, 1).unwrap()
+    Lua::new(LIMITS, 1, Default::default()).unwrap()
 }
 
 fn invocation(proto: Proto) -> Invocation<'static> {
@@ -276,7 +276,7 @@ fn memory_can_run_out_at_any_allocation() {
     let source = "local t = {} for i = 1, 1e9 do t = {t, pcall(redis.call, 'x'), redis.call('echo', i), \
                   coroutine.wrap(function() return redis.sha1hex(i) end)(), loadstring('return 1')} end";
     for memory_bytes in (0..20_000).step_by(97) {
-        let mut lua = Lua::new(Limits { memory_bytes, ..LIMITS }, 1).unwrap();
+        let mut lua = Lua::new(Limits { memory_bytes, ..LIMITS }, 1, Default::default()).unwrap();
         assert_eq!(eval_in(&mut lua, Proto::Resp2, source), Err(Abort::Memory), "{memory_bytes}");
     }
 }
@@ -382,4 +382,18 @@ fn long_strings_that_differ_only_in_an_id_have_different_hashes() {
     });
     assert!(one.starts_with("*64|"), "{one}");
     assert_ne!(one, other);
+}
+
+#[test]
+fn a_script_gets_the_memory_that_others_do_not_use_and_garbage_does_not_count() {
+    let keeps =
+        |mb: usize| format!("local t = {{}} for i = 1, {mb} * 1000 do t[i] = string.rep('x', 980) .. i end return #t");
+    let of_all = Arc::new(AtomicUsize::new(0));
+    let limits = Limits { node_bytes: 32 << 20, instructions: 1_000_000_000, ..LIMITS };
+    for (of_others, mb, fits) in [(0, 27, true), (0, 34, false), (20, 15, false), (40, 6, true)] {
+        of_all.store(of_others << 20, std::sync::atomic::Ordering::Relaxed);
+        let result = eval_in(&mut Lua::new(limits, 1, of_all.clone()).unwrap(), Proto::Resp2, &keeps(mb));
+        assert_eq!(result.map(drop), if fits { Ok(()) } else { Err(Abort::Memory) }, "{mb} MB");
+        assert_eq!(of_all.load(std::sync::atomic::Ordering::Relaxed), of_others << 20);
+    }
 }
