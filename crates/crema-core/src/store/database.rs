@@ -6,13 +6,13 @@ use super::record::{Record, Sums};
 use crate::slot::{Slot, SlotRange};
 use crate::value::{TypeTotals, ValueType};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, RwLock};
+use std::sync::{Arc, OnceLock, RwLock};
 
 #[derive(Default)]
 pub(super) struct Sizes {
     pub(super) bytes: AtomicU64,
-    /// As in [`TypeTotals`].
-    types: [(AtomicU64, AtomicU64); ValueType::ALL.len()],
+    /// Keys and bytes as in [`TypeTotals`], without the strings. Most slots have nothing else.
+    collections: OnceLock<Box<[[AtomicU64; 2]; ValueType::ALL.len() - 1]>>,
     pub(super) expiring: AtomicU64,
     pub(super) expiring_bytes: AtomicU64,
 }
@@ -31,19 +31,23 @@ impl Sizes {
     }
 
     fn add_to_type(&self, kind: Option<ValueType>, keys: u64, bytes: u64) {
-        if let Some((all_keys, all_bytes)) = kind.and_then(|kind| self.types.get(kind.position()?)) {
+        if let Some(index) = kind.and_then(|kind| kind.position()?.checked_sub(1)) {
+            let [all_keys, all_bytes] = &self.collections.get_or_init(Box::default)[index];
             add(all_keys, keys);
             add(all_bytes, bytes);
         }
     }
 
     fn add_all(&self, other: &Sizes) {
+        if other.collections.get().is_some() {
+            self.collections.get_or_init(Box::default);
+        }
         self.counters().zip(other.counters()).for_each(|(own, other)| add(own, other.load(Relaxed)));
     }
 
     fn counters(&self) -> impl Iterator<Item = &AtomicU64> {
-        let types = self.types.iter().flat_map(|(keys, bytes)| [keys, bytes]);
-        [&self.bytes, &self.expiring, &self.expiring_bytes].into_iter().chain(types)
+        let collections = self.collections.get().into_iter().flat_map(|all| all.as_flattened());
+        [&self.bytes, &self.expiring, &self.expiring_bytes].into_iter().chain(collections)
     }
 }
 
@@ -144,7 +148,16 @@ impl Database {
     }
 
     pub(super) fn types(&self) -> TypeTotals {
-        TypeTotals(self.sizes.types.each_ref().map(|(keys, bytes)| (keys.load(Relaxed), bytes.load(Relaxed))))
+        let mut totals = TypeTotals::default();
+        let [strings, collections @ ..] = &mut totals.0;
+        *strings = (self.keys.load(Relaxed), self.sizes.bytes.load(Relaxed));
+        for (total, counters) in
+            collections.iter_mut().zip(self.sizes.collections.get().iter().flat_map(|all| all.iter()))
+        {
+            *total = counters.each_ref().map(|counter| counter.load(Relaxed)).into();
+            *strings = (strings.0.saturating_sub(total.0), strings.1.saturating_sub(total.1));
+        }
+        totals
     }
 }
 

@@ -5,6 +5,8 @@ use std::time::Duration;
 
 /// If it is set, mimalloc decides about pages of 2 MiB.
 const HUGE_PAGES_VARIABLE: &str = "MIMALLOC_ALLOW_THP";
+/// Without the prefix of settings, whose unknown names are reported.
+const RESTARTED_VARIABLE: &str = "_CREMA_RESTARTED";
 /// Huge pages make lookups in a large table faster, but a node leaves about 30 MB of them unused.
 const HUGE_PAGES_FROM_BYTES: u64 = 128 << 20;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -14,11 +16,22 @@ const WITH_LIMIT: [(&str, &str); 2] = [("MIMALLOC_PURGE_DELAY", "10"), (HUGE_PAG
 
 /// Restarts the program with [`WITH_LIMIT`] in the environment, because mimalloc reads it before `main`.
 pub(super) fn tune_for_limit() {
+    restart_with(&WITH_LIMIT);
+}
+
+/// For a process that only waits for nodes. Its first allocations, before `main`, have taken two huge pages.
+/// The new program inherits that [`allow_huge_pages`] has turned them off.
+pub(super) fn tune_for_parent() {
+    restart_with(&[(RESTARTED_VARIABLE, "1")]);
+}
+
+/// Does nothing if all these variables are set.
+fn restart_with(variables: &[(&str, &str)]) {
     use std::os::unix::process::CommandExt;
-    let missing = || WITH_LIMIT.into_iter().filter(|(name, _)| std::env::var_os(name).is_none());
+    let missing = || variables.iter().copied().filter(|(name, _)| std::env::var_os(name).is_none());
     let Ok(program) = std::env::current_exe() else { return };
     if missing().next().is_some() {
-        // `exec` returns only on an error. The node then runs with the defaults, and has less memory for data.
+        // `exec` returns only on an error. The program then runs with the defaults, and needs more memory.
         let _ = std::process::Command::new(program).args(std::env::args_os().skip(1)).envs(missing()).exec();
     }
 }

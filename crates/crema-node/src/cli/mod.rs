@@ -331,7 +331,10 @@ fn with_advice(error: clap::Error, words: &[OsString]) -> clap::Error {
 /// Runs a command and returns the exit code.
 pub fn run(cli: Cli) -> ExitCode {
     let result = match cli.command {
-        Command::Dev(args) => start::block_on(dev::dev(&args)),
+        Command::Dev(args) => {
+            allocator::tune_for_parent();
+            start::block_on(dev::dev(&args))
+        }
         Command::Start(args) => start::start(&args),
         Command::Config(command) => configure::run(&command),
         Command::Status(args) => ask(Ask::Status, &args),

@@ -116,6 +116,7 @@ pub(super) fn start(args: &StartArgs) -> Result<(), CliError> {
     if !config.parent_process {
         return block_on(run(args));
     }
+    super::allocator::tune_for_parent();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|e| CliError::Failed(format!("cannot start the parent process: {e}")))?;
     runtime.block_on(run_in_child(&config))
