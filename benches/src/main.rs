@@ -4,6 +4,7 @@
 // A benchmark prints its results.
 #![allow(clippy::print_stdout)]
 
+mod cache;
 mod churn;
 mod clients;
 mod compare;
@@ -68,6 +69,8 @@ enum Bench {
     Shards(shards::Args),
     /// Crema next to what you would use instead: Redis or Valkey with replicas, etcd, NATS.
     Peers(peers::Args),
+    /// A full cache under a realistic load or your trace: rate, latency, hit ratio and memory, next to Redis and Valkey.
+    Cache(cache::Args),
     /// Processor time of a pipelined write in each stage of its path, against the stage's budget.
     Stages(stages::Args),
     /// Throughput and latency of a cluster that runs elsewhere.
@@ -140,6 +143,7 @@ fn main() -> ExitCode {
     let result = match &args.bench {
         Bench::Shards(args) => shards::run(args),
         Bench::Peers(args) => peers::run(args),
+        Bench::Cache(args) => cache::run(args),
         Bench::Stages(args) => stages::run(args),
         Bench::Remote(args) => remote::run(args),
         Bench::Scale(args) => scale::run(args),

@@ -136,15 +136,17 @@ fn start(args: &Args, bar: &ProgressBar) -> Result<(Vec<Servers>, Vec<Way>)> {
 /// The versions of the other systems.
 fn versions(args: &Args) -> String {
     let measured = OTHERS.iter().filter(|(system, ..)| args.only.is_empty() || args.only.contains(system));
-    let version = |(_, program, _): &(System, &str, Start)| {
-        let line = compare::first_line(program, &["--version"])?;
-        let number = line.split(|c: char| c != '.' && !c.is_ascii_digit()).find(|word| word.contains('.'))?;
-        Some(format!("{program} {number}"))
-    };
-    measured.filter_map(version).collect::<Vec<_>>().join(", ")
+    measured.filter_map(|(_, program, _)| version_of(program)).collect::<Vec<_>>().join(", ")
 }
 
-fn installed(program: &str) -> Option<PathBuf> {
+/// With its name.
+pub(crate) fn version_of(program: &str) -> Option<String> {
+    let line = compare::first_line(program, &["--version"])?;
+    let number = line.split(|c: char| c != '.' && !c.is_ascii_digit()).find(|word| word.contains('.'))?;
+    Some(format!("{program} {number}"))
+}
+
+pub(crate) fn installed(program: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH")?;
     std::env::split_paths(&path).map(|dir| dir.join(program)).find(|file| file.is_file())
 }

@@ -33,9 +33,14 @@ impl Servers {
     }
 
     pub(crate) fn usage(&self) -> Result<Usage> {
+        usage(self.pids())
+    }
+
+    /// Without their children.
+    pub(crate) fn pids(&self) -> Vec<u32> {
         match self {
-            Servers::Crema(dev) => usage(vec![dev.pid()]),
-            Servers::Others { processes, .. } => usage(processes.iter().map(Process::pid).collect()),
+            Servers::Crema(dev) => vec![dev.pid()],
+            Servers::Others { processes, .. } => processes.iter().map(Process::pid).collect(),
         }
     }
 }
