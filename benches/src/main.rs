@@ -131,7 +131,7 @@ enum Bench {
     Restart(restart::Args),
     /// Gossip traffic, and the time until nodes know of changes.
     Gossip(gossip::Args),
-    /// Resident memory at the limit, with mixed load and restarts.
+    /// An hour at the limit of memory, with changing sizes, subscribers, backups and kills.
     Soak(soak::Args),
 }
 

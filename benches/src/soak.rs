@@ -1,12 +1,15 @@
-//! Resident memory of nodes at their limit over time.
+//! Nodes at their limit over time, with mass expiry, subscribers, backups and kills.
 //!
-//! Value sizes change with each cycle: the worst case for an allocator.
+//! Value sizes change with each cycle: the worst case for an allocator. The run fails if a node exceeds its memory, if a
+//! write gets `OOM`, if a running node ends a connection, or if a full node has too little data.
+
+mod beside;
 
 use crate::load::Random;
-use crate::stats::{table, thousands};
+use crate::stats::{median, table, thousands};
 use crema_tests::process::ports::Use;
 use crema_tests::process::resp::{Client, Value, encode};
-use crema_tests::process::{Cluster, Context, Failure, Keeps, Result, http};
+use crema_tests::process::{Cluster, Context, Failure, Keeps, Result, Scratch, http};
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::io::Write as _;
@@ -20,6 +23,8 @@ use std::time::{Duration, Instant};
 const NODES: u64 = 3;
 /// Beyond the base, in percent of the limit.
 const ALLOWED_PERCENT: f64 = 105.0;
+/// Of a full node, in percent of the limit. The median of each phase counts.
+const LEAST_DATA_PERCENT: f64 = 60.0;
 /// As `BASE` in `crema-node/src/node/memory.rs`.
 const BASE: u64 = 32 << 20;
 const SETTLE: Duration = Duration::from_secs(3);
@@ -55,6 +60,9 @@ pub(crate) struct Args {
     /// Connections, spread over all nodes.
     #[arg(long, default_value_t = 24, value_parser = clap::value_parser!(u32).range(1..=1_000))]
     clients: u32,
+    /// Further connections, which read bursts of messages.
+    #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u32).range(0..=1_000))]
+    subscribers: u32,
     /// Requests in flight per connection.
     #[arg(long, default_value_t = 16, value_parser = clap::value_parser!(u32).range(1..=1_000))]
     pipeline: u32,
@@ -68,7 +76,7 @@ pub(crate) struct Args {
     /// Keep logs and data on disk.
     #[arg(long)]
     disk: bool,
-    /// File for a line per second: time, phase, and resident bytes of each node.
+    /// File for a line per second: time, phase, and the resident bytes, their peak and the data of each node.
     #[arg(long)]
     samples: Option<PathBuf>,
     /// Additional flag for every node.
@@ -100,8 +108,33 @@ struct Shared {
     end: AtomicBool,
     next_key: AtomicU64,
     answered: AtomicU64,
+    delivered: AtomicU64,
+    /// Messages that did not follow the one before.
+    gaps: AtomicU64,
+    /// Saved, and failed.
+    backups: [AtomicU64; 2],
+    /// For each node: grows before its kill, and again when it is ready. So it is odd in between.
+    kill_steps: [AtomicU64; NODES as usize],
+    /// Connections that ended with their node.
     broken: AtomicU64,
+    /// Those that a running node has ended, or has not answered in time.
+    disconnected: AtomicU64,
+    out_of_memory: AtomicU64,
     errors: Mutex<BTreeMap<String, u64>>,
+}
+
+impl Shared {
+    fn count(&self, reply: Value) {
+        let Value::Error(text) = reply else {
+            self.answered.fetch_add(1, Relaxed);
+            return;
+        };
+        self.out_of_memory.fetch_add(text.starts_with("OOM").into(), Relaxed);
+        let mut errors = self.errors.lock().expect("no panic while held");
+        if errors.len() < MOST_ERRORS || errors.contains_key(&text) {
+            *errors.entry(text).or_default() += 1;
+        }
+    }
 }
 
 #[derive(Default)]
@@ -122,7 +155,9 @@ struct Status {
 pub(crate) fn run(args: &Args) -> Result<()> {
     let limit = parse_size(&args.max_memory).ok_or_else(|| Failure::new("--max-memory needs a size like 256mb"))?;
     let (memory, eviction) = (format!("--max-memory={}", args.max_memory), format!("--eviction={}", args.eviction));
-    let mut flags = vec![memory.as_str(), eviction.as_str()];
+    let backups = Scratch::new()?;
+    let backup_dir = format!("--backup-dir={}", backups.path().display());
+    let mut flags = vec![memory.as_str(), eviction.as_str(), &backup_dir, "--backup-keep=1"];
     flags.extend(args.node_flags.iter().map(String::as_str));
     let keeps = if args.disk { Keeps::Disk } else { Keeps::Memory };
     let mut cluster = Cluster::ready_keeping(keeps, NODES, args.shards, &flags)?;
@@ -137,7 +172,15 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         let (shared, addrs, pipeline, pace) = (soak.shared.clone(), addrs.clone(), args.pipeline, args.pace);
         std::thread::spawn(move || client(&shared, &addrs, number, pipeline, pace))
     });
-    let clients: Vec<JoinHandle<()>> = clients.collect();
+    let mut clients: Vec<JoinHandle<()>> = clients.collect();
+    for number in 0..args.subscribers + 2 {
+        let (shared, addrs) = (soak.shared.clone(), addrs.clone());
+        clients.push(std::thread::spawn(move || match number {
+            0 => beside::publish(&shared, &addrs),
+            1 => beside::back_up(&shared, &addrs),
+            _ => beside::subscribe(&shared, &addrs, number),
+        }));
+    }
     let went = soak.go(args, limit, &mut cluster);
     soak.shared.end.store(true, Relaxed);
     clients.into_iter().for_each(|client| {
@@ -155,6 +198,8 @@ struct Soak {
     nodes: Vec<Node>,
     samples: Option<std::fs::File>,
     restarts: Vec<Duration>,
+    /// For each phase: the data of full nodes in percent of the limit, once a second.
+    data: [Vec<f64>; PHASES.len()],
     ticks: u64,
     minutes: u64,
 }
@@ -171,11 +216,17 @@ impl Soak {
             end: AtomicBool::new(false),
             next_key: AtomicU64::new(0),
             answered: AtomicU64::new(0),
+            delivered: AtomicU64::new(0),
+            gaps: AtomicU64::new(0),
+            backups: Default::default(),
+            kill_steps: Default::default(),
             broken: AtomicU64::new(0),
+            disconnected: AtomicU64::new(0),
+            out_of_memory: AtomicU64::new(0),
             errors: Mutex::default(),
         });
         let nodes = (0..NODES).map(|_| Node::default()).collect();
-        Ok(Soak { shared, nodes, samples, restarts: Vec::new(), ticks: 0, minutes: 0 })
+        Ok(Soak { shared, nodes, samples, restarts: Vec::new(), data: Default::default(), ticks: 0, minutes: 0 })
     }
 
     /// The last phase may end early.
@@ -194,6 +245,7 @@ impl Soak {
                         return Ok(());
                     }
                     if *phase == Phase::Restart && second == KILL_AT {
+                        self.shared.kill_steps[victim as usize - 1].fetch_add(1, Relaxed);
                         cluster.kill(victim)?;
                     }
                     if *phase == Phase::Restart && second == RESTART_AT {
@@ -201,20 +253,21 @@ impl Soak {
                         restarted = Some(Instant::now());
                     }
                     self.tick(limit, cluster)?;
-                    self.note_ready(&mut restarted, cluster.addr(victim, Use::Http))?;
+                    self.note_ready(&mut restarted, cluster, victim)?;
                 }
                 while restarted.is_some() {
                     self.tick(limit, cluster)?;
-                    self.note_ready(&mut restarted, cluster.addr(victim, Use::Http))?;
+                    self.note_ready(&mut restarted, cluster, victim)?;
                 }
             }
         }
         Ok(())
     }
 
-    fn note_ready(&mut self, restarted: &mut Option<Instant>, addr: SocketAddr) -> Result<()> {
+    fn note_ready(&mut self, restarted: &mut Option<Instant>, cluster: &Cluster, node: u64) -> Result<()> {
         let Some(since) = *restarted else { return Ok(()) };
-        if http::get(addr, "/readyz").is_ok_and(|(status, _)| status == 200) {
+        if http::get(cluster.addr(node, Use::Http), "/readyz").is_ok_and(|(status, _)| status == 200) {
+            self.shared.kill_steps[node as usize - 1].fetch_add(1, Relaxed);
             self.restarts.push(since.elapsed());
             *restarted = None;
         } else if since.elapsed() > READY_WITHIN {
@@ -240,7 +293,9 @@ impl Soak {
             seen.maximum_by_phase[phase] = seen.maximum_by_phase[phase].max(high);
             seen.resident.push(now.resident);
             seen.last = now;
-            let _ = write!(line, " {node}:{}:{}", now.resident, now.peak);
+            let [used, data] = used_and_data(cluster.addr(node, Use::Redis)).unwrap_or_default();
+            self.data[phase].extend((used > limit / 10 * 9).then(|| percent(data, limit)));
+            let _ = write!(line, " {node}:{}:{}:{data}", now.resident, now.peak);
         }
         if let Some(file) = &mut self.samples {
             writeln!(file, "{line}").context("writing the samples")?;
@@ -307,7 +362,15 @@ impl Soak {
         }
         let head = ["node", "empty", "median", "p99", "maximum", "in fill", "overwrite", "expire", "read", "restart"];
         print!("{}", table(&head, &rows));
-        println!("broken connections: {}", self.shared.broken.load(Relaxed));
+        for (phase, data) in PHASES.iter().zip(&self.data).filter(|(_, data)| !data.is_empty()) {
+            let (middle, least) = (median(data.iter().copied()), data.iter().copied().fold(f64::MAX, f64::min));
+            println!("data of a full node in {phase:?}: median {middle:.1} % of the limit, least {least:.1} %");
+        }
+        let Shared { delivered, backups: [saved, failed], broken, disconnected, .. } = &*self.shared;
+        let [delivered, saved, failed, broken, disconnected] =
+            [delivered, saved, failed, broken, disconnected].map(|count| thousands(count.load(Relaxed) as f64));
+        println!("{delivered} messages for {} subscribers; {saved} backups, {failed} failed", args.subscribers);
+        println!("connections: {broken} ended with their node, {disconnected} while it ran");
         for (text, count) in self.shared.errors.lock().expect("no panic while held").iter() {
             println!("error replies: {count} × {text}");
         }
@@ -323,7 +386,20 @@ impl Soak {
                 return Err(Failure::new(what));
             }
         }
-        Ok(())
+        let has_little_data = self.data.iter().any(|data| median(data.iter().copied()) < LEAST_DATA_PERCENT);
+        let faults = [
+            (self.shared.out_of_memory.load(Relaxed) > 0, "writes got OOM".to_owned()),
+            (self.shared.disconnected.load(Relaxed) > 0, "running nodes have lost connections".to_owned()),
+            (
+                self.shared.backups[0].load(Relaxed) < self.shared.backups[1].load(Relaxed),
+                "most backups failed".to_owned(),
+            ),
+            (self.data.iter().all(Vec::is_empty), "no node became full".to_owned()),
+            (self.shared.gaps.load(Relaxed) > 0, "subscribers have missed messages".to_owned()),
+            (has_little_data, format!("less than {LEAST_DATA_PERCENT} % of a full node was data")),
+        ];
+        let faults = Vec::from_iter(faults.into_iter().filter_map(|(holds, what)| holds.then_some(what)));
+        if faults.is_empty() { Ok(()) } else { Err(Failure::new(faults.join("; "))) }
     }
 }
 
@@ -336,26 +412,51 @@ impl Node {
 fn client(shared: &Shared, addrs: &[SocketAddr], number: u32, pipeline: u32, pace: u32) {
     let mut random = Random::new(u64::from(number) + 1);
     let noise: Vec<u8> = (0..2 * LARGEST).map(|_| random.below(256) as u8).collect();
-    for attempt in 0.. {
-        if shared.end.load(Relaxed) {
-            return;
-        }
-        let addr = addrs[(number as usize + attempt) % addrs.len()];
-        let worked = Client::connect(addr, REPLY_TIMEOUT).and_then(|mut client| {
-            while !shared.end.load(Relaxed) {
-                let began = Instant::now();
-                batch(shared, &mut client, &mut random, &noise, pipeline)?;
-                if let Some(period) = Duration::from_secs(1).checked_div(pace) {
-                    std::thread::sleep(period.saturating_sub(began.elapsed()));
-                }
+    connected(shared, addrs, number, |client| {
+        while !shared.end.load(Relaxed) {
+            let began = Instant::now();
+            batch(shared, client, &mut random, &noise, pipeline)?;
+            if let Some(period) = Duration::from_secs(1).checked_div(pace) {
+                std::thread::sleep(period.saturating_sub(began.elapsed()));
             }
-            Ok(())
-        });
-        if worked.is_err() {
-            shared.broken.fetch_add(1, Relaxed);
-            std::thread::sleep(RECONNECT_AFTER);
         }
+        Ok(())
+    });
+}
+
+/// Runs `work` until the end. After an error, it continues at the next node.
+fn connected(
+    shared: &Shared,
+    addrs: &[SocketAddr],
+    number: u32,
+    mut work: impl FnMut(&mut Client) -> std::io::Result<()>,
+) {
+    for node in (number as usize..).map(|attempt| attempt % addrs.len()).take_while(|_| !shared.end.load(Relaxed)) {
+        let step = shared.kill_steps[node].load(Relaxed);
+        let Err(error) = Client::connect(addrs[node], REPLY_TIMEOUT).and_then(|mut client| work(&mut client)) else {
+            return;
+        };
+        if step.is_multiple_of(2) && step == shared.kill_steps[node].load(Relaxed) && !shared.end.load(Relaxed) {
+            shared.disconnected.fetch_add(1, Relaxed);
+            shared.count(Value::Error(format!("connection: {error}")));
+        } else {
+            shared.broken.fetch_add(1, Relaxed);
+        }
+        std::thread::sleep(RECONNECT_AFTER);
     }
+}
+
+fn info(client: &mut Client, section: &str) -> std::io::Result<String> {
+    match client.call(&format!("INFO {section}"))? {
+        Value::Bulk(text) => Ok(String::from_utf8_lossy(&text).into_owned()),
+        other => Err(std::io::Error::other(format!("INFO: {other:?}"))),
+    }
+}
+
+fn used_and_data(addr: SocketAddr) -> Option<[u64; 2]> {
+    let info = info(&mut Client::connect(addr, REPLY_TIMEOUT).ok()?, "memory").ok()?;
+    let field = |name: &str| info.lines().find_map(|line| line.strip_prefix(name))?.parse().ok();
+    Some([field("used_memory:")?, field("used_memory_dataset:")?])
 }
 
 fn batch(
@@ -398,20 +499,7 @@ fn batch(
         }
     }
     client.send(&bytes)?;
-    for _ in 0..pipeline {
-        match client.read()? {
-            Value::Error(text) => {
-                let mut errors = shared.errors.lock().expect("no panic while held");
-                if errors.len() < MOST_ERRORS || errors.contains_key(&text) {
-                    *errors.entry(text).or_default() += 1;
-                }
-            }
-            _ => {
-                shared.answered.fetch_add(1, Relaxed);
-            }
-        }
-    }
-    Ok(())
+    (0..pipeline).try_for_each(|_| client.read().map(|reply| shared.count(reply)))
 }
 
 /// A random size. Its logarithm is uniform.
