@@ -86,7 +86,7 @@ const DIFFERENT: [(&str, &str); 12] = [
     ("memory|stats", "fewer fields"),
     ("object|encoding", "lists and sets are never a `listpack`"),
     ("object|freq", "counts the last ten seconds, at this node"),
-    ("object|idletime", "always 0"),
+    ("object|idletime", "[coarse](redis.md#differences)"),
     ("shutdown", "refused: send SIGTERM"),
     ("wait waitaof", "returns at once, because a majority has each acknowledged write"),
 ];
