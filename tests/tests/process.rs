@@ -18,6 +18,8 @@ mod damage;
 mod documents;
 #[path = "process/faults.rs"]
 mod faults;
+#[path = "process/full.rs"]
+mod full;
 #[path = "process/golden.rs"]
 mod golden;
 #[path = "process/guards.rs"]

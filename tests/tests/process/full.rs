@@ -1,0 +1,98 @@
+//! A node whose memory is full serves as an empty one does.
+
+use super::{client, expect};
+use crema_tests::process::cluster::Cluster;
+use crema_tests::process::ports::Use;
+use crema_tests::process::resp::{Client, Value, encode};
+use crema_tests::process::{Failure, Keeps, eventually, turn_alone};
+use std::time::Duration;
+
+const PATIENCE: Duration = Duration::from_secs(120);
+const MB: u64 = 1 << 20;
+
+fn node(flags: &[&str]) -> (Cluster, Client) {
+    let cluster = Cluster::ready_keeping(Keeps::Memory, 1, 1, flags).unwrap();
+    let client = Client::connect(cluster.addr(1, Use::Redis), PATIENCE).unwrap();
+    (cluster, client)
+}
+
+fn info(client: &mut Client, name: &str) -> u64 {
+    let Value::Bulk(text) = client.call("INFO").unwrap() else { panic!("INFO is text") };
+    let text = String::from_utf8(text).unwrap();
+    text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')?.parse().ok()).unwrap()
+}
+
+/// Sends each command for each number, in pipelines. Returns the first error.
+fn for_each(client: &mut Client, numbers: impl Iterator<Item = u64>, commands: &[&str]) -> Result<(), (u64, String)> {
+    for numbers in Vec::from_iter(numbers).chunks(200) {
+        let (mut bytes, sent) = (Vec::new(), numbers.iter().flat_map(|n| commands.iter().map(move |text| (*n, text))));
+        for (number, text) in sent.clone() {
+            let text = text.replacen('#', &format!("{number:040}"), 1);
+            encode(&Vec::from_iter(text.split(' ').map(str::as_bytes)), &mut bytes);
+        }
+        client.send(&bytes).unwrap();
+        for (number, reply) in Vec::from_iter(sent.map(|(number, _)| (number, client.read().unwrap()))) {
+            if let Value::Error(text) = reply {
+                return Err((number, text));
+            }
+        }
+    }
+    Ok(())
+}
+
+fn set(prefix: &str, bytes: usize) -> String {
+    format!("SET {prefix}# {}", "v".repeat(bytes))
+}
+
+#[test]
+fn the_memory_of_small_values_is_used_again_for_large_ones_and_an_alert_comes_before_oom() {
+    let _turn = turn_alone().unwrap();
+    let (_cluster, mut client) = node(&["--max-memory=256mb"]);
+    let (keys, error) = for_each(&mut client, 0..1_000_000, &[&set("small", 960)]).unwrap_err();
+    assert!(error.starts_with("OOM"), "{error}");
+    assert!(info(&mut client, "used_memory") > 256 * MB * 9 / 10);
+
+    for_each(&mut client, (0..keys).filter(|n| n % 10 != 0), &["DEL small#"]).unwrap();
+    eventually("a compaction", PATIENCE, || match info(&mut client, "used_memory_rss") / MB {
+        ..160 => Ok(()),
+        resident => Err(Failure::new(format!("{resident} MB are resident"))),
+    })
+    .unwrap();
+    for_each(&mut client, 0..6_000, &[&set("large", 20_000)]).unwrap();
+    assert!(info(&mut client, "used_memory_dataset") > 128 * MB);
+    expect(&mut client, &format!("STRLEN small{:040}", 10), Value::Int(960));
+}
+
+#[test]
+fn many_subscribers_of_a_full_cache_get_all_messages() {
+    let _turn = turn_alone().unwrap();
+    let (cluster, mut publisher) = node(&["--max-memory=128mb", "--eviction=allkeys-lru"]);
+    for_each(&mut publisher, 0..15_000, &[&set("key", 8_000)]).unwrap();
+    let mut subscribers = Vec::from_iter((0..300).map(|_| client(&cluster, 1)));
+    subscribers.iter_mut().for_each(|subscriber| _ = subscriber.call("SUBSCRIBE news").unwrap());
+    // The large ones are not copied for each socket.
+    for (count, bytes) in [(40, 5_000), (3, 300_000)] {
+        let text = "m".repeat(bytes);
+        for_each(&mut publisher, 0..count, &[&format!("PUBLISH news #{text}")]).unwrap();
+        for subscriber in &mut subscribers {
+            for number in 0..count {
+                let parts = ["message".to_owned(), "news".to_owned(), format!("{number:040}{text}")];
+                assert!(subscriber.read().unwrap() == Value::Array(parts.map(Value::bulk).into()), "{number}");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_script_clears_a_large_tag_of_a_full_cache_beyond_its_usual_time() {
+    let _turn = turn_alone().unwrap();
+    let (_cluster, mut client) = node(&["--max-memory=256mb", "--eviction=volatile-lru", "--request-deadline-ms=1000"]);
+    for_each(&mut client, 0..150_000, &["SET # v", "SADD tag #"]).unwrap();
+    for_each(&mut client, 0..25_000, &[&format!("{} EX 3600", set("other", 8_000))]).unwrap();
+    let script = "local keys = redis.call('SMEMBERS', 'tag') for _, key in ipairs(keys) do redis.call('UNLINK', key) \
+                  for i = 1, 1000 do end end redis.call('UNLINK', 'tag') return #keys";
+    assert_eq!(client.words(&["EVAL", script, "0"]).unwrap(), Value::Int(150_000));
+    expect(&mut client, &format!("EXISTS tag {:040} {:040}", 0, 149_999), Value::Int(0));
+    let repeats = client.words(&["EVAL", "while true do redis.call('GET', 'tag') end", "0"]).unwrap();
+    assert!(matches!(&repeats, Value::Error(text) if text.contains("ran for too long")), "{repeats:?}");
+}
