@@ -161,6 +161,11 @@ impl WriteSet {
         }
     }
 
+    /// Most bytes of the reply of one command.
+    pub fn reply_limit(&self) -> usize {
+        self.max_bytes
+    }
+
     /// The wall time of the job's entry.
     pub fn wall_time(&self) -> WallTime {
         self.time().wall()

@@ -232,6 +232,7 @@ impl Commands {
     fn search(&self, search: Search) -> Result<Reply, Refused> {
         let shards = self.write_set.shards_of(slots_of(search.db));
         let (mut walk, mut cursors) = search.begin(shards.iter().copied());
+        walk.set_reply_limit(self.write_set.reply_limit());
         while let Some(cursor) = cursors.pop() {
             let step = walk.step(cursor);
             let shard = step.slot().and_then(|slot| shards.iter().find(|range| range.contains(slot)));

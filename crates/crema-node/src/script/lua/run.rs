@@ -38,7 +38,8 @@ impl Run {
 
     pub(super) fn start(&self, lua: &Lua, server: Option<Rc<dyn Server>>, limits: Limits) {
         self.server.replace(server);
-        super::libs::reset(lua);
+        // A result exists twice for a moment.
+        super::libs::reset(lua, limits.node_bytes / 2);
         self.proto.set(Proto::Resp2);
         self.logged_lines.set(0);
         self.error_position.set(None);

@@ -397,3 +397,12 @@ fn a_script_gets_the_memory_that_others_do_not_use_and_garbage_does_not_count() 
         assert_eq!(of_all.load(std::sync::atomic::Ordering::Relaxed), of_others << 20);
     }
 }
+
+#[test]
+fn results_of_libraries_grow_with_the_memory_of_the_node() {
+    let limits = Limits { node_bytes: 80 << 20, instructions: 1_000_000_000, ..LIMITS };
+    let mut lua = Lua::new(limits, 1, Arc::default()).unwrap();
+    let mut reply = |source| format!("{:?}", eval_in(&mut lua, Proto::Resp2, source));
+    assert!(reply("return #cmsgpack.pack(('x'):rep(1e3):rep(2e4))").contains(":20000005"));
+    assert!(reply("return #('x'):rep(5e7)").contains("larger than 40 MiB"));
+}

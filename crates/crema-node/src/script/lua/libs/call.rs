@@ -15,7 +15,7 @@ const MAX_RESULTS: usize = 8000;
 pub(super) const VALUE_COST: usize = 16;
 /// Copying or comparing this many bytes costs one instruction.
 pub(super) const BYTES_PER_INSTRUCTION: usize = 16;
-const MAX_RESULT_BYTES: usize = 16 << 20;
+const LEAST_RESULT_LIMIT: usize = 16 << 20;
 const METER_INTERVAL: usize = 2048;
 
 /// Builds a table of metered functions.
@@ -120,12 +120,15 @@ impl Call<'_> {
 }
 
 /// A string result under construction. Lua's memory limit does not cover it, so it has a limit of its own.
-#[derive(Default)]
-pub(super) struct Output(Vec<u8>);
+pub(super) struct Output(Vec<u8>, ResultLimit);
 
 impl Output {
+    pub(super) fn new(call: &Call<'_>) -> Output {
+        Output(Vec::new(), ResultLimit::of(call))
+    }
+
     pub(super) fn push(&mut self, bytes: &[u8]) -> Result<()> {
-        check_result_size(self.0.len() + bytes.len())?;
+        self.1.check(self.0.len() + bytes.len())?;
         self.0.extend_from_slice(bytes);
         Ok(())
     }
@@ -135,11 +138,21 @@ impl Output {
     }
 }
 
-pub(super) fn check_result_size(bytes: usize) -> Result<()> {
-    if bytes > MAX_RESULT_BYTES {
-        return fail(format_args!("the resulting string is larger than {} MiB", MAX_RESULT_BYTES >> 20));
+/// Most bytes of a string result.
+#[derive(Clone, Copy)]
+pub(super) struct ResultLimit(pub(super) usize);
+
+impl ResultLimit {
+    pub(super) fn of(call: &Call<'_>) -> ResultLimit {
+        ResultLimit(call.lua.app_data_ref::<ResultLimit>().map_or(0, |limit| limit.0).max(LEAST_RESULT_LIMIT))
     }
-    Ok(())
+
+    pub(super) fn check(self, bytes: usize) -> Result<()> {
+        if bytes > self.0 {
+            return fail(format_args!("the resulting string is larger than {} MiB", self.0 >> 20));
+        }
+        Ok(())
+    }
 }
 
 pub(super) fn check_result_count(count: usize) -> Result<()> {

@@ -32,7 +32,7 @@ fn expect_one_argument(call: &Call<'_>) -> Result<()> {
 
 fn encode(call: &Call<'_>) -> Result<Value> {
     expect_one_argument(call)?;
-    let mut encoder = Encoder { call, settings: Settings::of(call.lua), out: Output::default() };
+    let mut encoder = Encoder { call, settings: Settings::of(call.lua), out: Output::new(call) };
     encoder.value(call.arg(1), 1)?;
     call.new_string(encoder.out.bytes())
 }
@@ -261,7 +261,7 @@ impl<'a> Decoder<'a> {
 
     fn string(&mut self, expected: &str) -> Result<Value> {
         self.offset += 1;
-        let mut out = Output::default();
+        let mut out = Output::new(self.call);
         loop {
             self.call.charge(4)?;
             let (plain, rest) = self.rest().split_at(count_while(self.rest(), |byte| !matches!(byte, b'"' | b'\\')));

@@ -24,7 +24,7 @@ fn pack(call: &Call<'_>) -> Result<Value> {
     if call.args.is_empty() {
         return Err(call.bad_argument(0, "MessagePack pack needs input."));
     }
-    let mut encoder = Encoder { call, out: Output::default() };
+    let mut encoder = Encoder { call, out: Output::new(call) };
     call.args.iter().try_for_each(|value| encoder.value(value, 1))?;
     call.new_string(encoder.out.bytes())
 }

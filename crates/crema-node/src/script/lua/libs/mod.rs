@@ -23,7 +23,8 @@ use mlua::{Lua, Result};
 pub(super) type Meter = Rc<dyn Fn(u64) -> Result<()>>;
 
 /// Undoes the settings of the last script. In Redis they stay, but here the next script may run on another node.
-pub(super) fn reset(lua: &Lua) {
+pub(super) fn reset(lua: &Lua, result_bytes: usize) {
+    lua.set_app_data(call::ResultLimit(result_bytes));
     lua.remove_app_data::<cjson_settings::Settings>();
 }
 

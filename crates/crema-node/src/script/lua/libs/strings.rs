@@ -5,9 +5,7 @@ use std::ops::Range;
 use mlua::{IntoLuaMulti, Lua, MultiValue, Result, Value};
 
 use super::Meter;
-use super::call::{
-    BYTES_PER_INSTRUCTION, Call, Library, Output, VALUE_COST, check_result_size, fail, type_name, until_nul,
-};
+use super::call::{BYTES_PER_INSTRUCTION, Call, Library, Output, ResultLimit, VALUE_COST, fail, type_name, until_nul};
 use super::pattern::Matcher;
 
 /// An iterator in Rust would hold mlua handles until the next garbage collection, so `gmatch` is in Lua.
@@ -134,7 +132,7 @@ fn substitute(call: &Call<'_>) -> Result<MultiValue> {
         _ => return Err(call.bad_argument(3, "string/function/table expected")),
     };
     let mut matcher = Matcher::new(call, &subject, &pattern)?;
-    let mut out = Output::default();
+    let mut out = Output::new(call);
     let (mut count, mut offset, mut copied) = (0, 0, 0);
     while count < limit
         && let Some(found) = matcher.search(offset)?
@@ -165,7 +163,7 @@ fn substitute(call: &Call<'_>) -> Result<MultiValue> {
 fn repeat(call: &Call<'_>) -> Result<Value> {
     let text = call.string(1)?.as_bytes();
     let count = call.integer(2)?.max(0) as usize;
-    check_result_size(text.len().saturating_mul(count))?;
+    ResultLimit::of(call).check(text.len().saturating_mul(count))?;
     call.new_string(&text.repeat(count))
 }
 

@@ -18,7 +18,7 @@ pub(super) fn library(lua: &Lua, meter: &Meter) -> Result<Table> {
 fn pack(call: &Call<'_>) -> Result<Value> {
     let text = call.string(1)?.as_bytes();
     let mut format = Format::new(call, &text);
-    let mut out = Output::default();
+    let mut out = Output::new(call);
     let mut position = 1;
     while let Some((kind, size)) = format.next_field()? {
         out.push(&[0; MAX_INTEGER_BYTES][..format.padding(kind, size, out.bytes().len())])?;
