@@ -347,12 +347,19 @@ impl Memory {
         }
         // A shard that has to shrink can still replace its keys.
         let budget = self.share.budget.filter(|budget| budget.bytes > 0);
-        let mut most =
-            budget.map_or(limits.max_bytes, |budget| limits.max_bytes.min(budget.bytes.max(self.share.used_then)));
-        if limits.policy == LimitPolicy::Evict && self.can_evict(machine) {
-            most += most / 32 + if self.making_room.is_some() { self.frees } else { 0 };
-        }
+        let wanted = budget.map_or(limits.max_bytes, |budget| limits.max_bytes.min(budget.bytes));
+        let excess = limits.max_bytes.min(self.share.used_then).saturating_sub(wanted);
+        let most = match limits.policy == LimitPolicy::Evict && self.can_evict(machine) {
+            // Writes leave a part of what is freed, or the shard would never reach its budget under load.
+            true if excess > wanted / 32 => wanted + (excess - excess / 8).max(wanted / 32) + self.coming_room() / 2,
+            true => wanted + wanted / 32 + self.coming_room(),
+            false => wanted + excess,
+        };
         Some(most.saturating_sub(machine.used() + self.in_flight_bytes))
+    }
+
+    fn coming_room(&self) -> u64 {
+        if self.making_room.is_some() { self.frees } else { 0 }
     }
 
     /// How many of the first queued writes fit into memory; `usize::MAX` without a limit.

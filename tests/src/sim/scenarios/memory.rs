@@ -174,6 +174,30 @@ fn a_node_short_of_memory_has_smaller_shards() {
 }
 
 #[test]
+fn a_shard_shrinks_to_its_budget_while_writes_keep_waiting() {
+    let mut s = limited(Some(EvictionPolicy::Lru));
+    let (leader, value, mut next) = (s.leader(), "x".repeat(150), 0);
+    let whole = of(&s.world, leader, |m| m.limits().max_bytes).expect("a replica");
+    let mut open = Vec::new();
+    for ms in 0..1_500 {
+        if ms == 100 {
+            s.world.memory_share(leader, WHOLE_SHARE / 2);
+        }
+        open.retain(|asked| {
+            s.answers.get(asked).inspect(|result| assert_eq!(**result, ClientResult::Reply(Reply::Ok))).is_none()
+        });
+        while open.len() < 200 {
+            let conn = s.world.connect();
+            open.push(s.ask(leader, conn, &format!("key{next}"), &set(&value), Duration::from_secs(5)));
+            next += 1;
+        }
+        s.run(1);
+        let used = of(&s.world, leader, |m| m.used()).expect("a replica");
+        assert!(ms < 1_000 || used < whole / 16 * 9, "{used} of {whole} bytes after {ms} ms");
+    }
+}
+
+#[test]
 fn a_burst_into_a_full_shard_is_not_refused() {
     let mut s = limited(Some(EvictionPolicy::Lru));
     let value = "x".repeat(150);
