@@ -27,6 +27,14 @@ pub const SMALL_CLIENT_BYTES: u64 = 64 * 1024;
 const SPARE_BYTES: u64 = 6 * 1024 * 1024;
 const LEAST_MESSAGE_BYTES: u64 = 9 * 1024 * 1024;
 
+/// For an open request in the node's tables, which can be half empty.
+pub const NODE_REQUEST_BYTES: usize = 768;
+
+/// Whether a table of requests should shrink after a burst. Otherwise it would keep memory that no account counts.
+pub(crate) fn has_spare_room(len: usize, capacity: usize) -> bool {
+    capacity > 2048 && len < capacity / 4
+}
+
 /// The budget of a node.
 #[derive(Debug)]
 pub struct ClientMemory {

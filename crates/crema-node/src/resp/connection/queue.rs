@@ -52,6 +52,11 @@ impl Queue {
         self.commands.capacity() * size_of::<InFlight>() + self.scratch.capacity() + self.bytes
     }
 
+    /// Releases the room for more than so many commands, as far as they are not there.
+    pub(super) fn shrink_to(&mut self, commands: usize) {
+        self.commands.shrink_to(commands.max(2 * self.commands.len()));
+    }
+
     /// Releases its memory. It must be empty.
     pub(super) fn shrink(&mut self) {
         (self.commands, self.scratch) = Default::default();

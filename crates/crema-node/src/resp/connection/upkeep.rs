@@ -11,6 +11,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::Instant;
 
+/// While memory is short, a connection keeps room for so many.
+const KEPT_COMMANDS: usize = 32;
 /// Smaller decreases are not reported to the account, because all connections write to one counter.
 const UNCOUNTED: u64 = 16 * 1024;
 /// Idle connections release their buffers after this time.
@@ -62,7 +64,12 @@ impl Connection {
     }
 
     pub(super) fn park_if_memory_is_short(&mut self) {
-        if self.window.memory_is_short() && self.input.allocated() + self.output.allocated() > 2 * MIN_READ {
+        if !self.window.memory_is_short() {
+            return;
+        }
+        self.queue.shrink_to(KEPT_COMMANDS);
+        self.sequencer.shrink_to(KEPT_COMMANDS);
+        if self.input.allocated() + self.output.allocated() > 2 * MIN_READ {
             self.park();
         }
     }

@@ -4,6 +4,7 @@ use super::chains::{is_dependent, is_linked};
 use super::ids::{self, Ids};
 use super::write::{Ended, Kind, MOVED, Write, WriteState, result_of};
 use crate::client_memory::Grant;
+use crate::client_memory::has_spare_room;
 use crate::effect::{ClientResult, Destination, Refusal, Requester, ShardResult};
 use crate::input::Token;
 use crate::links::link::Room;
@@ -453,6 +454,12 @@ impl Flow {
     /// Ends the requests whose deadline has passed. Those that were certainly not executed get `refusal`.
     pub(super) fn expire(&mut self, refusal: Refusal, now: MonoTime) -> Vec<Ended> {
         let (mut ended, refusal) = (Vec::new(), ClientResult::NotApplied(refusal));
+        if has_spare_room(self.window.len(), self.window.capacity()) {
+            self.window.shrink_to(2 * self.window.len());
+        }
+        if has_spare_room(self.unsent_reads.len(), self.unsent_reads.capacity()) {
+            self.unsent_reads.shrink_to(2 * self.unsent_reads.len());
+        }
         let mut position = 0;
         self.window.retain_mut(|write| {
             position += 1;

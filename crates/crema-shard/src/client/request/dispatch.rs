@@ -15,6 +15,7 @@ use super::split::{self, Piece};
 use super::validated_read::{Next, ValidatedRead};
 use super::whole::{Kind, Whole};
 use crate::client_memory::Account;
+use crate::client_memory::has_spare_room;
 use crate::effect::{ClientResult, Completion, Destination, Refusal, ShardRequest};
 use crate::input::{ClientRequest, ConnId, Target, Token};
 use crate::message::{NodeRequest, has_script_message};
@@ -194,6 +195,9 @@ impl Dispatcher {
 
     /// Lets held parts try again, and refuses those whose deadline has passed. Returns what it has refused.
     pub fn tick(&mut self, now: MonoTime) -> Vec<(ConnId, Bytes)> {
+        if has_spare_room(self.open.len(), self.open.capacity()) {
+            self.open.shrink_to(2 * self.open.len());
+        }
         let mut late = Vec::new();
         for held in self.held.values_mut() {
             held.is_due = true;

@@ -18,6 +18,7 @@ use super::plan::Planned;
 use super::reply::Pending;
 use super::run::RunBuilder;
 use super::unanswered::Unanswered;
+use crate::client_memory::NODE_REQUEST_BYTES;
 use crate::effect::{ClientResult, Destination, Refusal};
 use crate::input::{ClientRequest, ConnId, Target, Token};
 use crate::view::RoutingView;
@@ -63,7 +64,7 @@ pub struct Sequencer {
 
 impl Sequencer {
     /// Bytes of memory for each request.
-    pub const REQUEST_BYTES: usize = size_of::<Open>();
+    pub const REQUEST_BYTES: usize = size_of::<Open>() + NODE_REQUEST_BYTES;
 
     /// `patience` is the time of an ordinary request.
     pub fn new(conn: ConnId, patience: Duration) -> Sequencer {
@@ -323,7 +324,13 @@ impl Sequencer {
     /// Bytes of memory.
     pub fn held(&self) -> usize {
         let refused = self.refused.capacity() * size_of::<(Token, Refusal)>();
-        self.requests.capacity() * Self::REQUEST_BYTES + self.run.held() + self.delayed.held() + refused
+        let requests = self.requests.capacity() * size_of::<Open>() + self.open * NODE_REQUEST_BYTES;
+        requests + self.run.held() + self.delayed.held() + refused
+    }
+
+    /// Releases the room for more than so many requests, as far as they are not there.
+    pub fn shrink_to(&mut self, requests: usize) {
+        self.requests.shrink_to(requests.max(2 * self.requests.len()));
     }
 
     /// Releases its memory, if no request is open.
