@@ -106,7 +106,7 @@ impl FollowerLease {
 
     /// With it, a holder reports no lifetime that is too long.
     pub(super) fn latest_clock(&self) -> Option<LogClock> {
-        self.held.map(|held| held.latest)
+        self.held.filter(|_| !planted(Mutant::HolderTrustsItsClock)).map(|held| held.latest)
     }
 
     /// The node stops soon, and writes must not wait for it.
