@@ -72,8 +72,8 @@ fn short_reads_are_answered_under_a_lease() {
             ("type somekey", "+none\r\n"),
             ("mget a", "*1\r\n$1\r\n1\r\n"),
             ("getex a", "$1\r\n1\r\n"),
-            ("mget a somekey a", "*3\r\n$1\r\n1\r\n$-1\r\n$1\r\n1\r\n"),
-            ("exists a somekey a", ":2\r\n"),
+            ("mget a {a}x a", "*3\r\n$1\r\n1\r\n$-1\r\n$1\r\n1\r\n"),
+            ("exists a {a}x a", ":2\r\n"),
             ("ttl somekey", ":-2\r\n"),
         ] {
             assert_eq!(p.local(line), reply, "{line}");

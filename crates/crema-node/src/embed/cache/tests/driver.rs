@@ -79,7 +79,7 @@ async fn the_read_level_decides_whether_the_local_replica_answers() {
     assert_eq!(cache.read(Op::Pttl(Pttl { key }), ReadLevel::Linearizable).await, Ok(Reply::Int(-1)));
     published.retire();
     assert_eq!(get(ReadLevel::Local).await, driver);
-    let levels = [ReadLevel::Linearizable, age, ReadLevel::Linearizable, ReadLevel::Linearizable, ReadLevel::Local];
+    let levels = [ReadLevel::Linearizable, age, ReadLevel::Linearizable, ReadLevel::Local];
     assert_eq!(*asked.lock().unwrap(), levels.map(|level| (false, level)));
     cache.close();
     published.cell().open(2, 1, u64::MAX);
