@@ -5,7 +5,7 @@ use crema_tests::process::cluster::Cluster;
 use crema_tests::process::ports::Use;
 use crema_tests::process::resp::{Client, Value, encode};
 use crema_tests::process::{Failure, Keeps, eventually, turn_alone};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 const PATIENCE: Duration = Duration::from_secs(120);
 const MB: u64 = 1 << 20;
@@ -84,15 +84,30 @@ fn many_subscribers_of_a_full_cache_get_all_messages() {
 }
 
 #[test]
-fn a_script_clears_a_large_tag_of_a_full_cache_beyond_its_usual_time() {
+fn a_script_has_the_memory_to_clear_a_large_tag_of_a_full_cache() {
     let _turn = turn_alone().unwrap();
-    let (_cluster, mut client) = node(&["--max-memory=256mb", "--eviction=volatile-lru", "--request-deadline-ms=1000"]);
+    // Without the optimiser, SMEMBERS alone can take seconds.
+    let (_cluster, mut client) =
+        node(&["--max-memory=256mb", "--eviction=volatile-lru", "--request-deadline-ms=100000"]);
     for_each(&mut client, 0..150_000, &["SET # v", "SADD tag #"]).unwrap();
     for_each(&mut client, 0..25_000, &[&format!("{} EX 3600", set("other", 8_000))]).unwrap();
-    let script = "local keys = redis.call('SMEMBERS', 'tag') for _, key in ipairs(keys) do redis.call('UNLINK', key) \
-                  for i = 1, 1000 do end end redis.call('UNLINK', 'tag') return #keys";
+    let script = "local keys = redis.call('SMEMBERS', 'tag') for _, key in ipairs(keys) do redis.call('UNLINK', key) end \
+                  redis.call('UNLINK', 'tag') return #keys";
     assert_eq!(client.words(&["EVAL", script, "0"]).unwrap(), Value::Int(150_000));
     expect(&mut client, &format!("EXISTS tag {:040} {:040}", 0, 149_999), Value::Int(0));
-    let repeats = client.words(&["EVAL", "while true do redis.call('GET', 'tag') end", "0"]).unwrap();
-    assert!(matches!(&repeats, Value::Error(text) if text.contains("ran for too long")), "{repeats:?}");
+}
+
+#[test]
+fn only_a_script_that_works_through_keys_gets_more_than_its_usual_time() {
+    let _turn = turn_alone().unwrap();
+    let endless = |flag: &str, key: &str| {
+        let (_cluster, mut client) = node(&["--request-deadline-ms=3000", flag]);
+        let (script, began) = (format!("for i = 1, 1e12 do redis.call('GET', {key}) end"), Instant::now());
+        let reply = client.words(&["EVAL", &script, "0"]).unwrap();
+        assert!(matches!(&reply, Value::Error(text) if text.contains("ran for too long")), "{reply:?}");
+        began.elapsed()
+    };
+    assert!(endless("--long-script-limit-ms=6000", "'key' .. i") > Duration::from_secs(4));
+    // That limit is beyond the patience of the client.
+    endless("--long-script-limit-ms=240000", "'key'");
 }
