@@ -29,7 +29,7 @@ const PEERS: [(&str, &str); 2] = [("Redis", "redis-server"), ("Valkey", "valkey-
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// Replays this file. A line is KEY[,VALUE_BYTES[,LIFETIME_S]] for a read, or has the columns of Twitter's traces.
+    /// Replays this file. A line is `KEY[,VALUE_BYTES[,LIFETIME_S]]` for a read, or is one of Twitter's traces.
     #[arg(long, value_name = "FILE")]
     trace: Option<PathBuf>,
     /// Requests for each system. The first half fills it.

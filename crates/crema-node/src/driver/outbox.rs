@@ -93,7 +93,7 @@ impl Outbox {
         self.done.lock().expect("no panic while held").blocked == Some(token)
     }
     /// Adds messages and wakes the connection. A subscriber that is too slow is marked instead. Returns whether the
-    /// node needs [`dismiss_slowest`].
+    /// node needs `dismiss_slowest`.
     pub fn deliver_messages(&self, deliveries: impl IntoIterator<Item = Delivery>) -> bool {
         self.gets_messages.store(true, Ordering::Release);
         let mut done = self.done.lock().expect("no panic while held");
