@@ -306,7 +306,7 @@ impl Sequencer {
     /// After a write has failed, only the commands that have arrived are refused. Call this before replies are written.
     /// The connection has taken its input up to the position `taken`, and `arrived` is where the input ends.
     #[inline]
-    pub fn limit_refusals(&mut self, taken: u64, arrived: impl Fn() -> u64) {
+    pub fn limit_refusals(&mut self, taken: u64, arrived: impl FnOnce() -> u64) {
         if self.between_shards.refusals_end() > taken {
             self.between_shards.end_refusals_at(arrived());
         }
