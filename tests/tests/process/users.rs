@@ -263,6 +263,7 @@ const FILL: &str = "set secret1 HIDDEN -> OK
 /// What the golden requests have only in their own notation, or not with a pattern.
 const FURTHER: &str = "hmset h f v\nrestore k 0 payload\nrpush digits 1 2 3\nsort digits by x get x store sorted\nsort_ro digits by nosort get x";
 const EXAMPLES_PER_COMMAND: usize = 3;
+const MAX_COMPARISONS: usize = 20;
 
 /// Valid calls of each command on data, in an order in which most find their keys.
 fn examples() -> Vec<Vec<String>> {
@@ -317,11 +318,18 @@ fn no_command_reads_or_writes_a_forbidden_key() {
         let row = prepare(args.args(), Caller::default()).unwrap().row;
         let is_repeatable = row.has(READONLY) && !row.tips.contains(&"nondeterministic_output");
         for i in (1..words.len()).filter(|_| row.has(READONLY) != varies_writes) {
-            let replies = SECRETS.into_iter().chain(["secret*"]).map(|secret| {
+            let mut reply_with = |secret| {
                 words[i] = secret;
                 in_each_way(&mut app, &words, row.has(BLOCKING)).replace(secret, "")
-            });
-            let replies = Vec::from_iter(replies);
+            };
+            let mut replies = Vec::new();
+            for _ in 0..MAX_COMPARISONS {
+                replies = Vec::from_iter(SECRETS.into_iter().chain(["secret*"]).map(&mut reply_with));
+                // Otherwise a lifetime has changed the reply meanwhile.
+                if !is_repeatable || replies.concat().contains("HIDDEN") || reply_with(SECRETS[0]) == replies[0] {
+                    break;
+                }
+            }
             words[i] = &example[i];
             refused += usize::from(replies[0].contains("NOPERM"));
             assert!(!replies.concat().contains("HIDDEN"), "{words:?}, argument {i}: {replies:?}");
