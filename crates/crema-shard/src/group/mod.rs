@@ -21,6 +21,7 @@
 
 mod apply;
 mod applying;
+mod backlog;
 mod backup;
 mod clock;
 mod disk;

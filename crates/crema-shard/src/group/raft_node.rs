@@ -57,6 +57,15 @@ pub(crate) enum Status {
     Absorbed,
 }
 
+/// How many bytes of entries a member may lack while it gets a snapshot.
+#[derive(Clone, Copy)]
+pub(super) struct Backlog {
+    pub(super) member: ReplicaId,
+    /// The index of the snapshot.
+    pub(super) point: u64,
+    pub(super) bytes: usize,
+}
+
 /// The log and the role of one member of a group.
 pub struct RaftNode {
     pub(super) shard: ShardId,
@@ -68,6 +77,8 @@ pub struct RaftNode {
     pub(super) is_retired: bool,
     pub(super) raw: RawNode<MemLog>,
     pub(super) max_log_bytes: usize,
+    /// The sender of snapshots sets it.
+    pub(super) backlog: Option<Backlog>,
     /// Of the last applied entry, or of the one that is being applied.
     pub(super) applied_term: Term,
     pub(super) members: Members,
@@ -116,6 +127,7 @@ impl RaftNode {
             is_retired: false,
             raw: RawNode::new(&config, log, logger)?,
             max_log_bytes,
+            backlog: None,
             applied_term: Term(0),
             members,
             placed: Vec::new(),
@@ -409,7 +421,15 @@ impl RaftNode {
             && entries().is_none_or(|entries| entries.iter().any(|e| e.entry_type != EntryType::EntryNormal))
     }
 
-    /// As the leader: no member that is `present` needs the entries up to this index. A snapshot at `sent` is on its way.
+    /// Bytes of writes that may be proposed now; `None` for no limit.
+    #[inline]
+    pub(crate) fn log_room(&self) -> Option<usize> {
+        let Backlog { member, point, bytes } = self.backlog?;
+        Some(bytes.saturating_sub(self.raw.store().bytes_behind(point.max(self.matched(member.0)))))
+    }
+
+    /// As the leader: no member that is `present` needs the entries up to this index. A member that gets a
+    /// snapshot needs those after `sent`.
     pub(super) fn floor(&self, applied: u64, sent: Option<u64>, present: impl Fn(&Member) -> bool) -> u64 {
         let slowest = self
             .members
@@ -432,7 +452,9 @@ impl RaftNode {
         let mut floor = if lags { applied } else { slowest.min(applied) };
 
         // A snapshot is useless without the entries after its point.
-        if let Some(point) = sent.filter(|_| bytes <= SNAPSHOT_LOG * self.max_log_bytes) {
+        if let Some(point) =
+            sent.filter(|point| self.raw.store().bytes_behind(*point) <= SNAPSHOT_LOG * self.max_log_bytes)
+        {
             floor = floor.min(point);
         }
         floor

@@ -245,7 +245,7 @@ impl Group {
         match &mut self.leading {
             Some(leading) => {
                 leading.pacing.tick();
-                leading.floor = leading.floor.max(raft.floor(state.applied().0, sender.point(), present));
+                leading.floor = leading.floor.max(raft.floor(state.applied().0, sender.needs_log_after(raft), present));
                 raft.cut_log(leading.floor.min(state.applied().0));
             }
             None => self.follower_lease.tick(raft, state, &mut self.renewal, now, out),

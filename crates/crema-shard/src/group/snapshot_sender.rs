@@ -1,5 +1,6 @@
 //! Sends the state to a member that needs it, see [`super::transfer`]. At most one transfer runs at a time.
 
+use super::backlog::BacklogControl;
 use super::machine::Machine;
 use super::raft_node::RaftNode;
 use super::state::AppliedState;
@@ -59,6 +60,9 @@ pub(super) struct SnapshotSender {
     /// Members without a state, by their last report.
     lacking: BTreeMap<ReplicaId, MonoTime>,
     asked: BTreeSet<ReplicaId>,
+    /// Members for which writes have filled the log during a transfer. Writes wait for their later transfers.
+    overtaken: BTreeSet<ReplicaId>,
+    backlog: Option<BacklogControl>,
 
     meta_rest: Bytes,
     /// Whether the transfer reads the state machine.
@@ -93,8 +97,9 @@ impl SnapshotSender {
         !self.asked.is_empty()
     }
 
-    pub(super) fn point(&self) -> Option<u64> {
-        self.outgoing.as_ref().map(|o| o.point.index)
+    /// The receiver needs the entries after this index.
+    pub(super) fn needs_log_after(&self, raft: &RaftNode) -> Option<u64> {
+        self.outgoing.as_ref().map(|o| if o.asked { o.point.index } else { o.point.index.max(raft.matched(o.to.id.0)) })
     }
 
     /// Such a member cannot lead.
@@ -121,6 +126,7 @@ impl SnapshotSender {
     pub(super) fn members_changed(&mut self, members: &Members) {
         // The next snapshot has other members, so it may be accepted.
         self.refusals = Refusals::default();
+        self.overtaken.retain(|id| members.get(*id).is_some());
         // The next tick stops reading the state machine.
         self.outgoing.take_if(|outgoing| members.get(outgoing.to.id).is_none());
     }
@@ -128,6 +134,7 @@ impl SnapshotSender {
     /// Starts wanted transfers, and ends those without progress.
     pub(super) fn tick(&mut self, raft: &mut RaftNode, state: &mut AppliedState, may_begin: bool, now: Now) {
         self.lacking.retain(|_, at| now.mono.since(*at) < ASK_VALID_FOR);
+        self.limit_backlog(raft, now.mono);
         let Some(outgoing) = self.outgoing.as_mut() else {
             self.abandon_walk(state);
             if may_begin {
@@ -148,19 +155,27 @@ impl SnapshotSender {
         // at once.
         let arrived = progress.is_none_or(|p| p.matched >= index && p.state != ProgressState::Snapshot);
         let due = outgoing.tick(now.mono);
-        let gone = progress.is_none() || raft.raw.store().truncated() > index;
+        let (log, last) = (raft.raw.store(), index.max(raft.matched(to)));
+        let gone = progress.is_none() || log.truncated() > last;
+        let keeps_up = raft.caught_up(ReplicaId(to)) && log.bytes_behind(last) <= raft.max_log_bytes;
+        self.overtaken.extend(gone.then_some(ReplicaId(to)));
         if arrived {
             self.refusals.forget(ReplicaId(to));
         }
         match due {
             // Without the log after it, the snapshot is useless.
             _ if gone => self.stop(raft, state),
-            _ if arrived && (raft.caught_up(ReplicaId(to)) || due == Due::GiveUp) => self.stop(raft, state),
+            _ if arrived && (keeps_up || due == Due::GiveUp) => self.stop(raft, state),
             _ if arrived => {}
             Due::Nothing => {}
             Due::AnnounceAgain => raft.raw.report_snapshot(to, SnapshotStatus::Failure),
             Due::GiveUp => self.stop(raft, state),
         }
+    }
+
+    fn limit_backlog(&mut self, raft: &mut RaftNode, now: MonoTime) {
+        let transfer = self.backlog.as_mut().zip(self.outgoing.as_ref());
+        raft.backlog = transfer.and_then(|(backlog, outgoing)| backlog.allowed(raft, outgoing, now));
     }
 
     /// Whether a voter needs a snapshot, and would get it.
@@ -196,8 +211,11 @@ impl SnapshotSender {
         if let Some(head) = head {
             outgoing.push(raft.shard, raft.id, head, false);
         }
+        let overtaken = state.machine.data().filter(|_| !outgoing.asked && self.overtaken.contains(&to.id));
+        self.backlog = overtaken.map(|data| BacklogControl::new(&outgoing, data.bytes(), now));
         self.meta_rest = rest;
         self.outgoing = Some(outgoing);
+        self.limit_backlog(raft, now);
         raft.postpone_sleep();
     }
 
@@ -206,7 +224,7 @@ impl SnapshotSender {
             // raft-rs would wait for ever for the answer to a lost MsgSnapshot.
             raft.raw.report_snapshot(outgoing.to.id.0, SnapshotStatus::Failure);
         }
-        self.meta_rest = Bytes::new();
+        (self.meta_rest, raft.backlog) = (Bytes::new(), None);
         raft.raw.mut_store().forget_snapshots();
         self.abandon_walk(state);
     }
@@ -318,6 +336,7 @@ impl SnapshotSender {
             raft.raw.mut_store().set_announced(to, Some(snapshot));
             self.abandon_walk(state);
         }
+        self.limit_backlog(raft, now.mono);
     }
 
     /// Chunks to this node may be lost.

@@ -362,8 +362,19 @@ impl Memory {
         if self.making_room.is_some() { self.frees } else { 0 }
     }
 
-    /// How many of the first queued writes fit into memory; `usize::MAX` without a limit.
+    /// How many of the first queued writes fit into memory and into the log; `usize::MAX` without a limit.
     pub(super) fn writes_that_fit(&self, group: &Group, queue: &Queue) -> usize {
+        let in_shard = self.writes_within_limit(group, queue);
+        let Some(mut room) = group.raft().log_room() else { return in_shard };
+        // The last one may exceed the room, or a large write would never fit.
+        let fit = queue.writes().take_while(|write| {
+            let left = room.saturating_sub(write.ops.len());
+            std::mem::replace(&mut room, left) > 0
+        });
+        fit.count().min(in_shard)
+    }
+
+    fn writes_within_limit(&self, group: &Group, queue: &Queue) -> usize {
         let Some(allowance) = self.allowance(group) else { return usize::MAX };
         let (headroom, mut bytes) = (self.budget().headroom, 0);
         // `apply` refuses a write for which no room can come.

@@ -30,7 +30,7 @@ pub enum WriteGate {
     Transfer,
     /// A job runs, or waits until the log is applied.
     Script,
-    /// Keys must be evicted first, or the shard needs a larger limit.
+    /// Keys must be evicted first, the shard needs a larger limit, or the log is full while a snapshot is sent.
     Memory,
     /// One last batch has gone, and a transaction or a split gets the shard when the log is applied.
     LockPending,

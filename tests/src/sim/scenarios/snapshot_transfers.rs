@@ -5,7 +5,9 @@ use crate::sim::model::Command;
 use crate::sim::world::{Block, MS, Options, World};
 use crema_core::{NodeId, Reply};
 use crema_shard::Standing;
+use crema_shard::group::Machine;
 use crema_shard::message::{KIND_CHUNK, KIND_CHUNK_ACK};
+use crema_shard::replica::WriteGate;
 
 fn small_log() -> Scenario {
     Scenario::with_options(Options { max_log_bytes: 2_000, chunk_bytes: 100, ..Options::default() }, |_| {})
@@ -44,6 +46,64 @@ fn a_follower_behind_the_kept_log_gets_a_snapshot() {
     s.wait(8_000, "equal states", equal);
     assert!(chunks(&s) > 10, "chunks: {}", chunks(&s));
     s.expect(behind, "key59", Command::Get, bulk("value 59"));
+}
+
+/// Each of eight clients writes as fast as it can.
+fn write_until(s: &mut Scenario, node: NodeId, limit_ms: u64, mut is_done: impl FnMut(&World) -> bool) -> Option<u32> {
+    let (mut open, mut written) = (Vec::new(), 0);
+    for _ in 0..limit_ms / 5 {
+        while open.len() < 8 {
+            let (conn, key) = (s.world.connect(), format!("key{}", (written + open.len() as u32) % 1_000));
+            open.push(s.ask(node, conn, &key, &set(&"x".repeat(100)), super::PATIENCE));
+        }
+        s.run(5);
+        for asked in open.extract_if(.., |asked| s.answers.contains_key(asked)) {
+            assert_eq!(s.answers[&asked], crema_shard::ClientResult::Reply(Reply::Ok));
+            written += 1;
+        }
+        if is_done(&s.world) {
+            return Some(written);
+        }
+    }
+    None
+}
+
+/// The shard has 1,000 keys, and a transfer takes long enough for writes to fill the log.
+fn busy(max_memory: u64) -> Scenario {
+    let memory = crema_shard::MemoryOptions { max_memory, eviction: None };
+    let options = Options { max_log_bytes: 8_000, chunk_bytes: 100, memory, ..Options::default() };
+    let mut s = Scenario::with_options(options, |_| {});
+    let leader = s.leader();
+    let has_all = |w: &World| matches!(replica(w, leader).unwrap().machine(), Machine::Data(m) if m.keys() == 1_000);
+    assert!(write_until(&mut s, leader, 5_000, has_all).is_some());
+    s
+}
+
+#[test]
+fn a_replica_catches_up_although_writes_are_faster_than_its_snapshot() {
+    let mut s = busy(0);
+    let leader = s.leader();
+    let [lost, _] = s.others(leader);
+    s.world.kill(lost);
+    s.world.start(lost);
+    assert!(write_until(&mut s, leader, 8_000, |w| w.whole(lost)) > Some(500));
+    s.wait(3_000, "equal states", equal);
+}
+
+#[test]
+fn writes_do_not_wait_for_a_transfer_that_has_stalled() {
+    let mut s = busy(0);
+    let leader = s.leader();
+    let [lost, _] = s.others(leader);
+    s.world.kill(lost);
+    s.world.start(lost);
+    let waits = |w: &World| replica(w, leader).unwrap().write_gate() == Some(WriteGate::Memory);
+    assert!(write_until(&mut s, leader, 8_000, waits).is_some());
+    for kind in [KIND_CHUNK, crema_shard::message::KIND_RELAYED] {
+        s.world.blocks.push(Block { kind: Some(kind), ..Block::default() });
+    }
+    let until = s.world.now() + 2_000 * MS;
+    assert!(write_until(&mut s, leader, 3_000, |w| w.now() > until) > Some(1_000));
 }
 
 #[test]

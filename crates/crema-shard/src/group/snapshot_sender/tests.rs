@@ -39,7 +39,7 @@ fn snapshots_to_a_refusing_member_start_with_growing_delays() {
     assert_eq!(waits, [0, 1_000, 2_000, 4_000, 8_000, 16_000, 32_000, 60_000, 60_000]);
     // A successful transfer resets the delay.
     begins(&mut r, &mut now);
-    let index = r.sender.point().unwrap();
+    let index = r.sender.needs_log_after(&r.raft).unwrap();
     let progress = r.raft.raw.raft.mut_prs().get_mut(2).unwrap();
     progress.matched = index;
     r.sender.tick(&mut r.raft, &mut r.state, false, at(now));
