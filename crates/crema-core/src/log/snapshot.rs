@@ -30,6 +30,7 @@ use crate::collection::{Garbage, ItemRun, Tree};
 use crate::error::{CodecError, CorruptSnapshot};
 use crate::extras::Extras;
 use crate::extras::part::{ItemKind, Saved, SavedItem};
+use crate::extras::splits::Splits;
 use crate::ids::{Epoch, LogIndex};
 use crate::limits::{MAX_UPLOAD_BYTES, MemoryLimits, request_limits};
 use crate::slot::{SLOT_COUNT, SlotRange};
@@ -412,6 +413,11 @@ impl Restore {
     /// Accounted bytes of all keys of the snapshot.
     pub fn total_bytes(&self) -> u64 {
         self.head.bytes
+    }
+
+    /// The splits and merges of its shard.
+    pub fn splits(&self) -> &Splits {
+        &self.extras.splits
     }
 
     /// Number of the next chunk.

@@ -291,9 +291,8 @@ impl Group {
         }
     }
 
-    /// That state is not on this node. So it goes on like a member with a damaged checkpoint.
+    /// It goes on like a member with a damaged checkpoint.
     pub(crate) fn lose_state(&mut self, out: &mut Effects) {
-        tracing::warn!(shard = %self.shard(), "the shard that this replica must absorb is missing here");
         self.stop_walks();
         if self.raft.raw.raft.state != StateRole::Follower {
             self.raft.become_follower();

@@ -72,6 +72,7 @@ use crema_core::{
 use durable::GroupRecord;
 use log_store::{BOOTSTRAP_INDEX, MemLog};
 use raft::eraftpb::{Entry, HardState};
+use snapshot_receiver::NeedsLog;
 use std::sync::Arc;
 use transfer::{Outgoing, Point};
 
@@ -166,6 +167,8 @@ pub struct TransferStatus {
     pub receives: bool,
     /// How much of its keys and values is here.
     pub received_percent: Option<u8>,
+    /// Memory for the arriving state, when it is complete.
+    pub coming_bytes: u64,
     /// Memory for the transfers, in addition to the state.
     pub held_bytes: u64,
 }
@@ -418,6 +421,7 @@ impl Group {
             sent_bytes: outgoing.map_or(0, Outgoing::bytes),
             receives: incoming.is_some(),
             received_percent: incoming.and_then(|(_, percent)| percent),
+            coming_bytes: self.receiver.coming_bytes(),
             held_bytes: outgoing.map_or(0, Outgoing::window_bytes) + walked + incoming.map_or(0, |(bytes, _)| bytes),
         }
     }
@@ -427,8 +431,20 @@ impl Group {
         self.sender.lacks_state(member)
     }
 
-    pub(crate) fn take_chunk(&mut self, from: Member, chunk: &Chunk, now: MonoTime, out: &mut Effects) {
+    /// With `is_short`, the node lacks memory for the old and the new state. Then the old one goes, unless another part
+    /// needs it.
+    pub(crate) fn take_chunk(
+        &mut self,
+        (from, chunk): (Member, &Chunk),
+        (is_short, needs_log): (bool, NeedsLog<'_>),
+        now: MonoTime,
+        out: &mut Effects,
+    ) {
         self.receiver.take_chunk(&mut self.raft, &mut self.state, &mut self.disk, (from, chunk), now, out);
+        if is_short && self.receiver.shed(&mut self.raft, &self.state, needs_log) {
+            tracing::info!(shard = %self.shard(), "dropped the outdated data to make room for a snapshot");
+            self.lose_state(out);
+        }
     }
 
     pub(crate) fn chunk_acked(&mut self, from: NodeId, ack: ChunkAck, now: Now) {

@@ -92,7 +92,7 @@ impl Group {
         // After a failed forced vote, an ordinary request may have this voter's term.
         let asks = matches!(m.msg_type, MessageType::MsgRequestVote | MessageType::MsgRequestPreVote);
         m.msg_type == MessageType::MsgTimeoutNow && (is_late || lacks_state)
-            || !m.entries.is_empty() && is_full()
+            || !m.entries.is_empty() && (is_full() || self.receiver.refuses(&self.raft, m))
             || (asks || m.term > raft.term) && self.promised(now) && !passes_promise(m)
     }
 

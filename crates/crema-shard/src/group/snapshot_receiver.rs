@@ -12,6 +12,7 @@ use super::transfer::{Incoming, Point};
 use crate::effect::{CheckpointWrite, Effects};
 use crate::members::{ConfChangeKind, ConfStep, Member, Members};
 use crate::message::{Body, Chunk, ChunkAck, Envelope, Verdict};
+use crema_core::extras::splits::Splits;
 use crema_core::{MonoTime, StateMachine};
 use raft::GetEntriesContext;
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
@@ -21,8 +22,8 @@ use std::time::Duration;
 const DROP_AFTER: Duration = Duration::from_secs(60);
 const ASK_AGAIN: Duration = Duration::from_millis(500);
 
-/// Whether a snapshot with this state must wait, because another part needs the log that it would replace.
-pub(crate) type NeedsLog<'a> = &'a dyn Fn(&mut RaftNode, &AppliedState, Option<&StateMachine>) -> bool;
+/// Whether a snapshot with these splits must wait, because another part needs the log that it would replace.
+pub(crate) type NeedsLog<'a> = &'a dyn Fn(&mut RaftNode, &AppliedState, Option<&Splits>) -> bool;
 
 /// A snapshot that has arrived.
 pub(super) struct Prepared {
@@ -39,6 +40,8 @@ pub(super) struct SnapshotReceiver {
     later_members: Option<Vec<Member>>,
     /// The last committed entry that waits for the missing state.
     withheld: u64,
+    /// It has given up its state to make room for a snapshot.
+    has_shed: bool,
 
     incoming: Option<Incoming>,
     restoring: Option<(Point, Restoring)>,
@@ -57,6 +60,7 @@ impl SnapshotReceiver {
     /// The missing state is here without a snapshot. Returns the last entry that has waited for it.
     pub(super) fn end_wait(&mut self) -> u64 {
         self.drop_incoming();
+        self.has_shed = false;
         self.withheld
     }
 
@@ -126,6 +130,39 @@ impl SnapshotReceiver {
         self.prepared.is_none() && raft.raw.store().bytes() > SNAPSHOT_LOG * raft.max_log_bytes
     }
 
+    /// The bytes that the state of an arriving snapshot has when it is complete.
+    pub(super) fn coming_bytes(&self) -> u64 {
+        match &self.restoring {
+            Some((_, Restoring::Data(restore))) => restore.total_bytes(),
+            _ => self.prepared.as_ref().and_then(|prepared| prepared.machine.data()).map_or(0, StateMachine::bytes),
+        }
+    }
+
+    /// Returns whether the old state must go now, to make room for the arriving one.
+    ///
+    /// The entry of the snapshot has committed without this log. So a majority without this member has all committed
+    /// entries, and no member of that majority can shed its state until a later entry commits without it.
+    pub(super) fn shed(&mut self, raft: &mut RaftNode, state: &AppliedState, needs_log: NeedsLog<'_>) -> bool {
+        let Some((point, Restoring::Data(restore))) = &self.restoring else { return false };
+        let sheds = !(state.has_no_state() || state.is_applying() || state.is_sealed() || self.installs(raft))
+            && !raft.raw.raft.raft_log.match_term(point.index, point.term)
+            && !needs_log(raft, state, Some(restore.splits()));
+        self.has_shed |= sheds;
+        sheds
+    }
+
+    /// Whether it must not take the entries of this message. After [`SnapshotReceiver::shed`], no entry may commit
+    /// through this member until it has a state. raft-rs still rejects entries that do not continue the log.
+    pub(super) fn refuses(&self, raft: &RaftNode, m: &Message) -> bool {
+        self.has_shed && self.prepared.is_none() && raft.raw.raft.raft_log.match_term(m.index, m.log_term)
+    }
+
+    /// Whether it has the state that it has shed again, and its log may be part of a majority.
+    fn has_replacement(&self, raft: &RaftNode) -> bool {
+        let is_in_log = |Prepared { point, .. }: &Prepared| raft.raw.raft.raft_log.match_term(point.index, point.term);
+        self.has_shed && self.prepared.as_ref().is_some_and(is_in_log)
+    }
+
     /// Takes a requested snapshot once this log has its entry, with the committed entries after the missing state.
     pub(super) fn take_requested(
         &mut self,
@@ -144,14 +181,14 @@ impl SnapshotReceiver {
         }
         // An entry applied by another replica is committed.
         log.commit_to(index);
-        self.incoming = None;
+        (self.incoming, self.has_shed) = (None, false);
         self.prepared.take().zip(log.slice(from, to, None, GetEntriesContext::empty(false)).ok())
     }
 
     /// Takes the snapshot that raft-rs has accepted, and hands out with this Ready.
     pub(super) fn take_accepted(&mut self, index: u64, term: u64, ready: u64) -> Option<Prepared> {
         let prepared = self.prepared.take().filter(|p| (p.point.index, p.point.term) == (index, term))?;
-        (self.incoming, self.installing) = (None, Some(ready));
+        (self.incoming, self.installing, self.has_shed) = (None, Some(ready), false);
         Some(prepared)
     }
 
@@ -184,8 +221,8 @@ impl SnapshotReceiver {
             }
         }
         if !known {
-            if accepted {
-                // raft-rs has accepted the prepared snapshot. Nothing may replace it.
+            if accepted || self.has_replacement(raft) {
+                // The prepared snapshot is about to be installed. Nothing may replace it.
                 return;
             }
             if chunk.seq != 0 {
@@ -351,7 +388,7 @@ impl SnapshotReceiver {
             }
             return None;
         }
-        let prepared = self.prepared.as_ref().and_then(|prepared| prepared.machine.data());
+        let prepared = self.prepared.as_ref().and_then(|prepared| prepared.machine.data()).map(StateMachine::splits);
         if !old && needs_log(raft, state, prepared) {
             // The leader announces it again.
             return None;

@@ -19,7 +19,7 @@ use crate::group::{Activity, Group, GroupClock, Leadership, Machine, MayBegin, S
 use crate::input::JobId;
 use crate::leader::{EndedProcesses, Leader, MemoryShare, Read};
 use crate::members::{Member, Members};
-use crate::message::{Answer, Envelope, Ticket, TxnStep, Usage};
+use crate::message::{Answer, Chunk, Envelope, Ticket, TxnStep, Usage};
 use crate::reshape::merge::{self, Handover};
 use crate::reshape::split::Children;
 use crate::timing::Timing;
@@ -220,6 +220,13 @@ impl Replica {
 
     // ---- inputs that may change its role -------------------------------------------------------------------------
 
+    /// See [`Group::take_chunk`].
+    pub(crate) fn take_chunk(&mut self, chunk: (Member, &Chunk), is_short: bool, now: Now, out: &mut Effects) {
+        let needs_log = |raft: &mut _, own: &_, snapshot: Option<&_>| self.children.need_log(raft, own, snapshot);
+        self.group.take_chunk(chunk, (is_short, &needs_log), now.mono, out);
+        self.follow_role(now, out);
+    }
+
     /// Takes a message of another member.
     pub fn step(&mut self, from: NodeId, process: Process, envelope: Envelope, now: Now, out: &mut Effects) {
         let activity = |group: &Group| self.leading.as_ref().map_or(Activity::Idle, |leading| leading.activity(group));
@@ -333,6 +340,7 @@ impl Replica {
 
     /// As the left shard, if the right state is not on this node.
     pub(crate) fn lose_state(&mut self, now: Now, out: &mut Effects) {
+        tracing::warn!(shard = %self.shard(), "the shard that this replica must absorb is missing here");
         self.group.lose_state(out);
         self.follow_role(now, out);
     }

@@ -16,6 +16,9 @@ use std::time::Duration;
 /// Without a newer report, a shard may have no leader. Then it neither grows nor gives memory to others.
 const REPORT_VALID: Duration = Duration::from_secs(3);
 
+/// This part of a node's memory is for the snapshots that arrive, beside its data.
+const SNAPSHOT_PARTS: u64 = 32;
+
 #[derive(Default)]
 pub(super) struct Reports {
     /// Usable parts of the nodes' memory, if not all.
@@ -123,6 +126,15 @@ impl Replicas {
 
     fn fixed_bytes(&self, shards: impl Iterator<Item = ShardId>, now: Now) -> u64 {
         shards.map(|id| self.usage_of(id, now).fixed).fold(0, u64::saturating_add)
+    }
+
+    /// Whether the states here and those that arrive exceed the memory for data.
+    pub(super) fn lacks_room_for_snapshots(&self) -> bool {
+        let bytes = |replica: &Replica| {
+            replica.group().data().map_or(0, |data| data.used()) + replica.group().transfer_status().coming_bytes
+        };
+        let limit = self.max_memory();
+        limit != 0 && self.iter().map(bytes).sum::<u64>() > data_limit(limit) + limit / SNAPSHOT_PARTS
     }
 
     /// Whether writes wait for memory.

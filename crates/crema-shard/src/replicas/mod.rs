@@ -340,7 +340,8 @@ impl Replicas {
             return;
         }
         let sender = Member { id: chunk.from, node: from, incarnation };
-        self.input(chunk.shard, out, |r, out| r.group_mut().take_chunk(sender, chunk, now.mono, out));
+        let is_short = self.lacks_room_for_snapshots();
+        self.input(chunk.shard, out, |r, out| r.take_chunk((sender, chunk), is_short, now, out));
     }
 
     /// A part of a checkpoint is written.

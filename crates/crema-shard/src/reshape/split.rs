@@ -12,7 +12,7 @@ use crate::group::{AppliedState, Disk, Group, GroupClock, GroupInit, RaftNode};
 use crate::leader::Leader;
 use crate::members::Members;
 use crate::txn::Participant;
-use crema_core::extras::splits::{Birth, Split};
+use crema_core::extras::splits::{Birth, Split, Splits};
 use crema_core::mutant::{Mutant, planted};
 use crema_core::{LogIndex, Now, ReplicaId, ShardId, SlotRange, StateMachine};
 
@@ -108,12 +108,12 @@ impl Children {
     }
 
     /// Whether a snapshot must wait, because it would replace the only source of a child's state on this node.
-    pub(crate) fn need_log(&self, raft: &mut RaftNode, own: &AppliedState, snapshot: Option<&StateMachine>) -> bool {
+    pub(crate) fn need_log(&self, raft: &mut RaftNode, own: &AppliedState, snapshot: Option<&Splits>) -> bool {
         let is_here = |(split, index): &&Birth| {
             *index > own.applied()
                 && InitialMembers::of(split).is_some_and(|initial| raft.has_entry(*index, initial.term))
         };
-        let births = snapshot.filter(|_| !own.has_no_state()).map_or(&[][..], |data| data.splits().births());
+        let births = snapshot.filter(|_| !own.has_no_state()).map_or(&[][..], Splits::births);
         let unapplied = births.iter().rfind(is_here).map(|(_, index)| *index);
         unapplied.inspect(|index| raft.commit_to(*index));
         unapplied.is_some() || self.is_one_unsaved

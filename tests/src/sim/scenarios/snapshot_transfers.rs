@@ -107,6 +107,29 @@ fn writes_do_not_wait_for_a_transfer_that_has_stalled() {
 }
 
 #[test]
+fn a_replica_keeps_its_old_data_beside_a_snapshot_only_if_both_fit() {
+    for (max_memory, leader_dies) in [(1_000_000, false), (300_000, false), (300_000, true)] {
+        let mut s = busy(max_memory);
+        let leader = s.leader();
+        let [behind, other] = s.others(leader);
+        s.world.isolate(behind);
+        fill(&mut s, leader, 0..100);
+        s.world.heal_cuts();
+        let has_a_part = |w: &World| replica(w, behind).unwrap().group().transfer_status().held_bytes > 20_000;
+        s.wait(8_000, "a transfer", has_a_part);
+        assert_eq!(s.replica(behind).unwrap().has_no_state(), max_memory == 300_000);
+        if leader_dies {
+            s.world.kill(leader);
+            s.run(3_000);
+            s.expect(other, "key100", set("by two"), Reply::Ok);
+            s.world.start(leader);
+        }
+        s.wait(15_000, "equal states", equal);
+        s.expect(behind, "key99", Command::Get, bulk("value 99"));
+    }
+}
+
+#[test]
 fn killing_all_nodes_in_turn_loses_nothing() {
     let mut s = small_log();
     let gateway = s.leader();

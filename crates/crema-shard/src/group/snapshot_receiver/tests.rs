@@ -35,7 +35,7 @@ fn take(r: &mut Group, chunk: &Chunk) -> Vec<(u32, Verdict)> {
 
 fn take_at(r: &mut Group, ms: u64, chunk: &Chunk) -> Vec<(u32, Verdict)> {
     let mut out = Effects::default();
-    r.take_chunk(member(1), chunk, at(ms).mono, &mut out);
+    r.take_chunk((member(1), chunk), (false, &|_, _, _| false), at(ms).mono, &mut out);
     out.host.chunk_acks.iter().map(|(_, a)| (a.next, a.verdict)).collect()
 }
 
@@ -62,7 +62,7 @@ fn a_replica_that_needs_no_snapshot_reports_what_is_durable() {
     let point = Point { index: durable + 3, term: 1, members: members() };
     let first = chunk(0, postcard::to_stdvec(&point).unwrap().into(), false);
     let mut out = Effects::default();
-    r.take_chunk(member(1), &first, at(1).mono, &mut out);
+    r.take_chunk((member(1), &first), (false, &|_, _, _| false), at(1).mono, &mut out);
     assert_eq!(out.host.chunk_acks[0].1.verdict, Verdict::Refused);
     let Body::Raft(m) = &out.host.envelopes[0].1.body else { panic!("a message of Raft") };
     assert_eq!((m.msg_type, m.to, m.index, m.reject), (MessageType::MsgAppendResponse, 1, durable, false));
@@ -105,4 +105,48 @@ fn on_disk_a_gap_starts_after_the_last_received_chunk() {
     assert_eq!(take(&mut r, &chunks[2]), [(1, Verdict::Gap)], "chunk 0 was received but is not written yet");
     assert_eq!(take(&mut r, &chunks[0]), [(0, Verdict::Going)], "a duplicate is no gap");
     assert_eq!(take(&mut r, &chunks[1]), []);
+}
+
+/// The entries up to `last`, from the leader.
+fn append(r: &mut Group, last: u64) {
+    let entries = (r.last_index().0 + 1..=last).map(|index| Entry { index, term: 1, ..Entry::default() });
+    let (index, log_term) = (r.last_index().0, r.raft.raw.raft.raft_log.last_term());
+    let mut m =
+        Message { msg_type: MessageType::MsgAppend, from: 1, to: 2, term: 1, index, log_term, ..Message::default() };
+    m.set_entries(Vec::from_iter(entries).into());
+    let envelope = Envelope { shard: SHARD, log_time: 0, floor: 0, body: Body::Raft(m) };
+    let process = crema_core::Process { incarnation: member(1).incarnation, ..Default::default() };
+    let above = |_: &Group| crate::group::Activity::Busy;
+    assert!(
+        r.step((member(1).node, process), envelope, (above, &|_, _, _| false), at(1), &mut Effects::default()).is_ok()
+    );
+}
+
+fn take_without_room(r: &mut Group, chunks: &[Chunk], needs_log: bool) {
+    for chunk in chunks {
+        r.take_chunk((member(1), chunk), (true, &|_, _, _| needs_log), at(1).mono, &mut Effects::default());
+    }
+}
+
+#[test]
+fn a_state_stays_if_its_log_may_be_part_of_the_majority_or_of_a_split() {
+    for (last, needs_log, sheds) in [(4, false, true), (5, false, false), (4, true, false)] {
+        let mut r = voter(2);
+        append(&mut r, last);
+        take_without_room(&mut r, &snapshot_chunks()[..2], needs_log);
+        assert_eq!(r.state.lacks_state(), sheds, "{last} entries");
+    }
+}
+
+#[test]
+fn no_entry_commits_through_a_replica_that_has_shed_its_state() {
+    let (mut r, chunks) = (voter(2), snapshot_chunks());
+    take_without_room(&mut r, &chunks[..2], false);
+    append(&mut r, 6);
+    assert_eq!(r.last_index().0, BOOTSTRAP_INDEX);
+    take_without_room(&mut r, &chunks[2..], false);
+    append(&mut r, 6);
+    assert_eq!(r.last_index().0, 6);
+    assert_eq!(take_at(&mut r, 9_000, &Chunk { transfer: 11, ..chunks[0].clone() }), []);
+    assert!(r.receiver.prepared.is_some(), "another transfer does not take the new state away");
 }
