@@ -268,7 +268,14 @@ pub enum BackupEvent {
         since: WallTime,
     },
     /// For [`crema_core::log::export::Export`].
-    Chunk(Bytes),
+    Chunk {
+        /// Whose snapshot it continues.
+        shard: ShardId,
+        /// The chunk.
+        data: Bytes,
+        /// Overwritten values pile up on this node, so the caller should ask for the next one at once.
+        is_urgent: bool,
+    },
     /// It begins again with a later moment, for this reason. All chunks so far are void, and `Began` comes again.
     Again(String),
     /// All chunks have come.

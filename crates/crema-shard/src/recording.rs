@@ -201,7 +201,7 @@ pub fn digest(effects: &Effects) -> u64 {
     effects.blocked.iter().for_each(|request| hash.add(request));
     for (number, event) in &effects.backups {
         match event {
-            BackupEvent::Chunk(chunk) => hash.0.update(chunk),
+            BackupEvent::Chunk { data, .. } => hash.0.update(data),
             other => hash.add(&(number, other)),
         }
     }

@@ -137,8 +137,8 @@ impl Backups {
                     backup.export = Export::new(Flavour::Redis);
                     0
                 }
-                BackupEvent::Chunk(chunk) => {
-                    self.failures.extend(backup.export.take_chunk(&chunk).err().map(|error| error.to_string()));
+                BackupEvent::Chunk { shard, data, .. } => {
+                    self.failures.extend(backup.export.take_chunk(shard, &data).err().map(|error| error.to_string()));
                     1
                 }
                 BackupEvent::Done => {

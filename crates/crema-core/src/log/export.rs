@@ -1,6 +1,6 @@
 //! Turns the snapshots of all shards into one RDB file, chunk by chunk. See `docs/design/backup.md`.
 //!
-//! It holds one value at a time. Only the keys from which waiters have popped stay until the end of their snapshot,
+//! The chunks of shards may alternate. It holds one value at a time. Only the keys from which waiters have popped stay until the end of their snapshot,
 //! because elements that may not have reached their clients go back.
 
 use super::snapshot::{Head, Restore};
@@ -8,6 +8,7 @@ use crate::error::CorruptSnapshot;
 use crate::extras::changes::Position;
 use crate::extras::script_catalog::Sha;
 use crate::extras::waiters::EndedLeases;
+use crate::ids::ShardId;
 use crate::limits::MemoryLimits;
 use crate::mutant::{Mutant, planted};
 use crate::operation::blocking::serving;
@@ -19,21 +20,27 @@ use crate::operation::work::Work;
 use crate::slot::SLOT_COUNT;
 use crate::store::{RecordBytes, RecordView, Writer};
 use crate::time::{LogTime, has_expired};
-use std::collections::BTreeSet;
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// One backup on its way into a file.
 #[derive(Debug)]
 pub struct Export {
     output: Output,
-    /// The snapshot whose chunks arrive.
-    shard: Option<Restore>,
-    /// Its keys that wait for its end. Known from its first record on.
-    held_keys: Option<BTreeSet<(u8, Vec<u8>)>>,
-    /// The end of the slots of the finished snapshots.
-    next_slot: u16,
+    /// The snapshots whose chunks arrive.
+    shards: BTreeMap<ShardId, Reading>,
+    /// The start and the end of the slots of each finished snapshot.
+    finished: Vec<(u16, u16)>,
     highest_token: u64,
     /// Those that the file has.
     scripts: BTreeSet<Sha>,
+}
+
+#[derive(Debug)]
+struct Reading {
+    restore: Restore,
+    /// Its keys that wait for its end. Known from its first record on.
+    held_keys: Option<BTreeSet<(u8, Vec<u8>)>>,
 }
 
 #[derive(Debug)]
@@ -69,7 +76,7 @@ impl Export {
     /// A file that has only its header.
     pub fn new(flavour: Flavour) -> Export {
         let output = Output { file: FileWriter::new(flavour), flavour, keys: 0, has_malformed_value: false };
-        Export { output, shard: None, held_keys: None, next_slot: 0, highest_token: 0, scripts: BTreeSet::new() }
+        Export { output, shards: BTreeMap::new(), finished: Vec::new(), highest_token: 0, scripts: BTreeSet::new() }
     }
 
     /// To add auxiliary fields, and to take the bytes.
@@ -82,27 +89,31 @@ impl Export {
         self.output.keys
     }
 
-    /// Takes the next chunk. The snapshots come one after the other, in the order of their slots.
+    /// Takes the next chunk of a shard.
     ///
     /// # Errors
     /// The chunk is damaged, or not the next. The file must be dropped.
-    pub fn take_chunk(&mut self, chunk: &[u8]) -> Result<(), CorruptSnapshot> {
-        let Some(shard) = &mut self.shard else {
-            let shard = self.shard.insert(Restore::begin(chunk)?);
-            let is_next = shard.head.range.start == self.next_slot;
-            return if is_next { Ok(()) } else { Err(CorruptSnapshot { chunk: 0, reason: "it has other slots" }) };
+    pub fn take_chunk(&mut self, shard: ShardId, chunk: &[u8]) -> Result<(), CorruptSnapshot> {
+        let mut reading = match self.shards.entry(shard) {
+            Entry::Occupied(reading) => reading,
+            Entry::Vacant(place) => {
+                place.insert(Reading { restore: Restore::begin(chunk)?, held_keys: None });
+                return Ok(());
+            }
         };
-        let (time, number) = (time_of(&shard.head), shard.next_chunk());
-        let is_last = shard.divert(chunk, &mut |extras, record| {
-            let held = self.held_keys.get_or_insert_with(|| serving::keys_of_held(&extras.waiters));
+        let Reading { restore, held_keys } = reading.get_mut();
+        let (time, number) = (time_of(&restore.head), restore.next_chunk());
+        let is_last = restore.divert(chunk, &mut |extras, record| {
+            let held = held_keys.get_or_insert_with(|| serving::keys_of_held(&extras.waiters));
             let waits = !held.is_empty() && held.contains(&(record.key.db, record.key.bytes.to_vec()));
             if !waits {
                 self.output.write(record, time);
             }
             !waits
         })?;
-        if let Some(shard) = self.shard.take_if(|_| is_last) {
-            self.end_shard(shard);
+        if is_last {
+            let restore = reading.remove().restore;
+            self.end_shard(restore);
         }
         match self.output.has_malformed_value {
             true => Err(CorruptSnapshot { chunk: number, reason: "a value is malformed" }),
@@ -132,17 +143,19 @@ impl Export {
         for (_, source) in extras.catalog.loaded().filter(|(sha, _)| self.scripts.insert(**sha)) {
             self.output.file.field(SCRIPT_FIELD, source);
         }
-        if self.next_slot == 0 {
+        if head.range.start == 0 {
             extras.catalog.libraries().for_each(|library| self.output.file.library(&library.source));
         }
         // Tokens follow the log time, and the log time of another cluster can be behind.
         self.highest_token = self.highest_token.max(extras.last_token).max(head.log_time.0);
-        (self.next_slot, self.held_keys) = (head.range.end, None);
+        self.finished.push((head.range.start, head.range.end));
     }
 
-    /// The last bytes of the file. `None` if a shard is missing.
+    /// The last bytes of the file. `None` unless the snapshots had each slot once.
     pub fn finish(mut self) -> Option<Vec<u8>> {
         self.output.file.field(TOKEN_FIELD, self.highest_token.to_string().as_bytes());
-        (self.next_slot == SLOT_COUNT).then(|| self.output.file.finish())
+        self.finished.sort_unstable();
+        let end = self.finished.iter().try_fold(0, |next, (start, end)| (*start == next).then_some(*end));
+        (end == Some(SLOT_COUNT)).then(|| self.output.file.finish())
     }
 }

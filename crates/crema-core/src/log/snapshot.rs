@@ -76,6 +76,11 @@ pub enum SnapshotStep {
     Idle,
 }
 
+/// Whether its reader holds no part of a large value after this chunk.
+pub fn is_between_values(chunk: &[u8]) -> bool {
+    chunk.get(1) == Some(&KIND_RECORDS)
+}
+
 /// All except records and sessions, with their totals.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Head {

@@ -24,11 +24,8 @@ use std::time::Duration;
 const WINDOW: usize = 2;
 /// The host ends a backup long before it is silent for this long.
 const MAX_SILENCE: Duration = Duration::from_secs(300);
-/// On a busy processor, clients come first.
-#[cfg(target_os = "linux")]
-const NICENESS: i32 = 10;
-/// After each chunk, the thread rests so many times as long as it has worked. Its priority alone does not limit the work
-/// that it causes on the core thread.
+/// After each chunk, the thread rests so many times as long as it has worked. A low priority would not limit the work
+/// that it causes on the core thread, and could not be raised when the backup must hurry.
 const REST_FACTOR: u32 = 2;
 const MAX_REST: Duration = Duration::from_millis(50);
 pub(crate) const STOPPING: &str = "the node is stopping";
@@ -145,9 +142,6 @@ impl Backups {
         }
         let (number, began_ms) = (status.number + 1, clock::now().wall.0);
         let work = move || {
-            // Other systems would slow down the whole process.
-            #[cfg(target_os = "linux")]
-            let _ = rustix::process::nice(NICENESS);
             let result = catch_unwind(AssertUnwindSafe(|| this.write(number, flavour, &mut sink)));
             let result = result.unwrap_or_else(|_| Err("its thread has panicked: report a bug".to_owned()));
             match &result {
@@ -191,11 +185,13 @@ impl Backups {
                         export.file().field(USER_FIELD, &[&user.name[..], &user.describe()].join(&b' '));
                     }
                 }
-                BackupEvent::Chunk(chunk) => {
+                BackupEvent::Chunk { shard, data, is_urgent } => {
                     running.ask(BackupRequest::Next)?;
                     let began = clock::mono();
-                    export.take_chunk(&chunk).map_err(|error| format!("{error}: report a bug"))?;
-                    std::thread::sleep((clock::mono().since(began) * REST_FACTOR).min(MAX_REST));
+                    export.take_chunk(shard, &data).map_err(|error| format!("{error}: report a bug"))?;
+                    if !is_urgent {
+                        std::thread::sleep((clock::mono().since(began) * REST_FACTOR).min(MAX_REST));
+                    }
                     self.lock().keys_written = export.keys();
                 }
                 BackupEvent::Again(why) if sink.restart() => {

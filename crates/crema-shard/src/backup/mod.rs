@@ -1,7 +1,7 @@
 //! Makes a backup: reads one replica of each shard, as it was at one moment. See `docs/design/backup.md`.
 //!
 //! ```text
-//!   Reserving --a replica of each shard is ready--> Cutting --the cross-shard request has ended--> Reading, shard by shard
+//!   Reserving --a replica of each shard is ready--> Cutting --the cross-shard request has ended--> Reading, shards in turn
 //! ```
 
 mod reservations;
@@ -11,6 +11,7 @@ use crate::context::Context;
 use crate::effect::{BackupEvent, ClientResult, Destination, Requester, Send, ShardRequest};
 use crate::input::{BackupRequest, Token};
 use crate::message::{BackupBody, BackupEnd, BackupMessage, BackupReport, BackupStep, Channel, Control, encode_backup};
+use crema_core::log::snapshot::is_between_values;
 use crema_core::operation::backup::Cut;
 use crema_core::operation::cross_shard::CrossShard;
 use crema_core::version::{BACKUP_VERSION, SPLIT_VERSION};
@@ -34,7 +35,6 @@ const BETWEEN_ATTEMPTS: Duration = Duration::from_secs(2);
 const HAS_SPLIT: &str = "a shard has split or merged meanwhile: try again";
 
 #[derive(Default)]
-
 pub(crate) struct Backups {
     reservations: Reservations,
     /// A cut that the host must submit.
@@ -56,7 +56,7 @@ struct Backup {
     /// Counts from 1.
     attempt: u32,
     stage: Stage,
-    /// The unread shards, in the order of their slots.
+    /// The shards with unread chunks. The first one has its turn.
     sources: VecDeque<Source>,
     /// Chunks that the caller has asked for.
     wanted: u32,
@@ -68,8 +68,8 @@ struct Backup {
 enum Stage {
     Reserving,
     Cutting,
-    /// With the next chunk of the first source, and when to ask for it.
-    Reading(u32, MonoTime),
+    /// With the time at which to ask the first source for its next chunk.
+    Reading(MonoTime),
 }
 
 struct Source {
@@ -83,6 +83,7 @@ struct Source {
     /// Known when it is reserved.
     keys: Option<u64>,
     refusal: Option<BackupEnd>,
+    next_chunk: u32,
 }
 
 fn explain(why: BackupEnd) -> &'static str {
@@ -143,6 +144,7 @@ impl Backups {
             turn_ends: from,
             keys: None,
             refusal: None,
+            next_chunk: 0,
         };
         let sources = state.by_slot().into_iter().map(new).collect();
         self.begun += 1;
@@ -283,7 +285,7 @@ impl Backups {
             let Some(own) = self.own.as_mut().filter(|_| done.token.0 == self.begun) else { continue };
             // Without a result, the replicas show whether the cut has committed.
             if matches!(done.result, ClientResult::Reply(Reply::Ok) | ClientResult::Unknown) {
-                (own.stage, own.progress) = (Stage::Reading(0, now.mono), now.mono);
+                (own.stage, own.progress) = (Stage::Reading(now.mono), now.mono);
                 let keys = own.sources.iter().filter_map(|source| source.keys).sum();
                 let since = cx.state.as_ref().map(|state| state.recovery.map_or(state.created_at, |last| last.at));
                 cx.out.backups.push((own.number, BackupEvent::Began { keys, since: since.unwrap_or_default() }));
@@ -297,13 +299,13 @@ impl Backups {
     /// Asks for the next chunk, if it is due.
     fn pull(&mut self, cx: &mut Context, now: Now) {
         if let Some(own) = self.own.as_mut().filter(|own| own.wanted > 0)
-            && let (Stage::Reading(number, due), Some(&Source { shard, node: Some(node), .. })) =
+            && let (Stage::Reading(due), Some(&Source { shard, node: Some(node), next_chunk, .. })) =
                 (own.stage, own.sources.front())
             && now.mono >= due
         {
             // A large chunk on a slow link must not be requested many times.
-            own.stage = Stage::Reading(number, now.mono.after(REPEAT_AFTER.max(now.mono.since(own.progress))));
-            self.send_steps(cx, now, vec![(node, shard, BackupStep::Pull(number))]);
+            own.stage = Stage::Reading(now.mono.after(REPEAT_AFTER.max(now.mono.since(own.progress))));
+            self.send_steps(cx, now, vec![(node, shard, BackupStep::Pull(next_chunk))]);
         }
     }
 
@@ -345,21 +347,22 @@ impl Backups {
                     _ => self.fail(cx, now, text),
                 }
             }
-            (BackupReport::NotYet, Stage::Reading(next, _)) if position == 0 => {
-                own.stage = Stage::Reading(next, now.mono)
-            }
+            (BackupReport::NotYet, Stage::Reading(_)) if position == 0 => own.stage = Stage::Reading(now.mono),
             // The replica knows a split that the table here lacks.
-            (BackupReport::Chunk { number: 0, data, .. }, Stage::Reading(0, _))
+            (BackupReport::Chunk { number: 0, data, .. }, Stage::Reading(_))
                 if Restore::begin(&data).is_ok_and(|head| head.range() != source.range) =>
             {
                 self.retry(cx, now, HAS_SPLIT.to_owned());
             }
-            (BackupReport::Chunk { number, data, is_last }, Stage::Reading(next, _))
-                if (position, number) == (0, next) =>
+            (BackupReport::Chunk { number, data, is_last }, Stage::Reading(_))
+                if (position, number) == (0, source.next_chunk) =>
             {
                 (own.wanted, own.progress) = (own.wanted.saturating_sub(1), now.mono);
-                own.stage = Stage::Reading(if is_last { 0 } else { next.wrapping_add(1) }, now.mono);
-                cx.out.backups.push((own.number, BackupEvent::Chunk(data)));
+                (own.stage, source.next_chunk) = (Stage::Reading(now.mono), number.wrapping_add(1));
+                // Overwritten values come first in a snapshot. So none of the replicas has to keep them for long.
+                own.sources.rotate_left(usize::from(is_between_values(&data)));
+                let is_urgent = self.reservations.is_urgent();
+                cx.out.backups.push((own.number, BackupEvent::Chunk { shard, data, is_urgent }));
                 if is_last {
                     own.sources.pop_front();
                     self.send_steps(cx, now, vec![(from, shard, BackupStep::Release)]);

@@ -11,12 +11,22 @@ use std::time::Duration;
 const LEASE: Duration = Duration::from_secs(10);
 /// Overwritten values may have this part of the node's memory limit.
 const MEMORY_PARTS: u64 = 8;
+/// From this part of the limit on, the backup hurries.
+const URGENT_PARTS: u64 = 128;
 
-/// When each reserved replica is free again.
 #[derive(Default)]
-pub(super) struct Reservations(BTreeMap<ShardId, MonoTime>);
+pub(super) struct Reservations {
+    /// When each reserved replica is free again.
+    until: BTreeMap<ShardId, MonoTime>,
+    is_urgent: bool,
+}
 
 impl Reservations {
+    /// Whether overwritten values have piled up at the last tick.
+    pub(super) fn is_urgent(&self) -> bool {
+        self.is_urgent
+    }
+
     /// Takes a step of the backup of any node.
     pub(super) fn serve(
         &mut self,
@@ -31,7 +41,7 @@ impl Reservations {
             cx.replicas.input(shard, &mut cx.out, |replica, _| {
                 report = replica.group_mut().backup_step(backup, step);
                 if replica.group().backup() == Some(backup) {
-                    self.0.insert(shard, now.after(LEASE));
+                    self.until.insert(shard, now.after(LEASE));
                 }
             });
         }
@@ -41,14 +51,15 @@ impl Reservations {
     /// Replicas that sleep do not tick, so `Backups` does this.
     pub(super) fn tick(&mut self, cx: &mut Context, now: MonoTime) {
         let replica = |shard: &ShardId| cx.replicas.get(*shard).filter(|replica| replica.group().backup().is_some());
-        self.0.retain(|shard, _| replica(shard).is_some());
-        let all = self.0.keys().filter_map(replica).map(|replica| replica.group().backup_bytes());
+        self.until.retain(|shard, _| replica(shard).is_some());
+        let all = self.until.keys().filter_map(replica).map(|replica| replica.group().backup_bytes());
         let (least, most) = all.fold((0, 0), |sum, bytes| (sum.0 + bytes.0, sum.1 + bytes.1));
         // Only the shell sees what large collections really share. It lowers the share when memory is short.
         let bytes: u64 = if cx.share < WHOLE_SHARE { most } else { least };
         let limit = cx.replicas.max_memory();
+        self.is_urgent = limit != 0 && bytes > limit / URGENT_PARTS;
         let is_short = limit != 0 && bytes > limit / MEMORY_PARTS;
-        for (shard, _) in self.0.iter().filter(|(_, until)| is_short || now >= **until) {
+        for (shard, _) in self.until.iter().filter(|(_, until)| is_short || now >= **until) {
             let why = if is_short { BackupEnd::Memory } else { BackupEnd::Lost };
             cx.replicas.input(*shard, &mut cx.out, |replica, _| replica.group_mut().end_backup(why));
         }

@@ -21,7 +21,7 @@ fn back_up(seed: u64, events_before_kill: usize) -> u32 {
         s.wait(20_000, "the next event", |w| !w.backups.is_empty());
         match s.world.backups.remove(0).1 {
             BackupEvent::Began { .. } => {}
-            BackupEvent::Chunk(chunk) => export.take_chunk(&chunk).unwrap(),
+            BackupEvent::Chunk { shard, data, .. } => export.take_chunk(shard, &data).unwrap(),
             BackupEvent::Again(_) => {
                 (export, restarts) = (Export::new(Flavour::Redis), restarts + 1);
                 continue;
@@ -39,4 +39,30 @@ fn back_up(seed: u64, events_before_kill: usize) -> u32 {
 fn a_backup_survives_the_loss_of_another_node_at_any_moment() {
     let restarts: u32 = (1..=4).flat_map(|seed| [0, 1, 5].map(|events| back_up(seed, events))).sum();
     assert!(restarts > 0, "a source was lost");
+}
+
+#[test]
+fn a_backup_of_a_full_cache_keeps_up_with_writes_to_all_shards() {
+    let memory = crema_shard::MemoryOptions { max_memory: 256 * 1024, eviction: None };
+    let options = Options { shards: 8, chunk_bytes: 1_000, memory, ..Options::default() };
+    let mut s = Scenario::with_shards(options, |world| world.worker = run_job);
+    let (node, keys) = (NodeId(1), 600);
+    let write =
+        |s: &mut Scenario, i: u32| s.expect(node, &format!("key{}", i % keys), set(&format!("{i:150}")), Reply::Ok);
+    (0..keys).for_each(|i| write(&mut s, i));
+    let mut export = Export::new(Flavour::Redis);
+    s.world.backup(node, 1, BackupRequest::Begin);
+    for event in 0.. {
+        s.wait(20_000, "the next event", |w| !w.backups.is_empty());
+        match s.world.backups.remove(0).1 {
+            BackupEvent::Began { .. } => {}
+            BackupEvent::Chunk { shard, data, .. } => export.take_chunk(shard, &data).unwrap(),
+            BackupEvent::Done => break,
+            other => panic!("{other:?}"),
+        }
+        // A chunk has five values.
+        (0..4).for_each(|i| write(&mut s, keys + 4 * event + i));
+        s.world.backup(node, 1, BackupRequest::Next);
+    }
+    assert_eq!((export.keys(), export.finish().is_some()), (keys.into(), true));
 }
