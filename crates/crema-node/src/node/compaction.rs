@@ -85,7 +85,7 @@ async fn compact(client: &Client, front: &FrontConfig) {
         // Another thread must free a replica that is removed meanwhile.
         let replicas = Vec::from_iter(client.view().own_replicas().map(Arc::downgrade));
         let limit = front.node_memory();
-        let is_urgent = limit > 0 && memory::resident().is_some_and(|resident| resident > limit - limit / 8);
+        let is_urgent = limit > 0 && memory::resident().is_some_and(|resident| resident > limit + BASE - limit / 4);
         for replica in replicas {
             while replica.upgrade().is_some_and(|replica| pass.step(&replica.table())) {
                 match is_urgent {
