@@ -25,6 +25,8 @@ use std::sync::{Arc, OnceLock};
 pub const SMALL_CLIENT_BYTES: u64 = 64 * 1024;
 /// For what does not grow with the limit: the memory of the program itself, and the buffers of a connection.
 const SPARE_BYTES: u64 = 6 * 1024 * 1024;
+/// A falling limit loses this part of its distance to the goal in each step.
+const SHRINK_PARTS: u64 = 8;
 const LEAST_MESSAGE_BYTES: u64 = 9 * 1024 * 1024;
 
 /// For an open request in the node's tables, which can be half empty.
@@ -39,6 +41,8 @@ pub(crate) fn has_spare_room(len: usize, capacity: usize) -> bool {
 #[derive(Debug)]
 pub struct ClientMemory {
     limit: AtomicU64,
+    /// What the limit is falling to.
+    goal: AtomicU64,
     used: AtomicU64,
     /// Clients that hold more than [`SMALL_CLIENT_BYTES`].
     large: AtomicU64,
@@ -52,6 +56,7 @@ impl ClientMemory {
     pub fn new(limit: u64) -> Arc<ClientMemory> {
         Arc::new(ClientMemory {
             limit: AtomicU64::new(limit),
+            goal: AtomicU64::new(limit),
             used: AtomicU64::new(0),
             large: AtomicU64::new(0),
             refused: AtomicU64::new(0),
@@ -61,7 +66,15 @@ impl ClientMemory {
 
     /// Does not affect memory in use.
     pub fn set_limit(&self, bytes: u64) {
-        self.limit.store(bytes, Ordering::Relaxed);
+        [&self.limit, &self.goal].into_iter().for_each(|limit| limit.store(bytes, Ordering::Relaxed));
+    }
+
+    /// Call this again and again. Large clients wait at once, but the limit falls in steps, so that they can finish
+    /// their requests.
+    pub fn approach(&self, goal: u64) {
+        let limit = self.limit();
+        self.limit.store(goal.max(limit - limit.saturating_sub(goal).div_ceil(SHRINK_PARTS)), Ordering::Relaxed);
+        self.goal.store(goal, Ordering::Relaxed);
     }
 
     /// Most bytes of all clients together.
@@ -113,13 +126,13 @@ impl ClientMemory {
 
     /// Bytes that one client may hold while memory is short.
     pub fn fair_share(&self) -> u64 {
-        self.limit() / self.large.load(Ordering::Relaxed).max(1)
+        self.goal.load(Ordering::Relaxed) / self.large.load(Ordering::Relaxed).max(1)
     }
 
     /// Whether less than a quarter is left.
     pub fn is_short(&self) -> bool {
-        let limit = self.limit();
-        self.used() > limit - limit / 4
+        let goal = self.goal.load(Ordering::Relaxed);
+        self.used() > goal - goal / 4
     }
 
     /// Whether the limit is exceeded.
@@ -347,6 +360,18 @@ mod tests {
         drop(first);
         assert!(b.reserve(4 * MB).is_some(), "dropping the grant releases its bytes");
         assert_eq!(memory.used(), 3 * MB);
+    }
+
+    #[test]
+    fn large_clients_wait_at_once_while_the_limit_falls_in_steps() {
+        let memory = ClientMemory::new(40 * MB);
+        let client = memory.open();
+        client.set_held(20 * MB);
+        assert!(!client.must_wait());
+        memory.approach(8 * MB);
+        assert!(client.must_wait() && memory.limit() == 36 * MB);
+        memory.approach(50 * MB);
+        assert!(!client.must_wait() && memory.limit() == 50 * MB);
     }
 
     #[test]

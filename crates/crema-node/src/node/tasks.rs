@@ -243,8 +243,6 @@ pub(super) fn superseded_timeout(tuning: &GossipTuning) -> Duration {
 
 pub(crate) const KEY_FILE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-pub(crate) const CLIENT_SHRINK_CHECKS: u64 = 8;
-
 /// Lets each client take changed users and settings, and reports what overrides this node's configuration.
 pub(super) async fn follow_shared(front: Arc<FrontConfig>) {
     let (mut changed, mut reported) = (front.live.changed.subscribe(), Vec::new());
@@ -305,10 +303,7 @@ async fn follow_resident(driver: Option<DriverHandle>, front: &FrontConfig, limi
         look.tick().await;
         // Reads /proc, so it does not wait for a disk.
         let Some(resident) = memory::resident() else { return };
-        let (now, wanted) =
-            (clients.limit(), memory::for_clients(limit, resident + pressure.given_up(), clients.used()));
-        // Lower the limit slowly, so that clients can finish their requests.
-        clients.set_limit(wanted.max(now - now.saturating_sub(wanted).div_ceil(CLIENT_SHRINK_CHECKS)));
+        clients.approach(memory::for_clients(limit, resident + pressure.given_up(), clients.used()));
         let Some(driver) = &driver else { continue };
         let share = pressure.look(resident);
         if share == pressure.least_share() && sent != share {
