@@ -31,7 +31,8 @@ pub struct MemLog {
     hard: HardState,
     /// At the replica's creation. raft-rs reads it only then.
     conf: ConfState,
-    bytes: usize,
+    /// The bytes of all entries before each one, and before the next. They count from any start.
+    offsets: VecDeque<u64>,
     /// Snapshots that members have received.
     announce: BTreeMap<u64, Snapshot>,
     /// Members that need a snapshot.
@@ -73,7 +74,7 @@ impl MemLog {
             earlier_terms: VecDeque::new(),
             hard: HardState::default(),
             conf: ConfState::default(),
-            bytes: 0,
+            offsets: [0].into(),
             announce: BTreeMap::new(),
             wanted: RefCell::default(),
         }
@@ -82,7 +83,7 @@ impl MemLog {
     /// Replaces everything by a state at (index, term).
     pub fn restore(&mut self, index: u64, term: u64) {
         self.entries = VecDeque::new();
-        self.bytes = 0;
+        self.offsets = [0].into();
         self.truncated = index;
         self.truncated_term = term;
         self.earlier_terms.clear();
@@ -133,13 +134,13 @@ impl MemLog {
 
     /// Bytes of the entries.
     pub fn bytes(&self) -> usize {
-        self.bytes
+        self.bytes_behind(0)
     }
 
     /// Bytes of the entries after `index`.
     pub fn bytes_behind(&self, index: u64) -> usize {
         let skip = index.saturating_sub(self.truncated) as usize;
-        self.entries.iter().skip(skip).map(|e| ENTRY_OVERHEAD + e.data.len()).sum()
+        self.offsets.back().zip(self.offsets.get(skip)).map_or(0, |(end, start)| (end - start) as usize)
     }
 
     /// Appends entries, after dropping a conflicting tail (raft-rs issue 428). The hard state of the same Ready must
@@ -153,11 +154,10 @@ impl MemLog {
             self.last()
         );
         let keep = (begin - self.first()) as usize;
-        for dropped in self.entries.drain(keep..) {
-            self.bytes -= ENTRY_OVERHEAD + dropped.data.len();
-        }
+        self.entries.truncate(keep);
+        self.offsets.truncate(keep + 1);
         for e in entries {
-            self.bytes += ENTRY_OVERHEAD + e.data.len();
+            self.offsets.push_back(self.offsets[self.entries.len()] + (ENTRY_OVERHEAD + e.data.len()) as u64);
             self.entries.push_back(e);
         }
     }
@@ -177,8 +177,8 @@ impl MemLog {
         if self.earlier_terms.is_empty() {
             self.earlier_terms.push_back((self.truncated, self.truncated_term));
         }
+        self.offsets.drain(..count);
         for dropped in self.entries.drain(..count) {
-            self.bytes -= ENTRY_OVERHEAD + dropped.data.len();
             if std::mem::replace(&mut self.truncated_term, dropped.term) != dropped.term {
                 self.earlier_terms.push_back((dropped.index, dropped.term));
             }
@@ -187,6 +187,7 @@ impl MemLog {
         self.truncated = index;
         if self.entries.capacity() > 1024 && self.entries.len() < self.entries.capacity() / 4 {
             self.entries.shrink_to(self.entries.len() * 2);
+            self.offsets.shrink_to(self.entries.capacity() + 1);
         }
     }
 

@@ -446,9 +446,8 @@ impl RaftNode {
             })
             .min()
             .unwrap_or(0);
-        let bytes = self.raw.store().bytes();
         // A large write fills the log at once. A member that keeps up with it needs no snapshot.
-        let lags = bytes > self.max_log_bytes && self.raw.store().bytes_behind(slowest) > self.max_log_bytes;
+        let lags = self.raw.store().bytes_behind(slowest) > self.max_log_bytes;
         let mut floor = if lags { applied } else { slowest.min(applied) };
 
         // A snapshot is useless without the entries after its point.
