@@ -159,12 +159,16 @@ impl Memory {
 
     /// Whether the first queued write, or the next lock, waits for memory.
     pub(super) fn is_awaited(&self, group: &Group, queue: &Queue) -> bool {
-        let write_waits = || queue.writes().next().is_some() && self.writes_that_fit(group, queue) == 0;
-        group.leads() && (write_waits() || !self.has_room_for_lock(group, queue))
+        let write_waits = || queue.writes().next().is_some() && self.writes_within_limit(group, queue) == 0;
+        group.leads() && (write_waits() || !self.is_lock_within_limit(group, queue))
+    }
+
+    pub(super) fn has_room_for_lock(&self, group: &Group, queue: &Queue) -> bool {
+        group.raft().log_room() != Some(0) && self.is_lock_within_limit(group, queue)
     }
 
     /// The limit in the log must have the room, because the job checks against it.
-    pub(super) fn has_room_for_lock(&self, group: &Group, queue: &Queue) -> bool {
+    fn is_lock_within_limit(&self, group: &Group, queue: &Queue) -> bool {
         let room = queue.lock_room;
         let fits = || !self.changes_room() && self.allowance(group).is_none_or(|allowance| room <= allowance);
         room == 0 || room > self.budget().headroom || fits() || self.waited >= 2 * PATIENCE_TICKS

@@ -12,7 +12,7 @@ use crema_core::mutant::{Mutant, planted};
 ///     \--a lock is granted--> Locked --Prepare--> Prepared --Finish--> Open
 ///      \                         \--the right shard of a merge--> Sealed --abort--> Open
 ///       \--Split or Merge is proposed--> Reshaping --it is applied--> Open
-///        \--> Transfer, Memory, LockPending --> Open, Locked, or the end of the leadership
+///        \--> Transfer, Memory, Backlog, LockPending --> Open, Locked, or the end of the leadership
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WriteGate {
@@ -30,8 +30,10 @@ pub enum WriteGate {
     Transfer,
     /// A job runs, or waits until the log is applied.
     Script,
-    /// Keys must be evicted first, the shard needs a larger limit, or the log is full while a snapshot is sent.
+    /// Keys must be evicted first, or the shard needs a larger limit.
     Memory,
+    /// A member gets a snapshot, and the log has no room for further entries that it lacks.
+    Backlog,
     /// One last batch has gone, and a transaction or a split gets the shard when the log is applied.
     LockPending,
     /// They enter the log with the next round.
@@ -43,6 +45,7 @@ impl WriteGate {
         WriteGate::pause(participant, leader, group).unwrap_or_else(|| match () {
             () if leader.waits_for_script(group) => WriteGate::Script,
             () if leader.waits_for_memory(group) => WriteGate::Memory,
+            () if group.raft().log_room() == Some(0) => WriteGate::Backlog,
             () if participant.is_lock_pending() => WriteGate::LockPending,
             () => WriteGate::Open,
         })
@@ -65,7 +68,10 @@ impl WriteGate {
 
     /// Whether the leader proposes nothing of its queue, not even entries without a client.
     pub fn pauses_all(self) -> bool {
-        !matches!(self, WriteGate::Script | WriteGate::Memory | WriteGate::LockPending | WriteGate::Open)
+        !matches!(
+            self,
+            WriteGate::Script | WriteGate::Memory | WriteGate::Backlog | WriteGate::LockPending | WriteGate::Open
+        )
     }
 
     /// Otherwise it waits for an input, such as a message or the end of a job.
