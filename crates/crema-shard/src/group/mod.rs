@@ -441,7 +441,9 @@ impl Group {
         out: &mut Effects,
     ) {
         self.receiver.take_chunk(&mut self.raft, &mut self.state, &mut self.disk, (from, chunk), now, out);
-        if is_short && self.receiver.shed(&mut self.raft, &self.state, needs_log) {
+        // A member without a state may count on this one, and so does the parent of a new shard.
+        let is_needed = self.sender.knows_lacking() || self.disk.unsaved_birth().is_some();
+        if is_short && !is_needed && self.receiver.shed(&mut self.raft, &self.state, needs_log) {
             tracing::info!(shard = %self.shard(), "dropped the outdated data to make room for a snapshot");
             self.lose_state(out);
         }

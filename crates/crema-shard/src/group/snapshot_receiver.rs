@@ -108,6 +108,9 @@ impl SnapshotReceiver {
         // Asks no member while a snapshot arrives.
         let sends = |i: &Incoming| i.complete || now.since(i.last_chunk) < ASK_VALID_FOR;
         let one = self.asks.checked_rem(members.len()).filter(|_| !self.incoming.as_ref().is_some_and(sends));
+        // The log of a member that has shed its state needs a snapshot, too. Only a leader's replaces it.
+        let leader = members.iter().position(|m| self.has_shed && m.id.0 == raft.raw.raft.leader_id);
+        let one = one.map(|in_turn| leader.unwrap_or(in_turn));
         self.asks += 1;
         for (i, to) in members.into_iter().enumerate() {
             Self::acknowledge(raft, to, NO_TRANSFER, 0, Verdict::Lacking { index, term, send: one == Some(i) }, out);
@@ -145,6 +148,8 @@ impl SnapshotReceiver {
     pub(super) fn shed(&mut self, raft: &mut RaftNode, state: &AppliedState, needs_log: NeedsLog<'_>) -> bool {
         let Some((point, Restoring::Data(restore))) = &self.restoring else { return false };
         let sheds = !(state.has_no_state() || state.is_applying() || state.is_sealed() || self.installs(raft))
+            && !raft.cannot_serve()
+            && point.index > raft.committed().0
             && !raft.raw.raft.raft_log.match_term(point.index, point.term)
             && !needs_log(raft, state, Some(restore.splits()));
         self.has_shed |= sheds;
@@ -212,7 +217,13 @@ impl SnapshotReceiver {
         let (lacks_state, accepted) = (state.lacks_state(), Self::accepted_snapshot(raft));
         let known = self.incoming.as_ref().is_some_and(|i| i.from == chunk.from && i.transfer == chunk.transfer);
         if let Some(incoming) = &mut self.incoming {
-            if lacks_state && !known && chunk.seq == 0 && now.since(incoming.last_chunk) < ASK_VALID_FOR {
+            let has_priority = self.has_shed && chunk.from.0 == raft.raw.raft.leader_id;
+            if lacks_state
+                && !has_priority
+                && !known
+                && chunk.seq == 0
+                && now.since(incoming.last_chunk) < ASK_VALID_FOR
+            {
                 // Another member already sends.
                 return Self::acknowledge(raft, sender, chunk.transfer, 0, Verdict::Busy, out);
             }

@@ -107,6 +107,10 @@ impl SnapshotSender {
         self.lacking.contains_key(&member)
     }
 
+    pub(super) fn knows_lacking(&self) -> bool {
+        !self.lacking.is_empty()
+    }
+
     pub(super) fn has_work(&self) -> bool {
         self.outgoing.as_ref().is_some_and(|o| o.has_room() || o.has_unsent())
     }
@@ -144,6 +148,9 @@ impl SnapshotSender {
         };
         let (to, index) = (outgoing.to.id.0, outgoing.point.index);
         if outgoing.asked {
+            if outgoing.complete() {
+                self.lacking.remove(&ReplicaId(to));
+            }
             let ended = outgoing.complete() || outgoing.tick(now.mono) == Due::GiveUp;
             if ended || raft.members.get(ReplicaId(to)).is_none() {
                 self.stop(raft, state);
@@ -198,7 +205,9 @@ impl SnapshotSender {
         }
         let member = |id: ReplicaId| raft.members.get(id);
         let refusals = &self.refusals;
-        let mut all = wanted.iter().map(|id| ReplicaId(*id)).chain(asked).filter_map(member);
+        // Members without a state come first: they can be part of the majority on which another one sheds its state.
+        let lacking = self.lacking.keys().copied().filter(|_| !wanted.is_empty());
+        let mut all = lacking.chain(wanted.iter().map(|id| ReplicaId(*id))).chain(asked).filter_map(member);
         let Some(to) = all.find(|m| refusals.may_be_sent(m.id, now)) else { return };
         let index = state.applied().0;
         let Ok(term) = raft.raw.raft.raft_log.term(index) else { return };
@@ -207,7 +216,9 @@ impl SnapshotSender {
         self.transfers = self.transfers.wrapping_add(2);
         let point = Point { index, term, members: raft.members.clone() };
         let mut outgoing = Outgoing::new(raft.shard, raft.id, to, self.transfers, point, now);
-        outgoing.asked = !wanted.contains(&to.id.0);
+        let next = raft.raw.raft.prs().get(to.id.0).filter(|_| raft.leads()).map(|progress| progress.next_idx);
+        let is_behind_log = next.is_some_and(|next| next <= raft.raw.store().truncated());
+        outgoing.asked = !wanted.contains(&to.id.0) && !is_behind_log;
         if let Some(head) = head {
             outgoing.push(raft.shard, raft.id, head, false);
         }

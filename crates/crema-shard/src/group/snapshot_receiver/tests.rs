@@ -150,3 +150,22 @@ fn no_entry_commits_through_a_replica_that_has_shed_its_state() {
     assert_eq!(take_at(&mut r, 9_000, &Chunk { transfer: 11, ..chunks[0].clone() }), []);
     assert!(r.receiver.prepared.is_some(), "another transfer does not take the new state away");
 }
+
+#[test]
+fn a_state_stays_while_another_member_lacks_one_and_after_the_log_has_passed_the_snapshot() {
+    let (mut r, chunks) = (voter(2), snapshot_chunks());
+    let verdict = Verdict::Lacking { index: 1, term: 1, send: false };
+    let ack = ChunkAck { shard: SHARD, from: ReplicaId(1), to: ReplicaId(2), transfer: NO_TRANSFER, next: 0, verdict };
+    r.chunk_acked(member(1).node, ack, at(1));
+    take_without_room(&mut r, &chunks[..2], false);
+    assert!(!r.state.lacks_state());
+
+    let mut r = voter(2);
+    chunks[..2].iter().for_each(|chunk| _ = take(&mut r, chunk));
+    append(&mut r, 9);
+    assert!(r.take_ready(at(1), &mut Effects::default()).is_ok());
+    r.raft.commit_to(LogIndex(9));
+    r.raft.raw.mut_store().compact(8);
+    take_without_room(&mut r, &chunks[1..2], false);
+    assert!(!r.state.lacks_state());
+}
