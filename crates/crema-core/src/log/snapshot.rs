@@ -78,7 +78,13 @@ pub enum SnapshotStep {
 
 /// Whether its reader holds no part of a large value after this chunk.
 pub fn is_between_values(chunk: &[u8]) -> bool {
-    chunk.get(1) == Some(&KIND_RECORDS)
+    let mut body = chunk.get(CHUNK_HEAD_BYTES..).unwrap_or_default();
+    match chunk.get(1) {
+        Some(&KIND_TREES) => {
+            std::iter::from_fn(|| take_item(&mut body)).last().is_some_and(|record| !record.is_empty())
+        }
+        kind => kind == Some(&KIND_RECORDS),
+    }
 }
 
 /// All except records and sessions, with their totals.

@@ -39,7 +39,7 @@ impl Reservations {
         let mut report = Some(BackupReport::Ended(BackupEnd::Lost));
         if !shard.is_meta() && cx.replicas.get(shard).is_some() {
             cx.replicas.input(shard, &mut cx.out, |replica, _| {
-                report = replica.group_mut().backup_step(backup, step);
+                report = replica.group_mut().backup_step(backup, step, self.until.len());
                 if replica.group().backup() == Some(backup) {
                     self.until.insert(shard, now.after(LEASE));
                 }

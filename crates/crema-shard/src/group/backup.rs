@@ -18,6 +18,8 @@ use std::time::Duration;
 
 /// Limits the work of a pull that finds only records which were written after the cut.
 const STEPS_OF_PULL: usize = 8;
+/// Each source keeps its last chunk. Together, those of a node are about as large as so many usual ones.
+const KEPT_CHUNKS: usize = 8;
 /// A learner may replace a lost replica, so it must not wait for a slow backup.
 const MAX_DELAY: Duration = Duration::from_secs(30);
 
@@ -67,8 +69,8 @@ impl BackupSource {
         state: &mut AppliedState,
         disk: &Disk,
         sender: &mut SnapshotSender,
-        backup: u64,
-        step: BackupStep,
+        (backup, step): (u64, BackupStep),
+        reserved: usize,
     ) -> Option<BackupReport> {
         if raft.cannot_serve() || state.has_no_state() || disk.begins() {
             self.end(state, BackupEnd::Lost);
@@ -90,7 +92,9 @@ impl BackupSource {
             (Some(Stage::Ended(why)), _) => Some(BackupReport::Ended(*why)),
             (_, BackupStep::Reserve) => self.become_ready(state, disk, sender, backup),
             (_, BackupStep::Keep) => None,
-            (_, BackupStep::Pull(number)) => self.pull(state, sender, number),
+            (_, BackupStep::Pull(number)) => {
+                self.pull(state, sender.chunk_bytes() / (reserved / KEPT_CHUNKS).max(1), number)
+            }
             (_, BackupStep::Release) => {
                 self.end(state, BackupEnd::Lost);
                 None
@@ -129,14 +133,14 @@ impl BackupSource {
         }
     }
 
-    fn pull(&mut self, state: &mut AppliedState, sender: &SnapshotSender, wanted: u32) -> Option<BackupReport> {
+    fn pull(&mut self, state: &mut AppliedState, chunk_bytes: usize, wanted: u32) -> Option<BackupReport> {
         let (Stage::Reading { number, data, is_last }, Machine::Data(machine)) =
             (&mut self.0.as_mut()?.stage, &mut state.machine)
         else {
             return Some(BackupReport::NotYet);
         };
         if wanted == number.wrapping_add(1) && !*is_last {
-            let mut steps = (0..STEPS_OF_PULL).map(|_| machine.snapshot_step(sender.chunk_bytes()));
+            let mut steps = (0..STEPS_OF_PULL).map(|_| machine.snapshot_step(chunk_bytes.max(1)));
             (*data, *is_last) = match steps.find(|step| *step != SnapshotStep::Sweeping) {
                 Some(SnapshotStep::Chunk(chunk)) => (chunk, false),
                 Some(SnapshotStep::Done(chunk)) => (chunk, true),

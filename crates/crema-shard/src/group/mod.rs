@@ -471,8 +471,9 @@ impl Group {
         self.source.backup()
     }
 
-    pub(crate) fn backup_step(&mut self, backup: u64, step: BackupStep) -> Option<BackupReport> {
-        self.source.step(&mut self.raft, &mut self.state, &self.disk, &mut self.sender, backup, step)
+    /// So many replicas of the node are `reserved`.
+    pub(crate) fn backup_step(&mut self, backup: u64, step: BackupStep, reserved: usize) -> Option<BackupReport> {
+        self.source.step(&mut self.raft, &mut self.state, &self.disk, &mut self.sender, (backup, step), reserved)
     }
 
     pub(crate) fn end_backup(&mut self, why: BackupEnd) {
