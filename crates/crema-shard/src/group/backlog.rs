@@ -19,14 +19,15 @@ pub(super) struct BacklogControl {
     total_bytes: u64,
     /// The bytes of chunks that the member has, and its last entry.
     position: (u64, u64),
-    moved_at: MonoTime,
+    /// `None` until it answers. Otherwise each new transfer to a stuck member would stop the writes again.
+    moved_at: Option<MonoTime>,
     /// The bytes of the entries that it has got after the snapshot.
     entry_bytes: usize,
 }
 
 impl BacklogControl {
-    pub(super) fn new(outgoing: &Outgoing, total_bytes: u64, now: MonoTime) -> BacklogControl {
-        BacklogControl { total_bytes, position: (0, outgoing.point.index), moved_at: now, entry_bytes: 0 }
+    pub(super) fn new(outgoing: &Outgoing, total_bytes: u64) -> BacklogControl {
+        BacklogControl { total_bytes, position: (0, outgoing.point.index), moved_at: None, entry_bytes: 0 }
     }
 
     /// Call this before the log is truncated. `None`: writes do not wait.
@@ -35,12 +36,13 @@ impl BacklogControl {
         let position = (outgoing.bytes() - outgoing.window_bytes(), raft.matched(member.0).max(self.position.1));
         if position != self.position {
             self.entry_bytes += log.bytes_behind(self.position.1) - log.bytes_behind(position.1);
-            (self.position, self.moved_at) = (position, now);
+            (self.position, self.moved_at) = (position, Some(now));
         }
         let least = SNAPSHOT_LOG * raft.max_log_bytes / 8;
         let part =
             if outgoing.complete() { 1.0 } else { (position.0 as f64 / self.total_bytes.max(1) as f64).min(1.0) };
         let bytes = least + (((5 * least) as f64 * part) as usize).saturating_sub(self.entry_bytes / 2);
-        (now.since(self.moved_at) < STALLED_AFTER).then_some(Backlog { member, point: outgoing.point.index, bytes })
+        let moves = self.moved_at.is_some_and(|at| now.since(at) < STALLED_AFTER);
+        moves.then_some(Backlog { member, point: outgoing.point.index, bytes })
     }
 }

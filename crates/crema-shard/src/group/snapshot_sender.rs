@@ -223,10 +223,9 @@ impl SnapshotSender {
             outgoing.push(raft.shard, raft.id, head, false);
         }
         let overtaken = state.machine.data().filter(|_| !outgoing.asked && self.overtaken.contains(&to.id));
-        self.backlog = overtaken.map(|data| BacklogControl::new(&outgoing, data.bytes(), now));
+        self.backlog = overtaken.map(|data| BacklogControl::new(&outgoing, data.bytes()));
         self.meta_rest = rest;
         self.outgoing = Some(outgoing);
-        self.limit_backlog(raft, now);
         raft.postpone_sleep();
     }
 
