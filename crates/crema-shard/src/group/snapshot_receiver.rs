@@ -147,13 +147,11 @@ impl SnapshotReceiver {
     /// entries, and no member of that majority can shed its state until a later entry commits without it.
     pub(super) fn shed(&mut self, raft: &mut RaftNode, state: &AppliedState, needs_log: NeedsLog<'_>) -> bool {
         let Some((point, Restoring::Data(restore))) = &self.restoring else { return false };
-        let sheds = !(state.has_no_state() || state.is_applying() || state.is_sealed() || self.installs(raft))
-            && !raft.cannot_serve()
-            && point.index > raft.committed().0
-            && !raft.raw.raft.raft_log.match_term(point.index, point.term)
-            && !needs_log(raft, state, Some(restore.splits()));
-        self.has_shed |= sheds;
-        sheds
+        let is_busy = state.is_applying() || state.is_sealed() || self.installs(raft) || raft.cannot_serve();
+        let has_entry = point.index <= raft.committed().0 || raft.raw.raft.raft_log.match_term(point.index, point.term);
+        let stays = state.has_no_state() || is_busy || has_entry || needs_log(raft, state, Some(restore.splits()));
+        self.has_shed |= !stays;
+        !stays
     }
 
     /// Whether it must not take the entries of this message. After [`SnapshotReceiver::shed`], no entry may commit
