@@ -1,7 +1,8 @@
 //! Turns the snapshots of all shards into one RDB file, chunk by chunk. See `docs/design/backup.md`.
 //!
-//! The chunks of shards may alternate. It holds one value at a time. Only the keys from which waiters have popped stay until the end of their snapshot,
-//! because elements that may not have reached their clients go back.
+//! The shards take turns between values, so it holds one value at a time. A shard's state beside its keys stays until the
+//! end of its snapshot. So do the keys from which waiters have popped, because elements that may not have reached their
+//! clients go back.
 
 use super::snapshot::{Head, Restore};
 use crate::error::CorruptSnapshot;
