@@ -66,7 +66,8 @@ fn loaded_scripts_functions_and_watches_survive_a_failover() {
 #[test]
 fn scripts_and_watches_use_several_shards_except_on_the_cluster_port() {
     let _turn = turn().unwrap();
-    let cluster = Cluster::ready(3, 4).unwrap();
+    // Without a limit, the largest reply of a script depends on the machine.
+    let cluster = Cluster::ready_keeping(Keeps::Memory, 3, 4, &["--max-memory=128mb"]).unwrap();
     let mut c = client(&cluster, 1);
     let undeclared = "EVAL return(redis.call('mset','a',1,'b',1)) 1 a";
     expect(&mut c, "WATCH a b", Value::ok());
@@ -92,7 +93,7 @@ fn scripts_and_watches_use_several_shards_except_on_the_cluster_port() {
         &mut c,
         &[
             "PUBLISH news never",
-            "EVAL return((function(v)return{v,v,v,v,v,v,v,v,v,v,v,v,v,v,v,v}end)(('v'):rep(9e6))) 0",
+            "EVAL return((function(v)return{v,v,v,v,v,v,v,v,v,v,v,v,v,v,v,v}end)(('v'):rep(3e6))) 0",
         ],
     );
     assert!(matches!(&aborted, Value::Error(text) if text.starts_with("EXECABORT")), "{aborted:?}");
