@@ -79,6 +79,8 @@ pub const FIELD_GROWTH_VERSION: u32 = 16;
 pub const RUN_VERSION: u32 = 16;
 /// The first one in which replicas report the uses of keys to each other, and keep their leases beside eviction and caches.
 pub const USES_VERSION: u32 = 16;
+/// The first one in which a replica without a state marks its acknowledgements.
+pub const STATE_QUORUM_VERSION: u32 = 16;
 
 /// For the tables of operations and commands, which do not compile with another number.
 pub(crate) const fn known(version: u32) -> u32 {

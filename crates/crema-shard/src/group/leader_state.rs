@@ -2,6 +2,7 @@
 
 use super::lease::Lease;
 use super::pacing::Pacing;
+use super::state_quorum::StateQuorum;
 use crema_core::LogIndex;
 use crema_core::mutant::{Mutant, planted};
 
@@ -9,6 +10,7 @@ use crema_core::mutant::{Mutant, planted};
 pub(super) struct LeaderState {
     pub(super) lease: Lease,
     pub(super) pacing: Pacing,
+    pub(super) state_quorum: StateQuorum,
     /// No member needs the entries up to this index.
     pub(super) floor: u64,
     /// See [`super::Group::hold_transfer`].

@@ -42,6 +42,7 @@ mod roles;
 mod snapshot_receiver;
 mod snapshot_sender;
 mod state;
+mod state_quorum;
 mod succession;
 #[cfg(test)]
 pub(crate) mod testing;
@@ -441,8 +442,8 @@ impl Group {
         out: &mut Effects,
     ) {
         self.receiver.take_chunk(&mut self.raft, &mut self.state, &mut self.disk, (from, chunk), now, out);
-        // A member without a state may count on this one, and so does the parent of a new shard.
-        let is_needed = self.sender.knows_lacking() || self.disk.unsaved_birth().is_some();
+        // The parent of a new shard counts on this state.
+        let is_needed = self.disk.unsaved_birth().is_some();
         if is_short && !is_needed && self.receiver.shed(&mut self.raft, &self.state, needs_log) {
             tracing::info!(shard = %self.shard(), "dropped the outdated data to make room for a snapshot");
             self.lose_state(out);

@@ -5,6 +5,7 @@ use super::apply::Failure;
 use super::forks::Forks;
 use super::raft_node::MAX_MESSAGE_BYTES;
 use super::snapshot_receiver::NeedsLog;
+use super::state_quorum::WITHOUT_STATE;
 use super::unpersisted::WaitingReady;
 use crate::effect::Effects;
 use crate::message::{Body, Envelope, announce};
@@ -214,6 +215,13 @@ impl Group {
         if m.msg_type == MessageType::MsgTimeoutNow {
             // The receiver checks it, see `Lease::suspend`.
             m.index = leading.and_then(|leading| leading.lease.suspended_at()).unwrap_or(self.last_index().0);
+        }
+        match (m.msg_type, leading, self.state.lacks_state()) {
+            (MessageType::MsgHeartbeat, Some(leading), false) => {
+                m.index = leading.state_quorum.index_without(&self.raft, m.to);
+            }
+            (MessageType::MsgAppendResponse, _, true) => m.context = WITHOUT_STATE.into(),
+            _ => {}
         }
         let from_leader =
             matches!(m.msg_type, MessageType::MsgHeartbeat | MessageType::MsgAppend | MessageType::MsgSnapshot);

@@ -109,6 +109,9 @@ impl Group {
         } else if !from_leader {
             self.state.clock.hear_voter(log_time, now);
         }
+        if m.msg_type == MessageType::MsgHeartbeat {
+            self.receiver.hear_state_quorum(m.index);
+        }
         if m.msg_type == MessageType::MsgSnapshot {
             let waits = (needs_log, !self.unpersisted.is_empty());
             let Some(ready) = self.receiver.take_announcement(&mut self.raft, &self.state, m, waits, out) else {
@@ -125,6 +128,7 @@ impl Group {
         let acknowledges = m.msg_type == MessageType::MsgAppendResponse && !m.reject && term == self.term().0;
         if let Some(leading) = self.leading.as_mut().filter(|_| acknowledges && self.raft.leads()) {
             leading.pacing.acknowledged(sender, m.index, now.mono);
+            leading.state_quorum.take_acknowledgement(&m);
             m.index = self.grants.limit_acknowledgement(&mut self.raft, sender, m.index);
         }
         // Errors concern unknown peers, or types that peers never send.

@@ -42,6 +42,8 @@ pub(super) struct SnapshotReceiver {
     withheld: u64,
     /// It has given up its state to make room for a snapshot.
     has_shed: bool,
+    /// See [`super::state_quorum`].
+    state_quorum: u64,
 
     incoming: Option<Incoming>,
     restoring: Option<(Point, Restoring)>,
@@ -141,15 +143,21 @@ impl SnapshotReceiver {
         }
     }
 
+    /// A leader reports that a majority without this member has a state, and the log up to this committed entry.
+    pub(super) fn hear_state_quorum(&mut self, index: u64) {
+        self.state_quorum = self.state_quorum.max(index);
+    }
+
     /// Returns whether the old state must go now, to make room for the arriving one.
     ///
-    /// The entry of the snapshot has committed without this log. So a majority without this member has all committed
-    /// entries, and no member of that majority can shed its state until a later entry commits without it.
+    /// A majority without this member has a state and a longer log. None of them can shed its state until a later entry
+    /// has such a majority.
     pub(super) fn shed(&mut self, raft: &mut RaftNode, state: &AppliedState, needs_log: NeedsLog<'_>) -> bool {
         let Some((point, Restoring::Data(restore))) = &self.restoring else { return false };
         let is_busy = state.is_applying() || state.is_sealed() || self.installs(raft) || raft.cannot_serve();
         let has_entry = point.index <= raft.committed().0 || raft.raw.raft.raft_log.match_term(point.index, point.term);
-        let stays = state.has_no_state() || is_busy || has_entry || needs_log(raft, state, Some(restore.splits()));
+        let is_needed = has_entry || self.state_quorum <= raft.raw.raft.raft_log.last_index();
+        let stays = state.has_no_state() || is_busy || is_needed || needs_log(raft, state, Some(restore.splits()));
         self.has_shed |= !stays;
         !stays
     }

@@ -107,10 +107,6 @@ impl SnapshotSender {
         self.lacking.contains_key(&member)
     }
 
-    pub(super) fn knows_lacking(&self) -> bool {
-        !self.lacking.is_empty()
-    }
-
     pub(super) fn has_work(&self) -> bool {
         self.outgoing.as_ref().is_some_and(|o| o.has_room() || o.has_unsent())
     }
@@ -205,7 +201,7 @@ impl SnapshotSender {
         }
         let member = |id: ReplicaId| raft.members.get(id);
         let refusals = &self.refusals;
-        // Members without a state come first: they can be part of the majority on which another one sheds its state.
+        // Members without a state come first: until they have one, a replica that is behind cannot shed its own.
         let lacking = self.lacking.keys().copied().filter(|_| !wanted.is_empty());
         let mut all = lacking.chain(wanted.iter().map(|id| ReplicaId(*id))).chain(asked).filter_map(member);
         let Some(to) = all.find(|m| refusals.may_be_sent(m.id, now)) else { return };

@@ -114,6 +114,15 @@ fn append(r: &mut Group, last: u64) {
     let mut m =
         Message { msg_type: MessageType::MsgAppend, from: 1, to: 2, term: 1, index, log_term, ..Message::default() };
     m.set_entries(Vec::from_iter(entries).into());
+    step(r, m);
+}
+
+/// A heartbeat that reports a majority with a state up to this entry.
+fn hear_quorum(r: &mut Group, index: u64) {
+    step(r, Message { msg_type: MessageType::MsgHeartbeat, from: 1, to: 2, term: 1, index, ..Message::default() });
+}
+
+fn step(r: &mut Group, m: Message) {
     let envelope = Envelope { shard: SHARD, log_time: 0, floor: 0, body: Body::Raft(m) };
     let process = crema_core::Process { incarnation: member(1).incarnation, ..Default::default() };
     let above = |_: &Group| crate::group::Activity::Busy;
@@ -130,17 +139,21 @@ fn take_without_room(r: &mut Group, chunks: &[Chunk], needs_log: bool) {
 
 #[test]
 fn a_state_stays_if_its_log_may_be_part_of_the_majority_or_of_a_split() {
-    for (last, needs_log, sheds) in [(4, false, true), (5, false, false), (4, true, false)] {
+    let cases =
+        [(4, 5, false, true), (4, 4, false, false), (4, 0, false, false), (5, 6, false, false), (4, 5, true, false)];
+    for (last, quorum, needs_log, sheds) in cases {
         let mut r = voter(2);
         append(&mut r, last);
+        hear_quorum(&mut r, quorum);
         take_without_room(&mut r, &snapshot_chunks()[..2], needs_log);
-        assert_eq!(r.state.lacks_state(), sheds, "{last} entries");
+        assert_eq!(r.state.lacks_state(), sheds, "{last} entries, a majority with a state has {quorum}");
     }
 }
 
 #[test]
 fn no_entry_commits_through_a_replica_that_has_shed_its_state() {
     let (mut r, chunks) = (voter(2), snapshot_chunks());
+    hear_quorum(&mut r, 5);
     take_without_room(&mut r, &chunks[..2], false);
     append(&mut r, 6);
     assert_eq!(r.last_index().0, BOOTSTRAP_INDEX);
@@ -152,15 +165,23 @@ fn no_entry_commits_through_a_replica_that_has_shed_its_state() {
 }
 
 #[test]
-fn a_state_stays_while_another_member_lacks_one_and_after_the_log_has_passed_the_snapshot() {
-    let (mut r, chunks) = (voter(2), snapshot_chunks());
-    let verdict = Verdict::Lacking { index: 1, term: 1, send: false };
-    let ack = ChunkAck { shard: SHARD, from: ReplicaId(1), to: ReplicaId(2), transfer: NO_TRANSFER, next: 0, verdict };
-    r.chunk_acked(member(1).node, ack, at(1));
-    take_without_room(&mut r, &chunks[..2], false);
-    assert!(!r.state.lacks_state());
+fn only_a_replica_without_a_state_marks_its_acknowledgements() {
+    for lacks_state in [false, true] {
+        let (mut r, mut out) = (voter(2), Effects::default());
+        if lacks_state {
+            r.state.machine = Machine::Missing(r.applied());
+        }
+        append(&mut r, 4);
+        commit(&mut r, |_: &mut Group, _, _: &mut Effects| {}, &mut out);
+        let Body::Raft(m) = &out.host.envelopes[0].1.body else { panic!("a message of Raft") };
+        assert_eq!((m.msg_type, m.index, m.context.is_empty()), (MessageType::MsgAppendResponse, 4, !lacks_state));
+    }
+}
 
-    let mut r = voter(2);
+#[test]
+fn a_state_stays_after_the_log_has_passed_the_snapshot() {
+    let (mut r, chunks) = (voter(2), snapshot_chunks());
+    hear_quorum(&mut r, 20);
     chunks[..2].iter().for_each(|chunk| _ = take(&mut r, chunk));
     append(&mut r, 9);
     assert!(r.take_ready(at(1), &mut Effects::default()).is_ok());
