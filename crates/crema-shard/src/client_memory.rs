@@ -131,8 +131,12 @@ impl ClientMemory {
 
     /// Whether less than a quarter is left.
     pub fn is_short(&self) -> bool {
+        self.is_short_with(0)
+    }
+
+    fn is_short_with(&self, more: u64) -> bool {
         let goal = self.goal.load(Ordering::Relaxed);
-        self.used() > goal - goal / 4
+        self.used() + more > goal - goal / 4
     }
 
     /// Whether the limit is exceeded.
@@ -210,8 +214,13 @@ impl Account {
 
     /// Whether to stop reading from this client.
     pub fn must_wait(&self) -> bool {
-        let bytes = self.bytes();
-        bytes > SMALL_CLIENT_BYTES && self.memory.is_short() && bytes >= self.memory.fair_share() / 2
+        self.must_wait_for(0)
+    }
+
+    /// The same for a client that is about to need `more` bytes.
+    pub fn must_wait_for(&self, more: u64) -> bool {
+        let bytes = self.bytes() + more;
+        bytes > SMALL_CLIENT_BYTES && self.memory.is_short_with(more) && bytes >= self.memory.fair_share() / 2
     }
 
     /// Reserves memory for a reply. `None`: try again later.

@@ -1,14 +1,14 @@
 //! What happens when clients need more memory than they may use.
 //!
 //! ```text
-//!   a client that holds much --Permission--> waits: nothing of it is read (except for one such client)
+//!   a client that holds much --Permission--> waits: nothing of it is read (such clients take turns)
 //!   clients hold far more than the limit, or wait and nothing is freed --Relief--> the largest client is disconnected
 //! ```
 //!
 //! Small clients are not affected.
 
 use crate::net::log_limit::LogLimit;
-use crate::resp::shared::{ClientInfo, FrontConfig, Waiting};
+use crate::resp::shared::{ClientInfo, FrontConfig};
 use crema_shard::client_memory::SMALL_CLIENT_BYTES;
 use crema_shard::{Account, ClientMemory};
 use std::collections::{HashMap, HashSet};
@@ -35,28 +35,61 @@ const PROGRESS_PARTS: u64 = 16;
 /// How long one client may be exempt while others wait.
 const EXEMPT_FOR: Duration = Duration::from_millis(250);
 
+/// What a client is doing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Stage {
+    /// It holds only a part of a request.
+    Receiving,
+    /// A large request is on its way, and has further copies in the logs. The next client's turn begins after it.
+    Writing,
+    /// It can free memory itself, by reading its replies.
+    Replying,
+}
+
 #[derive(Debug)]
 pub(crate) struct Permission {
     front: Arc<FrontConfig>,
     id: u64,
     waits: bool,
+    place: Option<u64>,
+    /// Each keeps its exemption.
+    has_large_request: bool,
+    is_writing: bool,
 }
 
 impl Permission {
     pub(crate) fn new(front: Arc<FrontConfig>, id: u64) -> Permission {
-        Permission { front, id, waits: false }
+        Permission { front, id, waits: false, place: None, has_large_request: false, is_writing: false }
     }
 
-    /// `only_request`: the client holds no replies. Otherwise it can free memory itself, by reading them.
-    pub(crate) fn ask(&mut self, account: &Account, only_request: bool) -> bool {
-        let must_wait = account.must_wait();
-        if !must_wait || !only_request {
-            self.give_back();
-            return !must_wait;
+    /// Whether the connection may read and plan. Its request will need `more` bytes.
+    pub(crate) fn ask(&mut self, account: &Account, more: u64, stage: Stage) -> bool {
+        if stage != Stage::Receiving || self.is_writing {
+            self.rest(stage);
         }
-        let exempt = self.front.waiting.exempts(self.id);
-        self.set_waits(!exempt);
+        if !account.must_wait_for(more) {
+            if !self.has_large_request || self.front.waiting.exempt() != self.id {
+                self.rest(stage);
+            }
+            return true;
+        }
+        let exempt = stage == Stage::Receiving && self.front.waiting.exempts(self.id, &mut self.place);
+        self.has_large_request |= exempt && more > 0;
+        self.set_waits(stage == Stage::Receiving && !exempt);
         exempt
+    }
+
+    /// The client needs no further memory at present.
+    #[inline]
+    pub(crate) fn rest(&mut self, stage: Stage) {
+        let waiting = &self.front.waiting;
+        (self.is_writing, self.has_large_request) = (stage == Stage::Writing && waiting.exempt() == self.id, false);
+        if self.is_writing {
+            waiting.writer.store(self.id, Ordering::Relaxed);
+        } else {
+            end_turn(&self.front, self.id, self.place.take());
+        }
+        self.set_waits(false);
     }
 
     /// While a client waits and nothing is freed, the largest one is disconnected.
@@ -67,17 +100,19 @@ impl Permission {
             _ => {}
         }
     }
-
-    pub(crate) fn give_back(&mut self) {
-        self.front.waiting.end_exemption(self.id);
-        self.set_waits(false);
-    }
 }
 
 impl Drop for Permission {
     fn drop(&mut self) {
-        self.give_back();
+        self.rest(Stage::Replying);
     }
+}
+
+#[inline]
+fn end_turn(front: &FrontConfig, id: u64, place: Option<u64>) {
+    let next = front.waiting.leave(id, place).and_then(|next| front.client(next));
+    // An empty delivery wakes the connection.
+    next.iter().filter_map(|next| next.outbox.get()).for_each(|outbox| outbox.deliver([]));
 }
 
 #[derive(Debug)]
@@ -120,12 +155,12 @@ impl Relief {
     }
 
     /// Ends the exemption of a client that takes too long.
-    fn pass_on(&mut self, now: Instant, waiting: &Waiting) {
-        let id = waiting.exempt.load(Ordering::Relaxed);
+    fn pass_on(&mut self, now: Instant, front: &FrontConfig) {
+        let id = front.waiting.exempt();
         match self.exempt {
             Some((exempt, since)) if exempt == id => {
-                if now.duration_since(since) >= EXEMPT_FOR {
-                    waiting.end_exemption(id);
+                if now.duration_since(since) >= EXEMPT_FOR && !front.waiting.is_writing(id) {
+                    end_turn(front, id, None);
                 }
             }
             _ => self.exempt = Some((id, now)),
@@ -194,19 +229,21 @@ pub(crate) async fn relieve(front: Arc<FrontConfig>) {
     let memory = front.client_memory.clone();
     let (mut relief, log) = (Relief::new(&memory), LogLimit::default());
     loop {
-        if relief.is_calm(&memory) {
+        if relief.is_calm(&memory) && front.waiting.count.load(Ordering::Relaxed) == 0 {
             relief.rest(&memory);
             tokio::time::sleep(CALM_LOOK).await;
             continue;
         }
-        let clients = front.clients_holding(if memory.is_over() { 1 } else { SMALL_CLIENT_BYTES });
+        let mut clients = front.clients_holding(if memory.is_over() { 1 } else { SMALL_CLIENT_BYTES });
+        // A write ends by its deadline. Until then, no client is at fault for the wait.
+        let is_writing = clients.extract_if(.., |client| front.waiting.is_writing(client.id)).count() > 0;
         // Subscribers share their messages.
         let unread: u64 = clients.iter().map(|c| c.account.unread()).sum();
         let sharers = (unread / memory.messages().max(1)).max(1);
         let bytes = Vec::from_iter(clients.iter().map(|c| (c.id, c.account.bytes() + c.account.unread() / sharers)));
-        let waiting = front.waiting.count.load(Ordering::Relaxed);
+        let waiting = if is_writing { 0 } else { front.waiting.count.load(Ordering::Relaxed) };
         let now = Instant::now();
-        relief.pass_on(now, &front.waiting);
+        relief.pass_on(now, &front);
         let gone = relief.look(now, &memory, waiting, &bytes);
         for client in clients.iter().filter(|c| gone.contains(&c.id)) {
             disconnect(&front, client, &log);
@@ -320,18 +357,37 @@ mod tests {
         let accounts = [memory.open(), memory.open()];
         accounts.iter().for_each(|account| account.set_held(4 * MB));
         let [mut one, mut two] = [1, 2].map(|id| Permission::new(front.clone(), id));
-        assert!(one.ask(&accounts[0], true) && one.ask(&accounts[0], true));
+        assert!(one.ask(&accounts[0], 0, Stage::Receiving) && one.ask(&accounts[0], 0, Stage::Receiving));
         assert_eq!(front.waiting.count.load(Ordering::Relaxed), 0, "the exempt client does not wait");
-        assert!(!two.ask(&accounts[1], true));
+        assert!(!two.ask(&accounts[1], 0, Stage::Receiving));
         assert_eq!(front.waiting.count.load(Ordering::Relaxed), 1);
-        assert!(!one.ask(&accounts[0], false), "its request is complete, its reply waits like any other");
-        assert!(two.ask(&accounts[1], true));
+        assert!(!one.ask(&accounts[0], 0, Stage::Replying), "its request is complete, its reply waits like any other");
+        assert!(two.ask(&accounts[1], 0, Stage::Receiving));
         drop(two);
-        assert!(one.ask(&accounts[0], true));
+        assert!(one.ask(&accounts[0], 0, Stage::Receiving));
         accounts[0].set_held(0);
-        assert!(one.ask(&accounts[0], true));
+        assert!(one.ask(&accounts[0], 0, Stage::Receiving));
         assert_eq!(front.waiting.count.load(Ordering::Relaxed), 0);
-        assert_eq!(front.waiting.exempt.load(Ordering::Relaxed), 0);
+        assert_eq!(front.waiting.exempt(), 0);
+    }
+
+    #[test]
+    fn large_requests_take_turns_from_their_first_bytes_to_their_reply() {
+        let memory = ClientMemory::new(8 * MB);
+        let front = Arc::new(FrontConfig::new(NodeId(1), "test"));
+        let (account, mut clients) = (memory.open(), [1, 2, 3].map(|id| Permission::new(front.clone(), id)));
+        let mut may = |i: usize| clients[i].ask(&account, 8 * MB, Stage::Receiving);
+        assert_eq!([0, 2, 1].map(&mut may), [true, false, false], "before they have allocated anything");
+        assert!(clients[0].ask(&account, 0, Stage::Receiving));
+        clients[0].rest(Stage::Writing);
+        let (mut relief, start) = (Relief::new(&memory), Instant::now());
+        [start, start + 4 * EXEMPT_FOR].into_iter().for_each(|now| relief.pass_on(now, &front));
+        let mut may = |i: usize| clients[i].ask(&account, 8 * MB, Stage::Receiving);
+        assert_eq!([1, 2].map(&mut may), [false, false], "until the write is answered");
+        assert_eq!([0, 1, 2].map(&mut may), [false, false, true], "in the order of their arrival");
+        let [mut first, second, third] = clients;
+        drop((second, third));
+        assert!(first.ask(&account, 8 * MB, Stage::Receiving));
     }
 
     #[test]
@@ -342,13 +398,13 @@ mod tests {
         accounts.iter().for_each(|account| account.set_held(4 * MB));
         let [mut stopped, mut other] = [1, 2].map(|id| Permission::new(front.clone(), id));
         let (mut relief, start) = (Relief::new(&memory), Instant::now());
-        assert!(stopped.ask(&accounts[0], true));
-        relief.pass_on(start, &front.waiting);
-        relief.pass_on(start + EXEMPT_FOR / 2, &front.waiting);
-        assert!(!other.ask(&accounts[1], true));
-        relief.pass_on(start + EXEMPT_FOR, &front.waiting);
-        assert!(other.ask(&accounts[1], true));
-        assert!(!stopped.ask(&accounts[0], true), "it waits for its next turn");
+        assert!(stopped.ask(&accounts[0], 0, Stage::Receiving));
+        relief.pass_on(start, &front);
+        relief.pass_on(start + EXEMPT_FOR / 2, &front);
+        assert!(!other.ask(&accounts[1], 0, Stage::Receiving));
+        relief.pass_on(start + EXEMPT_FOR, &front);
+        assert!(other.ask(&accounts[1], 0, Stage::Receiving));
+        assert!(!stopped.ask(&accounts[0], 0, Stage::Receiving), "it waits for its next turn");
     }
 
     #[test]

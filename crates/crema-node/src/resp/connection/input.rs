@@ -141,6 +141,13 @@ impl Input {
         self.buf.len() + self.ahead.held()
     }
 
+    /// The rest of a large argument, if the buffer is about to grow for it.
+    #[inline]
+    pub(super) fn coming(&self) -> usize {
+        let (len, wanted) = (self.buf.len(), self.decoder.wanted(self.buf.len()));
+        if len + wanted > HEAVY_BYTES.max(self.buf.capacity()) && wanted <= len * TRUST_FACTOR { wanted } else { 0 }
+    }
+
     /// Whether the client has written much that the connection only reads ahead.
     pub(super) fn is_far_ahead(&self) -> bool {
         self.ahead.has_full_piece()
@@ -156,10 +163,11 @@ impl Input {
         self.allocated + self.ahead.held() + self.decoder.held()
     }
 
-    /// Releases a large buffer that is empty.
+    /// Releases a large buffer that is empty, or of which only the end is in use.
     pub(super) fn trim(&mut self) {
-        if self.buf.is_empty() && self.allocated > KEPT_BUFFER {
-            (self.buf, self.allocated) = (BytesMut::new(), 0);
+        let is_used_up = || self.allocated > HEAVY_BYTES && self.buf.capacity() < self.allocated / TRUST_FACTOR;
+        if self.allocated > KEPT_BUFFER && (self.buf.is_empty() || is_used_up()) {
+            (self.buf, self.allocated) = (BytesMut::from(&self.buf[..]), self.buf.len());
         }
     }
 

@@ -12,6 +12,7 @@ use crate::resp::commands::{acl, clients, pubsub};
 use crate::resp::plan::{self, plan};
 use crate::resp::shared::diagnostics::monitor::Monitor;
 use crate::resp::shared::stats::Counts;
+use crate::resp::shortage::Stage;
 use crate::resp::size_limits::SizeLimits;
 use bytes::{Bytes, BytesMut};
 use crema_core::command::{Caller, Cmd, Command, Format, prepare};
@@ -29,6 +30,8 @@ const TIMED_COMMANDS: u64 = 16;
 /// How long a command waits for a leader that MOVED can name. Together with the driver's decision this stays below 500
 /// ms.
 const MOVED_PATIENCE: Duration = Duration::from_millis(300);
+/// Of a large argument: in the input, the request, the log and the upload.
+const COPIES: usize = 4;
 
 impl Connection {
     pub(super) fn plan_all(&mut self, view: &RoutingView) -> Pause {
@@ -36,7 +39,7 @@ impl Connection {
         self.sequencer.resume(clock::mono);
         self.complete_refused();
         if self.blocked.is_some() {
-            self.permission.give_back();
+            self.permission.rest(Stage::Replying);
             return Pause::Blocked;
         }
         if !self.state.left_channels.is_empty() && self.phase.plans() && self.may_plan() {
@@ -45,11 +48,12 @@ impl Connection {
             self.send(planned, view, arrival, now.after(self.link.front.deadline), false);
         }
         if self.input.is_empty() && self.phase == Phase::Open {
-            self.permission.give_back();
+            self.permission.rest(self.stage());
             return Pause::Starved;
         }
         let now = clock::now();
-        if self.permission.ask(self.link.conn.outbox().account(), self.is_idle()) {
+        let more = (COPIES * self.input.coming()) as u64;
+        if self.permission.ask(self.link.conn.outbox().account(), more, self.stage()) {
             self.lacks_memory_since = None;
         } else if self.phase.plans() {
             self.lacks_memory_since.get_or_insert(now.mono);
@@ -70,6 +74,15 @@ impl Connection {
         self.input.trim();
         self.output.measure();
         pause
+    }
+
+    #[inline]
+    fn stage(&self) -> Stage {
+        match self.is_idle() {
+            true => Stage::Receiving,
+            false if self.queue.bytes() > input::HEAVY_BYTES && self.sequencer.has_writes() => Stage::Writing,
+            false => Stage::Replying,
+        }
     }
 
     fn plan_each(&mut self, view: &RoutingView, now: Now) -> Pause {

@@ -9,6 +9,7 @@ pub(crate) mod mode;
 pub(crate) mod pipeline_order;
 pub(crate) mod scripts;
 pub(crate) mod stats;
+pub(crate) mod waiting;
 pub(crate) mod watches;
 
 pub use client_info::ClientInfo;
@@ -36,6 +37,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
+use waiting::Waiting;
 use watches::NodeWatches;
 
 /// Fill the public fields before the first listener starts.
@@ -235,31 +237,5 @@ pub(crate) struct HostValues {
 impl HostSettings {
     pub(crate) fn lock(&self) -> MutexGuard<'_, HostValues> {
         self.0.lock().expect("no panic while held")
-    }
-}
-
-/// The clients that wait for memory.
-#[derive(Debug, Default)]
-pub(crate) struct Waiting {
-    pub count: AtomicU64,
-    /// The client that may finish its request although it holds too much, or 0. Without it, clients that have sent half
-    /// of a large request would wait for each other.
-    pub exempt: AtomicU64,
-}
-
-impl Waiting {
-    /// Whether the client `id` is, or now becomes, the exempt one.
-    pub(crate) fn exempts(&self, id: u64) -> bool {
-        match self.exempt.compare_exchange(0, id, Ordering::Relaxed, Ordering::Relaxed) {
-            Ok(_) => true,
-            Err(exempt) => exempt == id,
-        }
-    }
-
-    pub(crate) fn end_exemption(&self, id: u64) {
-        // All connections call this, but only the exempt one writes.
-        if self.exempt.load(Ordering::Relaxed) == id {
-            let _ = self.exempt.compare_exchange(id, 0, Ordering::Relaxed, Ordering::Relaxed);
-        }
     }
 }
