@@ -141,11 +141,12 @@ impl Input {
         self.buf.len() + self.ahead.held()
     }
 
-    /// The rest of a large argument, if the buffer is about to grow for it.
+    /// The rest of a large argument for which the buffer has no room. It is `in_reach` if the buffer is about to grow.
     #[inline]
-    pub(super) fn coming(&self) -> usize {
+    pub(super) fn coming(&self, in_reach: bool) -> usize {
         let (len, wanted) = (self.buf.len(), self.decoder.wanted(self.buf.len()));
-        if len + wanted > HEAVY_BYTES.max(self.buf.capacity()) && wanted <= len * TRUST_FACTOR { wanted } else { 0 }
+        let counts = len + wanted > HEAVY_BYTES.max(self.buf.capacity()) && (!in_reach || wanted <= len * TRUST_FACTOR);
+        if counts { wanted } else { 0 }
     }
 
     /// Whether the client has written much that the connection only reads ahead.

@@ -52,7 +52,8 @@ impl Connection {
             return Pause::Starved;
         }
         let now = clock::now();
-        let more = (COPIES * self.input.coming()) as u64;
+        // While memory is short, it waits before its buffer grows at all.
+        let more = (COPIES * self.input.coming(!self.window.memory_is_short())) as u64;
         if self.permission.ask(self.link.conn.outbox().account(), more, self.stage()) {
             self.lacks_memory_since = None;
         } else if self.phase.plans() {

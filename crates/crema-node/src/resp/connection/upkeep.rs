@@ -53,7 +53,7 @@ impl Connection {
         let commands = self.queue.held() + self.sequencer.held() + self.probe.bytes() + self.state.queued_bytes();
         let unsent = if self.tls_bytes > 0 && !self.output.is_empty() { UNSENT_BYTES } else { 0 };
         // The buffer grows on another thread, and other connections must not take its memory meanwhile.
-        let coming = if self.lacks_memory_since.is_none() { self.input.coming() } else { 0 };
+        let coming = if self.lacks_memory_since.is_none() { self.input.coming(true) } else { 0 };
         let buffers = self.input.held() + coming + self.output.held() + self.tls_bytes + unsent;
         let (held, counted) = ((commands + buffers + self.window.room()) as u64, self.upkeep.counted);
         if held > counted || counted - held > UNCOUNTED || self.input.is_parked() && held != counted {
