@@ -1,9 +1,9 @@
 //! Recent changes of a shard's keys, for clients that watch them. See `docs/design/coordination.md`.
 //!
-//! The list is not part of the replicated state: no digest covers it, and a snapshot says only how long to record. A replica
+//! The list is not part of the replicated state: no digest covers it. But snapshots have it. A replica
 //! records only while [`crate::operation::change_feed::Watch`] asks for it, and says when changes are missing.
 
-use super::part::{Part, Saved};
+use super::part::{ItemKind, Part, Saved};
 use crate::error::CodecError;
 use crate::extras::trackers::Trackers;
 use crate::ids::{Epoch, LogIndex};
@@ -11,6 +11,7 @@ use crate::slot::Slot;
 use crate::time::{LogTime, shifted};
 use crate::version::LogVersion;
 use crate::wire::{self, put, take};
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 
@@ -34,6 +35,10 @@ const MAX_SKIPPED: usize = 256;
 const ABSORBED_MS: u64 = 90_000;
 const MAX_ABSORBED: usize = 64;
 const SNAPSHOT_VERSION: u8 = 11;
+/// Several changes, up to about so many bytes.
+const ITEM: ItemKind =
+    ItemKind { code: 13, cut_off: "changes of keys are cut off", malformed: "changes of keys are malformed" };
+const ITEM_BYTES: usize = 16 * 1024;
 
 /// What happened to a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -544,19 +549,46 @@ impl Changes {
     }
 }
 
-/// They are not replicated. A replica that comes from a snapshot serves the watchers that know all earlier changes.
+/// They are not replicated. But they are in snapshots, so that a restarted replica can continue each watch when it leads.
 impl Part for Changes {
     const SURVIVES_LOST_WRITES: bool = false;
+    const KINDS: &[ItemKind] = &[ITEM];
 
     fn added_digest(&self) -> u64 {
         0
     }
 
     fn save(&self, to: &mut Saved) {
-        if to.version >= SNAPSHOT_VERSION {
-            let since = self.merges.back().copied().unwrap_or_default().max(self.unchanged_since());
-            put(&mut to.head, &self.recording().then_some((self.until, since)));
+        if to.version < SNAPSHOT_VERSION {
+            return;
         }
+        // Those of absorbed shards are left out.
+        let since = self.merges.back().copied().unwrap_or_default().max(self.since);
+        put(&mut to.head, &self.recording().then_some((self.until, since)));
+        let mut item = Vec::new();
+        for change in self.list.iter().skip_while(|change| change.at <= since) {
+            put(&mut item, &(change.at, change.time, change.as_event()));
+            if item.len() >= ITEM_BYTES {
+                to.push_encoded(ITEM, std::mem::take(&mut item), Bytes::new());
+            }
+        }
+        if !item.is_empty() {
+            to.push_encoded(ITEM, item, Bytes::new());
+        }
+    }
+
+    fn load_item(&mut self, _: u8, item: &Bytes) -> Option<()> {
+        let mut rest = &item[..];
+        while !rest.is_empty() {
+            let (at, time, KeyEvent { db, event, key }) = take(&mut rest).ok()?;
+            self.bytes += CHANGE_BYTES + key.len();
+            if !self.recording() || at <= self.since || at < self.at || self.bytes > MAX_BYTES {
+                return None;
+            }
+            self.at = at;
+            self.list.push_back(Recorded { at, time, db, event, key: key.into() });
+        }
+        Some(())
     }
 
     fn snapshot_version(&self) -> u8 {

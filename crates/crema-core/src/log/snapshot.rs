@@ -25,6 +25,7 @@
 //! | 10 uploads | from version 9 on: the chunks of large requests, each `u32` length and bytes (`Uploads::save`) |
 //! | 11 part | from version 9 on: a kind, the length of a large body of that kind (`u64`), and the next bytes of this body |
 //! | 12 watches of one slot | from version 11 on: as kind 5, and each with its slot |
+//! | 13 changes | from version 11 on: the recorded changes of keys, several in each item (`Changes::save`) |
 
 use crate::collection::{Garbage, ItemRun, Tree};
 use crate::error::{CodecError, CorruptSnapshot};

@@ -195,7 +195,7 @@ fn the_changes_of_a_large_entry_outlast_its_slow_application() {
 }
 
 #[test]
-fn a_replica_from_a_snapshot_serves_the_watchers_that_know_all_changes() {
+fn a_replica_from_a_snapshot_continues_each_watch() {
     let mut r = Rig::new();
     let start = watch(&mut r);
     r.set(b"a", b"v", CLEAR);
@@ -205,7 +205,7 @@ fn a_replica_from_a_snapshot_serves_the_watchers_that_know_all_changes() {
     r.m = super::events::restored(&mut r.m);
     r.set(b"b", b"v", CLEAR);
     assert_eq!(seen(&r, b"", &mut at), Some(vec![(ChangeKind::Set, "b".to_owned())]));
-    assert_eq!(seen(&r, b"", &mut Position { ..start }), None);
+    assert_eq!(seen(&r, b"", &mut Position { ..start }).map(|changes| changes.len()), Some(2));
 }
 
 #[test]
