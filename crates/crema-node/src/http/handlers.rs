@@ -9,6 +9,7 @@ use crate::http::metrics::Format;
 use crate::http::source::{AdminSource, Source, members_body, not_ready, status_body};
 use crate::http::{live, reason_503, refuse, tunnel};
 use crate::observe::stopping;
+use crate::observe::upgrade::{self, Unfinalised};
 use axum::extract::{DefaultBodyLimit, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::middleware;
@@ -152,45 +153,20 @@ pub(crate) async fn change(
     }
 }
 
-const FINALIZE_TIMEOUT: Duration = Duration::from_secs(5);
-const FINALIZE_CHECK: Duration = Duration::from_millis(50);
-
 /// Finalises the newest version that all nodes know.
 async fn finalize(
     State(source): Source,
     Extension(caller): Extension<Caller>,
     Json(FinalizeBody {}): Json<FinalizeBody>,
 ) -> Response {
-    let view = source.view();
-    let wanted = view.common_version;
-    if view.cluster_version == 0 {
-        return reason_503("this node does not know the cluster yet: try again later".to_owned());
-    }
-    let newest = view.nodes.values().map(|node| node.addrs.version).max().unwrap_or(wanted);
-    if wanted == view.cluster_version && newest > wanted {
-        let old = view.nodes.iter().filter(|(_, node)| node.addrs.version < newest);
-        let old: Vec<String> = old.map(|(node, _)| node.to_string()).collect();
-        return refuse(
-            StatusCode::CONFLICT,
-            format!("these nodes do not know version {newest} yet: {}", old.join(", ")),
-        );
-    }
-    let done = async {
-        while source.view().cluster_version < wanted {
-            // A message can get lost, and the meta group's leader can change.
-            source.finalize(wanted).await;
-            tokio::time::sleep(FINALIZE_CHECK).await;
-        }
-    };
-    match tokio::time::timeout(FINALIZE_TIMEOUT, done).await {
-        Ok(()) => {
-            source.operator_change(format!("An operator at {} finalised version {wanted} of the cluster.", caller.ip));
+    match upgrade::finalize(|| source.view(), |version| source.finalize(version)).await {
+        Ok(version) => {
+            source.operator_change(format!("An operator at {} finalised version {version} of the cluster.", caller.ip));
             Json(upgrade_body(&source.view())).into_response()
         }
-        Err(_) => refuse(
-            StatusCode::GATEWAY_TIMEOUT,
-            format!("version {wanted} is not finalised yet: the meta group may have no leader. Try again later"),
-        ),
+        Err(error @ Unfinalised::NoCluster) => reason_503(error.to_string()),
+        Err(error @ Unfinalised::OldNodes(..)) => refuse(StatusCode::CONFLICT, error.to_string()),
+        Err(error @ Unfinalised::NoAnswer(_)) => refuse(StatusCode::GATEWAY_TIMEOUT, error.to_string()),
     }
 }
 
