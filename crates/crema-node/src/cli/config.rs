@@ -183,8 +183,8 @@ impl Config {
         let secret = secret_files.as_ref().map(SecretFiles::read).transpose()?;
         let tls_files = self.tls_files()?;
         let tls_certificate = tls_files.as_ref().map(TlsFiles::read).transpose()?;
-        let acl = self.acl_file.as_deref().map(read_acl).transpose()?.unwrap_or_default();
-        let has_password = acl.default_is_open().map_or(requirepass.is_some(), |is_open| !is_open);
+        let acl = self.acl_file.as_deref().map(AclFile::read).transpose()?.unwrap_or_default();
+        let has_password = acl.has_password(requirepass.is_some());
         let mut warnings = self.check_exposure(secret.is_some(), has_password)?;
         warnings.extend(self.metadata.keys().filter_map(|key| names::of_metadata(key)));
         if requirepass.is_some() && acl.default_is_open().is_some() {
@@ -335,21 +335,7 @@ impl Config {
 
     fn check_advertise_host(&self) -> Result<(), ConfigError> {
         if let Some(host) = &self.advertise_host {
-            let ip = host.parse::<std::net::IpAddr>();
-            let name_chars = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
-            let is_name = !host.is_empty() && host.len() <= 253 && host.chars().all(name_chars);
-            if ip.is_err() && !is_name {
-                return bad(format!(
-                    "advertise_host {host:?} is not an IP address or host name: set it without a port"
-                ));
-            }
-            if ip.is_ok_and(|ip| ip.is_unspecified()) {
-                return bad(format!(
-                    "advertise_host {host} is not an address that other nodes can connect to: set this machine's \
-                     address"
-                ));
-            }
-            return Ok(());
+            return crate::node::config::check_advertise_host(host);
         }
         match self.addrs().find(|(_, addr)| addr.ip().is_unspecified()) {
             Some((key, addr)) => bad(format!(
@@ -450,11 +436,6 @@ fn read_file(path: &Path) -> Result<ConfigLayer, ConfigError> {
     toml::from_str(&text).map_err(|error| {
         ConfigError(format!("configuration file {}: {}", path.display(), names::in_file(&text, &error)))
     })
-}
-
-fn read_acl(path: &Path) -> Result<AclFile, String> {
-    let text = read_capped("acl_file", path, MAX_CONFIG_FILE_BYTES)?;
-    AclFile::parse(&text).map_err(|why| format!("acl_file: {}: {why}", path.display()))
 }
 
 fn explain(error: confique::Error) -> ConfigError {

@@ -84,7 +84,10 @@ pub(crate) fn overlap(a: SocketAddr, b: SocketAddr) -> bool {
 
 macro_rules! define_node_config {
     ($(
-        $(#[$($attribute:tt)*])* $name:ident: $type:ty $(= $default:tt)? { $($option:tt)* }
+        $(#[$($attribute:tt)*])* $name:ident: $type:ty $(= $default:tt)? {
+            $group:ident, env = $env:tt $(, flag = $flag:tt)? $(, alone = $alone:tt)? $(, split = $split:tt)?
+            $(, between($least:expr, $most:expr))? $(, reload = $reload:tt)? $(, after = $after:ident)?
+        }
         $(=> $field:ident: $field_type:ty $(= $value:expr)?)?;
     )*) => {
         /// Everything that a node needs for its start.
@@ -132,6 +135,15 @@ macro_rules! define_node_config {
         }
 
         impl NodeConfig {
+            /// The numbers that a setting allows.
+            pub(crate) fn range_of(name: &str) -> Option<std::ops::RangeInclusive<u64>> {
+                let number = |value| literal::<ByteSize>(value).0;
+                $($(if name == stringify!($name) {
+                    return Some(number(json!($least))..=number(json!($most)));
+                })?)*
+                None
+            }
+
             /// The defaults of an embedded node, which listens only for other nodes.
             pub(crate) fn new(node_id: NodeId, raft: SocketAddr) -> NodeConfig {
                 let defaults = BTreeMap::from([$((stringify!($name), json!([$($default)?]))),*]);
@@ -290,6 +302,22 @@ pub const MAX_METADATA_ENTRIES: usize = 32;
 
 /// Limit for `initial_members`, and for `seeds`.
 pub const MAX_NAMED_NODES: usize = 64;
+
+pub(crate) fn check_advertise_host(host: &str) -> Result<(), ConfigError> {
+    let ip = host.parse::<IpAddr>();
+    let name_chars = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
+    let is_name = !host.is_empty() && host.len() <= 253 && host.chars().all(name_chars);
+    if ip.is_err() && !is_name {
+        return bad(format!("advertise_host {host:?} is not an IP address or host name: set it without a port"));
+    }
+    if ip.is_ok_and(|ip| ip.is_unspecified()) {
+        return bad(format!(
+            "advertise_host {host} is not an address that other nodes can connect to: set this machine's \
+                     address"
+        ));
+    }
+    Ok(())
+}
 
 /// Certificates contain the name.
 pub(crate) fn check_cluster_name(name: &str) -> Result<(), ConfigError> {

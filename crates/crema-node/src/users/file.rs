@@ -1,20 +1,26 @@
 //! The users of a node's own configuration: its password, and Redis's ACL file.
 
-use super::user::{DEFAULT, User, hash};
-#[cfg(any(test, feature = "cli"))]
-use super::user::{RuleError, words};
+use super::user::{DEFAULT, RuleError, User, hash, words};
 use crate::net::credentials::Secret;
+use crate::net::text_file::read_capped;
 use bytes::Bytes;
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::Arc;
+
+const MAX_FILE_BYTES: u64 = 1024 * 1024;
 
 /// The users of an ACL file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AclFile(BTreeMap<Bytes, Arc<User>>);
 
 impl AclFile {
+    pub(crate) fn read(path: &Path) -> Result<AclFile, String> {
+        let text = read_capped("acl_file", path, MAX_FILE_BYTES)?;
+        AclFile::parse(&text).map_err(|why| format!("acl_file: {}: {why}", path.display()))
+    }
+
     /// The error names the line, and repeats no password.
-    #[cfg(any(test, feature = "cli"))]
     pub(crate) fn parse(text: &str) -> Result<AclFile, String> {
         let mut users = BTreeMap::new();
         for (line, number) in text.split('\n').zip(1..) {
@@ -48,9 +54,13 @@ impl AclFile {
     }
 
     /// If the file has the user `default`: whether it needs no password.
-    #[cfg(feature = "cli")]
     pub(crate) fn default_is_open(&self) -> Option<bool> {
         self.0.get(DEFAULT).map(|user| user.is_open())
+    }
+
+    /// Whether the user `default` needs one.
+    pub(crate) fn has_password(&self, has_requirepass: bool) -> bool {
+        self.default_is_open().map_or(has_requirepass, |is_open| !is_open)
     }
 
     /// With the user `default`, which has this password unless the file describes it.
