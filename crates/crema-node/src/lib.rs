@@ -47,6 +47,7 @@ mod backup;
 mod byte_size;
 #[cfg(feature = "cli")]
 pub mod cli;
+mod cli_error;
 pub mod clock;
 mod config_error;
 mod deprecated;
@@ -58,6 +59,7 @@ pub mod disk;
 pub mod driver;
 mod embed;
 mod http;
+mod import;
 mod net;
 pub mod node;
 mod observe;
@@ -76,6 +78,7 @@ mod settings;
 mod surface;
 #[cfg(test)]
 mod testing;
+mod units;
 mod users;
 
 pub use crema_core::EvictionPolicy;

@@ -9,6 +9,7 @@ use crate::cli::log_level::LogLevelArgs;
 use crate::cli::recover::RecoverArgs;
 use crate::cli::upgrade::UpgradeCommand;
 use crate::cli::voters::VotersCommand;
+pub use crate::cli_error::CliError;
 use crate::http::client::{AdminEndpoint, HttpError};
 use crate::net::credentials::{read_password, read_pem};
 use clap::error::{ContextKind, ErrorKind};
@@ -40,7 +41,6 @@ mod shards;
 pub(crate) mod start;
 pub(crate) mod text;
 mod top;
-mod units;
 pub(crate) mod upgrade;
 pub(crate) mod voters;
 
@@ -243,27 +243,6 @@ pub struct ShardsArgs {
     /// Wait until all replicas have moved, and show the progress.
     #[arg(long, conflicts_with = "json")]
     pub watch: bool,
-}
-
-/// Why a command failed.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum CliError {
-    /// Exit code 2: a flag, file or address is wrong.
-    #[error("{0}")]
-    Usage(String),
-    /// Exit code 1: the command failed while it ran.
-    #[error("{0}")]
-    Failed(String),
-    /// Exit code 3: the node is not ready, or a check has failed.
-    #[error("not ready")]
-    NotReady,
-    /// The exit code of the node's process, which has reported the reason.
-    #[error("the node has ended with exit code {0}")]
-    NodeEnded(u8),
-    /// Exit code 130: a second signal stopped the program at once.
-    #[error("ended at once")]
-    Interrupted,
 }
 
 impl From<HttpError> for CliError {

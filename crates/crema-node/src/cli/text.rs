@@ -1,5 +1,6 @@
 //! Text and tables for the terminal.
 
+pub(crate) use crate::net::text_file::plain;
 use comfy_table::{CellAlignment, Table, presets};
 use std::io::Write;
 
@@ -7,11 +8,6 @@ use std::io::Write;
 pub(crate) fn say(line: impl std::fmt::Display) {
     let mut out = std::io::stdout().lock();
     let _ = writeln!(out, "{line}").and_then(|()| out.flush());
-}
-
-/// Replaces control characters, because text from the network must not control the terminal.
-pub(crate) fn plain(text: &str) -> String {
-    text.chars().map(|c| if c.is_control() { '\u{fffd}' } else { c }).collect()
 }
 
 pub(crate) fn table(header: &[&str], right: &[usize]) -> Table {

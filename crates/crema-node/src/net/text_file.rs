@@ -32,6 +32,11 @@ pub(crate) fn invisible_character(line: &str) -> Option<String> {
     Some(format!("column {column} has the invisible character U+{:04X}: type the line again", u32::from(found)))
 }
 
+/// Replaces control characters, because text from the network must not control the terminal.
+pub(crate) fn plain(text: &str) -> String {
+    text.chars().map(|c| if c.is_control() { '\u{fffd}' } else { c }).collect()
+}
+
 fn decode(bytes: Vec<u8>) -> Result<String, String> {
     type ToUnit = fn([u8; 2]) -> u16;
     let (units, unit): (&[u8], ToUnit) = match &bytes[..] {

@@ -6,6 +6,7 @@
 use arc_swap::ArcSwapOption;
 use rustls::ServerConfig;
 use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
@@ -14,6 +15,16 @@ use tokio::net::TcpStream;
 pub(crate) const FIRST_BYTE: u8 = 0x16;
 /// The alert `handshake_failure`. Without it, clients would wait for an answer or report an unclear error.
 pub(crate) const NO_TLS: &[u8] = &[21, 3, 3, 0, 2, 2, 40];
+
+/// The file with this machine's list of public authorities.
+pub(crate) fn system_authorities() -> Option<PathBuf> {
+    let usual = ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/cert.pem"];
+    std::env::var_os("SSL_CERT_FILE")
+        .map(PathBuf::from)
+        .into_iter()
+        .chain(usual.map(PathBuf::from))
+        .find(|path| path.is_file())
+}
 
 /// What this node offers to clients. Clones share the certificate, which can change while the node runs.
 #[derive(Clone, Debug, Default)]

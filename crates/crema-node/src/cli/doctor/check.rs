@@ -1,7 +1,7 @@
 //! The result of one check, and the report.
 
 use crate::cli::text::plain;
-use crate::cli::units::{counted, micros};
+use crate::units::{counted, micros};
 use ratatui::crossterm::style::Stylize;
 use serde::Serialize;
 use std::fmt::Display;

@@ -5,13 +5,13 @@ use super::seeds::in_time;
 use crate::cli::CliError;
 use crate::cli::config::Config;
 use crate::cli::top::get;
-use crate::cli::units::{counted, micros};
 use crate::http::bodies::{MemberBody, StatusBody};
 use crate::http::client::AdminEndpoint;
 use crate::net::address::is_loopback;
 use crate::observe::cluster::MAX_SKEW_MS;
 use crate::observe::overview::{Overview, Process};
 use crate::observe::problems::CLOCK_SKEW;
+use crate::units::{counted, micros};
 use std::collections::BTreeMap;
 use tokio::net::TcpStream;
 

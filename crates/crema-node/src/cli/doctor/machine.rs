@@ -2,11 +2,11 @@
 
 use super::check::{Check, sync_time};
 use crate::cli::config::Config;
-use crate::cli::units::{bytes, counted};
 use crate::http::bodies::MemberBody;
 use crate::net::address::port_of;
 use crate::net::descriptors::OpenFileBudget;
 use crate::node::memory::BASE;
+use crate::units::{bytes, counted};
 use rustix::process::{Resource, getrlimit};
 use std::io::{self, ErrorKind, Write};
 use std::net::{SocketAddr, TcpListener};

@@ -1,25 +1,22 @@
 //! `crema backup`: asks a node for a backup as `redis-cli --rdb` does, and checks its sum.
 
-use super::client::{Client, Value, field};
-use super::cluster::Cluster;
-use super::{Done, counted, failed, fetch};
+use super::tunnel::cluster_at;
+use super::{Done, counted, failed};
 use crate::backup::STOPPING;
 use crate::cli::text::{plain, say};
-use crate::cli::{CliError, HttpArgs, ask, config, units};
-use crate::disk::sync_dir_if_supported;
+use crate::cli::{CliError, HttpArgs, ask, config};
 use crate::http::bodies::MemberBody;
 use crate::http::client::AdminEndpoint;
+use crate::import::client::{Client, Value, field};
+use crate::import::download::{self, AGAIN, ATTEMPTS, Checked, NewFile};
 use crate::net::address::is_loopback;
-use crema_core::operation::rdb::crc64;
+use crate::units;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressFinish, ProgressStyle};
-use rustix::fs::{FlockOperation, flock};
-use rustix::io::Errno;
 use std::fs::File;
 use std::io::ErrorKind::{BrokenPipe, ConnectionReset, TimedOut, UnexpectedEof, WouldBlock};
-use std::io::{self, BufWriter, IsTerminal, Seek, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::io::{self, IsTerminal, Write};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 use std::time::Duration;
@@ -29,10 +26,6 @@ The file has all keys and functions as they were at one moment, and the users. C
 `crema import` and Redis load it. docs/backups.md has more.";
 
 const PROGRESS_PERIOD: Duration = Duration::from_millis(200);
-const BUFFER_BYTES: usize = 256 * 1024;
-const ATTEMPTS: u32 = 3;
-/// Ends each reason of a node that need not repeat.
-const AGAIN: &str = ": try again";
 const NO_ANSWER: &str = "the node has stopped, or closed the connection";
 
 /// Flags of `crema backup`.
@@ -48,28 +41,6 @@ pub struct BackupArgs {
     /// The cluster.
     #[command(flatten)]
     pub at: HttpArgs,
-}
-
-/// Passes a file on, and remembers what shows that it is whole.
-struct Checked<W> {
-    to: W,
-    len: u64,
-    /// Of all bytes. It is 0 for a file that ends with its own checksum.
-    sum: u64,
-    /// An error of `to`, and not of the connection.
-    has_failed: bool,
-}
-
-impl<W: Write> Write for Checked<W> {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.to.write_all(bytes).inspect_err(|_| self.has_failed = true)?;
-        (self.len, self.sum) = (self.len + bytes.len() as u64, crc64(self.sum, bytes));
-        Ok(bytes.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        self.to.flush().inspect_err(|_| self.has_failed = true)
-    }
 }
 
 pub(in crate::cli) fn backup(args: &BackupArgs) -> Done {
@@ -92,40 +63,21 @@ pub(in crate::cli) fn backup(args: &BackupArgs) -> Done {
         }
         _ => {}
     }
-    // A link stays.
-    let path = path.canonicalize().unwrap_or_else(|_| path.clone());
-    let unfinished = PathBuf::from([path.as_os_str(), ".unfinished".as_ref()].join("".as_ref()));
-    let file = create_alone(&unfinished).map_err(unwritable).map_err(CliError::Usage)?;
+    let new = NewFile::create(path).map_err(unwritable).map_err(CliError::Usage)?;
     let attempt = |endpoint: &AdminEndpoint| {
         let cannot_write = |error| Unfinished::Failed(failed(unwritable(error)));
-        file.set_len(0).and_then(|()| (&file).rewind()).map_err(cannot_write)?;
+        new.clear().map_err(cannot_write)?;
         if args.file.extension().is_none_or(|end| end != "gz") {
-            return receive(args, endpoint, &file);
+            return receive(args, endpoint, &new.file);
         }
-        let mut packer = GzEncoder::new(&file, Compression::fast());
+        let mut packer = GzEncoder::new(&new.file, Compression::fast());
         receive(args, endpoint, &mut packer).and_then(|keys| packer.finish().map(|_| keys).map_err(cannot_write))
     };
-    let received = checked_endpoint(args).and_then(|endpoint| with_failover(endpoint, attempt));
-    let publish = || {
-        file.sync_all().and_then(|()| std::fs::rename(&unfinished, &path))?;
-        sync_dir_if_supported(path.parent().filter(|dir| *dir != Path::new("")).unwrap_or(Path::new(".")))?;
-        file.metadata().map(|found| found.len())
-    };
-    let result = received.and_then(|keys| Ok((keys, publish().map_err(unwritable).map_err(failed)?)));
-    // The next backup overwrites it anyway.
-    let (keys, len) = result.inspect_err(|_| _ = std::fs::remove_file(&unfinished))?;
+    let keys = with_failover(checked_endpoint(args)?, attempt)?;
+    let len = new.publish().map_err(unwritable).map_err(failed)?;
     let keys = keys.map(|keys| format!(" with {}", counted(keys, "key", "keys")));
     say(format!("Wrote {}{} to {}.", units::bytes(len), keys.unwrap_or_default(), args.file.display()));
     Ok(())
-}
-
-/// An empty file, which replaces that of an interrupted backup.
-fn create_alone(path: &Path) -> io::Result<File> {
-    let file = File::options().write(true).create(true).truncate(false).mode(0o600).open(path)?;
-    if flock(&file, FlockOperation::NonBlockingLockExclusive) == Err(Errno::WOULDBLOCK) {
-        return Err(io::Error::other("another backup writes it"));
-    }
-    file.set_len(0).map(|()| file)
 }
 
 /// Why an attempt has brought no file.
@@ -178,19 +130,17 @@ fn with_failover<T>(mut endpoint: AdminEndpoint, attempt: impl Fn(&AdminEndpoint
 
 /// Returns the number of keys, if the node says it.
 fn receive(args: &BackupArgs, endpoint: &AdminEndpoint, to: impl Write) -> Result<Option<u64>, Unfinished> {
-    let (mut client, node) = Cluster::new(endpoint).connect()?;
+    let (mut client, node) = cluster_at(endpoint).connect()?;
     let (mut beside, _) = node.connect()?;
-    let mut to = Checked { to: BufWriter::with_capacity(BUFFER_BYTES, to), len: 0, sum: 0, has_failed: false };
+    let mut to = Checked::new(to);
     let result = std::thread::scope(|scope| {
         let (_runs, ended) = mpsc::channel();
         let beside = &mut beside;
         scope.spawn(move || show_progress(beside, &ended));
-        client.call(&[b"REPLCONF", b"rdb-only", b"1"])?.checked()?;
-        client.write(if args.valkey { b"*2\r\n$4\r\nSYNC\r\n$6\r\nVALKEY\r\n" } else { b"*1\r\n$4\r\nSYNC\r\n" })?;
-        fetch::copy_file(&mut client, &mut to).and_then(|()| to.flush())
+        download::receive(&mut client, args.valkey, &mut to)
     });
     let why = match result {
-        Ok(()) if to.sum == 0 && to.len > 0 => {
+        Ok(()) if to.is_whole() => {
             return Ok(status(&mut beside).and_then(|info| field(&info, "crema_last_backup_keys")?.parse().ok()));
         }
         Ok(()) => "it was damaged on its way".to_owned(),

@@ -1,30 +1,26 @@
 //! Reads the whole source before anything moves, and finds what the cluster cannot take.
 
-use super::client::{Value, field};
-use super::cluster::Cluster;
 use super::files::{Item, Part};
-use super::input::shown;
-use super::libraries::{self, Libraries};
-use super::rdb::{Key, Record};
-use super::unfit::Unfit;
-use super::{Done, counted, failed, now_ms, progress};
+use super::{Done, counted, failed, progress};
 use crate::cli::ask::fetch;
-use crate::cli::units;
 use crate::http::bodies::{ShardBody, StatusBody, UpgradeBody, VoterBody};
 use crate::http::client::AdminEndpoint;
-use crate::node::memory::CLIENT_PARTS;
-use crema_core::WallTime;
-use crema_core::limits::{DATABASES, MAX_KEY_BYTES, MAX_REQUEST_BYTES};
-use crema_core::operation::collections::summary::summarise;
+use crate::import::client::Value;
+use crate::import::cluster::Cluster;
+use crate::import::input::shown;
+use crate::import::keys::memory_of;
+use crate::import::libraries::{self, Libraries};
+use crate::import::memory::{self, Memory};
+use crate::import::rdb::Record;
+use crate::import::unfit::Unfit;
+use crate::units;
+use crema_core::limits::DATABASES;
 use crema_core::version::LARGE_VERSION;
-use crema_shard::ClientMemory;
 use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The report names so many reasons and modules. A damaged file could have any number.
 const MAX_REASONS: usize = 32;
-/// For the words of RESTORE around a payload.
-const COMMAND_BYTES: usize = MAX_KEY_BYTES + 128;
 
 /// What the cluster can take, as one of its nodes sees it.
 pub(super) struct Capacity {
@@ -62,20 +58,7 @@ impl Capacity {
         first_slots.sort_unstable();
         let voters = get::<Vec<VoterBody>>(endpoint, "/v1/voters")?.len() as u64;
         let replicas = u64::from(get::<StatusBody>(endpoint, "/v1/status")?.replicas).min(voters);
-        let info = cluster.call(0, &[b"INFO", b"memory"], Value::text)?;
-        let number = |name| field(&info, name).and_then(|number| number.parse().ok()).filter(|number| *number > 0);
-        let memory = number("maxmemory").or(number("total_system_memory")).unwrap_or(u64::MAX);
-        let for_clients = cluster.call(0, &[b"CONFIG", b"GET", b"maxmemory-clients"], |reply| {
-            let value = reply.array()?.pop().unwrap_or(Value::Nil).text()?;
-            Ok(String::from_utf8_lossy(&value).parse().unwrap_or(u64::MAX))
-        })?;
-        // Earlier releases count only data in `used_memory`.
-        let data_field =
-            if field(&info, "used_memory_dataset").is_some() { "used_memory_dataset" } else { "used_memory" };
-        let (most_bytes, used_bytes) = (memory / 4 * 3, number(data_field).unwrap_or(0));
-        let request_bytes = ClientMemory::new(for_clients).max_request_bytes();
-        let when_full = ClientMemory::new(memory / CLIENT_PARTS).max_request_bytes();
-        let whole_bytes = request_bytes.min(when_full) - COMMAND_BYTES;
+        let Memory { most_bytes, used_bytes, request_bytes, whole_bytes } = Memory::ask(cluster)?;
         Ok(Capacity {
             version,
             first_slots,
@@ -94,9 +77,8 @@ impl Capacity {
         needs_version(self.version, least)
     }
 
-    /// Most bytes of the dump of one key. This command holds it in memory.
     pub(super) fn key_bytes(&self) -> usize {
-        usize::try_from(self.most_bytes).unwrap_or(usize::MAX).max(MAX_REQUEST_BYTES)
+        memory::key_bytes(self.most_bytes)
     }
 }
 
@@ -225,11 +207,4 @@ impl Survey {
         lines.extend(unfit.map(|(why, (count, key))| format!("Does not fit: {why} ({count}, first {}).", shown(key))));
         lines.join("\n")
     }
-}
-
-/// 0 if the key has expired. The error says why it does not fit.
-pub(super) fn memory_of(key: &Key) -> Result<u64, Unfit> {
-    let now = now_ms();
-    let summary = summarise(key.name.len(), &key.body, WallTime(now)).ok_or(Unfit::Damaged)?;
-    Ok(if key.expire_at.is_some_and(|at| at < now) { 0 } else { summary.bytes })
 }

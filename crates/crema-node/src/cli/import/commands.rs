@@ -1,7 +1,7 @@
 //! Reads the commands of an append-only file, or of the stream that Redis sends to a replica.
 
-use super::input::{Input, invalid, length, shown};
-use super::unfit::Unfit;
+use crate::import::input::{Input, invalid, length, shown};
+use crate::import::unfit::Unfit;
 use crema_core::command::{Caller, Cmd, OwnedArgs, Parsed, prepare};
 use crema_core::limits::{DATABASES, MAX_ARGUMENTS, MAX_REQUEST_BYTES};
 use crema_core::syntax::parse_i64;

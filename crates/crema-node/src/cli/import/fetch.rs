@@ -1,19 +1,18 @@
 //! Copies the data of a running server into a temporary RDB file: as a replica does, or by a scan.
 
-use super::client::{Client, Pipeline, Value, field};
 use super::files::{Part, cannot_buffer, temporary};
-use super::input::{invalid, length, shown};
-use super::rdb::MARK_BYTES;
 use super::server::Server;
 use super::{Done, bar, now_ms};
-use crate::cli::text::plain;
+use crate::import::client::{Client, Pipeline, Value, field};
+use crate::import::download::copy_file;
+use crate::import::input::{invalid, length, shown};
 use crema_core::limits::DATABASES;
 use crema_core::operation::rdb::file::{END, EXPIRY_MS, SELECT, header};
 use crema_core::operation::rdb::{NEWEST_VERSION, VALKEY_VERSIONS, put_length};
 use indicatif::ProgressBar;
 use std::collections::BTreeSet;
 use std::fs::File;
-use std::io::{self, BufRead, BufWriter, Seek, Write};
+use std::io::{self, BufWriter, Seek, Write};
 
 /// The version and the checksum of a payload.
 const TAIL_BYTES: usize = 10;
@@ -66,30 +65,6 @@ pub(super) fn ask(client: &mut Client, position: Option<&Position>) -> io::Resul
 /// Call this after [`Answer::Everything`].
 pub(super) fn receive(server: &Server, client: &mut Client) -> Done<Part> {
     into_file(server, "fetching", |to, bar| copy_file(client, &mut bar.wrap_write(to)))
-}
-
-/// Takes the file with which a server answers a replica. An error reply in its place has the kind `Unsupported`.
-pub(super) fn copy_file(client: &mut Client, to: &mut impl Write) -> io::Result<()> {
-    let input = &mut client.input;
-    let mut head = Vec::new();
-    // Empty lines show that the server still prepares its data.
-    while head.is_empty() {
-        head = input.line()?;
-    }
-    let mark = match &head[..] {
-        [b'$', b'E', b'O', b'F', b':', mark @ ..] if mark.len() == MARK_BYTES => mark,
-        [b'$', len @ ..] => return input.pieces(length(len, usize::MAX)?, |piece| to.write_all(piece)),
-        [b'-', text @ ..] => return Value::Error(plain(&String::from_utf8_lossy(text))).checked().map(drop),
-        other => return Err(invalid(format!("{} has come in place of the data", shown(other)))),
-    };
-    // No command follows before the first acknowledgement, so the mark is at the end of a read.
-    let mut held = Vec::new();
-    while held != mark {
-        let len = input.source.fill_buf()?.len().max(1);
-        input.pieces(len as u64, |piece| held.write_all(piece))?;
-        to.write_all(held.drain(..held.len().saturating_sub(MARK_BYTES)).as_slice())?;
-    }
-    Ok(())
 }
 
 /// Each key is read at another moment.

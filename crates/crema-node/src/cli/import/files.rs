@@ -1,10 +1,10 @@
 //! The files of an import. Each is read several times: to check it, to import it, and to verify the result.
 
 use super::commands::{self, Command};
-use super::input::{Input, invalid};
-use super::rdb::{self, MARK_BYTES, Record};
 use super::{Done, failed};
 use crate::cli::CliError;
+use crate::import::input::{Input, invalid};
+use crate::import::rdb::{self, MARK_BYTES, Record};
 use crate::net::text_file::read_text;
 use indicatif::ProgressBar;
 use std::fs::File;

@@ -6,17 +6,18 @@
 //! ```
 
 use super::backlog::Backlog;
-use super::client::field;
 use super::fetch::{self, Answer};
 use super::files::Part;
-use super::keys::Action;
 use super::link::{Break, Link, Shared};
 use super::replay::Replay;
 use super::server::{Primaries, Server};
 use super::{Done, Import, counted, failed, spinner};
+use crate::cli::CliError;
 use crate::cli::text::say;
-use crate::cli::{CliError, units};
 use crate::clock;
+use crate::import::client::field;
+use crate::import::keys::Action;
+use crate::units;
 use indicatif::ProgressBar;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};

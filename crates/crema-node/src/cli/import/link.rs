@@ -1,15 +1,15 @@
 //! The link to one primary, as its replica. It puts the primary's commands into the backlog, and survives breaks.
 
 use super::backlog::{Backlog, Head};
-use super::client::{Client, Pipeline, TIMEOUT};
 use super::commands::{Command, Reader};
 use super::fetch::{self, Answer, Position};
-use super::input::Input;
 use super::replay::Batch;
 use super::server::Server;
 use super::{Done, failed};
 use crate::cli::CliError;
 use crate::clock;
+use crate::import::client::{Client, Pipeline, TIMEOUT};
+use crate::import::input::Input;
 use crema_core::MonoTime;
 use std::io::{self, BufReader, ErrorKind, Read};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};

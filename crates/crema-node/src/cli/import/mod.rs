@@ -9,44 +9,35 @@
 mod backlog;
 pub(super) mod backup;
 mod check;
-mod client;
-mod cluster;
 mod commands;
 mod fetch;
 mod files;
 mod follow;
 mod format_2;
-mod input;
-mod keys;
-mod large;
-mod libraries;
 mod link;
 mod pause;
-mod rdb;
 mod replay;
 mod server;
 #[cfg(test)]
 mod tests;
-mod unfit;
+mod tunnel;
 
 use crate::cli::text::say;
 use crate::cli::{CliError, HttpArgs, config};
-use crate::clock;
-use check::{Capacity, Survey, memory_of};
-use client::Value;
-use cluster::Cluster;
+use crate::import::client::Value;
+use crate::import::cluster::Cluster;
+use crate::import::keys::{self, Action, Rules, Tally, memory_of};
+use crate::import::rdb::{Key, Record};
+use crate::import::{Done, failed, input, libraries, now_ms};
+use check::{Capacity, Survey};
 use crema_core::operation::backup::MAX_RAISED_TOKEN;
 use crema_core::version::PAUSE_VERSION;
 use fetch::Answer;
 use files::{Item, Part};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressFinish, ProgressStyle};
-use keys::{Action, Rules, Tally};
-use rdb::{Key, Record};
 use replay::{Batch, Replay};
 use server::{Primaries, Server};
 use std::path::PathBuf;
-
-type Done<T = ()> = Result<T, CliError>;
 
 pub(super) const HELP: &str = "\
 It first reads the whole source. A damaged source, or one that does not fit, changes nothing.
@@ -129,7 +120,7 @@ pub(super) fn import(args: &ImportArgs) -> Done {
         }
     }
     let endpoint = args.at.endpoint()?;
-    let mut cluster = Cluster::new(&endpoint);
+    let mut cluster = tunnel::cluster_at(&endpoint);
     let capacity = Capacity::ask(&endpoint, &mut cluster)?;
     if args.finish {
         return finish_interrupted(&mut cluster);
@@ -295,7 +286,14 @@ impl Import<'_> {
             Record::Key(key) => take(key),
             Record::Library(source) => libraries::load(&mut for_code, &source, replaces),
             Record::Script(source) => for_code.call(0, &[b"SCRIPT", b"LOAD", &source], |_| Ok(())),
-            Record::Token(token) => raise_token(&mut for_code, token),
+            Record::Token(token) => {
+                if token > MAX_RAISED_TOKEN {
+                    say(format!(
+                        "Fencing tokens continue at {MAX_RAISED_TOKEN}, although the source had reached {token}."
+                    ));
+                }
+                for_code.raise_token(token)
+            }
             Record::User(user) => {
                 users.push(user);
                 Ok(())
@@ -351,7 +349,8 @@ impl Import<'_> {
         mut handle: impl FnMut(Record, &mut dyn FnMut(Key) -> Done) -> Done,
     ) -> Done<Tally> {
         let bar = progress(name, parts);
-        let rules = Rules { action, capacity: &self.capacity, keeps_expired: self.is_replaying };
+        let Capacity { first_slots, whole_bytes, .. } = &self.capacity;
+        let rules = Rules { action, first_slots, whole_bytes: *whole_bytes, keeps_expired: self.is_replaying };
         keys::process(&self.cluster, rules, |take| {
             parts.iter().try_for_each(|part| {
                 part.read(&bar, self.capacity.key_bytes(), |item| match item {
@@ -364,13 +363,6 @@ impl Import<'_> {
     }
 }
 
-fn raise_token(cluster: &mut Cluster, token: u64) -> Done {
-    if token > MAX_RAISED_TOKEN {
-        say(format!("Fencing tokens continue at {MAX_RAISED_TOKEN}, although the source had reached {token}."));
-    }
-    cluster.call(0, &[b"RAISETOKEN", token.min(MAX_RAISED_TOKEN).to_string().as_bytes()], |_| Ok(()))
-}
-
 fn differences(tally: &Tally, advice: &str) -> Done {
     if tally.only_counted > 0 {
         say(format!("Of {}, only the length was compared.", counted(tally.only_counted, "large key", "large keys")));
@@ -381,14 +373,6 @@ fn differences(tally: &Tally, advice: &str) -> Done {
     } else {
         Err(failed(format!("{keys} from the source, such as {examples}. {advice}")))
     }
-}
-
-fn failed(why: impl Into<String>) -> CliError {
-    CliError::Failed(why.into())
-}
-
-fn now_ms() -> u64 {
-    clock::now().wall.0
 }
 
 /// Such as `1,200 keys`.

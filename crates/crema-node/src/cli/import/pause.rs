@@ -2,9 +2,9 @@
 //!
 //! A command arrives later than it ran in Redis. If its key had expired here meanwhile, a renewed session would be lost.
 
-use super::client::Value;
-use super::cluster::Cluster;
 use super::{Done, failed};
+use crate::import::client::Value;
+use crate::import::cluster::Cluster;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::JoinHandle;
 use std::time::Duration;

@@ -6,12 +6,12 @@
 //!          \---------------------------- after any failure ---------------------------------------------/
 //! ```
 
-use super::client::{Pipeline, Value};
-use super::cluster::{Cluster, unless_temporary};
 use super::commands::Command;
 use super::pause::{self, Pause};
 use super::{Done, failed};
 use crate::cli::text::say;
+use crate::import::client::{Pipeline, Value};
+use crate::import::cluster::{Cluster, unless_temporary};
 use std::io;
 
 /// In database 0. It exists until the import is finished.

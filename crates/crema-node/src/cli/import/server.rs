@@ -1,10 +1,10 @@
 //! A running Redis or Valkey as the source: its address, and the primaries of its cluster.
 
-use super::client::{Client, field};
 use super::{Done, ImportArgs, failed};
 use crate::cli::CliError;
 use crate::cli::text::plain;
 use crate::http::client::is_host_and_port;
+use crate::import::client::{Client, field};
 use crate::net::credentials::{read_password, read_pem};
 use rustls::ClientConfig;
 use std::io;
@@ -12,9 +12,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 const DEFAULT_PORT: u16 = 6379;
-/// Where systems keep their list of public authorities.
-const SYSTEM_AUTHORITIES: [&str; 3] =
-    ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/cert.pem"];
 
 #[derive(Clone)]
 pub(super) struct Server {
@@ -159,9 +156,7 @@ fn plain_lines(text: &[u8]) -> Vec<String> {
 }
 
 fn tls(given: Option<PathBuf>) -> Done<Arc<ClientConfig>> {
-    let of_system =
-        std::env::var_os("SSL_CERT_FILE").map(PathBuf::from).into_iter().chain(SYSTEM_AUTHORITIES.map(PathBuf::from));
-    let path = given.or_else(|| { of_system }.find(|path| path.is_file()));
+    let path = given.or_else(crate::net::tls::system_authorities);
     let path = path.ok_or_else(|| CliError::Usage("rediss:// needs --source-ca-file on this machine".to_owned()))?;
     let authorities = read_pem("--source-ca-file", &path).map_err(CliError::Usage)?;
     let config = crema_gossip::secure::clients::client(&authorities);

@@ -1,10 +1,10 @@
 //! The readers, on correct and on damaged bytes. `tests/tests/process/import.rs` has the tests with real servers.
 
-use super::client::Pipeline;
 use super::commands::Command;
-use super::input::Input;
-use super::unfit::Unfit;
 use super::*;
+use crate::import::client::{self, Pipeline};
+use crate::import::input::Input;
+use crate::import::unfit::Unfit;
 use clap::Parser;
 use crema_core::WallTime;
 use crema_core::operation::collections::pieces::as_commands;

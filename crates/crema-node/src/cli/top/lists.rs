@@ -4,8 +4,8 @@ use super::look::Column::{Left, Right};
 use super::look::{BAD, BLUE, GOOD, Lines, MUTED, PURPLE, WARNING};
 use super::look::{badge, bar, heading, ids, muted, node_colour, percent, table, text, wrap};
 use super::state::State;
-use crate::cli::units::{bytes, count, counted, micros, seconds};
 use crate::observe::overview::{EventKind, NodeRow, NodeState, Overview, Problem};
+use crate::units::{bytes, count, counted, micros, seconds};
 use ratatui::prelude::*;
 use std::time::Duration;
 

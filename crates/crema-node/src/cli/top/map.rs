@@ -3,8 +3,8 @@
 use super::look::Column::{Left, Right};
 use super::look::{BAD, BLUE, Lines, MUTED, heading, ids, muted, node_colour, table, text};
 use super::state::{MEASURES, Measure, State};
-use crate::cli::units::{bytes, count};
 use crate::observe::overview::{Overview, ShardRow};
+use crate::units::{bytes, count};
 use ratatui::prelude::*;
 use std::cmp::Reverse;
 

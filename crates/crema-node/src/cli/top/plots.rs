@@ -2,8 +2,8 @@
 
 use super::look::{BLUE, PURPLE, WARNING, heading, muted, percent, put, side_by_side, take, text};
 use super::state::State;
-use crate::cli::units::{bytes, count, micros};
 use crate::observe::overview::Point;
+use crate::units::{bytes, count, micros};
 use ratatui::prelude::*;
 use ratatui::widgets::canvas::{self, Canvas};
 

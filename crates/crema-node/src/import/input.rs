@@ -7,31 +7,31 @@ use std::io::{self, BufRead};
 /// Lines of RESP and HTTP are far shorter.
 const MAX_LINE_BYTES: usize = 64 * 1024;
 
-pub(super) struct Input<R> {
-    pub(super) source: R,
+pub(crate) struct Input<R> {
+    pub(crate) source: R,
     /// Bytes that were taken.
-    pub(super) offset: u64,
+    pub(crate) offset: u64,
     /// Of the bytes since it was set.
-    pub(super) checksum: Option<u64>,
+    pub(crate) checksum: Option<u64>,
 }
 
 /// The bytes are there, but they are wrong.
-pub(super) fn invalid(why: impl Into<String>) -> io::Error {
+pub(crate) fn invalid(why: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, why.into())
 }
 
 impl<R: BufRead> Input<R> {
-    pub(super) fn new(source: R) -> Input<R> {
+    pub(crate) fn new(source: R) -> Input<R> {
         Input { source, offset: 0, checksum: None }
     }
 
     /// The next byte, without taking it. `None` at the end.
-    pub(super) fn peek(&mut self) -> io::Result<Option<u8>> {
+    pub(crate) fn peek(&mut self) -> io::Result<Option<u8>> {
         Ok(self.source.fill_buf()?.first().copied())
     }
 
     /// Shows the next `len` bytes, in pieces.
-    pub(super) fn pieces(&mut self, mut len: u64, mut show: impl FnMut(&[u8]) -> io::Result<()>) -> io::Result<()> {
+    pub(crate) fn pieces(&mut self, mut len: u64, mut show: impl FnMut(&[u8]) -> io::Result<()>) -> io::Result<()> {
         while len > 0 {
             let buffer = self.source.fill_buf()?;
             let piece = &buffer[..len.min(buffer.len() as u64) as usize];
@@ -47,12 +47,12 @@ impl<R: BufRead> Input<R> {
         Ok(())
     }
 
-    pub(super) fn bytes(&mut self, len: u64) -> io::Result<Vec<u8>> {
+    pub(crate) fn bytes(&mut self, len: u64) -> io::Result<Vec<u8>> {
         let mut bytes = Vec::new();
         self.pieces(len, |piece| io::Write::write_all(&mut bytes, piece)).map(|()| bytes)
     }
 
-    pub(super) fn array<const N: usize>(&mut self) -> io::Result<[u8; N]> {
+    pub(crate) fn array<const N: usize>(&mut self) -> io::Result<[u8; N]> {
         let mut array = [0; N];
         let mut rest = &mut array[..];
         self.pieces(N as u64, |piece| io::Write::write_all(&mut rest, piece))?;
@@ -60,7 +60,7 @@ impl<R: BufRead> Input<R> {
     }
 
     /// Without its end, which is CRLF or LF.
-    pub(super) fn line(&mut self) -> io::Result<Vec<u8>> {
+    pub(crate) fn line(&mut self) -> io::Result<Vec<u8>> {
         let mut line = Vec::new();
         while !line.ends_with(b"\n") {
             let buffer = self.source.fill_buf()?;
@@ -75,20 +75,20 @@ impl<R: BufRead> Input<R> {
     }
 
     /// The content of a string of RESP, after its first line.
-    pub(super) fn bulk(&mut self, len: u64) -> io::Result<Vec<u8>> {
+    pub(crate) fn bulk(&mut self, len: u64) -> io::Result<Vec<u8>> {
         let bytes = self.bytes(len)?;
         if self.array()? == *b"\r\n" { Ok(bytes) } else { Err(invalid("a string is longer than it says")) }
     }
 }
 
 /// A length or a count of RESP, up to `most`.
-pub(super) fn length(digits: &[u8], most: usize) -> io::Result<u64> {
+pub(crate) fn length(digits: &[u8], most: usize) -> io::Result<u64> {
     let len = parse_i64(digits).and_then(|len| u64::try_from(len).ok()).filter(|len| *len <= most as u64);
     len.ok_or_else(|| invalid(format!("the length {} is not possible", shown(digits))))
 }
 
 /// A key or other bytes of the user, for a message.
-pub(super) fn shown(bytes: &[u8]) -> String {
+pub(crate) fn shown(bytes: &[u8]) -> String {
     const MOST: usize = 80;
     format!("\"{}{}\"", bytes[..bytes.len().min(MOST)].escape_ascii(), if bytes.len() > MOST { "…" } else { "" })
 }

@@ -1,10 +1,10 @@
 //! Sends keys to the cluster, or compares them with it, in batches over several connections.
 
-use super::check::Capacity;
 use super::client::{Pipeline, Value};
 use super::cluster::Cluster;
 use super::input::shown;
 use super::rdb::Key;
+use super::unfit::Unfit;
 use super::{Done, failed, large, now_ms};
 use crema_core::operation::collections::summary::{Summary, summarise};
 use crema_core::operation::rdb::{checked, finish, take_string, types};
@@ -25,7 +25,7 @@ const GROUP_KEYS: usize = 512;
 const GROUP_VALUE_BYTES: usize = 1024;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Action {
+pub(crate) enum Action {
     /// Creates the keys that do not exist, and compares the others.
     Add,
     Replace,
@@ -33,27 +33,30 @@ pub(super) enum Action {
 }
 
 #[derive(Clone, Copy)]
-pub(super) struct Rules<'a> {
-    pub(super) action: Action,
-    pub(super) capacity: &'a Capacity,
+pub(crate) struct Rules<'a> {
+    pub(crate) action: Action,
+    /// The first slot of each shard, ascending.
+    pub(crate) first_slots: &'a [u16],
+    /// See [`super::memory::Memory::whole_bytes`].
+    pub(crate) whole_bytes: usize,
     /// Expiry is paused in the cluster.
-    pub(super) keeps_expired: bool,
+    pub(crate) keeps_expired: bool,
 }
 
 /// What has become of the keys.
 #[derive(Debug, Default)]
-pub(super) struct Tally {
-    pub(super) written: u64,
-    pub(super) equal: u64,
-    pub(super) different: u64,
+pub(crate) struct Tally {
+    pub(crate) written: u64,
+    pub(crate) equal: u64,
+    pub(crate) different: u64,
     /// Equal ones of which only the length was compared.
-    pub(super) only_counted: u64,
+    pub(crate) only_counted: u64,
     /// The first different ones.
-    pub(super) examples: Vec<String>,
+    pub(crate) examples: Vec<String>,
 }
 
 /// `produce` gets a function that takes the next key. All keys are done when this returns.
-pub(super) fn process(
+pub(crate) fn process(
     cluster: &Cluster,
     rules: Rules<'_>,
     produce: impl FnOnce(&mut dyn FnMut(Key) -> Done) -> Done,
@@ -93,7 +96,7 @@ pub(super) fn process(
 
 fn process_batch(
     cluster: &mut Cluster,
-    Rules { action, capacity, keeps_expired }: Rules<'_>,
+    Rules { action, first_slots, whole_bytes, keeps_expired }: Rules<'_>,
     mut keys: Vec<Key>,
     tally: &Mutex<Tally>,
 ) -> Done {
@@ -102,13 +105,13 @@ fn process_batch(
     let cutoff = WallTime(if keeps_expired { 0 } else { now_ms() });
     let all = keys.len();
     let mut too_large = Vec::new();
-    for key in Vec::from_iter(keys.extract_if(.., |key| key.body.len() > capacity.whole_bytes)) {
+    for key in Vec::from_iter(keys.extract_if(.., |key| key.body.len() > whole_bytes)) {
         if action == Action::Compare || !large::restore(cluster, &key, cutoff, action == Action::Replace)? {
             too_large.push(key);
         }
     }
     if action != Action::Compare {
-        keys = set_strings(cluster, keys, &capacity.first_slots, action == Action::Replace)?;
+        keys = set_strings(cluster, keys, first_slots, action == Action::Replace)?;
         keys = restore(cluster, keys, action == Action::Replace)?;
     }
     let (mut different, mut only_counted) = (differing(cluster, &keys)?, 0);
@@ -127,6 +130,13 @@ fn process_batch(
     let room = MAX_EXAMPLES - tally.examples.len();
     tally.examples.extend(different.into_iter().take(room).map(describe));
     Ok(())
+}
+
+/// 0 if the key has expired. The error says why it does not fit.
+pub(crate) fn memory_of(key: &Key) -> Result<u64, Unfit> {
+    let now = now_ms();
+    let summary = summarise(key.name.len(), &key.body, WallTime(now)).ok_or(Unfit::Damaged)?;
+    Ok(if key.expire_at.is_some_and(|at| at < now) { 0 } else { summary.bytes })
 }
 
 fn describe(key: &Key) -> String {

@@ -4,7 +4,7 @@ use super::client::{Pipeline, Value};
 use super::cluster::Cluster;
 use super::input::shown;
 use super::{Done, failed};
-use crate::cli::units;
+use crate::units;
 use crema_core::extras::script_catalog::{MAX_SOURCE_BYTES, MAX_TOTAL_LIBRARY_BYTES};
 use crema_core::operation::rdb::decode_libraries;
 use std::collections::BTreeMap;
@@ -16,10 +16,10 @@ const MAX_NAME_BYTES: usize = 1_024;
 
 /// By name: the bytes and a hash of the text.
 #[derive(Debug, Default)]
-pub(super) struct Libraries(BTreeMap<Vec<u8>, (usize, u128)>);
+pub(crate) struct Libraries(BTreeMap<Vec<u8>, (usize, u128)>);
 
 impl Libraries {
-    pub(super) fn add(&mut self, source: &[u8]) {
+    pub(crate) fn add(&mut self, source: &[u8]) {
         let line = source.split(|byte| *byte == b'\n').next().unwrap_or_default();
         let name = line.split(u8::is_ascii_whitespace).find(|word| word.to_ascii_lowercase().starts_with(b"name="));
         let name = name.map_or(line, |word| &word[b"name=".len()..]);
@@ -28,12 +28,12 @@ impl Libraries {
         }
     }
 
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.0.len()
     }
 
     /// Why a cluster that keeps these libraries cannot take them.
-    pub(super) fn objection(&self, kept: &[Vec<u8>], replaces: bool) -> Option<String> {
+    pub(crate) fn objection(&self, kept: &[Vec<u8>], replaces: bool) -> Option<String> {
         let mut all = Libraries::default();
         kept.iter().for_each(|source| all.add(source));
         for (name, text) in &self.0 {
@@ -51,14 +51,14 @@ impl Libraries {
 }
 
 /// The texts of the cluster's libraries.
-pub(super) fn of_cluster(cluster: &mut Cluster) -> Done<Vec<Vec<u8>>> {
+pub(crate) fn of_cluster(cluster: &mut Cluster) -> Done<Vec<Vec<u8>>> {
     let payload = cluster.call(0, &[b"FUNCTION", b"DUMP"], Value::text)?;
     let all = decode_libraries(&payload).ok_or_else(|| failed("the reply of FUNCTION DUMP is damaged"))?;
     Ok(all.iter().map(|source| source.to_vec()).collect())
 }
 
 /// Each primary of a Redis Cluster has the same libraries, and so does a cluster after an interrupted import.
-pub(super) fn load(cluster: &mut Cluster, source: &[u8], replaces: bool) -> Done {
+pub(crate) fn load(cluster: &mut Cluster, source: &[u8], replaces: bool) -> Done {
     let words = [Some(&b"FUNCTION"[..]), Some(b"LOAD"), replaces.then_some(b"REPLACE"), Some(source)];
     let reply = cluster.run(&Pipeline::of(&Vec::from_iter(words.into_iter().flatten())))?;
     match &reply[..] {

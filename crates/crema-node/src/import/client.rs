@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// For a read or a write that makes no progress. It equals `repl-timeout` of Redis.
-pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 /// A server gets one more second for so many bytes of commands.
 const BYTES_PER_SECOND: usize = 1 << 20;
 const BUFFER_BYTES: usize = 64 * 1024;
@@ -24,7 +24,7 @@ const MAX_DEPTH: usize = 16;
 type Page = (Option<Vec<u8>>, Vec<Vec<u8>>);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Value {
+pub(crate) enum Value {
     Nil,
     Int(i64),
     /// A simple or a bulk string.
@@ -35,20 +35,20 @@ pub(super) enum Value {
 
 impl Value {
     /// Turns an error reply into an error.
-    pub(super) fn checked(self) -> io::Result<Value> {
+    pub(crate) fn checked(self) -> io::Result<Value> {
         if let Value::Error(text) = self { Err(io::Error::new(io::ErrorKind::Unsupported, text)) } else { Ok(self) }
     }
 
-    pub(super) fn text(self) -> io::Result<Vec<u8>> {
+    pub(crate) fn text(self) -> io::Result<Vec<u8>> {
         if let Value::Text(text) = self.checked()? { Ok(text) } else { Err(invalid("a reply is no string")) }
     }
 
-    pub(super) fn array(self) -> io::Result<Vec<Value>> {
+    pub(crate) fn array(self) -> io::Result<Vec<Value>> {
         if let Value::Array(values) = self.checked()? { Ok(values) } else { Err(invalid("a reply is no array")) }
     }
 
     /// For the reply of SCAN.
-    pub(super) fn page(self) -> io::Result<Page> {
+    pub(crate) fn page(self) -> io::Result<Page> {
         let [cursor, keys] = self.array()?.try_into().map_err(|_| invalid("a reply is no page of SCAN"))?;
         let keys = keys.array()?.into_iter().map(Value::text).collect::<io::Result<_>>()?;
         Ok((Some(cursor.text()?).filter(|cursor| cursor != b"0"), keys))
@@ -56,38 +56,38 @@ impl Value {
 }
 
 /// The value of a line of INFO.
-pub(super) fn field<'a>(info: &'a [u8], name: &str) -> Option<&'a str> {
+pub(crate) fn field<'a>(info: &'a [u8], name: &str) -> Option<&'a str> {
     let mut lines = info.split(|byte| *byte == b'\n').filter_map(|line| str::from_utf8(line).ok());
     lines.find_map(|line| line.trim_end().strip_prefix(name)?.strip_prefix(':'))
 }
 
 /// Encoded commands.
 #[derive(Debug, Default)]
-pub(super) struct Pipeline {
-    pub(super) bytes: BytesMut,
-    pub(super) len: usize,
+pub(crate) struct Pipeline {
+    pub(crate) bytes: BytesMut,
+    pub(crate) len: usize,
 }
 
 impl Pipeline {
-    pub(super) fn of(words: &[&[u8]]) -> Pipeline {
+    pub(crate) fn of(words: &[&[u8]]) -> Pipeline {
         let mut pipeline = Pipeline::default();
         pipeline.push(words);
         pipeline
     }
 
-    pub(super) fn push(&mut self, words: &[impl AsRef<[u8]>]) {
+    pub(crate) fn push(&mut self, words: &[impl AsRef<[u8]>]) {
         self.bytes.reserve(words.iter().map(|word| word.as_ref().len() + 16).sum());
         encode::array(&mut self.bytes, words.len());
         words.iter().for_each(|word| encode::bulk(&mut self.bytes, word.as_ref()));
         self.len += 1;
     }
 
-    pub(super) fn select(&mut self, db: impl ToString) {
+    pub(crate) fn select(&mut self, db: impl ToString) {
         self.push(&["SELECT", &db.to_string()]);
     }
 }
 
-pub(super) trait Socket: Read + Write + Send {}
+pub(crate) trait Socket: Read + Write + Send {}
 
 impl<T: Read + Write + Send> Socket for T {}
 
@@ -121,15 +121,15 @@ impl Write for Resuming {
     }
 }
 
-pub(super) struct Client {
-    pub(super) input: Input<BufReader<Box<dyn Socket>>>,
+pub(crate) struct Client {
+    pub(crate) input: Input<BufReader<Box<dyn Socket>>>,
     /// The same socket, for its options.
-    tcp: TcpStream,
+    tcp: Option<TcpStream>,
 }
 
 impl Client {
     /// `addr` is `HOST:PORT`.
-    pub(super) fn connect(addr: &str, tls: Option<&Arc<ClientConfig>>) -> io::Result<Client> {
+    pub(crate) fn connect(addr: &str, tls: Option<&Arc<ClientConfig>>) -> io::Result<Client> {
         let mut attempt = Err(io::Error::other("the name has no address"));
         for target in addr.to_socket_addrs()? {
             attempt = attempt.or_else(|_| TcpStream::connect_timeout(&target, CONNECT_TIMEOUT));
@@ -147,20 +147,25 @@ impl Client {
                 Box::new(StreamOwned::new(session, Resuming(tcp.try_clone()?)))
             }
         };
-        Ok(Client { input: Input::new(BufReader::with_capacity(BUFFER_BYTES, socket)), tcp })
+        Ok(Client { tcp: Some(tcp), ..Client::over(socket) })
+    }
+
+    /// The socket has its own timeouts.
+    pub(crate) fn over(socket: Box<dyn Socket>) -> Client {
+        Client { input: Input::new(BufReader::with_capacity(BUFFER_BYTES, socket)), tcp: None }
     }
 
     /// Servers before Redis 6 know no users.
-    pub(super) fn log_in(&mut self, user: Option<&[u8]>, password: &[u8]) -> io::Result<()> {
+    pub(crate) fn log_in(&mut self, user: Option<&[u8]>, password: &[u8]) -> io::Result<()> {
         let words = Vec::from_iter([Some(&b"AUTH"[..]), user, Some(password)].into_iter().flatten());
         self.call(&words)?.checked().map(drop)
     }
 
-    pub(super) fn set_read_timeout(&self, timeout: Duration) -> io::Result<()> {
-        self.tcp.set_read_timeout(Some(timeout))
+    pub(crate) fn set_read_timeout(&self, timeout: Duration) -> io::Result<()> {
+        self.tcp.as_ref().map_or(Ok(()), |tcp| tcp.set_read_timeout(Some(timeout)))
     }
 
-    pub(super) fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
+    pub(crate) fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         let socket = self.input.source.get_mut();
         socket.write_all(bytes).and_then(|()| socket.flush()).map_err(|error| match error.kind() {
             io::ErrorKind::WouldBlock => {
@@ -170,20 +175,20 @@ impl Client {
         })
     }
 
-    pub(super) fn call(&mut self, words: &[&[u8]]) -> io::Result<Value> {
+    pub(crate) fn call(&mut self, words: &[&[u8]]) -> io::Result<Value> {
         self.write(&Pipeline::of(words).bytes)?;
         self.reply()
     }
 
     /// The replies of all commands.
-    pub(super) fn run(&mut self, pipelines: &[&Pipeline]) -> io::Result<Vec<Value>> {
+    pub(crate) fn run(&mut self, pipelines: &[&Pipeline]) -> io::Result<Vec<Value>> {
         let bytes: usize = pipelines.iter().map(|pipeline| pipeline.bytes.len()).sum();
         self.set_read_timeout(TIMEOUT + Duration::from_secs((bytes / BYTES_PER_SECOND) as u64))?;
         pipelines.iter().try_for_each(|pipeline| self.write(&pipeline.bytes))?;
         (0..pipelines.iter().map(|pipeline| pipeline.len).sum()).map(|_| self.reply()).collect()
     }
 
-    pub(super) fn reply(&mut self) -> io::Result<Value> {
+    pub(crate) fn reply(&mut self) -> io::Result<Value> {
         reply(&mut self.input, 0).map_err(|error| match error.kind() {
             io::ErrorKind::UnexpectedEof => io::Error::new(error.kind(), "the connection was closed"),
             io::ErrorKind::WouldBlock => io::Error::new(io::ErrorKind::TimedOut, "no reply has come in time"),
@@ -193,7 +198,7 @@ impl Client {
 }
 
 /// Reads RESP2.
-pub(super) fn reply(input: &mut Input<impl io::BufRead>, depth: usize) -> io::Result<Value> {
+pub(crate) fn reply(input: &mut Input<impl io::BufRead>, depth: usize) -> io::Result<Value> {
     let mut line = input.line()?;
     // Redis sends empty lines to a replica while it prepares its data.
     while line.is_empty() {
@@ -202,7 +207,7 @@ pub(super) fn reply(input: &mut Input<impl io::BufRead>, depth: usize) -> io::Re
     Ok(match &line[..] {
         b"$-1" | b"*-1" => Value::Nil,
         [b'+', text @ ..] => Value::Text(text.to_vec()),
-        [b'-', text @ ..] => Value::Error(crate::cli::text::plain(&String::from_utf8_lossy(text))),
+        [b'-', text @ ..] => Value::Error(crate::net::text_file::plain(&String::from_utf8_lossy(text))),
         [b':', digits @ ..] => Value::Int(parse_i64(digits).ok_or_else(|| invalid("a number is damaged"))?),
         [b'$', len @ ..] => Value::Text(input.bulk(length(len, MAX_REPLY_BYTES)?)?),
         [b'*', count @ ..] if depth < MAX_DEPTH => {

@@ -25,7 +25,7 @@ const DATABASE_SIZES: u8 = 251;
 const EXPIRY_S: u8 = 253;
 
 /// A server that sends a file of unknown length puts so many random bytes before and after it.
-pub(super) const MARK_BYTES: usize = 40;
+pub(crate) const MARK_BYTES: usize = 40;
 const FIRST_VERSION_WITH_CHECKSUM: u16 = 5;
 /// The first byte of a string that is a number of 1, 2 or 4 bytes, or is compressed.
 const SPECIAL_STRINGS: std::ops::RangeInclusive<u8> = 0xc0..=0xc3;
@@ -35,17 +35,17 @@ const ID_BYTES: u64 = 16;
 const TIME_BYTES: u64 = 8;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Key {
-    pub(super) db: u8,
-    pub(super) name: Vec<u8>,
+pub(crate) struct Key {
+    pub(crate) db: u8,
+    pub(crate) name: Vec<u8>,
     /// Wall time in milliseconds.
-    pub(super) expire_at: Option<u64>,
+    pub(crate) expire_at: Option<u64>,
     /// The payload without version and checksum.
-    pub(super) body: Vec<u8>,
+    pub(crate) body: Vec<u8>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Record {
+pub(crate) enum Record {
     Key(Key),
     /// The source of a library of functions.
     Library(Vec<u8>),
@@ -61,7 +61,7 @@ pub(super) enum Record {
     OfModule(String),
 }
 
-pub(super) struct Reader<'a, R> {
+pub(crate) struct Reader<'a, R> {
     input: &'a mut Input<R>,
     version: u16,
     db: u64,
@@ -73,12 +73,12 @@ pub(super) struct Reader<'a, R> {
 }
 
 /// Whether an RDB file can start with this byte. An append-only file cannot.
-pub(super) fn may_start_with(byte: u8) -> bool {
+pub(crate) fn may_start_with(byte: u8) -> bool {
     matches!(byte, b'R' | b'V')
 }
 
 impl<'a, R: BufRead> Reader<'a, R> {
-    pub(super) fn open(input: &'a mut Input<R>, max_bytes: usize) -> io::Result<Self> {
+    pub(crate) fn open(input: &'a mut Input<R>, max_bytes: usize) -> io::Result<Self> {
         input.checksum = Some(0);
         let head: [u8; 9] = input.array()?;
         let digits = head.strip_prefix(b"REDIS").or(head.strip_prefix(b"VALKEY"));
@@ -93,7 +93,7 @@ impl<'a, R: BufRead> Reader<'a, R> {
     }
 
     /// `None` after the checksum.
-    pub(super) fn next(&mut self) -> io::Result<Option<Record>> {
+    pub(crate) fn next(&mut self) -> io::Result<Option<Record>> {
         let mut expire_at = None;
         loop {
             self.take_copy();

@@ -1,11 +1,11 @@
 //! Why a part of a source cannot be imported.
 
-use crate::cli::units;
+use crate::units;
 use crema_core::limits::{DATABASES, MAX_KEY_BYTES};
 use std::fmt;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Unfit {
+pub(crate) enum Unfit {
     /// A key of the module with this name.
     Module(String),
     /// A key or command in a database that Crema lacks.
@@ -20,7 +20,7 @@ pub(super) enum Unfit {
 
 impl Unfit {
     /// Whether later commands still give the right result without it.
-    pub(super) fn leaves_no_gap(&self) -> bool {
+    pub(crate) fn leaves_no_gap(&self) -> bool {
         match self {
             Unfit::Module(_) | Unfit::Database => true,
             // By convention, the commands of modules have a dot.

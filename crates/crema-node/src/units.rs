@@ -10,19 +10,19 @@ fn scaled(value: u64, step: f64, units: &[&str]) -> String {
     format!("{}{}", number.trim_end_matches(".0"), units[unit])
 }
 
-pub(super) fn count(value: u64) -> String {
+pub(crate) fn count(value: u64) -> String {
     scaled(value, 1000.0, &["", "k", "M", "G", "T"])
 }
 
-pub(super) fn bytes(value: u64) -> String {
+pub(crate) fn bytes(value: u64) -> String {
     scaled(value, 1024.0, &[" B", " KiB", " MiB", " GiB", " TiB"])
 }
 
-pub(super) fn micros(value: u64) -> String {
+pub(crate) fn micros(value: u64) -> String {
     scaled(value, 1000.0, &[" µs", " ms", " s"])
 }
 
-pub(super) fn seconds(value: u64) -> String {
+pub(crate) fn seconds(value: u64) -> String {
     match value {
         0..120 => format!("{value} s"),
         120..7_200 => format!("{} min", value / 60),
@@ -32,7 +32,7 @@ pub(super) fn seconds(value: u64) -> String {
 }
 
 /// Such as `1 node` or `2 nodes`.
-pub(super) fn counted(number: usize, noun: &str) -> String {
+pub(crate) fn counted(number: usize, noun: &str) -> String {
     format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
 

@@ -28,7 +28,7 @@ fn evicted() -> io::Error {
 }
 
 /// Returns whether it has written the key. Otherwise the key exists. It leaves out fields that expire before `cutoff`.
-pub(super) fn restore(cluster: &mut Cluster, key: &Key, cutoff: WallTime, replaces: bool) -> Done<bool> {
+pub(crate) fn restore(cluster: &mut Cluster, key: &Key, cutoff: WallTime, replaces: bool) -> Done<bool> {
     if !replaces && cluster.call(key.db, &[b"EXISTS", &key.name], |reply| Ok(reply == Value::Int(1)))? {
         return Ok(false);
     }
@@ -84,7 +84,7 @@ pub(super) fn restore(cluster: &mut Cluster, key: &Key, cutoff: WallTime, replac
 }
 
 /// The expiry of the key in the cluster, if it has as many elements. The cluster may be unable to return the whole value.
-pub(super) fn expiry_if_same_length(cluster: &mut Cluster, key: &Key, cutoff: WallTime) -> Done<Option<i64>> {
+pub(crate) fn expiry_if_same_length(cluster: &mut Cluster, key: &Key, cutoff: WallTime) -> Done<Option<i64>> {
     let Some((command, count)) = as_commands(&key.name, &key.body, cutoff, &mut |_| {}) else {
         return Ok(None);
     };

@@ -1,0 +1,16 @@
+//! Brings RDB files into a cluster and out of it, as a Redis client. `crema import`, `crema backup` and the Rust API
+//! share this. All of it blocks. See `docs/design/import.md`.
+
+pub(crate) mod client;
+pub(crate) mod cluster;
+pub(crate) mod download;
+pub(crate) mod input;
+pub(crate) mod keys;
+mod large;
+pub(crate) mod libraries;
+pub(crate) mod memory;
+mod outcome;
+pub(crate) mod rdb;
+pub(crate) mod unfit;
+
+pub(crate) use outcome::{Done, failed, now_ms};
