@@ -21,12 +21,22 @@ pub fn now() -> Now {
     if let Some(now) = crate::testing::paced_now() {
         return now;
     }
+    #[cfg(feature = "sim")]
+    if let Ok(NodeClock::Simulated { began, offset, wall }) = SIMULATED.try_with(|clock| *clock) {
+        return Now {
+            mono: offset.after(began.elapsed()),
+            wall: WallTime(wall.0 + began.elapsed().as_millis() as u64),
+        };
+    }
     let wall = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |d| d.as_millis() as u64);
     Now { mono: mono(), wall: WallTime(wall) }
 }
 
 /// The wall clock in microseconds, for TIME.
 pub(crate) fn wall_micros() -> u64 {
+    if is_simulated() {
+        return now().wall.0 * 1000;
+    }
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |d| d.as_micros() as u64)
 }
 
@@ -36,9 +46,27 @@ pub fn mono() -> MonoTime {
     if let Some(now) = crate::testing::paced_now() {
         return now.mono;
     }
+    if is_simulated() {
+        return now().mono;
+    }
     let Timespec { tv_sec, tv_nsec } = clock_gettime(MONOTONIC);
     // Both values count from boot, so they are not negative.
     MonoTime((tv_sec as u64).saturating_mul(1_000_000_000).saturating_add(tv_nsec as u64))
+}
+
+#[cfg(feature = "sim")]
+tokio::task_local! {
+    /// See [`NodeClock::scope`].
+    static SIMULATED: NodeClock;
+}
+
+/// Whether this task belongs to a simulated node.
+#[inline]
+pub(crate) fn is_simulated() -> bool {
+    #[cfg(feature = "sim")]
+    return SIMULATED.try_with(|clock| matches!(clock, NodeClock::Simulated { .. })).unwrap_or(false);
+    #[cfg(not(feature = "sim"))]
+    false
 }
 
 /// The monotonic clock of a node: the system's, or that of a simulated node.
@@ -49,8 +77,9 @@ pub(crate) enum NodeClock {
     Simulated {
         /// The start of the simulation in tokio's paused time.
         began: tokio::time::Instant,
-        /// The node's clock at that time.
+        /// The node's clocks at that time.
         offset: MonoTime,
+        wall: WallTime,
     },
 }
 
@@ -60,8 +89,15 @@ impl NodeClock {
         match self {
             NodeClock::System => mono(),
             #[cfg(feature = "sim")]
-            NodeClock::Simulated { began, offset } => offset.after(began.elapsed()),
+            NodeClock::Simulated { began, offset, .. } => offset.after(began.elapsed()),
         }
+    }
+
+    /// Within `task`, the functions of this module read this clock.
+    pub(crate) async fn scope<F: Future>(self, task: F) -> F::Output {
+        #[cfg(feature = "sim")]
+        let task = SIMULATED.scope(self, task);
+        task.await
     }
 }
 

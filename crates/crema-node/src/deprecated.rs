@@ -9,7 +9,7 @@
 #[deprecated(note = "use the same names in the root of the crate")]
 pub mod cache {
     #[doc(hidden)]
-    pub use crate::embed::client::CacheClient;
+    pub use crate::operations::CacheClient;
     #[doc(no_inline)]
     pub use crate::{CacheConfig, CacheError, DistributedCache, NodeId, ShardId};
 

@@ -2,8 +2,8 @@
 //!
 //! # Embedding
 //!
-//! A program that holds a [`DistributedCache`] is a node of the cluster: it stores replicas and leads shards. It reads
-//! the shards that it leads without a network round trip.
+//! With [`DistributedCache::new`], a program is a node of the cluster: it stores replicas and leads shards. It reads
+//! the shards that it leads without a network round trip. [`connect`] gives the same handle to a program that is no node.
 //!
 //! ```
 //! use crema_node::{CacheConfig, DistributedCache};
@@ -26,6 +26,10 @@
 //! | I want to … | Use |
 //! |---|---|
 //! | form a cluster | [`CacheConfig::with_seed_nodes`], [`CacheConfig::with_memberlist`] |
+//! | use a cluster without being a node | [`connect`] |
+//! | send any Redis command or script | [`DistributedCache::call`] |
+//! | change values atomically | [`Typed::update`], [`DistributedCache::atomic`], [`DistributedCache::transaction`] |
+//! | send and receive messages | [`DistributedCache::publish`], [`DistributedCache::subscribe`] |
 //! | store values of my own types | [`DistributedCache::typed`] |
 //! | keep many elements under one key | [`Hash`](struct@Hash), [`List`], [`Set`], [`SortedSet`] |
 //! | pass jobs to workers, and lose none | [`Stream`], [`Consumer`] |
@@ -58,11 +62,13 @@ pub mod disk;
 #[doc(hidden)]
 pub mod driver;
 mod embed;
+mod error;
 mod http;
 mod import;
 mod net;
 pub mod node;
 mod observe;
+mod operations;
 // Deprecated for other crates.
 #[doc(hidden)]
 pub mod peers;
@@ -87,16 +93,18 @@ pub use crema_gossip::{
 };
 pub use crema_shard::{ReadLevel, ReadMode};
 pub use deprecated::*;
-pub use embed::atomic::Atomic;
-pub use embed::cache::{DistributedCache, Expiry};
+pub use embed::atomic::{Atomic, Transaction};
+pub use embed::cache::{DistributedCache, Expiry, connect};
 pub use embed::collections::hash::Hash;
 pub use embed::collections::list::List;
 pub use embed::collections::set::Set;
 pub use embed::collections::sorted_set::SortedSet;
 pub use embed::collections::stream::{Consumer, Stream, StreamEntry, StreamId};
 pub use embed::collections::{AsElement, Element};
+pub use embed::commands::{MessageEvent, Subscription};
 pub use embed::config::CacheConfig;
-pub use embed::error::CacheError;
+pub use embed::connections::command::{Argument, Command};
+pub use embed::connections::config::RemoteConfig;
 pub use embed::leaders::{Coordinator, MultiRaftCacheConfig, ShardLeaderTracker};
 pub use embed::limit::{Counter, Decision, RateLimiter};
 pub use embed::load::LoadError;
@@ -104,17 +112,20 @@ pub use embed::lock::{LeaderElection, Lock, LockGuard};
 pub use embed::memberlist::{
     EventReceiver, Member, MemberState, MemberlistConfig, MemberlistDiscovery, MemberlistEvent, PeerManagementConfig,
 };
-pub use embed::recovery::RecoveryReport;
+pub use embed::operate::RecoveryReport;
+pub use embed::readable::Readable;
 pub use embed::scan::Scan;
 #[cfg(feature = "sim")]
 pub use embed::sim;
-pub use embed::typed::Typed;
-pub use embed::watch::{Watch, WatchEvent, WatchPosition};
+pub use embed::typed::{Typed, Update};
+pub use embed::watch::Watch;
 pub use embed::{NodeId, ShardId};
+pub use error::CacheError;
 pub use http::metrics::Metric;
 #[doc(inline)]
 pub use node::StartError;
 pub use node::config::{ClusterNotifications, GossipTuning, PipelineOrder, RedisMode};
+pub use operations::feed::{WatchEvent, WatchPosition};
 
 /// Metadata that nodes exchange.
 pub mod cluster {

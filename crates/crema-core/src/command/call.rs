@@ -103,6 +103,7 @@ pub enum Cmd {
     Wait,
     Waitaof,
     Watch,
+    WatchChanges,
 }
 
 impl Cmd {

@@ -12,6 +12,7 @@
 
 mod bits;
 mod call;
+mod coordination;
 mod footprint;
 mod keys;
 mod keyspace;

@@ -226,6 +226,8 @@ const TRANSACTIONS_ROWS: &[Row] = &[
 const GENERIC_ROWS: &[Row] = &[
     container("object", "2.2.3", "Commands about values"),
     help("object|help", "6.2.0"),
+    node(Cmd::WatchChanges, "watchchanges", -2, NOSCRIPT | NO_MULTI, "7.4.0",
+        "Sends the changes of keys with a prefix, until the connection ends").category(&["keyspace", "read"]),
     node(Cmd::Wait, "wait", 3, 0, "3.0.0", "How many further replicas have all acknowledged writes")
         .tips(&[tip::ALL_SHARDS, tip::LEAST]).category(&["connection", "blocking"]),
     node(Cmd::Waitaof, "waitaof", 4, 0, "7.2.0", "Whether acknowledged writes are on disk, and on how many further disks")

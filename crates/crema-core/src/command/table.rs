@@ -1,7 +1,7 @@
 //! The table of all commands.
 
 use super::call::{Cmd, Row};
-use super::{bits, keys, keyspace, node, string};
+use super::{bits, coordination, keys, keyspace, node, string};
 use crate::operation::collections;
 use std::sync::LazyLock;
 
@@ -17,7 +17,13 @@ struct Table {
 }
 
 static TABLE: LazyLock<Table> = LazyLock::new(|| {
-    let typed = [("string", string::ROWS), ("generic", keys::ROWS), ("bitmap", bits::ROWS), ("server", keyspace::ROWS)];
+    let typed = [
+        ("string", string::ROWS),
+        ("generic", keys::ROWS),
+        ("bitmap", bits::ROWS),
+        ("server", keyspace::ROWS),
+        ("string", coordination::ROWS),
+    ];
     let listed =
         typed.into_iter().chain(node::GROUPS).flat_map(|(group, rows)| rows.iter().map(move |row| (group, *row)));
     let logged = collections::rows().map(|(group, code, row)| (group, row.with_cmd(Cmd::Logged(code))));

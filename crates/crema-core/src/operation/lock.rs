@@ -1,4 +1,4 @@
-//! Locks with a limited number of holders, and rate limits. Only the Rust API uses them.
+//! Locks with a limited number of holders, and rate limits.
 
 use super::expiry::{Expiry, SetExpire};
 use super::state::{Budget, State};

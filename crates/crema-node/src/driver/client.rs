@@ -115,6 +115,9 @@ impl Client {
     pub(crate) fn mono(&self) -> MonoTime {
         self.clock.mono()
     }
+    pub(crate) fn clock(&self) -> NodeClock {
+        self.clock
+    }
     /// Call it after an operation that did not wait. Other tasks of the thread need a chance to run.
     pub(crate) async fn let_others_run(&self) {
         match self.clock {

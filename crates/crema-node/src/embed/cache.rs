@@ -1,29 +1,27 @@
-//! A node inside a Rust program.
+//! The handle of a program: its start, its stop, and operations on single keys.
 
 use crate::driver::client::Stopped;
-use crate::embed::NodeId;
-use crate::embed::client::CacheClient;
+use crate::embed::backend::Backend;
 use crate::embed::config::CacheConfig;
-use crate::embed::error::{CacheError, Result, voter_error};
+use crate::embed::connections::Connections;
+use crate::embed::connections::config::RemoteConfig;
 use crate::embed::leaders::Coordinator;
 use crate::embed::local::Local;
-use crate::embed::memberlist::{EventReceiver, LOOKUP_LIMIT, Member, MemberState, RaftNodeMetadata};
 use crate::embed::node::EmbeddedNode;
-use crate::http::metrics::Metric;
+use crate::error::{CacheError, Result};
 use crate::node::Node;
+use crate::operations::CacheClient;
+use crate::operations::values::{check_value, expire_after, found, integer, key_ref, milliseconds, set_op, stored};
 use bytes::Bytes;
 use crema_core::operation::expiry::ExpireAt;
 use crema_core::operation::keys::{Del, Exists, Expire, Persist, Pttl};
 use crema_core::operation::string::{CompareAndSet, Get, IncrBy, Set};
-use crema_core::{ExpireCond, KeyRef, Op, OpError, Reply, SetCond, SetExpire, WallTime, limits};
-use crema_gossip::KeyRing;
-use crema_shard::{ReadLevel, VoterError};
+use crema_core::{ExpireCond, Op, SetCond, SetExpire, WallTime};
+use crema_shard::ReadLevel;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long [`DistributedCache::add_peer`] waits for a new node.
-const ADD_PEER_TIMEOUT: Duration = Duration::from_secs(10);
-const ADD_PEER_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// Redis clients get the same time when the node stops.
 const FINISH_TIMEOUT: Duration = crate::node::RESP_DRAIN;
 
@@ -47,7 +45,7 @@ impl Expiry {
     }
 }
 
-/// A node of a cache cluster inside this program. Clones share the node.
+/// A node of a cache cluster inside this program, or a connection from [`connect`]. Clones share it.
 ///
 /// ```
 /// use crema_node::{CacheConfig, DistributedCache};
@@ -84,29 +82,70 @@ pub struct DistributedCache {
 
 #[derive(Debug)]
 struct Inner {
-    node: EmbeddedNode,
-    client: CacheClient,
-    /// `None` without multi-Raft.
-    coordinator: Option<Arc<Coordinator>>,
+    /// `None` for a remote handle.
+    node: Option<OwnNode>,
+    backend: Backend,
     local: Local,
+}
+
+#[derive(Debug)]
+pub(super) struct OwnNode {
+    pub(super) node: EmbeddedNode,
+    pub(super) client: CacheClient,
+    /// `None` without multi-Raft.
+    pub(super) coordinator: Option<Arc<Coordinator>>,
+    pub(super) acl_file: Option<PathBuf>,
 }
 
 impl Inner {
     async fn stop_failed(&self) {
-        if let Some(failure) = self.node.failure() {
-            tracing::error!("{failure}");
+        if let Some(OwnNode { node, .. }) = &self.node {
+            node.failure().inspect(|failure| tracing::error!("{failure}"));
+            node.skip_drain();
         }
-        self.node.skip_drain();
         self.shutdown().await;
     }
 
     /// Returns the groups that have no majority without this node.
     async fn shutdown(&self) -> Vec<crema_core::ShardId> {
-        let client = self.client.clone();
-        let at_risk = self.node.shutdown_with(async move { client.finish(FINISH_TIMEOUT).await }).await;
-        self.client.close();
+        let connections = self.backend.connections().clone();
+        let Some(OwnNode { node, client, .. }) = &self.node else {
+            connections.finish(FINISH_TIMEOUT).await;
+            return Vec::new();
+        };
+        let operations = client.clone();
+        let finish = async move {
+            _ = tokio::join!(biased; operations.finish(FINISH_TIMEOUT), connections.finish(FINISH_TIMEOUT))
+        };
+        let at_risk = node.shutdown_with(finish).await;
+        client.close();
         at_risk
     }
+}
+
+/// Connects to a cluster without being one of its nodes, for web workers, tools and short jobs.
+///
+/// The handle has the same operations and guarantees as that of a node, and shares its keys and locks. It follows a
+/// failover to the other addresses. Each read asks a node, at any [`ReadLevel`]. Methods about the own node, such as
+/// [`DistributedCache::add_peer`], fail with [`CacheError::Invalid`] or return nothing.
+///
+/// Fails with [`CacheError::Invalid`] if the address, the login or a certificate is wrong, and with
+/// [`CacheError::NotApplied`] if no node answers in time.
+///
+/// ```no_run
+/// # async fn example() -> Result<(), crema_node::CacheError> {
+/// let cache = crema_node::connect("redis://crema-0,crema-1,crema-2").await?;
+/// cache.put("greeting", "hello").await?;
+/// # Ok(())
+/// # }
+/// ```
+pub async fn connect(config: impl Into<RemoteConfig>) -> Result<DistributedCache> {
+    tokio::runtime::Handle::try_current().or(Err(crate::error::StartError::NoRuntime))?;
+    let random = u128::from_le_bytes(crate::node::directories::random()?);
+    let backend = Backend::new(Connections::to_remote(config.into(), random as u64).await?, None);
+    Ok(DistributedCache {
+        inner: Arc::new(Inner { node: None, backend, local: Local::new(format!("0.{random:032x}")) }),
+    })
 }
 
 impl DistributedCache {
@@ -115,7 +154,7 @@ impl DistributedCache {
     /// Fails with [`CacheError::Invalid`] if the configuration is wrong, and with [`CacheError::Start`] if an address
     /// is in use or there is no tokio runtime.
     pub async fn new(config: CacheConfig) -> Result<Self> {
-        let (node_id, multiraft) = (config.node_id, config.multiraft.enabled);
+        let (node_id, multiraft, acl_file) = (config.node_id, config.multiraft.enabled, config.acl_file.clone());
         let config = config.resolve()?;
         let deadline = config.request_deadline;
         let node = Node::start(config).await?;
@@ -125,10 +164,10 @@ impl DistributedCache {
         let mut failure = node.failure_watch();
         let membership = node.membership().map(Arc::downgrade).unwrap_or_default();
         let coordinator = multiraft.then(|| Arc::new(Coordinator::new(node.client(), membership)));
-        let node = EmbeddedNode::Real(node);
-        let inner =
-            Arc::new(Inner { node, client, coordinator, local: Local::new(format!("{node_id}.{random:016x}")) });
-        let weak = Arc::downgrade(&inner);
+        let connections = Connections::to_own_node(node.program_listener());
+        let node = OwnNode { node: EmbeddedNode::Real(node), client, coordinator, acl_file };
+        let cache = DistributedCache::of_node(node, connections, format!("{node_id}.{random:016x}"));
+        let weak = Arc::downgrade(&cache.inner);
         // Weak, so that this task does not keep the node running.
         tokio::spawn(async move {
             let failed = failure.wait_for(Option::is_some).await.map(drop);
@@ -136,35 +175,30 @@ impl DistributedCache {
                 inner.stop_failed().await;
             }
         });
-        Ok(DistributedCache { inner })
+        Ok(cache)
     }
 
-    #[cfg(feature = "sim")]
-    pub(super) fn simulated(
-        node: super::simulated_node::SimulatedNode,
-        client: CacheClient,
-        driver: crate::driver::client::Client,
-        name: String,
-    ) -> Self {
-        let coordinator = Some(Arc::new(Coordinator::new(driver, std::sync::Weak::new())));
-        let node = EmbeddedNode::Simulated(Box::new(node));
-        DistributedCache { inner: Arc::new(Inner { node, client, coordinator, local: Local::new(name) }) }
+    /// `name` begins the names of its lock owners.
+    pub(super) fn of_node(node: OwnNode, connections: Connections, name: String) -> Self {
+        let backend = Backend::new(connections, Some(node.client.clone()));
+        DistributedCache { inner: Arc::new(Inner { node: Some(node), backend, local: Local::new(name) }) }
+    }
+
+    /// For the reads of a transaction.
+    pub(super) fn with_backend(&self, backend: Backend) -> Self {
+        DistributedCache { inner: Arc::new(Inner { node: None, backend, local: Local::new(String::new()) }) }
     }
 
     /// Stores `value` under `key`, without an expiry. On success, a majority of the shard's replicas has it.
     pub async fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<()> {
-        self.store(key.as_ref(), value.as_ref(), SetExpire::Clear).await
+        stored(self.backend().execute(set_op(key.as_ref(), value.as_ref(), SetExpire::Clear)?).await?)
     }
 
     /// Like [`DistributedCache::put`], but the value expires after `ttl`, which is rounded up to milliseconds.
     ///
     /// Fails with [`CacheError::Invalid`] if `ttl` is zero or too long.
     pub async fn put_with_ttl(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>, ttl: Duration) -> Result<()> {
-        self.store(key.as_ref(), value.as_ref(), expire_after(ttl)?).await
-    }
-
-    async fn store(&self, key: &[u8], value: &[u8], expire: SetExpire) -> Result<()> {
-        stored(self.inner.client.execute(set_op(key, value, expire)?).await?)
+        stored(self.backend().execute(set_op(key.as_ref(), value.as_ref(), expire_after(ttl)?)?).await?)
     }
 
     /// Returns the value of `key`. Linearizable: sees every write that was acknowledged before the call.
@@ -182,13 +216,13 @@ impl DistributedCache {
     ///
     /// Below `Linearizable`, a later read can return an older value than an earlier one, or a value that has expired.
     pub async fn get_with(&self, key: impl AsRef<[u8]>, level: ReadLevel) -> Result<Option<Bytes>> {
-        found(self.inner.client.read(Get { key: key_ref(key.as_ref())? }.into(), level).await?)
+        found(self.backend().read(Get { key: key_ref(key.as_ref())? }.into(), level).await?)
     }
 
     /// Returns whether `key` exists. Linearizable.
     pub async fn contains(&self, key: impl AsRef<[u8]>) -> Result<bool> {
         let key = key_ref(key.as_ref())?;
-        Ok(integer(self.inner.client.read(Exists { key }.into(), ReadLevel::Linearizable).await?)? != 0)
+        Ok(integer(self.backend().read(Exists { key }.into(), ReadLevel::Linearizable).await?)? != 0)
     }
 
     /// Adds `by` to the number under `key`, and returns the sum. A missing key counts as 0. A successful call counts
@@ -197,7 +231,7 @@ impl DistributedCache {
     /// The value is stored as decimal digits, and keeps its expiry. Fails with [`CacheError::Invalid`] if the value or
     /// the sum is not a 64-bit integer.
     pub async fn increment(&self, key: impl AsRef<[u8]>, by: i64) -> Result<i64> {
-        integer(self.inner.client.execute(IncrBy { key: key_ref(key.as_ref())?, by }.into()).await?)
+        integer(self.backend().execute(IncrBy { key: key_ref(key.as_ref())?, by }.into()).await?)
     }
 
     /// Like [`DistributedCache::increment`], but a key that this creates expires after `ttl`. So a counter counts for the
@@ -205,10 +239,7 @@ impl DistributedCache {
     pub async fn increment_with_ttl(&self, key: impl AsRef<[u8]>, by: i64, ttl: Duration) -> Result<i64> {
         let key = key_ref(key.as_ref())?;
         let begin = Set { key, value: b"0", cond: SetCond::IfAbsent, expire: expire_after(ttl)?, get: false };
-        match self.inner.client.execute_all(&[begin.into(), IncrBy { key, by }.into()]).await? {
-            Reply::Array(mut replies) => integer(replies.pop().unwrap_or(Reply::Nil)),
-            other => Err(unexpected(&other)),
-        }
+        integer(self.backend().execute_all(&[begin.into(), IncrBy { key, by }.into()]).await?)
     }
 
     /// Stores `new` under `key` if the current value is `expected`, in one atomic step. Returns whether it did.
@@ -221,7 +252,7 @@ impl DistributedCache {
         expected: Option<&[u8]>,
         new: impl AsRef<[u8]>,
     ) -> Result<bool> {
-        self.replace(key.as_ref(), expected, new.as_ref(), SetExpire::Keep).await
+        replace(self.backend(), key.as_ref(), expected, new.as_ref(), SetExpire::Keep).await
     }
 
     /// Like [`DistributedCache::compare_and_set`], but the new value expires after `ttl`.
@@ -232,50 +263,41 @@ impl DistributedCache {
         new: impl AsRef<[u8]>,
         ttl: Duration,
     ) -> Result<bool> {
-        self.replace(key.as_ref(), expected, new.as_ref(), expire_after(ttl)?).await
-    }
-
-    async fn replace(&self, key: &[u8], expected: Option<&[u8]>, value: &[u8], expire: SetExpire) -> Result<bool> {
-        let key = key_ref(key)?;
-        check_value(value)?;
-        check_value(expected.unwrap_or_default())?;
-        self.is_done(CompareAndSet { key, expected, value, expire }.into()).await
+        replace(self.backend(), key.as_ref(), expected, new.as_ref(), expire_after(ttl)?).await
     }
 
     /// Deletes `key` if its value is `expected`, in one atomic step. Returns whether it did.
     pub async fn compare_and_delete(&self, key: impl AsRef<[u8]>, expected: impl AsRef<[u8]>) -> Result<bool> {
         // A value that has expired already is a deletion.
-        self.replace(key.as_ref(), Some(expected.as_ref()), &[], SetExpire::At(WallTime(1))).await
+        replace(self.backend(), key.as_ref(), Some(expected.as_ref()), &[], SetExpire::At(WallTime(1))).await
     }
 
     /// Lets the value of `key` expire after `ttl`, counted from now. Returns whether the key exists.
     pub async fn expire(&self, key: impl AsRef<[u8]>, ttl: Duration) -> Result<bool> {
         let key = key_ref(key.as_ref())?;
         let at = ExpireAt::After(milliseconds(ttl)? as i64);
-        self.is_done(Expire { key, at, cond: ExpireCond::Always }.into()).await
+        is_done(self.backend(), Expire { key, at, cond: ExpireCond::Always }.into()).await
     }
 
     /// Removes the expiry of `key`. Returns whether it had one.
     pub async fn persist(&self, key: impl AsRef<[u8]>) -> Result<bool> {
-        self.is_done(Persist { key: key_ref(key.as_ref())? }.into()).await
+        is_done(self.backend(), Persist { key: key_ref(key.as_ref())? }.into()).await
     }
 
     /// When the value of `key` expires. `None` if the key does not exist.
     pub async fn ttl(&self, key: impl AsRef<[u8]>) -> Result<Option<Expiry>> {
         let key = key_ref(key.as_ref())?;
-        integer(self.inner.client.read(Pttl { key }.into(), ReadLevel::Linearizable).await?).map(Expiry::of_pttl)
+        integer(self.backend().read(Pttl { key }.into(), ReadLevel::Linearizable).await?).map(Expiry::of_pttl)
     }
 
-    async fn is_done(&self, op: Op<'_>) -> Result<bool> {
-        Ok(integer(self.inner.client.execute(op).await?)? != 0)
+    pub(super) fn backend(&self) -> &Backend {
+        &self.inner.backend
     }
 
-    pub(super) fn client(&self) -> &CacheClient {
-        &self.inner.client
-    }
-
-    pub(super) fn node(&self) -> &EmbeddedNode {
-        &self.inner.node
+    pub(super) fn own(&self) -> Result<&OwnNode> {
+        let remote =
+            || CacheError::Invalid("this program is no node: use the `crema` program, or a node's handle".to_owned());
+        self.inner.node.as_ref().ok_or_else(remote)
     }
 
     pub(super) fn local(&self) -> &Local {
@@ -284,92 +306,27 @@ impl DistributedCache {
 
     /// Deletes `key`. Returns whether it existed.
     pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<bool> {
-        self.is_done(Del { key: key_ref(key.as_ref())? }.into()).await
+        is_done(self.backend(), Del { key: key_ref(key.as_ref())? }.into()).await
     }
 
-    /// Lets a node hold replicas and vote. Returns when the change is committed, or if the node is a voter already.
-    /// Replicas then move there gradually, without downtime. Waits up to 10 s for a node that was just discovered.
-    ///
-    /// Fails with [`CacheError::NotApplied`] if the node has not joined or does not answer, or if no leader can be
-    /// reached. Fails with [`CacheError::Invalid`] if the cluster does not know the node. After
-    /// [`CacheError::OutcomeUnknown`], check [`DistributedCache::voters`].
-    pub async fn add_peer(&self, node_id: NodeId) -> Result<()> {
-        let _in_flight = self.inner.client.begin()?;
-        let until = tokio::time::Instant::now() + ADD_PEER_TIMEOUT;
-        let node = crema_core::NodeId(node_id);
-        loop {
-            let result = self.inner.node.change_voters(node, true).await;
-            // A new node registers and answers after a moment.
-            let not_yet = matches!(result, Err(VoterError::NotJoined(_) | VoterError::NotNow(_)));
-            let may_come = not_yet && self.inner.node.may_come(node);
-            if may_come && tokio::time::Instant::now() < until && !self.inner.client.is_closed() {
-                tokio::time::sleep(ADD_PEER_RETRY_INTERVAL).await;
-                continue;
-            }
-            return result.map_err(|error| match error {
-                VoterError::NotJoined(_) if may_come => CacheError::NotApplied { reason: error.to_string() },
-                error => voter_error(error),
-            });
-        }
-    }
-
-    /// Removes the replicas and the vote of a node. Returns when the change is committed. Its replicas then move to
-    /// other nodes. Wait for that before you stop the node.
-    ///
-    /// Fails like [`DistributedCache::add_peer`]. Also fails if a shard would lose its majority, or if no voter would
-    /// be left.
-    pub async fn remove_peer(&self, node_id: NodeId) -> Result<()> {
-        let _in_flight = self.inner.client.begin()?;
-        self.inner.node.change_voters(crema_core::NodeId(node_id), false).await.map_err(voter_error)
-    }
-
-    /// The ids of all voters, in ascending order. Empty until this node knows the cluster.
-    pub fn voters(&self) -> Vec<NodeId> {
-        self.inner.node.voters().into_iter().map(|node| node.0).collect()
-    }
-
-    /// Replaces the cluster keys. The first key is in use, and the others are accepted too. Connections that rest on a
-    /// removed key are opened again.
-    ///
-    /// To change the key, do each of these three steps on all nodes before the next one:
-    ///
-    /// ```no_run
-    /// # use crema_node::{ClusterKey, DistributedCache, KeyRing};
-    /// # fn rotate(cache: DistributedCache, old: ClusterKey, new: ClusterKey)
-    /// # -> Result<(), Box<dyn std::error::Error>> {
-    /// // 1. Accept the new key.
-    /// let mut keys = KeyRing::new(old.clone());
-    /// keys.install(new.clone())?;
-    /// cache.set_cluster_keys(keys.clone())?;
-    /// // 2. Use the new key.
-    /// keys.use_key(new.id())?;
-    /// cache.set_cluster_keys(keys.clone())?;
-    /// // 3. Remove the old key.
-    /// keys.remove(old.id())?;
-    /// cache.set_cluster_keys(keys)?;
-    /// # Ok(())
-    /// # }
-    /// ```
-    ///
-    /// Fails with [`CacheError::Invalid`] if the node was started without [`CacheConfig::with_cluster_keys`].
-    pub fn set_cluster_keys(&self, keys: KeyRing) -> Result<()> {
-        self.inner.node.set_cluster_keys(keys).map_err(CacheError::Invalid)
-    }
-
-    /// Waits until this node is ready: it has joined, has all its replicas, and every shard has a leader.
+    /// Waits until this node is ready: it has joined, has all its replicas, and every shard has a leader. A remote handle
+    /// waits for a node that reaches a majority.
     ///
     /// Fails with [`CacheError::NotReady`] and the reason if this takes longer than `within`.
     pub async fn wait_until_ready(&self, within: Duration) -> Result<()> {
-        if self.inner.client.is_closed() {
+        let Some(OwnNode { node, client, .. }) = &self.inner.node else {
+            return self.backend().wait_for_ping(within).await;
+        };
+        if client.is_closed() {
             return Err(CacheError::Stopped);
         }
-        match tokio::time::timeout(within, self.inner.node.ready()).await {
+        match tokio::time::timeout(within, node.ready()).await {
             // The node's runtime may have ended while its driver still runs.
-            _ if self.inner.client.is_closed() => Err(CacheError::Stopped),
+            _ if client.is_closed() => Err(CacheError::Stopped),
             Ok(Ok(())) => Ok(()),
             Ok(Err(Stopped)) => Err(CacheError::Stopped),
             Err(_) => {
-                let reason = self.inner.node.not_ready().unwrap_or_else(|| "it became ready too late".to_owned());
+                let reason = node.not_ready().unwrap_or_else(|| "it became ready too late".to_owned());
                 Err(CacheError::NotReady { reason })
             }
         }
@@ -378,56 +335,12 @@ impl DistributedCache {
     /// Why this node has failed, for example because another process uses its id. `None` while it runs, and after
     /// [`DistributedCache::shutdown`].
     pub fn failure(&self) -> Option<String> {
-        self.inner.node.failure().map(|f| f.to_string())
-    }
-
-    /// The present metrics of this node, the same as at `/metrics`. Pass them to the registry of your program.
-    pub async fn metrics(&self) -> Vec<Metric> {
-        self.inner.node.metrics().await
-    }
-
-    /// Whether this node uses gossip.
-    pub fn memberlist_enabled(&self) -> bool {
-        self.inner.node.membership().is_some()
-    }
-
-    /// All nodes that gossip knows, by id. Includes this node, and for some time nodes that have failed or left.
-    ///
-    /// Without gossip, returns the registered nodes. They count as alive if this node is connected to them.
-    pub async fn memberlist_members(&self) -> Vec<Member> {
-        let has_gossip = self.memberlist_enabled();
-        let until = tokio::time::Instant::now() + LOOKUP_LIMIT;
-        let mut members = Vec::new();
-        for body in self.inner.node.members() {
-            if !has_gossip || body.gossip_addr.is_some() {
-                members.push(Member::of(body, until).await);
-            }
-        }
-        members
-    }
-
-    /// The members that are alive.
-    pub async fn memberlist_healthy_members(&self) -> Vec<Member> {
-        let mut members = self.memberlist_members().await;
-        members.retain(|member| member.state == MemberState::Alive);
-        members
-    }
-
-    /// Subscribes to membership events. Starts with a join event for each live node, including this one. The events end
-    /// when this node stops. Without gossip, there are none.
-    pub async fn memberlist_events(&self) -> EventReceiver {
-        EventReceiver::new(self.inner.node.member_events())
-    }
-
-    /// The description of this node that the other nodes see.
-    pub fn memberlist_metadata(&self) -> RaftNodeMetadata {
-        let (node_id, raft_addr, metadata) = self.inner.node.told();
-        RaftNodeMetadata { node_id: node_id.0, raft_addr, custom_metadata: metadata.clone().into_iter().collect() }
+        self.inner.node.as_ref()?.node.failure().map(|f| f.to_string())
     }
 
     /// The shards and their leaders. `None` if [`crate::MultiRaftCacheConfig::enabled`] is false.
     pub fn multiraft_coordinator(&self) -> Option<Arc<Coordinator>> {
-        self.inner.coordinator.clone()
+        self.inner.node.as_ref()?.coordinator.clone()
     }
 
     /// Stops the node gracefully. First, it releases the locks of this program, and takes no others. Then it transfers its shard leaders and
@@ -441,6 +354,8 @@ impl DistributedCache {
     /// stops anyway, and the call fails with [`CacheError::StillNeeded`]. It succeeds if all nodes stop.
     ///
     /// If the call is cancelled, the node stops anyway. Call it again to wait for the end.
+    ///
+    /// A remote handle releases its locks, finishes its operations, and closes its connections.
     pub async fn shutdown(&self) -> Result<()> {
         self.inner.local.release_locks().await;
         match &self.inner.shutdown().await[..] {
@@ -450,66 +365,21 @@ impl DistributedCache {
     }
 }
 
-/// No value may expire too early, so this rounds up.
-pub(super) fn milliseconds(ttl: Duration) -> Result<u64> {
-    match u64::try_from(ttl.as_nanos().div_ceil(1_000_000)) {
-        Ok(0) => Err(CacheError::Invalid("ttl must not be zero: to remove the key, use delete".to_owned())),
-        Ok(ms) if i64::try_from(ms).is_ok() => Ok(ms),
-        _ => Err(CacheError::Invalid("ttl is too long: for a value that does not expire, use put".to_owned())),
-    }
-}
-
-pub(super) fn expire_after(ttl: Duration) -> Result<SetExpire> {
-    milliseconds(ttl).map(SetExpire::After)
-}
-
-pub(super) fn check_value(value: &[u8]) -> Result<()> {
-    if value.len() > limits::MAX_VALUE_BYTES {
-        return Err(CacheError::Invalid(format!("a value may have at most {} bytes", limits::MAX_VALUE_BYTES)));
-    }
-    Ok(())
-}
-
-pub(super) fn key_ref(key: &[u8]) -> Result<KeyRef<'_>> {
-    let too_long = || CacheError::Invalid(format!("a key may have at most {} bytes", limits::MAX_KEY_BYTES));
-    KeyRef::new(0, key).ok_or_else(too_long)
-}
-
-pub(super) fn set_op<'a>(key: &'a [u8], value: &'a [u8], expire: SetExpire) -> Result<Op<'a>> {
+async fn replace(
+    backend: &Backend,
+    key: &[u8],
+    expected: Option<&[u8]>,
+    value: &[u8],
+    expire: SetExpire,
+) -> Result<bool> {
+    let key = key_ref(key)?;
     check_value(value)?;
-    Ok(Set { expire, ..Set::plain(key_ref(key)?, value) }.into())
+    check_value(expected.unwrap_or_default())?;
+    is_done(backend, CompareAndSet { key, expected, value, expire }.into()).await
 }
 
-pub(super) fn stored(reply: Reply) -> Result<()> {
-    if reply == Reply::Ok { Ok(()) } else { Err(unexpected(&reply)) }
-}
-
-pub(super) fn integer(reply: Reply) -> Result<i64> {
-    if let Reply::Int(n) = reply { Ok(n) } else { Err(unexpected(&reply)) }
-}
-
-pub(super) fn bulk(reply: Reply) -> Result<Bytes> {
-    if let Reply::Bulk(value) = reply { Ok(value) } else { Err(unexpected(&reply)) }
-}
-
-pub(super) fn found(reply: Reply) -> Result<Option<Bytes>> {
-    if reply == Reply::Nil { Ok(None) } else { bulk(reply).map(Some) }
-}
-
-pub(super) fn unexpected(reply: &Reply) -> CacheError {
-    match reply {
-        Reply::Error(OpError::OutOfMemory) => CacheError::MemoryFull,
-        Reply::Error(OpError::InvalidExpire) => {
-            CacheError::Invalid("ttl is too long: for a value that does not expire, use put".to_owned())
-        }
-        Reply::Error(OpError::WrongType) => {
-            CacheError::Invalid("the key holds another type of value: use another key, or delete this one".to_owned())
-        }
-        Reply::Error(error @ OpError::TooManyWaiters) => CacheError::NotApplied { reason: error.to_string() },
-        Reply::Error(error) => CacheError::Invalid(error.to_string()),
-        // This would be a bug, so the outcome is unknown.
-        _ => CacheError::OutcomeUnknown,
-    }
+async fn is_done(backend: &Backend, op: Op<'_>) -> Result<bool> {
+    Ok(integer(backend.execute(op).await?)? != 0)
 }
 
 #[cfg(test)]

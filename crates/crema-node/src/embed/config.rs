@@ -1,12 +1,12 @@
 //! Configuration of an embedded node.
 
 use crate::embed::NodeId;
-use crate::embed::error::{CacheError, Result};
 use crate::embed::leaders::MultiRaftCacheConfig;
 use crate::embed::memberlist::{MemberlistConfig, MemberlistDiscovery};
+use crate::error::{CacheError, Result};
 use crate::net::address::is_loopback;
-use crate::net::credentials::{ClusterSecret, Secret, check_password};
-use crate::node::config::{BindAddrs, MAX_NAMED_NODES, NodeConfig};
+use crate::net::credentials::{ClusterSecret, Secret, SecretFiles, TlsFiles, check_password};
+use crate::node::config::{AclFile, BindAddrs, MAX_NAMED_NODES, NodeConfig, TraceOptions, check_advertise_host};
 use crate::resp::shared::cluster_port::ClusterNotifications;
 use crate::resp::shared::mode::RedisMode;
 use crate::resp::shared::pipeline_order::PipelineOrder;
@@ -16,7 +16,7 @@ use crema_gossip::secure::clients::OwnCertificate;
 use crema_shard::ReadMode;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// Configuration of an embedded node. [`crate::DistributedCache::new`] checks it.
@@ -30,6 +30,7 @@ pub struct CacheConfig {
     memberlist: Option<MemberlistConfig>,
     join: bool,
     insecure: bool,
+    pub(super) acl_file: Option<PathBuf>,
     /// [`CacheConfig::resolve`] adds what follows from the fields above.
     node: NodeConfig,
 }
@@ -46,6 +47,7 @@ impl CacheConfig {
             memberlist: None,
             join: false,
             insecure: false,
+            acl_file: None,
             node: NodeConfig::new(crema_core::NodeId(node_id), raft_addr),
         }
     }
@@ -220,6 +222,129 @@ impl CacheConfig {
         self.node.host_aliases = aliases;
         self
     }
+    /// Whether a new cluster starts with one shard for each initial member, and splits and merges them by itself. It then
+    /// ignores [`with_shards`](Self::with_shards). Off by default.
+    pub fn with_auto_shards(mut self, auto: bool) -> Self {
+        self.node.auto_shards = auto;
+        self
+    }
+    /// Starts a copied data directory as a part of a new cluster. Set the name of the original cluster here, and another one
+    /// in [`with_cluster_name`](Self::with_cluster_name).
+    pub fn with_copy_of(mut self, cluster: impl Into<String>) -> Self {
+        self.node.copy_of = Some(cluster.into());
+        self
+    }
+    /// The host name or IP address, without a port, under which other nodes and clients reach this node.
+    pub fn with_advertise_host(mut self, host: impl Into<String>) -> Self {
+        self.node.advertise_host = Some(host.into());
+        self
+    }
+    /// Serves Redis clients at this unix socket too. `mode` says who may use it, such as `0o700`.
+    pub fn with_unix_socket(mut self, path: impl Into<PathBuf>, mode: u32) -> Self {
+        (self.node.unix_socket, self.node.unix_socket_mode) = (Some(path.into()), format!("{mode:o}"));
+        self
+    }
+    /// Without a data directory: keeps the identity of the cluster here, but no data. If all nodes lose their memory at once,
+    /// they then do not create an empty cluster, and operations fail until a [recovery](crate::DistributedCache::plan_recovery).
+    pub fn with_state_dir(mut self, dir: impl Into<PathBuf>) -> Self {
+        self.node.state_dir = Some(dir.into());
+        self
+    }
+    /// With a data directory: the growth of the log after which the node writes a checkpoint. 16 MiB to 1 TiB, by default
+    /// 512 MiB.
+    pub fn with_checkpoint_log_bytes(mut self, bytes: u64) -> Self {
+        self.node.checkpoint_log_bytes = bytes;
+        self
+    }
+    /// Memory for log entries that slow replicas still need. 1 MiB to 1 TiB, by default 256 MiB.
+    pub fn with_max_log_bytes(mut self, bytes: usize) -> Self {
+        self.node.max_log_bytes = bytes;
+        self
+    }
+    /// Bytes per second of all snapshots that this node sends. 4 MiB to 1 TiB, by default 128 MiB.
+    pub fn with_snapshot_rate(mut self, bytes: u64) -> Self {
+        self.node.snapshot_rate = bytes;
+        self
+    }
+    /// The directory for the backups of `BGSAVE` and [`CacheConfig::with_backup_interval`]. One node is enough.
+    pub fn with_backup_dir(mut self, dir: impl Into<PathBuf>) -> Self {
+        self.node.backup_dir = Some(dir.into());
+        self
+    }
+    /// The time from one backup to the next, rounded up to seconds. With zero, the default, there are no periodic ones.
+    pub fn with_backup_interval(mut self, interval: Duration) -> Self {
+        self.node.backup_interval_s = seconds(interval);
+        self
+    }
+    /// How many backups stay in their directory: 1 to 100,000, by default 7.
+    pub fn with_backup_keep(mut self, count: usize) -> Self {
+        self.node.backup_keep = count;
+        self
+    }
+    /// How long a script may run while it keeps working through keys: up to 4 min, by default 1 min.
+    pub fn with_long_script_limit(mut self, limit: Duration) -> Self {
+        self.node.long_script_limit = limit;
+        self
+    }
+    /// Most Redis clients and connections of remote handles: 1 to 1,000,000, by default 10,000.
+    pub fn with_max_clients(mut self, count: usize) -> Self {
+        self.node.max_clients = count;
+        self
+    }
+    /// Disconnects idle Redis clients after this time, rounded up to seconds. With zero, the default, they stay.
+    pub fn with_idle_timeout(mut self, timeout: Duration) -> Self {
+        self.node.idle_timeout_s = seconds(timeout);
+        self
+    }
+    /// Probes idle connections of Redis clients after this time: up to 32,767 s, by default 5 min. Zero turns that off.
+    pub fn with_tcp_keepalive(mut self, after: Duration) -> Self {
+        self.node.tcp_keepalive_s = seconds(after);
+        self
+    }
+    /// Like [`with_cluster_keys`](Self::with_cluster_keys), from a file with one key on each line. The node reads it again when
+    /// it changes.
+    pub fn with_cluster_key_file(mut self, path: impl Into<PathBuf>) -> Self {
+        self.node.secret_files = Some(SecretFiles::Keys(path.into()));
+        self
+    }
+    /// Your own certificate for this node, its private key, and the authorities of all nodes, instead of cluster keys. All in
+    /// PEM. The node reads them again when they change. The setting `cluster_cert_file` names what the certificate needs.
+    pub fn with_cluster_cert_files(
+        mut self,
+        certificate: impl Into<PathBuf>,
+        key: impl Into<PathBuf>,
+        authorities: impl Into<PathBuf>,
+    ) -> Self {
+        let (certificate, key, authorities) = (certificate.into(), key.into(), authorities.into());
+        self.node.secret_files = Some(SecretFiles::Certificate { certificate, key, authorities });
+        self
+    }
+    /// Like [`with_tls_certificate`](Self::with_tls_certificate), from files. The node reads them again when they change.
+    pub fn with_tls_files(mut self, certificate: impl Into<PathBuf>, key: impl Into<PathBuf>) -> Self {
+        self.node.tls_files = Some(TlsFiles { certificate: certificate.into(), key: key.into() });
+        self
+    }
+    /// The users of Redis clients, remote handles and HTTP, in the format of Redis's `aclfile`. Use the same file on all nodes.
+    /// [`crate::DistributedCache::reload_acl_file`] reads it again.
+    pub fn with_acl_file(mut self, path: impl Into<PathBuf>) -> Self {
+        self.acl_file = Some(path.into());
+        self
+    }
+    /// At this node, the user `default` is that of the configuration, whatever commands have changed.
+    pub fn with_local_default_user(mut self, is_local: bool) -> Self {
+        self.node.local_default_user = is_local;
+        self
+    }
+    /// Whether the node limits how fast one address can guess passwords. On by default.
+    pub fn with_login_delay(mut self, delays: bool) -> Self {
+        self.node.login_delay = delays;
+        self
+    }
+    /// Sends traces of one of `one_in` requests to an OpenTelemetry collector, which takes OTLP over plain HTTP at `HOST:PORT`.
+    pub fn with_traces(mut self, addr: impl Into<String>, one_in: u32) -> Self {
+        self.node.traces = Some(TraceOptions { addr: addr.into(), one_in });
+        self
+    }
     /// Allows addresses that are not loopback without cluster keys or a password.
     pub fn with_insecure(mut self, insecure: bool) -> Self {
         self.insecure = insecure;
@@ -256,9 +381,9 @@ impl CacheConfig {
             return invalid("to join a cluster, set seed nodes or seed addresses".to_owned());
         }
         let raft_host = gossip.as_ref().and_then(|gossip| gossip.raft_host);
-        if self.raft_addr.ip().is_unspecified() && raft_host.is_none() {
+        if self.raft_addr.ip().is_unspecified() && raft_host.is_none() && self.node.advertise_host.is_none() {
             return invalid(format!(
-                "other nodes cannot connect to {}: set an address of this machine, or advertise_addr of the discovery",
+                "other nodes cannot connect to {}: set an address of this machine, with_advertise_host, or advertise_addr of the discovery",
                 self.raft_addr
             ));
         }
@@ -266,9 +391,16 @@ impl CacheConfig {
         node.may_replace_lost_node = !peers.is_empty();
         node.initial_members = members.into_iter().map(crema_core::NodeId).collect();
         node.static_peers = peers.iter().map(|(id, addr)| (crema_core::NodeId(*id), addr.to_string())).collect();
-        node.shards = if self.multiraft.enabled { self.multiraft.num_shards } else { 1 };
+        node.shards = match (self.multiraft.enabled, node.auto_shards) {
+            (_, true) => node.initial_members.len().max(1) as u32,
+            (true, false) => self.multiraft.num_shards,
+            (false, false) => 1,
+        };
         node.replicas = self.multiraft.replicas;
-        node.advertise_host = raft_host.map(|ip| ip.to_string());
+        node.advertise_host = node.advertise_host.or(raft_host.map(|ip| ip.to_string()));
+        read_files(&mut node, self.acl_file.as_deref())
+            .and_then(|()| check_values(&node))
+            .map_err(CacheError::Invalid)?;
         if let Some(gossip) = gossip {
             for (name, value) in std::mem::replace(&mut node.metadata, gossip.metadata) {
                 if node.metadata.insert(name.clone(), value.clone()).is_some_and(|other| other != value) {
@@ -283,7 +415,7 @@ impl CacheConfig {
             check_password(password).map_err(|e| CacheError::Invalid(e.to_string()))?;
         }
         let keys = (node.secret.is_some(), "with_cluster_keys");
-        let password = (node.requirepass.is_some(), "with_requirepass");
+        let password = (node.acl.has_password(node.requirepass.is_some()), "with_requirepass");
         let BindAddrs { raft, gossip, redis, redis_cluster, sentinel, http } = node.bind;
         let for_clients = [redis, redis_cluster, sentinel, http].map(|addr| (addr, password));
         for (addr, (protected, remedy)) in [(Some(raft), keys), (gossip, keys)].into_iter().chain(for_clients) {
@@ -340,4 +472,47 @@ impl CacheConfig {
         }
         Ok(peers.into_iter().collect())
     }
+}
+
+fn seconds(time: Duration) -> u64 {
+    time.as_secs().saturating_add((time.subsec_nanos() > 0).into())
+}
+
+fn read_files(node: &mut NodeConfig, acl_file: Option<&Path>) -> Result<(), String> {
+    if node.secret.is_some() && node.secret_files.is_some()
+        || node.tls_certificate.is_some() && node.tls_files.is_some()
+    {
+        return Err("set keys or a certificate either as a value or as files, not both".to_owned());
+    }
+    node.secret = node.secret.take().or(node.secret_files.as_ref().map(SecretFiles::read).transpose()?);
+    node.tls_certificate = node.tls_certificate.take().or(node.tls_files.as_ref().map(TlsFiles::read).transpose()?);
+    node.acl = acl_file.map(AclFile::read).transpose()?.unwrap_or_default();
+    Ok(())
+}
+
+/// Those that the `crema` program checks while it reads its settings.
+fn check_values(node: &NodeConfig) -> Result<(), String> {
+    let numbers = [
+        ("checkpoint_log_bytes", node.checkpoint_log_bytes),
+        ("max_log_bytes", node.max_log_bytes as u64),
+        ("snapshot_rate", node.snapshot_rate),
+        ("backup_keep", node.backup_keep as u64),
+        ("long_script_limit_ms", node.long_script_limit.as_millis().try_into().unwrap_or(u64::MAX)),
+        ("max_clients", node.max_clients as u64),
+        ("idle_timeout_s", node.idle_timeout_s),
+        ("tcp_keepalive_s", node.tcp_keepalive_s),
+    ];
+    for (name, value) in numbers {
+        if let Some(range) = NodeConfig::range_of(name).filter(|range| !range.contains(&value)) {
+            return Err(format!("{name} must be between {} and {}, not {value}", range.start(), range.end()));
+        }
+    }
+    if node
+        .traces
+        .as_ref()
+        .is_some_and(|traces| traces.one_in == 0 || !crate::http::client::is_host_and_port(&traces.addr))
+    {
+        return Err("with_traces needs HOST:PORT without http://, and a number from 1".to_owned());
+    }
+    node.advertise_host.as_deref().map_or(Ok(()), check_advertise_host).map_err(|error| error.to_string())
 }

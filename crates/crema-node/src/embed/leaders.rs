@@ -3,11 +3,11 @@
 //! The routing view knows which nodes answer, and drops wrong claims. Gossip cannot do that: a wrong claim with a high
 //! term would hide the real leader. So gossip only adds leaders that the view does not know.
 
-use super::error::CacheError;
 use crate::driver::client::Client;
 use crate::driver::reshape::{Decided, Unchanged, child_at, middle, reshape};
 use crate::embed::memberlist::ShardLeaderInfo;
 use crate::embed::{NodeId, ShardId};
+use crate::error::CacheError;
 use crate::node::gossip::Membership;
 use crema_core::Term;
 use crema_gossip::LeaderEntry;

@@ -1,7 +1,8 @@
 //! Rate limits and counters over the whole cluster.
 
-use crate::embed::cache::{DistributedCache, found, integer, key_ref};
-use crate::embed::error::{CacheError, Result};
+use crate::embed::cache::DistributedCache;
+use crate::error::{CacheError, Result};
+use crate::operations::values::{found, integer, key_ref};
 use bytes::Bytes;
 use crema_core::operation::lock::{MAX_BURST_US, Throttle};
 use crema_core::operation::string::GetDel;
@@ -94,7 +95,7 @@ impl RateLimiter {
         }
         let key = [b"limit:", &self.name[..], b":", id.as_ref()].concat();
         let op = Throttle { key: key_ref(&key)?, burst: self.limit, interval_us: interval_us as u64, take: events };
-        match integer(self.cache.client().execute(op.into()).await?)? {
+        match integer(self.cache.backend().execute(op.into()).await?)? {
             remaining @ 0.. => Ok(Decision::Allowed { remaining: remaining as u32 }),
             wait => Ok(Decision::Refused { retry_after: Duration::from_millis(wait.unsigned_abs()) }),
         }
@@ -148,7 +149,7 @@ impl Counter {
     /// Returns the current number, and sets it to 0 in the same step. After [`CacheError::OutcomeUnknown`], the number may
     /// be lost.
     pub async fn take(&self) -> Result<i64> {
-        number(found(self.cache.client().execute(GetDel { key: key_ref(&self.key)? }.into()).await?)?)
+        number(found(self.cache.backend().execute(GetDel { key: key_ref(&self.key)? }.into()).await?)?)
     }
 }
 

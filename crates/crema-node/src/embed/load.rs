@@ -7,10 +7,11 @@
 //!                              \-- free --> loader --> store, unless the key has changed --> value for all who wait
 //! ```
 
-use crate::embed::cache::{DistributedCache, Expiry, expire_after};
-use crate::embed::error::CacheError;
+use crate::embed::cache::{DistributedCache, Expiry};
 use crate::embed::local::Flight;
 use crate::embed::lock::Lock;
+use crate::error::CacheError;
+use crate::operations::values::expire_after;
 use bytes::Bytes;
 use std::fmt::Display;
 use std::time::Duration;
@@ -89,7 +90,7 @@ impl DistributedCache {
     /// ```
     pub async fn get_or_load<V, E, F>(
         &self,
-        key: impl Into<Bytes>,
+        key: impl AsRef<[u8]>,
         ttl: Duration,
         loader: impl FnOnce() -> F,
     ) -> Result<Bytes, LoadError<E>>
@@ -98,32 +99,7 @@ impl DistributedCache {
         E: Display,
         F: Future<Output = Result<V, E>>,
     {
-        self.load_unless(&key.into(), ttl, &|_| true, loader).await
-    }
-
-    /// As [`DistributedCache::get_or_load`]. Values that `accepts` refuses are replaced.
-    pub(super) async fn load_unless<V, E, F>(
-        &self,
-        key: &Bytes,
-        ttl: Duration,
-        accepts: &(dyn Fn(&[u8]) -> bool + Sync),
-        loader: impl FnOnce() -> F,
-    ) -> Result<Bytes, LoadError<E>>
-    where
-        V: Into<Bytes>,
-        E: Display,
-        F: Future<Output = Result<V, E>>,
-    {
-        expire_after(ttl)?;
-        let load = Load { ttl: spread(key, ttl), lease: LOADER_LEASE, accepts };
-        match self.load(key, load, loader).await {
-            // The value is right, although the cache cannot keep it.
-            Err(LoadError::NotStored { value, error }) => {
-                tracing::warn!(key = %key.escape_ascii(), %error, "a loaded value was not stored");
-                Ok(value)
-            }
-            result => result,
-        }
+        Loader(self).load_unless(&Bytes::copy_from_slice(key.as_ref()), ttl, &|_| true, loader).await
     }
 
     /// Returns the stored value at once. If it is older than `fresh_for`, one loader in the cluster replaces it in the
@@ -147,7 +123,7 @@ impl DistributedCache {
     /// ```
     pub async fn get_or_refresh<V, E, F>(
         &self,
-        key: impl Into<Bytes>,
+        key: impl AsRef<[u8]>,
         fresh_for: Duration,
         stale_for: Duration,
         loader: impl FnOnce() -> F + Send + 'static,
@@ -157,19 +133,19 @@ impl DistributedCache {
         E: Display + Send,
         F: Future<Output = Result<V, E>> + Send + 'static,
     {
-        let key = key.into();
+        let key = Bytes::copy_from_slice(key.as_ref());
         let ttl = spread(&key, fresh_for).saturating_add(stale_for);
         expire_after(ttl)?;
         let Some(value) = self.get(&key).await? else {
-            return self.load_unless(&key, ttl, &|_| true, loader).await;
+            return Loader(self).load_unless(&key, ttl, &|_| true, loader).await;
         };
         let loads = &self.local().loads;
         if !loads.is_fresh(&key) {
-            let fresh_for = self.fresh_for(&key, stale_for).await?;
+            let fresh_for = Loader(self).fresh_for(&key, stale_for).await?;
             loads.remember(&key, if fresh_for.is_zero() { REFRESH_AGAIN } else { fresh_for });
             if let (true, Ok(flight)) = (fresh_for.is_zero(), loads.join(&key)) {
                 let (cache, old) = (self.clone(), value.clone());
-                tokio::spawn(async move { cache.refresh(flight, old, ttl, stale_for, loader).await });
+                tokio::spawn(async move { Loader(&cache).refresh(flight, old, ttl, stale_for, loader).await });
             }
         }
         Ok(value)
@@ -181,7 +157,7 @@ impl DistributedCache {
     pub async fn invalidate(&self, key: impl AsRef<[u8]>) -> Result<(), CacheError> {
         let key = key.as_ref();
         // Without the lock, the loader removes its value again.
-        self.delete(self.load_lock(key, LOADER_LEASE).key()).await?;
+        self.delete(Loader(self).load_lock(key, LOADER_LEASE).key()).await?;
         self.delete(key).await?;
         Ok(())
     }
@@ -211,7 +187,7 @@ impl DistributedCache {
     /// ```
     pub async fn run_once<V, E, F>(
         &self,
-        key: impl Into<Bytes>,
+        key: impl AsRef<[u8]>,
         ttl: Duration,
         action: impl FnOnce() -> F,
     ) -> Result<Bytes, LoadError<E>>
@@ -221,7 +197,39 @@ impl DistributedCache {
         F: Future<Output = Result<V, E>>,
     {
         expire_after(ttl)?;
-        self.load(&key.into(), Load { ttl, lease: ACTION_LEASE, accepts: &|_| true }, action).await
+        Loader(self)
+            .load(&Bytes::copy_from_slice(key.as_ref()), Load { ttl, lease: ACTION_LEASE, accepts: &|_| true }, action)
+            .await
+    }
+}
+
+/// The steps of a load.
+pub(super) struct Loader<'a>(pub(super) &'a DistributedCache);
+
+impl Loader<'_> {
+    /// As [`DistributedCache::get_or_load`]. Values that `accepts` refuses are replaced.
+    pub(super) async fn load_unless<V, E, F>(
+        &self,
+        key: &Bytes,
+        ttl: Duration,
+        accepts: &(dyn Fn(&[u8]) -> bool + Sync),
+        loader: impl FnOnce() -> F,
+    ) -> Result<Bytes, LoadError<E>>
+    where
+        V: Into<Bytes>,
+        E: Display,
+        F: Future<Output = Result<V, E>>,
+    {
+        expire_after(ttl)?;
+        let load = Load { ttl: spread(key, ttl), lease: LOADER_LEASE, accepts };
+        match self.load(key, load, loader).await {
+            // The value is right, although the cache cannot keep it.
+            Err(LoadError::NotStored { value, error }) => {
+                tracing::warn!(key = %key.escape_ascii(), %error, "a loaded value was not stored");
+                Ok(value)
+            }
+            result => result,
+        }
     }
 
     async fn load<V, E, F>(
@@ -236,10 +244,10 @@ impl DistributedCache {
         F: Future<Output = Result<V, E>>,
     {
         let flight = loop {
-            if let Some(value) = self.get(key).await?.filter(|value| (load.accepts)(value)) {
+            if let Some(value) = self.0.get(key).await?.filter(|value| (load.accepts)(value)) {
                 return Ok(value);
             }
-            let mut other = match self.local().loads.join(key) {
+            let mut other = match self.0.local().loads.join(key) {
                 Ok(flight) => break flight,
                 Err(other) => other,
             };
@@ -288,21 +296,21 @@ impl DistributedCache {
             }
             tokio::time::sleep(wait).await;
             wait = (wait * 2).min(LONGEST_LOOK);
-            if let Some(value) = self.get(key).await?.filter(|value| (load.accepts)(value)) {
+            if let Some(value) = self.0.get(key).await?.filter(|value| (load.accepts)(value)) {
                 return Ok(value);
             }
         };
         // Another node may have stored it since the last look.
-        let old = self.get(key).await?;
+        let old = self.0.get(key).await?;
         if let Some(value) = old.as_ref().filter(|value| (load.accepts)(value)) {
             return Ok(value.clone());
         }
         let value = run(key, loader).await.map_err(LoadError::Loader)?;
-        match self.compare_and_set_with_ttl(key, old.as_deref(), &value, load.ttl).await {
+        match self.0.compare_and_set_with_ttl(key, old.as_deref(), &value, load.ttl).await {
             Ok(true) => {}
             // Somebody has stored a value. After an unknown outcome, it may be ours.
             Ok(false) | Err(CacheError::OutcomeUnknown) => {
-                return match self.get(key).await {
+                return match self.0.get(key).await {
                     Ok(Some(stored)) if (load.accepts)(&stored) => Ok(stored),
                     Ok(_) => Err(LoadError::NotStored { value, error: CacheError::OutcomeUnknown }),
                     Err(error) => Err(LoadError::NotStored { value, error }),
@@ -315,7 +323,7 @@ impl DistributedCache {
             && !guard.release().await
         {
             // The source may have changed after it was read. Others load it again.
-            if let Err(error) = self.compare_and_delete(key, &value).await {
+            if let Err(error) = self.0.compare_and_delete(key, &value).await {
                 tracing::warn!(key = %key.escape_ascii(), %error, "a value that may be outdated was not removed");
             }
         }
@@ -345,7 +353,7 @@ impl DistributedCache {
             Err(error) => return tracing::warn!(key = %key.escape_ascii(), %error, "a value was not refreshed"),
         };
         // A value that was stored or deleted meanwhile is newer.
-        match self.compare_and_set_with_ttl(key, Some(&old), &value, ttl).await {
+        match self.0.compare_and_set_with_ttl(key, Some(&old), &value, ttl).await {
             Ok(true) => flight.loads.remember(key, ttl.saturating_sub(stale_for)),
             Ok(false) => {}
             Err(error) => tracing::warn!(key = %key.escape_ascii(), %error, "a refreshed value was not stored"),
@@ -354,7 +362,7 @@ impl DistributedCache {
 
     /// For how long the value needs no refresh.
     async fn fresh_for(&self, key: &Bytes, stale_for: Duration) -> Result<Duration, CacheError> {
-        Ok(match self.ttl(key).await? {
+        Ok(match self.0.ttl(key).await? {
             Some(Expiry::After(left)) => left.saturating_sub(stale_for),
             // Other programs may have stored it without an expiry.
             Some(Expiry::Never) => REFRESH_AGAIN,
@@ -363,7 +371,7 @@ impl DistributedCache {
     }
 
     fn load_lock(&self, key: &[u8], lease: Duration) -> Lock {
-        self.lock([b"load:", key].concat()).with_lease(lease)
+        self.0.lock([b"load:", key].concat()).with_lease(lease)
     }
 }
 

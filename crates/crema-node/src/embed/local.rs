@@ -1,6 +1,7 @@
 //! What the tasks of one node share before they ask the cluster: lock queues, places for watches, and running loads.
 
-use crate::embed::error::{CacheError, Result};
+use crate::error::{CacheError, Result};
+use crate::operations::feed::MAX_WATCHES;
 use bytes::Bytes;
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,8 +10,6 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::Instant;
 
-/// Each has one request at every shard, which waits at the leader.
-const MAX_WATCHES: usize = 1000;
 /// For a planned stop.
 const RELEASE_LIMIT: Duration = Duration::from_secs(2);
 const MAX_REMEMBERED: usize = 16 * 1024;

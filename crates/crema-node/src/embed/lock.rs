@@ -8,9 +8,10 @@
 //! ```
 
 use crate::embed::NodeId;
-use crate::embed::cache::{DistributedCache, integer, key_ref, unexpected};
-use crate::embed::client::CacheClient;
-use crate::embed::error::{CacheError, Result};
+use crate::embed::backend::Backend;
+use crate::embed::cache::DistributedCache;
+use crate::error::{CacheError, Result};
+use crate::operations::values::{integer, key_ref, unexpected};
 use bytes::Bytes;
 use crema_core::operation::lock::{Acquire, MAX_HOLDERS, Release, holders};
 use crema_core::operation::string::Get;
@@ -153,13 +154,13 @@ struct Hold {
 
 impl Hold {
     async fn begin(self) -> Result<Result<LockGuard, Duration>> {
-        let client = self.lock.cache.client().clone();
+        let backend = self.lock.cache.backend().clone();
         let node_stops = self.lock.cache.local().lock_releases();
         if *node_stops.borrow() {
             // The node might end before it has released the lock.
             return Err(CacheError::Stopped);
         }
-        let asked = client.mono();
+        let asked = backend.mono();
         let mut answer = self.extend().await;
         if answer == Err(CacheError::OutcomeUnknown) {
             // An earlier copy of the request may have taken the lock.
@@ -182,7 +183,7 @@ impl Hold {
         let (until, seen) = watch::channel(asked.after(self.lock.certain()));
         let (release, released) = oneshot::channel();
         let task = tokio::spawn(self.keep(token, until, released, node_stops));
-        Ok(Ok(LockGuard { client, token, until: seen, task, release }))
+        Ok(Ok(LockGuard { backend, token, until: seen, task, release }))
     }
 
     /// Returns the token, or what is left of the first hold of others, as a negative number of milliseconds.
@@ -190,17 +191,17 @@ impl Hold {
         let Hold { lock, owner } = self;
         let for_ms = lock.lease.as_millis() as u64;
         let key = key_ref(&lock.key)?;
-        integer(lock.cache.client().execute(Acquire { key, owner, most: lock.holders, for_ms }.into()).await?)
+        integer(lock.cache.backend().execute(Acquire { key, owner, most: lock.holders, for_ms }.into()).await?)
     }
 
     /// Releases the hold. Returns whether it existed.
     async fn give_back(&self) -> bool {
-        let client = self.lock.cache.client();
-        let end = client.mono().after(self.lock.lease);
+        let backend = self.lock.cache.backend();
+        let end = backend.mono().after(self.lock.lease);
         // After that time, the hold has ended by itself.
-        while client.mono() < end {
+        while backend.mono() < end {
             let Ok(key) = key_ref(&self.lock.key) else { break };
-            match client.execute(Release { key, owner: &self.owner }.into()).await {
+            match backend.execute(Release { key, owner: &self.owner }.into()).await {
                 Ok(Reply::Int(held)) => return held == 1,
                 Ok(_) | Err(CacheError::Stopped | CacheError::Invalid(_)) => break,
                 Err(_) => tokio::time::sleep(LONGEST_WAIT).await,
@@ -218,7 +219,7 @@ impl Hold {
         mut release: oneshot::Receiver<()>,
         mut node_stops: watch::Receiver<bool>,
     ) -> bool {
-        let (client, lease) = (self.lock.cache.client().clone(), self.lock.lease);
+        let (backend, lease) = (self.lock.cache.backend().clone(), self.lock.lease);
         let mut wait = lease / 3;
         let lost = loop {
             tokio::select! {
@@ -229,7 +230,7 @@ impl Hold {
                 () = tokio::time::sleep(wait) => {}
             }
             // Never cancelled: a late extension would take the lock again after its release.
-            let asked = client.mono();
+            let asked = backend.mono();
             wait = match self.extend().await {
                 Ok(same) if u64::try_from(same) == Ok(token) => {
                     until.send_replace(asked.after(self.lock.certain()));
@@ -237,7 +238,7 @@ impl Hold {
                 }
                 // Others have it, or had it meanwhile.
                 Ok(_) | Err(CacheError::Invalid(_) | CacheError::Stopped) => break true,
-                Err(_) if client.mono() >= *until.borrow() => break true,
+                Err(_) if backend.mono() >= *until.borrow() => break true,
                 Err(_) => lease / 20,
             };
         };
@@ -255,7 +256,7 @@ impl Hold {
 #[derive(Debug)]
 #[must_use = "the lock is released when the guard is dropped"]
 pub struct LockGuard {
-    client: CacheClient,
+    backend: Backend,
     token: u64,
     /// In the node's monotonic time, which also passes while the machine is suspended.
     until: watch::Receiver<MonoTime>,
@@ -273,7 +274,7 @@ impl LockGuard {
     /// Whether the lock is still held for certain.
     pub fn is_held(&self) -> bool {
         // The task that extends the hold closes the channel when it gives up.
-        self.until.has_changed().is_ok() && self.client.mono() < *self.until.borrow()
+        self.until.has_changed().is_ok() && self.backend.mono() < *self.until.borrow()
     }
 
     /// Returns when the lock is lost. Use it to stop your work:
@@ -292,7 +293,7 @@ impl LockGuard {
     pub async fn lost(&self) {
         let mut until = self.until.clone();
         while self.is_held() {
-            let left = until.borrow_and_update().since(self.client.mono());
+            let left = until.borrow_and_update().since(self.backend.mono());
             tokio::select! {
                 biased;
                 changed = until.changed() => if changed.is_err() { return },
@@ -345,10 +346,10 @@ impl LeaderElection {
         self.lock.acquire().await
     }
 
-    /// The node that leads.
+    /// The node that leads. A program that is no node counts as node 0.
     pub async fn leader(&self) -> Result<Option<NodeId>> {
         let key = key_ref(&self.lock.key)?;
-        match self.lock.cache.client().read(Get { key }.into(), ReadLevel::Linearizable).await? {
+        match self.lock.cache.backend().read(Get { key }.into(), ReadLevel::Linearizable).await? {
             Reply::Nil => Ok(None),
             Reply::Bulk(value) => {
                 let all = holders(&value).ok_or_else(|| CacheError::Invalid("the key holds no lock".to_owned()))?;

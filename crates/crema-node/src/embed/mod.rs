@@ -1,13 +1,16 @@
-//! The embedding API.
+//! The Rust API, for programs that contain a node and for those that connect. See `docs/design/rust-api.md`.
 
 pub(crate) mod atomic;
+mod backend;
+mod backup;
 pub(crate) mod batch;
 pub(crate) mod cache;
-pub(crate) mod client;
 pub(crate) mod collections;
+pub(crate) mod commands;
 pub(crate) mod config;
+mod conflicts;
+pub(crate) mod connections;
 mod encoding;
-pub(crate) mod error;
 pub(crate) mod leaders;
 pub(crate) mod limit;
 pub(crate) mod load;
@@ -15,7 +18,8 @@ mod local;
 pub(crate) mod lock;
 pub(crate) mod memberlist;
 pub(crate) mod node;
-pub(crate) mod recovery;
+pub(crate) mod operate;
+pub(crate) mod readable;
 pub(crate) mod scan;
 #[cfg(feature = "sim")]
 pub mod sim;
@@ -28,5 +32,3 @@ pub(crate) mod watch;
 pub type NodeId = u64;
 /// The number of a data shard, from 0.
 pub type ShardId = u32;
-
-const VIEW_POLL_INTERVAL: std::time::Duration = std::time::Duration::from_millis(5);

@@ -1,9 +1,10 @@
 //! The node behind a [`DistributedCache`](crate::DistributedCache): a real one, or a simulated one in tests.
 
-use crate::driver::Recover;
 use crate::driver::client::Stopped;
+use crate::driver::{DriverHandle, Recover};
 #[cfg(feature = "sim")]
 use crate::embed::simulated_node::SimulatedNode;
+use crate::error::CacheError;
 use crate::http::bodies::MemberBody;
 use crate::http::metrics::Metric;
 use crate::node::gossip::Membership;
@@ -36,13 +37,15 @@ macro_rules! node {
 }
 
 impl EmbeddedNode {
-    #[cfg(test)]
-    pub(crate) fn real(&self) -> &Node {
+    pub(crate) fn real(&self) -> Result<&Node, CacheError> {
         match self {
-            EmbeddedNode::Real(node) => node,
+            EmbeddedNode::Real(node) => Ok(node),
             #[cfg(feature = "sim")]
-            EmbeddedNode::Simulated(_) => panic!("a simulated node"),
+            EmbeddedNode::Simulated(_) => Err(CacheError::Invalid("a simulated node has no files".to_owned())),
         }
+    }
+    pub(crate) fn driver(&self) -> &DriverHandle {
+        node!(self, node => node.driver())
     }
     pub(crate) async fn metrics(&self) -> Vec<Metric> {
         node!(self, node => node.metrics().await)

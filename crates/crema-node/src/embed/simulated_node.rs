@@ -2,12 +2,12 @@
 
 use crate::driver::client::Stopped;
 use crate::driver::{DriverHandle, Recover};
-use crate::embed::VIEW_POLL_INTERVAL;
 use crate::http::bodies::MemberBody;
 use crate::http::metrics::Metric;
 use crate::http::source::{Facts, list_members};
 use crate::node::Failure;
 use crate::node::gossip::Membership;
+use crate::operations::VIEW_POLL_INTERVAL;
 use crema_core::{NodeId, ShardId};
 use crema_gossip::KeyRing;
 use crema_gossip::events::{EventHub, EventReceiver};
@@ -58,6 +58,10 @@ pub(super) fn raft_addr(node: NodeId) -> SocketAddr {
 impl SimulatedNode {
     fn phase(&self) -> Phase {
         *self.phase.borrow()
+    }
+
+    pub(crate) fn driver(&self) -> &DriverHandle {
+        &self.driver
     }
 
     /// There are none.

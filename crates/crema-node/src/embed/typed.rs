@@ -1,9 +1,11 @@
 //! Values of Rust types.
 
 use crate::embed::cache::DistributedCache;
+use crate::embed::conflicts::Conflicts;
 use crate::embed::encoding::Encoding;
-use crate::embed::error::{CacheError, Result};
-use crate::embed::load::LoadError;
+use crate::embed::load::{LoadError, Loader};
+use crate::embed::readable::{Readable, sealed};
+use crate::error::{CacheError, Result};
 use crema_shard::ReadLevel;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -49,6 +51,28 @@ pub struct Typed<T> {
     encoding: Encoding,
     level: ReadLevel,
     value: PhantomData<fn() -> T>,
+}
+
+/// What [`Typed::update`] does with a value.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Update<T> {
+    /// Stores this one. The expiry does not change.
+    Put(T),
+    /// Stores this one, which expires after this time.
+    PutWithTtl(T, Duration),
+    /// Deletes it.
+    Delete,
+    /// Changes nothing.
+    Keep,
+}
+
+impl<T> Readable for Typed<T> {}
+
+impl<T> sealed::Readable for Typed<T> {
+    fn through(&self, cache: &DistributedCache) -> Self {
+        Typed { cache: cache.clone(), ..self.clone() }
+    }
 }
 
 impl<T> Clone for Typed<T> {
@@ -125,6 +149,76 @@ impl<T: Serialize + DeserializeOwned> Typed<T> {
         self.cache.delete(self.key(id)).await
     }
 
+    /// Changes a value in one atomic step, and returns the value after it.
+    ///
+    /// `change` gets the present value. If another client changes the value meanwhile, `change` is called again, so it must
+    /// have no other effects. After 30 s of such conflicts, this fails with [`CacheError::NotApplied`].
+    ///
+    /// ```
+    /// # use crema_node::{CacheConfig, DistributedCache, Update};
+    /// # #[tokio::main]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let cache = DistributedCache::new(CacheConfig::new(1, "127.0.0.1:0".parse()?)).await?;
+    /// let carts = cache.typed::<Vec<String>>("cart");
+    /// let add_tea = |cart: Option<Vec<String>>| Update::Put([cart.unwrap_or_default(), vec!["tea".into()]].concat());
+    /// assert_eq!(carts.update(7, add_tea).await?, Some(vec!["tea".to_owned()]));
+    /// # cache.shutdown().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn update(&self, id: impl Display, mut change: impl FnMut(Option<T>) -> Update<T>) -> Result<Option<T>> {
+        let key = self.key(id);
+        // The tasks of this program take turns, so that only those of other programs cause conflicts.
+        let queue = self.cache.local().lock_queue(&[b"\0", key.as_bytes()].concat().into());
+        let _turn = queue.lock().await;
+        let mut conflicts = Conflicts::new();
+        loop {
+            let old = self.cache.get(&key).await?;
+            let (old, present) = (old.as_deref(), || old.as_deref().and_then(|bytes| self.decode(bytes)));
+            let (bytes, ttl, value) = match change(present()) {
+                Update::Keep => return Ok(present()),
+                Update::Delete => (None, None, None),
+                Update::Put(value) => (Some(self.encode(&value)?), None, Some(value)),
+                Update::PutWithTtl(value, ttl) => (Some(self.encode(&value)?), Some(ttl), Some(value)),
+            };
+            let is_done = match (bytes, ttl, old) {
+                (Some(new), Some(ttl), _) => self.cache.compare_and_set_with_ttl(&key, old, new, ttl).await?,
+                (Some(new), None, _) => self.cache.compare_and_set(&key, old, new).await?,
+                (None, _, Some(old)) => self.cache.compare_and_delete(&key, old).await?,
+                (None, _, None) => true,
+            };
+            if is_done {
+                return Ok(value);
+            }
+            conflicts.wait(self.cache.backend()).await?;
+        }
+    }
+
+    /// Stores `new` if [`Typed::get`] would return `expected`, in one atomic step. Returns whether it did. The expiry does
+    /// not change.
+    pub async fn compare_and_set(&self, id: impl Display, expected: Option<&T>, new: &T) -> Result<bool>
+    where
+        T: PartialEq,
+    {
+        let (key, new, mut conflicts) = (self.key(id), self.encode(new)?, Conflicts::new());
+        loop {
+            // Equal values can have different bytes.
+            let old = self.cache.get(&key).await?;
+            if old.as_deref().and_then(|bytes| self.decode(bytes)).as_ref() != expected {
+                return Ok(false);
+            }
+            if self.cache.compare_and_set(&key, old.as_deref(), &new).await? {
+                return Ok(true);
+            }
+            conflicts.wait(self.cache.backend()).await?;
+        }
+    }
+
+    /// Deletes a value after its source has changed, like [`DistributedCache::invalidate`].
+    pub async fn invalidate(&self, id: impl Display) -> Result<()> {
+        self.cache.invalidate(self.key(id)).await
+    }
+
     /// Returns the value, or loads it once in the whole cluster, like [`DistributedCache::get_or_load`].
     pub async fn get_or_load<E, F>(
         &self,
@@ -144,7 +238,7 @@ impl<T: Serialize + DeserializeOwned> Typed<T> {
         let accepts = |value: &[u8]| self.decode(value).is_some();
         let unreadable =
             || CacheError::Invalid(format!("a value of {:?} does not return from its own bytes", self.name));
-        Err(match self.cache.load_unless(&self.key(id).into(), ttl, &accepts, load).await {
+        Err(match Loader(&self.cache).load_unless(&self.key(id).into(), ttl, &accepts, load).await {
             Ok(value) => return self.decode(&value).ok_or_else(|| unreadable().into()),
             Err(LoadError::Loader(Failure::Loader(error))) => LoadError::Loader(error),
             Err(LoadError::Loader(Failure::Type(error)) | LoadError::Cache(error)) => LoadError::Cache(error),
@@ -153,15 +247,15 @@ impl<T: Serialize + DeserializeOwned> Typed<T> {
         })
     }
 
-    fn key(&self, id: impl Display) -> String {
+    pub(super) fn key(&self, id: impl Display) -> String {
         format!("{}:{id}", self.name)
     }
 
-    fn encode(&self, value: &T) -> Result<Vec<u8>> {
+    pub(super) fn encode(&self, value: &T) -> Result<Vec<u8>> {
         self.encoding.encode(value).map_err(|why| CacheError::Invalid(format!("the value cannot be stored: {why}")))
     }
 
-    fn decode(&self, bytes: &[u8]) -> Option<T> {
+    pub(super) fn decode(&self, bytes: &[u8]) -> Option<T> {
         self.encoding.decode(bytes)
     }
 }

@@ -6,6 +6,7 @@ pub(crate) mod descriptors;
 pub(crate) mod host_names;
 pub(crate) mod log_limit;
 pub(crate) mod login;
+pub(crate) mod pipe;
 pub(crate) mod text_file;
 pub(crate) mod tls;
 pub(crate) mod validity;
@@ -21,7 +22,7 @@ pub(crate) async fn off_the_task<I: Send + 'static, T: Send + 'static>(
     input: I,
     f: impl FnOnce(I) -> T + Send + 'static,
 ) -> T {
-    if len <= INLINE_BYTES {
+    if len <= INLINE_BYTES || crate::clock::is_simulated() {
         return f(input);
     }
     match tokio::task::spawn_blocking(move || f(input)).await {
@@ -35,3 +36,17 @@ pub(crate) async fn off_the_task<I: Send + 'static, T: Send + 'static>(
 
 /// The longest time before an idle connection is probed. Linux allows no more.
 pub(crate) const MAX_KEEPALIVE_S: u64 = 32_767;
+
+/// Idle connections are probed after `keepalive`, to detect a machine that has vanished.
+pub(crate) fn prepare_socket(stream: &tokio::net::TcpStream, keepalive: std::time::Duration) -> std::io::Result<()> {
+    stream.set_nodelay(true)?;
+    if keepalive.is_zero() {
+        return Ok(());
+    }
+    use rustix::net::sockopt;
+    sockopt::set_socket_keepalive(stream, true)?;
+    sockopt::set_tcp_keepidle(stream, keepalive)?;
+    sockopt::set_tcp_keepintvl(stream, (keepalive / 3).max(std::time::Duration::from_secs(1)))?;
+    sockopt::set_tcp_keepcnt(stream, 3)?;
+    Ok(())
+}

@@ -48,6 +48,7 @@ use crate::resp::commands::sentinel::announce_switches;
 use crate::resp::commands::watch::end_watches;
 use crate::resp::listener::Listener;
 use crate::resp::outage::close_subscribers;
+use crate::resp::server::ProgramListener;
 use crate::resp::shared::watches::NodeWatches;
 use crate::resp::shortage::relieve;
 use crate::resp::{FrontConfig, ListenerKind, Server, ServerHandle};
@@ -84,6 +85,7 @@ mod status;
 mod tasks;
 mod traces;
 
+pub use crate::error::StartError;
 use config::gossip_config;
 pub use config::{BindAddrs, GossipOptions, NodeConfig};
 use parts::{front_config, metric_sources, start_gossip, timing, view_hook};
@@ -99,30 +101,6 @@ const LISTEN_ON_LOOPBACK: Duration = Duration::from_millis(1_500);
 const LISTEN_ON_NETWORK: Duration = Duration::from_secs(4);
 /// Encoding a chunk of this size takes a fraction of a millisecond.
 const SNAPSHOT_CHUNK_BYTES: usize = 256 * 1024;
-/// Why a node did not start.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum StartError {
-    /// The configuration is invalid.
-    #[error("{0}")]
-    Invalid(String),
-    /// An address cannot be bound. Free the port or configure another address.
-    #[error("{key} {addr} cannot be bound: {reason}")]
-    Bind {
-        /// The configuration key.
-        key: &'static str,
-        /// The address.
-        addr: SocketAddr,
-        /// The cause.
-        reason: String,
-    },
-    /// The call was made outside a tokio runtime.
-    #[error("a node needs a tokio runtime: call this from an async function under #[tokio::main] or Runtime::block_on")]
-    NoRuntime,
-    /// Any other failure.
-    #[error("{0}")]
-    Failed(String),
-}
 
 /// Why a running node ended without a call to [`Node::shutdown`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -196,6 +174,16 @@ impl Node {
     #[doc(hidden)]
     pub fn client(&self) -> Client {
         self.inner.watch.driver.client()
+    }
+
+    /// Call this within the node's runtime.
+    pub(crate) fn program_listener(&self) -> ProgramListener {
+        let (client, front) = (self.client(), self.inner.front.clone());
+        ProgramListener { client, front, runtime: tokio::runtime::Handle::current() }
+    }
+
+    pub(crate) fn driver(&self) -> &DriverHandle {
+        &self.inner.watch.driver
     }
 
     /// As in `GET /v1/members`.

@@ -346,12 +346,15 @@ impl Core {
 
     /// The tasks for Redis clients.
     fn spawn_for_clients(&self, config: &NodeConfig, watch: &Watch) -> Vec<JoinHandle<()>> {
-        let (mut tasks, front, client) = (Vec::new(), &self.front, || self.driver.client());
+        let (front, client) = (&self.front, || self.driver.client());
+        // The program around the node can be a client, too.
+        let mut tasks = vec![
+            tokio::spawn(relieve(front.clone())),
+            tokio::spawn(end_watches(client(), front.clone())),
+            tokio::spawn(close_subscribers(client(), front.clone())),
+        ];
         if config.bind.serves_redis() {
-            tasks.push(tokio::spawn(relieve(front.clone())));
-            tasks.push(tokio::spawn(end_watches(client(), front.clone())));
             tasks.push(tokio::spawn(crate::resp::commands::agent::answer_calls(client(), front.clone())));
-            tasks.push(tokio::spawn(close_subscribers(client(), front.clone())));
             tasks.push(tokio::spawn(announce_switches(client(), front.clone(), self.view_changed.clone())));
         }
         if let Some(membership) = watch.membership.clone().filter(|_| config.bind.sentinel.is_some()) {

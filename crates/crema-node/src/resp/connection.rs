@@ -12,6 +12,7 @@
 //! Once a loop, `upkeep` reports to the client's account what the connection holds, including the room for replies.
 
 mod blocked;
+mod changes;
 pub(super) mod decode;
 mod gets;
 pub(super) mod inflight;
@@ -34,11 +35,14 @@ pub(crate) use window::MAX_IN_FLIGHT;
 
 use crate::clock;
 use crate::net::off_the_task;
-use crate::resp::client::ClientState;
+use crate::resp::client::{ClientState, Sends};
 use crate::resp::shared::diagnostics::monitor::Monitor;
 use crate::resp::shared::stats::Tally;
+use crate::resp::shared::{CLOSING, RUST_CLIENT};
 use crate::resp::shortage::Permission;
-use crate::resp::stream::{ClientStream, Reader, Writer, is_refusal};
+use crate::resp::stream::{ClientStream, is_refusal};
+use crate::resp::transport::{Reader, Transport, Writer};
+use crate::users::Account;
 use blocked::{Blocked, READ_AHEAD_BYTES};
 use crema_core::MonoTime;
 use crema_shard::client::request::{LARGE_VALUE, Sequencer};
@@ -113,30 +117,26 @@ struct Connection {
     heavy_pause: Option<Pause>,
     /// Of the users and settings in the last view.
     table_revision: u64,
+    /// A blocking command was served after its client had left.
+    has_hidden_result: bool,
 }
 
-pub(crate) async fn run(mut stream: ClientStream, link: Link) {
+pub(crate) async fn run(mut transport: Transport, link: Link) {
     let mut connection = Connection::new(link);
-    let (mut rd, wr) = stream.split();
+    let (mut rd, wr) = transport.split();
     let result = loop {
         match connection.serve(&mut rd, &wr).await {
             Ok(Served::Heavy) => connection = off_the_task(usize::MAX, connection, Connection::do_heavy_work).await,
             result => break result,
         }
     };
-    let result = match (result, connection.state.backup) {
-        (Ok(served), Some(flavour)) if connection.phase == Phase::Closing => {
-            let (front, user) = (&connection.link.front, &connection.state.login.user);
-            // Any change of the user ends it.
-            let is_allowed =
-                || front.users.accounts().get(&user.name).is_some_and(|now| now.user.describe() == user.describe());
-            sync::send(&front.backups, flavour, &wr, is_allowed).await.map(|()| served)
-        }
-        (result, _) => result,
+    let result = match result {
+        Ok(_) => connection.finish(&wr).await,
+        Err(error) => Err(error),
     };
     drop((rd, wr));
     let lingers = match result {
-        Ok(_) => connection.phase == Phase::Closing,
+        Ok(()) => connection.phase == Phase::Closing,
         Err(error) if is_refusal(&error) => {
             tracing::debug!(%error, client = %connection.link.info.peer, "a Redis client was refused");
             connection.link.front.stats.protocol_errors.fetch_add(1, Ordering::Relaxed);
@@ -147,6 +147,7 @@ pub(crate) async fn run(mut stream: ClientStream, link: Link) {
     };
     connection.link.info.has_ended.store(true, Ordering::Relaxed);
     drop(connection);
+    let Transport::Socket(mut stream) = transport else { return };
     stream.end_session();
     if lingers {
         // The connection ends in any case.
@@ -198,7 +199,28 @@ impl Connection {
             may_block: false,
             heavy_pause: None,
             table_revision: 0,
+            has_hidden_result: false,
             link,
+        }
+    }
+
+    /// What it sends after the replies to its commands.
+    async fn finish(&mut self, to: &Writer<'_>) -> io::Result<()> {
+        let (sends, is_idle) = (self.state.sends.take().filter(|_| self.phase == Phase::Closing), self.is_idle());
+        let (link, user) = (&self.link, &self.state.login.user);
+        // Any change of the user ends it.
+        let is_same = |now: &Account| now.user.describe() == user.describe();
+        let is_allowed = || link.info.is_program || link.front.users.accounts().get(&user.name).is_some_and(is_same);
+        match sends {
+            Some(Sends::Backup(flavour)) => sync::send(&link.front.backups, flavour, to, is_allowed).await,
+            Some(Sends::Changes(prefix, position)) => {
+                Box::pin(changes::send(link, (prefix, position), to, (user, is_allowed))).await
+            }
+            // Other clients would take it for a reply.
+            None if is_idle && !self.has_hidden_result && *link.info.name() == *RUST_CLIENT.as_bytes() => {
+                to.write_all(format!("-{CLOSING}\r\n").as_bytes(), LINGER).await
+            }
+            None => Ok(()),
         }
     }
 
@@ -223,7 +245,7 @@ impl Connection {
                 break;
             }
             if let Some(blocked) = &mut self.blocked {
-                blocked.update(&mut self.queue, &mut self.phase, &self.link);
+                self.has_hidden_result |= blocked.update(&mut self.queue, &mut self.phase, &self.link);
             }
             self.sequencer.limit_refusals(self.input.taken(), || self.input.end(rd));
             self.write_all(wr).await?;

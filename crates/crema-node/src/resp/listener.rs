@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use tokio::net::{TcpListener, TcpStream, UnixListener};
 
 /// Stands for both ends of a unix socket, which have no address.
-const NO_ADDRESS: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
+pub(super) const NO_ADDRESS: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 
 /// For each client that comes through HTTP: one end of a pair of sockets, and the client's address.
 pub(crate) type Arrivals = tokio::sync::mpsc::Receiver<(unix::UnixStream, std::net::IpAddr)>;

@@ -17,7 +17,7 @@
 //! | `client` | The state of one client, and the context of its commands. |
 //! | `outage`, `shortage` | Clients of a node that cannot serve, or that lacks memory. Each has a task. |
 //! | `shared` | The state that all connections share. |
-//! | `listener`, `stream`, `topology` | A port or a unix socket. A connection with or without TLS. The cluster as clients see it. |
+//! | `listener`, `stream`, `transport`, `topology` | A port or a unix socket. A socket with or without TLS. That, or a pipe from the program around the node. The cluster as clients see it. |
 //!
 //! A [`ListenerKind::Proxy`] sends every command to the shards of its keys. A [`ListenerKind::Cluster`] redirects
 //! cluster clients to the leader with `MOVED`. A [`ListenerKind::Sentinel`] is a proxy that claims to be a Sentinel.
@@ -39,6 +39,7 @@ pub(crate) mod testing;
 #[cfg(test)]
 mod tests;
 pub mod topology;
+mod transport;
 
 pub use server::{FrontConfig, FrontStats, ListenerKind, Server, ServerHandle};
 

@@ -22,7 +22,7 @@ use crate::resp::client::context::{Route, elsewhere, fail, refuse, route, send, 
 pub use crate::resp::client::{ClientState, Context, Joins, Multi, Plan};
 use crate::resp::commands::login::LoginDelayed;
 use crate::resp::commands::transaction::{self, dirty, exec, queue};
-use crate::resp::commands::{acl, backup, clients, local, pubsub, scripts, tracking, watch};
+use crate::resp::commands::{acl, backup, changes, clients, local, pubsub, scripts, tracking, watch};
 use crate::resp::outage;
 use crate::resp::shared::mode;
 use crate::resp::shared::stats::Counts;
@@ -143,6 +143,7 @@ fn decide(ctx: &Context<'_>, state: &mut ClientState, command: &Command<'_>, out
         Cmd::ClientTracking => tracking::plan(ctx, state, args, out),
         Cmd::Info if ctx.patient && clients::is_unblocking(state) => Plan::Hold,
         Cmd::Sync => backup::sync(state, args, out),
+        Cmd::WatchChanges => changes::watch(state, args, out),
         Cmd::ClientKill => {
             clients::plan_call(ctx, state, row, args).unwrap_or_else(|| clients::kill(ctx, state, args, out))
         }
@@ -192,6 +193,7 @@ fn needs_present_table(row: &Row) -> bool {
             row.cmd,
             Cmd::Scripts(_)
                 | Cmd::Exec
+                | Cmd::WatchChanges
                 | Cmd::Publish(_)
                 | Cmd::Acl(Acl::Setuser | Acl::Deluser | Acl::Unset)
                 | Cmd::ConfigGet

@@ -6,14 +6,17 @@
 //! ```
 
 use crate::clock;
-use crate::driver::client::{Client, Outbox};
+use crate::driver::client::{Client, Outbox, Stopped};
 use crate::net::log_limit::LogLimit;
+use crate::net::pipe::Pipe;
 use crate::resp::connection::{self, Link};
-use crate::resp::listener::{Accepted, Listener};
+use crate::resp::listener::{Accepted, Listener, NO_ADDRESS};
 pub use crate::resp::shared::{ClientInfo, FrontConfig, ListenerKind, stats::FrontStats};
 use crate::resp::stream::ClientStream;
+use crate::resp::transport::Transport;
 use std::collections::HashMap;
 use std::io::{self, Write as _};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -43,9 +46,17 @@ impl Place {
         ((taken as usize) < most).then_some(place)
     }
 
-    fn register(&mut self, info: Arc<ClientInfo>) {
-        self.id = Some(info.id);
-        self.front.clients.lock().expect("no panic while held").insert(info.id, info);
+    /// Registers a client with its address and that of this node. The program around the node has none.
+    async fn link(&mut self, client: &Client, addrs: Option<(SocketAddr, SocketAddr)>) -> Result<Link, Stopped> {
+        let (conn, front) = (client.open().await?, self.front.clone());
+        let id = front.client_ids.next(front.node, clock::now().wall.0);
+        let (peer, local) = addrs.unwrap_or((NO_ADDRESS, NO_ADDRESS));
+        let info = ClientInfo::new((id, conn.id()), peer, local, clock::mono(), conn.outbox().account().clone());
+        let info = Arc::new(info.of_program(addrs.is_none()));
+        let _ = info.outbox.set(conn.outbox().clone());
+        self.id = Some(id);
+        front.clients.lock().expect("no panic while held").insert(id, info.clone());
+        Ok(Link { conn, client: client.clone(), front, kind: ListenerKind::Proxy, info, draining: Arc::default() })
     }
 }
 
@@ -55,6 +66,31 @@ impl Drop for Place {
         if let Some(id) = self.id {
             self.front.clients.lock().expect("no panic while held").remove(&id);
         }
+    }
+}
+
+/// Where the program that contains the node connects as a Redis client. It needs no password, and `max_clients` does not
+/// refuse it.
+#[derive(Clone, Debug)]
+pub(crate) struct ProgramListener {
+    pub(crate) client: Client,
+    pub(crate) front: Arc<FrontConfig>,
+    /// The node's. That of a caller may end earlier.
+    pub(crate) runtime: Handle,
+}
+
+impl ProgramListener {
+    pub(crate) async fn connect(&self) -> Result<Pipe, Stopped> {
+        self.front.stats.connected.fetch_add(1, Ordering::Relaxed);
+        let (mut place, clock) = (Place { front: self.front.clone(), id: None }, self.client.clock());
+        let link = clock.scope(place.link(&self.client, None)).await?;
+        let (info, (near, far)) = (link.info.clone(), Pipe::pair());
+        let task = self.runtime.spawn(clock.scope(async move {
+            connection::run(Transport::Program(far), link).await;
+            drop(place);
+        }));
+        let _ = info.task.set(task.abort_handle());
+        Ok(near)
     }
 }
 
@@ -204,10 +240,7 @@ impl Acceptor {
     }
 
     /// An error means that the driver has stopped.
-    async fn admit(
-        &mut self,
-        Accepted { stream, peer, local, is_tcp }: Accepted,
-    ) -> Result<(), crate::driver::client::Stopped> {
+    async fn admit(&mut self, Accepted { stream, peer, local, is_tcp }: Accepted) -> Result<(), Stopped> {
         let stats = &self.front.stats;
         stats.accepted.fetch_add(1, Ordering::Relaxed);
         let Some(mut place) = Place::take(&self.front) else {
@@ -216,31 +249,20 @@ impl Acceptor {
             return Ok(());
         };
         if is_tcp
-            && let Err(error) = prepare(&stream, Duration::from_secs(self.front.keepalive_s()))
+            && let Err(error) = crate::net::prepare_socket(&stream, Duration::from_secs(self.front.keepalive_s()))
             && let Some(left_out) = self.log.allow()
         {
             tracing::debug!(%error, left_out, "cannot set the options of a RESP connection");
         }
-        let conn = self.client.open().await?;
-        let outbox = conn.outbox().clone();
-        let id = self.front.client_ids.next(self.front.node, clock::now().wall.0);
-        let info = Arc::new(ClientInfo::new((id, conn.id()), peer, local, clock::mono(), outbox.account().clone()));
-        let _ = info.outbox.set(outbox.clone());
-        place.register(info.clone());
-        let link = Link {
-            conn,
-            client: self.client.clone(),
-            front: self.front.clone(),
-            kind: self.kind,
-            info: info.clone(),
-            draining: self.draining.clone(),
-        };
+        let link = place.link(&self.client, Some((peer, local))).await?;
+        let link = Link { kind: self.kind, draining: self.draining.clone(), ..link };
+        let (info, outbox) = (link.info.clone(), link.conn.outbox().clone());
         let mut tls = self.front.tls.clone();
         // The bytes of a unix socket never leave the machine.
         tls.required &= is_tcp;
         let stream = ClientStream::new(stream, tls, self.front.auth_timeout);
         let connection = async move {
-            connection::run(stream, link).await;
+            connection::run(Transport::Socket(stream), link).await;
             drop(place);
         };
         let task = match &self.others {
@@ -257,20 +279,6 @@ impl Acceptor {
 fn is_clients_own(e: &io::Error) -> bool {
     use io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionRefused, ConnectionReset, Interrupted};
     matches!(e.kind(), ConnectionAborted | ConnectionReset | ConnectionRefused | BrokenPipe | Interrupted)
-}
-
-/// Idle connections are probed after `keepalive`, to detect clients whose machine has vanished.
-fn prepare(stream: &TcpStream, keepalive: Duration) -> io::Result<()> {
-    stream.set_nodelay(true)?;
-    if keepalive.is_zero() {
-        return Ok(());
-    }
-    use rustix::net::sockopt;
-    sockopt::set_socket_keepalive(stream, true)?;
-    sockopt::set_tcp_keepidle(stream, keepalive)?;
-    sockopt::set_tcp_keepintvl(stream, (keepalive / 3).max(Duration::from_secs(1)))?;
-    sockopt::set_tcp_keepcnt(stream, 3)?;
-    Ok(())
 }
 
 /// The line fits into any send buffer, so this does not block.

@@ -49,3 +49,30 @@ fn embedded_nodes_keep_their_defaults() {
     }
     pin("embedded-defaults", lines).unwrap();
 }
+
+/// The settings whose method has another name than `with_` and their own, without a unit.
+const OTHER_NAMES: &[(&str, &str)] = &[
+    ("cluster", "with_cluster_name"),
+    ("node_id raft_addr", "new"),
+    ("initial_members", "with_seed_nodes"),
+    ("seeds gossip_addr auto_add_voters auto_remove_voters", "with_memberlist"),
+    ("unix_socket_mode", "with_unix_socket"),
+    ("cluster_cert_file cluster_cert_key_file cluster_ca_file", "with_cluster_cert_files"),
+    ("tls_cert_file tls_key_file", "with_tls_files"),
+    ("requirepass_file", "with_requirepass"),
+    ("otlp_addr trace_one_in", "with_traces"),
+];
+/// The program around a node chooses its id, its processes and its log.
+const NOT_FOR_PROGRAMS: [&str; 4] = ["node_id_from_hostname", "parent_process", "log", "log_format"];
+
+#[test]
+fn each_setting_has_its_method_in_the_rust_api() {
+    let is_missing = |name: &&str| {
+        let other = OTHER_NAMES.iter().find(|(settings, _)| settings.split(' ').any(|setting| setting == *name));
+        let own = format!("with_{}", name.trim_end_matches("_ms").trim_end_matches("_s"));
+        !include_str!("../embed/config.rs")
+            .contains(&format!("pub fn {}(", other.map_or(&own[..], |(_, method)| method)))
+    };
+    let missing = Config::META.fields.iter().map(|field| field.name).filter(is_missing);
+    assert_eq!(Vec::from_iter(missing), NOT_FOR_PROGRAMS, "add a method to CacheConfig");
+}

@@ -2,18 +2,20 @@ use super::*;
 use crate::driver::Input;
 use crate::driver::client::{Client, ClientInput, Outbox};
 use crate::embed::ShardId;
-use crate::embed::client::lane::{MAX_DIRECT_REQUESTS, OVERDUE_AFTER, Slab, Waiting};
-use crate::embed::client::{BUDGET_UNITS, LANES, OwnedRequest, READ_TIMED_OUT};
 use crate::embed::leaders::MultiRaftCacheConfig;
 use crate::embed::memberlist::{MemberlistConfig, MemberlistDiscovery, MemberlistEvent, PeerManagementConfig};
 use crate::node::StartError;
 use crate::node::config::{BindAddrs, GossipTuning};
+use crate::operations::lane::{MAX_DIRECT_REQUESTS, OVERDUE_AFTER, Slab, Waiting};
+use crate::operations::{BUDGET_UNITS, LANES, OwnedRequest, READ_TIMED_OUT};
 use crate::testing::{PATIENCE, eventually, in_time, pace_clock};
+use crate::{EventReceiver, KeyRing, NodeId};
 use arc_swap::ArcSwap;
 use crema_core::operation::keys::{Exists, Pttl};
 use crema_core::operation::string::Get;
 use crema_core::store::TableWriter;
 use crema_core::value::{Edit, Value};
+use crema_core::{KeyRef, OpError, Reply, limits};
 use crema_core::{LogTime, MonoTime, Published, Slot, SlotRange, Term};
 use crema_shard::{ClientMemory, ClientRequest, ClientResult, ConnId, ReadMode, Refusal, RoutingView, ShardRoute};
 use std::collections::HashMap;
@@ -190,7 +192,7 @@ async fn without_gossip_all_leaders_are_known_and_a_further_node_joins() {
     };
     // `add_peer` waits for the new node only after its first connection attempt.
     let connects = async {
-        while !nodes[0].inner.node.may_come(crema_core::NodeId(5)) {
+        while !nodes[0].own().unwrap().node.may_come(crema_core::NodeId(5)) {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
@@ -508,7 +510,8 @@ async fn add_peer_waits_for_a_discovered_node_that_is_suspect() {
     first.wait_until_ready(PATIENCE).await.unwrap();
     let seeds = vec![first.memberlist_members().await[0].gossip_addr.unwrap().into()];
     let second = start(2, seeds.clone()).await;
-    let is = |state| first.inner.node.real().members().iter().any(|m| m.node_id == 2 && m.state == state);
+    let is =
+        |state| first.own().unwrap().node.real().unwrap().members().iter().any(|m| m.node_id == 2 && m.state == state);
     eventually("node 2 is discovered", || is("alive")).await;
     drop(second);
     eventually("node 2 is suspect", || is("suspect")).await;

@@ -1,8 +1,8 @@
 //! Reads the replies of commands on collections, which are RESP2.
 
 use super::{Element, decode};
-use crate::embed::cache::unexpected;
-use crate::embed::error::{CacheError, Result};
+use crate::error::{CacheError, Result};
+use crate::operations::values::unexpected;
 use bytes::Bytes;
 use crema_core::Reply;
 use crema_core::resp::read::{self, Item};

@@ -37,7 +37,8 @@ impl<T: Element> List<T> {
     /// their arrival.
     ///
     /// If you drop the future, for example in `tokio::select!`, its element goes back to the list. If this node dies or is
-    /// cut off just after the call, the element can go back, too, and is then delivered twice.
+    /// cut off just after the call, the element can go back, too, and is then delivered twice. A remote handle that loses its node
+    /// while it waits gets [`OutcomeUnknown`](crate::CacheError::OutcomeUnknown).
     pub async fn wait_pop_front(&self, timeout: Duration) -> Result<Option<T>> {
         self.0.wait_to_pop("blpop", timeout).await?.map(|[_key, element]| element.element()).transpose()
     }

@@ -1,7 +1,7 @@
 //! Hashes, lists, sets, sorted sets and streams with elements of Rust types.
 //!
 //! ```text
-//!   method --arguments of a Redis command--> parse --Op--> CacheClient --RESP--> Answer --> Rust value
+//!   method --arguments of a Redis command--> Backend --RESP--> Answer --> Rust value
 //! ```
 
 mod answer;
@@ -11,13 +11,12 @@ pub(crate) mod set;
 pub(crate) mod sorted_set;
 pub(crate) mod stream;
 
-use crate::embed::cache::{DistributedCache, check_value, milliseconds};
-use crate::embed::error::{CacheError, Result};
+use crate::embed::cache::DistributedCache;
+use crate::embed::readable::{Readable, sealed};
+use crate::error::{CacheError, Result};
+use crate::operations::values::milliseconds;
 use answer::Answer;
 use bytes::Bytes;
-use crema_core::Op;
-use crema_core::command::{Caller, OwnedArgs, Parsed, parse};
-use crema_shard::ReadLevel;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -50,7 +49,7 @@ fn is_text<T: Element>() -> bool {
     TypeId::of::<T>() == TypeId::of::<String>()
 }
 
-fn encode<T: Element>(element: &(impl AsElement<T> + ?Sized)) -> Result<Vec<u8>> {
+pub(super) fn encode<T: Element>(element: &(impl AsElement<T> + ?Sized)) -> Result<Vec<u8>> {
     let bytes = if is_text::<T>() {
         let text = serde_json::to_value(element).and_then(serde_json::from_value);
         text.map(String::into_bytes).map_err(|error| error.to_string())
@@ -101,15 +100,11 @@ impl Key {
     }
 
     async fn execute(&self, args: &[&[u8]]) -> Result<Answer> {
-        let (args, client) = (copy_args(args)?, self.cache.client());
-        Answer::of(match self.parse(&args)? {
-            op if op.is_write() => client.execute(op).await?,
-            op => client.read(op, ReadLevel::Linearizable).await?,
-        })
+        Answer::of(self.cache.backend().execute_words(args, false).await?)
     }
 
     async fn block(&self, args: &[&[u8]]) -> Result<Answer> {
-        Answer::of(self.cache.client().block(self.parse(&copy_args(args)?)?).await?)
+        Answer::of(self.cache.backend().execute_words(args, true).await?)
     }
 
     /// Executes `command KEY timeout`, such as BLPOP.
@@ -118,24 +113,11 @@ impl Key {
         self.block(&[command.as_bytes(), &self.name, &seconds]).await?.unless_nil(Answer::array)
     }
 
-    fn parse<'a>(&self, args: &'a OwnedArgs) -> Result<Op<'a>> {
-        match parse(args.args(), Caller { seed: self.cache.client().new_seed(), ..Caller::default() }) {
-            Ok(Parsed::One(op)) => Ok(op),
-            Ok(_) => Err(CacheError::Invalid("this is not a command on a collection".to_owned())),
-            Err(refused) => Err(CacheError::Invalid(refused.to_string())),
-        }
-    }
-
     /// One step of HSCAN or SSCAN: the elements, and the next cursor.
     async fn scan(&self, command: &str, cursor: u64) -> Result<(Answer, Option<u64>)> {
         let [next, elements] = self.call(command, &[&text(cursor), b"count", PAGE_ELEMENTS]).await?.array()?;
         Ok((elements, Some(next.parse()?).filter(|next| *next != 0)))
     }
-}
-
-fn copy_args(args: &[&[u8]]) -> Result<OwnedArgs> {
-    args.iter().try_for_each(|arg| check_value(arg))?;
-    Ok(OwnedArgs::new(args.iter().copied()))
 }
 
 /// Defines what all handles have. Derived traits would demand the same traits of `T`.
@@ -156,6 +138,10 @@ macro_rules! handle {
         }
 
         impl<T> $name<T> {
+            pub(in crate::embed) fn key(&self) -> &[u8] {
+                &self.0.name
+            }
+
             /// The number of elements.
             pub async fn len(&self) -> Result<usize> {
                 self.0.call($len_command, &[]).await?.integer()
@@ -164,6 +150,14 @@ macro_rules! handle {
             /// Whether it has no elements.
             pub async fn is_empty(&self) -> Result<bool> {
                 Ok(self.len().await? == 0)
+            }
+        }
+
+        impl<T> Readable for $name<T> {}
+
+        impl<T> sealed::Readable for $name<T> {
+            fn through(&self, cache: &DistributedCache) -> Self {
+                $name(Key { cache: cache.clone(), name: self.0.name.clone() }, PhantomData)
             }
         }
 

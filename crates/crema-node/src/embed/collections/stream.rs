@@ -4,7 +4,7 @@ use super::*;
 use std::str::FromStr;
 
 /// The field of an entry that holds the element.
-const FIELD: &[u8] = b"value";
+pub(in crate::embed) const FIELD: &[u8] = b"value";
 /// Keeps one claim within the work that a request may do.
 const MAX_CLAIMED: usize = 10_000;
 

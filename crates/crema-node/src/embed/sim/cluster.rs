@@ -12,21 +12,30 @@ use crate::clock::NodeClock;
 use crate::driver::client::{Client, ClientInput, Outbox};
 use crate::driver::{DriverHandle, Input, Inputs};
 use crate::embed::NodeId;
-use crate::embed::cache::DistributedCache;
-use crate::embed::client::CacheClient;
+use crate::embed::cache::{DistributedCache, OwnNode};
+use crate::embed::connections::Connections;
+use crate::embed::leaders::Coordinator;
+use crate::embed::node::EmbeddedNode;
 use crate::embed::simulated_node::{Phase, SimulatedNode, raft_addr};
 use crate::http::source::Facts;
+use crate::operations::CacheClient;
+use crate::resp::FrontConfig;
+use crate::resp::commands::watch::end_watches;
+use crate::resp::outage::close_subscribers;
+use crate::resp::server::ProgramListener;
+use crate::resp::shared::watches::NodeWatches;
 use arc_swap::ArcSwap;
-use crema_core::{MonoTime, NodeId as Id};
+use crema_core::{MonoTime, NodeId as Id, WallTime};
 use crema_gossip::events::EventHub;
 use crema_shard::sim::{Options, Step, World};
-use crema_shard::{ConnId, RoutingView, VoterResult};
+use crema_shard::{ConnId, RoutingView, Token, VoterResult};
 use crossbeam::channel::Receiver;
 use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
+use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -78,6 +87,7 @@ struct Process {
     events: Arc<EventHub>,
     cache_client: CacheClient,
     cache: DistributedCache,
+    front: Arc<FrontConfig>,
     /// See [`Cluster::spawn`].
     tasks: JoinSet<()>,
 }
@@ -88,6 +98,8 @@ impl Cluster {
         // Embedded nodes have no parent process that reports their end. Gossip would cross a partition.
         world.conditions.reports = false;
         world.conditions.gossip = None;
+        // A job can run several times, and must ask the same questions each time.
+        world.worker = |job, shards| job.run(&mut *crate::script::engine(0, None), shards);
         let state = State {
             world,
             began: Instant::now(),
@@ -259,8 +271,13 @@ impl State {
         let view = world.host(node).map(|host| host.view()).unwrap_or_default();
         let view = Arc::new(ArcSwap::new(view));
         let offset = MonoTime(world.clock(node).mono.0 - world.now());
-        let client = Client::new(inputs.clone(), view.clone(), world.client_memory(node))
-            .simulated(self.started << 32, NodeClock::Simulated { began: self.began, offset });
+        let wall = WallTime(world.clock(node).wall.0.saturating_sub(world.now() / 1_000_000));
+        let clock = NodeClock::Simulated { began: self.began, offset, wall };
+        let client =
+            Client::new(inputs.clone(), view.clone(), world.client_memory(node)).simulated(self.started << 32, clock);
+        let (front, tasks) = front(node, &client, self.started);
+        let listener = ProgramListener { client: client.clone(), front: front.clone(), runtime: Handle::current() };
+        let connections = Connections::to_own_node(listener);
         let (phase, watched) = watch::channel(Phase::Running);
         let events = Arc::new(EventHub::default());
         let facts = Facts {
@@ -282,10 +299,16 @@ impl State {
         };
         let cache_client = open(client.clone());
         let name = format!("{}.{}", node.0, self.started);
-        let cache = DistributedCache::simulated(simulated, cache_client.clone(), client.clone(), name);
-        let tasks = JoinSet::new();
+        let coordinator = Some(Arc::new(Coordinator::new(client.clone(), std::sync::Weak::new())));
+        let own = OwnNode {
+            node: EmbeddedNode::Simulated(Box::new(simulated)),
+            client: cache_client.clone(),
+            coordinator,
+            acl_file: None,
+        };
+        let cache = DistributedCache::of_node(own, connections, name);
         let inputs = Some(receiver);
-        self.processes.insert(node, Process { inputs, client, view, phase, events, cache_client, cache, tasks });
+        self.processes.insert(node, Process { inputs, client, view, phase, events, cache_client, cache, front, tasks });
     }
 
     /// Ends the node and the rest of its program.
@@ -302,6 +325,8 @@ impl State {
         process.phase.send_replace(phase);
         process.inputs = None;
         process.cache_client.close();
+        process.cache.backend().connections().close();
+        process.front.clients().iter().for_each(|client| client.disconnect());
         process.events.close();
         self.conns.retain(|_, conn| conn.node != node);
         self.voter_changes.retain(|_, (asked, _)| *asked != node);
@@ -347,7 +372,9 @@ impl State {
                 }
                 Input::Client(ClientInput::Requests(requests)) => {
                     for request in requests.into_iter().filter(|request| self.conns.contains_key(&request.conn)) {
-                        self.world.request(node, request);
+                        // Such a request has no result.
+                        let send = if request.token == Token(u64::MAX) { World::report } else { World::request };
+                        send(&mut self.world, node, request);
                     }
                 }
                 Input::Voters(nodes, approved, reply) => {
@@ -366,6 +393,7 @@ impl State {
                 Input::ObjectionTo(change, reply) => {
                     _ = self.world.host(node).map(|host| reply.send(host.objection_to(change, self.world.clock(node))));
                 }
+                Input::Finalize(_) => self.world.finalize(node),
                 Input::Drain => self.world.stop(node),
                 Input::Stop => stops = true,
                 // The embedding API sends no other inputs.
@@ -384,16 +412,25 @@ impl State {
             if let Some(host) = self.world.host(*node) {
                 let view = host.view();
                 if !Arc::ptr_eq(&view, &process.view.load()) {
-                    process.view.store(view);
+                    process.view.store(view.clone());
+                    process.front.follow(&view);
                 }
             }
         }
         for node in self.world.drained.drain(..) {
             self.processes[&node].phase.send_replace(Phase::Drained);
         }
+        for (conn, deadline) in std::mem::take(&mut self.world.postponed) {
+            self.conns.get(&conn).inspect(|conn| conn.outbox.postpone(deadline));
+        }
         for finished in self.world.finished.drain(..) {
             if let Some(conn) = self.conns.get(&finished.conn) {
                 conn.outbox.deliver([(finished.token, finished.result)]);
+            }
+        }
+        for (_, delivery) in self.world.deliveries.drain(..) {
+            if let Some(conn) = self.conns.get(&delivery.conn) {
+                conn.outbox.deliver_messages([delivery]);
             }
         }
         for (node, result) in self.world.recoveries.drain(..) {
@@ -407,6 +444,17 @@ impl State {
             }
         }
     }
+}
+
+/// What the Redis commands of a node's program need, and its tasks.
+fn front(node: Id, client: &Client, seed: u64) -> (Arc<FrontConfig>, JoinSet<()>) {
+    let mut front = FrontConfig::new(node, "simulation");
+    (front.started, front.client_memory) = (client.mono(), client.memory().clone());
+    front.watches = Arc::new(NodeWatches::new(seed));
+    let (front, mut tasks) = (Arc::new(front), JoinSet::new());
+    tasks.spawn(client.clock().scope(end_watches(client.clone(), front.clone())));
+    tasks.spawn(close_subscribers(client.clone(), front.clone()));
+    (front, tasks)
 }
 
 /// Only a full queue could make this wait, and this one is empty.

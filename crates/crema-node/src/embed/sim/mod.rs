@@ -85,7 +85,10 @@
 //!   The list of members comes from the cluster's table.
 //! - [`set_cluster_keys`](crate::DistributedCache::set_cluster_keys) returns
 //!   [`CacheError::Invalid`](crate::CacheError::Invalid).
+//! - So do `backup`, `restore` and `reload_acl_file`.
 //! - Addresses of nodes are placeholders.
+//! - `call` takes all commands on data, scripts and messages. In scripts, `math.random` always begins with the same
+//!   numbers, and commands about nodes do not work.
 //! - A read from the node's own replica takes a millisecond of simulated time.
 
 mod cluster;

@@ -111,6 +111,9 @@ impl ClientState {
     /// Takes the present rights of its user. Returns whether the connection may stay open.
     pub(crate) fn follow_users(&mut self, accounts: &Accounts) -> bool {
         let login = &mut self.login;
+        if self.info.is_program {
+            return true;
+        }
         let Some(account) = accounts.get(&login.user.name).filter(|account| account.since == login.since) else {
             return false;
         };

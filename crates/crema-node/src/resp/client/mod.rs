@@ -10,11 +10,13 @@ pub(crate) use login::{INVALIDATIONS, Identity};
 pub(crate) use node_settings::NodeSetting;
 pub(crate) use sent_scripts::SentScripts;
 
+use crate::operations::feed::WatchPosition;
 use crate::resp::shared::cluster_port::KnownOwners;
 use crate::resp::shared::mode::Appearance;
 use crate::resp::shared::stats::Counts;
 use crate::resp::shared::watches::WatchGuard;
 use crate::resp::shared::{ClientInfo, FrontConfig};
+use crate::users::User;
 use bytes::Bytes;
 use crema_core::command::{Caller, Origin, Row};
 use crema_core::operation::rdb::file::Flavour;
@@ -63,8 +65,7 @@ pub struct ClientState {
     pub monitors: bool,
     /// The client has sent `REPLCONF rdb-only 1`.
     pub(crate) wants_only_rdb: bool,
-    /// The client has sent SYNC.
-    pub(crate) backup: Option<Flavour>,
+    pub(crate) sends: Option<Sends>,
     /// What reads under a lease have counted since the connection took it.
     pub(crate) read: Counts,
     /// Reserved for large replies of such reads, until the connection has counted the output.
@@ -81,7 +82,10 @@ pub struct ClientState {
 
 impl ClientState {
     pub(crate) fn new(info: Arc<ClientInfo>, front: &FrontConfig) -> ClientState {
-        let login = Identity::new(&front.users.accounts());
+        let mut login = Identity::new(&front.users.accounts());
+        if info.is_program {
+            login.user = Arc::new(User::with_all_rights(Vec::new()));
+        }
         info.set_user(login.user.name.clone());
         ClientState {
             info,
@@ -107,7 +111,7 @@ impl ClientState {
             command: "",
             monitors: false,
             wants_only_rdb: false,
-            backup: None,
+            sends: None,
             read: Counts::default(),
             grants: Vec::new(),
             may_delay: false,
@@ -152,6 +156,15 @@ impl ClientState {
             + self.login.bytes()
             + self.operation.capacity()
     }
+}
+
+/// What a connection sends in place of further replies.
+#[derive(Debug)]
+pub(crate) enum Sends {
+    /// After SYNC.
+    Backup(Flavour),
+    /// After WATCHCHANGES, for the keys with this prefix.
+    Changes(Bytes, Option<WatchPosition>),
 }
 
 /// What CLIENT REPLY has chosen.

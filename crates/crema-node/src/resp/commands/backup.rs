@@ -1,7 +1,7 @@
 //! BGSAVE, LASTSAVE, and the commands with which `redis-cli --rdb` and `crema backup` ask for a backup.
 
 use crate::resp::client::context::fail;
-use crate::resp::client::{ClientState, Context, Plan};
+use crate::resp::client::{ClientState, Context, Plan, Sends};
 use crate::resp::shared::FrontConfig;
 use bytes::BytesMut;
 use crema_core::Now;
@@ -55,6 +55,6 @@ pub(crate) fn sync(state: &mut ClientState, args: Args<'_>, out: &mut BytesMut) 
     if !state.wants_only_rdb {
         return fail(NO_REPLICAS, out);
     }
-    state.backup = Some(flavour);
+    state.sends = Some(Sends::Backup(flavour));
     Plan::Close
 }

@@ -127,6 +127,7 @@ pub(crate) fn run(
         | Cmd::Quit
         | Cmd::Scripts(_)
         | Cmd::Sync
+        | Cmd::WatchChanges
         | Cmd::Watch
         | Cmd::Container => {
             encode::err(out, b"internal error: no such local command");

@@ -3,6 +3,7 @@
 pub(crate) mod acl;
 pub(crate) mod agent;
 pub(crate) mod backup;
+pub(crate) mod changes;
 mod client_filters;
 pub(crate) mod clients;
 mod describe;

@@ -54,9 +54,10 @@ impl Blocked {
         self.refusal = Some(refusal);
     }
 
-    /// Call this after new results, and before their replies are written.
-    pub(super) fn update(&mut self, queue: &mut Queue, phase: &mut Phase, link: &Link) {
-        let Some(command) = queue.get(self.token) else { return };
+    /// Call this after new results, and before their replies are written. Returns whether the command may have been
+    /// executed, although its client gets no reply.
+    pub(super) fn update(&mut self, queue: &mut Queue, phase: &mut Phase, link: &Link) -> bool {
+        let Some(command) = queue.get(self.token) else { return false };
         self.has_waited = link.conn.outbox().has_blocked(self.token);
         let waits = self.has_waited && !command.is_finished();
         link.info.set_wait(waits.then(|| link.conn.wait(self.token)));
@@ -64,13 +65,14 @@ impl Blocked {
             (*phase, self.client_has_left) = (Phase::Closing, true);
         }
         if *phase != Phase::Closing && self.refusal.is_none() {
-            return;
+            return false;
         }
         if waits && !std::mem::replace(&mut self.is_interrupted, true) {
             link.conn.wait(self.token).signal(WaitSignal::Interrupt);
         }
         // Clients connect again after a closed connection, but many give up after an error.
         let got_nothing = command.reply.result() == Some(&ClientResult::Reply(Reply::Error(OpError::Unblocked)));
+        let is_hidden = self.client_has_left && command.is_finished() && !got_nothing;
         // A reply that has begun must end.
         if let Some(refusal) = self.refusal.take_if(|_| command.reply.result().is_some()) {
             if !got_nothing {
@@ -82,6 +84,7 @@ impl Blocked {
         if self.client_has_left || got_nothing && *phase == Phase::Closing {
             queue.silence(self.token);
         }
+        is_hidden
     }
 
     /// Whether this command has waited for a key. It is then neither slow nor lost.

@@ -4,7 +4,7 @@ use super::decode::{Decoder, ProtocolError};
 use super::read_ahead::ReadAhead;
 use crate::net::off_the_task;
 use crate::resp::size_limits::SizeLimits;
-use crate::resp::stream::Reader;
+use crate::resp::transport::Reader;
 use bytes::{Buf, BytesMut};
 use crema_core::command::Args;
 use std::io;

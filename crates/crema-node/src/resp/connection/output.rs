@@ -1,7 +1,7 @@
 //! The bytes for the client, until its socket takes them.
 
 use super::input::{HEAVY_BYTES, KEPT_BUFFER};
-use crate::resp::stream::Writer;
+use crate::resp::transport::Writer;
 use bytes::{Buf, Bytes, BytesMut};
 use crema_core::MonoTime;
 use crema_core::resp::encode;

@@ -8,7 +8,7 @@ use super::window::MAX_OUTPUT_BYTES;
 use super::{Connection, resending};
 use crate::clock;
 use crate::resp::commands::pubsub;
-use crate::resp::stream::Writer;
+use crate::resp::transport::Writer;
 use crema_core::{MonoTime, Reply};
 use crema_shard::client::request::result_size;
 use crema_shard::{ClientResult, Content, Refusal, RoutingView, Token};

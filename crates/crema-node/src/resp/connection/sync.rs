@@ -7,11 +7,11 @@
 //! A failure before the file is an error reply. A later one ends the connection without the second mark.
 
 use crate::backup::{Backups, Sink};
-use crate::resp::stream::Writer;
+use crate::resp::transport::Writer;
 use bytes::BytesMut;
 use crema_core::operation::rdb::file::Flavour;
 use crema_core::resp::encode;
-use std::io::{self, IoSlice};
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -20,7 +20,6 @@ use tokio::time::timeout;
 const KEEPALIVE: Duration = Duration::from_secs(1);
 /// Replicas are reserved meanwhile.
 const STALLED: Duration = Duration::from_secs(60);
-const WRITE_BYTES: usize = 256 * 1024;
 
 /// `None` ends a complete file.
 struct ToClient(mpsc::Sender<Option<Vec<u8>>>);
@@ -81,16 +80,6 @@ async fn refuse(to: &Writer<'_>, why: &str) -> io::Result<()> {
     write(to, &out).await
 }
 
-async fn write(to: &Writer<'_>, mut bytes: &[u8]) -> io::Result<()> {
-    while !bytes.is_empty() {
-        timeout(STALLED, to.writable()).await??;
-        match to.try_write(&[IoSlice::new(&bytes[..bytes.len().min(WRITE_BYTES)])]) {
-            Ok(written) => bytes = &bytes[written..],
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-            Err(error) => return Err(error),
-        }
-        // This can be the thread of the driver.
-        tokio::task::yield_now().await;
-    }
-    Ok(())
+async fn write(to: &Writer<'_>, bytes: &[u8]) -> io::Result<()> {
+    to.write_all(bytes, STALLED).await
 }

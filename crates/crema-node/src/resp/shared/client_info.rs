@@ -16,6 +16,8 @@ pub struct ClientInfo {
     pub id: u64,
     /// What the host calls its connection.
     pub(crate) conn: ConnId,
+    /// It is the program that contains this node, and has all rights.
+    pub(crate) is_program: bool,
     pub peer: SocketAddr,
     /// The node's address as the client reached it.
     pub local: SocketAddr,
@@ -51,6 +53,10 @@ pub struct ClientInfo {
 }
 
 impl ClientInfo {
+    pub(crate) fn of_program(self, is_program: bool) -> ClientInfo {
+        ClientInfo { is_program, ..self }
+    }
+
     pub(crate) fn new(
         (id, conn): (u64, ConnId),
         peer: SocketAddr,
@@ -61,6 +67,7 @@ impl ClientInfo {
         ClientInfo {
             id,
             conn,
+            is_program: false,
             peer,
             local,
             since: now,

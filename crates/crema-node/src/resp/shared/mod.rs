@@ -40,6 +40,10 @@ use std::time::Duration;
 use waiting::Waiting;
 use watches::NodeWatches;
 
+/// The name of the connections of the Rust API. When the node closes one, its last reply is [`CLOSING`].
+pub(crate) const RUST_CLIENT: &str = "crema-rust";
+pub(crate) const CLOSING: &str = "CLOSING the node has closed the connection; the command was not executed";
+
 /// Fill the public fields before the first listener starts.
 #[derive(Debug)]
 pub struct FrontConfig {
@@ -81,6 +85,8 @@ pub struct FrontConfig {
     pub(crate) diagnostics: Diagnostics,
     pub(crate) logins: Arc<Logins>,
     pub(crate) watches: Arc<NodeWatches>,
+    /// For WATCHCHANGES.
+    pub(crate) watch_places: tokio::sync::Semaphore,
     pub(crate) evaluated: Evaluated,
     pub durable: bool,
     pub(crate) backups: Arc<crate::backup::Backups>,
@@ -124,6 +130,7 @@ impl FrontConfig {
             diagnostics: Diagnostics::default(),
             logins: Arc::default(),
             watches: Arc::default(),
+            watch_places: tokio::sync::Semaphore::new(crate::operations::feed::MAX_WATCHES),
             evaluated: Evaluated::default(),
             durable: false,
             backups: Arc::default(),

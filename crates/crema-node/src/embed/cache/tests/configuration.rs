@@ -78,7 +78,9 @@ async fn redis_and_http_need_the_password() {
     let any = addr("127.0.0.1:0");
     let config = CacheConfig::new(1, any).with_redis_addr(any).with_http_addr(any).with_requirepass("s3cret");
     let cache = DistributedCache::new(config).await.unwrap();
-    let at = |name: &str| cache.inner.node.real().addresses().iter().find(|(key, _)| *key == name).unwrap().1;
+    let at = |name: &str| {
+        cache.own().unwrap().node.real().unwrap().addresses().iter().find(|(key, _)| *key == name).unwrap().1
+    };
     let say = async |to: SocketAddr, text: &str| {
         let mut stream = tokio::net::TcpStream::connect(to).await.unwrap();
         stream.write_all(text.as_bytes()).await.unwrap();
@@ -166,10 +168,11 @@ async fn a_second_process_with_the_same_id_fails_and_the_first_one_continues() {
     };
     tokio::time::timeout(PATIENCE, reported).await.expect("it reports why it is not ready");
     assert_eq!(rival.failure(), None, "it retries first");
-    let failure = tokio::time::timeout(PATIENCE, rival.inner.node.real().failed()).await.expect("it ends");
+    let failure =
+        tokio::time::timeout(PATIENCE, rival.own().unwrap().node.real().unwrap().failed()).await.expect("it ends");
     assert!(names_rival(&failure.reason) && failure.is_configuration, "{failure}");
     for node in &nodes {
-        assert_eq!((node.failure(), node.inner.node.not_ready()), (None, None));
+        assert_eq!((node.failure(), node.own().unwrap().node.not_ready()), (None, None));
     }
     nodes[1].put("k", "v").await.unwrap();
     assert_eq!(nodes[0].get("k").await, Ok(Some("v".into())));

@@ -1,7 +1,7 @@
-//! Errors of the embedding API.
+//! Errors of the Rust API.
 
-use crate::node::StartError;
 use crema_shard::{Refusal, VoterError};
+use std::net::SocketAddr;
 
 pub(crate) type Result<T, E = CacheError> = std::result::Result<T, E>;
 
@@ -25,12 +25,19 @@ pub enum CacheError {
     /// The request, the configuration or the type of the value is wrong. Nothing was changed.
     #[error("invalid: {0}")]
     Invalid(String),
-    /// An element of a collection does not fit its Rust type. The operation was executed: a popped element is only here.
+    /// An element of a collection, or a reply, does not fit its Rust type. The operation was executed: a popped element is only here.
     #[error("an element does not fit its type ({reason}): use the type that has written it")]
     Unreadable {
-        /// The element as it was stored.
+        /// The element as it was stored, or the reply in RESP.
         bytes: bytes::Bytes,
         /// The reason.
+        reason: String,
+    },
+    /// A command of a pipeline, a transaction or a script has failed. The other ones may have been executed.
+    #[error("partly executed: {reason}")]
+    #[non_exhaustive]
+    Partial {
+        /// The first error.
         reason: String,
     },
     /// The node could not start.
@@ -53,10 +60,35 @@ pub enum CacheError {
         /// Their names, for people.
         shards: String,
     },
-    /// This node has stopped, and nothing was executed. If you did not stop it, see
+    /// This node or handle has stopped, and nothing was executed. If you did not stop it, see
     /// [`crate::DistributedCache::failure`].
     #[error("this node has stopped, and nothing was executed: if you did not stop it, failure() returns the reason")]
     Stopped,
+}
+
+/// Why a node did not start.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum StartError {
+    /// The configuration is invalid.
+    #[error("{0}")]
+    Invalid(String),
+    /// An address cannot be bound. Free the port or configure another address.
+    #[error("{key} {addr} cannot be bound: {reason}")]
+    Bind {
+        /// The configuration key.
+        key: &'static str,
+        /// The address.
+        addr: SocketAddr,
+        /// The cause.
+        reason: String,
+    },
+    /// The call was made outside a tokio runtime.
+    #[error("a node needs a tokio runtime: call this from an async function under #[tokio::main] or Runtime::block_on")]
+    NoRuntime,
+    /// Any other failure.
+    #[error("{0}")]
+    Failed(String),
 }
 
 pub(crate) fn voter_error(error: VoterError) -> CacheError {

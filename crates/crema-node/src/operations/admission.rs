@@ -1,7 +1,7 @@
 //! Counts the operations in flight, and refuses new ones when the node stops.
 
 use super::{CacheClient, Shared};
-use crate::embed::error::{CacheError, Result};
+use crate::error::{CacheError, Result};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 

@@ -1,12 +1,14 @@
-//! Sends the operations of the embedding API. Local replicas answer reads if they may. All other requests share a few
+//! Sends the operations of the Rust API to the driver. Local replicas answer reads if they may. All other requests share a few
 //! driver connections.
 
 mod admission;
-pub(super) mod lane;
+pub(crate) mod batch;
+pub(crate) mod feed;
+pub(crate) mod lane;
+pub(crate) mod values;
 
 use crate::driver::client::{Client, Stopped};
-use crate::embed::VIEW_POLL_INTERVAL;
-use crate::embed::error::{CacheError, Result, refusal};
+use crate::error::{CacheError, Result, refusal};
 use bytes::Bytes;
 use crema_core::command::check_version;
 use crema_core::operation::blocking::Block;
@@ -20,6 +22,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+
+pub(crate) const VIEW_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Several lanes reduce lock contention. Concurrent requests have no order, so any lane can take one.
 pub(crate) const LANES: usize = 8;
@@ -48,17 +52,17 @@ pub(crate) const READ_TIMED_OUT: &str = "the read got no answer in time and chan
 #[doc(hidden)]
 #[derive(Clone, Debug)]
 pub struct CacheClient {
-    pub(super) shared: Arc<Shared>,
+    pub(crate) shared: Arc<Shared>,
 }
 
 #[derive(Debug)]
 pub(crate) struct Shared {
     client: Client,
-    pub(super) lanes: Vec<Arc<Lane>>,
+    pub(crate) lanes: Vec<Arc<Lane>>,
     next: AtomicUsize,
     /// Requests of watchers. On other connections, writes would wait for them.
     waiting: Arc<Lane>,
-    pub(super) budget: Arc<Semaphore>,
+    pub(crate) budget: Arc<Semaphore>,
     no_budget: Arc<Semaphore>,
     deadline: Duration,
     /// No new operations start, not even local reads.
@@ -73,17 +77,17 @@ pub(crate) struct Shared {
 
 /// An encoded request.
 #[derive(Clone, Debug)]
-pub(super) struct OwnedRequest {
-    pub(super) target: Target,
-    pub(super) write: bool,
-    pub(super) level: ReadLevel,
-    pub(super) needs_version: u32,
-    pub(super) ops: Bytes,
+pub(crate) struct OwnedRequest {
+    pub(crate) target: Target,
+    pub(crate) write: bool,
+    pub(crate) level: ReadLevel,
+    pub(crate) needs_version: u32,
+    pub(crate) ops: Bytes,
 }
 
 impl OwnedRequest {
     /// A linearizable read that all cluster versions know.
-    pub(super) fn new(target: Target, ops: Bytes) -> OwnedRequest {
+    pub(crate) fn new(target: Target, ops: Bytes) -> OwnedRequest {
         OwnedRequest { target, write: false, level: ReadLevel::Linearizable, needs_version: 1, ops }
     }
 }
@@ -96,9 +100,13 @@ impl From<Request> for OwnedRequest {
 
 impl CacheClient {
     pub(crate) async fn open(client: Client, deadline: Duration) -> Result<CacheClient> {
-        let mut lanes = Vec::with_capacity(LANES + 1);
+        CacheClient::with_lanes(client, deadline, LANES).await
+    }
+
+    pub(crate) async fn with_lanes(client: Client, deadline: Duration, count: usize) -> Result<CacheClient> {
+        let mut lanes = Vec::with_capacity(count + 1);
         let closed = Arc::new(AtomicBool::new(false));
-        for _ in 0..=LANES {
+        for _ in 0..=count {
             lanes.push(Lane::open(&client, &closed).await.map_err(|Stopped| CacheError::Stopped)?);
         }
         let waiting = lanes.pop().ok_or(CacheError::Stopped)?;
@@ -121,20 +129,20 @@ impl CacheClient {
     }
 
     /// The monotonic clock of this node.
-    pub(super) fn mono(&self) -> MonoTime {
+    pub(crate) fn mono(&self) -> MonoTime {
         self.shared.client.mono()
     }
 
-    pub(super) fn cluster(&self) -> ClusterUuid {
+    pub(crate) fn cluster(&self) -> ClusterUuid {
         self.shared.client.view().uuid.unwrap_or(ClusterUuid(0))
     }
 
     /// For the random choices of a command. A simulation repeats it.
-    pub(super) fn new_seed(&self) -> u64 {
+    pub(crate) fn new_seed(&self) -> u64 {
         self.mono().0.wrapping_add(self.shared.next.load(Ordering::Relaxed) as u64)
     }
 
-    pub(super) async fn read(&self, op: Op<'_>, level: ReadLevel) -> Result<Reply> {
+    pub(crate) async fn read(&self, op: Op<'_>, level: ReadLevel) -> Result<Reply> {
         if let Some(reply) = self.read_here(&op, level) {
             self.shared.client.let_others_run().await;
             return Ok(reply);
@@ -143,7 +151,7 @@ impl CacheClient {
     }
 
     /// The reply of this node's replica, if it may answer.
-    pub(super) fn read_here(&self, op: &Op<'_>, level: ReadLevel) -> Option<Reply> {
+    pub(crate) fn read_here(&self, op: &Op<'_>, level: ReadLevel) -> Option<Reply> {
         let shared = &*self.shared;
         if self.is_closed() {
             return None;
@@ -174,7 +182,7 @@ impl CacheClient {
     }
 
     /// Executes operations on any keys in one step. The result is an array, or an error that refuses all.
-    pub(super) async fn execute_atomically(&self, ops: &[Op<'_>]) -> Result<Reply> {
+    pub(crate) async fn execute_atomically(&self, ops: &[Op<'_>]) -> Result<Reply> {
         self.wait_for_shards(tokio::time::Instant::now() + self.shared.deadline).await?;
         let Request { target, ops, .. } = Routing::new(&self.shared.client.view()).atomic(ops).map_err(unencodable)?;
         self.submit(OwnedRequest { write: true, needs_version: CROSS_SHARD_VERSION, ..OwnedRequest::new(target, ops) })
@@ -182,7 +190,7 @@ impl CacheClient {
     }
 
     /// Executes a command that can wait for elements. If the caller drops the future, popped elements go back.
-    pub(super) async fn block(&self, op: Op<'_>) -> Result<Reply> {
+    pub(crate) async fn block(&self, op: Op<'_>) -> Result<Reply> {
         let Some(ops) = op.blocking_request() else { return self.execute(op).await };
         let ops = ops.map_err(|error| CacheError::Invalid(error.to_string()))?;
         self.submit(OwnedRequest { write: true, ops, ..self.request_for(&[op])? }).await
@@ -218,23 +226,23 @@ impl CacheClient {
     }
 
     /// All operations must belong to one shard.
-    pub(super) fn request_for(&self, ops: &[Op<'_>]) -> Result<OwnedRequest> {
+    pub(crate) fn request_for(&self, ops: &[Op<'_>]) -> Result<OwnedRequest> {
         let routed = Routing::new(&self.shared.client.view()).in_one_shard(ops).map_err(unencodable)?;
         let needs_version = ops.iter().map(Op::needs_version).max().unwrap_or(1);
         Ok(OwnedRequest { needs_version, ..routed.into() })
     }
 
     /// For independent operations that all cluster versions know. The result has a reply for each.
-    pub(super) fn request_for_each(&self, ops: &[Op<'_>]) -> Result<OwnedRequest> {
+    pub(crate) fn request_for_each(&self, ops: &[Op<'_>]) -> Result<OwnedRequest> {
         Routing::new(&self.shared.client.view()).each(ops).map(OwnedRequest::from).map_err(CacheError::Invalid)
     }
 
-    pub(super) async fn submit(&self, request: OwnedRequest) -> Result<Reply> {
+    pub(crate) async fn submit(&self, request: OwnedRequest) -> Result<Reply> {
         let write = request.write;
         reply_of(self.result_of(request).await?, write)
     }
 
-    pub(super) async fn result_of(&self, request: OwnedRequest) -> Result<ClientResult> {
+    pub(crate) async fn result_of(&self, request: OwnedRequest) -> Result<ClientResult> {
         let OwnedRequest { target, write, level, needs_version, ops } = request;
         let shared = &*self.shared;
         let Ok(_in_flight) = self.begin() else {
@@ -300,7 +308,7 @@ impl CacheClient {
     }
 
     /// Executes a read that waits at the leader.
-    pub(super) async fn wait(&self, op: Op<'_>) -> Result<Reply> {
+    pub(crate) async fn wait(&self, op: Op<'_>) -> Result<Reply> {
         let shared = &*self.shared;
         let _in_flight = self.begin()?;
         let OwnedRequest { target, level, ops, .. } = self.request_for(&[op])?;
@@ -321,18 +329,18 @@ impl CacheClient {
         reply_of(shared.waiting.execute(&shared.client, request, permit).await.ok_or(CacheError::Stopped)?, false)
     }
 
-    pub(super) fn view(&self) -> Arc<crema_shard::RoutingView> {
+    pub(crate) fn view(&self) -> Arc<crema_shard::RoutingView> {
         self.shared.client.view().clone()
     }
 
     /// The first slot of each shard. Waits until this node knows the cluster.
-    pub(super) async fn first_slots(&self) -> Result<Vec<Slot>> {
+    pub(crate) async fn first_slots(&self) -> Result<Vec<Slot>> {
         self.ready().await?;
         Ok(self.shared.client.view().shards.iter().map(|shard| Slot(shard.range.start)).collect())
     }
 
     /// Waits until this node knows the shards.
-    pub(super) async fn ready(&self) -> Result<()> {
+    pub(crate) async fn ready(&self) -> Result<()> {
         self.wait_for_shards(tokio::time::Instant::now() + self.shared.deadline).await
     }
 
@@ -366,7 +374,7 @@ impl CacheClient {
 }
 
 /// For the result of one operation, or of atomic ones.
-pub(super) fn reply_of(result: ClientResult, write: bool) -> Result<Reply> {
+pub(crate) fn reply_of(result: ClientResult, write: bool) -> Result<Reply> {
     match result {
         ClientResult::Reply(Reply::Error(error @ OpError::Unstaged)) => {
             Err(CacheError::NotApplied { reason: error.to_string() })

@@ -1,0 +1,66 @@
+//! What the error replies of a node mean for a program.
+
+use crate::error::CacheError;
+use crate::operations::values::unexpected;
+use crema_core::{OpError, Reply};
+use serde::{Deserialize, Deserializer};
+
+/// This client puts it before the error of a script that may have written.
+pub(super) const PARTIAL: &str = "PARTIAL ";
+/// Another node may take the command.
+const NOT_HERE: [&str; 5] = ["CLOSING", "LOADING", "MASTERDOWN", "CLUSTERDOWN", "NOTEXECUTED"];
+/// Each node would answer the same.
+const NOT_NOW: [&str; 2] = ["TRYAGAIN", "BUSY"];
+/// Our own errors contain such words. A script can return any error.
+const NO_EFFECT: [&str; 4] = ["not executed", "changed nothing", "not sent", "did not run"];
+const ABORTED: &str = "EXECABORT Transaction discarded because of: ";
+
+/// The text of a reply that is an error.
+pub(super) fn text_of(reply: &[u8]) -> Option<String> {
+    reply.strip_prefix(b"-").map(|text| String::from_utf8_lossy(text.trim_ascii_end()).into_owned())
+}
+
+fn code_of(text: &str) -> &str {
+    text.trim_start_matches(ABORTED).split(' ').next().unwrap_or_default()
+}
+
+fn has_no_effect(text: &str) -> bool {
+    NO_EFFECT.iter().any(|words| text.contains(words))
+}
+
+pub(super) fn is_not_executed(text: &str) -> bool {
+    is_about_node(text) || NOT_NOW.contains(&code_of(text)) && has_no_effect(text)
+}
+
+pub(super) fn is_about_node(text: &str) -> bool {
+    NOT_HERE.contains(&code_of(text)) && has_no_effect(text)
+}
+
+/// Whether this error of a script leaves open what it has written.
+pub(super) fn may_follow_writes(text: &str) -> bool {
+    let is_refusal = ["NOSCRIPT", "NOPERM", "OOM", "UNKNOWN"].contains(&code_of(text)) && !text.contains(" script: ");
+    let has_not_begun = ["ERR Error compiling", "ERR wrong number of", "ERR Number of keys", "ERR Function not found"];
+    !is_refusal && !is_not_executed(text) && !has_not_begun.iter().any(|start| text.starts_with(start))
+}
+
+pub(crate) fn error_of(text: &str) -> CacheError {
+    let reason = text.trim_start_matches(ABORTED);
+    match code_of(text) {
+        "UNKNOWN" => CacheError::OutcomeUnknown,
+        "PARTIAL" => CacheError::Partial { reason: reason.trim_start_matches(PARTIAL).to_owned() },
+        "OOM" => CacheError::MemoryFull,
+        "WRONGTYPE" => unexpected(&Reply::Error(OpError::WrongType)),
+        "MOVED" | "CROSSSLOT" => {
+            CacheError::Invalid(format!("{reason}. Connect to redis_addr of the nodes, and not to redis_cluster_addr"))
+        }
+        _ if is_not_executed(text) => CacheError::NotApplied { reason: reason.to_owned() },
+        _ => CacheError::Invalid(reason.trim_start_matches("ERR ").to_owned()),
+    }
+}
+
+/// From the error reply of a command. So `Result<T, CacheError>` can stand for one reply of a pipeline.
+impl<'de> Deserialize<'de> for CacheError {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<CacheError, D::Error> {
+        String::deserialize(from).map(|text| error_of(&text))
+    }
+}

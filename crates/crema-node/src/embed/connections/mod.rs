@@ -1,0 +1,18 @@
+//! The Redis client of the Rust API, for the program's own node and for remote ones. See `docs/design/rust-api.md`.
+//!
+//! ```text
+//!   Command --> Request --> pool: one connection for each call --> Replies --decode--> Rust value
+//! ```
+
+pub(crate) mod command;
+pub(crate) mod config;
+mod connection;
+pub(super) mod decode;
+mod errors;
+pub(super) mod listening;
+mod nodes;
+mod pool;
+pub(super) mod request;
+pub(super) mod watched;
+
+pub(super) use pool::Connections;

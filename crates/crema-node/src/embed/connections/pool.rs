@@ -1,0 +1,295 @@
+//! Lends a connection to each call. See `docs/design/rust-api.md`.
+
+use super::command::Command;
+use super::config::RemoteConfig;
+use super::connection::Connection;
+use super::nodes::{Nodes, no_answer};
+use super::request::{Replies, Request, is_closing};
+use crate::error::{CacheError, Result};
+use crate::resp::server::ProgramListener;
+use bytes::Bytes;
+use std::io::{self, ErrorKind};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
+
+/// Calls at the same time. So many connections also stay open.
+const SHORT_CALLS: u32 = 64;
+/// Blocking commands, transactions, subscriptions and watches at the same time.
+const LONG_CALLS: u32 = 4096;
+/// Then it is replaced, so that a restarted node gets its share again.
+const MAX_AGE: Duration = Duration::from_secs(60);
+/// After each node has failed once.
+pub(super) const RETRY_AFTER: Duration = Duration::from_millis(50);
+/// The default of `long_script_limit_ms`.
+const FOR_SCRIPTS: Duration = Duration::from_secs(60);
+/// For the last reply of a blocking command that its caller has left.
+const LAST_REPLY: Duration = Duration::from_secs(5);
+
+/// The connections of one handle, to its own node or to remote ones.
+#[derive(Clone, Debug)]
+pub(crate) struct Connections(Arc<Shared>);
+
+#[derive(Debug)]
+struct Shared {
+    source: Source,
+    timeout: Duration,
+    idle: Mutex<Vec<Connection>>,
+    short: Arc<Semaphore>,
+    long: Arc<Semaphore>,
+    is_stopping: watch::Sender<bool>,
+}
+
+#[derive(Debug)]
+enum Source {
+    Own(ProgramListener),
+    Remote(Nodes),
+}
+
+impl Connections {
+    pub(crate) fn to_own_node(listener: ProgramListener) -> Connections {
+        let timeout = listener.front.deadline;
+        Connections::new(Source::Own(listener), timeout)
+    }
+
+    /// Returns when one node has accepted the login.
+    pub(crate) async fn to_remote(config: RemoteConfig, random: u64) -> Result<Connections> {
+        let target = config.resolve()?;
+        let timeout = target.timeout;
+        let connections = Connections::new(Source::Remote(Nodes::new(target, random as u16 as usize)), timeout);
+        connections.keep(connections.open(connections.deadline()).await?);
+        Ok(connections)
+    }
+
+    fn new(source: Source, timeout: Duration) -> Connections {
+        let [short, long] = [SHORT_CALLS, LONG_CALLS].map(|calls| Arc::new(Semaphore::new(calls as usize)));
+        let is_stopping = watch::channel(false).0;
+        Connections(Arc::new(Shared { source, timeout, idle: Mutex::default(), short, long, is_stopping }))
+    }
+
+    pub(crate) fn deadline(&self) -> Instant {
+        Instant::now() + self.0.timeout
+    }
+
+    pub(crate) fn is_stopped(&self) -> bool {
+        *self.0.is_stopping.borrow()
+    }
+
+    /// Refuses new calls, ends those that wait, and gives the others so much time.
+    pub(crate) async fn finish(&self, within: Duration) {
+        self.0.is_stopping.send_replace(true);
+        let all = async { (self.0.long.acquire_many(LONG_CALLS).await, self.0.short.acquire_many(SHORT_CALLS).await) };
+        // Calls that are left end with their connections.
+        let _ = timeout(within, all).await;
+        self.close();
+    }
+
+    pub(crate) fn close(&self) {
+        self.0.is_stopping.send_replace(true);
+        [&self.0.short, &self.0.long].into_iter().for_each(|places| places.close());
+        self.idle().clear();
+    }
+
+    pub(super) async fn stopping(&self) {
+        // `self` has the sender.
+        let _ = self.0.is_stopping.subscribe().wait_for(|is_stopping| *is_stopping).await;
+    }
+
+    /// Repeats it at another node while that is safe.
+    pub(crate) async fn call(&self, request: &Request) -> Result<Replies> {
+        let _place = self.place(request.may_block).await?;
+        self.call_in_place(request).await
+    }
+
+    async fn call_in_place(&self, request: &Request) -> Result<Replies> {
+        let (mut until, mut attempts) = (self.deadline(), 0);
+        loop {
+            let connection = self.take(until).await?;
+            let (replies, connection) = self.exchange(connection, request, until).await;
+            connection.into_iter().for_each(|connection| self.keep(connection));
+            attempts += 1;
+            // It may have waited for days.
+            until = if request.may_block { self.deadline() } else { until };
+            let has_others = (attempts < self.nodes() || replies.has_lost_connection()) && Instant::now() < until;
+            if !has_others || request.begins_at_end || !replies.allow_another_node() {
+                return Ok(replies);
+            }
+            if self.is_stopped() {
+                return Err(CacheError::Stopped);
+            }
+            if attempts > self.nodes() {
+                sleep(RETRY_AFTER).await;
+            }
+        }
+    }
+
+    pub(super) async fn place(&self, is_long: bool) -> Result<OwnedSemaphorePermit> {
+        if self.is_stopped() {
+            tokio::task::yield_now().await;
+            return Err(CacheError::Stopped);
+        }
+        let (places, most) = if is_long { (&self.0.long, LONG_CALLS) } else { (&self.0.short, SHORT_CALLS) };
+        let busy = |_| CacheError::NotApplied { reason: format!("{most} other calls of this program took too long") };
+        timeout(self.0.timeout, places.clone().acquire_owned()).await.map_err(busy)?.or(Err(CacheError::Stopped))
+    }
+
+    /// One attempt. It returns the connection if that can be used again.
+    pub(super) async fn exchange(
+        &self,
+        connection: Connection,
+        request: &Request,
+        until: Instant,
+    ) -> (Replies, Option<Connection>) {
+        let (node, mut replies) = (connection.node, Vec::with_capacity(request.len()));
+        let mut open = OpenCall { connections: self, request, connection: Some(connection) };
+        // An own node ends each command at its deadline.
+        let has_limit = !request.may_block && matches!(self.0.source, Source::Remote(_));
+        let until = has_limit.then(|| until + if request.has_script { FOR_SCRIPTS } else { Duration::ZERO });
+        let mut ended = Ok(());
+        if let Some(connection) = &mut open.connection {
+            ended = self.unless_silent(node, until, self.round(connection, request, &mut replies)).await;
+        }
+        let is_clean = ended.is_ok() && request.leaves_clean(&replies) && !self.is_stopped();
+        let replies = request.complete(replies, &ended.as_ref().err().map(ToString::to_string).unwrap_or_default());
+        let has_failed = ended.is_err() || replies.allow_another_node();
+        if has_failed {
+            self.failed(node);
+        }
+        (replies, open.connection.take().filter(|_| is_clean && !has_failed))
+    }
+
+    async fn round(&self, connection: &mut Connection, request: &Request, replies: &mut Vec<Bytes>) -> io::Result<()> {
+        // If it fails, the replies may still say what was executed.
+        let _ = connection.send(&request.bytes).await;
+        let mut may_wait = request.may_block;
+        while replies.len() < request.len() && !replies.last().is_some_and(|reply| is_closing(reply)) {
+            tokio::select! {
+                biased;
+                reply = connection.reply() => replies.push(reply?),
+                () = self.stopping(), if may_wait => {
+                    may_wait = false;
+                    connection.close_own_side().await;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails if the node hangs, or at `until`.
+    pub(super) async fn unless_silent<T>(
+        &self,
+        node: usize,
+        until: Option<Instant>,
+        work: impl Future<Output = io::Result<T>>,
+    ) -> io::Result<T> {
+        let Source::Remote(nodes) = &self.0.source else { return work.await };
+        tokio::select! {
+            biased;
+            done = work => done.inspect(|_| nodes.heard(node)),
+            () = sleep_until(until.unwrap_or_else(Instant::now)), if until.is_some() => Err(no_answer()),
+            error = async { Box::pin(nodes.silence(node)).await } => Err(error),
+        }
+    }
+
+    /// An idle connection, or a new one.
+    pub(super) async fn take(&self, until: Instant) -> Result<Connection> {
+        loop {
+            let Some(mut connection) = self.idle().pop() else { break };
+            if connection.opened.elapsed() < MAX_AGE && connection.is_quiet() {
+                return Ok(connection);
+            }
+        }
+        Box::pin(self.open(until)).await
+    }
+
+    pub(crate) async fn open(&self, until: Instant) -> Result<Connection> {
+        let nodes = match &self.0.source {
+            Source::Own(listener) => {
+                return Ok(Connection::new(Box::new(listener.connect().await.or(Err(CacheError::Stopped))?), 0));
+            }
+            Source::Remote(nodes) => nodes,
+        };
+        let mut errors: Vec<io::Error> = Vec::new();
+        let attempts = async {
+            for attempt in 1.. {
+                let node = nodes.choose();
+                match nodes.open(node).await.inspect_err(|_| self.failed(node)) {
+                    Ok(connection) => return Some(connection),
+                    Err(error) => errors.push(error),
+                }
+                errors.drain(..errors.len().saturating_sub(nodes.len()));
+                if attempt >= nodes.len() {
+                    if errors.iter().any(|error| error.kind() == ErrorKind::PermissionDenied) {
+                        break;
+                    }
+                    sleep(RETRY_AFTER).await;
+                }
+            }
+            None
+        };
+        let result = timeout_at(until, attempts).await;
+        let reasons = Vec::from_iter(errors.iter().map(ToString::to_string)).join("; ");
+        let reason = if reasons.is_empty() { no_answer().to_string() } else { format!("no node answers: {reasons}") };
+        result.or(Err(CacheError::NotApplied { reason }))?.ok_or(CacheError::Invalid(reasons))
+    }
+
+    pub(super) fn keep(&self, mut connection: Connection) {
+        connection.trim();
+        let mut idle = self.idle();
+        idle.retain(|other| other.opened.elapsed() < MAX_AGE);
+        if idle.len() < SHORT_CALLS as usize && !self.is_stopped() {
+            idle.push(connection);
+        }
+    }
+
+    pub(super) fn failed(&self, node: usize) {
+        if let Source::Remote(nodes) = &self.0.source {
+            nodes.failed(node);
+            self.idle().retain(|connection| connection.node != node);
+        }
+    }
+
+    pub(crate) fn nodes(&self) -> usize {
+        if let Source::Remote(nodes) = &self.0.source { nodes.len() } else { 1 }
+    }
+
+    fn idle(&self) -> MutexGuard<'_, Vec<Connection>> {
+        self.0.idle.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// If the caller of a blocking pop leaves, its element can be on the way already. Then this returns it.
+struct OpenCall<'a> {
+    connections: &'a Connections,
+    request: &'a Request,
+    connection: Option<Connection>,
+}
+
+impl Drop for OpenCall<'_> {
+    fn drop(&mut self) {
+        let Some((mut connection, give_back)) = self.connection.take().zip(self.request.give_back()) else { return };
+        let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
+        // A stop of the handle waits for it.
+        let (connections, place) = (self.connections.clone(), self.connections.0.short.clone().try_acquire_owned());
+        runtime.spawn(async move {
+            let last = async {
+                connection.close_own_side().await;
+                connection.reply().await
+            };
+            let Some(command) = timeout(LAST_REPLY, last).await.ok().and_then(|reply| give_back(&reply.ok()?)) else {
+                return;
+            };
+            if let Err(error) = connections.give_back(command).await {
+                tracing::error!(%error, "the element of a cancelled pop may be lost");
+            }
+            drop(place);
+        });
+    }
+}
+
+impl Connections {
+    fn give_back(self, command: Command) -> futures_util::future::BoxFuture<'static, Result<Bytes>> {
+        Box::pin(async move { self.call_in_place(&Request::new(&command)?).await?.only() })
+    }
+}
