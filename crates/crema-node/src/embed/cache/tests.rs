@@ -28,6 +28,8 @@ mod collections;
 mod configuration;
 mod coordination;
 mod driver;
+mod handles;
+mod operate;
 
 impl CacheClient {
     async fn execute_encoded(&self, slot: Slot, write: bool, ops: Bytes) -> Result<Reply> {
