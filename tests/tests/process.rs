@@ -52,6 +52,8 @@ mod random_operator;
 mod recovery;
 #[path = "process/redis.rs"]
 mod redis;
+#[path = "process/remote.rs"]
+mod remote;
 #[path = "process/replay.rs"]
 mod replay;
 #[path = "process/restores.rs"]
