@@ -71,6 +71,7 @@ macro_rules! examples {
 
 examples! {
     basic_setup
+    both_ways
     dns_seeds
     events
     graceful_shutdown
