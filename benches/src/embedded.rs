@@ -13,10 +13,10 @@ use std::process::{Command, Stdio};
 const PHASES: [(&str, &str, &str); 3] = [
     ("get", "Reads per second: longer bars are better", "hiqlite, local copy"),
     ("load", "Hits of get_or_load per second: longer bars are better", "moka, one process"),
-    ("put", "Committed writes per second: longer bars are better", "hiqlite, three nodes"),
+    ("put", "Committed writes per second: longer bars are better", "hiqlite, on disk"),
 ];
 /// Measurements of one round.
-const SYSTEMS: u64 = 9;
+const SYSTEMS: u64 = 10;
 
 #[derive(clap::Args)]
 pub(crate) struct Args {

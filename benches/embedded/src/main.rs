@@ -1,8 +1,9 @@
 //! Measures caches inside one program, in turns. Prints one line of JSON for each measurement: `{"phase", "system",
 //! "round", "per_second"}`.
 //!
-//! All systems have their default settings. So Crema and moka keep everything in memory. hiqlite writes its log to disk
-//! without waiting for it; with its log in memory, a node panicked in this benchmark (0.14.0).
+//! All systems have their default settings. So Crema and moka keep everything in memory, and a second cluster of Crema has
+//! data directories. That one waits for the disk. hiqlite writes its log to disk without waiting for it; with its log in
+//! memory, a node panicked in this benchmark (0.14.0).
 //!
 //! Arguments: rounds, and seconds of each measurement.
 
@@ -41,6 +42,7 @@ impl hiqlite::CacheVariants for Only {
 
 struct Systems {
     crema: Vec<DistributedCache>,
+    on_disk: Vec<DistributedCache>,
     /// Keys that the first node leads.
     led: Arc<Vec<String>>,
     keys: Arc<Vec<String>>,
@@ -85,11 +87,15 @@ fn free_addrs(count: usize) -> Result<Vec<std::net::SocketAddr>, Failure> {
     Ok(held.iter().map(|listener| listener.local_addr()).collect::<Result<_, _>>()?)
 }
 
-async fn start_crema() -> Result<Vec<DistributedCache>, Failure> {
+async fn start_crema(dir: Option<&std::path::Path>) -> Result<Vec<DistributedCache>, Failure> {
     let nodes: Vec<_> = (1..).zip(free_addrs(3)?).collect();
     let mut caches = Vec::new();
     for (id, addr) in &nodes {
-        caches.push(DistributedCache::new(CacheConfig::new(*id, *addr).with_seed_nodes(nodes.clone())).await?);
+        let mut config = CacheConfig::new(*id, *addr).with_seed_nodes(nodes.clone());
+        if let Some(dir) = dir {
+            config = config.with_data_dir(dir.join(format!("crema-{id}")));
+        }
+        caches.push(DistributedCache::new(config).await?);
     }
     for cache in &caches {
         cache.wait_until_ready(Duration::from_secs(60)).await?;
@@ -130,7 +136,8 @@ async fn start_hiqlite(dir: &std::path::Path) -> Result<Vec<hiqlite::Client>, Fa
 }
 
 async fn start(dir: &std::path::Path) -> Result<Systems, Failure> {
-    let (crema, hiqlite, moka) = (start_crema().await?, start_hiqlite(dir).await?, moka::future::Cache::new(1 << 20));
+    let (crema, on_disk) = (start_crema(None).await?, start_crema(Some(dir)).await?);
+    let (hiqlite, moka) = (start_hiqlite(dir).await?, moka::future::Cache::new(1 << 20));
     let keys: Vec<String> = (0..KEYS).map(|i| format!("key:{i}")).collect();
     crema[0].put_many(keys.iter().map(|key| (key, VALUE))).await.into_iter().collect::<Result<Vec<_>, _>>()?;
     for key in &keys {
@@ -140,7 +147,7 @@ async fn start(dir: &std::path::Path) -> Result<Systems, Failure> {
     let coordinator = crema[0].multiraft_coordinator().ok_or("no shards")?;
     let leaders = coordinator.shard_leader_tracker().all_leaders();
     let led = keys.iter().filter(|key| coordinator.shard_of(key).and_then(|shard| leaders.get(&shard)) == Some(&1));
-    Ok(Systems { led: Arc::new(led.cloned().collect()), keys: Arc::new(keys), crema, hiqlite, moka })
+    Ok(Systems { led: Arc::new(led.cloned().collect()), keys: Arc::new(keys), crema, on_disk, hiqlite, moka })
 }
 
 fn report(phase: &str, system: &str, round: usize, per_second: f64) {
@@ -196,18 +203,20 @@ async fn round(s: &Systems, round: usize, duration: Duration) -> Result<(), Fail
     };
     report("load", "moka, one process", round, measure(READERS, duration, load).await?);
 
-    let (caches, keys) = (s.crema.clone(), s.keys.clone());
-    let put = move |task: usize, i: usize| {
-        let (cache, keys) = (caches[task % 3].clone(), keys.clone());
-        async move { Ok(cache.put(keys[i % KEYS].clone(), Bytes::from_static(VALUE)).await?) }
-    };
-    report("put", "Crema, three nodes", round, measure(WRITERS, duration, put).await?);
+    for (system, caches) in [("Crema, three nodes", &s.crema), ("Crema, on disk", &s.on_disk)] {
+        let (caches, keys) = (caches.clone(), s.keys.clone());
+        let put = move |task: usize, i: usize| {
+            let (cache, keys) = (caches[task % 3].clone(), keys.clone());
+            async move { Ok(cache.put(keys[i % KEYS].clone(), Bytes::from_static(VALUE)).await?) }
+        };
+        report("put", system, round, measure(WRITERS, duration, put).await?);
+    }
     let (clients, keys) = (s.hiqlite.clone(), s.keys.clone());
     let put = move |task: usize, i: usize| {
         let (client, keys) = (clients[task % 3].clone(), keys.clone());
         async move { Ok(client.put_bytes(Only, keys[i % KEYS].clone(), VALUE.to_vec(), None).await?) }
     };
-    report("put", "hiqlite, three nodes", round, measure(WRITERS, duration, put).await?);
+    report("put", "hiqlite, on disk", round, measure(WRITERS, duration, put).await?);
     let alone = tokio::task::spawn_blocking(move || raft_alone::measure(VALUE, duration)).await??;
     report("put", "raft-rs alone", round, alone);
     Ok(())
