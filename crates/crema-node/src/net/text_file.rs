@@ -25,7 +25,6 @@ pub(crate) fn read_text(key: &str, path: &Path, most: u64) -> Result<String, Str
 }
 
 /// For the error of a line that looks right. Text from web pages often has such characters.
-#[cfg(any(test, feature = "cli"))]
 pub(crate) fn invisible_character(line: &str) -> Option<String> {
     let is_invisible = |c: &char| !c.is_ascii_whitespace() && (c.is_whitespace() || c.is_control()) || *c == '\u{200b}';
     let (column, found) = (1..).zip(line.chars()).find(|(_, c)| is_invisible(c))?;
