@@ -23,6 +23,7 @@ mod diagnostics;
 mod pipelines;
 mod pubsub;
 mod runs;
+mod rust_client;
 mod tls;
 
 const MB: u64 = 1024 * 1024;
