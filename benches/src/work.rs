@@ -17,7 +17,8 @@ const MOST_NANOS_PER_UNIT: u64 = 100;
 const UNCOUNTED: Duration = Duration::from_micros(200);
 /// Of the times of [`CHANGES`] on a large and a small string.
 const MOST_RATIO: f64 = 2.0;
-const TYPES: [&str; 7] = ["string", "hyperloglog", "hash", "list", "set", "zset", "stream"];
+/// Locks and rate limits take only their own strings, or no key.
+const TYPES: [&str; 8] = ["none", "string", "hyperloglog", "hash", "list", "set", "zset", "stream"];
 const CHANGES: [&str; 6] =
     ["setbit k 7 1", "setrange k 5000 x", "append k x", "bitfield k incrby u8 800 1", "expire k 100", "rename k other"];
 
@@ -111,7 +112,7 @@ fn is_example_of(spec: &Row, example: &str) -> bool {
     example.starts_with(&format!("{} ", spec.name.replace('|', " "))) && spec.fits(example.split(' ').count())
 }
 
-/// It has a key for each of [`TYPES`], named `model-TYPE`.
+/// It has a key for each of [`TYPES`] except `none`, named `model-TYPE`.
 fn filled(elements: u32, bytes: usize) -> Result<Machine> {
     let mut machine = Machine::new(16_384);
     machine.run(&format!("setrange model-string {} x", bytes - 1))?;
@@ -162,7 +163,9 @@ fn cost(machine: &mut Machine, example: &str, kind: &'static str) -> Result<Opti
     let words = |line: &str| OwnedArgs::new(line.split(' ').map(str::as_bytes));
     let given = words(example);
     for key in prepare(given.args(), Caller::default()).iter().flat_map(|command| command.footprint().keys()) {
-        machine.measure(&words(&format!("copy model-{kind} {} replace", String::from_utf8_lossy(key.bytes))))?;
+        let key = String::from_utf8_lossy(key.bytes);
+        let line = if kind == "none" { format!("del {key}") } else { format!("copy model-{kind} {key} replace") };
+        machine.measure(&words(&line))?;
     }
     let mut payload = Vec::new();
     if example.contains("$last")
