@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::{CacheError, RemoteConfig, connect};
+use crema_core::version::CLUSTER_VERSION;
 
 /// That client knows them by their words.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -19,7 +20,8 @@ async fn each_refusal_of_a_shard_is_not_applied() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_waiter_that_was_served_while_it_left_does_not_hear_that_nothing_was_executed() {
-    let rig = keeping().await;
+    let view = RoutingView { cluster_version: CLUSTER_VERSION, ..three_shards() };
+    let rig = start(ListenerKind::Proxy, FakeDriver::new(view, Box::new(|_| Verdict::Keep)), |_| {}).await;
     let mut waiter = rig.connect().await;
     say(&mut waiter, &lines(&["CLIENT SETNAME crema-rust"]), "+OK\r\n").await;
     waiter.write_all(&lines(&["BLPOP q 0"])).await.unwrap();
