@@ -107,7 +107,7 @@ pub use embed::connections::command::{Argument, Command};
 pub use embed::connections::config::RemoteConfig;
 pub use embed::leaders::{Coordinator, MultiRaftCacheConfig, ShardLeaderTracker};
 pub use embed::limit::{Counter, Decision, RateLimiter};
-pub use embed::load::LoadError;
+pub use embed::load::{Entry, LoadError};
 pub use embed::lock::{LeaderElection, Lock, LockGuard};
 pub use embed::memberlist::{
     EventReceiver, Member, MemberState, MemberlistConfig, MemberlistDiscovery, MemberlistEvent, PeerManagementConfig,

@@ -126,7 +126,7 @@ impl DistributedCache {
         let mut conflicts = Conflicts::new();
         loop {
             let watched = Arc::new(Watched::begin(self.backend().connections()).await?);
-            let reads = self.with_backend(self.backend().in_transaction(watched.clone()));
+            let reads = DistributedCache::of(None, self.backend().in_transaction(watched.clone()), String::new());
             let (changes, result) = match decide(Transaction { reads }).await {
                 Ok((changes, result)) => (changes, Ok(result)),
                 Err(error) => (self.atomic(), Err(error)),

@@ -143,9 +143,7 @@ pub async fn connect(config: impl Into<RemoteConfig>) -> Result<DistributedCache
     tokio::runtime::Handle::try_current().or(Err(crate::error::StartError::NoRuntime))?;
     let random = u128::from_le_bytes(crate::node::directories::random()?);
     let backend = Backend::new(Connections::to_remote(config.into(), random as u64).await?, None);
-    Ok(DistributedCache {
-        inner: Arc::new(Inner { node: None, backend, local: Local::new(format!("0.{random:032x}")) }),
-    })
+    Ok(DistributedCache::of(None, backend, format!("0.{random:032x}")))
 }
 
 impl DistributedCache {
@@ -165,8 +163,9 @@ impl DistributedCache {
         let membership = node.membership().map(Arc::downgrade).unwrap_or_default();
         let coordinator = multiraft.then(|| Arc::new(Coordinator::new(node.client(), membership)));
         let connections = Connections::to_own_node(node.program_listener());
+        let backend = Backend::new(connections, Some(client.clone()));
         let node = OwnNode { node: EmbeddedNode::Real(node), client, coordinator, acl_file };
-        let cache = DistributedCache::of_node(node, connections, format!("{node_id}.{random:016x}"));
+        let cache = DistributedCache::of(Some(node), backend, format!("{node_id}.{random:016x}"));
         let weak = Arc::downgrade(&cache.inner);
         // Weak, so that this task does not keep the node running.
         tokio::spawn(async move {
@@ -179,14 +178,8 @@ impl DistributedCache {
     }
 
     /// `name` begins the names of its lock owners.
-    pub(super) fn of_node(node: OwnNode, connections: Connections, name: String) -> Self {
-        let backend = Backend::new(connections, Some(node.client.clone()));
-        DistributedCache { inner: Arc::new(Inner { node: Some(node), backend, local: Local::new(name) }) }
-    }
-
-    /// For the reads of a transaction.
-    pub(super) fn with_backend(&self, backend: Backend) -> Self {
-        DistributedCache { inner: Arc::new(Inner { node: None, backend, local: Local::new(String::new()) }) }
+    pub(super) fn of(node: Option<OwnNode>, backend: Backend, name: String) -> Self {
+        DistributedCache { inner: Arc::new(Inner { node, backend, local: Local::new(name) }) }
     }
 
     /// Stores `value` under `key`, without an expiry. On success, a majority of the shard's replicas has it.

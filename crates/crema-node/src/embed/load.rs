@@ -90,7 +90,7 @@ impl DistributedCache {
     /// ```
     pub async fn get_or_load<V, E, F>(
         &self,
-        key: impl AsRef<[u8]>,
+        key: impl Into<Bytes>,
         ttl: Duration,
         loader: impl FnOnce() -> F,
     ) -> Result<Bytes, LoadError<E>>
@@ -99,7 +99,7 @@ impl DistributedCache {
         E: Display,
         F: Future<Output = Result<V, E>>,
     {
-        Loader(self).load_unless(&Bytes::copy_from_slice(key.as_ref()), ttl, &|_| true, loader).await
+        Entry { cache: self, key: key.into() }.get_or_load(ttl, loader).await
     }
 
     /// Returns the stored value at once. If it is older than `fresh_for`, one loader in the cluster replaces it in the
@@ -123,7 +123,7 @@ impl DistributedCache {
     /// ```
     pub async fn get_or_refresh<V, E, F>(
         &self,
-        key: impl AsRef<[u8]>,
+        key: impl Into<Bytes>,
         fresh_for: Duration,
         stale_for: Duration,
         loader: impl FnOnce() -> F + Send + 'static,
@@ -133,32 +133,17 @@ impl DistributedCache {
         E: Display + Send,
         F: Future<Output = Result<V, E>> + Send + 'static,
     {
-        let key = Bytes::copy_from_slice(key.as_ref());
-        let ttl = spread(&key, fresh_for).saturating_add(stale_for);
-        expire_after(ttl)?;
-        let Some(value) = self.get(&key).await? else {
-            return Loader(self).load_unless(&key, ttl, &|_| true, loader).await;
-        };
-        let loads = &self.local().loads;
-        if !loads.is_fresh(&key) {
-            let fresh_for = Loader(self).fresh_for(&key, stale_for).await?;
-            loads.remember(&key, if fresh_for.is_zero() { REFRESH_AGAIN } else { fresh_for });
-            if let (true, Ok(flight)) = (fresh_for.is_zero(), loads.join(&key)) {
-                let (cache, old) = (self.clone(), value.clone());
-                tokio::spawn(async move { Loader(&cache).refresh(flight, old, ttl, stale_for, loader).await });
-            }
-        }
-        Ok(value)
+        Entry { cache: self, key: key.into() }.get_or_refresh(fresh_for, stale_for, loader).await
     }
 
     /// Deletes a value that [`DistributedCache::get_or_load`] has loaded, after its source has changed. A loader that is
     /// running does not store what it has read before this call. Only if its node loses the cluster at that moment, the old
     /// value can stay until it expires.
     pub async fn invalidate(&self, key: impl AsRef<[u8]>) -> Result<(), CacheError> {
-        let key = key.as_ref();
+        let entry = self.entry(key);
         // Without the lock, the loader removes its value again.
-        self.delete(Loader(self).load_lock(key, LOADER_LEASE).key()).await?;
-        self.delete(key).await?;
+        self.delete(entry.load_lock(LOADER_LEASE).key()).await?;
+        self.delete(entry.key).await?;
         Ok(())
     }
 
@@ -187,7 +172,7 @@ impl DistributedCache {
     /// ```
     pub async fn run_once<V, E, F>(
         &self,
-        key: impl AsRef<[u8]>,
+        key: impl Into<Bytes>,
         ttl: Duration,
         action: impl FnOnce() -> F,
     ) -> Result<Bytes, LoadError<E>>
@@ -196,33 +181,99 @@ impl DistributedCache {
         E: Display,
         F: Future<Output = Result<V, E>>,
     {
-        expire_after(ttl)?;
-        Loader(self)
-            .load(&Bytes::copy_from_slice(key.as_ref()), Load { ttl, lease: ACTION_LEASE, accepts: &|_| true }, action)
-            .await
+        Entry { cache: self, key: key.into() }.run_once(ttl, action).await
+    }
+
+    /// The loads of a key that is only borrowed, such as a `&str` from a request.
+    ///
+    /// ```
+    /// # use crema_node::{CacheConfig, DistributedCache};
+    /// # use std::time::Duration;
+    /// # #[tokio::main]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let cache = DistributedCache::new(CacheConfig::new(1, "127.0.0.1:0".parse()?)).await?;
+    /// let path = String::from("/prices");
+    /// let render = || async { Ok::<_, std::io::Error>("<h1>Prices</h1>") };
+    /// assert_eq!(cache.entry(&path).get_or_load(Duration::from_secs(60), render).await?, "<h1>Prices</h1>");
+    /// # cache.shutdown().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn entry(&self, key: impl AsRef<[u8]>) -> Entry<'_> {
+        Entry { cache: self, key: Bytes::copy_from_slice(key.as_ref()) }
     }
 }
 
-/// The steps of a load.
-pub(super) struct Loader<'a>(pub(super) &'a DistributedCache);
+/// A key whose value is loaded on a miss, from [`DistributedCache::entry`].
+#[must_use = "an entry does nothing until you load it"]
+#[derive(Clone, Debug)]
+pub struct Entry<'a> {
+    cache: &'a DistributedCache,
+    key: Bytes,
+}
 
-impl Loader<'_> {
+impl Entry<'_> {
+    /// Like [`DistributedCache::get_or_load`].
+    pub async fn get_or_load<V: Into<Bytes>, E: Display, F: Future<Output = Result<V, E>>>(
+        self,
+        ttl: Duration,
+        loader: impl FnOnce() -> F,
+    ) -> Result<Bytes, LoadError<E>> {
+        self.load_unless(ttl, &|_| true, loader).await
+    }
+
+    /// Like [`DistributedCache::get_or_refresh`].
+    pub async fn get_or_refresh<
+        V: Into<Bytes> + Send,
+        E: Display + Send,
+        F: Future<Output = Result<V, E>> + Send + 'static,
+    >(
+        self,
+        fresh_for: Duration,
+        stale_for: Duration,
+        loader: impl FnOnce() -> F + Send + 'static,
+    ) -> Result<Bytes, LoadError<E>> {
+        let Entry { cache, key } = &self;
+        let ttl = spread(key, fresh_for).saturating_add(stale_for);
+        expire_after(ttl)?;
+        let Some(value) = cache.get(key).await? else {
+            return self.load_unless(ttl, &|_| true, loader).await;
+        };
+        let loads = &cache.local().loads;
+        if !loads.is_fresh(key) {
+            let fresh_for = self.fresh_for(stale_for).await?;
+            loads.remember(key, if fresh_for.is_zero() { REFRESH_AGAIN } else { fresh_for });
+            if let (true, Ok(flight)) = (fresh_for.is_zero(), loads.join(key)) {
+                let (cache, old) = ((*cache).clone(), value.clone());
+                tokio::spawn(
+                    async move { cache.entry(&flight.key).refresh(flight, old, ttl, stale_for, loader).await },
+                );
+            }
+        }
+        Ok(value)
+    }
+
+    /// Like [`DistributedCache::run_once`].
+    pub async fn run_once<V: Into<Bytes>, E: Display, F: Future<Output = Result<V, E>>>(
+        self,
+        ttl: Duration,
+        action: impl FnOnce() -> F,
+    ) -> Result<Bytes, LoadError<E>> {
+        expire_after(ttl)?;
+        self.load(Load { ttl, lease: ACTION_LEASE, accepts: &|_| true }, action).await
+    }
+
     /// As [`DistributedCache::get_or_load`]. Values that `accepts` refuses are replaced.
-    pub(super) async fn load_unless<V, E, F>(
+    pub(super) async fn load_unless<V: Into<Bytes>, E: Display, F: Future<Output = Result<V, E>>>(
         &self,
-        key: &Bytes,
         ttl: Duration,
         accepts: &(dyn Fn(&[u8]) -> bool + Sync),
         loader: impl FnOnce() -> F,
-    ) -> Result<Bytes, LoadError<E>>
-    where
-        V: Into<Bytes>,
-        E: Display,
-        F: Future<Output = Result<V, E>>,
-    {
+    ) -> Result<Bytes, LoadError<E>> {
+        let key = &self.key;
         expire_after(ttl)?;
         let load = Load { ttl: spread(key, ttl), lease: LOADER_LEASE, accepts };
-        match self.load(key, load, loader).await {
+        match self.load(load, loader).await {
             // The value is right, although the cache cannot keep it.
             Err(LoadError::NotStored { value, error }) => {
                 tracing::warn!(key = %key.escape_ascii(), %error, "a loaded value was not stored");
@@ -232,22 +283,17 @@ impl Loader<'_> {
         }
     }
 
-    async fn load<V, E, F>(
+    async fn load<V: Into<Bytes>, E: Display, F: Future<Output = Result<V, E>>>(
         &self,
-        key: &Bytes,
         load: Load<'_>,
         loader: impl FnOnce() -> F,
-    ) -> Result<Bytes, LoadError<E>>
-    where
-        V: Into<Bytes>,
-        E: Display,
-        F: Future<Output = Result<V, E>>,
-    {
+    ) -> Result<Bytes, LoadError<E>> {
+        let key = &self.key;
         let flight = loop {
-            if let Some(value) = self.0.get(key).await?.filter(|value| (load.accepts)(value)) {
+            if let Some(value) = self.cache.get(key).await?.filter(|value| (load.accepts)(value)) {
                 return Ok(value);
             }
-            let mut other = match self.0.local().loads.join(key) {
+            let mut other = match self.cache.local().loads.join(key) {
                 Ok(flight) => break flight,
                 Err(other) => other,
             };
@@ -259,7 +305,7 @@ impl Loader<'_> {
                 _ => {}
             }
         };
-        let result = self.load_alone(key, load, loader).await;
+        let result = self.load_alone(load, loader).await;
         let loaded = match &result {
             Ok(value) | Err(LoadError::NotStored { value, .. }) => Some(Ok(value.clone())),
             Err(LoadError::Loader(error)) => Some(Err(error.to_string())),
@@ -270,17 +316,13 @@ impl Loader<'_> {
     }
 
     /// The only task of this node that loads the key.
-    async fn load_alone<V, E, F>(
+    async fn load_alone<V: Into<Bytes>, E, F: Future<Output = Result<V, E>>>(
         &self,
-        key: &Bytes,
         load: Load<'_>,
         loader: impl FnOnce() -> F,
-    ) -> Result<Bytes, LoadError<E>>
-    where
-        V: Into<Bytes>,
-        F: Future<Output = Result<V, E>>,
-    {
-        let lock = self.load_lock(key, load.lease);
+    ) -> Result<Bytes, LoadError<E>> {
+        let key = &self.key;
+        let lock = self.load_lock(load.lease);
         let mut wait = FIRST_LOOK;
         let guard = loop {
             match lock.try_acquire().await {
@@ -296,21 +338,21 @@ impl Loader<'_> {
             }
             tokio::time::sleep(wait).await;
             wait = (wait * 2).min(LONGEST_LOOK);
-            if let Some(value) = self.0.get(key).await?.filter(|value| (load.accepts)(value)) {
+            if let Some(value) = self.cache.get(key).await?.filter(|value| (load.accepts)(value)) {
                 return Ok(value);
             }
         };
         // Another node may have stored it since the last look.
-        let old = self.0.get(key).await?;
+        let old = self.cache.get(key).await?;
         if let Some(value) = old.as_ref().filter(|value| (load.accepts)(value)) {
             return Ok(value.clone());
         }
         let value = run(key, loader).await.map_err(LoadError::Loader)?;
-        match self.0.compare_and_set_with_ttl(key, old.as_deref(), &value, load.ttl).await {
+        match self.cache.compare_and_set_with_ttl(key, old.as_deref(), &value, load.ttl).await {
             Ok(true) => {}
             // Somebody has stored a value. After an unknown outcome, it may be ours.
             Ok(false) | Err(CacheError::OutcomeUnknown) => {
-                return match self.0.get(key).await {
+                return match self.cache.get(key).await {
                     Ok(Some(stored)) if (load.accepts)(&stored) => Ok(stored),
                     Ok(_) => Err(LoadError::NotStored { value, error: CacheError::OutcomeUnknown }),
                     Err(error) => Err(LoadError::NotStored { value, error }),
@@ -323,29 +365,25 @@ impl Loader<'_> {
             && !guard.release().await
         {
             // The source may have changed after it was read. Others load it again.
-            if let Err(error) = self.0.compare_and_delete(key, &value).await {
+            if let Err(error) = self.cache.compare_and_delete(key, &value).await {
                 tracing::warn!(key = %key.escape_ascii(), %error, "a value that may be outdated was not removed");
             }
         }
         Ok(value)
     }
 
-    async fn refresh<V, E, F>(
+    async fn refresh<V: Into<Bytes>, E: Display, F: Future<Output = Result<V, E>>>(
         &self,
         flight: Flight,
         old: Bytes,
         ttl: Duration,
         stale_for: Duration,
         loader: impl FnOnce() -> F,
-    ) where
-        V: Into<Bytes>,
-        E: Display,
-        F: Future<Output = Result<V, E>>,
-    {
-        let key = &flight.key;
+    ) {
+        let key = &self.key;
         // If it is taken, another node refreshes the value.
-        let Ok(Some(_guard)) = self.load_lock(key, LOADER_LEASE).try_acquire().await else { return };
-        if !matches!(self.fresh_for(key, stale_for).await, Ok(Duration::ZERO)) {
+        let Ok(Some(_guard)) = self.load_lock(LOADER_LEASE).try_acquire().await else { return };
+        if !matches!(self.fresh_for(stale_for).await, Ok(Duration::ZERO)) {
             return;
         }
         let value = match run(key, loader).await {
@@ -353,7 +391,7 @@ impl Loader<'_> {
             Err(error) => return tracing::warn!(key = %key.escape_ascii(), %error, "a value was not refreshed"),
         };
         // A value that was stored or deleted meanwhile is newer.
-        match self.0.compare_and_set_with_ttl(key, Some(&old), &value, ttl).await {
+        match self.cache.compare_and_set_with_ttl(key, Some(&old), &value, ttl).await {
             Ok(true) => flight.loads.remember(key, ttl.saturating_sub(stale_for)),
             Ok(false) => {}
             Err(error) => tracing::warn!(key = %key.escape_ascii(), %error, "a refreshed value was not stored"),
@@ -361,8 +399,8 @@ impl Loader<'_> {
     }
 
     /// For how long the value needs no refresh.
-    async fn fresh_for(&self, key: &Bytes, stale_for: Duration) -> Result<Duration, CacheError> {
-        Ok(match self.0.ttl(key).await? {
+    async fn fresh_for(&self, stale_for: Duration) -> Result<Duration, CacheError> {
+        Ok(match self.cache.ttl(&self.key).await? {
             Some(Expiry::After(left)) => left.saturating_sub(stale_for),
             // Other programs may have stored it without an expiry.
             Some(Expiry::Never) => REFRESH_AGAIN,
@@ -370,8 +408,8 @@ impl Loader<'_> {
         })
     }
 
-    fn load_lock(&self, key: &[u8], lease: Duration) -> Lock {
-        self.0.lock([b"load:", key].concat()).with_lease(lease)
+    fn load_lock(&self, lease: Duration) -> Lock {
+        self.cache.lock([b"load:", &self.key[..]].concat()).with_lease(lease)
     }
 }
 

@@ -3,7 +3,7 @@
 use crate::embed::cache::DistributedCache;
 use crate::embed::conflicts::Conflicts;
 use crate::embed::encoding::Encoding;
-use crate::embed::load::{LoadError, Loader};
+use crate::embed::load::LoadError;
 use crate::embed::readable::{Readable, sealed};
 use crate::error::{CacheError, Result};
 use crema_shard::ReadLevel;
@@ -238,7 +238,7 @@ impl<T: Serialize + DeserializeOwned> Typed<T> {
         let accepts = |value: &[u8]| self.decode(value).is_some();
         let unreadable =
             || CacheError::Invalid(format!("a value of {:?} does not return from its own bytes", self.name));
-        Err(match Loader(&self.cache).load_unless(&self.key(id).into(), ttl, &accepts, load).await {
+        Err(match self.cache.entry(self.key(id)).load_unless(ttl, &accepts, load).await {
             Ok(value) => return self.decode(&value).ok_or_else(|| unreadable().into()),
             Err(LoadError::Loader(Failure::Loader(error))) => LoadError::Loader(error),
             Err(LoadError::Loader(Failure::Type(error)) | LoadError::Cache(error)) => LoadError::Cache(error),

@@ -12,6 +12,7 @@ use crate::clock::NodeClock;
 use crate::driver::client::{Client, ClientInput, Outbox};
 use crate::driver::{DriverHandle, Input, Inputs};
 use crate::embed::NodeId;
+use crate::embed::backend::Backend;
 use crate::embed::cache::{DistributedCache, OwnNode};
 use crate::embed::connections::Connections;
 use crate::embed::leaders::Coordinator;
@@ -306,7 +307,8 @@ impl State {
             coordinator,
             acl_file: None,
         };
-        let cache = DistributedCache::of_node(own, connections, name);
+        let backend = Backend::new(connections, Some(own.client.clone()));
+        let cache = DistributedCache::of(Some(own), backend, name);
         let inputs = Some(receiver);
         self.processes.insert(node, Process { inputs, client, view, phase, events, cache_client, cache, front, tasks });
     }

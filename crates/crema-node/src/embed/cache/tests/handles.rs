@@ -239,10 +239,17 @@ async fn locks_limits_and_loads_are_shared(cache: DistributedCache, node: Distri
 
     let (loads, key) = (&AtomicUsize::new(0), String::from("page"));
     let load = || async move { Ok::<_, String>(format!("load {}", loads.fetch_add(1, Ordering::Relaxed))) };
-    let pages = join_all((0..10).map(|i| [&cache, &node][i % 2].get_or_load(key.as_str(), HOUR, load))).await;
+    let pages = join_all((0..10).map(|i| [&cache, &node][i % 2].entry(key.as_str()).get_or_load(HOUR, load))).await;
     assert!(pages.into_iter().all(|page| page.unwrap() == "load 0"));
     cache.invalidate(&key).await.unwrap();
-    assert_eq!(cache.run_once(&key, HOUR, load).await.unwrap(), "load 1");
+    assert_eq!(cache.entry(&key).run_once(HOUR, load).await.unwrap(), "load 1");
+    struct PageKey;
+    impl From<PageKey> for bytes::Bytes {
+        fn from(_: PageKey) -> Self {
+            "page".into()
+        }
+    }
+    assert_eq!(cache.get_or_load(PageKey, HOUR, load).await.unwrap(), "load 1");
 
     let (ours, theirs) = (cache.election("chief").with_lease(HOUR), node.election("chief"));
     let _leading = ours.campaign().await.unwrap();
