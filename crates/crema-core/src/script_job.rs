@@ -357,6 +357,10 @@ impl Runner<'_> {
                 scans += usize::from(matches!(op, Op::Scan(_) | Op::ScanType(_)));
                 let peak = std::mem::take(&mut budget.peak);
                 let reply = write_set.perform(op, limits.raised_to(u64::MAX / 2), &mut budget);
+                // Later requests must not see the writes behind a failed condition.
+                if matches!(op, Op::Require(_)) && reply.is_error() {
+                    return Err(OpError::WatchedKeyChanged.into());
+                }
                 // `apply` checks the limit for this operation.
                 may_overdraw &= budget.peak <= limits.most();
                 budget.peak = budget.peak.max(peak);

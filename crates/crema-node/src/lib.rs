@@ -93,7 +93,7 @@ pub use crema_gossip::{
 };
 pub use crema_shard::{ReadLevel, ReadMode};
 pub use deprecated::*;
-pub use embed::atomic::{Atomic, Transaction};
+pub use embed::atomic::Atomic;
 pub use embed::cache::{DistributedCache, Expiry, connect};
 pub use embed::collections::hash::Hash;
 pub use embed::collections::list::List;
@@ -117,6 +117,7 @@ pub use embed::readable::Readable;
 pub use embed::scan::Scan;
 #[cfg(feature = "sim")]
 pub use embed::sim;
+pub use embed::transaction::Transaction;
 pub use embed::typed::{Typed, Update};
 pub use embed::watch::Watch;
 pub use embed::{NodeId, ShardId};

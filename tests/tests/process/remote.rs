@@ -1,7 +1,7 @@
 //! The Rust handle of a program that is no node, while nodes stop, die and hang.
 
 use super::*;
-use crema_node::{CacheError, DistributedCache, RemoteConfig, Watch, WatchEvent, connect};
+use crema_node::{CacheError, DistributedCache, MessageEvent, RemoteConfig, Watch, WatchEvent, connect};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::runtime::Runtime;
@@ -38,6 +38,7 @@ fn a_deploy_causes_no_error_and_no_missed_change() -> Result<(), Failure> {
         (Cluster::ready_keeping(Keeps::Memory, 3, 4, &[NO_DEADLINE])?, Runtime::new().unwrap());
     let (cache, ends) = (remote(&runtime, &cluster, &[1, 2, 3]), Arc::new(AtomicBool::new(false)));
     let watch = runtime.block_on(cache.watch("n:")).unwrap();
+    let mut news = runtime.block_on(cache.subscribe("news")).unwrap();
     let counting = runtime.spawn(count(cache.clone(), ends.clone()));
     for node in 1..=3 {
         assert!(cluster.terminate(node, REPLY)?.success());
@@ -48,6 +49,11 @@ fn a_deploy_causes_no_error_and_no_missed_change() -> Result<(), Failure> {
     let results = runtime.block_on(counting).unwrap();
     assert!(!results.is_empty() && results.iter().all(|result| *result == Ok(1)), "{results:?}");
     runtime.block_on(expect_changes(watch, results.len()));
+    // Messages are not stored, and the subscription has lost its node.
+    assert_eq!(
+        runtime.block_on(async { tokio::time::timeout(REPLY, news.recv()).await }),
+        Ok(Some(MessageEvent::Missed))
+    );
     Ok(())
 }
 

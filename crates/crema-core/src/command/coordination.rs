@@ -3,6 +3,7 @@
 use super::call::{Row, *};
 use crate::operation::Op;
 use crate::operation::lock::{Acquire, Release, Throttle};
+use crate::operation::watch::Require;
 use crate::syntax::{access::*, *};
 
 const FLAGS: u32 = WRITE | FAST | NOSCRIPT | CHANGES;
@@ -13,6 +14,7 @@ pub(super) const ROWS: &[Row] = &[
     row("lockacquire", 5, FLAGS | DENYOOM, "7.4.0", "Take or extend a hold of a lock, and get its fencing token", acquire),
     row("lockrelease", 3, FLAGS, "7.4.0", "End a hold of a lock",
         |c| checked(Release { key: c.key(1)?, owner: owner(c)? }, OWNER)),
+    row("require", -3, READONLY | FAST | NOSCRIPT | READS, "7.4.0", "Let a transaction depend on a key", require),
     row("throttle", 5, FLAGS | DENYOOM, "7.4.0", "Take from a rate limit", throttle),
 ];
 
@@ -24,6 +26,17 @@ fn acquire<'a>(call: &Command<'a>) -> Parsing<'a> {
         Acquire { key, owner, most: positive(call, 3)?, for_ms: positive(call, 4)? },
         "a lock has 1 to 1024 holders",
     )
+}
+
+/// `REQUIRE key XX | NX | IFEQ value`.
+fn require<'a>(call: &Command<'a>) -> Parsing<'a> {
+    let is = |word: &str| call.args.get(2).eq_ignore_ascii_case(word.as_bytes());
+    let (exists, value) = match call.args.len() {
+        3 if is("xx") || is("nx") => (is("xx"), None),
+        4 if is("ifeq") => (true, Some(call.value(3)?)),
+        _ => return Err("syntax error".into()),
+    };
+    one(Require { key: call.key(1)?, exists, value })
 }
 
 /// `THROTTLE key burst microseconds count`.

@@ -10,22 +10,17 @@ use crate::embed::collections::stream::{FIELD, Stream};
 use crate::embed::collections::{AsElement, Element, encode};
 use crate::embed::conflicts::Conflicts;
 use crate::embed::connections::command::Command;
-use crate::embed::connections::request::{Replies, checked};
-use crate::embed::connections::watched::Watched;
-use crate::embed::readable::Readable;
+use crate::embed::connections::request::{Request, checked};
 use crate::embed::typed::Typed;
 use crate::error::{CacheError, Result};
-use crate::operations::CacheClient;
-use crate::operations::values::{check_value, expire_after, found, integer, key_ref, set_op, unexpected};
+use crate::operations::values::{check_value, expire_after, found, key_ref, set_op, unexpected};
 use bytes::Bytes;
-use crema_core::operation::keys::Exists;
 use crema_core::operation::string::Get;
 use crema_core::operation::watch::Require;
 use crema_core::{Op, OpError, Reply, SetExpire};
-use crema_shard::ReadLevel;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
@@ -42,10 +37,10 @@ pub struct Atomic {
     cache: DistributedCache,
     conditions: Vec<(Vec<u8>, Condition)>,
     changes: Vec<Command>,
-    /// The keys of collections, with the names of their types.
-    types: BTreeSet<(Vec<u8>, &'static str)>,
-    /// The keys that a change has deleted so far, so that any type fits.
-    deleted: BTreeSet<Vec<u8>>,
+    /// The types that keys must have before the batch, if they exist.
+    types: Vec<(Vec<u8>, &'static str)>,
+    /// The types of keys after the changes so far. `None` for a deleted key.
+    new_types: BTreeMap<Vec<u8>, Option<&'static str>>,
     /// The first one.
     error: Option<CacheError>,
 }
@@ -87,90 +82,8 @@ impl DistributedCache {
     /// # }
     /// ```
     pub fn atomic(&self) -> Atomic {
-        let (conditions, changes, types, deleted, error) = Default::default();
-        Atomic { cache: self.clone(), conditions, changes, types, deleted, error }
-    }
-
-    /// Reads any keys, and then changes any keys in one step, unless a key that it has read has changed. Then it calls
-    /// `decide` again, so `decide` must have no other effects.
-    ///
-    /// `decide` reads through the [`Transaction`]. It returns the changes, and a result for the caller. The result counts
-    /// only if all reads were of one moment, and so does an error. After 30 s of conflicts, this fails with
-    /// [`CacheError::NotApplied`]. It can read 10,000 keys, and needs cluster version 11.
-    ///
-    /// ```
-    /// # use crema_node::{CacheConfig, CacheError, DistributedCache};
-    /// # #[tokio::main]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let cache = DistributedCache::new(CacheConfig::new(1, "127.0.0.1:0".parse()?)).await?;
-    /// let (stock, orders) = (&cache.typed::<u32>("stock"), &cache.list::<String>("orders"));
-    /// stock.put("tea", &1).await?;
-    /// let order = |transaction: crema_node::Transaction| async move {
-    ///     let changes = transaction.atomic();
-    ///     Ok::<_, CacheError>(match transaction.read(stock).get("tea").await? {
-    ///         Some(left @ 1..) => (changes.put_value(stock, "tea", &(left - 1)).push_back(orders, "tea"), true),
-    ///         _ => (changes, false),
-    ///     })
-    /// };
-    /// assert!(cache.transaction(order).await?);
-    /// assert!(!cache.transaction(order).await?, "sold out");
-    /// # cache.shutdown().await?;
-    /// # Ok(())
-    /// # }
-    /// ```
-    pub async fn transaction<R, E, F>(&self, mut decide: impl FnMut(Transaction) -> F) -> Result<R, E>
-    where
-        E: From<CacheError>,
-        F: Future<Output = Result<(Atomic, R), E>>,
-    {
-        let mut conflicts = Conflicts::new();
-        loop {
-            let watched = Arc::new(Watched::begin(self.backend().connections()).await?);
-            let reads = DistributedCache::of(None, self.backend().in_transaction(watched.clone()), String::new());
-            let (changes, result) = match decide(Transaction { reads }).await {
-                Ok((changes, result)) => (changes, Ok(result)),
-                Err(error) => (self.atomic(), Err(error)),
-            };
-            if !changes.conditions.is_empty() {
-                return Err(CacheError::Invalid("a transaction takes no conditions: read their keys".to_owned()).into());
-            }
-            let has_lost_read = watched.has_failed().await?;
-            if !has_lost_read && changes.commit_after(&watched, self.backend(), &mut conflicts).await? {
-                return result;
-            }
-            if has_lost_read && result.is_err() && !conflicts.may_try_another_node(self.backend()) {
-                return result;
-            }
-            conflicts.wait(self.backend()).await?;
-        }
-    }
-}
-
-/// The reads of one attempt of [`DistributedCache::transaction`]. Reads through other handles are not part of it.
-#[derive(Clone, Debug)]
-pub struct Transaction {
-    reads: DistributedCache,
-}
-
-impl Transaction {
-    /// Like [`DistributedCache::get`].
-    pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Bytes>> {
-        self.reads.get(key).await
-    }
-
-    /// The same typed values or collection, for reads in this transaction. Its writes fail with [`CacheError::Invalid`].
-    pub fn read<H: Readable>(&self, handle: &H) -> H {
-        handle.through(&self.reads)
-    }
-
-    /// Like [`DistributedCache::call`], for one command that reads keys by their names.
-    pub async fn call<T: DeserializeOwned>(&self, command: impl Into<Command>) -> Result<T> {
-        self.reads.backend().call(&command.into()).await
-    }
-
-    /// An empty batch for the changes. Return it, and do not commit it.
-    pub fn atomic(&self) -> Atomic {
-        self.reads.atomic()
+        let (conditions, changes, types, new_types, error) = Default::default();
+        Atomic { cache: self.clone(), conditions, changes, types, new_types, error }
     }
 }
 
@@ -213,7 +126,7 @@ impl Atomic {
     /// Deletes a key of any type, if it exists.
     pub fn delete(mut self, key: impl AsRef<[u8]>) -> Self {
         let key = key.as_ref();
-        self.deleted.insert(key.to_vec());
+        self.new_types.insert(key.to_vec(), None);
         self.change(key_ref(key).map(|_| Command::new("del").arg(key)))
     }
 
@@ -301,8 +214,8 @@ impl Atomic {
     /// Makes all changes if all conditions hold, and returns whether it did. Otherwise it changes nothing.
     ///
     /// A batch can have ten million conditions and changes, with 1 GiB together, or less with little memory. It needs
-    /// cluster version 11, and version 13 beyond 16,384 of them or 16 MiB. A remote handle takes 10,000 conditions, and
-    /// needs a round trip for each. After [`CacheError::OutcomeUnknown`], all of it may have happened, or nothing.
+    /// cluster version 11, and version 13 beyond 16,384 of them or 16 MiB. After [`CacheError::OutcomeUnknown`], all
+    /// of it may have happened, or nothing.
     ///
     /// It fails with [`CacheError::Invalid`] if the key of a collection has another type. Only if that key gets its other
     /// type during the call, the other changes happen, and the error is [`CacheError::Partial`].
@@ -315,93 +228,48 @@ impl Atomic {
         if self.conditions.is_empty() && self.changes.is_empty() {
             return Ok(true);
         }
+        let plain =
+            Vec::from_iter(self.conditions.iter().filter(|(_, condition)| !matches!(condition, Condition::Fits(_))));
         loop {
-            let is_done = match backend.node() {
-                Some(client) => self.attempt_on_node(client).await?,
-                None => self.attempt_remote(&mut conflicts).await?,
-            };
-            match is_done {
-                Some(is_done) => return Ok(is_done),
-                None => conflicts.wait(backend).await?,
+            let Some(read) = self.read_values().await? else { return Ok(false) };
+            self.check_types(backend).await?;
+            if execute(backend, &[plain.clone(), read.iter().collect()].concat(), &self.changes).await? {
+                return Ok(true);
             }
-        }
-    }
-
-    /// The shards check the conditions. `None` after a conflict.
-    async fn attempt_on_node(&self, client: &CacheClient) -> Result<Option<bool>> {
-        let (backend, mut conditions, mut has_read) = (self.cache.backend(), self.conditions.clone(), false);
-        for (key, condition) in &mut conditions {
-            if let Condition::Fits(Test(test)) = condition {
-                let value = value_of(backend, key).await?;
-                if !test(value.as_deref()) {
-                    return Ok(Some(false));
-                }
-                (*condition, has_read) = (value.map_or(Condition::Absent, Condition::Equal), true);
-            }
-        }
-        self.check_types(backend).await?;
-        let changes = Vec::from_iter(self.changes.iter().filter_map(Command::words));
-        let ops = conditions.iter().map(|(key, condition)| condition.op(key));
-        let ops: Vec<Op<'_>> = ops.chain(changes.iter().map(|words| op_of(words, client))).collect::<Result<_>>()?;
-        match client.execute_atomically(&ops).await? {
-            // A value that was read may have changed since.
-            Reply::Error(OpError::WatchedKeyChanged) if has_read && self.hold(backend).await? => Ok(None),
-            Reply::Error(OpError::WatchedKeyChanged) => Ok(Some(false)),
-            Reply::Array(replies) => {
-                let error = replies.into_iter().find_map(|reply| match reply {
-                    Reply::Encoded(resp) => checked(resp).err(),
-                    reply => reply.is_error().then(|| unexpected(&reply)),
-                });
-                error.map_or(Ok(Some(true)), |error| Err(CacheError::Partial { reason: error.to_string() }))
-            }
-            other => Err(unexpected(&other)),
-        }
-    }
-
-    /// Checks the conditions by reads after WATCH. `None` after a conflict.
-    async fn attempt_remote(&self, conflicts: &mut Conflicts) -> Result<Option<bool>> {
-        let backend = self.cache.backend();
-        let watched = Arc::new(Watched::begin(backend.connections()).await?);
-        match self.hold(&backend.in_transaction(watched.clone())).await {
-            Ok(true) => Ok(self.commit_after(&watched, backend, conflicts).await?.then_some(true)),
-            Ok(false) => {
-                watched.abandon().await;
-                Ok(Some(false))
-            }
-            Err(CacheError::NotApplied { .. }) if conflicts.may_try_another_node(backend) => Ok(None),
-            Err(error) => Err(error),
-        }
-    }
-
-    /// `false` after a conflict, or if another node should try.
-    async fn commit_after(&self, watched: &Watched, backend: &Backend, conflicts: &mut Conflicts) -> Result<bool> {
-        self.error.clone().map_or(Ok(()), Err)?;
-        self.check_types(backend).await?;
-        match watched.commit(self.changes.clone()).await?.map(Replies::decode::<()>) {
-            Some(Err(CacheError::NotApplied { .. })) if conflicts.may_try_another_node(backend) => Ok(false),
-            result => Ok(result.transpose()?.is_some()),
-        }
-    }
-
-    /// If one condition fails at any moment, they do not all hold then.
-    async fn hold(&self, backend: &Backend) -> Result<bool> {
-        for (key, condition) in &self.conditions {
-            let exists =
-                async { integer(backend.read(Exists { key: key_ref(key)? }.into(), ReadLevel::Linearizable).await?) };
-            let holds = match condition {
-                Condition::Absent => exists.await? == 0,
-                Condition::Exists => exists.await? != 0,
-                Condition::Equal(expected) => match value_of(backend, key).await {
-                    Err(error) if error == unexpected(&Reply::Error(OpError::WrongType)) => false,
-                    value => value?.as_ref() == Some(expected),
-                },
-                Condition::Fits(Test(test)) => test(value_of(backend, key).await?.as_deref()),
-            };
-            if !holds {
+            // A value that was read may have changed to one that fits, too.
+            if read.is_empty() || !plain.is_empty() && !execute(backend, &plain, &[]).await? {
                 return Ok(false);
             }
+            conflicts.wait(backend).await?;
         }
-        Ok(true)
+    }
+
+    /// The conditions on typed values, as conditions on their present bytes. `None` if one fails.
+    async fn read_values(&self) -> Result<Option<Vec<(Vec<u8>, Condition)>>> {
+        let tests = Vec::from_iter(self.conditions.iter().filter_map(|(key, condition)| match condition {
+            Condition::Fits(Test(test)) => Some((key, test)),
+            _ => None,
+        }));
+        let reads = tests.iter().map(|(key, _)| Ok(Get { key: key_ref(key)? }.into())).collect();
+        let mut conditions = Vec::with_capacity(tests.len());
+        for ((key, test), reply) in tests.iter().zip(self.cache.backend().execute_each(reads).await) {
+            let value = found(reply?)?;
+            if !test(value.as_deref()) {
+                return Ok(None);
+            }
+            conditions.push((key.to_vec(), value.map_or(Condition::Absent, Condition::Equal)));
+        }
+        Ok(Some(conditions))
+    }
+
+    pub(super) fn has_conditions(&self) -> bool {
+        !self.conditions.is_empty()
+    }
+
+    /// Fails if one of them would.
+    pub(super) async fn into_changes(self, backend: &Backend) -> Result<Vec<Command>> {
+        self.error.clone().map_or(Ok(()), Err)?;
+        self.check_types(backend).await.map(|()| self.changes)
     }
 
     /// A shard does not undo the other changes after a wrong type. Watching these keys would let each push be a conflict.
@@ -412,8 +280,7 @@ impl Atomic {
         let found: Vec<String> =
             backend.call(&Command::pipeline(self.types.iter().map(|(key, _)| [b"type", &key[..]]))).await?;
         let fit = self.types.iter().zip(found).all(|((_, wanted), found)| found == *wanted || found == "none");
-        let are_distinct = self.types.iter().zip(self.types.iter().skip(1)).all(|(a, b)| a.0 != b.0);
-        if fit && are_distinct { Ok(()) } else { Err(unexpected(&Reply::Error(OpError::WrongType))) }
+        if fit { Ok(()) } else { Err(unexpected(&Reply::Error(OpError::WrongType))) }
     }
 
     fn require(mut self, key: &[u8], condition: Condition) -> Self {
@@ -422,17 +289,22 @@ impl Atomic {
         self
     }
 
-    fn store(self, key: &[u8], value: Result<impl AsRef<[u8]>>, ttl: Option<Duration>) -> Self {
+    fn store(mut self, key: &[u8], value: Result<impl AsRef<[u8]>>, ttl: Option<Duration>) -> Self {
         let expire = match ttl {
             Some(ttl) if ttl > MAX_TTL => Err(unexpected(&Reply::Error(OpError::InvalidExpire))),
             _ => ttl.map_or(Ok(SetExpire::Clear), expire_after),
         };
+        self.new_types.insert(key.to_vec(), Some("string"));
         self.change(value.and_then(|value| command_of(&set_op(key, value.as_ref(), expire?)?)))
     }
 
     fn edit(mut self, (kind, name): (&'static str, &str), key: &[u8], first: &[&[u8]], last: Result<Vec<u8>>) -> Self {
-        if !self.deleted.contains(key) {
-            self.types.insert((key.to_vec(), kind));
+        match self.new_types.insert(key.to_vec(), Some(kind)) {
+            None => self.types.push((key.to_vec(), kind)),
+            Some(Some(other)) if other != kind => {
+                return self.change(Err(unexpected(&Reply::Error(OpError::WrongType))));
+            }
+            Some(_) => {}
         }
         self.change(key_ref(key).and(last).map(|last| Command::new(name).arg(key).args(first).arg(last)))
     }
@@ -446,8 +318,30 @@ impl Atomic {
     }
 }
 
-async fn value_of(backend: &Backend, key: &[u8]) -> Result<Option<Bytes>> {
-    found(backend.read(Get { key: key_ref(key)? }.into(), ReadLevel::Linearizable).await?)
+/// One request. Returns whether its conditions held.
+async fn execute(backend: &Backend, conditions: &[&(Vec<u8>, Condition)], changes: &[Command]) -> Result<bool> {
+    let mut ops: Vec<Op<'_>> = conditions.iter().map(|(key, condition)| condition.op(key)).collect::<Result<_>>()?;
+    let Some(client) = backend.node() else {
+        let conditions = ops.iter().map(command_of).collect::<Result<Vec<_>>>()?;
+        let request = Request::new(&Command::transaction(conditions.into_iter().chain(changes.iter().cloned())))?;
+        let replies = backend.connections().call(&request).await?;
+        return if replies.is_conflict() { Ok(false) } else { replies.decode().map(|()| true) };
+    };
+    let changes = Vec::from_iter(changes.iter().filter_map(Command::words));
+    for words in &changes {
+        ops.push(op_of(words, client)?);
+    }
+    match client.execute_atomically(&ops).await? {
+        Reply::Error(OpError::WatchedKeyChanged) => Ok(false),
+        Reply::Array(replies) => {
+            let error = replies.into_iter().find_map(|reply| match reply {
+                Reply::Encoded(resp) => checked(resp).err(),
+                reply => reply.is_error().then(|| unexpected(&reply)),
+            });
+            error.map_or(Ok(true), |error| Err(CacheError::Partial { reason: error.to_string() }))
+        }
+        other => Err(unexpected(&other)),
+    }
 }
 
 impl Condition {

@@ -216,6 +216,10 @@ pub(super) fn command_of(op: &Op<'_>) -> Result<Command> {
             (Some(expected), expire) => expiring(on_key("set").arg(op.value), expire).arg("ifeq").arg(expected),
             (None, expire) => expiring(on_key("set").arg(op.value), expire).arg("nx"),
         },
+        Op::Require(op) => match op.value {
+            Some(value) => on_key("require").arg("ifeq").arg(value),
+            None => on_key("require").arg(if op.exists { "xx" } else { "nx" }),
+        },
         Op::Acquire(op) => on_key("lockacquire").arg(op.owner).arg(op.most).arg(op.for_ms),
         Op::Release(op) => on_key("lockrelease").arg(op.owner),
         Op::Throttle(op) => on_key("throttle").arg(op.burst).arg(op.interval_us).arg(op.take),

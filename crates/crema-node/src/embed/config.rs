@@ -380,6 +380,9 @@ impl CacheConfig {
         if self.join && peers.is_empty() && gossip.as_ref().is_none_or(|gossip| gossip.seeds.is_empty()) {
             return invalid("to join a cluster, set seed nodes or seed addresses".to_owned());
         }
+        if self.node.auto_shards && !self.multiraft.enabled {
+            return invalid("with_auto_shards needs several shards: set `enabled` in MultiRaftCacheConfig".to_owned());
+        }
         let raft_host = gossip.as_ref().and_then(|gossip| gossip.raft_host);
         if self.raft_addr.ip().is_unspecified() && raft_host.is_none() && self.node.advertise_host.is_none() {
             return invalid(format!(

@@ -19,6 +19,12 @@ impl Conflicts {
         Conflicts { began: Instant::now(), count: 0, lost_nodes: 0 }
     }
 
+    /// Waits behind the changes of other tasks.
+    pub(super) async fn turn<T>(&self, turn: impl Future<Output = T>) -> Result<T> {
+        let late = |_| CacheError::NotApplied { reason: "earlier changes of this value took too long".to_owned() };
+        tokio::time::timeout_at(self.began + GIVE_UP, turn).await.map_err(late)
+    }
+
     /// Call this after an attempt has lost its node. Each node gets one attempt, and the first one a second.
     pub(super) fn may_try_another_node(&mut self, backend: &Backend) -> bool {
         self.lost_nodes += 1;
@@ -39,5 +45,16 @@ impl Conflicts {
             tokio::time::sleep(Duration::from_micros(random % longest)).await;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn the_wait_for_a_turn_ends() {
+        let result = Conflicts::new().turn(tokio::time::sleep(2 * GIVE_UP)).await;
+        assert!(matches!(result, Err(CacheError::NotApplied { .. })));
     }
 }

@@ -25,6 +25,7 @@ pub(crate) mod scan;
 pub mod sim;
 #[cfg(feature = "sim")]
 mod simulated_node;
+pub(crate) mod transaction;
 pub(crate) mod typed;
 pub(crate) mod watch;
 

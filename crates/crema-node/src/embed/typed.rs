@@ -127,7 +127,8 @@ impl<T: Serialize + DeserializeOwned> Typed<T> {
         Ok(self.cache.get_with(self.key(id), self.level).await?.and_then(|value| self.decode(&value)))
     }
 
-    /// Returns many values in the order of their ids, like [`DistributedCache::get_many`].
+    /// Returns many values in the order of their ids, like [`DistributedCache::get_many`]. These reads are always
+    /// linearizable.
     pub async fn get_many<I: Display>(&self, ids: impl IntoIterator<Item = I>) -> Vec<Result<Option<T>>> {
         let keys = ids.into_iter().map(|id| self.key(id));
         let values = self.cache.get_many(keys).await.into_iter();
@@ -170,8 +171,8 @@ impl<T: Serialize + DeserializeOwned> Typed<T> {
         let key = self.key(id);
         // The tasks of this program take turns, so that only those of other programs cause conflicts.
         let queue = self.cache.local().lock_queue(&[b"\0", key.as_bytes()].concat().into());
-        let _turn = queue.lock().await;
         let mut conflicts = Conflicts::new();
+        let _turn = conflicts.turn(queue.lock()).await?;
         loop {
             let old = self.cache.get(&key).await?;
             let (old, present) = (old.as_deref(), || old.as_deref().and_then(|bytes| self.decode(bytes)));

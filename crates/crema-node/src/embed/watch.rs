@@ -96,6 +96,11 @@ impl Watch {
         }
     }
 
+    /// The events of [`Watch::recv`], for the combinators of `futures` and for responses that stream.
+    pub fn into_stream(self) -> impl futures_util::Stream<Item = WatchEvent> + Send + 'static {
+        futures_util::stream::unfold(self, |mut watch| async move { Some((watch.recv().await?, watch)) })
+    }
+
     /// The present position, for [`DistributedCache::watch_from`]. A watch from there can repeat the last changes.
     pub fn position(&mut self) -> WatchPosition {
         match &mut self.source {

@@ -26,6 +26,7 @@ mod queue;
 mod read_ahead;
 mod replying;
 mod resending;
+pub(crate) mod script_errors;
 mod sync;
 mod upkeep;
 mod window;
@@ -36,9 +37,9 @@ pub(crate) use window::MAX_IN_FLIGHT;
 use crate::clock;
 use crate::net::off_the_task;
 use crate::resp::client::{ClientState, Sends};
+use crate::resp::shared::CLOSING;
 use crate::resp::shared::diagnostics::monitor::Monitor;
 use crate::resp::shared::stats::Tally;
-use crate::resp::shared::{CLOSING, RUST_CLIENT};
 use crate::resp::shortage::Permission;
 use crate::resp::stream::{ClientStream, is_refusal};
 use crate::resp::transport::{Reader, Transport, Writer};
@@ -217,7 +218,7 @@ impl Connection {
                 Box::pin(changes::send(link, (prefix, position), to, (user, is_allowed))).await
             }
             // Other clients would take it for a reply.
-            None if is_idle && !self.has_hidden_result && *link.info.name() == *RUST_CLIENT.as_bytes() => {
+            None if is_idle && !self.has_hidden_result && link.info.is_rust_client() => {
                 to.write_all(format!("-{CLOSING}\r\n").as_bytes(), LINGER).await
             }
             None => Ok(()),

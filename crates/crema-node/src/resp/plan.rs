@@ -70,6 +70,9 @@ pub(crate) fn plan<'a>(
         Ok(command) => (decide(ctx, state, &command, out), Some(command)),
     };
     if !matches!(plan, Plan::Hold | Plan::Barrier | Plan::Paused) {
+        if state.command == "multi" && state.multi.is_none() {
+            transaction::begin_spoiled(state);
+        }
         state.command_ended();
     }
     (plan, accepted)
@@ -341,6 +344,7 @@ fn for_shards(ctx: &Context<'_>, state: &mut ClientState, command: &Command<'_>,
         _ if routing.is_cluster_client && !row.has_keys() && misses_owner(ctx, state, command) => {
             return refuse(NEW_OWNER, out);
         }
+        (_, Parsed::One(Op::Require(_))) => return refuse(transaction::MISPLACED_CONDITION, out),
         (Cmd::Scripts(cmd), _) => return send(scripts::plan(ctx, state, cmd, command, parsed), out),
         (_, Parsed::One(op)) if matches!(row.format, Format::Number(_)) && row.short_name() == "freq" => {
             let hot_keys = &ctx.front.diagnostics.hot_keys;

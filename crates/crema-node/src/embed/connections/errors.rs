@@ -2,16 +2,15 @@
 
 use crate::error::CacheError;
 use crate::operations::values::unexpected;
+use crate::resp::shared::PARTIAL;
 use crema_core::{OpError, Reply};
 use serde::{Deserialize, Deserializer};
 
-/// This client puts it before the error of a script that may have written.
-pub(super) const PARTIAL: &str = "PARTIAL ";
 /// Another node may take the command.
 const NOT_HERE: [&str; 5] = ["CLOSING", "LOADING", "MASTERDOWN", "CLUSTERDOWN", "NOTEXECUTED"];
 /// Each node would answer the same.
 const NOT_NOW: [&str; 2] = ["TRYAGAIN", "BUSY"];
-/// Our own errors contain such words. A script can return any error.
+/// Our own errors contain such words.
 const NO_EFFECT: [&str; 4] = ["not executed", "changed nothing", "not sent", "did not run"];
 const ABORTED: &str = "EXECABORT Transaction discarded because of: ";
 
@@ -34,13 +33,6 @@ pub(super) fn is_not_executed(text: &str) -> bool {
 
 pub(super) fn is_about_node(text: &str) -> bool {
     NOT_HERE.contains(&code_of(text)) && has_no_effect(text)
-}
-
-/// Whether this error of a script leaves open what it has written.
-pub(super) fn may_follow_writes(text: &str) -> bool {
-    let is_refusal = ["NOSCRIPT", "NOPERM", "OOM", "UNKNOWN"].contains(&code_of(text)) && !text.contains(" script: ");
-    let has_not_begun = ["ERR Error compiling", "ERR wrong number of", "ERR Number of keys", "ERR Function not found"];
-    !is_refusal && !is_not_executed(text) && !has_not_begun.iter().any(|start| text.starts_with(start))
 }
 
 pub(crate) fn error_of(text: &str) -> CacheError {

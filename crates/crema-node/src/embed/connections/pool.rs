@@ -98,12 +98,13 @@ impl Connections {
 
     /// Repeats it at another node while that is safe.
     pub(crate) async fn call(&self, request: &Request) -> Result<Replies> {
+        let until = self.deadline();
         let _place = self.place(request.may_block).await?;
-        self.call_in_place(request).await
+        self.call_in_place(request, until).await
     }
 
-    async fn call_in_place(&self, request: &Request) -> Result<Replies> {
-        let (mut until, mut attempts) = (self.deadline(), 0);
+    async fn call_in_place(&self, request: &Request, mut until: Instant) -> Result<Replies> {
+        let mut attempts = 0;
         loop {
             let connection = self.take(until).await?;
             let (replies, connection) = self.exchange(connection, request, until).await;
@@ -290,6 +291,6 @@ impl Drop for OpenCall<'_> {
 
 impl Connections {
     fn give_back(self, command: Command) -> futures_util::future::BoxFuture<'static, Result<Bytes>> {
-        Box::pin(async move { self.call_in_place(&Request::new(&command)?).await?.only() })
+        Box::pin(async move { self.call_in_place(&Request::new(&command)?, self.deadline()).await?.only() })
     }
 }

@@ -3,9 +3,10 @@
 use super::command::{Command, Form};
 use super::connection::Frame;
 use super::decode::decode;
-use super::errors::{self, PARTIAL, text_of};
+use super::errors::{self, text_of};
 use crate::error::{CacheError, Result};
-use crate::resp::shared::CLOSING;
+use crate::resp::connection::script_errors;
+use crate::resp::shared::{CLOSING, PARTIAL};
 use bytes::{Bytes, BytesMut};
 use crema_core::command::{BLOCKING, Cmd, READONLY, Row, table};
 use crema_core::limits::{MAX_REQUEST_BYTES, MAX_VALUE_BYTES};
@@ -146,21 +147,21 @@ impl Request {
         if self.shape == Shape::Transaction {
             let last = replies.pop().unwrap_or_default();
             let first_error = replies.iter().find(|reply| reply.starts_with(b"-") && !reply.starts_with(b"-UNKNOWN"));
+            let has_queued = replies.iter().any(|reply| reply == "+QUEUED\r\n");
             (replies, is_array) = match (elements(&last), first_error) {
                 (Some(elements), _) => (elements, true),
-                // Without MULTI, the commands have run one by one.
-                (None, Some(error)) if replies.first() == Some(error) && !is_closing(error) => {
-                    (vec![partial(error)], false)
+                // After a refused MULTI, a node of an earlier release runs the commands one by one.
+                (None, Some(error)) if replies.first() == Some(error) && !is_closing(error) && !has_queued => {
+                    (vec![script_errors::partial(error)], false)
                 }
                 (None, Some(error)) if last.starts_with(b"-") => (vec![error.clone()], false),
                 (None, _) => (vec![last], false),
             };
         }
-        for (reply, _) in replies.iter_mut().zip(&self.scripts).filter(|(_, is_script)| **is_script) {
-            if (is_array || self.shape == Shape::One)
-                && text_of(reply).is_some_and(|text| errors::may_follow_writes(&text))
-            {
-                *reply = partial(reply);
+        // The node marks only the errors of single scripts.
+        if is_array && self.shape == Shape::Transaction {
+            for (reply, _) in replies.iter_mut().zip(&self.scripts).filter(|(_, is_script)| **is_script) {
+                *reply = script_errors::marked(reply).unwrap_or_else(|| reply.clone());
             }
         }
         Replies { all: replies, is_array, may_write: self.may_write }
@@ -193,8 +194,8 @@ impl Replies {
             && (!self.may_write || self.all.iter().all(is(errors::is_not_executed)))
     }
 
-    /// Whether a watched key has changed.
-    pub(super) fn is_conflict(&self) -> bool {
+    /// Whether a watched key has changed, or a condition has failed.
+    pub(crate) fn is_conflict(&self) -> bool {
         !self.is_array && self.all == ["*-1\r\n"]
     }
 
@@ -232,10 +233,6 @@ pub(crate) fn checked(reply: Bytes) -> Result<Bytes> {
 
 pub(super) fn is_closing(reply: &[u8]) -> bool {
     reply.strip_prefix(b"-").is_some_and(|text| text.starts_with(CLOSING.as_bytes()))
-}
-
-fn partial(error: &[u8]) -> Bytes {
-    [b"-", PARTIAL.as_bytes(), &error[1..]].concat().into()
 }
 
 fn elements(array: &Bytes) -> Option<Vec<Bytes>> {

@@ -68,16 +68,6 @@ impl Watched {
         Ok(self.open.lock().await.is_none())
     }
 
-    /// Lets other calls use its connection.
-    pub(crate) async fn abandon(&self) {
-        let unwatch = Request::of_own_connection(&Command::new("unwatch"));
-        if let (Some((connection, _place)), Ok(unwatch)) = (self.open.lock().await.take(), unwatch) {
-            let (replies, connection) =
-                self.connections.exchange(connection, &unwatch, self.connections.deadline()).await;
-            connection.into_iter().filter(|_| replies.all == ["+OK\r\n"]).for_each(|open| self.connections.keep(open));
-        }
-    }
-
     /// `None` if nothing was changed, and another attempt can succeed.
     pub(crate) async fn commit(&self, changes: Vec<Command>) -> Result<Option<Replies>> {
         let request = Request::new(&Command::transaction(changes))?;

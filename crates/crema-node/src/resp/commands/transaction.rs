@@ -19,6 +19,7 @@ use crema_shard::client::request::{CROSSSLOT, MAX_CHANGES, MultiQueue, Place, Tr
 pub(crate) const MAX_OWN_REPLY_BYTES: usize = 8 * 1024 * 1024;
 const NOT_IN_MULTI: &[u8] = b"ERR Command not allowed inside a transaction";
 const NOT_AFTER_WATCH: &[u8] = b"ERR Command not allowed inside a transaction after WATCH: send it before MULTI";
+pub(crate) const MISPLACED_CONDITION: &str = "ERR REQUIRE must follow MULTI, before all other commands";
 
 /// MULTI.
 pub(crate) fn begin(state: &mut ClientState, out: &mut BytesMut) -> Plan {
@@ -32,6 +33,15 @@ pub(crate) fn begin(state: &mut ClientState, out: &mut BytesMut) -> Plan {
     Plan::Replied
 }
 
+/// After a refused MULTI. The Rust API has sent its commands already, and they must not run one by one.
+#[cold]
+pub(crate) fn begin_spoiled(state: &mut ClientState) {
+    if state.info.is_rust_client() {
+        begin(state, &mut BytesMut::new());
+        dirty(state);
+    }
+}
+
 pub(crate) fn dirty(state: &mut ClientState) {
     if let Some(multi) = &mut state.multi {
         multi.queue.spoil();
@@ -43,8 +53,15 @@ pub(crate) fn queue(ctx: &Context<'_>, state: &mut ClientState, command: &Comman
     let db = state.multi.as_ref().map_or(state.db, |multi| multi.queue.db());
     let refusal: Option<&[u8]> = if row.has(NO_MULTI) && !fits_one_request(ctx, command, db) {
         Some(NOT_IN_MULTI)
-    } else if state.multi.as_ref().is_some_and(|multi| multi.watch.is_some()) && changes_this_node(row) {
+    } else if state.multi.as_ref().is_some_and(has_conditions) && changes_this_node(row) {
         Some(NOT_AFTER_WATCH)
+    } else if is_condition(row)
+        && !state
+            .multi
+            .as_ref()
+            .is_some_and(|multi| multi.queue.commands().last().is_none_or(|last| is_condition(last.row)))
+    {
+        Some(MISPLACED_CONDITION.as_bytes())
     } else if ctx.kind == ListenerKind::Cluster {
         let keys = command.footprint().keys();
         match ctx
@@ -78,6 +95,15 @@ pub(crate) fn queue(ctx: &Context<'_>, state: &mut ClientState, command: &Comman
         }
     }
     Plan::Replied
+}
+
+/// A shard does not undo the commands before a condition that fails.
+fn is_condition(row: &Row) -> bool {
+    row.name == "require"
+}
+
+fn has_conditions(multi: &Multi) -> bool {
+    multi.watch.is_some() || multi.commands().next().is_some_and(is_condition)
 }
 
 /// Whether the transaction has room for a further command.
@@ -118,7 +144,7 @@ pub(crate) fn exec(ctx: &Context<'_>, state: &mut ClientState, out: &mut BytesMu
         encode::error(out, b"EXECABORT Transaction discarded because of previous errors.");
         return Plan::Replied;
     }
-    if multi.watch.is_some() && multi.queue.db() != state.db {
+    if has_conditions(multi) && multi.queue.db() != state.db {
         state.multi = None;
         return abort("after WATCH, a transaction must end in the database in which it began", out);
     }
@@ -187,7 +213,7 @@ fn execute(ctx: &Context<'_>, state: &mut ClientState, place: Option<Place>, out
                 ctx.front.log_change(Some(&state.info), &command);
                 continue;
             }
-            Err(text) if text.is_limit() => return abort(&text, out),
+            Err(text) if text.is_limit() || is_condition(row) => return abort(&text, out),
             Err(text) => encode::err(&mut reply, text.as_bytes()),
             Ok(false) if matches!(row.cmd, Cmd::Publish(_)) => match pubsub::request(row, args) {
                 Ok((request, _)) => {

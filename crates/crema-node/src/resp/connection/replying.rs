@@ -5,7 +5,7 @@ use super::output::MAX_HOLD;
 use super::phase::Phase;
 use super::queue::Answered;
 use super::window::MAX_OUTPUT_BYTES;
-use super::{Connection, resending};
+use super::{Connection, resending, script_errors};
 use crate::clock;
 use crate::resp::commands::pubsub;
 use crate::resp::transport::Writer;
@@ -46,9 +46,10 @@ impl Connection {
     }
 
     /// Ignores all but the first result of a request.
-    fn complete(&mut self, token: Token, result: ClientResult) {
+    fn complete(&mut self, token: Token, mut result: ClientResult) {
         let Some(command) = self.queue.get(token) else { return };
         let Some(load) = self.sequencer.close(token, &command.reply, &result) else { return };
+        script_errors::mark(command.reply.name, &mut result, &self.link.info);
         let (name, size) = (command.reply.name, result_size(&result));
         let largest = match &result {
             ClientResult::Reply(Reply::Run(replies)) if load.answers_values => Reply::Ok.size() + replies.largest(),

@@ -10,6 +10,9 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU64, AtomicUsize,
 use std::sync::{Arc, Mutex, OnceLock};
 use tokio::task::AbortHandle;
 
+/// The name of the connections of a remote Rust handle.
+pub(crate) const RUST_CLIENT: &str = "crema-rust";
+
 #[derive(Debug)]
 pub struct ClientInfo {
     /// No other client of the cluster has it.
@@ -53,6 +56,11 @@ pub struct ClientInfo {
 }
 
 impl ClientInfo {
+    /// Whether it belongs to the Rust API, which understands more than a Redis client.
+    pub(crate) fn is_rust_client(&self) -> bool {
+        self.is_program || *self.name() == *RUST_CLIENT.as_bytes()
+    }
+
     pub(crate) fn of_program(self, is_program: bool) -> ClientInfo {
         ClientInfo { is_program, ..self }
     }

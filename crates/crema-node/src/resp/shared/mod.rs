@@ -40,8 +40,11 @@ use std::time::Duration;
 use waiting::Waiting;
 use watches::NodeWatches;
 
-/// The name of the connections of the Rust API. When the node closes one, its last reply is [`CLOSING`].
-pub(crate) const RUST_CLIENT: &str = "crema-rust";
+pub(crate) use client_info::RUST_CLIENT;
+
+/// For a [`RUST_CLIENT`], it stands before the error of a script that may have written.
+pub(crate) const PARTIAL: &str = "PARTIAL ";
+/// Its last reply when the node closes the connection.
 pub(crate) const CLOSING: &str = "CLOSING the node has closed the connection; the command was not executed";
 
 /// Fill the public fields before the first listener starts.

@@ -194,6 +194,8 @@ impl<'a> Transaction<'a> {
         let class = if self.messages.is_empty() { self.calls.class() } else { Class::WithMessages };
         let has_calls = self.node_calls > 0;
         let load = Load { class, has_calls, ..Load::of(&all, slot.and_then(|slot| routing.view.shard_of(slot))) };
+        // Only `apply` ends a request at a condition.
+        let load = Load { write: load.write || all.iter().any(|op| matches!(op, Op::Require(_))), ..load };
         let has_script = all.iter().any(|op| matches!(op, Op::RunScript(_)));
         let placed =
             place.map_or(Ok((Bytes::new(), load)), |place| routing.placed(place, encode_ops(&all)?, has_script, load));

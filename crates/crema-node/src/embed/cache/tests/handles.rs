@@ -125,6 +125,26 @@ async fn commands_pipelines_and_transactions(cache: DistributedCache, node: Dist
         assert_eq!(cache.call(sum).await, Ok(6));
         let failing = script("redis.call('incr', KEYS[1]) return redis.error_reply('ERR mail not sent')");
         assert!(matches!(cache.call::<()>(failing).await, Err(CacheError::Partial { .. })));
+        let refusals = [
+            "LOADING not executed",
+            "TRYAGAIN not executed",
+            "OOM full",
+            "NOPERM no",
+            "ERR wrong number of items",
+            crate::resp::shared::CLOSING,
+        ];
+        for refusal in refusals {
+            let posing = script("redis.call('incr', KEYS[2]) return redis.error_reply(ARGV[1])").arg(refusal);
+            for command in [posing.clone(), Command::pipeline([posing.clone()]), Command::transaction([posing])] {
+                let before: i64 = node.call(["GET", "m"]).await.unwrap();
+                let result = cache.call::<()>(command).await;
+                assert!(
+                    matches!(&result, Err(CacheError::Partial { reason }) if reason.contains(refusal)),
+                    "{result:?}"
+                );
+                assert_eq!(node.call(["GET", "m"]).await, Ok(before + 1), "it has run once");
+            }
+        }
         assert!(matches!(cache.call::<()>(script("no Lua")).await, Err(CacheError::Invalid(_))));
     }
 }
@@ -161,6 +181,35 @@ async fn batches_and_transactions_are_all_or_nothing(cache: DistributedCache, no
     assert_eq!(cache.atomic().if_equal("shop", "closed").insert(&tags, "x").commit().await, Ok(false));
     assert_eq!(cache.atomic().if_exists("shop").if_absent("tags").insert(&tags, "y").commit().await, Ok(true));
     assert_eq!(tags.members().await, Ok(vec!["y".to_owned()]));
+    let many =
+        (0..20_000).fold(cache.atomic(), |batch, i| batch.if_absent(format!("seat:{i}"))).put("seat:19999", "Ada");
+    assert_eq!((many.commit().await, many.commit().await), (Ok(true), Ok(false)));
+    for (key, holds) in [("shop", true), ("nothing", false)] {
+        let alone = cache.atomic().if_exists(key);
+        assert_eq!(
+            (alone.commit().await, alone.if_value(stock, "tea", Some(5)).commit().await),
+            (Ok(holds), Ok(holds))
+        );
+    }
+    let require = || Command::from(["REQUIRE", "shop", "NX"]);
+    for misplaced in [require(), Command::transaction([["DEL", "shop"].into(), require()])] {
+        let result = cache.call::<()>(misplaced).await;
+        assert!(matches!(&result, Err(CacheError::Invalid(why)) if why.contains("must follow MULTI")), "{result:?}");
+    }
+    let malformed = [["REQUIRE", "shop", "IFEQ"].into(), Command::from(["DEL", "shop"])];
+    for refused in [malformed, [require(), ["SELECT", "1"].into()]] {
+        assert!(matches!(cache.call::<()>(Command::transaction(refused)).await, Err(CacheError::Invalid(_))));
+    }
+    let two_types = cache.atomic().delete("shop").put("new", "v").push_back(&cache.list::<String>("new"), "x");
+    assert!(matches!(two_types.commit().await, Err(CacheError::Invalid(_))));
+    if cfg!(feature = "scripts") {
+        let script = |source| Command::new("EVAL").arg(source).arg(1).arg("shop");
+        let guarded = Command::transaction([require(), script("redis.call('set', KEYS[1], 'closed')")]);
+        let both = [guarded, script("return redis.call('get', KEYS[1])")];
+        let replies = join_all((0..40).map(|i| cache.call::<Option<String>>(both[i % 2].clone()))).await;
+        assert!(replies.chunks(2).all(|pair| pair == [Ok(None), Ok(Some("open".to_owned()))]), "{replies:?}");
+    }
+    assert_eq!(node.get("shop").await, Ok(Some("open".into())));
 
     let order = |transaction: Transaction| async move {
         Ok::<_, CacheError>(match transaction.read(stock).get("tea").await? {
@@ -276,6 +325,9 @@ async fn messages_and_watches(cache: DistributedCache, node: DistributedCache) {
         assert_eq!(watch.recv().await, Some(WatchEvent::Set("w:1".into())));
         assert_eq!(watch.recv().await, Some(WatchEvent::Deleted("w:1".into())));
     }
+    let mut events = std::pin::pin!(cache.watch("w:").await.unwrap().into_stream());
+    node.put("w:2", "v").await.unwrap();
+    assert_eq!(futures_util::StreamExt::next(&mut events).await, Some(WatchEvent::Set("w:2".into())));
     let mut watch = cache.watch("w:").await.unwrap();
     cache.shutdown().await.unwrap();
     assert_eq!((watch.recv().await, news.recv().await), (None, None));

@@ -60,6 +60,10 @@ async fn remote_handles_have_the_rights_of_their_user_and_the_node_has_all() {
     assert_eq!(watch.recv().await, Some(crate::WatchEvent::Set("app:k".into())));
     let refused = [app.put("k", "v").await, app.lock("job").try_acquire().await.map(drop)];
     assert!(refused.iter().all(|result| matches!(result, Err(CacheError::Invalid(_)))), "{refused:?}");
+    node.set_user("plain", ["on", ">p", "~*", "+@read", "+@write"]).await.unwrap();
+    let without_multi = remote(&node, "plain:p@").await.unwrap().atomic().if_absent("k").put("k", "v").commit().await;
+    assert!(matches!(without_multi, Err(CacheError::Invalid(_))), "{without_multi:?}");
+    assert_eq!(node.get("k").await, Ok(Some("hidden".into())));
     assert_eq!((node.delete_user("app").await, node.delete_user("app").await), (Ok(true), Ok(false)));
 
     std::fs::write(&file, "user reader on >two ~* +@read\n").unwrap();
@@ -79,4 +83,15 @@ async fn a_remote_handle_trusts_only_its_authorities() {
     let refused = connect(config.clone().with_authorities(other.cert.pem())).await;
     assert!(matches!(&refused, Err(CacheError::Invalid(why)) if why.contains("certificate")), "{refused:?}");
     assert_eq!(connect(config.with_authorities(own.cert.pem())).await.unwrap().increment("n", 1).await, Ok(1));
+}
+
+#[tokio::test]
+async fn a_node_with_a_state_dir_does_not_come_back_empty() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = ready(alone().with_state_dir(dir.path())).await;
+    node.put("k", "v").await.unwrap();
+    node.shutdown().await.unwrap();
+    let config = alone().with_state_dir(dir.path()).with_request_deadline(Duration::from_secs(2));
+    let result = DistributedCache::new(config).await.unwrap().get("k").await;
+    assert!(matches!(result, Err(CacheError::NotApplied { .. })), "{result:?}");
 }

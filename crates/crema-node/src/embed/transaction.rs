@@ -1,0 +1,106 @@
+//! Changes that depend on reads, and are repeated after a conflict.
+
+use crate::embed::atomic::Atomic;
+use crate::embed::backend::Backend;
+use crate::embed::cache::DistributedCache;
+use crate::embed::conflicts::Conflicts;
+use crate::embed::connections::command::Command;
+use crate::embed::connections::request::Replies;
+use crate::embed::connections::watched::Watched;
+use crate::embed::readable::Readable;
+use crate::error::{CacheError, Result};
+use bytes::Bytes;
+use serde::de::DeserializeOwned;
+use std::sync::Arc;
+
+impl DistributedCache {
+    /// Reads any keys, and then changes any keys in one step, unless a key that it has read has changed. Then it calls
+    /// `decide` again, so `decide` must have no other effects.
+    ///
+    /// `decide` reads through the [`Transaction`]. It returns the changes, and a result for the caller. The result counts
+    /// only if all reads were of one moment, and so does an error. After 30 s of conflicts, this fails with
+    /// [`CacheError::NotApplied`]. It can read 10,000 keys, and needs cluster version 11.
+    ///
+    /// ```
+    /// # use crema_node::{CacheConfig, CacheError, DistributedCache};
+    /// # #[tokio::main]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let cache = DistributedCache::new(CacheConfig::new(1, "127.0.0.1:0".parse()?)).await?;
+    /// let (stock, orders) = (&cache.typed::<u32>("stock"), &cache.list::<String>("orders"));
+    /// stock.put("tea", &1).await?;
+    /// let order = |transaction: crema_node::Transaction| async move {
+    ///     let changes = transaction.atomic();
+    ///     Ok::<_, CacheError>(match transaction.read(stock).get("tea").await? {
+    ///         Some(left @ 1..) => (changes.put_value(stock, "tea", &(left - 1)).push_back(orders, "tea"), true),
+    ///         _ => (changes, false),
+    ///     })
+    /// };
+    /// assert!(cache.transaction(order).await?);
+    /// assert!(!cache.transaction(order).await?, "sold out");
+    /// # cache.shutdown().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn transaction<R, E, F>(&self, mut decide: impl FnMut(Transaction) -> F) -> Result<R, E>
+    where
+        E: From<CacheError>,
+        F: Future<Output = Result<(Atomic, R), E>>,
+    {
+        let mut conflicts = Conflicts::new();
+        loop {
+            let watched = Arc::new(Watched::begin(self.backend().connections()).await?);
+            let reads = DistributedCache::of(None, self.backend().in_transaction(watched.clone()), String::new());
+            let (changes, result) = match decide(Transaction { reads }).await {
+                Ok((changes, result)) => (changes, Ok(result)),
+                Err(error) => (self.atomic(), Err(error)),
+            };
+            if changes.has_conditions() {
+                return Err(CacheError::Invalid("a transaction takes no conditions: read their keys".to_owned()).into());
+            }
+            let has_lost_read = watched.has_failed().await?;
+            if !has_lost_read && commit(changes, &watched, self.backend(), &mut conflicts).await? {
+                return result;
+            }
+            if has_lost_read && result.is_err() && !conflicts.may_try_another_node(self.backend()) {
+                return result;
+            }
+            conflicts.wait(self.backend()).await?;
+        }
+    }
+}
+
+/// The reads of one attempt of [`DistributedCache::transaction`]. Reads through other handles are not part of it.
+#[derive(Clone, Debug)]
+pub struct Transaction {
+    reads: DistributedCache,
+}
+
+impl Transaction {
+    /// Like [`DistributedCache::get`].
+    pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Bytes>> {
+        self.reads.get(key).await
+    }
+
+    /// The same typed values or collection, for reads in this transaction. Its writes fail with [`CacheError::Invalid`].
+    pub fn read<H: Readable>(&self, handle: &H) -> H {
+        handle.through(&self.reads)
+    }
+
+    /// Like [`DistributedCache::call`], for one command that reads keys by their names.
+    pub async fn call<T: DeserializeOwned>(&self, command: impl Into<Command>) -> Result<T> {
+        self.reads.backend().call(&command.into()).await
+    }
+
+    /// An empty batch for the changes. Return it, and do not commit it.
+    pub fn atomic(&self) -> Atomic {
+        self.reads.atomic()
+    }
+}
+
+/// `false` after a conflict, or if another node should try.
+async fn commit(changes: Atomic, watched: &Watched, backend: &Backend, conflicts: &mut Conflicts) -> Result<bool> {
+    match watched.commit(changes.into_changes(backend).await?).await?.map(Replies::decode::<()>) {
+        Some(Err(CacheError::NotApplied { .. })) if conflicts.may_try_another_node(backend) => Ok(false),
+        result => Ok(result.transpose()?.is_some()),
+    }
+}
