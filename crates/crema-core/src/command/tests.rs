@@ -142,8 +142,10 @@ fn the_table_tells_the_truth_about_keys_and_writes() {
     for row in rows.filter(|row| !skipped.contains(&row.name)) {
         let least = usize::from(row.arity.unsigned_abs()).max(2);
         let mut words: Vec<&str> = row.name.split('|').chain(["k"]).chain(std::iter::repeat("1")).take(least).collect();
-        if row.name == "bitop" {
-            words[1] = "and";
+        match row.name {
+            "bitop" => words[1] = "and",
+            "require" => words[2] = "xx",
+            _ => {}
         }
         let owned = OwnedArgs::new(words.iter().map(|w| w.as_bytes()));
         let ops = match parsed(&owned, 0) {

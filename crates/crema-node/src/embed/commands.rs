@@ -1,10 +1,12 @@
 //! Any Redis command, and messages.
 
+use crate::embed::atomic::Atomic;
 use crate::embed::cache::DistributedCache;
 use crate::embed::connections::command::Command;
 use crate::embed::connections::decode::decode;
 use crate::embed::connections::listening::{Listener, Listening};
-use crate::error::Result;
+use crate::embed::transaction::{self, Transaction};
+use crate::error::{CacheError, Result};
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use std::pin::Pin;
@@ -20,7 +22,7 @@ impl DistributedCache {
     /// | array | `Vec`, sets and tuples. If names alternate with values, also maps, structs and a `Vec` of pairs. |
     /// | any | `()`, and `serde_json::Value` if its strings are UTF-8 |
     ///
-    /// An error in a pipeline or transaction fails the call, with [`CacheError::Partial`](crate::CacheError::Partial) if
+    /// An error in a pipeline or transaction fails the call, with [`CacheError::Partial`] if
     /// other commands may have written. To get each result, ask for `Result<T, CacheError>` in its place.
     ///
     /// Calls share their connections. So commands that change a connection, such as `AUTH` or `SUBSCRIBE`, are refused.
@@ -70,6 +72,41 @@ impl DistributedCache {
     /// Like [`DistributedCache::subscribe`], for all channels that match a pattern such as `news:*`.
     pub async fn subscribe_pattern(&self, pattern: impl AsRef<[u8]>) -> Result<Subscription> {
         Subscription::start(self, [b"psubscribe", pattern.as_ref()].into()).await
+    }
+
+    /// Reads any keys, and then changes any keys in one step, unless a key that it has read has changed. Then it calls
+    /// `decide` again, so `decide` must have no other effects.
+    ///
+    /// `decide` reads through the [`Transaction`]. It returns the changes, and a result for the caller. The result counts
+    /// only if all reads were of one moment, and so does an error. After 30 s of conflicts, this fails with
+    /// [`CacheError::NotApplied`]. It can read 10,000 keys, and needs cluster version 11.
+    ///
+    /// ```
+    /// # use crema_node::{CacheConfig, CacheError, DistributedCache};
+    /// # #[tokio::main]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let cache = DistributedCache::new(CacheConfig::new(1, "127.0.0.1:0".parse()?)).await?;
+    /// let (stock, orders) = (&cache.typed::<u32>("stock"), &cache.list::<String>("orders"));
+    /// stock.put("tea", &1).await?;
+    /// let order = |transaction: crema_node::Transaction| async move {
+    ///     let changes = transaction.atomic();
+    ///     Ok::<_, CacheError>(match transaction.read(stock).get("tea").await? {
+    ///         Some(left @ 1..) => (changes.put_value(stock, "tea", &(left - 1)).push_back(orders, "tea"), true),
+    ///         _ => (changes, false),
+    ///     })
+    /// };
+    /// assert!(cache.transaction(order).await?);
+    /// assert!(!cache.transaction(order).await?, "sold out");
+    /// # cache.shutdown().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn transaction<R, E, F>(&self, decide: impl FnMut(Transaction) -> F) -> Result<R, E>
+    where
+        E: From<CacheError>,
+        F: Future<Output = Result<(Atomic, R), E>>,
+    {
+        transaction::run(self, decide).await
     }
 }
 

@@ -13,59 +13,31 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use std::sync::Arc;
 
-impl DistributedCache {
-    /// Reads any keys, and then changes any keys in one step, unless a key that it has read has changed. Then it calls
-    /// `decide` again, so `decide` must have no other effects.
-    ///
-    /// `decide` reads through the [`Transaction`]. It returns the changes, and a result for the caller. The result counts
-    /// only if all reads were of one moment, and so does an error. After 30 s of conflicts, this fails with
-    /// [`CacheError::NotApplied`]. It can read 10,000 keys, and needs cluster version 11.
-    ///
-    /// ```
-    /// # use crema_node::{CacheConfig, CacheError, DistributedCache};
-    /// # #[tokio::main]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let cache = DistributedCache::new(CacheConfig::new(1, "127.0.0.1:0".parse()?)).await?;
-    /// let (stock, orders) = (&cache.typed::<u32>("stock"), &cache.list::<String>("orders"));
-    /// stock.put("tea", &1).await?;
-    /// let order = |transaction: crema_node::Transaction| async move {
-    ///     let changes = transaction.atomic();
-    ///     Ok::<_, CacheError>(match transaction.read(stock).get("tea").await? {
-    ///         Some(left @ 1..) => (changes.put_value(stock, "tea", &(left - 1)).push_back(orders, "tea"), true),
-    ///         _ => (changes, false),
-    ///     })
-    /// };
-    /// assert!(cache.transaction(order).await?);
-    /// assert!(!cache.transaction(order).await?, "sold out");
-    /// # cache.shutdown().await?;
-    /// # Ok(())
-    /// # }
-    /// ```
-    pub async fn transaction<R, E, F>(&self, mut decide: impl FnMut(Transaction) -> F) -> Result<R, E>
-    where
-        E: From<CacheError>,
-        F: Future<Output = Result<(Atomic, R), E>>,
-    {
-        let mut conflicts = Conflicts::new();
-        loop {
-            let watched = Arc::new(Watched::begin(self.backend().connections()).await?);
-            let reads = DistributedCache::of(None, self.backend().in_transaction(watched.clone()), String::new());
-            let (changes, result) = match decide(Transaction { reads }).await {
-                Ok((changes, result)) => (changes, Ok(result)),
-                Err(error) => (self.atomic(), Err(error)),
-            };
-            if changes.has_conditions() {
-                return Err(CacheError::Invalid("a transaction takes no conditions: read their keys".to_owned()).into());
-            }
-            let has_lost_read = watched.has_failed().await?;
-            if !has_lost_read && commit(changes, &watched, self.backend(), &mut conflicts).await? {
-                return result;
-            }
-            if has_lost_read && result.is_err() && !conflicts.may_try_another_node(self.backend()) {
-                return result;
-            }
-            conflicts.wait(self.backend()).await?;
+/// See [`DistributedCache::transaction`].
+pub(super) async fn run<R, E, F>(cache: &DistributedCache, mut decide: impl FnMut(Transaction) -> F) -> Result<R, E>
+where
+    E: From<CacheError>,
+    F: Future<Output = Result<(Atomic, R), E>>,
+{
+    let mut conflicts = Conflicts::new();
+    loop {
+        let watched = Arc::new(Watched::begin(cache.backend().connections()).await?);
+        let reads = DistributedCache::of(None, cache.backend().in_transaction(watched.clone()), String::new());
+        let (changes, result) = match decide(Transaction { reads }).await {
+            Ok((changes, result)) => (changes, Ok(result)),
+            Err(error) => (cache.atomic(), Err(error)),
+        };
+        if changes.has_conditions() {
+            return Err(CacheError::Invalid("a transaction takes no conditions: read their keys".to_owned()).into());
         }
+        let has_lost_read = watched.has_failed().await?;
+        if !has_lost_read && commit(changes, &watched, cache.backend(), &mut conflicts).await? {
+            return result;
+        }
+        if has_lost_read && result.is_err() && !conflicts.may_try_another_node(cache.backend()) {
+            return result;
+        }
+        conflicts.wait(cache.backend()).await?;
     }
 }
 

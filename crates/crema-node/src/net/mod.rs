@@ -22,6 +22,11 @@ pub(crate) async fn off_the_task<I: Send + 'static, T: Send + 'static>(
     input: I,
     f: impl FnOnce(I) -> T + Send + 'static,
 ) -> T {
+    // Another thread would read the real clock.
+    #[cfg(test)]
+    if crate::testing::paced_now().is_some() {
+        return f(input);
+    }
     if len <= INLINE_BYTES || crate::clock::is_simulated() {
         return f(input);
     }
