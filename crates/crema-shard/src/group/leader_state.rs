@@ -2,6 +2,7 @@
 
 use super::lease::Lease;
 use super::pacing::Pacing;
+use super::retention::Retention;
 use super::state_quorum::StateQuorum;
 use crema_core::LogIndex;
 use crema_core::mutant::{Mutant, planted};
@@ -11,8 +12,7 @@ pub(super) struct LeaderState {
     pub(super) lease: Lease,
     pub(super) pacing: Pacing,
     pub(super) state_quorum: StateQuorum,
-    /// No member needs the entries up to this index.
-    pub(super) floor: u64,
+    pub(super) retention: Retention,
     /// See [`super::Group::hold_transfer`].
     pub(super) is_transfer_held: bool,
     /// See [`super::Group::show_until`].

@@ -38,6 +38,7 @@ mod pacing;
 pub mod raft_log;
 mod raft_node;
 mod ready;
+mod retention;
 mod roles;
 mod snapshot_receiver;
 mod snapshot_sender;

@@ -57,11 +57,11 @@ pub(crate) enum Status {
     Absorbed,
 }
 
-/// How many bytes of entries a member may lack while it gets a snapshot.
+/// How many bytes of entries a member may lack.
 #[derive(Clone, Copy)]
 pub(super) struct Backlog {
     pub(super) member: ReplicaId,
-    /// The index of the snapshot.
+    /// The index of its snapshot, if it gets one.
     pub(super) point: u64,
     pub(super) bytes: usize,
 }
@@ -79,6 +79,8 @@ pub struct RaftNode {
     pub(super) max_log_bytes: usize,
     /// The sender of snapshots sets it.
     pub(super) backlog: Option<Backlog>,
+    /// Writes wait while one of them lacks a whole log. [`super::retention`] chooses them.
+    pub(super) awaited: Vec<ReplicaId>,
     /// Of the last applied entry, or of the one that is being applied.
     pub(super) applied_term: Term,
     pub(super) members: Members,
@@ -128,6 +130,7 @@ impl RaftNode {
             raw: RawNode::new(&config, log, logger)?,
             max_log_bytes,
             backlog: None,
+            awaited: Vec::new(),
             applied_term: Term(0),
             members,
             placed: Vec::new(),
@@ -424,39 +427,11 @@ impl RaftNode {
     /// Bytes of writes that may be proposed now; `None` for no limit.
     #[inline]
     pub(crate) fn log_room(&self) -> Option<usize> {
-        let Backlog { member, point, bytes } = self.backlog?;
-        Some(bytes.saturating_sub(self.raw.store().bytes_behind(point.max(self.matched(member.0)))))
-    }
-
-    /// As the leader: no member that is `present` needs the entries up to this index. A member that gets a
-    /// snapshot needs those after `sent`.
-    pub(super) fn floor(&self, applied: u64, sent: Option<u64>, present: impl Fn(&Member) -> bool) -> u64 {
-        let slowest = self
-            .members
-            .all()
-            .filter(|v| present(v))
-            .filter_map(|v| {
-                let p = self.raw.raft.prs().get(v.id.0)?;
-                // A member that waits for a snapshot needs no earlier entries.
-                (v.id == self.id || self.members.is_voter(v.id) || p.matched > 0).then_some(if v.id == self.id {
-                    applied
-                } else {
-                    p.matched
-                })
-            })
-            .min()
-            .unwrap_or(0);
-        // A large write fills the log at once. A member that keeps up with it needs no snapshot.
-        let lags = self.raw.store().bytes_behind(slowest) > self.max_log_bytes;
-        let mut floor = if lags { applied } else { slowest.min(applied) };
-
-        // A snapshot is useless without the entries after its point.
-        if let Some(point) =
-            sent.filter(|point| self.raw.store().bytes_behind(*point) <= SNAPSHOT_LOG * self.max_log_bytes)
-        {
-            floor = floor.min(point);
-        }
-        floor
+        let awaited = self.awaited.iter().map(|&member| Backlog { member, point: 0, bytes: self.max_log_bytes });
+        let room = |Backlog { member, point, bytes }| {
+            bytes.saturating_sub(self.raw.store().bytes_behind(point.max(self.matched(member.0))))
+        };
+        awaited.chain(self.backlog).map(room).min()
     }
 
     /// Truncates rarely and with a margin while the log is small, and otherwise at once.

@@ -4,6 +4,7 @@ use super::Group;
 use super::apply::Failure;
 use super::forks::Forks;
 use super::raft_node::MAX_MESSAGE_BYTES;
+use super::retention::Retention;
 use super::snapshot_receiver::NeedsLog;
 use super::state_quorum::WITHOUT_STATE;
 use super::unpersisted::WaitingReady;
@@ -134,8 +135,13 @@ impl Group {
         }))
     }
 
-    /// The last work of a round: one chunk of a snapshot and of a checkpoint, and the leases for followers.
+    /// The last work of a round: a shorter log, one chunk of a snapshot and of a checkpoint, and the leases for followers.
     pub(crate) fn end_round(&mut self, now: Now, out: &mut Effects) {
+        if let Some(leading) = self.leading.as_mut().filter(|_| Retention::is_due(&self.raft)) {
+            self.sender.limit_backlog(&mut self.raft, now.mono);
+            let sent = self.sender.needs_log_after(&self.raft);
+            leading.retention.truncate(&mut self.raft, &self.state, sent, now.mono);
+        }
         self.sender.send_chunk(&mut self.raft, &mut self.state, now, out);
         self.disk.write_chunk(&self.raft, &mut self.state, self.sender.chunk_bytes(), out);
         // The next snapshot or checkpoint waits until an abandoned one is cleaned up.
@@ -235,7 +241,7 @@ impl Group {
             _ if from_leader || votes => self.state.clock.estimate_to_send(now),
             _ => 0,
         };
-        let floor = leading.filter(|_| from_leader).map_or(0, |leading| leading.floor);
+        let floor = leading.filter(|_| from_leader).map_or(0, |leading| leading.retention.floor());
         let envelope = |m| Envelope { shard: self.raft.shard, log_time, floor, body: Body::Raft(m) };
         send_in_parts(m, |m| out.host.envelopes.push((to, envelope(m))));
     }

@@ -249,10 +249,13 @@ impl Group {
         match &mut self.leading {
             Some(leading) => {
                 leading.pacing.tick();
-                leading.floor = leading.floor.max(raft.floor(state.applied().0, sender.needs_log_after(raft), present));
-                raft.cut_log(leading.floor.min(state.applied().0));
+                leading.retention.follow_members(raft, present, now.mono);
+                leading.retention.truncate(raft, state, sender.needs_log_after(raft), now.mono);
             }
-            None => self.follower_lease.tick(raft, state, &mut self.renewal, now, out),
+            None => {
+                raft.awaited.clear();
+                self.follower_lease.tick(raft, state, &mut self.renewal, now, out);
+            }
         }
     }
 

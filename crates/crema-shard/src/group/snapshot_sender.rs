@@ -176,7 +176,8 @@ impl SnapshotSender {
         }
     }
 
-    fn limit_backlog(&mut self, raft: &mut RaftNode, now: MonoTime) {
+    /// Call this before the log is truncated.
+    pub(super) fn limit_backlog(&mut self, raft: &mut RaftNode, now: MonoTime) {
         let transfer = self.backlog.as_mut().zip(self.outgoing.as_ref());
         raft.backlog = transfer.and_then(|(backlog, outgoing)| backlog.allowed(raft, outgoing, now));
     }
@@ -219,7 +220,7 @@ impl SnapshotSender {
             outgoing.push(raft.shard, raft.id, head, false);
         }
         let overtaken = state.machine.data().filter(|_| !outgoing.asked && self.overtaken.contains(&to.id));
-        self.backlog = overtaken.map(|data| BacklogControl::new(&outgoing, data.bytes()));
+        self.backlog = overtaken.map(|data| BacklogControl::new(&outgoing, data.bytes(), now));
         self.meta_rest = rest;
         self.outgoing = Some(outgoing);
         raft.postpone_sleep();

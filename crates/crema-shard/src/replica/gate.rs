@@ -32,7 +32,7 @@ pub enum WriteGate {
     Script,
     /// Keys must be evicted first, or the shard needs a larger limit.
     Memory,
-    /// A member gets a snapshot, and the log has no room for further entries that it lacks.
+    /// A member is slow or gets a snapshot, and the log has no room for further entries that it lacks.
     Backlog,
     /// One last batch has gone, and a transaction or a split gets the shard when the log is applied.
     LockPending,

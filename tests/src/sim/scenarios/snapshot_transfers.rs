@@ -381,3 +381,37 @@ fn a_checkpoint_gives_way_to_a_snapshot_that_the_majority_needs() {
     s.world.kill(other);
     s.expect(leader, "key0", set("new"), Reply::Ok);
 }
+
+#[test]
+fn with_limited_memory_writes_wait_for_a_slow_follower_but_not_for_a_stopped_one() {
+    let mut s = busy(1 << 30);
+    let leader = s.leader();
+    let [slow, _] = s.others(leader);
+    s.world.conditions.lags.insert((leader, slow), 100 * MS);
+    let until = s.world.now() + 2_000 * MS;
+    let keeps_up = |w: &World| {
+        let [first, last] = [leader, slow].map(|node| replica(w, node).unwrap().applied().0);
+        assert!(first - last <= 16, "it lacks {} entries", first - last);
+        w.now() > until
+    };
+    assert!(write_until(&mut s, leader, 3_000, keeps_up) > Some(400));
+
+    s.world.pause(slow);
+    let until = s.world.now() + 2_000 * MS;
+    assert!(write_until(&mut s, leader, 3_000, |w| w.now() > until) > Some(2_000));
+}
+
+#[test]
+fn writes_keep_a_least_rate_beside_a_very_slow_transfer() {
+    let mut s = busy(0);
+    let leader = s.leader();
+    let [lost, _] = s.others(leader);
+    s.world.kill(lost);
+    s.world.start(lost);
+    let waits = |w: &World| replica(w, leader).unwrap().write_gate() == Some(WriteGate::Backlog);
+    assert!(write_until(&mut s, leader, 8_000, waits).is_some());
+    s.world.conditions.lags.insert((leader, lost), 400 * MS);
+    let until = s.world.now() + 20_000 * MS;
+    let written = write_until(&mut s, leader, 21_000, |w| w.now() > until);
+    assert!(written > Some(60), "{written:?}");
+}
