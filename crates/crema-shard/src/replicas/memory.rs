@@ -137,6 +137,11 @@ impl Replicas {
         limit != 0 && self.iter().map(bytes).sum::<u64>() > data_limit(limit) + limit / SNAPSHOT_PARTS
     }
 
+    /// Of the large requests whose chunks are arriving.
+    pub(crate) fn uploaded_bytes(&self) -> u64 {
+        self.awake().filter_map(|replica| replica.group().data()).map(|data| data.uploaded_bytes()).sum()
+    }
+
     /// Whether writes wait for memory.
     pub fn waits_for_memory(&self) -> bool {
         self.led().any(|led| led.leader.waits_for_memory(led.group))

@@ -1,6 +1,7 @@
 //! The requests of this node to one destination: what to send next, what to repeat, and when each has ended.
 
 use super::chains::{is_dependent, is_linked};
+use super::congestion::Congestion;
 use super::ids::{self, Ids};
 use super::write::{Ended, Kind, MOVED, Write, WriteState, result_of};
 use crate::client_memory::Grant;
@@ -43,6 +44,7 @@ pub(super) struct Flow {
     /// Writes sent in any attempt of this session. Their outcome may be unknown.
     ever_sent: usize,
     attempt: u64,
+    congestion: Congestion,
     target: Option<Target>,
     unsent_reads: VecDeque<Read>,
     sent_reads: BTreeMap<u64, Read>,
@@ -171,7 +173,8 @@ impl Flow {
             }
         };
         let low = Seq(self.low());
-        while self.sent < self.window.len().min(SESSION_WINDOW) {
+        let mut allowed = self.congestion.room(|| self.sent_bytes());
+        while self.sent < self.window.len().min(SESSION_WINDOW) && allowed > 0 {
             if !room.has(self.window[self.sent].ops.len()) {
                 return true;
             }
@@ -188,6 +191,7 @@ impl Flow {
             if write.state == WriteState::Waiting {
                 let (tag, ops) = (SessionTag { session, seq: Seq(write.seq), low }, write.ops.clone());
                 room.take(ops.len());
+                allowed = allowed.saturating_sub(ops.len());
                 self.unconfirmed_bytes = 0;
                 send(ids::of_write(self.attempt, write.seq), RequestBody::Write { tag, ops }, write.splits);
             }
@@ -285,6 +289,7 @@ impl Flow {
             Answer::Outcome(Outcome::NoSession) => Event::WritesEnded(self.lose_session()),
             // The leader may be full because it waits for this node's tracker. So the answers to reads must still count.
             Answer::Busy => {
+                self.congestion.refused(self.sent_bytes());
                 self.rewind_writes();
                 self.back_off(now)
             }
@@ -321,6 +326,7 @@ impl Flow {
     #[inline]
     fn finish_write(&mut self, position: Option<usize>, reply: Option<Reply>) -> Event {
         let Some(write) = position.and_then(|position| self.window.get_mut(position)) else { return Event::Nothing };
+        self.congestion.finished(write.ops.len());
         let mut ended = Vec::with_capacity(write.requesters().count());
         match reply.map(|reply| write.take_reply(reply, &mut ended)) {
             // The later writes have found a gap.
@@ -408,10 +414,7 @@ impl Flow {
             let silent = now.since(since);
             silent >= after && (silent >= 4 * after || !self.target.is_some_and(&is_busy))
         };
-        let for_bytes = || {
-            let bytes: usize = self.window.iter().take(self.sent).map(|write| write.ops.len()).sum();
-            Duration::from_secs_f64(bytes as f64 / SLOWEST as f64)
-        };
+        let for_bytes = || Duration::from_secs_f64(self.sent_bytes() as f64 / SLOWEST as f64);
         let has_late_writes = (self.sent > 0 || self.is_opening())
             && is_late(self.quiet_since, STALL)
             && is_late(self.quiet_since, STALL + for_bytes());
@@ -613,6 +616,10 @@ impl Flow {
     #[inline]
     fn is_opening(&self) -> bool {
         matches!(self.session, Session::Opening(_))
+    }
+
+    fn sent_bytes(&self) -> usize {
+        self.window.iter().take(self.sent).map(|write| write.ops.len()).sum()
     }
 
     fn len(&self) -> usize {

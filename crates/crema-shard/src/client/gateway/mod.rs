@@ -17,6 +17,7 @@
 //! See `docs/design/sessions.md` for order, deadlines and lost sessions.
 
 mod chains;
+mod congestion;
 mod flow;
 mod flows;
 mod ids;
@@ -143,6 +144,11 @@ impl Gateway {
     /// From now on, it uploads large writes under this name.
     pub(crate) fn allow_large(&mut self, owner: Incarnation) {
         self.lanes.allow_uploads(owner);
+    }
+
+    /// Call this with each tick. New uploads wait for the memory of those `in_replicas`.
+    pub(crate) fn tick_uploads(&mut self, in_replicas: u64) {
+        self.lanes.tick_uploads(in_replicas);
     }
 
     /// Sets the leader of `shard`. Requests sent to another node or in an earlier term are sent again.

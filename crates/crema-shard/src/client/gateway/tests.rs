@@ -508,6 +508,43 @@ fn a_chain_continues_after_a_large_write_that_got_no_memory() {
     r.open();
     let (chunks, full) = (r.sent(), Reply::Error(OpError::OutOfMemory));
     r.answer(chunks[0].1.id, Answer::Outcome(Outcome::Reply(full.clone())));
+    r.g.tick_uploads(0);
     assert!(r.sent().iter().any(|(_, request)| request.body == RequestBody::OpenCrossShardSession));
     assert_eq!(r.finished(), [(1, ClientResult::Reply(full))]);
+}
+
+#[test]
+fn a_full_leader_gets_half_of_the_refused_bytes_and_the_rest_as_it_answers() {
+    let mut r = Rig::new();
+    for token in 0..16 {
+        r.g.submit(r.request(S.into(), 9, token, true, vec![1; 100_000].into()), &mut r.done);
+    }
+    r.open();
+    let first = r.sent();
+    assert_eq!(first.len(), 16);
+    r.answer(first[0].1.id, Answer::Busy);
+    r.later(10);
+    for _ in 0..2 {
+        let half = r.sent();
+        assert_eq!(half.len(), 8);
+        half.iter().for_each(|(_, write)| r.answer(write.id, int(1)));
+    }
+    assert_eq!(r.finished().len(), 16);
+}
+
+#[test]
+fn an_upload_waits_for_the_memory_of_other_uploads_and_for_no_other() {
+    let oom = || Reply::Error(OpError::OutOfMemory);
+    for has_uploads in [true, false] {
+        let mut r = Rig::new();
+        r.g.allow_large(Incarnation(1));
+        r.g.submit(r.request(S.into(), 9, 1, true, vec![1; 1 << 20].into()), &mut r.done);
+        r.open();
+        let chunk = r.sent()[0].1.id;
+        r.answer(chunk, Answer::Outcome(Outcome::Reply(oom())));
+        r.g.tick_uploads(if has_uploads { 1 << 20 } else { 1 << 10 });
+        let is_repeated = r.sent().iter().any(|(_, request)| request.size() > SMALL_BYTES);
+        let expected = Vec::from_iter((!has_uploads).then(|| (1, ClientResult::Reply(oom()))));
+        assert_eq!((is_repeated, r.finished()), (has_uploads, expected));
+    }
 }

@@ -12,7 +12,7 @@ use crate::input::Token;
 use bytes::Bytes;
 use crema_core::limits::request_limits;
 use crema_core::operation::large::{UploadChunk, Uploaded};
-use crema_core::{Incarnation, MonoTime, Reply, ShardId, UploadId};
+use crema_core::{Incarnation, MonoTime, OpError, Reply, ShardId, UploadId};
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -21,6 +21,12 @@ use std::time::Duration;
 const WINDOW: RangeInclusive<usize> = 2..=32;
 /// The window shrinks if a chunk takes so much longer than the fastest one.
 const MAX_DELAY: Duration = Duration::from_millis(15);
+/// An upload waits for the memory of others for at most so many ticks.
+const MAX_REFUSALS: u32 = 200;
+/// A worker still needs the memory of an upload that has left the replicas. So it is forgotten by this part in a tick.
+const FADE_PARTS: u64 = 16;
+/// Other uploads with less than this part of its size do not explain why an upload has no room.
+const RIVAL_PARTS: u64 = 4;
 
 /// What the uploads of a node share.
 #[derive(Default)]
@@ -29,6 +35,8 @@ pub(super) struct Uploads {
     owner: Option<Incarnation>,
     last_number: u64,
     last_turn: u64,
+    /// Bytes of the recent uploads in the replicas of this node.
+    in_replicas: u64,
     paces: BTreeMap<ShardId, Pace>,
     /// The requests that follow their chunks, until they have a result.
     sent: Vec<((Requester, Token), ShardId, UploadId)>,
@@ -45,6 +53,9 @@ pub(super) struct Upload {
     /// Uploads to one shard take turns.
     turn: u64,
     failure: Option<ClientResult>,
+    /// The shard had no memory for its first chunk. The next tick decides whether it begins again.
+    is_refused: bool,
+    refusals: u32,
 }
 
 /// The next step of an upload.
@@ -85,6 +96,8 @@ impl Upload {
     pub(super) fn chunk_ended(&mut self, shard: ShardId, token: Token, result: &ClientResult) {
         if self.id.number == token.0 {
             self.open -= 1;
+            self.is_refused = self.sent <= request_limits().chunk_bytes
+                && *result == ClientResult::Reply(Reply::Error(OpError::OutOfMemory));
             self.failure = self.failure.take().or(match result {
                 ClientResult::Reply(Reply::Ok) => None,
                 ClientResult::Unknown => Some(ClientResult::NotApplied(Refusal::Busy(shard))),
@@ -108,7 +121,20 @@ impl Uploads {
     pub(super) fn begin(&mut self) -> Upload {
         self.last_number += 1;
         let id = UploadId { gateway: self.owner.unwrap_or(Incarnation(0)), number: self.last_number };
-        Upload { id, sent: 0, open: 0, turn: 0, failure: None }
+        Upload { id, sent: 0, open: 0, turn: 0, failure: None, is_refused: false, refusals: 0 }
+    }
+
+    /// The replicas of this node hold uploads with so many bytes, which eviction cannot free.
+    pub(super) fn tick(&mut self, in_replicas: u64) {
+        self.in_replicas = in_replicas.max(self.in_replicas - self.in_replicas.div_ceil(FADE_PARTS));
+    }
+
+    /// Call this with each tick.
+    pub(super) fn retry_if_refused(&self, upload: &mut Upload, request: &ShardRequest) {
+        let has_rivals = self.in_replicas > request.ops.len() as u64 / RIVAL_PARTS;
+        if std::mem::take(&mut upload.is_refused) && has_rivals && upload.refusals < MAX_REFUSALS {
+            (upload.sent, upload.failure, upload.refusals) = (0, None, upload.refusals + 1);
+        }
     }
 
     /// Its place among the uploads that can take a step now. `shard` gets the request.
@@ -120,7 +146,7 @@ impl Uploads {
         now: MonoTime,
     ) -> Option<u64> {
         let can_step = match upload.sent {
-            _ if upload.failure.is_some() => true,
+            _ if upload.failure.is_some() => !upload.is_refused,
             // The request of another session must not pass its chunks.
             sent if sent == request.ops.len() => upload.open == 0 || request.to == shard.into(),
             // The shard may refuse the first chunk for lack of memory.

@@ -127,6 +127,15 @@ impl Lanes {
         self.uploads.allow(owner);
     }
 
+    pub(in crate::client::gateway) fn tick_uploads(&mut self, in_replicas: u64) {
+        self.uploads.tick(in_replicas);
+        for id in &self.long {
+            if let Some((Long::Upload(upload), request)) = self.all.get_mut(id).and_then(Lane::long_mut) {
+                self.uploads.retry_if_refused(upload, request);
+            }
+        }
+    }
+
     /// Takes one step of the upload whose turn it is. `None` if all wait.
     fn advance_upload(&mut self, flows: &mut Flows, now: MonoTime, done: &mut Vec<ShardResult>) -> Option<()> {
         let turn = |id: &LaneId| {
