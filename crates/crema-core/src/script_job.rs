@@ -319,6 +319,9 @@ fn refusal(range: SlotRange, error: &Reply) -> Vec<u8> {
     block
 }
 
+/// For the code, the slot and the lengths of [`ScriptEffects`].
+const EFFECTS_HEAD_BYTES: usize = 32;
+
 /// Executes the requests that have scripts.
 struct Runner<'j> {
     engine: &'j mut dyn Engine,
@@ -394,8 +397,11 @@ impl Runner<'_> {
         }
         result.map_err(Unfinished::Failed)?;
         let slot = script.slot.unwrap_or(Slot(self.write_set.own_shard().range().start));
+        // Growing would copy large effects once more.
+        self.block.reserve(self.write_set.own_effects().len() + self.reply.len() + EFFECTS_HEAD_BYTES);
         Op::from(ScriptEffects { slot, writes: &self.write_set.own_effects(), reply: &self.reply })
             .encode(&mut self.block);
+        self.write_set.forget_effects();
         Ok(())
     }
 }

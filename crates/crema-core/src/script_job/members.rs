@@ -26,6 +26,9 @@ pub trait Shards {
 
     /// A script that has got [`super::Stop::AfterScript`] still works through data. Must be cheap.
     fn report_progress(&self) {}
+
+    /// A script begins or ends a command, which may take long. Must be cheap.
+    fn set_in_command(&self, _is_in: bool) {}
 }
 
 /// For a job that runs without a host.

@@ -88,7 +88,7 @@ impl WriteSet {
             return self.refuse(Reply::Error(OpError::TooLong));
         }
         let range = self.own_shard().range();
-        match self.reach.get() {
+        self.as_command(|| match self.reach.get() {
             Reach::OwnShard if !op.belongs_to(self.own_shard().overlay.base()) => {
                 Reply::Error(self.own_shard().wrong_slot())
             }
@@ -96,14 +96,14 @@ impl WriteSet {
             _ if op.lies_within(range) => self.execute_here(OWN_SHARD, op),
             Reach::UntilOtherShard => self.leave_shard(),
             Reach::All => self.execute_one(op),
-        }
+        })
     }
 
     /// As [`WriteSet::execute`] for each. Operations for other nodes travel together. After a limit, replies are missing.
     pub fn execute_each(&self, ops: &[Op<'_>]) -> Vec<Reply> {
         if self.reach.get() == Reach::All && ops.iter().all(|op| op.check().is_ok()) {
             ops.first().inspect(|op| self.report_progress(op));
-            return self.execute_all(ops);
+            return self.as_command(|| self.execute_all(ops));
         }
         let mut bytes = 0;
         let counted = |op: &Op<'_>| {
@@ -233,7 +233,9 @@ impl WriteSet {
 
     /// In one shard, each script has its own effects.
     pub(super) fn forget_effects(&self) {
-        self.members.borrow_mut().all[OWN_SHARD].effects.clear();
+        let effects = &mut self.members.borrow_mut().all[OWN_SHARD].effects;
+        effects.clear();
+        effects.shrink_to(request_limits().chunk_bytes);
         self.tally.borrow_mut().effects_bytes = 0;
     }
 
@@ -316,6 +318,14 @@ impl WriteSet {
         if self.stop.get().is_some() && self.tally.borrow_mut().progress.is_made_by(op, bytes()) {
             self.shards.report_progress();
         }
+    }
+
+    #[inline]
+    fn as_command<T>(&self, execute: impl FnOnce() -> T) -> T {
+        self.shards.set_in_command(true);
+        let result = execute();
+        self.shards.set_in_command(false);
+        result
     }
 
     fn leave_shard(&self) -> Reply {

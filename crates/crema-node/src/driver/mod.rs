@@ -65,8 +65,8 @@ pub use stats::DriverStats;
 pub use workers::NewEngine;
 
 /// Senders wait while the driver's queue is full: the back-pressure of the whole node.
-pub const INPUT_QUEUE: usize = 16 * 1024;
-const ROUND_INPUTS: usize = 4096;
+pub const INPUT_QUEUE: usize = 4 * 1024;
+const ROUND_INPUTS: usize = 1024;
 /// After a round with so many inputs, the next one begins with a second look at the sockets.
 const BUSY_INPUTS: usize = 3;
 /// A round takes no further inputs after this time.
@@ -560,6 +560,7 @@ impl<E: HostInterface> Loop<E> {
         if now.mono >= self.host.next_tick() {
             let tick = self.host.tick_input();
             self.host.handle(now, tick);
+            self.workers.report_long_commands(now.mono);
         }
         self.handle_disk_updates();
         let mut more = true;

@@ -14,6 +14,7 @@ use std::cell::Cell;
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -38,6 +39,8 @@ pub(super) struct Workers {
     has_waiting: bool,
     /// When a thread was last woken or started.
     woken: MonoTime,
+    /// When it last looked for long commands.
+    looked: MonoTime,
     log: LogLimit,
 }
 
@@ -58,14 +61,23 @@ struct State {
     idle: usize,
     /// The jobs that wait for `answered`.
     asking: Vec<(JobId, Option<Answer>)>,
+    running: Vec<Running>,
     stopping: bool,
+}
+
+struct Running {
+    id: JobId,
+    /// Grows at the beginning and the end of each command of a script, and is odd in between.
+    step: Arc<AtomicU64>,
+    /// At the last look.
+    seen: u64,
 }
 
 impl Workers {
     pub(super) fn new(new_engine: NewEngine, results: Inputs) -> Workers {
         let (state, wake, answered) = Default::default();
         let shared = Arc::new(Shared { state, wake, answered, new_engine, results });
-        Workers { shared, has_waiting: false, woken: MonoTime(0), log: LogLimit::default() }
+        Workers { shared, has_waiting: false, woken: MonoTime(0), looked: MonoTime(0), log: LogLimit::default() }
     }
 
     /// Queues jobs for the next [`Workers::dispatch`].
@@ -92,6 +104,22 @@ impl Workers {
     /// Whether [`Workers::dispatch`] must be called again within [`EXTRA_THREAD_DELAY`].
     pub(super) fn has_waiting(&self) -> bool {
         self.has_waiting
+    }
+
+    /// A script cannot report its progress while one long command runs.
+    pub(super) fn report_long_commands(&mut self, now: MonoTime) {
+        if now.since(self.looked) < PROGRESS_PERIOD {
+            return;
+        }
+        self.looked = now;
+        let State { running, asking, .. } = &mut *self.shared.lock();
+        for job in running.iter_mut().filter(|job| asking.iter().all(|(id, _)| *id != job.id)) {
+            let step = job.step.load(Relaxed);
+            if std::mem::replace(&mut job.seen, step) == step && step % 2 == 1 {
+                // If the queue is full, the next look reports it.
+                let _ = self.shared.results.try_send(Input::JobWorks(job.id));
+            }
+        }
     }
 
     /// Wakes or starts a thread, if the waiting jobs need one.
@@ -142,9 +170,15 @@ impl Shared {
 
     fn work(self: Arc<Self>) {
         let mut engine = (self.new_engine)();
-        while let Some((id, job)) = self.next_job() {
-            let host =
-                Rc::new(HostOfJob { shared: self.clone(), id, stop: job.stop_signal(), reported: Cell::default() });
+        let step = Arc::new(AtomicU64::new(0));
+        while let Some((id, job)) = self.next_job(&step) {
+            let host = Rc::new(HostOfJob {
+                shared: self.clone(),
+                id,
+                stop: job.stop_signal(),
+                reported: Cell::default(),
+                step: step.clone(),
+            });
             let result = catch_unwind(AssertUnwindSafe(|| job.run(engine.as_mut(), host))).ok();
             if result.is_none() {
                 tracing::error!(shard = %id.shard, "a script caused a panic and changed nothing: please report this bug");
@@ -156,14 +190,17 @@ impl Shared {
     }
 
     /// `None` if the thread should end.
-    fn next_job(&self) -> Option<(JobId, Job)> {
+    fn next_job(&self, step: &Arc<AtomicU64>) -> Option<(JobId, Job)> {
+        step.store(0, Relaxed);
         let mut state = self.lock();
+        state.running.retain(|job| !Arc::ptr_eq(&job.step, step));
         state.idle += 1;
         let waited = self.wake.wait_timeout_while(state, IDLE, |state| state.jobs.is_empty() && !state.stopping);
         let (mut state, _) = waited.expect("no panic while held");
         state.idle -= 1;
         let job = state.jobs.pop_front().filter(|_| !state.stopping);
         state.threads -= usize::from(job.is_none());
+        state.running.extend(job.iter().map(|(id, ..)| Running { id: *id, step: step.clone(), seen: 0 }));
         job.map(|(id, job, _)| (id, job))
     }
 }
@@ -173,6 +210,8 @@ struct HostOfJob {
     id: JobId,
     stop: StopSignal,
     reported: Cell<MonoTime>,
+    /// See [`Running::step`].
+    step: Arc<AtomicU64>,
 }
 
 impl Shards for HostOfJob {
@@ -183,6 +222,10 @@ impl Shards for HostOfJob {
             // It fails only if the node stops.
             let _ = self.shared.results.send(Input::JobWorks(self.id));
         }
+    }
+
+    fn set_in_command(&self, is_in: bool) {
+        self.step.store((self.step.load(Relaxed) | 1) + 1 + u64::from(is_in), Relaxed);
     }
 
     fn ask(&self, question: Question) -> Option<Answer> {
