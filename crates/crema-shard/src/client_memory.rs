@@ -21,7 +21,7 @@ use crema_core::limits::{MAX_REPLY_BYTES, MAX_REQUEST_BYTES, PLAIN_REQUEST_BYTES
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-/// The node always reads from clients below this.
+/// The node reads from clients below this, until nearly all memory of clients is used.
 pub const SMALL_CLIENT_BYTES: u64 = 64 * 1024;
 /// For what does not grow with the limit: the memory of the program itself, and the buffers of a connection.
 const SPARE_BYTES: u64 = 6 * 1024 * 1024;
@@ -180,6 +180,11 @@ impl Account {
         self.held.load(Ordering::Relaxed) + self.reserved.load(Ordering::Relaxed)
     }
 
+    /// The part of [`Account::bytes`] for replies that are on their way.
+    pub fn reserved(&self) -> u64 {
+        self.reserved.load(Ordering::Relaxed)
+    }
+
     /// Bytes of the messages that wait for it. Other clients may share them, so they are not in [`Account::bytes`].
     pub fn unread(&self) -> u64 {
         self.unread.load(Ordering::Relaxed)
@@ -220,7 +225,10 @@ impl Account {
     /// The same for a client that is about to need `more` bytes.
     pub fn must_wait_for(&self, more: u64) -> bool {
         let bytes = self.bytes() + more;
-        bytes > SMALL_CLIENT_BYTES && self.memory.is_short_with(more) && bytes >= self.memory.fair_share() / 2
+        let is_large =
+            bytes > SMALL_CLIENT_BYTES && self.memory.is_short_with(more) && bytes >= self.memory.fair_share() / 2;
+        // Hundreds of small clients can fill the memory, too.
+        is_large || more > 0 && self.memory.used() > self.memory.goal.load(Ordering::Relaxed) / 8 * 7
     }
 
     /// Reserves memory for a reply. `None`: try again later.

@@ -9,7 +9,7 @@ use std::fmt;
 use std::sync::{Arc, Mutex, Weak};
 
 /// A function and its result. Dropping it cancels the function, unless that has started.
-pub struct Task<T>(Arc<Mutex<State<T>>>);
+pub struct Task<T>(Arc<Mutex<State<T>>>, u64);
 
 enum State<T> {
     New(Box<dyn FnOnce() -> T + Send>),
@@ -19,7 +19,7 @@ enum State<T> {
 
 /// Runs a [`Task`] of any type.
 #[derive(Clone)]
-pub struct Runner(Weak<dyn Run>);
+pub struct Runner(Weak<dyn Run>, u64);
 
 trait Run: Send + Sync {
     fn run(&self);
@@ -28,12 +28,17 @@ trait Run: Send + Sync {
 impl<T: Send + 'static> Task<T> {
     /// Runs nothing yet.
     pub fn new(work: impl FnOnce() -> T + Send + 'static) -> Task<T> {
-        Task(Arc::new(Mutex::new(State::New(Box::new(work)))))
+        Task::needing(0, work)
+    }
+
+    /// The same for work that allocates at least so many bytes.
+    pub fn needing(bytes: u64, work: impl FnOnce() -> T + Send + 'static) -> Task<T> {
+        Task(Arc::new(Mutex::new(State::New(Box::new(work)))), bytes)
     }
 
     /// For a worker thread.
     pub fn runner(&self) -> Runner {
-        Runner(Arc::downgrade(&self.0) as Weak<Mutex<State<T>>>)
+        Runner(Arc::downgrade(&self.0) as Weak<Mutex<State<T>>>, self.1)
     }
 
     /// Does the work, or waits for it, unless a runner has finished. `None` if the work has panicked on another thread.
@@ -55,6 +60,11 @@ impl<T: Send> Run for Mutex<State<T>> {
 }
 
 impl Runner {
+    /// See [`Task::needing`].
+    pub fn needed_bytes(&self) -> u64 {
+        self.1
+    }
+
     /// Takes as long as the work does.
     pub fn run(&self) {
         self.0.upgrade().inspect(|task| task.run());

@@ -243,6 +243,10 @@ impl StateMachine {
     /// Gives a request to a worker.
     pub(super) fn run_long(&self, index: LogIndex, tag: Option<SessionTag>, mut source: Source) -> Wait {
         let (base, headroom) = (self.base_for_worker(index), self.headroom());
+        let bytes = match &source {
+            Source::Block(ops) => ops.len() as u64,
+            Source::Upload(_, upload) => upload.len(),
+        };
         let run = move || {
             let (ops, freed) = match &mut source {
                 Source::Block(ops) => (ops.clone(), 0),
@@ -250,7 +254,7 @@ impl StateMachine {
             };
             Ran { executed: execute(base, &ops, headroom, freed), source }
         };
-        Wait::Running(tag, Task::new(run))
+        Wait::Running(tag, Task::needing(bytes, run))
     }
 
     fn take_write_set(
@@ -357,6 +361,9 @@ fn execute(base: Base, ops: &[u8], headroom: u64, freed: u64) -> Option<Box<Exec
     // The request continues beyond the limit, so that the leader learns what it needs.
     let (most, trial) =
         (limits.most().max(used), limits.raised_to(used.saturating_add(freed).saturating_add(headroom)));
+    // A write at an offset knows that before it allocates anything.
+    let knows_need = matches!(ops, Ops::One(op) if op.reach().is_some()) && extras.version.at_least(16);
+    let trial = if knows_need && used <= limits.most() { limits } else { trial };
     let result =
         State::new(Writer::Overlay(&mut overlay), &mut extras, time, trial, position).each(ops, &mut budget, true);
     let needed = budget.peak.saturating_sub(used + freed).max(1);

@@ -139,7 +139,7 @@ impl Table {
     }
 
     /// Keys that expire, and their bytes.
-    pub(crate) fn expiring(&self) -> (u64, u64) {
+    pub fn expiring(&self) -> (u64, u64) {
         self.present().fold((0u64, 0u64), |(keys, bytes), d| {
             (keys + d.sizes.expiring.load(Relaxed), bytes + d.sizes.expiring_bytes.load(Relaxed))
         })

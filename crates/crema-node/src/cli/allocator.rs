@@ -1,6 +1,6 @@
 //! How the program gets memory from the system.
 
-use crate::node::memory;
+use crate::resident;
 use std::time::Duration;
 
 /// If it is set, mimalloc decides about pages of 2 MiB.
@@ -11,8 +11,8 @@ const RESTARTED_VARIABLE: &str = "_CREMA_RESTARTED";
 const HUGE_PAGES_FROM_BYTES: u64 = 128 << 20;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// mimalloc with limited memory: return free memory after 10 ms, not 1 s, and use no 2 MiB pages.
-const WITH_LIMIT: [(&str, &str); 2] = [("MIMALLOC_PURGE_DELAY", "10"), (HUGE_PAGES_VARIABLE, "0")];
+/// mimalloc with limited memory: return free memory at once, not after 1 s, and use no 2 MiB pages.
+const WITH_LIMIT: [(&str, &str); 2] = [("MIMALLOC_PURGE_DELAY", "0"), (HUGE_PAGES_VARIABLE, "0")];
 
 /// Restarts the program with [`WITH_LIMIT`] in the environment, because mimalloc reads it before `main`.
 pub(super) fn tune_for_limit() {
@@ -37,7 +37,7 @@ fn restart_with(variables: &[(&str, &str)]) {
 }
 
 pub(super) async fn use_huge_pages_when_large() {
-    while memory::resident().is_some_and(|bytes| bytes < HUGE_PAGES_FROM_BYTES) {
+    while resident::bytes().is_some_and(|bytes| bytes < HUGE_PAGES_FROM_BYTES) {
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
     allow_huge_pages(true);

@@ -1,6 +1,7 @@
 //! Threads for the tasks of long requests. They are apart from those of scripts, because reads can wait for a task.
 
 use crate::driver::{Input, Inputs};
+use crate::resident::CLAIMS;
 use crema_core::task::Runner;
 use crema_shard::TaskId;
 use crossbeam::channel::{Receiver, Sender, unbounded};
@@ -51,8 +52,10 @@ impl Tasks {
             #[cfg(target_os = "linux")]
             let _ = rustix::process::nice(NICENESS);
             for (id, runner) in queue {
+                let claim = CLAIMS.wait_for(runner.needed_bytes());
                 // The owner of the task finds no result after a panic.
                 let _ = catch_unwind(AssertUnwindSafe(|| runner.run()));
+                drop(claim);
                 unfinished.fetch_sub(1, AcqRel);
                 // An error means that the node stops.
                 let _ = results.send(Input::TaskDone(id));

@@ -1,7 +1,8 @@
 //! Decides when the node compacts its keys, and runs the steps. See `docs/design/memory.md`.
 
 use crate::driver::client::Client;
-use crate::node::memory::{self, BASE, CHECK_INTERVAL};
+use crate::node::memory::CHECK_INTERVAL;
+use crate::resident::{self, BASE, CLAIMS};
 use crate::resp::FrontConfig;
 use crema_core::store::CompactionPass;
 use std::sync::Arc;
@@ -15,6 +16,8 @@ const PAUSE: Duration = Duration::from_millis(1);
 const REST: u32 = 20;
 /// Without a limit, less data counts as this much.
 const LEAST_SCALE: u64 = 256 << 20;
+/// So a node that has become idle returns the memory of its last requests.
+const RETURN_PERIOD: Duration = Duration::from_secs(1);
 /// The allocator serves this from its arena, and not from a page.
 const LARGE_ALLOCATION_BYTES: usize = 32 << 20;
 
@@ -31,7 +34,7 @@ impl Measure {
     fn now(client: &Client, front: &FrontConfig) -> Option<Measure> {
         let data = client.view().data_bytes();
         let others = front.client_memory.used() + front.lua_bytes.load(Relaxed) as u64 + BASE;
-        let waste = memory::resident()?.saturating_sub(data + others);
+        let waste = resident::bytes()?.saturating_sub(data + others);
         let scale = Some(front.node_memory()).filter(|limit| *limit > 0).unwrap_or(data.max(LEAST_SCALE));
         Some(Measure { data, waste, scale })
     }
@@ -60,9 +63,11 @@ impl Left {
 /// Must run on the core thread. It ends if the system does not report resident memory.
 pub(super) async fn compact_when_wasteful(client: Client, front: Arc<FrontConfig>) -> Option<()> {
     let mut left = Left { data: 0, waste: 0, rests_until: Instant::now() };
+    let mut returned = Instant::now();
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
-        if Measure::now(&client, &front)?.is_wasteful() {
+        if returned.elapsed() >= RETURN_PERIOD || Measure::now(&client, &front)?.is_wasteful() {
+            returned = Instant::now();
             return_free_pages();
         }
         let (before, began) = (Measure::now(&client, &front)?, Instant::now());
@@ -85,7 +90,8 @@ async fn compact(client: &Client, front: &FrontConfig) {
         // Another thread must free a replica that is removed meanwhile.
         let replicas = Vec::from_iter(client.view().own_replicas().map(Arc::downgrade));
         let limit = front.node_memory();
-        let is_urgent = limit > 0 && memory::resident().is_some_and(|resident| resident > limit + BASE - limit / 4);
+        let is_urgent = limit > 0
+            && resident::bytes().is_some_and(|resident| resident + CLAIMS.recent() > limit + BASE - limit / 4);
         for replica in replicas {
             while replica.upgrade().is_some_and(|replica| pass.step(&replica.table())) {
                 match is_urgent {

@@ -9,11 +9,10 @@
 //! Most nodes are not full, and one reply can exceed an eighth. So clients get half of the unused memory if that is
 //! more. The other half is for data that arrives before the next check.
 
+use crate::resident::BASE;
 use crema_shard::limits::WHOLE_SHARE;
 use std::time::Duration;
 
-/// Allowed above the limit, for program, threads and connections. An empty node uses two thirds of it.
-pub(crate) const BASE: u64 = 32 << 20;
 /// Clients get at least 1/8 of the limit.
 pub(crate) const CLIENT_PARTS: u64 = 8;
 /// Without a limit, clients get 1/4 of the machine's memory.
@@ -156,12 +155,6 @@ fn cgroup_files(groups: &str) -> Vec<String> {
     files
 }
 
-pub(crate) fn resident() -> Option<u64> {
-    let text = std::fs::read_to_string("/proc/self/statm").ok()?;
-    let pages: u64 = text.split_whitespace().nth(1)?.parse().ok()?;
-    Some(pages * rustix::param::page_size() as u64)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -248,11 +241,5 @@ mod tests {
         assert_eq!(files[3..], ["/sys/fs/cgroup/memory.max"]);
         assert!(cgroup_files("nonsense\n::\n").len() <= 1);
         assert!(for_clients_unlimited() >= 1 << 20);
-    }
-
-    #[test]
-    fn resident_memory_is_known_on_linux() {
-        let bytes = resident().expect("Linux reports it");
-        assert!((1 << 20..1 << 40).contains(&bytes), "{bytes}");
     }
 }

@@ -11,6 +11,7 @@ use crate::observe::key_counts::{count_keys, sum_of_counts};
 use crate::observe::overview::{CrossShardLoad, CrossShardScriptRow, Event, EventKind, Point, Process, ShardLoad};
 use crate::observe::problems::{self, Finding, Problems, counted, is_live};
 use crate::observe::report::{Appendix, Report, types_led};
+use crate::resident;
 use crate::resp::FrontConfig;
 use crate::resp::shared::diagnostics::printable;
 use crate::resp::shared::stats::Counts;
@@ -276,7 +277,7 @@ impl Observer {
         let process = Process {
             version: self.front.version.clone(),
             uptime_s: now.mono.since(self.front.started).as_secs(),
-            resident_bytes: memory::resident().unwrap_or(0),
+            resident_bytes: resident::bytes().unwrap_or(0),
             max_memory_bytes: max_memory,
             connections: self.front.stats.connected.load(Relaxed),
             busy_percent: (per_second(totals.busy_nanos - before.busy_nanos) / 10_000_000).min(100) as u8,

@@ -10,8 +10,11 @@ use crate::node::gossip::Membership;
 use crate::node::memory;
 use crate::node::memory::Pressure;
 use crate::peers::PeersHandle;
+use crate::resident::{self, CLAIMS};
 use crate::resp::FrontConfig;
 use crate::resp::setting_names::OF_CLUSTER;
+use crema_core::store::Table;
+use crema_shard::cluster::budget::data_limit;
 use crema_shard::cluster::table::NO_INCARNATION;
 use crema_shard::limits::WHOLE_SHARE;
 use std::sync::atomic::Ordering::Relaxed;
@@ -287,6 +290,7 @@ pub(super) async fn follow_memory(driver: Option<DriverHandle>, front: Arc<Front
         }
         front.stats.data.lost_share.store(0, Relaxed);
         if let Some(driver) = &driver {
+            CLAIMS.update(0, 0);
             // It fails only if the node stops.
             let _ = driver.send(Input::MemoryShare(WHOLE_SHARE)).await;
         }
@@ -302,8 +306,8 @@ async fn follow_resident(driver: Option<DriverHandle>, front: &FrontConfig, limi
     loop {
         look.tick().await;
         // Reads /proc, so it does not wait for a disk.
-        let Some(resident) = memory::resident() else { return };
-        clients.approach(memory::for_clients(limit, resident + pressure.given_up(), clients.used()));
+        let Some(resident) = resident::bytes() else { return };
+        clients.approach(memory::for_clients(limit, resident + pressure.given_up() + CLAIMS.recent(), clients.used()));
         let Some(driver) = &driver else { continue };
         let share = pressure.look(resident);
         if share == pressure.least_share() && sent != share {
@@ -313,6 +317,7 @@ async fn follow_resident(driver: Option<DriverHandle>, front: &FrontConfig, limi
                 "memory use stays above max_memory with the least memory for data: raise max_memory"
             );
         }
+        let share = share.min(share_beside_claims(driver, front, limit).max(pressure.least_share()));
         if share != sent {
             tracing::debug!(share, resident, "the memory share for data has changed, in parts of {WHOLE_SHARE}");
             if driver.send(Input::MemoryShare(share)).await.is_err() {
@@ -322,4 +327,17 @@ async fn follow_resident(driver: Option<DriverHandle>, front: &FrontConfig, limi
             front.stats.data.lost_share.store((WHOLE_SHARE - share).into(), Relaxed);
         }
     }
+}
+
+/// Also reports to [`CLAIMS`] what eviction cannot free.
+fn share_beside_claims(driver: &DriverHandle, front: &FrontConfig, limit: u64) -> u8 {
+    let policy = front.memory().eviction;
+    let fixed = |table: &Table| match policy {
+        None => table.bytes(),
+        Some(policy) if policy.only_expiring() => table.bytes().saturating_sub(table.expiring().1),
+        Some(_) => 0,
+    };
+    CLAIMS.update(limit, driver.client().view().own_replicas().map(|replica| fixed(&replica.table())).sum());
+    let part = (data_limit(limit) / u64::from(WHOLE_SHARE)).max(1);
+    policy.map_or(WHOLE_SHARE, |_| (CLAIMS.for_data() / part).min(WHOLE_SHARE.into()) as u8)
 }

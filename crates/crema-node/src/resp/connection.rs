@@ -17,6 +17,7 @@ pub(super) mod decode;
 mod gets;
 pub(super) mod inflight;
 mod input;
+mod large_request;
 mod link;
 mod output;
 mod phase;
@@ -49,6 +50,7 @@ use crema_core::MonoTime;
 use crema_shard::client::request::{LARGE_VALUE, Sequencer};
 use crema_shard::{ClientResult, Grant, Token};
 use input::{HEAVY_BYTES, Input, MIN_READ};
+use large_request::LargeRequest;
 use output::Output;
 use phase::{Pause, Phase};
 use probe::Probe;
@@ -91,6 +93,7 @@ struct Connection {
     tally: Tally,
     probe: Probe,
     permission: Permission,
+    large: Option<Box<LargeRequest>>,
     upkeep: Upkeep,
     results: Vec<(Token, ClientResult)>,
     /// Memory reserved for results, until `count` includes them.
@@ -185,6 +188,7 @@ impl Connection {
             tally: Tally::default(),
             probe: Probe::default(),
             permission: Permission::new(link.front.clone(), link.info.id),
+            large: None,
             upkeep: Upkeep::default(),
             results: Vec::new(),
             grants: Vec::new(),
@@ -244,6 +248,9 @@ impl Connection {
             let pause = self.advance().await;
             if self.phase == Phase::Dropped {
                 break;
+            }
+            if self.is_in_the_way(pause) {
+                return Err(io::ErrorKind::TimedOut.into());
             }
             if let Some(blocked) = &mut self.blocked {
                 self.has_hidden_result |= blocked.update(&mut self.queue, &mut self.phase, &self.link);

@@ -239,7 +239,7 @@ fn reject(state: &mut ClientState, args: Args<'_>, text: &[u8], out: &mut BytesM
 /// For a command of which nothing was kept.
 pub(crate) fn refuse_too_large(state: &mut ClientState, error: &str, out: &mut BytesMut) {
     dirty(state);
-    encode::err(out, error.as_bytes());
+    encode::error(out, error.as_bytes());
 }
 
 /// Answers a read from the table that this node's replica publishes. Returns `false` if the driver must answer. That

@@ -5,7 +5,7 @@
 //!   clients hold far more than the limit, or wait and nothing is freed --Relief--> the largest client is disconnected
 //! ```
 //!
-//! Small clients are not affected.
+//! Commands of a few kilobytes never wait.
 
 use crate::net::log_limit::LogLimit;
 use crate::resp::shared::{ClientInfo, FrontConfig};
@@ -34,13 +34,15 @@ const PROGRESS_PARTS: u64 = 16;
 
 /// How long one client may be exempt while others wait.
 const EXEMPT_FOR: Duration = Duration::from_millis(250);
+/// The same while the node delays its write. Its shard may be stuck, and those of the others not.
+const WRITES_FOR: Duration = Duration::from_secs(2);
 
 /// What a client is doing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Stage {
     /// It holds only a part of a request.
     Receiving,
-    /// A large request is on its way, and has further copies in the logs. The next client's turn begins after it.
+    /// A write is on its way, and has further copies in the logs. The next client's turn begins after it.
     Writing,
     /// It can free memory itself, by reading its replies.
     Replying,
@@ -83,6 +85,9 @@ impl Permission {
     #[inline]
     pub(crate) fn rest(&mut self, stage: Stage) {
         let waiting = &self.front.waiting;
+        if stage != Stage::Receiving && waiting.exempt() == self.id {
+            waiting.finished.fetch_add(1, Ordering::Relaxed);
+        }
         (self.is_writing, self.has_large_request) = (stage == Stage::Writing && waiting.exempt() == self.id, false);
         if self.is_writing {
             waiting.writer.store(self.id, Ordering::Relaxed);
@@ -110,9 +115,7 @@ impl Drop for Permission {
 
 #[inline]
 fn end_turn(front: &FrontConfig, id: u64, place: Option<u64>) {
-    let next = front.waiting.leave(id, place).and_then(|next| front.client(next));
-    // An empty delivery wakes the connection.
-    next.iter().filter_map(|next| next.outbox.get()).for_each(|outbox| outbox.deliver([]));
+    front.wake(front.waiting.leave(id, place));
 }
 
 #[derive(Debug)]
@@ -122,6 +125,8 @@ struct Relief {
     /// Disconnected, but still in the list.
     leaving: HashSet<u64>,
     refused: u64,
+    /// When that number last grew.
+    refused_at: Option<Instant>,
     /// Since when clients wait, and when that was last seen.
     wait: Option<(Instant, Instant)>,
     /// When a client was last disconnected after a wait.
@@ -141,6 +146,7 @@ impl Relief {
             held: HashMap::new(),
             leaving: HashSet::new(),
             refused: memory.refused(),
+            refused_at: None,
             wait: None,
             helped: None,
             freed: 0,
@@ -159,11 +165,21 @@ impl Relief {
         let id = front.waiting.exempt();
         match self.exempt {
             Some((exempt, since)) if exempt == id => {
-                if now.duration_since(since) >= EXEMPT_FOR && !front.waiting.is_writing(id) {
+                if now.duration_since(since) >= if front.waiting.is_writing(id) { WRITES_FOR } else { EXEMPT_FOR } {
                     end_turn(front, id, None);
                 }
             }
             _ => self.exempt = Some((id, now)),
+        }
+    }
+
+    /// Restarts a wait for which no client is at fault. None can read a `reserved` reply before the shards have sent it.
+    /// And many similar clients that finish their `turns` are only slow.
+    fn excuse(&mut self, now: Instant, memory: &ClientMemory, reserved: u64, turns: u64) {
+        let replies_wait = self.refused_at.is_some_and(|at| now.duration_since(at) <= ASKS_AGAIN);
+        let are_similar = || self.held.values().all(|bytes| *bytes < memory.limit() / EXCESS_PARTS);
+        if reserved > memory.limit() / 2 || turns > 0 && !replies_wait && are_similar() {
+            self.wait = None;
         }
     }
 
@@ -187,6 +203,7 @@ impl Relief {
         let counted = used - largest.first().map(|(_, bytes)| *bytes).filter(is_accepted).unwrap_or(0);
 
         let refused = std::mem::replace(&mut self.refused, memory.refused());
+        self.refused_at = if refused == self.refused { self.refused_at } else { Some(now) };
         if waiting > 0 || refused != self.refused || counted > limit {
             self.wait = Some((self.wait.map_or(now, |(since, _)| since), now));
         }
@@ -244,6 +261,8 @@ pub(crate) async fn relieve(front: Arc<FrontConfig>) {
         let waiting = if is_writing { 0 } else { front.waiting.count.load(Ordering::Relaxed) };
         let now = Instant::now();
         relief.pass_on(now, &front);
+        let reserved = clients.iter().map(|client| client.account.reserved()).sum();
+        relief.excuse(now, &memory, reserved, front.waiting.finished.swap(0, Ordering::Relaxed));
         let gone = relief.look(now, &memory, waiting, &bytes);
         for client in clients.iter().filter(|c| gone.contains(&c.id)) {
             disconnect(&front, client, &log);

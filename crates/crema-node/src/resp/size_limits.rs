@@ -1,21 +1,41 @@
 //! How large a command or a transaction may be, and the errors beyond that. `docs/limits.md` has all limits.
 
+use crate::resident::CLAIMS;
+use crema_core::command::{Cmd, DENYOOM, Row, table};
 use crema_core::limits::{MAX_ARGUMENTS, MAX_REQUEST_BYTES, MAX_VALUE_BYTES, PLAIN_REQUEST_BYTES, PLAIN_VALUE_BYTES};
 use crema_core::version::LARGE_VERSION;
 use crema_shard::ClientMemory;
 
+const OOM: &str = "OOM command not allowed when used memory > 'maxmemory'.";
 /// Before cluster version 13, and with little memory.
 const FEW_ARGUMENTS: usize = 256 * 1024;
 /// Releases before cluster version 13 took 8 MiB of the shortest arguments in a transaction.
 const FEW_QUEUED_ARGUMENTS: usize = 1024 * 1024;
 /// An argument counts as so many bytes of a request, for its operation and its reply.
 const ARGUMENT_BYTES: usize = 64;
+/// A request that can claim its memory may have this part of `max_memory`, as on an empty node.
+const REQUEST_PARTS: u64 = 6;
+/// A large request exists so many times at once: encoded, as an upload, and as a value.
+const LEAST_COPIES: u64 = 3;
+/// The arguments of a script are also in Lua, in its commands, and in its effects.
+const MOST_COPIES: u64 = 6;
+
+/// How often the arguments of a large command exist at once. A replica copies those of collections to parse them.
+pub(crate) fn copies_of(name: &[u8]) -> u64 {
+    match table::command(name) {
+        Some(row) if matches!(row.cmd, Cmd::Scripts(_)) => MOST_COPIES,
+        Some(row) if row.group != "string" => LEAST_COPIES + 1,
+        _ => LEAST_COPIES,
+    }
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SizeLimits {
     pub(crate) value_bytes: usize,
     pub(crate) request_bytes: usize,
     pub(crate) arguments: usize,
+    /// The copies of a larger request must fit beside the keys that may not be evicted.
+    pub(crate) unclaimed_bytes: usize,
 }
 
 /// Which of the limits was exceeded.
@@ -23,23 +43,47 @@ pub(crate) struct SizeLimits {
 pub(crate) enum Exceeded {
     Value,
     Request,
+    /// With the bytes that fit.
+    Memory(u64),
     /// With the limit.
     Arguments(usize),
 }
 
 impl SizeLimits {
     /// Before cluster version 13.
-    pub(crate) const PLAIN: SizeLimits =
-        SizeLimits { value_bytes: PLAIN_VALUE_BYTES, request_bytes: PLAIN_REQUEST_BYTES, arguments: FEW_ARGUMENTS };
+    pub(crate) const PLAIN: SizeLimits = SizeLimits {
+        value_bytes: PLAIN_VALUE_BYTES,
+        request_bytes: PLAIN_REQUEST_BYTES,
+        arguments: FEW_ARGUMENTS,
+        unclaimed_bytes: PLAIN_REQUEST_BYTES,
+    };
 
     pub(crate) fn of(cluster_version: u32, memory: &ClientMemory) -> SizeLimits {
         // A node that does not know its cluster holds the command. Its parser checks the values later.
         if (1..LARGE_VERSION).contains(&cluster_version) {
             return SizeLimits::PLAIN;
         }
-        let request_bytes = memory.max_request_bytes();
+        let claimable = CLAIMS.limit().map_or(0, |limit| (limit / REQUEST_PARTS).min(MAX_REQUEST_BYTES as u64));
+        let request_bytes = memory.max_request_bytes().max(claimable as usize);
         let arguments = (request_bytes / ARGUMENT_BYTES).clamp(FEW_ARGUMENTS, MAX_ARGUMENTS);
-        SizeLimits { value_bytes: MAX_VALUE_BYTES, request_bytes, arguments }
+        let unclaimed_bytes = CLAIMS.large_bytes().min(request_bytes as u64) as usize;
+        SizeLimits { value_bytes: MAX_VALUE_BYTES, request_bytes, arguments, unclaimed_bytes }
+    }
+
+    /// For a request with so many bytes, whose last command has this name.
+    #[inline]
+    pub(crate) fn exceeded_by<'a>(self, bytes: usize, name: impl FnOnce() -> &'a [u8]) -> Option<Exceeded> {
+        match bytes {
+            _ if bytes > self.request_bytes => Some(Exceeded::Request),
+            _ if bytes <= self.unclaimed_bytes => None,
+            _ => {
+                let name = name();
+                let most = (CLAIMS.most() / copies_of(name)).max(self.unclaimed_bytes as u64);
+                // A full node must take the commands that empty it.
+                let may_add = |row: &Row| row.has(DENYOOM) || matches!(row.cmd, Cmd::Scripts(_));
+                (bytes as u64 > most && table::command(name).is_some_and(may_add)).then_some(Exceeded::Memory(most))
+            }
+        }
     }
 
     /// Most arguments of all commands of a transaction.
@@ -47,11 +91,14 @@ impl SizeLimits {
         self.arguments.max(FEW_QUEUED_ARGUMENTS)
     }
 
-    /// The error without its code. `what` is "command" or "transaction".
+    /// The error with its code. `what` is "command" or "transaction".
     pub(crate) fn error(self, exceeded: Exceeded, what: &str) -> String {
         let (limit, is_highest) = match exceeded {
             Exceeded::Value => {
                 (format!("a value can have {} MiB", self.value_bytes >> 20), self.value_bytes == MAX_VALUE_BYTES)
+            }
+            Exceeded::Memory(most) => {
+                return format!("{OOM} Beside the present keys, such a {what} can have {} MiB", most >> 20);
             }
             Exceeded::Request => {
                 (format!("a {what} can have {} MiB", self.request_bytes >> 20), self.request_bytes == MAX_REQUEST_BYTES)
@@ -63,6 +110,6 @@ impl SizeLimits {
             true => " before cluster version 13: run 'crema upgrade finalize' when all nodes run a new program",
             false => " with the memory that this node has for clients: send less at once, or raise max_memory",
         };
-        format!("too large: {limit}{advice}")
+        format!("ERR too large: {limit}{advice}")
     }
 }

@@ -160,7 +160,7 @@ impl LongReads {
             let (room, most, Stage::Ready(read)) = (*room, *most, std::mem::replace(stage, Stage::Sending)) else {
                 continue;
             };
-            let task = Task::new(move || read.run(room, most));
+            let task = Task::needing(room as u64, move || read.run(room, most));
             cx.out.tasks.push((TaskId::LongRead(self.last_number), task.runner()));
             *stage = Stage::Running(self.last_number, task);
         }

@@ -5,7 +5,7 @@ use crate::cli::config::Config;
 use crate::http::bodies::MemberBody;
 use crate::net::address::port_of;
 use crate::net::descriptors::OpenFileBudget;
-use crate::node::memory::BASE;
+use crate::resident::BASE;
 use crate::units::{bytes, counted};
 use rustix::process::{Resource, getrlimit};
 use std::io::{self, ErrorKind, Write};

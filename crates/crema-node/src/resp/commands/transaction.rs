@@ -81,7 +81,7 @@ pub(crate) fn queue(ctx: &Context<'_>, state: &mut ClientState, command: &Comman
         None
     };
     let Some(multi) = &mut state.multi else { return Plan::Replied };
-    let too_large = check_size(ctx, multi, args).err().map(|error| format!("ERR {error}"));
+    let too_large = check_size(ctx, multi, args).err();
     let refusal = refusal.or(too_large.as_deref().map(str::as_bytes));
     match refusal {
         Some(text) => {
@@ -110,8 +110,8 @@ fn has_conditions(multi: &Multi) -> bool {
 fn check_size(ctx: &Context<'_>, multi: &Multi, args: Args<'_>) -> Result<(), String> {
     let limits = SizeLimits::of(ctx.view.cluster_version, &ctx.front.client_memory);
     let (bytes, arguments) = multi.queue.size_with(args);
-    if bytes > limits.request_bytes {
-        Err(limits.error(Exceeded::Request, "transaction"))
+    if let Some(exceeded) = limits.exceeded_by(bytes, || args.get(0)) {
+        Err(limits.error(exceeded, "transaction"))
     } else if arguments > limits.queued_arguments() {
         Err(limits.error(Exceeded::Arguments(limits.queued_arguments()), "transaction"))
     } else {

@@ -183,9 +183,14 @@ impl Decoder {
                         return Err(ProtocolError::BulkBeforeAuth);
                     }
                     self.pos = end + 2;
-                    if self.skips.is_none() && (len > limits.value_bytes || self.pos + len + 2 > limits.request_bytes) {
-                        self.skips =
-                            Some((limits, if len > limits.value_bytes { Exceeded::Value } else { Exceeded::Request }));
+                    if self.skips.is_none() {
+                        let exceeded = match len > limits.value_bytes {
+                            true => Some(Exceeded::Value),
+                            false => limits.exceeded_by(self.pos + len + 2, || self.name(buf)),
+                        };
+                        if let Some(exceeded) = exceeded {
+                            self.skips = Some((limits, exceeded));
+                        }
                     }
                     self.stage = Stage::Data(len);
                 }
@@ -231,6 +236,26 @@ impl Decoder {
             Stage::Ready(_) if self.is_inline => Args::new(&self.inline, &self.ranges),
             Stage::Ready(_) => Args::new(buf, &self.ranges),
             _ => Args::new(&[], &[]),
+        }
+    }
+
+    pub(crate) fn is_between_commands(&self) -> bool {
+        self.stage == Stage::Start
+    }
+
+    /// That of the command at the front. Empty until it has arrived.
+    pub(crate) fn name<'a>(&self, buf: &'a BytesMut) -> &'a [u8] {
+        let name = self.ranges.first().filter(|_| !self.is_inline);
+        name.and_then(|(start, end)| buf.get(*start as usize..*end as usize)).unwrap_or_default()
+    }
+
+    /// The least bytes of the command at the front.
+    #[inline]
+    pub(crate) fn known_bytes(&self) -> usize {
+        match self.stage {
+            _ if self.skips.is_some() => 0,
+            Stage::Data(len) => self.pos + len,
+            _ => self.pos,
         }
     }
 
@@ -480,7 +505,7 @@ mod tests {
     fn a_command_with_too_many_arguments_is_skipped() {
         let (mut buf, mut d) = (BytesMut::from("*3\r\n$1\r\na\r\n$0\r\n\r\n$1\r\nc\r\nPING\r\n"), Decoder::default());
         assert_eq!(d.poll(&mut buf, true, SizeLimits { arguments: 2, ..LIMITS }), Ok(true));
-        assert!(d.too_large().is_some_and(|error| error.starts_with("too large: a command can have 2 arguments")));
+        assert!(d.too_large().is_some_and(|error| error.starts_with("ERR too large: a command can have 2 arguments")));
         d.finish(&mut buf);
         assert_eq!((d.poll(&mut buf, true, LIMITS), d.args(&buf).get(0)), (Ok(true), &b"PING"[..]));
     }

@@ -141,12 +141,11 @@ impl Input {
         self.buf.len() + self.ahead.held()
     }
 
-    /// The rest of a large argument for which the buffer has no room. It is `in_reach` if the buffer is about to grow.
+    /// The rest of a large argument, if the buffer is about to grow for it on another thread.
     #[inline]
-    pub(super) fn coming(&self, in_reach: bool) -> usize {
-        let (len, wanted) = (self.buf.len(), self.decoder.wanted(self.buf.len()));
-        let counts = len + wanted > HEAVY_BYTES.max(self.buf.capacity()) && (!in_reach || wanted <= len * TRUST_FACTOR);
-        if counts { wanted } else { 0 }
+    pub(super) fn coming(&self) -> usize {
+        let (len, lacking) = (self.buf.len(), self.lacking());
+        if len + lacking > HEAVY_BYTES && lacking <= len * TRUST_FACTOR { lacking } else { 0 }
     }
 
     /// Whether the client has written much that the connection only reads ahead.
@@ -177,12 +176,38 @@ impl Input {
         self.read_size = MIN_READ;
     }
 
+    /// Releases the unused part of a small buffer, for a wait.
+    pub(super) fn shrink(&mut self) {
+        if (self.buf.len() + MIN_READ..=KEPT_BUFFER).contains(&self.allocated) {
+            (self.buf, self.allocated) = (BytesMut::from(&self.buf[..]), self.buf.len());
+        }
+    }
+
+    /// The bytes for which the buffer must grow to complete the present argument.
+    #[inline]
+    pub(super) fn lacking(&self) -> usize {
+        let wanted = self.decoder.wanted(self.buf.len());
+        if self.buf.len() + wanted > self.buf.capacity() { wanted } else { 0 }
+    }
+
+    /// See [`Decoder::name`].
+    pub(super) fn name(&self) -> &[u8] {
+        self.decoder.name(&self.buf)
+    }
+
+    /// The least bytes of the command at the front.
+    #[inline]
+    pub(super) fn known_bytes(&self) -> usize {
+        self.decoder.known_bytes()
+    }
+
     pub(super) fn is_parked(&self) -> bool {
         self.is_parked
     }
 
+    /// The buffer is empty within a skipped command, too. A new decoder would take the rest of that for commands.
     pub(super) fn can_park(&self) -> bool {
-        self.buf.is_empty()
+        self.buf.is_empty() && self.decoder.is_between_commands()
     }
 
     /// Releases the buffer until the socket has bytes. Needs [`Input::can_park`].
@@ -242,5 +267,21 @@ impl Input {
             }
         }
         self.allocated = self.allocated.max(self.buf.capacity());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn it_does_not_park_within_a_skipped_value() {
+        let (mut input, limits) = (Input::new(), SizeLimits { value_bytes: 8, ..SizeLimits::PLAIN });
+        input.buf.extend_from_slice(b"*2\r\n$4\r\nECHO\r\n$10\r\nxx");
+        assert_eq!((input.poll(true, limits), input.is_empty(), input.can_park()), (Ok(false), true, false));
+        input.buf.extend_from_slice(b"FLUSHALL\r\n");
+        assert_eq!((input.poll(true, limits), input.too_large().is_some()), (Ok(true), true));
+        input.finish();
+        assert!(input.can_park());
     }
 }

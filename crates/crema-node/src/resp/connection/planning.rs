@@ -30,14 +30,16 @@ const TIMED_COMMANDS: u64 = 16;
 /// How long a command waits for a leader that MOVED can name. Together with the driver's decision this stays below 500
 /// ms.
 const MOVED_PATIENCE: Duration = Duration::from_millis(300);
-/// Of a large argument: in the input, the request, the log and the upload.
-const COPIES: usize = 4;
 
 impl Connection {
     pub(super) fn plan_all(&mut self, view: &RoutingView) -> Pause {
         self.window.set_memory_is_short(self.link.front.client_memory.is_short());
+        if self.window.memory_is_short() {
+            self.input.reset_read_size();
+        }
         self.sequencer.resume(clock::mono);
         self.complete_refused();
+        self.end_large_request();
         if self.blocked.is_some() {
             self.permission.rest(Stage::Replying);
             return Pause::Blocked;
@@ -47,17 +49,13 @@ impl Connection {
             let arrival = self.arrival(planned.request.load, view, now);
             self.send(planned, view, arrival, now.after(self.link.front.deadline), false);
         }
-        if self.input.is_empty() && self.phase == Phase::Open {
+        if self.input.is_empty() && self.phase == Phase::Open && self.large.is_none() {
+            self.lacks_memory_since = None;
             self.permission.rest(self.stage());
             return Pause::Starved;
         }
         let now = clock::now();
-        // While memory is short, it waits before its buffer grows at all.
-        let more = (COPIES * self.input.coming(!self.window.memory_is_short())) as u64;
-        if self.permission.ask(self.link.conn.outbox().account(), more, self.stage()) {
-            self.lacks_memory_since = None;
-        } else if self.phase.plans() {
-            self.lacks_memory_since.get_or_insert(now.mono);
+        if self.lacks_memory(now.mono) {
             return Pause::Memory;
         }
         let before = self.commands;
@@ -74,16 +72,9 @@ impl Connection {
         }
         self.input.trim();
         self.output.measure();
-        pause
-    }
-
-    #[inline]
-    fn stage(&self) -> Stage {
-        match self.is_idle() {
-            true => Stage::Receiving,
-            false if self.queue.bytes() > input::HEAVY_BYTES && self.sequencer.has_writes() => Stage::Writing,
-            false => Stage::Replying,
-        }
+        // Only now does it know the size of the next argument.
+        let must_wait = pause == Pause::Starved && self.input.lacking() > 0 && self.lacks_memory(now.mono);
+        if must_wait { Pause::Memory } else { pause }
     }
 
     fn plan_each(&mut self, view: &RoutingView, now: Now) -> Pause {
@@ -122,6 +113,10 @@ impl Connection {
             self.input.finish();
             if self.state.login.is_unchecked() {
                 self.follow_users(view);
+            }
+            if let Some(large) = self.large.as_mut().filter(|_| self.state.multi.is_none()) {
+                large.set_planned();
+                return Pause::Turn;
             }
         }
     }

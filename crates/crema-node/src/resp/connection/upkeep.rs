@@ -1,9 +1,14 @@
 //! The timers of a connection, and the account of its memory.
 
 use super::Connection;
-use super::input::MIN_READ;
+use super::input::{KEPT_BUFFER, MIN_READ};
+use super::large_request::LargeRequest;
 use super::phase::{Pause, Phase};
 use crate::clock;
+use crate::resident::CLAIMS;
+use crate::resp::client::Multi;
+use crate::resp::shortage::Stage;
+use crate::resp::size_limits::copies_of;
 use crate::resp::stream::{SESSION_BYTES, UNSENT_BYTES};
 use crema_core::MonoTime;
 use std::ops::RangeInclusive;
@@ -11,6 +16,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::Instant;
 
+/// Of an argument: in the input, the request, the log and the upload.
+const COPIES: usize = 4;
 /// While memory is short, a connection keeps room for so many.
 const KEPT_COMMANDS: usize = 32;
 /// Smaller decreases are not reported to the account, because all connections write to one counter.
@@ -53,16 +60,82 @@ impl Connection {
         let commands = self.queue.held() + self.sequencer.held() + self.probe.bytes() + self.state.queued_bytes();
         let unsent = if self.tls_bytes > 0 && !self.output.is_empty() { UNSENT_BYTES } else { 0 };
         // The buffer grows on another thread, and other connections must not take its memory meanwhile.
-        let coming = if self.lacks_memory_since.is_none() { self.input.coming(true) } else { 0 };
+        let coming = if self.lacks_memory_since.is_none() { self.input.coming() } else { 0 };
         let buffers = self.input.held() + coming + self.output.held() + self.tls_bytes + unsent;
         let (held, counted) = ((commands + buffers + self.window.room()) as u64, self.upkeep.counted);
-        if held > counted || counted - held > UNCOUNTED || self.input.is_parked() && held != counted {
+        let held = held.saturating_sub(self.large.as_ref().map_or(0, |large| large.claimed()));
+        if held > counted
+            || counted - held > UNCOUNTED
+            || (self.input.is_parked() || self.lacks_memory_since.is_some()) && held != counted
+        {
             self.upkeep.counted = held;
             let grants = self.grants.drain(..).chain(self.state.grants.drain(..));
             self.link.conn.outbox().account().set_held_and_release(held, grants);
         }
         self.grants.clear();
         self.state.grants.clear();
+    }
+
+    /// Call this before the input grows.
+    #[inline]
+    pub(super) fn lacks_memory(&mut self, now: MonoTime) -> bool {
+        let queued = self.state.multi.as_ref().map_or(0, Multi::bytes);
+        let bytes = (queued + self.input.known_bytes()) as u64;
+        let may_go_on = if self.large.is_some() || bytes > CLAIMS.large_bytes() {
+            self.admit_large(queued + self.input.bytes().len(), bytes, now)
+        } else {
+            let more = (COPIES * self.input.lacking()) as u64;
+            self.permission.ask(self.link.conn.outbox().account(), more, self.stage())
+        };
+        let lacks = !may_go_on && self.phase.plans();
+        self.lacks_memory_since = lacks.then(|| self.lacks_memory_since.unwrap_or(now));
+        if lacks {
+            self.input.shrink();
+        }
+        lacks
+    }
+
+    #[cold]
+    fn admit_large(&mut self, received: usize, bytes: u64, now: MonoTime) -> bool {
+        let new = || Box::new(LargeRequest::new(self.link.front.clone(), self.link.info.id, now));
+        let large = self.large.get_or_insert_with(new);
+        let may_go_on = large.may_go_on(received, bytes, copies_of(self.input.name()), now);
+        // Otherwise client after client would get so far, and hold as much.
+        let keeps_turn = large.claimed() == 0 && received > KEPT_BUFFER;
+        self.permission.rest(if keeps_turn { Stage::Writing } else { Stage::Replying });
+        may_go_on
+    }
+
+    /// Ends the turn of a large request that has its result.
+    #[inline]
+    pub(super) fn end_large_request(&mut self) {
+        let is_answered = self.sequencer.open() == 0 || self.blocked.is_some();
+        self.large.take_if(|large| is_answered && (large.is_planned() || !self.phase.plans()));
+    }
+
+    /// Whether to disconnect the client, because other large requests wait for the rest of its own.
+    #[inline]
+    pub(super) fn is_in_the_way(&mut self, pause: Pause) -> bool {
+        let awaits_client = pause == Pause::Starved || pause == Pause::Full && self.output_is_full();
+        let Some(large) = &mut self.large else { return false };
+        if !awaits_client || large.is_planned() || large.claimed() == 0 {
+            large.excuse(clock::mono());
+        }
+        let is_in_the_way = large.is_in_the_way(clock::mono());
+        if is_in_the_way {
+            self.link.front.stats.clients_evicted.fetch_add(1, Ordering::Relaxed);
+            tracing::warn!(addr = %self.link.info.peer, "client disconnected: others wait for the rest of its large request");
+        }
+        is_in_the_way
+    }
+
+    #[inline]
+    pub(super) fn stage(&self) -> Stage {
+        match self.is_idle() {
+            true => Stage::Receiving,
+            false if self.queue.bytes() > MIN_READ && self.sequencer.has_writes() => Stage::Writing,
+            false => Stage::Replying,
+        }
     }
 
     pub(super) fn park_if_memory_is_short(&mut self) {
@@ -98,7 +171,7 @@ impl Connection {
             Pause::Memory => self.lacks_memory_since.map(again),
             Pause::Gets => self.end_of_wait().map(|end| end.since(clock::mono())),
             Pause::Paused => Some(*HOLD_CHECK.end()),
-            _ => None,
+            _ => self.large.as_ref().map(|_| *HOLD_CHECK.end()),
         };
         let check = match self.sequencer.open() {
             0 => (!self.input.is_parked() && self.input.can_park()).then_some(IDLE),

@@ -82,6 +82,8 @@ pub struct FrontConfig {
     /// Of the running scripts.
     pub(crate) lua_bytes: Arc<AtomicUsize>,
     pub(crate) waiting: Waiting,
+    /// The turns of requests that claim their memory.
+    pub(crate) large_requests: Waiting,
     pub(crate) pause: ClientPause,
     pub(crate) host_settings: HostSettings,
     pub(crate) telemetry: Arc<Telemetry>,
@@ -127,6 +129,7 @@ impl FrontConfig {
             client_memory: ClientMemory::new(u64::MAX),
             lua_bytes: Arc::default(),
             waiting: Waiting::default(),
+            large_requests: Waiting::default(),
             pause: ClientPause::default(),
             host_settings: HostSettings::default(),
             telemetry: Arc::default(),
@@ -141,6 +144,13 @@ impl FrontConfig {
             clients: Mutex::default(),
             client_ids: Default::default(),
         }
+    }
+
+    /// Lets the connection of this client plan again.
+    #[inline]
+    pub(crate) fn wake(&self, client: Option<u64>) {
+        let client = client.and_then(|id| self.client(id));
+        client.iter().filter_map(|client| client.outbox.get()).for_each(|outbox| outbox.deliver([]));
     }
 
     /// Takes this node's share of the open files, and fits `max_clients` to it.

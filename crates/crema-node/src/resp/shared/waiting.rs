@@ -12,6 +12,8 @@ pub(crate) struct Waiting {
     exempt: AtomicU64,
     /// The exempt client, while the node executes its large write.
     pub writer: AtomicU64,
+    /// Counts the turns that their clients have finished.
+    pub finished: AtomicU64,
     queue: Mutex<Queue>,
 }
 
@@ -64,6 +66,10 @@ impl Waiting {
         let next = queue.clients.pop_first().map(|(_, next)| next);
         self.exempt.store(next.unwrap_or(0), Relaxed);
         next
+    }
+
+    pub(crate) fn has_queue(&self) -> bool {
+        !self.queue().clients.is_empty()
     }
 
     fn queue(&self) -> MutexGuard<'_, Queue> {

@@ -1,0 +1,194 @@
+//! The resident memory of the process, and the *claims* of large requests and replies on it. See `docs/design/memory.md`.
+//!
+//! ```text
+//!   claim --> data gets a smaller share --> leaders evict --> the node compacts --> it fits --> the bytes are allocated
+//! ```
+
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Allowed above the limit, for program, threads and connections. An empty node uses two thirds of it.
+pub(crate) const BASE: u64 = 32 << 20;
+/// The code of a release build. More of it, as in a debug build, takes no memory from requests.
+const CODE_BYTES: u64 = 20 << 20;
+/// Smaller requests and replies fit into the memory of clients, with all their copies.
+const LARGE_PARTS: u64 = 24;
+const LEAST_LARGE_BYTES: u64 = 1 << 20;
+/// This part of the limit is for logs and for the holes between keys.
+const OVERHEAD_PARTS: u64 = 8;
+/// Data stays smaller for so long, so that the next claim need not wait.
+const HOLD: Duration = Duration::from_secs(10);
+/// A worker then goes on without room, because its shard may wait for it.
+const WORKER_PATIENCE: Duration = Duration::from_secs(1);
+const WORKER_CHECK: Duration = Duration::from_millis(2);
+
+/// Only a node that has its process for itself sets a limit.
+pub(crate) static CLAIMS: Claims = Claims::new();
+
+/// `None` if the system does not report them.
+pub(crate) fn bytes() -> Option<u64> {
+    with_code().map(|(all, _)| all)
+}
+
+/// All resident bytes, and those of mapped files.
+fn with_code() -> Option<(u64, u64)> {
+    let text = std::fs::read_to_string("/proc/self/statm").ok()?;
+    let bytes = |pages: &str| Some(pages.parse::<u64>().ok()? * rustix::param::page_size() as u64);
+    let mut fields = text.split_whitespace().skip(1).map(bytes);
+    fields.next()?.zip(fields.next()?)
+}
+
+#[derive(Debug)]
+pub(crate) struct Claims {
+    /// `max_memory`; 0 for none.
+    limit: AtomicU64,
+    /// Bytes of the keys that may not be evicted.
+    fixed: AtomicU64,
+    /// What running workers may still allocate.
+    of_workers: AtomicU64,
+    /// The largest recent claim, and its time.
+    recent: Mutex<Option<(u64, Instant)>>,
+}
+
+/// The claim of a running worker.
+pub(crate) struct WorkerClaim<'c>(&'c Claims, u64);
+
+impl Drop for WorkerClaim<'_> {
+    fn drop(&mut self) {
+        self.0.of_workers.fetch_sub(self.1, Relaxed);
+    }
+}
+
+impl Claims {
+    pub(crate) const fn new() -> Claims {
+        let [limit, fixed, of_workers] = [const { AtomicU64::new(0) }; 3];
+        Claims { limit, fixed, of_workers, recent: Mutex::new(None) }
+    }
+
+    pub(crate) fn update(&self, limit: u64, fixed: u64) {
+        self.limit.store(limit, Relaxed);
+        self.fixed.store(fixed, Relaxed);
+    }
+
+    #[inline]
+    pub(crate) fn limit(&self) -> Option<u64> {
+        Some(self.limit.load(Relaxed)).filter(|limit| *limit > 0)
+    }
+
+    /// A request or reply with more bytes needs a claim.
+    #[inline]
+    pub(crate) fn large_bytes(&self) -> u64 {
+        self.limit().map_or(u64::MAX, |limit| (limit / LARGE_PARTS).max(LEAST_LARGE_BYTES))
+    }
+
+    /// What the process promises.
+    fn ceiling(&self) -> u64 {
+        self.limit().map_or(u64::MAX, |limit| limit.saturating_add(limit / 20 + BASE))
+    }
+
+    /// No eviction can make room for a larger claim.
+    pub(crate) fn most(&self) -> u64 {
+        self.ceiling().saturating_sub(BASE + self.fixed.load(Relaxed))
+    }
+
+    /// Asks data to leave room for so many bytes. Repeat it while they are needed.
+    pub(crate) fn claim(&self, bytes: u64) {
+        let mut recent = self.lock_recent();
+        let earlier = recent.map_or(0, |(bytes, _)| bytes);
+        if bytes >= earlier - earlier / 8 {
+            *recent = Some((bytes.max(earlier), Instant::now()));
+        }
+    }
+
+    /// The largest claim of the last seconds.
+    pub(crate) fn recent(&self) -> u64 {
+        self.lock_recent().map_or(0, |(bytes, _)| bytes)
+    }
+
+    fn lock_recent(&self) -> MutexGuard<'_, Option<(u64, Instant)>> {
+        let mut recent = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
+        recent.take_if(|(_, at)| at.elapsed() >= HOLD);
+        recent
+    }
+
+    /// What data may have beside the recent claims. It includes room for the value of such a request.
+    pub(crate) fn for_data(&self) -> u64 {
+        let (claim, overhead) = (self.recent(), self.limit().unwrap_or(0) / OVERHEAD_PARTS);
+        self.ceiling()
+            .saturating_sub(BASE + overhead + claim)
+            .max(self.fixed.load(Relaxed) + overhead + (claim / 3).min(2 * overhead))
+    }
+
+    /// Whether the process can allocate so many more bytes now.
+    pub(crate) fn fits(&self, bytes: u64) -> bool {
+        self.fits_beside(bytes, self.of_workers.load(Relaxed))
+    }
+
+    fn fits_beside(&self, bytes: u64, of_workers: u64) -> bool {
+        let resident = with_code().map_or(0, |(all, code)| all - code.saturating_sub(CODE_BYTES));
+        // Smaller requests go on meanwhile.
+        (resident + of_workers + bytes).saturating_add(self.large_bytes()) <= self.ceiling()
+    }
+
+    /// Blocks a worker until it can allocate so many bytes.
+    pub(crate) fn wait_for(&self, bytes: u64) -> Option<WorkerClaim<'_>> {
+        let began = (bytes > self.large_bytes()).then(Instant::now)?;
+        // A reply for another node can meet one from there.
+        self.claim(2 * bytes);
+        let take = |taken| (self.fits_beside(bytes, taken) || began.elapsed() > WORKER_PATIENCE).then(|| taken + bytes);
+        while self.of_workers.fetch_update(Relaxed, Relaxed, take).is_err() {
+            std::thread::sleep(WORKER_CHECK);
+        }
+        Some(WorkerClaim(self, bytes))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crema_shard::cluster::budget::data_limit;
+
+    const MB: u64 = 1 << 20;
+
+    #[tokio::test(start_paused = true)]
+    async fn data_gives_way_only_to_large_claims_and_only_for_a_while() {
+        let (claims, whole) = (Claims::new(), data_limit(256 * MB));
+        claims.update(256 * MB, 0);
+        claims.claim(40 * MB);
+        assert!(claims.for_data() >= whole);
+        claims.claim(100 * MB);
+        assert_eq!(claims.for_data() / MB, 136);
+        for is_over in [false, true] {
+            tokio::time::advance(HOLD / 2).await;
+            claims.claim(40 * MB);
+            assert_eq!(claims.for_data() >= whole, is_over);
+        }
+    }
+
+    #[test]
+    fn keys_that_cannot_be_evicted_keep_their_memory_and_limit_claims() {
+        let claims = Claims::new();
+        claims.update(256 * MB, 150 * MB);
+        claims.claim(claims.most());
+        assert!(claims.most() / MB == 118 && claims.for_data() > 190 * MB);
+    }
+
+    #[test]
+    fn a_running_worker_counts_before_it_has_allocated() {
+        let (claims, limit) = (Claims::new(), 1 << 40);
+        assert!(claims.wait_for(limit).is_none(), "without a limit");
+        claims.update(limit, 0);
+        let worker = claims.wait_for(limit / 2);
+        assert!(!claims.fits(limit * 3 / 4));
+        drop(worker);
+        assert!(claims.fits(limit * 3 / 4));
+    }
+
+    #[test]
+    fn resident_memory_is_known_on_linux() {
+        let bytes = bytes().expect("Linux reports it");
+        assert!((1 << 20..1 << 40).contains(&bytes), "{bytes}");
+    }
+}
