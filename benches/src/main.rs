@@ -14,6 +14,7 @@ mod embedded;
 mod evict;
 mod failover;
 mod fill;
+mod flood;
 mod flush;
 mod gossip;
 mod grow;
@@ -99,6 +100,8 @@ enum Bench {
     Types(types::Args),
     /// Resident memory with greedy clients, and the latency of others.
     Clients(clients::Args),
+    /// Resident memory of a full cache under long pipelines, many clients and large values.
+    Flood(flood::Args),
     /// Resident memory while value sizes change.
     Churn(churn::Args),
     /// Hit ratios and times of the eviction policies, exact LRU and moka.
@@ -158,6 +161,7 @@ fn main() -> ExitCode {
         Bench::Wide(args) => wide::run(args),
         Bench::Types(args) => types::run(args),
         Bench::Clients(args) => clients::run(args),
+        Bench::Flood(args) => flood::run(args),
         Bench::Churn(args) => churn::run(args),
         Bench::Evict(args) => evict::run(args),
         Bench::WorkingSet(args) => working_set::run(args),

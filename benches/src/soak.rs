@@ -508,6 +508,11 @@ pub(crate) fn size(random: &mut Random, least: u32, most: u32) -> usize {
     (f64::from(least) * (f64::from(most) / f64::from(least)).powf(share)) as usize
 }
 
+/// The most resident bytes that a process has had.
+pub(crate) fn peak(pid: u32) -> Result<u64> {
+    Ok(status(pid)?.peak)
+}
+
 fn status(pid: u32) -> Result<Status> {
     let path = format!("/proc/{pid}/status");
     let text = std::fs::read_to_string(&path).context(&path)?;

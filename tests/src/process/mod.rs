@@ -8,6 +8,7 @@ pub mod ballast;
 pub mod binary;
 pub mod child;
 pub mod cluster;
+pub mod flood;
 pub mod greedy;
 pub mod http;
 pub mod kills;

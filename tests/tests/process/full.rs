@@ -1,7 +1,8 @@
 //! A node whose memory is full serves as an empty one does.
 
-use super::{client, expect};
+use super::{NO_DEADLINE, client, expect};
 use crema_tests::process::cluster::Cluster;
+use crema_tests::process::flood::{Flood, Form, full_cache};
 use crema_tests::process::ports::Use;
 use crema_tests::process::resp::{Client, Value, encode};
 use crema_tests::process::{Failure, Keeps, eventually, turn_alone};
@@ -110,4 +111,46 @@ fn only_a_script_that_works_through_keys_gets_more_than_its_usual_time() {
     assert!(endless("--long-script-limit-ms=6000", "'key' .. i") > Duration::from_secs(4));
     // That limit is beyond the patience of the client.
     endless("--long-script-limit-ms=240000", "'key'");
+}
+
+#[test]
+fn one_long_command_of_a_script_counts_as_work() {
+    let _turn = turn_alone().unwrap();
+    let (_cluster, mut client) = node(&["--request-deadline-ms=3000", "--long-script-limit-ms=7000"]);
+    for_each(&mut client, 0..2, &[&set("text", 11_000)]).unwrap();
+    let script = format!("while true do redis.call('LCS', 'text{:040}', 'text{:040}') end", 0, 1);
+    let (began, reply) = (Instant::now(), client.words(&["EVAL", &script, "0"]).unwrap());
+    assert!(matches!(&reply, Value::Error(text) if text.contains("ran for too long")), "{reply:?}");
+    assert!(began.elapsed() > Duration::from_secs(5), "{:?}", began.elapsed());
+}
+
+#[test]
+fn a_full_cache_disconnects_none_of_many_writers() {
+    let _turn = turn_alone().unwrap();
+    let cluster = full_cache(64, 30_000, &[NO_DEADLINE]).unwrap();
+    for (clients, values, bytes) in [(150, 1, 1_000_000), (150, 1, 300_000), (750, 4, 10_000)] {
+        Flood { form: Form::Set, clients, values, bytes }.run(&cluster, "new", 1).unwrap();
+    }
+}
+
+#[test]
+fn a_full_cache_takes_values_as_large_as_an_empty_one_does() {
+    let _turn = turn_alone().unwrap();
+    let cluster = full_cache(256, 100_000, &[NO_DEADLINE]).unwrap();
+    for form in [Form::Set, Form::Get] {
+        Flood { form, clients: 3, values: 1, bytes: 40_000_000 }.run(&cluster, "new", 1).unwrap();
+    }
+}
+
+#[test]
+fn a_client_that_stops_within_a_large_request_gives_way_to_the_next_one() {
+    let _turn = turn_alone().unwrap();
+    let (cluster, mut next) = node(&["--max-memory=256mb", NO_DEADLINE]);
+    let (mut stopped, mut request) = (client(&cluster, 1), Vec::new());
+    encode(&[b"SET", b"k", &vec![0; 30 << 20]], &mut request);
+    // That is more than the sockets hold, so its turn has begun.
+    stopped.send(&request[..29 << 20]).unwrap();
+    next.send(&request).unwrap();
+    assert_eq!(next.read().unwrap(), Value::ok());
+    assert_eq!(info(&mut next, "evicted_clients"), 1);
 }

@@ -1,0 +1,59 @@
+//! The most resident memory of a full cache under long pipelines, many clients and large values.
+
+use crate::soak::peak;
+use crate::stats::table;
+use crema_tests::process::flood::{Flood, Form, full_cache};
+use crema_tests::process::{Failure, Result};
+use std::time::Instant;
+
+#[derive(clap::Args)]
+pub(crate) struct Args {
+    /// `max_memory` of each node, in MB.
+    #[arg(long, value_delimiter = ',', default_value = "64,256", value_parser = clap::value_parser!(u16).range(64..=2048))]
+    limits: Vec<u16>,
+}
+
+/// The large ones are near the limit of a command.
+fn floods(max_memory: usize) -> [Flood; 10] {
+    let large = max_memory / 7;
+    [
+        (Form::Set, 50, 1_000, 1_000),
+        (Form::Set, 900, 4, 10_000),
+        (Form::Set, 50, 4, 100_000),
+        (Form::Set, 50, 1, 1_000_000),
+        (Form::Get, 50, 4, 1_000_000),
+        (Form::Set, 3, 1, large),
+        (Form::Get, 6, 1, large),
+        (Form::Hset, 3, large / 1_000, 1_000),
+        (Form::Multi, 3, large / 1_000, 1_000),
+        (Form::Eval, 1, 1, large),
+    ]
+    .map(|(form, clients, values, bytes)| Flood { form, clients, values, bytes })
+}
+
+pub(crate) fn run(args: &Args) -> Result<()> {
+    let (mut rows, mut failed) = (Vec::new(), 0);
+    for mb in args.limits.iter().map(|mb| usize::from(*mb)) {
+        let promised = ((mb << 20) / 100 * 105 + (32 << 20)) as u64;
+        for flood in floods(mb << 20) {
+            let (mut cluster, began) = (full_cache(mb, 1_000, &[])?, Instant::now());
+            let result = flood.run(&cluster, "new", mb << 20);
+            let peak =
+                (1..=3).try_fold(0, |most, node| peak(cluster.process(node).pid()).map(|peak| peak.max(most)))?;
+            failed += usize::from(peak > promised || result.is_err());
+            let Flood { form, clients, values, bytes } = flood;
+            rows.push(vec![
+                format!("{mb} MB, {form:?}: {clients} clients, {values} x {bytes} bytes"),
+                format!("{} of {}", peak >> 20, promised >> 20),
+                format!("{:.1}", began.elapsed().as_secs_f64()),
+                result.err().map_or("none".to_owned(), |error| error.to_string()),
+            ]);
+        }
+    }
+    print!("{}", table(&["load", "most MB", "seconds", "error"], &rows));
+    if failed == 0 {
+        Ok(())
+    } else {
+        Err(Failure::new(format!("{failed} loads had an error or needed too much memory")))
+    }
+}

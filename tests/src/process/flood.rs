@@ -1,0 +1,92 @@
+//! Clients that send a full cache more than its memory for clients can hold, and read all their replies.
+
+use super::ports::Use;
+use super::resp::{Client, Value, encode};
+use super::{Cluster, Context, Failure, Keeps, Result};
+use std::time::Duration;
+
+const NODES: u64 = 3;
+const REPLY: Duration = Duration::from_secs(120);
+const SCRIPT: &[u8] = b"return redis.call('set', KEYS[1], ARGV[1])";
+
+/// How a client sends its values.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Form {
+    /// A pipeline of `SET`.
+    Set,
+    /// A pipeline of `GET` of one key.
+    Get,
+    /// One `HSET`.
+    Hset,
+    /// `SET`s in `MULTI`.
+    Multi,
+    /// A pipeline of scripts that store their argument.
+    Eval,
+}
+
+/// A load.
+#[derive(Clone, Copy, Debug)]
+pub struct Flood {
+    /// The commands.
+    pub form: Form,
+    /// They use the nodes in turn.
+    pub clients: usize,
+    /// A client sends so many values before it reads.
+    pub values: usize,
+    /// Of each value.
+    pub bytes: usize,
+}
+
+/// Three nodes with `allkeys-lru`, full of values with so many bytes.
+pub fn full_cache(max_memory_mb: usize, bytes: usize, flags: &[&str]) -> Result<Cluster> {
+    let limit = format!("--max-memory={max_memory_mb}mb");
+    let cluster =
+        Cluster::ready_keeping(Keeps::Memory, NODES, 3, &[&[&limit, "--eviction=allkeys-lru"], flags].concat())?;
+    Flood { form: Form::Set, clients: 8, values: 16, bytes }.run(&cluster, "old", max_memory_mb << 20)?;
+    Ok(cluster)
+}
+
+impl Flood {
+    /// Moves at least `total` bytes. Fails after an error reply or a lost connection.
+    pub fn run(self, cluster: &Cluster, prefix: &str, total: usize) -> Result<()> {
+        let value = &vec![b'v'; self.bytes];
+        let connect = |i| Client::connect(cluster.addr(i as u64 % NODES + 1, Use::Redis), REPLY).context("connecting");
+        let mut clients = (0..self.clients).map(connect).collect::<Result<Vec<_>>>()?;
+        if self.form == Form::Get {
+            clients[0].words(&[b"SET", &b"read"[..], value]).context("storing the value")?;
+        }
+        let rounds = total.div_ceil(self.clients * self.values * self.bytes);
+        std::thread::scope(|scope| {
+            let start = |(i, mut client): (usize, Client)| {
+                scope.spawn(move || {
+                    (0..rounds).try_for_each(|n| self.round(&mut client, &format!("{prefix}:{i}:{n}"), value))
+                })
+            };
+            let threads = Vec::from_iter(clients.into_iter().enumerate().map(start));
+            threads.into_iter().try_for_each(|thread| thread.join().expect("a client does not panic"))
+        })
+    }
+
+    fn round(self, client: &mut Client, prefix: &str, value: &[u8]) -> Result<()> {
+        let keys = Vec::from_iter((0..self.values).map(|i| format!("{prefix}:{i}").into_bytes()));
+        let sets = keys.iter().map(|key| vec![b"SET", &key[..], value]);
+        let commands: Vec<Vec<&[u8]>> = match self.form {
+            Form::Set => sets.collect(),
+            Form::Get => vec![vec![b"GET", b"read"]; self.values],
+            Form::Hset => {
+                vec![[b"HSET", prefix.as_bytes()].into_iter().chain(keys.iter().flat_map(|key| [key, value])).collect()]
+            }
+            Form::Multi => [vec![&b"MULTI"[..]]].into_iter().chain(sets).chain([vec![&b"EXEC"[..]]]).collect(),
+            Form::Eval => keys.iter().map(|key| vec![b"EVAL", SCRIPT, b"1", key, value]).collect(),
+        };
+        let mut bytes = Vec::new();
+        commands.iter().for_each(|command| encode(command, &mut bytes));
+        client.send(&bytes).context("sending")?;
+        commands.iter().try_for_each(|_| match client.read().context("reading a reply")? {
+            Value::Error(text) => Err(Failure::new(text)),
+            Value::Bulk(read) if read == value => Ok(()),
+            _ if self.form == Form::Get => Err(Failure::new("GET has not returned the value")),
+            _ => Ok(()),
+        })
+    }
+}
