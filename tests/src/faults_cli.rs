@@ -7,8 +7,9 @@ use std::path::PathBuf;
 use std::time::Instant;
 
 /// Help text.
-pub const USAGE: &str = "usage: crema-tests faults [--rounds N] [--history DIR]
+pub const USAGE: &str = "usage: crema-tests faults [--rounds N] [--nodes N] [--history DIR]
   --rounds   how often to run all faults; one round takes about 90 seconds (default 1)
+  --nodes    nodes of each cluster, 3 to 9 (default 3)
   --history  directory for all histories, as JSON lines (default: keep only failed ones)
 ";
 
@@ -16,13 +17,14 @@ pub const USAGE: &str = "usage: crema-tests faults [--rounds N] [--history DIR]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Arguments {
     rounds: u64,
+    nodes: Option<u64>,
     history: Option<PathBuf>,
 }
 
 impl Arguments {
     /// Parses the arguments after `faults`.
     pub fn parse(args: &[String]) -> Result<Arguments, String> {
-        let mut parsed = Arguments { rounds: 1, history: None };
+        let mut parsed = Arguments { rounds: 1, nodes: None, history: None };
         let mut args = args.iter();
         while let Some(name) = args.next() {
             let mut value = || args.next().ok_or(format!("{name} needs a value"));
@@ -31,6 +33,11 @@ impl Arguments {
                     let text = value()?;
                     let number = text.parse::<u64>().ok().filter(|n| *n > 0);
                     parsed.rounds = number.ok_or(format!("--rounds takes a number from 1, not {text:?}"))?;
+                }
+                "--nodes" => {
+                    let text = value()?;
+                    let number = text.parse().ok().filter(|n| (scenarios::NODES..=netns::MAX_NODES).contains(n));
+                    parsed.nodes = Some(number.ok_or(format!("--nodes takes a number from 3 to 9, not {text:?}"))?);
                 }
                 "--history" => parsed.history = Some(value()?.into()),
                 other => return Err(format!("unknown argument {other:?}")),
@@ -52,7 +59,7 @@ pub fn run(args: &Arguments, out: &mut (impl Write + Send)) -> io::Result<bool> 
         crate::skip::skip("partitions", reason);
     }
     for round in 1..=args.rounds {
-        let options = Options { history: args.history.clone(), round, all: true };
+        let options = Options { history: args.history.clone(), round, all: true, nodes: args.nodes };
         let mut report = |report: &Report| {
             faults += 1;
             operations += report.total.answered + report.total.refused + report.total.unknown;
@@ -85,9 +92,12 @@ mod tests {
     #[test]
     fn invalid_arguments_are_rejected() {
         let parse = |line: &str| Arguments::parse(&line.split_whitespace().map(str::to_owned).collect::<Vec<_>>());
-        assert_eq!(parse(""), Ok(Arguments { rounds: 1, history: None }));
-        assert_eq!(parse("--rounds 7 --history d"), Ok(Arguments { rounds: 7, history: Some("d".into()) }));
-        for bad in ["--rounds", "--rounds 0", "--rounds x", "--history", "--seeds 1"] {
+        assert_eq!(parse(""), Ok(Arguments { rounds: 1, nodes: None, history: None }));
+        assert_eq!(
+            parse("--rounds 7 --nodes 5 --history d"),
+            Ok(Arguments { rounds: 7, nodes: Some(5), history: Some("d".into()) })
+        );
+        for bad in ["--rounds", "--rounds 0", "--rounds x", "--nodes 2", "--history", "--seeds 1"] {
             assert!(parse(bad).is_err(), "{bad}");
         }
     }

@@ -18,7 +18,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Nodes of each cluster.
+/// Nodes of a cluster, unless an option says otherwise.
 pub const NODES: u64 = 3;
 /// Shards of each cluster.
 pub const SHARDS: u32 = 16;
@@ -44,6 +44,8 @@ pub struct Options {
     pub round: u64,
     /// Also run the long faults.
     pub all: bool,
+    /// `None` for [`NODES`]. With more, each node lacks some shards.
+    pub nodes: Option<u64>,
 }
 
 /// The result of one fault.
@@ -81,7 +83,7 @@ enum Requests {
 
 /// Pauses a node for 1 s and 10 s, then kills it.
 pub fn on_loopback(options: &Options, report: &mut dyn FnMut(&Report)) -> Result<()> {
-    let mut cluster = Cluster::ready_keeping(Keeps::Memory, NODES, SHARDS, &[])?;
+    let mut cluster = Cluster::ready_keeping(Keeps::Memory, options.nodes.unwrap_or(NODES), SHARDS, &[])?;
     let mut run = Run { cluster: &mut cluster, options, report };
     let result = run
         .fault("pause-1s", Requests::MayFail, |cluster, victim| pause(cluster, victim, Duration::from_secs(1)))
@@ -96,10 +98,11 @@ pub fn on_loopback(options: &Options, report: &mut dyn FnMut(&Report)) -> Result
 pub fn in_namespaces(options: &Options, report: &mut (dyn FnMut(&Report) + Send)) -> Result<()> {
     // A build may need the network of the machine.
     binary::crema()?;
-    let net = Arc::new(Network::new(NODES)?);
+    let nodes = options.nodes.unwrap_or(NODES);
+    let net = Arc::new(Network::new(nodes)?);
     let inside = net.clone();
     net.within(move || {
-        let mut cluster = Cluster::ready_in(inside.clone(), NODES, SHARDS, &[])?;
+        let mut cluster = Cluster::ready_in(inside.clone(), nodes, SHARDS, &[])?;
         let mut run = Run { cluster: &mut cluster, options, report };
         let result = partitions(&mut run, &inside);
         keep_failed(&cluster, result)
