@@ -17,6 +17,8 @@ mod handover;
 mod members;
 mod progress;
 mod shard_write_set;
+mod speculation;
+mod transcript;
 mod txn;
 mod write_set;
 
@@ -59,6 +61,9 @@ pub trait Engine {
     /// # Errors
     /// The script did not finish. Its request changes nothing.
     fn run(&mut self, script: RunScript<'_>, write_set: &Rc<WriteSet>, reply: &mut BytesMut) -> Result<(), OpError>;
+
+    /// The last scripts will run again. Drops all values that they may have left in the engine.
+    fn forget(&mut self) {}
 }
 
 /// An engine that refuses each script.
@@ -235,16 +240,16 @@ impl Job {
         if let Some((request, upload)) = requests.first_mut().zip(upload) {
             request.take_upload(upload);
         }
+        if let Some(start) = cross_shard {
+            return txn::run(*start, (base, reserve), &requests, engine, (stop, shards));
+        }
         let own_shard = match inherited.map(|inherited| inherited.take()) {
             None => ShardWriteSet::new(base),
             Some(Some(write_set)) => write_set.continued(&base),
             // Without requests, the leader starts another job.
             Some(None) => return JobResult::default(),
         };
-        let write_set = Rc::new(WriteSet::new(own_shard, reserve, stop, shards));
-        if let Some(start) = cross_shard {
-            return txn::run(*start, &requests, engine, &write_set);
-        }
+        let write_set = Rc::new(WriteSet::new(own_shard, reserve, stop, shards, None));
         let result = run_in_one_shard(&requests, engine, &write_set, reserve);
         let exact = write_set.members.borrow_mut().all[OWN_SHARD].write_set.take().filter(|_| result.can_be_followed);
         JobResult { can_be_followed: exact.is_some_and(|exact| handover.put(exact, write_set.work())), ..result }

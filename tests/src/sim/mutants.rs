@@ -254,7 +254,7 @@ pub const HUNTS: [Hunt; 78] = [
 ];
 
 /// Random faults seldom meet these. A scenario or a schedule finds each.
-pub const IN_SCENARIOS: [Mutant; 39] = [
+pub const IN_SCENARIOS: [Mutant; 41] = [
     Mutant::ReadOvertakes,
     Mutant::StatesFromLeaders,
     Mutant::CutMillisecond,
@@ -276,6 +276,8 @@ pub const IN_SCENARIOS: [Mutant; 39] = [
     Mutant::StopKeepsVote,
     Mutant::SlowJobRestarts,
     Mutant::CopyIgnoresLag,
+    Mutant::GuessCounts,
+    Mutant::GuessStaysAtLeader,
     Mutant::ScriptsShareTime,
     Mutant::MessagesWithoutStamps,
     Mutant::DeposedLeaderPublishes,

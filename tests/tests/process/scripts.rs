@@ -1,6 +1,6 @@
 //! Scripts and WATCH through different nodes of a cluster.
 
-use super::{client, expect};
+use super::{NO_DEADLINE, client, dialogue, expect};
 use crema_tests::process::cluster::Cluster;
 use crema_tests::process::ports::Use;
 use crema_tests::process::resp::{Client, Value, encode};
@@ -192,4 +192,19 @@ fn operators_see_the_commands_of_scripts() {
         if log.contains("A script sent FLUSHDB for database 0 to node 1.") { Ok(()) } else { Err(Failure::new(log)) }
     })
     .unwrap();
+}
+
+#[test]
+fn a_script_that_runs_ahead_keeps_its_random_numbers_and_no_guess() {
+    let _turn = turn().unwrap();
+    let cluster = Cluster::ready_keeping(Keeps::Memory, 4, 8, &[NO_DEADLINE]).unwrap();
+    let mut c = client(&cluster, 1);
+    // A guessed reply of INCRBY is that of another key.
+    let library = "#!lua name=ahead\nlocal wrong = 0 redis.register_function('fill', function() \
+                   for i = 1, 8000 do if redis.call('incrby', math.random() .. ':' .. i, i) ~= i then wrong = wrong + 1 end end \
+                   return wrong end)";
+    assert_eq!(c.words(&["FUNCTION", "LOAD", library]).unwrap(), Value::bulk("ahead"));
+    dialogue(&mut c, "FCALL fill 0 -> 0\nDBSIZE -> 8000");
+    let trips = cluster.counter("crema_wide_round_trips_total").unwrap();
+    assert!((32..1_000).contains(&trips), "{trips} round trips");
 }

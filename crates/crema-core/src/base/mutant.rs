@@ -208,6 +208,10 @@ pub enum Mutant {
     SlowJobRestarts,
     /// A lifetime that moves to another shard counts from that shard's stamp, even if this is the earlier one.
     CopyIgnoresLag,
+    /// The result of a script that has run on guessed replies counts.
+    GuessCounts,
+    /// A participant's write set keeps the commands that followed from a wrong guess.
+    GuessStaysAtLeader,
     /// All scripts of a millisecond get the same time.
     ScriptsShareTime,
     /// Each node delivers messages in the order of their arrival.
@@ -244,7 +248,7 @@ pub enum Mutant {
 
 impl Mutant {
     /// All faults.
-    pub const ALL: [Mutant; 117] = [
+    pub const ALL: [Mutant; 119] = [
         Mutant::AckBeforeApply,
         Mutant::ReusedReadContext,
         Mutant::PersistAfterSend,
@@ -346,6 +350,8 @@ impl Mutant {
         Mutant::StopKeepsVote,
         Mutant::SlowJobRestarts,
         Mutant::CopyIgnoresLag,
+        Mutant::GuessCounts,
+        Mutant::GuessStaysAtLeader,
         Mutant::ScriptsShareTime,
         Mutant::MessagesWithoutStamps,
         Mutant::DeposedLeaderPublishes,

@@ -57,7 +57,7 @@ impl WriteSet {
             for (key, copy) in copies.by_name.iter().filter_map(|(name, copy)| Some((key_of(name)?, copy))) {
                 write_set.overlay.put(key, copy.as_ref().map(Copied::entry));
             }
-            let (reply, _) = write_set.execute(op, &mut write_set.budget());
+            let (reply, _) = self.execute_on(&mut write_set, op);
             wanted = write_set.overlay.take_misses().into_iter().map(|name| (name, true)).collect();
             if wanted.is_empty() {
                 return reply.and_then(|reply| self.import(op, write_set).map(|()| reply));

@@ -46,7 +46,7 @@ impl Shards for OnlyOwnShard {
 pub enum Question {
     /// Lock the owners of these slots. Without any, wait for the locks that the coordinator has asked for.
     Open(Vec<SlotRange>),
-    /// Execute each ops block on the write set that the shard's leader keeps.
+    /// Execute each ops block on the write set that the shard's leader keeps. No bytes begin a new write set.
     Execute(Vec<(ShardId, Bytes)>),
 }
 

@@ -202,6 +202,11 @@ impl ShardWriteSet {
 }
 
 impl Executed {
+    /// About its bytes in memory.
+    pub(super) fn size(&self) -> usize {
+        2 * size_of::<Executed>() + self.replies.iter().map(|(reply, _)| reply.size()).sum::<usize>()
+    }
+
     /// The bytes for the job's node.
     pub fn encode(self) -> Bytes {
         let mut out = Vec::new();

@@ -3,9 +3,11 @@
 //! It executes every operation of its requests on the write sets, and checks all limits. The logs get only the effects and
 //! the replies, so `apply` cannot refuse a part.
 
-use super::members::{LockTimes, OWN_SHARD, Opened};
+use super::members::{LockTimes, OWN_SHARD, Opened, Shards};
+use super::shard_write_set::{Base, ShardWriteSet};
+use super::speculation::Speculation;
 use super::write_set::{Reach, WriteSet};
-use super::{Engine, JobRequest, JobResult, Unfinished};
+use super::{Engine, JobRequest, JobResult, Reserve, Stop, StopSignal, Unfinished};
 use crate::command::{Caller, Cmd, Script, prepare};
 use crate::error::{OpError, Unavailable};
 use crate::extras::commits::{Chain, TxnId};
@@ -23,6 +25,7 @@ use crate::operation::script::RunScript;
 use crate::operation::{Effects, Op};
 use crate::reply::{Reply, RunRepliesBuilder};
 use crate::slot::{Slot, SlotRange};
+use crate::version::SPECULATION_VERSION;
 use bytes::{Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
@@ -106,12 +109,33 @@ impl JobRequest {
     }
 }
 
+/// Repeats the job while its first script runs on guessed replies.
 pub(super) fn run(
     start: TxnStart,
+    (base, reserve): (Base, Reserve),
     requests: &[JobRequest],
     engine: &mut dyn Engine,
-    write_set: &Rc<WriteSet>,
+    (stop, shards): (StopSignal, Rc<dyn Shards>),
 ) -> JobResult {
+    let write_set = |base, speculation| {
+        Rc::new(WriteSet::new(ShardWriteSet::new(base), reserve, stop.clone(), shards.clone(), speculation))
+    };
+    if !base.extras.version.at_least(SPECULATION_VERSION) || !requests.first().is_some_and(JobRequest::runs_script) {
+        return attempt(start, requests, engine, &write_set(base, None));
+    }
+    let speculation = Rc::new(Speculation::new(shards.clone(), base.extras.max_reply_bytes() / 2));
+    loop {
+        let mut start = start.clone();
+        start.others.append(&mut speculation.opened());
+        let result = attempt(start, requests, engine, &write_set(base.clone(), Some(speculation.clone())));
+        if speculation.end_attempt(stop.get().and_then(Stop::error).is_some()) {
+            return result;
+        }
+        engine.forget();
+    }
+}
+
+fn attempt(start: TxnStart, requests: &[JobRequest], engine: &mut dyn Engine, write_set: &Rc<WriteSet>) -> JobResult {
     let TxnStart { id, mut sessions, own_times, others, broken: broken_before } = start;
     write_set.members.borrow_mut().all[OWN_SHARD].times = own_times;
     others.into_iter().for_each(|opened| write_set.members.borrow_mut().add(opened));
@@ -128,6 +152,7 @@ pub(super) fn run(
         if runner.bytes >= TARGET_ENTRY_BYTES || !replies.is_empty() && write_set.has_done_enough() {
             break;
         }
+        write_set.speculation.iter().for_each(|speculation| speculation.begin_request());
         if !sessions.is_next(request.tag) || sessions.is_full(request.tag) {
             replies.push((request.tag, Vec::new()));
             continue;

@@ -4,6 +4,7 @@
 use super::members::{Answer, Member, Members, OWN_SHARD, Question, ScriptTimes, Shards};
 use super::progress::Progress;
 use super::shard_write_set::ShardWriteSet;
+use super::speculation::Speculation;
 use super::{Engine, Reserve, Stop, StopSignal, TARGET_WORK};
 use crate::error::OpError;
 use crate::extras::script_catalog::{Catalog, CatalogChange, Sha};
@@ -48,6 +49,7 @@ pub(super) enum Reach {
 pub struct WriteSet {
     pub(super) members: RefCell<Members>,
     shards: Rc<dyn Shards>,
+    pub(super) speculation: Option<Rc<Speculation>>,
     stop: StopSignal,
     /// The error of the limit that a request has reached. Its changes make the write set useless from then on.
     exceeded: RefCell<Option<Reply>>,
@@ -143,7 +145,20 @@ impl WriteSet {
 
     /// Whether the script must end at once.
     pub fn must_stop(&self) -> bool {
+        if self.speculation.as_ref().is_some_and(|speculation| !speculation.step()) {
+            self.refuse(Reply::Error(OpError::ScriptKilled));
+        }
         self.check().is_err()
+    }
+
+    /// Call this once for each command or line of a script that others could see. Returns whether they should.
+    pub fn shows_next(&self) -> bool {
+        self.speculation.as_ref().is_none_or(|speculation| speculation.shows_next())
+    }
+
+    /// Call this once before each script. It gets the same seed for its random numbers if it runs again.
+    pub fn seed(&self, fresh: u64) -> u64 {
+        self.speculation.as_ref().map_or(fresh, |speculation| speculation.seed(fresh))
     }
 
     /// The loaded scripts and functions. Drop the result before the next operation.
@@ -205,12 +220,14 @@ impl WriteSet {
         reserve: Reserve,
         stop: StopSignal,
         shards: Rc<dyn Shards>,
+        speculation: Option<Rc<Speculation>>,
     ) -> WriteSet {
         let (exceeded, reach, tally, script_times) = Default::default();
         let (version, max_bytes) = (own_shard.extras.version, own_shard.extras.max_reply_bytes());
         WriteSet {
             members: Members::new(own_shard, reserve).into(),
             shards,
+            speculation,
             stop,
             exceeded,
             reach,
@@ -290,7 +307,8 @@ impl WriteSet {
     /// Whether the job should start no further request.
     pub(super) fn has_done_enough(&self) -> bool {
         let tally = self.tally.borrow();
-        self.stop.get().is_some() || tally.work > TARGET_WORK || tally.round_trips >= TARGET_ROUND_TRIPS
+        let speculates = self.speculation.as_ref().is_some_and(|speculation| speculation.has_begun());
+        speculates || self.stop.get().is_some() || tally.work > TARGET_WORK || tally.round_trips >= TARGET_ROUND_TRIPS
     }
 
     /// Bytes of the effects of the present request.
@@ -396,11 +414,20 @@ impl WriteSet {
         let member = members.touch(owner);
         let is_hidden = planted(Mutant::HalfAScript) && matches!(op, Op::Set(_)) && self.effects_bytes() > 0;
         let (reply, work) = match &mut member.write_set {
-            Some(write_set) if !is_hidden => write_set.execute(op, &mut write_set.budget()),
+            Some(write_set) if !is_hidden => self.execute_on(write_set, op),
             _ => (Ok(Reply::Ok), 1),
         };
         self.record(member, op, work);
         reply.unwrap_or_else(|error| self.refuse(error))
+    }
+
+    /// As [`ShardWriteSet::execute`].
+    #[inline]
+    pub(super) fn execute_on(&self, write_set: &mut ShardWriteSet, op: Op<'_>) -> (Result<Reply, Reply>, usize) {
+        let mut budget = write_set.budget();
+        let result = write_set.execute(op, &mut budget);
+        self.speculation.iter().for_each(|speculation| speculation.spend(budget.all_work()));
+        result
     }
 
     #[inline]
@@ -431,7 +458,11 @@ impl WriteSet {
     }
 
     fn ask(&self, question: Question) -> Option<Answer> {
-        let answer = if self.must_stop() { None } else { self.shards.ask(question) };
+        let answer = match &self.speculation {
+            _ if self.must_stop() => None,
+            Some(speculation) => speculation.ask(question),
+            None => self.shards.ask(question),
+        };
         if answer.is_none() {
             self.refuse(Reply::Error(OpError::ScriptKilled));
         }
@@ -555,6 +586,7 @@ impl WriteSet {
             }
             members.all[owner].used_elsewhere = executed.used;
             for ((at, op), (reply, work)) in ops.into_iter().zip(executed.replies) {
+                self.speculation.iter().for_each(|speculation| speculation.spend(work));
                 self.record(&mut members.all[owner], op, work);
                 self.count_reply(&reply, reply_bytes);
                 replies[at] = reply;

@@ -62,7 +62,7 @@ impl Server for Commands {
         };
         if let Some((user, denial)) = self.user.as_ref().and_then(|user| Some((user, user.check(&command).err()?))) {
             let refusal = Refusal::of_command(&user.name, command.row, denial, "lua");
-            self.front.iter().for_each(|front| front.users.refusals.add(refusal.clone(), "cmd=eval".into(), now));
+            self.audience().inspect(|front| front.users.refusals.add(refusal.clone(), "cmd=eval".into(), now));
             return encode::err(
                 out,
                 format!("ACL failure in script: {}", user.explain(command.row, denial, false)).as_bytes(),
@@ -75,7 +75,7 @@ impl Server for Commands {
                 write_set.refuse(Reply::Encoded(out[start..].to_vec().into()));
             }
         }
-        self.front.iter().for_each(|front| front.script_called(&command, out[start..].starts_with(b"-")));
+        self.audience().inspect(|front| front.script_called(&command, out[start..].starts_with(b"-")));
     }
 
     fn allows(&self, args: Args<'_>) -> Result<bool, &'static str> {
@@ -88,6 +88,14 @@ impl Server for Commands {
 
     fn must_stop(&self) -> bool {
         self.write_set.must_stop()
+    }
+
+    fn logs_next(&self) -> bool {
+        self.write_set.shows_next()
+    }
+
+    fn seed(&self, fresh: u64) -> u64 {
+        self.write_set.seed(fresh)
     }
 }
 
@@ -126,6 +134,11 @@ impl Commands {
             all.extend_from_slice(reply);
             *reply = all;
         }
+    }
+
+    /// The node, if it should count and show the present command.
+    fn audience(&self) -> Option<&FrontConfig> {
+        self.front.as_deref().filter(|_| self.write_set.shows_next())
     }
 
     fn execute(&self, command: &Command<'_>, out: &mut BytesMut) -> Result<(), Refused> {

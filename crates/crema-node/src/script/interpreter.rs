@@ -62,6 +62,10 @@ impl Engine for Interpreter {
         }
         Ok(())
     }
+
+    fn forget(&mut self) {
+        self.lua.take_if(|lua| lua.has_libraries());
+    }
 }
 
 impl Interpreter {

@@ -29,7 +29,7 @@ pub enum TxnStep {
         at: Position,
         /// Counts from 1.
         number: u32,
-        /// The operations.
+        /// The operations. From cluster version 16 on, no bytes drop the changes of the earlier steps.
         ops: Bytes,
     },
     /// Log the effects directly after this position.
@@ -104,7 +104,7 @@ impl TxnStep {
     /// Each replica would stop at effects that it cannot decode.
     pub(super) fn check(&self) -> Result<(), CodecError> {
         match self {
-            TxnStep::Execute { ops, .. } => OpsRef::parse(ops).map(drop),
+            TxnStep::Execute { ops, .. } if !ops.is_empty() => OpsRef::parse(ops).map(drop),
             TxnStep::Prepare { effects, .. } => checked_effects(effects).map(drop),
             _ => Ok(()),
         }

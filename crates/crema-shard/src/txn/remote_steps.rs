@@ -59,7 +59,7 @@ impl RemoteSteps {
     ) {
         let Some(machine) = group.data().filter(|_| number == self.number + 1 && !self.is_executing()) else { return };
         let mut writes = match std::mem::take(&mut self.state) {
-            State::Idle(writes) => writes,
+            State::Idle(writes) if !ops.is_empty() => writes,
             _ => Box::new(ShardWriteSet::new(machine.base(locked.stamp, locked.wall_offset))),
         };
         let task = Task::new(move || {

@@ -34,6 +34,7 @@ mod scripts;
 mod settings;
 mod sleep;
 mod snapshot_transfers;
+mod speculation;
 mod splits;
 mod stops;
 mod succession;

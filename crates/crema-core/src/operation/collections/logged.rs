@@ -30,7 +30,7 @@ const GROWTH_BYTES_PER_ARGUMENT: usize = 12;
 /// A command on collections with its arguments. Replies with `Int`, `Encoded` or `Error`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Command<'a> {
-    pub(super) cmd: Code,
+    pub(crate) cmd: Code,
     pub(super) db: u8,
     /// Of the first key.
     pub(super) slot: Slot,

@@ -212,6 +212,10 @@ fn log(lua: &Lua, run: &Run, args: &[Value]) -> Result<Value> {
         return Ok(Nil);
     }
     run.logged_lines.set(run.logged_lines.get() + 1);
+    // The top level of a library does not run in each attempt.
+    if run.registered.borrow().is_none() && run.server.borrow().as_ref().is_some_and(|server| !server.logs_next()) {
+        return Ok(Nil);
+    }
     let words = args[1..].iter().filter_map(|word| text_of(lua, word.clone()));
     let line: Vec<u8> =
         words.flat_map(|word| [b' '].into_iter().chain(word)).skip(1).take(MAX_LOG_LINE_BYTES).collect();

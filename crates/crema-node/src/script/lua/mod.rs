@@ -48,6 +48,14 @@ pub(crate) trait Server {
     }
     /// Whether the script must end now. Must be cheap.
     fn must_stop(&self) -> bool;
+    /// Whether its next line belongs in the log.
+    fn logs_next(&self) -> bool {
+        true
+    }
+    /// The start of its random numbers.
+    fn seed(&self, fresh: u64) -> u64 {
+        fresh
+    }
 }
 
 /// The limits of one run of a script.
@@ -208,8 +216,13 @@ impl Lua {
     /// A script keeps no variables, and is stopped each time that it reaches another shard.
     pub(crate) fn needs_replacement(&self) -> bool {
         self.run.has_reached_limit()
-            || self.run.was_ever_aborted() && !self.cache.libraries.is_empty()
+            || self.run.was_ever_aborted() && self.has_libraries()
             || self.lua.used_memory() > 2 * self.initial_bytes + self.limits.memory_bytes / 2
+    }
+
+    /// Whether a script can leave values in it.
+    pub(crate) fn has_libraries(&self) -> bool {
+        !self.cache.libraries.is_empty()
     }
 
     fn compile_body(&self, body: &[u8], name: &str) -> mlua::Result<RegistryKey> {
@@ -249,7 +262,8 @@ impl Lua {
     ) -> Result<(), Abort> {
         let start = out.len();
         let max_len = start.saturating_add(self.limits.reply_bytes);
-        self.run.start(&self.lua, Some(call.server), self.limits);
+        self.run.start(&self.lua, Some(call.server.clone()), self.limits);
+        self.run.random.set(call.server.seed(self.run.random.get()));
         let result = self.strings(call.keys).and_then(|keys| script(keys, self.strings(call.args)?));
         let mut writer = convert::Writer { run: &self.run, fields: &self.fields, proto: call.proto, out, max_len };
         let written = result.and_then(|result| match result {
