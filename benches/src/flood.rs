@@ -26,7 +26,7 @@ fn floods(max_memory: usize) -> [Flood; 10] {
         (Form::Get, 6, 1, large),
         (Form::Hset, 3, large / 1_000, 1_000),
         (Form::Multi, 3, large / 1_000, 1_000),
-        (Form::Eval, 1, 1, large),
+        (Form::Eval, 1, 1, max_memory / 10),
     ]
     .map(|(form, clients, values, bytes)| Flood { form, clients, values, bytes })
 }

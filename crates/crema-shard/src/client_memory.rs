@@ -77,6 +77,11 @@ impl ClientMemory {
         self.goal.store(goal, Ordering::Relaxed);
     }
 
+    /// Until the next [`ClientMemory::approach`], clients wait as if the limit were so low. None is disconnected for that.
+    pub fn slow_down(&self, goal: u64) {
+        self.goal.fetch_min(goal, Ordering::Relaxed);
+    }
+
     /// Most bytes of all clients together.
     pub fn limit(&self) -> u64 {
         self.limit.load(Ordering::Relaxed)

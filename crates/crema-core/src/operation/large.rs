@@ -10,7 +10,7 @@ use super::cross_shard::CrossShard;
 use super::state::{Budget, State};
 use crate::error::{CodecError, OpError};
 use crate::extras::uploads::UploadId;
-use crate::limits::{MAX_ENCODED_BYTES, PLAIN_REQUEST_BYTES};
+use crate::limits::{LimitPolicy, MAX_ENCODED_BYTES, PLAIN_REQUEST_BYTES};
 use crate::reply::Reply;
 use crate::wire;
 use serde::{Deserialize, Serialize};
@@ -51,9 +51,18 @@ impl<'a> UploadChunk<'a> {
         let never_fits = state.extras.memory.is_some_and(|memory| self.total + self.total / 8 > memory);
         if self.at == 0 && (self.total > PLAIN_REQUEST_BYTES as u64 || never_fits) {
             state.reserve(|| 2 * self.total)?;
+        } else if self.at == 0 && self.crowds_out_others(state) {
+            state.reserve(|| self.total + self.total / 8)?;
         }
         let is_next = state.extras.uploads.add(self.id, self.total, self.at, self.bytes);
         if is_next { Ok(Reply::Ok) } else { Err(OpError::Unstaged) }
+    }
+
+    /// A few such uploads would leave a small cache no room for any of their values.
+    fn crowds_out_others(&self, state: &State<'_>) -> bool {
+        state.extras.version.at_least(16)
+            && state.limits.policy == LimitPolicy::Evict
+            && state.extras.memory.is_some_and(|memory| self.total > memory / 6)
     }
 
     pub(super) fn scope(&self) -> Scope<'a> {

@@ -1,7 +1,7 @@
 //! Decides when the node compacts its keys, and runs the steps. See `docs/design/memory.md`.
 
 use crate::driver::client::Client;
-use crate::node::memory::CHECK_INTERVAL;
+use crate::node::memory::{BURST_BYTES, CHECK_INTERVAL};
 use crate::resident::{self, BASE, CLAIMS};
 use crate::resp::FrontConfig;
 use crema_core::store::CompactionPass;
@@ -12,6 +12,10 @@ use tokio::time::Instant;
 
 /// Between two steps, while memory is not urgent.
 const PAUSE: Duration = Duration::from_millis(1);
+/// Close to the promised memory, steps keep the thread for so long. Otherwise writes would make holes faster than it closes them.
+const TIGHT_TURN: Duration = Duration::from_millis(5);
+/// Between two checks of a node that one burst can take to its promised memory.
+const SHORT_INTERVAL: Duration = Duration::from_millis(20);
 /// Unless the waste grows, a compaction is followed by so many times its duration without one.
 const REST: u32 = 20;
 /// Without a limit, less data counts as this much.
@@ -26,8 +30,10 @@ struct Measure {
     data: u64,
     /// Resident bytes that are no data, clients, scripts or program.
     waste: u64,
-    /// The limit, or the data.
+    /// The limit, or the data. It is less while a large request needs room.
     scale: u64,
+    /// See [`is_tight`].
+    is_tight: bool,
 }
 
 impl Measure {
@@ -36,12 +42,24 @@ impl Measure {
         let others = front.client_memory.used() + front.lua_bytes.load(Relaxed) as u64 + BASE;
         let waste = resident::bytes()?.saturating_sub(data + others);
         let scale = Some(front.node_memory()).filter(|limit| *limit > 0).unwrap_or(data.max(LEAST_SCALE));
-        Some(Measure { data, waste, scale })
+        // A claim needs the memory of the keys that were evicted for it.
+        let is_claimed = CLAIMS.recent() > scale / 6;
+        Some(Measure { data, waste, scale: if is_claimed { scale / 3 } else { scale }, is_tight: is_tight() })
     }
 
     fn is_wasteful(&self) -> bool {
-        self.waste > self.scale / 8
+        self.waste > self.scale / if self.is_tight { 16 } else { 8 }
     }
+}
+
+/// Whether the process is close to its promised memory.
+fn is_tight() -> bool {
+    CLAIMS.limit().is_some() && !CLAIMS.fits(BURST_BYTES / 2)
+}
+
+async fn next_check() {
+    let has_room = CLAIMS.limit().is_none() || CLAIMS.fits(BURST_BYTES);
+    tokio::time::sleep(if has_room { CHECK_INTERVAL } else { SHORT_INTERVAL }).await;
 }
 
 /// What the last compaction has left. Some waste is not in the keys, such as the buffers of a backup.
@@ -65,7 +83,7 @@ pub(super) async fn compact_when_wasteful(client: Client, front: Arc<FrontConfig
     let mut left = Left { data: 0, waste: 0, rests_until: Instant::now() };
     let mut returned = Instant::now();
     loop {
-        tokio::time::sleep(CHECK_INTERVAL).await;
+        next_check().await;
         if returned.elapsed() >= RETURN_PERIOD || Measure::now(&client, &front)?.is_wasteful() {
             returned = Instant::now();
             return_free_pages();
@@ -73,7 +91,7 @@ pub(super) async fn compact_when_wasteful(client: Client, front: Arc<FrontConfig
         let (before, began) = (Measure::now(&client, &front)?, Instant::now());
         if left.is_due(before, began) {
             compact(&client, &front).await;
-            tokio::time::sleep(CHECK_INTERVAL).await;
+            next_check().await;
             return_free_pages();
             let (after, took) = (Measure::now(&client, &front)?, began.elapsed());
             tracing::debug!(before = before.waste, after = after.waste, ?took, "compacted the keys");
@@ -92,16 +110,20 @@ async fn compact(client: &Client, front: &FrontConfig) {
         let limit = front.node_memory();
         let is_urgent = limit > 0
             && resident::bytes().is_some_and(|resident| resident + CLAIMS.recent() > limit + BASE - limit / 4);
+        let (turn, mut began) = (if is_tight() { TIGHT_TURN } else { Duration::ZERO }, Instant::now());
         for replica in replicas {
             while replica.upgrade().is_some_and(|replica| pass.step(&replica.table())) {
                 match is_urgent {
+                    true if began.elapsed() < turn => continue,
                     true => tokio::task::yield_now().await,
                     false => tokio::time::sleep(PAUSE).await,
                 }
+                began = Instant::now();
             }
         }
         drop(pass);
         return_free_pages();
+        tokio::task::yield_now().await;
     }
 }
 
@@ -118,7 +140,7 @@ mod tests {
     fn waste_that_compaction_cannot_remove_costs_little_time() {
         let (start, rest) = (Instant::now(), Duration::from_secs(10));
         let mut left = Left { data: 100, waste: 40, rests_until: start + rest };
-        let mut is_due = |data, waste, now| left.is_due(Measure { data, waste, scale: 256 }, now);
+        let mut is_due = |data, waste, now| left.is_due(Measure { data, waste, scale: 256, is_tight: false }, now);
         assert!(!is_due(90, 50, start) && is_due(90, 57, start), "during the rest, it must grow");
         assert!(!is_due(100, 50, start + rest) && is_due(90, 50, start + rest), "afterwards, the data must change");
         assert!(!is_due(90, 32, start + rest), "an eighth is usual");

@@ -15,6 +15,10 @@ use std::time::Duration;
 
 /// Clients get at least 1/8 of the limit.
 pub(crate) const CLIENT_PARTS: u64 = 8;
+/// Frames, logs and pages of the allocator can take so much before the next check. With less room, clients wait sooner.
+pub(crate) const BURST_BYTES: u64 = 24 << 20;
+/// For the short requests of about a hundred clients.
+pub(crate) const LEAST_CLIENT_BYTES: u64 = 3 << 20;
 /// Without a limit, clients get 1/4 of the machine's memory.
 const MACHINE_PARTS: u64 = 4;
 const UNKNOWN_MACHINE: u64 = 1 << 30;

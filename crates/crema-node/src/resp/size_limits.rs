@@ -18,7 +18,9 @@ const REQUEST_PARTS: u64 = 6;
 /// A large request exists so many times at once: encoded, as an upload, and as a value.
 const LEAST_COPIES: u64 = 3;
 /// The arguments of a script are also in Lua, in its commands, and in its effects.
-const MOST_COPIES: u64 = 6;
+const MOST_COPIES: u64 = 7;
+/// A script can write only a third of the memory that is left for data.
+const SCRIPT_DATA_COPIES: u64 = 3;
 
 /// How often the arguments of a large command exist at once. A replica copies those of collections to parse them.
 pub(crate) fn copies_of(name: &[u8]) -> u64 {
@@ -78,7 +80,9 @@ impl SizeLimits {
             _ if bytes <= self.unclaimed_bytes => None,
             _ => {
                 let name = name();
-                let most = (CLAIMS.most() / copies_of(name)).max(self.unclaimed_bytes as u64);
+                let copies = Some(copies_of(name)).filter(|copies| *copies < MOST_COPIES);
+                let most = (CLAIMS.most() / copies.unwrap_or(MOST_COPIES + SCRIPT_DATA_COPIES))
+                    .max(self.unclaimed_bytes as u64);
                 // A full node must take the commands that empty it.
                 let may_add = |row: &Row| row.has(DENYOOM) || matches!(row.cmd, Cmd::Scripts(_));
                 (bytes as u64 > most && table::command(name).is_some_and(may_add)).then_some(Exceeded::Memory(most))
