@@ -320,7 +320,8 @@ async fn follow_resident(driver: Option<DriverHandle>, front: &FrontConfig, limi
                 "memory use stays above max_memory with the least memory for data: raise max_memory"
             );
         }
-        let share = share.min(share_beside_claims(driver, front, limit).max(pressure.least_share()));
+        let share =
+            share.min(share_beside_claims(driver, front, limit, sent < WHOLE_SHARE).max(pressure.least_share()));
         if share != sent {
             tracing::debug!(share, resident, "the memory share for data has changed, in parts of {WHOLE_SHARE}");
             if driver.send(Input::MemoryShare(share)).await.is_err() {
@@ -333,14 +334,17 @@ async fn follow_resident(driver: Option<DriverHandle>, front: &FrontConfig, limi
 }
 
 /// Also reports to [`CLAIMS`] what eviction cannot free.
-fn share_beside_claims(driver: &DriverHandle, front: &FrontConfig, limit: u64) -> u8 {
+fn share_beside_claims(driver: &DriverHandle, front: &FrontConfig, limit: u64, has_given_way: bool) -> u8 {
     let policy = front.memory().eviction;
     let fixed = |table: &Table| match policy {
         None => table.bytes(),
         Some(policy) if policy.only_expiring() => table.bytes().saturating_sub(table.expiring().1),
         Some(_) => 0,
     };
-    CLAIMS.update(limit, driver.client().view().own_replicas().map(|replica| fixed(&replica.table())).sum());
+    let view = driver.client().view();
+    CLAIMS.update(limit, view.own_replicas().map(|replica| fixed(&replica.table())).sum());
     let part = (data_limit(limit) / u64::from(WHOLE_SHARE)).max(1);
-    policy.map_or(WHOLE_SHARE, |_| (CLAIMS.for_data() / part).min(WHOLE_SHARE.into()) as u8)
+    // A smaller share also lowers the limits of transactions. So a node with little data keeps all of it.
+    let gives_way = policy.is_some() && (has_given_way || view.data_bytes() > CLAIMS.for_data() / 2);
+    if gives_way { (CLAIMS.for_data() / part).min(WHOLE_SHARE.into()) as u8 } else { WHOLE_SHARE }
 }
