@@ -413,5 +413,6 @@ fn writes_keep_a_least_rate_beside_a_very_slow_transfer() {
     s.world.conditions.lags.insert((leader, lost), 400 * MS);
     let until = s.world.now() + 20_000 * MS;
     let written = write_until(&mut s, leader, 21_000, |w| w.now() > until);
-    assert!(written > Some(60), "{written:?}");
+    // 500 bytes in a second are about two entries.
+    assert!(written > Some(35), "{written:?}");
 }

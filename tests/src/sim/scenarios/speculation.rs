@@ -65,10 +65,10 @@ fn a_script_whose_guesses_are_all_wrong_asks_for_each_reply() {
 #[test]
 fn a_scan_is_not_guessed() {
     let scan = "local c,n='0',0 repeat local p=r('scan',c,'count',10) c=p[1] n=n+#p[2] until c=='0' return n";
-    for script in [scan.to_owned(), format!("for i=1,40 do r('incr','d') end {scan}")] {
-        let trips = compare(&script);
-        assert!(trips.is_some_and(|trips| trips < 200), "{trips:?}");
-    }
+    let [alone, after_guesses] =
+        [scan, &format!("for i=1,40 do r('incr','d') end {scan}")].map(|script| compare(script).unwrap());
+    // One attempt with guessed steps would need a thousand.
+    assert!(alone < 300 && after_guesses < alone + 80, "{alone}, {after_guesses}");
 }
 
 #[test]
