@@ -67,8 +67,8 @@ fn a_scan_is_not_guessed() {
     let scan = "local c,n='0',0 repeat local p=r('scan',c,'count',10) c=p[1] n=n+#p[2] until c=='0' return n";
     let [alone, after_guesses] =
         [scan, &format!("for i=1,40 do r('incr','d') end {scan}")].map(|script| compare(script).unwrap());
-    // One attempt with guessed steps would need a thousand.
-    assert!(alone < 300 && after_guesses < alone + 80, "{alone}, {after_guesses}");
+    // A job may begin again after 250 ms. One attempt with guessed steps would need a thousand round trips.
+    assert!(alone < 100 && after_guesses < 2 * (alone + 80), "{alone}, {after_guesses}");
 }
 
 #[test]
