@@ -5,7 +5,7 @@
 //!   clients hold far more than the limit, or wait and nothing is freed --Relief--> the largest client is disconnected
 //! ```
 //!
-//! Commands of a few kilobytes never wait.
+//! A small client waits only if its buffer must grow.
 
 use crate::net::log_limit::LogLimit;
 use crate::resp::shared::{ClientInfo, FrontConfig};
