@@ -22,11 +22,13 @@ const MOST_COPIES: u64 = 7;
 /// A script can write only a third of the memory that is left for data.
 const SCRIPT_DATA_COPIES: u64 = 3;
 
-/// How often the arguments of a large command exist at once. A replica copies those of collections to parse them.
-pub(crate) fn copies_of(name: &[u8]) -> u64 {
+/// How often the arguments of a large command exist at once. A replica copies those of collections to parse them,
+/// and a request over several shards has effects.
+pub(crate) fn copies_of(name: &[u8], is_queued: bool) -> u64 {
     match table::command(name) {
         Some(row) if matches!(row.cmd, Cmd::Scripts(_)) => MOST_COPIES,
-        Some(row) if row.group != "string" => LEAST_COPIES + 1,
+        _ if is_queued => LEAST_COPIES + 1,
+        Some(row) if row.group != "string" || row.name.starts_with("mset") => LEAST_COPIES + 1,
         _ => LEAST_COPIES,
     }
 }
@@ -47,6 +49,8 @@ pub(crate) enum Exceeded {
     Request,
     /// With the bytes that fit.
     Memory(u64),
+    /// It has waited too long for its memory.
+    Wait,
     /// With the limit.
     Arguments(usize),
 }
@@ -74,13 +78,18 @@ impl SizeLimits {
 
     /// For a request with so many bytes, whose last command has this name.
     #[inline]
-    pub(crate) fn exceeded_by<'a>(self, bytes: usize, name: impl FnOnce() -> &'a [u8]) -> Option<Exceeded> {
+    pub(crate) fn exceeded_by<'a>(
+        self,
+        bytes: usize,
+        is_queued: bool,
+        name: impl FnOnce() -> &'a [u8],
+    ) -> Option<Exceeded> {
         match bytes {
             _ if bytes > self.request_bytes => Some(Exceeded::Request),
             _ if bytes <= self.unclaimed_bytes => None,
             _ => {
                 let name = name();
-                let copies = Some(copies_of(name)).filter(|copies| *copies < MOST_COPIES);
+                let copies = Some(copies_of(name, is_queued)).filter(|copies| *copies < MOST_COPIES);
                 let most = (CLAIMS.most() / copies.unwrap_or(MOST_COPIES + SCRIPT_DATA_COPIES))
                     .max(self.unclaimed_bytes as u64);
                 // A full node must take the commands that empty it.
@@ -103,6 +112,9 @@ impl SizeLimits {
             }
             Exceeded::Memory(most) => {
                 return format!("{OOM} Beside the present keys, such a {what} can have {} MiB", most >> 20);
+            }
+            Exceeded::Wait => {
+                return format!("{OOM} No room came for this large request: send less at once, or raise max_memory");
             }
             Exceeded::Request => {
                 (format!("a {what} can have {} MiB", self.request_bytes >> 20), self.request_bytes == MAX_REQUEST_BYTES)

@@ -110,7 +110,7 @@ fn has_conditions(multi: &Multi) -> bool {
 fn check_size(ctx: &Context<'_>, multi: &Multi, args: Args<'_>) -> Result<(), String> {
     let limits = SizeLimits::of(ctx.view.cluster_version, &ctx.front.client_memory);
     let (bytes, arguments) = multi.queue.size_with(args);
-    if let Some(exceeded) = limits.exceeded_by(bytes, || args.get(0)) {
+    if let Some(exceeded) = limits.exceeded_by(bytes, true, || args.get(0)) {
         Err(limits.error(exceeded, "transaction"))
     } else if arguments > limits.queued_arguments() {
         Err(limits.error(Exceeded::Arguments(limits.queued_arguments()), "transaction"))

@@ -186,7 +186,7 @@ impl Decoder {
                     if self.skips.is_none() {
                         let exceeded = match len > limits.value_bytes {
                             true => Some(Exceeded::Value),
-                            false => limits.exceeded_by(self.pos + len + 2, || self.name(buf)),
+                            false => limits.exceeded_by(self.pos + len + 2, false, || self.name(buf)),
                         };
                         if let Some(exceeded) = exceeded {
                             self.skips = Some((limits, exceeded));
@@ -223,6 +223,13 @@ impl Decoder {
     /// The error for a command that is too large. It has no arguments here.
     pub(crate) fn too_large(&self) -> Option<String> {
         self.skips.map(|(limits, exceeded)| limits.error(exceeded, "command"))
+    }
+
+    /// Skips the command at the front, unless it may be the EXEC or DISCARD that ends a refused transaction.
+    pub(crate) fn refuse_for_memory(&mut self) {
+        if self.ranges.len() + self.missing > 1 || self.known_bytes() > MAX_LINE_BYTES {
+            self.skips.get_or_insert((SizeLimits::PLAIN, Exceeded::Wait));
+        }
     }
 
     /// Memory for the positions of arguments, and for inline commands.

@@ -80,6 +80,11 @@ impl Input {
         self.decoder.too_large()
     }
 
+    /// See [`Decoder::refuse_for_memory`].
+    pub(super) fn refuse_for_memory(&mut self) {
+        self.decoder.refuse_for_memory();
+    }
+
     #[inline]
     pub(super) fn is_heavy(&self) -> bool {
         self.decoder.ready_bytes() > HEAVY_BYTES
@@ -273,6 +278,23 @@ impl Input {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_refusal_for_memory_skips_one_command_wherever_it_is_cut_but_never_exec() {
+        let set = b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$8\r\nFLUSHALL\r\n";
+        for (command, is_refused) in [(&set[..], true), (b"*1\r\n$4\r\nEXEC\r\n", false)] {
+            for cut in 4..=command.len() {
+                let mut input = Input::new();
+                input.buf.extend_from_slice(&command[..cut]);
+                input.poll(true, SizeLimits::PLAIN).unwrap();
+                input.refuse_for_memory();
+                input.buf.extend_from_slice(&[&command[cut..], b"PING\r\n"].concat());
+                assert_eq!((input.poll(true, SizeLimits::PLAIN), input.too_large().is_some()), (Ok(true), is_refused));
+                input.finish();
+                assert_eq!((input.poll(true, SizeLimits::PLAIN), input.args().get(0)), (Ok(true), &b"PING"[..]));
+            }
+        }
+    }
 
     #[test]
     fn it_does_not_park_within_a_skipped_value() {

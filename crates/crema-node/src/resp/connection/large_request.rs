@@ -10,22 +10,33 @@ use crema_core::MonoTime;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// It then goes on without room. Memory can stay high for reasons that eviction does not cure.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// It is refused after so long without its turn, or in its turn without room.
+const TURN_PATIENCE: Duration = Duration::from_secs(60);
+const ROOM_PATIENCE: Duration = Duration::from_secs(5);
+/// Its turn ends so long after it was planned. Its shard may be stuck, and those of the others not.
+const EXECUTES_FOR: Duration = Duration::from_secs(2);
 /// While others wait, its client must send so many bytes in each such time.
 const LEAST_PROGRESS: (usize, Duration) = (256 * 1024, Duration::from_secs(1));
+
+/// What the connection does with the request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Admission {
+    Read,
+    Wait,
+    Refuse,
+}
 
 pub(super) struct LargeRequest {
     front: Arc<FrontConfig>,
     client: u64,
     place: Option<u64>,
-    /// When its turn began.
-    began: Option<MonoTime>,
+    created: MonoTime,
+    lacks_room_since: Option<MonoTime>,
     /// The copies of so many bytes have fitted.
     admitted: u64,
     /// The most of any of its commands.
     copies: u64,
-    is_planned: bool,
+    planned: Option<MonoTime>,
     /// The received bytes at its last progress, and when that was.
     progress: (usize, MonoTime),
 }
@@ -36,39 +47,48 @@ impl LargeRequest {
             front,
             client,
             place: None,
-            began: None,
+            created: now,
+            lacks_room_since: None,
             admitted: 0,
             copies: 0,
-            is_planned: false,
+            planned: None,
             progress: (0, now),
         }
     }
 
-    /// Whether the connection may read and plan. It has `received` of at least so many `bytes`.
-    pub(super) fn may_go_on(&mut self, received: usize, bytes: u64, copies: u64, now: MonoTime) -> bool {
-        if self.is_planned {
+    /// The connection has `received` of at least so many `bytes`.
+    pub(super) fn admit(&mut self, received: usize, bytes: u64, copies: u64, now: MonoTime) -> Admission {
+        if let Some(planned) = self.planned {
             CLAIMS.claim(self.claimed());
-            return false;
+            if now.since(planned) >= EXECUTES_FOR {
+                self.end_turn();
+            }
+            return Admission::Wait;
         }
         if !self.front.large_requests.exempts(self.client, &mut self.place) {
-            return false;
+            return if now.since(self.created) < TURN_PATIENCE { Admission::Wait } else { Admission::Refuse };
         }
         self.copies = self.copies.max(copies);
-        let waited = now.since(*self.began.get_or_insert(now));
         if bytes > self.admitted || received.abs_diff(self.progress.0) >= LEAST_PROGRESS.0 {
             self.progress = (received, now);
         }
-        // Data does not give way to a silent client.
+        let waited = self.lacks_room_since.map_or(Duration::ZERO, |since| now.since(since));
+        // Data does not give way to a silent client. It gives more with each second, because others hold memory, too.
         if !self.is_slow(now) {
-            CLAIMS.claim(self.copies * bytes);
+            CLAIMS.claim(self.copies * bytes + waited.as_secs() * bytes);
         }
         // The worker that makes the last copy waits for its own room.
         let fits = || CLAIMS.fits(((self.copies - 1) * bytes).saturating_sub(received as u64));
-        if bytes > self.admitted && (waited >= PATIENCE || self.copies * bytes > CLAIMS.most() || fits()) {
+        if bytes > self.admitted && (self.copies * bytes > CLAIMS.most() || fits()) {
             // Further arguments need no check each.
             self.admitted = bytes + bytes / 32;
         }
-        bytes <= self.admitted
+        self.lacks_room_since = (bytes > self.admitted).then(|| self.lacks_room_since.unwrap_or(now));
+        match self.lacks_room_since {
+            None => Admission::Read,
+            Some(_) if waited < ROOM_PATIENCE => Admission::Wait,
+            Some(_) => Admission::Refuse,
+        }
     }
 
     /// So many bytes of the connection do not count in its account.
@@ -77,12 +97,12 @@ impl LargeRequest {
     }
 
     /// The connection plans nothing more until it has dropped this.
-    pub(super) fn set_planned(&mut self) {
-        self.is_planned = true;
+    pub(super) fn set_planned(&mut self, now: MonoTime) {
+        self.planned = Some(now);
     }
 
     pub(super) fn is_planned(&self) -> bool {
-        self.is_planned
+        self.planned.is_some()
     }
 
     /// Call this while the node, and not its client, delays it.
@@ -95,6 +115,10 @@ impl LargeRequest {
         self.is_slow(now) && self.front.large_requests.has_queue()
     }
 
+    fn end_turn(&mut self) {
+        self.front.wake(self.front.large_requests.leave(self.client, self.place.take()));
+    }
+
     fn is_slow(&self, now: MonoTime) -> bool {
         now.since(self.progress.1) > LEAST_PROGRESS.1
     }
@@ -102,6 +126,39 @@ impl LargeRequest {
 
 impl Drop for LargeRequest {
     fn drop(&mut self) {
-        self.front.wake(self.front.large_requests.leave(self.client, self.place));
+        self.end_turn();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn two_requests() -> [LargeRequest; 2] {
+        let front = Arc::new(FrontConfig::new(crema_core::NodeId(1), "test"));
+        [1, 2].map(|client| LargeRequest::new(front.clone(), client, MonoTime(0)))
+    }
+
+    /// Without bytes, it claims nothing from the other tests of this process.
+    fn admit(request: &mut LargeRequest, after: Duration) -> Admission {
+        request.admit(0, 0, 1, MonoTime(0).after(after))
+    }
+
+    #[test]
+    fn a_request_for_a_stuck_shard_gives_its_turn_to_the_next_one() {
+        let [mut stuck, mut next] = two_requests();
+        assert_eq!(admit(&mut stuck, Duration::ZERO), Admission::Read);
+        stuck.set_planned(MonoTime(0));
+        for (after, expected) in [(EXECUTES_FOR / 2, Admission::Wait), (EXECUTES_FOR, Admission::Read)] {
+            assert_eq!([admit(&mut stuck, after), admit(&mut next, after)], [Admission::Wait, expected]);
+        }
+    }
+
+    #[test]
+    fn a_request_that_gets_no_turn_is_refused() {
+        let [mut first, mut next] = two_requests();
+        assert_eq!(admit(&mut first, Duration::ZERO), Admission::Read);
+        assert_eq!(admit(&mut next, TURN_PATIENCE / 2), Admission::Wait);
+        assert_eq!(admit(&mut next, TURN_PATIENCE), Admission::Refuse);
     }
 }

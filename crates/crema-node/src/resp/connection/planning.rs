@@ -115,7 +115,7 @@ impl Connection {
                 self.follow_users(view);
             }
             if let Some(large) = self.large.as_mut().filter(|_| self.state.multi.is_none()) {
-                large.set_planned();
+                large.set_planned(now.mono);
                 return Pause::Turn;
             }
         }

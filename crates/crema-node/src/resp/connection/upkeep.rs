@@ -2,11 +2,12 @@
 
 use super::Connection;
 use super::input::{KEPT_BUFFER, MIN_READ};
-use super::large_request::LargeRequest;
+use super::large_request::{Admission, LargeRequest};
 use super::phase::{Pause, Phase};
 use crate::clock;
 use crate::resident::CLAIMS;
 use crate::resp::client::Multi;
+use crate::resp::commands::transaction;
 use crate::resp::shortage::Stage;
 use crate::resp::size_limits::copies_of;
 use crate::resp::stream::{SESSION_BYTES, UNSENT_BYTES};
@@ -99,11 +100,16 @@ impl Connection {
     fn admit_large(&mut self, received: usize, bytes: u64, now: MonoTime) -> bool {
         let new = || Box::new(LargeRequest::new(self.link.front.clone(), self.link.info.id, now));
         let large = self.large.get_or_insert_with(new);
-        let may_go_on = large.may_go_on(received, bytes, copies_of(self.input.name()), now);
+        let admission = large.admit(received, bytes, copies_of(self.input.name(), self.state.multi.is_some()), now);
         // Otherwise client after client would get so far, and hold as much.
         let keeps_turn = large.claimed() == 0 && received > KEPT_BUFFER;
         self.permission.rest(if keeps_turn { Stage::Writing } else { Stage::Replying });
-        may_go_on
+        if admission == Admission::Refuse {
+            self.large = None;
+            transaction::dirty(&mut self.state);
+            self.input.refuse_for_memory();
+        }
+        admission != Admission::Wait
     }
 
     /// Ends the turn of a large request that has its result.

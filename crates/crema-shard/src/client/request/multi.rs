@@ -66,9 +66,9 @@ impl MultiQueue {
         }
     }
 
-    /// A command was refused, so none must run.
+    /// A command was refused, so none must run. Frees them.
     pub fn spoil(&mut self) {
-        self.is_spoiled = true;
+        *self = MultiQueue { is_spoiled: true, ..MultiQueue::new(self.db) };
     }
 
     /// Whether EXEC must refuse it.
@@ -111,10 +111,9 @@ mod tests {
     fn after_a_refused_command_nothing_is_stored_and_nothing_runs() {
         let mut queue = MultiQueue::new(0);
         push(&mut queue, "set a 1", None);
-        let held = queue.held();
         queue.spoil();
         push(&mut queue, "set b 1", None);
-        assert_eq!(queue.held(), held);
+        assert_eq!(queue.held(), 0);
         assert!(queue.finish().is_none());
     }
 }
