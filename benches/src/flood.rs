@@ -14,7 +14,7 @@ pub(crate) struct Args {
 }
 
 /// The large ones are near the limit of a command.
-fn floods(max_memory: usize) -> [Flood; 10] {
+fn floods(max_memory: usize) -> [Flood; 12] {
     let large = max_memory / 7;
     [
         (Form::Set, 50, 1_000, 1_000),
@@ -27,6 +27,8 @@ fn floods(max_memory: usize) -> [Flood; 10] {
         (Form::Hset, 3, large / 1_000, 1_000),
         (Form::Multi, 3, large / 1_000, 1_000),
         (Form::Eval, 1, 1, max_memory / 10),
+        (Form::Loop, 1, max_memory / 10_000, 1_000),
+        (Form::Union, 1, max_memory / 1_000, 20),
     ]
     .map(|(form, clients, values, bytes)| Flood { form, clients, values, bytes })
 }

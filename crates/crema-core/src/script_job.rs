@@ -15,6 +15,7 @@ mod clock;
 mod copies;
 mod handover;
 mod members;
+mod memory;
 mod progress;
 mod shard_write_set;
 mod speculation;
@@ -236,12 +237,13 @@ impl Job {
 
     /// Executes the requests. This takes as long as their scripts do. Only a cross-shard transaction asks `shards`.
     pub fn run(self, engine: &mut dyn Engine, shards: Rc<dyn Shards>) -> JobResult {
+        let uploaded_bytes = self.uploaded_bytes();
         let Job { mut requests, base, reserve, stop, cross_shard, upload, inherited, handover } = self;
         if let Some((request, upload)) = requests.first_mut().zip(upload) {
             request.take_upload(upload);
         }
         if let Some(start) = cross_shard {
-            return txn::run(*start, (base, reserve), &requests, engine, (stop, shards));
+            return txn::run(*start, (base, reserve, uploaded_bytes), &requests, engine, (stop, shards));
         }
         let own_shard = match inherited.map(|inherited| inherited.take()) {
             None => ShardWriteSet::new(base),
@@ -250,6 +252,7 @@ impl Job {
             Some(None) => return JobResult::default(),
         };
         let write_set = Rc::new(WriteSet::new(own_shard, reserve, stop, shards, None));
+        write_set.memory.borrow_mut().uploaded_bytes = uploaded_bytes;
         let result = run_in_one_shard(&requests, engine, &write_set, reserve);
         let exact = write_set.members.borrow_mut().all[OWN_SHARD].write_set.take().filter(|_| result.can_be_followed);
         JobResult { can_be_followed: exact.is_some_and(|exact| handover.put(exact, write_set.work())), ..result }
@@ -289,10 +292,20 @@ fn run_in_one_shard(
         if !exact || i > 0 && write_set.has_done_enough() {
             break;
         }
-        match runner.run(ops, if is_cross_shard { Reach::UntilOtherShard } else { Reach::OwnShard }) {
-            Ok(()) => {
-                entry.push(request.tag, &runner.block);
+        let done = runner.run(ops, if is_cross_shard { Reach::UntilOtherShard } else { Reach::OwnShard });
+        match write_set.memory.borrow().wanted_room().map_or(done, |bytes| Err(Unfinished::NeedsBytes(bytes))) {
+            Ok(is_long) => {
                 result.grows_bytes = write_set.own_shard().used().saturating_sub(used);
+                // No request follows, and the copies below can use the memory of the write set.
+                let is_last = runner.block.len() >= TARGET_ENTRY_BYTES;
+                write_set.members.borrow_mut().all[OWN_SHARD].write_set.take_if(|_| is_last);
+                // `apply` checks the scratch memory of the commands beside a script.
+                exact &= !is_long || ops.len() == 1;
+                if is_long {
+                    let ops = std::mem::replace(&mut runner.block, vec![1]);
+                    Op::from(Long { ops: &ops }).encode(&mut runner.block);
+                }
+                entry.push(request.tag, &runner.block);
             }
             Err(Unfinished::NeedsBytes(bytes)) => {
                 (result.needs_bytes, exact) = (bytes, false);
@@ -338,7 +351,8 @@ struct Runner<'j> {
 }
 
 impl Runner<'_> {
-    fn run(&mut self, ops: OpsRef<'_>, reach: Reach) -> Result<(), Unfinished> {
+    /// Returns whether workers must apply the block.
+    fn run(&mut self, ops: OpsRef<'_>, reach: Reach) -> Result<bool, Unfinished> {
         let (write_set, limits) = (self.write_set, self.write_set.own_shard().limits());
         let is_elsewhere =
             |op: Op<'_>| !matches!(op, Op::RunScript(_)) && !op.lies_within(write_set.own_shard().range());
@@ -385,13 +399,8 @@ impl Runner<'_> {
             write_set.check().map_err(Unfinished::Failed)?;
         }
         self.reserve.check(used_at_start, budget.peak, limits.most(), may_overdraw)?;
-        if write_set.is_long(write_set.request_work(), self.block.len())
-            || write_set.allows_large() && budget.exceeds_short()
-        {
-            let ops = std::mem::replace(&mut self.block, vec![1]);
-            Op::from(Long { ops: &ops }).encode(&mut self.block);
-        }
-        Ok(())
+        let is_long = write_set.is_long(write_set.request_work(), self.block.len());
+        Ok(is_long || write_set.allows_large() && budget.exceeds_short())
     }
 
     fn run_script(&mut self, script: RunScript<'_>) -> Result<(), Unfinished> {

@@ -27,6 +27,11 @@ const WORKER_CHECK: Duration = Duration::from_millis(2);
 /// Only a node that has its process for itself sets a limit.
 pub(crate) static CLAIMS: Claims = Claims::new();
 
+/// Call this at the start of a worker thread.
+pub(crate) fn gate_scratch_memory() {
+    crema_core::task::set_memory_gate(|held, more| CLAIMS.wait_for_scratch(held, more));
+}
+
 /// `None` if the system does not report them.
 pub(crate) fn bytes() -> Option<u64> {
     with_code().map(|(all, _)| all)
@@ -50,6 +55,8 @@ pub(crate) struct Claims {
     of_workers: AtomicU64,
     /// The largest recent claim, and its time.
     recent: Mutex<Option<(u64, Instant)>>,
+    /// When a worker last waited in vain for scratch memory.
+    gave_up: Mutex<Option<Instant>>,
 }
 
 /// The claim of a running worker.
@@ -64,7 +71,7 @@ impl Drop for WorkerClaim<'_> {
 impl Claims {
     pub(crate) const fn new() -> Claims {
         let [limit, fixed, of_workers] = [const { AtomicU64::new(0) }; 3];
-        Claims { limit, fixed, of_workers, recent: Mutex::new(None) }
+        Claims { limit, fixed, of_workers, recent: Mutex::new(None), gave_up: Mutex::new(None) }
     }
 
     pub(crate) fn update(&self, limit: u64, fixed: u64) {
@@ -130,6 +137,22 @@ impl Claims {
         let resident = with_code().map_or(0, |(all, code)| all - code.saturating_sub(CODE_BYTES));
         // Smaller requests go on meanwhile.
         (resident + of_workers + bytes).saturating_add(self.large_bytes()) <= self.ceiling()
+    }
+
+    /// Blocks a worker that has so much scratch memory, until it can allocate `more`.
+    fn wait_for_scratch(&self, held: u64, more: u64) {
+        let gave_up = || self.gave_up.lock().unwrap_or_else(PoisonError::into_inner);
+        let began = Instant::now();
+        while held + more > self.large_bytes() && !self.fits_beside(more, 0) {
+            self.claim(2 * held + more);
+            if gave_up().is_some_and(|at| at.elapsed() < HOLD) {
+                return;
+            }
+            if began.elapsed() > WORKER_PATIENCE {
+                *gave_up() = Some(Instant::now());
+            }
+            std::thread::sleep(WORKER_CHECK);
+        }
     }
 
     /// Blocks a worker until it can allocate so many bytes.

@@ -8,6 +8,7 @@ use std::time::Duration;
 const NODES: u64 = 3;
 const REPLY: Duration = Duration::from_secs(120);
 const SCRIPT: &[u8] = b"return redis.call('set', KEYS[1], ARGV[1])";
+const LOOP: &[u8] = b"for i = 1, ARGV[2] do redis.call('set', KEYS[1] .. i, ARGV[1]) end";
 
 /// How a client sends its values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,6 +23,10 @@ pub enum Form {
     Multi,
     /// A pipeline of scripts that store their argument.
     Eval,
+    /// One script that stores its argument under many keys.
+    Loop,
+    /// `ZUNIONSTORE` of a sorted set whose members are the values.
+    Union,
 }
 
 /// A load.
@@ -55,7 +60,11 @@ impl Flood {
         if self.form == Form::Get {
             clients[0].words(&[b"SET", &b"read"[..], value]).context("storing the value")?;
         }
-        let rounds = total.div_ceil(self.clients * self.values * self.bytes);
+        for first in (0..self.values).step_by(1_000).filter(|_| self.form == Form::Union) {
+            let members = (first..self.values.min(first + 1_000)).map(|i| format!(" {i} {i:00$}", self.bytes));
+            clients[0].call(&format!("ZADD scores{}", String::from_iter(members))).context("storing the members")?;
+        }
+        let rounds = if self.form == Form::Union { 2 } else { total.div_ceil(self.clients * self.values * self.bytes) };
         std::thread::scope(|scope| {
             let start = |(i, mut client): (usize, Client)| {
                 scope.spawn(move || {
@@ -70,6 +79,7 @@ impl Flood {
     fn round(self, client: &mut Client, prefix: &str, value: &[u8]) -> Result<()> {
         let keys = Vec::from_iter((0..self.values).map(|i| format!("{prefix}:{i}").into_bytes()));
         let sets = keys.iter().map(|key| vec![b"SET", &key[..], value]);
+        let count = self.values.to_string();
         let commands: Vec<Vec<&[u8]>> = match self.form {
             Form::Set => sets.collect(),
             Form::Get => vec![vec![b"GET", b"read"]; self.values],
@@ -78,6 +88,8 @@ impl Flood {
             }
             Form::Multi => [vec![&b"MULTI"[..]]].into_iter().chain(sets).chain([vec![&b"EXEC"[..]]]).collect(),
             Form::Eval => keys.iter().map(|key| vec![b"EVAL", SCRIPT, b"1", key, value]).collect(),
+            Form::Loop => vec![vec![b"EVAL", LOOP, b"1", prefix.as_bytes(), value, count.as_bytes()]],
+            Form::Union => vec![vec![b"ZUNIONSTORE", b"{scores}:all", b"1", b"scores"]],
         };
         let mut bytes = Vec::new();
         commands.iter().for_each(|command| encode(command, &mut bytes));
@@ -86,6 +98,9 @@ impl Flood {
             Value::Error(text) => Err(Failure::new(text)),
             Value::Bulk(read) if read == value => Ok(()),
             _ if self.form == Form::Get => Err(Failure::new("GET has not returned the value")),
+            reply if self.form == Form::Union && reply != Value::Int(self.values as i64) => {
+                Err(Failure::new(format!("the union has {reply:?} members")))
+            }
             _ => Ok(()),
         })
     }

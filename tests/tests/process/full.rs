@@ -154,3 +154,30 @@ fn a_client_that_stops_within_a_large_request_gives_way_to_the_next_one() {
     assert_eq!(next.read().unwrap(), Value::ok());
     assert_eq!(info(&mut next, "evicted_clients"), 1);
 }
+
+#[test]
+fn a_full_cache_makes_room_for_the_scratch_memory_of_scripts_and_unions() {
+    let _turn = turn_alone().unwrap();
+    let cluster = full_cache(64, 30_000, &[NO_DEADLINE]).unwrap();
+    for (form, values, bytes) in [(Form::Loop, 600, 10_000), (Form::Union, 60_000, 20)] {
+        Flood { form, clients: 1, values, bytes }.run(&cluster, "new", 1).unwrap();
+    }
+}
+
+#[test]
+fn a_full_node_without_eviction_refuses_what_needs_too_much_scratch_memory() {
+    let _turn = turn_alone().unwrap();
+    let (_cluster, mut client) = node(&["--max-memory=64mb", NO_DEADLINE]);
+    for_each(&mut client, 0..100_000, &["ZADD scores 1 #"]).unwrap();
+    let (keys, _) = for_each(&mut client, 0..10_000, &[&set("key", 30_000)]).unwrap_err();
+    for_each(&mut client, 0..50, &["DEL key#"]).unwrap();
+    // Neither lets the data grow.
+    let overwrite = "for i = 1, 400 do redis.call('SET', KEYS[1], ARGV[1] .. i) end";
+    for words in [&["ZUNIONSTORE", "scores", "1", "scores"][..], &["EVAL", overwrite, "1", "k", &"v".repeat(30_000)]] {
+        let reply = client.words(words).unwrap();
+        assert!(matches!(&reply, Value::Error(text) if text.starts_with("OOM")), "{}: {reply:?}", words[0]);
+    }
+    expect(&mut client, "EXISTS k", Value::Int(0));
+    for_each(&mut client, 0..keys, &["DEL key#"]).unwrap();
+    expect(&mut client, "ZUNIONSTORE scores 1 scores", Value::Int(100_000));
+}

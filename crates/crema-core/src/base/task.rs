@@ -5,8 +5,30 @@
 //!   worker:                  \--> Runner::run
 //! ```
 
+use std::cell::Cell;
 use std::fmt;
 use std::sync::{Arc, Mutex, Weak};
+
+/// Less scratch memory is not announced.
+const ANNOUNCED_BYTES: u64 = 1 << 20;
+
+thread_local! {
+    static MEMORY_GATE: Cell<Option<fn(u64, u64)>> = const { Cell::new(None) };
+}
+
+/// Work on this thread calls `gate` with the scratch memory that it has, and with what it is about to add. The gate
+/// may block until the process has room. It cannot change a result.
+pub fn set_memory_gate(gate: fn(u64, u64)) {
+    MEMORY_GATE.set(Some(gate));
+}
+
+/// Scratch memory is about to grow from `before` to `after` bytes.
+#[inline]
+pub(crate) fn announce_memory(before: u64, after: u64) {
+    if after / ANNOUNCED_BYTES > before / ANNOUNCED_BYTES {
+        MEMORY_GATE.get().inspect(|gate| gate(before, after - before + ANNOUNCED_BYTES));
+    }
+}
 
 /// A function and its result. Dropping it cancels the function, unless that has started.
 pub struct Task<T>(Arc<Mutex<State<T>>>, u64);

@@ -81,6 +81,8 @@ pub const RUN_VERSION: u32 = 16;
 pub const USES_VERSION: u32 = 16;
 /// The first one in which a replica without a state marks its acknowledgements.
 pub const STATE_QUORUM_VERSION: u32 = 16;
+/// The first one in which a long write stops when its scratch memory does not fit.
+pub const SCRATCH_VERSION: u32 = 16;
 /// A coordinator can reset the write set that the leader of a participant keeps.
 pub const SPECULATION_VERSION: u32 = 16;
 

@@ -55,6 +55,11 @@ impl Copied {
         self.bytes.len()
     }
 
+    /// About those of [`Copied::encode`].
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes.len() + self.tree.as_ref().map_or(0, Tree::item_bytes)
+    }
+
     fn items(&self) -> usize {
         self.tree.as_ref().map_or(0, Tree::len)
     }

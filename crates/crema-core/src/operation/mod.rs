@@ -35,6 +35,7 @@ pub mod rdb;
 pub mod rename;
 pub mod run;
 mod scope;
+pub(crate) mod scratch;
 pub mod script;
 pub(crate) mod state;
 pub mod string;

@@ -1,6 +1,7 @@
 //! The count of a request's work. See `docs/design/limits.md`.
 
 use super::failure::Done;
+use super::scratch::Scratch;
 use crate::error::OpError;
 
 /// Limits the time of a request, in units of about 16 ns. Nothing interrupts a request, and all replicas must agree
@@ -9,6 +10,8 @@ use crate::error::OpError;
 pub(crate) struct Work {
     used: usize,
     max: usize,
+    /// Of the present command.
+    pub(crate) scratch: Scratch,
 }
 
 impl Work {
@@ -17,7 +20,7 @@ impl Work {
     pub(crate) const BYTES_PER_UNIT: usize = 16;
 
     pub(crate) fn new(max: usize) -> Work {
-        Work { used: 0, max }
+        Work { used: 0, max, scratch: Scratch::default() }
     }
 
     pub(crate) fn used(self) -> usize {

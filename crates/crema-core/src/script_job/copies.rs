@@ -137,6 +137,8 @@ impl WriteSet {
             let (owner, lead) = self.lead_of(key)?;
             let shift = lead + self.lag_of(op, owner)?;
             let copy = write_set.export(Export { key, with_value: true }).map(|copy| copy.shifted(shift));
+            self.measure_memory(copy.as_ref().map_or(0, |copy| (bytes + copy.bytes()) as u64));
+            self.check()?;
             let record = copy.map_or(Ok(Vec::new()), |copy| copy.encode(self.version)).map_err(Reply::Error)?;
             bytes += record.len();
             if bytes > self.max_effects_bytes() {

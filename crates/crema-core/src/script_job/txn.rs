@@ -112,13 +112,15 @@ impl JobRequest {
 /// Repeats the job while its first script runs on guessed replies.
 pub(super) fn run(
     start: TxnStart,
-    (base, reserve): (Base, Reserve),
+    (base, reserve, uploaded_bytes): (Base, Reserve, u64),
     requests: &[JobRequest],
     engine: &mut dyn Engine,
     (stop, shards): (StopSignal, Rc<dyn Shards>),
 ) -> JobResult {
     let write_set = |base, speculation| {
-        Rc::new(WriteSet::new(ShardWriteSet::new(base), reserve, stop.clone(), shards.clone(), speculation))
+        let write_set = WriteSet::new(ShardWriteSet::new(base), reserve, stop.clone(), shards.clone(), speculation);
+        write_set.memory.borrow_mut().uploaded_bytes = uploaded_bytes;
+        Rc::new(write_set)
     };
     if !base.extras.version.at_least(SPECULATION_VERSION) || !requests.first().is_some_and(JobRequest::runs_script) {
         return attempt(start, requests, engine, &write_set(base, None));
@@ -194,6 +196,8 @@ fn attempt(start: TxnStart, requests: &[JobRequest], engine: &mut dyn Engine, wr
         }
     }
     let (time, mut result, members) = (write_set.time(), runner.result, &mut *write_set.members.borrow_mut());
+    // The copies below can use their memory.
+    members.all.iter_mut().for_each(|member| member.write_set = None);
     for member in members.all.iter_mut().filter(|member| write_set.is_long(member.work, member.effects.len())) {
         member.effects = Long::wrap_effects(&member.effects, Slot(member.locked.range.start));
     }
@@ -244,6 +248,13 @@ impl Runner<'_> {
     }
 
     fn run(&mut self, request: &JobRequest) -> Result<Reply, Unfinished> {
+        let done = self.run_request(request);
+        let Some(bytes) = self.write_set.memory.borrow().wanted_room() else { return done };
+        self.result.needs = Some((self.own_shard, bytes));
+        Err(Unfinished::NeedsBytes(bytes))
+    }
+
+    fn run_request(&mut self, request: &JobRequest) -> Result<Reply, Unfinished> {
         let write_set = self.write_set;
         write_set.begin_request(if CrossShard::of_request(&request.ops).is_some() {
             Reach::All

@@ -2,6 +2,7 @@
 //! limits together.
 
 use super::members::{Answer, Member, Members, OWN_SHARD, Question, ScriptTimes, Shards};
+use super::memory::JobMemory;
 use super::progress::Progress;
 use super::shard_write_set::ShardWriteSet;
 use super::speculation::Speculation;
@@ -34,6 +35,9 @@ const TARGET_ROUND_TRIPS: usize = 128;
 /// One round trip carries about so many bytes of operations, or a single larger one.
 const ROUND_TRIP_BYTES: usize = 1024 * 1024;
 
+/// A job measures its memory after so much work, which holds at most 256 KiB.
+const MEASURED_WORK: usize = 32 * 1024;
+
 /// The shards that a request may use.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Reach {
@@ -55,6 +59,7 @@ pub struct WriteSet {
     exceeded: RefCell<Option<Reply>>,
     reach: Cell<Reach>,
     tally: RefCell<Tally>,
+    pub(super) memory: RefCell<JobMemory>,
     pub(super) script_times: ScriptTimes,
     /// Of the job's own shard.
     pub(super) version: LogVersion,
@@ -71,6 +76,8 @@ struct Tally {
     progress: Progress,
     // Of the present request.
     work_before: usize,
+    /// `work` when its memory was last measured.
+    measured_work: usize,
     messages: usize,
     effects_bytes: usize,
     has_reached_other_shard: bool,
@@ -222,7 +229,7 @@ impl WriteSet {
         shards: Rc<dyn Shards>,
         speculation: Option<Rc<Speculation>>,
     ) -> WriteSet {
-        let (exceeded, reach, tally, script_times) = Default::default();
+        let (exceeded, reach, tally, memory, script_times) = Default::default();
         let (version, max_bytes) = (own_shard.extras.version, own_shard.extras.max_reply_bytes());
         WriteSet {
             members: Members::new(own_shard, reserve).into(),
@@ -232,6 +239,7 @@ impl WriteSet {
             exceeded,
             reach,
             tally,
+            memory,
             script_times,
             version,
             max_bytes,
@@ -268,6 +276,7 @@ impl WriteSet {
 
     pub(super) fn begin_request(&self, reach: Reach) {
         self.members.borrow_mut().begin_request();
+        self.memory.borrow_mut().begin_request(&self.members.borrow().all[OWN_SHARD]);
         self.reach.set(reach);
         self.exceeded.take();
         let tally = &mut *self.tally.borrow_mut();
@@ -285,7 +294,9 @@ impl WriteSet {
     }
 
     pub(super) fn max_effects_bytes(&self) -> usize {
-        self.max_bytes.min(self.version.max_encoded_bytes())
+        // The shard has become smaller to make room for an uploaded request.
+        let uploaded = self.memory.borrow().uploaded_bytes as usize;
+        self.max_bytes.max(uploaded + uploaded / 8).min(self.version.max_encoded_bytes())
     }
 
     /// Whether workers must apply such effects.
@@ -293,8 +304,7 @@ impl WriteSet {
         self.allows_large() && (work > request_limits().short.work || request_limits().is_large(bytes))
     }
 
-    /// Of the changes of the present request.
-    /// Of all requests.
+    /// Of the changes of all requests.
     pub(super) fn work(&self) -> usize {
         self.tally.borrow().work
     }
@@ -342,8 +352,21 @@ impl WriteSet {
     fn as_command<T>(&self, execute: impl FnOnce() -> T) -> T {
         self.shards.set_in_command(true);
         let result = execute();
+        self.measure_memory(0);
         self.shards.set_in_command(false);
         result
+    }
+
+    /// Ends a request whose scratch memory does not fit, with a further value of so many bytes.
+    #[inline]
+    pub(super) fn measure_memory(&self, coming: u64) {
+        let tally = &mut *self.tally.borrow_mut();
+        if (coming > 0 || tally.work >= tally.measured_work + MEASURED_WORK) && self.exceeded.borrow().is_none() {
+            tally.measured_work = tally.work;
+            if let Err(error) = self.memory.borrow_mut().measure(&self.members.borrow(), tally.effects_bytes, coming) {
+                self.refuse(Reply::Error(error));
+            }
+        }
     }
 
     fn leave_shard(&self) -> Reply {
@@ -425,7 +448,9 @@ impl WriteSet {
     #[inline]
     pub(super) fn execute_on(&self, write_set: &mut ShardWriteSet, op: Op<'_>) -> (Result<Reply, Reply>, usize) {
         let mut budget = write_set.budget();
+        budget.work.scratch = self.memory.borrow().for_command();
         let result = write_set.execute(op, &mut budget);
+        budget.work.scratch.exceeded_at().inspect(|bytes| self.memory.borrow_mut().stop_at(*bytes));
         self.speculation.iter().for_each(|speculation| speculation.spend(budget.all_work()));
         result
     }
@@ -559,6 +584,7 @@ impl WriteSet {
                     Reply::Error(OpError::ScriptKilled)
                 }
             };
+            self.measure_memory(0);
             self.count_reply(&reply, &mut reply_bytes);
             replies.push(reply);
         }

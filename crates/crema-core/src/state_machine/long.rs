@@ -23,6 +23,7 @@ use crate::log::chunks::Chunk;
 use crate::log::codec::{EntryBody, Ops, decode_entry};
 use crate::mutant::{Mutant, planted};
 use crate::operation::blocking::serving;
+use crate::operation::scratch::Scratch;
 use crate::operation::state::{Budget, State};
 use crate::operation::work::Work;
 use crate::reply::Reply;
@@ -30,6 +31,7 @@ use crate::script_job::Base;
 use crate::slot::Slot;
 use crate::store::{Access, Overlay, Portion, Reader, Writer};
 use crate::task::{Runner, Task};
+use crate::version::SCRATCH_VERSION;
 use bytes::Bytes;
 use std::collections::VecDeque;
 
@@ -359,14 +361,19 @@ fn execute(base: Base, ops: &[u8], headroom: u64, freed: u64) -> Option<Box<Exec
     let (mut overlay, mut budget) = (Overlay::new(table, Access::Logged), Budget::long(&extras, usize::MAX));
     let used = extras.used(Reader::Overlay(&overlay), limits);
     // The request continues beyond the limit, so that the leader learns what it needs.
-    let (most, trial) =
-        (limits.most().max(used), limits.raised_to(used.saturating_add(freed).saturating_add(headroom)));
+    let most = limits.most().max(used);
+    let spare = extras.memory.filter(|_| extras.version.at_least(SCRATCH_VERSION)).map(Scratch::spare_bytes);
+    let beyond = spare.map_or(headroom, |spare| (most - used).saturating_add(spare));
+    let trial = limits.raised_to(used.saturating_add(freed).saturating_add(beyond));
     // A write at an offset knows that before it allocates anything.
     let knows_need = matches!(ops, Ops::One(op) if op.reach().is_some()) && extras.version.at_least(16);
     let trial = if knows_need && used <= limits.most() { limits } else { trial };
     let result =
         State::new(Writer::Overlay(&mut overlay), &mut extras, time, trial, position).each(ops, &mut budget, true);
     let needed = budget.peak.saturating_sub(used + freed).max(1);
+    // It has stopped early, and may need more.
+    let has_stopped = result.is_err() && spare.is_some() && !knows_need;
+    let needed = Scratch::next_room(needed, most - used, headroom).filter(|_| has_stopped).unwrap_or(needed);
     let reply = match result {
         Ok(_) | Err(Reply::Error(OpError::OutOfMemory)) if budget.peak > most && needed <= headroom => {
             Err(NeedsMemory(needed))

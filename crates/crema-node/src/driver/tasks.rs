@@ -1,7 +1,7 @@
 //! Threads for the tasks of long requests. They are apart from those of scripts, because reads can wait for a task.
 
 use crate::driver::{Input, Inputs};
-use crate::resident::CLAIMS;
+use crate::resident::{CLAIMS, gate_scratch_memory};
 use crema_core::task::Runner;
 use crema_shard::TaskId;
 use crossbeam::channel::{Receiver, Sender, unbounded};
@@ -51,6 +51,7 @@ impl Tasks {
             // Other systems would slow down the whole process. If it fails, only short requests wait longer.
             #[cfg(target_os = "linux")]
             let _ = rustix::process::nice(NICENESS);
+            gate_scratch_memory();
             for (id, runner) in queue {
                 let claim = CLAIMS.wait_for(runner.needed_bytes());
                 // The owner of the task finds no result after a panic.

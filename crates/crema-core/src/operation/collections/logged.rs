@@ -10,6 +10,7 @@ use crate::key::KeyRef;
 use crate::limits::DATABASES;
 use crate::operation::failure::{Done, Failure, SYNTAX};
 use crate::operation::scope::{Keys, Scope};
+use crate::operation::scratch::Scratch;
 use crate::operation::state::{Budget, State, Unread, View};
 use crate::operation::work::Work;
 use crate::reply::Reply;
@@ -18,7 +19,7 @@ use crate::store::{Reader, Table};
 use crate::syntax::access::REPLACES;
 use crate::syntax::{Args, At, DENYOOM, List, OwnedArgs, WRITE};
 use crate::time::LogTime;
-use crate::version::{LogVersion, REDIS_8_VERSION};
+use crate::version::{LogVersion, REDIS_8_VERSION, SCRATCH_VERSION};
 use serde::{Deserialize, Serialize};
 
 /// Limits of a read that a connection answers itself. The driver repeats a larger one.
@@ -157,6 +158,7 @@ impl<'a> Command<'a> {
         let mut ranges = Vec::new();
         let mut call = self.call(row, self.args.as_args(&mut ranges), budget.left(), budget.work);
         (call.follows_redis_8, call.is_short) = (version.follows_redis_8(), budget.is_short);
+        call.work.scratch.release();
         call.does_all = version.has_full_replies();
         call.out.keep_only(budget.room().saturating_sub(budget.used()));
         let result = call.work.lookups(call.args.len() - 1).and_then(|()| handle(row, &mut call));
@@ -236,7 +238,18 @@ impl<'a> WriteCollections<'a> {
             if row.has(DENYOOM) {
                 state.reserve(|| call.args.from(0).map(|arg| arg.len() as u64).sum())?;
             }
-            handler(call, &mut Writing { state, db: self.0.db, declared: Some(&|key| self.0.declares(key)) })?;
+            // Only a worker can stop and repeat a request.
+            let most = call.work.scratch.left();
+            if call.work.is_long() && state.extras.version.at_least(SCRATCH_VERSION) {
+                call.work.scratch = Scratch::limited_to(most.min(state.room()));
+            }
+            let done =
+                handler(call, &mut Writing { state, db: self.0.db, declared: Some(&|key| self.0.declares(key)) });
+            match call.work.scratch.exceeded_at() {
+                Some(bytes) => state.reserve(|| bytes)?,
+                None => call.work.scratch = Scratch::limited_to(most),
+            }
+            done?;
             // Handlers check before they change anything. If one forgets it, the error must not say that nothing changed.
             match state.extras.held_notices.is_some() || matches!(state.store, crate::store::Writer::Overlay(_)) {
                 true => call.out.check(),

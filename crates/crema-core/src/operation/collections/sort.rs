@@ -36,6 +36,7 @@ fn sort(call: &mut Call<'_>, db: &mut Writing<'_, '_>) -> Done {
         if bytes as u64 > most {
             return Err(OpError::OutOfMemory.into());
         }
+        call.work.scratch.hold(item.encoded_len())?;
         list.push(item);
         Ok(())
     });
@@ -180,12 +181,17 @@ fn number_of_elements(source: &Collection) -> usize {
 
 fn elements<'s>(source: &'s Collection, ranks: Range<usize>, work: &mut Work) -> Done<Vec<Element<'s>>> {
     work.visit(ranks.len().saturating_mul(size_of::<Weighted<'_>>()))?;
+    work.scratch.hold(ranks.len().saturating_mul(ELEMENT_BYTES))?;
     Ok(match source.kind() {
         ValueType::SET => set::members_at(source, ranks).collect(),
         ValueType::SORTED_SET => sorted_set::members_at(source, ranks, false).map(|scored| scored.0.into()).collect(),
         _ => source.range(ranks).map(|item| item.value.into()).collect(),
     })
 }
+
+/// Scratch memory of a listed element, and of a [`Weighted`] while it is sorted.
+const ELEMENT_BYTES: usize = 24;
+const WEIGHT_BYTES: usize = 64;
 
 /// An element, and what decides its position.
 struct Weighted<'s> {
@@ -213,12 +219,14 @@ fn weigh<'s>(
     let len = number_of_elements(source);
     let comparisons = len.max(1).ilog2() as usize;
     work.add(len.saturating_mul(comparisons))?;
+    work.scratch.hold(len.saturating_mul(WEIGHT_BYTES))?;
     let weighted = elements(source, 0..len, work)?.into_iter().map(|element| {
         let (number, text) = match by.resolve(element.clone(), db, work)? {
             weight if alpha => (0.0, weight),
             weight => (parse_weight(weight.as_deref().unwrap_or_default(), work)?, Some(element.clone())),
         };
         work.visit(text.as_deref().map_or(0, <[u8]>::len) * comparisons / COMPARED_PER_COPIED)?;
+        work.scratch.hold(if let Some(Cow::Owned(text)) = &text { text.len() } else { 0 })?;
         Ok(Weighted { number, text, element })
     });
     weighted.collect()

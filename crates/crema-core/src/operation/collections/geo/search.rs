@@ -35,13 +35,19 @@ pub(super) fn store_or_list(call: &mut Call<'_>, db: &mut Writing<'_, '_>, form:
     sorted_set::store(call, db, target, &members, event)
 }
 
+/// Scratch memory of a [`Place`] while it is sorted.
+const PLACE_BYTES: usize = 48;
+
 fn find<'a>(places: &'a Collection, area: &Area, options: &Options<'_>, work: &mut Work) -> Done<Vec<Place<'a>>> {
     let (mut found, count, cells) = (Vec::new(), options.count.unwrap_or(usize::MAX), area.score_ranges());
     work.lookups(3 * cells.len())?;
     let ranks = cells.iter().map(|scores| count_below(places, scores.start)..count_below(places, scores.end));
     for (member, score) in ranks.flat_map(|ranks| members_at(places, ranks, false)) {
         work.add(DISTANCE_WORK)?;
-        found.extend(area.meters_to(Point::of_score(score)).map(|meters| Place { member, score, meters }));
+        if let Some(meters) = area.meters_to(Point::of_score(score)) {
+            work.scratch.hold(PLACE_BYTES)?;
+            found.push(Place { member, score, meters });
+        }
         if options.takes_any && found.len() == count {
             break;
         }

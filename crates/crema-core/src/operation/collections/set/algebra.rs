@@ -7,6 +7,10 @@ use std::collections::BTreeSet;
 
 /// Opening a flat set copies it, so this also limits the memory for all keys of a command.
 const WORK_PER_KEY: usize = 256;
+/// Scratch memory of a member in a list, in a search tree, and in a new set beside its own bytes.
+const LISTED_BYTES: usize = 24;
+const SORTED_BYTES: usize = 56;
+const STORED_BYTES: usize = 16;
 
 #[derive(Clone, Copy)]
 pub(super) enum Operator {
@@ -28,6 +32,7 @@ impl Operator {
         for member in self.apply(&open(call, &db.read(), 2..call.args.len())?, &mut call.work)? {
             count_search(&mut call.work, &member)?;
             call.work.lookups(1)?;
+            call.work.scratch.hold(STORED_BYTES + member.len())?;
             insert(&mut result, &member);
         }
         call.out.count(len(&result));
@@ -78,6 +83,7 @@ fn intersection<'a>(sets: &'a [Collection], limit: usize, work: &mut Work) -> Do
     for member in members(smallest) {
         if is_in_all(others, &member, work)? {
             work.lookups(1)?;
+            work.scratch.hold(LISTED_BYTES)?;
             common.push(member);
         }
         if common.len() == limit {
@@ -98,7 +104,14 @@ fn is_in_all(sets: &[&Collection], member: &[u8], work: &mut Work) -> Done<bool>
 }
 
 fn union<'a>(sets: &'a [Collection], work: &mut Work) -> Done<BTreeSet<Member<'a>>> {
-    sets.iter().flat_map(members).map(|member| count_search(work, &member).map(|()| member)).collect()
+    let mut all = BTreeSet::new();
+    for member in sets.iter().flat_map(members) {
+        count_search(work, &member)?;
+        if all.insert(member) {
+            work.scratch.hold(SORTED_BYTES)?;
+        }
+    }
+    Ok(all)
 }
 
 fn difference<'a>(sets: &'a [Collection], work: &mut Work) -> Done<BTreeSet<Member<'a>>> {

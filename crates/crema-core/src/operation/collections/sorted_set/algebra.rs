@@ -9,6 +9,9 @@ const INPUT_WORK: usize = 256;
 
 /// A plain set has no text of its integers to lend.
 type Entry<'a> = (Cow<'a, [u8]>, f64);
+/// Scratch memory of an entry in a list, and in a search tree.
+const LISTED_BYTES: usize = 32;
+const SORTED_BYTES: usize = 72;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Operator {
@@ -164,7 +167,9 @@ impl Query {
         let mut totals = BTreeMap::new();
         for (member, score) in self.inputs.iter().flat_map(Input::weighted_members) {
             count_search(&member, work)?;
+            let before = totals.len();
             totals.entry(member).and_modify(|total| *total = self.aggregate.combine(*total, score)).or_insert(score);
+            work.scratch.hold((totals.len() - before) * SORTED_BYTES)?;
         }
         Ok(totals.into_iter().collect())
     }
@@ -175,6 +180,7 @@ impl Query {
         for (member, score) in self.inputs[0].weighted_members() {
             work.visit(member.len() + 2 * size_of::<Entry<'_>>())?;
             if let Some(total) = self.score_in_result(&member, score, work)? {
+                work.scratch.hold(LISTED_BYTES)?;
                 result.push((member, total));
                 if result.len() == self.limit {
                     break;

@@ -148,6 +148,9 @@ pub(super) fn store(
     sorted: &[Scored<'_>],
     event: Event,
 ) -> Done {
+    /// Of a member in `sorted`, and in both orders of the set, beside its own bytes.
+    const MEMBER_BYTES: usize = 80;
+    call.work.scratch.hold(sorted.iter().map(|(member, _)| MEMBER_BYTES + 2 * member.len()).sum())?;
     call.out.count(sorted.len());
     db.store(key, layout::from_sorted(sorted, &mut call.work)?, event)
 }

@@ -1,0 +1,59 @@
+//! The [scratch memory](Scratch) of a job's request: its write sets, and the copies of its effects.
+
+use super::members::{Member, Members};
+use crate::error::OpError;
+use crate::limits::LimitPolicy;
+use crate::operation::scratch::Scratch;
+
+/// Beside the write set, effects exist so many times until the replicas have applied them.
+const EFFECT_COPIES: u64 = 2;
+
+/// Without a memory limit, all fits.
+#[derive(Default)]
+pub(super) struct JobMemory {
+    /// The node of an uploaded request has made room for the copies of so many bytes.
+    pub(super) uploaded_bytes: u64,
+    scratch: Scratch,
+    /// What the job's own shard had free when the request began.
+    room: u64,
+    /// The most that eviction can make of it.
+    headroom: u64,
+}
+
+impl JobMemory {
+    pub(super) fn begin_request(&mut self, own: &Member) {
+        let extras = own.write_set.as_ref().map(|write_set| &write_set.extras);
+        let Some(memory) = extras.and_then(|extras| extras.memory) else { return };
+        let (used, limits, reserve) = (own.used(), own.locked.limits, own.locked.reserve);
+        self.room = limits.max_bytes.saturating_sub(used);
+        self.headroom = if limits.policy == LimitPolicy::Evict { reserve.headroom } else { 0 };
+        // The ceiling includes the free memory of the node's other shards.
+        let most = (self.room + Scratch::spare_bytes(memory)).max(reserve.ceiling.saturating_sub(used));
+        self.scratch = Scratch::limited_to(most);
+    }
+
+    /// For one command of the request.
+    #[inline]
+    pub(super) fn for_command(&self) -> Scratch {
+        Scratch::limited_to(self.scratch.left())
+    }
+
+    /// A command has stopped at so many bytes.
+    pub(super) fn stop_at(&mut self, bytes: u64) {
+        // The command has the error already.
+        let _ = self.scratch.resize(self.scratch.held().saturating_add(bytes));
+    }
+
+    /// Counts what the request has now, and a value of `coming` bytes that it is about to write.
+    pub(super) fn measure(&mut self, members: &Members, effects_bytes: usize, coming: u64) -> Result<(), OpError> {
+        let touched = || members.touched.iter().map(|number| &members.all[*number]);
+        let before: u64 = touched().filter_map(|member| member.before).map(|(used, _)| used).sum();
+        let now = touched().map(Member::used).sum::<u64>() + coming + EFFECT_COPIES * (effects_bytes as u64 + coming);
+        self.scratch.resize(now.saturating_sub(before + (EFFECT_COPIES + 1) * self.uploaded_bytes))
+    }
+
+    /// The room with which a request that has stopped should run again.
+    pub(super) fn wanted_room(&self) -> Option<u64> {
+        Scratch::next_room(self.scratch.exceeded_at()?, self.room, self.headroom)
+    }
+}
