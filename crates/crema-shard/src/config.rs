@@ -50,6 +50,8 @@ pub struct HostConfig {
     pub memory: MemoryOptions,
     /// When voters change without an operator. Configure all nodes alike.
     pub auto_voters: AutoVoters,
+    /// Committed entries with so much work go to an apply thread, see [`crate::group::LEAST_LENT_WORK`]. `None` without one.
+    pub least_lent_work: Option<usize>,
 }
 
 impl HostConfig {
@@ -76,6 +78,7 @@ impl HostConfig {
             checkpoint_log_bytes: None,
             memory: MemoryOptions::default(),
             auto_voters: AutoVoters::default(),
+            least_lent_work: None,
         }
     }
 

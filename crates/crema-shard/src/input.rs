@@ -119,6 +119,8 @@ pub enum Input {
     Busy(u8),
     /// So many more requests have waited for earlier ones of their connections at other shards.
     Waited(u32),
+    /// The shard that has filled an apply thread in the last second, while another thread had room.
+    FullShard(Option<ShardId>),
 }
 
 /// What the caller of a backup wants.
@@ -161,6 +163,8 @@ pub enum TaskId {
     OfReplica(JobId),
     /// Counts the long reads of the node. They can outlast their replica.
     LongRead(u64),
+    /// It applies entries, and is short. It needs a thread that no long task delays.
+    Loan(JobId),
 }
 
 /// A client connection or an embedded caller. Ids are unique within an incarnation. Requests of one connection take

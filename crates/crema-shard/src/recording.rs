@@ -76,7 +76,7 @@ impl SavedReplica {
         let Recovered { record, machine, hard, entries, retired, damage } = replica;
         let has_state = !matches!(machine, Machine::Missing(_));
         match machine {
-            Machine::Missing(_) => {}
+            Machine::Lent(_) | Machine::Missing(_) => {}
             Machine::Meta(m) => write(Event::StateChunk(m.state().encode().into()))?,
             Machine::Data(mut m) => {
                 m.begin_snapshot().into_iter().try_for_each(|head| write(Event::StateChunk(head)))?;

@@ -268,6 +268,8 @@ impl<'a> Run<'a> {
                 Some(ReadMode::ReadIndex) => 1_000,
                 None => read_index,
             },
+            // Apply threads get all entries that they can, or those with two commands.
+            least_lent_work: [None, None, Some(0), None, Some(128)][plan.seed as usize % 5],
             local_reads: true,
             remember: false,
             client_memory: 8 << 20,

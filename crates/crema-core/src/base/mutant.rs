@@ -236,6 +236,8 @@ pub enum Mutant {
     JobIgnoresPredecessor,
     /// A leader sends the message of an entry before the caches of clients know of its writes.
     MessageBeforeInvalidation,
+    /// A holder lends its state machine, and acknowledges entries whose keys it has not marked.
+    HolderLends,
     /// A replica does not report its reads to the others.
     UnreportedUses,
     /// A holder answers for keys that an unapplied entry evicts.
@@ -248,7 +250,7 @@ pub enum Mutant {
 
 impl Mutant {
     /// All faults.
-    pub const ALL: [Mutant; 119] = [
+    pub const ALL: [Mutant; 120] = [
         Mutant::AckBeforeApply,
         Mutant::ReusedReadContext,
         Mutant::PersistAfterSend,
@@ -364,6 +366,7 @@ impl Mutant {
         Mutant::ReadBeforeMessage,
         Mutant::JobIgnoresPredecessor,
         Mutant::MessageBeforeInvalidation,
+        Mutant::HolderLends,
         Mutant::UnreportedUses,
         Mutant::TailMissesVictims,
         Mutant::HolderAheadOfCaches,

@@ -83,6 +83,8 @@ pub const USES_VERSION: u32 = 16;
 pub const STATE_QUORUM_VERSION: u32 = 16;
 /// The first one in which a long write stops when its scratch memory does not fit.
 pub const SCRATCH_VERSION: u32 = 16;
+/// The first one in which nodes report a shard that fills its apply thread.
+pub const THREAD_VERSION: u32 = 16;
 /// A coordinator can reset the write set that the leader of a participant keeps.
 pub const SPECULATION_VERSION: u32 = 16;
 

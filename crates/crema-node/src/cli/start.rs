@@ -109,12 +109,9 @@ impl StopRequests {
 
 /// Runs one node until a signal stops it or it fails.
 pub(super) fn start(args: &StartArgs) -> Result<(), CliError> {
-    if args.stop_with_stdin {
-        return block_on(run(args));
-    }
     let config = args.load().map_err(|e| CliError::Usage(e.to_string()))?;
-    if !config.parent_process {
-        return block_on(run(args));
+    if args.stop_with_stdin || !config.parent_process {
+        return block_on_threads(config.threads, run(args));
     }
     super::allocator::tune_for_parent();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -167,7 +164,13 @@ async fn run_in_child(config: &Config) -> Result<(), CliError> {
 
 /// Runs a command on a runtime of its own.
 pub fn block_on(main: impl Future<Output = Result<(), CliError>>) -> Result<(), CliError> {
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
+    block_on_threads(0, main)
+}
+
+/// With 0, the runtime has a thread for each processor.
+fn block_on_threads(threads: usize, main: impl Future<Output = Result<(), CliError>>) -> Result<(), CliError> {
+    let mut builder = tokio::runtime::Builder::new_multi_thread();
+    let runtime = if threads > 0 { builder.worker_threads(threads) } else { &mut builder }.enable_all().build();
     let runtime = runtime.map_err(|e| CliError::Failed(format!("cannot start threads: {e}")))?;
     runtime.spawn(super::allocator::use_huge_pages_when_large());
     let result = runtime.block_on(main);

@@ -62,6 +62,8 @@ pub enum Input {
     ObjectionTo(Change, oneshot::Sender<Option<Objection>>),
     /// See [`crema_shard::Input::Busy`].
     Busy(u8),
+    /// See [`crema_shard::Input::FullShard`].
+    FullShard(Option<ShardId>),
     /// See [`crema_shard::Input::Waited`].
     Waited(u32),
     /// See [`super::DriverHandle::status`].

@@ -43,6 +43,7 @@ use std::time::Duration;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::{Instant, Sleep};
 
+mod apply_threads;
 pub(crate) mod client;
 pub mod core_thread;
 mod garbage;
@@ -58,6 +59,7 @@ pub mod storage;
 mod tasks;
 mod workers;
 
+pub use apply_threads::ApplyTimes;
 pub use handle::DriverHandle;
 pub use inputs::{Input, Inputs, input_channel};
 pub use led::LedReceiver;
@@ -167,10 +169,19 @@ impl Driver {
         (sender, inputs): (Inputs, Receiver<Input>),
         storage: Option<Storage>,
         on_view: Option<ViewHook>,
-        (memory, new_engine): (Arc<ClientMemory>, NewEngine),
+        (memory, new_engine, apply_threads): (Arc<ClientMemory>, NewEngine, usize),
     ) -> io::Result<(DriverHandle, DriverOutputs)> {
         let view = host.view();
-        Self::start_with(core, host, view, Box::new(peers), (sender, inputs), storage, on_view, (memory, new_engine))
+        Self::start_with(
+            core,
+            host,
+            view,
+            Box::new(peers),
+            (sender, inputs),
+            storage,
+            on_view,
+            (memory, new_engine, apply_threads),
+        )
     }
 
     #[allow(clippy::too_many_arguments, reason = "tests replace the host and the peers")]
@@ -182,13 +193,14 @@ impl Driver {
         (sender, inputs): (Inputs, Receiver<Input>),
         storage: Option<Storage>,
         on_view: Option<ViewHook>,
-        (memory, new_engine): (Arc<ClientMemory>, NewEngine),
+        (memory, new_engine, apply_threads): (Arc<ClientMemory>, NewEngine, usize),
     ) -> io::Result<(DriverHandle, DriverOutputs)> {
         let (events, event_receiver) = mpsc::channel(EVENT_QUEUE);
         let view = Arc::new(ArcSwap::new(view));
         let client = Client::new(sender.clone(), view.clone(), memory);
         let looper = Loop::new(host, peers, (sender.clone(), inputs), events.clone(), new_engine)?;
-        let looper = Loop { storage, view, on_view, closed: client.closed().clone(), ..looper };
+        let apply_threads = Some(apply_threads::ApplyThreads::new(apply_threads, sender.clone(), looper.stats.clone()));
+        let looper = Loop { apply_threads, storage, view, on_view, closed: client.closed().clone(), ..looper };
         let (feed, stats) = (looper.led.clone(), looper.stats.clone());
         let led = LedReceiver { feed: feed.clone() };
         let wake = sender.wake.clone();
@@ -255,6 +267,7 @@ struct Loop<E> {
     garbage: Garbage,
     workers: Workers,
     tasks: tasks::Tasks,
+    apply_threads: Option<apply_threads::ApplyThreads>,
     view: Arc<ArcSwap<RoutingView>>,
     on_view: Option<ViewHook>,
     stats: Arc<DriverStats>,
@@ -305,6 +318,7 @@ impl<E: HostInterface> Loop<E> {
             storage: None,
             garbage: Garbage::start()?,
             tasks: tasks::Tasks::new(sender.clone()),
+            apply_threads: None,
             workers: Workers::new(new_engine, sender),
             view: Arc::default(),
             on_view: None,
@@ -491,6 +505,7 @@ impl<E: HostInterface> Loop<E> {
             Input::Reshape(change) => self.host.handle(now, HostInput::Reshape(change)),
             Input::ObjectionTo(change, reply) => _ = reply.send(self.host.objection_to(change, now)),
             Input::Busy(percent) => self.host.handle(now, HostInput::Busy(percent)),
+            Input::FullShard(shard) => self.host.handle(now, HostInput::FullShard(shard)),
             Input::Waited(requests) => self.host.handle(now, HostInput::Waited(requests)),
             Input::Finalize(version) => self.host.handle(now, HostInput::Finalize(version)),
             Input::Status(reply) => {
@@ -631,6 +646,10 @@ impl<E: HostInterface> Loop<E> {
         }
         self.garbage.take(&mut effects.garbage);
         self.workers.enqueue(&mut effects.jobs);
+        effects.tasks.retain(|(id, runner)| match (id, &mut self.apply_threads) {
+            (crema_shard::TaskId::Loan(id), Some(threads)) => !threads.start(*id, runner.clone()),
+            _ => true,
+        });
         self.tasks.start(&mut effects.tasks);
         self.workers.answer(&mut effects.job_answers);
         for send in effects.sends.drain(..) {

@@ -37,6 +37,8 @@ pub struct DriverStats {
     pub queued_inputs: AtomicU64,
     /// The longest time between two rounds, since the observer last took it.
     pub longest_gap_nanos: AtomicU64,
+    /// Of the apply threads.
+    pub apply_times: Mutex<super::ApplyTimes>,
     /// Ended spans, until they are exported.
     pub spans: Mutex<Vec<Span>>,
 }

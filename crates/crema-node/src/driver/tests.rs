@@ -115,6 +115,7 @@ impl HostInterface for Fake {
             HostInput::JobDone(..)
             | HostInput::NodeReport(_)
             | HostInput::Busy(_)
+            | HostInput::FullShard(_)
             | HostInput::Waited(_)
             | HostInput::TraceOneIn(_)
             | HostInput::TransferLeader { .. } => {
@@ -215,7 +216,7 @@ impl Rig {
             channel,
             None,
             hook,
-            (memory(), engine()),
+            (memory(), engine(), 0),
         );
         let (handle, outputs) = started.unwrap();
         Rig { fake, peers, handle, outputs }
@@ -613,6 +614,7 @@ fn real_node(node: u64, members: &[u64]) -> RealNode {
     let raft = listener.local_addr().unwrap().to_string();
     let peers = Peers::start(config, listener, channel.0.clone()).unwrap();
     let host = HostConfig {
+        least_lent_work: None,
         node: NodeId(node),
         incarnation,
         boot: 0,
@@ -635,7 +637,7 @@ fn real_node(node: u64, members: &[u64]) -> RealNode {
     };
     let host = NodeHost::start(host, Vec::new(), None).unwrap();
     let (handle, outputs) =
-        Driver::start(core.clone(), host, peers.clone(), channel, None, None, (memory(), engine())).unwrap();
+        Driver::start(core.clone(), host, peers.clone(), channel, None, None, (memory(), engine(), 0)).unwrap();
     RealNode { peers, handle, outputs }
 }
 

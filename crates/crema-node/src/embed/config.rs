@@ -281,6 +281,12 @@ impl CacheConfig {
         self.node.backup_keep = count;
         self
     }
+    /// How many threads apply the writes of its shards: up to 256. With 1, the node's own thread does it. The default is 0,
+    /// which follows the processors of the process.
+    pub fn with_threads(mut self, threads: usize) -> Self {
+        self.node.threads = threads;
+        self
+    }
     /// How long a script may run while it keeps working through keys: up to 4 min, by default 1 min.
     pub fn with_long_script_limit(mut self, limit: Duration) -> Self {
         self.node.long_script_limit = limit;
@@ -501,6 +507,7 @@ fn check_values(node: &NodeConfig) -> Result<(), String> {
         ("snapshot_rate", node.snapshot_rate),
         ("backup_keep", node.backup_keep as u64),
         ("long_script_limit_ms", node.long_script_limit.as_millis().try_into().unwrap_or(u64::MAX)),
+        ("threads", node.threads as u64),
         ("max_clients", node.max_clients as u64),
         ("idle_timeout_s", node.idle_timeout_s),
         ("tcp_keepalive_s", node.tcp_keepalive_s),

@@ -221,6 +221,9 @@ pub(crate) fn driver_samples(stats: &DriverStats, into: &mut Vec<Sample>) {
     let busy = stats.busy_nanos.load(Relaxed) as f64 / 1e9;
     let help = "Time that the driver has spent in rounds, without sleep";
     into.push(Sample { name: "driver_busy_seconds", help, labels: Vec::new(), value: Value::Counter(busy) });
+    let busy = stats.apply_times.lock().expect("no panic while held").by_thread.iter().sum::<u64>() as f64 / 1e9;
+    let help = "Time that all apply threads together have worked";
+    into.push(Sample { name: "apply_busy_seconds", help, labels: Vec::new(), value: Value::Counter(busy) });
     let longest = stats.longest_round_nanos.load(Relaxed) as f64 / 1e9;
     into.push(gauge("driver_longest_round_seconds", "Longest round of the driver", longest));
     into.push(gauge(

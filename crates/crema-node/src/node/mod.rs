@@ -83,6 +83,7 @@ mod parts;
 mod start;
 mod status;
 mod tasks;
+pub(crate) mod threads;
 mod traces;
 
 pub use crate::error::StartError;

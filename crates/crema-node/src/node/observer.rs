@@ -126,6 +126,7 @@ struct State {
     /// The counters `short_logs` and `forks`.
     restores: [u64; 2],
     pipeline_waits: u64,
+    threads: super::threads::ThreadMeter,
 }
 
 /// Counters since the node's start.
@@ -233,7 +234,7 @@ impl Observer {
         if let Some(reason) = not_ready.filter(|_| !is_explained()) {
             findings.push(problems::NOT_READY.found(view.this, format!("Node {} is not ready: {reason}.", view.this)));
         }
-        let State { events, problems, shards, wide, .. } = &mut self.state;
+        let State { events, problems, shards, wide, threads, .. } = &mut self.state;
         events.extend(self.front.telemetry.take_events());
         events.extend(problems.update(findings, now));
         events.drain(..events.len().saturating_sub(REPEATED_EVENTS));
@@ -285,6 +286,10 @@ impl Observer {
             sync_us: [syncs, totals.syncs].iter().find_map(|syncs| (syncs.sum_nanos / 1000).checked_div(syncs.count())),
             clock_ahead_millis: 0,
         };
+        let (driver, node) = (&self.watch.driver, (self.front.threads, process.busy_percent));
+        let (threads, full_shard) = threads.measure(driver.stats(), node, now.mono);
+        // If the queue is full, the rules miss one of their twenty reports.
+        let _ = driver.inputs().try_send(Input::FullShard(full_shard));
         let counts = [commands.calls, totals.bytes[0] - before.bytes[0], totals.bytes[1] - before.bytes[1]];
         info.rates.iter().zip(counts).for_each(|(rate, count)| rate.store(per_second(count), Relaxed));
         info.resident.store(process.resident_bytes, Relaxed);
@@ -312,6 +317,7 @@ impl Observer {
             hot_keys: self.front.diagnostics.hot_keys.for_report(now.mono),
             events: events.clone(),
             last_backup_ms: self.front.backups.status().last_ms,
+            threads,
             appendix: Some(Appendix { types: types_led(status), blocked_clients: self.front.blocked_clients() }),
         }
     }

@@ -7,10 +7,12 @@
 //! A node first binds all addresses, because others connect when it announces itself. So a wrong setting also has no
 //! side effects.
 
+use super::threads;
 use super::*;
 use crate::driver::{DriverOutputs, LedReceiver};
 use crate::resident;
 use crate::resp::listener::SocketFile;
+use crema_shard::group::LEAST_LENT_WORK;
 use std::os::unix::net::UnixListener;
 
 /// The bound addresses.
@@ -181,6 +183,7 @@ impl Stored {
             snapshot_chunk_bytes: SNAPSHOT_CHUNK_BYTES,
             memory: config.memory,
             auto_voters: config.auto_voters,
+            least_lent_work: (threads::count(config.threads) > 1).then_some(LEAST_LENT_WORK),
             checkpoint_log_bytes: self.storage.as_ref().map(|_| config.checkpoint_log_bytes),
         })
     }
@@ -220,8 +223,15 @@ impl Core {
         let (observer, seeds) = (front.clone(), AtomicU64::new(entropy()?));
         let new_engine =
             Arc::new(move || crate::script::engine(seeds.fetch_add(1, Ordering::Relaxed), Some(observer.clone())));
-        let started =
-            Driver::start(thread.clone(), host, peers.clone(), inputs, storage, Some(on_view), (clients, new_engine));
+        let started = Driver::start(
+            thread.clone(),
+            host,
+            peers.clone(),
+            inputs,
+            storage,
+            Some(on_view),
+            (clients, new_engine, threads::count(config.threads)),
+        );
         let (driver, outputs) = started.map_err(failed("cannot start the driver"))?;
         update_addresses(&book, &peers, |book| book.set_configured(config.static_peers.clone()));
         let core = Core { thread, driver, peers, book, front, log_stats, view_changed };
@@ -233,8 +243,7 @@ impl Core {
         let port = sockets.redis.as_ref().map_or(0, |bound| bound.addr.port());
         self.front.driver.get_or_init(|| (self.driver.client(), port));
         self.front.backups.driver.get_or_init(|| self.driver.inputs().clone());
-        // With few cores, switches between threads cost more than a second thread gains.
-        let is_small = std::thread::available_parallelism().map_or(1, |n| n.get()) <= 2;
+        let is_small = self.front.threads == 1;
         let others = is_small.then(tokio::runtime::Handle::current);
         let _core = is_small.then(|| self.thread.handle().enter());
         let mut servers = Vec::new();

@@ -225,6 +225,7 @@ impl Cluster {
                 replicas: 0,
                 load: report.map(|report| report.load),
                 process: report.map(|report| report.process.clone()),
+                threads: report.map(|report| report.threads.clone()).unwrap_or_default(),
                 blocked_clients: report.and_then(|report| Some(report.appendix?.blocked_clients)),
                 commit: report.and_then(|report| report.commit.clone()),
             };

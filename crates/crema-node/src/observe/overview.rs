@@ -87,6 +87,9 @@ pub(crate) struct NodeRow {
     pub process: Option<Process>,
     /// Clients that wait in a command such as `BLPOP`. Also null if the node runs an older program.
     pub blocked_clients: Option<u64>,
+    /// Beside the core thread.
+    #[serde(default)]
+    pub threads: ThreadLoad,
     /// Of its program. Also null before 0.2.0.
     #[serde(default)]
     pub commit: Option<String>,
@@ -99,6 +102,15 @@ pub(crate) enum NodeState {
     NotReady,
     Stopping,
     Down,
+}
+
+/// How much of its time each thread has worked, from 0 to 100. Both are empty if the node uses one thread.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct ThreadLoad {
+    /// The threads that have applied writes since the node's start.
+    pub apply_percent: Vec<u8>,
+    /// The threads of the connections. In an embedded node, the program's own tasks count, too.
+    pub client_percent: Vec<u8>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

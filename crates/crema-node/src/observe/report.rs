@@ -42,6 +42,9 @@ pub(crate) struct Report {
     /// Of its program. It follows `last_backup_ms`.
     #[serde(skip)]
     pub commit: Option<String>,
+    /// It follows `commit`.
+    #[serde(skip)]
+    pub threads: super::overview::ThreadLoad,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
@@ -66,7 +69,10 @@ impl Report {
         let mut out = vec![VERSION];
         crema_core::wire::put(&mut out, self);
         self.appendix.iter().for_each(|appendix| {
-            crema_core::wire::put(&mut out, &(appendix, &self.wide, &self.keys, self.last_backup_ms, &self.commit))
+            crema_core::wire::put(
+                &mut out,
+                &(appendix, &self.wide, &self.keys, self.last_backup_ms, &self.commit, &self.threads),
+            )
         });
         out.into()
     }
@@ -77,8 +83,9 @@ impl Report {
         let (wide, rest) = rest.and_then(|rest| postcard::take_from_bytes(rest).ok()).unwrap_or_default();
         let (keys, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
         let (last_backup_ms, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
-        let commit = postcard::from_bytes(rest).unwrap_or_default();
-        Some(Report { appendix, wide, keys, last_backup_ms, commit, ..report })
+        let (commit, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
+        let threads = postcard::from_bytes(rest).unwrap_or_default();
+        Some(Report { appendix, wide, keys, last_backup_ms, commit, threads, ..report })
     }
 }
 

@@ -66,6 +66,7 @@ mod tests {
             load: None,
             process: Some(Default::default()),
             blocked_clients: None,
+            threads: Default::default(),
         };
         let down = replicas.iter().filter(|node| states[**node as usize - 1] == Down);
         let missing = missing.iter().chain(down).copied().collect();

@@ -64,6 +64,7 @@ impl Context {
             incarnation: config.incarnation,
             timing: config.timing,
             max_log_bytes: config.max_log_bytes,
+            least_lent_work: config.least_lent_work,
             read_mode: config.read_mode,
             chunk_bytes: config.snapshot_chunk_bytes,
             unique: config.entropy[0],

@@ -134,6 +134,9 @@ impl ControlPlane {
             Control::Reshape(change) => shaping::ask_for_change(cx, change, false, now),
             Control::Divided(report) => shaping::take_divided(cx, report),
             Control::United(report) => shaping::take_united(cx, report),
+            Control::LoadWithFullShard(load, shard) => {
+                self.shaping.hear(from, crate::message::Load { full_shard: Some(shard), ..load }, now.mono)
+            }
             Control::Load(load) => self.shaping.hear(from, load, now.mono),
             Control::Approve { round, nodes, approved } => {
                 self.placing.take_approve(cx, from, round, &nodes, approved, now)

@@ -1,18 +1,21 @@
 //! Everything that changes the state: committed entries, and states from elsewhere.
 
 use super::Group;
+use super::loan::{Loan, Returned};
 use super::machine::Machine;
 use super::membership::Membership;
 use super::raft_node::Status;
 use super::snapshot_receiver::Prepared;
 use crate::effect::{Effects, Note};
-use crate::input::JobId;
+use crate::input::{JobId, TaskId};
 use crate::members::ConfStep;
 use crate::message::BackupEnd;
 use crema_core::extras::splits::Merge;
+use crema_core::mutant::{Mutant, planted};
 use crema_core::{CorruptEntry, LogIndex, Now, Outcome, Progress, SessionTag, StateMachine, Term};
 use raft::eraftpb::{Entry, EntryType};
 use raft::{GetEntriesContext, StateRole};
+use std::collections::VecDeque;
 
 /// Why the state cannot be trusted any more.
 pub(crate) struct Failure(pub(crate) String);
@@ -48,12 +51,18 @@ impl Group {
         if let Some(leading) = self.leading.as_mut().filter(|_| self.raft.leads()) {
             leading.lease.committed(self.raft.committed().0, &self.raft.timing);
         }
+        let may_lend = self.lending.least_work.is_some();
         for entry in entries {
             if self.state.lacks_state() {
                 self.receiver.withhold(entry.index);
+            } else if may_lend {
+                self.applying.queue(entry);
             } else if let Some(entry) = self.applying.admit(entry) {
                 self.begin_entry(entry, &mut on_applied, now, out)?;
             }
+        }
+        if may_lend {
+            self.begin_waiting(&mut on_applied, now, out)?;
         }
         self.note_applied(now);
         Ok(())
@@ -78,11 +87,86 @@ impl Group {
             let Some(progress) = self.data_mut().map(StateMachine::resume) else { return Ok(()) };
             self.take_progress(progress, &mut on_applied, out)?;
         }
-        let left = self.applying.left_after_round();
-        while let Some(entry) = self.applying.next(left) {
-            self.begin_entry(entry, &mut on_applied, now, out)?;
-        }
+        self.begin_waiting(&mut on_applied, now, out)?;
         self.note_applied(now);
+        Ok(())
+    }
+
+    /// Entries that are worth a loan wait for the end of the round.
+    fn begin_waiting(&mut self, on_applied: &mut impl OnApplied, now: Now, out: &mut Effects) -> Result<(), Failure> {
+        if self.entries_to_lend() == 0 {
+            let left = self.applying.left_after_round();
+            while let Some(entry) = self.applying.next(left) {
+                self.begin_entry(entry, on_applied, now, out)?;
+            }
+        }
+        Ok(())
+    }
+
+    // ---- apply threads -----------------------------------------------------------------------------------------
+
+    /// Call this before a round. Entries with so much work are worth a loan; `None` if the parts above need the machine.
+    pub(crate) fn allow_loans(&mut self, least_work: Option<usize>) {
+        self.lending.least_work = least_work;
+    }
+
+    fn entries_to_lend(&self) -> usize {
+        let (Some(_), Machine::Data(data)) = (self.lending.least_work, &self.state.machine) else { return 0 };
+        // A holder marks the keys of new entries before it acknowledges them, and that needs the machine.
+        let is_needed = self.follower_lease.is_held() && !planted(Mutant::HolderLends)
+            || self.state.tracks()
+            || self.state.is_prepared()
+            || data.version() < self.raft.version()
+            || self.receiver.incoming()
+            || self.receiver.installs(&self.raft)
+            || self.raft.is_transferring();
+        let is_next = self.applying.ready().next().is_some_and(|entry| entry.index == data.applied().0 + 1);
+        if is_next && !is_needed { self.lending.choose(self.applying.ready()) } else { 0 }
+    }
+
+    /// The last step of a round. Until [`Group::reclaim`], only Raft may work.
+    pub(crate) fn lend(&mut self, now: Now, out: &mut Effects) {
+        let entries = VecDeque::from_iter((0..self.entries_to_lend()).map_while(|_| self.applying.next(0)));
+        if entries.is_empty() {
+            out.has_more |= self.lending.least_work.is_some() && self.applying.has_work();
+        } else if let Machine::Data(data) = std::mem::replace(&mut self.state.machine, Machine::Missing(LogIndex(0))) {
+            let ((loan, runner), id) = (Loan::new(data, entries, now), self.next_job_id());
+            self.state.machine = Machine::Lent(Box::new(loan));
+            self.applying.wait_for_task(id);
+            out.tasks.push((TaskId::Loan(id), runner));
+        }
+    }
+
+    /// Waits for a lent machine. `on_applied` gets the time at which it has left.
+    pub(crate) fn reclaim<F: OnApplied>(
+        &mut self,
+        on_applied: impl FnOnce(Now) -> F,
+        out: &mut Effects,
+    ) -> Result<(), Failure> {
+        let Machine::Lent(loan) = &mut self.state.machine else { return Ok(()) };
+        let mut on_applied = on_applied(loan.began);
+        let Some(Returned { machine, mut results, rest }) = loan.end() else {
+            loan.outline.published.retire();
+            self.state.machine = Machine::Missing(loan.outline.applied);
+            return Err(Failure("panicked while an entry was applied".to_owned()));
+        };
+        self.applying.forget_task();
+        rest.into_iter().rev().for_each(|entry| self.applying.put_back(entry));
+        let last = results.pop();
+        // The outline shows the index of each earlier entry.
+        for (term, progress) in results {
+            if let Machine::Lent(loan) = &mut self.state.machine {
+                loan.outline.applied.0 += 1;
+            }
+            self.raft.applied_term = term;
+            self.take_progress(progress, &mut on_applied, out)?;
+        }
+        self.state.machine = Machine::Data(machine);
+        if let Some((term, progress)) = last {
+            self.raft.applied_term = term;
+            self.take_progress(progress, &mut on_applied, out)?;
+        }
+        self.raft.raw.advance_apply_to(self.state.applied().0);
         Ok(())
     }
 
@@ -134,7 +218,9 @@ impl Group {
                 on_applied(self, AppliedEntry::default(), out);
                 Ok(())
             }
-            Machine::Missing(_) => Err(Failure("cannot apply an entry: the state before it is missing".to_owned())),
+            Machine::Lent(_) | Machine::Missing(_) => {
+                Err(Failure("cannot apply an entry: the state before it is missing".to_owned()))
+            }
         }
     }
 
@@ -151,9 +237,11 @@ impl Group {
                 );
                 // With a lease, most of these reads would not enter the log.
                 let writes = (applied.outcomes.len() + applied.further_commands).saturating_sub(applied.reads);
+                self.lending.learn(writes + applied.reads, applied.work);
                 self.published().inspect(|published| published.count_cost(writes));
                 self.source.take_cuts(&mut self.state, &applied.cuts);
-                let (child, is_merge) = (self.data_mut().and_then(StateMachine::take_child), self.is_merging);
+                let (child, is_merge) =
+                    (self.data_mut().and_then(StateMachine::take_child), std::mem::take(&mut self.is_merging));
                 on_applied(
                     self,
                     AppliedEntry {

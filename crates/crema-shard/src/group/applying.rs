@@ -63,9 +63,24 @@ impl Applying {
         if self.may_begin() && self.waiting.is_empty() {
             return Some(entry);
         }
+        self.queue(entry);
+        None
+    }
+
+    pub(super) fn queue(&mut self, entry: Entry) {
         self.waiting_bytes += weight(&entry);
         self.waiting.push_back(entry);
-        None
+    }
+
+    /// The entries that can begin.
+    pub(super) fn ready(&self) -> impl Iterator<Item = &Entry> {
+        self.waiting.iter().take_while(|_| self.may_begin())
+    }
+
+    /// Takes back an entry from [`Applying::next`] that has not begun.
+    pub(super) fn put_back(&mut self, entry: Entry) {
+        self.waiting_bytes += weight(&entry);
+        self.waiting.push_front(entry);
     }
 
     /// The bytes that still wait after a round which begins now.
@@ -99,8 +114,8 @@ impl Applying {
         if std::mem::take(&mut self.second_state) == SecondState::Offered {
             return Some(entry);
         }
-        (self.second_state, self.waiting_bytes) = (SecondState::Needed, self.waiting_bytes + weight(&entry));
-        self.waiting.push_front(entry);
+        self.second_state = SecondState::Needed;
+        self.put_back(entry);
         None
     }
 

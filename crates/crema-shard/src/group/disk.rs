@@ -184,6 +184,7 @@ impl Disk {
                 Start::NewShard { members, range, epoch, secret, log_time }
             }
             Machine::Meta(m) => Start::NewMeta { members, state: m.state().encode() },
+            Machine::Lent(_) => unreachable!("a new group has applied no entry"),
             Machine::Missing(index) => Start::At(Point { index: index.0, term: raft.applied_term.0, members }),
         };
         let record = GroupRecord { shard: raft.shard, id: raft.id, start };

@@ -56,6 +56,10 @@ impl FollowerLease {
             && raft.blocks_elections_with(ReplicaId(raft.raw.raft.leader_id))
     }
 
+    pub(super) fn is_held(&self) -> bool {
+        self.held.is_some()
+    }
+
     /// Call this with each tick of a follower.
     pub(super) fn tick(
         &mut self,

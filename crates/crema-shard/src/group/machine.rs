@@ -1,5 +1,6 @@
 //! The state machine that a replica's log drives.
 
+use super::loan::Loan;
 use super::transfer::Point;
 use crate::cluster::table::{MAX_STATE_BYTES, MetaMachine, MetaState};
 use bytes::Bytes;
@@ -12,6 +13,8 @@ use std::sync::Arc;
 pub enum Machine {
     /// Keys and values.
     Data(Box<StateMachine>),
+    /// The same, while an apply thread has them.
+    Lent(Box<Loan>),
     /// The cluster's table.
     Meta(Box<MetaMachine>),
     /// The checkpoint of this index is damaged. Only the log after it exists.
@@ -19,8 +22,14 @@ pub enum Machine {
 }
 
 impl Machine {
-    pub(crate) fn data(&self) -> Option<&StateMachine> {
-        if let Machine::Data(machine) = self { Some(machine) } else { None }
+    /// Its keys and values. Waits for an apply thread that has them.
+    #[inline]
+    pub fn data(&self) -> Option<&StateMachine> {
+        match self {
+            Machine::Data(machine) => Some(machine),
+            Machine::Lent(loan) => loan.machine(),
+            Machine::Meta(_) | Machine::Missing(_) => None,
+        }
     }
 
     /// Starts a snapshot or checkpoint. Returns the head of a shard, or else the whole table, for
@@ -29,7 +38,7 @@ impl Machine {
         match self {
             Machine::Data(m) => Some((Some(m.begin_snapshot()?), Bytes::new())),
             Machine::Meta(m) => Some((None, m.state().encode().into())),
-            Machine::Missing(_) => None,
+            Machine::Lent(_) | Machine::Missing(_) => None,
         }
     }
 
@@ -38,7 +47,7 @@ impl Machine {
             Machine::Data(m) => m.snapshot_step(chunk_bytes),
             Machine::Meta(_) if meta_rest.len() > chunk_bytes => SnapshotStep::Chunk(meta_rest.split_to(chunk_bytes)),
             Machine::Meta(_) => SnapshotStep::Done(std::mem::take(meta_rest)),
-            Machine::Missing(_) => SnapshotStep::Idle,
+            Machine::Lent(_) | Machine::Missing(_) => SnapshotStep::Idle,
         }
     }
 }

@@ -31,6 +31,7 @@ mod forks;
 mod grants;
 mod leader_state;
 mod lease;
+mod loan;
 pub mod log_store;
 mod machine;
 mod membership;
@@ -55,6 +56,7 @@ pub use backup::MayBegin;
 pub use clock::GroupClock;
 pub use disk::Disk;
 pub use lease::ReadMode;
+pub use loan::{LEAST_LENT_WORK, Loan};
 pub use machine::{Machine, restore_machine};
 pub(crate) use pacing::DEFERRAL;
 pub use raft_node::{Leadership, RaftNode};
@@ -91,6 +93,7 @@ pub struct Group {
     durable: u64,
     disk: Disk,
     applying: applying::Applying,
+    lending: loan::Lending,
     sender: snapshot_sender::SnapshotSender,
     receiver: snapshot_receiver::SnapshotReceiver,
     source: backup::BackupSource,
@@ -288,6 +291,7 @@ impl Group {
             durable: 0,
             disk: Disk::new(init.checkpoint_log_bytes),
             applying: Default::default(),
+            lending: Default::default(),
             sender: snapshot_sender::SnapshotSender::new(init.chunk_bytes, init.context_prefix),
             receiver: Default::default(),
             source: Default::default(),
@@ -375,10 +379,7 @@ impl Group {
 
     /// For readers outside of the driver.
     pub fn published(&self) -> Option<&Arc<Published>> {
-        match &self.state.machine {
-            Machine::Data(m) if !self.state.is_blank && !self.raft.is_retired => Some(m.published()),
-            _ => None,
-        }
+        self.state.published().filter(|_| !self.state.is_blank && !self.raft.is_retired)
     }
 
     /// A new name for work on another thread.

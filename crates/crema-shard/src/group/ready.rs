@@ -167,6 +167,9 @@ impl Group {
 
     /// Whether a round has something to do.
     pub(crate) fn has_work(&self) -> bool {
+        if self.state.is_lent() {
+            return self.raft.raw.has_ready();
+        }
         self.applying.has_work()
             || self.sender.has_work()
             || self.data().is_some_and(|machine| machine.is_sweeping())

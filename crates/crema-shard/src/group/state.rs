@@ -1,12 +1,14 @@
 //! The result of the applied log: the state machine, and the estimate of its log time.
 
 use super::clock::GroupClock;
+use super::loan::Outline;
 use super::machine::Machine;
 use super::raft_node::RaftNode;
 use crema_core::log::codec::EntryBody;
 use crema_core::mutant::{Mutant, planted};
-use crema_core::{LogClock, LogIndex, LogTime, Now, StateMachine, decode_entry};
+use crema_core::{LogClock, LogIndex, LogTime, Now, Published, StateMachine, decode_entry};
 use raft::GetEntriesContext;
+use std::sync::Arc;
 
 /// The state of one replica.
 pub struct AppliedState {
@@ -41,6 +43,7 @@ impl AppliedState {
     pub fn applied(&self) -> LogIndex {
         match &self.machine {
             Machine::Data(m) => m.applied(),
+            Machine::Lent(loan) => loan.outline.applied,
             Machine::Meta(m) => m.applied(),
             Machine::Missing(index) => *index,
         }
@@ -52,13 +55,29 @@ impl AppliedState {
             Machine::Data(m) if m.is_applying() => 0,
             Machine::Data(m) => m.digest(),
             Machine::Meta(m) => m.digest(),
-            Machine::Missing(_) => 0,
+            Machine::Lent(_) | Machine::Missing(_) => 0,
         }
     }
 
-    /// Whether an entry is applied only in part.
+    /// Whether an apply thread has its machine.
+    #[inline]
+    pub fn is_lent(&self) -> bool {
+        self.outline().is_some()
+    }
+
+    #[inline]
+    fn outline(&self) -> Option<&Outline> {
+        if let Machine::Lent(loan) = &self.machine { Some(&loan.outline) } else { None }
+    }
+
+    #[inline]
+    pub(super) fn published(&self) -> Option<&Arc<Published>> {
+        self.outline().map(|outline| &outline.published).or_else(|| Some(self.machine.data()?.published()))
+    }
+
+    /// Whether an entry may be applied only in part.
     pub fn is_applying(&self) -> bool {
-        self.machine.data().is_some_and(StateMachine::is_applying)
+        self.is_lent() || self.machine.data().is_some_and(StateMachine::is_applying)
     }
 
     /// Bytes of the large requests whose chunks are arriving.
@@ -85,7 +104,8 @@ impl AppliedState {
     /// Whether a request that knows so many splits was meant for other slots than the shard has.
     #[inline]
     pub(crate) fn is_outdated(&self, splits: u32) -> bool {
-        self.machine.data().is_some_and(|data| splits < data.splits().count()) && !planted(Mutant::ParentServesStale)
+        let own = self.outline().map(|outline| outline.splits).or_else(|| Some(self.machine.data()?.splits().count()));
+        own.is_some_and(|own| splits < own) && !planted(Mutant::ParentServesStale)
     }
 
     /// Whether a request that knows so many splits and merges may expect more slots than it has.
@@ -95,7 +115,7 @@ impl AppliedState {
 
     /// Readers on other threads must not use the keys any more.
     pub(super) fn close_cell(&self) {
-        self.machine.data().inspect(|data| data.published().cell().close());
+        self.published().inspect(|published| published.cell().close());
     }
 
     /// Other threads must not see a change before the caches are invalidated. A holder applies it only then.
@@ -128,7 +148,8 @@ impl AppliedState {
     }
 
     pub(crate) fn applied_time(&self) -> LogTime {
-        self.machine.data().map_or(LogTime(0), StateMachine::log_time)
+        let lent = self.outline().map(|outline| outline.log_time);
+        lent.or_else(|| self.machine.data().map(StateMachine::log_time)).unwrap_or(LogTime(0))
     }
 
     /// The time for an entry that is proposed now.
@@ -151,9 +172,9 @@ impl AppliedState {
     /// stays: keys expire no earlier, and EXPIRETIME returns what EXPIREAT has set.
     pub(crate) fn wall_offset(&self, stamp: LogTime, now: Now) -> i64 {
         let present = now.wall.0 as i64 - stamp.0 as i64;
-        let Machine::Data(machine) = &self.machine else { return present };
-        let last = machine.wall_offset();
-        if present == last + 1 { last } else { present }
+        let lent = self.outline().map(|outline| outline.wall_offset);
+        let last = lent.or_else(|| self.machine.data().map(StateMachine::wall_offset));
+        last.filter(|last| present == last + 1).unwrap_or(present)
     }
 
     /// For a vote. 0 if unknown.
@@ -163,7 +184,7 @@ impl AppliedState {
 
     /// The time of the last write in the log, plus the wall time since.
     pub(super) fn wall_clock(&self, raft: &RaftNode, now: Now) -> LogClock {
-        let Machine::Data(machine) = &self.machine else { return LogClock::new(LogTime(0), now) };
+        let Some(machine) = self.machine.data() else { return LogClock::new(LogTime(0), now) };
         let log = &raft.raw.raft.raft_log;
         let unapplied = (machine.applied().0 + 1..=log.last_index()).rev().find_map(|index| {
             let entry = log.slice(index, index + 1, None, GetEntriesContext::empty(false)).ok()?.pop()?;

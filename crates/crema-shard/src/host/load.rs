@@ -6,12 +6,14 @@ use crate::replica::Replica;
 use crate::reshape::rules::REPORT_PERIOD;
 use crate::reshape::sampler::Sampler;
 use crate::shape::Goal;
+use crema_core::version::THREAD_VERSION;
 use crema_core::{MonoTime, NodeId, Now, ShardId};
 
 #[derive(Default)]
 pub(super) struct LoadReporter {
     pub(super) sampler: Sampler,
     pub(super) busy_percent: u8,
+    pub(super) full_shard: Option<ShardId>,
     /// See [`crate::Input::Waited`].
     pub(super) waited: u32,
     /// In the period before.
@@ -50,6 +52,9 @@ impl LoadReporter {
         }
         let load = Load {
             busy_percent: self.busy_percent,
+            full_shard: self
+                .full_shard
+                .filter(|_| cx.state.as_ref().is_some_and(|s| s.cluster_version >= THREAD_VERSION)),
             requests: all,
             cross_shard: validated_reads.saturating_add(since(cross_shard, cross_shard_before)).saturating_add(waited),
             samples,

@@ -161,6 +161,7 @@ impl Host {
             }
             Input::MemoryShare(share) => self.set_memory_share(now, share),
             Input::Busy(percent) => self.load.busy_percent = percent,
+            Input::FullShard(shard) => self.load.full_shard = shard,
             Input::Waited(requests) => self.load.waited = self.load.waited.saturating_add(requests),
             Input::JobAsks(id, question) => {
                 self.transactions.take_question(cx, self.clients.slots(), now, id, question)
@@ -169,6 +170,7 @@ impl Host {
             Input::TaskDone(TaskId::OfReplica(id)) => {
                 cx.replicas.input(id.shard, &mut cx.out, |replica, out| replica.task_done(id, out))
             }
+            Input::TaskDone(TaskId::Loan(id)) => cx.replicas.loan_done(id, &mut cx.out),
             Input::JobWorks(id) => {
                 cx.replicas.lead(id.shard, &mut cx.out, |leading, _, _| leading.leader.job_works(id));
             }
@@ -323,7 +325,7 @@ impl Host {
         self.advance_reshaping(now);
         match self.load.report(&self.cx, self.transactions.counts().requests, now) {
             Some((leader, load)) if leader == self.cx.config.node => self.control.shaping.hear(leader, load, now.mono),
-            Some((leader, load)) => self.cx.control(leader, &Control::Load(load)),
+            Some((leader, load)) => self.cx.control(leader, &Control::of_load(load)),
             None => {}
         }
         self.control.tick_balance(&mut self.cx, now);

@@ -77,6 +77,10 @@ impl Memory {
         self.share.budget.unwrap_or_default()
     }
 
+    pub(super) fn is_unlimited(&self) -> bool {
+        self.budget().bytes == 0
+    }
+
     pub(super) fn reserve(&self) -> Reserve {
         Reserve { headroom: self.budget().headroom, ceiling: self.share.used_then + self.budget().overdraft }
     }
@@ -136,7 +140,7 @@ impl Memory {
     /// The memory for a new write: what `apply` has reported, or else an estimate. It is 0 if the shard may not get so
     /// much, so that no key is evicted for a write that cannot fit.
     pub(super) fn room_for(&self, group: &Group, tag: SessionTag, ops: &[u8]) -> u64 {
-        let (Some(machine), Ok(parsed)) = (group.data(), OpsRef::trusted(ops)) else { return 0 };
+        let Ok(parsed) = OpsRef::trusted(ops) else { return 0 };
         let budget = self.budget();
         let is_same = |(other, _): &(SessionTag, u64)| (other.session, other.seq) == (tag.session, tag.seq);
         let bytes = match self.delayed.iter().rposition(is_same) {
@@ -147,8 +151,12 @@ impl Memory {
                     // The first chunk takes the memory of all. A string in pages needs a little more.
                     Some(Op::UploadChunk(chunk)) => u64::from(chunk.at == 0) * (chunk.total + chunk.total / 8),
                     first => {
-                        let keys = if let Some(Op::Run(run)) = first { run.count as usize } else { parsed.len() };
-                        ops.len() as u64 * 3 / 2 + keys as u64 * KEY_OVERHEAD + machine.extra_growth(parsed)
+                        // Runs must not wait for a lent machine.
+                        let (keys, growth) = match first {
+                            Some(Op::Run(run)) => (run.count as usize, run.growth.into()),
+                            _ => (parsed.len(), group.data().map_or(0, |machine| machine.extra_growth(parsed))),
+                        };
+                        ops.len() as u64 * 3 / 2 + keys as u64 * KEY_OVERHEAD + growth
                     }
                 }
             }

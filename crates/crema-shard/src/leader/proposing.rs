@@ -41,6 +41,19 @@ impl Leader {
         }
     }
 
+    pub(crate) fn has_only_plain_writes(&self) -> bool {
+        !self.queues.shard.has_scripts() && self.queues.cross_shard.is_empty() && self.unproposed.is_none()
+    }
+
+    /// Proposes the queue while the machine is lent, unless a check would need that.
+    pub(crate) fn propose_unchecked(&mut self, group: &mut Group, now: Now, out: &mut Effects) {
+        let is_open = self.has_only_plain_writes() && !self.is_reshaping(group);
+        if is_open && self.memory.is_unlimited() && group.raft().log_room().is_none() {
+            let queue = self.queues.shard.take_all();
+            self.propose_queued(group, queue, now, out);
+        }
+    }
+
     /// No write may have a script.
     pub(super) fn propose_queued(&mut self, group: &mut Group, queue: Vec<Queued>, now: Now, out: &mut Effects) {
         if queue.is_empty() {

@@ -300,6 +300,17 @@ pub enum Control {
     MayIGo,
     /// No group of the sender needs a vote of the receiver, or will give it one.
     Go,
+    /// As [`Control::Load`]. Needs cluster version 16.
+    LoadWithFullShard(super::Load, ShardId),
+}
+
+impl Control {
+    pub(crate) fn of_load(load: super::Load) -> Control {
+        match load.full_shard {
+            Some(shard) => Control::LoadWithFullShard(load, shard),
+            None => Control::Load(load),
+        }
+    }
 }
 
 /// Limit of [`InterestStep::List`].

@@ -24,6 +24,9 @@ pub struct Load {
     /// Of the shards that it leads.
     #[serde(deserialize_with = "bounded_vec::<_, _, SIZES_AT_ONCE>")]
     pub sizes: Vec<Size>,
+    /// See [`crate::Input::FullShard`]. It travels in [`super::Control::LoadWithFullShard`].
+    #[serde(skip)]
+    pub full_shard: Option<ShardId>,
 }
 
 /// A request.

@@ -65,6 +65,11 @@ impl Leading {
         group.invite_to_sleep(self.activity(group), out);
     }
 
+    /// Scripts and transactions need the machine in each round.
+    pub(super) fn has_only_plain_writes(&self) -> bool {
+        self.participant.is_idle() && self.leader.has_only_plain_writes()
+    }
+
     pub(super) fn activity(&self, group: &Group) -> Activity {
         let is_idle = self.leader.is_idle(group) && self.participant.is_idle() && !group.state().is_prepared();
         if is_idle { Activity::Idle } else { Activity::Busy }

@@ -40,6 +40,8 @@ pub struct Replica {
     children: Children,
     share: MemoryShare,
     ended: EndedProcesses,
+    /// See [`crate::HostConfig::least_lent_work`].
+    pub(crate) least_lent_work: Option<usize>,
 }
 
 impl Replica {
@@ -47,7 +49,14 @@ impl Replica {
     pub fn new(group: Group, eviction: Option<EvictionPolicy>) -> Replica {
         let mut share = MemoryShare::default();
         share.eviction = eviction;
-        Replica { group, leading: None, children: Children::default(), share, ended: EndedProcesses::default() }
+        Replica {
+            group,
+            leading: None,
+            children: Children::default(),
+            share,
+            ended: EndedProcesses::default(),
+            least_lent_work: None,
+        }
     }
 
     // ---- its parts ---------------------------------------------------------------------------------------------
@@ -184,6 +193,7 @@ impl Replica {
 
     /// Takes a step of a cross-shard transaction.
     pub fn transaction_step(&mut self, (job, step): (TxnId, TxnStep), ticket: Ticket, now: Now, out: &mut Effects) {
+        self.reclaim(out);
         if let (TxnStep::Ask { participant }, true, None) =
             (&step, planted(Mutant::DeposedCoordinatorAnswers), &self.leading)
         {
@@ -309,6 +319,7 @@ impl Replica {
 
     /// Ends this replica and refuses waiting requests.
     pub fn dissolve(&mut self, out: &mut Effects) {
+        self.reclaim(out);
         if !self.group.raft().has_failed() {
             self.group.end(out);
             self.leading.take().into_iter().for_each(|ended| ended.leader.step_down(&self.group, out));
@@ -317,6 +328,7 @@ impl Replica {
 
     /// It has worked since its start, but may have lost a vote or an entry before. It only keeps its state for others.
     pub(crate) fn retire(&mut self, now: Now, out: &mut Effects) {
+        self.reclaim(out);
         if !self.cannot_serve() {
             self.group.resign(out);
             self.follow_role(now, out);
@@ -326,6 +338,7 @@ impl Replica {
 
     /// As the right shard of a committed merge. `gets_state`: whether its parent here will apply their split again.
     pub(crate) fn give_state(&mut self, merge: &Merge, gets_state: bool, out: &mut Effects) -> Handover {
+        self.reclaim(out);
         match merge::begin_handover(&mut self.group, merge, gets_state) {
             Handover::State(()) => {
                 self.group.stop_walks();
@@ -351,6 +364,7 @@ impl Replica {
         out: &mut Effects,
         mut absorb: impl FnMut(&mut StateMachine, Merge, &mut Effects),
     ) -> Option<(StateMachine, GroupClock)> {
+        self.reclaim(out);
         let is_usable = !self.group.raft().has_failed() && !self.has_no_state();
         self.dissolve(out);
         let machine =

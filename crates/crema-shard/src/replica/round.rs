@@ -3,11 +3,12 @@
 use super::Replica;
 use super::leading::Leading;
 use crate::effect::Effects;
-use crate::group::{AppliedEntry, Failure, Group, OnApplied};
+use crate::group::{AppliedEntry, Failure, Group, Leadership, OnApplied};
 use crate::leader::AnswerRooms;
+use crate::message::{Body, Envelope};
 use crate::reshape::split::Children;
 use crema_core::{Now, StateMachine};
-use raft::eraftpb::Entry;
+use raft::eraftpb::{Entry, MessageType};
 
 impl Replica {
     /// Does all work that inputs have caused. `persist` gets the number of each Ready that [`Replica::persisted`] has
@@ -26,6 +27,11 @@ impl Replica {
         out: &mut Effects,
         persist: &mut impl FnMut(u64),
     ) -> Result<(), Failure> {
+        if self.group.state().is_lent() {
+            return self.run_raft(now, out, persist);
+        }
+        let may_lend = |_: &usize| self.leading.as_deref().is_none_or(Leading::has_only_plain_writes);
+        self.group.allow_loans(self.least_lent_work.filter(may_lend));
         if let Some((missing, withheld)) = self.group.install_requested(out)? {
             self.children.add_passed(&self.group, missing, out);
             self.apply(withheld, now, out)?;
@@ -50,7 +56,31 @@ impl Replica {
         self.group.end_round(now, out);
         self.publish(now);
         self.group.discard(out);
+        self.group.lend(now, out);
         Ok(())
+    }
+
+    /// The round of a replica whose machine is lent. Entries go on into the logs, and commit.
+    fn run_raft(&mut self, now: Now, out: &mut Effects, persist: &mut impl FnMut(u64)) -> Result<(), Failure> {
+        self.led_mut().into_iter().for_each(|(leading, group)| leading.leader.propose_unchecked(group, now, out));
+        while self.take_ready(now, out, persist)? {}
+        Ok(())
+    }
+
+    /// Waits for its machine, if an apply thread has it, and answers the requests of those entries.
+    pub(crate) fn reclaim(&mut self, out: &mut Effects) {
+        let Replica { group, leading, children, .. } = self;
+        let result = group.reclaim(|began| on_applied(leading, children, began), out);
+        self.or_fail(result, out);
+    }
+
+    /// Whether it can take the message while its machine is lent: that cannot change its role.
+    pub(crate) fn needs_only_raft(&self, envelope: &Envelope) -> bool {
+        use MessageType::{MsgAppend, MsgAppendResponse, MsgHeartbeat, MsgHeartbeatResponse};
+        let (Body::Raft(m), Leadership { term, leader: Some(_), .. }) = (&envelope.body, self.leadership()) else {
+            return false;
+        };
+        m.term == term.0 && matches!(m.msg_type, MsgAppend | MsgAppendResponse | MsgHeartbeat | MsgHeartbeatResponse)
     }
 
     #[inline]
@@ -129,8 +159,9 @@ impl Replica {
 
     /// Whether [`Replica::flush`] has something to do.
     pub fn has_work(&self) -> bool {
+        let leading = self.leading.as_ref().filter(|_| !self.group.state().is_lent());
         !self.group.raft().has_failed()
-            && (self.leading.as_ref().is_some_and(|leading| leading.has_work(&self.group)) || self.group.has_work())
+            && (leading.is_some_and(|leading| leading.has_work(&self.group)) || self.group.has_work())
     }
 }
 

@@ -69,6 +69,8 @@ pub struct ReplicaOptions {
     pub checkpoint_log_bytes: Option<u64>,
     /// Limits of memory.
     pub memory: MemoryOptions,
+    /// Of the entries for an apply thread.
+    pub least_lent_work: Option<usize>,
 }
 
 struct Persisting {
@@ -170,7 +172,7 @@ impl Replicas {
 
     /// A read has used the lease, perhaps on another thread.
     pub fn lease_used(&mut self, shard: ShardId, out: &mut Effects) {
-        self.with(shard, out, |r, _| r.group_mut().lease_used());
+        self.with_raft(shard, out, |r, _| r.group_mut().lease_used());
     }
 
     /// Local replicas that do not sleep, the meta group's last.
@@ -208,7 +210,7 @@ impl Replicas {
     pub fn meta_state(&self) -> Option<Arc<MetaState>> {
         match self.meta.as_deref().filter(|r| !r.has_no_state())?.machine() {
             Machine::Meta(m) => Some(m.state().clone()),
-            Machine::Data(_) | Machine::Missing(_) => None,
+            Machine::Data(_) | Machine::Lent(_) | Machine::Missing(_) => None,
         }
     }
 
@@ -235,8 +237,36 @@ impl Replicas {
         self.dropped
     }
 
-    /// A panic in `f` sets only this replica aside.
+    /// First gets the replica's machine back from an apply thread. A panic in `f` sets only this replica aside.
+    #[inline]
     pub(crate) fn with<R>(
+        &mut self,
+        shard: ShardId,
+        out: &mut Effects,
+        f: impl FnOnce(&mut Replica, &mut Effects) -> R,
+    ) -> Option<R> {
+        self.reclaim(shard, out);
+        self.with_raft(shard, out, f)
+    }
+
+    fn reclaim(&mut self, shard: ShardId, out: &mut Effects) {
+        if self.get(shard).is_some_and(|replica| replica.group().state().is_lent()) {
+            self.with_raft(shard, out, Replica::reclaim);
+            self.dirty.insert(shard);
+            out.has_more = true;
+        }
+    }
+
+    /// An apply thread is done. Ignores a loan that has ended earlier.
+    pub(crate) fn loan_done(&mut self, id: JobId, out: &mut Effects) {
+        if self.with_raft(id.shard, out, |replica, _| replica.group_mut().task_done(id)) == Some(true) {
+            self.with_raft(id.shard, out, Replica::reclaim);
+            self.dirty.insert(id.shard);
+        }
+    }
+
+    /// For work that does without a lent machine.
+    fn with_raft<R>(
         &mut self,
         shard: ShardId,
         out: &mut Effects,
@@ -291,7 +321,7 @@ impl Replicas {
         self.awake().filter_map(Replica::led)
     }
 
-    /// Without a replica here, the request is refused.
+    /// Without a replica here, the request is refused. The replica's machine may be lent.
     pub(crate) fn request(
         &mut self,
         shard: ShardId,
@@ -299,7 +329,7 @@ impl Replicas {
         out: &mut Effects,
         f: impl FnOnce(&mut Replica, &mut Effects),
     ) {
-        match self.with(shard, out, f) {
+        match self.with_raft(shard, out, f) {
             Some(()) => _ = self.dirty.insert(shard),
             None => out.host.answers.push((shard, to, Answer::NotLeader { leader: None, term: Term(0) })),
         }
@@ -329,7 +359,11 @@ impl Replicas {
             if matches!(e.body, Body::Sleep { .. }) && self.connected.get(&from) != Some(&process.incarnation) {
                 continue;
             }
-            self.input(shard, out, |r, out| r.step(from, process, e, now, out));
+            if self.get(shard).is_some_and(|r| r.group().state().is_lent() && !r.needs_only_raft(&e)) {
+                self.reclaim(shard, out);
+            }
+            self.with_raft(shard, out, |r, out| r.step(from, process, e, now, out));
+            self.dirty.insert(shard);
         }
     }
 
@@ -552,7 +586,7 @@ impl Replicas {
         while self.persisting.front().is_some_and(|p| p.number <= number) {
             let done = self.persisting.pop_front().expect("the batch was checked above");
             for (shard, ready) in done.readies {
-                if self.with(shard, out, |r, out| r.persisted(ready, now, out)) != Some(false) {
+                if self.with_raft(shard, out, |r, out| r.persisted(ready, now, out)) != Some(false) {
                     self.dirty.insert(shard);
                 }
             }
@@ -573,7 +607,8 @@ impl Replicas {
         }
         for shard in self.deferrals.take_due(now.mono) {
             if self.get(shard).is_some_and(|replica| replica.group().has_deferred()) {
-                self.input(shard, out, |replica, _| replica.group_mut().send_deferred());
+                self.with_raft(shard, out, |replica, _| replica.group_mut().send_deferred());
+                self.dirty.insert(shard);
             }
         }
         let mut deferrals = std::mem::take(&mut self.deferrals);
@@ -581,8 +616,13 @@ impl Replicas {
         let mut rooms = std::mem::take(&mut self.rooms);
         let (dirty, first) = (std::mem::take(&mut self.dirty), self.first_shard);
         for &shard in dirty.range(first..).chain(dirty.range(..first)) {
-            let again = self.with(shard, out, |r, out| {
-                r.group_mut().set_node(cluster_version, deferrals.is_busy());
+            let least_lent_work = self.options.least_lent_work;
+            let again = self.with_raft(shard, out, |r, out| {
+                r.least_lent_work = least_lent_work;
+                // A new version must enter the log before further writes.
+                if !r.group().state().is_lent() {
+                    r.group_mut().set_node(cluster_version, deferrals.is_busy());
+                }
                 let last = r.group().last_index();
                 r.flush(now, &mut rooms, out, |number| readies.push((shard, number)));
                 deferrals.note(shard, r.group().last_index() > last, r.group().has_deferred());

@@ -33,7 +33,7 @@ impl Replicas {
     /// Call this after each flush of a replica.
     #[inline]
     pub(super) fn create_children(&mut self, parent: ShardId, now: Now, out: &mut Effects) {
-        while let Some(Some(newborn)) = self.with(parent, out, |parent, _| parent.children_mut().take_newborn()) {
+        while let Some(Some(newborn)) = self.with_raft(parent, out, |parent, _| parent.children_mut().take_newborn()) {
             self.create_child(parent, newborn, now, out);
         }
     }

@@ -36,7 +36,8 @@ impl UseClock {
 
 /// The keys that were read since the last call, for [`report`].
 pub(crate) fn take(replicas: &Replicas) -> Vec<(ShardId, Bytes)> {
-    let uses = |replica: &Replica| Some((replica.shard(), KeyUses(replica.group().data()?.table()).take().into()));
+    let uses =
+        |replica: &Replica| Some((replica.shard(), KeyUses(&replica.group().published()?.table()).take().into()));
     due(replicas).filter_map(uses).filter(|(_, keys): &(_, Bytes)| !keys.is_empty()).collect()
 }
 

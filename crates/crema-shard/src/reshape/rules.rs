@@ -66,6 +66,8 @@ struct Seen<'a> {
     has_lasting_cross_shard: bool,
     /// The least and the most of each node.
     busy_percent: BTreeMap<NodeId, (u8, u8)>,
+    /// Each has filled an apply thread of a node for most of the window.
+    full_shards: Vec<ShardId>,
     /// Merges for cross-shard requests so far.
     cross_shard_merges: usize,
 }
@@ -116,8 +118,12 @@ impl Rules {
             || seen.split_for_nodes().filter(|_| wants_speed && !has_one_home()).map(|change| (change, Reason::Nodes));
         // A burst at one node must not leave it overloaded for the whole hold.
         let may_spread = wants_speed || state.shape.reason == Reason::Home && !seen.has_costly_cross_shard();
-        let for_load =
-            || seen.split_for_load().filter(|_| may_spread && is_steady).map(|change| (change, Reason::Load));
+        let for_load = || {
+            seen.split_for_load()
+                .or_else(|| seen.split_for_threads())
+                .filter(|_| may_spread && is_steady)
+                .map(|change| (change, Reason::Load))
+        };
         if let Some(split) = for_nodes().or(for_size).or_else(for_load) {
             return Some(split);
         }
@@ -154,6 +160,10 @@ impl<'a> Seen<'a> {
             let percents = || reports.iter().map(|(_, load)| load.busy_percent);
             Some((*node, percents().min().zip(percents().max())?))
         };
+        let full_shard = |reports: &VecDeque<(MonoTime, Load)>| {
+            let full = reports.iter().filter(|(_, load)| load.full_shard.is_some()).count() as u32;
+            reports.back()?.1.full_shard.filter(|_| REPORT_PERIOD * full >= WINDOW * 3 / 4)
+        };
         let newest = reports.values().filter_map(VecDeque::back).flat_map(|(_, load)| &load.sizes);
         Seen {
             state,
@@ -165,6 +175,7 @@ impl<'a> Seen<'a> {
             cross_shard_per_s: all().map(|load| per_s(load.cross_shard)).sum(),
             has_lasting_cross_shard: has_lasting_cross_shard(reports, now),
             busy_percent: reports.iter().filter_map(extremes).collect(),
+            full_shards: reports.values().filter_map(full_shard).collect(),
             cross_shard_merges: state
                 .shards
                 .iter()
@@ -245,7 +256,7 @@ impl<'a> Seen<'a> {
         Some(Change::Split(shard, at))
     }
 
-    /// The busiest shard of a saturated node, where it divides the requests. No split divides those of one hot key.
+    /// The busiest shard of a saturated node.
     fn split_for_load(&self) -> Option<Change> {
         let percents = |node: &NodeId| self.busy_percent.get(node).copied();
         self.nodes.iter().filter_map(percents).find(|(_, most)| *most < SPARE_PERCENT && !self.has_most_shards())?;
@@ -262,8 +273,18 @@ impl<'a> Seen<'a> {
                 && led_by(**node).map(|(rate, _)| rate).sum::<f64>() > even * UNEVEN_REQUESTS
         };
         let busiest = self.nodes.iter().filter(is_saturated).flat_map(|node| led_by(*node));
-        let (rate, shard) = busiest.max_by(|a, b| a.0.total_cmp(&b.0))?;
-        let (range, mut by_slot) = (self.state.shard(shard)?.range, BTreeMap::new());
+        self.split_requests_of(busiest.max_by(|a, b| a.0.total_cmp(&b.0))?.1)
+    }
+
+    /// The free threads of the nodes limit these splits.
+    fn split_for_threads(&self) -> Option<Change> {
+        self.full_shards.iter().find_map(|shard| self.split_requests_of(*shard))
+    }
+
+    /// Where it divides the requests. No split divides those of one hot key.
+    fn split_requests_of(&self, shard: ShardId) -> Option<Change> {
+        let range = self.shards.iter().find(|(id, _)| *id == shard)?.1.range;
+        let (rate, mut by_slot) = (self.rate_in(range), BTreeMap::new());
         for (sample, weight) in self.samples.iter().filter(|(sample, _)| range.contains(sample.first)) {
             *by_slot.entry(sample.first).or_insert(0.0) += weight;
         }

@@ -55,6 +55,8 @@ pub struct Options {
     pub knows_version: u32,
     /// If false, relayed frames are lost. Then a cut between two nodes lasts, as before cluster version 9.
     pub relays: bool,
+    /// See [`crate::HostConfig::least_lent_work`].
+    pub least_lent_work: Option<usize>,
 }
 
 impl Default for Options {
@@ -82,6 +84,7 @@ impl Default for Options {
             end_when_drained: true,
             knows_version: crema_core::version::CLUSTER_VERSION,
             relays: true,
+            least_lent_work: None,
         }
     }
 }

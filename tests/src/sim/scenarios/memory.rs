@@ -12,7 +12,7 @@ use std::time::Duration;
 fn of<R>(world: &World, node: NodeId, f: impl Fn(&crema_core::StateMachine) -> R) -> Option<R> {
     match replica(world, node)?.machine() {
         Machine::Data(m) => Some(f(m)),
-        Machine::Meta(_) | Machine::Missing(_) => None,
+        Machine::Lent(_) | Machine::Meta(_) | Machine::Missing(_) => None,
     }
 }
 

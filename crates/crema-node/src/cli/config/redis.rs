@@ -28,7 +28,7 @@ pub(super) const SETTINGS: [(&str, &str); 17] = [
 
 /// The beginnings of names, and why Crema's file has nothing for them. The first match counts.
 #[rustfmt::skip]
-const LEFT_OUT: [(&[&str], &str); 16] = [
+const LEFT_OUT: [(&[&str], &str); 17] = [
     (&["requirepass"], "put the password into a file, and set requirepass_file. Until then, the node has NO PASSWORD"),
     (&["user"], "put these lines into a file, and set acl_file. Until then, these users do not exist"),
     (&["rename-command"], "commands keep their names, so this one is AVAILABLE. Forbid it with an ACL rule such as -flushall"),
@@ -43,11 +43,12 @@ const LEFT_OUT: [(&[&str], &str); 16] = [
     (&["daemonize", "supervised", "pidfile", "logfile", "syslog", "always-show-logo", "set-proc-title", "proc-title"],
         "a node runs in the foreground, and logs to standard error. Use a service manager"),
     (&["protected-mode"], "a node refuses to listen on the network without a password, unless insecure is set"),
+    (&["io-threads"], "a node uses all its processors. The setting threads limits them"),
     (&["databases"], "there are always 16 databases"),
     (&["busy-reply-threshold", "lua-time-limit"], "a script is stopped after 4 s by default, and changes nothing. CONFIG SET changes this limit"),
     (&["notify-keyspace-events"], "subscribers get ALL events. To get only these, send this line once with CONFIG SET. The cluster keeps it"),
     (&["slowlog-", "latency-", "acllog-", "tracking-table"], "the file has no such setting. Some can be set with CONFIG SET"),
-    (&["active", "lazyfree-", "io-threads", "hz", "dynamic-hz", "jemalloc", "oom-score", "disable-thp", "tcp-backlog", "lfu-",
+    (&["active", "lazyfree-", "hz", "dynamic-hz", "jemalloc", "oom-score", "disable-thp", "tcp-backlog", "lfu-",
         "maxmemory-", "client-", "locale-", "proto-"], "it tunes a part of Redis that Crema does not have"),
 ];
 

@@ -166,7 +166,14 @@ pub(super) fn processes(overview: &Overview, width: u16) -> Lines {
             text(format!("{:+} ms", process.clock_ahead_millis)),
         ])
     });
-    titled("Processes", table(columns, rows, width), width)
+    let threads = sorted_nodes(overview).flat_map(|node| {
+        let kinds = [("apply", &node.threads.apply_percent), ("client", &node.threads.client_percent)];
+        kinds.into_iter().filter(|(_, percents)| !percents.is_empty()).flat_map(move |(kind, percents)| {
+            let parts = Vec::from_iter(percents.iter().map(|percent| text(format!("{percent}%"))));
+            wrap(muted(format!("Node {}, {kind} threads:", node.node_id)), &parts, width)
+        })
+    });
+    titled("Processes", table(columns, rows, width).into_iter().chain(threads).collect(), width)
 }
 
 /// Empty without keys.

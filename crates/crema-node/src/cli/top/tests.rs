@@ -28,6 +28,7 @@ pub(in crate::cli) fn example(shards: u32, n: u64, word: &str) -> Overview {
         replicas: shards,
         load: Some(total),
         blocked_clients: Some(n),
+        threads: Default::default(),
         commit: Some(format!("abc{word}")),
         process: Some(Process { version: format!("9.8.7{word}"), ..Process::default() }),
     };

@@ -403,6 +403,8 @@ function showNodes() {
   const ofLoad = (cell) => (node) => node.load && cell(node.load);
   const ofProcess = (cell) => (node) => node.process && cell(node.process);
   const replicas = (node) => small(`replicas: ${whole(node.replicas)}`, !node.voter && ", not a voter");
+  const each = (name, percents) => percents.length > 0 && small(`${name}: ${percents.join(" ")} %`);
+  const threads = (load) => [each("apply", load.apply_percent), each("clients", load.client_percent)];
   const blocked = (node) => small(`blocked: ${count(node.blocked_clients)}`);
   const columns = [
     ["Node", "", (node) => [swatch(nodeColour(node.node_id)), bold(`Node ${node.node_id}`), small(node.redis_addr)]],
@@ -414,7 +416,7 @@ function showNodes() {
     ["Commands/s", "number", ofLoad((load) => [whole(load.commands_per_s), small("errors: ", load.errors_per_s)])],
     ["Latency p99", "number", ofLoad((load) => [micros(load.p99_us), small(`p50: ${micros(load.p50_us)}`)])],
     ["Clients", "number", (node) => node.process && [whole(node.process.connections), blocked(node)]],
-    ["Core busy", "number", ofProcess(({ busy_percent }) => percent(busy_percent))],
+    ["Core busy", "number", (node) => node.process && [percent(node.process.busy_percent), ...threads(node.threads)]],
     ["Process memory", "gauge", ofProcess(memoryCell)],
   ];
   const nodes = table(state.overview.nodes, (node) => node.node_id, columns);

@@ -84,6 +84,8 @@ pub struct FrontConfig {
     pub(crate) waiting: Waiting,
     /// The turns of requests that claim their memory.
     pub(crate) large_requests: Waiting,
+    /// How many processors the node uses.
+    pub(crate) threads: usize,
     pub(crate) pause: ClientPause,
     pub(crate) host_settings: HostSettings,
     pub(crate) telemetry: Arc<Telemetry>,
@@ -130,6 +132,7 @@ impl FrontConfig {
             lua_bytes: Arc::default(),
             waiting: Waiting::default(),
             large_requests: Waiting::default(),
+            threads: 1,
             pause: ClientPause::default(),
             host_settings: HostSettings::default(),
             telemetry: Arc::default(),

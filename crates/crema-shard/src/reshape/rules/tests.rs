@@ -303,3 +303,14 @@ fn a_new_leader_of_the_meta_group_keeps_a_home_only_if_requests_confirm_it() {
         assert_eq!(!cluster.rules.homes.nodes().is_empty(), stays);
     }
 }
+
+#[test]
+fn a_shard_that_fills_its_apply_thread_splits_unless_requests_would_cross_the_boundary() {
+    let full = |load| Load { full_shard: Some(ShardId(0)), ..load };
+    let mut cluster = Cluster::new(1, 1);
+    assert_eq!(cluster.run(700, |_| plain()), 1);
+    assert_eq!(cluster.run(5, |_| full(plain())), 1, "a burst");
+    assert_eq!(cluster.run(60, |_| full(requests([(10, 16_000), (9_000, 15_000)]))), 1, "pipelines");
+    assert_eq!(cluster.run(25, |_| full(plain())), 2);
+    assert_eq!(cluster.changes[0].2, Reason::Load);
+}
