@@ -101,6 +101,14 @@ impl NodeClock {
     }
 }
 
+/// Waits for the next multiple of `period`. So the periodic checks of an idle node wake their thread together.
+pub(crate) async fn next_multiple_of(period: std::time::Duration) {
+    static ORIGIN: std::sync::OnceLock<tokio::time::Instant> = std::sync::OnceLock::new();
+    let now = tokio::time::Instant::now();
+    let past = now.saturating_duration_since(*ORIGIN.get_or_init(|| now)).as_nanos() % period.as_nanos();
+    tokio::time::sleep_until(now + period - std::time::Duration::from_nanos(past as u64)).await;
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

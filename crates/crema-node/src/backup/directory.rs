@@ -18,7 +18,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
-const CHECK_PERIOD: Duration = Duration::from_millis(250);
+const CHECK_PERIOD: Duration = Duration::from_millis(200);
 /// After a failure, unless the interval is shorter.
 const RETRY_MS: u64 = 60_000;
 /// With more unsynced bytes, the last sync would delay the log on the same disk.
@@ -89,7 +89,7 @@ impl Directory {
 pub(crate) async fn schedule(backups: Arc<Backups>, driver: Client) {
     let Some(directory) = backups.directory.as_ref().filter(|directory| directory.interval_ms > 0) else { return };
     loop {
-        tokio::time::sleep(CHECK_PERIOD).await;
+        crate::clock::next_multiple_of(CHECK_PERIOD).await;
         if driver.view().not_ready.is_none() && directory.is_due(&backups.status(), clock::now().wall.0) {
             // If another backup runs, the next check tries again.
             let _ = backups.save();

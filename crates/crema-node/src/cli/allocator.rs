@@ -38,7 +38,7 @@ fn restart_with(variables: &[(&str, &str)]) {
 
 pub(super) async fn use_huge_pages_when_large() {
     while resident::bytes().is_some_and(|bytes| bytes < HUGE_PAGES_FROM_BYTES) {
-        tokio::time::sleep(CHECK_INTERVAL).await;
+        crate::clock::next_multiple_of(CHECK_INTERVAL).await;
     }
     allow_huge_pages(true);
 }

@@ -58,8 +58,12 @@ fn is_tight() -> bool {
 }
 
 async fn next_check() {
-    let has_room = CLAIMS.limit().is_none() || CLAIMS.fits(BURST_BYTES);
-    tokio::time::sleep(if has_room { CHECK_INTERVAL } else { SHORT_INTERVAL }).await;
+    let interval = match CLAIMS.limit() {
+        None => RETURN_PERIOD,
+        Some(_) if CLAIMS.fits(BURST_BYTES) => CHECK_INTERVAL,
+        Some(_) => SHORT_INTERVAL,
+    };
+    tokio::time::sleep(interval).await;
 }
 
 /// What the last compaction has left. Some waste is not in the keys, such as the buffers of a backup.

@@ -48,7 +48,7 @@ pub(super) async fn follow_sentinels(membership: Arc<Membership>, front: Arc<Fro
         let members = membership.gossip().members().into_iter();
         let addrs = members.filter_map(|member| Some((member.meta.node_id, member.meta.sentinel_addr?))).collect();
         *front.sentinel_addrs.lock().expect("no panic while held") = addrs;
-        tokio::time::sleep(SENTINEL_CHECK_INTERVAL).await;
+        crate::clock::next_multiple_of(SENTINEL_CHECK_INTERVAL).await;
     }
 }
 
@@ -300,11 +300,11 @@ pub(super) async fn follow_memory(driver: Option<DriverHandle>, front: Arc<Front
 /// Limits the memory for clients and, with a `driver`, for data: see [`Pressure`].
 async fn follow_resident(driver: Option<DriverHandle>, front: &FrontConfig, limit: u64, mut pressure: Pressure) {
     let clients = &front.client_memory;
-    let mut look = tokio::time::interval(memory::CHECK_INTERVAL);
-    look.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let mut sent = WHOLE_SHARE;
+    let (mut sent, mut is_first) = (WHOLE_SHARE, true);
     loop {
-        look.tick().await;
+        if !std::mem::take(&mut is_first) {
+            crate::clock::next_multiple_of(memory::CHECK_INTERVAL).await;
+        }
         // Reads /proc, so it does not wait for a disk.
         let Some(resident) = resident::bytes() else { return };
         clients.approach(memory::for_clients(limit, resident + pressure.given_up() + CLAIMS.recent(), clients.used()));

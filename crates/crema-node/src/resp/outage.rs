@@ -26,7 +26,7 @@ pub(crate) fn error(outage: Outage) -> &'static str {
 /// SUBSCRIBE would be worse: several libraries ignore it when they reconnect, and then have no subscriptions.
 pub(crate) async fn close_subscribers(client: Client, front: Arc<FrontConfig>) {
     loop {
-        tokio::time::sleep(CLOSE_INTERVAL).await;
+        crate::clock::next_multiple_of(CLOSE_INTERVAL).await;
         if client.view().outage() == Some(Outage::NoMajority) {
             front.clients().iter().filter(|client| client.kind() == "pubsub").for_each(|client| client.disconnect());
         }

@@ -248,7 +248,7 @@ pub(crate) async fn relieve(front: Arc<FrontConfig>) {
     loop {
         if relief.is_calm(&memory) && front.waiting.count.load(Ordering::Relaxed) == 0 {
             relief.rest(&memory);
-            tokio::time::sleep(CALM_LOOK).await;
+            crate::clock::next_multiple_of(CALM_LOOK).await;
             continue;
         }
         let mut clients = front.clients_holding(if memory.is_over() { 1 } else { SMALL_CLIENT_BYTES });
