@@ -19,14 +19,15 @@ mod memory;
 mod progress;
 mod shard_write_set;
 mod speculation;
+mod together;
 mod transcript;
 mod txn;
 mod write_set;
 
 pub use handover::{Predecessor, WriteSetSlot};
+pub(crate) use members::TxnStart;
 pub use members::{Answer, LockTimes, LockedShard, OnlyOwnShard, Opened, Question, Shards};
 pub use shard_write_set::{Base, Executed, ShardWriteSet};
-pub(crate) use txn::TxnStart;
 pub use txn::{CrossShardScript, Share, TxnResult};
 pub use write_set::WriteSet;
 

@@ -218,6 +218,8 @@ pub struct ClientRequest {
     /// The epoch of the view by which its keys are in one shard, or by which it may follow other requests without
     /// waiting. [`ANY_EPOCH`] if it relies on no view.
     pub planned_in: crema_core::Epoch,
+    /// Whether the commands of its run would have to keep their order in different shards, too.
+    pub is_ordered: bool,
 }
 
 /// See [`ClientRequest::planned_in`].

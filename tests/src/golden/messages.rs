@@ -91,6 +91,7 @@ pub(super) fn requests() -> impl IntoIterator<Item = (&'static str, Request)> {
         TxnStep::Prepare { at: POSITION, effects: effects() },
         TxnStep::Finish { has_committed: true },
         TxnStep::Ask { participant: SHARD },
+        TxnStep::RankedLock { room: 300, for_ms: 600, rank: 7 },
     ];
     each_variant![
         RequestBody::Write { tag: TAG, ops: encoded(Op::Del(Del { key: key() })) },
@@ -164,6 +165,8 @@ pub(super) fn answers() -> impl IntoIterator<Item = (String, Answer)> {
         TxnReport::Failed {},
         TxnReport::Outcome { participant: SHARD, has_committed: true },
         TxnReport::LockedAfter { 0: Box::new(held), 1: crema_core::extras::script_clock::ScriptClock(1 << 50) },
+        TxnReport::Wanted { 0: 7 },
+        TxnReport::Appended { replica: ReplicaId(3), term: Term(4), index: LogIndex(300) },
     ];
     let reports = reports.map(|(name, report)| (format!("Wide {name}"), Answer::Txn(Box::new((JOB, report)))));
     each_variant![
@@ -287,6 +290,7 @@ pub(super) fn controls() -> impl IntoIterator<Item = (&'static str, Control)> {
         Control::LongWork { working: vec![ShardId(300)], waiting: vec![SHARD] },
         Control::MayIGo {},
         Control::Go {},
+        Control::LoadWithFullShard { 0: load(), 1: SHARD },
         Control::Reshape { 0: crema_shard::shape::Change::Aim(crema_shard::shape::Goal::Rules) },
         Control::Divided { 0: super::divided() },
         Control::United { 0: super::united() },
@@ -301,5 +305,12 @@ fn load() -> crema_shard::message::Load {
     let [first, last] = [300, 301].map(crema_core::Slot);
     let (sample, size) =
         (Sample { first, last, has_undeclared_keys: true }, Size { shard: SHARD, bytes: 300, middle: Some(last) });
-    Load { busy_percent: 85, requests: 300, cross_shard: 200, samples: vec![sample], sizes: vec![size] }
+    Load {
+        full_shard: None,
+        busy_percent: 85,
+        requests: 300,
+        cross_shard: 200,
+        samples: vec![sample],
+        sizes: vec![size],
+    }
 }

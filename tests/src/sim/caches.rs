@@ -118,6 +118,7 @@ impl Caches {
                 room,
                 deadline,
                 planned_in: crema_shard::ANY_EPOCH,
+                is_ordered: false,
             }
         };
         world.report(client.node, request(Token(u64::MAX), Target::Nodes, reports));

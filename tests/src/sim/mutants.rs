@@ -254,7 +254,7 @@ pub const HUNTS: [Hunt; 78] = [
 ];
 
 /// Random faults seldom meet these. A scenario or a schedule finds each.
-pub const IN_SCENARIOS: [Mutant; 41] = [
+pub const IN_SCENARIOS: [Mutant; 48] = [
     Mutant::ReadOvertakes,
     Mutant::StatesFromLeaders,
     Mutant::CutMillisecond,
@@ -292,6 +292,13 @@ pub const IN_SCENARIOS: [Mutant; 41] = [
     Mutant::MessageBeforeInvalidation,
     Mutant::ForwardClock,
     Mutant::PartialAsRefused,
+    Mutant::CoordinatorOvertakes,
+    Mutant::NoWound,
+    Mutant::AppendedAtLeaderAlone,
+    Mutant::ReadAfterAppended,
+    Mutant::TogetherTwice,
+    Mutant::GrantAfterAppended,
+    Mutant::HolderLends,
     Mutant::UnreportedUses,
     Mutant::TailMissesVictims,
     Mutant::HolderAheadOfCaches,

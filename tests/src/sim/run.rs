@@ -615,7 +615,7 @@ impl<'a> Run<'a> {
             let mut replicas =
                 r.world.alive().into_iter().filter_map(|n| r.world.host(n)).flat_map(|host| host.replicas().iter());
             r.backups.as_ref().is_some_and(|load| load.outcomes[0] > complete)
-                && replicas.all(|r| r.group().backup().is_none())
+                && replicas.all(|r| r.group().source.backup().is_none())
         })
     }
 

@@ -112,7 +112,8 @@ fn a_trace_follows_a_write_through_gateway_leader_and_majority() {
     // With the node that has sent each.
     let (mut writer, mut spans) = (client(&cluster, 1), Vec::<(Json, Json)>::new());
     eventually("a whole trace over two nodes", PATIENCE, || {
-        expect(&mut writer, "MSET a 1 b 2 c 3 d 4", Value::ok());
+        // One key of each shard, so another node leads some.
+        ["a", "b", "c", "d"].iter().for_each(|key| expect(&mut writer, &format!("SET {key} 1"), Value::ok()));
         while let Ok((stream, _)) = collector.accept() {
             stream.set_read_timeout(Some(PATIENCE)).unwrap();
             let mut request = BufReader::new(&stream);

@@ -39,6 +39,8 @@ pub const MAX_RUN_COMMANDS: u32 = 512;
 pub const MAX_RUN_BYTES: usize = 15 * 1024;
 /// Most writes of one job. With more, gateways and followers would be idle while it runs.
 pub const MAX_JOB_REQUESTS: usize = 256;
+/// The same for a cross-shard transaction, from cluster version 16 on. The further ones are no blocking commands.
+pub const MAX_TXN_REQUESTS: usize = 1024;
 /// Most writes of one session without a known outcome. The gateway delays further ones.
 pub const SESSION_WINDOW: usize = 1024;
 /// A session that keeps so many bytes of replies executes no further write, until its gateway has confirmed some.

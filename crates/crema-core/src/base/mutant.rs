@@ -236,6 +236,18 @@ pub enum Mutant {
     JobIgnoresPredecessor,
     /// A leader sends the message of an entry before the caches of clients know of its writes.
     MessageBeforeInvalidation,
+    /// A request gets another coordinator than the open ones of its connection.
+    CoordinatorOvertakes,
+    /// A transaction keeps its locks while it waits, although a lower rank wants them.
+    NoWound,
+    /// A coordinator counts a `Prepare` that only its leader has.
+    AppendedAtLeaderAlone,
+    /// A leader answers reads between its early report of a `Prepare` and applying it.
+    ReadAfterAppended,
+    /// Requests that have failed together run again on the same write sets.
+    TogetherTwice,
+    /// A follower gets a lease without a `Prepare` that its leader has reported early.
+    GrantAfterAppended,
     /// A holder lends its state machine, and acknowledges entries whose keys it has not marked.
     HolderLends,
     /// A replica does not report its reads to the others.
@@ -250,7 +262,7 @@ pub enum Mutant {
 
 impl Mutant {
     /// All faults.
-    pub const ALL: [Mutant; 120] = [
+    pub const ALL: [Mutant; 126] = [
         Mutant::AckBeforeApply,
         Mutant::ReusedReadContext,
         Mutant::PersistAfterSend,
@@ -366,6 +378,12 @@ impl Mutant {
         Mutant::ReadBeforeMessage,
         Mutant::JobIgnoresPredecessor,
         Mutant::MessageBeforeInvalidation,
+        Mutant::CoordinatorOvertakes,
+        Mutant::NoWound,
+        Mutant::AppendedAtLeaderAlone,
+        Mutant::ReadAfterAppended,
+        Mutant::TogetherTwice,
+        Mutant::GrantAfterAppended,
         Mutant::HolderLends,
         Mutant::UnreportedUses,
         Mutant::TailMissesVictims,

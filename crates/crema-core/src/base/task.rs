@@ -12,13 +12,16 @@ use std::sync::{Arc, Mutex, Weak};
 /// Less scratch memory is not announced.
 const ANNOUNCED_BYTES: u64 = 1 << 20;
 
+/// See [`set_memory_gate`].
+pub type MemoryGate = fn(u64, u64);
+
 thread_local! {
-    static MEMORY_GATE: Cell<Option<fn(u64, u64)>> = const { Cell::new(None) };
+    static MEMORY_GATE: Cell<Option<MemoryGate>> = const { Cell::new(None) };
 }
 
 /// Work on this thread calls `gate` with the scratch memory that it has, and with what it is about to add. The gate
 /// may block until the process has room. It cannot change a result.
-pub fn set_memory_gate(gate: fn(u64, u64)) {
+pub fn set_memory_gate(gate: MemoryGate) {
     MEMORY_GATE.set(Some(gate));
 }
 

@@ -85,6 +85,8 @@ pub const STATE_QUORUM_VERSION: u32 = 16;
 pub const SCRATCH_VERSION: u32 = 16;
 /// The first one in which nodes report a shard that fills its apply thread.
 pub const THREAD_VERSION: u32 = 16;
+/// The first one in which any shard coordinates cross-shard requests, and ranks replace the global lock.
+pub const RANK_VERSION: u32 = 16;
 /// A coordinator can reset the write set that the leader of a participant keeps.
 pub const SPECULATION_VERSION: u32 = 16;
 

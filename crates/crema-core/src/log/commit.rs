@@ -10,7 +10,7 @@ use crate::error::CodecError;
 use crate::extras::commits::{Chain, TxnId};
 use crate::extras::session::SessionTag;
 use crate::ids::ShardId;
-use crate::limits::{MAX_JOB_REQUESTS, PLAIN_EFFECTS_BYTES};
+use crate::limits::{MAX_TXN_REQUESTS, PLAIN_EFFECTS_BYTES};
 use crate::operation::Effects;
 use crate::operation::large::Long;
 use crate::reply::{Outcome, Reply, decode_outcome, encode_outcome};
@@ -87,9 +87,9 @@ pub(super) fn take_step<'a>(kind: u8, rest: &mut &'a [u8]) -> Result<Step<'a>, C
         KIND_DECIDE => {
             let participants =
                 (0..take_count(rest, SLOT_COUNT.into())?).map(|_| take(rest)).collect::<Result<_, _>>()?;
-            let broken = (0..take_count(rest, MAX_JOB_REQUESTS)?).map(|_| take(rest)).collect::<Result<_, _>>()?;
+            let broken = (0..take_count(rest, MAX_TXN_REQUESTS)?).map(|_| take(rest)).collect::<Result<_, _>>()?;
             let effects = checked_effects(take(rest)?)?;
-            let replies = (0..take_count(rest, MAX_JOB_REQUESTS)?).map(|_| take(rest));
+            let replies = (0..take_count(rest, MAX_TXN_REQUESTS)?).map(|_| take(rest));
             Step::Decide(Decision { job, participants, broken, effects, replies: replies.collect::<Result<_, _>>()? })
         }
         KIND_FINISH => Step::Finish(job, take(rest)?),

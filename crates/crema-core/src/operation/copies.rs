@@ -88,8 +88,8 @@ impl Copied {
     pub(crate) fn decode(mut record: &[u8]) -> Option<Copied> {
         let Record { kind, expire_at, bytes, items } = wire::take(&mut record).ok()?;
         let (mut run, mut tree) = (ItemRun(items), None);
-        run.by_ref().for_each(|item| tree.get_or_insert_with(Tree::default).push(item));
-        let copy = Copied { kind, bytes: bytes.to_vec(), tree, expire_at };
+        run.by_ref().for_each(|item| tree.get_or_insert_with(collection::TreeBuilder::default).push(item));
+        let copy = Copied { kind, bytes: bytes.to_vec(), tree: tree.map(|tree| tree.finish()), expire_at };
         let is_valid = match (kind, &copy.tree) {
             (ValueType::STRING, None) => bytes.len() <= PLAIN_VALUE_BYTES,
             (ValueType::STRING, Some(tree)) => bytes.is_empty() && pages::are_well_formed(tree),

@@ -46,6 +46,11 @@ impl<'a> CrossShard<'a> {
         CrossShard { coordinator: None, link: Link::None, ops }
     }
 
+    /// An operation that a coordinator answers without any other shard. No script has this SHA-1.
+    pub fn nothing() -> Op<'static> {
+        super::script::HasScript { slot: Slot::FIRST, sha: Default::default() }.into()
+    }
+
     /// The request with this operation, for checked `ops`.
     ///
     /// # Errors

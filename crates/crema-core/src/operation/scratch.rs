@@ -31,12 +31,12 @@ impl Scratch {
         (memory / SPARE_PARTS).max(LEAST_SPARE_BYTES)
     }
 
-    /// The room to make for a request that has stopped at `reached` bytes. `None` if its shard had all `room` that it
-    /// can get. A quarter stays for the other shards, and for the request's input.
+    /// The room to make for a request that has stopped at `reached` bytes. `None` if its shard's `room` is all that a
+    /// guess may cost: about three quarters of the keys that can be evicted.
     pub(crate) fn next_room(reached: u64, room: u64, headroom: u64) -> Option<u64> {
         let most = headroom - headroom / 4;
         let wanted = reached.saturating_add(reached / 2).min(most).max(reached);
-        (wanted > room && wanted <= headroom).then_some(wanted)
+        (wanted > room && wanted <= headroom && room < most - most / 8).then_some(wanted)
     }
 
     pub(crate) fn held(self) -> u64 {
@@ -79,6 +79,6 @@ mod tests {
     #[test]
     fn a_request_that_never_fits_runs_only_a_few_times() {
         let rooms = std::iter::successors(Some(0), |room| Scratch::next_room(room + 25, *room, 200));
-        assert_eq!(Vec::from_iter(rooms), [0, 37, 93, 150, 175, 200]);
+        assert_eq!(Vec::from_iter(rooms), [0, 37, 93, 150]);
     }
 }

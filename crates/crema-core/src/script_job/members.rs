@@ -9,7 +9,9 @@ use super::Reserve;
 use super::shard_write_set::{Base, Executed, ShardWriteSet};
 use crate::error::OpError;
 use crate::extras::changes::Position;
+use crate::extras::commits::{Chain, TxnId};
 use crate::extras::script_clock::ScriptClock;
+use crate::extras::session::Forecast;
 use crate::ids::ShardId;
 use crate::limits::MemoryLimits;
 use crate::slot::{Slot, SlotRange};
@@ -17,7 +19,8 @@ use crate::time::{LogTime, MonoTime};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::cell::Cell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 
 /// Reaches the host of a job, mostly for a cross-shard transaction.
 pub trait Shards {
@@ -107,6 +110,16 @@ pub enum Opened {
     Locked(ShardId, LockedShard, LockTimes, Option<Box<Base>>),
     /// A request that needs these slots gets this error.
     Unavailable(SlotRange, OpError),
+}
+
+/// What a cross-shard transaction has beside its requests.
+#[derive(Clone, Debug)]
+pub(crate) struct TxnStart {
+    pub(crate) id: TxnId,
+    pub(crate) sessions: Forecast,
+    pub(crate) own_times: LockTimes,
+    pub(crate) others: Vec<Opened>,
+    pub(crate) broken: Arc<VecDeque<Chain>>,
 }
 
 /// A locked shard.

@@ -18,6 +18,7 @@ pub(super) struct JobMemory {
     room: u64,
     /// The most that eviction can make of it.
     headroom: u64,
+    spare: u64,
 }
 
 impl JobMemory {
@@ -28,14 +29,15 @@ impl JobMemory {
         self.room = limits.max_bytes.saturating_sub(used);
         self.headroom = if limits.policy == LimitPolicy::Evict { reserve.headroom } else { 0 };
         // The ceiling includes the free memory of the node's other shards.
-        let most = (self.room + Scratch::spare_bytes(memory)).max(reserve.ceiling.saturating_sub(used));
+        self.spare = Scratch::spare_bytes(memory);
+        let most = (self.room + self.spare).max(reserve.ceiling.saturating_sub(used));
         self.scratch = Scratch::limited_to(most);
     }
 
-    /// For one command of the request.
+    /// For one command of the request. No replica repeats a read, so it may use all memory for work in progress.
     #[inline]
-    pub(super) fn for_command(&self) -> Scratch {
-        Scratch::limited_to(self.scratch.left())
+    pub(super) fn for_command(&self, op: &crate::Op<'_>) -> Scratch {
+        Scratch::limited_to(self.scratch.left().saturating_add(if op.is_write() { 0 } else { self.spare }))
     }
 
     /// A command has stopped at so many bytes.

@@ -8,7 +8,9 @@ use crate::limits::{MemoryLimits, PLAIN_OPS};
 use crate::log::codec::OpsRef;
 use crate::operation::Op;
 use crate::operation::copies::{Copied, Export};
+use crate::operation::cross_shard::CrossShard;
 use crate::operation::expiry::EntryTime;
+use crate::operation::scratch::Scratch;
 use crate::operation::state::{Budget, State};
 use crate::operation::work::Work;
 use crate::reply::{Outcome, Reply, decode_outcome, encode_outcome};
@@ -100,6 +102,12 @@ impl ShardWriteSet {
         let max_work = Work::MAX.max(self.budget().work.left());
         for op in OpsRef::trusted(ops).iter().flat_map(OpsRef::iter) {
             let mut budget = self.budget();
+            // No room can be made from here.
+            let most = self
+                .extras
+                .memory
+                .map(|memory| 2 * Scratch::spare_bytes(memory) + self.limits.most().saturating_sub(self.used()));
+            budget.work.scratch = most.map(Scratch::limited_to).unwrap_or_default();
             let (reply, change) = match op.belongs_to(self.overlay.base()) && op.runs_on_write_sets() {
                 true if work <= max_work => self.execute(op, &mut budget),
                 true => (Err(Reply::Error(OpError::TooMuchWork)), 0),
@@ -167,7 +175,8 @@ impl ShardWriteSet {
     /// The error for a request that is not for this shard.
     pub(super) fn lacks_slots_of(&self, ops: &[u8]) -> Option<OpError> {
         let is_here = OpsRef::trusted(ops).is_ok_and(|ops| ops.iter().all(|op| op.belongs_to(self.overlay.base())));
-        (!is_here).then(|| self.wrong_slot())
+        // Any shard can have a cross-shard session.
+        (!is_here && !CrossShard::uses_cross_shard_session(ops)).then(|| self.wrong_slot())
     }
 
     pub(super) fn wrong_slot(&self) -> OpError {

@@ -3,14 +3,14 @@
 //! It executes every operation of its requests on the write sets, and checks all limits. The logs get only the effects and
 //! the replies, so `apply` cannot refuse a part.
 
-use super::members::{LockTimes, OWN_SHARD, Opened, Shards};
+use super::members::{OWN_SHARD, Shards, TxnStart};
 use super::shard_write_set::{Base, ShardWriteSet};
 use super::speculation::Speculation;
+use super::together::{self, Together};
 use super::write_set::{Reach, WriteSet};
 use super::{Engine, JobRequest, JobResult, Reserve, Stop, StopSignal, Unfinished};
 use crate::command::{Caller, Cmd, Script, prepare};
 use crate::error::{OpError, Unavailable};
-use crate::extras::commits::{Chain, TxnId};
 use crate::extras::session::Forecast;
 use crate::ids::ShardId;
 use crate::limits::{MAX_UPLOAD_BYTES, PLAIN_EFFECTS_BYTES, TARGET_ENTRY_BYTES};
@@ -28,22 +28,10 @@ use crate::slot::{Slot, SlotRange};
 use crate::version::SPECULATION_VERSION;
 use bytes::{Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
-use std::collections::VecDeque;
 use std::rc::Rc;
-use std::sync::Arc;
 
 /// Most bytes of a function's name, and of a key, in a [`CrossShardScript`].
 const SHOWN_BYTES: usize = 64;
-
-/// What a cross-shard transaction has beside its requests.
-#[derive(Clone, Debug)]
-pub(crate) struct TxnStart {
-    pub(crate) id: TxnId,
-    pub(crate) sessions: Forecast,
-    pub(crate) own_times: LockTimes,
-    pub(crate) others: Vec<Opened>,
-    pub(crate) broken: Arc<VecDeque<Chain>>,
-}
 
 /// What a cross-shard transaction has done beside its `Decide`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -96,7 +84,7 @@ impl JobRequest {
         };
         let mut ranges = Vec::new();
         // The job finds the slots of an uploaded request.
-        for op in ops.iter().filter(|op| !matches!(op, Op::Uploaded(_))) {
+        for op in ops.iter().filter(|op| !matches!(op, Op::Uploaded(_)) && *op != CrossShard::nothing()) {
             let Op::RunScript(RunScript { command, db, .. }) = op else {
                 op.extent().for_each(&mut show);
                 continue;
@@ -122,14 +110,32 @@ pub(super) fn run(
         write_set.memory.borrow_mut().uploaded_bytes = uploaded_bytes;
         Rc::new(write_set)
     };
-    if !base.extras.version.at_least(SPECULATION_VERSION) || !requests.first().is_some_and(JobRequest::runs_script) {
-        return attempt(start, requests, engine, &write_set(base, None));
+    let can_reset = base.extras.version.at_least(SPECULATION_VERSION);
+    if let Some(together) = can_reset.then(|| Together::first_of(requests, &start)).flatten() {
+        let write_set = write_set(base.clone(), None);
+        let mut runner = Runner::new(&start, engine, &write_set);
+        write_set.begin_request(Reach::All);
+        if let Some(replies) = runner.execute(&together.ops).ok().and_then(|all| together.replies(all, &start)) {
+            runner.bytes = write_set.effects_bytes();
+            return attempt(start, requests, runner, replies);
+        }
+        if !planted(Mutant::TogetherTwice) && !together::reset(&start, &*shards) {
+            // Without a result, the coordinator gives the attempt up.
+            return JobResult::default();
+        }
+    }
+    if !can_reset || !requests.first().is_some_and(JobRequest::runs_script) {
+        let write_set = write_set(base, None);
+        let runner = Runner::new(&start, engine, &write_set);
+        return attempt(start, requests, runner, Vec::new());
     }
     let speculation = Rc::new(Speculation::new(shards.clone(), base.extras.max_reply_bytes() / 2));
     loop {
         let mut start = start.clone();
         start.others.append(&mut speculation.opened());
-        let result = attempt(start, requests, engine, &write_set(base.clone(), Some(speculation.clone())));
+        let write_set = write_set(base.clone(), Some(speculation.clone()));
+        let runner = Runner::new(&start, engine, &write_set);
+        let result = attempt(start, requests, runner, Vec::new());
         if speculation.end_attempt(stop.get().and_then(Stop::error).is_some()) {
             return result;
         }
@@ -137,20 +143,14 @@ pub(super) fn run(
     }
 }
 
-fn attempt(start: TxnStart, requests: &[JobRequest], engine: &mut dyn Engine, write_set: &Rc<WriteSet>) -> JobResult {
-    let TxnStart { id, mut sessions, own_times, others, broken: broken_before } = start;
-    write_set.members.borrow_mut().all[OWN_SHARD].times = own_times;
-    others.into_iter().for_each(|opened| write_set.members.borrow_mut().add(opened));
-    let mut runner = Runner {
-        engine,
-        write_set,
-        own_shard: id.coordinator,
-        bytes: 0,
-        has_run_script: false,
-        result: TxnResult::default(),
-    };
+/// `first` are the replies of the requests that the runner has executed already.
+fn attempt(start: TxnStart, requests: &[JobRequest], mut runner: Runner<'_>, first: Vec<Reply>) -> JobResult {
+    let (TxnStart { id, mut sessions, broken: broken_before, .. }, write_set) = (start, runner.write_set);
     let (mut replies, mut broken) = (Vec::new(), Vec::new());
-    for request in requests {
+    for (request, reply) in requests.iter().zip(first) {
+        replies.push((request.tag, runner.answer(request, reply, &mut sessions)));
+    }
+    for request in &requests[replies.len()..] {
         if runner.bytes >= TARGET_ENTRY_BYTES || !replies.is_empty() && write_set.has_done_enough() {
             break;
         }
@@ -187,10 +187,7 @@ fn attempt(start: TxnStart, requests: &[JobRequest], engine: &mut dyn Engine, wr
             }),
         );
         let reply = if write_set.allows_large() { reply.packed(runner.has_run_script) } else { reply };
-        runner.bytes += reply.size();
-        runner.result.answered += 1;
-        sessions.executed(request.tag.after(reply.commands() - 1), reply.size());
-        replies.push((request.tag, encode_reply(reply)));
+        replies.push((request.tag, runner.answer(request, reply, &mut sessions)));
         if !is_exact {
             break;
         }
@@ -224,7 +221,24 @@ struct Runner<'j> {
     result: TxnResult,
 }
 
-impl Runner<'_> {
+impl<'j> Runner<'j> {
+    /// Gives a new write set the locked shards.
+    fn new(start: &TxnStart, engine: &'j mut dyn Engine, write_set: &'j Rc<WriteSet>) -> Runner<'j> {
+        let members = &mut *write_set.members.borrow_mut();
+        members.all[OWN_SHARD].times = start.own_times;
+        start.others.iter().for_each(|opened| members.add(opened.clone()));
+        let (own_shard, result) = (start.id.coordinator, TxnResult::default());
+        Runner { engine, write_set, own_shard, bytes: 0, has_run_script: false, result }
+    }
+
+    /// Counts an executed or refused request. Returns its reply for the log.
+    fn answer(&mut self, request: &JobRequest, reply: Reply, sessions: &mut Forecast) -> Vec<u8> {
+        self.bytes += reply.size();
+        self.result.answered += 1;
+        sessions.executed(request.tag.after(reply.commands() - 1), reply.size());
+        encode_reply(reply)
+    }
+
     /// Executes the first commands of a run, each as a request. Also returns whether the write sets are still exact.
     fn run_commands(&mut self, request: &JobRequest, run: Run<'_>) -> Result<(Reply, bool), Unfinished> {
         let mut replies = RunRepliesBuilder::new(run.count);
@@ -270,6 +284,7 @@ impl Runner<'_> {
         let ops = OpsRef::trusted(CrossShard::inner(&request.ops)).map_err(|_| OpError::EngineFailed)?;
         let ops = Vec::from_iter(ops.iter());
         let reply = match ops[..] {
+            [op] if op == CrossShard::nothing() => Reply::Int(0),
             // It only moves elements, and workers must be able to empty a full shard.
             [Op::Block(block)] => {
                 let (reply, held_bytes) = try_across(block, &**write_set, |op| write_set.execute(op));

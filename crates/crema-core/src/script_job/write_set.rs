@@ -425,8 +425,10 @@ impl WriteSet {
     /// Executes an operation at the job's own shard that the log gets as it is.
     pub(super) fn perform(&self, op: Op<'_>, limits: MemoryLimits, budget: &mut Budget) -> Reply {
         let members = &mut *self.members.borrow_mut();
+        budget.work.scratch = self.memory.borrow().for_command(&op);
         let (reply, work) =
             members.all[OWN_SHARD].write_set.as_mut().expect("a job runs at its own shard").perform(op, limits, budget);
+        budget.work.scratch.exceeded_at().inspect(|bytes| self.memory.borrow_mut().stop_at(*bytes));
         self.count_change(work, 0);
         reply
     }
@@ -448,7 +450,7 @@ impl WriteSet {
     #[inline]
     pub(super) fn execute_on(&self, write_set: &mut ShardWriteSet, op: Op<'_>) -> (Result<Reply, Reply>, usize) {
         let mut budget = write_set.budget();
-        budget.work.scratch = self.memory.borrow().for_command();
+        budget.work.scratch = self.memory.borrow().for_command(&op);
         let result = write_set.execute(op, &mut budget);
         budget.work.scratch.exceeded_at().inspect(|bytes| self.memory.borrow_mut().stop_at(*bytes));
         self.speculation.iter().for_each(|speculation| speculation.spend(budget.all_work()));

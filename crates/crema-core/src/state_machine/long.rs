@@ -18,7 +18,7 @@ use crate::extras::uploads::{Upload, UploadId};
 use crate::extras::waiters::EndedLeases;
 use crate::extras::watches::WatchId;
 use crate::ids::LogIndex;
-use crate::limits::request_limits;
+use crate::limits::{LimitPolicy, request_limits};
 use crate::log::chunks::Chunk;
 use crate::log::codec::{EntryBody, Ops, decode_entry};
 use crate::mutant::{Mutant, planted};
@@ -373,7 +373,11 @@ fn execute(base: Base, ops: &[u8], headroom: u64, freed: u64) -> Option<Box<Exec
     let needed = budget.peak.saturating_sub(used + freed).max(1);
     // It has stopped early, and may need more.
     let has_stopped = result.is_err() && spare.is_some() && !knows_need;
-    let needed = Scratch::next_room(needed, most - used, headroom).filter(|_| has_stopped).unwrap_or(needed);
+    let is_guess = budget.work.scratch.exceeded_at().is_some() && limits.policy == LimitPolicy::Evict;
+    let needed = match Scratch::next_room(needed, most - used, headroom).filter(|_| has_stopped) {
+        None if is_guess => u64::MAX,
+        room => room.unwrap_or(needed),
+    };
     let reply = match result {
         Ok(_) | Err(Reply::Error(OpError::OutOfMemory)) if budget.peak > most && needed <= headroom => {
             Err(NeedsMemory(needed))

@@ -88,11 +88,14 @@ impl StateMachine {
 
     /// Estimates how much more memory a request needs than one that sets strings and has the same size. The leader
     /// makes this room first. The results of commands such as SUNIONSTORE are not known, and do not count.
-    pub fn extra_growth(&self, ops: OpsRef<'_>) -> u64 {
+    /// Only COPY needs the machine, which an apply thread may have.
+    pub fn extra_growth<'m>(ops: OpsRef<'_>, machine: impl Fn() -> Option<&'m StateMachine>) -> u64 {
         let growth = |op: Op<'_>| match op {
             Op::WriteCollections(write) => write.extra_growth(),
             Op::Run(run) => run.growth.into(),
-            Op::Copy(copy) if op.belongs_to(self.table()) => copy.extra_growth(self.table()),
+            Op::Copy(copy) => {
+                machine().filter(|m| op.belongs_to(m.table())).map_or(0, |m| copy.extra_growth(m.table()))
+            }
             Op::Restore(restore) if !restore.is_string() => restore.payload.len() as u64 * GROWTH_PER_PAYLOAD_BYTE,
             _ => 0,
         };

@@ -5,11 +5,13 @@ use crate::error::OpError;
 use crate::extras::Extras;
 use crate::extras::changes::Position;
 use crate::key::KeyRef;
+use crate::limits::LimitPolicy;
 use crate::limits::{Allowance, PLAIN_OPS, PLAIN_REPLY_BYTES, RequestLimits};
 use crate::log::codec::OpsRef;
 use crate::operation::Op;
 use crate::operation::cross_shard::Version;
 use crate::operation::expiry::EntryTime;
+use crate::operation::scratch::Scratch;
 use crate::operation::state::{Budget, Unread, View};
 use crate::operation::work::Work;
 use crate::reply::Reply;
@@ -67,6 +69,8 @@ pub struct LongRead {
     now: LogTime,
     version: LogVersion,
     position: Position,
+    /// Its shard has a memory limit, and evicts nothing for its scratch memory.
+    gets_no_room: bool,
 }
 
 impl std::fmt::Debug for LongRead {
@@ -83,11 +87,14 @@ impl LongRead {
 
     /// Takes long. `room` is as in [`StateMachine::read_within`]. A reply of more than `most` bytes is an error.
     pub fn run(self, room: usize, most: usize) -> ReadResult {
-        let LongRead { ops, mut copies, versions, time, now, version, position } = self;
+        let LongRead { ops, mut copies, versions, time, now, version, position, gets_no_room } = self;
         let Ok(ops) = OpsRef::trusted(&ops) else { return ReadResult::NeedsLog };
         let (store, extras, mut versions) = (Reader::Overlay(&copies), &Extras::default(), versions.into_iter());
         let view = View { store, access: Access::Peek, time, now, extras, version, position };
         let mut budget = Budget::long_read(room, most);
+        if gets_no_room {
+            budget.work.scratch = Scratch::limited_to(most as u64);
+        }
         let result = read_all(ops, view, &mut budget, |_| Ok(versions.next().unwrap_or(Reply::Nil)));
         match result {
             _ if !copies.take_misses().is_empty() => ReadResult::NeedsLog,
@@ -189,7 +196,16 @@ impl StateMachine {
             }
         }
         let View { now, version, position, .. } = view;
-        Ok(LongRead { ops: bytes.clone(), copies, versions, time: self.time(), now, version, position })
+        Ok(LongRead {
+            gets_no_room: self.limits.max_bytes != 0 && self.limits.policy == LimitPolicy::Refuse,
+            ops: bytes.clone(),
+            copies,
+            versions,
+            time: self.time(),
+            now,
+            version,
+            position,
+        })
     }
 
     fn view(&self, estimate: LogTime, finalised: LogVersion) -> View<'_> {

@@ -24,7 +24,7 @@ impl CompactionPass {
 
     /// Works for about 0.3 ms. Returns whether this table has more work. If not, the next step begins another one.
     ///
-    /// Call it on the thread of the table's writer, because only that thread fills the holes of its pages.
+    /// A writer on another thread may go on meanwhile.
     pub fn step(&mut self, table: &Table) -> bool {
         self.at = self.at.or_else(|| table.begin(0));
         while let Some(at) = self.at {

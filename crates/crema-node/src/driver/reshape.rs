@@ -49,8 +49,18 @@ async fn all_shards_answer(client: &Client) -> Option<()> {
     let (open, ops) = (client.open().await.ok()?, encode_ops(&[Op::DbSize(DbSize { db: 0 })]).ok()?);
     let (conn, token, target) = (open.id(), Token(0), Target::Ranges([SlotRange::ALL].into()));
     let (level, deadline) = (ReadLevel::Linearizable, client.mono().after(PATIENCE / 2));
-    let request =
-        ClientRequest { conn, token, target, write: false, level, ops, room: 1_024, deadline, planned_in: ANY_EPOCH };
+    let request = ClientRequest {
+        conn,
+        token,
+        target,
+        write: false,
+        level,
+        ops,
+        room: 1_024,
+        deadline,
+        planned_in: ANY_EPOCH,
+        is_ordered: false,
+    };
     client.submit(vec![request]).await.ok()?;
     let mut results = Vec::new();
     while !open.outbox().take(&mut results, &mut Vec::new()) && !open.outbox().is_closed() {

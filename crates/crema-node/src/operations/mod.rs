@@ -273,6 +273,7 @@ impl CacheClient {
             room: READ_ROOM,
             deadline,
             planned_in: crema_shard::ANY_EPOCH,
+            is_ordered: false,
         };
         if is_blocking {
             // The host limits waiting commands. They must not use up the budget of the others.
@@ -325,6 +326,7 @@ impl CacheClient {
             room: WAITING_ROOM,
             deadline,
             planned_in: crema_shard::ANY_EPOCH,
+            is_ordered: false,
         };
         reply_of(shared.waiting.execute(&shared.client, request, permit).await.ok_or(CacheError::Stopped)?, false)
     }

@@ -40,7 +40,7 @@ impl Reservations {
         if !shard.is_meta() && cx.replicas.get(shard).is_some() {
             cx.replicas.input(shard, &mut cx.out, |replica, _| {
                 report = replica.group_mut().backup_step(backup, step, self.until.len());
-                if replica.group().backup() == Some(backup) {
+                if replica.group().source.backup() == Some(backup) {
                     self.until.insert(shard, now.after(LEASE));
                 }
             });
@@ -50,9 +50,14 @@ impl Reservations {
 
     /// Replicas that sleep do not tick, so `Backups` does this.
     pub(super) fn tick(&mut self, cx: &mut Context, now: MonoTime) {
-        let replica = |shard: &ShardId| cx.replicas.get(*shard).filter(|replica| replica.group().backup().is_some());
+        let replica =
+            |shard: &ShardId| cx.replicas.get(*shard).filter(|replica| replica.group().source.backup().is_some());
         self.until.retain(|shard, _| replica(shard).is_some());
-        let all = self.until.keys().filter_map(replica).map(|replica| replica.group().backup_bytes());
+        let all = self
+            .until
+            .keys()
+            .filter_map(replica)
+            .map(|replica| replica.group().source.kept_bytes(replica.group().state()));
         let (least, most) = all.fold((0, 0), |sum, bytes| (sum.0 + bytes.0, sum.1 + bytes.1));
         // Only the shell sees what large collections really share. It lowers the share when memory is short.
         let bytes: u64 = if cx.share < WHOLE_SHARE { most } else { least };

@@ -10,6 +10,7 @@
 mod blocking;
 mod changes;
 mod channels;
+mod coordinators;
 pub(crate) mod gateway;
 mod messages;
 mod relaxed;
@@ -58,6 +59,7 @@ pub(crate) struct Clients {
     next_round: u64,
     /// Chains with a write that failed before the gateway. The gateway's writes are earlier ones, so they continue.
     broken_chains: Chains,
+    coordinators: coordinators::CoordinatorChoice,
     /// For requests, on the link to each peer.
     rooms: BTreeMap<NodeId, Room>,
     messages: Messages,
@@ -76,6 +78,7 @@ impl Clients {
             followers: RelaxedReads::default(),
             next_round: 0,
             broken_chains: Chains::default(),
+            coordinators: Default::default(),
             rooms: BTreeMap::new(),
             messages: Messages::default(),
             messages_first: false,
@@ -146,6 +149,12 @@ impl Clients {
             let of_clients = cx.out.host.results.extract_if(.., |result| result.requester.client().is_some());
             cx.out.completions.extend(of_clients.filter_map(ShardResult::into_completion));
             self.dispatcher.take_results(&mut cx.out.completions, |conn| self.gateway.account(conn));
+            for (conn, ops, result) in self.dispatcher.take_failed() {
+                self.broken_chains.fail(Requester::Client(conn), &ops);
+                if result == ClientResult::Unknown {
+                    self.coordinators.keep(Requester::Client(conn), now.mono);
+                }
+            }
             if !self.send_parts(cx, now) {
                 return any;
             }
@@ -155,7 +164,12 @@ impl Clients {
 
     /// Takes a request that needs no dispatcher. Its result goes to [`crate::effect::HostWork::results`].
     pub(crate) fn submit_to_shard(&mut self, cx: &mut Context, now: Now, mut request: ShardRequest) {
-        let refusal = match self.gateway.receiver_of(request.to) {
+        if request.to == Destination::CrossShard {
+            let chosen = self.coordinators.choose((cx, self.dispatcher.map(), &self.gateway), &request, now);
+            request.to = Destination::Coordinator(chosen.coordinator);
+            request.requester.client().filter(|_| chosen.must_drain).inspect(|conn| self.dispatcher.drain(*conn));
+        }
+        let refusal = match request.to.receiver() {
             _ if request.ops.len() > PLAIN_OPS && !cx.allows_large() && needs_large(&request.ops) => {
                 Some(Refusal::TooLarge)
             }
@@ -183,7 +197,7 @@ impl Clients {
     fn submit_write(&mut self, cx: &mut Context, request: ShardRequest, now: Now) {
         match (Block::of_request(CrossShard::inner(&request.ops)), request.to) {
             (None, _) => return self.gateway.submit(request, &mut cx.out.host.results),
-            (Some(block), Destination::CrossShard) => {
+            (Some(block), Destination::CrossShard | Destination::Coordinator(_)) => {
                 self.with_cross_shard_waits(cx, now, |waits, at| waits.begin(&request, block, at));
             }
             (Some(block), Destination::Shard(shard)) => self.waits.begin(&request, shard, block, now.mono, &mut cx.out),
@@ -199,7 +213,9 @@ impl Clients {
         act: impl FnOnce(&mut CrossShardWaits, &mut At<'_>),
     ) {
         let (waits, map, out) = (&mut self.waits, self.dispatcher.map(), &mut cx.out);
-        act(&mut self.cross_shard_waits, &mut At { now: now.mono, waits, map, out });
+        let has_ranks =
+            cx.state.as_ref().is_some_and(|state| state.cluster_version >= crema_core::version::RANK_VERSION);
+        act(&mut self.cross_shard_waits, &mut At { now: now.mono, waits, map, out, has_ranks });
     }
 
     /// Call this at once, so that later commands of clients follow these requests. Returns whether there were any.
@@ -213,7 +229,7 @@ impl Clients {
     }
 
     fn submit_relaxed(&mut self, cx: &mut Context, request: ShardRequest, level: ReadLevel, now: Now) {
-        let (mut due, shard) = (Due::default(), self.gateway.receiver_of(request.to));
+        let (mut due, shard) = (Due::default(), request.to.receiver());
         let follows = cx.replicas.get(shard).is_some_and(|r| !r.cannot_serve() && !r.leadership().leads);
         match level {
             ReadLevel::Local => due.answer.push(request),
@@ -228,7 +244,7 @@ impl Clients {
     fn settle_relaxed(&mut self, cx: &mut Context, due: Due) {
         let Due { answer, mut linearizable } = due;
         for request in answer {
-            let shard = self.gateway.receiver_of(request.to);
+            let shard = request.to.receiver();
             let splits = self.gateway.splits(shard);
             match cx
                 .replicas
@@ -316,8 +332,9 @@ impl Clients {
     }
 
     /// Once at the end of each poll.
-    pub(crate) fn end_poll(&mut self, cx: &mut Context) {
+    pub(crate) fn end_poll(&mut self, cx: &mut Context, now: Now) {
         self.dispatcher.take_done(&mut cx.out.completions);
+        self.coordinators.end_poll(&self.gateway, now.mono);
     }
 
     /// Takes the answer of a shard. Returns what a refusal says about the leader.

@@ -6,7 +6,7 @@ use crate::cluster::table::{Lineage, MetaState};
 use crate::context::Context;
 use crate::message::{ASKED_AT_ONCE, Control};
 use crema_core::version::LARGE_VERSION;
-use crema_core::{MonoTime, NodeId, Now, ShardId, Slot};
+use crema_core::{MonoTime, NodeId, Now, ShardId};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -120,7 +120,7 @@ impl Clients {
         let has_merged =
             before.ids() > 0 && (0..cx.lineage.ids()).map(ShardId).any(|id| has_ended(id) && before.end(id).is_none());
         self.dispatcher.set_map(state.slots(), state.epoch);
-        self.gateway.set_shards(state.shards.len(), self.dispatcher.map().shard_of(Slot::FIRST).unwrap_or_default());
+        self.gateway.set_shards(state.shards.len());
         if has_merged {
             self.dispatcher.note_merge(state.epoch);
         }

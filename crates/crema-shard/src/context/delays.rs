@@ -49,6 +49,11 @@ impl LongWork {
         self.working.contains(shard, now) || self.waiting.contains(shard, now)
     }
 
+    /// The same while any shard works. Two that wait for each other would otherwise renew their reports for ever.
+    pub(crate) fn is_behind_work(&self, shard: ShardId, now: MonoTime) -> bool {
+        self.delays(shard, now) && self.working.all(now).next().is_some()
+    }
+
     pub(crate) fn delayed(&self, now: MonoTime) -> BTreeSet<ShardId> {
         self.working.all(now).chain(self.waiting.all(now)).collect()
     }

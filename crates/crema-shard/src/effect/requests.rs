@@ -54,9 +54,10 @@ impl Hash for Requester {
 pub enum Destination {
     /// The shard that owns all its slots.
     Shard(ShardId),
-    /// The first shard, as the coordinator of a cross-shard transaction. With a session of their own, such requests
-    /// delay no other write of that shard.
+    /// Any coordinator of a cross-shard transaction. The host chooses one before the gateway gets the request.
     CrossShard,
+    /// The chosen one. With a session of their own, such requests delay no other write of that shard.
+    Coordinator(ShardId),
 }
 
 impl Destination {
@@ -64,6 +65,15 @@ impl Destination {
     #[inline]
     pub fn shard(self) -> Option<ShardId> {
         if let Destination::Shard(shard) = self { Some(shard) } else { None }
+    }
+
+    /// The shard whose leader gets the request.
+    #[inline]
+    pub(crate) fn receiver(self) -> ShardId {
+        match self {
+            Destination::Shard(shard) | Destination::Coordinator(shard) => shard,
+            Destination::CrossShard => unreachable!("the host chooses a coordinator first"),
+        }
     }
 }
 

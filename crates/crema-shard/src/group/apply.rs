@@ -61,8 +61,8 @@ impl Group {
                 self.begin_entry(entry, &mut on_applied, now, out)?;
             }
         }
-        if may_lend {
-            self.begin_waiting(&mut on_applied, now, out)?;
+        if may_lend && !self.state.is_applying() {
+            self.continue_applying(on_applied, now, out)?;
         }
         self.note_applied(now);
         Ok(())
@@ -87,41 +87,25 @@ impl Group {
             let Some(progress) = self.data_mut().map(StateMachine::resume) else { return Ok(()) };
             self.take_progress(progress, &mut on_applied, out)?;
         }
-        self.begin_waiting(&mut on_applied, now, out)?;
-        self.note_applied(now);
-        Ok(())
-    }
-
-    /// Entries that are worth a loan wait for the end of the round.
-    fn begin_waiting(&mut self, on_applied: &mut impl OnApplied, now: Now, out: &mut Effects) -> Result<(), Failure> {
-        if self.entries_to_lend() == 0 {
-            let left = self.applying.left_after_round();
-            while let Some(entry) = self.applying.next(left) {
-                self.begin_entry(entry, on_applied, now, out)?;
-            }
+        // Entries that are worth a loan wait for the end of the round.
+        let left = if self.entries_to_lend() == 0 { self.applying.left_after_round() } else { usize::MAX };
+        while let Some(entry) = self.applying.next(left) {
+            self.begin_entry(entry, &mut on_applied, now, out)?;
         }
+        self.note_applied(now);
         Ok(())
     }
 
     // ---- apply threads -----------------------------------------------------------------------------------------
 
-    /// Call this before a round. Entries with so much work are worth a loan; `None` if the parts above need the machine.
-    pub(crate) fn allow_loans(&mut self, least_work: Option<usize>) {
-        self.lending.least_work = least_work;
-    }
-
     fn entries_to_lend(&self) -> usize {
-        let (Some(_), Machine::Data(data)) = (self.lending.least_work, &self.state.machine) else { return 0 };
         // A holder marks the keys of new entries before it acknowledges them, and that needs the machine.
-        let is_needed = self.follower_lease.is_held() && !planted(Mutant::HolderLends)
-            || self.state.tracks()
-            || self.state.is_prepared()
-            || data.version() < self.raft.version()
+        let is_needed = self.lending.least_work.is_none()
+            || self.follower_lease.is_held() && !planted(Mutant::HolderLends)
             || self.receiver.incoming()
-            || self.receiver.installs(&self.raft)
-            || self.raft.is_transferring();
-        let is_next = self.applying.ready().next().is_some_and(|entry| entry.index == data.applied().0 + 1);
-        if is_next && !is_needed { self.lending.choose(self.applying.ready()) } else { 0 }
+            || self.receiver.installs(&self.raft);
+        let (false, Machine::Data(machine)) = (is_needed, &self.state.machine) else { return 0 };
+        self.lending.choose(machine, &self.raft, self.applying.ready())
     }
 
     /// The last step of a round. Until [`Group::reclaim`], only Raft may work.

@@ -34,7 +34,7 @@ pub struct MayBegin {
 
 /// The backup that has reserved the replica, if any.
 #[derive(Default)]
-pub(super) struct BackupSource(Option<Source>);
+pub struct BackupSource(Option<Source>);
 
 struct Source {
     backup: u64,
@@ -58,7 +58,7 @@ enum Stage {
 
 impl BackupSource {
     /// The backup for which it is reserved.
-    pub(super) fn backup(&self) -> Option<u64> {
+    pub fn backup(&self) -> Option<u64> {
         self.0.as_ref().filter(|source| !matches!(source.stage, Stage::Ended(_))).map(|source| source.backup)
     }
 
@@ -164,7 +164,7 @@ impl BackupSource {
     }
 
     /// The least and the most bytes of the values that only its backup keeps.
-    pub(super) fn kept_bytes(&self, state: &AppliedState) -> (u64, u64) {
+    pub(crate) fn kept_bytes(&self, state: &AppliedState) -> (u64, u64) {
         state.machine.data().filter(|_| self.backup().is_some()).map_or((0, 0), |machine| machine.snapshot_old_bytes())
     }
 

@@ -114,6 +114,7 @@ impl Grants {
             // raft-rs can commit so far without a further acknowledgement.
             let others = raft.raw.raft.prs().iter().filter(|(other, _)| **other != raft.id.0);
             let index = others.map(|(_, progress)| progress.matched).fold(raft.committed().0, u64::max);
+            let index = if planted(Mutant::GrantAfterAppended) { index } else { index.max(leading.reported_early.0) };
             send_lease_step(raft, state, id.0, LeaseStep::Grant(asked, index), now, out);
         }
     }

@@ -9,6 +9,8 @@ use crema_core::mutant::{Mutant, planted};
 
 #[derive(Default)]
 pub(super) struct LeaderState {
+    /// Another node may count this entry as committed before this leader does.
+    pub(super) reported_early: LogIndex,
     pub(super) lease: Lease,
     pub(super) pacing: Pacing,
     pub(super) state_quorum: StateQuorum,

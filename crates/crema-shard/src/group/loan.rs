@@ -8,6 +8,7 @@
 //! Raft needs only an [`Outline`] meanwhile. All other work first waits for the machine, or applies the entries itself if
 //! no thread has begun. So no result depends on when the thread runs.
 
+use super::raft_node::RaftNode;
 use crema_core::log::codec::{EntryBody, Ops};
 use crema_core::task::{Runner, Task};
 use crema_core::{CorruptEntry, LogIndex, LogTime, Now, Op, Progress, Published, StateMachine, Term, decode_entry};
@@ -19,7 +20,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 /// What each command costs beside its counted work, in the units of [`crema_core::Applied::work`]: about 1 µs.
 const COMMAND_WORK: usize = 64;
 /// Waking a thread and hearing from it costs about half of this.
-pub const LEAST_LENT_WORK: usize = 24 * COMMAND_WORK;
+pub const LEAST_LENT_WORK: usize = 32 * COMMAND_WORK;
 /// A thread begins no further entry after about 2 ms, because a tick waits for it.
 const MOST_LENT_WORK: usize = 2048 * COMMAND_WORK;
 /// Of a key in an entry that removes it.
@@ -27,9 +28,9 @@ const VICTIM_BYTES: usize = 16;
 
 /// Decides which entries are worth a loan.
 #[derive(Debug, Default)]
-pub(super) struct Lending {
+pub(crate) struct Lending {
     /// `None` without apply threads, and while the replica needs its machine.
-    pub(super) least_work: Option<usize>,
+    pub(crate) least_work: Option<usize>,
     /// The counted work of a recent command.
     work_per_command: usize,
 }
@@ -41,8 +42,20 @@ impl Lending {
     }
 
     /// How many of the first entries a thread should apply.
-    pub(super) fn choose<'e>(&self, entries: impl Iterator<Item = &'e Entry>) -> usize {
-        let Some(least) = self.least_work else { return 0 };
+    pub(super) fn choose<'e>(
+        &self,
+        machine: &StateMachine,
+        raft: &RaftNode,
+        entries: impl Iterator<Item = &'e Entry>,
+    ) -> usize {
+        let is_usual = machine.trackers().is_empty()
+            && machine.prepared().is_none()
+            && machine.version() >= raft.version()
+            && !raft.is_transferring();
+        let Some(least) = self.least_work.filter(|_| is_usual) else { return 0 };
+        // A snapshot may have passed the first ones.
+        let entries =
+            entries.zip(machine.applied().0 + 1..).map_while(|(entry, next)| (entry.index == next).then_some(entry));
         let (mut count, mut work) = (0, 0);
         for commands in entries.map_while(plain_commands) {
             (count, work) = (count + 1, work + commands * (COMMAND_WORK + self.work_per_command));

@@ -52,7 +52,7 @@ pub mod transfer;
 mod unpersisted;
 
 pub(crate) use apply::{AppliedEntry, Failure, OnApplied};
-pub use backup::MayBegin;
+pub use backup::{BackupSource, MayBegin};
 pub use clock::GroupClock;
 pub use disk::Disk;
 pub use lease::ReadMode;
@@ -85,7 +85,8 @@ pub struct Group {
     raft: RaftNode,
     state: AppliedState,
     leading: Option<leader_state::LeaderState>,
-    counts: ReplicaCounts,
+    /// What it has done so far.
+    pub counts: ReplicaCounts,
 
     // The way of entries and states.
     unpersisted: unpersisted::Unpersisted,
@@ -93,10 +94,11 @@ pub struct Group {
     durable: u64,
     disk: Disk,
     applying: applying::Applying,
-    lending: loan::Lending,
+    pub(crate) lending: loan::Lending,
     sender: snapshot_sender::SnapshotSender,
     receiver: snapshot_receiver::SnapshotReceiver,
-    source: backup::BackupSource,
+    /// Its part in a backup.
+    pub source: BackupSource,
 
     // Members and elections.
     membership: membership::Membership,
@@ -334,15 +336,6 @@ impl Group {
         &mut self.disk
     }
 
-    /// What it has done so far.
-    pub fn counts(&self) -> ReplicaCounts {
-        self.counts
-    }
-
-    pub(crate) fn counts_mut(&mut self) -> &mut ReplicaCounts {
-        &mut self.counts
-    }
-
     pub(crate) fn shard(&self) -> ShardId {
         self.raft.shard
     }
@@ -469,11 +462,6 @@ impl Group {
         }
     }
 
-    /// The backup for which it is reserved.
-    pub fn backup(&self) -> Option<u64> {
-        self.source.backup()
-    }
-
     /// So many replicas of the node are `reserved`.
     pub(crate) fn backup_step(&mut self, backup: u64, step: BackupStep, reserved: usize) -> Option<BackupReport> {
         self.source.step(&mut self.raft, &mut self.state, &self.disk, &mut self.sender, (backup, step), reserved)
@@ -481,11 +469,6 @@ impl Group {
 
     pub(crate) fn end_backup(&mut self, why: BackupEnd) {
         self.source.end(&mut self.state, why);
-    }
-
-    /// The least and the most bytes of the values that only its backup keeps.
-    pub(crate) fn backup_bytes(&self) -> (u64, u64) {
-        self.source.kept_bytes(&self.state)
     }
 
     /// Ends all that reads a snapshot of the state.

@@ -326,6 +326,19 @@ impl RaftNode {
             && !self.members.has_quorum(|voter| !pair.contains(&voter.id))
     }
 
+    /// The voter on that node, if it makes a majority with this one, and the members stay as they are.
+    pub(super) fn majority_with(&self, node: NodeId) -> Option<ReplicaId> {
+        let other = self.members.voters.iter().find(|voter| voter.node == node && voter.id != self.id)?.id;
+        let is_majority = self.members.has_quorum(|voter| [self.id, other].contains(&voter.id));
+        (is_majority && !self.members.is_joint() && !self.has_unapplied_change()).then_some(other)
+    }
+
+    /// Whether it is this replica, has that entry on its disk, and has voted for no later leader before.
+    pub(crate) fn has_durable(&self, replica: ReplicaId, term: Term, index: LogIndex) -> bool {
+        let (log, is_member) = (&self.raw.raft.raft_log, (self.id, self.term()) == (replica, term));
+        is_member && !self.cannot_serve() && log.persisted >= index.0 && log.match_term(index.0, term.0)
+    }
+
     /// Drops the message if the receiver is unknown.
     pub(super) fn send(&self, to: ReplicaId, log_time: u64, body: Body, out: &mut Effects) {
         let envelope = Envelope { shard: self.shard, log_time, floor: 0, body };

@@ -13,7 +13,7 @@ use crate::message::{Body, Envelope, announce};
 use bytes::Bytes;
 use crema_core::log::snapshot::SnapshotStep;
 use crema_core::mutant::{Mutant, planted};
-use crema_core::{LogIndex, MonoTime, Now};
+use crema_core::{LogIndex, MonoTime, NodeId, Now, ReplicaId};
 use raft::ReadState;
 use raft::eraftpb::{Entry, Message, MessageType};
 
@@ -133,6 +133,14 @@ impl Group {
         } else {
             0
         }))
+    }
+
+    /// The replica on that node, if this entry needs no other one: no vote, no holder, and no cache of a client. A later
+    /// holder must then have the entry.
+    pub(crate) fn commit_with(&mut self, node: NodeId, index: LogIndex) -> Option<ReplicaId> {
+        let other = self.raft.majority_with(node).filter(|_| !self.grants.has_holders() && !self.state.tracks())?;
+        self.leading.as_mut()?.reported_early = index;
+        Some(other)
     }
 
     /// The last work of a round: a shorter log, one chunk of a snapshot and of a checkpoint, and the leases for followers.

@@ -136,6 +136,7 @@ impl Net {
             room: 1024,
             deadline,
             planned_in: crate::ANY_EPOCH,
+            is_ordered: false,
         };
         self.hosts.get_mut(&NodeId(node)).unwrap().submit(self.now, request);
         (NodeId(node), token.0)

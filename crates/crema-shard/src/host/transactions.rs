@@ -115,8 +115,12 @@ impl Transactions {
         working.extend(cx.replicas.led().filter(|led| led.leader.does_long_work()).map(|led| led.group.shard()));
         working.extend(cx.links.bulky().map(|(_, shard, ..)| shard));
         for (own, awaited) in self.coordinators.awaited() {
-            if working.contains(&own) || awaited.into_iter().any(|shard| cx.long_work.working.contains(shard, now.mono))
-            {
+            // Its own report says that the shards wait which it has locked.
+            let is_delayed = |(shard, is_locked)| match is_locked {
+                true => cx.long_work.working.contains(shard, now.mono),
+                false => cx.long_work.is_behind_work(shard, now.mono),
+            };
+            if working.contains(&own) || awaited.into_iter().any(is_delayed) {
                 waiting.extend(self.coordinators.participants_of(own).chain([own]));
             }
         }

@@ -271,7 +271,7 @@ impl Report<'_> {
             let own = self.cx.replicas.get(shard).map(|r| {
                 let sizes = r.machine().data().map(|m| (m.keys(), m.bytes(), m.table().types(), m.removed()));
                 let (keys, bytes, types, removed) = sizes.unwrap_or_default();
-                let counts = r.group().counts();
+                let counts = r.group().counts;
                 OwnReplica {
                     applied: r.applied(),
                     digest: r.group().state().digest(),

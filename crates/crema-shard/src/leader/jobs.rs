@@ -13,10 +13,13 @@ use crate::effect::Effects;
 use crate::group::Group;
 use crate::input::JobId;
 use crate::message::{Answer, Ticket};
-use crema_core::limits::MAX_JOB_REQUESTS;
+use crema_core::limits::{MAX_JOB_REQUESTS, MAX_TXN_REQUESTS};
 use crema_core::log::codec::{EntryBody, Ops};
 use crema_core::mutant::{Mutant, planted};
+use crema_core::operation::blocking::Block;
+use crema_core::operation::cross_shard::CrossShard;
 use crema_core::script_job::{Job, JobRequest, JobResult, Predecessor, Reserve};
+use crema_core::version::RANK_VERSION;
 use crema_core::{Now, Op, OpError, Outcome, Reply, Run, SessionTag, SlotRange, decode_entry};
 
 /// The first writes of a queue. They stay there until their `Decide` is proposed.
@@ -130,7 +133,13 @@ impl Leader {
     ) {
         let Some(machine) = group.data() else { return };
         let (requests, stamp) = (
-            self.scripts.job_requests(group, &self.queues, Source::Shard, writes, OpError::ScriptsBusy),
+            self.scripts.job_requests(
+                group,
+                &self.queues,
+                Source::Shard,
+                writes.min(MAX_JOB_REQUESTS),
+                OpError::ScriptsBusy,
+            ),
             group.stamp(now),
         );
         let (writes, wall_offset, reserve) =
@@ -203,7 +212,12 @@ impl Leader {
             true => is_refused(write),
             false => source == Source::CrossShard || JobRequest::fits_txn(&write.ops),
         };
-        let writes = queue.writes().take(if only_one { 1 } else { MAX_JOB_REQUESTS }).take_while(fits).count();
+        let takes_more = source == Source::CrossShard && group.raft().version().at_least(RANK_VERSION);
+        let has_room = |(count, write): &(usize, &QueuedWrite)| {
+            *count < MAX_JOB_REQUESTS || takes_more && Block::of_request(CrossShard::inner(&write.ops)).is_none()
+        };
+        let first = queue.writes().take(if only_one { 1 } else { MAX_TXN_REQUESTS }).take_while(fits);
+        let writes = first.enumerate().take_while(has_room).count();
         Some(Batch { source, taken: queue.taken, writes, is_refused: first_is_refused })
     }
 
@@ -233,7 +247,7 @@ impl Leader {
             group,
             &self.queues,
             batch.source,
-            if takes_all { usize::MAX } else { batch.writes },
+            if takes_all { MAX_JOB_REQUESTS } else { batch.writes },
             late,
         );
         let writes = Some(requests.len()).filter(|_| self.queues[batch.source].taken == batch.taken)?;

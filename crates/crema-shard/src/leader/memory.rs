@@ -151,11 +151,8 @@ impl Memory {
                     // The first chunk takes the memory of all. A string in pages needs a little more.
                     Some(Op::UploadChunk(chunk)) => u64::from(chunk.at == 0) * (chunk.total + chunk.total / 8),
                     first => {
-                        // Runs must not wait for a lent machine.
-                        let (keys, growth) = match first {
-                            Some(Op::Run(run)) => (run.count as usize, run.growth.into()),
-                            _ => (parsed.len(), group.data().map_or(0, |machine| machine.extra_growth(parsed))),
-                        };
+                        let keys = if let Some(Op::Run(run)) = first { run.count as usize } else { parsed.len() };
+                        let growth = StateMachine::extra_growth(parsed, || group.data());
                         ops.len() as u64 * 3 / 2 + keys as u64 * KEY_OVERHEAD + growth
                     }
                 }

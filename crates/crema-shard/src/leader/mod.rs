@@ -267,7 +267,7 @@ impl Leader {
                 self.scripts.applied(index, outcomes.iter().map(executed).sum());
                 for (ticket, outcome) in tickets.iter().zip(outcomes) {
                     let commands = if let Outcome::Reply(reply) = &outcome { reply.commands() } else { 1 };
-                    group.counts_mut().writes += u64::from(commands);
+                    group.counts.writes += u64::from(commands);
                     self.answer(group, *ticket, Answer::Outcome(outcome), now, out);
                 }
                 out.host.committed.push((group.shard(), proposed, tickets));

@@ -45,9 +45,10 @@ impl Leader {
         !self.queues.shard.has_scripts() && self.queues.cross_shard.is_empty() && self.unproposed.is_none()
     }
 
-    /// Proposes the queue while the machine is lent, unless a check would need that.
+    /// Proposes the queue while the machine is lent, unless a check would need that. Before a message, a whole round must
+    /// stop the readers on other threads.
     pub(crate) fn propose_unchecked(&mut self, group: &mut Group, now: Now, out: &mut Effects) {
-        let is_open = self.has_only_plain_writes() && !self.is_reshaping(group);
+        let is_open = self.has_only_plain_writes() && !self.is_reshaping(group) && !self.publishing.expects_run;
         if is_open && self.memory.is_unlimited() && group.raft().log_room().is_none() {
             let queue = self.queues.shard.take_all();
             self.propose_queued(group, queue, now, out);

@@ -177,7 +177,7 @@ impl Reading {
             self.rounds.take_all(&mut ready);
             group.lease_used();
         }
-        let counts = group.counts_mut();
+        let counts = &mut group.counts;
         counts.indexed += indexed as u64;
         counts.leased += (ready.len() - indexed) as u64;
         ready

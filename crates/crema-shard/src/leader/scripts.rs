@@ -7,7 +7,6 @@ use crate::effect::Effects;
 use crate::group::Group;
 use crate::input::JobId;
 use crate::timing::Timing;
-use crema_core::limits::MAX_JOB_REQUESTS;
 use crema_core::mutant::{Mutant, planted};
 use crema_core::script_job::{Job, JobRequest, JobResult, Stop, StopSignal, WriteSetSlot};
 use crema_core::{LogIndex, OpError};
@@ -207,7 +206,7 @@ impl JobScheduler {
             ops: write.ops.clone(),
             refusal: self.refusal_of(group, write, late),
         };
-        let mut requests: Vec<_> = queues[source].writes().map(request).take(writes.min(MAX_JOB_REQUESTS)).collect();
+        let mut requests: Vec<_> = queues[source].writes().map(request).take(writes).collect();
         // Errors must not wait for a further script, which may be long, too.
         if let Some(last) = requests.iter().rposition(|request| request.refusal.is_some()) {
             requests.truncate(last + 1);

@@ -6,13 +6,13 @@ use crema_core::extras::changes::Position;
 use crema_core::extras::script_clock::ScriptClock;
 use crema_core::log::commit::checked_effects;
 use crema_core::script_job::LockedShard;
-use crema_core::{CodecError, OpsRef, ShardId, TxnId};
+use crema_core::{CodecError, LogIndex, OpsRef, ReplicaId, ShardId, Term, TxnId};
 use serde::{Deserialize, Serialize};
 
 /// What a shard's leader should do for a job.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TxnStep {
-    /// To the first shard: answer when the job may ask for locks. A repetition keeps the place.
+    /// Before cluster version 16, to the first shard: answer when the job may ask for locks. A repetition keeps the place.
     GlobalLock,
     /// The job asks for no further locks.
     ReleaseGlobalLock,
@@ -49,6 +49,15 @@ pub enum TxnStep {
         /// The shard that asks.
         participant: ShardId,
     },
+    /// As [`TxnStep::Lock`], without the global lock. Needs cluster version 16.
+    RankedLock {
+        /// Bytes of memory to make free first.
+        room: u64,
+        /// The lock ends after so many milliseconds without a renewal.
+        for_ms: u32,
+        /// The lower rank wins, and then the lower coordinator. [`TxnStep::Lock`] has rank 0.
+        rank: u64,
+    },
 }
 
 /// The answer to a [`TxnStep`].
@@ -78,6 +87,19 @@ pub enum TxnReport {
     },
     /// As [`TxnReport::Locked`], from a shard whose scripts have used TIME. Needs cluster version 16.
     LockedAfter(Box<LockedShard>, ScriptClock),
+    /// A transaction with this rank waits for the lock. The owner must not wait for another one. It answers only
+    /// [`TxnStep::RankedLock`], like the next one.
+    Wanted(u64),
+    /// `Prepare` is durable at the leader, which answers no read until it has applied it. It is committed as soon as
+    /// this replica on the coordinator's node has it, too.
+    Appended {
+        /// Makes a majority with the leader.
+        replica: ReplicaId,
+        /// Of the leader.
+        term: Term,
+        /// Of the entry.
+        index: LogIndex,
+    },
 }
 
 impl TxnReport {

@@ -41,6 +41,7 @@ impl Node {
             room: 0,
             deadline: MonoTime(9),
             planned_in: crate::ANY_EPOCH,
+            is_ordered: false,
         };
         let (deliveries, done) = (&mut self.deliveries, &mut self.done);
         let at = At { now: MonoTime(1), account: Some(&self.account) };

@@ -6,7 +6,7 @@ use crate::group::{Activity, Group};
 use crate::leader::{EndedProcesses, Leader};
 use crate::reshape::merge::Seal;
 use crate::reshape::split::WantedSplit;
-use crate::txn::{Granted, Participant};
+use crate::txn::{Granted, Led, Participant};
 use crema_core::{Now, Term};
 
 /// It ends as a whole with the leadership.
@@ -71,14 +71,14 @@ impl Leading {
     }
 
     pub(super) fn activity(&self, group: &Group) -> Activity {
-        let is_idle = self.leader.is_idle(group) && self.participant.is_idle() && !group.state().is_prepared();
+        let is_idle = Led { group, leader: &self.leader, participant: &self.participant }.is_idle();
         if is_idle { Activity::Idle } else { Activity::Busy }
     }
 
     /// Whether a round has something to do.
     pub(super) fn has_work(&self, group: &Group) -> bool {
         self.leader.has_queued() && WriteGate::may_open_in_round(&self.participant, &self.leader, group)
-            || self.participant.has_work()
+            || self.participant.has_work(group)
             || self.leader.has_reads_to_do()
     }
 }

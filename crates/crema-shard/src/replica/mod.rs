@@ -303,7 +303,9 @@ impl Replica {
 
     fn publish(&mut self, now: Now) {
         // A holder learns of a commit only when the caches of clients are invalidated.
-        let are_current = self.leader().is_none_or(|leader| leader.caches_are_current(&self.group, now.mono));
+        let are_current = self.led().is_none_or(|Led { group, leader, participant }| {
+            leader.caches_are_current(group, now.mono) && !participant.delays_reads()
+        });
         self.group.publish(are_current, now);
     }
 

@@ -31,7 +31,7 @@ impl Replica {
             return self.run_raft(now, out, persist);
         }
         let may_lend = |_: &usize| self.leading.as_deref().is_none_or(Leading::has_only_plain_writes);
-        self.group.allow_loans(self.least_lent_work.filter(may_lend));
+        self.group.lending.least_work = self.least_lent_work.filter(may_lend);
         if let Some((missing, withheld)) = self.group.install_requested(out)? {
             self.children.add_passed(&self.group, missing, out);
             self.apply(withheld, now, out)?;
@@ -49,7 +49,8 @@ impl Replica {
         while self.take_ready(now, out, persist)? {
             self.answer_reads(now, rooms, out);
         }
-        if let Some((Leading { leader, .. }, group)) = self.led_mut() {
+        if let Some((Leading { leader, participant, .. }, group)) = self.led_mut() {
+            participant.report_appended(group, out);
             leader.release_answers(group, now.mono, out);
             out.host.coordinators.extend(leader.has_cross_shard_requests().then(|| group.shard()));
         }
@@ -90,7 +91,9 @@ impl Replica {
 
     #[inline]
     fn answer_reads(&mut self, now: Now, rooms: &mut AnswerRooms, out: &mut Effects) {
-        self.led_mut().into_iter().for_each(|(leading, group)| leading.leader.answer_reads(group, rooms, now, out));
+        if let Some((leading, group)) = self.led_mut().filter(|(leading, _)| !leading.participant.delays_reads()) {
+            leading.leader.answer_reads(group, rooms, now, out);
+        }
     }
 
     /// Also begins a round for the reads that are left.

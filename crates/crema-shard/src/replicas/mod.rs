@@ -222,7 +222,7 @@ impl Replicas {
 
     /// The sums over all replicas.
     pub fn counts(&self) -> ReplicaCounts {
-        self.iter().map(|r| r.group().counts()).fold(ReplicaCounts::default(), |a, b| ReplicaCounts {
+        self.iter().map(|r| r.group().counts).fold(ReplicaCounts::default(), |a, b| ReplicaCounts {
             leased: a.leased + b.leased,
             indexed: a.indexed + b.indexed,
             rounds: a.rounds + b.rounds,

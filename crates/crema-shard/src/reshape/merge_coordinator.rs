@@ -145,7 +145,7 @@ impl MergeCoordinator {
             Phase::Idle if !is_busy => {
                 attempt.job =
                     node.with(pair[0], |participant, _, group, _| participant.next_id(group)).flatten().ok_or(Abort)?;
-                attempt.phase = Phase::GlobalLock { is_granted: false };
+                attempt.phase = Phase::GlobalLock { is_granted: has_ranks(node) };
                 send_to_first(node, attempt.job, TxnStep::GlobalLock);
             }
             Phase::GlobalLock { is_granted: true } => {
@@ -182,5 +182,12 @@ fn leaders_of(node: &impl Shards, [left, right]: [ShardId; 2]) -> Option<Pair<'_
 
 /// The first shard has the global lock.
 fn send_to_first(node: &mut impl Shards, job: TxnId, step: TxnStep) {
-    node.send(node.slots().shard_of(Slot::FIRST).unwrap_or_default(), job, step);
+    if !has_ranks(node) {
+        node.send(node.slots().shard_of(Slot::FIRST).unwrap_or_default(), job, step);
+    }
+}
+
+/// Then a merge needs no global lock. Its locks have the lowest rank.
+fn has_ranks(node: &impl Shards) -> bool {
+    node.table().is_some_and(|state| state.cluster_version >= crema_core::version::RANK_VERSION)
 }

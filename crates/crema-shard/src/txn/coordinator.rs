@@ -5,6 +5,9 @@
 //!              each of these --a shard fails or is too slow--> abort, and try again with the next tick
 //! ```
 //!
+//! **Ranks.** Coordinators ask for their locks at once. One that waits while a lower rank wants one of its own locks gives
+//! them all up (wound-wait). Before cluster version 16, the global lock lets one at a time ask instead.
+//!
 //! **Slow shards.** An attempt that waits for one shard pauses all the others that it locks. So it gives up soon. The next
 //! attempt first waits for the shards that were *late*, and locks nothing else meanwhile.
 
@@ -20,7 +23,8 @@ use crema_core::error::Unavailable;
 use crema_core::extras::script_clock::ScriptClock;
 use crema_core::mutant::{Mutant, planted};
 use crema_core::script_job::{Answer, Executed, JobResult, LockTimes, LockedShard, Opened, Question};
-use crema_core::{MonoTime, Now, OpError, ShardId, Slot, SlotRange, TxnId};
+use crema_core::version::RANK_VERSION;
+use crema_core::{LogIndex, MonoTime, Now, OpError, ReplicaId, ShardId, Slot, SlotRange, Term, TxnId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -39,6 +43,8 @@ pub(super) struct Coordinator {
     shard: ShardId,
     attempt: Option<Box<Attempt>>,
     patience: Duration,
+    /// Of its next attempt. It rises with each commit, so no other coordinator loses for ever.
+    rank: u64,
     /// After an abort.
     waits_for_tick: bool,
     late: BTreeSet<ShardId>,
@@ -70,6 +76,10 @@ struct Attempt {
     /// When its job began to run.
     running_since: Option<MonoTime>,
     has_failed: bool,
+    /// `None` before cluster version 16.
+    rank: Option<u64>,
+    /// The rank of a transaction that waits for one of its locks, and wins.
+    wanted_by: Option<u64>,
 }
 
 enum Phase {
@@ -96,6 +106,8 @@ struct Member {
     is_opened: bool,
     /// The number of the last [`TxnStep::Execute`].
     steps: u32,
+    /// See [`TxnReport::Appended`].
+    appended: Option<(ReplicaId, Term, LogIndex)>,
 }
 
 /// The attempt cannot commit.
@@ -108,6 +120,7 @@ impl Coordinator {
             shard,
             attempt: None,
             patience: LEAST_PATIENCE,
+            rank: 1,
             waits_for_tick: false,
             late,
             recent,
@@ -148,9 +161,15 @@ impl Coordinator {
         members.filter(|(_, member)| member.locked.is_some()).map(|(shard, _)| *shard)
     }
 
-    pub(super) fn awaited(&self) -> Vec<ShardId> {
+    /// Each with whether it has locked it.
+    pub(super) fn awaited(&self) -> Vec<(ShardId, bool)> {
         let of_attempt = self.attempt.iter().flat_map(|attempt| &attempt.awaited);
-        of_attempt.chain(&self.late).copied().filter(|shard| *shard != self.shard).collect()
+        let is_locked = |shard| self.attempt.as_ref().and_then(|attempt| attempt.members.get(shard)?.locked).is_some();
+        of_attempt
+            .chain(&self.late)
+            .filter(|shard| **shard != self.shard)
+            .map(|shard| (*shard, is_locked(shard)))
+            .collect()
     }
 
     /// Takes all steps that need no further answer. Returns whether there were any.
@@ -208,7 +227,7 @@ impl Coordinator {
             for shard in
                 attempt.members.keys().filter(is_locked).filter(|shard| !attempt.members[shard].is_unavailable())
             {
-                self.ask_for_lock(attempt.job, *shard, Duration::ZERO, node);
+                self.ask_for_lock(&attempt, *shard, Duration::ZERO, node);
             }
         }
         self.attempt = Some(attempt);
@@ -219,6 +238,10 @@ impl Coordinator {
         match (&mut attempt.phase, report, attempt.members.get_mut(&shard)) {
             (Phase::GlobalLock, TxnReport::GlobalLock, _) => attempt.awaited.clear(),
             (Phase::Preparing(_), TxnReport::Logged, _) => _ = attempt.awaited.remove(&shard),
+            (Phase::Preparing(_), TxnReport::Appended { replica, term, index }, Some(member)) => {
+                member.appended = Some((replica, term, index));
+            }
+            (_, TxnReport::Wanted(rank), _) if !planted(Mutant::NoWound) => attempt.wanted_by = Some(rank),
             (Phase::Deciding, TxnReport::Logged, _) if shard == self.shard => attempt.awaited.clear(),
             // These locks have ended as they should.
             (Phase::Deciding, ..) => {}
@@ -288,11 +311,12 @@ impl Coordinator {
         let batch = own.leader.next_batch(own.group, self.singles > 0)?;
         let job = node.with(self.shard, |participant, _, group, _| participant.next_id(group))??;
         let first = owners(node, SlotRange::only(Slot::FIRST)).next()?;
+        let rank = node.table().filter(|state| state.cluster_version >= RANK_VERSION).map(|_| self.rank);
         let alone = match batch.is_refused {
             true => Some(self.late_error()),
-            false => node.unavailability(first, now).filter(|_| first != self.shard),
+            false => node.unavailability(first, now).filter(|_| first != self.shard && rank.is_none()),
         };
-        let global_lock_at = alone.is_none().then_some(first);
+        let global_lock_at = (alone.is_none() && rank.is_none()).then_some(first);
         global_lock_at.into_iter().for_each(|first| node.send(first, job, TxnStep::GlobalLock));
         let (members, awaited) = (BTreeMap::new(), global_lock_at.into_iter().collect());
         let phase = Phase::GlobalLock;
@@ -308,6 +332,8 @@ impl Coordinator {
             slow_at: None,
             running_since: None,
             has_failed: false,
+            rank,
+            wanted_by: None,
         }))
     }
 
@@ -324,12 +350,19 @@ impl Coordinator {
         {
             attempt.end(true, node);
             self.patience = (self.patience / 2).max(LEAST_PATIENCE);
+            self.rank += 1;
             return Ok(None);
         }
         let own =
             node.led(self.shard).filter(|own| leads_transaction(own.group, job) && !attempt.has_failed).ok_or(Abort)?;
         if matches!(attempt.phase, Phase::Late | Phase::Locking | Phase::Running(..)) && attempt.has_met_split(node) {
             return Err(Abort);
+        }
+        if attempt.must_give_way(node, now) {
+            return Err(Abort);
+        }
+        if let Phase::Preparing(_) = attempt.phase {
+            attempt.count_appended(node);
         }
         let needs_locks = matches!(attempt.phase, Phase::Late | Phase::Locking);
         let has_locks = needs_locks && attempt.is_ready(node, now);
@@ -401,15 +434,18 @@ impl Coordinator {
         Ok(Some(true))
     }
 
-    fn ask_for_lock(&self, job: TxnId, shard: ShardId, extra: Duration, node: &mut impl Shards) {
+    fn ask_for_lock(&self, attempt: &Attempt, shard: ShardId, extra: Duration, node: &mut impl Shards) {
         let for_ms = (LOCK_TIMEOUT.max(2 * self.patience) + extra).as_millis() as u32;
-        node.send(shard, job, TxnStep::Lock { room: self.needs.get(&shard).copied().unwrap_or(0), for_ms });
+        let room = self.needs.get(&shard).copied().unwrap_or(0);
+        let step =
+            attempt.rank.map_or(TxnStep::Lock { room, for_ms }, |rank| TxnStep::RankedLock { room, for_ms, rank });
+        node.send(shard, attempt.job, step);
     }
 
     fn lock_all(&self, shards: BTreeSet<ShardId>, attempt: &mut Attempt, node: &mut impl Shards, now: Now) {
         for shard in shards.into_iter().filter(|shard| !attempt.members.contains_key(shard)).collect::<Vec<_>>() {
             if attempt.error_of(shard, node, now).is_none() {
-                self.ask_for_lock(attempt.job, shard, Duration::ZERO, node);
+                self.ask_for_lock(attempt, shard, Duration::ZERO, node);
             }
             let times = LockTimes { asked: now.mono, ..LockTimes::default() };
             attempt.members.insert(shard, Member { times, ..Member::default() });
@@ -448,7 +484,7 @@ impl Coordinator {
             let locked = attempt.members.get(&share.shard).and_then(|member| member.locked).ok_or(Abort)?;
             if patience > LOCK_TIMEOUT / 2 {
                 // Renewals would wait behind the effects.
-                self.ask_for_lock(job, share.shard, patience, node);
+                self.ask_for_lock(attempt, share.shard, patience, node);
             }
             node.send(share.shard, job, TxnStep::Prepare { at: locked.position, effects: share.effects });
         }
@@ -461,7 +497,9 @@ impl Coordinator {
         self.counts.aborts += 1;
         // The new table that ends the wait has come already.
         let has_ended = |shard: &ShardId| node.table().is_some_and(|state| state.end_of(*shard).is_some());
-        self.waits_for_tick = !attempt.members.keys().any(has_ended);
+        self.waits_for_tick = !attempt.members.keys().any(has_ended) && attempt.wanted_by.is_none();
+        // It comes directly after the winner.
+        self.rank = self.rank.min(attempt.wanted_by.map_or(u64::MAX, |rank| rank.saturating_add(1)));
         self.late.retain(|shard| !has_ended(shard));
         // A proposed `Decide` may still commit. The participants ask the next leader.
         if !matches!(attempt.phase, Phase::Deciding) {
@@ -494,6 +532,25 @@ impl Attempt {
         for shard in self.members.keys().filter(|shard| !has_committed || **shard != self.job.coordinator) {
             node.send(*shard, self.job, TxnStep::Finish { has_committed });
         }
+    }
+
+    /// Whether it waits for a lock while a lower rank waits for one of its own.
+    fn must_give_way(&self, node: &impl Shards, now: Now) -> bool {
+        let is_unlocked = |shard: &ShardId| self.members.get(shard).is_some_and(|member| member.locked.is_none());
+        self.wanted_by.is_some()
+            && matches!(self.phase, Phase::Late | Phase::Locking | Phase::Running(_, Waiting::Open))
+            && self.awaited.iter().any(|shard| is_unlocked(shard) && self.lacks(*shard, node, now))
+    }
+
+    /// Stops waiting for each `Prepare` that its leader and the replica here both have.
+    fn count_appended(&mut self, node: &impl Shards) {
+        self.awaited.retain(|shard| {
+            let appended = self.members.get(shard).and_then(|member| member.appended).zip(node.group(*shard));
+            !appended.is_some_and(|((replica, term, index), group)| {
+                group.raft().has_durable(replica, term, index) && !group.state().has_no_state()
+                    || planted(Mutant::AppendedAtLeaderAlone)
+            })
+        });
     }
 
     /// Whether a locked shard has other slots than this node's table says. The job would not find their owner.

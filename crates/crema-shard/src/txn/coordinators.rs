@@ -78,7 +78,7 @@ impl Coordinators {
     }
 
     /// Each active one, with the other shards that it waits for.
-    pub(crate) fn awaited(&self) -> impl Iterator<Item = (ShardId, Vec<ShardId>)> {
+    pub(crate) fn awaited(&self) -> impl Iterator<Item = (ShardId, Vec<(ShardId, bool)>)> {
         self.active.iter().filter_map(|shard| Some((*shard, self.by_shard.get(shard)?.awaited())))
     }
 

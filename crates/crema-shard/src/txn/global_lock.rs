@@ -1,4 +1,4 @@
-//! The first shard lets one transaction at a time ask for shard locks, so that no two wait for each other.
+//! Before cluster version 16, the first shard lets one transaction at a time ask for shard locks, so that no two wait for each other.
 
 use crate::message::Ticket;
 use crema_core::{MonoTime, NodeId, TxnId};

@@ -1,8 +1,8 @@
 //! Cross-shard transactions, by two-phase commit. See `docs/design/transactions.md`.
 //!
 //! ```text
-//!   coordinator:   global lock --> Lock to each shard --> runs the job --> Prepare --> logs Decide --> Finish
-//!   participant:                   pauses its writes                       logs it                     logs it, goes on
+//!   coordinator:   Lock to each shard --> runs the job --> Prepare --> logs Decide --> Finish
+//!   participant:   pauses its writes                       logs it                     logs it, goes on
 //! ```
 
 mod coordinator;
@@ -67,4 +67,11 @@ pub(crate) struct Led<'a> {
     pub(crate) group: &'a Group,
     pub(crate) leader: &'a Leader,
     pub(crate) participant: &'a Participant,
+}
+
+impl Led<'_> {
+    /// Whether it has no request, and no part in a transaction.
+    pub(crate) fn is_idle(self) -> bool {
+        self.leader.is_idle(self.group) && self.participant.is_idle() && !self.group.state().is_prepared()
+    }
 }

@@ -60,6 +60,8 @@ struct LockRequest {
     /// Bytes of memory that it needs.
     room: u64,
     until: MonoTime,
+    /// See [`TxnStep::RankedLock`].
+    rank: u64,
 }
 
 #[derive(Clone, Copy)]
@@ -89,6 +91,15 @@ struct Logging {
     /// `None` until the last chunk of a large entry is proposed.
     index: Option<LogIndex>,
     ticket: Ticket,
+    early: EarlyReport,
+}
+
+/// See [`TxnReport::Appended`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum EarlyReport {
+    None,
+    Due,
+    Sent,
 }
 
 /// Who has got the shard.
@@ -117,15 +128,14 @@ impl Participant {
         let report = match step {
             TxnStep::GlobalLock => return report_owner(group, self.global_lock.ask(job, ticket, now.mono), out),
             TxnStep::ReleaseGlobalLock => return report_owner(group, self.global_lock.end(job), out),
-            TxnStep::Lock { room, for_ms } => {
+            TxnStep::Lock { room, for_ms } | TxnStep::RankedLock { room, for_ms, .. } => {
+                let rank = if let TxnStep::RankedLock { rank, .. } = step { rank } else { 0 };
                 group.rest_from_deferring(now.mono);
                 let until = now.mono.after(Duration::from_millis(for_ms.into()).min(MAX_LOCK_TIMEOUT));
-                self.ask_for_lock(
-                    leader,
-                    group,
-                    job,
-                    LockRequest { owner: LockOwner::Transaction(job, ticket), room, until },
-                )
+                let request = LockRequest { owner: LockOwner::Transaction(job, ticket), room, until, rank };
+                let report = self.ask_for_lock(leader, group, job, request);
+                self.report_wanted(group, out);
+                report
             }
             TxnStep::Execute { at, number, ops } => {
                 match self.lock.as_mut().filter(|lock| (lock.job, lock.locked.position) == (job, at)) {
@@ -188,8 +198,8 @@ impl Participant {
             && self.global_lock.is_empty()
     }
 
-    pub(crate) fn has_work(&self) -> bool {
-        self.outcome.is_some() || self.lock.is_none() && !self.waiting.is_empty()
+    pub(crate) fn has_work(&self, group: &Group) -> bool {
+        self.outcome.is_some() || self.has_early_report(group) || self.lock.is_none() && !self.waiting.is_empty()
     }
 
     #[inline]
@@ -263,11 +273,23 @@ impl Participant {
         None
     }
 
+    /// Each circle of waiting transactions has one that waits for a higher rank. That owner gives way.
+    fn report_wanted(&self, group: &Group, out: &mut Effects) {
+        let Some(LockRequest { owner: LockOwner::Transaction(job, ticket), rank: rank @ 1.., .. }) =
+            self.lock.as_ref().map(|lock| lock.request)
+        else {
+            return;
+        };
+        let first = self.waiting.iter().filter_map(|request| Some((request.rank, request.job()?.coordinator))).min();
+        let report = |(rank, _)| (group.shard(), ticket, Answer::report(job, TxnReport::Wanted(rank)));
+        out.host.answers.extend(first.filter(|first| *first < (rank, job.coordinator)).map(report));
+    }
+
     /// A split waits among the transactions.
     pub(crate) fn ask_for_split(&mut self, leader: &mut Leader, group: &mut Group, now: MonoTime) {
         group.rest_from_deferring(now);
         leader.want_room(self.waiting.front().map_or(0, |request| request.room));
-        self.enqueue(leader, LockRequest { owner: LockOwner::Split, room: 0, until: now.after(LOCK_TIMEOUT) });
+        self.enqueue(leader, LockRequest { owner: LockOwner::Split, room: 0, until: now.after(LOCK_TIMEOUT), rank: 0 });
     }
 
     fn enqueue(&mut self, leader: &Leader, request: LockRequest) {
@@ -378,6 +400,7 @@ impl Participant {
         // The job reads the replica on its own node.
         group.raft_mut().announce_commit_to(ticket.origin);
         out.host.answers.push((group.shard(), ticket, Answer::report(job, report)));
+        self.report_wanted(group, out);
         Granted::Transaction
     }
 
@@ -422,10 +445,12 @@ impl Participant {
         now: Now,
         out: &mut Effects,
     ) -> bool {
+        let has_rank = self.lock.as_ref().is_some_and(|lock| lock.request.rank > 0);
+        let early = if has_rank && job.coordinator != group.shard() { EarlyReport::Due } else { EarlyReport::None };
         self.end_lock_of(leader, job);
         let is_taken = leader.propose_job_entry(group, entry, requests, now, out);
         if is_taken {
-            self.logging = Some(Logging { job, index: None, ticket });
+            self.logging = Some(Logging { job, index: None, ticket, early });
             self.note_chunks(leader, group);
         }
         is_taken
@@ -437,6 +462,30 @@ impl Participant {
         if let Some(logging) = self.logging.as_mut().filter(|_| !leader.has_unproposed()) {
             logging.index.get_or_insert(group.last_index());
         }
+    }
+
+    fn has_early_report(&self, group: &Group) -> bool {
+        let is_durable = |index| index <= group.persisted_index();
+        self.logging.is_some_and(|logging| logging.early == EarlyReport::Due && logging.index.is_some_and(is_durable))
+    }
+
+    /// Call this near the end of a round. It saves the coordinator the round trip in which `Prepare` commits.
+    #[inline]
+    pub(crate) fn report_appended(&mut self, group: &mut Group, out: &mut Effects) {
+        let is_due = self.has_early_report(group);
+        let Some(Logging { job, index: Some(index), ticket, early }) = self.logging.as_mut().filter(|_| is_due) else {
+            return;
+        };
+        let replica = group.commit_with(ticket.origin, *index);
+        *early = if replica.is_some() { EarlyReport::Sent } else { EarlyReport::None };
+        let report = replica.map(|replica| TxnReport::Appended { replica, term: group.term(), index: *index });
+        out.host.answers.extend(report.map(|report| (group.shard(), *ticket, Answer::report(*job, report))));
+    }
+
+    /// Whether reads must wait, because a transaction may commit before the state shows its `Prepare`.
+    #[inline]
+    pub(crate) fn delays_reads(&self) -> bool {
+        self.logging.is_some_and(|logging| logging.early == EarlyReport::Sent) && !planted(Mutant::ReadAfterAppended)
     }
 
     /// Call this after each applied entry.

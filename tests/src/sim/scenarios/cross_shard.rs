@@ -134,10 +134,11 @@ fn each_element_wakes_one_waiter_and_the_others_time_out() {
 #[test]
 fn a_long_script_makes_all_its_shards_busy() {
     let mut s = four_shards(3, 3);
-    s.world.conditions.endless_scripts = Some(ShardId(0));
-    let script = s.begin(NodeId(1), "eval return(1) 2 c a");
+    s.world.conditions.endless_scripts = Some(ShardId(1));
+    let script = s.begin(s.world.leader(ShardId(1)).unwrap(), "eval return(1) 2 c a");
     s.run(1_500);
-    for key in ["b", "c", "a"] {
+    assert_eq!(s.reply_to(NodeId(2), "incr b; incr {d}other"), "*2 :1 :1");
+    for key in ["c", "a"] {
         assert!(s.reply_to(NodeId(2), &format!("incr {key}")).starts_with("-BUSY shard "), "{key}");
     }
     assert_eq!(s.reply_to(NodeId(2), "incr d"), ":1");
@@ -216,7 +217,7 @@ fn a_write_that_its_own_node_refuses_ends_only_the_rest_of_its_chain() {
     ];
     let sent = writes.map(|(link, patience, expected)| {
         let ops = CrossShard { link, ..CrossShard::of(&ops) }.request().unwrap();
-        (s.world.submit(NodeId(2), conn, "b", true, ops, patience).unwrap(), expected)
+        (s.world.submit(s.leader(), conn, "b", true, ops, patience).unwrap(), expected)
     });
     for (token, expected) in sent {
         assert_eq!(s.answer((conn, token), 1_000), Some(expected));

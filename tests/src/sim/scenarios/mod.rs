@@ -3,6 +3,7 @@
 mod backups;
 mod blocking;
 mod clocks;
+mod coordinators;
 mod cross_shard;
 mod damage;
 mod disk;
@@ -14,6 +15,7 @@ mod homes;
 mod large;
 mod leadership;
 mod leases;
+mod loans;
 mod locks;
 mod long_reads;
 mod machines;

@@ -210,12 +210,17 @@ fn the_estimate_of_growth_covers_indexes_and_copies() {
     let mut shard = Shard::new();
     for line in [&zadd(3), &zadd(200), "copy z twin"] {
         let (ops, before) = (shard.ops(line), shard.machine.used());
-        let estimate = ops.len() as u64 * 3 / 2 + shard.machine.extra_growth(OpsRef::parse(&ops).unwrap());
+        let estimate = ops.len() as u64 * 3 / 2
+            + crate::StateMachine::extra_growth(OpsRef::parse(&ops).unwrap(), || Some(&shard.machine));
         shard.execute(&ops);
         assert!((estimate / 2..=estimate).contains(&(shard.machine.used() - before)), "{line:.20}");
     }
     for line in ["copy z twin", "copy z twin replace", "zrem z 1"] {
-        assert_eq!(shard.machine.extra_growth(OpsRef::parse(&shard.ops(line)).unwrap()), 0, "{line}");
+        assert_eq!(
+            crate::StateMachine::extra_growth(OpsRef::parse(&shard.ops(line)).unwrap(), || Some(&shard.machine)),
+            0,
+            "{line}"
+        );
     }
 }
 

@@ -4,7 +4,9 @@ use super::Context;
 use crate::resp::shared::scripts::{parse_sha, sha1};
 use crema_core::command::{self, Command, OwnedArgs, READONLY, Script as Cmd, parse_i64};
 use crema_core::extras::script_catalog::{MAX_SOURCE_BYTES, Sha};
+use crema_core::version::RANK_VERSION;
 use crema_core::{ShardId, Slot};
+use crema_shard::client::request::Place;
 use std::collections::BTreeSet;
 
 /// Most pairs of script and shard that a connection remembers.
@@ -20,7 +22,7 @@ impl SentScripts {
     }
 
     /// Remembers the source of EVAL. Returns an EVAL in place of an EVALSHA whose script may be new to the shard.
-    pub(crate) fn add_source(&mut self, ctx: &Context<'_>, command: &Command<'_>, slot: Slot) -> Option<OwnedArgs> {
+    pub(crate) fn add_source(&mut self, ctx: &Context<'_>, command: &Command<'_>, place: Place) -> Option<OwnedArgs> {
         let Command { row, args, .. } = *command;
         let has_its_keys = || parse_i64(args.get(2)) == Some(command.footprint().keys().count() as i64);
         match row.cmd {
@@ -30,13 +32,18 @@ impl SentScripts {
                 None
             }
             command::Cmd::Scripts(Cmd::Evalsha) => {
-                let shard = ctx.view.shard_of(slot)?;
-                let sha = parse_sha(args.get(1)).filter(|sha| !self.0.contains(&(*sha, shard)))?;
+                // Any shard may coordinate a cross-shard request.
+                let shard = match place {
+                    Place::Shard(slot) => Some(ctx.view.shard_of(slot)?),
+                    _ => ctx.view.shard_of(Slot::FIRST).filter(|_| ctx.view.cluster_version < RANK_VERSION),
+                };
+                let is_new = |sha: &Sha| shard.is_none_or(|shard| !self.0.contains(&(*sha, shard)));
+                let sha = parse_sha(args.get(1)).filter(is_new)?;
                 let source = ctx.front.evaluated.lock().get(&sha)?.clone();
                 if self.0.len() >= MAX_SENT {
                     self.0.clear();
                 }
-                self.0.insert((sha, shard));
+                self.0.extend(shard.map(|shard| (sha, shard)));
                 let name: &[u8] = if row.has(READONLY) { b"eval_ro" } else { b"eval" };
                 Some(OwnedArgs::new([name, &source].into_iter().chain(args.from(2))))
             }

@@ -40,7 +40,7 @@ pub(crate) fn plan(
             state.sent_scripts = SentScripts::default();
         }
         (_, Parsed::One(op)) => {
-            if let Some(args) = state.sent_scripts.add_source(ctx, command, ctx.routing().place_of(command, op).slot())
+            if let Some(args) = state.sent_scripts.add_source(ctx, command, ctx.routing().place_of(command, op))
                 && let Ok(with_source) = command::prepare(args.args(), command.caller)
             {
                 let with_source = with_source.of_user(state.login.user.for_scripts());

@@ -173,8 +173,8 @@ fn execute(ctx: &Context<'_>, state: &mut ClientState, place: Option<Place>, out
     let finished = state.multi.take().and_then(|multi| Some((multi.queue.finish()?, multi.watch)));
     let Some((mut queued, watch)) = finished else { return Plan::Replied };
     for queued in queued.iter_mut().filter(|queued| matches!(queued.row.cmd, Cmd::Scripts(_))) {
-        if let Some((slot, command)) = place.map(Place::slot).zip(queued.prepare(Caller::default()))
-            && let Some(with_source) = state.sent_scripts.add_source(ctx, &command, slot)
+        if let Some((place, command)) = place.zip(queued.prepare(Caller::default()))
+            && let Some(with_source) = state.sent_scripts.add_source(ctx, &command, place)
         {
             queued.args = with_source;
         }

@@ -347,7 +347,7 @@ fn queues_are_bounded() {
     let mut p = Planner::new(ListenerKind::Proxy, RoutingView { cluster_version: 12, ..newest() });
     p.local("multi");
     let large = format!("set a {}", "x".repeat(1 << 20));
-    let queued = (0..20).filter(|_| p.local(&large) == "+QUEUED\r\n").count();
+    let queued = (0..20).take_while(|_| p.local(&large) == "+QUEUED\r\n").count();
     assert_eq!(queued, 15);
     assert!(p.local("exec").starts_with("-EXECABORT "));
     p.local("multi");

@@ -11,7 +11,7 @@
 
 use super::one_shard::{DEADLINE, GIVE_UP_AFTER, RequestId, Spread, Waits, complete, report_blocked, requests_of};
 use crate::client::gateway::empty_write;
-use crate::effect::{ClientResult, Destination, Effects, Requester, ShardRequest, ShardResult};
+use crate::effect::{ClientResult, Destination, Effects, Refusal, Requester, ShardRequest, ShardResult};
 use crate::input::{ConnId, Token, WaitSignal};
 use crate::slot_map::SlotMap;
 use bytes::Bytes;
@@ -26,6 +26,8 @@ const OWN: Requester = Requester::CrossShardWaits;
 
 /// What [`CrossShardWaits`] uses of the other parts of `client`.
 pub(crate) struct At<'h> {
+    /// See [`crema_core::version::RANK_VERSION`].
+    pub(crate) has_ranks: bool,
     /// The present time.
     pub(crate) now: MonoTime,
     /// It runs the signals, and delivers held replies.
@@ -64,6 +66,8 @@ enum Purpose {
 
 #[derive(Debug)]
 struct Wait {
+    /// Of its last try.
+    coordinator: Destination,
     id: WaiterId,
     caller: RequestId,
     /// See [`Block::command`].
@@ -95,10 +99,20 @@ struct Signal {
 /// Gives back what a try with an unknown result may have popped.
 #[derive(Debug)]
 struct Cleanup {
+    /// Of the try.
+    coordinator: Destination,
     id: WaiterId,
     /// The slots of its keys; the last one is next. It begins with `None` for the cross-shard session: after a
     /// later write of that session, the try has executed or never will.
     slots: Vec<Option<Slot>>,
+}
+
+impl Cleanup {
+    /// A coordinator that has merged executes nothing more.
+    fn has_passed(&self, result: &ClientResult) -> bool {
+        let has_merged = self.slots.last() == Some(&None) && *result == ClientResult::NotApplied(Refusal::WrongShard);
+        has_merged || matches!(result, ClientResult::Reply(_))
+    }
 }
 
 impl CrossShardWaits {
@@ -118,7 +132,7 @@ impl CrossShardWaits {
         if self.count() >= MAX_WAITERS {
             return complete(caller, ClientResult::Reply(Reply::Error(OpError::TooManyWaiters)), at.out);
         }
-        let wait = Wait::new(id, caller, block.command, at.now);
+        let wait = Wait { coordinator: request.to, ..Wait::new(id, caller, block.command, at.now) };
         // On the caller's connection, so that it follows the earlier commands.
         self.unsent.push(ShardRequest { ops: wait.try_request(), ..*request });
         self.open.insert(caller, Purpose::Try(id.number));
@@ -168,7 +182,7 @@ impl CrossShardWaits {
             match (self.open.remove(&done.id()), done.result) {
                 (Some(Purpose::Try(number)), result) => self.take_try(number, result, at),
                 (Some(Purpose::Signal(command)), result) => self.take_signal(command, result, at),
-                (Some(Purpose::Cleanup(mut cleanup)), ClientResult::Reply(_)) => {
+                (Some(Purpose::Cleanup(mut cleanup)), result) if cleanup.has_passed(&result) => {
                     cleanup.slots.pop();
                     self.continue_cleanup(cleanup, at);
                 }
@@ -321,20 +335,25 @@ impl CrossShardWaits {
             let token = Token(self.last_token);
             (wait.trying, signal.tries) = (Some(((OWN, token), Some(command.clone()))), signal.tries + 1);
             self.open.insert((OWN, token), Purpose::Try(number));
-            self.unsent.push(own_request(token, Destination::CrossShard, wait.try_request(), at.now));
+            let slot = if at.has_ranks { signal.slot } else { Slot::FIRST };
+            wait.coordinator = Destination::Coordinator(at.map.shard_of(slot).unwrap_or_default());
+            self.unsent.push(own_request(token, wait.coordinator, wait.try_request(), at.now));
         }
     }
 
     fn clean_up(&mut self, wait: &Wait, at: &At<'_>) {
         let sources = BTreeSet::from_iter(Block::signals(&wait.command).into_iter().map(|(slot, _)| Some(slot)));
         self.cleanups += 1;
-        self.continue_cleanup(Cleanup { id: wait.id, slots: sources.into_iter().chain([None]).collect() }, at);
+        self.continue_cleanup(
+            Cleanup { coordinator: wait.coordinator, id: wait.id, slots: sources.into_iter().chain([None]).collect() },
+            at,
+        );
     }
 
     fn continue_cleanup(&mut self, cleanup: Cleanup, at: &At<'_>) {
         let (to, ops) = match cleanup.slots.last() {
             None => return self.cleanups -= 1,
-            Some(None) => (Destination::CrossShard, empty_write(Destination::CrossShard)),
+            Some(None) => (cleanup.coordinator, empty_write(cleanup.coordinator)),
             Some(&Some(slot)) => {
                 let give_back = ChangeWaiter { slot, id: cleanup.id, change: WaiterChange::GiveBack };
                 (
@@ -360,6 +379,7 @@ impl Wait {
             unserved: None,
             signals: Vec::new(),
             trying: Some((caller, None)),
+            coordinator: Destination::CrossShard,
             is_cancelled: false,
             failing_since: None,
         }

@@ -1,7 +1,7 @@
 //! A cross-shard write can fail in its own node, where its coordinator does not see it. Then the node refuses the writes
 //! that depend on it. See `docs/design/pipelines.md`.
 
-use crate::effect::Requester;
+use crate::effect::{ClientResult, Refusal, Requester};
 use crema_core::operation::cross_shard::{CrossShard, Link};
 use std::collections::BTreeMap;
 
@@ -29,6 +29,13 @@ impl Chains {
     pub(crate) fn fail(&mut self, requester: Requester, ops: &[u8]) {
         if let Link::Plain(chain) | Link::Dependent(chain) = link_of(ops) {
             self.0.entry(requester).and_modify(|newest| *newest = chain.max(*newest)).or_insert(chain);
+        }
+    }
+
+    /// The same, unless its coordinator has merged. The host then sends it to another one.
+    pub(super) fn take_result(&mut self, requester: Requester, ops: &[u8], result: &ClientResult) {
+        if *result != ClientResult::NotApplied(Refusal::WrongShard) {
+            self.fail(requester, ops);
         }
     }
 

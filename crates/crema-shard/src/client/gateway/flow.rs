@@ -636,6 +636,7 @@ impl Flow {
 /// Changes nothing, but uses a number of the session.
 pub(crate) fn empty_write(to: Destination) -> Bytes {
     let key = KeyRef::new(0, b"").expect("an empty key is a key");
-    let ops = encode_ops(&[Op::Exists(Exists { key })]).expect("one small operation");
-    if to == Destination::CrossShard { CrossShard::of(&ops).request().expect("one small operation") } else { ops }
+    let op = if to.shard().is_none() { CrossShard::nothing() } else { Op::Exists(Exists { key }) };
+    let ops = encode_ops(&[op]).expect("one small operation");
+    if to.shard().is_none() { CrossShard::of(&ops).request().expect("one small operation") } else { ops }
 }

@@ -16,8 +16,6 @@ use std::time::Duration;
 #[derive(Default)]
 pub(super) struct Flows {
     all: ByDestination,
-    /// The owner of the first slot.
-    first: ShardId,
     /// Those that may have requests to send.
     pending: BTreeSet<Destination>,
     /// Those with requests. They get the ticks.
@@ -32,21 +30,19 @@ pub(super) struct Flows {
     retries: u64,
 }
 
+/// For each shard: its own requests, and those that it coordinates.
 #[derive(Default)]
-struct ByDestination {
-    by_shard: Vec<Flow>,
-    cross_shard: Flow,
-}
+struct ByDestination(Vec<[Flow; 2]>);
 
 impl ByDestination {
     #[inline]
     fn get(&self, to: Destination) -> Option<&Flow> {
-        to.shard().map_or(Some(&self.cross_shard), |shard| self.by_shard.get(shard.0 as usize))
+        Some(&self.0.get(to.receiver().0 as usize)?[usize::from(to.shard().is_none())])
     }
 
     #[inline]
     fn get_mut(&mut self, to: Destination) -> Option<&mut Flow> {
-        to.shard().map_or(Some(&mut self.cross_shard), |shard| self.by_shard.get_mut(shard.0 as usize))
+        Some(&mut self.0.get_mut(to.receiver().0 as usize)?[usize::from(to.shard().is_none())])
     }
 }
 
@@ -86,12 +82,12 @@ impl Flows {
     ) {
         let mut no_room = Vec::new();
         while let Some(to) = self.pending.pop_first() {
-            let (receiver, Some(flow)) = (self.receiver_of(to), self.all.get_mut(to)) else { continue };
+            let Some(flow) = self.all.get_mut(to) else { continue };
             self.backing_off.extend(flow.retry_at().map(|_| to));
             // Otherwise it continues when a leader is known, or with the next tick.
             let Some(Target { node, .. }) = flow.target().filter(|_| flow.retry_at() <= Some(now)) else { continue };
             let mut own = Room { small: usize::MAX, large: usize::MAX };
-            let send = |id, body, splits| send.push((node, ids::request((to, receiver), id, body, splits)));
+            let send = |id, body, splits| send.push((node, ids::request(to, id, body, splits)));
             if flow.send(&mut self.ids, rooms.get_mut(&node).unwrap_or(&mut own), now, send) {
                 no_room.push(to);
             }
@@ -127,7 +123,7 @@ impl Flows {
 
     /// The answers to these reads are not needed any more.
     pub(super) fn cancel(&mut self, node: NodeId, to: Destination, reads: Vec<u64>) {
-        self.cancelled.push((node, self.receiver_of(to), reads));
+        self.cancelled.push((node, to.receiver(), reads));
     }
 
     #[inline]
@@ -143,8 +139,8 @@ impl Flows {
     // ---- ends without an answer ----------------------------------------------------------------------------------
 
     pub(super) fn expire(&mut self, to: Destination, now: MonoTime) -> Vec<Ended> {
-        let (receiver, Some(flow)) = (self.receiver_of(to), self.all.get_mut(to)) else { return Vec::new() };
-        if to == Destination::CrossShard {
+        let (receiver, Some(flow)) = (to.receiver(), self.all.get_mut(to)) else { return Vec::new() };
+        if to.shard().is_none() {
             flow.expire_dependent_writes(now);
         }
         flow.expire(if flow.target().is_some() { Refusal::Busy(receiver) } else { Refusal::NoLeader(receiver) }, now)
@@ -155,8 +151,12 @@ impl Flows {
     }
 
     /// Only cross-shard writes depend on others.
-    pub(super) fn refuse_dependent(&mut self, depends: impl Fn(Requester, &[u8]) -> bool) -> Option<Ended> {
-        self.all.cross_shard.refuse_dependent(depends)
+    pub(super) fn refuse_dependent(
+        &mut self,
+        depends: impl Fn(Requester, &[u8]) -> bool,
+    ) -> Option<(Destination, Ended)> {
+        let mut coordinators = self.active.range(Destination::Coordinator(ShardId(0))..);
+        coordinators.find_map(|to| Some((*to, self.all.get_mut(*to)?.refuse_dependent(&depends)?)))
     }
 
     pub(super) fn recreated(&mut self, to: Destination) -> Vec<Ended> {
@@ -166,9 +166,10 @@ impl Flows {
     }
 
     /// See [`Flow::set_splits`].
-    pub(super) fn set_splits(&mut self, shard: ShardId, splits: u32) -> Option<Vec<Ended>> {
-        let moved = self.all.get_mut(shard.into())?.set_splits(splits)?;
-        self.ended.extend((splits == ENDED).then_some(shard));
+    pub(super) fn set_splits(&mut self, to: Destination, splits: u32) -> Option<Vec<Ended>> {
+        // A coordinator needs no slots, so only its end concerns it.
+        let moved = self.all.get_mut(to).filter(|_| splits == ENDED || to.shard().is_some())?.set_splits(splits)?;
+        self.ended.extend(to.shard().filter(|_| splits == ENDED));
         Some(moved)
     }
 
@@ -184,19 +185,13 @@ impl Flows {
 
     // ---- shards and their leaders --------------------------------------------------------------------------------
 
-    pub(super) fn set_shards(&mut self, shards: usize, first: ShardId) {
-        self.all.by_shard.resize_with(shards.max(self.all.by_shard.len()), Flow::default);
-        self.first = first;
-    }
-
-    #[inline]
-    pub(super) fn receiver_of(&self, to: Destination) -> ShardId {
-        to.shard().unwrap_or(self.first)
+    pub(super) fn set_shards(&mut self, shards: usize) {
+        self.all.0.resize_with(shards.max(self.all.0.len()), Default::default);
     }
 
     /// The destinations whose requests a shard gets.
-    pub(super) fn to(&self, shard: ShardId) -> impl Iterator<Item = Destination> + use<> {
-        [shard.into()].into_iter().chain((shard == self.first).then_some(Destination::CrossShard))
+    pub(super) fn to(shard: ShardId) -> impl Iterator<Item = Destination> {
+        [Destination::Shard(shard), Destination::Coordinator(shard)].into_iter()
     }
 
     pub(super) fn target(&self, to: Destination) -> Option<Target> {
@@ -209,12 +204,12 @@ impl Flows {
 
     /// The absorbed shards with open writes.
     pub(super) fn ended(&mut self) -> Vec<ShardId> {
-        self.ended.retain(|shard| self.active.contains(&Destination::Shard(*shard)));
+        self.ended.retain(|shard| Flows::to(*shard).any(|to| self.active.contains(&to)));
         self.ended.clone()
     }
 
     pub(super) fn set_target(&mut self, shard: ShardId, target: Option<Target>) {
-        for to in self.to(shard) {
+        for to in Flows::to(shard) {
             let Some(flow) = self.all.get_mut(to) else { continue };
             let Some(repeats) = flow.set_target(target) else { continue };
             self.retries += u64::from(repeats);
@@ -264,7 +259,7 @@ impl Flows {
         now: MonoTime,
         postpone: &mut impl FnMut(Requester, &mut MonoTime),
     ) -> BTreeSet<Destination> {
-        let mut delayed = BTreeSet::from_iter(shards.iter().flat_map(|shard| self.to(*shard)));
+        let mut delayed = BTreeSet::from_iter(shards.iter().flat_map(|shard| Flows::to(*shard)));
         delayed.retain(|to| self.all.get_mut(*to).is_some_and(|flow| flow.postpone(tick, now, postpone)));
         delayed
     }

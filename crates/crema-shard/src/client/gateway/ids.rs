@@ -84,20 +84,24 @@ pub(crate) fn is_same_request(id: u64, other: u64) -> bool {
     id == other || id >> KIND_SHIFT == KIND_WRITE && (id ^ other) & !(ATTEMPT_MASK << SEQ_BITS) == 0
 }
 
-/// The request for a destination, as `shard` gets it.
+/// The request for a destination.
 #[inline]
-pub(super) fn request((to, shard): (Destination, ShardId), id: u64, body: RequestBody, splits: u32) -> Request {
+pub(super) fn request(to: Destination, id: u64, body: RequestBody, splits: u32) -> Request {
+    let shard = to.receiver();
     match (to, body) {
         (Destination::Shard(_), body) => Request { shard, id, body, splits },
-        (Destination::CrossShard, RequestBody::OpenSession) => {
+        (_, RequestBody::OpenSession) => {
             Request { shard, id: id | CROSS_SHARD_BIT, body: RequestBody::OpenCrossShardSession, splits }
         }
-        (Destination::CrossShard, body) => Request { shard, id: id | CROSS_SHARD_BIT, body, splits },
+        (_, body) => Request { shard, id: id | CROSS_SHARD_BIT, body, splits },
     }
 }
 
 /// The destination of such a request, and its id there.
 #[inline]
 pub(super) fn destination_of(shard: ShardId, id: u64) -> (Destination, u64) {
-    (if id & CROSS_SHARD_BIT == 0 { Destination::Shard(shard) } else { Destination::CrossShard }, id & !CROSS_SHARD_BIT)
+    (
+        if id & CROSS_SHARD_BIT == 0 { Destination::Shard(shard) } else { Destination::Coordinator(shard) },
+        id & !CROSS_SHARD_BIT,
+    )
 }

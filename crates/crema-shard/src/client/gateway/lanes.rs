@@ -153,9 +153,9 @@ impl Lanes {
             std::mem::take(&mut self.waiting_for_memory).into_iter().for_each(|id| self.reserve_reply(flows, id, done));
         }
         while !self.chains.is_empty()
-            && let Some(refused) = flows.refuse_dependent(|requester, ops| self.chains.refuses(requester, ops))
+            && let Some((to, refused)) = flows.refuse_dependent(|requester, ops| self.chains.refuses(requester, ops))
         {
-            self.complete(flows, Destination::CrossShard, refused, done);
+            self.complete(flows, to, refused, done);
         }
     }
 
@@ -173,7 +173,7 @@ impl Lanes {
         let requester = result.requester;
         self.in_flight -= 1;
         match requester {
-            Requester::Chunks => self.chunk_ended(flows.receiver_of(to), &result),
+            Requester::Chunks => self.chunk_ended(to.receiver(), &result),
             _ => self.uploads.end_requests(|id| id == result.id()),
         }
         // A closed connection gets no result. Its write may have broken a chain since.
@@ -183,7 +183,7 @@ impl Lanes {
             Kind::Write => lane.open.writes -= 1,
             Kind::Unanswered(ops) => {
                 lane.open.writes -= 1;
-                self.chains.fail(requester, &ops);
+                self.chains.take_result(requester, &ops, &result.result);
             }
         }
         done.push(result);
@@ -211,7 +211,7 @@ impl Lanes {
         let Some(first) = self.all.get_mut(&id).and_then(|lane| lane.held.pop_front()) else { return };
         self.in_flight -= 1;
         if result.is_failure() {
-            self.chains.fail(first.requester, &first.ops);
+            self.chains.take_result(first.requester, &first.ops, &result);
         }
         done.push(ShardResult { grant, ..ShardResult::new(first.id(), result) });
         self.release_held(flows, id);
@@ -328,8 +328,7 @@ impl Lanes {
     /// Ends the first held requests whose deadline has passed. The others wait for one in a flow, which ends earlier.
     pub(super) fn expire(&mut self, flows: &mut Flows, now: MonoTime, done: &mut Vec<ShardResult>) {
         let is_late = |lane: &Lane| lane.held.front().is_some_and(|first| first.deadline <= now);
-        let busy =
-            |flows: &Flows, (_, to): LaneId| (ClientResult::NotApplied(Refusal::Busy(flows.receiver_of(to))), None);
+        let busy = |_: &Flows, (_, to): LaneId| (ClientResult::NotApplied(Refusal::Busy(to.receiver())), None);
         for id in self.waiting_for_memory.clone() {
             // The requests after it may need less memory.
             if self.all.get_mut(&id).filter(|lane| is_late(lane)).is_some_and(|lane| lane.needs.take().is_some()) {

@@ -89,10 +89,7 @@ impl LongRead {
             }
         };
         let body = RequestBody::LongRead { ops: request.ops.clone(), room: request.room, most: most as u32 };
-        Ok(Some((
-            to.node,
-            Request { shard: flows.receiver_of(request.to), id, body, splits: flows.splits(request.to) },
-        )))
+        Ok(Some((to.node, Request { shard: request.to.receiver(), id, body, splits: flows.splits(request.to) })))
     }
 
     pub(super) fn awaits(&self, id: u64) -> bool {

@@ -105,7 +105,7 @@ impl Gateway {
 
     /// Refuses reads and unsent writes. They were certainly not executed.
     pub(crate) fn refuse_unsent(&mut self, shard: ShardId, refusal: Refusal, done: &mut Vec<ShardResult>) {
-        for to in self.flows.to(shard) {
+        for to in Flows::to(shard) {
             self.lanes.refuse_long(&mut self.flows, to, refusal, done);
             let refused = self.flows.refuse_unsent(to, refusal);
             self.lanes.complete_all(&mut self.flows, to, refused, done);
@@ -137,8 +137,8 @@ impl Gateway {
     // ---- shards and their leaders --------------------------------------------------------------------------------
 
     /// Sets the number of shards, and the owner of the first slot.
-    pub(crate) fn set_shards(&mut self, shards: usize, first: ShardId) {
-        self.flows.set_shards(shards, first);
+    pub(crate) fn set_shards(&mut self, shards: usize) {
+        self.flows.set_shards(shards);
     }
 
     /// From now on, it uploads large writes under this name.
@@ -163,7 +163,7 @@ impl Gateway {
 
     /// The shard was re-created without its sessions.
     pub(crate) fn recreated(&mut self, shard: ShardId, done: &mut Vec<ShardResult>) {
-        for to in self.flows.to(shard) {
+        for to in Flows::to(shard) {
             let lost = self.flows.recreated(to);
             self.lanes.complete_all(&mut self.flows, to, lost, done);
         }
@@ -172,8 +172,10 @@ impl Gateway {
     /// After a split or merge, the requests for the shard must be routed again. Only the writes that were sent stay: the
     /// shard says whether it has executed them. See `docs/design/split.md`.
     pub(crate) fn set_splits(&mut self, shard: ShardId, splits: u32, done: &mut Vec<ShardResult>) {
-        if let Some(unsent) = self.flows.set_splits(shard, splits) {
-            self.lanes.return_moved(&mut self.flows, shard.into(), unsent, done);
+        for to in Flows::to(shard) {
+            if let Some(unsent) = self.flows.set_splits(to, splits) {
+                self.lanes.return_moved(&mut self.flows, to, unsent, done);
+            }
         }
     }
 
@@ -187,10 +189,9 @@ impl Gateway {
         self.flows.ended()
     }
 
-    /// The shard that gets the requests for this destination.
-    #[inline]
-    pub(crate) fn receiver_of(&self, to: Destination) -> ShardId {
-        self.flows.receiver_of(to)
+    /// Whether the requester has open requests there.
+    pub(crate) fn has_lane(&self, requester: Requester, to: Destination) -> bool {
+        self.lanes.has(requester, to)
     }
 
     // ---- time --------------------------------------------------------------------------------------------------
@@ -259,7 +260,7 @@ impl Gateway {
 
     /// Shards with unanswered requests.
     pub(crate) fn waiting(&self) -> Vec<ShardId> {
-        self.flows.active().chain(self.lanes.long_destinations()).map(|to| self.flows.receiver_of(to)).collect()
+        self.flows.active().chain(self.lanes.long_destinations()).map(|to| to.receiver()).collect()
     }
 }
 

@@ -24,7 +24,7 @@ struct Rig {
 impl Rig {
     fn new() -> Self {
         let mut g = Gateway::default();
-        g.set_shards(1, S);
+        g.set_shards(1);
         g.set_target(S, Some(L1));
         Rig { g, now: MonoTime(1), done: Vec::new() }
     }
@@ -39,7 +39,7 @@ impl Rig {
         self.g.submit(self.request(S.into(), conn, token, write, token.to_string().into()), &mut self.done);
     }
     fn submit_cross_shard(&mut self, conn: u64, token: u64, link: Link) {
-        self.g.submit(self.request(Destination::CrossShard, conn, token, true, cross_shard(link)), &mut self.done);
+        self.g.submit(self.request(Destination::Coordinator(S), conn, token, true, cross_shard(link)), &mut self.done);
     }
     fn request(&self, to: Destination, conn: u64, token: u64, write: bool, ops: Bytes) -> ShardRequest {
         let deadline = self.now.after(Duration::from_secs(5));
@@ -503,7 +503,7 @@ fn a_chain_continues_after_a_large_write_that_got_no_memory() {
     let (mut r, large) = (Rig::new(), vec![0; 4 << 20]);
     r.g.allow_large(crema_core::Incarnation(1));
     let ops = CrossShard { link: Link::Plain(90), ..CrossShard::of(&large) }.request().unwrap();
-    r.g.submit(r.request(Destination::CrossShard, 9, 1, true, ops), &mut r.done);
+    r.g.submit(r.request(Destination::Coordinator(S), 9, 1, true, ops), &mut r.done);
     r.submit_cross_shard(9, 2, Link::Dependent(90));
     r.open();
     let (chunks, full) = (r.sent(), Reply::Error(OpError::OutOfMemory));

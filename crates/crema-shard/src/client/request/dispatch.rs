@@ -42,6 +42,8 @@ pub struct Dispatcher {
     done: Vec<Completion>,
     last_number: u64,
     allows_large: bool,
+    /// See [`Dispatcher::take_failed`].
+    failed: Vec<(ConnId, Bytes, ClientResult)>,
 }
 
 /// A request, or a part of it, on its way.
@@ -80,6 +82,17 @@ struct Held {
     parts: Vec<Part>,
     /// Whether a route may have changed since the first refusal.
     is_due: bool,
+    /// The ticks that are left, if the parts have a route, and only wait for [`Dispatcher::drain`].
+    drains_for: Option<u32>,
+}
+
+/// Enough for a transaction between zones.
+const DRAIN_TICKS: u32 = 8;
+
+impl Held {
+    fn due() -> Held {
+        Held { is_due: true, ..Held::default() }
+    }
 }
 
 impl Dispatcher {
@@ -101,6 +114,7 @@ impl Dispatcher {
     fn note_change(&mut self, epoch: Epoch) {
         self.changed_in = epoch;
         self.open.keys().for_each(|(conn, _)| _ = self.held.entry(*conn).or_default());
+        Vec::from_iter(self.held.keys().copied()).into_iter().for_each(|conn| self.end_drain(conn));
         self.held.values_mut().for_each(|held| held.is_due = true);
     }
 
@@ -140,10 +154,13 @@ impl Dispatcher {
         let number = self.last_number + 1;
         self.last_number += u64::from(Run::numbers_of(&request.ops));
         let part = Part { request, number, role: Role::Request };
-        match self.held.get(&part.request.conn) {
+        match self.held.get_mut(&part.request.conn) {
+            Some(Held { parts, drains_for: Some(_), .. }) if part.request.planned_in >= self.changed_in => {
+                parts.push(part)
+            }
             Some(_) => self.hold(part, Vec::new()),
             None if part.request.planned_in < self.changed_in => {
-                self.held.insert(part.request.conn, Held { parts: Vec::new(), is_due: true });
+                self.held.insert(part.request.conn, Held::due());
                 self.hold(part, Vec::new());
             }
             None => match part.request.target {
@@ -166,7 +183,16 @@ impl Dispatcher {
     ) {
         // Most results are complete. They stay where they are.
         let mut parts = Vec::new();
-        let needs_more = |done: &mut Completion| match self.open.remove(&(done.conn, done.token)) {
+        let mut close = |done: &Completion| {
+            let part = self.open.remove(&(done.conn, done.token))?;
+            let is_final =
+                !matches!(done.result, ClientResult::NotApplied(Refusal::WrongShard | Refusal::AfterFailure));
+            if done.result.is_failure() && is_final && CrossShard::uses_cross_shard_session(&part.request.ops) {
+                self.failed.push((done.conn, part.request.ops.clone(), done.result.clone()));
+            }
+            Some(part)
+        };
+        let needs_more = |done: &mut Completion| match close(done) {
             Some(part) if part.is_ended_by(&done.result) => false,
             part => {
                 parts.push(part);
@@ -188,6 +214,22 @@ impl Dispatcher {
         }
     }
 
+    /// The cross-shard requests that have failed. The connection's next coordinator would not know that.
+    pub(crate) fn take_failed(&mut self) -> Vec<(ConnId, Bytes, ClientResult)> {
+        std::mem::take(&mut self.failed)
+    }
+
+    /// The connection's next requests wait until its open ones have their results, but only for some ticks.
+    pub(crate) fn drain(&mut self, conn: ConnId) {
+        self.held.entry(conn).or_insert(Held { drains_for: Some(DRAIN_TICKS), ..Held::due() });
+    }
+
+    /// Its parts wait for a route from now on, so each command of a run needs its own.
+    fn end_drain(&mut self, conn: ConnId) {
+        let Some(held) = self.held.get_mut(&conn).filter(|held| held.drains_for.is_some()) else { return };
+        std::mem::take(held).parts.into_iter().for_each(|part| self.hold(part, Vec::new()));
+    }
+
     /// Appends the finished requests.
     pub fn take_done(&mut self, completions: &mut Vec<Completion>) {
         move_all(&mut self.done, completions);
@@ -198,6 +240,15 @@ impl Dispatcher {
         if has_spare_room(self.open.len(), self.open.capacity()) {
             self.open.shrink_to(2 * self.open.len());
         }
+        let mut routable = Vec::new();
+        self.held.retain(|_, held| {
+            let Some(ticks) = &mut held.drains_for else { return true };
+            *ticks -= 1;
+            let goes_on = *ticks > 0 && held.parts.iter().all(|part| part.request.deadline > now);
+            routable.extend(held.parts.extract_if(.., |_| !goes_on));
+            goes_on
+        });
+        routable.into_iter().for_each(|part| self.route(part));
         let mut late = Vec::new();
         for held in self.held.values_mut() {
             held.is_due = true;
@@ -217,6 +268,7 @@ impl Dispatcher {
 
     /// Lets a part wait for its route. `executed` are the replies of the first commands of a run.
     fn hold(&mut self, part: Part, mut executed: Vec<Reply>) {
+        self.end_drain(part.request.conn);
         let held = &mut self.held.entry(part.request.conn).or_default().parts;
         let run = Run::of_request(&part.request.ops).filter(|_| matches!(part.role, Role::Request));
         let Some(run) = run else { return held.push(part) };
@@ -276,7 +328,7 @@ impl Dispatcher {
             let before = is_outdated.then(|| last.insert(conn, shard)).flatten();
             if before.is_some_and(|before| before.is_none() || before != shard) && !planted(Mutant::NewRouteOvertakes) {
                 stopped.insert(conn);
-                self.held.entry(conn).or_insert(Held { parts: Vec::new(), is_due: true }).parts.push(part);
+                self.held.entry(conn).or_insert(Held::due()).parts.push(part);
             } else {
                 self.route(part);
             }
@@ -495,7 +547,7 @@ impl Dispatcher {
         }
         if let Some((target, ops)) = whole.read.take_if(|_| whole.is_void) {
             self.wholes.remove(&(conn, token));
-            let held = self.held.entry(conn).or_insert(Held { parts: Vec::new(), is_due: true });
+            let held = self.held.entry(conn).or_insert(Held::due());
             return held.parts.push(part.next(target, ops, Role::Request));
         }
         let next = match whole.next_of_validated_read() {

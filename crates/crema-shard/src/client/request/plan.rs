@@ -69,6 +69,7 @@ impl Request {
             room,
             deadline,
             planned_in: crate::ANY_EPOCH,
+            is_ordered: false,
         }
     }
 
@@ -135,16 +136,22 @@ pub struct Routing<'v> {
 pub enum Place {
     /// To the shard of this slot.
     Shard(Slot),
-    /// To the first shard, because they concern several.
-    CrossShard,
-    /// To the first shard, although the shard of this slot has all their keys.
+    /// To a coordinator, because they concern several shards. This slot is in one of them.
+    CrossShard(Slot),
+    /// To a coordinator, although the shard of this slot has all their keys.
     Widened(Slot),
 }
 
 impl Place {
-    /// A slot of the shard that gets the request.
+    /// A slot of a shard that the request uses.
     pub fn slot(self) -> Slot {
-        if let Place::Shard(slot) = self { slot } else { Slot::FIRST }
+        let (Place::Shard(slot) | Place::CrossShard(slot) | Place::Widened(slot)) = self;
+        slot
+    }
+
+    /// Whether it has keys in several shards.
+    pub fn is_cross_shard(self) -> bool {
+        matches!(self, Place::CrossShard(_))
     }
 }
 
@@ -170,7 +177,7 @@ impl<'v> Routing<'v> {
             owner.covers(first) && slots.all(|slots| owner.covers(slots))
         };
         Some(match self.allows_cross_shard() {
-            true if !is_together() => Place::CrossShard,
+            true if !is_together() => Place::CrossShard(Slot(first.start)),
             true if self.pipeline.widens => Place::Widened(Slot(first.start)),
             _ => Place::Shard(Slot(first.start)),
         })
@@ -181,7 +188,7 @@ impl<'v> Routing<'v> {
     pub fn place_of(&self, command: &Command<'_>, op: &Op<'_>) -> Place {
         let (footprint, slot) = (command.footprint(), op.slot().unwrap_or_default());
         let place = match footprint.only_key() {
-            _ if op.has_undeclared_keys() && self.allows_cross_shard() => Place::CrossShard,
+            _ if op.has_undeclared_keys() && self.allows_cross_shard() => Place::CrossShard(slot),
             Some(_) if !self.pipeline.widens => Place::Shard(slot),
             _ => self.place(footprint.keys().map(|key| SlotRange::only(key.slot))).unwrap_or(Place::Shard(slot)),
         };
@@ -201,7 +208,7 @@ impl<'v> Routing<'v> {
         let (coordinator, load) = match place {
             Place::Shard(slot) if has_script && self.allows_cross_shard() => (Some(slot), load),
             Place::Shard(_) => return Ok((ops, load)),
-            Place::CrossShard => (None, Load { is_cross_shard: true, ..load }),
+            Place::CrossShard(_) => (None, Load { is_cross_shard: true, ..load }),
             Place::Widened(slot) => (None, Load { widened_from: self.view.shard_of(slot), ..load }),
         };
         let load = match coordinator {
@@ -276,7 +283,7 @@ impl<'v> Routing<'v> {
                 (self.at_once(command, &ops).map_or_else(|| self.each(&ops), Ok)?, Shape::Each(row.format))
             }
             Parsed::Everywhere(op) if self.is_for_all_at_once(command, &op) => {
-                (self.one(op, Place::CrossShard, Class::WholeDatabase)?, Shape::One(Format::Plain))
+                (self.one(op, Place::CrossShard(Slot::FIRST), Class::WholeDatabase)?, Shape::One(Format::Plain))
             }
             Parsed::Everywhere(op) => {
                 let (ranges, load) = self.covered(command, Load { answers_values: false, ..Load::of(&[op], None) });
@@ -378,7 +385,7 @@ impl<'v> Routing<'v> {
         let is_count = matches!(op, Op::DbSize(_)) && self.view.cluster_version >= ATOMIC_COUNT_VERSION;
         (op.is_write() && !is_for_cache || is_count)
             && !self.splits_commands
-            && self.place(op.extent()) == Some(Place::CrossShard)
+            && self.place(op.extent()).is_some_and(Place::is_cross_shard)
     }
 
     /// Whether KEYS is one atomic request, and not a search in steps.
@@ -391,7 +398,7 @@ impl<'v> Routing<'v> {
         let visible = OwnedArgs::new(visible.as_deref().unwrap_or(&all).iter().map(|glob| &glob[..]));
         let (pattern, visible) = (pattern.as_ref().unwrap_or(&all[0]), syntax::List::Args(visible.args(), 0));
         let op = Op::from(AllKeys { db: *db, pattern, visible });
-        self.one(op, self.place(op.extent()).unwrap_or(Place::CrossShard), Class::WholeDatabase)
+        self.one(op, self.place(op.extent()).unwrap_or(Place::CrossShard(Slot::FIRST)), Class::WholeDatabase)
     }
 
     /// The atomic request for a command such as MGET or MSET. `None` if each shard gets a part of its own.
@@ -402,7 +409,7 @@ impl<'v> Routing<'v> {
         let is_huge = allows_large && (ops.len() > MAX_SPLIT_OPS || bytes() > PLAIN_REQUEST_BYTES);
         let place = self.place(ops.iter().flat_map(Op::extent))?;
         let is_one_part = matches!(place, Place::Shard(_)) && (ops.len() <= PLAIN_OPS || !allows_large);
-        if !is_huge && (is_one_part || self.splits_commands && place == Place::CrossShard) {
+        if !is_huge && (is_one_part || self.splits_commands && place.is_cross_shard()) {
             return None;
         }
         let load = Load {

@@ -226,7 +226,7 @@ impl Sequencer {
             self.delayed.push(shard, request);
         } else {
             self.delayed.send_before(load.to, request.planned_in, &mut self.outgoing);
-            self.outgoing.push(request);
+            self.outgoing.push(ClientRequest { is_ordered: rule == Rule::Strict, ..request });
         }
     }
 

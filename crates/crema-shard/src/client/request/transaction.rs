@@ -90,7 +90,7 @@ impl<'a> Transaction<'a> {
                 if matches!(search.wants, Wants::Page { .. } | Wants::ShortPage { .. })
                     && command.caller.version < WHOLE_PAGE_VERSION
                     && search.visible.is_none()
-                    && !(self.place == Some(Place::CrossShard) && search.db == 0) =>
+                    && !(self.place.is_some_and(Place::is_cross_shard) && search.db == 0) =>
             {
                 let db = search.db;
                 let (walk, cursors) = search.begin([slots_of(db)].into_iter());

@@ -69,7 +69,7 @@ impl Lanes {
         self.long.remove(&id);
         match self.all.get_mut(&id).and_then(|lane| lane.long.take()).map(|long| *long) {
             Some(Long::Read(mut read)) => read.cancel(to, flows),
-            Some(Long::Upload(upload)) => self.uploads.abandon(flows.receiver_of(to), upload),
+            Some(Long::Upload(upload)) => self.uploads.abandon(to.receiver(), upload),
             None => {}
         }
     }
@@ -140,10 +140,10 @@ impl Lanes {
     fn advance_upload(&mut self, flows: &mut Flows, now: MonoTime, done: &mut Vec<ShardResult>) -> Option<()> {
         let turn = |id: &LaneId| {
             let (Long::Upload(upload), request) = self.all.get_mut(id)?.long_mut()? else { return None };
-            Some((self.uploads.turn(upload, request, flows.receiver_of(id.1), now)?, *id))
+            Some((self.uploads.turn(upload, request, id.1.receiver(), now)?, *id))
         };
         let (_, id) = self.long.iter().filter_map(turn).min()?;
-        let (lane, shard) = (self.all.get_mut(&id)?, flows.receiver_of(id.1));
+        let (lane, shard) = (self.all.get_mut(&id)?, id.1.receiver());
         let (Long::Upload(upload), request) = lane.long_mut()? else { return None };
         match self.uploads.step(upload, request, shard, now) {
             Step::Chunk(token, ops) => {
