@@ -68,6 +68,8 @@ mod splits;
 mod starting;
 #[path = "process/surface.rs"]
 mod surface;
+#[path = "process/threads.rs"]
+mod threads;
 #[path = "process/users.rs"]
 mod users;
 #[path = "process/voters.rs"]

@@ -27,9 +27,13 @@ const WORKER_CHECK: Duration = Duration::from_millis(2);
 /// Only a node that has its process for itself sets a limit.
 pub(crate) static CLAIMS: Claims = Claims::new();
 
-/// Call this at the start of a worker thread.
-pub(crate) fn gate_scratch_memory() {
-    crema_core::task::set_memory_gate(|held, more| CLAIMS.wait_for_scratch(held, more));
+/// Call this on a worker thread, before its work. A read claims its memory. For a write, its shard has made room already,
+/// and a claim would take that away again.
+pub(crate) fn gate_scratch_memory(is_read: bool) {
+    crema_core::task::set_memory_gate(match is_read {
+        true => |held, more| CLAIMS.wait_for_scratch(held, more, 2 * held + more),
+        false => |held, more| CLAIMS.wait_for_scratch(held, more, 0),
+    });
 }
 
 /// `None` if the system does not report them.
@@ -55,8 +59,6 @@ pub(crate) struct Claims {
     of_workers: AtomicU64,
     /// The largest recent claim, and its time.
     recent: Mutex<Option<(u64, Instant)>>,
-    /// When a worker last waited in vain for scratch memory.
-    gave_up: Mutex<Option<Instant>>,
 }
 
 /// The claim of a running worker.
@@ -71,7 +73,7 @@ impl Drop for WorkerClaim<'_> {
 impl Claims {
     pub(crate) const fn new() -> Claims {
         let [limit, fixed, of_workers] = [const { AtomicU64::new(0) }; 3];
-        Claims { limit, fixed, of_workers, recent: Mutex::new(None), gave_up: Mutex::new(None) }
+        Claims { limit, fixed, of_workers, recent: Mutex::new(None) }
     }
 
     pub(crate) fn update(&self, limit: u64, fixed: u64) {
@@ -140,16 +142,19 @@ impl Claims {
     }
 
     /// Blocks a worker that has so much scratch memory, until it can allocate `more`.
-    fn wait_for_scratch(&self, held: u64, more: u64) {
-        let gave_up = || self.gave_up.lock().unwrap_or_else(PoisonError::into_inner);
+    fn wait_for_scratch(&self, held: u64, more: u64, claim: u64) {
+        thread_local! {
+            /// When this thread last waited in vain.
+            static GAVE_UP: std::cell::Cell<Option<Instant>> = const { std::cell::Cell::new(None) };
+        }
         let began = Instant::now();
         while held + more > self.large_bytes() && !self.fits_beside(more, 0) {
-            self.claim(2 * held + more);
-            if gave_up().is_some_and(|at| at.elapsed() < HOLD) {
+            self.claim(claim);
+            if GAVE_UP.get().is_some_and(|at| at.elapsed() < HOLD) {
                 return;
             }
             if began.elapsed() > WORKER_PATIENCE {
-                *gave_up() = Some(Instant::now());
+                GAVE_UP.set(Some(Instant::now()));
             }
             std::thread::sleep(WORKER_CHECK);
         }

@@ -57,6 +57,8 @@ impl Process {
         }
         // A variable, because earlier releases would refuse the flag.
         command.env("RUST_BACKTRACE", "1").env("CREMA_EPHEMERAL", "true");
+        // So all tests can run with several threads on a small machine, too.
+        command.envs(std::env::var_os("CREMA_THREADS").map(|threads| ("CREMA_THREADS", threads)));
         command.envs(filter.map(|filter| ("CREMA_LOG", filter)));
         let child = command.spawn().context(format!("starting crema {}", args.join(" ")))?;
         Ok(Process {

@@ -22,6 +22,7 @@ pub mod recorder;
 pub mod resp;
 pub mod scenarios;
 pub mod scratch;
+mod starved;
 pub mod turn;
 pub mod wrong_clock;
 

@@ -81,7 +81,7 @@ enum Requests {
     MustNotFail,
 }
 
-/// Pauses a node for 1 s and 10 s, then kills it.
+/// Pauses a node for 1 s and 10 s, then kills it. In a larger cluster, replicas also move while the nodes starve.
 pub fn on_loopback(options: &Options, report: &mut dyn FnMut(&Report)) -> Result<()> {
     let mut cluster = Cluster::ready_keeping(Keeps::Memory, options.nodes.unwrap_or(NODES), SHARDS, &[])?;
     let mut run = Run { cluster: &mut cluster, options, report };
@@ -89,6 +89,10 @@ pub fn on_loopback(options: &Options, report: &mut dyn FnMut(&Report)) -> Result
         .fault("pause-1s", Requests::MayFail, |cluster, victim| pause(cluster, victim, Duration::from_secs(1)))
         .and_then(|()| {
             run.fault("pause-10s", Requests::MayFail, |cluster, victim| pause(cluster, victim, Duration::from_secs(10)))
+        })
+        .and_then(|()| match options.nodes > Some(NODES) {
+            true => run.fault("starved-moves", Requests::MayFail, super::starved::move_replicas),
+            false => Ok(()),
         })
         .and_then(|()| run.fault("kill", Requests::MayFail, Cluster::kill));
     keep_failed(&cluster, result)

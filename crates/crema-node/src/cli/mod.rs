@@ -137,6 +137,9 @@ pub struct DevArgs {
     /// How leaders confirm reads, see `crema start --help`.
     #[arg(long, value_name = "HOW", value_enum, default_value_t)]
     pub reads: Reads,
+    /// How many processors each node uses. 0 follows the machine.
+    #[arg(long, value_name = "N", default_value_t = 0, value_parser = clap::value_parser!(u16).range(..=256))]
+    pub threads: u16,
     /// Keep the log and data of each node on disk, in the directory node-I inside this one.
     #[arg(long, value_name = "DIR")]
     pub data_dir: Option<std::path::PathBuf>,

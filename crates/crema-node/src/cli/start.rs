@@ -111,7 +111,9 @@ impl StopRequests {
 pub(super) fn start(args: &StartArgs) -> Result<(), CliError> {
     let config = args.load().map_err(|e| CliError::Usage(e.to_string()))?;
     if args.stop_with_stdin || !config.parent_process {
-        return block_on_threads(config.threads, run(args));
+        let threads = crate::node::threads::count(config.threads, config.max_memory.map_or(0, |size| size.0));
+        // With one, a long answer over HTTP would delay gossip.
+        return block_on_threads(threads.max(2), run(args));
     }
     super::allocator::tune_for_parent();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();

@@ -5,21 +5,18 @@ use crate::driver::{DriverStats, Input, Inputs};
 use crema_core::ShardId;
 use crema_core::task::Runner;
 use crema_shard::{JobId, TaskId};
-use crossbeam::channel::{Sender, unbounded};
+use crossbeam::channel::{RecvTimeoutError, Sender, unbounded};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::time::Duration;
 
-/// Nanoseconds of work since the node's start.
-#[derive(Clone, Debug, Default)]
-pub struct ApplyTimes {
-    /// For each thread that has started.
-    pub by_thread: Vec<u64>,
-    /// For each shard that has lent its machine.
-    pub by_shard: BTreeMap<ShardId, u64>,
-}
+/// An idle thread then ends. Only so does the allocator get back its pages, if other threads have freed their keys.
+const IDLE: Duration = Duration::from_millis(100);
+/// In [`ApplyThread::unfinished`].
+const ENDED: usize = 1 << (usize::BITS - 1);
 
-/// A thread starts when all others are busy, and ends with the driver.
+/// A thread starts when all others are busy.
 pub(super) struct ApplyThreads {
     most: usize,
     threads: Vec<ApplyThread>,
@@ -43,25 +40,37 @@ impl ApplyThreads {
     /// Returns whether a thread has taken it.
     pub(super) fn start(&mut self, id: JobId, runner: Runner) -> bool {
         let Some(number) = self.choose(id.shard) else { return false };
+        if self.threads.get(number).is_none_or(|thread| thread.unfinished.fetch_add(1, Relaxed) >= ENDED) {
+            let Some(thread) = self.spawn(number) else { return false };
+            self.threads.splice(number..self.threads.len().min(number + 1), [thread]);
+        }
         self.last.insert(id.shard, number);
-        let thread = &self.threads[number];
-        thread.unfinished.fetch_add(1, Relaxed);
-        thread.queue.send((id, runner)).is_ok()
+        self.threads[number].queue.send((id, runner)).is_ok()
     }
 
-    fn choose(&mut self, shard: ShardId) -> Option<usize> {
-        let (last, unfinished) = (self.last.get(&shard).copied(), |n: usize| self.threads[n].unfinished.load(Relaxed));
-        let best = last.into_iter().chain(0..self.threads.len()).min_by_key(|number| unfinished(*number));
-        let needs_more = best.is_none_or(|number| unfinished(number) > 0) && self.threads.len() < self.most;
-        needs_more.then(|| self.add_thread()).flatten().or(best)
+    /// The number of a thread, which may not run yet.
+    fn choose(&self, shard: ShardId) -> Option<usize> {
+        let unfinished = |n: &usize| self.threads.get(*n).map_or(0, |thread| thread.unfinished.load(Relaxed) & !ENDED);
+        let all = 0..self.most.min(self.threads.len() + 1);
+        self.last.get(&shard).copied().into_iter().chain(all).min_by_key(unfinished)
     }
 
-    fn add_thread(&mut self) -> Option<usize> {
-        let ((queue, loans), number) = (unbounded::<(JobId, Runner)>(), self.threads.len());
-        let thread = ApplyThread { queue, unfinished: Arc::default() };
+    /// Its first loan is counted already.
+    fn spawn(&self, number: usize) -> Option<ApplyThread> {
+        let (queue, loans) = unbounded::<(JobId, Runner)>();
+        let thread = ApplyThread { queue, unfinished: Arc::new(AtomicUsize::new(1)) };
         let (unfinished, results, stats) = (thread.unfinished.clone(), self.results.clone(), self.stats.clone());
         let work = move || {
-            for (id, runner) in loans {
+            loop {
+                let (id, runner) = match loans.recv_timeout(IDLE) {
+                    Ok(loan) => loan,
+                    Err(RecvTimeoutError::Timeout)
+                        if unfinished.compare_exchange(0, ENDED, Relaxed, Relaxed).is_err() =>
+                    {
+                        continue;
+                    }
+                    Err(_) => return,
+                };
                 let began = clock::mono();
                 runner.run();
                 let nanos = clock::mono().since(began).as_nanos() as u64;
@@ -71,20 +80,7 @@ impl ApplyThreads {
                 let _ = results.send(Input::TaskDone(TaskId::Loan(id)));
             }
         };
-        if let Err(error) = std::thread::Builder::new().name("crema-apply".to_owned()).spawn(work) {
-            tracing::error!(%error, "cannot start an apply thread: raise the limit of threads");
-            self.most = number;
-            return None;
-        }
-        self.threads.push(thread);
-        Some(number)
-    }
-}
-
-impl ApplyTimes {
-    fn add(&mut self, thread: usize, shard: ShardId, nanos: u64) {
-        self.by_thread.resize(self.by_thread.len().max(thread + 1), 0);
-        self.by_thread[thread] += nanos;
-        *self.by_shard.entry(shard).or_default() += nanos;
+        // After a failure, the threads for long tasks get the loan, and log why none can start.
+        std::thread::Builder::new().name("crema-apply".to_owned()).spawn(work).ok().map(|_| thread)
     }
 }

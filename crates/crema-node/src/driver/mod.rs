@@ -59,11 +59,10 @@ pub mod storage;
 mod tasks;
 mod workers;
 
-pub use apply_threads::ApplyTimes;
 pub use handle::DriverHandle;
 pub use inputs::{Input, Inputs, input_channel};
 pub use led::LedReceiver;
-pub use stats::DriverStats;
+pub use stats::{ApplyTimes, DriverStats};
 pub use workers::NewEngine;
 
 /// Senders wait while the driver's queue is full: the back-pressure of the whole node.

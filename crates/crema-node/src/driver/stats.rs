@@ -1,6 +1,8 @@
 //! What the driver counts about itself.
 
+use crema_core::ShardId;
 use crema_shard::effect::Span;
+use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::sync::atomic::AtomicU64;
 
@@ -38,7 +40,24 @@ pub struct DriverStats {
     /// The longest time between two rounds, since the observer last took it.
     pub longest_gap_nanos: AtomicU64,
     /// Of the apply threads.
-    pub apply_times: Mutex<super::ApplyTimes>,
+    pub apply_times: Mutex<ApplyTimes>,
     /// Ended spans, until they are exported.
     pub spans: Mutex<Vec<Span>>,
+}
+
+/// Nanoseconds of work since the node's start.
+#[derive(Clone, Debug, Default)]
+pub struct ApplyTimes {
+    /// For each thread that has started.
+    pub by_thread: Vec<u64>,
+    /// For each shard that has lent its machine.
+    pub by_shard: BTreeMap<ShardId, u64>,
+}
+
+impl ApplyTimes {
+    pub(super) fn add(&mut self, thread: usize, shard: ShardId, nanos: u64) {
+        self.by_thread.resize(self.by_thread.len().max(thread + 1), 0);
+        self.by_thread[thread] += nanos;
+        *self.by_shard.entry(shard).or_default() += nanos;
+    }
 }

@@ -51,8 +51,8 @@ impl Tasks {
             // Other systems would slow down the whole process. If it fails, only short requests wait longer.
             #[cfg(target_os = "linux")]
             let _ = rustix::process::nice(NICENESS);
-            gate_scratch_memory();
             for (id, runner) in queue {
+                gate_scratch_memory(matches!(id, TaskId::LongRead(_)));
                 let claim = CLAIMS.wait_for(runner.needed_bytes());
                 // The owner of the task finds no result after a panic.
                 let _ = catch_unwind(AssertUnwindSafe(|| runner.run()));

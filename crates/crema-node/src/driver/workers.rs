@@ -169,7 +169,7 @@ impl Shared {
     }
 
     fn work(self: Arc<Self>) {
-        crate::resident::gate_scratch_memory();
+        crate::resident::gate_scratch_memory(false);
         let mut engine = (self.new_engine)();
         let step = Arc::new(AtomicU64::new(0));
         while let Some((id, job)) = self.next_job(&step) {

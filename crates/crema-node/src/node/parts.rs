@@ -79,7 +79,7 @@ pub(super) fn front_config(
 ) -> FrontConfig {
     let mut front = FrontConfig::new(config.node_id, config.cluster.clone());
     front.tls = tls;
-    front.threads = super::threads::count(config.threads);
+    front.threads = super::threads::count(config.threads, config.memory.max_memory);
     front.zone = config.metadata.get("zone").cloned();
     front.mode = config.redis_mode;
     front.cluster_notifications = config.cluster_notifications;

@@ -12,7 +12,6 @@ use super::*;
 use crate::driver::{DriverOutputs, LedReceiver};
 use crate::resident;
 use crate::resp::listener::SocketFile;
-use crema_shard::group::LEAST_LENT_WORK;
 use std::os::unix::net::UnixListener;
 
 /// The bound addresses.
@@ -183,7 +182,7 @@ impl Stored {
             snapshot_chunk_bytes: SNAPSHOT_CHUNK_BYTES,
             memory: config.memory,
             auto_voters: config.auto_voters,
-            least_lent_work: (threads::count(config.threads) > 1).then_some(LEAST_LENT_WORK),
+            least_lent_work: threads::least_lent_work(threads::count(config.threads, config.memory.max_memory)),
             checkpoint_log_bytes: self.storage.as_ref().map(|_| config.checkpoint_log_bytes),
         })
     }
@@ -230,7 +229,7 @@ impl Core {
             inputs,
             storage,
             Some(on_view),
-            (clients, new_engine, threads::count(config.threads)),
+            (clients, new_engine, front.threads),
         );
         let (driver, outputs) = started.map_err(failed("cannot start the driver"))?;
         update_addresses(&book, &peers, |book| book.set_configured(config.static_peers.clone()));

@@ -9,11 +9,24 @@ const FEW_PROCESSORS: usize = 2;
 /// A shard that applies for this part of the time cannot go much faster, because its machine returns between two loans.
 const FULL_PERCENT: u8 = 70;
 
-/// The meaning of the setting `threads`.
-pub(crate) fn count(setting: usize) -> usize {
+/// The allocator keeps some megabytes for each thread, which a small node cannot spare.
+const MEMORY_PER_THREAD: u64 = 64 << 20;
+
+/// The meaning of the setting `threads`. `max_memory` is 0 for none.
+pub(crate) fn count(setting: usize, max_memory: u64) -> usize {
     // It follows the affinity of the process, and the quota of its container.
     let processors = || std::thread::available_parallelism().map_or(1, |count| count.get());
-    if setting > 0 { setting } else { Some(processors()).filter(|count| *count > FEW_PROCESSORS).unwrap_or(1) }
+    if setting > 0 { setting } else { automatic(processors(), max_memory) }
+}
+
+fn automatic(processors: usize, max_memory: u64) -> usize {
+    let count = if max_memory == 0 { processors } else { processors.min((max_memory / MEMORY_PER_THREAD) as usize) };
+    if count > FEW_PROCESSORS { count } else { 1 }
+}
+
+/// See [`crema_shard::HostConfig::least_lent_work`]. A debug build lends for each entry, so that tests use the threads.
+pub(super) fn least_lent_work(count: usize) -> Option<usize> {
+    (count > 1).then_some(if cfg!(debug_assertions) { 0 } else { crema_shard::group::LEAST_LENT_WORK })
 }
 
 /// Turns the times of threads into percentages.
@@ -58,6 +71,12 @@ impl ThreadMeter {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_default_follows_the_processors_and_the_memory() {
+        let nodes = [(2, 0), (3, 0), (16, 0), (16, 128), (16, 256), (16, 8_192)];
+        assert_eq!(nodes.map(|(processors, mb)| automatic(processors, mb << 20)), [1, 3, 16, 1, 4, 16]);
+    }
 
     #[test]
     fn a_shard_is_full_only_while_it_fills_a_thread_and_a_processor_is_free() {
