@@ -83,6 +83,7 @@ pub(crate) enum Phase {
 struct Sample {
     measured: Measured,
     cpu_us: f64,
+    busiest_us: f64,
     rss_bytes: u64,
 }
 
@@ -93,6 +94,8 @@ pub(crate) struct Outcome {
     pub p99_ms: f64,
     /// Processor time of all servers for each operation.
     pub cpu_us: f64,
+    /// The same for the busiest thread, see [`Servers::thread_times`].
+    pub busiest_us: f64,
     /// Resident memory of all servers.
     pub rss_bytes: u64,
     /// Medians of the ratios of each round.
@@ -316,15 +319,18 @@ fn measure(
             .context("the load")
     };
     run(WARM_UP)?;
-    let before = servers.usage()?;
+    let (before, threads_before) = (servers.usage()?, servers.thread_times()?);
     let measured = run(Duration::from_secs(load.seconds))?;
     let after = servers.usage()?;
+    let since =
+        |(thread, time): (_, Duration)| time.saturating_sub(*threads_before.get(&thread).unwrap_or(&Duration::ZERO));
+    let busiest = servers.thread_times()?.into_iter().map(since).max().unwrap_or_default();
     if measured.wrong > 0 {
         return Err(Failure::new(format!("{} wrong replies", measured.wrong)));
     }
     let operations = (measured.per_second * measured.seconds).max(1.0);
     let cpu_us = after.cpu.saturating_sub(before.cpu).as_secs_f64() * 1e6 / operations;
-    Ok(Sample { measured, cpu_us, rss_bytes: after.rss_bytes })
+    Ok(Sample { measured, cpu_us, busiest_us: busiest.as_secs_f64() * 1e6 / operations, rss_bytes: after.rss_bytes })
 }
 
 fn summarize(own: &[Sample], reference: Option<&[Sample]>) -> Outcome {
@@ -337,6 +343,7 @@ fn summarize(own: &[Sample], reference: Option<&[Sample]>) -> Outcome {
         p50_ms: of(|s| s.measured.p50_ms),
         p99_ms: of(|s| s.measured.p99_ms),
         cpu_us: of(|s| s.cpu_us),
+        busiest_us: of(|s| s.busiest_us),
         rss_bytes: of(|s| s.rss_bytes as f64) as u64,
         against_reference: reference.map(|other| Ratios {
             per_second: against(other, |s| s.measured.per_second),

@@ -42,6 +42,7 @@ mod split;
 mod stages;
 mod stats;
 mod switch;
+mod threads;
 mod transfer;
 mod types;
 mod users;
@@ -68,6 +69,8 @@ struct Args {
 enum Bench {
     /// Throughput and latency with several shard counts.
     Shards(shards::Args),
+    /// Writes by the numbers of shards and threads: their rate, and the time of the busiest thread.
+    Threads(threads::Args),
     /// Crema next to what you would use instead: Redis or Valkey with replicas, etcd, NATS.
     Peers(peers::Args),
     /// A full cache under a realistic load or your trace: rate, latency, hit ratio and memory, next to Redis and Valkey.
@@ -161,6 +164,7 @@ fn main() -> ExitCode {
         Bench::Wide(args) => wide::run(args),
         Bench::Types(args) => types::run(args),
         Bench::Clients(args) => clients::run(args),
+        Bench::Threads(args) => threads::run(args),
         Bench::Flood(args) => flood::run(args),
         Bench::Churn(args) => churn::run(args),
         Bench::Evict(args) => evict::run(args),

@@ -56,18 +56,30 @@ impl Column {
 
 /// Draws the panels below each other, and the caption below them.
 pub(crate) fn save(path: &Path, panels: &[Panel], caption: &str) -> Result<()> {
+    save_with(path, panels, caption, scale)
+}
+
+/// The same, for panels whose columns are compared with each other.
+pub(crate) fn save_on_one_scale(path: &Path, panels: &[Panel], caption: &str) -> Result<()> {
+    save_with(path, panels, caption, |panel, _| panel.columns.iter().map(|own| scale(panel, own)).fold(0.0, f64::max))
+}
+
+/// The value of a column's longest bar.
+type Scale = fn(&Panel, &Column) -> f64;
+
+fn save_with(path: &Path, panels: &[Panel], caption: &str, scale: Scale) -> Result<()> {
     let cut = |panel: &Panel| panel.columns.iter().any(|own| own.values.iter().any(|v| *v > scale(panel, own)));
     let caption = match panels.iter().any(cut) {
         true => format!("{caption}\nA gap marks a bar that is shorter than its value."),
         false => caption.to_owned(),
     };
-    let svg = draw(panels, &caption).context(format!("drawing {}", path.display()))?;
+    let svg = draw(panels, &caption, scale).context(format!("drawing {}", path.display()))?;
     std::fs::write(path, svg).context(format!("writing {}", path.display()))
 }
 
 type Drawn = std::result::Result<String, DrawingAreaErrorKind<std::io::Error>>;
 
-fn draw(panels: &[Panel], caption: &str) -> Drawn {
+fn draw(panels: &[Panel], caption: &str, scale: Scale) -> Drawn {
     let rows: i32 = panels.iter().map(|panel| HEAD + ROW * panel.rows.len() as i32).sum();
     let height = rows + MARGIN * 2 + LINE * caption.lines().count() as i32;
     let longest = panels.iter().flat_map(|panel| &panel.rows).map(|(name, _)| name.chars().count()).max();
@@ -219,7 +231,7 @@ mod tests {
     fn every_color_has_a_dark_one() {
         let column = Column::new("SET", [2.0, 1.0]);
         let rows = vec![("Crema".into(), true), ("other".into(), false)];
-        let svg = draw(&[Panel { title: "t".into(), rows, columns: vec![column] }], "caption").unwrap();
+        let svg = draw(&[Panel { title: "t".into(), rows, columns: vec![column] }], "caption", scale).unwrap();
         let (style, drawing) = svg.split_once("</style>").unwrap();
         let colors = drawing.match_indices("fill=\"#").map(|(at, _)| &drawing[at..at + "fill=\"#000000\"".len()]);
         colors.for_each(|color| assert!(style.contains(&format!("[{color}]")), "{color}"));

@@ -3,6 +3,8 @@
 use crate::dev::Dev;
 use crema_tests::process::ports::Block;
 use crema_tests::process::{Context, Process, Result, Scratch};
+use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::time::Duration;
 
 /// Dropping it ends the processes.
@@ -36,6 +38,24 @@ impl Servers {
         usage(self.pids())
     }
 
+    /// The processor time of each thread, by its folder in `/proc`. Of other servers than Crema, only the main thread of
+    /// the first one counts, because Redis's I/O threads spin while they wait.
+    pub(crate) fn thread_times(&self) -> Result<BTreeMap<PathBuf, Duration>> {
+        let tasks = |pid: u32| PathBuf::from(format!("/proc/{pid}/task"));
+        let threads: Vec<PathBuf> = match self {
+            Servers::Crema(_) => {
+                let all = family(&all_processes()?, self.pids()).into_iter().flat_map(|pid| tasks(pid).read_dir());
+                all.flatten().flatten().map(|entry| entry.path()).collect()
+            }
+            Servers::Others { .. } => self.pids().iter().take(1).map(|pid| tasks(*pid).join(pid.to_string())).collect(),
+        };
+        let time = |thread: PathBuf| {
+            let nanos = std::fs::read_to_string(thread.join("schedstat")).ok()?.split(' ').next()?.parse().ok()?;
+            Some((thread, Duration::from_nanos(nanos)))
+        };
+        Ok(threads.into_iter().filter_map(time).collect())
+    }
+
     /// Without their children.
     pub(crate) fn pids(&self) -> Vec<u32> {
         match self {
@@ -46,9 +66,7 @@ impl Servers {
 }
 
 pub(crate) fn usage(roots: Vec<u32>) -> Result<Usage> {
-    let entries = std::fs::read_dir("/proc").context("/proc")?.flatten();
-    let all: Vec<Stat> = entries.filter_map(|entry| stat(entry.file_name().to_str()?.parse().ok()?)).collect();
-    let (ticks, pages) = sum(&all, roots);
+    let (ticks, pages) = sum(&all_processes()?, roots);
     Ok(Usage {
         cpu: Duration::from_secs_f64(ticks as f64 / rustix::param::clock_ticks_per_second() as f64),
         rss_bytes: pages * rustix::param::page_size() as u64,
@@ -56,17 +74,23 @@ pub(crate) fn usage(roots: Vec<u32>) -> Result<Usage> {
 }
 
 /// Ticks and pages of some processes and all their descendants.
-fn sum(all: &[Stat], mut family: Vec<u32>) -> (u64, u64) {
-    let (mut ticks, mut pages, mut next) = (0, 0, 0);
-    while let Some(&pid) = family.get(next) {
-        family.extend(all.iter().filter(|other| other.parent == pid).map(|child| child.pid));
-        if let Some(own) = all.iter().find(|other| other.pid == pid) {
-            ticks += own.ticks;
-            pages += own.pages;
-        }
+fn sum(all: &[Stat], roots: Vec<u32>) -> (u64, u64) {
+    let family = family(all, roots);
+    all.iter().filter(|own| family.contains(&own.pid)).fold((0, 0), |sum, own| (sum.0 + own.ticks, sum.1 + own.pages))
+}
+
+fn family(all: &[Stat], mut pids: Vec<u32>) -> Vec<u32> {
+    let mut next = 0;
+    while let Some(&pid) = pids.get(next) {
+        pids.extend(all.iter().filter(|other| other.parent == pid).map(|child| child.pid));
         next += 1;
     }
-    (ticks, pages)
+    pids
+}
+
+fn all_processes() -> Result<Vec<Stat>> {
+    let entries = std::fs::read_dir("/proc").context("/proc")?.flatten();
+    Ok(entries.filter_map(|entry| stat(entry.file_name().to_str()?.parse().ok()?)).collect())
 }
 
 fn stat(pid: u32) -> Option<Stat> {
