@@ -35,23 +35,27 @@ fn floods(max_memory: usize) -> [Flood; 12] {
 
 pub(crate) fn run(args: &Args) -> Result<()> {
     let (mut rows, mut failed) = (Vec::new(), 0);
+    let bar = crate::compare::progress();
     for mb in args.limits.iter().map(|mb| usize::from(*mb)) {
         let promised = ((mb << 20) / 100 * 105 + (32 << 20)) as u64;
         for flood in floods(mb << 20) {
+            let Flood { form, clients, values, bytes } = flood;
+            let load = format!("{mb} MB, {form:?}: {clients} clients, {values} x {bytes} bytes");
+            bar.set_message(load.clone());
             let (mut cluster, began) = (full_cache(mb, 1_000, &[])?, Instant::now());
             let result = flood.run(&cluster, "new", mb << 20);
             let peak =
                 (1..=3).try_fold(0, |most, node| peak(cluster.process(node).pid()).map(|peak| peak.max(most)))?;
             failed += usize::from(peak > promised || result.is_err());
-            let Flood { form, clients, values, bytes } = flood;
             rows.push(vec![
-                format!("{mb} MB, {form:?}: {clients} clients, {values} x {bytes} bytes"),
+                load,
                 format!("{} of {}", peak >> 20, promised >> 20),
                 format!("{:.1}", began.elapsed().as_secs_f64()),
                 result.err().map_or("none".to_owned(), |error| error.to_string()),
             ]);
         }
     }
+    bar.finish_and_clear();
     print!("{}", table(&["load", "most MB", "seconds", "error"], &rows));
     if failed == 0 {
         Ok(())

@@ -254,19 +254,14 @@ impl Job {
         };
         let write_set = Rc::new(WriteSet::new(own_shard, reserve, stop, shards, None));
         write_set.memory.borrow_mut().uploaded_bytes = uploaded_bytes;
-        let result = run_in_one_shard(&requests, engine, &write_set, reserve);
+        let result = run_in_one_shard(&requests, engine, &write_set);
         let exact = write_set.members.borrow_mut().all[OWN_SHARD].write_set.take().filter(|_| result.can_be_followed);
         JobResult { can_be_followed: exact.is_some_and(|exact| handover.put(exact, write_set.work())), ..result }
     }
 }
 
-fn run_in_one_shard(
-    requests: &[JobRequest],
-    engine: &mut dyn Engine,
-    write_set: &Rc<WriteSet>,
-    reserve: Reserve,
-) -> JobResult {
-    let mut runner = Runner { engine, write_set, reserve, block: Vec::new(), reply: BytesMut::new() };
+fn run_in_one_shard(requests: &[JobRequest], engine: &mut dyn Engine, write_set: &Rc<WriteSet>) -> JobResult {
+    let mut runner = Runner { engine, write_set, block: Vec::new(), reply: BytesMut::new() };
     let (time, range, used) = (write_set.time(), write_set.own_shard().range(), write_set.own_shard().used());
     let (mut entry, mut result) = (EntryBuilder::new(time.log_time, time.wall_offset), JobResult::default());
     // Whether the write set is what `apply` will have at this point.
@@ -345,7 +340,6 @@ const EFFECTS_HEAD_BYTES: usize = 32;
 struct Runner<'j> {
     engine: &'j mut dyn Engine,
     write_set: &'j Rc<WriteSet>,
-    reserve: Reserve,
     /// The ops block for the log.
     block: Vec<u8>,
     reply: BytesMut,
@@ -399,7 +393,9 @@ impl Runner<'_> {
             }
             write_set.check().map_err(Unfinished::Failed)?;
         }
-        self.reserve.check(used_at_start, budget.peak, limits.most(), may_overdraw)?;
+        let (shard, growth) =
+            (write_set.members.borrow().all[OWN_SHARD].locked, (used_at_start, budget.peak, limits.most()));
+        write_set.memory.borrow_mut().check_growth(&shard, growth, may_overdraw)?;
         let is_long = write_set.is_long(write_set.request_work(), self.block.len());
         Ok(is_long || write_set.allows_large() && budget.exceeds_short())
     }
@@ -418,17 +414,5 @@ impl Runner<'_> {
             .encode(&mut self.block);
         self.write_set.forget_effects();
         Ok(())
-    }
-}
-
-impl Reserve {
-    /// For a request that has let its shard grow from `before` to `peak` bytes, where `most` are allowed.
-    fn check(self, before: u64, peak: u64, most: u64, may_overdraw: bool) -> Result<(), Unfinished> {
-        match peak.saturating_sub(before).max(1) {
-            _ if peak <= most => Ok(()),
-            bytes if bytes <= self.headroom => Err(Unfinished::NeedsBytes(bytes)),
-            _ if may_overdraw && peak <= self.ceiling => Ok(()),
-            _ => Err(OpError::OutOfMemory.into()),
-        }
     }
 }

@@ -143,6 +143,13 @@ fn a_full_cache_takes_values_as_large_as_an_empty_one_does() {
 }
 
 #[test]
+fn a_small_full_cache_takes_large_transactions_from_all_nodes_at_once() {
+    let _turn = turn_alone().unwrap();
+    let cluster = full_cache(64, 30_000, &[NO_DEADLINE]).unwrap();
+    Flood { form: Form::Multi, clients: 3, values: 320, bytes: 30_000 }.run(&cluster, "new", 50 << 20).unwrap();
+}
+
+#[test]
 fn a_client_that_stops_within_a_large_request_gives_way_to_the_next_one() {
     let _turn = turn_alone().unwrap();
     let (cluster, mut next) = node(&["--max-memory=256mb", NO_DEADLINE]);

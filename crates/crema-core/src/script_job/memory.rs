@@ -1,6 +1,7 @@
-//! The [scratch memory](Scratch) of a job's request: its write sets, and the copies of its effects.
+//! The memory of a job's request: the growth of its shards, and the [scratch memory](Scratch) of its write sets and effects.
 
-use super::members::{Member, Members};
+use super::Unfinished;
+use super::members::{LockedShard, Member, Members};
 use crate::error::OpError;
 use crate::limits::LimitPolicy;
 use crate::operation::scratch::Scratch;
@@ -19,6 +20,8 @@ pub(super) struct JobMemory {
     /// The most that eviction can make of it.
     headroom: u64,
     spare: u64,
+    /// The shards may exceed their limits by so many bytes, because the keys take the place of an upload.
+    credit: u64,
 }
 
 impl JobMemory {
@@ -28,6 +31,9 @@ impl JobMemory {
         let (used, limits, reserve) = (own.used(), own.locked.limits, own.locked.reserve);
         self.room = limits.max_bytes.saturating_sub(used);
         self.headroom = if limits.policy == LimitPolicy::Evict { reserve.headroom } else { 0 };
+        // The upload counts against the headroom. So if any is left, eviction can make room for as many bytes.
+        let uploaded = if self.headroom > 0 { self.uploaded_bytes } else { 0 };
+        self.credit = uploaded + (uploaded / 4).min(self.headroom);
         // The ceiling includes the free memory of the node's other shards.
         self.spare = Scratch::spare_bytes(memory);
         let most = (self.room + self.spare).max(reserve.ceiling.saturating_sub(used));
@@ -52,6 +58,23 @@ impl JobMemory {
         let before: u64 = touched().filter_map(|member| member.before).map(|(used, _)| used).sum();
         let now = touched().map(Member::used).sum::<u64>() + coming + EFFECT_COPIES * (effects_bytes as u64 + coming);
         self.scratch.resize(now.saturating_sub(before + (EFFECT_COPIES + 1) * self.uploaded_bytes))
+    }
+
+    /// For a request that has let a shard grow from `before` to `peak` bytes, where `most` are allowed.
+    pub(super) fn check_growth(
+        &mut self,
+        shard: &LockedShard,
+        (before, peak, most): (u64, u64, u64),
+        may_overdraw: bool,
+    ) -> Result<(), Unfinished> {
+        let credit = self.credit.min(shard.reserve.ceiling.saturating_sub(most));
+        match peak.saturating_sub(before + credit).max(1) {
+            _ if peak <= most.saturating_add(credit) => self.credit -= peak.saturating_sub(most),
+            bytes if bytes <= shard.reserve.headroom => return Err(Unfinished::NeedsBytes(bytes)),
+            _ if may_overdraw && peak <= shard.reserve.ceiling => {}
+            _ => return Err(OpError::OutOfMemory.into()),
+        }
+        Ok(())
     }
 
     /// The room with which a request that has stopped should run again.

@@ -340,11 +340,11 @@ impl<'j> Runner<'j> {
     }
 
     fn check_memory(&mut self, may_overdraw: bool) -> Result<(), Unfinished> {
-        let members = self.write_set.members.borrow();
+        let (members, memory) = (self.write_set.members.borrow(), &mut *self.write_set.memory.borrow_mut());
         for (number, member) in members.touched.iter().map(|number| (*number, &members.all[*number])) {
             let (before, used) = (member.before.map_or(0, |(used, _)| used), member.used());
             let most = member.locked.limits.most().max(before);
-            member.locked.reserve.check(before, used, most, may_overdraw).inspect_err(|unfinished| {
+            memory.check_growth(&member.locked, (before, used, most), may_overdraw).inspect_err(|unfinished| {
                 if let Unfinished::NeedsBytes(bytes) = unfinished {
                     self.result.needs = Some((if number == OWN_SHARD { self.own_shard } else { member.shard }, *bytes));
                 }

@@ -5,7 +5,9 @@ use super::*;
 use crate::command::{Caller, List, OwnedArgs, Parsed, parse};
 use crate::extras::part::Part;
 use crate::extras::script_catalog::{CatalogChange, MAX_SOURCE_BYTES};
+use crate::extras::uploads::UploadId;
 use crate::operation::cross_shard::CrossShard;
+use crate::operation::large::{UploadChunk, Uploaded};
 use crate::operation::script::{ChangeCatalog, HasScript, RunScript};
 use crate::script_job::{Engine, Job, JobRequest, JobResult, OnlyOwnShard, Reserve, Stop, WriteSet};
 use bytes::BytesMut;
@@ -289,4 +291,27 @@ fn no_script_follows_a_request_that_blocks_or_serves_a_waiter() {
     let scripts = ["rpush other a", "rpush q a", "llen q"].map(|line| script(&[line]));
     assert_eq!(r.run(0, &scripts).len(), 2);
     assert_eq!(r.run(0, &scripts[2..]), [said("Int(0);")]);
+}
+
+/// A full cache evicts for the chunks. Evicting as much again for their keys would leave a small one nothing.
+#[test]
+fn the_keys_of_an_uploaded_script_take_the_place_of_its_chunks() {
+    let (value, id) = ("v".repeat(100_000), UploadId { gateway: Incarnation(1), number: 1 });
+    let result = |policy, lines: &[&str], (headroom, ceiling)| {
+        let (mut r, request) = (Rig::new(), script(lines));
+        r.op(UploadChunk { id, total: request.len() as u64, at: 0, bytes: &request }.into());
+        r.next(&crate::encode_set_limits(LogTime(T), MemoryLimits { max_bytes: r.m.used(), policy }));
+        let ops = Uploaded { may_have_scripts: true, id }.request();
+        let requests = vec![JobRequest { tag: tag(r.session, r.seq + 1, r.seq), ops, refusal: None }];
+        let job = r.m.job(LogTime(T), 0, requests, Reserve { headroom, ceiling });
+        let result = job.run(&mut Lines, Rc::new(OnlyOwnShard));
+        if result.needs_bytes > 0 { Err(result.needs_bytes) } else { Ok(r.commit(&result)) }
+    };
+    let (set, refused) = (format!("set k {value}"), Ok(vec![failed(OpError::OutOfMemory)]));
+    assert_eq!(result(LimitPolicy::Evict, &[&set], (30_000, 1 << 20)), Ok(vec![said("Ok;")]));
+    assert_eq!(result(LimitPolicy::Evict, &[&set], (0, 1 << 20)), refused, "no key can be evicted");
+    assert_eq!(result(LimitPolicy::Evict, &[&set], (30_000, 110_000)), refused, "the node is beyond its limit");
+    assert_eq!(result(LimitPolicy::Refuse, &[&set], (30_000, 1 << 20)), refused, "without eviction");
+    let needed = result(LimitPolicy::Evict, &[&set, "copy k other"], (1 << 20, 1 << 20)).unwrap_err();
+    assert!((50_000..150_000).contains(&needed), "it waits for the second value alone: {needed}");
 }
