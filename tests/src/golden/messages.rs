@@ -142,6 +142,8 @@ pub(super) fn pubsub_requests() -> impl IntoIterator<Item = (String, NodeRequest
         Call::Invalidate { client: 1 << 50, keys: Some(list) },
         Call::Pause { ms: 300, only_writes: true },
         Call::Unpause,
+        Call::AddScript { source: b"return 1" },
+        Call::ForgetScripts,
     ];
     let calls = calls.map(|call| (format!("Call {}", first_word(&call)), NodeRequest::Call(call)));
     lists.into_iter().chain(others.map(|request| (first_word(&request), request))).chain(calls)

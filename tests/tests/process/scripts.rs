@@ -208,3 +208,24 @@ fn a_script_that_runs_ahead_keeps_its_random_numbers_and_no_guess() {
     let trips = cluster.counter("crema_wide_round_trips_total").unwrap();
     assert!((32..1_000).contains(&trips), "{trips} round trips");
 }
+
+#[test]
+fn evalsha_works_at_each_node_after_one_eval_until_a_flush() {
+    let _turn = turn().unwrap();
+    let cluster = Cluster::ready_keeping(Keeps::Memory, 3, 4, &[NO_DEADLINE]).unwrap();
+    let mut first = client(&cluster, 1);
+    let sha = text(first.call("EVAL return(redis.sha1hex('return(#KEYS)')) 0").unwrap());
+    // Each node answers this after the earlier calls of the first one.
+    let wait_for_all_nodes = |first: &mut Client| _ = first.call("CLIENT LIST").unwrap();
+    let calls = [("2 b c", 2), ("2 d a", 2), ("4 a b c d", 4), ("1 a", 1), ("1 d", 1)];
+    expect(&mut first, "EVAL return(#KEYS) 2 b c", Value::Int(2));
+    wait_for_all_nodes(&mut first);
+    for (node, (keys, count)) in (1..=3).flat_map(|node| calls.map(|call| (node, call))) {
+        expect(&mut client(&cluster, node), &format!("EVALSHA {sha} {keys}"), Value::Int(count));
+    }
+    expect(&mut first, "SCRIPT FLUSH", Value::ok());
+    wait_for_all_nodes(&mut first);
+    for (node, (keys, _)) in (1..=3).flat_map(|node| calls.map(|call| (node, call))) {
+        expect_error(&mut client(&cluster, node), &format!("EVALSHA {sha} {keys}"), &["NOSCRIPT"]);
+    }
+}

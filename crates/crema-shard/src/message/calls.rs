@@ -65,6 +65,14 @@ pub enum Call<'a> {
     },
     /// CLIENT UNPAUSE.
     Unpause,
+    /// A client has sent this script with EVAL. Its EVALSHA may arrive at any node.
+    AddScript {
+        /// The text.
+        #[serde(borrow, serialize_with = "as_bytes")]
+        source: &'a [u8],
+    },
+    /// SCRIPT FLUSH.
+    ForgetScripts,
 }
 
 impl<'a> Call<'a> {
@@ -79,6 +87,7 @@ impl<'a> Call<'a> {
     pub(crate) fn concerns(&self, node: NodeId) -> bool {
         match self {
             Call::List { .. } | Call::Kill { .. } | Call::Pause { .. } | Call::Unpause => true,
+            Call::AddScript { .. } | Call::ForgetScripts => true,
             Call::Unblock { client, .. } | Call::Find { client, .. } | Call::Invalidate { client, .. } => {
                 client % NODE_TAGS == node.0 % NODE_TAGS
             }
@@ -90,6 +99,7 @@ impl<'a> Call<'a> {
             Call::List { filters, .. } | Call::Kill { filters, .. } => Some(filters),
             Call::Invalidate { keys, .. } => keys,
             Call::Unblock { .. } | Call::Find { .. } | Call::Pause { .. } | Call::Unpause => None,
+            Call::AddScript { .. } | Call::ForgetScripts => None,
         }
     }
 }

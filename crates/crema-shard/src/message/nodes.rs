@@ -3,6 +3,7 @@
 use super::{Call, EventClasses, Ticket, as_bytes};
 use bytes::{BufMut, Bytes, BytesMut};
 use crema_core::command::{Kind, List};
+use crema_core::extras::script_catalog::MAX_SOURCE_BYTES;
 use crema_core::glob::MAX_PATTERN_BYTES;
 use crema_core::limits::{MAX_KEY_BYTES, PLAIN_VALUE_BYTES};
 use crema_core::wire::put;
@@ -207,6 +208,9 @@ impl<'a> NodeRequest<'a> {
             | NodeRequest::Unsubscribe { names, .. } => (Some(names), MAX_CHANNEL_BYTES),
             NodeRequest::TrackingOn { prefixes, .. } => (prefixes, MAX_KEY_BYTES),
             NodeRequest::WillRead { keys, .. } => (Some(keys), MAX_KEY_BYTES),
+            NodeRequest::Call(Call::AddScript { source }) if source.len() > MAX_SOURCE_BYTES => {
+                return Err(CodecError::TooLarge);
+            }
             NodeRequest::Call(call) => (call.list(), MAX_KEY_BYTES),
             NodeRequest::CountPatterns
             | NodeRequest::Attend

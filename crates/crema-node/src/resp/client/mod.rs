@@ -52,7 +52,7 @@ pub struct ClientState {
     /// Reports about keys that the next requests read, for the host.
     pub will_read: Vec<Bytes>,
     /// Further reports for the host, such as what CONFIG SET has changed.
-    pub new_settings: Vec<Bytes>,
+    pub reports: Vec<Bytes>,
     /// Shard channels whose slots have left this node. The connection ends their subscriptions.
     pub(crate) left_channels: BTreeSet<Bytes>,
     pub(crate) known_owners: KnownOwners,
@@ -103,7 +103,7 @@ impl ClientState {
             tracking: None,
             earlier_tracking: None,
             will_read: Vec::new(),
-            new_settings: Vec::new(),
+            reports: Vec::new(),
             left_channels: BTreeSet::new(),
             known_owners: front.new_owners.connect(),
             unconfirmed_settings: Vec::new(),

@@ -5,6 +5,7 @@ use crate::driver::client::{Client, OpenConn, Stopped};
 use crate::resp::commands::client_filters::choose;
 use crate::resp::commands::{clients, tracking};
 use crate::resp::shared::FrontConfig;
+use crate::resp::shared::scripts::sha1;
 use bytes::Bytes;
 use crema_core::reply::encode_outcome;
 use crema_core::{NodeId, OpError, Outcome, Reply};
@@ -72,6 +73,17 @@ fn execute(front: &FrontConfig, call: Call<'_>, origin: NodeId) -> Reply {
         }
         Call::Unpause => {
             front.pause.end();
+            return Reply::Ok;
+        }
+        // That node has done it already, and may have done more since.
+        Call::AddScript { .. } | Call::ForgetScripts if origin == front.node => return Reply::Ok,
+        Call::AddScript { source } => {
+            let sha = sha1(source);
+            front.evaluated.lock().add_evaluated(sha, source);
+            return Reply::Ok;
+        }
+        Call::ForgetScripts => {
+            *front.evaluated.lock() = Default::default();
             return Reply::Ok;
         }
         Call::Find { client, user } => match present(client) {

@@ -91,7 +91,7 @@ pub(super) fn line(client: &ClientInfo, now: MonoTime) -> Vec<u8> {
 }
 
 /// Whether a command can reach the connections of other nodes.
-pub(super) fn reaches_others(ctx: &Context<'_>) -> bool {
+pub(crate) fn reaches_others(ctx: &Context<'_>) -> bool {
     ctx.view.cluster_version >= CLIENT_CALL_VERSION && ctx.view.nodes.len() > 1
 }
 

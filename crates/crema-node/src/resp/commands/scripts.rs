@@ -4,15 +4,8 @@
 use crate::resp::client::{ClientState, Context, SentScripts};
 use crate::resp::shared::scripts::parse_sha;
 use crema_core::command::{self, Command, Format, Parsed, Script as Cmd};
-use crema_core::extras::script_catalog::Scripts;
 use crema_shard::NodeRequest;
 use crema_shard::client::request::{Planned, Request, Shape};
-
-/// With other arguments, the shards refuse SCRIPT FLUSH.
-fn has_only_a_mode(command: &Command<'_>) -> bool {
-    let is_mode = |word: &[u8]| word.eq_ignore_ascii_case(b"sync") || word.eq_ignore_ascii_case(b"async");
-    command.args.len() <= 3 && command.args.from(2).all(is_mode)
-}
 
 /// Plans a command of this module.
 pub(crate) fn plan(
@@ -35,12 +28,10 @@ pub(crate) fn plan(
             let scripts: Vec<_> = shas.map(|sha| (sha, ctx.front.evaluated.lock().get(&sha).is_some())).collect();
             return ctx.routing().script_exists(command, &scripts);
         }
-        (Cmd::ScriptFlush, _) if has_only_a_mode(command) => {
-            *ctx.front.evaluated.lock() = Scripts::default();
-            state.sent_scripts = SentScripts::default();
-        }
+        (Cmd::ScriptFlush, _) => state.sent_scripts.forget_all(ctx, command, &mut state.reports),
         (_, Parsed::One(op)) => {
-            if let Some(args) = state.sent_scripts.add_source(ctx, command, ctx.routing().place_of(command, op))
+            let place = ctx.routing().place_of(command, op);
+            if let Some(args) = state.sent_scripts.add_source(ctx, (command, place), &mut state.reports)
                 && let Ok(with_source) = command::prepare(args.args(), command.caller)
             {
                 let with_source = with_source.of_user(state.login.user.for_scripts());

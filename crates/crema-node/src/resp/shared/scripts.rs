@@ -3,7 +3,7 @@
 use crema_core::extras::script_catalog::{Scripts, Sha};
 use std::sync::{Mutex, MutexGuard};
 
-/// The scripts that clients of this node have sent with EVAL. Only some shards have them.
+/// The scripts that clients of any node have sent with EVAL. Only some shards have them.
 #[derive(Debug, Default)]
 pub(crate) struct Evaluated(Mutex<Scripts>);
 
