@@ -63,6 +63,13 @@ groups:
         annotations:
           summary: A move, split or merge does not end.
           runbook: docs/troubleshooting/change-waits.md
+      - alert: CremaExpiryPaused
+        expr: max by (job, kind) (crema_problem{kind="expiry-paused"}) == 1
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: An import has stopped before its end, and keys do not expire.
+          runbook: docs/troubleshooting/expiry-paused.md
       - alert: CremaFewShardIds
         expr: max by (job, kind) (crema_problem{kind="few-shard-ids"}) == 1
         for: 10m

@@ -46,6 +46,7 @@ tests:
       - { series: 'crema_problem{job="crema",instance="a",kind="disk-restored"}', values: 1x10 0 }
       - { series: 'crema_problem{job="crema",instance="a",kind="change-waits"}', values: 1x10 0 }
       - { series: 'crema_problem{job="crema",instance="a",kind="few-shard-ids"}', values: 1x10 0 }
+      - { series: 'crema_problem{job="crema",instance="a",kind="expiry-paused"}', values: 1x10 0 }
       - { series: 'crema_problem{job="crema",instance="a",kind="no-disk"}', values: 1x10 0 }
       - { series: 'crema_problem{job="crema",instance="a",kind="clock-skew"}', values: 1x10 0 }
       - { series: 'crema_problem{job="crema",instance="a",kind="broken-link"}', values: 1x10 0 }
@@ -67,6 +68,7 @@ tests:
           - { labels: '{alertname="CremaDiskRestored"}', value: 1 }
           - { labels: '{alertname="CremaChangeWaits"}', value: 1 }
           - { labels: '{alertname="CremaFewShardIds"}', value: 1 }
+          - { labels: '{alertname="CremaExpiryPaused"}', value: 1 }
           - { labels: '{alertname="CremaNoDisk"}', value: 1 }
           - { labels: '{alertname="CremaClockSkew"}', value: 1 }
           - { labels: '{alertname="CremaBrokenLink",instance="a"}', value: 1 }

@@ -26,6 +26,8 @@ mod golden;
 mod guards;
 #[path = "process/import.rs"]
 mod import;
+#[path = "process/import_sources.rs"]
+mod import_sources;
 #[path = "process/kills.rs"]
 mod kills;
 #[path = "process/large.rs"]

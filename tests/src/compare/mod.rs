@@ -82,6 +82,10 @@ impl Redis {
         let (scratch, block) = (Scratch::new()?, ports::reserve()?);
         let addr = block.addr(1, Use::Redis);
         let mut command = Command::new(program);
+        if args.contains(&"--sentinel") {
+            std::fs::write(scratch.path().join("sentinel.conf"), "").context("creating the sentinel's file")?;
+            command.arg("sentinel.conf");
+        }
         command.args(["--port", &addr.port().to_string(), "--bind", "127.0.0.1", "--save", "", "--appendonly", "no"]);
         if args.contains(&"--cluster-enabled") {
             command.args(["--cluster-port", &block.addr(1, Use::Raft).port().to_string()]);

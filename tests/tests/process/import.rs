@@ -67,7 +67,7 @@ pub(super) fn assert_same_data(redis: &mut Client, crema: &mut Client) {
     }
 }
 
-fn spawn_import(cluster: &Cluster, args: &[&str]) -> Process {
+pub(super) fn spawn_import(cluster: &Cluster, args: &[&str]) -> Process {
     spawn(cluster, "import", args)
 }
 
@@ -98,7 +98,7 @@ pub(super) fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
     eventually(what, PATIENCE, || if holds() { Ok(()) } else { Err(Failure::new("not yet")) }).unwrap();
 }
 
-fn wait_for_line(import: &Process, text: &str, times: usize) {
+pub(super) fn wait_for_line(import: &Process, text: &str, times: usize) {
     let output = || import.stdout() + &import.stderr();
     eventually(text, PATIENCE, || {
         if output().matches(text).count() >= times { Ok(()) } else { Err(Failure::new(output())) }

@@ -143,6 +143,12 @@ impl StateMachine {
         if estimate < self.extras.paused_until { Vec::new() } else { self.table.expired(estimate.0, max_records) }
     }
 
+    /// When keys expire again, if PAUSEEXPIRY has stopped that.
+    pub fn end_of_pause(&self) -> Option<crate::WallTime> {
+        let end = self.extras.paused_until;
+        (self.log_time < end).then(|| crate::WallTime(end.0.saturating_add_signed(self.wall_offset)))
+    }
+
     /// No record expires before this time. [`StateMachine::expired`] raises it.
     pub fn next_expiry_hint(&self) -> Option<LogTime> {
         Some(self.table().earliest_expiry().max(self.extras.paused_until.0)).filter(|at| *at != u64::MAX).map(LogTime)

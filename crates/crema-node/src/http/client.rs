@@ -13,8 +13,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::net::TcpStream;
 
-pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-
 pub(crate) const HTTP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Most addresses of one name that are tried.
@@ -162,7 +160,7 @@ async fn connect(addr: &str) -> Result<TcpStream, HttpError> {
     let targets = tokio::net::lookup_host(addr).await.map_err(|e| failed("cannot resolve", addr, e))?;
     let mut why = "the name has no address".to_owned();
     for target in targets.take(MAX_TARGETS) {
-        why = match tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(target)).await {
+        why = match tokio::time::timeout(crate::net::CONNECT_TIMEOUT, TcpStream::connect(target)).await {
             Ok(Ok(tcp)) => return Ok(tcp),
             Ok(Err(error)) => error.to_string(),
             Err(_) => "connection timed out".to_owned(),

@@ -1,7 +1,7 @@
 //! A small blocking Redis client, for the server that is the source and for the cluster.
 
 use super::input::{Input, invalid, length, shown};
-use crate::http::client::CONNECT_TIMEOUT;
+use crate::net::CONNECT_TIMEOUT;
 use bytes::BytesMut;
 use crema_core::limits::{MAX_ARGUMENTS, MAX_REPLY_BYTES};
 use crema_core::resp::encode;
@@ -59,6 +59,11 @@ impl Value {
 pub(crate) fn field<'a>(info: &'a [u8], name: &str) -> Option<&'a str> {
     let mut lines = info.split(|byte| *byte == b'\n').filter_map(|line| str::from_utf8(line).ok());
     lines.find_map(|line| line.trim_end().strip_prefix(name)?.strip_prefix(':'))
+}
+
+/// Of `HOST:PORT`.
+pub(crate) fn host_of(addr: &str) -> &str {
+    addr.rsplit_once(':').map_or(addr, |(host, _)| host).trim_matches(['[', ']'])
 }
 
 /// Encoded commands.
@@ -128,8 +133,8 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    /// `addr` is `HOST:PORT`.
-    pub(crate) fn connect(addr: &str, tls: Option<&Arc<ClientConfig>>) -> io::Result<Client> {
+    /// `addr` is `HOST:PORT`. TLS needs the name of the server.
+    pub(crate) fn connect(addr: &str, tls: Option<(&Arc<ClientConfig>, &str)>) -> io::Result<Client> {
         let mut attempt = Err(io::Error::other("the name has no address"));
         for target in addr.to_socket_addrs()? {
             attempt = attempt.or_else(|_| TcpStream::connect_timeout(&target, CONNECT_TIMEOUT));
@@ -140,8 +145,7 @@ impl Client {
         tcp.set_read_timeout(Some(TIMEOUT))?;
         let socket: Box<dyn Socket> = match tls {
             None => Box::new(Resuming(tcp.try_clone()?)),
-            Some(config) => {
-                let host = addr.rsplit_once(':').map_or(addr, |(host, _)| host).trim_matches(['[', ']']);
+            Some((config, host)) => {
                 let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
                 let session = ClientConnection::new(config.clone(), name).map_err(io::Error::other)?;
                 Box::new(StreamOwned::new(session, Resuming(tcp.try_clone()?)))

@@ -94,6 +94,12 @@ impl Cluster {
         self.call(0, &[b"RAISETOKEN", token.min(MAX_RAISED_TOKEN).to_string().as_bytes()], |_| Ok(()))
     }
 
+    /// Takes a name and its rules.
+    pub(crate) fn set_user(&mut self, user: &[u8]) -> Done {
+        let words = Vec::from_iter(user.split(|byte| *byte == b' '));
+        self.call(0, &[&[&b"ACL"[..], b"SETUSER", words[0], b"reset"], &words[1..]].concat(), |_| Ok(()))
+    }
+
     /// Like [`Cluster::run`], for one command in a database. `read` gets its reply, unless that is an error.
     pub(crate) fn call<T>(&mut self, db: u8, words: &[&[u8]], read: impl FnOnce(Value) -> io::Result<T>) -> Done<T> {
         let mut pipeline = Pipeline::default();

@@ -14,3 +14,8 @@ pub(crate) mod rdb;
 pub(crate) mod unfit;
 
 pub(crate) use outcome::{Done, failed, now_ms};
+use std::time::Duration;
+
+/// Keys expire again so long after an import has died. Until then, it renews the pause with the second period.
+pub(crate) const PAUSE_LEASE: Duration = Duration::from_secs(600);
+pub(crate) const PAUSE_RENEWAL: Duration = Duration::from_secs(10);

@@ -12,6 +12,9 @@ pub(crate) mod tls;
 pub(crate) mod validity;
 pub(crate) use crema_gossip::secure::unauthenticated;
 
+/// For the connections of commands.
+pub(crate) const CONNECT_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(3);
+
 /// Copying or compressing more bytes than this would delay the other tasks of a thread by more than a fraction of a
 /// millisecond.
 pub(crate) const INLINE_BYTES: usize = 64 * 1024;

@@ -6,6 +6,7 @@ use crate::clock;
 use crate::disk::LogStats;
 use crate::driver::Input;
 use crate::http::source::{AdminSource, not_ready};
+use crate::import::{PAUSE_LEASE, PAUSE_RENEWAL};
 use crate::observe::expiry::CertificateExpiry;
 use crate::observe::key_counts::{count_keys, sum_of_counts};
 use crate::observe::overview::{CrossShardLoad, CrossShardScriptRow, Event, EventKind, Point, Process, ShardLoad};
@@ -100,6 +101,14 @@ fn reports_of_others(status: &HostStatus, view: &RoutingView, now: Now) -> impl 
         report.process.clock_ahead_millis = report.load.at_ms.wrapping_sub(arrived.wall.0) as i64;
         Some((*node, report))
     })
+}
+
+/// An import pauses all shards, so the leader of the first one speaks for them.
+fn of_abandoned_import(status: &HostStatus, node: NodeId, now: Now) -> Option<Finding> {
+    let end = status.shards.first()?.own.filter(|own| own.leads)?.end_of_pause?;
+    let left = Duration::from_millis(end.0.checked_sub(now.wall.0)?);
+    let what = format!("An import has stopped before its end. No key expires for another {} s.", left.as_secs());
+    (left < PAUSE_LEASE - 3 * PAUSE_RENEWAL).then(|| problems::EXPIRY_PAUSED.found(node, what))
 }
 
 struct Observer {
@@ -226,6 +235,7 @@ impl Observer {
         findings.extend(self.of_peers(&before, view));
         findings.extend(self.expiry.findings(view.this, now.wall));
         findings.extend(self.of_backups(now));
+        findings.extend(of_abandoned_import(status, view.this, now));
         findings.extend(self.of_replicas(status, view, now.mono));
         findings.extend(self.state.of_restores(status, view.this));
         findings.extend(self.state.of_changes(status, view.this, now.mono));

@@ -87,6 +87,8 @@ pub(crate) const CLIENTS_REFUSED: Kind =
 pub(crate) const FAILED_LOGINS: Kind =
     incident("failed-logins", "The node's log has the address. Correct the password there, or block the address.");
 pub(crate) const BACKUP_FAILED: Kind = state("backup-failed", 0, "Repair the cause, and send `BGSAVE` to this node.");
+pub(crate) const EXPIRY_PAUSED: Kind =
+    state("expiry-paused", 0, "Repeat the import with `--flush`, or keep its keys with `crema import --finish`.");
 pub(crate) const CLOCK_SKEW: Kind = state("clock-skew", 5000, "Run a time service such as chrony on all machines.");
 pub(crate) const CERTIFICATE_EXPIRES: Kind =
     state("certificate-expires", 0, "Renew it and replace the file. The node needs no restart.");
@@ -108,7 +110,7 @@ pub(crate) const NO_DISK: Kind = state(
 );
 
 /// The worst first.
-pub(crate) const KINDS: [&Kind; 24] = [
+pub(crate) const KINDS: [&Kind; 25] = [
     &SHARDS_LOST,
     &NO_MAJORITY,
     &LOST_WRITES,
@@ -124,6 +126,7 @@ pub(crate) const KINDS: [&Kind; 24] = [
     &VOTER_WITHOUT_DISK,
     &NO_DISK,
     &BACKUP_FAILED,
+    &EXPIRY_PAUSED,
     &SLOW_DISK,
     &NODE_PAUSED,
     &REPLICA_LAG,

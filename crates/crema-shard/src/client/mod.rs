@@ -442,6 +442,10 @@ impl Clients {
         self.gateway.in_flight() + self.followers.in_flight()
     }
 
+    pub(crate) fn subscribed(&self) -> [usize; 3] {
+        self.messages.subscribed()
+    }
+
     /// Blocking commands that a shard may still know.
     pub(crate) fn open_waits(&self) -> usize {
         self.waits.count() + self.cross_shard_waits.count()

@@ -407,6 +407,7 @@ impl Host {
             counters: self.observing.counters(&self.cx, self.transactions.counts(), self.clients.retries()),
             commit_times: self.observing.commit_times,
             in_flight: self.in_flight(),
+            subscribed: self.clients.subscribed(),
             reports: self.observing.reports.clone(),
             ..self.report().status()
         }

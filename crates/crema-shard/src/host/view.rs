@@ -66,6 +66,8 @@ pub struct OwnReplica {
     pub is_busy_with_script: bool,
     /// Whether it has nearly reached its memory limit, and cannot evict enough keys.
     pub is_full: bool,
+    /// When its keys expire again, if an import has paused that.
+    pub end_of_pause: Option<crema_core::WallTime>,
 }
 
 /// A node, for the admin API.
@@ -95,6 +97,8 @@ pub struct HostStatus {
     pub cross_shard: TxnCounts,
     /// Requests taken but not completed.
     pub in_flight: usize,
+    /// The channels, patterns and shard channels that have subscribers at this node.
+    pub subscribed: [usize; 3],
     /// The last [`crate::Input::NodeReport`] of each connected node, and when it arrived.
     pub reports: BTreeMap<NodeId, (Bytes, Now)>,
 }
@@ -291,6 +295,7 @@ impl Report<'_> {
                     received_percent: r.group().transfer_status().received_percent,
                     is_busy_with_script: r.leader().is_some_and(|leader| leader.is_busy_with_script()),
                     is_full: r.is_full(),
+                    end_of_pause: r.machine().data().and_then(|m| m.end_of_pause()),
                 }
             });
             let replicas = self.placed(state, shard);

@@ -198,6 +198,11 @@ impl PubSub {
         NodeRequest::decode(request).map_or(Reply::Nil, |request| self.execute(&request, deliveries))
     }
 
+    /// See [`crate::HostStatus::subscribed`].
+    pub(crate) fn subscribed(&self) -> [usize; 3] {
+        std::array::from_fn(|kind| self.subscriptions.names(Kind::ALL[kind]).len())
+    }
+
     fn execute(&self, request: &NodeRequest<'_>, deliveries: &mut Vec<Delivery>) -> Reply {
         match request {
             NodeRequest::Publish { kind, channel, payload } => {

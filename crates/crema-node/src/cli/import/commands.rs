@@ -41,22 +41,34 @@ impl Command {
         (!fits).then(|| Unfit::Command(shown(&self.words[0].to_ascii_uppercase())))
     }
 
-    /// Redis adds the ID that it has chosen to `XADD … IDMP`. Only a replica may get both. A duplicate has added
-    /// nothing, but Redis sends it, too, with `*` as its ID.
-    fn without_producer(mut self) -> Option<Command> {
-        let (mut position, count) = (2, self.words.len());
-        while let Some(word) = self.words.get(position).filter(|_| self.is(&["xadd"])) {
-            let has_sign = self.words.get(position + 1).is_some_and(|next| next == b"=" || next == b"~");
+    /// Removes the options that Redis accepts only from its primary:
+    /// - It adds the ID that it has chosen to `XADD … IDMP`. A duplicate has added nothing, but comes, too, with `*`.
+    /// - It turns `~` into `=` with the result of the trim, and keeps `LIMIT`.
+    fn for_client(mut self) -> Option<Command> {
+        let (mut position, mut has_producer) = (2, false);
+        let (mut is_approximate, mut limits) = (false, Vec::new());
+        while let Some(word) = self.words.get(position).filter(|_| self.is(&["xadd", "xtrim"])) {
+            let next = self.words.get(position + 1).map_or(&[][..], Vec::as_slice);
             let end = |len| self.words.len().min(position + len);
             match &word.to_ascii_lowercase()[..] {
-                b"idmp" => drop(self.words.drain(position..end(3))),
-                b"idmpauto" => drop(self.words.drain(position..end(2))),
-                b"maxlen" | b"minid" | b"limit" => position += 2 + usize::from(has_sign),
+                name @ (b"idmp" | b"idmpauto") => {
+                    has_producer = true;
+                    self.words.drain(position..end(if name == b"idmp" { 3 } else { 2 }));
+                }
+                b"maxlen" | b"minid" => {
+                    is_approximate = next == b"~";
+                    position += 2 + usize::from(is_approximate || next == b"=");
+                }
+                b"limit" => {
+                    limits.push(position..end(2));
+                    position += 2;
+                }
                 b"nomkstream" | b"keepref" | b"delref" | b"acked" => position += 1,
-                b"*" if self.words.len() < count => return None,
+                b"*" if has_producer => return None,
                 _ => break,
             }
         }
+        limits.into_iter().rev().filter(|_| !is_approximate).for_each(|limit| drop(self.words.drain(limit)));
         Some(self)
     }
 }
@@ -65,6 +77,8 @@ impl Command {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Reader {
     db: u64,
+    /// It has passed a `REPLCONF GETACK`.
+    pub(super) wants_acknowledgement: bool,
 }
 
 impl Reader {
@@ -74,14 +88,16 @@ impl Reader {
         let end = input.offset + MAX_REQUEST_BYTES as u64;
         loop {
             let command = Command { db, words: words(input, end)? };
-            if command.words.is_empty() || command.is(&["ping", "replconf", "publish", "spublish"]) {
+            if command.words.is_empty() || command.is(&["ping", "publish", "spublish"]) {
+            } else if command.is(&["replconf"]) {
+                self.wants_acknowledgement = true;
             } else if command.is(&["multi", "exec"]) {
                 is_in_transaction = command.is(&["multi"]);
             } else if command.is(&["select"]) {
                 let number = command.words.get(1).and_then(|db| u64::try_from(parse_i64(db)?).ok());
                 db = number.ok_or_else(|| invalid("a SELECT has no number"))?;
             } else {
-                commands.extend(command.without_producer());
+                commands.extend(command.for_client());
             }
             if !is_in_transaction {
                 // After a broken link, the whole transaction comes again.

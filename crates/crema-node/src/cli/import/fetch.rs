@@ -1,8 +1,9 @@
 //! Copies the data of a running server into a temporary RDB file: as a replica does, or by a scan.
 
 use super::files::{Part, cannot_buffer, temporary};
-use super::server::Server;
+use super::server::{RIGHTS, Server};
 use super::{Done, bar, now_ms};
+use crate::cli::text::say;
 use crate::import::client::{Client, Pipeline, Value, field};
 use crate::import::download::copy_file;
 use crate::import::input::{invalid, length, shown};
@@ -80,6 +81,11 @@ pub(super) fn scan(server: &Server) -> Done<Part> {
         match client.call(&[b"FUNCTION", b"DUMP"])? {
             // Servers before Redis 7 have no functions.
             Value::Error(text) if text.contains("unknown") => {}
+            Value::Error(text) if text.starts_with("NOPERM") => {
+                bar.suspend(|| {
+                    say(format!("warning: the functions of {} are left out, if it has any. {RIGHTS}.", server.addr))
+                });
+            }
             libraries => to.write_all(body(&libraries.text()?)?)?,
         }
         // A proxy may list only a part of the databases, or know only the first.

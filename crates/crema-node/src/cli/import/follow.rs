@@ -6,21 +6,24 @@
 //! ```
 
 use super::backlog::Backlog;
-use super::fetch::{self, Answer};
+use super::failover::Primary;
+use super::fetch::{self, Answer, Position};
 use super::files::Part;
-use super::link::{Break, Link, Shared};
+use super::link::{Break, Link, Progress, Shared};
+use super::primaries::Primaries;
 use super::replay::Replay;
-use super::server::{Primaries, Server};
+use super::server::{RIGHTS, Server};
 use super::{Done, Import, counted, failed, spinner};
 use crate::cli::CliError;
 use crate::cli::text::say;
 use crate::clock;
-use crate::import::client::field;
+use crate::import::client::{TIMEOUT, field};
 use crate::import::keys::Action;
 use crate::units;
 use indicatif::ProgressBar;
+use std::collections::BTreeMap;
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -28,6 +31,8 @@ use tokio::signal::unix::{SignalKind, signal};
 const MAX_RESTARTS: usize = 5;
 /// The longest wait for commands, before it looks for a signal.
 const LOOK: Duration = Duration::from_millis(10);
+/// How often it looks for a failover.
+const FAILOVER_PERIOD: Duration = Duration::from_millis(500);
 /// Period of the lines about the lag, without a terminal.
 const LINE_PERIOD: Duration = Duration::from_secs(10);
 /// For the commands that Redis has got after the switch.
@@ -43,17 +48,27 @@ The cluster has caught up, and follows Redis. To switch:
 static SWITCH: AtomicBool = AtomicBool::new(false);
 
 pub(super) fn follow(import: &mut Import<'_>, primaries: &Primaries) -> Done {
-    primaries.servers.iter().try_for_each(|server| offset_of(server).map(drop))?;
-    let (first_runs, mut restarts) = (runs_of(primaries)?, 0);
+    primaries.servers.iter().try_for_each(|server| position_of(server).map(drop))?;
+    let role = |server: &Server| Primary::new(server.clone(), primaries.sentinels.as_ref());
+    let (roles, mut restarts) = (Vec::from_iter(primaries.servers.iter().map(role)), 0);
     loop {
-        let addr = match attempt(import, primaries) {
+        let runs = runs_of(&roles)?;
+        let (addr, history) = match attempt(import, primaries, &roles) {
             Ok(()) => return Ok(()),
             Err(Break::Failed(error)) => return Err(error),
-            Err(Break::NeedsEverything(addr)) => addr,
+            Err(Break::NeedsEverything(addr, history)) => (addr, history),
         };
         // The cluster may have the only copy now.
-        if runs_of(primaries)? != first_runs {
-            return Err(failed(format!("{addr} has restarted, and may have lost data")));
+        for server in roles.iter().map(Primary::server) {
+            let (run, info) = (run_of(&server)?, server.info("replication")?);
+            let has_history = |name| field(&info, name).is_some_and(|id| id.as_bytes() == history);
+            let has_data = match runs.get(&server.addr) {
+                Some(first) => *first == run,
+                None => has_history("master_replid") || has_history("master_replid2"),
+            };
+            if !has_data {
+                return Err(failed(format!("{} has restarted, and may have lost data", server.addr)));
+            }
         }
         let why = format!("{addr} no longer has the commands since the break: raise its repl-backlog-size");
         if restarts == MAX_RESTARTS {
@@ -64,27 +79,35 @@ pub(super) fn follow(import: &mut Import<'_>, primaries: &Primaries) -> Done {
     }
 }
 
-/// They change when a server restarts.
-fn runs_of(primaries: &Primaries) -> Done<Vec<Option<String>>> {
-    primaries.servers.iter().map(|server| Ok(field(&server.info("server")?, "run_id").map(str::to_owned))).collect()
+/// It changes when the server restarts.
+fn run_of(server: &Server) -> Done<Option<String>> {
+    Ok(field(&server.info("server")?, "run_id").map(str::to_owned))
 }
 
-fn attempt(import: &mut Import<'_>, primaries: &Primaries) -> Result<(), Break> {
+/// By address.
+fn runs_of(roles: &[Primary<'_>]) -> Done<BTreeMap<String, Option<String>>> {
+    roles.iter().map(Primary::server).map(|server| run_of(&server).map(|run| (server.addr, run))).collect()
+}
+
+fn attempt(import: &mut Import<'_>, primaries: &Primaries, roles: &[Primary<'_>]) -> Result<(), Break> {
     let (bar, broken) = (ProgressBar::hidden(), Mutex::new(None));
     let tell = |line: String| bar.suspend(|| say(line));
     let shared = Shared {
         backlog: Backlog::new()?,
-        applied: primaries.servers.iter().map(|_| AtomicU64::new(0)).collect(),
+        progress: roles.iter().map(Progress::new).collect(),
         stops: false.into(),
         is_partial: import.args.partial,
         request_bytes: import.capacity.request_bytes,
         is_cluster: primaries.slots.is_some(),
         tell: &tell,
     };
+    let report = &|end| _ = broken.lock().expect("no panic while held").get_or_insert(end);
     std::thread::scope(|scope| {
         let mut run = || {
             let mut parts: Vec<Part> = Vec::new();
-            for (number, server) in primaries.servers.iter().enumerate() {
+            for (number, primary) in roles.iter().enumerate() {
+                primary.check()?;
+                let (server, shared) = (&primary.server(), &shared);
                 let mut client = server.connect().map_err(|error| server.failure(error))?;
                 let position = match fetch::ask(&mut client, None).map_err(|error| server.failure(error))? {
                     Answer::Everything(position) => position,
@@ -92,14 +115,10 @@ fn attempt(import: &mut Import<'_>, primaries: &Primaries) -> Result<(), Break> 
                     Answer::Continues(_) => return Err(forbidden(server, "it sends no data").into()),
                 };
                 parts.push(fetch::receive(server, &mut client)?);
-                shared.applied[number].store(position.offset, SeqCst);
-                let (link, broken) =
-                    (Link { shared: &shared, server, number, position, reader: Default::default() }, &broken);
-                scope.spawn(move || {
-                    if let Err(end) = link.run(client) {
-                        broken.lock().expect("no panic while held").get_or_insert(end);
-                    }
-                });
+                shared.progress[number].applied.store(position.offset, SeqCst);
+                let link = Link { shared, server: server.clone(), number, position, reader: Default::default() };
+                scope.spawn(move || link.run(client).unwrap_or_else(report));
+                scope.spawn(move || watch(primary, &shared.stops).unwrap_or_else(report));
             }
             import.check(&parts)?;
             // The cluster was empty before the first attempt.
@@ -112,7 +131,7 @@ fn attempt(import: &mut Import<'_>, primaries: &Primaries) -> Result<(), Break> 
             drop(parts);
             following.until_signal()?;
             following.catch_up(primaries)?;
-            Ok(following.finish(import, primaries)?)
+            Ok(following.finish(import)?)
         };
         let result = run();
         shared.stops.store(true, SeqCst);
@@ -121,18 +140,27 @@ fn attempt(import: &mut Import<'_>, primaries: &Primaries) -> Result<(), Break> 
     })
 }
 
-fn forbidden(server: &Server, why: &str) -> CliError {
-    failed(format!("{} accepts no replica ({why}). Stop its writers, and import without --follow", server.addr))
+fn watch(primary: &Primary<'_>, stops: &AtomicBool) -> Result<(), Break> {
+    while !stops.load(SeqCst) {
+        primary.check()?;
+        std::thread::sleep(FAILOVER_PERIOD);
+    }
+    Ok(())
 }
 
-/// Of all commands that the server has executed.
-fn offset_of(server: &Server) -> Done<u64> {
+fn forbidden(server: &Server, why: &str) -> CliError {
+    let rights = if why.starts_with("NOPERM") { format!(" {RIGHTS}.") } else { String::new() };
+    failed(format!("{} accepts no replica ({why}).{rights} Stop its writers, and import without --follow", server.addr))
+}
+
+/// After all commands that the server has executed. Before Redis 4, the id is empty.
+fn position_of(server: &Server) -> Done<Position> {
     let info = server.info("replication")?;
     let offset = field(&info, "master_repl_offset").and_then(|offset| offset.parse().ok());
-    // A replica may lack writes that clients were told have succeeded.
-    offset
-        .filter(|_| field(&info, "role") == Some("master"))
-        .ok_or_else(|| failed(format!("{} is no primary: follow the primary", server.addr)))
+    // A replica may lack acknowledged writes.
+    let offset = offset.filter(|_| field(&info, "role") == Some("master"));
+    let offset = offset.ok_or_else(|| failed(format!("{} is no primary: follow the primary", server.addr)))?;
+    Ok(Position { id: field(&info, "master_replid").unwrap_or_default().into(), offset })
 }
 
 struct Following<'a> {
@@ -152,7 +180,7 @@ impl Following<'_> {
             self.replay.commit(&batch)?;
         }
         for head in &heads {
-            self.shared.applied[head.server].store(head.offset, SeqCst);
+            self.shared.progress[head.server].applied.store(head.offset, SeqCst);
             self.writes += head.writes;
         }
         let broken = self.broken.lock().expect("no panic while held").take();
@@ -165,11 +193,14 @@ impl Following<'_> {
         let (mut is_guided, mut next_line) = (false, clock::mono().after(LINE_PERIOD));
         while !SWITCH.load(SeqCst) {
             let (lag, waiting) = (self.step()?, self.shared.backlog.bytes());
-            if lag < Duration::from_secs(1) && !std::mem::replace(&mut is_guided, true) {
+            let is_linked = self.shared.progress.iter().all(|progress| progress.history().is_some());
+            if is_linked && lag < Duration::from_secs(1) && !std::mem::replace(&mut is_guided, true) {
+                self.shared.progress.iter().try_for_each(|progress| progress.primary.check())?;
                 (self.shared.tell)(GUIDE.to_owned());
             }
             let (lag, waiting) = (units::micros(lag.as_micros() as u64), units::bytes(waiting));
             let line = format!("lag {lag}, {waiting} waiting, {} so far", counted(self.writes, "write", "writes"));
+            let line = if is_linked { line } else { "the link is broken: do not switch now".to_owned() };
             if self.bar.is_hidden() && clock::mono() >= next_line {
                 next_line = clock::mono().after(LINE_PERIOD);
                 say(&line);
@@ -181,9 +212,9 @@ impl Following<'_> {
 
     /// Afterwards, the cluster has each write that Redis had answered before.
     fn catch_up(&mut self, primaries: &Primaries) -> Result<(), Break> {
-        for (server, applied) in primaries.servers.iter().zip(&self.shared.applied) {
-            let goal = offset_of(server)?;
-            while applied.load(SeqCst) < goal {
+        for progress in &self.shared.progress {
+            let goal = self.present_offset(progress)?;
+            while progress.applied.load(SeqCst) < goal {
                 self.step()?;
             }
         }
@@ -191,23 +222,43 @@ impl Following<'_> {
         Ok(primaries.check_unchanged()?)
     }
 
-    fn finish(&mut self, import: &mut Import<'_>, primaries: &Primaries) -> Done {
+    /// Offsets of different histories cannot be compared. So it waits until the link has that of the present primary.
+    fn present_offset(&mut self, progress: &Progress<'_>) -> Result<u64, Break> {
+        let until = clock::mono().after(TIMEOUT);
+        loop {
+            progress.primary.check()?;
+            let server = progress.primary.server();
+            let Position { id, offset } = position_of(&server)?;
+            if progress.history().is_some_and(|history| history == id || id.is_empty()) {
+                return Ok(offset);
+            }
+            if clock::mono() > until {
+                return Err(failed(format!("the link to {} does not get its present commands", server.addr)).into());
+            }
+            self.step()?;
+        }
+    }
+
+    fn finish(&mut self, import: &mut Import<'_>) -> Done {
         self.replay.finish()?;
         import.is_replaying = false;
         if import.args.verify {
-            import.verify(&primaries.servers.iter().map(fetch::scan).collect::<Done<Vec<_>>>()?)?;
+            let scans = self.shared.progress.iter().map(|progress| fetch::scan(&progress.primary.server()));
+            import.verify(&scans.collect::<Done<Vec<_>>>()?)?;
         }
-        self.check_late_writes(primaries)?;
+        self.check_late_writes()?;
+        import.set_users()?;
         say("Switch now: the cluster has all writes. Start the clients with the address of Crema.");
         Ok(())
     }
 
     /// Finds clients that were not stopped.
-    fn check_late_writes(&mut self, primaries: &Primaries) -> Done {
+    fn check_late_writes(&mut self) -> Done {
         let mut late = 0;
-        for (server, applied) in primaries.servers.iter().zip(&self.shared.applied) {
+        for Progress { primary, applied, .. } in &self.shared.progress {
+            let server = &primary.server();
             // The operator may have stopped Redis already.
-            let (goal, until) = (offset_of(server).unwrap_or(0), clock::mono().after(LATE_PATIENCE));
+            let (goal, until) = (position_of(server).map_or(0, |at| at.offset), clock::mono().after(LATE_PATIENCE));
             while applied.load(SeqCst) < goal && late == 0 {
                 if clock::mono() > until {
                     let addr = &server.addr;
@@ -216,7 +267,7 @@ impl Following<'_> {
                     )));
                 }
                 for head in self.shared.backlog.take(LOOK)?.0 {
-                    self.shared.applied[head.server].store(head.offset, SeqCst);
+                    self.shared.progress[head.server].applied.store(head.offset, SeqCst);
                     late += head.writes;
                 }
             }

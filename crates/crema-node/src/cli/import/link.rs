@@ -2,6 +2,7 @@
 
 use super::backlog::{Backlog, Head};
 use super::commands::{Command, Reader};
+use super::failover::Primary;
 use super::fetch::{self, Answer, Position};
 use super::replay::Batch;
 use super::server::Server;
@@ -12,18 +13,21 @@ use crate::import::client::{Client, Pipeline, TIMEOUT};
 use crate::import::input::Input;
 use crema_core::MonoTime;
 use std::io::{self, BufReader, ErrorKind, Read};
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
 
 /// Period of acknowledgements, and of attempts to connect.
 const PERIOD: Duration = Duration::from_millis(100);
+/// Their period while a client waits for one in WAIT.
+const ASKED_PERIOD: Duration = Duration::from_millis(1);
 /// How long the link may be broken.
 const PATIENCE: Duration = Duration::from_secs(600);
 
 /// Why a link has ended before it was stopped.
 pub(super) enum Break {
-    /// The primary no longer has the missed commands.
-    NeedsEverything(String),
+    /// The primary at this address no longer has the missed commands of this history.
+    NeedsEverything(String, Vec<u8>),
     Failed(CliError),
 }
 
@@ -35,11 +39,33 @@ impl From<CliError> for Break {
 
 struct Disconnected(io::Error);
 
+/// How far the import has come with one primary.
+pub(super) struct Progress<'a> {
+    pub(super) primary: &'a Primary<'a>,
+    /// The offset up to which the cluster has its commands.
+    pub(super) applied: AtomicU64,
+    history: Mutex<Option<Vec<u8>>>,
+}
+
+impl<'a> Progress<'a> {
+    pub(super) fn new(primary: &'a Primary<'a>) -> Progress<'a> {
+        Progress { primary, applied: 0.into(), history: None.into() }
+    }
+
+    /// See [`Position::id`]. `None` while the link is broken.
+    pub(super) fn history(&self) -> Option<Vec<u8>> {
+        self.history.lock().expect("no panic while held").clone()
+    }
+
+    fn set_history(&self, id: Option<Vec<u8>>) {
+        *self.history.lock().expect("no panic while held") = id;
+    }
+}
+
 /// What all links use.
 pub(super) struct Shared<'a> {
     pub(super) backlog: Backlog,
-    /// By server: the offset up to which the cluster has its commands.
-    pub(super) applied: Vec<AtomicU64>,
+    pub(super) progress: Vec<Progress<'a>>,
     pub(super) stops: AtomicBool,
     /// Commands that do not fit are left out.
     pub(super) is_partial: bool,
@@ -51,7 +77,7 @@ pub(super) struct Shared<'a> {
 
 pub(super) struct Link<'a> {
     pub(super) shared: &'a Shared<'a>,
-    pub(super) server: &'a Server,
+    pub(super) server: Server,
     /// Its position among the primaries.
     pub(super) number: usize,
     /// After the last command in the backlog.
@@ -62,8 +88,11 @@ pub(super) struct Link<'a> {
 impl Link<'_> {
     /// Returns when it is stopped. `client` has just received the data.
     pub(super) fn run(mut self, mut client: Client) -> Result<(), Break> {
+        let progress = &self.shared.progress[self.number];
         loop {
+            progress.set_history(Some(self.position.id.clone()));
             let Disconnected(error) = self.receive(client)?;
+            progress.set_history(None);
             if self.shared.stops.load(SeqCst) {
                 return Ok(());
             }
@@ -79,11 +108,9 @@ impl Link<'_> {
 
     /// Fails if connecting again would not help.
     fn receive(&mut self, client: Client) -> Done<Disconnected> {
-        if let Err(error) = client.set_read_timeout(PERIOD) {
-            return Ok(Disconnected(error));
-        }
-        let (shared, now) = (self.shared, clock::mono());
-        let feed = Feed { client, applied: &shared.applied[self.number], stops: &shared.stops, heard: now, due: now };
+        let (shared, now, addr) = (self.shared, clock::mono(), self.server.addr.clone());
+        let (progress, stops) = (&shared.progress[self.number], &shared.stops);
+        let feed = Feed { client, addr, progress, stops, heard: now, due: now, asked: None };
         let mut input = Input { offset: self.position.offset, ..Input::new(BufReader::with_capacity(64 * 1024, feed)) };
         loop {
             let commands = match self.reader.next(&mut input) {
@@ -96,6 +123,10 @@ impl Link<'_> {
                     writes += u64::from(!command.is(&["del", "unlink", "hdel"]));
                     batch.push(command);
                 }
+            }
+            if std::mem::take(&mut self.reader.wants_acknowledgement) {
+                let feed = input.source.get_mut();
+                (feed.asked, feed.due) = (Some(self.position.offset), clock::mono());
             }
             self.position.offset = input.offset;
             shared
@@ -125,6 +156,7 @@ impl Link<'_> {
     fn reconnect(&mut self) -> Result<Option<Client>, Break> {
         let began = clock::mono();
         while !self.shared.stops.load(SeqCst) {
+            self.server = self.shared.progress[self.number].primary.server();
             let asked = self
                 .server
                 .connect()
@@ -134,7 +166,9 @@ impl Link<'_> {
                     self.position.id = id.unwrap_or_else(|| self.position.id.clone());
                     return Ok(Some(client));
                 }
-                Ok((Answer::Everything(_), _)) => return Err(Break::NeedsEverything(self.server.addr.clone())),
+                Ok((Answer::Everything(_), _)) => {
+                    return Err(Break::NeedsEverything(self.server.addr.clone(), self.position.id.clone()));
+                }
                 Ok((Answer::Forbidden(why), _)) => io::Error::other(why),
                 Err(error) => error,
             };
@@ -150,11 +184,14 @@ impl Link<'_> {
 /// The bytes of the primary. While it waits for them, it acknowledges what the cluster has.
 struct Feed<'a> {
     client: Client,
-    applied: &'a AtomicU64,
+    addr: String,
+    progress: &'a Progress<'a>,
     stops: &'a AtomicBool,
     heard: MonoTime,
     /// The time of the next acknowledgement.
     due: MonoTime,
+    /// The offset of a `REPLCONF GETACK` that the cluster has not reached.
+    asked: Option<u64>,
 }
 
 impl Read for Feed<'_> {
@@ -166,9 +203,15 @@ impl Read for Feed<'_> {
                 return Err(ErrorKind::TimedOut.into());
             }
             if now >= self.due {
-                self.due = now.after(PERIOD);
-                let offset = self.applied.load(SeqCst).to_string();
-                self.client.write(&Pipeline::of(&[b"REPLCONF", b"ACK", offset.as_bytes()]).bytes)?;
+                if self.progress.primary.server().addr != self.addr {
+                    return Err(io::Error::other("the sentinels name another primary"));
+                }
+                let applied = self.progress.applied.load(SeqCst);
+                self.asked.take_if(|offset| *offset <= applied);
+                let period = if self.asked.is_some() { ASKED_PERIOD } else { PERIOD };
+                self.due = now.after(period);
+                self.client.set_read_timeout(period)?;
+                self.client.write(&Pipeline::of(&[b"REPLCONF", b"ACK", applied.to_string().as_bytes()]).bytes)?;
             }
             match self.client.input.source.read(buffer) {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {}

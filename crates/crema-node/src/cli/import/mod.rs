@@ -10,17 +10,22 @@ mod backlog;
 pub(super) mod backup;
 mod check;
 mod commands;
+mod failover;
 mod fetch;
 mod files;
 mod follow;
 mod format_2;
 mod link;
 mod pause;
+mod primaries;
 mod replay;
+mod sentinels;
 mod server;
 #[cfg(test)]
 mod tests;
+mod tls;
 mod tunnel;
+mod users;
 
 use crate::cli::text::say;
 use crate::cli::{CliError, HttpArgs, config};
@@ -29,14 +34,16 @@ use crate::import::cluster::Cluster;
 use crate::import::keys::{self, Action, Rules, Tally, memory_of};
 use crate::import::rdb::{Key, Record};
 use crate::import::{Done, failed, input, libraries, now_ms};
+use crate::users::user::words;
 use check::{Capacity, Survey};
 use crema_core::operation::backup::MAX_RAISED_TOKEN;
 use crema_core::version::PAUSE_VERSION;
 use fetch::Answer;
 use files::{Item, Part};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressFinish, ProgressStyle};
+use primaries::Primaries;
 use replay::{Batch, Replay};
-use server::{Primaries, Server};
+use server::Server;
 use std::path::PathBuf;
 
 pub(super) const HELP: &str = "\
@@ -52,7 +59,7 @@ const OF_SCAN: &str =
 #[derive(Clone, Debug, clap::Args)]
 pub struct ImportArgs {
     /// RDB files, also gzipped, or - for standard input. Or an append-only file, or a directory of Redis. Or
-    /// redis://[USER:PASSWORD@]HOST[:PORT] of a server, or of any node of a Redis Cluster; rediss:// uses TLS. Or the
+    /// redis://[USER:PASSWORD@]HOST[:PORT] of a server, a sentinel, or any node of a Redis Cluster; rediss:// uses TLS. Or the
     /// data directories of all nodes of a stopped cluster of the release d3409eb.
     #[arg(value_name = "SOURCE", required_unless_present = "finish")]
     pub sources: Vec<PathBuf>,
@@ -71,7 +78,7 @@ pub struct ImportArgs {
     /// Leave out what does not fit, such as keys of modules.
     #[arg(long)]
     pub partial: bool,
-    /// Also import the users of a backup of Crema, at the end. They replace those with the same names.
+    /// Also import the users of a server or of a backup of Crema, at the end. They replace those with the same names.
     #[arg(long)]
     pub users: bool,
     /// Follow the server as a replica, until you press Ctrl-C to switch the clients. The cluster must be empty.
@@ -86,9 +93,15 @@ pub struct ImportArgs {
     /// File with the password of the server. Its address then has only the user, if any: redis://USER@HOST.
     #[arg(long, value_name = "FILE", value_parser = config::path_parser())]
     pub source_password_file: Option<PathBuf>,
-    /// File with the certificate authorities for rediss://, in PEM. The default is those of this machine.
+    /// The name of the master, if the address is that of a sentinel with several.
+    #[arg(long, value_name = "NAME")]
+    pub source_master: Option<String>,
+    /// File with the password of the sentinels, if they have another one than the server.
     #[arg(long, value_name = "FILE", value_parser = config::path_parser())]
-    pub source_ca_file: Option<PathBuf>,
+    pub source_sentinel_password_file: Option<PathBuf>,
+    /// For rediss://.
+    #[command(flatten)]
+    pub tls: tls::TlsArgs,
     /// The cluster.
     #[command(flatten)]
     pub at: HttpArgs,
@@ -128,8 +141,10 @@ pub(super) fn import(args: &ImportArgs) -> Done {
     if !args.check && !args.flush && replay::has_marker(&mut cluster)? {
         return Err(failed(format!("another import runs, or was interrupted. {UNFINISHED}")));
     }
-    let mut import = Import { args, cluster, capacity, is_replaying: false, users: Vec::new() };
-    let result = match server.map(|server| server.primaries()).transpose()? {
+    let primaries = server.map(|server| Primaries::find(&server, args)).transpose()?;
+    let users = primaries.as_ref().map_or(Ok(Vec::new()), |found| users::of_server(&found.servers[0], args.users))?;
+    let mut import = Import { args, cluster, capacity, is_replaying: false, users };
+    let result = match primaries {
         None if is_format_2 => format_2::convert(&args.sources, args.partial).and_then(|part| import.run(&[part])),
         None => import.run(&parts),
         Some(primaries) if args.follow => import.needs_empty_cluster().and_then(|()| match args.check {
@@ -191,7 +206,7 @@ impl Import<'_> {
                     "The source was saved during an import, so it may lack keys. `crema import --finish` deletes its marker.",
                 );
             }
-            return if self.args.users { self.set_users() } else { Ok(()) };
+            return self.set_users();
         }
         let mut replay = self.begin_replay()?;
         self.load(parts, Action::Add)?;
@@ -300,7 +315,7 @@ impl Import<'_> {
             }
             Record::Unfit(..) | Record::OfModule(_) => Ok(()),
         })?;
-        self.users = users;
+        self.users.extend(users);
         let there = (tally.equal > 0).then(|| format!(" {} already there.", counted(tally.equal, "was", "were")));
         say(format!("Imported {}.{}", counted(tally.written, "key", "keys"), there.unwrap_or_default()));
         differences(&tally, "The cluster keeps its own values: --replace overwrites them")
@@ -308,17 +323,14 @@ impl Import<'_> {
 
     /// Its own user comes last, because that can end its rights.
     fn set_users(&mut self) -> Done {
-        let own = self.cluster.call(0, &[b"ACL", b"WHOAMI"], Value::text)?;
-        let mut users = Vec::from_iter(self.users.iter().map(|user| Vec::from_iter(user.split(|byte| *byte == b' '))));
-        users.sort_by_key(|words| words[0] == own);
-        for words in &users {
-            self.cluster.call(
-                0,
-                &[&[&b"ACL"[..], b"SETUSER", words[0], b"reset"], &words[1..]].concat(),
-                |_| Ok(()),
-            )?;
+        if !self.args.users {
+            return Ok(());
         }
-        let names = Vec::from_iter(users.iter().map(|words| input::shown(words[0])));
+        let own = self.cluster.call(0, &[b"ACL", b"WHOAMI"], Value::text)?;
+        let name = |user: &Vec<u8>| words(user).next().unwrap_or_default().to_vec();
+        self.users.sort_by_key(|user| name(user) == own);
+        self.users.iter().try_for_each(|user| self.cluster.set_user(user))?;
+        let names = Vec::from_iter(self.users.iter().map(|user| input::shown(&name(user))));
         say(if names.is_empty() {
             "The source has no users.".to_owned()
         } else {

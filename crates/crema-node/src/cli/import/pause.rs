@@ -5,13 +5,11 @@
 use super::{Done, failed};
 use crate::import::client::Value;
 use crate::import::cluster::Cluster;
+use crate::import::{PAUSE_LEASE, PAUSE_RENEWAL};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-/// Keys expire again so long after the import has died.
-const LEASE: Duration = Duration::from_secs(600);
-const RENEWAL_PERIOD: Duration = Duration::from_secs(10);
 const HAS_ENDED: &str = "keys may have expired too early: another import has ended the pause of expiry, or this one stood still for too long";
 
 /// A thread renews it. If it is dropped, the pause ends with its lease.
@@ -23,16 +21,16 @@ pub(super) struct Pause {
 impl Pause {
     /// The cluster must be empty.
     pub(super) fn begin(mut cluster: Cluster) -> Done<Pause> {
-        set(&mut cluster, LEASE)?;
-        if !set(&mut cluster, LEASE)? {
+        set(&mut cluster, PAUSE_LEASE)?;
+        if !set(&mut cluster, PAUSE_LEASE)? {
             resume(&mut cluster)?;
             return Err(failed("a client writes to the cluster: stop it, and repeat the import with --flush"));
         }
         let (stop, stopped) = mpsc::channel();
         let thread = std::thread::spawn(move || {
             loop {
-                let signal = stopped.recv_timeout(RENEWAL_PERIOD);
-                if signal != Err(RecvTimeoutError::Disconnected) && !set(&mut cluster, LEASE)? {
+                let signal = stopped.recv_timeout(PAUSE_RENEWAL);
+                if signal != Err(RecvTimeoutError::Disconnected) && !set(&mut cluster, PAUSE_LEASE)? {
                     // The renewal has paused the empty shards again.
                     resume(&mut cluster)?;
                     return Err(failed(HAS_ENDED));

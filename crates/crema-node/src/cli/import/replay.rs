@@ -6,12 +6,13 @@
 //!          \---------------------------- after any failure ---------------------------------------------/
 //! ```
 
-use super::commands::Command;
+use super::commands::{Command, Reader};
 use super::pause::{self, Pause};
 use super::{Done, failed};
 use crate::cli::text::say;
 use crate::import::client::{Pipeline, Value};
 use crate::import::cluster::{Cluster, unless_temporary};
+use crate::import::input::Input;
 use std::io;
 
 /// In database 0. It exists until the import is finished.
@@ -39,6 +40,18 @@ impl Batch {
         self.commands.push(&command.words);
     }
 
+    /// `None` with one command.
+    fn halves(&self) -> Option<[Batch; 2]> {
+        let (mut input, mut reader) = (Input::new(&self.commands.bytes[..]), Reader::default());
+        let mut commands = Vec::new();
+        while !input.source.is_empty() {
+            commands.extend(reader.next(&mut input).ok()?);
+        }
+        let (mut halves, middle) = (<[Batch; 2]>::default(), commands.len() / 2);
+        commands.into_iter().enumerate().for_each(|(i, command)| halves[usize::from(i >= middle)].push(command));
+        (middle > 0).then_some(halves)
+    }
+
     pub(super) fn is_full(&self) -> bool {
         self.has_flush || self.commands.bytes.len() >= BATCH_BYTES
     }
@@ -50,8 +63,10 @@ pub(super) struct Replay {
     pause: Option<Pause>,
     /// Differs from that of other imports.
     id: u64,
-    /// Committed batches.
+    /// Of the last committed batch.
     number: u64,
+    /// Batches that were sent.
+    attempts: u64,
     has_unseen_replies: bool,
 }
 
@@ -60,7 +75,7 @@ impl Replay {
     pub(super) fn begin(cluster: Cluster) -> Done<Replay> {
         let id = getrandom::u64().map_err(|error| failed(format!("cannot get a random number: {error}")))?;
         let pause = Some(Pause::begin(cluster.further(0))?);
-        let mut replay = Replay { cluster, pause, id, number: 0, has_unseen_replies: false };
+        let mut replay = Replay { cluster, pause, id, number: 0, attempts: 0, has_unseen_replies: false };
         replay.commit(&Batch::default()).map(|()| replay)
     }
 
@@ -75,7 +90,9 @@ impl Replay {
 
     pub(super) fn commit(&mut self, batch: &Batch) -> Done {
         self.check_pause()?;
-        let (before, after) = (self.marker(self.number), self.marker(self.number + 1));
+        // A late attempt of a refused batch must not pass for its first half.
+        self.attempts += 1;
+        let (before, after) = (self.marker(self.number), self.marker(self.attempts));
         let mut watch = Pipeline::of(&[b"SELECT", b"0"]);
         watch.push(&[&b"WATCH"[..], MARKER]);
         watch.push(&[&b"GET"[..], MARKER]);
@@ -98,13 +115,19 @@ impl Replay {
             match replies.last() {
                 Some(Value::Nil) => Err(io::Error::other("the transaction was not executed")),
                 // The other commands have taken effect, so a failed one must not be repeated.
-                Some(Value::Array(results)) => Ok(Outcome::of(results)),
-                _ => Ok(Outcome::of(&replies)),
+                Some(Value::Array(results)) => Ok(first_error(results).map_or(Outcome::Committed, Outcome::Failed)),
+                _ => Ok(Outcome::Refused(first_error(&replies).unwrap_or_default())),
             }
         })?;
-        self.number += 1;
+        // Together, the commands can exceed a limit of one request.
+        if let Outcome::Refused(_) = outcome
+            && let Some(halves) = batch.halves()
+        {
+            return halves.iter().try_for_each(|half| self.commit(half));
+        }
+        self.number = self.attempts;
         self.has_unseen_replies |= matches!(outcome, Outcome::CommittedUnseen) && batch.commands.len > 0;
-        let Outcome::Failed(why) = outcome else { return Ok(()) };
+        let (Outcome::Failed(why) | Outcome::Refused(why)) = outcome else { return Ok(()) };
         Err(failed(format!("the cluster cannot repeat the commands of Redis: {why}")))
     }
 
@@ -122,14 +145,13 @@ enum Outcome {
     Committed,
     /// By an earlier attempt.
     CommittedUnseen,
+    /// Nothing was executed.
+    Refused(String),
     Failed(String),
 }
 
-impl Outcome {
-    fn of(replies: &[Value]) -> Outcome {
-        let error = replies.iter().find_map(|reply| if let Value::Error(text) = reply { Some(text) } else { None });
-        error.cloned().map_or(Outcome::Committed, Outcome::Failed)
-    }
+fn first_error(replies: &[Value]) -> Option<String> {
+    replies.iter().find_map(|reply| if let Value::Error(text) = reply { Some(text.clone()) } else { None })
 }
 
 /// For an import that was interrupted. Returns whether there was one.

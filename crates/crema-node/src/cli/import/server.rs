@@ -1,16 +1,18 @@
-//! A running Redis or Valkey as the source: its address, and the primaries of its cluster.
+//! A running Redis or Valkey: its address and its login.
 
+use super::tls::{Tls, TlsArgs};
 use super::{Done, ImportArgs, failed};
 use crate::cli::CliError;
-use crate::cli::text::plain;
 use crate::http::client::is_host_and_port;
-use crate::import::client::{Client, field};
-use crate::net::credentials::{read_password, read_pem};
-use rustls::ClientConfig;
+use crate::import::client::{Client, TIMEOUT, Value, host_of};
+use crate::net::CONNECT_TIMEOUT;
+use crate::net::credentials::read_password;
 use std::io;
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::path::Path;
+use std::time::Duration;
 
+pub(super) const RIGHTS: &str = "A scan needs ~* +@read +@connection +info +function|dump. One moment and --follow need \
+    +psync +replconf +info, a Redis Cluster also +cluster|nodes, and --users +acl|list";
 const DEFAULT_PORT: u16 = 6379;
 
 #[derive(Clone)]
@@ -19,14 +21,7 @@ pub(super) struct Server {
     pub(super) addr: String,
     user: Option<Vec<u8>>,
     password: Option<Vec<u8>>,
-    tls: Option<Arc<ClientConfig>>,
-}
-
-/// The servers that have all data together.
-pub(super) struct Primaries {
-    pub(super) servers: Vec<Server>,
-    /// For a Redis Cluster: which primary has which slots.
-    pub(super) slots: Option<Vec<String>>,
+    tls: Option<Tls>,
 }
 
 /// Whether the source is a server, and whether it uses TLS.
@@ -66,99 +61,60 @@ impl Server {
                 (decoded(user), Some(read_password(path).map_err(CliError::Usage)?.typed().into()))
             }
         };
-        let tls = uses_tls.then(|| tls(args.source_ca_file.clone())).transpose()?;
+        let only_authorities = TlsArgs { source_ca_file: args.tls.source_ca_file.clone(), ..TlsArgs::default() };
+        if !uses_tls && args.tls != only_authorities {
+            return Err(wrong("must start with rediss:// for the flags of TLS"));
+        }
+        let tls = uses_tls.then(|| Tls::new(&args.tls, host_of(&addr))).transpose()?;
         Ok(Server { addr, user, password, tls })
     }
 
+    /// Another server with the same login.
+    pub(super) fn at(&self, host: &str, port: &str) -> Server {
+        let addr = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
+        Server { addr, ..self.clone() }
+    }
+
+    pub(super) fn with_password(&self, password: Option<Vec<u8>>) -> Server {
+        Server { user: None, password, ..self.clone() }
+    }
+
     pub(super) fn connect(&self) -> io::Result<Client> {
-        let mut client = Client::connect(&self.addr, self.tls.as_ref())?;
+        self.connect_with(TIMEOUT)
+    }
+
+    fn connect_with(&self, timeout: Duration) -> io::Result<Client> {
+        let mut client = Client::connect(&self.addr, self.tls.as_ref().map(|tls| tls.for_host(host_of(&self.addr))))?;
+        client.set_read_timeout(timeout)?;
         if let Some(password) = &self.password {
             client.log_in(self.user.as_deref(), password)?;
         }
         Ok(client)
     }
 
+    /// An error reply has the kind `Unsupported`.
+    pub(super) fn call(&self, words: &[&[u8]]) -> io::Result<Value> {
+        self.connect()?.call(words)?.checked()
+    }
+
+    /// The same for a server that may have failed.
+    pub(super) fn probe(&self, words: &[&[u8]]) -> io::Result<Value> {
+        self.connect_with(CONNECT_TIMEOUT)?.call(words)?.checked()
+    }
+
     pub(super) fn failure(&self, error: io::Error) -> CliError {
-        let advice = match error.to_string() {
-            text if text.starts_with("NOAUTH") => " Use redis://USER:PASSWORD@HOST:PORT, or --source-password-file",
-            text if text.contains("UnknownIssuer") => ". Name its authority with --source-ca-file",
-            _ if self.tls.is_none() && error.kind() == io::ErrorKind::ConnectionReset => ". For TLS, use rediss://",
-            _ => "",
+        let text = error.to_string();
+        let advice = match &self.tls {
+            _ if text.starts_with("NOAUTH") => Some("Use redis://USER:PASSWORD@HOST:PORT, or --source-password-file"),
+            _ if text.starts_with("NOPERM") => Some(RIGHTS),
+            Some(tls) => tls.advice(&error),
+            None => (error.kind() == io::ErrorKind::ConnectionReset).then_some("For TLS, use rediss://"),
         };
-        failed(format!("cannot import from {}: {error}{advice}", self.addr))
+        let advice = advice.map(|advice| format!(". {advice}")).unwrap_or_default();
+        failed(format!("cannot import from {}: {}{advice}", self.addr, text.trim_end_matches('.')))
     }
 
     pub(super) fn info(&self, section: &str) -> Done<Vec<u8>> {
-        let info = self.connect().and_then(|mut client| client.call(&[b"INFO", section.as_bytes()])?.text());
-        info.map_err(|error| self.failure(error))
+        self.call(&[b"INFO", section.as_bytes()]).and_then(Value::text).map_err(|error| self.failure(error))
     }
-
-    pub(super) fn primaries(&self) -> Done<Primaries> {
-        let info = self.info("server")?;
-        match field(&info, "redis_mode").or(field(&info, "server_mode")) {
-            _ if field(&info, "crema_version").is_some() => Err(CliError::Usage(format!(
-                "{} is a node of Crema: make a file with `crema backup`, and import that",
-                self.addr
-            ))),
-            Some("sentinel") => Err(CliError::Usage(format!("{} is a sentinel: name its primary", self.addr))),
-            Some("cluster") => {
-                let nodes = self.connect().and_then(|mut client| client.call(&[b"CLUSTER", b"NODES"])?.text());
-                self.of_cluster(&plain_lines(&nodes.map_err(|error| self.failure(error))?))
-            }
-            _ => Ok(Primaries { servers: vec![self.clone()], slots: None }),
-        }
-    }
-
-    /// A line is `ID IP:PORT@BUS[,NAME] FLAGS PRIMARY PING PONG EPOCH LINK SLOTS…`.
-    fn of_cluster(&self, nodes: &[String]) -> Done<Primaries> {
-        let (mut servers, mut layout) = (Vec::new(), Vec::new());
-        for line in nodes {
-            let [id, place, _, _, _, _, _, _, slots @ ..] = &Vec::from_iter(line.split(' '))[..] else { continue };
-            if slots.iter().any(|slot| slot.starts_with('[')) {
-                return Err(failed(format!("slots are moving at {place}: import when they have moved")));
-            }
-            let (ip, port) = place.split('@').next().and_then(|addr| addr.rsplit_once(':')).unwrap_or_default();
-            let name = place.split(',').nth(1).filter(|name| !name.is_empty() && !name.contains('='));
-            let addr = match name.unwrap_or(ip) {
-                "" => self.addr.clone(),
-                host if host.contains(':') => format!("[{host}]:{port}"),
-                host => format!("{host}:{port}"),
-            };
-            if !slots.is_empty() {
-                servers.push(Server { addr, ..self.clone() });
-                layout.push(format!("{id} {}", slots.join(" ")));
-            }
-        }
-        if servers.is_empty() {
-            return Err(failed(format!("the cluster of {} has no primary with slots", self.addr)));
-        }
-        layout.sort();
-        Ok(Primaries { servers, slots: Some(layout) })
-    }
-}
-
-impl Primaries {
-    /// A key that moves between two primaries could be in the data of both, or of none.
-    pub(super) fn check_unchanged(&self) -> Done {
-        for server in self.servers.iter().filter(|_| self.slots.is_some()) {
-            if server.primaries()?.slots != self.slots {
-                return Err(failed(
-                    "slots or primaries of the Redis Cluster have changed during the import: repeat it",
-                ));
-            }
-        }
-        Ok(())
-    }
-}
-
-fn plain_lines(text: &[u8]) -> Vec<String> {
-    String::from_utf8_lossy(text).lines().map(plain).collect()
-}
-
-fn tls(given: Option<PathBuf>) -> Done<Arc<ClientConfig>> {
-    let path = given.or_else(crate::net::tls::system_authorities);
-    let path = path.ok_or_else(|| CliError::Usage("rediss:// needs --source-ca-file on this machine".to_owned()))?;
-    let authorities = read_pem("--source-ca-file", &path).map_err(CliError::Usage)?;
-    let config = crema_gossip::secure::clients::client(&authorities);
-    config.map_err(|error| CliError::Usage(format!("--source-ca-file: {}: {error}", path.display())))
 }

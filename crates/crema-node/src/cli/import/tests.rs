@@ -119,6 +119,9 @@ fn only_commands_on_data_are_repeated() {
     assert_eq!(command(0, "set k v").unfit(9), Some(Unfit::Larger(9)));
     for (sent, repeated) in [
         ("xadd s minid = 1-0 idmp p 1-1 2-0 idmp v", "xadd s minid = 1-0 2-0 idmp v"),
+        ("xadd s maxlen = 7 limit 100 2-0 limit 1", "xadd s maxlen = 7 2-0 limit 1"),
+        ("xtrim limit LIMIT 5 minid = 1-0", "xtrim limit minid = 1-0"),
+        ("xtrim s maxlen ~ 7 limit 5", "xtrim s maxlen ~ 7 limit 5"),
         ("XADD idmp NOMKSTREAM IDMPAUTO p 2-0 a b", "XADD idmp NOMKSTREAM 2-0 a b"),
     ] {
         let mut bytes = Pipeline::default();

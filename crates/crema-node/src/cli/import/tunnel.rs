@@ -3,7 +3,7 @@
 use crate::cli::text::plain;
 use crate::http::client::AdminEndpoint;
 use crate::http::tunnel;
-use crate::import::client::Client;
+use crate::import::client::{Client, host_of};
 use crate::import::cluster::{Cluster, unless_temporary};
 use crate::import::input::{length, shown};
 use std::io::{self, ErrorKind};
@@ -19,7 +19,7 @@ pub(super) fn cluster_at(endpoint: &AdminEndpoint) -> Cluster {
 }
 
 fn open(endpoint: &AdminEndpoint, addr: &str) -> io::Result<Client> {
-    let mut client = Client::connect(addr, endpoint.tls.as_ref())?;
+    let mut client = Client::connect(addr, endpoint.tls.as_ref().map(|tls| (tls, host_of(addr))))?;
     let login = endpoint.authorization().map(|login| format!("Authorization: {login}\r\n")).unwrap_or_default();
     let (path, protocol) = (tunnel::PATH, tunnel::PROTOCOL);
     let upgrade = format!("Connection: upgrade\r\nUpgrade: {protocol}\r\nContent-Length: 0\r\n");
