@@ -19,6 +19,8 @@ RUN --mount=type=cache,target=/usr/local/cargo/registry \
 # The same Debian release as the builder, because the binary needs its C library.
 FROM debian:bookworm-slim
 COPY --from=build /crema /usr/local/bin/crema
+# For buckets, and for imports from a managed Redis.
+COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/
 # A new volume gets the owner of this directory.
 RUN install -d -o 10001 -g 10001 -m 0700 /var/lib/crema
 # A number, because Kubernetes cannot check whether a user name is root.

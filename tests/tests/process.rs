@@ -6,6 +6,8 @@ mod addresses;
 mod backups;
 #[path = "process/blocking.rs"]
 mod blocking;
+#[path = "process/buckets.rs"]
+mod buckets;
 #[path = "process/choosing.rs"]
 mod choosing;
 #[path = "process/connections.rs"]

@@ -11,6 +11,8 @@ use tokio::time::Instant;
 
 /// Allowed above the limit, for program, threads and connections. An empty node uses two thirds of it.
 pub(crate) const BASE: u64 = 32 << 20;
+/// Clients get at least 1/8 of the limit.
+pub(crate) const CLIENT_PARTS: u64 = 8;
 /// The code of a release build. More of it, as in a debug build, takes no memory from requests.
 const CODE_BYTES: u64 = 20 << 20;
 /// Smaller requests and replies fit into the memory of clients, with all their copies.

@@ -272,6 +272,7 @@ macro_rules! settings { ($define:ident) => { $define! {
 
     /// Directory into which this node writes backups of the whole cluster, at BGSAVE and by backup_interval_s.
     /// One node of the cluster is enough. The files contain all data, and the hashes of passwords.
+    /// s3://BUCKET/PATH uses AWS_REGION, AWS_ENDPOINT_URL, and AWS_ACCESS_KEY_ID with AWS_SECRET_ACCESS_KEY or the machine's role.
     backup_dir: Option<PathBuf> { DISK, env = "CREMA_BACKUP_DIR", flag = "DIR" } => backup_dir: Option<PathBuf>;
 
     /// With backup_dir: seconds from one backup to the next. 0 makes them only at BGSAVE.
@@ -279,6 +280,11 @@ macro_rules! settings { ($define:ident) => { $define! {
 
     /// With backup_dir: how many backups this node keeps there, 1 to 100000. It deletes its older ones.
     backup_keep: usize = 7 { DISK, env = "CREMA_BACKUP_KEEP", flag = "N", between(1, 100_000) } => backup_keep: usize;
+
+    /// With backup_dir: a new cluster, or one that has lost all its data, restores its newest backup before it serves.
+    /// Set both on all nodes, with a directory that they share.
+    restore_backup: bool = false { DISK, env = "CREMA_RESTORE_BACKUP", flag = "BOOL", alone = "true" }
+        => restore_backup: bool;
 
     /// Maximum bytes per second of all snapshot transfers from this node to others, after compression, 4mb to 1tb.
     /// Requests and heartbeats do not wait for snapshot transfers, but share the network with them.

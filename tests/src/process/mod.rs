@@ -6,6 +6,7 @@
 pub mod all_types;
 pub mod ballast;
 pub mod binary;
+pub mod bucket;
 pub mod child;
 pub mod cluster;
 pub mod flood;

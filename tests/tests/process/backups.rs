@@ -254,3 +254,28 @@ fn periodic_backups_work_where_a_directory_cannot_be_synced() {
     let mut c = Client::connect(own.addr(1, Use::Redis), REPLY).unwrap();
     until_reply_has(&mut c, "INFO persistence", "rdb_last_bgsave_status:ok");
 }
+
+#[test]
+fn a_script_for_redis_finds_the_file_of_its_save_and_an_exporter_its_numbers() {
+    let _turn = turn().unwrap();
+    let cluster = Cluster::ready_keeping(Keeps::Memory, 1, 2, &["--backup-dir=relative"]).unwrap();
+    let (mut c, mut subscriber) = (client(&cluster, 1), client(&cluster, 1));
+    let mut setting =
+        |name: &str| shown(&c.call(&format!("CONFIG GET {name}")).unwrap())[name.len() + 2..].replace(']', "");
+    let file = format!("{}/{}", setting("dir"), setting("dbfilename"));
+    let changes = |c: &mut Client| {
+        let info = shown(&c.call("INFO persistence").unwrap());
+        info.lines().find_map(|line| line.strip_prefix("rdb_changes_since_last_save:")?.parse::<u64>().ok()).unwrap()
+    };
+    for keys in [200, 400] {
+        (1..keys).for_each(|i| drop(run_all(&mut c, &format!("SET k{i} v"))));
+        wait_until("the changes are counted", || changes(&mut c) >= keys - 1);
+        c.send(b"SET k0 v\r\nSAVE\r\nDEL k0\r\n").unwrap();
+        assert_eq!([(); 3].map(|()| shown(&c.read().unwrap())), ["OK", "OK", "1"]);
+        assert!(changes(&mut c) < 100 && Path::new(&file).is_absolute());
+        import(&cluster, &[&file, "--check"], 0, &format!("The source has {keys} keys"));
+    }
+    run_all(&mut subscriber, "SUBSCRIBE a\nSUBSCRIBE b\nPSUBSCRIBE c*");
+    until_reply_has(&mut c, "INFO stats", "pubsub_channels:2\r\npubsub_patterns:1\r\npubsubshard_channels:0");
+    until_reply_has(&mut c, "INFO latencystats", "latency_percentiles_usec_set:p50=");
+}

@@ -79,7 +79,7 @@ fn keys_access_and_categories_are_those_of_redis() {
 const DIFFERENT: [(&str, &str); 12] = [
     ("acl|load", "refused: SIGHUP reads the file"),
     ("acl|save", "does nothing, because each change is stored; an error without `data_dir`"),
-    ("bgsave lastsave", "concerns a [backup](backups.md) of the cluster in this node's `backup_dir`"),
+    ("bgsave lastsave save", "concerns a [backup](backups.md) of the cluster in this node's `backup_dir`"),
     ("sync replconf", "only for a [backup](backups.md), and not for replicas"),
     ("client|no-evict client|no-touch asking readonly readwrite", "accepted without effect"),
     ("hotkeys", "another command, which needs no start"),
@@ -92,14 +92,13 @@ const DIFFERENT: [(&str, &str); 12] = [
 ];
 
 /// Why commands are missing, by the start of their names. The first match counts.
-const MISSING: [(&str, &str); 11] = [
+const MISSING: [(&str, &str); 10] = [
     ("ar", "arrays are no type of Crema"),
     ("v", "vector sets are no type of Crema"),
     ("module", "Crema has no modules"),
     ("cluster| failover replicaof slaveof trimslots", "Crema places its shards itself"),
     ("psync restore-asking xidmprecord", "for the replication of Redis"),
     ("bgrewriteaof config|rewrite", "Crema stores each change itself"),
-    ("save", "use `BGSAVE`"),
     ("migrate", "use `crema import`"),
     ("swapdb", "not yet"),
     ("hotkeys|", "use `HOTKEYS`"),

@@ -53,6 +53,7 @@ fn redis(client: &mut Client) -> Vec<String> {
         section = line.strip_prefix("# ").unwrap_or(section);
         let Some((name, value)) = line.split_once(':') else { continue };
         let name = name.split_once("stat_").map_or(name.to_owned(), |(kind, _)| format!("{kind}stat_*"));
+        let name = if section == "Latencystats" { "latency_percentiles_usec_*".to_owned() } else { name };
         lines.push(format!("INFO {section}: {name}"));
         lines.extend(keys(value, ',', '=').map(|key| format!("INFO {section}: {name} {key}")));
     }

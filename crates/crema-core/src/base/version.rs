@@ -87,6 +87,8 @@ pub const SCRATCH_VERSION: u32 = 16;
 pub const THREAD_VERSION: u32 = 16;
 /// The first one in which any shard coordinates cross-shard requests, and ranks replace the global lock.
 pub const RANK_VERSION: u32 = 16;
+/// The table can say which node restores a backup.
+pub const RESTORE_VERSION: u32 = 16;
 /// A coordinator can reset the write set that the leader of a participant keeps.
 pub const SPECULATION_VERSION: u32 = 16;
 

@@ -35,6 +35,7 @@ pub enum Cmd {
     Asking,
     Auth,
     Bgsave,
+    Save,
     ClientCaching,
     ClientGetname,
     ClientGetredir,

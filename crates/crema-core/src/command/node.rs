@@ -176,6 +176,7 @@ const SERVER_ROWS: &[Row] = &[
     node(Cmd::SentinelSentinels, "sentinel|sentinels", 3, ADMIN | CALM, "2.8.4", "The other nodes"),
     node(Cmd::SentinelReplicas, "sentinel|slaves", 3, ADMIN | CALM, "2.8.0", "Always empty"),
     node(Cmd::Bgsave, "bgsave", -1, ADMIN | NOSCRIPT, "1.0.0", "Writes a backup of the cluster into this node's backup_dir"),
+    node(Cmd::Save, "save", 1, ADMIN | NOSCRIPT | NO_MULTI, "1.0.0", "Writes a backup as BGSAVE does, and waits for it"),
     node(Cmd::Lastsave, "lastsave", 1, CALM | FAST, "1.0.0", "The time of the last backup in this node's backup_dir")
         .category(&["admin", "dangerous"]).tips(&[tip::VARYING]),
     node(Cmd::Replconf, "replconf", -1, OPERATORS, "3.0.0", "Prepares SYNC"),

@@ -4,32 +4,33 @@
 //! CLUSTER-NODE-YYYYMMDD-HHMMSS.rdb   a complete backup, with the time of its start in UTC
 //! CLUSTER-NODE-YYYYMMDD-HHMMSS-kept.rdb   the last one before the cluster lost its data. Only an operator deletes it.
 //! CLUSTER-NODE-empty.rdb             the last one without keys. It replaces no other, because all data may just be lost.
-//! CLUSTER-NODE-unfinished            is being written
+//! CLUSTER-NODE-unfinished            is being written, on disk
+//! CLUSTER-NODE-latest                a second name of the last one, on disk
 //! ```
 
+use super::store::{OnDisk, Store, Upload};
 use super::{Backups, Sink, Status};
 use crate::clock;
-use crate::disk::{create_dir, create_file, sync_dir_if_supported};
 use crate::driver::client::Client;
 use crema_core::{NodeId, WallTime};
-use std::fs::File;
 use std::io::{self, Write};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 const CHECK_PERIOD: Duration = Duration::from_millis(200);
 /// After a failure, unless the interval is shorter.
 const RETRY_MS: u64 = 60_000;
-/// With more unsynced bytes, the last sync would delay the log on the same disk.
-const SYNC_BYTES: usize = 32 << 20;
+const KEPT: &str = "-kept.rdb";
 const EMPTY: &str = "empty.rdb";
 
 #[derive(Clone, Debug)]
 pub(crate) struct Directory {
-    path: PathBuf,
+    /// On disk, or `s3://…`.
+    pub(crate) path: PathBuf,
     /// Nodes and clusters can share a directory.
-    prefix: String,
+    cluster: String,
+    node: NodeId,
     keep: usize,
     /// 0 without periodic backups.
     interval_ms: u64,
@@ -38,38 +39,48 @@ pub(crate) struct Directory {
 impl Directory {
     pub(crate) fn new(path: PathBuf, (cluster, node): (&str, NodeId), keep: usize, interval_s: u64) -> Directory {
         let plain = cluster.chars().take(100).map(|c| if c.is_ascii_alphanumeric() || c == '-' { c } else { '_' });
-        let prefix = format!("{}-{node}-", String::from_iter(plain));
-        Directory { path, prefix, keep, interval_ms: interval_s.saturating_mul(1000) }
+        Directory { path, cluster: plain.collect(), node, keep, interval_ms: interval_s.saturating_mul(1000) }
     }
 
-    fn file(&self, end: &str) -> PathBuf {
-        self.path.join(format!("{}{end}", self.prefix))
+    pub(crate) fn open(&self) -> io::Result<Box<dyn Store>> {
+        #[cfg(feature = "cli")]
+        if let Some(place) = super::store::in_bucket(&self.path) {
+            return Ok(Box::new(super::bucket::Bucket::open(place)?));
+        }
+        Ok(Box::new(OnDisk(self.path.clone())))
     }
 
-    /// This node's backups with keys, the oldest first.
-    fn list(&self) -> Vec<PathBuf> {
-        let is_own = |name: &str| {
-            let time = name.strip_prefix(&self.prefix).and_then(|rest| rest.strip_suffix(".rdb")?.split_once('-'));
-            time.is_some_and(|(day, time)| {
-                (day.len(), time.len()) == (8, 6) && day.bytes().chain(time.bytes()).all(|b| b.is_ascii_digit())
-            })
+    fn name(&self, end: &str) -> String {
+        format!("{}-{}-{end}", self.cluster, self.node)
+    }
+
+    /// For scripts that copy `dbfilename`.
+    pub(crate) fn latest(&self) -> String {
+        self.name("latest")
+    }
+
+    /// Whether it is a backup of this node that has keys, and may be deleted.
+    fn rotates(&self, name: &str) -> bool {
+        name.strip_prefix(&self.name("")).and_then(|rest| time_of(rest.strip_suffix(".rdb")?)).is_some()
+    }
+
+    /// When this node's newest backup was written.
+    fn newest_ms(&self) -> Option<u64> {
+        let all = self.open().and_then(|store| store.list()).ok()?;
+        all.into_iter().filter(|(name, _)| self.rotates(name) || *name == self.name(EMPTY)).map(|(_, ms)| ms).max()
+    }
+
+    /// The time and the name of the newest backup with keys, of any node of the cluster.
+    pub(crate) fn newest_of_cluster(&self, store: &dyn Store) -> io::Result<Option<(u64, String)>> {
+        let began_ms = |name: &str| {
+            let (node, rest) = name.strip_prefix(&self.cluster)?.strip_prefix('-')?.split_once('-')?;
+            node.parse::<u64>().ok().and(time_of(rest.strip_suffix(KEPT).or(rest.strip_suffix(".rdb"))?))
         };
-        let all = std::fs::read_dir(&self.path).into_iter().flatten().flatten();
-        let mut own =
-            Vec::from_iter(all.filter(|file| file.file_name().to_str().is_some_and(is_own)).map(|file| file.path()));
-        own.sort();
-        own
-    }
-
-    /// When the newest backup was written.
-    pub(super) fn newest_ms(&self) -> Option<u64> {
-        let written = |path: PathBuf| path.metadata().ok()?.modified().ok()?.duration_since(UNIX_EPOCH).ok();
-        let newest = self.list().into_iter().chain([self.file(EMPTY)]).filter_map(written).max()?;
-        Some(newest.as_millis() as u64)
+        Ok(store.list()?.into_iter().filter_map(|(name, _)| Some((began_ms(&name)?, name))).max())
     }
 
     pub(super) fn new_file(&self) -> NewFile {
-        NewFile { directory: self.clone(), began_ms: clock::now().wall.0, since_ms: 0, file: None, unsynced: 0 }
+        NewFile { directory: self.clone(), began_ms: clock::now().wall.0, since_ms: 0, open: None }
     }
 
     /// A clock that was set back must not stop the backups.
@@ -87,7 +98,12 @@ impl Directory {
 
 /// Starts the periodic backups while the node is ready.
 pub(crate) async fn schedule(backups: Arc<Backups>, driver: Client) {
-    let Some(directory) = backups.directory.as_ref().filter(|directory| directory.interval_ms > 0) else { return };
+    let Some(directory) = &backups.directory else { return };
+    let listed = directory.clone();
+    backups.found_earlier(tokio::task::spawn_blocking(move || listed.newest_ms()).await.ok().flatten());
+    if directory.interval_ms == 0 {
+        return;
+    }
     loop {
         crate::clock::next_multiple_of(CHECK_PERIOD).await;
         if driver.view().not_ready.is_none() && directory.is_due(&backups.status(), clock::now().wall.0) {
@@ -103,52 +119,58 @@ fn dated(ms: u64) -> io::Result<String> {
     Ok(format!("{year:04}{:02}{day:02}-{hour:02}{minute:02}{second:02}.rdb", u8::from(month)))
 }
 
+/// Unix milliseconds of `YYYYMMDD-HHMMSS`.
+fn time_of(text: &str) -> Option<u64> {
+    let (day, time) = text.split_once('-').filter(|(day, time)| (day.len(), time.len()) == (8, 6))?;
+    let parts = |digits: &str| digits.parse::<u32>().ok().map(|n| (n / 10_000, (n / 100 % 100) as u8, (n % 100) as u8));
+    let ((year, month, day), (hour, minute, second)) = (parts(day)?, parts(time)?);
+    let date = time::Date::from_calendar_date(year as i32, month.try_into().ok()?, day).ok()?;
+    u64::try_from(date.with_hms(hour as u8, minute, second).ok()?.assume_utc().unix_timestamp() * 1000).ok()
+}
+
+type Open = (Box<dyn Store>, Box<dyn Upload>);
+
 pub(super) struct NewFile {
     directory: Directory,
     began_ms: u64,
     /// See [`Sink::begin`].
     since_ms: u64,
     /// The thread of the backup creates it.
-    file: Option<File>,
-    unsynced: usize,
+    open: Option<Open>,
 }
 
 impl NewFile {
-    fn path(&self) -> PathBuf {
-        self.directory.file("unfinished")
+    fn take_or_create(&mut self) -> io::Result<Open> {
+        let directory = &self.directory;
+        let create = || {
+            let store = directory.open()?;
+            let upload = store.create(&directory.name("unfinished"), &directory.name(&dated(self.began_ms)?))?;
+            Ok((store, upload))
+        };
+        self.open.take().map_or_else(create, Ok)
     }
 
     fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
-        if self.file.is_none() {
-            create_dir(&self.directory.path)?;
-            self.file = Some(create_file(&self.path())?);
-        }
-        self.unsynced += bytes.len();
-        self.file.iter().try_for_each(|mut file| file.write_all(bytes))?;
-        if self.unsynced >= SYNC_BYTES {
-            self.unsynced = 0;
-            self.file.iter().try_for_each(File::sync_data)?;
-        }
-        Ok(())
+        let open = self.take_or_create()?;
+        self.open.insert(open).1.write_all(bytes)
     }
 
     fn publish(&mut self, keys: u64) -> io::Result<()> {
-        let path = self.directory.file(&if keys == 0 { EMPTY.to_owned() } else { dated(self.began_ms)? });
+        let ((store, mut upload), directory) = (self.take_or_create()?, &self.directory);
+        let name = directory.name(&if keys == 0 { EMPTY.to_owned() } else { dated(self.began_ms)? });
+        let names = store.list()?.into_iter().map(|(name, _)| name);
+        let mut others = Vec::from_iter(names.filter(|other| keys > 0 && directory.rotates(other)));
+        others.sort();
         // A cluster that has started again without its data would replace all good backups.
-        let first_own = self.directory.file(&dated(self.since_ms)?);
-        if let Some(last) = self.directory.list().pop().filter(|last| *last < first_own && keys > 0) {
-            std::fs::rename(
-                &last,
-                last.with_file_name(format!("{}-kept.rdb", last.file_stem().unwrap_or_default().display())),
-            )?;
+        let first_own = directory.name(&dated(self.since_ms)?);
+        if let Some(last) = others.pop_if(|last| *last < first_own) {
+            store.rename(&last, &last.replace(".rdb", KEPT))?;
         }
-        self.file.iter().try_for_each(File::sync_all)?;
-        std::fs::rename(self.path(), &path)?;
-        // The older ones stay after a failure, so each further attempt would add a file.
-        sync_dir_if_supported(&self.directory.path).inspect_err(|_| _ = std::fs::remove_file(&path))?;
+        upload.publish(&name)?;
+        store.link(&name, &directory.latest());
         // After the clock was set back, the new one is not the last by its name.
-        let others = self.directory.list().into_iter().filter(|other| *other != path && keys > 0);
-        others.rev().skip(self.directory.keep.saturating_sub(1)).try_for_each(std::fs::remove_file)
+        others.retain(|other| *other != name);
+        others.iter().rev().skip(directory.keep.saturating_sub(1)).try_for_each(|other| store.remove(other))
     }
 
     fn explain(&self, error: io::Error) -> String {
@@ -166,7 +188,7 @@ impl Sink for NewFile {
     }
 
     fn restart(&mut self) -> bool {
-        self.file = None;
+        self.open = None;
         true
     }
 
@@ -175,8 +197,7 @@ impl Sink for NewFile {
     }
 
     fn discard(&mut self) {
-        // The next backup overwrites it anyway.
-        let _ = std::fs::remove_file(self.path());
+        self.open = None;
     }
 }
 
@@ -215,9 +236,9 @@ mod tests {
         ]
         .into_iter()
         .for_each(|(seconds, keys)| save(seconds, keys));
-        assert_eq!(names(), "19700102-010101.rdb 20261227-043650.rdb empty.rdb");
+        assert_eq!(names(), "19700102-010101.rdb 20261227-043650.rdb empty.rdb latest");
         save(7, Some(1));
-        assert_eq!(names(), "19700101-000007.rdb 20261227-043650.rdb empty.rdb");
+        assert_eq!(names(), "19700101-000007.rdb 20261227-043650.rdb empty.rdb latest");
         assert!(foreign.iter().all(|name| dir.path().join(name).exists()));
     }
 
@@ -233,7 +254,26 @@ mod tests {
         }
         let mut names = Vec::from_iter(std::fs::read_dir(dir.path()).unwrap().map(|file| file.unwrap().file_name()));
         names.sort();
-        assert_eq!(names, ["c-1-19700101-000003-kept.rdb", "c-1-19700101-000006-kept.rdb", "c-1-19700101-000009.rdb"]);
+        assert_eq!(
+            names,
+            ["c-1-19700101-000003-kept.rdb", "c-1-19700101-000006-kept.rdb", "c-1-19700101-000009.rdb", "c-1-latest"]
+        );
+    }
+
+    #[test]
+    fn the_newest_backup_of_a_cluster_can_be_of_any_node_but_is_not_empty() {
+        let dir = tempfile::tempdir().unwrap();
+        let directory = Directory::new(dir.path().into(), ("c", NodeId(1)), 1, 0);
+        let newest_with = |names: &str| {
+            names.split(' ').for_each(|name| std::fs::write(dir.path().join(name), "").unwrap());
+            directory.newest_of_cluster(&*directory.open().unwrap()).unwrap()
+        };
+        assert_eq!(
+            newest_with("c-1-empty.rdb c-1-unfinished c-2-1-20990101-000000.rdb cc-1-20990101-000000.rdb"),
+            None
+        );
+        let newest = newest_with("c-3-20261227-043649.rdb c-2-20261227-043650-kept.rdb c-1-20251228-000000.rdb");
+        assert_eq!(newest, Some((1_798_346_210_000, "c-2-20261227-043650-kept.rdb".to_owned())));
     }
 
     #[test]

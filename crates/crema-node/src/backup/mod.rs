@@ -4,7 +4,11 @@
 //!   driver --chunks of snapshots--> a thread with an Export --bytes of RDB--> a client of SYNC, or a file in backup_dir
 //! ```
 
+#[cfg(feature = "cli")]
+pub(crate) mod bucket;
 pub(crate) mod directory;
+pub(crate) mod restore;
+pub(crate) mod store;
 
 use crate::clock;
 use crate::driver::{Input, Inputs};
@@ -56,6 +60,13 @@ pub(crate) struct Status {
     /// Counts the backups that have begun.
     pub number: u64,
     pub is_running: bool,
+    /// Of the running or the last one.
+    pub began_ms: u64,
+    /// Of the last one that has ended.
+    pub duration_ms: Option<u64>,
+    /// Successful ones into the directory, and the log entries since the last of them began.
+    pub saves: u64,
+    pub unsaved_changes: u64,
     /// Of the running backup: those that are written, and about how many there are.
     pub keys_written: u64,
     pub keys_expected: u64,
@@ -76,6 +87,7 @@ pub(crate) struct Status {
 pub(crate) struct Backups {
     pub directory: Option<Directory>,
     pub driver: OnceLock<Inputs>,
+    pub restore: restore::RestoreGate,
     users: Arc<Users>,
     status: Mutex<Status>,
 }
@@ -101,10 +113,19 @@ impl Drop for Running<'_> {
 }
 
 impl Backups {
-    pub(crate) fn new(directory: Option<Directory>, users: Arc<Users>) -> Backups {
-        let last_ms = directory.as_ref().and_then(Directory::newest_ms);
-        let status = Mutex::new(Status { last_ms, last_saved_ms: last_ms, ..Status::default() });
-        Backups { directory, driver: OnceLock::new(), users, status }
+    pub(crate) fn new(directory: Option<Directory>, restores: bool, users: Arc<Users>) -> Backups {
+        Backups { directory, restore: restore::RestoreGate::new(restores), users, ..Backups::default() }
+    }
+
+    /// Takes the time of a backup from before the node's start.
+    fn found_earlier(&self, ms: Option<u64>) {
+        let mut status = self.lock();
+        (status.last_ms, status.last_saved_ms) = (status.last_ms.or(ms), status.last_saved_ms.or(ms));
+    }
+
+    /// This node's replicas have applied so many further log entries.
+    pub(crate) fn count_changes(&self, entries: u64) {
+        self.lock().unsaved_changes += entries;
     }
 
     fn lock(&self) -> MutexGuard<'_, Status> {
@@ -115,27 +136,34 @@ impl Backups {
         self.lock().clone()
     }
 
-    /// Starts a backup into the directory.
-    pub(crate) fn save(self: &Arc<Self>) -> Result<(), String> {
+    /// Starts a backup into the directory, and returns its number.
+    pub(crate) fn save(self: &Arc<Self>) -> Result<u64, String> {
         let directory =
             self.directory.as_ref().ok_or("this node has no backup_dir: set it, or use `crema backup FILE`")?;
-        self.spawn(Flavour::Redis, directory.new_file(), |status, began_ms| match &status.error {
-            None => (status.last_saved_ms, status.save_error) = (Some(began_ms), None),
+        let changes = self.lock().unsaved_changes;
+        self.spawn(Flavour::Redis, directory.new_file(), move |status| match &status.error {
+            None => {
+                (status.last_saved_ms, status.save_error) = (Some(status.began_ms), None);
+                (status.saves, status.unsaved_changes) =
+                    (status.saves + 1, status.unsaved_changes.saturating_sub(changes));
+            }
             Some(why) => status.save_error = Some((clock::now().wall.0, why.clone())),
         })
     }
 
     /// Starts a backup to any other sink.
     pub(crate) fn send(self: &Arc<Self>, flavour: Flavour, sink: impl Sink) -> Result<(), String> {
-        self.spawn(flavour, sink, |_, _| {})
+        self.spawn(flavour, sink, |_| {}).map(drop)
     }
 
     fn spawn(
         self: &Arc<Self>,
         flavour: Flavour,
         mut sink: impl Sink,
-        ended: fn(&mut Status, u64),
-    ) -> Result<(), String> {
+        ended: impl FnOnce(&mut Status) + Send + 'static,
+    ) -> Result<u64, String> {
+        // A part of the keys must not become the newest backup.
+        self.restore.reason().map_or(Ok(()), Err)?;
         let (mut status, this) = (self.lock(), self.clone());
         if status.is_running {
             return Err("Background save already in progress".to_owned());
@@ -156,15 +184,16 @@ impl Backups {
             status.last_keys = *result.as_ref().unwrap_or(&status.last_keys);
             (status.is_running, status.keys_written, status.keys_expected) = (false, 0, 0);
             status.error = result.err();
-            ended(&mut status, began_ms);
+            status.duration_ms = Some(clock::now().wall.0.saturating_sub(began_ms));
+            ended(&mut status);
             drop(status);
             // Only now, because a client may ask for the status or for the next backup as soon as its sink ends.
             drop(sink);
         };
         let thread = std::thread::Builder::new().name("crema-backup".to_owned()).spawn(work);
         thread.map_err(|error| format!("cannot start a thread: {error}"))?;
-        (status.number, status.is_running) = (number, true);
-        Ok(())
+        (status.number, status.is_running, status.began_ms) = (number, true, began_ms);
+        Ok(number)
     }
 
     /// Returns the number of keys.

@@ -136,6 +136,20 @@ impl Client {
     pub fn memory(&self) -> &Arc<ClientMemory> {
         &self.memory
     }
+    /// Sends one request on a connection of its own. `None` if the driver has stopped or hangs.
+    pub(crate) async fn call(
+        &self,
+        request: impl FnOnce(ConnId) -> ClientRequest,
+    ) -> Option<crema_shard::ClientResult> {
+        let open = self.open().await.ok()?;
+        let (request, mut results) = (request(open.id()), Vec::new());
+        let patience = 2 * request.deadline.since(self.mono());
+        self.submit(vec![request]).await.ok()?;
+        while !open.outbox().take(&mut results, &mut Vec::new()) && !open.outbox().is_closed() {
+            tokio::time::timeout(patience, open.outbox().ready()).await.ok()?;
+        }
+        results.pop().map(|(_, result)| result)
+    }
     pub(crate) fn closed(&self) -> &Arc<ClosedConns> {
         &self.closed
     }

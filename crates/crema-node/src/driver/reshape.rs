@@ -46,10 +46,10 @@ pub(crate) fn middle(view: &RoutingView, shard: ShardId) -> Slot {
 
 /// A shard answers only if the table has all its splits. After a recovery it may not, and would use a child's id again.
 async fn all_shards_answer(client: &Client) -> Option<()> {
-    let (open, ops) = (client.open().await.ok()?, encode_ops(&[Op::DbSize(DbSize { db: 0 })]).ok()?);
-    let (conn, token, target) = (open.id(), Token(0), Target::Ranges([SlotRange::ALL].into()));
+    let ops = encode_ops(&[Op::DbSize(DbSize { db: 0 })]).ok()?;
+    let (token, target) = (Token(0), Target::Ranges([SlotRange::ALL].into()));
     let (level, deadline) = (ReadLevel::Linearizable, client.mono().after(PATIENCE / 2));
-    let request = ClientRequest {
+    let request = |conn| ClientRequest {
         conn,
         token,
         target,
@@ -61,12 +61,7 @@ async fn all_shards_answer(client: &Client) -> Option<()> {
         planned_in: ANY_EPOCH,
         is_ordered: false,
     };
-    client.submit(vec![request]).await.ok()?;
-    let mut results = Vec::new();
-    while !open.outbox().take(&mut results, &mut Vec::new()) && !open.outbox().is_closed() {
-        tokio::time::timeout(PATIENCE, open.outbox().ready()).await.ok()?;
-    }
-    matches!(results.pop()?, (_, ClientResult::Reply(reply)) if !reply.is_error()).then_some(())
+    matches!(client.call(request).await?, ClientResult::Reply(reply) if !reply.is_error()).then_some(())
 }
 
 /// The owner of `at` after a split there.

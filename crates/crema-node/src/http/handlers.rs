@@ -43,7 +43,8 @@ pub(crate) async fn servez(State(source): Source) -> Response {
     let stops = || source.draining().then(|| "this node is about to stop".to_owned());
     let view = source.view();
     let is_behind = || view.is_behind.then(|| "this node does not have the cluster's present table".to_owned());
-    match source.alive().err().or_else(stops).or_else(|| Some(view.outage()?.to_string())).or_else(is_behind) {
+    let outage = || Some(view.outage()?.to_string());
+    match source.alive().err().or_else(stops).or_else(outage).or_else(is_behind).or_else(|| source.restoring()) {
         None => (StatusCode::OK, "serving\n").into_response(),
         Some(reason) => reason_503(reason),
     }

@@ -29,6 +29,10 @@ pub trait AdminSource: Send + Sync + 'static {
     fn refusal(&self) -> Option<String> {
         None
     }
+    /// The message while clients wait for the restore of a backup.
+    fn restoring(&self) -> Option<String> {
+        None
+    }
     fn view(&self) -> Arc<RoutingView>;
     fn host_status(&self) -> BoxFuture<'_, Result<HostStatus, String>>;
     /// `None` without gossip.
@@ -75,7 +79,8 @@ pub(crate) fn not_ready(source: &dyn AdminSource) -> Option<String> {
         return Some("this node is about to stop".to_owned());
     }
     // Another process with this id is the real cause, so it comes first.
-    source.rivalry().or_else(|| source.view().not_ready.clone().map(|why| source.refusal().unwrap_or(why)))
+    let of_host = || source.view().not_ready.clone().map(|why| source.refusal().unwrap_or(why));
+    source.rivalry().or_else(of_host).or_else(|| source.restoring())
 }
 
 pub(crate) fn status_body(source: &dyn AdminSource) -> StatusBody {

@@ -154,6 +154,11 @@ impl Client {
         Ok(Client { tcp: Some(tcp), ..Client::over(socket) })
     }
 
+    /// For a thread outside of the socket's runtime.
+    pub(crate) fn over_task(socket: Box<dyn crate::net::tls::Stream>, runtime: tokio::runtime::Handle) -> Client {
+        Client::over(Box::new(super::blocking::Blocking { socket, runtime }))
+    }
+
     /// The socket has its own timeouts.
     pub(crate) fn over(socket: Box<dyn Socket>) -> Client {
         Client { input: Input::new(BufReader::with_capacity(BUFFER_BYTES, socket)), tcp: None }

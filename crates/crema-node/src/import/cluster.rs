@@ -94,6 +94,18 @@ impl Cluster {
         self.call(0, &[b"RAISETOKEN", token.min(MAX_RAISED_TOKEN).to_string().as_bytes()], |_| Ok(()))
     }
 
+    /// Of all databases.
+    pub(crate) fn count_keys(&mut self) -> Done<u64> {
+        let number = |reply| Ok(if let Value::Int(keys) = reply { keys as u64 } else { 0 });
+        (0..crema_core::limits::DATABASES).map(|db| self.call(db, &[b"DBSIZE"], number)).sum()
+    }
+
+    /// Deletes all keys and functions.
+    pub(crate) fn flush(&mut self) -> Done {
+        self.call(0, &[b"FLUSHALL"], |_| Ok(()))?;
+        self.call(0, &[b"FUNCTION", b"FLUSH"], |_| Ok(()))
+    }
+
     /// Takes a name and its rules.
     pub(crate) fn set_user(&mut self, user: &[u8]) -> Done {
         let words = Vec::from_iter(user.split(|byte| *byte == b' '));

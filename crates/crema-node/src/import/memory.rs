@@ -3,7 +3,7 @@
 use super::Done;
 use super::client::{Value, field};
 use super::cluster::Cluster;
-use crate::node::memory::CLIENT_PARTS;
+use crate::resident::CLIENT_PARTS;
 use crema_core::limits::{MAX_KEY_BYTES, MAX_REQUEST_BYTES};
 use crema_shard::ClientMemory;
 

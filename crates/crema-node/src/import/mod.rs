@@ -1,6 +1,7 @@
 //! Brings RDB files into a cluster and out of it, as a Redis client. `crema import`, `crema backup` and the Rust API
 //! share this. All of it blocks. See `docs/design/import.md`.
 
+mod blocking;
 pub(crate) mod client;
 pub(crate) mod cluster;
 pub(crate) mod download;
@@ -11,6 +12,7 @@ pub(crate) mod libraries;
 pub(crate) mod memory;
 mod outcome;
 pub(crate) mod rdb;
+pub(crate) mod restore;
 pub(crate) mod unfit;
 
 pub(crate) use outcome::{Done, failed, now_ms};

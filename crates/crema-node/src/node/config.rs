@@ -1,5 +1,6 @@
 //! The configuration of a node. `settings.rs` declares the settings.
 
+use crate::backup::store::in_bucket;
 pub use crate::byte_size::ByteSize;
 pub(crate) use crate::byte_size::MAX_MEMORY;
 pub use crate::config_error::ConfigError;
@@ -236,6 +237,14 @@ impl NodeConfig {
         }
         if self.backup_interval_s > 0 && self.backup_dir.is_none() {
             return Err("backup_interval_s needs backup_dir: set it to the directory for the backups".to_owned());
+        }
+        if self.restore_backup && self.backup_dir.is_none() {
+            return Err("restore_backup needs backup_dir: set it to the directory with the backups".to_owned());
+        }
+        let is_url = |dir: &&PathBuf| dir.to_string_lossy().contains("://") && !dir.exists();
+        if self.backup_dir.as_ref().filter(is_url).is_some_and(|url| !cfg!(feature = "cli") || in_bucket(url).is_none())
+        {
+            return Err("backup_dir must be a directory, or s3://BUCKET/PATH in the crema program".to_owned());
         }
         if self.copy_of.is_some() && self.data_dir.is_none() {
             return Err("copy_of needs data_dir: set it to the copied directory".to_owned());

@@ -9,12 +9,10 @@
 //! Most nodes are not full, and one reply can exceed an eighth. So clients get half of the unused memory if that is
 //! more. The other half is for data that arrives before the next check.
 
-use crate::resident::BASE;
+use crate::resident::{BASE, CLIENT_PARTS};
 use crema_shard::limits::WHOLE_SHARE;
 use std::time::Duration;
 
-/// Clients get at least 1/8 of the limit.
-pub(crate) const CLIENT_PARTS: u64 = 8;
 /// Frames, logs and pages of the allocator can take so much before the next check. With less room, clients wait sooner.
 pub(crate) const BURST_BYTES: u64 = 24 << 20;
 /// For the short requests of about a hundred clients.

@@ -80,6 +80,7 @@ pub(crate) mod gossip;
 pub(crate) mod memory;
 mod observer;
 mod parts;
+mod restore;
 mod start;
 mod status;
 mod tasks;

@@ -156,6 +156,7 @@ struct Totals {
 
 #[derive(Default)]
 struct ShardState {
+    applied: u64,
     requests: u64,
     removed: Removed,
     /// An index that the slowest replica lacks, and since when it is committed.
@@ -254,6 +255,8 @@ impl Observer {
         for (shard, own) in status.shards.iter().filter_map(|shard| Some((shard, shard.own?))) {
             data_bytes += own.bytes;
             let state = shards.entry(shard.shard).or_default();
+            let applied_before = std::mem::replace(&mut state.applied, own.applied.0);
+            self.front.backups.count_changes(own.applied.0.saturating_sub(applied_before));
             let requests_before = std::mem::replace(&mut state.requests, own.requests);
             let removed_before = std::mem::replace(&mut state.removed, own.removed);
             if own.leads {
@@ -302,6 +305,10 @@ impl Observer {
         let _ = driver.inputs().try_send(Input::FullShard(full_shard));
         let counts = [commands.calls, totals.bytes[0] - before.bytes[0], totals.bytes[1] - before.bytes[1]];
         info.rates.iter().zip(counts).for_each(|(rate, count)| rate.store(per_second(count), Relaxed));
+        info.subscribed.iter().zip(status.subscribed).for_each(|(shown, count)| shown.store(count as u64, Relaxed));
+        if view.outage().is_none() {
+            info.last_serving.store(now.mono.0, Relaxed);
+        }
         info.resident.store(process.resident_bytes, Relaxed);
         info.bytes.store(data_bytes, Relaxed);
         info.most_bytes.fetch_max(data_bytes, Relaxed);

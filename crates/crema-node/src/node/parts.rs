@@ -50,6 +50,7 @@ pub(super) fn view_hook(
 ) -> crate::driver::ViewHook {
     let mut known = BTreeMap::new();
     Box::new(move |view| {
+        front.backups.restore.follow(view);
         front.follow(view);
         front.new_owners.follow(view);
         peers.set_cluster_version(view.cluster_version);
@@ -79,6 +80,7 @@ pub(super) fn front_config(
 ) -> FrontConfig {
     let mut front = FrontConfig::new(config.node_id, config.cluster.clone());
     front.tls = tls;
+    front.run_id = crate::users::user::hex(&crate::resp::shared::scripts::sha1(&random.to_le_bytes()));
     front.threads = super::threads::count(config.threads, config.memory.max_memory);
     front.zone = config.metadata.get("zone").cloned();
     front.mode = config.redis_mode;
@@ -97,7 +99,7 @@ pub(super) fn front_config(
     front.durable = config.data_dir.is_some();
     let (owner, keep) = ((config.cluster.as_str(), config.node_id), config.backup_keep);
     let directory = config.backup_dir.clone().map(|path| Directory::new(path, owner, keep, config.backup_interval_s));
-    front.backups = Arc::new(Backups::new(directory, front.users.clone()));
+    front.backups = Arc::new(Backups::new(directory, config.restore_backup, front.users.clone()));
     front
 }
 

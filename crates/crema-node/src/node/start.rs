@@ -237,6 +237,11 @@ impl Core {
         Ok((core, CoreOutputs { driver: outputs, data_dir, reach_changed }))
     }
 
+    fn program_listener(&self) -> ProgramListener {
+        let (client, front) = (self.driver.client(), self.front.clone());
+        ProgramListener { client, front, runtime: tokio::runtime::Handle::current() }
+    }
+
     /// Starts the Redis listeners.
     fn serve(&self, sockets: ClientSockets) -> Result<Vec<ServerHandle>, StartError> {
         let port = sockets.redis.as_ref().map_or(0, |bound| bound.addr.port());
@@ -318,6 +323,7 @@ impl Core {
             metrics: Metrics::new(config.node_id, sources),
             cluster,
             telemetry: self.front.telemetry.clone(),
+            backups: self.front.backups.clone(),
             driver: self.driver.clone(),
             membership,
             draining: AtomicBool::new(false),
@@ -342,6 +348,7 @@ impl Core {
             tokio::spawn(follow_memory(config.bound_resident.then(|| driver.clone()), front.clone())),
             tokio::spawn(crate::backup::directory::schedule(front.backups.clone(), driver.client())),
             tokio::spawn(follow_shared(front.clone())),
+            tokio::spawn(restore::restore_when_empty(self.program_listener(), self.view_changed.clone())),
         ];
         if let Some(core) = driver.core().filter(|_| config.bound_resident) {
             let compact = super::compaction::compact_when_wasteful(driver.client(), front.clone());

@@ -32,6 +32,7 @@ pub(crate) struct Watch {
     pub(super) metrics: Metrics,
     pub(super) cluster: watch::Sender<Cluster>,
     pub(super) telemetry: Arc<Telemetry>,
+    pub(super) backups: Arc<crate::backup::Backups>,
     pub(super) draining: AtomicBool,
     pub(super) drained: watch::Sender<bool>,
     pub(super) failure: watch::Sender<Option<Failure>>,
@@ -95,6 +96,9 @@ impl AdminSource for Watch {
         let connected = self.view().nodes.iter().any(|(node, route)| *node != self.facts.node && route.live);
         let of_gossip = || self.membership.as_ref()?.gossip().refusal();
         if connected { None } else { of_gossip().or_else(|| self.peers.version_refusal()) }
+    }
+    fn restoring(&self) -> Option<String> {
+        self.backups.restore.reason()
     }
     fn view(&self) -> Arc<RoutingView> {
         self.driver.view()

@@ -310,7 +310,7 @@ async fn follow_resident(driver: Option<DriverHandle>, front: &FrontConfig, limi
         clients.approach(memory::for_clients(limit, resident + pressure.given_up() + CLAIMS.recent(), clients.used()));
         let Some(driver) = &driver else { continue };
         if !CLAIMS.fits(memory::BURST_BYTES) {
-            clients.slow_down((limit / memory::CLIENT_PARTS / 3).max(memory::LEAST_CLIENT_BYTES));
+            clients.slow_down((limit / crate::resident::CLIENT_PARTS / 3).max(memory::LEAST_CLIENT_BYTES));
         }
         let share = pressure.look(resident);
         if share == pressure.least_share() && sent != share {

@@ -41,6 +41,8 @@ use std::sync::atomic::Ordering;
 
 const NEW_OWNER: &str = "CLUSTERDOWN a further node has got slots. Load the slots again, and repeat the command";
 
+const RESTORING: &str = "LOADING the cluster restores a backup, see `crema status`; the command was not executed";
+
 /// Appends a reply that is already known to `out`. Also returns the command, unless it is malformed, or lacks a login or a right.
 pub(crate) fn plan<'a>(
     ctx: &Context<'_>,
@@ -62,9 +64,7 @@ pub(crate) fn plan<'a>(
         }
         Ok(command) if !acl::permits(ctx, state, &command, out) => {
             state.read.rejected = 1;
-            // EXEC ends its transaction.
-            state.multi.take_if(|_| matches!(command.row.cmd, Cmd::Exec));
-            dirty(state);
+            spoil_transaction(state, command.row);
             (Plan::Replied, None)
         }
         Ok(command) => (decide(ctx, state, &command, out), Some(command)),
@@ -95,6 +95,13 @@ fn decide(ctx: &Context<'_>, state: &mut ClientState, command: &Command<'_>, out
             Cmd::Subscribe(_) | Cmd::Unsubscribe(_) | Cmd::Quit | Cmd::Reset => {}
             _ => return fail(pubsub::not_while_listening(row).as_bytes(), out),
         }
+    }
+    if ctx.front.backups.restore.is_closed() && !state.info.is_program && waits_for_restore(row) {
+        if ctx.patient {
+            return Plan::Hold;
+        }
+        spoil_transaction(state, row);
+        return refuse(RESTORING, out);
     }
     if state.multi.is_some() && !row.has(UNQUEUED) {
         return queue(ctx, state, command, out);
@@ -145,6 +152,7 @@ fn decide(ctx: &Context<'_>, state: &mut ClientState, command: &Command<'_>, out
         | Cmd::PubsubCountPatterns => pubsub::plan(ctx, state, row, args, out),
         Cmd::ClientTracking => tracking::plan(ctx, state, args, out),
         Cmd::Info if ctx.patient && clients::is_unblocking(state) => Plan::Hold,
+        Cmd::Save => backup::save_and_wait(ctx, state, out),
         Cmd::Sync => backup::sync(state, args, out),
         Cmd::WatchChanges => changes::watch(state, args, out),
         Cmd::ClientKill => {
@@ -205,6 +213,11 @@ fn needs_present_table(row: &Row) -> bool {
         )
 }
 
+/// Load balancers send PING.
+fn waits_for_restore(row: &Row) -> bool {
+    row.cmd.is_data() || matches!(row.cmd, Cmd::Scripts(_) | Cmd::Exec | Cmd::Watch | Cmd::WatchChanges | Cmd::Ping)
+}
+
 /// The commands by which clients choose a node fail while this one cannot serve.
 fn during_outage(ctx: &Context<'_>, row: &Row, out: &mut BytesMut) -> Option<Plan> {
     let is_for_sentinel =
@@ -234,6 +247,12 @@ fn reject(state: &mut ClientState, args: Args<'_>, text: &[u8], out: &mut BytesM
     }
     dirty(state);
     fail(text, out)
+}
+
+/// For a refused command. EXEC ends its transaction.
+fn spoil_transaction(state: &mut ClientState, row: &Row) {
+    state.multi.take_if(|_| matches!(row.cmd, Cmd::Exec));
+    dirty(state);
 }
 
 /// For a command of which nothing was kept.

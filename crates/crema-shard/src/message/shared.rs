@@ -33,6 +33,8 @@ pub enum Name {
     User(Bytes),
     /// A setting.
     Setting(Setting),
+    /// How far the restore of a new cluster has come. Only the shell reads it. It needs cluster version 16.
+    Restore,
 }
 
 /// The settings that hold for the whole cluster.

@@ -3,6 +3,8 @@
 use super::tunnel::cluster_at;
 use super::{Done, counted, failed};
 use crate::backup::STOPPING;
+use crate::backup::bucket::Bucket;
+use crate::backup::store::{Store, in_bucket};
 use crate::cli::text::{plain, say};
 use crate::cli::{CliError, HttpArgs, ask, config};
 use crate::http::bodies::MemberBody;
@@ -31,7 +33,7 @@ const NO_ANSWER: &str = "the node has stopped, or closed the connection";
 /// Flags of `crema backup`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct BackupArgs {
-    /// The RDB file, or - for standard output. A name with .gz is gzipped. An existing file is replaced when the new one
+    /// The RDB file, s3://BUCKET/NAME, or - for standard output. A name with .gz is gzipped. An existing file is replaced when the new one
     /// is complete.
     #[arg(value_name = "FILE", value_parser = config::path_parser())]
     pub file: PathBuf,
@@ -63,18 +65,29 @@ pub(in crate::cli) fn backup(args: &BackupArgs) -> Done {
         }
         _ => {}
     }
-    let new = NewFile::create(path).map_err(unwritable).map_err(CliError::Usage)?;
-    let attempt = |endpoint: &AdminEndpoint| {
-        let cannot_write = |error| Unfinished::Failed(failed(unwritable(error)));
-        new.clear().map_err(cannot_write)?;
+    let cannot_write = |error| Unfinished::Failed(failed(unwritable(error)));
+    let write = |endpoint: &AdminEndpoint, to: &mut dyn Write| {
         if args.file.extension().is_none_or(|end| end != "gz") {
-            return receive(args, endpoint, &new.file);
+            return receive(args, endpoint, to);
         }
-        let mut packer = GzEncoder::new(&new.file, Compression::fast());
+        let mut packer = GzEncoder::new(to, Compression::fast());
         receive(args, endpoint, &mut packer).and_then(|keys| packer.finish().map(|_| keys).map_err(cannot_write))
     };
-    let keys = with_failover(checked_endpoint(args)?, attempt)?;
-    let len = new.publish().map_err(unwritable).map_err(failed)?;
+    let (keys, len) = if let Some(place) = in_bucket(path) {
+        let (bucket, name) = Bucket::of_object(place).map_err(unwritable).map_err(CliError::Usage)?;
+        with_failover(checked_endpoint(args)?, |endpoint| {
+            let (mut upload, bytes) = (bucket.create(name, name).map_err(cannot_write)?, ProgressBar::hidden());
+            let keys = write(endpoint, &mut bytes.wrap_write(&mut upload))?;
+            upload.publish(name).map(|()| (keys, bytes.position())).map_err(cannot_write)
+        })?
+    } else {
+        let new = NewFile::create(path).map_err(unwritable).map_err(CliError::Usage)?;
+        let keys = with_failover(checked_endpoint(args)?, |endpoint| {
+            new.clear().map_err(cannot_write)?;
+            write(endpoint, &mut &new.file)
+        })?;
+        (keys, new.publish().map_err(cannot_write)?)
+    };
     let keys = keys.map(|keys| format!(" with {}", counted(keys, "key", "keys")));
     say(format!("Wrote {}{} to {}.", units::bytes(len), keys.unwrap_or_default(), args.file.display()));
     Ok(())

@@ -5,7 +5,6 @@ use super::{Done, counted, failed, progress};
 use crate::cli::ask::fetch;
 use crate::http::bodies::{ShardBody, StatusBody, UpgradeBody, VoterBody};
 use crate::http::client::AdminEndpoint;
-use crate::import::client::Value;
 use crate::import::cluster::Cluster;
 use crate::import::input::shown;
 use crate::import::keys::memory_of;
@@ -47,11 +46,7 @@ impl Capacity {
         }
         let version = get::<UpgradeBody>(endpoint, "/v1/upgrade")?.cluster_version;
         needs_version(version, LARGE_VERSION)?;
-        let mut keys = 0;
-        for db in 0..DATABASES {
-            keys += cluster
-                .call(db, &[b"DBSIZE"], |reply| Ok(if let Value::Int(keys) = reply { keys as u64 } else { 0 }))?;
-        }
+        let keys = cluster.count_keys()?;
         let libraries = libraries::of_cluster(cluster)?;
         let shards = get::<Vec<ShardBody>>(endpoint, "/v1/shards")?;
         let mut first_slots = Vec::from_iter(shards.iter().filter_map(|shard| shard.first_slot));

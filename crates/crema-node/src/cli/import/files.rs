@@ -1,7 +1,9 @@
 //! The files of an import. Each is read several times: to check it, to import it, and to verify the result.
 
 use super::commands::{self, Command};
-use super::{Done, failed};
+use super::{Done, bar, failed};
+use crate::backup::bucket::Bucket;
+use crate::backup::store::{Store, in_bucket};
 use crate::cli::CliError;
 use crate::import::input::{Input, invalid};
 use crate::import::rdb::{self, MARK_BYTES, Record};
@@ -50,6 +52,19 @@ pub(super) fn open(path: &Path) -> Done<Vec<Part>> {
         }
         None => CliError::Usage(format!("cannot read {}: {error}", path.display())),
     };
+    if let Some(place) = in_bucket(path) {
+        let (name, mut file) = (path.display().to_string(), temporary()?);
+        let unreadable = |error| format!("cannot read {name}: {error}");
+        let (bucket, object) = Bucket::of_object(place).map_err(unreadable).map_err(CliError::Usage)?;
+        let copied =
+            bucket.read(object).and_then(|from| io::copy(&mut bar("fetching", None).wrap_read(from), &mut file));
+        return match copied {
+            Ok(0) => Err(failed(format!("{name} is empty"))),
+            Ok(len) => Ok(vec![Part { name, file, len }]),
+            Err(error) if error.raw_os_error().is_some() => Err(cannot_buffer(error)),
+            Err(error) => Err(failed(unreadable(error))),
+        };
+    }
     if path.is_dir() {
         return open(&file_in(path)?);
     }

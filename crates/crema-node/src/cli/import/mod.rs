@@ -58,7 +58,7 @@ const OF_SCAN: &str =
 /// Flags of `crema import`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct ImportArgs {
-    /// RDB files, also gzipped, or - for standard input. Or an append-only file, or a directory of Redis. Or
+    /// RDB files, also gzipped or as s3://BUCKET/NAME, or - for standard input. Or an append-only file, or a directory of Redis. Or
     /// redis://[USER:PASSWORD@]HOST[:PORT] of a server, a sentinel, or any node of a Redis Cluster; rediss:// uses TLS. Or the
     /// data directories of all nodes of a stopped cluster of the release d3409eb.
     #[arg(value_name = "SOURCE", required_unless_present = "finish")]
@@ -262,8 +262,7 @@ impl Import<'_> {
         if self.capacity.needs_version(PAUSE_VERSION).is_ok() {
             pause::resume(&mut self.cluster)?;
         }
-        self.cluster.call(0, &[b"FLUSHALL"], |_| Ok(()))?;
-        self.cluster.call(0, &[b"FUNCTION", b"FLUSH"], |_| Ok(()))
+        self.cluster.flush()
     }
 
     fn begin_replay(&mut self) -> Done<Replay> {

@@ -65,7 +65,7 @@ pub enum Plan {
     Hold,
     /// Plan it again when all earlier commands have their results.
     Barrier,
-    /// Plan it again when CLIENT PAUSE ends, or the delay after wrong passwords.
+    /// Plan it again when CLIENT PAUSE ends, the delay after wrong passwords, or the backup of SAVE.
     Paused,
     /// The reply was written. Close the connection when all commands are answered.
     Close,

@@ -66,6 +66,8 @@ pub struct ClientState {
     /// The client has sent `REPLCONF rdb-only 1`.
     pub(crate) wants_only_rdb: bool,
     pub(crate) sends: Option<Sends>,
+    /// The number of the backup of its SAVE.
+    pub(crate) awaited_backup: Option<u64>,
     /// What reads under a lease have counted since the connection took it.
     pub(crate) read: Counts,
     /// Reserved for large replies of such reads, until the connection has counted the output.
@@ -112,6 +114,7 @@ impl ClientState {
             monitors: false,
             wants_only_rdb: false,
             sends: None,
+            awaited_backup: None,
             read: Counts::default(),
             grants: Vec::new(),
             may_delay: false,

@@ -1,4 +1,4 @@
-//! BGSAVE, LASTSAVE, and the commands with which `redis-cli --rdb` and `crema backup` ask for a backup.
+//! SAVE, BGSAVE, LASTSAVE, and the commands with which `redis-cli --rdb` and `crema backup` ask for a backup.
 
 use crate::resp::client::context::fail;
 use crate::resp::client::{ClientState, Context, Plan, Sends};
@@ -16,9 +16,30 @@ pub(super) fn save(ctx: &Context<'_>, args: Args<'_>, out: &mut BytesMut) {
         return encode::err(out, b"syntax error");
     }
     match ctx.front.backups.save() {
-        Ok(()) => encode::simple(out, "Background saving started"),
+        Ok(_) => encode::simple(out, "Background saving started"),
         Err(why) => encode::err(out, why.as_bytes()),
     }
+}
+
+/// SAVE. Only its own connection waits. It is planned again until its backup has ended.
+pub(crate) fn save_and_wait(ctx: &Context<'_>, state: &mut ClientState, out: &mut BytesMut) -> Plan {
+    if ctx.sequencer.open() > 0 {
+        return Plan::Barrier;
+    }
+    let number = match state.awaited_backup.take().map_or_else(|| ctx.front.backups.save(), Ok) {
+        Ok(number) => number,
+        Err(why) => return fail(why.as_bytes(), out),
+    };
+    let status = ctx.front.backups.status();
+    if status.is_running && status.number == number {
+        state.awaited_backup = Some(number);
+        return Plan::Paused;
+    }
+    match status.save_error {
+        None => encode::simple(out, "OK"),
+        Some((_, why)) => encode::err(out, why.as_bytes()),
+    }
+    Plan::Replied
 }
 
 /// In seconds. Before the first backup it is the start of the node, as in Redis.

@@ -47,6 +47,7 @@ fn keyspace(Subject { front, view, counts_all, .. }: Subject<'_>) -> KeyCounts {
 
 /// Only in INFO ALL and INFO EVERYTHING, as in Redis.
 const COMMANDSTATS: &str = "Commandstats";
+const LATENCYSTATS: &str = "Latencystats";
 
 /// With less data, the ratio of resident memory to data says nothing.
 const LEAST_USED: u64 = 64 << 20;
@@ -61,10 +62,10 @@ struct Page<'a> {
 
 impl Page<'_> {
     fn section(&mut self, name: &str) -> bool {
-        let all: &[&str] =
-            if name == COMMANDSTATS { &["all", "everything"] } else { &["all", "default", "everything"] };
+        let is_long = [COMMANDSTATS, LATENCYSTATS].contains(&name);
+        let all: &[&str] = if is_long { &["all", "everything"] } else { &["all", "default", "everything"] };
         let chosen = |arg: &[u8]| all.iter().chain([&name]).any(|name| arg.eq_ignore_ascii_case(name.as_bytes()));
-        self.open = if self.args.len() == 1 { name != COMMANDSTATS } else { self.args.from(1).any(chosen) };
+        self.open = if self.args.len() == 1 { !is_long } else { self.args.from(1).any(chosen) };
         if self.open {
             let gap = if self.text.is_empty() { "" } else { "\r\n" };
             // Writing to a string cannot fail.
@@ -123,16 +124,19 @@ pub(crate) fn text(subject: Subject<'_>, args: Args<'_>) -> String {
     page.line("os", format_args!("{} {}", std::env::consts::OS, std::env::consts::ARCH));
     page.line("arch_bits", usize::BITS);
     page.line("process_id", std::process::id());
+    page.line("run_id", &front.run_id);
     page.line("tcp_port", port);
     page.line("server_time_usec", now.wall.0.saturating_mul(1000));
     page.line("uptime_in_seconds", uptime);
     page.line("uptime_in_days", uptime / 86_400);
+    page.line("io_threads_active", u8::from(front.threads > 1));
     page.line("availability_zone", one_line(front.zone.as_deref().unwrap_or_default()));
 
     if page.section("Clients") {
         let clients = front.clients();
         let count = |which: &dyn Fn(&ClientInfo) -> bool| clients.iter().filter(|c| which(c)).count();
         page.line("connected_clients", get(&stats.connected));
+        page.line("cluster_connections", view.nodes.values().filter(|node| node.live).count().saturating_sub(1));
         page.line("maxclients", front.max_clients.load(Relaxed));
         page.line("blocked_clients", count(&|client| client.is_blocked() || client.is_paused.load(Relaxed)));
         page.line("tracking_clients", count(&|client| client.redirect.load(Relaxed) >= 0));
@@ -147,11 +151,15 @@ pub(crate) fn text(subject: Subject<'_>, args: Args<'_>) -> String {
         let peak = with_reserve(get(&data.most_bytes), limit, 0).max(used);
         page.bytes("used_memory_peak", data.most_used.fetch_max(peak, Relaxed).max(peak));
         page.line("used_memory_dataset", dataset);
+        page.line("used_memory_overhead", used.saturating_sub(dataset));
+        page.bytes("used_memory_lua", front.lua_bytes.load(Relaxed) as u64);
         page.bytes("total_system_memory", get(&data.machine));
         page.bytes("maxmemory", limit);
         page.line("maxmemory_policy", EvictionPolicy::redis_name(front.memory().eviction));
         let ratio = resident as f64 / dataset.max(LEAST_USED) as f64;
         page.line("mem_fragmentation_ratio", format_args!("{ratio:.2}"));
+        page.line("mem_fragmentation_bytes", resident.saturating_sub(dataset + front.client_memory.used()));
+        page.line("allocator_resident", resident);
         page.line("crema_compactions", get(&data.compactions));
         page.line("mem_clients_normal", front.client_memory.used());
         page.line("crema_mem_clients_limit", front.client_memory.limit());
@@ -159,18 +167,26 @@ pub(crate) fn text(subject: Subject<'_>, args: Args<'_>) -> String {
 
     page.section("Persistence");
     let outage = view.outage();
-    page.line("loading", u8::from(outage == Some(Outage::Joining)));
+    page.line("loading", u8::from(outage == Some(Outage::Joining) || front.backups.restore.is_closed()));
     page.line("async_loading", 0);
     let backups = front.backups.status();
     page.line("current_save_keys_processed", backups.keys_written);
     page.line("current_save_keys_total", backups.keys_expected);
+    page.line("rdb_changes_since_last_save", backups.unsaved_changes);
     page.line("rdb_bgsave_in_progress", u8::from(backups.is_running));
     page.line("rdb_last_save_time", super::backup::last_save(front, now));
     page.line("rdb_last_bgsave_status", if backups.save_error.is_some() { "err" } else { "ok" });
+    let seconds = |ms: Option<u64>| ms.map_or(-1, |ms| (ms / 1000) as i64);
+    let running_ms = backups.is_running.then(|| now.wall.0.saturating_sub(backups.began_ms));
+    page.line("rdb_last_bgsave_time_sec", seconds(backups.duration_ms));
+    page.line("rdb_current_bgsave_time_sec", seconds(running_ms));
+    page.line("rdb_saves", backups.saves);
     page.line("crema_last_backup_keys", backups.last_keys);
     page.line("crema_last_backup_error", backups.error.unwrap_or_default().replace(char::is_control, " "));
     page.line("aof_enabled", u8::from(front.durable));
     page.line("aof_rewrite_in_progress", 0);
+    // A node ends if it cannot write its log.
+    page.line("aof_last_write_status", "ok");
 
     if page.section("Stats") {
         let commands = stats.by_command();
@@ -182,6 +198,10 @@ pub(crate) fn text(subject: Subject<'_>, args: Args<'_>) -> String {
         page.line("instantaneous_output_kbps", format_args!("{:.2}", sent as f64 / 1024.0));
         page.line("keyspace_hits", sum(|counts| counts.hits));
         page.line("keyspace_misses", sum(|counts| counts.misses));
+        for (name, count) in ["pubsub_channels", "pubsub_patterns", "pubsubshard_channels"].iter().zip(&data.subscribed)
+        {
+            page.line(name, get(count));
+        }
         page.line("total_error_replies", sum(|counts| counts.rejected + counts.failed));
         stats.others().iter().for_each(|(name, count)| page.line(name, count));
         let refused = front.users.refusals.lock().totals;
@@ -194,6 +214,8 @@ pub(crate) fn text(subject: Subject<'_>, args: Args<'_>) -> String {
         page.line("master_host", "?");
         page.line("master_port", 0);
         page.line("master_link_status", "down");
+        let serving = front.started.max(crema_core::MonoTime(get(&data.last_serving)));
+        page.line("master_link_down_since_seconds", now.mono.since(serving).as_secs());
     }
     page.line("connected_slaves", 0);
     page.line("master_repl_offset", 0);
@@ -218,6 +240,16 @@ pub(crate) fn text(subject: Subject<'_>, args: Args<'_>) -> String {
         }
     }
 
+    if page.section(LATENCYSTATS) {
+        for (name, latency) in stats.latency_by_command() {
+            let [p50, p99, p999] = [0.5, 0.99, 0.999].map(|part| latency.quantile_us(part).unwrap_or(0));
+            page.line(
+                format_args!("latency_percentiles_usec_{name}"),
+                format_args!("p50={p50},p99={p99},p99.9={p999}"),
+            );
+        }
+    }
+
     if page.section("Errorstats") {
         for (code, count) in stats.errors().iter() {
             page.line(format_args!("errorstat_{code}"), format_args!("count={count}"));
@@ -237,8 +269,9 @@ pub(crate) fn text(subject: Subject<'_>, args: Args<'_>) -> String {
     }
 
     page.section("Crema");
-    page.line("crema_ready", u8::from(view.not_ready.is_none()));
-    page.line("crema_not_ready", one_line(view.not_ready.as_deref().unwrap_or_default()));
+    let not_ready = view.not_ready.clone().or_else(|| front.backups.restore.reason());
+    page.line("crema_ready", u8::from(not_ready.is_none()));
+    page.line("crema_not_ready", one_line(not_ready.as_deref().unwrap_or_default()));
     page.line("crema_shards", view.shards.len());
     page.line("crema_shards_led", led().count());
     page.line("crema_nodes", view.nodes.len());
@@ -310,6 +343,14 @@ mod tests {
         {
             assert!(all.contains(&format!("\r\n{name}:")), "{name} in {all}");
         }
+    }
+
+    #[test]
+    fn a_node_without_its_cluster_says_since_when() {
+        let mut p = Planner::proxy();
+        assert!(!p.local("info replication").contains("master_link_down"));
+        p.view.shards.clear();
+        assert!(p.local("info replication").contains("master_link_status:down\r\nmaster_link_down_since_seconds:"));
     }
 
     #[test]

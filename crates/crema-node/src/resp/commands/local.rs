@@ -126,6 +126,7 @@ pub(crate) fn run(
         | Cmd::Discard
         | Cmd::Quit
         | Cmd::Scripts(_)
+        | Cmd::Save
         | Cmd::Sync
         | Cmd::WatchChanges
         | Cmd::Watch

@@ -1,5 +1,6 @@
 //! CONFIG GET, SET and UNSET, with the names that Redis gives to settings.
 
+use crate::backup::store::in_bucket;
 use crate::byte_size::{ByteSize, MAX_MEMORY};
 use crate::net::MAX_KEEPALIVE_S;
 use crate::resp::client::{ClientState, Context, NodeSetting};
@@ -18,6 +19,7 @@ use crema_core::version::{LogVersion, NOTIFY_VERSION, USERS_VERSION};
 use crema_shard::message::EventClasses;
 use crema_shard::message::shared::{Change, Edits, Name, Setting};
 use std::ops::RangeInclusive;
+use std::path::Path;
 use std::sync::atomic::Ordering;
 
 /// Lua also stops a script after about a minute of instructions.
@@ -30,6 +32,9 @@ fn settings(ctx: &Context<'_>) -> Vec<(&'static str, String)> {
     let script_limit = front.live.table().script_limit().unwrap_or(script_limit(front.deadline)).as_millis();
     let encodings =
         ENCODINGS.map(|(name, default)| (name, ignored.get(name).map_or(default, String::as_str).to_owned()));
+    let backups = front.backups.directory.as_ref();
+    let absolute =
+        |path: &Path| std::path::absolute(path).ok().filter(|_| in_bucket(path).is_none()).unwrap_or(path.into());
     let others = [
         ("acllog-max-len", front.users.refusals.lock().max_len.to_string()),
         ("appendonly", if front.durable { "yes" } else { "no" }.into()),
@@ -38,7 +43,10 @@ fn settings(ctx: &Context<'_>) -> Vec<(&'static str, String)> {
         ("busy-reply-threshold", script_limit.to_string()),
         ("cluster-enabled", "yes".into()),
         ("databases", DATABASES.to_string()),
+        ("dbfilename", backups.map(|backups| backups.latest()).unwrap_or_default()),
+        ("dir", backups.map(|backups| absolute(&backups.path).display().to_string()).unwrap_or_default()),
         ("hz", "10".into()),
+        ("io-threads", front.threads.to_string()),
         ("latency-monitor-threshold", front.telemetry.threshold_ms.load(Ordering::Relaxed).to_string()),
         ("lua-time-limit", script_limit.to_string()),
         ("maxclients", front.max_clients.load(Ordering::Relaxed).to_string()),

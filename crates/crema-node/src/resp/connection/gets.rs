@@ -126,6 +126,7 @@ impl GetGroup<'_> {
     fn row(&self) -> Option<&'static Row> {
         let (state, front) = (&self.state, &self.link.front);
         let needs_only_read = !self.view.is_behind
+            && !front.backups.restore.is_closed()
             && !state.login.user.is_restricted()
             && !state.only_listens()
             && state.multi.is_none()

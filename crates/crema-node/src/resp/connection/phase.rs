@@ -25,7 +25,7 @@ pub(super) enum Pause {
     Full,
     Memory,
     Held,
-    /// By CLIENT PAUSE, or after wrong passwords.
+    /// By CLIENT PAUSE or SAVE, or after wrong passwords.
     Paused,
     /// Open commands are answered first, or those that the last request waits for.
     Barrier,

@@ -75,6 +75,8 @@ pub struct FrontConfig {
     pub(crate) zone: Option<String>,
     pub version: String,
     pub started: MonoTime,
+    /// 40 hexadecimal digits, which change with each start.
+    pub(crate) run_id: String,
     pub stats: FrontStats,
     /// As configured. CONFIG SET can override it.
     pub memory: MemoryOptions,
@@ -126,6 +128,7 @@ impl FrontConfig {
             zone: None,
             version: crate::program::VERSION.to_owned(),
             started: clock::mono(),
+            run_id: format!("{:040x}", node.0),
             stats: FrontStats::default(),
             memory: MemoryOptions::default(),
             client_memory: ClientMemory::new(u64::MAX),

@@ -259,6 +259,10 @@ pub(crate) struct DataStats {
     pub evicted: AtomicU64,
     /// Commands, bytes received and bytes sent in the last second.
     pub rates: [AtomicU64; 3],
+    /// Channels, patterns and shard channels with subscribers at this node.
+    pub subscribed: [AtomicU64; 3],
+    /// When the node could last serve, in nanoseconds of monotonic time.
+    pub last_serving: AtomicU64,
     /// In the shards that other nodes lead, by their last reports.
     pub keys_of_others: std::sync::Mutex<crate::observe::key_counts::KeyCounts>,
 }

@@ -1,0 +1,210 @@
+//! Backups in a bucket of S3. An object appears only when its upload is complete. No task may use or drop these types,
+//! because they have a runtime of their own.
+
+use super::store::{Store, Upload};
+use crate::net::text_file::plain;
+use bytes::Bytes;
+use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
+use object_store::path::Path;
+use object_store::{
+    BackoffConfig, GetOptions, MultipartUpload, ObjectMeta, ObjectStore, ObjectStoreExt, PutPayloadMut, RetryConfig,
+};
+use std::io::{self, Read, Write};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::runtime::Runtime;
+
+/// The least that S3 allows. One part is in memory at a time.
+const PART_BYTES: usize = 5 << 20;
+/// An object has at most 10,000 parts. So their size doubles after so many.
+const PARTS_OF_ONE_SIZE: usize = 1_000;
+/// For one request. Replicas keep old values meanwhile.
+const RETRIES: usize = 10;
+const RETRY_TIME: Duration = Duration::from_secs(45);
+const MAX_BACKOFF: Duration = Duration::from_secs(4);
+const ABORT_TIME: Duration = Duration::from_secs(5);
+const MAX_REASON_CHARS: usize = 500;
+
+/// The objects below a prefix.
+#[derive(Clone)]
+pub(crate) struct Bucket {
+    s3: AmazonS3,
+    prefix: Path,
+    runtime: Arc<Runtime>,
+}
+
+fn explain(error: object_store::Error) -> io::Error {
+    let text = error.to_string();
+    let advice = match error {
+        _ if text.contains("NoSuchBucket") => "create the bucket, or correct its name: ",
+        object_store::Error::NotFound { .. } => {
+            return io::Error::new(io::ErrorKind::NotFound, "there is no such object");
+        }
+        _ if text.contains("403 Forbidden") || text.contains("/latest/api/token") => {
+            "check AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and their rights: "
+        }
+        _ => "check the bucket, AWS_REGION and AWS_ENDPOINT_URL: ",
+    };
+    io::Error::other(format!(
+        "{advice}{}",
+        String::from_iter(plain(&text.replace('\n', " ")).chars().take(MAX_REASON_CHARS))
+    ))
+}
+
+impl Bucket {
+    /// Takes `BUCKET/PREFIX`. All else comes from the variables `AWS_…`.
+    pub(crate) fn open(place: &str) -> io::Result<Bucket> {
+        let (name, prefix) = place.split_once('/').unwrap_or((place, ""));
+        if name.is_empty() || !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte)) {
+            return Err(io::Error::other("write s3://BUCKET/PATH, and name another server in AWS_ENDPOINT_URL"));
+        }
+        let backoff = BackoffConfig { max_backoff: MAX_BACKOFF, base: 3.0, ..BackoffConfig::default() };
+        let retry = RetryConfig { backoff, max_retries: RETRIES, retry_timeout: RETRY_TIME };
+        let builder = AmazonS3Builder::from_env().with_bucket_name(name).with_retry(retry);
+        let keys = [AmazonS3ConfigKey::S3Endpoint, AmazonS3ConfigKey::Endpoint];
+        // The library would panic.
+        let endpoint = keys.iter().find_map(|key| builder.get_config_value(key));
+        let scheme =
+            endpoint.map(|url| url.parse::<hyper::Uri>().ok().and_then(|url| url.scheme_str().map(str::to_owned)));
+        let builder = match scheme.as_ref().map(Option::as_deref) {
+            None | Some(Some("https")) => builder,
+            Some(Some("http")) => builder.with_allow_http(true),
+            _ => return Err(io::Error::other("AWS_ENDPOINT_URL must look like https://HOST or http://HOST:PORT")),
+        };
+        let runtime = Arc::new(tokio::runtime::Builder::new_current_thread().enable_all().build()?);
+        Ok(Bucket {
+            s3: builder.build().map_err(explain)?,
+            prefix: Path::parse(prefix).map_err(io::Error::other)?,
+            runtime,
+        })
+    }
+
+    /// Takes `BUCKET/PREFIX/NAME`, and also returns the name.
+    pub(crate) fn of_object(place: &str) -> io::Result<(Bucket, &str)> {
+        let parts = place.rsplit_once('/').filter(|(_, name)| !name.is_empty());
+        let (prefix, name) = parts.ok_or_else(|| io::Error::other("name an object: s3://BUCKET/PATH/NAME.rdb"))?;
+        Ok((Bucket::open(prefix)?, name))
+    }
+
+    fn path(&self, name: &str) -> io::Result<Path> {
+        Path::parse(format!("{}/{name}", self.prefix)).map_err(io::Error::other)
+    }
+
+    fn wait<T>(&self, request: impl Future<Output = object_store::Result<T>>) -> io::Result<T> {
+        self.runtime.block_on(request).map_err(explain)
+    }
+}
+
+impl Store for Bucket {
+    fn list(&self) -> io::Result<Vec<(String, u64)>> {
+        let objects = self.wait(self.s3.list_with_delimiter(Some(&self.prefix)))?.objects;
+        let describe = |object: &ObjectMeta| {
+            Some((object.location.filename()?.to_owned(), object.last_modified.timestamp_millis() as u64))
+        };
+        Ok(objects.iter().filter_map(describe).collect())
+    }
+
+    fn create(&self, _: &str, expected: &str) -> io::Result<Box<dyn Upload>> {
+        let (bucket, expected) = (self.clone(), expected.to_owned());
+        Ok(Box::new(NewObject { bucket, expected, part: PutPayloadMut::new(), sent_parts: 0, multipart: None }))
+    }
+
+    fn read(&self, name: &str) -> io::Result<Box<dyn Read>> {
+        let object = self.wait(self.s3.head(&self.path(name)?))?;
+        Ok(Box::new(Download { bucket: self.clone(), object, fetched: 0, part: Bytes::new() }))
+    }
+
+    /// S3 itself copies only up to 5 GB.
+    fn rename(&self, from: &str, to: &str) -> io::Result<()> {
+        let mut copy = self.create(to, to)?;
+        io::copy(&mut self.read(from)?, &mut copy)?;
+        copy.publish(to).and_then(|()| self.remove(from))
+    }
+
+    fn remove(&self, name: &str) -> io::Result<()> {
+        self.wait(self.s3.delete(&self.path(name)?))
+    }
+}
+
+struct NewObject {
+    bucket: Bucket,
+    expected: String,
+    part: PutPayloadMut,
+    sent_parts: usize,
+    /// An object that fits one part needs none.
+    multipart: Option<Box<dyn MultipartUpload>>,
+}
+
+impl NewObject {
+    fn room(&self) -> usize {
+        (PART_BYTES << (self.sent_parts / PARTS_OF_ONE_SIZE)) - self.part.content_length()
+    }
+
+    fn send_part(&mut self) -> io::Result<()> {
+        let (bucket, part) = (&self.bucket, std::mem::take(&mut self.part).freeze());
+        let multipart = match &mut self.multipart {
+            Some(multipart) => multipart,
+            none => none.insert(bucket.wait(bucket.s3.put_multipart(&bucket.path(&self.expected)?))?),
+        };
+        self.sent_parts += 1;
+        bucket.wait(multipart.put_part(part))
+    }
+}
+
+impl Write for NewObject {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if self.room() == 0 {
+            self.send_part()?;
+        }
+        let len = bytes.len().min(self.room());
+        self.part.extend_from_slice(&bytes[..len]);
+        Ok(len)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+impl Upload for NewObject {
+    fn publish(&mut self, name: &str) -> io::Result<()> {
+        let (bucket, last) = (&self.bucket, std::mem::take(&mut self.part).freeze());
+        let Some(multipart) = &mut self.multipart else {
+            return bucket.wait(bucket.s3.put(&bucket.path(name)?, last)).map(drop);
+        };
+        bucket.wait(multipart.put_part(last))?;
+        bucket.wait(multipart.complete())?;
+        self.multipart = None;
+        if name == self.expected { Ok(()) } else { bucket.rename(&self.expected, name) }
+    }
+}
+
+impl Drop for NewObject {
+    fn drop(&mut self) {
+        if let Some(multipart) = &mut self.multipart {
+            // Otherwise its parts stay, hidden, until a lifecycle rule of the bucket removes them.
+            let _ = self.bucket.runtime.block_on(async { tokio::time::timeout(ABORT_TIME, multipart.abort()).await });
+        }
+    }
+}
+
+/// Each part is a request with its own timeout and retries.
+struct Download {
+    bucket: Bucket,
+    object: ObjectMeta,
+    fetched: u64,
+    part: Bytes,
+}
+
+impl Read for Download {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let Download { bucket, object, fetched, part } = self;
+        if part.is_empty() && *fetched < object.size {
+            let range = Some((*fetched..object.size.min(*fetched + PART_BYTES as u64)).into());
+            let options = GetOptions { range, if_match: object.e_tag.clone(), ..GetOptions::default() };
+            *part = bucket.wait(async { bucket.s3.get_opts(&object.location, options).await?.bytes().await })?;
+            *fetched += part.len() as u64;
+        }
+        (&part.split_to(buffer.len().min(part.len()))[..]).read(buffer)
+    }
+}

@@ -1,0 +1,113 @@
+//! Whether clients must wait for the restore of a backup. The cluster's table decides that, and `node::restore` does the
+//! work. See `docs/design/backup.md`.
+
+use bytes::Bytes;
+use crema_core::NodeId;
+use crema_core::version::RESTORE_VERSION;
+use crema_shard::RoutingView;
+use crema_shard::message::shared::Name;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+
+/// The entry [`Name::Restore`] of the table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Stage {
+    /// Only this node writes keys. Each of its attempts has a number of its own.
+    Running { node: NodeId, attempt: u64 },
+    /// It has finished or was not needed, in this generation of the table.
+    Over { generation: u32 },
+}
+
+impl Stage {
+    /// `None` in a new cluster, and after the loss of all data.
+    pub(crate) fn of(view: &RoutingView) -> Option<Stage> {
+        let text = str::from_utf8(view.shared.entries.get(&Name::Restore)?).ok()?;
+        match Vec::from_iter(text.split(' '))[..] {
+            ["running", node, attempt] => {
+                Some(Stage::Running { node: NodeId(node.parse().ok()?), attempt: attempt.parse().ok()? })
+            }
+            ["over", generation] => {
+                let (generation, is_emptied) =
+                    (generation.parse().ok()?, view.recovery.is_some_and(|last| last.all_data_lost));
+                (generation == view.generation || !is_emptied).then_some(Stage::Over { generation })
+            }
+            _ => None,
+        }
+    }
+
+    pub(crate) fn encode(self) -> Bytes {
+        match self {
+            Stage::Running { node, attempt } => format!("running {} {attempt}", node.0).into(),
+            Stage::Over { generation } => format!("over {generation}").into(),
+        }
+    }
+}
+
+/// While it is closed, clients get `LOADING`.
+#[derive(Debug, Default)]
+pub(crate) struct RestoreGate {
+    /// The setting `restore_backup`.
+    pub(crate) is_wanted: bool,
+    is_closed: AtomicBool,
+    news: Mutex<Option<String>>,
+}
+
+impl RestoreGate {
+    pub(super) fn new(is_wanted: bool) -> RestoreGate {
+        RestoreGate { is_wanted, is_closed: is_wanted.into(), news: Mutex::default() }
+    }
+
+    pub(crate) fn holds(&self, view: &RoutingView) -> bool {
+        match Stage::of(view) {
+            None => self.is_wanted && !(1..RESTORE_VERSION).contains(&view.cluster_version),
+            Some(stage) => matches!(stage, Stage::Running { .. }),
+        }
+    }
+
+    pub(crate) fn follow(&self, view: &RoutingView) {
+        self.is_closed.store(self.holds(view), SeqCst);
+    }
+
+    #[inline]
+    pub(crate) fn is_closed(&self) -> bool {
+        self.is_closed.load(SeqCst)
+    }
+
+    /// Says what happens, or what has failed.
+    pub(crate) fn report(&self, news: String) {
+        *self.news.lock().expect("no panic while held") = Some(news);
+    }
+
+    /// Why it is closed, if it is.
+    pub(crate) fn reason(&self) -> Option<String> {
+        let news = || self.news.lock().expect("no panic while held").clone();
+        self.is_closed().then(|| news().unwrap_or_else(|| "this node looks for a backup to restore".to_owned()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crema_shard::message::shared::Shared;
+
+    #[test]
+    fn only_a_new_or_emptied_cluster_and_a_running_restore_hold_clients() {
+        // Without and with the setting.
+        let holds = |entry: Option<&'static str>, cluster_version, all_data_lost| {
+            let shared =
+                Shared { revision: 1, entries: entry.map(|text| (Name::Restore, text.into())).into_iter().collect() };
+            let recovery = Some(crema_shard::operator::Recovery { at: Default::default(), all_data_lost, mark: 0 });
+            let view =
+                RoutingView { shared: shared.into(), cluster_version, recovery, generation: 2, ..Default::default() };
+            assert!(Stage::of(&view).is_none_or(|stage| Some(stage.encode()) == entry.map(Bytes::from)));
+            [false, true].map(|is_wanted| RestoreGate::new(is_wanted).holds(&view))
+        };
+        assert_eq!(
+            [0, 15, 16].map(|version| holds(None, version, false)),
+            [[false, true], [false, false], [false, true]]
+        );
+        assert_eq!(holds(Some("running 3 7"), 16, false), [true, true]);
+        assert_eq!([false, true].map(|is_lost| holds(Some("over 1"), 16, is_lost)), [[false, false], [false, true]]);
+        assert_eq!(holds(Some("over 2"), 16, true), [false, false]);
+    }
+}

@@ -1,0 +1,116 @@
+//! A place for the files of backups, and the one on disk. All calls block.
+
+use crate::disk::{create_dir, create_file, sync_dir_if_supported};
+use std::fs::{DirEntry, File};
+use std::io::{self, ErrorKind, Read, Write};
+use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
+
+/// With more unsynced bytes, the last sync would delay the log on the same disk.
+const SYNC_BYTES: usize = 32 << 20;
+
+pub(crate) trait Store: Send {
+    /// Names, with the Unix milliseconds of their last change.
+    fn list(&self) -> io::Result<Vec<(String, u64)>>;
+    /// A store that shows incomplete files calls it `unfinished`. Another one is faster if it is published as `expected`.
+    fn create(&self, unfinished: &str, expected: &str) -> io::Result<Box<dyn Upload>>;
+    fn read(&self, name: &str) -> io::Result<Box<dyn Read>>;
+    fn rename(&self, from: &str, to: &str) -> io::Result<()>;
+    fn remove(&self, name: &str) -> io::Result<()>;
+    /// Gives a file a second name, if that costs no room. Otherwise no file has that name afterwards.
+    fn link(&self, _name: &str, _second: &str) {}
+}
+
+/// A new file. Dropping it discards its bytes.
+pub(crate) trait Upload: Write + Send {
+    fn publish(&mut self, name: &str) -> io::Result<()>;
+}
+
+/// What follows `s3://`.
+pub(crate) fn in_bucket(path: &Path) -> Option<&str> {
+    path.to_str()?
+        .trim()
+        .split_once("://")
+        .filter(|(scheme, _)| scheme.eq_ignore_ascii_case("s3"))
+        .map(|(_, rest)| rest)
+}
+
+pub(super) struct OnDisk(pub(super) PathBuf);
+
+impl Store for OnDisk {
+    fn list(&self) -> io::Result<Vec<(String, u64)>> {
+        let describe = |file: &DirEntry| {
+            let written = file.metadata().ok()?.modified().ok()?.duration_since(UNIX_EPOCH).unwrap_or_default();
+            Some((file.file_name().into_string().ok()?, written.as_millis() as u64))
+        };
+        match std::fs::read_dir(&self.0) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
+            files => Ok(files?.collect::<io::Result<Vec<_>>>()?.iter().filter_map(describe).collect()),
+        }
+    }
+
+    fn create(&self, unfinished: &str, _: &str) -> io::Result<Box<dyn Upload>> {
+        create_dir(&self.0)?;
+        let path = self.0.join(unfinished);
+        Ok(Box::new(Unfinished { file: create_file(&path)?, path, dir: self.0.clone(), unsynced: 0 }))
+    }
+
+    fn read(&self, name: &str) -> io::Result<Box<dyn Read>> {
+        Ok(Box::new(File::open(self.0.join(name))?))
+    }
+
+    fn rename(&self, from: &str, to: &str) -> io::Result<()> {
+        std::fs::rename(self.0.join(from), self.0.join(to))
+    }
+
+    fn remove(&self, name: &str) -> io::Result<()> {
+        std::fs::remove_file(self.0.join(name))
+    }
+
+    fn link(&self, name: &str, second: &str) {
+        let new = format!("{second}-new");
+        // The rest of a crash, if any.
+        let _ = self.remove(&new);
+        if std::fs::hard_link(self.0.join(name), self.0.join(&new)).and_then(|()| self.rename(&new, second)).is_err() {
+            let _ = self.remove(second);
+        }
+    }
+}
+
+struct Unfinished {
+    file: File,
+    path: PathBuf,
+    dir: PathBuf,
+    unsynced: usize,
+}
+
+impl Write for Unfinished {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if self.unsynced >= SYNC_BYTES {
+            self.flush()?;
+        }
+        self.file.write(bytes).inspect(|len| self.unsynced += len)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.unsynced = 0;
+        self.file.sync_data()
+    }
+}
+
+impl Upload for Unfinished {
+    fn publish(&mut self, name: &str) -> io::Result<()> {
+        let path = self.dir.join(name);
+        self.file.sync_all()?;
+        std::fs::rename(&self.path, &path)?;
+        // The older ones stay after a failure, so each further attempt would add a file.
+        sync_dir_if_supported(&self.dir).inspect_err(|_| _ = std::fs::remove_file(&path))
+    }
+}
+
+impl Drop for Unfinished {
+    fn drop(&mut self) {
+        // The next backup overwrites it anyway.
+        let _ = std::fs::remove_file(&self.path);
+    }
+}

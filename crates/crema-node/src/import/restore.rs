@@ -1,0 +1,68 @@
+//! Loads one RDB file, for the Rust API and for `restore_backup`.
+
+use super::cluster::Cluster;
+use super::input::{Input, shown};
+use super::keys::{self, Action, Rules, memory_of};
+use super::memory::{Memory, key_bytes};
+use super::rdb::{Reader, Record};
+use super::{Done, failed, libraries, now_ms};
+use std::io::{self, BufReader, ErrorKind, Read};
+
+const BUFFER_BYTES: usize = 256 * 1024;
+
+pub(crate) struct Restore<'a> {
+    /// Gives the file from its beginning.
+    pub(crate) open: &'a dyn Fn() -> io::Result<Box<dyn Read>>,
+    pub(crate) memory: Memory,
+}
+
+impl Restore<'_> {
+    /// Changes nothing.
+    pub(crate) fn check(&self) -> Done {
+        let unfit = |why, name: &[u8]| failed(format!("Crema cannot hold {why}, such as {}", shown(name)));
+        self.read(|record| match record {
+            Record::Key(key) => memory_of(&key).map(drop).map_err(|why| unfit(why, &key.name)),
+            Record::Unfit(why, name) => Err(unfit(why, &name)),
+            _ => Ok(()),
+        })
+    }
+
+    /// Replaces existing keys. Returns the number of keys, and the users, which it does not set.
+    pub(crate) fn load(&self, cluster: &Cluster, mut first_slots: Vec<u16>) -> Done<(u64, Vec<Vec<u8>>)> {
+        first_slots.sort_unstable();
+        let (first_slots, whole_bytes) = (&first_slots[..], self.memory.whole_bytes);
+        let rules = Rules { action: Action::Replace, first_slots, whole_bytes, keeps_expired: false };
+        let (mut for_code, mut users) = (cluster.further(0), Vec::new());
+        let tally = keys::process(cluster, rules, |take| {
+            self.read(|record| match record {
+                Record::Key(key) if key.expire_at.is_none_or(|at| at >= now_ms()) => take(key),
+                Record::Library(source) => libraries::load(&mut for_code, &source, true),
+                Record::Script(source) => for_code.call(0, &[b"SCRIPT", b"LOAD", &source], |_| Ok(())),
+                Record::Token(token) => for_code.raise_token(token),
+                Record::User(user) => {
+                    users.push(user);
+                    Ok(())
+                }
+                Record::Key(_) | Record::Unfit(..) | Record::OfModule(_) => Ok(()),
+            })
+        })?;
+        Ok((tally.written, users))
+    }
+
+    fn read(&self, mut take: impl FnMut(Record) -> Done) -> Done {
+        let unreadable = |error: io::Error| match error.kind() {
+            ErrorKind::UnexpectedEof => failed("the file is cut off"),
+            ErrorKind::InvalidData => failed(format!("{error}. For gzipped and append-only files, use `crema import`")),
+            _ => failed(error.to_string()),
+        };
+        let mut input = Input::new(BufReader::with_capacity(BUFFER_BYTES, (self.open)().map_err(unreadable)?));
+        let mut records = Reader::open(&mut input, key_bytes(self.memory.most_bytes)).map_err(unreadable)?;
+        while let Some(record) = records.next().map_err(unreadable)? {
+            take(record)?;
+        }
+        match input.peek().map_err(unreadable)? {
+            None => Ok(()),
+            Some(_) => Err(unreadable(super::input::invalid("other bytes follow the end of the RDB file"))),
+        }
+    }
+}

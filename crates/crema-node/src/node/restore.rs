@@ -1,0 +1,130 @@
+//! Restores the newest backup into a new or emptied cluster. See `docs/design/backup.md`.
+//!
+//! ```text
+//!   no stage --the cluster has keys, or there is no backup-----------------------> Over
+//!            \--one node wins--> Running --that node: check, load keys and users--/
+//! ```
+
+use crate::backup::restore::Stage;
+use crate::clock;
+use crate::import::client::Client;
+use crate::import::cluster::Cluster;
+use crate::import::memory::Memory;
+use crate::import::restore::Restore;
+use crate::import::{Done, failed, now_ms};
+use crate::resp::server::ProgramListener;
+use crate::units;
+use bytes::Bytes;
+use crema_core::Reply;
+use crema_shard::client::request::Request;
+use crema_shard::message::shared::{Change, Edits, Name};
+use crema_shard::{ClientResult, RoutingView, Token};
+use std::io;
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+
+/// After an attempt. It doubles with each failure, because each may download a backup.
+const PAUSE: RangeInclusive<Duration> = Duration::from_millis(200)..=Duration::from_secs(60);
+
+pub(super) async fn restore_when_empty(node: ProgramListener, mut view_changed: watch::Receiver<()>) {
+    let (gate, mut pause) = (&node.front.backups.restore, *PAUSE.start());
+    loop {
+        let view = Arc::clone(&node.client.view());
+        let may_return = |other| view.nodes.get(&other).is_some_and(|route| route.approved || route.live);
+        match Stage::of(&view) {
+            _ if !gate.holds(&view) || view.not_ready.is_some() || view.is_behind => {}
+            Some(Stage::Running { node, .. }) if node != view.this && may_return(node) => {
+                gate.report(format!("node {node} restores a backup"));
+            }
+            _ => {
+                let entry = view.shared.entries.get(&Name::Restore).cloned();
+                let mut attempt = Attempt { node: node.clone(), view, entry };
+                let result = tokio::task::spawn_blocking(move || attempt.run()).await;
+                if let Err(why) = result.unwrap_or_else(|error| Err(failed(error.to_string()))) {
+                    let advice = "It tries again. To serve without the backup, start the nodes without restore_backup";
+                    let news = format!("the restore of a backup has failed: {why}. {advice}");
+                    tracing::warn!("{news}");
+                    gate.report(news);
+                    pause = (pause * 2).min(*PAUSE.end());
+                }
+                tokio::time::sleep(pause).await;
+                continue;
+            }
+        }
+        if view_changed.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// It blocks its thread.
+struct Attempt {
+    node: ProgramListener,
+    view: Arc<RoutingView>,
+    /// What the table must still have.
+    entry: Option<Bytes>,
+}
+
+impl Attempt {
+    fn run(&mut self) -> Done {
+        let (front, this, mut cluster) = (self.node.front.clone(), self.view.this, self.cluster());
+        let has_begun = Stage::of(&self.view).is_some();
+        let Some(directory) = front.backups.directory.as_ref().filter(|_| front.backups.restore.is_wanted) else {
+            return self
+                .end(format!("Node {this} has given up its restore. The cluster may have a part of the backup."));
+        };
+        if !has_begun && cluster.count_keys()? > 0 {
+            return self.end("The cluster has keys, so it restores no backup.".to_owned());
+        }
+        let place = directory.path.display();
+        let unreadable = |error: io::Error| failed(format!("cannot read {place}: {error}"));
+        let store = directory.open().map_err(unreadable)?;
+        let (began_ms, name) = match directory.newest_of_cluster(&*store).map_err(unreadable)? {
+            Some(newest) => newest,
+            None if has_begun => return Err(failed(format!("{place} has no backup any more"))),
+            None => return self.end(format!("The cluster starts empty, because {place} has no backup of it.")),
+        };
+        // An outdated view, or a late end of an earlier attempt, must not let it write beside clients.
+        if !self.advance(Stage::Running { node: this, attempt: self.view.shared.revision }) {
+            return Ok(());
+        }
+        let backup = format!("{name}, which is {} old", units::seconds(now_ms().saturating_sub(began_ms) / 1000));
+        front.backups.restore.report(format!("this node restores {backup}"));
+        let restore = Restore { open: &|| store.read(&name), memory: Memory::ask(&mut cluster)? };
+        restore.check().map_err(|why| failed(format!("{name}: {why}. Without this file, it takes the one before")))?;
+        if has_begun {
+            cluster.flush()?;
+        }
+        let (keys, users) = restore.load(&cluster, self.view.shards.iter().map(|shard| shard.range.start).collect())?;
+        users.iter().try_for_each(|user| cluster.set_user(user))?;
+        self.end(format!("Node {this} has restored {} from {backup}.", units::counted(keys as usize, "key")))
+    }
+
+    fn cluster(&self) -> Cluster {
+        let node = self.node.clone();
+        Cluster::new(vec!["this node".to_owned()], move |_| match node.runtime.block_on(node.connect()) {
+            Ok(pipe) => Ok(Client::over_task(Box::new(pipe), node.runtime.clone())),
+            Err(stopped) => Err(io::Error::new(io::ErrorKind::Unsupported, stopped)),
+        })
+    }
+
+    fn end(&mut self, event: String) -> Done {
+        if self.advance(Stage::Over { generation: self.view.generation }) {
+            self.node.front.telemetry.operator_change(event);
+        }
+        Ok(())
+    }
+
+    /// `false` if another node was faster, or if the outcome is unknown.
+    fn advance(&mut self, next: Stage) -> bool {
+        let [edits, read] =
+            [Some(next.encode()), self.entry.replace(next.encode())].map(|entry| Edits(vec![(Name::Restore, entry)]));
+        let request = Request::change(Change { edits, read, count: None }.request());
+        let ProgramListener { client, front, runtime } = &self.node;
+        let result =
+            runtime.block_on(client.call(|conn| request.of(conn, Token(0), 0, clock::mono().after(front.deadline))));
+        matches!(result, Some(ClientResult::Reply(Reply::Ok)))
+    }
+}

@@ -1,0 +1,132 @@
+//! Backups in a bucket, and clusters that restore one by themselves.
+
+use super::import::{ends, run_all, wait_until};
+use super::{REPLY, client, dialogue, noise, until_reply_has};
+use crema_tests::process::bucket::{Bucket, NO_SEAWEEDFS, SECRET};
+use crema_tests::process::ports::Use;
+use crema_tests::process::resp::{Client, Value};
+use crema_tests::process::{Cluster, Keeps, NO_DEADLINE, Process, Scratch, http, turn};
+use crema_tests::skip::skip;
+use std::path::Path;
+
+const MB: i64 = 1 << 20;
+/// Each has 1 MiB, so an upload has three parts.
+const KEYS: usize = 12;
+
+fn fill(client: &mut Client) {
+    let value = noise(MB as usize);
+    (0..KEYS).for_each(|i| {
+        assert_eq!(client.words(&[&b"SET"[..], format!("k{i}").as_bytes(), &value]).unwrap(), Value::ok())
+    });
+}
+
+fn assert_filled(client: &mut Client) {
+    let value = Value::Bulk(noise(MB as usize));
+    assert!((0..KEYS).all(|i| client.call(&format!("GET k{i}")).unwrap() == value));
+}
+
+fn shows(cluster: &Cluster, node: u64, path: &str, text: &str) -> bool {
+    http::get(cluster.addr(node, Use::Http), path).is_ok_and(|(_, body)| body.contains(text))
+}
+
+fn lose_all_data(cluster: &mut Cluster) {
+    cluster.kill_all().unwrap();
+    cluster.restart_all().unwrap();
+}
+
+#[test]
+fn uploads_and_downloads_survive_broken_connections_and_a_failed_upload_leaves_nothing() {
+    let _turn = turn().unwrap();
+    let Some(bucket) = Bucket::start().unwrap() else { return skip("a bucket", NO_SEAWEEDFS) };
+    let (cluster, crema) =
+        (Cluster::ready_keeping(Keeps::Memory, 1, 2, &[NO_DEADLINE]).unwrap(), bucket.program(SECRET).unwrap());
+    let spawn = |program: &Path, line: &str| {
+        let args =
+            Vec::from_iter(format!("{line} --http-addr={}", cluster.addr(1, Use::Http)).split(' ').map(str::to_owned));
+        Process::spawn_program(program, "command", &Scratch::new().unwrap(), &args, None).unwrap()
+    };
+    let mut c = client(&cluster, 1);
+    run_all(&mut c, "SET k0 small");
+    ends(spawn(&crema, "backup s3://backups/small.rdb.gz"), 0, "with 1 key");
+    ends(spawn(&bucket.program("wrong").unwrap(), "backup s3://backups/a.rdb"), 1, "check AWS_ACCESS_KEY_ID");
+    ends(spawn(&crema, "backup s3://backups"), 2, "name an object");
+    ends(spawn(&crema, "import s3://backups/absent.rdb"), 1, "there is no such object");
+
+    fill(&mut c);
+    bucket.break_after(2 * MB, 7 * MB);
+    ends(spawn(&crema, "backup s3://backups/café/a.rdb"), 0, "Wrote 12 MiB with 12 keys");
+    assert!(bucket.heal() >= 2);
+    run_all(&mut c, "FLUSHALL");
+    bucket.break_after(2 * MB, 4 * MB);
+    ends(spawn(&crema, "import s3://backups/café/a.rdb"), 0, "Imported 12 keys");
+    assert!(bucket.heal() >= 2);
+    assert_filled(&mut c);
+
+    bucket.break_after(7 * MB, MB / 8);
+    ends(spawn(&crema, "backup s3://backups/failed.rdb"), 1, "cannot write s3://backups/failed.rdb");
+    bucket.heal();
+    assert_eq!(bucket.names().unwrap(), ["café/a.rdb", "small.rdb.gz"]);
+    ends(spawn(&crema, "import s3://backups/small.rdb.gz --flush"), 0, "Imported 1 key");
+}
+
+#[test]
+fn an_emptied_cluster_serves_only_after_its_newest_backup_is_back_although_the_restoring_node_dies() {
+    let _turn = turn().unwrap();
+    let Some(bucket) = Bucket::start().unwrap() else { return skip("a bucket", NO_SEAWEEDFS) };
+    let flags =
+        ["--backup-dir=s3://backups/shop/", "--backup-keep=1", "--restore-backup", "--request-deadline-ms=30000"];
+    let mut cluster = Cluster::ready_with(&bucket.program(SECRET).unwrap(), Keeps::Memory, 3, 3, &flags).unwrap();
+    let mut c = client(&cluster, 2);
+    fill(&mut c);
+    run_all(&mut c, "ACL SETUSER app on >p +get ~*\nSAVE");
+    // The times in the names have whole seconds.
+    let Value::Int(saved) = c.call("LASTSAVE").unwrap() else { panic!("a number") };
+    wait_until("a later second", || std::time::UNIX_EPOCH.elapsed().unwrap().as_secs() as i64 > saved);
+
+    // After the check of the file, in the middle of its keys.
+    bucket.break_after(19 * MB, 0);
+    lose_all_data(&mut cluster);
+    wait_until("the download stops", || bucket.has_broken());
+    for node in 1..=3 {
+        dialogue(&mut client(&cluster, node), "GET k0 -> LOADING\nSET k0 v -> LOADING\nBGSAVE -> ERR");
+        assert!(shows(&cluster, node, "/servez", "restore"));
+    }
+    let restoring = (1..=3).find(|node| !shows(&cluster, *node, "/readyz", "restores a backup")).unwrap();
+    cluster.kill(restoring).unwrap();
+    bucket.heal();
+    cluster.restart(restoring).unwrap();
+    cluster.wait_ready(REPLY).unwrap();
+    wait_until("the report", || shows(&cluster, 1, "/v1/overview", "has restored 12 keys from crema-2-"));
+    let mut c = client(&cluster, 2);
+    assert_filled(&mut c);
+    dialogue(&mut c, "ACL USERS -> [app default]");
+
+    run_all(&mut c, "FLUSHALL\nSAVE");
+    cluster.kill(1).unwrap();
+    cluster.restart(1).unwrap();
+    cluster.wait_ready(REPLY).unwrap();
+    dialogue(&mut c, "DBSIZE -> 0\nSET new v -> OK\nSAVE -> OK");
+    let names = bucket.names().unwrap();
+    assert!(names.len() == 3 && names[0].ends_with("-kept.rdb") && names[2] == "shop/crema-2-empty.rdb", "{names:?}");
+}
+
+#[test]
+fn a_damaged_backup_keeps_clients_waiting_after_a_recovery_until_it_is_gone() {
+    let _turn = turn().unwrap();
+    let scratch = Scratch::new().unwrap();
+    let flags = [&format!("--backup-dir={}", scratch.path().display())[..], "--restore-backup"];
+    let mut cluster = Cluster::ready_keeping(Keeps::Identity, 1, 1, &flags).unwrap();
+    run_all(&mut client(&cluster, 1), "SET k v\nSAVE");
+    let damaged = scratch.path().join("crema-9-20990101-000000.rdb");
+    std::fs::write(&damaged, "REDIS0010").unwrap();
+    lose_all_data(&mut cluster);
+    wait_until("the recovery", || {
+        cluster.client_command("recover", 1, &["recover", "--accept-data-loss"]).unwrap();
+        shows(&cluster, 1, "/readyz", "000000.rdb: the file is cut off")
+    });
+    let mut c = client(&cluster, 1);
+    dialogue(&mut c, "PING -> LOADING\nMULTI -> OK\nSET k w -> LOADING");
+    std::fs::remove_file(damaged).unwrap();
+    until_reply_has(&mut client(&cluster, 1), "STRLEN k", "1");
+    dialogue(&mut c, "EXEC -> EXECABORT\nGET k -> v");
+}
