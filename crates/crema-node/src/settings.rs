@@ -72,6 +72,10 @@ macro_rules! settings { ($define:ident) => { $define! {
     /// Most clients of Sentinel do not need it, because redis_addr also answers the SENTINEL commands.
     sentinel_addr: Option<SocketAddr> { ADDRESSES, env = "CREMA_SENTINEL_ADDR", flag = "IP:PORT" };
 
+    /// The master names that your clients of Sentinel use, beside mymaster and the name of the cluster.
+    sentinel_masters: Vec<String> = [] { ADDRESSES, env = "CREMA_SENTINEL_MASTERS", flag = "NAME,…", split = ',' }
+        => sentinel_masters: Vec<String>;
+
     /// Path of a unix socket for Redis clients on this machine. It works like redis_addr, and needs no TLS.
     unix_socket: Option<PathBuf> { ADDRESSES, env = "CREMA_UNIX_SOCKET", flag = "FILE" } => unix_socket: Option<PathBuf>;
 
@@ -133,6 +137,13 @@ macro_rules! settings { ($define:ident) => { $define! {
     /// File with users, in the format of Redis's aclfile. Use the same file on all nodes. SIGHUP reads it again.
     /// Its user default replaces requirepass_file. After ACL SETUSER or DELUSER, the file no longer counts for that user.
     acl_file: Option<PathBuf> { SECURITY, env = "CREMA_ACL_FILE", flag = "FILE", reload = true };
+
+    /// File with a further password for sentinel_addr. It allows only finding the master, and INFO.
+    sentinel_password_file: Option<PathBuf> { SECURITY, env = "CREMA_SENTINEL_PASSWORD_FILE", flag = "FILE" };
+
+    /// At sentinel_addr, clients can find the master and read INFO without a password. All else still needs a login.
+    sentinel_open: bool = false { SECURITY, env = "CREMA_SENTINEL_OPEN", flag = "BOOL", alone = "true" }
+        => sentinel_open: bool;
 
     /// At this node, the user default is that of requirepass_file or acl_file, whatever commands have changed.
     /// Use it to get access again after a lost password.

@@ -1,10 +1,10 @@
 //! Clients that must find a good node. The handshakes are those in the sources of the libraries.
 
-use crate::{REPLY, client, expect};
+use crate::{REPLY, client, dialogue, expect, shown};
 use crema_tests::process::load::tag_per_shard;
 use crema_tests::process::ports::{self, Use};
 use crema_tests::process::resp::{Client, Value};
-use crema_tests::process::{Cluster, Failure, Keeps, eventually, http, turn};
+use crema_tests::process::{Cluster, Failure, Keeps, Scratch, eventually, http, turn};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -175,4 +175,27 @@ fn a_shard_without_a_leader_makes_no_client_repeat_a_pipeline_or_leave_the_node(
     assert!(text(&here.call(&down).unwrap()).starts_with("CLUSTERDOWN "), "a single command may be repeated");
     expect(&mut here, "PING", Value::Simple("PONG".into()));
     assert_eq!(http::get(cluster.addr(1, Use::Http), "/servez").unwrap().0, 200);
+}
+
+#[test]
+fn clients_of_sentinel_keep_their_master_name_and_their_login_but_reach_no_data() {
+    let _turn = turn().unwrap();
+    let (scratch, spare) = (Scratch::new().unwrap(), ports::reserve().unwrap());
+    let (file, addr) = (scratch.path().join("password"), spare.addr(1, Use::Redis));
+    std::fs::write(&file, "watch\n").unwrap();
+    let with_password = format!("--sentinel-password-file={}", file.display());
+    for (flag, login) in [("--sentinel-open", "PING -> PONG"), (&with_password, "PING -> NOAUTH\nAUTH watch -> OK")] {
+        let flags = [flag, "--sentinel-masters=old-name", &format!("--sentinel-addr={addr}")];
+        let cluster = Cluster::ready_keeping(Keeps::Memory, 1, 1, &flags).unwrap();
+        let (mut c, mut s) = (client(&cluster, 1), Client::connect(addr, REPLY).unwrap());
+        dialogue(&mut c, "CONFIG SET requirepass data -> OK");
+        dialogue(&mut client(&cluster, 1), "SENTINEL MASTERS -> NOAUTH\nAUTH watch -> WRONGPASS");
+        dialogue(&mut s, login);
+        assert!(shown(&s.call("SENTINEL MASTERS").unwrap()).contains("name old-name"));
+        assert_eq!(master(&mut s), cluster.addr(1, Use::Redis));
+        dialogue(&mut s, "GET k -> NOPERM\nAUTH guess -> WRONGPASS\nAUTH data -> OK\nGET k -> nil\nRESET -> RESET");
+        dialogue(&mut s, &format!("{login}\nPUBLISH a b -> NOPERM\nPSUBSCRIBE * -> [psubscribe"));
+        dialogue(&mut c, "PUBLISH orders secret -> 1\nPUBLISH +switch-master news -> 1");
+        assert_eq!(shown(&s.read().unwrap()), "[pmessage * +switch-master news]");
+    }
 }

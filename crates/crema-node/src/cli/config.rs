@@ -156,7 +156,7 @@ impl Config {
         }
         let mut merged = layer.with_fallback(ConfigLayer::default_values());
         // A flag such as --seeds "a:1," has an empty item.
-        [&mut merged.seeds, &mut merged.host_aliases]
+        [&mut merged.seeds, &mut merged.host_aliases, &mut merged.sentinel_masters]
             .into_iter()
             .flatten()
             .for_each(|list| list.retain(|item| !item.is_empty()));
@@ -213,6 +213,7 @@ impl Config {
             tls_certificate,
             tls_files,
             requirepass,
+            sentinel_password: self.sentinel_password_file.as_deref().map(read_password).transpose()?,
             acl,
             reads: self.reads.into(),
             memory: MemoryOptions { max_memory: self.max_memory.map_or(0, |size| size.0), eviction: self.eviction.0 },

@@ -165,6 +165,21 @@ impl CacheConfig {
         self.node.bind.sentinel = Some(addr);
         self
     }
+    /// The master names that clients of Sentinel use, beside `mymaster` and the name of the cluster.
+    pub fn with_sentinel_masters(mut self, names: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        self.node.sentinel_masters = names.into_iter().map(Into::into).collect();
+        self
+    }
+    /// A further password for the address of Sentinel. It allows only finding the master, and `INFO`.
+    pub fn with_sentinel_password(mut self, password: impl Into<String>) -> Self {
+        self.node.sentinel_password = Some(Secret::new(password));
+        self
+    }
+    /// Allows the same without a password.
+    pub fn with_sentinel_open(mut self, is_open: bool) -> Self {
+        self.node.sentinel_open = is_open;
+        self
+    }
     /// Whether the address of [`with_redis_addr`](Self::with_redis_addr) claims to be a single server or a cluster.
     pub fn with_redis_mode(mut self, mode: RedisMode) -> Self {
         self.node.redis_mode = mode;

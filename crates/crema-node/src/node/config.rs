@@ -118,6 +118,8 @@ macro_rules! define_node_config {
             pub tls_files: Option<TlsFiles>,
             /// For Redis and HTTP clients.
             pub requirepass: Option<Secret>,
+            /// For clients of Sentinel.
+            pub sentinel_password: Option<Secret>,
             /// The users of the setting `acl_file`.
             pub acl: AclFile,
             /// The setting `reads`.
@@ -165,6 +167,7 @@ macro_rules! define_node_config {
                     tls_certificate: None,
                     tls_files: None,
                     requirepass: None,
+                    sentinel_password: None,
                     acl: AclFile::default(),
                     reads: ReadMode::default(),
                     memory: MemoryOptions::default(),
@@ -237,6 +240,17 @@ impl NodeConfig {
         }
         if self.backup_interval_s > 0 && self.backup_dir.is_none() {
             return Err("backup_interval_s needs backup_dir: set it to the directory for the backups".to_owned());
+        }
+        match (self.sentinel_open, &self.sentinel_password, self.bind.sentinel) {
+            (true, Some(_), _) => {
+                return Err("set either sentinel_open or a password for Sentinel, not both".to_owned());
+            }
+            (true, _, None) | (_, Some(_), None) => {
+                return Err(
+                    "a login for clients of Sentinel needs sentinel_addr: set it, usually with port 26379".to_owned()
+                );
+            }
+            (_, password, _) => password.iter().try_for_each(crate::net::credentials::check_password)?,
         }
         if self.restore_backup && self.backup_dir.is_none() {
             return Err("restore_backup needs backup_dir: set it to the directory with the backups".to_owned());

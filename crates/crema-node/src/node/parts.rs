@@ -3,6 +3,7 @@
 use super::*;
 use crate::backup::Backups;
 use crate::backup::directory::Directory;
+use crate::users::user::{User, hash, hex};
 
 pub(super) fn timing(config: &NodeConfig) -> Timing {
     let is_alone = config.initial_members == [config.node_id];
@@ -80,10 +81,15 @@ pub(super) fn front_config(
 ) -> FrontConfig {
     let mut front = FrontConfig::new(config.node_id, config.cluster.clone());
     front.tls = tls;
-    front.run_id = crate::users::user::hex(&crate::resp::shared::scripts::sha1(&random.to_le_bytes()));
+    front.run_id = hex(&crate::resp::shared::scripts::sha1(&random.to_le_bytes()));
     front.threads = super::threads::count(config.threads, config.memory.max_memory);
     front.zone = config.metadata.get("zone").cloned();
     front.mode = config.redis_mode;
+    front.sentinel_masters = config.sentinel_masters.clone();
+    let passwords =
+        Vec::from_iter(config.sentinel_password.iter().flat_map(Secret::forms).map(|form| hash(form.as_bytes())));
+    front.sentinel_user =
+        (config.sentinel_open || !passwords.is_empty()).then(|| Arc::new(User::of_sentinel(passwords)));
     front.cluster_notifications = config.cluster_notifications;
     front.pipeline_order = config.pipeline_order;
     front.split_commands = config.split_commands;

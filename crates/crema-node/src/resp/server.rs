@@ -14,6 +14,7 @@ use crate::resp::listener::{Accepted, Listener, NO_ADDRESS};
 pub use crate::resp::shared::{ClientInfo, FrontConfig, ListenerKind, stats::FrontStats};
 use crate::resp::stream::ClientStream;
 use crate::resp::transport::Transport;
+use crate::users::User;
 use std::collections::HashMap;
 use std::io::{self, Write as _};
 use std::net::SocketAddr;
@@ -47,12 +48,17 @@ impl Place {
     }
 
     /// Registers a client with its address and that of this node. The program around the node has none.
-    async fn link(&mut self, client: &Client, addrs: Option<(SocketAddr, SocketAddr)>) -> Result<Link, Stopped> {
+    async fn link(
+        &mut self,
+        client: &Client,
+        addrs: Option<(SocketAddr, SocketAddr)>,
+        fixed_user: Option<Arc<User>>,
+    ) -> Result<Link, Stopped> {
         let (conn, front) = (client.open().await?, self.front.clone());
         let id = front.client_ids.next(front.node, clock::now().wall.0);
         let (peer, local) = addrs.unwrap_or((NO_ADDRESS, NO_ADDRESS));
         let info = ClientInfo::new((id, conn.id()), peer, local, clock::mono(), conn.outbox().account().clone());
-        let info = Arc::new(info.of_program(addrs.is_none()));
+        let info = Arc::new(info.with_login(addrs.is_none(), fixed_user));
         let _ = info.outbox.set(conn.outbox().clone());
         self.id = Some(id);
         front.clients.lock().expect("no panic while held").insert(id, info.clone());
@@ -81,9 +87,13 @@ pub(crate) struct ProgramListener {
 
 impl ProgramListener {
     pub(crate) async fn connect(&self) -> Result<Pipe, Stopped> {
+        self.connect_as(Arc::new(User::with_all_rights(Vec::new()))).await
+    }
+
+    pub(crate) async fn connect_as(&self, user: Arc<User>) -> Result<Pipe, Stopped> {
         self.front.stats.connected.fetch_add(1, Ordering::Relaxed);
         let (mut place, clock) = (Place { front: self.front.clone(), id: None }, self.client.clock());
-        let link = clock.scope(place.link(&self.client, None)).await?;
+        let link = clock.scope(place.link(&self.client, None, Some(user))).await?;
         let (info, (near, far)) = (link.info.clone(), Pipe::pair());
         let task = self.runtime.spawn(clock.scope(async move {
             connection::run(Transport::Program(far), link).await;
@@ -254,7 +264,8 @@ impl Acceptor {
         {
             tracing::debug!(%error, left_out, "cannot set the options of a RESP connection");
         }
-        let link = place.link(&self.client, Some((peer, local))).await?;
+        let fixed_user = self.front.sentinel_user.clone().filter(|_| self.kind == ListenerKind::Sentinel);
+        let link = place.link(&self.client, Some((peer, local)), fixed_user).await?;
         let link = Link { kind: self.kind, draining: self.draining.clone(), ..link };
         let (info, outbox) = (link.info.clone(), link.conn.outbox().clone());
         let mut tls = self.front.tls.clone();

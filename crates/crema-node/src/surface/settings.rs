@@ -60,6 +60,7 @@ const OTHER_NAMES: &[(&str, &str)] = &[
     ("cluster_cert_file cluster_cert_key_file cluster_ca_file", "with_cluster_cert_files"),
     ("tls_cert_file tls_key_file", "with_tls_files"),
     ("requirepass_file", "with_requirepass"),
+    ("sentinel_password_file", "with_sentinel_password"),
     ("otlp_addr trace_one_in", "with_traces"),
 ];
 /// The program around a node chooses its id, its processes, its log, and when it restores a backup.

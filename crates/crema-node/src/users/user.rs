@@ -94,6 +94,13 @@ impl User {
         User { any_password: passwords.is_empty(), passwords, ..user }
     }
 
+    /// For clients of Sentinel. It can only find the master.
+    pub(crate) fn of_sentinel(passwords: Vec<PasswordHash>) -> User {
+        let rules = b"on &* +sentinel +role +info +ping +echo +select +client|setname +client|getname +client|setinfo \
+            +client|id +subscribe +unsubscribe +psubscribe +punsubscribe";
+        User { any_password: passwords.is_empty(), passwords, ..User::stored(b"(sentinel)", rules) }
+    }
+
     /// From the result of [`User::describe`], also of a newer release. With rules that it cannot read, the user may do
     /// nothing.
     pub(crate) fn stored(name: &[u8], rules: &[u8]) -> User {

@@ -11,6 +11,8 @@ use std::sync::Arc;
 
 /// The channel that a RESP2 client subscribes to for the invalidations of another connection.
 pub(crate) const INVALIDATIONS: &[u8] = b"__redis__:invalidate";
+/// The only channel of Sentinel that has messages.
+pub(crate) const SWITCHES: &[u8] = b"+switch-master";
 /// Counted for each subscription, beside its name.
 const SUBSCRIPTION_BYTES: usize = 64;
 /// No accounts have this revision, so the connection checks its user again.
@@ -19,6 +21,8 @@ const UNCHECKED: u64 = 0;
 #[derive(Debug)]
 pub(crate) struct Identity {
     pub user: Arc<User>,
+    /// The user is not among the accounts.
+    is_fixed: bool,
     /// See [`Account::since`].
     since: u64,
     /// Of the [`Accounts`] that had `user`.
@@ -35,12 +39,13 @@ pub(crate) struct Identity {
 }
 
 impl Identity {
-    /// A new connection belongs to the user `default`.
-    pub(super) fn new(accounts: &Accounts) -> Identity {
+    /// A new connection belongs to the user `default`, unless it has a fixed one.
+    pub(super) fn new(accounts: &Accounts, fixed: Option<Arc<User>>) -> Identity {
         let Account { user, since } = accounts.default_user().clone();
         let (subscriptions, unconfirmed) = (Default::default(), accounts.is_outdated.then_some(None));
         Identity {
-            user,
+            is_fixed: fixed.is_some(),
+            user: fixed.unwrap_or(user),
             since,
             revision: accounts.revision,
             unconfirmed,
@@ -82,6 +87,8 @@ impl Identity {
     pub(crate) fn may_get(&self, content: &Content) -> bool {
         let key = match content {
             _ if !self.user.is_restricted() => None,
+            // Clients of Sentinel subscribe to `*`.
+            Content::Message(message) if self.is_fixed => return message.channel == SWITCHES,
             Content::Invalidate(key) => Some(&key[..]),
             Content::Message(message) if message.channel.starts_with(b"__keyevent@") => Some(&message.payload[..]),
             Content::Message(message) => message
@@ -103,6 +110,7 @@ impl ClientState {
     pub(crate) fn log_in(&mut self, accounts: &Accounts, account: &Account, password: PasswordHash) {
         let login = &mut self.login;
         (login.user, login.since, self.authenticated) = (account.user.clone(), account.since, true);
+        login.is_fixed = self.info.fixed_user.as_ref().is_some_and(|fixed| Arc::ptr_eq(fixed, &account.user));
         // Subscriptions of the earlier user need a check.
         (login.revision, login.unconfirmed) = (UNCHECKED, accounts.is_outdated.then_some(Some(password)));
         self.info.set_user(account.user.name.clone());
@@ -111,8 +119,9 @@ impl ClientState {
     /// Takes the present rights of its user. Returns whether the connection may stay open.
     pub(crate) fn follow_users(&mut self, accounts: &Accounts) -> bool {
         let login = &mut self.login;
-        if self.info.is_program {
-            return true;
+        if login.is_fixed {
+            login.revision = accounts.revision;
+            return !self.monitors || !login.user.is_restricted();
         }
         let Some(account) = accounts.get(&login.user.name).filter(|account| account.since == login.since) else {
             return false;

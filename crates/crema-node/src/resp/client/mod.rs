@@ -6,7 +6,7 @@ mod node_settings;
 mod sent_scripts;
 
 pub use context::{Context, Joins, Plan};
-pub(crate) use login::{INVALIDATIONS, Identity};
+pub(crate) use login::{INVALIDATIONS, Identity, SWITCHES};
 pub(crate) use node_settings::NodeSetting;
 pub(crate) use sent_scripts::SentScripts;
 
@@ -16,7 +16,6 @@ use crate::resp::shared::mode::Appearance;
 use crate::resp::shared::stats::Counts;
 use crate::resp::shared::watches::WatchGuard;
 use crate::resp::shared::{ClientInfo, FrontConfig};
-use crate::users::User;
 use bytes::Bytes;
 use crema_core::command::{Caller, Origin, Row};
 use crema_core::operation::rdb::file::Flavour;
@@ -84,16 +83,13 @@ pub struct ClientState {
 
 impl ClientState {
     pub(crate) fn new(info: Arc<ClientInfo>, front: &FrontConfig) -> ClientState {
-        let mut login = Identity::new(&front.users.accounts());
-        if info.is_program {
-            login.user = Arc::new(User::with_all_rights(Vec::new()));
-        }
+        let login = Identity::new(&front.users.accounts(), info.fixed_user.clone());
         info.set_user(login.user.name.clone());
         ClientState {
+            authenticated: info.is_program || login.user.is_open(),
             info,
             db: 0,
             proto: Proto::Resp2,
-            authenticated: login.user.is_open(),
             login,
             is_dismissed: false,
             multi: None,

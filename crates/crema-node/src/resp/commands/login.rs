@@ -3,9 +3,9 @@
 use crate::net::login::Login;
 use crate::resp::client::{ClientState, Context};
 use crate::resp::commands::{acl, clients, info};
-use crate::users::DEFAULT;
 use crate::users::refusals::Refusal;
 use crate::users::user::hash;
+use crate::users::{Account, DEFAULT};
 use bytes::BytesMut;
 use crema_core::command::{Args, parse_i64};
 use crema_core::resp::encode::{self, Proto};
@@ -26,7 +26,10 @@ fn log_in(
     out: &mut BytesMut,
 ) -> Result<bool, LoginDelayed> {
     let (front, accounts, hash) = (ctx.front, ctx.front.users.accounts(), hash(password));
-    let account = accounts.get(name).filter(|account| account.user.admits(Some(&hash)));
+    // An open one would accept each guess, without the delay for wrong passwords.
+    let fixed = state.info.fixed_user.clone().filter(|user| name == DEFAULT && !user.is_open());
+    let fixed = fixed.map(|user| Account { user, since: 0 });
+    let account = accounts.get(name).into_iter().chain(&fixed).find(|account| account.user.admits(Some(&hash)));
     if accounts.is_outdated && accounts.get(name).is_none() && ctx.now.mono.since(front.started) < front.deadline {
         return Err(LoginDelayed);
     }
@@ -59,7 +62,7 @@ pub(crate) fn auth(
 ) -> Result<(), LoginDelayed> {
     let accounts = ctx.front.users.accounts();
     let login = match args.len() {
-        2 if accounts.default_user().user.is_open() => {
+        2 if accounts.default_user().user.is_open() && state.info.fixed_user.iter().all(|user| user.is_open()) => {
             if accounts.is_outdated && ctx.now.mono.since(ctx.front.started) < ctx.front.deadline {
                 return Err(LoginDelayed);
             }

@@ -6,6 +6,7 @@
 use crate::clock;
 use crate::driver::client::Client;
 use crate::net::address::is_loopback;
+use crate::resp::client::SWITCHES;
 use crate::resp::shared::{FrontConfig, ListenerKind};
 use crate::resp::topology::{self, Endpoint};
 use bytes::BytesMut;
@@ -21,7 +22,6 @@ use tokio::sync::watch;
 
 /// Most programs ask for this name, which is in the example configuration of Redis.
 const USUAL_NAME: &[u8] = b"mymaster";
-const SWITCH_CHANNEL: &[u8] = b"+switch-master";
 /// Further names of masters get no messages.
 const MAX_NAMES: usize = 64;
 const MAX_NAME_BYTES: usize = 256;
@@ -59,7 +59,7 @@ impl Sentinel<'_> {
 
     /// SENTINEL MASTERS.
     pub(crate) fn masters(&self, out: &mut BytesMut) {
-        let names = [USUAL_NAME, self.front.cluster.as_bytes()];
+        let names = listed_names(self.front);
         encode::array(out, names.len());
         names.iter().for_each(|name| self.master(name, out));
     }
@@ -105,6 +105,15 @@ impl Sentinel<'_> {
     }
 }
 
+/// Some clients, such as redis-py, look for their name among these.
+fn listed_names(front: &FrontConfig) -> Vec<&[u8]> {
+    let usual = [USUAL_NAME, front.cluster.as_bytes()];
+    usual
+        .into_iter()
+        .chain(front.sentinel_masters.iter().map(String::as_bytes).filter(|name| !usual.contains(name)))
+        .collect()
+}
+
 /// The meta group's leader. If clients cannot reach it, or no election can succeed, the live node with the lowest id.
 /// `None` during an election.
 fn master(view: &RoutingView, local: SocketAddr) -> Option<(NodeId, Endpoint)> {
@@ -134,12 +143,11 @@ pub(crate) async fn announce_switches(client: Client, front: Arc<FrontConfig>, m
         let own = topology::plain_endpoint(&view, view.this, unknown).filter(|_| named_itself);
         let Some(old) = last.replace(new.clone()).into_iter().chain(own).find(|old| *old != new) else { continue };
         let mut names = front.sentinel_names.lock().expect("no panic while held").clone();
-        names.extend([USUAL_NAME.into(), front.cluster.as_bytes().into()]);
+        names.extend(listed_names(&front).into_iter().map(Box::from));
         let addresses = format!(" {} {} {} {}", old.host, old.port, new.host, new.port);
         let request = |name: Box<[u8]>| {
             let payload = [&name, addresses.as_bytes()].concat();
-            let request =
-                Request::to_nodes(NodeRequest::PublishHere { channel: SWITCH_CHANNEL, payload: &payload }.encode());
+            let request = Request::to_nodes(NodeRequest::PublishHere { channel: SWITCHES, payload: &payload }.encode());
             request.of(conn.id(), Token(0), 0, clock::mono().after(front.deadline))
         };
         if client.submit(names.into_iter().map(request).collect()).await.is_err() {

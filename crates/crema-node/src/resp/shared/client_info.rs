@@ -1,6 +1,7 @@
 //! What other connections and the node can see of a client.
 
 use crate::driver::client::{Outbox, WaitHandle};
+use crate::users::User;
 use bytes::Bytes;
 use crema_core::{MonoTime, NodeId};
 use crema_shard::{Account, ConnId};
@@ -19,8 +20,10 @@ pub struct ClientInfo {
     pub id: u64,
     /// What the host calls its connection.
     pub(crate) conn: ConnId,
-    /// It is the program that contains this node, and has all rights.
+    /// It comes from within this process, and needs no login.
     pub(crate) is_program: bool,
+    /// It begins as this user, which no command changes, in place of `default`.
+    pub(crate) fixed_user: Option<Arc<User>>,
     pub peer: SocketAddr,
     /// The node's address as the client reached it.
     pub local: SocketAddr,
@@ -61,8 +64,8 @@ impl ClientInfo {
         self.is_program || *self.name() == *RUST_CLIENT.as_bytes()
     }
 
-    pub(crate) fn of_program(self, is_program: bool) -> ClientInfo {
-        ClientInfo { is_program, ..self }
+    pub(crate) fn with_login(self, is_program: bool, fixed_user: Option<Arc<User>>) -> ClientInfo {
+        ClientInfo { is_program, fixed_user, ..self }
     }
 
     pub(crate) fn new(
@@ -76,6 +79,7 @@ impl ClientInfo {
             id,
             conn,
             is_program: false,
+            fixed_user: None,
             peer,
             local,
             since: now,

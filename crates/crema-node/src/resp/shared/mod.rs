@@ -60,6 +60,9 @@ pub struct FrontConfig {
     pub(crate) split_commands: bool,
     /// The Sentinel listeners of all nodes, if this node has one.
     pub(crate) sentinel_addrs: Mutex<BTreeMap<NodeId, String>>,
+    pub(crate) sentinel_masters: Vec<String>,
+    /// If the Sentinel listener has a login of its own.
+    pub(crate) sentinel_user: Option<Arc<crate::users::User>>,
     /// The names under which clients have asked for the master.
     pub(crate) sentinel_names: Mutex<BTreeSet<Box<[u8]>>>,
     /// Whether a client has got this node as the master, because none was known.
@@ -117,6 +120,8 @@ impl FrontConfig {
             pipeline_order: PipelineOrder::default(),
             split_commands: false,
             sentinel_addrs: Mutex::default(),
+            sentinel_masters: Vec::new(),
+            sentinel_user: None,
             sentinel_names: Mutex::default(),
             sentinel_named_itself: AtomicBool::new(false),
             deadline: Duration::from_secs(5),
