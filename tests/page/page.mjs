@@ -95,6 +95,100 @@ async function runClient(node, nextBatch) {
   }
 }
 
+/** Sends inline commands, and leaves the connection open. */
+async function send(node, commands) {
+  const socket = connect({ port: node.ports.redis, host: "127.0.0.1" }).on("error", () => {});
+  socket.write([`AUTH "${PASSWORD}"`, ...commands, "PING", ""].join("\r\n"));
+  for await (const line of createInterface({ input: socket }).on("error", () => {})) {
+    assert(!line.startsWith("-"), line);
+    if (line === "+PONG") break;
+  }
+  socket.unref();
+}
+
+/** Returns the names that a search with these fields lists. */
+async function searchKeys(page, fields) {
+  await page.locator("#key-search").evaluate((form, fields) => {
+    form.reset();
+    for (const [name, value] of Object.entries(fields)) form.elements[name].value = value;
+  }, fields);
+  await page.getByRole("button", { name: "Search", exact: true }).click();
+  await shows(page, "#keys-note", /keys? with/);
+  await shows(page, "#key-list", /^(?!Searching)/);
+  while (await page.locator("#more-keys").isVisible()) {
+    await Promise.all([page.waitForResponse(/v1\/keys\?/), page.locator("#more-keys").evaluate((more) => more.onclick())]);
+  }
+  return (await page.locator("#key-list button").allTextContents()).sort();
+}
+
+async function showsValue(page, name, pattern) {
+  await page.locator("#key-list").getByRole("button", { name, exact: true }).click();
+  await shows(page, "#value", pattern);
+}
+
+async function testKeys(browser, page) {
+  await send(nodes[1], [
+    `CLIENT SETNAME ${HOSTILE_KEY}`,
+    "SET shop:café crème EX 7000",
+    `HSET shop:cart:1 ${HOSTILE_KEY} ${HOSTILE_KEY}`,
+    "SETRANGE shop:cart:2 50000 x",
+    "ZADD shop:rank 1.5 ann",
+    "XADD shop:log 1-1 level info",
+    `RPUSH "x*${HOSTILE_KEY}&+%41\\xff\\xe2\\x80\\xae" first`,
+    "SADD xy member",
+    `MSET ${Array.from({ length: 450 }, (_, i) => `many:${i} v`).join(" ")}`,
+    "ACL SETUSER zoë on >few +info +slowlog|get +@read ~shop:cart:* %W~shop:café",
+    "SELECT 3",
+    "SET shop:other v",
+  ]);
+  await check("keys are found by prefix, type, size, lifetime, value and database", async () => {
+    for (const [fields, name] of [
+      [{ type: "hash" }, "cart:1"],
+      [{ min_size: "10 KB" }, "cart:2"],
+      [{ expires: "true" }, "café"],
+      [{ contains: "rèm" }, "café"],
+      [{ db: "3" }, "other"],
+    ]) {
+      assert.deepEqual(await searchKeys(page, { prefix: "shop:", ...fields }), [`shop:${name}`]);
+    }
+    assert.equal(new Set(await searchKeys(page, { prefix: "many:" })).size, 450);
+  });
+  await check("values and memory by prefix are shown, and hostile ones stay text", async () => {
+    const hostile = `x*${HOSTILE_KEY}&+%41\\xff\\xe2\\x80\\xae`;
+    assert.deepEqual(await searchKeys(page, { prefix: "x*" }), [hostile]);
+    await showsValue(page, hostile, /A list with 1 element\.first/);
+    await searchKeys(page, { prefix: "shop:" });
+    await showsValue(page, "shop:café", /6 bytes\.crème/);
+    await showsValue(page, "shop:rank", /ann1\.5/);
+    await showsValue(page, "shop:log", /1-1levelinfo/);
+    await showsValue(page, "shop:cart:2", /50,001 bytes\. This is a part/);
+    await page.locator("#prefixes").getByRole("button", { name: "shop:cart:" }).click();
+    await shows(page, "#keys-note", /^2 keys with \d\d(\.\d)? KB/);
+    await showsValue(page, "shop:cart:1", /onerror.*onerror/);
+    assert.equal(await page.locator("main img").count(), 0);
+  });
+  await check("the clients of all nodes are listed, and events name their user", async () => {
+    await page.getByRole("button", { name: "List clients" }).click();
+    await page.locator("#client-list").getByText(HOSTILE_KEY).waitFor();
+    await shows(page, "#events", /\(user default\) sent ACL SETUSER zoë/);
+    assert.equal(await page.locator("main img").count(), 0);
+  });
+  await check("a user sees only what its rights allow", async () => {
+    const few = await newPage(browser);
+    await few.goto(nodes[0].url);
+    await few.locator("#user").fill("zoë");
+    await logIn(few, "few");
+    const names = (await searchKeys(few, {})).filter((name) => name !== "shop:café");
+    assert.deepEqual(names, ["shop:cart:1", "shop:cart:2"]);
+    assert.deepEqual(await searchKeys(few, { contains: "crème" }), []);
+    for (const path of ["keys/value?name=shop:rank", "keys/value?name=shop:café", "clients"]) {
+      assert.equal(await few.evaluate(async (path) => (await fetch(`v1/${path}`)).status, path), 403, path);
+      assert.equal((await fetch(`${nodes[0].url}v1/${path}`)).status, 401, path);
+    }
+    await few.close();
+  });
+}
+
 async function newPage(browser) {
   const page = await browser.newPage({ viewport: { width: 1360, height: 900 }, colorScheme: "light" });
   page.setDefaultTimeout(LIMIT_MS);
@@ -163,6 +257,7 @@ async function test(browser) {
     for (const { id } of nodes) await showsNode(page, id, /Ready.*west-.* of 256 MB/);
     assert(await page.locator("#nodes").isVisible());
   });
+  await testKeys(browser, page);
   await check("a hostile key stays text", async () => {
     runClient(nodes[0], () => Array(20).fill(["GET", HOSTILE_KEY]));
     await page.locator("#hot-keys").getByText(HOSTILE_KEY).waitFor();
@@ -249,6 +344,9 @@ async function takeScreenshots(browser) {
   const { y, height } = await page.locator("#shards").boundingBox();
   const clip = { x: 0, y: 0, width: page.viewportSize().width, height: y + height + 13 };
   await page.screenshot({ path: path("light"), fullPage: true, clip });
+  await page.getByRole("button", { name: "Search", exact: true }).click();
+  await shows(page, "#keys-note", /keys with/);
+  await page.locator("#keys").screenshot({ path: path("keys") });
   await page.emulateMedia({ colorScheme: "dark" });
   await timeUntilDown(page, nodes[2], "SIGKILL");
   // The plots should also show the time after the failure.

@@ -73,6 +73,7 @@ mod operations;
 #[doc(hidden)]
 pub mod peers;
 mod program;
+mod readable;
 mod resident;
 // Deprecated for other crates.
 #[doc(hidden)]

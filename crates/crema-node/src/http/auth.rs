@@ -30,6 +30,8 @@ use tokio::sync::Semaphore;
 
 pub(super) const LOGIN_PATH: &str = "/v1/login";
 const COOKIE_AGE: Duration = Duration::from_secs(7 * 24 * 3600);
+/// Of a user in an event.
+const MAX_NAME_BYTES: usize = 64;
 /// Held replies count as requests, so they must leave room for others. Further wrong passwords get their reply at once.
 const MAX_HELD: usize = MAX_REQUESTS / 2;
 
@@ -38,6 +40,19 @@ const MAX_HELD: usize = MAX_REQUESTS / 2;
 pub(crate) struct Caller {
     pub ip: IpAddr,
     pub uses_tls: bool,
+}
+
+/// Each request that has passed [`authenticate`] has this. It displays as the subject of an event.
+#[derive(Clone, Debug)]
+pub(crate) struct Operator {
+    ip: IpAddr,
+    pub user: Arc<User>,
+}
+
+impl std::fmt::Display for Operator {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "An operator at {} (user {})", self.ip, crate::readable::readable(&self.user.name, MAX_NAME_BYTES))
+    }
 }
 
 #[derive(Clone, Debug, Default)]
@@ -169,10 +184,11 @@ pub(super) async fn authenticate(
     request: Request,
     next: Next,
 ) -> Response {
-    let (head, body) = request.into_parts();
+    let (mut head, body) = request.into_parts();
     let needed = needed_commands(&head.method, head.uri.path());
     let refusal = match auth.user_of(caller, &head, needed).await {
         Ok(user) => {
+            head.extensions.insert(Operator { ip: caller.ip, user: user.clone() });
             // Any website can send a request without a password.
             let of_site =
                 auth.sites.refusal(head.uri.path(), &head.headers, caller.uses_tls).filter(|_| user.is_open());

@@ -1,7 +1,7 @@
 //! Handlers of the HTTP API. Only the POST paths change something.
 
 use crate::driver::Recover;
-use crate::http::auth::{self, Auth, Caller};
+use crate::http::auth::{self, Auth, Operator};
 use crate::http::bodies::{
     ChangeBody, FinalizeBody, RecoverBody, RecoverRequestBody, moves_body, shards_body, upgrade_body, voters_body,
 };
@@ -87,6 +87,7 @@ pub(crate) fn is_health(path: &str) -> bool {
 pub(crate) fn router(source: Arc<dyn AdminSource>, auth: Auth) -> Router {
     Router::new()
         .merge(live::data())
+        .merge(super::browse::routes())
         .route("/metrics", get(metrics))
         .route("/v1/status", get(|State(source): Source| async move { Json(status_body(&*source)) }))
         .route("/v1/members", get(|State(source): Source| async move { Json(members_body(&*source)) }))
@@ -127,7 +128,7 @@ pub(crate) fn router(source: Arc<dyn AdminSource>, auth: Auth) -> Router {
 
 pub(crate) async fn change(
     State(source): Source,
-    Extension(caller): Extension<Caller>,
+    Extension(operator): Extension<Operator>,
     Json(body): Json<ChangeBody>,
 ) -> Response {
     let Some(nodes) = body.nodes.clone().xor(body.node_id.map(|node| vec![node])) else {
@@ -143,7 +144,7 @@ pub(crate) async fn change(
     match source.change_voters(nodes.iter().copied().map(NodeId).collect(), body.approved).await {
         Ok(()) => {
             let verb = if body.approved { "added" } else { "removed" };
-            source.operator_change(format!("An operator at {} {verb} the voters {nodes:?}.", caller.ip));
+            source.operator_change(format!("{operator} {verb} the voters {nodes:?}."));
             Json(body).into_response()
         }
         Err(e @ (VoterError::Refused(_) | VoterError::NotNow(_) | VoterError::NotJoined(_))) => {
@@ -157,12 +158,12 @@ pub(crate) async fn change(
 /// Finalises the newest version that all nodes know.
 async fn finalize(
     State(source): Source,
-    Extension(caller): Extension<Caller>,
+    Extension(operator): Extension<Operator>,
     Json(FinalizeBody {}): Json<FinalizeBody>,
 ) -> Response {
     match upgrade::finalize(|| source.view(), |version| source.finalize(version)).await {
         Ok(version) => {
-            source.operator_change(format!("An operator at {} finalised version {version} of the cluster.", caller.ip));
+            source.operator_change(format!("{operator} finalised version {version} of the cluster."));
             Json(upgrade_body(&source.view())).into_response()
         }
         Err(error @ Unfinalised::NoCluster) => reason_503(error.to_string()),
@@ -185,17 +186,14 @@ pub(crate) const RECOVER_TIMEOUT: Duration = Duration::from_secs(40);
 
 pub(crate) async fn recover(
     State(source): Source,
-    Extension(caller): Extension<Caller>,
+    Extension(operator): Extension<Operator>,
     Json(request): Json<RecoverRequestBody>,
 ) -> Response {
     if request.stopped.len() > MAX_STOPPED {
         return refuse(StatusCode::BAD_REQUEST, format!("the request must contain at most {MAX_STOPPED} nodes"));
     }
     if request.accept_data_loss {
-        source.operator_change(format!(
-            "An operator at {} started a recovery, and accepted the loss of data.",
-            caller.ip
-        ));
+        source.operator_change(format!("{operator} started a recovery, and accepted the loss of data."));
     }
     let stopped = request.stopped.into_iter().map(NodeId).collect();
     match source.recover(Recover { accept_data_loss: request.accept_data_loss, stopped }).await {

@@ -22,10 +22,11 @@ const MAX_AGE: Duration = Duration::from_secs(3);
 const RECONNECT_AFTER: Duration = Duration::from_millis(250);
 
 /// Path, type and content.
-const FILES: [(&str, &str, &str); 4] = [
+const FILES: [(&str, &str, &str); 5] = [
     ("/", "text/html; charset=utf-8", include_str!("page/index.html")),
     ("/page.css", "text/css; charset=utf-8", include_str!("page/page.css")),
     ("/page.js", "text/javascript; charset=utf-8", include_str!("page/page.js")),
+    ("/browse.js", "text/javascript; charset=utf-8", include_str!("page/browse.js")),
     ("/icon.svg", "image/svg+xml", include_str!("page/icon.svg")),
 ];
 

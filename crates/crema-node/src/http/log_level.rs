@@ -1,6 +1,6 @@
 //! `/v1/log`: shows and changes the log level of this process.
 
-use crate::http::auth::Caller;
+use crate::http::auth::Operator;
 use crate::http::source::Source;
 use crate::http::{reason_400, refuse};
 use axum::extract::State;
@@ -44,12 +44,12 @@ pub(crate) async fn show(State(source): Source) -> Response {
 
 pub(crate) async fn change(
     State(source): Source,
-    Extension(Caller { ip, .. }): Extension<Caller>,
+    Extension(operator): Extension<Operator>,
     Json(LogRequestBody { level }): Json<LogRequestBody>,
 ) -> Response {
     let Some(log) = LOG_LEVEL.get() else { return embedded() };
     let node = source.facts().node;
-    let text = |old: &str| format!("An operator at {ip} changed the log level of node {node} from {old} to {level}.");
+    let text = |old: &str| format!("{operator} changed the log level of node {node} from {old} to {level}.");
     match log.set(&level, &|old| source.operator_change(text(old))) {
         Ok(()) => Json(LogBody { node_id: node.0, level }).into_response(),
         Err(reason) => reason_400(reason),

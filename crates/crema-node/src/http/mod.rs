@@ -2,6 +2,7 @@
 
 pub(crate) mod auth;
 pub(crate) mod bodies;
+pub(crate) mod browse;
 pub(crate) mod client;
 pub(crate) mod handlers;
 mod live;

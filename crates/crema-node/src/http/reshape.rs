@@ -1,6 +1,6 @@
 //! The routes that split and merge shards. Each answers 200 when the change is done, and 202 while it goes on.
 
-use super::auth::Caller;
+use super::auth::Operator;
 use super::source::Source;
 use super::{reason_503, refuse};
 use crate::driver::reshape::{Decided, Unchanged, child_at, middle};
@@ -71,13 +71,13 @@ pub(crate) struct CountBody {
 /// `what` follows "An operator". `body` gets whether the change is done.
 async fn ask<B: Serialize>(
     State(source): &Source,
-    caller: &Caller,
+    operator: &Operator,
     (change, what): (Change, String),
     body: impl FnOnce(bool) -> B,
 ) -> Response {
     match source.reshape(change).await {
         Ok(decided) => {
-            source.operator_change(format!("An operator at {} {what}.", caller.ip));
+            source.operator_change(format!("{operator} {what}."));
             let is_done = decided == Decided::Done;
             (if is_done { StatusCode::OK } else { StatusCode::ACCEPTED }, Json(body(is_done))).into_response()
         }
@@ -89,7 +89,7 @@ async fn ask<B: Serialize>(
 
 pub(super) async fn split(
     source: Source,
-    Extension(caller): Extension<Caller>,
+    Extension(operator): Extension<Operator>,
     Json(SplitRequestBody { shard, at }): Json<SplitRequestBody>,
 ) -> Response {
     let view = source.view();
@@ -100,12 +100,12 @@ pub(super) async fn split(
         let new_shard = child_at(&view, at).map_or(view.lineage.ids(), |child| child.0);
         SplitBody { shard, new_shard, first_slot: at.0, last_slot, done }
     };
-    ask(&source, &caller, (Change::Split(ShardId(shard), at), format!("asked to split shard {shard}")), body).await
+    ask(&source, &operator, (Change::Split(ShardId(shard), at), format!("asked to split shard {shard}")), body).await
 }
 
 pub(super) async fn merge(
     source: Source,
-    Extension(caller): Extension<Caller>,
+    Extension(operator): Extension<Operator>,
     Json(MergeRequestBody { shards }): Json<MergeRequestBody>,
 ) -> Response {
     let view = source.view();
@@ -113,13 +113,13 @@ pub(super) async fn merge(
     let range = |shard| view.shard(shard).map(|route| route.range).unwrap_or_default();
     let (first_slot, last_slot) = (range(left).start, range(right).end.saturating_sub(1));
     let body = |done| MergeBody { shard: left.0, absorbed: right.0, first_slot, last_slot, done };
-    ask(&source, &caller, (Change::Merge(left, right), format!("asked to merge the shards {left} and {right}")), body)
+    ask(&source, &operator, (Change::Merge(left, right), format!("asked to merge the shards {left} and {right}")), body)
         .await
 }
 
 pub(super) async fn set_count(
     source: Source,
-    Extension(caller): Extension<Caller>,
+    Extension(operator): Extension<Operator>,
     Json(CountRequestBody { count, auto }): Json<CountRequestBody>,
 ) -> Response {
     let (goal, what) = match (count, auto) {
@@ -129,5 +129,5 @@ pub(super) async fn set_count(
         _ => return refuse(StatusCode::BAD_REQUEST, "send either `count` or `auto`".to_owned()),
     };
     let body = |done| CountBody { shards: source.view().shards.len() as u32, done };
-    ask(&source, &caller, (Change::Aim(goal), what), body).await
+    ask(&source, &operator, (Change::Aim(goal), what), body).await
 }

@@ -12,9 +12,9 @@ use crate::observe::key_counts::{count_keys, sum_of_counts};
 use crate::observe::overview::{CrossShardLoad, CrossShardScriptRow, Event, EventKind, Point, Process, ShardLoad};
 use crate::observe::problems::{self, Finding, Problems, counted, is_live};
 use crate::observe::report::{Appendix, Report, types_led};
+use crate::readable::readable;
 use crate::resident;
 use crate::resp::FrontConfig;
-use crate::resp::shared::diagnostics::printable;
 use crate::resp::shared::stats::Counts;
 use crema_core::script_job::CrossShardScript;
 use crema_core::state_machine::Removed;
@@ -91,7 +91,7 @@ pub(super) async fn observe(
 }
 
 fn row_of_script(CrossShardScript { name, key, calls }: &CrossShardScript) -> CrossShardScriptRow {
-    CrossShardScriptRow { script: printable(name, name.len()), key: printable(key, key.len()), calls: *calls }
+    CrossShardScriptRow { script: readable(name, name.len()), key: readable(key, key.len()), calls: *calls }
 }
 
 fn reports_of_others(status: &HostStatus, view: &RoutingView, now: Now) -> impl Iterator<Item = (NodeId, Report)> {

@@ -4,6 +4,7 @@ use super::fields::{accepted, returned};
 use super::pin::pin;
 use crate::http::auth::{Auth, LoginBody};
 use crate::http::bodies::*;
+use crate::http::browse::{clients, keys};
 use crate::http::handlers::router;
 use crate::http::log_level::{LOG_LEVEL, LogBody, LogLevel, LogRequestBody};
 use crate::http::reshape::*;
@@ -36,6 +37,16 @@ async fn routes_and_their_fields_only_grow() {
             }
         }
     }
+    // They need a real node.
+    let of_page = [
+        ("keys", accepted::<keys::KeysBody>()),
+        ("keys/prefixes", accepted::<keys::PrefixesBody>()),
+        ("keys/value", accepted::<keys::ValueBody>()),
+        ("clients", accepted::<clients::ClientsBody>()),
+    ];
+    lines.extend(
+        of_page.iter().flat_map(|(path, fields)| fields.iter().map(move |field| format!("GET /v1/{path} 200{field}"))),
+    );
     pin("routes", lines).unwrap();
 }
 

@@ -2,6 +2,8 @@
 //
 // Keys and commands come from clients, so data only ever becomes text nodes and attribute values, never markup.
 
+import { startBrowsing } from "./browse.js";
+
 /** A node sends an overview each second. After this time without one, the health is unknown. */
 const SILENCE_MS = 3000;
 /** A connection that is silent for this time is replaced. */
@@ -822,6 +824,7 @@ async function follow() {
 
 function showLogin() {
   document.title = "Log in · Crema";
+  forgetKeys();
   show($("source"));
   $("main").hidden = true;
   $("login").hidden = false;
@@ -880,4 +883,5 @@ $("map").onpointermove = $("map").onpointerdown = $("map").onpointerleave = onMa
 $("map").onkeydown = onMapKey;
 $("legend").onclick = onLegendClick;
 $("login").onsubmit = logIn;
+const forgetKeys = startBrowsing({ $, html, show, table, empty, bar, bytes, whole, age, reasonOf });
 follow();

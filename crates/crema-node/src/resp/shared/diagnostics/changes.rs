@@ -1,7 +1,8 @@
 //! Logs the commands that affect all clients, with their sender. The outcome is not known yet at that time.
 
-use super::{printable, spelled};
+use super::spelled;
 use crate::clock;
+use crate::readable::readable;
 use crate::resp::shared::ClientInfo;
 use crema_core::command::Command;
 use crema_core::{MonoTime, NodeId};
@@ -25,12 +26,12 @@ impl Changes {
         let (row, args, db) = (command.row, command.args, command.caller.db);
         let details = match row.name {
             "flushdb" => format!(" for database {db}"),
-            "acl|setuser" => format!(" {}", printable(args.get(2), MAX_ARG_BYTES)),
+            "acl|setuser" => format!(" {}", readable(args.get(2), MAX_ARG_BYTES)),
             "acl|deluser" | "acl|unset" | "config|set" | "config|unset" | "client|kill" | "client|pause"
             | "function|delete" => {
                 let word = |i: usize| match args.get(i - 1).eq_ignore_ascii_case(b"requirepass") {
                     true => " (redacted)".to_owned(),
-                    false => format!(" {}", printable(args.get(i), MAX_ARG_BYTES)),
+                    false => format!(" {}", readable(args.get(i), MAX_ARG_BYTES)),
                 };
                 (2..args.len()).take(MAX_ARGS).map(word).collect()
             }
@@ -42,7 +43,9 @@ impl Changes {
             "flushall" => String::new(),
             name => self.allow(name, clock::mono())?,
         };
-        let sender = client.map_or("A script".to_owned(), |client| format!("Client {}", client.peer));
+        let of_client =
+            |client: &ClientInfo| format!("Client {} (user {})", client.peer, readable(&client.user(), MAX_ARG_BYTES));
+        let sender = client.map_or("A script".to_owned(), of_client);
         Some(format!("{sender} sent {}{details} to node {node}.{note}", spelled(row.name)))
     }
 

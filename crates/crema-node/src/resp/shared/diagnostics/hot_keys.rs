@@ -3,8 +3,8 @@
 //! Each command is in the sample with a probability of `2^-shift`, and then counts `2^shift` times. `shift` follows the
 //! load, so the cost does not grow with it. After each second, only the most frequent keys are kept.
 
-use super::printable;
 use crate::observe::overview::HotKey;
+use crate::readable::readable;
 use bytes::BytesMut;
 use crema_core::command::{Args, parse_i64};
 use crema_core::resp::encode::{self, Proto};
@@ -101,7 +101,7 @@ impl HotKeys {
         let hash = hash_of(db, key);
         let mut seconds = self.seconds.lock().expect("no panic while held");
         let second = self.advance(&mut seconds, now);
-        let new = || Counted { db, slot: slot_of(db, key).0, shown: printable(key, KEY_BYTES), samples: 0, uses: 0 };
+        let new = || Counted { db, slot: slot_of(db, key).0, shown: readable(key, KEY_BYTES), samples: 0, uses: 0 };
         let counted = second.keys.entry(hash).or_insert_with(new);
         counted.samples += 1;
         counted.uses += uses;

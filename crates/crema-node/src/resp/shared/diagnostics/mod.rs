@@ -19,7 +19,7 @@ pub(crate) struct Diagnostics {
 }
 
 /// The first `most` bytes, with the escapes of `redis-cli`.
-pub(crate) fn printable(bytes: &[u8], most: usize) -> String {
+fn printable(bytes: &[u8], most: usize) -> String {
     let mut text = String::new();
     for byte in bytes.iter().take(most) {
         match byte {

@@ -1,8 +1,9 @@
 //! SLOWLOG. An entry has the name and the first key of its command, and so never a value or a password.
 
-use super::{more, printable, spelled};
+use super::{more, spelled};
 use crate::clock;
 use crate::observe::overview::SlowCommand;
+use crate::readable::readable;
 use crate::resp::shared::ClientInfo;
 use bytes::BytesMut;
 use crema_core::command::{Args, parse_i64};
@@ -138,7 +139,7 @@ impl SlowLog {
 
     pub(crate) fn for_report(&self, node: NodeId) -> Vec<SlowCommand> {
         let row = |entry: Entry| {
-            let key = entry.summary.key.map(|key| format!(" {}", printable(&key.shown(), usize::MAX)));
+            let key = entry.summary.key.map(|key| format!(" {}", readable(&key.shown(), usize::MAX)));
             SlowCommand {
                 at_ms: entry.at.0,
                 node_id: node.0,
