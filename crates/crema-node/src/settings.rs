@@ -56,6 +56,10 @@ macro_rules! settings { ($define:ident) => { $define! {
     /// Joins an existing cluster, and never creates one.
     join: bool = false { CLUSTER, env = "CREMA_JOIN", flag = "BOOL", alone = "true", after = initial_members };
 
+    /// Name or IP address of this machine. It gives each address below that is not set, with its usual port.
+    /// With a name, the node listens on 0.0.0.0, and the name is its advertise_host.
+    node_host: Option<String> { ADDRESSES, env = "CREMA_NODE_HOST", flag = "HOST" };
+
     /// Address for gossip with other nodes, TCP.
     gossip_addr: SocketAddr = "127.0.0.1:8001" { ADDRESSES, env = "CREMA_GOSSIP_ADDR", flag = "IP:PORT" };
 

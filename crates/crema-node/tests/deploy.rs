@@ -2,7 +2,6 @@
 //! network.
 
 use clap::Parser;
-use confique::{Config as _, Layer as _};
 use crema_node::cli::config::{Config, ConfigLayer, Settings, sample};
 use crema_node::cli::{Cli, Command};
 use std::collections::{BTreeMap, BTreeSet};
@@ -86,8 +85,7 @@ fn settings(environment: &Environment) -> (Config, Settings) {
     }
     let cli = Cli::try_parse_from(&words).unwrap_or_else(|e| panic!("{words:?}: {e}"));
     let Command::Start(start) = cli.command else { panic!("it is `start`") };
-    let layer = start.settings.with_fallback(ConfigLayer::default_values());
-    let config = Config::from_layer(layer).expect("complete");
+    let config = start.load().expect("complete");
     let settings = config.resolve().unwrap_or_else(|e| panic!("{words:?}: {e}"));
     (config, settings)
 }
@@ -318,12 +316,12 @@ fn the_unit_and_its_configuration_agree() {
     assert_eq!(start.config.as_deref(), Some(Path::new("/etc/crema/crema.toml")));
 
     let layer: ConfigLayer = toml::from_str(&text("systemd/crema.toml")).expect("only known keys");
-    let config = Config::from_layer(layer.with_fallback(ConfigLayer::default_values())).expect("complete");
+    let config = Config::load(layer, None).expect("complete");
     assert!(config.initial_members.contains(&config.node_id) && !config.insecure);
     assert_eq!(config.seeds.len(), config.initial_members.len());
     assert_eq!(config.seeds[0], config.gossip_addr.to_string());
     let state = Path::new("/var/lib").join(value("StateDirectory"));
-    assert!(config.data_dir.as_ref().expect("on disk").starts_with(state), "all else is read-only");
+    assert!(config.data_dir.as_ref().expect("on disk").starts_with(state), "systemd creates it");
     let killed_after_s = value("TimeoutStopSec").strip_suffix('s').expect("seconds").parse().expect("a number");
     expect_time_to_stop(&config, 0, killed_after_s);
     let files: usize = value("LimitNOFILE").parse().expect("a number");

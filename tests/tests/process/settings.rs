@@ -2,8 +2,9 @@
 
 use crate::{NO_DEADLINE, REPLY, client, dialogue, expect_exit, shown, until_reply_has};
 use crema_tests::process::cluster::{self, Cluster};
+use crema_tests::process::ports::{self, Use};
 use crema_tests::process::resp::Value;
-use crema_tests::process::{Keeps, Scratch, binary, turn};
+use crema_tests::process::{Keeps, Process, Scratch, binary, turn};
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
@@ -163,4 +164,43 @@ fn each_node_describes_the_whole_cluster_also_to_scripts() {
         matches!((&hot, &cold, &absent), (Value::Int(10..), Value::Int(0), Value::Nil)),
         "{hot:?} {cold:?} {absent:?}"
     );
+}
+
+#[test]
+fn each_command_finds_address_password_and_authority_in_the_file_of_a_node() {
+    let _turn = turn().unwrap();
+    let (scratch, block) = (Scratch::new().unwrap(), ports::reserve().unwrap());
+    let uses = [
+        ("gossip", Use::Gossip),
+        ("raft", Use::Raft),
+        ("redis", Use::Redis),
+        ("redis_cluster", Use::RedisCluster),
+        ("http", Use::Http),
+    ];
+    let addrs = String::from_iter(uses.map(|(name, purpose)| format!("{name}_addr = '{}'\n", block.addr(1, purpose))));
+    let settings =
+        addrs + "cluster = 'shop'\nrequire_tls = true\nrequirepass_file = 'password'\ncluster_key_file = 'key'";
+    for (name, text) in
+        [("c.toml", &settings[..]), ("password", "p"), ("key", &"00112233445566778899aabbccddeeff".repeat(2))]
+    {
+        std::fs::write(scratch.path().join(name), text).unwrap();
+    }
+    let words = |line: &str| Vec::from_iter(format!("{line} --config c.toml").split(' ').map(str::to_owned));
+    let _node = Process::spawn("node", &scratch, &words("start --stop-with-stdin")).unwrap();
+    for (line, code, text) in [
+        ("probe ready --wait", 0, "ready"),
+        ("status", 0, "shop"),
+        ("voters list", 0, "yes"),
+        ("shards set-count 2 --wait", 0, "2"),
+        ("backup b.rdb", 0, "Wrote"),
+        ("ca", 0, "BEGIN CERTIFICATE"),
+        ("members --requirepass-file key", 1, "password is wrong"),
+    ] {
+        let (status, out, err) = cluster::run(&line[..2], &scratch, &words(line)).unwrap();
+        expect_exit(status, code, &err);
+        assert!(out.contains(text) || err.contains(text), "{line}: {out}{err}");
+    }
+    std::fs::remove_file(scratch.path().join("c.toml")).unwrap();
+    let (status, _, err) = cluster::run("absent", &scratch, &words("status")).unwrap();
+    expect_exit(status, 2, &err);
 }

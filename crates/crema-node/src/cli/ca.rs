@@ -5,7 +5,7 @@ use crate::cli::text::say;
 use crate::net::credentials::read_keys;
 use clap::Args;
 use crema_gossip::secure::clients::authorities_pem;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// Flags of `crema ca`.
 #[derive(Clone, Debug, Args)]
@@ -17,10 +17,17 @@ pub struct CaArgs {
     /// Name of the cluster.
     #[arg(long, value_name = "NAME", env = "CREMA_CLUSTER", default_value = "crema")]
     pub cluster: String,
+    /// The file of a node. Its settings are the defaults of the other flags.
+    #[arg(id = "node_config", long = "config", value_name = "FILE", env = "CREMA_CONFIG")]
+    pub config: Option<PathBuf>,
 }
 
 pub(super) fn ca(args: &CaArgs) -> Result<(), CliError> {
-    let keys = read_keys(&args.cluster_key_file).map_err(CliError::Usage)?;
-    say(authorities_pem(&args.cluster, &keys).map_err(|e| CliError::Usage(e.to_string()))?.trim_end());
+    say(authorities(&args.cluster, &args.cluster_key_file)?.trim_end());
     Ok(())
+}
+
+/// In PEM.
+pub(super) fn authorities(cluster: &str, key_file: &Path) -> Result<String, CliError> {
+    authorities_pem(cluster, &read_keys(key_file).map_err(CliError::Usage)?).map_err(|e| CliError::Usage(e.to_string()))
 }

@@ -33,7 +33,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::fmt;
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
@@ -154,7 +154,7 @@ impl Config {
         if layer.shards.is_none() && *layer.auto_shards.get_or_insert(true) {
             layer.shards = Some(one_shard_for_each(layer.initial_members.as_deref().unwrap_or_default()));
         }
-        let mut merged = layer.with_fallback(ConfigLayer::default_values());
+        let mut merged = with_defaults(layer)?;
         // A flag such as --seeds "a:1," has an empty item.
         [&mut merged.seeds, &mut merged.host_aliases, &mut merged.sentinel_masters]
             .into_iter()
@@ -162,6 +162,13 @@ impl Config {
             .for_each(|list| list.retain(|item| !item.is_empty()));
         set_node_id(&mut merged, &rustix::system::uname().nodename().to_string_lossy())?;
         Config::from_layer(merged).map_err(explain)
+    }
+
+    /// For a command that asks this node. It needs no node id, and its variables may have forms that no node takes.
+    pub(super) fn for_command(file: Option<&Path>) -> Result<Config, ConfigError> {
+        let of_file = file.map_or_else(|| Ok(ConfigLayer::empty()), read_file)?;
+        let layer = with_defaults(of_environment().unwrap_or_else(|_| ConfigLayer::empty()).with_fallback(of_file))?;
+        Config::from_layer(ConfigLayer { node_id: Some(0), ..layer }).map_err(explain)
     }
 
     /// Checks all settings, and reads the password and the cluster keys. Fails with the first mistake.
@@ -375,6 +382,27 @@ impl Config {
         }
         Ok(warnings)
     }
+}
+
+/// `node_host` changes those of the addresses.
+fn with_defaults(layer: ConfigLayer) -> Result<ConfigLayer, ConfigError> {
+    let mut defaults = ConfigLayer::default_values();
+    if let Some(host) = layer.node_host.as_deref().filter(|host| !host.eq_ignore_ascii_case("localhost")) {
+        let ip = host.trim_matches(['[', ']']).parse::<IpAddr>();
+        if ip.is_err() {
+            crate::node::config::check_advertise_host(host).or_else(|_| {
+                bad(format!("node_host {host:?} is not an IP address or host name: set it without a port"))
+            })?;
+            defaults.advertise_host = Some(host.to_owned());
+        }
+        let ip = ip.unwrap_or(Ipv4Addr::UNSPECIFIED.into());
+        let ConfigLayer { gossip_addr, raft_addr, redis_addr, redis_cluster_addr, http_addr, .. } = &mut defaults;
+        [gossip_addr, raft_addr, redis_addr, redis_cluster_addr, http_addr]
+            .into_iter()
+            .flatten()
+            .for_each(|addr| addr.set_ip(ip));
+    }
+    Ok(layer.with_fallback(defaults))
 }
 
 fn set_node_id(layer: &mut ConfigLayer, hostname: &str) -> Result<(), ConfigError> {

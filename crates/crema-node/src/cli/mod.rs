@@ -3,7 +3,7 @@
 /// Deprecated for other crates: use [`run`].
 pub use crate::cli::ask::{Ask, ask};
 use crate::cli::ca::CaArgs;
-use crate::cli::config::{LogFormat, Reads, StartArgs};
+use crate::cli::config::{Config, LogFormat, Reads, StartArgs};
 use crate::cli::locate::WhereArgs;
 use crate::cli::log_level::LogLevelArgs;
 use crate::cli::recover::RecoverArgs;
@@ -32,6 +32,7 @@ mod import;
 mod locate;
 mod log_level;
 pub(crate) mod logs;
+mod node_defaults;
 mod occupied;
 mod parent;
 mod probe;
@@ -191,6 +192,9 @@ pub struct HttpArgs {
     /// The user of this password, if it is not the user default.
     #[arg(long, value_name = "NAME", env = "CREMA_USER")]
     pub user: Option<String>,
+    /// The file of a node. Its settings are the defaults of the other flags.
+    #[arg(id = "node_config", long = "config", value_name = "FILE", env = "CREMA_CONFIG")]
+    pub config: Option<PathBuf>,
 }
 
 impl HttpArgs {
@@ -210,6 +214,12 @@ impl HttpArgs {
 
     fn tls(&self) -> Result<Arc<rustls::ClientConfig>, CliError> {
         let Some(path) = &self.ca_file else {
+            if let Ok(Config { cluster, cluster_key_file: Some(keys), tls_cert_file: None, .. }) =
+                Config::for_command(self.config.as_deref())
+            {
+                return client(ca::authorities(&cluster, &keys)?.as_bytes())
+                    .map_err(|e| CliError::Usage(e.to_string()));
+            }
             return Err(CliError::Usage(
                 "https:// needs --ca-file: `crema ca --cluster-key-file FILE` prints its content".to_owned(),
             ));
@@ -277,8 +287,9 @@ pub fn parse() -> Cli {
     // Before the first large allocations.
     allocator::allow_huge_pages(false);
     let words: Vec<OsString> = std::env::args_os().collect();
-    let matches = without_empty_variables(help::command()).try_get_matches_from(&words);
-    matches
+    node_defaults::apply(without_empty_variables(help::command()), &words)
+        .map_err(|error| clap::Error::raw(ErrorKind::InvalidValue, format!("{error}\n")))
+        .and_then(|command| command.try_get_matches_from(&words))
         .and_then(|matches| Cli::from_arg_matches(&matches))
         .unwrap_or_else(|error| with_advice(error, &words).exit())
 }
@@ -494,7 +505,7 @@ mod tests {
     }
 
     fn endpoint(http_addr: String) -> Result<AdminEndpoint, CliError> {
-        HttpArgs { http_addr, ca_file: None, requirepass_file: None, user: None }.endpoint()
+        HttpArgs { http_addr, ca_file: None, requirepass_file: None, user: None, config: None }.endpoint()
     }
 
     #[test]

@@ -3,6 +3,7 @@
 use crate::cli::CliError;
 use crate::cli::text::{plain, say};
 use crate::http::client::{AdminEndpoint, HttpError, http_get, is_host_and_port};
+use std::path::PathBuf;
 use std::time::Duration;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -22,6 +23,9 @@ pub struct ProbeArgs {
     /// Ask again until the check passes. For `stop`, it fails if the node does not answer any more.
     #[arg(long)]
     pub wait: bool,
+    /// The file of a node. Its settings are the defaults of the other flags.
+    #[arg(id = "node_config", long = "config", value_name = "FILE", env = "CREMA_CONFIG")]
+    pub config: Option<PathBuf>,
 }
 
 /// The health checks of a node.

@@ -53,7 +53,7 @@ fn embedded_nodes_keep_their_defaults() {
 /// The settings whose method has another name than `with_` and their own, without a unit.
 const OTHER_NAMES: &[(&str, &str)] = &[
     ("cluster", "with_cluster_name"),
-    ("node_id raft_addr", "new"),
+    ("node_id node_host raft_addr", "new"),
     ("initial_members", "with_seed_nodes"),
     ("seeds gossip_addr auto_add_voters auto_remove_voters", "with_memberlist"),
     ("unix_socket_mode", "with_unix_socket"),

@@ -63,6 +63,9 @@ pub(super) fn why_left_out(name: &str) -> Option<&'static str> {
 /// Data gets three quarters of `max_memory`, and some kinds of it take up to half as much again as in Redis.
 const MEMORY_FACTOR: u64 = 2;
 
+/// The systemd unit creates its parent.
+const PACKAGE_DIR: &str = "/var/lib/crema/data";
+
 struct Line {
     number: usize,
     /// In lower case.
@@ -111,6 +114,10 @@ impl Conf {
                 return Err("a later line replaces it".into());
             }
             ("dir", _) if !self.keeps_data() => return Err(left_out()),
+            // Only the user of Redis's package may write there.
+            ("dir", _) if value.starts_with("/var/lib/redis") || value.starts_with("/var/lib/valkey") => {
+                PACKAGE_DIR.into()
+            }
             // Redis's own files are there.
             ("dir", _) => std::path::Path::new(value).join("crema").display().to_string(),
             ("port" | "tls-port", _) if value.parse::<u16>().is_err() => return Err("it is not a port".into()),
@@ -169,6 +176,12 @@ impl Conf {
             (
                 self.keeps_data() && self.last("dir").is_none(),
                 "Redis saves its data to disk. Set data_dir for that.".into(),
+            ),
+            (
+                self.keeps_data(),
+                "The node starts EMPTY: it does not read dump.rdb or append-only files. Bring them with `crema import`.\n\
+                 # The user of the node must be allowed to write to data_dir."
+                    .into(),
             ),
         ];
         notes.into_iter().filter_map(|(holds, note)| holds.then_some(note)).collect()

@@ -49,6 +49,7 @@ fn the_sample_with_every_key_uncommented_loads_and_equals_the_defaults() {
                 [
                     "advertise_host",
                     "auto_shards",
+                    "node_host",
                     "max_memory",
                     "data_dir",
                     "state_dir",
@@ -337,4 +338,23 @@ fn tempdir(name: &str) -> PathBuf {
     let dir = std::env::temp_dir().join(format!("crema-config-{name}-{}", std::process::id()));
     std::fs::create_dir_all(&dir).expect("writable temporary directory");
     dir
+}
+
+#[test]
+fn one_host_gives_each_address_that_is_not_set() {
+    let addresses = |host: &str| {
+        let cli = Cli::parse_from(["crema", "--node-id=1", "--node-host", host, "--http-addr=127.0.0.1:1"]);
+        let config = Config::from_layer(with_defaults(cli.start.settings).map_err(|error| error.0)?).unwrap();
+        let all = config.addrs().map(|(_, addr)| addr.to_string()).chain(config.advertise_host.clone());
+        Ok::<_, String>(Vec::from_iter(all).join(" "))
+    };
+    for (host, ip, name) in [
+        ("10.0.0.1", "10.0.0.1", ""),
+        ("[fd00::1]", "[fd00::1]", ""),
+        ("localhost", "127.0.0.1", ""),
+        ("a.b", "0.0.0.0", " a.b"),
+    ] {
+        assert_eq!(addresses(host), Ok(format!("{ip}:8001 {ip}:9001 {ip}:6379 {ip}:7379 127.0.0.1:1{name}")));
+    }
+    assert!(addresses("10.0.0.1:6379").unwrap_err().contains("without a port"));
 }

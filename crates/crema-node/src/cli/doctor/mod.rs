@@ -160,6 +160,7 @@ fn endpoint(args: &DoctorArgs, addr: &str, requirepass_file: Option<PathBuf>) ->
         http_addr: addr.to_owned(),
         ca_file: args.ca_file.clone(),
         requirepass_file,
+        config: args.node.config.clone(),
     }
     .endpoint()
 }

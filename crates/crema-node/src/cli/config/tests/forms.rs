@@ -172,6 +172,8 @@ fn a_file_of_redis_becomes_a_valid_file_that_explains_the_rest() {
     let explained = file.lines().filter_map(|line| line.strip_prefix("# Line ")?.split(',').next());
     assert_eq!(Vec::from_iter(explained), ["4", "8", "9", "10", "15", "16", "17"]);
     assert!(file.contains("# max_memory is twice maxmemory"), "{file}");
+    assert!(file.contains("starts EMPTY") && file.contains("`crema import`"), "{file}");
+    assert!(redis::convert("dir /var/lib/redis").unwrap().contains("data_dir = \"/var/lib/crema/data\""));
     assert!(file.contains("NO PASSWORD") && !file.contains("s3cret"), "{file}");
 
     let in_memory = redis::convert("dir /data\nsave \"\"\nport 0\ntls-port 6380\nbind *").unwrap();
