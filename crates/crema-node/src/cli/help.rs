@@ -60,6 +60,8 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("Move all replicas away from node 2", "crema voters remove 2 --wait"),
     ("Check that all nodes run the new program", "crema upgrade status"),
     ("Use the new version", "crema upgrade finalize"),
+    ("Before a script finalises", "crema upgrade wait"),
+    ("Go to three voters, from any number", "crema voters set 1 2 3 --wait"),
     ("Back up the cluster while clients write", "crema backup today.rdb"),
     ("See whether a file fits, and change nothing", "crema import dump.rdb --check"),
     ("Import it, and compare each key afterwards", "crema import dump.rdb --verify"),

@@ -35,6 +35,7 @@ pub(crate) mod logs;
 mod node_defaults;
 mod occupied;
 mod parent;
+mod patience;
 mod probe;
 pub(crate) mod recover;
 mod reload;

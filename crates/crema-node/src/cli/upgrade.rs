@@ -8,6 +8,7 @@ use crate::http::client::http_request;
 use crate::observe::upgrade::next_step;
 use clap::Subcommand;
 use comfy_table::Cell;
+use crema_core::version::CLUSTER_VERSION;
 use std::time::Duration;
 
 /// Longer than the timeout in the node.
@@ -22,17 +23,35 @@ pub enum UpgradeCommand {
     /// Use the newest version that all nodes know. From then on, clients can use its new commands, and no node can go back
     /// to an older program.
     Finalize(AskArgs),
+    /// Wait up to an hour until all nodes know the version of this program. Changes nothing.
+    Wait(AskArgs),
 }
 
 pub(crate) fn upgrade(command: &UpgradeCommand) -> Result<(), CliError> {
     let (args, body) = match command {
-        UpgradeCommand::Status(args) => (args, None),
+        UpgradeCommand::Status(args) | UpgradeCommand::Wait(args) => (args, None),
         UpgradeCommand::Finalize(args) => (args, Some("{}")),
     };
-    let answer = http_request(&args.at.endpoint()?, "/v1/upgrade", body, MAX_ANSWER_BYTES, TIMEOUT)?;
-    let (upgrade, text): (UpgradeBody, _) = read(&args.at.http_addr, answer)?;
+    let endpoint = args.at.endpoint()?;
+    let ask = || {
+        read::<UpgradeBody>(
+            &args.at.http_addr,
+            http_request(&endpoint, "/v1/upgrade", body, MAX_ANSWER_BYTES, TIMEOUT)?,
+        )
+    };
+    let (upgrade, text) = match command {
+        UpgradeCommand::Wait(_) => {
+            super::patience::repeat(|| ask().and_then(|answer| has_rolled(&answer.0).map(|()| answer)))?
+        }
+        _ => ask()?,
+    };
     say(if args.json { text.trim_end().to_owned() } else { show(&upgrade) });
     Ok(())
+}
+
+fn has_rolled(upgrade: &UpgradeBody) -> Result<(), CliError> {
+    let why = || CliError::Failed(format!("not all nodes know version {CLUSTER_VERSION}"));
+    (upgrade.known_by_all >= CLUSTER_VERSION).then_some(()).ok_or_else(why)
 }
 
 fn show(upgrade: &UpgradeBody) -> String {

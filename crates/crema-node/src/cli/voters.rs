@@ -35,6 +35,19 @@ pub enum VotersCommand {
     /// will return: start it again, and it keeps its replicas. If a shard would lose its majority, nothing is
     /// changed. A removed node continues as a gateway until you stop it.
     Remove(RemoveArgs),
+    /// Make exactly these nodes the voters. With --wait, it also waits up to an hour for nodes that have not joined.
+    Set(SetArgs),
+}
+
+/// Flags of `crema voters set`.
+#[derive(Clone, Debug, Args)]
+pub struct SetArgs {
+    /// The flags that `add` has too.
+    #[command(flatten)]
+    pub change: ChangeArgs,
+    /// Only remove the other voters, and add none.
+    #[arg(long)]
+    pub remove_only: bool,
 }
 
 /// Flags of `crema voters add` and `remove`.
@@ -86,6 +99,11 @@ pub fn voters(command: &VotersCommand) -> Result<(), CliError> {
             Ok(())
         }
         VotersCommand::Add(args) => change_all(&args.at.endpoint()?, args, true, None),
+        VotersCommand::Set(args) if args.change.wait => {
+            let endpoint = args.change.at.endpoint()?;
+            super::patience::repeat(|| set(&endpoint, args).and_then(|()| watch(&endpoint)))
+        }
+        VotersCommand::Set(args) => set(&args.change.at.endpoint()?, args),
         VotersCommand::Remove(args) => {
             let endpoint = args.change.at.endpoint()?;
             let shortage = shortage(&endpoint, &args.change.nodes)?;
@@ -97,6 +115,28 @@ pub fn voters(command: &VotersCommand) -> Result<(), CliError> {
             change_all(&endpoint, &args.change, false, shortage)
         }
     }
+}
+
+fn set(endpoint: &AdminEndpoint, SetArgs { change, remove_only }: &SetArgs) -> Result<(), CliError> {
+    // A node that has just started can have an outdated table.
+    super::ask::fetch(endpoint, "/servez")?;
+    let (voters, _): (Vec<VoterBody>, _) = read(&endpoint.addr, http_get(endpoint, "/v1/voters", MAX_ANSWER_BYTES)?)?;
+    let voters = Vec::from_iter(voters.iter().map(|voter| voter.node_id));
+    let without = |all: &[u64], some: &[u64]| Vec::from_iter(all.iter().copied().filter(|node| !some.contains(node)));
+    let apply = |nodes: Vec<u64>, approved| match nodes.is_empty() {
+        true => Ok(()),
+        false => change_all(endpoint, &ChangeArgs { nodes, at: change.at.clone(), wait: false }, approved, None),
+    };
+    if !remove_only {
+        apply(without(&change.nodes, &voters), true)?;
+    }
+    let others = without(&voters, &change.nodes);
+    if let Some(why) = shortage(endpoint, &others)? {
+        return Err(CliError::Usage(format!(
+            "no voter was removed: {why}. Name more nodes, or use `crema voters remove --yes`"
+        )));
+    }
+    apply(others, false)
 }
 
 fn change_all(
