@@ -104,7 +104,7 @@ fn every_file_parses_and_every_variable_exists() {
     let files = files();
     assert!(files.iter().filter(|name| name.ends_with(".yaml")).count() >= 7, "{files:?}");
     for name in files {
-        if name.ends_with(".yaml") {
+        if name.ends_with(".yaml") && !name.contains("/templates/") {
             assert!(!documents(&name).is_empty(), "{name} is empty");
         }
         let of_build = match name.as_str() {
@@ -228,9 +228,8 @@ fn pods_and_services_agree() {
         let mount = mount(path);
         assert_eq!((&mount["name"], mount["readOnly"].as_bool()), (&secret["name"], Some(true)));
         assert!(mount["subPath"].is_badvalue(), "a file with a subPath does not change with the Secret");
-        let items = list(&secret["secret"]["items"]);
-        assert!(items.iter().any(|i| path.ends_with(string(&i["path"]))), "{variable}");
     }
+    assert!(mount(Path::new("/tmp"))["readOnly"].is_badvalue(), "an import writes there");
     assert_eq!(container["securityContext"]["readOnlyRootFilesystem"].as_bool(), Some(true));
     assert_eq!(pod["securityContext"]["runAsNonRoot"].as_bool(), Some(true));
     // Otherwise, a Service named `crema` adds variables that start with `CREMA_`.
@@ -243,6 +242,7 @@ fn pods_and_services_agree() {
         assert!(dockerfile.contains(&format!("{port}/{}", protocol.to_ascii_lowercase())), "{port} {protocol}");
     }
     let rust = format!("RUST_VERSION={}\n", env!("CARGO_PKG_RUST_VERSION"));
+    assert_eq!(string(&container["image"]), concat!("crema:", env!("CARGO_PKG_VERSION")));
     assert!(dockerfile.contains(&rust), "the image must use the oldest supported Rust version");
 }
 
@@ -367,6 +367,7 @@ fn every_file_is_described() {
     for name in files().iter().filter(|name| name.ends_with(".yaml") || name.contains("systemd/")) {
         let file = Path::new(name).file_name().and_then(|n| n.to_str()).expect("a name");
         let folder = Path::new(name).parent().and_then(Path::to_str).expect("a folder");
+        let folder = folder.trim_end_matches("/templates");
         assert!(readme.contains(file) || readme.contains(folder), "the README does not describe {name}");
     }
 }

@@ -1,3 +1,4 @@
+# Generated from the chart by generate.sh. Change the chart, and not this file.
 # When machines are drained, one pod is evicted at a time. The next one follows when the previous one can serve
 # clients, and then waits in its hook preStop until the replicas are complete.
 apiVersion: policy/v1

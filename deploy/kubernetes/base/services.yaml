@@ -1,3 +1,4 @@
+# Generated from the chart by generate.sh. Change the chart, and not this file.
 # DNS names for the nodes, with one A record per pod. Pods that are not ready are included, because nodes must find
 # each other to become ready.
 apiVersion: v1
@@ -29,6 +30,8 @@ metadata:
   labels:
     app: crema
 spec:
+  # A client gets a node in its own zone, if one is ready.
+  trafficDistribution: PreferClose
   selector:
     app: crema
   ports:

@@ -1,3 +1,4 @@
+# Generated from the chart by generate.sh. Change the chart, and not this file.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -25,11 +26,8 @@ spec:
         app: crema
     spec:
       automountServiceAccountToken: false
-      # Otherwise Kubernetes adds CREMA_* variables for the Service `crema`, which look like settings.
+      # Otherwise Kubernetes adds CREMA_* variables for the Service, which look like settings.
       enableServiceLinks: false
-      # A stop usually takes little more than 5 s. But preStop waits while the other nodes need this one, and this is
-      # the time that you have to repair them: one day.
-      terminationGracePeriodSeconds: 86400
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001
@@ -39,10 +37,20 @@ spec:
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile:
           type: RuntimeDefault
+      volumes:
+        - name: secrets
+          secret:
+            secretName: crema
+            defaultMode: 0440
+        # For `crema import`.
+        - name: tmp
+          emptyDir: {}
+      # A stop usually takes little more than 5 s. But preStop waits while the other nodes need this one, and this is
+      # the time that you have to repair them: one day.
+      terminationGracePeriodSeconds: 86400
       affinity:
         podAntiAffinity:
-          # If two of three nodes were on one machine, its failure would stop the cluster. To try Crema on a single
-          # machine, remove this.
+          # If two of three nodes were on one machine, its failure would stop the cluster.
           requiredDuringSchedulingIgnoredDuringExecution:
             - topologyKey: kubernetes.io/hostname
               labelSelector:
@@ -59,6 +67,20 @@ spec:
       containers:
         - name: crema
           image: crema:0.2.0-dev
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities:
+              drop: ["ALL"]
+          volumeMounts:
+            # The whole directory. Files mounted with subPath would not change with the Secret.
+            - name: secrets
+              mountPath: /etc/crema/secrets
+              readOnly: true
+            - name: data
+              mountPath: /var/lib/crema
+            - name: tmp
+              mountPath: /tmp
           args: ["start"]
           # Variables instead of flags, so that `kubectl exec crema-0 -- crema status` finds address and password.
           env:
@@ -70,48 +92,39 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.namespace
-            # crema-0 is node 1, crema-1 is node 2, …
-            - name: CREMA_NODE_ID_FROM_HOSTNAME
-              value: "true"
-            # The first nodes. Do not change this list when you add nodes, because those join.
-            - name: CREMA_INITIAL_MEMBERS
-              value: "1,2,3"
-            - name: CREMA_SEEDS
-              value: "crema-headless:8001"
-            # The full name of the pod. It stays the same when the address changes, so that nodes find each other again
-            # after all pods got new addresses. The pod itself finds the full name in /etc/hosts, before DNS has it.
-            # If the domain of your Kubernetes cluster is not cluster.local, change it here.
-            - name: CREMA_ADVERTISE_HOST
-              value: "$(POD_NAME).crema-headless.$(POD_NAMESPACE).svc.cluster.local"
-            # The names of the Service, for the certificate that TLS clients see.
+            # Kubernetes sets this label from version 1.35. Without it, all nodes count as one zone.
+            - name: ZONE
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.labels['topology.kubernetes.io/zone']
+            - name: CREMA_CLUSTER
+              value: "crema"
+            - name: CREMA_CLUSTER_KEY_FILE
+              value: "/etc/crema/secrets/cluster-key"
+            - name: CREMA_CLUSTER_NOTIFICATIONS
+              value: "own"
+            - name: CREMA_DATA_DIR
+              value: "/var/lib/crema/data"
             - name: CREMA_HOST_ALIASES
               value: "crema,crema.$(POD_NAMESPACE),crema.$(POD_NAMESPACE).svc,crema.$(POD_NAMESPACE).svc.cluster.local"
-            # Listen on all addresses, also for `kubectl port-forward`. If pods have only IPv6, use [::].
-            - name: CREMA_GOSSIP_ADDR
-              value: "0.0.0.0:8001"
-            - name: CREMA_RAFT_ADDR
-              value: "0.0.0.0:9001"
-            - name: CREMA_REDIS_ADDR
-              value: "0.0.0.0:6379"
-            - name: CREMA_REDIS_CLUSTER_ADDR
-              value: "0.0.0.0:7379"
-            - name: CREMA_REDIS_MODE
-              value: standalone
-            - name: CREMA_CLUSTER_NOTIFICATIONS
-              value: own
-            - name: CREMA_HTTP_ADDR
-              value: "0.0.0.0:8080"
-            - name: CREMA_CLUSTER_KEY_FILE
-              value: /etc/crema/secrets/cluster-key
-            - name: CREMA_REQUIREPASS_FILE
-              value: /etc/crema/secrets/password
-            - name: CREMA_STOP_GRACE_MS
-              value: "30000"
-            # A node may use 105 % of this plus 32 MB. The container's limit must leave room for this and the page cache.
+            - name: CREMA_INITIAL_MEMBERS
+              value: "1,2,3"
             - name: CREMA_MAX_MEMORY
               value: "768mb"
-            - name: CREMA_DATA_DIR
-              value: /var/lib/crema/data
+            - name: CREMA_METADATA
+              value: "zone=$(ZONE)"
+            - name: CREMA_NODE_HOST
+              value: "$(POD_NAME).crema-headless.$(POD_NAMESPACE).svc.cluster.local"
+            - name: CREMA_NODE_ID_FROM_HOSTNAME
+              value: "true"
+            - name: CREMA_REDIS_MODE
+              value: "standalone"
+            - name: CREMA_REQUIREPASS_FILE
+              value: "/etc/crema/secrets/password"
+            - name: CREMA_SEEDS
+              value: "crema-headless:8001"
+            - name: CREMA_STOP_GRACE_MS
+              value: "30000"
           ports:
             - name: memberlist
               containerPort: 8001
@@ -166,32 +179,10 @@ spec:
           resources:
             requests:
               cpu: "1"
-              memory: 1Gi
+              memory: 1024Mi
             # There is no CPU limit, because a throttled node would miss heartbeats.
             limits:
-              memory: 1Gi
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities:
-              drop: ["ALL"]
-          volumeMounts:
-            - name: data
-              mountPath: /var/lib/crema
-            # The whole directory. Files mounted with subPath would not change with the Secret.
-            - name: secrets
-              mountPath: /etc/crema/secrets
-              readOnly: true
-      volumes:
-        - name: secrets
-          secret:
-            secretName: crema
-            defaultMode: 0440
-            items:
-              - key: cluster-key
-                path: cluster-key
-              - key: password
-                path: password
+              memory: 1024Mi
   # Kubernetes keeps these volumes when pods are deleted or the StatefulSet is scaled down.
   volumeClaimTemplates:
     - metadata:
