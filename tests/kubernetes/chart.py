@@ -22,10 +22,7 @@ DEPLOY = Path(__file__).parents[2] / "deploy"
 CHART = DEPLOY / "helm/crema"
 PORTS = {"gossip": 8001, "raft": 9001, "redis": 6379, "redis_cluster": 7379, "http": 8080}
 # The last release has no node_host.
-OLD = ",".join([
-    "image.tag=old,settings.advertise_host=$(POD_NAME).crema-headless.default.svc.cluster.local",
-    *(f"settings.{name}_addr=0.0.0.0:{port}" for name, port in PORTS.items()),
-])
+OLD = ",".join(["image.tag=old", *(f"settings.{name}_addr=0.0.0.0:{port}" for name, port in PORTS.items())])
 
 
 def fail(error):
@@ -112,14 +109,17 @@ def version():
 
 def through_its_life():
     first_version = version()
-    with check("an upgrade rolls, keeps the secrets, and finalises only for its own tag"):
-        before = pods()
-        upgrade("image.tag=new,finalize=old")
-        expect_voters(3)
-        assert not set(before.values()) & set(pods().values()) and version() == first_version
-        before = pods()
-        upgrade("image.tag=new,finalize=new")
-        assert version() > first_version
+    for name, finalises, change in [
+        ("an upgrade does not finalise for another tag", False, lambda: upgrade("image.tag=new,finalize=old")),
+        ("a rollback returns to the old image", False, lambda: api.helm("rollback crema --wait")),
+        ("an upgrade finalises when asked", True, lambda: upgrade("image.tag=new,finalize=new")),
+    ]:
+        with check(name):
+            before = pods()
+            change()
+            expect_voters(3)
+            assert not set(before.values()) & set(pods().values()) and (version() > first_version) == finalises
+    before = pods()
     for name, count, change in [
         ("growing to five", 5, lambda: upgrade("image.tag=new,replicas=5")),
         ("shrinking to three", 3, lambda: upgrade("image.tag=new,replicas=3")),

@@ -54,7 +54,7 @@ class Kubelet:
             for endpoint in filter(lambda endpoint: endpoint["conditions"]["ready"], part["endpoints"] or []):
                 ip = endpoint["addresses"][0]
                 endpoints.setdefault(service, []).append(ip)
-                lines += [f"{ip} {service}", f"{ip} {endpoint.get('hostname')}.{service}.default.svc.cluster.local"]
+                lines += [f"{ip} {service} {service}.default.svc.cluster.local", f"{ip} {endpoint.get('hostname')}.{service}.default.svc.cluster.local"]
         self.endpoints = endpoints
         # In place, because the pods have mounted this file.
         with open(self.hosts, "r+") as file:

@@ -68,3 +68,5 @@ podAnnotations: {}
 # For a role that may use the bucket.
 serviceAccountName: ""
 clusterDomain: cluster.local
+# For pods that have only IPv6.
+ipv6: false

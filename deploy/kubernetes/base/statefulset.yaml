@@ -97,6 +97,8 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.labels['topology.kubernetes.io/zone']
+            - name: CREMA_ADVERTISE_HOST
+              value: "$(POD_NAME).crema-headless.$(POD_NAMESPACE).svc.cluster.local"
             - name: CREMA_CLUSTER
               value: "crema"
             - name: CREMA_CLUSTER_KEY_FILE
@@ -114,7 +116,7 @@ spec:
             - name: CREMA_METADATA
               value: "zone=$(ZONE)"
             - name: CREMA_NODE_HOST
-              value: "$(POD_NAME).crema-headless.$(POD_NAMESPACE).svc.cluster.local"
+              value: "0.0.0.0"
             - name: CREMA_NODE_ID_FROM_HOSTNAME
               value: "true"
             - name: CREMA_REDIS_MODE

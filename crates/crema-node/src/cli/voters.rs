@@ -4,7 +4,7 @@
 
 use crate::cli::text::{or_dash, plain, say, table, table_text};
 use crate::cli::{AskArgs, CliError, HttpArgs};
-use crate::http::bodies::{ChangeBody, MovesBody, VoterBody};
+use crate::http::bodies::{ChangeBody, MovesBody, ShardBody, VoterBody};
 use crate::http::client::{AdminEndpoint, http_get, http_request};
 use crate::observe::overview::{NodeState, Overview};
 use crate::observe::problems::{Finding, without_disk};
@@ -101,7 +101,11 @@ pub fn voters(command: &VotersCommand) -> Result<(), CliError> {
         VotersCommand::Add(args) => change_all(&args.at.endpoint()?, args, true, None),
         VotersCommand::Set(args) if args.change.wait => {
             let endpoint = args.change.at.endpoint()?;
-            super::patience::repeat(|| set(&endpoint, args).and_then(|()| watch(&endpoint)))
+            super::patience::repeat(|| {
+                let done = set(&endpoint, args).and_then(|()| watch(&endpoint)).and_then(|()| confirm(&endpoint, args));
+                // A node that is cut off from the others still answers.
+                done.inspect_err(|_| endpoint.use_next())
+            })
         }
         VotersCommand::Set(args) => set(&args.change.at.endpoint()?, args),
         VotersCommand::Remove(args) => {
@@ -117,11 +121,29 @@ pub fn voters(command: &VotersCommand) -> Result<(), CliError> {
     }
 }
 
-fn set(endpoint: &AdminEndpoint, SetArgs { change, remove_only }: &SetArgs) -> Result<(), CliError> {
-    // A node that has just started can have an outdated table.
-    super::ask::fetch(endpoint, "/servez")?;
+fn present_voters(endpoint: &AdminEndpoint) -> Result<Vec<u64>, CliError> {
     let (voters, _): (Vec<VoterBody>, _) = read(&endpoint.addr, http_get(endpoint, "/v1/voters", MAX_ANSWER_BYTES)?)?;
-    let voters = Vec::from_iter(voters.iter().map(|voter| voter.node_id));
+    Ok(voters.iter().map(|voter| voter.node_id).collect())
+}
+
+/// A node that has missed the change reports no moves either, and the other nodes would be stopped with their data.
+fn confirm(endpoint: &AdminEndpoint, args: &SetArgs) -> Result<(), CliError> {
+    super::ask::fetch(endpoint, "/servez")?;
+    let (voters, wanted) = (present_voters(endpoint)?, &args.change.nodes);
+    let has_others = voters.iter().any(|voter| !wanted.contains(voter));
+    let has_all = args.remove_only || wanted.iter().all(|node| voters.contains(node));
+    let (shards, _): (Vec<ShardBody>, _) = read(&endpoint.addr, http_get(endpoint, "/v1/shards", MAX_ANSWER_BYTES)?)?;
+    let (moves, _): (MovesBody, _) = read(&endpoint.addr, http_get(endpoint, "/v1/moves", MAX_ANSWER_BYTES)?)?;
+    let has_left = shards.iter().flat_map(|shard| &shard.replicas).all(|replica| wanted.contains(&replica.node));
+    let is_done = has_all && !has_others && !shards.is_empty() && has_left && moves.open == 0;
+    is_done.then_some(()).ok_or_else(|| CliError::Failed("replicas still move".to_owned()))
+}
+
+fn set(endpoint: &AdminEndpoint, SetArgs { change, remove_only }: &SetArgs) -> Result<(), CliError> {
+    let voters = present_voters(endpoint)?;
+    if voters.is_empty() {
+        return Err(CliError::Failed(format!("{} has not joined its cluster", endpoint.current())));
+    }
     let without = |all: &[u64], some: &[u64]| Vec::from_iter(all.iter().copied().filter(|node| !some.contains(node)));
     let apply = |nodes: Vec<u64>, approved| match nodes.is_empty() {
         true => Ok(()),

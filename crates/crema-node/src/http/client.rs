@@ -35,6 +35,12 @@ pub(crate) struct AdminEndpoint {
 }
 
 impl AdminEndpoint {
+    /// The next request begins with the next address.
+    pub(crate) fn use_next(&self) {
+        self.answered
+            .store((self.answered.load(Ordering::Relaxed) + 1) % self.addr.split(',').count(), Ordering::Relaxed);
+    }
+
     pub(crate) fn open(addr: impl Into<String>) -> AdminEndpoint {
         AdminEndpoint { addr: addr.into(), answered: Arc::default(), user: None, password: None, tls: None }
     }

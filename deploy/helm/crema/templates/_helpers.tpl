@@ -82,7 +82,8 @@ node_id_from_hostname: true
 initial_members: "1,2,3"
 seeds: {{ $name }}-headless:8001
 # It stays the same when the address changes. The pod finds its full name in /etc/hosts, before DNS has it.
-node_host: $(POD_NAME).{{ $name }}-headless.{{ $domain }}
+advertise_host: $(POD_NAME).{{ $name }}-headless.{{ $domain }}
+node_host: {{ ternary "::" "0.0.0.0" .Values.ipv6 | quote }}
 # For the certificate that TLS clients see.
 host_aliases: {{ $name }},{{ $name }}.$(POD_NAMESPACE),{{ $name }}.$(POD_NAMESPACE).svc,{{ $name }}.{{ $domain }}
 metadata: zone=$(ZONE)

@@ -1,6 +1,7 @@
 {{- $name := include "crema.name" . -}}
-{{- if not .Values.auth.existingSecret }}
 {{- $old := (lookup "v1" "Secret" .Release.Namespace $name).data | default dict }}
+{{- $password := coalesce (b64enc .Values.auth.password) $old.password (randAlphaNum 40 | b64enc) }}
+{{- if and (not .Values.auth.existingSecret) (ne $password (get $old "password")) }}
 apiVersion: v1
 kind: Secret
 metadata:
@@ -8,9 +9,10 @@ metadata:
   labels:
     app: {{ $name }}
   annotations:
-    # It stays after `helm uninstall`, as the volumes do.
-    helm.sh/resource-policy: keep
+    # As a hook, it stays after `helm uninstall`, and no rollback brings a replaced key back.
+    helm.sh/hook: pre-install,pre-upgrade
+    helm.sh/hook-weight: "-1"
 data:
   cluster-key: {{ get $old "cluster-key" | default (randBytes 32 | b64enc) | quote }}
-  password: {{ coalesce (b64enc .Values.auth.password) $old.password (randAlphaNum 40 | b64enc) | quote }}
+  password: {{ quote $password }}
 {{- end }}

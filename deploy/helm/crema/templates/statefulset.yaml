@@ -24,7 +24,9 @@ spec:
     metadata:
       labels:
         app: {{ $name }}
-      {{- with .Values.podAnnotations }}
+      {{- /* A new password restarts the pods. So few digits cannot confirm a guess. */}}
+      {{- $password := dict "crema/password" (sha256sum .Values.auth.password | trunc 4) }}
+      {{- with merge (empty .Values.auth.password | ternary dict $password) .Values.podAnnotations }}
       annotations: {{ toJson . }}
       {{- end }}
     spec:
