@@ -3,7 +3,7 @@
 use super::import::{ends, import, run_all, spawn_import, start_redis, wait_for_line, wait_until};
 use super::{REPLY, client, dialogue, expect, noise, shown, until_reply_has};
 use crema_tests::compare::Redis;
-use crema_tests::compare::commands::Commands;
+use crema_tests::compare::commands::{Command, Commands};
 use crema_tests::process::ports::{self, Use};
 use crema_tests::process::resp::{Client, Value};
 use crema_tests::process::{Cluster, Keeps, NO_DEADLINE, http, turn};
@@ -50,6 +50,7 @@ fn each_usual_certificate_works_and_each_error_names_its_flag() {
         ("local", "ca-file=/ca.crt LOGIN", 0, "Imported 1 key"),
         ("nameless", "ca-file=/ca.crt LOGIN", 0, "Imported 1 key"),
         ("nameless", "ca-file=/self.crt LOGIN", 1, "with --source-ca-file"),
+        ("nameless", "ca-file=/ca.crt server-name=a LOGIN", 1, "without --source-server-name"),
         ("far", "ca-file=/ca.crt LOGIN", 1, "as --source-server-name"),
         ("far", "ca-file=/ca.crt server-name=cache.example LOGIN", 0, "Imported 1 key"),
         ("self", "ca-file=/ca.crt LOGIN", 1, "its own certificate, with --source-ca-file"),
@@ -90,31 +91,38 @@ fn random_commands_arrive_by_following_and_from_an_append_only_file() {
         if key:sub(1, 5) ~= 'kept:' then redis.call('rename', key, 'kept:' .. ARGV[1] .. ':' .. key) end end";
     let _turn = turn().unwrap();
     let flags = ["--appendonly", "yes", "--auto-aof-rewrite-percentage", "0", "--hz", "500"];
-    let Some((redis, mut r)) = start_redis(&flags) else { return };
+    // The replica is the model, because Redis 8.8 does not pass on each approximate trim with DELREF.
+    let Some([(redis, mut r), (replica, _)]) = with_replica(&flags) else { return };
     let ((cluster, mut c), source) = (one_node(&[NO_DEADLINE]), format!("redis://{}", redis.addr));
-    let mut follow = spawn_import(&cluster, &[&source, "--follow", "--verify"]);
+    let mut follow = spawn_import(&cluster, &[&source, "--follow"]);
     wait_for_line(&follow, "To switch", 1);
     let seed = std::env::var("CREMA_SEED").map_or(1, |seed| seed.parse().unwrap());
     let mut random = Commands::new(seed, std::time::UNIX_EPOCH.elapsed().unwrap().as_secs());
     for round in 0..100 {
         let mut writer = Client::connect(redis.addr, REPLY).unwrap();
-        for command in random.round().iter().filter(|command| round < 10 || !command.words[0].starts_with(b"flush")) {
-            writer.words(&command.words).unwrap();
+        for Command { words, .. } in random.round() {
+            let has = |word: &[u8]| words.iter().any(|own| own.starts_with(word));
+            // If all its writes overflow, BITFIELD creates a key in Redis 8.8, but not in its replicas.
+            let is_not_replicated = has(b"bitfield") && has(b"fail");
+            if !is_not_replicated && (round < 10 || !has(b"flush")) {
+                writer.words(&words).unwrap();
+            }
         }
         assert_eq!(r.words(&["EVAL", KEEP, "0", &round.to_string()]).unwrap(), Value::Nil);
     }
     (0..300).for_each(|_| drop(run_all(&mut r, "XADD trimmed MAXLEN ~ 10 LIMIT 100 * a 1")));
     run_all(&mut r, "XTRIM trimmed MINID ~ 9999999999999 LIMIT 100\nSET last v");
-    assert_eq!(r.call("WAIT 1 50000").unwrap(), Value::Int(1), "{}", follow.stderr());
+    assert_eq!(r.call("WAIT 2 50000").unwrap(), Value::Int(2), "{}", follow.stderr());
     dialogue(&mut c, "GET last -> v");
     follow.signal(Signal::INT).unwrap();
     ends(follow, 0, "Switch now:");
-    let mut has_no_further_key = || c.call("DBSIZE").unwrap() == r.call("DBSIZE").unwrap();
-    wait_until("the same keys after following", &mut has_no_further_key);
-
+    let mut assert_same_keys = || {
+        import(&cluster, &[&format!("redis://{}", replica.addr)], 0, "Imported 0 keys.");
+        wait_until("no further key", || c.call("DBSIZE").unwrap() == r.call("DBSIZE").unwrap());
+    };
+    assert_same_keys();
     import(&cluster, &[redis.dir().join("appendonlydir").to_str().unwrap(), "--flush"], 0, "Repeated");
-    import(&cluster, &[&source], 0, "Imported 0 keys.");
-    wait_until("the same keys after the file", &mut has_no_further_key);
+    assert_same_keys();
 }
 
 #[test]
@@ -130,8 +138,8 @@ fn commands_arrive_that_are_too_much_for_one_transaction() {
     assert!(shown(&c.call("INFO errorstats").unwrap()).contains("errorstat_"), "the whole batch was refused");
 }
 
-fn with_replica() -> Option<[(Redis, Client); 2]> {
-    let (primary, mut p) = start_redis(&[])?;
+fn with_replica(flags: &[&str]) -> Option<[(Redis, Client); 2]> {
+    let (primary, mut p) = start_redis(flags)?;
     let (replica, r) = start_redis(&["--replicaof", "127.0.0.1", &primary.addr.port().to_string()])?;
     until_reply_has(&mut p, "INFO replication", "state=online");
     Some([(primary, p), (replica, r)])
@@ -140,7 +148,7 @@ fn with_replica() -> Option<[(Redis, Client); 2]> {
 #[test]
 fn following_goes_on_after_a_failover_of_sentinel() {
     let _turn = turn().unwrap();
-    let Some([(primary, mut p), (_replica, mut r)]) = with_replica() else { return };
+    let Some([(primary, mut p), (replica, mut r)]) = with_replica(&[]) else { return };
     let ((sentinel, mut s), (cluster, mut c)) = (start_redis(&["--sentinel"]).unwrap(), one_node(&[]));
     for server in [&mut p, &mut r] {
         run_all(server, "ACL SETUSER mover on >p +info +psync +replconf");
@@ -152,7 +160,9 @@ fn following_goes_on_after_a_failover_of_sentinel() {
     wait_for_line(&follow, "To switch", 1);
     dialogue(&mut p, "INCR count -> 1\nWAIT 2 50000 -> 2");
     until_reply_has(&mut s, "SENTINEL FAILOVER shop", "OK");
-    until_reply_has(&mut r, "ROLE", "master");
+    // Sentinel disconnects the clients of the replica.
+    wait_until("the promotion", || r.call("PING").is_err());
+    let mut r = Client::connect(replica.addr, REPLY).unwrap();
     // Redis loses this write. The cluster must not keep it.
     p.call("SET lost v").unwrap();
     dialogue(&mut r, "INCR count -> 2");
@@ -168,7 +178,7 @@ fn without_a_sentinel_a_failover_ends_the_import_and_its_pause_is_a_problem() {
     let (cluster, mut c) = one_node(&[]);
     let has_problem = || http::get(cluster.addr(1, Use::Http), "/v1/overview").unwrap().1.contains("expiry-paused");
     for is_killed in [false, true] {
-        let Some([(primary, _), (_replica, mut r)]) = with_replica() else { return };
+        let Some([(primary, _), (_replica, mut r)]) = with_replica(&[]) else { return };
         let follow = spawn_import(&cluster, &[&format!("redis://{}", primary.addr), "--follow", "--flush"]);
         wait_for_line(&follow, "To switch", 1);
         assert!(!has_problem());

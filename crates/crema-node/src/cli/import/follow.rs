@@ -21,7 +21,6 @@ use crate::import::client::{TIMEOUT, field};
 use crate::import::keys::Action;
 use crate::units;
 use indicatif::ProgressBar;
-use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
@@ -52,41 +51,32 @@ pub(super) fn follow(import: &mut Import<'_>, primaries: &Primaries) -> Done {
     let role = |server: &Server| Primary::new(server.clone(), primaries.sentinels.as_ref());
     let (roles, mut restarts) = (Vec::from_iter(primaries.servers.iter().map(role)), 0);
     loop {
-        let runs = runs_of(&roles)?;
+        let first_addrs = Vec::from_iter(roles.iter().map(|primary| primary.server().addr));
         let (addr, history) = match attempt(import, primaries, &roles) {
             Ok(()) => return Ok(()),
             Err(Break::Failed(error)) => return Err(error),
             Err(Break::NeedsEverything(addr, history)) => (addr, history),
         };
         // The cluster may have the only copy now.
-        for server in roles.iter().map(Primary::server) {
-            let (run, info) = (run_of(&server)?, server.info("replication")?);
+        for (primary, server) in roles.iter().map(|primary| (primary, primary.server())) {
+            let info = server.info("replication")?;
             let has_history = |name| field(&info, name).is_some_and(|id| id.as_bytes() == history);
-            let has_data = match runs.get(&server.addr) {
-                Some(first) => *first == run,
-                None => has_history("master_replid") || has_history("master_replid2"),
-            };
-            if !has_data {
+            let had_data =
+                first_addrs.contains(&server.addr) || has_history("master_replid") || has_history("master_replid2");
+            if !had_data || primary.has_restarted()? {
                 return Err(failed(format!("{} has restarted, and may have lost data", server.addr)));
             }
         }
-        let why = format!("{addr} no longer has the commands since the break: raise its repl-backlog-size");
+        let why = match first_addrs.contains(&addr) {
+            true => format!("{addr} no longer has the commands since the break: raise its repl-backlog-size"),
+            false => format!("the new primary {addr} cannot continue where the old one has stopped"),
+        };
         if restarts == MAX_RESTARTS {
             return Err(failed(why));
         }
         say(format!("{why}. The import starts again."));
         restarts += 1;
     }
-}
-
-/// It changes when the server restarts.
-fn run_of(server: &Server) -> Done<Option<String>> {
-    Ok(field(&server.info("server")?, "run_id").map(str::to_owned))
-}
-
-/// By address.
-fn runs_of(roles: &[Primary<'_>]) -> Done<BTreeMap<String, Option<String>>> {
-    roles.iter().map(Primary::server).map(|server| run_of(&server).map(|run| (server.addr, run))).collect()
 }
 
 fn attempt(import: &mut Import<'_>, primaries: &Primaries, roles: &[Primary<'_>]) -> Result<(), Break> {
@@ -226,7 +216,7 @@ impl Following<'_> {
     fn present_offset(&mut self, progress: &Progress<'_>) -> Result<u64, Break> {
         let until = clock::mono().after(TIMEOUT);
         loop {
-            progress.primary.check()?;
+            progress.primary.confirm()?;
             let server = progress.primary.server();
             let Position { id, offset } = position_of(&server)?;
             if progress.history().is_some_and(|history| history == id || id.is_empty()) {
@@ -256,10 +246,11 @@ impl Following<'_> {
     fn check_late_writes(&mut self) -> Done {
         let mut late = 0;
         for Progress { primary, applied, .. } in &self.shared.progress {
+            primary.check()?;
             let server = &primary.server();
             // The operator may have stopped Redis already.
             let (goal, until) = (position_of(server).map_or(0, |at| at.offset), clock::mono().after(LATE_PATIENCE));
-            while applied.load(SeqCst) < goal && late == 0 {
+            while (applied.load(SeqCst) < goal || goal == 0 && self.shared.backlog.bytes() > 0) && late == 0 {
                 if clock::mono() > until {
                     let addr = &server.addr;
                     return Err(failed(format!(

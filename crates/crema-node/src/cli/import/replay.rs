@@ -10,9 +10,9 @@ use super::commands::{Command, Reader};
 use super::pause::{self, Pause};
 use super::{Done, failed};
 use crate::cli::text::say;
-use crate::import::client::{Pipeline, Value};
+use crate::import::client::{Pipeline, Value, reply};
 use crate::import::cluster::{Cluster, unless_temporary};
-use crate::import::input::Input;
+use crate::import::input::{Input, shown};
 use std::io;
 
 /// In database 0. It exists until the import is finished.
@@ -38,6 +38,15 @@ impl Batch {
         }
         self.has_flush |= command.is(&["flushall", "flushdb"]);
         self.commands.push(&command.words);
+    }
+
+    /// The error, with the beginning of its command.
+    fn first_failure(&self, results: &[Value]) -> Option<String> {
+        let (why, mut input) = (first_error(results)?, Input::new(&self.commands.bytes[..]));
+        let commands = std::iter::from_fn(|| reply(&mut input, 0).and_then(Value::array).ok());
+        let failed = commands.zip(results).find(|(_, result)| matches!(result, Value::Error(_)));
+        let words = failed.into_iter().flat_map(|(words, _)| words).take(2).filter_map(|word| word.text().ok());
+        Some(format!("{why}, for {}", shown(&Vec::from_iter(words).join(&b' '))))
     }
 
     /// `None` with one command.
@@ -115,7 +124,9 @@ impl Replay {
             match replies.last() {
                 Some(Value::Nil) => Err(io::Error::other("the transaction was not executed")),
                 // The other commands have taken effect, so a failed one must not be repeated.
-                Some(Value::Array(results)) => Ok(first_error(results).map_or(Outcome::Committed, Outcome::Failed)),
+                Some(Value::Array(results)) => {
+                    Ok(batch.first_failure(results).map_or(Outcome::Committed, Outcome::Failed))
+                }
                 _ => Ok(Outcome::Refused(first_error(&replies).unwrap_or_default())),
             }
         })?;

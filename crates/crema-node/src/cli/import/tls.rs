@@ -74,6 +74,9 @@ impl Tls {
             "Name its authority, or its own certificate, with --source-ca-file. Or use --source-insecure";
         Some(match error.get_ref().and_then(|inner| inner.downcast_ref()) {
             Some(Error::InvalidCertificate(why)) => match why {
+                CertificateError::NotValidForNameContext { presented, .. } if presented.is_empty() => {
+                    "Pass --source-ca-file without --source-server-name, or use --source-insecure"
+                }
                 CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => {
                     "Pass one of its names as --source-server-name, or use --source-insecure"
                 }
@@ -116,6 +119,7 @@ struct Trust {
     own: Vec<CertificateDer<'static>>,
     /// It also counts for the nodes that this server announces, often by their IP addresses.
     first_name: ServerName<'static>,
+    allows_nameless: bool,
 }
 
 impl Trust {
@@ -128,14 +132,20 @@ impl Trust {
         let name = args.source_server_name.as_deref().unwrap_or(host);
         let first_name = ServerName::try_from(name.to_owned());
         let first_name = first_name.map_err(|_| CliError::Usage(format!("{name:?} is no host name")))?;
-        Ok(Trust { roots, own: if args.source_ca_file.is_some() { all } else { Vec::new() }, first_name })
+        let allows_nameless = args.source_ca_file.is_some() && args.source_server_name.is_none();
+        Ok(Trust {
+            allows_nameless,
+            roots,
+            own: if args.source_ca_file.is_some() { all } else { Vec::new() },
+            first_name,
+        })
     }
 
     fn check_name(&self, certificate: &ParsedCertificate<'_>, name: &ServerName<'_>) -> Result<(), Error> {
         match verify_server_name(certificate, &self.first_name).or_else(|_| verify_server_name(certificate, name)) {
             // A private authority has made it for no host in particular.
             Err(Error::InvalidCertificate(CertificateError::NotValidForNameContext { presented, .. }))
-                if presented.is_empty() && !self.own.is_empty() =>
+                if presented.is_empty() && self.allows_nameless =>
             {
                 Ok(())
             }
