@@ -117,16 +117,34 @@ fn a_damaged_backup_keeps_clients_waiting_after_a_recovery_until_it_is_gone() {
     let flags = [&format!("--backup-dir={}", scratch.path().display())[..], "--restore-backup"];
     let mut cluster = Cluster::ready_keeping(Keeps::Identity, 1, 1, &flags).unwrap();
     run_all(&mut client(&cluster, 1), "SET k v\nSAVE");
-    let damaged = scratch.path().join("crema-9-20990101-000000.rdb");
+    let files = std::fs::read_dir(scratch.path()).unwrap().map(|file| file.unwrap().path());
+    let damaged = files.filter(|file| file.extension().is_some()).max().unwrap();
+    std::fs::rename(&damaged, scratch.path().join("crema-9-20000101-000000.rdb")).unwrap();
     std::fs::write(&damaged, "REDIS0010").unwrap();
     lose_all_data(&mut cluster);
     wait_until("the recovery", || {
-        cluster.client_command("recover", 1, &["recover", "--accept-data-loss"]).unwrap();
-        shows(&cluster, 1, "/readyz", "000000.rdb: the file is cut off")
+        cluster.client_command("recover", 1, &["--accept-data-loss"]).unwrap();
+        shows(&cluster, 1, "/readyz", ".rdb: the file is cut off")
     });
     let mut c = client(&cluster, 1);
     dialogue(&mut c, "PING -> LOADING\nMULTI -> OK\nSET k w -> LOADING");
     std::fs::remove_file(damaged).unwrap();
     until_reply_has(&mut client(&cluster, 1), "STRLEN k", "1");
     dialogue(&mut c, "EXEC -> EXECABORT\nGET k -> v");
+}
+
+#[test]
+fn a_backup_that_does_not_fit_is_not_restored_in_part() {
+    let _turn = turn().unwrap();
+    let scratch = Scratch::new().unwrap();
+    let dir = format!("--backup-dir={}", scratch.path().display());
+    let flags = [&dir, "--restore-backup", "--max-memory=16mb", "--eviction=allkeys-lru"];
+    let mut small = Cluster::ready_keeping(Keeps::Memory, 1, 1, &flags).unwrap();
+    let large = Cluster::ready_keeping(Keeps::Memory, 1, 1, &[&dir, NO_DEADLINE]).unwrap();
+    let writes = String::from_iter((0..40).map(|i| format!("SETRANGE k{i} 500000 x\n")));
+    run_all(&mut client(&large, 1), &format!("{writes}SAVE"));
+    lose_all_data(&mut small);
+    wait_until("the reason", || shows(&small, 1, "/readyz", "and has 12 MiB: raise max_memory"));
+    run_all(&mut client(&small, 1), "CONFIG SET maxmemory 256mb");
+    until_reply_has(&mut client(&small, 1), "DBSIZE", "40");
 }

@@ -21,6 +21,8 @@ use std::time::Duration;
 const CHECK_PERIOD: Duration = Duration::from_millis(200);
 /// After a failure, unless the interval is shorter.
 const RETRY_MS: u64 = 60_000;
+/// A backup that is further in the future comes from a wrong clock, and may be old.
+const MAX_SKEW_MS: u64 = 3_600_000;
 const KEPT: &str = "-kept.rdb";
 const EMPTY: &str = "empty.rdb";
 
@@ -71,12 +73,13 @@ impl Directory {
     }
 
     /// The time and the name of the newest backup with keys, of any node of the cluster.
-    pub(crate) fn newest_of_cluster(&self, store: &dyn Store) -> io::Result<Option<(u64, String)>> {
+    pub(crate) fn newest_of_cluster(&self, store: &dyn Store, now_ms: u64) -> io::Result<Option<(u64, String)>> {
         let began_ms = |name: &str| {
             let (node, rest) = name.strip_prefix(&self.cluster)?.strip_prefix('-')?.split_once('-')?;
             node.parse::<u64>().ok().and(time_of(rest.strip_suffix(KEPT).or(rest.strip_suffix(".rdb"))?))
         };
-        Ok(store.list()?.into_iter().filter_map(|(name, _)| Some((began_ms(&name)?, name))).max())
+        let all = store.list()?.into_iter().filter_map(|(name, _)| Some((began_ms(&name)?, name)));
+        Ok(all.max_by_key(|(ms, _)| (*ms <= now_ms + MAX_SKEW_MS, *ms)))
     }
 
     pub(super) fn new_file(&self) -> NewFile {
@@ -266,13 +269,13 @@ mod tests {
         let directory = Directory::new(dir.path().into(), ("c", NodeId(1)), 1, 0);
         let newest_with = |names: &str| {
             names.split(' ').for_each(|name| std::fs::write(dir.path().join(name), "").unwrap());
-            directory.newest_of_cluster(&*directory.open().unwrap()).unwrap()
+            directory.newest_of_cluster(&*directory.open().unwrap(), 1_798_346_000_000).unwrap()
         };
         assert_eq!(
             newest_with("c-1-empty.rdb c-1-unfinished c-2-1-20990101-000000.rdb cc-1-20990101-000000.rdb"),
             None
         );
-        let newest = newest_with("c-3-20261227-043649.rdb c-2-20261227-043650-kept.rdb c-1-20251228-000000.rdb");
+        let newest = newest_with("c-3-20261227-043649.rdb c-2-20261227-043650-kept.rdb c-1-20991228-000000.rdb");
         assert_eq!(newest, Some((1_798_346_210_000, "c-2-20261227-043650-kept.rdb".to_owned())));
     }
 

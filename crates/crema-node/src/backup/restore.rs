@@ -13,33 +13,28 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Stage {
     /// Only this node writes keys. Each of its attempts has a number of its own.
-    Running { node: NodeId, attempt: u64 },
-    /// It has finished or was not needed, in this generation of the table.
-    Over { generation: u32 },
+    Running { node: NodeId, attempt: u64, has_written: bool },
+    /// It has finished, or was not needed.
+    Over,
 }
 
 impl Stage {
-    /// `None` in a new cluster, and after the loss of all data.
+    /// `None` in a new cluster. The loss of all data gives a new table, too.
     pub(crate) fn of(view: &RoutingView) -> Option<Stage> {
-        let text = str::from_utf8(view.shared.entries.get(&Name::Restore)?).ok()?;
-        match Vec::from_iter(text.split(' '))[..] {
-            ["running", node, attempt] => {
-                Some(Stage::Running { node: NodeId(node.parse().ok()?), attempt: attempt.parse().ok()? })
-            }
-            ["over", generation] => {
-                let (generation, is_emptied) =
-                    (generation.parse().ok()?, view.recovery.is_some_and(|last| last.all_data_lost));
-                (generation == view.generation || !is_emptied).then_some(Stage::Over { generation })
-            }
+        let running = |entry: &Bytes| match Vec::from_iter(str::from_utf8(entry).ok()?.split(' '))[..] {
+            [step @ ("checks" | "loads"), node, attempt] => Some(Stage::Running {
+                node: NodeId(node.parse().ok()?),
+                attempt: attempt.parse().ok()?,
+                has_written: step == "loads",
+            }),
             _ => None,
-        }
+        };
+        view.shared.entries.get(&Name::Restore).map(|entry| running(entry).unwrap_or(Stage::Over))
     }
 
     pub(crate) fn encode(self) -> Bytes {
-        match self {
-            Stage::Running { node, attempt } => format!("running {} {attempt}", node.0).into(),
-            Stage::Over { generation } => format!("over {generation}").into(),
-        }
+        let Stage::Running { node, attempt, has_written } = self else { return "over".into() };
+        format!("{} {} {attempt}", if has_written { "loads" } else { "checks" }, node.0).into()
     }
 }
 
@@ -91,23 +86,19 @@ mod tests {
     use crema_shard::message::shared::Shared;
 
     #[test]
-    fn only_a_new_or_emptied_cluster_and_a_running_restore_hold_clients() {
+    fn only_a_new_cluster_and_a_running_restore_hold_clients() {
         // Without and with the setting.
-        let holds = |entry: Option<&'static str>, cluster_version, all_data_lost| {
+        let holds = |entry: Option<&'static str>, cluster_version| {
             let shared =
                 Shared { revision: 1, entries: entry.map(|text| (Name::Restore, text.into())).into_iter().collect() };
-            let recovery = Some(crema_shard::operator::Recovery { at: Default::default(), all_data_lost, mark: 0 });
-            let view =
-                RoutingView { shared: shared.into(), cluster_version, recovery, generation: 2, ..Default::default() };
-            assert!(Stage::of(&view).is_none_or(|stage| Some(stage.encode()) == entry.map(Bytes::from)));
+            let view = RoutingView { shared: shared.into(), cluster_version, ..Default::default() };
+            assert_eq!(Stage::of(&view).map(Stage::encode), entry.map(Bytes::from));
             [false, true].map(|is_wanted| RestoreGate::new(is_wanted).holds(&view))
         };
+        assert_eq!([0, 15, 16].map(|version| holds(None, version)), [[false, true], [false, false], [false, true]]);
         assert_eq!(
-            [0, 15, 16].map(|version| holds(None, version, false)),
-            [[false, true], [false, false], [false, true]]
+            ["checks 3 7", "loads 3 8", "over"].map(|entry| holds(Some(entry), 16)),
+            [[true; 2], [true; 2], [false; 2]]
         );
-        assert_eq!(holds(Some("running 3 7"), 16, false), [true, true]);
-        assert_eq!([false, true].map(|is_lost| holds(Some("over 1"), 16, is_lost)), [[false, false], [false, true]]);
-        assert_eq!(holds(Some("over 2"), 16, true), [false, false]);
     }
 }

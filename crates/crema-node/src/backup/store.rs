@@ -2,7 +2,7 @@
 
 use crate::disk::{create_dir, create_file, sync_dir_if_supported};
 use std::fs::{DirEntry, File};
-use std::io::{self, ErrorKind, Read, Write};
+use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
@@ -43,10 +43,7 @@ impl Store for OnDisk {
             let written = file.metadata().ok()?.modified().ok()?.duration_since(UNIX_EPOCH).unwrap_or_default();
             Some((file.file_name().into_string().ok()?, written.as_millis() as u64))
         };
-        match std::fs::read_dir(&self.0) {
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
-            files => Ok(files?.collect::<io::Result<Vec<_>>>()?.iter().filter_map(describe).collect()),
-        }
+        Ok(std::fs::read_dir(&self.0)?.collect::<io::Result<Vec<_>>>()?.iter().filter_map(describe).collect())
     }
 
     fn create(&self, unfinished: &str, _: &str) -> io::Result<Box<dyn Upload>> {

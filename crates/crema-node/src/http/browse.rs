@@ -52,6 +52,9 @@ fn route<T: serde::Serialize + Send + 'static>(
                 "this node serves no Redis clients: use one with redis_addr".to_owned(),
             );
         };
+        if let Some(reason) = node.front.backups.restore.reason() {
+            return reason_503(reason);
+        }
         let Ok(place) = places.try_acquire_owned() else {
             return reason_503(format!("{MAX_SEARCHES} searches run at this node: retry later"));
         };

@@ -16,37 +16,47 @@ pub(crate) struct Restore<'a> {
     pub(crate) memory: Memory,
 }
 
+/// What the check has found.
+#[derive(Default)]
+pub(crate) struct Content {
+    /// The memory of one copy of the keys.
+    pub(crate) bytes: u64,
+    pub(crate) users: Vec<Vec<u8>>,
+}
+
 impl Restore<'_> {
     /// Changes nothing.
-    pub(crate) fn check(&self) -> Done {
+    pub(crate) fn check(&self) -> Done<Content> {
         let unfit = |why, name: &[u8]| failed(format!("Crema cannot hold {why}, such as {}", shown(name)));
-        self.read(|record| match record {
-            Record::Key(key) => memory_of(&key).map(drop).map_err(|why| unfit(why, &key.name)),
-            Record::Unfit(why, name) => Err(unfit(why, &name)),
-            _ => Ok(()),
-        })
+        let mut content = Content::default();
+        self.read(|record| {
+            match record {
+                Record::Key(key) => content.bytes += memory_of(&key).map_err(|why| unfit(why, &key.name))?,
+                Record::User(user) => content.users.push(user),
+                Record::Unfit(why, name) => return Err(unfit(why, &name)),
+                _ => {}
+            }
+            Ok(())
+        })?;
+        Ok(content)
     }
 
-    /// Replaces existing keys. Returns the number of keys, and the users, which it does not set.
-    pub(crate) fn load(&self, cluster: &Cluster, mut first_slots: Vec<u16>) -> Done<(u64, Vec<Vec<u8>>)> {
+    /// Replaces existing keys, and returns the number of all. It sets no users.
+    pub(crate) fn load(&self, cluster: &Cluster, mut first_slots: Vec<u16>) -> Done<u64> {
         first_slots.sort_unstable();
         let (first_slots, whole_bytes) = (&first_slots[..], self.memory.whole_bytes);
         let rules = Rules { action: Action::Replace, first_slots, whole_bytes, keeps_expired: false };
-        let (mut for_code, mut users) = (cluster.further(0), Vec::new());
+        let mut for_code = cluster.further(0);
         let tally = keys::process(cluster, rules, |take| {
             self.read(|record| match record {
                 Record::Key(key) if key.expire_at.is_none_or(|at| at >= now_ms()) => take(key),
                 Record::Library(source) => libraries::load(&mut for_code, &source, true),
                 Record::Script(source) => for_code.call(0, &[b"SCRIPT", b"LOAD", &source], |_| Ok(())),
                 Record::Token(token) => for_code.raise_token(token),
-                Record::User(user) => {
-                    users.push(user);
-                    Ok(())
-                }
-                Record::Key(_) | Record::Unfit(..) | Record::OfModule(_) => Ok(()),
+                Record::Key(_) | Record::User(_) | Record::Unfit(..) | Record::OfModule(_) => Ok(()),
             })
         })?;
-        Ok((tally.written, users))
+        Ok(tally.written)
     }
 
     fn read(&self, mut take: impl FnMut(Record) -> Done) -> Done {

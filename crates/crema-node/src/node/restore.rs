@@ -28,16 +28,22 @@ use tokio::sync::watch;
 /// After an attempt. It doubles with each failure, because each may download a backup.
 const PAUSE: RangeInclusive<Duration> = Duration::from_millis(200)..=Duration::from_secs(60);
 
+const HAS_KEYS: &str = "The cluster has keys, so it restores no backup.";
+
 pub(super) async fn restore_when_empty(node: ProgramListener, mut view_changed: watch::Receiver<()>) {
     let (gate, mut pause) = (&node.front.backups.restore, *PAUSE.start());
     loop {
         let view = Arc::clone(&node.client.view());
         let may_return = |other| view.nodes.get(&other).is_some_and(|route| route.approved || route.live);
+        let is_voter = view.nodes.get(&view.this).is_some_and(|route| route.approved);
         match Stage::of(&view) {
             _ if !gate.holds(&view) || view.not_ready.is_some() || view.is_behind => {}
             Some(Stage::Running { node, .. }) if node != view.this && may_return(node) => {
                 gate.report(format!("node {node} restores a backup"));
             }
+            // Others would take over as soon as this node pauses.
+            Some(Stage::Running { node, .. }) if node != view.this && !is_voter => {}
+            None if !is_voter => {}
             _ => {
                 let entry = view.shared.entries.get(&Name::Restore).cloned();
                 let mut attempt = Attempt { node: node.clone(), view, entry };
@@ -70,36 +76,60 @@ struct Attempt {
 impl Attempt {
     fn run(&mut self) -> Done {
         let (front, this, mut cluster) = (self.node.front.clone(), self.view.this, self.cluster());
-        let has_begun = Stage::of(&self.view).is_some();
+        let has_written = matches!(Stage::of(&self.view), Some(Stage::Running { has_written: true, .. }));
         let Some(directory) = front.backups.directory.as_ref().filter(|_| front.backups.restore.is_wanted) else {
             return self
                 .end(format!("Node {this} has given up its restore. The cluster may have a part of the backup."));
         };
-        if !has_begun && cluster.count_keys()? > 0 {
-            return self.end("The cluster has keys, so it restores no backup.".to_owned());
+        if !has_written && cluster.count_keys()? > 0 {
+            return self.end(HAS_KEYS.to_owned());
         }
         let place = directory.path.display();
         let unreadable = |error: io::Error| failed(format!("cannot read {place}: {error}"));
         let store = directory.open().map_err(unreadable)?;
-        let (began_ms, name) = match directory.newest_of_cluster(&*store).map_err(unreadable)? {
+        let (began_ms, name) = match directory.newest_of_cluster(&*store, now_ms()).map_err(unreadable)? {
             Some(newest) => newest,
-            None if has_begun => return Err(failed(format!("{place} has no backup any more"))),
+            None if has_written => return Err(failed(format!("{place} has no backup any more"))),
             None => return self.end(format!("The cluster starts empty, because {place} has no backup of it.")),
         };
         // An outdated view, or a late end of an earlier attempt, must not let it write beside clients.
-        if !self.advance(Stage::Running { node: this, attempt: self.view.shared.revision }) {
+        let attempt = self.view.shared.revision;
+        if !self.advance(Stage::Running { node: this, attempt, has_written }) {
             return Ok(());
         }
         let backup = format!("{name}, which is {} old", units::seconds(now_ms().saturating_sub(began_ms) / 1000));
         front.backups.restore.report(format!("this node restores {backup}"));
         let restore = Restore { open: &|| store.read(&name), memory: Memory::ask(&mut cluster)? };
-        restore.check().map_err(|why| failed(format!("{name}: {why}. Without this file, it takes the one before")))?;
-        if has_begun {
+        let content = restore
+            .check()
+            .map_err(|why| failed(format!("{name}: {why}. Without this file, it takes the one before")))?;
+        self.check_room(content.bytes, &restore.memory)?;
+        // Nodes without the setting have served until they saw the stage.
+        if !has_written && cluster.count_keys()? > 0 {
+            return self.end(HAS_KEYS.to_owned());
+        }
+        if !self.advance(Stage::Running { node: this, attempt, has_written: true }) {
+            return Ok(());
+        }
+        if has_written {
             cluster.flush()?;
         }
-        let (keys, users) = restore.load(&cluster, self.view.shards.iter().map(|shard| shard.range.start).collect())?;
-        users.iter().try_for_each(|user| cluster.set_user(user))?;
+        content.users.iter().try_for_each(|user| cluster.set_user(user))?;
+        let keys = restore.load(&cluster, self.view.shards.iter().map(|shard| shard.range.start).collect())?;
         self.end(format!("Node {this} has restored {} from {backup}.", units::counted(keys as usize, "key")))
+    }
+
+    /// The backup of a full cache can exceed the limit a little, and eviction takes care of that.
+    fn check_room(&self, bytes: u64, memory: &Memory) -> Done {
+        let voters = self.view.nodes.values().filter(|route| route.approved).count().max(1) as u64;
+        let replicas = self.view.shards.iter().map(|shard| shard.replicas.len() as u64).min().unwrap_or(1);
+        let needed = bytes * replicas.min(voters) / voters;
+        let evicted = if self.node.front.memory().eviction.is_some() { needed / 4 } else { 0 };
+        if needed - evicted <= memory.most_bytes {
+            return Ok(());
+        }
+        let [needed, most] = [needed, memory.most_bytes].map(units::bytes);
+        Err(failed(format!("a node needs {needed} for its keys, and has {most}: raise max_memory, or add voters")))
     }
 
     fn cluster(&self) -> Cluster {
@@ -111,7 +141,7 @@ impl Attempt {
     }
 
     fn end(&mut self, event: String) -> Done {
-        if self.advance(Stage::Over { generation: self.view.generation }) {
+        if self.advance(Stage::Over) {
             self.node.front.telemetry.operator_change(event);
         }
         Ok(())
