@@ -197,5 +197,7 @@ fn clients_of_sentinel_keep_their_master_name_and_their_login_but_reach_no_data(
         dialogue(&mut s, &format!("{login}\nPUBLISH a b -> NOPERM\nPSUBSCRIBE * -> [psubscribe"));
         dialogue(&mut c, "PUBLISH orders secret -> 1\nPUBLISH +switch-master news -> 1");
         assert_eq!(shown(&s.read().unwrap()), "[pmessage * +switch-master news]");
+        s.send(b"*2\r\n$4\r\nPING\r\n$1000000\r\n").unwrap();
+        assert!(shown(&s.read().unwrap()).contains("unauthenticated bulk length"));
     }
 }

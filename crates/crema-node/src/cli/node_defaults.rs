@@ -16,12 +16,16 @@ pub(super) fn apply(command: Command, words: &[OsString]) -> Result<Command, Con
     let Ok(matches) = command.clone().ignore_errors(true).try_get_matches_from(words) else { return Ok(command) };
     let own = innermost(&matches);
     let file = own.try_get_one::<PathBuf>(FILE).ok().flatten();
-    if file.is_none() && std::env::var_os("CREMA_NODE_HOST").is_none() {
+    let is_flag =
+        |id| own.try_contains_id(id).unwrap_or(false) && own.value_source(id) == Some(ValueSource::CommandLine);
+    // A variable must not send the password of this node to another address.
+    let names_address = is_flag("http_addr") || std::env::var_os("CREMA_HTTP_ADDR").is_some();
+    if !is_flag(FILE) && (names_address || file.is_none() && std::env::var_os("CREMA_NODE_HOST").is_none()) {
         return Ok(command);
     }
     match Config::for_command(file.map(PathBuf::as_path)) {
         Ok(config) => Ok(with_defaults(command, &config)),
-        Err(error) if file.is_some() && own.value_source(FILE) == Some(ValueSource::CommandLine) => Err(error),
+        Err(error) if is_flag(FILE) => Err(error),
         // The variable may be meant for the node alone, whose file this user cannot read.
         Err(_) => Ok(command),
     }

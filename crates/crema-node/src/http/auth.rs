@@ -163,7 +163,7 @@ impl Auth {
             self.user_of_cookie(&accounts, &request.headers, clock::mono()).filter(|_| request.method == Method::GET)
         };
         let may = |user: &Arc<User>| forbidden(user, needed).is_none();
-        match (anyone.filter(may).or_else(|| of_cookie().filter(may)), credentials(&request.headers)) {
+        match (of_cookie().filter(may).or(anyone.filter(may)), credentials(&request.headers)) {
             (Some(user), _) => Ok(user),
             (None, Some((name, password))) => Ok(self.log_in(caller, &name, &password).await?.user),
             (None, None) => Err(unauthorized(

@@ -15,6 +15,9 @@ const TOO_LARGE: &str = "The rules of a user can have 32 KiB: use fewer patterns
 /// SHA-256, as in Redis.
 pub(crate) type PasswordHash = [u8; 32];
 
+/// The name of [`User::of_sentinel`].
+pub(crate) const SENTINEL: &[u8] = b"(sentinel)";
+
 pub(crate) fn hash(password: &[u8]) -> PasswordHash {
     ring::digest::digest(&ring::digest::SHA256, password).as_ref().try_into().expect("SHA-256 has 32 bytes")
 }
@@ -98,7 +101,7 @@ impl User {
     pub(crate) fn of_sentinel(passwords: Vec<PasswordHash>) -> User {
         let rules = b"on &* +sentinel +role +info +ping +echo +select +client|setname +client|getname +client|setinfo \
             +client|id +subscribe +unsubscribe +psubscribe +punsubscribe";
-        User { any_password: passwords.is_empty(), passwords, ..User::stored(b"(sentinel)", rules) }
+        User { any_password: passwords.is_empty(), passwords, ..User::stored(SENTINEL, rules) }
     }
 
     /// From the result of [`User::describe`], also of a newer release. With rules that it cannot read, the user may do

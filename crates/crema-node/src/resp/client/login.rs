@@ -1,7 +1,7 @@
 //! The user of a client, and what happens to the client when this user changes. See `docs/design/users.md`.
 
 use super::ClientState;
-use crate::users::user::PasswordHash;
+use crate::users::user::{PasswordHash, SENTINEL};
 use crate::users::{Account, Accounts, User};
 use bytes::Bytes;
 use crema_core::command::{Kind, OwnedArgs, table};
@@ -15,6 +15,8 @@ pub(crate) const INVALIDATIONS: &[u8] = b"__redis__:invalidate";
 pub(crate) const SWITCHES: &[u8] = b"+switch-master";
 /// Counted for each subscription, beside its name.
 const SUBSCRIPTION_BYTES: usize = 64;
+/// Of its subscriptions. Sentinel has about forty channels.
+const MAX_BYTES_OF_SENTINEL: usize = 8 * 1024;
 /// No accounts have this revision, so the connection checks its user again.
 const UNCHECKED: u64 = 0;
 
@@ -65,12 +67,18 @@ impl Identity {
         if is_subscribed && names.insert(name.clone()) {
             self.subscription_bytes += bytes;
             // The user may have changed since the command was checked.
-            if !self.user.has_channel(kind, name) {
+            if !self.user.has_channel(kind, name) || self.is_of_sentinel() {
                 self.revision = UNCHECKED;
             }
         } else if !is_subscribed && names.remove(name) {
             self.subscription_bytes -= bytes;
         }
+    }
+
+    /// Anyone may be able to log in like this, so it keeps the limits of a client without a login.
+    #[inline]
+    pub(crate) fn is_of_sentinel(&self) -> bool {
+        self.is_fixed && self.user.name == SENTINEL
     }
 
     pub(crate) fn is_unchecked(&self) -> bool {
@@ -88,7 +96,7 @@ impl Identity {
         let key = match content {
             _ if !self.user.is_restricted() => None,
             // Clients of Sentinel subscribe to `*`.
-            Content::Message(message) if self.is_fixed => return message.channel == SWITCHES,
+            Content::Message(message) if self.is_of_sentinel() => return message.channel == SWITCHES,
             Content::Invalidate(key) => Some(&key[..]),
             Content::Message(message) if message.channel.starts_with(b"__keyevent@") => Some(&message.payload[..]),
             Content::Message(message) => message
@@ -121,7 +129,7 @@ impl ClientState {
         let login = &mut self.login;
         if login.is_fixed {
             login.revision = accounts.revision;
-            return !self.monitors || !login.user.is_restricted();
+            return !login.is_of_sentinel() || !self.monitors && login.subscription_bytes <= MAX_BYTES_OF_SENTINEL;
         }
         let Some(account) = accounts.get(&login.user.name).filter(|account| account.since == login.since) else {
             return false;

@@ -162,7 +162,7 @@ impl Connection {
         if self.commands - self.turn >= TURN {
             return Err(Pause::Turn);
         }
-        match self.input.poll(self.state.authenticated, limits) {
+        match self.input.poll(self.state.authenticated && !self.state.login.is_of_sentinel(), limits) {
             Ok(false) => Err(Pause::Starved),
             Ok(true) if !self.may_plan() => Err(Pause::Barrier),
             Ok(true) if !self.may_block && self.is_heavy() => Err(Pause::Heavy),
