@@ -119,7 +119,7 @@ pub struct StateMachine {
     limits: MemoryLimits,
     removed: Removed,
     snapshot: Option<Snapshot>,
-    extras: Extras,
+    pub(crate) extras: Extras,
     /// The entry after `applied`, while a worker has a part of it.
     unfinished: Option<Box<Unfinished>>,
     /// See [`StateMachine::take_child`] and [`StateMachine::offer_right`].
@@ -553,11 +553,6 @@ impl StateMachine {
     pub(crate) fn newest(mut self) -> StateMachine {
         self.extras.version = LogVersion::NEWEST;
         self
-    }
-
-    /// Number of open sessions.
-    pub fn sessions(&self) -> usize {
-        self.extras.sessions.len()
     }
 
     /// The last recorded digest and its index, if not yet compared.

@@ -99,7 +99,7 @@ fn state(m: &StateMachine) -> impl PartialEq + std::fmt::Debug + use<> {
     }
     assert_eq!(records.len() as u64, m.keys());
     let of_state = (m.digest(), m.keys(), m.bytes(), m.log_time(), m.applied(), m.epoch());
-    (records, of_state, m.sessions(), m.digest_to_check(), m.table().range(), m.table().seed())
+    (records, of_state, m.extras.sessions.len(), m.digest_to_check(), m.table().range(), m.table().seed())
 }
 
 fn restore(chunks: &[Bytes]) -> Result<StateMachine, CorruptSnapshot> {

@@ -5,6 +5,7 @@ use crate::resp::topology;
 use bytes::BytesMut;
 use crema_core::command::{Acl, Cmd, Row};
 use crema_core::resp::encode;
+use crema_core::version::CLIENT_CALL_VERSION;
 use crema_core::{MonoTime, Now, ShardId, Slot};
 use crema_shard::RoutingView;
 use crema_shard::client::request::{LOADING, Planned, Routing, Rule, RunCommand, Sequencer};
@@ -41,6 +42,11 @@ impl<'c> Context<'c> {
         let pipeline = self.sequencer.pipeline(self.rule());
         let (is_cluster_client, splits_commands) = (self.kind == ListenerKind::Cluster, self.front.split_commands);
         Routing { view: self.view, is_cluster_client, splits_commands, pipeline }
+    }
+
+    /// Whether a command can reach the connections of other nodes.
+    pub(crate) fn reaches_others(&self) -> bool {
+        self.view.cluster_version >= CLIENT_CALL_VERSION && self.view.nodes.len() > 1
     }
 
     /// Whether the open requests of the connection allow it to answer a read of this shard itself.

@@ -1,7 +1,6 @@
 //! Adds the source to an EVALSHA whose shard may lack the script. Each node keeps the sources of all recent EVALs for that.
 
 use super::Context;
-use crate::resp::commands::clients::reaches_others;
 use crate::resp::shared::scripts::{parse_sha, sha1};
 use bytes::Bytes;
 use crema_core::command::{self, Command, OwnedArgs, READONLY, Script as Cmd, parse_i64};
@@ -31,7 +30,7 @@ impl SentScripts {
         // With other arguments, the shards refuse it.
         if command.args.len() <= 3 && command.args.from(2).all(is_mode) {
             (*ctx.front.evaluated.lock(), *self) = Default::default();
-            reports.extend(reaches_others(ctx).then(|| NodeRequest::Call(Call::ForgetScripts).encode()));
+            reports.extend(ctx.reaches_others().then(|| NodeRequest::Call(Call::ForgetScripts).encode()));
         }
     }
 
@@ -51,7 +50,7 @@ impl SentScripts {
                 let mut evaluated = ctx.front.evaluated.lock();
                 // The only shard has the script itself, and its halves keep it.
                 if evaluated.get(&sha).is_none()
-                    && reaches_others(ctx)
+                    && ctx.reaches_others()
                     && ctx.view.slots.within(SlotRange::ALL).len() > 1
                 {
                     reports.push(NodeRequest::Call(Call::AddScript { source }).encode());

@@ -8,7 +8,6 @@ use bytes::{Bytes, BytesMut};
 use crema_core::MonoTime;
 use crema_core::command::{Args, Cmd, Format, List, Row, parse_i64, table};
 use crema_core::resp::encode;
-use crema_core::version::CLIENT_CALL_VERSION;
 use crema_shard::client::request::{Request, Shape};
 use crema_shard::message::Call;
 use crema_shard::{NodeRequest, WaitSignal};
@@ -90,11 +89,6 @@ pub(super) fn line(client: &ClientInfo, now: MonoTime) -> Vec<u8> {
     .into_bytes()
 }
 
-/// Whether a command can reach the connections of other nodes.
-pub(crate) fn reaches_others(ctx: &Context<'_>) -> bool {
-    ctx.view.cluster_version >= CLIENT_CALL_VERSION && ctx.view.nodes.len() > 1
-}
-
 /// The plan of a command that has a [`call`].
 pub(crate) fn plan_call(ctx: &Context<'_>, state: &ClientState, row: &'static Row, args: Args<'_>) -> Option<Plan> {
     let (request, format) = call(ctx, state, row, args)?;
@@ -106,7 +100,7 @@ pub(super) fn call(ctx: &Context<'_>, state: &ClientState, row: &Row, args: Args
     let (caller, filters) = (state.info.id, List::Args(args, 2));
     let names_others = |kills| Some(choose(ctx.front, ctx.now.mono, caller, filters, kills).ok()?.names_others);
     let (call, format) = match row.cmd {
-        _ if !reaches_others(ctx) => return None,
+        _ if !ctx.reaches_others() => return None,
         // A cluster client asks each node.
         Cmd::ClientList if names_others(false)? || ctx.kind == ListenerKind::Proxy => {
             show(state);

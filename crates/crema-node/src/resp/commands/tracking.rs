@@ -5,7 +5,6 @@
 
 use crate::resp::client::context::fail;
 use crate::resp::client::{ClientState, Context, Plan, TrackingOptions};
-use crate::resp::commands::clients;
 use crate::resp::shared::{ClientInfo, FrontConfig};
 use bytes::BytesMut;
 use crema_core::command::{Args, Cmd, Command, Format, List, OwnedArgs, WRITE, parse_i64};
@@ -63,7 +62,7 @@ fn options(ctx: &Context<'_>, state: &ClientState, args: Args<'_>) -> Result<Opt
                 match ctx.front.client(id as u64) {
                     Some(target) if sees_keys_of(ctx.front, &target, &state.login.user.name) => {}
                     Some(_) => return Err(REDIRECT_TO_OTHER_USER.into()),
-                    None if id > 0 && clients::reaches_others(ctx) => {}
+                    None if id > 0 && ctx.reaches_others() => {}
                     None => return Err(NO_SUCH_REDIRECT.into()),
                 }
                 new.redirect = Some(id as u64);
