@@ -121,8 +121,8 @@ def through_its_life():
             assert not set(before.values()) & set(pods().values()) and (version() > first_version) == finalises
     before = pods()
     for name, count, change in [
-        ("growing to five", 5, lambda: upgrade("image.tag=new,replicas=5")),
-        ("shrinking to three", 3, lambda: upgrade("image.tag=new,replicas=3")),
+        ("growing to five", 5, lambda: upgrade("replicas=5 --reset-then-reuse-values")),
+        ("shrinking to three", 3, lambda: upgrade("replicas=3 --reset-then-reuse-values")),
         ("a rollback to five, with their old volumes,", 5, lambda: api.helm("rollback crema --wait")),
         ("a rollback to three", 3, lambda: api.helm("rollback crema --wait")),
     ]:

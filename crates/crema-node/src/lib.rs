@@ -70,10 +70,10 @@ pub mod node;
 mod observe;
 mod operations;
 // Deprecated for other crates.
+mod key_text;
 #[doc(hidden)]
 pub mod peers;
 mod program;
-mod readable;
 mod resident;
 // Deprecated for other crates.
 #[doc(hidden)]

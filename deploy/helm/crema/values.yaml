@@ -1,11 +1,13 @@
 image:
   # No public registry has it. Build deploy/Dockerfile, and push it to yours.
   repository: crema
-  # Default: the version of the chart.
+  # Default: the version of the chart. For a tag or a password of digits, use --set-string.
   tag: ""
+  # Such as [{name: registry}].
   pullSecrets: []
 
 # Nodes, at least 3. `helm upgrade` moves the data when this changes. Do not use `kubectl scale`.
+# Each key has three copies in any case: that is settings.replicas.
 replicas: 3
 
 # Set this to the image's tag after an upgrade, when you will not go back. Only then do new commands work.
@@ -38,7 +40,7 @@ tls:
   secretName: ""
 
 backup:
-  # s3://BUCKET/PATH. The first pod writes the backups.
+  # s3://BUCKET/PATH. The first pod writes the backups. Each release needs a path or a name of its own.
   url: ""
   intervalSeconds: 3600
   keep: 24

@@ -7,7 +7,7 @@
 #[cfg(feature = "cli")]
 pub(crate) mod bucket;
 pub(crate) mod directory;
-pub(crate) mod restore;
+pub(crate) mod restore_gate;
 pub(crate) mod store;
 
 use crate::clock;
@@ -87,7 +87,7 @@ pub(crate) struct Status {
 pub(crate) struct Backups {
     pub directory: Option<Directory>,
     pub driver: OnceLock<Inputs>,
-    pub restore: restore::RestoreGate,
+    pub restore: restore_gate::RestoreGate,
     users: Arc<Users>,
     status: Mutex<Status>,
 }
@@ -114,7 +114,7 @@ impl Drop for Running<'_> {
 
 impl Backups {
     pub(crate) fn new(directory: Option<Directory>, restores: bool, users: Arc<Users>) -> Backups {
-        Backups { directory, restore: restore::RestoreGate::new(restores), users, ..Backups::default() }
+        Backups { directory, restore: restore_gate::RestoreGate::new(restores), users, ..Backups::default() }
     }
 
     /// Takes the time of a backup from before the node's start.

@@ -17,7 +17,7 @@ pub struct CaArgs {
     /// Name of the cluster.
     #[arg(long, value_name = "NAME", env = "CREMA_CLUSTER", default_value = "crema")]
     pub cluster: String,
-    /// The file of a node. Its settings are the defaults of the other flags.
+    /// The configuration file of a node. Its settings are the defaults of the other flags.
     #[arg(id = "node_config", long = "config", value_name = "FILE", env = "CREMA_CONFIG")]
     pub config: Option<PathBuf>,
 }

@@ -384,7 +384,7 @@ impl Config {
     }
 }
 
-/// `node_host` changes those of the addresses.
+/// `node_host` changes the default addresses.
 fn with_defaults(layer: ConfigLayer) -> Result<ConfigLayer, ConfigError> {
     let mut defaults = ConfigLayer::default_values();
     if let Some(host) = layer.node_host.as_deref().filter(|host| !host.eq_ignore_ascii_case("localhost")) {

@@ -35,10 +35,10 @@ pub(crate) mod logs;
 mod node_defaults;
 mod occupied;
 mod parent;
-mod patience;
 mod probe;
 pub(crate) mod recover;
 mod reload;
+mod retry;
 mod shards;
 pub(crate) mod start;
 pub(crate) mod text;
@@ -193,7 +193,7 @@ pub struct HttpArgs {
     /// The user of this password, if it is not the user default.
     #[arg(long, value_name = "NAME", env = "CREMA_USER")]
     pub user: Option<String>,
-    /// The file of a node. Its settings are the defaults of the other flags.
+    /// The configuration file of a node. Its settings are the defaults of the other flags.
     #[arg(id = "node_config", long = "config", value_name = "FILE", env = "CREMA_CONFIG")]
     pub config: Option<PathBuf>,
 }

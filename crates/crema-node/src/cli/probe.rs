@@ -23,7 +23,7 @@ pub struct ProbeArgs {
     /// Ask again until the check passes. For `stop`, it fails if the node does not answer any more.
     #[arg(long)]
     pub wait: bool,
-    /// The file of a node. Its settings are the defaults of the other flags.
+    /// The configuration file of a node. Its settings are the defaults of the other flags.
     #[arg(id = "node_config", long = "config", value_name = "FILE", env = "CREMA_CONFIG")]
     pub config: Option<PathBuf>,
 }

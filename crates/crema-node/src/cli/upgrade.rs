@@ -41,7 +41,7 @@ pub(crate) fn upgrade(command: &UpgradeCommand) -> Result<(), CliError> {
     };
     let (upgrade, text) = match command {
         UpgradeCommand::Wait(_) => {
-            super::patience::repeat(|| ask().and_then(|answer| has_rolled(&answer.0).map(|()| answer)))?
+            super::retry::until_success(|| ask().and_then(|answer| has_rolled(&answer.0).map(|()| answer)))?
         }
         _ => ask()?,
     };

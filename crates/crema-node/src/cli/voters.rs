@@ -101,7 +101,7 @@ pub fn voters(command: &VotersCommand) -> Result<(), CliError> {
         VotersCommand::Add(args) => change_all(&args.at.endpoint()?, args, true, None),
         VotersCommand::Set(args) if args.change.wait => {
             let endpoint = args.change.at.endpoint()?;
-            super::patience::repeat(|| {
+            super::retry::until_success(|| {
                 let done = set(&endpoint, args).and_then(|()| watch(&endpoint)).and_then(|()| confirm(&endpoint, args));
                 // A node that is cut off from the others still answers.
                 done.inspect_err(|_| endpoint.use_next())

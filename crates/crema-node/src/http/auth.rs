@@ -51,7 +51,7 @@ pub(crate) struct Operator {
 
 impl std::fmt::Display for Operator {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "An operator at {} (user {})", self.ip, crate::readable::readable(&self.user.name, MAX_NAME_BYTES))
+        write!(f, "An operator at {} (user {})", self.ip, crate::key_text::readable(&self.user.name, MAX_NAME_BYTES))
     }
 }
 

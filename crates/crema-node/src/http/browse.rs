@@ -23,14 +23,14 @@ const MAX_SEARCHES: usize = 4;
 
 /// Only a node that serves Redis clients has this.
 #[derive(Clone)]
-pub(crate) struct Browser {
+pub(crate) struct Searches {
     node: ProgramListener,
     places: Arc<Semaphore>,
 }
 
-impl Browser {
-    pub(crate) fn new(node: ProgramListener) -> Browser {
-        Browser { node, places: Arc::new(Semaphore::new(MAX_SEARCHES)) }
+impl Searches {
+    pub(crate) fn new(node: ProgramListener) -> Searches {
+        Searches { node, places: Arc::new(Semaphore::new(MAX_SEARCHES)) }
     }
 }
 
@@ -45,8 +45,8 @@ pub(super) fn routes() -> Router<Arc<dyn AdminSource>> {
 fn route<T: serde::Serialize + Send + 'static>(
     answer: fn(&mut Client, &Query) -> io::Result<T>,
 ) -> MethodRouter<Arc<dyn AdminSource>> {
-    get(move |browser: Option<Extension<Browser>>, Extension(operator): Extension<Operator>, uri: Uri| async move {
-        let Some(Extension(Browser { node, places })) = browser else {
+    get(move |searches: Option<Extension<Searches>>, Extension(operator): Extension<Operator>, uri: Uri| async move {
+        let Some(Extension(Searches { node, places })) = searches else {
             return refuse(
                 StatusCode::CONFLICT,
                 "this node serves no Redis clients: use one with redis_addr".to_owned(),

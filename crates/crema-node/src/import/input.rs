@@ -90,5 +90,5 @@ pub(crate) fn length(digits: &[u8], most: usize) -> io::Result<u64> {
 /// A key or other bytes of the user, for a message.
 pub(crate) fn shown(bytes: &[u8]) -> String {
     const MOST: usize = 80;
-    format!("\"{}{}\"", bytes[..bytes.len().min(MOST)].escape_ascii(), if bytes.len() > MOST { "…" } else { "" })
+    format!("\"{}\"", crate::key_text::readable(bytes, MOST))
 }

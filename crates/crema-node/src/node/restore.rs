@@ -5,7 +5,7 @@
 //!            \--one node wins--> Running --that node: check, load keys and users--/
 //! ```
 
-use crate::backup::restore::Stage;
+use crate::backup::restore_gate::Stage;
 use crate::clock;
 use crate::import::client::Client;
 use crate::import::cluster::Cluster;

@@ -290,8 +290,8 @@ impl Core {
         let (sites, held) = (Sites::new(&certificates.hosts, &config.host_aliases), Default::default());
         let auth = Auth { users, logins, node: config.node_id, key: [entropy()?, entropy()?], sites, held };
         let router = tunnels.into_iter().map(axum::Extension).fold(router(watch.clone(), auth), axum::Router::layer);
-        let browser = config.bind.serves_redis().then(|| crate::http::browse::Browser::new(self.program_listener()));
-        let router = browser.into_iter().map(axum::Extension).fold(router, axum::Router::layer);
+        let searches = config.bind.serves_redis().then(|| crate::http::browse::Searches::new(self.program_listener()));
+        let router = searches.into_iter().map(axum::Extension).fold(router, axum::Router::layer);
         Ok(AdminServer::start(bound.listener, router, certificates.tls.clone()))
     }
 

@@ -118,7 +118,7 @@ restore_backup: {{ .Values.backup.restore }}
 {{/* Turns settings into variables. Helm would print large numbers with an exponent. */}}
 {{- define "crema.variables" -}}
 {{- range $key, $value := . }}
-- name: CREMA_{{ upper $key | replace "-" "_" }}
+- name: CREMA_{{ upper $key }}
   value: {{ if kindIs "float64" $value }}{{ int64 $value | quote }}{{ else }}{{ join "," $value | quote }}{{ end }}
 {{- end }}
 {{- end }}

@@ -1,4 +1,7 @@
 {{- $name := include "crema.name" . -}}
+{{- if and .Values.auth.existingSecret .Values.auth.password }}
+{{- fail "auth.password has no effect beside auth.existingSecret: put the password into that Secret" }}
+{{- end }}
 {{- $old := (lookup "v1" "Secret" .Release.Namespace $name).data | default dict }}
 {{- $password := coalesce (b64enc .Values.auth.password) $old.password (randAlphaNum 40 | b64enc) }}
 {{- if and (not .Values.auth.existingSecret) (ne $password (get $old "password")) }}

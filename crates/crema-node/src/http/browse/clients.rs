@@ -2,7 +2,7 @@
 
 use super::query::Query;
 use crate::import::client::Client;
-use crate::readable::readable;
+use crate::key_text::readable;
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 use std::io;

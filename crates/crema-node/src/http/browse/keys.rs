@@ -5,7 +5,7 @@ use crate::byte_size::ByteSize;
 use crate::clock;
 use crate::import::client::{Client, Pipeline, Value, reply};
 use crate::import::input::Input;
-use crate::readable::readable;
+use crate::key_text::readable;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, Read};

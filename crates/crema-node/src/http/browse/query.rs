@@ -17,7 +17,7 @@ impl Query {
 
     /// `\xNN` is one byte.
     pub(super) fn bytes(&self, name: &str) -> Vec<u8> {
-        self.0.get(name).map(|text| crate::readable::bytes_of(text)).unwrap_or_default()
+        self.0.get(name).map(|text| crate::key_text::bytes_of(text)).unwrap_or_default()
     }
 
     pub(super) fn get<T: FromStr<Err: std::fmt::Display>>(&self, name: &str) -> io::Result<Option<T>> {

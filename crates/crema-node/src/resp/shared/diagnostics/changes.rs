@@ -2,7 +2,7 @@
 
 use super::spelled;
 use crate::clock;
-use crate::readable::readable;
+use crate::key_text::readable;
 use crate::resp::shared::ClientInfo;
 use crema_core::command::Command;
 use crema_core::{MonoTime, NodeId};

@@ -3,8 +3,8 @@
 //! Each command is in the sample with a probability of `2^-shift`, and then counts `2^shift` times. `shift` follows the
 //! load, so the cost does not grow with it. After each second, only the most frequent keys are kept.
 
+use crate::key_text::readable;
 use crate::observe::overview::HotKey;
-use crate::readable::readable;
 use bytes::BytesMut;
 use crema_core::command::{Args, parse_i64};
 use crema_core::resp::encode::{self, Proto};

@@ -2,8 +2,8 @@
 
 use super::{more, spelled};
 use crate::clock;
+use crate::key_text::readable;
 use crate::observe::overview::SlowCommand;
-use crate::readable::readable;
 use crate::resp::shared::ClientInfo;
 use bytes::BytesMut;
 use crema_core::command::{Args, parse_i64};

@@ -8,7 +8,7 @@ const PATIENCE: Duration = Duration::from_secs(3600);
 const PAUSE: Duration = Duration::from_millis(500);
 
 /// Repeats a step until it succeeds, and prints each new reason. The step must be safe to repeat.
-pub(super) fn repeat<T>(mut step: impl FnMut() -> Result<T, CliError>) -> Result<T, CliError> {
+pub(super) fn until_success<T>(mut step: impl FnMut() -> Result<T, CliError>) -> Result<T, CliError> {
     let (began, mut shown) = (Instant::now(), String::new());
     loop {
         match step() {
