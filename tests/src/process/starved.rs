@@ -1,5 +1,6 @@
 //! Replicas move while other threads take most of the processors' time.
 
+use super::cluster::run;
 use super::ports::Use;
 use super::resp::{Client, Value};
 use super::{Cluster, Context, Failure, Result};
@@ -23,8 +24,9 @@ pub(super) fn move_replicas(cluster: &mut Cluster, victim: u64) -> Result<()> {
         let addrs = others.iter().map(|node| cluster.addr(*node, Use::Redis));
         let writers = Vec::from_iter(addrs.map(|addr| scope.spawn(move || write(addr, goes_on))));
         let moved = ["remove", "add"].into_iter().try_for_each(|change| {
+            let line = format!("voters {change} {victim} --wait --http-addr={}", cluster.addr(others[0], Use::Http));
             let (status, _, error) =
-                cluster.client_command(change, others[0], &["voters", change, &victim.to_string(), "--wait"])?;
+                run(change, cluster.scratch(), &Vec::from_iter(line.split(' ').map(str::to_owned)))?;
             if status.success() { Ok(()) } else { Err(Failure::new(format!("voters {change}: {error}"))) }
         });
         is_done.store(true, Relaxed);
