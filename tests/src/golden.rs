@@ -648,7 +648,7 @@ fn examples() -> Examples {
     {
         with_upload.apply(LogIndex(index), &entry).expect("a valid entry");
     }
-    assert_eq!(with_upload.uploaded_bytes(), 300);
+    assert_eq!(with_upload.uploads().map(|upload| upload.total).sum::<u64>(), 300);
     let machines = [
         ("with a stage", with_upload),
         ("with replies and headroom", with_replies),

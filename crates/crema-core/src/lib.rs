@@ -34,7 +34,7 @@ pub use error::{CodecError, CorruptEntry, CorruptSnapshot, OpError};
 pub use extras::commits::TxnId;
 pub use extras::session::SessionTag;
 pub use extras::trackers::Trackers;
-pub use extras::uploads::UploadId;
+pub use extras::uploads::{UploadId, UploadProgress};
 pub use ids::{
     ClusterUuid, Epoch, IdMap, Incarnation, LogIndex, NodeId, Process, ReplicaId, Seq, SessionId, ShardId, Term,
 };

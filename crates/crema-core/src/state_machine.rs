@@ -15,6 +15,7 @@ use crate::extras::Extras;
 use crate::extras::changes::{Events, Position};
 use crate::extras::session::SessionTag;
 use crate::extras::trackers::Trackers;
+use crate::extras::uploads::UploadProgress;
 use crate::extras::waiters::Waiters;
 use crate::ids::{Epoch, LogIndex};
 use crate::leased::published::Published;
@@ -543,9 +544,9 @@ impl StateMachine {
         self.extras.sessions.next_expiry().into_iter().chain(self.extras.uploads.next_period(self.log_time)).min()
     }
 
-    /// Bytes of the large requests whose chunks it has begun to take.
-    pub fn uploaded_bytes(&self) -> u64 {
-        crate::extras::part::Part::used(&self.extras.uploads)
+    /// The large requests whose chunks it has begun to take.
+    pub fn uploads(&self) -> impl Iterator<Item = UploadProgress> {
+        self.extras.uploads.progress()
     }
 
     /// As if the log had started with this program's version.

@@ -18,6 +18,8 @@ const PERIOD_MS: u64 = 1000;
 /// An upload without a new chunk ends after so many periods. One entry counts as one at most, so that a long pause of
 /// the shard ends no upload.
 const MAX_IDLE_PERIODS: u32 = 15;
+/// After so many periods without a chunk, its gateway may be dead. Others no longer wait for it.
+const STALLED_PERIODS: u32 = 3;
 /// Most uploads of a shard.
 const MAX_UPLOADS: usize = 16 * 1024;
 
@@ -33,6 +35,19 @@ pub struct UploadId {
 impl UploadId {
     /// Has the chunks of a leader's large entry.
     pub(crate) const ENTRY: UploadId = UploadId { gateway: Incarnation(0), number: 0 };
+}
+
+/// How far an upload has come in a replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct UploadProgress {
+    /// The upload.
+    pub id: UploadId,
+    /// Bytes of all its chunks.
+    pub total: u64,
+    /// Bytes of those that have arrived.
+    pub arrived: u64,
+    /// None has arrived for some seconds.
+    pub is_stalled: bool,
 }
 
 /// The chunks of one request or entry.
@@ -131,6 +146,15 @@ impl Uploads {
         open.reserve((total - at) as usize);
         open.extend_from_slice(chunk);
         true
+    }
+
+    pub(crate) fn progress(&self) -> impl Iterator<Item = UploadProgress> {
+        self.by_id.iter().map(|(&id, Upload { head, len, .. })| UploadProgress {
+            id,
+            total: head.total,
+            arrived: *len,
+            is_stalled: head.idle_periods >= STALLED_PERIODS,
+        })
     }
 
     pub(crate) fn get(&self, id: UploadId) -> Option<&Upload> {

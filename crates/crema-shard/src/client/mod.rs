@@ -410,7 +410,7 @@ impl Clients {
                 self.gateway.refuse_unsent(shard, refusal, &mut cx.out.host.results);
             }
         }
-        self.gateway.tick_uploads(cx.replicas.uploaded_bytes());
+        self.gateway.tick_uploads(&cx.replicas.uploads(), cx.replicas.max_memory());
         self.gateway.tick(now.mono, |node| cx.links.is_busy(node), &mut cx.out.host.results);
         self.messages.tick(cx, self.dispatcher.map(), now);
         for (conn, ops) in self.dispatcher.tick(now.mono) {

@@ -82,7 +82,7 @@ impl AppliedState {
 
     /// Bytes of the large requests whose chunks are arriving.
     pub fn uploaded_bytes(&self) -> u64 {
-        self.machine.data().map_or(0, StateMachine::uploaded_bytes)
+        self.machine.data().map_or(0, |data| data.uploads().map(|upload| upload.total).sum())
     }
 
     #[inline]

@@ -9,7 +9,7 @@ use crate::limits::WHOLE_SHARE;
 use crate::message::shared::{Setting, Shared};
 use crate::message::{HELD_AT_ONCE, Usage};
 use crate::replica::Replica;
-use crema_core::{MonoTime, NodeId, Now, ShardId};
+use crema_core::{MonoTime, NodeId, Now, ShardId, UploadProgress};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -137,9 +137,9 @@ impl Replicas {
         limit != 0 && self.iter().map(bytes).sum::<u64>() > data_limit(limit) + limit / SNAPSHOT_PARTS
     }
 
-    /// Of the large requests whose chunks are arriving.
-    pub(crate) fn uploaded_bytes(&self) -> u64 {
-        self.awake().filter_map(|replica| replica.group().data()).map(|data| data.uploaded_bytes()).sum()
+    /// The large requests whose chunks are arriving.
+    pub(crate) fn uploads(&self) -> Vec<UploadProgress> {
+        self.awake().filter_map(|replica| replica.group().data()).flat_map(|data| data.uploads()).collect()
     }
 
     /// Whether writes wait for memory.

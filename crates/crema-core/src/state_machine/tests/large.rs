@@ -20,13 +20,14 @@ fn a_snapshot_has_the_chunks_of_an_upload_and_large_elements() {
     let chunk = |at: usize, bytes| UploadChunk { id: ID, total: request.len() as u64, at: at as u64, bytes }.into();
     let before = r.m.used();
     assert_eq!(r.op(chunk(0, first)), Reply::Ok);
-    assert_eq!((r.m.keys(), r.m.uploaded_bytes()), (0, request.len() as u64));
+    let progress = Vec::from_iter(r.m.uploads().map(|upload| (upload.arrived as usize, upload.total as usize)));
+    assert_eq!((r.m.keys(), progress), (0, vec![(first.len(), request.len())]));
     assert!(r.m.used() >= before + request.len() as u64);
     r.m = restored(&mut r.m);
     assert_eq!(r.op(chunk(first.len(), second)), Reply::Ok);
     assert_eq!(r.op(Uploaded { may_have_scripts: false, id: ID }.into()), Reply::Int(1));
     let copy = restored(&mut r.m);
-    assert_eq!((copy.keys(), copy.uploaded_bytes(), copy.digest(), copy.used()), (1, 0, r.m.digest(), r.m.used()));
+    assert_eq!((copy.keys(), copy.uploads().count(), copy.digest(), copy.used()), (1, 0, r.m.digest(), r.m.used()));
     assert_eq!(r.op(Uploaded { may_have_scripts: false, id: ID }.into()), Reply::Error(OpError::Unstaged));
 }
 

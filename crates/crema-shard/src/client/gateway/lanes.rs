@@ -129,7 +129,7 @@ impl Lanes {
         };
         while let Some(next) = lane.held.front().filter(|next| !lane.open.delays(next)) {
             if self.uploads.is_for(next) {
-                lane.long = Some(Box::new(Long::Upload(self.uploads.begin())));
+                lane.long = Some(Box::new(Long::Upload(self.uploads.begin(next))));
                 self.long.insert(id);
                 break;
             }

@@ -38,7 +38,7 @@ use crate::links::link::Room;
 use crate::message::{Answer, Request};
 use crate::router::Target;
 use bytes::Bytes;
-use crema_core::{Incarnation, MonoTime, NodeId, ShardId, Term};
+use crema_core::{Incarnation, MonoTime, NodeId, ShardId, Term, UploadProgress};
 use flow::Event;
 use flows::Flows;
 use lanes::Lanes;
@@ -147,8 +147,8 @@ impl Gateway {
     }
 
     /// Call this with each tick. New uploads wait for the memory of those `in_replicas`.
-    pub(crate) fn tick_uploads(&mut self, in_replicas: u64) {
-        self.lanes.tick_uploads(in_replicas);
+    pub(crate) fn tick_uploads(&mut self, in_replicas: &[UploadProgress], max_memory: u64) {
+        self.lanes.tick_uploads(in_replicas, max_memory);
     }
 
     /// Sets the leader of `shard`. Requests sent to another node or in an earlier term are sent again.

@@ -10,6 +10,7 @@ use crema_core::operation::cross_shard::{CrossShard, Link};
 use crema_core::{OpError, Outcome, Reply};
 
 mod batches;
+mod uploads;
 
 const S: ShardId = ShardId(0);
 const L1: Target = Target { node: NodeId(1), term: Term(1) };
@@ -508,7 +509,7 @@ fn a_chain_continues_after_a_large_write_that_got_no_memory() {
     r.open();
     let (chunks, full) = (r.sent(), Reply::Error(OpError::OutOfMemory));
     r.answer(chunks[0].1.id, Answer::Outcome(Outcome::Reply(full.clone())));
-    r.g.tick_uploads(0);
+    r.g.tick_uploads(&[], 0);
     assert!(r.sent().iter().any(|(_, request)| request.body == RequestBody::OpenCrossShardSession));
     assert_eq!(r.finished(), [(1, ClientResult::Reply(full))]);
 }
@@ -530,21 +531,4 @@ fn a_full_leader_gets_half_of_the_refused_bytes_and_the_rest_as_it_answers() {
         half.iter().for_each(|(_, write)| r.answer(write.id, int(1)));
     }
     assert_eq!(r.finished().len(), 16);
-}
-
-#[test]
-fn an_upload_waits_for_the_memory_of_other_uploads_and_for_no_other() {
-    let oom = || Reply::Error(OpError::OutOfMemory);
-    for has_uploads in [true, false] {
-        let mut r = Rig::new();
-        r.g.allow_large(Incarnation(1));
-        r.g.submit(r.request(S.into(), 9, 1, true, vec![1; 1 << 20].into()), &mut r.done);
-        r.open();
-        let chunk = r.sent()[0].1.id;
-        r.answer(chunk, Answer::Outcome(Outcome::Reply(oom())));
-        r.g.tick_uploads(if has_uploads { 1 << 20 } else { 1 << 10 });
-        let is_repeated = r.sent().iter().any(|(_, request)| request.size() > SMALL_BYTES);
-        let expected = Vec::from_iter((!has_uploads).then(|| (1, ClientResult::Reply(oom()))));
-        assert_eq!((is_repeated, r.finished()), (has_uploads, expected));
-    }
 }

@@ -6,13 +6,16 @@
 //! ```
 //!
 //! Chunks change no key. So an upload that fails is *not executed*, whatever has become of its chunks.
+//!
+//! A replica has memory for the copies of one *huge* upload. So the first chunk of such an upload is a *bid*, which the other
+//! gateways see in their replicas. With the next tick, the first of the bids goes on, and the others are withdrawn.
 
 use crate::effect::{ClientResult, Refusal, Requester, ShardRequest};
 use crate::input::Token;
 use bytes::Bytes;
 use crema_core::limits::request_limits;
 use crema_core::operation::large::{UploadChunk, Uploaded};
-use crema_core::{Incarnation, MonoTime, OpError, Reply, ShardId, UploadId};
+use crema_core::{Incarnation, MonoTime, OpError, Reply, ShardId, UploadId, UploadProgress};
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -22,11 +25,13 @@ const WINDOW: RangeInclusive<usize> = 2..=32;
 /// The window shrinks if a chunk takes so much longer than the fastest one.
 const MAX_DELAY: Duration = Duration::from_millis(15);
 /// An upload waits for the memory of others for at most so many ticks.
-const MAX_REFUSALS: u32 = 200;
+const MAX_WAITING_TICKS: u32 = 200;
 /// A worker still needs the memory of an upload that has left the replicas. So it is forgotten by this part in a tick.
 const FADE_PARTS: u64 = 16;
 /// Other uploads with less than this part of its size do not explain why an upload has no room.
 const RIVAL_PARTS: u64 = 4;
+/// A huge upload has more than this part of `max_memory`.
+const HUGE_PARTS: u64 = 16;
 
 /// What the uploads of a node share.
 #[derive(Default)]
@@ -37,6 +42,10 @@ pub(super) struct Uploads {
     last_turn: u64,
     /// Bytes of the recent uploads in the replicas of this node.
     in_replicas: u64,
+    /// A huge upload has more bytes. `None` without a memory limit.
+    huge_bytes: Option<u64>,
+    /// The huge upload in the replicas for which the others wait.
+    first_huge: Option<UploadId>,
     paces: BTreeMap<ShardId, Pace>,
     /// The requests that follow their chunks, until they have a result.
     sent: Vec<((Requester, Token), ShardId, UploadId)>,
@@ -56,6 +65,8 @@ pub(super) struct Upload {
     /// The shard had no memory for its first chunk. The next tick decides whether it begins again.
     is_refused: bool,
     refusals: u32,
+    /// It is huge, and must win a bid, or wait for so many more ticks.
+    bids_for: u32,
 }
 
 /// The next step of an upload.
@@ -118,21 +129,57 @@ impl Uploads {
         request.write && Uploaded::is_needed(&request.ops, true) && self.owner.is_some()
     }
 
-    pub(super) fn begin(&mut self) -> Upload {
-        self.last_number += 1;
-        let id = UploadId { gateway: self.owner.unwrap_or(Incarnation(0)), number: self.last_number };
-        Upload { id, sent: 0, open: 0, turn: 0, failure: None, is_refused: false, refusals: 0 }
+    pub(super) fn begin(&mut self, request: &ShardRequest) -> Upload {
+        let bids_for = if self.is_huge(request.ops.len() as u64) { MAX_WAITING_TICKS } else { 0 };
+        Upload {
+            id: self.next_id(),
+            sent: 0,
+            open: 0,
+            turn: 0,
+            failure: None,
+            is_refused: false,
+            refusals: 0,
+            bids_for,
+        }
     }
 
-    /// The replicas of this node hold uploads with so many bytes, which eviction cannot free.
-    pub(super) fn tick(&mut self, in_replicas: u64) {
-        self.in_replicas = in_replicas.max(self.in_replicas - self.in_replicas.div_ceil(FADE_PARTS));
+    fn next_id(&mut self) -> UploadId {
+        self.last_number += 1;
+        UploadId { gateway: self.owner.unwrap_or(Incarnation(0)), number: self.last_number }
+    }
+
+    fn is_huge(&self, bytes: u64) -> bool {
+        self.huge_bytes.is_some_and(|huge| bytes > huge)
+    }
+
+    /// The replicas of this node hold these uploads, which eviction cannot free.
+    pub(super) fn tick(&mut self, in_replicas: &[UploadProgress], max_memory: u64) {
+        let bytes: u64 = in_replicas.iter().map(|upload| upload.total).sum();
+        self.in_replicas = bytes.max(self.in_replicas - self.in_replicas.div_ceil(FADE_PARTS));
+        self.huge_bytes = (max_memory > 0).then_some(max_memory / HUGE_PARTS);
+        let huge = in_replicas.iter().filter(|upload| self.is_huge(upload.total) && !upload.is_stalled);
+        let is_bid = |upload: &UploadProgress| upload.arrived <= request_limits().chunk_bytes as u64;
+        self.first_huge = huge.min_by_key(|upload| (is_bid(upload), upload.id)).map(|upload| upload.id);
+    }
+
+    /// Decides the bid of a huge upload to `shard`. Call this with each tick.
+    pub(super) fn admit(&mut self, upload: &mut Upload, shard: ShardId) {
+        upload.bids_for = upload.bids_for.saturating_sub(1);
+        if upload.bids_for == 0 || upload.sent == 0 || upload.open > 0 || upload.failure.is_some() {
+            return;
+        }
+        if self.first_huge.is_none_or(|first| first == upload.id) {
+            (upload.bids_for, self.first_huge) = (0, Some(upload.id));
+        } else {
+            self.ended.push((shard, upload.id));
+            (upload.id, upload.sent) = (self.next_id(), 0);
+        }
     }
 
     /// Call this with each tick.
     pub(super) fn retry_if_refused(&self, upload: &mut Upload, request: &ShardRequest) {
         let has_rivals = self.in_replicas > request.ops.len() as u64 / RIVAL_PARTS;
-        if std::mem::take(&mut upload.is_refused) && has_rivals && upload.refusals < MAX_REFUSALS {
+        if std::mem::take(&mut upload.is_refused) && has_rivals && upload.refusals < MAX_WAITING_TICKS {
             (upload.sent, upload.failure, upload.refusals) = (0, None, upload.refusals + 1);
         }
     }
@@ -147,6 +194,7 @@ impl Uploads {
     ) -> Option<u64> {
         let can_step = match upload.sent {
             _ if upload.failure.is_some() => !upload.is_refused,
+            sent if upload.bids_for > 0 && (sent > 0 || self.first_huge.is_some()) => false,
             // The request of another session must not pass its chunks.
             sent if sent == request.ops.len() => upload.open == 0 || request.to == shard.into(),
             // The shard may refuse the first chunk for lack of memory.

@@ -9,7 +9,7 @@ use crate::client_memory::Grant;
 use crate::effect::{ClientResult, Destination, Refusal, Requester, ShardRequest, ShardResult};
 use crate::message::{Answer, Request};
 use crema_core::mutant::{Mutant, planted};
-use crema_core::{Incarnation, MonoTime, NodeId, Reply, ShardId};
+use crema_core::{Incarnation, MonoTime, NodeId, Reply, ShardId, UploadProgress};
 
 impl Lane {
     /// Its first held request, and what that does.
@@ -127,11 +127,12 @@ impl Lanes {
         self.uploads.allow(owner);
     }
 
-    pub(in crate::client::gateway) fn tick_uploads(&mut self, in_replicas: u64) {
-        self.uploads.tick(in_replicas);
+    pub(in crate::client::gateway) fn tick_uploads(&mut self, in_replicas: &[UploadProgress], max_memory: u64) {
+        self.uploads.tick(in_replicas, max_memory);
         for id in &self.long {
             if let Some((Long::Upload(upload), request)) = self.all.get_mut(id).and_then(Lane::long_mut) {
                 self.uploads.retry_if_refused(upload, request);
+                self.uploads.admit(upload, id.1.receiver());
             }
         }
     }

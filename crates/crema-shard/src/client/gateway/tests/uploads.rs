@@ -1,0 +1,73 @@
+//! Uploads that wait for the memory of others.
+
+use super::*;
+use crema_core::UploadId;
+
+const BYTES: u64 = 1 << 20;
+const OWN: u128 = 5;
+
+fn upload_of(gateway: u128, arrived: u64) -> UploadProgress {
+    UploadProgress {
+        id: UploadId { gateway: Incarnation(gateway), number: 1 },
+        total: BYTES,
+        arrived,
+        is_stalled: false,
+    }
+}
+
+/// The first chunk of its upload has got this reply.
+fn after_first_chunk(max_memory: u64, reply: Reply) -> Rig {
+    let mut r = Rig::new();
+    r.g.allow_large(Incarnation(OWN));
+    r.g.tick_uploads(&[], max_memory);
+    r.g.submit(r.request(S.into(), 9, 1, true, vec![1; BYTES as usize].into()), &mut r.done);
+    r.open();
+    let chunk = r.sent()[0].1.id;
+    r.answer(chunk, Answer::Outcome(Outcome::Reply(reply)));
+    r
+}
+
+/// For each request that it sends now, whether it has bytes of the upload.
+fn sent_chunks(r: &mut Rig) -> Vec<bool> {
+    r.sent().iter().map(|(_, request)| request.size() > SMALL_BYTES).collect()
+}
+
+#[test]
+fn an_upload_waits_for_the_memory_of_other_uploads_and_for_no_other() {
+    let oom = || Reply::Error(OpError::OutOfMemory);
+    for (total, waits) in [(BYTES, true), (1 << 10, false)] {
+        let mut r = after_first_chunk(0, oom());
+        r.g.tick_uploads(&[UploadProgress { total, ..upload_of(1, 1) }], 0);
+        let expected = Vec::from_iter((!waits).then(|| (1, ClientResult::Reply(oom()))));
+        assert_eq!((sent_chunks(&mut r).contains(&true), r.finished()), (waits, expected));
+    }
+}
+
+#[test]
+fn one_huge_upload_goes_on_and_the_others_bid_again_after_it() {
+    for (other, wins, what) in [
+        (upload_of(OWN + 1, 1), true, "a later bid"),
+        (upload_of(OWN - 1, 1), false, "an earlier bid"),
+        (upload_of(OWN + 1, BYTES / 2), false, "a running upload"),
+        (UploadProgress { is_stalled: true, ..upload_of(OWN - 1, BYTES / 2) }, true, "a dead gateway"),
+        (UploadProgress { total: BYTES / 8, ..upload_of(OWN - 1, 1) }, true, "a smaller upload"),
+    ] {
+        let mut r = after_first_chunk(8 * BYTES, Reply::Ok);
+        assert!(r.sent().is_empty(), "it waits for the other bids");
+        r.g.tick_uploads(&[upload_of(OWN, 1), other], 8 * BYTES);
+        let sent = sent_chunks(&mut r);
+        assert!(!sent.is_empty() && sent.iter().all(|is_chunk| *is_chunk == wins), "{what}: {sent:?}");
+        r.g.tick_uploads(&[], 8 * BYTES);
+        assert_eq!(sent_chunks(&mut r), if wins { vec![] } else { vec![true] }, "{what}");
+    }
+}
+
+#[test]
+fn a_huge_upload_does_not_wait_for_ever() {
+    let mut r = after_first_chunk(8 * BYTES, Reply::Ok);
+    let goes_on = |_: &u32| {
+        r.g.tick_uploads(&[upload_of(1, BYTES / 2)], 8 * BYTES);
+        sent_chunks(&mut r).contains(&true)
+    };
+    assert_eq!((1..1_000).find(goes_on), Some(200));
+}
