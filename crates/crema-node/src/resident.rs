@@ -13,8 +13,8 @@ use tokio::time::Instant;
 pub(crate) const BASE: u64 = 32 << 20;
 /// Clients get at least 1/8 of the limit.
 pub(crate) const CLIENT_PARTS: u64 = 8;
-/// The code of a release build. More of it, as in a debug build, takes no memory from requests.
-const CODE_BYTES: u64 = 20 << 20;
+/// A debug build has far more code. Beyond these bytes, it takes no memory from requests.
+const CODE_BYTES: u64 = if cfg!(debug_assertions) { 20 << 20 } else { BASE };
 /// Smaller requests and replies fit into the memory of clients, with all their copies.
 const LARGE_PARTS: u64 = 24;
 const LEAST_LARGE_BYTES: u64 = 1 << 20;
@@ -60,7 +60,14 @@ pub(crate) struct Claims {
     /// What running workers may still allocate.
     of_workers: AtomicU64,
     /// The largest recent claim, and its time.
-    recent: Mutex<Option<(u64, Instant)>>,
+    recent: Mutex<Option<(Claim, Instant)>>,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Claim {
+    bytes: u64,
+    /// Data keeps so much room for what the request stores.
+    stored: u64,
 }
 
 /// The claim of a running worker.
@@ -105,20 +112,30 @@ impl Claims {
     }
 
     /// Asks data to leave room for so many bytes. Repeat it while they are needed.
-    pub(crate) fn claim(&self, bytes: u64) {
+    fn claim(&self, bytes: u64) {
+        self.record(Claim { bytes, stored: bytes / 3 });
+    }
+
+    /// The same for so many copies of a request.
+    pub(crate) fn claim_copies(&self, copies: u64, bytes: u64) {
+        self.record(Claim { bytes: copies * bytes, stored: bytes + bytes / 2 });
+    }
+
+    fn record(&self, Claim { bytes, stored }: Claim) {
         let mut recent = self.lock_recent();
-        let earlier = recent.map_or(0, |(bytes, _)| bytes);
-        if bytes >= earlier - earlier / 8 {
-            *recent = Some((bytes.max(earlier), Instant::now()));
+        let (earlier, at) = recent.get_or_insert((Claim::default(), Instant::now()));
+        if bytes >= earlier.bytes - earlier.bytes / 8 {
+            *at = Instant::now();
         }
+        *earlier = Claim { bytes: bytes.max(earlier.bytes), stored: stored.max(earlier.stored) };
     }
 
     /// The largest claim of the last seconds.
     pub(crate) fn recent(&self) -> u64 {
-        self.lock_recent().map_or(0, |(bytes, _)| bytes)
+        self.lock_recent().map_or(0, |(claim, _)| claim.bytes)
     }
 
-    fn lock_recent(&self) -> MutexGuard<'_, Option<(u64, Instant)>> {
+    fn lock_recent(&self) -> MutexGuard<'_, Option<(Claim, Instant)>> {
         let mut recent = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
         recent.take_if(|(_, at)| at.elapsed() >= HOLD);
         recent
@@ -126,10 +143,11 @@ impl Claims {
 
     /// What data may have beside the recent claims. It includes room for the value of such a request.
     pub(crate) fn for_data(&self) -> u64 {
-        let (claim, overhead) = (self.recent(), self.limit().unwrap_or(0) / OVERHEAD_PARTS);
+        let claim = self.lock_recent().map_or(Claim::default(), |(claim, _)| claim);
+        let overhead = self.limit().unwrap_or(0) / OVERHEAD_PARTS;
         self.ceiling()
-            .saturating_sub(BASE + overhead + claim)
-            .max(self.fixed.load(Relaxed) + overhead + (claim / 3).min(2 * overhead))
+            .saturating_sub(BASE + overhead + claim.bytes)
+            .max(self.fixed.load(Relaxed) + overhead + claim.stored.min(2 * overhead))
     }
 
     /// Whether the process can allocate so many more bytes now.
@@ -203,6 +221,16 @@ mod tests {
         claims.update(256 * MB, 150 * MB);
         claims.claim(claims.most());
         assert!(claims.most() / MB == 118 && claims.for_data() > 190 * MB);
+    }
+
+    #[test]
+    fn data_leaves_room_for_the_copies_of_a_script_and_keeps_room_for_the_largest_request() {
+        let claims = Claims::new();
+        claims.update(64 * MB, 0);
+        claims.claim_copies(7, 64 * MB / 10);
+        assert!(BASE + claims.recent() + claims.for_data() + 4 * MB < claims.ceiling());
+        claims.claim_copies(3, 10 * MB);
+        assert!(claims.for_data() > 2 * 10 * MB);
     }
 
     #[test]

@@ -313,15 +313,15 @@ async fn follow_resident(driver: Option<DriverHandle>, front: &FrontConfig, limi
             clients.slow_down((limit / crate::resident::CLIENT_PARTS / 3).max(memory::LEAST_CLIENT_BYTES));
         }
         let share = pressure.look(resident);
-        if share == pressure.least_share() && sent != share {
+        if share == pressure.least_share() && sent > share {
             tracing::warn!(
                 resident,
                 limit,
                 "memory use stays above max_memory with the least memory for data: raise max_memory"
             );
         }
-        let share =
-            share.min(share_beside_claims(driver, front, limit, sent < WHOLE_SHARE).max(pressure.least_share()));
+        let least = pressure.least_share() - pressure.least_share() / 4;
+        let share = share.min(share_beside_claims(driver, front, limit, sent < WHOLE_SHARE).max(least));
         if share != sent {
             tracing::debug!(share, resident, "the memory share for data has changed, in parts of {WHOLE_SHARE}");
             if driver.send(Input::MemoryShare(share)).await.is_err() {

@@ -59,7 +59,7 @@ impl LargeRequest {
     /// The connection has `received` of at least so many `bytes`.
     pub(super) fn admit(&mut self, received: usize, bytes: u64, copies: u64, now: MonoTime) -> Admission {
         if let Some(planned) = self.planned {
-            CLAIMS.claim(self.claimed());
+            CLAIMS.claim_copies(self.copies, self.admitted);
             if now.since(planned) >= EXECUTES_FOR {
                 self.end_turn();
             }
@@ -75,7 +75,7 @@ impl LargeRequest {
         let waited = self.lacks_room_since.map_or(Duration::ZERO, |since| now.since(since));
         // Data does not give way to a silent client. It gives more with each second, because others hold memory, too.
         if !self.is_slow(now) {
-            CLAIMS.claim(self.copies * bytes + waited.as_secs() * bytes);
+            CLAIMS.claim_copies(self.copies + waited.as_secs(), bytes);
         }
         // The worker that makes the last copy waits for its own room.
         let fits = || CLAIMS.fits(((self.copies - 1) * bytes).saturating_sub(received as u64));
