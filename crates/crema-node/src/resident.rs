@@ -59,15 +59,33 @@ pub(crate) struct Claims {
     fixed: AtomicU64,
     /// What running workers may still allocate.
     of_workers: AtomicU64,
-    /// The largest recent claim, and its time.
-    recent: Mutex<Option<(Claim, Instant)>>,
+    claimed: RecentPeak,
+    /// Data keeps so much room for what the requests store.
+    stored: RecentPeak,
 }
 
-#[derive(Clone, Copy, Debug, Default)]
-struct Claim {
-    bytes: u64,
-    /// Data keeps so much room for what the request stores.
-    stored: u64,
+/// The most bytes of the last seconds, and their time.
+#[derive(Debug)]
+struct RecentPeak(Mutex<Option<(u64, Instant)>>);
+
+impl RecentPeak {
+    fn record(&self, bytes: u64) {
+        let mut peak = self.lock();
+        let earlier = peak.map_or(0, |(bytes, _)| bytes);
+        if bytes >= earlier - earlier / 8 {
+            *peak = Some((bytes.max(earlier), Instant::now()));
+        }
+    }
+
+    fn get(&self) -> u64 {
+        self.lock().map_or(0, |(bytes, _)| bytes)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Option<(u64, Instant)>> {
+        let mut peak = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        peak.take_if(|(_, at)| at.elapsed() >= HOLD);
+        peak
+    }
 }
 
 /// The claim of a running worker.
@@ -82,7 +100,7 @@ impl Drop for WorkerClaim<'_> {
 impl Claims {
     pub(crate) const fn new() -> Claims {
         let [limit, fixed, of_workers] = [const { AtomicU64::new(0) }; 3];
-        Claims { limit, fixed, of_workers, recent: Mutex::new(None) }
+        Claims { limit, fixed, of_workers, claimed: RecentPeak(Mutex::new(None)), stored: RecentPeak(Mutex::new(None)) }
     }
 
     pub(crate) fn update(&self, limit: u64, fixed: u64) {
@@ -113,41 +131,27 @@ impl Claims {
 
     /// Asks data to leave room for so many bytes. Repeat it while they are needed.
     fn claim(&self, bytes: u64) {
-        self.record(Claim { bytes, stored: bytes / 3 });
+        self.claimed.record(bytes);
+        self.stored.record(bytes / 3);
     }
 
     /// The same for so many copies of a request.
     pub(crate) fn claim_copies(&self, copies: u64, bytes: u64) {
-        self.record(Claim { bytes: copies * bytes, stored: bytes + bytes / 2 });
-    }
-
-    fn record(&self, Claim { bytes, stored }: Claim) {
-        let mut recent = self.lock_recent();
-        let (earlier, at) = recent.get_or_insert((Claim::default(), Instant::now()));
-        if bytes >= earlier.bytes - earlier.bytes / 8 {
-            *at = Instant::now();
-        }
-        *earlier = Claim { bytes: bytes.max(earlier.bytes), stored: stored.max(earlier.stored) };
+        self.claimed.record(copies * bytes);
+        self.stored.record(bytes + bytes / 2);
     }
 
     /// The largest claim of the last seconds.
     pub(crate) fn recent(&self) -> u64 {
-        self.lock_recent().map_or(0, |(claim, _)| claim.bytes)
-    }
-
-    fn lock_recent(&self) -> MutexGuard<'_, Option<(Claim, Instant)>> {
-        let mut recent = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
-        recent.take_if(|(_, at)| at.elapsed() >= HOLD);
-        recent
+        self.claimed.get()
     }
 
     /// What data may have beside the recent claims. It includes room for the value of such a request.
     pub(crate) fn for_data(&self) -> u64 {
-        let claim = self.lock_recent().map_or(Claim::default(), |(claim, _)| claim);
         let overhead = self.limit().unwrap_or(0) / OVERHEAD_PARTS;
         self.ceiling()
-            .saturating_sub(BASE + overhead + claim.bytes)
-            .max(self.fixed.load(Relaxed) + overhead + claim.stored.min(2 * overhead))
+            .saturating_sub(BASE + overhead + self.recent())
+            .max(self.fixed.load(Relaxed) + overhead + self.stored.get().min(2 * overhead))
     }
 
     /// Whether the process can allocate so many more bytes now.

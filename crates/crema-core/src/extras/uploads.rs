@@ -18,8 +18,6 @@ const PERIOD_MS: u64 = 1000;
 /// An upload without a new chunk ends after so many periods. One entry counts as one at most, so that a long pause of
 /// the shard ends no upload.
 const MAX_IDLE_PERIODS: u32 = 15;
-/// After so many periods without a chunk, its gateway may be dead. Others no longer wait for it.
-const STALLED_PERIODS: u32 = 3;
 /// Most uploads of a shard.
 const MAX_UPLOADS: usize = 16 * 1024;
 
@@ -46,8 +44,6 @@ pub struct UploadProgress {
     pub total: u64,
     /// Bytes of those that have arrived.
     pub arrived: u64,
-    /// None has arrived for some seconds.
-    pub is_stalled: bool,
 }
 
 /// The chunks of one request or entry.
@@ -149,12 +145,7 @@ impl Uploads {
     }
 
     pub(crate) fn progress(&self) -> impl Iterator<Item = UploadProgress> {
-        self.by_id.iter().map(|(&id, Upload { head, len, .. })| UploadProgress {
-            id,
-            total: head.total,
-            arrived: *len,
-            is_stalled: head.idle_periods >= STALLED_PERIODS,
-        })
+        self.by_id.iter().map(|(&id, Upload { head, len, .. })| UploadProgress { id, total: head.total, arrived: *len })
     }
 
     pub(crate) fn get(&self, id: UploadId) -> Option<&Upload> {

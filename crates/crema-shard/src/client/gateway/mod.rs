@@ -20,6 +20,7 @@ mod chains;
 mod congestion;
 mod flow;
 mod flows;
+mod huge_uploads;
 mod ids;
 mod lanes;
 mod long_reads;

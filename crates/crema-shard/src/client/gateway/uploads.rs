@@ -6,10 +6,8 @@
 //! ```
 //!
 //! Chunks change no key. So an upload that fails is *not executed*, whatever has become of its chunks.
-//!
-//! A replica has memory for the copies of one *huge* upload. So the first chunk of such an upload is a *bid*, which the other
-//! gateways see in their replicas. With the next tick, the first of the bids goes on, and the others are withdrawn.
 
+use super::huge_uploads::HugeUploads;
 use crate::effect::{ClientResult, Refusal, Requester, ShardRequest};
 use crate::input::Token;
 use bytes::Bytes;
@@ -25,13 +23,13 @@ const WINDOW: RangeInclusive<usize> = 2..=32;
 /// The window shrinks if a chunk takes so much longer than the fastest one.
 const MAX_DELAY: Duration = Duration::from_millis(15);
 /// An upload waits for the memory of others for at most so many ticks.
-const MAX_WAITING_TICKS: u32 = 200;
+const MAX_REFUSALS: u32 = 200;
 /// A worker still needs the memory of an upload that has left the replicas. So it is forgotten by this part in a tick.
 const FADE_PARTS: u64 = 16;
 /// Other uploads with less than this part of its size do not explain why an upload has no room.
 const RIVAL_PARTS: u64 = 4;
-/// A huge upload has more than this part of `max_memory`.
-const HUGE_PARTS: u64 = 16;
+/// A huge upload waits for those that make progress for at most so many ticks.
+const MAX_BIDDING_TICKS: u32 = 1200;
 
 /// What the uploads of a node share.
 #[derive(Default)]
@@ -42,10 +40,7 @@ pub(super) struct Uploads {
     last_turn: u64,
     /// Bytes of the recent uploads in the replicas of this node.
     in_replicas: u64,
-    /// A huge upload has more bytes. `None` without a memory limit.
-    huge_bytes: Option<u64>,
-    /// The huge upload in the replicas for which the others wait.
-    first_huge: Option<UploadId>,
+    huge: HugeUploads,
     paces: BTreeMap<ShardId, Pace>,
     /// The requests that follow their chunks, until they have a result.
     sent: Vec<((Requester, Token), ShardId, UploadId)>,
@@ -130,7 +125,7 @@ impl Uploads {
     }
 
     pub(super) fn begin(&mut self, request: &ShardRequest) -> Upload {
-        let bids_for = if self.is_huge(request.ops.len() as u64) { MAX_WAITING_TICKS } else { 0 };
+        let bids_for = if self.huge.is_huge(request.ops.len() as u64) { MAX_BIDDING_TICKS } else { 0 };
         Upload {
             id: self.next_id(),
             sent: 0,
@@ -148,18 +143,11 @@ impl Uploads {
         UploadId { gateway: self.owner.unwrap_or(Incarnation(0)), number: self.last_number }
     }
 
-    fn is_huge(&self, bytes: u64) -> bool {
-        self.huge_bytes.is_some_and(|huge| bytes > huge)
-    }
-
     /// The replicas of this node hold these uploads, which eviction cannot free.
     pub(super) fn tick(&mut self, in_replicas: &[UploadProgress], max_memory: u64) {
         let bytes: u64 = in_replicas.iter().map(|upload| upload.total).sum();
         self.in_replicas = bytes.max(self.in_replicas - self.in_replicas.div_ceil(FADE_PARTS));
-        self.huge_bytes = (max_memory > 0).then_some(max_memory / HUGE_PARTS);
-        let huge = in_replicas.iter().filter(|upload| self.is_huge(upload.total) && !upload.is_stalled);
-        let is_bid = |upload: &UploadProgress| upload.arrived <= request_limits().chunk_bytes as u64;
-        self.first_huge = huge.min_by_key(|upload| (is_bid(upload), upload.id)).map(|upload| upload.id);
+        self.huge.tick(in_replicas, max_memory);
     }
 
     /// Decides the bid of a huge upload to `shard`. Call this with each tick.
@@ -168,8 +156,8 @@ impl Uploads {
         if upload.bids_for == 0 || upload.sent == 0 || upload.open > 0 || upload.failure.is_some() {
             return;
         }
-        if self.first_huge.is_none_or(|first| first == upload.id) {
-            (upload.bids_for, self.first_huge) = (0, Some(upload.id));
+        if self.huge.decide(upload.id) {
+            upload.bids_for = 0;
         } else {
             self.ended.push((shard, upload.id));
             (upload.id, upload.sent) = (self.next_id(), 0);
@@ -179,7 +167,7 @@ impl Uploads {
     /// Call this with each tick.
     pub(super) fn retry_if_refused(&self, upload: &mut Upload, request: &ShardRequest) {
         let has_rivals = self.in_replicas > request.ops.len() as u64 / RIVAL_PARTS;
-        if std::mem::take(&mut upload.is_refused) && has_rivals && upload.refusals < MAX_WAITING_TICKS {
+        if std::mem::take(&mut upload.is_refused) && has_rivals && upload.refusals < MAX_REFUSALS {
             (upload.sent, upload.failure, upload.refusals) = (0, None, upload.refusals + 1);
         }
     }
@@ -194,7 +182,7 @@ impl Uploads {
     ) -> Option<u64> {
         let can_step = match upload.sent {
             _ if upload.failure.is_some() => !upload.is_refused,
-            sent if upload.bids_for > 0 && (sent > 0 || self.first_huge.is_some()) => false,
+            sent if upload.bids_for > 0 && (sent > 0 || !self.huge.takes_bids()) => false,
             // The request of another session must not pass its chunks.
             sent if sent == request.ops.len() => upload.open == 0 || request.to == shard.into(),
             // The shard may refuse the first chunk for lack of memory.

@@ -7,12 +7,7 @@ const BYTES: u64 = 1 << 20;
 const OWN: u128 = 5;
 
 fn upload_of(gateway: u128, arrived: u64) -> UploadProgress {
-    UploadProgress {
-        id: UploadId { gateway: Incarnation(gateway), number: 1 },
-        total: BYTES,
-        arrived,
-        is_stalled: false,
-    }
+    UploadProgress { id: UploadId { gateway: Incarnation(gateway), number: 1 }, total: BYTES, arrived }
 }
 
 /// The first chunk of its upload has got this reply.
@@ -46,10 +41,7 @@ fn an_upload_waits_for_the_memory_of_other_uploads_and_for_no_other() {
 #[test]
 fn one_huge_upload_goes_on_and_the_others_bid_again_after_it() {
     for (other, wins, what) in [
-        (upload_of(OWN + 1, 1), true, "a later bid"),
-        (upload_of(OWN - 1, 1), false, "an earlier bid"),
         (upload_of(OWN + 1, BYTES / 2), false, "a running upload"),
-        (UploadProgress { is_stalled: true, ..upload_of(OWN - 1, BYTES / 2) }, true, "a dead gateway"),
         (UploadProgress { total: BYTES / 8, ..upload_of(OWN - 1, 1) }, true, "a smaller upload"),
     ] {
         let mut r = after_first_chunk(8 * BYTES, Reply::Ok);
@@ -63,11 +55,13 @@ fn one_huge_upload_goes_on_and_the_others_bid_again_after_it() {
 }
 
 #[test]
-fn a_huge_upload_does_not_wait_for_ever() {
-    let mut r = after_first_chunk(8 * BYTES, Reply::Ok);
-    let goes_on = |_: &u32| {
-        r.g.tick_uploads(&[upload_of(1, BYTES / 2)], 8 * BYTES);
-        sent_chunks(&mut r).contains(&true)
-    };
-    assert_eq!((1..1_000).find(goes_on), Some(200));
+fn a_huge_upload_waits_briefly_for_a_stalled_one_and_for_none_for_ever() {
+    for (bytes_per_tick, ticks) in [(0, 61), (1, 1200)] {
+        let mut r = after_first_chunk(8 * BYTES, Reply::Ok);
+        let goes_on = |tick: &u64| {
+            r.g.tick_uploads(&[upload_of(1, BYTES / 2 + tick * bytes_per_tick)], 8 * BYTES);
+            sent_chunks(&mut r).contains(&true)
+        };
+        assert_eq!((1..2_000).find(goes_on), Some(ticks));
+    }
 }

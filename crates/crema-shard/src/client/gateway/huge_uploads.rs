@@ -1,0 +1,81 @@
+//! Which *huge* upload may run. A replica has memory for the copies of only one.
+//!
+//! The first chunk of such an upload is a *bid*, which the other gateways see in their replicas. With the next tick, the first
+//! of the bids goes on, and the others are withdrawn. This only saves memory: no result depends on it.
+
+use crema_core::limits::request_limits;
+use crema_core::{UploadId, UploadProgress};
+use std::collections::BTreeMap;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+/// A huge upload has more than this part of `max_memory`.
+const HUGE_PARTS: u64 = 16;
+/// After so many ticks without a chunk, its gateway may be dead or its shard stuck. Others no longer wait for it.
+const STALLED_TICKS: u32 = 60;
+
+#[derive(Default)]
+pub(super) struct HugeUploads {
+    /// 0 for no limit.
+    max_memory: u64,
+    /// The arrived bytes of those in the replicas, and the ticks since they have changed.
+    seen: BTreeMap<UploadId, (u64, u32)>,
+    /// The others wait for it.
+    first: Option<UploadId>,
+}
+
+impl HugeUploads {
+    pub(super) fn is_huge(&self, bytes: u64) -> bool {
+        self.max_memory > 0 && bytes > self.max_memory / HUGE_PARTS
+    }
+
+    pub(super) fn tick(&mut self, in_replicas: &[UploadProgress], max_memory: u64) {
+        self.max_memory = max_memory;
+        let see = |&UploadProgress { id, arrived, .. }: &UploadProgress| {
+            let same = self.seen.get(&id).filter(|(before, _)| *before == arrived);
+            (id, (arrived, same.map_or(0, |(_, ticks)| ticks.saturating_add(1))))
+        };
+        self.seen = in_replicas.iter().filter(|upload| self.is_huge(upload.total)).map(see).collect();
+        let live = self.seen.iter().filter(|(_, (_, ticks))| *ticks < STALLED_TICKS);
+        let is_bid = |arrived: u64| arrived <= request_limits().chunk_bytes as u64;
+        self.first = live.min_by_key(|(id, (arrived, _))| (is_bid(*arrived), rank(**id))).map(|(id, _)| *id);
+    }
+
+    pub(super) fn takes_bids(&self) -> bool {
+        self.first.is_none()
+    }
+
+    /// Returns whether this bid wins.
+    pub(super) fn decide(&mut self, bid: UploadId) -> bool {
+        *self.first.get_or_insert(bid) == bid
+    }
+}
+
+/// Each bid has a new number, so no gateway loses all the time.
+fn rank(id: UploadId) -> u64 {
+    xxh3_64_with_seed(&id.gateway.0.to_le_bytes(), id.number)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crema_core::Incarnation;
+
+    fn bid(gateway: u128, number: u64) -> UploadProgress {
+        UploadProgress { id: UploadId { gateway: Incarnation(gateway), number }, total: 1 << 30, arrived: 1 }
+    }
+
+    #[test]
+    fn each_round_has_one_winner_and_each_gateway_wins_some() {
+        let mut wins = [0; 3];
+        for round in 0..90 {
+            let bids = [1, 2, 3].map(|gateway| bid(gateway, round));
+            for (own, wins) in bids.iter().zip(&mut wins) {
+                let mut huge = HugeUploads::default();
+                huge.tick(&bids, 1 << 32);
+                *wins += u64::from(huge.decide(own.id));
+            }
+            assert_eq!(wins.iter().sum::<u64>(), round + 1);
+        }
+        assert!(wins.iter().all(|wins| *wins > 15), "{wins:?}");
+    }
+}
