@@ -50,8 +50,8 @@ pub struct ClientState {
     pub(crate) earlier_tracking: Option<Box<TrackingOptions>>,
     /// Reports about keys that the next requests read, for the host.
     pub will_read: Vec<Bytes>,
-    /// Further reports for the host, such as what CONFIG SET has changed.
-    pub reports: Vec<Bytes>,
+    /// Further reports for the host, such as what CONFIG SET has changed. Releases have this name, so it must stay.
+    pub new_settings: Vec<Bytes>,
     /// Shard channels whose slots have left this node. The connection ends their subscriptions.
     pub(crate) left_channels: BTreeSet<Bytes>,
     pub(crate) known_owners: KnownOwners,
@@ -101,7 +101,7 @@ impl ClientState {
             tracking: None,
             earlier_tracking: None,
             will_read: Vec::new(),
-            reports: Vec::new(),
+            new_settings: Vec::new(),
             left_channels: BTreeSet::new(),
             known_owners: front.new_owners.connect(),
             unconfirmed_settings: Vec::new(),

@@ -28,12 +28,12 @@ impl NodeSetting {
             NodeSetting::LatencyThreshold(ms) => front.telemetry.threshold_ms.store(ms, Ordering::Relaxed),
             NodeSetting::MaxCachedKeys(most) => {
                 front.host_settings.lock().max_cached_keys = most;
-                state.reports.push(NodeRequest::LimitCachedKeys(most).encode());
+                state.new_settings.push(NodeRequest::LimitCachedKeys(most).encode());
             }
             NodeSetting::MaxClients(most) => front.max_clients.store(most, Ordering::Relaxed),
             NodeSetting::Notify(classes) => {
                 front.host_settings.lock().classes = Some(classes);
-                state.reports.push(NodeRequest::Notify(classes).encode());
+                state.new_settings.push(NodeRequest::Notify(classes).encode());
             }
             NodeSetting::SlowLogLen(len) => front.diagnostics.slow_log.set_max_len(len),
             NodeSetting::SlowerThan(micros) => {

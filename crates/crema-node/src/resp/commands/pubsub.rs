@@ -31,7 +31,7 @@ pub(crate) fn plan(
 ) -> Plan {
     if ctx.kind == ListenerKind::Cluster && !matches!(row.cmd, Cmd::Publish(_) | Cmd::Unsubscribe(_)) {
         let own_events = ctx.front.cluster_notifications == ClusterNotifications::Own;
-        state.reports.push(NodeRequest::ClusterClient { own_events }.encode());
+        state.new_settings.push(NodeRequest::ClusterClient { own_events }.encode());
     }
     let to_request = if matches!(row.cmd, Cmd::Publish(_)) { Request::message } else { Request::to_nodes };
     match request(row, args) {

@@ -28,10 +28,10 @@ pub(crate) fn plan(
             let scripts: Vec<_> = shas.map(|sha| (sha, ctx.front.evaluated.lock().get(&sha).is_some())).collect();
             return ctx.routing().script_exists(command, &scripts);
         }
-        (Cmd::ScriptFlush, _) => state.sent_scripts.forget_all(ctx, command, &mut state.reports),
+        (Cmd::ScriptFlush, _) => state.sent_scripts.forget_all(ctx, command, &mut state.new_settings),
         (_, Parsed::One(op)) => {
             let place = ctx.routing().place_of(command, op);
-            if let Some(args) = state.sent_scripts.add_source(ctx, (command, place), &mut state.reports)
+            if let Some(args) = state.sent_scripts.add_source(ctx, (command, place), &mut state.new_settings)
                 && let Ok(with_source) = command::prepare(args.args(), command.caller)
             {
                 let with_source = with_source.of_user(state.login.user.for_scripts());

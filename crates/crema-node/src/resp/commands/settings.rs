@@ -309,7 +309,7 @@ mod tests {
         assert_eq!(p.local("config set notify-keyspace-events Exg latency-monitor-threshold 5"), "+OK\r\n");
         assert!(p.local("config get notify*").ends_with("\r\ngxE\r\n"));
         let classes = EventClasses::parse(b"gxE").expect("these are letters of classes");
-        assert_eq!(p.state.reports, [NodeRequest::Notify(classes).encode()]);
+        assert_eq!(p.state.new_settings, [NodeRequest::Notify(classes).encode()]);
         assert_eq!([4_999_999, 5_000_000].map(|nanos| p.front.telemetry.is_spike(nanos)), [false, true]);
     }
 }

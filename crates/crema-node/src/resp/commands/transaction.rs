@@ -174,7 +174,7 @@ fn execute(ctx: &Context<'_>, state: &mut ClientState, place: Option<Place>, out
     let Some((mut queued, watch)) = finished else { return Plan::Replied };
     for queued in queued.iter_mut().filter(|queued| matches!(queued.row.cmd, Cmd::Scripts(_))) {
         if let Some((place, command)) = place.zip(queued.prepare(Caller::default()))
-            && let Some(with_source) = state.sent_scripts.add_source(ctx, (&command, place), &mut state.reports)
+            && let Some(with_source) = state.sent_scripts.add_source(ctx, (&command, place), &mut state.new_settings)
         {
             queued.args = with_source;
         }

@@ -214,7 +214,7 @@ impl Connection {
         }
         let front = &self.link.front;
         let (conn, deadline) = (self.link.conn.id(), since.after(front.deadline));
-        report(&mut self.sequencer, conn, &mut self.state.reports, deadline);
+        report(&mut self.sequencer, conn, &mut self.state.new_settings, deadline);
         if matches!(plan, Plan::Replied | Plan::Close) {
             let mut counts = std::mem::take(&mut self.state.read);
             if counts.rejected == 0 {
@@ -319,7 +319,7 @@ impl Connection {
         if accepted {
             settings.into_iter().for_each(|setting| setting.apply(&self.link.front, &mut self.state));
             let deadline = clock::mono().after(self.link.front.deadline);
-            report(&mut self.sequencer, self.link.conn.id(), &mut self.state.reports, deadline);
+            report(&mut self.sequencer, self.link.conn.id(), &mut self.state.new_settings, deadline);
         }
     }
 
