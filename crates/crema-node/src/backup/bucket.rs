@@ -3,6 +3,7 @@
 
 use super::store::{Store, Upload};
 use crate::net::text_file::plain;
+use crate::resident::CLAIMS;
 use bytes::Bytes;
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::path::Path;
@@ -155,6 +156,10 @@ impl Write for NewObject {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if self.room() == 0 {
             self.send_part()?;
+        }
+        if self.part.is_empty() {
+            // Eviction makes room for the part. Its bytes then count as resident.
+            drop(CLAIMS.wait_for(self.room() as u64));
         }
         let len = bytes.len().min(self.room());
         self.part.extend_from_slice(&bytes[..len]);
