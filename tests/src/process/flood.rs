@@ -5,7 +5,6 @@ use super::resp::{Client, Value, encode};
 use super::{Cluster, Context, Failure, Keeps, Result};
 use std::time::Duration;
 
-const NODES: u64 = 3;
 const REPLY: Duration = Duration::from_secs(120);
 const SCRIPT: &[u8] = b"return redis.call('set', KEYS[1], ARGV[1])";
 const LOOP: &[u8] = b"for i = 1, ARGV[2] do redis.call('set', KEYS[1] .. i, ARGV[1]) end";
@@ -23,6 +22,8 @@ pub enum Form {
     Multi,
     /// A pipeline of scripts that store their argument.
     Eval,
+    /// Every other client uses `Eval`, and the rest `Set`.
+    Mixed,
     /// One script that stores its argument under many keys.
     Loop,
     /// `ZUNIONSTORE` of a sorted set whose members are the values.
@@ -44,18 +45,31 @@ pub struct Flood {
 
 /// Three nodes with `allkeys-lru`, full of values with so many bytes.
 pub fn full_cache(max_memory_mb: usize, bytes: usize, flags: &[&str]) -> Result<Cluster> {
+    full_cache_of(3, max_memory_mb, bytes, flags)
+}
+
+/// The same with so many nodes and shards.
+pub fn full_cache_of(nodes: u64, max_memory_mb: usize, bytes: usize, flags: &[&str]) -> Result<Cluster> {
     let limit = format!("--max-memory={max_memory_mb}mb");
-    let cluster =
-        Cluster::ready_keeping(Keeps::Memory, NODES, 3, &[&[&limit, "--eviction=allkeys-lru"], flags].concat())?;
-    Flood { form: Form::Set, clients: 8, values: 16, bytes }.run(&cluster, "old", max_memory_mb << 20)?;
+    let cluster = Cluster::ready_keeping(
+        Keeps::Memory,
+        nodes,
+        nodes as _,
+        &[&[&limit, "--eviction=allkeys-lru"], flags].concat(),
+    )?;
+    Flood { form: Form::Set, clients: 8, values: 16, bytes }.run(
+        &cluster,
+        "old",
+        (max_memory_mb << 20) * nodes as usize / 3,
+    )?;
     Ok(cluster)
 }
 
 impl Flood {
     /// Moves at least `total` bytes. Fails after an error reply or a lost connection.
     pub fn run(self, cluster: &Cluster, prefix: &str, total: usize) -> Result<()> {
-        let value = &vec![b'v'; self.bytes];
-        let connect = |i| Client::connect(cluster.addr(i as u64 % NODES + 1, Use::Redis), REPLY).context("connecting");
+        let (value, nodes) = (&vec![b'v'; self.bytes], cluster.running().len() as u64);
+        let connect = |i| Client::connect(cluster.addr(i as u64 % nodes + 1, Use::Redis), REPLY).context("connecting");
         let mut clients = (0..self.clients).map(connect).collect::<Result<Vec<_>>>()?;
         if self.form == Form::Get {
             clients[0].words(&[b"SET", &b"read"[..], value]).context("storing the value")?;
@@ -67,8 +81,10 @@ impl Flood {
         let rounds = if self.form == Form::Union { 2 } else { total.div_ceil(self.clients * self.values * self.bytes) };
         std::thread::scope(|scope| {
             let start = |(i, mut client): (usize, Client)| {
+                let flood =
+                    if self.form == Form::Mixed && i % 2 == 1 { Flood { form: Form::Eval, ..self } } else { self };
                 scope.spawn(move || {
-                    (0..rounds).try_for_each(|n| self.round(&mut client, &format!("{prefix}:{i}:{n}"), value))
+                    (0..rounds).try_for_each(|n| flood.round(&mut client, &format!("{prefix}:{i}:{n}"), value))
                 })
             };
             let threads = Vec::from_iter(clients.into_iter().enumerate().map(start));
@@ -81,7 +97,7 @@ impl Flood {
         let sets = keys.iter().map(|key| vec![b"SET", &key[..], value]);
         let count = self.values.to_string();
         let commands: Vec<Vec<&[u8]>> = match self.form {
-            Form::Set => sets.collect(),
+            Form::Set | Form::Mixed => sets.collect(),
             Form::Get => vec![vec![b"GET", b"read"]; self.values],
             Form::Hset => {
                 vec![[b"HSET", prefix.as_bytes()].into_iter().chain(keys.iter().flat_map(|key| [key, value])).collect()]
