@@ -12,6 +12,7 @@
 use bytes::Bytes;
 use crema_core::command::List;
 use crema_core::extras::changes::{Change, ChangeBatch, ChangeKind, Event, EventBatch, KeyEvent, Position};
+use crema_core::extras::offers::{LogPlace, OfferEntry, ValueOffer};
 use crema_core::extras::script_catalog::CatalogChange;
 use crema_core::extras::splits::{Merge, Split};
 use crema_core::extras::watches::WatchId;
@@ -293,11 +294,19 @@ fn entries() -> Vec<(&'static str, Bytes)> {
         ("Seal", Merge::encode_seal(JOB)),
         ("Merge", united().merge.encode()),
         ("Merge with a shift", Merge { shift_ms: -120_000, ..united().merge }.encode()),
+        ("Offer", OfferEntry::Offer(offer()).encode()),
+        ("Accept", OfferEntry::Accept(offer().source).encode()),
+        ("Release", OfferEntry::Release(vec![offer().source]).encode()),
         ("Prepare", Step::Prepare(JOB, Effects(&effects())).encode(at, -300)),
         ("Decide", decide(at)),
         ("Finish", Step::Finish(JOB, true).encode(at, -300)),
         ("Chunk", LargeEntry::new(Bytes::from_static(b"head"), vec![0; 300].into()).next().expect("a chunk")),
     ]
+}
+
+fn offer() -> Box<ValueOffer> {
+    let [source, target] = [3, 300].map(|shard| LogPlace { shard: ShardId(shard), at: united().at });
+    Box::new(ValueOffer { job: JOB, source, target, db: 1, key: Bytes::from_static(b"key") })
 }
 
 /// Of a cross-shard transaction in one shard.
@@ -330,6 +339,7 @@ fn entry_again(bytes: &Bytes) -> Result<Vec<u8>, Box<dyn Error>> {
         EntryBody::Split(split) => split.encode(at),
         EntryBody::Seal(job) => Merge::encode_seal(job),
         EntryBody::Merge(merge) => merge.encode(),
+        EntryBody::Offer(entry) => entry.encode(),
         EntryBody::Advance => encode_advance(at),
         EntryBody::ServeWaiters(ended) => encode_serve_waiters(at, ended),
         EntryBody::CheckDigest { index, digest } => encode_check_digest(at, index, digest),

@@ -52,7 +52,7 @@ pub use log::snapshot::{Restore, SnapshotStep};
 pub use operation::{Op, expiry::SetExpire, keys::ExpireCond, run::Run, string::SetCond};
 pub use reply::{Outcome, Reply, RunReplies};
 pub use slot::{SLOT_COUNT, Slot, SlotRange, slot_of, slots_of};
-pub use state_machine::{Applied, LongRead, Progress, ReadResult, ShardInit, StateMachine};
+pub use state_machine::{Applied, LongRead, Progress, ReadResult, ShardInit, StateMachine, Supply};
 pub use store::eviction::EvictionPolicy;
 pub use time::{LogClock, LogTime, MonoTime, Now, WallTime, has_expired};
 pub use version::LogVersion;

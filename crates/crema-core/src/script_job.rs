@@ -16,6 +16,7 @@ mod copies;
 mod handover;
 mod members;
 mod memory;
+mod offering;
 mod progress;
 mod shard_write_set;
 mod speculation;
@@ -26,7 +27,7 @@ mod write_set;
 
 pub use handover::{Predecessor, WriteSetSlot};
 pub(crate) use members::TxnStart;
-pub use members::{Answer, LockTimes, LockedShard, OnlyOwnShard, Opened, Question, Shards};
+pub use members::{Answer, LockTimes, LockedShard, OnlyOwnShard, Opened, Question, Shards, TxnSetup};
 pub use shard_write_set::{Base, Executed, ShardWriteSet};
 pub use txn::{CrossShardScript, Share, TxnResult};
 pub use write_set::WriteSet;

@@ -9,10 +9,11 @@
 //! A key whose expiry is before log time is absent, even while its record exists. So a key that has expired for one
 //! reader has expired for all later ones.
 
-use crate::collection::Garbage;
+use crate::collection::{Garbage, Tree};
 use crate::error::{CodecError, CorruptEntry, CorruptSnapshot, OpError};
 use crate::extras::Extras;
 use crate::extras::changes::{Events, Position};
+use crate::extras::offers::{OfferEntry, Offers};
 use crate::extras::session::SessionTag;
 use crate::extras::trackers::Trackers;
 use crate::extras::uploads::UploadProgress;
@@ -24,7 +25,6 @@ use crate::log::codec::{EntryBody, decode_entry};
 use crate::log::commit::Step;
 use crate::log::snapshot::{DIGESTS_KEPT, Head, Restore, Snapshot, SnapshotStep};
 use crate::mutant::{Mutant, planted};
-use crate::operation::Op;
 use crate::operation::expiry::EntryTime;
 use crate::operation::state::State;
 use crate::reply::{Outcome, Reply};
@@ -105,6 +105,15 @@ pub struct Removed {
     pub evicted: u64,
 }
 
+/// What an entry takes from the replica of another shard on the same node.
+#[derive(Debug)]
+pub enum Supply {
+    /// The sealed state that a merge absorbs.
+    State(Box<StateMachine>),
+    /// An offered value.
+    Value(Tree),
+}
+
 /// The state of one shard.
 #[derive(Debug)]
 pub struct StateMachine {
@@ -123,7 +132,7 @@ pub struct StateMachine {
     pub(crate) extras: Extras,
     /// The entry after `applied`, while a worker has a part of it.
     unfinished: Option<Box<Unfinished>>,
-    /// See [`StateMachine::take_child`] and [`StateMachine::offer_right`].
+    /// See [`StateMachine::take_child`] and [`StateMachine::supply`].
     neighbour: Option<Box<StateMachine>>,
 }
 
@@ -190,6 +199,10 @@ impl StateMachine {
         // Prepared effects need the keys and the time that their job has seen.
         let is_frozen = self.prepared().is_some() && !planted(Mutant::EvictWhilePrepared);
         self.begin_entry(index, if is_frozen { self.log_time } else { entry.stamp });
+        if self.extras.offers.has_accepted() && !is_frozen && !is_part_of_transaction(&entry.body) {
+            let garbage = self.extras.offers.end_transaction(self.table.table());
+            self.table.discard(garbage);
+        }
         let result = &mut current.result;
         match entry.body {
             EntryBody::Commit(step) => return self.apply_step(current, step, (entry.stamp, entry.wall_offset)),
@@ -215,6 +228,10 @@ impl StateMachine {
             EntryBody::Split(split) => self.apply_split(split, index),
             EntryBody::Seal(job) => self.seal(job),
             EntryBody::Merge(merge) => return self.apply_merge(merge, index),
+            EntryBody::Offer(entry) => {
+                let garbage = self.extras.offers.apply(entry, self.table.table());
+                self.table.discard(garbage);
+            }
             EntryBody::ServeWaiters(ended) => return Ok(self.serve_waiters(index, ended)),
             EntryBody::CheckDigest { index: at, digest } => {
                 // Ignores an index in the future, which would stop later comparisons.
@@ -307,10 +324,6 @@ impl StateMachine {
         self.published.set_table(self.table.table());
         self.published.cell().changed();
         result
-    }
-
-    fn owns_all<'a>(&self, mut ops: impl Iterator<Item = Op<'a>>) -> bool {
-        ops.all(|op| op.belongs_to(self.table.table()))
     }
 
     fn wrong_slot(&self) -> Reply {
@@ -410,7 +423,7 @@ impl StateMachine {
         self.published.end_entry();
         self.published.cell().changed();
         former.abandon_snapshot();
-        self.table.discard(former.take_garbage());
+        self.table.discard(former.take_garbage().into_iter().chain(former.extras.offers.garbage()));
         self.table.discard(former.unfinished.take().map(|entry| Arc::new(std::sync::Mutex::new(entry)) as Garbage));
         former.table.table().clone()
     }
@@ -519,6 +532,19 @@ impl StateMachine {
         &self.extras.waiters
     }
 
+    /// The large values on their way to or from another shard.
+    pub fn offers(&self) -> &Offers {
+        &self.extras.offers
+    }
+
+    /// Gives it what its next entry needs from another shard.
+    pub fn supply(&mut self, supply: Supply) {
+        match supply {
+            Supply::State(right) => self.neighbour = Some(right),
+            Supply::Value(tree) => self.extras.offers.supplied = Some(tree),
+        }
+    }
+
     /// The nodes that track changes for the caches of their clients.
     pub fn trackers(&self) -> &Trackers {
         &self.extras.trackers
@@ -560,6 +586,10 @@ impl StateMachine {
     pub fn digest_to_check(&self) -> Option<(LogIndex, u64)> {
         self.digests.back().copied().filter(|(i, _)| *i > self.checked)
     }
+}
+
+fn is_part_of_transaction(entry: &EntryBody<'_>) -> bool {
+    matches!(entry, EntryBody::Commit(_) | EntryBody::Offer(OfferEntry::Offer(_) | OfferEntry::Accept(_)))
 }
 
 impl Restore {

@@ -1,6 +1,7 @@
 //! Examples of the messages between nodes.
 
 use super::*;
+use crema_core::{UploadId, UploadProgress};
 use crema_shard::message::{EntryId, HistoryStep, InterestStep, LeaseStep, Offer};
 
 pub(super) fn raft_message(msg_type: MessageType) -> Message {
@@ -92,6 +93,10 @@ pub(super) fn requests() -> impl IntoIterator<Item = (&'static str, Request)> {
         TxnStep::Finish { has_committed: true },
         TxnStep::Ask { participant: SHARD },
         TxnStep::RankedLock { room: 300, for_ms: 600, rank: 7 },
+        TxnStep::LogOffer { 0: offer() },
+        TxnStep::Release { 0: offer().source },
+        TxnStep::Keep { 0: offer().source },
+        TxnStep::Pass { 0: offer() },
     ];
     each_variant![
         RequestBody::Write { tag: TAG, ops: encoded(Op::Del(Del { key: key() })) },
@@ -168,6 +173,7 @@ pub(super) fn answers() -> impl IntoIterator<Item = (String, Answer)> {
         TxnReport::Outcome { participant: SHARD, has_committed: true },
         TxnReport::LockedAfter { 0: Box::new(held), 1: crema_core::extras::script_clock::ScriptClock(1 << 50) },
         TxnReport::Wanted { 0: 7 },
+        TxnReport::OfferLogged { 0: LogIndex(300) },
         TxnReport::Appended { replica: ReplicaId(3), term: Term(4), index: LogIndex(300) },
     ];
     let reports = reports.map(|(name, report)| (format!("Wide {name}"), Answer::Txn(Box::new((JOB, report)))));
@@ -289,6 +295,13 @@ pub(super) fn controls() -> impl IntoIterator<Item = (&'static str, Control)> {
         Control::Edit { revision: 300, edits: edits() },
         Control::NodeReport { report: Bytes::from_static(b"report") },
         Control::BusyShards { shards: vec![ShardId(300)] },
+        Control::Uploads {
+            0: vec![UploadProgress {
+                id: UploadId { gateway: Incarnation(7), number: 300 },
+                total: 1 << 30,
+                arrived: 300
+            }]
+        },
         Control::LongWork { working: vec![ShardId(300)], waiting: vec![SHARD] },
         Control::MayIGo {},
         Control::Go {},

@@ -254,7 +254,7 @@ pub const HUNTS: [Hunt; 78] = [
 ];
 
 /// Random faults seldom meet these. A scenario or a schedule finds each.
-pub const IN_SCENARIOS: [Mutant; 48] = [
+pub const IN_SCENARIOS: [Mutant; 53] = [
     Mutant::ReadOvertakes,
     Mutant::StatesFromLeaders,
     Mutant::CutMillisecond,
@@ -299,6 +299,11 @@ pub const IN_SCENARIOS: [Mutant; 48] = [
     Mutant::TogetherTwice,
     Mutant::GrantAfterAppended,
     Mutant::HolderLends,
+    Mutant::SnapshotOmitsOffers,
+    Mutant::ReleaseBeforeCheckpoint,
+    Mutant::ReleaseByOneNode,
+    Mutant::MergeDropsOffers,
+    Mutant::SourceMovesAway,
     Mutant::UnreportedUses,
     Mutant::TailMissesVictims,
     Mutant::HolderAheadOfCaches,

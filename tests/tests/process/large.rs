@@ -184,3 +184,25 @@ fn a_paused_large_write_runs_when_the_pause_ends() {
     dialogue(&mut operator, "EXISTS k -> 0\nCLIENT UNPAUSE -> OK");
     assert_eq!(writer.read().unwrap(), Value::ok());
 }
+
+#[test]
+fn a_large_value_changes_its_shard_without_a_copy_and_survives_a_kill_at_once() {
+    let _turn = turn().unwrap();
+    let mut cluster = Cluster::ready_keeping(Keeps::Disk, NODES, 2, &[NO_DEADLINE]).unwrap();
+    let (mut c, value) = (patient_client(&cluster, 1), noise(3 << 20));
+    assert_eq!(c.words(&[&b"SET"[..], b"a", &value]).unwrap(), Value::ok());
+    // A replica that lags for a moment causes a copy.
+    let is_offered = |_| {
+        dialogue(&mut c, "RENAME a b -> OK\nRENAME b a -> OK");
+        cluster.counter("crema_values_offered_total").unwrap() > 1
+    };
+    assert!((0..10).any(is_offered));
+    expect(&mut c, "RENAME a b", Value::ok());
+    cluster.kill_all().unwrap();
+    cluster.restart_all().unwrap();
+    cluster.wait_ready(Duration::from_secs(60)).unwrap();
+    assert!(
+        patient_client(&cluster, 3).call("MGET a b").unwrap() == Value::Array(vec![Value::Nil, Value::Bulk(value)])
+    );
+    cluster.wait_equal_digests(Duration::from_secs(60)).unwrap();
+}

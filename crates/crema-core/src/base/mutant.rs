@@ -250,6 +250,16 @@ pub enum Mutant {
     GrantAfterAppended,
     /// A holder lends its state machine, and acknowledges entries whose keys it has not marked.
     HolderLends,
+    /// Snapshots lack the offered and accepted values.
+    SnapshotOmitsOffers,
+    /// A node agrees to release an offer that its target needs after a restart.
+    ReleaseBeforeCheckpoint,
+    /// The word of one node releases an offer.
+    ReleaseByOneNode,
+    /// A merge absorbs a shard with open offers.
+    MergeDropsOffers,
+    /// A shard with open offers changes its members.
+    SourceMovesAway,
     /// A replica does not report its reads to the others.
     UnreportedUses,
     /// A holder answers for keys that an unapplied entry evicts.
@@ -262,7 +272,7 @@ pub enum Mutant {
 
 impl Mutant {
     /// All faults.
-    pub const ALL: [Mutant; 126] = [
+    pub const ALL: [Mutant; 131] = [
         Mutant::AckBeforeApply,
         Mutant::ReusedReadContext,
         Mutant::PersistAfterSend,
@@ -385,6 +395,11 @@ impl Mutant {
         Mutant::TogetherTwice,
         Mutant::GrantAfterAppended,
         Mutant::HolderLends,
+        Mutant::SnapshotOmitsOffers,
+        Mutant::ReleaseBeforeCheckpoint,
+        Mutant::ReleaseByOneNode,
+        Mutant::MergeDropsOffers,
+        Mutant::SourceMovesAway,
         Mutant::UnreportedUses,
         Mutant::TailMissesVictims,
         Mutant::HolderAheadOfCaches,

@@ -91,6 +91,10 @@ pub const RANK_VERSION: u32 = 16;
 pub const RESTORE_VERSION: u32 = 16;
 /// A coordinator can reset the write set that the leader of a participant keeps.
 pub const SPECULATION_VERSION: u32 = 16;
+/// A large value can change its shard without a copy.
+pub const OFFER_VERSION: u32 = 16;
+/// Leaders report their huge uploads to all nodes.
+pub const UPLOAD_REPORT_VERSION: u32 = 16;
 
 /// For the tables of operations and commands, which do not compile with another number.
 pub(crate) const fn known(version: u32) -> u32 {

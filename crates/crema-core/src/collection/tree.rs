@@ -189,8 +189,17 @@ impl Tree {
         }
     }
 
-    /// The encoded item at `rank`, if it has a leaf for itself. It is not copied.
-    pub(crate) fn single_item_at(&self, rank: usize) -> Option<Bytes> {
+    /// Whether one is a clone of the other, and neither has changed since.
+    pub(crate) fn is_clone_of(&self, other: &Tree) -> bool {
+        match (&self.node, &other.node) {
+            (Node::Leaf(a), Node::Leaf(b)) => Arc::ptr_eq(a, b),
+            (Node::Inner(a), Node::Inner(b)) => Arc::ptr_eq(a, b),
+            _ => false,
+        }
+    }
+
+    /// The leaf with the item at `rank`, and its number of items. It is not copied.
+    pub(crate) fn shared_leaf_at(&self, rank: usize) -> Option<(Bytes, usize)> {
         struct Shared(Arc<Vec<u8>>);
         impl AsRef<[u8]> for Shared {
             fn as_ref(&self) -> &[u8] {
@@ -198,12 +207,12 @@ impl Tree {
             }
         }
         match &self.node {
-            Node::Leaf(run) if self.len() == 1 => Some(Bytes::from_owner(Shared(run.clone()))),
+            Node::Leaf(run) => Some((Bytes::from_owner(Shared(run.clone())), self.len())),
             Node::Inner(children) => {
                 let (index, first) = child_at(children, self.len(), rank);
-                children[index].single_item_at(rank - first)
+                children[index].shared_leaf_at(rank - first)
             }
-            Node::Leaf(_) | Node::Lent => None,
+            Node::Lent => None,
         }
     }
 

@@ -5,6 +5,7 @@
 pub mod changes;
 pub mod commits;
 pub(crate) mod notices;
+pub mod offers;
 pub(crate) mod part;
 pub mod script_catalog;
 pub mod script_clock;
@@ -159,4 +160,5 @@ extras! {
     uploads: uploads::Uploads,
     splits: splits::Splits,
     script_clock: script_clock::ScriptClock,
+    offers: offers::Offers,
 }

@@ -1,5 +1,6 @@
 //! What a shard needs from each part of its state beside the keys.
 
+use crate::collection::Tree;
 use crate::error::CodecError;
 use crate::wire::{put, set_last_length};
 use bytes::Bytes;
@@ -61,6 +62,28 @@ pub(crate) struct Saved {
     pub(crate) version: u8,
     pub(crate) head: Vec<u8>,
     pub(crate) items: VecDeque<SavedItem>,
+    /// They follow the items.
+    pub(crate) trees: Vec<SavedTree>,
+}
+
+/// Yields an item for each leaf. A large tree has too many to list them at the start of a snapshot.
+#[derive(Debug)]
+pub(crate) struct SavedTree {
+    kind: u8,
+    head: Vec<u8>,
+    pub(crate) tree: Tree,
+    next_rank: usize,
+}
+
+impl Iterator for SavedTree {
+    type Item = SavedItem;
+
+    fn next(&mut self) -> Option<SavedItem> {
+        let (payload, items) =
+            (self.next_rank < self.tree.len()).then(|| self.tree.shared_leaf_at(self.next_rank))??;
+        self.next_rank += items;
+        Some(SavedItem { kind: self.kind, head: self.head.clone(), payload })
+    }
 }
 
 /// An item of a snapshot.
@@ -87,6 +110,13 @@ impl Saved {
 
     pub(super) fn push_encoded(&mut self, kind: ItemKind, head: Vec<u8>, payload: Bytes) {
         self.items.push_back(SavedItem { kind: kind.code, head, payload });
+    }
+
+    /// Pushes `value` once for each leaf, followed by the leaf's items.
+    pub(super) fn push_tree(&mut self, kind: ItemKind, value: &impl Serialize, tree: &Tree) {
+        let mut head = Vec::new();
+        put(&mut head, value);
+        self.trees.push(SavedTree { kind: kind.code, head, tree: tree.clone(), next_rank: 0 });
     }
 
     /// `empty` ends with an empty string. Pushes one such value for each piece of `bytes`, with the piece in its place.

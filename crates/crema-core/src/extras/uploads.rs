@@ -36,7 +36,7 @@ impl UploadId {
 }
 
 /// How far an upload has come in a replica.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UploadProgress {
     /// The upload.
     pub id: UploadId,

@@ -43,6 +43,7 @@ impl Tail {
             | EntryBody::CheckDigest { .. }
             | EntryBody::SetLimits(_)
             | EntryBody::SetHeadroom(_)
+            | EntryBody::Offer(_)
             | EntryBody::Remove { expired_only: true, .. } => true,
             EntryBody::Evict { victims, .. } => {
                 let victims = victims.iter().filter(|_| !planted(Mutant::TailMissesVictims));

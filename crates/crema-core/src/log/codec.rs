@@ -24,11 +24,13 @@
 //! | 13 chunk | bytes of a large entry, bytes of its earlier chunks, then the chunk |
 //! | 14 split, 16 merge | a [`Split`], or a [`Merge`] |
 //! | 15 seal | job |
+//! | 17 offer | an [`OfferEntry`] |
 
 use super::chunks::{Chunk, KIND_CHUNK, LargeEntry};
 use super::commit::{self, Step};
 use crate::error::CodecError;
 use crate::extras::commits::TxnId;
+use crate::extras::offers::OfferEntry;
 use crate::extras::session::SessionTag;
 use crate::extras::splits::{Merge, Split};
 use crate::extras::waiters::EndedLeases;
@@ -62,6 +64,7 @@ const KIND_SET_HEADROOM: u8 = 9;
 const KIND_SPLIT: u8 = 14;
 const KIND_SEAL: u8 = 15;
 const KIND_MERGE: u8 = 16;
+const KIND_OFFER: u8 = 17;
 const VICTIM_BYTES: usize = 10;
 const DIGEST_BYTES: usize = 8;
 
@@ -209,6 +212,11 @@ impl<'a> OpsRef<'a> {
     /// Never true of a parsed block.
     pub fn is_empty(&self) -> bool {
         self.count == 0
+    }
+
+    /// Whether this table has the slots of all operations.
+    pub(crate) fn belong_to(&self, table: &crate::store::Table) -> bool {
+        self.iter().all(|op| op.belongs_to(table))
     }
 
     /// Whether the request must go through the log.
@@ -467,6 +475,8 @@ pub enum EntryBody<'a> {
     Seal(TxnId),
     /// Takes a sealed shard.
     Merge(Merge),
+    /// A step of a large value to another shard. Needs cluster version 16.
+    Offer(OfferEntry),
 }
 
 /// The victims of an entry.
@@ -606,6 +616,7 @@ pub fn decode_entry(bytes: &[u8]) -> Result<EntryView<'_>, CodecError> {
         KIND_SPLIT => EntryBody::Split(take(&mut rest)?),
         KIND_SEAL => EntryBody::Seal(take(&mut rest)?),
         KIND_MERGE => EntryBody::Merge(Merge::take(&mut rest)?),
+        KIND_OFFER => EntryBody::Offer(take(&mut rest)?),
         KIND_CHUNK => EntryBody::Chunk(Chunk::take(&mut rest)?),
         _ => EntryBody::Commit(commit::take_step(kind, &mut rest)?),
     };
@@ -648,6 +659,19 @@ impl Merge {
     #[inline]
     pub fn of(entry: &[u8]) -> Option<Merge> {
         Merge::take(&mut body_of(KIND_MERGE, entry)?).ok()
+    }
+}
+
+impl OfferEntry {
+    /// Encodes the entry.
+    pub fn encode(&self) -> Bytes {
+        entry_with(LogTime(0), KIND_OFFER, self)
+    }
+
+    /// `None` for any other entry, of which it reads only the head.
+    #[inline]
+    pub fn of(entry: &[u8]) -> Option<OfferEntry> {
+        take(&mut body_of(KIND_OFFER, entry)?).ok()
     }
 }
 

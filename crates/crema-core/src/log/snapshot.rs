@@ -26,11 +26,12 @@
 //! | 11 part | from version 9 on: a kind, the length of a large body of that kind (`u64`), and the next bytes of this body |
 //! | 12 watches of one slot | from version 11 on: as kind 5, and each with its slot |
 //! | 13 changes | from version 11 on: the recorded changes of keys, several in each item (`Changes::save`) |
+//! | 14 offers | from version 11 on: offered and accepted values, then their items (`Offers::save`) |
 
 use crate::collection::{Garbage, ItemRun, Tree};
 use crate::error::{CodecError, CorruptSnapshot};
 use crate::extras::Extras;
-use crate::extras::part::{ItemKind, Saved, SavedItem};
+use crate::extras::part::{ItemKind, Saved, SavedItem, SavedTree};
 use crate::extras::splits::Splits;
 use crate::ids::{Epoch, LogIndex};
 use crate::limits::{MAX_UPLOAD_BYTES, MemoryLimits, request_limits};
@@ -179,6 +180,8 @@ pub(crate) struct Snapshot {
     chain: Chain,
     /// What comes before the records.
     items: VecDeque<SavedItem>,
+    /// They refill `items`.
+    trees_of_parts: Vec<SavedTree>,
     /// Everything else waits until this is written.
     large: Option<LargeBody>,
     /// The walk waits until these are written.
@@ -189,6 +192,8 @@ pub(crate) struct Snapshot {
 
 /// With a `max_bytes` of 1, each item gets its own chunk. Each byte of a large item should not.
 const MIN_PART_BYTES: usize = 64;
+/// Of a part's tree in one chunk. The receiver takes their items in one step.
+const LEAVES_AT_ONCE: usize = 64;
 
 /// The rest of a body with one large item.
 #[derive(Debug)]
@@ -227,7 +232,7 @@ struct UnwrittenTree {
 impl Snapshot {
     pub(crate) fn begin(head: &Head, extras: &Extras, has_collections: bool) -> (Self, Bytes) {
         let version = extras.snapshot_version().max(if has_collections { 5 } else { 1 });
-        let mut saved = Saved { version, head: Chain::open(256), items: VecDeque::new() };
+        let mut saved = Saved { version, head: Chain::open(256), items: VecDeque::new(), trees: Vec::new() };
         put(&mut saved.head, head);
         extras.save(&mut saved);
         let mut chain = Chain { version, ..Chain::default() };
@@ -236,6 +241,7 @@ impl Snapshot {
             Snapshot {
                 chain,
                 items: saved.items,
+                trees_of_parts: saved.trees,
                 large: None,
                 trees: VecDeque::new(),
                 records: 0,
@@ -250,7 +256,15 @@ impl Snapshot {
     }
 
     pub(crate) fn garbage(&self) -> impl Iterator<Item = Garbage> {
-        self.trees.iter().filter_map(|unwritten| unwritten.tree.garbage())
+        let of_parts = self.trees_of_parts.iter().map(|saved| &saved.tree);
+        self.trees.iter().map(|unwritten| &unwritten.tree).chain(of_parts).filter_map(Tree::garbage)
+    }
+
+    fn refill_items(&mut self, table: &mut TableWriter) {
+        while let Some(saved) = self.trees_of_parts.last_mut().filter(|_| self.items.is_empty()) {
+            self.items.extend(saved.take(LEAVES_AT_ONCE));
+            table.discard(self.trees_of_parts.pop_if(|_| self.items.is_empty()).and_then(|done| done.tree.garbage()));
+        }
     }
 
     /// Takes the next item, if it needs several chunks.
@@ -261,7 +275,7 @@ impl Snapshot {
             return Some(LargeBody::new(item.kind, &item.head, item.payload, Vec::new()));
         }
         let UnwrittenTree { record, tree, next_rank } = self.trees.front_mut()?;
-        let run = tree.single_item_at(*next_rank).filter(|run| is_large(run.len()))?;
+        let (run, _) = tree.shared_leaf_at(*next_rank).filter(|(run, items)| *items == 1 && is_large(run.len()))?;
         *next_rank += 1;
         let (is_complete, mut tail) = (*next_rank == tree.len(), Vec::new());
         put_item(&mut tail, if is_complete { record.len() } else { 0 });
@@ -300,6 +314,7 @@ impl Snapshot {
             chunk.len() > CHUNK_HEAD_BYTES && chunk.len() - CHUNK_HEAD_BYTES + 4 + more > max_bytes
         };
         let mut chunk = Chain::open(max_bytes.min(64 * 1024));
+        self.refill_items(table);
         if let Some(mut large) = self.large.take().or_else(|| self.take_large(table)) {
             large.write_part(&mut chunk, max_bytes);
             self.large = Some(large).filter(|large| !large.parts.is_empty());

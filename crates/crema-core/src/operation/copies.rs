@@ -4,6 +4,7 @@ use super::state::{Budget, State, Unread, View};
 use super::*;
 use crate::collection::{self, Collection, ItemRun, Tree, pages};
 use crate::extras::changes::Event;
+use crate::extras::offers::{LogPlace, Offers};
 use crate::limits::PLAIN_VALUE_BYTES;
 use crate::value::{Edit, Value};
 use crate::version::LogVersion;
@@ -23,7 +24,7 @@ pub(crate) struct Copied {
     expire_at: u64,
 }
 
-/// The bytes of a [`Copied`].
+/// The bytes of a [`Copied`]. Those of an offered value have no items, and are followed by its offer and a shift of time.
 #[derive(Serialize, Deserialize)]
 struct Record<'a> {
     kind: ValueType,
@@ -82,6 +83,23 @@ impl Copied {
         self.tree.iter().flat_map(|tree| tree.iter_from(0)).for_each(|item| item.append_to(&mut items));
         wire::put(&mut out, &Record { kind: self.kind, expire_at: self.expire_at, bytes: &self.bytes, items: &items });
         Ok(out)
+    }
+
+    /// For a shard that has accepted its tree, and whose log time is so many milliseconds ahead.
+    pub(crate) fn encode_offered(&self, id: LogPlace, shift_ms: i64) -> Vec<u8> {
+        let (mut out, record) =
+            (Vec::new(), Record { kind: self.kind, expire_at: self.expire_at, bytes: &self.bytes, items: &[] });
+        wire::put(&mut out, &(record, id, shift_ms));
+        out
+    }
+
+    /// Also returns how many items it may have written. `None` for other bytes.
+    fn decode_offered(mut record: &[u8], offers: &Offers) -> Option<(Copied, usize)> {
+        let (Record { kind, expire_at, bytes, .. }, id, shift_ms) = wire::take(&mut record).ok()?;
+        let tree = offers.accepted(id)?;
+        let copy = Copied { kind, bytes: bytes.to_vec(), tree: Some(tree.clone()), expire_at }.shifted(shift_ms);
+        let is_unchanged = copy.tree.as_ref().is_some_and(|shifted| shifted.digest() == tree.digest());
+        Some((copy, if is_unchanged { 0 } else { tree.len() }))
     }
 
     /// `None` if the bytes are malformed.
@@ -143,7 +161,7 @@ pub struct Import<'a> {
     pub event: Event,
     /// Whether the expiry is an event of its own.
     pub reports_expiry: bool,
-    /// As [`Export`] returns it, with the times of this shard. Empty deletes the key.
+    /// As [`Export`] returns it, with the times of this shard, or a reference to an accepted value. Empty deletes the key.
     #[serde(serialize_with = "wire::bytes")]
     pub record: &'a [u8],
 }
@@ -153,8 +171,15 @@ impl Import<'_> {
         if self.record.is_empty() {
             return Ok(state.edit(self.key, |_| (Reply::Ok, Edit::Delete)));
         }
-        let copy = Copied::decode(self.record).ok_or(OpError::WrongType)?;
-        budget.spend(copy.items() * ITEM_WORK);
+        let (copy, items) = match Copied::decode_offered(self.record, &state.extras.offers) {
+            Some(offered) => offered,
+            None => {
+                let copy = Copied::decode(self.record).ok_or(OpError::WrongType)?;
+                let items = copy.items();
+                (copy, items)
+            }
+        };
+        budget.spend(items * ITEM_WORK);
         Ok(state.edit(self.key, |_| (Reply::Ok, copy.edit())))
     }
 

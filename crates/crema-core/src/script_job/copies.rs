@@ -5,6 +5,7 @@
 //!                                                    --otherwise--> Import each changed key into its shard
 //! ```
 
+use super::offering::Route;
 use super::shard_write_set::ShardWriteSet;
 use super::write_set::WriteSet;
 use crate::error::OpError;
@@ -121,6 +122,17 @@ impl WriteSet {
         Ok(())
     }
 
+    /// The record for a member that gets the value of the operation's source, if that needs no copy.
+    fn offer(&self, op: Op<'_>, to: usize, shift: i64) -> Result<Option<Vec<u8>>, Reply> {
+        let Some(key) = op.source() else { return Ok(None) };
+        let (from, lead) = self.lead_of(key)?;
+        let route = Route { key, from, to, is_move: matches!(op, Op::Rename(_)), shift_ms: shift - lead };
+        let offering = &mut *self.offering.borrow_mut();
+        let record = offering.offer(&mut self.members.borrow_mut(), route);
+        // No client gets this error.
+        if offering.needs_next_job { Err(Reply::Error(OpError::TooWide)) } else { Ok(record) }
+    }
+
     fn import(&self, op: Op<'_>, mut write_set: ShardWriteSet) -> Result<(), Reply> {
         let (mut changes, mut expiring, mut seen) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
         for notice in write_set.extras.held_notices.take().unwrap_or_default() {
@@ -136,7 +148,14 @@ impl WriteSet {
         for key in changes.iter().filter_map(|(name, _)| key_of(name)) {
             let (owner, lead) = self.lead_of(key)?;
             let shift = lead + self.lag_of(op, owner)?;
-            let copy = write_set.export(Export { key, with_value: true }).map(|copy| copy.shifted(shift));
+            let copy = write_set.export(Export { key, with_value: true });
+            if copy.is_some()
+                && let Some(record) = self.offer(op, owner, shift)?
+            {
+                records.push((key, record));
+                continue;
+            }
+            let copy = copy.map(|copy| copy.shifted(shift));
             self.measure_memory(copy.as_ref().map_or(0, |copy| (bytes + copy.bytes()) as u64));
             self.check()?;
             let record = copy.map_or(Ok(Vec::new()), |copy| copy.encode(self.version)).map_err(Reply::Error)?;

@@ -112,6 +112,17 @@ pub enum Opened {
     Unavailable(SlotRange, OpError),
 }
 
+/// What a coordinator gives to its job.
+#[derive(Clone, Debug, Default)]
+pub struct TxnSetup {
+    /// Of the coordinator's shard.
+    pub own_times: LockTimes,
+    /// The other shards that the job can use at once.
+    pub others: Vec<Opened>,
+    /// A value of this size is offered to another shard. With `None`, each one is copied.
+    pub least_offered_bytes: Option<usize>,
+}
+
 /// What a cross-shard transaction has beside its requests.
 #[derive(Clone, Debug)]
 pub(crate) struct TxnStart {
@@ -119,6 +130,7 @@ pub(crate) struct TxnStart {
     pub(crate) sessions: Forecast,
     pub(crate) own_times: LockTimes,
     pub(crate) others: Vec<Opened>,
+    pub(crate) least_offered_bytes: Option<usize>,
     pub(crate) broken: Arc<VecDeque<Chain>>,
 }
 

@@ -174,7 +174,7 @@ impl ShardWriteSet {
 
     /// The error for a request that is not for this shard.
     pub(super) fn lacks_slots_of(&self, ops: &[u8]) -> Option<OpError> {
-        let is_here = OpsRef::trusted(ops).is_ok_and(|ops| ops.iter().all(|op| op.belongs_to(self.overlay.base())));
+        let is_here = OpsRef::trusted(ops).is_ok_and(|ops| ops.belong_to(self.overlay.base()));
         // Any shard can have a cross-shard session.
         (!is_here && !CrossShard::uses_cross_shard_session(ops)).then(|| self.wrong_slot())
     }

@@ -4,6 +4,7 @@
 //! the replies, so `apply` cannot refuse a part.
 
 use super::members::{OWN_SHARD, Shards, TxnStart};
+use super::offering::Offering;
 use super::shard_write_set::{Base, ShardWriteSet};
 use super::speculation::Speculation;
 use super::together::{self, Together};
@@ -11,6 +12,7 @@ use super::write_set::{Reach, WriteSet};
 use super::{Engine, JobRequest, JobResult, Reserve, Stop, StopSignal, Unfinished};
 use crate::command::{Caller, Cmd, Script, prepare};
 use crate::error::{OpError, Unavailable};
+use crate::extras::offers::ValueOffer;
 use crate::extras::session::Forecast;
 use crate::ids::ShardId;
 use crate::limits::{MAX_UPLOAD_BYTES, PLAIN_EFFECTS_BYTES, TARGET_ENTRY_BYTES};
@@ -38,6 +40,8 @@ const SHOWN_BYTES: usize = 64;
 pub struct TxnResult {
     /// The shards that must prepare.
     pub shares: Vec<Share>,
+    /// The entries of these must be logged first, in this order.
+    pub offers: Vec<ValueOffer>,
     /// A shard that lacks so many bytes for the next request. That can be the job's own shard. With 0, the request only
     /// needs the shard from its start.
     pub needs: Option<(ShardId, u64)>,
@@ -193,6 +197,7 @@ fn attempt(start: TxnStart, requests: &[JobRequest], mut runner: Runner<'_>, fir
         }
     }
     let (time, mut result, members) = (write_set.time(), runner.result, &mut *write_set.members.borrow_mut());
+    result.offers = write_set.offering.take().offers;
     // The copies below can use their memory.
     members.all.iter_mut().for_each(|member| member.write_set = None);
     for member in members.all.iter_mut().filter(|member| write_set.is_long(member.work, member.effects.len())) {
@@ -226,6 +231,7 @@ impl<'j> Runner<'j> {
     fn new(start: &TxnStart, engine: &'j mut dyn Engine, write_set: &'j Rc<WriteSet>) -> Runner<'j> {
         let members = &mut *write_set.members.borrow_mut();
         members.all[OWN_SHARD].times = start.own_times;
+        write_set.offering.replace(Offering::new(start.id, start.least_offered_bytes));
         start.others.iter().for_each(|opened| members.add(opened.clone()));
         let (own_shard, result) = (start.id.coordinator, TxnResult::default());
         Runner { engine, write_set, own_shard, bytes: 0, has_run_script: false, result }
@@ -263,6 +269,9 @@ impl<'j> Runner<'j> {
 
     fn run(&mut self, request: &JobRequest) -> Result<Reply, Unfinished> {
         let done = self.run_request(request);
+        if self.write_set.offering.borrow().needs_next_job {
+            return Err(Unfinished::NeedsOtherShards);
+        }
         let Some(bytes) = self.write_set.memory.borrow().wanted_room() else { return done };
         self.result.needs = Some((self.own_shard, bytes));
         Err(Unfinished::NeedsBytes(bytes))
@@ -355,6 +364,7 @@ impl<'j> Runner<'j> {
 
     /// Removes the effects of the present request. Returns whether there were any.
     fn drop_effects(&self) -> bool {
+        self.write_set.offering.borrow_mut().drop_request();
         let members = &mut *self.write_set.members.borrow_mut();
         for number in &members.touched {
             let member = &mut members.all[*number];

@@ -3,6 +3,7 @@
 
 use super::members::{Answer, Member, Members, OWN_SHARD, Question, ScriptTimes, Shards};
 use super::memory::JobMemory;
+use super::offering::Offering;
 use super::progress::Progress;
 use super::shard_write_set::ShardWriteSet;
 use super::speculation::Speculation;
@@ -61,6 +62,7 @@ pub struct WriteSet {
     tally: RefCell<Tally>,
     pub(super) memory: RefCell<JobMemory>,
     pub(super) script_times: ScriptTimes,
+    pub(super) offering: RefCell<Offering>,
     /// Of the job's own shard.
     pub(super) version: LogVersion,
     /// Most bytes of the replies of one request.
@@ -229,7 +231,7 @@ impl WriteSet {
         shards: Rc<dyn Shards>,
         speculation: Option<Rc<Speculation>>,
     ) -> WriteSet {
-        let (exceeded, reach, tally, memory, script_times) = Default::default();
+        let (exceeded, reach, tally, memory, script_times, offering) = Default::default();
         let (version, max_bytes) = (own_shard.extras.version, own_shard.extras.max_reply_bytes());
         WriteSet {
             members: Members::new(own_shard, reserve).into(),
@@ -241,6 +243,7 @@ impl WriteSet {
             tally,
             memory,
             script_times,
+            offering,
             version,
             max_bytes,
         }
@@ -277,6 +280,7 @@ impl WriteSet {
     pub(super) fn begin_request(&self, reach: Reach) {
         self.members.borrow_mut().begin_request();
         self.memory.borrow_mut().begin_request(&self.members.borrow().all[OWN_SHARD]);
+        self.offering.borrow_mut().begin_request();
         self.reach.set(reach);
         self.exceeded.take();
         let tally = &mut *self.tally.borrow_mut();

@@ -123,6 +123,8 @@ impl StateMachine {
             Step::Decide(decision) => self.record_decision(current, decision)?,
             _ => self.extras.commits.prepared = None,
         }
+        let garbage = self.extras.offers.end_transaction(self.table.table());
+        self.table.discard(garbage);
         self.begin_entry(current.index, stamp);
         let state = &mut self.state(current.index, self.time(), Events::default());
         serving::serve(state, &mut current.serving, true);

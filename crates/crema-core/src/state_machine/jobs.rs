@@ -13,7 +13,7 @@ use crate::operation::expiry::EntryTime;
 use crate::operation::large::Uploaded;
 use crate::operation::run::Run;
 use crate::operation::watch::IfUnchanged;
-use crate::script_job::{Base, Job, JobRequest, LockTimes, Opened, Predecessor, Reserve, TxnStart};
+use crate::script_job::{Base, Job, JobRequest, Predecessor, Reserve, TxnSetup, TxnStart};
 use crate::time::LogTime;
 
 impl StateMachine {
@@ -43,12 +43,12 @@ impl StateMachine {
         (stamp, wall_offset): (LogTime, i64),
         mut requests: Vec<JobRequest>,
         reserve: Reserve,
-        (own_times, others): (LockTimes, Vec<Opened>),
+        TxnSetup { own_times, others, least_offered_bytes }: TxnSetup,
     ) -> Job {
         let upload = upload_of(&self.extras.uploads, &mut requests);
         let sessions = self.extras.sessions.forecast(requests.iter().map(|request| request.tag));
         let broken = self.extras.commits.broken.clone();
-        let cross_shard = Some(Box::new(TxnStart { id, sessions, own_times, others, broken }));
+        let cross_shard = Some(Box::new(TxnStart { id, sessions, own_times, others, least_offered_bytes, broken }));
         Job { cross_shard, upload, ..Job::new(requests, self.base(stamp, wall_offset), reserve) }
     }
 

@@ -52,18 +52,14 @@ impl StateMachine {
             && merge.range.start == self.range.end
     }
 
-    /// Whether the united state would keep the limits of a snapshot.
+    /// Whether the united state would keep the limits of a snapshot, and no other shard needs an offer of `right`.
     pub fn has_room_for(&self, right: &StateMachine) -> bool {
         let (own, other) = (&self.extras, &right.extras);
-        own.waiters.has_room_for(&other.waiters)
+        (other.offers.open().len() == 0 || planted(Mutant::MergeDropsOffers))
+            && own.waiters.has_room_for(&other.waiters)
             && own.trackers.has_room_for(&other.trackers)
             && own.commits.inherited.len() + other.commits.inherited.len() + other.commits.decided.len()
                 <= MAX_INHERITED
-    }
-
-    /// Gives it the sealed state that its next entry absorbs.
-    pub fn offer_right(&mut self, right: Box<StateMachine>) {
-        self.neighbour = Some(right);
     }
 
     pub(super) fn apply_merge(&mut self, merge: Merge, index: LogIndex) -> Result<Option<Wait>, CodecError> {

@@ -123,7 +123,7 @@ impl StateMachine {
         work: &mut ReadWork,
     ) -> ReadResult {
         debug_assert!(OpsRef::parse(ops).is_ok(), "reads are checked before they are accepted");
-        let Some(ops) = OpsRef::trusted(ops).ok().filter(|ops| self.owns_all(ops.iter())) else {
+        let Some(ops) = OpsRef::trusted(ops).ok().filter(|ops| ops.belong_to(self.table())) else {
             return ReadResult::Reply(self.wrong_slot());
         };
         let view = self.view(estimate, finalised);
@@ -166,7 +166,7 @@ impl StateMachine {
         bytes: &Bytes,
         (estimate, finalised): (LogTime, LogVersion),
     ) -> Result<LongRead, ReadResult> {
-        let Some(ops) = OpsRef::trusted(bytes).ok().filter(|ops| self.owns_all(ops.iter())) else {
+        let Some(ops) = OpsRef::trusted(bytes).ok().filter(|ops| ops.belong_to(self.table())) else {
             return Err(ReadResult::Reply(self.wrong_slot()));
         };
         let view = self.view(estimate, finalised);

@@ -141,7 +141,7 @@ impl StateMachine {
         let index = current.index;
         let owns_all = match ops {
             Ops::One(op) => op.belongs_to(self.table.table()),
-            Ops::Several(ops) => self.owns_all(ops.iter()),
+            Ops::Several(ops) => ops.belong_to(self.table()),
         };
         if !owns_all {
             return Ok(self.wrong_slot());

@@ -7,7 +7,7 @@ use crate::log::codec::{
     EntryBuilder, encode_advance, encode_check_digest, encode_open_session, encode_ops, encode_remove,
     encode_set_limits,
 };
-use crate::operation::{expiry::*, keys::*, keyspace::*, string::*};
+use crate::operation::{Op, expiry::*, keys::*, keyspace::*, string::*};
 use crate::slot::{SLOT_COUNT, Slot, slot_of, slots_of};
 use crate::store::eviction::EvictionPolicy;
 use crate::store::{SCAN_SLOT_SHIFT, ScanQuery, record_bytes};

@@ -16,6 +16,7 @@ mod messages;
 mod relaxed;
 pub mod request;
 mod routes;
+mod upload_reports;
 
 use crate::client_memory::Account;
 use crate::context::Context;
@@ -410,7 +411,7 @@ impl Clients {
                 self.gateway.refuse_unsent(shard, refusal, &mut cx.out.host.results);
             }
         }
-        self.gateway.tick_uploads(&cx.replicas.uploads(), cx.replicas.max_memory());
+        self.gateway.tick_uploads(&upload_reports::exchange(cx, now.mono));
         self.gateway.tick(now.mono, |node| cx.links.is_busy(node), &mut cx.out.host.results);
         self.messages.tick(cx, self.dispatcher.map(), now);
         for (conn, ops) in self.dispatcher.tick(now.mono) {

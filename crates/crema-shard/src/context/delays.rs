@@ -1,4 +1,4 @@
-//! The shards that nodes report as slow: for a long script, or for work on large values. See
+//! What nodes report as slow: long scripts, work on large values, and huge uploads. See
 //! `docs/design/scripts.md` and `large-values.md`.
 
 use crema_core::{MonoTime, NodeId, ShardId};
@@ -8,27 +8,33 @@ use std::time::Duration;
 /// A report holds for this long, in case the next one is lost.
 const REPORT_HOLDS: Duration = Duration::from_millis(300);
 
-/// Shards, by the nodes that have reported them, with the time of each report.
-#[derive(Debug, Default)]
-pub(crate) struct ReportedShards(BTreeMap<NodeId, (Vec<ShardId>, MonoTime)>);
+/// The last report of each node, with its time.
+#[derive(Debug)]
+pub(crate) struct Reported<T>(BTreeMap<NodeId, (Vec<T>, MonoTime)>);
 
-impl ReportedShards {
+impl<T> Default for Reported<T> {
+    fn default() -> Self {
+        Reported(BTreeMap::new())
+    }
+}
+
+impl<T: Copy + PartialEq> Reported<T> {
     #[inline]
-    pub(crate) fn contains(&self, shard: ShardId, now: MonoTime) -> bool {
-        self.0.values().any(|(shards, at)| now.since(*at) < REPORT_HOLDS && shards.contains(&shard))
+    pub(crate) fn contains(&self, item: T, now: MonoTime) -> bool {
+        self.0.values().any(|(items, at)| now.since(*at) < REPORT_HOLDS && items.contains(&item))
     }
 
-    fn all(&self, now: MonoTime) -> impl Iterator<Item = ShardId> {
-        self.0.values().filter(move |(_, at)| now.since(*at) < REPORT_HOLDS).flat_map(|(shards, _)| shards).copied()
+    pub(crate) fn all(&self, now: MonoTime) -> impl Iterator<Item = T> {
+        self.0.values().filter(move |(_, at)| now.since(*at) < REPORT_HOLDS).flat_map(|(items, _)| items).copied()
     }
 
     pub(crate) fn has_report_of(&self, node: NodeId) -> bool {
         self.0.contains_key(&node)
     }
 
-    pub(crate) fn reported(&mut self, node: NodeId, shards: Vec<ShardId>, now: MonoTime) {
-        self.0.insert(node, (shards, now));
-        self.0.retain(|_, (shards, at)| !shards.is_empty() && now.since(*at) < REPORT_HOLDS);
+    pub(crate) fn reported(&mut self, node: NodeId, items: Vec<T>, now: MonoTime) {
+        self.0.insert(node, (items, now));
+        self.0.retain(|_, (items, at)| !items.is_empty() && now.since(*at) < REPORT_HOLDS);
     }
 
     pub(crate) fn clear(&mut self) {
@@ -39,9 +45,9 @@ impl ReportedShards {
 /// Work on large values can take longer than the deadlines of requests. So the requests that wait for it get more time.
 #[derive(Debug, Default)]
 pub(crate) struct LongWork {
-    pub(crate) working: ReportedShards,
+    pub(crate) working: Reported<ShardId>,
     /// A transaction connects them with a working one.
-    waiting: ReportedShards,
+    waiting: Reported<ShardId>,
 }
 
 impl LongWork {

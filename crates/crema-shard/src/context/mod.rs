@@ -7,7 +7,7 @@ mod disk_watch;
 mod leaders;
 mod majority;
 
-pub(crate) use delays::{LongWork, ReportedShards};
+pub(crate) use delays::{LongWork, Reported};
 pub use disk_watch::DISK_TIMEOUT;
 
 use crate::cluster::table::{Lineage, MetaCommand, MetaState};
@@ -48,8 +48,9 @@ pub(crate) struct Context {
     pub(crate) share: u8,
     pub(crate) disks: disk_watch::DiskWatch,
     /// Gateways refuse writes to them.
-    pub(crate) busy_shards: ReportedShards,
+    pub(crate) busy_shards: Reported<ShardId>,
     pub(crate) long_work: LongWork,
+    pub(crate) huge_uploads: Reported<crema_core::UploadProgress>,
 
     // The output of the next poll.
     pub(crate) out: Effects,
@@ -85,6 +86,7 @@ impl Context {
             disks: Default::default(),
             busy_shards: Default::default(),
             long_work: Default::default(),
+            huge_uploads: Default::default(),
             out: Effects::default(),
             requests: Vec::new(),
             view_stale: true,

@@ -1,6 +1,7 @@
 //! Everything that changes the state: committed entries, and states from elsewhere.
 
 use super::Group;
+use super::applying::Need;
 use super::loan::{Loan, Returned};
 use super::machine::Machine;
 use super::membership::Membership;
@@ -10,9 +11,8 @@ use crate::effect::{Effects, Note};
 use crate::input::{JobId, TaskId};
 use crate::members::ConfStep;
 use crate::message::BackupEnd;
-use crema_core::extras::splits::Merge;
 use crema_core::mutant::{Mutant, planted};
-use crema_core::{CorruptEntry, LogIndex, Now, Outcome, Progress, SessionTag, StateMachine, Term};
+use crema_core::{CorruptEntry, LogIndex, Now, Outcome, Progress, SessionTag, StateMachine, Supply, Term};
 use raft::eraftpb::{Entry, EntryType};
 use raft::{GetEntriesContext, StateRole};
 use std::collections::VecDeque;
@@ -179,10 +179,12 @@ impl Group {
             return Ok(());
         }
         let is_normal = entry.entry_type == EntryType::EntryNormal;
-        let is_merge = is_normal
-            && Merge::of(&entry.data).is_some_and(|merge| self.data().is_some_and(|data| data.allows_merge(&merge)));
-        if is_merge {
-            let Some(ready) = self.applying.admit_merge(entry) else { return Ok(()) };
+        let need = self.data().filter(|_| is_normal).and_then(|data| {
+            Need::of(&entry.data).filter(|need| !matches!(need, Need::State(merge) if !data.allows_merge(merge)))
+        });
+        let is_merge = matches!(need, Some(Need::State(_)));
+        if need.is_some() {
+            let Some(ready) = self.applying.admit_needy(entry) else { return Ok(()) };
             entry = ready;
         }
         self.state.apply_by_own_clock(now);
@@ -349,17 +351,17 @@ impl Group {
         Some(withheld)
     }
 
-    /// The committed merge for which it needs the state of another shard.
+    /// What its next committed entry needs from another shard.
     #[inline]
-    pub(crate) fn awaited_merge(&mut self) -> Option<Merge> {
-        self.applying.awaited_merge(self.state.applied()).filter(|_| !self.raft.has_failed())
+    pub(crate) fn need(&mut self) -> Option<Need> {
+        self.applying.need(self.state.applied()).filter(|_| !self.raft.has_failed())
     }
 
-    /// Takes that state. [`Group::continue_applying`] uses it.
-    pub(crate) fn offer_state(&mut self, other: Box<StateMachine>) {
+    /// Takes that. [`Group::continue_applying`] uses it.
+    pub(crate) fn supply(&mut self, supply: Supply) {
         if let Some(machine) = self.data_mut() {
-            machine.offer_right(other);
-            self.applying.second_state_offered();
+            machine.supply(supply);
+            self.applying.supplied();
         }
     }
 

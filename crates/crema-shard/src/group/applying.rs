@@ -3,6 +3,7 @@
 
 use crate::input::JobId;
 use crema_core::LogIndex;
+use crema_core::extras::offers::{LogPlace, OfferEntry};
 use crema_core::extras::splits::Merge;
 use raft::eraftpb::Entry;
 use std::collections::VecDeque;
@@ -27,22 +28,40 @@ pub(super) struct Applying {
     task: Option<(JobId, bool)>,
     /// Ticks in a row that have found an unfinished entry.
     busy_ticks: u32,
-
-    second_state: SecondState,
+    supply: SupplyState,
 }
 
-/// The state of another shard, if the first waiting entry is a merge.
+/// What an entry needs from the replica of another shard on this node.
+#[derive(Clone, Copy)]
+pub enum Need {
+    /// Its sealed state.
+    State(Merge),
+    /// The value of this offer.
+    Value(LogPlace),
+}
+
+impl Need {
+    #[inline]
+    pub(crate) fn of(entry: &[u8]) -> Option<Need> {
+        match OfferEntry::of(entry) {
+            Some(OfferEntry::Accept(id)) => Some(Need::Value(id)),
+            _ => Merge::of(entry).map(Need::State),
+        }
+    }
+}
+
+/// Of the [`Need`] of the first waiting entry.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-enum SecondState {
+enum SupplyState {
     #[default]
     NotNeeded,
     Needed,
-    Offered,
+    Supplied,
 }
 
 impl Applying {
     fn may_begin(&self) -> bool {
-        self.task.is_none() && self.busy_ticks < MAX_BUSY_TICKS && self.second_state != SecondState::Needed
+        self.task.is_none() && self.busy_ticks < MAX_BUSY_TICKS && self.supply != SupplyState::Needed
     }
 
     pub(super) fn has_work(&self) -> bool {
@@ -109,36 +128,35 @@ impl Applying {
         self.task.take().is_some()
     }
 
-    /// Takes a merge. Returns it if the second state is here. Otherwise it waits before all other entries.
-    pub(super) fn admit_merge(&mut self, entry: Entry) -> Option<Entry> {
-        if std::mem::take(&mut self.second_state) == SecondState::Offered {
+    /// Takes an entry with a need. Returns it if that is supplied. Otherwise it waits before all other entries.
+    pub(super) fn admit_needy(&mut self, entry: Entry) -> Option<Entry> {
+        if std::mem::take(&mut self.supply) == SupplyState::Supplied {
             return Some(entry);
         }
-        self.second_state = SecondState::Needed;
+        self.supply = SupplyState::Needed;
         self.put_back(entry);
         None
     }
 
-    /// The merge that waits for its second state.
+    /// What the first entry waits for.
     #[inline]
-    pub(super) fn awaited_merge(&mut self, applied: LogIndex) -> Option<Merge> {
-        if self.second_state != SecondState::Needed {
+    pub(super) fn need(&mut self, applied: LogIndex) -> Option<Need> {
+        if self.supply != SupplyState::Needed {
             return None;
         }
         // A snapshot may have passed it.
-        let merge =
-            self.waiting.front().filter(|entry| entry.index > applied.0).and_then(|entry| Merge::of(&entry.data));
-        self.second_state = if merge.is_some() { SecondState::Needed } else { SecondState::NotNeeded };
-        merge
+        let need = self.waiting.front().filter(|entry| entry.index > applied.0).and_then(|entry| Need::of(&entry.data));
+        self.supply = if need.is_some() { SupplyState::Needed } else { SupplyState::NotNeeded };
+        need
     }
 
-    pub(super) fn second_state_offered(&mut self) {
-        (self.second_state, self.busy_ticks) = (SecondState::Offered, 0);
+    pub(super) fn supplied(&mut self) {
+        (self.supply, self.busy_ticks) = (SupplyState::Supplied, 0);
     }
 
     /// Drops the waiting entries, and returns the index of the last one.
     pub(super) fn drop_waiting(&mut self) -> u64 {
-        (self.second_state, self.waiting_bytes) = (SecondState::NotNeeded, 0);
+        (self.supply, self.waiting_bytes) = (SupplyState::NotNeeded, 0);
         std::mem::take(&mut self.waiting).back().map_or(0, |entry| entry.index)
     }
 }

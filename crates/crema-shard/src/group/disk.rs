@@ -55,6 +55,8 @@ struct Files {
     committed: u64,
     stalled_ticks: u32,
 
+    /// See [`Disk::want_checkpoint`].
+    is_wanted: bool,
     /// See [`Disk::yield_to_snapshot`].
     gives_way: bool,
     /// Last change of members whose commit is not durable yet.
@@ -126,6 +128,11 @@ impl Disk {
     /// The next tick begins a checkpoint.
     pub(crate) fn owe_checkpoint(&mut self) {
         self.0.iter_mut().for_each(|disk| disk.log_bytes = disk.log_bytes.max(DUE));
+    }
+
+    /// The same, but it waits for a backup.
+    pub(crate) fn want_checkpoint(&mut self) {
+        self.0.iter_mut().for_each(|disk| disk.is_wanted = disk.checkpoint.is_none());
     }
 
     pub(super) fn next_file(&mut self) -> Option<u64> {
@@ -277,7 +284,9 @@ impl Disk {
     pub(super) fn begin_due_checkpoint(&mut self, raft: &RaftNode, state: &mut AppliedState, out: &mut Effects) {
         let Some(disk) = self.0.as_mut().filter(|disk| disk.checkpoint.is_none()) else { return };
         let is_skipped = planted(Mutant::ParentCutEarly) && disk.parent.is_some();
-        if disk.log_bytes <= disk.limit.max(disk.state_bytes) || state.has_no_state() || is_skipped {
+        let is_due = disk.log_bytes > disk.limit.max(disk.state_bytes)
+            || std::mem::take(&mut disk.is_wanted) && state.applied().0 > disk.start;
+        if !is_due || state.has_no_state() || is_skipped {
             return;
         }
         let index = state.applied().0;

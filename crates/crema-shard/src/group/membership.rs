@@ -2,7 +2,7 @@
 
 use super::raft_node::RaftNode;
 use crate::attendance::{Attendance, Presence};
-use crate::members::{ConfStep, Member};
+use crate::members::{ConfChangeKind, ConfStep, Member};
 use crema_core::mutant::{Mutant, planted};
 use crema_core::version::DEMOTE_VERSION;
 use crema_core::{Epoch, ReplicaId};
@@ -43,6 +43,11 @@ impl Membership {
 
     pub(super) fn wants_change(&self, raft: &RaftNode) -> bool {
         raft.leads() && self.next_step(raft).is_some()
+    }
+
+    pub(super) fn demotes_next(&self, raft: &RaftNode) -> bool {
+        self.next_step(raft)
+            .is_some_and(|step| matches!(step.change, ConfChangeKind::Demote(_) | ConfChangeKind::Leave))
     }
 
     fn next_step(&self, raft: &RaftNode) -> Option<ConfStep> {

@@ -52,6 +52,7 @@ pub mod transfer;
 mod unpersisted;
 
 pub(crate) use apply::{AppliedEntry, Failure, OnApplied};
+pub use applying::Need;
 pub use backup::{BackupSource, MayBegin};
 pub use clock::GroupClock;
 pub use disk::Disk;

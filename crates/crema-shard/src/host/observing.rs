@@ -123,6 +123,11 @@ impl Observing {
                 "Times that such a request has waited for a shard without a replica here",
                 cross_shard.round_trips,
             ),
+            (
+                "values_offered",
+                "Large values that such requests have taken to another shard without a copy",
+                cross_shard.offers,
+            ),
         ]
     }
 }

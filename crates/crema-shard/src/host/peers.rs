@@ -317,6 +317,7 @@ impl Host {
             Control::Leads { groups } => self.take_leaders(from, incarnation, groups),
             Control::BusyShards { shards } => cx.busy_shards.reported(from, shards, now.mono),
             Control::LongWork { working, waiting } => cx.long_work.reported(from, working, waiting, now.mono),
+            Control::Uploads(uploads) => cx.huge_uploads.reported(from, uploads, now.mono),
             Control::NodeReport { report } => self.observing.receive_node_report(cx, from, report, now),
             Control::Held { groups } => cx.replicas.hear_usage(groups, now),
             Control::Usage { groups } => cx.replicas.hear_usage(groups, now),

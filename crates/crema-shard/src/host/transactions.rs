@@ -44,7 +44,9 @@ impl Transactions {
             // The next attempt of a long script must not find its shards busy with the last one.
             self.report_busy_shards(cx, now);
         }
+        let of_offers = cx.state.as_ref().map(|state| cx.replicas.tick_offers(state, now, &mut cx.out));
         let shards = &mut OwnShards { cx, slots };
+        of_offers.into_iter().flatten().for_each(|(shard, job, step)| shards.send(shard, job, step));
         self.merging.tick(shards, is_backing_up, now);
         self.coordinators.tick(shards, now);
         outcomes::ask_coordinators(shards, now.mono);

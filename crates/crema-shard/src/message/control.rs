@@ -302,6 +302,8 @@ pub enum Control {
     Go,
     /// As [`Control::Load`]. Needs cluster version 16.
     LoadWithFullShard(super::Load, ShardId),
+    /// The huge uploads in the shards that the sender leads. Needs cluster version 16.
+    Uploads(#[serde(deserialize_with = "bounded_vec::<_, _, HELD_AT_ONCE>")] Vec<crema_core::UploadProgress>),
 }
 
 impl Control {

@@ -3,6 +3,7 @@
 
 use bytes::Bytes;
 use crema_core::extras::changes::Position;
+use crema_core::extras::offers::{LogPlace, ValueOffer};
 use crema_core::extras::script_clock::ScriptClock;
 use crema_core::log::commit::checked_effects;
 use crema_core::script_job::LockedShard;
@@ -58,6 +59,14 @@ pub enum TxnStep {
         /// The lower rank wins, and then the lower coordinator. [`TxnStep::Lock`] has rank 0.
         rank: u64,
     },
+    /// Log this shard's entry of the offer, and keep the lock. Needs cluster version 16, like the next three.
+    LogOffer(Box<ValueOffer>),
+    /// To the source: no replica on the sender's node needs this offer any more.
+    Release(LogPlace),
+    /// To the source: a replica on the sender's node still needs this offer.
+    Keep(LogPlace),
+    /// To the target: if the transaction has ended, log an entry that shows it.
+    Pass(Box<ValueOffer>),
 }
 
 /// The answer to a [`TxnStep`].
@@ -100,6 +109,8 @@ pub enum TxnReport {
         /// Of the entry.
         index: LogIndex,
     },
+    /// The entry of a [`TxnStep::LogOffer`] with this index is applied.
+    OfferLogged(LogIndex),
 }
 
 impl TxnReport {

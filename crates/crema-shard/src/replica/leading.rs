@@ -59,7 +59,7 @@ impl Leading {
         self.leader.tick(group, self.participant.is_executing(), now, out);
         self.participant.tick(&mut self.leader, group, now.mono, out);
         if !self.seal.fixes_members(&self.participant, group) {
-            group.change_members(now);
+            group.change_members(self.participant.keeps_replicas(group), now);
         }
         self.leader.keep_state(group, ended, now);
         group.invite_to_sleep(self.activity(group), out);

@@ -15,7 +15,7 @@ pub(crate) use leading::Leading;
 
 use crate::cluster::budget::Budget;
 use crate::effect::{Effects, Note};
-use crate::group::{Activity, Group, GroupClock, Leadership, Machine, MayBegin, ShortLog};
+use crate::group::{Activity, Group, GroupClock, Leadership, Machine, MayBegin, Need, ShortLog};
 use crate::input::JobId;
 use crate::leader::{EndedProcesses, Leader, MemoryShare, Read};
 use crate::members::{Member, Members};
@@ -353,9 +353,9 @@ impl Replica {
         }
     }
 
-    /// As the left shard, if the right state is not on this node.
+    /// Call this if no replica on this node can supply its next entry.
     pub(crate) fn lose_state(&mut self, now: Now, out: &mut Effects) {
-        tracing::warn!(shard = %self.shard(), "the shard that this replica must absorb is missing here");
+        tracing::warn!(shard = %self.shard(), "this replica needs data that another shard no longer has here, and asks for a snapshot");
         self.group.lose_state(out);
         self.follow_role(now, out);
     }
@@ -364,13 +364,13 @@ impl Replica {
     pub fn take_legacy(
         &mut self,
         out: &mut Effects,
-        mut absorb: impl FnMut(&mut StateMachine, Merge, &mut Effects),
+        mut supply: impl FnMut(&mut StateMachine, Need, &mut Effects),
     ) -> Option<(StateMachine, GroupClock)> {
         self.reclaim(out);
         let is_usable = !self.group.raft().has_failed() && !self.has_no_state();
         self.dissolve(out);
         let machine =
-            is_usable.then(|| merge::final_state(&mut self.group, |machine, merge| absorb(machine, merge, out)))??;
+            is_usable.then(|| merge::final_state(&mut self.group, |machine, need| supply(machine, need, out)))??;
         Some((machine, self.group.state().clock()))
     }
 

@@ -7,7 +7,7 @@ use crate::group::{AppliedEntry, Failure, Group, Leadership, OnApplied};
 use crate::leader::AnswerRooms;
 use crate::message::{Body, Envelope};
 use crate::reshape::split::Children;
-use crema_core::{Now, StateMachine};
+use crema_core::{Now, StateMachine, Supply};
 use raft::eraftpb::{Entry, MessageType};
 
 impl Replica {
@@ -135,9 +135,9 @@ impl Replica {
         }
     }
 
-    /// Takes the state for [`Group::awaited_merge`].
-    pub(crate) fn absorb(&mut self, right: Box<StateMachine>, now: Now, out: &mut Effects) {
-        self.group.offer_state(right);
+    /// Takes what [`Group::need`] names.
+    pub(crate) fn supply(&mut self, supply: Supply, now: Now, out: &mut Effects) {
+        self.group.supply(supply);
         let result = self.continue_applying(now, out);
         self.or_fail(result, out);
     }

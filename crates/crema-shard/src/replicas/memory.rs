@@ -9,7 +9,7 @@ use crate::limits::WHOLE_SHARE;
 use crate::message::shared::{Setting, Shared};
 use crate::message::{HELD_AT_ONCE, Usage};
 use crate::replica::Replica;
-use crema_core::{MonoTime, NodeId, Now, ShardId, UploadProgress};
+use crema_core::{MonoTime, NodeId, Now, ShardId};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -135,11 +135,6 @@ impl Replicas {
         };
         let limit = self.max_memory();
         limit != 0 && self.iter().map(bytes).sum::<u64>() > data_limit(limit) + limit / SNAPSHOT_PARTS
-    }
-
-    /// The large requests whose chunks are arriving.
-    pub(crate) fn uploads(&self) -> Vec<UploadProgress> {
-        self.awake().filter_map(|replica| replica.group().data()).flat_map(|data| data.uploads()).collect()
     }
 
     /// Whether writes wait for memory.

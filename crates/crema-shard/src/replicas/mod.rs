@@ -34,6 +34,7 @@ use std::time::Duration;
 
 mod deferrals;
 mod memory;
+mod offers;
 mod placement;
 mod reshaping;
 pub(crate) mod uses;
@@ -122,8 +123,9 @@ pub struct Replicas {
     is_restored: bool,
     children: reshaping::Children,
     deferrals: deferrals::Deferrals,
-    /// The shards whose replicas wait for the state of their right neighbours.
-    absorbing: BTreeSet<ShardId>,
+    /// The shards whose replicas wait for another shard here, and since when. See [`Group::need`].
+    needy: BTreeMap<ShardId, MonoTime>,
+    offer_steps: offers::UnsentSteps,
     /// Whether the table must be applied again, because of a split or merge.
     is_delayed: bool,
 }
@@ -159,7 +161,8 @@ impl Replicas {
             is_restored: false,
             children: Default::default(),
             deferrals: Default::default(),
-            absorbing: BTreeSet::new(),
+            needy: BTreeMap::new(),
+            offer_steps: Default::default(),
             is_delayed: false,
         }
     }
@@ -626,10 +629,12 @@ impl Replicas {
                 let last = r.group().last_index();
                 r.flush(now, &mut rooms, out, |number| readies.push((shard, number)));
                 deferrals.note(shard, r.group().last_index() > last, r.group().has_deferred());
-                (r.has_work(), r.leader().is_some_and(Leader::awaits_room), r.group_mut().awaited_merge().is_some())
+                (r.has_work(), r.leader().is_some_and(Leader::awaits_room), r.group_mut().need().is_some())
             });
-            let (again, crowded, absorbs) = again.unwrap_or_default();
-            self.absorbing.extend(absorbs.then_some(shard));
+            let (again, crowded, is_needy) = again.unwrap_or_default();
+            if is_needy {
+                self.needy.entry(shard).or_insert(now.mono);
+            }
             self.create_children(shard, now, out);
             if again {
                 self.dirty.insert(shard);
@@ -642,7 +647,7 @@ impl Replicas {
                 bytes => _ = self.backlogs.insert(shard, bytes),
             }
         }
-        self.hand_over_states(now, out);
+        self.supply_needs(now, out);
         (self.rooms, self.deferrals) = (rooms, deferrals);
         self.backlog = self.backlogs.values().sum();
         // Another incarnation no longer has the receiver.

@@ -1,19 +1,21 @@
-//! Splits and merges among the replicas of a node. See `docs/design/split.md` and `merge.md`.
+//! Splits, merges and offers among the replicas of a node. See `docs/design/split.md`, `merge.md` and `offers.md`.
 //!
 //! It creates the replicas of new shards, and keeps parents and children while one needs the other. It gives the states
 //! of absorbed replicas to their merge targets, and deletes what is left of them.
 
-use super::Replicas;
+use super::{Replicas, offers};
 use crate::cluster::table::MetaState;
 use crate::effect::Effects;
-use crate::group::{Group, GroupClock, Machine};
+use crate::group::{Group, GroupClock, Machine, Need};
 use crate::message::{Envelope, United};
 use crate::replica::Replica;
 use crate::reshape::merge::{self, Handover};
 use crate::reshape::split;
 use crate::reshape::split::Newborn;
+use crema_core::extras::offers::ValueOffer;
+use crema_core::extras::splits::Merge;
 use crema_core::mutant::{Mutant, planted};
-use crema_core::{LogIndex, NodeId, Now, Process, ReplicaId, ShardId, Slot, SlotRange, StateMachine};
+use crema_core::{LogIndex, NodeId, Now, Process, ReplicaId, ShardId, Slot, SlotRange, StateMachine, Supply};
 use std::collections::BTreeSet;
 
 /// Most messages that wait for the birth of their receiver.
@@ -153,27 +155,40 @@ impl Spare {
 }
 
 impl Replicas {
-    /// Call this after the flushes of each poll.
+    /// Gives entries what they need from other shards. Call this after the flushes of each poll.
     #[inline]
-    pub(super) fn hand_over_states(&mut self, now: Now, out: &mut Effects) {
-        if !self.absorbing.is_empty() {
-            let merge_targets = std::mem::take(&mut self.absorbing);
-            self.absorbing =
-                merge_targets.into_iter().filter(|merge_target| !self.hand_over(*merge_target, now, out)).collect();
+    pub(super) fn supply_needs(&mut self, now: Now, out: &mut Effects) {
+        if !self.needy.is_empty() {
+            let mut needy = std::mem::take(&mut self.needy);
+            needy.retain(|shard, _| !self.supply(*shard, now, out));
+            self.needy = needy;
         }
     }
 
-    /// Returns whether the merge target can go on.
-    fn hand_over(&mut self, merge_target: ShardId, now: Now, out: &mut Effects) -> bool {
-        let Some(merge) = self.with(merge_target, out, |left, _| left.group_mut().awaited_merge()).flatten() else {
-            self.dirty.insert(merge_target);
-            return true;
-        };
+    /// Returns whether the shard can go on.
+    fn supply(&mut self, shard: ShardId, now: Now, out: &mut Effects) -> bool {
+        match self.with(shard, out, |replica, _| replica.group_mut().need()).flatten() {
+            Some(Need::State(merge)) => return self.hand_over(shard, merge, now, out),
+            Some(Need::Value(id)) => {
+                let Some(value) = offers::value(self.get(id.shard), id) else { return false };
+                self.input(shard, out, |target, out| target.supply(value, now, out));
+                self.create_children(shard, now, out);
+                out.has_more = true;
+            }
+            None => _ = self.dirty.insert(shard),
+        }
+        true
+    }
+
+    /// The same for a merge.
+    fn hand_over(&mut self, merge_target: ShardId, merge: Merge, now: Now, out: &mut Effects) -> bool {
         let gets_state = self.gets_state(merge.right);
         let handover = self.with(merge.right, out, |right, out| right.give_state(&merge, gets_state, out));
         let goes_on = matches!(handover, Some(Handover::State(_) | Handover::Never) | None);
         match handover.unwrap_or(Handover::Never) {
-            Handover::State(state) => self.input(merge_target, out, |left, out| left.absorb(state, now, out)),
+            Handover::State(state) => {
+                self.input(merge_target, out, |left, out| left.supply(Supply::State(state), now, out))
+            }
             Handover::Never => self.input(merge_target, out, |left, out| left.lose_state(now, out)),
             Handover::Applies => _ = self.dirty.insert(merge.right),
             Handover::Later => return false,
@@ -182,6 +197,30 @@ impl Replicas {
         self.create_children(merge_target, now, out);
         out.host.has_split = true;
         goes_on
+    }
+
+    /// Returns the steps that end the open offers here. Call this with each tick.
+    pub(crate) fn tick_offers(&mut self, state: &MetaState, now: Now, out: &mut Effects) -> Vec<offers::Step> {
+        let node = self.options.node;
+        for (shard, since) in self.needy.clone() {
+            let need = self.with(shard, out, |target, _| target.group_mut().need()).flatten();
+            let Some(Need::Value(id)) = need else { continue };
+            let is_lost = offers::is_lost(self.get(id.shard), id, (state, node));
+            self.input(shard, out, |target, out| offers::wait(target, is_lost, since, now, out));
+        }
+        if self.waiting_batches().is_some_and(|batches| *batches.start() <= self.offer_steps.after) {
+            return Vec::new();
+        }
+        let sources = self.awake().filter_map(|source| source.group().data());
+        let open = Vec::from_iter(sources.flat_map(|source| source.offers().open().cloned()));
+        let steps_of = |offer: ValueOffer| {
+            let of_target =
+                self.with(offer.target.shard, out, |target, _| offers::next_steps(target.group_mut(), &offer));
+            of_target.unwrap_or_else(|| offers::steps_without_target(&offer, (state, node)))
+        };
+        let steps = open.into_iter().flat_map(steps_of).collect();
+        let next = offers::UnsentSteps { steps, after: self.persist_number + u64::from(!out.host.writes.is_empty()) };
+        std::mem::replace(&mut self.offer_steps, next).steps
     }
 
     /// After a restart: whether its parent will give it its state again.
@@ -229,8 +268,10 @@ impl Replicas {
         out: &mut Effects,
     ) -> Option<(StateMachine, GroupClock)> {
         let (applied, mut added) = (old.applied(), Vec::new());
-        let (mut data, clock) = old.take_legacy(out, |data, merge, out| {
-            if state.end_of(merge.right).is_some() {
+        let (mut data, clock) = old.take_legacy(out, |data, need, out| match need {
+            Need::Value(id) => offers::value(self.get(id.shard), id).into_iter().for_each(|value| data.supply(value)),
+            Need::State(merge) if state.end_of(merge.right).is_none() => {}
+            Need::State(merge) => {
                 added.push(merge.right);
                 self.add_legacy(state, data, merge.right, |_| merge.shift_ms, out);
                 data.widen(merge.range.end);

@@ -7,7 +7,7 @@
 
 use crate::cluster::table::MetaState;
 use crate::effect::Effects;
-use crate::group::Group;
+use crate::group::{Group, Need};
 use crate::leader::Leader;
 use crate::message::{Answer, RequestBody, Ticket, TxnReport, TxnStep, United};
 use crate::txn::{Led, Participant, leads_transaction};
@@ -229,17 +229,15 @@ pub(crate) fn answer_for_absorbed(
 }
 
 /// The state of an ended replica after its whole log, for a re-created group. The lost majority may have acknowledged
-/// uncommitted entries, so they count. Splits and merges do not: the table decides about the slots, and `absorb`
+/// uncommitted entries, so they count. Splits and merges do not: the table decides about the slots, and `supply`
 /// follows it.
-pub(crate) fn final_state(group: &mut Group, mut absorb: impl FnMut(&mut StateMachine, Merge)) -> Option<StateMachine> {
+pub(crate) fn final_state(group: &mut Group, mut supply: impl FnMut(&mut StateMachine, Need)) -> Option<StateMachine> {
     let mut machine = group.take_state()?;
     machine.complete().ok()?;
     for e in group.raft().entries_after(machine.applied()) {
         let data = if e.entry_type == EntryType::EntryNormal && !Split::is_in(&e.data) { &e.data[..] } else { &[] };
-        let data = Merge::of(data).map_or(data, |merge| {
-            absorb(&mut machine, merge);
-            &[]
-        });
+        let need = Need::of(data).inspect(|need| supply(&mut machine, *need));
+        let data = if matches!(need, Some(Need::State(_))) { &[] } else { data };
         if let Err(corrupt) = machine.apply(LogIndex(e.index), data) {
             tracing::error!(shard = %group.shard(), %corrupt, "the rest of this log is lost");
             break;

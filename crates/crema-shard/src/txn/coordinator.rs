@@ -1,7 +1,7 @@
 //! The steps of one coordinator's cross-shard transactions, one attempt at a time.
 //!
 //! ```text
-//!   GlobalLock --> Late --> Locking --> Running --> Preparing --> Deciding --> Finish to all
+//!   GlobalLock --> Late --> Locking --> Running --> Offering --> Preparing --> Deciding --> Finish to all
 //!              each of these --a shard fails or is too slow--> abort, and try again with the next tick
 //! ```
 //!
@@ -15,6 +15,7 @@ use super::Shards;
 use super::counts::TxnCounts;
 use super::decision::leads_transaction;
 use super::global_lock::LOCK_TIMEOUT;
+use super::offers::{self, OfferSteps};
 use super::remote_steps::{base_at, will_reach};
 use crate::input::JobId;
 use crate::leader::{Batch, Progress};
@@ -22,7 +23,7 @@ use crate::message::{TxnReport, TxnStep};
 use crema_core::error::Unavailable;
 use crema_core::extras::script_clock::ScriptClock;
 use crema_core::mutant::{Mutant, planted};
-use crema_core::script_job::{Answer, Executed, JobResult, LockTimes, LockedShard, Opened, Question};
+use crema_core::script_job::{Answer, Executed, JobResult, LockTimes, LockedShard, Opened, Question, TxnSetup};
 use crema_core::version::RANK_VERSION;
 use crema_core::{LogIndex, MonoTime, Now, OpError, ReplicaId, ShardId, Slot, SlotRange, Term, TxnId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,6 +38,8 @@ const REPLICA_PATIENCE: Duration = Duration::from_millis(20);
 const SLOW_JOB: Duration = Duration::from_millis(250);
 /// Large effects get more time, as on a link of this speed.
 const SLOWEST_BYTES_PER_S: f64 = 4.0 * 1024.0 * 1024.0;
+/// After so many attempts with offers, the values are copied.
+const MAX_OFFER_ATTEMPTS: u32 = 4;
 
 /// What a coordinator remembers from one attempt to the next.
 pub(super) struct Coordinator {
@@ -54,6 +57,8 @@ pub(super) struct Coordinator {
     singles: usize,
     /// Bytes that the first request lacks.
     needs: BTreeMap<ShardId, u64>,
+    /// Since the last commit.
+    offer_attempts: u32,
     /// Since the last [`Coordinator::take_counts`].
     counts: TxnCounts,
 }
@@ -87,6 +92,7 @@ enum Phase {
     Late,
     Locking,
     Running(JobId, Waiting),
+    Offering(Box<JobResult>, OfferSteps),
     Preparing(Box<JobResult>),
     Deciding,
 }
@@ -126,6 +132,7 @@ impl Coordinator {
             recent,
             singles: 0,
             needs,
+            offer_attempts: 0,
             counts,
         }
     }
@@ -241,6 +248,10 @@ impl Coordinator {
             (Phase::Preparing(_), TxnReport::Appended { replica, term, index }, Some(member)) => {
                 member.appended = Some((replica, term, index));
             }
+            (Phase::Offering(_, steps), TxnReport::OfferLogged(index), _) => {
+                let is_next = steps.take_logged(shard, index);
+                attempt.awaited.retain(|_| !is_next);
+            }
             (_, TxnReport::Wanted(rank), _) if !planted(Mutant::NoWound) => attempt.wanted_by = Some(rank),
             (Phase::Deciding, TxnReport::Logged, _) if shard == self.shard => attempt.awaited.clear(),
             // These locks have ended as they should.
@@ -350,7 +361,7 @@ impl Coordinator {
         {
             attempt.end(true, node);
             self.patience = (self.patience / 2).max(LEAST_PATIENCE);
-            self.rank += 1;
+            (self.rank, self.offer_attempts) = (self.rank + 1, 0);
             return Ok(None);
         }
         let own =
@@ -395,10 +406,13 @@ impl Coordinator {
             }
             Phase::Locking if has_locks => {
                 let own_times = attempt.members.get(&self.shard).ok_or(Abort)?.times;
-                let (locks, batch, late) =
-                    ((own_times, attempt.take_opened(self.shard, node, now)), attempt.batch, self.late_error());
+                let least_offered_bytes =
+                    (self.offer_attempts < MAX_OFFER_ATTEMPTS).then(|| offers::least_bytes(own.group));
+                let setup =
+                    TxnSetup { own_times, others: attempt.take_opened(self.shard, node, now), least_offered_bytes };
+                let (batch, late) = (attempt.batch, self.late_error());
                 let start = node.with(self.shard, |participant, leader, group, out| {
-                    participant.start_job(leader, group, job, (batch, late), locks, out)
+                    participant.start_job(leader, group, job, (batch, late), setup, out)
                 });
                 let is_shared = batch.writes > 1 || attempt.members.len() > attempt.awaited.len();
                 // The late shards of a single request are its own. A further attempt would be just as slow.
@@ -412,10 +426,20 @@ impl Coordinator {
                 let id = *id;
                 match node.with(self.shard, |_, leader, _, _| leader.job_progress(id)).ok_or(Abort)? {
                     Progress::Running => return Ok(Some(attempt.answer(id, self.shard, node, now))),
-                    Progress::Done(result) => self.prepare(attempt, result, node, now)?,
+                    Progress::Done(result) => self.begin_offers(attempt, result, node)?,
                     Progress::Gone => return Err(Abort),
                 }
             }
+            Phase::Offering(result, steps) if attempt.awaited.is_empty() => match steps.ask(node) {
+                Some(shard) => {
+                    attempt.deadline = Some(now.mono.after(self.patience_for(attempt, 0, now)));
+                    attempt.awaited.insert(shard);
+                }
+                None => {
+                    let result = std::mem::take(&mut **result);
+                    self.prepare(attempt, result, node, now)?;
+                }
+            },
             Phase::Preparing(result) if attempt.awaited.is_empty() => {
                 let (mut result, batch) = (std::mem::take(&mut **result), attempt.batch);
                 let cross_shard = result.cross_shard.take().unwrap_or_default();
@@ -450,6 +474,19 @@ impl Coordinator {
             let times = LockTimes { asked: now.mono, ..LockTimes::default() };
             attempt.members.insert(shard, Member { times, ..Member::default() });
         }
+    }
+
+    /// Most jobs have none.
+    fn begin_offers(&mut self, attempt: &mut Attempt, result: JobResult, node: &impl Shards) -> Result<(), Abort> {
+        let offers = &result.cross_shard.as_ref().ok_or(Abort)?.offers;
+        self.offer_attempts += u32::from(!offers.is_empty());
+        let Some(steps) = OfferSteps::new(offers, node) else {
+            self.offer_attempts = MAX_OFFER_ATTEMPTS;
+            return Err(Abort);
+        };
+        attempt.awaited.clear();
+        attempt.phase = Phase::Offering(Box::new(result), steps);
+        Ok(())
     }
 
     fn prepare(

@@ -16,6 +16,8 @@ pub struct TxnCounts {
     pub aborts: u64,
     /// Round trips to write sets on other nodes.
     pub round_trips: u64,
+    /// Large values that have changed their shard without a copy.
+    pub offers: u64,
     /// The scripts that have used several shards most often.
     pub scripts: Vec<CrossShardScript>,
 }
@@ -23,12 +25,14 @@ pub struct TxnCounts {
 impl TxnCounts {
     pub(super) fn add(&mut self, result: TxnResult) {
         (self.jobs, self.requests) = (self.jobs + 1, self.requests + result.answered as u64);
+        self.offers += result.offers.len() as u64;
         self.add_scripts(result.scripts);
     }
 
     pub(super) fn add_all(&mut self, other: TxnCounts) {
         (self.jobs, self.requests) = (self.jobs + other.jobs, self.requests + other.requests);
         (self.aborts, self.round_trips) = (self.aborts + other.aborts, self.round_trips + other.round_trips);
+        self.offers += other.offers;
         self.add_scripts(other.scripts);
     }
 

@@ -7,7 +7,7 @@ use crate::input::JobId;
 use crate::leader::{Batch, Leader};
 use crate::message::{Answer, TxnReport};
 use crema_core::mutant::{Mutant, planted};
-use crema_core::script_job::{JobResult, LockTimes, Opened};
+use crema_core::script_job::{JobResult, TxnSetup};
 use crema_core::{Now, OpError, ShardId, TxnId};
 
 /// Whether it is still the leader that has named the transaction.
@@ -31,13 +31,13 @@ impl Participant {
         group: &mut Group,
         job: TxnId,
         batch: (Batch, OpError),
-        locks: (LockTimes, Vec<Opened>),
+        setup: TxnSetup,
         out: &mut Effects,
     ) -> Option<JobId> {
         let locked = self.locked_by(job)?;
         let make = |group: &Group, requests| {
             let machine = group.data().filter(|machine| machine.position() == locked.position)?;
-            Some(machine.txn_job(job, (locked.stamp, locked.wall_offset), requests, locked.reserve, locks))
+            Some(machine.txn_job(job, (locked.stamp, locked.wall_offset), requests, locked.reserve, setup))
         };
         leader.start_batch(group, batch, make, out)
     }

@@ -10,6 +10,7 @@ mod coordinators;
 mod counts;
 mod decision;
 mod global_lock;
+pub(crate) mod offers;
 pub(crate) mod outcomes;
 mod participant;
 mod remote_steps;
@@ -72,6 +73,10 @@ pub(crate) struct Led<'a> {
 impl Led<'_> {
     /// Whether it has no request, and no part in a transaction.
     pub(crate) fn is_idle(self) -> bool {
-        self.leader.is_idle(self.group) && self.participant.is_idle() && !self.group.state().is_prepared()
+        let has_offers = || self.group.data().is_some_and(|data| data.offers().open().len() > 0);
+        self.leader.is_idle(self.group)
+            && self.participant.is_idle()
+            && !self.group.state().is_prepared()
+            && !has_offers()
     }
 }

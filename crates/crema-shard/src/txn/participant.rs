@@ -6,9 +6,10 @@
 //! ```
 //!
 //! Safety does not depend on locks. A leader proposes `Prepare` only directly after the entry whose state the job has
-//! read, and Raft commits an entry only after those before it.
+//! read, or after the job's own offers. Raft commits an entry only after those before it.
 
 use super::global_lock::{GlobalLock, LOCK_TIMEOUT, Owner};
+use super::offers::{self, Releases};
 use super::remote_steps::RemoteSteps;
 use crate::effect::Effects;
 use crate::group::Group;
@@ -17,6 +18,7 @@ use crate::leader::{Leader, NextJob};
 use crate::message::{Answer, Ticket, TxnReport, TxnStep};
 use bytes::Bytes;
 use crema_core::extras::changes::Position;
+use crema_core::extras::offers::{OfferEntry, ValueOffer};
 use crema_core::log::commit::Step;
 use crema_core::mutant::{Mutant, planted};
 use crema_core::operation::large::Long;
@@ -48,6 +50,7 @@ pub(crate) struct Participant {
     finish: LogIndex,
     /// When it first saw that the shard is prepared for this transaction.
     prepared_since: Option<(TxnId, MonoTime)>,
+    releases: Releases,
     /// Reaches the transactions that this shard coordinates.
     pub(super) own_ticket: Option<Ticket>,
     /// The number of the last one of them.
@@ -69,9 +72,15 @@ enum LockOwner {
     Transaction(TxnId, Ticket),
     /// It needs the shard only while its entry is proposed.
     Split,
+    /// The same for [`OfferEntry::Release`].
+    Release,
 }
 
 impl LockRequest {
+    fn for_entry(owner: LockOwner, now: MonoTime) -> LockRequest {
+        LockRequest { owner, room: 0, until: now.after(LOCK_TIMEOUT), rank: 0 }
+    }
+
     fn job(&self) -> Option<TxnId> {
         if let LockOwner::Transaction(job, _) = self.owner { Some(job) } else { None }
     }
@@ -81,6 +90,8 @@ struct Lock {
     job: TxnId,
     request: LockRequest,
     locked: LockedShard,
+    /// The entry of that state, or the last one of the transaction's offers.
+    end: LogIndex,
     steps: RemoteSteps,
 }
 
@@ -144,6 +155,20 @@ impl Participant {
                 }
             }
             TxnStep::Prepare { at, effects } => self.prepare(leader, group, (job, ticket), (at, effects), now, out),
+            TxnStep::LogOffer(offer) => self.log_offer(leader, group, offer, now, out),
+            TxnStep::Release(id) => {
+                if self.releases.take_vote(group, id, ticket.origin, now.mono) {
+                    self.enqueue(leader, LockRequest::for_entry(LockOwner::Release, now.mono));
+                }
+                None
+            }
+            TxnStep::Keep(id) => return self.releases.keep(group, id, now.mono),
+            TxnStep::Pass(offer) => {
+                if !offers::has_passed(group, &offer) {
+                    self.enqueue(leader, LockRequest::for_entry(LockOwner::Release, now.mono));
+                }
+                None
+            }
             TxnStep::Finish { has_committed } => return self.finish(leader, group, job, has_committed),
             TxnStep::Ask { participant } => {
                 let outcome = self.outcome_for(group, job, participant);
@@ -219,7 +244,12 @@ impl Participant {
 
     /// Whether the transaction has the lock, and the log ends at the state that it has read.
     pub(crate) fn is_next(&self, group: &Group, job: TxnId) -> bool {
-        self.locked_by(job).is_some_and(|locked| locked.position.index == group.last_index())
+        self.lock.as_ref().is_some_and(|lock| (lock.job, lock.end) == (job, group.last_index()))
+    }
+
+    /// Whether its replicas must stay on their nodes, because the shard has offered a value.
+    pub(crate) fn keeps_replicas(&self, group: &Group) -> bool {
+        self.releases.keep_replicas(group)
     }
 
     /// Whether a worker executes a step for the owner of the lock.
@@ -289,15 +319,16 @@ impl Participant {
     pub(crate) fn ask_for_split(&mut self, leader: &mut Leader, group: &mut Group, now: MonoTime) {
         group.rest_from_deferring(now);
         leader.want_room(self.waiting.front().map_or(0, |request| request.room));
-        self.enqueue(leader, LockRequest { owner: LockOwner::Split, room: 0, until: now.after(LOCK_TIMEOUT), rank: 0 });
+        self.enqueue(leader, LockRequest::for_entry(LockOwner::Split, now));
     }
 
     fn enqueue(&mut self, leader: &Leader, request: LockRequest) {
         if self.waiting.is_empty() {
             self.batch_after = Some(leader.writes_taken());
         }
-        let coordinator = |request: &LockRequest| request.job().map(|job| job.coordinator);
-        match self.waiting.iter_mut().find(|other| coordinator(other) == coordinator(&request)) {
+        let asker =
+            |request: &LockRequest| (std::mem::discriminant(&request.owner), request.job().map(|job| job.coordinator));
+        match self.waiting.iter_mut().find(|other| asker(other) == asker(&request)) {
             Some(other) if other.job() == request.job() => *other = request,
             Some(_) => {}
             None => self.waiting.push_back(request),
@@ -387,7 +418,15 @@ impl Participant {
             return Granted::NoOne;
         };
         self.waiting.pop_front();
-        let LockOwner::Transaction(job, ticket) = request.owner else { return Granted::Split };
+        let (job, ticket) = match request.owner {
+            LockOwner::Transaction(job, ticket) => (job, ticket),
+            LockOwner::Split => return Granted::Split,
+            LockOwner::Release => {
+                let entry = OfferEntry::Release(self.releases.take_due()).encode();
+                leader.propose_entries(group, vec![(entry, Vec::new())], now, out);
+                return Granted::NoOne;
+            }
+        };
         let (stamp, position, range) = (group.stamp(now), machine.position(), machine.table().range());
         let (wall_offset, used, limits) = (group.state().wall_offset(stamp, now), machine.used(), machine.limits());
         let locked =
@@ -396,7 +435,7 @@ impl Participant {
         if job.coordinator == group.shard() {
             self.own_ticket = Some(ticket);
         }
-        self.lock = Some(Lock { job, request, locked, steps: RemoteSteps::default() });
+        self.lock = Some(Lock { job, request, locked, end: position.index, steps: RemoteSteps::default() });
         // The job reads the replica on its own node.
         group.raft_mut().announce_commit_to(ticket.origin);
         out.host.answers.push((group.shard(), ticket, Answer::report(job, report)));
@@ -405,6 +444,33 @@ impl Participant {
     }
 
     // ---- the log -----------------------------------------------------------------------------------------------
+
+    fn log_offer(
+        &mut self,
+        leader: &mut Leader,
+        group: &mut Group,
+        offer: Box<ValueOffer>,
+        now: Now,
+        out: &mut Effects,
+    ) -> Option<TxnReport> {
+        let (job, is_source) = (offer.job, offer.source.shard == group.shard());
+        let (at, entry) = match is_source {
+            true => (offer.source.at, OfferEntry::Offer(offer)),
+            false => (offer.target.at, OfferEntry::Accept(offer.source)),
+        };
+        let is_next = self.is_next(group, job) && at.index.0 == group.last_index().0 + 1;
+        let Some(lock) = self.lock.as_mut().filter(|lock| (lock.job, lock.locked.position.epoch) == (job, at.epoch))
+        else {
+            return Some(TxnReport::Failed);
+        };
+        if is_next && leader.propose_entries(group, vec![(entry.encode(), Vec::new())], now, out) {
+            lock.end = at.index;
+            if is_source {
+                self.releases.last_offer = at.index;
+            }
+        }
+        (lock.end < at.index).then_some(TxnReport::Failed)
+    }
 
     fn prepare(
         &mut self,
@@ -423,9 +489,7 @@ impl Participant {
             return Some(TxnReport::Failed);
         }
         let (stamp, wall_offset) = match self.locked_by(job) {
-            Some(locked) if locked.position == at && at.index == group.last_index() => {
-                (locked.stamp, locked.wall_offset)
-            }
+            Some(locked) if locked.position == at && self.is_next(group, job) => (locked.stamp, locked.wall_offset),
             _ if planted(Mutant::PrepareIgnoresIndex) && self.open_job(group).is_none() && !leader.has_job() => {
                 (group.stamp(now), group.state().wall_offset(group.stamp(now), now))
             }
@@ -490,7 +554,14 @@ impl Participant {
 
     /// Call this after each applied entry.
     #[inline]
-    pub(crate) fn report_logged(&mut self, leader: &mut Leader, group: &Group, now: MonoTime, out: &mut Effects) {
+    pub(crate) fn report_logged(&mut self, leader: &mut Leader, group: &mut Group, now: MonoTime, out: &mut Effects) {
+        if let Some(lock) = self.lock.as_ref().filter(|lock| lock.end == group.applied())
+            && let LockOwner::Transaction(job, ticket) = lock.request.owner
+        {
+            // The target's replicas wait for those of the source.
+            group.raft_mut().announce_commit();
+            out.host.answers.push((group.shard(), ticket, Answer::report(job, TxnReport::OfferLogged(lock.end))));
+        }
         let Some(Logging { job, ticket, .. }) = self.logging.take_if(|logging| logging.index == Some(group.applied()))
         else {
             return;

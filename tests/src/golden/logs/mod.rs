@@ -12,6 +12,7 @@ mod words;
 use super::{hex, unhex};
 use bytes::Bytes;
 use crema_core::command::table;
+use crema_core::extras::offers::OfferEntry;
 use crema_core::log::codec::EntryBody;
 use crema_core::log::commit;
 use crema_core::reply::encode_outcome;
@@ -35,6 +36,10 @@ fn empty_shard() -> StateMachine {
 
 /// Also returns the result: digest, used bytes and the hash of the outcomes, then a comment for readers.
 fn apply(shard: &mut StateMachine, entry: &[u8]) -> (Vec<Outcome>, String) {
+    // The shard is its own source.
+    if let Some(OfferEntry::Accept(id)) = OfferEntry::of(entry) {
+        shard.supply(Supply::Value(shard.offers().offered(id).expect("an open offer").clone()));
+    }
     let outcomes = shard.apply(LogIndex(shard.applied().0 + 1), entry).expect("a valid entry").outcomes;
     let mut bytes = Vec::new();
     outcomes.iter().for_each(|outcome| encode_outcome(outcome, &mut bytes));

@@ -8,7 +8,8 @@ use crate::sim::scripts::run_job;
 use bytes::Bytes;
 use crema_core::command::search::Wants;
 use crema_core::command::{Args, Caller, List, OwnedArgs, Parsed, parse};
-use crema_core::extras::changes::Event;
+use crema_core::extras::changes::{Event, Position};
+use crema_core::extras::offers::{LogPlace, OfferEntry, ValueOffer};
 use crema_core::extras::script_clock::ScriptClock;
 use crema_core::extras::waiters::{EndedLeases, WaiterId};
 use crema_core::extras::watches::WatchId;
@@ -81,6 +82,10 @@ fn job(word: &str) -> TxnId {
     TxnId { number: number(word), ..TxnId::default() }
 }
 
+fn offer_id(word: &str) -> LogPlace {
+    LogPlace { shard: ShardId(1), at: Position { epoch: Epoch(1), index: LogIndex(number(word)) } }
+}
+
 impl Recorder {
     fn line(&mut self, words: &[&str]) {
         let now = self.now;
@@ -146,6 +151,20 @@ impl Recorder {
                 let decision =
                     Decision { job: job(number), participants, broken, effects: Effects(&ops[1..]), replies };
                 self.append(Step::Decide(decision).encode(now, WALL_OFFSET));
+            }
+            // Afterwards, `$last` refers to the offer.
+            ["!offer", id, key, shift_ms] => {
+                self.line(&["!export", key]);
+                let (head, source): ((value::ValueType, u64, &[u8]), _) =
+                    (postcard::from_bytes(&self.last_string).unwrap(), offer_id(id));
+                let record = postcard::to_stdvec(&(head, "", source, number::<i64>(shift_ms))).unwrap();
+                let offer = ValueOffer { job: job(id), source, target: source, db: 0, key: key.to_owned().into() };
+                self.append(OfferEntry::Offer(offer.into()).encode());
+                self.last_string = record.into();
+            }
+            ["!accept", id] => self.append(OfferEntry::Accept(offer_id(id)).encode()),
+            ["!release-offers", ref ids @ ..] => {
+                self.append(OfferEntry::Release(ids.iter().map(|id| offer_id(id)).collect()).encode())
             }
             // Chunks of 16 bytes, from the first of these numbers to the second.
             ["!stage", upload, from, to, ref request @ ..] => {

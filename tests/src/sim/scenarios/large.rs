@@ -184,3 +184,25 @@ fn no_read_sees_a_part_of_a_long_write() {
         counts.iter().all(|count| count == ":0" || count == ":4")
     });
 }
+
+#[test]
+fn huge_uploads_take_turns_also_if_their_gateways_lack_the_replicas() {
+    for seed in 1..=6 {
+        set_request_limits(RequestLimits { chunk_bytes: 256, ..RequestLimits::REAL });
+        let memory = crema_shard::MemoryOptions { max_memory: 1 << 20, ..Options::default().memory };
+        let mut s = Scenario::with_shards(Options { seed, nodes: 7, shards: 2, memory, ..Options::default() }, |_| {});
+        s.run(1_000);
+        let (holders, mut gateways) = (s.world.holders(SHARD), s.world.ids());
+        gateways.retain(|node| !holders.contains(node));
+        s.world.conditions.bandwidth = Some(1 << 20);
+        let sent =
+            Vec::from_iter(gateways.into_iter().map(|node| s.begin(node, &format!("set b {}", "x".repeat(70_000)))));
+        let running = |w: &World| {
+            let data = replica(w, holders[0]).and_then(|replica| replica.machine().data());
+            data.map_or(0, |data| data.uploads().filter(|upload| upload.arrived > 256).count())
+        };
+        s.wait(20_000, "all are stored", |w| running(w) > 1 || w.unanswered() == 0);
+        assert!(running(&s.world) <= 1, "seed {seed}");
+        sent.into_iter().for_each(|sent| assert_eq!(s.text_of(sent), "+OK"));
+    }
+}

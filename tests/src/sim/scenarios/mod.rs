@@ -24,6 +24,7 @@ mod memory;
 mod merge_mutants;
 mod merges;
 mod message_order;
+mod offers;
 mod operator;
 mod pacing;
 mod partial_failures;

@@ -1,7 +1,7 @@
 //! Which *huge* upload may run. A replica has memory for the copies of only one.
 //!
-//! The first chunk of such an upload is a *bid*, which the other gateways see in their replicas. With the next tick, the first
-//! of the bids goes on, and the others are withdrawn. This only saves memory: no result depends on it.
+//! The first chunk of such an upload is a *bid*, which the other gateways see in their replicas, or in the reports of
+//! leaders. The first of the bids goes on, and the others are withdrawn. This only saves memory: no result depends on it.
 
 use crema_core::limits::request_limits;
 use crema_core::{UploadId, UploadProgress};
@@ -12,9 +12,26 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 const HUGE_PARTS: u64 = 16;
 /// After so many ticks without a chunk, its gateway may be dead or its shard stuck. Others no longer wait for it.
 const STALLED_TICKS: u32 = 60;
+/// In so many ticks, the reports show each earlier bid, and whether it has won.
+const REPORT_TICKS: u32 = 4;
+
+/// `max_memory` is 0 without a limit.
+pub(crate) fn is_huge(bytes: u64, max_memory: u64) -> bool {
+    max_memory > 0 && bytes > max_memory / HUGE_PARTS
+}
+
+/// The uploads that a node knows of at a tick.
+#[derive(Default)]
+pub(crate) struct KnownUploads {
+    pub(crate) all: Vec<UploadProgress>,
+    pub(crate) max_memory: u64,
+    /// Whether some nodes have no replica of some shards.
+    pub(crate) needs_reports: bool,
+}
 
 #[derive(Default)]
 pub(super) struct HugeUploads {
+    needs_reports: bool,
     /// 0 for no limit.
     max_memory: u64,
     /// The arrived bytes of those in the replicas, and the ticks since they have changed.
@@ -25,16 +42,21 @@ pub(super) struct HugeUploads {
 
 impl HugeUploads {
     pub(super) fn is_huge(&self, bytes: u64) -> bool {
-        self.max_memory > 0 && bytes > self.max_memory / HUGE_PARTS
+        is_huge(bytes, self.max_memory)
     }
 
-    pub(super) fn tick(&mut self, in_replicas: &[UploadProgress], max_memory: u64) {
-        self.max_memory = max_memory;
+    /// A bid waits so long for its rivals.
+    pub(super) fn bid_ticks(&self) -> u32 {
+        if self.needs_reports { REPORT_TICKS } else { 1 }
+    }
+
+    pub(super) fn tick(&mut self, known: &KnownUploads) {
+        (self.max_memory, self.needs_reports) = (known.max_memory, known.needs_reports);
         let see = |&UploadProgress { id, arrived, .. }: &UploadProgress| {
             let same = self.seen.get(&id).filter(|(before, _)| *before == arrived);
             (id, (arrived, same.map_or(0, |(_, ticks)| ticks.saturating_add(1))))
         };
-        self.seen = in_replicas.iter().filter(|upload| self.is_huge(upload.total)).map(see).collect();
+        self.seen = known.all.iter().filter(|upload| self.is_huge(upload.total)).map(see).collect();
         let live = self.seen.iter().filter(|(_, (_, ticks))| *ticks < STALLED_TICKS);
         let is_bid = |arrived: u64| arrived <= request_limits().chunk_bytes as u64;
         self.first = live.min_by_key(|(id, (arrived, _))| (is_bid(*arrived), rank(**id))).map(|(id, _)| *id);
@@ -71,7 +93,7 @@ mod tests {
             let bids = [1, 2, 3].map(|gateway| bid(gateway, round));
             for (own, wins) in bids.iter().zip(&mut wins) {
                 let mut huge = HugeUploads::default();
-                huge.tick(&bids, 1 << 32);
+                huge.tick(&KnownUploads { all: bids.into(), max_memory: 1 << 32, needs_reports: false });
                 *wins += u64::from(huge.decide(own.id));
             }
             assert_eq!(wins.iter().sum::<u64>(), round + 1);

@@ -39,9 +39,10 @@ use crate::links::link::Room;
 use crate::message::{Answer, Request};
 use crate::router::Target;
 use bytes::Bytes;
-use crema_core::{Incarnation, MonoTime, NodeId, ShardId, Term, UploadProgress};
+use crema_core::{Incarnation, MonoTime, NodeId, ShardId, Term};
 use flow::Event;
 use flows::Flows;
+pub(crate) use huge_uploads::{KnownUploads, is_huge};
 use lanes::Lanes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -148,8 +149,8 @@ impl Gateway {
     }
 
     /// Call this with each tick. New uploads wait for the memory of those `in_replicas`.
-    pub(crate) fn tick_uploads(&mut self, in_replicas: &[UploadProgress], max_memory: u64) {
-        self.lanes.tick_uploads(in_replicas, max_memory);
+    pub(crate) fn tick_uploads(&mut self, known: &KnownUploads) {
+        self.lanes.tick_uploads(known);
     }
 
     /// Sets the leader of `shard`. Requests sent to another node or in an earlier term are sent again.

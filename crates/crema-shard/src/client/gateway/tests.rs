@@ -509,7 +509,7 @@ fn a_chain_continues_after_a_large_write_that_got_no_memory() {
     r.open();
     let (chunks, full) = (r.sent(), Reply::Error(OpError::OutOfMemory));
     r.answer(chunks[0].1.id, Answer::Outcome(Outcome::Reply(full.clone())));
-    r.g.tick_uploads(&[], 0);
+    r.g.tick_uploads(&KnownUploads::default());
     assert!(r.sent().iter().any(|(_, request)| request.body == RequestBody::OpenCrossShardSession));
     assert_eq!(r.finished(), [(1, ClientResult::Reply(full))]);
 }

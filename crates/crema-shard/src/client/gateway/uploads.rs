@@ -7,13 +7,13 @@
 //!
 //! Chunks change no key. So an upload that fails is *not executed*, whatever has become of its chunks.
 
-use super::huge_uploads::HugeUploads;
+use super::huge_uploads::{HugeUploads, KnownUploads};
 use crate::effect::{ClientResult, Refusal, Requester, ShardRequest};
 use crate::input::Token;
 use bytes::Bytes;
 use crema_core::limits::request_limits;
 use crema_core::operation::large::{UploadChunk, Uploaded};
-use crema_core::{Incarnation, MonoTime, OpError, Reply, ShardId, UploadId, UploadProgress};
+use crema_core::{Incarnation, MonoTime, OpError, Reply, ShardId, UploadId};
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -38,7 +38,7 @@ pub(super) struct Uploads {
     owner: Option<Incarnation>,
     last_number: u64,
     last_turn: u64,
-    /// Bytes of the recent uploads in the replicas of this node.
+    /// Bytes of the recent uploads in replicas.
     in_replicas: u64,
     huge: HugeUploads,
     paces: BTreeMap<ShardId, Pace>,
@@ -62,6 +62,8 @@ pub(super) struct Upload {
     refusals: u32,
     /// It is huge, and must win a bid, or wait for so many more ticks.
     bids_for: u32,
+    /// Ticks since the shard has taken its bid.
+    bid_age: u32,
 }
 
 /// The next step of an upload.
@@ -135,6 +137,7 @@ impl Uploads {
             is_refused: false,
             refusals: 0,
             bids_for,
+            bid_age: 0,
         }
     }
 
@@ -143,11 +146,11 @@ impl Uploads {
         UploadId { gateway: self.owner.unwrap_or(Incarnation(0)), number: self.last_number }
     }
 
-    /// The replicas of this node hold these uploads, which eviction cannot free.
-    pub(super) fn tick(&mut self, in_replicas: &[UploadProgress], max_memory: u64) {
-        let bytes: u64 = in_replicas.iter().map(|upload| upload.total).sum();
+    /// Replicas hold these uploads, which eviction cannot free.
+    pub(super) fn tick(&mut self, known: &KnownUploads) {
+        let bytes: u64 = known.all.iter().map(|upload| upload.total).sum();
         self.in_replicas = bytes.max(self.in_replicas - self.in_replicas.div_ceil(FADE_PARTS));
-        self.huge.tick(in_replicas, max_memory);
+        self.huge.tick(known);
     }
 
     /// Decides the bid of a huge upload to `shard`. Call this with each tick.
@@ -156,11 +159,15 @@ impl Uploads {
         if upload.bids_for == 0 || upload.sent == 0 || upload.open > 0 || upload.failure.is_some() {
             return;
         }
+        upload.bid_age += 1;
+        if upload.bid_age < self.huge.bid_ticks() {
+            return;
+        }
         if self.huge.decide(upload.id) {
             upload.bids_for = 0;
         } else {
             self.ended.push((shard, upload.id));
-            (upload.id, upload.sent) = (self.next_id(), 0);
+            (upload.id, upload.sent, upload.bid_age) = (self.next_id(), 0, 0);
         }
     }
 

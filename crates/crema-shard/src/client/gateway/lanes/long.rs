@@ -3,13 +3,14 @@
 use super::{Lane, LaneId, Lanes, Long};
 use crate::client::gateway::flow::Read;
 use crate::client::gateway::flows::Flows;
+use crate::client::gateway::huge_uploads::KnownUploads;
 use crate::client::gateway::long_reads::{LongRead, Next};
 use crate::client::gateway::uploads::Step;
 use crate::client_memory::Grant;
 use crate::effect::{ClientResult, Destination, Refusal, Requester, ShardRequest, ShardResult};
 use crate::message::{Answer, Request};
 use crema_core::mutant::{Mutant, planted};
-use crema_core::{Incarnation, MonoTime, NodeId, Reply, ShardId, UploadProgress};
+use crema_core::{Incarnation, MonoTime, NodeId, Reply, ShardId};
 
 impl Lane {
     /// Its first held request, and what that does.
@@ -127,8 +128,8 @@ impl Lanes {
         self.uploads.allow(owner);
     }
 
-    pub(in crate::client::gateway) fn tick_uploads(&mut self, in_replicas: &[UploadProgress], max_memory: u64) {
-        self.uploads.tick(in_replicas, max_memory);
+    pub(in crate::client::gateway) fn tick_uploads(&mut self, known: &KnownUploads) {
+        self.uploads.tick(known);
         for id in &self.long {
             if let Some((Long::Upload(upload), request)) = self.all.get_mut(id).and_then(Lane::long_mut) {
                 self.uploads.retry_if_refused(upload, request);

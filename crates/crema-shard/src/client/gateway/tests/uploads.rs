@@ -1,7 +1,7 @@
 //! Uploads that wait for the memory of others.
 
 use super::*;
-use crema_core::UploadId;
+use crema_core::{UploadId, UploadProgress};
 
 const BYTES: u64 = 1 << 20;
 const OWN: u128 = 5;
@@ -14,12 +14,16 @@ fn upload_of(gateway: u128, arrived: u64) -> UploadProgress {
 fn after_first_chunk(max_memory: u64, reply: Reply) -> Rig {
     let mut r = Rig::new();
     r.g.allow_large(Incarnation(OWN));
-    r.g.tick_uploads(&[], max_memory);
+    see(&mut r, &[], max_memory);
     r.g.submit(r.request(S.into(), 9, 1, true, vec![1; BYTES as usize].into()), &mut r.done);
     r.open();
     let chunk = r.sent()[0].1.id;
     r.answer(chunk, Answer::Outcome(Outcome::Reply(reply)));
     r
+}
+
+fn see(r: &mut Rig, uploads: &[UploadProgress], max_memory: u64) {
+    r.g.tick_uploads(&KnownUploads { all: uploads.into(), max_memory, needs_reports: false });
 }
 
 /// For each request that it sends now, whether it has bytes of the upload.
@@ -32,7 +36,7 @@ fn an_upload_waits_for_the_memory_of_other_uploads_and_for_no_other() {
     let oom = || Reply::Error(OpError::OutOfMemory);
     for (total, waits) in [(BYTES, true), (1 << 10, false)] {
         let mut r = after_first_chunk(0, oom());
-        r.g.tick_uploads(&[UploadProgress { total, ..upload_of(1, 1) }], 0);
+        see(&mut r, &[UploadProgress { total, ..upload_of(1, 1) }], 0);
         let expected = Vec::from_iter((!waits).then(|| (1, ClientResult::Reply(oom()))));
         assert_eq!((sent_chunks(&mut r).contains(&true), r.finished()), (waits, expected));
     }
@@ -46,10 +50,10 @@ fn one_huge_upload_goes_on_and_the_others_bid_again_after_it() {
     ] {
         let mut r = after_first_chunk(8 * BYTES, Reply::Ok);
         assert!(r.sent().is_empty(), "it waits for the other bids");
-        r.g.tick_uploads(&[upload_of(OWN, 1), other], 8 * BYTES);
+        see(&mut r, &[upload_of(OWN, 1), other], 8 * BYTES);
         let sent = sent_chunks(&mut r);
         assert!(!sent.is_empty() && sent.iter().all(|is_chunk| *is_chunk == wins), "{what}: {sent:?}");
-        r.g.tick_uploads(&[], 8 * BYTES);
+        see(&mut r, &[], 8 * BYTES);
         assert_eq!(sent_chunks(&mut r), if wins { vec![] } else { vec![true] }, "{what}");
     }
 }
@@ -59,7 +63,7 @@ fn a_huge_upload_waits_briefly_for_a_stalled_one_and_for_none_for_ever() {
     for (bytes_per_tick, ticks) in [(0, 61), (1, 1200)] {
         let mut r = after_first_chunk(8 * BYTES, Reply::Ok);
         let goes_on = |tick: &u64| {
-            r.g.tick_uploads(&[upload_of(1, BYTES / 2 + tick * bytes_per_tick)], 8 * BYTES);
+            see(&mut r, &[upload_of(1, BYTES / 2 + tick * bytes_per_tick)], 8 * BYTES);
             sent_chunks(&mut r).contains(&true)
         };
         assert_eq!((1..2_000).find(goes_on), Some(ticks));
