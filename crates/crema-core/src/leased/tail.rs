@@ -10,13 +10,16 @@ use crate::time::{LogTime, has_expired};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering::Acquire, Ordering::Release};
 
-/// Keys with the same bucket hide each other.
+/// Keys with the same bucket and the same flag hide each other. One hidden key costs its whole pipeline a round trip.
 const BUCKETS: usize = 4096;
+const FLAGS: u32 = 16;
+const ALL_FLAGS: u64 = (1 << FLAGS) - 1;
 
 /// One thread changes it.
 #[derive(Debug, Default)]
 pub struct Tail {
-    /// For each bucket, the last entry that writes one of its keys. Most replicas never need them.
+    /// For each bucket, the last entry that writes one of its keys, and in the lowest bits the flags of those keys.
+    /// Most replicas never need them.
     written: OnceLock<Box<[AtomicU64; BUCKETS]>>,
     /// That of the table, because entries name their victims by its hash.
     seed: AtomicU64,
@@ -32,7 +35,7 @@ impl Tail {
 
     /// Takes the next entry. Returns `false` if it may change other keys than it names.
     pub fn push(&self, index: u64, entry: &[u8]) -> bool {
-        let Ok(entry) = decode_entry(entry) else { return false };
+        let (Ok(entry), true) = (decode_entry(entry), index.leading_zeros() >= FLAGS) else { return false };
         self.raise_horizon(entry.stamp);
         match entry.body {
             EntryBody::Batch(requests) => {
@@ -73,7 +76,15 @@ impl Tail {
 
     fn mark_hash(&self, index: u64, hash: u64) {
         let written = self.written.get_or_init(|| Box::new([const { AtomicU64::new(0) }; BUCKETS]));
-        written[bucket(hash)].store(index, Release);
+        let bucket = &written[bucket(hash)];
+        bucket.store(index << FLAGS | self.flags_of(bucket) | flag(hash), Release);
+    }
+
+    /// There are none after its last entry has left the tail.
+    #[inline]
+    fn flags_of(&self, bucket: &AtomicU64) -> u64 {
+        let word = bucket.load(Acquire);
+        if word >> FLAGS > self.applied.load(Acquire) { word & ALL_FLAGS } else { 0 }
     }
 
     #[inline]
@@ -100,8 +111,9 @@ impl Tail {
     /// A reader asks this before it reads the value.
     #[inline]
     pub(super) fn may_write(&self, key: KeyRef<'_>) -> bool {
-        self.written.get().is_some_and(|all| all[bucket(self.hash(key))].load(Acquire) > self.applied.load(Acquire))
-            && !planted(Mutant::ReadIgnoresTail)
+        let Some(written) = self.written.get() else { return false };
+        let hash = self.hash(key);
+        self.flags_of(&written[bucket(hash)]) & flag(hash) != 0 && !planted(Mutant::ReadIgnoresTail)
     }
 
     pub(super) fn may_have_expired(&self, expire_at: u64) -> bool {
@@ -111,4 +123,26 @@ impl Tail {
 
 fn bucket(hash: u64) -> usize {
     hash as usize % BUCKETS
+}
+
+fn flag(hash: u64) -> u64 {
+    1 << (hash / BUCKETS as u64 % u64::from(FLAGS))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn it_hides_each_key_of_an_unapplied_entry_and_few_others() {
+        let (tail, names) = (Tail::default(), Vec::from_iter((0..6_000).map(|i| format!("key{i}"))));
+        let keys = Vec::from_iter(names.iter().map(|name| KeyRef::new(0, name.as_bytes()).unwrap()));
+        let hidden = |from: usize| keys[from..from + 2_000].iter().filter(|key| tail.may_write(**key)).count();
+        (1..).zip(&keys[..4_000]).for_each(|(index, key)| tail.mark_hash(index, tail.hash(*key)));
+        assert!(hidden(0) == 2_000 && hidden(2_000) == 2_000 && hidden(4_000) < 200);
+        tail.set_applied(2_000);
+        assert_eq!(hidden(2_000), 2_000);
+        tail.set_applied(4_000);
+        assert_eq!(hidden(0) + hidden(2_000), 0);
+    }
 }
