@@ -84,7 +84,7 @@ impl Transactions {
     }
 
     pub(super) fn next_due(&self) -> Option<MonoTime> {
-        self.merging.next_due()
+        self.merging.next_due().into_iter().chain(self.coordinators.next_due()).min()
     }
 
     pub(super) fn counts(&self) -> &TxnCounts {

@@ -33,6 +33,12 @@ pub(crate) struct Batch {
     pub(crate) is_refused: bool,
 }
 
+impl Batch {
+    pub(crate) fn is_of_cross_shard_session(&self) -> bool {
+        self.source == Source::CrossShard
+    }
+}
+
 /// When the next job of the shard may begin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum NextJob {
@@ -196,6 +202,11 @@ impl Leader {
     #[inline]
     pub(crate) fn has_cross_shard_requests(&self) -> bool {
         !self.queues.cross_shard.is_empty() || self.queues.shard.begins_cross_shard()
+    }
+
+    /// Of the cross-shard session.
+    pub(crate) fn cross_shard_requests(&self) -> usize {
+        self.queues.cross_shard.len()
     }
 
     /// The requests for the next cross-shard transaction. The queue whose first write has waited longer goes first.

@@ -118,6 +118,10 @@ impl Queue {
         self.items.is_empty()
     }
 
+    pub(super) fn len(&self) -> usize {
+        self.items.len()
+    }
+
     pub(super) fn has_scripts(&self) -> bool {
         self.scripts > 0
     }

@@ -15,6 +15,7 @@ use super::Shards;
 use super::counts::TxnCounts;
 use super::decision::leads_transaction;
 use super::global_lock::LOCK_TIMEOUT;
+use super::group_commit::GroupCommit;
 use super::offers::{self, OfferSteps};
 use super::remote_steps::{base_at, will_reach};
 use crate::input::JobId;
@@ -57,6 +58,7 @@ pub(super) struct Coordinator {
     singles: usize,
     /// Bytes that the first request lacks.
     needs: BTreeMap<ShardId, u64>,
+    group_commit: GroupCommit,
     /// Since the last commit.
     offer_attempts: u32,
     /// Since the last [`Coordinator::take_counts`].
@@ -66,6 +68,8 @@ pub(super) struct Coordinator {
 struct Attempt {
     job: TxnId,
     batch: Batch,
+    /// The requests of its decision, if their clients can all join the next one.
+    grouped: usize,
     phase: Phase,
     /// The shard at which it has or wants the global lock.
     global_lock_at: Option<ShardId>,
@@ -132,6 +136,7 @@ impl Coordinator {
             recent,
             singles: 0,
             needs,
+            group_commit: GroupCommit::default(),
             offer_attempts: 0,
             counts,
         }
@@ -156,7 +161,15 @@ impl Coordinator {
     }
 
     pub(super) fn is_active(&self) -> bool {
-        self.attempt.is_some() || self.waits_for_tick
+        self.attempt.is_some() || self.waits_for_tick || self.next_due().is_some()
+    }
+
+    pub(super) fn next_due(&self) -> Option<MonoTime> {
+        self.group_commit.due()
+    }
+
+    fn queued(&self, node: &impl Shards) -> usize {
+        node.led(self.shard).map_or(0, |own| own.leader.cross_shard_requests())
     }
 
     pub(super) fn runs(&self, job: TxnId) -> bool {
@@ -317,7 +330,7 @@ impl Coordinator {
     }
 
     fn begin(&mut self, node: &mut impl Shards, may_begin: bool, now: Now) -> Option<Box<Attempt>> {
-        let is_free = !self.waits_for_tick && may_begin;
+        let is_free = self.group_commit.begin(self.queued(node), now.mono) && !self.waits_for_tick && may_begin;
         let own = node.led(self.shard).filter(|_| is_free)?;
         let batch = own.leader.next_batch(own.group, self.singles > 0)?;
         let job = node.with(self.shard, |participant, _, group, _| participant.next_id(group))??;
@@ -334,6 +347,7 @@ impl Coordinator {
         Some(Box::new(Attempt {
             job,
             batch,
+            grouped: 0,
             phase,
             global_lock_at,
             alone,
@@ -360,6 +374,7 @@ impl Coordinator {
             && attempt.awaited.is_empty()
         {
             attempt.end(true, node);
+            self.group_commit.committed(attempt.grouped, self.queued(node), now.mono);
             self.patience = (self.patience / 2).max(LEAST_PATIENCE);
             (self.rank, self.offer_attempts) = (self.rank + 1, 0);
             return Ok(None);
@@ -442,6 +457,9 @@ impl Coordinator {
             },
             Phase::Preparing(result) if attempt.awaited.is_empty() => {
                 let (mut result, batch) = (std::mem::take(&mut **result), attempt.batch);
+                let is_whole =
+                    result.requests == batch.writes && batch.is_of_cross_shard_session() && attempt.rank.is_some();
+                attempt.grouped = if is_whole { batch.writes } else { 0 };
                 let cross_shard = result.cross_shard.take().unwrap_or_default();
                 let is_proposed = node.lead(self.shard, |participant, leader, group, out| {
                     participant.decide(leader, group, job, (batch, result), now, out)

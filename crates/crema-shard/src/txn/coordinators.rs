@@ -6,7 +6,7 @@ use super::counts::TxnCounts;
 use crate::input::JobId;
 use crate::message::TxnReport;
 use crema_core::script_job::Question;
-use crema_core::{Now, ShardId, TxnId};
+use crema_core::{MonoTime, Now, ShardId, TxnId};
 use std::collections::BTreeMap;
 
 /// One for each shard that has coordinated a transaction here.
@@ -43,6 +43,11 @@ impl Coordinators {
             coordinator.is_active()
         });
         has_moved
+    }
+
+    /// When one of them stops waiting for further requests.
+    pub(crate) fn next_due(&self) -> Option<MonoTime> {
+        self.active.iter().filter_map(|shard| self.by_shard.get(shard)?.next_due()).min()
     }
 
     pub(crate) fn tick(&mut self, node: &mut impl Shards, now: Now) {

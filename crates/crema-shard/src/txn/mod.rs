@@ -10,6 +10,7 @@ mod coordinators;
 mod counts;
 mod decision;
 mod global_lock;
+mod group_commit;
 pub(crate) mod offers;
 pub(crate) mod outcomes;
 mod participant;
