@@ -144,5 +144,7 @@ mod tests {
         assert_eq!(hidden(2_000), 2_000);
         tail.set_applied(4_000);
         assert_eq!(hidden(0) + hidden(2_000), 0);
+        keys[4_000..].iter().for_each(|key| tail.mark_hash(4_001, tail.hash(*key)));
+        assert!(hidden(0) < 200 && hidden(4_000) == 2_000, "old flags do not return");
     }
 }

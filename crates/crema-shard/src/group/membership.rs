@@ -42,19 +42,15 @@ impl Membership {
     }
 
     pub(super) fn wants_change(&self, raft: &RaftNode) -> bool {
-        raft.leads() && self.next_step(raft).is_some()
+        raft.leads() && self.next_step(raft, false).is_some()
     }
 
-    pub(super) fn demotes_next(&self, raft: &RaftNode) -> bool {
-        self.next_step(raft)
-            .is_some_and(|step| matches!(step.change, ConfChangeKind::Demote(_) | ConfChangeKind::Leave))
-    }
-
-    fn next_step(&self, raft: &RaftNode) -> Option<ConfStep> {
+    fn next_step(&self, raft: &RaftNode, only_demotes: bool) -> Option<ConfStep> {
         let (wanted, Membership { epoch, attendance }) = (&raft.placed, self);
         let stays = |id| raft.members.get(id).is_some_and(|member| attendance.of(&member) == Presence::Stays);
         let (caught_up, alive) = (|id| raft.caught_up(id) && stays(id), |id| Self::answers(raft, id) && stays(id));
-        raft.members.next_step(wanted, *epoch, raft.id, caught_up, alive).or_else(|| {
+        let is_allowed = |step: &ConfStep| !only_demotes || step.change == ConfChangeKind::Leave;
+        raft.members.next_step(wanted, *epoch, raft.id, caught_up, alive).filter(is_allowed).or_else(|| {
             let may_demote = raft.version.at_least(DEMOTE_VERSION) && !planted(Mutant::StopKeepsVote);
             let change = attendance.demotion(&raft.members, raft.id).filter(|_| may_demote)?;
             Some(ConfStep { change, epoch: raft.members.epoch })
@@ -68,11 +64,12 @@ impl Membership {
 
     /// Returns whether it has proposed a step. Entries of earlier leaders must be applied first. Otherwise raft-rs
     /// silently replaces the step by an empty entry.
-    pub(super) fn propose_step(&self, raft: &mut RaftNode) -> bool {
+    pub(super) fn propose_step(&self, raft: &mut RaftNode, only_demotes: bool) -> bool {
         if raft.raw.raft.has_pending_conf() || raft.is_transferring() || !raft.has_committed_in_term() {
             return false;
         }
-        let Some(step) = self.next_step(raft).filter(|step| raft.members.objection(step).is_none()) else {
+        let Some(step) = self.next_step(raft, only_demotes).filter(|step| raft.members.objection(step).is_none())
+        else {
             return false;
         };
         raft.postpone_sleep();

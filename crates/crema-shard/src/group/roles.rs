@@ -261,8 +261,7 @@ impl Group {
 
     /// Call this with each tick of a leader, unless the members must stay. `only_demotes` keeps each replica on its node.
     pub(crate) fn change_members(&mut self, only_demotes: bool, now: Now) {
-        if (!only_demotes || self.membership.demotes_next(&self.raft))
-            && self.membership.propose_step(&mut self.raft)
+        if self.membership.propose_step(&mut self.raft, only_demotes)
             && let Some(leading) = &mut self.leading
         {
             leading.lease.proposed(self.raft.last_index().0, now.mono);

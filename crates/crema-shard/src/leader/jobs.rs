@@ -204,9 +204,9 @@ impl Leader {
         !self.queues.cross_shard.is_empty() || self.queues.shard.begins_cross_shard()
     }
 
-    /// Of the cross-shard session.
-    pub(crate) fn cross_shard_requests(&self) -> usize {
-        self.queues.cross_shard.len()
+    /// Of the cross-shard session. `None` if the shard's own writes wait for a transaction.
+    pub(crate) fn cross_shard_requests(&self) -> Option<usize> {
+        (!self.queues.shard.begins_cross_shard()).then(|| self.queues.cross_shard.len())
     }
 
     /// The requests for the next cross-shard transaction. The queue whose first write has waited longer goes first.

@@ -61,7 +61,7 @@ pub enum TxnStep {
     },
     /// Log this shard's entry of the offer, and keep the lock. Needs cluster version 16, like the next three.
     LogOffer(Box<ValueOffer>),
-    /// To the source: no replica on the sender's node needs this offer any more.
+    /// A vote, to the source: no replica on the sender's node needs this offer any more.
     Release(LogPlace),
     /// To the source: a replica on the sender's node still needs this offer.
     Keep(LogPlace),

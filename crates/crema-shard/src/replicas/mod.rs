@@ -125,7 +125,7 @@ pub struct Replicas {
     deferrals: deferrals::Deferrals,
     /// The shards whose replicas wait for another shard here, and since when. See [`Group::need`].
     needy: BTreeMap<ShardId, MonoTime>,
-    offer_steps: offers::UnsentSteps,
+    unsent_votes: offers::UnsentVotes,
     /// Whether the table must be applied again, because of a split or merge.
     is_delayed: bool,
 }
@@ -162,7 +162,7 @@ impl Replicas {
             children: Default::default(),
             deferrals: Default::default(),
             needy: BTreeMap::new(),
-            offer_steps: Default::default(),
+            unsent_votes: Default::default(),
             is_delayed: false,
         }
     }

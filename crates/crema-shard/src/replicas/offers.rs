@@ -21,8 +21,8 @@ pub(crate) type Step = (ShardId, TxnId, TxnStep);
 
 /// A vote must wait until the checkpoint that it reports counts on disk.
 #[derive(Default)]
-pub(super) struct UnsentSteps {
-    pub(super) steps: Vec<Step>,
+pub(super) struct UnsentVotes {
+    pub(super) votes: Vec<Step>,
     /// The number of the batch that must be durable first.
     pub(super) after: u64,
 }
@@ -39,7 +39,7 @@ pub(super) fn is_lost(source: Option<&Replica>, id: LogPlace, (state, node): (&M
     (has_applied || group.raft().has_failed() || state.end_of(id.shard).is_some()) && value(source, id).is_none()
 }
 
-/// A tick of a target that has lacked its value since this time.
+/// A tick of a target that has lacked its value, and has known a leader, since this time.
 pub(super) fn wait(target: &mut Replica, is_lost: bool, since: MonoTime, now: Now, out: &mut Effects) {
     let (Leadership { leader, leads, .. }, waited) = (target.leadership(), now.mono.since(since));
     // Without another leader, a recovery may need its state.

@@ -7,7 +7,7 @@ use super::{Replicas, offers};
 use crate::cluster::table::MetaState;
 use crate::effect::Effects;
 use crate::group::{Group, GroupClock, Machine, Need};
-use crate::message::{Envelope, United};
+use crate::message::{Envelope, TxnStep, United};
 use crate::replica::Replica;
 use crate::reshape::merge::{self, Handover};
 use crate::reshape::split;
@@ -205,11 +205,11 @@ impl Replicas {
         for (shard, since) in self.needy.clone() {
             let need = self.with(shard, out, |target, _| target.group_mut().need()).flatten();
             let Some(Need::Value(id)) = need else { continue };
+            if self.get(shard).is_some_and(|target| target.leadership().leader.is_none()) {
+                self.needy.insert(shard, now.mono);
+            }
             let is_lost = offers::is_lost(self.get(id.shard), id, (state, node));
             self.input(shard, out, |target, out| offers::wait(target, is_lost, since, now, out));
-        }
-        if self.waiting_batches().is_some_and(|batches| *batches.start() <= self.offer_steps.after) {
-            return Vec::new();
         }
         let sources = self.awake().filter_map(|source| source.group().data());
         let open = Vec::from_iter(sources.flat_map(|source| source.offers().open().cloned()));
@@ -218,9 +218,14 @@ impl Replicas {
                 self.with(offer.target.shard, out, |target, _| offers::next_steps(target.group_mut(), &offer));
             of_target.unwrap_or_else(|| offers::steps_without_target(&offer, (state, node)))
         };
-        let steps = open.into_iter().flat_map(steps_of).collect();
-        let next = offers::UnsentSteps { steps, after: self.persist_number + u64::from(!out.host.writes.is_empty()) };
-        std::mem::replace(&mut self.offer_steps, next).steps
+        let (votes, mut steps): (_, Vec<_>) =
+            open.into_iter().flat_map(steps_of).partition(|(.., step)| matches!(step, TxnStep::Release(_)));
+        if self.waiting_batches().is_none_or(|batches| *batches.start() > self.unsent_votes.after) {
+            let next =
+                offers::UnsentVotes { votes, after: self.persist_number + u64::from(!out.host.writes.is_empty()) };
+            steps.extend(std::mem::replace(&mut self.unsent_votes, next).votes);
+        }
+        steps
     }
 
     /// After a restart: whether its parent will give it its state again.

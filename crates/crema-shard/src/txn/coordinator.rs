@@ -168,8 +168,8 @@ impl Coordinator {
         self.group_commit.due()
     }
 
-    fn queued(&self, node: &impl Shards) -> usize {
-        node.led(self.shard).map_or(0, |own| own.leader.cross_shard_requests())
+    fn queued(&self, node: &impl Shards) -> Option<usize> {
+        node.led(self.shard)?.leader.cross_shard_requests()
     }
 
     pub(super) fn runs(&self, job: TxnId) -> bool {
@@ -374,7 +374,7 @@ impl Coordinator {
             && attempt.awaited.is_empty()
         {
             attempt.end(true, node);
-            self.group_commit.committed(attempt.grouped, self.queued(node), now.mono);
+            self.group_commit.committed(attempt.grouped, self.queued(node).unwrap_or(0), now.mono);
             self.patience = (self.patience / 2).max(LEAST_PATIENCE);
             (self.rank, self.offer_attempts) = (self.rank + 1, 0);
             return Ok(None);

@@ -37,12 +37,13 @@ impl GroupCommit {
         self.misses = self.misses.wrapping_add(1);
     }
 
-    /// Returns whether an attempt with so many requests begins now.
-    pub(super) fn begin(&mut self, queued: usize, now: MonoTime) -> bool {
-        if self.wanted.take_if(|(count, _)| queued >= *count).is_some() {
-            self.misses = 0;
+    /// Returns whether an attempt with so many requests begins now. With `None`, it must not wait.
+    pub(super) fn begin(&mut self, queued: Option<usize>, now: MonoTime) -> bool {
+        if self.wanted.take_if(|(count, _)| queued >= Some(*count)).is_some() {
+            // Steady arrivals also reach the number once, but not twice in a row.
+            self.misses = if self.misses > MOST_MISSES { MOST_MISSES - 1 } else { 0 };
         }
-        self.wanted.take_if(|(_, until)| *until <= now);
+        self.wanted.take_if(|(_, until)| *until <= now || queued.is_none());
         self.began = now;
         self.wanted.is_none()
     }
@@ -66,7 +67,7 @@ mod tests {
         for (queued, ms, begins) in [(23, 15, false), (24, 9, true), (10, 16, true)] {
             let mut group = GroupCommit::default();
             group.committed(16, 10, at(8));
-            assert_eq!(group.begin(queued, at(ms)), begins, "{queued} at {ms}");
+            assert_eq!(group.begin(Some(queued), at(ms)), begins, "{queued} at {ms}");
         }
     }
 
@@ -75,7 +76,7 @@ mod tests {
         for (answered, waits) in [(16, 6), (7, 0)] {
             let mut group = GroupCommit::default();
             let has_waited = |round: &u64| {
-                assert!(group.begin(answered, at(100 * round)));
+                assert!(group.begin(Some(answered), at(100 * round)));
                 group.committed(answered, answered, at(100 * round + 8));
                 group.due().is_some()
             };

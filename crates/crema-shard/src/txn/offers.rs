@@ -22,7 +22,7 @@ const SHARD_PARTS: u64 = 128;
 const ENOUGH_CHUNKS: usize = 128;
 /// A majority waits so long for a silent node, which would need a snapshot of the target afterwards.
 const PATIENCE: Duration = Duration::from_secs(3);
-/// The same for a node that asks for it.
+/// The same for a node that asks to keep the offer.
 const MOST_PATIENCE: Duration = Duration::from_secs(300);
 
 /// The size from which the transactions of this coordinator offer a value. Its shard stands for the target.
@@ -112,7 +112,7 @@ impl Releases {
     }
 
     /// Each replica of the target needs one of the source beside it. A recovery has replaced them anyway.
-    pub(super) fn keep_replicas(&self, group: &Group) -> bool {
+    pub(super) fn keeps_replicas(&self, group: &Group) -> bool {
         let has_offers =
             group.data().is_some_and(|data| data.offers().open().any(|offer| offer.source.at.epoch == data.epoch()));
         (has_offers || self.last_offer > group.applied()) && !planted(Mutant::SourceMovesAway)

@@ -164,6 +164,7 @@ impl Participant {
             }
             TxnStep::Keep(id) => return self.releases.keep(group, id, now.mono),
             TxnStep::Pass(offer) => {
+                // A release of no offer serves as the empty entry.
                 if !offers::has_passed(group, &offer) {
                     self.enqueue(leader, LockRequest::for_entry(LockOwner::Release, now.mono));
                 }
@@ -249,7 +250,7 @@ impl Participant {
 
     /// Whether its replicas must stay on their nodes, because the shard has offered a value.
     pub(crate) fn keeps_replicas(&self, group: &Group) -> bool {
-        self.releases.keep_replicas(group)
+        self.releases.keeps_replicas(group)
     }
 
     /// Whether a worker executes a step for the owner of the lock.

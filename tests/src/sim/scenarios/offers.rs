@@ -5,7 +5,7 @@ use super::merges::{MERGE, RIGHT, has_shards};
 use super::recovery::{all_ready, recovered, says_lost};
 use super::*;
 use crate::sim::scripts::run_job;
-use crate::sim::world::S;
+use crate::sim::world::{Damage, S};
 use crema_core::Slot;
 use crema_core::limits::{RequestLimits, set_request_limits};
 use crema_core::log::export::Export;
@@ -123,7 +123,7 @@ fn two_shards_exchange_their_values_in_one_transaction() {
 }
 
 #[test]
-fn a_value_is_copied_only_if_its_own_request_has_changed_it_or_the_nodes_differ() {
+fn a_value_is_copied_if_its_own_request_has_changed_it_or_the_nodes_differ() {
     let mut s = filled(Options::default());
     let sent = ["zadd a 0 x; del c", "zadd a 0 y; del c", "rename a b"].map(|line| s.begin(NODE, line));
     assert_eq!(sent.map(|sent| s.text_of(sent)), ["*2 :1 :0", "*2 :1 :0", "+OK"]);
@@ -299,6 +299,27 @@ fn a_late_target_gets_the_value_from_a_snapshot_of_the_source() {
     });
 }
 
+#[test]
+fn a_target_that_leads_without_the_value_lets_another_replica_lead() {
+    let mut s = filled(Options { chunk_bytes: 1_000, ..on_disk(1) });
+    let late = s.leader();
+    // The source gets a checkpoint, which a slow snapshot must replace.
+    assert_eq!(s.reply_to(NODE, "rename a b") + &s.reply_to(NODE, "rename b a"), "+OK+OK");
+    s.run(1_000);
+    s.world.kill(late);
+    s.world.damage(late, RIGHT, Damage::State);
+    s.world.conditions.slow_checkpoints = Some((late, 600 * S));
+    s.world.start(late);
+    s.run(3_000);
+    if s.leader() != late {
+        s.transfer_leadership(late);
+    }
+    let (node, began) = (s.world.leader(RIGHT).unwrap(), s.world.now());
+    assert_eq!(s.reply_to(node, "rename a b"), "+OK");
+    assert!(s.world.now() - began < S && s.leader() != late);
+    assert_eq!(members(&mut s, node), MEMBERS);
+}
+
 fn disturb(w: &mut World, rng: &mut Rng) {
     let (node, other) = (*rng.pick(&w.ids()), *rng.pick(&w.ids()));
     let shards =
@@ -330,7 +351,7 @@ fn disturb(w: &mut World, rng: &mut Rng) {
 fn move_under_faults(seed: u64) -> u64 {
     let mut rng = Rng::new(seed);
     let (durable, max_log_bytes) = (*rng.pick(&[0, 1_000, 1_000]), *rng.pick(&[2_000, 100_000]));
-    let spares = (seed % 4 == 0).into();
+    let spares = (seed.is_multiple_of(4)).into();
     let mut s = filled(Options {
         durable,
         max_log_bytes,
@@ -367,6 +388,6 @@ fn move_under_faults(seed: u64) -> u64 {
 fn a_value_that_moves_all_the_time_survives_random_faults() {
     let number = |name, usual| std::env::var(name).map_or(usual, |text| text.parse().unwrap());
     let (first, seeds): (u64, u64) = (number("CREMA_SEED", 0), number("CREMA_SEEDS", 16));
-    let met: u64 = (first..first + seeds).inspect(|seed| println!("seed {seed}")).map(move_under_faults).sum();
+    let met: u64 = (first..first + seeds).inspect(|seed| eprintln!("seed {seed}")).map(move_under_faults).sum();
     assert!(met > 3 * seeds, "only {met} faults have met an offer");
 }
