@@ -123,8 +123,7 @@ impl Exchange<'_> {
 
 /// Whether the replies are equal, apart from these intended differences:
 ///
-/// - the order of a hash table: keys, and the elements of a collection for which Redis reports such an encoding. All
-///   sets but those of integers have it here;
+/// - the order of keys, of the members of a set, and of the elements of a collection that is encoded as a hash table;
 /// - the last digit of a long floating-point number, if both texts give the same number. `ZSCAN` of
 ///   Redis has 17 digits for large sorted sets;
 /// - the order in which `XREADGROUP … CLAIM` returns entries that were delivered in the same millisecond;
@@ -150,13 +149,10 @@ pub fn agree(before: &[Exchange<'_>], last: &Exchange<'_>) -> bool {
     let same_page = |width| redis.matches(crema, |_, a, b| same_in_any_order(a, b, width));
     match last.word(0) {
         _ if same_numbers(redis, crema) => true,
-        b"keys" => same_in_any_order(redis, crema, 1),
-        b"scan" => same_page(1),
-        b"hkeys" | b"hvals" | b"smembers" | b"sinter" | b"sunion" | b"sdiff" if is_table => {
-            same_in_any_order(redis, crema, 1)
-        }
+        b"keys" | b"smembers" | b"sinter" | b"sunion" | b"sdiff" => same_in_any_order(redis, crema, 1),
+        b"scan" | b"sscan" => same_page(1),
+        b"hkeys" | b"hvals" if is_table => same_in_any_order(redis, crema, 1),
         b"hgetall" if is_table => same_in_any_order(redis, crema, 2),
-        b"sscan" if is_table => same_page(1),
         b"hscan" if is_table => same_page(2),
         b"zscan" if is_table => redis.matches(crema, |_, a, b| a.content == b.content && scores(a) == scores(b)),
         b"hrandfield" | b"srandmember" | b"zrandmember" | b"spop" => {
@@ -354,11 +350,17 @@ mod tests {
     }
 
     #[test]
-    fn only_a_hash_table_can_have_another_order() {
+    fn a_hash_has_another_order_only_as_a_hash_table() {
         let with = |encoding, crema| agrees(("object encoding k", encoding), "hgetall k", "*4 +a +1 +b +2", crema);
         assert!(with("$9 hashtable", "*4 +b +2 +a +1"));
         assert!(!with("$9 hashtable", "*4 +b +1 +a +2"));
         assert!(!with("$8 listpack", "*4 +b +2 +a +1"));
+    }
+
+    #[test]
+    fn a_set_has_the_same_members_in_any_order() {
+        let with = |crema| agrees(("scard k", ":2"), "smembers k", "*2 +a +b", crema);
+        assert!(with("*2 +b +a") && !with("*2 +a +a") && !with("*1 +a") && !with("~2 +a +b"));
     }
 
     #[test]
