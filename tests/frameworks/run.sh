@@ -131,8 +131,8 @@ if command -v python3 >/dev/null; then
   run django-redis "$(version django-redis)" leader venv/bin/python python/django_redis_cache.py
   run dogpile.cache "$(version dogpile.cache)" leader venv/bin/python python/dogpile_cache.py
   run aiocache "$(version aiocache)" leader venv/bin/python python/aiocache_cache.py
-  run_queue Celery "$(version celery)" venv/bin/python python/celery_jobs.py
-  run_queue RQ "$(version rq)" venv/bin/python python/rq_jobs.py
+  EXPLAIN=1 run_queue Celery "$(version celery)" venv/bin/python python/celery_jobs.py
+  EXPLAIN=1 run_queue RQ "$(version rq)" venv/bin/python python/rq_jobs.py
   run_queue Dramatiq "$(version dramatiq)" venv/bin/python python/dramatiq_jobs.py
   run_queue arq "$(version arq arq)" arq/bin/python python/arq_jobs.py
   run_queue huey "$(version huey)" venv/bin/python python/huey_jobs.py
@@ -174,7 +174,7 @@ version() { dpkg-query -W -f '${source:Upstream-Version}' "$1" | cut -d+ -f1; }
 
 if ensure_packages ruby ruby-activesupport ruby-redis ruby-sidekiq; then
   run "Rails cache" "$(version ruby-activesupport)" leader ruby ruby/rails_cache.rb
-  run_queue Sidekiq "$(version ruby-sidekiq)" ruby ruby/sidekiq_jobs.rb
+  EXPLAIN=1 run_queue Sidekiq "$(version ruby-sidekiq)" ruby ruby/sidekiq_jobs.rb
 else
   skip Ruby "ruby, ruby-activesupport, ruby-redis and ruby-sidekiq are not installed"
 fi

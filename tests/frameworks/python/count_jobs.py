@@ -7,6 +7,9 @@ Of ten jobs, number 3 is delayed, and number 7 fails once.
 Some workers drop a job that they hold when their connection fails. They record "received" when they have read a job
 from the reply of a pop, and "returned" when Crema has confirmed that it stores this job again. A lost job fails the run
 unless it was received more often than returned. So an earlier delivery does not excuse the loss of a retry.
+
+If EXPLAIN is set, `PROGRAM explain` runs after a loss. It records "abandoned" for each job that it can prove the library
+left behind. Both proofs count only if the workers' node was killed.
 """
 
 import os
@@ -97,6 +100,13 @@ def finish_jobs():
         wait_until(lambda: not missing(), IDLE_SECONDS)
 
 
+def abandoned_jobs():
+    if not (missing() and WORKERS_DISCONNECT and os.environ.get("EXPLAIN")):
+        return []
+    assert Process("explainer", "explain", URLS[1]).child.wait() == 0, "the search for proofs has failed"
+    return jobs("abandoned")
+
+
 def report():
     acknowledged, done, lost = jobs("acknowledged"), jobs("done"), missing()
     twice = sum(count > 1 for count in done.values())
@@ -104,7 +114,8 @@ def report():
     counts = f"{len(acknowledged)} acknowledged, {len(acknowledged & done)} done, {len(lost)} lost, {twice} done twice"
     Path("summary").write_text(counts + (f", {restarts} worker restarts" if restarts else ""))
     dropped = jobs("received") - jobs("returned") if WORKERS_DISCONNECT else {}
-    unexplained = [number for number in lost if number not in dropped]
+    abandoned = abandoned_jobs()
+    unexplained = [number for number in lost if number not in dropped and number not in abandoned]
     assert not unexplained, f"lost jobs, without proof that a disconnected worker held them: {unexplained}"
     if lost:
         print(f"Crema delivered these jobs, and a worker dropped them: {lost}")

@@ -15,6 +15,11 @@ def record(event, number):
         ledger.write(f"{event} {number} {PROCESS}\n")
 
 
+def recorded(kind):
+    lines = map(str.split, Path("ledger").read_text().splitlines())
+    return {int(number) for event, number, _ in lines if event == kind}
+
+
 def perform(number):
     if number % 10 == 7 and f"failed {number} " not in Path("ledger").read_text():
         record("failed", number)
@@ -23,7 +28,11 @@ def perform(number):
     record("done", number)
 
 
-def main(work, enqueue):
+def main(work, enqueue, abandoned=None):
+    if sys.argv[1] == "explain":
+        for number in abandoned():
+            record("abandoned", number)
+        return
     if sys.argv[1] == "work":
         sys.exit(work())
     for number in itertools.count():

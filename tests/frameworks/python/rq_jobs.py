@@ -13,10 +13,19 @@ queue = Queue(connection=redis.from_url(URL, retry=redis.retry.Retry(redis.backo
 
 def enqueue(number, delay):
     if delay:
-        queue.enqueue_in(timedelta(seconds=delay), perform, number)
+        queue.enqueue_in(timedelta(seconds=delay), perform, number, retry=Retry(max=3))
     else:
-        first = queue.enqueue(abs, number) if number % 10 == 5 else None
+        first = queue.enqueue(abs, number, retry=Retry(max=3)) if number % 10 == 5 else None
         queue.enqueue(perform, number, retry=Retry(max=3), depends_on=first)
 
 
-main(lambda: Worker([queue]).work(with_scheduler=True), enqueue)
+def abandoned():
+    """The jobs that BLMOVE has moved and that no worker has started. Crema must still have all their data."""
+    ids = queue.intermediate_queue.get_job_ids()
+    assert len(ids) <= 2, f"each of the two workers can miss only one reply: {ids}"
+    for job in map(queue.fetch_job, ids):
+        if job and job.is_queued and (job.func is perform or any(map(queue.fetch_job, job.dependent_ids))):
+            yield job.args[0]
+
+
+main(lambda: Worker([queue]).work(with_scheduler=True), enqueue, abandoned)
