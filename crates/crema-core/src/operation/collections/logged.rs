@@ -103,6 +103,8 @@ impl<'a> Command<'a> {
         self.cmd.row().is_some_and(is_open)
             || self.args.iter().nth(64).is_some()
             || self.scope().keys().any(|declared| declared.bytes == key)
+            // Decoding does not check the positions of the keys. Wrong ones are no mistake of the handler.
+            || Command::new(self.cmd, self.args.as_args(&mut Vec::new()), self.db, self.slot).keys != self.keys
     }
 
     pub(super) fn call<'c>(&self, row: &Row, args: Args<'c>, room: usize, work: Work) -> Call<'c> {

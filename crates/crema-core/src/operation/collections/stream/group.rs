@@ -244,7 +244,8 @@ impl<'a> Group<'a> {
 
     /// Makes an entry pending without a consumer, so that it can be claimed at once.
     pub(super) fn release(&self, stream: &mut Collection, id: Id, now: LogTime, count: i64) {
-        self.assign(stream, id, &Consumer::NONE, Delivery { at: Moment(Moment::of(now).0 - RELEASED_AGO), count });
+        let at = Moment(Moment::of(now).0.wrapping_sub(RELEASED_AGO));
+        self.assign(stream, id, &Consumer::NONE, Delivery { at, count });
     }
 
     // ---- the index by time -------------------------------------------------------------------------------------
