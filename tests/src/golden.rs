@@ -82,6 +82,7 @@ macro_rules! each_variant {
 }
 
 mod collections;
+mod fuzz;
 mod logs;
 mod messages;
 mod operations;

@@ -11,6 +11,8 @@ pub mod compare;
 mod damaged_files;
 pub mod faults_cli;
 #[cfg(test)]
+mod fuzz;
+#[cfg(test)]
 mod golden;
 pub mod history;
 pub mod kills_cli;

@@ -1,5 +1,6 @@
-//! Time in the tests of this crate. The module `time` has the rules.
+//! Time and fuzzing in the tests of this crate. The module `time` has the rules for clocks.
 
+pub(crate) mod fuzz;
 #[path = "../../crema-gossip/src/testing/time.rs"]
 mod time;
 

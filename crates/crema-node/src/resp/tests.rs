@@ -20,6 +20,7 @@ mod blocking;
 mod bounds;
 mod delayed;
 mod diagnostics;
+mod fuzz;
 mod pipelines;
 mod pubsub;
 mod runs;

@@ -1,17 +1,15 @@
 //! The readers, on correct and on damaged bytes. `tests/tests/process/import.rs` has the tests with real servers.
 
+mod fuzz;
+
 use super::commands::Command;
 use super::*;
-use crate::import::client::{self, Pipeline};
-use crate::import::input::Input;
+use crate::import::client::Pipeline;
 use crate::import::unfit::Unfit;
 use clap::Parser;
 use crema_core::WallTime;
-use crema_core::operation::collections::pieces::as_commands;
 use crema_core::operation::collections::summary::summarise;
 use crema_core::operation::rdb::crc64;
-use proptest::prelude::*;
-use proptest::test_runner::RngSeed;
 use std::io::Write;
 
 /// After the header: an auxiliary field, data of a module, and keys of many types in two databases.
@@ -171,36 +169,4 @@ fn addresses_work_as_people_type_them_and_errors_hide_the_password() {
         assert!(!addr(text).unwrap_err().contains("secret"));
     }
     assert!(files::open("redis+tls://:secret@host".as_ref()).is_err_and(|error| !error.to_string().contains("secret")));
-}
-
-/// As an import reads them, with the check of each value.
-fn read_all(bytes: &[u8]) {
-    let _ = files::read(&mut Input::new(bytes), 999, &mut |item| {
-        match item {
-            Item::Record(Record::Key(key)) => {
-                let is_valid = summarise(0, &key.body, WallTime(0)).is_some();
-                assert_eq!(as_commands(b"k", &key.body, WallTime(0), &mut |_| {}).is_some(), is_valid);
-            }
-            Item::Commands(commands) => commands.into_iter().for_each(|command| {
-                command.unfit(999);
-                Batch::default().push(command);
-            }),
-            Item::Record(_) => {}
-        }
-        Ok(())
-    });
-    let _ = client::reply(&mut Input::new(bytes), 0);
-}
-
-proptest! {
-    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), cases: 4_096.max(ProptestConfig::default().cases), ..ProptestConfig::default() })]
-
-    #[test]
-    fn no_damage_makes_a_reader_panic(has_keys: bool, changes in prop::collection::vec(any::<(prop::sample::Index, u8)>(), 1..6)) {
-        let mut bytes = [&if has_keys { rdb_file() } else { Vec::new() }, COMMANDS].concat();
-        for (place, byte) in changes {
-            *place.get_mut(&mut bytes) = byte;
-        }
-        read_all(&bytes);
-    }
 }

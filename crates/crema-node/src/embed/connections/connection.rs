@@ -133,6 +133,9 @@ impl Frame {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::embed::connections::decode::decode;
+    use crate::import::{client, input::Input};
+    use crate::testing::fuzz;
 
     #[test]
     fn the_end_of_a_reply_is_found_however_its_bytes_arrive() {
@@ -150,5 +153,32 @@ mod tests {
         for other in ["HTTP/1.1 400", "\x15\x03", "$x\r\n", "*-2\r\n", "+a\n", "$4294967295\r\n+"] {
             assert!(Frame::default().end(format!("*2\r\n{other}").as_bytes()).is_err(), "{other:?}");
         }
+    }
+
+    /// Also for the readers of scripts and imports.
+    #[test]
+    fn fuzzed_replies_are_read_the_same_however_they_arrive() {
+        const REPLIES: &[&str] = &[
+            "*4\r\n+OK\r\n$4\r\n\r\n*1\r\n$1\r\na\r\n$3\r\n1.5\r\n",
+            "*4\r\n*2\r\n:-1\r\n$-1\r\n*-1\r\n*0\r\n-ERR x\r\n",
+            "-MOVED 1 a:1\r\n",
+            "%2\r\n=5\r\ntxt:a\r\n~2\r\n#t\r\n_\r\n,1.5\r\n(1\r\n",
+        ];
+        fuzz::run(1000, |case| {
+            let valid = case.pick(REPLIES).as_bytes();
+            let input = case.mutate(valid, REPLIES);
+            case.read(&input, |bytes| {
+                crema_core::resp::read::items(bytes).for_each(drop);
+                let import =
+                    |step| client::reply(&mut Input::new(std::io::BufReader::with_capacity(step, bytes)), 0).ok();
+                assert_eq!(import(1), import(bytes.len()));
+                let end = |frame: &mut Frame, len: usize| frame.end(&bytes[..len]).map_err(drop).transpose();
+                let (whole, mut frame) = (end(&mut Frame::default(), bytes.len()), Frame::default());
+                assert_eq!((0..=bytes.len()).find_map(|len| end(&mut frame, len)), whole);
+                let reply = &bytes[..whole?.ok()?];
+                let _ = decode::<std::collections::BTreeMap<String, Option<String>>>(reply);
+                decode::<serde_json::Value>(reply).ok()
+            });
+        });
     }
 }

@@ -7,6 +7,7 @@ mod direct;
 mod end_reports;
 mod fingerprints;
 mod flow;
+mod fuzz;
 mod handshake;
 mod links;
 

@@ -557,35 +557,6 @@ mod tests {
         }
     }
 
-    /// xorshift64*: the seed repeats a failure.
-    fn noise(seed: &mut u64) -> u64 {
-        *seed ^= *seed >> 12;
-        *seed ^= *seed << 25;
-        *seed ^= *seed >> 27;
-        seed.wrapping_mul(0x2545_f491_4f6c_dd1d)
-    }
-
-    #[test]
-    fn noise_never_panics_and_keeps_memory_bounded() {
-        let alphabet = b"*$0123456789-\r\n\"'\\x GETa\x00\xff";
-        let mut seed = 0x9e37_79b9_7f4a_7c15;
-        eprintln!("seed {seed:#x}");
-        for round in 0..3000 {
-            let trusted = round % 2 == 0;
-            let mut stream: Vec<u8> = if round % 3 == 0 { STREAM.to_vec() } else { Vec::new() };
-            for _ in 0..noise(&mut seed) % 120 {
-                let byte = alphabet[(noise(&mut seed) % alphabet.len() as u64) as usize];
-                let at = (noise(&mut seed) % (stream.len() as u64 + 1)) as usize;
-                if noise(&mut seed).is_multiple_of(2) { stream.insert(at, byte) } else { stream.push(byte) }
-            }
-            let whole = decode(&stream, &[], trusted);
-            let every: Vec<usize> = (0..stream.len()).collect();
-            assert_eq!(decode(&stream, &every, trusted), whole, "round {round}");
-            let argument_bytes: usize = whole.0.iter().flatten().map(Vec::len).sum();
-            assert!(argument_bytes <= stream.len());
-        }
-    }
-
     #[test]
     fn announced_lengths_reserve_nothing() {
         let (mut buf, mut d) = (BytesMut::new(), Decoder::default());

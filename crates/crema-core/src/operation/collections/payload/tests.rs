@@ -8,47 +8,10 @@ use crate::operation::rdb::put_length;
 use crate::reply::{Outcome, decode_outcome, encode_outcome};
 use crate::{KeyRef, Op, Reply, SetExpire, encode_ops};
 
-/// A read with its reply, and the body of the key's payload: five from Redis 6.2, three from 7.0, and three from 8.8.
-/// Three in the formats of Redis 2 follow, and one from Valkey 9.1.
-#[rustfmt::skip]
-const FROM_REDIS: &[(&str, &str)] = &[
-    ("lrange k 0 -1 -> [a 5 -100 -3000 20000 70000 -9000000 5000000000]",
-     "0e01303000000025000000080000016103f602fe9c03c048f404c0204e04f070110105d0c0ab76ff06e000f2052a01000000ff"),
-    ("hgetall k -> [b 1 a x]",
-     "0d161600000012000000040000016203f2020161030178ff"),
-    ("zrange k 0 -1 withscores -> [b -inf a 1.5]",
-     "0c1c1c00000016000000040000016203042d696e660601610303312e35ff"),
-    ("smembers k -> [-1 70000]",
-     "0b100400000002000000ffffffff70110100"),
-    ("xreadgroup group g c streams k 0 -> [[k [[1-1 [a 1]] [3-0 [b x]]]]]",
-     "0f0110000000000000000100000000000000013838000000160002010101010181610200010201000100010101040103010101dfff0202\
-      01040100010201dfff0201018162028178020601ff02030001016703000200000000000000010000000000000001ade461aba201000001\
-      00000000000000030000000000000000ade461aba201000001010163ade461aba201000002000000000000000100000000000000010000\
-      0000000000030000000000000000"),
-    ("lrange k 0 -1 -> [a 5 -100 -3000 20000 70000 -9000000 5000000000]",
-     "1201022b2b00000008008161020501df9c02d44802f1204e03f270110104f3c0ab76ff05f400f2052a0100000009ff"),
-    ("hgetall k -> [b 1 a x]",
-     "10121200000004008162020101816102817802ff"),
-    ("zrange k 0 -1 withscores -> [b -inf a 1.5]",
-     "1118180000000400816202842d696e660581610283312e3504ff"),
-    ("smembers k -> [a]",
-     "140a0a0000000100816102ff"),
-    ("hpexpiretime k fields 2 a b -> [9000000000000 -1]",
-     "190090cd792f0800001d1d00000006008161020101f40090cd792f0800000981620202010001ff"),
-    ("xreadgroup group g c streams k 0 -> [[k [[1-1 [a 1]] [3-0 [b x]]]]]",
-     "1b0110000000000000000100000000000000013838000000160002010101010181610200010201000100010101040103010101dfff0202\
-      01040100010201dfff0201018162028178020601ff02030001010200030101670300030200000000000000010000000000000001b0e461\
-      aba20100000100000000000000030000000000000000b0e461aba201000001010163b0e461aba2010000b0e461aba20100000200000000\
-      000000010000000000000001000000000000000300000000000000000040644064000000"),
-    ("zrange k 0 -1 withscores -> [b -inf a 1.5]",
-     "0302016103312e350162ff"),
-    ("hgetall k -> [b 1 a x]",
-     "090e02016201023100000161010078ff"),
-    ("lrange k 0 -1 -> [a 5]",
-     "0a10100000000d000000020000016103f6ff"),
-    ("hpexpiretime k fields 2 a b -> [9000000000000 -1]",
-     "16020161c0010090cd792f08000001620178ffffffffffffffff"),
-];
+/// A read with its reply, and the body of the key's payload.
+fn from_redis() -> impl DoubleEndedIterator<Item = (&'static str, &'static str)> {
+    include_str!("from_redis.txt").lines().filter_map(|line| line.split_once(" = "))
+}
 
 fn from_hex(hex: &str) -> Vec<u8> {
     (0..hex.len()).step_by(2).map(|i| u8::from_str_radix(&hex[i..i + 2], 16).unwrap()).collect()
@@ -73,7 +36,7 @@ fn dump_and_restore(shard: &mut Shard) {
 #[test]
 fn payloads_of_redis_are_restored_and_dumped_again() {
     let mut shard = Shard::new();
-    for (read, hex) in FROM_REDIS {
+    for (read, hex) in from_redis() {
         assert_eq!(restore(&mut shard, &from_hex(hex)), "OK", "{read}");
         shard.expect(read);
         dump_and_restore(&mut shard);
@@ -84,7 +47,7 @@ fn payloads_of_redis_are_restored_and_dumped_again() {
 #[test]
 fn the_types_of_redis_2_and_valkey_9_need_cluster_version_13() {
     let time = EntryTime::new(LogTime(1), 0);
-    for (_, hex) in &FROM_REDIS[FROM_REDIS.len() - 4..] {
+    for (_, hex) in from_redis().rev().take(4) {
         let decoded = decode(&from_hex(hex), time, LogVersion::for_cluster(12), usize::MAX, &mut Work::new(Work::MAX));
         assert_eq!(decoded.unwrap_err(), MALFORMED);
     }
@@ -109,7 +72,7 @@ fn a_summary_ignores_the_encoding_but_not_the_content() {
 #[test]
 fn a_damaged_payload_is_refused_or_gives_a_valid_key() {
     let mut shard = Shard::new();
-    for (read, hex) in FROM_REDIS {
+    for (read, hex) in from_redis() {
         let body = from_hex(hex);
         for i in 1..body.len() {
             assert_eq!(restore(&mut shard, &body[..i]), "ERR Bad data format");
