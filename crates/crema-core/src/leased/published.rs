@@ -50,6 +50,8 @@ pub struct Published {
     /// The finalised cluster version.
     version: AtomicU32,
     clock: AtomicI64,
+    /// See [`Published::set_clock_is_coarse`].
+    clock_is_coarse: AtomicBool,
     used: AtomicBool,
     reads: AtomicU64,
     /// Recent reads, also those without a lease, less their cost.
@@ -77,6 +79,7 @@ impl Published {
             log_time: AtomicU64::new(log_time.0),
             version: AtomicU32::new(crate::version::CLUSTER_VERSION),
             clock: AtomicI64::new(0),
+            clock_is_coarse: AtomicBool::new(false),
             used: AtomicBool::new(false),
             reads: AtomicU64::new(0),
             demand: AtomicI64::new(0),
@@ -123,6 +126,11 @@ impl Published {
     /// Publishes the leader's clock.
     pub fn set_clock(&self, clock: LogClock) {
         self.clock.store(clock.to_bits(), Ordering::Release);
+    }
+
+    /// Whether that clock may be several milliseconds ahead of the leader's.
+    pub fn set_clock_is_coarse(&self, is_coarse: bool) {
+        self.clock_is_coarse.store(is_coarse, Ordering::Release);
     }
 
     /// The state has all writes that were acknowledged before `issued`, by this node's clock.
@@ -187,6 +195,12 @@ impl Published {
             || matches!(op, Op::ReadCollections(read) if read.needs_only_its_key())
     }
 
+    /// If not, [`Published::look`] shows a lifetime that is good only for whole seconds.
+    #[inline]
+    pub fn is_exact_for(&self, op: &Op<'_>) -> bool {
+        !matches!(op, Op::Pttl(_)) || !self.clock_is_coarse.load(Ordering::Acquire)
+    }
+
     /// Shows the reply of an operation to `f`. A key that has expired by log time is absent. Only a reply with a time
     /// needs the `clock`.
     pub fn look<R>(
@@ -236,6 +250,7 @@ impl Published {
     /// The reply of an operation.
     pub fn observe(&self, op: &Op<'_>, clock: impl FnOnce() -> MonoTime) -> Option<Found<Reply>> {
         self.look(op, clock, |reply| reply.map_or_else(Reply::Error, ReplyRef::to_reply))
+            .filter(|_| self.is_exact_for(op))
     }
 
     /// Of log time. It is valid only under a lease.

@@ -278,6 +278,9 @@ fn read_here(ctx: &Context<'_>, state: &mut ClientState, row: &Row, op: &Op<'_>,
     let Some((published, seen)) = published.and_then(|published| Some((published, published.begin(op)?))) else {
         return false;
     };
+    if !published.is_exact_for(op) && row.format != Format::Seconds {
+        return false;
+    }
     if !ctx.may_read(shard) {
         state.may_delay = true;
         return false;

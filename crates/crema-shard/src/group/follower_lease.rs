@@ -15,9 +15,12 @@ use crema_core::version::{FOLLOWER_LEASE_VERSION, USES_VERSION};
 use crema_core::{LimitPolicy, LogClock, LogTime, MonoTime, Now, ReplicaId, StateMachine, Term};
 use raft::eraftpb::EntryType;
 use raft::{GetEntriesContext, StateRole};
+use std::time::Duration;
 
 /// The messages for a lease cost as much as so many reads at the leader.
 const COST_IN_READS: usize = 2;
+/// After a slower grant, a holder does not know lifetimes to the millisecond.
+const EXACT_ROUND_TRIP: Duration = Duration::from_millis(1);
 
 #[derive(Default)]
 pub(super) struct FollowerLease {
@@ -33,6 +36,8 @@ struct Held {
     until: MonoTime,
     /// The leader's clock is no later than this one.
     latest: LogClock,
+    /// From the ask to its grant. `latest` can be so far ahead.
+    round_trip: Duration,
     /// The published tail has the entries up to this one.
     last: u64,
     /// The last one of them that may change any key.
@@ -102,8 +107,9 @@ impl FollowerLease {
         let until = if planted(Mutant::GrantFromArrival) { now } else { asked }.after(raft.timing.lease());
         // The leader has read its clock after the ask, and rounded it down.
         let latest = LogClock::new(LogTime(log_time.saturating_add(1)), Now { mono: asked, ..Now::default() });
-        let held = self.held.get_or_insert(Held { term, until, latest, last: 0, last_unknown: 0 });
-        (held.until, held.latest) = (until, latest);
+        let round_trip = now.since(asked);
+        let held = self.held.get_or_insert(Held { term, until, latest, round_trip, last: 0, last_unknown: 0 });
+        (held.until, held.latest, held.round_trip) = (until, latest, round_trip);
         let horizon = LogTime(log_time.saturating_add(raft.timing.promise().as_millis() as u64));
         state.machine.data().inspect(|data| data.published().tail().raise_horizon(horizon));
     }
@@ -111,6 +117,10 @@ impl FollowerLease {
     /// With it, a holder reports no lifetime that is too long.
     pub(super) fn latest_clock(&self) -> Option<LogClock> {
         self.held.filter(|_| !planted(Mutant::HolderTrustsItsClock)).map(|held| held.latest)
+    }
+
+    pub(super) fn has_coarse_clock(&self) -> bool {
+        self.held.is_some_and(|held| held.round_trip > EXACT_ROUND_TRIP)
     }
 
     /// The node stops soon, and writes must not wait for it.

@@ -451,6 +451,7 @@ impl Group {
         match until.filter(|_| caches_are_current && !machine.has_prepared_effects() && !machine.hides_keys()) {
             Some(until) => {
                 let running = self.state.clock.running();
+                machine.published().set_clock_is_coarse(self.follower_lease.has_coarse_clock());
                 machine.published().set_clock(self.follower_lease.latest_clock().map_or(running, |at| at.max(running)));
                 machine.published().cell().open(self.term().0, machine.epoch().0, until.0);
             }

@@ -56,6 +56,18 @@ fn a_holder_answers_all_keys_except_those_of_unapplied_entries() {
 }
 
 #[test]
+fn a_holder_far_from_its_leader_reports_no_milliseconds() {
+    for (delay, answers) in [(MS / 10, true), (10 * MS, false)] {
+        let (mut s, [leader, holder, _]) = with_holder(1);
+        s.world.conditions.delay = (delay, delay + 1);
+        assert_eq!(s.reply_to(leader, "pexpire k 60000"), ":1");
+        assert!(s.gets_lease(holder) && s.read_at(holder, "k").is_some());
+        let pttl = Op::Pttl(crema_core::operation::keys::Pttl { key: key_ref("k") });
+        assert_eq!(s.published(holder).read(&pttl, || s.world.clock(holder).mono).is_some(), answers);
+    }
+}
+
+#[test]
 fn a_holder_does_not_miss_the_write_of_a_served_waiter() {
     let (mut s, [leader, holder, _]) = with_holder(1);
     s.begin(leader, "blmove source target left left 0");

@@ -49,6 +49,7 @@ impl DelayedReads {
         let published = view.shard(*shard)?.published.as_deref()?;
         let op = OpsRef::trusted(&read.ops).ok()?.iter().next()?;
         let (seen, room) = (published.begin(&op)?, read.room as usize);
+        published.is_exact_for(&op).then_some(())?;
         let found = published.look(&op, &clock, |reply| match reply {
             Ok(ReplyRef::Bulk(text)) if text.len() > room => None,
             Ok(ReplyRef::Encoded(bytes)) if bytes.len() > room => None,
