@@ -14,6 +14,8 @@ const HUGE_PARTS: u64 = 16;
 const STALLED_TICKS: u32 = 60;
 /// In so many ticks, the reports show each earlier bid, and whether it has won.
 const REPORT_TICKS: u32 = 4;
+/// The budgets of shards can count a bid for so many ticks after it was withdrawn.
+const BUDGET_TICKS: u32 = 5;
 
 /// `max_memory` is 0 without a limit.
 pub(crate) fn is_huge(bytes: u64, max_memory: u64) -> bool {
@@ -38,6 +40,8 @@ pub(super) struct HugeUploads {
     seen: BTreeMap<UploadId, (u64, u32)>,
     /// The others wait for it.
     first: Option<UploadId>,
+    /// Ticks until the bids that have lost no longer take its room.
+    crowded_for: u32,
 }
 
 impl HugeUploads {
@@ -57,9 +61,16 @@ impl HugeUploads {
             (id, (arrived, same.map_or(0, |(_, ticks)| ticks.saturating_add(1))))
         };
         self.seen = known.all.iter().filter(|upload| self.is_huge(upload.total)).map(see).collect();
-        let live = self.seen.iter().filter(|(_, (_, ticks))| *ticks < STALLED_TICKS);
+        let mut live = self.seen.iter().filter(|(_, (_, ticks))| *ticks < STALLED_TICKS);
         let is_bid = |arrived: u64| arrived <= request_limits().chunk_bytes as u64;
-        self.first = live.min_by_key(|(id, (arrived, _))| (is_bid(*arrived), rank(**id))).map(|(id, _)| *id);
+        self.first = live.clone().min_by_key(|(id, (arrived, _))| (is_bid(*arrived), rank(**id))).map(|(id, _)| *id);
+        let has_losers = live.any(|(id, (arrived, _))| is_bid(*arrived) && Some(*id) != self.first);
+        self.crowded_for = if has_losers { BUDGET_TICKS } else { self.crowded_for.saturating_sub(1) };
+    }
+
+    /// Whether the request of this upload could get `OOM` because of bids. Each takes the memory of its whole upload.
+    pub(super) fn is_crowded(&self, id: UploadId) -> bool {
+        self.crowded_for > 0 && self.first == Some(id)
     }
 
     pub(super) fn takes_bids(&self) -> bool {
@@ -84,6 +95,20 @@ mod tests {
 
     fn bid(gateway: u128, number: u64) -> UploadProgress {
         UploadProgress { id: UploadId { gateway: Incarnation(gateway), number }, total: 1 << 30, arrived: 1 }
+    }
+
+    #[test]
+    fn the_winner_waits_until_the_budgets_have_forgotten_the_other_bids_but_not_for_a_stalled_one() {
+        let own = UploadProgress { arrived: 1 << 30, ..bid(1, 1) };
+        for (rival_ticks, waits) in [(0, 0), (3, 2 + BUDGET_TICKS), (u32::MAX, STALLED_TICKS)] {
+            let mut huge = HugeUploads::default();
+            let goes_on = |tick: &u32| {
+                let all = [own].into_iter().chain((*tick < rival_ticks).then(|| bid(2, 1))).collect();
+                huge.tick(&KnownUploads { all, max_memory: 1 << 32, needs_reports: false });
+                !huge.is_crowded(own.id)
+            };
+            assert_eq!((0..1_000).find(goes_on), Some(waits));
+        }
     }
 
     #[test]

@@ -190,6 +190,7 @@ impl Uploads {
         let can_step = match upload.sent {
             _ if upload.failure.is_some() => !upload.is_refused,
             sent if upload.bids_for > 0 && (sent > 0 || !self.huge.takes_bids()) => false,
+            sent if sent == request.ops.len() && self.huge.is_crowded(upload.id) => false,
             // The request of another session must not pass its chunks.
             sent if sent == request.ops.len() => upload.open == 0 || request.to == shard.into(),
             // The shard may refuse the first chunk for lack of memory.
